@@ -1,6 +1,10 @@
 package fsm
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/escrow"
+)
 
 // A GenerationError refuses an exchange of another generation. The edge then reports its
 // last totals, if this cluster is newer, and starts over. It wraps ErrGeneration.
@@ -47,8 +51,14 @@ func (m *Machine) learn(x *exchangeView, a *askAt) {
 	c := &p.Counters
 	c.remove(&b.Ledger)
 	before := b.Used()
-	if _, known := b.Of(x.session); known || b.Holders() < m.settings.MaxHolders {
+	if have, known := b.Of(x.session); known || b.Holders() < m.settings.MaxHolders {
+		if all := b.Out() + a.used - have.Used; m.now < p.since && all > p.Limit {
+			// The lost cluster granted all of it, so it had a higher limit than this state knows.
+			// That is no overshoot, and it must count in full if the limit is raised again.
+			b.SetCapacity(min(all, escrow.MaxCredits))
+		}
 		b.Learn(x.session, a.used)
+		b.SetCapacity(p.Limit)
 	} else if left := b.Left(); left > 0 {
 		b.Take(left) // nobody could tell how much of it this holder has used
 	}
