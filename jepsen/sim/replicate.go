@@ -46,7 +46,7 @@ func (n *node) replicate(to *node, beat bool) {
 	}
 	prev := n.next[to.id] - 1
 	prevTerm, known := n.termAt(prev)
-	if !known && prev > 0 {
+	if prev+1 < n.first || !known && prev > 0 {
 		n.sendSnapshot(to)
 		return
 	}
