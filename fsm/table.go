@@ -235,19 +235,33 @@ func (t *table[V]) freeze() *table[V] {
 // by shard, and by key within it.
 func (t *table[V]) sorted() iter.Seq2[string, *V] {
 	return func(yield func(string, *V) bool) {
-		var order []*slot[V]
-		for i := range t.shards {
+		var order []keyedSlot
+		if t.len == 0 {
+			return
+		}
+		for i, end := t.next(0, len(t.shards)), len(t.shards); i < end; i = t.next(i+1, end) {
 			s := &t.shards[i]
 			order = order[:0]
 			for n := range int(s.len) {
-				order = append(order, s.slot(n))
+				order = append(order, keyedSlot{s.slot(n).key, n})
 			}
-			slices.SortFunc(order, func(a, b *slot[V]) int { return cmp.Compare(a.key, b.key) })
+			sortByKey(order)
 			for _, e := range order {
-				if !yield(e.key, &e.value) {
+				if !yield(e.key, &s.slot(e.n).value) {
 					return
 				}
 			}
 		}
 	}
+}
+
+type keyedSlot struct {
+	key string
+	n   int
+}
+
+// sortByKey does not depend on the type of the values. Otherwise each package that uses a Machine
+// would compile a sort for each of its tables.
+func sortByKey(all []keyedSlot) {
+	slices.SortFunc(all, func(a, b keyedSlot) int { return cmp.Compare(a.key, b.key) })
 }
