@@ -23,6 +23,7 @@ var mayImport = map[string][]string{
 	"internal/secretfile": {},
 	"internal/bug":        {},
 	"internal/debs":       {},
+	"internal/ports":      {},
 	"internal/pki":        {},
 	"internal/seam":       {"clock"},
 	"clock":               {"internal/bug"},
@@ -33,15 +34,15 @@ var mayImport = map[string][]string{
 	"policy":              {"escrow", "strategy", "concurrency", "clock"},
 	"monitor":             {"strategy"},
 	"fsm":                 {"clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
-	"edge":                {"edge", "internal/secretfile", "escrow", "forecast", "clock", "api/tkcoordv1", "api/throttlekitv1", "internal/bug", "internal/pki"},
+	"edge":                {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/tkcoordv1", "api/throttlekitv1", "internal/bug", "internal/pki"},
 	"edge/tier":           {"edge", "escrow", "clock", "policy", "strategy"},
 	"transport":           {"access", "fsm", "clock", "escrow", "policy", "internal/bug", "internal/pki"},
 	"api":                 {"api", "access", "transport", "monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
-	"cmd":                 {"cmd", "internal/secretfile", "internal/pki", "access", "api", "transport", "edge", "monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/seam"},
+	"cmd":                 {"cmd", "internal/ports", "internal/secretfile", "internal/pki", "access", "api", "transport", "edge", "monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/seam"},
 	"jepsen":              {"jepsen", "access", "cmd", "api", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/seam"},
 	"deploy":              {},
 	"examples":            {"edge"},
-	"interop":             {"internal/debs", "jepsen/host", "jepsen/netfault", "jepsen/history"},
+	"interop":             {"edge", "internal/ports", "internal/debs", "jepsen/host", "jepsen/netfault", "jepsen/history"},
 }
 
 // pure are the packages that are values in, values out.

@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/monitor"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
@@ -101,7 +102,7 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 		cfg.ID = fmt.Sprintf("n%d", i+1)
 		cfg.Cluster, cfg.DataDir, cfg.DigestEvery = "test", filepath.Join(dir, cfg.ID), 0
 		cfg.Heartbeat = 500 * time.Millisecond // the machine may be busy
-		cfg.Gossip.Bind, cfg.Gossip.Timing, cfg.Gossip.JoinRetry = "127.0.0.1:0", localTiming, 20*time.Millisecond
+		cfg.Gossip.Bind, cfg.Gossip.Timing, cfg.Gossip.JoinRetry = ports.Must(t), localTiming, 20*time.Millisecond
 		for _, other := range c.nodes {
 			cfg.Gossip.Join = append(cfg.Gossip.Join, other.node.Addresses().Gossip)
 		}
@@ -136,7 +137,7 @@ func (n *testNode) start(setup func(*Config)) {
 	t.Helper()
 	listen := func(at string) net.Listener {
 		if at == "" {
-			at = "127.0.0.1:0"
+			at = ports.Must(t)
 		}
 		l, err := net.Listen("tcp", at)
 		if err != nil {

@@ -5,11 +5,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"path/filepath"
 	"strings"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
@@ -89,15 +89,14 @@ func (c *cluster) env(n *node) []string {
 // guarded returns the node that wants secrets.
 func (c *cluster) guarded() *node { return c.nodes[len(c.nodes)-1] }
 
-// freePorts returns addresses on loopback that were free a moment ago.
+// freePorts returns addresses on loopback that stay free while a node is down.
 func freePorts(n int) (all []string, err error) {
 	for range n {
-		l, lerr := net.Listen("tcp", "127.0.0.1:0")
-		if lerr != nil {
-			return nil, lerr
+		at, err := ports.Reserve()
+		if err != nil {
+			return nil, err
 		}
-		defer l.Close() // NB: all of them are open until the last is found, so they differ
-		all = append(all, l.Addr().String())
+		all = append(all, at)
 	}
 	return all, nil
 }

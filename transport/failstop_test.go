@@ -211,6 +211,7 @@ func TestFailStopAfterClose(t *testing.T) {
 // others elect another one within the deadline and an election. Without it,
 // they do not for as long as the disk hangs.
 func TestFailStopFreesTheCluster(t *testing.T) {
+	t.Parallel() // it mostly waits
 	release := make(chan struct{})
 	var hung [3]chan struct{}
 	died := make(chan int, 3)

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -16,6 +15,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
 // quickTiming finds a dead node within about a second.
@@ -192,13 +192,8 @@ func TestGossipDeadAndLeft(t *testing.T) {
 
 // A node that starts before its seeds, or loses all others, goes on trying.
 func TestGossipKeepsTrying(t *testing.T) {
-	t.Parallel()                                  // it mostly waits
-	hold, err := net.Listen("tcp", "127.0.0.1:0") // a port that is nobody's yet
-	if err != nil {
-		t.Fatal(err)
-	}
-	seed := hold.Addr().String()
-	hold.Close()
+	t.Parallel() // it mostly waits
+	seed := ports.Must(t)
 	a := startGossip(t, testGossipConfig("a", seed, "seed.invalid:1"))
 	pollUntil(t, "complaints", func() bool {
 		return a.lines.count("WARN", "not reached", seed) == 1 && a.lines.count("WARN", "not resolved", "seed.invalid") == 1

@@ -357,6 +357,7 @@ func TestProposeLeadershipLost(t *testing.T) {
 // for a moment carries a stamp of the old leadership, and the commands of somebody who
 // was told nothing about it. Raft takes it in the new term; no replica may apply it.
 func TestProposeLeadershipRegained(t *testing.T) {
+	t.Parallel() // it mostly waits
 	n := newProposing(t, 3, nil)
 	waits, goOn := make(chan struct{}), make(chan struct{})
 	n[0].term = n[0].CurrentTerm()

@@ -17,6 +17,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -100,7 +101,7 @@ func openTestNodes(t testing.TB, n int, setup func(*NodeConfig)) *testNodes {
 		cfg.DigestEvery = 0
 		cfg.Heartbeat = time.Second // the machine may be busy
 		cfg.steerEvery, cfg.stableFor = 50*time.Millisecond, 100*time.Millisecond
-		cfg.Gossip.Bind, cfg.Gossip.Timing = "127.0.0.1:0", calmTiming
+		cfg.Gossip.Bind, cfg.Gossip.Timing = ports.Must(t), calmTiming
 		cfg.Gossip.JoinRetry, cfg.Gossip.Rejoin = 20*time.Millisecond, 300*time.Millisecond
 		for _, other := range c.nodes {
 			cfg.Gossip.Join = append(cfg.Gossip.Join, other.cfg.Gossip.Bind)
@@ -124,7 +125,7 @@ func (n *testNode) start() {
 	t.Helper()
 	at := n.cfg.RaftAddress
 	if at == "" {
-		at = "127.0.0.1:0"
+		at = ports.Must(t)
 	}
 	l, err := net.Listen("tcp", at)
 	if err != nil {

@@ -216,7 +216,7 @@ func suggestions(policies []policy.Policy, program, addr string) string {
 	return b.String()
 }
 
-// ports returns the addresses of node i.
+// address returns that of a door of node i.
 func (o *devOptions) address(i, door int) string {
 	port := 0
 	if o.basePort != 0 {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -90,6 +91,14 @@ func devConfig(o *devOptions, i int, id, dir string, files transport.TLSFiles, l
 	s := defaultServeOptions()
 	s.nodeID, s.cluster, s.region, s.data = id, devClusterName, "local", nodeDir(dir, id)
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
+	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http} {
+		if *at == "127.0.0.1:0" { // a node that is killed needs its port again
+			var err error
+			if *at, err = ports.Reserve(); err != nil {
+				return processConfig{}, err
+			}
+		}
+	}
 	s.doors = o.doors
 	s.tuning.Gossip.Timing = loopbackTiming
 	c, err := s.processConfig(log)

@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -34,7 +35,7 @@ func newNode(t testing.TB, id, cluster string, join ...*realNode) *realNode {
 	t.Helper()
 	o := defaultServeOptions()
 	o.nodeID, o.cluster, o.data = id, cluster, t.TempDir()
-	o.grpc, o.raft, o.gossip, o.http = "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"
+	o.grpc, o.raft, o.gossip, o.http = ports.Must(t), ports.Must(t), ports.Must(t), ports.Must(t)
 	o.tuning.Gossip.Timing, o.tuning.Gossip.JoinRetry = loopbackTiming, 50*time.Millisecond
 	for _, n := range join {
 		o.join = append(o.join, n.node.Addresses().Gossip)

@@ -10,6 +10,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
 var update = stdflag.Bool("update", false, "rewrite the golden files")
@@ -93,12 +95,7 @@ func fileOf(t testing.TB, name, content string) string {
 // refusing returns an address at which nothing listens.
 func refusing(t testing.TB) string {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
+	return ports.Must(t)
 }
 
 // silent returns an address that accepts connections and says nothing, as a

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sys/unix"
 )
@@ -137,7 +138,7 @@ func (c *child) run() {
 	for _, door := range []string{"grpc", "raft", "gossip", "http"} {
 		at, ok := c.at[door]
 		if !ok {
-			at = "127.0.0.1:0"
+			at = ports.Must(c.t)
 		}
 		args = append(args, "--"+door, at)
 	}

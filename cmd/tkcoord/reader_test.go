@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
 // A reader follows one page: in a clone of this repository, with Go, and with
@@ -68,7 +70,7 @@ esac
 		"go": fmt.Sprintf(`case "$1 $2" in
 "run ./cmd/tkcoord") shift 2; exec tkcoord "$@" ;;
 "install ./cmd/tkcoord") exit ;;
-"run ./examples/"*) %[2]q -C %[3]q build -o %[1]q/bin/example %[1]q/"$2"/main.go; shift 2; exec %[1]q/bin/example "$@" ;;
+"run ./examples/"*) %[2]q -C %[3]q build -ldflags=-s -buildvcs=false -o %[1]q/bin/example %[1]q/"$2"/main.go; shift 2; exec %[1]q/bin/example "$@" ;;
 esac
 exec %[2]q -C %[3]q "$@"
 `, r.dir, golang, repo),
@@ -96,21 +98,11 @@ exec %[2]q -C %[3]q "$@"
 // connections are given.
 func freePorts(t *testing.T) int {
 	t.Helper()
-	for range 100 {
-		base := 12_000 + 40*rand.IntN(500)
-		free := true
-		for p := base; p < base+40 && free; p++ {
-			l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", p))
-			if free = err == nil; free {
-				l.Close()
-			}
-		}
-		if free {
-			return base
-		}
+	base, err := ports.Row(40)
+	if err != nil {
+		t.Fatal(err)
 	}
-	t.Fatal("no forty ports are free")
-	return 0
+	return base
 }
 
 func (r *reader) write(name, text string, mode os.FileMode) {
