@@ -1,6 +1,7 @@
 package share_test
 
 import (
+	"math"
 	"slices"
 	"testing"
 
@@ -41,7 +42,8 @@ func TestOverload(t *testing.T) {
 		clear(slots)
 		f.run(pause)
 		for i, e := range f.edges {
-			if e.admitted == before[i] && f.lost < 0.1 {
+			// Where no request waits, none may come in the second in which it is the edge's turn.
+			if e.admitted == before[i] && f.lost < 0.1 && (patient > 0 || limit > n) {
 				t.Errorf("edge %d admitted nothing for %d s", i, pause/second)
 			}
 		}
@@ -49,7 +51,8 @@ func TestOverload(t *testing.T) {
 			t.Errorf("no client got a slot for %d s", pause/second)
 		}
 		used := float64(f.done-done) * float64(work) / float64(pause) / float64(limit)
-		if least := 0.8; f.lost == 0 && patient > 0 && limit >= 2*(n+1) && used < least {
+		chance := 6 / math.Sqrt(float64(limit)*float64(pause/work)) // each request takes a random time
+		if least := min(0.8, 1-chance); f.lost == 0 && patient > 0 && limit >= 2*(n+1) && used < least {
 			t.Errorf("%.2f of the ceiling were used, want %.2f", used, least)
 		}
 		if f.most > limit {
