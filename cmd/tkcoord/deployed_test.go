@@ -73,8 +73,8 @@ func TestCompose(t *testing.T) {
 	}
 	var file struct {
 		Services map[string]struct {
-			Command     []string
-			Environment map[string]string
+			Command, Profiles []string
+			Environment       map[string]string
 		}
 	}
 	if err := yaml.Unmarshal(text, &file); err != nil {
@@ -84,6 +84,9 @@ func TestCompose(t *testing.T) {
 	for _, id := range []string{"a", "b", "c"} {
 		s := file.Services["tkcoord-"+id]
 		nodes = append(nodes, deployed{id, "tkcoord-" + id, s.Command[1:], s.Environment})
+	}
+	if len(file.Services["init"].Profiles) == 0 {
+		t.Error("each docker compose up would found a cluster")
 	}
 	becomesCluster(t, nodes, file.Services["init"].Command)
 }

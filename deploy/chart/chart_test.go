@@ -95,7 +95,7 @@ func TestChart(t *testing.T) {
 		t.Fatal(err)
 	}
 	run(t, helm, "lint", "--strict", "tkcoord")
-	installed := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0")
+	installed := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "found=true")
 	if *update {
 		if err := os.WriteFile("rendered.yaml", []byte(installed), 0o644); err != nil {
 			t.Fatal(err)
@@ -105,7 +105,10 @@ func TestChart(t *testing.T) {
 		t.Errorf("rendered.yaml is out of date (%v): run this test with -update and review the difference", err)
 	}
 	run(t, env+"/bin/kubernetes-validate", "--strict", "rendered.yaml")
-	upgraded := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--is-upgrade")
+	upgraded := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "found=true", "--is-upgrade")
+	if strings.Contains(run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0"), "\nkind: Job\n") {
+		t.Error("a cluster is founded although nobody said so")
+	}
 	if !strings.Contains(installed, "\nkind: Job\n") || strings.Contains(upgraded, "\nkind: Job\n") || !strings.Contains(upgraded, "\nkind: StatefulSet\n") {
 		t.Error("a cluster must be founded by an install, and not by an upgrade")
 	}

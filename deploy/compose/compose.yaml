@@ -21,19 +21,24 @@ services:
     <<: *node
     command: [serve, --node-id=a, --advertise=tkcoord-a, --tls-cert=/tls/node-a.pem, --tls-key=/tls/node-a-key.pem]
     volumes: ["./tls:/tls:ro", "a:/var/lib/tkcoord"]
+    healthcheck: {test: [CMD, tkcoord, status, --addr=tkcoord-a, --tls-dir=/tls], interval: 10s, timeout: 15s}
   tkcoord-b:
     <<: *node
     command: [serve, --node-id=b, --advertise=tkcoord-b, --tls-cert=/tls/node-b.pem, --tls-key=/tls/node-b-key.pem]
     volumes: ["./tls:/tls:ro", "b:/var/lib/tkcoord"]
+    healthcheck: {test: [CMD, tkcoord, status, --addr=tkcoord-b, --tls-dir=/tls], interval: 10s, timeout: 15s}
   tkcoord-c:
     <<: *node
     command: [serve, --node-id=c, --advertise=tkcoord-c, --tls-cert=/tls/node-c.pem, --tls-key=/tls/node-c-key.pem]
     volumes: ["./tls:/tls:ro", "c:/var/lib/tkcoord"]
+    healthcheck: {test: [CMD, tkcoord, status, --addr=tkcoord-c, --tls-dir=/tls], interval: 10s, timeout: 15s}
 
-  # Founds the cluster. At each later start it finds one, and only says so.
+  # Founds the cluster: docker compose run --rm init. It never runs by itself: after a loss of
+  # all volumes it would found a second cluster, which grants everything again.
   init:
     <<: *node
-    restart: on-failure
+    profiles: [init]
+    restart: "no"
     command: [init, tkcoord-a, tkcoord-b, tkcoord-c, --tls-dir=/tls]
     environment: {}
     volumes: ["./tls:/tls:ro"]
