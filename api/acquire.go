@@ -7,7 +7,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/protobuf/proto"
@@ -18,7 +17,7 @@ import (
 // has come. So those who wait cost nothing meanwhile, and a new leader finds their places in the log.
 func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	caller := CallerOf(ctx)
-	req.EdgeId, req.Key = edgeID(&caller, req.EdgeId), escrow.KeyOf(req.Key)
+	req.EdgeId = edgeID(&caller, req.EdgeId) // NB: the key stays as it is, as in an exchange: shares of it draw on the same limit
 	answer, err := e.askLeader(ctx, req.ClusterId, req)
 	if err != nil {
 		return nil, err

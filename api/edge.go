@@ -7,6 +7,7 @@ import (
 	"log/slog"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -54,18 +55,21 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 	return res, nil
 }
 
-// Watch streams the address of the leader and the names of policies that
-// changed.
+// Watch streams the address of the leader, the names of policies that changed, and shares
+// of the edge that did.
 func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
 	if err := e.door.concerns(req.ClusterId); err != nil {
 		return err
 	}
+	caller := CallerOf(stream.Context())
+	shares := e.door.node.Replica().OpenMailbox(edgeID(&caller, req.EdgeId))
+	defer shares.Close()
 	var told *tkcoordv1.WatchResponse
 	for {
 		// NB: the channels are taken before the state is read, so that no change
 		// falls between.
 		policies, leader := e.door.node.Replica().Changed(), e.door.node.LeaderChanged()
-		if next := e.news(told); next != nil {
+		if next := e.news(told, shares.Take()); next != nil {
 			if err := stream.Send(next); err != nil {
 				return err
 			}
@@ -74,6 +78,7 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 		select {
 		case <-policies:
 		case <-leader:
+		case <-shares.Filled():
 		case <-stream.Context().Done():
 			return nil
 		case <-e.drain:
@@ -86,8 +91,8 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 const maxChanged = 1000
 
 // news returns what changed since the message told, nil if nothing did.
-func (e *Edge) news(told *tkcoordv1.WatchResponse) *tkcoordv1.WatchResponse {
-	next := &tkcoordv1.WatchResponse{Leader: wireLeader(e.door.node), ClusterId: e.door.node.Replica().Notice().ClusterID}
+func (e *Edge) news(told *tkcoordv1.WatchResponse, pushes []fsm.Push) *tkcoordv1.WatchResponse {
+	next := &tkcoordv1.WatchResponse{Leader: wireLeader(e.door.node), ClusterId: e.door.node.Replica().Notice().ClusterID, Shares: WirePushes(pushes)}
 	if told == nil {
 		next.PolicyVersion = e.door.node.Replica().Notice().PolicyVersion
 		return next
@@ -97,7 +102,7 @@ func (e *Edge) news(told *tkcoordv1.WatchResponse) *tkcoordv1.WatchResponse {
 	if known && len(names) <= maxChanged {
 		next.ChangedPolicies = names
 	}
-	if version == told.PolicyVersion && next.Leader.GetAddress() == told.Leader.GetAddress() && next.Leader.GetTerm() == told.Leader.GetTerm() {
+	if len(pushes) == 0 && version == told.PolicyVersion && next.Leader.GetAddress() == told.Leader.GetAddress() && next.Leader.GetTerm() == told.Leader.GetTerm() {
 		return nil
 	}
 	return next

@@ -3,6 +3,7 @@ package api
 import (
 	"crypto/sha256"
 	"encoding/hex"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -30,31 +31,28 @@ func bar(c *Caller, req *tkcoordv1.ExchangeRequest) (refuse func(*tkcoordv1.Exch
 	if len(c.Policies) == 0 {
 		return func(*tkcoordv1.ExchangeResponse) {}
 	}
-	asks := req.Asks
-	req.Asks = nil
-	for _, a := range asks {
-		if c.MayUse(a.GetPolicy()) {
-			req.Asks = append(req.Asks, a)
-		}
-	}
-	traffic := req.Traffic
-	req.Traffic = nil
-	for _, t := range traffic {
-		if c.MayUse(t.GetPolicy()) {
-			req.Traffic = append(req.Traffic, t)
-		}
-	}
+	asks, uses := req.Asks, req.Uses
+	req.Asks, req.Uses, req.Traffic = permitted(c, asks), permitted(c, uses), permitted(c, req.Traffic)
 	return func(res *tkcoordv1.ExchangeResponse) {
-		answers := res.Answers
-		res.Answers = make([]*tkcoordv1.Answer, len(asks))
-		for i, a := range asks {
-			if c.MayUse(a.GetPolicy()) {
-				res.Answers[i], answers = answers[0], answers[1:]
-				continue
-			}
-			res.Answers[i] = &tkcoordv1.Answer{Problem: &tkcoordv1.Problem{
-				Reason: tkcoordv1.Reason_REASON_UNKNOWN_POLICY, Field: "policy", Message: notFor(c, a.GetPolicy()),
-			}}
+		res.Answers = withRefusals(c, asks, res.Answers, func(p *tkcoordv1.Problem) *tkcoordv1.Answer { return &tkcoordv1.Answer{Problem: p} })
+		res.Shares = withRefusals(c, uses, res.Shares, func(p *tkcoordv1.Problem) *tkcoordv1.Share { return &tkcoordv1.Share{Problem: p} })
+	}
+}
+
+// permitted returns what is about policies that a caller may use.
+func permitted[Q policied](c *Caller, all []Q) []Q {
+	return slices.DeleteFunc(slices.Clone(all), func(q Q) bool { return !c.MayUse(q.GetPolicy()) })
+}
+
+// withRefusals returns an answer to each question. answers are to those that were permitted.
+func withRefusals[Q policied, A any](c *Caller, questions []Q, answers []A, refusal func(*tkcoordv1.Problem) A) []A {
+	all := make([]A, len(questions))
+	for i, q := range questions {
+		if c.MayUse(q.GetPolicy()) {
+			all[i], answers = answers[0], answers[1:]
+		} else {
+			all[i] = refusal(&tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_UNKNOWN_POLICY, Field: "policy", Message: notFor(c, q.GetPolicy())})
 		}
 	}
+	return all
 }

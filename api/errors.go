@@ -66,6 +66,7 @@ var codeOf = []struct {
 	{fsm.ErrVersion, codes.FailedPrecondition, ReasonVersion},
 	{fsm.ErrOtherRequest, codes.InvalidArgument, ReasonOtherRequest},
 	{fsm.ErrUnknownPolicy, codes.NotFound, ReasonUnknownPolicy},
+	{fsm.ErrUnsupported, codes.Unimplemented, ReasonUnsupported},
 	{transport.ErrLevel, codes.FailedPrecondition, ReasonLevel},
 	{transport.ErrOldVoter, codes.FailedPrecondition, ReasonLevel},
 	{transport.ErrNotFounded, codes.FailedPrecondition, ""},

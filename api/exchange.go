@@ -27,14 +27,17 @@ func exchange(d *door, req *tkcoordv1.ExchangeRequest) (fsm.Command, error) {
 	if len(req.Asks) > fsm.MaxAsks {
 		return nil, tooMany("asks", len(req.Asks), fsm.MaxAsks)
 	}
-	return exchangeOf(req), nil
+	if len(req.Uses) > fsm.MaxUses {
+		return nil, tooMany("uses", len(req.Uses), fsm.MaxUses)
+	}
+	return ExchangeOf(req), nil
 }
 
-// exchangeOf leaves out asks that are out of range.
-func exchangeOf(req *tkcoordv1.ExchangeRequest) *fsm.Exchange {
+// ExchangeOf returns the command for a request. It leaves out asks and uses that are out of range.
+func ExchangeOf(req *tkcoordv1.ExchangeRequest) *fsm.Exchange {
 	cmd := &fsm.Exchange{
 		EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq,
-		Generation: req.Generation, Asks: make([]fsm.Ask, 0, len(req.Asks)),
+		Generation: req.Generation, Asks: make([]fsm.Ask, 0, len(req.Asks)), Uses: usesOf(req.Uses),
 	}
 	for _, a := range req.Asks {
 		if ask := askOf(a); ask.Validate() == nil {
@@ -55,16 +58,17 @@ func askOf(a *tkcoordv1.Ask) fsm.Ask {
 
 func exchanged(d *door, req *tkcoordv1.ExchangeRequest, a *transport.Applied) (*tkcoordv1.ExchangeResponse, error) {
 	d.observe(req.Traffic)
-	return responseTo(req, a, d.node.Replica().Notice()), nil
+	return ResponseTo(req, a, d.node.Replica().Notice()), nil
 }
 
-// responseTo says what is wrong with the asks that were left out.
-func responseTo(req *tkcoordv1.ExchangeRequest, a *transport.Applied, now *transport.Notice) *tkcoordv1.ExchangeResponse {
+// ResponseTo returns the response to a request whose command was applied. It says what is wrong
+// with the asks and uses that were left out.
+func ResponseTo(req *tkcoordv1.ExchangeRequest, a *transport.Applied, now *transport.Notice) *tkcoordv1.ExchangeResponse {
 	res := &tkcoordv1.ExchangeResponse{
 		Session: uint64(a.Session), Answers: make([]*tkcoordv1.Answer, len(req.Asks)), ClockMs: int64(a.Now), Index: a.Index,
 		ClusterId: now.ClusterID, Incarnation: req.Incarnation, Seq: req.Seq,
 		Generation: now.Recovery.Generation, PolicyVersion: now.PolicyVersion, DriftPpm: uint32(now.Rates.Drift), SlewPpm: uint32(now.Rates.Slew),
-		WaitedMs: uint32(a.Waited.Milliseconds()),
+		WaitedMs: uint32(a.Waited.Milliseconds()), Shares: sharesFor(req.Uses, a.Shares),
 	}
 	answers, complete := a.Answers, len(a.Answers) == len(req.Asks)
 	for i, ask := range req.Asks {
@@ -125,6 +129,7 @@ func wireAnswer(a *fsm.Answer) *tkcoordv1.Answer {
 		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted),
 		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Left: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: wireBatch(a.Tier),
+		Part: int64(a.Part), Headroom: int64(a.Headroom),
 	}
 }
 

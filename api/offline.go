@@ -45,11 +45,11 @@ func (o *Offline) apply(c fsm.Command) (*transport.Applied, error) {
 
 // Exchange is the call of the Edge service. Its errors are those of the state machine.
 func (o *Offline) Exchange(req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-	a, err := o.apply(exchangeOf(req))
+	a, err := o.apply(ExchangeOf(req))
 	if err != nil {
 		return nil, err
 	}
 	m := o.machine
 	now := &transport.Notice{ClusterID: m.ClusterID(), Recovery: m.Recovery(), PolicyVersion: m.PolicyVersion(), Rates: m.Settings().Rates}
-	return responseTo(req, a, now), nil
+	return ResponseTo(req, a, now), nil
 }

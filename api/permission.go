@@ -56,6 +56,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_ApplyPolicies_FullMethodName:      running,
 	tkcoordv1.Admin_GetAudit_FullMethodName:           seeing,
 	tkcoordv1.Admin_GetShares_FullMethodName:          seeing,
+	tkcoordv1.Admin_GetOccupancy_FullMethodName:       seeing,
 	tkcoordv1.Admin_SaveSnapshot_FullMethodName:       running, // it has all keys
 	tkcoordv1.Admin_TransferLeadership_FullMethodName: running,
 	tkcoordv1.Admin_RemoveMember_FullMethodName:       running,

@@ -38,6 +38,8 @@ func PolicyToWire(p policy.Policy) *tkcoordv1.Policy {
 		w.Guard = &tkcoordv1.Guard{
 			MinLimit: int64(g.MinLimit), MaxLimit: int64(g.MaxLimit), InitialLimit: int64(g.InitialLimit), Algorithm: string(g.Algorithm),
 			RttWindow: int64(g.RTTWindow), Smoothing: g.Smoothing, Tolerance: g.Tolerance, BackoffRatio: g.BackoffRatio, PerKey: g.PerKey,
+			HeartbeatMs: int64(g.Heartbeat), Aggregate: string(g.Aggregate), LocalOnly: g.LocalOnly,
+			ProbeEveryMs: int64(g.Recalibration.Every), ProbeLimit: int64(g.Recalibration.Limit), ProbeSamples: int64(g.Recalibration.Samples),
 		}
 	}
 	if s := p.Sharing; s != (policy.Sharing{}) {
@@ -86,6 +88,8 @@ func PolicyFromWire(p *tkcoordv1.Policy) (policy.Policy, error) {
 			MinLimit: int(g.GetMinLimit()), MaxLimit: int(g.GetMaxLimit()), InitialLimit: int(g.GetInitialLimit()),
 			Algorithm: concurrency.Algorithm(g.GetAlgorithm()), RTTWindow: int(g.GetRttWindow()),
 			Smoothing: g.GetSmoothing(), Tolerance: g.GetTolerance(), BackoffRatio: g.GetBackoffRatio(), PerKey: g.GetPerKey(),
+			Heartbeat: concurrency.Millis(g.GetHeartbeatMs()), Aggregate: concurrency.Aggregate(g.GetAggregate()), LocalOnly: g.GetLocalOnly(),
+			Recalibration: concurrency.Recalibration{Every: concurrency.Millis(g.GetProbeEveryMs()), Limit: int(g.GetProbeLimit()), Samples: int(g.GetProbeSamples())},
 		}
 	}
 	if s := p.GetSharing(); s != nil {

@@ -130,6 +130,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		grpc.Creds(knowing{creds, node.Cluster()}),
 		grpc.MaxRecvMsgSize(MaxMessage),
 		grpc.MaxConcurrentStreams(4096),
+		// Otherwise gRPC measures each connection with a ping after nearly each call of an edge.
+		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20),
 		grpc.NumStreamWorkers(streamWorkers), // their stacks have grown already
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 2 * time.Second, PermitWithoutStream: true}),

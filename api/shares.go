@@ -35,7 +35,7 @@ func SharesOf(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetShare
 	}
 	for i := range s.List {
 		x := &s.List[i]
-		res.Shares = append(res.Shares, &tkcoordv1.Share{
+		res.Shares = append(res.Shares, &tkcoordv1.TenantShare{
 			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Used: int64(x.Out), Owed: int64(x.Debt),
 			Refused: int64(x.Refused), RefusedAtEnd: int64(x.Spent), Expected: x.Expected,
 		})

@@ -24,6 +24,11 @@ func (l *Limiter) Append(b []byte) []byte {
 		b = binary.AppendUvarint(b, l.low.seq-s.seq)
 		b = binary.AppendUvarint(b, uint64(s.rtt))
 	}
+	if l.cfg.Recalibration.Every > 0 {
+		b = binary.AppendUvarint(b, uint64(l.probe.last))
+		b = binary.AppendUvarint(b, uint64(l.probe.left))
+		b = binary.AppendUvarint(b, uint64(l.probe.lowest))
+	}
 	return b
 }
 
@@ -46,11 +51,17 @@ func Decode(cfg Config, b []byte) (Limiter, []byte, error) {
 			l.low.put(sample{l.low.seq - age, rtt})
 		}
 	}
+	probes := cfg.Recalibration.Every > 0
+	if probes {
+		l.probe = probe{last: d.millis(), left: int(d.uvarint()), lowest: d.millis()}
+	}
 	switch {
 	case d.err != nil:
+	case l.probe.left < 0 || l.probe.left > cfg.Recalibration.Samples || l.low.seq == 0 && l.probe != probe{}:
+		d.fail("an impossible probe")
 	case !(l.estimate >= float64(cfg.MinLimit) && l.estimate <= float64(cfg.MaxLimit)):
 		d.fail(fmt.Sprintf("estimate %v is outside [%d, %d]", l.estimate, cfg.MinLimit, cfg.MaxLimit))
-	case l.low.seq > 0 && (l.low.n == 0 || *l.low.at(l.low.n - 1) != sample{l.low.seq, l.lastRTT}):
+	case l.low.seq > 0 && (l.low.n == 0 || l.low.at(l.low.n-1).seq != l.low.seq || !probes && l.low.at(l.low.n-1).rtt != l.lastRTT):
 		d.fail("the newest sample is not the last")
 	case l.low.seq == 0 && l.lastRTT != 0:
 		d.fail("a round trip without a sample")

@@ -53,17 +53,53 @@ type Config struct {
 	Tolerance float64
 	// BackoffRatio is what aimd multiplies the estimate with, in [0.5, 1).
 	BackoffRatio float64
-	// PerKey gives each key a limit of its own, which is fixed: MinLimit and MaxLimit are equal. It is for
-	// permits that callers wait for, such as locks.
+	// PerKey gives each key a limit of its own, which is fixed: MinLimit and MaxLimit are equal.
 	PerKey bool
+	// Recalibration is zero unless the lowest round trip is measured anew from time to time.
+	Recalibration Recalibration
+
+	// Heartbeat is how often an edge with a share of the limit reports, in [MinHeartbeat,
+	// MaxHeartbeat]. See ShareTTL and Among.
+	Heartbeat Millis
+	// Aggregate is "" if the cluster estimates the limit, from what all requests took.
+	// Otherwise each edge has an estimate of its own, and the limit is made from these.
+	Aggregate Aggregate
+	// LocalOnly lets an edge go by its own estimate while the cluster does not answer. The
+	// limit does not hold meanwhile. It needs an Aggregate.
+	LocalOnly bool
 }
+
+// Bounds of Config.Heartbeat, and of what follows from it.
+const (
+	MinHeartbeat Millis = 200
+	MaxHeartbeat Millis = 5000
+	MaxShareTTL         = heartbeatsPerTTL * MaxHeartbeat
+
+	// With the default heartbeat an edge goes on for more than four seconds without an
+	// answer. An election takes up to three if the leader's machine lost power.
+	heartbeatsPerTTL = 6
+)
+
+// ShareTTL returns how long a share is kept after the last report of its edge.
+func (c *Config) ShareTTL() Millis { return heartbeatsPerTTL * c.Heartbeat }
+
+// Among returns the parameters for a limit that so many edges share. For each 400 of them the
+// heartbeat is longer by its own length, up to MaxHeartbeat. Their reports are most of what a large
+// fleet costs the cluster, and the share of one dead edge is missed less the more there are.
+func (c Config) Among(edges int) Config {
+	c.Heartbeat = min(c.Heartbeat*Millis(1+edges/400), MaxHeartbeat)
+	return c
+}
+
+// Adaptive reports whether the limit follows round trips. Otherwise it is fixed.
+func (c *Config) Adaptive() bool { return c.MinLimit < c.MaxLimit }
 
 // DefaultConfig returns the parameters that the contract has unless a file says
 // otherwise.
 func DefaultConfig() Config {
 	return Config{
 		MinLimit: 4, MaxLimit: 512, InitialLimit: 4, Algorithm: Gradient2,
-		RTTWindow: 100, Smoothing: 0.2, Tolerance: 2, BackoffRatio: 0.9,
+		RTTWindow: 100, Smoothing: 0.2, Tolerance: 2, BackoffRatio: 0.9, Heartbeat: 1000,
 	}
 }
 
@@ -85,5 +121,13 @@ func (c Config) Validate() error {
 	refuse(c.Tolerance >= 1 && !math.IsInf(c.Tolerance, 1), "tolerance", c.Tolerance, "at least 1 and finite")
 	refuse(c.BackoffRatio >= 0.5 && c.BackoffRatio < 1, "backoffRatio", c.BackoffRatio, "0.5 to below 1")
 	refuse(!c.PerKey || c.MinLimit == c.MaxLimit, "perKey", c.PerKey, "it only with a fixed limit: minLimit (%d) and maxLimit (%d) are equal", c.MinLimit, c.MaxLimit)
+	refuse(c.Heartbeat >= MinHeartbeat && c.Heartbeat <= MaxHeartbeat, "heartbeatMs", c.Heartbeat, "%d to %d", MinHeartbeat, MaxHeartbeat)
+	refuse(c.Aggregate == "" || c.Aggregate == Median || c.Aggregate == Minimum, "aggregate", fmt.Sprintf("%.40q", string(c.Aggregate)), "%s or %s", Median, Minimum)
+	refuse(!c.LocalOnly || c.Aggregate != "", "onCoordinatorOutage", "local-only", "it only where edges have estimates of their own")
+	if r := c.Recalibration; r != (Recalibration{}) {
+		refuse(r.Every >= 1 && r.Every <= MaxProbeEvery && c.Adaptive(), "probeEveryMs", r.Every, "1 to %d, and a limit that is not fixed", MaxProbeEvery)
+		refuse(r.Limit >= c.MinLimit && r.Limit <= c.MaxLimit, "probeLimit", r.Limit, "minLimit (%d) to maxLimit (%d)", c.MinLimit, c.MaxLimit)
+		refuse(r.Samples >= 1 && r.Samples <= MaxRTTWindow, "probeSamples", r.Samples, "1 to %d", MaxRTTWindow)
+	}
 	return errors.Join(errs...)
 }

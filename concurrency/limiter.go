@@ -10,7 +10,7 @@ import (
 type Millis = clock.Millis
 
 // A Limiter is the adaptive estimate of one limit (the ThrottleKit contract,
-// adaptive guard, without recalibration). It does not count requests: its owner
+// adaptive guard). It does not count requests: its owner
 // does that, and tells it how each one ended.
 //
 // Equal samples in equal order make equal states, bit for bit. A Limiter belongs
@@ -22,13 +22,22 @@ type Limiter struct {
 	estimate float64
 	lastRTT  Millis // of the newest sample, 0 before the first
 	low      lowest // of the newest RTTWindow samples
+	probe    probe
 }
 
 // New returns a limiter that has seen no sample. cfg must be valid.
 func New(cfg Config) Limiter { return Limiter{cfg: cfg, estimate: float64(cfg.InitialLimit)} }
 
-// Ceiling returns how many requests may run at once: the estimate rounded down.
-func (l *Limiter) Ceiling() int64 { return int64(l.estimate) }
+// Estimate returns how many requests the service is thought to take at once, rounded down.
+func (l *Limiter) Estimate() int64 { return int64(l.estimate) }
+
+// Ceiling returns how many requests may run at once: the Estimate, or fewer during a probe.
+func (l *Limiter) Ceiling() int64 {
+	if l.Probing() {
+		return min(l.Estimate(), int64(l.cfg.Recalibration.Limit))
+	}
+	return l.Estimate()
+}
 
 // LastRTT returns the newest sample, 0 before the first.
 func (l *Limiter) LastRTT() Millis { return l.lastRTT }
@@ -46,16 +55,24 @@ func (l *Limiter) LowestRTT() (rtt Millis, ok bool) {
 // into the new bounds, and the samples are kept. If RTTWindow is smaller now,
 // the next Observe drops the oldest ones.
 func (l *Limiter) Reconfigure(cfg Config) {
+	if cfg.Recalibration != l.cfg.Recalibration && l.low.n > 0 {
+		l.probe, l.lastRTT = probe{}, l.low.at(l.low.n-1).rtt // the samples of probes are forgotten
+	}
 	l.cfg = cfg
 	l.estimate = l.within(l.estimate)
 }
 
-// Observe records the end of a request: how long it took, how many were running
+// Observe records the end of a request at now > 0: how long it took, how many were running
 // when it was admitted, itself included, and whether it was dropped. The time
 // of a dropped one is a sample too. A negative rtt counts as 0.
-func (l *Limiter) Observe(rtt Millis, atAcquire int64, dropped bool) {
+func (l *Limiter) Observe(now, rtt Millis, atAcquire int64, dropped bool) {
 	rtt = max(0, rtt)
 	l.lastRTT = rtt
+	if l.Probing() {
+		l.observeProbe(now, rtt, atAcquire, dropped)
+		return
+	}
+	l.startProbe(now)
 	noload := l.low.push(rtt, l.cfg.RTTWindow)
 	busy := float64(2*atAcquire) >= l.estimate
 	if l.cfg.Algorithm == AIMD {

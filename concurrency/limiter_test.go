@@ -31,7 +31,7 @@ func TestPublishedVector(t *testing.T) {
 		{40, 4, true, "5.127920"},
 		{15, 4, false, "5.580818"},
 	} {
-		l.Observe(s.rtt, s.atAcquire, s.dropped)
+		l.Observe(1, s.rtt, s.atAcquire, s.dropped)
 		if got := fmt.Sprintf("%.6f", l.estimate); got != s.want || l.LastRTT() != s.rtt {
 			t.Errorf("after sample %d: estimate %s, want %s", i, got, s.want)
 		}
@@ -70,7 +70,7 @@ func TestLaws(t *testing.T) {
 			c := config(tc.algorithm)
 			l := New(c)
 			l.low.push(10, c.RTTWindow)
-			l.Observe(tc.rtt, tc.atAcquire, tc.dropped)
+			l.Observe(1, tc.rtt, tc.atAcquire, tc.dropped)
 			if l.estimate != tc.want || l.Ceiling() != int64(tc.want) {
 				t.Errorf("estimate %v, ceiling %d; want %v", l.estimate, l.Ceiling(), tc.want)
 			}
@@ -125,7 +125,7 @@ func (d *dumb) observe(rtt Millis, atAcquire int64, dropped bool) {
 }
 
 func drawConfig(t *rapid.T) Config {
-	c := Config{MinLimit: rapid.IntRange(1, 20).Draw(t, "min")}
+	c := Config{Heartbeat: 1000, MinLimit: rapid.IntRange(1, 20).Draw(t, "min")}
 	c.MaxLimit = rapid.IntRange(c.MinLimit, 600).Draw(t, "max")
 	c.InitialLimit = rapid.IntRange(c.MinLimit, c.MaxLimit).Draw(t, "initial")
 	c.Algorithm = rapid.SampledFrom([]Algorithm{Gradient2, AIMD}).Draw(t, "algorithm")
@@ -151,7 +151,7 @@ func TestLimiter(t *testing.T) {
 				rtt := Millis(rapid.IntRange(0, 30).Draw(t, "rtt"))
 				at := rapid.Int64Range(1, 2*l.Ceiling()).Draw(t, "atAcquire")
 				dropped := rapid.IntRange(0, 4).Draw(t, "dropped") == 0
-				l.Observe(rtt, at, dropped)
+				l.Observe(1, rtt, at, dropped)
 				d.observe(rtt, at, dropped)
 				if l.low.n > l.cfg.RTTWindow {
 					t.Fatalf("%d samples are kept of a window of %d", l.low.n, l.cfg.RTTWindow)
@@ -168,8 +168,8 @@ func TestLimiter(t *testing.T) {
 			"clone": func(*rapid.T) {
 				old := l
 				l = l.Clone()
-				old.Observe(1, 1, true)
-				old.Observe(0, 1, false)
+				old.Observe(1, 1, 1, true)
+				old.Observe(1, 0, 1, false)
 			},
 			"decode": func(t *rapid.T) {
 				b := l.Append([]byte("x"))
@@ -224,7 +224,7 @@ func TestConfigValidate(t *testing.T) {
 func TestDecodeRefuses(t *testing.T) {
 	l := New(DefaultConfig())
 	for _, rtt := range []Millis{7, 3, 5} {
-		l.Observe(rtt, 4, false)
+		l.Observe(1, rtt, 4, false)
 	}
 	whole := l.Append(nil)
 	for n := range whole {
@@ -256,7 +256,7 @@ func FuzzDecode(f *testing.F) {
 	l := New(DefaultConfig())
 	f.Add(l.Append(nil))
 	for _, rtt := range []Millis{9, 3, 4, 5, 300, 301} {
-		l.Observe(rtt, 4, rtt == 5)
+		l.Observe(1, rtt, 4, rtt == 5)
 		f.Add(l.Append(nil))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -268,7 +268,7 @@ func FuzzDecode(f *testing.F) {
 			t.Fatalf("%x is written as %x", b, again)
 		}
 		for i := range 10 {
-			l.Observe(Millis(i), int64(i), i%3 == 0)
+			l.Observe(1, Millis(i), int64(i), i%3 == 0)
 		}
 		if c := l.Ceiling(); c < 4 || c > 512 {
 			t.Errorf("ceiling %d", c)
@@ -284,12 +284,12 @@ func BenchmarkObserve(b *testing.B) {
 			c.Algorithm = algorithm
 			l := New(c)
 			for i := range 1000 {
-				l.Observe(Millis(i%100), 4, false)
+				l.Observe(1, Millis(i%100), 4, false)
 			}
 			b.ReportAllocs()
 			i := Millis(0)
 			for b.Loop() {
-				l.Observe(i%97+3, l.Ceiling(), i%31 == 0)
+				l.Observe(1, i%97+3, l.Ceiling(), i%31 == 0)
 				i++
 			}
 		})

@@ -3,6 +3,7 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/policy"
@@ -157,7 +158,10 @@ func (m *Machine) admit(c admitView) Result {
 		return Result{Err: err}
 	}
 	g := p.guard
-	ceiling := g.limiter.Ceiling()
+	ceiling, beside := g.limiter.Ceiling(), int64(0)
+	if shared := m.ceilingOf(p, ""); shared != nil {
+		ceiling, beside = shared.Limit, shared.Busy()-shared.Slots
+	}
 	a := &Admission{Decision: strategy.Decision{
 		Allowed: true, Limit: ceiling, Remaining: max(0, m.vacant(p, "")-1), ResetAt: int64(m.now),
 	}}
@@ -168,7 +172,7 @@ func (m *Machine) admit(c admitView) Result {
 	}
 	if !m.available(p, "", 1) {
 		a.Allowed, a.RetryAfter, a.Axis = false, max(1, int64(g.limiter.LastRTT())), AxisConcurrency
-		p.Counters.refused++
+		m.refuseSlots(p, "", 1)
 		return Result{Own: Own{Admission: a}}
 	}
 	if err := m.roomForSlot(); err != nil {
@@ -185,7 +189,7 @@ func (m *Machine) admit(c admitView) Result {
 		}
 	}
 	g.inflight++
-	s := heldSlot{nonce: c.nonce, guard: g.id, atAcquire: g.inflight, start: m.now, end: m.now + SlotTTL}
+	s := heldSlot{nonce: c.nonce, guard: g.id, atAcquire: min(g.inflight+beside, maxSlots), start: m.now, end: m.now + SlotTTL}
 	a.Fence, a.ExpiresAt = m.addSlot(&s), s.end
 	a.LeaseID = leaseID(a.Fence, c.nonce)
 	return Result{Own: Own{Admission: a}}

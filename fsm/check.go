@@ -57,8 +57,8 @@ func (m *Machine) Consistent() error {
 		if p.states != 0 && c.states != sums[p.states].states || p.states == 0 && c.states != 0 {
 			errs = append(errs, fmt.Errorf("policy %q counts %d states and has %+v", name, c.states, sums[p.states]))
 		}
-		if p.guard != nil && p.guard.inflight+p.guard.tickets != sums[p.guard.id].states {
-			errs = append(errs, fmt.Errorf("policy %q counts %d slots and tickets, and has %d", name, p.guard.inflight+p.guard.tickets, sums[p.guard.id].states))
+		if p.guard != nil && p.guard.records() != sums[p.guard.id].states {
+			errs = append(errs, fmt.Errorf("policy %q counts %d slots, tickets and ceilings, and has %d", name, p.guard.records(), sums[p.guard.id].states))
 		}
 	}
 	return errors.Join(errs...)

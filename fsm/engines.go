@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -31,6 +32,7 @@ const (
 	KindAudited   Kind = 16
 	KindAcquire   Kind = 17
 	KindGiveUp    Kind = 18
+	KindUses      Kind = 19
 
 	KindTrial Kind = 255 // see Trial
 )
@@ -50,6 +52,7 @@ const (
 	recordPool    = 10
 	recordAccount = 11
 	recordTicket  = 12
+	recordCeiling = 13
 )
 
 // kept is what the engines keep.
@@ -63,10 +66,11 @@ type kept struct {
 	pools    *table[poolMeter] // by poolID and key
 	accounts *table[account]   // by id of the policy's states and tenant
 	tickets  *table[ticket]    // by TicketID
+	ceilings ceilings          // by id of the guard and key
 }
 
 // engines, in the order of their records in a snapshot.
-var engines = [...]engine{&ledgerEngine, &cellEngine, &meterEngine, &slotEngine, &answerEngine, &auditEngine, &poolEngine, &fairEngine, &ticketEngine}
+var engines = [...]engine{&ledgerEngine, &cellEngine, &meterEngine, &slotEngine, &answerEngine, &auditEngine, &poolEngine, &fairEngine, &ticketEngine, &ceilingEngine}
 
 // tables are all tables of the machine. Policies and sessions are its own: engines
 // stand on them.
@@ -108,4 +112,7 @@ type work struct {
 	reply   []byte
 	result  Result // that is remembered
 	answer  reader // of what was remembered
+
+	turn      share.Turn
+	estimates []int64
 }

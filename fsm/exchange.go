@@ -20,6 +20,7 @@ type Exchange struct {
 	Seq         uint64
 	Generation  uint64 // of the cluster as the edge knows it, 0 if it does not
 	Asks        []Ask
+	Uses        []Use
 }
 
 // Ask reports the totals of one budget, and asks for more credits of it.
@@ -31,10 +32,15 @@ type Ask struct {
 	Expect         escrow.Credits // that the edge expects to need in the whole window; 0 if it does not say
 }
 
-func (*Exchange) kind() Kind { return KindExchange }
+func (x *Exchange) kind() Kind {
+	if len(x.Uses) > 0 {
+		return KindUses
+	}
+	return KindExchange
+}
 
 // Validate reports the first field of the header that is out of range. It does
-// not check Asks: call Ask.Validate for each, so that one that is wrong does
+// not check Asks and Uses: call Validate for each, so that one that is wrong does
 // not prevent the others.
 func (x *Exchange) Validate() error {
 	switch {
@@ -48,6 +54,8 @@ func (x *Exchange) Validate() error {
 		return fieldError("seq", x.Seq, "a count that starts at 1")
 	case len(x.Asks) > MaxAsks:
 		return fieldError("asks", fmt.Sprintf("%d of them", len(x.Asks)), "at most %d", MaxAsks)
+	case len(x.Uses) > MaxUses:
+		return fieldError("uses", fmt.Sprintf("%d of them", len(x.Uses)), "at most %d", MaxUses)
 	}
 	return nil
 }
@@ -102,6 +110,9 @@ func (x *Exchange) append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(len(x.Asks)))
 	for i := range x.Asks {
 		b = appendAsk(b, &x.Asks[i])
+	}
+	if len(x.Uses) > 0 {
+		b = appendUses(b, x.Uses)
 	}
 	return b
 }

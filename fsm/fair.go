@@ -247,6 +247,8 @@ func (t *borrower) tell(ans *Answer) {
 	}
 	d := t.pot.Outlook()
 	ans.Outlook.Demand, ans.Outlook.Holders = d.Expect, int64(d.Edges)
+	ans.Part = max(1, t.Out, t.Share)
+	ans.Headroom = min(ans.Part-t.Out, ans.Left)
 }
 
 // left reports whether the pot has left the window of a tenant's ledger behind: the clock has

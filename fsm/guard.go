@@ -10,14 +10,16 @@ import (
 
 // A guard is the concurrency limit of a policy.
 //
-// Invariant: inflight is the number of slots with its id, and tickets that of its tickets. No
-// slot or permit is given out while slots and permits together are at or above the limiter's ceiling. It may be above, since the
-// ceiling can fall.
+// Invariant: inflight is the number of slots with its id, and so are tickets and ceilings. Nothing
+// is given out while slots, permits and shares together are at or above the limit. They may be
+// above it, since the limit can fall.
 type guard struct {
-	id       uint32 // of its slots
-	inflight int64
-	tickets  int64 // that hold its permits, or wait for some
-	limiter  concurrency.Limiter
+	id        uint32 // of its slots
+	inflight  int64
+	tickets   int64 // that hold its permits, or wait for some
+	ceilings  int64 // keys of which edges have shares
+	reclaimed int64 // shares that ended because their edge was silent, a total
+	limiter   concurrency.Limiter
 	// retired: the policy was deleted or became one of another kind, and some slots have
 	// not ended yet. They still count if the policy is made again meanwhile. There is no
 	// limiter.
@@ -46,7 +48,7 @@ func (m *Machine) enactGuard(p *policyState, _ *policy.Policy) {
 	}
 }
 
-// retireGuard ends the concurrency limit of a policy. Slots and permits that are held cannot be
+// retireGuard ends the concurrency limit of a policy. Slots, permits and shares cannot be
 // renewed any more, and end within SlotTTL and MaxTicketTTL. Nobody waits any more.
 func (m *Machine) retireGuard(p *policyState) {
 	switch {
@@ -59,8 +61,10 @@ func (m *Machine) retireGuard(p *policyState) {
 	}
 }
 
-// unused reports whether a guard has neither slots nor tickets.
-func (g *guard) unused() bool { return g.inflight == 0 && g.tickets == 0 }
+// records returns how many slots, tickets and ceilings a guard has.
+func (g *guard) records() int64 { return g.inflight + g.tickets + g.ceilings }
+
+func (g *guard) unused() bool { return g.records() == 0 }
 
 func (m *Machine) dropGuard(p *policyState) {
 	delete(m.names, p.guard.id)
@@ -73,12 +77,12 @@ func (m *Machine) free(fence uint64, s *heldSlot, dropped bool) {
 	g := p.guard
 	g.inflight--
 	if !g.retired {
-		g.limiter.Observe(m.now-s.start, s.atAcquire, dropped)
+		g.limiter.Observe(m.now, m.now-s.start, s.atAcquire, dropped)
 	} else if g.unused() {
 		m.dropGuard(p)
 	}
 	m.slots.drop(m.slotKey(fence))
-	if g.tickets > 0 {
+	if g.tickets+g.ceilings > 0 {
 		m.serveNext(g.id, "")
 	}
 }
@@ -88,18 +92,34 @@ func (m *Machine) guardOf(s *heldSlot) *guard {
 	return m.policies.edit([]byte(m.names[s.guard])).guard
 }
 
-func (m *Machine) guardStatus(g *guard) GuardStatus {
-	s := GuardStatus{Limit: g.limiter.Ceiling(), InFlight: g.inflight + m.queues.held(g.id), LastRTT: g.limiter.LastRTT()}
+func (m *Machine) guardStatus(p *policyState) GuardStatus {
+	g := p.guard
+	s := GuardStatus{Limit: g.limiter.Ceiling(), InFlight: g.inflight + m.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed}
 	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
+	_, s.Waiting = m.queues.line(g.id, "").waiting()
+	if c := m.ceilingAt(g, ""); c != nil {
+		s.Limit = m.limitOf(p, c)
+		for _, x := range c.Members() {
+			s.InFlight += x.InUse
+			s.Shared += x.Hold()
+			s.Recalled += x.Hold() - x.Share
+			s.Waiting += x.Waiting
+		}
+	}
 	return s
 }
 
 // A GuardStatus is the present state of the concurrency limit of a Guarded
 // policy.
 type GuardStatus struct {
-	Limit    int64 // slots and permits that may be held, with perKey of each key
-	InFlight int64 // slots and permits that are, of all keys
-	LastRTT  clock.Millis
+	Limit    int64 // requests that may be in flight, with perKey of each key
+	InFlight int64 // slots and permits of all keys, and what edges last reported of their shares
+	// Shared is what edges may have in flight, and Recalled the part of it that they were asked to
+	// give back. Waiting are the requests that wait, at edges and for permits. With perKey, shares
+	// and those who wait count only for the key "".
+	Shared, Recalled, Waiting int64
+	Reclaimed                 int64 // shares that ended because their edge was silent, a total
+	LastRTT                   clock.Millis
 	// LowestRTT is the lowest of the samples in the limiter's window. Sampled says
 	// whether there are any.
 	LowestRTT clock.Millis
@@ -111,8 +131,7 @@ func appendGuardState(b []byte, g *guard) []byte {
 		return b
 	}
 	b = binary.AppendUvarint(b, uint64(g.id))
-	b = binary.AppendUvarint(b, uint64(g.inflight))
-	b = binary.AppendUvarint(b, uint64(g.tickets))
+	b = appendNumbers(b, g.inflight, g.tickets, g.ceilings, g.reclaimed)
 	if b = appendBool(b, g.retired); g.retired {
 		return b
 	}
@@ -123,7 +142,7 @@ func (r *reader) guardState(c concurrency.Config) *guard {
 	if !r.bool() {
 		return nil
 	}
-	g := &guard{id: r.id(), inflight: int64(r.count(maxSlots)), tickets: int64(r.count(maxTickets)), retired: r.bool()}
+	g := &guard{id: r.id(), inflight: int64(r.count(maxSlots)), tickets: int64(r.count(maxTickets)), ceilings: int64(r.id()), reclaimed: int64(r.int()), retired: r.bool()}
 	if r.err != nil {
 		return nil
 	}

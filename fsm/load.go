@@ -67,8 +67,8 @@ func (l *loader) complete() error {
 		if p.states != 0 && p.Counters.states != l.records[p.states] {
 			return fmt.Errorf("policy %q counts %d states and has %d", name, p.Counters.states, l.records[p.states])
 		}
-		if p.guard != nil && p.guard.inflight+p.guard.tickets != l.records[p.guard.id] {
-			return fmt.Errorf("policy %q counts %d slots and tickets, and has %d", name, p.guard.inflight+p.guard.tickets, l.records[p.guard.id])
+		if p.guard != nil && p.guard.records() != l.records[p.guard.id] {
+			return fmt.Errorf("policy %q counts %d slots, tickets and ceilings, and has %d", name, p.guard.records(), l.records[p.guard.id])
 		}
 	}
 	for _, e := range engines {

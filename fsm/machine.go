@@ -57,7 +57,7 @@ type state struct {
 	version    uint64       // of the policies
 	forgotten  clock.Millis // when a policy was last forgotten, 0 if none was
 	cursor     uint32       // shard that the sweep visits next
-	token      uint64       // the newest fencing token of permits
+	token      uint64       // the newest fencing token of permits, or generation of a share
 	trials     uint64       // commands that were carried out, see Trial
 	alarms     []RaisedAlarm
 	policies   *table[policyState] // by name

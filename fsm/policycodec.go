@@ -142,11 +142,16 @@ func appendGuard(b []byte, c *concurrency.Config) []byte {
 	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(c.Smoothing))
 	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(c.Tolerance))
 	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(c.BackoffRatio))
-	return appendBool(b, c.PerKey)
+	if b = appendBool(b, c.PerKey); c.MaxLimit == 0 {
+		return b // the policy does not limit concurrency
+	}
+	b = appendNumbers(b, c.Heartbeat, c.Recalibration.Every)
+	b = appendNumbers(b, c.Recalibration.Limit, c.Recalibration.Samples)
+	return appendBool(appendString(b, string(c.Aggregate)), c.LocalOnly)
 }
 
 func (r *reader) guard() concurrency.Config {
-	return concurrency.Config{
+	c := concurrency.Config{
 		MinLimit:     r.int(),
 		MaxLimit:     r.int(),
 		InitialLimit: r.int(),
@@ -157,4 +162,10 @@ func (r *reader) guard() concurrency.Config {
 		BackoffRatio: math.Float64frombits(r.u64()),
 		PerKey:       r.bool(),
 	}
+	if c.MaxLimit != 0 {
+		c.Heartbeat = r.millis()
+		c.Recalibration = concurrency.Recalibration{Every: r.millis(), Limit: r.int(), Samples: r.int()}
+		c.Aggregate, c.LocalOnly = concurrency.Aggregate(r.string(maxWord)), r.bool()
+	}
+	return c
 }

@@ -212,8 +212,8 @@ func (m *Machine) checkPolicy(name string, p *policyState) error {
 	if g := p.guard; g != nil && g.retired && g.unused() {
 		return fmt.Errorf("policy %q keeps a guard without slots and tickets", name)
 	}
-	if g := p.guard; g != nil && !g.retired && (g.limiter.Ceiling() < int64(p.Guard.MinLimit) || g.limiter.Ceiling() > int64(p.Guard.MaxLimit)) {
-		return fmt.Errorf("policy %q: limit %d is outside [%d, %d]", name, g.limiter.Ceiling(), p.Guard.MinLimit, p.Guard.MaxLimit)
+	if g := p.guard; g != nil && !g.retired && (g.limiter.Estimate() < int64(p.Guard.MinLimit) || g.limiter.Estimate() > int64(p.Guard.MaxLimit)) {
+		return fmt.Errorf("policy %q: limit %d is outside [%d, %d]", name, g.limiter.Estimate(), p.Guard.MinLimit, p.Guard.MaxLimit)
 	}
 	if err := m.prepare(&policyState{Policy: p.Policy}); err != nil {
 		return fmt.Errorf("policy %q: %w", name, err)

@@ -270,7 +270,7 @@ type dumbSlot struct {
 }
 
 func (g *dumbGuard) free(i int, now clock.Millis, dropped bool) {
-	g.limiter.Observe(now-g.slots[i].start, g.slots[i].at, dropped)
+	g.limiter.Observe(now, now-g.slots[i].start, g.slots[i].at, dropped)
 	g.slots = slices.Delete(g.slots, i, i+1)
 }
 

@@ -93,7 +93,7 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"an impossible guard", func(m *Machine) { policyOf(m, "guard").Guard.MinLimit = 0 }, "minLimit"},
 		{"an estimate out of range", func(m *Machine) { policyOf(m, "guard").Guard.MinLimit, policyOf(m, "guard").Guard.InitialLimit = 9, 9 }, "is outside"},
 		{"states miscounted", func(m *Machine) { policyOf(m, "rate").Counters.states = 9 }, "counts 9 states and has 2"},
-		{"slots miscounted", func(m *Machine) { policyOf(m, "guard").guard.inflight-- }, "counts 2 slots and tickets, and has 3"},
+		{"slots miscounted", func(m *Machine) { policyOf(m, "guard").guard.inflight-- }, "counts 2 slots, tickets and ceilings, and has 3"},
 		{"a cell of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
 			c := &cell{*cellOf(m), p.states}

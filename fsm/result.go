@@ -41,6 +41,7 @@ type Result struct {
 	Err     error           // why the whole command was refused
 	Session escrow.HolderID // Exchange
 	Answers []Answer        // Exchange: one for each ask
+	Shares  []UseAnswer     // Exchange: one for each use
 	Version uint64          // Policies: the version now in force
 
 	Decisions []strategy.Decision // Check: one for each key. Debit: one
@@ -67,6 +68,9 @@ type Answer struct {
 	Retry   clock.Millis   // ms after which to ask again; 0 if need was met
 	Outlook escrow.Outlook // what all edges expect
 	Tier    *policy.Tier   // of a policy that says how edges learn the sizes of their batches, else nil; read only
+	// Part is that of a tenant by its weight, or what it has if that is more. Headroom is what can still be
+	// granted of it. Both are 0 unless the policy is Fair.
+	Part, Headroom escrow.Credits
 }
 
 // An Outcome is the result of one log entry.
@@ -80,6 +84,7 @@ type Outcome struct {
 	Stepped         bool
 	DigestDue       bool
 	AlarmsChanged   bool
-	Audited         bool // there is a new audit record
-	Served          bool // a ticket got its permits
+	Audited         bool   // there is a new audit record
+	Served          bool   // a ticket got its permits
+	Pushes          []Push // shares that changed, oldest first
 }

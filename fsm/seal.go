@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -15,7 +16,7 @@ import (
 //
 //   - Budgets that count in windows are sealed until the window of the recovery has ended,
 //     and until all leases have. That is at most the longest lease of the policy.
-//   - Slots are sealed for SlotTTL, and for MaxTicketTTL where Acquire gives out permits, too.
+//   - Slots are sealed for SlotTTL, and for MaxTicketTTL where there are permits and shares, too.
 //   - Rates without windows have no holders. They begin as if all of them had been used up
 //     at the recovery, see worn.
 //
@@ -32,7 +33,7 @@ func (m *Machine) reseal(p *policyState) {
 	c := &p.Counters
 	c.keys, c.states, c.capacity, c.out, c.used = 0, 0, sum{}, sum{}, sum{}
 	if p.guard != nil {
-		if p.guard.inflight, p.guard.tickets = 0, 0; p.guard.retired {
+		if p.guard.inflight, p.guard.tickets, p.guard.ceilings = 0, 0, 0; p.guard.retired {
 			m.dropGuard(p)
 		}
 	}
@@ -93,7 +94,7 @@ func (m *Machine) unused(p *policyState, longest clock.Millis) clock.Millis {
 	if p.Kind == policy.Guarded {
 		longest := SlotTTL
 		if p.Serves(policy.Acquire) {
-			longest = MaxTicketTTL
+			longest = max(MaxTicketTTL, concurrency.MaxShareTTL)
 		}
 		until = max(until, r.Began+longest+clock.Resolution)
 	}

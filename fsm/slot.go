@@ -21,7 +21,7 @@ const maxSlots = 1_000_000
 type heldSlot struct {
 	nonce     [16]byte     // random part of the lease id
 	guard     uint32       // id
-	atAcquire int64        // slots of the guard when it was taken, itself included
+	atAcquire int64        // requests in flight when it was taken, itself included
 	start     clock.Millis // when it was taken
 	end       clock.Millis // when it is reclaimed
 }

@@ -18,7 +18,7 @@ const (
 // longer be spent, later windows begin after it, and an edge whose session was
 // removed is told so.
 func (m *Machine) sweep() {
-	var list [10]engine
+	var list [1 + len(engines)]engine
 	busy := append(list[:0], &sessionTable)
 	for _, e := range engines { // of most there are no records
 		if e.len(&m.state) > 0 {

@@ -114,11 +114,16 @@ func (m *Machine) removeTicket(id TicketID, t *ticket) {
 
 // fits returns an error if a policy can never give so many permits of a key.
 func (c *Acquire) fits(p *policyState) error {
-	switch {
-	case c.Key != "" && !p.Guard.PerKey:
-		return fieldError("key", shown(c.Key), "none: the policy has one limit for all keys, unless it says perKey: true")
-	case c.N > int64(p.Guard.MinLimit):
+	if c.N > int64(p.Guard.MinLimit) {
 		return fieldError("n", c.N, "at most %d, the minLimit of the policy", p.Guard.MinLimit)
+	}
+	return p.takesKey(c.Key)
+}
+
+// takesKey returns an error if a policy has no concurrency limit for that key.
+func (p *policyState) takesKey(key string) error {
+	if key != "" && !p.Guard.PerKey {
+		return fieldError("key", shown(key), "none: the policy has one limit for all keys, unless it says perKey: true")
 	}
 	return nil
 }
@@ -142,7 +147,7 @@ func (m *Machine) acquire(c Acquire) Result {
 	case t != nil && (t.guard != p.guard.id || t.key != c.Key || t.n != c.N):
 		return Result{Err: fmt.Errorf("ticket: %w", ErrOtherRequest)}
 	case t == nil && !c.Wait && !m.available(p, c.Key, c.N):
-		p.Counters.refused++
+		m.refuseSlots(p, c.Key, c.N)
 		return Result{Own: Own{Permit: m.permit(c.Key, p.guard.id, nil)}}
 	case t == nil && m.tickets.len >= maxTickets:
 		return Result{Err: fmt.Errorf("ticket: %d callers hold permits or wait, the maximum: %w", maxTickets, ErrExhausted)}

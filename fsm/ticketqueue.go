@@ -2,19 +2,19 @@ package fsm
 
 import (
 	"cmp"
-	"container/heap"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency/share"
 )
 
 // queues are made from the tickets: who is next, and which tickets end next.
 type queues struct {
 	gates map[uint32]*gate // by the id of the guard
-	ends  ticketEnds
+	ends  agenda[ticketEnd]
 }
 
 // A gate has the tickets of one guard.
@@ -28,6 +28,15 @@ type line struct {
 	held   int64    // permits
 	newest TicketID // that got permits last
 	queue  []turn   // tickets that wait, the next one first
+	wanted int64    // permits for which they wait
+}
+
+// waiting returns for how many permits the next ticket waits, and all tickets do. l may be nil.
+func (l *line) waiting() (next, all int64) {
+	if l == nil || len(l.queue) == 0 {
+		return 0, 0
+	}
+	return l.queue[0].n, l.wanted
 }
 
 type turn struct {
@@ -75,6 +84,7 @@ func (q *queues) enter(id TicketID, t *ticket) {
 	}
 	i, _ := l.find(t.place)
 	l.queue = slices.Insert(l.queue, i, turn{t.place, id, t.n})
+	l.wanted += t.n
 }
 
 // leave removes a ticket.
@@ -85,6 +95,7 @@ func (q *queues) leave(t *ticket) {
 		g.held, l.held = g.held-t.n, l.held-t.n
 	} else if i, ok := l.find(t.place); ok {
 		l.queue = slices.Delete(l.queue, i, i+1)
+		l.wanted -= t.n
 	}
 	if l.held == 0 && len(l.queue) == 0 {
 		delete(g.lines, t.key)
@@ -100,19 +111,25 @@ func (m *Machine) available(p *policyState, key string, n int64) bool {
 	return (l == nil || len(l.queue) == 0) && n <= m.vacant(p, key)
 }
 
-// vacant returns how many permits of a key nobody has. Slots and tickets draw on one ceiling.
-func (m *Machine) vacant(p *policyState, key string) int64 {
-	if p.sealed(nil, m.now) && !p.ledger { // with windows the charge denies it
-		return 0
+// vacant returns how many permits of a key nobody has. Slots, tickets and shares draw on one limit.
+func (m *Machine) vacant(p *policyState, key string) (n int64) {
+	c := m.ceilingOf(p, key)
+	if c == nil {
+		return m.limitOf(p, nil) - m.taken(p, key)
 	}
-	taken := m.queues.held(p.guard.id)
-	if p.Guard.PerKey {
-		taken = 0
-		if l := m.queues.line(p.guard.id, key); l != nil {
-			taken = l.held
-		}
+	m.turn(c, func(t *share.Turn) { n = c.Room(t) })
+	return n
+}
+
+// taken returns how many slots and permits count against the limit of a key.
+func (m *Machine) taken(p *policyState, key string) int64 {
+	if !p.Guard.PerKey {
+		return p.guard.inflight + m.queues.held(p.guard.id)
 	}
-	return p.guard.limiter.Ceiling() - p.guard.inflight - taken
+	if l := m.queues.line(p.guard.id, key); l != nil {
+		return p.guard.inflight + l.held
+	}
+	return p.guard.inflight
 }
 
 // serve gives permits to those who wait for a key, in their order. One for whom there are too
@@ -130,6 +147,7 @@ func (m *Machine) serve(p *policyState, key string) {
 		l = m.queues.line(p.guard.id, key) // NB: it may be a new one
 		m.out.Served = true
 	}
+	m.ceilingOf(p, key) // which gives edges what is free now
 }
 
 // serveNext is serve after a ticket or a slot of a guard is gone, which may be gone, too.
@@ -166,58 +184,38 @@ func (m *Machine) dismiss(guard uint32) {
 	}
 }
 
-// A ticketEnd says when to look whether a ticket has ended. That may be earlier than its end,
-// since a renewal leaves it where it is.
+// A ticketEnd names a ticket in the agenda. Each ticket has one.
 type ticketEnd struct {
-	at    clock.Millis
 	place uint64
 	id    TicketID
 }
 
-// ticketEnds are a heap, the earliest one first. Each ticket has one.
-type ticketEnds []ticketEnd
-
-func (h ticketEnds) Len() int           { return len(h) }
-func (h ticketEnds) Less(i, j int) bool { return h[i].compare(h[j]) < 0 }
-func (h ticketEnds) Swap(i, j int)      { h[i], h[j] = h[j], h[i] }
-func (h *ticketEnds) Push(x any)        { *h = append(*h, x.(ticketEnd)) }
-
-// Pop implements heap.Interface.
-func (h *ticketEnds) Pop() any {
-	last := len(*h) - 1
-	e := (*h)[last]
-	*h = (*h)[:last]
-	return e
-}
-
-func (e ticketEnd) compare(f ticketEnd) int {
-	return cmp.Or(cmp.Compare(e.at, f.at), cmp.Compare(e.place, f.place))
-}
-
 func (q *queues) endsAt(id TicketID, place uint64, at clock.Millis) {
-	heap.Push(&q.ends, ticketEnd{at, place, id})
+	q.ends.add(at, ticketEnd{place, id})
 }
 
 // endTickets drops the tickets that were not renewed. It runs before the commands of an entry,
 // so that none of them can renew one that has ended. The order depends on the tickets alone.
 func (m *Machine) endTickets() {
 	q := &m.queues
-	var due []ticketEnd
-	for len(q.ends) > 0 && q.ends[0].at <= m.now {
-		e := heap.Pop(&q.ends).(ticketEnd)
+	var due []item[ticketEnd]
+	for q.ends.due(m.now) {
+		e := q.ends.next().what
 		switch t := m.tickets.get(e.id[:]); {
 		case t == nil || t.place != e.place:
 		case t.end > m.now:
 			q.endsAt(e.id, e.place, t.end)
 		default:
-			due = append(due, ticketEnd{t.end, e.place, e.id})
+			due = append(due, item[ticketEnd]{t.end, e})
 		}
 	}
-	slices.SortFunc(due, ticketEnd.compare)
+	slices.SortFunc(due, func(a, b item[ticketEnd]) int {
+		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.what.place, b.what.place))
+	})
 	ended := make([]ticket, len(due))
 	for i, e := range due {
-		ended[i] = *m.tickets.get(e.id[:])
-		m.removeTicket(e.id, &ended[i])
+		ended[i] = *m.tickets.get(e.what.id[:])
+		m.removeTicket(e.what.id, &ended[i])
 	}
 	for _, t := range ended { // NB: when all are gone, so that none of them is served
 		m.serveNext(t.guard, t.key)
@@ -236,9 +234,8 @@ func (m *Machine) queueTickets() {
 		if by := m.tickets.get(before[:]); by != nil && by.token > t.token {
 			m.queues.line(t.guard, t.key).newest = before
 		}
-		m.queues.ends = append(m.queues.ends, ticketEnd{t.end, t.place, id})
+		m.queues.endsAt(id, t.place, t.end)
 	}
-	heap.Init(&m.queues.ends)
 }
 
 // checkQueues checks the queues, and that no line is held up by itself.
@@ -257,7 +254,7 @@ func (m *Machine) checkQueues() error {
 			continue
 		}
 		for key, l := range g.lines { // any order: likewise
-			if x := h.lines[key]; x == nil || x.held != l.held || !slices.Equal(x.queue, l.queue) {
+			if x := h.lines[key]; x == nil || x.held != l.held || x.wanted != l.wanted || !slices.Equal(x.queue, l.queue) {
 				errs = append(errs, fmt.Errorf("the queue of %q is %+v, its tickets make %+v", key, x, l))
 			}
 		}

@@ -55,7 +55,7 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 				m.showShared(p, &s)
 			}
 			if p.guard != nil && !p.guard.retired {
-				s.Guard = m.guardStatus(p.guard)
+				s.Guard = m.guardStatus(p)
 			}
 			all = append(all, s)
 		}

@@ -126,12 +126,13 @@ type Shares struct {
 
 // A TenantShare is what one tenant has.
 type TenantShare struct {
-	Tenant     string  `json:"tenant"`
-	Weight     float64 `json:"weight"`
-	Used       int64   `json:"used"`
-	Guaranteed int64   `json:"guaranteed"`
-	Borrowed   int64   `json:"borrowed"` // used beyond what was guaranteed
-	Refused    int64   `json:"refused"`  // requests that were denied
+	Tenant           string  `json:"tenant"`
+	Weight           float64 `json:"weight"`
+	Used             int64   `json:"used"`
+	Guaranteed       int64   `json:"guaranteed"`
+	Borrowed         int64   `json:"borrowed"`         // used beyond what was guaranteed
+	Refused          int64   `json:"refused"`          // requests that were denied
+	RefusedForOthers int64   `json:"refusedForOthers"` // of these, because others had less
 }
 
 // A RecentDenial is a Denial in the JSON of the contract.

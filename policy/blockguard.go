@@ -2,13 +2,20 @@ package policy
 
 import (
 	"fmt"
+	"math"
 	"strconv"
 
 	"github.com/tkcoord/tkcoord/concurrency"
 )
 
+const (
+	distributed           = "distributedConcurrency"
+	failClosed, localOnly = "fail-closed", "local-only"
+	defaultProbeSamples   = 5
+)
+
 var guardBlock = block{
-	names: []string{"concurrency", "distributedConcurrency"},
+	names: []string{"concurrency", distributed},
 	read: func(m section, p *Policy, name string) string {
 		what := "concurrency without a strategy"
 		if m.find("strategy") != nil {
@@ -20,6 +27,9 @@ var guardBlock = block{
 	write: func(w *writer, p *Policy) {
 		c, d := p.Guard, concurrency.DefaultConfig()
 		w.block = "concurrency"
+		if c.Aggregate != "" {
+			w.block = distributed
+		}
 		w.intOr("minLimit", int64(c.MinLimit), int64(d.MinLimit))
 		w.intOr("maxLimit", int64(c.MaxLimit), int64(d.MaxLimit))
 		w.intOr("initialLimit", int64(c.InitialLimit), int64(c.MinLimit))
@@ -29,6 +39,20 @@ var guardBlock = block{
 		w.numberOr("tolerance", c.Tolerance, d.Tolerance)
 		w.numberOr("backoffRatio", c.BackoffRatio, d.BackoffRatio)
 		w.word("perKey", strconv.FormatBool(c.PerKey), "false")
+		w.intOr("heartbeatMs", int64(c.Heartbeat), int64(d.Heartbeat))
+		if r := c.Recalibration; r.Every > 0 {
+			w.int("probeEveryMs", int64(r.Every))
+			w.intOr("probeLimit", int64(r.Limit), int64(c.MinLimit))
+			w.intOr("probeSamples", int64(r.Samples), defaultProbeSamples)
+		}
+		if c.Aggregate != "" {
+			outage := failClosed
+			if c.LocalOnly {
+				outage = localOnly
+			}
+			w.word("aggregate", string(c.Aggregate), string(concurrency.Median))
+			w.word("onCoordinatorOutage", outage, failClosed)
+		}
 	},
 	strategy: func(p *Policy) error {
 		if p.Strategy == "" {
@@ -50,7 +74,10 @@ var guardBlock = block{
 	},
 }
 
-var guardKeys = []string{"minLimit", "maxLimit", "initialLimit", "algorithm", "rttWindow", "smoothing", "tolerance", "backoffRatio", "perKey"}
+var guardKeys = []string{
+	"minLimit", "maxLimit", "initialLimit", "algorithm", "rttWindow", "smoothing", "tolerance", "backoffRatio", "perKey",
+	"heartbeatMs", "probeEveryMs", "probeLimit", "probeSamples",
+}
 
 // guard reads concurrency or distributedConcurrency.
 func (b section) guard(p *Policy, name string) {
@@ -69,6 +96,14 @@ func (b section) guard(p *Policy, name string) {
 	c.Tolerance = b.number("tolerance", oneOrMore, c.Tolerance)
 	c.BackoffRatio = b.number("backoffRatio", halfToBelow, c.BackoffRatio)
 	c.PerKey = b.boolean("perKey")
+	c.Heartbeat = b.heartbeat(c.Heartbeat)
+	if every := b.whole("probeEveryMs", 0, int64(concurrency.MaxProbeEvery), 0); every > 0 {
+		c.Recalibration = concurrency.Recalibration{
+			Every:   concurrency.Millis(every),
+			Limit:   int(b.whole("probeLimit", int64(c.MinLimit), int64(c.MaxLimit), int64(c.MinLimit))),
+			Samples: int(b.whole("probeSamples", 1, concurrency.MaxRTTWindow, defaultProbeSamples)),
+		}
+	}
 	switch {
 	case c.MaxLimit < c.MinLimit:
 		b.refuse(b.line, b.at, "maxLimit: got %d: must be at least minLimit, which is %d", c.MaxLimit, c.MinLimit)
@@ -76,19 +111,27 @@ func (b section) guard(p *Policy, name string) {
 		b.refuse(b.line, b.at, "initialLimit: got %d: must be from minLimit (%d) to maxLimit (%d)", c.InitialLimit, c.MinLimit, c.MaxLimit)
 	case c.PerKey && c.MinLimit != c.MaxLimit:
 		b.refuse(b.line, b.at, "perKey: minLimit (%d) and maxLimit (%d) must be equal: the limit of a key is fixed", c.MinLimit, c.MaxLimit)
+	case c.Recalibration.Every > 0 && !c.Adaptive():
+		b.refuse(b.line, b.at, "probeEveryMs: minLimit and maxLimit are both %d: a fixed limit measures nothing", c.MinLimit)
+	}
+	known := guardKeys
+	if name == distributed {
+		aggregate, _ := b.choice("aggregate", string(concurrency.Median), "got", []string{string(concurrency.Median), string(concurrency.Minimum)})
+		outage, _ := b.choice("onCoordinatorOutage", failClosed, "got", []string{failClosed, localOnly})
+		c.Aggregate, c.LocalOnly = concurrency.Aggregate(aggregate), outage == localOnly
+		b.find("prefix") // of the keys in a store; each policy has its own limit under any
+		known = append([]string{"aggregate", "onCoordinatorOutage", "prefix"}, guardKeys...)
 	}
 	p.Guard = c
-	if name == "distributedConcurrency" {
-		b.later("read as concurrency, which the whole cluster counts here: its limit holds for all nodes together, and none of them has a part of its own")
-		for _, key := range []string{"aggregate", "prefix", "heartbeatMs", "onCoordinatorOutage"} {
-			b.find(key)
-		}
-	}
-	b.rest(name, guardKeys)
+	b.rest(name, known)
 }
 
-// later warns about a block that later versions serve in full. It is a warning in files of
-// every version: what is read never admits more than the file says.
-func (m section) later(message string) {
-	m.warnings.add(m.file, m.line, m.at, "%s", message)
+// heartbeat reads heartbeatMs. The contract takes any, so one that is out of range only gives a warning.
+func (b section) heartbeat(otherwise concurrency.Millis) concurrency.Millis {
+	given := concurrency.Millis(b.whole("heartbeatMs", 1, math.MaxInt32, int64(otherwise)))
+	taken := min(max(given, concurrency.MinHeartbeat), concurrency.MaxHeartbeat)
+	if taken != given {
+		b.warnings.add(b.file, b.line, b.at, "heartbeatMs: got %d, which is read as %d: edges report every %d to %d ms", given, taken, concurrency.MinHeartbeat, concurrency.MaxHeartbeat)
+	}
+	return taken
 }

@@ -41,7 +41,7 @@ func TestDocs(t *testing.T) {
 		t.Errorf("found %d examples", examples)
 	}
 	for _, word := range slices.Concat([]string{"plain", "twoTier", "federated", "meter", "guarded", "fair"}, strategies, policyKeys, blocks, tierKeys, guardKeys) {
-		other := slices.Contains([]string{"windowMs", "periodMs", "prefix", "federatedFairEscrow", "distributedConcurrency"}, word) // Format writes the others of these
+		other := slices.Contains([]string{"windowMs", "periodMs", "prefix", "federatedFairEscrow"}, word) // Format writes the others of these
 		if !used[word] && !other {
 			t.Errorf("no example has %s", word)
 		}

@@ -20,7 +20,7 @@ const (
 	noteBatch     = "nodes ask for batches of the new size from now on"
 	noteMeter     = "the block has another name and the same meaning: nothing else changes"
 	noteGuard     = "the new bounds hold at once: nobody loses a slot, and the estimate moves into the bounds"
-	noteUnguarded = "slots that are held end within two seconds, and permits within thirty, since they cannot be renewed any more"
+	noteUnguarded = "slots that are held end within two seconds, permits and shares within thirty, since they cannot be renewed any more"
 	noteNoRate    = "from now on only concurrency is limited"
 	noteRate      = "until now only concurrency was limited: every key begins with nothing used"
 	noteWeights   = "new weights hold from the next request of each tenant on; what it has used still counts"

@@ -13,7 +13,7 @@ const (
 	Reserve                   // give credits away for the rest of a window
 	Debit                     // count tokens that were spent already
 	Admit                     // take a slot, which Heartbeat keeps and Release gives back
-	Acquire                   // wait for permits, and hold them
+	Acquire                   // wait for permits and hold them, or hold a share of the limit
 )
 
 var operationNames = [...]string{

@@ -47,8 +47,6 @@ type File struct {
 //   - maxKeys bounds the keys of every policy, not only of meters, and refuses keys
 //     beyond it instead of forgetting others. Its default is DefaultMaxKeys.
 //   - capture and replay have no effect, and give a warning in both versions.
-//   - fairEscrow and federatedFairEscrow are one budget without shares, and
-//     distributedConcurrency is concurrency. They give a warning in both versions.
 func Parse(name string, data []byte) (File, error) { return parse(name, data, false) }
 
 // ParseStrict is Parse, but what gives a warning in version 1 is a problem

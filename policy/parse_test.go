@@ -196,7 +196,7 @@ func TestParseValues(t *testing.T) {
 		{"the keys of a meter", `maxKeys: 5, tokenBudget: {budget: 7.5, windowMs: 1000, maxKeys: 9}`,
 			Policy{Name: "a", Kind: Meter, Meter: TokenBudget, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 9}},
 		{"the estimate starts at minLimit", `concurrency: {minLimit: 7}`, Policy{Name: "a", Kind: Guarded, MaxKeys: DefaultMaxKeys, Guard: concurrency.Config{
-			MinLimit: 7, MaxLimit: 512, InitialLimit: 7, Algorithm: concurrency.Gradient2, RTTWindow: 100, Smoothing: 0.2, Tolerance: 2, BackoffRatio: 0.9,
+			MinLimit: 7, MaxLimit: 512, InitialLimit: 7, Algorithm: concurrency.Gradient2, RTTWindow: 100, Smoothing: 0.2, Tolerance: 2, BackoffRatio: 0.9, Heartbeat: 1000,
 		}}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

@@ -42,9 +42,10 @@ type Replica struct {
 
 	firstAudit atomic.Uint64 // see FirstAudit
 
-	applied appliedIndex
-	hashing sync.WaitGroup
-	closing chan struct{} // closed when the node closes, see pause
+	mailboxes mailboxes
+	applied   appliedIndex
+	hashing   sync.WaitGroup
+	closing   chan struct{} // closed when the node closes, see pause
 }
 
 // A Notice is what seldom changes in the state. It is for reading only.
@@ -137,6 +138,9 @@ func (r *Replica) announce(out fsm.Outcome) {
 	}
 	if out.DigestDue {
 		r.startDigest()
+	}
+	if len(out.Pushes) > 0 {
+		r.mailboxes.deliver(out.Pushes)
 	}
 	if out.Served {
 		r.wakeServed()

@@ -1593,6 +1593,12 @@ type Guard struct {
 	Tolerance     float64                `protobuf:"fixed64,7,opt,name=tolerance,proto3" json:"tolerance,omitempty"`
 	BackoffRatio  float64                `protobuf:"fixed64,8,opt,name=backoff_ratio,json=backoffRatio,proto3" json:"backoff_ratio,omitempty"`
 	PerKey        bool                   `protobuf:"varint,9,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"` // each key has a limit of its own
+	HeartbeatMs   int64                  `protobuf:"varint,10,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	ProbeEveryMs  int64                  `protobuf:"varint,11,opt,name=probe_every_ms,json=probeEveryMs,proto3" json:"probe_every_ms,omitempty"` // 0: never; then the next two are 0 as well
+	ProbeLimit    int64                  `protobuf:"varint,12,opt,name=probe_limit,json=probeLimit,proto3" json:"probe_limit,omitempty"`
+	ProbeSamples  int64                  `protobuf:"varint,13,opt,name=probe_samples,json=probeSamples,proto3" json:"probe_samples,omitempty"`
+	Aggregate     string                 `protobuf:"bytes,14,opt,name=aggregate,proto3" json:"aggregate,omitempty"` // median, min; empty if the cluster has the estimate
+	LocalOnly     bool                   `protobuf:"varint,15,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1686,6 +1692,48 @@ func (x *Guard) GetBackoffRatio() float64 {
 func (x *Guard) GetPerKey() bool {
 	if x != nil {
 		return x.PerKey
+	}
+	return false
+}
+
+func (x *Guard) GetHeartbeatMs() int64 {
+	if x != nil {
+		return x.HeartbeatMs
+	}
+	return 0
+}
+
+func (x *Guard) GetProbeEveryMs() int64 {
+	if x != nil {
+		return x.ProbeEveryMs
+	}
+	return 0
+}
+
+func (x *Guard) GetProbeLimit() int64 {
+	if x != nil {
+		return x.ProbeLimit
+	}
+	return 0
+}
+
+func (x *Guard) GetProbeSamples() int64 {
+	if x != nil {
+		return x.ProbeSamples
+	}
+	return 0
+}
+
+func (x *Guard) GetAggregate() string {
+	if x != nil {
+		return x.Aggregate
+	}
+	return ""
+}
+
+func (x *Guard) GetLocalOnly() bool {
+	if x != nil {
+		return x.LocalOnly
 	}
 	return false
 }
@@ -1992,6 +2040,384 @@ func (x *Staleness) GetClockMs() int64 {
 	return 0
 }
 
+type GetOccupancyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`    // empty unless the policy has a limit for each key
+	Most          int32                  `protobuf:"varint,3,opt,name=most,proto3" json:"most,omitempty"` // edges in the answer, and tickets; 0: 100, at most 10000
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOccupancyRequest) Reset() {
+	*x = GetOccupancyRequest{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOccupancyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOccupancyRequest) ProtoMessage() {}
+
+func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOccupancyRequest.ProtoReflect.Descriptor instead.
+func (*GetOccupancyRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *GetOccupancyRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *GetOccupancyRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *GetOccupancyRequest) GetMost() int32 {
+	if x != nil {
+		return x.Most
+	}
+	return 0
+}
+
+// Amounts are requests in flight.
+type GetOccupancyResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ceiling       int64                  `protobuf:"varint,1,opt,name=ceiling,proto3" json:"ceiling,omitempty"` // the limit in force
+	Terms         *ShareTerms            `protobuf:"bytes,2,opt,name=terms,proto3" json:"terms,omitempty"`
+	PerKey        bool                   `protobuf:"varint,3,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"`
+	Slots         int64                  `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`              // of Admit
+	Permits       int64                  `protobuf:"varint,5,opt,name=permits,proto3" json:"permits,omitempty"`          // of Acquire
+	Shared        int64                  `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`            // that edges may have
+	InUse         int64                  `protobuf:"varint,7,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"` // of these, by the last reports
+	Recalled      int64                  `protobuf:"varint,8,opt,name=recalled,proto3" json:"recalled,omitempty"`        // of these, that edges were asked to give back
+	Waiting       int64                  `protobuf:"varint,9,opt,name=waiting,proto3" json:"waiting,omitempty"`          // at edges and in the queue
+	Fenced        int64                  `protobuf:"varint,10,opt,name=fenced,proto3" json:"fenced,omitempty"`           // how often a share of the policy ended because its edge was silent
+	Edges         int64                  `protobuf:"varint,11,opt,name=edges,proto3" json:"edges,omitempty"`
+	Shares        []*EdgeShare           `protobuf:"bytes,12,rep,name=shares,proto3" json:"shares,omitempty"` // the largest first
+	Tickets       int64                  `protobuf:"varint,13,opt,name=tickets,proto3" json:"tickets,omitempty"`
+	Queue         []*Ticket              `protobuf:"bytes,14,rep,name=queue,proto3" json:"queue,omitempty"` // the oldest first
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOccupancyResponse) Reset() {
+	*x = GetOccupancyResponse{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOccupancyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOccupancyResponse) ProtoMessage() {}
+
+func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOccupancyResponse.ProtoReflect.Descriptor instead.
+func (*GetOccupancyResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *GetOccupancyResponse) GetCeiling() int64 {
+	if x != nil {
+		return x.Ceiling
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetTerms() *ShareTerms {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
+}
+
+func (x *GetOccupancyResponse) GetPerKey() bool {
+	if x != nil {
+		return x.PerKey
+	}
+	return false
+}
+
+func (x *GetOccupancyResponse) GetSlots() int64 {
+	if x != nil {
+		return x.Slots
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetPermits() int64 {
+	if x != nil {
+		return x.Permits
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetShared() int64 {
+	if x != nil {
+		return x.Shared
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetInUse() int64 {
+	if x != nil {
+		return x.InUse
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetRecalled() int64 {
+	if x != nil {
+		return x.Recalled
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetWaiting() int64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetFenced() int64 {
+	if x != nil {
+		return x.Fenced
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetEdges() int64 {
+	if x != nil {
+		return x.Edges
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetShares() []*EdgeShare {
+	if x != nil {
+		return x.Shares
+	}
+	return nil
+}
+
+func (x *GetOccupancyResponse) GetTickets() int64 {
+	if x != nil {
+		return x.Tickets
+	}
+	return 0
+}
+
+func (x *GetOccupancyResponse) GetQueue() []*Ticket {
+	if x != nil {
+		return x.Queue
+	}
+	return nil
+}
+
+// The fields of an EdgeShare mean the same as in Use and Share.
+type EdgeShare struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Edge          string                 `protobuf:"bytes,1,opt,name=edge,proto3" json:"edge,omitempty"`
+	Share         int64                  `protobuf:"varint,2,opt,name=share,proto3" json:"share,omitempty"`
+	InUse         int64                  `protobuf:"varint,3,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
+	Want          int64                  `protobuf:"varint,4,opt,name=want,proto3" json:"want,omitempty"`
+	Recalled      int64                  `protobuf:"varint,5,opt,name=recalled,proto3" json:"recalled,omitempty"`
+	Waiting       int64                  `protobuf:"varint,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	Estimate      int64                  `protobuf:"varint,7,opt,name=estimate,proto3" json:"estimate,omitempty"`
+	Queues        bool                   `protobuf:"varint,8,opt,name=queues,proto3" json:"queues,omitempty"`
+	SilentMs      int64                  `protobuf:"varint,9,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"` // since its last report
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EdgeShare) Reset() {
+	*x = EdgeShare{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EdgeShare) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EdgeShare) ProtoMessage() {}
+
+func (x *EdgeShare) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EdgeShare.ProtoReflect.Descriptor instead.
+func (*EdgeShare) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *EdgeShare) GetEdge() string {
+	if x != nil {
+		return x.Edge
+	}
+	return ""
+}
+
+func (x *EdgeShare) GetShare() int64 {
+	if x != nil {
+		return x.Share
+	}
+	return 0
+}
+
+func (x *EdgeShare) GetInUse() int64 {
+	if x != nil {
+		return x.InUse
+	}
+	return 0
+}
+
+func (x *EdgeShare) GetWant() int64 {
+	if x != nil {
+		return x.Want
+	}
+	return 0
+}
+
+func (x *EdgeShare) GetRecalled() int64 {
+	if x != nil {
+		return x.Recalled
+	}
+	return 0
+}
+
+func (x *EdgeShare) GetWaiting() int64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *EdgeShare) GetEstimate() int64 {
+	if x != nil {
+		return x.Estimate
+	}
+	return 0
+}
+
+func (x *EdgeShare) GetQueues() bool {
+	if x != nil {
+		return x.Queues
+	}
+	return false
+}
+
+func (x *EdgeShare) GetSilentMs() int64 {
+	if x != nil {
+		return x.SilentMs
+	}
+	return 0
+}
+
+type Ticket struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Holder        string                 `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
+	N             int64                  `protobuf:"varint,2,opt,name=n,proto3" json:"n,omitempty"`
+	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"` // 0 while it waits
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Ticket) Reset() {
+	*x = Ticket{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Ticket) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Ticket) ProtoMessage() {}
+
+func (x *Ticket) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
+func (*Ticket) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *Ticket) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
+}
+
+func (x *Ticket) GetN() int64 {
+	if x != nil {
+		return x.N
+	}
+	return 0
+}
+
+func (x *Ticket) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
 type GetSharesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -2002,7 +2428,7 @@ type GetSharesRequest struct {
 
 func (x *GetSharesRequest) Reset() {
 	*x = GetSharesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2014,7 +2440,7 @@ func (x *GetSharesRequest) String() string {
 func (*GetSharesRequest) ProtoMessage() {}
 
 func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2027,7 +2453,7 @@ func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesRequest.ProtoReflect.Descriptor instead.
 func (*GetSharesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetSharesRequest) GetPolicy() string {
@@ -2055,14 +2481,14 @@ type GetSharesResponse struct {
 	HeldBack      int64                  `protobuf:"varint,6,opt,name=held_back,json=heldBack,proto3" json:"held_back,omitempty"` // for tenants that were there in the last windows and may still come
 	Tenants       int64                  `protobuf:"varint,7,opt,name=tenants,proto3" json:"tenants,omitempty"`                   // that have asked in the window
 	Expected      int64                  `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"`                 // that may still come
-	Shares        []*Share               `protobuf:"bytes,9,rep,name=shares,proto3" json:"shares,omitempty"`
+	Shares        []*TenantShare         `protobuf:"bytes,9,rep,name=shares,proto3" json:"shares,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetSharesResponse) Reset() {
 	*x = GetSharesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2074,7 +2500,7 @@ func (x *GetSharesResponse) String() string {
 func (*GetSharesResponse) ProtoMessage() {}
 
 func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2087,7 +2513,7 @@ func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesResponse.ProtoReflect.Descriptor instead.
 func (*GetSharesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetSharesResponse) GetClockMs() int64 {
@@ -2146,14 +2572,14 @@ func (x *GetSharesResponse) GetExpected() int64 {
 	return 0
 }
 
-func (x *GetSharesResponse) GetShares() []*Share {
+func (x *GetSharesResponse) GetShares() []*TenantShare {
 	if x != nil {
 		return x.Shares
 	}
 	return nil
 }
 
-type Share struct {
+type TenantShare struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Tenant     string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	Weight     uint32                 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`         // in thousandths
@@ -2169,21 +2595,21 @@ type Share struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Share) Reset() {
-	*x = Share{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+func (x *TenantShare) Reset() {
+	*x = TenantShare{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Share) String() string {
+func (x *TenantShare) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Share) ProtoMessage() {}
+func (*TenantShare) ProtoMessage() {}
 
-func (x *Share) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+func (x *TenantShare) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2194,61 +2620,61 @@ func (x *Share) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Share.ProtoReflect.Descriptor instead.
-func (*Share) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
+// Deprecated: Use TenantShare.ProtoReflect.Descriptor instead.
+func (*TenantShare) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
-func (x *Share) GetTenant() string {
+func (x *TenantShare) GetTenant() string {
 	if x != nil {
 		return x.Tenant
 	}
 	return ""
 }
 
-func (x *Share) GetWeight() uint32 {
+func (x *TenantShare) GetWeight() uint32 {
 	if x != nil {
 		return x.Weight
 	}
 	return 0
 }
 
-func (x *Share) GetGuaranteed() int64 {
+func (x *TenantShare) GetGuaranteed() int64 {
 	if x != nil {
 		return x.Guaranteed
 	}
 	return 0
 }
 
-func (x *Share) GetUsed() int64 {
+func (x *TenantShare) GetUsed() int64 {
 	if x != nil {
 		return x.Used
 	}
 	return 0
 }
 
-func (x *Share) GetOwed() int64 {
+func (x *TenantShare) GetOwed() int64 {
 	if x != nil {
 		return x.Owed
 	}
 	return 0
 }
 
-func (x *Share) GetRefused() int64 {
+func (x *TenantShare) GetRefused() int64 {
 	if x != nil {
 		return x.Refused
 	}
 	return 0
 }
 
-func (x *Share) GetRefusedAtEnd() int64 {
+func (x *TenantShare) GetRefusedAtEnd() int64 {
 	if x != nil {
 		return x.RefusedAtEnd
 	}
 	return 0
 }
 
-func (x *Share) GetExpected() bool {
+func (x *TenantShare) GetExpected() bool {
 	if x != nil {
 		return x.Expected
 	}
@@ -2263,7 +2689,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2275,7 +2701,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2288,7 +2714,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 type SaveSnapshotResponse struct {
@@ -2300,7 +2726,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2312,7 +2738,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2325,7 +2751,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -2347,7 +2773,7 @@ type ApplyPoliciesRequest struct {
 
 func (x *ApplyPoliciesRequest) Reset() {
 	*x = ApplyPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2359,7 +2785,7 @@ func (x *ApplyPoliciesRequest) String() string {
 func (*ApplyPoliciesRequest) ProtoMessage() {}
 
 func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2372,7 +2798,7 @@ func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ApplyPoliciesRequest) GetPut() []*Policy {
@@ -2405,7 +2831,7 @@ type ApplyPoliciesResponse struct {
 
 func (x *ApplyPoliciesResponse) Reset() {
 	*x = ApplyPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2417,7 +2843,7 @@ func (x *ApplyPoliciesResponse) String() string {
 func (*ApplyPoliciesResponse) ProtoMessage() {}
 
 func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2430,7 +2856,7 @@ func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ApplyPoliciesResponse) GetVersion() uint64 {
@@ -2449,7 +2875,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2461,7 +2887,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2474,7 +2900,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TransferLeadershipRequest) GetNodeId() string {
@@ -2493,7 +2919,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2505,7 +2931,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2518,7 +2944,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() *Leader {
@@ -2537,7 +2963,7 @@ type RemoveMemberRequest struct {
 
 func (x *RemoveMemberRequest) Reset() {
 	*x = RemoveMemberRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2549,7 +2975,7 @@ func (x *RemoveMemberRequest) String() string {
 func (*RemoveMemberRequest) ProtoMessage() {}
 
 func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2562,7 +2988,7 @@ func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
 func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RemoveMemberRequest) GetNodeId() string {
@@ -2580,7 +3006,7 @@ type RemoveMemberResponse struct {
 
 func (x *RemoveMemberResponse) Reset() {
 	*x = RemoveMemberResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2592,7 +3018,7 @@ func (x *RemoveMemberResponse) String() string {
 func (*RemoveMemberResponse) ProtoMessage() {}
 
 func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2605,7 +3031,7 @@ func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
 func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 type GetLevelRequest struct {
@@ -2616,7 +3042,7 @@ type GetLevelRequest struct {
 
 func (x *GetLevelRequest) Reset() {
 	*x = GetLevelRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2628,7 +3054,7 @@ func (x *GetLevelRequest) String() string {
 func (*GetLevelRequest) ProtoMessage() {}
 
 func (x *GetLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2641,7 +3067,7 @@ func (x *GetLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLevelRequest.ProtoReflect.Descriptor instead.
 func (*GetLevelRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 type GetLevelResponse struct {
@@ -2656,7 +3082,7 @@ type GetLevelResponse struct {
 
 func (x *GetLevelResponse) Reset() {
 	*x = GetLevelResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2668,7 +3094,7 @@ func (x *GetLevelResponse) String() string {
 func (*GetLevelResponse) ProtoMessage() {}
 
 func (x *GetLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2681,7 +3107,7 @@ func (x *GetLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLevelResponse.ProtoReflect.Descriptor instead.
 func (*GetLevelResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetLevelResponse) GetLevel() uint32 {
@@ -2717,7 +3143,7 @@ type VoterFormat struct {
 
 func (x *VoterFormat) Reset() {
 	*x = VoterFormat{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2729,7 +3155,7 @@ func (x *VoterFormat) String() string {
 func (*VoterFormat) ProtoMessage() {}
 
 func (x *VoterFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2742,7 +3168,7 @@ func (x *VoterFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterFormat.ProtoReflect.Descriptor instead.
 func (*VoterFormat) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *VoterFormat) GetNodeId() string {
@@ -2776,7 +3202,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +3214,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +3227,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RaiseLevelRequest) GetTo() uint32 {
@@ -2820,7 +3246,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2832,7 +3258,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2845,7 +3271,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RaiseLevelResponse) GetLevel() uint32 {
@@ -2863,7 +3289,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2875,7 +3301,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2888,7 +3314,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 type DigestResponse struct {
@@ -2902,7 +3328,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2914,7 +3340,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2927,7 +3353,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -2962,7 +3388,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2974,7 +3400,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2987,7 +3413,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -3019,7 +3445,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3031,7 +3457,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3044,7 +3470,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 type StatsResponse struct {
@@ -3065,7 +3491,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3077,7 +3503,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3090,7 +3516,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -3151,7 +3577,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3163,7 +3589,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3176,7 +3602,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -3195,7 +3621,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3207,7 +3633,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3220,7 +3646,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -3240,7 +3666,7 @@ type TakeDownRequest struct {
 
 func (x *TakeDownRequest) Reset() {
 	*x = TakeDownRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3252,7 +3678,7 @@ func (x *TakeDownRequest) String() string {
 func (*TakeDownRequest) ProtoMessage() {}
 
 func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3265,7 +3691,7 @@ func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeDownRequest.ProtoReflect.Descriptor instead.
 func (*TakeDownRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TakeDownRequest) GetNodeId() string {
@@ -3286,7 +3712,7 @@ type TakeDownResponse struct {
 
 func (x *TakeDownResponse) Reset() {
 	*x = TakeDownResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3298,7 +3724,7 @@ func (x *TakeDownResponse) String() string {
 func (*TakeDownResponse) ProtoMessage() {}
 
 func (x *TakeDownResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3311,7 +3737,7 @@ func (x *TakeDownResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeDownResponse.ProtoReflect.Descriptor instead.
 func (*TakeDownResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TakeDownResponse) GetSafe() bool {
@@ -3343,7 +3769,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3355,7 +3781,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3368,7 +3794,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -3418,7 +3844,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3430,7 +3856,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3443,7 +3869,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -3476,7 +3902,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3488,7 +3914,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3501,7 +3927,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -3554,7 +3980,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3566,7 +3992,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3579,7 +4005,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -3660,7 +4086,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3672,7 +4098,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3685,7 +4111,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -3838,7 +4264,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3850,7 +4276,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3863,7 +4289,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -3889,7 +4315,7 @@ type KeepAuditRequest struct {
 
 func (x *KeepAuditRequest) Reset() {
 	*x = KeepAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3901,7 +4327,7 @@ func (x *KeepAuditRequest) String() string {
 func (*KeepAuditRequest) ProtoMessage() {}
 
 func (x *KeepAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3914,7 +4340,7 @@ func (x *KeepAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepAuditRequest.ProtoReflect.Descriptor instead.
 func (*KeepAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *KeepAuditRequest) GetRecord() *AuditRecord {
@@ -3933,7 +4359,7 @@ type KeepAuditResponse struct {
 
 func (x *KeepAuditResponse) Reset() {
 	*x = KeepAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3945,7 +4371,7 @@ func (x *KeepAuditResponse) String() string {
 func (*KeepAuditResponse) ProtoMessage() {}
 
 func (x *KeepAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3958,7 +4384,7 @@ func (x *KeepAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepAuditResponse.ProtoReflect.Descriptor instead.
 func (*KeepAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *KeepAuditResponse) GetNumber() uint64 {
@@ -4121,7 +4547,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06sizing\x18\x06 \x01(\tR\x06sizing\x12\x1d\n" +
 	"\n" +
 	"order_cost\x18\a \x01(\x01R\torderCost\x12%\n" +
-	"\x0estrand_penalty\x18\b \x01(\x01R\rstrandPenalty\"\x9d\x02\n" +
+	"\x0estrand_penalty\x18\b \x01(\x01R\rstrandPenalty\"\xe9\x03\n" +
 	"\x05Guard\x12\x1b\n" +
 	"\tmin_limit\x18\x01 \x01(\x03R\bminLimit\x12\x1b\n" +
 	"\tmax_limit\x18\x02 \x01(\x03R\bmaxLimit\x12#\n" +
@@ -4132,7 +4558,16 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tsmoothing\x18\x06 \x01(\x01R\tsmoothing\x12\x1c\n" +
 	"\ttolerance\x18\a \x01(\x01R\ttolerance\x12#\n" +
 	"\rbackoff_ratio\x18\b \x01(\x01R\fbackoffRatio\x12\x17\n" +
-	"\aper_key\x18\t \x01(\bR\x06perKey\"\x9d\x01\n" +
+	"\aper_key\x18\t \x01(\bR\x06perKey\x12!\n" +
+	"\fheartbeat_ms\x18\n" +
+	" \x01(\x03R\vheartbeatMs\x12$\n" +
+	"\x0eprobe_every_ms\x18\v \x01(\x03R\fprobeEveryMs\x12\x1f\n" +
+	"\vprobe_limit\x18\f \x01(\x03R\n" +
+	"probeLimit\x12#\n" +
+	"\rprobe_samples\x18\r \x01(\x03R\fprobeSamples\x12\x1c\n" +
+	"\taggregate\x18\x0e \x01(\tR\taggregate\x12\x1d\n" +
+	"\n" +
+	"local_only\x18\x0f \x01(\bR\tlocalOnly\"\x9d\x01\n" +
 	"\aCadence\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1b\n" +
 	"\tperiod_ms\x18\x02 \x01(\x03R\bperiodMs\x12\x1b\n" +
@@ -4157,10 +4592,44 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tStaleness\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x19\n" +
-	"\bclock_ms\x18\x03 \x01(\x03R\aclockMs\">\n" +
+	"\bclock_ms\x18\x03 \x01(\x03R\aclockMs\"S\n" +
+	"\x13GetOccupancyRequest\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
+	"\x04most\x18\x03 \x01(\x05R\x04most\"\xad\x03\n" +
+	"\x14GetOccupancyResponse\x12\x18\n" +
+	"\aceiling\x18\x01 \x01(\x03R\aceiling\x12,\n" +
+	"\x05terms\x18\x02 \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\x12\x17\n" +
+	"\aper_key\x18\x03 \x01(\bR\x06perKey\x12\x14\n" +
+	"\x05slots\x18\x04 \x01(\x03R\x05slots\x12\x18\n" +
+	"\apermits\x18\x05 \x01(\x03R\apermits\x12\x16\n" +
+	"\x06shared\x18\x06 \x01(\x03R\x06shared\x12\x15\n" +
+	"\x06in_use\x18\a \x01(\x03R\x05inUse\x12\x1a\n" +
+	"\brecalled\x18\b \x01(\x03R\brecalled\x12\x18\n" +
+	"\awaiting\x18\t \x01(\x03R\awaiting\x12\x16\n" +
+	"\x06fenced\x18\n" +
+	" \x01(\x03R\x06fenced\x12\x14\n" +
+	"\x05edges\x18\v \x01(\x03R\x05edges\x12-\n" +
+	"\x06shares\x18\f \x03(\v2\x15.tkcoord.v1.EdgeShareR\x06shares\x12\x18\n" +
+	"\atickets\x18\r \x01(\x03R\atickets\x12(\n" +
+	"\x05queue\x18\x0e \x03(\v2\x12.tkcoord.v1.TicketR\x05queue\"\xe7\x01\n" +
+	"\tEdgeShare\x12\x12\n" +
+	"\x04edge\x18\x01 \x01(\tR\x04edge\x12\x14\n" +
+	"\x05share\x18\x02 \x01(\x03R\x05share\x12\x15\n" +
+	"\x06in_use\x18\x03 \x01(\x03R\x05inUse\x12\x12\n" +
+	"\x04want\x18\x04 \x01(\x03R\x04want\x12\x1a\n" +
+	"\brecalled\x18\x05 \x01(\x03R\brecalled\x12\x18\n" +
+	"\awaiting\x18\x06 \x01(\x03R\awaiting\x12\x1a\n" +
+	"\bestimate\x18\a \x01(\x03R\bestimate\x12\x16\n" +
+	"\x06queues\x18\b \x01(\bR\x06queues\x12\x1b\n" +
+	"\tsilent_ms\x18\t \x01(\x03R\bsilentMs\"D\n" +
+	"\x06Ticket\x12\x16\n" +
+	"\x06holder\x18\x01 \x01(\tR\x06holder\x12\f\n" +
+	"\x01n\x18\x02 \x01(\x03R\x01n\x12\x14\n" +
+	"\x05token\x18\x03 \x01(\x04R\x05token\">\n" +
 	"\x10GetSharesRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
-	"\x04most\x18\x02 \x01(\x05R\x04most\"\xa2\x02\n" +
+	"\x04most\x18\x02 \x01(\x05R\x04most\"\xa8\x02\n" +
 	"\x11GetSharesResponse\x12\x19\n" +
 	"\bclock_ms\x18\x01 \x01(\x03R\aclockMs\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -4169,9 +4638,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x04used\x18\x05 \x01(\x03R\x04used\x12\x1b\n" +
 	"\theld_back\x18\x06 \x01(\x03R\bheldBack\x12\x18\n" +
 	"\atenants\x18\a \x01(\x03R\atenants\x12\x1a\n" +
-	"\bexpected\x18\b \x01(\x03R\bexpected\x12)\n" +
-	"\x06shares\x18\t \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xdb\x01\n" +
-	"\x05Share\x12\x16\n" +
+	"\bexpected\x18\b \x01(\x03R\bexpected\x12/\n" +
+	"\x06shares\x18\t \x03(\v2\x17.tkcoord.v1.TenantShareR\x06shares\"\xe1\x01\n" +
+	"\vTenantShare\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\rR\x06weight\x12\x1e\n" +
 	"\n" +
@@ -4293,13 +4762,14 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x10KeepAuditRequest\x12/\n" +
 	"\x06record\x18\x01 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x06record\"+\n" +
 	"\x11KeepAuditResponse\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number2\xfb\a\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number2\xce\b\n" +
 	"\x05Admin\x12?\n" +
 	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12Q\n" +
 	"\fFoundCluster\x12\x1f.tkcoord.v1.FoundClusterRequest\x1a .tkcoord.v1.FoundClusterResponse\x12N\n" +
 	"\vGetPolicies\x12\x1e.tkcoord.v1.GetPoliciesRequest\x1a\x1f.tkcoord.v1.GetPoliciesResponse\x12T\n" +
 	"\rApplyPolicies\x12 .tkcoord.v1.ApplyPoliciesRequest\x1a!.tkcoord.v1.ApplyPoliciesResponse\x12H\n" +
-	"\tGetShares\x12\x1c.tkcoord.v1.GetSharesRequest\x1a\x1d.tkcoord.v1.GetSharesResponse\x12S\n" +
+	"\tGetShares\x12\x1c.tkcoord.v1.GetSharesRequest\x1a\x1d.tkcoord.v1.GetSharesResponse\x12Q\n" +
+	"\fGetOccupancy\x12\x1f.tkcoord.v1.GetOccupancyRequest\x1a .tkcoord.v1.GetOccupancyResponse\x12S\n" +
 	"\fSaveSnapshot\x12\x1f.tkcoord.v1.SaveSnapshotRequest\x1a .tkcoord.v1.SaveSnapshotResponse0\x01\x12c\n" +
 	"\x12TransferLeadership\x12%.tkcoord.v1.TransferLeadershipRequest\x1a&.tkcoord.v1.TransferLeadershipResponse\x12Q\n" +
 	"\fRemoveMember\x12\x1f.tkcoord.v1.RemoveMemberRequest\x1a .tkcoord.v1.RemoveMemberResponse\x12E\n" +
@@ -4330,7 +4800,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_admin_proto_rawDescData
 }
 
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*FoundClusterRequest)(nil),        // 0: tkcoord.v1.FoundClusterRequest
 	(*ClusterSettings)(nil),            // 1: tkcoord.v1.ClusterSettings
@@ -4355,47 +4825,52 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*PolicyStatus)(nil),               // 20: tkcoord.v1.PolicyStatus
 	(*PolicyCounters)(nil),             // 21: tkcoord.v1.PolicyCounters
 	(*Staleness)(nil),                  // 22: tkcoord.v1.Staleness
-	(*GetSharesRequest)(nil),           // 23: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),          // 24: tkcoord.v1.GetSharesResponse
-	(*Share)(nil),                      // 25: tkcoord.v1.Share
-	(*SaveSnapshotRequest)(nil),        // 26: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),       // 27: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),       // 28: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),      // 29: tkcoord.v1.ApplyPoliciesResponse
-	(*TransferLeadershipRequest)(nil),  // 30: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil), // 31: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),        // 32: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),       // 33: tkcoord.v1.RemoveMemberResponse
-	(*GetLevelRequest)(nil),            // 34: tkcoord.v1.GetLevelRequest
-	(*GetLevelResponse)(nil),           // 35: tkcoord.v1.GetLevelResponse
-	(*VoterFormat)(nil),                // 36: tkcoord.v1.VoterFormat
-	(*RaiseLevelRequest)(nil),          // 37: tkcoord.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),         // 38: tkcoord.v1.RaiseLevelResponse
-	(*DigestRequest)(nil),              // 39: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),             // 40: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                 // 41: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),               // 42: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),              // 43: tkcoord.v1.StatsResponse
-	(*StateDigestRequest)(nil),         // 44: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),        // 45: tkcoord.v1.StateDigestResponse
-	(*TakeDownRequest)(nil),            // 46: tkcoord.v1.TakeDownRequest
-	(*TakeDownResponse)(nil),           // 47: tkcoord.v1.TakeDownResponse
-	(*LeaderGoneRequest)(nil),          // 48: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),         // 49: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),            // 50: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),           // 51: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                // 52: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),               // 53: tkcoord.v1.PolicyChange
-	(*KeepAuditRequest)(nil),           // 54: tkcoord.v1.KeepAuditRequest
-	(*KeepAuditResponse)(nil),          // 55: tkcoord.v1.KeepAuditResponse
-	nil,                                // 56: tkcoord.v1.Sharing.WeightsEntry
-	(*Leader)(nil),                     // 57: tkcoord.v1.Leader
+	(*GetOccupancyRequest)(nil),        // 23: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),       // 24: tkcoord.v1.GetOccupancyResponse
+	(*EdgeShare)(nil),                  // 25: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                     // 26: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),           // 27: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),          // 28: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                // 29: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),        // 30: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),       // 31: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),       // 32: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),      // 33: tkcoord.v1.ApplyPoliciesResponse
+	(*TransferLeadershipRequest)(nil),  // 34: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil), // 35: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),        // 36: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),       // 37: tkcoord.v1.RemoveMemberResponse
+	(*GetLevelRequest)(nil),            // 38: tkcoord.v1.GetLevelRequest
+	(*GetLevelResponse)(nil),           // 39: tkcoord.v1.GetLevelResponse
+	(*VoterFormat)(nil),                // 40: tkcoord.v1.VoterFormat
+	(*RaiseLevelRequest)(nil),          // 41: tkcoord.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),         // 42: tkcoord.v1.RaiseLevelResponse
+	(*DigestRequest)(nil),              // 43: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),             // 44: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                 // 45: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),               // 46: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),              // 47: tkcoord.v1.StatsResponse
+	(*StateDigestRequest)(nil),         // 48: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),        // 49: tkcoord.v1.StateDigestResponse
+	(*TakeDownRequest)(nil),            // 50: tkcoord.v1.TakeDownRequest
+	(*TakeDownResponse)(nil),           // 51: tkcoord.v1.TakeDownResponse
+	(*LeaderGoneRequest)(nil),          // 52: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),         // 53: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),            // 54: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),           // 55: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                // 56: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),               // 57: tkcoord.v1.PolicyChange
+	(*KeepAuditRequest)(nil),           // 58: tkcoord.v1.KeepAuditRequest
+	(*KeepAuditResponse)(nil),          // 59: tkcoord.v1.KeepAuditResponse
+	nil,                                // 60: tkcoord.v1.Sharing.WeightsEntry
+	(*Leader)(nil),                     // 61: tkcoord.v1.Leader
+	(*ShareTerms)(nil),                 // 62: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	1,  // 0: tkcoord.v1.FoundClusterRequest.settings:type_name -> tkcoord.v1.ClusterSettings
 	14, // 1: tkcoord.v1.FoundClusterRequest.policies:type_name -> tkcoord.v1.Policy
 	5,  // 2: tkcoord.v1.PledgeResponse.sees:type_name -> tkcoord.v1.SeenNode
-	57, // 3: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	61, // 3: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	10, // 4: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	11, // 5: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
 	20, // 6: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
@@ -4405,62 +4880,67 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	17, // 10: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
 	18, // 11: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
 	15, // 12: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
-	56, // 13: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
+	60, // 13: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
 	14, // 14: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
 	21, // 15: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	25, // 16: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.Share
-	14, // 17: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	57, // 18: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	36, // 19: tkcoord.v1.GetLevelResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	41, // 20: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	52, // 21: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	53, // 22: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	14, // 23: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	14, // 24: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	52, // 25: tkcoord.v1.KeepAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	8,  // 26: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	0,  // 27: tkcoord.v1.Admin.FoundCluster:input_type -> tkcoord.v1.FoundClusterRequest
-	12, // 28: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	28, // 29: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	23, // 30: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	26, // 31: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	30, // 32: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	32, // 33: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	46, // 34: tkcoord.v1.Admin.TakeDown:input_type -> tkcoord.v1.TakeDownRequest
-	34, // 35: tkcoord.v1.Admin.GetLevel:input_type -> tkcoord.v1.GetLevelRequest
-	37, // 36: tkcoord.v1.Admin.RaiseLevel:input_type -> tkcoord.v1.RaiseLevelRequest
-	50, // 37: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	39, // 38: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	42, // 39: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	44, // 40: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	48, // 41: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	3,  // 42: tkcoord.v1.Node.Pledge:input_type -> tkcoord.v1.PledgeRequest
-	6,  // 43: tkcoord.v1.Node.Entrust:input_type -> tkcoord.v1.EntrustRequest
-	54, // 44: tkcoord.v1.Node.KeepAudit:input_type -> tkcoord.v1.KeepAuditRequest
-	9,  // 45: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	2,  // 46: tkcoord.v1.Admin.FoundCluster:output_type -> tkcoord.v1.FoundClusterResponse
-	13, // 47: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	29, // 48: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	24, // 49: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	27, // 50: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	31, // 51: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	33, // 52: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	47, // 53: tkcoord.v1.Admin.TakeDown:output_type -> tkcoord.v1.TakeDownResponse
-	35, // 54: tkcoord.v1.Admin.GetLevel:output_type -> tkcoord.v1.GetLevelResponse
-	38, // 55: tkcoord.v1.Admin.RaiseLevel:output_type -> tkcoord.v1.RaiseLevelResponse
-	51, // 56: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	40, // 57: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	43, // 58: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	45, // 59: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	49, // 60: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	4,  // 61: tkcoord.v1.Node.Pledge:output_type -> tkcoord.v1.PledgeResponse
-	7,  // 62: tkcoord.v1.Node.Entrust:output_type -> tkcoord.v1.EntrustResponse
-	55, // 63: tkcoord.v1.Node.KeepAudit:output_type -> tkcoord.v1.KeepAuditResponse
-	45, // [45:64] is the sub-list for method output_type
-	26, // [26:45] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	62, // 16: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	25, // 17: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	26, // 18: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	29, // 19: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	14, // 20: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	61, // 21: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	40, // 22: tkcoord.v1.GetLevelResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	45, // 23: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	56, // 24: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	57, // 25: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	14, // 26: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	14, // 27: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	56, // 28: tkcoord.v1.KeepAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	8,  // 29: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	0,  // 30: tkcoord.v1.Admin.FoundCluster:input_type -> tkcoord.v1.FoundClusterRequest
+	12, // 31: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	32, // 32: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	27, // 33: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	23, // 34: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	30, // 35: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	34, // 36: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	36, // 37: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	50, // 38: tkcoord.v1.Admin.TakeDown:input_type -> tkcoord.v1.TakeDownRequest
+	38, // 39: tkcoord.v1.Admin.GetLevel:input_type -> tkcoord.v1.GetLevelRequest
+	41, // 40: tkcoord.v1.Admin.RaiseLevel:input_type -> tkcoord.v1.RaiseLevelRequest
+	54, // 41: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	43, // 42: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	46, // 43: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	48, // 44: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	52, // 45: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	3,  // 46: tkcoord.v1.Node.Pledge:input_type -> tkcoord.v1.PledgeRequest
+	6,  // 47: tkcoord.v1.Node.Entrust:input_type -> tkcoord.v1.EntrustRequest
+	58, // 48: tkcoord.v1.Node.KeepAudit:input_type -> tkcoord.v1.KeepAuditRequest
+	9,  // 49: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	2,  // 50: tkcoord.v1.Admin.FoundCluster:output_type -> tkcoord.v1.FoundClusterResponse
+	13, // 51: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	33, // 52: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	28, // 53: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	24, // 54: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	31, // 55: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	35, // 56: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	37, // 57: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	51, // 58: tkcoord.v1.Admin.TakeDown:output_type -> tkcoord.v1.TakeDownResponse
+	39, // 59: tkcoord.v1.Admin.GetLevel:output_type -> tkcoord.v1.GetLevelResponse
+	42, // 60: tkcoord.v1.Admin.RaiseLevel:output_type -> tkcoord.v1.RaiseLevelResponse
+	55, // 61: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	44, // 62: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	47, // 63: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	49, // 64: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	53, // 65: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	4,  // 66: tkcoord.v1.Node.Pledge:output_type -> tkcoord.v1.PledgeResponse
+	7,  // 67: tkcoord.v1.Node.Entrust:output_type -> tkcoord.v1.EntrustResponse
+	59, // 68: tkcoord.v1.Node.KeepAudit:output_type -> tkcoord.v1.KeepAuditResponse
+	49, // [49:69] is the sub-list for method output_type
+	29, // [29:49] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -4475,7 +4955,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   57,
+			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -24,6 +24,7 @@ const (
 	Admin_GetPolicies_FullMethodName        = "/tkcoord.v1.Admin/GetPolicies"
 	Admin_ApplyPolicies_FullMethodName      = "/tkcoord.v1.Admin/ApplyPolicies"
 	Admin_GetShares_FullMethodName          = "/tkcoord.v1.Admin/GetShares"
+	Admin_GetOccupancy_FullMethodName       = "/tkcoord.v1.Admin/GetOccupancy"
 	Admin_SaveSnapshot_FullMethodName       = "/tkcoord.v1.Admin/SaveSnapshot"
 	Admin_TransferLeadership_FullMethodName = "/tkcoord.v1.Admin/TransferLeadership"
 	Admin_RemoveMember_FullMethodName       = "/tkcoord.v1.Admin/RemoveMember"
@@ -58,6 +59,9 @@ type AdminClient interface {
 	// GetShares says how the tenants of a fair policy share its budget. NOT_FOUND: there is no
 	// such policy. The read is linearizable.
 	GetShares(ctx context.Context, in *GetSharesRequest, opts ...grpc.CallOption) (*GetSharesResponse, error)
+	// GetOccupancy says who has how much of a concurrency limit. NOT_FOUND: there is no such
+	// policy. The read is linearizable.
+	GetOccupancy(ctx context.Context, in *GetOccupancyRequest, opts ...grpc.CallOption) (*GetOccupancyResponse, error)
 	// SaveSnapshot streams the whole state as a file, which tkcoord snapshot reads.
 	// Its last 32 bytes are the SHA-256 of all before. It has everything that was
 	// acknowledged before the call.
@@ -138,6 +142,16 @@ func (c *adminClient) GetShares(ctx context.Context, in *GetSharesRequest, opts 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetSharesResponse)
 	err := c.cc.Invoke(ctx, Admin_GetShares_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) GetOccupancy(ctx context.Context, in *GetOccupancyRequest, opts ...grpc.CallOption) (*GetOccupancyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetOccupancyResponse)
+	err := c.cc.Invoke(ctx, Admin_GetOccupancy_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -257,6 +271,9 @@ type AdminServer interface {
 	// GetShares says how the tenants of a fair policy share its budget. NOT_FOUND: there is no
 	// such policy. The read is linearizable.
 	GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error)
+	// GetOccupancy says who has how much of a concurrency limit. NOT_FOUND: there is no such
+	// policy. The read is linearizable.
+	GetOccupancy(context.Context, *GetOccupancyRequest) (*GetOccupancyResponse, error)
 	// SaveSnapshot streams the whole state as a file, which tkcoord snapshot reads.
 	// Its last 32 bytes are the SHA-256 of all before. It has everything that was
 	// acknowledged before the call.
@@ -307,6 +324,9 @@ func (UnimplementedAdminServer) ApplyPolicies(context.Context, *ApplyPoliciesReq
 }
 func (UnimplementedAdminServer) GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetShares not implemented")
+}
+func (UnimplementedAdminServer) GetOccupancy(context.Context, *GetOccupancyRequest) (*GetOccupancyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetOccupancy not implemented")
 }
 func (UnimplementedAdminServer) SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error {
 	return status.Error(codes.Unimplemented, "method SaveSnapshot not implemented")
@@ -439,6 +459,24 @@ func _Admin_GetShares_Handler(srv interface{}, ctx context.Context, dec func(int
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).GetShares(ctx, req.(*GetSharesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_GetOccupancy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetOccupancyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetOccupancy(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetOccupancy_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetOccupancy(ctx, req.(*GetOccupancyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -606,6 +644,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetShares",
 			Handler:    _Admin_GetShares_Handler,
+		},
+		{
+			MethodName: "GetOccupancy",
+			Handler:    _Admin_GetOccupancy_Handler,
 		},
 		{
 			MethodName: "TransferLeadership",

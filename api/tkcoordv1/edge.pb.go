@@ -107,7 +107,8 @@ type AcquireRequest struct {
 	ClusterId string `protobuf:"bytes,9,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// Who asks: shown to others who wait.
 	EdgeId string `protobuf:"bytes,10,opt,name=edge_id,json=edgeId,proto3" json:"edge_id,omitempty"`
-	// A number that is in the answer.
+	// A number that is in the answer. Begin at a random one for each ticket: nothing else tells its
+	// answers from those to others.
 	Seq           uint64 `protobuf:"varint,11,opt,name=seq,proto3" json:"seq,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -459,7 +460,9 @@ type ExchangeRequest struct {
 	// shares an entry of the log. An entry costs the cluster many times as much as an
 	// exchange in it. So an edge should say how long it can do with what it has. 0: it
 	// needs the answer now. The cluster waits for at most 250 ms.
-	PatienceMs    uint32 `protobuf:"varint,9,opt,name=patience_ms,json=patienceMs,proto3" json:"patience_ms,omitempty"`
+	PatienceMs uint32 `protobuf:"varint,9,opt,name=patience_ms,json=patienceMs,proto3" json:"patience_ms,omitempty"`
+	// At most 1024 concurrency limits of which the edge has a share, each at most once.
+	Uses          []*Use `protobuf:"bytes,10,rep,name=uses,proto3" json:"uses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -557,6 +560,493 @@ func (x *ExchangeRequest) GetPatienceMs() uint32 {
 	return 0
 }
 
+func (x *ExchangeRequest) GetUses() []*Use {
+	if x != nil {
+		return x.Uses
+	}
+	return nil
+}
+
+// Use reports the requests that an edge has in flight under one concurrency limit, and renews
+// its share of it. The policy must have concurrency and no strategy. Numbers are from 0 to
+// 2^32-1. An exchange whose uses have changed needs a new seq.
+type Use struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// At most 1024 bytes. Empty unless the policy has a limit for each key (perKey).
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The newest generation that was in force at the edge before it read in_use; 0 for none.
+	Applied uint64 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`
+	// Requests in flight.
+	InUse int64 `protobuf:"varint,4,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
+	// How many the edge would like to have in flight.
+	Want int64 `protobuf:"varint,5,opt,name=want,proto3" json:"want,omitempty"`
+	// How many wait at the edge. It is only shown to people.
+	Waiting int64 `protobuf:"varint,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	// The edge gives its share back. It has nothing in flight, and starts nothing any more.
+	Leave bool `protobuf:"varint,7,opt,name=leave,proto3" json:"leave,omitempty"`
+	// The edge calls Acquire for its requests, and wants no share.
+	Queues bool `protobuf:"varint,8,opt,name=queues,proto3" json:"queues,omitempty"`
+	// The edge's own estimate of the limit, see ShareTerms.estimator; 0 for none.
+	Estimate int64 `protobuf:"varint,9,opt,name=estimate,proto3" json:"estimate,omitempty"`
+	// The median time of the requests that ended since the last report, rounded up; 0 for none.
+	// An adaptive limit follows it.
+	RttMs int64 `protobuf:"varint,10,opt,name=rtt_ms,json=rttMs,proto3" json:"rtt_ms,omitempty"`
+	// One of these requests failed in a way that shows overload.
+	Dropped       bool `protobuf:"varint,11,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Use) Reset() {
+	*x = Use{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Use) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Use) ProtoMessage() {}
+
+func (x *Use) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Use.ProtoReflect.Descriptor instead.
+func (*Use) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Use) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *Use) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *Use) GetApplied() uint64 {
+	if x != nil {
+		return x.Applied
+	}
+	return 0
+}
+
+func (x *Use) GetInUse() int64 {
+	if x != nil {
+		return x.InUse
+	}
+	return 0
+}
+
+func (x *Use) GetWant() int64 {
+	if x != nil {
+		return x.Want
+	}
+	return 0
+}
+
+func (x *Use) GetWaiting() int64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *Use) GetLeave() bool {
+	if x != nil {
+		return x.Leave
+	}
+	return false
+}
+
+func (x *Use) GetQueues() bool {
+	if x != nil {
+		return x.Queues
+	}
+	return false
+}
+
+func (x *Use) GetEstimate() int64 {
+	if x != nil {
+		return x.Estimate
+	}
+	return 0
+}
+
+func (x *Use) GetRttMs() int64 {
+	if x != nil {
+		return x.RttMs
+	}
+	return 0
+}
+
+func (x *Use) GetDropped() bool {
+	if x != nil {
+		return x.Dropped
+	}
+	return false
+}
+
+// Share is how many requests an edge may have in flight under one concurrency limit.
+type Share struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Set if the use was refused. Then nothing else is, and the share was not renewed.
+	Problem *Problem `protobuf:"bytes,1,opt,name=problem,proto3" json:"problem,omitempty"`
+	// In a WatchResponse: which limit, and the session that has the share. An edge ignores what is
+	// for another session.
+	Policy  string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key     string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	Session uint64 `protobuf:"varint,4,opt,name=session,proto3" json:"session,omitempty"`
+	// It grows with each change of the share. An edge applies only a larger one than it has. It is a
+	// fencing token, too, in one order with those of permits.
+	Generation uint64 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"`
+	Share      int64  `protobuf:"varint,6,opt,name=share,proto3" json:"share,omitempty"`
+	// Others wait until the edge reports that it has applied this, and has no more in flight.
+	Recalls bool `protobuf:"varint,7,opt,name=recalls,proto3" json:"recalls,omitempty"`
+	// How long the share lasts, counted as Answer.ttl_ms. By then all its requests must have ended. It is
+	// 0 in a WatchResponse, which renews nothing.
+	TtlMs int64 `protobuf:"varint,8,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// The limit in force, how many edges share it, and about how many requests all others have in
+	// flight.
+	Ceiling int64 `protobuf:"varint,9,opt,name=ceiling,proto3" json:"ceiling,omitempty"`
+	Holders int64 `protobuf:"varint,10,opt,name=holders,proto3" json:"holders,omitempty"`
+	Others  int64 `protobuf:"varint,11,opt,name=others,proto3" json:"others,omitempty"`
+	// Only in an answer.
+	Terms         *ShareTerms `protobuf:"bytes,12,opt,name=terms,proto3" json:"terms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Share) Reset() {
+	*x = Share{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Share) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Share) ProtoMessage() {}
+
+func (x *Share) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Share.ProtoReflect.Descriptor instead.
+func (*Share) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Share) GetProblem() *Problem {
+	if x != nil {
+		return x.Problem
+	}
+	return nil
+}
+
+func (x *Share) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *Share) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *Share) GetSession() uint64 {
+	if x != nil {
+		return x.Session
+	}
+	return 0
+}
+
+func (x *Share) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *Share) GetShare() int64 {
+	if x != nil {
+		return x.Share
+	}
+	return 0
+}
+
+func (x *Share) GetRecalls() bool {
+	if x != nil {
+		return x.Recalls
+	}
+	return false
+}
+
+func (x *Share) GetTtlMs() int64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *Share) GetCeiling() int64 {
+	if x != nil {
+		return x.Ceiling
+	}
+	return 0
+}
+
+func (x *Share) GetHolders() int64 {
+	if x != nil {
+		return x.Holders
+	}
+	return 0
+}
+
+func (x *Share) GetOthers() int64 {
+	if x != nil {
+		return x.Others
+	}
+	return 0
+}
+
+func (x *Share) GetTerms() *ShareTerms {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
+}
+
+// ShareTerms are what a policy says to edges that have a share.
+type ShareTerms struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How often an edge should report.
+	HeartbeatMs int64 `protobuf:"varint,1,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	// The bounds of the limit. It is adaptive if they differ.
+	MinLimit int64 `protobuf:"varint,2,opt,name=min_limit,json=minLimit,proto3" json:"min_limit,omitempty"`
+	MaxLimit int64 `protobuf:"varint,3,opt,name=max_limit,json=maxLimit,proto3" json:"max_limit,omitempty"`
+	// Set if each edge has an estimate of its own (distributedConcurrency).
+	Estimator     *Estimator `protobuf:"bytes,4,opt,name=estimator,proto3" json:"estimator,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShareTerms) Reset() {
+	*x = ShareTerms{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShareTerms) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShareTerms) ProtoMessage() {}
+
+func (x *ShareTerms) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShareTerms.ProtoReflect.Descriptor instead.
+func (*ShareTerms) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ShareTerms) GetHeartbeatMs() int64 {
+	if x != nil {
+		return x.HeartbeatMs
+	}
+	return 0
+}
+
+func (x *ShareTerms) GetMinLimit() int64 {
+	if x != nil {
+		return x.MinLimit
+	}
+	return 0
+}
+
+func (x *ShareTerms) GetMaxLimit() int64 {
+	if x != nil {
+		return x.MaxLimit
+	}
+	return 0
+}
+
+func (x *ShareTerms) GetEstimator() *Estimator {
+	if x != nil {
+		return x.Estimator
+	}
+	return nil
+}
+
+// An Estimator has the keys of distributedConcurrency with these names.
+type Estimator struct {
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	InitialLimit int64                  `protobuf:"varint,1,opt,name=initial_limit,json=initialLimit,proto3" json:"initial_limit,omitempty"`
+	Algorithm    string                 `protobuf:"bytes,2,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
+	RttWindow    int64                  `protobuf:"varint,3,opt,name=rtt_window,json=rttWindow,proto3" json:"rtt_window,omitempty"`
+	Smoothing    float64                `protobuf:"fixed64,4,opt,name=smoothing,proto3" json:"smoothing,omitempty"`
+	Tolerance    float64                `protobuf:"fixed64,5,opt,name=tolerance,proto3" json:"tolerance,omitempty"`
+	BackoffRatio float64                `protobuf:"fixed64,6,opt,name=backoff_ratio,json=backoffRatio,proto3" json:"backoff_ratio,omitempty"`
+	ProbeEveryMs int64                  `protobuf:"varint,7,opt,name=probe_every_ms,json=probeEveryMs,proto3" json:"probe_every_ms,omitempty"`
+	ProbeLimit   int64                  `protobuf:"varint,8,opt,name=probe_limit,json=probeLimit,proto3" json:"probe_limit,omitempty"`
+	ProbeSamples int64                  `protobuf:"varint,9,opt,name=probe_samples,json=probeSamples,proto3" json:"probe_samples,omitempty"`
+	Aggregate    string                 `protobuf:"bytes,10,opt,name=aggregate,proto3" json:"aggregate,omitempty"`
+	// onCoordinatorOutage is local-only.
+	LocalOnly     bool `protobuf:"varint,11,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Estimator) Reset() {
+	*x = Estimator{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Estimator) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Estimator) ProtoMessage() {}
+
+func (x *Estimator) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Estimator.ProtoReflect.Descriptor instead.
+func (*Estimator) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Estimator) GetInitialLimit() int64 {
+	if x != nil {
+		return x.InitialLimit
+	}
+	return 0
+}
+
+func (x *Estimator) GetAlgorithm() string {
+	if x != nil {
+		return x.Algorithm
+	}
+	return ""
+}
+
+func (x *Estimator) GetRttWindow() int64 {
+	if x != nil {
+		return x.RttWindow
+	}
+	return 0
+}
+
+func (x *Estimator) GetSmoothing() float64 {
+	if x != nil {
+		return x.Smoothing
+	}
+	return 0
+}
+
+func (x *Estimator) GetTolerance() float64 {
+	if x != nil {
+		return x.Tolerance
+	}
+	return 0
+}
+
+func (x *Estimator) GetBackoffRatio() float64 {
+	if x != nil {
+		return x.BackoffRatio
+	}
+	return 0
+}
+
+func (x *Estimator) GetProbeEveryMs() int64 {
+	if x != nil {
+		return x.ProbeEveryMs
+	}
+	return 0
+}
+
+func (x *Estimator) GetProbeLimit() int64 {
+	if x != nil {
+		return x.ProbeLimit
+	}
+	return 0
+}
+
+func (x *Estimator) GetProbeSamples() int64 {
+	if x != nil {
+		return x.ProbeSamples
+	}
+	return 0
+}
+
+func (x *Estimator) GetAggregate() string {
+	if x != nil {
+		return x.Aggregate
+	}
+	return ""
+}
+
+func (x *Estimator) GetLocalOnly() bool {
+	if x != nil {
+		return x.LocalOnly
+	}
+	return false
+}
+
 // Traffic is what an edge decided by itself for one key since its last report.
 // The edge repeats it until an exchange is answered.
 type Traffic struct {
@@ -573,7 +1063,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -585,7 +1075,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -598,7 +1088,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Traffic) GetPolicy() string {
@@ -660,7 +1150,7 @@ type Ask struct {
 
 func (x *Ask) Reset() {
 	*x = Ask{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -672,7 +1162,7 @@ func (x *Ask) String() string {
 func (*Ask) ProtoMessage() {}
 
 func (x *Ask) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -685,7 +1175,7 @@ func (x *Ask) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ask.ProtoReflect.Descriptor instead.
 func (*Ask) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Ask) GetPolicy() string {
@@ -769,14 +1259,16 @@ type ExchangeResponse struct {
 	Generation uint64 `protobuf:"varint,11,opt,name=generation,proto3" json:"generation,omitempty"`
 	// How long the exchange waited for other calls, see ExchangeRequest.patience_ms. It is
 	// part of the time that the answer took.
-	WaitedMs      uint32 `protobuf:"varint,12,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
+	WaitedMs uint32 `protobuf:"varint,12,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
+	// One for each use, in the same order.
+	Shares        []*Share `protobuf:"bytes,13,rep,name=shares,proto3" json:"shares,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -788,7 +1280,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -801,7 +1293,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ExchangeResponse) GetSession() uint64 {
@@ -888,6 +1380,13 @@ func (x *ExchangeResponse) GetWaitedMs() uint32 {
 	return 0
 }
 
+func (x *ExchangeResponse) GetShares() []*Share {
+	if x != nil {
+		return x.Shares
+	}
+	return nil
+}
+
 type Answer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Set if this ask was refused. Then the numbers are 0, and nothing changed.
@@ -919,14 +1418,18 @@ type Answer struct {
 	Refusals int64 `protobuf:"varint,12,opt,name=refusals,proto3" json:"refusals,omitempty"`
 	// Set if the policy says how edges learn the sizes of their batches. Without it an
 	// edge decides by itself how much it asks for.
-	Batch         *Batch `protobuf:"bytes,13,opt,name=batch,proto3" json:"batch,omitempty"`
+	Batch *Batch `protobuf:"bytes,13,opt,name=batch,proto3" json:"batch,omitempty"`
+	// For a tenant of a shared budget: its part by weight, or what it has if that is more, and
+	// what can still be granted of that. Else 0. They are what the tenant should be told.
+	Part          int64 `protobuf:"varint,14,opt,name=part,proto3" json:"part,omitempty"`
+	Headroom      int64 `protobuf:"varint,15,opt,name=headroom,proto3" json:"headroom,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Answer) Reset() {
 	*x = Answer{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -938,7 +1441,7 @@ func (x *Answer) String() string {
 func (*Answer) ProtoMessage() {}
 
 func (x *Answer) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -951,7 +1454,7 @@ func (x *Answer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Answer.ProtoReflect.Descriptor instead.
 func (*Answer) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Answer) GetProblem() *Problem {
@@ -1045,6 +1548,20 @@ func (x *Answer) GetBatch() *Batch {
 	return nil
 }
 
+func (x *Answer) GetPart() int64 {
+	if x != nil {
+		return x.Part
+	}
+	return 0
+}
+
+func (x *Answer) GetHeadroom() int64 {
+	if x != nil {
+		return x.Headroom
+	}
+	return 0
+}
+
 // A Batch is how many credits an edge asks for at once. Each key begins with size and then
 // learns from its demand, by the economic order quantity of the ThrottleKit contract.
 type Batch struct {
@@ -1065,7 +1582,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1077,7 +1594,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1090,7 +1607,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Batch) GetSize() int64 {
@@ -1147,7 +1664,7 @@ type Problem struct {
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1159,7 +1676,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1172,7 +1689,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Problem) GetReason() Reason {
@@ -1207,7 +1724,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1219,7 +1736,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1232,7 +1749,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WatchRequest) GetEdgeId() string {
@@ -1259,14 +1776,16 @@ type WatchResponse struct {
 	// it is empty and policy_version is new, any policy may have changed.
 	ChangedPolicies []string `protobuf:"bytes,3,rep,name=changed_policies,json=changedPolicies,proto3" json:"changed_policies,omitempty"`
 	// The cluster of this node, empty while the node does not know it.
-	ClusterId     string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// Shares of this edge that changed. Some may be missing: the next answer has them.
+	Shares        []*Share `protobuf:"bytes,5,rep,name=shares,proto3" json:"shares,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1278,7 +1797,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1291,7 +1810,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WatchResponse) GetLeader() *Leader {
@@ -1322,6 +1841,13 @@ func (x *WatchResponse) GetClusterId() string {
 	return ""
 }
 
+func (x *WatchResponse) GetShares() []*Share {
+	if x != nil {
+		return x.Shares
+	}
+	return nil
+}
+
 type Leader struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -1334,7 +1860,7 @@ type Leader struct {
 
 func (x *Leader) Reset() {
 	*x = Leader{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1346,7 +1872,7 @@ func (x *Leader) String() string {
 func (*Leader) ProtoMessage() {}
 
 func (x *Leader) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1359,7 +1885,7 @@ func (x *Leader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leader.ProtoReflect.Descriptor instead.
 func (*Leader) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Leader) GetNodeId() string {
@@ -1418,7 +1944,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x06ticket\x18\x01 \x01(\fR\x06ticket\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\x10\n" +
-	"\x0eGiveUpResponse\"\xac\x02\n" +
+	"\x0eGiveUpResponse\"\xd1\x02\n" +
 	"\x0fExchangeRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x06R\vincarnation\x12\x18\n" +
@@ -1432,7 +1958,60 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x18\b \x01(\x04R\n" +
 	"generation\x12\x1f\n" +
 	"\vpatience_ms\x18\t \x01(\rR\n" +
-	"patienceMs\"g\n" +
+	"patienceMs\x12#\n" +
+	"\x04uses\x18\n" +
+	" \x03(\v2\x0f.tkcoord.v1.UseR\x04uses\"\x89\x02\n" +
+	"\x03Use\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
+	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12\x15\n" +
+	"\x06in_use\x18\x04 \x01(\x03R\x05inUse\x12\x12\n" +
+	"\x04want\x18\x05 \x01(\x03R\x04want\x12\x18\n" +
+	"\awaiting\x18\x06 \x01(\x03R\awaiting\x12\x14\n" +
+	"\x05leave\x18\a \x01(\bR\x05leave\x12\x16\n" +
+	"\x06queues\x18\b \x01(\bR\x06queues\x12\x1a\n" +
+	"\bestimate\x18\t \x01(\x03R\bestimate\x12\x15\n" +
+	"\x06rtt_ms\x18\n" +
+	" \x01(\x03R\x05rttMs\x12\x18\n" +
+	"\adropped\x18\v \x01(\bR\adropped\"\xdb\x02\n" +
+	"\x05Share\x12-\n" +
+	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12\x16\n" +
+	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x03 \x01(\tR\x03key\x12\x18\n" +
+	"\asession\x18\x04 \x01(\x04R\asession\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x05 \x01(\x04R\n" +
+	"generation\x12\x14\n" +
+	"\x05share\x18\x06 \x01(\x03R\x05share\x12\x18\n" +
+	"\arecalls\x18\a \x01(\bR\arecalls\x12\x15\n" +
+	"\x06ttl_ms\x18\b \x01(\x03R\x05ttlMs\x12\x18\n" +
+	"\aceiling\x18\t \x01(\x03R\aceiling\x12\x18\n" +
+	"\aholders\x18\n" +
+	" \x01(\x03R\aholders\x12\x16\n" +
+	"\x06others\x18\v \x01(\x03R\x06others\x12,\n" +
+	"\x05terms\x18\f \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\"\x9e\x01\n" +
+	"\n" +
+	"ShareTerms\x12!\n" +
+	"\fheartbeat_ms\x18\x01 \x01(\x03R\vheartbeatMs\x12\x1b\n" +
+	"\tmin_limit\x18\x02 \x01(\x03R\bminLimit\x12\x1b\n" +
+	"\tmax_limit\x18\x03 \x01(\x03R\bmaxLimit\x123\n" +
+	"\testimator\x18\x04 \x01(\v2\x15.tkcoord.v1.EstimatorR\testimator\"\xf7\x02\n" +
+	"\tEstimator\x12#\n" +
+	"\rinitial_limit\x18\x01 \x01(\x03R\finitialLimit\x12\x1c\n" +
+	"\talgorithm\x18\x02 \x01(\tR\talgorithm\x12\x1d\n" +
+	"\n" +
+	"rtt_window\x18\x03 \x01(\x03R\trttWindow\x12\x1c\n" +
+	"\tsmoothing\x18\x04 \x01(\x01R\tsmoothing\x12\x1c\n" +
+	"\ttolerance\x18\x05 \x01(\x01R\ttolerance\x12#\n" +
+	"\rbackoff_ratio\x18\x06 \x01(\x01R\fbackoffRatio\x12$\n" +
+	"\x0eprobe_every_ms\x18\a \x01(\x03R\fprobeEveryMs\x12\x1f\n" +
+	"\vprobe_limit\x18\b \x01(\x03R\n" +
+	"probeLimit\x12#\n" +
+	"\rprobe_samples\x18\t \x01(\x03R\fprobeSamples\x12\x1c\n" +
+	"\taggregate\x18\n" +
+	" \x01(\tR\taggregate\x12\x1d\n" +
+	"\n" +
+	"local_only\x18\v \x01(\bR\tlocalOnly\"g\n" +
 	"\aTraffic\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
@@ -1446,7 +2025,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\breturned\x18\x05 \x01(\x03R\breturned\x12\x12\n" +
 	"\x04need\x18\x06 \x01(\x03R\x04need\x12\x12\n" +
 	"\x04want\x18\a \x01(\x03R\x04want\x12\x16\n" +
-	"\x06expect\x18\b \x01(\x03R\x06expect\"\xfa\x02\n" +
+	"\x06expect\x18\b \x01(\x03R\x06expect\"\xa5\x03\n" +
 	"\x10ExchangeResponse\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12,\n" +
 	"\aanswers\x18\x02 \x03(\v2\x12.tkcoord.v1.AnswerR\aanswers\x12\x19\n" +
@@ -1463,7 +2042,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\"\x98\x03\n" +
+	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\x12)\n" +
+	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xc8\x03\n" +
 	"\x06Answer\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -1478,7 +2058,9 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	" \x01(\x03R\x06demand\x12\x18\n" +
 	"\aholders\x18\v \x01(\x03R\aholders\x12\x1a\n" +
 	"\brefusals\x18\f \x01(\x03R\brefusals\x12'\n" +
-	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\"\xc2\x01\n" +
+	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\x12\x12\n" +
+	"\x04part\x18\x0e \x01(\x03R\x04part\x12\x1a\n" +
+	"\bheadroom\x18\x0f \x01(\x03R\bheadroom\"\xc2\x01\n" +
 	"\x05Batch\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\x12\x1b\n" +
 	"\tlow_water\x18\x02 \x01(\x03R\blowWater\x12$\n" +
@@ -1494,13 +2076,14 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\fWatchRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\xac\x01\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\xd7\x01\n" +
 	"\rWatchResponse\x12*\n" +
 	"\x06leader\x18\x01 \x01(\v2\x12.tkcoord.v1.LeaderR\x06leader\x12%\n" +
 	"\x0epolicy_version\x18\x02 \x01(\x04R\rpolicyVersion\x12)\n" +
 	"\x10changed_policies\x18\x03 \x03(\tR\x0fchangedPolicies\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x04 \x01(\tR\tclusterId\"O\n" +
+	"cluster_id\x18\x04 \x01(\tR\tclusterId\x12)\n" +
+	"\x06shares\x18\x05 \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"O\n" +
 	"\x06Leader\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -1533,7 +2116,7 @@ func file_tkcoord_v1_edge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_edge_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(Reason)(0),              // 0: tkcoord.v1.Reason
 	(*AcquireRequest)(nil),   // 1: tkcoord.v1.AcquireRequest
@@ -1541,37 +2124,47 @@ var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(*GiveUpRequest)(nil),    // 3: tkcoord.v1.GiveUpRequest
 	(*GiveUpResponse)(nil),   // 4: tkcoord.v1.GiveUpResponse
 	(*ExchangeRequest)(nil),  // 5: tkcoord.v1.ExchangeRequest
-	(*Traffic)(nil),          // 6: tkcoord.v1.Traffic
-	(*Ask)(nil),              // 7: tkcoord.v1.Ask
-	(*ExchangeResponse)(nil), // 8: tkcoord.v1.ExchangeResponse
-	(*Answer)(nil),           // 9: tkcoord.v1.Answer
-	(*Batch)(nil),            // 10: tkcoord.v1.Batch
-	(*Problem)(nil),          // 11: tkcoord.v1.Problem
-	(*WatchRequest)(nil),     // 12: tkcoord.v1.WatchRequest
-	(*WatchResponse)(nil),    // 13: tkcoord.v1.WatchResponse
-	(*Leader)(nil),           // 14: tkcoord.v1.Leader
+	(*Use)(nil),              // 6: tkcoord.v1.Use
+	(*Share)(nil),            // 7: tkcoord.v1.Share
+	(*ShareTerms)(nil),       // 8: tkcoord.v1.ShareTerms
+	(*Estimator)(nil),        // 9: tkcoord.v1.Estimator
+	(*Traffic)(nil),          // 10: tkcoord.v1.Traffic
+	(*Ask)(nil),              // 11: tkcoord.v1.Ask
+	(*ExchangeResponse)(nil), // 12: tkcoord.v1.ExchangeResponse
+	(*Answer)(nil),           // 13: tkcoord.v1.Answer
+	(*Batch)(nil),            // 14: tkcoord.v1.Batch
+	(*Problem)(nil),          // 15: tkcoord.v1.Problem
+	(*WatchRequest)(nil),     // 16: tkcoord.v1.WatchRequest
+	(*WatchResponse)(nil),    // 17: tkcoord.v1.WatchResponse
+	(*Leader)(nil),           // 18: tkcoord.v1.Leader
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
-	7,  // 0: tkcoord.v1.ExchangeRequest.asks:type_name -> tkcoord.v1.Ask
-	6,  // 1: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
-	9,  // 2: tkcoord.v1.ExchangeResponse.answers:type_name -> tkcoord.v1.Answer
-	11, // 3: tkcoord.v1.Answer.problem:type_name -> tkcoord.v1.Problem
-	10, // 4: tkcoord.v1.Answer.batch:type_name -> tkcoord.v1.Batch
-	0,  // 5: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	14, // 6: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
-	5,  // 7: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	12, // 8: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	1,  // 9: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	3,  // 10: tkcoord.v1.Edge.GiveUp:input_type -> tkcoord.v1.GiveUpRequest
-	8,  // 11: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	13, // 12: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	2,  // 13: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 14: tkcoord.v1.Edge.GiveUp:output_type -> tkcoord.v1.GiveUpResponse
-	11, // [11:15] is the sub-list for method output_type
-	7,  // [7:11] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	11, // 0: tkcoord.v1.ExchangeRequest.asks:type_name -> tkcoord.v1.Ask
+	10, // 1: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
+	6,  // 2: tkcoord.v1.ExchangeRequest.uses:type_name -> tkcoord.v1.Use
+	15, // 3: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
+	8,  // 4: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
+	9,  // 5: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
+	13, // 6: tkcoord.v1.ExchangeResponse.answers:type_name -> tkcoord.v1.Answer
+	7,  // 7: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
+	15, // 8: tkcoord.v1.Answer.problem:type_name -> tkcoord.v1.Problem
+	14, // 9: tkcoord.v1.Answer.batch:type_name -> tkcoord.v1.Batch
+	0,  // 10: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
+	18, // 11: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	7,  // 12: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
+	5,  // 13: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	16, // 14: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	1,  // 15: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	3,  // 16: tkcoord.v1.Edge.GiveUp:input_type -> tkcoord.v1.GiveUpRequest
+	12, // 17: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	17, // 18: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	2,  // 19: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	4,  // 20: tkcoord.v1.Edge.GiveUp:output_type -> tkcoord.v1.GiveUpResponse
+	17, // [17:21] is the sub-list for method output_type
+	13, // [13:17] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }
@@ -1585,7 +2178,7 @@ func file_tkcoord_v1_edge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_edge_proto_rawDesc), len(file_tkcoord_v1_edge_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   14,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

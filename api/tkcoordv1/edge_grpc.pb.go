@@ -50,7 +50,7 @@ type EdgeClient interface {
 	// EDGE_REPLACED, OTHER_CLUSTER with the metadata cluster_id, or CLUSTER_RECOVERED
 	// with the metadata generation and learns, see ExchangeRequest.generation.
 	Exchange(ctx context.Context, in *ExchangeRequest, opts ...grpc.CallOption) (*ExchangeResponse, error)
-	// Watch streams the leader, and which policies changed. The first message
+	// Watch streams the leader, which policies changed, and shares that did. The first message
 	// describes the present. The stream ends with UNAVAILABLE when the node shuts
 	// down.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
@@ -150,7 +150,7 @@ type EdgeServer interface {
 	// EDGE_REPLACED, OTHER_CLUSTER with the metadata cluster_id, or CLUSTER_RECOVERED
 	// with the metadata generation and learns, see ExchangeRequest.generation.
 	Exchange(context.Context, *ExchangeRequest) (*ExchangeResponse, error)
-	// Watch streams the leader, and which policies changed. The first message
+	// Watch streams the leader, which policies changed, and shares that did. The first message
 	// describes the present. The stream ends with UNAVAILABLE when the node shuts
 	// down.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error

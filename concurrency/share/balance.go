@@ -35,17 +35,18 @@ func (c *Ceiling) balance(t *Turn) {
 func (c *Ceiling) divide(t *Turn) {
 	// What a holder has beyond its share for long, in requests that do not end, is not there
 	// for others. If it were counted as theirs, who comes first would take all the rest.
-	room := c.Limit - c.Slots
+	overdue := c.overdue(t)
+	room := c.Limit - c.Slots - overdue
 	t.parts = t.parts[:0]
 	for i := range c.members {
-		p := part{0, c.members[i].Want}
+		p := part{0, c.members[i].wants()}
 		if m := &c.members[i]; m.stuck(t.Now) {
-			p.least = m.hold()
+			p.least = m.Hold()
 			room -= p.least
 		}
 		t.parts = append(t.parts, p)
 	}
-	slots := part{c.Slots, c.Slots + c.Asked}
+	slots := part{c.Slots + overdue, c.Slots + c.Asked + c.Queued}
 	t.parts = append(t.parts, slots)
 	level, rest := divide(max(0, room), t.parts)
 
@@ -70,9 +71,13 @@ func (c *Ceiling) divide(t *Turn) {
 	}
 	t.targets = t.targets[:0]
 	for i := range c.members {
-		t.targets = append(t.targets, min(level, c.members[i].Want)+spare)
+		target := int64(0)
+		if m := &c.members[i]; !m.Queues {
+			target = min(level, m.Want) + spare
+		}
+		t.targets = append(t.targets, target)
 	}
-	c.Kept = slots.at(level)
+	c.Kept = overdue + slots.at(level)
 	for _, i := range wanting[:min(rest, int64(len(wanting)))] {
 		if i == len(c.members) {
 			c.Kept++

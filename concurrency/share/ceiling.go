@@ -2,6 +2,7 @@ package share
 
 import (
 	"cmp"
+	"math"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -17,6 +18,7 @@ type Ceiling struct {
 	State
 	members []Member     // by number
 	held    int64        // sum of hold over the members
+	busy    int64        // sum of busy over the members
 	ends    clock.Millis // no member ends before
 }
 
@@ -31,6 +33,10 @@ type State struct {
 	AskedAt clock.Millis
 	// SlotsSince is when the first slot was given out after there was none, or the last came back.
 	SlotsSince clock.Millis
+	// First and Queued are how many slots the first caller in the queue waits for, and all of
+	// them. FirstSince is when the queue last moved.
+	First, Queued int64
+	FirstSince    clock.Millis
 	// Kept is how many requests are free for slots only.
 	Kept int64
 	// Lack is by how much holders had less than their part at the last balance.
@@ -72,7 +78,7 @@ func (c *Ceiling) Report(t *Turn, h escrow.HolderID, u Use, ttl clock.Millis) Sh
 		// NB: it has a generation of its own before it has a share. Otherwise the holder
 		// could still apply a share of the time before it was forgotten.
 		t.Newest++
-		c.members = slices.Insert(c.members, i, Member{Holder: h, Generation: t.Newest, Since: t.Now})
+		c.members = slices.Insert(c.members, i, Member{Holder: h, Name: u.Name, Generation: t.Newest, Since: t.Now})
 	}
 	m := &c.members[i]
 	m.End = max(m.End, t.Now+ttl) // a shorter ttl than before does not shorten what was promised
@@ -81,52 +87,26 @@ func (c *Ceiling) Report(t *Turn, h escrow.HolderID, u Use, ttl clock.Millis) Sh
 		c.edit(t, m, func() {
 			m.Seq, m.InUse = u.Seq, min(max(0, u.InUse), MaxShare)
 			m.Want = min(max(m.InUse, u.Want), MaxShare)
+			m.Estimate, m.Waiting, m.Queues = u.Estimate, u.Waiting, u.Queues
 			if u.Applied >= m.Generation {
 				m.High = m.Share
 			}
 		})
 	}
 	c.event(t)
-	return c.told(m, ttl-clock.Resolution)
-}
-
-// Admit gives out a slot, or refuses it if all is out, or if what is free is for holders that
-// have less than their part.
-func (c *Ceiling) Admit(t *Turn) bool {
-	c.Expire(t)
-	if free := c.free(t); free > 0 && (c.Lack == 0 || c.Kept > 0) {
-		if c.Slots++; c.Slots == 1 {
-			c.SlotsSince = t.Now
-		}
-		c.Asked, c.Kept = max(0, c.Asked-1), max(0, c.Kept-1)
-		return true
-	}
-	if t.Now-c.AskedAt > patience {
-		c.Asked = 0
-	}
-	c.Asked, c.AskedAt = min(c.Asked+1, c.Limit), t.Now
-	c.event(t)
-	return false
-}
-
-// Release takes back a slot that Admit gave out and that is not used any more.
-func (c *Ceiling) Release(t *Turn) {
-	if c.Slots--; c.Slots == 0 {
-		c.SlotsSince = t.Now
-	}
-	c.event(t)
+	return c.Told(m, ttl-clock.Resolution)
 }
 
 // SetLimit changes the ceiling to n, from 0 to MaxShare. If that is less than what is out, nothing is given
-// out until enough has come back, and shares are lowered at once.
+// out until enough has come back, and the next balance lowers shares.
 func (c *Ceiling) SetLimit(t *Turn, n int64) {
 	if n != c.Limit {
 		c.Limit = n
-		c.balance(t)
+		c.event(t)
 	}
 }
 
-// Expire forgets the holders that have not reported in time. The other methods do it, too;
+// Expire forgets the holders that have not reported in time. Report and Admit do it, too;
 // a state machine calls it for ceilings of which it hears nothing.
 func (c *Ceiling) Expire(t *Turn) {
 	if t.Now < c.ends {
@@ -136,7 +116,7 @@ func (c *Ceiling) Expire(t *Turn) {
 	c.ends = clock.MaxInstant
 	c.members = slices.DeleteFunc(c.members, func(m Member) bool {
 		if m.End <= t.Now {
-			c.held -= m.hold()
+			c.count(&m, -1)
 			return true
 		}
 		c.ends = min(c.ends, m.End)
@@ -145,6 +125,15 @@ func (c *Ceiling) Expire(t *Turn) {
 	if len(c.members) < n {
 		c.balance(t)
 	}
+}
+
+// FirstEnd returns when the first holder is forgotten unless it reports again. It visits all.
+func (c *Ceiling) FirstEnd() clock.Millis {
+	end := clock.Millis(math.MaxInt64)
+	for i := range c.members {
+		end = min(end, c.members[i].End)
+	}
+	return end
 }
 
 // Step keeps each holder for as long as it was to be kept when the owner's clock steps forward
@@ -157,7 +146,7 @@ func (c *Ceiling) Step(by clock.Millis) {
 			m.Over += by
 		}
 	}
-	c.ends += by
+	c.ends, c.FirstSince = c.ends+by, c.FirstSince+by
 	c.Opens, c.AskedAt, c.SlotsSince = c.Opens+by, c.AskedAt+by, c.SlotsSince+by
 }
 
@@ -179,6 +168,9 @@ func (c *Ceiling) Idle(now clock.Millis) bool {
 // Out returns how many requests may be in flight, slots included. A region that has a share of
 // a larger ceiling reports it as what it has in use.
 func (c *Ceiling) Out() int64 { return c.Slots + c.held }
+
+// Busy returns about how many requests were in flight at most of late, slots included.
+func (c *Ceiling) Busy() int64 { return c.Slots + c.busy }
 
 // free returns how many requests can be given out, to slots or shares. It may be negative.
 func (c *Ceiling) free(t *Turn) int64 {
@@ -202,16 +194,22 @@ func (c *Ceiling) find(h escrow.HolderID) (int, bool) {
 }
 
 func (c *Ceiling) remove(i int) {
-	c.held -= c.members[i].hold()
+	c.count(&c.members[i], -1)
 	c.members = slices.Delete(c.members, i, i+1)
+}
+
+// count adds a member to the sums, or with -1 takes it out.
+func (c *Ceiling) count(m *Member, sign int64) {
+	c.held += sign * m.Hold()
+	c.busy += sign * m.busy()
 }
 
 // edit changes a member and keeps what follows from it.
 func (c *Ceiling) edit(t *Turn, m *Member, change func()) {
-	c.held -= m.hold()
+	c.count(m, -1)
 	change()
-	c.held += m.hold()
-	switch over := m.hold() > m.Share; {
+	c.count(m, 1)
+	switch over := m.Hold() > m.Share; {
 	case !over:
 		m.Over = 0
 	case m.Over == 0:
@@ -231,5 +229,5 @@ func (c *Ceiling) give(t *Turn, m *Member, share int64) {
 		t.Newest++
 		m.Share, m.Generation, m.High = share, t.Newest, max(m.High, share)
 	})
-	t.Pushes = append(t.Pushes, c.told(m, 0))
+	t.Pushes = append(t.Pushes, c.Told(m, 0))
 }

@@ -20,7 +20,9 @@ import (
 // Before the last step the request must be one of those that are cancelled at the deadline.
 //
 // And an answer is published in this order: first the Word, then Until. Otherwise a request that
-// was paused between two steps could start under a share that was taken away long ago.
+// was paused between two steps could start under a share that was taken away long ago. If Until
+// becomes earlier, which only the first answer after StartOver can do, that is published before the Word,
+// and step 3 reads Until once more.
 type Holding struct {
 	Holder  escrow.HolderID // who it is; what is told to others does not count
 	Applied Generation      // newest generation in force
@@ -50,10 +52,16 @@ func (h *Holding) Report(seq uint64, want int64) Use {
 	return h.Told
 }
 
-// Push handles a share that the owner sent by itself, or that is part of an answer. It reports whether
+// Push handles a share that the owner sent by itself. It reports whether
 // that changed anything: a share for another holder, and one that is older than what is in
 // force, do not. A push never prolongs a share: it may have been under way for long.
-func (h *Holding) Push(s Share) bool {
+func (h *Holding) Push(s Share) bool { return !h.inherits() && h.apply(s) }
+
+// inherits reports whether the deadline is that of who the holder was before StartOver. It
+// may be later than the end of any share of the new holder, if the ttl was shortened.
+func (h *Holding) inherits() bool { return h.Applied == 0 && h.Until > 0 }
+
+func (h *Holding) apply(s Share) bool {
 	if s.Holder != h.Holder || s.Generation <= h.Applied || s.Share < 0 || s.Share > MaxShare {
 		return false
 	}
@@ -67,7 +75,10 @@ func (h *Holding) Answer(s Share, seq uint64, sent clock.Nanos, terms Terms) {
 	if s.Holder != h.Holder || seq < h.First {
 		return
 	}
-	if h.Push(s); s.Generation == h.Applied {
+	if h.inherits() {
+		h.Until = math.MinInt64
+	}
+	if h.apply(s); s.Generation == h.Applied {
 		h.Recalls = s.Recalls
 	}
 	h.Until = max(h.Until, sent+terms.Rates.Usable(s.TTL)-terms.Abort)
@@ -120,7 +131,7 @@ func (h *Holding) Leave(seq uint64) Use {
 }
 
 // StartOver makes h another holder, which has no share. Requests in flight go on until the
-// deadline that they had, or longer once the new holder has reported them and was answered.
+// deadline that they had, and after the first answer to the new holder until the deadline of that.
 func (h *Holding) StartOver(as escrow.HolderID) {
 	*h = Holding{Holder: as, Word: h.Word.Become(0), Until: h.Until}
 }

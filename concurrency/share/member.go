@@ -20,15 +20,31 @@ type Member struct {
 	Since clock.Millis
 	// Over is since when it has held more than its share, 0 if it does not.
 	Over clock.Millis
+
+	// As in its newest Use.
+	Name              string
+	Estimate, Waiting int64
+	Queues            bool
 }
 
-// hold returns how many requests the holder may have in flight until it reports again.
-func (m *Member) hold() int64 { return max(m.High, m.InUse) }
+// Hold returns how many requests the holder may have in flight until it reports again.
+func (m *Member) Hold() int64 { return max(m.High, m.InUse) }
 
-// told returns what the holder is told of its share. ttl is 0 for a push.
-func (c *Ceiling) told(m *Member, ttl clock.Millis) Share {
+// busy returns about how many requests the holder had in flight at most of late.
+func (m *Member) busy() int64 { return min(m.Want, m.Hold()) }
+
+// wants returns how large a share the holder would like.
+func (m *Member) wants() int64 {
+	if m.Queues {
+		return 0
+	}
+	return m.Want
+}
+
+// Told returns what a member is told of its share. ttl is 0 for a push.
+func (c *Ceiling) Told(m *Member, ttl clock.Millis) Share {
 	return Share{
-		Holder: m.Holder, Generation: m.Generation, Share: m.Share, Recalls: m.hold() > m.Share, TTL: ttl,
-		Ceiling: c.Limit, Holders: int64(len(c.members)),
+		Holder: m.Holder, Generation: m.Generation, Share: m.Share, Recalls: m.Hold() > m.Share, TTL: ttl,
+		Ceiling: c.Limit, Holders: int64(len(c.members)), Others: c.Busy() - m.busy(),
 	}
 }

@@ -24,6 +24,14 @@ type Use struct {
 	Want int64
 	// Leave says that the holder has stopped, with nothing in use, see Holding.Leave.
 	Leave bool
+	// Queues says that the holder takes slots for its requests, and wants no share. It still
+	// counts as a holder.
+	Queues bool
+
+	// The ceiling only keeps these for its owner.
+	Name     string // of the holder
+	Estimate int64  // its own estimate of the limit, 0 for none
+	Waiting  int64  // requests that wait at the holder
 }
 
 // A Share is what the owner tells a holder, in an answer or in a push.
@@ -39,4 +47,6 @@ type Share struct {
 	TTL clock.Millis
 	// Ceiling and Holders tell how much is shared among how many, for information.
 	Ceiling, Holders int64
+	// Others is about how many requests all others have in flight, see Ceiling.Busy.
+	Others int64
 }

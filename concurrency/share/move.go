@@ -7,11 +7,14 @@ func (c *Ceiling) lower(t *Turn) {
 	lack, coming, shares := c.Kept, max(0, c.free(t)), int64(0)
 	for i := range c.members {
 		m := &c.members[i]
+		if m.Queues {
+			c.give(t, m, 0)
+		}
 		shares += m.Share
 		if target := t.targets[i]; m.short(target) {
-			lack += max(0, target-m.hold())
+			lack += max(0, target-m.Hold())
 		} else if !m.stuck(t.Now) {
-			coming += m.hold() - m.Share // was lowered, and not acknowledged yet
+			coming += m.Hold() - m.Share // was lowered, and not acknowledged yet
 		}
 	}
 	need := max(lack-coming, c.Slots+shares-c.Limit)
@@ -34,7 +37,7 @@ func (c *Ceiling) raise(t *Turn) {
 	t.parts, t.wanting = t.parts[:0], t.wanting[:0]
 	for i := range c.members {
 		if m := &c.members[i]; m.short(t.targets[i]) {
-			t.parts = append(t.parts, part{m.hold(), t.targets[i]})
+			t.parts = append(t.parts, part{m.Hold(), t.targets[i]})
 			t.wanting = append(t.wanting, i)
 		}
 	}

@@ -36,6 +36,10 @@ const (
 	PoolDropped    Name = "pool-dropped"    // a policy that is deleted takes along what was debited of a shared budget
 	LentFree       Name = "lent-free"       // tokens that edges are lent do not count for others
 
+	SharesApart Name = "shares-apart" // shares of a concurrency limit do not see slots and permits
+	UseUnseen   Name = "use-unseen"   // what an edge has in flight beyond its share is given to others
+	NoFence     Name = "no-fence"     // an edge that hears nothing goes on with its share
+
 	TenantEvicted    Name = "tenant-evicted"    // a tenant is forgotten with what it used, to make room for others
 	TenantUnexpected Name = "tenant-unexpected" // who was there in the window before is not expected
 	TenantSwept      Name = "tenant-swept"      // a tenant is forgotten when its window ends, and not when it is no longer expected

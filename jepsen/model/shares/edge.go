@@ -66,6 +66,9 @@ func (e *edge) hear(w *World, tick int8, m told) error {
 	} else if h.Push(x) && w.Rule == PushProlongs {
 		h.Until = max(h.Until, clock.Nanos(tick+w.TTL)*tickNanos)
 	}
+	if w.Rule == OldDeadline {
+		h.Until = max(h.Until, e.holding().Until)
+	}
 	e.hold(h)
 	if x.Holder == h.Holder && m.Seq > 0 && m.Seq >= first && x.Generation == h.Applied && x.Share != h.Word.Share() {
 		return fmt.Errorf("Agree: %d has a share of %d, and is told %d again", h.Holder, h.Word.Share(), x.Share)

@@ -44,6 +44,7 @@ func Refutations() []Refutation {
 	add(EndShortened, 8, "Ceiling", func(w *World) { w.TTL, w.Shortens = 2, 1 })
 	add(OldShare, 11, "Ceiling", func(w *World) { long(w); w.Sessions = 1 })
 	add(AnyName, 11, "Ceiling", func(w *World) { long(w); w.Sessions = 1 })
+	add(OldDeadline, 11, "Ceiling", func(w *World) { w.TTL, w.Sessions, w.Shortens = 2, 1, 1 })
 	add(OpensAtOnce, 6, "Ceiling", func(w *World) { w.Restores = 1 })
 	add(SameNumbers, 9, "Agree", func(w *World) { w.Restores = 1 })
 	add(Forgotten, 6, "Ceiling", func(w *World) { w.Remakes = 1 })
@@ -69,7 +70,7 @@ func Refutations() []Refutation {
 func Rules() []Rule {
 	return []Rule{
 		PushProlongs, Torn, AnyOrder, QuietBirth, AnyAcknowledged, SlotsApart, ShareOnly, ShareAndUse, LookFirst, ReadLate, FromAnswer, GoesOn, CancelLate,
-		FenceTakes, EndShortened, OldShare, AnyName, OpensAtOnce, SameNumbers, Forgotten, AnswerAfterLeave, LowerIfAsked, NoStretch,
+		FenceTakes, EndShortened, OldShare, AnyName, OldDeadline, OpensAtOnce, SameNumbers, Forgotten, AnswerAfterLeave, LowerIfAsked, NoStretch,
 	}
 }
 

@@ -41,6 +41,8 @@ const (
 	OldShare Rule = "old-share"
 	// AnyName: a holder listens to what is told to the one that it was.
 	AnyName Rule = "any-name"
+	// OldDeadline: a holder uses its share until the deadline of the one that it was.
+	OldDeadline Rule = "old-deadline"
 	// OpensAtOnce: an owner that was made anew gives out all at once.
 	OpensAtOnce Rule = "opens-at-once"
 	// SameNumbers: it gives the holders of before, and new changes, the same numbers again.

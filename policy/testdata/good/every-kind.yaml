@@ -2,6 +2,8 @@
 version: 2
 defaults: {}
 limiters:
+  estimated:
+    distributedConcurrency: { aggregate: min, heartbeatMs: 500, onCoordinatorOutage: local-only, probeEveryMs: 60000, probeLimit: 6, probeSamples: 9 }
   login:    { strategy: fixedWindow, limit: 5, period: 1m }
   plain-ms: { strategy: fixedWindow, limit: 1e3, windowMs: 1500 }
   agree:    { strategy: fixedWindow, limit: 7.0, period: "1.5 s", windowMs: 1500 }

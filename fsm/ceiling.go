@@ -1,0 +1,211 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+	"math"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bug"
+)
+
+// A ceiling says which edges have shares of the concurrency limit of one key. It exists only
+// while some do. Slots and permits are counted by their own engines, which ask the ceiling
+// before they give any out, see vacant.
+type ceiling struct {
+	share.Ceiling
+	guard    uint32 // id
+	key      string
+	estimate int64 // the aggregate of the edges' own estimates, 0 without any
+
+	lookAt clock.Millis // its place in ceilings.ends, 0 for none; not part of the state
+}
+
+// ceilings are all ceilings, with the order in which their shares may end.
+type ceilings struct {
+	*table[ceiling]
+	ends agenda[ceilingID]
+}
+
+// ceilingEngine keeps the shares that edges have of concurrency limits.
+var ceilingEngine = records[ceiling]{
+	name: "ceiling", record: recordCeiling, shards: edgeShards,
+	table:  func(s *state) **table[ceiling] { return &s.ceilings.table },
+	part:   func(c *ceiling) { c.Ceiling = c.Clone() },
+	append: appendCeiling,
+	read:   (*loader).ceiling,
+	valid:  (*Machine).checkCeiling,
+	owner:  func(c *ceiling) uint32 { return c.guard },
+	tally:  func(c *counters, _ *ceiling) { c.states++ },
+	step:   func(c *ceiling, before, now clock.Millis) { c.Step(now - before) },
+	image:  func(*Image, int) imageOf[ceiling] { return nil }, // the explorer has share.Ceiling itself
+	hooks:  hooks{commands: []command{usesCommand}, keyed: true, begin: (*Machine).endShares, remake: (*Machine).queueCeilings},
+}
+
+// ceilingKey builds the key of a ceiling in the scratch buffer.
+func (m *Machine) ceilingKey(guard uint32, key string) []byte {
+	m.scratch = append(binary.BigEndian.AppendUint32(m.scratch[:0], guard), key...)
+	return m.scratch
+}
+
+// ceilingOf returns the ceiling of a key for writing, nil if no edge has a share of it. The
+// ceiling knows the present limit, slots and queue.
+func (m *Machine) ceilingOf(p *policyState, key string) *ceiling {
+	if p.guard.ceilings == 0 {
+		return nil
+	}
+	c := m.ceilings.edit(m.ceilingKey(p.guard.id, key))
+	if c == nil {
+		return nil
+	}
+	limit, slots := m.limitOf(p, c), m.taken(p, key)
+	first, all := m.queues.line(p.guard.id, key).waiting()
+	if bug.Planted(bug.SharesApart) {
+		slots = 0
+	}
+	m.turn(c, func(t *share.Turn) {
+		// NB: each call may give shares out. So what leaves less room comes first.
+		c.SetSlots(t, max(c.Slots, slots))
+		c.SetLimit(t, limit)
+		c.SetSlots(t, slots)
+		c.SetQueue(t, first, all)
+	})
+	return c
+}
+
+// limitOf returns how many requests of a key may be in flight now. c is its ceiling, or nil.
+func (s *state) limitOf(p *policyState, c *ceiling) int64 {
+	g, others := p.guard, p.guard.ceilings
+	if c != nil && c.key == "" {
+		others--
+	}
+	switch {
+	case g.retired, p.sealed(nil, s.now) && !p.ledger: // with windows the charge denies it
+		return 0
+	case !p.Guard.PerKey && others > 0: // it had a limit for each key, and shares of those have not ended
+		return 0
+	case c != nil && c.estimate > 0 && p.Guard.Aggregate != "":
+		return min(max(c.estimate, int64(p.Guard.MinLimit)), int64(p.Guard.MaxLimit))
+	}
+	return g.limiter.Ceiling()
+}
+
+// turn lets change call the methods of a ceiling, and adds the shares that it changed to the
+// outcome. Generations are fencing tokens, too: they come from the same counter as those of
+// permits.
+func (m *Machine) turn(c *ceiling, change func(*share.Turn)) {
+	t, before := &m.work.turn, share.Generation(max(m.token, uint64(m.now)*1000))
+	t.Now, t.Newest, t.Pushes = m.now, before, t.Pushes[:0]
+	if change(t); t.Newest > before {
+		m.token = uint64(t.Newest)
+	}
+	for _, s := range t.Pushes {
+		if to := c.Member(s.Holder); to != nil {
+			m.out.Pushes = append(m.out.Pushes, Push{Edge: to.Name, Policy: m.names[c.guard], Key: c.key, Share: s})
+		}
+	}
+}
+
+// A Push is a share that has changed. Its edge should hear of it soon.
+type Push struct {
+	Edge, Policy, Key string
+	share.Share
+}
+
+// refuseSlots counts that n slots or permits were refused, and has edges make room for more.
+func (m *Machine) refuseSlots(p *policyState, key string, n int64) {
+	p.Counters.refused++
+	if c := m.ceilingOf(p, key); c != nil {
+		m.turn(c, func(t *share.Turn) { c.Refuse(t, n) })
+	}
+}
+
+// membersChanged follows a change of the edges of a ceiling, or of what they report. It drops
+// a ceiling without edges, so c must not be used afterwards.
+func (m *Machine) membersChanged(p *policyState, c *ceiling) {
+	id, key := c.guard, c.key
+	switch {
+	case len(c.Members()) == 0:
+		m.ceilings.drop(m.ceilingKey(id, key))
+		if p.guard.ceilings--; p.guard.retired && p.guard.unused() {
+			m.dropGuard(p)
+		}
+	case p.Guard.Aggregate != "" && c.Events == 0: // as seldom as the ceiling is divided anew
+		estimates := m.work.estimates[:0]
+		for _, x := range c.Members() {
+			if x.Estimate > 0 {
+				estimates = append(estimates, x.Estimate)
+			}
+		}
+		c.estimate, m.work.estimates = p.Guard.Aggregate.Of(estimates), estimates
+	}
+	m.serveNext(id, key)
+}
+
+func (m *Machine) checkCeiling(_ string, c *ceiling) error {
+	if p := m.owner(c.guard); p == nil || p.guard == nil || p.guard.id != c.guard {
+		return fmt.Errorf("ceiling %q: id %d is not that of a guard", c.key, c.guard)
+	}
+	if len(c.Members()) == 0 {
+		return fmt.Errorf("ceiling %q has no edges", c.key)
+	}
+	for _, x := range c.Members() {
+		if x.End <= m.now || x.End > m.now+concurrency.MaxShareTTL {
+			return fmt.Errorf("ceiling %q: the share of %q until %d is over or lasts too long at %d", c.key, x.Name, x.End, m.now)
+		}
+	}
+	if err := c.Check(share.Generation(m.token)); err != nil {
+		return fmt.Errorf("ceiling %q: %w", c.key, err)
+	}
+	return nil
+}
+
+func appendCeiling(b []byte, _ string, c *ceiling) []byte {
+	b = appendString(appendNumbers(b, c.guard), c.key)
+	b = appendNumbers(b, c.estimate, c.Limit, c.Slots, c.Asked, c.Kept, c.Lack, c.Events, c.First, c.Queued)
+	b = appendNumbers(b, c.Opens, c.AskedAt, c.SlotsSince, c.FirstSince)
+	b = appendNumbers(b, uint64(c.Next), uint64(len(c.Members())))
+	for _, x := range c.Members() {
+		b = appendNumbers(b, uint64(x.Holder), uint64(x.Generation), x.Seq)
+		b = appendNumbers(b, x.Share, x.High, x.InUse, x.Want, x.Estimate, x.Waiting)
+		b = appendNumbers(b, x.End, x.Since, x.Over)
+		b = appendString(appendBool(b, x.Queues), x.Name)
+	}
+	return b
+}
+
+func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
+	sum := func() int64 { return int64(r.count(math.MaxInt64 / 4)) }
+	c := &ceiling{guard: r.id(), key: r.string(MaxKeyLen), estimate: r.requests()}
+	s := share.State{
+		Limit: r.requests(), Slots: sum(), Asked: sum(), Kept: sum(), Lack: sum(), Events: sum(), First: sum(), Queued: sum(),
+		Opens: r.millis(), AskedAt: r.millis(), SlotsSince: r.millis(), FirstSince: r.millis(), Next: escrow.HolderID(r.uvarint()),
+	}
+	var members []share.Member
+	for n := r.count(maxSharers); n > 0 && r.err == nil; n-- {
+		members = append(members, share.Member{
+			Holder: escrow.HolderID(r.uvarint()), Generation: share.Generation(r.uvarint()), Seq: r.uvarint(),
+			Share: r.requests(), High: r.requests(), InUse: r.requests(), Want: r.requests(), Estimate: r.requests(), Waiting: r.requests(),
+			End: clock.Millis(sum()), Since: r.millis(), Over: r.millis(), Queues: r.bool(), Name: r.string(MaxEdgeIDLen),
+		})
+	}
+	var err error
+	if c.Ceiling, err = share.Load(s, members, share.Generation(l.m.token)); err != nil {
+		r.fail(err.Error())
+	}
+	return l.m.ceilingKey(c.guard, c.key), c
+}
+
+// requests reads a number of requests in flight.
+func (r *reader) requests() int64 { return int64(r.count(share.MaxShare)) }
+
+// appendNumbers appends numbers that are not negative.
+func appendNumbers[N ~int | ~int64 | ~uint32 | ~uint64](b []byte, all ...N) []byte {
+	for _, n := range all {
+		b = binary.AppendUvarint(b, uint64(n))
+	}
+	return b
+}

@@ -1,0 +1,135 @@
+package fsm
+
+import (
+	"bytes"
+	"fmt"
+	"reflect"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/policy"
+	"pgregory.net/rapid"
+)
+
+// Whatever edges report and operators change: nothing is given out above the limit, a replica that was restored
+// stays equal, and in the end nothing is left.
+func TestSharesBesideSlotsAndPermits(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		n := func(below int) int { return rapid.IntRange(0, below-1).Draw(t, "n") }
+		draw := func() []policy.Policy {
+			p := lockPolicy("p", 2+n(8), n(4) == 3)
+			p.Guard.Heartbeat = []clock.Millis{1000, 200}[n(2)]
+			if !p.Guard.PerKey && n(3) == 2 {
+				p.Guard.MaxLimit, p.Guard.Aggregate = 12, []concurrency.Aggregate{"", concurrency.Median}[n(2)]
+				p.Guard.Recalibration = concurrency.Recalibration{Every: 900, Limit: p.Guard.MinLimit, Samples: 2}
+			}
+			return []policy.Policy{p}
+		}
+		m, twin, now := New(), New(), clock.Millis(5000)
+		var lease string
+		for i := range 50 {
+			now += []clock.Millis{1, 1, 0, 300, 1100, 4000}[n(6)]
+			key := []string{"", "", "", "k"}[n(4)]
+			var c Command
+			switch kind := n(16); {
+			case i == 0:
+				c = Genesis{ClusterID: "c", Settings: DefaultSettings(), Policies: draw()}
+			case kind < 7:
+				c = &Exchange{EdgeID: fmt.Sprint("e", n(3)), Incarnation: 1, Seq: uint64(i + n(3)), Uses: []Use{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Use: share.Use{
+					Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)), Leave: n(9) == 8, Queues: n(9) == 8,
+				}}}}
+			case kind < 9:
+				c = &Admit{Policy: "p"}
+			case kind < 11:
+				c = Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(n(4))}, N: int64(1 + n(2)), TTL: 3000, Wait: n(2) == 0}
+			default:
+				c = []Command{&Release{LeaseID: lease}, GiveUp{TicketID{byte(n(4))}}, Policies{Put: draw()}, Policies{Delete: []string{"p"}}, Step{To: now + 9000}}[kind-11]
+			}
+			before, _ := givenOut(m, key)
+			res := applyOne(t, m, now, c)
+			if other := applyOne(t, twin, now, c); !reflect.DeepEqual(res.Shares, other.Shares) {
+				t.Fatalf("a replica answers %+v, and another one %+v", res.Shares, other.Shares)
+			}
+			if now = m.now; res.Admission != nil {
+				lease = res.Admission.LeaseID
+			}
+			_, changed := c.(Policies) // then other keys may count
+			if after, limit := givenOut(m, key); after > max(before, limit) && !changed {
+				t.Fatalf("after %+v: %d are given out of %d", c, after, limit)
+			}
+			if i == 25 {
+				var b bytes.Buffer
+				_, _ = m.Freeze().WriteTo(&b)
+				var err error
+				if twin, err = Restore(&b); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		if err := m.Check(); err != nil || m.Freeze().Digest() != twin.Freeze().Digest() {
+			t.Fatalf("the replicas differ, or: %v", err)
+		}
+		if one(t, m, now+concurrency.MaxShareTTL, Digest{}); !m.Idle() {
+			t.Fatal("something is left")
+		}
+	})
+}
+
+func applyOne(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
+	var b Batch
+	b.Add(c)
+	out, err := m.Apply(m.index+1, b.Seal(stamp, 1), true)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return out.Results[0]
+}
+
+// givenOut returns the slots, permits and highest shares that count against the limit of a key of policy p.
+func givenOut(m *Machine, key string) (n, limit int64) {
+	p := m.policies.get([]byte("p"))
+	if p == nil || p.guard == nil {
+		return 0, 0
+	}
+	for _, k := range []string{"", "k"} {
+		if c := m.ceilingAt(p.guard, k); c != nil && (k == key || !p.Guard.PerKey) {
+			for _, x := range c.Members() {
+				n += x.High
+			}
+		}
+	}
+	return n + m.taken(p, key), int64(p.Guard.MaxLimit)
+}
+
+// A report that arrives after the edge has left takes no share.
+func TestLateReportAfterLeave(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), lockPolicy("p", 9, false))
+	for _, seq := range []uint64{1, 3, 2} {
+		j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Uses: []Use{{Policy: "p", Use: share.Use{Want: 9, Leave: seq == 3}}}})
+	}
+	if !j.m.Idle() {
+		t.Error("the edge has a share")
+	}
+}
+
+// One iteration is an entry with one report.
+func BenchmarkApplyUse(b *testing.B) {
+	for _, edges := range []int{64, 1000, 10_000} {
+		b.Run(fmt.Sprint("edges=", edges), func(b *testing.B) {
+			j := newJournal(b, DefaultSettings(), lockPolicy("p", 10*edges, false))
+			i := 0
+			report := func() {
+				i++
+				j.apply(&Exchange{EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), Uses: []Use{{Policy: "p", Use: share.Use{Applied: 1 << 62, Want: int64(i % 19)}}}})
+			}
+			for range edges {
+				report()
+			}
+			for b.Loop() {
+				report()
+			}
+		})
+	}
+}

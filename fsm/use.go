@@ -1,0 +1,162 @@
+package fsm
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+const (
+	// MaxUses bounds the uses of one exchange.
+	MaxUses = 1024
+	// maxSharers bounds the edges that have a share of one ceiling. Each takes 128 bytes and its name.
+	maxSharers = 20_000
+)
+
+// A Use is what an edge reports about the concurrency limit of one key. The fields mean the
+// same as in Use of tkcoord.v1. Seq and Name are those of the exchange, and are ignored here.
+type Use struct {
+	Policy, Key string
+	share.Use
+	RTT     clock.Millis // of the requests since the last report, 0 for none
+	Dropped bool         // one of them failed
+}
+
+// Validate reports the first field that is out of range.
+func (u *Use) Validate() error {
+	for _, f := range [...]struct {
+		name string
+		n    int64
+	}{{"in_use", u.InUse}, {"want", u.Want}, {"waiting", u.Waiting}, {"estimate", u.Estimate}, {"rtt_ms", int64(u.RTT)}} {
+		if f.n < 0 || f.n > share.MaxShare {
+			return fieldError(f.name, f.n, "0 to %d", int64(share.MaxShare))
+		}
+	}
+	return checkRequest(u.Policy, u.Key, "cost", 1)
+}
+
+// A UseAnswer is the answer to one Use. If Err is not nil, the other fields are zero and
+// nothing changed. After Leave, and for a first report that was overtaken, only Holder is set.
+type UseAnswer struct {
+	Err error
+	share.Share
+	Config concurrency.Config // of the policy, for as many edges as there are
+}
+
+// usesCommand is an Exchange with Uses. They follow its asks.
+var usesCommand = command{
+	kind: KindUses,
+	read: func(r *reader) Command { return r.exchangeWithUses() },
+	skip: func(r *reader) { r.exchangeWithUses() },
+	run: func(m *Machine, r *reader) (Result, error) {
+		head := *r
+		x := head.exchangeHead()
+		res, _ := m.exchange(r) // its error is that of r
+		uses := r.uses()
+		if r.err != nil || res.Err != nil {
+			return res, r.err
+		}
+		name := string(x.edgeID)
+		for i := range uses {
+			uses[i].Seq, uses[i].Name = x.seq, name
+			if a := m.report(res.Session, &uses[i]); m.wanted {
+				res.Shares = append(res.Shares, a)
+			}
+		}
+		return res, nil
+	},
+}
+
+// report records one use of a holder.
+func (m *Machine) report(h escrow.HolderID, u *Use) UseAnswer {
+	p, err := m.operand([]byte(u.Policy), policy.Acquire)
+	if err == nil {
+		err = p.takesKey(u.Key)
+	}
+	if err != nil {
+		return UseAnswer{Err: err}
+	}
+	pushes, none := len(m.out.Pushes), UseAnswer{Share: share.Share{Holder: h}}
+	c := m.ceilingOf(p, u.Key)
+	fresh := true
+	if c != nil && c.Member(h) != nil {
+		fresh = u.Seq > c.Member(h).Seq
+	} else if u.Leave || u.Seq < m.edges.get([]byte(u.Name)).seq { // the edge may have left since
+		return none
+	} else if c, err = m.roomForSharer(p, u.Key, c); err != nil {
+		return UseAnswer{Err: err}
+	}
+	terms := p.Guard.Among(len(c.Members()))
+	ttl := terms.ShareTTL()
+	if bug.Planted(bug.UseUnseen) {
+		u.InUse = 0
+	}
+	m.turn(c, func(t *share.Turn) { c.Report(t, h, u.Use, ttl) })
+	m.lookAt(c, m.now+ttl)
+	if fresh && u.RTT > 0 && p.Guard.Aggregate == "" {
+		p.guard.limiter.Observe(m.now, u.RTT, c.Busy(), u.Dropped)
+	}
+	if m.membersChanged(p, c); u.Leave {
+		return none
+	}
+	c = m.ceilingOf(p, u.Key)
+	others := slices.DeleteFunc(m.out.Pushes[pushes:], func(s Push) bool { return s.Holder == h }) // the answer says it
+	m.out.Pushes = m.out.Pushes[:pushes+len(others)]
+	return UseAnswer{Share: c.Told(c.Member(h), ttl-clock.Resolution), Config: terms}
+}
+
+// roomForSharer returns the ceiling of a key if one more edge can have a share of it. c is
+// that ceiling, or nil if it must be made.
+func (m *Machine) roomForSharer(p *policyState, key string, c *ceiling) (*ceiling, error) {
+	switch {
+	case c != nil && len(c.Members()) >= maxSharers:
+		return nil, fmt.Errorf("policy: %d edges have a share of %q, the maximum: %w", maxSharers, p.Name, ErrExhausted)
+	case c != nil:
+		return c, nil
+	case p.guard.ceilings >= int64(p.MaxKeys):
+		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w", p.guard.ceilings, p.Name, ErrExhausted)
+	}
+	if err := m.roomForRecord(); err != nil {
+		return nil, err
+	}
+	m.ceilings.put(m.ceilingKey(p.guard.id, key), &ceiling{guard: p.guard.id, key: key})
+	p.guard.ceilings++
+	return m.ceilingOf(p, key), nil
+}
+
+func appendUses(b []byte, uses []Use) []byte {
+	b = appendNumbers(b, len(uses))
+	for i := range uses {
+		u := &uses[i]
+		b = appendNumbers(appendString(appendString(b, u.Policy), u.Key), u.Applied)
+		b = appendNumbers(b, u.InUse, u.Want, u.Waiting, u.Estimate, int64(u.RTT))
+		b = appendBool(appendBool(appendBool(b, u.Queues), u.Leave), u.Dropped)
+	}
+	return b
+}
+
+func (r *reader) uses() (all []Use) {
+	for n := r.count(MaxUses); n > 0 && r.err == nil; n-- {
+		u := Use{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen)}
+		u.Applied = share.Generation(r.uvarint())
+		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requests(), r.requests(), r.requests(), r.requests(), clock.Millis(r.requests())
+		u.Queues, u.Leave, u.Dropped = r.bool(), r.bool(), r.bool()
+		all = append(all, u)
+	}
+	if len(all) == 0 {
+		r.fail("an exchange with uses has none")
+	}
+	return all
+}
+
+func (r *reader) exchangeWithUses() *Exchange {
+	x := r.wholeExchange()
+	x.Uses = r.uses()
+	return x
+}
