@@ -43,11 +43,15 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 		return err
 	}
 	e.rates = rates
+	e.grid.heard(clock.Millis(res.ClockMs), now)
 	e.hello = false
 	e.exchanges++
 	e.acknowledged(b, now)
 	e.asks += uint64(len(b.keys))
 	e.policiesAt(res.PolicyVersion)
+	for i, o := range b.uses {
+		o.answered(res.Shares[i], &e.holder, rates, sent)
+	}
 	var disagreement error
 	for i, k := range b.keys {
 		if p := res.Answers[i].GetProblem(); p != nil {
@@ -89,8 +93,12 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	k.rollAt = now + clock.Nanos(a.Window.End-a.Now)*clock.NanosPerMilli
 	short, length := wire.RetryAfterMs > 0, clock.Millis(wire.WindowMs)
 	k.limiter.limit.Store(int64(a.Limit))
+	limit, left := a.Limit, a.Left
+	if wire.Part > 0 { // a tenant is told its own part, and nothing of the others
+		limit, left = escrow.Credits(wire.Part), escrow.Credits(wire.Headroom)
+	}
 	k.newest.Store(&answer{
-		spent: short, limit: a.Limit, left: a.Left, end: a.Window.End, rollAt: k.rollAt, retryAt: k.rollAt, length: length, at: now,
+		spent: short, limit: limit, left: left, end: a.Window.End, rollAt: k.rollAt, retryAt: k.rollAt, length: length, at: now,
 	})
 	if k.length = clock.Nanos(length) * clock.NanosPerMilli; length == 0 {
 		k.length = clock.Nanos(a.Window.End-a.Window.Start) * clock.NanosPerMilli
@@ -169,19 +177,12 @@ func (e *Edge) jitter(d time.Duration) clock.Nanos {
 // refused handles the refusal of an ask. It returns an error if edge and
 // cluster disagree about totals: then the edge must start over.
 func (e *Edge) refused(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreement error) {
-	sentinel := ErrRefused
 	switch p.Reason {
 	case tkcoordv1.Reason_REASON_UNKNOWN_POLICY:
-		sentinel = ErrUnknownPolicy
 		if k.limiter.unknown.Swap(int64(now+e.jitter(longQuiet))) == 0 {
 			e.log.Warn("unknown policy", "policy", k.limiter.policy)
 		}
-	case tkcoordv1.Reason_REASON_INVALID:
-		sentinel = ErrInvalid
-	case tkcoordv1.Reason_REASON_EXHAUSTED:
-		sentinel = ErrExhausted
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
-		sentinel = ErrUnsupported
 		if e.call != nil {
 			if !k.limiter.asked.Swap(true) {
 				e.log.Info("this policy has no credits that an edge could hold: the cluster is asked about each request", "policy", k.limiter.policy)
@@ -198,7 +199,7 @@ func (e *Edge) refused(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreem
 	}
 	if disagreement == nil {
 		k.unsure = false
-		k.newest.Store(&answer{err: fmt.Errorf("%s: %w", p.Message, sentinel), at: now})
+		k.newest.Store(&answer{err: fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason)), at: now})
 		k.quiet.Store(int64(now + e.jitter(longQuiet)))
 		k.missed.CompareAndSwap(int64(k.noted), 0)
 		k.refillAt(-1, -1)
@@ -207,4 +208,19 @@ func (e *Edge) refused(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreem
 	}
 	e.requeue(k)
 	return disagreement
+}
+
+// errorOf returns the error for a reason of the cluster.
+func errorOf(r tkcoordv1.Reason) error {
+	switch r {
+	case tkcoordv1.Reason_REASON_UNKNOWN_POLICY:
+		return ErrUnknownPolicy
+	case tkcoordv1.Reason_REASON_INVALID:
+		return ErrInvalid
+	case tkcoordv1.Reason_REASON_EXHAUSTED:
+		return ErrExhausted
+	case tkcoordv1.Reason_REASON_UNSUPPORTED:
+		return ErrUnsupported
+	}
+	return ErrRefused
 }

@@ -41,10 +41,12 @@ const (
 // A batch is one exchange under way.
 type batch struct {
 	req   *tkcoordv1.ExchangeRequest
-	keys  []*Key      // one for each ask
-	waits clock.Nanos // how long the answer may wait for other calls
-	bytes int         // of the asks, about
-	told  []*Key      // one for each entry of the request's traffic
+	keys  []*Key       // one for each ask
+	waits clock.Nanos  // how long the answer may wait for other calls
+	fresh int          // keys that are new to this edge
+	bytes int          // of the asks, about
+	told  []*Key       // one for each entry of the request's traffic
+	uses  []*occupancy // one for each use
 }
 
 // build makes the next exchange from the keys that are queued, oldest first. It
@@ -67,7 +69,8 @@ func (e *Edge) build(now clock.Nanos) *batch {
 	hurry := e.queue.hurry.Swap(false) // NB: before gather, which then finds the key that is in a hurry
 	e.gather(now)
 	e.hello = e.hello || !e.retiring && e.silentFor(now) == 0
-	if !hurry && e.stays(now) {
+	reports := e.reports.any()
+	if !hurry && !reports && e.stays(now) {
 		return nil
 	}
 	e.departure = departure{}
@@ -75,10 +78,10 @@ func (e *Edge) build(now clock.Nanos) *batch {
 	pending := e.pending
 	e.pending = nil
 	e.pending = append(e.take(b, pending, now), e.pending...) // take may queue some again
-	if len(b.keys) == 0 && !e.hello {
+	if len(b.keys) == 0 && !e.hello && !reports {
 		return nil
 	}
-	if len(b.keys) > 0 {
+	if len(b.keys) > 0 || reports {
 		riders := e.riders
 		e.riders = nil
 		e.riders = e.take(b, riders, now)
@@ -87,6 +90,10 @@ func (e *Edge) build(now clock.Nanos) *batch {
 	h.Seq++
 	b.req.EdgeId, b.req.Incarnation, b.req.Session, b.req.Seq = e.cfg.EdgeID, h.Incarnation, uint64(h.Session), h.Seq
 	b.req.ClusterId, b.req.Generation = h.Owner, h.Generation
+	if b.fresh >= floodKeys && now-e.answeredAt < floodPatience {
+		b.waits = max(b.waits, floodPatience)
+	}
+	e.addUses(b, now)
 	if !e.hello && e.fails == 0 {
 		b.req.PatienceMs = uint32(b.waits / clock.NanosPerMilli)
 	}
@@ -109,7 +116,9 @@ func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
 			b.req.Asks = append(b.req.Asks, ask)
 			l := k.lease.Load()
 			b.waits = min(b.waits, e.patience(k, k.carried(l, l.Holding(), now), now))
-			b.keys = append(b.keys, k)
+			if b.keys = append(b.keys, k); l == nil {
+				b.fresh++
+			}
 			continue
 		}
 		e.land(k, false)

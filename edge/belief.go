@@ -42,6 +42,13 @@ func credible(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) e
 		return err
 	case len(res.Answers) != len(req.Asks):
 		return fmt.Errorf("%w: %d answers to %d asks", escrow.ErrNotAnswer, len(res.Answers), len(req.Asks))
+	case len(res.Shares) != len(req.Uses):
+		return fmt.Errorf("%w: %d shares for %d uses", escrow.ErrNotAnswer, len(res.Shares), len(req.Uses))
+	}
+	for i, s := range res.Shares {
+		if !possibleShare(req.Uses[i], s, res.Session) {
+			return fmt.Errorf("%w: %v is impossible for a share", escrow.ErrNotAnswer, s)
+		}
 	}
 	for i, a := range res.Answers {
 		if a.GetProblem() == nil && !answerOf(a, res).Possible(reportIn(req.Asks[i])) {

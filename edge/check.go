@@ -31,28 +31,44 @@ type waiter struct {
 // then follows the fail policy with ErrUnavailable and at the deadline of ctx,
 // and is false with every other error.
 func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
-	return k.check(ctx, k.edge.now(), n)
+	return k.check(ctx, k.edge.now(), n, spending)
 }
 
+// An intent says what a check does once the credits are there.
+type intent bool
+
+const (
+	spending intent = true
+	// onlyLook leaves them where they are. If a node would have to decide, the request counts as allowed.
+	onlyLook intent = false
+)
+
 // check is Check with a reading of the clock.
-func (k *Key) check(ctx context.Context, at clock.Nanos, n int64) (Decision, error) {
+func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, how intent) (Decision, error) {
 	n = max(n, 1)
 	if n > int64(escrow.MaxCredits) {
 		return k.noAnswer(fmt.Errorf("n: got %d, want at most %d: %w", n, escrow.MaxCredits, ErrInvalid))
 	}
 	for from := FromCredits; ; at = k.edge.now() {
-		if left, ok := k.spend(at, n); ok {
+		if how == onlyLook {
+			if int64(k.held(at)) >= n {
+				return Decision{Allowed: true, Source: from}, nil
+			}
+		} else if left, ok := k.spend(at, n); ok {
 			return k.decision(at, true, from, left), nil
 		}
 		if d, known, err := k.remembered(at, n, from); known {
 			return d, err
 		}
 		if k.limiter.asked.Load() {
+			if how == onlyLook {
+				return Decision{Allowed: true}, nil
+			}
 			return k.ask(ctx, n)
 		}
 		w := k.join(escrow.Credits(n))
 		if w == nil {
-			return k.limiter.check(ctx, k.name, n) // the key was forgotten meanwhile
+			return k.limiter.check(ctx, k.name, n, how) // the key was forgotten meanwhile
 		}
 		if from == FromCredits {
 			bounded, cancel := context.WithTimeoutCause(ctx, k.edge.cfg.Patience+k.edge.cfg.AttemptTimeout, errWaited)

@@ -14,6 +14,9 @@ import (
 // goroutines. It takes at most CloseTimeout. An error says what could not be
 // returned: nobody can use that until its windows end. A second call returns
 // the same result.
+//
+// The contexts of slots end at once. A share is given back if its slots are released within half
+// of CloseTimeout; otherwise it ends by itself.
 func (e *Edge) Close() error {
 	e.closing.Do(func() { e.closed = e.end(true) })
 	return e.closed
@@ -31,10 +34,17 @@ func (e *Edge) end(giveBack bool) error {
 	e.halt(ErrClosed)
 	e.cancel()
 	e.work.Wait()
-	e.permits.end(giveBack)
+	e.endGuards()
+	e.permits.fence()
 	var errs []error
 	ctx, cancel := context.WithTimeout(context.Background(), e.cfg.CloseTimeout)
 	defer cancel()
+	if giveBack {
+		half, cancel := context.WithTimeout(ctx, e.cfg.CloseTimeout/2)
+		defer cancel()
+		e.drainGuards(half)
+	}
+	e.permits.end(giveBack)
 	if giveBack {
 		errs = append(errs, e.flushMeters(ctx))
 	}
@@ -59,7 +69,7 @@ const finalRounds = 3
 func (e *Edge) giveUp(ctx context.Context) error {
 	var last error
 	for range finalRounds {
-		if e.retireAll() == 0 {
+		if e.retireAll() == 0 && !e.reports.any() {
 			e.tellRest(ctx)
 			return nil
 		}

@@ -9,11 +9,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -30,6 +32,7 @@ type cluster struct {
 	exchanges int
 	asked     map[string]int // exchanges that asked about a key
 	down      error          // what exchanges fail with
+	push      func(fsm.Push) // takes shares that changed, with mu held; may be nil
 }
 
 func newCluster(tb testing.TB, stamp func() clock.Millis, settings fsm.Settings, policies ...policy.Policy) *cluster {
@@ -72,6 +75,11 @@ func (c *cluster) commit(cmd fsm.Command) (fsm.Result, clock.Millis) {
 	if err != nil {
 		panic(err)
 	}
+	for _, p := range out.Pushes {
+		if c.push != nil {
+			c.push(p)
+		}
+	}
 	return out.Results[0], out.Now
 }
 
@@ -88,17 +96,11 @@ func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 	if own := c.m.ClusterID(); req.ClusterId != "" && req.ClusterId != own {
 		return nil, refusal(codes.FailedPrecondition, "another cluster", &errdetails.ErrorInfo{Reason: reasonOtherCluster, Domain: domain, Metadata: map[string]string{"cluster_id": own}})
 	}
-	cmd := &fsm.Exchange{EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq, Generation: req.Generation}
+	cmd := api.ExchangeOf(req)
+	if len(cmd.Asks) != len(req.Asks) || len(cmd.Uses) != len(req.Uses) {
+		panic(fmt.Sprint("the edge sent what is out of range: ", req))
+	}
 	for _, a := range req.Asks {
-		ask := fsm.Ask{
-			Policy: a.Policy, Key: a.Key, Window: clock.Millis(a.WindowStartMs),
-			Used: escrow.Credits(a.Used), Returned: escrow.Credits(a.Returned),
-			Need: escrow.Credits(a.Need), Want: escrow.Credits(a.Want), Expect: escrow.Credits(a.Expect),
-		}
-		if err := ask.Validate(); err != nil {
-			panic(err) // the edge must not send what is out of range
-		}
-		cmd.Asks = append(cmd.Asks, ask)
 		c.asked[a.Key]++
 	}
 	if err := cmd.Validate(); err != nil {
@@ -109,14 +111,9 @@ func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 	if res.Err != nil {
 		return nil, c.status(res.Err)
 	}
-	out := &tkcoordv1.ExchangeResponse{Session: uint64(res.Session), ClockMs: int64(now), Index: c.index, PolicyVersion: c.m.PolicyVersion()}
-	out.ClusterId, out.Generation, out.Incarnation, out.Seq = c.m.ClusterID(), c.m.Generation(), req.Incarnation, req.Seq
-	rates := c.m.Settings().Rates
-	out.DriftPpm, out.SlewPpm = uint32(rates.Drift), uint32(rates.Slew)
-	for i := range res.Answers {
-		out.Answers = append(out.Answers, wireAnswer(&res.Answers[i]))
-	}
-	return out, nil
+	return api.ResponseTo(req, &transport.Applied{Result: res, Index: c.index, Now: now}, &transport.Notice{
+		ClusterID: c.m.ClusterID(), Recovery: c.m.Recovery(), PolicyVersion: c.m.PolicyVersion(), Rates: c.m.Settings().Rates,
+	}), nil
 }
 
 func (c *cluster) status(err error) error {
@@ -141,39 +138,6 @@ func refusal(code codes.Code, text string, info *errdetails.ErrorInfo) error {
 		panic(err)
 	}
 	return s.Err()
-}
-
-func wireAnswer(a *fsm.Answer) *tkcoordv1.Answer {
-	for _, p := range []struct {
-		err    error
-		reason tkcoordv1.Reason
-	}{
-		{fsm.ErrUnknownPolicy, tkcoordv1.Reason_REASON_UNKNOWN_POLICY},
-		{escrow.ErrOverspent, tkcoordv1.Reason_REASON_OVERSPENT},
-		{escrow.ErrBackwards, tkcoordv1.Reason_REASON_BACKWARDS},
-		{fsm.ErrFutureWindow, tkcoordv1.Reason_REASON_FUTURE_WINDOW},
-		{fsm.ErrExhausted, tkcoordv1.Reason_REASON_EXHAUSTED},
-		{fsm.ErrUnsupported, tkcoordv1.Reason_REASON_UNSUPPORTED},
-	} {
-		if errors.Is(a.Err, p.err) {
-			return &tkcoordv1.Answer{Problem: &tkcoordv1.Problem{Reason: p.reason, Message: a.Err.Error()}}
-		}
-	}
-	if a.Err != nil {
-		panic(a.Err)
-	}
-	var batch *tkcoordv1.Batch
-	if t := a.Tier; t != nil {
-		batch = &tkcoordv1.Batch{
-			Size: int64(t.Batch), LowWater: int64(t.LowWater), ReturnIdleMs: int64(t.ReturnIdleAfter),
-			OrderCost: t.OrderCost, StrandPenalty: t.StrandPenalty, Predicted: t.Sizing == policy.PredictiveEOQ,
-		}
-	}
-	return &tkcoordv1.Answer{
-		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted), TtlMs: int64(a.TTL),
-		Limit: int64(a.Limit), Left: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
-		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: batch,
-	}
 }
 
 // budget returns the state of one budget, zero if it has none.

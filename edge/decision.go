@@ -10,7 +10,7 @@ import (
 // A Decision is the answer to a request. All numbers are units of the budget.
 type Decision struct {
 	Allowed bool
-	// Limit of the policy for a window; 0 while it is not known.
+	// Limit of the policy for a window, or the part of a tenant; 0 while it is not known.
 	Limit int64
 	// Remaining estimates how much can still be admitted in the window. It is Held
 	// + Left, and at most Limit.

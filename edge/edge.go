@@ -18,7 +18,8 @@
 // sliding windows cannot be leased, so Allow and Check ask a node about each request
 // there, and remember what was denied. TryAllow denies them all.
 //
-// Edge.Semaphore gives out permits for what may be done once at a time, or a few times.
+// Edge.Guard limits how many requests are in flight, and Axes decide on that, a rate and a
+// cost in one call. Edge.Semaphore gives out permits for what may be done once at a time, or a few times.
 package edge
 
 import (
@@ -46,6 +47,8 @@ type Edge struct {
 	log     *slog.Logger
 	seed    maphash.Seed
 	queue   queue
+	reports reports
+	grid    grid
 	away    atomic.Bool           // the coordinator has been silent for longer than Patience
 	absence atomic.Pointer[error] // the error for callers while it is away
 	stop    atomic.Pointer[error] // why the edge asks for nothing any more
@@ -73,11 +76,13 @@ type Edge struct {
 	// call asks a node what cannot be decided here. It is nil if Config.Exchange is set.
 	call callFunc
 
-	// tables guards limiters, the writing side of their tables, meters, and keys.
+	// tables guards limiters, the writing side of their tables, meters, guards, and keys.
 	// It is taken after mu if both are.
 	tables     sync.Mutex
 	limiters   map[string]*Limiter
 	meters     map[string]*Meter
+	guards     map[string]*Guard
+	guarded    int // keys of guards
 	keys       int
 	evicted    uint64
 	crowdedOut uint64
@@ -144,7 +149,8 @@ func newEdge(cfg Config) *Edge {
 		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
 		draw: rand.Int64N, seed: maphash.MakeSeed(), queue: queue{wake: make(chan struct{}, 1)},
 		cancel: func() {}, greeted: make(chan struct{}), halted: make(chan struct{}), metrics: func() {},
-		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), rates: cfg.Rates, hello: true,
+		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), guards: make(map[string]*Guard),
+		rates: cfg.Rates, hello: true,
 		holder: escrow.Holder{Owner: cfg.ClusterID, Incarnation: randomIncarnation()},
 	}
 	e.now = func() clock.Nanos { return cfg.Monotonic() - e.origin }
@@ -185,10 +191,9 @@ func (e *Edge) Limiter(policy string) *Limiter {
 	if l, ok := e.limiters[policy]; ok {
 		return l
 	}
-	l := &Limiter{edge: e, policy: policy, keys: newTable(e.seed)}
+	l := &Limiter{edge: e, policy: policy, keys: newTable(e.seed), err: checkPolicyName(policy)}
 	switch {
-	case policy == "" || len(policy) > maxPolicyName || !printable(policy):
-		l.err = fmt.Errorf("policy %q, want 1 to %d bytes without control characters: %w", shown(policy), maxPolicyName, ErrInvalid)
+	case l.err != nil:
 		return l
 	case len(e.limiters) >= maxLimiters:
 		l.err = fmt.Errorf("policy %q would be one of more than %d: %w", policy, maxLimiters, ErrTooManyKeys)
@@ -196,6 +201,13 @@ func (e *Edge) Limiter(policy string) *Limiter {
 	}
 	e.limiters[policy] = l
 	return l
+}
+
+func checkPolicyName(policy string) error {
+	if policy == "" || len(policy) > maxPolicyName || !printable(policy) {
+		return fmt.Errorf("policy %q, want 1 to %d bytes without control characters: %w", shown(policy), maxPolicyName, ErrInvalid)
+	}
+	return nil
 }
 
 // Err returns why the edge does not ask for credits: ErrClosed after Close,

@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
@@ -116,6 +117,7 @@ func (e *Edge) putBack(b *batch) {
 		back = append(back, k)
 	}
 	e.pending = append(back, e.pending...)
+	e.putBackUses(b)
 	e.queue.rush() // somebody may wait for them
 }
 
@@ -143,6 +145,7 @@ func (e *Edge) failed(err error, sent, now clock.Nanos) {
 	e.absence.Store(&absence)
 	if !e.away.Swap(true) {
 		e.log.Warn("the coordinator is away: keys without credits are left to the fail policy", "fail", e.cfg.Fail, "err", err)
+		e.everyOccupancy(func(o *occupancy) { o.review(now) })
 	}
 	e.collect()
 	for _, k := range e.pending {
@@ -167,6 +170,9 @@ func (e *Edge) pause() time.Duration {
 		return 0
 	}
 	pause := rand.N(min(firstPause<<min(e.fails-1, 20), longPause))
+	if e.reports.any() && e.now()-e.answeredAt < clock.Nanos(concurrency.MaxShareTTL)*clock.NanosPerMilli {
+		pause = min(pause, rand.N(reportPause))
+	}
 	if left := time.Duration(e.failingFrom-e.now()) + e.cfg.Patience; left > 0 {
 		pause = min(pause, left)
 	}

@@ -57,10 +57,9 @@ func (e *Edge) Meter(policy string) *Meter {
 	if m, ok := e.meters[policy]; ok {
 		return m
 	}
-	m := &Meter{edge: e, policy: policy, keys: make(map[string]*metered)}
+	m := &Meter{edge: e, policy: policy, keys: make(map[string]*metered), err: checkPolicyName(policy)}
 	switch {
-	case policy == "" || len(policy) > maxPolicyName || !printable(policy):
-		m.err = fmt.Errorf("policy %q, want 1 to %d bytes without control characters: %w", shown(policy), maxPolicyName, ErrInvalid)
+	case m.err != nil:
 		return m
 	case len(e.meters) >= maxLimiters:
 		m.err = fmt.Errorf("policy %q would be one of more than %d: %w", policy, maxLimiters, ErrTooManyKeys)

@@ -37,6 +37,12 @@ func (e *Edge) instrument(m metric.Meter) error {
 	away := gauge("tkcoord.edge.away", "1", "1 while the coordinator is away.")
 	crowded := counter("tkcoord.edge.too_many_keys", "{request}", "Requests for whose key there was no room.")
 	left := gauge("tkcoord.edge.certificate.left", "s", "Time until a certificate of this edge ends: its own, or that of the authority that issued it. Below 0 it has ended.")
+	share := gauge("tkcoord.edge.guard.share", "{request}", "Requests that may be in flight at this edge, by policy.")
+	inUse := gauge("tkcoord.edge.guard.in_use", "{request}", "Requests in flight, by policy.")
+	waiting := gauge("tkcoord.edge.guard.waiting", "{request}", "Requests that wait for room, by policy.")
+	refused := counter("tkcoord.edge.guard.refused", "{request}", "Requests that got no slot, by policy.")
+	fenced := counter("tkcoord.edge.guard.fenced", "{share}", "Shares that ended because they were not renewed, by policy.")
+	unguarded := counter("tkcoord.edge.guard.unguarded", "{request}", "Requests admitted without a share while the coordinator was away, by policy.")
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("make instruments: %w", err)
 	}
@@ -55,6 +61,15 @@ func (e *Edge) instrument(m metric.Meter) error {
 				o.ObserveInt64(failed, f.n, by, metric.WithAttributes(attribute.String("outcome", f.outcome)))
 			}
 		}
+		for _, g := range s.Guards {
+			by := metric.WithAttributes(attribute.String("policy", g.Policy))
+			o.ObserveInt64(share, g.Share, by)
+			o.ObserveInt64(inUse, g.InUse, by)
+			o.ObserveInt64(waiting, g.Waiting, by)
+			o.ObserveInt64(refused, g.Refused, by)
+			o.ObserveInt64(fenced, g.Fenced, by)
+			o.ObserveInt64(unguarded, g.Unguarded, by)
+		}
 		o.ObserveInt64(exchanges, int64(s.Exchanges), metric.WithAttributes(attribute.Bool("answered", true)))
 		o.ObserveInt64(exchanges, int64(s.Failures), metric.WithAttributes(attribute.Bool("answered", false)))
 		o.ObserveInt64(keys, int64(s.Keys))
@@ -70,7 +85,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 			}
 		}
 		return nil
-	}, spent, denied, shadowed, failed, held, exchanges, keys, away, crowded, left)
+	}, spent, denied, shadowed, failed, held, exchanges, keys, away, crowded, left, share, inUse, waiting, refused, fenced, unguarded)
 	if err != nil {
 		return fmt.Errorf("register instruments: %w", err)
 	}

@@ -77,6 +77,8 @@ func newNodes(cfg Config) (*nodes, error) {
 			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: time.Second,
 		}),
+		// Otherwise gRPC measures the connection with a ping after nearly each answer.
+		grpc.WithStaticStreamWindowSize(1 << 20), grpc.WithStaticConnWindowSize(4 << 20),
 		grpc.WithDisableRetry(), // the edge asks again itself, elsewhere
 		grpc.WithIdleTimeout(0), // an edge that needs nothing still wants the next exchange to be quick
 		grpc.WithDisableServiceConfig(),

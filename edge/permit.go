@@ -17,13 +17,15 @@ import (
 
 // A Permit is what Acquire returns. It is renewed until Release. Safe for concurrent use.
 type Permit struct {
-	ticket  *ticket
-	token   uint64
-	until   atomic.Int64 // reading of the clock up to which the permits are held
-	ctx     context.Context
-	end     context.CancelCauseFunc
-	release sync.Once
-	kept    chan struct{} // closed when nobody renews it any more
+	ticket   *ticket
+	token    uint64
+	until    atomic.Int64 // reading of the clock up to which the permits are held
+	ctx      context.Context
+	end      context.CancelCauseFunc
+	dropping atomic.Bool
+	dropped  chan struct{} // closed when the first drop has ended
+	inUse    atomic.Bool   // by a Slot that is not released yet; then Close does not give it back
+	kept     chan struct{} // closed when nobody renews it any more
 }
 
 // Token returns the fencing token. It is larger than that of all permits which were given out before,
@@ -49,14 +51,17 @@ func (p *Permit) Held() bool {
 func (p *Permit) Release() { p.drop(ErrReleased, true) }
 
 func (p *Permit) drop(why error, tell bool) {
-	p.release.Do(func() {
-		p.end(why)
-		<-p.kept
-		p.ticket.s.edge.permits.remove(p)
-		if tell {
-			p.ticket.giveUp()
-		}
-	})
+	if p.dropping.Swap(true) {
+		<-p.dropped
+		return
+	}
+	defer close(p.dropped)
+	p.end(why)
+	<-p.kept
+	if tell {
+		p.ticket.giveUp()
+	}
+	p.ticket.s.edge.permits.remove(p) // NB: last, so that Close waits
 }
 
 // permit returns the permits that an answer brings, nil if it brings none that can be used.
@@ -67,7 +72,7 @@ func (t *ticket) permit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permi
 		return nil
 	}
 	t.req.Token = res.Token
-	p := &Permit{ticket: t, token: res.Token, kept: make(chan struct{})}
+	p := &Permit{ticket: t, token: res.Token, kept: make(chan struct{}), dropped: make(chan struct{})}
 	p.until.Store(int64(until))
 	p.ctx, p.end = context.WithCancelCause(context.Background())
 	e.permits.add(p)
@@ -146,12 +151,21 @@ func (a *permits) remove(p *Permit) {
 	delete(a.held, p)
 }
 
+// fence ends the contexts of all permits.
+func (a *permits) fence() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for p := range a.held {
+		p.end(ErrClosed)
+	}
+}
+
 // end ends all permits. With giveBack the cluster is told.
 func (a *permits) end(giveBack bool) {
 	a.mu.Lock()
 	var ending sync.WaitGroup
 	for p := range a.held {
-		ending.Go(func() { p.drop(ErrClosed, giveBack) })
+		ending.Go(func() { p.drop(ErrClosed, giveBack && !p.inUse.Load()) })
 	}
 	a.mu.Unlock()
 	ending.Wait()

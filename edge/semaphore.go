@@ -63,9 +63,10 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 	if o.Waiting == nil {
 		o.Waiting = func(Queue) {}
 	}
+	if err := checkPolicyName(policy); err != nil {
+		return nil, err
+	}
 	switch {
-	case policy == "" || len(policy) > maxPolicyName || !printable(policy):
-		return nil, fmt.Errorf("policy %q, want 1 to %d bytes without control characters: %w", shown(policy), maxPolicyName, ErrInvalid)
 	case o.TTL < minTTL || o.TTL > maxTTL:
 		return nil, fmt.Errorf("TTL: got %v, want %v to %v: %w", o.TTL, minTTL, maxTTL, ErrInvalid)
 	case e.nodes == nil:
@@ -82,13 +83,13 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 // ErrUnsupported, ErrInvalid (n is above the minLimit of the policy, for example), ErrExhausted and
 // ErrClosed. Config.Fail and Config.Shadow have no effect: without an answer there are no permits.
 func (s *Semaphore) Acquire(ctx context.Context, key string, n int64) (*Permit, error) {
-	return s.acquire(ctx, key, n, true)
+	return s.acquire(ctx, escrow.KeyOf(key), n, true)
 }
 
 // TryAcquire is Acquire that does not wait for others. It returns nil if there are not enough
 // permits now, or if others wait for some.
 func (s *Semaphore) TryAcquire(ctx context.Context, key string, n int64) (*Permit, error) {
-	return s.acquire(ctx, key, n, false)
+	return s.acquire(ctx, escrow.KeyOf(key), n, false)
 }
 
 // askPause is between two questions of one ticket when the first had no use.
@@ -122,8 +123,9 @@ func (s *Semaphore) ticket(key string, n int64, wait bool) *ticket {
 	id := make([]byte, 16)
 	_, _ = crand.Read(id) // never fails
 	return &ticket{s: s, told: Queue{Ahead: -1}, req: &tkcoordv1.AcquireRequest{
-		Policy: s.policy, Key: escrow.KeyOf(key), Ticket: id, N: n, TtlMs: s.o.TTL.Milliseconds(), Wait: wait,
+		Policy: s.policy, Key: key, Ticket: id, N: n, TtlMs: s.o.TTL.Milliseconds(), Wait: wait,
 		ClusterId: cluster, EdgeId: e.cfg.EdgeID,
+		Seq: mathrand.Uint64(), // so that an answer to another ticket is not taken for one to this
 	}}
 }
 

@@ -96,6 +96,7 @@ func (e *Edge) turnAway() {
 // exchange opens its session.
 func (e *Edge) startOver() {
 	e.holder.StartOver(randomIncarnation())
+	e.forgetShares()
 	for _, k := range e.due {
 		k.place = 0
 	}
@@ -147,6 +148,9 @@ func (e *Edge) policiesAt(version uint64) {
 // asks at once about all keys with credits, since the cluster may want these
 // back. Call it with mu held.
 func (e *Edge) corrected(names []string, holdings bool) {
+	if holdings {
+		e.renewShares(names)
+	}
 	e.tables.Lock()
 	defer e.tables.Unlock()
 	for name, l := range e.limiters {

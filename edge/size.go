@@ -29,6 +29,10 @@ const (
 	// longestPatience is the most that an exchange may wait for others. Requests that come meanwhile
 	// wait for it, too, since there is one at a time.
 	longestPatience = 20 * clock.NanosPerMilli
+	// If so many new keys came during one exchange, the next one may wait for floodPatience, although
+	// requests wait for it. Otherwise a flood of new keys makes the cluster write entries as fast as it can.
+	floodKeys     = 2
+	floodPatience = 2 * clock.NanosPerMilli
 )
 
 // memory returns how far the forecast of a key looks back and ahead.

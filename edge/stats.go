@@ -20,6 +20,7 @@ type Stats struct {
 	Forgotten     uint64        // keys that were replaced by new ones
 	TooManyKeys   uint64        // requests that were refused with ErrTooManyKeys
 	Policies      []PolicyStats // by name
+	Guards        []GuardStats  // by name
 }
 
 // PolicyStats has the numbers of one limiter.
@@ -36,6 +37,11 @@ type PolicyStats struct {
 
 // Stats visits all keys. That takes about a millisecond for 65,536.
 func (e *Edge) Stats() Stats {
+	var guards []GuardStats
+	for _, g := range e.allGuards() {
+		guards = append(guards, g.Stats())
+	}
+	slices.SortFunc(guards, func(a, b GuardStats) int { return cmp.Compare(a.Policy, b.Policy) })
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.tables.Lock()
@@ -43,7 +49,7 @@ func (e *Edge) Stats() Stats {
 	s := Stats{
 		Exchanges: e.exchanges, Asks: e.asks, Failures: e.failures, SessionsEnded: e.sessionsEnded,
 		Away: e.away.Load(), RoundTrip: time.Duration(e.rtt),
-		Keys: e.keys, Forgotten: e.evicted, TooManyKeys: e.crowdedOut,
+		Keys: e.keys, Forgotten: e.evicted, TooManyKeys: e.crowdedOut, Guards: guards,
 	}
 	for _, l := range e.limiters {
 		s.Policies = append(s.Policies, l.stats())

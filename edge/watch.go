@@ -17,7 +17,7 @@ const (
 	watchUnknown = time.Minute
 )
 
-// watch keeps a stream of changes of the leader and of policies. Without it the
+// watch keeps a stream of changes of the leader, of policies and of shares. Without it the
 // edge learns the same from its answers, only later.
 func (e *Edge) watch(ctx context.Context) {
 	for ctx.Err() == nil {
@@ -70,6 +70,7 @@ func (e *Edge) heard(m *tkcoordv1.WatchResponse) error {
 	if at := m.GetLeader().GetAddress(); at != "" {
 		e.nodes.hint(at)
 	}
+	e.pushed(m.GetShares())
 	if version := m.GetPolicyVersion(); version != e.watched {
 		if e.watched != 0 || e.policies != 0 && e.policies != version {
 			e.corrected(m.GetChangedPolicies(), true)

@@ -48,9 +48,9 @@ require (
 	go.opentelemetry.io/otel/trace v1.47.0 // indirect
 	go.uber.org/atomic v1.11.0 // indirect
 	golang.org/x/mod v0.41.0 // indirect
-	golang.org/x/net v0.60.0 // indirect
-	golang.org/x/text v0.42.0 // indirect
-	golang.org/x/tools v0.49.0 // indirect
+	golang.org/x/net v0.61.0 // indirect
+	golang.org/x/text v0.43.0 // indirect
+	golang.org/x/tools v0.51.0 // indirect
 )
 
 require github.com/tkcoord/tkcoord v0.0.0
@@ -58,6 +58,7 @@ require github.com/tkcoord/tkcoord v0.0.0
 replace github.com/tkcoord/tkcoord => ../
 
 require (
+	github.com/platinummonkey/go-concurrency-limits v1.0.2
 	github.com/redis/go-redis/v9 v9.21.0
 	github.com/tkcoord/tkcoord/jepsen v0.0.0
 	pgregory.net/rapid v1.3.0

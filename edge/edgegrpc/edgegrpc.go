@@ -126,18 +126,25 @@ func (i *Interceptor) Stream(srv any, stream grpc.ServerStream, info *grpc.Strea
 // admit returns the status of a call that is not admitted, nil if it is.
 func (i *Interceptor) admit(ctx context.Context, method string, setHeader func(metadata.MD) error) error {
 	d, err := i.limiter.Check(ctx, i.o.Key(ctx, method), i.o.Cost(ctx, method))
+	return i.o.decided(ctx, method, setHeader, d, err)
+}
+
+var errUnavailable = status.Error(codes.Unavailable, "rate limiter unavailable")
+
+// decided is admit for a call that has its decision.
+func (o *Options) decided(ctx context.Context, method string, setHeader func(metadata.MD) error, d edge.Decision, err error) error {
 	if err != nil {
-		if i.o.OnError != nil {
-			i.o.OnError(ctx, method, err)
+		if o.OnError != nil {
+			o.OnError(ctx, method, err)
 		}
 		if d.Allowed {
 			return nil
 		}
-		return status.Error(codes.Unavailable, "rate limiter unavailable")
+		return errUnavailable
 	}
-	if i.o.Emit {
+	if o.Emit {
 		md := metadata.MD{}
-		for _, f := range i.o.Style.Of(d, i.o.PolicyName) {
+		for _, f := range o.Style.Of(d, o.PolicyName) {
 			md.Append(f.Name, f.Value) // in lower case
 		}
 		_ = setHeader(md) // fails if headers were sent already; the client can do without
@@ -145,8 +152,8 @@ func (i *Interceptor) admit(ctx context.Context, method string, setHeader func(m
 	if d.Allowed {
 		return nil
 	}
-	if i.o.OnLimited != nil {
-		i.o.OnLimited(ctx, method, d)
+	if o.OnLimited != nil {
+		o.OnLimited(ctx, method, d)
 	}
 	return refusal(d)
 }

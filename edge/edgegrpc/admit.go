@@ -1,0 +1,112 @@
+package edgegrpc
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+)
+
+// AdmitOptions are Options for Admit. Begin with DefaultAdmitOptions.
+type AdmitOptions struct {
+	Options
+	// GuardKey returns the key under a guard whose policy has a limit for each key; else it is nil.
+	GuardKey func(ctx context.Context, method string) string
+	// DropOn5xx counts a call as dropped, which lowers an adaptive limit, if it fails with UNKNOWN,
+	// DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE or DATA_LOSS.
+	DropOn5xx bool
+}
+
+// DefaultAdmitOptions are DefaultOptions.
+func DefaultAdmitOptions() AdmitOptions { return AdmitOptions{Options: DefaultOptions()} }
+
+// An Admitter limits calls on all axes. Its methods Unary and Stream are server interceptors.
+type Admitter struct {
+	axes edge.Axes
+	o    AdmitOptions
+}
+
+// Admit returns interceptors that decide as edge.Axes.Admit does, and answer as those of New.
+//
+// The slot of a call or a stream is released when its handler has ended. It counts as dropped if the
+// handler panics, or if the context of the call has ended by then. That context also ends when this
+// process is fenced, and an error of the handler then becomes UNAVAILABLE.
+func Admit(x edge.Axes, o AdmitOptions) (*Admitter, error) {
+	if err := errors.Join(o.Validate(), x.Validate()); err != nil {
+		return nil, fmt.Errorf("admit calls: %w", err)
+	}
+	o.PolicyName = cmp.Or(o.PolicyName, x.Policy())
+	return &Admitter{x, o}, nil
+}
+
+// Unary is a grpc.UnaryServerInterceptor.
+func (a *Admitter) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (res any, err error) {
+	setHeader := func(md metadata.MD) error { return grpc.SetHeader(ctx, md) }
+	err = a.run(ctx, info.FullMethod, setHeader, func(ctx context.Context) (err error) {
+		res, err = next(ctx, req)
+		return err
+	})
+	return res, err
+}
+
+// Stream is a grpc.StreamServerInterceptor.
+func (a *Admitter) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+	return a.run(stream.Context(), info.FullMethod, stream.SetHeader, func(ctx context.Context) error {
+		return next(srv, guardedStream{stream, ctx})
+	})
+}
+
+// A guardedStream has a context that also ends with its slot, and carries no messages after that.
+type guardedStream struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (s guardedStream) Context() context.Context { return s.ctx }
+
+func (s guardedStream) SendMsg(m any) error {
+	if err := s.ended(); err != nil {
+		return err
+	}
+	return s.ServerStream.SendMsg(m)
+}
+
+func (s guardedStream) RecvMsg(m any) error {
+	if err := s.ended(); err != nil {
+		return err
+	}
+	return cmp.Or(s.ServerStream.RecvMsg(m), s.ended()) // it may have waited for long
+}
+
+func (s guardedStream) ended() error { return status.FromContextError(s.ctx.Err()).Err() }
+
+func (a *Admitter) run(ctx context.Context, method string, setHeader func(metadata.MD) error, handler func(context.Context) error) error {
+	req := edge.Request{Key: a.o.Key(ctx, method), Cost: a.o.Cost(ctx, method)}
+	if a.o.GuardKey != nil {
+		req.GuardKey = a.o.GuardKey(ctx, method)
+	}
+	admission, err := a.axes.Admit(ctx, req)
+	defer admission.Release(edge.Ignored) // if a hook panics
+	if err = a.o.decided(ctx, method, setHeader, admission.Decision, err); err != nil {
+		return err
+	}
+	admission.Do(ctx, func(ctx context.Context) edge.Outcome {
+		if err = handler(ctx); err != nil && admission.Context().Err() != nil {
+			err = errUnavailable
+		}
+		switch status.Code(err) {
+		case codes.Unknown, codes.DeadlineExceeded, codes.Internal, codes.Unavailable, codes.DataLoss:
+			if a.o.DropOn5xx {
+				return edge.Dropped
+			}
+		}
+		return edge.OK
+	})
+	return err
+}

@@ -1,0 +1,71 @@
+package edgegrpc
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/internal/guardtest"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+func admitter(t *testing.T, on5xx bool) (*Admitter, *guardtest.Guard) {
+	g, o := guardtest.New(t), DefaultAdmitOptions()
+	o.DropOn5xx, o.Emit = on5xx, false
+	a, err := Admit(edge.Axes{Guard: g.Guard}, o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return a, g
+}
+
+func TestAdmitOutcomes(t *testing.T) {
+	for _, tt := range []struct {
+		code           codes.Code
+		on5xx, dropped bool
+	}{{codes.OK, true, false}, {codes.NotFound, true, false}, {codes.Internal, false, false}, {codes.Internal, true, true}} {
+		synctest.Test(t, func(t *testing.T) {
+			a, g := admitter(t, tt.on5xx)
+			res, err := a.Unary(t.Context(), 7, &grpc.UnaryServerInfo{}, func(_ context.Context, req any) (any, error) { return req, status.Error(tt.code, "") })
+			if res != 7 || status.Code(err) != tt.code || g.Dropped() != tt.dropped || g.Stats().InUse != 0 {
+				t.Errorf("%+v: %v, %v, dropped %v, %+v", tt, res, err, g.Dropped(), g.Stats())
+			}
+		})
+	}
+}
+
+// An endless stream brings a message each second.
+type endless struct{ grpc.ServerStream }
+
+func (endless) Context() context.Context { return context.Background() }
+func (endless) RecvMsg(any) error        { time.Sleep(time.Second); return nil }
+
+// A stream has its slot until it ends, and ends when the process is fenced.
+func TestAdmitStreams(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, g := admitter(t, false)
+		open := func() codes.Code {
+			return status.Code(a.Stream(nil, endless{}, &grpc.StreamServerInfo{}, func(_ any, s grpc.ServerStream) error {
+				for range 60 {
+					if err := s.RecvMsg(nil); err != nil {
+						return err
+					}
+				}
+				return nil
+			}))
+		}
+		first := make(chan codes.Code)
+		go func() { first <- open() }()
+		if synctest.Wait(); open() != codes.ResourceExhausted {
+			t.Error("a second stream was not refused")
+		}
+		g.CutOff()
+		if fenced, later := <-first, open(); fenced != codes.Unavailable || later != codes.Unavailable || g.Stats().InUse != 0 {
+			t.Errorf("the stream that was fenced got %v, and the next one %v", fenced, later)
+		}
+	})
+}

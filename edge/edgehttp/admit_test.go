@@ -1,0 +1,73 @@
+package edgehttp
+
+import (
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"testing/synctest"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/internal/guardtest"
+)
+
+// However a request ends, its slot is released, and the cluster hears whether it was dropped.
+func TestAdmitOutcomes(t *testing.T) {
+	type handler func(w http.ResponseWriter, hangUp func())
+	for _, tt := range []struct {
+		name           string
+		handle         handler
+		on5xx, dropped bool
+	}{
+		{"no body", func(http.ResponseWriter, func()) {}, true, false},
+		{"404", func(w http.ResponseWriter, _ func()) { w.WriteHeader(404) }, true, false},
+		{"500", func(w http.ResponseWriter, _ func()) { w.WriteHeader(500) }, false, false},
+		{"500 with DropOn5xx", func(w http.ResponseWriter, _ func()) { w.WriteHeader(103); w.WriteHeader(500) }, true, true},
+		{"500 too late", func(w http.ResponseWriter, _ func()) { w.(http.Flusher).Flush(); w.WriteHeader(500) }, true, false},
+		{"the client is gone", func(_ http.ResponseWriter, hangUp func()) { hangUp() }, false, true},
+		{"panic", func(http.ResponseWriter, func()) { panic(http.ErrAbortHandler) }, false, true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			g, o := guardtest.New(t), DefaultAdmitOptions()
+			o.DropOn5xx = tt.on5xx
+			limit, err := Admit(edge.Axes{Guard: g.Guard}, o)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer func() {
+				if panicked := recover() != nil; panicked != (tt.name == "panic") || g.Dropped() != tt.dropped || g.Stats().InUse != 0 {
+					t.Errorf("%s: panic %v, dropped %v, %+v", tt.name, panicked, g.Dropped(), g.Stats())
+				}
+			}()
+			ctx, hangUp := context.WithCancel(t.Context())
+			defer hangUp()
+			h := limit(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { tt.handle(w, hangUp) }))
+			h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "GET", "/", nil))
+		})
+	}
+}
+
+func TestAdmitShedsLoad(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := guardtest.New(t)
+		limit, err := Admit(edge.Axes{Guard: g.Guard}, DefaultAdmitOptions())
+		if err != nil {
+			t.Fatal(err)
+		}
+		get := func() *httptest.ResponseRecorder {
+			w := httptest.NewRecorder()
+			limit(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })).ServeHTTP(w, httptest.NewRequest("GET", "/", nil))
+			return w
+		}
+		first := make(chan int)
+		go func() { first <- get().Code }()
+		synctest.Wait()
+		if w := get(); w.Code != 429 || w.Header().Get("Retry-After") != "1" {
+			t.Errorf("at the limit: %d %v", w.Code, w.Header())
+		}
+		g.CutOff()
+		if fenced, later := <-first, get().Code; fenced != 503 || later != 503 {
+			t.Errorf("the request that was fenced got %d, and the next one %d", fenced, later)
+		}
+	})
+}

@@ -1,0 +1,460 @@
+package edge
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+)
+
+// With no options Acquire admits all that the limit allows, the first request too, and refuses the next one at once.
+func TestGuardAdmitsTheLimit(t *testing.T) {
+	for _, limit := range []int{1, 3, 4, 50} {
+		inGuardWorld(t, semaphore("db", limit), func(t *testing.T, w *guardWorld) {
+			g := w.join(GuardOptions{})
+			for range limit {
+				w.must(g, 1)
+			}
+			time.Sleep(3 * time.Second)
+			from := time.Now()
+			if _, err := g.Acquire(w.ctx, 1); !errors.Is(err, ErrFull) || time.Since(from) > 2*oneWay {
+				t.Errorf("one more than %d: %v after %v", limit, err, time.Since(from))
+			}
+			if s := g.Stats(); s.InUse != int64(limit) || s.Refused != 1 || s.Ceiling != int64(limit) {
+				t.Errorf("limit %d: %+v", limit, s)
+			}
+		})
+	}
+}
+
+// One request at a time goes to one process after the other. None is refused because another process has a share.
+func TestIdleSharesRefuseNothing(t *testing.T) {
+	for _, limit := range []int{1, 2, 5, 8, 40} {
+		inGuardWorld(t, semaphore("db", limit), func(t *testing.T, w *guardWorld) {
+			all := []*guarded{w.join(GuardOptions{}), w.join(GuardOptions{}), w.join(GuardOptions{}), w.join(GuardOptions{})}
+			last := uint64(0)
+			for i := range 40 {
+				s := w.must(all[i%len(all)], 1)
+				if limit == 1 && s.Token() <= last {
+					t.Errorf("token %d comes after %d", s.Token(), last)
+				}
+				last = s.Token()
+				time.Sleep(50 * time.Millisecond)
+				s.Release(OK)
+				time.Sleep(50 * time.Millisecond)
+			}
+		})
+	}
+}
+
+func TestReleaseCountsOnce(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{})
+		old := w.must(g, 2)
+		old.Release(OK)
+		kept, many := w.must(g, 3), w.must(g, 1) // the first may have the cell of old
+		old.Release(OK)
+		Slot{}.Release(OK)
+		var all sync.WaitGroup
+		for range 8 {
+			all.Go(func() { many.Release(Dropped) })
+		}
+		all.Wait()
+		if n := g.Stats().InUse; n != 3 {
+			t.Errorf("%d are in use, want 3", n)
+		}
+		kept.Release(OK)
+		if n := g.Stats().InUse; n != 0 {
+			t.Errorf("%d are in use at the end", n)
+		}
+	})
+}
+
+// Callers are served in their order, a large one is not overtaken, and one who gives up lets the next one in.
+func TestGuardLine(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{MaxWaiting: 3, MaxWait: 10 * time.Second})
+		w.must(g, 1)
+		held := w.must(g, 2)
+		order := make(chan int64, 3)
+		for _, n := range []int64{4, 3, 2} {
+			w.work.Go(func() {
+				s, err := g.Acquire(w.ctx, n)
+				if errors.Is(err, ErrFull) {
+					return
+				}
+				order <- n
+				s.Release(OK)
+			})
+			time.Sleep(time.Second)
+		}
+		if _, ok := g.TryAcquire(1); ok {
+			t.Error("TryAcquire overtook those who wait")
+		}
+		if _, err := g.Acquire(w.ctx, 1); !errors.Is(err, ErrFull) {
+			t.Errorf("beyond MaxWaiting: %v", err)
+		}
+		held.Release(OK)
+		if synctest.Wait(); len(order) > 0 {
+			t.Error("the large one was overtaken")
+		}
+		if got := []int64{<-order, <-order}; !slices.Equal(got, []int64{3, 2}) {
+			t.Errorf("served %v", got)
+		}
+		ctx, cancel := context.WithTimeout(w.ctx, time.Second)
+		defer cancel()
+		if _, err := g.Acquire(ctx, 4); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("at the end of the context: %v", err)
+		}
+		if _, err := g.Acquire(w.ctx, 5); !errors.Is(err, ErrInvalid) {
+			t.Errorf("more than the limit: %v", err)
+		}
+	})
+}
+
+// A burst at a new guard: the limit runs, MaxWaiting wait, and the others are refused.
+func TestGuardFirstBurst(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 20), func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{MaxWaiting: 10})
+		for range 50 {
+			w.work.Go(func() { _, _ = g.Acquire(w.ctx, 1) })
+		}
+		time.Sleep(5 * time.Second)
+		if s := g.Stats(); s.InUse != 20 || s.Waiting != 10 || s.Refused != 20 {
+			t.Errorf("%+v", s)
+		}
+	})
+}
+
+// An outage as long as the slowest election disturbs nothing. A longer one fences the guard before others get its
+// share, and the next answer ends that.
+func TestGuardIsFenced(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
+		var fenced atomic.Int64
+		g := w.join(GuardOptions{OnFenced: func(string) { fenced.Add(1) }})
+		s := w.must(g, 1)
+		for range 10 {
+			g.cut.Store(true)
+			time.Sleep(3500 * time.Millisecond)
+			w.must(g, 1).Release(OK)
+			g.cut.Store(false)
+			time.Sleep(1600 * time.Millisecond)
+		}
+		if s.Context().Err() != nil {
+			t.Fatal("fenced in an election")
+		}
+		g.cut.Store(true)
+		<-s.Context().Done()
+		if _, err := g.Acquire(w.ctx, 1); !errors.Is(err, ErrUnavailable) || !errors.Is(context.Cause(s.Context()), ErrLost) {
+			t.Errorf("fenced with %v, and Acquire says %v", context.Cause(s.Context()), err)
+		}
+		if time.Sleep(750 * time.Millisecond); len(w.occupancy("").Shares) != 1 {
+			t.Error("the share was taken back before the work had to stop")
+		}
+		if time.Sleep(50 * time.Millisecond); w.occupancy("").Reclaimed != 1 {
+			t.Error("the share was not taken back")
+		}
+		g.cut.Store(false)
+		time.Sleep(time.Second)
+		if again := w.must(g, 1); again.Context().Err() != nil || again.Token() <= s.Token() || fenced.Load() != 1 {
+			t.Errorf("after %d fences: token %d after %d, %v", fenced.Load(), again.Token(), s.Token(), again.Context().Err())
+		}
+	})
+}
+
+// A process was paused for longer than its share lasted. Its timers have not fired yet.
+func TestGuardAfterAPause(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
+		var paused atomic.Int64
+		g := w.join(GuardOptions{}, func(c *Config) {
+			read := c.Monotonic
+			c.Monotonic = func() clock.Nanos { return read() + clock.Nanos(paused.Load()) }
+		})
+		s := w.must(g, 1)
+		if held := s.Held(); paused.Add(int64(time.Minute)) > 0 && (!held || s.Held()) {
+			t.Error("want the slot held before the pause, and not after it")
+		}
+		if _, ok := g.TryAcquire(1); ok {
+			t.Error("a request was admitted under a share that has ended")
+		}
+		if w.must(g, 1).Context().Err() != nil || s.Context().Err() == nil {
+			t.Error("want the old slot fenced, and the new one not")
+		}
+	})
+}
+
+func TestGuardWithoutCoordinator(t *testing.T) {
+	local := adaptive(6, 6, concurrency.Median)
+	local.Guard.LocalOnly = true
+	for _, tt := range []struct {
+		name   string
+		policy policy.Policy
+		o      GuardOptions
+		fail   Fail
+		want   int64
+	}{
+		{"closed", semaphore("db", 6), GuardOptions{}, FailClosed, 1},
+		{"a local limit", semaphore("db", 6), GuardOptions{LocalLimit: 3}, FailClosed, 3},
+		{"a local limit, few permits", semaphore("db", 2), GuardOptions{LocalLimit: 3}, FailClosed, 3},
+		{"the policy says local-only", local, GuardOptions{}, FailClosed, 6},
+		{"open", semaphore("db", 6), GuardOptions{}, FailOpen, 21},
+	} {
+		inGuardWorld(t, tt.policy, func(t *testing.T, w *guardWorld) {
+			g := w.join(tt.o, func(c *Config) { c.Fail = tt.fail })
+			s := w.must(g, 1)
+			g.cut.Store(true)
+			time.Sleep(10 * time.Second)
+			for range 20 {
+				_, _ = g.Acquire(w.ctx, 1)
+			}
+			if got := g.Stats(); got.InUse != tt.want || got.Unguarded != tt.want-1 || (s.Context().Err() != nil) != (tt.want == 1) {
+				t.Errorf("%s: %+v, %v; want %d in use", tt.name, got, s.Context().Err(), tt.want)
+			}
+			g.cut.Store(false)
+			if time.Sleep(time.Second); w.occupancy("").Shares[0].InUse != tt.want {
+				t.Errorf("%s: the cluster knows %+v", tt.name, w.occupancy(""))
+			}
+		})
+	}
+}
+
+func TestGuardInShadow(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{MaxWaiting: 9}, func(c *Config) { c.Shadow = true })
+		for range 7 {
+			w.must(g, 1)
+		}
+		if s := g.Stats(); s.InUse != 4 || s.Refused != 3 {
+			t.Errorf("%+v", s)
+		}
+	})
+}
+
+// Close gives back what is not in use, and only that.
+func TestCloseEndsGuards(t *testing.T) {
+	for _, mode := range []GuardMode{Shares, Permits} {
+		for _, stops := range []bool{true, false} {
+			inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
+				g := w.join(GuardOptions{Mode: mode})
+				if s := w.must(g, 1); stops {
+					context.AfterFunc(s.Context(), func() { time.Sleep(100 * time.Millisecond); s.Release(OK) })
+				}
+				if err := g.edge.Close(); err != nil {
+					t.Error(err)
+				}
+				if o := w.occupancy(""); (len(o.Shares)+len(o.Tickets) == 0) != stops {
+					t.Errorf("mode %d, the work stops %v: %+v", mode, stops, o)
+				}
+				if _, err := g.Acquire(w.ctx, 1); !errors.Is(err, ErrClosed) {
+					t.Errorf("after Close: %v", err)
+				}
+			})
+		}
+	}
+}
+
+func TestGuardForEachKey(t *testing.T) {
+	p := semaphore("db", 4)
+	p.Guard.PerKey = true
+	inGuardWorld(t, p, func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{}, func(c *Config) { c.MaxKeys = 2 })
+		acquire := func(key string, n int64, want error) Slot {
+			t.Helper()
+			s, err := g.AcquireKey(w.ctx, key, n)
+			if !errors.Is(err, want) {
+				t.Fatalf("%.9s: %v, want %v", key, err, want)
+			}
+			return s
+		}
+		long := strings.Repeat("b", 2000)
+		ann := acquire("ann", 4, nil)
+		acquire(long, 4, nil)
+		acquire("ann", 1, ErrFull)
+		acquire("cy", 1, ErrTooManyKeys)
+		ann.Release(OK)
+		time.Sleep(9 * time.Second)
+		if o := w.occupancy("ann"); len(o.Shares) > 0 || o.Reclaimed > 0 || g.Stats().Keys != 1 {
+			t.Errorf("the idle key was not left: %+v, %+v", o, g.Stats())
+		}
+		acquire(long, 1, ErrFull)
+		acquire("ann", 4, nil)
+	})
+}
+
+// A policy that is deleted and made again still counts what is in flight.
+func TestGuardOfDeletedPolicy(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 8), func(t *testing.T, w *guardWorld) {
+		a, b := w.join(GuardOptions{}), w.join(GuardOptions{})
+		s := w.must(a, 8)
+		w.apply(t, fsm.Policies{Delete: []string{"db"}})
+		if _, err := b.Acquire(w.ctx, 1); !errors.Is(err, ErrUnknownPolicy) {
+			t.Errorf("deleted: %v", err)
+		}
+		a.cut.Store(true)
+		w.apply(t, fsm.Policies{Put: []policy.Policy{semaphore("db", 8)}})
+		time.Sleep(1100 * time.Millisecond)
+		if _, err := b.Acquire(w.ctx, 1); !errors.Is(err, ErrFull) {
+			t.Errorf("made again: %v", err)
+		}
+		<-s.Context().Done()
+		time.Sleep(2 * time.Second)
+		w.must(b, 8)
+	})
+}
+
+// The time that an answer travels is not added to the share.
+func TestGuardCountsFromItsReport(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
+		w.copies = func() []time.Duration { return []time.Duration{200 * time.Millisecond} }
+		g := w.join(GuardOptions{})
+		s := w.must(g, 1)
+		for g.edge.Stats().Exchanges < 6 { // so that the last report that arrives is answered
+			time.Sleep(time.Millisecond)
+		}
+		g.cut.Store(true)
+		<-s.Context().Done()
+		if time.Sleep(750 * time.Millisecond); len(w.occupancy("").Shares) != 1 {
+			t.Error("the share was taken back before the work had to stop")
+		}
+	})
+}
+
+// A key is left, that exchange is lost, and the key is used again.
+func TestGuardKeyComesBack(t *testing.T) {
+	p := semaphore("db", 4)
+	p.Guard.PerKey = true
+	inGuardWorld(t, p, func(t *testing.T, w *guardWorld) {
+		var g atomic.Pointer[guarded]
+		w.copies = func() []time.Duration {
+			if g := g.Load(); g != nil && g.find("ann") == nil {
+				return nil
+			}
+			return []time.Duration{oneWay}
+		}
+		g.Store(w.join(GuardOptions{}))
+		for g.Load().TryAcquireKey("ann", 1); g.Load().find("ann") != nil; {
+			time.Sleep(37 * time.Millisecond)
+			synctest.Wait()
+		}
+		if _, err := g.Load().AcquireKey(w.ctx, "ann", 1); err != nil || len(w.occupancy("ann").Shares) != 1 {
+			t.Errorf("%v, and the cluster has %+v", err, w.occupancy("ann").Shares)
+		}
+	})
+}
+
+// A new holder goes by its own ttl, although who it was had a longer one.
+func TestNewHolderWithAShorterTTL(t *testing.T) {
+	p := semaphore("db", 10)
+	p.Guard.Heartbeat = concurrency.MaxHeartbeat
+	inGuardWorld(t, p, func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{})
+		w.must(g, 1).Release(OK)
+		p.Guard.Heartbeat = concurrency.MinHeartbeat
+		w.apply(t, fsm.Policies{Put: []policy.Policy{p}})
+		g.edge.mu.Lock()
+		g.edge.startOver()
+		g.edge.mu.Unlock()
+		s := w.must(g, 1)
+		g.cut.Store(true)
+		if time.Sleep(1200 * time.Millisecond); s.Held() {
+			t.Error("the slot outlives its share")
+		}
+	})
+}
+
+// A caller is not refused because the permit that it has just released is still on its way back.
+func TestOnePermitAgainAndAgain(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{})
+		for range 50 {
+			s := w.must(g, 1)
+			time.Sleep(200 * time.Millisecond)
+			s.Release(OK)
+		}
+	})
+}
+
+// A proxy gives each caller the answer that the first one got.
+func TestAnswerToAnotherTicket(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
+		var first proto.Message
+		g := w.join(GuardOptions{Mode: Permits}, func(c *Config) {
+			c.DialOptions = append(c.DialOptions, grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, res any, cc *grpc.ClientConn, call grpc.UnaryInvoker, _ ...grpc.CallOption) error {
+				if first != nil && strings.HasSuffix(method, "/Acquire") {
+					proto.Merge(res.(proto.Message), first)
+					return nil
+				}
+				if first == nil {
+					first = res.(proto.Message)
+				}
+				return call(ctx, method, req, res, cc)
+			}))
+		})
+		w.must(g, 1)
+		if _, err := g.Acquire(w.ctx, 1); err == nil {
+			t.Error("two hold one permit")
+		}
+	})
+}
+
+// hotGuard returns a guard with a large share, on real time.
+func hotGuard(tb testing.TB, p policy.Policy) *Guard {
+	c := newCluster(tb, func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, fsm.DefaultSettings(), p)
+	g, err := connect(tb, quietConfig(), c.exchange).Guard("db", GuardOptions{MaxWaiting: 100})
+	if err != nil {
+		tb.Fatal(err)
+	}
+	return g
+}
+
+func TestGuardAllocatesNothing(t *testing.T) {
+	keyed := semaphore("db", 100)
+	keyed.Guard.PerKey = true
+	for _, p := range []policy.Policy{semaphore("db", 100), adaptive(100, 200, ""), adaptive(100, 200, concurrency.Median), keyed} {
+		g, key := hotGuard(t, p), ""
+		if p.Guard.PerKey {
+			key = "ann"
+		}
+		if n := testing.AllocsPerRun(2000, func() {
+			s, err := g.AcquireKey(context.Background(), key, 1)
+			if err != nil {
+				t.Fatal(err)
+			}
+			s.Release(OK)
+		}); n > 0 {
+			t.Errorf("%+v: %v allocations", p.Guard, n)
+		}
+	}
+}
+
+// Real goroutines compete for a share. Nobody is forgotten in the line, and they are never too many.
+func TestGuardUnderContention(t *testing.T) {
+	g := hotGuard(t, semaphore("db", 2))
+	var inFlight atomic.Int64
+	var all sync.WaitGroup
+	for range 8 {
+		all.Go(func() {
+			for range 5000 {
+				s, err := g.Acquire(t.Context(), 1)
+				if n := inFlight.Add(1); err != nil || n > 2 {
+					t.Errorf("%d in flight, %v", n, err)
+				}
+				inFlight.Add(-1)
+				s.Release(OK)
+			}
+		})
+	}
+	all.Wait()
+}

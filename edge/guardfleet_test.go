@@ -1,0 +1,218 @@
+package edge
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+var patient = GuardOptions{MaxWaiting: 1000}
+
+// G4. Messages are lost, late, repeated and overtaken. Processes are cut off, crash and become new holders. The
+// cluster restarts from snapshots, its clock steps, and it is recovered from a backup. Slots and permits draw on the
+// same limit.
+func TestNeverAboveTheCeiling(t *testing.T) {
+	limits := []int{7, 1, 12}
+	if testing.Short() {
+		limits = limits[:1]
+	}
+	for _, limit := range limits {
+		inGuardWorld(t, semaphore("db", limit), func(t *testing.T, w *guardWorld) {
+			w.copies = func() []time.Duration {
+				return [][]time.Duration{{}, {rand.N(8 * time.Second)}, {oneWay, rand.N(8 * time.Second)}, {rand.N(200 * time.Millisecond)}}[min(rand.IntN(12), 3)]
+			}
+			var all [4]*guarded
+			start := func(i int) {
+				all[i] = w.join(GuardOptions{MaxWaiting: i % 2 * 9, Mode: GuardMode(min(i, 1))})
+				w.load(all[i], 4, 1, upTo(time.Duration(1+4*i)*time.Second))
+				w.load(all[i], 1, int64(min(limit, 3)), upTo(time.Second))
+			}
+			for i := range all {
+				start(i)
+			}
+			w.work.Go(w.admitSlots)
+			backup, full := w.snapshot(), 0
+			for range 45 {
+				time.Sleep(rand.N(5 * time.Second))
+				switch i, fault := rand.IntN(len(all)), rand.IntN(40); {
+				case fault < 12:
+					all[i].cut.Store(true)
+					g := all[i]
+					time.AfterFunc(rand.N(9*time.Second), func() { g.cut.Store(false) })
+				case fault < 15:
+					all[i].edge.Abandon()
+					start(i)
+				case fault < 18:
+					_ = all[i].edge.Close()
+					start(i)
+				case fault < 24:
+					e := all[i].edge
+					e.mu.Lock()
+					e.startOver()
+					e.mu.Unlock()
+				case fault < 30:
+					w.restore(nil)
+				case fault < 35:
+					w.step()
+				case fault == 39:
+					w.restore(backup)
+				}
+				if most := w.peak(); most > int64(limit) {
+					t.Fatalf("%d in flight, the limit is %d", most, limit)
+				} else if most == int64(limit) {
+					full++
+				}
+			}
+			if full == 0 {
+				t.Errorf("the limit of %d was never reached", limit)
+			}
+		})
+	}
+}
+
+// admitSlots is a client of the public contract.
+func (w *guardWorld) admitSlots() {
+	for w.ctx.Err() == nil {
+		w.cluster.mu.Lock()
+		res, _ := w.commit(&fsm.Admit{Policy: "db"})
+		w.cluster.mu.Unlock()
+		if a := res.Admission; a.Allowed {
+			w.use(1)
+			time.Sleep(rand.N(time.Second))
+			w.use(-1)
+			w.apply(w.t, &fsm.Release{LeaseID: a.LeaseID})
+		}
+		time.Sleep(rand.N(time.Second))
+	}
+}
+
+func (w *guardWorld) snapshot() []byte {
+	w.cluster.mu.Lock()
+	defer w.cluster.mu.Unlock()
+	var b bytes.Buffer
+	_, _ = w.m.Freeze().WriteTo(&b)
+	return b.Bytes()
+}
+
+// restore recovers the cluster from a backup. With nil it only restarts from its own snapshot.
+func (w *guardWorld) restore(backup []byte) {
+	w.cluster.mu.Lock()
+	defer w.cluster.mu.Unlock()
+	b := bytes.NewBuffer(backup)
+	if backup == nil {
+		_, _ = w.m.Freeze().WriteTo(b)
+	}
+	m, err := fsm.Restore(b)
+	if err != nil {
+		w.t.Fatal(err)
+	}
+	if w.m = m; backup != nil {
+		w.commit(fsm.Recover{Generation: m.NextGeneration(w.stamp()), To: w.stamp()})
+	}
+}
+
+// step moves the cluster clock by a minute.
+func (w *guardWorld) step() {
+	w.cluster.mu.Lock()
+	defer w.cluster.mu.Unlock()
+	before := w.stamp
+	w.commit(fsm.Step{To: before() + 60_000})
+	w.stamp = func() clock.Millis { return before() + 60_000 }
+}
+
+// A joiner has its part after two round trips and what must drain. Under overload all of the limit is used, and a
+// lower one is enforced.
+func TestFleetSharesTheCeiling(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 42), func(t *testing.T, w *guardWorld) {
+		const work = 50 * time.Millisecond
+		var all []*guarded
+		for i := range int64(4) {
+			g := w.join(patient)
+			all = append(all, g)
+			w.load(g, 50, 1, always(work))
+			time.Sleep(6*oneWay + work + 1) // one more round trip: its first report may know only of its first request
+			if s := g.Stats(); s.Share < 42/(i+1) {
+				t.Errorf("joiner %d has %+v", i+1, s)
+			}
+			time.Sleep(1300 * time.Millisecond)
+		}
+		served := func() (n int64) {
+			for _, g := range all {
+				n += g.served.Swap(0)
+			}
+			return n
+		}
+		served()
+		time.Sleep(100 * work)
+		if n := served(); n < 42*99 || w.peak() != 42 {
+			t.Errorf("%d of %d requests were served", n, 42*100)
+		}
+		w.apply(t, fsm.Policies{Put: []policy.Policy{semaphore("db", 12)}})
+		time.Sleep(time.Second + 2*work)
+		w.peak()
+		if time.Sleep(time.Second); w.peak() != 12 {
+			t.Error("the lower limit is not what is in flight")
+		}
+	})
+}
+
+// Nobody waits for longer than a ttl: not with fewer permits than processes, and not for most of the limit.
+func TestNobodyIsPassedOver(t *testing.T) {
+	for _, tt := range []struct {
+		limit int
+		sizes []int64
+	}{{2, []int64{1, 1, 1, 1, 1, 1}}, {10, []int64{8, 8}}, {10, []int64{1, 1, 9}}, {12, []int64{4, 4, 5}}} {
+		inGuardWorld(t, semaphore("db", tt.limit), func(t *testing.T, w *guardWorld) {
+			var all []*guarded
+			for _, n := range tt.sizes {
+				all = append(all, w.join(patient))
+				w.load(all[len(all)-1], max(1, tt.limit/int(n)), n, upTo(300*time.Millisecond))
+			}
+			for range 5 {
+				time.Sleep(6 * time.Second)
+				for i, g := range all {
+					if g.served.Swap(0) == 0 {
+						t.Fatalf("%+v: process %d was not served: %+v", tt, i, w.occupancy(""))
+					}
+				}
+			}
+		})
+	}
+}
+
+// A service slows down beyond 30 requests, and later beyond 8. The limit follows, whoever estimates it.
+func TestAdaptiveLimitFollowsTheService(t *testing.T) {
+	for _, by := range []concurrency.Aggregate{"", concurrency.Median, concurrency.Minimum} {
+		p := adaptive(4, 500, by)
+		p.Guard.RTTWindow = concurrency.MaxRTTWindow
+		inGuardWorld(t, p, func(t *testing.T, w *guardWorld) {
+			slower := time.Now().Add(20 * time.Second)
+			for range 4 {
+				w.load(w.join(patient), 25, 1, func(inFlight int64) time.Duration {
+					capacity := int64(30)
+					if time.Now().After(slower) {
+						capacity = 8
+					}
+					return 200 * time.Millisecond * time.Duration(max(inFlight, capacity)) / time.Duration(capacity)
+				})
+			}
+			for _, capacity := range []int64{30, 8} {
+				time.Sleep(10 * time.Second)
+				sum := int64(0)
+				for range 100 {
+					time.Sleep(100 * time.Millisecond)
+					sum += w.occupancy("").Limit
+				}
+				if sum/100 < capacity || sum/100 > 3*capacity+5 {
+					t.Errorf("aggregate %q: a limit of %d for a capacity of %d", by, sum/100, capacity)
+				}
+			}
+		})
+	}
+}

@@ -1,0 +1,188 @@
+package edge
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A guardWorld is real guards and the real state machine on virtual time, and the resource that they protect.
+type guardWorld struct {
+	*fleet
+	t     *testing.T
+	ctx   context.Context // ends with the test
+	work  sync.WaitGroup
+	edges sync.Map // of *guarded, by name
+	names atomic.Int64
+
+	// copies returns after which times a message arrives: never, once or several times.
+	copies func() []time.Duration
+
+	mu             sync.Mutex // guards the rest
+	inFlight, most int64
+}
+
+// A guarded is one process.
+type guarded struct {
+	*Guard
+	cut    atomic.Bool // no message gets through
+	served atomic.Int64
+}
+
+const oneWay = time.Millisecond
+
+func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWorld)) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, stop := context.WithCancel(t.Context())
+		w := &guardWorld{fleet: newFleet(t, p), t: t, ctx: ctx, copies: func() []time.Duration { return []time.Duration{oneWay} }}
+		w.push = func(p fsm.Push) {
+			if g, ok := w.edges.Load(p.Edge); ok {
+				w.send(g.(*guarded), func() { g.(*guarded).edge.pushed(api.WirePushes([]fsm.Push{p})) })
+			}
+		}
+		defer func() {
+			stop()
+			w.work.Wait()
+			for _, g := range w.edges.Range {
+				g.(*guarded).edge.Abandon()
+			}
+			time.Sleep(time.Minute) // for messages that are under way
+			w.cluster.mu.Lock()
+			defer w.cluster.mu.Unlock()
+			if err := w.m.Check(); err != nil {
+				t.Error(err)
+			}
+		}()
+		test(t, w)
+	})
+}
+
+// adaptive is a policy named db with a limit between two bounds.
+func adaptive(least, most int, by concurrency.Aggregate) policy.Policy {
+	p := semaphore("db", least)
+	p.Guard.MaxLimit, p.Guard.Aggregate = most, by
+	return p
+}
+
+func (w *guardWorld) send(g *guarded, arrive func()) {
+	if !g.cut.Load() {
+		for _, after := range w.copies() {
+			time.AfterFunc(after, arrive)
+		}
+	}
+}
+
+// join starts a process with a guard of the policy db.
+func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
+	cfg := w.config("n1")
+	cfg.EdgeID = fmt.Sprint("edge-", w.names.Add(1))
+	for _, set := range settings {
+		set(&cfg)
+	}
+	e, g := newEdge(cfg), &guarded{}
+	e.exchange = believing(func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse, err error) {
+		answers := make(chan func(), 16)
+		w.send(g, func() {
+			r, e := w.exchange(context.Background(), req)
+			w.send(g, func() { answers <- func() { res, err = r, e } })
+		})
+		select {
+		case take := <-answers:
+			take()
+			return res, err
+		case <-ctx.Done():
+			return nil, errDown
+		}
+	})
+	var err error
+	if e.nodes, err = newNodes(cfg); err == nil {
+		g.Guard, err = e.Guard("db", o)
+	}
+	if err != nil {
+		w.t.Fatal(err)
+	}
+	w.edges.Store(cfg.EdgeID, g)
+	e.start()
+	<-e.greeted
+	return g
+}
+
+// use has the resource used by n more requests, and returns by how many in all.
+func (w *guardWorld) use(n int64) int64 {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.inFlight += n
+	w.most = max(w.most, w.inFlight)
+	return w.inFlight
+}
+
+// peak returns the most that were in flight since the last call.
+func (w *guardWorld) peak() (most int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	most, w.most = w.most, w.inFlight
+	return most
+}
+
+// load has so many callers make one request of size n after the other. takes says how long one takes beside so
+// many others. Fenced work goes on for nearly as long as it may.
+func (w *guardWorld) load(g *guarded, callers int, n int64, takes func(inFlight int64) time.Duration) {
+	for range callers {
+		w.work.Go(func() {
+			for w.ctx.Err() == nil && g.edge.Err() == nil {
+				s, err := g.Acquire(w.ctx, n)
+				if err != nil {
+					time.Sleep(rand.N(200 * time.Millisecond))
+					continue
+				}
+				g.served.Add(1)
+				select {
+				case <-time.After(takes(w.use(n))):
+				case <-s.Context().Done():
+					time.Sleep(740 * time.Millisecond)
+				case <-w.ctx.Done():
+				}
+				w.use(-n)
+				s.Release(OK)
+			}
+		})
+	}
+}
+
+func always(d time.Duration) func(int64) time.Duration { return func(int64) time.Duration { return d } }
+func upTo(d time.Duration) func(int64) time.Duration {
+	return func(int64) time.Duration { return rand.N(d) }
+}
+
+// occupancy returns what the cluster knows of a key now.
+func (w *guardWorld) occupancy(key string) fsm.Occupancy {
+	w.cluster.mu.Lock()
+	defer w.cluster.mu.Unlock()
+	w.commit(fsm.Digest{}) // as the entries of an idle leader do
+	o, err := w.m.Freeze().OccupancyOf("db", key)
+	if err != nil {
+		w.t.Fatal(err)
+	}
+	return o
+}
+
+// must acquires one slot.
+func (w *guardWorld) must(g *guarded, n int64) Slot {
+	w.t.Helper()
+	s, err := g.Acquire(w.ctx, n)
+	if err != nil {
+		w.t.Fatalf("Acquire(%d): %v", n, err)
+	}
+	return s
+}

@@ -1,0 +1,66 @@
+// Package guardtest gives tests of middleware a real guard, whose coordinator is one share.Ceiling.
+package guardtest
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+// A Guard has an adaptive limit that stays at 1. Use it on the virtual time of testing/synctest.
+type Guard struct {
+	*edge.Guard
+	ceiling      share.Ceiling
+	turn         share.Turn
+	dropped, cut atomic.Bool
+}
+
+// New returns a guard that ends with the test.
+func New(t *testing.T) *Guard {
+	g, cfg := &Guard{}, edge.DefaultConfig()
+	g.ceiling.SetLimit(&g.turn, 1)
+	cfg.Exchange, cfg.Logger = g.exchange, slog.New(slog.DiscardHandler)
+	e, err := edge.Open(t.Context(), cfg)
+	if err == nil {
+		t.Cleanup(e.Abandon)
+		g.Guard, err = e.Guard("db", edge.GuardOptions{})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return g
+}
+
+// Dropped waits for the next report, and says whether any told of a dropped request.
+func (g *Guard) Dropped() bool {
+	time.Sleep(2 * time.Second)
+	return g.dropped.Load()
+}
+
+// CutOff makes all exchanges fail.
+func (g *Guard) CutOff() { g.cut.Store(true) }
+
+func (g *Guard) exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+	if g.cut.Load() {
+		return nil, errors.New("cut off")
+	}
+	g.turn.Now = clock.Millis(time.Now().UnixMilli())
+	res := &tkcoordv1.ExchangeResponse{ClusterId: "test", Session: 1, Incarnation: req.Incarnation, Seq: req.Seq}
+	for _, u := range req.Uses {
+		g.dropped.CompareAndSwap(false, u.Dropped)
+		s := g.ceiling.Report(&g.turn, 1, share.Use{Seq: req.Seq, Applied: share.Generation(u.Applied), InUse: u.InUse, Want: u.Want}, 6000)
+		res.Shares = append(res.Shares, &tkcoordv1.Share{
+			Session: 1, Generation: uint64(s.Generation), Share: s.Share, TtlMs: int64(s.TTL), Ceiling: s.Ceiling, Holders: s.Holders,
+			Terms: &tkcoordv1.ShareTerms{HeartbeatMs: 1000, MinLimit: 1, MaxLimit: 2},
+		})
+	}
+	return res, nil
+}

@@ -1,0 +1,23 @@
+package edge
+
+import (
+	"testing"
+	"testing/synctest"
+
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+func TestTenantIsToldItsPart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		file, err := policy.Parse("test", []byte("version: 2\nlimiters:\n  api: { fairEscrow: { limit: 1000, windowMs: 60000, weights: { gold: 3, tin: 1 } } }\n"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		api := connect(t, quietConfig(), newFleet(t, file.Policies...).exchange).Limiter("api")
+		for tenant, part := range map[string]int64{"gold": 750, "tin": 250} {
+			if d, err := api.Check(t.Context(), tenant, 10); err != nil || d.Limit != part || d.Remaining != part-10 {
+				t.Errorf("%s: %+v, %v", tenant, d, err)
+			}
+		}
+	})
+}
