@@ -31,15 +31,18 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 				}
 			}
 			begun, n := time.Now(), 0
-			cases, published := eval.Grid(), eval.Published()
+			cases, distant, published := eval.Grid(), eval.Distant(), eval.Published()
 			done := func(r eval.Row) {
 				n++
 				ours := r.Results[eval.Forecast]
-				fmt.Fprintf(a.stderr, "%3d/%d  %v: %.4f used, %.0f exchanges\n", n, len(cases)+len(published), r.Case, ours.Used, ours.Exchanges)
+				fmt.Fprintf(a.stderr, "%3d/%d  %v: %.4f used, %.0f exchanges\n", n, len(cases)+len(distant)+len(published), r.Case, ours.Used, ours.Exchanges)
 			}
 			r := &eval.Report{}
 			var err error
 			if r.Grid, err = eval.Compare(cmd.Context(), cases, []int64{20, 100}, done); err != nil {
+				return err
+			}
+			if r.Distant, err = eval.Compare(cmd.Context(), distant, nil, done); err != nil {
 				return err
 			}
 			if r.Published, err = eval.Compare(cmd.Context(), published, []int64{20}, done); err != nil {
@@ -49,7 +52,7 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 			if out != "" {
 				return r.Write(out)
 			}
-			return a.print("%s\n%s\n%s", r.Summary(), r.Cases(), r.Theirs())
+			return a.print("%s\n%s\n%s\n%s", r.Summary(), r.Cases(), r.Trips(), r.Theirs())
 		},
 	}
 	cmd.Flags().StringVar(&out, "out", out, "`directory` to write the document and its plots to")

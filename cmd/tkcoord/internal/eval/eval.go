@@ -92,6 +92,14 @@ func Grid() (all []Case) {
 	return all
 }
 
+// Distant returns one case of Grid with ever longer ways to the cluster.
+func Distant() (all []Case) {
+	for _, trip := range []time.Duration{1, 5, 20, 50, 150} {
+		all = append(all, Case{Even, 1.5, 32, 10_000, time.Second, warmUp + 5, trip * time.Millisecond, 1})
+	}
+	return all
+}
+
 // Published returns the cases that the authors of ThrottleKit published for their leases: 1000 credits for
 // 100 ms, and three times the demand.
 func Published() (all []Case) {

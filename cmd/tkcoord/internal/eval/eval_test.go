@@ -44,7 +44,7 @@ func TestTable(t *testing.T) {
 func TestShapes(t *testing.T) {
 	t.Parallel()
 	for _, shape := range Shapes {
-		c := Case{shape, 1.5, 8, 2000, time.Second, warmUp + 10, 5 * time.Millisecond, 7}
+		c := Case{shape, 1.5, 8, 500, time.Second, warmUp + 10, 5 * time.Millisecond, 7}
 		rows, err := Compare(context.Background(), []Case{c}, []int64{20}, func(Row) {})
 		if err != nil {
 			t.Fatal(err)

@@ -14,7 +14,7 @@ import (
 
 // A Report is the whole evaluation.
 type Report struct {
-	Grid, Published []Row
+	Grid, Distant, Published []Row
 }
 
 // page is the document with places for the tables.
@@ -109,6 +109,24 @@ func (r *Report) Cases() string {
 	return strings.TrimSuffix(b.String(), "\n")
 }
 
+// Trips returns a table with a line for each round trip.
+func (r *Report) Trips() string {
+	var b strings.Builder
+	b.WriteString("| round trip | tkcoord | eoq | best batch |\n|--:|--:|--:|--:|\n")
+	for _, row := range r.Distant {
+		fmt.Fprintf(&b, "| %d ms |%s\n", row.Trip.Milliseconds(), row.cells(Forecast, EOQ, Hindsight))
+	}
+	return b.String()
+}
+
+// cells returns what some rules made of a case, for a table.
+func (r Row) cells(rules ...string) (text string) {
+	for _, rule := range rules {
+		text += fmt.Sprintf(" %.3f, %.0f |", r.Results[rule].Used, r.Results[rule].Exchanges)
+	}
+	return text
+}
+
 // theirs are the numbers that were published for batches of 20: the part of the budget that was
 // used and the exchanges for each window, by the number of edges.
 var theirs = map[int][2]float64{2: {0.808, 41}, 8: {1, 127}, 32: {1, 338}, 128: {0.844, 920}, 256: {0.700, 1361}, 512: {0.387, 1908}}
@@ -119,12 +137,7 @@ func (r *Report) Theirs() string {
 	b.WriteString("| edges | published | batches of 20, here | eoq | eoq-predicted | tkcoord |\n|--:|--:|--:|--:|--:|--:|\n")
 	for _, row := range r.Published {
 		they := theirs[row.Edges]
-		fmt.Fprintf(&b, "| %d | %.3f, %.0f |", row.Edges, they[0], they[1])
-		for _, rule := range []string{"batches of 20", EOQ, Predicted, Forecast} {
-			r := row.Results[rule]
-			fmt.Fprintf(&b, " %.3f, %.0f |", r.Used, r.Exchanges)
-		}
-		b.WriteByte('\n')
+		fmt.Fprintf(&b, "| %d | %.3f, %.0f |%s\n", row.Edges, they[0], they[1], row.cells("batches of 20", EOQ, Predicted, Forecast))
 	}
 	return b.String()
 }
