@@ -33,7 +33,8 @@ func newBenchCommand(a *cli) *cobra.Command {
 directory, puts load on it and prints a table: budget grants with 100 budgets per
 exchange, single-budget exchanges, checks of the public contract one by one, in
 batches of 100 keys and of a leased policy, what edges admit for each second that the
-nodes compute, exchanges with few and with many known holders, exchanges while
+nodes compute, what shares of a concurrency limit cost and how fast they move,
+exchanges with few and with many known holders, exchanges while
 snapshots and digests of a million budgets are taken, the time until something new is
 granted after the leader is killed, and how often the leader changes for no reason
 while all processors are busy.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -43,7 +42,7 @@ held back for it, less with each moment.`,
 		},
 	}
 	cmd.Flags().Int32Var(&req.Most, "most", req.Most, "`number` of tenants to show, those that used most; at most 10000")
-	cmd.Flags().BoolVar(&watch, "watch", false, "draw it again each second until Ctrl-C; with -o json print a document each second")
+	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
 	return cmd
 }
 
@@ -51,39 +50,15 @@ func (a *cli) fair(ctx context.Context, c *client, req *tkcoordv1.GetSharesReque
 	if req.Most < 1 || req.Most > 10_000 {
 		return usagef("--most: got %d, want 1 to 10000", req.Most)
 	}
-	screen := watch && a.opts.output != asJSON && isTerminal(a.stdout)
-	if screen {
-		if err := a.print(clearScreen); err != nil {
-			return err
-		}
-	}
-	t := time.NewTicker(time.Second)
-	defer t.Stop()
-	for {
+	return a.showEachSecond(ctx, watch, func() (string, any, error) {
 		res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).GetShares(ctx, req)
 		})
-		switch {
-		case ctx.Err() != nil && watch:
-			return nil
-		case err != nil:
-			return err
-		case a.opts.output == asJSON:
-			err = writeJSON(a.stdout, newSharesReport(req.Policy, res))
-		case screen:
-			err = a.print("%s", redraw(clip(sharesText(res), screenOf(a.stdout))))
-		default:
-			err = a.print("%s", sharesText(res))
+		if err != nil {
+			return "", nil, err
 		}
-		if err != nil || !watch {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-t.C:
-		}
-	}
+		return sharesText(res), newSharesReport(req.Policy, res), nil
+	})
 }
 
 func sharesText(res *tkcoordv1.GetSharesResponse) string {

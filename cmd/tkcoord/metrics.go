@@ -225,7 +225,11 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	back := r.gauge("tkcoord.policy.held_back", "{credit}", "Of the budget that tenants share: kept for those that were there in the last windows and may still come.")
 	others := r.counter("tkcoord.policy.refused_for_others", "", "Requests of tenants that were denied because others had less; the rest of those refused came when the budget was used up.")
 	slots := r.gauge("tkcoord.guard.limit", "{slot}", "Slots that may be held, by policy.")
-	held := r.gauge("tkcoord.guard.inflight", "{slot}", "Slots that are held, by policy.")
+	held := r.gauge("tkcoord.guard.inflight", "{slot}", "Slots and permits that are held, and requests that edges last reported in flight, by policy.")
+	shared := r.gauge("tkcoord.guard.shared", "{slot}", "Requests that edges may have in flight under their shares, by policy.")
+	recalled := r.gauge("tkcoord.guard.recalled", "{slot}", "Of what is shared, what edges were asked to give back, by policy.")
+	waiting := r.gauge("tkcoord.guard.waiting", "{slot}", "Requests that wait for room, at edges and for permits, by policy.")
+	reclaimed := r.counter("tkcoord.guard.reclaimed", "", "Shares that ended because their edge was silent, by policy.")
 	if r.err != nil {
 		return r.err
 	}
@@ -247,6 +251,10 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 			if p.Serves(policy.Admit) {
 				o.ObserveInt64(slots, p.Guard.Limit, by)
 				o.ObserveInt64(held, p.Guard.InFlight, by)
+				o.ObserveInt64(shared, p.Guard.Shared, by)
+				o.ObserveInt64(recalled, p.Guard.Recalled, by)
+				o.ObserveInt64(waiting, p.Guard.Waiting, by)
+				o.ObserveInt64(reclaimed, p.Guard.Reclaimed, by)
 			}
 		}
 		if len(all) > maxPolicySeries {

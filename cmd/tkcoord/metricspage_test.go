@@ -101,6 +101,9 @@ func busy(t *testing.T, c *realCluster, m metric.Meter) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = e.Close() })
+	if _, err := e.Guard("jobs", edge.GuardOptions{}); err != nil {
+		t.Fatal(err)
+	}
 	if _, err := e.Limiter("api").Check(t.Context(), "edge's", 1); err != nil {
 		t.Fatal(err)
 	}

@@ -57,6 +57,7 @@ func commands(a *cli) []*cobra.Command {
 		newAuditCommand(a),
 		newPolicyCommand(a),
 		newFairCommand(a),
+		newConcurrencyCommand(a),
 		newLeaseCommand(a),
 		newCheckCommand(a),
 		newPeekCommand(a),

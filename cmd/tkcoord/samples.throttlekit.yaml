@@ -21,6 +21,8 @@ limiters:
     tokenBudget: { budget: 100000, windowMs: 3600000 }
   # One at a time: tkcoord lock deploy -- COMMAND
   deploy: { concurrency: { minLimit: 1, maxLimit: 1 } }
+  # 20 at once, of all edges together: docs/concurrency.md
+  db: { concurrency: { minLimit: 20, maxLimit: 20 } }
   # As many at once as the round trips allow, and 50 a second of each key.
   checkout:
     strategy: gcra

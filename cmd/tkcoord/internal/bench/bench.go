@@ -57,7 +57,7 @@ type Report struct {
 }
 
 // Measurements in the order in which they run.
-var Measurements = []string{"grants", "exchanges", "checks", "checkmany", "leased", "etcd", "edges", "holders", "freeze", "failover", "busy"}
+var Measurements = []string{"grants", "exchanges", "checks", "checkmany", "leased", "etcd", "edges", "guards", "holders", "freeze", "failover", "busy"}
 
 // Run makes the measurements. The report is complete as far as it got when an
 // error is returned.
@@ -72,6 +72,9 @@ func Run(ctx context.Context, c Config) (*Report, error) {
 	}
 	if err == nil && c.wants("edges") {
 		err = c.edges(ctx, r)
+	}
+	if err == nil && c.wants("guards") {
+		err = c.guards(ctx, r)
 	}
 	if err == nil && c.wants("holders") {
 		err = c.holders(ctx, r)

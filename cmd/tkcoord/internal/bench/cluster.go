@@ -2,7 +2,6 @@ package bench
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -12,6 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 )
@@ -33,7 +33,7 @@ func startCluster(ctx context.Context, c *Config, name string, flags ...string) 
 		return nil, err
 	}
 	policies := filepath.Join(dir, "policies.yaml")
-	text := fmt.Sprintf("version: 1\nlimiters:\n  %s: { strategy: fixedWindow, limit: 9007199254740991, period: %d }\n%s", benchPolicy, measuredWindow.Milliseconds(), checkPolicies)
+	text := fmt.Sprintf("version: 1\nlimiters:\n  %s: { strategy: fixedWindow, limit: 9007199254740991, period: %d }\n%s", benchPolicy, measuredWindow.Milliseconds(), checkPolicies+guardPolicies)
 	if err := os.WriteFile(policies, []byte(text), 0o600); err != nil {
 		return nil, err
 	}
@@ -93,23 +93,16 @@ func (cl *cluster) listening(ctx context.Context) error {
 	return nil
 }
 
-// freePorts returns ports that were free a moment ago.
-func freePorts(n int) ([]int, error) {
-	var ports []int
-	var held []net.Listener
+// freePorts returns ports that stay free while a node is down.
+func freePorts(n int) (all []int, err error) {
 	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		port, err := ports.Row(1)
 		if err != nil {
 			return nil, err
 		}
-		held = append(held, l)
-		ports = append(ports, l.Addr().(*net.TCPAddr).Port)
+		all = append(all, port)
 	}
-	var errs []error
-	for _, l := range held {
-		errs = append(errs, l.Close())
-	}
-	return ports, errors.Join(errs...)
+	return all, nil
 }
 
 // dial returns the connection to an address.

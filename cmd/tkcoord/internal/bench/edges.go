@@ -15,15 +15,18 @@ import (
 type demand struct {
 	name  string
 	edges int
-	keys  int  // each is used at every edge
-	rate  int  // requests a second, of all edges
-	zipf  bool // some keys are used much more than others
+	keys  int           // each is used at every edge
+	rate  int           // requests a second, of all edges
+	zipf  bool          // some keys are used much more than others
+	after time.Duration // from the first request until it is measured
 }
 
 var demands = []demand{
-	{name: "100 hot keys", edges: 10, keys: 100, rate: 500_000},
-	{name: "10,000 keys by Zipf's law", edges: 10, keys: 10_000, rate: 100_000, zipf: true},
-	{name: "40,000 cold keys", edges: 4, keys: 40_000, rate: 8000},
+	{name: "100 hot keys", edges: 10, keys: 100, rate: 500_000, after: 10 * time.Second},
+	// At first most exchanges are for keys that are new to their edge. Later they renew leases.
+	{name: "10,000 Zipf keys, after 10 s", edges: 10, keys: 10_000, rate: 100_000, zipf: true, after: 10 * time.Second},
+	{name: "10,000 Zipf keys, after 95 s", edges: 10, keys: 10_000, rate: 100_000, zipf: true, after: 95 * time.Second},
+	{name: "40,000 cold keys", edges: 4, keys: 40_000, rate: 8000, after: 10 * time.Second},
 }
 
 const (
@@ -104,8 +107,7 @@ func (s *sample) perCPU(name, note string) Row {
 	}
 }
 
-// serve lets edges in this process decide the requests of a demand. It measures them once as many keys
-// fall idle as are used anew.
+// serve lets edges in this process decide the requests of a demand.
 func (cl *cluster) serve(ctx context.Context, d demand, duration time.Duration) (s sample, err error) {
 	var edges, asking sync.WaitGroup
 	defer edges.Wait()
@@ -131,7 +133,7 @@ func (cl *cluster) serve(ctx context.Context, d demand, duration time.Duration) 
 	for _, a := range all {
 		asking.Go(func() { a.ask(ctx) })
 	}
-	if err := pause(ctx, 2*cfg.IdleAfter); err != nil {
+	if err := pause(ctx, d.after); err != nil {
 		return s, err
 	}
 	begin, cpu, yes, no := time.Now(), cl.cpu(), admitted.Load(), denied.Load()
