@@ -35,7 +35,16 @@ type run struct {
 
 // Run does it, and reports everything that was wrong: replicas that differ, a limit
 // that was exceeded, a use that was forgotten, an old build that was let in.
-func Run(ctx context.Context, o Options) (err error) {
+func Run(ctx context.Context, o Options) error {
+	if err := underLoad(ctx, o, 0, (*run).way); err != nil {
+		return err
+	}
+	o.Dir = filepath.Join(o.Dir, "unattended")
+	return underLoad(ctx, o, time.Second, (*run).unattended)
+}
+
+// underLoad takes a new cluster one way. It raises its level by itself after a delay, or never for 0.
+func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*run, context.Context) error) (err error) {
 	file := filepath.Join(o.Dir, "policies.yaml")
 	if err := errors.Join(os.MkdirAll(o.Dir, 0o755), os.WriteFile(file, policies, 0o644)); err != nil {
 		return err
@@ -45,7 +54,7 @@ func Run(ctx context.Context, o Options) (err error) {
 	cfg.Log = slog.New(slog.DiscardHandler)
 	// Snapshots are taken all the time, so that each build starts from those of the
 	// other.
-	cfg.Flags = []string{"--snapshot-threshold=200", "--trailing-logs=100", "--snapshot-interval=1s", "--digest-every=0", "--raise-level-after=0"}
+	cfg.Flags = []string{"--snapshot-threshold=200", "--trailing-logs=100", "--snapshot-interval=1s", "--digest-every=0", "--raise-level-after=" + delay.String()}
 	r := &run{Options: o}
 	if r.cluster, err = host.Open(cfg); err != nil {
 		return err
@@ -58,8 +67,7 @@ func Run(ctx context.Context, o Options) (err error) {
 	if err != nil {
 		return err
 	}
-	way := r.way(ctx)
-	return errors.Join(way, l.end(), r.books(ctx, l))
+	return errors.Join(way(r, ctx), l.end(), r.books(ctx, l))
 }
 
 // way is what happens to the cluster.
@@ -80,6 +88,30 @@ func (r *run) way(ctx context.Context) error {
 	if err := r.refused(ctx); err != nil {
 		return fmt.Errorf("the old build after the raise: %w", err)
 	}
+	return r.equal(ctx)
+}
+
+// unattended is an upgrade that waits for nothing but each node to be ready, and raises no level.
+func (r *run) unattended(ctx context.Context) error {
+	before, err := r.cluster.Nodes()[0].Status(ctx)
+	if err != nil {
+		return err
+	}
+	for _, n := range r.cluster.Nodes() {
+		if err := r.replace(ctx, n, r.Next); err != nil {
+			return err
+		}
+	}
+	if err := r.admin(ctx, func(ctx context.Context, c tkcoordv1.AdminClient) error {
+		now, err := c.Status(ctx, &tkcoordv1.StatusRequest{})
+		if err == nil && now.Level != before.Level+1 {
+			err = fmt.Errorf("the level is %d, and was to rise by itself", now.Level)
+		}
+		return err
+	}); err != nil {
+		return err
+	}
+	fmt.Fprintln(r.Out, "unattended: the level rose by itself")
 	return r.equal(ctx)
 }
 
