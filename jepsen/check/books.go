@@ -12,6 +12,7 @@ import (
 // in the dumbest way: the rules of the contract, spelled out, with a map and a
 // loop. They accept any answer that the contract allows and report the others.
 type books struct {
+	guards  guardBook
 	limits  map[string]escrow.Credits // of the policies in force
 	policy  map[string]policy.Policy  // all that there were
 	slots   *slotBook

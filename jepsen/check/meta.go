@@ -81,6 +81,7 @@ type Needs struct {
 	PublicLinear int           `json:"public_linear,omitempty"` // operations that porcupine saw
 	Local        int           `json:"local,omitempty"`         // checks that nodes decided from credits of their own
 	Slots        int           `json:"slots,omitempty"`         // slots that were held
+	Writes       int           `json:"writes,omitempty"`        // that the resource took
 	Shared       int           `json:"shared,omitempty"`        // windows in which edges and public calls both were admitted
 	InFlight     int           `json:"in_flight"`               // operations under way in each fault
 	Covered      float64       `json:"covered"`                 // share of the log that was replayed

@@ -85,6 +85,7 @@ func (n *narrator) jump(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	n.machine, n.now = m, m.Now()
 	n.Settings = m.Settings()
 	n.books.load(m)
+	n.books.guards.load(m)
 	n.books.seal(m)
 	m.Freeze().Sessions(func(s fsm.SessionState) bool {
 		n.seqs[s.Holder] = s.Seq // exchanges in the gap overtook those that come after it
@@ -141,6 +142,7 @@ func (n *narrator) entry(e *raftlog.Entry) bool {
 		}
 	}
 	n.visit(out.Stepped || len(out.ChangedPolicies) > 0, at)
+	n.books.guards.applied(n.machine, &out, at)
 	n.peek(e.Index)
 	s.Out = n.outstanding()
 	n.Steps = append(n.Steps, s)
@@ -158,6 +160,7 @@ func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
 		if c.To > n.now {
 			n.books.step(n.now, c.To, n.machine.Freeze(), at)
 			n.books.slots.shift(c.To - n.now)
+			n.books.guards.shift(c.To - n.now)
 			n.now = c.To
 			n.books.end(n.now, at.Index, at.At) // NB: what follows in the entry comes after it
 		}
@@ -205,6 +208,7 @@ func (n *narrator) exchange(e *effect) {
 		n.books.conserve.add(Problem{At: e.at, Index: e.index, Client: e.cmd.EdgeID}, "holder %d was of edge %q before", e.result.Session, other)
 	}
 	n.EdgeOf[e.result.Session] = e.cmd.EdgeID
+	n.books.guards.reported(e)
 	if len(e.result.Answers) != len(e.cmd.Asks) {
 		n.replay.add(Problem{At: e.at, Index: e.index}, "%d answers to %d asks", len(e.result.Answers), len(e.cmd.Asks))
 		return

@@ -316,13 +316,18 @@ func (x *Case) publicTraffic(need func(what string, got, want float64)) {
 			}
 		}
 	}
+	writes := 0
 	for _, c := range x.History {
 		held += len(c.Held)
+		for _, h := range c.Held {
+			writes += int(min(1, h.Wrote))
+		}
 	}
 	need("calls of the public contract", float64(ok), float64(x.Need.Public))
 	need("of them denied", float64(denied), float64(x.Need.PublicDenied))
 	need("decided by nodes", float64(local), float64(x.Need.Local))
 	need("slots held", float64(held), float64(x.Need.Slots))
+	need("writes that the resource took", float64(writes), float64(x.Need.Writes))
 	need("windows shared with edges", float64(x.shared()), float64(x.Need.Shared))
 }
 
@@ -633,7 +638,7 @@ func publicDebits(x *Case, p *problems) {
 				largest = max(largest, o.Public.Amount)
 			}
 			limit = max(limit, d.Limit)
-			if over := served + blocks[m] - limit; over > largest-1 || d.Allowed && before >= d.Limit {
+			if over := served + blocks[m] - limit; over > max(0, largest-1) || d.Allowed && before >= d.Limit {
 				at := place(o)
 				at.Budget = m.String()
 				p.add(at, "%d tokens were debited of %d until %d, and %d by edges from blocks; the largest debit was %d", served, d.Limit, m.end, blocks[m], largest)

@@ -52,6 +52,7 @@ func (b *books) public(e *publicEffect, at Problem) {
 			if e.result.Admission.Allowed {
 				b.held.add(at, "a slot of %s is given before the policy serves again after a recovery, at %d", c.Policy, b.reopens[c.Policy])
 			}
+		case b.guards.shared[c.Policy] && !e.result.Admission.Allowed: // edges may have what slots have not
 		default:
 			b.slots.admit(&p, e.result.Admission, e.now, at, &b.held)
 		}

@@ -118,17 +118,28 @@ func (x *Case) lentShares(admitted map[sharedID]int64, p *problems) {
 // deny checks that a tenant is denied rightly, see G5: it has its part for what is left of
 // the window, but for rounding and what it owes, if all tenants were there in the window before.
 func (w *sharedWindow) deny(tenant string, cost, now int64, of *policy.Policy, at Problem, p *problems) {
-	if of.Sharing != (policy.Sharing{}) || w.lent {
+	if of.Sharing.Reference || w.lent {
 		return
 	}
-	all := int64(len(w.known)) // some may be expected that were not there in the window before
+	scale := of.Sharing.Weights.Scale()
+	weight := int64(scale.Of([]byte(tenant)))
+	all, least := int64(0), weight
+	for t := range w.known { // some may be expected that were not there in the window before
+		other := int64(scale.Of([]byte(t)))
+		all, least = all+other, min(least, other)
+	}
+	for t, other := range of.Sharing.Weights.All() {
+		if _, known := w.known[t]; !known && !policy.IsPattern(t) { // expected from the beginning
+			all += int64(other)
+		}
+	}
 	for t := range w.has {
 		if _, there := w.before[t]; !there {
 			return
 		}
 	}
-	part := int64(of.Limit) * (w.end - now) / (all * int64(of.Cadence.Period))
-	if has := w.has[tenant] + cost; has < part-w.largest-2*w.known[tenant]-2 { // it may owe what large requests of its own took
+	part := int64(of.Limit) * (w.end - now) * weight / (all * int64(of.Cadence.Period))
+	if has := w.has[tenant] + cost; has < part-w.largest*weight/least-2*w.known[tenant]-2 { // it may owe what large requests of its own took
 		p.add(at, "tenant %q is denied %d and has %d, its part for the rest of the window is %d", tenant, cost, has-cost, part)
 	}
 }

@@ -112,6 +112,7 @@ func Checkers() []Checker {
 		{"P4 debits", "a meter is overdrawn by less than one debit, and no acknowledged one is forgotten", publicDebits},
 		{"P5 slots", "never are more slots held than the ceiling, as their holders see it; fences grow; a slot that was given up is free in time, and none comes back", publicSlots},
 		{"P6 shares", "tenants that share a budget are together admitted at most its limit; who was there in the window before is not denied its part of what is left of this one", publicShares},
+		{"P7 guards", "the share of a silent edge is back in time; a resource that checks fencing tokens loses no write, and refuses nobody who holds the lock", guards},
 		{"traffic", "the run saw enough traffic to mean something", traffic},
 		{"faults", "every fault really hit operations", faults},
 		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is founded once", identity},

@@ -65,4 +65,9 @@ type Held struct {
 	Last   Time   `json:"l"`
 	// Left: neither released nor kept until it was lost, so that it ends by itself.
 	Left bool `json:"left,omitempty"`
+	// Wrote is the number that the resource took from the holder, 0 for none. Refused says that it refused the
+	// holder's token, and StillHeld that the slot was held after that.
+	Wrote     int64 `json:"wrote,omitempty"`
+	Refused   bool  `json:"refused,omitempty"`
+	StillHeld bool  `json:"still_held,omitempty"`
 }

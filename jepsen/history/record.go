@@ -42,10 +42,11 @@ type Head struct {
 
 // Roles of clients.
 const (
-	RoleEdge   = "edge"   // the SDK: admits, and is checked against what it was granted
-	RoleDirect = "direct" // speaks the protocol by hand
-	RoleAdmin  = "admin"  // changes policies
-	RolePublic = "public" // calls the public contract
+	RoleEdge     = "edge"     // the SDK: admits, and is checked against what it was granted
+	RoleDirect   = "direct"   // speaks the protocol by hand
+	RoleAdmin    = "admin"    // changes policies
+	RolePublic   = "public"   // calls the public contract
+	RoleResource = "resource" // checks fencing tokens, and asks no node
 )
 
 // Version of the format.

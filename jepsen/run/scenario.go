@@ -149,7 +149,7 @@ func (s Scenario) needs(w traffic.Workload) check.Needs {
 		n.Covered = 0.2
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
-	for _, v := range []*int{&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied, &n.PublicLinear, &n.Local, &n.Slots, &n.Shared} {
+	for _, v := range []*int{&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied, &n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared} {
 		*v = int(float64(*v) * min(1, share))
 	}
 	return n
@@ -214,6 +214,9 @@ func CI() []Scenario {
 		make("snapshots", "zipf", func(s *Scenario) { s.Compact = true }, "snapshot-storm"),
 		make("strict", "strict", nil, "kill-leader", "partition-leader"),
 		make("slots", "slots", drift, "pause-leader-long", "clock-drift"),
+		make("guards", "guards", nil, "edge-pause-long", "kill-leader", "edge-crash", "partition-deaf"),
+		make("tenants", "shares", nil, "kill-leader"),
+		make("debits", "debits", nil, "kill-leader", "disk-lose-tail"),
 		make("mixed", "mixed", nil, "restart-rolling"),
 		make("packets", "boundaries", func(s *Scenario) { s.Netns = true }, "link-loss", "link-reorder+partition-mute", "link-duplicate"),
 	}

@@ -34,10 +34,11 @@ type EdgeLoad struct {
 	Off time.Duration `json:"off,omitempty"`
 	// Meters are policies of which the edge debits tokens, from blocks of Block: so many debits per
 	// second, of 1 to Tokens.
-	Meters []string `json:"meters,omitempty"`
-	Block  int64    `json:"block,omitempty"`
-	Debits int      `json:"debits,omitempty"`
-	Tokens int64    `json:"tokens,omitempty"`
+	Meters []string    `json:"meters,omitempty"`
+	Block  int64       `json:"block,omitempty"`
+	Debits int         `json:"debits,omitempty"`
+	Tokens int64       `json:"tokens,omitempty"`
+	Guards []GuardLoad `json:"guards,omitempty"`
 	// IdleAfter and Horizon are those of the SDK.
 	IdleAfter time.Duration `json:"idle_after"`
 	Horizon   time.Duration `json:"horizon"`
@@ -80,6 +81,13 @@ func runEdge(ctx context.Context, r *running) error {
 			return err
 		}
 		work.Go(func() { r.debit(ctx, m, p, rand.New(rand.NewPCG(r.Seed, uint64(workers+i)))) })
+	}
+	for i, load := range r.Edge.Guards {
+		work.Go(func() {
+			if err := r.guard(ctx, e, load, uint64(i+1)); err != nil {
+				panic(err) // which fails the run
+			}
+		})
 	}
 	work.Wait()
 	if err := e.Close(); err != nil {

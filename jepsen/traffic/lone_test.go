@@ -13,10 +13,10 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -55,32 +55,14 @@ func (l *lone) entry(cmd fsm.Command) (fsm.Result, fsm.Outcome, error) {
 }
 
 func (l *lone) Exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-	cmd := &fsm.Exchange{EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq}
-	for _, a := range req.Asks {
-		cmd.Asks = append(cmd.Asks, fsm.Ask{
-			Policy: a.Policy, Key: a.Key, Window: clock.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used),
-			Returned: escrow.Credits(a.Returned), Need: escrow.Credits(a.Need), Want: escrow.Credits(a.Want), Expect: escrow.Credits(a.Expect),
-		})
-	}
-	r, out, err := l.entry(cmd)
+	r, out, err := l.entry(api.ExchangeOf(req))
 	if err == nil {
 		err = r.Err
 	}
 	if err != nil {
 		return nil, err
 	}
-	res := &tkcoordv1.ExchangeResponse{Session: uint64(r.Session), ClockMs: int64(out.Now), Index: out.Index, ClusterId: "lone", Incarnation: req.Incarnation, Seq: req.Seq}
-	for _, a := range r.Answers {
-		if a.Err != nil {
-			res.Answers = append(res.Answers, &tkcoordv1.Answer{Problem: &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_UNKNOWN_POLICY}})
-			continue
-		}
-		res.Answers = append(res.Answers, &tkcoordv1.Answer{
-			WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted), TtlMs: int64(a.TTL),
-			Limit: int64(a.Limit), Left: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
-		})
-	}
-	return res, nil
+	return api.ResponseTo(req, &transport.Applied{Result: r, Index: out.Index, Now: out.Now}, &transport.Notice{ClusterID: "lone"}), nil
 }
 
 func (l *lone) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {

@@ -4,11 +4,9 @@ import (
 	"context"
 	"log/slog"
 	"math/rand/v2"
-	"strconv"
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/jepsen/history"
 	"google.golang.org/grpc"
 )
 
@@ -42,18 +40,7 @@ func (r *running) queueUp(ctx context.Context, e *edge.Edge, random *rand.Rand) 
 			wait(ctx, time.Duration(random.IntN(100))*time.Millisecond)
 			continue
 		}
-		h := history.Held{Policy: policy, Lease: strconv.FormatUint(p.Token(), 10)}
-		for until := time.Now().Add(time.Duration(random.Int64N(int64(2 * permitTTL)))); time.Now().Before(until) && ctx.Err() == nil; wait(ctx, lookEvery) {
-			at := history.Now() // NB: no later than the look
-			if !p.Held() {
-				break
-			}
-			if h.First == 0 {
-				h.First = at
-			}
-			h.Last = at
-		}
-		if h.First != 0 {
+		if h := heldFor(ctx, policy, p.Token(), p.Held, time.Duration(random.Int64N(int64(2*permitTTL)))); h.First != 0 {
 			r.record.Hold(h)
 		}
 		p.Release()

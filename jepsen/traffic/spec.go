@@ -23,7 +23,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// A Spec says what one program does. Of Edge, Direct, Public and Admin one is set.
+// A Spec says what one program does. Of Edge, Direct, Public, Admin and Resource one is set.
 type Spec struct {
 	Client    string   `json:"client"` // name of its record
 	Identity  string   `json:"identity"`
@@ -35,10 +35,11 @@ type Spec struct {
 	Rates     clock.Rates        `json:"rates"` // of the cluster
 	TLS       transport.TLSFiles `json:"tls"`   // empty: plaintext
 
-	Edge   *EdgeLoad   `json:"edge,omitempty"`
-	Direct *DirectLoad `json:"direct,omitempty"`
-	Public *PublicLoad `json:"public,omitempty"`
-	Admin  *AdminLoad  `json:"admin,omitempty"`
+	Edge     *EdgeLoad   `json:"edge,omitempty"`
+	Direct   *DirectLoad `json:"direct,omitempty"`
+	Public   *PublicLoad `json:"public,omitempty"`
+	Admin    *AdminLoad  `json:"admin,omitempty"`
+	Resource bool        `json:"resource,omitempty"`
 }
 
 // ReadSpec reads the spec of a program from a file and makes it that of a life of
@@ -109,6 +110,8 @@ func (s *Spec) program() (role string, run func(context.Context, *running) error
 		return history.RolePublic, runPublic
 	case s.Admin != nil:
 		return history.RoleAdmin, runAdmin
+	case s.Resource:
+		return history.RoleResource, runResource
 	}
 	return "", nil
 }

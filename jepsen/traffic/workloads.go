@@ -19,6 +19,7 @@ type Workload struct {
 	Edge     EdgeLoad
 	Public   *PublicLoad // nil for none
 	Admin    *AdminLoad  // nil for none
+	Resource bool        // there is a process that checks fencing tokens
 	// Direct clients run with every workload, beside the edges and under a policy
 	// of their own.
 	Direct DirectLoad
@@ -30,7 +31,7 @@ const CellPolicy = "cell"
 
 // Workloads lists all workloads.
 func Workloads() []Workload {
-	all := []Workload{hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), shares(), mixed()}
+	all := []Workload{hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), guards(), shares(), mixed()}
 	for i := range all {
 		w := &all[i]
 		w.Policies = append(w.Policies, window(CellPolicy, cellLimit, 1000))
@@ -62,6 +63,9 @@ func (w Workload) Specs(edges int, common Spec) []Spec {
 	}
 	if w.Admin != nil {
 		add(func(s *Spec) { s.Admin = w.Admin })
+	}
+	if w.Resource {
+		add(func(s *Spec) { s.Resource = true })
 	}
 	return all
 }

@@ -89,6 +89,9 @@ func inTurn[T any](all []T, n int, turn uint64) []T {
 	return slices.Concat(all, all)[first : first+n]
 }
 
+// plantedRuns is in how many runs a bug must be found. Some do harm only if a fault meets the right instant.
+const plantedRuns = 3
+
 func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plant) (err error) {
 	if f.out == "" {
 		if f.out, err = os.MkdirTemp("", "tkjepsen-planted-"); err != nil {
@@ -104,6 +107,12 @@ func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plan
 		began := time.Now()
 		fmt.Fprintf(out, "%-14s %s\n", p.Bug, p.About)
 		res, err := f.plant(ctx, out, p)
+		for runs := 1; err == nil && !p.Caught(res) && runs < plantedRuns; runs++ {
+			fmt.Fprintf(out, "%-14s not found with seed %d: %s\n", p.Bug, p.Scenario.Seed, verdictOf(res))
+			p.Scenario.Seed++
+			p.Scenario.Name = fmt.Sprintf("%s-%d", p.Bug, p.Scenario.Seed)
+			res, err = f.plant(ctx, out, p)
+		}
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.Bug, err)
 		}

@@ -1,0 +1,112 @@
+package traffic
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/jepsen/check"
+	"github.com/tkcoord/tkcoord/jepsen/history"
+)
+
+// A GuardLoad is what one edge does under one concurrency limit.
+type GuardLoad struct {
+	Policy  string        `json:"policy"`
+	Callers int           `json:"callers"` // each makes one request after the other
+	Longest time.Duration `json:"longest"` // that a request takes
+	// Counts: each request raises the number that the resource keeps. The limit must be 1.
+	Counts bool `json:"counts,omitempty"`
+}
+
+func guards() Workload {
+	edges := aside()
+	edges.Guards = []GuardLoad{
+		{Policy: "pool", Callers: 12, Longest: 1500 * time.Millisecond},
+		{Policy: "adaptive", Callers: 8, Longest: 200 * time.Millisecond},
+		{Policy: "estimated", Callers: 8, Longest: 200 * time.Millisecond},
+		{Policy: "lock", Callers: 1, Longest: 200 * time.Millisecond, Counts: true},
+	}
+	return Workload{
+		Name: "guards", About: "edges have shares of a fixed ceiling, beside holders of slots, and of adaptive ones; under a lock they write to a resource that checks fencing tokens",
+		Policies: append(parsed(`version: 2
+limiters:
+  pool: { concurrency: { minLimit: 14, maxLimit: 14, heartbeatMs: 250 } }
+  adaptive: { concurrency: { minLimit: 5, maxLimit: 10, tolerance: 20, heartbeatMs: 250 } }
+  estimated: { distributedConcurrency: { minLimit: 6, maxLimit: 10, tolerance: 20, heartbeatMs: 250 } }
+  lock: { concurrency: { minLimit: 1, maxLimit: 1, heartbeatMs: 250 } }
+`), window("aside", 300, 1000)),
+		Edge: edges, Resource: true,
+		Public: &PublicLoad{Holders: 6, Keys: 1, Guards: []string{"pool"}},
+		Needs:  publicNeeds(func(n *check.Needs) { n.Public, n.Slots, n.Writes = 50, 300, 5 }),
+	}
+}
+
+// guard makes requests until ctx ends. It fails if the guard still counts some then.
+func (r *running) guard(ctx context.Context, e *edge.Edge, load GuardLoad, stream uint64) error {
+	// Some edges keep a share also where others queue, so that both meet.
+	g, err := e.Guard(load.Policy, edge.GuardOptions{MaxWaiting: load.Callers, Mode: edge.GuardMode(r.Seed % 2)})
+	if err != nil {
+		return err
+	}
+	var callers sync.WaitGroup
+	for i := range load.Callers {
+		random := rand.New(rand.NewPCG(r.Seed, stream<<16+uint64(i)))
+		callers.Go(func() {
+			for ctx.Err() == nil {
+				if s, err := g.Acquire(ctx, 1); err == nil {
+					r.occupy(ctx, load, s, time.Duration(random.Int64N(int64(load.Longest))))
+				}
+				wait(ctx, time.Duration(random.IntN(30))*time.Millisecond)
+			}
+		})
+	}
+	callers.Wait()
+	if s := g.Stats(); s.InUse != 0 || s.Waiting != 0 {
+		return fmt.Errorf("the guard leaks: all slots were released, and it has %+v", s)
+	}
+	return nil
+}
+
+// occupy holds a slot for some time. If it counts, it writes at the end whether it still has the slot or not,
+// as a process does that was paused.
+func (r *running) occupy(ctx context.Context, load GuardLoad, s edge.Slot, d time.Duration) {
+	defer s.Release(edge.OK)
+	var read resourceAnswer
+	if load.Counts {
+		read = r.askResource(resourceState{Token: s.Token()})
+	}
+	h := heldFor(ctx, load.Policy, s.Token(), s.Held, d)
+	if read.Accepted {
+		read = r.askResource(resourceState{Token: s.Token(), Count: read.Count + 1})
+	}
+	if read.Accepted {
+		h.Wrote = read.Count
+	} else if read.Token != 0 {
+		h.Refused, h.StillHeld = true, s.Held()
+	}
+	if h.First != 0 {
+		r.record.Hold(h)
+	}
+}
+
+// heldFor waits for d, or as long as held says yes, and returns when it did.
+func heldFor(ctx context.Context, policy string, token uint64, held func() bool, d time.Duration) history.Held {
+	h := history.Held{Policy: policy, Lease: strconv.FormatUint(token, 10)}
+	for until := time.Now().Add(d); ctx.Err() == nil; wait(ctx, lookEvery) {
+		at := history.Now() // NB: no later than the look
+		if !held() {
+			break
+		}
+		if h.First == 0 {
+			h.First = at
+		}
+		if h.Last = at; time.Now().After(until) {
+			break
+		}
+	}
+	return h
+}

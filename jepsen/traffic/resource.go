@@ -1,0 +1,100 @@
+package traffic
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+)
+
+// The resource is a process that keeps one number, and refuses callers with a fencing token below
+// the largest that it has seen. Callers read the number and later write the next one. It outlives
+// being killed, and no fault of the network cuts anybody off from it.
+
+// A resourceState is what the resource keeps, and a question to it. One with a Count of 0 only reads.
+type resourceState struct {
+	Token uint64
+	Count int64
+}
+
+// A resourceAnswer has the state after a question. It is zero if there was no answer.
+type resourceAnswer struct {
+	resourceState
+	Accepted bool
+}
+
+const resourceTime = time.Second // for one question
+
+// resourceSocket is not in the directory of the run, whose name may be too long for a socket.
+func (r *running) resourceSocket() string {
+	return filepath.Join("/tmp", fmt.Sprintf("tkjepsen-%.8x.sock", sha256.Sum256([]byte(r.Records))))
+}
+
+func (r *running) askResource(q resourceState) (a resourceAnswer) {
+	conn, err := net.DialTimeout("unix", r.resourceSocket(), resourceTime)
+	if err != nil {
+		return a
+	}
+	defer conn.Close()
+	if errors.Join(conn.SetDeadline(time.Now().Add(resourceTime)), json.NewEncoder(conn).Encode(q)) != nil {
+		return a
+	}
+	_ = json.NewDecoder(conn).Decode(&a) // without an answer the outcome is not known
+	return a
+}
+
+func runResource(ctx context.Context, r *running) error {
+	file := filepath.Join(filepath.Dir(r.Records), "resource.json")
+	var state resourceState
+	data, err := os.ReadFile(file)
+	if err == nil {
+		err = json.Unmarshal(data, &state)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	_ = os.Remove(r.resourceSocket()) // of a process that was killed
+	lis, err := net.Listen("unix", r.resourceSocket())
+	if err != nil {
+		return err
+	}
+	defer context.AfterFunc(ctx, func() { lis.Close() })()
+	r.started()
+	for err == nil {
+		var conn net.Conn
+		if conn, err = lis.Accept(); err == nil {
+			err = state.answer(conn, file)
+		}
+	}
+	if ctx.Err() != nil {
+		return nil
+	}
+	return err
+}
+
+// answer answers one question. It fails only if the state cannot be stored.
+func (s *resourceState) answer(conn net.Conn, file string) error {
+	defer conn.Close()
+	var q resourceState
+	if errors.Join(conn.SetDeadline(time.Now().Add(resourceTime)), json.NewDecoder(conn).Decode(&q)) != nil {
+		return nil
+	}
+	accepted := q.Token >= s.Token
+	if accepted {
+		if s.Token = q.Token; q.Count != 0 {
+			s.Count = q.Count
+		}
+		data, _ := json.Marshal(s) // of numbers
+		if err := errors.Join(os.WriteFile(file+".new", data, 0o644), os.Rename(file+".new", file)); err != nil {
+			return err
+		}
+	}
+	_ = json.NewEncoder(conn).Encode(resourceAnswer{*s, accepted}) // the caller may be gone
+	return nil
+}
