@@ -52,6 +52,11 @@ func (r *round) run(ctx context.Context) (err error) {
 	if err := bounded(ctx, contractTime, r.contract); err != nil {
 		return err
 	}
+	if r.tools.python != "" {
+		if err := bounded(ctx, trafficTime, r.besideGuards); err != nil {
+			return err
+		}
+	}
 	if r.kills > 0 {
 		fmt.Println("all clients, while leaders are killed")
 		if err := r.failover(ctx); err != nil {

@@ -1,0 +1,83 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/platinummonkey/go-concurrency-limits/core"
+	"github.com/platinummonkey/go-concurrency-limits/limit"
+	"github.com/platinummonkey/go-concurrency-limits/limiter"
+	"github.com/platinummonkey/go-concurrency-limits/strategy"
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	sdk "github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/policy"
+	"golang.org/x/sync/semaphore"
+)
+
+// BenchmarkGuard compares guards with limiters that others wrote for one process. One iteration acquires and
+// releases; that of "clock" reads the clock once.
+func BenchmarkGuard(b *testing.B) {
+	ctx, base, sem := context.Background(), time.Now(), semaphore.NewWeighted(1000)
+	netflix, err := limiter.NewDefaultLimiter(limit.NewFixedLimit("", 1000, nil), 1e9, 1e9, 1e5, 100,
+		strategy.NewSimpleStrategy(1000), limit.NoopLimitLogger{}, core.EmptyMetricRegistryInstance)
+	if err != nil {
+		b.Fatal(err)
+	}
+	for _, c := range []struct {
+		name string
+		once func()
+	}{
+		{"clock", func() { _ = time.Since(base) }},
+		{"fixed", guarded(b, "concurrency: { minLimit: 1000, maxLimit: 1000 }")},
+		{"adaptive", guarded(b, "concurrency: { minLimit: 1000, maxLimit: 2000 }")},
+		{"distributed", guarded(b, "distributedConcurrency: { minLimit: 1000, maxLimit: 2000 }")},
+		{"semaphore", func() { _ = sem.Acquire(ctx, 1); sem.Release(1) }},
+		{"concurrency-limits", func() { l, _ := netflix.Acquire(ctx); l.OnSuccess() }},
+	} {
+		for _, goroutines := range []int{1, 8} {
+			b.Run(fmt.Sprintf("%s/goroutines=%d", c.name, goroutines), func(b *testing.B) {
+				b.ReportAllocs()
+				var all sync.WaitGroup
+				for range goroutines {
+					all.Go(func() {
+						for range b.N / goroutines {
+							c.once()
+						}
+					})
+				}
+				all.Wait()
+			})
+		}
+	}
+}
+
+func guarded(b *testing.B, block string) (once func()) {
+	must := func(err error) {
+		if err != nil {
+			panic(err)
+		}
+	}
+	file, err := policy.Parse("bench", []byte("version: 2\nlimiters:\n  db: { "+block+" }\n"))
+	must(err)
+	cluster, err := api.NewOffline(func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, file.Policies...)
+	must(err)
+	cfg := sdk.DefaultConfig()
+	cfg.Exchange = func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+		return cluster.Exchange(req)
+	}
+	e, err := sdk.Open(b.Context(), cfg)
+	must(err)
+	b.Cleanup(e.Abandon)
+	g, err := e.Guard("db", sdk.GuardOptions{})
+	must(err)
+	return func() {
+		s, err := g.Acquire(context.Background(), 1)
+		must(err)
+		s.Release(sdk.OK)
+	}
+}

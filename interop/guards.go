@@ -1,0 +1,86 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"time"
+
+	sdk "github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/jepsen/history"
+)
+
+// The policy on which the Python client and guards of the Go SDK draw together.
+const guardedPolicy, guardedLimit = "beside-guards", 9
+
+// A flight is when somebody had a request in flight.
+type flight struct{ first, last history.Time }
+
+// besideGuards has the Python client hold slots with its heartbeat, while two guards want all of the same limit.
+func (r *round) besideGuards(ctx context.Context) error {
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	var mu sync.Mutex // guards flights
+	var flights []flight
+	var callers sync.WaitGroup
+	for range 2 {
+		cfg := sdk.DefaultConfig()
+		cfg.Addresses = r.cluster.addresses(0)
+		e, err := sdk.Open(ctx, cfg)
+		if err != nil {
+			return err
+		}
+		defer e.Close()
+		g, err := e.Guard(guardedPolicy, sdk.GuardOptions{MaxWaiting: guardedLimit})
+		if err != nil {
+			return err
+		}
+		for range guardedLimit {
+			callers.Go(func() {
+				for s, err := g.Acquire(ctx, 1); err == nil; s, err = g.Acquire(ctx, 1) {
+					first := history.Now()
+					time.Sleep(rand.N(100 * time.Millisecond))
+					mu.Lock()
+					flights = append(flights, flight{first, history.Now()})
+					mu.Unlock()
+					if s.Release(sdk.OK); ctx.Err() != nil {
+						return
+					}
+				}
+			})
+		}
+	}
+	out, err := output(command(ctx, "interop/python", r.tools.python, "holders.py", r.cluster.addresses(0)[0], guardedPolicy, "4"))
+	stop()
+	if callers.Wait(); err != nil {
+		return fmt.Errorf("holders.py: %w", err)
+	}
+	guarded := len(flights)
+	for line := range bytes.Lines(out) {
+		var s flight
+		if _, err := fmt.Sscan(string(line), &s.first, &s.last); err == nil {
+			flights = append(flights, s)
+		}
+	}
+	most := mostAtOnce(flights)
+	said := fmt.Sprintf("%d slots of throttlekit-py beside %d requests of Go guards: at most %d at once of %d", len(flights)-guarded, guarded, most, guardedLimit)
+	if r.note("%s", said); most != guardedLimit || guarded == 0 || len(flights) == guarded {
+		r.problems = append(r.problems, said)
+	}
+	return nil
+}
+
+func mostAtOnce(flights []flight) (most int) {
+	for _, a := range flights {
+		n := 0
+		for _, b := range flights {
+			if b.first <= a.first && a.first < b.last {
+				n++
+			}
+		}
+		most = max(most, n)
+	}
+	return most
+}
