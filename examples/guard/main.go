@@ -1,0 +1,50 @@
+// Guard is an HTTP server in front of a database that takes 20 queries at once, from all
+// processes like this one together. Each client address has a rate, too.
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"net/http"
+	"os"
+	"os/signal"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/edgehttp"
+)
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
+	defer stop()
+	cfg := edge.DefaultConfig()
+	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
+	e, err := edge.Open(ctx, cfg)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer e.Close() // gives the share back
+
+	db, err := e.Guard("db", edge.GuardOptions{MaxWaiting: 10, MaxWait: time.Second})
+	if err != nil {
+		log.Fatal(err)
+	}
+	admit, err := edgehttp.Admit(edge.Axes{Guard: db, Rate: e.Limiter("api")}, edgehttp.DefaultAdmitOptions())
+	if err != nil {
+		log.Fatal(err)
+	}
+	server := &http.Server{Addr: "127.0.0.1:8080", Handler: admit(http.HandlerFunc(query))}
+	context.AfterFunc(ctx, func() { server.Close() })
+	log.Println("answers at http://" + server.Addr)
+	log.Println(server.ListenAndServe())
+}
+
+// query stops when the context of its request ends: this process may have lost its share.
+func query(w http.ResponseWriter, r *http.Request) {
+	select {
+	case <-time.After(200 * time.Millisecond):
+		fmt.Fprintln(w, "42")
+	case <-r.Context().Done():
+	}
+}
