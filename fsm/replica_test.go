@@ -172,6 +172,8 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		wide := tight() // a key that is refused at a bound may have room a little later
 		wide.MaxBudgets, wide.MaxEdges, wide.MaxHolders = 1000, 1000, 1000
 		_, m := drawLog(rt, 10, wide)
+		// An exchange that an old session refuses is that of a new holder once the session is swept.
+		m.edges.editAll(func(s *session) { s.seen = m.now })
 		for _, p := range m.policies.sorted() {
 			p.MaxKeys = 1000
 		}
