@@ -60,6 +60,9 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 // drawStrategy draws any strategy with its parameters.
 func drawStrategy(t *rapid.T, p *Policy) {
 	name := Strategy(rapid.SampledFrom(strategies).Draw(t, "strategy"))
+	if name == LeakyBucket && p.Kind != Plain {
+		name = GCRA
+	}
 	rolling := name == Quota && rapid.Bool().Draw(t, "rolling")
 	if (name == FixedWindow || name == Quota) && !rolling {
 		drawLedger(t, p, name)
@@ -70,6 +73,8 @@ func drawStrategy(t *rapid.T, p *Policy) {
 	r := strategy.Params{Name: name, Rolling: rolling}
 	if name == TokenBucket {
 		r.Capacity, r.RefillPerSec = positive.Draw(t, "capacity"), positive.Draw(t, "refill")
+	} else if name == LeakyBucket {
+		r.RefillPerSec, r.Period = positive.Draw(t, "rate"), float64(rapid.IntRange(0, strategy.MaxQueue).Draw(t, "queue"))
 	} else {
 		r.Limit, r.Period = positive.Draw(t, "limit"), strategy.MaxBuckets+positive.Draw(t, "period")
 	}

@@ -25,6 +25,7 @@ const (
 	SlidingWindow    = strategy.SlidingWindow    // the last Period, by buckets
 	SlidingWindowLog = strategy.SlidingWindowLog // the last Period, exactly
 	Quota            = strategy.Quota            // calendar windows, fixed ones with an anchor, or a sliding one
+	LeakyBucket      = strategy.Leaky            // evenly spaced: requests wait for their turn
 )
 
 // Limits on policies. A file beyond them is refused.

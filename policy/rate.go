@@ -10,7 +10,7 @@ import (
 
 var (
 	strategies = []string{
-		string(GCRA), string(TokenBucket), string(FixedWindow), string(SlidingWindow), string(SlidingWindowLog), string(Quota),
+		string(GCRA), string(TokenBucket), string(FixedWindow), string(SlidingWindow), string(SlidingWindowLog), string(Quota), string(LeakyBucket),
 	}
 	cadences = []string{
 		escrow.CalendarMonth.String(), escrow.CalendarWeek.String(), escrow.CalendarDay.String(), escrow.Fixed.String(), rolling,
@@ -44,6 +44,8 @@ func (m section) rate(p *Policy) string {
 		p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: m.window("windowMs")}
 	case TokenBucket:
 		p.Rate = strategy.Params{Capacity: m.required("capacity", aboveZero), RefillPerSec: m.required("refillPerSec", aboveZero)}
+	case LeakyBucket:
+		p.Rate = strategy.Params{RefillPerSec: m.required("ratePerSec", aboveZero), Period: m.required("maxQueueMs", aCount)}
 	case GCRA:
 		p.Rate = strategy.Params{Limit: m.required("limit", aboveZero), Period: m.length("periodMs", "windowMs")}
 		p.Rate.Burst = m.burst(p.Rate.Limit)
@@ -62,7 +64,7 @@ func (m section) rate(p *Policy) string {
 // checkParams reports parameters that are allowed one by one and not together. It
 // is silent where a parameter is missing or wrong, which was reported.
 func (m section) checkParams(p strategy.Params) {
-	complete := p.Name == TokenBucket && p.Capacity > 0 && p.RefillPerSec > 0 ||
+	complete := p.Name == TokenBucket && p.Capacity > 0 && p.RefillPerSec > 0 || p.Name == LeakyBucket && p.RefillPerSec > 0 ||
 		p.Name != TokenBucket && p.Limit > 0 && p.Period > 0 && (p.Name != GCRA || p.Burst >= 1)
 	if !complete {
 		return

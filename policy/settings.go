@@ -68,6 +68,9 @@ func (w *writer) strategy(p *Policy) {
 	switch {
 	case p.Ledger():
 		w.ledger(p)
+	case r.Name == LeakyBucket:
+		w.number("ratePerSec", r.RefillPerSec)
+		w.number("maxQueueMs", r.Period)
 	case r.Name == TokenBucket:
 		w.number("capacity", r.Capacity)
 		w.number("refillPerSec", r.RefillPerSec)

@@ -13,7 +13,7 @@ var blocks = []string{
 
 // policyKeys are all keys of a policy beside blocks.
 var policyKeys = []string{
-	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets",
+	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
 	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "prefix",
 }
 
@@ -37,6 +37,9 @@ func (t *tree) policy(e *field, limiters *path) Policy {
 	var what string
 	if b, ok := declares(name); ok {
 		what = b.read(m, &p, name)
+		if p.Rate.Name == LeakyBucket {
+			m.refuse(m.line, m.at.to(name), "%v", errLeakyBlock)
+		}
 	} else {
 		what = m.rate(&p)
 	}

@@ -81,8 +81,13 @@ func (p *Policy) checkRate() error {
 	if r.Name != p.Strategy || r.Rolling != (p.Strategy == Quota) || r.Cadence != (escrow.Cadence{}) {
 		return fmt.Errorf("rate has parameters of %q, want those of strategy %q alone", r.Name, p.Strategy)
 	}
+	if r.Name == LeakyBucket && p.Kind != Plain {
+		return errLeakyBlock
+	}
 	return r.Validate()
 }
+
+var errLeakyBlock = errors.New("not with strategy leakyBucket: only a plain check can tell a request its turn")
 
 // checkCadence reports a cadence that is out of range, or that the strategy
 // does not allow.

@@ -19,7 +19,7 @@ func TestValidate(t *testing.T) {
 		{"valid", func(*Policy) {}, ""},
 		{"largest", func(p *Policy) { p.Limit, p.MaxKeys = escrow.MaxCredits, MaxMaxKeys }, ""},
 		{"everything", func(p *Policy) { *p = Policy{} }, `a name must have 1 to 256 bytes, this one has 0
-strategy "" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota
+strategy "" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota, leakyBucket
 maxKeys 0 is outside [1, 100000000]`},
 		{"limit", func(p *Policy) { p.Limit = escrow.MaxCredits + 1 }, "limit 9007199254740992 is outside [1, 9007199254740991]"},
 		{"control", func(p *Policy) { p.Name = "a\x00" }, `name "a\x00" has a control character`},
@@ -35,7 +35,7 @@ maxKeys 0 is outside [1, 100000000]`},
 		{"window by the calendar", func(p *Policy) { p.Strategy, p.Cadence = FixedWindow, escrow.Cadence{Kind: escrow.CalendarDay} },
 			"strategy fixedWindow has windows of one length without an anchor, not calendar-day with anchor 0"},
 		{"kind", func(p *Policy) { p.Kind = Fair + 1 }, "unknown kind 6"},
-		{"strategy", func(p *Policy) { p.Strategy = "leakyBucket" }, `strategy "leakyBucket" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota`},
+		{"strategy", func(p *Policy) { p.Strategy = "sketch" }, `strategy "sketch" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota, leakyBucket`},
 		{"rate without parameters", func(p *Policy) { *p = Policy{Name: "a", Strategy: GCRA, MaxKeys: 1} }, `rate has parameters of "", want those of strategy "gcra" alone`},
 		{"parameters of another strategy", func(p *Policy) {
 			*p = Policy{Name: "a", Strategy: SlidingWindowLog, MaxKeys: 1, Rate: strategy.Params{Name: TokenBucket, Capacity: 1, RefillPerSec: 1}}

@@ -16,6 +16,7 @@ const MaxCost = 1<<53 - 1
 // an int64 becomes the nearest that does.
 type Decision struct {
 	Allowed    bool
+	Delay      int32 // ms that an admitted request must wait for its turn; 0 except under Leaky
 	Limit      int64 // Strategy.Limit
 	Remaining  int64 // whole units that are left, at least 0
 	ResetAt    int64 // Unix ms: when nothing will be used any more, or the window ends
@@ -81,6 +82,8 @@ func New(p Params) (Strategy, error) {
 		return newGCRA(p), nil
 	case TokenBucket:
 		return newTokenBucket(p), nil
+	case Leaky:
+		return newShaper(p), nil
 	case SlidingWindow:
 		return newRing(p), nil
 	case SlidingWindowLog:

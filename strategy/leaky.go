@@ -8,7 +8,7 @@ import (
 
 // A LeakyBucket shapes traffic instead of refusing it: every unit leaves
 // 1000/rate ms after the one before, and a request is told how long to wait for
-// its turn. It is not a Strategy: no policy can have it.
+// its turn. Policies have it as the strategy Leaky.
 //
 // A clock that runs back finds the queue longer, so it admits less.
 type LeakyBucket struct {

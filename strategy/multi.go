@@ -25,8 +25,8 @@ type Dimension struct {
 const MaxDimensions = 64
 
 // A Multi decides on several dimensions at once. It holds no state and may be
-// used by many goroutines. It is for programs that use this package: no policy
-// can have it.
+// used by many goroutines. It is for programs that use this package. A cluster
+// decides a request with several parts by the same rules, see Verdict.
 type Multi struct {
 	need Need
 	dims []Dimension
@@ -78,42 +78,18 @@ func (m *Multi) Key(dim int, prefix, key string) string {
 // (Any). For one that is denied, it is the denying dimension with the longest
 // wait (All) or the shortest (Any). Of equal ones it is the first.
 func (m *Multi) Check(states []*State, now int64, cost float64) Decision {
-	var admitted, denied choice
+	var binding Decision
 	for i, d := range m.dims {
-		answer := d.Strategy.Test(states[i], now, float64(d.Weight*cost))
-		if answer.Allowed {
-			admitted.take(answer, better(m.need, admitted.Remaining, answer.Remaining))
-		} else {
-			denied.take(answer, better(m.need, answer.RetryAfter, denied.RetryAfter))
+		if answer := d.Strategy.Test(states[i], now, float64(d.Weight*cost)); i == 0 || m.need.binds(&answer, &binding) {
+			binding = answer
 		}
 	}
-	if admitted.n == 0 || m.need == All && denied.n > 0 {
-		return denied.Decision
+	if !binding.Allowed {
+		return binding
 	}
 	for i, d := range m.dims {
-		d.Strategy.Check(states[i], now, float64(d.Weight*cost)) // those that deny charge nothing
+		charged := d.Strategy.Check(states[i], now, float64(d.Weight*cost)) // those that deny charge nothing
+		binding.Delay = max(binding.Delay, charged.Delay)
 	}
-	return admitted.Decision
-}
-
-// A choice is the best decision so far.
-type choice struct {
-	Decision
-	n int
-}
-
-func (c *choice) take(d Decision, better bool) {
-	if c.n == 0 || better {
-		c.Decision = d
-	}
-	c.n++
-}
-
-// better compares what is left, or how long to wait. All reports the worst
-// dimension, Any the best.
-func better(need Need, x, y int64) bool {
-	if need == All {
-		return x > y
-	}
-	return x < y
+	return binding
 }

@@ -24,6 +24,7 @@ const (
 	SlidingWindow    Name = "slidingWindow"
 	SlidingWindowLog Name = "slidingWindowLog"
 	Quota            Name = "quota"
+	Leaky            Name = "leakyBucket"
 )
 
 // Limits on parameters.
@@ -45,14 +46,16 @@ const (
 // mean the same strategy. Fields that the strategy does not use are zero.
 type Params struct {
 	Name Name
-	// Limit per Period, above 0, of all but TokenBucket.
+	// Limit per Period, above 0, of all but TokenBucket and Leaky.
 	Limit float64
 	// Period is the length of a window in ms, above 0: of GCRA, of the windows,
-	// and of a rolling Quota. That of other quotas is in Cadence.
+	// and of a rolling Quota. That of other quotas is in Cadence. Of Leaky it is
+	// maxQueueMs, the longest wait, in [0, MaxQueue].
 	Period float64
 	// Burst of GCRA is how many units may pass at once, at least 1.
 	Burst float64
-	// Capacity and RefillPerSec of TokenBucket, in tokens, above 0.
+	// Capacity and RefillPerSec of TokenBucket, in tokens, above 0. RefillPerSec of Leaky
+	// is ratePerSec, in [MinLeakRate, MaxLeakRate].
 	Capacity, RefillPerSec float64
 	// Buckets of SlidingWindow and a rolling Quota, in [1, 100000].
 	Buckets int
@@ -65,9 +68,12 @@ type Params struct {
 // Validate reports every parameter that is out of range, by its name in a
 // policy file, with its value and what is allowed.
 func (p Params) Validate() error {
+	if p.Name == Leaky {
+		return p.validateLeaky()
+	}
 	used, errs := p.uses()
 	if used == nil {
-		return fmt.Errorf("strategy %q: must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog or quota", string(p.Name))
+		return fmt.Errorf("strategy %q: must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota or leakyBucket", string(p.Name))
 	}
 	positive := func(name string, v, lowest float64) {
 		ok := v >= lowest && v <= MaxNumber

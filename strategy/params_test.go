@@ -27,8 +27,8 @@ func TestValidate(t *testing.T) {
 		{bucketOf(MaxNumber, 1000), ""},
 		{quotaOf(10, escrow.Cadence{Kind: escrow.Fixed, Period: 1, Anchor: -1}), ""},
 
-		{Params{}, `strategy "": must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog or quota`},
-		{Params{Name: "leakyBucket"}, `strategy "leakyBucket": must be`},
+		{Params{}, `strategy "": must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota or leakyBucket`},
+		{Params{Name: "sketch"}, `strategy "sketch": must be`},
 		{with(g, func(p *Params) { p.Limit = 0 }), "limit 0: must be above 0 and at most 9007199254740991"},
 		{with(f, func(p *Params) { p.Limit = -1 }), "limit -1: must be above 0"},
 		{with(s, func(p *Params) { p.Limit = math.NaN() }), "limit NaN: must be above 0"},

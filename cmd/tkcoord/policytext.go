@@ -16,6 +16,8 @@ func limitText(p *policy.Policy) string {
 		return strconv.FormatInt(int64(p.Limit), 10)
 	case r.Name == policy.TokenBucket:
 		return number(r.Capacity)
+	case r.Name == policy.LeakyBucket:
+		return number(r.RefillPerSec) + ", queue " + period(r.Period)
 	case r.Name == policy.GCRA && r.Burst != r.Limit:
 		return number(r.Limit) + ", burst " + number(r.Burst)
 	case r.Name != "":
@@ -35,6 +37,8 @@ func windowText(p *policy.Policy) string {
 		return p.Cadence.Kind.String()
 	case r.Name == policy.TokenBucket:
 		return number(r.RefillPerSec) + "/s"
+	case r.Name == policy.LeakyBucket:
+		return span(1000)
 	case r.Rolling:
 		return "rolling " + period(r.Period)
 	case r.Name != "":
@@ -71,6 +75,8 @@ func describePolicy(p *policy.Policy) string {
 		fmt.Fprintf(&b, "%d tokens per %s", p.Limit, windowText(p))
 	case p.Rate.Name == policy.TokenBucket:
 		fmt.Fprintf(&b, "tokenBucket %s, refilled at %s", limitText(p), windowText(p))
+	case p.Rate.Name == policy.LeakyBucket:
+		fmt.Fprintf(&b, "leakyBucket %s/s, with a wait of up to %s", number(p.Rate.RefillPerSec), period(p.Rate.Period))
 	case p.Rate.Name == policy.GCRA:
 		fmt.Fprintf(&b, "gcra %s per %s, burst %s", number(p.Rate.Limit), windowText(p), number(p.Rate.Burst))
 	case p.Strategy != "":

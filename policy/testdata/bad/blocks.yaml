@@ -70,7 +70,7 @@ limiters:
   guard-4:
     concurrency: { minLimit: 600 }
   guard-5:
-    strategy: leakyBucket
+    strategy: sketch
     concurrency: { minLimit: "8" }
   guard-6:
     concurrency: 8
@@ -89,3 +89,8 @@ limiters:
     limit: 5
     period: 1m
     twoTier: { sizing: eoq, orderCost: 0, strandPenalty: 1e10 }
+  leaky-tier:
+    strategy: leakyBucket
+    ratePerSec: 5
+    maxQueueMs: 4000000
+    twoTier: { batch: 5 }

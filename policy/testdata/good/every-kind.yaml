@@ -31,6 +31,7 @@ limiters:
   tenth:    { strategy: gcra, limit: 7, period: 1.005s }
   bucket:   { strategy: tokenBucket, capacity: 10, refillPerSec: 0.1 }
   tiny:     { strategy: tokenBucket, capacity: 1e-9, refillPerSec: 1e-8 }
+  leaky:    { strategy: leakyBucket, ratePerSec: 2.5, maxQueueMs: 1500 }
   sliding:  { strategy: slidingWindow, limit: 8, windowMs: 60000, buckets: 6 }
   tens:     { strategy: slidingWindow, limit: 8.5, period: 1m }
   log:      { strategy: slidingWindowLog, limit: 4, period: 10s }

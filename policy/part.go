@@ -1,0 +1,15 @@
+package policy
+
+// A Part is what a request costs under one of several policies.
+type Part struct {
+	Policy *Policy
+	Key    string // as escrow.KeyOf returns it
+	Cost   int64  // in [1, strategy.MaxCost]
+	// Local lets a node decide from its own credits also under a Plain policy, if that counts on a ledger.
+	Local bool
+}
+
+// FromCredits reports whether a node decides the part from credits that it has leased.
+func (p *Part) FromCredits() bool {
+	return p.Policy.Ledger() && (p.Policy.HeldByNodes() || p.Local && p.Policy.Kind == Plain)
+}
