@@ -19,13 +19,15 @@ type Nanos = clock.Nanos
 // also with the other methods. Only the one goroutine that talks to the owner
 // may call those.
 //
-// Invariant: left = granted − returned − used >= 0.
+// Invariant: left = granted − returned − used − held >= 0.
 type Lease struct {
 	window   Window       // never changes: a new window is a new lease
 	deadline atomic.Int64 // Nanos on the holder's monotonic clock
 	left     atomic.Int64 // what may be spent now
 	granted  Credits
 	returned Credits
+	used     Credits               // as Holding last returned it
+	holds    atomic.Pointer[holds] // nil before the first Hold
 }
 
 // over is the deadline of a lease that admits nothing. It is lower than every
@@ -35,7 +37,7 @@ const over = math.MinInt64
 // NewLease returns a lease of what h has. It may be spent while the clock shows
 // less than until.
 func NewLease(h Holding, until Nanos) *Lease {
-	l := &Lease{window: h.Window, granted: h.Granted, returned: h.Returned}
+	l := &Lease{window: h.Window, granted: h.Granted, returned: h.Returned, used: h.Used}
 	l.deadline.Store(int64(until))
 	l.left.Store(int64(h.Unspent()))
 	return l
@@ -45,13 +47,14 @@ func NewLease(h Holding, until Nanos) *Lease {
 // its End since.
 func (l *Lease) Window() Window { return l.window }
 
-// Holding returns the present totals. Used only grows from one call to the next. If
+// Holding returns the present totals. Used only grows from one call to the next, and
+// leaves out credits on hold. If
 // l is nil it returns the zero Holding.
 func (l *Lease) Holding() Holding {
 	if l == nil {
 		return Holding{}
 	}
-	return Holding{l.window, Allotment{Granted: l.granted, Returned: l.returned, Used: l.granted - l.returned - l.Left()}}
+	return Holding{l.window, Allotment{Granted: l.granted, Returned: l.returned, Used: l.surelyUsed()}}
 }
 
 // Spend takes n > 0 credits, all or none. at is the monotonic clock, read for

@@ -172,7 +172,7 @@ func (m *Machine) charge(p *policyState, k *keyAt, cost int64) (d strategy.Decis
 	case p.ledger:
 		d, err = m.take(p, k, escrow.Credits(cost))
 	case p.Kind == policy.Fair:
-		d, err = m.share(p, k, escrow.Credits(cost))
+		d, err = m.share(p, k, escrow.Credits(cost), false)
 	default:
 		d, err = m.spend(p, k, cost)
 	}

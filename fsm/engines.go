@@ -34,6 +34,8 @@ const (
 	KindGiveUp    Kind = 18
 	KindUses      Kind = 19
 
+	KindStack Kind = 24
+
 	KindTrial Kind = 255 // see Trial
 )
 
@@ -106,6 +108,7 @@ type work struct {
 	share   fair.Ask // of a tenant; on the stack it would be allocated for each check
 	asks    [32]askAt
 	keys    [32]keyAt
+	parts   []partAt
 	touched uint32 // sum of what gather reads ahead; without a use the compiler would drop the reads
 	cold    strategy.State
 	slab    []strategy.Decision // not handed out yet

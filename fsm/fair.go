@@ -120,8 +120,8 @@ func (p *policyState) startOf(number int64) clock.Millis {
 	return min(clock.MaxInstant, clock.Millis(number-1)*p.Cadence.Period)
 }
 
-// share spends a cost on a tenant of a Fair policy.
-func (m *Machine) share(p *policyState, k *keyAt, cost escrow.Credits) (strategy.Decision, error) {
+// share spends a cost on a tenant of a Fair policy. With dry it only says whether it could.
+func (m *Machine) share(p *policyState, k *keyAt, cost escrow.Credits, dry bool) (strategy.Decision, error) {
 	if p.sealed(nil, m.now) {
 		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - m.now)}, nil
 	}
@@ -132,11 +132,14 @@ func (m *Machine) share(p *policyState, k *keyAt, cost escrow.Credits) (strategy
 	x := m.potOf(p)
 	q := &m.work.share
 	*q = p.ask(k.key, cost, m.now)
+	q.Dry = dry
 	r := x.Take(&a.Account, q)
 	m.keepUntil(p, k.at, a, x)
-	if r.Allowed {
+	switch {
+	case dry:
+	case r.Allowed:
 		p.Counters.spent(cost, 0)
-	} else if !r.Spent {
+	case !r.Spent:
 		p.Counters.forOthers++
 	}
 	return strategy.Decision{Allowed: r.Allowed, Limit: int64(r.Ceiling), Remaining: int64(r.Left), ResetAt: int64(m.now + q.Length - q.Passed), RetryAfter: int64(r.Retry)}, nil

@@ -137,6 +137,11 @@ func (m *Machine) records() (n int) {
 // one more key.
 func (m *Machine) roomForKey(p *policyState) error {
 	m.newKeys++
+	return m.roomAfter(p, 0, 0)
+}
+
+// roomAfter is roomForKey after other new keys: own of this policy, and all of any.
+func (m *Machine) roomAfter(p *policyState, own, all int) error {
 	keys := p.Counters.keys + p.Counters.states
 	switch {
 	case p.Pool != "":
@@ -144,15 +149,17 @@ func (m *Machine) roomForKey(p *policyState) error {
 	case p.Kind == policy.Fair || p.Kind == policy.Meter:
 		keys = p.Counters.states // tenants or meters, some of which have a ledger besides
 	}
-	if keys >= int64(p.MaxKeys) {
+	if keys += int64(own); keys >= int64(p.MaxKeys) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
 	}
-	return m.roomForRecord()
+	return m.roomBeside(m.records() + all)
 }
 
 // roomForRecord returns an error if the cluster cannot have one more key of any policy.
-func (m *Machine) roomForRecord() error {
-	if n := m.records(); n >= m.settings.MaxBudgets {
+func (m *Machine) roomForRecord() error { return m.roomBeside(m.records()) }
+
+func (m *Machine) roomBeside(n int) error {
+	if n >= m.settings.MaxBudgets {
 		return fmt.Errorf("key: the cluster holds %d budgets, the maximum: %w", n, ErrExhausted)
 	}
 	return nil

@@ -56,6 +56,7 @@ var decisionsReply = replyForm{
 const (
 	flagAllowed   = 1
 	flagExhausted = 2 // it is none: there was no room for the key
+	flagDelayed   = 4 // its Delay follows
 )
 
 func appendReply(b []byte, f First, r *Result) []byte {
@@ -74,9 +75,15 @@ func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
 	if err != nil {
 		flags |= flagExhausted
 	}
+	if d.Delay > 0 {
+		flags |= flagDelayed
+	}
 	b = append(b, flags)
 	for _, n := range [...]int64{d.Limit, d.Remaining, d.ResetAt, d.RetryAfter} {
 		b = binary.AppendVarint(b, n)
+	}
+	if d.Delay > 0 {
+		b = binary.AppendUvarint(b, uint64(d.Delay))
 	}
 	return b
 }
@@ -102,6 +109,9 @@ func (r *reader) reply() Result {
 func (r *reader) decision() (strategy.Decision, error) {
 	flags := r.u8()
 	d := strategy.Decision{Allowed: flags&flagAllowed != 0, Limit: r.varint(), Remaining: r.varint(), ResetAt: r.varint(), RetryAfter: r.varint()}
+	if flags&flagDelayed != 0 {
+		d.Delay = int32(r.count(strategy.MaxQueue))
+	}
 	if flags&flagExhausted != 0 {
 		return strategy.Decision{}, errNoRoomThen
 	}

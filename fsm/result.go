@@ -44,7 +44,7 @@ type Result struct {
 	Shares  []UseAnswer     // Exchange: one for each use
 	Version uint64          // Policies: the version now in force
 
-	Decisions []strategy.Decision // Check: one for each key. Debit: one
+	Decisions []strategy.Decision // Check: one for each key. Stack: for each part. Debit: one
 	// KeyErrs of a Check has an error for each key that was refused because there
 	// was no room for it, and nil for the others. The errors wrap ErrExhausted.
 	// Such a key has a zero decision, and nothing was counted. KeyErrs is nil if

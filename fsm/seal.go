@@ -106,7 +106,7 @@ func (m *Machine) unused(p *policyState, longest clock.Millis) clock.Millis {
 func (m *Machine) wear(p *policyState) {
 	p.worn = strategy.State{}
 	if p.rate != nil && m.recovery.At > 0 {
-		p.rate.Check(&p.worn, int64(m.recovery.At), p.rate.Limit())
+		p.worn = strategy.UsedUp(p.rate, int64(m.recovery.At))
 	}
 }
 

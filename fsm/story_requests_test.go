@@ -94,6 +94,13 @@ func (s *story) request() Command {
 	amount := func() int64 { return pick[int64](s, "amount", 1, 1, 2, 5, 60, strategy.MaxCost) }
 	switch kind {
 	default:
+		if s.one("stacked", 4) == 3 {
+			c := &Stack{Any: s.one("any", 3) == 2, Parts: []Part{{name, key(), amount()}}}
+			for range s.one("parts", 3) {
+				c.Parts = append(c.Parts, Part{pick(s, "also", name, "p0", "p1", "p2"), key(), amount()})
+			}
+			return c
+		}
 		c := &Check{Policy: name, Cost: amount()}
 		for range s.one("keys", 4) {
 			c.Keys = append(c.Keys, key())

@@ -16,6 +16,7 @@ func TestWornCellsForgetNothing(t *testing.T) {
 		{Name: strategy.GCRA, Limit: 5, Period: 100, Burst: 3},
 		{Name: strategy.GCRA, Limit: 5000, Period: 1, Burst: 300},
 		{Name: strategy.TokenBucket, Capacity: 4.5, RefillPerSec: 70},
+		{Name: strategy.Leaky, RefillPerSec: 30, Period: 90},
 		{Name: strategy.SlidingWindow, Limit: 6, Period: 100, Buckets: 5},
 		{Name: strategy.SlidingWindowLog, Limit: 6, Period: 100},
 		{Name: strategy.Quota, Limit: 6, Period: 100, Rolling: true, Buckets: 4},

@@ -55,6 +55,7 @@ type Ask struct {
 	Limit          escrow.Credits // of all tenants together, in [1, escrow.MaxCredits]
 	Weight         Weight         // of the tenant, in [1, MaxWeight]
 	Cost           escrow.Credits // in [1, escrow.MaxCredits]
+	Dry            bool           // Take says whether it is allowed, and neither spends nor counts a refusal
 }
 
 // An Answer says what became of an Ask, and how the tenant stands after it.

@@ -73,6 +73,8 @@ func (p *Pot) Take(a *Account, q *Ask) Answer {
 	}
 	var r Answer
 	switch {
+	case q.Dry:
+		r.Allowed = may
 	case may:
 		if had := a.Out + a.Debt + q.Cost; early && had > a.Share {
 			a.Owed = min(had-a.Share, escrow.MaxCredits)

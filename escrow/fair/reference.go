@@ -43,11 +43,13 @@ func (p *Reference) Take(a *Account, q *Ask) Answer {
 		ceiling += max(0, min(a.Out+q.Cost-a.Share, q.Cost, free))
 	}
 	r := Answer{Allowed: q.Cost <= left && a.Out+q.Cost <= ceiling, Ceiling: ceiling}
-	if r.Allowed {
+	switch {
+	case q.Dry:
+	case r.Allowed:
 		a.Out += q.Cost
 		p.used += q.Cost
 		p.classOf(a.Weight).move(a.node, uint64(a.Out), 1)
-	} else {
+	default:
 		r.refuse(a, q.Cost > left, q.Length-q.Passed)
 	}
 	r.Left = max(0, ceiling-a.Out)

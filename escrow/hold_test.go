@@ -1,0 +1,63 @@
+package escrow
+
+import (
+	"runtime"
+	"sync/atomic"
+	"testing"
+)
+
+func TestHold(t *testing.T) {
+	l := NewLease(Holding{Allotment: Allotment{Granted: 10, Used: 1}}, 100)
+	hold := func(at Nanos, n Credits) bool { _, ok := l.Hold(at, n); return ok }
+	want := func(when string, used, left Credits) {
+		t.Helper()
+		if h := l.Holding(); h.Used != used || l.Left() != left {
+			t.Fatalf("%s: %d used and %d left, want %d and %d", when, h.Used, l.Left(), used, left)
+		}
+	}
+	if !hold(0, 2) || !hold(0, 3) || hold(0, 5) || hold(100, 1) || l.Spend(0, 5) {
+		t.Fatal("want holds of what is left, before the deadline")
+	}
+	want("on hold", 1, 4)
+	l.Commit(2)
+	want("committed", 3, 4)
+	if n := l.Stop(); n != 4 {
+		t.Errorf("Stop returned %d, want the 4 that are not on hold", n)
+	}
+	l.PutBack(3)
+	want("put back", 3, 3)
+	if l.Spend(0, 1) {
+		t.Error("what was put back is spent after Stop")
+	}
+}
+
+// The owner never forgets a report, so none may include credits that are put back later.
+func TestHoldsAreNotReported(t *testing.T) {
+	l := NewLease(Holding{Allotment: Allotment{Granted: 1 << 40}}, 1)
+	var spent, running atomic.Int64
+	for range 3 {
+		running.Add(1)
+		go func() {
+			defer running.Add(-1)
+			for range 100_000 {
+				l.Hold(0, 1<<30)
+				l.Hold(0, 1)
+				l.PutBack(1 << 30)
+				spent.Add(1)
+				l.Commit(1)
+			}
+		}()
+	}
+	for before := Credits(0); running.Load() > 0; runtime.Gosched() {
+		for range 1000 {
+			used := l.Holding().Used
+			if most := Credits(spent.Load()); used < before || used > most {
+				t.Fatalf("%d used, want %d to %d", used, before, most)
+			}
+			before = used
+		}
+	}
+	if used := l.Holding().Used; used != 300_000 {
+		t.Errorf("%d used at the end, want 300000", used)
+	}
+}

@@ -1,0 +1,211 @@
+package fsm
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Stack decides one request under several policies at one instant. It charges all of its parts, or none. Its Result has a
+// decision for each, see strategy.Verdict. With an error nothing was charged.
+//
+// The policies must serve policy.Check. Parts with the same policy and key count as one, with the sum of their costs.
+type Stack struct {
+	Parts []Part // 1 to MaxParts
+	// Any admits the request if at least one part has enough, and charges those that have.
+	Any bool
+}
+
+// A Part is what a request costs under one policy.
+type Part struct {
+	Policy, Key string
+	Cost        int64 // in [1, strategy.MaxCost]
+}
+
+// MaxParts bounds the parts of a Stack.
+const MaxParts = strategy.MaxDimensions
+
+func (*Stack) kind() Kind { return KindStack }
+
+// Validate reports the first field that is out of range.
+func (c *Stack) Validate() error {
+	if n := len(c.Parts); n < 1 || n > MaxParts {
+		return fieldError("parts", fmt.Sprintf("%d of them", n), "1 to %d", MaxParts)
+	}
+	for _, p := range c.Parts {
+		if err := checkRequest(p.Policy, p.Key, "cost", p.Cost); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *Stack) append(b []byte) []byte {
+	b = binary.AppendUvarint(appendBool(b, c.Any), uint64(len(c.Parts)))
+	for _, p := range c.Parts {
+		b = appendAmount(b, p.Policy, p.Key, p.Cost)
+	}
+	return b
+}
+
+var stackCommand = countable(command{
+	kind: KindStack,
+	read: func(r *reader) Command {
+		c := new(Stack)
+		c.Any = r.stack(func(v amountView) { c.Parts = append(c.Parts, Part{string(v.policy), string(v.key), v.n}) })
+		return c
+	},
+	skip: func(r *reader) { r.stack(func(amountView) {}) },
+	run: func(m *Machine, r *reader) (Result, error) {
+		m.work.parts = m.work.parts[:0]
+		anyOf := r.stack(func(v amountView) {
+			m.work.parts = append(m.work.parts, partAt{policy: v.policy, keyAt: keyAt{key: v.key}, cost: v.n})
+		})
+		if r.err != nil {
+			return Result{}, r.err
+		}
+		return m.stack(m.work.parts, anyOf), nil
+	},
+})
+
+// stack reads a Stack, and calls each for its parts.
+func (r *reader) stack(each func(amountView)) (anyOf bool) {
+	anyOf = r.bool()
+	n := r.count(MaxParts)
+	if n == 0 {
+		r.fail("a stack has no parts")
+	}
+	for ; n > 0 && r.err == nil; n-- {
+		each(r.amountOf())
+	}
+	return anyOf
+}
+
+// A partAt is a part that is being decided.
+type partAt struct {
+	policy []byte // in the entry
+	keyAt
+	cost  int64
+	under *policyState
+	first int  // the first part with this policy and key, which has the cost of all
+	fresh bool // to charge it makes a record
+	strategy.Decision
+}
+
+// stack tests all parts, and then charges them. No two of them draw from the same credits, so each charge
+// does what its test said.
+func (m *Machine) stack(parts []partAt, anyOf bool) Result {
+	if err := m.findParts(parts); err != nil {
+		return Result{Err: err}
+	}
+	some, all := false, true
+	for i := range parts {
+		if x := &parts[i]; x.first == i {
+			if err := m.test(x); err != nil {
+				return Result{Err: err}
+			}
+			some, all = some || x.Allowed, all && x.Allowed
+		}
+	}
+	if all || some && anyOf {
+		if err := m.roomForParts(parts); err != nil {
+			return Result{Err: err}
+		}
+		m.chargeParts(parts, true)
+	}
+	m.chargeParts(parts, false) // takes nothing: it counts the refusals, and says when to ask again
+	if !m.wanted {
+		return Result{}
+	}
+	res := Result{Decisions: m.room(len(parts))}
+	for i := range parts {
+		res.Decisions[i] = parts[parts[i].first].Decision
+	}
+	return res
+}
+
+// findParts looks up the policies, and adds up the costs of parts that are the same.
+func (m *Machine) findParts(parts []partAt) (err error) {
+	for i := range parts {
+		x := &parts[i]
+		if x.under, err = m.operand(x.policy, policy.Check); err != nil {
+			return err
+		}
+		x.at = m.spotOf(x.under, x.key)
+		x.first = slices.IndexFunc(parts, func(y partAt) bool {
+			return y.under == x.under && (x.under.Kind == policy.Fair || bytes.Equal(y.key, x.key))
+		})
+		if x.first == i {
+			continue
+		}
+		first := &parts[x.first]
+		if !bytes.Equal(first.key, x.key) { // what one may have depends on what the other took
+			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", x.policy), "one for a request")
+		}
+		first.cost += x.cost
+		if err := checkAmount("sum of the costs of one key", first.cost); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// test finds out whether a part has enough, and what it has left. It charges nothing. But a tenant
+// has asked, as after a denial, and an error says that there is no room for it.
+func (m *Machine) test(x *partAt) (err error) {
+	switch p := x.under; {
+	case p.ledger:
+		b := m.budgets.get(m.budgetKey(p.id, x.key))
+		from := p.supplyOf(b, m.now)
+		left := int64(from.left(b))
+		x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(from.capacity), Remaining: left, ResetAt: int64(from.End)}
+		x.fresh = b == nil
+	case p.Kind == policy.Fair:
+		x.Decision, err = m.share(p, &x.keyAt, escrow.Credits(x.cost), true)
+	default:
+		s := &p.worn
+		if c := m.cells.get(m.budgetKey(p.states, x.key)); c != nil {
+			s = &c.State
+		}
+		x.Decision, x.fresh = p.rate.Peek(s, int64(m.now)), s == &p.worn
+		x.Allowed, x.RetryAfter = p.rate.Test(s, int64(m.now), strategy.Cost(x.cost)).Allowed, 0
+	}
+	return err
+}
+
+// roomForParts returns an error unless there is room for all new keys together.
+func (m *Machine) roomForParts(parts []partAt) error {
+	all := 0
+	for i := range parts {
+		x := &parts[i]
+		if x.fresh = x.fresh && x.Allowed; !x.fresh {
+			continue
+		}
+		own := 0
+		for j := range i {
+			if parts[j].fresh && parts[j].under == x.under {
+				own++
+			}
+		}
+		if err := m.roomAfter(x.under, own, all); err != nil {
+			m.newKeys++ // so that the sweep makes room
+			return err
+		}
+		all++
+	}
+	return nil
+}
+
+// chargeParts charges the parts whose test had this outcome.
+func (m *Machine) chargeParts(parts []partAt, allowed bool) {
+	for i := range parts {
+		if x := &parts[i]; x.first == i && x.Allowed == allowed {
+			x.Decision, _ = m.charge(x.under, &x.keyAt, x.cost) // there is room for the key, or it needs none
+		}
+	}
+}

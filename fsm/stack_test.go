@@ -1,0 +1,121 @@
+package fsm
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+	"pgregory.net/rapid"
+)
+
+var leaking = strategy.Params{Name: strategy.Leaky, RefillPerSec: 10, Period: 250}
+
+// A stack answers as single checks of its parts would, and leaves the state that they leave if it is admitted.
+// Otherwise it leaves that of checks that were denied.
+func TestStackIsItsChecks(outer *testing.T) {
+	rapid.Check(outer, func(t *rapid.T) {
+		shared := fixed("fair", 20, 1000)
+		shared.Kind, shared.Sharing.Reference = policy.Fair, rapid.Bool().Draw(t, "reference")
+		all := []policy.Policy{drawRated(t, "a"), drawRated(t, "b"), rated("leaky", leaking), shared}
+		stacked, single := newJournal(outer, DefaultSettings(), all...), newJournal(outer, DefaultSettings(), all...)
+		for range 12 {
+			stacked.now += clock.Millis(rapid.SampledFrom([]int{0, 0, 30, 400}).Draw(t, "later"))
+			single.now = stacked.now
+			c := &Stack{Any: rapid.Bool().Draw(t, "any")}
+			var checks, denied []Command
+			for _, p := range rapid.Permutation(all).Draw(t, "policies")[:rapid.IntRange(1, 4).Draw(t, "parts")] {
+				key, cost := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key"), rapid.Int64Range(1, 5).Draw(t, "cost")
+				c.Parts = append(c.Parts, Part{p.Name, key, cost})
+				checks, denied = append(checks, &Check{p.Name, []string{key}, cost}), append(denied, &Check{p.Name, []string{key}, 1000})
+			}
+			before := bytesOf(outer, single.m.Freeze())
+			got, want := stacked.apply(c).Results[0], single.apply(checks...).Results
+			charged := c.Any || !slices.ContainsFunc(want, func(r Result) bool { return !r.Decisions[0].Allowed })
+			for i, r := range want {
+				if g, w := got.Decisions[i], r.Decisions[0]; g.Allowed != w.Allowed || (charged || !w.Allowed) && g != w {
+					t.Fatalf("%+v: part %d is %+v, alone %+v", c, i, g, w)
+				}
+			}
+			if !charged {
+				var err error
+				if single.m, err = Restore(bytes.NewReader(before)); err != nil {
+					t.Fatal(err)
+				}
+				single.apply(denied...)
+			}
+		}
+	})
+}
+
+func TestStackThatFailsChargesNothing(t *testing.T) {
+	few, shared, settings := fixed("few", 5, 1000), fixed("fair", 5, 1000), DefaultSettings()
+	few.MaxKeys, shared.Kind, settings.MaxBudgets = 1, policy.Fair, 3
+	for name, c := range map[string]struct {
+		also []Part
+		want error // nil: a field is out of range
+	}{
+		"a typo":                {[]Part{{"typo", "k", 1}}, ErrUnknownPolicy},
+		"a lock":                {[]Part{{"lock", "k", 1}}, ErrUnsupported},
+		"keys of a policy":      {[]Part{{"few", "k", 1}, {"few", "l", 1}}, ErrExhausted},
+		"keys of the cluster":   {[]Part{{"few", "k", 1}, {"leaky", "k", 1}, {"fair", "k", 1}}, ErrExhausted},
+		"two tenants":           {[]Part{{"fair", "k", 3}, {"fair", "l", 3}}, nil},
+		"a sum that is too big": {[]Part{{"p", "k", strategy.MaxCost}}, nil},
+	} {
+		j := newJournal(t, settings, fixed("p", 5, 1000), few, shared, rated("leaky", leaking), lockPolicy("lock", 1, false))
+		err := j.apply(&Stack{Parts: append([]Part{{"p", "k", 1}}, c.also...)}).Results[0].Err
+		if _, field := errors.AsType[*FieldError](err); field != (c.want == nil) || !field && !errors.Is(err, c.want) {
+			t.Errorf("%s: %v, want %v", name, err, c.want)
+		}
+		if d, _ := j.m.Peek("p", "k", 0); d.Remaining != 5 {
+			t.Errorf("%s: %d of 5 are left", name, d.Remaining)
+		}
+	}
+}
+
+// Costs of one key add up, credits of edges count, and a repeat gets the same answer with its delay.
+func TestStackBesideOthers(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), rated("leaky", leaking))
+	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 3, Want: 3}}}, &Check{"leaky", []string{"k"}, 1})
+	c := &Stack{Parts: []Part{{"p", "k", 2}, {"leaky", "k", 1}, {"p", "k", 2}}}
+	res := j.apply(&Once{OnceID{1}, c}, &Once{OnceID{1}, c}, c).Results
+	if d := res[0].Decisions; d[0].Remaining != 3 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
+		t.Errorf("%+v, and repeated %+v", d, res[1].Decisions)
+	}
+	if d := res[2].Decisions; d[0].Allowed || d[0].Remaining != 3 || !d[1].Allowed || d[1].Remaining != 1 || d[1].Delay != 0 {
+		t.Errorf("4 of the 3 that are left: %+v", d)
+	}
+}
+
+// After a recovery a part that is sealed, or worn, refuses for the others too.
+func TestStackIsSealed(t *testing.T) {
+	shared := fixed("fair", 5, 60_000)
+	shared.Kind = policy.Fair
+	j := newJournal(t, DefaultSettings(), fixed("short", 5, 10), fixed("long", 5, 60_000), shared, rated("leaky", leaking))
+	j.apply(Recover{Generation: 1 << 40, To: 1000})
+	j.now = 1100
+	for _, sealed := range []string{"long", "fair", "leaky"} {
+		d := j.apply(&Stack{Parts: []Part{{"short", "k", 1}, {sealed, "k", 1}}}).Results[0].Decisions
+		if !d[0].Allowed || d[0].Remaining != 5 || d[1].Allowed || d[1].RetryAfter == 0 {
+			t.Errorf("with %s: %+v", sealed, d)
+		}
+	}
+}
+
+// One iteration is an entry with one request under three policies.
+func BenchmarkStack(b *testing.B) {
+	j := newJournal(b, DefaultSettings(), fixed("user", 1<<50, 1000), fixed("team", 1<<50, 1000), fixed("org", 1<<50, 1000))
+	var batch Batch
+	batch.Add(&Stack{Parts: []Part{{"user", "ann", 1}, {"team", "red", 1}, {"org", "acme", 1}}})
+	entry := batch.Seal(1, 1)
+	b.ReportAllocs()
+	for b.Loop() {
+		j.index++
+		if _, err := j.m.Apply(j.index, entry, true); err != nil {
+			b.Fatal(err)
+		}
+	}
+}
