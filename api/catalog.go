@@ -108,13 +108,22 @@ func ceiling(p *policy.Policy) int64 {
 // find returns the listing of a policy, nil if there is none.
 func (c *catalog) find(name string) *listing { return c.now.Load().by[name] }
 
-// require returns nil if the policy of a call exists and serves it, and otherwise the
+// require returns nil if the policies of a call exist and serve it, and otherwise the
 // status that the contract has for that.
 func (p *page) require(c *call) error {
 	if c.needs == noPolicy {
 		return nil
 	}
-	name := c.policy()
+	err := p.requireOne(c, c.policy())
+	for _, part := range also(c.req) {
+		if err == nil {
+			err = p.requireOne(c, part.GetPolicy())
+		}
+	}
+	return err
+}
+
+func (p *page) requireOne(c *call, name string) error {
 	e := p.by[name]
 	switch {
 	case e != nil && e.Serves(c.needs):

@@ -30,11 +30,15 @@ const (
 // policy.Policy.DecidedByNodes.
 type localTier interface {
 	Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error)
+	CheckAll(ctx context.Context, parts []policy.Part) (strategy.Verdict, error)
 }
 
 // Check spends a cost on a key, or denies that and spends nothing.
 func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
+	if len(req.Also) > 0 {
+		return r.checkStack(ctx, req)
+	}
 	all, err := r.check(ctx, req, []string{req.GetKey()}, positive(req.GetCost()))
 	if err != nil {
 		return nil, err
@@ -135,6 +139,9 @@ func (r *RateLimiter) failed(ctx context.Context, e *listing, c *call, keys int,
 }
 
 func checkOne(_ *door, req *throttlekitv1.CheckRequest) (fsm.Command, error) {
+	if len(req.Also) > 0 {
+		return stackOf(req)
+	}
 	return checkCommand(req.GetPolicy(), []string{req.GetKey()}, positive(req.GetCost())), nil
 }
 
@@ -142,6 +149,8 @@ func checkedOne(d *door, req *throttlekitv1.CheckRequest, a *transport.Applied) 
 	switch {
 	case a == nil:
 		return &throttlekitv1.CheckResponse{Decision: d.denial(req.GetPolicy())}, nil
+	case len(req.Also) > 0:
+		return checkedStack(req, a.Decisions), nil
 	case len(a.KeyErrs) > 0:
 		return nil, a.KeyErrs[0]
 	}
@@ -215,7 +224,7 @@ func repeated(n int, d *throttlekitv1.Decision) []*throttlekitv1.Decision {
 }
 
 func wireDecision(d *strategy.Decision) *throttlekitv1.Decision {
-	return &throttlekitv1.Decision{Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt, RetryAfterMs: d.RetryAfter}
+	return &throttlekitv1.Decision{Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt, RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay)}
 }
 
 func wireDecisions(all []strategy.Decision) []*throttlekitv1.Decision {
@@ -224,11 +233,12 @@ func wireDecisions(all []strategy.Decision) []*throttlekitv1.Decision {
 	for i := range all {
 		d, w := &all[i], &slab[i]
 		w.Allowed, w.Limit, w.Remaining, w.ResetAt, w.RetryAfterMs = d.Allowed, d.Limit, d.Remaining, d.ResetAt, d.RetryAfter
+		w.DelayMs = int64(d.Delay)
 		out[i] = w
 	}
 	return out
 }
 
 func fromWire(d *throttlekitv1.Decision) strategy.Decision {
-	return strategy.Decision{Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAt: d.GetResetAt(), RetryAfter: d.GetRetryAfterMs()}
+	return strategy.Decision{Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAt: d.GetResetAt(), RetryAfter: d.GetRetryAfterMs(), Delay: int32(d.GetDelayMs())}
 }

@@ -43,6 +43,16 @@ func TestContract(t *testing.T) {
 // contract would take next.
 var additions = []string{
 	"message CheckRequest: 100 idempotency_key string",
+	"message CheckRequest: 101 also repeated Part",
+	"message CheckRequest: 102 any_of bool",
+	"message Part",
+	"message Part: 1 policy string",
+	"message Part: 2 key string",
+	"message Part: 3 cost int64",
+	"message CheckResponse: 100 parts repeated Decision",
+	"message CheckResponse: 101 binding_part uint32",
+	"message CheckResponse: 102 binding_policy string",
+	"message Decision: 100 delay_ms int64",
 	"message CheckManyRequest: 100 idempotency_key string",
 	"message DebitRequest: 100 idempotency_key string",
 	"message AdmitRequest: 100 idempotency_key string",

@@ -163,8 +163,12 @@ func TestFailMode(t *testing.T) {
 					t.Errorf("fail %s: CheckMany of %s: %v, %v, want 3 times %v", fail, policy, res, err, want)
 				}
 			})
+			req := &throttlekitv1.CheckRequest{Policy: policy}
+			if policy == "bucket" {
+				req.Also = []*throttlekitv1.Part{{Policy: "window"}}
+			}
 			asking.Go(func() {
-				one, err := r.Check(brief(t), &throttlekitv1.CheckRequest{Policy: policy})
+				one, err := r.Check(brief(t), req)
 				if err != nil || one.Decision.String() != want.String() {
 					t.Errorf("fail %s: Check of %s: %v, %v, want %v", fail, policy, one, err, want)
 				}
@@ -179,6 +183,9 @@ func TestFailMode(t *testing.T) {
 		for name, call := range map[string]func(context.Context) (any, error){
 			"Check of a policy that is not here": func(ctx context.Context) (any, error) {
 				return r.Check(ctx, &throttlekitv1.CheckRequest{Policy: "none"})
+			},
+			"Check with a part that is not here": func(ctx context.Context) (any, error) {
+				return r.Check(ctx, &throttlekitv1.CheckRequest{Policy: "window", Also: []*throttlekitv1.Part{{Policy: "none"}}})
 			},
 			"Check of a meter": func(ctx context.Context) (any, error) {
 				return r.Check(ctx, &throttlekitv1.CheckRequest{Policy: "tokens"})

@@ -16,6 +16,7 @@ import (
 // A slowTier counts what was spent of each key, and waits for the log when it
 // first hears of one.
 type slowTier struct {
+	localTier
 	wait time.Duration
 	bad  string // a key that fails
 

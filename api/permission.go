@@ -104,6 +104,11 @@ func forbids(c *Caller, method string, about policied) string {
 	case about != nil && !c.MayUse(about.GetPolicy()):
 		return notFor(c, about.GetPolicy())
 	}
+	for _, p := range also(about) {
+		if !c.MayUse(p.GetPolicy()) {
+			return notFor(c, p.GetPolicy())
+		}
+	}
 	return ""
 }
 

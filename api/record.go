@@ -37,7 +37,7 @@ type recordedBy struct {
 // attributes must not change. They contain no keys.
 func NewRecorder(hub *monitor.Hub, m metric.Meter) (*Recorder, error) {
 	r := &Recorder{hub: hub, by: make(map[string]*recordedBy), other: newRecordedBy("other"), lanes: make(map[monitor.Lane][]metric.AddOption)}
-	for _, s := range []strategy.Name{strategy.GCRA, strategy.TokenBucket, strategy.FixedWindow, strategy.SlidingWindow, strategy.SlidingWindowLog, strategy.Quota} {
+	for _, s := range []strategy.Name{strategy.GCRA, strategy.TokenBucket, strategy.FixedWindow, strategy.SlidingWindow, strategy.SlidingWindowLog, strategy.Quota, strategy.Leaky} {
 		r.by[string(s)] = newRecordedBy(string(s))
 	}
 	for _, l := range monitor.Lanes {

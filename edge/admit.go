@@ -14,10 +14,13 @@ type Axes struct {
 	Cost  *Limiter // what they cost together
 }
 
-// Validate reports axes that limit nothing.
+// Validate reports axes that limit nothing, and limiters of two edges.
 func (x Axes) Validate() error {
 	if x == (Axes{}) {
 		return errors.New("Axes: all are nil")
+	}
+	if x.Rate != nil && x.Cost != nil && x.Rate.edge != x.Cost.edge {
+		return errors.New("Axes: Rate and Cost are of two edges")
 	}
 	return nil
 }
@@ -63,10 +66,7 @@ type Admission struct {
 // waits as Guard.Acquire and Limiter.Check do, and has their errors, except that ErrFull is a
 // denial. With an error, Allowed says what the fail policy decided.
 //
-// What was spent cannot be given back. So Admit first sees to it that both limiters can admit the
-// request, and then spends. A refused request still counts under one of them in two cases: if another
-// request takes the last credits of the other one in between, and if neither policy has credits that an
-// edge can hold. That never admits too much.
+// Rate and Cost are decided as by CheckAll. They must be limiters of one Edge.
 func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	a := Admission{Decision: Decision{Allowed: true}}
 	var err error
@@ -82,63 +82,31 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 			return a, err
 		}
 	}
-	charges := [...]charge{{axis: RateAxis, limiter: x.Rate, n: 1}, {axis: CostAxis, limiter: x.Cost, n: r.Cost}}
-	if c := chargeBoth(ctx, r.Key, &charges); c != nil {
+	s := make(stack, 0, 2)
+	if x.Rate != nil {
+		s = append(s, charge{Part: Part{x.Rate, r.Key, 1}})
+	}
+	if x.Cost != nil {
+		s = append(s, charge{Part: Part{x.Cost, r.Key, r.Cost}})
+	}
+	if len(s) == 0 {
+		return a, nil
+	}
+	i, err := s.decide(ctx, nil)
+	d := s[i].Decision
+	if !d.Allowed {
 		a.Release(Ignored)
-		return Admission{Decision: c.Decision, Binding: c.axis}, c.err
-	}
-	shadow, first := a.Shadow, true
-	for i := range charges {
-		if c := &charges[i]; c.limiter != nil {
-			if first || c.Remaining < a.Remaining {
-				a.Decision, first = c.Decision, false
-			}
-			shadow, err = shadow || c.Shadow, errors.Join(err, c.err)
-			if a.cell != nil && c.waited {
-				a.cell.start = x.Guard.edge.now() // the service did not take that time
-			}
+		if i == 0 && x.Rate != nil {
+			return Admission{Decision: d, Binding: RateAxis}, err
 		}
+		return Admission{Decision: d, Binding: CostAxis}, err
 	}
-	a.Shadow = shadow
+	if a.cell != nil && (s[0].Source != FromCredits || s[len(s)-1].Source != FromCredits) {
+		a.cell.start = x.Guard.edge.now() // the service did not take the time that was waited
+	}
+	d.Shadow = d.Shadow || a.Shadow
+	a.Decision = d
 	return a, err
-}
-
-// A charge is what a request takes under one limiter.
-type charge struct {
-	axis    Axis
-	limiter *Limiter
-	n       int64
-
-	Decision
-	err           error
-	final, waited bool
-}
-
-// chargeBoth makes the charges, and returns the one that was refused, if any.
-func chargeBoth(ctx context.Context, key string, both *[2]charge) *charge {
-	first, second := &both[0], &both[1]
-	if first.limiter != nil && second.limiter != nil {
-		for _, c := range [...]*charge{first, second} {
-			if !c.make(ctx, key, onlyLook) {
-				return c
-			}
-		}
-		if second.limiter.asked.Load() && !first.limiter.asked.Load() {
-			first, second = second, first // what a node decides is not known yet
-		}
-	}
-	for _, c := range [...]*charge{first, second} {
-		if c.limiter != nil && !c.final && !c.make(ctx, key, spending) {
-			return c
-		}
-	}
-	return nil
-}
-
-func (c *charge) make(ctx context.Context, key string, how intent) (allowed bool) {
-	c.Decision, c.err = c.limiter.check(ctx, c.limiter.edge.keyOf(key), c.n, how)
-	c.final, c.waited = c.Shadow || c.err != nil, c.waited || c.Source != FromCredits
-	return c.Allowed
 }
 
 // fullFor is when to try again after ErrFull. Nobody knows when a request will end.

@@ -125,7 +125,7 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 
 	k.capped = a.Renewable()
 	e.renewals(k, l, sent, k.capped)
-	back := a.Recalls() && l.Return(l.Left()) > 0 // then the cluster may grant them again
+	back := a.Recalls() && l.Stop() > 0 // then the cluster may grant them again
 	if a.Recalls() {
 		k.renewAt = never
 	}
@@ -150,7 +150,7 @@ func (e *Edge) replace(k *Key, l *escrow.Lease) {
 	if old == nil || old == l {
 		return
 	}
-	old.Return(old.Left())
+	old.Stop()
 	used := old.Holding().Used
 	e.count(k, used)
 	k.tallied = 0

@@ -143,6 +143,8 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 
 	l := k.lease.Load()
 	h := l.Holding()
+	used := h.Used
+	h.Used = l.Taken() // credits on hold are of no use to those who need more
 	low := l != nil && int64(h.Unspent()) <= k.rides.Load()
 	k.urgent = need > 0 || question
 	k.demand = k.urgent || low
@@ -167,6 +169,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 		wish += stock
 	}
 	q := h.Ask(need, wish)
+	q.Used = used
 	k.asked = q.Report
 	return &tkcoordv1.Ask{
 		Policy: k.limiter.policy, Key: k.name,

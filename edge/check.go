@@ -25,34 +25,31 @@ type waiter struct {
 // an exchange with the coordinator, which all checks of the key share. It may
 // have to wait for several, until there are credits, or the cluster has none
 // left, or ctx ends, but not for longer than Config.Patience and one
-// AttemptTimeout.
+// AttemptTimeout. Under a leaky bucket it also waits for the turn of the request, and
+// denies it if ctx ends before that.
 //
 // An error means that there is no decision of the cluster. Decision.Allowed
 // then follows the fail policy with ErrUnavailable and at the deadline of ctx,
 // and is false with every other error.
 func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
-	return k.check(ctx, k.edge.now(), n, spending)
+	return k.check(ctx, k.edge.now(), n, nil)
 }
 
-// An intent says what a check does once the credits are there.
-type intent bool
+func tooMuch(n int64) error {
+	return fmt.Errorf("n: got %d, want at most %d: %w", n, escrow.MaxCredits, ErrInvalid)
+}
 
-const (
-	spending intent = true
-	// onlyLook leaves them where they are. If a node would have to decide, the request counts as allowed.
-	onlyLook intent = false
-)
-
-// check is Check with a reading of the clock.
-func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, how intent) (Decision, error) {
+// check is Check with a reading of the clock. If h is not nil, it holds the credits there and does not spend them. A request
+// that a node would have to decide then counts as allowed, and holds nothing.
+func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, h *hold) (Decision, error) {
 	n = max(n, 1)
 	if n > int64(escrow.MaxCredits) {
-		return k.noAnswer(fmt.Errorf("n: got %d, want at most %d: %w", n, escrow.MaxCredits, ErrInvalid))
+		return k.noAnswer(tooMuch(n))
 	}
 	for from := FromCredits; ; at = k.edge.now() {
-		if how == onlyLook {
-			if int64(k.held(at)) >= n {
-				return Decision{Allowed: true, Source: from}, nil
+		if h != nil {
+			if left, ok := h.take(k, at, n); ok {
+				return k.decision(at, true, from, left), nil
 			}
 		} else if left, ok := k.spend(at, n); ok {
 			return k.decision(at, true, from, left), nil
@@ -61,14 +58,14 @@ func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, how intent) (D
 			return d, err
 		}
 		if k.limiter.asked.Load() {
-			if how == onlyLook {
+			if h != nil {
 				return Decision{Allowed: true}, nil
 			}
 			return k.ask(ctx, n)
 		}
 		w := k.join(escrow.Credits(n))
 		if w == nil {
-			return k.limiter.check(ctx, k.name, n, how) // the key was forgotten meanwhile
+			return k.limiter.check(ctx, k.name, n, h) // the key was forgotten meanwhile
 		}
 		if from == FromCredits {
 			bounded, cancel := context.WithTimeoutCause(ctx, k.edge.cfg.Patience+k.edge.cfg.AttemptTimeout, errWaited)

@@ -116,7 +116,7 @@ func (e *Edge) retireAll() int {
 		k.missed.Store(0)
 		l := k.lease.Load()
 		if l != nil {
-			l.Return(l.Left())
+			l.Stop()
 			e.tally(k)
 		}
 		k.state.Store(held)

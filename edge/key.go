@@ -76,7 +76,7 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 	if _, ok := k.spend(at, max(n, 1)); ok {
 		return true
 	}
-	d, _ := k.check(ctx, at, n, spending) // an error is counted, and decided by the fail policy
+	d, _ := k.check(ctx, at, n, nil) // an error is counted, and decided by the fail policy
 	return d.Allowed
 }
 

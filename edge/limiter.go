@@ -63,15 +63,15 @@ func (l *Limiter) tryAllow(key string, n int64) bool {
 
 // Check is Key.Check for the key with this name.
 func (l *Limiter) Check(ctx context.Context, key string, n int64) (Decision, error) {
-	return l.check(ctx, l.edge.keyOf(key), n, spending)
+	return l.check(ctx, l.edge.keyOf(key), n, nil)
 }
 
-func (l *Limiter) check(ctx context.Context, key string, n int64, how intent) (Decision, error) {
+func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Decision, error) {
 	k, err := l.key(key)
 	if err != nil {
 		return Decision{Allowed: l.deny(), Shadow: l.edge.cfg.Shadow}, err
 	}
-	return k.check(ctx, l.edge.now(), n, how)
+	return k.check(ctx, l.edge.now(), n, h)
 }
 
 // Policy returns the policy's name.

@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -31,7 +32,7 @@ func metering(name string, budget escrow.Credits, length time.Duration) policy.P
 // debit is what the public door does.
 func (b *bubble) debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
 	d, err := b.decide(ctx, req.Key, req.IdempotencyKey, &fsm.Debit{Policy: req.Policy, Key: req.Key, Tokens: req.Tokens})
-	return &throttlekitv1.DebitResponse{Decision: d}, err
+	return &throttlekitv1.DebitResponse{Decision: d.GetDecision()}, err
 }
 
 // call is a callFunc that reaches the cluster.
@@ -40,8 +41,13 @@ func (b *bubble) call(ctx context.Context, req, res proto.Message) (answers stri
 	case *throttlekitv1.DebitRequest:
 		return b.signed(r.IdempotencyKey, res)(b.debit(ctx, r))
 	case *throttlekitv1.CheckRequest:
-		d, err := b.decide(ctx, r.Key, r.IdempotencyKey, &fsm.Check{Policy: r.Policy, Keys: []string{r.Key}, Cost: r.Cost})
-		return b.signed(r.IdempotencyKey, res)(&throttlekitv1.CheckResponse{Decision: d}, err)
+		var cmd fsm.Command = &fsm.Check{Policy: r.Policy, Keys: []string{r.Key}, Cost: r.Cost}
+		parts := []fsm.Part{{Policy: r.Policy, Key: r.Key, Cost: r.Cost}}
+		for _, p := range r.Also {
+			parts = append(parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: p.Cost})
+			cmd = &fsm.Stack{Parts: parts}
+		}
+		return b.signed(r.IdempotencyKey, res)(b.decide(ctx, r.Key, r.IdempotencyKey, cmd))
 	}
 	panic(fmt.Sprintf("%T", req))
 }
@@ -57,7 +63,7 @@ func (b *bubble) signed(key string, res proto.Message) func(proto.Message, error
 }
 
 // decide commits a command of a public call.
-func (b *bubble) decide(ctx context.Context, key, once string, do fsm.Command) (*throttlekitv1.Decision, error) {
+func (b *bubble) decide(ctx context.Context, key, once string, do fsm.Command) (*throttlekitv1.CheckResponse, error) {
 	time.Sleep(b.rtt / 2)
 	defer time.Sleep(b.rtt / 2)
 	if err := ctx.Err(); err != nil {
@@ -89,10 +95,16 @@ func (b *bubble) decide(ctx context.Context, key, once string, do fsm.Command) (
 	case res.Err != nil:
 		return nil, status.Error(codes.Internal, res.Err.Error())
 	}
-	d := res.Decisions[0]
-	return &throttlekitv1.Decision{
-		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt, RetryAfterMs: d.RetryAfter,
-	}, nil
+	wire := func(d strategy.Decision) *throttlekitv1.Decision {
+		return &throttlekitv1.Decision{Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt, RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay)}
+	}
+	out := &throttlekitv1.CheckResponse{Decision: wire(strategy.Judge(strategy.All, res.Decisions).Decision())}
+	if len(res.Decisions) > 1 {
+		for _, d := range res.Decisions {
+			out.Parts = append(out.Parts, wire(d))
+		}
+	}
+	return out, nil
 }
 
 // meter returns a meter of policy p at a new edge, which debits from blocks unless size is 0.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -15,25 +16,94 @@ import (
 // window with a budget that could be given away. Then the cluster decides each request,
 // with the same calls of this package.
 
-// ask has a node decide a request for n units. A denial is remembered, so that requests for
-// as much or more do not ask again before they can be allowed.
+// ask has a node decide a request for n units.
 func (k *Key) ask(ctx context.Context, n int64) (Decision, error) {
-	e := k.edge
+	s := stack{{Part: Part{Limiter: k.limiter, Cost: n}, hold: hold{key: k}}}
+	s.ask(ctx, k.edge)
+	return s[0].Decision, s[0].err
+}
+
+// ask has a node decide the open parts in one call, and reports whether none of them refuses.
+func (s stack) ask(ctx context.Context, e *Edge) (ok bool) {
+	open := make([]int, 0, 4)
+	req := &throttlekitv1.CheckRequest{IdempotencyKey: rand.Text()}
+	for i := range s {
+		c := &s[i]
+		if !c.open() {
+			continue
+		}
+		if open = append(open, i); len(open) == 1 {
+			req.Policy, req.Key, req.Cost = c.Limiter.policy, c.key.name, c.Cost
+		} else {
+			req.Also = append(req.Also, &throttlekitv1.Part{Policy: c.Limiter.policy, Key: c.key.name, Cost: c.Cost})
+		}
+	}
 	sent := e.now()
 	var res throttlekitv1.CheckResponse
-	_, err := e.insist(ctx, &throttlekitv1.CheckRequest{Policy: k.limiter.policy, Key: k.name, Cost: n, IdempotencyKey: rand.Text()}, &res)
-	if err != nil {
-		return k.unanswered(err)
+	_, err := e.insist(ctx, req, &res)
+	if len(open) == 1 {
+		res.Parts = []*throttlekitv1.Decision{res.Decision}
 	}
-	now, d := e.now(), res.GetDecision()
+	if err == nil && len(res.Parts) != len(open) {
+		err = fmt.Errorf("the node decided %d of %d parts: %w", len(res.Parts), len(open), ErrUnsupported)
+	}
+	inTime := err == nil && e.awaitTurn(ctx, res.Decision.GetDelayMs())
+	ok = true
+	for n, i := range open {
+		switch c := &s[i]; {
+		case err != nil:
+			c.settle(c.key.unanswered(err, len(open) == 1))
+		case !inTime && res.Parts[n].GetDelayMs() > 0:
+			d := c.key.heard(res.Parts[n], c.Cost, sent)
+			d.Allowed, d.RetryAfter = c.Limiter.deny(), time.Duration(res.Parts[n].DelayMs)*time.Millisecond
+			c.settle(d, nil)
+		default:
+			c.settle(c.key.heard(res.Parts[n], s.costOf(c.key), sent), nil)
+			if res.Decision.GetAllowed() {
+				c.Limiter.admitted.Add(c.Cost)
+			}
+		}
+		ok = ok && !s[i].refuses()
+	}
+	return ok
+}
+
+// costOf returns what all parts with this key cost together.
+func (s stack) costOf(k *Key) (n int64) {
+	for i := range s {
+		if s[i].key == k {
+			n += s[i].Cost
+		}
+	}
+	return n
+}
+
+// awaitTurn waits as long as a leaky bucket says. It reports false if ctx or the edge ends first.
+func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
+	if ms <= 0 || e.cfg.Shadow {
+		return true
+	}
+	select {
+	case <-time.After(time.Duration(min(ms, int64(escrow.MaxPeriod))) * time.Millisecond):
+		return true
+	case <-ctx.Done():
+	case <-e.halted:
+	}
+	return false
+}
+
+// heard handles the decision of a node on n units. A denial is remembered, so that requests for
+// as much or more do not ask again before they can be allowed.
+func (k *Key) heard(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
+	e := k.edge
+	now := e.now()
 	a := &answer{
 		limit: escrow.Credits(d.GetLimit()), left: escrow.Credits(d.GetRemaining()), end: clock.Millis(d.GetResetAt()), at: now,
 		rollAt:  now + clock.Nanos(max(0, time.Until(time.UnixMilli(d.GetResetAt())))), // for headers, by the wall clock
 		retryAt: sent + clock.Nanos(min(max(0, d.GetRetryAfterMs()), int64(escrow.MaxPeriod)))*clock.NanosPerMilli,
 	}
 	if d.GetAllowed() {
-		k.limiter.admitted.Add(n)
-		return a.decision(now, true, FromExchange, 0), nil
+		return a.decision(now, true, FromExchange, 0)
 	}
 	a.spent, a.least = true, n
 	k.newest.Store(a)
@@ -41,11 +111,12 @@ func (k *Key) ask(ctx context.Context, n int64) (Decision, error) {
 	denied := a.decision(now, false, FromExchange, 0)
 	denied.Allowed = k.limiter.deny() // and the cluster knows of it
 	denied.Shadow = denied.Allowed
-	return denied, nil
+	return denied
 }
 
-// unanswered returns the decision for a request about which no node decided.
-func (k *Key) unanswered(err error) (Decision, error) {
+// unanswered returns the decision for a request about which no node decided. alone says that
+// it had no other part, which might be the cause.
+func (k *Key) unanswered(err error, alone bool) (Decision, error) {
 	e := k.edge
 	switch {
 	case errors.Is(err, ErrUnavailable), errors.Is(err, context.DeadlineExceeded): // NB: the loop finds out whether the coordinator is away, and when it is back
@@ -53,7 +124,7 @@ func (k *Key) unanswered(err error) (Decision, error) {
 		e.hello = true
 		e.mu.Unlock()
 		e.queue.signal()
-	case errors.Is(err, ErrUnknownPolicy), errors.Is(err, ErrUnsupported):
+	case alone && (errors.Is(err, ErrUnknownPolicy) || errors.Is(err, ErrUnsupported)):
 		now := e.now()
 		k.newest.Store(&answer{err: err, at: now})
 		k.quiet.Store(int64(now + e.jitter(longQuiet)))

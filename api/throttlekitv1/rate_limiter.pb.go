@@ -34,7 +34,9 @@ type Decision struct {
 	// made up because nobody could decide.
 	ResetAt int64 `protobuf:"varint,4,opt,name=reset_at,json=resetAt,proto3" json:"reset_at,omitempty"`
 	// How long to wait before the same can be allowed. 0 if it was.
-	RetryAfterMs  int64 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	RetryAfterMs int64 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	// How long an allowed request must wait for its turn. 0 except under a leaky bucket.
+	DelayMs       int64 `protobuf:"varint,100,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -104,6 +106,13 @@ func (x *Decision) GetRetryAfterMs() int64 {
 	return 0
 }
 
+func (x *Decision) GetDelayMs() int64 {
+	if x != nil {
+		return x.DelayMs
+	}
+	return 0
+}
+
 type CheckRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -111,8 +120,14 @@ type CheckRequest struct {
 	Key            string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// More limits on the same request, at most 63. The fields above are part 0, and
+	// these are the parts from 1 on. All parts are charged, or none. Parts with the
+	// same policy and key count as one, with the sum of their costs.
+	Also []*Part `protobuf:"bytes,101,rep,name=also,proto3" json:"also,omitempty"`
+	// Allow the request if at least one part has enough, and charge those that have.
+	AnyOf         bool `protobuf:"varint,102,opt,name=any_of,json=anyOf,proto3" json:"any_of,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CheckRequest) Reset() {
@@ -173,16 +188,102 @@ func (x *CheckRequest) GetIdempotencyKey() string {
 	return ""
 }
 
-type CheckResponse struct {
+func (x *CheckRequest) GetAlso() []*Part {
+	if x != nil {
+		return x.Also
+	}
+	return nil
+}
+
+func (x *CheckRequest) GetAnyOf() bool {
+	if x != nil {
+		return x.AnyOf
+	}
+	return false
+}
+
+// Part is what a request costs under one of several policies.
+type Part struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Decision      *Decision              `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
+	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Cost          int64                  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Part) Reset() {
+	*x = Part{}
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Part) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Part) ProtoMessage() {}
+
+func (x *Part) ProtoReflect() protoreflect.Message {
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Part.ProtoReflect.Descriptor instead.
+func (*Part) Descriptor() ([]byte, []int) {
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Part) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *Part) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *Part) GetCost() int64 {
+	if x != nil {
+		return x.Cost
+	}
+	return 0
+}
+
+type CheckResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Of a request with several parts: that of the binding one, with the longest delay.
+	Decision *Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
+	// One for each part, if there are several and no fail mode answered. allowed says
+	// that this part did not refuse. The numbers are 0 if it was not looked at, because
+	// another part had refused.
+	Parts []*Decision `protobuf:"bytes,100,rep,name=parts,proto3" json:"parts,omitempty"`
+	// The part that refused, of several the one with the longest wait. If the request is
+	// allowed, the one with the least remaining. With any_of: the shortest wait, the
+	// most remaining. Of equal ones the first.
+	BindingPart uint32 `protobuf:"varint,101,opt,name=binding_part,json=bindingPart,proto3" json:"binding_part,omitempty"`
+	// The policy of that part. Empty if parts is.
+	BindingPolicy string `protobuf:"bytes,102,opt,name=binding_policy,json=bindingPolicy,proto3" json:"binding_policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CheckResponse) Reset() {
 	*x = CheckResponse{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[2]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -194,7 +295,7 @@ func (x *CheckResponse) String() string {
 func (*CheckResponse) ProtoMessage() {}
 
 func (x *CheckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[2]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -207,7 +308,7 @@ func (x *CheckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckResponse.ProtoReflect.Descriptor instead.
 func (*CheckResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{2}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *CheckResponse) GetDecision() *Decision {
@@ -215,6 +316,27 @@ func (x *CheckResponse) GetDecision() *Decision {
 		return x.Decision
 	}
 	return nil
+}
+
+func (x *CheckResponse) GetParts() []*Decision {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *CheckResponse) GetBindingPart() uint32 {
+	if x != nil {
+		return x.BindingPart
+	}
+	return 0
+}
+
+func (x *CheckResponse) GetBindingPolicy() string {
+	if x != nil {
+		return x.BindingPolicy
+	}
+	return ""
 }
 
 type CheckManyRequest struct {
@@ -231,7 +353,7 @@ type CheckManyRequest struct {
 
 func (x *CheckManyRequest) Reset() {
 	*x = CheckManyRequest{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[3]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -243,7 +365,7 @@ func (x *CheckManyRequest) String() string {
 func (*CheckManyRequest) ProtoMessage() {}
 
 func (x *CheckManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[3]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -256,7 +378,7 @@ func (x *CheckManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckManyRequest.ProtoReflect.Descriptor instead.
 func (*CheckManyRequest) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{3}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *CheckManyRequest) GetPolicy() string {
@@ -297,7 +419,7 @@ type CheckManyResponse struct {
 
 func (x *CheckManyResponse) Reset() {
 	*x = CheckManyResponse{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[4]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -309,7 +431,7 @@ func (x *CheckManyResponse) String() string {
 func (*CheckManyResponse) ProtoMessage() {}
 
 func (x *CheckManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[4]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -322,7 +444,7 @@ func (x *CheckManyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckManyResponse.ProtoReflect.Descriptor instead.
 func (*CheckManyResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{4}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CheckManyResponse) GetDecisions() []*Decision {
@@ -342,7 +464,7 @@ type PeekRequest struct {
 
 func (x *PeekRequest) Reset() {
 	*x = PeekRequest{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[5]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -354,7 +476,7 @@ func (x *PeekRequest) String() string {
 func (*PeekRequest) ProtoMessage() {}
 
 func (x *PeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[5]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -367,7 +489,7 @@ func (x *PeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekRequest.ProtoReflect.Descriptor instead.
 func (*PeekRequest) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{5}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PeekRequest) GetPolicy() string {
@@ -393,7 +515,7 @@ type PeekResponse struct {
 
 func (x *PeekResponse) Reset() {
 	*x = PeekResponse{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[6]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -405,7 +527,7 @@ func (x *PeekResponse) String() string {
 func (*PeekResponse) ProtoMessage() {}
 
 func (x *PeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[6]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -418,7 +540,7 @@ func (x *PeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekResponse.ProtoReflect.Descriptor instead.
 func (*PeekResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{6}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PeekResponse) GetDecision() *Decision {
@@ -439,7 +561,7 @@ type ForecastRequest struct {
 
 func (x *ForecastRequest) Reset() {
 	*x = ForecastRequest{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[7]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -451,7 +573,7 @@ func (x *ForecastRequest) String() string {
 func (*ForecastRequest) ProtoMessage() {}
 
 func (x *ForecastRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[7]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -464,7 +586,7 @@ func (x *ForecastRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForecastRequest.ProtoReflect.Descriptor instead.
 func (*ForecastRequest) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{7}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ForecastRequest) GetPolicy() string {
@@ -502,7 +624,7 @@ type Forecast struct {
 
 func (x *Forecast) Reset() {
 	*x = Forecast{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[8]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -514,7 +636,7 @@ func (x *Forecast) String() string {
 func (*Forecast) ProtoMessage() {}
 
 func (x *Forecast) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[8]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -527,7 +649,7 @@ func (x *Forecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forecast.ProtoReflect.Descriptor instead.
 func (*Forecast) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{8}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Forecast) GetSpendableNow() int64 {
@@ -560,7 +682,7 @@ type ForecastResponse struct {
 
 func (x *ForecastResponse) Reset() {
 	*x = ForecastResponse{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[9]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -572,7 +694,7 @@ func (x *ForecastResponse) String() string {
 func (*ForecastResponse) ProtoMessage() {}
 
 func (x *ForecastResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[9]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -585,7 +707,7 @@ func (x *ForecastResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForecastResponse.ProtoReflect.Descriptor instead.
 func (*ForecastResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{9}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ForecastResponse) GetForecast() *Forecast {
@@ -607,7 +729,7 @@ type DebitRequest struct {
 
 func (x *DebitRequest) Reset() {
 	*x = DebitRequest{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[10]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -619,7 +741,7 @@ func (x *DebitRequest) String() string {
 func (*DebitRequest) ProtoMessage() {}
 
 func (x *DebitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[10]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -632,7 +754,7 @@ func (x *DebitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebitRequest.ProtoReflect.Descriptor instead.
 func (*DebitRequest) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{10}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DebitRequest) GetPolicy() string {
@@ -672,7 +794,7 @@ type DebitResponse struct {
 
 func (x *DebitResponse) Reset() {
 	*x = DebitResponse{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[11]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -684,7 +806,7 @@ func (x *DebitResponse) String() string {
 func (*DebitResponse) ProtoMessage() {}
 
 func (x *DebitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[11]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -697,7 +819,7 @@ func (x *DebitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebitResponse.ProtoReflect.Descriptor instead.
 func (*DebitResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{11}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DebitResponse) GetDecision() *Decision {
@@ -723,7 +845,7 @@ type AdmitRequest struct {
 
 func (x *AdmitRequest) Reset() {
 	*x = AdmitRequest{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[12]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -735,7 +857,7 @@ func (x *AdmitRequest) String() string {
 func (*AdmitRequest) ProtoMessage() {}
 
 func (x *AdmitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[12]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -748,7 +870,7 @@ func (x *AdmitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdmitRequest.ProtoReflect.Descriptor instead.
 func (*AdmitRequest) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{12}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AdmitRequest) GetPolicy() string {
@@ -810,7 +932,7 @@ type AdmitResponse struct {
 
 func (x *AdmitResponse) Reset() {
 	*x = AdmitResponse{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[13]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -822,7 +944,7 @@ func (x *AdmitResponse) String() string {
 func (*AdmitResponse) ProtoMessage() {}
 
 func (x *AdmitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[13]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -835,7 +957,7 @@ func (x *AdmitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdmitResponse.ProtoReflect.Descriptor instead.
 func (*AdmitResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{13}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AdmitResponse) GetDecision() *Decision {
@@ -885,7 +1007,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[14]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -897,7 +1019,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[14]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -910,7 +1032,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{14}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReleaseRequest) GetLeaseId() string {
@@ -935,7 +1057,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[15]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -947,7 +1069,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[15]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -960,7 +1082,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{15}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{16}
 }
 
 type HeartbeatRequest struct {
@@ -973,7 +1095,7 @@ type HeartbeatRequest struct {
 
 func (x *HeartbeatRequest) Reset() {
 	*x = HeartbeatRequest{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[16]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -985,7 +1107,7 @@ func (x *HeartbeatRequest) String() string {
 func (*HeartbeatRequest) ProtoMessage() {}
 
 func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[16]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -998,7 +1120,7 @@ func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{16}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *HeartbeatRequest) GetLeaseIds() []string {
@@ -1022,7 +1144,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[17]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1034,7 +1156,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[17]
+	mi := &file_throttlekit_v1_rate_limiter_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1047,7 +1169,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{17}
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *HeartbeatResponse) GetLiveIds() []string {
@@ -1075,20 +1197,30 @@ var File_throttlekit_v1_rate_limiter_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
-	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\x9f\x01\n" +
+	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xba\x01\n" +
 	"\bDecision\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x1c\n" +
 	"\tremaining\x18\x03 \x01(\x03R\tremaining\x12\x19\n" +
 	"\breset_at\x18\x04 \x01(\x03R\aresetAt\x12$\n" +
-	"\x0eretry_after_ms\x18\x05 \x01(\x03R\fretryAfterMsJ\x04\b\x06\x10\x10\"u\n" +
+	"\x0eretry_after_ms\x18\x05 \x01(\x03R\fretryAfterMs\x12\x19\n" +
+	"\bdelay_ms\x18d \x01(\x03R\adelayMsJ\x04\b\x06\x10\x10\"\xb6\x01\n" +
 	"\fCheckRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12'\n" +
-	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\"E\n" +
+	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\x12(\n" +
+	"\x04also\x18e \x03(\v2\x14.throttlekit.v1.PartR\x04also\x12\x15\n" +
+	"\x06any_of\x18f \x01(\bR\x05anyOf\"D\n" +
+	"\x04Part\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
+	"\x04cost\x18\x03 \x01(\x03R\x04cost\"\xbf\x01\n" +
 	"\rCheckResponse\x124\n" +
-	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\"{\n" +
+	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
+	"\x05parts\x18d \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12!\n" +
+	"\fbinding_part\x18e \x01(\rR\vbindingPart\x12%\n" +
+	"\x0ebinding_policy\x18f \x01(\tR\rbindingPolicy\"{\n" +
 	"\x10CheckManyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x12\n" +
@@ -1163,55 +1295,58 @@ func file_throttlekit_v1_rate_limiter_proto_rawDescGZIP() []byte {
 	return file_throttlekit_v1_rate_limiter_proto_rawDescData
 }
 
-var file_throttlekit_v1_rate_limiter_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_throttlekit_v1_rate_limiter_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_throttlekit_v1_rate_limiter_proto_goTypes = []any{
 	(*Decision)(nil),          // 0: throttlekit.v1.Decision
 	(*CheckRequest)(nil),      // 1: throttlekit.v1.CheckRequest
-	(*CheckResponse)(nil),     // 2: throttlekit.v1.CheckResponse
-	(*CheckManyRequest)(nil),  // 3: throttlekit.v1.CheckManyRequest
-	(*CheckManyResponse)(nil), // 4: throttlekit.v1.CheckManyResponse
-	(*PeekRequest)(nil),       // 5: throttlekit.v1.PeekRequest
-	(*PeekResponse)(nil),      // 6: throttlekit.v1.PeekResponse
-	(*ForecastRequest)(nil),   // 7: throttlekit.v1.ForecastRequest
-	(*Forecast)(nil),          // 8: throttlekit.v1.Forecast
-	(*ForecastResponse)(nil),  // 9: throttlekit.v1.ForecastResponse
-	(*DebitRequest)(nil),      // 10: throttlekit.v1.DebitRequest
-	(*DebitResponse)(nil),     // 11: throttlekit.v1.DebitResponse
-	(*AdmitRequest)(nil),      // 12: throttlekit.v1.AdmitRequest
-	(*AdmitResponse)(nil),     // 13: throttlekit.v1.AdmitResponse
-	(*ReleaseRequest)(nil),    // 14: throttlekit.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),   // 15: throttlekit.v1.ReleaseResponse
-	(*HeartbeatRequest)(nil),  // 16: throttlekit.v1.HeartbeatRequest
-	(*HeartbeatResponse)(nil), // 17: throttlekit.v1.HeartbeatResponse
+	(*Part)(nil),              // 2: throttlekit.v1.Part
+	(*CheckResponse)(nil),     // 3: throttlekit.v1.CheckResponse
+	(*CheckManyRequest)(nil),  // 4: throttlekit.v1.CheckManyRequest
+	(*CheckManyResponse)(nil), // 5: throttlekit.v1.CheckManyResponse
+	(*PeekRequest)(nil),       // 6: throttlekit.v1.PeekRequest
+	(*PeekResponse)(nil),      // 7: throttlekit.v1.PeekResponse
+	(*ForecastRequest)(nil),   // 8: throttlekit.v1.ForecastRequest
+	(*Forecast)(nil),          // 9: throttlekit.v1.Forecast
+	(*ForecastResponse)(nil),  // 10: throttlekit.v1.ForecastResponse
+	(*DebitRequest)(nil),      // 11: throttlekit.v1.DebitRequest
+	(*DebitResponse)(nil),     // 12: throttlekit.v1.DebitResponse
+	(*AdmitRequest)(nil),      // 13: throttlekit.v1.AdmitRequest
+	(*AdmitResponse)(nil),     // 14: throttlekit.v1.AdmitResponse
+	(*ReleaseRequest)(nil),    // 15: throttlekit.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),   // 16: throttlekit.v1.ReleaseResponse
+	(*HeartbeatRequest)(nil),  // 17: throttlekit.v1.HeartbeatRequest
+	(*HeartbeatResponse)(nil), // 18: throttlekit.v1.HeartbeatResponse
 }
 var file_throttlekit_v1_rate_limiter_proto_depIdxs = []int32{
-	0,  // 0: throttlekit.v1.CheckResponse.decision:type_name -> throttlekit.v1.Decision
-	0,  // 1: throttlekit.v1.CheckManyResponse.decisions:type_name -> throttlekit.v1.Decision
-	0,  // 2: throttlekit.v1.PeekResponse.decision:type_name -> throttlekit.v1.Decision
-	8,  // 3: throttlekit.v1.ForecastResponse.forecast:type_name -> throttlekit.v1.Forecast
-	0,  // 4: throttlekit.v1.DebitResponse.decision:type_name -> throttlekit.v1.Decision
-	0,  // 5: throttlekit.v1.AdmitResponse.decision:type_name -> throttlekit.v1.Decision
-	1,  // 6: throttlekit.v1.RateLimiter.Check:input_type -> throttlekit.v1.CheckRequest
-	3,  // 7: throttlekit.v1.RateLimiter.CheckMany:input_type -> throttlekit.v1.CheckManyRequest
-	5,  // 8: throttlekit.v1.RateLimiter.Peek:input_type -> throttlekit.v1.PeekRequest
-	7,  // 9: throttlekit.v1.RateLimiter.Forecast:input_type -> throttlekit.v1.ForecastRequest
-	10, // 10: throttlekit.v1.RateLimiter.Debit:input_type -> throttlekit.v1.DebitRequest
-	12, // 11: throttlekit.v1.RateLimiter.Admit:input_type -> throttlekit.v1.AdmitRequest
-	14, // 12: throttlekit.v1.RateLimiter.Release:input_type -> throttlekit.v1.ReleaseRequest
-	16, // 13: throttlekit.v1.RateLimiter.Heartbeat:input_type -> throttlekit.v1.HeartbeatRequest
-	2,  // 14: throttlekit.v1.RateLimiter.Check:output_type -> throttlekit.v1.CheckResponse
-	4,  // 15: throttlekit.v1.RateLimiter.CheckMany:output_type -> throttlekit.v1.CheckManyResponse
-	6,  // 16: throttlekit.v1.RateLimiter.Peek:output_type -> throttlekit.v1.PeekResponse
-	9,  // 17: throttlekit.v1.RateLimiter.Forecast:output_type -> throttlekit.v1.ForecastResponse
-	11, // 18: throttlekit.v1.RateLimiter.Debit:output_type -> throttlekit.v1.DebitResponse
-	13, // 19: throttlekit.v1.RateLimiter.Admit:output_type -> throttlekit.v1.AdmitResponse
-	15, // 20: throttlekit.v1.RateLimiter.Release:output_type -> throttlekit.v1.ReleaseResponse
-	17, // 21: throttlekit.v1.RateLimiter.Heartbeat:output_type -> throttlekit.v1.HeartbeatResponse
-	14, // [14:22] is the sub-list for method output_type
-	6,  // [6:14] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	2,  // 0: throttlekit.v1.CheckRequest.also:type_name -> throttlekit.v1.Part
+	0,  // 1: throttlekit.v1.CheckResponse.decision:type_name -> throttlekit.v1.Decision
+	0,  // 2: throttlekit.v1.CheckResponse.parts:type_name -> throttlekit.v1.Decision
+	0,  // 3: throttlekit.v1.CheckManyResponse.decisions:type_name -> throttlekit.v1.Decision
+	0,  // 4: throttlekit.v1.PeekResponse.decision:type_name -> throttlekit.v1.Decision
+	9,  // 5: throttlekit.v1.ForecastResponse.forecast:type_name -> throttlekit.v1.Forecast
+	0,  // 6: throttlekit.v1.DebitResponse.decision:type_name -> throttlekit.v1.Decision
+	0,  // 7: throttlekit.v1.AdmitResponse.decision:type_name -> throttlekit.v1.Decision
+	1,  // 8: throttlekit.v1.RateLimiter.Check:input_type -> throttlekit.v1.CheckRequest
+	4,  // 9: throttlekit.v1.RateLimiter.CheckMany:input_type -> throttlekit.v1.CheckManyRequest
+	6,  // 10: throttlekit.v1.RateLimiter.Peek:input_type -> throttlekit.v1.PeekRequest
+	8,  // 11: throttlekit.v1.RateLimiter.Forecast:input_type -> throttlekit.v1.ForecastRequest
+	11, // 12: throttlekit.v1.RateLimiter.Debit:input_type -> throttlekit.v1.DebitRequest
+	13, // 13: throttlekit.v1.RateLimiter.Admit:input_type -> throttlekit.v1.AdmitRequest
+	15, // 14: throttlekit.v1.RateLimiter.Release:input_type -> throttlekit.v1.ReleaseRequest
+	17, // 15: throttlekit.v1.RateLimiter.Heartbeat:input_type -> throttlekit.v1.HeartbeatRequest
+	3,  // 16: throttlekit.v1.RateLimiter.Check:output_type -> throttlekit.v1.CheckResponse
+	5,  // 17: throttlekit.v1.RateLimiter.CheckMany:output_type -> throttlekit.v1.CheckManyResponse
+	7,  // 18: throttlekit.v1.RateLimiter.Peek:output_type -> throttlekit.v1.PeekResponse
+	10, // 19: throttlekit.v1.RateLimiter.Forecast:output_type -> throttlekit.v1.ForecastResponse
+	12, // 20: throttlekit.v1.RateLimiter.Debit:output_type -> throttlekit.v1.DebitResponse
+	14, // 21: throttlekit.v1.RateLimiter.Admit:output_type -> throttlekit.v1.AdmitResponse
+	16, // 22: throttlekit.v1.RateLimiter.Release:output_type -> throttlekit.v1.ReleaseResponse
+	18, // 23: throttlekit.v1.RateLimiter.Heartbeat:output_type -> throttlekit.v1.HeartbeatResponse
+	16, // [16:24] is the sub-list for method output_type
+	8,  // [8:16] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_throttlekit_v1_rate_limiter_proto_init() }
@@ -1225,7 +1360,7 @@ func file_throttlekit_v1_rate_limiter_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_throttlekit_v1_rate_limiter_proto_rawDesc), len(file_throttlekit_v1_rate_limiter_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

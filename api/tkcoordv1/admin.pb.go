@@ -1393,7 +1393,8 @@ func (x *Sharing) GetWeights() map[string]uint32 {
 }
 
 // The parameters of a strategy that does not count in windows: gcra, tokenBucket,
-// slidingWindow, slidingWindowLog, and a quota that is rolling.
+// slidingWindow, slidingWindowLog, and a quota that is rolling. Of a leakyBucket
+// refill_per_sec is its ratePerSec, and period_ms its maxQueueMs.
 type Rate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Limit         float64                `protobuf:"fixed64,1,opt,name=limit,proto3" json:"limit,omitempty"`

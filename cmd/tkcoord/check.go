@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -19,13 +20,16 @@ import (
 const maxRepeat = 1_000_000
 
 func newCheckCommand(a *cli) *cobra.Command {
-	n, repeat, local := int64(1), 1, false
+	costs, repeat, local, anyOf := []int64{1}, 1, false, false
 	cmd := &cobra.Command{
-		Use:     "check POLICY KEY",
+		Use:     "check POLICY KEY [POLICY KEY]...",
 		GroupID: groupPolicies,
 		Short:   "Check a request against a policy, and show the decision",
 		Long: `Have a request decided by the cluster, and show the decision. What is allowed
 counts against the limit.
+
+With several policies the request is charged to all of them or to none. BOUND BY
+names the one that refused, or that has the least left.
 
 With --local this command acts as an edge: it leases credits and decides by
 itself. That works for policies with fixedWindow or quota. Credits that it did not
@@ -36,13 +40,18 @@ command fails if the cluster could not decide, whatever the node's --fail answer
 then.`,
 		Example: `  tkcoord check api user-17
   tkcoord check api user-17 -n 5 --repeat 30
+  tkcoord check user ann team red tokens acme -n 1,1,500
   tkcoord check api user-17 --local --repeat 1000
   tkcoord check api user-17 >/dev/null && echo allowed`,
-		Args:              wantArgs(2, 2, "POLICY and KEY"),
+		Args:              wantArgs(2, -1, "POLICY and KEY"),
 		ValidArgsFunction: a.completePolicies(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := wantAmount("-n", n); err != nil {
+			r, err := newCheckReport(args, costs)
+			if err != nil {
 				return err
+			}
+			if r.Any = anyOf; anyOf && local {
+				return usagef("--any: not with --local, only the cluster decides that")
 			}
 			if repeat < 1 || repeat > maxRepeat {
 				return usagef("--repeat: got %d, want 1 to %d", repeat, maxRepeat)
@@ -52,14 +61,14 @@ then.`,
 				return err
 			}
 			defer c.Close()
-			r := &checkReport{Policy: args[0], Key: args[1], N: n, Decisions: []decisionReport{}}
 			if local {
 				return a.checkLocal(cmd.Context(), c, r, repeat)
 			}
 			return a.showChecks(r, r.ask(cmd.Context(), c, repeat))
 		},
 	}
-	cmd.Flags().Int64VarP(&n, "cost", "n", n, "units that a request costs")
+	cmd.Flags().Int64SliceVarP(&costs, "cost", "n", costs, "`units` that a request costs, or a list by policy")
+	cmd.Flags().BoolVar(&anyOf, "any", false, "allow what at least one of the policies allows")
 	cmd.Flags().IntVar(&repeat, "repeat", repeat, "how many requests to decide on, one after the other")
 	cmd.Flags().BoolVar(&local, "local", false, "decide as an edge, from leased credits")
 	return cmd
@@ -70,17 +79,47 @@ type checkReport struct {
 	Policy    string           `json:"policy"`
 	Key       string           `json:"key"`
 	N         int64            `json:"n"`
+	Also      []partReport     `json:"also,omitempty"`
+	Any       bool             `json:"any,omitempty"`
 	Allowed   int              `json:"allowed"`
 	Denied    int              `json:"denied"`
 	Decisions []decisionReport `json:"decisions"`
 }
 
+// A partReport is one more limit on the same request.
+type partReport struct {
+	Policy string `json:"policy"`
+	Key    string `json:"key"`
+	N      int64  `json:"n"`
+}
+
+// newCheckReport reads pairs of policy and key, with one cost for all or one for each.
+func newCheckReport(args []string, costs []int64) (*checkReport, error) {
+	parts := make([]partReport, len(args)/2)
+	switch {
+	case len(args)%2 != 0:
+		return nil, usagef("want a KEY after the policy %q", args[len(args)-1])
+	case len(costs) != 1 && len(costs) != len(parts):
+		return nil, usagef("-n: got %d costs, want one, or one for each policy", len(costs))
+	}
+	for i := range parts {
+		parts[i] = partReport{args[2*i], args[2*i+1], costs[i%len(costs)]}
+		if err := wantAmount("-n", parts[i].N); err != nil {
+			return nil, err
+		}
+	}
+	return &checkReport{Policy: args[0], Key: args[1], N: costs[0], Also: parts[1:], Decisions: []decisionReport{}}, nil
+}
+
 // ask makes repeat checks, one after the other, and stops at the first error.
 func (r *checkReport) ask(ctx context.Context, c *client, repeat int) error {
 	for range repeat {
-		once := rand.Text()
+		req := &throttlekitv1.CheckRequest{Policy: r.Policy, Key: r.Key, Cost: r.N, AnyOf: r.Any, IdempotencyKey: rand.Text()}
+		for _, p := range r.Also {
+			req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Cost: p.N})
+		}
 		res, err := ask(ctx, c, counts, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.CheckResponse, error) {
-			return l.Check(ctx, &throttlekitv1.CheckRequest{Policy: r.Policy, Key: r.Key, Cost: r.N, IdempotencyKey: once})
+			return l.Check(ctx, req)
 		})
 		if err != nil {
 			return err
@@ -89,7 +128,7 @@ func (r *checkReport) ask(ctx context.Context, c *client, repeat int) error {
 		if err != nil {
 			return err
 		}
-		r.add(d)
+		r.add(d, int(res.BindingPart))
 	}
 	return nil
 }
@@ -117,7 +156,7 @@ func (a *cli) checkLocal(ctx context.Context, c *client, r *checkReport, repeat 
 	if err != nil {
 		return err
 	}
-	failed := r.decide(ctx, e.Limiter(r.Policy), c.timeout, repeat)
+	failed := r.decide(ctx, e, c.timeout, repeat)
 	if err := e.Close(); err != nil && failed == nil {
 		failed = fmt.Errorf("end the edge: %w", err)
 	}
@@ -147,10 +186,14 @@ func (c *client) edgeConfig() edge.Config {
 
 // decide makes repeat checks, one after the other, and stops at the first
 // error.
-func (r *checkReport) decide(ctx context.Context, l *edge.Limiter, timeout time.Duration, repeat int) error {
+func (r *checkReport) decide(ctx context.Context, e *edge.Edge, timeout time.Duration, repeat int) error {
+	parts := []edge.Part{{Limiter: e.Limiter(r.Policy), Key: r.Key, Cost: r.N}}
+	for _, p := range r.Also {
+		parts = append(parts, edge.Part{Limiter: e.Limiter(p.Policy), Key: p.Key, Cost: p.N})
+	}
 	for range repeat {
 		limited, cancel := context.WithTimeout(ctx, timeout)
-		d, err := l.Check(limited, r.Key, r.N)
+		v, err := edge.CheckAll(limited, parts...)
 		cancel()
 		switch {
 		case ctx.Err() != nil:
@@ -163,12 +206,17 @@ func (r *checkReport) decide(ctx context.Context, l *edge.Limiter, timeout time.
 		case err != nil:
 			return err
 		}
-		r.add(edgeDecision(d))
+		r.add(edgeDecision(v.Decision), v.Binding)
 	}
 	return nil
 }
 
-func (r *checkReport) add(d decisionReport) {
+func (r *checkReport) add(d decisionReport, binding int) {
+	if binding > 0 && binding <= len(r.Also) {
+		d.BoundBy = &r.Also[binding-1]
+	} else if len(r.Also) > 0 {
+		d.BoundBy = &partReport{r.Policy, r.Key, r.N}
+	}
 	if d.Allowed {
 		r.Allowed++
 	} else {
@@ -193,9 +241,28 @@ func (r *checkReport) write(w io.Writer, form string) error {
 		return writeJSON(w, r)
 	}
 	var t table
-	t.row(decisionHead...)
-	for i := range r.Decisions {
-		t.row(r.Decisions[i].row()...)
+	delayed := slices.ContainsFunc(r.Decisions, func(d decisionReport) bool { return d.DelayMs > 0 })
+	row := func(cells []any, wait, bound string) {
+		if delayed || bound != "" {
+			cells = slices.Concat(cells[:3], cells[4:]) // RESET makes room
+		}
+		if delayed {
+			cells = append(cells, wait)
+		}
+		if bound != "" {
+			cells = append(cells, bound)
+		}
+		t.row(cells...)
+	}
+	for i, d := range r.Decisions {
+		head, bound := "", ""
+		if d.BoundBy != nil {
+			head, bound = "BOUND BY", d.BoundBy.Policy+" "+d.BoundBy.Key
+		}
+		if i == 0 {
+			row(decisionHead, "WAIT", head)
+		}
+		row(d.row(), span(d.DelayMs), bound)
 	}
 	return t.write(w)
 }

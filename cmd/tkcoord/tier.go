@@ -12,7 +12,7 @@ import (
 // own. It talks to the cluster through its own doors.
 func openTier(node *transport.Node, server *api.Server, clocks transport.Clocks, log *slog.Logger) (*tier.Tier, error) {
 	c := tier.DefaultConfig()
-	c.Authority, c.Clock = server.CheckStrict, node.ClusterTime
+	c.Authority, c.Stack, c.Clock = server.CheckStrict, server.CheckStack, node.ClusterTime
 	c.Edge.EdgeID, c.Edge.Exchange = tierPrefix+node.ID(), server.Exchange
 	c.Edge.Monotonic, c.Edge.Logger = clocks.Monotonic, log
 	t, err := tier.New(c)

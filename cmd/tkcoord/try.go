@@ -29,6 +29,9 @@ type decisionReport struct {
 	RetryAfterMs int64  `json:"retry_after_ms"` // 0 if allowed
 	WindowMs     int64  `json:"window_ms"`      // of check --local; 0 for calendar windows
 	Source       string `json:"source"`
+
+	DelayMs int64       `json:"delay_ms,omitempty"` // under a leaky bucket
+	BoundBy *partReport `json:"bound_by,omitempty"` // of a request with several parts
 }
 
 // fromCluster is the source of decisions that the cluster made.
@@ -39,7 +42,7 @@ const fromCluster = "cluster"
 func newDecisionReport(d *throttlekitv1.Decision) (decisionReport, error) {
 	r := decisionReport{
 		Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAtMs: d.GetResetAt(),
-		RetryAfterMs: d.GetRetryAfterMs(), Source: fromCluster,
+		RetryAfterMs: d.GetRetryAfterMs(), DelayMs: d.GetDelayMs(), Source: fromCluster,
 	}
 	if r.ResetAtMs == 0 {
 		verb := "denies"

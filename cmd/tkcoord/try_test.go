@@ -65,6 +65,12 @@ func TestTry(t *testing.T) {
 		if r.json(t, &got); got.Allowed != 3 || got.Denied != 2 || len(got.Decisions) != 5 || got.Decisions[4].RetryAfterMs <= 0 || got.Decisions[0].ResetAtMs < time.Now().UnixMilli() {
 			t.Errorf("got %+v", got)
 		}
+		if r := c.on("check", "api", "part", "api", "b"); !strings.Contains(r.stdout, "BOUND BY") || !strings.HasSuffix(r.stdout, "api b\n") {
+			t.Errorf("the key that is used up is not named:\n%s", r.stdout)
+		}
+		c.on("check", "api", "part", "bucket", "part", "-n", "3,1", "--local").wants(t, exitDone, "")
+		c.on("check", "api", "a", "bucket").wants(t, exitUsage, `tkcoord: check: want a KEY after the policy "bucket".*\n`)
+		c.on("check", "api", "a", "-n", "1,2").wants(t, exitUsage, `tkcoord: check: -n: got 2 costs.*\n`)
 		c.on("check", "bucket", "a", "-n", "5").wants(t, exitNo, "")
 		c.on("check", "api", "", "-n", "3").wants(t, exitDone, "") // the empty key is one
 		c.on("check", "none", "a").wants(t, exitFailed, `tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" \(tkcoord policy get .*\)\n`)

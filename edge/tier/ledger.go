@@ -73,6 +73,9 @@ func (t *Tier) openLedger(p *policy.Policy) (*ledger, error) {
 	if err != nil {
 		return nil, err
 	}
+	if !p.HeldByNodes() {
+		return &ledger{e.Limiter(p.Name)}, nil // sizes follow demand
+	}
 	b := edge.Batch{
 		Size: int64(p.Tier.Batch), LowWater: int64(min(p.Tier.LowWater, strategy.MaxCost)),
 		ReturnIdle: time.Duration(p.Tier.ReturnIdleAfter) * time.Millisecond,

@@ -35,6 +35,8 @@ type Config struct {
 	// Authority decides what this node cannot decide, and gives it batches of
 	// credits.
 	Authority Authority
+	// Stack does the same for requests with several parts.
+	Stack StackAuthority
 	// Edge describes the node as an edge of its cluster. Set EdgeID, Exchange,
 	// Logger and Monotonic. Fail must be FailClosed: callers of Check decide what
 	// happens if nobody can decide.
@@ -50,7 +52,7 @@ type Config struct {
 	BatchTimeout time.Duration
 }
 
-// DefaultConfig returns a configuration that lacks Authority, Clock and what the
+// DefaultConfig returns a configuration that lacks Authority, Stack, Clock and what the
 // node knows of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
@@ -72,6 +74,9 @@ func (c *Config) Validate() error {
 	}
 	if c.Authority == nil {
 		errs = append(errs, errors.New("Authority: missing"))
+	}
+	if c.Stack == nil {
+		errs = append(errs, errors.New("Stack: missing"))
 	}
 	if c.Clock == nil {
 		errs = append(errs, errors.New("Clock: missing"))

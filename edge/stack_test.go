@@ -1,0 +1,204 @@
+package edge
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// stacked decides a request, and fails the test unless the verdict is this one.
+func (b *bubble) stacked(allowed bool, binding int, parts ...Part) Verdict {
+	b.t.Helper()
+	v, err := CheckAll(b.t.Context(), parts...)
+	if err != nil || v.Allowed != allowed || v.Binding != binding || allowed != (v.RetryAfter == 0) {
+		b.t.Fatalf("%+v, %v; want allowed = %v by part %d", v, err, allowed, binding)
+	}
+	return v
+}
+
+func TestStackFromCredits(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge()
+		user, team := e.Limiter("user"), e.Limiter("team")
+		if err := errors.Join(user.SetBatch(Batch{Size: 5}), team.SetBatch(Batch{Size: 8})); err != nil {
+			t.Fatal(err)
+		}
+		b.stacked(true, 1, Part{team, "red", 1}, Part{user, "ann", 1})
+		before := time.Now()
+		if b.stacked(true, 1, Part{team, "red", 3}, Part{user, "ann", 3}); time.Since(before) > 0 {
+			t.Error("it waited with credits in hand")
+		}
+		if v := b.stacked(false, 1, Part{team, "red", 2}, Part{user, "ann", 2}); !v.Parts[0].Allowed || v.Parts[0].Remaining != 4 {
+			t.Errorf("the team paid for a denial: %+v", v)
+		}
+		b.stacked(false, 1, Part{team, "red", 3}, Part{team, "red", 2})
+		b.stacked(true, 0, Part{team, "red", 4}, Part{user, "bob", 4})
+		b.stacked(false, 1, Part{user, "ann", 2}, Part{team, "red", 1}) // both refuse, the team for longer
+		for _, parts := range [][]Part{nil, {{}}, {{user, "", 1}}, {{user, "ann", 1 << 60}}, {{user, "ann", 1}, {b.edge(func(c *Config) { c.EdgeID = "2" }).Limiter("team"), "k", 1}}} {
+			if v, err := CheckAll(t.Context(), parts...); v.Allowed || !errors.Is(err, ErrInvalid) {
+				t.Errorf("%v: %+v, %v", parts, v, err)
+			}
+		}
+	}, perWindow("user", 5, time.Minute), perWindow("team", 8, time.Hour))
+}
+
+// Whatever races at three edges, each budget is charged exactly what was admitted, and the tightest is used up.
+func TestStacksRace(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		var admitted [4]atomic.Int64
+		var edges sync.WaitGroup
+		for i := range 3 {
+			e := b.asking(func(c *Config) { c.EdgeID = fmt.Sprint(i) })
+			edges.Go(func() {
+				var callers sync.WaitGroup
+				for n := range 8 {
+					callers.Go(func() {
+						for range 60 {
+							u := max(0, n-4) // user 0 wants much more than its limit
+							v, err := CheckAll(t.Context(), Part{e.Limiter("team"), "k", 1}, Part{e.Limiter("org"), "k", 1}, Part{e.Limiter("user"), fmt.Sprint(u), 1})
+							if err != nil {
+								t.Error(err)
+							} else if v.Allowed {
+								admitted[u].Add(1)
+							}
+							time.Sleep(time.Second / 2)
+						}
+					})
+				}
+				callers.Wait()
+				if err := e.Close(); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		edges.Wait()
+		all := int64(0)
+		for u := range admitted {
+			n := admitted[u].Load()
+			if d, _ := b.m.Peek("user", fmt.Sprint(u), 0); d.Remaining != 40-n {
+				t.Errorf("user %d: %d of 40 admitted, and %d left", u, n, d.Remaining)
+			}
+			all += n
+		}
+		if team, org := b.budget("team", "k").Out, b.budget("org", "k").Out; all != 100 || team != 100 || org != 100 {
+			t.Errorf("%d admitted, %d charged to the team and %d to the organisation, want 100 each", all, team, org)
+		}
+	}, smooth("user", 40, 1000*time.Hour), perWindow("team", 1000, time.Hour), perWindow("org", 100, time.Hour))
+}
+
+// Credits on hold keep nobody from getting more, and are not reported by the exchange for that.
+func TestHoldOverAnExchange(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge()
+		l := e.Limiter("p")
+		if err := l.SetBatch(Batch{Size: 1}); err != nil {
+			t.Fatal(err)
+		}
+		v, err := CheckAllIf(t.Context(), func() bool { return !b.check(l, "k", 30).Allowed }, Part{l, "k", 60})
+		if err := errors.Join(err, e.Close()); err != nil || v.Allowed || v.Binding != -1 || b.budget("p", "k").Out != 30 {
+			t.Errorf("%+v, %v, %+v; want 30 out", v, err, b.budget("p", "k"))
+		}
+	}, perWindow("p", 100, time.Hour))
+}
+
+// G1: a request that waits past the end of a window needs credits of the next one.
+func TestHoldExpires(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		var in escrow.Window
+		l := b.edge(func(c *Config) {
+			c.OnAdmit = func(_, _ string, _ int64, w escrow.Window, _ clock.Nanos) { in = w }
+		}).Limiter("p")
+		for _, others := range []int64{1, 2} {
+			time.Sleep(time.Second)
+			v, err := CheckAllIf(t.Context(), func() bool { time.Sleep(time.Second); return b.check(l, "k", others).Allowed }, Part{l, "k", 1})
+			if err != nil || v.Allowed != (others == 1) || !in.Contains(b.stamp()) {
+				t.Errorf("others took %d of 2: %+v, %v, in window %v", others, v, err, in)
+			}
+		}
+	}, perWindow("p", 2, time.Second))
+}
+
+func TestStackAtTheCluster(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.asking()
+		user, team := e.Limiter("user"), e.Limiter("team")
+		b.stacked(true, 1, Part{team, "red", 2}, Part{user, "ann", 2})
+		calls := b.count("red")
+		for range 3 {
+			b.stacked(false, 1, Part{team, "red", 2}, Part{user, "ann", 2})
+		}
+		if n := b.count("red") - calls; n != 1 {
+			t.Errorf("%d calls, want 1 whose denial is remembered", n)
+		}
+		b.stacked(true, 0, Part{team, "red", 3}, Part{user, "bob", 1})
+		if s := policyStats(e, "team"); s.Spent != 5 || s.Denied != 0 {
+			t.Errorf("%+v, want 5 spent and no denial", s)
+		}
+	}, smooth("user", 3, time.Hour), smooth("team", 5, time.Hour))
+}
+
+// The fail policy decides only for the part without an answer, and shadow mode charges what is charged without it.
+func TestStackWithoutAnswer(t *testing.T) {
+	for name, c := range map[string]struct {
+		change  func(*Config)
+		allowed bool
+		spent   int64
+	}{
+		"closed": {func(*Config) {}, false, 1},
+		"open":   {func(c *Config) { c.Fail = FailOpen }, true, 2},
+		"shadow": {func(c *Config) { c.Shadow = true }, true, 1},
+	} {
+		inBubble(t, func(t *testing.T, b *bubble) {
+			e := b.edge(c.change)
+			l := e.Limiter("p")
+			if err := l.SetBatch(Batch{Size: 5}); err != nil {
+				t.Fatal(err)
+			}
+			b.check(l, "held", 1)
+			b.fail(errDown)
+			v, err := CheckAll(t.Context(), Part{l, "held", 1}, Part{l, "new", 1})
+			if s := policyStats(e, "p"); !errors.Is(err, ErrUnavailable) || v.Allowed != c.allowed || v.Binding != 1 || s.Spent != c.spent {
+				t.Errorf("%s: %+v, %v, %+v", name, v, err, s)
+			}
+		}, perWindow("p", 100, time.Hour))
+	}
+}
+
+func TestLeakyBucketWaits(t *testing.T) {
+	rate := strategy.Params{Name: strategy.Leaky, RefillPerSec: 1, Period: 5000}
+	inBubble(t, func(t *testing.T, b *bubble) {
+		l, begin := b.asking().Limiter("p"), time.Now()
+		for i := range 3 {
+			if ok := l.Allow(t.Context(), "k", 1); !ok || int(time.Since(begin).Seconds()) != i {
+				t.Errorf("request %d: %v after %v", i, ok, time.Since(begin))
+			}
+		}
+		short, cancel := context.WithTimeout(t.Context(), time.Second/2)
+		defer cancel()
+		if l.Allow(short, "k", 1) {
+			t.Error("admitted before its turn")
+		}
+	}, policy.Policy{Name: "p", Strategy: rate.Name, Rate: rate, MaxKeys: 1})
+}
+
+// One iteration is a request under three limits, from credits in hand.
+func BenchmarkCheckAll(b *testing.B) {
+	c := newCluster(b, func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, fsm.DefaultSettings(), perWindow("p", 1<<50, time.Hour))
+	l := connect(b, quietConfig(), c.exchange).Limiter("p")
+	b.ReportAllocs()
+	for b.Loop() {
+		if v, err := CheckAll(b.Context(), Part{l, "ann", 1}, Part{l, "red", 1}, Part{l, "acme", 1}); !v.Allowed {
+			b.Fatal(v, err)
+		}
+	}
+}

@@ -1,0 +1,96 @@
+package tier
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A Part is what a request costs under one of several policies.
+type Part = policy.Part
+
+// A StackAuthority lets the log decide parts in one command, all or none.
+type StackAuthority func(ctx context.Context, parts []Part) (strategy.Verdict, error)
+
+// CheckAll decides one request under 1 to edge.MaxParts policies, and charges all of them or none, as edge.CheckAll
+// does. Parts that are FromCredits take credits of this node. While these are on hold, the log decides the other parts
+// in one command. If the credits do not suffice it is not asked, and the decisions of its parts say only Allowed.
+//
+// An error means that there is no decision. Policies must never be changed, see Check.
+func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.Verdict, error) {
+	if len(parts) < 1 || len(parts) > edge.MaxParts {
+		return strategy.Verdict{}, fmt.Errorf("parts: got %d, want 1 to %d", len(parts), edge.MaxParts)
+	}
+	held, rest := make([]edge.Part, 0, 4), []Part(nil)
+	for _, p := range parts {
+		if p.Cost < 1 || p.Cost > strategy.MaxCost {
+			return strategy.Verdict{}, fmt.Errorf("cost: got %d, want 1 to %d", p.Cost, int64(strategy.MaxCost))
+		}
+		if !p.FromCredits() {
+			rest = append(rest, p)
+		} else if l, err := t.ledgers.of(p.Policy, t.openLedger); err == nil {
+			held = append(held, edge.Part{Limiter: l.Limiter, Key: p.Key, Cost: p.Cost})
+		}
+	}
+	if len(held) > 0 && len(held)+len(rest) == len(parts) {
+		if v, err := t.fromLedgers(ctx, parts, held, rest); !errors.Is(err, errUndecided) {
+			return v, err
+		}
+		t.decided.Add(1)
+	}
+	return t.cfg.Stack(ctx, parts)
+}
+
+// fromLedgers is fromLedger for parts, which are divided into held and rest.
+func (t *Tier) fromLedgers(ctx context.Context, parts []Part, held []edge.Part, rest []Part) (strategy.Verdict, error) {
+	var (
+		logged strategy.Verdict
+		failed error
+		agrees func() bool
+	)
+	if len(rest) > 0 {
+		agrees = func() bool {
+			logged, failed = t.cfg.Stack(ctx, rest)
+			return failed == nil && logged.Decision().Allowed
+		}
+	}
+	v, err := edge.CheckAllIf(ctx, agrees, held...)
+	if failed != nil {
+		return strategy.Verdict{}, failed
+	}
+	asked, cutOff := logged.Parts != nil, false
+	all := make([]strategy.Decision, len(parts))
+	for i, p := range parts {
+		switch {
+		case p.FromCredits():
+			d := &v.Parts[0]
+			all[i], v.Parts = partReply(&p, d), v.Parts[1:]
+			if d.Source == edge.FromFail && p.Policy.Kind == policy.Federated {
+				all[i], cutOff = t.cutOff(p.Policy, d), true
+			}
+		case asked:
+			all[i], logged.Parts = logged.Parts[0], logged.Parts[1:]
+		default:
+			all[i].Allowed = true
+		}
+	}
+	switch {
+	case err == nil, cutOff && errors.Is(err, edge.ErrUnavailable):
+		return strategy.Judge(strategy.All, all), nil
+	case asked || ctx.Err() != nil:
+		return strategy.Verdict{}, err
+	}
+	return strategy.Verdict{}, errUndecided
+}
+
+// partReply translates the decision of the edge on a part. Remaining is that of the whole budget, so that parts
+// can be compared.
+func partReply(p *Part, d *edge.Decision) strategy.Decision {
+	r := reply(p.Policy, d)
+	r.Remaining, r.ResetAt = d.Remaining, max(0, r.ResetAt)
+	return r
+}

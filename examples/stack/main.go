@@ -1,0 +1,38 @@
+// Stack decides requests under the limits of a user, a team and an organisation.
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+func main() {
+	ctx := context.Background()
+	cfg := edge.DefaultConfig()
+	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
+	e, err := edge.Open(ctx, cfg)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer e.Close()
+
+	parts := []edge.Part{
+		{Limiter: e.Limiter("user"), Key: "eve"},
+		{Limiter: e.Limiter("team"), Key: "blue"},
+		{Limiter: e.Limiter("org"), Key: "acme", Cost: 500},
+	}
+	for range 3 {
+		v, err := edge.CheckAll(ctx, parts...)
+		switch {
+		case err != nil:
+			fmt.Println("no decision:", err)
+		case v.Allowed:
+			fmt.Println("allowed")
+		default:
+			fmt.Println("denied by", parts[v.Binding].Limiter.Policy())
+		}
+	}
+}
