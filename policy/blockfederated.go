@@ -2,6 +2,7 @@ package policy
 
 import (
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -18,6 +19,9 @@ var federatedBlock = block{
 	write: func(w *writer, p *Policy) {
 		w.block = "federated"
 		w.intOr("batch", int64(p.Batch), defaultFederatedBatch)
+		if p.Reserve > 0 {
+			w.number("reserve", float64(p.Reserve)/float64(Whole))
+		}
 	},
 	strategy: func(p *Policy) error {
 		if p.Strategy != FixedWindow && p.Strategy != SlidingWindow && p.Strategy != Quota {
@@ -29,11 +33,17 @@ var federatedBlock = block{
 		if p.Batch != 0 {
 			return fmt.Errorf("a %v policy has no batch outside of its tier (%d)", p.Kind, p.Batch)
 		}
+		if p.Reserve != 0 {
+			return fmt.Errorf("a %v policy has no reserve", p.Kind)
+		}
 		return nil
 	},
 	wrong: func(p *Policy) error {
 		if p.Batch < 1 || p.Batch > int(escrow.MaxCredits) {
 			return fmt.Errorf("batch %d is outside [1, %d]", p.Batch, escrow.MaxCredits)
+		}
+		if p.Reserve > Whole {
+			return fmt.Errorf("a reserve of %d millionths is more than the limit", p.Reserve)
 		}
 		return nil
 	},
@@ -50,5 +60,24 @@ func (b section) federated(p *Policy) {
 	}
 	b.prefix()
 	p.Batch = int(b.floor("batch", 1, int64(escrow.MaxCredits), defaultFederatedBatch))
-	b.rest("federated", []string{"region", "batch", "prefix"})
+	if e := b.find("reserve"); e != nil {
+		if x, ok := b.numberOf(e); !ok || !(x >= 0 && x <= 1) {
+			b.refuse(e.node.line, b.at.to("reserve"), "got %v: must be a part of the limit, from 0 to 1", &e.node)
+		} else {
+			p.Reserve = Fraction(math.Round(x * float64(Whole)))
+		}
+	}
+	b.rest("federated", []string{"region", "batch", "prefix", "reserve"})
+}
+
+// A Fraction is a part of a limit, in millionths, from 0 to Whole.
+type Fraction uint32
+
+// Whole is all of a limit.
+const Whole Fraction = 1_000_000
+
+// Of returns that part of a limit, rounded down.
+func (f Fraction) Of(limit escrow.Credits) escrow.Credits {
+	const whole = escrow.Credits(Whole)
+	return limit/whole*escrow.Credits(f) + limit%whole*escrow.Credits(f)/whole
 }

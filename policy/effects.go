@@ -18,6 +18,7 @@ const (
 	noteCounts    = "the new parameters hold at once, and what keys have used still counts"
 	noteTier      = "nodes use the new tier from their next request on; credits that they hold may be spent until their leases end"
 	noteBatch     = "nodes ask for batches of the new size from now on"
+	noteReserve   = "each region has the new reserve from its next window on, once it has heard of it; until then the root holds the larger one back"
 	noteMeter     = "the block has another name and the same meaning: nothing else changes"
 	noteGuard     = "the new bounds hold at once: nobody loses a slot, and the estimate moves into the bounds"
 	noteUnguarded = "slots that are held end within two seconds, permits and shares within thirty, since they cannot be renewed any more"
@@ -107,6 +108,7 @@ func effects(o, n Policy) []string {
 	}
 	note(sameKind && n.Tier != o.Tier, noteTier)
 	note(sameKind && n.Batch != o.Batch, noteBatch)
+	note(n.Reserve != o.Reserve, noteReserve)
 	note(sameKind && n.Meter != o.Meter, noteMeter)
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)

@@ -60,3 +60,9 @@ func (p *Policy) DecidedByNodes() bool {
 func (p *Policy) HeldByNodes() bool {
 	return p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode == Leased
 }
+
+// FromEscrow reports whether a region answers this by itself, from credits that the root has
+// granted to it. It forwards all other calls about the root's policies.
+func (p *Policy) FromEscrow(op Operation) bool {
+	return p.Serves(Lease) && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
+}

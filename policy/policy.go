@@ -149,9 +149,12 @@ type Policy struct {
 	// for policies with a Ledger and for those without a strategy. The method
 	// Params returns the parameters of all.
 	Rate  strategy.Params
-	Tier  Tier      // of a TwoTier policy
-	Batch int       // of a Federated policy: credits that a node asks for, in [1, escrow.MaxCredits]
-	Meter MeterName // of a Meter
+	Tier  Tier // of a TwoTier policy
+	Batch int  // of a Federated policy: credits that a node asks for, in [1, escrow.MaxCredits]
+	// Reserve of a Federated policy is the part of the limit that each region owns, and may use while
+	// it is cut off. With 0 such a region denies.
+	Reserve Fraction
+	Meter   MeterName // of a Meter
 	// Pool is the prefix of a fleetBudget, 1 to MaxNameLen bytes. Policies with one Pool and
 	// windows of one length share a budget for each key: what one counts, all count. Each
 	// compares it with its own Limit. "" for all others.
