@@ -47,6 +47,9 @@ func (l *Ledger) Expected(h HolderID) Credits {
 	return 0
 }
 
+// Expecting returns what all holders of this window expect.
+func (l *Ledger) Expecting() Credits { return l.outlook.expect }
+
 // Refuse records that an ask was answered with less than its need.
 func (l *Ledger) Refuse() { l.outlook.refusals = max(l.outlook.refusals, l.outlook.refusals+1) }
 

@@ -86,7 +86,9 @@ func (c *Ceiling) Report(t *Turn, h escrow.HolderID, u Use, ttl clock.Millis) Sh
 	if u.Seq > m.Seq {
 		c.edit(t, m, func() {
 			m.Seq, m.InUse = u.Seq, min(max(0, u.InUse), MaxShare)
-			m.Want = min(max(m.InUse, u.Want), MaxShare)
+			if m.Want = min(max(0, u.Want), MaxShare); !u.Lends {
+				m.Want = max(m.Want, m.InUse)
+			}
 			m.Estimate, m.Waiting, m.Queues = u.Estimate, u.Waiting, u.Queues
 			if u.Applied >= m.Generation {
 				m.High = m.Share
@@ -104,6 +106,12 @@ func (c *Ceiling) SetLimit(t *Turn, n int64) {
 		c.Limit = n
 		c.event(t)
 	}
+}
+
+// Resize is SetLimit, but it lowers and raises shares at once.
+func (c *Ceiling) Resize(t *Turn, n int64) {
+	c.Limit = n
+	c.balance(t)
 }
 
 // Expire forgets the holders that have not reported in time. Report and Admit do it, too;

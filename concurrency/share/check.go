@@ -48,7 +48,7 @@ func (c *Ceiling) Check(newest Generation) error {
 			return fmt.Errorf("holder %d comes after %d", m.Holder, c.members[i-1].Holder)
 		case m.Generation == 0 || m.Generation > newest:
 			return fmt.Errorf("holder %d has generation %d of %d", m.Holder, m.Generation, newest)
-		case m.Share < 0 || m.High < m.Share || m.InUse < 0 || m.Want < m.InUse || m.End > clock.MaxInstant*2:
+		case m.Share < 0 || m.High < m.Share || m.InUse < 0 || m.Want < 0 || m.End > clock.MaxInstant*2:
 			return fmt.Errorf("holder %d is impossible: %+v", m.Holder, *m)
 		case (m.Over != 0) != (m.Hold() > m.Share):
 			return fmt.Errorf("holder %d holds %d with share %d, and more than that since %d", m.Holder, m.Hold(), m.Share, m.Over)

@@ -12,7 +12,7 @@ type Member struct {
 	Share      int64      // that the holder has been told, or will be
 	High       int64      // highest share that the holder may still come to apply, at least Share
 	InUse      int64      // by its newest report
-	Want       int64      // by its newest report, at least InUse
+	Want       int64      // by its newest report
 	Seq        uint64     // of its newest report
 	End        clock.Millis
 	// Since is when it last got a share after it had none, or lost all of its share. It

@@ -27,6 +27,9 @@ type Use struct {
 	// Queues says that the holder takes slots for its requests, and wants no share. It still
 	// counts as a holder.
 	Queues bool
+	// Lends says that the holder is a region. Its InUse is what it has given out, needed or not, so
+	// its Want may be less.
+	Lends bool
 
 	// The ceiling only keeps these for its owner.
 	Name     string // of the holder
