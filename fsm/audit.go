@@ -203,7 +203,7 @@ func (m *Machine) audited(r *reader) (Result, error) {
 // refusals are the reasons for which the state machine refuses a change, by number. The
 // state has the number: texts differ between versions of the program. Numbers are never
 // reused.
-var refusals = [...]error{1: ErrVersion, 2: ErrUnknownPolicy, 3: ErrExhausted, 4: errors.New("a field is out of range")}
+var refusals = [...]error{1: ErrVersion, 2: ErrUnknownPolicy, 3: ErrExhausted, 4: errors.New("a field is out of range"), 5: ErrRegion}
 
 const refusedField = 4
 

@@ -19,7 +19,8 @@ type ceiling struct {
 	share.Ceiling
 	guard    uint32 // id
 	key      string
-	estimate int64 // the aggregate of the edges' own estimates, 0 without any
+	estimate int64   // the aggregate of the edges' own estimates, 0 without any
+	portion  portion // in a region, under a policy of the root
 
 	lookAt clock.Millis // its place in ceilings.ends, 0 for none; not part of the state
 }
@@ -87,6 +88,10 @@ func (s *state) limitOf(p *policyState, c *ceiling) int64 {
 		return 0
 	case !p.Guard.PerKey && others > 0: // it had a limit for each key, and shares of those have not ended
 		return 0
+	case p.inherited && c == nil:
+		return 0
+	case p.inherited:
+		return c.portion.size
 	case c != nil && c.estimate > 0 && p.Guard.Aggregate != "":
 		return min(max(c.estimate, int64(p.Guard.MinLimit)), int64(p.Guard.MaxLimit))
 	}
@@ -104,6 +109,7 @@ func (m *Machine) turn(c *ceiling, change func(*share.Turn)) {
 	}
 	for _, s := range t.Pushes {
 		if to := c.Member(s.Holder); to != nil {
+			c.portion.widen(&s)
 			m.out.Pushes = append(m.out.Pushes, Push{Edge: to.Name, Policy: m.names[c.guard], Key: c.key, Share: s})
 		}
 	}
@@ -174,7 +180,7 @@ func appendCeiling(b []byte, _ string, c *ceiling) []byte {
 		b = appendNumbers(b, x.End, x.Since, x.Over)
 		b = appendString(appendBool(b, x.Queues), x.Name)
 	}
-	return b
+	return c.portion.append(b)
 }
 
 func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
@@ -192,6 +198,7 @@ func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
 			End: clock.Millis(sum()), Since: r.millis(), Over: r.millis(), Queues: r.bool(), Name: r.string(MaxEdgeIDLen),
 		})
 	}
+	c.portion = r.ownPortion()
 	var err error
 	if c.Ceiling, err = share.Load(s, members, share.Generation(l.m.token)); err != nil {
 		r.fail(err.Error())

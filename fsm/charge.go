@@ -86,7 +86,10 @@ func (m *Machine) check(r *reader) (Result, error) {
 	if r.err != nil {
 		return Result{}, r.err
 	}
-	p, err := m.operand(c.policy, policy.Check)
+	p, err := m.anyOperand(c.policy, policy.Check)
+	if err == nil && p.inherited {
+		return m.checkEscrow(p, c, r)
+	}
 	res := Result{Err: err}
 	if m.wanted && err == nil {
 		res.Decisions = m.room(c.keys)

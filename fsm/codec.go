@@ -118,6 +118,7 @@ func intact(e []byte) bool {
 // A header is what precedes the commands of an entry.
 type header struct {
 	format   Format
+	term     uint64 // see Void
 	stamp    clock.Millis
 	proposer uint64
 	count    int
@@ -138,7 +139,7 @@ func openEntry(e []byte) (header, reader, error) {
 		return h, reader{}, err
 	}
 	r := reader{buf: body[1:], format: h.format, commands: &commands}
-	r.uvarint() // the term, see Void
+	h.term = r.uvarint()
 	h.stamp = clock.Millis(r.count(uint64(clock.MaxInstant)))
 	h.proposer = r.u64()
 	h.count = int(r.count(MaxBatchCmds))

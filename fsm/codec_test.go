@@ -45,7 +45,7 @@ func TestCodecRoundTrip(t *testing.T) {
 		}
 		entry := b.Seal(stamp, proposer)
 		h, got, err := takeApart(entry)
-		if err != nil || h != (header{OldestFormat, stamp, proposer, len(cmds)}) || !reflect.DeepEqual(got, some(cmds)) {
+		if err != nil || h != (header{OldestFormat, 0, stamp, proposer, len(cmds)}) || !reflect.DeepEqual(got, some(cmds)) {
 			t.Fatalf("got %+v, %+v, %v; want %+v at %d from %d", h, got, err, cmds, stamp, proposer)
 		}
 		if Proposer(entry) != proposer {

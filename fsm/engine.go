@@ -70,6 +70,8 @@ type records[V any] struct {
 	// after that. nil if the engine itself drops what has ended.
 	end  func(*Machine, *V) clock.Millis
 	gone func(*Machine, *V)
+	// over takes the place of end for records that do not end by the cluster clock.
+	over func(*Machine, *V) bool
 
 	// step keeps it for as long as it was to be kept when the clock steps. nil if a step
 	// is to it time that has passed.
@@ -137,8 +139,11 @@ func (e *records[V]) next(s *state, shard, end int) int { return e.of(s).next(sh
 
 func (e *records[V]) sweepShard(m *Machine, shard int) int {
 	t := e.of(&m.state)
-	if e.end == nil || shard >= len(t.shards) || t.shards[shard].len == 0 {
+	if e.end == nil && e.over == nil || shard >= len(t.shards) || t.shards[shard].len == 0 {
 		return 0
+	}
+	if e.over != nil {
+		return t.dropFrom(shard, func(v *V) bool { return e.over(m, v) }, func(v *V) { e.gone(m, v) })
 	}
 	return t.dropEnded(shard, m.now, func(v *V) clock.Millis { return e.end(m, v) }, func(v *V) { e.gone(m, v) })
 }

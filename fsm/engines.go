@@ -34,6 +34,13 @@ const (
 	KindGiveUp    Kind = 18
 	KindUses      Kind = 19
 
+	KindRegionExchange Kind = 20
+	KindChangeRegion   Kind = 21
+	KindLink           Kind = 22
+	KindUnlink         Kind = 23
+	KindMirror         Kind = 30
+	KindGiveBack       Kind = 31
+
 	KindStack Kind = 24
 
 	KindTrial Kind = 255 // see Trial
@@ -55,6 +62,7 @@ const (
 	recordAccount = 11
 	recordTicket  = 12
 	recordCeiling = 13
+	recordEscrow  = 14
 )
 
 // kept is what the engines keep.
@@ -69,10 +77,11 @@ type kept struct {
 	accounts *table[account]   // by id of the policy's states and tenant
 	tickets  *table[ticket]    // by TicketID
 	ceilings ceilings          // by id of the guard and key
+	escrows  *table[stock]     // see escrowKey
 }
 
 // engines, in the order of their records in a snapshot.
-var engines = [...]engine{&ledgerEngine, &cellEngine, &meterEngine, &slotEngine, &answerEngine, &auditEngine, &poolEngine, &fairEngine, &ticketEngine, &ceilingEngine}
+var engines = [...]engine{&ledgerEngine, &cellEngine, &meterEngine, &slotEngine, &answerEngine, &auditEngine, &poolEngine, &fairEngine, &ticketEngine, &ceilingEngine, &escrowEngine}
 
 // tables are all tables of the machine. Policies and sessions are its own: engines
 // stand on them.
@@ -86,11 +95,13 @@ type Own struct {
 	Beat      *Beat      // Heartbeat
 	Permit    *Permit    // Acquire
 	Audit     uint64     // Audited: the number of its record, 0 if it has none
+	News      *News      // RegionExchange
+	Crossing  bool       // Debit in a region: nothing was counted, and the root must decide it
 }
 
 // replyForms are the forms in which answers are remembered, by number. Numbers are
 // never reused.
-var replyForms = [...]replyForm{1: decisionsReply, 2: reservedReply, 3: admissionReply}
+var replyForms = [...]replyForm{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply}
 
 // Images are the records of the engines that an Image names.
 type Images struct {
@@ -118,4 +129,7 @@ type work struct {
 
 	turn      share.Turn
 	estimates []int64
+
+	reserving   []string // see Machine.reserving
+	reservingAt uint64   // the version of the policies that it is of
 }

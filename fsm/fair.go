@@ -176,7 +176,7 @@ func (m *Machine) accountOf(p *policyState, k *keyAt) (*account, error) {
 // expectNamed has the tenants that a policy names be expected before they first ask, as if
 // they had asked in the window before. Those for which there is no room are not.
 func (m *Machine) expectNamed(p *policyState) {
-	if p.Kind != policy.Fair || p.deleted || p.Sharing.Reference {
+	if p.Kind != policy.Fair || p.deleted || p.inherited || p.Sharing.Reference {
 		return
 	}
 	for name, weight := range p.Sharing.Weights.All() {

@@ -61,7 +61,7 @@ func (p *policyState) checkWindows() error {
 }
 
 // A supply is what a ledger may give out: a number of credits in a window. That is the limit
-// of the policy, or what is left of a token budget, see lending.go.
+// of the policy less the reserves of regions, or what is left of a token budget, see lending.go.
 type supply struct {
 	escrow.Window
 	capacity escrow.Credits
@@ -72,15 +72,19 @@ type supply struct {
 // supplyOf returns the supply of a key at an instant. b is its ledger, nil if it has
 // none yet.
 func (p *policyState) supplyOf(b *budget, now clock.Millis) supply {
+	var s supply
 	switch {
 	case p.sealed(b, now):
 		return supply{Window: escrow.Window{Start: p.closed, End: p.since}, capacity: p.Limit, sealed: true}
 	case b == nil:
-		return supply{Window: p.Cadence.Following(p.since, now), capacity: p.Limit}
+		s.Window = p.Cadence.Following(p.since, now)
 	case now >= b.Window().End:
-		return supply{Window: p.Cadence.Following(max(p.since, b.Window().End), now), capacity: p.Limit}
+		s.Window = p.Cadence.Following(max(p.since, b.Window().End), now)
+	default:
+		s.Window, s.live = b.Window(), true
 	}
-	return supply{Window: b.Window(), capacity: p.Limit, live: true}
+	s.capacity = p.unreserved(s.Window)
+	return s
 }
 
 // left returns what is left of the supply. b is the key's ledger.
@@ -161,13 +165,17 @@ func appendBudget(b []byte, x *budget) []byte {
 
 func (l *loader) budget(r *reader) ([]byte, *budget) {
 	key, id := l.idKey(r)
+	return key, r.budget(id)
+}
+
+func (r *reader) budget(id uint32) *budget {
 	w := escrow.Window{Start: clock.Millis(r.varint()), End: clock.Millis(r.varint())}
 	capacity, peak := r.credits(), r.credits()
 	longest := uint32(r.count(math.MaxUint32))
 	taken, given := r.credits(), r.credits()
 	past := escrow.Outlook{Demand: escrow.Credits(r.count(math.MaxInt64)), Holders: int64(r.int()), Refusals: int64(r.int())}
 	if r.err != nil {
-		return nil, nil
+		return nil
 	}
 	b := &budget{Ledger: escrow.Open(w, peak), policy: id, longest: longest}
 	r.accept(b.LoadPast(past))
@@ -183,7 +191,7 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 	if r.err == nil {
 		r.accept(b.LoadUnheld(taken, given))
 	}
-	return key, b
+	return b
 }
 
 // checkBudget checks a budget, but not the invariant of its ledger.

@@ -100,6 +100,7 @@ func (m *Machine) loadHead(r *reader) {
 			Kind: r.string(maxAlarmKind), Node: r.string(maxNodeIDLen), Detail: r.string(maxDetailLen), At: r.millis(),
 		})
 	}
+	m.family = r.family()
 }
 
 func (r *reader) id() uint32 { return uint32(r.count(1<<32 - 1)) }

@@ -27,14 +27,16 @@ type Machine struct {
 	engines []engine // all
 
 	// Made from the state.
-	names   map[uint32]string // policies by their ids, see policyState
-	orphans map[uint32]int    // cells and meters whose id has no policy any more, by id
-	pooled  map[string]*pool  // those that have a meter, by poolID
-	pots    map[uint32]pot    // those that have an account, by id of the policy's states
-	queues  queues            // of the tickets
+	names      map[uint32]string     // policies by their ids, see policyState
+	orphans    map[uint32]int        // cells and meters whose id has no policy any more, by id
+	pooled     map[string]*pool      // those that have a meter, by poolID
+	pots       map[uint32]pot        // those that have an account, by id of the policy's states
+	queues     queues                // of the tickets
+	escrowSums map[string]*stockSums // by name of the policy
 
 	// Of the entry in hand.
 	format   Format  // which rules hold
+	term     uint64  // of its leader
 	wanted   bool    // results are
 	out      Outcome // so far
 	commands reader  // that are left
@@ -62,6 +64,7 @@ type state struct {
 	alarms     []RaisedAlarm
 	policies   *table[policyState] // by name
 	edges      *table[session]     // by edge id
+	family
 	kept
 }
 
@@ -76,13 +79,14 @@ const (
 // New returns a machine that waits for its Genesis.
 func New() *Machine {
 	m := &Machine{
-		names:   make(map[uint32]string),
-		orphans: make(map[uint32]int),
-		pooled:  make(map[string]*pool),
-		pots:    make(map[uint32]pot),
-		queues:  queues{gates: make(map[uint32]*gate)},
-		engines: engines[:],
-		state:   state{nextHolder: 1, nextPolicy: 1},
+		names:      make(map[uint32]string),
+		orphans:    make(map[uint32]int),
+		pooled:     make(map[string]*pool),
+		pots:       make(map[uint32]pot),
+		queues:     queues{gates: make(map[uint32]*gate)},
+		escrowSums: make(map[string]*stockSums),
+		engines:    engines[:],
+		state:      state{nextHolder: 1, nextPolicy: 1},
 	}
 	for _, t := range tables {
 		t.open(&m.state)
@@ -130,7 +134,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	if err := m.accepts(h, r); err != nil {
 		return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
 	}
-	m.index, m.format, m.wanted, m.newKeys = index, h.format, results, 0
+	m.index, m.format, m.term, m.wanted, m.newKeys = index, h.format, h.term, results, 0
 	r.inner = m.commands.inner
 	m.out, m.commands = Outcome{Index: index}, r
 	m.advance(h.stamp)

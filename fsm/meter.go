@@ -82,9 +82,12 @@ var debitCommand = countable(commandOf(KindDebit, (*reader).amountOf, func(v amo
 
 // debit counts tokens of a key.
 func (m *Machine) debit(c amountView) Result {
-	p, err := m.operand(c.policy, policy.Debit)
+	p, err := m.anyOperand(c.policy, policy.Debit)
 	if err != nil {
 		return Result{Err: err}
+	}
+	if p.inherited {
+		return m.debitEscrow(p, c)
 	}
 	if p.sealed(nil, m.now) {
 		p.Counters.refused++

@@ -59,6 +59,8 @@ func (m *Machine) strict(name string, op policy.Operation) (*policyState, error)
 		return nil, unknownPolicy([]byte(name))
 	case !p.Serves(op):
 		return nil, p.unsupported(op)
+	case p.inherited:
+		return nil, p.forward()
 	}
 	return p, nil
 }

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"slices"
@@ -70,16 +71,22 @@ func (m *Machine) applyPolicies(c Policies) Result {
 	if c.Expect != 0 && c.Expect != m.version {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.Expect, m.version, ErrVersion)}
 	}
-	if err := m.checkPolicies(c); err != nil {
+	if err := cmp.Or(m.checkPolicies(c), m.checkFamily(c)); err != nil {
 		return Result{Err: err}
 	}
+	m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
+	return m.changePolicies(c, false)
+}
+
+// changePolicies makes a change that was checked. inherited says that it comes from the parent.
+func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	changed := len(m.out.ChangedPolicies)
 	called := make(map[uint32]bool)
 	for i := range c.Put {
 		if old := m.policies.get([]byte(c.Put[i].Name)); old != nil && callsIn(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
 			called[old.id] = true
 		}
-		if m.putPolicy(c.Put[i]) {
+		if m.putPolicy(c.Put[i], inherited) {
 			m.out.ChangedPolicies = append(m.out.ChangedPolicies, c.Put[i].Name)
 		}
 	}
@@ -88,7 +95,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 		if p.Counters.keys > 0 {
 			called[p.id] = true
 		}
-		p.deleted = true
+		p.deleted, p.own = true, ownReserve{}
 		m.enact(p, &p.Policy)
 		m.out.ChangedPolicies = append(m.out.ChangedPolicies, name)
 	}
@@ -146,13 +153,13 @@ func callsIn(before, after *policy.Policy) bool {
 
 // putPolicy adds or replaces one policy and reports whether that changed
 // anything.
-func (m *Machine) putPolicy(q policy.Policy) bool {
+func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	p := m.policies.edit([]byte(q.Name))
 	begins := p == nil || restarts(&p.Policy, &q) || p.deleted
 	switch {
 	case p == nil:
 		p = m.policies.put([]byte(q.Name), &policyState{Policy: policy.Policy{Name: q.Name}, id: m.newID(q.Name), since: m.forgotten})
-	case p.Policy == q && !p.deleted:
+	case p.Policy == q && !p.deleted && (p.inherited || !inherited):
 		return false
 	case begins:
 		p.since = m.now
@@ -161,7 +168,7 @@ func (m *Machine) putPolicy(q policy.Policy) bool {
 	if p.deleted {
 		before.Pool = "" // it left its pool when it was deleted, see enactPool
 	}
-	p.Policy, p.deleted = q, false
+	p.Policy, p.deleted, p.inherited = q, false, inherited
 	if err := m.prepare(p); err != nil {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))
 	}

@@ -29,8 +29,25 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	b = appendString(b, string(p.Meter))
 	b = appendString(b, p.Pool)
 	b = appendGuard(b, &p.Guard)
-	return appendString(appendBool(b, p.Sharing.Reference), string(p.Sharing.Weights))
+	var flags byte
+	if p.Sharing.Reference {
+		flags |= hasReference
+	}
+	if p.Reserve != 0 {
+		flags |= hasReserve
+	}
+	b = appendString(append(b, flags), string(p.Sharing.Weights))
+	if flags&hasReserve != 0 {
+		b = appendNumbers(b, p.Reserve)
+	}
+	return b
 }
+
+// Flags of a policy. The parts that they announce follow at its end, in this order.
+const (
+	hasReference = 1 << 0
+	hasReserve   = 1 << 1
+)
 
 func appendPolicies(b []byte, all []policy.Policy) []byte {
 	b = binary.AppendUvarint(b, uint64(len(all)))
@@ -48,7 +65,7 @@ func (r *reader) policyList() (all []policy.Policy) {
 }
 
 func (r *reader) policy() policy.Policy {
-	return policy.Policy{
+	p := policy.Policy{
 		Name:     r.string(policy.MaxNameLen),
 		Kind:     policy.Kind(r.u8()),
 		Strategy: policy.Strategy(r.string(maxWord)),
@@ -61,8 +78,13 @@ func (r *reader) policy() policy.Policy {
 		Meter:    policy.MeterName(r.string(maxWord)),
 		Pool:     r.string(policy.MaxNameLen),
 		Guard:    r.guard(),
-		Sharing:  policy.Sharing{Reference: r.bool(), Weights: policy.Weights(r.string(policy.MaxWeightBytes))},
 	}
+	flags := r.u8()
+	p.Sharing = policy.Sharing{Reference: flags&hasReference != 0, Weights: policy.Weights(r.string(policy.MaxWeightBytes))}
+	if flags&hasReserve != 0 {
+		p.Reserve = policy.Fraction(r.count(uint64(policy.Whole)))
+	}
+	return p
 }
 
 func appendCadence(b []byte, c escrow.Cadence) []byte {

@@ -25,6 +25,7 @@ type policyState struct {
 	deleted  bool   // kept because windows with credits out are still running
 	guard    *guard // nil unless Guarded
 	Counters counters
+	policyFamily
 
 	// Made from the Policy.
 	ledger bool              // Policy.Ledger, and each key has one
@@ -106,9 +107,9 @@ func (m *Machine) owner(id uint32) *policyState {
 	return m.policies.get([]byte(name))
 }
 
-// operand returns the policy for an operation, for writing. It fails if there
+// anyOperand returns the policy for an operation, for writing. It fails if there
 // is none with that name, or it does not serve the operation.
-func (m *Machine) operand(name []byte, op policy.Operation) (*policyState, error) {
+func (m *Machine) anyOperand(name []byte, op policy.Operation) (*policyState, error) {
 	p := m.policies.edit(name)
 	switch {
 	case p == nil || p.deleted:
@@ -180,7 +181,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = binary.AppendUvarint(b, uint64(p.past.end))
 	b = appendBool(b, p.deleted)
 	b = appendCounters(b, &p.Counters)
-	return appendGuardState(b, p.guard)
+	return appendPolicyFamily(appendGuardState(b, p.guard), &p.policyFamily)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -188,7 +189,8 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	if err := l.m.prepare(p); r.err == nil && err != nil {
 		r.fail(fmt.Sprintf("policy %q: %v", p.Name, err))
 	}
-	if p.guard = r.guardState(p.Guard); r.err != nil {
+	p.guard = r.guardState(p.Guard)
+	if p.policyFamily = r.policyFamily(); r.err != nil {
 		return nil, nil
 	}
 	for _, id := range p.ids() {

@@ -163,6 +163,7 @@ func (m *Machine) recover(c Recover) Result {
 			remake(m)
 		}
 	}
+	m.recoverFamily()
 	m.policies.editAll(m.reseal)
 	m.sealCalledIn(budgets, before)
 	m.keepBudgets(budgets)

@@ -71,6 +71,11 @@ type Answer struct {
 	// Part is that of a tenant by its weight, or what it has if that is more. Headroom is what can still be
 	// granted of it. Both are 0 unless the policy is Fair.
 	Part, Headroom escrow.Credits
+
+	// In a region, about a budget of the root: Clock is the root's, by which Window is counted. Rest is
+	// ErrPending or ErrParentAway if need was not met and the parent may have more; Retry is 0 then.
+	Clock clock.Millis
+	Rest  error
 }
 
 // An Outcome is the result of one log entry.
@@ -87,4 +92,5 @@ type Outcome struct {
 	Audited         bool   // there is a new audit record
 	Served          bool   // a ticket got its permits
 	Pushes          []Push // shares that changed, oldest first
+	Draws           []Draw // in a region, if results were asked for
 }

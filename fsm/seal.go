@@ -83,7 +83,7 @@ func (m *Machine) sealCalledIn(budgets *table[budget], before clock.Millis) {
 
 func (m *Machine) unused(p *policyState, longest clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
-	if p.ledger || p.Kind == policy.Meter || p.Kind == policy.Fair {
+	if (p.ledger || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited { // the root still counts what a lost region had
 		if !r.Learn || p.shared() { // nobody reports what meters have counted
 			until = p.Cadence.At(r.At).End
 		}
@@ -152,7 +152,7 @@ func (m *Machine) keepMeters(before *table[meter]) {
 // has ended. What policies share is not kept, and opens with the next window.
 func (m *Machine) learning(p *policyState) (w escrow.Window, open bool) {
 	r := &m.recovery
-	if r.At == 0 || p == nil || p.deleted || !p.ledger && p.Kind != policy.Meter || p.shared() {
+	if r.At == 0 || p == nil || p.deleted || p.inherited || !p.ledger && p.Kind != policy.Meter || p.shared() {
 		return w, false
 	}
 	w = escrow.Window{Start: r.At, End: p.Cadence.At(r.At).End}

@@ -1,8 +1,10 @@
 package fsm
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -15,6 +17,7 @@ type session struct {
 	holder      escrow.HolderID
 	seq         uint64 // highest seen
 	seen        clock.Millis
+	lasting     bool // it is that of a region; made from its id
 }
 
 // sessionTable keeps the sessions, by edge id.
@@ -22,12 +25,21 @@ var sessionTable = records[session]{
 	name: "edge", record: recordEdge, shards: edgeShards,
 	table:  func(s *state) **table[session] { return &s.edges },
 	append: func(b []byte, id string, s *session) []byte { return appendSession(appendString(b, id), s) },
-	read:   func(_ *loader, r *reader) ([]byte, *session) { return r.bytes(MaxEdgeIDLen), r.session() },
-	valid:  (*Machine).checkSession,
-	end:    func(m *Machine, s *session) clock.Millis { return s.seen + m.settings.SessionIdle + 1 },
-	gone:   func(*Machine, *session) {},
-	step:   func(s *session, before, now clock.Millis) { s.seen += now - before },
-	image:  images[session](func(img *Image) []EdgeImage { return img.Edges }),
+	read: func(_ *loader, r *reader) ([]byte, *session) {
+		id, s := r.bytes(MaxEdgeIDLen), r.session()
+		s.lasting = bytes.HasPrefix(id, []byte(regionMark))
+		return id, s
+	},
+	valid: (*Machine).checkSession,
+	end: func(m *Machine, s *session) clock.Millis {
+		if s.lasting {
+			return math.MaxInt64
+		}
+		return s.seen + m.settings.SessionIdle + 1
+	},
+	gone:  func(*Machine, *session) {},
+	step:  func(s *session, before, now clock.Millis) { s.seen += now - before },
+	image: images[session](func(img *Image) []EdgeImage { return img.Edges }),
 	hooks: hooks{check: func(m *Machine) error {
 		holders := make(map[escrow.HolderID]bool, m.edges.len)
 		for _, s := range m.edges.sorted() {
@@ -63,7 +75,7 @@ func (m *Machine) session(id []byte, incarnation uint64, claimed escrow.HolderID
 		if m.edges.len >= m.settings.MaxEdges {
 			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", m.edges.len, ErrExhausted)
 		}
-		s = m.edges.put(id, &session{incarnation: incarnation, holder: m.newHolder()})
+		s = m.edges.put(id, &session{incarnation: incarnation, holder: m.newHolder(), lasting: bytes.HasPrefix(id, []byte(regionMark))})
 	}
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {
@@ -128,7 +140,7 @@ func (img *EdgeImage) key(*Machine) []byte { return []byte(img.ID) }
 func (img *EdgeImage) exists() bool        { return img.Exists }
 
 func (img *EdgeImage) load(_ *Machine, s *session) error {
-	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Seq, img.Seen}
+	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Seq, img.Seen, false}
 	return nil
 }
 

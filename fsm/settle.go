@@ -110,6 +110,9 @@ func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
 	case !p.leased:
 		ans.Err = fmt.Errorf("policy: %q (%v %s) has no credits to lease: %w", p.Name, p.Kind, p.Strategy, ErrUnsupported)
 		return
+	case p.inherited:
+		m.relend(c, a, ans)
+		return
 	}
 	var meter escrow.Meter
 	if p.Kind == policy.Meter {

@@ -128,5 +128,5 @@ func (s *state) appendHead(b []byte) []byte {
 		b = appendString(b, a.Detail)
 		b = binary.AppendUvarint(b, uint64(a.At))
 	}
-	return b
+	return s.appendFamily(b)
 }

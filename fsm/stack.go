@@ -163,7 +163,7 @@ func (m *Machine) test(x *partAt) (err error) {
 		b := m.budgets.get(m.budgetKey(p.id, x.key))
 		from := p.supplyOf(b, m.now)
 		left := int64(from.left(b))
-		x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(from.capacity), Remaining: left, ResetAt: int64(from.End)}
+		x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(p.Limit), Remaining: left, ResetAt: int64(from.End)}
 		x.fresh = b == nil
 	case p.Kind == policy.Fair:
 		x.Decision, err = m.share(p, &x.keyAt, escrow.Credits(x.cost), true)

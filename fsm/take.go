@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"encoding/binary"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
@@ -58,7 +59,7 @@ func (m *Machine) reserve(c amountView) Result {
 		return Result{Err: err}
 	}
 	b, from, left, err := m.draw(p, &keyAt{key: c.key, at: m.spotOf(p, c.key)}, 1)
-	res := &Reserved{Left: left, Limit: from.capacity, Window: from.Window}
+	res := &Reserved{Left: left, Limit: p.Limit, Window: from.Window}
 	switch {
 	case err != nil:
 		return Result{Err: err}
@@ -78,7 +79,7 @@ func (m *Machine) reserve(c amountView) Result {
 // quota.
 func (m *Machine) take(p *policyState, k *keyAt, cost escrow.Credits) (strategy.Decision, error) {
 	b, from, left, err := m.draw(p, k, cost)
-	d := strategy.Decision{Limit: int64(from.capacity), Remaining: int64(left), ResetAt: int64(from.End)}
+	d := strategy.Decision{Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(from.End)}
 	switch {
 	case err != nil:
 		return strategy.Decision{}, err

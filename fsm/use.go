@@ -20,7 +20,7 @@ const (
 )
 
 // A Use is what an edge reports about the concurrency limit of one key. The fields mean the
-// same as in Use of tkcoord.v1. Seq and Name are those of the exchange, and are ignored here.
+// same as in Use of tkcoord.v1. Seq, Name and Lends are those of the exchange, and are ignored here.
 type Use struct {
 	Policy, Key string
 	share.Use
@@ -65,6 +65,7 @@ var usesCommand = command{
 		name := string(x.edgeID)
 		for i := range uses {
 			uses[i].Seq, uses[i].Name = x.seq, name
+			_, uses[i].Lends = RegionOf(name)
 			if a := m.report(res.Session, &uses[i]); m.wanted {
 				res.Shares = append(res.Shares, a)
 			}
@@ -75,7 +76,7 @@ var usesCommand = command{
 
 // report records one use of a holder.
 func (m *Machine) report(h escrow.HolderID, u *Use) UseAnswer {
-	p, err := m.operand([]byte(u.Policy), policy.Acquire)
+	p, err := m.anyOperand([]byte(u.Policy), policy.Acquire)
 	if err == nil {
 		err = p.takesKey(u.Key)
 	}
@@ -99,7 +100,9 @@ func (m *Machine) report(h escrow.HolderID, u *Use) UseAnswer {
 	}
 	m.turn(c, func(t *share.Turn) { c.Report(t, h, u.Use, ttl) })
 	m.lookAt(c, m.now+ttl)
-	if fresh && u.RTT > 0 && p.Guard.Aggregate == "" {
+	if p.inherited {
+		m.drawn(p, []byte(u.Key), Draw{Holder: h, Use: u})
+	} else if fresh && u.RTT > 0 && p.Guard.Aggregate == "" {
 		p.guard.limiter.Observe(m.now, u.RTT, c.Busy(), u.Dropped)
 	}
 	if m.membersChanged(p, c); u.Leave {
@@ -108,7 +111,11 @@ func (m *Machine) report(h escrow.HolderID, u *Use) UseAnswer {
 	c = m.ceilingOf(p, u.Key)
 	others := slices.DeleteFunc(m.out.Pushes[pushes:], func(s Push) bool { return s.Holder == h }) // the answer says it
 	m.out.Pushes = m.out.Pushes[:pushes+len(others)]
-	return UseAnswer{Share: c.Told(c.Member(h), ttl-clock.Resolution), Config: terms}
+	a := UseAnswer{Share: c.Told(c.Member(h), ttl-clock.Resolution), Config: terms}
+	if p.inherited {
+		return m.within(c, a)
+	}
+	return a
 }
 
 // roomForSharer returns the ceiling of a key if one more edge can have a share of it. c is

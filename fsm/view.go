@@ -38,6 +38,9 @@ type PolicyStatus struct {
 	Guard    GuardStatus // zero unless Guarded
 	// HeldBack is what a Fair policy keeps for tenants that may still come.
 	HeldBack escrow.Credits
+	// Inherited says that it is the root's, and this cluster a region. The counters are about its escrows then.
+	Inherited  bool
+	OwnReserve escrow.Credits // of each key in the present window, in a region
 }
 
 // Policies returns the version of the policies and those in force, by name.
@@ -53,6 +56,9 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 			}
 			if p.Kind == policy.Fair {
 				m.showShared(p, &s)
+			}
+			if p.inherited {
+				m.showInherited(p, &s)
 			}
 			if p.guard != nil && !p.guard.retired {
 				s.Guard = m.guardStatus(p)

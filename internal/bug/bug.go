@@ -45,6 +45,10 @@ const (
 	TenantSwept      Name = "tenant-swept"      // a tenant is forgotten when its window ends, and not when it is no longer expected
 	ReturnTwice      Name = "return-twice"      // what an edge returns of a tenant's share comes back twice
 
+	OwnSweep    Name = "own-sweep"    // a region forgets an escrow when its own clock has passed the window
+	AnchorLate  Name = "anchor-late"  // a region reads its clock when the parent's answer comes
+	ReserveFree Name = "reserve-free" // the root grants what regions own as their reserves
+
 	VoteForgotten Name = "vote-forgotten" // a node that has lost its log comes back as who it was
 	TwinJoins     Name = "twin-joins"     // a node is added beside one of the same name that runs
 	FounderTime   Name = "founder-time"   // a cluster begins with the time of the node that founds it

@@ -1,0 +1,93 @@
+package fsm
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// Mirror changes the policies that a region has from the root. One of them replaces a policy of the
+// region with the same name, and raises AlarmPolicy.
+type Mirror struct {
+	Change  Policies
+	Version uint64 // of the parent's policies if the region has all of them after this, else 0
+}
+
+// AlarmPolicy is the kind of the alarm that a policy of the root has replaced one of the region. The
+// next change of the region's own policies clears it.
+const AlarmPolicy = "policy"
+
+func (Mirror) kind() Kind { return KindMirror }
+
+// Validate reports the first field that is out of range.
+func (c Mirror) Validate() error { return c.Change.Validate() }
+
+func (c Mirror) append(b []byte) []byte { return appendNumbers(c.Change.append(b), c.Version) }
+
+func (r *reader) mirror() Mirror { return Mirror{r.policies(), r.uvarint()} }
+
+func (m *Machine) mirror(c Mirror) Result {
+	if m.parent.Owner == "" {
+		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
+	}
+	c.Change.Delete = slices.DeleteFunc(c.Change.Delete, func(name string) bool { return !m.Inherits(name) })
+	if err := m.checkPolicies(c.Change); err != nil {
+		return Result{Err: err}
+	}
+	var taken []string
+	for i := range c.Change.Put {
+		q := &c.Change.Put[i]
+		switch p := m.policies.edit([]byte(q.Name)); {
+		case p == nil:
+		case !p.inherited:
+			m.endSessions() // edges have totals of the region's own ledgers
+			if !p.deleted {
+				taken = append(taken, q.Name)
+			}
+		case p.Kind != q.Kind || p.Cadence != q.Cadence:
+			p.own = ownReserve{}
+		}
+	}
+	m.changePolicies(c.Change, true)
+	if len(taken) > 0 {
+		m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("policies of the root have replaced %d of this region with the same names, such as %q; the next policy apply in this region clears this alarm", len(taken), taken[0])})
+	}
+	m.parent.Mirrored = c.Version
+	return Result{Version: m.version}
+}
+
+// Inherits reports whether this cluster has a policy of this name from its parent.
+func (m *Machine) Inherits(name string) bool {
+	p := m.policies.get([]byte(name))
+	return p != nil && p.inherited && !p.deleted
+}
+
+// leaveParent makes a region a cluster by itself.
+func (m *Machine) leaveParent() Result {
+	if m.parent.Owner == "" {
+		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
+	}
+	var all Policies
+	for _, p := range m.policies.sorted() {
+		if p.inherited && !p.deleted {
+			all.Delete = append(all.Delete, p.Name)
+		}
+	}
+	m.startOver(escrow.Holder{})
+	m.parent = ParentState{}
+	return m.changePolicies(all, true)
+}
+
+// operand is anyOperand for a command that counts in this cluster alone. That must never happen
+// under a policy of the root: each region would admit the whole limit.
+func (m *Machine) operand(name []byte, op policy.Operation) (*policyState, error) {
+	p, err := m.anyOperand(name, op)
+	if err == nil && p.inherited {
+		return nil, p.forward()
+	}
+	return p, err
+}
+
+func (p *policyState) forward() error { return fmt.Errorf("policy: %q: %w", p.Name, ErrForward) }

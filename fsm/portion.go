@@ -1,0 +1,114 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+)
+
+// A region has a share of a concurrency limit of the root, as an edge has, and divides it among its
+// own edges. It reports as in use all that they may have in flight. Their shares end before its own.
+
+// A Portion is the answer of the parent about one concurrency limit. Holder and Recalls are ignored.
+type Portion struct {
+	Policy, Key string
+	share.Share
+}
+
+// A portion is the region's share of one ceiling.
+type portion struct {
+	applied                  share.Generation
+	size                     int64
+	ceiling, holders, others int64 // of the whole tree, see share.Share
+	// It lasts for ttl from mine, on the clock of the leader of term.
+	term      uint64
+	mine, ttl clock.Millis
+}
+
+// takePortion records an answer of the parent, whose anchor is in force.
+func (m *Machine) takePortion(x *Portion) {
+	p := m.policies.edit([]byte(x.Policy))
+	if p == nil || !p.inherited || p.guard == nil {
+		return
+	}
+	c := m.ceilingOf(p, x.Key)
+	if c == nil || x.Generation < c.portion.applied {
+		return
+	}
+	c.portion = portion{x.Generation, x.Share.Share, x.Ceiling, x.Holders, x.Others, m.term, m.parent.Mine, x.TTL}
+	// NB: shares are lowered in this entry. The parent may have taken the region's share back after
+	// a silence. Then no edge may be told its old share with a new ttl.
+	m.turn(c, func(t *share.Turn) { c.Resize(t, m.limitOf(p, c)) })
+}
+
+// widen makes a share tell of the whole tree.
+func (x *portion) widen(s *share.Share) {
+	if x.applied != 0 {
+		s.Ceiling, s.Holders, s.Others = x.ceiling, s.Holders*max(1, x.holders), s.Others+x.others
+	}
+}
+
+// within makes the answer to a use end before the region's own share.
+func (m *Machine) within(c *ceiling, a UseAnswer) UseAnswer {
+	x := &c.portion
+	if a.TTL = min(a.TTL, x.ttl-m.Rates().Most(m.now-x.mine)); a.TTL <= 0 || x.term != m.term {
+		return UseAnswer{Err: m.unheard()}
+	}
+	x.widen(&a.Share)
+	return a
+}
+
+// A PortionState is what a region has of one concurrency limit of the root.
+type PortionState struct {
+	Use       share.Use // to report to the parent
+	Share     int64
+	Heartbeat clock.Millis
+}
+
+// Portion returns the region's part of a concurrency limit. ok is false if no edge has a share of it.
+func (m *Machine) Portion(name, key string) (x PortionState, ok bool) {
+	p := m.policies.get([]byte(name))
+	if p == nil || !p.inherited || p.guard == nil {
+		return x, false
+	}
+	c := m.ceilingAt(p.guard, key)
+	if c == nil {
+		return x, false
+	}
+	u := share.Use{Applied: c.portion.applied, InUse: min(c.Out(), share.MaxShare), Estimate: c.estimate, Queues: true, Lends: true}
+	for _, e := range c.Members() {
+		u.Queues, u.Waiting = u.Queues && e.Queues, min(u.Waiting+e.Waiting, share.MaxShare)
+		if !e.Queues {
+			u.Want = min(u.Want+e.Want, share.MaxShare)
+		}
+	}
+	return PortionState{u, c.portion.size, p.Guard.Heartbeat}, true
+}
+
+func appendPortion(b []byte, x *Portion) []byte {
+	b = appendNumbers(appendString(appendString(b, x.Policy), x.Key), x.Generation)
+	return appendNumbers(b, x.Share.Share, x.Ceiling, x.Holders, x.Others, int64(x.TTL))
+}
+
+func (r *reader) portion() Portion {
+	return Portion{r.policyName(), r.string(MaxKeyLen), share.Share{
+		Generation: share.Generation(r.uvarint()), Share: r.requests(), Ceiling: r.requests(), Holders: r.requests(), Others: r.requests(),
+		TTL: clock.Millis(r.count(uint64(concurrency.MaxShareTTL))),
+	}}
+}
+
+// append appends nothing for the zero value.
+func (x *portion) append(b []byte) []byte {
+	if *x == (portion{}) {
+		return b
+	}
+	b = appendNumbers(appendNumbers(b, x.applied), x.size, x.ceiling, x.holders, x.others)
+	return appendNumbers(appendNumbers(b, x.term), x.mine, x.ttl)
+}
+
+func (r *reader) ownPortion() portion {
+	if len(r.buf) == 0 {
+		return portion{}
+	}
+	return portion{share.Generation(r.uvarint()), r.requests(), r.requests(), r.requests(), r.requests(), r.uvarint(), r.millis(), r.millis()}
+}

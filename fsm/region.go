@@ -1,0 +1,285 @@
+package fsm
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// Bounds of the regions of one parent.
+const (
+	MaxRegions    = 64
+	maxRegionName = 63
+	maxAuthority  = 16 << 10 // bytes
+)
+
+// A RegionState is what a parent knows of one of its regions.
+type RegionState struct {
+	Name string
+	// ClusterID and Generation are those of the cluster that has this name; "" and 0 until it has
+	// asked. Two clusters with one name would both spend its reserve.
+	ClusterID  string
+	Generation uint64
+	Removed    bool
+	Authority  string       // PEM of certificates that are trusted for this region alone, or ""
+	Seen       clock.Millis // its last exchange, 0 for none
+	RoundTrip  clock.Millis // as it reported then
+	Exchanges  uint64       // a total
+	Refused    uint64       // asks that were granted less than their need, a total
+}
+
+// regionMark begins the edge id of a region. That of an edge is printable.
+const regionMark = "\x00"
+
+// RegionEdge returns the edge id of a region's session, shares and pushes.
+func RegionEdge(name string) string { return regionMark + name }
+
+// RegionOf is the reverse of RegionEdge. ok is false for the id of an edge.
+func RegionOf(edge string) (name string, ok bool) { return strings.CutPrefix(edge, regionMark) }
+
+// RegionExchange is the Exchange of a region, whose name is EdgeID. A region that is not known yet
+// is added. Its session does not end by silence.
+type RegionExchange struct {
+	Exchange
+	ClusterID     string // of the region
+	OwnGeneration uint64 // of the region
+	RoundTrip     clock.Millis
+	Acks          []Ack
+}
+
+// News is what a parent tells a region beside the answers to its asks.
+type News struct {
+	Root      RootClock
+	Policies  uint64 // version of the parent's policies
+	Removed   bool
+	Away      bool       // the parent is a region that is cut off
+	Handovers []Handover // that are not acknowledged
+}
+
+func (*RegionExchange) kind() Kind { return KindRegionExchange }
+
+// Validate is like that of Exchange.
+func (x *RegionExchange) Validate() error {
+	if x.ClusterID == "" {
+		return fieldError("cluster_id", "", "that of the region")
+	}
+	return cmp.Or(checkRegionName(x.EdgeID), x.Exchange.Validate(), decodes(x, (*reader).regionExchange))
+}
+
+func checkRegionName(name string) error {
+	if name == "" || len(name) > maxRegionName || strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789-") != "" {
+		return fieldError("region", shown(name), "1 to %d lower-case letters, digits and hyphens", maxRegionName)
+	}
+	return nil
+}
+
+func (x *RegionExchange) append(b []byte) []byte {
+	b = appendNumbers(appendString(b, x.ClusterID), x.OwnGeneration, uint64(x.RoundTrip))
+	return x.Exchange.append(appendBool(appendList(b, x.Acks, appendAck), len(x.Uses) > 0))
+}
+
+func (r *reader) regionExchange() *RegionExchange {
+	x := &RegionExchange{ClusterID: r.string(maxClusterID), OwnGeneration: r.uvarint(), RoundTrip: r.millis(), Acks: readList(r, MaxHandovers, (*reader).ack)}
+	if r.bool() {
+		x.Exchange = *r.exchangeWithUses()
+	} else {
+		x.Exchange = *r.wholeExchange()
+	}
+	r.accept(checkRegionName(x.EdgeID))
+	return x
+}
+
+// regionExchange settles the asks and uses of a region like those of an edge.
+func (m *Machine) regionExchange(x *RegionExchange) Result {
+	region, err := m.recognise(x)
+	if err != nil {
+		return Result{Err: err}
+	}
+	news := &News{Root: m.rootClock(), Policies: m.version, Removed: region.Removed, Away: m.parent.Away}
+	if news.Removed || news.Away {
+		news.Root.Latest = 0
+	}
+	m.confine(x, news.Root.Latest != 0)
+	x.EdgeID = RegionEdge(x.EdgeID)
+	run := exchangeCommand.run
+	if len(x.Uses) > 0 {
+		run = usesCommand.run
+	}
+	wanted := m.wanted
+	m.wanted = true // followers count refusals, too
+	res, err := run(m, &reader{buf: x.Exchange.append(nil), format: m.format})
+	if m.wanted = wanted; err != nil {
+		panic(fmt.Sprintf("fsm: the exchange of region %q was read before: %v", region.Name, err))
+	}
+	if res.Err != nil {
+		return res
+	}
+	region.Seen, region.RoundTrip = m.now, x.RoundTrip
+	region.Exchanges++
+	for i := range res.Answers {
+		region.Refused += uint64(min(res.Answers[i].Retry, 1))
+	}
+	m.putRegion(region)
+	news.Handovers, res.News = m.handOver(&region, res.Session, x.Acks), news
+	return res
+}
+
+// recognise returns the region that sends an exchange.
+func (m *Machine) recognise(x *RegionExchange) (RegionState, error) {
+	r, err := m.regionOrNew(x.EdgeID)
+	switch {
+	case err != nil:
+		return r, err
+	case x.ClusterID == m.clusterID || x.ClusterID == m.parent.Owner || x.ClusterID == m.parent.Root.ID:
+		return r, fmt.Errorf("%w: cluster %q would be a region of itself: take --parent away from it", ErrRegion, r.Name)
+	case r.ClusterID != "" && r.ClusterID != x.ClusterID:
+		return r, fmt.Errorf("%w: region %q is cluster %s, not %s; if that one is gone for good, run at the parent: tkcoord region remove %[2]s --destroyed", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
+	case x.OwnGeneration < r.Generation:
+		return r, fmt.Errorf("%w: region %q was recovered, and this node is of the cluster before: stop it", ErrRegion, r.Name)
+	}
+	r.ClusterID, r.Generation = x.ClusterID, x.OwnGeneration
+	return r, nil
+}
+
+// confine takes out of an exchange what a region may not ask for: policies that are not the
+// root's and, unless it may lend, more credits and shares.
+func (m *Machine) confine(x *RegionExchange, lends bool) {
+	hidden := func(name string) bool { return m.parent.Owner != "" && !m.Inherits(name) }
+	for i := range x.Asks {
+		a := &x.Asks[i]
+		if hidden(a.Policy) {
+			a.Policy = ""
+		}
+		if !lends {
+			a.Need, a.Want = 0, 0
+		}
+	}
+	for i := range x.Uses {
+		if u := &x.Uses[i]; hidden(u.Policy) || !lends && !u.Leave {
+			u.Policy = ""
+		}
+	}
+}
+
+// rootClock returns what this cluster can tell its regions of the root's clock.
+func (m *Machine) rootClock() RootClock {
+	if m.parent.Owner == "" {
+		return RootClock{ID: m.clusterID, Passed: m.now, Latest: m.now, Stepped: m.stepped, Version: m.version, Rates: m.settings.Rates}
+	}
+	c := m.parent.Root
+	c.Latest, _ = m.parent.Latest(m.term, m.now)
+	return c
+}
+
+func (f *family) findRegion(name string) (int, bool) {
+	return slices.BinarySearchFunc(f.regions, name, func(r RegionState, name string) int { return cmp.Compare(r.Name, name) })
+}
+
+func (f *family) regionOrNew(name string) (RegionState, error) {
+	if i, known := f.findRegion(name); known {
+		return f.regions[i], nil
+	}
+	if len(f.regions) >= MaxRegions {
+		return RegionState{}, fmt.Errorf("region: there are %d regions, the maximum: %w", MaxRegions, ErrExhausted)
+	}
+	return RegionState{Name: name}, nil
+}
+
+func (f *family) putRegion(r RegionState) {
+	i, known := f.findRegion(r.Name)
+	if f.regions = slices.Clone(f.regions); known {
+		f.regions[i] = r
+	} else {
+		f.regions = slices.Insert(f.regions, i, r)
+	}
+}
+
+// Regions returns the regions of this cluster, by name. The caller must not change them.
+func (f *family) Regions() []RegionState { return f.regions }
+
+// ChangeRegion is what an operator does to the tree.
+type ChangeRegion struct {
+	Do        RegionChange
+	Name      string // of a region; not for LeaveParent
+	Authority string // for AddRegion, see RegionState; "" keeps what the region has
+}
+
+// A RegionChange is what a ChangeRegion does.
+type RegionChange uint8
+
+const (
+	// AddRegion lets a region ask, also one that was removed.
+	AddRegion RegionChange = iota
+	// RemoveRegion grants a region nothing more. What it holds stays counted until the windows
+	// end, and its reserves until it has heard of this.
+	RemoveRegion
+	// DestroyRegion forgets a region. Its reserves are free from their next windows on, so none of
+	// its nodes may ever run again.
+	DestroyRegion
+	// LeaveParent makes this region forget its parent and the root's policies.
+	LeaveParent
+)
+
+func (ChangeRegion) kind() Kind { return KindChangeRegion }
+
+// Validate reports the first field that is out of range.
+func (c ChangeRegion) Validate() error {
+	if err := checkRegionName(c.Name); err != nil && c.Do != LeaveParent {
+		return err
+	}
+	return decodes(c, (*reader).changeRegion)
+}
+
+func (c ChangeRegion) append(b []byte) []byte {
+	return appendString(appendString(append(b, byte(c.Do)), c.Name), c.Authority)
+}
+
+func (r *reader) changeRegion() ChangeRegion {
+	return ChangeRegion{RegionChange(r.count(uint64(LeaveParent))), r.string(maxRegionName), r.string(maxAuthority)}
+}
+
+// stillAlive is longer than a running region is silent.
+const stillAlive clock.Millis = 10_000
+
+func (m *Machine) changeRegion(c ChangeRegion) Result {
+	if c.Do == LeaveParent {
+		return m.leaveParent()
+	}
+	i, known := m.findRegion(c.Name)
+	r, err := m.regionOrNew(c.Name)
+	switch {
+	case c.Do != AddRegion && !known:
+		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; tkcoord regions shows those that it has", ErrRegion, c.Name)}
+	case err != nil:
+		return Result{Err: err}
+	case c.Do == DestroyRegion && r.Seen != 0 && m.now-r.Seen < stillAlive:
+		return Result{Err: fmt.Errorf("%w: region %q asked %d ms ago, so it is not destroyed: stop its nodes, and try again %d s later", ErrRegion, c.Name, m.now-r.Seen, stillAlive/1000)}
+	case c.Do == DestroyRegion:
+		m.regions = slices.Delete(slices.Clone(m.regions), i, i+1)
+		m.edges.drop([]byte(RegionEdge(c.Name)))
+		m.takeBackReserves(c.Name)
+	default:
+		r.Removed, r.Authority = c.Do == RemoveRegion, cmp.Or(c.Authority, r.Authority)
+		m.putRegion(r)
+	}
+	return Result{}
+}
+
+func appendRegion(b []byte, r *RegionState) []byte {
+	b = appendString(appendString(appendString(b, r.Name), r.ClusterID), r.Authority)
+	b = appendNumbers(b, r.Generation, r.Exchanges, r.Refused)
+	return appendBool(appendNumbers(b, r.Seen, r.RoundTrip), r.Removed)
+}
+
+func (r *reader) region() RegionState {
+	return RegionState{
+		Name: r.string(maxRegionName), ClusterID: r.string(maxClusterID), Authority: r.string(maxAuthority),
+		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), Seen: r.millis(), RoundTrip: r.millis(), Removed: r.bool(),
+	}
+}
+
+func (r *reader) policyName() string { return r.string(policy.MaxNameLen) }

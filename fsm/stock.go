@@ -1,0 +1,267 @@
+package fsm
+
+import (
+	"fmt"
+	"math"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A stock is the escrow of one budget of the root: what the region was granted of one window,
+// and a ledger of what it has given out of that. The window has the root's Start, so one number names it
+// in all clusters. It is kept by the name of its policy, and outlives that: the parent may name
+// the same total again.
+//
+// Invariant: Out() <= own + granted − returned.
+type stock struct {
+	budget            // longest is for how long after a stamp of the root credits may be spent; 0 while recalled
+	sums              *stockSums
+	granted, returned escrow.Credits
+	own               escrow.Credits // the reserve in this window
+
+	version uint64       // of the root's policies at the newest answer; 0 if there was none
+	heardAt clock.Millis // when that came, on the region's clock
+	Supply
+
+	// When it may be forgotten, see over. They are about earlier windows of the key, too.
+	grantEnd, grantSpan, ownEnd clock.Millis
+}
+
+// A Supply is what the parent says about the rest of a budget.
+type Supply struct {
+	Elsewhere      escrow.Credits // that it could still grant to this region
+	Part, Headroom escrow.Credits // see Answer
+	Others         escrow.Outlook // of all its holders
+}
+
+// A Grant is the answer of the parent about one budget.
+type Grant struct {
+	Policy, Key string
+	Window      escrow.Window
+	Granted     escrow.Credits
+	TTL         clock.Millis // counted from RootClock.Latest
+	Supply
+}
+
+// stockSums are sums over the escrows of one policy that have a record.
+type stockSums struct {
+	policy          string
+	keys            int64
+	held, out, used sum
+}
+
+var escrowEngine = records[stock]{
+	name: "escrow", record: recordEscrow, shards: budgetShards, part: func(s *stock) { s.Ledger = s.Clone() },
+	table:  func(s *state) **table[stock] { return &s.escrows },
+	append: appendStock,
+	read:   (*loader).stock,
+	valid: func(_ *Machine, key string, s *stock) error {
+		if w := s.Window(); s.free() < 0 || s.returned > s.granted || w.Start >= w.End {
+			return fmt.Errorf("escrow %q in %v: %d are out of %d + %d − %d", key, w, s.Out(), s.own, s.granted, s.returned)
+		}
+		return nil
+	},
+	over: (*Machine).over,
+	gone: func(m *Machine, s *stock) {
+		if s.uncount(); s.sums.keys == 0 {
+			delete(m.escrowSums, s.sums.policy)
+		}
+	},
+	image: func(*Image, int) imageOf[stock] { return nil }, // the explorer has them by Pack
+	hooks: hooks{commands: familyCommands, keyed: true, remake: (*Machine).sumEscrows},
+}
+
+// escrowKey appends the key of an escrow. Names of policies have no control characters.
+func escrowKey[K string | []byte](b []byte, name string, key K) []byte {
+	return append(append(append(b, name...), 0), key...)
+}
+
+// stockOf returns the escrow of a key for writing, or nil. Its key is in the scratch buffer then.
+func (m *Machine) stockOf(name string, key []byte) *stock {
+	m.scratch = escrowKey(m.scratch[:0], name, key)
+	return m.escrows.edit(m.scratch)
+}
+
+// free returns what the region can still give out.
+func (s *stock) free() escrow.Credits {
+	return min(s.own+s.granted-s.returned, escrow.MaxCredits) - s.Out()
+}
+
+// giveBack returns all but keep of the granted credits that are not out.
+func (s *stock) giveBack(keep escrow.Credits) {
+	n := max(0, s.granted-s.returned-s.Out()-keep)
+	s.uncount()
+	s.returned, s.Elsewhere = s.returned+n, min(s.Elsewhere+n, escrow.MaxCredits)
+	s.count()
+}
+
+// over reports whether an escrow may be forgotten. The root must have left its window: otherwise it
+// would name the same total again, also if all was returned. A step may have stretched the window,
+// by no more than its length and the longest lease.
+func (m *Machine) over(s *stock) bool {
+	p := &m.parent
+	if bug.Planted(bug.OwnSweep) {
+		return m.now >= s.Window().End
+	}
+	if p.Root.Passed < s.grantEnd || s.grantEnd != 0 && p.Root.Passed <= p.Root.Stepped+s.grantSpan {
+		return false
+	}
+	return p.Earliest(m.now) >= max(s.Window().End, s.ownEnd)
+}
+
+// openStock begins a later window of a key. Call it after stockOf, which returned s.
+func (m *Machine) openStock(p *policyState, s *stock, w escrow.Window) *stock {
+	if s == nil {
+		s = m.escrows.put(m.scratch, &stock{sums: m.sumsOf(p.Name)})
+	} else {
+		s.uncount()
+	}
+	*s = stock{
+		budget: budget{Ledger: s.Next(w, escrow.MaxCredits)}, sums: s.sums, own: p.ownIn(w.Start, m.parent.Earliest(m.now)),
+		Supply: Supply{Elsewhere: p.Limit, Others: s.Others}, grantEnd: s.grantEnd, grantSpan: s.grantSpan, ownEnd: s.ownEnd,
+	}
+	if s.own > 0 {
+		s.ownEnd = max(s.ownEnd, min(p.Cadence.At(w.Start).End, clock.MaxInstant))
+	}
+	s.count()
+	return s
+}
+
+// restock records an answer of the parent, whose anchor is in force.
+func (m *Machine) restock(g *Grant) {
+	p, root := m.policies.get([]byte(g.Policy)), &m.parent.Root
+	if p == nil || !p.inherited {
+		return
+	}
+	m.newKeys++
+	s := m.stockOf(g.Policy, []byte(g.Key))
+	switch {
+	case s == nil || g.Window.Start > s.Window().Start:
+		if s = m.openStock(p, s, g.Window); g.Window.Start <= root.Passed {
+			s.grantEnd, s.grantSpan = 0, 0 // the parent has left all earlier windows
+		}
+	case g.Window.Start < s.Window().Start: // the reserve is ahead of the root
+		s.heardAt, s.Elsewhere = m.now, 0
+		return
+	}
+	s.uncount()
+	s.Stretch(g.Window.End)
+	s.Shorten(g.Window.End)
+	s.granted, s.version, s.heardAt, s.Supply, s.longest = max(s.granted, g.Granted), root.Version, m.now, g.Supply, 0
+	if s.count(); s.granted > 0 {
+		s.grantEnd, s.grantSpan = max(s.grantEnd, g.Window.End), max(s.grantSpan, min(g.Window.End-g.Window.Start, longestLease+clock.Resolution))
+	}
+	if g.TTL > 0 {
+		// While the root's policies stay, it would renew the lease for as long at any later stamp.
+		s.longest = uint32(min(max(0, root.Latest+g.TTL-root.Passed), longestLease))
+	}
+}
+
+// GiveBack takes credits out of a region's escrows. NB: the region reports them as returned only
+// after this is in its log. Otherwise its next leader could lend them again.
+type GiveBack struct{ Keeps []Keep }
+
+// A Keep says how many credits that are not out stay in the escrow of one window.
+type Keep struct {
+	Policy, Key string
+	Window      clock.Millis // its start
+	Credits     escrow.Credits
+}
+
+func (GiveBack) kind() Kind { return KindGiveBack }
+
+// Validate reports a field that is out of range.
+func (c GiveBack) Validate() error { return decodes(c, (*reader).giveBack) }
+
+func (c GiveBack) append(b []byte) []byte {
+	return appendList(b, c.Keeps, func(b []byte, k *Keep) []byte {
+		return appendNumbers(appendAmount(b, k.Policy, k.Key, int64(k.Window)), k.Credits)
+	})
+}
+
+func (r *reader) giveBack() GiveBack {
+	return GiveBack{readList(r, MaxAsks, func(r *reader) Keep { return Keep{r.policyName(), r.string(MaxKeyLen), r.millis(), r.credits()} })}
+}
+
+func (m *Machine) giveBack(c GiveBack) Result {
+	for _, k := range c.Keeps {
+		if s := m.stockOf(k.Policy, []byte(k.Key)); s != nil && s.Window().Start == k.Window {
+			s.giveBack(k.Credits)
+		}
+	}
+	return Result{}
+}
+
+// count adds an escrow to the sums of its policy, and uncount takes it out again.
+func (s *stock) count() {
+	s.sums.keys++
+	s.sums.held.add(s.own + s.granted - s.returned)
+	s.sums.out.add(s.Out())
+	s.sums.used.add(s.Used())
+}
+
+func (s *stock) uncount() {
+	s.sums.keys--
+	s.sums.held.sub(s.own + s.granted - s.returned)
+	s.sums.out.sub(s.Out())
+	s.sums.used.sub(s.Used())
+}
+
+func (m *Machine) sumsOf(name string) *stockSums {
+	if m.escrowSums[name] == nil {
+		m.escrowSums[name] = &stockSums{policy: name}
+	}
+	return m.escrowSums[name]
+}
+
+// sumEscrows forgets the sums after all escrows were dropped.
+func (m *Machine) sumEscrows() {
+	if m.escrows.len == 0 {
+		clear(m.escrowSums)
+	}
+}
+
+func appendSupply(b []byte, s *Supply) []byte {
+	return appendNumbers(appendNumbers(b, s.Elsewhere, s.Part, s.Headroom, s.Others.Demand), s.Others.Holders, s.Others.Refusals)
+}
+
+func (r *reader) supply() Supply {
+	return Supply{r.credits(), r.credits(), r.credits(), escrow.Outlook{Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32)), Refusals: int64(r.count(math.MaxInt32))}}
+}
+
+func appendGrant(b []byte, g *Grant) []byte {
+	b = appendAmount(b, g.Policy, g.Key, int64(g.Granted))
+	return appendSupply(appendNumbers(b, g.Window.Start, g.Window.End, g.TTL), &g.Supply)
+}
+
+func (r *reader) grant() Grant {
+	g := Grant{Policy: r.policyName(), Key: r.string(MaxKeyLen), Granted: r.credits(), Window: escrow.Window{Start: r.millis(), End: r.millis()}, TTL: r.millis(), Supply: r.supply()}
+	if g.Window.Start >= g.Window.End {
+		r.fail("a window is empty")
+	}
+	return g
+}
+
+func appendStock(b []byte, key string, s *stock) []byte {
+	b = appendNumbers(appendBudget(appendString(b, key), &s.budget), s.granted, s.returned, s.own)
+	return appendSupply(appendNumbers(appendNumbers(b, s.version), s.heardAt, s.grantEnd, s.grantSpan, s.ownEnd), &s.Supply)
+}
+
+func (l *loader) stock(r *reader) ([]byte, *stock) {
+	key := r.bytes(policy.MaxNameLen + 1 + MaxKeyLen)
+	b := r.budget(0)
+	if r.err != nil {
+		return nil, nil
+	}
+	name, _, _ := strings.Cut(string(key), "\x00")
+	s := &stock{
+		budget: *b, sums: l.m.sumsOf(name), granted: r.credits(), returned: r.credits(), own: r.credits(),
+		version: r.uvarint(), heardAt: r.millis(), grantEnd: r.millis(), grantSpan: r.millis(), ownEnd: r.millis(), Supply: r.supply(),
+	}
+	s.count()
+	return key, s
+}

@@ -1,0 +1,150 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// An EscrowState is what a region has of one budget of the root. Window is zero if it has nothing.
+type EscrowState struct {
+	Policy, Key string
+	// Holding has the totals to report to the parent. Granted credits count as used before those of
+	// the reserve do.
+	escrow.Holding
+	Supply
+	Own, Out escrow.Credits // the reserve in this window, and what was given out of all
+	Unspent  escrow.Credits // what holders have not reported as used
+	// Expect is what the holders of this window expect to need in a whole one, and Expected what
+	// those of the window before did.
+	Expect, Expected escrow.Credits
+	HeardAt          clock.Millis // of the newest answer about this window, on the region's clock; 0 for none
+	Current          bool         // the parent has answered about it since the root's policies last changed
+	Recalled         bool         // the parent wants unspent credits back
+
+	// Of the policy; zero if the region does not have it.
+	Limit   escrow.Credits
+	Cadence escrow.Cadence
+}
+
+// Report returns the totals for the parent. A window that the parent has not named may be in its
+// future, so nothing is reported of one without a grant.
+func (e *EscrowState) Report() Ask {
+	if e.Granted == 0 {
+		return Ask{Policy: e.Policy, Key: e.Key}
+	}
+	return Ask{Policy: e.Policy, Key: e.Key, Window: e.Window.Start, Used: e.Used, Returned: e.Returned}
+}
+
+// Escrow returns what this region has of a budget. Several goroutines may call it, as Peek.
+func (m *Machine) Escrow(name, key string) EscrowState {
+	var buf [128]byte
+	return m.escrowState(name, key, m.escrows.get(escrowKey(buf[:0], name, key)))
+}
+
+// Escrows calls f for each escrow, in the order of the snapshot, until f returns false.
+func (v *View) Escrows(f func(EscrowState) bool) {
+	for k, s := range v.escrows.sorted() {
+		if name, key, _ := strings.Cut(k, "\x00"); !f(v.escrowState(name, key, s)) {
+			return
+		}
+	}
+}
+
+func (st *state) escrowState(name, key string, s *stock) EscrowState {
+	e := EscrowState{Policy: name, Key: key}
+	if p := st.policies.get([]byte(name)); p != nil && p.inherited && !p.deleted && p.leased {
+		e.Limit, e.Cadence = p.Limit, p.Cadence
+	}
+	if s == nil {
+		return e
+	}
+	e.Holding = escrow.Holding{Window: s.Window(), Allotment: escrow.Allotment{Granted: s.granted, Returned: s.returned, Used: min(s.Used(), s.granted-s.returned)}}
+	e.Supply, e.Own, e.Out, e.Unspent = s.Supply, s.own, s.Out(), s.Out()-s.Used()
+	e.Expect, e.Expected = s.Expecting(), s.Past().Demand
+	e.HeardAt = s.heardAt
+	e.Current = s.version == st.parent.Root.Version
+	e.Recalled = e.Current && s.longest == 0
+	return e
+}
+
+// showInherited shows the escrows of a policy of the root as its budgets.
+func (m *Machine) showInherited(p *policyState, s *PolicyStatus) {
+	c := &s.Counters
+	s.Inherited, s.HeldBack = true, 0
+	c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = 0, 0, 0, 0
+	if x := m.escrowSums[p.Name]; x != nil {
+		c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = x.keys, x.held.credits(), x.out.credits(), x.used.credits()
+	}
+	if reached := m.parent.Earliest(m.now); p.own.Credits > 0 {
+		s.OwnReserve = p.ownIn(p.Cadence.At(reached).Start, reached)
+	}
+}
+
+// A RegionHolding is what one region has of one policy, as its parent knows it.
+type RegionHolding struct {
+	Region, Policy string
+	Keys           int64
+	Held, Used     escrow.Credits // in the current windows; of a concurrency limit its share, and what it wants of that
+	Reserve        escrow.Credits // that is held back of each key now
+	Unacknowledged bool           // the region has not said that it knows its newest reserve
+}
+
+// RegionHoldings returns what the regions of this cluster have, by region and policy. It visits all budgets.
+func (v *View) RegionHoldings() (all []RegionHolding) {
+	if len(v.regions) == 0 {
+		return nil
+	}
+	holders, places, names := make(map[escrow.HolderID]string), make(map[[2]string]int), v.policyNames()
+	for _, r := range v.regions {
+		if s := v.edges.get([]byte(RegionEdge(r.Name))); s != nil {
+			holders[s.holder] = r.Name
+		}
+	}
+	of := func(region, policy string) *RegionHolding {
+		i, known := places[[2]string{region, policy}]
+		if !known {
+			i, all = len(all), append(all, RegionHolding{Region: region, Policy: policy})
+			places[[2]string{region, policy}] = i
+		}
+		return &all[i]
+	}
+	add := func(policy string, h escrow.HolderID, held, used escrow.Credits) {
+		if region := holders[h]; region != "" {
+			x := of(region, policy)
+			x.Keys, x.Held, x.Used = x.Keys+1, saturated(x.Held, held), saturated(x.Used, used)
+		}
+	}
+	ledger := func(policy string, b *budget, now clock.Millis) {
+		if now < b.Window().End {
+			b.Each(func(h escrow.HolderID, a escrow.Allotment) { add(policy, h, a.Granted-a.Returned, a.Used) })
+		}
+	}
+	for _, b := range v.budgets.sorted() {
+		ledger(names[b.policy], b, v.now)
+	}
+	for key, s := range v.escrows.sorted() {
+		name, _, _ := strings.Cut(key, "\x00")
+		ledger(name, &s.budget, v.parent.Earliest(v.now))
+	}
+	for _, c := range v.ceilings.sorted() {
+		for _, x := range c.Members() {
+			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())))
+		}
+	}
+	for _, p := range v.policies.sorted() {
+		for _, r := range p.reserves {
+			if n := r.in(v.now); !p.deleted && (n > 0 || r.until == 0) {
+				x := of(r.region, p.Name)
+				x.Reserve, x.Unacknowledged = n, r.until == 0
+			}
+		}
+	}
+	slices.SortFunc(all, func(a, b RegionHolding) int {
+		return cmp.Or(cmp.Compare(a.Region, b.Region), cmp.Compare(a.Policy, b.Policy))
+	})
+	return all
+}
