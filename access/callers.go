@@ -89,8 +89,8 @@ func parseCallers(text []byte) (*list, error) {
 }
 
 func (l *list) add(e entry) error {
-	id := Identity{Name: cmp.Or(e.Name, e.Certificate), Role: Node, Policies: e.Policies}
-	if e.Role != string(Node) || e.Certificate != "" { // the certificates of nodes have their DNS name
+	id := Identity{Name: cmp.Or(e.Name, e.Certificate), Role: Role(e.Role), Policies: e.Policies}
+	if id.Role != Node && id.Role != Region || e.Certificate != "" { // the certificates of nodes have their DNS name
 		var err error
 		if id.Role, err = ParseRole(e.Role); err != nil {
 			return err

@@ -14,7 +14,8 @@ import (
 //	tkcoord://CLUSTER/ROLE
 //	tkcoord://CLUSTER/ROLE/POLICY     only for this policy; one URI for each
 //
-// A node has the DNS name NODE.CLUSTER.tkcoord instead.
+// A node has the DNS name NODE.CLUSTER.tkcoord instead. To another cluster that name makes it
+// the region CLUSTER.
 const scheme = "tkcoord"
 
 // URI returns the name that gives a certificate a role in a cluster. policy is "" for all
@@ -84,6 +85,11 @@ func OfCertificate(c *x509.Certificate, cluster string) (Identity, error) {
 	}
 	if id.Role != None {
 		return id, nil
+	}
+	for _, dns := range c.DNSNames {
+		if labels := strings.Split(dns, "."); len(labels) == 3 && labels[0] != "" && labels[1] != "" && dns == NodeName(labels[0], labels[1]) {
+			return Identity{Name: labels[1], Role: Region}, nil
+		}
 	}
 	if others != "" {
 		return id, fmt.Errorf("%w: the certificate of %s is for cluster %s, this is %s", ErrNoRole, id.Name, others, cluster)

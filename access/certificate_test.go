@@ -20,7 +20,7 @@ func TestOfCertificate(t *testing.T) {
 		wantErr   string
 	}{
 		{"a node", "n1", "localhost n1.prod.tkcoord", "", Identity{Name: "n1", Role: Node}, ""},
-		{"a node of another cluster", "n1", "n1.test.tkcoord", "", Identity{Name: "n1"}, "names none: issue it with the URI tkcoord://prod/ROLE"},
+		{"a node of another cluster", "n1", "n1.test.tkcoord", "", Identity{Name: "test", Role: Region}, ""},
 		{"no node at all", "x", ".prod.tkcoord a.b.prod.tkcoord", "", Identity{Name: "x"}, "names none"},
 		{"an operator", "ann", "", "tkcoord://prod/operator", Identity{Name: "ann", Role: Operator}, ""},
 		{"a reader without a name", "", "", "tkcoord://prod/reader", Identity{Name: "serial 7", Role: Reader}, ""},

@@ -18,16 +18,17 @@ const (
 	Client   Role = "client"   // uses the public contract
 	Edge     Role = "edge"     // draws credits for an edge of its own
 	Operator Role = "operator" // changes policies and members, and may do all that the others before may
+	Region   Role = "region"   // is a node of a cluster whose parent this one is; its name is that of its cluster
 	Node     Role = "node"     // is a node of this cluster: speaks for its callers, and uses the doors between nodes
 )
 
 // Roles are all of them, in the order in which people are told.
-var Roles = []Role{Reader, Client, Edge, Operator, Node}
+var Roles = []Role{Reader, Client, Edge, Operator, Region, Node}
 
-// ParseRole reads the name of a role that people may be given: all but Node, which is
+// ParseRole reads the name of a role that people may be given: all but Node and Region, which are
 // for the certificates and tokens of nodes only.
 func ParseRole(s string) (Role, error) {
-	if r := Role(s); r != Node && slices.Contains(Roles, r) {
+	if r := Role(s); r != Node && r != Region && slices.Contains(Roles, r) {
 		return r, nil
 	}
 	return None, fmt.Errorf("role %q: want reader, client, edge or operator", s)

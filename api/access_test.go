@@ -128,7 +128,7 @@ func TestWhoIsBelieved(t *testing.T) {
 		go func() {
 			_, _, _ = certs.of("x1", role).Credentials().ClientHandshake(t.Context(), "localhost", dialled)
 		}()
-		_, info, err := knowing{n.Server.cfg.TLS.Credentials(), "test"}.ServerHandshake(serving)
+		_, info, err := n.Server.credentials().ServerHandshake(serving)
 		if err != nil {
 			t.Fatal(err)
 		}

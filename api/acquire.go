@@ -18,6 +18,9 @@ import (
 func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	caller := CallerOf(ctx)
 	req.EdgeId = edgeID(&caller, req.EdgeId) // NB: the key stays as it is, as in an exchange: shares of it draw on the same limit
+	if p := e.door.catalog.find(req.Policy); p != nil && p.inherited && e.door.parent != nil {
+		return e.acquireAtRoot(ctx, req)
+	}
 	answer, err := e.askLeader(ctx, req.ClusterId, req)
 	if err != nil {
 		return nil, err
@@ -31,7 +34,12 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 
 // GiveUp ends a ticket.
 func (e *Edge) GiveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
+	up := e.ticketOfRoot(req.Ticket)
 	answer, err := e.askLeader(ctx, req.ClusterId, req)
+	if err == nil && up {
+		_, err = forwarded[*tkcoordv1.GiveUpResponse](ctx, e.door, &tkcoordv1.GiveUpRequest{Ticket: req.Ticket})
+		err = toStatus(err, "", e.log)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -29,6 +29,11 @@ type Admin struct {
 
 // passOn makes a call here and, if this node does not lead, at the leader.
 func passOn[Q, R any](ctx context.Context, a *Admin, req Q, there func(tkcoordv1.AdminClient, context.Context, Q, ...grpc.CallOption) (R, error), here func() (R, error)) (R, error) {
+	return passOnTo(ctx, a, req, tkcoordv1.NewAdminClient, there, here)
+}
+
+// passOnTo is passOn for any service.
+func passOnTo[C, Q, R any](ctx context.Context, a *Admin, req Q, client func(grpc.ClientConnInterface) C, there func(C, context.Context, Q, ...grpc.CallOption) (R, error), here func() (R, error)) (R, error) {
 	res, err := here()
 	if !errors.Is(err, transport.ErrNotLeader) {
 		return res, toStatus(err, leaderAddress(a.node), a.log)
@@ -37,7 +42,7 @@ func passOn[Q, R any](ctx context.Context, a *Admin, req Q, there func(tkcoordv1
 	if ferr != nil {
 		return res, toStatus(err, leaderAddress(a.node), a.log)
 	}
-	res, err = there(tkcoordv1.NewAdminClient(conn), fctx, req)
+	res, err = there(client(conn), fctx, req)
 	return res, toStatus(passedOn(err), leaderAddress(a.node), a.log)
 }
 

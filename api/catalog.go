@@ -41,7 +41,8 @@ type page struct {
 // A listing is one policy.
 type listing struct {
 	policy.Policy
-	ceiling int64 // what its decisions report as their limit
+	ceiling   int64 // what its decisions report as their limit
+	inherited bool  // it is the root's, and this cluster a region
 }
 
 func newCatalog(r *transport.Replica) *catalog {
@@ -83,7 +84,7 @@ func (c *catalog) refresh() {
 func newPage(version uint64, all []fsm.PolicyStatus) *page {
 	p := &page{version: version, by: make(map[string]*listing, len(all))}
 	for i := range all {
-		e := &listing{Policy: all[i].Policy, ceiling: ceiling(&all[i].Policy)}
+		e := &listing{Policy: all[i].Policy, ceiling: ceiling(&all[i].Policy), inherited: all[i].Inherited}
 		p.all, p.by[e.Name] = append(p.all, e), e
 		p.leases = p.leases || e.Kind == policy.Federated
 	}

@@ -23,6 +23,7 @@ type door struct {
 	node    *transport.Node
 	relay   *relay
 	catalog *catalog
+	parent  Parent       // nil without one
 	hub     *monitor.Hub // is told what edges did
 	traces  *tracing     // nil: none
 	log     *slog.Logger
@@ -46,6 +47,14 @@ func (unfounded) Unwrap() error { return errLeaderless }
 //     repeated where that would count twice, see repeatable.
 //   - a status, from here or the leader: the call was refused.
 func (d *door) run(ctx context.Context, c *call) error {
+	if d.parent != nil {
+		return d.runInRegion(ctx, c)
+	}
+	return d.runHere(ctx, c)
+}
+
+// runHere is run within this cluster.
+func (d *door) runHere(ctx context.Context, c *call) error {
 	ctx, cancel, until := patience(ctx)
 	defer cancel()
 	doubt := false // an earlier try may have taken effect

@@ -62,7 +62,12 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 		return err
 	}
 	caller := CallerOf(stream.Context())
-	shares := e.door.node.Replica().OpenMailbox(edgeID(&caller, req.EdgeId))
+	return e.watch(stream.Context(), edgeID(&caller, req.EdgeId), stream.Send)
+}
+
+// watch sends news to a holder until ctx ends.
+func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.WatchResponse) error) error {
+	shares := e.door.node.Replica().OpenMailbox(holder)
 	defer shares.Close()
 	var told *tkcoordv1.WatchResponse
 	for {
@@ -70,7 +75,7 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 		// falls between.
 		policies, leader := e.door.node.Replica().Changed(), e.door.node.LeaderChanged()
 		if next := e.news(told, shares.Take()); next != nil {
-			if err := stream.Send(next); err != nil {
+			if err := send(next); err != nil {
 				return err
 			}
 			told = next
@@ -79,7 +84,7 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 		case <-policies:
 		case <-leader:
 		case <-shares.Filled():
-		case <-stream.Context().Done():
+		case <-ctx.Done():
 			return nil
 		case <-e.drain:
 			return toStatus(fmt.Errorf("%w: it is shutting down", errNotServing), leaderAddress(e.door.node), e.log)

@@ -41,6 +41,9 @@ const (
 	ReasonInvalid       = "INVALID"
 	ReasonUnsupported   = "UNSUPPORTED"
 	ReasonForbidden     = "FORBIDDEN"     // the caller's role does not allow it
+	ReasonParentAway    = "PARENT_AWAY"   // this region cannot decide without its parent
+	ReasonForward       = "FORWARD"       // the root decides this, and this node has no parent to ask
+	ReasonRegion        = "REGION"        // it does not fit the place of a cluster in its tree
 	ReasonOtherRequest  = "OTHER_REQUEST" // the idempotency key was used for another one
 )
 
@@ -67,6 +70,9 @@ var codeOf = []struct {
 	{fsm.ErrOtherRequest, codes.InvalidArgument, ReasonOtherRequest},
 	{fsm.ErrUnknownPolicy, codes.NotFound, ReasonUnknownPolicy},
 	{fsm.ErrUnsupported, codes.Unimplemented, ReasonUnsupported},
+	{fsm.ErrParentAway, codes.Unavailable, ReasonParentAway},
+	{fsm.ErrForward, codes.Unavailable, ReasonForward},
+	{fsm.ErrRegion, codes.FailedPrecondition, ReasonRegion},
 	{transport.ErrLevel, codes.FailedPrecondition, ReasonLevel},
 	{transport.ErrOldVoter, codes.FailedPrecondition, ReasonLevel},
 	{transport.ErrNotFounded, codes.FailedPrecondition, ""},

@@ -58,7 +58,9 @@ func askOf(a *tkcoordv1.Ask) fsm.Ask {
 
 func exchanged(d *door, req *tkcoordv1.ExchangeRequest, a *transport.Applied) (*tkcoordv1.ExchangeResponse, error) {
 	d.observe(req.Traffic)
-	return ResponseTo(req, a, d.node.Replica().Notice()), nil
+	res := ResponseTo(req, a, d.node.Replica().Notice())
+	Postpone(d.parent, req, res)
+	return res, nil
 }
 
 // ResponseTo returns the response to a request whose command was applied. It says what is wrong
@@ -129,7 +131,7 @@ func wireAnswer(a *fsm.Answer) *tkcoordv1.Answer {
 		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted),
 		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Left: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: wireBatch(a.Tier),
-		Part: int64(a.Part), Headroom: int64(a.Headroom),
+		Part: int64(a.Part), Headroom: int64(a.Headroom), ClockMs: int64(a.Clock), Rest: problem(a.Rest),
 	}
 }
 
@@ -157,9 +159,14 @@ var problemOf = []struct {
 	{fsm.ErrFutureWindow, tkcoordv1.Reason_REASON_FUTURE_WINDOW, "window_start_ms"},
 	{fsm.ErrExhausted, tkcoordv1.Reason_REASON_EXHAUSTED, "key"},
 	{fsm.ErrUnsupported, tkcoordv1.Reason_REASON_UNSUPPORTED, "policy"},
+	{fsm.ErrPending, tkcoordv1.Reason_REASON_PENDING, ""},
+	{fsm.ErrParentAway, tkcoordv1.Reason_REASON_PARENT_AWAY, ""},
 }
 
 func problem(err error) *tkcoordv1.Problem {
+	if err == nil {
+		return nil
+	}
 	if field, ok := errors.AsType[*fsm.FieldError](err); ok {
 		return &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_INVALID, Field: field.Field, Message: err.Error()}
 	}

@@ -43,7 +43,7 @@ func (d *door) answer(ctx context.Context, patience time.Duration, calls ...*cal
 		c, a := of[i], &r.Applied
 		d.traces.proposal(d.asker(ctx, c), begun, a, r.Err)
 		if c.err = r.Err; c.err == nil {
-			c.err = d.refused(c, a.Err)
+			c.err = d.refused(c, d.putOff(a))
 		}
 		if c.err != nil {
 			continue

@@ -28,7 +28,7 @@ func (s *Server) enter(ctx context.Context, method string, req any) (context.Con
 }
 
 // judge returns nil if the role of a caller allows a call, else the status that says what it
-// takes. A node that is lenient refuses only what is for nodes.
+// takes. A node that is lenient refuses only what is for nodes and regions.
 func (s *Server) judge(c *Caller, why error, method string, about policied) error {
 	reason := forbids(c, method, about)
 	if reason == "" {
@@ -37,7 +37,7 @@ func (s *Server) judge(c *Caller, why error, method string, about policied) erro
 	if c.Role == access.None && why != nil {
 		reason += ": " + why.Error()
 	}
-	lenient := s.cfg.Lenient && len(permissions[method]) > 0 && permissions[method][0] != access.Node
+	lenient := s.cfg.Lenient && len(permissions[method]) > 0 && permissions[method][0] != access.Node && permissions[method][0] != access.Region
 	s.refusals.note(c, method, reason, !lenient)
 	if lenient {
 		return nil

@@ -2,11 +2,16 @@ package api
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
+	"fmt"
+	"maps"
 	"net"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/access"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 )
@@ -15,6 +20,30 @@ import (
 type knowing struct {
 	credentials.TransportCredentials
 	cluster string
+	// vouches returns an error if the authority of a certificate may not name this identity. nil: all may.
+	vouches func(access.Identity, [][]*x509.Certificate) error
+}
+
+// credentials returns those of the listener. An authority that is trusted for one region can name
+// nobody else.
+func (s *Server) credentials() knowing {
+	if s.cfg.TLS == nil {
+		return knowing{TransportCredentials: insecure.NewCredentials(), cluster: s.node.Cluster()}
+	}
+	guests := func() []*x509.Certificate {
+		return slices.Concat(slices.Collect(maps.Values(s.regionAuthorities()))...)
+	}
+	return knowing{s.cfg.TLS.CredentialsWith(guests), s.node.Cluster(), func(id access.Identity, chains [][]*x509.Certificate) error {
+		if s.cfg.TLS.Trusts(chains) {
+			return nil
+		}
+		for _, chain := range chains {
+			if id.Role == access.Region && slices.ContainsFunc(s.regionAuthorities()[id.Name], chain[len(chain)-1].Equal) {
+				return nil
+			}
+		}
+		return fmt.Errorf("the authority of the certificate of %s is trusted only for the nodes of a region", id.Name)
+	}}
 }
 
 // A known peer is the other end of a connection.
@@ -34,13 +63,18 @@ func (k knowing) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, 
 	if t, ok := info.(credentials.TLSInfo); ok && len(t.State.PeerCertificates) > 0 {
 		id.caller.Via = ByCertificate
 		id.caller.Identity, id.why = access.OfCertificate(t.State.PeerCertificates[0], k.cluster)
+		if k.vouches != nil {
+			if err := k.vouches(id.caller.Identity, t.State.VerifiedChains); err != nil {
+				return nil, nil, errors.Join(err, conn.Close())
+			}
+		}
 	}
 	return conn, id, nil
 }
 
 // Clone implements credentials.TransportCredentials.
 func (k knowing) Clone() credentials.TransportCredentials {
-	return knowing{k.TransportCredentials.Clone(), k.cluster}
+	return knowing{k.TransportCredentials.Clone(), k.cluster, k.vouches}
 }
 
 // open reports whether a node knows nobody: without TLS and tokens all who reach it may do

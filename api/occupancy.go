@@ -35,7 +35,7 @@ func OccupancyOf(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.Ge
 		res.Recalled, res.Waiting = res.Recalled+x.Hold()-x.Share, res.Waiting+x.Waiting
 		if i < most {
 			res.Shares = append(res.Shares, &tkcoordv1.EdgeShare{
-				Edge: x.Name, Share: x.Share, InUse: x.InUse, Want: x.Want, Recalled: x.Hold() - x.Share, Waiting: x.Waiting,
+				Edge: holderName(x.Name), Share: x.Share, InUse: x.InUse, Want: x.Want, Recalled: x.Hold() - x.Share, Waiting: x.Waiting,
 				Estimate: x.Estimate, Queues: x.Queues, SilentMs: int64(max(0, v.Now()+o.Config.ShareTTL()-x.End)),
 			})
 		}

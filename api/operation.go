@@ -29,6 +29,7 @@ var operations = [...]*operation{
 	10: change(tkcoordv1.Edge_Exchange_FullMethodName, noPolicy, exchange, exchanged),
 	11: change(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquire, acquired),
 	12: change(tkcoordv1.Edge_GiveUp_FullMethodName, noPolicy, giveUp, gaveUp),
+	13: change(tkcoordv1.Region_Exchange_FullMethodName, noPolicy, regionExchange, regionExchanged),
 }
 
 // numberOf finds an operation by the type of its request.

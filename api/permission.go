@@ -19,6 +19,7 @@ var (
 	using     = []access.Role{access.Client, access.Edge, access.Operator}
 	drawing   = []access.Role{access.Edge, access.Operator}
 	running   = []access.Role{access.Operator}
+	regions   = []access.Role{access.Region}
 	nodesOnly = []access.Role{access.Node}
 	// A node may see what it tells others anyway, and may found a cluster: that is done by
 	// whoever installs it, and only where there is none yet.
@@ -61,6 +62,14 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_TransferLeadership_FullMethodName: running,
 	tkcoordv1.Admin_RemoveMember_FullMethodName:       running,
 	tkcoordv1.Admin_RaiseLevel_FullMethodName:         running,
+
+	tkcoordv1.Regions_Get_FullMethodName:    seeingHere,
+	tkcoordv1.Regions_Change_FullMethodName: running,
+
+	tkcoordv1.Region_Exchange_FullMethodName: regions,
+	tkcoordv1.Region_Policies_FullMethodName: regions,
+	tkcoordv1.Region_Watch_FullMethodName:    regions,
+	tkcoordv1.Region_Forward_FullMethodName:  regions,
 
 	tkcoordv1.Node_Stats_FullMethodName:       nodesOnly,
 	tkcoordv1.Node_StateDigest_FullMethodName: nodesOnly,

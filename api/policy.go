@@ -16,7 +16,7 @@ import (
 func PolicyToWire(p policy.Policy) *tkcoordv1.Policy {
 	w := &tkcoordv1.Policy{
 		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
-		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool,
+		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, ReservePpm: uint32(p.Reserve),
 	}
 	if c := p.Cadence; c != (escrow.Cadence{}) {
 		w.Cadence = &tkcoordv1.Cadence{
@@ -56,7 +56,7 @@ func PolicyToWire(p policy.Policy) *tkcoordv1.Policy {
 func PolicyFromWire(p *tkcoordv1.Policy) (policy.Policy, error) {
 	q := policy.Policy{
 		Name: p.GetName(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()), MaxKeys: int(p.GetMaxKeys()),
-		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()),
+		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), Reserve: policy.Fraction(p.GetReservePpm()),
 	}
 	var err error
 	if p.GetKind() != "" { // who knows no kinds has none but Plain
@@ -121,7 +121,7 @@ func cadenceOf(c *tkcoordv1.Cadence) (escrow.Cadence, error) {
 func wirePolicyStatus(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {
 	c := p.Counters
 	return &tkcoordv1.PolicyStatus{
-		Policy: PolicyToWire(p.Policy),
+		Policy: PolicyToWire(p.Policy), Inherited: p.Inherited,
 		Counters: &tkcoordv1.PolicyCounters{
 			LiveKeys: c.LiveKeys, LiveCapacity: int64(c.LiveCapacity), LiveOut: int64(c.LiveOut), LiveUsed: int64(c.LiveUsed),
 			GrantedTotal: int64(c.GrantedTotal), ReturnedTotal: int64(c.ReturnedTotal), UsedTotal: int64(c.Used),

@@ -319,9 +319,8 @@ func TestErrorsPassOn(t *testing.T) {
 		{newPage(1, nil).require(&call{operation: operations[2], req: &throttlekitv1.PeekRequest{}}), nil, codes.NotFound},
 		{errors.New("a bug, \xff"), nil, codes.Internal},
 	} {
-		server := &Relay{log: log}
 		var wire tkcoordv1.Reply
-		server.reply(&wire, &call{err: c.err}, nil)
+		(&call{err: c.err}).reply(&wire, nil, log)
 		here, there := c.err, (&call{}).replied(&wire)
 		if c.want != nil && !errors.Is(there, c.want) {
 			t.Errorf("%v became %v", here, there)

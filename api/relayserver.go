@@ -107,14 +107,14 @@ func (r *Relay) answer(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv
 	replies := make([]tkcoordv1.Reply, len(all)) // one allocation for all
 	var buffer []byte                            // of all responses
 	for i := range all {
-		buffer = r.reply(&replies[i], &all[i], buffer)
+		buffer = all[i].reply(&replies[i], buffer, r.log)
 		res.Replies[i] = &replies[i]
 	}
 	return res
 }
 
 // reply puts the answer to a call on the wire. It appends to buffer, and returns it.
-func (r *Relay) reply(to *tkcoordv1.Reply, c *call, buffer []byte) []byte {
+func (c *call) reply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byte {
 	err := c.err
 	if err == nil {
 		longer, unfit := proto.MarshalOptions{}.MarshalAppend(buffer, c.res)
@@ -127,7 +127,7 @@ func (r *Relay) reply(to *tkcoordv1.Reply, c *call, buffer []byte) []byte {
 	if errors.Is(err, transport.ErrNotProposed) { // NB: the batch was out of time, which need not be true of the caller
 		err = there{transport.ErrNotLeader, err.Error()}
 	}
-	s := status.Convert(toStatus(err, "", r.log)).Proto()
+	s := status.Convert(toStatus(err, "", log)).Proto()
 	s.Message = strings.ToValidUTF8(s.Message, "?")
 	to.Status, _ = proto.Marshal(s) // it is valid now
 	return buffer

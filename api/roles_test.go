@@ -93,6 +93,9 @@ func (c certificates) issue(how func(transport.CertRequest) (transport.TLSFiles,
 // of returns the certificate of somebody with a role.
 func (c certificates) of(name string, r access.Role, policies ...string) *transport.TLS {
 	c.t.Helper()
+	if r == access.Region {
+		return c.issue(transport.IssueNode, transport.CertRequest{Name: name + "-1", Cluster: name})
+	}
 	if r == access.Node {
 		return c.issue(transport.IssueNode, transport.CertRequest{Name: name})
 	}

@@ -72,6 +72,8 @@ type Config struct {
 	// recorded.
 	Monitor bool
 	Hub     *monitor.Hub
+	// Parent is the link to the parent of this cluster; nil at a root.
+	Parent Parent
 	// Record records every decision. May be nil.
 	Record *Recorder
 	// Traces makes spans of calls and commands; nil makes none. Set
@@ -127,7 +129,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	}
 	s.relay = newRelay(s.forward, cfg.Log)
 	s.grpc = grpc.NewServer(append(s.traces.server(),
-		grpc.Creds(knowing{creds, node.Cluster()}),
+		grpc.Creds(s.credentials()),
 		grpc.MaxRecvMsgSize(MaxMessage),
 		grpc.MaxConcurrentStreams(4096),
 		// Otherwise gRPC measures each connection with a ping after nearly each call of an edge.
@@ -142,9 +144,12 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	s.registerPublic()
 	s.edges = &Edge{door: s.checks.door, log: cfg.Log, drain: s.drain}
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
-	tkcoordv1.RegisterAdminServer(s.grpc, &Admin{
+	admin := &Admin{
 		node: node, forward: s.forward, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain, log: cfg.Log,
-	})
+	}
+	tkcoordv1.RegisterAdminServer(s.grpc, admin)
+	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, permit: s.permitRelayed})
+	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin, parent: cfg.Parent})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
 	tkcoordv1.RegisterAccessServer(s.grpc, accessDoor{server: s})
 	grpc_health_v1.RegisterHealthServer(s.grpc, &healthDoor{Server: s.health, drain: s.drain})
@@ -155,7 +160,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 // registerPublic registers the services of the public contract, and those that
 // nodes need among themselves for it.
 func (s *Server) registerPublic() {
-	d := &door{node: s.node, relay: s.relay, catalog: s.catalog, hub: s.cfg.Hub, traces: s.traces, log: s.cfg.Log}
+	d := &door{node: s.node, relay: s.relay, catalog: s.catalog, parent: s.cfg.Parent, hub: s.cfg.Hub, traces: s.traces, log: s.cfg.Log}
 	fail := s.cfg.Fail
 	if fail == "" {
 		fail = FailClosed

@@ -21,14 +21,20 @@ func detailed(code codes.Code, text string, details ...protoadapt.MessageV1) err
 // ReasonNotLeader, and the address of the leader if the error has it. For other
 // errors both are "".
 func Reason(err error) (reason, leader string) {
+	reason, meta := reasonOf(err)
+	return reason, meta["leader"]
+}
+
+// reasonOf is Reason with all metadata.
+func reasonOf(err error) (reason string, meta map[string]string) {
 	s, ok := status.FromError(err)
 	if !ok {
-		return "", ""
+		return "", nil
 	}
 	for _, d := range s.Details() {
 		if info, ok := d.(*errdetails.ErrorInfo); ok && info.Domain == Domain {
-			return info.Reason, info.Metadata["leader"]
+			return info.Reason, info.Metadata
 		}
 	}
-	return "", ""
+	return "", nil
 }

@@ -353,6 +353,9 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	if err := await(ctx, n.raft.Barrier(barrierTimeout)); err != nil {
 		return fmt.Errorf("barrier of term %d: %w", term, err)
 	}
+	if err := n.dropOwnAnchor(ctx, term); err != nil {
+		return err
+	}
 	n.clock.Lead()
 	n.reads.Established(term)
 	n.log.Info("leading", "term", term, "clock", int64(n.clock.Now()))
@@ -380,6 +383,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return n.members.Lead(gctx) })
 	g.Go(func() error { return n.steer(gctx) })
+	g.Go(func() error { return n.speakForRegion(gctx, term) })
 	g.Go(func() error { return n.compareNowAndThen(gctx) })
 	g.Go(func() error { return n.raiseInTime(gctx) })
 	g.Go(func() error { return n.settleAudits(gctx) })

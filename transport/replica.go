@@ -40,7 +40,8 @@ type Replica struct {
 	notice atomic.Pointer[Notice] // of the last change
 	halted atomic.Pointer[error]  // why no entry is applied any more
 
-	firstAudit atomic.Uint64 // see FirstAudit
+	firstAudit atomic.Uint64         // see FirstAudit
+	agent      atomic.Pointer[Agent] // nil unless the node has a parent
 
 	mailboxes mailboxes
 	applied   appliedIndex
@@ -53,7 +54,7 @@ type Notice struct {
 	ClusterID     string // "" before the cluster has begun
 	Recovery      fsm.Recovery
 	PolicyVersion uint64
-	Rates         clock.Rates
+	Rates         clock.Rates // that holders must assume
 	Alarms        []fsm.RaisedAlarm
 }
 
@@ -118,6 +119,9 @@ func (r *Replica) Apply(l *raft.Log) any {
 	}
 	r.mu.Unlock()
 	r.clock.Note(out.Now)
+	if a := r.agent.Load(); a != nil && own && len(out.Draws) > 0 {
+		(*a).Drawn(out.Now, out.Draws)
+	}
 	r.applied.advance(l.Index)
 	return out
 }
@@ -152,7 +156,7 @@ func (r *Replica) announce(out fsm.Outcome) {
 
 func (r *Replica) wake() {
 	m := r.machine
-	r.notice.Store(&Notice{ClusterID: m.ClusterID(), Recovery: m.Recovery(), PolicyVersion: m.PolicyVersion(), Rates: m.Settings().Rates, Alarms: m.Alarms()})
+	r.notice.Store(&Notice{ClusterID: m.ClusterID(), Recovery: m.Recovery(), PolicyVersion: m.PolicyVersion(), Rates: m.Rates(), Alarms: m.Alarms()})
 	close(r.changed)
 	r.changed = make(chan struct{})
 }

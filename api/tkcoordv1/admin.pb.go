@@ -1211,8 +1211,9 @@ type Policy struct {
 	Batch         int64    `protobuf:"varint,9,opt,name=batch,proto3" json:"batch,omitempty"` // of a federated policy: credits that a node asks for
 	Meter         string   `protobuf:"bytes,10,opt,name=meter,proto3" json:"meter,omitempty"` // tokenBudget, fleetBudget
 	Guard         *Guard   `protobuf:"bytes,11,opt,name=guard,proto3" json:"guard,omitempty"`
-	Pool          string   `protobuf:"bytes,12,opt,name=pool,proto3" json:"pool,omitempty"`       // prefix of a fleetBudget: those with one share their budgets
-	Sharing       *Sharing `protobuf:"bytes,13,opt,name=sharing,proto3" json:"sharing,omitempty"` // of a fair policy; absent is one without weights
+	Pool          string   `protobuf:"bytes,12,opt,name=pool,proto3" json:"pool,omitempty"`                                // prefix of a fleetBudget: those with one share their budgets
+	Sharing       *Sharing `protobuf:"bytes,13,opt,name=sharing,proto3" json:"sharing,omitempty"`                          // of a fair policy; absent is one without weights
+	ReservePpm    uint32   `protobuf:"varint,14,opt,name=reserve_ppm,json=reservePpm,proto3" json:"reserve_ppm,omitempty"` // of a federated policy: what each region owns, in millionths of the limit
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1336,6 +1337,13 @@ func (x *Policy) GetSharing() *Sharing {
 		return x.Sharing
 	}
 	return nil
+}
+
+func (x *Policy) GetReservePpm() uint32 {
+	if x != nil {
+		return x.ReservePpm
+	}
+	return 0
 }
 
 // How the tenants of a fair policy share its budget.
@@ -1816,9 +1824,11 @@ func (x *Cadence) GetWeekStart() int32 {
 }
 
 type PolicyStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Counters      *PolicyCounters        `protobuf:"bytes,2,opt,name=counters,proto3" json:"counters,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Policy   *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Counters *PolicyCounters        `protobuf:"bytes,2,opt,name=counters,proto3" json:"counters,omitempty"`
+	// It belongs to the root, and this cluster is a region. The counters are those of the region.
+	Inherited     bool `protobuf:"varint,3,opt,name=inherited,proto3" json:"inherited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1865,6 +1875,13 @@ func (x *PolicyStatus) GetCounters() *PolicyCounters {
 		return x.Counters
 	}
 	return nil
+}
+
+func (x *PolicyStatus) GetInherited() bool {
+	if x != nil {
+		return x.Inherited
+	}
+	return false
 }
 
 // Sums over the budgets of one policy, in credits.
@@ -4510,7 +4527,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x13GetPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
-	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\"\x90\x03\n" +
+	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\"\xb1\x03\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -4525,7 +4542,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	" \x01(\tR\x05meter\x12'\n" +
 	"\x05guard\x18\v \x01(\v2\x11.tkcoord.v1.GuardR\x05guard\x12\x12\n" +
 	"\x04pool\x18\f \x01(\tR\x04pool\x12-\n" +
-	"\asharing\x18\r \x01(\v2\x13.tkcoord.v1.SharingR\asharing\"\x9f\x01\n" +
+	"\asharing\x18\r \x01(\v2\x13.tkcoord.v1.SharingR\asharing\x12\x1f\n" +
+	"\vreserve_ppm\x18\x0e \x01(\rR\n" +
+	"reservePpm\"\x9f\x01\n" +
 	"\aSharing\x12\x1c\n" +
 	"\treference\x18\x01 \x01(\bR\treference\x12:\n" +
 	"\aweights\x18\x02 \x03(\v2 .tkcoord.v1.Sharing.WeightsEntryR\aweights\x1a:\n" +
@@ -4575,10 +4594,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tanchor_ms\x18\x03 \x01(\x03R\banchorMs\x12%\n" +
 	"\x0eoffset_minutes\x18\x04 \x01(\x05R\roffsetMinutes\x12\x1d\n" +
 	"\n" +
-	"week_start\x18\x05 \x01(\x05R\tweekStart\"r\n" +
+	"week_start\x18\x05 \x01(\x05R\tweekStart\"\x90\x01\n" +
 	"\fPolicyStatus\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06policy\x126\n" +
-	"\bcounters\x18\x02 \x01(\v2\x1a.tkcoord.v1.PolicyCountersR\bcounters\"\xc3\x02\n" +
+	"\bcounters\x18\x02 \x01(\v2\x1a.tkcoord.v1.PolicyCountersR\bcounters\x12\x1c\n" +
+	"\tinherited\x18\x03 \x01(\bR\tinherited\"\xc3\x02\n" +
 	"\x0ePolicyCounters\x12\x1b\n" +
 	"\tlive_keys\x18\x01 \x01(\x03R\bliveKeys\x12#\n" +
 	"\rlive_capacity\x18\x02 \x01(\x03R\fliveCapacity\x12\x19\n" +

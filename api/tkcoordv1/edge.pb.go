@@ -32,6 +32,8 @@ const (
 	Reason_REASON_FUTURE_WINDOW  Reason = 5
 	Reason_REASON_EXHAUSTED      Reason = 6 // a bound is reached: keys of the policy, holders of the budget
 	Reason_REASON_UNSUPPORTED    Reason = 7 // the policy has no credits to lease
+	Reason_REASON_PENDING        Reason = 8 // the region is asking its parent
+	Reason_REASON_PARENT_AWAY    Reason = 9 // the region cannot decide, since its parent does not answer
 )
 
 // Enum value maps for Reason.
@@ -45,6 +47,8 @@ var (
 		5: "REASON_FUTURE_WINDOW",
 		6: "REASON_EXHAUSTED",
 		7: "REASON_UNSUPPORTED",
+		8: "REASON_PENDING",
+		9: "REASON_PARENT_AWAY",
 	}
 	Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":    0,
@@ -55,6 +59,8 @@ var (
 		"REASON_FUTURE_WINDOW":  5,
 		"REASON_EXHAUSTED":      6,
 		"REASON_UNSUPPORTED":    7,
+		"REASON_PENDING":        8,
+		"REASON_PARENT_AWAY":    9,
 	}
 )
 
@@ -1421,8 +1427,14 @@ type Answer struct {
 	Batch *Batch `protobuf:"bytes,13,opt,name=batch,proto3" json:"batch,omitempty"`
 	// For a tenant of a shared budget: its part by weight, or what it has if that is more, and
 	// what can still be granted of that. Else 0. They are what the tenant should be told.
-	Part          int64 `protobuf:"varint,14,opt,name=part,proto3" json:"part,omitempty"`
-	Headroom      int64 `protobuf:"varint,15,opt,name=headroom,proto3" json:"headroom,omitempty"`
+	Part     int64 `protobuf:"varint,14,opt,name=part,proto3" json:"part,omitempty"`
+	Headroom int64 `protobuf:"varint,15,opt,name=headroom,proto3" json:"headroom,omitempty"`
+	// In a region, about a budget of the root: the root's clock, by which the window is counted. It takes
+	// the place of ExchangeResponse.clock_ms. Else 0.
+	ClockMs int64 `protobuf:"varint,16,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	// In a region: the grant did not reach need, and that is no refusal. It says why the rest is
+	// missing, mostly REASON_PENDING. retry_after_ms is 0 then.
+	Rest          *Problem `protobuf:"bytes,17,opt,name=rest,proto3" json:"rest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1562,6 +1574,20 @@ func (x *Answer) GetHeadroom() int64 {
 	return 0
 }
 
+func (x *Answer) GetClockMs() int64 {
+	if x != nil {
+		return x.ClockMs
+	}
+	return 0
+}
+
+func (x *Answer) GetRest() *Problem {
+	if x != nil {
+		return x.Rest
+	}
+	return nil
+}
+
 // A Batch is how many credits an edge asks for at once. Each key begins with size and then
 // learns from its demand, by the economic order quantity of the ThrottleKit contract.
 type Batch struct {
@@ -1654,10 +1680,12 @@ func (x *Batch) GetPredicted() bool {
 
 // Problem says which field of an ask was refused, and why.
 type Problem struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Reason        Reason                 `protobuf:"varint,1,opt,name=reason,proto3,enum=tkcoord.v1.Reason" json:"reason,omitempty"`
-	Field         string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`
-	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Reason  Reason                 `protobuf:"varint,1,opt,name=reason,proto3,enum=tkcoord.v1.Reason" json:"reason,omitempty"`
+	Field   string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`
+	Message string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	// With REASON_PENDING: when to ask again. Requests should wait meanwhile.
+	MoreMs        int64 `protobuf:"varint,4,opt,name=more_ms,json=moreMs,proto3" json:"more_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1711,6 +1739,13 @@ func (x *Problem) GetMessage() string {
 		return x.Message
 	}
 	return ""
+}
+
+func (x *Problem) GetMoreMs() int64 {
+	if x != nil {
+		return x.MoreMs
+	}
+	return 0
 }
 
 type WatchRequest struct {
@@ -2043,7 +2078,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
 	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\x12)\n" +
-	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xc8\x03\n" +
+	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\x8c\x04\n" +
 	"\x06Answer\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -2060,7 +2095,9 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\brefusals\x18\f \x01(\x03R\brefusals\x12'\n" +
 	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\x12\x12\n" +
 	"\x04part\x18\x0e \x01(\x03R\x04part\x12\x1a\n" +
-	"\bheadroom\x18\x0f \x01(\x03R\bheadroom\"\xc2\x01\n" +
+	"\bheadroom\x18\x0f \x01(\x03R\bheadroom\x12\x19\n" +
+	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x12'\n" +
+	"\x04rest\x18\x11 \x01(\v2\x13.tkcoord.v1.ProblemR\x04rest\"\xc2\x01\n" +
 	"\x05Batch\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\x12\x1b\n" +
 	"\tlow_water\x18\x02 \x01(\x03R\blowWater\x12$\n" +
@@ -2068,11 +2105,12 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\n" +
 	"order_cost\x18\x04 \x01(\x01R\torderCost\x12%\n" +
 	"\x0estrand_penalty\x18\x05 \x01(\x01R\rstrandPenalty\x12\x1c\n" +
-	"\tpredicted\x18\x06 \x01(\bR\tpredicted\"e\n" +
+	"\tpredicted\x18\x06 \x01(\bR\tpredicted\"~\n" +
 	"\aProblem\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.tkcoord.v1.ReasonR\x06reason\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"F\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\x12\x17\n" +
+	"\amore_ms\x18\x04 \x01(\x03R\x06moreMs\"F\n" +
 	"\fWatchRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12\x1d\n" +
 	"\n" +
@@ -2087,7 +2125,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x06Leader\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term*\xc3\x01\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term*\xef\x01\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15REASON_UNKNOWN_POLICY\x10\x01\x12\x12\n" +
@@ -2096,7 +2134,9 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x10REASON_BACKWARDS\x10\x04\x12\x18\n" +
 	"\x14REASON_FUTURE_WINDOW\x10\x05\x12\x14\n" +
 	"\x10REASON_EXHAUSTED\x10\x06\x12\x16\n" +
-	"\x12REASON_UNSUPPORTED\x10\a2\x92\x02\n" +
+	"\x12REASON_UNSUPPORTED\x10\a\x12\x12\n" +
+	"\x0eREASON_PENDING\x10\b\x12\x16\n" +
+	"\x12REASON_PARENT_AWAY\x10\t2\x92\x02\n" +
 	"\x04Edge\x12E\n" +
 	"\bExchange\x12\x1b.tkcoord.v1.ExchangeRequest\x1a\x1c.tkcoord.v1.ExchangeResponse\x12>\n" +
 	"\x05Watch\x12\x18.tkcoord.v1.WatchRequest\x1a\x19.tkcoord.v1.WatchResponse0\x01\x12B\n" +
@@ -2149,22 +2189,23 @@ var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	7,  // 7: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
 	15, // 8: tkcoord.v1.Answer.problem:type_name -> tkcoord.v1.Problem
 	14, // 9: tkcoord.v1.Answer.batch:type_name -> tkcoord.v1.Batch
-	0,  // 10: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	18, // 11: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
-	7,  // 12: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
-	5,  // 13: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	16, // 14: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	1,  // 15: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	3,  // 16: tkcoord.v1.Edge.GiveUp:input_type -> tkcoord.v1.GiveUpRequest
-	12, // 17: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	17, // 18: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	2,  // 19: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 20: tkcoord.v1.Edge.GiveUp:output_type -> tkcoord.v1.GiveUpResponse
-	17, // [17:21] is the sub-list for method output_type
-	13, // [13:17] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	15, // 10: tkcoord.v1.Answer.rest:type_name -> tkcoord.v1.Problem
+	0,  // 11: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
+	18, // 12: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	7,  // 13: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
+	5,  // 14: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	16, // 15: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	1,  // 16: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	3,  // 17: tkcoord.v1.Edge.GiveUp:input_type -> tkcoord.v1.GiveUpRequest
+	12, // 18: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	17, // 19: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	2,  // 20: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	4,  // 21: tkcoord.v1.Edge.GiveUp:output_type -> tkcoord.v1.GiveUpResponse
+	18, // [18:22] is the sub-list for method output_type
+	14, // [14:18] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }

@@ -1,0 +1,39 @@
+package pki
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+
+	"google.golang.org/grpc/credentials"
+)
+
+// CredentialsWith returns credentials for a gRPC server that also accepts clients of other
+// authorities. guests returns those at each handshake. NB: the server must ask Trusts before it
+// believes what a certificate says.
+func (t *TLS) CredentialsWith(guests func() []*x509.Certificate) credentials.TransportCredentials {
+	c := t.ServerConfig()
+	own := c.GetConfigForClient
+	c.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		c, err := own(hello)
+		if more := guests(); err == nil && len(more) > 0 {
+			c.ClientCAs = c.ClientCAs.Clone()
+			for _, authority := range more {
+				c.ClientCAs.AddCert(authority)
+			}
+		}
+		return c, err
+	}
+	return credentials.NewTLS(c)
+}
+
+// Trusts reports whether one of the chains that a handshake has verified ends at an authority of
+// this process's own file.
+func (t *TLS) Trusts(chains [][]*x509.Certificate) bool {
+	own := x509.VerifyOptions{Roots: t.identity().ca, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}
+	for _, chain := range chains {
+		if _, err := chain[len(chain)-1].Verify(own); err == nil {
+			return true
+		}
+	}
+	return false
+}

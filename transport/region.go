@@ -1,0 +1,55 @@
+package transport
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// An Agent speaks for a region to its parent.
+type Agent interface {
+	// Lead works while this node leads in a term. It returns when ctx ends.
+	Lead(ctx context.Context, term uint64)
+	// Drawn is told the draws of each entry that this node has proposed. It must not wait.
+	Drawn(now clock.Millis, draws []fsm.Draw)
+}
+
+// UseAgent makes the cluster a region whenever this node leads. Call it before Run.
+func (n *Node) UseAgent(a Agent) { n.replica.agent.Store(&a) }
+
+func (n *Node) isRegion() (is bool) {
+	n.replica.Query(func(m *fsm.Machine) { is = m.Parent().Owner != "" })
+	return is
+}
+
+// speakForRegion runs the agent. A region whose leader has none is cut off.
+func (n *Node) speakForRegion(ctx context.Context, term uint64) error {
+	if a := n.replica.agent.Load(); a != nil {
+		(*a).Lead(ctx, term)
+		return nil
+	}
+	if !n.isRegion() {
+		return nil
+	}
+	n.log.Error("this cluster is a region, and its leader has no --parent: it is cut off from its parent. Start this node with --parent, or run tkcoord region leave")
+	_, err := n.Propose(ctx, fsm.Unlink{Lost: fsm.LostContact})
+	return err
+}
+
+// dropOwnAnchor is for a node that begins to lead for the second time in one term. Its clock starts
+// anew from the last entry, so an anchor from the first time would be too early.
+func (n *Node) dropOwnAnchor(ctx context.Context, term uint64) error {
+	own := false
+	n.replica.Query(func(m *fsm.Machine) { own = m.Parent().Term == term })
+	if !own {
+		return nil
+	}
+	b := fsm.Batch{Format: n.replica.Level(), Term: term}
+	b.Add(fsm.Unlink{Lost: fsm.LostAnchor})
+	if err := await(ctx, n.raft.Apply(b.Seal(n.replica.Clock(), n.proposer.id), barrierTimeout)); err != nil {
+		return fmt.Errorf("drop the anchor of term %d: %w", term, err)
+	}
+	return nil
+}
