@@ -137,8 +137,16 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	if l.Expired(now) { // the window ended meanwhile; waiting requests ask again
 		ready = 0
 	}
+	if rest := wire.Rest; rest != nil && rest.Reason != tkcoordv1.Reason_REASON_PENDING {
+		k.refuse(rest, now)
+	}
 	others := k.wake(nil, ready)
 	e.plan(k, l, now)
+	if wire.Rest.GetReason() == tkcoordv1.Reason_REASON_PENDING {
+		k.report, k.retire = false, false
+		e.park(k, wire.Rest, now)
+		return
+	}
 	e.land(k, others || back)
 	k.report = back
 }
@@ -178,6 +186,9 @@ func (e *Edge) jitter(d time.Duration) clock.Nanos {
 // cluster disagree about totals: then the edge must start over.
 func (e *Edge) refused(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreement error) {
 	switch p.Reason {
+	case tkcoordv1.Reason_REASON_PENDING:
+		e.park(k, p, now)
+		return nil
 	case tkcoordv1.Reason_REASON_UNKNOWN_POLICY:
 		if k.limiter.unknown.Swap(int64(now+e.jitter(longQuiet))) == 0 {
 			e.log.Warn("unknown policy", "policy", k.limiter.policy)
@@ -199,15 +210,20 @@ func (e *Edge) refused(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreem
 	}
 	if disagreement == nil {
 		k.unsure = false
-		k.newest.Store(&answer{err: fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason)), at: now})
-		k.quiet.Store(int64(now + e.jitter(longQuiet)))
-		k.missed.CompareAndSwap(int64(k.noted), 0)
-		k.refillAt(-1, -1)
+		k.refuse(p, now)
 		e.land(k, k.wake(nil, 0))
 		return nil
 	}
 	e.requeue(k)
 	return disagreement
+}
+
+// refuse makes requests that find no credits fail with a problem, for a while.
+func (k *Key) refuse(p *tkcoordv1.Problem, now clock.Nanos) {
+	k.newest.Store(&answer{err: fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason)), at: now})
+	k.quiet.Store(int64(now + k.edge.jitter(longQuiet)))
+	k.missed.CompareAndSwap(int64(k.noted), 0)
+	k.refillAt(-1, -1)
 }
 
 // errorOf returns the error for a reason of the cluster.
@@ -221,6 +237,8 @@ func errorOf(r tkcoordv1.Reason) error {
 		return ErrExhausted
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		return ErrUnsupported
+	case tkcoordv1.Reason_REASON_PARENT_AWAY:
+		return errParentAway
 	}
 	return ErrRefused
 }

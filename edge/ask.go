@@ -67,6 +67,7 @@ func (e *Edge) build(now clock.Nanos) *batch {
 		return &batch{req: last}
 	}
 	hurry := e.queue.hurry.Swap(false) // NB: before gather, which then finds the key that is in a hurry
+	hurry = e.unpark(now) || hurry
 	e.gather(now)
 	e.hello = e.hello || !e.retiring && e.silentFor(now) == 0
 	reports := e.reports.any()

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -75,7 +76,7 @@ func reportIn(a *tkcoordv1.Ask) escrow.Report {
 
 func answerOf(a *tkcoordv1.Answer, res *tkcoordv1.ExchangeResponse) escrow.Answer {
 	return escrow.Answer{
-		Window: escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}, Now: clock.Millis(res.ClockMs),
+		Window: escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}, Now: clock.Millis(cmp.Or(a.GetClockMs(), res.ClockMs)),
 		Granted: escrow.Credits(a.GetGranted()), TTL: clock.Millis(a.GetTtlMs()), Limit: escrow.Credits(a.GetLimit()), Left: escrow.Credits(a.GetLeft()),
 	}
 }

@@ -93,7 +93,8 @@ type Edge struct {
 	pending     []*Key // queued, oldest first
 	riders      []*Key // go with the next exchange, see queue.go
 	due         dueHeap
-	departure   departure     // of the next exchange
+	departure   departure // of the next exchange
+	parked      parking
 	postponed   []*Key        // idle keys that keep their credits until the coordinator answers
 	holder      escrow.Holder // how the cluster knows this edge
 	farewell    farewell      // that is still to be told

@@ -143,7 +143,7 @@ func (k *Key) miss(at clock.Nanos, n int64) bool {
 		}
 		e.queue.rush()
 	}
-	if e.away.Load() && !k.exhausted(at, n) {
+	if e.away.Load() && !k.exhausted(at, n) || k.cutOff() {
 		return k.limiter.failPolicy()
 	}
 	return k.deny(n)

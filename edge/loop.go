@@ -110,6 +110,7 @@ func (e *Edge) recovered(sent, now clock.Nanos) {
 
 // putBack returns the keys of a batch without answers to the front of the queue.
 func (e *Edge) putBack(b *batch) {
+	e.unpark(never)
 	back := make([]*Key, 0, len(b.keys)+len(e.pending))
 	for _, k := range b.keys {
 		k.unsure = true

@@ -53,6 +53,7 @@ type occupancy struct {
 	permits  int64       // that are held
 	leaving  int         // permits that are on their way back
 	tried    bool        // TryAcquire was refused at some time
+	cutOff   bool        // the region has no share, since its parent is away
 	queuesAt clock.Nanos // since when requests take permits; 0 if they do not
 
 	demand  share.Demand
@@ -236,7 +237,7 @@ func (o *occupancy) localLimit() int64 {
 
 // alone reports whether there is neither a share nor a coordinator.
 func (o *occupancy) alone(now clock.Nanos) bool {
-	return (now >= o.holding.Until || o.queuesAt != 0) && o.edge.away.Load()
+	return (now >= o.holding.Until || o.queuesAt != 0) && (o.edge.away.Load() || o.cutOff)
 }
 
 // takeAny is take that also knows the local limit. Requests that this admits are counted, too: the

@@ -145,6 +145,8 @@ func (o *occupancy) obstacle(n int64, now clock.Nanos) error {
 		return o.problem
 	case n > concurrency.MaxMaxLimit || o.terms.MinLimit > 0 && n > int64(o.terms.MinLimit):
 		return fmt.Errorf("n: got %d, want at most the minLimit of policy %q: %w", n, o.guard.policy, ErrInvalid)
+	case o.alone(now) && o.localLimit() == 0 && o.cutOff:
+		return errParentAway
 	case o.alone(now) && o.localLimit() == 0:
 		return *o.edge.absence.Load()
 	case now >= o.holding.Until:

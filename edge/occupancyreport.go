@@ -64,7 +64,7 @@ func (o *occupancy) want() int64 {
 func (o *occupancy) urgentAt(now clock.Nanos) clock.Nanos {
 	h, want, holders := o.load(), o.want(), o.fleet.Load().Holders
 	switch {
-	case o.problem != nil:
+	case o.problem != nil, o.cutOff:
 	case now >= h.Until:
 		return o.sentAt + min(o.sentAt, samplePause)
 	case h.Owes(), h.Told.Queues != (o.queuesAt != 0):
@@ -145,6 +145,10 @@ func (o *occupancy) leave(now clock.Nanos) {
 func (o *occupancy) answered(wire *tkcoordv1.Share, as *escrow.Holder, rates clock.Rates, sent clock.Nanos) {
 	o.hear(func(now clock.Nanos) {
 		o.listed, o.problem = false, nil
+		reason := wire.Problem.GetReason()
+		if o.cutOff = reason == tkcoordv1.Reason_REASON_PARENT_AWAY; o.cutOff || reason == tkcoordv1.Reason_REASON_PENDING {
+			return // the share is not renewed
+		}
 		if p := wire.Problem; p != nil {
 			o.problem = fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason))
 			return

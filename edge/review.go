@@ -236,6 +236,9 @@ func (e *Edge) idleFor(now clock.Nanos) time.Duration {
 	if len(e.due) > 0 {
 		idle = min(idle, e.due[0].due-now)
 	}
+	if len(e.parked.keys) > 0 {
+		idle = min(idle, e.parked.until-now)
+	}
 	if e.departure.keys > 0 {
 		idle = min(idle, e.departure.at-now)
 	}

@@ -95,6 +95,7 @@ func (e *Edge) turnAway() {
 // startOver forgets all totals and makes this edge a new holder. The next
 // exchange opens its session.
 func (e *Edge) startOver() {
+	e.unpark(never)
 	e.holder.StartOver(randomIncarnation())
 	e.forgetShares()
 	for _, k := range e.due {
