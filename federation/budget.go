@@ -1,0 +1,211 @@
+package federation
+
+import (
+	"container/heap"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/forecast"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// An id names a budget or a concurrency limit.
+type id struct{ policy, key string }
+
+// A budget is what the leader remembers of one key. Instants are on the region's clock.
+type budget struct {
+	id
+	// Since it was last looked at:
+	lack  escrow.Credits // see fsm.Draw
+	waits bool
+
+	direct forecast.Demand // of checks and debits
+	taken  escrow.Credits  // what they asked for from since on
+
+	since, drawnAt, grantedAt, quietUntil clock.Millis
+	told                                  escrow.Report  // that the parent has answered
+	had                                   escrow.Credits // the grant when the newest question was made
+
+	due   clock.Millis // when to look at it; 0 while somebody waits
+	place int          // in the schedule, counted from 1; 0 if it is not there
+}
+
+const (
+	// maxBudgets bounds the keys that a leader remembers without anybody waiting for them. Each
+	// takes about 300 bytes. Others are asked for only when a request waits.
+	maxBudgets = 1 << 20
+	// Bounds of the asks of one question.
+	maxBytes, askBytes = 384 << 10, 96
+)
+
+func (l *Leader) budgetOf(x id, now clock.Millis) *budget {
+	b := l.budgets[x]
+	if b == nil {
+		b = &budget{id: x, since: now, drawnAt: now}
+		l.budgets[x] = b
+	}
+	return b
+}
+
+// drawn notes one draw on a budget.
+func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
+	x := id{d.Policy, d.Key}
+	if len(l.budgets) >= maxBudgets && l.budgets[x] == nil && (!d.Waits || len(l.budgets) >= 2*maxBudgets) {
+		return
+	}
+	b := l.budgetOf(x, now)
+	b.drawnAt, b.waits = now, b.waits || d.Waits
+	b.lack, b.taken = min(b.lack+d.Lack, escrow.MaxCredits), min(b.taken+d.Cost, 1<<62)
+	if b.waits {
+		now = 0
+	}
+	l.schedule.before(b, now)
+}
+
+// dueBudgets takes as many budgets off the schedule as one question can be about.
+func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
+	for bytes := 0; len(l.schedule) > 0 && l.schedule[0].due <= now && len(due) < fsm.MaxAsks && bytes < maxBytes; {
+		b := heap.Pop(&l.schedule).(*budget)
+		due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+askBytes
+	}
+	return due
+}
+
+// look returns the view of a budget. ok is false if the region does not have its policy.
+func (l *Leader) look(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok bool) {
+	e := m.Escrow(b.policy, b.key)
+	if e.Limit == 0 {
+		return v, false
+	}
+	return b.look(e, now, l.root(m, now), l.trip), true
+}
+
+// root returns about what the root's clock shows when a question arrives that is sent now.
+func (l *Leader) root(m *fsm.Machine, now clock.Millis) clock.Millis {
+	p := m.Parent()
+	if at, anchored := p.Latest(l.term, now); anchored {
+		return at
+	}
+	return p.Earliest(now)
+}
+
+// surplus returns what to give back. Nothing goes back while the parent does not answer: it would be
+// lost to everybody.
+func (l *Leader) surplus(m *fsm.Machine, due []*budget, now clock.Millis) (back fsm.GiveBack) {
+	if l.failing != 0 || l.heardAt == 0 {
+		return back
+	}
+	for _, b := range due {
+		if v, ok := l.look(m, b, now); ok && !v.ended && (!b.waits || v.Recalled) && v.spare > v.keep() {
+			back.Keeps = append(back.Keeps, fsm.Keep{Policy: b.policy, Key: b.key, Window: v.Window.Start, Credits: v.keep()})
+		}
+	}
+	return back
+}
+
+// addAsks adds the asks about some budgets to a question, and schedules the others.
+func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
+	now := q.Mine
+	for _, b := range due {
+		v, ok := l.look(m, b, now)
+		if !ok {
+			delete(l.budgets, b.id)
+			continue
+		}
+		if early := v.Window.End + l.margin(m, now) - l.root(m, now); v.ended && early > 0 && v.Window.End != 0 {
+			l.schedule.before(b, now+early) // else the answer would be about the old window
+			continue
+		}
+		a, asks := v.ask()
+		if b.lack, b.waits = 0, false; asks {
+			q.Asks, b.had = append(q.Asks, a), v.Granted
+		} else {
+			l.plan(&v)
+		}
+	}
+}
+
+// margin returns by how much the root's clock may be behind root: the newest question may have been slower
+// than the next one, and clocks drift.
+func (l *Leader) margin(m *fsm.Machine, now clock.Millis) clock.Millis {
+	age := min(now-m.Parent().Mine, longestBeat)
+	return min(l.lastTrip-l.leastTrip, l.leastTrip/2) + m.Rates().Most(age) - age + clock.Resolution
+}
+
+// plan says when to look at a budget again, or forgets it.
+func (l *Leader) plan(v *view) {
+	switch {
+	case v.ended && v.rate >= hotRate:
+		l.schedule.before(v.budget, max(v.quietUntil, v.now+v.grace()))
+	case v.ended, v.rate == 0 && v.spare <= 0 && (v.taken == 0 || v.now > v.drawnAt+memory):
+		delete(l.budgets, v.id)
+	case v.rate == 0:
+		l.schedule.before(v.budget, min(max(v.drawnAt+v.rest/reviews, v.now+v.grace()), v.now+v.rest))
+	default:
+		l.schedule.before(v.budget, v.now+min(max(min(v.rest, horizon)/reviews, v.grace()/2), v.rest))
+	}
+}
+
+// answered follows the answer to an ask, which is in the log.
+func (l *Leader) answered(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock.Millis) {
+	b := l.budgetOf(id{ask.Policy, ask.Key}, now)
+	l.schedule.before(b, now)
+	if a.Err != nil {
+		b.quietUntil = now + refusedFor
+		l.refuse(b.id, a.Err, now)
+		return
+	}
+	if b.told = (escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}); a.Window.Start != ask.Window {
+		b.had = 0
+	}
+	if a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution {
+		l.beat = max(min(l.beat, a.TTL/3), shortestBeat)
+	}
+	v, ok := l.look(m, b, now)
+	if b.quietUntil = 0; a.Granted > b.had {
+		b.grantedAt = now
+	}
+	switch {
+	case !ok:
+	case v.ended:
+		b.quietUntil = now + clock.Resolution
+	case a.Granted < ask.Want || !v.Current || v.Recalled:
+		b.quietUntil = now + v.quiet()
+	}
+}
+
+// A schedule has budgets by the time at which to look at them, the next one first.
+type schedule []*budget
+
+func (s schedule) Len() int           { return len(s) }
+func (s schedule) Less(i, j int) bool { return s[i].due < s[j].due }
+func (s schedule) Swap(i, j int) {
+	s[i], s[j] = s[j], s[i]
+	s[i].place, s[j].place = i+1, j+1
+}
+
+// Push implements heap.Interface.
+func (s *schedule) Push(x any) {
+	*s = append(*s, x.(*budget))
+	x.(*budget).place = len(*s)
+}
+
+// Pop implements heap.Interface.
+func (s *schedule) Pop() any {
+	last := len(*s) - 1
+	b := (*s)[last]
+	(*s)[last], *s, b.place = nil, (*s)[:last], 0
+	return b
+}
+
+// before makes a budget due at an instant, unless it is earlier.
+func (s *schedule) before(b *budget, at clock.Millis) {
+	switch {
+	case b.place == 0:
+		b.due = at
+		heap.Push(s, b)
+	case at < b.due:
+		b.due = at
+		heap.Fix(s, b.place-1)
+	}
+}

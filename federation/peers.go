@@ -1,0 +1,117 @@
+package federation
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/keepalive"
+)
+
+// A peer is one node of the parent.
+type peer struct {
+	tkcoordv1.RegionClient
+	address string
+	conn    *grpc.ClientConn
+}
+
+// peers are the nodes of the parent. All connections are kept open: over a long way a new one takes
+// longer than an election. Safe for concurrent use.
+type peers struct {
+	options    []grpc.DialOption
+	configured int // the first so many were given; the others have been named as leaders
+
+	mu   sync.Mutex // guards the rest
+	all  []*peer
+	next int
+}
+
+const (
+	maxLearnt = 8
+	// maxPolicyBytes bounds the answer that has all policies.
+	maxPolicyBytes = 256 << 20
+)
+
+func newPeers(addresses []string, options []grpc.DialOption) (*peers, error) {
+	p := &peers{configured: len(addresses), next: rand.N(len(addresses)), options: append([]grpc.DialOption{
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second, PermitWithoutStream: true}),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff: backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second}, MinConnectTimeout: 3 * time.Second,
+		}),
+		grpc.WithStaticStreamWindowSize(4 << 20), grpc.WithStaticConnWindowSize(8 << 20), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxPolicyBytes)),
+		grpc.WithDisableRetry(), grpc.WithIdleTimeout(0), grpc.WithDisableServiceConfig(), grpc.WithNoProxy(),
+	}, options...)}
+	for _, a := range addresses {
+		if err := p.add(a); err != nil {
+			return nil, errors.Join(err, p.close())
+		}
+	}
+	return p, nil
+}
+
+func (p *peers) add(address string) error {
+	conn, err := grpc.NewClient("passthrough:///"+address, p.options...)
+	if err != nil {
+		return fmt.Errorf("connect to %s: %w", address, err)
+	}
+	conn.Connect()
+	p.all = append(p.all, &peer{tkcoordv1.NewRegionClient(conn), address, conn})
+	return nil
+}
+
+// pick returns the node to ask, and whether it is connected.
+func (p *peers) pick() (to *peer, ready bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	first := p.next
+	for n := range p.all {
+		i := (first + n) % len(p.all)
+		switch state := p.all[i].conn.GetState(); {
+		case state == connectivity.Idle:
+			p.all[i].conn.Connect()
+		case state == connectivity.Ready && !ready:
+			p.next, ready = i, true
+		}
+	}
+	return p.all[p.next], ready
+}
+
+// failed makes pick try another node.
+func (p *peers) failed(at *peer) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.all[p.next] == at {
+		p.next = (p.next + 1) % len(p.all)
+	}
+}
+
+// learn adds a node that an answer has named. So a region still finds a parent whose nodes were replaced.
+func (p *peers) learn(address string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if slices.ContainsFunc(p.all, func(x *peer) bool { return x.address == address }) {
+		return
+	}
+	if len(p.all) == p.configured+maxLearnt {
+		_ = p.all[p.configured].conn.Close() // fails only if it is closed already
+		p.all = slices.Delete(p.all, p.configured, p.configured+1)
+		p.next %= len(p.all)
+	}
+	_ = p.add(address) // only a hint
+}
+
+func (p *peers) close() (err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, x := range p.all {
+		err = errors.Join(err, x.conn.Close())
+	}
+	return err
+}

@@ -1,0 +1,95 @@
+package federation
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// A Question is one exchange of a region with its parent.
+type Question struct {
+	fsm.RegionExchange
+	Parent string       // the id of that cluster, "" if it has never answered
+	Term   uint64       // of the leader that asks
+	Mine   clock.Millis // its clock before it sent the question
+}
+
+// termBits of a question's number are its term. So the numbers grow from one leader to the next.
+const termBits = 24
+
+// NewQuestion returns a question without asks, from the region with this name and state. Its
+// number is above after.
+func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Millis) *Question {
+	p := m.Parent()
+	return &Question{Parent: p.Owner, Term: term, Mine: now, RegionExchange: fsm.RegionExchange{
+		ClusterID: m.ClusterID(), OwnGeneration: m.Generation(),
+		Exchange: fsm.Exchange{EdgeID: name, Incarnation: p.Incarnation, Session: p.Session, Generation: p.Generation, Seq: max(after, p.Seq, term<<(64-termBits)) + 1},
+	}}
+}
+
+// ErrDisagree: the parent has other totals than the region, which must become a new holder.
+var ErrDisagree = errors.New("the parent's totals differ from those of this region")
+
+// Link returns the command that puts an answer into the region's log. to is whom the answer names.
+// Errors wrap ErrDisagree, escrow.ErrOtherOwner or escrow.ErrNotAnswer.
+func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
+	asked := escrow.Holder{Owner: q.Parent, Generation: q.Generation, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq}
+	if err := asked.Hear(to); err != nil {
+		return nil, err
+	}
+	root := &r.News.Root
+	if len(r.Answers) != len(q.Asks) || len(r.Shares) != len(q.Uses) || root.Latest != 0 && (root.Latest < root.Passed || root.Stepped > root.Passed || root.ID == "") {
+		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v", escrow.ErrNotAnswer, len(r.Answers), len(r.Shares), *root)
+	}
+	link := &fsm.Link{Term: q.Term, Mine: q.Mine, To: to, News: *r.News}
+	if root.Latest != 0 {
+		if err := errors.Join(q.addGrants(link, r.Answers), q.addPortions(link, r.Shares)); err != nil {
+			return nil, err
+		}
+	}
+	if err := link.Validate(); err != nil {
+		return nil, fmt.Errorf("%w: %w", escrow.ErrNotAnswer, err)
+	}
+	return link, nil
+}
+
+func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
+	for i := range answers {
+		ask, a := &q.Asks[i], &answers[i]
+		told := escrow.Answer{Window: a.Window, Now: max(link.Root.Latest, a.Clock), Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+		switch {
+		case errors.Is(a.Err, escrow.ErrOverspent), errors.Is(a.Err, escrow.ErrBackwards), errors.Is(a.Err, fsm.ErrFutureWindow):
+			return fmt.Errorf("%w: policy %q: %w", ErrDisagree, ask.Policy, a.Err)
+		case a.Err != nil:
+			continue
+		case !told.Possible(escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}):
+			return fmt.Errorf("%w: %+v is impossible for a budget", escrow.ErrNotAnswer, told)
+		}
+		g := fsm.Grant{
+			Policy: ask.Policy, Key: ask.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
+			Supply: fsm.Supply{Elsewhere: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
+		}
+		if a.Retry > 0 { // what is left is not for this tenant
+			g.Elsewhere = 0
+		}
+		link.Grants = append(link.Grants, g)
+	}
+	return nil
+}
+
+func (q *Question) addPortions(link *fsm.Link, shares []fsm.UseAnswer) error {
+	for i := range shares {
+		switch u, s := &q.Uses[i], &shares[i]; {
+		case s.Err != nil || u.Leave:
+		case s.Holder != link.To.Session || s.Generation < max(1, u.Applied) || s.Share.Share > concurrency.MaxMaxLimit:
+			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrNotAnswer, s.Share)
+		default:
+			link.Portions = append(link.Portions, fsm.Portion{Policy: u.Policy, Key: u.Key, Share: s.Share})
+		}
+	}
+	return nil
+}

@@ -1,0 +1,161 @@
+package federation
+
+import (
+	"math"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/forecast"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// How much a region holds has no effect on the limit. It holds what it expects to need, but only
+// half of its part of what is left. So it asks a few times in a window, and most of a budget
+// is still at the root when demand moves.
+const (
+	// horizon is how far ahead a region holds credits, and so about how long it serves when cut off.
+	horizon clock.Millis = 30_000
+	// memory is how far back the forecast of checks and debits looks. Edges have their own.
+	memory clock.Millis = 10_000
+	// A key that is new gets one part in firstShare of its limit, and at most firstMost.
+	firstShare, firstMost = 32, 32
+	// Nobody misses one part in trifleShare of what is left, for one part in reviews of the window.
+	trifleShare = 16
+	// reviews is how often a region looks at credits that it holds until they end, about.
+	reviews = 16
+	// hotRate is from how many credits per ms a key asks for its next window before anybody waits.
+	hotRate = 1.0 / 1000
+)
+
+// A view is one budget at one instant.
+type view struct {
+	*budget
+	fsm.EscrowState
+	now, trip    clock.Millis
+	ended        bool           // the region has no current window of it
+	rest, length clock.Millis   // of the window that the parent will answer about
+	spare        escrow.Credits // granted and not out; negative while the reserve is in use
+	expect       escrow.Credits // in a whole window
+	rate         float64        // credits per ms; 0 while the key is idle
+}
+
+func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPerMilli }
+
+// look returns the view of a budget when the root's clock shows about root.
+func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
+	next := e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant))
+	v := view{budget: b, EscrowState: e, now: now, trip: trip, ended: root >= e.Window.End-clock.Resolution, length: next.End - next.Start}
+	v.rest, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Out, e.Expect
+	if v.ended {
+		v.rest, v.spare, v.Unspent, v.Elsewhere = min(next.End-root, v.length), 0, 0, e.Limit
+	} else if root-e.Window.Start < v.grace() { // most edges have not asked in this window yet
+		v.expect = max(e.Expect, e.Expected)
+	}
+	if b.taken > 0 {
+		b.direct.Learn(nanos(now-b.since), int64(b.taken), nanos(min(v.length, memory)))
+	}
+	v.expect = min(v.expect+b.direct.Window(nanos(v.length)), escrow.MaxCredits)
+	rate := float64(v.expect) / float64(v.length)
+	// Edges come back when they have spent what they hold. If none does, the demand is gone.
+	if silence := now - b.drawnAt - v.grace(); float64(silence)*rate <= float64(e.Unspent)+2 && silence < horizon {
+		v.rate = rate
+	}
+	return v
+}
+
+// grace is how long a region waits before it takes a pause for a change.
+func (v *view) grace() clock.Millis { return max(min(v.length/reviews, 1000), 4*v.trip) }
+
+// ahead returns the credits that the region will give out until the horizon, their standard
+// deviation, and how many of these it may hold in addition.
+func (v *view) ahead() (mean, deviation, level float64) {
+	all := v.rate * float64(min(v.rest, horizon))
+	level = forecast.Budget{Limit: v.Limit, Left: v.Elsewhere, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
+		Level(nanos(v.rest), nanos(v.length), nanos(horizon))
+	return max(0, all-float64(v.Unspent)/2), math.Sqrt(all), level // edges hold about half of what they have not reported
+}
+
+// hold returns how many credits the region should have beyond those that requests wait for.
+func (v *view) hold() escrow.Credits {
+	mean, deviation, level := v.ahead()
+	n := mean + level*deviation
+	if v.lack > 0 && level > 0 {
+		n = max(n, float64(min(v.Limit/firstShare, firstMost)))
+	}
+	part := float64(v.Elsewhere + max(0, v.spare))
+	if v.expect > 0 {
+		part *= float64(v.expect) / float64(max(v.Others.Demand, v.expect))
+	}
+	soon := v.rate * float64(v.grace()) // so little is not worth another trip
+	return escrow.Credits(max(0, min(n, max(part/2, min(soon, math.Ceil(part))))))
+}
+
+// keep returns how many credits the region keeps. That is more than hold, so that credits do not go
+// back and forth.
+func (v *view) keep() escrow.Credits {
+	switch trifle := v.Elsewhere / escrow.Credits(trifleShare*max(1, v.Others.Holders)); {
+	case v.Recalled:
+		return 0
+	case v.now < v.grantedAt+v.grace(), v.spare <= trifle && v.now < v.drawnAt+v.rest/reviews:
+		return escrow.MaxCredits
+	}
+	mean, deviation, level := v.ahead()
+	if level > 0 && v.Elsewhere > v.spare {
+		mean, deviation = 2*mean, 6*deviation
+	}
+	keep := escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))
+	if v.spare-keep <= v.spare/4 {
+		return escrow.MaxCredits
+	}
+	return keep
+}
+
+// ask returns what to ask the parent. ok is false if there is nothing to say.
+func (v *view) ask() (a fsm.Ask, ok bool) {
+	a = v.Report()
+	told := v.told
+	if told.Window != a.Window {
+		told = escrow.Report{}
+	}
+	hold, need := v.hold(), min(v.lack, v.Limit)
+	if !v.ended {
+		need = max(0, need-v.spare-v.Own)
+	}
+	more := v.lack+hold > v.spare
+	switch {
+	case v.waits && (v.ended || v.HeardAt <= v.drawnAt || need > 0 && v.Elsewhere > 0):
+	case v.ended:
+		if v.rate < hotRate || v.now < v.quietUntil {
+			return a, false
+		}
+	case v.Recalled || v.now < v.quietUntil:
+		if more = false; a.Returned == told.Returned {
+			return a, false
+		}
+	case need > 0, v.rate > 0 && (!v.Current || v.Elsewhere > 0 && more && v.spare <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))):
+	default:
+		if more = false; a.Returned == told.Returned && (v.rate > 0 || v.spare > 0 || a.Used == told.Used) {
+			return a, false
+		}
+	}
+	if v.rate > 0 {
+		a.Expect = v.expect
+	}
+	if !more || v.Recalled && !v.ended || a.Returned != told.Returned && need == 0 && !v.ended {
+		return a, true
+	}
+	have := v.Granted
+	if v.ended {
+		have = a.Used + a.Returned // the parent takes these off, see Ask of tkcoord.v1
+	}
+	if a.Want = min(have+max(need, min(v.lack, v.Limit)+hold-v.spare), escrow.MaxCredits); need > 0 {
+		// A parent that is short grants little beyond the need. So it includes who comes during the trip.
+		a.Need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.trip), float64(v.Limit))), a.Want)
+	}
+	return a, true
+}
+
+// quiet returns for how long a key does not ask by itself after it got nothing.
+func (v *view) quiet() clock.Millis {
+	return min(max(min(v.rest/reviews, 250)*clock.Millis(1+v.Others.Refusals), v.grace()), v.rest)
+}

@@ -1,0 +1,263 @@
+package federation
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+)
+
+// A tenure runs the Leader of one term, and is its Log.
+type tenure struct {
+	*Agent
+	ctx    context.Context // ends with the term
+	leader *Leader
+	inbox  chan func() // calls of the leader's methods, from other goroutines
+	warned bool        // that the parent is away
+}
+
+// inboxSize is for the entries of the log during one slow question. If it is full, draws are lost: who
+// waits for them asks again.
+const inboxSize = 1 << 13
+
+// Lead implements transport.Agent.
+func (a *Agent) Lead(ctx context.Context, term uint64) {
+	t := &tenure{Agent: a, ctx: ctx, inbox: make(chan func(), inboxSize)}
+	t.leader = NewLeader(a.node.Cluster(), term, t, func() uint64 { return rand.Uint64() | 1 })
+	a.tenure.Store(t)
+	var helpers sync.WaitGroup
+	helpers.Go(t.watch)
+	helpers.Go(t.adopt)
+	for ctx.Err() == nil {
+		if err := t.step(); err != nil && pause(ctx, 10*retryPause) {
+			t.problem.Store(new(err.Error()))
+			t.cfg.Log.Debug("the link to the parent is held up", "err", err)
+		}
+	}
+	a.tenure.Store(nil)
+	if helpers.Wait(); t.leader.heardAt == 0 {
+		a.unanchored.Add(1)
+	}
+}
+
+func (t *tenure) post(f func()) {
+	select {
+	case t.inbox <- f:
+	default:
+	}
+}
+
+// step makes one exchange, or waits until there may be a reason for one.
+func (t *tenure) step() error {
+	for range len(t.inbox) {
+		(<-t.inbox)()
+	}
+	q, due, err := t.leader.Next()
+	if err != nil {
+		return err
+	}
+	if q != nil {
+		return t.exchange(q)
+	}
+	select {
+	case <-t.ctx.Done():
+	case <-time.After(time.Duration(due-t.Now()) * time.Millisecond):
+	case f := <-t.inbox:
+		f()
+	}
+	return nil
+}
+
+func (t *tenure) exchange(q *Question) error {
+	to, _ := t.peers.pick()
+	holder, result, err := t.ask(to, q)
+	if err == nil {
+		err = t.leader.Heard(q, holder, result)
+	}
+	if err != nil {
+		return t.unanswered(to, q, err)
+	}
+	t.answered.Add(1)
+	if t.problem.Store(nil); t.warned {
+		t.warned = false
+		t.cfg.Log.Info("the parent answers again")
+	}
+	if t.leader.Outdated() {
+		return t.mirror(to)
+	}
+	return nil
+}
+
+func (t *tenure) ask(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) {
+	limit := 500*time.Millisecond + 3*cmp.Or(t.leader.RoundTrip(), 300*time.Millisecond) + time.Duration(len(q.Asks))*time.Millisecond
+	if t.warned { // the way may have become longer
+		limit = max(limit, time.Duration(patience)*time.Millisecond)
+	}
+	ctx, cancel := context.WithTimeout(t.ctx, limit)
+	defer cancel()
+	var header metadata.MD
+	res, err := to.Exchange(ctx, api.RegionRequest(&q.RegionExchange, q.Parent), grpc.Header(&header))
+	if err != nil {
+		return escrow.Holder{}, nil, api.RegionError(err)
+	}
+	holder, result := api.RegionResult(res)
+	if at := header.Get(api.LeaderHeader); len(at) > 0 && holder.Owner == q.Parent {
+		t.peers.learn(at[0])
+	}
+	return holder, result, nil
+}
+
+func (t *tenure) unanswered(to *peer, q *Question, err error) error {
+	if t.ctx.Err() != nil {
+		return nil
+	}
+	problem := fmt.Sprintf("%s: %s", to.address, status.Convert(err).Message())
+	if reason, _ := api.Reason(err); reason == api.ReasonOtherCluster {
+		problem += "; correct --parent or, if the old parent is gone for good, run here: tkcoord region leave"
+	}
+	t.failed.Add(1)
+	t.problem.Store(&problem)
+	t.peers.failed(to)
+	if g, ok := errors.AsType[*fsm.GenerationError](err); ok && g.Learns {
+		t.cfg.Log.Warn("the parent was recovered: starting over as a new holder", "generation", g.Current)
+		t.farewell(to, q)
+	} else if errors.Is(err, fsm.ErrSession) || errors.Is(err, ErrDisagree) {
+		t.cfg.Log.Warn("starting over as a new holder of the parent", "err", err)
+	}
+	if since := t.leader.failing; since != 0 && t.Now()-since >= patience && !t.warned {
+		t.warned = true
+		t.cfg.Log.Warn("the parent is away: this region lends what it holds, and then only reserves", "err", problem)
+	}
+	return t.leader.Failed(q, err)
+}
+
+// farewell tells a parent that was recovered what this region has given out, see fsm.Recover. The parent
+// refuses each of these exchanges, and counts it.
+func (t *tenure) farewell(to *peer, last *Question) {
+	if t.Commit(fsm.Unlink{Lost: fsm.LostAnchor}) != nil {
+		return
+	}
+	var asks []fsm.Ask
+	t.escrows(func(e *fsm.EscrowState) {
+		if a := e.Report(); e.Out > 0 && e.Granted > 0 {
+			a.Used = min(e.Out, e.Granted-e.Returned) // edges may spend it before they hear of this
+			asks = append(asks, a)
+		}
+	})
+	for len(asks) > 0 {
+		q, n := *last, 0
+		for bytes := 0; n < min(len(asks), fsm.MaxAsks) && bytes < maxBytes; n++ {
+			bytes += len(asks[n].Policy) + len(asks[n].Key) + askBytes
+		}
+		q.Asks, q.Uses, asks = asks[:n], nil, asks[n:]
+		if _, _, err := t.ask(to, &q); !errors.Is(err, fsm.ErrGeneration) {
+			t.cfg.Log.Warn("the parent was not told all that this region has used", "keys", n+len(asks), "err", err)
+			return
+		}
+	}
+}
+
+// escrows calls f for each escrow of the region, beside the log.
+func (t *tenure) escrows(f func(*fsm.EscrowState)) {
+	view := t.node.Replica().Freeze()
+	view.Escrows(func(e fsm.EscrowState) bool {
+		f(&e)
+		return t.ctx.Err() == nil
+	})
+}
+
+// adopt has the leader look at the credits that earlier leaders have left, so that it gives back those that
+// nobody asks for.
+func (t *tenure) adopt() {
+	var held []fsm.Draw
+	t.escrows(func(e *fsm.EscrowState) {
+		if e.Granted > e.Out && len(held) < maxBudgets {
+			held = append(held, fsm.Draw{Policy: e.Policy, Key: e.Key})
+		}
+	})
+	for some := range slices.Chunk(held, fsm.MaxAsks) {
+		if pause(t.ctx, retryPause) {
+			t.Drawn(t.Now(), some)
+		}
+	}
+}
+
+// mirror gets the policies of the root. It leaves out those that this version cannot read.
+func (t *tenure) mirror(to *peer) error {
+	ctx, cancel := context.WithTimeout(t.ctx, 10*time.Second)
+	defer cancel()
+	who, _ := t.who()
+	res, err := to.Policies(ctx, &tkcoordv1.RegionPoliciesRequest{Who: who})
+	if err == nil && res.ClusterId != who.ParentId {
+		err = escrow.ErrOtherOwner
+	}
+	var all []policy.Policy
+	for _, w := range res.GetPolicies() {
+		p, bad := api.PolicyFromWire(w)
+		if bad = cmp.Or(bad, p.Validate()); bad != nil {
+			t.cfg.Log.Error("this version cannot read a policy of the root, so it is unknown here: upgrade this region", "policy", w.GetName(), "err", bad)
+			continue
+		}
+		all = append(all, p)
+	}
+	if err == nil {
+		err = t.leader.Mirror(res.Version, all)
+	}
+	if t.leader.Prompt(); err != nil {
+		return fmt.Errorf("policies of %s: %w", to.address, err)
+	}
+	return nil
+}
+
+// watch has the region ask as soon as the parent has news. Nothing depends on it but speed.
+func (t *tenure) watch() {
+	for again := true; again; again = pause(t.ctx, 10*retryPause) {
+		who, _ := t.who()
+		to, ready := t.peers.pick()
+		if !ready || who.ParentId == "" {
+			continue
+		}
+		stream, err := to.Watch(t.ctx, &tkcoordv1.RegionWatchRequest{Who: who})
+		for err == nil {
+			var res *tkcoordv1.RegionWatchResponse
+			res, err = stream.Recv()
+			t.post(func() {
+				if res.GetNews().GetPolicyVersion() > t.leader.offered {
+					t.leader.Prompt()
+				}
+				for _, s := range res.GetNews().GetShares() {
+					t.leader.Pushed(s.Policy, s.Key)
+				}
+			})
+		}
+	}
+}
+
+// Query implements Log.
+func (t *tenure) Query(f func(*fsm.Machine)) { t.node.Replica().Query(f) }
+
+// Now implements Log.
+func (t *tenure) Now() clock.Millis { return t.node.ClusterTime() }
+
+// Commit implements Log.
+func (t *tenure) Commit(c fsm.Command) error {
+	applied, err := t.node.Propose(t.ctx, c)
+	if back, ok := c.(fsm.GiveBack); ok && err == nil {
+		t.returned.Add(uint64(len(back.Keeps)))
+	}
+	return cmp.Or(err, applied.Err)
+}
