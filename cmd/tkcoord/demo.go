@@ -91,6 +91,9 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 			err = errors.Join(err, e.Close())
 		}
 	}()
+	if len(c.regions) > 0 {
+		return d.runTour(ctx, out)
+	}
 	for i := range o.edges {
 		e, err := d.open(ctx, i)
 		if err != nil {
@@ -137,9 +140,7 @@ const demoPatience = 10 * time.Second
 func (d *demo) open(ctx context.Context, i int) (*edge.Edge, error) {
 	cfg := edge.DefaultConfig()
 	cfg.EdgeID = fmt.Sprintf("demo-%03d-%d", i, os.Getpid())
-	for _, m := range d.cluster.members {
-		cfg.Addresses = append(cfg.Addresses, m.addresses().GRPC)
-	}
+	cfg.Addresses = d.cluster.addresses()
 	cfg.Patience = demoPatience
 	cfg.Logger = slog.New(slog.DiscardHandler) // the view says it all
 	cfg.OnAdmit = func(_, key string, n int64, w escrow.Window, _ clock.Nanos) {

@@ -13,7 +13,6 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/policy"
@@ -31,6 +30,7 @@ type devOptions struct {
 	strict   bool
 	verbose  bool
 	doors    doorOptions
+	tree     devTree
 	demo     demoOptions
 }
 
@@ -48,10 +48,14 @@ logs on disk, gossip and HTTP. gRPC itself is plaintext here and listens on
 
 With --demo a fleet of edges sends traffic, and a live view shows what is
 admitted and denied. With --kill-leader the leader is killed again and again, and
-the view shows that no limit is exceeded and nobody is denied because of it.`,
+the view shows that no limit is exceeded and nobody is denied because of it.
+
+With --regions the cluster is the root of regions that share its limits. Their
+demo shows how escrow follows demand, and a region that is cut off and is back.`,
 		Example: `  tkcoord dev
   tkcoord dev --nodes 5 --data ./cluster --policies limits.yaml
-  tkcoord dev --demo --edges 20 --rate 5000 --kill-leader 5s`,
+  tkcoord dev --demo --edges 20 --rate 5000 --kill-leader 5s
+  tkcoord dev --regions us,eu,ap --round-trip 80ms --demo`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			advice, err := typedSecrets(cmd.LocalFlags())
 			if err != nil {
@@ -84,6 +88,7 @@ the view shows that no limit is exceeded and nobody is denied because of it.`,
 	registerStrict(f, "strict-policies", &o.strict)
 	f.BoolVar(&o.verbose, "verbose", false, "show the nodes' logs")
 	o.doors.register(f)
+	o.tree.register(f)
 	o.demo.register(f)
 	return cmd
 }
@@ -96,7 +101,7 @@ func (o *devOptions) validate() error {
 	if o.basePort != 0 && (o.basePort < 1024 || o.basePort > 65_000) {
 		errs = append(errs, fmt.Errorf("--base-port: got %d, want 0 or 1024 to 65000", o.basePort))
 	}
-	return errors.Join(append(errs, o.doors.validate(), o.demo.validate(o.nodes))...)
+	return errors.Join(append(errs, o.doors.validate(), o.tree.validate(), o.demo.validate(o.nodes))...)
 }
 
 // runDev runs the cluster until ctx ends.
@@ -110,17 +115,20 @@ func runDev(ctx context.Context, o *devOptions, stdout, stderr io.Writer) (err e
 	if o.verbose {
 		log = slog.New(slog.NewTextHandler(stderr, nil))
 	}
-	policies, err := devPolicies(o.policies, o.strict, stderr)
+	policies, err := o.firstPolicies(stderr)
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(stdout, "starting %s, data in %s\n", count(o.nodes, "node"), dir)
+	fmt.Fprintf(stdout, "starting %s, data in %s\n", count(o.nodes+len(o.tree.names), "node"), dir)
 	c, err := openDevCluster(ctx, o, dir, policies, log)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
-	if err := c.waitReady(ctx, 30*time.Second); err != nil {
+	if err = c.waitReady(ctx, devPatience); err == nil {
+		err = c.openRegions(ctx, o, dir, log)
+	}
+	if err != nil {
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -148,11 +156,15 @@ func devDirectory(dir string) (string, func() error, error) {
 	return dir, func() error { return os.RemoveAll(dir) }, err
 }
 
-func devPolicies(file string, strict bool, stderr io.Writer) ([]policy.Policy, error) {
-	if file != "" {
-		return readPolicies(file, strict, warnTo(stderr))
+func (o *devOptions) firstPolicies(stderr io.Writer) ([]policy.Policy, error) {
+	if o.policies != "" {
+		return readPolicies(o.policies, o.strict, warnTo(stderr))
 	}
-	f, err := policy.Parse("samples.throttlekit.yaml", samplePolicies)
+	samples := samplePolicies
+	if len(o.tree.names) > 0 {
+		samples = regionSamples
+	}
+	f, err := policy.Parse("samples.throttlekit.yaml", samples)
 	if err != nil {
 		return nil, fmt.Errorf("sample policies: %w", err)
 	}
@@ -162,15 +174,13 @@ func devPolicies(file string, strict bool, stderr io.Writer) ([]policy.Policy, e
 // introduce says what runs where and what to try next. With the samples it fits into
 // 24 lines of 80 columns.
 func (c *devCluster) introduce(w io.Writer, policies []policy.Policy) {
-	nodes, ready := &table{}, "ready "
+	nodes := &table{}
 	nodes.row("NODE", "GRPC", "RAFT (MTLS)", "GOSSIP", "HTTP")
-	for i, m := range c.members {
-		a := m.addresses()
-		nodes.row(m.id, a.GRPC, a.Raft, a.Gossip, a.HTTP)
-		if i > 0 {
-			ready += ","
+	for _, x := range append([]*devCluster{c}, c.regions...) {
+		for _, m := range x.members {
+			a := m.addresses()
+			nodes.row(m.id, a.GRPC, a.Raft, a.Gossip, a.HTTP)
 		}
-		ready += a.GRPC
 	}
 	_ = nodes.write(w) // as all that follows: a terminal that is gone ends the program by itself
 	list := &table{}
@@ -179,7 +189,11 @@ func (c *devCluster) introduce(w io.Writer, policies []policy.Policy) {
 		list.row(policies[i].Name, describePolicy(&policies[i]))
 	}
 	_ = list.write(w)
-	fmt.Fprintf(w, "try, in another terminal:\n%s%s; Ctrl-C stops it\n", suggestions(policies, programName(), c.members[0].addresses().GRPC), ready)
+	try := suggestions(policies, programName(), c.addresses()[0])
+	if len(c.regions) > 0 {
+		try = suggestions(policies, programName(), c.regions[0].addresses()[0]) + fmt.Sprintf("  %s regions --addr %s\n", programName(), c.addresses()[0])
+	}
+	fmt.Fprintf(w, "try, in another terminal:\n%sready %s; Ctrl-C stops it\n", try, strings.Join(c.addresses(), ","))
 }
 
 // programName returns how this program was called, for commands to copy.

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 
@@ -15,10 +16,13 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
 )
 
 // A devCluster is a cluster whose nodes run in this process.
 type devCluster struct {
+	devPlace
+	regions []*devCluster // of a root: all that are below it
 	members []*devMember
 	failed  chan error // the first node that ended by itself
 	running sync.WaitGroup
@@ -38,26 +42,45 @@ type devMember struct {
 
 const (
 	devClusterName  = "dev"
+	devPatience     = 30 * time.Second // for a start
 	devCertValidity = 365 * 24 * time.Hour
 )
 
 // openDevCluster starts all nodes and, if they are new, founds their cluster. close
 // stops them.
 func openDevCluster(ctx context.Context, o *devOptions, dir string, policies []policy.Policy, log *slog.Logger) (*devCluster, error) {
-	c := &devCluster{failed: make(chan error, 1)}
+	c, err := startDevCluster(ctx, o, devPlace{name: devClusterName, nodes: o.nodes}, dir, log)
+	if err != nil {
+		return nil, err
+	}
+	if err = c.found(ctx, policies); err != nil {
+		return nil, errors.Join(err, c.close())
+	}
+	return c, nil
+}
+
+// startDevCluster starts the nodes of one cluster.
+func startDevCluster(ctx context.Context, o *devOptions, place devPlace, dir string, log *slog.Logger) (*devCluster, error) {
+	c := &devCluster{devPlace: place, failed: make(chan error, 1)}
+	if c.parent != nil {
+		c.failed = c.parent.failed
+	}
 	tlsDir := filepath.Join(dir, "tls")
 	if err := transport.WriteCA(tlsDir, devCertValidity); err != nil && !errors.Is(err, os.ErrExist) {
 		return nil, fmt.Errorf("certificates: %w", err)
 	}
 	var join []string
-	for i := range o.nodes {
+	for i := range c.nodes {
 		id := fmt.Sprintf("n%d", i+1)
-		files, err := transport.IssueNode(transport.CertRequest{Dir: tlsDir, Cluster: devClusterName, Name: id, Validity: devCertValidity})
+		if c.parent != nil {
+			id = fmt.Sprintf("%.60s-%d", c.name, i+1)
+		}
+		files, err := transport.IssueNode(transport.CertRequest{Dir: tlsDir, Cluster: c.name, Name: id, Validity: devCertValidity})
 		if err != nil {
 			return nil, errors.Join(fmt.Errorf("certificate of %s: %w", id, err), c.close())
 		}
 		m := &devMember{id: id, parent: ctx}
-		m.cfg, err = devConfig(o, i, id, dir, files, log.With("node", id))
+		m.cfg, err = c.config(o, c.first+i, id, dir, files, log.With("node", id))
 		if err != nil {
 			return nil, errors.Join(err, c.close())
 		}
@@ -69,9 +92,6 @@ func openDevCluster(ctx context.Context, o *devOptions, dir string, policies []p
 		c.members = append(c.members, m)
 		join = append(join, m.addresses().Gossip)
 	}
-	if err := c.found(ctx, policies); err != nil {
-		return nil, errors.Join(err, c.close())
-	}
 	return c, nil
 }
 
@@ -79,17 +99,15 @@ func openDevCluster(ctx context.Context, o *devOptions, dir string, policies []p
 func (c *devCluster) found(ctx context.Context, policies []policy.Policy) error {
 	ctx, cancel := context.WithTimeout(ctx, foundingTime)
 	defer cancel()
-	f := transport.Founding{Settings: fsm.DefaultSettings(), Policies: policies}
-	for _, m := range c.members {
-		f.Nodes = append(f.Nodes, m.addresses().GRPC)
-	}
+	f := transport.Founding{Settings: fsm.DefaultSettings(), Policies: policies, Nodes: c.addresses()}
 	_, err := c.members[0].proc.node.Found(ctx, f)
 	return err
 }
 
-func devConfig(o *devOptions, i int, id, dir string, files transport.TLSFiles, log *slog.Logger) (processConfig, error) {
+// config returns the configuration of the node with the number i.
+func (p *devPlace) config(o *devOptions, i int, id, dir string, files transport.TLSFiles, log *slog.Logger) (processConfig, error) {
 	s := defaultServeOptions()
-	s.nodeID, s.cluster, s.region, s.data = id, devClusterName, "local", nodeDir(dir, id)
+	s.nodeID, s.cluster, s.region, s.data = id, p.name, "local", nodeDir(dir, id)
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
 	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http} {
 		if *at == "127.0.0.1:0" { // a node that is killed needs its port again
@@ -105,7 +123,10 @@ func devConfig(o *devOptions, i int, id, dir string, files transport.TLSFiles, l
 	if err != nil {
 		return c, err
 	}
-	c.node.TLS, err = files.OpenNode(transport.CertName(id, devClusterName), log)
+	if p.parent != nil {
+		c.parent.Addresses, c.parent.Options = p.parent.addresses(), append(c.parent.Options, grpc.WithContextDialer(p.link.Dial))
+	}
+	c.node.TLS, err = files.OpenNode(transport.CertName(id, p.name), log)
 	return c, err
 }
 
@@ -190,7 +211,7 @@ func (c *devCluster) waitReady(ctx context.Context, patience time.Duration) erro
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
 	for {
-		var waiting error
+		waiting := c.linked()
 		for _, m := range c.members {
 			if err := m.ready(); err != nil {
 				waiting = errors.Join(waiting, fmt.Errorf("node %s: %w", m.id, err))
@@ -213,6 +234,9 @@ func (c *devCluster) waitReady(ctx context.Context, patience time.Duration) erro
 // to hand anything over to.
 func (c *devCluster) close() error {
 	var errs []error
+	for _, r := range slices.Backward(c.regions) {
+		errs = append(errs, r.close())
+	}
 	for _, m := range c.members {
 		m.mu.Lock()
 		m.proc.Kill()

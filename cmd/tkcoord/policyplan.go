@@ -87,6 +87,8 @@ type plan struct {
 	Applied bool            `json:"applied"`
 	// NewVersion is that of the policies once the plan was applied, else 0.
 	NewVersion uint64 `json:"new_version"`
+
+	inherited map[string]bool // in a region: the policies of the root
 }
 
 // plan reads a file and compares it with the cluster.
@@ -95,9 +97,14 @@ func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, erro
 	if err != nil {
 		return nil, err
 	}
-	return newPlan(ctx, c, func(current []policy.Policy) []policy.Change {
+	p, err := newPlan(ctx, c, func(current []policy.Policy) []policy.Change {
 		return policy.Plan(current, wanted, flags.prune)
 	})
+	if err != nil {
+		return nil, err
+	}
+	p.noteRegions(ctx, c)
+	return p, p.spareInherited()
 }
 
 // newPlan asks for the policies in force and plans on them.
@@ -110,7 +117,11 @@ func newPlan(ctx context.Context, c *client, changes func(current []policy.Polic
 	if err != nil {
 		return nil, err
 	}
-	return &plan{Version: res.Version, Changes: slices.AppendSeq([]policy.Change{}, slices.Values(changes(current)))}, nil
+	p := &plan{Version: res.Version, Changes: slices.AppendSeq([]policy.Change{}, slices.Values(changes(current))), inherited: make(map[string]bool)}
+	for _, s := range res.Policies {
+		p.inherited[s.Policy.GetName()] = s.Inherited
+	}
+	return p, nil
 }
 
 // changes reports whether the plan changes anything.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/edge/tier"
+	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/monitor"
 	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sync/errgroup"
@@ -23,6 +24,7 @@ type process struct {
 	node     *transport.Node
 	server   *api.Server
 	tier     *tier.Tier
+	agent    *federation.Agent // nil without a parent
 	metrics  *metrics
 	otlp     *telemetry
 	tls      *transport.TLS // of the node; nil is plaintext
@@ -44,6 +46,7 @@ type processConfig struct {
 	doorTLS          *transport.TLS // secures gRPC; nil is plaintext
 	profiles         bool           // serve /debug/pprof/ over HTTP
 	otlp             otlpConfig
+	parent           federation.Config // without addresses at a root
 	doors            doorOptions
 	access           accessOptions
 	log              *slog.Logger
@@ -58,6 +61,7 @@ func openProcess(c processConfig) (_ *process, err error) {
 			for _, l := range opened {
 				err = errors.Join(err, ignoreClosed(l.Close()))
 			}
+			err = errors.Join(err, p.closeAgent())
 			if p.otlp != nil {
 				_ = p.otlp.Close() // nothing has been measured
 			}
@@ -106,11 +110,18 @@ func openProcess(c processConfig) (_ *process, err error) {
 	if err := c.access.configure(&doors, &c.doors, c.log); err != nil {
 		return nil, errors.Join(err, p.node.Close())
 	}
+	if len(c.parent.Addresses) > 0 {
+		if p.agent, err = federation.Open(p.node, c.parent); err != nil {
+			return nil, errors.Join(err, p.node.Close())
+		}
+		doors.Parent = p.agent
+	}
 	p.server = api.NewServer(doors, p.node)
 	if p.tier, err = openTier(p.node, p.server, c.node.Clocks, c.log); err != nil {
 		return nil, errors.Join(err, p.node.Close())
 	}
-	if err := errors.Join(watchNode(p.metrics.meter(), p.node), watchGuards(p.metrics.contractMeter(), p.node), watchHub(p.metrics.meter(), hub), watchCertificates(p.metrics.meter(), p.tls)); err != nil {
+	if err := errors.Join(watchNode(p.metrics.meter(), p.node), watchGuards(p.metrics.contractMeter(), p.node), watchHub(p.metrics.meter(), hub),
+		watchRegions(p.metrics.meter(), p.node), watchParent(p.metrics.meter(), p.node, p.agent), watchCertificates(p.metrics.meter(), p.tls)); err != nil {
 		return nil, errors.Join(err, p.node.Close())
 	}
 	return p, nil
@@ -215,7 +226,7 @@ func (p *process) Kill() { p.killed.Do(func() { close(p.kill) }) }
 func (p *process) Close() error {
 	p.tier.Abandon()
 	p.closeMetrics() // before the node: it reads it a last time
-	return errors.Join(p.node.Close(), ignoreClosed(p.grpc.Close()), ignoreClosed(p.http.Close()))
+	return errors.Join(p.node.Close(), p.closeAgent(), ignoreClosed(p.grpc.Close()), ignoreClosed(p.http.Close()))
 }
 
 func ignoreClosed(err error) error {

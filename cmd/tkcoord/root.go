@@ -48,7 +48,7 @@ func commands(a *cli) []*cobra.Command {
 		newEvalCommand(a),
 		newStatusCommand(a),
 		newTopCommand(a),
-		newMemberCommand(a),
+		newMemberCommand(a), newRegionsCommand(a), newRegionCommand(a),
 		newDigestCommand(a),
 		newRefusedCommand(a),
 		newLevelCommand(a),

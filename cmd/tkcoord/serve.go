@@ -34,6 +34,7 @@ type serveOptions struct {
 	profiles                      bool
 	doors                         doorOptions
 	access                        accessOptions
+	parent                        parentOptions
 	otlp                          string
 	tuning                        transport.NodeConfig
 	contract                      contractAddress
@@ -58,7 +59,7 @@ func defaultServeOptions() serveOptions {
 func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.nodeID, "node-id", o.nodeID, "`name` of this node, unique in the cluster and the same at every start")
 	f.StringVar(&o.cluster, "cluster", o.cluster, "`name` of the cluster; nodes of another one are refused")
-	f.StringVar(&o.region, "region", o.region, "`name` of the region")
+	f.StringVar(&o.region, "region", o.region, "`name` of the place where this node runs; it is only shown, see --parent")
 	f.StringVar(&o.data, "data", o.data, "`directory` of this node's log and snapshots")
 	f.StringVar(&o.grpc, "grpc", o.grpc, "`address` for edges, operators and forwarding")
 	f.StringVar(&o.raft, "raft", o.raft, "`address` for raft")
@@ -73,6 +74,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.BoolVar(&o.insecure, "insecure", false, "listen beyond this machine without TLS: anyone who reaches the ports is trusted")
 	o.doors.register(f)
 	o.access.register(f)
+	o.parent.register(f)
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see typedSecrets
 	_ = f.MarkHidden("gossip-key")                  // it is defined
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
@@ -123,7 +125,7 @@ func (o *serveOptions) validate() error {
 	_, err = newOTLPConfig(o.otlp, os.Getenv)
 	errs = append(errs, o.doors.validate(), err)
 	secure := o.tls != transport.TLSFiles{}
-	errs = append(errs, o.access.validate(secure))
+	errs = append(errs, o.access.validate(secure), o.validateParent())
 	if secure {
 		errs = append(errs, o.tls.ValidateNode(transport.CertName(o.nodeID, o.cluster)))
 	}
@@ -290,7 +292,8 @@ func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
 			c.doorTLS = c.node.TLS
 		}
 	}
-	return c, nil
+	c.parent, err = o.parent.config(o.tls, log)
+	return c, err
 }
 
 func newLogger(w io.Writer, level, format string) *slog.Logger {

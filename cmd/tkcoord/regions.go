@@ -1,0 +1,200 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+)
+
+func newRegionsCommand(a *cli) *cobra.Command {
+	watch := false
+	cmd := &cobra.Command{
+		Use:     "regions",
+		GroupID: groupCluster,
+		Short:   "Show the parent and the regions of a cluster, and what they hold",
+		Long: `Show the parent and the regions of a cluster, and what they hold.
+
+In a region: HELD is what it has of the root's budgets, and LENT what it has
+given out of that. OUTAGE is what it does while its parent is away. The anchor
+is the newest answer of the parent: credits end at most one lease after it.
+
+At a parent: HELD is what each region has in the current windows, USED what it
+last reported, and RESERVE what it owns of each key without asking.`,
+		Example: `  tkcoord regions
+  tkcoord regions --watch --addr eu-1:7700`,
+		Args: wantArgs(0, 0, ""),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			return a.showEachSecond(cmd.Context(), watch, func() (string, any, error) {
+				res, err := getRegions(cmd.Context(), c, &tkcoordv1.RegionsGetRequest{Holdings: true})
+				if err != nil {
+					return "", nil, err
+				}
+				return regionsText(res), newRegionsReport(res), nil
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
+	return cmd
+}
+
+func getRegions(ctx context.Context, c *client, req *tkcoordv1.RegionsGetRequest) (*tkcoordv1.RegionsGetResponse, error) {
+	return do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsGetResponse, error) {
+		return tkcoordv1.NewRegionsClient(conn).Get(ctx, req)
+	})
+}
+
+func regionsText(res *tkcoordv1.RegionsGetResponse) string {
+	var b strings.Builder
+	write := func(t *table, rows int) {
+		if rows > 0 {
+			b.WriteByte('\n')
+			_ = t.write(&b) // which does not fail
+		}
+	}
+	var escrows, regions, holdings table
+	if p := res.Parent; p == nil {
+		fmt.Fprintf(&b, "cluster %s is a root with %s\n", res.Cluster, count(len(res.Regions), "region"))
+	} else {
+		b.WriteString(parentText(res.Cluster, p))
+		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "LENT", "RESERVE", "REFUSED")
+		for _, e := range p.Escrows {
+			calls := "here"
+			if e.Forwarded {
+				calls = "root"
+			}
+			escrows.row(shortEdge(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused)
+		}
+		write(&escrows, len(p.Escrows))
+	}
+	regions.row("REGION", "STATE", "ROUND TRIP", "EXCHANGES", "REFUSED")
+	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED", "RESERVE")
+	rows := 0
+	for _, r := range res.Regions {
+		regions.row(r.Name, regionState(r), span(r.RoundTripMs), r.Exchanges, r.Refused)
+		for _, h := range r.Holdings {
+			reserve := fmt.Sprint(h.Reserve)
+			if rows++; h.Unacknowledged {
+				reserve += ", changing"
+			}
+			holdings.row(r.Name, shortEdge(h.Policy), h.Keys, h.Held, h.Used, reserve)
+		}
+	}
+	write(&regions, len(res.Regions))
+	write(&holdings, rows)
+	return b.String()
+}
+
+func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
+	state, anchor := "answers", "no anchor"
+	switch {
+	case p.ClusterId == "":
+		state = "has not accepted it yet"
+	case p.Removed:
+		state = "has removed it"
+	case p.Away:
+		state = "is away"
+	}
+	if p.AnchorAgeMs >= 0 {
+		anchor = "anchor " + span(p.AnchorAgeMs) + " old"
+	}
+	text := fold("", fmt.Sprintf("cluster %s is a region of %s", cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
+		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, span(p.RoundTripMs), anchor)
+	if p.Problem != "" {
+		text += fold("", "problem: "+p.Problem)
+	}
+	return text
+}
+
+// silentRegion is after how many ms a region counts as silent. It asks every two seconds.
+const silentRegion = 5000
+
+func regionState(r *tkcoordv1.RegionStatus) string {
+	switch {
+	case r.Removed:
+		return "removed"
+	case r.SilentMs < 0:
+		return "not heard yet"
+	case r.SilentMs > silentRegion:
+		return "silent for " + span(r.SilentMs/1000*1000)
+	}
+	return "ok"
+}
+
+// A regionsReport is the JSON form of regions.
+type regionsReport struct {
+	Cluster string         `json:"cluster"`
+	Parent  *parentReport  `json:"parent"`
+	Regions []regionReport `json:"regions"`
+}
+
+type parentReport struct {
+	Addresses   []string       `json:"addresses"`
+	ClusterID   string         `json:"cluster_id"`
+	RootID      string         `json:"root_id"`
+	RoundTripMs int64          `json:"round_trip_ms"`
+	AnchorAgeMs int64          `json:"anchor_age_ms"`
+	Away        bool           `json:"away"`
+	Removed     bool           `json:"removed"`
+	Problem     string         `json:"problem"`
+	Escrows     []escrowReport `json:"escrows"`
+}
+
+type escrowReport struct {
+	Policy    string `json:"policy"`
+	Forwarded bool   `json:"forwarded"`
+	Outage    string `json:"outage"`
+	Keys      int64  `json:"keys"`
+	Held      int64  `json:"held"`
+	Lent      int64  `json:"lent"`
+	Reserve   int64  `json:"reserve"`
+	Refused   int64  `json:"refused"`
+}
+
+type regionReport struct {
+	Name         string          `json:"name"`
+	ClusterID    string          `json:"cluster_id"`
+	Removed      bool            `json:"removed"`
+	OwnAuthority bool            `json:"own_authority"`
+	SilentMs     int64           `json:"silent_ms"`
+	RoundTripMs  int64           `json:"round_trip_ms"`
+	Exchanges    uint64          `json:"exchanges"`
+	Refused      uint64          `json:"refused"`
+	Holdings     []holdingReport `json:"holdings"`
+}
+
+type holdingReport struct {
+	Policy         string `json:"policy"`
+	Keys           int64  `json:"keys"`
+	Held           int64  `json:"held"`
+	Used           int64  `json:"used"`
+	Reserve        int64  `json:"reserve"`
+	Unacknowledged bool   `json:"unacknowledged"`
+}
+
+func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
+	all := regionsReport{Cluster: res.Cluster, Regions: []regionReport{}}
+	if p := res.Parent; p != nil {
+		all.Parent = &parentReport{append([]string{}, p.Addresses...), p.ClusterId, p.RootId, p.RoundTripMs, p.AnchorAgeMs, p.Away, p.Removed, p.Problem, []escrowReport{}}
+		for _, e := range p.Escrows {
+			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused})
+		}
+	}
+	for _, r := range res.Regions {
+		x := regionReport{r.Name, r.ClusterId, r.Removed, r.OwnAuthority, r.SilentMs, r.RoundTripMs, r.Exchanges, r.Refused, []holdingReport{}}
+		for _, h := range r.Holdings {
+			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used, h.Reserve, h.Unacknowledged})
+		}
+		all.Regions = append(all.Regions, x)
+	}
+	return all
+}

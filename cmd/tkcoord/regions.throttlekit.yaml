@@ -1,0 +1,11 @@
+# Sample policies of `tkcoord dev --regions`, see docs/regions.md. Each limit is one for all
+# regions together.
+version: 2
+limiters:
+  # Regions decide by themselves. One that is cut off still has a tenth.
+  api:     { strategy: fixedWindow, limit: 1000, period: 5s, federated: { reserve: 0.1 } }
+  # The root decides each check.
+  login:   { strategy: gcra, limit: 5, period: 1m }
+  tokens:  { fleetBudget: { budget: 100000, windowMs: 3600000 } }
+  tenants: { federatedFairEscrow: { limit: 1000, windowMs: 10000 } }
+  db:      { concurrency: { minLimit: 20, maxLimit: 20 } }
