@@ -101,7 +101,9 @@ func (c *configuration) shares(r *transport.Replica) (all []monitor.Stat) {
 	if !c.fair {
 		return nil
 	}
-	shares := r.Freeze().AllShares(statTenants)
+	view := r.Freeze()
+	defer r.Release(view)
+	shares := view.AllShares(statTenants)
 	for _, s := range shares[:min(len(shares), statPolicies)] {
 		v := monitor.Shares{
 			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit), Pool: int64(max(0, s.Limit-s.Used)),

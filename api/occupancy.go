@@ -15,7 +15,9 @@ func (a *Admin) GetOccupancy(ctx context.Context, req *tkcoordv1.GetOccupancyReq
 		if err := a.node.ReadBarrier(ctx); err != nil {
 			return nil, err
 		}
-		return OccupancyOf(a.node.Replica().Freeze(), req)
+		view := a.node.Replica().Freeze()
+		defer a.node.Replica().Release(view)
+		return OccupancyOf(view, req)
 	})
 }
 

@@ -19,7 +19,9 @@ func (a *Admin) GetShares(ctx context.Context, req *tkcoordv1.GetSharesRequest) 
 		if err := a.node.ReadBarrier(ctx); err != nil {
 			return nil, err
 		}
-		return SharesOf(a.node.Replica().Freeze(), req)
+		view := a.node.Replica().Freeze()
+		defer a.node.Replica().Release(view)
+		return SharesOf(view, req)
 	})
 }
 

@@ -24,6 +24,7 @@ func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 	if err != nil {
 		return toStatus(err, leaderAddress(a.node), a.log)
 	}
+	defer b.Release()
 	out := bufio.NewWriterSize(pieces{stream}, snapshotPiece)
 	n, err := b.WriteTo(out)
 	if err == nil {

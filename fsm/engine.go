@@ -15,6 +15,7 @@ import (
 type engine interface {
 	open(*state)    // makes the table
 	freeze(*state)  // puts a frozen view in the place of the table
+	release(*state) // ends that view
 	len(*state) int // records
 	look(*state)    // some may end sooner than they did, see table.look
 	writeAll(*state, *recordWriter)
@@ -105,6 +106,8 @@ func (e *records[V]) of(s *state) *table[V] { return *e.table(s) }
 
 func (e *records[V]) open(s *state)   { *e.table(s) = newTable(e.shards, e.part) }
 func (e *records[V]) freeze(s *state) { *e.table(s) = e.of(s).freeze() }
+
+func (e *records[V]) release(s *state) { e.of(s).release() }
 
 func (e *records[V]) len(s *state) int { return e.of(s).len }
 func (e *records[V]) look(s *state)    { e.of(s).look() }

@@ -3,6 +3,7 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -102,6 +103,11 @@ var exchangeCommand = command{
 }
 
 func (x *Exchange) append(b []byte) []byte {
+	size := 64 + len(x.EdgeID) // about; to grow step by step would leave three times as much garbage
+	for i := range x.Asks {
+		size += 20 + len(x.Asks[i].Policy) + len(x.Asks[i].Key)
+	}
+	b = slices.Grow(b, size)
 	b = appendString(b, x.EdgeID)
 	b = binary.LittleEndian.AppendUint64(b, x.Incarnation)
 	b = binary.AppendUvarint(b, uint64(x.Session))

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"encoding/binary"
 	"runtime"
 	"testing"
 )
@@ -68,4 +69,47 @@ func BenchmarkMemory(b *testing.B) {
 		b.ReportMetric(float64(heap)/budgets, "bytes/budget")
 		runtime.KeepAlive(m)
 	}
+}
+
+// Writes beside a view use the pages of the view before, and writes after it copy nothing.
+func TestFreezesMakeLittleGarbage(t *testing.T) {
+	const values = 1 << 15
+	tab, key := newTable[budget](128, nil), make([]byte, 4)
+	write := func(every uint32) {
+		for i := uint32(0); i < values; i += every {
+			binary.BigEndian.PutUint32(key, i)
+			tab.put(key, &budget{})
+		}
+	}
+	write(1)
+	got := testing.AllocsPerRun(5, func() {
+		view := tab.freeze()
+		write(16)
+		view.release()
+		write(1)
+	})
+	if most := len(tab.shards) + 10; int(got) > most {
+		t.Errorf("%v allocations, want at most %d: a list of pages for each shard", got, most)
+	}
+}
+
+// Keys that come and go leave nothing in the text of their shard.
+func TestKeyTextIsBounded(t *testing.T) {
+	tab := newTable[budget](1, nil)
+	for i := range uint64(10_000) {
+		tab.put(binary.BigEndian.AppendUint64(nil, i+10), &budget{})
+		tab.drop(binary.BigEndian.AppendUint64(nil, i))
+	}
+	if n := tab.shards[0].room.Cap(); n > 3*80 {
+		t.Errorf("%d bytes for keys of 80", n)
+	}
+}
+
+// BenchmarkCollect: one iteration is a cycle of the garbage collector beside a million budgets.
+func BenchmarkCollect(b *testing.B) {
+	m := fill(b, 1_000_000)
+	for b.Loop() {
+		runtime.GC()
+	}
+	runtime.KeepAlive(m)
 }

@@ -13,12 +13,15 @@ import (
 //
 // Invariant: each slot is in the index exactly once, on the way from its home,
 // tag mod len(index), to the next empty place.
-type shard[V any] struct { // 64 bytes, a line of the processor's caches
-	freezes uint32       // table.freezes when pages and index were last copied
-	len     uint32       // slots in use, the first ones
+type shard[V any] struct {
+	len    uint32     // slots in use, the first ones
+	listed epoch      // when the list of pages was last copied
+	pages  []*page[V] // slot n is in page n/pageSlots
+	index  []place    // a power of two of them, or none
+	keyText
 	quiet   clock.Millis // no value ends before then; 0 if not known
-	pages   []*page[V]   // slot n is in page n/pageSlots
-	index   []place      // a power of two of them, or none
+	indexed epoch        // when the index was last copied
+	removed bool         // some key in the text was
 }
 
 // pageSlots is a compromise. A first write after a freeze copies a page, 1.2 KB of
@@ -27,19 +30,17 @@ type shard[V any] struct { // 64 bytes, a line of the processor's caches
 const pageSlots = 8
 
 type page[V any] struct {
-	slots   [pageSlots]slot[V]
-	freezes uint32 // table.freezes when the page was last copied
+	slots  [pageSlots]slot[V]
+	copied epoch
 }
 
 // A slot of a budget takes three lines of the processor's caches. The key is in the first
 // and the tag in the last, so that touchSlot reads both ends.
 type slot[V any] struct {
-	key   string
-	value V
-	tag   uint32 // of key
-	// freezes is table.freezes when the slot was last copied. No frozen view has
-	// what was written since then.
-	freezes uint32
+	key    keySpan
+	value  V
+	tag    uint32 // of key
+	copied epoch  // with all that the value points to
 }
 
 // A place of the index has the tag of a key, which is a hash of it, and one more
@@ -54,6 +55,9 @@ func (p place) slot() int   { return int(uint32(p)) - 1 }
 // slot returns slot n for reading.
 func (s *shard[V]) slot(n int) *slot[V] { return &s.pages[uint(n)/pageSlots].slots[uint(n)%pageSlots] }
 
+// key returns that of slot n.
+func (s *shard[V]) key(n int) string { return s.textOf(s.slot(n).key) }
+
 // find returns the number of key's slot, or -1.
 func (s *shard[V]) find(key []byte, tag uint32) int {
 	if len(s.index) == 0 {
@@ -61,7 +65,7 @@ func (s *shard[V]) find(key []byte, tag uint32) int {
 	}
 	mask := uint32(len(s.index) - 1)
 	for i := tag & mask; s.index[i] != 0; i = (i + 1) & mask {
-		if p := s.index[i]; p.tag() == tag && s.slot(p.slot()).key == string(key) {
+		if p := s.index[i]; p.tag() == tag && s.key(p.slot()) == string(key) {
 			return p.slot()
 		}
 	}
@@ -76,48 +80,58 @@ func (s *shard[V]) first(tag uint32) place {
 	return s.index[tag&uint32(len(s.index)-1)]
 }
 
-// thaw copies the index and the list of pages if a frozen view shares them, but
-// not the pages. Call it before own, add and remove.
-func (s *shard[V]) thaw(freezes uint32) {
-	if s.freezes != freezes {
-		s.freezes, s.pages, s.index = freezes, slices.Clone(s.pages), slices.Clone(s.index)
+// ownList copies the list of pages if a view may share it.
+func (s *shard[V]) ownList(c *copier[V]) {
+	if s.listed < c.shared {
+		s.listed, s.pages = c.shared, slices.Clone(s.pages)
+	}
+}
+
+// ownIndex does that with the index. Only new and removed keys change it.
+func (s *shard[V]) ownIndex(c *copier[V]) {
+	if s.indexed < c.shared {
+		s.indexed, s.index = c.shared, slices.Clone(s.index)
 	}
 }
 
 // write returns slot n for writing, although the value may still share something with its
-// original. It copies the page if a frozen view shares it.
-func (s *shard[V]) write(n int) *slot[V] {
+// original. It copies the page if a view may share it.
+func (s *shard[V]) write(n int, c *copier[V]) *slot[V] {
 	p := s.pages[n/pageSlots]
-	if p.freezes != s.freezes {
-		c := *p
-		c.freezes = s.freezes
-		p, s.pages[n/pageSlots] = &c, &c
+	if p.copied < c.shared {
+		s.ownList(c)
+		p = c.copy(p)
+		s.pages[n/pageSlots] = p
 	}
 	return &p.slots[n%pageSlots]
 }
 
-// own returns slot n for writing. part copies what a copied value still shares with its
-// original. It is nil if that is nothing, or if the value will be replaced.
-func (s *shard[V]) own(n int, part func(*V)) *slot[V] {
-	if w := s.slot(n); w.freezes == s.freezes {
+// own returns slot n for writing, with a value that shares nothing.
+func (s *shard[V]) own(n int, c *copier[V]) *slot[V] {
+	if w := s.slot(n); w.copied >= c.shared {
 		return w
 	}
-	w := s.write(n)
-	w.freezes = s.freezes
-	if part != nil {
-		part(&w.value)
+	w := s.write(n, c)
+	w.copied = c.shared
+	if c.part != nil {
+		c.part(&w.value)
 	}
 	return w
 }
 
 // add makes an empty slot for a key that has none and returns it.
-func (s *shard[V]) add(key string, tag uint32) *slot[V] {
+func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
+	s.ownIndex(c)
 	n := int(s.len)
 	if n == pageSlots*len(s.pages) {
-		s.pages = append(s.pages, &page[V]{freezes: s.freezes})
+		s.ownList(c)
+		s.pages = append(s.pages, &page[V]{copied: c.shared})
 	}
-	w := s.write(n)
-	*w = slot[V]{key: key, tag: tag, freezes: s.freezes}
+	if !s.fits(key) {
+		s.pack(len(key), c)
+	}
+	w := s.write(n, c)
+	*w = slot[V]{key: s.keep(key), tag: tag, copied: c.shared}
 	s.len++
 	if 4*int(s.len) > 3*len(s.index) {
 		s.reindex(max(8, 2*len(s.index)))
@@ -155,16 +169,36 @@ func (s *shard[V]) where(tag uint32, n int) uint32 {
 }
 
 // remove deletes slot n. The last slot takes its number.
-func (s *shard[V]) remove(n int, part func(*V)) {
+func (s *shard[V]) remove(n int, c *copier[V]) {
+	s.ownIndex(c)
 	s.unlink(s.where(s.slot(n).tag, n))
 	s.len--
+	s.removed = true
 	end := int(s.len)
-	last := s.own(end, part)
+	last := s.write(end, c)
 	if n < end {
 		s.index[s.where(last.tag, end)] = placeOf(last.tag, n)
-		*s.own(n, nil) = *last
+		*s.write(n, c) = *last // with its epoch: what it shares is copied when it is written to
 	}
-	*last = slot[V]{freezes: s.freezes} // so that the garbage collector can free what it points to
+	*last = slot[V]{} // so that the garbage collector can free what it points to
+}
+
+// pack moves the keys to a new text with room for more bytes, and leaves out those that were removed.
+func (s *shard[V]) pack(more int, c *copier[V]) {
+	old := s.keyText
+	if !s.removed {
+		s.keyText = newKeyText(len(old.text) + more)
+		s.keepString(old.text)
+		return
+	}
+	for n := range int(s.len) {
+		more += s.slot(n).key.len()
+	}
+	s.keyText, s.removed = newKeyText(more), false
+	for n := range int(s.len) {
+		w := s.write(n, c)
+		w.key = s.keepString(old.textOf(w.key))
+	}
 }
 
 // unlink empties place i and moves up those behind it that were pushed there.
@@ -180,7 +214,7 @@ func (s *shard[V]) unlink(i uint32) {
 }
 
 // shrink gives memory back when most of it is unused.
-func (s *shard[V]) shrink() {
+func (s *shard[V]) shrink(c *copier[V]) {
 	if room := pageSlots * len(s.pages); room <= 16 || 4*int(s.len) > room {
 		return
 	}
@@ -190,4 +224,5 @@ func (s *shard[V]) shrink() {
 		size *= 2
 	}
 	s.reindex(size)
+	s.pack(0, c)
 }

@@ -14,22 +14,22 @@ import (
 // one of its shards, and each shard has pages of a few values. A frozen view shares
 // all pages with the table, and the first write to a shared page copies it. So a
 // frozen view can be read by another goroutine while the table goes on, and the cost
-// of a freeze is spread over the writes that follow it.
+// of a freeze is spread over the writes that follow it, until the view is released.
 //
 // Not safe for concurrent use, except that another goroutine may read a frozen
 // view.
 type table[V any] struct {
-	shards  []shard[V]
-	freezes uint32 // how often it was frozen; what was written before the last freeze is shared
-	len     int
-	read    uint32 // sum of what dropFrom reads ahead; without a use the compiler would drop the reads
-	seed    maphash.Seed
-	part    func(*V) // copies what a copied value still shares with its original; nil if that is nothing
+	shards []shard[V]
+	len    int
+	read   uint32 // sum of what dropFrom reads ahead; without a use the compiler would drop the reads
+	seed   maphash.Seed
+	copies copier[V]
+	origin *table[V] // of a frozen view that shares something
 }
 
 // newTable returns an empty table. The number of shards must be a power of two.
 func newTable[V any](shards int, part func(*V)) *table[V] {
-	return &table[V]{shards: make([]shard[V], shards), seed: maphash.MakeSeed(), part: part}
+	return &table[V]{shards: make([]shard[V], shards), seed: maphash.MakeSeed(), copies: copier[V]{part: part}}
 }
 
 // A spot is the place of a key.
@@ -53,7 +53,8 @@ func (t *table[V]) touchIndex(at spot) uint32 { return t.shards[at.shard].first(
 func (t *table[V]) touchSlot(at spot) uint32 {
 	s := &t.shards[at.shard]
 	if p := s.first(at.tag); p != 0 {
-		return s.slot(p.slot()).tag + uint32(s.slot(p.slot()).key[0])
+		w := s.slot(p.slot())
+		return w.tag + uint32(s.text[w.key.start()])
 	}
 	return 0
 }
@@ -79,10 +80,10 @@ func (t *table[V]) editAt(at spot, key []byte) *V {
 	if n < 0 {
 		return nil
 	}
-	if w := s.slot(n); w.freezes == t.freezes {
+	if w := s.slot(n); w.copied >= t.copies.shared {
 		return &w.value
 	}
-	return &t.own(at.shard).own(n, t.part).value
+	return &s.own(n, &t.copies).value
 }
 
 // put adds a value, or replaces the one present, and returns it for writing.
@@ -91,15 +92,16 @@ func (t *table[V]) put(key []byte, v *V) *V { return t.putAt(t.spotOf(key), key,
 // putAt is put for a key whose spot is known, and a value that ends at an instant. That may
 // be too early, or 0 if it is not known: then the next dropEnded looks at the shard.
 func (t *table[V]) putAt(at spot, key []byte, v *V, end clock.Millis) *V {
-	s := t.own(at.shard)
+	s := &t.shards[at.shard]
 	if s.len == 0 || end < s.quiet {
 		s.quiet = end
 	}
 	var w *slot[V]
 	if n := s.find(key, at.tag); n >= 0 {
-		w = s.own(n, nil)
+		w = s.write(n, &t.copies)
+		w.copied = t.copies.shared
 	} else {
-		w = s.add(string(key), at.tag)
+		w = s.add(key, at.tag, &t.copies)
 		t.len++
 	}
 	w.value = *v
@@ -110,9 +112,9 @@ func (t *table[V]) putAt(at spot, key []byte, v *V, end clock.Millis) *V {
 func (t *table[V]) drop(key []byte) {
 	at := t.spotOf(key)
 	if n := t.shards[at.shard].find(key, at.tag); n >= 0 {
-		s := t.own(at.shard)
-		s.remove(n, t.part)
-		s.shrink()
+		s := &t.shards[at.shard]
+		s.remove(n, &t.copies)
+		s.shrink(&t.copies)
 		t.len--
 	}
 }
@@ -124,17 +126,17 @@ func (t *table[V]) dropFrom(i int, ended func(*V) bool, gone func(*V)) int {
 	s := &t.shards[i]
 	before := int(s.len)
 	for n := range before { // reads directly after each other overlap, see gather
-		t.read += uint32(len(s.slot(n).key)) // beside it is what says when a value ends
+		t.read += uint32(s.slot(n).key) // beside it is what says when a value ends
 	}
 	for n := before - 1; n >= 0; n-- { // from the end: the last slot takes the place of one that is removed
 		if v := &s.slot(n).value; ended(v) {
 			gone(v)
-			t.own(i).remove(n, t.part)
+			s.remove(n, &t.copies)
 			t.len--
 		}
 	}
 	if int(s.len) < before {
-		s.shrink()
+		s.shrink(&t.copies)
 	}
 	return before
 }
@@ -195,9 +197,9 @@ func (t *table[V]) editAll(f func(*V)) {
 
 // editShard is editAll for shard i.
 func (t *table[V]) editShard(i int, f func(*V)) {
-	s := t.own(i)
+	s := &t.shards[i]
 	for n := range int(s.len) {
-		f(&s.own(n, t.part).value)
+		f(&s.own(n, &t.copies).value)
 	}
 }
 
@@ -212,23 +214,23 @@ func (t *table[V]) any(i int, f func(*V) bool) bool {
 	return false
 }
 
-// own returns shard i for writing.
-func (t *table[V]) own(i int) *shard[V] {
-	s := &t.shards[i]
-	s.thaw(t.freezes)
-	return s
-}
-
 // freeze returns a view of the table as it is now. Its cost depends on the
 // number of shards, which is fixed, and not on what they hold.
 func (t *table[V]) freeze() *table[V] {
 	if t.len == 0 {
-		return newTable(1, t.part)
+		t.copies.spare = nil
+		return newTable[V](1, nil)
 	}
-	f := *t
-	f.shards = slices.Clone(t.shards)
-	t.freezes++
-	return &f
+	t.copies.open(t.len)
+	return &table[V]{shards: slices.Clone(t.shards), len: t.len, seed: t.seed, origin: t}
+}
+
+// release ends a frozen view. That is a write to its origin.
+func (t *table[V]) release() {
+	if t.origin != nil {
+		t.origin.copies.close()
+	}
+	t.origin, t.shards = nil, nil
 }
 
 // sorted yields all keys and values in an order that depends on the keys alone:
@@ -243,7 +245,7 @@ func (t *table[V]) sorted() iter.Seq2[string, *V] {
 			s := &t.shards[i]
 			order = order[:0]
 			for n := range int(s.len) {
-				order = append(order, keyedSlot{s.slot(n).key, n})
+				order = append(order, keyedSlot{s.key(n), n})
 			}
 			sortByKey(order)
 			for _, e := range order {

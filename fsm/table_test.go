@@ -27,7 +27,7 @@ func (t *table[V]) check() error {
 			return fmt.Errorf("shard %d has %d values, %d of %d places are used", i, s.len, used, len(s.index))
 		}
 		for n := range int(s.len) {
-			key := []byte(s.slot(n).key)
+			key := []byte(s.key(n))
 			if at := t.spotOf(key); at.shard != i || at.tag != s.slot(n).tag || s.find(key, at.tag) != n {
 				return fmt.Errorf("%q in slot %d of shard %d is not found", key, n, i)
 			}
@@ -164,6 +164,16 @@ func TestTable(t *testing.T) {
 				frozen = append(frozen, p)
 				go func() { p.read <- p.check() }()
 			},
+			"release": func(t *rapid.T) {
+				for range rapid.IntRange(0, len(frozen)).Draw(t, "views") {
+					i := rapid.IntRange(0, len(frozen)-1).Draw(t, "view")
+					if err := errors.Join(<-frozen[i].read, frozen[i].check()); err != nil {
+						t.Fatal(err)
+					}
+					frozen[i].table.release()
+					frozen = slices.Delete(frozen, i, i+1)
+				}
+			},
 			"": func(t *rapid.T) {
 				if err := tab.check(); err != nil {
 					t.Fatal(err)
@@ -190,29 +200,30 @@ func TestTable(t *testing.T) {
 func TestShardProbes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var s shard[int]
+		c := new(copier[int])
 		tags := map[string]uint32{}
 		t.Repeat(map[string]func(*rapid.T){
 			"add": func(t *rapid.T) {
 				k := fmt.Sprint(rapid.IntRange(0, 40).Draw(t, "key"))
 				if _, known := tags[k]; !known {
 					tags[k] = uint32(rapid.SampledFrom([]int{0, 1, 2, 6, 7, 8, 1<<32 - 1}).Draw(t, "tag"))
-					s.add(k, tags[k])
+					s.add([]byte(k), tags[k], c)
 				}
 			},
 			"remove": func(t *rapid.T) {
 				if keys := slices.Sorted(maps.Keys(tags)); len(keys) > 0 {
 					k := rapid.SampledFrom(keys).Draw(t, "key")
-					s.remove(s.find([]byte(k), tags[k]), nil)
+					s.remove(s.find([]byte(k), tags[k]), c)
 					delete(tags, k)
 				}
 			},
-			"shrink": func(*rapid.T) { s.shrink() },
+			"shrink": func(*rapid.T) { s.shrink(c) },
 			"": func(t *rapid.T) {
 				if int(s.len) != len(tags) {
 					t.Fatalf("%d slots, want %d", s.len, len(tags))
 				}
 				for k, tag := range tags {
-					if n := s.find([]byte(k), tag); n < 0 || s.slot(n).key != k {
+					if n := s.find([]byte(k), tag); n < 0 || s.key(n) != k {
 						t.Fatalf("%q with tag %d is in slot %d", k, tag, n)
 					}
 				}

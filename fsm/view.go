@@ -28,6 +28,18 @@ func (m *Machine) Freeze() *View {
 	return v
 }
 
+// Release ends the view: it must not be read any more. The machine copies what it writes to until all
+// of its views are released. Like Freeze, it must not run beside another call of the machine. A second call does nothing.
+func (v *View) Release() {
+	if v.policies == nil {
+		return
+	}
+	for _, t := range tables {
+		t.release(&v.state)
+	}
+	v.policies, v.edges, v.kept = nil, nil, kept{} // who reads on panics, and does not see an empty state
+}
+
 // Index returns the index of the last entry in the view.
 func (v *View) Index() uint64 { return v.index }
 

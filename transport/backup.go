@@ -70,8 +70,11 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 		Level: view.Level(), Index: view.Index(), Clock: view.Now(), Wall: n.cfg.Clocks.Wall(), Node: n.cfg.ID,
 	}
 	h.Members = backupMembers(n.members.configuration())
-	return &Backup{h, persister{view, n.log}}, nil
+	return &Backup{h, persister{view, n.log, n.replica}}, nil
 }
+
+// Release ends the backup, written or not. Until then the node copies what it writes to.
+func (b *Backup) Release() { b.view.Release() }
 
 // NoteSaved notes for Status that somebody was sent a whole backup now.
 func (n *Node) NoteSaved() { n.saved.Store(int64(n.cfg.Clocks.Wall())) }

@@ -75,7 +75,7 @@ func (r *Remains) write(self raft.Server, term uint64) error {
 	if err != nil {
 		return fmt.Errorf("write the new state: %w", err)
 	}
-	if err := (&persister{r.Machine.Freeze(), r.log}).Persist(sink); err != nil {
+	if err := (&persister{view: r.Machine.Freeze(), log: r.log}).Persist(sink); err != nil {
 		return err
 	}
 	return leaveToOwner(r.dir)

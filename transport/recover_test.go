@@ -235,7 +235,7 @@ func TestDamagedBackup(t *testing.T) {
 		t.Fatal(err)
 	}
 	var out bytes.Buffer
-	b := &Backup{BackupHead{Version: backupVersion, ClusterID: "c"}, persister{m.Freeze(), quiet}}
+	b := &Backup{BackupHead{Version: backupVersion, ClusterID: "c"}, persister{view: m.Freeze(), log: quiet}}
 	if _, err := b.WriteTo(&out); err != nil {
 		t.Fatal(err)
 	}

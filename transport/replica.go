@@ -180,6 +180,7 @@ func (r *Replica) startDigest() {
 		d := StateDigest{view.Index(), view.Digest()}
 		r.mu.Lock()
 		defer r.mu.Unlock()
+		view.Release()
 		r.digests = append(r.digests, d)
 		if len(r.digests) > keptDigests {
 			r.digests = slices.Delete(r.digests, 0, 1)
@@ -238,11 +239,18 @@ func (r *Replica) Query(f func(*fsm.Machine)) {
 	f(r.machine)
 }
 
-// Freeze returns a view of the state as it is now, in constant time.
+// Freeze returns a view of the state as it is now, in constant time. Call Release when it is read.
 func (r *Replica) Freeze() *fsm.View {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.freeze()
+}
+
+// Release ends a view, see fsm.View.Release.
+func (r *Replica) Release(v *fsm.View) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	v.Release()
 }
 
 // freeze returns a view that is written and hashed at leisure. mu is held.
@@ -271,7 +279,7 @@ func (r *Replica) pause() {
 // Snapshot implements raft.FSM. Raft calls it between two entries; Persist then
 // runs beside Apply.
 func (r *Replica) Snapshot() (raft.FSMSnapshot, error) {
-	return &persister{view: r.Freeze(), log: r.log}, nil
+	return &persister{view: r.Freeze(), log: r.log, of: r}, nil
 }
 
 // Restore implements raft.FSM. It replaces the state only if the whole snapshot
@@ -332,6 +340,7 @@ func (r *Replica) Clock() (now clock.Millis) {
 type persister struct {
 	view *fsm.View
 	log  *slog.Logger
+	of   *Replica // nil if the view is not to be released
 }
 
 // Persist implements raft.FSMSnapshot.
@@ -347,9 +356,13 @@ func (p *persister) Persist(sink raft.SnapshotSink) error {
 	return nil
 }
 
+// compressAtOnce is the window of zstd in bytes, and so its block. Records resemble their neighbours, so a larger one
+// gains little. It takes megabytes of memory, and the processor for a millisecond at a time.
+const compressAtOnce = 16 << 10
+
 // stream returns the size before compression.
 func (p *persister) stream(w io.Writer) (int64, error) {
-	z, err := zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1))
+	z, err := zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1), zstd.WithWindowSize(compressAtOnce))
 	if err != nil {
 		return 0, err
 	}
@@ -358,4 +371,4 @@ func (p *persister) stream(w io.Writer) (int64, error) {
 }
 
 // Release implements raft.FSMSnapshot.
-func (p *persister) Release() {}
+func (p *persister) Release() { p.of.Release(p.view) }

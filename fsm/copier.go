@@ -1,0 +1,52 @@
+package fsm
+
+// An epoch is the number of a freeze of a table. Pages and slots have that of the newest view at the time when they were
+// made or copied. That view, and older ones, do not have them.
+type epoch uint32
+
+// A copier copies the pages of one table that views may share. When all views are released it stops, and keeps the
+// originals as memory for the next copies. So a freeze gives the garbage collector no reason to run.
+type copier[V any] struct {
+	shared  epoch // what has a lower one must be copied; 0 while there is no view
+	freezes epoch
+	views   int      // that are not released
+	part    func(*V) // copies what a copied value still shares with its original; nil if that is nothing
+
+	retired []*page[V] // only views have them
+	spare   []*page[V] // nobody has them
+	most    int        // of both together; others are left to the garbage collector
+}
+
+// open notes a new view of so many values. Up to half of their pages are kept.
+func (c *copier[V]) open(values int) {
+	c.freezes++
+	c.views++
+	c.shared, c.most = c.freezes, values/pageSlots/2
+	if len(c.spare) > c.most {
+		clear(c.spare[c.most:])
+		c.spare = c.spare[:c.most]
+	}
+}
+
+// close notes that a view is not read any more.
+func (c *copier[V]) close() {
+	if c.views--; c.views == 0 {
+		c.shared, c.spare = 0, append(c.spare, c.retired...)
+		clear(c.retired)
+		c.retired = c.retired[:0]
+	}
+}
+
+// copy returns the page that takes the place of p in the table.
+func (c *copier[V]) copy(p *page[V]) (own *page[V]) {
+	if last := len(c.spare) - 1; last >= 0 {
+		own, c.spare[last], c.spare = c.spare[last], nil, c.spare[:last]
+	} else {
+		own = new(page[V])
+	}
+	if len(c.retired)+len(c.spare) < c.most {
+		c.retired = append(c.retired, p)
+	}
+	own.slots, own.copied = p.slots, c.shared
+	return own
+}
