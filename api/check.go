@@ -36,7 +36,7 @@ type localTier interface {
 // Check spends a cost on a key, or denies that and spends nothing.
 func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
-	if len(req.Also) > 0 {
+	if stacked(req) {
 		return r.checkStack(ctx, req)
 	}
 	all, err := r.check(ctx, req, []string{req.GetKey()}, positive(req.GetCost()))
@@ -139,7 +139,7 @@ func (r *RateLimiter) failed(ctx context.Context, e *listing, c *call, keys int,
 }
 
 func checkOne(_ *door, req *throttlekitv1.CheckRequest) (fsm.Command, error) {
-	if len(req.Also) > 0 {
+	if stacked(req) {
 		return stackOf(req)
 	}
 	return checkCommand(req.GetPolicy(), []string{req.GetKey()}, positive(req.GetCost())), nil
@@ -149,7 +149,7 @@ func checkedOne(d *door, req *throttlekitv1.CheckRequest, a *transport.Applied) 
 	switch {
 	case a == nil:
 		return &throttlekitv1.CheckResponse{Decision: d.denial(req.GetPolicy())}, nil
-	case len(req.Also) > 0:
+	case stacked(req):
 		return checkedStack(req, a.Decisions), nil
 	case len(a.KeyErrs) > 0:
 		return nil, a.KeyErrs[0]

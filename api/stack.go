@@ -12,6 +12,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
+// stacked reports whether a request needs an fsm.Stack.
+func stacked(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 || req.Limit != 0 }
+
 // checkStack is Check for a request with several parts.
 func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
 	begin := time.Now()
@@ -69,9 +72,9 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 
 // CheckStack has the leader decide 1 to fsm.MaxParts parts in one command, all or none. It waits as CheckStrict does.
 func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.Verdict, error) {
-	req := &throttlekitv1.CheckRequest{Policy: parts[0].Policy.Name, Key: parts[0].Key, Cost: parts[0].Cost}
+	req := &throttlekitv1.CheckRequest{Policy: parts[0].Policy.Name, Key: parts[0].Key, Cost: parts[0].Cost, Limit: parts[0].Limit}
 	for _, p := range parts[1:] {
-		req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost})
+		req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
 	}
 	c, err := newCall(context.Background(), req) // NB: the idempotency key in ctx is that of another call
 	if err == nil {
@@ -109,9 +112,9 @@ func stackOf(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
 		return nil, tooMany("also", len(req.Also), fsm.MaxParts-1)
 	}
 	cmd := &fsm.Stack{Any: req.AnyOf, Parts: make([]fsm.Part, 0, 1+len(req.Also))}
-	cmd.Parts = append(cmd.Parts, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: positive(req.Cost)})
+	cmd.Parts = append(cmd.Parts, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: positive(req.Cost), Limit: req.Limit})
 	for _, p := range req.Also {
-		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: positive(p.Cost)})
+		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: positive(p.Cost), Limit: p.Limit})
 	}
 	return cmd, cmd.Validate()
 }
@@ -124,7 +127,7 @@ func (c *catalog) parts(cmd *fsm.Stack) []policy.Part {
 		if e == nil || !e.Serves(policy.Check) {
 			return nil
 		}
-		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost}
+		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost, Limit: p.Limit}
 	}
 	return parts
 }

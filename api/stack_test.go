@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -16,6 +17,7 @@ const stackedPolicies = `version: 2
 limiters:
   user: { strategy: gcra, limit: 2, period: 1d }
   team: { strategy: tokenBucket, capacity: 3, refillPerSec: 0.000001 }
+  plan: { strategy: quota, limit: 4, resetCadence: fixed, period: 3000d }
   slow: { strategy: leakyBucket, ratePerSec: 0.001, maxQueueMs: 3000000 }
 `
 
@@ -48,12 +50,27 @@ func TestStackedCheck(t *testing.T) {
 			t.Errorf("request %d: %s, want %s", i, got, c.want)
 		}
 	}
+	// A request may lower its limit, and never raise it.
+	for _, c := range []struct {
+		limit int64
+		want  string
+	}{{3, "true 1 of 3"}, {3, "false 1 of 3"}, {1, "false 0 of 1"}, {9, "true 0 of 4"}, {9, "false 0 of 4"}} {
+		v, err := n.CheckStack(t.Context(), []policy.Part{{Policy: &policy.Policy{Name: "plan"}, Cost: 2, Limit: c.limit}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if d := v.Decision(); fmt.Sprintf("%v %d of %d", d.Allowed, d.Remaining, d.Limit) != c.want || d.Allowed != (d.RetryAfter == 0) {
+			t.Errorf("limit %d: %+v, want %s", c.limit, d, c.want)
+		}
+	}
 	for _, c := range []struct {
 		also []*throttlekitv1.Part
 		code codes.Code
 		says string
 	}{
 		{[]*throttlekitv1.Part{{Policy: "typo"}}, codes.NotFound, `"typo"; configured policies`},
+		{[]*throttlekitv1.Part{{Policy: "team", Limit: 1}}, codes.InvalidArgument, "no plain fixedWindow"},
+		{[]*throttlekitv1.Part{{Policy: "plan", Limit: -1}}, codes.InvalidArgument, "limit"},
 		{slices.Repeat(also, 32), codes.InvalidArgument, "at most 63"},
 		{[]*throttlekitv1.Part{{Policy: "team", Cost: 1 << 53}}, codes.InvalidArgument, "cost"},
 		{[]*throttlekitv1.Part{{Policy: "user", Cost: 1<<53 - 1}}, codes.InvalidArgument, "sum of the costs"},

@@ -18,7 +18,7 @@ func TestDecodeReversesSeal(t *testing.T) {
 		Policies{Put: []policy.Policy{{Name: "p", Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 2}}, Delete: []string{"q"}, Expect: 1},
 		Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
-		&Stack{Parts: []Part{{"p", "k", 1}, {"q", "", 300}}, Any: true},
+		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},
 		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5},
 		&Reserve{Policy: "p", Key: "k", Wants: 1 << 50},
 		&Debit{Policy: "p", Key: "", Tokens: 3},

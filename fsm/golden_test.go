@@ -32,7 +32,7 @@ func TestEncodings(t *testing.T) {
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"}, GiveUp{TicketID{2}},
 		&Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []Use{{Policy: "p", Key: "k", RTT: 6, Dropped: true, Use: share.Use{Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, Queues: true}}}},
 		Policies{Put: []policy.Policy{lockPolicy("p", 3, true)}},
-		&Stack{Parts: []Part{{"p", "k", 1}, {"q", "", 300}}, Any: true},
+		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},
 		&Audited{Do: Policies{Delete: []string{"p"}}, Note: Note{Who: "ann", Role: "operator", From: "10.0.0.1:5", Node: "n1", Wall: 7, What: "policies"}},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"slices"
@@ -14,7 +15,8 @@ import (
 // Stack decides one request under several policies at one instant. It charges all of its parts, or none. Its Result has a
 // decision for each, see strategy.Verdict. With an error nothing was charged.
 //
-// The policies must serve policy.Check. Parts with the same policy and key count as one, with the sum of their costs.
+// The policies must serve policy.Check. Parts with the same policy and key count as one, with the sum of their costs
+// and the lowest of their limits.
 type Stack struct {
 	Parts []Part // 1 to MaxParts
 	// Any admits the request if at least one part has enough, and charges those that have.
@@ -25,6 +27,9 @@ type Stack struct {
 type Part struct {
 	Policy, Key string
 	Cost        int64 // in [1, strategy.MaxCost]
+	// Limit lowers that of the policy for this request alone, in [0, strategy.MaxCost]; 0 leaves it. It is for Plain
+	// policies that count on a ledger.
+	Limit int64
 }
 
 // MaxParts bounds the parts of a Stack.
@@ -41,6 +46,9 @@ func (c *Stack) Validate() error {
 		if err := checkRequest(p.Policy, p.Key, "cost", p.Cost); err != nil {
 			return err
 		}
+		if p.Limit < 0 || p.Limit > strategy.MaxCost {
+			return fieldError("limit", p.Limit, "0 to %d", int64(strategy.MaxCost))
+		}
 	}
 	return nil
 }
@@ -48,7 +56,7 @@ func (c *Stack) Validate() error {
 func (c *Stack) append(b []byte) []byte {
 	b = binary.AppendUvarint(appendBool(b, c.Any), uint64(len(c.Parts)))
 	for _, p := range c.Parts {
-		b = appendAmount(b, p.Policy, p.Key, p.Cost)
+		b = binary.AppendUvarint(appendAmount(b, p.Policy, p.Key, p.Cost), uint64(p.Limit))
 	}
 	return b
 }
@@ -57,14 +65,16 @@ var stackCommand = countable(command{
 	kind: KindStack,
 	read: func(r *reader) Command {
 		c := new(Stack)
-		c.Any = r.stack(func(v amountView) { c.Parts = append(c.Parts, Part{string(v.policy), string(v.key), v.n}) })
+		c.Any = r.stack(func(v amountView, limit int64) {
+			c.Parts = append(c.Parts, Part{string(v.policy), string(v.key), v.n, limit})
+		})
 		return c
 	},
-	skip: func(r *reader) { r.stack(func(amountView) {}) },
+	skip: func(r *reader) { r.stack(func(amountView, int64) {}) },
 	run: func(m *Machine, r *reader) (Result, error) {
 		m.work.parts = m.work.parts[:0]
-		anyOf := r.stack(func(v amountView) {
-			m.work.parts = append(m.work.parts, partAt{policy: v.policy, keyAt: keyAt{key: v.key}, cost: v.n})
+		anyOf := r.stack(func(v amountView, limit int64) {
+			m.work.parts = append(m.work.parts, partAt{policy: v.policy, keyAt: keyAt{key: v.key}, cost: v.n, limit: limit})
 		})
 		if r.err != nil {
 			return Result{}, r.err
@@ -74,14 +84,14 @@ var stackCommand = countable(command{
 })
 
 // stack reads a Stack, and calls each for its parts.
-func (r *reader) stack(each func(amountView)) (anyOf bool) {
+func (r *reader) stack(each func(v amountView, limit int64)) (anyOf bool) {
 	anyOf = r.bool()
 	n := r.count(MaxParts)
 	if n == 0 {
 		r.fail("a stack has no parts")
 	}
 	for ; n > 0 && r.err == nil; n-- {
-		each(r.amountOf())
+		each(r.amountOf(), int64(r.count(strategy.MaxCost)))
 	}
 	return anyOf
 }
@@ -91,6 +101,7 @@ type partAt struct {
 	policy []byte // in the entry
 	keyAt
 	cost  int64
+	limit int64 // see Part
 	under *policyState
 	first int  // the first part with this policy and key, which has the cost of all
 	fresh bool // to charge it makes a record
@@ -136,6 +147,9 @@ func (m *Machine) findParts(parts []partAt) (err error) {
 		if x.under, err = m.operand(x.policy, policy.Check); err != nil {
 			return err
 		}
+		if x.limit > 0 && (!x.under.ledger || x.under.Kind != policy.Plain) {
+			return fieldError("limit", x.limit, "none: policy %q is no plain fixedWindow or quota with windows", x.policy)
+		}
 		x.at = m.spotOf(x.under, x.key)
 		x.first = slices.IndexFunc(parts, func(y partAt) bool {
 			return y.under == x.under && (x.under.Kind == policy.Fair || bytes.Equal(y.key, x.key))
@@ -147,6 +161,7 @@ func (m *Machine) findParts(parts []partAt) (err error) {
 		if !bytes.Equal(first.key, x.key) { // what one may have depends on what the other took
 			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", x.policy), "one for a request")
 		}
+		first.limit = min(cmp.Or(first.limit, x.limit), cmp.Or(x.limit, first.limit))
 		first.cost += x.cost
 		if err := checkAmount("sum of the costs of one key", first.cost); err != nil {
 			return err
@@ -162,6 +177,9 @@ func (m *Machine) test(x *partAt) (err error) {
 	case p.ledger:
 		b := m.budgets.get(m.budgetKey(p.id, x.key))
 		from := p.supplyOf(b, m.now)
+		if x.limit > 0 {
+			from.capacity = min(from.capacity, escrow.Credits(x.limit))
+		}
 		left := int64(from.left(b))
 		x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(p.Limit), Remaining: left, ResetAt: int64(from.End)}
 		x.fresh = b == nil
@@ -204,8 +222,16 @@ func (m *Machine) roomForParts(parts []partAt) error {
 // chargeParts charges the parts whose test had this outcome.
 func (m *Machine) chargeParts(parts []partAt, allowed bool) {
 	for i := range parts {
-		if x := &parts[i]; x.first == i && x.Allowed == allowed {
+		switch x := &parts[i]; {
+		case x.first != i || x.Allowed != allowed:
+		case x.limit == 0:
 			x.Decision, _ = m.charge(x.under, &x.keyAt, x.cost) // there is room for the key, or it needs none
+		case allowed: // charge does not know the limit, so the decision is that of the test
+			_, _ = m.charge(x.under, &x.keyAt, x.cost)
+			x.Remaining -= x.cost
+		default:
+			x.under.Counters.refused++
+			x.RetryAfter = x.ResetAt - int64(m.now)
 		}
 	}
 }

@@ -29,7 +29,7 @@ func TestStackIsItsChecks(outer *testing.T) {
 			var checks, denied []Command
 			for _, p := range rapid.Permutation(all).Draw(t, "policies")[:rapid.IntRange(1, 4).Draw(t, "parts")] {
 				key, cost := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key"), rapid.Int64Range(1, 5).Draw(t, "cost")
-				c.Parts = append(c.Parts, Part{p.Name, key, cost})
+				c.Parts = append(c.Parts, Part{p.Name, key, cost, 0})
 				checks, denied = append(checks, &Check{p.Name, []string{key}, cost}), append(denied, &Check{p.Name, []string{key}, 1000})
 			}
 			before := bytesOf(outer, single.m.Freeze())
@@ -58,15 +58,15 @@ func TestStackThatFailsChargesNothing(t *testing.T) {
 		also []Part
 		want error // nil: a field is out of range
 	}{
-		"a typo":                {[]Part{{"typo", "k", 1}}, ErrUnknownPolicy},
-		"a lock":                {[]Part{{"lock", "k", 1}}, ErrUnsupported},
-		"keys of a policy":      {[]Part{{"few", "k", 1}, {"few", "l", 1}}, ErrExhausted},
-		"keys of the cluster":   {[]Part{{"few", "k", 1}, {"leaky", "k", 1}, {"fair", "k", 1}}, ErrExhausted},
-		"two tenants":           {[]Part{{"fair", "k", 3}, {"fair", "l", 3}}, nil},
-		"a sum that is too big": {[]Part{{"p", "k", strategy.MaxCost}}, nil},
+		"a typo":                {[]Part{{"typo", "k", 1, 0}}, ErrUnknownPolicy},
+		"a lock":                {[]Part{{"lock", "k", 1, 0}}, ErrUnsupported},
+		"keys of a policy":      {[]Part{{"few", "k", 1, 0}, {"few", "l", 1, 0}}, ErrExhausted},
+		"keys of the cluster":   {[]Part{{"few", "k", 1, 0}, {"leaky", "k", 1, 0}, {"fair", "k", 1, 0}}, ErrExhausted},
+		"two tenants":           {[]Part{{"fair", "k", 3, 0}, {"fair", "l", 3, 0}}, nil},
+		"a sum that is too big": {[]Part{{"p", "k", strategy.MaxCost, 0}}, nil},
 	} {
 		j := newJournal(t, settings, fixed("p", 5, 1000), few, shared, rated("leaky", leaking), lockPolicy("lock", 1, false))
-		err := j.apply(&Stack{Parts: append([]Part{{"p", "k", 1}}, c.also...)}).Results[0].Err
+		err := j.apply(&Stack{Parts: append([]Part{{"p", "k", 1, 0}}, c.also...)}).Results[0].Err
 		if _, field := errors.AsType[*FieldError](err); field != (c.want == nil) || !field && !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
@@ -80,7 +80,7 @@ func TestStackThatFailsChargesNothing(t *testing.T) {
 func TestStackBesideOthers(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), rated("leaky", leaking))
 	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 3, Want: 3}}}, &Check{"leaky", []string{"k"}, 1})
-	c := &Stack{Parts: []Part{{"p", "k", 2}, {"leaky", "k", 1}, {"p", "k", 2}}}
+	c := &Stack{Parts: []Part{{"p", "k", 2, 0}, {"leaky", "k", 1, 0}, {"p", "k", 2, 0}}}
 	res := j.apply(&Once{OnceID{1}, c}, &Once{OnceID{1}, c}, c).Results
 	if d := res[0].Decisions; d[0].Remaining != 3 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
 		t.Errorf("%+v, and repeated %+v", d, res[1].Decisions)
@@ -98,7 +98,7 @@ func TestStackIsSealed(t *testing.T) {
 	j.apply(Recover{Generation: 1 << 40, To: 1000})
 	j.now = 1100
 	for _, sealed := range []string{"long", "fair", "leaky"} {
-		d := j.apply(&Stack{Parts: []Part{{"short", "k", 1}, {sealed, "k", 1}}}).Results[0].Decisions
+		d := j.apply(&Stack{Parts: []Part{{"short", "k", 1, 0}, {sealed, "k", 1, 0}}}).Results[0].Decisions
 		if !d[0].Allowed || d[0].Remaining != 5 || d[1].Allowed || d[1].RetryAfter == 0 {
 			t.Errorf("with %s: %+v", sealed, d)
 		}
@@ -109,7 +109,7 @@ func TestStackIsSealed(t *testing.T) {
 func BenchmarkStack(b *testing.B) {
 	j := newJournal(b, DefaultSettings(), fixed("user", 1<<50, 1000), fixed("team", 1<<50, 1000), fixed("org", 1<<50, 1000))
 	var batch Batch
-	batch.Add(&Stack{Parts: []Part{{"user", "ann", 1}, {"team", "red", 1}, {"org", "acme", 1}}})
+	batch.Add(&Stack{Parts: []Part{{"user", "ann", 1, 0}, {"team", "red", 1, 0}, {"org", "acme", 1, 0}}})
 	entry := batch.Seal(1, 1)
 	b.ReportAllocs()
 	for b.Loop() {

@@ -95,9 +95,9 @@ func (s *story) request() Command {
 	switch kind {
 	default:
 		if s.one("stacked", 4) == 3 {
-			c := &Stack{Any: s.one("any", 3) == 2, Parts: []Part{{name, key(), amount()}}}
+			c := &Stack{Any: s.one("any", 3) == 2, Parts: []Part{{name, key(), amount(), 0}}}
 			for range s.one("parts", 3) {
-				c.Parts = append(c.Parts, Part{pick(s, "also", name, "p0", "p1", "p2"), key(), amount()})
+				c.Parts = append(c.Parts, Part{pick(s, "also", name, "p0", "p1", "p2"), key(), amount(), 0})
 			}
 			return c
 		}

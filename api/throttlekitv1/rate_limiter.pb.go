@@ -125,7 +125,9 @@ type CheckRequest struct {
 	// same policy and key count as one, with the sum of their costs.
 	Also []*Part `protobuf:"bytes,101,rep,name=also,proto3" json:"also,omitempty"`
 	// Allow the request if at least one part has enough, and charge those that have.
-	AnyOf         bool `protobuf:"varint,102,opt,name=any_of,json=anyOf,proto3" json:"any_of,omitempty"`
+	AnyOf bool `protobuf:"varint,102,opt,name=any_of,json=anyOf,proto3" json:"any_of,omitempty"`
+	// Of part 0, see Part.
+	Limit         int64 `protobuf:"varint,103,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -202,12 +204,22 @@ func (x *CheckRequest) GetAnyOf() bool {
 	return false
 }
 
+func (x *CheckRequest) GetLimit() int64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
 // Part is what a request costs under one of several policies.
 type Part struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Cost          int64                  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Cost   int64                  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	// Lowers the limit of the policy for this request alone; 0 leaves it. Only for
+	// fixedWindow and a quota that is not rolling, without a block.
+	Limit         int64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -263,11 +275,18 @@ func (x *Part) GetCost() int64 {
 	return 0
 }
 
+func (x *Part) GetLimit() int64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
 type CheckResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Of a request with several parts: that of the binding one, with the longest delay.
 	Decision *Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
-	// One for each part, if there are several and no fail mode answered. allowed says
+	// One for each part, if there is also or limit, and no fail mode answered. allowed says
 	// that this part did not refuse. The numbers are 0 if it was not looked at, because
 	// another part had refused.
 	Parts []*Decision `protobuf:"bytes,100,rep,name=parts,proto3" json:"parts,omitempty"`
@@ -1204,18 +1223,20 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\tremaining\x18\x03 \x01(\x03R\tremaining\x12\x19\n" +
 	"\breset_at\x18\x04 \x01(\x03R\aresetAt\x12$\n" +
 	"\x0eretry_after_ms\x18\x05 \x01(\x03R\fretryAfterMs\x12\x19\n" +
-	"\bdelay_ms\x18d \x01(\x03R\adelayMsJ\x04\b\x06\x10\x10\"\xb6\x01\n" +
+	"\bdelay_ms\x18d \x01(\x03R\adelayMsJ\x04\b\x06\x10\x10\"\xcc\x01\n" +
 	"\fCheckRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12'\n" +
 	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\x12(\n" +
 	"\x04also\x18e \x03(\v2\x14.throttlekit.v1.PartR\x04also\x12\x15\n" +
-	"\x06any_of\x18f \x01(\bR\x05anyOf\"D\n" +
+	"\x06any_of\x18f \x01(\bR\x05anyOf\x12\x14\n" +
+	"\x05limit\x18g \x01(\x03R\x05limit\"Z\n" +
 	"\x04Part\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
-	"\x04cost\x18\x03 \x01(\x03R\x04cost\"\xbf\x01\n" +
+	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12\x14\n" +
+	"\x05limit\x18\x04 \x01(\x03R\x05limit\"\xbf\x01\n" +
 	"\rCheckResponse\x124\n" +
 	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
 	"\x05parts\x18d \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12!\n" +

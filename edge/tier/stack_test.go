@@ -14,7 +14,7 @@ import (
 func (c *cluster) stack(ctx context.Context, parts []Part) (strategy.Verdict, error) {
 	cmd := new(fsm.Stack)
 	for _, p := range parts {
-		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost})
+		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
 	}
 	res, _, err := c.ask(ctx, cmd, &c.strict)
 	return strategy.Judge(strategy.All, res.Decisions), err
