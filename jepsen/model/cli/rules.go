@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model/real"
 	"github.com/tkcoord/tkcoord/jepsen/model/recovery"
 	"github.com/tkcoord/tkcoord/jepsen/model/shares"
+	"github.com/tkcoord/tkcoord/jepsen/model/tree"
 )
 
 func rulesCommand() *cobra.Command {
@@ -65,6 +66,9 @@ func refutations() []refutation {
 	}
 	for _, r := range shares.Refutations() {
 		all = append(all, refutation{string(r.Rule), r.Broken, r.Intact})
+	}
+	for _, r := range tree.Refutations() {
+		all = append(all, refutation{string(r.Rule), model.Bind(r.World(r.Rule)), model.Bind(r.World(tree.Intact))})
 	}
 	return all
 }

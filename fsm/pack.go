@@ -1,0 +1,78 @@
+package fsm
+
+import (
+	"bufio"
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// A Packed is the state of a small machine as one comparable value, for the explorer of regions. Unlike
+// a snapshot it is read into a machine that exists, which takes microseconds. It has budgets and
+// escrows, and no records of other engines.
+type Packed struct {
+	Parent  ParentState
+	Escrows string // their records; "" is none
+	rest    string
+}
+
+// Pack returns the state. It first resets what has no effect on grants: the index, the place of the sweep,
+// totals, and when holders were seen.
+func (m *Machine) Pack() Packed {
+	m.index, m.cursor, m.regions = 0, 0, slices.Clone(m.regions)
+	for i := range m.regions {
+		m.regions[i].Seen, m.regions[i].Exchanges, m.regions[i].Refused = 0, 0, 0
+	}
+	for _, s := range m.edges.sorted() { // nothing is frozen, so they may be changed
+		s.seen = 0
+	}
+	for _, p := range m.policies.sorted() {
+		c := &p.Counters
+		c.granted, c.returned, c.usedTotal, c.refused = 0, 0, 0, 0
+	}
+	for _, b := range m.budgets.sorted() {
+		_ = b.LoadPast(escrow.Outlook{}) // which is in range
+	}
+	for _, s := range m.escrows.sorted() {
+		_, s.Others = s.LoadPast(escrow.Outlook{}), escrow.Outlook{}
+	}
+	var text strings.Builder
+	w := &recordWriter{w: bufio.NewWriterSize(&text, 512)}
+	w.record(recordHead, m.appendHead(nil))
+	for _, t := range [...]engine{&policyTable, &sessionTable, &ledgerEngine} {
+		t.writeAll(&m.state, w)
+	}
+	n := w.n
+	escrowEngine.writeAll(&m.state, w)
+	_ = w.flush() // a Builder takes everything
+	return Packed{m.parent, text.String()[n:], text.String()[:n]}
+}
+
+// Unpack sets the state of a machine that has nothing but what Pack keeps.
+func (m *Machine) Unpack(p Packed) error {
+	m.policies.clear()
+	m.edges.clear()
+	m.budgets.clear()
+	m.escrows.clear()
+	clear(m.names)
+	clear(m.escrowSums)
+	m.alarms, m.work.reservingAt = nil, 0
+	l := loader{m: m, format: NewestFormat, records: make(map[uint32]int64)}
+	for r := (reader{buf: []byte(p.rest + p.Escrows)}); len(r.buf) > 0; {
+		if err := l.load(r.u8(), r.bytes(maxRecord)); err != nil {
+			return cmp.Or(r.err, err)
+		}
+	}
+	m.parent = p.Parent
+	return nil
+}
+
+// SweepAll forgets at once all that the next entries could. Only the explorer may call it: a
+// replica that did would differ from the others.
+func (m *Machine) SweepAll() {
+	for range budgetShards / sweepShards {
+		m.sweep()
+	}
+}

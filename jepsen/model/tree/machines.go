@@ -1,0 +1,130 @@
+package tree
+
+import (
+	"fmt"
+	"hash/fnv"
+	"sync"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A ref is the hash of a machine's state or of a message. 0 is none.
+type ref uint64
+
+// machines keeps what refs stand for, and what each entry does to each state. A tree has many more states
+// than one of its clusters, so most steps are found here. Safe for concurrent use.
+type machines struct {
+	things, steps sync.Map
+}
+
+// A machine is one state of a cluster, with what others may read of it.
+type machine struct {
+	packed   fsm.Packed
+	now      clock.Millis
+	policy   policy.Policy
+	version  uint64
+	escrow   fsm.EscrowState
+	ack      fsm.Ack
+	question federation.Question // without asks, of term 0
+}
+
+const thePolicy, theKey = "p", "k"
+
+var scratch = sync.Pool{New: func() any { return fsm.New() }}
+
+// keep returns the ref of a thing. The text must say all about it.
+func (ms *machines) keep(text []byte, thing any) ref {
+	h := fnv.New64a()
+	_, _ = h.Write(text) // never fails
+	ms.things.LoadOrStore(ref(h.Sum64()), thing)
+	return ref(h.Sum64())
+}
+
+func get[T any](ms *machines, r ref) T {
+	thing, _ := ms.things.Load(r)
+	return thing.(T)
+}
+
+// change returns the state that f makes of one.
+func (ms *machines) change(p fsm.Packed, f func(*fsm.Machine)) ref {
+	m := scratch.Get().(*fsm.Machine)
+	defer scratch.Put(m)
+	must(m.Unpack(p))
+	f(m)
+	return ms.save(m)
+}
+
+func (ms *machines) save(m *fsm.Machine) ref {
+	x := &machine{packed: m.Pack(), now: m.Now(), escrow: m.Escrow(thePolicy, theKey), ack: m.Ack(thePolicy), question: *federation.NewQuestion(m.ClusterID(), m, 0, 0, 0)}
+	var all []fsm.PolicyStatus
+	if x.version, all = m.Policies(); len(all) > 0 {
+		x.policy = all[0].Policy
+	}
+	return ms.keep(fmt.Append(nil, x.packed), x)
+}
+
+// apply returns the state after an entry, and the result of its one command. Without an entry it sweeps.
+func (ms *machines) apply(from ref, entry []byte) (ref, *fsm.Result) {
+	type step struct {
+		from  ref
+		entry string
+	}
+	type outcome struct {
+		to     ref
+		result *fsm.Result
+	}
+	known, ok := ms.steps.Load(step{from, string(entry)})
+	if !ok {
+		var o outcome
+		o.to = ms.change(get[*machine](ms, from).packed, func(m *fsm.Machine) {
+			if entry == nil {
+				m.SweepAll()
+				return
+			}
+			out, err := m.Apply(1, entry, true)
+			must(err)
+			o.result = &out.Results[0]
+		})
+		known, _ = ms.steps.LoadOrStore(step{from, string(entry)}, o)
+	}
+	return known.(outcome).to, known.(outcome).result
+}
+
+// must panics, which the explorer reports as a violation.
+func must(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+func (s *State) at(i int) *machine { return get[*machine](&s.w.machines, s.Clusters[i].Machine) }
+
+func (c *cluster) entry(cmd fsm.Command) []byte {
+	b := fsm.Batch{Term: uint64(c.Term)}
+	b.Add(cmd)
+	return b.Seal(clock.Millis(c.Clock), 1)
+}
+
+// commit puts a command through the log of a cluster.
+func (s *State) commit(i int, cmd fsm.Command) (r *fsm.Result) {
+	c := &s.Clusters[i]
+	c.Machine, r = s.w.machines.apply(c.Machine, c.entry(cmd))
+	return r
+}
+
+// tamper changes the state of a cluster as no command would.
+func (s *State) tamper(i int, f func(*fsm.Packed)) {
+	p := s.at(i).packed
+	f(&p)
+	s.Clusters[i].Machine = s.w.machines.change(p, func(*fsm.Machine) {})
+}
+
+// rootAnswer returns what the root would say about the budget now.
+func (s *State) rootAnswer() *fsm.Answer {
+	c := &s.Clusters[root]
+	_, r := s.w.machines.apply(c.Machine, c.entry(&fsm.Exchange{EdgeID: "probe", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: thePolicy, Key: theKey}}}))
+	return &r.Answers[0]
+}

@@ -1,0 +1,126 @@
+package tree
+
+import (
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// A Rule names a shortcut. The real code has no switch for it: the world changes a message or a state as
+// code with that shortcut would have made it.
+type Rule string
+
+// The shortcuts.
+const (
+	Intact          Rule = ""
+	OwnSweep        Rule = "own-sweep"        // a region forgets a window by its own clock
+	HeardSweep      Rule = "heard-sweep"      // or when the root's clock has passed its end, although that has stepped
+	FromReceipt     Rule = "anchor-late"      // it reads its clock when the answer comes
+	KeepsAnchor     Rule = "anchor-kept"      // a new leader goes on with the anchor
+	TermLate        Rule = "term-late"        // the term is that of proposing, not of sending
+	BestAnchor      Rule = "best-anchor"      // of two anchors the one counts that gives later deadlines
+	ReportsFirst    Rule = "report-first"     // a return is reported before it is in the log
+	ForgetsReturned Rule = "forget-returned"  // an escrow is forgotten when all of it was returned
+	NoLongest       Rule = "no-longest"       // credits are lent until the window ends, beyond the longest lease
+	ReserveAtOnce   Rule = "reserve-at-once"  // a region uses a new reserve in the present window
+	TakenAtOnce     Rule = "reserve-unheard"  // the root takes a reserve back before the region knows
+	AckWithoutStart Rule = "ack-no-start"     // an acknowledgement does not say which windows the region has opened
+	SameHolder      Rule = "same-holder"      // a restored region goes on as who it was
+	ReserveAgain    Rule = "reserve-again"    // a region follows the root back into a window that it has left
+	WholeLongest    Rule = "longest-by-level" // each level counts the longest lease from its own answer
+	AnyVersion      Rule = "any-version"      // an anchor renews escrows although the root's policies have changed
+)
+
+func (r Rule) breakQuestion(q *federation.Question, m *machine) {
+	switch r {
+	case ReportsFirst:
+		if len(q.Asks) > 0 && q.Asks[0].Need == 0 {
+			q.Asks[0].Returned += spare(m.escrow)
+		}
+	case TakenAtOnce:
+		q.Acks[0].Generation *= 2 // that of the first change
+	case AckWithoutStart:
+		q.Acks[0].Until = 0
+	}
+}
+
+func (s *State) breakLink(i int, l *fsm.Link) {
+	c, p := &s.Clusters[i], s.at(i).packed.Parent
+	l.Grants, l.Handovers = slices.Clone(l.Grants), slices.Clone(l.Handovers)
+	longer := clock.Millis(0)
+	switch s.w.Rule {
+	case HeardSweep:
+		l.Root.Stepped = 0
+	case FromReceipt:
+		l.Mine = clock.Millis(c.Clock)
+	case TermLate:
+		l.Term = uint64(c.Term)
+	case BestAnchor:
+		if old, ok := p.Latest(l.Term, l.Mine); ok && old < l.Root.Latest {
+			longer, l.Root.Latest = l.Root.Latest-old, old
+		}
+	case NoLongest:
+		longer = begin
+	case ReserveAtOnce:
+		for k := range l.Handovers {
+			l.Handovers[k].From = 0
+		}
+	case ReserveAgain:
+		s.tamper(i, func(p *fsm.Packed) { p.Parent.HeardAt = 0 })
+	case WholeLongest:
+		l.Root.Passed = l.Root.Latest
+	case AnyVersion:
+		l.Root.Version = 1
+	}
+	for k := range l.Grants {
+		l.Grants[k].TTL += longer
+	}
+}
+
+// A Refutation is a shortcut, and a small world in which it breaks a promise.
+type Refutation struct {
+	Rule   Rule
+	Breaks string
+	world  func(*World)
+}
+
+// World returns that world, with a shortcut or Intact.
+func (r Refutation) World(rule Rule) *World {
+	w := &World{Regions: 1, Limit: 1, Window: 1, Longest: 2, Budget: Budget{Ticks: 1, Questions: 2}, Rule: rule}
+	r.world(w)
+	return w
+}
+
+// Refutations lists the shortcuts.
+func Refutations() []Refutation {
+	return []Refutation{
+		{OwnSweep, "Limit", func(w *World) { w.Steps = 1 }},
+		{HeardSweep, "Limit", func(w *World) { w.RootSteps, w.Questions = 1, 3 }},
+		{FromReceipt, "Window", func(w *World) { w.Slow, w.Questions = true, 1 }},
+		{KeepsAnchor, "Window", func(w *World) { w.Elections = 1 }},
+		{TermLate, "Window", func(w *World) { w.Elections, w.Slow, w.Questions = 1, true, 1 }},
+		{BestAnchor, "Window", func(w *World) { w.RootSteps = 1 }},
+		{ReportsFirst, "Limit", func(w *World) { w.Returns = 1 }},
+		{ForgetsReturned, "Limit", func(w *World) { w.Returns, w.Questions = 1, 3 }},
+		{NoLongest, "Window", func(w *World) { w.Window, w.Longest, w.RootSteps = 3, 1, 1 }},
+		{ReserveAtOnce, "Limit", func(w *World) { w.Resizes = 1 }},
+		{TakenAtOnce, "Limit", func(w *World) { w.Reserve, w.Resizes, w.Slow, w.Ticks, w.Questions, w.Outages = 1, 1, true, 2, 1, 1 }},
+		{AckWithoutStart, "Limit", func(w *World) {
+			w.Reserve, w.Resizes, w.Ticks, w.Questions, w.RootElections = 1, 1, 2, 3, 1
+		}},
+		{SameHolder, "Limit", func(w *World) { w.Restores = 1 }},
+		{ReserveAgain, "Limit", func(w *World) { w.Reserve, w.Ticks, w.RootElections = 1, 2, 1 }},
+		{WholeLongest, "Window", func(w *World) { w.Regions, w.Deep, w.Window, w.Longest, w.RootSteps, w.Questions = 2, true, 3, 1, 1, 3 }},
+		{AnyVersion, "Window", func(w *World) { w.Window, w.Longest, w.Ticks, w.Corrections = 4, 1, 2, 1 }},
+	}
+}
+
+// Rules lists the shortcuts.
+func Rules() (all []Rule) {
+	for _, r := range Refutations() {
+		all = append(all, r.Rule)
+	}
+	return all
+}

@@ -1,0 +1,303 @@
+package tree
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A kind of action is taken at one cluster, whose name is X in its text.
+type kind struct {
+	name, text string
+	costs      func(b *Budget, i int) *int8 // nil if it is free
+	may        func(s *State, i int) bool
+	do         func(s *State, i int)
+}
+
+func anywhere(*State, int) bool     { return true }
+func atRoot(_ *State, i int) bool   { return i == root }
+func inRegion(_ *State, i int) bool { return i != root }
+
+func byPlace(i int, ofRoot, ofRegion *int8) *int8 {
+	if i == root {
+		return ofRoot
+	}
+	return ofRegion
+}
+
+func questions(b *Budget, _ int) *int8 { return &b.Questions }
+func returns(b *Budget, _ int) *int8   { return &b.Returns }
+func restores(b *Budget, i int) *int8  { return byPlace(i, &b.RootRestores, &b.Restores) }
+
+var kinds = []kind{
+	{"tick", "time passes", func(b *Budget, _ int) *int8 { return &b.Ticks }, atRoot, (*State).tick},
+	{"lease", "the edge of X spends what it has, and asks for a credit", nil, anywhere, func(s *State, i int) { s.lease(i, true, 1) }},
+	{"renew", "the edge of X asks for more time", nil, (*State).holds, func(s *State, i int) { s.lease(i, false, 0) }},
+	{"return", "the edge of X returns what it has", returns, (*State).holds, (*State).edgeReturns},
+	{"ask", "X asks for a credit", questions, inRegion, func(s *State, i int) { s.ask(i, true, 1) }},
+	{"report", "X reports its totals", questions, func(s *State, i int) bool { return s.at(i).escrow.Granted > 0 }, func(s *State, i int) { s.ask(i, true, 0) }},
+	{"anchor", "X asks about nothing", questions, inRegion, func(s *State, i int) { s.ask(i, false, 0) }},
+	mail("serve", "the parent answers the newest question of X", 0, false), mail("hear", "X hears that answer", 0, true),
+	mail("serve-old", "the parent answers an older question of X", 1, false), mail("hear-old", "X hears the answer to an older question", 1, true),
+	{"give-back", "X gives back what it has not lent", returns, func(s *State, i int) bool { return spare(s.at(i).escrow) > 0 }, func(s *State, i int) {
+		s.commit(i, fsm.GiveBack{Keeps: []fsm.Keep{{Policy: thePolicy, Key: theKey, Window: s.at(i).escrow.Window.Start}}})
+	}},
+	{"sweep", "X forgets what it may", nil, anywhere, (*State).sweep},
+	{"elect", "X gets a new leader", func(b *Budget, i int) *int8 { return byPlace(i, &b.RootElections, &b.Elections) }, anywhere, (*State).elect},
+	{"step", "the clock of X steps", func(b *Budget, i int) *int8 { return byPlace(i, &b.RootSteps, &b.Steps) }, anywhere, (*State).step},
+	{"correct", "the period is corrected", func(b *Budget, _ int) *int8 { return &b.Corrections }, atRoot, func(s *State, _ int) {
+		s.change(func(p *policy.Policy) { p.Cadence.Period = p.Cadence.Period%(2*tick) + tick })
+	}},
+	{"resize", "the reserve is changed", func(b *Budget, _ int) *int8 { return &b.Resizes }, atRoot, func(s *State, _ int) {
+		s.change(func(p *policy.Policy) { p.Reserve = (1 - min(p.Reserve, 1)) * s.w.fraction(1) })
+	}},
+	{"away", "X takes its parent for away", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion, func(s *State, i int) { s.commit(i, fsm.Unlink{Lost: fsm.LostContact}) }},
+	{"save", "a backup of X is taken", nil, func(s *State, i int) bool { return *restores(&s.Left, i) > 0 && s.Clusters[i].Backup == 0 }, func(s *State, i int) {
+		s.Clusters[i].Backup = s.Clusters[i].Machine
+	}},
+	{"restore", "X is restored", restores, func(s *State, i int) bool { return s.Clusters[i].Backup != 0 }, (*State).restore},
+}
+
+// mail returns the kind that delivers a question or its answer. They stay under way, to come again.
+func mail(name, text string, slot int, answer bool) kind {
+	if answer {
+		return kind{name, text, nil, func(s *State, i int) bool { return s.Clusters[i].Mail[slot].Answer != 0 }, func(s *State, i int) { s.hear(i, slot) }}
+	}
+	return kind{name, text, nil, func(s *State, i int) bool { return s.Clusters[i].Mail[slot].Question != 0 }, func(s *State, i int) { s.serve(i, slot) }}
+}
+
+func spare(e fsm.EscrowState) escrow.Credits { return max(0, e.Granted-e.Returned-e.Out) }
+
+func (w *World) fraction(credits int8) policy.Fraction {
+	return policy.Whole / policy.Fraction(w.Limit) * policy.Fraction(credits)
+}
+
+// found makes the clusters, a tick before a window begins, and links them.
+func (s *State) found() {
+	w, settings := s.w, fsm.DefaultSettings()
+	settings.Rates, settings.LongestLease = clock.Rates{}, clock.Millis(w.Longest)*tick
+	for i := range w.Regions + 1 {
+		s.Clusters[i] = cluster{Machine: w.machines.save(fsm.New()), Clock: int16(begin - tick), Term: 1, Edge: edge{Incarnation: 1}}
+		must(s.commit(i, fsm.Genesis{ClusterID: names[i], Settings: settings}).Err)
+		s.lease(i, false, 0)
+	}
+	must(s.commit(root, fsm.Policies{Put: []policy.Policy{{
+		Name: thePolicy, Kind: policy.Federated, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 1, Batch: 1,
+		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, Reserve: w.fraction(w.Reserve),
+	}}}).Err)
+	for round := range 4 {
+		if round == 3 {
+			s.tick(root)
+		}
+		for i := 1; i <= w.Regions; i++ {
+			s.ask(i, false, 0)
+			s.deliver(i)
+			s.lease(i, false, 0)
+		}
+	}
+}
+
+func (s *State) tick(int) {
+	s.Now += int32(tick)
+	for i := range s.w.Regions + 1 {
+		s.Clusters[i].Clock += int16(tick)
+	}
+}
+
+func (s *State) elect(i int) {
+	c := &s.Clusters[i]
+	if c.Clock = int16(s.at(i).now); s.w.Rule != KeepsAnchor && i != root {
+		c.Term++
+	}
+}
+
+func (s *State) step(i int) {
+	to := s.Clusters[i].Clock + int16(s.w.Window)*int16(tick)
+	s.commit(i, fsm.Step{To: clock.Millis(to)})
+	s.Clusters[i].Clock = to
+}
+
+func (s *State) change(f func(*policy.Policy)) {
+	p := s.at(root).policy
+	f(&p)
+	s.commit(root, fsm.Policies{Put: []policy.Policy{p}})
+	s.Clusters[root].Backup = 0 // a recovery assumes that periods and reserves are those of the backup
+}
+
+func (s *State) sweep(i int) {
+	c, e := &s.Clusters[i], s.at(i).escrow
+	if s.w.Rule == OwnSweep && clock.Millis(c.Clock) >= e.Window.End || s.w.Rule == ForgetsReturned && e.Granted == e.Returned {
+		s.tamper(i, func(p *fsm.Packed) { p.Escrows = "" })
+	}
+	s.commit(i, fsm.Digest{}) // any entry, for its stamp
+	c.Machine, _ = s.w.machines.apply(c.Machine, nil)
+}
+
+func (s *State) restore(i int) {
+	c, generation := &s.Clusters[i], s.at(i).question.OwnGeneration
+	if c.Machine, c.Backup = c.Backup, 0; s.w.Rule != SameHolder {
+		now := c.Clock
+		c.Clock = 0 // see RecoveryEntry
+		must(s.commit(i, fsm.Recover{Generation: generation + 1, To: clock.Millis(now)}).Err)
+		c.Clock = now
+	}
+}
+
+// ask sends a question of a region: about the budget or about nothing.
+func (s *State) ask(i int, about bool, need escrow.Credits) {
+	if s.at(i).question.Incarnation == 0 {
+		s.startOver(i, 0)
+	}
+	c, m := &s.Clusters[i], s.at(i)
+	q := m.question
+	q.Term, q.Mine, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []fsm.Ack{m.ack}
+	if last := c.Mail[0].Question; last != 0 {
+		q.Seq = max(q.Seq, get[*federation.Question](&s.w.machines, last).Seq+1)
+	}
+	if a := m.escrow.Report(); about {
+		a.Need = need * (m.escrow.Granted + 1)
+		a.Want = a.Need
+		q.Asks = []fsm.Ask{a}
+	}
+	s.w.Rule.breakQuestion(&q, m)
+	c.Mail[1] = c.Mail[0]
+	c.Mail[0].Question, c.Mail[0].Answer = s.w.machines.keep(c.entry(&q.RegionExchange), &q), 0
+	if !s.w.Slow {
+		s.deliver(i)
+	}
+}
+
+// deliver carries the newest question and its answer, unless that was done.
+func (s *State) deliver(i int) {
+	if c := &s.Clusters[i]; c.Mail[0].Question != 0 {
+		s.serve(i, 0)
+		s.hear(i, 0)
+		clear(c.Mail[:])
+	}
+}
+
+// An answer is a Link, or why there is none.
+type answer struct {
+	link *fsm.Link
+	err  error
+}
+
+func (s *State) serve(i, slot int) {
+	ms, mail, parent := &s.w.machines, &s.Clusters[i].Mail[slot], s.w.parentOf(i)
+	q := get[*federation.Question](ms, mail.Question)
+	r := s.commit(parent, &q.RegionExchange)
+	a := answer{err: r.Err}
+	if a.err == nil {
+		a.link, a.err = q.Link(escrow.Holder{Owner: names[parent], Generation: s.at(parent).question.OwnGeneration, Incarnation: q.Incarnation, Session: r.Session, Seq: q.Seq}, r)
+		if errors.Is(a.err, escrow.ErrNotAnswer) && s.w.Rule == Intact && slot == 0 {
+			panic(fmt.Sprintf("a true answer is not believed: %v", a.err))
+		}
+	}
+	if a.err != nil {
+		mail.Answer = ms.keep([]byte(a.err.Error()), a)
+	} else {
+		mail.Answer = ms.keep(fsm.Encode(a.link), a)
+	}
+}
+
+func (s *State) hear(i, slot int) {
+	mail := &s.Clusters[i].Mail[slot]
+	a, q := get[answer](&s.w.machines, mail.Answer), get[*federation.Question](&s.w.machines, mail.Question)
+	if mail.Answer = 0; a.err != nil {
+		if g, ok := errors.AsType[*fsm.GenerationError](a.err); q.Incarnation != s.at(i).question.Incarnation {
+			return
+		} else if ok {
+			s.startOver(i, g.Current)
+		} else {
+			s.startOver(i, 0)
+		}
+		return
+	}
+	link := *a.link
+	s.breakLink(i, &link)
+	if parent := s.at(s.w.parentOf(i)); s.commit(i, &link).Err == nil && link.Policies > s.at(i).packed.Parent.Mirrored {
+		must(s.commit(i, fsm.Mirror{Change: fsm.Policies{Put: []policy.Policy{parent.policy}}, Version: parent.version}).Err)
+	}
+}
+
+// startOver makes a region a holder that it never was.
+func (s *State) startOver(i int, generation uint64) {
+	q := &s.at(i).question
+	s.commit(i, fsm.Unlink{Lost: fsm.LostSession, Incarnation: max(q.Incarnation, q.OwnGeneration<<16) + 1, Generation: generation})
+}
+
+func (s *State) holds(i int) bool {
+	e := &s.Clusters[i].Edge
+	return e.Granted > e.Returned+e.Used
+}
+
+func (e *edge) load() *escrow.Lease {
+	return escrow.NewLease(escrow.Holding{
+		Window:    escrow.Window{Start: clock.Millis(e.Start), End: clock.Millis(e.End)},
+		Allotment: escrow.Allotment{Granted: escrow.Credits(e.Granted), Returned: escrow.Credits(e.Returned), Used: escrow.Credits(e.Used)},
+	}, clock.Nanos(e.Until)*clock.NanosPerMilli)
+}
+
+func (e *edge) store(l *escrow.Lease) {
+	h := l.Holding()
+	e.Start, e.End, e.Until = int16(h.Window.Start), int16(h.Window.End), int16(max(0, l.Deadline()/clock.NanosPerMilli))
+	e.Granted, e.Returned, e.Used = int8(h.Granted), int8(h.Returned), int8(h.Used)
+}
+
+// spend spends all that an edge can, and returns how much that is.
+func (f *facts) spend(e *edge) escrow.Credits {
+	l := e.load()
+	n := l.Left()
+	if n == 0 || !l.Spend(clock.Nanos(f.Now)*clock.NanosPerMilli, n) {
+		return 0
+	}
+	e.store(l)
+	for k := range f.Spent {
+		if x := &f.Spent[k]; x.Credits == 0 || x.Start == e.Start {
+			x.Start, x.Credits = e.Start, x.Credits+int16(n)
+			break
+		}
+	}
+	return n
+}
+
+func (s *State) edgeReturns(i int) {
+	e := &s.Clusters[i].Edge
+	l := e.load()
+	l.Return(l.Left())
+	e.store(l)
+	s.lease(i, false, 0)
+}
+
+// lease is one exchange of an edge.
+func (s *State) lease(i int, spends bool, need escrow.Credits) {
+	e := &s.Clusters[i].Edge
+	if spends {
+		s.spend(e)
+	}
+	l := e.load()
+	q := l.Holding().Ask(need, need)
+	r := s.commit(i, &fsm.Exchange{EdgeID: "edge", Incarnation: uint64(e.Incarnation), Session: escrow.HolderID(e.Session), Seq: 1, Asks: []fsm.Ask{
+		{Policy: thePolicy, Key: theKey, Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want},
+	}})
+	if e.Session = int16(r.Session); r.Err == nil {
+		a := &r.Answers[0]
+		told := escrow.Answer{Window: a.Window, Now: cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)), Granted: a.Granted, TTL: a.TTL}
+		switch {
+		case a.Err == fsm.ErrPending, a.Err == fsm.ErrParentAway, errors.Is(a.Err, fsm.ErrUnknownPolicy):
+			return
+		case a.Err == nil && !told.Possible(q.Report) && s.w.Rule == Intact && i != root:
+			panic(fmt.Sprintf("a true answer is not believed: %+v to %+v", told, q))
+		case a.Err == nil && !l.Holding().Disagrees(told):
+			e.store(cmp.Or(l.Hear(told, clock.Nanos(s.Now)*clock.NanosPerMilli, clock.Rates{}), l))
+			return
+		}
+	}
+	*e = edge{Incarnation: e.Incarnation + 1}
+}

@@ -1,0 +1,85 @@
+package tree
+
+import (
+	"flag"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/jepsen/model"
+)
+
+var walks = flag.Int("walks", 300, "random runs of TestWalks")
+
+// Each shortcut breaks a promise, and without it the same world keeps both.
+func TestRefutations(t *testing.T) {
+	for _, r := range Refutations() {
+		t.Run(string(r.Rule), func(t *testing.T) {
+			broken := explore(t, r.World(r.Rule))
+			if broken.Violation == nil || !strings.HasPrefix(broken.Violation.Violation, r.Breaks) {
+				t.Fatalf("want that it breaks %s: %v\n%v", r.Breaks, broken, broken.Violation)
+			}
+			intact := explore(t, r.World(Intact))
+			if !intact.Complete() || intact.Violation != nil {
+				t.Errorf("with the rule: %v\n%v", intact, intact.Violation)
+			}
+			t.Logf("%d steps; with the rule %v", len(broken.Violation.Path.Actions), intact)
+		})
+	}
+}
+
+func explore(t *testing.T, w *World) *model.Result {
+	t.Helper()
+	if err := w.Validate(); err != nil {
+		t.Fatal(err)
+	}
+	o := model.DefaultOptions()
+	o.MaxStates = 500_000
+	res, err := model.Explore(t.Context(), w, o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return res
+}
+
+// With two regions and all faults together there are too many states to visit. So it takes random ways.
+func TestWalks(t *testing.T) {
+	taken, spent := make([]int, len(kinds)), 0
+	for seed := range *walks {
+		rnd := rand.New(rand.NewPCG(uint64(seed), 0))
+		upTo := func(n int8) int8 { return int8(rnd.IntN(int(n) + 1)) }
+		w := &World{Regions: 2, Deep: seed%3 == 0, Limit: 2 << upTo(1), Window: 2 + upTo(3), Longest: 1 + upTo(3), Slow: upTo(1) == 1, Budget: Budget{
+			Ticks: 14, Questions: 60, Returns: upTo(8), Elections: upTo(3), RootElections: upTo(2), Steps: upTo(1), RootSteps: upTo(2),
+			Corrections: upTo(2), Outages: upTo(4), Restores: upTo(1), RootRestores: upTo(1),
+		}}
+		if seed%2 == 0 {
+			w.Reserve, w.Resizes = upTo(1), upTo(3)
+		}
+		w.Init(func(s *State) {
+			var story []string
+			defer func() {
+				if broken := recover(); broken != nil {
+					t.Fatalf("seed %d, %+v: %v\n%s", seed, w.Budget, broken, strings.Join(story, "\n"))
+				}
+			}()
+			for len(story) < 200 {
+				all := w.Actions(nil, s)
+				a := all[rnd.IntN(len(all))]
+				if a.Kind() >= firstFault && rnd.IntN(6) > 0 { // else all would happen at the begin
+					continue
+				}
+				taken[a.Kind()]++
+				must(w.Apply(s, a))
+				story = append(story, w.Label(a)+": "+s.String())
+				must(w.Check(s))
+			}
+			spent += int(s.Clusters[2].Edge.Granted)
+		})
+	}
+	if slices.Contains(taken, 0) || spent < *walks/10 {
+		t.Errorf("the runs say little: they took %v of %v, and the edges of b ended with %d credits", taken, new(World).Kinds(), spent)
+	}
+}
+
+var firstFault = uint8(slices.Index(new(World).Kinds(), "elect"))

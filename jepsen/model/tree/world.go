@@ -1,0 +1,201 @@
+// Package tree explores one budget in a tree of clusters: a root, one or two regions, and an edge at each.
+// Each cluster is a real fsm.Machine. Questions and answers pass through federation.Question, and edges are
+// escrow.Lease. What is made up is time, the network, and when somebody asks.
+//
+// Two promises are checked in each state. Limit: the credits of a window that were spent or can be are at most
+// the limit. Window: nobody can spend a credit of a window that the root has left. With reserves only
+// the first one is made.
+//
+// An edge hears its answer at once, which gives it the latest deadline. Package real explores its messages.
+package tree
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"unsafe"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/jepsen/model"
+)
+
+// A World says how large the tree is, and what may happen in it.
+type World struct {
+	Regions int  // 1 or 2
+	Deep    bool // the second region is a region of the first
+	Limit   int8 // credits of a window
+	Window  int8 // its length in ticks
+	Longest int8 // lease, in ticks
+	Reserve int8 // credits that each region of the root owns at first
+	Slow    bool // questions and answers of regions are late, lost, repeated and overtaken
+	Budget       // of the whole run
+	Rule    Rule // that is broken
+
+	machines machines
+}
+
+// A Budget says how often each thing may happen.
+type Budget struct {
+	Ticks, Questions int8
+	Returns          int8 // of edges and regions
+	// Elections and Steps are in regions. A new leader's clock goes on from the last entry.
+	Elections, RootElections, Steps, RootSteps int8
+	Corrections                                int8 // of the period
+	Resizes                                    int8 // of the reserve
+	Outages                                    int8 // a region takes its parent for away
+	Restores, RootRestores                     int8 // from any earlier state
+}
+
+const (
+	tick     clock.Millis = 10
+	begin    clock.Millis = 600 // a multiple of all windows
+	root                  = 0
+	clusters              = 3
+	windows               = 12 // with credits spent, at most
+)
+
+// Validate reports the first thing that makes no sense.
+func (w *World) Validate() error {
+	switch {
+	case w.Regions < 1 || w.Regions >= clusters || w.Deep && w.Regions < 2:
+		return errors.New("want 1 or 2 regions, and 2 if one is below the other")
+	case !slices.Contains([]int8{1, 2, 4, 5}, w.Limit) || w.Reserve < 0 || w.Reserve > w.Limit:
+		return fmt.Errorf("limit %d and reserve %d: want 1, 2, 4 or 5, and at most that", w.Limit, w.Reserve)
+	case w.Window < 1 || w.Window > 6 || w.Longest < 1 || w.Ticks < 0 || w.Ticks > 20:
+		return errors.New("want a window of 1 to 6 ticks, a longest lease of 1 or more, and at most 20 ticks")
+	case w.Rule != Intact && !slices.Contains(Rules(), w.Rule):
+		return fmt.Errorf("rule %q: want one of %v", w.Rule, Rules())
+	}
+	return nil
+}
+
+func (w *World) parentOf(i int) int {
+	if w.Deep {
+		return i - 1
+	}
+	return root
+}
+
+// A State is the world at one instant.
+type State struct {
+	facts
+	w *World
+}
+
+// facts have no pointers and no padding: their memory is their encoding.
+type facts struct {
+	Clusters [clusters]cluster
+	Spent    [windows]struct{ Start, Credits int16 }
+	Left     Budget
+	Now      int32 // real time in ms
+}
+
+type cluster struct {
+	Machine, Backup ref
+	Mail            [2]struct{ Question, Answer ref } // the newest question, and the one before
+	Clock, Term     int16                             // of its leader
+	Edge            edge
+}
+
+type edge struct {
+	Start, End, Until       int16 // of its lease, in ms
+	Granted, Returned, Used int8
+	Incarnation             int8
+	Session                 int16
+}
+
+// Kinds implements model.Model.
+func (w *World) Kinds() (names []string) {
+	for _, k := range kinds {
+		names = append(names, k.name)
+	}
+	return names
+}
+
+var names = [clusters]string{"root", "a", "b"}
+
+// Label implements model.Model.
+func (w *World) Label(a model.Action) string {
+	return strings.ReplaceAll(kinds[a.Kind()].text, "X", names[a.Arg()])
+}
+
+// New implements model.Model.
+func (w *World) New() *State { return &State{w: w} }
+
+// Init implements model.Model. The regions know the policy and their reserves, and a window begins.
+func (w *World) Init(emit func(*State)) {
+	s := w.New()
+	s.found()
+	s.Left, s.Now = w.Budget, 0
+	emit(s)
+}
+
+// Actions implements model.Model.
+func (w *World) Actions(dst []model.Action, s *State) []model.Action {
+	for n, k := range kinds {
+		for i := range w.Regions + 1 {
+			if (k.costs == nil || *k.costs(&s.Left, i) > 0) && k.may(s, i) {
+				dst = append(dst, model.Act(uint8(n), uint32(i)))
+			}
+		}
+	}
+	return dst
+}
+
+// Apply implements model.Model.
+func (w *World) Apply(s *State, a model.Action) error {
+	k, i := &kinds[a.Kind()], int(a.Arg())
+	if k.costs != nil {
+		*k.costs(&s.Left, i)--
+	}
+	k.do(s, i)
+	return nil
+}
+
+// Check implements model.Model.
+func (w *World) Check(s *State) error {
+	all := s.facts
+	for i := range w.Regions + 1 {
+		e := &all.Clusters[i].Edge
+		if all.spend(e) == 0 || w.Reserve > 0 || w.Resizes > 0 {
+			continue
+		}
+		if now := s.rootAnswer(); int16(now.Window.Start) > e.Start && now.Left > 0 {
+			return fmt.Errorf("Window: the edge of %s can spend in window %d, and the root is in %v", names[i], e.Start, now.Window)
+		}
+	}
+	for _, x := range all.Spent {
+		if x.Credits > int16(w.Limit) {
+			return fmt.Errorf("Limit: %d credits in window %d, the limit is %d", x.Credits, x.Start, w.Limit)
+		}
+	}
+	return nil
+}
+
+// Encode implements model.Model.
+func (w *World) Encode(dst []byte, s *State) []byte { return append(dst, s.bytes()...) }
+
+// Decode implements model.Model.
+func (w *World) Decode(s *State, data []byte) error {
+	if n := copy(s.bytes(), data); n != len(data) {
+		return fmt.Errorf("a state has %d bytes, not %d", n, len(data))
+	}
+	return nil
+}
+
+func (f *facts) bytes() []byte { return unsafe.Slice((*byte)(unsafe.Pointer(f)), unsafe.Sizeof(*f)) }
+
+func (s *State) String() string {
+	text := fmt.Sprintf("time %d", s.Now)
+	for i, c := range s.Clusters[:s.w.Regions+1] {
+		text += fmt.Sprintf("; %s at %d", names[i], c.Clock)
+		if e := s.at(i).escrow; e.Window.End != 0 {
+			text += fmt.Sprintf(" has %d+%d−%d of %v", e.Own, e.Granted, e.Returned, e.Window)
+		}
+		if e := c.Edge; e.Granted > 0 {
+			text += fmt.Sprintf(", its edge %d−%d of %d until %d", e.Granted, e.Returned, e.Start, e.Until)
+		}
+	}
+	return text
+}
