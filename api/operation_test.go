@@ -43,6 +43,9 @@ func TestOperations(t *testing.T) {
 			}
 		}
 	}
+	if found++; numberOf["tkcoord.v1.RegionExchangeRequest"] != 13 {
+		t.Error("the exchange of a region has lost its number")
+	}
 	if found != len(operations)-1 {
 		t.Errorf("%d methods for %d operations", found, len(operations)-1)
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -20,14 +21,14 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// The node of another cluster is nobody here, though one authority certified both.
+// The node of another cluster is only a region here, though one authority certified both.
 func TestNodeOfAnotherCluster(t *testing.T) {
 	t.Parallel() // it mostly waits
 	certs := newCertificates(t)
 	n := startNodes(t, 1, failoverPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
 	conn := n.as(certs.issue(transport.IssueNode, transport.CertRequest{Cluster: "other", Name: "n1"}))
 	for method, roles := range permissions {
-		if slices.Contains(roles, access.None) {
+		if slices.Contains(roles, access.None) || strings.HasPrefix(method, "/tkcoord.v1.Region/") {
 			continue
 		}
 		if err := callEmpty(t, conn, method); status.Code(err) != codes.PermissionDenied {

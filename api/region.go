@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
@@ -17,8 +18,8 @@ import (
 // Region serves tkcoord.v1.Region: the clusters whose parent this one is.
 type Region struct {
 	tkcoordv1.UnimplementedRegionServer
-	edges  *Edge
-	permit func(ctx context.Context, who *Caller, c *call) error // see Server.permitRelayed
+	edges *Edge
+	fleet *secretGate
 }
 
 // admit returns nil if the caller may speak for the region that it names, and means this cluster.
@@ -45,7 +46,7 @@ func (r *Region) admitKnown(ctx context.Context, who *tkcoordv1.Who, alsoRemoved
 	known := false
 	r.edges.door.node.Replica().Query(func(m *fsm.Machine) {
 		known = slices.ContainsFunc(m.Regions(), func(x fsm.RegionState) bool {
-			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && (alsoRemoved || !x.Removed)
+			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && x.Generation <= who.GetGeneration() && (alsoRemoved || !x.Removed)
 		})
 	})
 	if !known {
@@ -120,8 +121,8 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 		return nil, err
 	}
 	var c call
-	if c.receive(req.Call); c.err == nil {
-		c.err = r.permit(ctx, nil, &c)
+	if c.receive(req.Call); c.err == nil && c.needs == policy.Reserve && len(r.fleet.secrets()) > 0 {
+		c.err = r.fleet.judge(c.shown) // the region may have no secret
 	}
 	if c.err == nil {
 		c.err = r.answer(withCaller(ctx, nil), req.Who.GetRegion(), &c)

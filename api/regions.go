@@ -31,6 +31,7 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 		var holdings []fsm.RegionHolding
 		if node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() }); req.Holdings && len(regions) > 0 {
 			view := node.Replica().Freeze()
+			defer node.Replica().Release(view)
 			holdings = view.RegionHoldings()
 		}
 		for _, x := range regions {

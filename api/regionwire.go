@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc/status"
 )
 
 // RegionRequest returns the request for the exchange of a region with the cluster that has the id
@@ -107,7 +108,9 @@ func RegionError(err error) error {
 	reason, meta := reasonOf(err)
 	switch reason {
 	case ReasonSessionEnded, ReasonEdgeReplaced:
-		return there{fsm.ErrSession, err.Error()}
+		return there{fsm.ErrSession, status.Convert(err).Message()}
+	case ReasonRegion:
+		return there{fsm.ErrRegion, status.Convert(err).Message()}
 	case ReasonRecovered:
 		g := &fsm.GenerationError{Learns: meta["learns"] == "true"}
 		if _, bad := fmt.Sscan(meta["generation"], &g.Current); bad == nil {

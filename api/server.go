@@ -148,7 +148,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		node: node, forward: s.forward, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain, log: cfg.Log,
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
-	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, permit: s.permitRelayed})
+	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleet: &s.fleet})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin, parent: cfg.Parent})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
 	tkcoordv1.RegisterAccessServer(s.grpc, accessDoor{server: s})

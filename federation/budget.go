@@ -2,6 +2,7 @@ package federation
 
 import (
 	"container/heap"
+	"errors"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -149,12 +150,15 @@ func (l *Leader) plan(v *view) {
 // answered follows the answer to an ask, which is in the log.
 func (l *Leader) answered(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock.Millis) {
 	b := l.budgetOf(id{ask.Policy, ask.Key}, now)
-	l.schedule.before(b, now)
 	if a.Err != nil {
-		b.quietUntil = now + refusedFor
+		if b.quietUntil = now + refusedFor; errors.Is(a.Err, fsm.ErrPending) { // the parent asks its own
+			b.quietUntil = now + shortestBeat
+		}
+		l.schedule.before(b, b.quietUntil)
 		l.refuse(b.id, a.Err, now)
 		return
 	}
+	l.schedule.before(b, now)
 	if b.told = (escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}); a.Window.Start != ask.Window {
 		b.had = 0
 	}

@@ -194,7 +194,8 @@ func (l *Leader) Failed(q *Question, why error) error {
 	if g, ok := errors.AsType[*fsm.GenerationError](why); ok && g.Current > q.Generation && g.Current <= fsm.MaxGeneration {
 		return l.startOver(g.Current)
 	}
-	if errors.Is(why, fsm.ErrSession) || errors.Is(why, fsm.ErrReplaced) || errors.Is(why, ErrDisagree) {
+	replaced := errors.Is(why, fsm.ErrRegion) && q.Session != 0 // another cluster has its name and its reserves now
+	if replaced || errors.Is(why, fsm.ErrSession) || errors.Is(why, fsm.ErrReplaced) || errors.Is(why, ErrDisagree) {
 		return l.startOver(0)
 	}
 	var p fsm.ParentState

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -88,7 +89,9 @@ func (q *Question) addPortions(link *fsm.Link, shares []fsm.UseAnswer) error {
 		case s.Holder != link.To.Session || s.Generation < max(1, u.Applied) || s.Share.Share > concurrency.MaxMaxLimit:
 			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrNotAnswer, s.Share)
 		default:
-			link.Portions = append(link.Portions, fsm.Portion{Policy: u.Policy, Key: u.Key, Share: s.Share})
+			p := fsm.Portion{Policy: u.Policy, Key: u.Key, Share: s.Share}
+			p.Others, p.Holders = min(p.Others, share.MaxShare), min(p.Holders, share.MaxShare) // other holders may say anything
+			link.Portions = append(link.Portions, p)
 		}
 	}
 	return nil

@@ -75,6 +75,15 @@ func (v *view) ahead() (mean, deviation, level float64) {
 	return max(0, all-float64(v.Unspent)/2), math.Sqrt(all), level // edges hold about half of what they have not reported
 }
 
+// usable returns how much of the reserve the region counts on. It saves the reserve for an outage until
+// the end of the window is near. After that it would only be lost.
+func (v *view) usable() escrow.Credits {
+	if v.rest > horizon {
+		return 0
+	}
+	return v.Own
+}
+
 // hold returns how many credits the region should have beyond those that requests wait for.
 func (v *view) hold() escrow.Credits {
 	mean, deviation, level := v.ahead()
@@ -82,7 +91,7 @@ func (v *view) hold() escrow.Credits {
 	if v.lack > 0 && level > 0 {
 		n = max(n, float64(min(v.Limit/firstShare, firstMost)))
 	}
-	part := float64(v.Elsewhere + max(0, v.spare))
+	part := float64(min(v.Elsewhere+max(0, v.spare+v.usable()), v.Limit))
 	if v.expect > 0 {
 		part *= float64(v.expect) / float64(max(v.Others.Demand, v.expect))
 	}
@@ -103,7 +112,7 @@ func (v *view) keep() escrow.Credits {
 	if level > 0 && v.Elsewhere > v.spare {
 		mean, deviation = 2*mean, 6*deviation
 	}
-	keep := escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))
+	keep := max(0, escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))-v.usable())
 	if v.spare-keep <= v.spare/4 {
 		return escrow.MaxCredits
 	}
@@ -121,7 +130,8 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 	if !v.ended {
 		need = max(0, need-v.spare-v.Own)
 	}
-	more := v.lack+hold > v.spare
+	stock := v.spare + v.usable()
+	more := need > 0 || v.lack+hold > stock
 	switch {
 	case v.waits && (v.ended || v.HeardAt <= v.drawnAt || need > 0 && v.Elsewhere > 0):
 	case v.ended:
@@ -132,7 +142,7 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 		if more = false; a.Returned == told.Returned {
 			return a, false
 		}
-	case need > 0, v.rate > 0 && (!v.Current || v.Elsewhere > 0 && more && v.spare <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))):
+	case need > 0, v.rate > 0 && (!v.Current || v.Elsewhere > 0 && more && stock <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))):
 	default:
 		if more = false; a.Returned == told.Returned && (v.rate > 0 || v.spare > 0 || a.Used == told.Used) {
 			return a, false
@@ -148,7 +158,7 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 	if v.ended {
 		have = a.Used + a.Returned // the parent takes these off, see Ask of tkcoord.v1
 	}
-	if a.Want = min(have+max(need, min(v.lack, v.Limit)+hold-v.spare), escrow.MaxCredits); need > 0 {
+	if a.Want = min(have+max(need, min(v.lack, v.Limit)+hold-stock), escrow.MaxCredits); need > 0 {
 		// A parent that is short grants little beyond the need. So it includes who comes during the trip.
 		a.Need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.trip), float64(v.Limit))), a.Want)
 	}

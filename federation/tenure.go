@@ -174,6 +174,7 @@ func (t *tenure) farewell(to *peer, last *Question) {
 // escrows calls f for each escrow of the region, beside the log.
 func (t *tenure) escrows(f func(*fsm.EscrowState)) {
 	view := t.node.Replica().Freeze()
+	defer t.node.Replica().Release(view)
 	view.Escrows(func(e fsm.EscrowState) bool {
 		f(&e)
 		return t.ctx.Err() == nil

@@ -98,6 +98,9 @@ func (m *Machine) recoverFamily() {
 		p.own, p.reserves = ownReserve{}, slices.Clone(p.reserves)
 		for i, r := range p.reserves {
 			p.reserves[i] = heldReserve{region: r.region, before: max(r.before, r.Credits)}
+			if r.Credits == 0 && r.until != 0 { // it was handed back, and its region may never ask again
+				p.reserves[i].until = m.nextStart(p, true)
+			}
 		}
 	})
 }

@@ -126,7 +126,7 @@ func (m *Machine) resize(p *policyState, r *heldReserve, removed bool, h escrow.
 			room -= max(other.Credits, other.in(from))
 		}
 	}
-	n := min(p.Reserve.Of(p.Limit), max(room, r.Credits))
+	n := min(p.Reserve.Of(p.Limit), max(room, 0))
 	if removed {
 		n = 0
 	}
@@ -153,6 +153,11 @@ func (m *Machine) nextStart(p *policyState, lost bool) clock.Millis {
 // settled reports whether all windows have ended in which a region had an older reserve.
 func (m *Machine) settled(r *heldReserve) bool {
 	return r.until != 0 && m.now >= r.until && (m.stepped == 0 || m.now > m.stepped+longestLease)
+}
+
+// reservesOver reports whether no region can have a reserve of a policy any more.
+func (m *Machine) reservesOver(p *policyState) bool {
+	return !slices.ContainsFunc(p.reserves, func(r heldReserve) bool { return r.Credits > 0 || !m.settled(&r) })
 }
 
 // putReserve stores the reserve of a region, and forgets those that are over.

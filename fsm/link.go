@@ -107,7 +107,7 @@ func (r *reader) rootClock() RootClock {
 
 func (m *Machine) link(c *Link) Result {
 	p := &m.parent
-	if c.Term != m.term || c.To.Seq <= p.Seq || p.Incarnation == 0 {
+	if c.Term != m.term || c.To.Seq <= p.Seq || p.Incarnation == 0 || c.Root.Latest != 0 && (c.Root.Passed < p.Root.Passed || c.Root.Version < p.Root.Version) {
 		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrNotAnswer, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && m.rules() {

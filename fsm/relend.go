@@ -77,7 +77,8 @@ func (m *Machine) offerOf(p *policyState, key []byte) (offer, error) {
 	case s.own == 0:
 		return offer{}, m.unheard()
 	case parent.Away:
-		o.at = max(reached, w.Start)
+		s.giveBack(0) // the lease of what was granted has ended
+		o.at, o.left = max(reached, w.Start), s.free()
 	case !anchored || s.granted > s.returned:
 		return offer{}, ErrPending
 	}
@@ -132,7 +133,8 @@ func (m *Machine) relend(c *caller, a *askAt, ans *Answer) {
 	}
 	o, err := m.offerOf(p, a.key)
 	if err == nil && a.window > o.Window().Start {
-		err = m.unheard()
+		ans.Err = fmt.Errorf("window_start_ms: %d, the current window is %v: %w", a.window, o.Window(), ErrFutureWindow)
+		return
 	}
 	if gone := a.used + a.returned; err != nil || a.window < o.Window().Start {
 		a.used, a.returned, a.need, a.want = 0, 0, max(0, a.need-gone), max(0, a.want-gone)
@@ -230,14 +232,19 @@ func (m *Machine) checkEscrow(p *policyState, c checkView, r *reader) (res Resul
 	}
 	cost, costs := escrow.Credits(c.cost), make(map[string]escrow.Credits, 1)
 	for _, key := range keys {
-		all := min(costs[string(key)]+cost, escrow.MaxCredits)
-		costs[string(key)] = all
+		costs[string(key)] = min(costs[string(key)]+cost, escrow.MaxCredits)
+	}
+	for _, key := range keys {
+		all := costs[string(key)]
+		if delete(costs, string(key)); all == 0 {
+			continue // it is listed more than once
+		}
 		o, err := m.offerOf(p, key)
 		if err == nil && all > o.left {
-			err = m.short(&o, all-o.left)
+			err = m.short(&o, cost-o.left%cost) // what it lacks for one more
 		}
 		if err == ErrPending || err == ErrParentAway {
-			m.drawn(p, key, Draw{Lack: cost, Waits: err == ErrPending})
+			m.drawn(p, key, Draw{Lack: all, Waits: err == ErrPending})
 			res.Err = &PendingError{p.Name, string(key), err}
 		}
 	}

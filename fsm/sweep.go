@@ -38,7 +38,7 @@ func (m *Machine) sweep() {
 			}
 			if i < policyShards {
 				m.policies.dropFrom(i, func(p *policyState) bool {
-					return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end
+					return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.reservesOver(p)
 				}, m.forgetPolicy)
 			}
 			next++

@@ -1,0 +1,36 @@
+package clock
+
+import (
+	"math/rand/v2"
+	"testing"
+)
+
+// Lemma 3, with the clocks of two leaders at the ends of what the rates allow. The bounds are also
+// nearly reached, so they hold for no other reason.
+func TestBoundsOfAnotherClock(t *testing.T) {
+	rnd := rand.New(rand.NewPCG(1, 2))
+	for _, r := range []Rates{{}, DefaultRates(), {Drift: 100_000}, {Slew: 100_000}, {MaxRate, MaxRate}} {
+		leader := func(sign PPM) func(real Nanos) Millis {
+			var s Source
+			s.Note(1_000_000, 0)
+			s.Lead()
+			s.Steer(Millis(sign*MaxRate), r.Slew, 0)
+			phase := Nanos(rnd.Int64N(NanosPerMilli))
+			return func(real Nanos) Millis { return s.At(phase + real*Nanos(million+sign*r.Drift)/million) }
+		}
+		above, below := MaxInstant, MaxInstant
+		for range 20_000 {
+			fast, slow := leader(1), leader(-1)
+			from := Nanos(rnd.Int64N(1e9))
+			to := from + Nanos(rnd.Int64N(1<<rnd.IntN(40)))
+			long, short := fast(to)-fast(from), slow(to)-slow(from)
+			above, below = min(above, r.Most(short)-long), min(below, short-r.Least(long))
+		}
+		if above < 0 || above > 1 || below != 0 {
+			t.Errorf("%+v: Most is at least %d ms above the other clock, Least %d below; want 0 or 1, and 0", r, above, below)
+		}
+		if r.Most(MaxInstant) < MaxInstant || r.Least(-5) != 0 {
+			t.Errorf("%+v: the ends of the range are %d and %d", r, r.Most(MaxInstant), r.Least(-5))
+		}
+	}
+}

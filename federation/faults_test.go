@@ -1,0 +1,156 @@
+package federation
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+var seeds = flag.Int("seeds", 2, "runs of TestFaults")
+
+// A guard is an edge that has as many requests in flight as it may and wants.
+type guard struct {
+	share.Holding
+	at               *cluster
+	name             string
+	incarnation, seq uint64
+	want             int64
+}
+
+// inFlight starts requests, or ends all at the deadline.
+func (g *guard) inFlight() int64 {
+	for g.Word.InUse() < g.want && g.Take(nanos(g.at.now), 1) {
+	}
+	if nanos(g.at.now) >= g.Until {
+		g.Word = g.Word.Free(g.Word.InUse())
+	}
+	return g.Word.InUse()
+}
+
+// report ends one request, and reports.
+func (g *guard) report() {
+	g.Word = g.Word.Free(min(1, g.inFlight()))
+	g.seq++
+	r := g.at.do(&fsm.Exchange{EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq, Uses: []fsm.Use{{Policy: "db", Use: g.Report(g.seq, g.want)}}})
+	if g.Holder = r.Session; r.Err != nil {
+		g.incarnation++
+		g.StartOver(0)
+	} else if r.Shares[0].Err == nil {
+		g.Answer(r.Shares[0].Share, g.seq, nanos(g.at.now), share.Terms{Rates: clock.DefaultRates()})
+	}
+}
+
+func work(d clock.Millis, all ...*guard) (inFlight []int64) {
+	for range d / 50 {
+		all[0].at.pass(50)
+		for _, g := range all {
+			g.report()
+		}
+	}
+	for _, g := range all {
+		inFlight = append(inFlight, g.inFlight())
+	}
+	return inFlight
+}
+
+const db = "db: {concurrency: {minLimit: 20, maxLimit: 20}}"
+
+func TestShares(t *testing.T) {
+	root := newRoot(t, db)
+	us := root.region("us")
+	a, b := &guard{at: us, name: "a", want: 50}, &guard{at: root.region("eu").region("paris"), name: "b", want: 50}
+	root.want("alone", work(500, a), []int{20})
+	root.want("together", work(3000, a, b), []int{10, 10})
+	a.want = 2
+	root.want("when one needs little", work(3000, a, b), []int{2, 18})
+	us.cut = true
+	root.want("when it is cut off", work(8000, a, b), []int{0, 20})
+	us.cut = false
+	for range 2 { // what others say of themselves cannot cut a region off
+		root.do(&fsm.Exchange{EdgeID: fmt.Sprint(root.m.Index()), Incarnation: 1, Seq: 1, Uses: []fsm.Use{{Policy: "db", Use: share.Use{InUse: share.MaxShare}}}})
+	}
+	work(1000, a, b)
+	root.must(us.problem)
+	root.pass(20_000)
+}
+
+// All kinds of limits hold under random faults at three levels, replicas stay equal, and all serve again
+// at the end.
+func TestFaults(t *testing.T) {
+	for seed := range uint64(*seeds) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) { faults(t, rand.New(rand.NewPCG(seed, 0))) })
+	}
+}
+
+func faults(t *testing.T, rnd *rand.Rand) {
+	const limit, largest = 40, 9
+	root := newRoot(t, federated(limit, "5s", 0.2)+", "+db+", llm: {fleetBudget: {budget: 40, windowMs: 5000}}, fair: {fairEscrow: {limit: 40, windowMs: 5000}}")
+	root.region("us")
+	root.region("eu").region("paris")
+	var guards []*guard
+	backups := map[*cluster][]byte{}
+	for _, c := range root.all {
+		guards, backups[c] = append(guards, &guard{at: c, name: "a"}, &guard{at: c, name: "b"}), c.backup()
+	}
+	admitted := map[string]int64{}
+	for range 3000 {
+		c, g, cost := root.all[rnd.IntN(len(root.all))], guards[rnd.IntN(len(guards))], 1+rnd.Int64N(largest)
+		name, most := []string{"api", "fair", "llm"}[rnd.IntN(3)], int64(limit)
+		var cmd fsm.Command = check(name, cost, "k")
+		if name == "llm" {
+			cmd, most = &fsm.Debit{Policy: name, Key: "k", Tokens: cost}, limit+largest-1
+		}
+		if r := c.do(cmd); len(r.Decisions) > 0 && r.Decisions[0].Allowed {
+			window := fmt.Sprint(name, " until ", r.Decisions[0].ResetAt)
+			if admitted[window] += cost; admitted[window] > most || name != "api" && r.Decisions[0].ResetAt <= int64(root.Now()) {
+				t.Fatalf("%s: %d are admitted, the last in %s at %d", window, admitted[window], c.name, root.Now())
+			}
+		}
+		g.want = rnd.Int64N(15)
+		g.report()
+		sum := int64(0)
+		for _, g := range guards {
+			sum += g.inFlight()
+		}
+		if sum > 20 {
+			t.Fatalf("%d requests are in flight after a report in %s", sum, g.at.name)
+		}
+		root.pass(clock.Millis(rnd.IntN(60)))
+		c.misfortune(rnd, backups[c])
+	}
+	for _, c := range root.all {
+		c.cut, c.deaf = false, false
+	}
+	root.pass(minute)
+	for i, c := range root.all {
+		root.want("at the end, in "+c.name, c.call(check("api", 1, c.name)).Decisions[0].Allowed, true)
+		guards[2*i].want, guards[2*i+1].want = 1, 1
+	}
+	root.want("in flight at the end", work(10_000, guards...), []int{1, 1, 1, 1, 1, 1, 1, 1})
+}
+
+// misfortune mostly does nothing.
+func (c *cluster) misfortune(rnd *rand.Rand, backup []byte) {
+	switch n := rnd.IntN(3000); {
+	case n < 30:
+		c.cut, c.deaf = rnd.IntN(4) == 0, rnd.IntN(4) == 0
+	case n < 60:
+		c.ahead = c.m.Now() - c.now // the new leader's clock lags
+		c.elect()
+	case n < 70 && c.parent != nil:
+		c.step(clock.Millis(rnd.IntN(20_000)))
+	case n < 75:
+		c.must(c.all[0].put(federated(40, "5s", []float64{0, 0.1, 0.2}[rnd.IntN(3)])))
+	case n < 80:
+		c.restart()
+	case n < 82:
+		c.restore(backup)
+	case n < 150 && len(c.asked) > 0: // an old question arrives
+		c.parent.answer(c.asked[max(0, len(c.asked)-1-rnd.IntN(20))])
+	}
+}

@@ -1,0 +1,299 @@
+package federation
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+const minute, hour clock.Millis = 60_000, 3_600_000
+
+func federated(limit int, period string, reserve float64) string {
+	return fmt.Sprintf("api: {strategy: fixedWindow, limit: %d, period: %s, federated: {reserve: %v}}", limit, period, reserve)
+}
+
+func TestOneLimit(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0))
+	us, eu := root.region("us"), root.region("eu")
+	paris := eu.region("paris")
+	d := us.call(check("api", 30, "k")).Decisions[0]
+	root.want("the end of the window, by the root's clock", d.ResetAt, start+minute)
+	root.pass(20_000) // us gives back what it does not need
+	root.want("admitted two levels down", paris.drain("api"), 70)
+	root.want("admitted after that", us.drain("api")+eu.drain("api")+root.drain("api"), 0)
+	root.nextWindow(minute)
+	root.want("admitted in the next window", eu.drain("api"), 100)
+
+	root.pass(3 * minute)
+	for _, c := range root.all {
+		budgets, _ := c.m.Sizes()
+		root.want("what "+c.name+" remembers at the end", budgets+len(c.leader.budgets), 0)
+	}
+}
+
+// Nothing of the root is counted in a region alone.
+func TestWhatIsForwarded(t *testing.T) {
+	root := newRoot(t, federated(9, "1m", 0)+`, plain: {strategy: fixedWindow, limit: 9, period: 1m}, rate: {strategy: gcra, limit: 9, period: 1m},
+  db: {concurrency: {}}, old: {fairEscrow: {limit: 9, windowMs: 1000, mode: reference}}`)
+	us := root.region("us")
+	for _, cmd := range []fsm.Command{
+		check("plain", 1, "k"), check("rate", 1, "k"), check("old", 1, "k"), &fsm.Admit{Policy: "db"}, &fsm.Reserve{Policy: "api", Wants: 1},
+		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Cost: 1}}},
+	} {
+		root.want(fmt.Sprintf("%T %[1]v", cmd), us.Commit(cmd), fsm.ErrForward)
+	}
+	_, err := us.m.Peek("plain", "k", 0)
+	root.want("peek", err, fsm.ErrForward)
+}
+
+func TestNewLeaderLendsAfterOneQuestion(t *testing.T) {
+	us := newRoot(t, federated(1000, "1m", 0)).region("us")
+	us.call(check("api", 1, "a", "b"))
+	us.elect()
+	us.want("before the question", us.Commit(check("api", 1, "a")), fsm.ErrPending)
+	us.elect()
+	us.ask()
+	us.want("asks in the question", len(us.asked[len(us.asked)-1].Asks), 0)
+	us.must(us.Commit(check("api", 1, "a", "b")))
+	us.must(us.Commit(fsm.Unlink{Lost: fsm.LostAnchor}))
+	us.want("without the anchor", us.Commit(check("api", 1, "a")), fsm.ErrPending)
+}
+
+// A command that waits for one key charges no other, since it will be repeated.
+func TestAllKeysOrNone(t *testing.T) {
+	us := newRoot(t, "api: {fairEscrow: {limit: 100, windowMs: 60000}}").region("us")
+	us.call(check("api", 1, "k"))
+	us.want("with a new key", us.Commit(check("api", 1, "k", "new")), fsm.ErrPending)
+	us.want("charged", us.m.Escrow("api", "k").Out, 1)
+	us.want("the last of many", us.call(check("api", 1, strings.Split(strings.Repeat("k", 20), "")...)).Decisions[19].Allowed, true)
+}
+
+func TestFailClosed(t *testing.T) {
+	root := newRoot(t, federated(100_000, "10m", 0))
+	us := root.region("us")
+	us.call(check("api", 1, "k"))
+	us.cut = true
+	root.pass(25_000)
+	root.want("within the longest lease", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
+	root.want("a new key", us.Commit(check("api", 1, "new")), fsm.ErrParentAway)
+	root.pass(5000)
+	root.want("after it", us.Commit(check("api", 1, "k")), fsm.ErrParentAway)
+
+	session := us.m.Parent().Session
+	root.pass(hour)
+	for range 100 { // a whole sweep
+		root.do(fsm.Digest{})
+	}
+	us.cut = false
+	root.pass(300)
+	root.must(us.call(check("api", 1, "k")).Err)
+	root.want("the session after a long silence", us.m.Parent().Session, session)
+}
+
+func TestReserve(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0.2))
+	us, eu := root.region("us"), root.region("eu")
+	root.want("in the window of the handover", us.drain("api"), 100)
+	eu.cut = true
+	for range 3 {
+		root.nextWindow(minute)
+		root.want("admitted in us and eu", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
+		eu.elect()
+		eu.step(hour)
+		root.want("after an election and a step of its clock", eu.drain("api"), 0)
+	}
+	root.want("another period", root.put(federated(100, "1h", 0)), fsm.ErrRegion)
+	root.must(root.put(federated(100, "1m", 0)))
+	root.nextWindow(minute)
+	root.want("while eu has not heard", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
+	root.want("deleting it", root.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
+	eu.cut = false
+	root.pass(3000)
+	root.want("in the window in which it hears", us.drain("api"), 0)
+	root.nextWindow(minute)
+	root.want("after that", us.drain("api")+eu.drain("api"), 100)
+	root.must(root.put(federated(100, "1h", 0)))
+}
+
+func TestReservesStayWithinTheLimit(t *testing.T) {
+	root := newRoot(t, federated(1000, "1m", 0.4))
+	all := []*cluster{root.region("a"), root.region("b"), root.region("c")}
+	root.must(root.put(federated(100, "1m", 0.4)))
+	root.pass(2 * minute)
+	root.want("admitted", all[0].drain("api")+all[1].drain("api")+all[2].drain("api"), 100)
+}
+
+// A reserve does not keep granted credits alive: the limit may have been lowered meanwhile.
+func TestGrantsEndBesideAReserve(t *testing.T) {
+	root := newRoot(t, federated(10_000, "10m", 0.001))
+	us := root.region("us")
+	root.nextWindow(10 * minute)
+	us.call(check("api", 50, "k"))
+	us.deaf = true
+	us.leader.failing = us.Now() // so it gives nothing back
+	root.pass(minute)
+	root.want("admitted", us.drain("api"), 10)
+}
+
+func TestLoweredLimit(t *testing.T) {
+	root := newRoot(t, federated(10_000, "1h", 0))
+	us := root.region("us")
+	us.call(check("api", 10, "k"))
+	root.must(root.put(federated(15, "1h", 0)))
+	root.pass(5000)
+	n := us.drain("api")
+	root.pass(3000)
+	root.want("admitted", n+us.drain("api"), 5)
+}
+
+func TestRemovedAndAdded(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0.2))
+	us := root.region("us")
+	root.nextWindow(minute)
+	root.must(root.Commit(fsm.ChangeRegion{Do: fsm.RemoveRegion, Name: "us"}))
+	root.pass(3000)
+	root.want("once removed", []int{us.drain("api"), root.drain("api")}, []int{0, 80})
+	root.nextWindow(minute)
+	root.want("a window later", []int{us.drain("api"), root.drain("api")}, []int{0, 100})
+	root.must(root.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "us"}))
+	root.nextWindow(minute)
+	root.want("added again", us.drain("api"), 100)
+}
+
+func TestTwoClustersWithOneName(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0.2))
+	old, twin := root.region("us"), root.region("us")
+	root.want("the second one", twin.problem, fsm.ErrRegion)
+	destroy := fsm.ChangeRegion{Do: fsm.DestroyRegion, Name: "us"}
+	root.want("destroying one that runs", root.Commit(destroy), fsm.ErrRegion)
+	old.cut = true
+	root.pass(11_000)
+	root.must(root.Commit(destroy))
+	root.pass(1000)
+	old.cut = false // the operator was wrong
+	root.pass(2 * minute)
+	root.want("admitted", []int{old.drain("api"), twin.drain("api")}, []int{0, 100})
+}
+
+func TestWrongParent(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0))
+	us := root.region("us")
+	other := root.found("other")
+	for _, root.parent = range []*cluster{root, us, us.region("ohio"), other} {
+		root.pass(1000)
+		root.want("the root below "+root.parent.name, root.problem, fsm.ErrRegion)
+	}
+	root.parent, us.parent = nil, other
+	root.pass(5000)
+	root.want("a region that is given another parent", us.problem, escrow.ErrOtherOwner)
+	root.must(us.Commit(fsm.ChangeRegion{Do: fsm.RemoveRegion, Name: "ohio"}))
+	root.must(us.Commit(fsm.ChangeRegion{Do: fsm.LeaveParent}))
+	root.must(other.put(federated(7, "1m", 0)))
+	root.pass(3000)
+	root.want("admitted after it has left the first", us.drain("api"), 7)
+}
+
+func TestRestored(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0))
+	us := root.region("us")
+	ofRoot, ofRegion := root.backup(), us.backup()
+	root.want("at first", us.drain("api"), 100)
+	us.restore(ofRegion)
+	root.want("after the region was restored", us.drain("api"), 0)
+	root.want("another key, at once", us.call(check("api", 1, "other")).Decisions[0].Allowed, true)
+	root.restore(ofRoot)
+	root.pass(3000)
+	root.want("after the root was", us.drain("api"), 0)
+	root.nextWindow(minute)
+	root.want("in the next window", us.drain("api"), 100)
+}
+
+func TestPoliciesOfTheRoot(t *testing.T) {
+	root := newRoot(t, "first: {concurrency: {}}")
+	us := root.region("us")
+	root.must(us.put(federated(1000, "1m", 0) + ", own: {strategy: fixedWindow, limit: 3, period: 1m}"))
+	many := federated(5, "1m", 0)
+	for i := range 1500 { // more than one entry takes
+		many += fmt.Sprintf(", p%0250d: {concurrency: {}}", i)
+	}
+	root.must(root.put(many))
+	root.must(root.Commit(fsm.Policies{Delete: []string{"first"}}))
+	root.pass(3000)
+	_, all := us.policies()
+	root.want("policies of the root", len(all), 1501)
+	root.want("the alarm", us.m.Alarms()[0].Kind, fsm.AlarmPolicy)
+	root.want("admitted", []int{us.drain("api"), us.drain("own")}, []int{5, 3})
+	root.want("changing one", us.put(federated(6, "1m", 0)), fsm.ErrRegion)
+	root.want("deleting one", us.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
+	root.must(us.Commit(fsm.Policies{Delete: []string{"own"}}))
+	root.want("alarms after that", len(us.m.Alarms()), 0)
+}
+
+// One debit of all regions may cross the budget, and its repeat counts nothing.
+func TestRightToCross(t *testing.T) {
+	root := newRoot(t, "llm: {fleetBudget: {budget: 1000, windowMs: 60000}}")
+	us, eu := root.region("us"), root.region("eu")
+	debit := func(c *cluster, id byte, n int64) bool {
+		return c.call(&fsm.Once{ID: fsm.OnceID{id}, Do: &fsm.Debit{Policy: "llm", Key: "k", Tokens: n}}).Decisions[0].Allowed
+	}
+	root.want("allowed", []bool{debit(us, 1, 600), debit(eu, 2, 600), debit(us, 3, 600), debit(eu, 4, 600)}, []bool{true, true, false, false})
+	root.nextWindow(minute - 1000)
+	root.want("the repeat", debit(eu, 2, 600), true)
+	root.want("what it took of the next window", eu.m.Escrow("llm", "k").Out, 0)
+}
+
+// Weights hold over regions, and a tenant has no more for being in two.
+func TestTenantsOverRegions(t *testing.T) {
+	root := newRoot(t, "api: {federatedFairEscrow: {limit: 400, windowMs: 10000, weights: {gold: 3, tin: 1}}}")
+	us, eu := root.region("us"), root.region("eu")
+	got := map[string]int{}
+	for root.now < start+30_000 {
+		for i, tenant := range []string{"tin", "tin", "gold"} {
+			if d := []*cluster{us, eu}[i%2].call(check("api", 1, tenant)).Decisions[0]; d.Allowed && d.ResetAt == int64(start+30_000) {
+				got[tenant]++
+			}
+		}
+		root.pass(20)
+	}
+	if got["gold"] < 290 || got["tin"] < 95 || got["gold"]+got["tin"] > 400 {
+		t.Errorf("admitted %v, want about 300 and 100", got)
+	}
+}
+
+func TestKeysThatTheRootRefuses(t *testing.T) {
+	us := newRoot(t, "api: {strategy: fixedWindow, limit: 9, period: 1m, maxKeys: 1, federated: {}}").region("us")
+	us.call(check("api", 1, "a"))
+	us.do(check("api", 1, "b"))
+	us.pass(10)
+	_, err := us.leader.Await("api", "b")
+	us.want("the second key", err, fsm.ErrExhausted)
+}
+
+// A proxy may answer anything.
+func TestAnswersThatAreNotBelieved(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0))
+	us := root.region("us")
+	us.do(check("api", 1, "k"))
+	q, _, _ := us.leader.Next()
+	for name, forge := range map[string]func(*escrow.Holder, *fsm.Result){
+		"an older question": func(h *escrow.Holder, _ *fsm.Result) { h.Seq-- },
+		"another holder":    func(h *escrow.Holder, _ *fsm.Result) { h.Incarnation++ },
+		"no answers":        func(_ *escrow.Holder, r *fsm.Result) { r.Answers = nil },
+		"a long ttl":        func(_ *escrow.Holder, r *fsm.Result) { r.Answers[0].TTL = hour },
+		"a negative number": func(_ *escrow.Holder, r *fsm.Result) { r.Answers[0].Part = -1 },
+		"an early clock":    func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Latest-- },
+		"a clock gone back": func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Passed = start },
+		"wild rates":        func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Rates.Drift = 1_000_000 },
+	} {
+		to, r := root.answer(q)
+		forge(&to, r)
+		root.want(name, us.leader.Heard(q, to, r), escrow.ErrNotAnswer)
+	}
+	to, r := root.answer(q)
+	root.must(us.leader.Heard(q, to, r))
+	root.want("the same again", us.leader.Heard(q, to, r), escrow.ErrNotAnswer)
+}

@@ -1,0 +1,235 @@
+package federation
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A tree is a root with regions, on virtual time. Messages take no time.
+type tree struct {
+	t    testing.TB
+	now  clock.Millis
+	all  []*cluster // the root first
+	draw uint64
+}
+
+// A cluster has the state of its leader, and that of a follower, which must be the same.
+type cluster struct {
+	*tree
+	name        string
+	m, follower *fsm.Machine
+	ahead       clock.Millis // of its clock
+	term        uint64
+	parent      *cluster
+	leader      *Leader
+	cut, deaf   bool // its questions are lost; the answers are
+	asked       []*Question
+	problem     error // of the newest question
+}
+
+const start clock.Millis = 86_400_000_000 // of a day
+
+func newRoot(t testing.TB, policies string) *cluster {
+	root := (&tree{t: t, now: start}).found("root")
+	root.must(root.put(policies))
+	t.Cleanup(func() {
+		for _, c := range root.all {
+			c.restart()
+		}
+	})
+	return root
+}
+
+func (tr *tree) found(name string) *cluster {
+	c := &cluster{tree: tr, name: name, m: fsm.New(), follower: fsm.New(), ahead: 777_777 * clock.Millis(len(tr.all))}
+	tr.all = append(tr.all, c)
+	c.elect()
+	c.must(c.Commit(fsm.Genesis{ClusterID: fmt.Sprint(name, len(tr.all)), Settings: fsm.DefaultSettings()}))
+	return c
+}
+
+// region returns a new region of c, which has asked for a while.
+func (c *cluster) region(name string) *cluster {
+	r := c.found(name)
+	r.parent = c
+	c.pass(300)
+	return r
+}
+
+func (tr *tree) must(err error) {
+	if tr.t.Helper(); err != nil {
+		tr.t.Fatal(err)
+	}
+}
+
+func (tr *tree) want(what string, got, want any) {
+	tr.t.Helper()
+	err, _ := got.(error)
+	if target, ok := want.(error); ok && !errors.Is(err, target) || !ok && fmt.Sprint(got) != fmt.Sprint(want) {
+		tr.t.Fatalf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+func (c *cluster) put(policies string) error {
+	f, err := policy.Parse("test", []byte("version: 2\nlimiters: {"+policies+"}"))
+	c.must(err)
+	return c.Commit(fsm.Policies{Put: f.Policies})
+}
+
+func (c *cluster) elect() {
+	c.term++
+	c.leader = NewLeader(c.name, c.term, c, func() uint64 { c.draw++; return c.draw })
+}
+
+func (c *cluster) Now() clock.Millis            { return c.now + c.ahead }
+func (c *cluster) Query(f func(*fsm.Machine))   { f(c.m) }
+func (c *cluster) Commit(cmd fsm.Command) error { return c.do(cmd).Err }
+
+func (c *cluster) do(cmd fsm.Command) fsm.Result {
+	c.must(cmd.Validate())
+	b := fsm.Batch{Term: c.term}
+	b.Add(cmd)
+	return c.apply(c.m.Index()+1, b.Seal(c.Now(), 1))
+}
+
+func (c *cluster) apply(index uint64, entry []byte) fsm.Result {
+	_, unwanted := c.follower.Apply(index, entry, false)
+	out, err := c.m.Apply(index, entry, true)
+	c.must(errors.Join(err, unwanted))
+	c.leader.Drawn(out.Now, out.Draws)
+	for _, p := range out.Pushes {
+		for _, r := range c.all {
+			if r.parent == c && p.Edge == fsm.RegionEdge(r.name) && !r.deaf {
+				r.leader.Pushed(p.Policy, p.Key)
+			}
+		}
+	}
+	return out.Results[0]
+}
+
+func (c *cluster) backup() []byte {
+	var b bytes.Buffer
+	_, err := c.m.Freeze().WriteTo(&b)
+	c.must(err)
+	return b.Bytes()
+}
+
+func (c *cluster) load(backup []byte) *fsm.Machine {
+	m, err := fsm.Restore(bytes.NewReader(backup))
+	c.must(err)
+	return m
+}
+
+// restart compares the follower with the leader, and starts it again from a snapshot.
+func (c *cluster) restart() {
+	c.must(c.m.Check())
+	c.want("the digest of the follower of "+c.name, c.follower.Freeze().Digest(), c.m.Freeze().Digest())
+	c.follower = c.load(c.backup())
+	_, live := c.m.Policies()
+	_, loaded := c.follower.Policies()
+	if c.parent != nil {
+		c.want("the sums of its escrows after a restart", loaded, live)
+	}
+}
+
+// restore makes the cluster anew from a backup. Its terms begin again.
+func (c *cluster) restore(backup []byte) {
+	generation := c.m.NextGeneration(c.Now())
+	c.m, c.follower, c.term = c.load(backup), c.load(backup), 0
+	c.elect()
+	c.must(c.apply(c.m.RecoveryEntry(fsm.Recover{Generation: generation, To: c.Now()})).Err)
+}
+
+func (c *cluster) step(by clock.Millis) {
+	c.must(c.Commit(fsm.Step{To: c.Now() + by}))
+	c.ahead += by
+}
+
+// pass lets time pass, and regions ask.
+func (tr *tree) pass(d clock.Millis) {
+	for end := tr.now + d; tr.now < end; {
+		tr.now += min(end-tr.now, max(10, d/200))
+		for _, c := range tr.all {
+			for n := 0; c.parent != nil && c.ask(); n++ {
+				if n > 10 {
+					tr.t.Fatalf("%s asks without a pause: %+v", c.name, c.asked[len(c.asked)-1])
+				}
+			}
+		}
+	}
+}
+
+// ask makes the next exchange of a region, if there is one.
+func (c *cluster) ask() bool {
+	q, _, err := c.leader.Next()
+	if c.must(err); q == nil {
+		return false
+	}
+	c.asked, c.problem = append(c.asked, q), errors.New("lost")
+	if !c.cut {
+		if to, r := c.parent.answer(q); !c.deaf {
+			if c.problem = r.Err; r.Err == nil {
+				c.problem = c.leader.Heard(q, to, r)
+			}
+		}
+	}
+	if c.problem != nil {
+		c.must(c.leader.Failed(q, c.problem))
+	} else if c.leader.Outdated() {
+		c.must(c.leader.Mirror(c.parent.policies()))
+	}
+	return true
+}
+
+func (c *cluster) answer(q *Question) (escrow.Holder, *fsm.Result) {
+	r := c.do(&q.RegionExchange)
+	return escrow.Holder{Owner: c.m.ClusterID(), Generation: c.m.Generation(), Incarnation: q.Incarnation, Session: r.Session, Seq: q.Seq}, &r
+}
+
+func (c *cluster) policies() (version uint64, all []policy.Policy) {
+	version, have := c.m.Policies()
+	for _, p := range have {
+		if p.Inherited || c.parent == nil {
+			all = append(all, p.Policy)
+		}
+	}
+	return version, all
+}
+
+// call does what the door does: it asks again while the region waits, and forwards.
+func (c *cluster) call(cmd fsm.Command) fsm.Result {
+	for end := c.now + 4000; c.now < end; c.pass(10) {
+		r := c.do(cmd)
+		if r.Crossing {
+			c.pass(10)
+			return c.parent.call(cmd)
+		}
+		if !errors.Is(r.Err, fsm.ErrPending) {
+			return r
+		}
+	}
+	c.t.Fatalf("%+v waits for ever in %s", cmd, c.name)
+	return fsm.Result{}
+}
+
+func check(name string, cost int64, keys ...string) *fsm.Check {
+	return &fsm.Check{Policy: name, Keys: keys, Cost: cost}
+}
+
+// drain returns how many checks of the key k are allowed.
+func (c *cluster) drain(name string) (n int) {
+	for r := c.call(check(name, 1, "k")); r.Err == nil && r.Decisions[0].Allowed; r = c.call(check(name, 1, "k")) {
+		n++
+	}
+	return n
+}
+
+// nextWindow lets time pass until a second after the next multiple of a length.
+func (tr *tree) nextWindow(length clock.Millis) { tr.pass(length - tr.all[0].Now()%length + 1000) }
