@@ -78,7 +78,7 @@ func TestBatchOnTheWire(t *testing.T) {
 	}
 	learns := p
 	learns.Name, learns.Tier.Sizing, learns.Tier.OrderCost, learns.Tier.StrandPenalty = "learns", policy.PredictiveEOQ, 5, 6
-	o, err := NewOffline(func() clock.Millis { return 1_000_000 }, p, learns)
+	o, err := NewOffline("offline", func() clock.Millis { return 1_000_000 }, p, learns)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -64,7 +64,7 @@ func guarded(b *testing.B, block string) (once func()) {
 	}
 	file, err := policy.Parse("bench", []byte("version: 2\nlimiters:\n  db: { "+block+" }\n"))
 	must(err)
-	cluster, err := api.NewOffline(func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, file.Policies...)
+	cluster, err := api.NewOffline("offline", func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, file.Policies...)
 	must(err)
 	cfg := sdk.DefaultConfig()
 	cfg.Exchange = func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {

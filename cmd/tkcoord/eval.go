@@ -10,7 +10,7 @@ import (
 )
 
 func newEvalCommand(a *cli) *cobra.Command {
-	out := ""
+	out, regions := "", false
 	cmd := &cobra.Command{
 		Use:     "eval",
 		GroupID: groupNodes,
@@ -25,6 +25,13 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
   tkcoord eval --out docs`,
 		Args: wantArgs(0, 0, ""),
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if regions {
+				table, err := eval.Scale(cmd.Context())
+				if err != nil {
+					return err
+				}
+				return a.print("%s", table)
+			}
 			if out != "" {
 				if err := os.MkdirAll(out, 0o755); err != nil {
 					return err
@@ -56,5 +63,7 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 		},
 	}
 	cmd.Flags().StringVar(&out, "out", out, "`directory` to write the document and its plots to")
+	cmd.Flags().BoolVar(&regions, "regions", false, "only show what a root has to do for up to 100,000 edges in ten regions")
+	cmd.MarkFlagsMutuallyExclusive("out", "regions")
 	return cmd
 }

@@ -65,7 +65,7 @@ func Run(c Case, r Rule) (Result, error) {
 	if err != nil {
 		return Result{}, fmt.Errorf("%v: %w", c, err)
 	}
-	t.run()
+	t.run(c.Shape.demand(t))
 	return t.result(), nil
 }
 

@@ -64,7 +64,7 @@ func TestShapes(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		town.run()
+		town.run(town.Shape.demand(town))
 		if again := town.result(); again != rows[0].Results[Forecast] {
 			t.Errorf("%s: %+v, and %+v when it ran before", shape, again, rows[0].Results[Forecast])
 		}

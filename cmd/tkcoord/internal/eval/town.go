@@ -25,9 +25,12 @@ type town struct {
 	now       clock.Nanos
 	events    eventHeap
 	made      int // events
+	policy    policy.Policy
 	owner     *api.Offline
 	edges     []*resident
 	exchanges int // since the warm-up
+	slow      clock.Nanos
+	waited    int // requests since then whose decision took as long as slow
 
 	windows []window
 }
@@ -43,8 +46,9 @@ type window struct {
 // A resident is one edge of a town.
 type resident struct {
 	*edge.Steps
-	key    *edge.Key
-	wakeAt clock.Nanos
+	cluster *api.Offline
+	key     *edge.Key
+	wakeAt  clock.Nanos
 }
 
 type event struct {
@@ -98,8 +102,9 @@ func newTown(c Case, r Rule) (*town, error) {
 			Mode: policy.Leased, Batch: c.learned(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost, StrandPenalty: policy.DefaultStrandPenalty,
 		}
 	}
+	t.policy = p
 	var err error
-	if t.owner, err = api.NewOffline(func() clock.Millis { return begin + clock.Millis(t.now/clock.NanosPerMilli) }, p); err != nil {
+	if t.owner, err = api.NewOffline("owner", func() clock.Millis { return begin + clock.Millis(t.now/clock.NanosPerMilli) }, p); err != nil {
 		return nil, err
 	}
 	for i := range c.Edges {
@@ -121,7 +126,7 @@ func newTown(c Case, r Rule) (*town, error) {
 		if err != nil {
 			return nil, err
 		}
-		t.edges = append(t.edges, &resident{Steps: s, key: k})
+		t.edges = append(t.edges, &resident{Steps: s, cluster: t.owner, key: k})
 	}
 	return t, nil
 }
@@ -138,11 +143,10 @@ func (t *town) after(d clock.Nanos, do func()) {
 	heap.Push(&t.events, event{t.now + d, t.made, do})
 }
 
-// run lets the requests of the case come.
-func (t *town) run() {
+// run lets requests come, see Shape.demand.
+func (t *town) run(next func(edge int) (clock.Nanos, bool)) {
 	length := clock.Nanos(t.Window)
 	end := length * clock.Nanos(t.Windows)
-	next := t.Shape.demand(t)
 	for i, e := range t.edges {
 		var arrive func()
 		arrive = func() {
@@ -165,17 +169,20 @@ func (t *town) run() {
 	}
 }
 
+// counts reports whether the warm-up is over.
+func (t *town) counts() bool { return t.now >= clock.Nanos(t.Window)*warmUp }
+
 // present returns the window at this time.
 func (t *town) present() *window { return &t.windows[t.now/clock.Nanos(t.Window)] }
 
 func (t *town) request(i int, e *resident) {
-	w := t.present()
+	w, came := t.present(), t.now
 	if w.offered++; w.offered <= t.Limit {
 		w.askers[i] = true
 	}
 	e.Check(e.key, 1, func(d edge.Decision, err error) {
-		if err != nil {
-			panic(err) // nothing can fail here
+		if must(err); t.counts() && t.now-came >= t.slow {
+			t.waited++
 		}
 		if d.Allowed {
 			w.served++
@@ -198,11 +205,11 @@ func (t *town) step(e *resident) {
 		})
 		return
 	}
-	if t.now >= clock.Nanos(t.Window)*warmUp {
+	if t.counts() {
 		t.exchanges++
 	}
 	t.after(t.way(), func() {
-		res, err := t.owner.Exchange(req)
+		res, err := e.cluster.Exchange(req)
 		t.after(t.way(), func() {
 			e.Answer(res, err)
 			t.step(e)

@@ -1,0 +1,196 @@
+package eval
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/protobuf/proto"
+)
+
+// A Spread is a case whose edges are in regions, one after the other in turn. The Shape of the case is ignored.
+type Spread struct {
+	Case
+	Regions int
+	Far     time.Duration // from a region to the root and back
+	Skew    float64       // the part of the demand that is in one region alone; the rest is spread evenly
+	Moves   bool          // in the middle of each window that part moves to the next region
+}
+
+// A RootResult is a Result with what the root had to do in each window.
+type RootResult struct {
+	Result
+	Trips, Bytes float64 // exchanges, and their size in both directions
+	Waited       float64 // the part of the requests that waited for half a round trip to the root, or longer
+}
+
+// A region is a cluster below the owner of a town, with its real leader.
+type region struct {
+	*api.Offline
+	leader *federation.Leader
+	asking bool
+	wakeAt clock.Nanos
+}
+
+// A country is a town with regions.
+type country struct {
+	*town
+	spread       Spread
+	trips, bytes int
+}
+
+// RunSpread plays one case.
+func RunSpread(s Spread, r Rule) (RootResult, error) {
+	t, err := newTown(s.Case, r)
+	if err != nil {
+		return RootResult{}, err
+	}
+	c := &country{town: t, spread: s}
+	t.slow = clock.Nanos(s.Far / 2)
+	for i := range s.Regions {
+		r, err := c.newRegion(i)
+		if err != nil {
+			return RootResult{}, err
+		}
+		for k := i; k < len(t.edges); k += s.Regions {
+			t.edges[k].cluster = r.Offline
+		}
+	}
+	t.run(c.demand)
+	n, offered := float64(t.Windows-warmUp), 0
+	for _, w := range t.windows[warmUp:] {
+		offered += w.offered
+	}
+	return RootResult{t.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(t.waited) / float64(offered)}, nil
+}
+
+// newRegion returns a region that has the root's policy. Its clock is ahead of the root's.
+func (c *country) newRegion(i int) (*region, error) {
+	name := fmt.Sprint("region-", i)
+	o, err := api.NewOffline(name, func() clock.Millis { return c.owner.Now() + clock.Millis(7777*i) })
+	if err != nil {
+		return nil, err
+	}
+	r := &region{Offline: o, leader: federation.NewLeader(name, 0, o, func() uint64 { return c.roads.Uint64() | 1 })}
+	o.Asker, o.Drawn = r.leader, func(now clock.Millis, draws []fsm.Draw) {
+		r.leader.Drawn(now, draws)
+		c.wake(r, 0)
+	}
+	for !r.leader.Outdated() {
+		if q, _, err := r.leader.Next(); err != nil {
+			return nil, err
+		} else if q != nil {
+			c.serve(r, q)()
+		}
+	}
+	c.wake(r, 0)
+	return r, r.leader.Mirror(1, []policy.Policy{c.policy})
+}
+
+// wake makes the leader of a region look for work after a time, or earlier.
+func (c *country) wake(r *region, d clock.Nanos) {
+	at := c.now + d + 1
+	if r.asking || r.wakeAt > c.now && r.wakeAt <= at {
+		return
+	}
+	r.wakeAt = at
+	c.after(d+1, func() {
+		if r.wakeAt == at {
+			c.lead(r)
+		}
+	})
+}
+
+func (c *country) lead(r *region) {
+	q, due, err := r.leader.Next()
+	if must(err); q == nil {
+		c.wake(r, clock.Nanos(max(0, due-r.Now()))*clock.NanosPerMilli)
+		return
+	}
+	way := func() clock.Nanos { return clock.Nanos(c.spread.Far/2) + c.way() }
+	r.asking, r.wakeAt = true, 0
+	c.after(way(), func() {
+		hear := c.serve(r, q)
+		c.after(way(), func() {
+			hear()
+			r.asking = false
+			c.wake(r, 0)
+		})
+	})
+}
+
+// serve has the root answer a question. The result makes the region hear that.
+func (c *country) serve(r *region, q *federation.Question) (hear func()) {
+	req := api.RegionRequest(&q.RegionExchange, q.Parent)
+	res, err := c.owner.RegionExchange(req)
+	if must(err); c.counts() {
+		c.trips, c.bytes = c.trips+1, c.bytes+proto.Size(req)+proto.Size(res)
+	}
+	return func() {
+		to, result := api.RegionResult(res)
+		must(r.leader.Heard(q, to, result))
+	}
+}
+
+// must panics: nothing fails in a town.
+func must(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+// demand is like that of a Shape.
+func (c *country) demand(edge int) (clock.Nanos, bool) {
+	s, window := &c.spread, clock.Nanos(c.Window)
+	turn, hot := (c.now+window/2)/window, 0
+	if s.Moves {
+		hot = int(turn) % s.Regions
+	}
+	share := 1 - s.Skew
+	if edge%s.Regions == hot {
+		share += s.Skew * float64(s.Regions)
+	}
+	change := turn*window + window/2 - c.now
+	if d := c.rnd.ExpFloat64() * float64(window) * float64(c.Edges) / (share * c.Load * float64(c.Limit)); d < float64(change) {
+		return clock.Nanos(d), true
+	}
+	return change, false
+}
+
+// spread returns a case of three regions with five edges each, 100 ms from the root, and a fifth more demand
+// than the limit.
+func spread(limit int, skew float64) Spread {
+	return Spread{Case: Case{Load: 1.2, Edges: 15, Limit: limit, Window: 10 * time.Second, Windows: warmUp + 20, Trip: 2 * time.Millisecond, Seed: 1}, Regions: 3, Far: 100 * time.Millisecond, Skew: skew}
+}
+
+// Fleet returns the case of ten regions with so many edges in all. The demand is always the same.
+func Fleet(edges int) Spread {
+	s := spread(200_000, 0.5)
+	s.Regions, s.Edges, s.Windows = 10, edges, warmUp+3
+	return s
+}
+
+// Scale plays ever larger fleets, and returns a table of what the root has to do.
+func Scale(ctx context.Context) (string, error) {
+	var b strings.Builder
+	b.WriteString("| edges | used | Δ | exchanges/s of edges | at the root | bytes/s there |\n|--:|--:|--:|--:|--:|--:|\n")
+	for _, edges := range []int{100, 1000, 10_000, 100_000} {
+		if err := context.Cause(ctx); err != nil {
+			return "", err
+		}
+		s := Fleet(edges)
+		r, err := RunSpread(s, Rule{Name: Forecast})
+		if err != nil {
+			return "", err
+		}
+		seconds := s.Window.Seconds()
+		fmt.Fprintf(&b, "| %d | %.3f | %d | %.0f | %.1f | %.0f |\n", edges, r.Used, r.Over, r.Exchanges/seconds, r.Trips/seconds, r.Bytes/seconds)
+	}
+	return b.String(), nil
+}
