@@ -5,7 +5,7 @@ package escrow
 func (l *Ledger) Spent(w Window, capacity Credits) Ledger {
 	s := Open(w, max(capacity, l.peak))
 	taken, given := l.Unheld()
-	s.out, s.used = taken+given, taken
+	s.out, s.used, s.given = taken+given, taken, given
 	l.Each(func(h HolderID, a Allotment) { s.Learn(h, a.Used) })
 	s.capacity = capacity
 	return s

@@ -49,6 +49,7 @@ type Ledger struct {
 	peak     Credits // highest capacity that was in force in this window
 	out      Credits
 	used     Credits
+	given    Credits
 	outlook  outlook
 	first    HolderID
 	one      account // of first
@@ -190,8 +191,12 @@ func (l *Ledger) Take(n Credits) bool {
 func (l *Ledger) Give(n Credits) Credits {
 	n = min(n, l.Left())
 	l.out += n
+	l.given += n
 	return n
 }
+
+// Given returns what was given away in all, in constant time.
+func (l *Ledger) Given() Credits { return l.given }
 
 // Unheld returns what was taken and given in all. It visits every holder.
 func (l *Ledger) Unheld() (taken, given Credits) {
@@ -292,7 +297,7 @@ func (l *Ledger) Check() error {
 	if expect != l.outlook.expect {
 		err = errors.Join(err, fmt.Errorf("holders expect %d, and %d in sum", expect, l.outlook.expect))
 	}
-	if taken, given := l.Unheld(); taken < 0 || given < 0 {
+	if taken, given := l.Unheld(); taken < 0 || given < 0 || given != l.given {
 		err = errors.Join(err, fmt.Errorf("sums over holders are out %d, used %d; the ledger has %d, %d, so %d were taken and %d given", out, used, l.out, l.used, taken, given))
 	}
 	if l.out > l.peak || l.capacity > l.peak {
@@ -323,6 +328,7 @@ func (l *Ledger) LoadUnheld(taken, given Credits) error {
 		return fmt.Errorf("%d taken and %d given do not fit into %d of %d", taken, given, l.peak-l.out, l.peak)
 	}
 	l.out += taken + given
+	l.given += given
 	l.used += taken
 	return nil
 }

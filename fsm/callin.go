@@ -40,7 +40,7 @@ func (m *Machine) callIn(ids map[uint32]bool) {
 			if !concerned(b) {
 				return
 			}
-			if _, given := b.Unheld(); given == 0 {
+			if b.Given() == 0 {
 				b.Shorten(m.callInAt(b))
 			} else if m.owner(b.policy).Kind != policy.Meter {
 				return // NB: those who reserved credits were told when the window ends

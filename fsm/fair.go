@@ -258,8 +258,7 @@ func (t *borrower) tell(ans *Answer) {
 // stepped, or the policy was of another kind and gave credits away in it. What was lent or given
 // of it may still be used, and no more is lent.
 func (p *policyState) left(b *budget, now clock.Millis) bool {
-	_, given := b.Unheld()
-	return p.Kind == policy.Fair && (given > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
+	return p.Kind == policy.Fair && (b.Given() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
 }
 
 func (m *Machine) checkAccount(key string, a *account) error {
