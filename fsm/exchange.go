@@ -162,7 +162,9 @@ type askView struct {
 
 func (r *reader) ask(a *askView) {
 	a.policy, a.key, a.window = r.bytes(policy.MaxNameLen), r.bytes(MaxKeyLen), r.millis()
-	a.used, a.returned, a.need, a.want, a.expect = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
+	var n [5]escrow.Credits
+	r.allCredits(n[:])
+	a.used, a.returned, a.need, a.want, a.expect = n[0], n[1], n[2], n[3], n[4]
 }
 
 // wholeExchange reads an exchange with its asks.

@@ -144,15 +144,15 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		}
 	}
 	if results {
-		m.out.Results = make([]Result, 0, h.count)
+		m.out.Results = make([]Result, h.count)
 	}
+	res := new(Result) // that nobody wants
 	for m.position = range h.count {
-		res, err := m.next()
-		if err != nil {
-			return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
-		}
 		if results {
-			m.out.Results = append(m.out.Results, res)
+			res = &m.out.Results[m.position]
+		}
+		if err := m.next(res); err != nil {
+			return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
 		}
 	}
 	if left := len(m.commands.buf); left > 0 {
@@ -169,16 +169,17 @@ func (m *Machine) advance(stamp clock.Millis) { m.now = max(m.now, stamp) }
 
 // next executes the next command. An error means that the entry cannot be read.
 // If the command is refused, that is in the Result.
-func (m *Machine) next() (Result, error) {
+func (m *Machine) next(res *Result) (err error) {
 	c := m.commands.command()
 	switch {
 	case c == nil:
-		return Result{}, m.commands.err
+		return m.commands.err
 	case m.clusterID == "" && c.kind != KindGenesis:
 		// Nothing precedes Genesis in a cluster's own log.
-		return Result{}, ErrUnborn
+		return ErrUnborn
 	}
-	return c.run(m, &m.commands)
+	*res, err = c.run(m, &m.commands)
+	return err
 }
 
 // budgetKey builds the key of a budget in the scratch buffer.

@@ -100,7 +100,7 @@ func TestKeyTextIsBounded(t *testing.T) {
 		tab.put(binary.BigEndian.AppendUint64(nil, i+10), &budget{})
 		tab.drop(binary.BigEndian.AppendUint64(nil, i))
 	}
-	if n := tab.shards[0].room.Cap(); n > 3*80 {
+	if n := tab.shards[0].text.Cap(); n > 3*80 {
 		t.Errorf("%d bytes for keys of 80", n)
 	}
 }

@@ -56,7 +56,7 @@ func (p place) slot() int   { return int(uint32(p)) - 1 }
 func (s *shard[V]) slot(n int) *slot[V] { return &s.pages[uint(n)/pageSlots].slots[uint(n)%pageSlots] }
 
 // key returns that of slot n.
-func (s *shard[V]) key(n int) string { return s.textOf(s.slot(n).key) }
+func (s *shard[V]) key(n int) string { return s.slot(n).key.in(s.text.String()) }
 
 // find returns the number of key's slot, or -1.
 func (s *shard[V]) find(key []byte, tag uint32) int {
@@ -131,7 +131,8 @@ func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
 		s.pack(len(key), c)
 	}
 	w := s.write(n, c)
-	*w = slot[V]{key: s.keep(key), tag: tag, copied: c.shared}
+	*w = slot[V]{key: s.nextSpan(len(key)), tag: tag, copied: c.shared}
+	s.text.Write(key)
 	s.len++
 	if 4*int(s.len) > 3*len(s.index) {
 		s.reindex(max(8, 2*len(s.index)))
@@ -185,19 +186,22 @@ func (s *shard[V]) remove(n int, c *copier[V]) {
 
 // pack moves the keys to a new text with room for more bytes, and leaves out those that were removed.
 func (s *shard[V]) pack(more int, c *copier[V]) {
-	old := s.keyText
+	old := s.text.String()
 	if !s.removed {
-		s.keyText = newKeyText(len(old.text) + more)
-		s.keepString(old.text)
+		s.renew(len(old) + more)
+		s.text.WriteString(old)
 		return
 	}
 	for n := range int(s.len) {
 		more += s.slot(n).key.len()
 	}
-	s.keyText, s.removed = newKeyText(more), false
+	s.renew(more)
+	s.removed = false
 	for n := range int(s.len) {
 		w := s.write(n, c)
-		w.key = s.keepString(old.textOf(w.key))
+		key := w.key.in(old)
+		w.key = s.nextSpan(len(key))
+		s.text.WriteString(key)
 	}
 }
 

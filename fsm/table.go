@@ -21,7 +21,8 @@ import (
 type table[V any] struct {
 	shards []shard[V]
 	len    int
-	read   uint32 // sum of what dropFrom reads ahead; without a use the compiler would drop the reads
+	read   uint32                    // sum of what dropFrom reads ahead; without a use the compiler would drop the reads
+	last   struct{ shard, slot int } // where edit looks first: commands of an entry mostly have the same policy
 	seed   maphash.Seed
 	copies copier[V]
 	origin *table[V] // of a frozen view that shares something
@@ -54,7 +55,7 @@ func (t *table[V]) touchSlot(at spot) uint32 {
 	s := &t.shards[at.shard]
 	if p := s.first(at.tag); p != 0 {
 		w := s.slot(p.slot())
-		return w.tag + uint32(s.text[w.key.start()])
+		return w.tag + uint32(s.text.String()[w.key.start()])
 	}
 	return 0
 }
@@ -71,7 +72,18 @@ func (t *table[V]) get(key []byte) *V {
 
 // edit returns the value of key for writing, or nil. The pointer is valid until
 // the next freeze, put or drop.
-func (t *table[V]) edit(key []byte) *V { return t.editAt(t.spotOf(key), key) }
+func (t *table[V]) edit(key []byte) *V {
+	s, n := &t.shards[t.last.shard], t.last.slot
+	if n >= int(s.len) || s.key(n) != string(key) {
+		at := t.spotOf(key)
+		s = &t.shards[at.shard]
+		if n = s.find(key, at.tag); n < 0 {
+			return nil
+		}
+		t.last.shard, t.last.slot = at.shard, n
+	}
+	return &s.own(n, &t.copies).value
+}
 
 // editAt is edit for a key whose spot is known.
 func (t *table[V]) editAt(at spot, key []byte) *V {
