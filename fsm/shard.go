@@ -124,8 +124,7 @@ func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
 	s.ownIndex(c)
 	n := int(s.len)
 	if n == pageSlots*len(s.pages) {
-		s.ownList(c)
-		s.pages = append(s.pages, &page[V]{copied: c.shared})
+		s.grow(c)
 	}
 	if !s.fits(key) {
 		s.pack(len(key), c)
@@ -140,6 +139,26 @@ func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
 		s.link(tag, n)
 	}
 	return w
+}
+
+// A shard with so many pages gets several more in one piece of memory. The garbage collector reads that faster.
+const (
+	manyPages   = 8
+	pagesAtOnce = 5
+)
+
+// grow adds empty pages.
+func (s *shard[V]) grow(c *copier[V]) {
+	s.ownList(c)
+	n := 1
+	if len(s.pages) >= manyPages {
+		n = pagesAtOnce
+	}
+	more := make([]page[V], n)
+	for i := range more {
+		more[i].copied = c.shared
+		s.pages = append(s.pages, &more[i])
+	}
 }
 
 // link puts slot n into the index.

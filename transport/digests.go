@@ -30,8 +30,8 @@ var errNoDigest = errors.New("no digest in time")
 
 const (
 	// digestWait is how long nodes may take to hash their state, which they do at
-	// leisure: a million budgets take some three seconds.
-	digestWait = 2 * time.Minute
+	// leisure: a million budgets take some six seconds, and twice as long beside a snapshot.
+	digestWait = 4 * time.Minute
 	// digestErrors is for how long a node may answer with errors: one that has
 	// just restarted is not reached at once.
 	digestErrors = 3 * time.Second
@@ -86,7 +86,7 @@ func (n *Node) digestOf(ctx context.Context, m MemberStatus, index uint64) (stri
 		select {
 		case <-ctx.Done():
 			return "", errNoDigest
-		case <-time.After(20 * time.Millisecond):
+		case <-time.After(max(20*time.Millisecond, time.Since(begin)/32)):
 		}
 	}
 }

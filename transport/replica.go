@@ -46,6 +46,7 @@ type Replica struct {
 	mailboxes mailboxes
 	applied   appliedIndex
 	hashing   sync.WaitGroup
+	pausing   sync.Mutex    // see pause
 	closing   chan struct{} // closed when the node closes, see pause
 }
 
@@ -268,8 +269,11 @@ func (r *Replica) freeze() *fsm.View {
 // for the disk, each step of an exchange takes that long.
 const leisure = time.Millisecond
 
-// pause lets others have the processor, unless the node closes.
+// pause lets others have the processor, unless the node closes. Several views pause one after the other, so that together
+// they take about as much of it as one.
 func (r *Replica) pause() {
+	r.pausing.Lock()
+	defer r.pausing.Unlock()
 	select {
 	case <-r.closing:
 	case <-time.After(leisure):

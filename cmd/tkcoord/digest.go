@@ -12,7 +12,7 @@ import (
 )
 
 // digestTime is how long the nodes may take: they hash a large state at leisure.
-const digestTime = 2 * time.Minute
+const digestTime = 4 * time.Minute
 
 func newDigestCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
