@@ -48,6 +48,11 @@ func PolicyToWire(p policy.Policy) *tkcoordv1.Policy {
 			w.Sharing.Weights[tenant] = uint32(x)
 		}
 	}
+	for _, r := range p.Rules.All() {
+		w.Rules = append(w.Rules, &tkcoordv1.Rule{
+			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow, Shared: r.Shared, Name: r.Name, Replaces: r.Replaces,
+		})
+	}
 	return w
 }
 
@@ -99,7 +104,19 @@ func PolicyFromWire(p *tkcoordv1.Policy) (policy.Policy, error) {
 		}
 		q.Sharing = policy.Sharing{Reference: s.GetReference(), Weights: policy.WeightsOf(weights)}
 	}
+	q.Rules = rulesOf(p.GetRules())
 	return q, nil
+}
+
+func rulesOf(wire []*tkcoordv1.Rule) policy.Rules {
+	var all []policy.Rule
+	for _, r := range wire {
+		all = append(all, policy.Rule{
+			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
+			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Name: r.GetName(), Replaces: r.GetReplaces(),
+		})
+	}
+	return policy.RulesOf(all)
 }
 
 // cadenceOf returns no cadence for none.

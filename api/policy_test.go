@@ -37,7 +37,7 @@ func TestPolicyOnTheWire(t *testing.T) {
 			t.Errorf("sent %+v, got %+v, %v", p, got, err)
 		}
 	}
-	if len(kinds) != int(policy.Guarded)+1 {
+	if len(kinds) != int(policy.Guarded)+2 || !kinds[policy.Domain] {
 		t.Errorf("the file has kinds %v, want all", kinds)
 	}
 }

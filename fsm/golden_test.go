@@ -31,6 +31,10 @@ func TestEncodings(t *testing.T) {
 		&Once{ID: OnceID{1}, Do: &Debit{Policy: "p", Key: "k", Tokens: 2}}, Raise{}, Recover{Generation: 1 << 40, To: 3000, Learn: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"}, GiveUp{TicketID{2}},
 		&Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []Use{{Policy: "p", Key: "k", RTT: 6, Dropped: true, Use: share.Use{Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, Queues: true}}}},
+		Policies{Put: []policy.Policy{{Name: "d/", Kind: policy.Domain, MaxKeys: 1, Rules: policy.RulesOf([]policy.Rule{
+			{Descriptor: policy.ParseDescriptor("a,b=c*"), Policy: "p", Shared: true, Name: "n", Replaces: []string{"m"}},
+			{Descriptor: policy.ParseDescriptor("a"), Deny: 1000, Shadow: true}, {Descriptor: policy.ParseDescriptor("b"), Unlimited: true},
+		})}}},
 		Policies{Put: []policy.Policy{lockPolicy("p", 3, true)}},
 		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},
 		&Audited{Do: Policies{Delete: []string{"p"}}, Note: Note{Who: "ann", Role: "operator", From: "10.0.0.1:5", Node: "n1", Wall: 7, What: "policies"}},

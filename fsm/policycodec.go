@@ -36,9 +36,15 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	if p.Reserve != 0 {
 		flags |= hasReserve
 	}
+	if p.Rules != "" {
+		flags |= hasRules
+	}
 	b = appendString(append(b, flags), string(p.Sharing.Weights))
 	if flags&hasReserve != 0 {
 		b = appendNumbers(b, p.Reserve)
+	}
+	if flags&hasRules != 0 {
+		b = appendString(b, string(p.Rules))
 	}
 	return b
 }
@@ -47,6 +53,7 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 const (
 	hasReference = 1 << 0
 	hasReserve   = 1 << 1
+	hasRules     = 1 << 3
 )
 
 func appendPolicies(b []byte, all []policy.Policy) []byte {
@@ -83,6 +90,9 @@ func (r *reader) policy() policy.Policy {
 	p.Sharing = policy.Sharing{Reference: flags&hasReference != 0, Weights: policy.Weights(r.string(policy.MaxWeightBytes))}
 	if flags&hasReserve != 0 {
 		p.Reserve = policy.Fraction(r.count(uint64(policy.Whole)))
+	}
+	if flags&hasRules != 0 {
+		p.Rules = policy.Rules(r.string(policy.MaxRuleBytes))
 	}
 	return p
 }

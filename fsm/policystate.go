@@ -57,7 +57,7 @@ func (m *Machine) prepare(p *policyState) error {
 	if !p.Kind.Known() {
 		return fmt.Errorf("kind %d is unknown", p.Kind)
 	}
-	if states := m.stateRuleOf(&p.Policy) != nil || p.Pool != ""; !states && !p.ledger && (p.Kind != policy.Guarded || p.Strategy != "") {
+	if states := m.stateRuleOf(&p.Policy) != nil || p.Pool != ""; !states && !p.ledger && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
 		return fmt.Errorf("a policy of kind %v needs a strategy with parameters, and has %q", p.Kind, p.Strategy)
 	}
 	for _, e := range m.engines {

@@ -25,7 +25,7 @@ type block struct {
 }
 
 // kinds has the block of each Kind. A file has none for Plain.
-var kinds = [...]block{Plain: {strategy: anyStrategy}, TwoTier: tierBlock, Federated: federatedBlock, Meter: meterBlock, Guarded: guardBlock, Fair: fairBlock}
+var kinds = [...]block{Plain: {strategy: anyStrategy}, TwoTier: tierBlock, Federated: federatedBlock, Meter: meterBlock, Guarded: guardBlock, Fair: fairBlock, Domain: domainBlock}
 
 // declares returns the block that has a name in a file.
 func declares(name string) (block, bool) {

@@ -25,6 +25,8 @@ const (
 	noteNoRate    = "from now on only concurrency is limited"
 	noteRate      = "until now only concurrency was limited: every key begins with nothing used"
 	noteWeights   = "new weights hold from the next request of each tenant on; what it has used still counts"
+	noteRules     = "the new rules hold at once, in their new order"
+	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
 	noteMoreKeys  = "more keys are accepted at once"
 	noteLessKeys  = "keys that are in use stay; new ones are refused until there are fewer than the new bound"
 	noteDelete    = "requests for it are refused at once; credits that edges hold may be spent until their leases end"
@@ -74,6 +76,9 @@ func effectsOfAdding(p Policy) []string {
 
 // effectsOfDeleting explains what becomes of requests and credits.
 func effectsOfDeleting(p Policy) []string {
+	if p.Kind == Domain {
+		return []string{noteNoRules}
+	}
 	if !lends(&p) {
 		return []string{noteDelete}
 	}
@@ -113,6 +118,7 @@ func effects(o, n Policy) []string {
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)
 	note(sameKind && n.Sharing.Weights != o.Sharing.Weights, noteWeights)
+	note(sameKind && n.Rules != o.Rules, noteRules)
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteLessKeys)
 	return notes

@@ -30,6 +30,8 @@ type File struct {
 // somebody relies on. They are full YAML of one document, without aliases,
 // anchors and tags. JSON files may have either version.
 //
+// A file with the key domain and without limiters is one of envoyproxy/ratelimit, see docs/envoy.md.
+//
 // These are the differences to the contract:
 //
 //   - Each policy counts its keys alone, except that fleetBudgets of one prefix share
@@ -56,7 +58,9 @@ func ParseStrict(name string, data []byte) (File, error) { return parse(name, da
 func parse(name string, data []byte, strict bool) (File, error) {
 	t := &tree{file: name}
 	var f File
-	if top, ok := t.read(data); ok {
+	if isRatelimit(data) {
+		f = t.ratelimit(data)
+	} else if top, ok := t.read(data); ok {
 		f = t.top(&top)
 	}
 	if strict || t.strict {

@@ -39,7 +39,7 @@ type FieldChange struct {
 // Plan returns the changes that lead from the current policies to the wanted
 // ones, sorted by name, one for each name in either. Both lists hold valid
 // policies, each name once. A current policy that is not wanted is deleted if
-// prune is set; otherwise it stays as it is.
+// prune is set, or if it was made for a rule that its domain no longer has; otherwise it stays as it is.
 func Plan(current, wanted []Policy, prune bool) []Change {
 	old, want := byName(current), byName(wanted)
 	var changes []Change
@@ -54,11 +54,12 @@ func Plan(current, wanted []Policy, prune bool) []Change {
 			changes = append(changes, Change{Kind: Update, Name: name, Old: o, New: n, Fields: differ(o, n), Notes: effects(o, n)})
 		}
 	}
+	orphan := orphans(old, want)
 	for name, o := range old {
 		if _, wanted := want[name]; wanted {
 			continue
 		}
-		if prune {
+		if prune || orphan[name] {
 			changes = append(changes, Change{Kind: Delete, Name: name, Old: o, Fields: differ(o, Policy{}), Notes: effectsOfDeleting(o)})
 		} else {
 			changes = append(changes, Change{Kind: Unchanged, Name: name, Old: o, New: o, Notes: []string{noteKept}})

@@ -49,9 +49,10 @@ const (
 	Meter                 // tokenBudget or fleetBudget: Debit
 	Guarded               // concurrency, with or without a strategy: Admit, Release, Heartbeat
 	Fair                  // fairEscrow: Check, and the keys are tenants that share one budget
+	Domain                // descriptors: none; it says which policies limit the requests that Envoy describes
 )
 
-var kindNames = [...]string{Plain: "plain", TwoTier: "twoTier", Federated: "federated", Meter: "meter", Guarded: "guarded", Fair: "fair"}
+var kindNames = [...]string{Plain: "plain", TwoTier: "twoTier", Federated: "federated", Meter: "meter", Guarded: "guarded", Fair: "fair", Domain: "domain"}
 
 func (k Kind) String() string {
 	if k.Known() {
@@ -130,7 +131,7 @@ const (
 type Policy struct {
 	Name string // 1 to MaxNameLen bytes, no control characters
 	Kind Kind
-	// Strategy is "" for a Meter and for a Guarded policy that limits nothing but
+	// Strategy is "" for a Meter, a Domain and a Guarded policy that limits nothing but
 	// concurrency.
 	Strategy Strategy
 	// Limit is how many credits each window of Cadence has, in [1,
@@ -161,6 +162,7 @@ type Policy struct {
 	Pool    string
 	Guard   concurrency.Config // of a Guarded policy
 	Sharing Sharing            // of a Fair policy
+	Rules   Rules              // of a Domain
 }
 
 // Ledger reports whether the policy counts in windows on an escrow.Ledger. That

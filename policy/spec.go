@@ -9,6 +9,7 @@ import (
 // contract.
 var blocks = []string{
 	"tokenBudget", "fleetBudget", "fairEscrow", "federatedFairEscrow", "concurrency", "distributedConcurrency", "twoTier", "federated",
+	"descriptors", // not of the contract
 }
 
 // policyKeys are all keys of a policy beside blocks.

@@ -34,7 +34,7 @@ maxKeys 0 is outside [1, 100000000]`},
 			"a calendar-month cadence has no first day of the week (1)"},
 		{"window by the calendar", func(p *Policy) { p.Strategy, p.Cadence = FixedWindow, escrow.Cadence{Kind: escrow.CalendarDay} },
 			"strategy fixedWindow has windows of one length without an anchor, not calendar-day with anchor 0"},
-		{"kind", func(p *Policy) { p.Kind = Fair + 1 }, "unknown kind 6"},
+		{"kind", func(p *Policy) { p.Kind = 60 }, "unknown kind 60"},
 		{"strategy", func(p *Policy) { p.Strategy = "sketch" }, `strategy "sketch" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota, leakyBucket`},
 		{"rate without parameters", func(p *Policy) { *p = Policy{Name: "a", Strategy: GCRA, MaxKeys: 1} }, `rate has parameters of "", want those of strategy "gcra" alone`},
 		{"parameters of another strategy", func(p *Policy) {

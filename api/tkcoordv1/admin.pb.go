@@ -1205,7 +1205,7 @@ type Policy struct {
 	Limit         int64    `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	Cadence       *Cadence `protobuf:"bytes,4,opt,name=cadence,proto3" json:"cadence,omitempty"`
 	MaxKeys       int64    `protobuf:"varint,5,opt,name=max_keys,json=maxKeys,proto3" json:"max_keys,omitempty"`
-	Kind          string   `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"` // plain, twoTier, federated, meter, guarded, fair; empty is plain
+	Kind          string   `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"` // plain, twoTier, federated, meter, guarded, fair, domain; empty is plain
 	Rate          *Rate    `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
 	Tier          *Tier    `protobuf:"bytes,8,opt,name=tier,proto3" json:"tier,omitempty"`
 	Batch         int64    `protobuf:"varint,9,opt,name=batch,proto3" json:"batch,omitempty"` // of a federated policy: credits that a node asks for
@@ -1214,6 +1214,7 @@ type Policy struct {
 	Pool          string   `protobuf:"bytes,12,opt,name=pool,proto3" json:"pool,omitempty"`                                // prefix of a fleetBudget: those with one share their budgets
 	Sharing       *Sharing `protobuf:"bytes,13,opt,name=sharing,proto3" json:"sharing,omitempty"`                          // of a fair policy; absent is one without weights
 	ReservePpm    uint32   `protobuf:"varint,14,opt,name=reserve_ppm,json=reservePpm,proto3" json:"reserve_ppm,omitempty"` // of a federated policy: what each region owns, in millionths of the limit
+	Rules         []*Rule  `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`                              // of a domain, in their order
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1346,6 +1347,114 @@ func (x *Policy) GetReservePpm() uint32 {
 	return 0
 }
 
+func (x *Policy) GetRules() []*Rule {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
+// What limits the requests to which Envoy gives a descriptor, see docs/policies.md.
+type Rule struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Entries       string                 `protobuf:"bytes,1,opt,name=entries,proto3" json:"entries,omitempty"` // the descriptor, such as "plan=free,user"
+	Policy        string                 `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	DenyMs        int64                  `protobuf:"varint,3,opt,name=deny_ms,json=denyMs,proto3" json:"deny_ms,omitempty"`
+	Unlimited     bool                   `protobuf:"varint,4,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
+	Shadow        bool                   `protobuf:"varint,5,opt,name=shadow,proto3" json:"shadow,omitempty"`
+	Shared        bool                   `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
+	Name          string                 `protobuf:"bytes,7,opt,name=name,proto3" json:"name,omitempty"`
+	Replaces      []string               `protobuf:"bytes,8,rep,name=replaces,proto3" json:"replaces,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Rule) Reset() {
+	*x = Rule{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rule) ProtoMessage() {}
+
+func (x *Rule) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rule.ProtoReflect.Descriptor instead.
+func (*Rule) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Rule) GetEntries() string {
+	if x != nil {
+		return x.Entries
+	}
+	return ""
+}
+
+func (x *Rule) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *Rule) GetDenyMs() int64 {
+	if x != nil {
+		return x.DenyMs
+	}
+	return 0
+}
+
+func (x *Rule) GetUnlimited() bool {
+	if x != nil {
+		return x.Unlimited
+	}
+	return false
+}
+
+func (x *Rule) GetShadow() bool {
+	if x != nil {
+		return x.Shadow
+	}
+	return false
+}
+
+func (x *Rule) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *Rule) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Rule) GetReplaces() []string {
+	if x != nil {
+		return x.Replaces
+	}
+	return nil
+}
+
 // How the tenants of a fair policy share its budget.
 type Sharing struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -1358,7 +1467,7 @@ type Sharing struct {
 
 func (x *Sharing) Reset() {
 	*x = Sharing{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1370,7 +1479,7 @@ func (x *Sharing) String() string {
 func (*Sharing) ProtoMessage() {}
 
 func (x *Sharing) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1383,7 +1492,7 @@ func (x *Sharing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sharing.ProtoReflect.Descriptor instead.
 func (*Sharing) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Sharing) GetReference() bool {
@@ -1417,7 +1526,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1429,7 +1538,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1442,7 +1551,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Rate) GetLimit() float64 {
@@ -1506,7 +1615,7 @@ type Tier struct {
 
 func (x *Tier) Reset() {
 	*x = Tier{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1518,7 +1627,7 @@ func (x *Tier) String() string {
 func (*Tier) ProtoMessage() {}
 
 func (x *Tier) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1531,7 +1640,7 @@ func (x *Tier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tier.ProtoReflect.Descriptor instead.
 func (*Tier) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Tier) GetMode() string {
@@ -1614,7 +1723,7 @@ type Guard struct {
 
 func (x *Guard) Reset() {
 	*x = Guard{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1626,7 +1735,7 @@ func (x *Guard) String() string {
 func (*Guard) ProtoMessage() {}
 
 func (x *Guard) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1639,7 +1748,7 @@ func (x *Guard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Guard.ProtoReflect.Descriptor instead.
 func (*Guard) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Guard) GetMinLimit() int64 {
@@ -1760,7 +1869,7 @@ type Cadence struct {
 
 func (x *Cadence) Reset() {
 	*x = Cadence{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1772,7 +1881,7 @@ func (x *Cadence) String() string {
 func (*Cadence) ProtoMessage() {}
 
 func (x *Cadence) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1785,7 +1894,7 @@ func (x *Cadence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cadence.ProtoReflect.Descriptor instead.
 func (*Cadence) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Cadence) GetKind() string {
@@ -1835,7 +1944,7 @@ type PolicyStatus struct {
 
 func (x *PolicyStatus) Reset() {
 	*x = PolicyStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1847,7 +1956,7 @@ func (x *PolicyStatus) String() string {
 func (*PolicyStatus) ProtoMessage() {}
 
 func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1860,7 +1969,7 @@ func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyStatus.ProtoReflect.Descriptor instead.
 func (*PolicyStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PolicyStatus) GetPolicy() *Policy {
@@ -1906,7 +2015,7 @@ type PolicyCounters struct {
 
 func (x *PolicyCounters) Reset() {
 	*x = PolicyCounters{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1918,7 +2027,7 @@ func (x *PolicyCounters) String() string {
 func (*PolicyCounters) ProtoMessage() {}
 
 func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1931,7 +2040,7 @@ func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyCounters.ProtoReflect.Descriptor instead.
 func (*PolicyCounters) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PolicyCounters) GetLiveKeys() int64 {
@@ -2009,7 +2118,7 @@ type Staleness struct {
 
 func (x *Staleness) Reset() {
 	*x = Staleness{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2130,7 @@ func (x *Staleness) String() string {
 func (*Staleness) ProtoMessage() {}
 
 func (x *Staleness) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2143,7 @@ func (x *Staleness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staleness.ProtoReflect.Descriptor instead.
 func (*Staleness) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Staleness) GetNodeId() string {
@@ -2069,7 +2178,7 @@ type GetOccupancyRequest struct {
 
 func (x *GetOccupancyRequest) Reset() {
 	*x = GetOccupancyRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2190,7 @@ func (x *GetOccupancyRequest) String() string {
 func (*GetOccupancyRequest) ProtoMessage() {}
 
 func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2203,7 @@ func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyRequest.ProtoReflect.Descriptor instead.
 func (*GetOccupancyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetOccupancyRequest) GetPolicy() string {
@@ -2141,7 +2250,7 @@ type GetOccupancyResponse struct {
 
 func (x *GetOccupancyResponse) Reset() {
 	*x = GetOccupancyResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2153,7 +2262,7 @@ func (x *GetOccupancyResponse) String() string {
 func (*GetOccupancyResponse) ProtoMessage() {}
 
 func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2166,7 +2275,7 @@ func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyResponse.ProtoReflect.Descriptor instead.
 func (*GetOccupancyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetOccupancyResponse) GetCeiling() int64 {
@@ -2285,7 +2394,7 @@ type EdgeShare struct {
 
 func (x *EdgeShare) Reset() {
 	*x = EdgeShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2297,7 +2406,7 @@ func (x *EdgeShare) String() string {
 func (*EdgeShare) ProtoMessage() {}
 
 func (x *EdgeShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2310,7 +2419,7 @@ func (x *EdgeShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EdgeShare.ProtoReflect.Descriptor instead.
 func (*EdgeShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *EdgeShare) GetEdge() string {
@@ -2387,7 +2496,7 @@ type Ticket struct {
 
 func (x *Ticket) Reset() {
 	*x = Ticket{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2399,7 +2508,7 @@ func (x *Ticket) String() string {
 func (*Ticket) ProtoMessage() {}
 
 func (x *Ticket) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2412,7 +2521,7 @@ func (x *Ticket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
 func (*Ticket) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Ticket) GetHolder() string {
@@ -2446,7 +2555,7 @@ type GetSharesRequest struct {
 
 func (x *GetSharesRequest) Reset() {
 	*x = GetSharesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2458,7 +2567,7 @@ func (x *GetSharesRequest) String() string {
 func (*GetSharesRequest) ProtoMessage() {}
 
 func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2471,7 +2580,7 @@ func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesRequest.ProtoReflect.Descriptor instead.
 func (*GetSharesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetSharesRequest) GetPolicy() string {
@@ -2506,7 +2615,7 @@ type GetSharesResponse struct {
 
 func (x *GetSharesResponse) Reset() {
 	*x = GetSharesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2518,7 +2627,7 @@ func (x *GetSharesResponse) String() string {
 func (*GetSharesResponse) ProtoMessage() {}
 
 func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2531,7 +2640,7 @@ func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesResponse.ProtoReflect.Descriptor instead.
 func (*GetSharesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetSharesResponse) GetClockMs() int64 {
@@ -2615,7 +2724,7 @@ type TenantShare struct {
 
 func (x *TenantShare) Reset() {
 	*x = TenantShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2627,7 +2736,7 @@ func (x *TenantShare) String() string {
 func (*TenantShare) ProtoMessage() {}
 
 func (x *TenantShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2640,7 +2749,7 @@ func (x *TenantShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantShare.ProtoReflect.Descriptor instead.
 func (*TenantShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TenantShare) GetTenant() string {
@@ -2707,7 +2816,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2719,7 +2828,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2732,7 +2841,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 type SaveSnapshotResponse struct {
@@ -2744,7 +2853,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +2865,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +2878,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -2791,7 +2900,7 @@ type ApplyPoliciesRequest struct {
 
 func (x *ApplyPoliciesRequest) Reset() {
 	*x = ApplyPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2803,7 +2912,7 @@ func (x *ApplyPoliciesRequest) String() string {
 func (*ApplyPoliciesRequest) ProtoMessage() {}
 
 func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2816,7 +2925,7 @@ func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ApplyPoliciesRequest) GetPut() []*Policy {
@@ -2849,7 +2958,7 @@ type ApplyPoliciesResponse struct {
 
 func (x *ApplyPoliciesResponse) Reset() {
 	*x = ApplyPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2861,7 +2970,7 @@ func (x *ApplyPoliciesResponse) String() string {
 func (*ApplyPoliciesResponse) ProtoMessage() {}
 
 func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2874,7 +2983,7 @@ func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ApplyPoliciesResponse) GetVersion() uint64 {
@@ -2893,7 +3002,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +3014,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3027,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TransferLeadershipRequest) GetNodeId() string {
@@ -2937,7 +3046,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2949,7 +3058,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2962,7 +3071,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() *Leader {
@@ -2981,7 +3090,7 @@ type RemoveMemberRequest struct {
 
 func (x *RemoveMemberRequest) Reset() {
 	*x = RemoveMemberRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2993,7 +3102,7 @@ func (x *RemoveMemberRequest) String() string {
 func (*RemoveMemberRequest) ProtoMessage() {}
 
 func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3006,7 +3115,7 @@ func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
 func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RemoveMemberRequest) GetNodeId() string {
@@ -3024,7 +3133,7 @@ type RemoveMemberResponse struct {
 
 func (x *RemoveMemberResponse) Reset() {
 	*x = RemoveMemberResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3036,7 +3145,7 @@ func (x *RemoveMemberResponse) String() string {
 func (*RemoveMemberResponse) ProtoMessage() {}
 
 func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3049,7 +3158,7 @@ func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
 func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 type GetLevelRequest struct {
@@ -3060,7 +3169,7 @@ type GetLevelRequest struct {
 
 func (x *GetLevelRequest) Reset() {
 	*x = GetLevelRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3072,7 +3181,7 @@ func (x *GetLevelRequest) String() string {
 func (*GetLevelRequest) ProtoMessage() {}
 
 func (x *GetLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3085,7 +3194,7 @@ func (x *GetLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLevelRequest.ProtoReflect.Descriptor instead.
 func (*GetLevelRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 type GetLevelResponse struct {
@@ -3100,7 +3209,7 @@ type GetLevelResponse struct {
 
 func (x *GetLevelResponse) Reset() {
 	*x = GetLevelResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3112,7 +3221,7 @@ func (x *GetLevelResponse) String() string {
 func (*GetLevelResponse) ProtoMessage() {}
 
 func (x *GetLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3125,7 +3234,7 @@ func (x *GetLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLevelResponse.ProtoReflect.Descriptor instead.
 func (*GetLevelResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetLevelResponse) GetLevel() uint32 {
@@ -3161,7 +3270,7 @@ type VoterFormat struct {
 
 func (x *VoterFormat) Reset() {
 	*x = VoterFormat{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3173,7 +3282,7 @@ func (x *VoterFormat) String() string {
 func (*VoterFormat) ProtoMessage() {}
 
 func (x *VoterFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3186,7 +3295,7 @@ func (x *VoterFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterFormat.ProtoReflect.Descriptor instead.
 func (*VoterFormat) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *VoterFormat) GetNodeId() string {
@@ -3220,7 +3329,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3232,7 +3341,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3245,7 +3354,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RaiseLevelRequest) GetTo() uint32 {
@@ -3264,7 +3373,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3276,7 +3385,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3289,7 +3398,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RaiseLevelResponse) GetLevel() uint32 {
@@ -3307,7 +3416,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3319,7 +3428,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3332,7 +3441,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 type DigestResponse struct {
@@ -3346,7 +3455,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3358,7 +3467,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3371,7 +3480,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -3406,7 +3515,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3418,7 +3527,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3431,7 +3540,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -3463,7 +3572,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3475,7 +3584,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3488,7 +3597,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 type StatsResponse struct {
@@ -3509,7 +3618,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3521,7 +3630,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3534,7 +3643,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -3595,7 +3704,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3607,7 +3716,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3620,7 +3729,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -3639,7 +3748,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3651,7 +3760,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3664,7 +3773,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -3684,7 +3793,7 @@ type TakeDownRequest struct {
 
 func (x *TakeDownRequest) Reset() {
 	*x = TakeDownRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3696,7 +3805,7 @@ func (x *TakeDownRequest) String() string {
 func (*TakeDownRequest) ProtoMessage() {}
 
 func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3709,7 +3818,7 @@ func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeDownRequest.ProtoReflect.Descriptor instead.
 func (*TakeDownRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TakeDownRequest) GetNodeId() string {
@@ -3730,7 +3839,7 @@ type TakeDownResponse struct {
 
 func (x *TakeDownResponse) Reset() {
 	*x = TakeDownResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3742,7 +3851,7 @@ func (x *TakeDownResponse) String() string {
 func (*TakeDownResponse) ProtoMessage() {}
 
 func (x *TakeDownResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3755,7 +3864,7 @@ func (x *TakeDownResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeDownResponse.ProtoReflect.Descriptor instead.
 func (*TakeDownResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TakeDownResponse) GetSafe() bool {
@@ -3787,7 +3896,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3799,7 +3908,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3812,7 +3921,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -3862,7 +3971,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3874,7 +3983,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3887,7 +3996,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -3920,7 +4029,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3932,7 +4041,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3945,7 +4054,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -3998,7 +4107,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4010,7 +4119,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4023,7 +4132,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -4104,7 +4213,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4116,7 +4225,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4129,7 +4238,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -4282,7 +4391,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4294,7 +4403,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4307,7 +4416,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -4333,7 +4442,7 @@ type KeepAuditRequest struct {
 
 func (x *KeepAuditRequest) Reset() {
 	*x = KeepAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4345,7 +4454,7 @@ func (x *KeepAuditRequest) String() string {
 func (*KeepAuditRequest) ProtoMessage() {}
 
 func (x *KeepAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4358,7 +4467,7 @@ func (x *KeepAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepAuditRequest.ProtoReflect.Descriptor instead.
 func (*KeepAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *KeepAuditRequest) GetRecord() *AuditRecord {
@@ -4377,7 +4486,7 @@ type KeepAuditResponse struct {
 
 func (x *KeepAuditResponse) Reset() {
 	*x = KeepAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4389,7 +4498,7 @@ func (x *KeepAuditResponse) String() string {
 func (*KeepAuditResponse) ProtoMessage() {}
 
 func (x *KeepAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4402,7 +4511,7 @@ func (x *KeepAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepAuditResponse.ProtoReflect.Descriptor instead.
 func (*KeepAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *KeepAuditResponse) GetNumber() uint64 {
@@ -4527,7 +4636,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x13GetPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
-	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\"\xb1\x03\n" +
+	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\"\xd9\x03\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -4544,7 +4653,17 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x04pool\x18\f \x01(\tR\x04pool\x12-\n" +
 	"\asharing\x18\r \x01(\v2\x13.tkcoord.v1.SharingR\asharing\x12\x1f\n" +
 	"\vreserve_ppm\x18\x0e \x01(\rR\n" +
-	"reservePpm\"\x9f\x01\n" +
+	"reservePpm\x12&\n" +
+	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\"\xcf\x01\n" +
+	"\x04Rule\x12\x18\n" +
+	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
+	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x17\n" +
+	"\adeny_ms\x18\x03 \x01(\x03R\x06denyMs\x12\x1c\n" +
+	"\tunlimited\x18\x04 \x01(\bR\tunlimited\x12\x16\n" +
+	"\x06shadow\x18\x05 \x01(\bR\x06shadow\x12\x16\n" +
+	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x12\n" +
+	"\x04name\x18\a \x01(\tR\x04name\x12\x1a\n" +
+	"\breplaces\x18\b \x03(\tR\breplaces\"\x9f\x01\n" +
 	"\aSharing\x12\x1c\n" +
 	"\treference\x18\x01 \x01(\bR\treference\x12:\n" +
 	"\aweights\x18\x02 \x03(\v2 .tkcoord.v1.Sharing.WeightsEntryR\aweights\x1a:\n" +
@@ -4821,7 +4940,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_admin_proto_rawDescData
 }
 
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*FoundClusterRequest)(nil),        // 0: tkcoord.v1.FoundClusterRequest
 	(*ClusterSettings)(nil),            // 1: tkcoord.v1.ClusterSettings
@@ -4838,130 +4957,132 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*GetPoliciesRequest)(nil),         // 12: tkcoord.v1.GetPoliciesRequest
 	(*GetPoliciesResponse)(nil),        // 13: tkcoord.v1.GetPoliciesResponse
 	(*Policy)(nil),                     // 14: tkcoord.v1.Policy
-	(*Sharing)(nil),                    // 15: tkcoord.v1.Sharing
-	(*Rate)(nil),                       // 16: tkcoord.v1.Rate
-	(*Tier)(nil),                       // 17: tkcoord.v1.Tier
-	(*Guard)(nil),                      // 18: tkcoord.v1.Guard
-	(*Cadence)(nil),                    // 19: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),               // 20: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),             // 21: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                  // 22: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),        // 23: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),       // 24: tkcoord.v1.GetOccupancyResponse
-	(*EdgeShare)(nil),                  // 25: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                     // 26: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),           // 27: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),          // 28: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                // 29: tkcoord.v1.TenantShare
-	(*SaveSnapshotRequest)(nil),        // 30: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),       // 31: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),       // 32: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),      // 33: tkcoord.v1.ApplyPoliciesResponse
-	(*TransferLeadershipRequest)(nil),  // 34: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil), // 35: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),        // 36: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),       // 37: tkcoord.v1.RemoveMemberResponse
-	(*GetLevelRequest)(nil),            // 38: tkcoord.v1.GetLevelRequest
-	(*GetLevelResponse)(nil),           // 39: tkcoord.v1.GetLevelResponse
-	(*VoterFormat)(nil),                // 40: tkcoord.v1.VoterFormat
-	(*RaiseLevelRequest)(nil),          // 41: tkcoord.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),         // 42: tkcoord.v1.RaiseLevelResponse
-	(*DigestRequest)(nil),              // 43: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),             // 44: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                 // 45: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),               // 46: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),              // 47: tkcoord.v1.StatsResponse
-	(*StateDigestRequest)(nil),         // 48: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),        // 49: tkcoord.v1.StateDigestResponse
-	(*TakeDownRequest)(nil),            // 50: tkcoord.v1.TakeDownRequest
-	(*TakeDownResponse)(nil),           // 51: tkcoord.v1.TakeDownResponse
-	(*LeaderGoneRequest)(nil),          // 52: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),         // 53: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),            // 54: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),           // 55: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                // 56: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),               // 57: tkcoord.v1.PolicyChange
-	(*KeepAuditRequest)(nil),           // 58: tkcoord.v1.KeepAuditRequest
-	(*KeepAuditResponse)(nil),          // 59: tkcoord.v1.KeepAuditResponse
-	nil,                                // 60: tkcoord.v1.Sharing.WeightsEntry
-	(*Leader)(nil),                     // 61: tkcoord.v1.Leader
-	(*ShareTerms)(nil),                 // 62: tkcoord.v1.ShareTerms
+	(*Rule)(nil),                       // 15: tkcoord.v1.Rule
+	(*Sharing)(nil),                    // 16: tkcoord.v1.Sharing
+	(*Rate)(nil),                       // 17: tkcoord.v1.Rate
+	(*Tier)(nil),                       // 18: tkcoord.v1.Tier
+	(*Guard)(nil),                      // 19: tkcoord.v1.Guard
+	(*Cadence)(nil),                    // 20: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),               // 21: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),             // 22: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                  // 23: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),        // 24: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),       // 25: tkcoord.v1.GetOccupancyResponse
+	(*EdgeShare)(nil),                  // 26: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                     // 27: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),           // 28: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),          // 29: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                // 30: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),        // 31: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),       // 32: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),       // 33: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),      // 34: tkcoord.v1.ApplyPoliciesResponse
+	(*TransferLeadershipRequest)(nil),  // 35: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil), // 36: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),        // 37: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),       // 38: tkcoord.v1.RemoveMemberResponse
+	(*GetLevelRequest)(nil),            // 39: tkcoord.v1.GetLevelRequest
+	(*GetLevelResponse)(nil),           // 40: tkcoord.v1.GetLevelResponse
+	(*VoterFormat)(nil),                // 41: tkcoord.v1.VoterFormat
+	(*RaiseLevelRequest)(nil),          // 42: tkcoord.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),         // 43: tkcoord.v1.RaiseLevelResponse
+	(*DigestRequest)(nil),              // 44: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),             // 45: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                 // 46: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),               // 47: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),              // 48: tkcoord.v1.StatsResponse
+	(*StateDigestRequest)(nil),         // 49: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),        // 50: tkcoord.v1.StateDigestResponse
+	(*TakeDownRequest)(nil),            // 51: tkcoord.v1.TakeDownRequest
+	(*TakeDownResponse)(nil),           // 52: tkcoord.v1.TakeDownResponse
+	(*LeaderGoneRequest)(nil),          // 53: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),         // 54: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),            // 55: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),           // 56: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                // 57: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),               // 58: tkcoord.v1.PolicyChange
+	(*KeepAuditRequest)(nil),           // 59: tkcoord.v1.KeepAuditRequest
+	(*KeepAuditResponse)(nil),          // 60: tkcoord.v1.KeepAuditResponse
+	nil,                                // 61: tkcoord.v1.Sharing.WeightsEntry
+	(*Leader)(nil),                     // 62: tkcoord.v1.Leader
+	(*ShareTerms)(nil),                 // 63: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	1,  // 0: tkcoord.v1.FoundClusterRequest.settings:type_name -> tkcoord.v1.ClusterSettings
 	14, // 1: tkcoord.v1.FoundClusterRequest.policies:type_name -> tkcoord.v1.Policy
 	5,  // 2: tkcoord.v1.PledgeResponse.sees:type_name -> tkcoord.v1.SeenNode
-	61, // 3: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	62, // 3: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	10, // 4: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	11, // 5: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	20, // 6: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	22, // 7: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	19, // 8: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	16, // 9: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	17, // 10: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
-	18, // 11: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
-	15, // 12: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
-	60, // 13: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
-	14, // 14: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	21, // 15: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	62, // 16: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	25, // 17: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	26, // 18: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	29, // 19: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	14, // 20: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	61, // 21: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	40, // 22: tkcoord.v1.GetLevelResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	45, // 23: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	56, // 24: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	57, // 25: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	14, // 26: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	14, // 27: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	56, // 28: tkcoord.v1.KeepAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	8,  // 29: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	0,  // 30: tkcoord.v1.Admin.FoundCluster:input_type -> tkcoord.v1.FoundClusterRequest
-	12, // 31: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	32, // 32: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	27, // 33: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	23, // 34: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	30, // 35: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	34, // 36: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	36, // 37: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	50, // 38: tkcoord.v1.Admin.TakeDown:input_type -> tkcoord.v1.TakeDownRequest
-	38, // 39: tkcoord.v1.Admin.GetLevel:input_type -> tkcoord.v1.GetLevelRequest
-	41, // 40: tkcoord.v1.Admin.RaiseLevel:input_type -> tkcoord.v1.RaiseLevelRequest
-	54, // 41: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	43, // 42: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	46, // 43: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	48, // 44: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	52, // 45: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	3,  // 46: tkcoord.v1.Node.Pledge:input_type -> tkcoord.v1.PledgeRequest
-	6,  // 47: tkcoord.v1.Node.Entrust:input_type -> tkcoord.v1.EntrustRequest
-	58, // 48: tkcoord.v1.Node.KeepAudit:input_type -> tkcoord.v1.KeepAuditRequest
-	9,  // 49: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	2,  // 50: tkcoord.v1.Admin.FoundCluster:output_type -> tkcoord.v1.FoundClusterResponse
-	13, // 51: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	33, // 52: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	28, // 53: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	24, // 54: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	31, // 55: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	35, // 56: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	37, // 57: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	51, // 58: tkcoord.v1.Admin.TakeDown:output_type -> tkcoord.v1.TakeDownResponse
-	39, // 59: tkcoord.v1.Admin.GetLevel:output_type -> tkcoord.v1.GetLevelResponse
-	42, // 60: tkcoord.v1.Admin.RaiseLevel:output_type -> tkcoord.v1.RaiseLevelResponse
-	55, // 61: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	44, // 62: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	47, // 63: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	49, // 64: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	53, // 65: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	4,  // 66: tkcoord.v1.Node.Pledge:output_type -> tkcoord.v1.PledgeResponse
-	7,  // 67: tkcoord.v1.Node.Entrust:output_type -> tkcoord.v1.EntrustResponse
-	59, // 68: tkcoord.v1.Node.KeepAudit:output_type -> tkcoord.v1.KeepAuditResponse
-	49, // [49:69] is the sub-list for method output_type
-	29, // [29:49] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	21, // 6: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	23, // 7: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	20, // 8: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	17, // 9: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	18, // 10: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
+	19, // 11: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	16, // 12: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
+	15, // 13: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	61, // 14: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
+	14, // 15: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	22, // 16: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	63, // 17: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	26, // 18: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	27, // 19: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	30, // 20: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	14, // 21: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	62, // 22: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	41, // 23: tkcoord.v1.GetLevelResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	46, // 24: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	57, // 25: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	58, // 26: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	14, // 27: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	14, // 28: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	57, // 29: tkcoord.v1.KeepAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	8,  // 30: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	0,  // 31: tkcoord.v1.Admin.FoundCluster:input_type -> tkcoord.v1.FoundClusterRequest
+	12, // 32: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	33, // 33: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	28, // 34: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	24, // 35: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	31, // 36: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	35, // 37: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	37, // 38: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	51, // 39: tkcoord.v1.Admin.TakeDown:input_type -> tkcoord.v1.TakeDownRequest
+	39, // 40: tkcoord.v1.Admin.GetLevel:input_type -> tkcoord.v1.GetLevelRequest
+	42, // 41: tkcoord.v1.Admin.RaiseLevel:input_type -> tkcoord.v1.RaiseLevelRequest
+	55, // 42: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	44, // 43: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	47, // 44: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	49, // 45: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	53, // 46: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	3,  // 47: tkcoord.v1.Node.Pledge:input_type -> tkcoord.v1.PledgeRequest
+	6,  // 48: tkcoord.v1.Node.Entrust:input_type -> tkcoord.v1.EntrustRequest
+	59, // 49: tkcoord.v1.Node.KeepAudit:input_type -> tkcoord.v1.KeepAuditRequest
+	9,  // 50: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	2,  // 51: tkcoord.v1.Admin.FoundCluster:output_type -> tkcoord.v1.FoundClusterResponse
+	13, // 52: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	34, // 53: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	29, // 54: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	25, // 55: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	32, // 56: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	36, // 57: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	38, // 58: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	52, // 59: tkcoord.v1.Admin.TakeDown:output_type -> tkcoord.v1.TakeDownResponse
+	40, // 60: tkcoord.v1.Admin.GetLevel:output_type -> tkcoord.v1.GetLevelResponse
+	43, // 61: tkcoord.v1.Admin.RaiseLevel:output_type -> tkcoord.v1.RaiseLevelResponse
+	56, // 62: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	45, // 63: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	48, // 64: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	50, // 65: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	54, // 66: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	4,  // 67: tkcoord.v1.Node.Pledge:output_type -> tkcoord.v1.PledgeResponse
+	7,  // 68: tkcoord.v1.Node.Entrust:output_type -> tkcoord.v1.EntrustResponse
+	60, // 69: tkcoord.v1.Node.KeepAudit:output_type -> tkcoord.v1.KeepAuditResponse
+	50, // [50:70] is the sub-list for method output_type
+	30, // [30:50] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -4976,7 +5097,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   61,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -111,18 +111,19 @@ type staleReport struct {
 
 // A policyReport has what the kind of the policy uses, and null elsewhere.
 type policyReport struct {
-	Name     string         `json:"name"`
-	Kind     string         `json:"kind"`
-	Strategy string         `json:"strategy"` // "" for none
-	Limit    int64          `json:"limit"`    // of windows and meters, else 0
-	Cadence  *cadenceReport `json:"cadence"`
-	MaxKeys  int64          `json:"max_keys"`
-	Rate     *rateReport    `json:"rate,omitempty"`
-	Tier     *tierReport    `json:"tier,omitempty"`
-	Batch    int64          `json:"batch,omitempty"`
-	Meter    string         `json:"meter,omitempty"`
-	Guard    *guardReport   `json:"guard,omitempty"`
-	Counters countersReport `json:"counters"`
+	Name     string            `json:"name"`
+	Kind     string            `json:"kind"`
+	Strategy string            `json:"strategy"` // "" for none
+	Limit    int64             `json:"limit"`    // of windows and meters, else 0
+	Cadence  *cadenceReport    `json:"cadence"`
+	MaxKeys  int64             `json:"max_keys"`
+	Rate     *rateReport       `json:"rate,omitempty"`
+	Tier     *tierReport       `json:"tier,omitempty"`
+	Batch    int64             `json:"batch,omitempty"`
+	Meter    string            `json:"meter,omitempty"`
+	Guard    *guardReport      `json:"guard,omitempty"`
+	Rules    []*tkcoordv1.Rule `json:"rules,omitempty"`
+	Counters countersReport    `json:"counters"`
 }
 
 type cadenceReport struct {
@@ -198,7 +199,7 @@ func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
 func newPolicyReport(p *tkcoordv1.Policy) policyReport {
 	r := policyReport{
 		Name: p.GetName(), Kind: p.GetKind(), Strategy: p.GetStrategy(), Limit: p.GetLimit(), MaxKeys: p.GetMaxKeys(),
-		Batch: p.GetBatch(), Meter: p.GetMeter(),
+		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(),
 	}
 	if c := p.GetCadence(); c != nil {
 		r.Cadence = &cadenceReport{c.GetKind(), c.GetPeriodMs(), c.GetAnchorMs(), c.GetOffsetMinutes(), c.GetWeekStart()}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strings"
 
@@ -144,6 +145,8 @@ func (p *plan) write(w io.Writer) error {
 	var err error
 	for _, c := range p.Changes {
 		switch {
+		case c.Kind == policy.Add && c.New.Overrides() && c.New.Limit == math.MaxUint32: // each domain has six
+			_, err = io.WriteString(w, fold("", fmt.Sprintf("+ add %q, for requests that bring their own limit", c.Name)))
 		case c.Kind != policy.Unchanged:
 			_, err = io.WriteString(w, changeText("", c))
 		case len(c.Notes) > 0: // not in the file

@@ -12,6 +12,8 @@ import (
 func limitText(p *policy.Policy) string {
 	r := p.Rate
 	switch {
+	case p.Kind == policy.Domain:
+		return count(len(p.Rules.All()), "rule")
 	case p.Limit > 0:
 		return strconv.FormatInt(int64(p.Limit), 10)
 	case r.Name == policy.TokenBucket:
@@ -71,6 +73,10 @@ func slotsText(p *policy.Policy) string {
 func describePolicy(p *policy.Policy) string {
 	var b strings.Builder
 	switch {
+	case p.Kind == policy.Domain:
+		b.WriteString(limitText(p) + " for descriptors of Envoy")
+	case p.Overrides():
+		b.WriteString("the limit per " + windowText(p) + " that its request brings")
 	case p.Kind == policy.Meter:
 		fmt.Fprintf(&b, "%d tokens per %s", p.Limit, windowText(p))
 	case p.Rate.Name == policy.TokenBucket:

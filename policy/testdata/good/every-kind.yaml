@@ -79,3 +79,9 @@ limiters:
       smoothing: 0.35
       tolerance: 1.5
       backoffRatio: 0.75
+  shop/:
+    descriptors:
+      user: { policy: api, name: each, shadow: true }
+      user=monitor: { unlimited: true, replaces: "each, other" }
+      "path=/a%2Cb/*": { shared: true }
+      "path=/a%2Cb/*,user": { deny: 1h }

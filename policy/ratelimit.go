@@ -1,0 +1,212 @@
+package policy
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
+	"go.yaml.in/yaml/v3"
+)
+
+// A file of envoyproxy/ratelimit becomes a Domain policy with its rules, a policy for each limit, and one for each
+// unit in which a request can bring its own limit. See docs/envoy.md.
+
+var (
+	domainLine   = regexp.MustCompile(`(?m)^\x{feff}?["']?(?:domain|descriptors)["']?[ \t]*:`)
+	limitersLine = regexp.MustCompile(`(?m)^[\x{feff} \t{]*["']?limiters["']?[ \t]*:`)
+)
+
+func isRatelimit(data []byte) bool {
+	return len(data) <= MaxFileSize && domainLine.Match(data) && !limitersLine.Match(data)
+}
+
+// The keys of such a file. strategy, burst and unit_multiplier are additions.
+var (
+	ratelimitTop   = []string{"domain", "descriptors"}
+	ratelimitEntry = []string{"key", "value", "rate_limit", "descriptors", "shadow_mode", "share_threshold", "detailed_metric", "value_to_metric", "quota_mode", "metadata"}
+	ratelimitLimit = []string{"unit", "requests_per_unit", "unlimited", "name", "replaces", "unit_multiplier", "strategy", "burst"}
+	ratelimitKeys  = slices.Concat(ratelimitTop, ratelimitEntry, ratelimitLimit)
+
+	ratelimitStrategies = []string{string(FixedWindow), string(GCRA), string(SlidingWindow), string(SlidingWindowLog)}
+)
+
+// maxDomainBytes leaves room in the names of a domain's policies.
+const maxDomainBytes = 200
+
+// A ratelimitDomain is a domain that is being read. Several documents may add to it.
+type ratelimitDomain struct {
+	domain   string
+	line     int
+	rules    []Rule
+	seen     map[string]bool // see Rule.check
+	policies []Policy
+}
+
+// ratelimit reads such a file.
+func (t *tree) ratelimit(data []byte) (f File) {
+	lines := lineReader{rest: data}
+	dec, room := yaml.NewDecoder(&lines), maxExpanded
+	byName := map[string]*ratelimitDomain{}
+	var domains []*ratelimitDomain
+	for len(domains) <= MaxPolicies {
+		var doc yaml.Node
+		if err := dec.Decode(&doc); errors.Is(err, io.EOF) {
+			break
+		} else if err != nil {
+			t.badYAML(data, lines.read, err)
+			return f
+		}
+		if resolved(doc.Content[0]) == nil {
+			continue
+		}
+		top := yamlMap{tree: t, room: &room}.enter(doc.Content[0], config, ratelimitTop)
+		name := top.text("domain")
+		if name == "" || len(DomainName(name)) > maxDomainBytes {
+			top.wrong("domain", "must be a name of 1 to %d bytes", maxDomainBytes-1)
+			name = ""
+		}
+		if byName[name] == nil {
+			byName[name] = &ratelimitDomain{domain: name, line: top.line, seen: map[string]bool{}}
+			domains = append(domains, byName[name])
+		}
+		byName[name].entries(top, nil)
+	}
+	for _, d := range domains {
+		f.Policies = append(f.Policies, d.finish(t)...)
+	}
+	if len(f.Policies) > MaxPolicies {
+		t.refuse(0, nil, "got more than %d policies", MaxPolicies)
+	}
+	slices.SortFunc(f.Policies, func(a, b Policy) int { return cmp.Compare(a.Name, b.Name) })
+	return f
+}
+
+// entries reads the descriptors of a map, which continue the descriptor above.
+func (d *ratelimitDomain) entries(parent yamlMap, above Descriptor) {
+	for _, m := range parent.list("descriptors", ratelimitEntry) {
+		r := Rule{
+			Descriptor: append(slices.Clip(above), Entry{m.text("key"), m.text("value")}),
+			Shadow:     m.boolean("shadow_mode"), Shared: m.boolean("share_threshold"),
+		}
+		m.unsupported()
+		if y := m.fields["rate_limit"]; y != nil {
+			d.limit(m.enter(y, m.at.to("rate_limit"), ratelimitLimit), &r)
+		}
+		if err := r.check(d.seen); err != nil {
+			m.refuse(m.line, m.at, "%v", err)
+			continue
+		}
+		if !m.spend(len(r.Descriptor.String())) {
+			return
+		}
+		d.rules = append(d.rules, r)
+		d.entries(m, r.Descriptor)
+	}
+}
+
+// unsupported reports the keys of an entry that do not work here.
+func (m yamlMap) unsupported() {
+	for _, key := range []string{"detailed_metric", "value_to_metric"} {
+		if m.boolean(key) {
+			m.warnings.add(m.file, m.fields[key].Line, m.at.to(key), "has no effect here: metrics have no series for each value, and tkcoord top shows the busiest keys")
+		}
+	}
+	if m.boolean("quota_mode") {
+		m.wrong("quota_mode", "tkcoord does not have this mode")
+	}
+	if m.fields["metadata"] != nil {
+		m.wrong("metadata", "tkcoord sends no metadata")
+	}
+}
+
+// limit reads the rate_limit of a rule.
+func (d *ratelimitDomain) limit(m yamlMap, r *Rule) {
+	r.Name, r.Unlimited = m.text("name"), m.boolean("unlimited")
+	for _, o := range m.list("replaces", []string{"name"}) {
+		r.Replaces = append(r.Replaces, o.text("name"))
+	}
+	var period escrow.Millis
+	var names []string
+	unit := strings.ToLower(m.text("unit"))
+	for _, u := range Units {
+		if names = append(names, u.Name); u.Name == unit {
+			period = u.Period
+		}
+	}
+	n, times := m.count("requests_per_unit", 0), escrow.Millis(m.count("unit_multiplier", 1))
+	switch {
+	case r.Unlimited && period != 0:
+		m.wrong("unit", "what is unlimited has no unit")
+	case r.Unlimited:
+	case period == 0:
+		m.wrong("unit", "%v", suggestion{unit, names})
+	case times < 1 || times > escrow.MaxPeriod/period:
+		m.wrong("unit_multiplier", "must be from 1 to %d", escrow.MaxPeriod/period)
+	case n == 0:
+		r.Deny = times * period
+	default:
+		r.Policy = ruleName(DomainName(d.domain), r.Descriptor)
+		d.policies = append(d.policies, m.policy(r.Policy, n, times*period))
+	}
+}
+
+// policy returns the policy for n requests in a period, by the strategy that a rate_limit names.
+func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
+	s := cmp.Or(Strategy(m.text("strategy")), FixedWindow)
+	if s != GCRA && m.fields["burst"] != nil {
+		m.wrong("burst", "only the strategy gcra has a burst")
+	}
+	p := Policy{Name: name, Strategy: s, MaxKeys: DefaultMaxKeys, Rate: strategy.Params{Name: s, Limit: float64(n), Period: float64(period)}}
+	switch s {
+	case FixedWindow:
+		return inFixedWindows(name, n, period)
+	case GCRA:
+		p.Rate.Burst = float64(m.count("burst", n))
+	case SlidingWindow:
+		p.Rate.Buckets = defaultBuckets
+	case SlidingWindowLog:
+	default:
+		m.wrong("strategy", "%v", suggestion{string(s), ratelimitStrategies})
+		return p
+	}
+	if err := p.Rate.Validate(); err != nil {
+		m.refuse(m.line, m.at, "%v", err)
+	}
+	return p
+}
+
+func inFixedWindows(name string, n uint32, period escrow.Millis) Policy {
+	return Policy{Name: name, Strategy: FixedWindow, Limit: escrow.Credits(n), Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period}, MaxKeys: DefaultMaxKeys}
+}
+
+// ruleName returns the name of the policy for a rule of a Domain policy. One that would be too long ends with a hash.
+func ruleName(domain string, d Descriptor) string {
+	name := domain + d.String()
+	if len(name) <= MaxNameLen {
+		return name
+	}
+	sum := sha256.Sum256([]byte(name))
+	return fmt.Sprintf("%s%%~%x", strings.ToValidUTF8(name[:MaxNameLen-34], ""), sum[:16])
+}
+
+// finish returns all policies of the domain.
+func (d *ratelimitDomain) finish(t *tree) []Policy {
+	p := Policy{Name: DomainName(d.domain), Kind: Domain, MaxKeys: DefaultMaxKeys, Rules: RulesOf(d.rules)}
+	if err := p.Rules.check(); err != nil {
+		t.refuse(d.line, config.to("descriptors"), "%v", err)
+	}
+	for _, u := range Units {
+		if u.Name != "week" { // no request can name it
+			d.policies = append(d.policies, inFixedWindows(OverrideName(d.domain, u.Period), math.MaxUint32, u.Period))
+		}
+	}
+	return append(d.policies, p)
+}
