@@ -103,6 +103,9 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	if k.length = clock.Nanos(length) * clock.NanosPerMilli; length == 0 {
 		k.length = clock.Nanos(a.Window.End-a.Window.Start) * clock.NanosPerMilli
 	}
+	if x := k.lent; x != nil {
+		x.others, x.holders = max(0, wire.Demand-min(x.told, wire.Limit)), wire.Holders
+	}
 	e.learn(k, now)
 	k.level = forecast.Budget{
 		Limit: a.Limit, Left: a.Left, Demand: escrow.Credits(wire.Demand), Holders: wire.Holders,

@@ -28,6 +28,7 @@ type outlook struct {
 	forecast forecast.Demand
 	level    float64     // how much to hold, by the newest answer: see forecast.Budget
 	length   clock.Nanos // of a window; 0 before the first answer
+	lent     *lending    // nil unless the key is of a Lender
 	sizer    *sizer      // nil unless the key learns the size of its batches
 }
 
@@ -162,7 +163,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 	}
 	wish := need
 	switch {
-	case k.retire || e.retiring:
+	case k.retire || e.retiring || e.lends:
 	case batch != nil:
 		wish = batch.wants(need, k.carried(l, h, now), low && need == 0 && !k.report)
 		need = wish // all of it, also when little is left and the cluster would grant only a share
@@ -171,11 +172,15 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 	}
 	q := h.Ask(need, wish)
 	q.Used = used
+	expect := int64(k.forecast.Window(k.length))
+	if e.lends {
+		q, expect = k.askToLend(l, now)
+	}
 	k.asked = q.Report
 	return &tkcoordv1.Ask{
 		Policy: k.limiter.policy, Key: k.name,
 		WindowStartMs: int64(q.Window), Used: int64(q.Used), Returned: int64(q.Returned), Need: int64(q.Need), Want: int64(q.Want),
-		Expect: int64(k.forecast.Window(k.length)),
+		Expect: expect,
 	}
 }
 

@@ -103,6 +103,7 @@ type Edge struct {
 	policies    uint64        // version in the newest answer
 	watched     uint64        // version that the watch told last
 	hello       bool          // make an exchange even if there is nothing to ask
+	lends       bool          // it is that of a Lender
 	mute        bool          // do not report traffic
 	news        []*Key        // keys with traffic that is not reported yet, oldest first
 	toldAt      clock.Nanos   // when it was last told; 0 for never
@@ -209,6 +210,15 @@ func checkPolicyName(policy string) error {
 		return fmt.Errorf("policy %q, want 1 to %d bytes without control characters: %w", shown(policy), maxPolicyName, ErrInvalid)
 	}
 	return nil
+}
+
+// Refresh makes an exchange soon, in which the edge hears whether policies have changed. Only an edge with
+// Config.Exchange needs that: others are told by their node.
+func (e *Edge) Refresh() {
+	e.mu.Lock()
+	e.hello = !e.retiring
+	e.mu.Unlock()
+	e.queue.signal()
 }
 
 // Err returns why the edge does not ask for credits: ErrClosed after Close,

@@ -52,6 +52,10 @@ func (e *Edge) plan(k *Key, l *escrow.Lease, now clock.Nanos) {
 
 // enter sets the time of the next review, if there is to be one.
 func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
+	if e.lends {
+		e.enterLent(k, l, now)
+		return
+	}
 	due := never
 	batch := k.limiter.batch.Load()
 	idleAt := k.activeAt + k.limiter.idleAfter()
@@ -107,6 +111,10 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	l := k.lease.Load()
 	if l == nil || !k.rests() {
 		return // its answer will enter it again
+	}
+	if e.lends {
+		e.reviewLent(k, l)
+		return
 	}
 	e.tally(k)
 	if used := l.Holding().Used; used != k.usedSeen || k.missed.Load() > 0 || k.wanted.Load() {
