@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -46,6 +47,9 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Edge_Watch_FullMethodName:    drawing,
 	tkcoordv1.Edge_Acquire_FullMethodName:  drawing,
 	tkcoordv1.Edge_GiveUp_FullMethodName:   drawing,
+
+	envoyv1.ShouldRateLimit: using, // at the listener for Envoys
+	envoyv1.StreamQuotas:    drawing,
 
 	tkcoordv1.Admin_Status_FullMethodName:             seeingHere,
 	tkcoordv1.Admin_GetPolicies_FullMethodName:        seeingHere,

@@ -31,6 +31,7 @@ type devOptions struct {
 	verbose  bool
 	doors    doorOptions
 	tree     devTree
+	envoy    envoyOptions
 	demo     demoOptions
 }
 
@@ -89,6 +90,7 @@ demo shows how escrow follows demand, and a region that is cut off and is back.`
 	f.BoolVar(&o.verbose, "verbose", false, "show the nodes' logs")
 	o.doors.register(f)
 	o.tree.register(f)
+	o.envoy.register(f, "node i adds 10·i to the port")
 	o.demo.register(f)
 	return cmd
 }
@@ -101,7 +103,7 @@ func (o *devOptions) validate() error {
 	if o.basePort != 0 && (o.basePort < 1024 || o.basePort > 65_000) {
 		errs = append(errs, fmt.Errorf("--base-port: got %d, want 0 or 1024 to 65000", o.basePort))
 	}
-	return errors.Join(append(errs, o.doors.validate(), o.tree.validate(), o.demo.validate(o.nodes))...)
+	return errors.Join(append(errs, o.doors.validate(), o.tree.validate(), o.envoy.validate(false), o.demo.validate(o.nodes))...)
 }
 
 // runDev runs the cluster until ctx ends.
@@ -183,6 +185,7 @@ func (c *devCluster) introduce(w io.Writer, policies []policy.Policy) {
 		}
 	}
 	_ = nodes.write(w) // as all that follows: a terminal that is gone ends the program by itself
+	fmt.Fprint(w, c.envoyLine())
 	list := &table{}
 	list.row("POLICY", "EACH KEY HAS")
 	for i := range policies {

@@ -109,7 +109,8 @@ func (p *devPlace) config(o *devOptions, i int, id, dir string, files transport.
 	s := defaultServeOptions()
 	s.nodeID, s.cluster, s.region, s.data = id, p.name, "local", nodeDir(dir, id)
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
-	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http} {
+	s.envoy = o.envoy.ofNode(i)
+	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http, &s.envoy.address} {
 		if *at == "127.0.0.1:0" { // a node that is killed needs its port again
 			var err error
 			if *at, err = ports.Reserve(); err != nil {

@@ -15,6 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/envoy"
+	"github.com/tkcoord/tkcoord/envoy/quota"
 	"github.com/tkcoord/tkcoord/monitor"
 	"go.opentelemetry.io/otel/metric"
 	"go.opentelemetry.io/otel/metric/noop"
@@ -42,6 +44,13 @@ func TestMetricsPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	edges := newInstruments(meters.Meter("edge"))
+	envoys, quotas := newInstruments(meters.Meter("envoy")), quota.DefaultConfig()
+	quotas.Edge.Addresses = []string{"127.0.0.1:1"}
+	forEnvoys, err := envoy.NewServer(envoy.Config{Quota: quotas, Meter: envoys})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer forEnvoys.Drain()
 	c := startObserved(t, 1)
 	busy(t, c, edges)
 	certifiedEdge(t, edges)
@@ -55,6 +64,7 @@ func TestMetricsPage(t *testing.T) {
 		{"contract", node.table(t, "throttlekit.", seen)},
 		{"contract-series", seriesTable(monitor.AllSeries)},
 		{"node", node.table(t, "tkcoord.", seen)},
+		{"envoy", envoys.table(t, "tkcoord.envoy.", seenByEdges)},
 		{"edge", edges.table(t, "tkcoord.edge.", seenByEdges)},
 	} {
 		page = replaced(t, page, part.name, part.table)

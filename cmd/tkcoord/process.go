@@ -25,6 +25,7 @@ type process struct {
 	server   *api.Server
 	tier     *tier.Tier
 	agent    *federation.Agent // nil without a parent
+	envoy    envoyDoor
 	metrics  *metrics
 	otlp     *telemetry
 	tls      *transport.TLS // of the node; nil is plaintext
@@ -49,6 +50,7 @@ type processConfig struct {
 	parent           federation.Config // without addresses at a root
 	doors            doorOptions
 	access           accessOptions
+	envoy            envoyOptions
 	log              *slog.Logger
 }
 
@@ -81,6 +83,9 @@ func openProcess(c processConfig) (_ *process, err error) {
 	}
 	p.grpc, p.http = listen("gRPC", c.grpc), listen("HTTP", c.http)
 	c.node.RaftListener = listen("raft", c.raft)
+	if c.envoy.address != "" {
+		p.envoy.listener = listen("Envoys", c.envoy.address)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +125,7 @@ func openProcess(c processConfig) (_ *process, err error) {
 	if p.tier, err = openTier(p.node, p.server, c.node.Clocks, c.log); err != nil {
 		return nil, errors.Join(err, p.node.Close())
 	}
-	if err := errors.Join(watchNode(p.metrics.meter(), p.node), watchGuards(p.metrics.contractMeter(), p.node), watchHub(p.metrics.meter(), hub),
+	if err := errors.Join(p.openEnvoy(&c, hub, record), watchNode(p.metrics.meter(), p.node), watchGuards(p.metrics.contractMeter(), p.node), watchHub(p.metrics.meter(), hub),
 		watchRegions(p.metrics.meter(), p.node), watchParent(p.metrics.meter(), p.node, p.agent), watchCertificates(p.metrics.meter(), p.tls)); err != nil {
 		return nil, errors.Join(err, p.node.Close())
 	}
@@ -170,6 +175,7 @@ func (p *process) Run(ctx context.Context) error {
 	g, gctx := errgroup.WithContext(work)
 	g.Go(func() error { return p.node.Run(gctx, p.server.Peers()) })
 	g.Go(func() error { return p.server.Run(gctx, drainTime) })
+	g.Go(func() error { return p.envoy.run(gctx) })
 	g.Go(func() error {
 		return serveHTTP(gctx, p.http, httpHandler(p.node, &scrape{contract: p.server.WriteMetrics, rest: p.metrics.registry, log: p.log}, p.profiles))
 	})
@@ -179,6 +185,7 @@ func (p *process) Run(ctx context.Context) error {
 		case <-p.kill:
 			stop()
 		case <-ctx.Done():
+			p.envoy.drain()
 			p.handOver(work)
 			p.closeTier()
 			stop()
@@ -226,7 +233,7 @@ func (p *process) Kill() { p.killed.Do(func() { close(p.kill) }) }
 func (p *process) Close() error {
 	p.tier.Abandon()
 	p.closeMetrics() // before the node: it reads it a last time
-	return errors.Join(p.node.Close(), p.closeAgent(), ignoreClosed(p.grpc.Close()), ignoreClosed(p.http.Close()))
+	return errors.Join(p.node.Close(), p.closeAgent(), p.envoy.close(), ignoreClosed(p.grpc.Close()), ignoreClosed(p.http.Close()))
 }
 
 func ignoreClosed(err error) error {

@@ -35,6 +35,7 @@ type serveOptions struct {
 	doors                         doorOptions
 	access                        accessOptions
 	parent                        parentOptions
+	envoy                         envoyOptions
 	otlp                          string
 	tuning                        transport.NodeConfig
 	contract                      contractAddress
@@ -75,6 +76,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.doors.register(f)
 	o.access.register(f)
 	o.parent.register(f)
+	o.envoy.register(f, "see docs/envoy.md")
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see typedSecrets
 	_ = f.MarkHidden("gossip-key")                  // it is defined
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
@@ -125,7 +127,7 @@ func (o *serveOptions) validate() error {
 	_, err = newOTLPConfig(o.otlp, os.Getenv)
 	errs = append(errs, o.doors.validate(), err)
 	secure := o.tls != transport.TLSFiles{}
-	errs = append(errs, o.access.validate(secure), o.validateParent())
+	errs = append(errs, o.access.validate(secure), o.validateParent(), o.envoy.validate(secure || o.insecure))
 	if secure {
 		errs = append(errs, o.tls.ValidateNode(transport.CertName(o.nodeID, o.cluster)))
 	}
@@ -247,7 +249,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Warn("callers may do what their roles do not allow, which is only counted: tkcoord refused shows them", "setting", "--roles warn")
 	}
 	at := p.node.Addresses()
-	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s", o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP)
+	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s", o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + p.envoy.describe(" envoy=")
 	fmt.Fprintln(stdout, "listening", where)
 	running, ended := context.WithCancel(ctx)
 	var saying sync.WaitGroup
@@ -283,7 +285,7 @@ func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
 	if err := injectFaults(o, &n); err != nil {
 		return processConfig{}, err
 	}
-	c := processConfig{node: n, grpc: o.grpc, raft: o.raft, http: o.http, advertise: o.advertise, profiles: o.profiles, doors: o.doors, access: o.access, log: log}
+	c := processConfig{node: n, grpc: o.grpc, raft: o.raft, http: o.http, advertise: o.advertise, profiles: o.profiles, doors: o.doors, access: o.access, envoy: o.envoy, log: log}
 	if (o.tls != transport.TLSFiles{}) {
 		if c.node.TLS, err = o.tls.OpenNode(transport.CertName(o.nodeID, o.cluster), log); err != nil {
 			return processConfig{}, err

@@ -1,0 +1,10 @@
+package envoyv1
+
+// The names by which Envoy calls.
+const (
+	RateLimitService = "envoy.service.ratelimit.v3.RateLimitService"
+	ShouldRateLimit  = "/" + RateLimitService + "/ShouldRateLimit" // RateLimitRequest → RateLimitResponse
+
+	QuotaService = "envoy.service.rate_limit_quota.v3.RateLimitQuotaService"
+	StreamQuotas = "/" + QuotaService + "/StreamRateLimitQuotas" // UsageReports ⇄ QuotaResponse
+)

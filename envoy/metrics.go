@@ -1,0 +1,80 @@
+package envoy
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/metric"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// Why a descriptor was let through.
+const (
+	unknownDomain = iota
+	noRule
+	negativeHits
+	inShadow
+	reasons
+)
+
+// counts are those of RLS, since the start.
+type counts struct {
+	ok, over, unavailable, invalid atomic.Int64 // calls
+	passed                         [reasons]atomic.Int64
+}
+
+func (c *counts) call(res *envoyv1.RateLimitResponse, err error) {
+	switch {
+	case res.GetOverallCode() == envoyv1.Code_CODE_OK:
+		c.ok.Add(1)
+	case err == nil:
+		c.over.Add(1)
+	case status.Code(err) == codes.Unavailable:
+		c.unavailable.Add(1)
+	default:
+		c.invalid.Add(1)
+	}
+}
+
+// instrument makes the metrics. docs/metrics.md lists them.
+func (s *Server) instrument(m metric.Meter) (err error) {
+	type series map[string]*atomic.Int64 // by the value of the label
+	observe := func(label string, all series) metric.Int64ObservableOption {
+		return metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
+			for value, n := range all {
+				if label == "" {
+					o.Observe(n.Load())
+				} else {
+					o.Observe(n.Load(), metric.WithAttributes(attribute.String(label, value)))
+				}
+			}
+			return nil
+		})
+	}
+	counter := func(name, about, label string, all series) {
+		_, failed := m.Int64ObservableCounter("tkcoord.envoy."+name, metric.WithDescription(about), observe(label, all))
+		err = errors.Join(err, failed)
+	}
+	gauge := func(name, about string, n *atomic.Int64) {
+		_, failed := m.Int64ObservableGauge("tkcoord.envoy."+name, metric.WithDescription(about), observe("", series{"": n}))
+		err = errors.Join(err, failed)
+	}
+	c, q := &s.counts, &s.quotas.Counts
+	counter("rls", "Calls of RLS, by their answer.", "code", series{"ok": &c.ok, "over_limit": &c.over, "unavailable": &c.unavailable, "invalid": &c.invalid})
+	counter("rls_passed", "Descriptors that were let through without a limit, or over one in shadow mode.", "reason", series{
+		"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits], "shadow": &c.passed[inShadow],
+	})
+	gauge("streams", "Streams of RLQS at this node.", &q.Streams)
+	gauge("buckets", "Buckets of those streams.", &q.Buckets)
+	counter("credits_assigned", "Credits that were sent to Envoys as tokens.", "", series{"": &q.Assigned})
+	counter("credits_settled", "Of those, credits that were not used and went back.", "", series{"": &q.Settled})
+	counter("requests_reported", "Requests that Envoys say they decided.", "result", series{"allowed": &q.Allowed, "denied": &q.Denied})
+	counter("uncounted", "Requests that Envoys allowed without a token, and for which no credit was left.", "", series{"": &q.Uncounted})
+	counter("late", "Requests that Envoys allowed when all their tokens should have expired.", "", series{"": &q.Late})
+	counter("unassigned", "Reports about buckets that get nothing: the policy is unknown or does not fit, or there are too many.", "", series{"": &q.Unassigned})
+	return err
+}

@@ -1,0 +1,233 @@
+package quota
+
+import (
+	"container/heap"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bug"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+)
+
+const (
+	// perMessage bounds the buckets of one message, so that Envoy applies it within the handover.
+	perMessage = 512
+	// breather is the shortest time between two orders for a bucket.
+	breather = 50 * time.Millisecond
+	// denyTTL is that of a denial. After it an Envoy that hears nothing does what its configuration says.
+	denyTTL = 10 * time.Second
+	// partingSpan is what tokens are for when the node ends: an Envoy connects again with its next report.
+	partingSpan = reportEvery + 2*time.Second
+)
+
+// plan sets when a bucket is looked at next.
+func (st *stream) plan(b *bucket, now instant) {
+	b.drawAt, b.sendAt = never, never
+	switch {
+	case b.under == nil, now-b.reported > silentAfter:
+	case b.outdated || now >= b.ends:
+		b.drawAt, b.sendAt = now, now
+	default:
+		o := st.outlook(b, now)
+		o.ends = b.ends
+		b.sendAt = b.next(&o, now)
+		if b.drawAt = b.sendAt; b.sendAt < b.ends {
+			b.drawAt -= lead
+		}
+	}
+	b.drawAt = max(b.drawAt, min(b.paused, max(b.ends, b.tried+breather)))
+	st.wakeAt(b, min(b.drawAt, b.closesAt(), b.active+idleAfter))
+}
+
+func (st *stream) wakeAt(b *bucket, at instant) {
+	b.wake = at
+	heap.Fix(&st.agenda, b.place)
+}
+
+// closesAt returns when the tokens of a bucket are to be replaced by a denial. That ends them also if they came late, and
+// lets them be settled.
+func (b *bucket) closesAt() instant {
+	switch {
+	case b.size == 0:
+		return never
+	case b.under == nil:
+		return longAgo
+	}
+	return b.expires
+}
+
+// A step is what is done about a bucket in one message.
+type step struct {
+	*bucket
+	wish
+	loan   edge.Loan
+	tokens int64
+	ttl    time.Duration // 0 if nothing is sent
+}
+
+// act handles buckets that are due.
+func (st *stream) act(ctx context.Context) error {
+	var res envoyv1.QuotaResponse
+	var drawing []*bucket
+	var closing []step
+	now, sendAt := st.now(), never
+	for n := 0; n < perMessage && len(st.agenda) > 0 && st.agenda[0].wake <= now; n++ {
+		switch b := st.agenda[0]; {
+		case now >= b.active+idleAfter:
+			res.BucketAction = append(res.BucketAction, &envoyv1.Action{BucketId: b.id, AbandonAction: &envoyv1.Abandon{}})
+			st.forget(b)
+		case now >= b.closesAt():
+			closing = append(closing, step{bucket: b, ttl: denyTTL})
+			st.wakeAt(b, never)
+		case now-b.reported > silentAfter:
+			st.plan(b, now)
+		default:
+			drawing, sendAt = append(drawing, b), min(sendAt, b.sendAt)
+			st.wakeAt(b, never)
+		}
+	}
+	if err := st.send(&res, closing); err != nil || len(drawing) == 0 {
+		return err
+	}
+	return st.draw(ctx, drawing, max(now, sendAt), horizon)
+}
+
+// part gives each bucket what it needs until its Envoy has found another node.
+func (st *stream) part(ctx context.Context) error {
+	now := st.now()
+	needy := slices.DeleteFunc(slices.Clone(st.agenda), func(b *bucket) bool {
+		return b.sendAt >= min(now+partingSpan, b.ends) || b.scarce && b.remaining(now) > 0
+	})
+	for some := range slices.Chunk(needy, perMessage) {
+		if err := st.draw(ctx, some, st.now(), partingSpan); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// draw gets credits for some buckets and a span, and sends them at an instant that is at most lead from now.
+func (st *stream) draw(ctx context.Context, buckets []*bucket, sendAt instant, span time.Duration) error {
+	steps, orders := make([]step, len(buckets)), make([]edge.Order, len(buckets))
+	for i, b := range buckets {
+		o := st.outlook(b, sendAt)
+		w := b.wish(&o, sendAt, span)
+		if sendAt-b.active > idleAfter-2*longestTTL {
+			w.tokens = 1 // what it has when it is abandoned cannot be settled
+		}
+		steps[i] = step{bucket: b, wish: w}
+		orders[i] = edge.Order{Policy: b.policy, Key: b.key, Want: w.tokens + b.debt, Expect: int64(min(o.here, float64(escrow.MaxCredits)))}
+	}
+	for i, l := range st.lender.Draw(ctx, orders) {
+		if steps[i].loan = l; l.Err == nil {
+			st.heard(buckets[i], &l)
+			sendAt = st.onTime(&l, sendAt)
+		}
+	}
+	time.Sleep(min(sendAt-st.now(), lead))
+	now := st.now()
+	for i := range steps {
+		st.decide(&steps[i], now)
+	}
+	return st.send(new(envoyv1.QuotaResponse), steps)
+}
+
+// onTime returns an instant a little before a planned one, if the ttl of a loan is a second longer then. A
+// slow exchange makes a lease shorter than was planned.
+func (st *stream) onTime(l *edge.Loan, planned instant) instant {
+	best := st.ttl(l, planned-lead)
+	for st.ttl(l, planned+early) < best {
+		planned -= time.Millisecond
+	}
+	return planned
+}
+
+func (st *stream) ttl(l *edge.Loan, now instant) time.Duration {
+	if l.Credits == 0 {
+		return 0
+	}
+	return ttlOf(instant(l.Until), now, st.cfg.Handover, l.Drift)
+}
+
+// decide says what is sent of a loan, and gives the rest back.
+func (st *stream) decide(s *step, now instant) {
+	b, l := s.bucket, &s.loan
+	paid := min(b.debt, l.Credits)
+	l.Tab.Use(paid)
+	st.Counts.Uncounted.Add(b.debt - paid)
+	b.debt, b.tried, b.paused = 0, now, now+breather
+	if l.Err != nil {
+		if !errors.Is(l.Err, edge.ErrUnavailable) && !errors.Is(l.Err, context.Canceled) {
+			st.complain(b.policy, l.Err)
+			b.tried, b.paused = now+time.Second, now+time.Second
+		}
+		return
+	}
+	tokens, ttl, outdated := l.Credits-paid, st.ttl(l, now), b.outdated
+	b.ends, b.outdated = instant(l.Ends), false
+	if len(b.alive) == 0 {
+		b.expires = min(b.expires, b.ends-st.cfg.Handover-2*early) // for tokens of another stream
+	}
+	if worth := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated || float64(tokens) >= worth) {
+		s.tokens, s.ttl = tokens, ttl
+		return
+	}
+	l.Tab.Repay(tokens)
+	b.paused = now + min(max((b.ends-now)/10, time.Second-2*lead), reportEvery) // others may give something back
+	empty := b.size > 0 && b.tokens == 0 && windowOf(b.under) >= settledFrom    // a denial lets it be settled
+	if outdated || empty || b.size == 0 && b.expires-now < denyTTL-2*time.Second {
+		s.ttl = denyTTL
+	}
+}
+
+// send sends a message with the assignments of some steps added, and plans the next ones.
+func (st *stream) send(res *envoyv1.QuotaResponse, steps []step) error {
+	for i := range steps {
+		s := &steps[i]
+		if s.ttl > 0 {
+			res.BucketAction = appendAssignment(res.BucketAction, s.id, s.tokens, s.ttl)
+		} else if bug.Planted(bug.BucketResent) && s.size > 0 {
+			res.BucketAction = append(res.BucketAction, appendAssignment(nil, s.id, int64(s.size), time.Second)[1])
+		}
+	}
+	before := st.now()
+	if len(res.BucketAction) > 0 {
+		if err := st.conn.Send(res); err != nil {
+			return err
+		}
+	}
+	now := st.now() // NB: reports that came while Send waited say nothing about this message
+	for i := range steps {
+		s := &steps[i]
+		if s.ttl > 0 {
+			s.assign(s.loan.Tab, s.tokens, now)
+			s.assigned(s.tokens, s.wish.due, before, s.ttl)
+		}
+		if s.tokens > 0 {
+			s.tokensEnd = s.expires
+			st.Counts.Assigned.Add(s.tokens)
+		}
+		st.plan(s.bucket, now)
+	}
+	return nil
+}
+
+// appendAssignment appends the actions after which an Envoy has exactly so many tokens. Only a bucket that follows a blanket rule
+// begins full: after another bucket it would be as empty as that was. Requests do not see the denial between them.
+func appendAssignment(all []*envoyv1.Action, id *envoyv1.BucketId, tokens int64, ttl time.Duration) []*envoyv1.Action {
+	add := func(s *envoyv1.Strategy) {
+		all = append(all, &envoyv1.Action{BucketId: id, QuotaAssignmentAction: &envoyv1.Assignment{AssignmentTimeToLive: durationpb.New(ttl), RateLimitStrategy: s}})
+	}
+	add(&envoyv1.Strategy{BlanketRule: envoyv1.BlanketRule_BLANKET_RULE_DENY_ALL})
+	if tokens > 0 {
+		const noRefill = 1_000_000 * time.Second // Envoy needs a rate
+		add(&envoyv1.Strategy{TokenBucket: &envoyv1.TokenBucket{MaxTokens: uint32(tokens), TokensPerFill: wrapperspb.UInt32(1), FillInterval: durationpb.New(noRefill)}})
+	}
+	return all
+}

@@ -1,0 +1,183 @@
+package quota
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+func between[N int | int64](t *testing.T, what string, got, least, most N) {
+	t.Helper()
+	if got < least || got > most {
+		t.Errorf("%s: %d, want %d to %d", what, got, least, most)
+	}
+}
+
+func TestBudgetOfABucket(t *testing.T) {
+	for want, id := range map[budgetID]*envoyv1.BucketId{
+		{"p", "ann"}:       idOf("policy", "p", "key", "ann", "route", "a"),
+		{"p", "a=1,b=2"}:   idOf("b", "2", "policy", "p", "a", "1"),
+		{"p", "a=1%2Cb=2"}: idOf("policy", "p", "a", "1,b=2"),
+		{"p", "%"}:         idOf("policy", "p"),
+		{"", "%FF"}:        idOf("key", "\xff"),
+	} {
+		if got := budgetOf(id); got != want {
+			t.Errorf("budgetOf(%v) = %v, want %v", id, got, want)
+		}
+	}
+}
+
+func TestScarceCreditsGoByDemand(t *testing.T) {
+	inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
+		w.envoy(180)
+		small := w.envoy(60)
+		w.run(1000 * time.Second)
+		between(t, "admitted by the Envoy with a quarter of the demand", small.admitted, 45_000, 55_000)
+	})
+}
+
+// An Envoy that allows while it has no assignment is charged for that, and is told to deny when nothing is left.
+func TestRequestsWithoutTokens(t *testing.T) {
+	inWorld(t, 100, time.Hour, func(t *testing.T, w *world) {
+		open := func(e *fakeEnvoy) { e.open, e.node = true, 0 }
+		first := w.envoy(10, open)
+		w.run(5 * time.Minute)
+		between(t, "admitted", first.admitted, 100, 100)
+		between(t, "uncounted", w.nodes[0].Counts.Uncounted.Load(), 0, 0)
+		w.envoy(10, open)
+		between(t, "admitted after the first request of another Envoy", w.run(time.Minute), 0, 0)
+		between(t, "uncounted", w.nodes[0].Counts.Uncounted.Load(), 1, 1)
+		between(t, "late", w.nodes[0].Counts.Late.Load(), 0, 0)
+		w.cluster.Elect(time.Minute)
+		between(t, "admitted without a cluster", w.run(time.Minute), 900, 1300)
+		between(t, "late", w.nodes[0].Counts.Late.Load(), 400, 700)
+	})
+}
+
+func TestPoliciesChange(t *testing.T) {
+	inWorld(t, 100_000, time.Minute, func(t *testing.T, w *world) {
+		w.envoy(100)
+		w.run(12 * time.Second)
+		w.change(fileOf(500, time.Minute))
+		between(t, "under a limit below what is used", w.run(3*time.Second), 0, 3)
+		w.change(fileOf(100_000, time.Minute))
+		between(t, "under the higher one again", w.run(3*time.Second), 240, 360)
+		w.change("limiters: {}", "p")
+		between(t, "without the policy", w.run(50*time.Second), 0, 3)
+		w.change(fileOf(100_000, time.Minute))
+		between(t, "with it again", w.run(3*time.Second), 240, 360)
+	})
+}
+
+func TestUnfitPolicies(t *testing.T) {
+	inWorld(t, 100, time.Second, func(t *testing.T, w *world) {
+		w.change("limiters:\n  smooth: { strategy: gcra, limit: 9, period: 1m }\n  forbidden: { strategy: fixedWindow, limit: 9, period: 1m }")
+		entries := w.cluster.Entries()
+		for _, name := range []string{"p", "smooth", "forbidden", "unknown", ""} {
+			w.envoy(10, func(e *fakeEnvoy) { e.id, e.node = idOf("policy", name), 0 })
+		}
+		w.run(6 * time.Second)
+		between(t, "messages and entries", w.messages+int(w.cluster.Entries()-entries), 0, 0)
+		between(t, "unassigned", w.nodes[0].Counts.Unassigned.Load(), 10, 10)
+	})
+}
+
+// An idle bucket has tokens for a burst, loses little of a daily quota, is abandoned, and comes back.
+func TestIdleBucket(t *testing.T) {
+	inWorld(t, 1000, 24*time.Hour, func(t *testing.T, w *world) {
+		e, counts := w.envoy(1), &w.nodes[0].Counts
+		w.do(func() { e.setRate(0) })
+		w.run(8 * time.Minute)
+		between(t, "tokens", int(e.tokens), 5, 40)
+		between(t, "messages", w.messages, 16, 40)
+		w.run(3 * time.Minute)
+		if e.exists || counts.Buckets.Load() != 0 || len(w.nodes[0].budgets) != 0 {
+			t.Error("the bucket was not abandoned")
+		}
+		w.do(func() { e.setRate(5) })
+		between(t, "admitted", w.run(10*time.Minute), 995, 1000)
+	})
+}
+
+func TestDrainLastsUntilTheNextReport(t *testing.T) {
+	for at := 20 * time.Second; at < 40*time.Second; at += 1700 * time.Millisecond {
+		inWorld(t, 400_000, time.Hour, func(t *testing.T, w *world) {
+			e := w.envoy(100)
+			w.run(at)
+			x := w.windows[0]
+			denied := x.offered - x.admitted
+			w.do(func() { e.node = 1 })
+			w.nodes[0].Drain()
+			w.run(15 * time.Second)
+			between(t, "denied", x.offered-x.admitted-denied, 0, 0)
+			between(t, "streams", w.nodes[0].Counts.Streams.Load(), 0, 0)
+		})
+	}
+}
+
+// A new node does not take away the last tokens of a window, which an Envoy has from the one before.
+func TestTokensOutliveTheirStream(t *testing.T) {
+	inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
+		w.run(2 * time.Second)
+		e := w.envoy(450)
+		w.run(19 * time.Second)
+		w.do(func() { e.link.cut(); e.node = 1 })
+		w.run(20 * time.Second)
+		between(t, "admitted in that window", w.windows[2].admitted, 1980, 2000)
+		between(t, "admitted in the next one", w.windows[3].admitted, 1980, 2000)
+	})
+}
+
+// Reports that were held up and come together say nothing about an assignment that was sent just before.
+func TestBurstOfReportsProvesNothing(t *testing.T) {
+	a := account{alive: []assignment{{tokens: 10, reported: never}}}
+	a.assign(edge.Tab{}, 0, 20*time.Second)
+	for _, at := range []instant{15_000, 20_001, 20_002, 20_003} {
+		a.report(0, at*time.Millisecond)
+	}
+	between(t, "alive", len(a.alive), 2, 2)
+	a.report(0, 25*time.Second)
+	between(t, "alive", len(a.alive), 1, 1)
+}
+
+// A crowd is an Envoy that reports many buckets once.
+type crowd struct {
+	link
+	tokens map[string]uint32
+}
+
+func (c *crowd) Send(m *envoyv1.QuotaResponse) error {
+	for _, a := range m.BucketAction {
+		c.tokens[string(a.BucketId.Bucket["key"])] += a.QuotaAssignmentAction.RateLimitStrategy.TokenBucket.GetMaxTokens()
+	}
+	return nil
+}
+
+func TestManyBuckets(t *testing.T) {
+	n := 5000
+	if *long {
+		n = 100_000
+	}
+	inWorld(t, 80, time.Minute, func(t *testing.T, w *world) {
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		c, m := &crowd{link{ctx: ctx, reports: make(chan *envoyv1.UsageReports, 1)}, map[string]uint32{}}, new(envoyv1.UsageReports)
+		m.BucketQuotaUsages = []*envoyv1.Usage{{}, {BucketId: idOf("policy", "p", "key", string(make([]byte, 1<<16)))}}
+		for i := range n + 10 {
+			m.BucketQuotaUsages = append(m.BucketQuotaUsages, &envoyv1.Usage{BucketId: idOf("policy", "p", "key", fmt.Sprint(i)), NumRequestsDenied: 1})
+		}
+		c.reports <- m
+		s := w.nodes[0]
+		s.cfg.Edge.MaxKeys = n
+		_ = s.Serve(ctx, c, func(string) bool { return true })
+		between(t, "buckets with an assignment", len(c.tokens), n, n)
+		between(t, "tokens of the last one", int(c.tokens[fmt.Sprint(n-1)]), 10, 10)
+		between(t, "unassigned", s.Counts.Unassigned.Load(), 12, 12)
+		between(t, "entries", int(w.cluster.Entries()), 1, 5+n/perMessage)
+		between(t, "buckets at the end", s.Counts.Buckets.Load(), 0, 0)
+	})
+}

@@ -1,0 +1,265 @@
+package quota
+
+import (
+	"container/heap"
+	"context"
+	"errors"
+	"io"
+	"math"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A Conn is the stream of one Envoy. Both methods must return once its context has ended.
+type Conn interface {
+	Recv() (*envoyv1.UsageReports, error)
+	Send(*envoyv1.QuotaResponse) error
+}
+
+const (
+	// An Envoy that has not reported a bucket for so long is stopped or cut off, and gets no more tokens.
+	silentAfter = reportEvery + 2*time.Second
+	// A bucket without requests is abandoned after so long. Its next request is a first one again.
+	idleAfter = 10 * time.Minute
+	// maxIDBytes bounds the id of a bucket. Longer ones get nothing.
+	maxIDBytes = 2048
+)
+
+// A stream serves one Envoy, in one goroutine.
+type stream struct {
+	*Service
+	conn    Conn
+	lender  *edge.Lender
+	mayUse  func(policy string) bool
+	known   *catalog
+	buckets map[string]*bucket
+	agenda  agenda // of all buckets
+}
+
+// A bucket is one of an Envoy.
+type bucket struct {
+	id   *envoyv1.BucketId
+	name string // in stream.buckets
+	budgetID
+	under  *policy.Policy // nil while it is unfit
+	shared *budget
+	told   float64 // its part of shared.demand
+
+	account
+	forecast
+	debt      int64 // requests that were allowed without a token, and are not charged yet
+	inherited bool  // the Envoy may still have tokens from another stream
+	outdated  bool  // its assignment is of a policy that has changed
+
+	born, reported, active instant
+	tokensEnd              instant // when the newest tokens expire
+	ends                   instant // of the window, by the newest loan
+	tried                  instant // when credits were last ordered
+	paused                 instant // none are ordered before, except for a new window
+	drawAt, sendAt         instant // of the next assignment
+	wake                   instant // when it is looked at
+	place                  int     // in the agenda
+}
+
+// A message is what Conn.Recv returned, and when.
+type message struct {
+	*envoyv1.UsageReports
+	err     error
+	arrived instant
+}
+
+// Serve serves a stream until it or ctx ends, and returns why; nil if the Envoy has closed it. The caller must then
+// end the stream. mayUse says which policies this Envoy may use.
+func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy string) bool) error {
+	defer s.Counts.Streams.Add(-1)
+	if s.Counts.Streams.Add(1) > maxStreams {
+		return errCrowded
+	}
+	lender, err := s.openLender()
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	st := &stream{Service: s, conn: conn, lender: lender, mayUse: mayUse, known: s.catalog.Load(), buckets: map[string]*bucket{}}
+	in := make(chan message)
+	go st.receive(ctx, in)
+	err = st.run(ctx, in)
+	for _, b := range st.buckets {
+		s.leave(b)
+	}
+	if errors.Is(err, io.EOF) {
+		return nil
+	}
+	return err
+}
+
+func (st *stream) receive(ctx context.Context, in chan<- message) {
+	for m := (message{}); m.err == nil; {
+		m.UsageReports, m.err = st.conn.Recv()
+		m.arrived = st.now()
+		select {
+		case in <- m:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+func (st *stream) run(ctx context.Context, in <-chan message) (err error) {
+	timer := time.NewTimer(idleAfter)
+	defer timer.Stop()
+	for err == nil {
+		if st.known.policies == nil {
+			return errNotReady
+		}
+		if len(st.agenda) > 0 {
+			timer.Reset(st.agenda[0].wake - st.now())
+		}
+		select {
+		case m := <-in:
+			for _, u := range m.GetBucketQuotaUsages() {
+				st.hear(u, m.arrived)
+			}
+			err = m.err
+		case <-timer.C:
+			err = st.act(ctx)
+		case <-st.known.replaced:
+			st.known = st.catalog.Load()
+			for _, b := range st.buckets {
+				st.lookUp(b)
+			}
+		case <-st.draining:
+			return errors.Join(errDraining, st.part(ctx))
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return err
+}
+
+// hear handles the report about one bucket.
+func (st *stream) hear(u *envoyv1.Usage, now instant) {
+	allowed, denied := int64(min(u.NumRequestsAllowed, math.MaxUint32)), int64(min(u.NumRequestsDenied, math.MaxUint32))
+	elapsed := time.Duration(min(max(u.TimeElapsed.GetSeconds(), 0), 3600)) * time.Second
+	st.Counts.Allowed.Add(allowed)
+	st.Counts.Denied.Add(denied)
+	b := st.bucketOf(u.BucketId, elapsed, now)
+	if b == nil || b.under == nil {
+		st.Counts.Unassigned.Add(1)
+	} else if st.cfg.Reported != nil && allowed+denied > 0 {
+		st.cfg.Reported(b.under, b.key, allowed, denied)
+	}
+	if b == nil {
+		return
+	}
+	if b.reported > b.tokensEnd+time.Second {
+		st.Counts.Late.Add(allowed)
+	}
+	if without := b.report(allowed, now); !b.inherited && b.under != nil {
+		b.debt = min(b.debt+without, math.MaxUint32)
+	}
+	b.inherited = b.inherited && (len(b.alive) == 0 || b.alive[0].reported >= now)
+	if b.under != nil && windowOf(b.under) >= settledFrom {
+		st.Counts.Settled.Add(b.settle())
+	}
+	b.learn(allowed, denied, min(max(now-b.reported, elapsed), elapsed+time.Second), now) // elapsed is rounded down
+	if b.born == now && b.inherited && b.under != nil {
+		// It may still have tokens of another stream, which are not replaced by fewer. How many is a guess.
+		b.assigned(allowed*2/3, now, now, reportEvery)
+		b.outdated = b.size == 0
+	}
+	st.tell(b)
+	if b.reported = now; allowed+denied > 0 {
+		b.active = now
+	}
+	st.plan(b, now)
+}
+
+// bucketOf returns the bucket that a report is about, nil if there is no room for it.
+func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now instant) *bucket {
+	name := entriesOf(id).String()
+	b := st.buckets[name]
+	if b != nil && elapsed == 0 && (b.inherited || now-b.born > reportEvery) {
+		st.forget(b) // it was abandoned while a report was on its way, and now the Envoy has made it anew
+		b = nil
+	}
+	switch {
+	case b != nil:
+		return b
+	case name == "" || len(name) > maxIDBytes:
+		st.complain("", errors.New("its id is empty or too long"))
+		return nil
+	case st.Counts.Buckets.Load() >= int64(st.cfg.Edge.MaxKeys):
+		st.complain("", errors.New("this node has too many buckets: take RLS for limits with many keys"))
+		return nil
+	}
+	b = &bucket{
+		id: &envoyv1.BucketId{Bucket: id.Bucket}, name: name, budgetID: budgetOf(id), inherited: elapsed > 0,
+		born: now, reported: now, active: now, tokensEnd: never, tried: longAgo, paused: longAgo, ends: now,
+	}
+	if b.inherited {
+		b.reported -= reportEvery
+	}
+	b.shared, b.counted, b.expires = st.join(b.budgetID), now, now
+	st.buckets[name] = b
+	heap.Push(&st.agenda, b)
+	st.lookUp(b)
+	return b
+}
+
+func (st *stream) forget(b *bucket) {
+	heap.Remove(&st.agenda, b.place)
+	delete(st.buckets, b.name)
+	st.leave(b)
+}
+
+// lookUp finds the policy of a bucket. If that has changed, its assignment is replaced at once.
+func (st *stream) lookUp(b *bucket) {
+	p := st.known.policies[b.policy]
+	if !st.mayUse(b.policy) {
+		p = nil
+	}
+	if err := unfit(p); err != nil {
+		st.complain(b.policy, err)
+		p = nil
+	}
+	same := p == b.under || p != nil && b.under != nil && *p == *b.under
+	if b.under = p; !same {
+		b.outdated, b.paused = true, longAgo
+		st.plan(b, st.now())
+	}
+}
+
+func (st *stream) complain(policy string, why error) {
+	st.complaint.Do(func() {
+		st.cfg.Edge.Logger.Warn("a bucket of an Envoy gets no assignment", "policy", policy, "err", why)
+	})
+}
+
+// An agenda is a heap of buckets, the one that is looked at next first.
+type agenda []*bucket
+
+func (a agenda) Len() int           { return len(a) }
+func (a agenda) Less(i, j int) bool { return a[i].wake < a[j].wake }
+func (a agenda) Swap(i, j int) {
+	a[i], a[j] = a[j], a[i]
+	a[i].place, a[j].place = i, j
+}
+
+// Push implements heap.Interface.
+func (a *agenda) Push(x any) {
+	x.(*bucket).place = len(*a)
+	*a = append(*a, x.(*bucket))
+}
+
+// Pop implements heap.Interface.
+func (a *agenda) Pop() any {
+	last := len(*a) - 1
+	b := (*a)[last]
+	(*a)[last], *a = nil, (*a)[:last]
+	return b
+}

@@ -1,0 +1,276 @@
+package envoy
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/durationpb"
+)
+
+// maxDescriptors bounds those of a request. At most edge.MaxParts of them may be charged.
+const maxDescriptors = 1024
+
+// An item is one descriptor of a request that is being decided.
+type item struct {
+	rule *rule // nil if nothing limits it
+	key  string
+	hits int64 // 0 only looks
+	strategy.Decision
+	known bool // whether Decision was made; if not, the item refuses nothing
+
+	status envoyv1.Status // here, to save allocations
+	reset  durationpb.Duration
+}
+
+func (it *item) over() bool     { return it.known && !it.Allowed }
+func (it *item) enforced() bool { return it.rule != nil && !it.rule.Unlimited && !it.rule.Shadow }
+
+func (it *item) part(cost int64) policy.Part {
+	return policy.Part{Policy: it.rule.under, Key: it.key, Cost: cost, Local: true, Limit: it.rule.own}
+}
+
+// shouldRateLimit decides a request. Its errors are statuses, and mean that there is no decision.
+func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequest) (*envoyv1.RateLimitResponse, error) {
+	items, err := s.match(req)
+	if err != nil {
+		return nil, err
+	}
+	soon := inTime(ctx)
+	defer soon.release()
+	allowed, err := s.decide(soon, items)
+	if err != nil {
+		return nil, status.Error(codes.Unavailable, "no decision: "+status.Convert(err).Message())
+	}
+	res := &envoyv1.RateLimitResponse{OverallCode: envoyv1.Code_CODE_OVER_LIMIT, Statuses: make([]*envoyv1.Status, len(items))}
+	if allowed {
+		res.OverallCode = envoyv1.Code_CODE_OK
+	}
+	s.shadow(soon, items, allowed)
+	now := s.cfg.Clock()
+	for i := range items {
+		res.Statuses[i] = items[i].answer(now)
+	}
+	return res, nil
+}
+
+// match finds the rule of each descriptor.
+func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
+	all := s.domains.Load()
+	switch n := len(req.Descriptors); {
+	case req.Domain == "":
+		return nil, status.Error(codes.InvalidArgument, "rate limit domain must not be empty")
+	case n == 0:
+		return nil, status.Error(codes.InvalidArgument, "rate limit descriptor list must not be empty")
+	case n > maxDescriptors:
+		return nil, status.Errorf(codes.InvalidArgument, "descriptors: got %d, want at most %d", n, maxDescriptors)
+	case all == nil:
+		return nil, errNotReady
+	}
+	items := make([]item, len(req.Descriptors))
+	d := (*all)[policy.DomainName(req.Domain)]
+	if d == nil {
+		s.counts.passed[unknownDomain].Add(int64(len(items)))
+		s.unknown.Do(func() {
+			s.cfg.Log.Warn("requests pass: their domain has no rules", "domain", req.Domain[:min(len(req.Domain), 100)])
+		})
+		return items, nil
+	}
+	for i, w := range req.Descriptors {
+		r, key, err := d.find(req.Domain, w)
+		switch it := &items[i]; {
+		case err != nil:
+			return nil, err
+		case r == nil || r.Policy == "" && r.Deny == 0 && !r.Unlimited:
+			s.counts.passed[noRule].Add(1)
+		case w.IsNegativeHits:
+			s.counts.passed[negativeHits].Add(1)
+		case w.HitsAddend != nil:
+			it.rule, it.key, it.hits = r, key, int64(min(w.HitsAddend.Value, strategy.MaxCost/edge.MaxParts))
+		default:
+			it.rule, it.key, it.hits = r, key, int64(max(1, req.HitsAddend))
+		}
+	}
+	replace(items)
+	return items, complete(items)
+}
+
+// replace takes the rules away that others replace.
+func replace(items []item) {
+	var names [][]string
+	for i := range items {
+		if r := items[i].rule; r != nil && r.Replaces != nil {
+			names = append(names, r.Replaces)
+		}
+	}
+	for _, replaced := range names {
+		for i := range items {
+			if r := items[i].rule; r != nil && !r.Unlimited && slices.Contains(replaced, r.Name) {
+				items[i].rule = nil
+			}
+		}
+	}
+}
+
+// complete reports rules that cannot be enforced.
+func complete(items []item) error {
+	counted := 0
+	for i := range items {
+		switch r := items[i].rule; {
+		case r == nil || r.Policy == "":
+		case r.under != nil:
+			counted++
+		case r.Shadow:
+			items[i].rule = nil
+		default:
+			return status.Errorf(codes.FailedPrecondition, "policy %q is missing, or of a kind that cannot count this request", r.Policy)
+		}
+	}
+	if counted > edge.MaxParts {
+		return status.Errorf(codes.InvalidArgument, "descriptors: %d have a limit, want at most %d", counted, edge.MaxParts)
+	}
+	return nil
+}
+
+// decide decides the items that are enforced, and charges all of them or none.
+func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err error) {
+	charged := make([]*item, 0, 4)
+	allowed = true
+	for i := range items {
+		switch it := &items[i]; {
+		case !it.enforced():
+		case it.rule.Deny == 0 && it.hits > 0:
+			charged = append(charged, it)
+		default:
+			if err := s.look(ctx, it); err != nil {
+				return false, err
+			}
+			allowed = allowed && it.Allowed
+		}
+	}
+	if !allowed || len(charged) == 0 {
+		return allowed, nil
+	}
+	if allowed, err = s.charge(ctx, charged...); !allowed {
+		return false, err
+	}
+	return awaitTurn(ctx, charged), nil
+}
+
+// shadow decides the items in shadow mode, each by itself. They are charged if the request is allowed. Errors do not matter there.
+func (s *Server) shadow(ctx context.Context, items []item, allowed bool) {
+	for i := range items {
+		it := &items[i]
+		switch {
+		case it.rule == nil || it.rule.Unlimited || it.enforced():
+			continue
+		case allowed && it.rule.Deny == 0 && it.hits > 0:
+			_, _ = s.charge(ctx, it)
+		default:
+			_ = s.look(ctx, it)
+		}
+		if allowed && it.over() {
+			s.counts.passed[inShadow].Add(1)
+		}
+	}
+}
+
+// look decides an item without a charge: it is allowed if something is left.
+func (s *Server) look(ctx context.Context, it *item) (err error) {
+	if period := it.rule.Deny; period != 0 {
+		it.ResetAt = int64((s.cfg.Clock()/period + 1) * period)
+	} else if p := it.part(1); p.FromCredits() {
+		it.Decision, err = s.cfg.Tier.Look(ctx, p)
+	} else if it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key); p.Limit > 0 {
+		it.Remaining -= it.Limit - p.Limit
+		it.Allowed = it.Remaining > 0
+	}
+	it.known = err == nil
+	return err
+}
+
+// charge decides items together.
+func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err error) {
+	begin := time.Now()
+	parts := make([]policy.Part, len(items))
+	for i, it := range items {
+		parts[i] = it.part(it.hits)
+	}
+	v, err := s.cfg.Tier.CheckAll(ctx, parts)
+	if err != nil {
+		return false, err
+	}
+	s.cfg.Record(ctx, parts, v, time.Since(begin))
+	for i, it := range items {
+		it.Decision = v.Parts[i]
+		it.known = !it.Allowed || it.ResetAt != 0 // after one has refused, others may not be asked
+		if it.over() && it.hits > 1 {
+			s.takeRest(ctx, it)
+		}
+	}
+	return v.Decision().Allowed, nil
+}
+
+// takeRest takes what is left of a budget that had too little for an item. Envoy tells a cost that is known only
+// afterwards in a second call, and ignores the answer. If that took nothing, the limit would never be reached.
+func (s *Server) takeRest(ctx context.Context, it *item) {
+	const tries = 3 // others may take some meanwhile
+	for i, left := 0, it.Remaining; i < tries && left > 0; i++ {
+		v, err := s.cfg.Tier.CheckAll(ctx, []policy.Part{it.part(min(left, it.hits))})
+		if err != nil || v.Decision().Allowed {
+			return
+		}
+		left = v.Decision().Remaining
+	}
+}
+
+// awaitTurn waits as long as leaky buckets say, and reports false if Envoy would not wait that long.
+func awaitTurn(ctx context.Context, items []*item) bool {
+	last := slices.MaxFunc(items, func(a, b *item) int { return cmp.Compare(a.Delay, b.Delay) })
+	if last.Delay <= 0 {
+		return true
+	}
+	delay := time.Duration(last.Delay) * time.Millisecond
+	if end, _ := ctx.Deadline(); delay < time.Until(end) {
+		select {
+		case <-time.After(delay):
+			return true
+		case <-ctx.Done():
+		}
+	}
+	last.Allowed, last.RetryAfter = false, int64(last.Delay)
+	return false
+}
+
+// answer returns the status of an item.
+func (it *item) answer(now clock.Millis) *envoyv1.Status {
+	st := &it.status
+	st.Code = envoyv1.Code_CODE_OK
+	if it.rule != nil && it.rule.Unlimited {
+		st.LimitRemaining = math.MaxUint32
+	}
+	if !it.known {
+		return st
+	}
+	ms := it.ResetAt - int64(now)
+	if it.Allowed {
+		st.LimitRemaining = clamp32(it.Remaining)
+	} else if it.RetryAfter > 0 {
+		ms = it.RetryAfter
+	}
+	if !it.Allowed && it.enforced() {
+		st.Code = envoyv1.Code_CODE_OVER_LIMIT
+	}
+	it.reset.Seconds = max(1, (ms+999)/1000) // Envoy would round down
+	st.CurrentLimit, st.DurationUntilReset = it.rule.limit, &it.reset
+	return st
+}
