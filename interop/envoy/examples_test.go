@@ -1,0 +1,115 @@
+package envoy
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/jepsen/host"
+)
+
+// example returns a file of docs/envoy.md.
+func example(t *testing.T, name string) string {
+	_, rest, found := strings.Cut(read(t, "../../docs/envoy.md"), " as "+name+" -->\n```yaml\n")
+	if !found {
+		t.Fatal("the page has no " + name)
+	}
+	text, _, _ := strings.Cut(rest, "```")
+	return text
+}
+
+type proxy struct {
+	*host.Process
+	at, admin string
+}
+
+// startEnvoy starts one with an example, between its own ports. It tells the backend when a request began.
+func (c *cluster) startEnvoy(config string, backend *httptest.Server) *proxy {
+	t := c.t
+	p := &proxy{at: address(t), admin: address(t)}
+	const route = "route: { cluster: backend }\n"
+	config = strings.NewReplacer(
+		"10000", port(p.at), "8080", port(backend.Listener.Addr().String()),
+		"7704", port(c.nodes[0].envoy), "7714", port(c.nodes[1].envoy), "7724", port(c.nodes[2].envoy),
+		route, route+`                request_headers_to_add: [ { header: { key: x-start, value: "%START_TIME(%s%3f)%" } } ]`+"\n",
+	).Replace(config) + fmt.Sprintf("admin: { address: { socket_address: { address: 127.0.0.1, port_value: %s } } }\n", port(p.admin))
+	p.Process = start(t, c.dir, nil, envoyProgram(t), "-c", write(t, t.TempDir(), "envoy.yaml", config), "--concurrency", "2", "--disable-hot-restart", "-l", "warning")
+	p.await(t)
+	return p
+}
+
+func (p *proxy) stat(name string) float64 { return metric(p.admin+"/stats?filter="+name, name) }
+
+func (p *proxy) await(t *testing.T) {
+	await(t, "Envoy finds the nodes healthy", func() bool {
+		return p.stat("listener_manager.workers_started") == 1 && p.stat("cluster.tkcoord.membership_healthy") == 3
+	})
+}
+
+func (p *proxy) status(headers ...string) int {
+	res, _ := get(p.at, headers...)
+	return res.StatusCode
+}
+
+// awaitRoom waits until the present window of a length has ten seconds left.
+func awaitRoom(t *testing.T, length time.Duration) {
+	await(t, "a window begins", func() bool {
+		passed := time.Since(time.Now().Truncate(length))
+		return passed > time.Second && passed < length-10*time.Second
+	})
+}
+
+// The examples are valid as they stand, and do what the page says, with TLS.
+func TestExamples(t *testing.T) {
+	program := envoyProgram(t)
+	c := startCluster(t, true, example(t, "ratelimit.yaml"), example(t, "gateway.yaml"))
+	backend := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	defer backend.Close()
+	as := func(role, name string, flags ...string) string {
+		run(t, c.dir, append([]string{tkcoord(t), "cert", role, name, "--dir", "tls", "--cluster", "prod"}, flags...)...)
+		return strings.ReplaceAll(example(t, "tls.yaml"), "client-envoy", "client-"+name)
+	}
+	rls, rlqs, tls := example(t, "rls.yaml"), example(t, "rlqs.yaml"), as("edge", "envoy")
+	for _, config := range []string{rls, rlqs, rls + tls, rlqs + tls} {
+		run(t, c.dir, program, "--mode", "validate", "-c", write(t, c.dir, "envoy.yaml", config))
+	}
+
+	rls = strings.Replace(rls, "timeout: 0.25s", "timeout: 5s", 1) // the machine may be busy
+	p := c.startEnvoy(rls+tls, backend)
+	awaitRoom(t, time.Hour)
+	for _, user := range []string{"bob", "not UTF-8: \xff"} {
+		got := ""
+		for range 6 {
+			res, _ := get(p.at, "x-user", user)
+			got += fmt.Sprintf("%d:%s ", res.StatusCode, res.Header.Get("x-ratelimit-remaining"))
+			if limit := res.Header.Get("x-ratelimit-limit"); !strings.HasPrefix(limit, "5, 5;w=3600") {
+				t.Errorf("x-ratelimit-limit: %s", limit)
+			}
+		}
+		if want := "200:4 200:3 200:2 200:1 200:0 429:0 "; got != want {
+			t.Errorf("%q: %s, want %s", user, got, want)
+		}
+	}
+
+	p = c.startEnvoy(rlqs+tls, backend)
+	for _, headers := range [][]string{{"x-tenant", "acme"}, nil} {
+		if got := p.status(headers...); got != 429 {
+			t.Errorf("the first request with %q: %d", headers, got)
+		}
+		await(t, "the bucket has tokens", func() bool { return p.status(headers...) == 200 })
+	}
+
+	c.startEnvoy(rlqs+as("client", "client"), backend).status()
+	c.find(`tkcoord_refused_total{enforced="true"}`)
+	other := as("edge", "other", "--policy", "other/*")
+	for _, tls := range []string{as("reader", "reader"), other} {
+		if got := c.startEnvoy(rls+tls, backend).status(); got != 503 {
+			t.Errorf("RLS for who may not use it: %d", got)
+		}
+	}
+	c.startEnvoy(rlqs+other, backend).status()
+	c.find("tkcoord_envoy_unassigned_total")
+}
