@@ -177,11 +177,13 @@ func (m *Machine) test(x *partAt) (err error) {
 	case p.ledger:
 		b := m.budgets.get(m.budgetKey(p.id, x.key))
 		from := p.supplyOf(b, m.now)
+		limit := p.Limit
 		if x.limit > 0 {
-			from.capacity = min(from.capacity, escrow.Credits(x.limit))
+			limit = min(limit, escrow.Credits(x.limit))
+			from.capacity = min(from.capacity, limit)
 		}
 		left := int64(from.left(b))
-		x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(p.Limit), Remaining: left, ResetAt: int64(from.End)}
+		x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(limit), Remaining: left, ResetAt: int64(from.End)}
 		x.fresh = b == nil
 	case p.Kind == policy.Fair:
 		x.Decision, err = m.share(p, &x.keyAt, escrow.Credits(x.cost), true)
