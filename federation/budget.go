@@ -20,7 +20,7 @@ type budget struct {
 	lack  escrow.Credits // see fsm.Draw
 	waits bool
 
-	direct forecast.Demand // of checks and debits
+	direct forecast.Demand // of requests that come to the region itself, see fsm.Draw.Cost
 	taken  escrow.Credits  // what they asked for from since on
 
 	since, drawnAt, grantedAt, quietUntil clock.Millis

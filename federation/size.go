@@ -15,7 +15,7 @@ import (
 const (
 	// horizon is how far ahead a region holds credits, and so about how long it serves when cut off.
 	horizon clock.Millis = 30_000
-	// memory is how far back the forecast of checks and debits looks. Edges have their own.
+	// memory is how far back the forecast of the region looks. Edges have their own.
 	memory clock.Millis = 10_000
 	// A key that is new gets one part in firstShare of its limit, and at most firstMost.
 	firstShare, firstMost = 32, 32
@@ -54,7 +54,7 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	if b.taken > 0 {
 		b.direct.Learn(nanos(now-b.since), int64(b.taken), nanos(min(v.length, memory)))
 	}
-	v.expect = min(v.expect+b.direct.Window(nanos(v.length)), escrow.MaxCredits)
+	v.expect = min(max(v.expect, b.direct.Window(nanos(v.length))), escrow.MaxCredits)
 	rate := float64(v.expect) / float64(v.length)
 	// Edges come back when they have spent what they hold. If none does, the demand is gone.
 	if silence := now - b.drawnAt - v.grace(); float64(silence)*rate <= float64(e.Unspent)+2 && silence < horizon {
@@ -72,7 +72,10 @@ func (v *view) ahead() (mean, deviation, level float64) {
 	all := v.rate * float64(min(v.rest, horizon))
 	level = forecast.Budget{Limit: v.Limit, Left: v.Elsewhere, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
 		Level(nanos(v.rest), nanos(v.length), nanos(horizon))
-	return max(0, all-float64(v.Unspent)/2), math.Sqrt(all), level // edges hold about half of what they have not reported
+	// Edges hold about half of what they have not reported. But if each sees only few requests, they hold
+	// nothing, and all of these come here.
+	direct := min(all, v.direct.In(nanos(min(v.rest, horizon))))
+	return max(direct, all-float64(v.Unspent)/2), math.Sqrt(all), level
 }
 
 // usable returns how much of the reserve the region counts on. It saves the reserve for an outage until

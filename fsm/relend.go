@@ -22,7 +22,7 @@ type Draw struct {
 	Holder      escrow.HolderID // 0 for a check or a debit
 	Lack        escrow.Credits  // that were needed and not given
 	Waits       bool            // it was told to ask again soon
-	Cost        escrow.Credits  // of a check or a debit that was decided
+	Cost        escrow.Credits  // of a check or a debit that was decided, or granted to requests that waited at a holder
 	Use         *Use            // not nil for a concurrency limit
 }
 
@@ -143,6 +143,7 @@ func (m *Machine) relend(c *caller, a *askAt, ans *Answer) {
 		m.drawn(p, a.key, Draw{Holder: c.holder, Lack: a.need, Waits: err == ErrPending})
 		return
 	}
+	had, _ := o.Of(c.holder)
 	granted, err := m.grantOf(&o, c, a)
 	if ans.Err = err; err != nil {
 		return
@@ -162,7 +163,7 @@ func (m *Machine) relend(c *caller, a *askAt, ans *Answer) {
 			ans.Retry = w.End - o.at
 		}
 	}
-	m.drawn(p, a.key, Draw{Holder: c.holder, Lack: lack, Waits: ans.Rest == ErrPending})
+	m.drawn(p, a.key, Draw{Holder: c.holder, Lack: lack, Waits: ans.Rest == ErrPending, Cost: max(0, min(a.need, granted)-had.Granted)})
 }
 
 // grantOf records the totals of an ask, raises the grant of the caller, and returns it.

@@ -39,7 +39,7 @@ func TestRootLoadWithManyEdges(t *testing.T) {
 	s := spread(3000, 0.5)
 	s.Windows = warmUp + 2
 	few := play(t, s, Rule{})
-	s.Edges *= 40
+	s.Edges *= 100 // each has two or three requests in a window
 	if many := play(t, s, Rule{}); many.Trips > 2*few.Trips || many.Exchanges < 10*few.Exchanges {
 		t.Errorf("with few edges %+v, with many %+v", few, many)
 	}

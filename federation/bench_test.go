@@ -1,0 +1,95 @@
+package federation
+
+import (
+	"fmt"
+	"runtime"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/protobuf/proto"
+)
+
+// BenchmarkKeys has a region ask for 100,000 new keys of 16 bytes. It reports what one of them costs,
+// without logs and networks. docs/scale.md computes with these figures.
+func BenchmarkKeys(b *testing.B) {
+	const keys = 100_000
+	must := (&tree{t: b}).must
+	file, err := policy.Parse("test", []byte("version: 2\nlimiters: {"+federated(1000, "1m", 0)+"}"))
+	must(err)
+	for b.Loop() {
+		now := func() clock.Millis { return start }
+		root, err := api.NewOffline("root", now, file.Policies...)
+		must(err)
+		region, err := api.NewOffline("us", now)
+		must(err)
+		l := NewLeader("us", 0, region, func() uint64 { return 1 })
+		var atRoot time.Duration
+		wire := 0
+		ask := func() {
+			for q, due, err := l.Next(); due <= start; q, due, err = l.Next() {
+				if must(err); q != nil {
+					req, begin := api.RegionRequest(&q.RegionExchange, q.Parent), time.Now()
+					res, err := root.RegionExchange(req)
+					must(err)
+					atRoot, wire = atRoot+time.Since(begin), wire+proto.Size(req)+proto.Size(res)
+					to, result := api.RegionResult(res)
+					must(l.Heard(q, to, result))
+				}
+			}
+		}
+		ask()
+		must(l.Mirror(1, file.Policies))
+		begin := time.Now()
+		for i := range keys {
+			l.Drawn(start, []fsm.Draw{{Policy: "api", Key: fmt.Sprintf("%016d", i), Lack: 1, Waits: true}})
+		}
+		ask()
+		b.ReportMetric(float64(atRoot)/keys, "root-ns/ask")
+		b.ReportMetric(float64(time.Since(begin)-atRoot)/keys, "region-ns/ask")
+		b.ReportMetric(float64(wire)/keys, "wire-B/ask")
+		b.ReportMetric(freed(&l)/keys, "leader-B/key")
+		b.ReportMetric(freed(&region)/keys, "region-B/key")
+		b.ReportMetric(freed(&root)/keys, "root-B/key")
+	}
+}
+
+// freed returns how much memory only a pointer keeps, and sets it to nil.
+//
+//go:noinline
+func freed[T any](p **T) float64 {
+	var before, after runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&before)
+	*p = nil
+	runtime.GC()
+	runtime.ReadMemStats(&after)
+	return float64(before.HeapAlloc) - float64(after.HeapAlloc)
+}
+
+// BenchmarkRelend is one ask of an edge, at a root and in a region.
+func BenchmarkRelend(b *testing.B) {
+	root := newRoot(b, federated(1e15, "1m", 0.5))
+	us := root.region("us")
+	root.nextWindow(minute)
+	for _, c := range []*cluster{root, us} {
+		b.Run(c.name, func(b *testing.B) {
+			x, m := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}, c.load(c.backup())
+			for i := range 100 {
+				x.Asks = append(x.Asks, fsm.Ask{Policy: "api", Key: fmt.Sprint(i), Need: 1, Want: 5})
+			}
+			batch := fsm.Batch{Term: c.term}
+			batch.Add(x)
+			entry := batch.Seal(c.Now(), 1)
+			for b.Loop() {
+				if out, err := m.Apply(m.Index()+1, entry, true); err != nil || out.Results[0].Answers[0].Granted != 5 {
+					b.Fatal(out, err)
+				}
+			}
+			b.ReportMetric(float64(b.Elapsed())/float64(100*b.N), "ns/ask")
+		})
+	}
+}
