@@ -7,6 +7,7 @@ import (
 	"os"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
@@ -54,6 +55,30 @@ func TestEncodings(t *testing.T) {
 		t.Fatal(err)
 	}
 	show("snapshot", snapshot.Bytes())
+
+	pol.Kind, pol.Batch, pol.Reserve = policy.Federated, 1, 500_000
+	root := RootClock{"r", 900, 901, 800, 2, clock.DefaultRates()}
+	batch.Reset()
+	for _, c := range []Command{
+		Unlink{LostSession, 1, 2}, &Link{Term: 3, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 5}},
+		Mirror{Policies{Put: []policy.Policy{pol}}, 2},
+		&Link{
+			Term: 3, Mine: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
+			News:     News{Root: root, Policies: 2, Handovers: []Handover{{"p", Reservation{1, 3, 1000}}}},
+			Grants:   []Grant{{"p", "k", escrow.Window{Start: 1, End: 1000}, 4, 98, Supply{1, 2, 3, escrow.Outlook{Demand: 4, Holders: 5, Refusals: 6}}}},
+			Portions: []Portion{{"q", "k", share.Share{Generation: 1, Share: 2, Ceiling: 3, Holders: 4, Others: 5, TTL: 6}}},
+		},
+		GiveBack{[]Keep{{"p", "k", 1, 3}}}, ChangeRegion{AddRegion, "e", "pem"}, &RegionExchange{*exchange, "d", 1, 80, []Ack{{"p", 1, 2}}},
+	} {
+		show(fmt.Sprintf("%T", c), Encode(c))
+		batch.Add(c)
+	}
+	snapshot.Reset()
+	if _, err := m.Apply(6, batch.Seal(1234, 42), false); err != nil || m.Escrow("p", "k").Out != 3 {
+		t.Fatal(err, m.Escrow("p", "k"))
+	}
+	_, _ = m.Freeze().WriteTo(&snapshot) // a buffer takes everything
+	show("snapshot of a region", snapshot.Bytes())
 
 	const path = "testdata/format3.golden"
 	if *update {

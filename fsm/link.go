@@ -138,6 +138,7 @@ func (m *Machine) link(c *Link) Result {
 	case c.Removed:
 		m.dropAnchor()
 	}
+	m.endPolicyAlarm()
 	if c.Policies == p.Mirrored { // else the region may not know their windows
 		for i := range c.Handovers {
 			m.takeOver(&c.Handovers[i])

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -15,9 +16,17 @@ type Mirror struct {
 	Version uint64 // of the parent's policies if the region has all of them after this, else 0
 }
 
-// AlarmPolicy is the kind of the alarm that a policy of the root has replaced one of the region. The
-// next change of the region's own policies clears it.
+// AlarmPolicy is the kind of the alarm that a policy of the root has replaced one of the region. It
+// ends with the next change of the region's own policies, or after policyAlarmLasts.
 const AlarmPolicy = "policy"
+
+const policyAlarmLasts clock.Millis = 3_600_000
+
+func (m *Machine) endPolicyAlarm() {
+	if slices.ContainsFunc(m.alarms, func(a RaisedAlarm) bool { return a.Kind == AlarmPolicy && m.now-a.At >= policyAlarmLasts }) {
+		m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
+	}
+}
 
 func (Mirror) kind() Kind { return KindMirror }
 
@@ -52,7 +61,7 @@ func (m *Machine) mirror(c Mirror) Result {
 	}
 	m.changePolicies(c.Change, true)
 	if len(taken) > 0 {
-		m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("policies of the root have replaced %d of this region with the same names, such as %q; the next policy apply in this region clears this alarm", len(taken), taken[0])})
+		m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("policies of the root have replaced %d of this region with the same names, such as %q", len(taken), taken[0])})
 	}
 	m.parent.Mirrored = c.Version
 	return Result{Version: m.version}

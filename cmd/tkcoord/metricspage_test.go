@@ -33,7 +33,7 @@ func TestMetricsPage(t *testing.T) {
 	if err != nil || rec == nil {
 		t.Fatal(err)
 	}
-	for _, err := range []error{(&metrics{}).instrument(node), watchNode(node, nil), watchGuards(node, nil), watchHub(node, nil), watchCertificates(node, nil)} {
+	for _, err := range []error{(&metrics{}).instrument(node), watchNode(node, nil), watchGuards(node, nil), watchHub(node, nil), watchRegions(node, nil), watchParent(node, nil, nil), watchCertificates(node, nil)} {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -54,7 +54,14 @@ func TestMetricsPage(t *testing.T) {
 	c := startObserved(t, 1)
 	busy(t, c, edges)
 	certifiedEdge(t, edges)
+	c.applyText(t, "global: {strategy: fixedWindow, limit: 9, period: 1m, federated: {reserve: 0.5}}").wants(t, exitDone, "")
+	ofRegion := labelsOf(t, c.withRegions("eu")[0].members[0].proc.metrics.registry)
 	seen, seenByEdges := labelsOf(t, c.members[0].proc.metrics.registry), labelsOf(t, reg)
+	for name, s := range ofRegion {
+		if _, has := seen[name]; !has {
+			seen[name] = s
+		}
+	}
 	data, err := os.ReadFile(metricsPage)
 	if err != nil {
 		t.Fatal(err)

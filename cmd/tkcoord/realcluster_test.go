@@ -19,6 +19,7 @@ import (
 // A realCluster is nodes in this process, as `tkcoord dev` runs them.
 type realCluster struct {
 	*devCluster
+	dir string
 	t   testing.TB
 	log *output
 }
@@ -30,8 +31,8 @@ func startReal(t testing.TB, nodes int, policies string) *realCluster {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	c := &realCluster{t: t, log: &output{}}
-	if c.devCluster, err = openDevCluster(ctx, &devOptions{nodes: nodes}, t.TempDir(), f.Policies, textLog(c.log)); err != nil {
+	c := &realCluster{t: t, log: &output{}, dir: t.TempDir()}
+	if c.devCluster, err = openDevCluster(ctx, &devOptions{nodes: nodes}, c.dir, f.Policies, textLog(c.log)); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {

@@ -155,7 +155,7 @@ func (a *cli) showRemains(left *transport.Remains, r *renewal, generation uint64
 	if err := r.table().write(a.stdout); err != nil {
 		return err
 	}
-	return a.print("\n")
+	return a.print("%s\n", r.regionsText())
 }
 
 // A recoverReport is the JSON form of what recover found and did.

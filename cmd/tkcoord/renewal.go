@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"os/user"
+	"slices"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -19,6 +20,7 @@ type renewal struct {
 	learn, force, yes bool
 	before, now, wall clock.Millis // the cluster clock before and after, and the clock of this machine
 	generation        uint64
+	reserves          bool // regions may have some
 	reopenings        []fsm.Reopening
 }
 
@@ -54,6 +56,8 @@ func (r *renewal) apply(m *fsm.Machine, last uint64, what, node string) error {
 		return err
 	}
 	r.now, r.reopenings = m.Now(), m.Reopens()
+	_, all := m.Policies()
+	r.reserves = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool { return p.Reserve > 0 && !p.Inherited })
 	return nil
 }
 
@@ -87,6 +91,14 @@ func (r *renewal) table() *table {
 		}
 	}
 	return t
+}
+
+// regionsText warns of what a state may not know. It is "" for a cluster without regions.
+func (r *renewal) regionsText() string {
+	if !r.reserves {
+		return ""
+	}
+	return fold("", "Regions must reach this cluster by then, or be stopped. One that is cut off may spend a reserve that this state does not know.")
 }
 
 // A reopeningReport is the JSON form of a policy after a recovery.

@@ -72,7 +72,7 @@ func (a *cli) restore(ctx context.Context, path, node string, r *renewal) error 
 		s.hold(m)
 		t := s.table(time.Now())
 		t.row("clock then", r.clockText())
-		if err := errors.Join(t.write(a.stdout), a.print("\n"), r.table().write(a.stdout), a.print("\n")); err != nil {
+		if err := errors.Join(t.write(a.stdout), a.print("\n"), r.table().write(a.stdout), a.print("%s\n", r.regionsText())); err != nil {
 			return err
 		}
 	}

@@ -90,6 +90,7 @@ func TestWatched(t *testing.T) {
 	var dead *child
 	for range 4 { // the last one stays dead
 		if dead != nil {
+			dead.args = append(dead.args, "--parent", "127.0.0.1:1") // where nobody answers
 			dead.start()
 			c.waitReady(t)
 		}
@@ -102,7 +103,7 @@ func TestWatched(t *testing.T) {
 	work, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { admin.swap(work) })
-	w.expect("TkcoordLeaderChanges")
+	w.expect("TkcoordLeaderChanges", "TkcoordParentAway")
 	stop()
 	running.Wait()
 	w.expect("TkcoordVoterMissing")

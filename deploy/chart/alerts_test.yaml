@@ -43,6 +43,15 @@ tests:
       - eval_time: 9m
         alertname: TkcoordUndecided
         exp_alerts: [{exp_labels: {severity: critical, instance: n2}, exp_annotations: {summary: "n2 answers checks by --fail, because nobody can decide", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided'}}]
+  - name: TkcoordParentAway
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_parent_away{instance="n1"}', values: '0x1 1x1 0x3 1x8'}
+    alert_rule_test:
+      - {eval_time: 2m30s, alertname: TkcoordParentAway, exp_alerts: []}
+      - eval_time: 3m
+        alertname: TkcoordParentAway
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 is cut off from its parent: it has only reserves", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentaway'}}]
   - name: TkcoordVoterMissing
     interval: 15s
     input_series:

@@ -29,6 +29,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} answers checks by --fail, because nobody can decide"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided
+      - alert: TkcoordParentAway
+        expr: tkcoord_parent_away > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The region of {{ $labels.instance }} is cut off from its parent: it has only reserves"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentaway
       - alert: TkcoordVoterMissing
         expr: max by (job) (tkcoord_voters_missing) > 0 # told by the leader, which may change
         for: 2m

@@ -1,0 +1,167 @@
+package main
+
+import (
+	"errors"
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+// Windows are ten years long, so that no test sees two.
+const rootPolicies = `version: 2
+limiters:
+  api:    { strategy: fixedWindow, limit: 100, period: 3650d, federated: { batch: 10, reserve: 0.1 } }
+  login:  { strategy: gcra, limit: 2, period: 1h }
+  tokens: { fleetBudget: { budget: 1000, windowMs: 315360000000 } }
+  db:     { concurrency: { minLimit: 20, maxLimit: 20 } }
+  one:    { concurrency: { minLimit: 1, maxLimit: 1 } }
+`
+
+// withRegions starts regions below a cluster.
+func (c *realCluster) withRegions(names ...string) (all []*realCluster) {
+	c.t.Helper()
+	if err := c.openRegions(c.members[0].parent, &devOptions{tree: devTree{names, 4 * time.Millisecond}}, c.dir, textLog(c.log)); err != nil {
+		c.t.Fatal(err)
+	}
+	for _, r := range c.regions {
+		all = append(all, &realCluster{devCluster: r, t: c.t, log: c.log})
+	}
+	return all
+}
+
+func (c *realCluster) openEdge(t *testing.T, fail edge.Fail) *edge.Edge {
+	cfg := edge.DefaultConfig()
+	cfg.Addresses, cfg.Fail, cfg.Patience, cfg.Logger = c.devCluster.addresses(), fail, 20*time.Second, slog.New(slog.DiscardHandler)
+	e, err := edge.Open(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(e.Abandon)
+	return e
+}
+
+func (c *realCluster) applyText(t *testing.T, limiters string, flags ...string) result {
+	return tkcoordStdin(t, strings.NewReader("version: 2\nlimiters: {"+limiters+"}"), append([]string{"policy", "apply", "-f", "-", "--addr", c.addresses()}, flags...)...)
+}
+
+// Clients and edges use a tree of three levels as they use one cluster.
+func TestRegions(t *testing.T) {
+	t.Parallel() // it mostly waits
+	root := startReal(t, 1, rootPolicies)
+	regions := root.withRegions("eu", "eu/paris")
+	eu, paris := regions[0], regions[1]
+	t.Run("one limit", func(t *testing.T) {
+		paris.on("check", "api", "k", "-n", "60").wants(t, exitDone, "")
+		eu.on("check", "api", "k", "-n", "60").wants(t, exitNo, "")
+		for c, want := range []int{exitDone, exitDone, exitNo} {
+			regions[c%2].on("check", "login", "k").wants(t, want, "")
+			regions[c%2].on("debit", "tokens", "k", "-n", "600").wants(t, want, "")
+		}
+	})
+	t.Run("policies", func(t *testing.T) {
+		paris.applyText(t, "own: {concurrency: {}}, rate: {strategy: gcra, limit: 9, period: 1h}", "--prune").wants(t, exitDone, "")
+		paris.applyText(t, "login: {concurrency: {}}").wants(t, exitFailed, `(?s).*"login" belongs to the root.*`)
+		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, federated: {}}"); !strings.Contains(r.stdout, "warning: region eu has no credits for") {
+			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)
+		}
+		within(t, "the new policy is two levels down", func() bool { return paris.linked() == nil })
+		_, err := paris.rateLimiter(0).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "rate", Also: []*throttlekitv1.Part{{Policy: "login"}}})
+		if err == nil || !strings.Contains(err.Error(), "policies of one cluster") {
+			t.Errorf("a request under limits of two clusters: %v", err)
+		}
+	})
+	t.Run("slots and permits", func(t *testing.T) { slotsOverRegions(t, eu, paris) })
+	t.Run("cut off", func(t *testing.T) { cutOff(t, eu, paris) })
+	t.Run("removed", func(t *testing.T) {
+		root.on("region", "remove", "ue", "--yes").wants(t, exitFailed, `(?s).*no region "ue".*`)
+		root.on("region", "remove", "eu").wants(t, exitFailed, `(?s)This is cluster dev.*not confirmed.*`)
+		root.on("region", "leave", "--yes").wants(t, exitFailed, `(?s).*not a region.*`)
+		root.on("region", "remove", "eu", "--yes").wants(t, exitDone, "")
+		var r regionsReport
+		if root.on("regions", "-o", "json").json(t, &r); r.Parent != nil || !r.Regions[0].Removed || r.Regions[0].Holdings[0].Held < 60 {
+			t.Errorf("the root says %+v", r)
+		}
+		for line := range strings.Lines(eu.on("regions").stdout) {
+			if len(line) > 81 {
+				t.Errorf("too wide: %s", line)
+			}
+		}
+	})
+}
+
+func slotsOverRegions(t *testing.T, eu, paris *realCluster) {
+	admit := func(c *realCluster, policy string) string {
+		res, err := c.rateLimiter(0).Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: policy})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return res.LeaseId
+	}
+	one, err := paris.openEdge(t, edge.FailClosed).Semaphore("one", edge.SemaphoreOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	permit, err := one.Acquire(t.Context(), "", 1)
+	if err != nil || admit(eu, "one") != "" {
+		t.Fatalf("a slot was given beside the permit, or %v", err)
+	}
+	permit.Release()
+	var ids []string
+	within(t, "the permit is back, and a heartbeat keeps slots of two clusters", func() bool {
+		ids = []string{admit(paris, "own"), admit(paris, "one")}
+		res, err := paris.rateLimiter(0).Heartbeat(t.Context(), &throttlekitv1.HeartbeatRequest{LeaseIds: append(ids, "up.none")})
+		return err == nil && slices.Equal(res.LiveIds, ids) && slices.Equal(res.ReclaimedIds, []string{"up.none"})
+	})
+	if _, err := paris.rateLimiter(0).Release(t.Context(), &throttlekitv1.ReleaseRequest{LeaseId: ids[1]}); err != nil || admit(eu, "one") == "" {
+		t.Errorf("the slot is not free after its release: %v", err)
+	}
+}
+
+// Requests wait for the root while it answers, and are left to the fail policy while it does not.
+func cutOff(t *testing.T, eu, paris *realCluster) {
+	eu.link.Cut(true)
+	e, open := paris.openEdge(t, edge.FailClosed), paris.openEdge(t, edge.FailOpen).Limiter("api")
+	g, err := e.Guard("db", edge.GuardOptions{Mode: edge.Shares})
+	if err != nil {
+		t.Fatal(err)
+	}
+	serves := func() error {
+		slot, err := g.Acquire(t.Context(), 1)
+		if err == nil {
+			slot.Release(edge.OK)
+		}
+		_, unchecked := e.Limiter("api").Check(t.Context(), "new", 1)
+		return errors.Join(err, unchecked)
+	}
+	if d, err := open.Check(t.Context(), "new", 1); !errors.Is(err, edge.ErrUnavailable) || !d.Allowed || !open.TryAllow("new", 1) {
+		t.Errorf("an edge that fails open: %+v, %v", d, err)
+	}
+	if err := serves(); err == nil || strings.Count(err.Error(), "cut off from its parent") != 2 {
+		t.Errorf("an edge that fails closed: %v", err)
+	}
+	if r := eu.on("regions"); !strings.Contains(r.stdout, "the parent is away") {
+		t.Errorf("regions says:\n%s", r.stdout)
+	}
+	eu.link.Cut(false)
+	within(t, "the edge is served again", func() bool { return serves() == nil })
+}
+
+func TestParentSettings(t *testing.T) {
+	for args, want := range map[string]string{
+		"serve --parent 127.0.0.1:1":                  "a name of its own",
+		"serve --cluster eu --parent root":            "HOST:PORT",
+		"serve --cluster eu --parent 127.0.0.1:7700":  "this node itself",
+		"serve --cluster eu --parent 10.0.0.1:7700":   "on another machine",
+		"serve --cluster eu --parent-token-file file": "need --parent",
+		"dev --regions eu/paris,eu":                   "after PARENT",
+		"dev --regions eu,eu":                         "a new name",
+		"dev --round-trip 80ms":                       "needs --regions",
+	} {
+		tkcoord(t, strings.Fields(args)...).wants(t, exitUsage, "(?s).*"+strings.ReplaceAll(want, " ", `\s+`)+".*")
+	}
+}
