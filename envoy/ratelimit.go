@@ -3,6 +3,7 @@ package envoy
 import (
 	"cmp"
 	"context"
+	"errors"
 	"math"
 	"slices"
 	"time"
@@ -186,15 +187,21 @@ func (s *Server) shadow(ctx context.Context, items []item, allowed bool) {
 
 // look decides an item without a charge: it is allowed if something is left.
 func (s *Server) look(ctx context.Context, it *item) (err error) {
+	defer func() { it.known = err == nil }()
 	if period := it.rule.Deny; period != 0 {
 		it.ResetAt = int64((s.cfg.Clock()/period + 1) * period)
-	} else if p := it.part(1); p.FromCredits() {
-		it.Decision, err = s.cfg.Tier.Look(ctx, p)
-	} else if it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key); p.Limit > 0 {
+		return nil
+	}
+	p := it.part(1)
+	if p.FromCredits() {
+		if it.Decision, err = s.cfg.Tier.Look(ctx, p); !errors.Is(err, edge.ErrTooManyKeys) {
+			return err
+		}
+	}
+	if it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key); p.Limit > 0 {
 		it.Remaining -= it.Limit - p.Limit
 		it.Allowed = it.Remaining > 0
 	}
-	it.known = err == nil
 	return err
 }
 

@@ -41,7 +41,7 @@ func awaitListener(t *testing.T, at string) {
 	})
 }
 
-// startRatelimit starts envoyproxy/ratelimit, built with its own dependencies, and a Redis that writes nothing to disk.
+// startRatelimit starts envoyproxy/ratelimit, built with its own dependencies and without statistics, and a Redis that writes nothing to disk.
 func startRatelimit(t *testing.T, files []string, settings ...string) (at string, both []*host.Process) {
 	version := strings.TrimSpace(run(t, ".", "go", "list", "-m", "-f", "{{.Version}}", ratelimitModule))
 	program := installed(t, "ratelimit-"+version, func(dir string) []string {
@@ -55,7 +55,7 @@ func startRatelimit(t *testing.T, files []string, settings ...string) (at string
 		write(t, dir, fmt.Sprintf("ratelimit/config/%d.yaml", i), text)
 	}
 	return at, []*host.Process{redis, start(t, dir, append(settings,
-		"RUNTIME_ROOT="+dir, "RUNTIME_SUBDIRECTORY=ratelimit", "RUNTIME_WATCH_ROOT=false", "USE_STATSD=false", "REDIS_SOCKET_TYPE=tcp", "REDIS_URL="+store,
+		"RUNTIME_ROOT="+dir, "RUNTIME_SUBDIRECTORY=ratelimit", "RUNTIME_WATCH_ROOT=false", "DISABLE_STATS=true", "REDIS_SOCKET_TYPE=tcp", "REDIS_URL="+store,
 		"HOST=127.0.0.1", "GRPC_HOST=127.0.0.1", "DEBUG_HOST=127.0.0.1", "GRPC_PORT="+port(at), "PORT="+port(address(t)), "DEBUG_PORT="+port(address(t)),
 	), program)}
 }
