@@ -143,9 +143,10 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	if rest := wire.Rest; rest != nil && rest.Reason != tkcoordv1.Reason_REASON_PENDING {
 		k.refuse(rest, now)
 	}
-	others := k.wake(nil, ready)
+	pending := wire.Rest.GetReason() == tkcoordv1.Reason_REASON_PENDING
+	others := e.lends && pending || k.wake(nil, ready) // the orders of a Lender wait for the rest
 	e.plan(k, l, now)
-	if wire.Rest.GetReason() == tkcoordv1.Reason_REASON_PENDING {
+	if pending {
 		k.report, k.retire = false, false
 		e.park(k, wire.Rest, now)
 		return

@@ -20,6 +20,8 @@ const (
 	perMessage = 512
 	// breather is the shortest time between two orders for a bucket.
 	breather = 50 * time.Millisecond
+	// mostSlowness bounds how much earlier credits are drawn because that takes long, as in a region.
+	mostSlowness = 400 * time.Millisecond
 	// denyTTL is that of a denial. After it an Envoy that hears nothing does what its configuration says.
 	denyTTL = 10 * time.Second
 	// partingSpan is what tokens are for when the node ends: an Envoy connects again with its next report.
@@ -38,7 +40,7 @@ func (st *stream) plan(b *bucket, now instant) {
 		o.ends = b.ends
 		b.sendAt = b.next(&o, now)
 		if b.drawAt = b.sendAt; b.sendAt < b.ends {
-			b.drawAt -= lead
+			b.drawAt -= lead + st.slowness
 		}
 	}
 	b.drawAt = max(b.drawAt, min(b.paused, max(b.ends, b.tried+breather)))
@@ -112,7 +114,7 @@ func (st *stream) part(ctx context.Context) error {
 	return nil
 }
 
-// draw gets credits for some buckets and a span, and sends them at an instant that is at most lead from now.
+// draw gets credits for some buckets and a span, and sends them at an instant that is soon.
 func (st *stream) draw(ctx context.Context, buckets []*bucket, sendAt instant, span time.Duration) error {
 	steps, orders := make([]step, len(buckets)), make([]edge.Order, len(buckets))
 	for i, b := range buckets {
@@ -124,13 +126,15 @@ func (st *stream) draw(ctx context.Context, buckets []*bucket, sendAt instant, s
 		steps[i] = step{bucket: b, wish: w}
 		orders[i] = edge.Order{Policy: b.policy, Key: b.key, Want: w.tokens + b.debt, Expect: int64(min(o.here, float64(escrow.MaxCredits)))}
 	}
+	begin := st.now()
 	for i, l := range st.lender.Draw(ctx, orders) {
 		if steps[i].loan = l; l.Err == nil {
 			st.heard(buckets[i], &l)
 			sendAt = st.onTime(&l, sendAt)
 		}
 	}
-	time.Sleep(min(sendAt-st.now(), lead))
+	st.slowness = min(max(st.now()-begin, st.slowness*7/8), mostSlowness)
+	time.Sleep(sendAt - st.now())
 	now := st.now()
 	for i := range steps {
 		st.decide(&steps[i], now)
@@ -171,6 +175,9 @@ func (st *stream) decide(s *step, now instant) {
 	}
 	tokens, ttl, outdated := l.Credits-paid, st.ttl(l, now), b.outdated
 	b.ends, b.outdated = instant(l.Ends), false
+	if m := time.Duration(l.Ends - l.Until); l.Credits > 0 && m < time.Second {
+		b.margin = max(0, m-(b.ends-now)*3/2000)
+	}
 	if len(b.alive) == 0 {
 		b.expires = min(b.expires, b.ends-st.cfg.Handover-2*early) // for tokens of another stream
 	}

@@ -109,7 +109,7 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	g, l := b.shared, &b.shared.newest
-	o := outlook{length: windowOf(b.under), limit: float64(b.under.Limit), handover: s.cfg.Handover}
+	o := outlook{length: windowOf(b.under), limit: float64(b.under.Limit), margin: s.cfg.Handover + b.margin}
 	o.here = max(g.demand, b.demand) * o.length.Seconds()
 	o.others, o.sharers = float64(max(l.Others, g.others)), float64(g.buckets)*float64(max(1, l.Holders, g.holders))
 	if b.under.Kind == policy.Fair && l.Limit > 0 {

@@ -132,6 +132,16 @@ func TestTokensOutliveTheirStream(t *testing.T) {
 	})
 }
 
+// Slow answers cost their own time at the turn of a window, and not its whole last second.
+func TestFarCluster(t *testing.T) {
+	inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
+		w.cluster.Way = 75 * time.Millisecond
+		w.envoy(100)
+		w.run(2 * time.Minute)
+		between(t, "per cent used", int(w.used(2)), 96, 100)
+	})
+}
+
 // Reports that were held up and come together say nothing about an assignment that was sent just before.
 func TestBurstOfReportsProvesNothing(t *testing.T) {
 	a := account{alive: []assignment{{tokens: 10, reported: never}}}

@@ -36,13 +36,13 @@ type outlook struct {
 	sharers      float64 // buckets of all nodes, about
 	length       time.Duration
 	ends         instant
-	handover     time.Duration
+	margin       time.Duration // tokens must expire so long before ends, apart from drift
 }
 
 // last returns the last beat of the window for an assignment that is sent now: one of no seconds. A lease
 // and a ttl together lose two thousandths to clocks that may drift.
 func (o *outlook) last(now instant) instant {
-	return o.ends - o.handover - early - min(o.ends-now, longestTTL)/500 - 2*time.Millisecond
+	return o.ends - o.margin - early - min(o.ends-now, longestTTL)/500
 }
 
 // beat returns the last beat at or before t.

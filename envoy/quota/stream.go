@@ -31,12 +31,13 @@ const (
 // A stream serves one Envoy, in one goroutine.
 type stream struct {
 	*Service
-	conn    Conn
-	lender  *edge.Lender
-	mayUse  func(policy string) bool
-	known   *catalog
-	buckets map[string]*bucket
-	agenda  agenda // of all buckets
+	conn     Conn
+	lender   *edge.Lender
+	mayUse   func(policy string) bool
+	known    *catalog
+	buckets  map[string]*bucket
+	agenda   agenda        // of all buckets
+	slowness time.Duration // of recent draws
 }
 
 // A bucket is one of an Envoy.
@@ -55,13 +56,14 @@ type bucket struct {
 	outdated  bool  // its assignment is of a policy that has changed
 
 	born, reported, active instant
-	tokensEnd              instant // when the newest tokens expire
-	ends                   instant // of the window, by the newest loan
-	tried                  instant // when credits were last ordered
-	paused                 instant // none are ordered before, except for a new window
-	drawAt, sendAt         instant // of the next assignment
-	wake                   instant // when it is looked at
-	place                  int     // in the agenda
+	tokensEnd              instant       // when the newest tokens expire
+	ends                   instant       // of the window, by the newest loan
+	margin                 time.Duration // how much earlier than that loans end, apart from drift: a round trip, and in a region more
+	tried                  instant       // when credits were last ordered
+	paused                 instant       // none are ordered before, except for a new window
+	drawAt, sendAt         instant       // of the next assignment
+	wake                   instant       // when it is looked at
+	place                  int           // in the agenda
 }
 
 // A message is what Conn.Recv returned, and when.

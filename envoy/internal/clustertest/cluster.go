@@ -18,7 +18,9 @@ import (
 
 // A Cluster is safe for concurrent use.
 type Cluster struct {
-	t testing.TB
+	// Way is how long a question or an answer takes. Set it before the first one.
+	Way time.Duration
+	t   testing.TB
 
 	mu       sync.Mutex // guards the rest
 	m        *fsm.Machine
@@ -27,15 +29,12 @@ type Cluster struct {
 	changed  chan struct{}
 }
 
-// way is how long a question or an answer takes.
-const way = time.Millisecond
-
 // Now reads the cluster clock.
 func Now() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
 
 // New returns a cluster with the policies of a file.
 func New(t testing.TB, file string) *Cluster {
-	c := &Cluster{t: t, m: fsm.New(), changed: make(chan struct{})}
+	c := &Cluster{Way: time.Millisecond, t: t, m: fsm.New(), changed: make(chan struct{})}
 	c.commit(fsm.Genesis{ClusterID: "test", Settings: fsm.DefaultSettings()})
 	c.Apply(file)
 	return c
@@ -96,7 +95,7 @@ func (c *Cluster) commit(cmd fsm.Command) (fsm.Result, clock.Millis) {
 }
 
 func (c *Cluster) travel() error {
-	time.Sleep(way)
+	time.Sleep(c.Way)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Now().Before(c.election) {
