@@ -28,6 +28,10 @@ type tenure struct {
 	leader *Leader
 	inbox  chan func() // calls of the leader's methods, from other goroutines
 	warned bool        // that the parent is away
+
+	// While the policies cannot be mirrored: why, when to try again, and the pause before that.
+	unmirrored            *string
+	mirrorAt, mirrorPause clock.Millis
 }
 
 // inboxSize is for the entries of the log during one slow question. If it is full, draws are lost: who
@@ -92,14 +96,26 @@ func (t *tenure) exchange(q *Question) error {
 		return t.unanswered(to, q, err)
 	}
 	t.answered.Add(1)
-	if t.problem.Store(nil); t.warned {
+	if t.problem.Store(t.unmirrored); t.warned {
 		t.warned = false
 		t.cfg.Log.Info("the parent answers again")
 	}
-	if t.leader.Outdated() {
-		return t.mirror(to)
+	if t.Now() >= t.mirrorAt && t.leader.Outdated() {
+		t.mirrored(t.mirror(to))
 	}
 	return nil
+}
+
+// mirrored follows a try to mirror the policies. Exchanges go on between tries that fail.
+func (t *tenure) mirrored(err error) {
+	if t.leader.Prompt(); err == nil {
+		t.unmirrored, t.mirrorPause = nil, 0
+		return
+	}
+	if t.mirrorPause == shortestBeat { // the first time the node may only be behind its leader
+		t.cfg.Log.Warn("this region does not have the newest policies of the root", "err", err)
+	}
+	t.unmirrored, t.mirrorAt, t.mirrorPause = new(err.Error()), t.Now()+t.mirrorPause, min(2*t.mirrorPause+shortestBeat, 10*longestBeat)
 }
 
 func (t *tenure) ask(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) {
@@ -218,7 +234,7 @@ func (t *tenure) mirror(to *peer) error {
 	if err == nil {
 		err = t.leader.Mirror(res.Version, all)
 	}
-	if t.leader.Prompt(); err != nil {
+	if err != nil {
 		return fmt.Errorf("policies of %s: %w", to.address, err)
 	}
 	return nil
