@@ -62,6 +62,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	}
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		res.ClusterId, res.Generation, res.PolicyVersion = cmp.Or(m.ClusterID(), s.ClusterID), m.Generation(), m.PolicyVersion()
+		res.ParentAway = m.Parent().Away
 		budgets, edges := m.Sizes()
 		res.Budgets, res.Edges = int64(budgets), int64(edges)
 		for _, al := range m.Alarms() {

@@ -628,7 +628,9 @@ type StatusResponse struct {
 	// How often the cluster was recovered.
 	Generation uint64 `protobuf:"varint,25,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The node knows no leader: what it says of the cluster may be old.
-	Stale         bool `protobuf:"varint,26,opt,name=stale,proto3" json:"stale,omitempty"`
+	Stale bool `protobuf:"varint,26,opt,name=stale,proto3" json:"stale,omitempty"`
+	// The cluster is a region, and its parent does not answer or has removed it.
+	ParentAway    bool `protobuf:"varint,27,opt,name=parent_away,json=parentAway,proto3" json:"parent_away,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -841,6 +843,13 @@ func (x *StatusResponse) GetGeneration() uint64 {
 func (x *StatusResponse) GetStale() bool {
 	if x != nil {
 		return x.Stale
+	}
+	return false
+}
+
+func (x *StatusResponse) GetParentAway() bool {
+	if x != nil {
+		return x.ParentAway
 	}
 	return false
 }
@@ -4572,7 +4581,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x0eEntrustRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x11\n" +
 	"\x0fEntrustResponse\"\x0f\n" +
-	"\rStatusRequest\"\xb1\x06\n" +
+	"\rStatusRequest\"\xd2\x06\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -4605,7 +4614,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x19 \x01(\x04R\n" +
 	"generation\x12\x14\n" +
-	"\x05stale\x18\x1a \x01(\bR\x05stale\"\xae\x03\n" +
+	"\x05stale\x18\x1a \x01(\bR\x05stale\x12\x1f\n" +
+	"\vparent_away\x18\x1b \x01(\bR\n" +
+	"parentAway\"\xae\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12!\n" +

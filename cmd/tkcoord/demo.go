@@ -88,6 +88,9 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 	d.tally.start(int64(p.Limit))
 	defer func() {
 		for _, e := range d.edges {
+			if errors.Is(ctx.Err(), context.Canceled) { // the nodes stop, too
+				e.Abandon()
+			}
 			err = errors.Join(err, e.Close())
 		}
 	}()

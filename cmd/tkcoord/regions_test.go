@@ -147,6 +147,9 @@ func cutOff(t *testing.T, eu, paris *realCluster) {
 	if r := eu.on("regions"); !strings.Contains(r.stdout, "the parent is away") {
 		t.Errorf("regions says:\n%s", r.stdout)
 	}
+	if r := eu.on("status"); !strings.Contains(r.stdout, "cut off from its parent") {
+		t.Errorf("status says:\n%s", r.stdout)
+	}
 	eu.link.Cut(false)
 	within(t, "the edge is served again", func() bool { return serves() == nil })
 }

@@ -27,6 +27,7 @@ type Spread struct {
 type RootResult struct {
 	Result
 	Trips, Bytes float64 // exchanges, and their size in both directions
+	Asks         float64 // those of them that were about the budget
 	Waited       float64 // the part of the requests that waited for half a round trip to the root, or longer
 }
 
@@ -41,8 +42,8 @@ type region struct {
 // A country is a town with regions.
 type country struct {
 	*town
-	spread       Spread
-	trips, bytes int
+	spread             Spread
+	trips, bytes, asks int
 }
 
 // RunSpread plays one case.
@@ -67,7 +68,7 @@ func RunSpread(s Spread, r Rule) (RootResult, error) {
 	for _, w := range t.windows[warmUp:] {
 		offered += w.offered
 	}
-	return RootResult{t.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(t.waited) / float64(offered)}, nil
+	return RootResult{t.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.asks) / n, float64(t.waited) / float64(offered)}, nil
 }
 
 // newRegion returns a region that has the root's policy. Its clock is ahead of the root's.
@@ -130,7 +131,7 @@ func (c *country) serve(r *region, q *federation.Question) (hear func()) {
 	req := api.RegionRequest(&q.RegionExchange, q.Parent)
 	res, err := c.owner.RegionExchange(req)
 	if must(err); c.counts() {
-		c.trips, c.bytes = c.trips+1, c.bytes+proto.Size(req)+proto.Size(res)
+		c.trips, c.asks, c.bytes = c.trips+1, c.asks+len(q.Asks), c.bytes+proto.Size(req)+proto.Size(res)
 	}
 	return func() {
 		to, result := api.RegionResult(res)
@@ -169,28 +170,28 @@ func spread(limit int, skew float64) Spread {
 	return Spread{Case: Case{Load: 1.2, Edges: 15, Limit: limit, Window: 10 * time.Second, Windows: warmUp + 20, Trip: 2 * time.Millisecond, Seed: 1}, Regions: 3, Far: 100 * time.Millisecond, Skew: skew}
 }
 
-// Fleet returns the case of ten regions with so many edges in all. The demand is always the same.
-func Fleet(edges int) Spread {
-	s := spread(200_000, 0.5)
-	s.Regions, s.Edges, s.Windows = 10, edges, warmUp+3
+// fleet returns the case of ten regions with so many edges in all. The demand is always the same.
+func fleet(edges int) Spread {
+	s := spread(100_000, 0.5)
+	s.Regions, s.Edges, s.Windows = 10, edges, warmUp+2
 	return s
 }
 
 // Scale plays ever larger fleets, and returns a table of what the root has to do.
 func Scale(ctx context.Context) (string, error) {
 	var b strings.Builder
-	b.WriteString("| edges | used | Δ | exchanges/s of edges | at the root | bytes/s there |\n|--:|--:|--:|--:|--:|--:|\n")
+	b.WriteString("| edges | used | Δ | exchanges/s of edges | at the root | bytes/s there | asks of a region in a window |\n|--:|--:|--:|--:|--:|--:|--:|\n")
 	for _, edges := range []int{100, 1000, 10_000, 100_000} {
 		if err := context.Cause(ctx); err != nil {
 			return "", err
 		}
-		s := Fleet(edges)
+		s := fleet(edges)
 		r, err := RunSpread(s, Rule{Name: Forecast})
 		if err != nil {
 			return "", err
 		}
 		seconds := s.Window.Seconds()
-		fmt.Fprintf(&b, "| %d | %.3f | %d | %.0f | %.1f | %.0f |\n", edges, r.Used, r.Over, r.Exchanges/seconds, r.Trips/seconds, r.Bytes/seconds)
+		fmt.Fprintf(&b, "| %d | %.3f | %d | %.0f | %.1f | %.0f | %.1f |\n", edges, r.Used, r.Over, r.Exchanges/seconds, r.Trips/seconds, r.Bytes/seconds, r.Asks/float64(s.Regions))
 	}
 	return b.String(), nil
 }
