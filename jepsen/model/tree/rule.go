@@ -39,8 +39,6 @@ func (r Rule) breakQuestion(q *federation.Question, m *machine) {
 		if len(q.Asks) > 0 && q.Asks[0].Need == 0 {
 			q.Asks[0].Returned += spare(m.escrow)
 		}
-	case TakenAtOnce:
-		q.Acks[0].Generation *= 2 // that of the first change
 	case AckWithoutStart:
 		q.Acks[0].Until = 0
 	}
@@ -106,7 +104,7 @@ func Refutations() []Refutation {
 		{ForgetsReturned, "Limit", func(w *World) { w.Returns, w.Questions = 1, 3 }},
 		{NoLongest, "Window", func(w *World) { w.Window, w.Longest, w.RootSteps = 3, 1, 1 }},
 		{ReserveAtOnce, "Limit", func(w *World) { w.Resizes = 1 }},
-		{TakenAtOnce, "Limit", func(w *World) { w.Reserve, w.Resizes, w.Slow, w.Ticks, w.Questions, w.Outages = 1, 1, true, 2, 1, 1 }},
+		{TakenAtOnce, "Limit", func(w *World) { w.Reserve, w.Resizes, w.Ticks, w.Questions, w.Outages = 1, 1, 2, 1, 1 }},
 		{AckWithoutStart, "Limit", func(w *World) {
 			w.Reserve, w.Resizes, w.Ticks, w.Questions, w.RootElections = 1, 1, 2, 3, 1
 		}},
@@ -123,4 +121,13 @@ func Rules() (all []Rule) {
 		all = append(all, r.Rule)
 	}
 	return all
+}
+
+// assumeHeard tells the root that the first region has acknowledged a change, which it has not heard of.
+func (s *State) assumeHeard() {
+	q := s.at(1).question
+	for _, h := range s.commit(root, &q.RegionExchange).News.Handovers {
+		q.Acks = append(q.Acks, fsm.Ack{Policy: h.Policy, Generation: h.Generation})
+	}
+	s.commit(root, &q.RegionExchange)
 }

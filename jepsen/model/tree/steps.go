@@ -127,6 +127,9 @@ func (s *State) change(f func(*policy.Policy)) {
 	p := s.at(root).policy
 	f(&p)
 	s.commit(root, fsm.Policies{Put: []policy.Policy{p}})
+	if s.w.Rule == TakenAtOnce {
+		s.assumeHeard()
+	}
 	s.Clusters[root].Backup = 0 // a recovery assumes that periods and reserves are those of the backup
 }
 

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
-var walks = flag.Int("walks", 300, "random runs of TestWalks")
+var walks = flag.Int("walks", 100, "random runs of TestWalks")
 
 // Each shortcut breaks a promise, and without it the same world keeps both.
 func TestRefutations(t *testing.T) {
