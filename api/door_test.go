@@ -175,6 +175,13 @@ func TestFailMode(t *testing.T) {
 			})
 		}
 		// Never an allow.
+		asking.Go(func() {
+			r := &RateLimiter{door: d, fail: fail, undecided: func(int) {}, log: alone.cfg.Log}
+			res, err := r.Check(brief(t), &throttlekitv1.CheckRequest{Policy: "spaced", Also: []*throttlekitv1.Part{{Policy: "global"}}})
+			if err != nil || res.Decision.Allowed {
+				t.Errorf("fail %s: with a federated part: %v, %v", fail, res, err)
+			}
+		})
 		res, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window", Cost: 1 << 53})
 		if err != nil || res.Decision.Allowed {
 			t.Errorf("fail %s: a cost that no policy can have: %v, %v", fail, res, err)

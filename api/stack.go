@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -43,10 +44,30 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		if err != nil {
 			return nil, err
 		}
+		if neverOpen(parts, cmd.Any) {
+			all[0] = undecided(all[0].Limit, false)
+		}
 		return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
 	}
 	r.door.sign(ctx, c)
 	r.record.Verdict(ctx, parts, verdictOf(res), time.Since(begin))
+	return res, nil
+}
+
+// neverOpen reports whether a request is denied whatever the fail mode is: a federated part refuses while nobody can decide.
+func neverOpen(parts []policy.Part, anyOf bool) bool {
+	if anyOf {
+		return !slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Policy.Kind != policy.Federated })
+	}
+	return slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Policy.Kind == policy.Federated })
+}
+
+// stackResponse returns that of a call. A leader that knows no stacks has decided only the first part.
+func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
+	req, res := c.req.(*throttlekitv1.CheckRequest), c.res.(*throttlekitv1.CheckResponse)
+	if stacked(req) && (len(res.Parts) != 1+len(req.Also) || int(res.BindingPart) > len(req.Also)) {
+		return nil, fmt.Errorf("the leader answered for %d of %d parts: %w", len(res.Parts), 1+len(req.Also), fsm.ErrUnsupported)
+	}
 	return res, nil
 }
 
@@ -67,7 +88,7 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 	if err := r.door.run(ctx, c); err != nil {
 		return nil, err
 	}
-	return c.res.(*throttlekitv1.CheckResponse), nil
+	return stackResponse(c)
 }
 
 // CheckStack has the leader decide 1 to fsm.MaxParts parts in one command, all or none. It waits as CheckStrict does.
@@ -83,7 +104,11 @@ func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.
 	if err != nil {
 		return strategy.Verdict{}, err
 	}
-	return verdictOf(c.res.(*throttlekitv1.CheckResponse)), nil
+	res, err := stackResponse(c)
+	if err != nil {
+		return strategy.Verdict{}, err
+	}
+	return verdictOf(res), nil
 }
 
 // Verdict records the decision of a request with several parts. One that is allowed counts under the parts that were

@@ -49,8 +49,9 @@ func (e *Edge) lastTotals() (asks []*tkcoordv1.Ask) {
 		if l == nil {
 			return
 		}
-		l.Stop()                         // NB: before the totals are read
-		if used := l.Taken(); used > 0 { // what is on hold may be spent in this moment
+		l.Stop() // NB: before the totals are read
+		h := l.Holding()
+		if used := h.Granted - h.Returned; used > 0 { // what is on hold may be spent in this moment
 			asks = append(asks, &tkcoordv1.Ask{Policy: k.limiter.policy, Key: k.name, WindowStartMs: int64(l.Window().Start), Used: int64(used)})
 		}
 	})

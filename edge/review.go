@@ -70,6 +70,9 @@ func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
 		due = min(due, k.rollAt)
 	}
 	if now < k.rollAt && (h.Unspent() > e.reserve(k, now) && !(batch.keeps() && idleAt <= now) || h.News(k.told)) {
+		if l.Taken() > h.Used {
+			idleAt = max(idleAt, now+holdReview)
+		}
 		due = min(due, max(idleAt, k.missedAt(h)))
 	}
 	if k.backAt != 0 {
@@ -81,6 +84,9 @@ func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
 	}
 	e.due.set(k, max(due, now+clock.NanosPerMilli))
 }
+
+// holdReview is how often an idle key is looked at whose credits are on hold.
+const holdReview = 100 * clock.NanosPerMilli
 
 // missedAt returns when anybody may miss what an idle key holds. Until then it returns and tells nothing. That is
 // later than now only if all that the cluster believes to be out at the key is a trifle. Otherwise a key that is

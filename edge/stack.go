@@ -107,6 +107,10 @@ func (c *charge) settle(d Decision, err error) { c.Decision, c.err, c.decided = 
 func (c *charge) putBack() {
 	if c.lease != nil {
 		c.lease.PutBack(escrow.Credits(c.Cost))
+		if c.lease.Expired(0) && c.lease == c.key.lease.Load() { // it was recalled meanwhile: the next answer recalls these, too
+			c.key.note(1)
+			c.key.kick()
+		}
 		c.lease = nil
 	}
 }

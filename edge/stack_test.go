@@ -111,6 +111,25 @@ func TestHoldOverAnExchange(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
+// Credits that were on hold when the cluster wanted all back are returned afterwards.
+func TestHoldOverARecall(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		l := b.edge().Limiter("p")
+		if err := l.SetBatch(Batch{Size: 80}); err != nil {
+			t.Fatal(err)
+		}
+		_, err := CheckAllIf(t.Context(), func() bool {
+			b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 10, time.Hour)}})
+			b.check(l, "other", 1) // an exchange that tells of the change
+			time.Sleep(time.Second)
+			return false
+		}, Part{l, "k", 60})
+		if time.Sleep(time.Second); err != nil || b.budget("p", "k").Out > 10 {
+			t.Errorf("%v, %+v; want at most the new limit out", err, b.budget("p", "k"))
+		}
+	}, perWindow("p", 100, time.Hour))
+}
+
 // G1: a request that waits past the end of a window needs credits of the next one.
 func TestHoldExpires(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {

@@ -180,7 +180,7 @@ func (m *Machine) test(x *partAt) (err error) {
 		limit := p.Limit
 		if x.limit > 0 {
 			limit = min(limit, escrow.Credits(x.limit))
-			from.capacity = min(from.capacity, limit)
+			from.capacity = max(0, from.capacity-(p.Limit-limit)) // what regions have in reserve counts against it
 		}
 		left := int64(from.left(b))
 		x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(limit), Remaining: left, ResetAt: int64(from.End)}
