@@ -169,6 +169,12 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 
 // shadow decides the items in shadow mode, each by itself. They are charged if the request is allowed. Errors do not matter there.
 func (s *Server) shadow(ctx context.Context, items []item, allowed bool) {
+	if !slices.ContainsFunc(items, func(it item) bool { return it.rule != nil && it.rule.Shadow }) {
+		return
+	}
+	end, _ := ctx.Deadline()
+	ctx, cancel := context.WithTimeout(ctx, time.Until(end)/4) // the real answer must not come too late
+	defer cancel()
 	for i := range items {
 		it := &items[i]
 		switch {

@@ -4,10 +4,12 @@ package envoy
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"path"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -24,6 +26,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
@@ -58,14 +61,15 @@ type Server struct {
 	complaint, unknown rate.Sometimes // of the log
 }
 
-// maxMessage bounds a message. An Envoy reports all its buckets in one, with about 70 bytes for each.
-const maxMessage = 32 << 20
-
 // NewServer returns a server that does nothing yet.
 func NewServer(cfg Config) (*Server, error) {
 	quotas, err := quota.New(cfg.Quota)
 	if err != nil {
 		return nil, err
+	}
+	if cfg.Authorize == nil {
+		anybody := new(access.Identity)
+		cfg.Authorize = func(context.Context, string, string) (*access.Identity, error) { return anybody, nil }
 	}
 	s := &Server{cfg: cfg, health: health.NewServer(), quotas: quotas}
 	s.complaint.Interval, s.unknown.Interval = 10*time.Second, time.Minute
@@ -75,7 +79,7 @@ func NewServer(cfg Config) (*Server, error) {
 		// NB: gRPC makes Timeout the TCP_USER_TIMEOUT. So a stream ends if an assignment is not received in that time: see G7.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 500 * time.Millisecond, PermitWithoutStream: true}),
-		grpc.WaitForHandlers(true),
+		grpc.WaitForHandlers(true), grpc.ForceServerCodecV2(boundedCodec{encoding.GetCodecV2("proto")}),
 	)
 	s.grpc.RegisterService(&grpc.ServiceDesc{
 		ServiceName: envoyv1.RateLimitService,
@@ -91,11 +95,15 @@ func NewServer(cfg Config) (*Server, error) {
 }
 
 func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+	who, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, "")
+	if err != nil {
+		return nil, err
+	}
 	req := new(envoyv1.RateLimitRequest)
 	if err := read(req); err != nil {
 		return nil, err
 	}
-	if s.cfg.Authorize != nil {
+	if len(who.Policies) > 0 {
 		if _, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, policy.DomainName(req.Domain)); err != nil {
 			return nil, err
 		}
@@ -110,21 +118,43 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	return res, err
 }
 
-func (s *Server) handleStream(_ any, stream grpc.ServerStream) (err error) {
-	who := new(access.Identity)
-	if s.cfg.Authorize != nil {
-		if who, err = s.cfg.Authorize(stream.Context(), envoyv1.StreamQuotas, ""); err != nil {
-			return err
-		}
+func (s *Server) handleStream(_ any, stream grpc.ServerStream) error {
+	who, err := s.cfg.Authorize(stream.Context(), envoyv1.StreamQuotas, "")
+	if err != nil {
+		return err
 	}
 	if s.domains.Load() == nil {
 		return errNotReady
 	}
-	err = s.quotas.Serve(stream.Context(), &grpc.GenericServerStream[envoyv1.UsageReports, envoyv1.QuotaResponse]{ServerStream: stream}, who.MayUse)
+	err = s.quotas.Serve(stream.Context(), quotaConn{stream, s, who}, who.MayUse)
 	if _, ok := status.FromError(err); !ok {
 		return status.Error(codes.Unavailable, err.Error())
 	}
 	return err
+}
+
+// A quotaConn is a stream whose caller is judged again at each report. It never ends by itself, and a token may be withdrawn.
+type quotaConn struct {
+	stream grpc.ServerStream
+	server *Server
+	who    *access.Identity
+}
+
+func (c quotaConn) Send(m *envoyv1.QuotaResponse) error { return c.stream.SendMsg(m) }
+
+func (c quotaConn) Recv() (*envoyv1.UsageReports, error) {
+	m := new(envoyv1.UsageReports)
+	if err := c.stream.RecvMsg(m); err != nil {
+		return nil, err
+	}
+	who, err := c.server.cfg.Authorize(c.stream.Context(), envoyv1.StreamQuotas, "")
+	if err != nil {
+		return nil, err
+	}
+	if !slices.Equal(who.Policies, c.who.Policies) {
+		return nil, errors.New("the caller may now use other policies: connect again")
+	}
+	return m, nil
 }
 
 var errNotReady = status.Error(codes.Unavailable, "this node is not ready")

@@ -2,15 +2,18 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/envoy"
 	"github.com/tkcoord/tkcoord/envoy/quota"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/monitor"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -75,7 +78,7 @@ func (p *process) openEnvoy(c *processConfig, hub *monitor.Hub, record *api.Reco
 		hub.Traffic(monitor.Traffic{Policy: of.Name, Strategy: string(of.Strategy), Key: key, Admitted: allowed, Denied: denied, Limit: int64(of.Limit)})
 	}
 	cfg := envoy.Config{
-		Ready: p.node.Ready, Policies: p.server.Policies, Clock: p.node.ClusterTime, Tier: p.tier, Peek: p.server.Peek,
+		Ready: p.readyForEnvoys(len(c.parent.Addresses) > 0), Policies: p.server.Policies, Clock: p.node.ClusterTime, Tier: p.tier, Peek: p.server.Peek,
 		Record: record.Verdict, Quota: q, Meter: p.metrics.meter(), Log: c.log,
 	}
 	if !c.envoy.insecure {
@@ -83,6 +86,21 @@ func (p *process) openEnvoy(c *processConfig, hub *monitor.Hub, record *api.Reco
 	}
 	p.envoy.server, err = envoy.NewServer(cfg)
 	return err
+}
+
+// readyForEnvoys returns envoy.Config.Ready. A new region must first have the policies of its root, or it would know no domain.
+func (p *process) readyForEnvoys(region bool) func() error {
+	var mirrored atomic.Bool
+	return func() error {
+		if err := p.node.Ready(); err != nil || !region || mirrored.Load() {
+			return err
+		}
+		p.node.Replica().Query(func(m *fsm.Machine) { mirrored.Store(m.Parent().Mirrored != 0) })
+		if !mirrored.Load() {
+			return errors.New("the policies of the root have not come yet")
+		}
+		return nil
+	}
 }
 
 // describe returns the address after a prefix, "" without a listener.

@@ -162,10 +162,7 @@ func (st *stream) ttl(l *edge.Loan, now instant) time.Duration {
 // decide says what is sent of a loan, and gives the rest back.
 func (st *stream) decide(s *step, now instant) {
 	b, l := s.bucket, &s.loan
-	paid := min(b.debt, l.Credits)
-	l.Tab.Use(paid)
-	st.Counts.Uncounted.Add(b.debt - paid)
-	b.debt, b.tried, b.paused = 0, now, now+breather
+	b.tried, b.paused = now, now+breather
 	if l.Err != nil {
 		if !errors.Is(l.Err, edge.ErrUnavailable) && !errors.Is(l.Err, context.Canceled) {
 			st.complain(b.policy, l.Err)
@@ -173,6 +170,10 @@ func (st *stream) decide(s *step, now instant) {
 		}
 		return
 	}
+	paid := min(b.debt, l.Credits)
+	l.Tab.Use(paid)
+	st.Counts.Uncounted.Add(b.debt - paid)
+	b.debt = 0
 	tokens, ttl, outdated := l.Credits-paid, st.ttl(l, now), b.outdated
 	b.ends, b.outdated = instant(l.Ends), false
 	if m := time.Duration(l.Ends - l.Until); l.Credits > 0 && m < time.Second {

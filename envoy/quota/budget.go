@@ -38,7 +38,7 @@ func budgetOf(id *envoyv1.BucketId) budgetID {
 func unfit(p *policy.Policy) error {
 	switch {
 	case p == nil:
-		return errors.New("its entry policy names none that exists and that this Envoy may use")
+		return errors.New("its entry policy names none that exists")
 	case !p.Ledger() || !p.Serves(policy.Lease):
 		return errors.New("the policy has no credits to lease: take fixedWindow or quota, or RLS")
 	case windowOf(p) < 2*time.Second:

@@ -58,6 +58,15 @@ func TestRequestsWithoutTokens(t *testing.T) {
 	})
 }
 
+func TestDebtOutlastsAnElection(t *testing.T) {
+	inWorld(t, 1000, time.Hour, func(t *testing.T, w *world) {
+		w.cluster.Elect(12 * time.Second)
+		e := w.envoy(10, func(e *fakeEnvoy) { e.open = true })
+		w.run(10 * time.Minute)
+		between(t, "admitted", e.admitted, 1000, 1000)
+	})
+}
+
 func TestPoliciesChange(t *testing.T) {
 	inWorld(t, 100_000, time.Minute, func(t *testing.T, w *world) {
 		w.envoy(100)
@@ -81,7 +90,8 @@ func TestUnfitPolicies(t *testing.T) {
 			w.envoy(10, func(e *fakeEnvoy) { e.id, e.node = idOf("policy", name), 0 })
 		}
 		w.run(6 * time.Second)
-		between(t, "messages and entries", w.messages+int(w.cluster.Entries()-entries), 0, 0)
+		between(t, "entries", int(w.cluster.Entries()-entries), 0, 0)
+		between(t, "messages, of which one abandons the forbidden bucket", w.messages, 1, 1)
 		between(t, "unassigned", w.nodes[0].Counts.Unassigned.Load(), 10, 10)
 	})
 }
@@ -162,6 +172,9 @@ type crowd struct {
 
 func (c *crowd) Send(m *envoyv1.QuotaResponse) error {
 	for _, a := range m.BucketAction {
+		if a.AbandonAction != nil {
+			continue
+		}
 		c.tokens[string(a.BucketId.Bucket["key"])] += a.QuotaAssignmentAction.RateLimitStrategy.TokenBucket.GetMaxTokens()
 	}
 	return nil
@@ -182,12 +195,31 @@ func TestManyBuckets(t *testing.T) {
 		}
 		c.reports <- m
 		s := w.nodes[0]
-		s.cfg.Edge.MaxKeys = n
+		s.cfg.Edge.MaxKeys = 2 * n
 		_ = s.Serve(ctx, c, func(string) bool { return true })
 		between(t, "buckets with an assignment", len(c.tokens), n, n)
 		between(t, "tokens of the last one", int(c.tokens[fmt.Sprint(n-1)]), 10, 10)
 		between(t, "unassigned", s.Counts.Unassigned.Load(), 12, 12)
 		between(t, "entries", int(w.cluster.Entries()), 1, 5+n/perMessage)
 		between(t, "buckets at the end", s.Counts.Buckets.Load(), 0, 0)
+	})
+}
+
+// Reports are read when they come, also while the stream waits for the cluster. Settling goes by that instant.
+func TestReportsNeverWait(t *testing.T) {
+	inWorld(t, 80, time.Minute, func(t *testing.T, w *world) {
+		w.cluster.Way = 100 * time.Millisecond
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+		defer cancel()
+		c := &crowd{link{ctx: ctx, reports: make(chan *envoyv1.UsageReports, 300)}, map[string]uint32{}}
+		go func() {
+			for i := range cap(c.reports) {
+				c.reports <- &envoyv1.UsageReports{BucketQuotaUsages: []*envoyv1.Usage{{BucketId: idOf("policy", "p", "key", fmt.Sprint(i))}}}
+				time.Sleep(10 * time.Millisecond)
+				between(t, "unread", len(c.reports), 0, 0)
+			}
+		}()
+		_ = w.nodes[0].Serve(ctx, c, func(string) bool { return true })
+		between(t, "buckets with an assignment", len(c.tokens), 300, 300)
 	})
 }

@@ -21,7 +21,7 @@ import (
 // Config is what a Service needs. Start from DefaultConfig.
 type Config struct {
 	// Edge describes the edge through which credits are drawn. Set EdgeID, Exchange, Logger and Monotonic. Its MaxKeys also
-	// bounds the buckets of all streams: further ones get nothing.
+	// bounds the buckets of all streams, and half of it those of one: further ones get nothing.
 	Edge edge.Config
 	// Handover is how long an assignment may take until it has effect at an Envoy, in [0, MaxHandover]. Tokens that take longer
 	// can be spent after their window. For about that long at the end of each window Envoys have none.

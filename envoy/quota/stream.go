@@ -6,11 +6,13 @@ import (
 	"errors"
 	"io"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/protobuf/proto"
 )
 
 // A Conn is the stream of one Envoy. Both methods must return once its context has ended.
@@ -24,8 +26,9 @@ const (
 	silentAfter = reportEvery + 2*time.Second
 	// A bucket without requests is abandoned after so long. Its next request is a first one again.
 	idleAfter = 10 * time.Minute
-	// maxIDBytes bounds the id of a bucket. Longer ones get nothing.
-	maxIDBytes = 2048
+	// Bounds of the id of a bucket. Larger ones get nothing.
+	maxIDEntries = 30
+	maxIDBytes   = 2048
 )
 
 // A stream serves one Envoy, in one goroutine.
@@ -66,13 +69,6 @@ type bucket struct {
 	place                  int           // in the agenda
 }
 
-// A message is what Conn.Recv returned, and when.
-type message struct {
-	*envoyv1.UsageReports
-	err     error
-	arrived instant
-}
-
 // Serve serves a stream until it or ctx ends, and returns why; nil if the Envoy has closed it. The caller must then
 // end the stream. mayUse says which policies this Envoy may use.
 func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy string) bool) error {
@@ -84,11 +80,9 @@ func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy strin
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
 	st := &stream{Service: s, conn: conn, lender: lender, mayUse: mayUse, known: s.catalog.Load(), buckets: map[string]*bucket{}}
-	in := make(chan message)
-	go st.receive(ctx, in)
+	in := &inbox{filled: make(chan struct{}, 1)}
+	go in.receive(conn, s.now)
 	err = st.run(ctx, in)
 	for _, b := range st.buckets {
 		s.leave(b)
@@ -99,19 +93,7 @@ func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy strin
 	return err
 }
 
-func (st *stream) receive(ctx context.Context, in chan<- message) {
-	for m := (message{}); m.err == nil; {
-		m.UsageReports, m.err = st.conn.Recv()
-		m.arrived = st.now()
-		select {
-		case in <- m:
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
-func (st *stream) run(ctx context.Context, in <-chan message) (err error) {
+func (st *stream) run(ctx context.Context, in *inbox) (err error) {
 	timer := time.NewTimer(idleAfter)
 	defer timer.Stop()
 	for err == nil {
@@ -122,13 +104,12 @@ func (st *stream) run(ctx context.Context, in <-chan message) (err error) {
 			timer.Reset(st.agenda[0].wake - st.now())
 		}
 		select {
-		case m := <-in:
-			for _, u := range m.GetBucketQuotaUsages() {
-				st.hear(u, m.arrived)
-			}
-			err = m.err
+		case <-in.filled:
+			err = st.read(in)
 		case <-timer.C:
-			err = st.act(ctx)
+			if err = st.read(in); err == nil {
+				err = st.act(ctx)
+			}
 		case <-st.known.replaced:
 			st.known = st.catalog.Load()
 			for _, b := range st.buckets {
@@ -143,8 +124,32 @@ func (st *stream) run(ctx context.Context, in <-chan message) (err error) {
 	return err
 }
 
-// hear handles the report about one bucket.
-func (st *stream) hear(u *envoyv1.Usage, now instant) {
+// read handles the reports that have come. It abandons the buckets that it does not keep, or Envoy would report them for ever, in
+// a message that grows until the stream breaks. Small ones stay until they are reported again, so that not each of their requests makes them anew.
+func (st *stream) read(in *inbox) error {
+	messages, ended := in.take()
+	var refused []*envoyv1.Action
+	for _, m := range messages {
+		for _, u := range m.GetBucketQuotaUsages() {
+			if !st.hear(u, m.arrived) && len(u.BucketId.GetBucket()) > 0 && (u.TimeElapsed.GetSeconds() > 0 || tooLarge(u.BucketId)) {
+				refused = append(refused, &envoyv1.Action{BucketId: u.BucketId, AbandonAction: &envoyv1.Abandon{}})
+			}
+		}
+	}
+	for some := range slices.Chunk(refused, perMessage) {
+		if err := st.conn.Send(&envoyv1.QuotaResponse{BucketAction: some}); err != nil {
+			return err
+		}
+	}
+	return ended
+}
+
+func tooLarge(id *envoyv1.BucketId) bool {
+	return len(id.Bucket) > maxIDEntries || proto.Size(id) > maxIDBytes
+}
+
+// hear handles the report about one bucket, and reports whether that is kept.
+func (st *stream) hear(u *envoyv1.Usage, now instant) (kept bool) {
 	allowed, denied := int64(min(u.NumRequestsAllowed, math.MaxUint32)), int64(min(u.NumRequestsDenied, math.MaxUint32))
 	elapsed := time.Duration(min(max(u.TimeElapsed.GetSeconds(), 0), 3600)) * time.Second
 	st.Counts.Allowed.Add(allowed)
@@ -156,7 +161,7 @@ func (st *stream) hear(u *envoyv1.Usage, now instant) {
 		st.cfg.Reported(b.under, b.key, allowed, denied)
 	}
 	if b == nil {
-		return
+		return false
 	}
 	if b.reported > b.tokensEnd+time.Second {
 		st.Counts.Late.Add(allowed)
@@ -179,10 +184,15 @@ func (st *stream) hear(u *envoyv1.Usage, now instant) {
 		b.active = now
 	}
 	st.plan(b, now)
+	return true
 }
 
-// bucketOf returns the bucket that a report is about, nil if there is no room for it.
+// bucketOf returns the bucket that a report is about, nil if it is refused.
 func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now instant) *bucket {
+	if len(id.GetBucket()) == 0 || tooLarge(id) {
+		st.complain("", errors.New("its id is empty or too long"))
+		return nil
+	}
 	name := entriesOf(id).String()
 	b := st.buckets[name]
 	if b != nil && elapsed == 0 && (b.inherited || now-b.born > reportEvery) {
@@ -192,11 +202,11 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 	switch {
 	case b != nil:
 		return b
-	case name == "" || len(name) > maxIDBytes:
-		st.complain("", errors.New("its id is empty or too long"))
+	case !st.mayUse(string(id.Bucket["policy"])):
+		st.complain(string(id.Bucket["policy"]), errors.New("this Envoy may not use the policy"))
 		return nil
-	case st.Counts.Buckets.Load() >= int64(st.cfg.Edge.MaxKeys):
-		st.complain("", errors.New("this node has too many buckets: take RLS for limits with many keys"))
+	case st.Counts.Buckets.Load() >= int64(st.cfg.Edge.MaxKeys), len(st.buckets) >= st.cfg.Edge.MaxKeys/2:
+		st.complain("", errors.New("there are too many buckets: take RLS for limits with many keys"))
 		return nil
 	}
 	b = &bucket{
@@ -222,9 +232,6 @@ func (st *stream) forget(b *bucket) {
 // lookUp finds the policy of a bucket. If that has changed, its assignment is replaced at once.
 func (st *stream) lookUp(b *bucket) {
 	p := st.known.policies[b.policy]
-	if !st.mayUse(b.policy) {
-		p = nil
-	}
 	if err := unfit(p); err != nil {
 		st.complain(b.policy, err)
 		p = nil

@@ -110,6 +110,10 @@ func TestExamples(t *testing.T) {
 			t.Errorf("RLS for who may not use it: %d", got)
 		}
 	}
-	c.startEnvoy(rlqs+other, backend).status()
+	p = c.startEnvoy(rlqs+other, backend)
+	p.status()
 	c.find("tkcoord_envoy_unassigned_total")
+	if got := p.status(); got != 429 {
+		t.Errorf("RLQS for who may not use the policy: %d", got)
+	}
 }

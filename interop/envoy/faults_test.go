@@ -122,7 +122,7 @@ func (c *cluster) startFleet(name, header string, delay int) *fleet {
 	go func() {
 		for tick := time.Tick(2 * window / limit); t.Context().Err() == nil; <-tick {
 			begin := time.Now()
-			f.note(&f.calm, begin, f.envoys[1].status(header, "calm"))
+			go func() { f.note(&f.calm, begin, f.envoys[1].status(header, "calm")) }() // a slow one must not hide the next ones
 		}
 	}()
 	return f

@@ -154,7 +154,7 @@ func debian(t *testing.T, name string, packages ...string) (program string, env 
 	return filepath.Join(dir, "usr", "bin", name), []string{"LD_LIBRARY_PATH=" + libraries}
 }
 
-var client = &http.Client{Timeout: 10 * time.Second}
+var client = &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{MaxIdleConnsPerHost: 64}}
 
 // get returns the response to a request with headers, given as names and values. Its status is 0 if there is none.
 func get(url string, headers ...string) (*http.Response, string) {

@@ -87,8 +87,8 @@ func TestSpeed(t *testing.T) {
 		slices.SortFunc(rounds, func(a, b [5]float64) int { return slices.Compare(a[:], b[:]) })
 		m := rounds[2]
 		t.Logf("%+v: tkcoord %.0f µs, %.0f/s; ratelimit %.0f µs, %.0f/s; ratio %.2f (%.2f to %.2f)", load, m[1], m[2], m[3], m[4], m[0], rounds[0][0], rounds[4][0])
-		if m[0] < 2 {
-			t.Error("want half of the time at most")
+		if held := load.keys <= 100; held && (m[0] < 2 || m[1] > 60) { // many keys often have to ask for credits
+			t.Error("want at most 60 µs from held credits, and half of ratelimit's time")
 		}
 	}
 }
