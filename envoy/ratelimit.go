@@ -169,7 +169,10 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 
 // shadow decides the items in shadow mode, each by itself. They are charged if the request is allowed. Errors do not matter there.
 func (s *Server) shadow(ctx context.Context, items []item, allowed bool) {
-	if !slices.ContainsFunc(items, func(it item) bool { return it.rule != nil && it.rule.Shadow }) {
+	for len(items) > 0 && (items[0].rule == nil || !items[0].rule.Shadow) {
+		items = items[1:]
+	}
+	if len(items) == 0 {
 		return
 	}
 	end, _ := ctx.Deadline()

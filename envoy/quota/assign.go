@@ -24,8 +24,6 @@ const (
 	mostSlowness = 400 * time.Millisecond
 	// denyTTL is that of a denial. After it an Envoy that hears nothing does what its configuration says.
 	denyTTL = 10 * time.Second
-	// partingSpan is what tokens are for when the node ends: an Envoy connects again with its next report.
-	partingSpan = reportEvery + 2*time.Second
 )
 
 // plan sets when a bucket is looked at next.
@@ -100,14 +98,19 @@ func (st *stream) act(ctx context.Context) error {
 	return st.draw(ctx, drawing, max(now, sendAt), horizon)
 }
 
-// part gives each bucket what it needs until its Envoy has found another node.
+// part gives each bucket what it needs until its Envoy connects again, which it does with its next report. More would be
+// lost, since the next node replaces it.
 func (st *stream) part(ctx context.Context) error {
 	now := st.now()
+	back := now
+	for _, b := range st.agenda {
+		back = max(back, b.reported+reportEvery+lead)
+	}
 	needy := slices.DeleteFunc(slices.Clone(st.agenda), func(b *bucket) bool {
-		return b.sendAt >= min(now+partingSpan, b.ends) || b.scarce && b.remaining(now) > 0
+		return b.sendAt >= min(back, b.ends) || b.scarce && b.remaining(now) > 0
 	})
 	for some := range slices.Chunk(needy, perMessage) {
-		if err := st.draw(ctx, some, st.now(), partingSpan); err != nil {
+		if err := st.draw(ctx, some, st.now(), back-now+time.Second); err != nil {
 			return err
 		}
 	}

@@ -129,6 +129,21 @@ func TestDrainLastsUntilTheNextReport(t *testing.T) {
 	}
 }
 
+// Nothing is settled in short windows, so both nodes together must not assign much more than is needed.
+func TestDrainInAShortWindow(t *testing.T) {
+	for phase := 300 * time.Millisecond; phase < reportEvery; phase += 500 * time.Millisecond {
+		inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
+			w.run(phase)
+			e := w.envoy(100)
+			w.run(31*time.Second - phase)
+			w.do(func() { e.node = 1 })
+			w.nodes[0].Drain()
+			w.run(10 * time.Second)
+			between(t, fmt.Sprint("denied with reports at ", phase), w.windows[3].offered-w.windows[3].admitted, 0, 50)
+		})
+	}
+}
+
 // A new node does not take away the last tokens of a window, which an Envoy has from the one before.
 func TestTokensOutliveTheirStream(t *testing.T) {
 	inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {

@@ -220,7 +220,7 @@ func TestFaults(t *testing.T) {
 		phase{name: "Envoy stopped for 5.5 s", least: 20, fault: func() { stop(t, 5500*time.Millisecond, a.envoys[0].Process, b.envoys[0].Process) }},
 		phase{name: "Envoy stopped for 10 s", fault: func() { stop(t, window, a.envoys[0].Process, b.envoys[0].Process) }},
 		phase{name: "it wakes with old tokens", least: 20, late: true},
-		phase{name: "node restarted in order", least: 80, calm: 95, fault: func() {
+		phase{name: "node restarted in order", least: 40, calm: 95, fault: func() {
 			n := serving()
 			check(t, n.Stop(t.Context()))
 			check(t, n.Start())
