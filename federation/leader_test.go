@@ -297,3 +297,22 @@ func TestAnswersThatAreNotBelieved(t *testing.T) {
 	root.must(us.leader.Heard(q, to, r))
 	root.want("the same again", us.leader.Heard(q, to, r), escrow.ErrNotAnswer)
 }
+
+// Regions that have a burst, one right after the other, leave each other the budget.
+func TestBurstsInTurn(t *testing.T) {
+	root := newRoot(t, federated(300, "1m", 0))
+	regions := []*cluster{root.region("us"), root.region("eu"), root.region("ap")}
+	for range 2 {
+		admitted := 0
+		for _, r := range regions {
+			for range 25 {
+				if root.pass(10); r.call(check("api", 4, "k")).Decisions[0].Allowed {
+					admitted += 4
+				}
+			}
+		}
+		if root.nextWindow(minute); admitted < 288 {
+			t.Errorf("%d of 300 were admitted", admitted)
+		}
+	}
+}

@@ -19,6 +19,8 @@ const (
 	memory clock.Millis = 10_000
 	// A key that is new gets one part in firstShare of its limit, and at most firstMost.
 	firstShare, firstMost = 32, 32
+	// During a burst a region holds one part in burstShare of the limit, or enough for a few trips.
+	burstShare = 64
 	// Nobody misses one part in trifleShare of what is left, for one part in reviews of the window.
 	trifleShare = 16
 	// reviews is how often a region looks at credits that it holds until they end, about.
@@ -94,12 +96,28 @@ func (v *view) hold() escrow.Credits {
 	if v.lack > 0 && level > 0 {
 		n = max(n, float64(min(v.Limit/firstShare, firstMost)))
 	}
+	if v.bursts() {
+		most := max(float64(v.Limit/burstShare), v.rate*float64(4*v.trip))
+		if n = min(n, most); v.lack == 0 && most < firstMost {
+			return 0 // not worth a trip of its own
+		}
+	}
 	part := float64(min(v.Elsewhere+max(0, v.spare+v.usable()), v.Limit))
 	if v.expect > 0 {
 		part *= float64(v.expect) / float64(max(v.Others.Demand, v.expect))
 	}
 	soon := v.rate * float64(v.grace()) // so little is not worth another trip
 	return escrow.Credits(max(0, min(n, max(part/2, min(soon, math.Ceil(part))))))
+}
+
+// bursts reports whether demand has only just begun, at a speed that cannot last. It may end at any
+// moment. What the region holds then is missing elsewhere, until it has noticed that.
+func (v *view) bursts() bool {
+	age := v.now - v.since
+	if v.ended { // demand is back after a pause, and what edges expect is from before it
+		return v.grantedAt == 0 && v.expect >= v.Limit/2
+	}
+	return age < 4*v.grace() && float64(v.Out)*float64(v.length) > 2*float64(v.Limit)*float64(age)
 }
 
 // keep returns how many credits the region keeps. That is more than hold, so that credits do not go
