@@ -110,6 +110,7 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	k.level = forecast.Budget{
 		Limit: a.Limit, Left: a.Left, Demand: escrow.Credits(wire.Demand), Holders: wire.Holders,
 	}.Level(k.rest(now), k.length, e.memory(k))
+	k.rivals = wire.Holders > 1
 	k.ttl = clock.Nanos(a.TTL) * clock.NanosPerMilli
 	if k.trifle = 0; k.level > 0 && !short && k.limiter.batch.Load() == nil {
 		k.trifle = a.Left / escrow.Credits(trifleShare*max(wire.Holders, 1))

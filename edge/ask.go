@@ -26,6 +26,7 @@ type account struct {
 // An outlook is what the loop expects of a key. It outlives a session.
 type outlook struct {
 	forecast forecast.Demand
+	rivals   bool        // the budget has other holders, by the newest answer
 	level    float64     // how much to hold, by the newest answer: see forecast.Budget
 	length   clock.Nanos // of a window; 0 before the first answer
 	lent     *lending    // nil unless the key is of a Lender
@@ -166,6 +167,9 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 	case k.retire || e.retiring || e.lends:
 	case batch != nil:
 		wish = batch.wants(need, k.carried(l, h, now), low && need == 0 && !k.report)
+		if k.spares(batch) {
+			wish = min(wish, need+stock)
+		}
 		need = wish // all of it, also when little is left and the cluster would grant only a share
 	default:
 		wish += stock

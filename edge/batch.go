@@ -29,6 +29,9 @@ type Batch struct {
 	// EOQ, if it is not zero, makes each key learn a size of its own, from 1 to 1,000,000. It begins
 	// with Size.
 	EOQ EOQ
+	// Sparing makes a key hold less than Size if it will hardly spend so much until its window ends,
+	// while it competes with other holders for a budget that is too small for all.
+	Sparing bool
 
 	told bool // by the policy, not by SetBatch
 }
@@ -92,6 +95,9 @@ func (b *Batch) lowWater(elsewhere escrow.Credits) int64 {
 // most returns how many credits a key holds at most, unless a request needed
 // more.
 func (b *Batch) most() escrow.Credits { return escrow.Credits(b.Size + b.LowWater) }
+
+// spares reports whether a key holds only what it expects to spend. b is nil without batches.
+func (k *Key) spares(b *Batch) bool { return b == nil || b.Sparing && k.rivals && k.level <= 0 }
 
 // keeps reports whether credits stay with an idle key.
 func (b *Batch) keeps() bool { return b != nil && b.ReturnIdle == 0 }

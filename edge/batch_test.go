@@ -301,3 +301,30 @@ func TestBatchKeepsTheSession(t *testing.T) {
 		}
 	}, perWindow("p", 100, 24*time.Hour))
 }
+
+// TestSparingBatch: a key that is seldom used leaves a scarce budget to the edge that needs it.
+func TestSparingBatch(t *testing.T) {
+	for _, sparing := range []bool{false, true} {
+		inBubble(t, func(t *testing.T, b *bubble) {
+			batch := Batch{Size: 16, Sparing: sparing}
+			hot, cold := b.batched(b.edge(), batch), b.batched(b.edge(func(c *Config) { c.EdgeID = "cold" }), batch)
+			admitted := 0
+			for range 3 {
+				b.nextWindow(10 * time.Second)
+				admitted = 0
+				for i := range 150 {
+					l := hot
+					if time.Sleep(60 * time.Millisecond); i == 50 {
+						l = cold
+					}
+					if b.check(l, "k", 1).Allowed {
+						admitted++
+					}
+				}
+			}
+			if sparing != (admitted >= 99) {
+				t.Errorf("sparing %t: %d of 100 were admitted", sparing, admitted)
+			}
+		}, perWindow("p", 100, 10*time.Second))
+	}
+}

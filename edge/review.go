@@ -62,7 +62,7 @@ func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
 	h := l.Holding()
 	if idleAt > now {
 		due = k.renewAt
-		if batch == nil && h.Unspent() > 0 && now < k.rollAt {
+		if k.spares(batch) && h.Unspent() > 0 && now < k.rollAt {
 			due = min(due, now+max(min(k.rollAt-now, e.memory(k))/reviews, 2*e.rtt))
 		}
 	}
@@ -176,7 +176,7 @@ func (e *Edge) surplus(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Credits 
 		return max(0, left-keep)
 	}
 	keep := max(k.forecast.Keep(k.caution(), k.rest(now), e.memory(k)), e.reserve(k, now), k.trifle)
-	if batch != nil || left-keep <= left/4 {
+	if !k.spares(batch) || left-keep <= left/4 {
 		return 0
 	}
 	return left - keep

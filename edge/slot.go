@@ -91,5 +91,6 @@ func (s Slot) Held() bool { return s.token != 0 && s.cell.turn.Load() == s.turn 
 
 // Token returns the fencing token of the slot, see Permit.Token. Slots of one process may have the
 // same one. It is 0 for a slot that the cluster does not count: in shadow mode, and under
-// GuardOptions.LocalLimit.
+// GuardOptions.LocalLimit. Tokens of shares are ordered within one cluster only. For a lock
+// over several regions use the mode Permits: those tokens come from the root.
 func (s Slot) Token() uint64 { return s.token }

@@ -84,7 +84,7 @@ func (t *Tier) openLedger(p *policy.Policy) (*ledger, error) {
 		b.EOQ = edge.EOQ{OrderCost: p.Tier.OrderCost, StrandPenalty: p.Tier.StrandPenalty, Predicted: p.Tier.Sizing == policy.PredictiveEOQ}
 	}
 	if p.Kind == policy.Federated {
-		b = edge.Batch{Size: int64(p.Batch)}
+		b = edge.Batch{Size: int64(p.Batch), Sparing: true}
 	}
 	l := e.Limiter(p.Name)
 	return &ledger{l}, l.SetBatch(b)
