@@ -103,3 +103,17 @@ func TestBudgetIsUsed(t *testing.T) {
 		}
 	}
 }
+
+func TestWriteKeepsRegions(t *testing.T) {
+	dir := t.TempDir()
+	const part = kept + "\nmeasured\n"
+	if err := os.WriteFile(dir+"/evaluation.md", []byte("stale\n"+part), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	if err := new(Report).Write(dir); err != nil {
+		t.Fatal(err)
+	}
+	if text, err := os.ReadFile(dir + "/evaluation.md"); !strings.HasPrefix(string(text), "# Evaluation") || !strings.HasSuffix(string(text), part) {
+		t.Errorf("the page is %q, %v", text, err)
+	}
+}

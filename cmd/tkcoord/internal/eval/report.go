@@ -3,6 +3,7 @@ package eval
 import (
 	"cmp"
 	_ "embed"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -10,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"text/template"
+
+	"github.com/tkcoord/tkcoord/internal/plot"
 )
 
 // A Report is the whole evaluation.
@@ -22,7 +25,10 @@ type Report struct {
 //go:embed evaluation.md.tmpl
 var page string
 
-// Write writes the document and its plots into a directory.
+// kept begins the part of the document that "tkjepsen regions" measures.
+const kept = "\n## Regions\n"
+
+// Write writes the document and its plots into a directory. Its part about regions stays.
 func (r *Report) Write(dir string) error {
 	t, err := template.New("page").Parse(page)
 	if err != nil {
@@ -35,7 +41,17 @@ func (r *Report) Write(dir string) error {
 		}
 		return os.WriteFile(filepath.Join(dir, name), []byte(b.String()), 0o644)
 	}
-	if err := write("evaluation.md", func(w io.Writer) error { return t.Execute(w, r) }); err != nil {
+	old, err := os.ReadFile(filepath.Join(dir, "evaluation.md"))
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	if err := write("evaluation.md", func(w io.Writer) error {
+		err := t.Execute(w, r)
+		if _, rest, ok := strings.Cut(string(old), kept); ok && err == nil {
+			_, err = io.WriteString(w, kept+rest)
+		}
+		return err
+	}); err != nil {
 		return err
 	}
 	for _, p := range r.plots() {
@@ -143,13 +159,13 @@ func (r *Report) Theirs() string {
 }
 
 type namedPlot struct {
-	*Plot
+	*plot.Plot
 	file string
 }
 
 func (r *Report) plots() []namedPlot {
-	used := &Plot{Title: "Part of the budget that is used, in the worst case", XLabel: "edges", YLabel: "used", Low: 0, High: 1}
-	exchanges := &Plot{Title: "Exchanges for each window", XLabel: "edges", YLabel: "exchanges", Low: 1, High: 10_000, Log: true}
+	used := &plot.Plot{Title: "Part of the budget that is used, in the worst case", XLabel: "edges", YLabel: "used", Low: 0, High: 1}
+	exchanges := &plot.Plot{Title: "Exchanges for each window", XLabel: "edges", YLabel: "exchanges", Low: 1, High: 10_000, Log: true}
 	var edges []int
 	for _, row := range r.Grid {
 		if !slices.Contains(edges, row.Edges) {
@@ -161,7 +177,7 @@ func (r *Report) plots() []namedPlot {
 		if rule == Predicted {
 			continue
 		}
-		u, e := Line{Name: rule}, Line{Name: rule}
+		u, e := plot.Line{Name: rule}, plot.Line{Name: rule}
 		for _, n := range edges {
 			s := sumOf(r.Grid, rule, func(r Row) bool { return r.Edges == n })
 			u.Y, e.Y = append(u.Y, s.least), append(e.Y, s.exchanges)

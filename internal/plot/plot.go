@@ -1,4 +1,5 @@
-package eval
+// Package plot draws the charts of docs/evaluation.md.
+package plot
 
 import (
 	"fmt"
@@ -7,16 +8,16 @@ import (
 	"strings"
 )
 
-// A Plot is a chart of lines over a logarithmic axis, as an SVG.
+// A Plot is a chart of lines, as an SVG.
 type Plot struct {
 	Title  string
 	XLabel string
 	YLabel string
-	X      []float64 // more than 0, rising
+	X      []float64 // rising; on a logarithmic axis unless the first is 0
 	Lines  []Line
 	Low    float64 // of the other axis
 	High   float64
-	Log    bool // the other axis, too
+	Log    bool // the other axis is logarithmic
 }
 
 // A Line has one value for each X of its Plot.
@@ -64,6 +65,9 @@ func (p *Plot) WriteTo(w io.Writer) (int64, error) {
 
 func (p *Plot) x(i int) float64 {
 	part := math.Log(p.X[i]/p.X[0]) / math.Log(p.X[len(p.X)-1]/p.X[0])
+	if p.X[0] == 0 {
+		part = p.X[i] / p.X[len(p.X)-1]
+	}
 	return plotLeft + part*(plotWidth-plotLeft-plotRight)
 }
 
