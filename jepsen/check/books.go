@@ -20,6 +20,7 @@ type books struct {
 	checked map[string]checked // by Fair policy
 	blind   bool               // part of the log is missing: slots and meters are not known
 	longest clock.Millis       // max_lease_ttl
+	regions int                // that have asked
 	open    map[history.Budget]*Window
 	soonest clock.Millis // no open window ends before it
 	closed  []*Window
@@ -142,7 +143,7 @@ func (b *books) settle(e *effect, a *fsm.Ask, ans *fsm.Answer, repeated bool) {
 		where.add(at, "holder %d wants a total of %d, had %d and was raised to %d%s", h, want, before.Granted, after.Granted, aRepeat(repeated))
 	case more > free:
 		b.conserve.add(at, "holder %d was given %d more while %d of %d were free", h, more, free, ans.Limit)
-	case !shared && after.Granted < min(need, before.Granted+free): // tenants leave some to others
+	case !shared && after.Granted < min(need, before.Granted+free-b.reserves(a.Policy)): // tenants leave some to others
 		b.conserve.add(at, "holder %d needs a total of %d, had %d and got %d although %d were free", h, need, before.Granted, after.Granted, free)
 	}
 	if after != (escrow.Allotment{}) || want > 0 {
@@ -158,6 +159,12 @@ func (b *books) settle(e *effect, a *fsm.Ask, ans *fsm.Answer, repeated bool) {
 		out = w.Out()
 	}
 	b.audit(w, ans, out, need, at)
+}
+
+// reserves returns the most that the root holds back of each key of a policy.
+func (b *books) reserves(name string) escrow.Credits {
+	p := b.policy[name]
+	return escrow.Credits(b.regions) * p.Reserve.Of(p.Limit)
 }
 
 func aRepeat(repeated bool) string {
@@ -211,7 +218,7 @@ func (b *books) audit(w *Window, ans *fsm.Answer, out, need escrow.Credits, at P
 		b.conserve.add(at, "%d credits are out in window %d, its limit was never above %d", out, w.Start, w.Peak)
 	}
 	waits := ans.Left == 0 && b.policy[w.Policy].Kind == policy.Fair // a tenant may have to, for others
-	if left := max(0, ans.Limit-out); ans.Left != left && !waits {
+	if left := max(0, ans.Limit-out); (ans.Left > left || ans.Left < left-b.reserves(w.Policy)) && !waits {
 		b.conserve.add(at, "the answer says that %d are left; %d of %d are out", ans.Left, out, ans.Limit)
 	}
 	if out > ans.Limit && w.Out() > 0 && ans.TTL > 0 {

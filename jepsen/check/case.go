@@ -28,15 +28,16 @@ type Case struct {
 	orphans []*effect
 	unseen  int // acknowledged in a part of the log that is missing
 	public  publicCalls
+
+	clusters []*Case // the root and its regions; none in a run of one cluster
 }
 
 // NewCase puts the evidence together: it replays the log and finds out what
 // became of every operation.
 func NewCase(m Meta, h history.History, l *raftlog.Log, f []Fault, lines []LogLine) *Case {
-	x := &Case{Meta: m, History: h, Faults: f, Lines: lines, ops: h.Ops(), effectOf: make(map[*history.Op]*effect)}
+	x := &Case{Meta: m, History: h, Faults: f, Lines: lines, ops: h.Ops()}
 	x.Story = Tell(l, m.Wall, x.ops...)
 	x.resolve()
-	x.public = x.resolvePublic()
 	return x
 }
 
@@ -44,8 +45,9 @@ func requestOf(e *history.Exchange) RequestID {
 	return RequestID{e.Edge, e.Incarnation, e.Seq}
 }
 
-// resolve finds the effect of every exchange.
+// resolve finds the effect of every exchange and call.
 func (x *Case) resolve() {
+	x.effectOf, x.public = make(map[*history.Op]*effect), x.resolvePublic()
 	taken := make(map[*effect]bool)
 	unknown := make(map[RequestID][]*history.Op)
 	for _, o := range x.ops {

@@ -175,6 +175,9 @@ func (x *Case) logOrder(p *problems) {
 // not linearizable, or the one with the most operations. It reports false if
 // there is none.
 func (x *Case) Visualize(w io.Writer) (WindowID, bool, error) {
+	if len(x.clusters) > 0 {
+		x = x.clusters[0]
+	}
 	cells := x.linearCells()
 	var show WindowID
 	found, worst := false, false

@@ -52,7 +52,18 @@ func Load(dir string) (*Case, error) {
 	if err != nil {
 		return nil, err
 	}
-	return NewCase(m, h, l, Pair(events), lines), nil
+	if len(m.Regions) == 0 {
+		return NewCase(m, h, l, Pair(events), lines), nil
+	}
+	logs := []*raftlog.Log{l}
+	for _, r := range m.Regions {
+		l, err := raftlog.Load(filepath.Join(dir, r.Name+"-"+LogFile), filepath.Join(dir, r.Name+"-"+SnapshotsDir))
+		if err != nil {
+			return nil, err
+		}
+		logs = append(logs, l)
+	}
+	return newFamily(m, h, logs, Pair(events), lines), nil
 }
 
 func scanLogs(dir string) ([]LogLine, error) {

@@ -37,6 +37,9 @@ type Meta struct {
 	// Died tells of processes that ended without having been told to, or did not
 	// when they were.
 	Died []string `json:"died,omitempty"`
+	// Regions have their Name, Nodes, Committed, Digests, Last, Need and Linear. Their hosts, clients
+	// and files have names that begin with Name and a hyphen.
+	Regions []Meta `json:"regions,omitempty"`
 }
 
 // Phases are the instants at which the phases of a run began.
@@ -83,6 +86,7 @@ type Needs struct {
 	Slots        int           `json:"slots,omitempty"`         // slots that were held
 	Writes       int           `json:"writes,omitempty"`        // that the resource took
 	Shared       int           `json:"shared,omitempty"`        // windows in which edges and public calls both were admitted
+	Regional     int           `json:"regional,omitempty"`      // windows in which the root and all regions admitted
 	InFlight     int           `json:"in_flight"`               // operations under way in each fault
 	Covered      float64       `json:"covered"`                 // share of the log that was replayed
 	FirstReply   time.Duration `json:"first_reply"`             // after the faults

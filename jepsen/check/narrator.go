@@ -36,6 +36,7 @@ func Tell(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *Story {
 		Story: &Story{
 			Effects: make(map[RequestID][]*effect), Windows: make(map[WindowID]*Window), Digests: make(map[uint64]string),
 			EdgeOf: make(map[escrow.HolderID]string), Log: l, books: newBooks(), peeks: make(map[*history.Op]*peeked),
+			starts: make(map[ending]clock.Millis),
 		},
 		wall: wall, machine: fsm.New(), snapshots: l.Snapshots, asked: peeksOf(ops), seqs: make(map[escrow.HolderID]uint64),
 	}
@@ -171,6 +172,14 @@ func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
 		if res.Err == nil {
 			n.exchange(&effect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res})
 		}
+	case *fsm.RegionExchange:
+		c.EdgeID, n.books.regions = regionEdge+c.EdgeID, len(n.machine.Regions())
+		n.command(&c.Exchange, res, at)
+	case *fsm.Link:
+		for _, g := range c.Grants {
+			n.named(g.Policy, g.Key, g.Window)
+		}
+	case fsm.Unlink, fsm.Mirror, fsm.GiveBack: // judged by what the region admits, see regionEscrows
 	case fsm.Policies:
 		if res.Err == nil {
 			n.books.policies(&c, n.now)
@@ -214,7 +223,10 @@ func (n *narrator) exchange(e *effect) {
 		return
 	}
 	for i := range e.cmd.Asks {
-		n.books.settle(e, &e.cmd.Asks[i], &e.result.Answers[i], repeated)
+		a, ans := &e.cmd.Asks[i], &e.result.Answers[i]
+		if n.named(a.Policy, a.Key, ans.Window); !n.machine.Inherits(a.Policy) {
+			n.books.settle(e, a, ans, repeated)
+		}
 	}
 }
 

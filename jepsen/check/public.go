@@ -55,11 +55,13 @@ func (n *narrator) peek(index uint64) {
 
 // public takes a command of the public contract.
 func (n *narrator) public(e *publicEffect, at Problem) {
-	if e.result.Err != nil {
+	if e.result.Err != nil || e.result.Crossing {
 		return
 	}
 	n.Public = append(n.Public, e)
-	n.books.public(e, at)
+	if !n.machine.Inherits(shapeOf(e.cmd).policy) {
+		n.books.public(e, at)
+	}
 }
 
 // publicCalls is what became of the calls of the public contract.

@@ -103,6 +103,11 @@ func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *str
 		out = w.Out()
 	}
 	left := max(0, p.Limit-out)
+	told := escrow.Credits(d.Remaining)
+	if d.Allowed {
+		told += cost
+	}
+	left = min(left, max(told, left-b.reserves(p.Name)))
 	if d.Allowed != (cost <= left) {
 		b.conserve.add(at, "a check of %d is answered %+v, while %d of %d are left", cost, *d, left, p.Limit)
 	}

@@ -123,7 +123,7 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	b.seal(m)
 	r.Reopens = b.reopens
 	for _, p := range b.policy {
-		if least := b.sealedUntil(&p, r.Clock); b.reopens[p.Name] < least {
+		if least := b.sealedUntil(&p, r.Clock); b.reopens[p.Name] < least && !m.Inherits(p.Name) {
 			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: p.Name}, "%s serves again at %d after the recovery at %d, and may not before %d", p.Name, b.reopens[p.Name], r.Clock, least)
 		}
 	}

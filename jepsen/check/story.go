@@ -63,6 +63,7 @@ type Story struct {
 	Recoveries []Recovery
 	LeftOut    uint64
 
+	starts                 map[ending]clock.Millis // see named
 	peeks                  map[*history.Op]*peeked
 	books                  *books
 	replay, replica, skews problems

@@ -26,6 +26,12 @@ type Cluster struct {
 	tls   *transport.TLS // the harness's own; nil without TLS
 	files transport.TLSFiles
 
+	regions []*Cluster
+	root    *Cluster // of a region, which shares its network and quota
+	region  string   // its name
+	// How many hosts the network has before those of this cluster.
+	firstNode, firstEdge int
+
 	mu      sync.Mutex         // guards the rest
 	stop    context.CancelFunc // ends the network; nil before Start
 	broken  error              // why the network ended by itself
@@ -55,26 +61,39 @@ func Open(cfg Config) (_ *Cluster, err error) {
 	if c.net, err = cfg.network(c.Net); err != nil {
 		return c, err
 	}
-	if cfg.TLS {
-		if err := c.openTLS(); err != nil {
+	if err := c.openHosts(); err != nil {
+		return c, err
+	}
+	for _, name := range cfg.Regions {
+		if err := c.openRegion(name); err != nil {
 			return c, err
 		}
 	}
-	for i := range cfg.Nodes {
+	c.SetRoundTrip(cfg.RoundTrip)
+	return c, nil
+}
+
+func (c *Cluster) openHosts() error {
+	if c.cfg.TLS {
+		if err := c.openTLS(); err != nil {
+			return err
+		}
+	}
+	for i := range c.cfg.Nodes {
 		n, err := c.openNode(i)
 		if err != nil {
-			return c, err
+			return err
 		}
 		c.nodes = append(c.nodes, n)
 	}
-	for i := range cfg.Edges {
+	for i := range c.cfg.Edges {
 		e, err := c.openEdge(i)
 		if err != nil {
-			return c, err
+			return err
 		}
 		c.edges = append(c.edges, e)
 	}
-	return c, nil
+	return nil
 }
 
 func (c *Cluster) hostDir(name string) (string, error) {
@@ -155,10 +174,18 @@ func (c *Cluster) seeds() []string {
 }
 
 // Start starts the network and all nodes, founds the cluster, and returns when every
-// node serves.
+// node serves. So it does for its regions.
 // The edges are left to the caller. ctx bounds the start only.
 func (c *Cluster) Start(ctx context.Context) error {
 	c.carry()
+	g, ctx := errgroup.WithContext(ctx)
+	for _, x := range c.Family() {
+		g.Go(func() error { return x.start(ctx) })
+	}
+	return g.Wait()
+}
+
+func (c *Cluster) start(ctx context.Context) error {
 	for _, n := range c.nodes {
 		if err := n.Start(); err != nil {
 			return err
@@ -167,7 +194,10 @@ func (c *Cluster) Start(ctx context.Context) error {
 	if err := c.found(ctx); err != nil {
 		return err
 	}
-	return c.Serving(ctx)
+	if err := c.Serving(ctx); err != nil {
+		return err
+	}
+	return c.linked(ctx)
 }
 
 // carry runs the network until Close.
@@ -205,9 +235,12 @@ func (c *Cluster) Ensure(ctx context.Context) error {
 }
 
 // Stop ends all processes in order: edges first, so that they give back what
-// they hold, then the nodes one after the other.
+// they hold, then the nodes one after the other. Regions do so at the same time.
 func (c *Cluster) Stop(ctx context.Context) error {
-	var edges errgroup.Group
+	var edges, regions errgroup.Group
+	for _, r := range c.regions {
+		regions.Go(func() error { return r.Stop(ctx) })
+	}
 	for _, e := range c.edges {
 		edges.Go(func() error { return stopIfRunning(ctx, e.Process) })
 	}
@@ -215,7 +248,7 @@ func (c *Cluster) Stop(ctx context.Context) error {
 	for _, n := range c.nodes {
 		errs = append(errs, stopIfRunning(ctx, n.Process))
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, regions.Wait())...)
 }
 
 func stopIfRunning(ctx context.Context, p *Process) error {
@@ -236,11 +269,13 @@ func (c *Cluster) Dial(ctx context.Context, address string) (net.Conn, error) {
 // have been.
 func (c *Cluster) Close() error {
 	var errs []error
-	for _, e := range c.edges {
-		errs = append(errs, e.Close())
-	}
-	for _, n := range c.nodes {
-		errs = append(errs, n.close())
+	for _, x := range c.Family() {
+		for _, e := range x.edges {
+			errs = append(errs, e.Close())
+		}
+		for _, n := range x.nodes {
+			errs = append(errs, n.close())
+		}
 	}
 	c.mu.Lock()
 	stop := c.stop

@@ -27,6 +27,13 @@ type Config struct {
 	Nodes int // n1, n2, ...
 	Edges int // e1, e2, ...
 
+	// Regions names more clusters, which have this one as their parent. They are like it, with
+	// hosts such as us-n1, but have RegionEdges edges and are founded with the file RegionPolicies, or with none.
+	Regions        []string
+	RegionPolicies string
+	RegionEdges    int
+	RoundTrip      time.Duration // between two clusters
+
 	// What the cluster is founded with. The faults are measured by it: a long
 	// pause is longer than MaxLease, a clock drifts by up to DriftPPM.
 	Heartbeat   time.Duration
@@ -81,6 +88,7 @@ func (c Config) Validate() error {
 		{c.Mode != Loopback && c.Mode != Netns, fmt.Sprintf("mode %q, want %q or %q", c.Mode, Loopback, Netns)},
 		{c.Nodes < 1 || c.Nodes > maxNodes, fmt.Sprintf("%d nodes, want 1 to %d", c.Nodes, maxNodes)},
 		{c.Edges < 0 || c.Edges > maxEdges, fmt.Sprintf("%d edges, want 0 to %d", c.Edges, maxEdges)},
+		{c.Edges+c.RegionEdges*len(c.Regions) > maxEdges || len(c.Regions) > maxNodes, fmt.Sprintf("%d regions: there are too few addresses for their hosts", len(c.Regions))},
 		{c.Log == nil, "no logger"},
 	} {
 		if p.wrong {

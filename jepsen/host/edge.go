@@ -20,8 +20,8 @@ type Edge struct {
 }
 
 func (c *Cluster) openEdge(i int) (*Edge, error) {
-	name := fmt.Sprintf("e%d", i+1)
-	p, err := c.net.edge(i, name)
+	name := fmt.Sprintf("%se%d", c.Prefix(), i+1)
+	p, err := c.net.edge(c.firstEdge+i, name)
 	if err != nil {
 		return nil, err
 	}

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// clusterName is that of every cluster of the suite. Runs cannot meet: they have
+// clusterName is that of every root of the suite. Runs cannot meet: they have
 // addresses of their own.
 const clusterName = "tkjepsen"
 
@@ -43,8 +43,8 @@ type Node struct {
 
 // openNode makes the i-th node. Close undoes it.
 func (c *Cluster) openNode(i int) (*Node, error) {
-	name := fmt.Sprintf("n%d", i+1)
-	p, err := c.net.node(i, name)
+	name := fmt.Sprintf("%sn%d", c.Prefix(), i+1)
+	p, err := c.net.node(c.firstNode+i, name)
 	if err != nil {
 		return nil, err
 	}
@@ -97,7 +97,7 @@ func (n *Node) argv(int) []string {
 	argv := []string{
 		c.Binary, "serve",
 		"--node-id=" + n.Name(),
-		"--cluster=" + clusterName,
+		"--cluster=" + n.cluster.Name(),
 		"--data=" + n.Data,
 		"--fault-file=" + n.Seam.Path(),
 		"--grpc=" + at(n.place.listen, portCalls),
@@ -108,6 +108,9 @@ func (n *Node) argv(int) []string {
 		"--join=" + strings.Join(n.cluster.seeds(), ","),
 		"--heartbeat=" + c.Heartbeat.String(),
 		"--tick=" + c.Tick.String(),
+	}
+	if root := n.cluster.root; root != nil {
+		argv = append(argv, "--parent="+strings.Join(root.Addresses(), ","))
 	}
 	if c.TLS {
 		argv = append(argv, n.tls...)

@@ -21,7 +21,7 @@ func (c *Cluster) openTLS() error {
 	if err := transport.WriteCA(dir, certValidity); err != nil && !errors.Is(err, os.ErrExist) {
 		return err
 	}
-	files, err := c.ClientTLS(controlName)
+	files, err := c.ClientTLS(c.Prefix() + controlName)
 	if err != nil {
 		return err
 	}
@@ -37,13 +37,13 @@ func (c *Cluster) tlsDir() string { return filepath.Join(c.cfg.Dir, "tls") }
 // ClientTLS certifies a client of the cluster, which must have been opened with
 // TLS.
 func (c *Cluster) ClientTLS(name string) (transport.TLSFiles, error) {
-	return transport.IssueClient(transport.CertRequest{Dir: c.tlsDir(), Cluster: clusterName, Name: name, Role: access.Operator, Validity: certValidity})
+	return transport.IssueClient(transport.CertRequest{Dir: c.tlsDir(), Cluster: c.Name(), Name: name, Role: access.Operator, Validity: certValidity})
 }
 
 // certify makes a node's certificate and returns the flags for it.
 func (c *Cluster) certify(name string, p place) ([]string, error) {
 	f, err := transport.IssueNode(transport.CertRequest{
-		Dir: c.tlsDir(), Cluster: clusterName, Name: name, Validity: certValidity,
+		Dir: c.tlsDir(), Cluster: c.Name(), Name: name, Validity: certValidity,
 		Hosts: []string{p.listen.String(), p.public.String()},
 	})
 	if err != nil {

@@ -85,18 +85,40 @@ func clocks() []Nemesis {
 	return append(all, Nemesis{
 		Name: "clock-step", About: "let the wall clocks of a majority jump ahead together, so that the cluster clock steps",
 		Excuses: []string{clockAhead},
-		Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
-			nodes, err := majority().pick(ctx, c, rng)
-			if err != nil {
-				return Fault{}, err
-			}
-			by := 2000 + rng.Int64N(58_000)
-			return mislead(c, rng, clockedNodes(nodes), func(f *seam.Faults) string {
-				f.WallOffsetMS = by
-				return fmt.Sprintf("%+d ms", by)
-			})
-		},
+		Start:   startStep,
 	})
+}
+
+// stepTime bounds the wait for a step. Another fault may leave the cluster without a leader.
+const stepTime = 8 * time.Second
+
+// startStep sets wall clocks ahead of the cluster clock. That follows after some seconds, so Stop waits for it.
+func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+	nodes, err := majority().pick(ctx, c, rng)
+	if err != nil {
+		return Fault{}, err
+	}
+	ahead := func(ctx context.Context) (most int64) {
+		for _, n := range nodes {
+			s, _ := n.Status(ctx) // no answer is 0
+			most = max(most, s.GetClockMs()-time.Now().UnixMilli())
+		}
+		return most
+	}
+	by := ahead(ctx) + 2000 + rng.Int64N(58_000)
+	f, err := mislead(c, rng, clockedNodes(nodes), func(f *seam.Faults) string {
+		f.WallOffsetMS = by
+		return fmt.Sprintf("%+d ms", by)
+	})
+	if stop, end := f.Stop, time.Now().Add(stepTime); err == nil {
+		f.Stop = func(ctx context.Context) error {
+			for ahead(ctx) < by-1000 && time.Now().Before(end) && ctx.Err() == nil {
+				time.Sleep(100 * time.Millisecond)
+			}
+			return stop(ctx)
+		}
+	}
+	return f, err
 }
 
 // A clocked host has a seam.

@@ -64,7 +64,7 @@ type Fault struct {
 	Stop func(ctx context.Context) error
 }
 
-// All returns every nemesis. A new one is added to the list of its family, a new
+// All returns every nemesis of one cluster. A new one is added to the list of its family, a new
 // family here.
 func All() []Nemesis {
 	return slices.Concat(
@@ -75,12 +75,16 @@ func All() []Nemesis {
 // Find returns the nemesis of a name. A name with plus signs is a combination.
 func Find(name string) (Nemesis, bool) {
 	var parts []Nemesis
+	known := append(All(), wans()...)
+	for _, n := range All() {
+		known = append(known, inRegion(n))
+	}
 	for part := range strings.SplitSeq(name, "+") {
-		i := slices.IndexFunc(All(), func(n Nemesis) bool { return n.Name == part })
+		i := slices.IndexFunc(known, func(n Nemesis) bool { return n.Name == part })
 		if i < 0 {
 			return Nemesis{}, false
 		}
-		parts = append(parts, All()[i])
+		parts = append(parts, known[i])
 	}
 	return Combine(parts...), true
 }

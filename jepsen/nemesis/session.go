@@ -168,16 +168,24 @@ func (s *Session) Heal(ctx context.Context) error {
 	for _, a := range slices.Backward(active) {
 		errs = append(errs, a.End(ctx))
 	}
-	s.cluster.Net.Heal()
+	s.cluster.SetRoundTrip(s.cluster.Config().RoundTrip)
+	for _, c := range s.cluster.Family() {
+		errs = append(errs, healHosts(c))
+	}
+	return errors.Join(errs...)
+}
+
+func healHosts(c *host.Cluster) error {
+	var errs []error
 	healthy := func(f *seam.Faults) { *f = seam.Faults{} }
-	for _, n := range s.cluster.Nodes() {
+	for _, n := range c.Nodes() {
 		n.SetFlags()
 		errs = append(errs, n.Seam.Change(healthy))
 	}
-	for _, e := range s.cluster.Edges() {
+	for _, e := range c.Edges() {
 		errs = append(errs, e.Seam.Change(healthy))
 	}
-	ended := slices.Concat(processes(s.cluster.Nodes(), ofNode), processes(s.cluster.Edges(), ofEdge))
+	ended := slices.Concat(processes(c.Nodes(), ofNode), processes(c.Edges(), ofEdge))
 	ended = slices.DeleteFunc(ended, func(p *host.Process) bool { return len(p.Exits()) == 0 })
 	return errors.Join(append(errs, startAll(ended))...)
 }

@@ -164,7 +164,7 @@ func complete(d *check.Digests, nodes []string) bool {
 	return true
 }
 
-// collect reads the logs of the stopped nodes and writes down what the run was.
+// collect reads the logs of the stopped nodes.
 func (r *runner) collect() error {
 	var nodes []raftlog.NodeLog
 	for _, n := range r.meta.Nodes {
@@ -184,8 +184,13 @@ func (r *runner) collect() error {
 			nodes = append(nodes, l)
 		}
 	}
-	if err := raftlog.Merge(nodes, nil, r.meta.Committed).Save(r.path(check.LogFile)); err != nil {
-		return err
+	return raftlog.Merge(nodes, nil, r.meta.Committed).Save(r.path(r.cluster.Prefix() + check.LogFile))
+}
+
+// describe writes down what the run was.
+func (r *runner) describe() error {
+	for _, x := range r.regions {
+		r.meta.Regions = append(r.meta.Regions, x.meta)
 	}
 	data, err := json.MarshalIndent(r.meta, "", "  ")
 	if err != nil {

@@ -28,7 +28,7 @@ func (r *runner) phases(ctx context.Context) error {
 		return err
 	}
 	r.meta.Phases.Quiet = history.Now()
-	if err := r.end(ctx); err != nil {
+	if err := r.each(func(x *runner) error { return x.end(ctx) }); err != nil {
 		return err
 	}
 	r.stop(ctx)
@@ -66,7 +66,7 @@ func (r *runner) traffic(ctx context.Context) error {
 	if err := r.cluster.Start(bctx); err != nil {
 		return err
 	}
-	if err := r.startClients(bctx); err != nil {
+	if err := r.each(func(x *runner) error { return x.startClients(bctx) }); err != nil {
 		return err
 	}
 	ph.Warm = history.Now()
@@ -88,8 +88,12 @@ func (r *runner) traffic(ctx context.Context) error {
 	var ended sync.WaitGroup // clients give back what they hold
 	sctx, cancel := context.WithTimeout(ctx, stopTime)
 	defer cancel()
-	errs := make([]error, len(r.cluster.Edges()))
-	for i, e := range r.cluster.Edges() {
+	var edges []*host.Edge
+	for _, c := range r.cluster.Family() {
+		edges = append(edges, c.Edges()...)
+	}
+	errs := make([]error, len(edges))
+	for i, e := range edges {
 		ended.Go(func() {
 			if err := e.Stop(sctx); !errors.Is(err, host.ErrNotRunning) {
 				errs[i] = err
@@ -114,11 +118,7 @@ func pass(ctx context.Context, d time.Duration) error {
 
 // startClients starts the programs, one on each edge host.
 func (r *runner) startClients(ctx context.Context) error {
-	var addresses []string
-	for _, n := range r.cluster.Nodes() {
-		addresses = append(addresses, n.Calls)
-	}
-	for i, spec := range r.specs(addresses) {
+	for i, spec := range r.specs(r.cluster.Prefix(), r.cluster.Addresses()) {
 		e := r.cluster.Edges()[i]
 		spec.FaultFile = e.Seam.Path()
 		if r.s.TLS {

@@ -35,6 +35,7 @@ func Plants() []Plant {
 		}
 		return Plant{Bug: name, About: about, Scenario: s, Verdicts: []string{verdict}}
 	}
+	far := func(s *Scenario) { s.Edges = 2 }
 	return []Plant{
 		plant(bug.ForgetUsed, "a budget that is granted in full is forgotten, and granted again", "I1 limit", "hot", nil),
 		plant(bug.GrantTwice, "a repeated exchange is granted twice what it asks for", "I4 repeats", "hot", nil),
@@ -66,6 +67,9 @@ func Plants() []Plant {
 		plant(bug.TenantSwept, "a tenant is forgotten when its window ends, and not when it is no longer expected", "P6 shares", "shares", func(s *Scenario) { s.Time = 20 * time.Second }),
 		plant(bug.ReturnTwice, "what an edge returns of a tenant's share comes back twice", "P6 shares", "shares", nil),
 		plant(bug.LentFree, "tokens that edges are lent do not count for others", "P4 debits", "debits", nil),
+		plant(bug.OwnSweep, "a region forgets an escrow when its own clock says that the window is over", "F2 escrow", "regions", far, "region-clock-step"),
+		plant(bug.AnchorLate, "a region reads its clock when the root's answer comes, instead of before it asks", "F2 escrow", "regions", far, "wan-late"),
+		plant(bug.ReserveFree, "the root grants what regions have as their reserves", "F1 regions", "regions", far, "wan-cut"),
 		plant(bug.VoteForgotten, "a node that has lost its log comes back as who it was", "identity", "hot", nil, "disk-lose-log"),
 		plant(bug.TwinJoins, "a node is added beside one of the same name that runs", "identity", "hot", nil, "twin-init"),
 		plant(bug.FounderTime, "a cluster begins with the time of the node that founds it", "cluster time", "hot", func(s *Scenario) { s.FounderClock = 10 * year }),

@@ -42,6 +42,7 @@ type runner struct {
 	archive  *raftlog.Archive
 	final    *history.Writer // record of the run's own exchanges
 	say      *progress
+	regions  []*runner
 }
 
 // Run carries out a scenario and returns the verdict on it. An error means that
@@ -58,7 +59,7 @@ func Run(ctx context.Context, s Scenario, o Options) (_ report.Result, err error
 	if err = errors.Join(err, r.close()); err != nil {
 		return report.Result{}, fmt.Errorf("run %s: %w; see %s", s.Name, err, r.Dir)
 	}
-	if err := r.collect(); err != nil {
+	if err := errors.Join(r.each((*runner).collect), r.describe()); err != nil {
 		return report.Result{}, err
 	}
 	r.say.linef("check", "judging")
@@ -67,7 +68,7 @@ func Run(ctx context.Context, s Scenario, o Options) (_ report.Result, err error
 		return res, err
 	}
 	if res.OK && !r.KeepData {
-		err = r.dropData()
+		err = r.each((*runner).dropData)
 	}
 	return res, err
 }
@@ -104,13 +105,27 @@ func (r *runner) open() (err error) {
 	if r.timeline, err = nemesis.CreateTimeline(r.path(check.EventsFile)); err != nil {
 		return err
 	}
-	if r.archive, err = raftlog.NewArchive(r.path(check.SnapshotsDir)); err != nil {
+	if err := r.openCluster(policies); err != nil {
 		return err
 	}
-	if r.final, err = history.Create(filepath.Join(r.path(check.ClientsDir), history.FileName("final")), history.Head{Client: "final", Role: history.RoleDirect, Edge: "final"}); err != nil {
+	r.addRegions()
+	return r.each((*runner).openRecords)
+}
+
+// openRecords prepares what is kept of one cluster.
+func (r *runner) openRecords() (err error) {
+	for i, n := range r.cluster.Nodes() {
+		r.meta.Nodes = append(r.meta.Nodes, n.Name())
+		if r.s.Compact && i > 0 { // n1 keeps all that it was sent entry by entry
+			n.SetFlags("--snapshot-threshold=200", "--trailing-logs=50", "--snapshot-interval=500ms")
+		}
+	}
+	if r.archive, err = raftlog.NewArchive(r.path(r.cluster.Prefix() + check.SnapshotsDir)); err != nil {
 		return err
 	}
-	return r.openCluster(policies)
+	name := r.cluster.Prefix() + "final"
+	r.final, err = history.Create(filepath.Join(r.path(check.ClientsDir), history.FileName(name)), history.Head{Client: name, Role: history.RoleDirect, Edge: "final"})
+	return err
 }
 
 func (r *runner) path(name string) string { return filepath.Join(r.Dir, name) }
@@ -118,12 +133,20 @@ func (r *runner) path(name string) string { return filepath.Join(r.Dir, name) }
 func (r *runner) openCluster(policies string) (err error) {
 	cfg := host.DefaultConfig()
 	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Seed = r.path(check.HostsDir), host.NewRunID(), r.Node, r.s.Seed
-	cfg.Nodes, cfg.Edges, cfg.TLS, cfg.Policies, cfg.DriftPPM = r.s.Nodes, len(r.specs(nil)), r.s.TLS, policies, r.s.DriftPPM
+	cfg.Nodes, cfg.Edges, cfg.TLS, cfg.Policies, cfg.DriftPPM = r.s.Nodes, len(r.specs("", nil)), r.s.TLS, policies, r.s.DriftPPM
 	cfg.NewPeriods = r.workload.Admin != nil && r.workload.Admin.Churn
 	cfg.SlewPPM, cfg.Disks = slewPPM, slices.ContainsFunc(r.s.Nemeses, cutsPower)
 	// Long pauses last up to three leases. They must stay below the 5 s after which
 	// a node gives up a write to its log: it counts the time that it was paused.
 	cfg.MaxLease = 1500 * time.Millisecond
+	if cfg.Regions = r.workload.Regions; len(cfg.Regions) > 0 {
+		cfg.RoundTrip, cfg.RegionPolicies = roundTrip, r.path("region-policies.yaml")
+		cfg.RegionEdges = len(r.workload.InRegion().Specs(r.s.Edges, traffic.Spec{}))
+		r.meta.Setup["regions"] = fmt.Sprintf("%v, round trip %v", cfg.Regions, roundTrip)
+		if err := os.WriteFile(cfg.RegionPolicies, policy.Format(r.workload.InRegion().Policies), 0o644); err != nil {
+			return err
+		}
+	}
 	if r.s.Netns {
 		cfg.Mode = host.Netns
 	}
@@ -140,12 +163,6 @@ func (r *runner) openCluster(policies string) (err error) {
 	if r.cluster, err = host.Open(cfg); err != nil {
 		return err
 	}
-	for i, n := range r.cluster.Nodes() {
-		r.meta.Nodes = append(r.meta.Nodes, n.Name())
-		if r.s.Compact && i > 0 { // n1 keeps all that it was sent entry by entry
-			n.SetFlags("--snapshot-threshold=200", "--trailing-logs=50", "--snapshot-interval=500ms")
-		}
-	}
 	r.meta.Heartbeat = cfg.Heartbeat
 	for k, v := range map[string]any{
 		"nodes": cfg.Nodes, "edges": r.s.Edges, "hosts": cfg.Mode, "tls": cfg.TLS, "heartbeat": cfg.Heartbeat, "tick": cfg.Tick,
@@ -158,9 +175,9 @@ func (r *runner) openCluster(policies string) (err error) {
 
 // specs are the programs of the run. addresses may be nil when only their number
 // is wanted.
-func (r *runner) specs(addresses []string) []traffic.Spec {
+func (r *runner) specs(prefix string, addresses []string) []traffic.Spec {
 	return r.workload.Specs(r.s.Edges, traffic.Spec{
-		Seed: r.s.Seed, Addresses: addresses, Records: r.path(check.ClientsDir),
+		Client: prefix, Seed: r.s.Seed, Addresses: addresses, Records: r.path(check.ClientsDir),
 		Rates: clock.Rates{Drift: clock.PPM(r.s.DriftPPM), Slew: slewPPM},
 	})
 }
@@ -171,8 +188,10 @@ func (r *runner) close() error {
 	if r.cluster != nil {
 		errs = append(errs, r.cluster.Close())
 	}
-	if r.final != nil {
-		errs = append(errs, r.final.Close())
+	for _, x := range r.family() {
+		if x.final != nil {
+			errs = append(errs, x.final.Close())
+		}
 	}
 	if r.timeline != nil {
 		errs = append(errs, r.timeline.Close())

@@ -149,7 +149,7 @@ func (s Scenario) needs(w traffic.Workload) check.Needs {
 		n.Covered = 0.2
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
-	for _, v := range []*int{&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied, &n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared} {
+	for _, v := range []*int{&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied, &n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional} {
 		*v = int(float64(*v) * min(1, share))
 	}
 	return n
@@ -162,8 +162,11 @@ func Mix(seed uint64) Scenario {
 	s := DefaultScenario()
 	s.Name, s.Seed = fmt.Sprintf("mix-%d", seed), seed
 	all := traffic.Workloads()
-	s.Workload = all[rng.IntN(len(all))].Name
-	for _, n := range nemesis.Draw(seed, loopbackNemeses(), 3, 2) {
+	w, from := all[rng.IntN(len(all))], loopbackNemeses()
+	if s.Workload = w.Name; len(w.Regions) > 0 {
+		s.Edges, from = 2, nemesis.OverRegions()
+	}
+	for _, n := range nemesis.Draw(seed, from, 3, 2) {
 		s.Nemeses = append(s.Nemeses, n.Name)
 	}
 	if rng.IntN(4) == 0 {
@@ -198,10 +201,12 @@ func CI() []Scenario {
 		return s
 	}
 	drift := func(s *Scenario) { s.DriftPPM = 20_000 }
+	far := func(s *Scenario) { s.Edges, s.Time = 2, 22*time.Second }
 	return []Scenario{
 		make("crash", "hot", func(s *Scenario) { s.Compact = true }, "kill-leader", "kill-all"),
 		make("pause", "hot", nil, "pause-leader-long", "edge-pause-long"),
 		make("partition", "boundaries", nil, "partition-leader", "partition-deaf", "partition-clients"),
+		make("cut-off", "regions", far, "wan-cut", "kill-leader+region-kill-leader", "wan-deaf"),
 		make("bridge", "zipf", func(s *Scenario) { s.Nodes = 5 }, "partition-ring", "partition-bridge", "kill-minority"),
 		make("clocks", "boundaries", drift, "clock-drift", "clock-bump+leader-transfer", "clock-step"),
 		make("slow", "returns", nil, "link-jitter", "store-slow-leader", "cpu-leader"),
@@ -209,6 +214,7 @@ func CI() []Scenario {
 		make("disks", "mixed", func(s *Scenario) { s.FounderClock = 10 * year }, "disk-rolling", "disk-lose-log", "twin-init"),
 		make("recovery", "long", nil, "recover-backup"),
 		make("ahead", "mixed", nil, "recover-clock"),
+		make("far-clocks", "regions", far, "region-recover-backup", "region-clock-step", "wan-links+clock-step"),
 		make("full", "hot", nil, "store-full-leader", "store-full-all"),
 		make("limits", "limits", nil, "kill-minority", "edge-crash"),
 		make("snapshots", "zipf", func(s *Scenario) { s.Compact = true }, "snapshot-storm"),
@@ -217,6 +223,7 @@ func CI() []Scenario {
 		make("guards", "guards", nil, "edge-pause-long", "kill-leader", "edge-crash", "partition-deaf"),
 		make("tenants", "shares", nil, "kill-leader"),
 		make("debits", "debits", nil, "kill-leader", "disk-lose-tail"),
+		make("far-guards", "regions-guards", far, "wan-mute", "kill-leader+region-kill-leader", "region-pause-leader-long"),
 		make("mixed", "mixed", nil, "restart-rolling"),
 		make("packets", "boundaries", func(s *Scenario) { s.Netns = true }, "link-loss", "link-reorder+partition-mute", "link-duplicate"),
 	}

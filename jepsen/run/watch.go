@@ -35,6 +35,9 @@ func (r *runner) watch(ctx context.Context) {
 
 func (r *runner) keepSnapshots() error {
 	var errs []error
+	for _, x := range r.regions {
+		errs = append(errs, x.keepSnapshots())
+	}
 	for _, n := range r.cluster.Nodes() {
 		errs = append(errs, r.archive.Collect(n.Name(), n.Data))
 	}

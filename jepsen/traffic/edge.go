@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -167,7 +168,9 @@ func (e *edgeDebits) call(ctx context.Context, d *throttlekitv1.DebitRequest, ta
 		return err
 	}
 	reply := withDecisions(&history.PublicReply{}, decision)
-	if !decided(header, reply) || reply.Local {
+	// A node that has just started passes answers on before it knows the id of its cluster.
+	nameless := slices.Contains(header.Get(api.AnswersHeader), " "+d.IdempotencyKey)
+	if !decided(header, reply) || reply.Local || nameless {
 		return nil // the edge does not believe it either
 	}
 	e.mu.Lock()

@@ -20,6 +20,8 @@ type GuardLoad struct {
 	Longest time.Duration `json:"longest"` // that a request takes
 	// Counts: each request raises the number that the resource keeps. The limit must be 1.
 	Counts bool `json:"counts,omitempty"`
+	// Permits: no edge keeps a share. Over regions only tokens of permits are ordered.
+	Permits bool `json:"permits,omitempty"`
 }
 
 func guards() Workload {
@@ -48,7 +50,11 @@ limiters:
 // guard makes requests until ctx ends. It fails if the guard still counts some then.
 func (r *running) guard(ctx context.Context, e *edge.Edge, load GuardLoad, stream uint64) error {
 	// Some edges keep a share also where others queue, so that both meet.
-	g, err := e.Guard(load.Policy, edge.GuardOptions{MaxWaiting: load.Callers, Mode: edge.GuardMode(r.Seed % 2)})
+	mode := edge.GuardMode(r.Seed % 2)
+	if load.Permits {
+		mode = edge.Permits
+	}
+	g, err := e.Guard(load.Policy, edge.GuardOptions{MaxWaiting: load.Callers, Mode: mode})
 	if err != nil {
 		return err
 	}

@@ -16,6 +16,7 @@ type Workload struct {
 	Name     string
 	About    string
 	Policies []policy.Policy
+	Regions  []string // each has the same programs as the root
 	Edge     EdgeLoad
 	Public   *PublicLoad // nil for none
 	Admin    *AdminLoad  // nil for none
@@ -31,7 +32,7 @@ const CellPolicy = "cell"
 
 // Workloads lists all workloads.
 func Workloads() []Workload {
-	all := []Workload{hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), guards(), shares(), mixed()}
+	all := []Workload{hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), guards(), shares(), mixed(), regions(), regionsGuards()}
 	for i := range all {
 		w := &all[i]
 		w.Policies = append(w.Policies, window(CellPolicy, cellLimit, 1000))
@@ -44,12 +45,12 @@ const cellLimit = 40
 
 // Specs returns the programs of a run with so many edges: e1 and so on, then the
 // direct clients, then those of the public contract and the operator if there are
-// any. common holds what all have.
+// any. common holds what all have; its Client begins their names.
 func (w Workload) Specs(edges int, common Spec) []Spec {
 	var all []Spec
 	add := func(edit func(*Spec)) {
 		s := common
-		s.Client = fmt.Sprintf("e%d", len(all)+1)
+		s.Client = fmt.Sprintf("%se%d", common.Client, len(all)+1)
 		s.Identity, s.Seed = s.Client, common.Seed*100+uint64(len(all))
 		edit(&s)
 		all = append(all, s)

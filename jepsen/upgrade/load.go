@@ -63,16 +63,34 @@ func (l *load) admit(ctx context.Context, limiter *edge.Limiter, begin time.Time
 	defer pause.Stop()
 	for ctx.Err() == nil {
 		key := fmt.Sprint("k", int(time.Since(begin)/newKeys)+rand.IntN(inUse))
-		if d, err := limiter.Check(ctx, key, 1); err == nil && d.Allowed {
-			l.mu.Lock()
-			l.admitted[key]++
-			l.mu.Unlock()
-		}
+		l.check(ctx, limiter, key)
 		select {
 		case <-ctx.Done():
 		case <-pause.C:
 		}
 	}
+}
+
+func (l *load) check(ctx context.Context, limiter *edge.Limiter, key string) bool {
+	if d, err := limiter.Check(ctx, key, 1); err != nil || !d.Allowed {
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.admitted[key]++
+	return true
+}
+
+// serves returns when a new key is admitted. A region needs its root for that.
+func (l *load) serves(ctx context.Context, key string) error {
+	for !l.check(ctx, l.edges[0].Limiter(policyName), key) {
+		select {
+		case <-ctx.Done():
+			return fmt.Errorf("the new key %q is not admitted: %w", key, ctx.Err())
+		case <-time.After(100 * time.Millisecond):
+		}
+	}
+	return nil
 }
 
 // end stops the edges, which tell the cluster what they used.

@@ -40,34 +40,39 @@ func Run(ctx context.Context, o Options) error {
 		return err
 	}
 	o.Dir = filepath.Join(o.Dir, "unattended")
-	return underLoad(ctx, o, time.Second, (*run).unattended)
+	return underLoad(ctx, o, time.Second, (*run).unattended, "eu")
 }
 
 // underLoad takes a new cluster one way. It raises its level by itself after a delay, or never for 0.
-func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*run, context.Context) error) (err error) {
+// If it has regions they follow it, and the edges are those of the last one.
+func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*run, context.Context) error, regions ...string) (err error) {
 	file := filepath.Join(o.Dir, "policies.yaml")
 	if err := errors.Join(os.MkdirAll(o.Dir, 0o755), os.WriteFile(file, policies, 0o644)); err != nil {
 		return err
 	}
 	cfg := host.DefaultConfig()
 	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Policies = o.Dir, host.NewRunID(), o.This, file
-	cfg.Log = slog.New(slog.DiscardHandler)
+	cfg.Log, cfg.Regions = slog.New(slog.DiscardHandler), regions
 	// Snapshots are taken all the time, so that each build starts from those of the
 	// other.
 	cfg.Flags = []string{"--snapshot-threshold=200", "--trailing-logs=100", "--snapshot-interval=1s", "--digest-every=0", "--raise-level-after=" + delay.String()}
-	r := &run{Options: o}
-	if r.cluster, err = host.Open(cfg); err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, r.cluster.Close()) }()
-	if err := r.cluster.Start(ctx); err != nil {
-		return err
-	}
-	l, err := startLoad(ctx, r.cluster, 3)
+	root, err := host.Open(cfg)
 	if err != nil {
 		return err
 	}
-	return errors.Join(way(r, ctx), l.end(), r.books(ctx, l))
+	defer func() { err = errors.Join(err, root.Close()) }()
+	if err := root.Start(ctx); err != nil {
+		return err
+	}
+	l, err := startLoad(ctx, root.Family()[len(regions)], 3)
+	if err != nil {
+		return err
+	}
+	r := &run{Options: o}
+	for _, r.cluster = range root.Family() {
+		err = errors.Join(err, way(r, ctx), l.serves(ctx, "after "+r.cluster.Name()))
+	}
+	return errors.Join(err, l.end(), r.books(ctx, l))
 }
 
 // way is what happens to the cluster.
@@ -111,7 +116,7 @@ func (r *run) unattended(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	fmt.Fprintln(r.Out, "unattended: the level rose by itself")
+	fmt.Fprintf(r.Out, "unattended: the level of %s rose by itself\n", r.cluster.Name())
 	return r.equal(ctx)
 }
 

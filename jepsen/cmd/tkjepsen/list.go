@@ -16,7 +16,8 @@ func newListCommand() *cobra.Command {
 		Use:   "list",
 		Short: "List workloads, scenarios of the gate, planted bugs and nemeses",
 		Long: `List shows what there is with what it does. Names of nemeses joined by plus signs
-are a combination: kill-leader+link-delay.`,
+are a combination: kill-leader+link-delay. In a workload with regions a nemesis
+hits the root, and with region- before its name it hits one region.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			t := tabwriter.NewWriter(c.OutOrStdout(), 0, 0, 2, ' ', 0)
@@ -29,7 +30,7 @@ are a combination: kill-leader+link-delay.`,
 			for _, p := range run.Plants() {
 				fmt.Fprintf(t, "bug\t%s\t%s\n", p.Bug, p.About)
 			}
-			for _, n := range nemesis.All() {
+			for _, n := range append(nemesis.All(), nemesis.OverRegions()...) {
 				fmt.Fprintf(t, "nemesis\t%s\t%s", n.Name, n.About)
 				for _, need := range n.Needs {
 					fmt.Fprintf(t, " (needs %s)", need)

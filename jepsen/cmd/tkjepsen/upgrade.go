@@ -22,7 +22,7 @@ func newUpgradeCommand() *cobra.Command {
 		Long: `Upgrade builds tkcoord twice, as it is and with a made-up next log format. It then
 replaces the nodes of a cluster one by one, back, and forward again, and raises the
 level, while edges admit requests. Replicas must stay equal, no limit may be exceeded
-and nothing forgotten.`,
+and nothing forgotten. Then it upgrades a root, and after it a region.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			dir, err := os.MkdirTemp("", "tkjepsen-upgrade-")

@@ -1,0 +1,146 @@
+package check
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/jepsen/raftlog"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A run with regions has a Case for each cluster, with its log and the operations that it decided. So a
+// forwarded call is judged against the log of the root. regions.go has the verdicts over all of them.
+
+// InRegion begins the name of a nemesis that hits one region.
+const InRegion = "region-"
+
+// regionEdge begins the edge id that a region has in the books of the root. Like a node it keeps no record.
+const regionEdge = nodeEdge + "region "
+
+// A scope says what a checker is given of a run with regions.
+type scope int
+
+const (
+	eachCluster scope = iota
+	theRoot
+	theWhole // the clients of all clusters, and the log of the root
+)
+
+// newFamily is NewCase for a run with regions. logs has that of the root, and then those of m.Regions.
+func newFamily(m Meta, h history.History, logs []*raftlog.Log, f []Fault, lines []LogLine) *Case {
+	ops := h.Ops()
+	root := &Case{Meta: m, History: slices.Clone(h), Faults: f, Story: Tell(logs[0], m.Wall, ops...)}
+	root.Name = "root"
+	clusters := []*Case{root}
+	for i, of := range m.Regions {
+		r := &Case{Meta: of, Story: Tell(logs[i+1], m.Wall)}
+		r.Phases, r.Wall = m.Phases, m.Wall
+		maps.Copy(r.Story.Policies, root.Story.Policies)
+		r.History = slices.DeleteFunc(slices.Clone(h), func(c *history.Client) bool { return !r.has(c.Client) })
+		root.History = slices.DeleteFunc(root.History, func(c *history.Client) bool { return r.has(c.Client) })
+		for _, fault := range f {
+			if slices.ContainsFunc(fault.Targets, r.has) {
+				fault.Nemesis = strings.TrimPrefix(fault.Nemesis, InRegion)
+				r.Faults = append(r.Faults, fault)
+			}
+		}
+		clusters = append(clusters, r)
+	}
+	for _, o := range ops {
+		i := slices.IndexFunc(clusters, func(r *Case) bool { return r.has(o.Client) })
+		here, there := false, true
+		if i > 0 {
+			here, there = root.decides(o)
+		}
+		if here {
+			clusters[i].ops = append(clusters[i].ops, o)
+		}
+		if there {
+			root.ops = append(root.ops, withRootsIDs(o))
+		}
+	}
+	for _, c := range clusters {
+		c.resolve()
+	}
+	return &Case{Meta: m, History: h, Story: root.Story, Faults: f, Lines: lines, ops: ops, effectOf: root.effectOf, public: root.public, clusters: clusters}
+}
+
+// has reports whether a host or a client is of this region.
+func (x *Case) has(name string) bool { return strings.HasPrefix(name, x.Name+"-") }
+
+// decides says whose log may have an operation of a region's client. x is the root.
+func (x *Case) decides(o *history.Op) (region, root bool) {
+	if o.Kind != history.KindPublic {
+		return true, false
+	}
+	switch kind := x.Story.Policies[o.Public.Policy].Kind; o.Public.Method {
+	case history.Check, history.CheckMany:
+		region = kind == policy.Federated || kind == policy.Fair
+	case history.Debit: // the root decides one that may cross the budget
+		if o.Outcome != history.OK {
+			return true, true
+		}
+		region = !x.Story.missing(o.Answer.Index) && !slices.ContainsFunc(x.Story.Public, func(e *publicEffect) bool {
+			return e.index == o.Answer.Index && e.now == o.Answer.Clock && alike(e, o.Answer)
+		})
+	}
+	return region, !region
+}
+
+// withRootsIDs takes from the lease ids of a call what a region has put before them.
+func withRootsIDs(o *history.Op) *history.Op {
+	const mark = "up."
+	if o.Kind != history.KindPublic {
+		return o
+	}
+	lists := [][]string{o.Public.Keys}
+	if a := o.Answer; a != nil {
+		a.Lease, lists = strings.TrimPrefix(a.Lease, mark), append(lists, a.Live, a.Reclaimed)
+	}
+	for _, ids := range lists {
+		for i := range ids {
+			ids[i] = strings.TrimPrefix(ids[i], mark)
+		}
+	}
+	return o
+}
+
+// judgeFamily runs a checker on the clusters of its scope, and says of which one each finding is.
+func (c Checker) judgeFamily(x *Case, all *problems) {
+	for i, cluster := range x.clusters {
+		if i > 0 && c.scope == theRoot {
+			return
+		}
+		var p problems
+		c.check(cluster, &p)
+		for k := range p.list {
+			if p.list[k].Text = cluster.Name + ": " + p.list[k].Text; i > 0 {
+				p.list[k].Index = 0 // a report shows entries of the root
+			}
+		}
+		for k := range p.stats {
+			p.stats[k].Name = cluster.Name + ": " + p.stats[k].Name
+		}
+		all.take(p)
+	}
+}
+
+// An ending names a window as answers of the public contract do.
+type ending struct {
+	history.Budget
+	end clock.Millis
+}
+
+// named notes the start of a window that a cluster has heard or told of. After a step of the clock two
+// windows may have the same end: then it is 0.
+func (s *Story) named(policy, key string, w escrow.Window) {
+	id := ending{history.Budget{Policy: policy, Key: key}, w.End}
+	if start, known := s.starts[id]; known && start != w.Start {
+		w.Start = 0
+	}
+	s.starts[id] = w.Start
+}

@@ -1,0 +1,189 @@
+package check
+
+import (
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A use is units of a window that a client admitted, or was told that it may.
+type use struct {
+	WindowID // Start is the window's number in all clusters; minus its end if no log tells the start
+	units    escrow.Credits
+	at       history.Time // it was decided then or later; 0 if that is not known
+	client   string
+	debit    bool // by a call, which may cross the budget
+}
+
+// uses returns all that one cluster gave to clients of budgets with windows.
+func (x *Case) uses() (all []use) {
+	for _, c := range x.History {
+		for _, a := range c.Admitted {
+			all = append(all, use{WindowID: WindowID{Budget: a.Budget, Start: a.Window}, units: a.Units, at: a.Last, client: c.Client})
+		}
+	}
+	for _, o := range x.ops {
+		if o.Kind != history.KindPublic || o.Outcome != history.OK || o.Public.Method == history.Peek {
+			continue
+		}
+		if p := x.Story.Policies[o.Public.Policy]; !p.Serves(policy.Lease) {
+			continue
+		}
+		add := func(key string, end clock.Millis, units escrow.Credits) {
+			id := WindowID{Budget: history.Budget{Policy: o.Public.Policy, Key: key}}
+			if id.Start = x.Story.starts[ending{id.Budget, end}]; id.Start == 0 {
+				id.Start = -end
+			}
+			all = append(all, use{id, units, o.At, o.Client, o.Public.Method == history.Debit})
+		}
+		if o.Answer.Granted > 0 {
+			add(o.Public.Keys[0], o.Answer.End, o.Answer.Granted)
+		}
+		for i, d := range o.Answer.Decisions {
+			if d.Allowed {
+				add(o.Public.Keys[i], clock.Millis(d.ResetAt), escrow.Credits(o.Public.Amount))
+			}
+		}
+	}
+	return all
+}
+
+// regionLimits adds up what all clusters admitted, by the number of the window. Limits must not change in
+// a run with regions.
+func regionLimits(x *Case, p *problems) {
+	type sum struct {
+		units, crossing escrow.Credits
+		last            history.Time
+		by              map[string]escrow.Credits
+	}
+	sums := make(map[WindowID]*sum)
+	for _, c := range x.clusters {
+		for _, u := range c.uses() {
+			if x.Story.Policies[u.Policy].Kind == policy.Fair {
+				u.Key = "" // tenants have one limit
+			}
+			if sums[u.WindowID] == nil {
+				sums[u.WindowID] = &sum{by: make(map[string]escrow.Credits)}
+			}
+			s := sums[u.WindowID]
+			s.units, s.last = s.units+u.units, max(s.last, u.at)
+			if s.by[c.Name] += u.units; u.debit && c == x.clusters[0] {
+				s.crossing = max(s.crossing, u.units-1)
+			}
+		}
+	}
+	shared, full := 0, 0
+	for _, id := range sortedWindows(sums) {
+		s, limit := sums[id], x.Story.Policies[id.Policy].Limit
+		if s.units > limit+s.crossing {
+			p.add(Problem{At: s.last, Budget: id.String()}, "%d units were admitted in window %d, its limit is %d: %v", s.units, id.Start, limit, s.by)
+		}
+		if len(s.by) == len(x.clusters) {
+			shared++
+		}
+		if s.units >= limit {
+			full++
+		}
+	}
+	if shared < x.Need.Regional {
+		p.add(Problem{}, "all clusters admitted in %d windows, want at least %d", shared, x.Need.Regional)
+	}
+	p.stat("windows", "%d, %d of them used in all clusters, %d spent to the last unit", len(sums), shared, full)
+}
+
+// regionEscrows holds each region to the books of the root: how much it had of a window, and until when.
+// This shows a credit that is lent twice also where the limit is far away.
+func regionEscrows(x *Case, p *problems) {
+	for _, r := range x.clusters[1:] {
+		sums, closest, alone := make(map[WindowID]escrow.Credits), time.Hour, 0
+		for _, u := range r.uses() {
+			sums[u.WindowID] += u.units
+			w := x.Story.Windows[x.windowOf(&history.Admission{Budget: u.Budget, Admitted: history.Admitted{Window: u.Start, First: u.at}})]
+			if w == nil || w.Ended == history.Never || u.at == 0 || x.Story.Policies[u.Policy].Reserve > 0 {
+				continue
+			}
+			late := u.at.Sub(w.Ended)
+			if closest = min(closest, -late); late > placeWithin+x.Wall.Bend() {
+				p.add(Problem{At: u.at, Client: u.client, Budget: u.String(), Index: w.EndedAt}, "%s admitted %v after window [%d, %d) had ended at the root", r.Name, late, w.Start, w.End)
+			}
+		}
+		kept := x.keptBy(regionEdge + r.Name)
+		for _, id := range sortedWindows(sums) {
+			of := x.Story.Policies[id.Policy]
+			if id.Start < 0 || len(x.Story.Bridged)+len(x.Story.Missing) > 0 {
+				continue
+			}
+			if own := of.Reserve.Of(of.Limit); sums[id] > kept[id]+own {
+				p.add(Problem{Budget: id.String()}, "%s admitted %d units in window %d; it was granted %d more than it returned, and its reserve is %d", r.Name, sums[id], id.Start, kept[id], own)
+			} else if kept[id] == 0 {
+				alone++
+			}
+		}
+		p.stat(r.Name, "%d windows, %d of them from the reserve alone; closest to an end: %v before it", len(sums), alone, closest.Round(time.Microsecond))
+	}
+}
+
+// keptBy returns what an edge was granted and did not return, by the number of the window.
+func (x *Case) keptBy(edge string) map[WindowID]escrow.Credits {
+	kept := make(map[WindowID]escrow.Credits)
+	for id, w := range x.Story.Windows {
+		for h, a := range w.Holders {
+			if id.Life = 0; x.Story.EdgeOf[h] == edge {
+				kept[id] += a.Granted - a.Returned
+			}
+		}
+	}
+	return kept
+}
+
+// regionService checks that each region does after the faults what it did before them.
+func regionService(x *Case, p *problems) {
+	for _, r := range x.clusters[1:] {
+		before, again := make(map[string]bool), make(map[string]history.Time)
+		did := func(what string, at history.Time) {
+			if at < x.Phases.Faults {
+				before[what] = true
+			} else if at >= x.Phases.Healed && (again[what] == 0 || at < again[what]) {
+				again[what] = at
+			}
+		}
+		for _, u := range r.uses() {
+			if x.Story.Policies[u.Policy].Cadence.Period <= 1000 { // a longer window may be spent
+				did("admissions of "+u.Policy, u.at)
+			}
+		}
+		for _, c := range r.History {
+			for _, h := range c.Held {
+				// A lock may stay elsewhere, and a root that was recovered gives no shares for long.
+				if c.Role == history.RoleEdge && x.Story.Policies[h.Policy].Guard.MaxLimit > 1 && len(x.Story.Recoveries) == 0 {
+					did("shares of "+h.Policy, h.First)
+				}
+			}
+		}
+		for _, o := range x.clusters[0].ops {
+			if r.has(o.Client) && o.Outcome == history.OK {
+				did("forwarded calls", o.At)
+			}
+		}
+		last := x.Phases.Healed
+		for _, what := range sortedKeys(before) {
+			if last = max(last, again[what]); again[what] == 0 {
+				p.add(Problem{At: x.Phases.Healed}, "%s had %s before the faults, and none after them", r.Name, what)
+			}
+		}
+		p.stat(r.Name, "back after %v: %s", last.Sub(x.Phases.Healed).Round(time.Millisecond), strings.Join(sortedKeys(before), ", "))
+	}
+}
+
+// withRegions makes a checker do nothing in a run of one cluster.
+func withRegions(check func(*Case, *problems)) func(*Case, *problems) {
+	return func(x *Case, p *problems) {
+		if len(x.clusters) > 0 {
+			check(x, p)
+		}
+	}
+}

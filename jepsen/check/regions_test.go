@@ -1,0 +1,62 @@
+package check
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/jepsen/raftlog"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// TestRegionVerdicts: the root grants 30 of 100 to a region, in two windows with the faults between them.
+func TestRegionVerdicts(t *testing.T) {
+	for _, tt := range []struct {
+		name                    string
+		reserve                 string
+		root, us, late, usAgain escrow.Credits // admitted; late is of the first window, after its end
+		want                    string
+	}{
+		{"all of it", "0", 70, 30, 0, 1, ""},
+		{"more than the limit", "0", 71, 30, 0, 1, "F1"},
+		{"more than the escrow", "0", 1, 31, 0, 1, "F2"},
+		{"too late", "0", 1, 29, 1, 1, "F2"},
+		{"late with a reserve", "0.2", 1, 49, 1, 1, ""},
+		{"more than the reserve", "0.2", 1, 51, 0, 1, "F2"},
+		{"never again", "0", 1, 30, 0, 0, "F3"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			f, err := policy.Parse("test", []byte("version: 2\nlimiters: {hot: {strategy: fixedWindow, limit: 100, period: 1s, federated: {reserve: "+tt.reserve+"}}}"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			s := newStage(t, f.Policies...)
+			grant := func() escrow.Millis {
+				x := fsm.Exchange{EdgeID: "us", Incarnation: 7, Seq: s.index, Asks: []fsm.Ask{ask(hot, 0, 0, 0, 30, 30)}}
+				return s.entry(&fsm.RegionExchange{Exchange: x, ClusterID: "u", OwnGeneration: 1}).Results[0].Answers[0].Window.Start
+			}
+			first := grant()
+			s.admit("e1", hot, first, tt.root)
+			s.admit("us-e1", hot, first, tt.us)
+			s.pass(time.Second)
+			s.meta.Phases.Faults, s.meta.Phases.Healed = s.at, s.at
+			second := grant()
+			s.pass(time.Millisecond)
+			for w, units := range map[escrow.Millis]escrow.Credits{first: tt.late, second: tt.usAgain} {
+				if units > 0 {
+					s.admit("us-e1", hot, w, units)
+				}
+			}
+			s.finish()
+			s.meta.Regions = []Meta{{Name: "us"}}
+			names, text := failing(t, newFamily(s.meta, s.order, []*raftlog.Log{&s.log, {}}, nil, nil))
+			names = slices.DeleteFunc(names, func(name string) bool { return name[0] != 'F' })
+			if got, _, _ := strings.Cut(strings.Join(names, ""), " "); got != tt.want || len(names) > 1 {
+				t.Errorf("%v fail, want %q:\n%s", names, tt.want, text)
+			}
+		})
+	}
+}

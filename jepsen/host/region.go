@@ -1,0 +1,107 @@
+package host
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/jepsen/netfault"
+)
+
+// openRegion adds a region to a root, which starts, stops and closes it.
+func (c *Cluster) openRegion(name string) error {
+	r := &Cluster{Net: c.Net, cfg: c.cfg, net: c.net, quota: c.quota, region: name, root: c, firstNode: (len(c.regions) + 1) * c.cfg.Nodes}
+	r.cfg.Regions, r.cfg.Policies, r.cfg.Ended = nil, c.cfg.RegionPolicies, c.ended
+	r.cfg.Edges, r.firstEdge = c.cfg.RegionEdges, c.cfg.Edges+len(c.regions)*c.cfg.RegionEdges
+	c.regions = append(c.regions, r)
+	return r.openHosts()
+}
+
+// Regions returns the regions of a root, in the order of Config.Regions.
+func (c *Cluster) Regions() []*Cluster { return c.regions }
+
+// Family returns the cluster and then its regions.
+func (c *Cluster) Family() []*Cluster { return append([]*Cluster{c}, c.regions...) }
+
+// Name is what its nodes have as --cluster.
+func (c *Cluster) Name() string { return cmp.Or(c.region, clusterName) }
+
+// Prefix begins the names of its hosts: "us-" in the region us, and "" at the root.
+func (c *Cluster) Prefix() string { return strings.TrimPrefix(c.region+"-", "-") }
+
+// Addresses returns Node.Calls of all nodes.
+func (c *Cluster) Addresses() (all []string) {
+	for _, n := range c.nodes {
+		all = append(all, n.Calls)
+	}
+	return all
+}
+
+// DialNear connects to one of Addresses from the host of that node. So the switch or the relays
+// need not carry it, which matters with a thousand connections.
+func (c *Cluster) DialNear(ctx context.Context, address string) (conn net.Conn, err error) {
+	for _, n := range c.nodes {
+		if n.Calls == address {
+			err = n.place.thread.Do(func() (err error) {
+				conn, err = new(net.Dialer).DialContext(ctx, "tcp", n.Direct)
+				return err
+			})
+			return conn, err
+		}
+	}
+	return nil, fmt.Errorf("%s is no node of %s", address, c.Name())
+}
+
+// SetRoundTrip delays all that travels between nodes of different clusters, by half of d each
+// way. It takes all faults of the network away. Call it on the root.
+func (c *Cluster) SetRoundTrip(d time.Duration) {
+	if c.Net.Heal(); d == 0 {
+		return
+	}
+	of := make(map[string]*Cluster)
+	for _, x := range c.Family() {
+		for _, n := range x.nodes {
+			of[n.Name()] = x
+		}
+	}
+	c.Net.Add(func(f netfault.Flow) (e netfault.Effect) {
+		if from, to := of[f.From], of[f.To]; from != nil && to != nil && from != to {
+			e.Delay = d / 2
+		}
+		return e
+	})
+}
+
+// Ties returns what the leader knows of the parent and the regions.
+func (c *Cluster) Ties(ctx context.Context) (*tkcoordv1.RegionsGetResponse, error) {
+	leader, err := c.Leader(ctx)
+	if err != nil {
+		return nil, err
+	}
+	conn, err := leader.Conn()
+	if err != nil {
+		return nil, err
+	}
+	return tkcoordv1.NewRegionsClient(conn).Get(ctx, &tkcoordv1.RegionsGetRequest{})
+}
+
+// linked returns when a region has the policies of its root.
+func (c *Cluster) linked(ctx context.Context) error {
+	for c.root != nil && c.root.cfg.Policies != "" {
+		t, err := c.Ties(ctx)
+		if len(t.GetParent().GetEscrows()) > 0 {
+			break
+		}
+		select {
+		case <-ctx.Done():
+			return fmt.Errorf("region %s has no policies of the root: %s: %w", c.region, t.GetParent().GetProblem(), errors.Join(err, ctx.Err()))
+		case <-time.After(foundAgain):
+		}
+	}
+	return nil
+}

@@ -1,0 +1,102 @@
+package nemesis
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"github.com/tkcoord/tkcoord/jepsen/check"
+	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/netfault"
+)
+
+// OverRegions returns nemeses for a root with regions. Those of All hit the root. Find also knows
+// each of them with "region-" before its name, and then it hits one region.
+func OverRegions() []Nemesis {
+	all := wans()
+	for _, name := range []string{"kill-leader", "kill-all", "pause-leader-long", "partition-leader", "clock-step", "clock-drift", "recover-backup"} {
+		n, _ := Find(name)
+		all = append(all, inRegion(n))
+	}
+	return all
+}
+
+// inRegion has a nemesis hit one region.
+func inRegion(n Nemesis) Nemesis {
+	start := n.Start
+	n.Name, n.About = check.InRegion+n.Name, "in one region: "+n.About
+	n.Start = func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+		r, err := oneRegion(c, rng)
+		if err != nil {
+			return Fault{}, err
+		}
+		return start(ctx, r, rng)
+	}
+	return n
+}
+
+func oneRegion(c *host.Cluster, rng *rand.Rand) (*host.Cluster, error) {
+	if len(c.Regions()) == 0 {
+		return nil, fmt.Errorf("%w: the workload has no regions", ErrSkipped)
+	}
+	return c.Regions()[rng.IntN(len(c.Regions()))], nil
+}
+
+// A wan is a fault of the links between the root and its regions.
+type wan struct {
+	name, about string
+	all         bool    // regions; otherwise one
+	up, down    float64 // the probability that a link to the root, or from it, is hit
+	effect      netfault.Effect
+}
+
+func wans() (all []Nemesis) {
+	cut := netfault.Effect{Cut: true}
+	for _, w := range []wan{
+		{"cut", "cut a region from the root", false, 1, 1, cut},
+		{"mute", "cut a region so that the root does not hear it", false, 1, 0, cut},
+		{"deaf", "cut a region so that it does not hear the root", false, 0, 1, cut},
+		{"root", "cut the root from all regions", true, 1, 1, cut},
+		{"links", "cut some directed links between the root and all regions", true, 0.4, 0.4, cut},
+		{"late", "delay the root's answers to all regions by up to 0.4 s", true, 0, 1, netfault.Effect{Delay: 100 * time.Millisecond, Jitter: 300 * time.Millisecond}},
+	} {
+		all = append(all, Nemesis{Name: "wan-" + w.name, About: w.about, Start: w.start})
+	}
+	return all
+}
+
+func (w wan) start(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+	one, err := oneRegion(c, rng)
+	if err != nil {
+		return Fault{}, err
+	}
+	// A region takes its parent for away after 2 s. Then it should open a window or two.
+	f, g := Fault{Hold: between(rng, 3500*time.Millisecond, 5*time.Second)}, make(grudge)
+	for _, r := range c.Regions() {
+		if w.all || r == one {
+			f.Targets = append(f.Targets, names(r.Nodes())...)
+		}
+	}
+	for _, n := range f.Targets {
+		for _, root := range names(c.Nodes()) {
+			if rng.Float64() < w.up {
+				g.cut(n, root)
+			}
+			if rng.Float64() < w.down {
+				g.cut(root, n)
+			}
+		}
+	}
+	remove := c.Net.Add(func(f netfault.Flow) netfault.Effect {
+		if g[f.From][f.To] {
+			return w.effect
+		}
+		return netfault.Effect{}
+	})
+	f.Detail, f.Stop = g.String(), func(context.Context) error {
+		remove()
+		return nil
+	}
+	return f, nil
+}

@@ -1,0 +1,34 @@
+package run
+
+import (
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/jepsen/check"
+)
+
+// roundTrip is that between a root and its regions, without a fault.
+const roundTrip = 40 * time.Millisecond
+
+// family returns the runner of the root and then those of its regions. Each has the clients, the last write
+// and the log of its cluster. Phases and faults are the root's.
+func (r *runner) family() []*runner { return slices.Concat([]*runner{r}, r.regions) }
+
+// each calls f for the family, until it fails.
+func (r *runner) each(f func(*runner) error) error {
+	for _, x := range r.family() {
+		if err := f(x); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *runner) addRegions() {
+	for i, c := range r.cluster.Regions() {
+		x := &runner{Options: r.Options, s: r.s, workload: r.workload.InRegion(), cluster: c, say: r.say}
+		x.s.Seed += uint64(i+1) << 32
+		x.meta = check.Meta{Name: c.Name(), Need: r.meta.Need, Linear: []string{x.workload.Direct.Policy}}
+		r.regions = append(r.regions, x)
+	}
+}

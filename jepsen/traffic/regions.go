@@ -1,0 +1,69 @@
+package traffic
+
+import (
+	"time"
+
+	"github.com/tkcoord/tkcoord/jepsen/check"
+	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// InRegion returns the workload as a region has it. The root's policies come by themselves, and direct
+// clients use one that is the region's own.
+func (w Workload) InRegion() Workload {
+	w.Direct.Policy = "own"
+	w.Policies, w.Regions, w.Resource = []policy.Policy{window(w.Direct.Policy, cellLimit, 1000)}, nil, false
+	return w
+}
+
+func regions() Workload {
+	return Workload{
+		Name: "regions", About: "a root and two regions spend from the same budgets: leases, checks with and without a reserve, debits and tenants",
+		Regions: []string{"us", "eu"},
+		// Credits of ample are left when its windows end. A window of long outlasts the restore of a region.
+		Policies: parsed(`version: 2
+limiters:
+  ample: { strategy: fixedWindow, limit: 5000, period: 1s }
+  long: { strategy: fixedWindow, limit: 1500, period: 12s }
+  closed: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4 } }
+  reserved: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4, reserve: 0.2 } }
+  tenants: { federatedFairEscrow: { limit: 300, windowMs: 1000, weights: { ka00: 3 } } }
+  tokens: { fleetBudget: { budget: 250, windowMs: 1000 } }
+`),
+		Edge: EdgeLoad{
+			Policies: []string{"ample", "long", "closed", "reserved", "tenants"}, Keys: 2, Rate: 500, Units: 1, Checks: 0.02,
+			On: 900 * time.Millisecond, Off: 400 * time.Millisecond, IdleAfter: 150 * time.Millisecond, Horizon: 500 * time.Millisecond,
+			Meters: []string{"tokens"}, Block: 12, Debits: 20, Tokens: 5,
+		},
+		Public: &PublicLoad{Clients: 6, Rate: 12, Keys: 2, Once: []string{"tokens"}, Calls: []PublicCall{
+			{history.Check, "closed", 4}, {history.Check, "reserved", 4}, {history.Check, "tenants", 4}, {history.Debit, "tokens", 20}, {history.Reserve, "closed", 4},
+		}},
+		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Local, n.Regional = 500, 20, 100, 20 }),
+	}
+}
+
+func regionsGuards() Workload {
+	edges := aside()
+	edges.Guards = []GuardLoad{{Policy: "pool", Callers: 6, Longest: 500 * time.Millisecond}, {Policy: "estimated", Callers: 6, Longest: 200 * time.Millisecond}}
+	edges.Guards = append(edges.Guards, GuardLoad{Policy: "lock", Callers: 1, Longest: 200 * time.Millisecond, Counts: true, Permits: true})
+	return Workload{
+		Name: "regions-guards", About: "edges of a root and two regions have shares of the same ceilings; strict checks, peeks, slots and permits are forwarded to the root",
+		Regions: []string{"us", "eu"},
+		Policies: append(parsed(`version: 2
+limiters:
+  pool: { concurrency: { minLimit: 24, maxLimit: 24, heartbeatMs: 400 } }
+  estimated: { distributedConcurrency: { minLimit: 15, maxLimit: 20, tolerance: 20, heartbeatMs: 400 } }
+  narrow: { concurrency: { minLimit: 3, maxLimit: 3 } }
+  lock: { concurrency: { minLimit: 1, maxLimit: 1, heartbeatMs: 400 } }
+  few: { concurrency: { minLimit: 2, maxLimit: 2 } }
+  even: { strategy: gcra, limit: 20, period: 1s, burst: 6 }
+  fixed: { strategy: fixedWindow, limit: 12, period: 500ms }
+`), window("aside", 900, 1000)),
+		Edge: edges, Resource: true,
+		Public: &PublicLoad{
+			Clients: 3, Rate: 12, Keys: 2, Once: []string{"even", "narrow"}, Holders: 3, Guards: []string{"pool", "narrow"}, Waiters: 2, Queues: []string{"few"},
+			Calls: []PublicCall{{history.Check, "even", 4}, {history.Peek, "even", 1}, {history.CheckMany, "fixed", 2}, {history.Check, "aside", 8}},
+		},
+		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Slots, n.Writes, n.Regional = 400, 20, 200, 5, 5 }),
+	}
+}
