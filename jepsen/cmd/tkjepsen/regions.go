@@ -1,0 +1,59 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/measure"
+)
+
+func newRegionsCommand() *cobra.Command {
+	var o measure.Options
+	var f runFlags
+	c := &cobra.Command{
+		Use:   "regions",
+		Short: "Measure a root and three regions, with round trips between them",
+		Long: `Regions starts a root and three regions of three nodes each, delays what travels
+between them, and measures the tables of "Regions" in docs/evaluation.md. As root
+it uses network namespaces, and otherwise proxies on loopback. It takes about
+7 minutes, on a machine that does nothing else. The tables are:
+
+  ` + strings.Join(measure.Names(), ", ") + `
+
+Exit status: 0 if all targets are met, 1 if one is missed or a limit is exceeded,
+2 if it could not measure.`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			if err := o.Validate(); err != nil {
+				return err
+			}
+			if f.out, err = os.MkdirTemp("", "tkjepsen-regions-"); err != nil {
+				return err
+			}
+			programs, err := f.programs(cmd.Context(), cmd.OutOrStdout())
+			if err != nil {
+				return err
+			}
+			o.Dir, o.Binary, o.Out = f.out, programs.Node, cmd.OutOrStdout()
+			o.Loopback = o.Loopback || host.Lacks(cmd.Context(), host.CanNetns) != ""
+			missed, err := measure.Run(cmd.Context(), o)
+			if err != nil && cmd.Context().Err() == nil {
+				return fmt.Errorf("%w; what the nodes said is in %s", err, f.out)
+			}
+			if err == nil && missed {
+				err = errFound
+			}
+			return errors.Join(err, os.RemoveAll(f.out))
+		},
+	}
+	c.Flags().StringSliceVar(&o.Only, "only", nil, "`names` of the tables to measure (default: all)")
+	c.Flags().StringVar(&o.Docs, "out", "", "`directory` whose evaluation.md gets tables and plots")
+	c.Flags().BoolVar(&o.Loopback, "loopback", false, "use proxies on loopback, also as root")
+	c.Flags().StringVar(&f.node, "node-binary", "", "tkcoord built with -tags faults; `file` instead of building it")
+	_ = c.Flags().MarkHidden("node-binary") // fails only for a flag that is not defined
+	return c
+}

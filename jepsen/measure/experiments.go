@@ -1,0 +1,179 @@
+package measure
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/internal/plot"
+	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/netfault"
+)
+
+// An experiment makes one table.
+type experiment struct {
+	name      string
+	roundTrip time.Duration
+	run       func(*lab)
+}
+
+// Leaders are killed last: the root's clock may step after that, which moves windows.
+var experiments = []experiment{
+	{"skew", 2 * ms, skew},
+	{"round-trip", ms, roundTrips},
+	{"moving", 80 * ms, moving},
+	{"cut-off", 80 * ms, cutOff},
+	{"edges", 80 * ms, manyEdges},
+	{"region-leader", 80 * ms, func(l *lab) { killLeader(l, l.root.Regions()[0]) }},
+	{"root-leader", 80 * ms, func(l *lab) { killLeader(l, l.root) }},
+}
+
+const (
+	offered = limit * 12 / 10
+	enough  = 0.99 // of the limit is used
+)
+
+// doors names the loads that most experiments compare.
+var doors = []string{"Check", "edges", "Check in turn"}
+
+func lines(names ...string) (all []plot.Line) {
+	for _, name := range names {
+		all = append(all, plot.Line{Name: name})
+	}
+	return all
+}
+
+func skew(l *lab) {
+	published := []struct {
+		skew, used float64
+		trips      int
+	}{{0, 0.973, 92}, {0.25, 0.977, 90}, {0.5, 0.990, 83}, {0.75, 0.957, 102}, {1, 1, 76}}
+	edges := l.openEdges(3)
+	for _, p := range published {
+		l.run(&load{door: l.checks(3), policy: "batch8", windows: 2, demand: skewed(offered, p.skew)})
+		l.run(&load{door: edges, policy: "batch8", windows: 2, demand: skewed(offered, p.skew)})
+		l.run(&load{door: l.checks(1), policy: "batch8", windows: 2, demand: skewed(limit, p.skew), inTurn: true})
+	}
+	l.work.Wait()
+	l.row("skew | published | %s", strings.Join(doors, " | "))
+	l.plot = &plot.Plot{Title: "Part of the limit that three regions use", XLabel: "skew", YLabel: "used", Low: 0.9, High: 1, Lines: append(lines(doors...), lines("published")...)}
+	for i, p := range published {
+		ours := l.loads[3*i:][:3]
+		l.row("%v | %.3f, %d | %v | %v | %v", p.skew, p.used, p.trips, ours[0], ours[1], ours[2])
+		l.point(p.skew, ours[0].used(), ours[1].used(), ours[2].used(), p.used)
+		for k, d := range ours {
+			l.want(d.used() >= enough, "%v by %s at skew %v", enough, doors[k], p.skew)
+			l.want(d.trips < p.trips, "fewer trips by %s at skew %v", doors[k], p.skew)
+		}
+	}
+}
+
+func roundTrips(l *lab) {
+	l.row("round trip | published | p50, p95, p99 | Check | p50, p95, p99 | edges | p50, p95, p99")
+	l.plot = &plot.Plot{Title: "Time of an admitted request", XLabel: "round trip to the root, ms", YLabel: "ms", Low: 0.001, High: 1000, Log: true, Lines: lines("Check, p50", "edges, p50", "Check, p99", "edges, p99")}
+	edges := l.openEdges(3)
+	for _, p := range []struct {
+		trip      time.Duration
+		published string
+	}{
+		{ms, "1.000, 38 | 0.0, 7.4, 16.2"}, {10 * ms, "1.000, 38 | 0.0, 12.0, 20.2"}, {50 * ms, "1.000, 38 | 0.0, 53.5, 65.0"},
+		{100 * ms, "1.000, 39 | 0.0, 102.6, 113.3"}, {150 * ms, " | "},
+	} {
+		l.root.SetRoundTrip(p.trip)
+		c := l.run(&load{door: l.checks(3), policy: "batch16", windows: 2, demand: skewed(offered, 1)})
+		e := l.run(&load{door: edges, policy: "batch16", windows: 2, demand: skewed(offered, 1)})
+		l.work.Wait()
+		l.row("%d ms | %s | %v | %.2f, %.1f, %.1f | %v | %.3f, %.1f, %.1f", p.trip/ms, p.published, c, c.took(50), c.took(95), c.took(99), e, e.took(50), e.took(95), e.took(99))
+		l.point(float64(p.trip/ms), c.took(50), e.took(50), c.took(99), e.took(99))
+		for k, d := range []*load{c, e} {
+			l.want(d.took(50) <= 2*l.loads[k].took(50), "an untouched p50 of %s at %v", doors[k], p.trip)
+		}
+	}
+}
+
+func moving(l *lab) {
+	edges, begin := l.openEdges(3), l.nextWindow()
+	for _, d := range []door{l.checks(3), edges} {
+		l.send(begin, &load{door: d, policy: "batch8", windows: 4, demand: skewed(offered, 1), moves: true})
+	}
+	l.work.Wait()
+	l.row("through | used | p50, ms | p95, ms | p99, ms")
+	for k, d := range l.loads {
+		l.row("%s | %.3f | %.3f | %.1f | %.1f", doors[k], d.used(), d.took(50), d.took(95), d.took(99))
+	}
+}
+
+func cutOff(l *lab) {
+	states := []string{"whole", "cut in the middle", "cut", "cut", "cut", "whole from the middle", "whole"}
+	edges := l.openEdges(3)
+	l.until(time.Now().Add(time.Second)) // a new cluster has its reserves from the next window on
+	begin, us := l.nextWindow(), l.root.Regions()[0].Prefix()
+	for _, name := range []string{"reserved", "batch8"} {
+		l.send(begin, &load{door: edges, policy: name, windows: len(states), demand: skewed(offered, 0)})
+	}
+	l.until(begin.Add(window * 3 / 2))
+	heal := l.root.Net.Add(func(f netfault.Flow) netfault.Effect {
+		return netfault.Effect{Cut: strings.HasPrefix(f.From, us) && l.root.Node(f.To) != nil || strings.HasPrefix(f.To, us) && l.root.Node(f.From) != nil}
+	})
+	l.until(begin.Add(window * 11 / 2))
+	heal()
+	l.work.Wait()
+	l.row("window | link of us | reserve: us | all regions | fail-closed: us | all regions")
+	l.plot = &plot.Plot{Title: "The region us is cut off from the middle of window 1 to that of window 5", XLabel: "window", YLabel: "admitted", High: limit, Lines: lines("reserve: us", "reserve: all", "fail-closed: us", "fail-closed: all")}
+	with, without := l.loads[0], l.loads[1]
+	for w, state := range states {
+		a, b, c, d := with.in(w, 0), with.in(w, anyRegion), without.in(w, 0), without.in(w, anyRegion)
+		l.row("%d | %s | %d | %d | %d | %d", w, state, a, b, c, d)
+		l.point(float64(w), float64(a), float64(b), float64(c), float64(d))
+		l.want(state != "cut" || a == reserve*limit && c == 0, "exactly the reserve in window %d", w)
+		l.want(state != "whole" || min(a, c) > reserve*limit, "more than the reserve in window %d", w)
+	}
+}
+
+func manyEdges(l *lab) {
+	l.row("edges | used | exchanges a second: of edges with regions | of regions with the root")
+	for _, each := range []int{3, 334} {
+		d := &load{door: l.openEdges(each), policy: "large", windows: 3, demand: skewed(largeLimit*12/10, 0)}
+		l.until(l.nextWindow())
+		l.exchanges.Store(0)
+		l.run(d)
+		exchanges, seconds := l.exchanges.Load(), float64(d.windows)*window.Seconds()
+		l.work.Wait()
+		l.row("%d | %.3f | %.0f | %.1f", 3*each, d.used(), float64(exchanges)/seconds, float64(d.trips)/seconds)
+		l.want(d.trips <= 2*l.loads[0].trips, "at most twice the load on the root with %d edges", 3*each)
+	}
+}
+
+// killLeader kills the leader of a cluster three times. Demand is half of the limit, so no denial is right.
+func killLeader(l *lab, c *host.Cluster) {
+	edges := l.openEdges(3)
+	begin := l.nextWindow()
+	for _, d := range []door{l.checks(3), edges} {
+		l.send(begin, &load{door: d, policy: "batch8", windows: 4, demand: skewed(limit/2, 0)})
+	}
+	var again []string
+	for _, after := range []time.Duration{window / 2, 2*window - 50*ms, 3*window + 20*ms} { // regions hold least where windows meet
+		l.until(begin.Add(after))
+		leader, err := c.Leader(l.ctx)
+		killed := time.Now()
+		if !l.ok(err) || !l.ok(leader.Kill()) {
+			return
+		}
+		for edges(0, "batch8", fmt.Sprint(l.name, after)) == 0 && l.until(time.Now().Add(ms)) {
+			if time.Since(killed) > window {
+				l.fail(fmt.Errorf("nothing was granted for %v after %s was killed", window, leader.Name()))
+			}
+		}
+		took := time.Since(killed)
+		again = append(again, fmt.Sprint(took.Milliseconds()))
+		l.want(took < time.Second || c == l.root, "a grant within a second")
+		l.until(killed.Add(mayWait))
+		l.ok(leader.Ensure(l.ctx))
+	}
+	l.work.Wait()
+	l.row("through | requests | denied | longest wait, ms | a new key is granted after, ms")
+	for k, d := range l.loads {
+		l.row("%s | %d | %d | %.0f | %s", doors[k], len(d.requests), d.denied(), d.took(100), []string{"", strings.Join(again, ", ")}[k])
+		l.want(d.denied() == 0, "no denial by %s", doors[k])
+	}
+}

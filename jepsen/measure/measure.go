@@ -1,0 +1,156 @@
+// Package measure makes the tables of "Regions" in docs/evaluation.md, which says what they mean. A root and
+// three regions are real processes. Their clients and edges are in this one.
+package measure
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/plot"
+	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// Options say what to measure.
+type Options struct {
+	Dir      string   // for what the nodes write
+	Binary   string   // tkcoord, with its seams
+	Loopback bool     // instead of network namespaces
+	Only     []string // of Names; none for all
+	Docs     string   // directory of evaluation.md; "" writes to Out only
+	Out      io.Writer
+}
+
+const page = "evaluation.md"
+
+// Names lists the tables.
+func Names() (all []string) {
+	for _, e := range experiments {
+		all = append(all, e.name)
+	}
+	return all
+}
+
+// Validate reports what is wrong with Only and Docs.
+func (o Options) Validate() (err error) {
+	for _, name := range o.Only {
+		if !slices.Contains(Names(), name) {
+			return fmt.Errorf("there is no table %q, want one of %s", name, strings.Join(Names(), ", "))
+		}
+	}
+	if o.Docs != "" {
+		_, err = os.Stat(filepath.Join(o.Docs, page))
+	}
+	return err
+}
+
+// Run measures, and reports whether a target was missed.
+func Run(ctx context.Context, o Options) (missed bool, err error) {
+	cfg, node, settings := host.DefaultConfig(), transport.DefaultNodeConfig(), fsm.DefaultSettings()
+	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Policies = o.Dir, host.NewRunID(), o.Binary, filepath.Join(o.Dir, "policies.yaml")
+	cfg.Regions, cfg.Heartbeat, cfg.Tick = []string{"us", "eu", "ap"}, node.Heartbeat, node.Tick
+	cfg.MaxLease, cfg.SessionIdle = time.Duration(settings.LongestLease)*ms, time.Duration(settings.SessionIdle)*ms
+	if !o.Loopback {
+		cfg.Mode = host.Netns
+	}
+	if err := os.WriteFile(cfg.Policies, policies, 0o644); err != nil {
+		return false, err
+	}
+	root, err := host.Open(cfg)
+	if err != nil {
+		return false, err
+	}
+	defer func() { err = errors.Join(err, root.Close()) }()
+	ctx, cancel := context.WithTimeout(ctx, 15*time.Minute)
+	defer cancel()
+	fmt.Fprintf(o.Out, "starting 12 nodes (%s)\n", cfg.Mode)
+	if err := root.Start(ctx); err != nil {
+		return false, err
+	}
+	for _, e := range experiments {
+		if len(o.Only) > 0 && !slices.Contains(o.Only, e.name) {
+			continue
+		}
+		fmt.Fprintf(o.Out, "\n=== %s\n", e.name)
+		t, err := e.measure(ctx, root)
+		if err != nil {
+			return false, fmt.Errorf("%s: %w", e.name, err)
+		}
+		fmt.Fprint(o.Out, t)
+		if missed = missed || len(t.missed) > 0; o.Docs != "" {
+			if err := t.write(o.Docs); err != nil {
+				return false, err
+			}
+		}
+	}
+	return missed, nil
+}
+
+// A table is the result of one experiment.
+type table struct {
+	name   string
+	rows   []string // the first is the head; cells are divided by " | "
+	missed []string
+	plot   *plot.Plot // may be nil
+}
+
+func (t *table) row(format string, args ...any) {
+	t.rows = append(t.rows, fmt.Sprintf(format, args...))
+}
+
+// want notes a target that is not met.
+func (t *table) want(met bool, format string, args ...any) {
+	if !met {
+		t.missed = append(t.missed, fmt.Sprintf(format, args...))
+	}
+}
+
+// point adds a value to each line of the plot.
+func (t *table) point(x float64, ys ...float64) {
+	t.plot.X = append(t.plot.X, x)
+	for i, y := range ys {
+		t.plot.Lines[i].Y = append(t.plot.Lines[i].Y, y)
+	}
+}
+
+// String returns Markdown.
+func (t *table) String() (text string) {
+	for i, row := range t.rows {
+		if text += "| " + row + " |\n"; i == 0 {
+			text += strings.Repeat("|--:", strings.Count(row, "|")+1) + "|\n"
+		}
+	}
+	if len(t.missed) > 0 {
+		text += "\n**Missed:** " + strings.Join(t.missed, "; ") + ".\n"
+	}
+	return text
+}
+
+// write puts the table between its marks in the page, and the plot beside it.
+func (t *table) write(dir string) error {
+	text, err := os.ReadFile(filepath.Join(dir, page))
+	if err != nil {
+		return err
+	}
+	begin, end := "<!-- measured: "+t.name+" -->\n", "\n<!-- end -->"
+	before, rest, _ := strings.Cut(string(text), begin)
+	_, after, ok := strings.Cut(rest, end)
+	if !ok {
+		return fmt.Errorf("%s has no %q with %q after it", page, begin, end)
+	}
+	if err := os.WriteFile(filepath.Join(dir, page), []byte(before+begin+"\n"+t.String()+end+after), 0o644); err != nil || t.plot == nil {
+		return err
+	}
+	var svg bytes.Buffer
+	_, _ = t.plot.WriteTo(&svg) // a buffer takes all
+	return os.WriteFile(filepath.Join(dir, "evaluation-regions-"+t.name+".svg"), svg.Bytes(), 0o644)
+}
