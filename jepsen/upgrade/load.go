@@ -81,12 +81,19 @@ func (l *load) check(ctx context.Context, limiter *edge.Limiter, key string) boo
 	return true
 }
 
-// serves returns when a new key is admitted. A region needs its root for that.
+// serves returns when a new key was admitted up to its limit, and then denied. A region needs its root for that.
 func (l *load) serves(ctx context.Context, key string) error {
-	for !l.check(ctx, l.edges[0].Limiter(policyName), key) {
+	for n := 0; n <= limit; { // judge reports one more
+		if l.check(ctx, l.edges[0].Limiter(policyName), key) {
+			n++
+			continue
+		}
+		if n == limit {
+			break
+		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("the new key %q is not admitted: %w", key, ctx.Err())
+			return fmt.Errorf("the new key %q was admitted %d times of %d: %w", key, n, limit, ctx.Err())
 		case <-time.After(100 * time.Millisecond):
 		}
 	}
