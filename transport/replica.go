@@ -46,7 +46,7 @@ type Replica struct {
 	mailboxes mailboxes
 	applied   appliedIndex
 	hashing   sync.WaitGroup
-	pausing   sync.Mutex    // see pause
+	pausing   chan struct{} // full during a pause; not a mutex, since virtual time stands while somebody waits for one
 	closing   chan struct{} // closed when the node closes, see pause
 }
 
@@ -80,7 +80,7 @@ const (
 // NewReplica returns an empty replica. fatal is called once if the log holds an
 // entry that this version cannot apply; the process must then end.
 func NewReplica(log *slog.Logger, c *ClusterClock, own uint64, fatal func(error)) *Replica {
-	r := &Replica{log: log, clock: c, own: own, fatal: fatal, machine: fsm.New(), changed: make(chan struct{}), served: make(chan struct{}), closing: make(chan struct{})}
+	r := &Replica{log: log, clock: c, own: own, fatal: fatal, machine: fsm.New(), changed: make(chan struct{}), served: make(chan struct{}), pausing: make(chan struct{}, 1), closing: make(chan struct{})}
 	r.wake()
 	return r
 }
@@ -272,8 +272,8 @@ const leisure = time.Millisecond
 // pause lets others have the processor, unless the node closes. Several views pause one after the other, so that together
 // they take about as much of it as one.
 func (r *Replica) pause() {
-	r.pausing.Lock()
-	defer r.pausing.Unlock()
+	r.pausing <- struct{}{}
+	defer func() { <-r.pausing }()
 	select {
 	case <-r.closing:
 	case <-time.After(leisure):
