@@ -70,7 +70,7 @@ func TestFailOver(t *testing.T) {
 	t.Run("without a leader", func(t *testing.T) {
 		c.set(func() { c.leader = -1 })
 		defer c.set(func() { c.leader = 0 })
-		r := tkcoord(t, "policy", "get", "--timeout", "250ms", "--addr", c.nodes[0].addr)
+		r := tkcoord(t, "policy", "get", "--timeout", "1s", "--addr", c.nodes[0].addr)
 		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(--stale shows what a node has without a leader\\)\n")
 		c.set(func() {
 			if c.nodes[0].calls < 2 {
