@@ -110,7 +110,7 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	k.level = forecast.Budget{
 		Limit: a.Limit, Left: a.Left, Demand: escrow.Credits(wire.Demand), Holders: wire.Holders,
 	}.Level(k.rest(now), k.length, e.memory(k))
-	k.rivals = wire.Holders > 1
+	k.rivals, k.limiter.regional = wire.Holders > 1, wire.ClockMs != 0
 	k.ttl = clock.Nanos(a.TTL) * clock.NanosPerMilli
 	if k.trifle = 0; k.level > 0 && !short && k.limiter.batch.Load() == nil {
 		k.trifle = a.Left / escrow.Credits(trifleShare*max(wire.Holders, 1))
@@ -123,6 +123,9 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	k.limiter.follow(wire.Batch)
 	if b := e.batch(k, now); b != nil {
 		pre, low = b.most(), b.lowWater(a.Left)
+		if k.urgent && l.Left() > 0 {
+			k.filled(b, now)
+		}
 	}
 	k.sizer.begin(k.rollAt)
 	k.refillAt(low, max(low, e.rideMark(k, l.Left(), a.Left)))

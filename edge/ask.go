@@ -30,7 +30,8 @@ type outlook struct {
 	level    float64     // how much to hold, by the newest answer: see forecast.Budget
 	length   clock.Nanos // of a window; 0 before the first answer
 	lent     *lending    // nil unless the key is of a Lender
-	sizer    *sizer      // nil unless the key learns the size of its batches
+	burst    burst
+	sizer    *sizer // nil unless the key learns the size of its batches
 }
 
 // Bounds of one exchange. What exceeds them goes into the next one.
@@ -155,7 +156,9 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 		return nil
 	}
 	e.learn(k, now)
-	k.forecast.Note(max(largest, missed))
+	if k.forecast.Note(max(largest, missed)); need > 0 {
+		e.emptied(k, now)
+	}
 	batch := e.batch(k, now)
 	stock := e.stock(k, now)
 	if batch == nil && need == 0 && !question && !k.report && stock <= k.carried(l, h, now) {
@@ -170,13 +173,18 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 		if k.spares(batch) {
 			wish = min(wish, need+stock)
 		}
-		need = wish // all of it, also when little is left and the cluster would grant only a share
+		if !batch.Sparing || !k.limiter.regional {
+			need = wish // all of it, also when little is left and the cluster would grant only a share
+		}
 	default:
 		wish += stock
 	}
 	q := h.Ask(need, wish)
 	q.Used = used
 	expect := int64(k.forecast.Window(k.length))
+	if k.burst.pause > 0 && k.retire && need == 0 && h.Unspent() == 0 {
+		k.burst, expect = burst{}, 0 // so the region gives back its credits, too
+	}
 	if e.lends {
 		q, expect = k.askToLend(l, now)
 	}

@@ -30,7 +30,8 @@ type Batch struct {
 	// with Size.
 	EOQ EOQ
 	// Sparing makes a key hold less than Size if it will hardly spend so much until its window ends,
-	// while it competes with other holders for a budget that is too small for all.
+	// while it competes with other holders for a budget that is too small for all. In a region
+	// it always does that. There a key also returns its credits as soon as a burst of requests has ended.
 	Sparing bool
 
 	told bool // by the policy, not by SetBatch
@@ -95,9 +96,6 @@ func (b *Batch) lowWater(elsewhere escrow.Credits) int64 {
 // most returns how many credits a key holds at most, unless a request needed
 // more.
 func (b *Batch) most() escrow.Credits { return escrow.Credits(b.Size + b.LowWater) }
-
-// spares reports whether a key holds only what it expects to spend. b is nil without batches.
-func (k *Key) spares(b *Batch) bool { return b == nil || b.Sparing && k.rivals && k.level <= 0 }
 
 // keeps reports whether credits stay with an idle key.
 func (b *Batch) keeps() bool { return b != nil && b.ReturnIdle == 0 }

@@ -24,8 +24,9 @@ type Limiter struct {
 	admitted                                   atomic.Int64 // units, by nodes that were asked
 	denied, shadowed, failedOpen, failedClosed atomic.Int64
 
-	hand  int            // slot where the search for keys to forget goes on; guarded by Edge.tables
-	spent escrow.Credits // from leases that are gone; guarded by Edge.mu
+	hand     int            // slot where the search for keys to forget goes on; guarded by Edge.tables
+	spent    escrow.Credits // from leases that are gone; guarded by Edge.mu
+	regional bool           // the cluster is a region, and the policy is of its root; guarded by Edge.mu
 }
 
 const (

@@ -58,7 +58,7 @@ func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
 	}
 	due := never
 	batch := k.limiter.batch.Load()
-	idleAt := k.activeAt + k.limiter.idleAfter()
+	idleAt := k.idleAt()
 	h := l.Holding()
 	if idleAt > now {
 		due = k.renewAt
@@ -69,7 +69,7 @@ func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if k.asksAhead() || h.Unspent() > 0 {
 		due = min(due, k.rollAt)
 	}
-	if now < k.rollAt && (h.Unspent() > e.reserve(k, now) && !(batch.keeps() && idleAt <= now) || h.News(k.told)) {
+	if now < k.rollAt && (h.Unspent() > e.reserve(k, now) && !(k.keeps(batch) && idleAt <= now) || h.News(k.told)) {
 		if l.Taken() > h.Used {
 			idleAt = max(idleAt, now+holdReview)
 		}
@@ -127,7 +127,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 		k.usedSeen, k.activeAt = used, now
 		k.wanted.Store(false)
 	}
-	idle := now-k.activeAt >= k.limiter.idleAfter()
+	idle := now >= k.idleAt()
 	batch := k.limiter.batch.Load()
 	switch {
 	case now >= k.rollAt && !k.asksAhead():
@@ -141,12 +141,12 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 		e.enter(k, l, now)
 		return
 	case idle:
-		if extra := l.Left() - e.reserve(k, now); !batch.keeps() && extra > 0 {
+		if extra := l.Left() - e.reserve(k, now); !k.keeps(batch) && extra > 0 {
 			e.giveBack(k, l, extra, now)
 			return
 		}
 		if l.Holding().News(k.told) {
-			e.askAbout(k, !batch.keeps())
+			e.askAbout(k, !k.keeps(batch))
 			return
 		}
 		e.enter(k, l, now) // it may hold a reserve
@@ -175,7 +175,7 @@ func (e *Edge) surplus(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Credits 
 		}
 		return max(0, left-keep)
 	}
-	keep := max(k.forecast.Keep(k.caution(), k.rest(now), e.memory(k)), e.reserve(k, now), k.trifle)
+	keep := max(k.forecast.Keep(k.keepLevel(batch), k.rest(now), e.memory(k)), e.reserve(k, now), k.trifle)
 	if !k.spares(batch) || left-keep <= left/4 {
 		return 0
 	}
