@@ -20,10 +20,13 @@ type budget struct {
 	lack  escrow.Credits // see fsm.Draw
 	waits bool
 
+	lends, reported bool // the newest draw was of a holder; and that needed nothing
+
 	direct forecast.Demand // of requests that come to the region itself, see fsm.Draw.Cost
 	taken  escrow.Credits  // what they asked for from since on
 
 	since, drawnAt, grantedAt, quietUntil clock.Millis
+	beganAt, retryAt                      clock.Millis   // the first draw after a pause, and see awaitReturns
 	told                                  escrow.Report  // that the parent has answered
 	had                                   escrow.Credits // the grant when the newest question was made
 
@@ -42,7 +45,7 @@ const (
 func (l *Leader) budgetOf(x id, now clock.Millis) *budget {
 	b := l.budgets[x]
 	if b == nil {
-		b = &budget{id: x, since: now, drawnAt: now}
+		b = &budget{id: x, since: now, beganAt: now, drawnAt: now}
 		l.budgets[x] = b
 	}
 	return b
@@ -55,6 +58,11 @@ func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 		return
 	}
 	b := l.budgetOf(x, now)
+	if now-b.drawnAt >= longPause {
+		b.beganAt = now
+	}
+	b.lends = d.Holder != 0
+	b.reported = b.lends && d.Lack == 0 && d.Cost == 0 && !d.Waits
 	b.drawnAt, b.waits = now, b.waits || d.Waits
 	b.lack, b.taken = min(b.lack+d.Lack, escrow.MaxCredits), min(b.taken+d.Cost, 1<<62)
 	if b.waits {
@@ -115,6 +123,11 @@ func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
 		}
 		if early := v.Window.End + l.margin(m, now) - l.root(m, now); v.ended && early > 0 && v.Window.End != 0 {
 			l.schedule.before(b, now+early) // else the answer would be about the old window
+			continue
+		}
+		if now < b.retryAt && !v.ended {
+			b.lack = min(b.lack, 1) // who waits asks again, and would count each time
+			l.schedule.before(b, b.retryAt)
 			continue
 		}
 		a, asks := v.ask()

@@ -136,6 +136,7 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	if bug.Planted(bug.AnchorLate) {
 		link.Mine = l.log.Now()
 	}
+	l.awaitReturns(link)
 	if err := l.log.Commit(link); err != nil {
 		return err
 	}

@@ -19,7 +19,8 @@ const (
 	memory clock.Millis = 10_000
 	// A key that is new gets one part in firstShare of its limit, and at most firstMost.
 	firstShare, firstMost = 32, 32
-	// During a burst a region holds one part in burstShare of the limit, or enough for a few trips.
+	// During a burst a region holds one part in burstShare of the limit, or enough for a few trips. For
+	// holders it may hold as much as they have taken.
 	burstShare = 64
 	// Nobody misses one part in trifleShare of what is left, for one part in reviews of the window.
 	trifleShare = 16
@@ -35,6 +36,7 @@ type view struct {
 	fsm.EscrowState
 	now, trip    clock.Millis
 	ended        bool           // the region has no current window of it
+	done         bool           // all holders have said that their demand has ended
 	rest, length clock.Millis   // of the window that the parent will answer about
 	spare        escrow.Credits // granted and not out; negative while the reserve is in use
 	expect       escrow.Credits // in a whole window
@@ -53,6 +55,9 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	} else if root-e.Window.Start < v.grace() { // most edges have not asked in this window yet
 		v.expect = max(e.Expect, e.Expected)
 	}
+	if v.done = b.reported && b.lack == 0 && !b.waits && e.Expect == 0 && e.Unspent == 0 && e.Out > 0; v.done {
+		return v
+	}
 	if b.taken > 0 {
 		b.direct.Learn(nanos(now-b.since), int64(b.taken), nanos(min(v.length, memory)))
 	}
@@ -66,7 +71,9 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 }
 
 // grace is how long a region waits before it takes a pause for a change.
-func (v *view) grace() clock.Millis { return max(min(v.length/reviews, 1000), 4*v.trip) }
+func (v *view) grace() clock.Millis { return graceOf(v.length, v.trip) }
+
+func graceOf(window, trip clock.Millis) clock.Millis { return max(min(window/reviews, 1000), 4*trip) }
 
 // ahead returns the credits that the region will give out until the horizon, their standard
 // deviation, and how many of these it may hold in addition.
@@ -98,6 +105,9 @@ func (v *view) hold() escrow.Credits {
 	}
 	if v.bursts() {
 		most := max(float64(v.Limit/burstShare), v.rate*float64(4*v.trip))
+		if v.Expect > 0 { // holders have credits of their own, and nodes say when a burst ends
+			most = max(most, float64(v.Out))
+		}
 		if n = min(n, most); v.lack == 0 && most < firstMost {
 			return 0 // not worth a trip of its own
 		}
@@ -120,13 +130,23 @@ func (v *view) bursts() bool {
 	return age < 4*v.grace() && float64(v.Out)*float64(v.length) > 2*float64(v.Limit)*float64(age)
 }
 
+// trifle returns how many credits nobody misses.
+func (v *view) trifle() escrow.Credits {
+	return v.Elsewhere / escrow.Credits(trifleShare*max(1, v.Others.Holders))
+}
+
+// stale reports whether the region should hear anew how scarce the credits are that it holds.
+func (v *view) stale() bool {
+	return v.spare > v.trifle() && v.Others.Holders > 1 && v.now-v.HeardAt > max(min(v.length, horizon)/4, v.grace())
+}
+
 // keep returns how many credits the region keeps. That is more than hold, so that credits do not go
 // back and forth.
 func (v *view) keep() escrow.Credits {
-	switch trifle := v.Elsewhere / escrow.Credits(trifleShare*max(1, v.Others.Holders)); {
-	case v.Recalled:
+	switch {
+	case v.Recalled, v.done:
 		return 0
-	case v.now < v.grantedAt+v.grace(), v.spare <= trifle && v.now < v.drawnAt+v.rest/reviews:
+	case v.now < v.grantedAt+v.grace(), v.spare <= v.trifle() && v.now < v.drawnAt+v.rest/reviews:
 		return escrow.MaxCredits
 	}
 	mean, deviation, level := v.ahead()
@@ -165,7 +185,7 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 		}
 	case need > 0, v.rate > 0 && (!v.Current || v.Elsewhere > 0 && more && stock <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))):
 	default:
-		if more = false; a.Returned == told.Returned && (v.rate > 0 || v.spare > 0 || a.Used == told.Used) {
+		if more = false; a.Returned == told.Returned && !v.stale() && (v.rate > 0 || v.spare > 0 || a.Used == told.Used) {
 			return a, false
 		}
 	}

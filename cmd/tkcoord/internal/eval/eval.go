@@ -30,8 +30,9 @@ const warmUp = 3
 
 // A Rule says how many credits an edge asks for.
 type Rule struct {
-	Name  string
-	Batch int64 // always so many; 0: what it expects to need
+	Name    string
+	Batch   int64 // always so many; 0: what it expects to need
+	Sparing bool  // see edge.Batch
 	// Sizing is that of the policy, which tells the edges.
 	Sizing policy.Sizing
 }

@@ -48,27 +48,39 @@ type country struct {
 
 // RunSpread plays one case.
 func RunSpread(s Spread, r Rule) (RootResult, error) {
-	t, err := newTown(s.Case, r)
+	c, err := newCountry(s, r)
 	if err != nil {
 		return RootResult{}, err
+	}
+	c.run(c.demand)
+	return c.result(), nil
+}
+
+func newCountry(s Spread, r Rule) (*country, error) {
+	t, err := newTown(s.Case, r)
+	if err != nil {
+		return nil, err
 	}
 	c := &country{town: t, spread: s}
 	t.slow = clock.Nanos(s.Far / 2)
 	for i := range s.Regions {
 		r, err := c.newRegion(i)
 		if err != nil {
-			return RootResult{}, err
+			return nil, err
 		}
 		for k := i; k < len(t.edges); k += s.Regions {
 			t.edges[k].cluster = r.Offline
 		}
 	}
-	t.run(c.demand)
-	n, offered := float64(t.Windows-warmUp), 0
-	for _, w := range t.windows[warmUp:] {
+	return c, nil
+}
+
+func (c *country) result() RootResult {
+	n, offered := float64(c.Windows-warmUp), 0
+	for _, w := range c.windows[warmUp:] {
 		offered += w.offered
 	}
-	return RootResult{t.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.asks) / n, float64(t.waited) / float64(offered)}, nil
+	return RootResult{c.town.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.asks) / n, float64(c.waited) / float64(offered)}
 }
 
 // newRegion returns a region that has the root's policy. Its clock is ahead of the root's.

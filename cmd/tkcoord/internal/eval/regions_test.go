@@ -1,6 +1,12 @@
 package eval
 
-import "testing"
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+)
 
 func play(t *testing.T, s Spread, r Rule) RootResult {
 	t.Helper()
@@ -42,5 +48,89 @@ func TestRootLoadWithManyEdges(t *testing.T) {
 	s.Edges *= 100 // each has two or three requests in a window
 	if many := play(t, s, Rule{}); many.Trips > 2*few.Trips || many.Exchanges < 10*few.Exchanges {
 		t.Errorf("with few edges %+v, with many %+v", few, many)
+	}
+}
+
+// newKey plays the first two windows of a key at the nodes of three regions, as tkjepsen regions does on real
+// processes. drive makes the requests of one window, at once or later.
+func newKey(t *testing.T, s Spread, drive func(c *country, regions []int)) RootResult {
+	s.Window, s.Windows = 5*time.Second, warmUp+2
+	c, err := newCountry(s, Rule{Batch: 8, Sparing: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	all := int(s.Load * float64(s.Limit))
+	cold := int(float64(all) * (1 - s.Skew) / 3)
+	regions := slices.Concat(make([]int, all-2*cold), slices.Repeat([]int{1}, cold), slices.Repeat([]int{2}, cold))
+	for w := warmUp; w < s.Windows; w++ {
+		c.after(clock.Nanos(w)*clock.Nanos(s.Window), func() { drive(c, regions) })
+	}
+	c.run(func(int) (clock.Nanos, bool) { return clock.Nanos(time.Hour), false })
+	return c.result()
+}
+
+// inTurn is the driver of ThrottleKit: one request after the other, and one region after the other.
+func inTurn(c *country, regions []int) {
+	var next func()
+	next = func() {
+		if len(regions) > 0 {
+			c.request(regions[0], func() { c.after(c.way()/4, next) })
+			regions = regions[1:]
+		}
+	}
+	c.after(100*clock.NanosPerMilli, next)
+}
+
+func atRandom(c *country, regions []int) {
+	for _, r := range regions {
+		c.after(clock.Nanos(c.rnd.Int64N(int64(c.Window))), func() { c.request(r+3*c.rnd.IntN(3), func() {}) })
+	}
+}
+
+// The limit is used from the first window of a key on, with fewer trips than ThrottleKit published.
+func TestNewKey(t *testing.T) {
+	const seeds = 6
+	for name, driver := range map[string]struct {
+		drive func(*country, []int)
+		load  float64
+	}{"in turn": {inTurn, 1}, "at random": {atRandom, 1.2}} {
+		for _, skew := range []float64{0, 0.75, 1} {
+			s, used, trips := spread(300, skew), 0.0, 0.0
+			s.Edges, s.Load, s.Trip, s.Far = 9, driver.load, 3*time.Millisecond, 4*time.Millisecond
+			for s.Seed = range seeds {
+				r := newKey(t, s, driver.drive)
+				if used, trips = used+r.Used/seeds, trips+r.Trips/seeds; r.Over > 0 {
+					t.Fatalf("%+v: %+v", s, r)
+				}
+			}
+			if used < 0.996 || trips >= 38 {
+				t.Errorf("%s, skew %v: %.4f used with %.1f trips in a window", name, skew, used, trips)
+			}
+		}
+	}
+}
+
+// A key that is used up makes a region try again only a few times, and its requests do not wait long for that.
+func TestSecondTriesEnd(t *testing.T) {
+	for far, longest := range map[time.Duration]time.Duration{4: 200, 300: 700} {
+		s := spread(300, 0)
+		s.Edges, s.Far = 3, far*time.Millisecond
+		denied := 0
+		newKey(t, s, func(c *country, _ []int) {
+			for range s.Limit {
+				c.after(100*clock.NanosPerMilli, func() { c.request(0, func() {}) })
+			}
+			c.after(3000*clock.NanosPerMilli, func() {
+				came := c.now
+				c.request(1, func() {
+					if denied++; time.Duration(c.now-came) > longest*time.Millisecond {
+						t.Errorf("%v from the root: a denial took %v", s.Far, time.Duration(c.now-came))
+					}
+				})
+			})
+		})
+		if denied != 2 {
+			t.Errorf("%v from the root: %d of 2 requests were decided", s.Far, denied)
+		}
 	}
 }

@@ -118,7 +118,7 @@ func newTown(c Case, r Rule) (*town, error) {
 		}
 		l := s.Limiter(onePolicy)
 		if r.Batch > 0 {
-			if err := l.SetBatch(edge.Batch{Size: r.Batch}); err != nil {
+			if err := l.SetBatch(edge.Batch{Size: r.Batch, Sparing: r.Sparing}); err != nil {
 				return nil, err
 			}
 		}
@@ -147,13 +147,13 @@ func (t *town) after(d clock.Nanos, do func()) {
 func (t *town) run(next func(edge int) (clock.Nanos, bool)) {
 	length := clock.Nanos(t.Window)
 	end := length * clock.Nanos(t.Windows)
-	for i, e := range t.edges {
+	for i := range t.edges {
 		var arrive func()
 		arrive = func() {
 			wait, request := next(i)
 			t.after(wait, func() {
 				if request && t.now < end {
-					t.request(i, e)
+					t.request(i, func() {})
 				}
 				arrive()
 			})
@@ -175,8 +175,9 @@ func (t *town) counts() bool { return t.now >= clock.Nanos(t.Window)*warmUp }
 // present returns the window at this time.
 func (t *town) present() *window { return &t.windows[t.now/clock.Nanos(t.Window)] }
 
-func (t *town) request(i int, e *resident) {
-	w, came := t.present(), t.now
+// request has an edge decide one request, and then calls decided.
+func (t *town) request(i int, decided func()) {
+	e, w, came := t.edges[i], t.present(), t.now
 	if w.offered++; w.offered <= t.Limit {
 		w.askers[i] = true
 	}
@@ -188,6 +189,7 @@ func (t *town) request(i int, e *resident) {
 			w.served++
 			t.present().admitted++
 		}
+		decided()
 	})
 	t.step(e)
 }
