@@ -22,11 +22,13 @@ type budget struct {
 
 	lends, reported bool // the newest draw was of a holder; and that needed nothing
 
+	busy bool // it had demand when it was last planned, or since
+
 	direct forecast.Demand // of requests that come to the region itself, see fsm.Draw.Cost
 	taken  escrow.Credits  // what they asked for from since on
 
 	since, drawnAt, grantedAt, quietUntil clock.Millis
-	beganAt, retryAt                      clock.Millis   // the first draw after a pause, and see awaitReturns
+	beganAt, retryAt                      clock.Millis   // when it became busy, and when to ask again: see awaitReturns
 	told                                  escrow.Report  // that the parent has answered
 	had                                   escrow.Credits // the grant when the newest question was made
 
@@ -45,7 +47,7 @@ const (
 func (l *Leader) budgetOf(x id, now clock.Millis) *budget {
 	b := l.budgets[x]
 	if b == nil {
-		b = &budget{id: x, since: now, beganAt: now, drawnAt: now}
+		b = &budget{id: x, since: now, drawnAt: now}
 		l.budgets[x] = b
 	}
 	return b
@@ -58,8 +60,8 @@ func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 		return
 	}
 	b := l.budgetOf(x, now)
-	if now-b.drawnAt >= longPause {
-		b.beganAt = now
+	if !b.busy {
+		b.busy, b.beganAt = true, now
 	}
 	b.lends = d.Holder != 0
 	b.reported = b.lends && d.Lack == 0 && d.Cost == 0 && !d.Waits
@@ -148,7 +150,7 @@ func (l *Leader) margin(m *fsm.Machine, now clock.Millis) clock.Millis {
 
 // plan says when to look at a budget again, or forgets it.
 func (l *Leader) plan(v *view) {
-	switch {
+	switch v.busy = v.rate > 0; {
 	case v.ended && v.rate >= hotRate:
 		l.schedule.before(v.budget, max(v.quietUntil, v.now+v.grace()))
 	case v.ended, v.rate == 0 && v.spare <= 0 && (v.taken == 0 || v.now > v.drawnAt+memory):

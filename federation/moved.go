@@ -16,8 +16,6 @@ const (
 	longestTries clock.Millis = 250
 	// returnTime is about how long a region needs to notice the end of a burst.
 	returnTime clock.Millis = 20
-	// Demand begins anew after so long a pause.
-	longPause clock.Millis = 1000
 )
 
 // awaitReturns changes the grants of a link where another try may help: it says that the parent has one

@@ -135,9 +135,9 @@ func (v *view) trifle() escrow.Credits {
 	return v.Elsewhere / escrow.Credits(trifleShare*max(1, v.Others.Holders))
 }
 
-// stale reports whether the region should hear anew how scarce the credits are that it holds.
+// stale reports whether the region should ask whether the credits that it holds have become scarce.
 func (v *view) stale() bool {
-	return v.spare > v.trifle() && v.Others.Holders > 1 && v.now-v.HeardAt > max(min(v.length, horizon)/4, v.grace())
+	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-v.HeardAt > max(min(v.length, horizon)/4, v.grace())
 }
 
 // keep returns how many credits the region keeps. That is more than hold, so that credits do not go

@@ -51,11 +51,14 @@ func TestRootLoadWithManyEdges(t *testing.T) {
 	}
 }
 
-// newKey plays the first two windows of a key at the nodes of three regions, as tkjepsen regions does on real
+// node is the rule of a node under a federated policy.
+var node = Rule{Batch: 8, Sparing: true}
+
+// newKey plays the first two windows of a key in three regions, as tkjepsen regions does on real
 // processes. drive makes the requests of one window, at once or later.
-func newKey(t *testing.T, s Spread, drive func(c *country, regions []int)) RootResult {
+func newKey(t *testing.T, s Spread, r Rule, drive func(c *country, regions []int)) RootResult {
 	s.Window, s.Windows = 5*time.Second, warmUp+2
-	c, err := newCountry(s, Rule{Batch: 8, Sparing: true})
+	c, err := newCountry(s, r)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -93,12 +96,13 @@ func TestNewKey(t *testing.T) {
 	for name, driver := range map[string]struct {
 		drive func(*country, []int)
 		load  float64
-	}{"in turn": {inTurn, 1}, "at random": {atRandom, 1.2}} {
+		rule  Rule
+	}{"in turn": {inTurn, 1, node}, "at random": {atRandom, 1.2, node}, "edges": {atRandom, 1.2, Rule{}}} {
 		for _, skew := range []float64{0, 0.75, 1} {
 			s, used, trips := spread(300, skew), 0.0, 0.0
 			s.Edges, s.Load, s.Trip, s.Far = 9, driver.load, 3*time.Millisecond, 4*time.Millisecond
 			for s.Seed = range seeds {
-				r := newKey(t, s, driver.drive)
+				r := newKey(t, s, driver.rule, driver.drive)
 				if used, trips = used+r.Used/seeds, trips+r.Trips/seeds; r.Over > 0 {
 					t.Fatalf("%+v: %+v", s, r)
 				}
@@ -116,7 +120,7 @@ func TestSecondTriesEnd(t *testing.T) {
 		s := spread(300, 0)
 		s.Edges, s.Far = 3, far*time.Millisecond
 		denied := 0
-		newKey(t, s, func(c *country, _ []int) {
+		newKey(t, s, node, func(c *country, _ []int) {
 			for range s.Limit {
 				c.after(100*clock.NanosPerMilli, func() { c.request(0, func() {}) })
 			}
