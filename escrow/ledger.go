@@ -101,6 +101,9 @@ func (l *Ledger) Of(h HolderID) (Allotment, bool) {
 	return Allotment{}, false
 }
 
+// Knows reports whether h was granted something or asked for it.
+func (l *Ledger) Knows(h HolderID) bool { return l.find(h) != nil }
+
 // SetCapacity changes the capacity for the rest of the window. If more than
 // that is out, nothing is taken back, and nothing is granted until enough was
 // returned.

@@ -179,7 +179,8 @@ func (m *Machine) admit(c admitView) Result {
 		return Result{Err: err}
 	}
 	if p.Strategy != "" {
-		d, err := m.charge(p, &keyAt{key: c.key, at: m.spotOf(p, c.key)}, 1)
+		var d strategy.Decision
+		err := m.charge(p, &keyAt{key: c.key, at: m.spotOf(p, c.key)}, 1, &d)
 		if err != nil {
 			return Result{Err: err}
 		}

@@ -36,10 +36,10 @@ var answerEngine = records[answered]{
 		b = binary.AppendUvarint(b, uint64(a.end))
 		return appendString(b, a.reply)
 	},
-	read: func(_ *loader, r *reader) ([]byte, *answered) {
+	read: func(l *loader, r *reader) ([]byte, *answered) {
 		id := r.fixed(len(OnceID{}))
 		a := &answered{asked: r.u64(), end: clock.Millis(r.count(uint64(clock.MaxInstant + OnceTTL))), reply: r.string(maxRecord)}
-		res := a.result(&reader{})
+		res := a.result(&l.m.work)
 		a.weight = res.weight()
 		return id, a
 	},
@@ -58,7 +58,13 @@ func (m *Machine) remember(id []byte, a *answered) {
 // forget drops the answers that have ended. It runs before the commands of an entry,
 // so that none of them finds such an answer.
 func (m *Machine) forget() {
-	for m.answers.oldest.next < len(m.answers.oldest.list) {
+	for n := 0; m.answers.oldest.next < len(m.answers.oldest.list); n++ {
+		if rest := m.answers.oldest.list[m.answers.oldest.next:]; n%prefetchAtOnce == 4 { // many end, it seems
+			for i := range min(len(rest), prefetchAtOnce) {
+				m.answers.expectKey(rest[i][:])
+			}
+			m.answers.prefetch()
+		}
 		id := m.answers.oldest.list[m.answers.oldest.next][:]
 		a := m.answers.get(id)
 		if a.end > m.now {
@@ -152,9 +158,9 @@ type AnswerImage struct {
 func (img *AnswerImage) key(*Machine) []byte { return img.ID[:] }
 func (img *AnswerImage) exists() bool        { return img.Exists }
 
-func (img *AnswerImage) load(_ *Machine, a *answered) error {
+func (img *AnswerImage) load(m *Machine, a *answered) error {
 	*a = answered{asked: img.Asked, end: img.End, reply: img.Reply}
-	res := a.result(&reader{})
+	res := a.result(&m.work)
 	a.weight = res.weight()
 	return nil
 }

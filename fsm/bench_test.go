@@ -132,14 +132,14 @@ func BenchmarkHolders(b *testing.B) {
 	}
 }
 
-// BenchmarkFreeze: one iteration is a freeze, whatever the machine holds.
+// BenchmarkFreeze: one iteration is a freeze and its release, whatever the machine holds.
 func BenchmarkFreeze(b *testing.B) {
 	for _, budgets := range []int{1000, 1_000_000} {
 		b.Run(fmt.Sprintf("budgets=%d", budgets), func(b *testing.B) {
 			m := fill(b, budgets)
 			b.ReportAllocs()
 			for b.Loop() {
-				m.Freeze()
+				m.Freeze().Release()
 			}
 		})
 	}

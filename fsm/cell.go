@@ -51,18 +51,19 @@ var cellEngine = statesOf(records[cell]{
 }, func(c *cell) clock.Millis { return clock.Millis(c.Expires()) })
 
 // spend charges a key by its cell.
-func (m *Machine) spend(p *policyState, k *keyAt, cost int64) (strategy.Decision, error) {
+func (m *Machine) spend(p *policyState, k *keyAt, cost int64, d *strategy.Decision) (err error) {
 	key := m.budgetKey(p.states, k.key)
 	c := m.cells.editAt(k.at, key)
 	if c == nil {
-		return m.spendCold(p, k, key, cost)
+		*d, err = m.spendCold(p, k, key, cost)
+		return err
 	}
-	d := p.rate.Check(&c.State, int64(m.now), strategy.Cost(cost))
+	*d = p.rate.Check(&c.State, int64(m.now), strategy.Cost(cost))
 	if d.Allowed {
 		m.cells.endsAt(k.at, clock.Millis(c.Expires()))
 		p.Counters.spent(escrow.Credits(cost), 0)
 	}
-	return d, nil
+	return nil
 }
 
 // spendCold charges a key without a cell. It makes a cell only if the request

@@ -53,7 +53,7 @@ var checkCommand = countable(command{
 			r.key()
 		}
 	},
-	run: (*Machine).check,
+	run: (*Machine).check, expect: (*Machine).expectCheck,
 })
 
 func (c *Check) append(b []byte) []byte {
@@ -90,7 +90,7 @@ func (m *Machine) check(r *reader) (Result, error) {
 	if err == nil && p.inherited {
 		return m.checkEscrow(p, c, r)
 	}
-	res := Result{Err: err}
+	res, unwanted := Result{Err: err}, strategy.Decision{}
 	if m.wanted && err == nil {
 		res.Decisions = m.room(c.keys)
 	}
@@ -105,9 +105,12 @@ func (m *Machine) check(r *reader) (Result, error) {
 		if err == nil {
 			m.find(p, keys)
 			for i := range keys {
-				d, err := m.charge(p, &keys[i], c.cost)
+				d := &unwanted
 				if m.wanted {
-					res.record(done+i, d, err)
+					d = &res.Decisions[done+i]
+				}
+				if err := m.charge(p, &keys[i], c.cost, d); err != nil && m.wanted {
+					res.record(done+i, *d, err)
 				}
 			}
 		}
@@ -128,70 +131,79 @@ func (r *Result) record(i int, d strategy.Decision, err error) {
 	r.KeyErrs[i] = err
 }
 
-// find looks up where the keys of a policy belong and touches their records, see
-// gather.
-func (m *Machine) find(p *policyState, keys []keyAt) {
-	for i := range keys {
-		keys[i].at = m.spotOf(p, keys[i].key)
-	}
-	if len(keys) == 1 {
-		return
-	}
+// A finder is a table, whatever its values are.
+type finder interface {
+	spotOf(key []byte) spot
+	expect(spot)
+	prefetch()
+}
+
+// finderOf returns the table with the records of a policy that has a strategy, and their id.
+func (m *Machine) finderOf(p *policyState) (finder, uint32) {
 	switch {
 	case p.ledger:
-		m.work.touched += touch(m.budgets, keys)
+		return m.budgets, p.id
 	case p.Kind == policy.Fair:
-		m.work.touched += touch(m.accounts, keys)
-	default:
-		m.work.touched += touch(m.cells, keys)
+		return m.accounts, p.states
 	}
+	return m.cells, p.states
 }
 
 // spotOf returns the place of the record of a key.
 func (m *Machine) spotOf(p *policyState, key []byte) spot {
-	switch {
-	case p.ledger:
-		return m.budgets.spotOf(m.budgetKey(p.id, key))
-	case p.Kind == policy.Fair:
-		return m.accounts.spotOf(m.budgetKey(p.states, key))
-	}
-	return m.cells.spotOf(m.budgetKey(p.states, key))
+	t, id := m.finderOf(p)
+	return t.spotOf(m.budgetKey(id, key))
 }
 
-func touch[V any](t *table[V], keys []keyAt) (sum uint32) {
+// find looks up where the keys of a policy belong, and prefetches their records.
+func (m *Machine) find(p *policyState, keys []keyAt) {
+	t, id := m.finderOf(p)
 	for i := range keys {
-		sum += t.touchIndex(keys[i].at)
+		if keys[i].at = t.spotOf(m.budgetKey(id, keys[i].key)); len(keys) > 1 {
+			t.expect(keys[i].at)
+		}
 	}
-	for i := range keys {
-		sum += t.touchSlot(keys[i].at)
-	}
-	return sum
+	t.prefetch()
 }
 
-// charge spends a cost on a key of a policy that has a strategy, or denies it.
+// expectCheck implements command.expect. Several keys are left to find.
+func (m *Machine) expectCheck(r *reader) bool {
+	c := r.checkHead()
+	p := m.policies.edit(c.policy)
+	if p == nil || c.keys != 1 {
+		return false
+	}
+	t, id := m.finderOf(p)
+	t.expect(t.spotOf(m.budgetKey(id, r.key())))
+	return true
+}
+
+// charge spends a cost on a key of a policy that has a strategy, or denies it, and stores that in d.
 // An error means that there is no room for the key: nothing was spent.
-func (m *Machine) charge(p *policyState, k *keyAt, cost int64) (d strategy.Decision, err error) {
+func (m *Machine) charge(p *policyState, k *keyAt, cost int64, d *strategy.Decision) (err error) {
 	switch {
 	case p.ledger:
-		d, err = m.take(p, k, escrow.Credits(cost))
+		err = m.take(p, k, escrow.Credits(cost), d)
 	case p.Kind == policy.Fair:
-		d, err = m.share(p, k, escrow.Credits(cost), false)
+		*d, err = m.share(p, k, escrow.Credits(cost), false)
 	default:
-		d, err = m.spend(p, k, cost)
+		err = m.spend(p, k, cost, d)
 	}
 	if err == nil && !d.Allowed {
 		p.Counters.refused++
 	}
-	return d, err
+	return err
 }
 
-// room returns memory for n decisions. It cuts them off a larger piece, to
-// allocate less often.
-func (m *Machine) room(n int) []strategy.Decision {
-	if n > len(m.work.slab) {
-		m.work.slab = make([]strategy.Decision, max(n, 64))
+// room returns memory for n decisions.
+func (m *Machine) room(n int) []strategy.Decision { return cut(&m.work.slab, n, 64) }
+
+// cut returns memory for n values. It cuts them off a piece for at least so many, to allocate less often.
+func cut[T any](piece *[]T, n, least int) []T {
+	if n > len(*piece) {
+		*piece = make([]T, max(n, least))
 	}
-	d := m.work.slab[:n:n]
-	m.work.slab = m.work.slab[n:]
+	d := (*piece)[:n:n]
+	*piece = (*piece)[n:]
 	return d
 }

@@ -3,6 +3,7 @@ package fsm
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -47,6 +48,9 @@ func (m *Machine) Consistent() error {
 	}
 	for _, t := range tables {
 		errs = append(errs, t.checkAll(m, sums))
+		if t.about().counts() != slices.Contains(m.keyed, t.counter(&m.state)) {
+			errs = append(errs, fmt.Errorf("records of kind %d are counted wrongly against MaxBudgets", t.kind()))
+		}
 	}
 	errs = append(errs, m.checkOrphans(sums))
 	for name, p := range m.policies.sorted() {

@@ -33,6 +33,7 @@ type Batch struct {
 
 	buf   []byte
 	count int
+	added reader // checks what is added
 }
 
 // Len returns the number of commands.
@@ -45,7 +46,7 @@ func (b *Batch) Size() int { return len(b.buf) }
 func (b *Batch) Add(c Command) {
 	n := len(b.buf)
 	b.buf = appendCommand(b.buf, c)
-	mustRead(b.format(), c, b.buf[n:])
+	b.added.mustRead(b.format(), c, b.buf[n:])
 	b.count++
 }
 
@@ -65,12 +66,12 @@ func Encode(c Command) []byte { return OldestFormat.Encode(c) }
 // a command would halt all replicas, again after each restart.
 func (f Format) Encode(c Command) []byte {
 	b := appendCommand(nil, c)
-	mustRead(f, c, b)
+	new(reader).mustRead(f, c, b)
 	return b
 }
 
-func mustRead(f Format, c Command, encoded []byte) {
-	r := reader{buf: encoded, format: f, commands: &commands}
+func (r *reader) mustRead(f Format, c Command, encoded []byte) {
+	*r = reader{buf: encoded, format: f, commands: &commands}
 	if r.skip(); r.err != nil || len(r.buf) > 0 {
 		panic(fmt.Sprintf("fsm: invalid %T was not validated: %v", c, r.err))
 	}

@@ -14,6 +14,9 @@ type command struct {
 	// run executes it. An error means that it cannot be read. If the command is
 	// refused, that is in the Result.
 	run func(*Machine, *reader) (Result, error)
+	// expect reads it before its turn, and tells tables which records it will need, see readAhead. It reports
+	// false if it has not read all of it. It may be nil.
+	expect func(*Machine, *reader) bool
 }
 
 // commandOf returns the row of a command that is read as a V and then executed.

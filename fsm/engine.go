@@ -13,15 +13,17 @@ import (
 // machine must know of them; engines.go lists all. Whatever is done with the whole
 // state, such as a snapshot, a digest or a step of the clock, goes through that list.
 type engine interface {
-	open(*state)    // makes the table
-	freeze(*state)  // puts a frozen view in the place of the table
-	release(*state) // ends that view
-	len(*state) int // records
-	look(*state)    // some may end sooner than they did, see table.look
+	open(*state)         // makes the table
+	freeze(*state)       // puts a frozen view in the place of the table
+	release(*state)      // ends that view
+	len(*state) int      // records
+	counter(*state) *int // where len is, until the next open
+	look(*state)         // some may end sooner than they did, see table.look
+	prefetch(*state)
 	writeAll(*state, *recordWriter)
 	readOne(*loader, *reader) error
-	next(s *state, shard, end int) int // see table.next
-	sweepShard(m *Machine, shard int) (visited int)
+	// sweepShard also returns the next shard that it would visit, or end.
+	sweepShard(m *Machine, shard, end int) (visited, next int)
 	stepAll(m *Machine, before, now clock.Millis)
 	checkAll(m *Machine, sums map[uint32]*counters) error
 	loadAll(*Machine, *Image) error
@@ -49,6 +51,9 @@ type hooks struct {
 
 func (h *hooks) about() *hooks { return h }
 
+// counts reports whether the records count against MaxBudgets.
+func (h *hooks) counts() bool { return h.keyed || h.states != nil }
+
 // records are an engine whose table has values of type V.
 type records[V any] struct {
 	hooks
@@ -56,7 +61,8 @@ type records[V any] struct {
 	record byte   // their kind in snapshots
 	shards int
 	table  func(*state) **table[V]
-	part   func(*V) // parts a copied value from its original; nil if they share nothing
+	part   func(*V)        // parts a copied value from its original; nil if they share nothing
+	touch  func(*V) uint32 // reads the middle of a value of several cache lines, for prefetch; may be nil
 
 	append func(b []byte, key string, v *V) []byte // for a snapshot, the key first
 	read   func(*loader, *reader) (key []byte, v *V)
@@ -104,14 +110,20 @@ func images[V, I any, P interface {
 
 func (e *records[V]) of(s *state) *table[V] { return *e.table(s) }
 
-func (e *records[V]) open(s *state)   { *e.table(s) = newTable(e.shards, e.part) }
+func (e *records[V]) open(s *state) {
+	*e.table(s) = newTable(e.shards, e.part)
+	e.of(s).touch = e.touch
+}
+
 func (e *records[V]) freeze(s *state) { *e.table(s) = e.of(s).freeze() }
 
 func (e *records[V]) release(s *state) { e.of(s).release() }
 
-func (e *records[V]) len(s *state) int { return e.of(s).len }
-func (e *records[V]) look(s *state)    { e.of(s).look() }
-func (e *records[V]) kind() byte       { return e.record }
+func (e *records[V]) len(s *state) int      { return e.of(s).len }
+func (e *records[V]) counter(s *state) *int { return &e.of(s).len }
+func (e *records[V]) look(s *state)         { e.of(s).look() }
+func (e *records[V]) prefetch(s *state)     { e.of(s).prefetch() }
+func (e *records[V]) kind() byte            { return e.record }
 
 func (e *records[V]) writeAll(s *state, w *recordWriter) {
 	for key, v := range e.of(s).sorted() {
@@ -125,10 +137,10 @@ func (e *records[V]) readOne(l *loader, r *reader) error {
 		return r.err
 	}
 	t := e.of(&l.m.state)
-	if t.get(key) != nil {
+	before := t.len
+	if t.put(key, v); t.len == before {
 		return fmt.Errorf("%s %q is there twice", e.name, key)
 	}
-	t.put(key, v)
 	if e.owner != nil {
 		id := e.owner(v)
 		if l.records[id]++; e.states != nil && l.m.names[id] == "" {
@@ -138,17 +150,17 @@ func (e *records[V]) readOne(l *loader, r *reader) error {
 	return e.valid(l.m, string(key), v)
 }
 
-func (e *records[V]) next(s *state, shard, end int) int { return e.of(s).next(shard, end) }
-
-func (e *records[V]) sweepShard(m *Machine, shard int) int {
+func (e *records[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {
 	t := e.of(&m.state)
-	if e.end == nil && e.over == nil || shard >= len(t.shards) || t.shards[shard].len == 0 {
-		return 0
+	switch {
+	case e.end == nil && e.over == nil || shard >= len(t.shards) || t.len == 0:
+		return 0, end
+	case e.over != nil:
+		visited = t.dropFrom(shard, func(v *V) bool { return e.over(m, v) }, func(v *V) { e.gone(m, v) })
+	default:
+		visited = t.dropEnded(shard, m.now, func(v *V) clock.Millis { return e.end(m, v) }, func(v *V) { e.gone(m, v) })
 	}
-	if e.over != nil {
-		return t.dropFrom(shard, func(v *V) bool { return e.over(m, v) }, func(v *V) { e.gone(m, v) })
-	}
-	return t.dropEnded(shard, m.now, func(v *V) clock.Millis { return e.end(m, v) }, func(v *V) { e.gone(m, v) })
+	return visited, t.next(shard+1, end)
 }
 
 func (e *records[V]) stepAll(m *Machine, before, now clock.Millis) {

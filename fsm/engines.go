@@ -117,12 +117,13 @@ type Images struct {
 // work is memory that engines use again for each command.
 type work struct {
 	share   fair.Ask // of a tenant; on the stack it would be allocated for each check
-	asks    [32]askAt
-	keys    [32]keyAt
+	asks    [prefetchAtOnce]askAt
+	keys    [prefetchAtOnce]keyAt
 	parts   []partAt
-	touched uint32 // sum of what gather reads ahead; without a use the compiler would drop the reads
+	ahead   reader // see readAhead
 	cold    strategy.State
 	slab    []strategy.Decision // not handed out yet
+	answers []Answer            // likewise
 	reply   []byte
 	result  Result // that is remembered
 	answer  reader // of what was remembered

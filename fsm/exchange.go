@@ -99,7 +99,7 @@ var exchangeCommand = command{
 			r.ask(&a)
 		}
 	},
-	run: (*Machine).exchange,
+	run: (*Machine).exchange, expect: (*Machine).expectExchange,
 }
 
 func (x *Exchange) append(b []byte) []byte {

@@ -26,6 +26,7 @@ var ledgerEngine = records[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, part: func(b *budget) { b.Ledger = b.Clone() },
 	table:  func(s *state) **table[budget] { return &s.budgets },
 	append: func(b []byte, key string, x *budget) []byte { return appendBudget(appendString(b, key), x) },
+	touch:  func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.Past().Holders) },
 	read:   (*loader).budget,
 	valid:  (*Machine).checkBudget,
 	owner:  func(b *budget) uint32 { return b.policy },
@@ -71,8 +72,7 @@ type supply struct {
 
 // supplyOf returns the supply of a key at an instant. b is its ledger, nil if it has
 // none yet.
-func (p *policyState) supplyOf(b *budget, now clock.Millis) supply {
-	var s supply
+func (p *policyState) supplyOf(b *budget, now clock.Millis) (s supply) {
 	switch {
 	case p.sealed(b, now):
 		return supply{Window: escrow.Window{Start: p.closed, End: p.since}, capacity: p.Limit, sealed: true}

@@ -13,6 +13,7 @@ import (
 type loader struct {
 	m       *Machine
 	format  Format
+	reader  reader           // of the record in hand
 	kind    byte             // of the record before
 	records map[uint32]int64 // budgets, cells, meters and slots so far, by the id that they have
 }
@@ -22,8 +23,9 @@ func (l *loader) load(kind byte, body []byte) error {
 		return fmt.Errorf("a record of kind %d comes after one of kind %d", kind, l.kind)
 	}
 	l.kind = kind
-	r := reader{buf: body, format: l.format}
-	err := l.record(kind, &r)
+	r := &l.reader
+	*r = reader{buf: body, format: l.format}
+	err := l.record(kind, r)
 	if r.err != nil {
 		return r.err
 	}

@@ -25,6 +25,7 @@ import (
 type Machine struct {
 	state
 	engines []engine // all
+	keyed   []*int   // sizes of the tables whose records count against MaxBudgets
 
 	// Made from the state.
 	names      map[uint32]string     // policies by their ids, see policyState
@@ -91,7 +92,18 @@ func New() *Machine {
 	for _, t := range tables {
 		t.open(&m.state)
 	}
+	m.listKeyed()
 	return m
+}
+
+// listKeyed makes keyed. Call it after tables were opened.
+func (m *Machine) listKeyed() {
+	m.keyed = nil
+	for _, e := range m.engines {
+		if e.about().counts() {
+			m.keyed = append(m.keyed, e.counter(&m.state))
+		}
+	}
 }
 
 // Now returns the cluster clock: the newest stamp applied.
@@ -147,7 +159,11 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		m.out.Results = make([]Result, h.count)
 	}
 	res := new(Result) // that nobody wants
+	ahead := 0         // commands that were read ahead
 	for m.position = range h.count {
+		if m.position == ahead {
+			ahead += m.readAhead(h.count - ahead)
+		}
 		if results {
 			res = &m.out.Results[m.position]
 		}
@@ -184,7 +200,16 @@ func (m *Machine) next(res *Result) (err error) {
 
 // budgetKey builds the key of a budget in the scratch buffer.
 func (m *Machine) budgetKey(policyID uint32, key []byte) []byte {
-	m.scratch = binary.BigEndian.AppendUint32(m.scratch[:0], policyID)
-	m.scratch = append(m.scratch, key...)
+	setKey(&m.scratch, policyID, key)
 	return m.scratch
+}
+
+// setKey builds the key of a budget in a buffer.
+func setKey(b *[]byte, policyID uint32, key []byte) {
+	if cap(*b) < 4+len(key) {
+		*b = make([]byte, 4+2*len(key))
+	}
+	*b = (*b)[:4+len(key)]
+	binary.BigEndian.PutUint32(*b, policyID)
+	copy((*b)[4:], key)
 }

@@ -76,9 +76,17 @@ func (c *Debit) Validate() error { return checkRequest(c.Policy, c.Key, "tokens"
 
 func (c *Debit) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Tokens) }
 
-var debitCommand = countable(commandOf(KindDebit, (*reader).amountOf, func(v amountView) Command {
+var debitCommand = expecting(countable(commandOf(KindDebit, (*reader).amountOf, func(v amountView) Command {
 	return &Debit{Policy: string(v.policy), Key: string(v.key), Tokens: v.n}
-}, (*Machine).debit))
+}, (*Machine).debit)), (*Machine).expectDebit)
+
+func (m *Machine) expectDebit(r *reader) bool {
+	c := r.amountOf()
+	if p := m.policies.edit(c.policy); p != nil && p.Pool == "" {
+		m.meters.expectKey(m.budgetKey(p.states, c.key))
+	}
+	return true
+}
 
 // debit counts tokens of a key.
 func (m *Machine) debit(c amountView) Result {
@@ -96,26 +104,26 @@ func (m *Machine) debit(c amountView) Result {
 		return Result{Decisions: list}
 	}
 	list := m.room(1)
-	if list[0], err = m.count(p, c.key, escrow.Credits(c.n)); err != nil {
+	if err = m.count(p, c.key, escrow.Credits(c.n), &list[0]); err != nil {
 		return Result{Err: err}
 	}
 	return Result{Decisions: list}
 }
 
-// count counts tokens of a key, also in the pool that the policy had before.
-func (m *Machine) count(p *policyState, key []byte, tokens escrow.Credits) (d strategy.Decision, err error) {
+// count counts tokens of a key, also in the pool that the policy had before. It fills in d, which is zero.
+func (m *Machine) count(p *policyState, key []byte, tokens escrow.Credits, d *strategy.Decision) error {
 	left := p.Limit
 	past, moved := p.alsoIn(m.now)
 	if moved {
 		x, err := m.poolMeter(p, past, key)
 		if err != nil {
-			return d, err
+			return err
 		}
 		left = p.Limit - x.Served
 	}
 	x, err := m.meterOf(p, p.Pool, key)
 	if err != nil {
-		return d, err
+		return err
 	}
 	d.Limit, d.ResetAt = int64(p.Limit), int64(x.End)
 	if d.Allowed = left > 0 && x.Debit(p.Limit, tokens); d.Allowed {
@@ -131,7 +139,7 @@ func (m *Machine) count(p *policyState, key []byte, tokens escrow.Credits) (d st
 			x.Debit(p.Limit, tokens)
 		}
 	}
-	return d, nil
+	return nil
 }
 
 // meterOf returns the meter of a key in a pool, or in none if that is "", for writing, in the

@@ -43,6 +43,11 @@ var onceCommand = command{
 	read: func(r *reader) Command { return r.wholeOnce() },
 	skip: func(r *reader) { r.once() },
 	run:  (*Machine).once,
+	expect: func(m *Machine, r *reader) bool {
+		m.answers.expectKey(r.fixed(len(OnceID{})))
+		r.bytes(MaxEntryBytes)
+		return true
+	},
 }
 
 // append writes the length before the command, so that a command that was
@@ -106,7 +111,7 @@ func (m *Machine) once(r *reader) (Result, error) {
 		if a.asked != o.asked {
 			return Result{Err: ErrOtherRequest}, nil
 		}
-		return a.result(&m.work.answer), nil
+		return a.result(&m.work), nil
 	}
 	if n := m.answers.decisions; n >= m.settings.MaxAnswers {
 		return Result{Err: fmt.Errorf("idempotency keys: the cluster remembers %d answers, the maximum (max_answers): %w", n, ErrExhausted)}, nil

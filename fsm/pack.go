@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"bufio"
 	"cmp"
 	"slices"
 	"strings"
@@ -39,12 +38,12 @@ func (m *Machine) Pack() Packed {
 		_, s.Others = s.LoadPast(escrow.Outlook{}), escrow.Outlook{}
 	}
 	var text strings.Builder
-	w := &recordWriter{w: bufio.NewWriterSize(&text, 512)}
+	w := &recordWriter{w: &text}
 	w.record(recordHead, m.appendHead(nil))
 	for _, t := range [...]engine{&policyTable, &sessionTable, &ledgerEngine} {
 		t.writeAll(&m.state, w)
 	}
-	n := w.n
+	n := text.Len() + len(w.rest)
 	escrowEngine.writeAll(&m.state, w)
 	_ = w.flush() // a Builder takes everything
 	return Packed{m.parent, text.String()[n:], text.String()[:n]}

@@ -126,10 +126,8 @@ func unknownPolicy(name []byte) error {
 
 // records returns how many keys of policies have a record.
 func (m *Machine) records() (n int) {
-	for _, e := range m.engines {
-		if h := e.about(); h.keyed || h.states != nil {
-			n += e.len(&m.state)
-		}
+	for _, size := range m.keyed {
+		n += *size
 	}
 	return n
 }

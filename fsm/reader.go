@@ -81,6 +81,10 @@ func (r *reader) varint() int64 {
 
 // count reads a number that is at most limit.
 func (r *reader) count(limit uint64) uint64 {
+	if b := r.buf; len(b) > 0 && uint64(b[0]) <= min(limit, 0x7f) {
+		r.buf = r.buf[1:]
+		return uint64(b[0])
+	}
 	v := r.uvarint()
 	if v > limit {
 		r.above(v, limit)
@@ -101,6 +105,10 @@ func (r *reader) credits() escrow.Credits {
 func (r *reader) allCredits(into []escrow.Credits) {
 	buf := r.buf
 	for i := range into {
+		if len(buf) > 0 && buf[0] < 0x80 {
+			into[i], buf = escrow.Credits(buf[0]), buf[1:]
+			continue
+		}
 		v, n := binary.Uvarint(buf)
 		if n <= 0 || v > uint64(escrow.MaxCredits) {
 			r.buf = buf
@@ -118,6 +126,10 @@ func (r *reader) int() int { return int(r.count(math.MaxInt64)) }
 
 // bytes returns a piece of the buffer itself.
 func (r *reader) bytes(limit int) []byte {
+	if b := r.buf; len(b) > 0 && int(b[0]) <= min(limit, len(b)-1, 0x7f) { // most pieces are short
+		r.buf = r.buf[1+b[0]:]
+		return b[1 : 1+b[0]]
+	}
 	n := r.count(uint64(limit))
 	if n > uint64(len(r.buf)) {
 		r.fail("it ends early")

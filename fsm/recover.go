@@ -158,6 +158,7 @@ func (m *Machine) recover(c Recover) Result {
 		}
 		if t.len(&m.state) > 0 {
 			t.open(&m.state)
+			m.listKeyed()
 		}
 		if remake := t.about().remake; remake != nil {
 			remake(m)

@@ -89,9 +89,10 @@ func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
 }
 
 // result returns the remembered answer.
-func (a *answered) result(r *reader) Result {
-	*r = reader{buf: []byte(a.reply)}
-	return r.reply()
+func (a *answered) result(w *work) Result {
+	w.answer = reader{buf: append(w.reply[:0], a.reply...)}
+	w.reply = w.answer.buf
+	return w.answer.reply()
 }
 
 func (r *reader) reply() Result {

@@ -25,7 +25,7 @@ func (m *Machine) exchange(r *reader) (Result, error) {
 	}
 	res := Result{Err: err, Session: c.holder}
 	if m.wanted && err == nil {
-		res.Answers = make([]Answer, x.asks)
+		res.Answers = cut(&m.work.answers, x.asks, 16)
 	}
 	for done := 0; done < x.asks; {
 		asks := m.work.asks[:min(x.asks-done, len(m.work.asks))]
@@ -73,12 +73,10 @@ type askAt struct {
 	askView
 	under *policyState // for writing, nil if unknown; policies stay while an exchange is settled
 	at    spot         // of the budget
+	whole []byte       // its key in the table; the memory is used again
 }
 
-// gather finds the policies of some asks, and reads a little of each of their
-// budgets. With many budgets most of the time of an ask is a wait for memory.
-// The processor makes reads at the same time if nothing comes between them, so
-// the waits overlap.
+// gather finds the policies of some asks, and prefetches their budgets.
 func (m *Machine) gather(asks []askAt) {
 	for i := range asks {
 		a := &asks[i]
@@ -88,15 +86,31 @@ func (m *Machine) gather(asks []askAt) {
 			a.under = m.policies.edit(a.policy)
 		}
 		if a.under != nil {
-			a.at = m.budgets.spotOf(m.budgetKey(a.under.id, a.key))
+			setKey(&a.whole, a.under.id, a.key)
 		}
 	}
-	for i := range asks {
-		m.work.touched += m.budgets.touchIndex(asks[i].at)
+	for i := range asks { // a hash is slower right after its bytes were written
+		if a := &asks[i]; a.under != nil {
+			a.at = m.budgets.spotOf(a.whole)
+			if len(asks) > 1 {
+				m.budgets.expect(a.at)
+			}
+		}
 	}
-	for i := range asks {
-		m.work.touched += m.budgets.touchSlot(asks[i].at)
+	m.budgets.prefetch()
+}
+
+// expectExchange implements command.expect. Several asks are left to gather.
+func (m *Machine) expectExchange(r *reader) bool {
+	x, a := r.exchangeHead(), &m.work.asks[0]
+	if m.edges.expectKey(x.edgeID); x.asks != 1 {
+		return x.asks == 0
 	}
+	r.ask(&a.askView)
+	if p := m.policies.edit(a.policy); p != nil {
+		m.budgets.expectKey(m.budgetKey(p.id, a.key))
+	}
+	return true
 }
 
 // settle records what a holder reports about one budget and raises its grant.
@@ -118,15 +132,14 @@ func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
 	if p.Kind == policy.Meter {
 		meter = m.counted(p, a.key)
 	}
-	key := m.budgetKey(p.id, a.key)
-	b := m.budgets.editAt(a.at, key)
+	b := m.budgets.editAt(a.at, a.whole)
 	from := p.supplyOf(b, m.now)
 	if p.Kind == policy.Meter {
 		from.limitTo(b, &meter)
 	}
 	w := from.Window
 	if from.sealed {
-		m.answer(ans, p, &from, 0, 0)
+		m.answerNothing(ans, p, &from, 0)
 		if a.need > 0 {
 			p.Counters.refused++
 			ans.Retry = w.End - m.now
@@ -157,8 +170,8 @@ func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
 	if bug.Planted(bug.GrantTwice) && c.again {
 		a.need, a.want = 2*a.need, 2*a.want
 	}
-	if ans.Err = a.acceptable(have, w, newest); ans.Err != nil {
-		if a.used > have.Granted-have.Returned && known {
+	if err := a.acceptable(have, w, newest); err != nil {
+		if ans.Err = err; a.used > have.Granted-have.Returned && known {
 			p.overspent(c.holder, a.used, b)
 		}
 		return
@@ -167,7 +180,6 @@ func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
 		if ans.Err = m.lender(p, a.key); ans.Err != nil {
 			return
 		}
-		key = m.budgetKey(p.id, a.key) // again: they share their memory
 	}
 	if !known && a.want > 0 {
 		if ans.Err = m.roomFor(p, b, from.live); ans.Err != nil {
@@ -175,7 +187,7 @@ func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
 		}
 	}
 	if a.want == 0 && (b == nil || !from.live && p.Kind == policy.Fair) { // nothing to record: an ask for nothing makes no budget, and no tenant
-		m.answer(ans, p, &from, 0, from.capacity)
+		m.answerNothing(ans, p, &from, from.capacity)
 		return
 	}
 	calledIn := from.live && (b.longest == 0 || p.left(b, m.now))
@@ -184,10 +196,9 @@ func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
 		if t, ans.Err = m.borrower(p, a.key, a.need-have.Granted); ans.Err != nil {
 			return
 		}
-		key = m.budgetKey(p.id, a.key) // NB: the buffer was used for another one
 	}
 	if !from.live {
-		b = m.open(p, a.at, key, b, &from)
+		b = m.open(p, a.at, a.whole, b, &from)
 	}
 	if m.format.sparing() && a.want > a.need {
 		a.want--
@@ -213,8 +224,8 @@ func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
 		m.settle(c, a, ans)
 		return
 	}
-	m.answer(ans, p, &from, granted, b.Left())
-	ans.TTL = b.ttl(m.now)
+	ans.describe(p, w, b.Left())
+	ans.Granted, ans.TTL = granted, b.ttl(m.now)
 	if granted < a.need {
 		p.Counters.refused++
 		b.Refuse()
@@ -279,7 +290,7 @@ func (m *Machine) grant(from *caller, have escrow.Allotment, a *askAt, b *budget
 			panic(fmt.Sprintf("fsm: acceptable totals of holder %d were refused: %v", h, err))
 		}
 	}
-	if _, known := b.Of(h); from.newest && (known || a.want > 0) {
+	if from.newest && (a.want > 0 || b.Knows(h)) {
 		b.Expect(h, a.expect)
 	}
 	if a.want > have.Granted {
@@ -291,9 +302,15 @@ func (m *Machine) grant(from *caller, have escrow.Allotment, a *askAt, b *budget
 	return now.Granted
 }
 
-func (m *Machine) answer(ans *Answer, p *policyState, from *supply, granted, left escrow.Credits) {
-	ans.Window, ans.Granted, ans.TTL = from.Window, granted, from.TTL(m.now, p.longestLease(m.settings))
-	ans.Limit, ans.Left, ans.Tier = p.Limit, left, p.sized
+// answerNothing answers an ask without a grant.
+func (m *Machine) answerNothing(ans *Answer, p *policyState, from *supply, left escrow.Credits) {
+	ans.describe(p, from.Window, left)
+	ans.TTL = from.TTL(m.now, p.longestLease(m.settings))
+}
+
+// describe fills in what is the same for all holders.
+func (ans *Answer) describe(p *policyState, w escrow.Window, left escrow.Credits) {
+	ans.Window, ans.Limit, ans.Left, ans.Tier = w, p.Limit, left, p.sized
 	if p.Cadence.Kind == escrow.Fixed {
 		ans.Length = p.Cadence.Period // 0 for calendar windows
 	}

@@ -14,14 +14,14 @@ import (
 // Invariant: each slot is in the index exactly once, on the way from its home,
 // tag mod len(index), to the next empty place.
 type shard[V any] struct {
-	len    uint32     // slots in use, the first ones
-	listed epoch      // when the list of pages was last copied
-	pages  []*page[V] // slot n is in page n/pageSlots
-	index  []place    // a power of two of them, or none
+	quiet  clock.Millis // no value ends before then; 0 if not known
+	len    uint32       // slots in use, the first ones
+	listed epoch        // when the list of pages was last copied
+	pages  []*page[V]   // slot n is in page n/pageSlots
+	index  []place      // a power of two of them, or none
 	keyText
-	quiet   clock.Millis // no value ends before then; 0 if not known
-	indexed epoch        // when the index was last copied
-	removed bool         // some key in the text was
+	indexed epoch // when the index was last copied
+	removed bool  // some key in the text was
 }
 
 // pageSlots is a compromise. A first write after a freeze copies a page, 1.2 KB of
@@ -35,7 +35,7 @@ type page[V any] struct {
 }
 
 // A slot of a budget takes three lines of the processor's caches. The key is in the first
-// and the tag in the last, so that touchSlot reads both ends.
+// and the tag in the last, so that prefetch reads both ends.
 type slot[V any] struct {
 	key    keySpan
 	value  V
@@ -80,6 +80,16 @@ func (s *shard[V]) first(tag uint32) place {
 	return s.index[tag&uint32(len(s.index)-1)]
 }
 
+// tagged returns the first place with a tag, 0 if there is none. The index must not be empty.
+func (s *shard[V]) tagged(tag uint32) place {
+	mask := uint32(len(s.index) - 1)
+	i := tag & mask
+	for s.index[i] != 0 && s.index[i].tag() != tag {
+		i = (i + 1) & mask
+	}
+	return s.index[i]
+}
+
 // ownList copies the list of pages if a view may share it.
 func (s *shard[V]) ownList(c *copier[V]) {
 	if s.listed < c.shared {
@@ -98,7 +108,7 @@ func (s *shard[V]) ownIndex(c *copier[V]) {
 // original. It copies the page if a view may share it.
 func (s *shard[V]) write(n int, c *copier[V]) *slot[V] {
 	p := s.pages[n/pageSlots]
-	if p.copied < c.shared {
+	if c.shared != 0 && p.copied < c.shared {
 		s.ownList(c)
 		p = c.copy(p)
 		s.pages[n/pageSlots] = p
@@ -135,9 +145,8 @@ func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
 	s.len++
 	if 4*int(s.len) > 3*len(s.index) {
 		s.reindex(max(8, 2*len(s.index)))
-	} else {
-		s.link(tag, n)
 	}
+	s.link(tag, n)
 	return w
 }
 
@@ -172,9 +181,12 @@ func (s *shard[V]) link(tag uint32, n int) {
 }
 
 func (s *shard[V]) reindex(size int) {
+	old := s.index
 	s.index = make([]place, size)
-	for n := range int(s.len) {
-		s.link(s.slot(n).tag, n)
+	for _, p := range old {
+		if p != 0 {
+			s.link(p.tag(), p.slot())
+		}
 	}
 }
 

@@ -1,13 +1,13 @@
 package fsm
 
 import (
-	"bufio"
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 )
 
 // A snapshot is laid out as
@@ -47,7 +47,7 @@ func (v *View) Digest() string {
 // stream writes all but the hash, which it returns.
 func (v *View) stream(w io.Writer) (n int64, sum []byte, err error) {
 	hash := sha256.New()
-	out := &recordWriter{w: bufio.NewWriterSize(pausing{io.MultiWriter(w, hash), v.Pause}, pieceSize)}
+	out := &recordWriter{w: pausing{io.MultiWriter(w, hash), v.Pause}}
 	v.write(out)
 	err = out.flush()
 	return out.n, hash.Sum(nil), err
@@ -69,36 +69,41 @@ func (p pausing) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// A recordWriter frames records. It keeps the first error.
+// A recordWriter frames records, and writes them in pieces. It keeps the first error.
 type recordWriter struct {
-	w    *bufio.Writer
+	w    io.Writer
 	n    int64
 	body []byte
-	head [1 + binary.MaxVarintLen64]byte
+	rest []byte // not written yet
 	err  error
-}
-
-func (w *recordWriter) raw(b []byte) {
-	if w.err == nil {
-		var n int
-		n, w.err = w.w.Write(b)
-		w.n += int64(n)
-	}
 }
 
 func (w *recordWriter) record(kind byte, body []byte) {
 	w.body = body // keep the memory
-	w.head[0] = kind
-	n := binary.PutUvarint(w.head[1:], uint64(len(body)))
-	w.raw(w.head[:1+n])
-	w.raw(body)
+	w.rest = append(binary.AppendUvarint(append(w.rest, kind), uint64(len(body))), body...)
+	if whole := len(w.rest) / pieceSize * pieceSize; whole > 0 {
+		w.write(whole)
+	}
 }
 
-func (w *recordWriter) flush() error { return errors.Join(w.err, w.w.Flush()) }
+// write writes the first n bytes of the rest.
+func (w *recordWriter) write(n int) {
+	for piece := range slices.Chunk(w.rest[:n], pieceSize) {
+		if w.err == nil {
+			written, err := w.w.Write(piece)
+			w.n, w.err = w.n+int64(written), err
+		}
+	}
+	w.rest = append(w.rest[:0], w.rest[n:]...)
+}
+
+func (w *recordWriter) flush() error {
+	w.write(len(w.rest))
+	return w.err
+}
 
 func (s *state) write(w *recordWriter) {
-	w.raw([]byte(snapshotMagic))
-	w.raw(binary.LittleEndian.AppendUint16(nil, uint16(max(s.level, OldestFormat))))
+	w.rest = binary.LittleEndian.AppendUint16(append(w.rest, snapshotMagic...), uint16(max(s.level, OldestFormat)))
 	w.record(recordHead, s.appendHead(w.body[:0]))
 	for _, t := range tables {
 		t.writeAll(s, w)

@@ -227,9 +227,9 @@ func (m *Machine) chargeParts(parts []partAt, allowed bool) {
 		switch x := &parts[i]; {
 		case x.first != i || x.Allowed != allowed:
 		case x.limit == 0:
-			x.Decision, _ = m.charge(x.under, &x.keyAt, x.cost) // there is room for the key, or it needs none
+			_ = m.charge(x.under, &x.keyAt, x.cost, &x.Decision) // there is room for the key, or it needs none
 		case allowed: // charge does not know the limit, so the decision is that of the test
-			_, _ = m.charge(x.under, &x.keyAt, x.cost)
+			_ = m.charge(x.under, &x.keyAt, x.cost, new(strategy.Decision))
 			x.Remaining -= x.cost
 		default:
 			x.under.Counters.refused++

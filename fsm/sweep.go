@@ -27,25 +27,32 @@ func (m *Machine) sweep() {
 	}
 	visited, most := 0, sweepRecords+2*m.newKeys
 	for left := min(sweepShards+2*m.newKeys, budgetShards); left > 0 && visited < most; {
-		i := int(m.cursor)
-		next := m.policies.next(i, min(i+left, budgetShards))
-		for _, t := range busy {
-			next = t.next(&m.state, i, next)
-		}
-		if next == i {
-			for _, t := range busy {
-				visited += t.sweepShard(m, i)
+		var due [len(list)]int // the next shard of each that has records
+		i, end := int(m.cursor), min(int(m.cursor)+left, budgetShards)
+		for i < end && visited < most {
+			next := end
+			for k, t := range busy {
+				if due[k] <= i {
+					n, at := t.sweepShard(m, i, end)
+					visited, due[k] = visited+n, at
+				}
+				next = min(next, due[k])
 			}
 			if i < policyShards {
-				m.policies.dropFrom(i, func(p *policyState) bool {
-					return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.reservesOver(p)
-				}, m.forgetPolicy)
+				m.policies.dropFrom(i, m.policyOver, m.forgetPolicy)
+				next = m.policies.next(i+1, next)
 			}
-			next++
+			if i++; visited < most {
+				i = next
+			}
 		}
-		left -= next - i
-		m.cursor = uint32(next % budgetShards)
+		left -= i - int(m.cursor)
+		m.cursor = uint32(i % budgetShards)
 	}
+}
+
+func (m *Machine) policyOver(p *policyState) bool {
+	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.reservesOver(p)
 }
 
 func (m *Machine) forgetPolicy(p *policyState) {

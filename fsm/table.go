@@ -19,13 +19,16 @@ import (
 // Not safe for concurrent use, except that another goroutine may read a frozen
 // view.
 type table[V any] struct {
-	shards []shard[V]
-	len    int
-	read   uint32                    // sum of what dropFrom reads ahead; without a use the compiler would drop the reads
-	last   struct{ shard, slot int } // where edit looks first: commands of an entry mostly have the same policy
-	seed   maphash.Seed
-	copies copier[V]
-	origin *table[V] // of a frozen view that shares something
+	shards   []shard[V]
+	len      int
+	read     uint32                    // sum of what is read ahead; without a use the compiler would drop the reads
+	last     struct{ shard, slot int } // where edit looks first: commands of an entry mostly have the same policy
+	expected []spot                    // see prefetch
+	touch    func(*V) uint32           // see records.touch
+	spare    []shard[V]                // of a view that was released, as memory for the next
+	seed     maphash.Seed
+	copies   copier[V]
+	origin   *table[V] // of a frozen view that shares something
 }
 
 // newTable returns an empty table. The number of shards must be a power of two.
@@ -43,21 +46,6 @@ type spot struct {
 // nobody can choose keys with equal tags. They have no effect on the state.
 func (t *table[V]) spotOf(key []byte) spot {
 	return spot{int(xxhash.Sum64(key) & uint64(len(t.shards)-1)), uint32(maphash.Bytes(t.seed, key))}
-}
-
-// touchIndex and touchSlot read the memory that editAt needs for a spot: first
-// its place in the index, then its slot. With many spots, call touchIndex for
-// all of them, then touchSlot, then editAt: the processor waits for memory only
-// once for all reads of a kind, see gather.
-func (t *table[V]) touchIndex(at spot) uint32 { return t.shards[at.shard].first(at.tag).tag() }
-
-func (t *table[V]) touchSlot(at spot) uint32 {
-	s := &t.shards[at.shard]
-	if p := s.first(at.tag); p != 0 {
-		w := s.slot(p.slot())
-		return w.tag + uint32(s.text.String()[w.key.start()])
-	}
-	return 0
 }
 
 // get returns the value of key for reading only, or nil.
@@ -137,7 +125,7 @@ func (t *table[V]) drop(key []byte) {
 func (t *table[V]) dropFrom(i int, ended func(*V) bool, gone func(*V)) int {
 	s := &t.shards[i]
 	before := int(s.len)
-	for n := range before { // reads directly after each other overlap, see gather
+	for n := range before { // reads directly after each other overlap, see prefetch
 		t.read += uint32(s.slot(n).key) // beside it is what says when a value ends
 	}
 	for n := before - 1; n >= 0; n-- { // from the end: the last slot takes the place of one that is removed
@@ -230,17 +218,21 @@ func (t *table[V]) any(i int, f func(*V) bool) bool {
 // number of shards, which is fixed, and not on what they hold.
 func (t *table[V]) freeze() *table[V] {
 	if t.len == 0 {
-		t.copies.spare = nil
+		t.copies.spare, t.spare = nil, nil
 		return newTable[V](1, nil)
 	}
 	t.copies.open(t.len)
-	return &table[V]{shards: slices.Clone(t.shards), len: t.len, seed: t.seed, origin: t}
+	shards := append(t.spare, t.shards...)
+	t.spare = nil
+	return &table[V]{shards: shards, len: t.len, seed: t.seed, origin: t}
 }
 
 // release ends a frozen view. That is a write to its origin.
 func (t *table[V]) release() {
 	if t.origin != nil {
 		t.origin.copies.close()
+		clear(t.shards)
+		t.origin.spare = t.shards[:0]
 	}
 	t.origin, t.shards = nil, nil
 }
@@ -256,6 +248,7 @@ func (t *table[V]) sorted() iter.Seq2[string, *V] {
 		for i, end := t.next(0, len(t.shards)), len(t.shards); i < end; i = t.next(i+1, end) {
 			s := &t.shards[i]
 			order = order[:0]
+			s.touchAll(t.touch)
 			for n := range int(s.len) {
 				order = append(order, keyedSlot{s.key(n), n})
 			}

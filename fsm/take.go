@@ -58,8 +58,8 @@ func (m *Machine) reserve(c amountView) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
-	b, from, left, err := m.draw(p, &keyAt{key: c.key, at: m.spotOf(p, c.key)}, 1)
-	res := &Reserved{Left: left, Limit: p.Limit, Window: from.Window}
+	b, w, left, err := m.draw(p, &keyAt{key: c.key, at: m.spotOf(p, c.key)}, 1)
+	res := &Reserved{Left: left, Limit: p.Limit, Window: w}
 	switch {
 	case err != nil:
 		return Result{Err: err}
@@ -77,15 +77,16 @@ func (m *Machine) reserve(c amountView) Result {
 // take spends a cost on a key from the ledger from which leases are granted,
 // too. Without leases the decisions are those of the strategies fixedWindow and
 // quota.
-func (m *Machine) take(p *policyState, k *keyAt, cost escrow.Credits) (strategy.Decision, error) {
-	b, from, left, err := m.draw(p, k, cost)
-	d := strategy.Decision{Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(from.End)}
+func (m *Machine) take(p *policyState, k *keyAt, cost escrow.Credits, d *strategy.Decision) error {
+	b, w, left, err := m.draw(p, k, cost)
+	*d = strategy.Decision{Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
 	switch {
 	case err != nil:
-		return strategy.Decision{}, err
+		*d = strategy.Decision{}
+		return err
 	case b == nil:
-		d.RetryAfter = int64(from.End - m.now)
-		return d, nil
+		d.RetryAfter = int64(w.End - m.now)
+		return nil
 	}
 	b.Take(cost)
 	p.Counters.out.add(cost)
@@ -93,22 +94,22 @@ func (m *Machine) take(p *policyState, k *keyAt, cost escrow.Credits) (strategy.
 	p.Counters.spent(cost, 0)
 	p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
 	d.Allowed, d.Remaining = true, int64(left-cost)
-	return d, nil
+	return nil
 }
 
-// draw returns the budget of a key in the current window, its supply, and how
+// draw returns the budget of a key in the current window, that window, and how
 // many credits are left. If that is less than need, the budget is nil.
-func (m *Machine) draw(p *policyState, k *keyAt, need escrow.Credits) (*budget, supply, escrow.Credits, error) {
+func (m *Machine) draw(p *policyState, k *keyAt, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
 	key := m.budgetKey(p.id, k.key)
 	b := m.budgets.editAt(k.at, key)
 	from := p.supplyOf(b, m.now)
 	left := from.left(b)
 	if need > left {
-		return nil, from, left, nil
+		return nil, from.Window, left, nil
 	}
 	if b == nil {
 		if err := m.roomForKey(p); err != nil {
-			return nil, from, left, err
+			return nil, from.Window, left, err
 		}
 	}
 	if !from.live {
@@ -118,5 +119,5 @@ func (m *Machine) draw(p *policyState, k *keyAt, need escrow.Credits) (*budget, 
 		b.SetCapacity(from.capacity)
 		p.Counters.add(&b.Ledger)
 	}
-	return b, from, left, nil
+	return b, from.Window, left, nil
 }

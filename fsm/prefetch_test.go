@@ -1,0 +1,87 @@
+package fsm
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+)
+
+// anyCommand draws from the commands that are read ahead, and some that are not.
+func anyCommand(rnd *rand.Rand) Command {
+	key := func() string { return fmt.Sprintf("%0*d", rnd.IntN(2)*130, rnd.IntN(20_000)) }
+	name := []string{"gcra", "window", "window", "meter", "unknown"}[rnd.IntN(5)]
+	n := []int{0, 1, 1, 1, 1, 1, 2, 40}[rnd.IntN(8)]
+	switch rnd.IntN(9) {
+	case 0, 1:
+		return &Debit{Policy: "meter", Key: key(), Tokens: 3}
+	case 2, 3:
+		return &Once{ID: OnceID{byte(rnd.Int()), byte(rnd.IntN(16))}, Do: &Check{Policy: name, Keys: []string{""}, Cost: 1}}
+	case 4, 5:
+		c := &Check{Policy: name, Cost: 1}
+		for range n {
+			c.Keys = append(c.Keys, key())
+		}
+		return c
+	case 6, 7:
+		x := &Exchange{EdgeID: fmt.Sprint("edge-", rnd.IntN(2000)), Incarnation: 1, Seq: 1}
+		for range n {
+			x.Asks = append(x.Asks, Ask{Policy: name, Key: key(), Need: 1, Want: 2})
+		}
+		return x
+	}
+	return Digest{}
+}
+
+// crowded returns a machine with too many records for the caches. Many others have come and gone.
+func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
+	m := requestMachine(t)
+	for i := range clock.Millis(390) {
+		var b Batch
+		for range rnd.IntN(150) {
+			b.Add(anyCommand(rnd))
+		}
+		view := m.Freeze()
+		if _, err := m.Apply(m.Index()+1, b.Seal(i/100*7_200_000+i, 1), results); err != nil {
+			t.Fatal(err)
+		}
+		view.Release()
+	}
+	return m
+}
+
+// The digest is that of a version that did not read ahead. Other tests have too few records for that.
+func TestLargeStateKeepsItsDigest(t *testing.T) {
+	const want = "a8de75ca78d34189d054843d818b7efcec1b47db553895d360f26be20a348f78"
+	for _, results := range []bool{true, false} {
+		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
+		if n := min(m.budgets.len, m.meters.len, m.edges.len, m.answers.len); n <= cachedRecords {
+			t.Errorf("a table has only %d records", n)
+		}
+		if got, err := m.Freeze().Digest(), m.Check(); got != want || err != nil {
+			t.Errorf("digest %s, want %s; %v", got, want, err)
+		}
+	}
+}
+
+// Commands are read ahead before anybody has checked them.
+func TestDamagedCommandsAreReadAhead(t *testing.T) {
+	rnd := rand.New(rand.NewPCG(3, 4))
+	m, halts := crowded(t, rnd, false), 0
+	for range 3000 {
+		var b Batch
+		for range 8 {
+			b.Add(anyCommand(rnd))
+		}
+		b.buf[rnd.IntN(len(b.buf))] = byte(rnd.Int())
+		b.buf = b.buf[:rnd.IntN(len(b.buf))]
+		if _, err := m.Apply(m.Index()+1, b.Seal(m.Now(), 1), true); errors.Is(err, ErrHalt) {
+			halts++
+		}
+	}
+	if halts < 2900 {
+		t.Errorf("only %d of 3000 entries halted the machine", halts)
+	}
+}
