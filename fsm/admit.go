@@ -135,9 +135,9 @@ var admissionReply = replyForm{
 		b = binary.AppendUvarint(b, uint64(a.ExpiresAt))
 		return appendString(b, a.Axis)
 	},
-	read: func(r *reader) Result {
+	read: func(r *reader, res *Result) {
 		d, _ := r.decision()
-		return Result{Own: Own{Admission: &Admission{Decision: d, LeaseID: r.string(MaxLeaseIDLen), Fence: r.uvarint(), ExpiresAt: clock.Millis(r.uvarint()), Axis: r.string(len(AxisConcurrency))}}}
+		res.Admission = &Admission{Decision: d, LeaseID: r.string(MaxLeaseIDLen), Fence: r.uvarint(), ExpiresAt: clock.Millis(r.uvarint()), Axis: r.string(len(AxisConcurrency))}
 	},
 }
 
@@ -209,7 +209,7 @@ func combine(a, b strategy.Decision) strategy.Decision {
 }
 
 // heartbeat renews slots for SlotTTL from now, unless their policy is gone.
-func (m *Machine) heartbeat(r *reader) (Result, error) {
+func (m *Machine) heartbeat(r *reader, res *Result) error {
 	n := int(r.count(MaxLeaseIDs))
 	var beat Beat
 	for ; n > 0 && r.err == nil; n-- {
@@ -229,8 +229,9 @@ func (m *Machine) heartbeat(r *reader) (Result, error) {
 		}
 	}
 	if r.err != nil || !m.wanted {
-		return Result{}, r.err
+		return r.err
 	}
 	beat.NextDeadline = m.now + SlotTTL
-	return Result{Own: Own{Beat: &beat}}, nil
+	res.Beat = &beat
+	return nil
 }

@@ -39,8 +39,7 @@ var answerEngine = records[answered]{
 	read: func(l *loader, r *reader) ([]byte, *answered) {
 		id := r.fixed(len(OnceID{}))
 		a := &answered{asked: r.u64(), end: clock.Millis(r.count(uint64(clock.MaxInstant + OnceTTL))), reply: r.string(maxRecord)}
-		res := a.result(&l.m.work)
-		a.weight = res.weight()
+		a.weigh(&l.m.work)
 		return id, a
 	},
 	valid: (*Machine).checkAnswer,
@@ -134,7 +133,8 @@ func (m *Machine) checkQueue() error {
 
 func (m *Machine) checkAnswer(id string, a *answered) error {
 	r := reader{buf: []byte(a.reply)}
-	res := r.reply()
+	var res Result
+	r.reply(&res)
 	switch {
 	case r.err != nil || len(r.buf) > 0:
 		return fmt.Errorf("answer %x cannot be read: %v, %d bytes are left", id, r.err, len(r.buf))
@@ -160,8 +160,7 @@ func (img *AnswerImage) exists() bool        { return img.Exists }
 
 func (img *AnswerImage) load(m *Machine, a *answered) error {
 	*a = answered{asked: img.Asked, end: img.End, reply: img.Reply}
-	res := a.result(&m.work)
-	a.weight = res.weight()
+	a.weigh(&m.work)
 	return nil
 }
 

@@ -169,35 +169,36 @@ func (r *reader) auditedCommand() *Audited {
 }
 
 // audited executes a command and keeps the record of it.
-func (m *Machine) audited(r *reader) (Result, error) {
+func (m *Machine) audited(r *reader, res *Result) error {
 	do := *r
 	c := r.auditedCommand()
 	if r.err != nil {
-		return Result{}, r.err
+		return r.err
 	}
 	a := AuditRecord{Note: c.Note}
 	if c.Do == nil && m.ended(&a) {
-		return Result{}, nil
+		return nil
 	}
 	if c.Do == nil {
-		return Result{Own: Own{Audit: m.keepRecord(&a)}}, nil
+		res.Audit = m.keepRecord(&a)
+		return nil
 	}
 	change, isPolicies := c.Do.(Policies)
 	if isPolicies {
 		a.Changes, a.More = m.edits(change)
 	}
 	version := m.version
-	res, err := do.command().run(m, &do)
+	err := do.command().run(m, &do, res)
 	switch {
 	case err != nil:
-		return res, err
+		return err
 	case res.Err != nil:
 		a.Outcome, a.refusal = AuditRefused, refusalOf(res.Err)
 	case isPolicies && m.version == version:
-		return res, nil
+		return nil
 	}
 	res.Audit = m.keepRecord(&a)
-	return res, nil
+	return nil
 }
 
 // refusals are the reasons for which the state machine refuses a change, by number. The

@@ -81,16 +81,18 @@ type keyAt struct {
 
 // check charges the keys of a Check. It reads all of them, also if the policy
 // refuses, since the next command follows them.
-func (m *Machine) check(r *reader) (Result, error) {
+func (m *Machine) check(r *reader, res *Result) error {
 	c := r.checkHead()
 	if r.err != nil {
-		return Result{}, r.err
+		return r.err
 	}
 	p, err := m.anyOperand(c.policy, policy.Check)
 	if err == nil && p.inherited {
-		return m.checkEscrow(p, c, r)
+		*res, err = m.checkEscrow(p, c, r)
+		return err
 	}
-	res, unwanted := Result{Err: err}, strategy.Decision{}
+	var unwanted strategy.Decision
+	res.Err = err
 	if m.wanted && err == nil {
 		res.Decisions = m.room(c.keys)
 	}
@@ -100,7 +102,7 @@ func (m *Machine) check(r *reader) (Result, error) {
 			keys[i].key = r.key()
 		}
 		if r.err != nil {
-			return Result{}, r.err
+			return r.err
 		}
 		if err == nil {
 			m.find(p, keys)
@@ -116,7 +118,7 @@ func (m *Machine) check(r *reader) (Result, error) {
 		}
 		done += len(keys)
 	}
-	return res, nil
+	return nil
 }
 
 // record stores the decision or the error of the i-th key.

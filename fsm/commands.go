@@ -11,9 +11,9 @@ type command struct {
 	nonce   int    // how many of its last bytes are random, and differ each time it is tried
 	read    func(*reader) Command
 	skip    func(*reader) // reads it without executing it
-	// run executes it. An error means that it cannot be read. If the command is
+	// run executes it, and fills in a zero Result. An error means that it cannot be read. If the command is
 	// refused, that is in the Result.
-	run func(*Machine, *reader) (Result, error)
+	run func(*Machine, *reader, *Result) error
 	// expect reads it before its turn, and tells tables which records it will need, see readAhead. It reports
 	// false if it has not read all of it. It may be nil.
 	expect func(*Machine, *reader) bool
@@ -26,12 +26,13 @@ func commandOf[V any](k Kind, read func(*reader) V, whole func(V) Command, run f
 		kind: k,
 		read: func(r *reader) Command { return whole(read(r)) },
 		skip: func(r *reader) { read(r) },
-		run: func(m *Machine, r *reader) (Result, error) {
+		run: func(m *Machine, r *reader, res *Result) error {
 			v := read(r)
 			if r.err != nil {
-				return Result{}, r.err
+				return r.err
 			}
-			return run(m, v), nil
+			*res = run(m, v)
+			return nil
 		},
 	}
 }

@@ -125,7 +125,7 @@ type work struct {
 	slab    []strategy.Decision // not handed out yet
 	answers []Answer            // likewise
 	reply   []byte
-	result  Result // that is remembered
+	result  Result // that nobody wants
 	answer  reader // of what was remembered
 
 	turn      share.Turn

@@ -158,14 +158,16 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	if results {
 		m.out.Results = make([]Result, h.count)
 	}
-	res := new(Result) // that nobody wants
-	ahead := 0         // commands that were read ahead
+	res := &m.work.result
+	ahead := 0 // commands that were read ahead
 	for m.position = range h.count {
 		if m.position == ahead {
 			ahead += m.readAhead(h.count - ahead)
 		}
 		if results {
 			res = &m.out.Results[m.position]
+		} else {
+			*res = Result{}
 		}
 		if err := m.next(res); err != nil {
 			return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
@@ -185,7 +187,7 @@ func (m *Machine) advance(stamp clock.Millis) { m.now = max(m.now, stamp) }
 
 // next executes the next command. An error means that the entry cannot be read.
 // If the command is refused, that is in the Result.
-func (m *Machine) next(res *Result) (err error) {
+func (m *Machine) next(res *Result) error {
 	c := m.commands.command()
 	switch {
 	case c == nil:
@@ -194,8 +196,7 @@ func (m *Machine) next(res *Result) (err error) {
 		// Nothing precedes Genesis in a cluster's own log.
 		return ErrUnborn
 	}
-	*res, err = c.run(m, &m.commands)
-	return err
+	return c.run(m, &m.commands, res)
 }
 
 // budgetKey builds the key of a budget in the scratch buffer.

@@ -102,31 +102,33 @@ func (r *reader) wholeOnce() *Once {
 }
 
 // once executes a command, or repeats the answer that it had before.
-func (m *Machine) once(r *reader) (Result, error) {
+func (m *Machine) once(r *reader, res *Result) error {
 	o := r.once()
 	if r.err != nil {
-		return Result{}, r.err
+		return r.err
 	}
 	if a := m.answers.get(o.id); a != nil {
 		if a.asked != o.asked {
-			return Result{Err: ErrOtherRequest}, nil
+			res.Err = ErrOtherRequest
+			return nil
 		}
-		return a.result(&m.work), nil
+		a.result(&m.work, res)
+		return nil
 	}
 	if n := m.answers.decisions; n >= m.settings.MaxAnswers {
-		return Result{Err: fmt.Errorf("idempotency keys: the cluster remembers %d answers, the maximum (max_answers): %w", n, ErrExhausted)}, nil
+		res.Err = fmt.Errorf("idempotency keys: the cluster remembers %d answers, the maximum (max_answers): %w", n, ErrExhausted)
+		return nil
 	}
 	wanted := m.wanted
 	m.wanted = true // NB: followers remember the answer, too
-	res, err := o.do.command().run(m, o.do)
+	err := o.do.command().run(m, o.do, res)
 	m.wanted = wanted
 	if err != nil || res.refused() {
-		return res, err
+		return err
 	}
-	m.work.result = res // a pointer to res would cost memory each time
-	m.work.reply = appendReply(m.work.reply[:0], First{m.index, m.now}, &m.work.result)
+	m.work.reply = appendReply(m.work.reply[:0], First{m.index, m.now}, res)
 	m.remember(o.id, &answered{asked: o.asked, end: m.now + OnceTTL, reply: string(m.work.reply), weight: res.weight()})
-	return res, nil
+	return nil
 }
 
 // refused reports whether a command was refused and has no decision.

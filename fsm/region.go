@@ -111,7 +111,8 @@ func (m *Machine) regionExchange(x *RegionExchange) Result {
 	}
 	wanted := m.wanted
 	m.wanted = true // followers count refusals, too
-	res, err := run(m, &reader{buf: x.Exchange.append(nil), format: m.format})
+	var res Result
+	err = run(m, &reader{buf: x.Exchange.append(nil), format: m.format}, &res)
 	if m.wanted = wanted; err != nil {
 		panic(fmt.Sprintf("fsm: the exchange of region %q was read before: %v", region.Name, err))
 	}

@@ -327,5 +327,5 @@ func (m *Machine) debitEscrow(p *policyState, c amountView) Result {
 var crossingReply = replyForm{
 	is:     func(r *Result) bool { return r.Crossing },
 	append: func(b []byte, _ *Result) []byte { return b },
-	read:   func(*reader) Result { return Result{Own: Own{Crossing: true}} },
+	read:   func(_ *reader, res *Result) { res.Crossing = true },
 }

@@ -25,7 +25,7 @@ type First struct {
 type replyForm struct {
 	is     func(*Result) bool
 	append func(b []byte, r *Result) []byte
-	read   func(*reader) Result
+	read   func(*reader, *Result)
 }
 
 var decisionsReply = replyForm{
@@ -41,14 +41,13 @@ var decisionsReply = replyForm{
 		}
 		return b
 	},
-	read: func(r *reader) (res Result) {
+	read: func(r *reader, res *Result) {
 		n := int(r.count(min(MaxCheckKeys, uint64(len(r.buf)))))
 		res.Decisions = make([]strategy.Decision, n)
 		for i := range res.Decisions {
 			d, err := r.decision()
 			res.record(i, d, err)
 		}
-		return res
 	},
 }
 
@@ -88,23 +87,28 @@ func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
 	return b
 }
 
-// result returns the remembered answer.
-func (a *answered) result(w *work) Result {
-	w.answer = reader{buf: append(w.reply[:0], a.reply...)}
-	w.reply = w.answer.buf
-	return w.answer.reply()
+// result fills in a zero Result with the remembered answer.
+func (a *answered) result(w *work, res *Result) {
+	w.reply = append(w.reply[:0], a.reply...)
+	w.answer.buf, w.answer.err = w.reply, nil
+	w.answer.reply(res)
 }
 
-func (r *reader) reply() Result {
+// weigh sets the weight of an answer that was loaded.
+func (a *answered) weigh(w *work) {
+	w.result = Result{}
+	a.result(w, &w.result)
+	a.weight = w.result.weight()
+}
+
+func (r *reader) reply(res *Result) {
 	kind := int(r.u8())
-	first := &First{Index: r.uvarint(), Now: r.millis()}
+	res.First = &First{Index: r.uvarint(), Now: r.millis()}
 	if kind >= len(replyForms) || replyForms[kind].read == nil {
 		r.fail(fmt.Sprintf("a reply of kind %d", kind))
-		return Result{First: first}
+		return
 	}
-	res := replyForms[kind].read(r)
-	res.First = first
-	return res
+	replyForms[kind].read(r, res)
 }
 
 func (r *reader) decision() (strategy.Decision, error) {

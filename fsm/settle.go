@@ -11,10 +11,10 @@ import (
 
 // exchange settles the asks of one edge. It reads all of them, also if the
 // session is refused, since the next command follows them.
-func (m *Machine) exchange(r *reader) (Result, error) {
+func (m *Machine) exchange(r *reader, res *Result) error {
 	x := r.exchangeHead()
 	if r.err != nil {
-		return Result{}, r.err
+		return r.err
 	}
 	var c caller
 	var err error
@@ -23,7 +23,7 @@ func (m *Machine) exchange(r *reader) (Result, error) {
 	} else {
 		c, err = m.session(x.edgeID, x.incarnation, x.session, x.seq)
 	}
-	res := Result{Err: err, Session: c.holder}
+	res.Err, res.Session = err, c.holder
 	if m.wanted && err == nil {
 		res.Answers = cut(&m.work.answers, x.asks, 16)
 	}
@@ -33,7 +33,7 @@ func (m *Machine) exchange(r *reader) (Result, error) {
 			r.ask(&asks[i].askView)
 		}
 		if r.err != nil {
-			return Result{}, r.err
+			return r.err
 		}
 		switch {
 		case err == nil:
@@ -52,7 +52,7 @@ func (m *Machine) exchange(r *reader) (Result, error) {
 		}
 		done += len(asks)
 	}
-	return res, nil
+	return nil
 }
 
 // settleAll settles asks in their order and stores the answers, unless there is

@@ -71,15 +71,16 @@ var stackCommand = countable(command{
 		return c
 	},
 	skip: func(r *reader) { r.stack(func(amountView, int64) {}) },
-	run: func(m *Machine, r *reader) (Result, error) {
+	run: func(m *Machine, r *reader, res *Result) error {
 		m.work.parts = m.work.parts[:0]
 		anyOf := r.stack(func(v amountView, limit int64) {
 			m.work.parts = append(m.work.parts, partAt{policy: v.policy, keyAt: keyAt{key: v.key}, cost: v.n, limit: limit})
 		})
 		if r.err != nil {
-			return Result{}, r.err
+			return r.err
 		}
-		return m.stack(m.work.parts, anyOf), nil
+		*res = m.stack(m.work.parts, anyOf)
+		return nil
 	},
 })
 

@@ -44,11 +44,11 @@ var reservedReply = replyForm{
 		}
 		return b
 	},
-	read: func(r *reader) Result {
-		return Result{Own: Own{Reserved: &Reserved{
+	read: func(r *reader, res *Result) {
+		res.Reserved = &Reserved{
 			Granted: escrow.Credits(r.varint()), Left: escrow.Credits(r.varint()), Limit: escrow.Credits(r.varint()),
 			Window: escrow.Window{Start: clock.Millis(r.varint()), End: clock.Millis(r.varint())},
-		}}}
+		}
 	},
 }
 

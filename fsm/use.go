@@ -54,13 +54,13 @@ var usesCommand = command{
 	kind: KindUses,
 	read: func(r *reader) Command { return r.exchangeWithUses() },
 	skip: func(r *reader) { r.exchangeWithUses() },
-	run: func(m *Machine, r *reader) (Result, error) {
+	run: func(m *Machine, r *reader, res *Result) error {
 		head := *r
 		x := head.exchangeHead()
-		res, _ := m.exchange(r) // its error is that of r
+		_ = m.exchange(r, res) // its error is that of r
 		uses := r.uses()
 		if r.err != nil || res.Err != nil {
-			return res, r.err
+			return r.err
 		}
 		name := string(x.edgeID)
 		for i := range uses {
@@ -70,7 +70,7 @@ var usesCommand = command{
 				res.Shares = append(res.Shares, a)
 			}
 		}
-		return res, nil
+		return nil
 	},
 }
 
