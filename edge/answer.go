@@ -119,7 +119,10 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	if k.noted > 0 {
 		k.missed.CompareAndSwap(int64(k.noted), 0)
 	}
-	pre, low := e.stock(k, now), e.lowWater(k, l.Left(), a.Left)
+	pre, low := escrow.Credits(0), e.lowWater(k, l.Left(), a.Left)
+	if short {
+		pre = e.stock(k, now)
+	}
 	k.limiter.follow(wire.Batch)
 	if b := e.batch(k, now); b != nil {
 		pre, low = b.most(), b.lowWater(a.Left)

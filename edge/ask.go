@@ -1,6 +1,8 @@
 package edge
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -82,6 +84,10 @@ func (e *Edge) build(now clock.Nanos) *batch {
 	pending := e.pending
 	e.pending = nil
 	e.pending = append(e.take(b, pending, now), e.pending...) // take may queue some again
+	if len(e.pending) == 0 && cap(pending) <= 2*maxAsks {
+		clear(pending)
+		e.pending = pending[:0] // keep the memory
+	}
 	if len(b.keys) == 0 && !e.hello && !reports {
 		return nil
 	}
@@ -107,6 +113,8 @@ func (e *Edge) build(now clock.Nanos) *batch {
 
 // take puts the asks about keys into a batch until it is full, and returns the keys that are left.
 func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
+	asks := make([]tkcoordv1.Ask, min(len(keys), maxAsks-len(b.keys))) // one allocation for all
+	b.req.Asks, b.keys = slices.Grow(b.req.Asks, len(asks)), slices.Grow(b.keys, len(asks))
 	for i, k := range keys {
 		bytes := len(k.limiter.policy) + len(k.name) + askOverhead
 		if len(b.keys) >= maxAsks || b.bytes+bytes > maxAskBytes && len(b.keys) > 0 {
@@ -116,10 +124,12 @@ func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
 		// NB: the state changes before the demand is read. A request that comes later
 		// finds the key flying and queues it again, so no demand is lost.
 		k.state.Store(flying)
-		if ask := e.ask(k, now); ask != nil {
-			b.req.Asks = append(b.req.Asks, ask)
+		if e.ask(k, now, &asks[0]) {
+			b.req.Asks, asks = append(b.req.Asks, &asks[0]), asks[1:]
 			l := k.lease.Load()
-			b.waits = min(b.waits, e.patience(k, k.carried(l, l.Holding(), now), now))
+			if b.waits > 0 {
+				b.waits = min(b.waits, e.patience(k, k.carried(l, l.Holding(), now), now))
+			}
 			if b.keys = append(b.keys, k); l == nil {
 				b.fresh++
 			}
@@ -133,8 +143,8 @@ func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
 	return rest
 }
 
-// ask returns the ask of one key, nil if there is nothing to say.
-func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
+// ask fills in the ask of one key. It reports false if there is nothing to say.
+func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
 	limit := escrow.Credits(k.limiter.limit.Load())
 	waits, largest, question := k.waiting(limit)
 	missed := escrow.Credits(k.missed.Load())
@@ -153,7 +163,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 	k.urgent = need > 0 || question
 	k.demand = k.urgent || low
 	if !k.demand && !k.report {
-		return nil
+		return false
 	}
 	e.learn(k, now)
 	if k.forecast.Note(max(largest, missed)); need > 0 {
@@ -163,7 +173,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 	stock := e.stock(k, now)
 	if batch == nil && need == 0 && !question && !k.report && stock <= k.carried(l, h, now) {
 		k.refillAt(-1, -1) // it has enough for the rest of the window
-		return nil
+		return false
 	}
 	wish := need
 	switch {
@@ -189,11 +199,9 @@ func (e *Edge) ask(k *Key, now clock.Nanos) *tkcoordv1.Ask {
 		q, expect = k.askToLend(l, now)
 	}
 	k.asked = q.Report
-	return &tkcoordv1.Ask{
-		Policy: k.limiter.policy, Key: k.name,
-		WindowStartMs: int64(q.Window), Used: int64(q.Used), Returned: int64(q.Returned), Need: int64(q.Need), Want: int64(q.Want),
-		Expect: expect,
-	}
+	a.Policy, a.Key, a.WindowStartMs = k.limiter.policy, k.name, int64(q.Window)
+	a.Used, a.Returned, a.Need, a.Want, a.Expect = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want), expect
+	return true
 }
 
 // rest returns how long the key's window still lasts, or the length of the next

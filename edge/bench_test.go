@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"context"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -47,7 +48,7 @@ func BenchmarkAllow(b *testing.B) {
 			b.ReportAllocs()
 			i := 0
 			for b.Loop() {
-				if !l.Allow(b.Context(), names[i&(n-1)], 1) {
+				if !l.Allow(context.Background(), names[i&(n-1)], 1) {
 					b.Fatal("denied")
 				}
 				i++
@@ -61,7 +62,7 @@ func BenchmarkAllow(b *testing.B) {
 		}
 		b.ReportAllocs()
 		for b.Loop() {
-			if !k.Allow(b.Context(), 1) {
+			if !k.Allow(context.Background(), 1) {
 				b.Fatal("denied")
 			}
 		}
@@ -136,7 +137,7 @@ func BenchmarkAllowParallel(b *testing.B) {
 			b.ReportAllocs()
 			b.RunParallel(func(pb *testing.PB) {
 				for i := int(turn.Add(97)); pb.Next(); i++ {
-					l.Allow(b.Context(), names[i&(n-1)], 1)
+					l.Allow(context.Background(), names[i&(n-1)], 1)
 				}
 			})
 		})
@@ -166,7 +167,7 @@ func BenchmarkAllowManyKeys(b *testing.B) {
 		name  string
 		allow func(key string) bool
 	}{
-		{"tkcoord", func(key string) bool { return l.Allow(b.Context(), key, 1) }},
+		{"tkcoord", func(key string) bool { return l.Allow(context.Background(), key, 1) }},
 		{"x-time-rate", func(key string) bool {
 			r, _ := m.Load(key)
 			return r.(*rate.Limiter).Allow()

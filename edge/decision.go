@@ -88,10 +88,10 @@ func (k *Key) held(at clock.Nanos) escrow.Credits {
 
 // decision returns a decision with the state of the key at a reading. held is
 // how many credits are left.
-func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) Decision {
-	d := Decision{Allowed: allowed, Source: from, Held: int64(held)}
+func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) (d Decision) {
 	a := k.newest.Load()
 	if a == nil || a.err != nil {
+		d.Allowed, d.Source, d.Held = allowed, from, int64(held)
 		if l := k.lease.Load(); l != nil && allowed {
 			d.ResetAt = time.UnixMilli(int64(l.Window().End))
 		}
@@ -101,8 +101,8 @@ func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Cr
 }
 
 // decision returns a decision with what an answer says.
-func (a *answer) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) Decision {
-	d := Decision{Allowed: allowed, Source: from, Held: int64(held)}
+func (a *answer) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) (d Decision) {
+	d.Allowed, d.Source, d.Held = allowed, from, int64(held)
 	d.Limit, d.Left = int64(a.limit), int64(a.left)
 	d.Remaining = int64(min(a.left+held, a.limit))
 	d.ResetAt = time.UnixMilli(int64(a.end))

@@ -40,8 +40,7 @@ import (
 
 // An Edge holds the credits of this process. Safe for concurrent use.
 type Edge struct {
-	now     func() clock.Nanos // since newEdge, and above 0: a reading of 0 means none
-	origin  clock.Nanos        // what Config.Monotonic shows more than now
+	origin  clock.Nanos // what Config.Monotonic shows more than now
 	onAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
 	cfg     Config
 	log     *slog.Logger
@@ -155,7 +154,6 @@ func newEdge(cfg Config) *Edge {
 		rates: cfg.Rates, hello: true,
 		holder: escrow.Holder{Owner: cfg.ClusterID, Incarnation: randomIncarnation()},
 	}
-	e.now = func() clock.Nanos { return cfg.Monotonic() - e.origin }
 	if cfg.Exchange != nil {
 		e.exchange, e.mute = believing(cfg.Exchange), true
 	}
@@ -234,3 +232,6 @@ func (e *Edge) stopped() error {
 	}
 	return nil
 }
+
+// now reads the monotonic clock. It counts from newEdge, and is above 0: a reading of 0 means none.
+func (e *Edge) now() clock.Nanos { return e.cfg.Monotonic() - e.origin }

@@ -20,7 +20,7 @@ func (e *Edge) check() error {
 		if k.place != i+1 {
 			fail("%q has place %d in the heap, not %d", k.name, k.place, i+1)
 		}
-		if i > 0 && k.due < e.due[(i-1)/2].due {
+		if k.due < k.listedAt || i > 0 && k.listedAt < e.due[(i-1)/2].listedAt {
 			fail("%q is due before its parent in the heap", k.name)
 		}
 	}

@@ -110,6 +110,12 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 		return m.noAnswer(nil, n, err)
 	}
 	if m.limiter.batch.Load() != nil {
+		if k := m.limiter.keys.find(m.edge.keyOf(key)); k != nil { // as fromBlock does, and sooner
+			at := m.edge.now()
+			if left, ok := k.spend(at, n); ok {
+				return k.decision(at, true, FromCredits, left), nil
+			}
+		}
 		if d, decided, err := m.fromBlock(ctx, key, n); decided {
 			return d, err
 		}

@@ -56,7 +56,10 @@ func (q *queue) drain(to []*Key) []*Key {
 
 // collect takes over the keys that were queued: those that ask, and those that ride.
 func (e *Edge) collect() {
-	for _, k := range e.queue.drain(nil) {
+	n := len(e.pending)
+	all := e.queue.drain(e.pending)
+	e.pending = all[:n]
+	for _, k := range all[n:] {
 		if k.state.Load() == riding {
 			e.riders = append(e.riders, k)
 		} else {

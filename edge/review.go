@@ -12,14 +12,14 @@ import (
 // A schedule says when the loop looks at a key without a request for it.
 // Requests do not change it: the lease shows whether the key was used.
 type schedule struct {
-	due      clock.Nanos // place in the heap
-	place    int         // in the heap, counted from 1; 0 if it is not in it
-	rollAt   clock.Nanos // when the window ends, about
-	capped   bool        // the lease ends long before the window and can be renewed
-	renewAt  clock.Nanos // when to ask for more time
-	backAt   clock.Nanos // when to give back what a short grant brought; 0 for never
-	activeAt clock.Nanos // when use was last seen
-	usedSeen escrow.Credits
+	due, listedAt clock.Nanos // of its review; and by which the heap is ordered, which may be earlier
+	place         int         // in the heap, counted from 1; 0 if it is not in it
+	rollAt        clock.Nanos // when the window ends, about
+	capped        bool        // the lease ends long before the window and can be renewed
+	renewAt       clock.Nanos // when to ask for more time
+	backAt        clock.Nanos // when to give back what a short grant brought; 0 for never
+	activeAt      clock.Nanos // when use was last seen
+	usedSeen      escrow.Credits
 }
 
 const never = clock.Nanos(math.MaxInt64)
@@ -233,7 +233,7 @@ func (e *Edge) askAbout(k *Key, retire bool) {
 
 // gather collects the keys for the next exchange.
 func (e *Edge) gather(now clock.Nanos) {
-	for len(e.due) > 0 && e.due[0].due <= now {
+	for e.due.next(now) <= now {
 		k := heap.Pop(&e.due).(*Key)
 		e.review(k, now)
 	}
@@ -248,7 +248,7 @@ func (e *Edge) idleFor(now clock.Nanos) time.Duration {
 	}
 	idle := min(clock.Nanos(time.Hour), e.silentFor(now))
 	if len(e.due) > 0 {
-		idle = min(idle, e.due[0].due-now)
+		idle = min(idle, e.due[0].listedAt-now)
 	}
 	if len(e.parked.keys) > 0 {
 		idle = min(idle, e.parked.until-now)
@@ -263,7 +263,7 @@ func (e *Edge) idleFor(now clock.Nanos) time.Duration {
 type dueHeap []*Key
 
 func (h dueHeap) Len() int           { return len(h) }
-func (h dueHeap) Less(i, j int) bool { return h[i].due < h[j].due }
+func (h dueHeap) Less(i, j int) bool { return h[i].listedAt < h[j].listedAt }
 func (h dueHeap) Swap(i, j int) {
 	h[i], h[j] = h[j], h[i]
 	h[i].place, h[j].place = i+1, j+1
@@ -288,12 +288,28 @@ func (h *dueHeap) Pop() any {
 
 // set enters k, or moves it, to a time.
 func (h *dueHeap) set(k *Key, due clock.Nanos) {
-	k.due = due
-	if k.place == 0 {
+	switch k.due = due; {
+	case k.place == 0:
+		k.listedAt = due
 		heap.Push(h, k)
-		return
+	case due < k.listedAt:
+		k.listedAt = due
+		heap.Fix(h, k.place-1)
 	}
-	heap.Fix(h, k.place-1)
+}
+
+// next returns the time of the first key if that is due by now, and else some later time. Each answer puts
+// off the review of a busy key. It is moved only here, when its old time has come.
+func (h *dueHeap) next(now clock.Nanos) clock.Nanos {
+	for len(*h) > 0 {
+		k := (*h)[0]
+		if k.listedAt > now || k.listedAt == k.due {
+			return k.listedAt
+		}
+		k.listedAt = k.due
+		heap.Fix(h, 0)
+	}
+	return never
 }
 
 // drop takes k out, if it is there.

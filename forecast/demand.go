@@ -34,18 +34,17 @@ type Demand struct {
 // forgotten at the same rate, so that their ratio is the rate of the demand.
 type fading struct{ credits, span float64 }
 
-// add counts n credits that were asked for in the last dt ns, evenly.
-func (f *fading) add(n, dt, memory float64) {
-	keep := math.Exp(-dt / memory)
-	counts := -memory * math.Expm1(-dt/memory) // so much of dt is not forgotten yet
-	f.credits = f.credits*keep + n*counts/dt
-	f.span = f.span*keep + counts
+// add counts a time with an even rate, in credits per ns, in which the part lost of all before is forgotten.
+func (f *fading) add(rate, lost, memory float64) {
+	counts := memory * lost // so much of that time is not forgotten yet
+	f.credits = f.credits*(1-lost) + rate*counts
+	f.span = f.span*(1-lost) + counts
 }
 
 // Thresholds for a change of the demand, see Learn, and for how far a Demand looks
 // ahead after one, see Ahead.
 const (
-	recentPart = 8
+	recentPart = 8   // a power of two
 	surprise   = 2   // standard deviations
 	unsettled  = 0.6 // of the memory
 )
@@ -66,11 +65,15 @@ func (d *Demand) Learn(now clock.Nanos, total int64, memory clock.Nanos) {
 		return
 	}
 	dt := float64(max(1, now-d.at))
+	lost := -math.Expm1(-dt / m)
 	if d.past.span > 0 {
-		d.large *= math.Exp(-dt / m)
+		d.large *= 1 - lost
 	}
-	d.past.add(n, dt, m)
-	d.recent.add(n, dt, m/recentPart)
+	d.past.add(n/dt, lost, m)
+	for part := 1; part < recentPart; part *= 2 {
+		lost *= 2 - lost // with half the memory
+	}
+	d.recent.add(n/dt, lost, m/recentPart)
 	d.at, d.total = now, total
 	usual := d.rate() * d.recent.span
 	if d.past.span > 1.5*d.recent.span && math.Abs(d.recent.credits-usual) > surprise*math.Sqrt(max(1, d.large/2)*(usual/2+1)) {
@@ -118,5 +121,11 @@ func (d *Demand) Note(n escrow.Credits) { d.large = max(d.large, float64(n)) }
 
 // credits returns n as Credits, within [0, escrow.MaxCredits].
 func credits(n float64) escrow.Credits {
-	return escrow.Credits(min(max(n, 0), float64(escrow.MaxCredits)))
+	switch {
+	case n >= float64(escrow.MaxCredits):
+		return escrow.MaxCredits
+	case n > 0:
+		return escrow.Credits(n)
+	}
+	return 0
 }

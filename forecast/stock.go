@@ -28,12 +28,16 @@ const (
 // demand of D deviate by √(n·D) together, so each may have (limit−D)/√(n·D) deviations
 // more. Somewhat less than that avoids most of the loss.
 func (b Budget) Level(rest, length, memory clock.Nanos) float64 {
-	demand := max(float64(b.Demand), 1)
+	demand := float64(max(b.Demand, 1))
 	spare := float64(b.Limit) - demand
 	if length > memory { // the demand so far may have been above the average
 		spare = min(spare, float64(b.Left)-demand*float64(max(0, rest-memory))/float64(length))
 	}
-	x := max(0, spare/math.Sqrt(max(float64(b.Holders), 1)*demand))
+	variance := float64(max(b.Holders, 1)) * demand
+	if spare > 0 && spare*spare > (Plenty+1)*(Plenty+1)*variance { // most budgets
+		return Plenty
+	}
+	x := max(0, spare/math.Sqrt(variance))
 	return min(max(x-0.4/(x+0.2), Scarce), Plenty)
 }
 
