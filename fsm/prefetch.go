@@ -41,11 +41,11 @@ func (t *table[V]) prefetch() {
 		sum += s.len + uint32(s.text.Len())
 	}
 	for i, at := range spots {
-		places[i] = t.shards[at.shard].first(at.tag)
+		places[i] = t.shards[at.shard].index.home(at.tag)
 	}
 	for i, at := range spots {
 		if places[i] != 0 && places[i].tag() != at.tag {
-			places[i] = t.shards[at.shard].tagged(at.tag)
+			places[i] = t.shards[at.shard].index.tagged(at.tag)
 		}
 	}
 	for i, at := range spots {

@@ -10,15 +10,12 @@ import (
 // copies little, and the garbage collector has fewer pointers to follow than with a
 // pointer to each value. A pointer to a value is valid until the next add, remove or
 // freeze.
-//
-// Invariant: each slot is in the index exactly once, on the way from its home,
-// tag mod len(index), to the next empty place.
 type shard[V any] struct {
 	quiet  clock.Millis // no value ends before then; 0 if not known
 	len    uint32       // slots in use, the first ones
 	listed epoch        // when the list of pages was last copied
 	pages  []*page[V]   // slot n is in page n/pageSlots
-	index  []place      // a power of two of them, or none
+	index  index
 	keyText
 	indexed epoch // when the index was last copied
 	removed bool  // some key in the text was
@@ -43,15 +40,6 @@ type slot[V any] struct {
 	copied epoch  // with all that the value points to
 }
 
-// A place of the index has the tag of a key, which is a hash of it, and one more
-// than the number of its slot. 0 is an empty place.
-type place uint64
-
-func placeOf(tag uint32, n int) place { return place(tag)<<32 | place(n+1) }
-
-func (p place) tag() uint32 { return uint32(p >> 32) }
-func (p place) slot() int   { return int(uint32(p)) - 1 }
-
 // slot returns slot n for reading.
 func (s *shard[V]) slot(n int) *slot[V] { return &s.pages[uint(n)/pageSlots].slots[uint(n)%pageSlots] }
 
@@ -70,24 +58,6 @@ func (s *shard[V]) find(key []byte, tag uint32) int {
 		}
 	}
 	return -1
-}
-
-// first returns the place where find looks first, 0 if there is nothing.
-func (s *shard[V]) first(tag uint32) place {
-	if len(s.index) == 0 {
-		return 0
-	}
-	return s.index[tag&uint32(len(s.index)-1)]
-}
-
-// tagged returns the first place with a tag, 0 if there is none. The index must not be empty.
-func (s *shard[V]) tagged(tag uint32) place {
-	mask := uint32(len(s.index) - 1)
-	i := tag & mask
-	for s.index[i] != 0 && s.index[i].tag() != tag {
-		i = (i + 1) & mask
-	}
-	return s.index[i]
 }
 
 // ownList copies the list of pages if a view may share it.
@@ -143,10 +113,10 @@ func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
 	*w = slot[V]{key: s.nextSpan(len(key)), tag: tag, copied: c.shared}
 	s.text.Write(key)
 	s.len++
-	if 4*int(s.len) > 3*len(s.index) {
-		s.reindex(max(8, 2*len(s.index)))
+	if !s.index.holds(s.len) {
+		s.index = s.index.sized(s.len)
 	}
-	s.link(tag, n)
+	s.index.link(placeOf(tag, n))
 	return w
 }
 
@@ -170,46 +140,16 @@ func (s *shard[V]) grow(c *copier[V]) {
 	}
 }
 
-// link puts slot n into the index.
-func (s *shard[V]) link(tag uint32, n int) {
-	mask := uint32(len(s.index) - 1)
-	i := tag & mask
-	for s.index[i] != 0 {
-		i = (i + 1) & mask
-	}
-	s.index[i] = placeOf(tag, n)
-}
-
-func (s *shard[V]) reindex(size int) {
-	old := s.index
-	s.index = make([]place, size)
-	for _, p := range old {
-		if p != 0 {
-			s.link(p.tag(), p.slot())
-		}
-	}
-}
-
-// where returns the place in the index that has slot n, whose key has a tag.
-func (s *shard[V]) where(tag uint32, n int) uint32 {
-	mask := uint32(len(s.index) - 1)
-	i := tag & mask
-	for s.index[i] != placeOf(tag, n) {
-		i = (i + 1) & mask
-	}
-	return i
-}
-
 // remove deletes slot n. The last slot takes its number.
 func (s *shard[V]) remove(n int, c *copier[V]) {
 	s.ownIndex(c)
-	s.unlink(s.where(s.slot(n).tag, n))
+	s.index.unlink(placeOf(s.slot(n).tag, n))
 	s.len--
 	s.removed = true
 	end := int(s.len)
 	last := s.write(end, c)
 	if n < end {
-		s.index[s.where(last.tag, end)] = placeOf(last.tag, n)
+		s.index.move(placeOf(last.tag, end), n)
 		*s.write(n, c) = *last // with its epoch: what it shares is copied when it is written to
 	}
 	*last = slot[V]{} // so that the garbage collector can free what it points to
@@ -236,28 +176,12 @@ func (s *shard[V]) pack(more int, c *copier[V]) {
 	}
 }
 
-// unlink empties place i and moves up those behind it that were pushed there.
-func (s *shard[V]) unlink(i uint32) {
-	mask := uint32(len(s.index) - 1)
-	for j := (i + 1) & mask; s.index[j] != 0; j = (j + 1) & mask {
-		if home := s.index[j].tag() & mask; (j-home)&mask >= (j-i)&mask {
-			s.index[i] = s.index[j]
-			i = j
-		}
-	}
-	s.index[i] = 0
-}
-
 // shrink gives memory back when most of it is unused.
 func (s *shard[V]) shrink(c *copier[V]) {
 	if room := pageSlots * len(s.pages); room <= 16 || 4*int(s.len) > room {
 		return
 	}
 	s.pages = slices.Clone(s.pages[:(int(s.len)+pageSlots-1)/pageSlots])
-	size := 8
-	for 4*int(s.len) > 3*size {
-		size *= 2
-	}
-	s.reindex(size)
+	s.index = s.index.sized(s.len)
 	s.pack(0, c)
 }

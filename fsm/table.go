@@ -19,7 +19,8 @@ import (
 // Not safe for concurrent use, except that another goroutine may read a frozen
 // view.
 type table[V any] struct {
-	shards   []shard[V]
+	shards   []shard[V] // none before the first value: most tables of most clusters have none
+	mask     uint64     // one less than their number
 	len      int
 	read     uint32                    // sum of what is read ahead; without a use the compiler would drop the reads
 	last     struct{ shard, slot int } // where edit looks first: commands of an entry mostly have the same policy
@@ -33,7 +34,7 @@ type table[V any] struct {
 
 // newTable returns an empty table. The number of shards must be a power of two.
 func newTable[V any](shards int, part func(*V)) *table[V] {
-	return &table[V]{shards: make([]shard[V], shards), seed: maphash.MakeSeed(), copies: copier[V]{part: part}}
+	return &table[V]{mask: uint64(shards - 1), seed: maphash.MakeSeed(), copies: copier[V]{part: part}}
 }
 
 // A spot is the place of a key.
@@ -45,11 +46,14 @@ type spot struct {
 // spotOf returns the spot of a key. Tags differ between processes, so that
 // nobody can choose keys with equal tags. They have no effect on the state.
 func (t *table[V]) spotOf(key []byte) spot {
-	return spot{int(xxhash.Sum64(key) & uint64(len(t.shards)-1)), uint32(maphash.Bytes(t.seed, key))}
+	return spot{int(xxhash.Sum64(key) & t.mask), uint32(maphash.Bytes(t.seed, key))}
 }
 
 // get returns the value of key for reading only, or nil.
 func (t *table[V]) get(key []byte) *V {
+	if t.len == 0 {
+		return nil
+	}
 	at := t.spotOf(key)
 	s := &t.shards[at.shard]
 	if n := s.find(key, at.tag); n >= 0 {
@@ -61,6 +65,9 @@ func (t *table[V]) get(key []byte) *V {
 // edit returns the value of key for writing, or nil. The pointer is valid until
 // the next freeze, put or drop.
 func (t *table[V]) edit(key []byte) *V {
+	if t.len == 0 {
+		return nil
+	}
 	s, n := &t.shards[t.last.shard], t.last.slot
 	if n >= int(s.len) || s.key(n) != string(key) {
 		at := t.spotOf(key)
@@ -75,6 +82,9 @@ func (t *table[V]) edit(key []byte) *V {
 
 // editAt is edit for a key whose spot is known.
 func (t *table[V]) editAt(at spot, key []byte) *V {
+	if t.len == 0 {
+		return nil
+	}
 	s := &t.shards[at.shard]
 	n := s.find(key, at.tag)
 	if n < 0 {
@@ -92,6 +102,9 @@ func (t *table[V]) put(key []byte, v *V) *V { return t.putAt(t.spotOf(key), key,
 // putAt is put for a key whose spot is known, and a value that ends at an instant. That may
 // be too early, or 0 if it is not known: then the next dropEnded looks at the shard.
 func (t *table[V]) putAt(at spot, key []byte, v *V, end clock.Millis) *V {
+	if t.shards == nil {
+		t.shards = make([]shard[V], t.mask+1)
+	}
 	s := &t.shards[at.shard]
 	if s.len == 0 || end < s.quiet {
 		s.quiet = end
@@ -110,6 +123,9 @@ func (t *table[V]) putAt(at spot, key []byte, v *V, end clock.Millis) *V {
 
 // drop deletes the value of a key, if there is one.
 func (t *table[V]) drop(key []byte) {
+	if t.len == 0 {
+		return
+	}
 	at := t.spotOf(key)
 	if n := t.shards[at.shard].find(key, at.tag); n >= 0 {
 		s := &t.shards[at.shard]
@@ -123,6 +139,9 @@ func (t *table[V]) drop(key []byte) {
 // values the shard had. It calls gone with each of them, for reading only and
 // in any order. If none has ended, no page is copied.
 func (t *table[V]) dropFrom(i int, ended func(*V) bool, gone func(*V)) int {
+	if t.len == 0 {
+		return 0
+	}
 	s := &t.shards[i]
 	before := int(s.len)
 	for n := range before { // reads directly after each other overlap, see prefetch
@@ -224,7 +243,7 @@ func (t *table[V]) freeze() *table[V] {
 	t.copies.open(t.len)
 	shards := append(t.spare, t.shards...)
 	t.spare = nil
-	return &table[V]{shards: shards, len: t.len, seed: t.seed, origin: t}
+	return &table[V]{shards: shards, mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t}
 }
 
 // release ends a frozen view. That is a write to its origin.
