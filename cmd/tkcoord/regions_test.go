@@ -10,6 +10,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
 )
 
 // Windows are ten years long, so that no test sees two.
@@ -167,4 +169,32 @@ func TestParentSettings(t *testing.T) {
 	} {
 		tkcoord(t, strings.Fields(args)...).wants(t, exitUsage, "(?s).*"+strings.ReplaceAll(want, " ", `\s+`)+".*")
 	}
+}
+
+// Credits of a region go back to the root although the leader that got them is gone, and nobody asks for them.
+func TestNewLeaderOfRegionGivesBack(t *testing.T) {
+	t.Parallel() // it mostly waits
+	root := startReal(t, 1, "version: 2\nlimiters: {tokens: {fleetBudget: {budget: 100, windowMs: 315360000000}}}")
+	eu := root.withRegions("eu")[0]
+	spare := func() (n escrow.Credits) {
+		eu.query(func(m *fsm.Machine) {
+			e := m.Escrow("tokens", "k")
+			n = e.Granted - e.Returned - e.Out
+		})
+		return n
+	}
+	eu.on("debit", "tokens", "k", "-n", "80").wants(t, exitDone, "")
+	eu.link.Cut(true)
+	if spare() == 0 {
+		t.Skip("the machine is so busy that the first leader has given them back")
+	}
+	m := eu.members[0]
+	if err := eu.kill(m); err != nil {
+		t.Fatal(err)
+	}
+	eu.link.Cut(false)
+	if err := errors.Join(eu.start(m), eu.waitReady(t.Context(), time.Minute)); err != nil {
+		t.Fatal(err)
+	}
+	within(t, "the region has given back what it held", func() bool { return spare() == 0 })
 }
