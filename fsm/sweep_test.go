@@ -1,0 +1,25 @@
+package fsm
+
+import (
+	"strconv"
+	"testing"
+)
+
+// The cursor is in the digest, so all versions must leave it at the same shard.
+func TestSweepStopsAfterAFullShard(t *testing.T) {
+	const full = 300
+	m, c := requestMachine(t), &Check{Policy: "window", Cost: 1}
+	p := m.policies.get([]byte(c.Policy))
+	for i, key := int64(0), []byte(nil); len(c.Keys) < sweepRecords; i++ {
+		if key = strconv.AppendInt(key[:0], i, 36); m.spotOf(p, key).shard == full {
+			c.Keys = append(c.Keys, string(key))
+		}
+	}
+	refuseNone(t, apply(t, m, 0, c))
+	m.cursor = full - 3
+	for _, want := range []uint32{full + 1, full + 1 + sweepShards} {
+		if apply(t, m, 0); m.cursor != want {
+			t.Errorf("the cursor is at %d, want %d", m.cursor, want)
+		}
+	}
+}
