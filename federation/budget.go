@@ -20,17 +20,17 @@ type budget struct {
 	lack  escrow.Credits // see fsm.Draw
 	waits bool
 
-	lends, reported bool // the newest draw was of a holder; and that needed nothing
+	lends    bool // the newest draw was that of a holder
+	reported bool // and that holder needed nothing
 
-	busy bool // it had demand when it was last planned, or since
+	retry
 
 	direct forecast.Demand // of requests that come to the region itself, see fsm.Draw.Cost
 	taken  escrow.Credits  // what they asked for from since on
 
-	since, drawnAt, grantedAt, quietUntil clock.Millis
-	beganAt, retryAt                      clock.Millis   // when it became busy, and when to ask again: see awaitReturns
-	told                                  escrow.Report  // that the parent has answered
-	had                                   escrow.Credits // the grant when the newest question was made
+	since, drawnAt, askedAt, grantedAt, quietUntil clock.Millis
+	told                                           escrow.Report  // that the parent has answered
+	had                                            escrow.Credits // the grant when the newest question was made
 
 	due   clock.Millis // when to look at it; 0 while somebody waits
 	place int          // in the schedule, counted from 1; 0 if it is not there
@@ -66,6 +66,9 @@ func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 	b.lends = d.Holder != 0
 	b.reported = b.lends && d.Lack == 0 && d.Cost == 0 && !d.Waits
 	b.drawnAt, b.waits = now, b.waits || d.Waits
+	if now < b.retryAt { // those who wait ask again and again: only the largest need counts
+		b.lack = max(0, b.lack-d.Lack)
+	}
 	b.lack, b.taken = min(b.lack+d.Lack, escrow.MaxCredits), min(b.taken+d.Cost, 1<<62)
 	if b.waits {
 		now = 0
@@ -128,13 +131,13 @@ func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
 			continue
 		}
 		if now < b.retryAt && !v.ended {
-			b.lack = min(b.lack, 1) // who waits asks again, and would count each time
 			l.schedule.before(b, b.retryAt)
 			continue
 		}
 		a, asks := v.ask()
 		if b.lack, b.waits = 0, false; asks {
 			q.Asks, b.had = append(q.Asks, a), v.Granted
+			b.askedAt, b.may = now, v.Federated && b.lends && a.Want > 0
 		} else {
 			l.plan(&v)
 		}
@@ -153,6 +156,8 @@ func (l *Leader) plan(v *view) {
 	switch v.busy = v.rate > 0; {
 	case v.ended && v.rate >= hotRate:
 		l.schedule.before(v.budget, max(v.quietUntil, v.now+v.grace()))
+	case !v.ended && v.retryAt != 0:
+		l.schedule.before(v.budget, max(v.askedAt+longestRetries, v.now+returnTime))
 	case v.ended, v.rate == 0 && v.spare <= 0 && (v.taken == 0 || v.now > v.drawnAt+memory):
 		delete(l.budgets, v.id)
 	case v.rate == 0:

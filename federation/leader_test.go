@@ -316,3 +316,40 @@ func TestBurstsInTurn(t *testing.T) {
 		}
 	}
 }
+
+// lend has an edge of the cluster ask until it has an answer.
+func (c *cluster) lend(name string, need escrow.Credits) fsm.Answer {
+	for range 400 {
+		a := c.do(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: name, Key: "k", Need: need, Want: need}}}).Answers[0]
+		if a.Err != fsm.ErrPending && a.Rest != fsm.ErrPending {
+			return a
+		}
+		c.pass(10)
+	}
+	c.t.Fatalf("an edge waits for ever in %s", c.name)
+	return fsm.Answer{}
+}
+
+// A region that got the last credits denies when it is cut off later. The fail policy could admit.
+func TestUsedUpBeforeACut(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0))
+	us := root.region("us")
+	root.lend("api", 90)
+	root.want("granted", us.lend("api", 10).Granted, 10)
+	root.pass(400)
+	us.cut = true
+	root.pass(4500)
+	a := us.lend("api", 11)
+	root.want("the errors, and whether it is denied", []any{a.Err, a.Rest, a.Retry > 0}, []any{nil, nil, true})
+}
+
+func TestOnlyFederatedPoliciesRetry(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0)+", plain: {strategy: fixedWindow, limit: 100, period: 1m}")
+	us := root.region("us")
+	for name, trips := range map[string]int{"plain": 1, "api": 1 + retries} {
+		root.lend(name, 100)
+		us.asked = nil
+		us.lend(name, 1)
+		root.want("trips before a denial of "+name, len(us.asked), trips)
+	}
+}

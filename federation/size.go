@@ -55,7 +55,7 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	} else if root-e.Window.Start < v.grace() { // most edges have not asked in this window yet
 		v.expect = max(e.Expect, e.Expected)
 	}
-	if v.done = b.reported && b.lack == 0 && !b.waits && e.Expect == 0 && e.Unspent == 0 && e.Out > 0; v.done {
+	if v.done = b.reported && b.lack == 0 && !b.waits && e.Expect == 0 && e.Unspent == 0 && e.Out > 0 && (v.ended || v.missed()); v.done {
 		return v
 	}
 	if b.taken > 0 {
@@ -135,9 +135,19 @@ func (v *view) trifle() escrow.Credits {
 	return v.Elsewhere / escrow.Credits(trifleShare*max(1, v.Others.Holders))
 }
 
-// stale reports whether the region should ask whether the credits that it holds have become scarce.
+// missed reports whether others may miss what the region holds: it is more than a trifle, or the budget is
+// used faster than its window passes.
+func (v *view) missed() bool {
+	return v.spare > v.trifle() || float64(v.Elsewhere+v.spare)*float64(v.length) < float64(v.Limit)*float64(v.rest)
+}
+
+// stale reports whether the region should ask whether the credits that it holds have become scarce, or
+// what the parent has left after all, see awaitReturns.
 func (v *view) stale() bool {
-	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-v.HeardAt > max(min(v.length, horizon)/4, v.grace())
+	if v.retryAt != 0 {
+		return v.now-v.askedAt >= longestRetries
+	}
+	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.HeardAt, v.askedAt) > max(min(v.length, horizon)/4, v.grace())
 }
 
 // keep returns how many credits the region keeps. That is more than hold, so that credits do not go
@@ -180,7 +190,7 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 			return a, false
 		}
 	case v.Recalled || v.now < v.quietUntil:
-		if more = false; a.Returned == told.Returned {
+		if more = false; a.Returned == told.Returned && !(v.retryAt != 0 && v.stale()) {
 			return a, false
 		}
 	case need > 0, v.rate > 0 && (!v.Current || v.Elsewhere > 0 && more && stock <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))):

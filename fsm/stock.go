@@ -33,7 +33,7 @@ type stock struct {
 
 // A Supply is what the parent says about the rest of a budget.
 type Supply struct {
-	Elsewhere      escrow.Credits // that it could still grant to this region
+	Elsewhere      escrow.Credits // that it could still grant to this region; 1 for 0 while the region means to ask again
 	Part, Headroom escrow.Credits // see Answer
 	Others         escrow.Outlook // of all its holders
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // An EscrowState is what a region has of one budget of the root. Window is zero if it has nothing.
@@ -26,8 +27,9 @@ type EscrowState struct {
 	Recalled         bool         // the parent wants unspent credits back
 
 	// Of the policy; zero if the region does not have it.
-	Limit   escrow.Credits
-	Cadence escrow.Cadence
+	Limit     escrow.Credits
+	Cadence   escrow.Cadence
+	Federated bool
 }
 
 // Report returns the totals for the parent. A window that the parent has not named may be in its
@@ -57,7 +59,7 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 func (st *state) escrowState(name, key string, s *stock) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
 	if p := st.policies.get([]byte(name)); p != nil && p.inherited && !p.deleted && p.leased {
-		e.Limit, e.Cadence = p.Limit, p.Cadence
+		e.Limit, e.Cadence, e.Federated = p.Limit, p.Cadence, p.Kind == policy.Federated
 	}
 	if s == nil {
 		return e

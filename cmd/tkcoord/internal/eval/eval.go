@@ -32,7 +32,7 @@ const warmUp = 3
 type Rule struct {
 	Name    string
 	Batch   int64 // always so many; 0: what it expects to need
-	Sparing bool  // see edge.Batch
+	Sparing bool  // as a node under a federated policy, see edge.Batch
 	// Sizing is that of the policy, which tells the edges.
 	Sizing policy.Sizing
 }

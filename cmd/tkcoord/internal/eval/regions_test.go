@@ -115,7 +115,7 @@ func TestNewKey(t *testing.T) {
 }
 
 // A key that is used up makes a region try again only a few times, and its requests do not wait long for that.
-func TestSecondTriesEnd(t *testing.T) {
+func TestRetriesEnd(t *testing.T) {
 	for far, longest := range map[time.Duration]time.Duration{4: 200, 300: 700} {
 		s := spread(300, 0)
 		s.Edges, s.Far = 3, far*time.Millisecond

@@ -102,6 +102,9 @@ func newTown(c Case, r Rule) (*town, error) {
 			Mode: policy.Leased, Batch: c.learned(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost, StrandPenalty: policy.DefaultStrandPenalty,
 		}
 	}
+	if r.Sparing {
+		p.Kind, p.Batch = policy.Federated, int(r.Batch)
+	}
 	t.policy = p
 	var err error
 	if t.owner, err = api.NewOffline("owner", func() clock.Millis { return begin + clock.Millis(t.now/clock.NanosPerMilli) }, p); err != nil {
