@@ -12,14 +12,15 @@ import (
 // A schedule says when the loop looks at a key without a request for it.
 // Requests do not change it: the lease shows whether the key was used.
 type schedule struct {
-	due, listedAt clock.Nanos // of its review; and by which the heap is ordered, which may be earlier
-	place         int         // in the heap, counted from 1; 0 if it is not in it
-	rollAt        clock.Nanos // when the window ends, about
-	capped        bool        // the lease ends long before the window and can be renewed
-	renewAt       clock.Nanos // when to ask for more time
-	backAt        clock.Nanos // when to give back what a short grant brought; 0 for never
-	activeAt      clock.Nanos // when use was last seen
-	usedSeen      escrow.Credits
+	due      clock.Nanos // when to review it
+	listedAt clock.Nanos // orders the heap; not after due
+	place    int         // in the heap, counted from 1; 0 if it is not in it
+	rollAt   clock.Nanos // when the window ends, about
+	capped   bool        // the lease ends long before the window and can be renewed
+	renewAt  clock.Nanos // when to ask for more time
+	backAt   clock.Nanos // when to give back what a short grant brought; 0 for never
+	activeAt clock.Nanos // when use was last seen
+	usedSeen escrow.Credits
 }
 
 const never = clock.Nanos(math.MaxInt64)

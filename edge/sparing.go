@@ -11,11 +11,11 @@ func (k *Key) spares(b *Batch) bool {
 }
 
 const (
-	// A burst is demand at so many times the rate of the limit, or more.
+	// A burst is demand at this many times the rate of the limit, or more.
 	burstRate = 4
-	// It has ended after a pause in which so many credits were due.
+	// It has ended after a pause of this many times the usual gap between two credits.
 	burstPause = 8
-	// Fewer credits than so say nothing about a rate.
+	// Fewer credits than this say nothing about a rate.
 	burstSample = 4
 )
 
@@ -61,7 +61,7 @@ func (k *Key) idleAt() clock.Nanos {
 // keeps reports whether credits stay with a key when it is idle.
 func (k *Key) keeps(b *Batch) bool { return b.keeps() && k.burst.pause == 0 }
 
-// A limit of so many batches, or more, does not miss those that lie unused.
+// With a limit of this many batches, or more, unused batches do not matter.
 const manyBatches = 1024
 
 // keepLevel returns the level at which a key keeps credits. With a batch it may not ask again in this window,

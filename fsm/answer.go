@@ -58,7 +58,7 @@ func (m *Machine) remember(id []byte, a *answered) {
 // so that none of them finds such an answer.
 func (m *Machine) forget() {
 	for n := 0; m.answers.oldest.next < len(m.answers.oldest.list); n++ {
-		if rest := m.answers.oldest.list[m.answers.oldest.next:]; n%prefetchAtOnce == 4 { // many end, it seems
+		if rest := m.answers.oldest.list[m.answers.oldest.next:]; n%prefetchAtOnce == 4 { // after four, more will probably end
 			for i := range min(len(rest), prefetchAtOnce) {
 				m.answers.expectKey(rest[i][:])
 			}

@@ -168,7 +168,7 @@ func (m *Machine) find(p *policyState, keys []keyAt) {
 	t.prefetch()
 }
 
-// expectCheck implements command.expect. Several keys are left to find.
+// expectCheck implements command.expect. With several keys Machine.find reads ahead.
 func (m *Machine) expectCheck(r *reader) bool {
 	c := r.checkHead()
 	p := m.policies.edit(c.policy)

@@ -125,7 +125,7 @@ type work struct {
 	slab    []strategy.Decision // not handed out yet
 	answers []Answer            // likewise
 	reply   []byte
-	result  Result // that nobody wants
+	result  Result // that is not handed out
 	answer  reader // of what was remembered
 
 	turn      share.Turn

@@ -7,7 +7,7 @@ package fsm
 const (
 	// prefetchAtOnce is how many commands, keys or asks are read ahead.
 	prefetchAtOnce = 32
-	// So few records are in the caches of the processor anyway.
+	// Up to this many records fit into the caches of the processor.
 	cachedRecords = 512
 	cacheLine     = 64 // bytes
 )

@@ -100,7 +100,7 @@ func (m *Machine) gather(asks []askAt) {
 	m.budgets.prefetch()
 }
 
-// expectExchange implements command.expect. Several asks are left to gather.
+// expectExchange implements command.expect. With several asks Machine.gather reads ahead.
 func (m *Machine) expectExchange(r *reader) bool {
 	x, a := r.exchangeHead(), &m.work.asks[0]
 	if m.edges.expectKey(x.edgeID); x.asks != 1 {
