@@ -154,7 +154,7 @@ func (l *Leader) margin(m *fsm.Machine, now clock.Millis) clock.Millis {
 // plan says when to look at a budget again, or forgets it.
 func (l *Leader) plan(v *view) {
 	switch v.busy = v.rate > 0; {
-	case v.ended && v.rate >= hotRate:
+	case v.ended && v.rate >= hotRate && v.Out > 0:
 		l.schedule.before(v.budget, max(v.quietUntil, v.now+v.grace()))
 	case !v.ended && v.retryAt != 0:
 		l.schedule.before(v.budget, max(v.askedAt+longestRetries, v.now+returnTime))

@@ -26,6 +26,8 @@ const (
 	trifleShare = 16
 	// reviews is how often a region looks at credits that it holds until they end, about.
 	reviews = 16
+	// Of a budget that it shares, a region asks in advance for at least this many credits.
+	fewest = 3
 	// hotRate is from how many credits per ms a key asks for its next window before anybody waits.
 	hotRate = 1.0 / 1000
 )
@@ -164,7 +166,7 @@ func (v *view) keep() escrow.Credits {
 		mean, deviation = 2*mean, 6*deviation
 	}
 	keep := max(0, escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))-v.usable())
-	if v.spare-keep <= v.spare/4 {
+	if v.spare-keep <= v.spare/4 || v.rate > 0 && v.spare-keep <= v.trifle() {
 		return escrow.MaxCredits
 	}
 	return keep
@@ -186,14 +188,14 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 	switch {
 	case v.waits && (v.ended || v.HeardAt <= v.drawnAt || need > 0 && v.Elsewhere > 0):
 	case v.ended:
-		if v.rate < hotRate || v.now < v.quietUntil {
+		if v.rate < hotRate || v.Out == 0 || v.now < v.quietUntil {
 			return a, false
 		}
 	case v.Recalled || v.now < v.quietUntil:
 		if more = false; a.Returned == told.Returned && !(v.retryAt != 0 && v.stale()) {
 			return a, false
 		}
-	case need > 0, v.rate > 0 && (!v.Current || v.Elsewhere > 0 && more && stock <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))):
+	case need > 0, v.rate > 0 && (!v.Current || more && v.low(stock, hold)):
 	default:
 		if more = false; a.Returned == told.Returned && !v.stale() && (v.rate > 0 || v.spare > 0 || a.Used == told.Used) {
 			return a, false
@@ -214,6 +216,14 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 		a.Need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.trip), float64(v.Limit))), a.Want)
 	}
 	return a, true
+}
+
+// low reports whether to ask for more before anybody waits.
+func (v *view) low(stock, hold escrow.Credits) bool {
+	if v.Elsewhere == 0 || v.Others.Holders > 1 && hold-stock < fewest {
+		return false
+	}
+	return stock <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))
 }
 
 // quiet returns for how long a key does not ask by itself after it got nothing.

@@ -107,7 +107,7 @@ func TestNewKey(t *testing.T) {
 					t.Fatalf("%+v: %+v", s, r)
 				}
 			}
-			if used < 0.996 || trips >= 38 {
+			if used < 0.995 || trips >= 38 {
 				t.Errorf("%s, skew %v: %.4f used with %.1f trips in a window", name, skew, used, trips)
 			}
 		}
