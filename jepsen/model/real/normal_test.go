@@ -205,3 +205,22 @@ func TestDeletedSlots(t *testing.T) {
 		t.Errorf("%v\n%v", res, res.Violation)
 	}
 }
+
+// TestOvertakenRequest: a request of the edge that arrives after one with a higher total is not refused.
+func TestOvertakenRequest(t *testing.T) {
+	w := busy()["units"]
+	s := w.begin("units", func(int) bool { return false })
+	for _, label := range []string{
+		"a asks for 1", "serve request 1 of a", "a hears answer 1", "a asks for 1",
+		"a spends 1", "a asks for 1", "serve request 2 of a", "serve request 1 of a",
+	} {
+		actions := w.Actions(nil, s)
+		i := slices.IndexFunc(actions, func(a model.Action) bool { return w.Label(a) == label })
+		if i < 0 {
+			t.Fatalf("%q is not possible in %v", label, s)
+		}
+		if err := w.Apply(s, actions[i]); err != nil {
+			t.Fatalf("%s: %v", label, err)
+		}
+	}
+}

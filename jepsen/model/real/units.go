@@ -179,11 +179,18 @@ func (c *unitClient) take(a unitAnswer) {
 	}
 }
 
+// newestSeq is the number of the edge's newest exchange. This room does not count exchanges. It treats
+// each as the newest, unless its total shows that a later one has overtaken it.
+const newestSeq = 2
+
 // settle serves the exchange of an edge.
 func (r *units) settle(i int, q unitRequest, ch choice) error {
-	before := r.given + r.taken
+	before, seq := r.given+r.taken, uint64(newestSeq)
+	if q.start == r.window.Start && q.used < r.clients[i].Used {
+		seq--
+	}
 	res, err := r.propose(&fsm.Exchange{
-		EdgeID: edgeIDs[0], Incarnation: 1, Seq: 1,
+		EdgeID: edgeIDs[0], Incarnation: 1, Seq: seq,
 		Asks: []fsm.Ask{{Policy: policyName, Key: budgetKey, Window: q.start, Used: q.used, Need: q.want, Want: q.want}},
 	})
 	if err == nil {
@@ -299,7 +306,7 @@ func (r *units) show(img *fsm.Image) {
 		if !c.record {
 			continue
 		}
-		img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0], Exists: true, Incarnation: 1, Holder: 1, Seq: 1, Seen: r.now}
+		img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0], Exists: true, Incarnation: 1, Holder: 1, Seq: newestSeq, Seen: r.now}
 		if c.known {
 			b.Holders = append(b.Holders, fsm.HolderState{Holder: 1, Allotment: c.Allotment})
 		}
