@@ -65,7 +65,7 @@ func (d *Demand) Learn(now clock.Nanos, total int64, memory clock.Nanos) {
 		return
 	}
 	dt := float64(max(1, now-d.at))
-	lost := -math.Expm1(-dt / m)
+	lost := faded(dt / m)
 	if d.past.span > 0 {
 		d.large *= 1 - lost
 	}
@@ -79,6 +79,14 @@ func (d *Demand) Learn(now clock.Nanos, total int64, memory clock.Nanos) {
 	if d.past.span > 1.5*d.recent.span && math.Abs(d.recent.credits-usual) > surprise*math.Sqrt(max(1, d.large/2)*(usual/2+1)) {
 		d.past = d.recent
 	}
+}
+
+// faded returns 1 − e^−x for x >= 0. Mostly x is small. Then the series is faster, and right to nine digits.
+func faded(x float64) float64 {
+	if x > 1.0/64 {
+		return -math.Expm1(-x)
+	}
+	return x - x*x*(1.0/2-x*(1.0/6-x*(1.0/24)))
 }
 
 // rate returns the credits per ns.
@@ -98,7 +106,7 @@ func (d *Demand) Window(length clock.Nanos) escrow.Credits {
 	if d.past.credits == 0 || length <= 0 {
 		return 0
 	}
-	return credits(max(1, math.Round(d.In(length))))
+	return max(1, credits(d.In(length)+0.5))
 }
 
 // Ahead returns the credits that are needed in the rest of a window, and their

@@ -168,3 +168,11 @@ func TestLargeRequests(t *testing.T) {
 		t.Errorf("after one request for 800 credits %d are held, after 800 requests %d", a, b)
 	}
 }
+
+func TestFaded(t *testing.T) {
+	for x := 1e-15; x < 100; x *= 1.1 {
+		if got, want := faded(x), -math.Expm1(-x); math.Abs(got/want-1) > 1e-9 {
+			t.Errorf("faded(%g) = %g, want %g", x, got, want)
+		}
+	}
+}
