@@ -60,9 +60,9 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 			}
 			continue
 		}
-		a := answerOf(res.Answers[i], res)
-		if h := k.lease.Load().Holding(); h.Disagrees(a) {
-			disagreement = fmt.Errorf("policy %q: %d granted in %v, and %d before", k.limiter.policy, a.Granted, h.Window, h.Granted)
+		a := readAnswer(new(escrow.Answer), res.Answers[i], res)
+		if l := k.lease.Load(); a.Granted < l.Totals().Granted && l.Holding().Disagrees(*a) {
+			disagreement = fmt.Errorf("policy %q: %d granted in %v, and %d before", k.limiter.policy, a.Granted, l.Window(), l.Totals().Granted)
 			e.requeue(k)
 			continue
 		}
@@ -77,8 +77,8 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 
 // answered handles the answer about one key. wire is the same answer, with the
 // fields that escrow.Answer does not have.
-func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, now clock.Nanos) {
-	l := k.lease.Load().Hear(a, sent, e.rates)
+func (e *Edge) answered(k *Key, a *escrow.Answer, wire *tkcoordv1.Answer, sent, now clock.Nanos) {
+	l := k.lease.Load().Hear(*a, sent, e.rates)
 	if l == nil {
 		e.land(k, k.wake(nil, 0)) // about an earlier window
 		return
@@ -92,14 +92,13 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 	// The answer travelled meanwhile.
 	k.rollAt = now + clock.Nanos(a.Window.End-a.Now)*clock.NanosPerMilli
 	short, length := wire.RetryAfterMs > 0, clock.Millis(wire.WindowMs)
-	k.limiter.limit.Store(int64(a.Limit))
+	update(&k.limiter.limit, int64(a.Limit))
 	limit, left := a.Limit, a.Left
 	if wire.Part > 0 { // a tenant is told its own part, and nothing of the others
 		limit, left = escrow.Credits(wire.Part), escrow.Credits(wire.Headroom)
 	}
-	k.newest.Store(&answer{
-		spent: short, limit: limit, left: left, end: a.Window.End, rollAt: k.rollAt, retryAt: k.rollAt, length: length, at: now,
-	})
+	k.left.Store(int64(left))
+	k.newest.Store(k.limiter.shared(short, limit, a.Window.End, length, k.rollAt, now))
 	if k.length = clock.Nanos(length) * clock.NanosPerMilli; length == 0 {
 		k.length = clock.Nanos(a.Window.End-a.Window.Start) * clock.NanosPerMilli
 	}
@@ -135,8 +134,9 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 
 	k.capped = a.Renewable()
 	e.renewals(k, l, sent, k.capped)
-	back := a.Recalls() && l.Stop() > 0 // then the cluster may grant them again
+	back := false
 	if a.Recalls() {
+		back = l.Stop() > 0 // then the cluster may grant them again
 		k.renewAt = never
 	}
 	k.backAt = 0
@@ -165,12 +165,15 @@ func (e *Edge) answered(k *Key, a escrow.Answer, wire *tkcoordv1.Answer, sent, n
 // replace makes l the lease of k, if it is not yet. Nothing more is spent from
 // the old one.
 func (e *Edge) replace(k *Key, l *escrow.Lease) {
+	if k.lease.Load() == l {
+		return
+	}
 	old := k.lease.Swap(l)
-	if old == nil || old == l {
+	if old == nil {
 		return
 	}
 	old.Stop()
-	used := old.Holding().Used
+	used := old.Used()
 	e.count(k, used)
 	k.tallied = 0
 	k.limiter.spent += used
@@ -181,7 +184,7 @@ func (e *Edge) replace(k *Key, l *escrow.Lease) {
 // asks were refused in this window, of all edges.
 func (e *Edge) quieten(k *Key, short bool, refusals int64, now clock.Nanos) {
 	if !short {
-		k.quiet.Store(0)
+		update(&k.quiet, 0)
 		return
 	}
 	d := min((k.rollAt-now)/quietShare, quietMost) * clock.Nanos(1+min(max(0, refusals), 1<<20))

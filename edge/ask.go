@@ -128,7 +128,7 @@ func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
 			b.req.Asks, asks = append(b.req.Asks, &asks[0]), asks[1:]
 			l := k.lease.Load()
 			if b.waits > 0 {
-				b.waits = min(b.waits, e.patience(k, k.carried(l, l.Holding(), now), now))
+				b.waits = min(b.waits, e.patience(k, k.carried(l, l.Totals(), now), now))
 			}
 			if b.keys = append(b.keys, k); l == nil {
 				b.fresh++
@@ -156,7 +156,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
 	need := min(waits+missed, escrow.MaxCredits)
 
 	l := k.lease.Load()
-	h := l.Holding()
+	h := l.Totals()
 	used := h.Used
 	h.Used = l.Taken() // credits on hold are of no use to those who need more
 	low := l != nil && int64(h.Unspent()) <= k.rides.Load()
@@ -189,7 +189,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
 	default:
 		wish += stock
 	}
-	q := h.Ask(need, wish)
+	q := escrow.Holding{Window: l.Window(), Allotment: h}.Ask(need, wish)
 	q.Used = used
 	expect := int64(k.forecast.Window(k.length))
 	if k.burst.pause > 0 && k.retire && need == 0 && h.Unspent() == 0 {
@@ -218,7 +218,7 @@ func (k *Key) rest(now clock.Nanos) clock.Nanos {
 func (e *Edge) land(k *Key, requeue bool) {
 	k.report, k.retire = false, false
 	at := held
-	if k.lease.Load().Holding().Forgettable() {
+	if k.lease.Load().Totals().Forgettable() {
 		at = clean
 	}
 	if !requeue && k.state.CompareAndSwap(flying, at) {

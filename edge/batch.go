@@ -125,7 +125,7 @@ func (l *Limiter) idleAfter() clock.Nanos {
 // carried returns how many credits of a lease, with the totals h, count in the current
 // window of the cluster. That is 0 if the lease seems to be of an earlier window. NB:
 // take it from the same h as the ask, since requests spend credits meanwhile.
-func (k *Key) carried(l *escrow.Lease, h escrow.Holding, now clock.Nanos) escrow.Credits {
+func (k *Key) carried(l *escrow.Lease, h escrow.Allotment, now clock.Nanos) escrow.Credits {
 	if l == nil || now >= k.rollAt || l.Expired(now) && !k.capped {
 		return 0
 	}

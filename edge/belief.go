@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -52,7 +51,7 @@ func credible(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) e
 		}
 	}
 	for i, a := range res.Answers {
-		if a.GetProblem() == nil && !answerOf(a, res).Possible(reportIn(req.Asks[i])) {
+		if a.GetProblem() == nil && !readAnswer(new(escrow.Answer), a, res).Possible(reportIn(req.Asks[i])) {
 			return fmt.Errorf("%w: %v is impossible for a budget at %d", escrow.ErrNotAnswer, a, res.ClockMs)
 		}
 	}
@@ -74,11 +73,15 @@ func reportIn(a *tkcoordv1.Ask) escrow.Report {
 	return escrow.Report{Window: clock.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used), Returned: escrow.Credits(a.Returned)}
 }
 
-func answerOf(a *tkcoordv1.Answer, res *tkcoordv1.ExchangeResponse) escrow.Answer {
-	return escrow.Answer{
-		Window: escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}, Now: clock.Millis(cmp.Or(a.GetClockMs(), res.ClockMs)),
-		Granted: escrow.Credits(a.GetGranted()), TTL: clock.Millis(a.GetTtlMs()), Limit: escrow.Credits(a.GetLimit()), Left: escrow.Credits(a.GetLeft()),
+// readAnswer fills in an answer from its form on the wire.
+func readAnswer(to *escrow.Answer, a *tkcoordv1.Answer, res *tkcoordv1.ExchangeResponse) *escrow.Answer {
+	to.Window = escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}
+	if to.Now = clock.Millis(a.GetClockMs()); to.Now == 0 {
+		to.Now = clock.Millis(res.ClockMs)
 	}
+	to.Granted, to.TTL = escrow.Credits(a.GetGranted()), clock.Millis(a.GetTtlMs())
+	to.Limit, to.Left = escrow.Credits(a.GetLimit()), escrow.Credits(a.GetLeft())
+	return to
 }
 
 // A strangeCluster is the identity of a cluster that this edge does not belong to.

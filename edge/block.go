@@ -86,7 +86,7 @@ func (m *Meter) lent(name string) (left int64, known bool) {
 	case at >= a.rollAt:
 		return int64(a.limit), true
 	}
-	return int64(min(a.left+k.held(at), a.limit)), true
+	return int64(min(escrow.Credits(k.left.Load())+k.held(at), a.limit)), true
 }
 
 // lendable reports whether to ask for a block: what was refused is not asked for again at once.

@@ -170,6 +170,7 @@ func (k *Key) join(n escrow.Credits) *waiter {
 	w := &waiter{n: n, done: make(chan error, 1)}
 	k.mu.Lock()
 	k.waiters = append(k.waiters, w)
+	k.awaited.Store(true)
 	k.mu.Unlock()
 	if !k.kick() {
 		return nil
@@ -214,6 +215,9 @@ func (k *Key) leave(w *waiter) {
 // all of them part of the ask under way. For a waiter that needs more than limit no credits
 // are asked for, but it still waits for the answer. limit is 0 if it is not known.
 func (k *Key) waiting(limit escrow.Credits) (need, largest escrow.Credits, waits bool) {
+	if !k.awaited.Load() {
+		return 0, 0, false
+	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.counted = len(k.waiters)
@@ -229,6 +233,9 @@ func (k *Key) waiting(limit escrow.Credits) (need, largest escrow.Credits, waits
 // is enough for all. It reports whether others still wait. With a nil error
 // they check again whether there are credits.
 func (k *Key) wake(err error, left escrow.Credits) (others bool) {
+	if !k.awaited.Load() {
+		return false
+	}
 	k.mu.Lock()
 	n := k.counted
 	var need escrow.Credits
@@ -242,6 +249,7 @@ func (k *Key) wake(err error, left escrow.Credits) (others bool) {
 	k.waiters = k.waiters[n:]
 	if len(k.waiters) == 0 {
 		k.waiters = nil
+		k.awaited.Store(false)
 	}
 	k.counted = 0
 	others = k.waiters != nil

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -221,4 +222,32 @@ func TestCheckEndsWithItsContext(t *testing.T) {
 			t.Errorf("%d waiters stayed behind", len(k.waiters))
 		}
 	}, perWindow("p", 10, time.Minute))
+}
+
+// Keys share equal answers. Each must still show the numbers of its own budget.
+func TestKeysOfOneExchange(t *testing.T) {
+	e := newEdge(quietConfig())
+	l := e.Limiter("p")
+	keys := []struct {
+		name            string
+		left, end, part int64
+	}{{"a", 10, 60_000, 0}, {"b", 20, 60_000, 0}, {"c", 20, 90_000, 0}, {"d", 5, 90_000, 50}}
+	for _, k := range keys {
+		l.TryAllow(k.name, 1)
+	}
+	at := e.now()
+	batch := e.build(at)
+	res := answerAll(batch, 1)
+	for i, a := range res.Answers {
+		a.Limit, a.Left, a.Headroom, a.WindowEndMs, a.Part = 100, keys[i].left, keys[i].left, keys[i].end, keys[i].part
+	}
+	if err := e.settle(batch, res, at, at); err != nil {
+		t.Fatal(err)
+	}
+	for _, k := range keys {
+		d, err := l.Check(t.Context(), k.name, 1)
+		if err != nil || d.Remaining != k.left || d.ResetAt.UnixMilli() != k.end || d.Limit != cmp.Or(k.part, 100) {
+			t.Errorf("%+v: Check = %+v, %v", k, d, err)
+		}
+	}
 }

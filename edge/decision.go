@@ -57,19 +57,27 @@ func (s Source) String() string {
 	return "none"
 }
 
-// An answer is the newest answer of the cluster about a key. It is never
-// changed.
+// An answer is the newest answer of the cluster about a key, except for Key.left. It is never
+// changed, so several keys may share it.
 type answer struct {
 	err     error // why the cluster refused the ask; the rest is 0 then
 	spent   bool  // requests are denied until retryAt, unless credits are returned
 	least   int64 // but only those for so many units or more
 	limit   escrow.Credits
-	left    escrow.Credits // could still be granted
-	end     clock.Millis   // of the window, on the cluster clock
-	rollAt  clock.Nanos    // reading at which the window ends, about
+	end     clock.Millis // of the window, on the cluster clock
+	rollAt  clock.Nanos  // reading at which the window ends, about
 	retryAt clock.Nanos
 	length  clock.Millis // by the policy, 0 for calendar windows
 	at      clock.Nanos  // reading when the answer arrived
+}
+
+// shared returns an answer with these fields. In one exchange most keys of a policy get equal
+// answers, so one serves them all. Call it with Edge.mu held.
+func (l *Limiter) shared(spent bool, limit escrow.Credits, end, length clock.Millis, rollAt, at clock.Nanos) *answer {
+	if a := l.answer; a == nil || a.spent != spent || a.limit != limit || a.end != end || a.length != length || a.rollAt != rollAt || a.at != at {
+		l.answer = &answer{spent: spent, limit: limit, end: end, length: length, rollAt: rollAt, retryAt: rollAt, at: at}
+	}
+	return l.answer
 }
 
 // exhausted reports whether the newest answer says that n units cannot be had yet.
@@ -97,14 +105,14 @@ func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Cr
 		}
 		return d
 	}
-	return a.decision(at, allowed, from, held)
+	return a.decision(at, allowed, from, held, escrow.Credits(k.left.Load()))
 }
 
-// decision returns a decision with what an answer says.
-func (a *answer) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) (d Decision) {
+// decision returns a decision with what an answer says. left could still be granted.
+func (a *answer) decision(at clock.Nanos, allowed bool, from Source, held, left escrow.Credits) (d Decision) {
 	d.Allowed, d.Source, d.Held = allowed, from, int64(held)
-	d.Limit, d.Left = int64(a.limit), int64(a.left)
-	d.Remaining = int64(min(a.left+held, a.limit))
+	d.Limit, d.Left = int64(a.limit), int64(left)
+	d.Remaining = int64(min(left+held, a.limit))
 	d.ResetAt = time.UnixMilli(int64(a.end))
 	d.ResetAfter = time.Duration(max(0, a.rollAt-at))
 	d.Window = time.Duration(a.length) * time.Millisecond

@@ -44,7 +44,9 @@ type sizer struct {
 func (e *Edge) batch(k *Key, now clock.Nanos) *Batch {
 	b := k.limiter.batch.Load()
 	if b == nil || b.EOQ == (EOQ{}) {
-		k.sizer = nil
+		if k.sizer != nil { // to write a pointer is slow while the garbage collector runs
+			k.sizer = nil
+		}
 		return b
 	}
 	s := k.sizer

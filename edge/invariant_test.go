@@ -53,7 +53,7 @@ func (e *Edge) check() error {
 			if k.counted > len(k.waiters) || s != flying && s != again && k.counted > 0 && s != queued {
 				fail("%q counts %d of %d waiters", k.name, k.counted, len(k.waiters))
 			}
-			if len(k.waiters) > 0 && (s == clean || s == held || s == riding) {
+			if len(k.waiters) > 0 && (s == clean || s == held || s == riding || !k.awaited.Load()) {
 				fail("%q has waiters in state %d", k.name, s)
 			}
 			return true

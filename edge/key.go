@@ -29,11 +29,13 @@ type Key struct {
 
 	local   atomic.Bool // used by TryAllow
 	wanted  atomic.Bool // a request was answered from memory since the loop last looked
+	awaited atomic.Bool // there may be waiters; changed with mu held
 	limiter *Limiter
 	quiet   atomic.Int64 // reading until which misses are answered from memory
 	missed  atomic.Int64 // largest n that TryAllow could not serve and no answer was about
 	newest  atomic.Pointer[answer]
-	below   *Key // the next one in the queue's stack
+	left    atomic.Int64 // that could still be granted, by the newest answer; only for information
+	below   *Key         // the next one in the queue's stack
 	*coldPart
 }
 
@@ -49,6 +51,13 @@ type coldPart struct {
 
 	account // guarded by Edge.mu
 	traffic // guarded by Edge.mu
+}
+
+// update stores v unless x has that value. Any store would take x out of the caches of the other processors.
+func update(x *atomic.Int64, v int64) {
+	if x.Load() != v {
+		x.Store(v)
+	}
 }
 
 // deny counts a denial of this key, see Limiter.deny.

@@ -140,7 +140,7 @@ func (e *Edge) lend(k *Key, n escrow.Credits, err error) Loan {
 	}
 	loan := Loan{
 		Tab: Tab{k, l}, Drift: e.rates.Drift, Window: escrow.Window{Start: l.Window().Start, End: a.end}, Ends: a.rollAt + e.origin,
-		Limit: int64(a.limit), Left: int64(a.left), Others: k.lent.others, Holders: k.lent.holders,
+		Limit: int64(a.limit), Left: k.left.Load(), Others: k.lent.others, Holders: k.lent.holders,
 	}
 	if n = min(n, l.Left()); n > 0 {
 		if _, ok := l.Hold(now, n); ok {

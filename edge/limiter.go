@@ -26,6 +26,7 @@ type Limiter struct {
 
 	hand     int            // slot where the search for keys to forget goes on; guarded by Edge.tables
 	spent    escrow.Credits // from leases that are gone; guarded by Edge.mu
+	answer   *answer        // see shared; guarded by Edge.mu
 	regional bool           // the cluster is a region, and the policy is of its root; guarded by Edge.mu
 }
 

@@ -96,19 +96,20 @@ func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 // as much or more do not ask again before they can be allowed.
 func (k *Key) heard(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
 	e := k.edge
-	now := e.now()
+	now, left := e.now(), escrow.Credits(d.GetRemaining())
 	a := &answer{
-		limit: escrow.Credits(d.GetLimit()), left: escrow.Credits(d.GetRemaining()), end: clock.Millis(d.GetResetAt()), at: now,
+		limit: escrow.Credits(d.GetLimit()), end: clock.Millis(d.GetResetAt()), at: now,
 		rollAt:  now + clock.Nanos(max(0, time.Until(time.UnixMilli(d.GetResetAt())))), // for headers, by the wall clock
 		retryAt: sent + clock.Nanos(min(max(0, d.GetRetryAfterMs()), int64(escrow.MaxPeriod)))*clock.NanosPerMilli,
 	}
 	if d.GetAllowed() {
-		return a.decision(now, true, FromExchange, 0)
+		return a.decision(now, true, FromExchange, 0, left)
 	}
 	a.spent, a.least = true, n
+	k.left.Store(int64(left))
 	k.newest.Store(a)
 	k.quiet.Store(int64(min(a.retryAt, now+e.jitter(longQuiet)))) // a limit may be raised
-	denied := a.decision(now, false, FromExchange, 0)
+	denied := a.decision(now, false, FromExchange, 0, left)
 	denied.Allowed = k.limiter.deny() // and the cluster knows of it
 	denied.Shadow = denied.Allowed
 	return denied

@@ -45,7 +45,7 @@ func (e *Edge) renewals(k *Key, l *escrow.Lease, sent clock.Nanos, capped bool) 
 
 // plan sets the next review of a key after an answer.
 func (e *Edge) plan(k *Key, l *escrow.Lease, now clock.Nanos) {
-	if used := l.Holding().Used; k.demand || used != k.usedSeen {
+	if used := l.Used(); k.demand || used != k.usedSeen {
 		k.activeAt, k.usedSeen = now, used
 	}
 	e.enter(k, l, now)
@@ -60,7 +60,7 @@ func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
 	due := never
 	batch := k.limiter.batch.Load()
 	idleAt := k.idleAt()
-	h := l.Holding()
+	h := l.Totals()
 	if idleAt > now {
 		due = k.renewAt
 		if k.spares(batch) && h.Unspent() > 0 && now < k.rollAt {
@@ -70,11 +70,11 @@ func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if k.asksAhead() || h.Unspent() > 0 {
 		due = min(due, k.rollAt)
 	}
-	if now < k.rollAt && (h.Unspent() > e.reserve(k, now) && !(k.keeps(batch) && idleAt <= now) || h.News(k.told)) {
+	if now < k.rollAt && (h.Unspent() > e.reserve(k, now) && !(k.keeps(batch) && idleAt <= now) || h.Differs(k.told.In(l.Window()))) {
 		if l.Taken() > h.Used {
 			idleAt = max(idleAt, now+holdReview)
 		}
-		due = min(due, max(idleAt, k.missedAt(h)))
+		due = min(due, max(idleAt, k.missedAt(l)))
 	}
 	if k.backAt != 0 {
 		due = min(due, k.backAt)
@@ -92,12 +92,9 @@ const holdReview = 100 * clock.NanosPerMilli
 // missedAt returns when anybody may miss what an idle key holds. Until then it returns and tells nothing. That is
 // later than now only if all that the cluster believes to be out at the key is a trifle. Otherwise a key that is
 // used now and then would cost two asks for each request.
-func (k *Key) missedAt(h escrow.Holding) clock.Nanos {
-	told := k.told
-	if told.Window != h.Window.Start {
-		told = escrow.Report{}
-	}
-	if h.Granted-told.Used-told.Returned > k.trifle {
+func (k *Key) missedAt(l *escrow.Lease) clock.Nanos {
+	told := k.told.In(l.Window())
+	if l.Totals().Granted-told.Used-told.Returned > k.trifle {
 		return 0
 	}
 	return k.activeAt + (k.rollAt-k.activeAt)/trifleTime
@@ -124,7 +121,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 		return
 	}
 	e.tally(k)
-	if used := l.Holding().Used; used != k.usedSeen || k.missed.Load() > 0 || k.wanted.Load() {
+	if used := l.Used(); used != k.usedSeen || k.missed.Load() > 0 || k.wanted.Load() {
 		k.usedSeen, k.activeAt = used, now
 		k.wanted.Store(false)
 	}
@@ -138,7 +135,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	case now >= k.rollAt, now >= k.renewAt && !idle:
 		e.askAbout(k, false)
 		return
-	case idle && now < k.missedAt(l.Holding()):
+	case idle && now < k.missedAt(l):
 		e.enter(k, l, now)
 		return
 	case idle:

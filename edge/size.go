@@ -77,7 +77,10 @@ func (e *Edge) reserve(k *Key, now clock.Nanos) escrow.Credits {
 	if !k.local.Load() {
 		return 0
 	}
-	if mean, _ := k.forecast.Ahead(k.rest(now), e.memory(k)); k.level <= forecast.Scarce && mean < 0.5 {
+	if k.level > forecast.Scarce {
+		return 1
+	}
+	if mean, _ := k.forecast.Ahead(k.rest(now), e.memory(k)); mean < 0.5 {
 		return 0
 	}
 	return 1
@@ -94,8 +97,8 @@ func (e *Edge) rideMark(k *Key, left, elsewhere escrow.Credits) int64 {
 
 // refillAt sets with how many credits left more is asked for, see Key.low and Key.rides.
 func (k *Key) refillAt(low, rides int64) {
-	k.low.Store(low)
-	k.rides.Store(rides)
+	update(&k.low, low)
+	update(&k.rides, rides)
 }
 
 // patience returns how long the answer to an ask may take longer than it must, so that the cluster can put

@@ -29,7 +29,7 @@ const (
 // tally counts what was admitted from the present lease.
 func (e *Edge) tally(k *Key) {
 	if l := k.lease.Load(); l != nil {
-		e.count(k, l.Holding().Used)
+		e.count(k, l.Used())
 	}
 }
 

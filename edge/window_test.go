@@ -144,9 +144,9 @@ func TestOldNewsIsIgnored(t *testing.T) {
 		now := e.now()
 		next := escrow.Window{Start: k.lease.Load().Window().End, End: k.lease.Load().Window().End + 60_000}
 		k.state.Store(flying)
-		e.answered(k, escrow.Answer{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.Answer{}, now, now)
+		e.answered(k, &escrow.Answer{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.Answer{}, now, now)
 		k.state.Store(flying)
-		e.answered(k, old, &tkcoordv1.Answer{}, now, now)
+		e.answered(k, &old, &tkcoordv1.Answer{}, now, now)
 		if lease := k.lease.Load(); lease.Window() != next || lease.Left() != 2 {
 			t.Errorf("after old news the lease is for %v with %d left, want %v with 2", lease.Window(), lease.Left(), next)
 		}

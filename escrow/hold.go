@@ -33,9 +33,9 @@ func (l *Lease) PutBack(n Credits) {
 	l.holds.Load().ended.Add(uint64(n))
 }
 
-// surelyUsed returns the credits that were taken and cannot be put back. That is exact unless a hold begins or ends
+// Used returns the credits that were taken and cannot be put back. That is exact unless a hold begins or ends
 // during the call. Then it may be less, but never less than before.
-func (l *Lease) surelyUsed() Credits {
+func (l *Lease) Used() Credits {
 	used := l.Taken()
 	if h := l.holds.Load(); h != nil {
 		// NB: in this order the difference includes each hold that lasts while Taken reads.

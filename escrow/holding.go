@@ -11,6 +11,14 @@ type Report struct {
 	Used, Returned Credits
 }
 
+// In returns r if it is about w, and otherwise the zero Report.
+func (r Report) In(w Window) Report {
+	if r.Window != w.Start {
+		return Report{}
+	}
+	return r
+}
+
 // An Ask is a question about one budget. The wishes are totals for the window, too.
 type Ask struct {
 	Report
@@ -28,7 +36,7 @@ type Answer struct {
 
 // Possible reports whether a can be the answer of a ledger to an ask with this report.
 // Its window must be the current one, and the ttl must end within it.
-func (a Answer) Possible(r Report) bool {
+func (a *Answer) Possible(r Report) bool {
 	inRange := func(c Credits) bool { return c >= 0 && c <= MaxCredits }
 	return a.Window.Contains(a.Now) && a.Window.Start >= r.Window && a.TTL >= 0 && a.TTL <= a.Window.End-a.Now &&
 		inRange(a.Granted) && inRange(a.Limit) && inRange(a.Left) &&
@@ -37,12 +45,12 @@ func (a Answer) Possible(r Report) bool {
 
 // Renewable reports whether the window lasts longer than the ttl, so that the
 // lease can be renewed.
-func (a Answer) Renewable() bool { return a.TTL < a.Window.End-a.Now-clock.Resolution }
+func (a *Answer) Renewable() bool { return a.TTL < a.Window.End-a.Now-clock.Resolution }
 
 // Recalls reports whether the owner wants unspent credits back: the ttl is 0,
 // though the window has not ended. That happens when a limit was lowered or a
 // window is called in.
-func (a Answer) Recalls() bool { return a.TTL == 0 && a.Renewable() }
+func (a *Answer) Recalls() bool { return a.TTL == 0 && a.Renewable() }
 
 // A Holding has the totals of one holder for one budget, in the newest window
 // that it knows. It does not say until when the credits may be spent: an edge
@@ -97,15 +105,13 @@ func (h Holding) Ask(need, want Credits) Ask {
 
 // News reports whether the owner does not know the present totals yet. told is
 // the newest report that it answered.
-func (h Holding) News(told Report) bool {
-	if told.Window != h.Window.Start {
-		told = Report{}
-	}
-	return h.Used != told.Used || h.Returned != told.Returned
-}
+func (h Holding) News(told Report) bool { return h.Differs(told.In(h.Window)) }
+
+// Differs reports whether a report about the same window has other totals.
+func (a Allotment) Differs(r Report) bool { return a.Used != r.Used || a.Returned != r.Returned }
 
 // Forgettable reports whether the holder may forget the budget without starting
 // over. After any grant it must remember the budget until an answer is about a
 // later window, even if all was returned: the owner would tell it the same
 // total again.
-func (h Holding) Forgettable() bool { return h.Granted == 0 }
+func (a Allotment) Forgettable() bool { return a.Granted == 0 }

@@ -26,7 +26,7 @@ type Lease struct {
 	left     atomic.Int64 // what may be spent now
 	granted  Credits
 	returned Credits
-	used     Credits               // as Holding last returned it
+	used     Credits               // as Used last returned it
 	holds    atomic.Pointer[holds] // nil before the first Hold
 }
 
@@ -44,8 +44,13 @@ func NewLease(h Holding, until Nanos) *Lease {
 }
 
 // Window returns the window the lease belongs to. The owner may have stretched
-// its End since.
-func (l *Lease) Window() Window { return l.window }
+// its End since. It is zero if l is nil.
+func (l *Lease) Window() Window {
+	if l == nil {
+		return Window{}
+	}
+	return l.window
+}
 
 // Holding returns the present totals. Used only grows from one call to the next, and
 // leaves out credits on hold. If
@@ -54,7 +59,15 @@ func (l *Lease) Holding() Holding {
 	if l == nil {
 		return Holding{}
 	}
-	return Holding{l.window, Allotment{Granted: l.granted, Returned: l.returned, Used: l.surelyUsed()}}
+	return Holding{l.window, l.Totals()}
+}
+
+// Totals is Holding without the window. It is faster, since its result fits into registers.
+func (l *Lease) Totals() Allotment {
+	if l == nil {
+		return Allotment{}
+	}
+	return Allotment{Granted: l.granted, Returned: l.returned, Used: l.Used()}
 }
 
 // Spend takes n > 0 credits, all or none. at is the monotonic clock, read for
@@ -100,15 +113,15 @@ func (l *Lease) Deadline() Nanos { return Nanos(l.deadline.Load()) }
 // Each answer has a deadline that is safe, so the latest one counts. If all credits in an
 // answer were returned meanwhile, its deadline does not count.
 func (l *Lease) Hear(a Answer, sent Nanos, rates clock.Rates) *Lease {
-	h, ok := l.Holding().Hear(a)
-	switch {
-	case !ok:
-		return nil
-	case l == nil || h.Window.Start != l.window.Start:
+	if l == nil || a.Window.Start != l.window.Start {
+		h, ok := l.Holding().Hear(a)
+		if !ok {
+			return nil
+		}
 		l = NewLease(Holding{Window: h.Window}, over)
 	}
-	if more := h.Granted - l.granted; more > 0 {
-		l.granted = h.Granted
+	if more := a.Granted - l.granted; more > 0 {
+		l.granted = a.Granted
 		l.left.Add(int64(more))
 	}
 	if a.Granted <= l.returned {
