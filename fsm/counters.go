@@ -118,6 +118,12 @@ func (s *sum) sub(n escrow.Credits) {
 	s.hi -= borrow
 }
 
+// move adds n, which may be negative.
+func (s *sum) move(n escrow.Credits) {
+	s.add(n)
+	s.hi += uint64(n >> 63)
+}
+
 // credits returns the sum, at most math.MaxInt64.
 func (s sum) credits() escrow.Credits {
 	if s.hi > 0 || s.lo > math.MaxInt64 {

@@ -2,8 +2,10 @@ package fsm
 
 import (
 	"reflect"
+	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -65,6 +67,28 @@ func FuzzDecode(f *testing.F) {
 		_, aerr := m.Apply(1, entry, false)
 		if (derr == nil) != (aerr == nil) {
 			t.Errorf("Decode: %v, Apply: %v", derr, aerr)
+		}
+	})
+}
+
+// FuzzAsk: the fast way to read an ask and the plain one give the same.
+func FuzzAsk(f *testing.F) {
+	for _, a := range []Ask{
+		{Policy: "p", Key: "k", Window: 1 << 40, Used: 1, Returned: 2, Need: 128, Want: 400, Expect: 5},
+		{Policy: strings.Repeat("p", policy.MaxNameLen+1)}, {Key: strings.Repeat("k", 127)}, {Key: strings.Repeat("k", 128)},
+		{Window: clock.MaxInstant, Expect: escrow.MaxCredits}, {Window: clock.MaxInstant + 1}, {Used: escrow.MaxCredits + 1}, {Expect: -1},
+	} {
+		f.Add(append(appendAsk(nil, &a), 0, 0))
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		for n := range len(b) + 1 {
+			var got, want askView
+			fast, plain := reader{buf: b[:n:n]}, reader{buf: b[:n:n]}
+			fast.ask(&got)
+			plain.anyAsk(&want)
+			if !reflect.DeepEqual(got, want) || len(fast.buf) != len(plain.buf) || (fast.err == nil) != (plain.err == nil) {
+				t.Fatalf("%x is read as %+v, %v; want %+v, %v", b[:n], got, fast.err, want, plain.err)
+			}
 		}
 	})
 }

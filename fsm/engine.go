@@ -157,6 +157,8 @@ func (e *records[V]) sweepShard(m *Machine, shard, end int) (visited, next int) 
 		return 0, end
 	case e.over != nil:
 		visited = t.dropFrom(shard, func(v *V) bool { return e.over(m, v) }, func(v *V) { e.gone(m, v) })
+	case m.now < t.shards[shard].quiet: // mostly
+		visited = int(t.shards[shard].len)
 	default:
 		visited = t.dropEnded(shard, m.now, func(v *V) clock.Millis { return e.end(m, v) }, func(v *V) { e.gone(m, v) })
 	}

@@ -160,11 +160,49 @@ type askView struct {
 	expect         escrow.Credits
 }
 
+// ask reads an ask. Most of the log consists of them, so it reads the usual ones in one pass.
 func (r *reader) ask(a *askView) {
+	if n := a.readUsual(r.buf); n > 0 {
+		r.buf = r.buf[n:]
+		return
+	}
+	r.anyAsk(a)
+}
+
+func (r *reader) anyAsk(a *askView) {
 	a.policy, a.key, a.window = r.bytes(policy.MaxNameLen), r.bytes(MaxKeyLen), r.millis()
-	var n [5]escrow.Credits
-	r.allCredits(n[:])
-	a.used, a.returned, a.need, a.want, a.expect = n[0], n[1], n[2], n[3], n[4]
+	a.used, a.returned, a.need, a.want, a.expect = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
+}
+
+// readUsual reads a valid ask whose policy and key are shorter than 128 bytes, and returns its length in
+// bytes. For anything else it returns 0.
+func (a *askView) readUsual(b []byte) int {
+	if len(b) == 0 || b[0] > min(policy.MaxNameLen, 0x7f) {
+		return 0
+	}
+	key := 1 + int(b[0])
+	if key >= len(b) || b[key] > min(MaxKeyLen, 0x7f) {
+		return 0
+	}
+	numbers := key + 1 + int(b[key])
+	var n [6]uint64
+	at, most := numbers, uint64(clock.MaxInstant)
+	for i := range n {
+		if at >= len(b) {
+			return 0
+		}
+		v, size := uint64(b[at]), 1
+		if v >= 0x80 {
+			if v, size = binary.Uvarint(b[at:]); size <= 0 || v > most {
+				return 0
+			}
+		}
+		n[i], at, most = v, at+size, uint64(escrow.MaxCredits)
+	}
+	a.policy, a.key, a.window = b[1:key], b[key+1:numbers], clock.Millis(n[0])
+	a.used, a.returned = escrow.Credits(n[1]), escrow.Credits(n[2])
+	a.need, a.want, a.expect = escrow.Credits(n[3]), escrow.Credits(n[4]), escrow.Credits(n[5])
+	return at
 }
 
 // wholeExchange reads an exchange with its asks.

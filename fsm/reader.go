@@ -101,25 +101,6 @@ func (r *reader) credits() escrow.Credits {
 	return escrow.Credits(r.count(uint64(escrow.MaxCredits)))
 }
 
-// allCredits is credits for several numbers, and faster.
-func (r *reader) allCredits(into []escrow.Credits) {
-	buf := r.buf
-	for i := range into {
-		if len(buf) > 0 && buf[0] < 0x80 {
-			into[i], buf = escrow.Credits(buf[0]), buf[1:]
-			continue
-		}
-		v, n := binary.Uvarint(buf)
-		if n <= 0 || v > uint64(escrow.MaxCredits) {
-			r.buf = buf
-			r.credits() // fails, and says why
-			return
-		}
-		into[i], buf = escrow.Credits(v), buf[n:]
-	}
-	r.buf = buf
-}
-
 func (r *reader) millis() clock.Millis { return clock.Millis(r.count(uint64(clock.MaxInstant))) }
 
 func (r *reader) int() int { return int(r.count(math.MaxInt64)) }

@@ -78,15 +78,14 @@ type askAt struct {
 
 // gather finds the policies of some asks, and prefetches their budgets.
 func (m *Machine) gather(asks []askAt) {
+	var p *policyState
 	for i := range asks {
 		a := &asks[i]
-		if before := max(0, i-1); i > 0 && string(a.policy) == string(asks[before].policy) {
-			a.under = asks[before].under // mostly
-		} else {
-			a.under = m.policies.edit(a.policy)
+		if i == 0 || string(a.policy) != string(asks[i-1].policy) {
+			p = m.policies.edit(a.policy)
 		}
-		if a.under != nil {
-			setKey(&a.whole, a.under.id, a.key)
+		if a.under = p; p != nil {
+			setKey(&a.whole, p.id, a.key)
 		}
 	}
 	for i := range asks { // a hash is slower right after its bytes were written
@@ -282,8 +281,9 @@ func (m *Machine) hearOut(h escrow.HolderID, a *askAt) {
 func (m *Machine) grant(from *caller, have escrow.Allotment, a *askAt, b *budget, capacity escrow.Credits) escrow.Credits {
 	p, h := a.under, from.holder
 	c := &p.Counters
-	c.remove(&b.Ledger)
+	c.capacity.move(capacity - b.Capacity())
 	b.SetCapacity(capacity)
+	out, used := b.Out(), b.Used()
 	now := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
 	if now != have {
 		if err := b.Report(h, a.returned, a.used); err != nil {
@@ -296,7 +296,8 @@ func (m *Machine) grant(from *caller, have escrow.Allotment, a *askAt, b *budget
 	if a.want > have.Granted {
 		now.Granted = b.Grant(h, b.Target(h, a.need, a.want))
 	}
-	c.add(&b.Ledger)
+	c.out.move(b.Out() - out)
+	c.used.move(b.Used() - used)
 	c.moved(have, now)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 	return now.Granted
@@ -310,7 +311,10 @@ func (m *Machine) answerNothing(ans *Answer, p *policyState, from *supply, left 
 
 // describe fills in what is the same for all holders.
 func (ans *Answer) describe(p *policyState, w escrow.Window, left escrow.Credits) {
-	ans.Window, ans.Limit, ans.Left, ans.Tier = w, p.Limit, left, p.sized
+	ans.Window, ans.Limit, ans.Left = w, p.Limit, left
+	if p.sized != nil { // to write a pointer is slow while the garbage collector runs
+		ans.Tier = p.sized
+	}
 	if p.Cadence.Kind == escrow.Fixed {
 		ans.Length = p.Cadence.Period // 0 for calendar windows
 	}
