@@ -176,18 +176,21 @@ func TestNewLeaderOfRegionGivesBack(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1, "version: 2\nlimiters: {tokens: {fleetBudget: {budget: 100, windowMs: 315360000000}}}")
 	eu := root.withRegions("eu")[0]
+	key := ""
 	spare := func() (n escrow.Credits) {
 		eu.query(func(m *fsm.Machine) {
-			e := m.Escrow("tokens", "k")
+			e := m.Escrow("tokens", key)
 			n = e.Granted - e.Returned - e.Out
 		})
 		return n
 	}
-	eu.on("debit", "tokens", "k", "-n", "80").wants(t, exitDone, "")
-	eu.link.Cut(true)
-	if spare() == 0 {
-		t.Skip("the machine is so busy that the first leader has given them back")
-	}
+	within(t, "the region is cut off while it holds credits", func() bool {
+		key += "k" // on a busy machine the first leader may give them back before the cut
+		eu.link.Cut(false)
+		eu.on("debit", "tokens", key, "-n", "80")
+		eu.link.Cut(true)
+		return spare() > 0
+	})
 	m := eu.members[0]
 	if err := eu.kill(m); err != nil {
 		t.Fatal(err)

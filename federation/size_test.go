@@ -1,0 +1,41 @@
+package federation
+
+import (
+	"testing"
+
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// shared returns a budget of 1,000 a minute that three regions share. This one needs about 2 more in the window.
+func shared() view {
+	v := view{budget: &budget{}, now: 59_000, trip: 10, rest: 1000, length: 60_000, expect: 120, rate: 0.002}
+	v.Limit, v.Elsewhere, v.Others = 1000, 480, escrow.Outlook{Demand: 1000, Holders: 3}
+	return v
+}
+
+func TestNoTripToReturnATrifle(t *testing.T) {
+	for spare, returns := range map[escrow.Credits]bool{12: false, 20: true} {
+		v := shared()
+		if v.spare = spare; v.keep() < spare != returns {
+			t.Errorf("keeps %d of %d, and a trifle is %d", v.keep(), spare, v.trifle())
+		}
+	}
+}
+
+func TestNoTripForOneOrTwoCredits(t *testing.T) {
+	for hold, asks := range map[escrow.Credits]bool{2: false, 3: true} {
+		if v := shared(); v.low(0, hold) != asks {
+			t.Errorf("asks in advance for %d: %t", hold, !asks)
+		}
+	}
+}
+
+func TestNoTripAfterAnUnusedWindow(t *testing.T) {
+	for out, asks := range map[escrow.Credits]bool{0: false, 1: true} {
+		v := shared()
+		v.ended, v.Out = true, out
+		if _, ok := v.ask(); ok != asks {
+			t.Errorf("with %d out, asks for the next window: %t", out, ok)
+		}
+	}
+}
