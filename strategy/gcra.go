@@ -36,18 +36,21 @@ func (g *gcra) arrival(s *State, now int64) float64 {
 // left is how much of the burst is there when tat is ahead by some ms.
 func (g *gcra) left(ahead float64) float64 { return (g.tau - ahead) / g.t }
 
-func (g *gcra) Check(s *State, now int64, cost float64) Decision {
-	return g.decide(s, now, cost, true)
+func (g *gcra) Check(s *State, now int64, cost float64) (d Decision) {
+	g.decide(&d, s, now, cost, true)
+	return d
 }
 
-func (g *gcra) Test(s *State, now int64, cost float64) Decision {
-	return g.decide(s, now, cost, false)
+func (g *gcra) Test(s *State, now int64, cost float64) (d Decision) {
+	g.decide(&d, s, now, cost, false)
+	return d
 }
 
-func (g *gcra) decide(s *State, now int64, cost float64, take bool) Decision {
-	d := Decision{Limit: whole(g.burst)}
+// decide fills in d, which is zero. That is faster than to return it.
+func (g *gcra) decide(d *Decision, s *State, now int64, cost float64, take bool) {
+	d.Limit = whole(g.burst)
 	if !costs(cost) {
-		return d
+		return
 	}
 	now = instant(now)
 	t, tat := float64(now), g.arrival(s, now)
@@ -58,13 +61,12 @@ func (g *gcra) decide(s *State, now int64, cost float64, take bool) Decision {
 	at := next - g.tau
 	if t < at {
 		d.Remaining, d.ResetAt, d.RetryAfter = units(g.left(tat-t)), ceil(tat), ceil(at-t)
-		return d
+		return
 	}
 	if take {
 		*s = State{kind: kindGCRA, a: next, exp: now + max(1, ceil(next-t))}
 	}
 	d.Allowed, d.Remaining, d.ResetAt = true, units(g.left(next-t)), ceil(next)
-	return d
 }
 
 func (g *gcra) Peek(s *State, now int64) Decision {

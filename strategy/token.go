@@ -38,31 +38,32 @@ func (b *tokenBucket) after(now int64, tokens float64) int64 {
 	return whole(float64(now) + math.Ceil(tokens/b.r))
 }
 
-func (b *tokenBucket) Check(s *State, now int64, cost float64) Decision {
-	return b.decide(s, now, cost, true)
+func (b *tokenBucket) Check(s *State, now int64, cost float64) (d Decision) {
+	b.decide(&d, s, now, cost, true)
+	return d
 }
 
-func (b *tokenBucket) Test(s *State, now int64, cost float64) Decision {
-	return b.decide(s, now, cost, false)
+func (b *tokenBucket) Test(s *State, now int64, cost float64) (d Decision) {
+	b.decide(&d, s, now, cost, false)
+	return d
 }
 
-func (b *tokenBucket) decide(s *State, now int64, cost float64, take bool) Decision {
-	d := Decision{Limit: whole(b.capacity)}
+func (b *tokenBucket) decide(d *Decision, s *State, now int64, cost float64, take bool) {
+	d.Limit = whole(b.capacity)
 	if !costs(cost) {
-		return d
+		return
 	}
 	now = instant(now)
 	tok, at := b.tokens(s, now)
 	if tok < cost {
 		d.Remaining, d.ResetAt, d.RetryAfter = units(tok), b.after(now, b.capacity-tok), ceil((cost-tok)/b.r)
-		return d
+		return
 	}
 	n := tok - cost
 	if take {
 		*s = State{kind: kindBucket, a: n, b: at, exp: int64(at) + b.ttl}
 	}
 	d.Allowed, d.Remaining, d.ResetAt = true, units(n), b.after(now, b.capacity-n)
-	return d
 }
 
 func (b *tokenBucket) Peek(s *State, now int64) Decision {
