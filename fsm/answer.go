@@ -133,7 +133,7 @@ func (m *Machine) checkQueue() error {
 
 func (m *Machine) checkAnswer(id string, a *answered) error {
 	r := reader{buf: []byte(a.reply)}
-	var res Result
+	res := Result{First: new(First)}
 	r.reply(&res)
 	switch {
 	case r.err != nil || len(r.buf) > 0:

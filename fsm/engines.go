@@ -124,6 +124,7 @@ type work struct {
 	cold    strategy.State
 	slab    []strategy.Decision // not handed out yet
 	answers []Answer            // likewise
+	firsts  []First             // likewise
 	reply   []byte
 	result  Result // that is not handed out
 	answer  reader // of what was remembered

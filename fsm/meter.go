@@ -76,9 +76,21 @@ func (c *Debit) Validate() error { return checkRequest(c.Policy, c.Key, "tokens"
 
 func (c *Debit) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Tokens) }
 
-var debitCommand = expecting(countable(commandOf(KindDebit, (*reader).amountOf, func(v amountView) Command {
-	return &Debit{Policy: string(v.policy), Key: string(v.key), Tokens: v.n}
-}, (*Machine).debit)), (*Machine).expectDebit)
+var debitCommand = countable(command{
+	kind: KindDebit,
+	read: func(r *reader) Command {
+		v := r.amountOf()
+		return &Debit{Policy: string(v.policy), Key: string(v.key), Tokens: v.n}
+	},
+	skip: func(r *reader) { r.amountOf() },
+	run: func(m *Machine, r *reader, res *Result) error {
+		if c := r.amountOf(); r.err == nil {
+			res.Err = m.debit(&c, res)
+		}
+		return r.err
+	},
+	expect: (*Machine).expectDebit,
+})
 
 func (m *Machine) expectDebit(r *reader) bool {
 	c := r.amountOf()
@@ -88,26 +100,25 @@ func (m *Machine) expectDebit(r *reader) bool {
 	return true
 }
 
-// debit counts tokens of a key.
-func (m *Machine) debit(c amountView) Result {
+// debit counts tokens of a key, and fills in res. It returns an error if it refuses the command.
+func (m *Machine) debit(c *amountView, res *Result) error {
 	p, err := m.anyOperand(c.policy, policy.Debit)
 	if err != nil {
-		return Result{Err: err}
+		return err
 	}
 	if p.inherited {
-		return m.debitEscrow(p, c)
-	}
-	if p.sealed(nil, m.now) {
-		p.Counters.refused++
-		list := m.room(1)
-		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - m.now)}
-		return Result{Decisions: list}
+		*res = m.debitEscrow(p, *c)
+		return res.Err
 	}
 	list := m.room(1)
-	if err = m.count(p, c.key, escrow.Credits(c.n), &list[0]); err != nil {
-		return Result{Err: err}
+	if p.sealed(nil, m.now) {
+		p.Counters.refused++
+		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - m.now)}
+	} else if err := m.count(p, c.key, escrow.Credits(c.n), &list[0]); err != nil {
+		return err
 	}
-	return Result{Decisions: list}
+	res.Decisions = list
+	return nil
 }
 
 // count counts tokens of a key, also in the pool that the policy had before. It fills in d, which is zero.

@@ -105,12 +105,6 @@ func (m *Machine) expectCommand(r *reader) bool {
 	return c != nil && c.expect != nil && c.expect(m, r)
 }
 
-// expecting gives a command its expect.
-func expecting(c command, expect func(*Machine, *reader) bool) command {
-	c.expect = expect
-	return c
-}
-
 // touchAll reads a little of each cache line of a shard. If it were inlined, the compiler would drop the reads.
 //
 //go:noinline

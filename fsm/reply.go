@@ -91,6 +91,7 @@ func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
 func (a *answered) result(w *work, res *Result) {
 	w.reply = append(w.reply[:0], a.reply...)
 	w.answer.buf, w.answer.err = w.reply, nil
+	res.First = &cut(&w.firsts, 1, 64)[0]
 	w.answer.reply(res)
 }
 
@@ -101,9 +102,10 @@ func (a *answered) weigh(w *work) {
 	a.weight = w.result.weight()
 }
 
+// reply reads a remembered answer into res, which has memory for First.
 func (r *reader) reply(res *Result) {
 	kind := int(r.u8())
-	res.First = &First{Index: r.uvarint(), Now: r.millis()}
+	*res.First = First{Index: r.uvarint(), Now: r.millis()}
 	if kind >= len(replyForms) || replyForms[kind].read == nil {
 		r.fail(fmt.Sprintf("a reply of kind %d", kind))
 		return
@@ -111,9 +113,9 @@ func (r *reader) reply(res *Result) {
 	replyForms[kind].read(r, res)
 }
 
-func (r *reader) decision() (strategy.Decision, error) {
+func (r *reader) decision() (d strategy.Decision, err error) {
 	flags := r.u8()
-	d := strategy.Decision{Allowed: flags&flagAllowed != 0, Limit: r.varint(), Remaining: r.varint(), ResetAt: r.varint(), RetryAfter: r.varint()}
+	d.Allowed, d.Limit, d.Remaining, d.ResetAt, d.RetryAfter = flags&flagAllowed != 0, r.varint(), r.varint(), r.varint(), r.varint()
 	if flags&flagDelayed != 0 {
 		d.Delay = int32(r.count(strategy.MaxQueue))
 	}

@@ -91,8 +91,9 @@ type amountView struct {
 	n           int64
 }
 
-func (r *reader) amountOf() amountView {
-	return amountView{policy: r.bytes(policy.MaxNameLen), key: r.key(), n: r.amount()}
+func (r *reader) amountOf() (v amountView) {
+	v.policy, v.key, v.n = r.bytes(policy.MaxNameLen), r.key(), r.amount()
+	return v
 }
 
 func (r *reader) nonce() (n [16]byte) {
