@@ -30,8 +30,8 @@ type Callers struct{ file *secretfile.File[*list] }
 // MinToken is the least length of a token, in bytes.
 const MinToken = 16
 
-// An entry is one line of the file.
-type entry struct {
+// A listed is one caller, as the file lists it.
+type listed struct {
 	Name        string   `yaml:"name"`
 	Role        string   `yaml:"role"`
 	Token       string   `yaml:"token"`
@@ -72,7 +72,7 @@ func (c *Callers) OfCertificate(name string) (id Identity, ok bool) {
 func (c *Callers) NodeToken() string { return c.file.Now().node }
 
 func parseCallers(text []byte) (*list, error) {
-	var all []entry
+	var all []listed
 	d := yaml.NewDecoder(bytes.NewReader(text))
 	d.KnownFields(true)
 	if err := d.Decode(&all); err != nil && !errors.Is(err, io.EOF) {
@@ -88,7 +88,7 @@ func parseCallers(text []byte) (*list, error) {
 	return l, errors.Join(errs...)
 }
 
-func (l *list) add(e entry) error {
+func (l *list) add(e listed) error {
 	id := Identity{Name: cmp.Or(e.Name, e.Certificate), Role: Role(e.Role), Policies: e.Policies}
 	if id.Role != Node && id.Role != Region || e.Certificate != "" { // the certificates of nodes have their DNS name
 		var err error

@@ -86,7 +86,7 @@ func newPage(version uint64, all []fsm.PolicyStatus) *page {
 	for i := range all {
 		e := &listing{Policy: all[i].Policy, ceiling: ceiling(&all[i].Policy), inherited: all[i].Inherited}
 		p.all, p.by[e.Name] = append(p.all, e), e
-		p.leases = p.leases || e.Kind == policy.Federated
+		p.leases = p.leases || e.Serves(policy.Reserve)
 	}
 	p.configured = sync.OnceValue(func() string { return p.list(policy.Check, policy.Debit, policy.Admit) })
 	p.reservable = sync.OnceValue(func() string { return p.list(policy.Reserve) })

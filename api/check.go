@@ -30,7 +30,7 @@ const (
 // policy.Policy.DecidedByNodes.
 type localTier interface {
 	Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error)
-	CheckAll(ctx context.Context, parts []policy.Part) (strategy.Verdict, error)
+	CheckAll(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error)
 }
 
 // Check spends a cost on a key, or denies that and spends nothing.

@@ -70,7 +70,7 @@ func RegionResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Re
 		Version: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
 	}}}}
 	for _, h := range res.GetHandovers() {
-		r.News.Handovers = append(r.News.Handovers, fsm.Handover{Policy: h.Policy, Reservation: fsm.Reservation{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)}})
+		r.News.Handovers = append(r.News.Handovers, fsm.Handover{Policy: h.Policy, ReserveSize: fsm.ReserveSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)}})
 	}
 	for _, a := range x.GetAnswers() {
 		r.Answers = append(r.Answers, fsm.Answer{

@@ -50,7 +50,7 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
 	}
 	r.door.sign(ctx, c)
-	r.record.Verdict(ctx, parts, verdictOf(res), time.Since(begin))
+	r.record.StackDecision(ctx, parts, stackDecisionOf(res), time.Since(begin))
 	return res, nil
 }
 
@@ -82,7 +82,7 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 			if err != nil {
 				return nil, err
 			}
-			return wireVerdict(c.req.(*throttlekitv1.CheckRequest), v), nil
+			return wireStackDecision(c.req.(*throttlekitv1.CheckRequest), v), nil
 		}
 	}
 	if err := r.door.run(ctx, c); err != nil {
@@ -92,7 +92,7 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 }
 
 // CheckStack has the leader decide 1 to fsm.MaxParts parts in one command, all or none. It waits as CheckStrict does.
-func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.Verdict, error) {
+func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
 	req := &throttlekitv1.CheckRequest{Policy: parts[0].Policy.Name, Key: parts[0].Key, Cost: parts[0].Cost, Limit: parts[0].Limit}
 	for _, p := range parts[1:] {
 		req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
@@ -102,18 +102,18 @@ func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.
 		err = s.checks.door.run(withCaller(ctx, nil), c)
 	}
 	if err != nil {
-		return strategy.Verdict{}, err
+		return strategy.StackDecision{}, err
 	}
 	res, err := stackResponse(c)
 	if err != nil {
-		return strategy.Verdict{}, err
+		return strategy.StackDecision{}, err
 	}
-	return verdictOf(res), nil
+	return stackDecisionOf(res), nil
 }
 
-// Verdict records the decision of a request with several parts. One that is allowed counts under the parts that were
+// StackDecision records the decision of a request with several parts. One that is allowed counts under the parts that were
 // charged, one that is denied under those that refused. The span shows the binding part.
-func (r *Recorder) Verdict(ctx context.Context, parts []policy.Part, v strategy.Verdict, took time.Duration) {
+func (r *Recorder) StackDecision(ctx context.Context, parts []policy.Part, v strategy.StackDecision, took time.Duration) {
 	if len(parts) != len(v.Parts) {
 		return // a policy was deleted meanwhile
 	}
@@ -162,10 +162,10 @@ func checkedStack(req *throttlekitv1.CheckRequest, parts []strategy.Decision) *t
 	if req.AnyOf {
 		need = strategy.Any
 	}
-	return wireVerdict(req, strategy.Judge(need, parts))
+	return wireStackDecision(req, strategy.Judge(need, parts))
 }
 
-func wireVerdict(req *throttlekitv1.CheckRequest, v strategy.Verdict) *throttlekitv1.CheckResponse {
+func wireStackDecision(req *throttlekitv1.CheckRequest, v strategy.StackDecision) *throttlekitv1.CheckResponse {
 	d := v.Decision()
 	res := &throttlekitv1.CheckResponse{Decision: wireDecision(&d), Parts: wireDecisions(v.Parts), BindingPart: uint32(v.Binding), BindingPolicy: req.Policy}
 	if v.Binding > 0 {
@@ -174,11 +174,11 @@ func wireVerdict(req *throttlekitv1.CheckRequest, v strategy.Verdict) *throttlek
 	return res
 }
 
-func verdictOf(res *throttlekitv1.CheckResponse) strategy.Verdict {
+func stackDecisionOf(res *throttlekitv1.CheckResponse) strategy.StackDecision {
 	if len(res.Parts) == 0 {
-		return strategy.Verdict{Parts: []strategy.Decision{fromWire(res.Decision)}}
+		return strategy.StackDecision{Parts: []strategy.Decision{fromWire(res.Decision)}}
 	}
-	v := strategy.Verdict{Parts: make([]strategy.Decision, len(res.Parts)), Binding: int(res.BindingPart)}
+	v := strategy.StackDecision{Parts: make([]strategy.Decision, len(res.Parts)), Binding: int(res.BindingPart)}
 	for i, d := range res.Parts {
 		v.Parts[i] = fromWire(d)
 	}

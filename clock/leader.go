@@ -23,10 +23,9 @@ type Source struct {
 	slew    PPM // correction of the own rate while leading, within ±σ
 }
 
-// Note records that the state machine's clock was now after an entry was
-// applied, and that the monotonic clock, read after that, showed at. A leader
-// keeps running from where it started, since its own entries come back late;
-// only a step carries it forward.
+// Note records two clocks after an entry was applied. The argument now is the state machine's clock.
+// The argument at is the monotonic clock, read afterwards. A leader keeps running from where it
+// started, since its own entries come back late; only a step carries it forward.
 func (s *Source) Note(now Millis, at Nanos) {
 	s.newest = pair{now, at}
 	if s.leading && now > s.At(at) {

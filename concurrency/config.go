@@ -83,9 +83,9 @@ const (
 // ShareTTL returns how long a share is kept after the last report of its edge.
 func (c *Config) ShareTTL() Millis { return heartbeatsPerTTL * c.Heartbeat }
 
-// Among returns the parameters for a limit that so many edges share. For each 400 of them the
-// heartbeat is longer by its own length, up to MaxHeartbeat. Their reports are most of what a large
-// fleet costs the cluster, and the share of one dead edge is missed less the more there are.
+// Among returns the parameters for a limit that so many edges share. It multiplies the heartbeat by 1 +
+// ⌊edges/400⌋, up to MaxHeartbeat. Their reports are most of what a large fleet costs the cluster, and
+// the share of one dead edge is missed less the more there are.
 func (c Config) Among(edges int) Config {
 	c.Heartbeat = min(c.Heartbeat*Millis(1+edges/400), MaxHeartbeat)
 	return c

@@ -106,12 +106,12 @@ func (e *Edge) answered(k *Key, a *escrow.Answer, wire *tkcoordv1.Answer, sent, 
 		x.others, x.holders = max(0, wire.Demand-min(x.told, wire.Limit)), wire.Holders
 	}
 	e.learn(k, now)
-	k.level = forecast.Budget{
+	k.factor = forecast.Budget{
 		Limit: a.Limit, Left: a.Left, Demand: escrow.Credits(wire.Demand), Holders: wire.Holders,
-	}.Level(k.rest(now), k.length, e.memory(k))
+	}.SafetyFactor(k.rest(now), k.length, e.memory(k))
 	k.rivals, k.limiter.regional = wire.Holders > 1, wire.ClockMs != 0
 	k.ttl = clock.Nanos(a.TTL) * clock.NanosPerMilli
-	if k.trifle = 0; k.level > 0 && !short && k.limiter.batch.Load() == nil {
+	if k.trifle = 0; k.factor > 0 && !short && k.limiter.batch.Load() == nil {
 		k.trifle = a.Left / escrow.Credits(trifleShare*max(wire.Holders, 1))
 	}
 	e.quieten(k, short, wire.Refusals, now)

@@ -29,7 +29,7 @@ type account struct {
 type outlook struct {
 	forecast forecast.Demand
 	rivals   bool        // the budget has other holders, by the newest answer
-	level    float64     // how much to hold, by the newest answer: see forecast.Budget
+	factor   float64     // how much to hold, by the newest answer: see forecast.Budget
 	length   clock.Nanos // of a window; 0 before the first answer
 	lent     *lending    // nil unless the key is of a Lender
 	burst    burst

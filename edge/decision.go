@@ -16,7 +16,8 @@ type Decision struct {
 	// + Left, and at most Limit.
 	Remaining int64
 	// Held is what this edge holds. Left is what could still be granted when the
-	// coordinator last answered.
+	// coordinator last answered. While an answer arrives, Left may be from that answer and the fields
+	// below from the one before.
 	Held, Left int64
 	// ResetAt is the end of the window on the cluster clock, and ResetAfter the
 	// time until then. Both are zero if not known.

@@ -37,7 +37,7 @@ func (e *Edge) stays(now clock.Nanos) bool {
 // keys ask late.
 func (e *Edge) stay(k *Key, now clock.Nanos) clock.Nanos {
 	l := k.lease.Load()
-	if l == nil || now >= k.rollAt || k.level <= 0 || !e.outlasts(k) || k.limiter.limit.Load() == 0 || k.limiter.batch.Load() != nil {
+	if l == nil || now >= k.rollAt || k.factor <= 0 || !e.outlasts(k) || k.limiter.limit.Load() == 0 || k.limiter.batch.Load() != nil {
 		return 0
 	}
 	if idle := k.retire && now-k.activeAt >= k.limiter.idleAfter(); !idle {

@@ -56,8 +56,9 @@ type Loan struct {
 	Holders     int64       // with this one
 }
 
-// A Tab is where the loans of one budget and window are settled, in any parts. Use and Repay together must not
-// exceed the Credits of the caller's loans with an equal Tab. Credits that are never settled stay counted.
+// A Tab records which lent credits of one budget and window were used or repaid. A loan may be settled
+// in several calls. Use and Repay together must not exceed the Credits of the caller's loans with an
+// equal Tab. Credits that are never settled stay counted.
 type Tab struct {
 	key   *Key
 	lease *escrow.Lease

@@ -279,10 +279,10 @@ func (m *Meter) without(k *metered, n int64, err error) (Decision, error) {
 }
 
 // Remaining returns how many tokens are left of a key's budget, as far as this
-// process knows, without asking the cluster. That is the least that the newest answers
-// say, with the block in hand and less the pending tokens, or the whole budget once that
-// window is over by the wall clock. Other processes may have used some since. known is
-// false before the first answer.
+// process knows, without asking the cluster. It is the lowest value in the newest answers. It includes
+// the tokens that this edge holds, minus the pending tokens. After the window has ended by the wall
+// clock, it is the whole budget. Other processes may have used some since. known is false before the
+// first answer.
 func (m *Meter) Remaining(key string) (left int64, known bool) {
 	left, known = m.lent(key)
 	m.mu.Lock()

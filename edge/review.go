@@ -173,7 +173,7 @@ func (e *Edge) surplus(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Credits 
 		}
 		return max(0, left-keep)
 	}
-	keep := max(k.forecast.Keep(k.keepLevel(batch), k.rest(now), e.memory(k)), e.reserve(k, now), k.trifle)
+	keep := max(k.forecast.Keep(k.keepFactor(batch), k.rest(now), e.memory(k)), e.reserve(k, now), k.trifle)
 	if !k.spares(batch) || left-keep <= left/4 {
 		return 0
 	}

@@ -41,7 +41,7 @@ type SemaphoreOptions struct {
 	Waiting func(Queue)
 }
 
-// A Queue is what a caller of Acquire waits for.
+// A Queue describes the position of a caller that waits in Acquire.
 type Queue struct {
 	Key    string
 	Ahead  int64  // callers that are served before

@@ -62,13 +62,13 @@ func (e *Edge) stock(k *Key, now clock.Nanos) escrow.Credits {
 	return max(n, e.reserve(k, now))
 }
 
-// caution returns the level at which a key holds credits. Requests that never wait need at least
+// caution returns the safety factor at which a key holds credits. Requests that never wait need at least
 // what is expected.
 func (k *Key) caution() float64 {
 	if k.local.Load() {
-		return max(k.level, 0)
+		return max(k.factor, 0)
 	}
-	return k.level
+	return k.factor
 }
 
 // reserve returns how many credits an unused key holds on: one if its requests never wait, unless
@@ -77,7 +77,7 @@ func (e *Edge) reserve(k *Key, now clock.Nanos) escrow.Credits {
 	if !k.local.Load() {
 		return 0
 	}
-	if k.level > forecast.Scarce {
+	if k.factor > forecast.Scarce {
 		return 1
 	}
 	if mean, _ := k.forecast.Ahead(k.rest(now), e.memory(k)); mean < 0.5 {
@@ -125,7 +125,7 @@ func (e *Edge) lowWater(k *Key, left, elsewhere escrow.Credits) int64 {
 		deviations = 2
 	}
 	low := min(k.forecast.Reorder(e.rtt, deviations), left/2)
-	if k.level > 0 && e.outlasts(k) {
+	if k.factor > 0 && e.outlasts(k) {
 		low = max(low, min(k.forecast.Reorder(clock.Nanos(e.cfg.Patience), 0), left/4))
 	}
 	if low == 0 && !k.local.Load() {

@@ -7,7 +7,7 @@ import "github.com/tkcoord/tkcoord/clock"
 
 // spares reports whether a key holds only what it expects to spend. b is nil without batches.
 func (k *Key) spares(b *Batch) bool {
-	return b == nil || b.Sparing && (k.limiter.regional || k.rivals && k.level <= 0)
+	return b == nil || b.Sparing && (k.limiter.regional || k.rivals && k.factor <= 0)
 }
 
 const (
@@ -64,9 +64,9 @@ func (k *Key) keeps(b *Batch) bool { return b.keeps() && k.burst.pause == 0 }
 // With a limit of this many batches, or more, unused batches do not matter.
 const manyBatches = 1024
 
-// keepLevel returns the level at which a key keeps credits. With a batch it may not ask again in this window,
+// keepFactor returns the safety factor at which a key keeps credits. With a batch it may not ask again in this window,
 // and so never hear that they have become scarce. So in a region it assumes that they are.
-func (k *Key) keepLevel(b *Batch) float64 {
+func (k *Key) keepFactor(b *Batch) float64 {
 	if b != nil && k.limiter.regional && k.limiter.limit.Load()/manyBatches < b.Size {
 		return min(k.caution(), 0)
 	}

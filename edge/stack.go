@@ -19,8 +19,8 @@ type Part struct {
 // MaxParts bounds the parts of one request.
 const MaxParts = 64
 
-// A Verdict is the answer to a request with several parts.
-type Verdict struct {
+// A StackDecision is the answer to a request with several parts.
+type StackDecision struct {
 	// Decision is that of the Binding part, and of the whole request.
 	Decision
 	// Binding is the index of the part that refused or could not decide; of several, the one with the longest
@@ -42,15 +42,15 @@ type Verdict struct {
 // A request that is not admitted can still count under the parts that the cluster decides: if the answer is lost, if ctx
 // ends in the queue of a leaky bucket, or if credits on hold expire during the call and there are no new ones.
 // That never admits too much.
-func CheckAll(ctx context.Context, parts ...Part) (Verdict, error) {
+func CheckAll(ctx context.Context, parts ...Part) (StackDecision, error) {
 	return CheckAllIf(ctx, nil, parts...)
 }
 
 // CheckAllIf is CheckAll with a condition of the caller's own. It calls agrees at most once, when the credits are on
 // hold, and before the cluster is asked about the parts that have none. If that returns false, the request is denied, nothing
 // is charged, and Binding is -1.
-func CheckAllIf(ctx context.Context, agrees func() bool, parts ...Part) (Verdict, error) {
-	v := Verdict{Binding: -1, Parts: make([]Decision, len(parts))}
+func CheckAllIf(ctx context.Context, agrees func() bool, parts ...Part) (StackDecision, error) {
+	v := StackDecision{Binding: -1, Parts: make([]Decision, len(parts))}
 	if len(parts) < 1 || len(parts) > MaxParts {
 		return v, fmt.Errorf("%d parts, want 1 to %d: %w", len(parts), MaxParts, ErrInvalid)
 	}
@@ -115,7 +115,7 @@ func (c *charge) putBack() {
 	}
 }
 
-// decide charges all parts or none, and returns the binding one, see Verdict.
+// decide charges all parts or none, and returns the binding one, see StackDecision.
 func (s stack) decide(ctx context.Context, agrees func() bool) (binding int, err error) {
 	defer s.putBack() // also if agrees panics
 	e := s[0].Limiter.edge

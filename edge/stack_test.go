@@ -16,8 +16,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// stacked decides a request, and fails the test unless the verdict is this one.
-func (b *bubble) stacked(allowed bool, binding int, parts ...Part) Verdict {
+// stacked decides a request, and fails the test unless the decision is this one.
+func (b *bubble) stacked(allowed bool, binding int, parts ...Part) StackDecision {
 	b.t.Helper()
 	v, err := CheckAll(b.t.Context(), parts...)
 	if err != nil || v.Allowed != allowed || v.Binding != binding || allowed != (v.RetryAfter == 0) {

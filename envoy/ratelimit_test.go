@@ -60,7 +60,7 @@ func startNode(t testing.TB, c *clustertest.Cluster, name string) *testNode {
 	n.Server, err = NewServer(Config{
 		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
 		Policies: c.Policies, Clock: clustertest.Now, Tier: credits, Peek: c.Peek, Quota: quota.Config{Edge: cfg.Edge}, Meter: noop.Meter{}, Log: log,
-		Record: func(context.Context, []policy.Part, strategy.Verdict, time.Duration) {},
+		Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -44,7 +44,7 @@ type Config struct {
 	Clock    func() clock.Millis // of the cluster
 	Tier     *tier.Tier
 	Peek     func(ctx context.Context, policy, key string) (strategy.Decision, error)
-	Record   func(ctx context.Context, parts []policy.Part, v strategy.Verdict, took time.Duration)
+	Record   func(ctx context.Context, parts []policy.Part, v strategy.StackDecision, took time.Duration)
 	Quota    quota.Config
 	Meter    metric.Meter
 	Log      *slog.Logger

@@ -34,7 +34,8 @@ func (l *Lease) PutBack(n Credits) {
 }
 
 // Used returns the credits that were taken and cannot be put back. That is exact unless a hold begins or ends
-// during the call. Then it may be less, but never less than before.
+// during the call. Then it may be less, but never less than before. l must not be nil. Only the
+// goroutine that talks to the owner may call it.
 func (l *Lease) Used() Credits {
 	used := l.Taken()
 	if h := l.holds.Load(); h != nil {

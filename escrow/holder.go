@@ -61,9 +61,9 @@ func (h *Holder) Hear(a Holder) error {
 func (h *Holder) StartOver(incarnation uint64) { h.Incarnation, h.Session = incarnation, 0 }
 
 // Recovered handles the news that the owner has another generation: it lost what it knew
-// of its last grants, and was made anew from an older state. It reports whether that is
-// news. Then the holder must stop to spend, may report its last totals once more as who it
-// was, and must call StartOver. A lower generation is that of nodes that should not run any
+// of its last grants, and was made anew from an older state. It reports whether generation is higher
+// than the known one. If so, the holder must stop spending. It may report its last totals under its old
+// identity. Then it must call StartOver. A lower generation is that of nodes that should not run any
 // more: nothing changes, and the holder asks others.
 func (h *Holder) Recovered(generation uint64) bool {
 	if generation <= h.Generation {
@@ -79,9 +79,9 @@ const TakeBackPause Nanos = 60_000 * clock.NanosPerMilli
 
 // Replaced is for a holder that is told that another one has its name. It
 // returns the reading from which the holder may take the name back, with
-// StartOver. The other one may be a late message of a process that has ended;
-// so the first time that is at once. If two processes really use one name, each
-// takes it back at most once per TakeBackPause.
+// StartOver. The first time it may do so at once, because the cause may be a late message from a
+// process that has ended. If two processes really use one name, each takes it back at most once per
+// TakeBackPause.
 func (h *Holder) Replaced(now Nanos) Nanos {
 	if h.TookBack == 0 {
 		return now

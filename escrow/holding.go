@@ -19,7 +19,7 @@ func (r Report) In(w Window) Report {
 	return r
 }
 
-// An Ask is a question about one budget. The wishes are totals for the window, too.
+// An Ask is a question about one budget. Need and Want are totals for the window, too.
 type Ask struct {
 	Report
 	Need, Want Credits // the smallest grant that is of use, and the grant that it would like; 0 for none

@@ -1,7 +1,7 @@
 package escrow
 
-// Spent returns a ledger for w, with the capacity, that has what l knows to be used or given
-// away, and nothing that holders might still spend.
+// Spent returns a new ledger for w with this capacity. It copies the credits of l that were used or
+// given away. It does not copy unspent grants.
 func (l *Ledger) Spent(w Window, capacity Credits) Ledger {
 	s := Open(w, max(capacity, l.peak))
 	taken, given := l.Unheld()

@@ -16,8 +16,8 @@ type Nanos = clock.Nanos
 // more before they count as returned.
 //
 // Take, Spend, Left, Expired, Deadline and Window are safe for concurrent use,
-// also with the other methods. Only the one goroutine that talks to the owner
-// may call those.
+// also with the other methods. So are Hold, Commit and PutBack. Only the goroutine that talks to the
+// owner may call the remaining methods.
 //
 // Invariant: left = granted − returned − used − held >= 0.
 type Lease struct {

@@ -18,7 +18,7 @@ type outlook struct {
 }
 
 // Next returns an empty ledger for a later window of the budget that l counts. If w begins where
-// the window of l ends, it knows the demand in that.
+// the window of l ends, the new ledger remembers the demand and the number of holders of l.
 func (l *Ledger) Next(w Window, capacity Credits) Ledger {
 	n := Open(w, capacity)
 	if w.Start == l.window.End {
@@ -91,10 +91,10 @@ func (l *Ledger) Outlook() Outlook {
 //
 //	part = ⌈expect · capacity / max(demand, capacity)⌉
 //
-// where demand is what all expect. What it used and returned counts as had. But it may
-// always hold ⌈capacity / 8n⌉, an eighth of an equal part, where n is the number of
-// holders with h among them. Whoever needs more than that asks again. One that does not
-// say what it expects gets what it wants.
+// where demand is what all expect. Credits that it has used or returned count towards its part. But it
+// may always hold ⌈capacity / 8n⌉, an eighth of an equal part, where n is the number of holders with h
+// among them. Whoever needs more than that asks again. One that does not say what it expects gets what
+// it wants.
 //
 // The state machine applies the rule, since only it knows the demand of all at the
 // instant of the grant. What a holder asks for never matters to safety.

@@ -127,7 +127,8 @@ func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 	return q, now, nil
 }
 
-// Heard puts the answer to a question into the log. to is whom it names. After an error call Failed.
+// Heard puts the answer to a question into the log. The argument to is the holder that the answer is
+// addressed to. After an error call Failed.
 func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	link, err := q.Link(to, r)
 	if err != nil {

@@ -35,8 +35,9 @@ func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Mill
 // ErrDisagree: the parent has other totals than the region, which must become a new holder.
 var ErrDisagree = errors.New("the parent's totals differ from those of this region")
 
-// Link returns the command that puts an answer into the region's log. to is whom the answer names.
-// Errors wrap ErrDisagree, escrow.ErrOtherOwner or escrow.ErrNotAnswer.
+// Link returns the command that puts an answer into the region's log. The argument to is the holder
+// that the answer is addressed to. Errors wrap ErrDisagree, escrow.ErrOtherOwner or
+// escrow.ErrNotAnswer.
 func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 	asked := escrow.Holder{Owner: q.Parent, Generation: q.Generation, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq}
 	if err := asked.Hear(to); err != nil {
@@ -72,7 +73,7 @@ func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
 		}
 		g := fsm.Grant{
 			Policy: ask.Policy, Key: ask.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
-			Supply: fsm.Supply{Elsewhere: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
+			Upstream: fsm.Upstream{Elsewhere: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
 		}
 		if a.Retry > 0 { // what is left is not for this tenant
 			g.Elsewhere = 0

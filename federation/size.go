@@ -79,14 +79,14 @@ func graceOf(window, trip clock.Millis) clock.Millis { return max(min(window/rev
 
 // ahead returns the credits that the region will give out until the horizon, their standard
 // deviation, and how many of these it may hold in addition.
-func (v *view) ahead() (mean, deviation, level float64) {
+func (v *view) ahead() (mean, deviation, factor float64) {
 	all := v.rate * float64(min(v.rest, horizon))
-	level = forecast.Budget{Limit: v.Limit, Left: v.Elsewhere, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
-		Level(nanos(v.rest), nanos(v.length), nanos(horizon))
+	factor = forecast.Budget{Limit: v.Limit, Left: v.Elsewhere, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
+		SafetyFactor(nanos(v.rest), nanos(v.length), nanos(horizon))
 	// Edges hold about half of what they have not reported. But if each sees only few requests, they hold
 	// nothing, and all of these come here.
 	direct := min(all, v.direct.In(nanos(min(v.rest, horizon))))
-	return max(direct, all-float64(v.Unspent)/2), math.Sqrt(all), level
+	return max(direct, all-float64(v.Unspent)/2), math.Sqrt(all), factor
 }
 
 // usable returns how much of the reserve the region counts on. It saves the reserve for an outage until
@@ -100,9 +100,9 @@ func (v *view) usable() escrow.Credits {
 
 // hold returns how many credits the region should have beyond those that requests wait for.
 func (v *view) hold() escrow.Credits {
-	mean, deviation, level := v.ahead()
-	n := mean + level*deviation
-	if v.lack > 0 && level > 0 {
+	mean, deviation, factor := v.ahead()
+	n := mean + factor*deviation
+	if v.lack > 0 && factor > 0 {
 		n = max(n, float64(min(v.Limit/firstShare, firstMost)))
 	}
 	if v.bursts() {
@@ -161,8 +161,8 @@ func (v *view) keep() escrow.Credits {
 	case v.now < v.grantedAt+v.grace(), v.spare <= v.trifle() && v.now < v.drawnAt+v.rest/reviews:
 		return escrow.MaxCredits
 	}
-	mean, deviation, level := v.ahead()
-	if level > 0 && v.Elsewhere > v.spare {
+	mean, deviation, factor := v.ahead()
+	if factor > 0 && v.Elsewhere > v.spare {
 		mean, deviation = 2*mean, 6*deviation
 	}
 	keep := max(0, escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))-v.usable())
@@ -207,14 +207,17 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 	if !more || v.Recalled && !v.ended || a.Returned != told.Returned && need == 0 && !v.ended {
 		return a, true
 	}
-	have := v.Granted
+	have := v.Holding.Unspent()
 	if v.ended {
-		have = a.Used + a.Returned // the parent takes these off, see Ask of tkcoord.v1
+		have = 0
 	}
-	if a.Want = min(have+max(need, min(v.lack, v.Limit)+hold-stock), escrow.MaxCredits); need > 0 {
+	want := have + max(need, min(v.lack, v.Limit)+hold-stock)
+	if need > 0 {
 		// A parent that is short grants little beyond the need. So it includes who comes during the trip.
-		a.Need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.trip), float64(v.Limit))), a.Want)
+		need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.trip), float64(v.Limit))), want)
 	}
+	q := v.Holding.Ask(need, want)
+	a.Need, a.Want = q.Need, q.Want
 	return a, true
 }
 

@@ -49,9 +49,9 @@ const (
 	unsettled  = 0.6 // of the memory
 )
 
-// Learn takes over how many credits were asked for until now: a total that only
-// grows, with what was refused. Without refused requests a budget that is used up would
-// look like one that nobody needs. memory is how far back the demand counts, more than 0.
+// Learn records the total of credits requested so far, including refused requests. The total only
+// grows. Without refused requests a budget that is used up would look like one that nobody needs.
+// memory is how far back the demand counts, more than 0.
 //
 // If the newest eighth of the memory is too different from the rest to be chance, the
 // rest is forgotten.
@@ -101,7 +101,7 @@ func (d *Demand) rate() float64 {
 func (d *Demand) In(span clock.Nanos) float64 { return d.rate() * float64(max(0, span)) }
 
 // Window returns the credits that are needed in a whole window: at least 1 if anything
-// was asked for, and 0 if not or if the length is not known, 0.
+// was asked for, and 0 otherwise. It is also 0 if length is 0, which means unknown.
 func (d *Demand) Window(length clock.Nanos) escrow.Credits {
 	if d.past.credits == 0 || length <= 0 {
 		return 0
@@ -123,7 +123,7 @@ func (d *Demand) Ahead(rest, memory clock.Nanos) (mean, deviation float64) {
 	return mean, math.Sqrt(max(1, d.large/2) * (mean + mean*mean/max(d.past.credits, 1)))
 }
 
-// Note takes over that there was a request for n credits at once. It is enough to note those for which
+// Note records that there was a request for n credits at once. It is enough to note those for which
 // the credits in hand were too few.
 func (d *Demand) Note(n escrow.Credits) { d.large = max(d.large, float64(n)) }
 

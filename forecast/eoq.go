@@ -74,7 +74,7 @@ func (l *Learner) whole(b float64) float64 {
 	return math.Floor(min(max(b, l.cfg.Least), l.cfg.Most) + 0.5)
 }
 
-// Observe takes over the demand of a window, at least 0.
+// Observe records the demand of a window, at least 0.
 func (l *Learner) Observe(demand float64) {
 	c, b := &l.cfg, l.Exact()
 	// NB: the conversions keep products and sums apart, also on machines that could fuse them.
@@ -116,7 +116,7 @@ func (p *Predictor) Size(predicted float64) float64 {
 	return l.whole(float64(f/(f+r)*follow) + float64(r/(f+r)*p.played[1]))
 }
 
-// Observe takes over the demand of a window. If Size was not called for it, only the Learner learns.
+// Observe records the demand of a window. If Size was not called for it, only the Learner learns.
 func (p *Predictor) Observe(demand float64) {
 	if p.played[0] > 0 {
 		p.follow += p.Learner.cost(demand, p.played[0])

@@ -96,8 +96,8 @@ func TestFirstRequest(t *testing.T) {
 	}
 }
 
-// TestLevel: the less is spare for each holder, the less it has, between the bounds.
-func TestLevel(t *testing.T) {
+// TestSafetyFactor: the less is spare for each holder, the less it has, between the bounds.
+func TestSafetyFactor(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		credits := rapid.Custom(func(t *rapid.T) escrow.Credits {
 			return escrow.Credits(rapid.Int64Range(0, int64(escrow.MaxCredits)).Draw(t, "credits") >> rapid.IntRange(0, 52).Draw(t, "shift"))
@@ -107,24 +107,24 @@ func TestLevel(t *testing.T) {
 		})
 		b := Budget{Limit: credits.Draw(t, "limit"), Left: credits.Draw(t, "left"), Demand: credits.Draw(t, "demand"), Holders: rapid.Int64Range(0, 1000).Draw(t, "holders")}
 		rest, length, memory := span.Draw(t, "rest"), 1+span.Draw(t, "length"), 1+span.Draw(t, "memory")
-		was := b.Level(rest, length, memory)
+		was := b.SafetyFactor(rest, length, memory)
 		if !(was >= Scarce && was <= Plenty) {
-			t.Fatalf("%+v: level %v", b, was)
+			t.Fatalf("%+v: factor %v", b, was)
 		}
 		if b.Demand >= b.Limit && b.Demand > 0 && was != Scarce {
-			t.Fatalf("%+v: level %v though all is needed", b, was)
+			t.Fatalf("%+v: factor %v though all is needed", b, was)
 		}
 		b.Demand += credits.Draw(t, "more demand")
-		if now := b.Level(rest, length, memory); now > was {
-			t.Fatalf("%+v: level %v, and %v with less demand", b, now, was)
+		if now := b.SafetyFactor(rest, length, memory); now > was {
+			t.Fatalf("%+v: factor %v, and %v with less demand", b, now, was)
 		}
 	})
-	if got := (Budget{Limit: 1000, Left: 1000, Demand: 100, Holders: 4}).Level(second, second, second); got != Plenty {
-		t.Errorf("level %v with ten times the demand", got)
+	if got := (Budget{Limit: 1000, Left: 1000, Demand: 100, Holders: 4}).SafetyFactor(second, second, second); got != Plenty {
+		t.Errorf("factor %v with ten times the demand", got)
 	}
 	early := Budget{Limit: 10_000, Left: 1000, Demand: 5000, Holders: 4}
-	if got := early.Level(50*second, 60*second, 10*second); got != Scarce {
-		t.Errorf("level %v when most was used in the first seconds of a long window", got)
+	if got := early.SafetyFactor(50*second, 60*second, 10*second); got != Scarce {
+		t.Errorf("factor %v when most was used in the first seconds of a long window", got)
 	}
 }
 

@@ -14,20 +14,20 @@ type Budget struct {
 	Holders     int64          // at least 0
 }
 
-// Bounds of a Level.
+// Bounds of a SafetyFactor.
 const (
 	Scarce = -1.3 // not more than so is left for anybody
 	Plenty = 3.0
 )
 
-// Level returns how many standard deviations above the expected demand each holder may
+// SafetyFactor returns how many standard deviations above the expected demand each holder may
 // have, from Scarce to Plenty. length is that of the window, and rest what is left of
 // it.
 //
 // If the holders need less than the limit in all, the rest is shared: n holders with a
 // demand of D deviate by √(n·D) together, so each may have (limit−D)/√(n·D) deviations
 // more. Somewhat less than that avoids most of the loss.
-func (b Budget) Level(rest, length, memory clock.Nanos) float64 {
+func (b Budget) SafetyFactor(rest, length, memory clock.Nanos) float64 {
 	demand := float64(max(b.Demand, 1))
 	spare := float64(b.Limit) - demand
 	if length > memory { // the demand so far may have been above the average
@@ -41,17 +41,17 @@ func (b Budget) Level(rest, length, memory clock.Nanos) float64 {
 	return min(max(x-0.4/(x+0.2), Scarce), Plenty)
 }
 
-// Stock returns how many credits to hold at a level.
-func (d *Demand) Stock(level float64, rest, memory clock.Nanos) escrow.Credits {
+// Stock returns how many credits to hold at a safety factor.
+func (d *Demand) Stock(factor float64, rest, memory clock.Nanos) escrow.Credits {
 	mean, deviation := d.Ahead(rest, memory)
-	return credits(mean + level*deviation)
+	return credits(mean + factor*deviation)
 }
 
 // Keep returns how many credits a holder keeps when it looks at what it has. That is
 // more than Stock, so that credits do not go back and forth.
-func (d *Demand) Keep(level float64, rest, memory clock.Nanos) escrow.Credits {
+func (d *Demand) Keep(factor float64, rest, memory clock.Nanos) escrow.Credits {
 	mean, deviation := d.Ahead(rest, memory)
-	if level > 0 {
+	if factor > 0 {
 		return credits(2 * (mean + 3*deviation + 1))
 	}
 	return credits(mean + deviation + 0.5)
@@ -65,9 +65,9 @@ func (d *Demand) Lasts(n escrow.Credits, longest clock.Nanos) clock.Nanos {
 	return clock.Nanos(float64(max(0, n)) / d.rate())
 }
 
-// Reorder returns with how many credits left a holder should ask for more, if the
-// answer takes a time of lead: so that few requests, those beyond so many deviations,
-// find nothing meanwhile.
+// Reorder returns the number of remaining credits at which a holder should ask for more. lead is how
+// long an answer takes. The result is the expected demand in that time, plus the given number of
+// standard deviations.
 func (d *Demand) Reorder(lead clock.Nanos, deviations float64) escrow.Credits {
 	mean := d.In(lead)
 	return credits(mean + deviations*math.Sqrt(mean))

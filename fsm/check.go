@@ -31,8 +31,8 @@ func (m *Machine) believed() error {
 	return errors.Join(errs...)
 }
 
-// Consistent reports every broken invariant that does not depend on what holders say. They
-// may say that they used more than the limit once a cluster has learnt, see Recover.
+// Consistent reports every broken invariant that does not depend on what holders say. After a recovery
+// with Recover.Learn, holders may report more use than the limit allows.
 func (m *Machine) Consistent() error {
 	errs := []error{m.checkHead()}
 	sums := make(map[uint32]*counters) // of all that has an id

@@ -1,14 +1,14 @@
 package fsm
 
-// An epoch is the number of a freeze of a table. Pages and slots have that of the newest view at the time when they were
+// A freezeNumber counts the freezes of a table. Pages and slots have that of the newest view at the time when they were
 // made or copied. That view, and older ones, do not have them.
-type epoch uint32
+type freezeNumber uint32
 
 // A copier copies the pages of one table that views may share. When all views are released it stops, and keeps the
 // originals as memory for the next copies. So a freeze gives the garbage collector no reason to run.
 type copier[V any] struct {
-	shared  epoch // what has a lower one must be copied; 0 while there is no view
-	freezes epoch
+	shared  freezeNumber // what has a lower one must be copied; 0 while there is no view
+	freezes freezeNumber
 	views   int      // that are not released
 	part    func(*V) // copies what a copied value still shares with its original; nil if that is nothing
 

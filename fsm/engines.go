@@ -3,6 +3,7 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -80,12 +81,42 @@ type kept struct {
 	escrows  *table[stock]     // see escrowKey
 }
 
+// derived is what engines compute from their records. It is in no snapshot.
+type derived struct {
+	pooled     map[string]*pool      // those that have a meter, by poolID
+	pots       map[uint32]pot        // those that have an account, by id of the policy's states
+	queues     queues                // of the tickets
+	escrowSums map[string]*stockSums // by name of the policy
+}
+
+func newDerived() derived {
+	return derived{
+		pooled:     make(map[string]*pool),
+		pots:       make(map[uint32]pot),
+		queues:     queues{gates: make(map[uint32]*gate)},
+		escrowSums: make(map[string]*stockSums),
+	}
+}
+
 // engines, in the order of their records in a snapshot.
 var engines = [...]engine{&ledgerEngine, &cellEngine, &meterEngine, &slotEngine, &answerEngine, &auditEngine, &poolEngine, &fairEngine, &ticketEngine, &ceilingEngine, &escrowEngine}
 
 // tables are all tables of the machine. Policies and sessions are its own: engines
 // stand on them.
 var tables = append([]engine{&policyTable, &sessionTable}, engines[:]...)
+
+// source returns where the ledgers of a policy get their credits.
+func (p *policyState) source() *source {
+	switch {
+	case p.inherited:
+		return &escrowSource
+	case p.Kind == policy.Meter:
+		return &meterSource
+	case p.Kind == policy.Fair:
+		return &tenantSource
+	}
+	return &limitSource
+}
 
 // Own holds the parts of a Result that only one kind of command has. They are
 // zero for all others.
@@ -116,18 +147,20 @@ type Images struct {
 
 // work is memory that engines use again for each command.
 type work struct {
-	share   fair.Ask // of a tenant; on the stack it would be allocated for each check
-	asks    [prefetchAtOnce]askAt
-	keys    [prefetchAtOnce]keyAt
-	parts   []partAt
-	ahead   reader // see readAhead
-	cold    strategy.State
-	slab    []strategy.Decision // not handed out yet
-	answers []Answer            // likewise
-	firsts  []First             // likewise
-	reply   []byte
-	result  Result // that is not handed out
-	answer  reader // of what was remembered
+	share    fair.Ask // of a tenant; on the stack it would be allocated for each check
+	asks     [prefetchAtOnce]askAt
+	keys     [prefetchAtOnce]keyAt
+	offer    offer  // for the ask in hand, in a region
+	unwanted Answer // that is not handed out
+	parts    []partAt
+	ahead    reader // see readAhead
+	cold     strategy.State
+	slab     []strategy.Decision // not handed out yet
+	answers  []Answer            // likewise
+	firsts   []First             // likewise
+	reply    []byte
+	result   Result // that is not handed out
+	answer   reader // of what was remembered
 
 	turn      share.Turn
 	estimates []int64

@@ -218,13 +218,36 @@ func (m *Machine) borrower(p *policyState, tenant []byte, need escrow.Credits) (
 	return t, nil
 }
 
-// lend is grant for a tenant. It returns also when to ask again, if that was not enough.
-func (m *Machine) lend(t *borrower, from *caller, have escrow.Allotment, a *askAt, b *budget) (granted escrow.Credits, retry clock.Millis) {
+// tenantSource gives out what a tenant may have of a shared budget.
+var tenantSource = source{(*Machine).tenantSupply, (*Machine).lendOfTenant, (*Machine).overspent}
+
+// tenantSupply has the whole limit as its capacity. lendOfTenant lowers that, since only an acceptable ask
+// may make a tenant active.
+func (m *Machine) tenantSupply(a *askAt) (*budget, error) {
+	b, err := m.limitSupply(a)
+	a.from.calledIn = a.from.calledIn || a.from.live && a.under.left(b, m.now)
+	return b, err
+}
+
+func (m *Machine) lendOfTenant(a *askAt, b *budget, ans *Answer) {
+	if a.want == 0 && !a.from.live { // an ask for nothing makes no tenant active
+		m.answerNothing(ans, a.under, &a.from, a.from.capacity)
+		return
+	}
+	if !m.mayLend(a, b, ans) {
+		return
+	}
+	t, err := m.borrower(a.under, a.key, a.need-a.have.Granted)
+	if ans.Err = err; err != nil {
+		return
+	}
+	b = m.opened(a, b)
 	before := b.Out()
-	granted = m.grant(from, have, a, b, before+max(0, t.room))
+	a.from.capacity = before + max(0, t.room)
+	granted, retry := m.grant(a, b), clock.Millis(0)
 	moved := b.Out() - before
 	if bug.Planted(bug.ReturnTwice) {
-		moved = max(moved-max(0, a.returned-have.Returned), -t.Out)
+		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Out)
 	}
 	t.pot.Move(&t.Account, moved)
 	o := b.Outlook()
@@ -236,7 +259,8 @@ func (m *Machine) lend(t *borrower, from *caller, have escrow.Allotment, a *askA
 		}
 	}
 	m.keepUntil(a.under, t.at, t.account, t.pot)
-	return granted, retry
+	m.answerGrant(a, b, granted, retry, ans)
+	t.tell(ans)
 }
 
 // tell tells an edge about the whole budget: it is the one that is scarce or not. What is left

@@ -22,17 +22,17 @@ const MaxHandovers = 128
 // A Handover tells a region its reserve of a policy.
 type Handover struct {
 	Policy string
-	Reservation
+	ReserveSize
 }
 
-// A Reservation is one size of a reserve.
-type Reservation struct {
+// A ReserveSize is one size of a reserve.
+type ReserveSize struct {
 	Generation uint64 // grows with each change
 	Credits    escrow.Credits
 	From       clock.Millis // it is for windows that start then or later
 }
 
-func (r *Reservation) in(start clock.Millis) escrow.Credits {
+func (r *ReserveSize) in(start clock.Millis) escrow.Credits {
 	if start < r.From {
 		return 0
 	}
@@ -48,7 +48,7 @@ type Ack struct {
 
 // A heldReserve is the reserve of one region, at the root.
 type heldReserve struct {
-	Reservation
+	ReserveSize
 	region string
 	holder escrow.HolderID // that was told; a new holder has forgotten what it used
 	before escrow.Credits  // the largest reserve that it had earlier
@@ -58,9 +58,9 @@ type heldReserve struct {
 // in returns what the root holds back in a window.
 func (r *heldReserve) in(start clock.Millis) escrow.Credits {
 	if r.until == 0 || start < r.until {
-		return max(r.before, r.Reservation.in(start))
+		return max(r.before, r.ReserveSize.in(start))
 	}
-	return r.Reservation.in(start)
+	return r.ReserveSize.in(start)
 }
 
 // unreserved returns what the root itself may give out of a window.
@@ -110,7 +110,7 @@ func (m *Machine) handOver(region *RegionState, h escrow.HolderID, acks []Ack) (
 			m.putReserve(name, r)
 		}
 		if r.until == 0 && len(open) < MaxHandovers {
-			open = append(open, Handover{name, r.Reservation})
+			open = append(open, Handover{name, r.ReserveSize})
 		}
 	}
 	return open
@@ -137,7 +137,7 @@ func (m *Machine) resize(p *policyState, r *heldReserve, removed bool, h escrow.
 		r.before = 0
 	}
 	m.handovers++
-	*r = heldReserve{Reservation: Reservation{m.handovers, n, max(from, r.From)}, region: r.region, holder: h, before: max(r.before, r.Credits)}
+	*r = heldReserve{ReserveSize: ReserveSize{m.handovers, n, max(from, r.From)}, region: r.region, holder: h, before: max(r.before, r.Credits)}
 }
 
 // nextStart returns the start of the next window. If a region has lost its state, it may have been
@@ -200,8 +200,8 @@ func (m *Machine) reserving() []string {
 
 // An ownReserve is the reserve of a policy in a region.
 type ownReserve struct {
-	Reservation
-	before Reservation  // for windows before From; at most as large
+	ReserveSize
+	before ReserveSize  // for windows before From; at most as large
 	until  clock.Millis // see Ack
 }
 
@@ -222,9 +222,9 @@ func (m *Machine) takeOver(h *Handover) {
 	if p == nil || !p.inherited || h.Generation <= p.own.Generation || h.Credits > p.Reserve.Of(p.Limit) {
 		return
 	}
-	before := p.own.Reservation
+	before := p.own.ReserveSize
 	before.Credits = min(before.Credits, h.Credits)
-	p.own = ownReserve{h.Reservation, before, min(m.parent.Earliest(m.now)+1, clock.MaxInstant)}
+	p.own = ownReserve{h.ReserveSize, before, min(m.parent.Earliest(m.now)+1, clock.MaxInstant)}
 }
 
 // Ack returns the acknowledgement of the newest handover of a policy. Its Generation is 0 if there
@@ -236,17 +236,17 @@ func (m *Machine) Ack(name string) Ack {
 	return Ack{}
 }
 
-func appendReservation(b []byte, r *Reservation) []byte {
+func appendReserveSize(b []byte, r *ReserveSize) []byte {
 	return appendNumbers(b, r.Generation, uint64(r.Credits), uint64(r.From))
 }
 
-func (r *reader) reservation() Reservation { return Reservation{r.uvarint(), r.credits(), r.millis()} }
+func (r *reader) reserveSize() ReserveSize { return ReserveSize{r.uvarint(), r.credits(), r.millis()} }
 
 func appendHandover(b []byte, h *Handover) []byte {
-	return appendReservation(appendString(b, h.Policy), &h.Reservation)
+	return appendReserveSize(appendString(b, h.Policy), &h.ReserveSize)
 }
 
-func (r *reader) handover() Handover { return Handover{r.policyName(), r.reservation()} }
+func (r *reader) handover() Handover { return Handover{r.policyName(), r.reserveSize()} }
 
 func appendAck(b []byte, a *Ack) []byte {
 	return appendNumbers(appendString(b, a.Policy), a.Generation, uint64(a.Until))
@@ -255,17 +255,17 @@ func appendAck(b []byte, a *Ack) []byte {
 func (r *reader) ack() Ack { return Ack{r.policyName(), r.uvarint(), r.millis()} }
 
 func appendHeldReserve(b []byte, r *heldReserve) []byte {
-	return appendNumbers(appendString(appendReservation(b, &r.Reservation), r.region), uint64(r.holder), uint64(r.before), uint64(r.until))
+	return appendNumbers(appendString(appendReserveSize(b, &r.ReserveSize), r.region), uint64(r.holder), uint64(r.before), uint64(r.until))
 }
 
 func (r *reader) heldReserve() heldReserve {
-	return heldReserve{r.reservation(), r.string(maxRegionName), escrow.HolderID(r.uvarint()), r.credits(), r.millis()}
+	return heldReserve{r.reserveSize(), r.string(maxRegionName), escrow.HolderID(r.uvarint()), r.credits(), r.millis()}
 }
 
 func appendOwnReserve(b []byte, r *ownReserve) []byte {
-	return appendNumbers(appendReservation(appendReservation(b, &r.Reservation), &r.before), r.until)
+	return appendNumbers(appendReserveSize(appendReserveSize(b, &r.ReserveSize), &r.before), r.until)
 }
 
 func (r *reader) ownReserve() ownReserve {
-	return ownReserve{r.reservation(), r.reservation(), r.millis()}
+	return ownReserve{r.reserveSize(), r.reserveSize(), r.millis()}
 }

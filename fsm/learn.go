@@ -18,8 +18,8 @@ func (e *GenerationError) Error() string {
 }
 func (e *GenerationError) Unwrap() error { return ErrGeneration }
 
-// Current returns an error if an edge knows the cluster in another generation. One that
-// knows none, 0, may ask.
+// Current returns an error if the generation that an edge sent differs from the cluster's. 0 means
+// unknown, and is accepted.
 func (r *Recovery) Current(generation uint64) *GenerationError {
 	if generation == 0 || r.Generation == 0 || generation == r.Generation {
 		return nil

@@ -61,30 +61,37 @@ func (p *policyState) checkWindows() error {
 	return p.Cadence.Validate()
 }
 
-// A supply is what a ledger may give out: a number of credits in a window. That is the limit
-// of the policy less the reserves of regions, or what is left of a token budget, see lending.go.
+// A supply is what a ledger may give out: a number of credits in a window. It comes from a source.
 type supply struct {
 	escrow.Window
 	capacity escrow.Credits
 	live     bool // the key has a ledger that counts in this window
+	calledIn bool // that ledger lends nothing more
 	sealed   bool // nothing is given out
 }
 
-// supplyOf returns the supply of a key at an instant. b is its ledger, nil if it has
-// none yet.
+// supplyOf returns the supply of a key at an instant, by the limit less the reserves of regions. b is its
+// ledger, nil if it has none yet.
 func (p *policyState) supplyOf(b *budget, now clock.Millis) (s supply) {
+	s.of(p, b, now)
+	return s
+}
+
+// of is supplyOf in place.
+func (s *supply) of(p *policyState, b *budget, now clock.Millis) {
+	*s = supply{}
 	switch {
 	case p.sealed(b, now):
-		return supply{Window: escrow.Window{Start: p.closed, End: p.since}, capacity: p.Limit, sealed: true}
+		s.Start, s.End, s.capacity, s.sealed = p.closed, p.since, p.Limit, true
+		return
 	case b == nil:
 		s.Window = p.Cadence.Following(p.since, now)
 	case now >= b.Window().End:
 		s.Window = p.Cadence.Following(max(p.since, b.Window().End), now)
 	default:
-		s.Window, s.live = b.Window(), true
+		s.Window, s.live, s.calledIn = b.Window(), true, b.longest == 0
 	}
 	s.capacity = p.unreserved(s.Window)
-	return s
 }
 
 // left returns what is left of the supply. b is the key's ledger.

@@ -19,6 +19,32 @@ import (
 // pool, its kind or its cadence. Then nothing of it is lent any more, and what comes back stays
 // counted in the meter that lent it.
 
+// meterSource gives out what a meter has left.
+var meterSource = source{(*Machine).meterSupply, (*Machine).lendOfMeter, (*Machine).overspent}
+
+func (m *Machine) meterSupply(a *askAt) (*budget, error) {
+	x := m.counted(a.under, a.key)
+	b, err := m.limitSupply(a)
+	a.from.limitTo(b, &x)
+	return b, err
+}
+
+func (m *Machine) lendOfMeter(a *askAt, b *budget, ans *Answer) {
+	if a.want > 0 {
+		if ans.Err = m.lender(a.under, a.key); ans.Err != nil {
+			return
+		}
+	}
+	if !m.mayLend(a, b, ans) {
+		return
+	}
+	b = m.opened(a, b)
+	before := b.Out()
+	granted := m.grant(a, b)
+	m.countLent(a.under, a.key, b.Out()-before)
+	m.answerGrant(a, b, granted, a.from.End-m.now, ans)
+}
+
 // counted returns what is counted of a key, in the pool that the policy had before, too. Its End
 // is the earlier one, so that no window of the ledger outlasts a meter. It changes nothing.
 func (m *Machine) counted(p *policyState, key []byte) escrow.Meter {
@@ -64,7 +90,7 @@ func (m *Machine) lender(p *policyState, key []byte) error {
 func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 	others := x.Served
 	switch {
-	case s.sealed, s.live && b.longest == 0: // nothing is lent
+	case s.sealed, s.calledIn: // nothing is lent
 		return
 	case s.live:
 		others -= b.Out()

@@ -54,8 +54,8 @@ func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, an
 	return min(p.Root.Latest+p.Root.Rates.Most(now-p.Mine), clock.MaxInstant), true
 }
 
-// Earliest returns what the root's clock shows at least, unless it has lost time. It never runs
-// back. Windows of a reserve begin by it.
+// Earliest returns a lower bound for the root's clock. The bound may not hold after an election or an
+// outage of the root. It never runs back. Windows of a reserve begin by it.
 func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
 	if p.HeardAt == 0 {
 		return 0
@@ -157,7 +157,7 @@ func (m *Machine) rules() bool {
 	return slices.ContainsFunc(m.regions, func(r RegionState) bool { return !r.Removed && r.ClusterID != "" })
 }
 
-// Unlink records that something of a region's link to its parent is lost.
+// Unlink records that a region has lost contact with its parent, its anchor, or its session. See Loss.
 type Unlink struct {
 	Lost Loss
 	// For LostSession: the region's new incarnation, a random number other than 0, and the generation of

@@ -28,12 +28,9 @@ type Machine struct {
 	keyed   []*int   // sizes of the tables whose records count against MaxBudgets
 
 	// Made from the state.
-	names      map[uint32]string     // policies by their ids, see policyState
-	orphans    map[uint32]int        // cells and meters whose id has no policy any more, by id
-	pooled     map[string]*pool      // those that have a meter, by poolID
-	pots       map[uint32]pot        // those that have an account, by id of the policy's states
-	queues     queues                // of the tickets
-	escrowSums map[string]*stockSums // by name of the policy
+	names   map[uint32]string // policies by their ids, see policyState
+	orphans map[uint32]int    // cells and meters whose id has no policy any more, by id
+	derived
 
 	// Of the entry in hand.
 	format   Format  // which rules hold
@@ -80,14 +77,11 @@ const (
 // New returns a machine that waits for its Genesis.
 func New() *Machine {
 	m := &Machine{
-		names:      make(map[uint32]string),
-		orphans:    make(map[uint32]int),
-		pooled:     make(map[string]*pool),
-		pots:       make(map[uint32]pot),
-		queues:     queues{gates: make(map[uint32]*gate)},
-		escrowSums: make(map[string]*stockSums),
-		engines:    engines[:],
-		state:      state{nextHolder: 1, nextPolicy: 1},
+		names:   make(map[uint32]string),
+		orphans: make(map[uint32]int),
+		derived: newDerived(),
+		engines: engines[:],
+		state:   state{nextHolder: 1, nextPolicy: 1},
 	}
 	for _, t := range tables {
 		t.open(&m.state)

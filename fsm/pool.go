@@ -160,8 +160,7 @@ func (m *Machine) enactPool(p *policyState, before *policy.Policy) {
 	}
 }
 
-// A PoolImage is the meter of a Key that policies of one Pool share whose windows are
-// Period long.
+// A PoolImage is the shared meter of one Key. All policies with this Pool and this Period use it.
 type PoolImage struct {
 	Pool   string
 	Period clock.Millis

@@ -10,10 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
-// Recover makes a new cluster out of an older state of one that is lost: of a backup, or
-// of what a node has that is left. What the lost cluster granted after that state is
-// forgotten, and edges may still spend it. So nothing is given out that could be in use:
-// see seal, and docs/decisions/recovery.md.
+// Recover makes a new cluster from an older state of a lost cluster. That state comes from a backup or
+// a surviving node. What the lost cluster granted after that state is forgotten, and edges may still
+// spend it. So nothing is given out that could be in use: see seal, and docs/decisions/recovery.md.
 //
 // A tool executes it on a restored machine, and writes the result as the snapshot from
 // which the new cluster begins. No node of the lost cluster may run any more.
@@ -71,8 +70,8 @@ func (c Recover) append(b []byte) []byte {
 	return appendNote(appendBool(b, c.Learn), &c.Asked)
 }
 
-// Generation returns how often the cluster was recovered, as a number that only grows: 1
-// after Genesis, 0 before it.
+// Generation returns a number that grows with each recovery. It is 0 before Genesis, and 1 until the
+// first recovery.
 func (m *Machine) Generation() uint64 { return m.recovery.Generation }
 
 // Recovery returns what the machine knows of its last recovery.
@@ -88,8 +87,8 @@ func (m *Machine) NextGeneration(wall clock.Millis) uint64 {
 
 // RecoveryEntry returns the entry that recovers the machine, and at which index it belongs.
 // That is above each index of the lost cluster, so that fencing tokens and sessions go on
-// growing. The clock of a generation counts 16 entries for each ms since 2024, more than a
-// cluster writes.
+// growing. A generation is a time in Unix ms. The index is at least 16 times the milliseconds from 2024
+// to that time. No cluster writes entries that fast.
 func (m *Machine) RecoveryEntry(c Recover) (index uint64, entry []byte) {
 	const from2024 = 1_704_067_200_000
 	b := Batch{Format: m.level}

@@ -202,7 +202,8 @@ func (f *family) putRegion(r RegionState) {
 // Regions returns the regions of this cluster, by name. The caller must not change them.
 func (f *family) Regions() []RegionState { return f.regions }
 
-// ChangeRegion is what an operator does to the tree.
+// ChangeRegion is an operator's command. It adds, removes or destroys a region, or makes this region
+// leave its parent.
 type ChangeRegion struct {
 	Do        RegionChange
 	Name      string // of a region; not for LeaveParent

@@ -125,34 +125,35 @@ func (m *Machine) roomForStock(p *policyState) error {
 	return m.roomForRecord()
 }
 
-// relend is settle for a policy of the root.
-func (m *Machine) relend(c *caller, a *askAt, ans *Answer) {
-	p := a.under
-	if !c.newest {
-		a.need, a.want = 0, 0
+// escrowSource gives out what a region has of a budget of the root.
+var escrowSource = source{(*Machine).escrowSupply, (*Machine).lendOfEscrow, (*Machine).overspentOfEscrow}
+
+func (m *Machine) escrowSupply(a *askAt) (*budget, error) {
+	o, err := m.offerOf(a.under, a.key)
+	if err != nil {
+		a.trim(false)
+		m.drawn(a.under, a.key, Draw{Holder: a.holder, Lack: a.need, Waits: err == ErrPending})
+		return nil, err
 	}
-	o, err := m.offerOf(p, a.key)
-	if err == nil && a.window > o.Window().Start {
-		ans.Err = fmt.Errorf("window_start_ms: %d, the current window is %v: %w", a.window, o.Window(), ErrFutureWindow)
-		return
-	}
-	if gone := a.used + a.returned; err != nil || a.window < o.Window().Start {
-		a.used, a.returned, a.need, a.want = 0, 0, max(0, a.need-gone), max(0, a.want-gone)
-	}
-	if ans.Err = err; err != nil {
-		m.drawn(p, a.key, Draw{Holder: c.holder, Lack: a.need, Waits: err == ErrPending})
-		return
-	}
-	had, _ := o.Of(c.holder)
-	granted, err := m.grantOf(&o, c, a)
+	m.work.offer = o
+	a.from = supply{Window: o.Window(), capacity: o.Out() + o.free(), live: true, calledIn: o.ttl == 0}
+	return &o.budget, nil
+}
+
+func (m *Machine) overspentOfEscrow(a *askAt, b *budget) {
+	c := &a.under.Counters
+	c.overshoot = max(c.overshoot, b.Used()-a.have.Used+a.used-a.from.capacity)
+}
+
+func (m *Machine) lendOfEscrow(a *askAt, _ *budget, ans *Answer) {
+	p, o := a.under, m.work.offer
+	granted, err := m.grantOf(&o, a)
 	if ans.Err = err; err != nil {
 		return
 	}
 	w, lack := o.Window(), max(0, a.need-granted)
-	*ans = Answer{Window: w, Clock: o.at, Granted: granted, TTL: o.ttl, Limit: p.Limit, Left: min(m.remaining(&o), p.Limit), Tier: p.sized, Outlook: o.outlook()}
-	if p.Cadence.Kind == escrow.Fixed {
-		ans.Length = p.Cadence.Period
-	}
+	*ans = Answer{Clock: o.at, Granted: granted, TTL: o.ttl, Outlook: o.outlook()}
+	ans.describe(p, w, min(m.remaining(&o), p.Limit))
 	if o.Part > 0 {
 		ans.Part, ans.Headroom = o.Part, min(o.Headroom+o.left, o.Part)
 	}
@@ -163,19 +164,12 @@ func (m *Machine) relend(c *caller, a *askAt, ans *Answer) {
 			ans.Retry = w.End - o.at
 		}
 	}
-	m.drawn(p, a.key, Draw{Holder: c.holder, Lack: lack, Waits: ans.Rest == ErrPending, Cost: max(0, min(a.need, granted)-had.Granted)})
+	m.drawn(p, a.key, Draw{Holder: a.holder, Lack: lack, Waits: ans.Rest == ErrPending, Cost: max(0, min(a.need, granted)-a.have.Granted)})
 }
 
 // grantOf records the totals of an ask, raises the grant of the caller, and returns it.
-func (m *Machine) grantOf(o *offer, c *caller, a *askAt) (escrow.Credits, error) {
-	p, h, w := a.under, c.holder, o.Window()
-	have, known := o.Of(h)
-	if err := a.acceptable(have, w, c.newest && a.window == w.Start); err != nil {
-		if known {
-			p.Counters.overshoot = max(p.Counters.overshoot, o.Used()-have.Used+a.used-o.Out()-o.free())
-		}
-		return 0, err
-	}
+func (m *Machine) grantOf(o *offer, a *askAt) (escrow.Credits, error) {
+	p, h, have, known := a.under, a.holder, a.have, a.known
 	if !known && a.want == 0 {
 		return 0, nil
 	}
@@ -189,11 +183,11 @@ func (m *Machine) grantOf(o *offer, c *caller, a *askAt) (escrow.Credits, error)
 	if err := o.Report(h, a.returned, a.used); err != nil {
 		panic(fmt.Sprintf("fsm: acceptable totals of holder %d were refused: %v", h, err))
 	}
-	if c.newest {
+	if a.newest {
 		o.Expect(h, min(a.expect, p.Limit))
 	}
-	if o.ttl > 0 {
-		o.Grant(h, min(have.Granted+o.free(), max(a.need, min(a.want, max(a.need, have.Granted)+o.ration(h)))))
+	if !a.from.calledIn {
+		o.Grant(h, min(have.Granted+a.from.capacity-o.Out(), max(a.need, min(a.want, max(a.need, have.Granted)+o.ration(h)))))
 		o.left = o.free()
 	}
 	now, _ := o.Of(h)

@@ -163,8 +163,8 @@ func (m *Machine) learning(p *policyState) (w escrow.Window, open bool) {
 	return w, max(m.now, leases) < w.End
 }
 
-// Reopens returns from when each policy gives something out, by name. Policies without
-// windows and slots do so at once, a little at first.
+// Reopens returns when each policy begins to admit requests again after a recovery, sorted by policy
+// name. Policies without windows and slots do so at once, a little at first.
 func (m *Machine) Reopens() []Reopening {
 	var all []Reopening
 	for _, p := range m.policies.sorted() {

@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/bug"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // exchange settles the asks of one edge. It reads all of them, also if the
@@ -38,7 +37,7 @@ func (m *Machine) exchange(r *reader, res *Result) error {
 		switch {
 		case err == nil:
 			m.gather(asks)
-			m.settleAll(&c, asks, res.Answers[min(done, len(res.Answers)):])
+			m.settleAll(c, asks, res.Answers[min(done, len(res.Answers)):])
 		case errors.Is(err, ErrGeneration):
 			m.gather(asks)
 			for i := range asks {
@@ -57,14 +56,17 @@ func (m *Machine) exchange(r *reader, res *Result) error {
 
 // settleAll settles asks in their order and stores the answers, unless there is
 // no room for them.
-func (m *Machine) settleAll(c *caller, asks []askAt, answers []Answer) {
-	var unwanted Answer
+func (m *Machine) settleAll(c caller, asks []askAt, answers []Answer) {
 	for i := range asks {
-		ans := &unwanted
+		ans := &m.work.unwanted
 		if i < len(answers) {
 			ans = &answers[i]
 		}
-		m.settle(c, &asks[i], ans)
+		a := &asks[i]
+		if a.caller = c; a.under != nil {
+			a.source = a.under.source()
+		}
+		m.settle(a, ans)
 	}
 }
 
@@ -74,6 +76,13 @@ type askAt struct {
 	under *policyState // for writing, nil if unknown; policies stay while an exchange is settled
 	at    spot         // of the budget
 	whole []byte       // its key in the table; the memory is used again
+
+	// Set while it is settled.
+	caller
+	source *source
+	from   supply
+	have   escrow.Allotment // of the caller in that window, before the ask
+	known  bool             // the ledger of that window knows the caller
 }
 
 // gather finds the policies of some asks, and prefetches their budgets.
@@ -114,7 +123,7 @@ func (m *Machine) expectExchange(r *reader) bool {
 
 // settle records what a holder reports about one budget and raises its grant.
 // If the answer is an error, nothing changed but what is recorded by overspent.
-func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
+func (m *Machine) settle(a *askAt, ans *Answer) {
 	p := a.under
 	switch {
 	case p == nil || p.deleted:
@@ -123,115 +132,51 @@ func (m *Machine) settle(c *caller, a *askAt, ans *Answer) {
 	case !p.leased:
 		ans.Err = fmt.Errorf("policy: %q (%v %s) has no credits to lease: %w", p.Name, p.Kind, p.Strategy, ErrUnsupported)
 		return
-	case p.inherited:
-		m.relend(c, a, ans)
+	}
+	b, err := a.source.supply(m, a)
+	if err != nil {
+		ans.Err = err
 		return
 	}
-	var meter escrow.Meter
-	if p.Kind == policy.Meter {
-		meter = m.counted(p, a.key)
-	}
-	b := m.budgets.editAt(a.at, a.whole)
-	from := p.supplyOf(b, m.now)
-	if p.Kind == policy.Meter {
-		from.limitTo(b, &meter)
-	}
-	w := from.Window
-	if from.sealed {
-		m.answerNothing(ans, p, &from, 0)
+	w := a.from.Window
+	if a.from.sealed {
+		m.answerNothing(ans, p, &a.from, 0)
 		if a.need > 0 {
 			p.Counters.refused++
 			ans.Retry = w.End - m.now
 		}
 		return
 	}
-	var have escrow.Allotment
-	known, newest := false, c.newest
-	if from.live {
-		have, known = b.Of(c.holder)
+	if a.window > w.Start {
+		ans.Err = fmt.Errorf("window_start_ms: %d, the current window is %v: %w", a.window, w, ErrFutureWindow)
+		return
 	}
-	if !c.newest {
+	a.trim(a.window == w.Start)
+	if bug.Planted(bug.GrantTwice) && a.again {
+		a.need, a.want = 2*a.need, 2*a.want
+	}
+	if a.have, a.known = (escrow.Allotment{}), false; a.from.live {
+		a.have, a.known = b.Of(a.holder)
+	}
+	if err := a.acceptable(a.have, w, a.newest && a.window == w.Start); err != nil {
+		if ans.Err = err; a.known {
+			a.source.overspent(m, a, b)
+		}
+		return
+	}
+	a.source.lend(m, a, b, ans)
+}
+
+// trim takes out of an ask what is out of date. current says that its totals are about the current window.
+func (a *askAt) trim(current bool) {
+	if !a.newest {
 		// The holder has sent a newer exchange since. It may not know this one's
 		// answer, and then nobody would spend or return what is granted here.
 		a.need, a.want = 0, 0
 	}
-	switch {
-	case a.window > w.Start:
-		ans.Err = fmt.Errorf("window_start_ms: %d, the current window is %v: %w", a.window, w, ErrFutureWindow)
-		return
-	case a.window < w.Start:
-		// The totals are about a window that is over, or about none. Only the wish
-		// for more counts.
+	if !current { // only the wish for more counts
 		gone := a.used + a.returned
 		a.used, a.returned, a.need, a.want = 0, 0, max(0, a.need-gone), max(0, a.want-gone)
-		newest = false
-	}
-	if bug.Planted(bug.GrantTwice) && c.again {
-		a.need, a.want = 2*a.need, 2*a.want
-	}
-	if err := a.acceptable(have, w, newest); err != nil {
-		if ans.Err = err; a.used > have.Granted-have.Returned && known {
-			p.overspent(c.holder, a.used, b)
-		}
-		return
-	}
-	if p.Kind == policy.Meter && a.want > 0 {
-		if ans.Err = m.lender(p, a.key); ans.Err != nil {
-			return
-		}
-	}
-	if !known && a.want > 0 {
-		if ans.Err = m.roomFor(p, b, from.live); ans.Err != nil {
-			return
-		}
-	}
-	if a.want == 0 && (b == nil || !from.live && p.Kind == policy.Fair) { // nothing to record: an ask for nothing makes no budget, and no tenant
-		m.answerNothing(ans, p, &from, from.capacity)
-		return
-	}
-	calledIn := from.live && (b.longest == 0 || p.left(b, m.now))
-	var t *borrower
-	if p.Kind == policy.Fair && !calledIn {
-		if t, ans.Err = m.borrower(p, a.key, a.need-have.Granted); ans.Err != nil {
-			return
-		}
-	}
-	if !from.live {
-		b = m.open(p, a.at, a.whole, b, &from)
-	}
-	if m.format.sparing() && a.want > a.need {
-		a.want--
-	}
-	want := a.want
-	if calledIn {
-		a.want = 0
-	}
-	granted, retry, before := escrow.Credits(0), w.End-m.now, b.Out()
-	if t != nil {
-		granted, retry = m.lend(t, c, have, a, b)
-	} else {
-		granted = m.grant(c, have, a, b, from.capacity)
-	}
-	if p.Kind == policy.Meter && !calledIn {
-		m.countLent(p, a.key, b.Out()-before)
-	}
-	if calledIn && !b.Spendable() && w.Start < m.now {
-		// Nobody can spend credits of the window any more, so the next one can begin.
-		b.Shorten(m.now)
-		m.budgets.endsAt(a.at, m.now)
-		a.want = want
-		m.settle(c, a, ans)
-		return
-	}
-	ans.describe(p, w, b.Left())
-	ans.Granted, ans.TTL = granted, b.ttl(m.now)
-	if granted < a.need {
-		p.Counters.refused++
-		b.Refuse()
-		ans.Retry = max(1, retry)
-	}
-	if ans.Outlook = b.Outlook(); t != nil {
-		t.tell(ans)
 	}
 }
 
@@ -249,11 +194,14 @@ func (a *askView) acceptable(have escrow.Allotment, w escrow.Window, newest bool
 
 // overspent counts what a holder says it used, although it never had that much,
 // so that an exceeded limit is seen.
-func (p *policyState) overspent(h escrow.HolderID, used escrow.Credits, b *budget) {
-	c := &p.Counters
+func (m *Machine) overspent(a *askAt, b *budget) {
+	if a.used <= a.have.Granted-a.have.Returned {
+		return
+	}
+	c := &a.under.Counters
 	c.remove(&b.Ledger)
 	before := b.Used()
-	b.Overspent(h, used)
+	b.Overspent(a.holder, a.used)
 	c.add(&b.Ledger)
 	c.usedTotal = saturated(c.usedTotal, b.Used()-before)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
@@ -277,10 +225,9 @@ func (m *Machine) hearOut(h escrow.HolderID, a *askAt) {
 }
 
 // grant records totals that are acceptable, raises the grant of the caller, and
-// returns it. have is what it had before.
-func (m *Machine) grant(from *caller, have escrow.Allotment, a *askAt, b *budget, capacity escrow.Credits) escrow.Credits {
-	p, h := a.under, from.holder
-	c := &p.Counters
+// returns it.
+func (m *Machine) grant(a *askAt, b *budget) escrow.Credits {
+	c, h, have, capacity := &a.under.Counters, a.holder, a.have, a.from.capacity
 	c.capacity.move(capacity - b.Capacity())
 	b.SetCapacity(capacity)
 	out, used := b.Out(), b.Used()
@@ -290,7 +237,7 @@ func (m *Machine) grant(from *caller, have escrow.Allotment, a *askAt, b *budget
 			panic(fmt.Sprintf("fsm: acceptable totals of holder %d were refused: %v", h, err))
 		}
 	}
-	if from.newest && (a.want > 0 || b.Knows(h)) {
+	if a.newest && (a.want > 0 || a.known) {
 		b.Expect(h, a.expect)
 	}
 	if a.want > have.Granted {

@@ -13,12 +13,12 @@ import (
 type shard[V any] struct {
 	quiet  clock.Millis // no value ends before then; 0 if not known
 	len    uint32       // slots in use, the first ones
-	listed epoch        // when the list of pages was last copied
+	listed freezeNumber // when the list of pages was last copied
 	pages  []*page[V]   // slot n is in page n/pageSlots
 	index  index
 	keyText
-	indexed epoch // when the index was last copied
-	removed bool  // some key in the text was
+	indexed freezeNumber // when the index was last copied
+	removed bool         // some key in the text was
 }
 
 // pageSlots is a compromise. A first write after a freeze copies a page, 1.2 KB of
@@ -28,7 +28,7 @@ const pageSlots = 8
 
 type page[V any] struct {
 	slots  [pageSlots]slot[V]
-	copied epoch
+	copied freezeNumber
 }
 
 // A slot of a budget takes three lines of the processor's caches. The key is in the first
@@ -36,8 +36,8 @@ type page[V any] struct {
 type slot[V any] struct {
 	key    keySpan
 	value  V
-	tag    uint32 // of key
-	copied epoch  // with all that the value points to
+	tag    uint32       // of key
+	copied freezeNumber // with all that the value points to
 }
 
 // slot returns slot n for reading.
@@ -150,7 +150,7 @@ func (s *shard[V]) remove(n int, c *copier[V]) {
 	last := s.write(end, c)
 	if n < end {
 		s.index.move(placeOf(last.tag, end), n)
-		*s.write(n, c) = *last // with its epoch: what it shares is copied when it is written to
+		*s.write(n, c) = *last // with its freezeNumber: what it shares is copied when it is written to
 	}
 	*last = slot[V]{} // so that the garbage collector can free what it points to
 }

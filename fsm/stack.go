@@ -13,7 +13,7 @@ import (
 )
 
 // Stack decides one request under several policies at one instant. It charges all of its parts, or none. Its Result has a
-// decision for each, see strategy.Verdict. With an error nothing was charged.
+// decision for each, see strategy.StackDecision. With an error nothing was charged.
 //
 // The policies must serve policy.Check. Parts with the same policy and key count as one, with the sum of their costs
 // and the lowest of their limits.

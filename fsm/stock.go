@@ -25,14 +25,14 @@ type stock struct {
 
 	version uint64       // of the root's policies at the newest answer; 0 if there was none
 	heardAt clock.Millis // when that came, on the region's clock
-	Supply
+	Upstream
 
 	// When it may be forgotten, see over. They are about earlier windows of the key, too.
 	grantEnd, grantSpan, ownEnd clock.Millis
 }
 
-// A Supply is what the parent says about the rest of a budget.
-type Supply struct {
+// An Upstream is what the parent says about the rest of a budget.
+type Upstream struct {
 	Elsewhere      escrow.Credits // that it could still grant to this region; 1 for 0 while the region means to ask again
 	Part, Headroom escrow.Credits // see Answer
 	Others         escrow.Outlook // of all its holders
@@ -44,7 +44,7 @@ type Grant struct {
 	Window      escrow.Window
 	Granted     escrow.Credits
 	TTL         clock.Millis // counted from RootClock.Latest
-	Supply
+	Upstream
 }
 
 // stockSums are sums over the escrows of one policy that have a record.
@@ -86,6 +86,14 @@ func (m *Machine) stockOf(name string, key []byte) *stock {
 	return m.escrows.edit(m.scratch)
 }
 
+// holding returns the totals of the region as a holder; they are zero if s is nil.
+func (s *stock) holding() escrow.Holding {
+	if s == nil {
+		return escrow.Holding{}
+	}
+	return escrow.Holding{Window: s.Window(), Allotment: escrow.Allotment{Granted: s.granted, Returned: s.returned, Used: min(s.Used(), s.granted-s.returned)}}
+}
+
 // free returns what the region can still give out.
 func (s *stock) free() escrow.Credits {
 	return min(s.own+s.granted-s.returned, escrow.MaxCredits) - s.Out()
@@ -122,7 +130,7 @@ func (m *Machine) openStock(p *policyState, s *stock, w escrow.Window) *stock {
 	}
 	*s = stock{
 		budget: budget{Ledger: s.Next(w, escrow.MaxCredits)}, sums: s.sums, own: p.ownIn(w.Start, m.parent.Earliest(m.now)),
-		Supply: Supply{Elsewhere: p.Limit, Others: s.Others}, grantEnd: s.grantEnd, grantSpan: s.grantSpan, ownEnd: s.ownEnd,
+		Upstream: Upstream{Elsewhere: p.Limit, Others: s.Others}, grantEnd: s.grantEnd, grantSpan: s.grantSpan, ownEnd: s.ownEnd,
 	}
 	if s.own > 0 {
 		s.ownEnd = max(s.ownEnd, min(p.Cadence.At(w.Start).End, clock.MaxInstant))
@@ -139,19 +147,20 @@ func (m *Machine) restock(g *Grant) {
 	}
 	m.newKeys++
 	s := m.stockOf(g.Policy, []byte(g.Key))
+	held, current := s.holding().Hear(escrow.Answer{Window: g.Window, Granted: g.Granted})
 	switch {
 	case s == nil || g.Window.Start > s.Window().Start:
 		if s = m.openStock(p, s, g.Window); g.Window.Start <= root.Passed {
 			s.grantEnd, s.grantSpan = 0, 0 // the parent has left all earlier windows
 		}
-	case g.Window.Start < s.Window().Start: // the reserve is ahead of the root
+	case !current: // the reserve is ahead of the root
 		s.heardAt, s.Elsewhere = m.now, 0
 		return
 	}
 	s.uncount()
 	s.Stretch(g.Window.End)
 	s.Shorten(g.Window.End)
-	s.granted, s.version, s.heardAt, s.Supply, s.longest = max(s.granted, g.Granted), root.Version, m.now, g.Supply, 0
+	s.granted, s.version, s.heardAt, s.Upstream, s.longest = held.Granted, root.Version, m.now, g.Upstream, 0
 	if s.count(); s.granted > 0 {
 		s.grantEnd, s.grantSpan = max(s.grantEnd, g.Window.End), max(s.grantSpan, min(g.Window.End-g.Window.Start, longestLease+clock.Resolution))
 	}
@@ -165,7 +174,8 @@ func (m *Machine) restock(g *Grant) {
 // after this is in its log. Otherwise its next leader could lend them again.
 type GiveBack struct{ Keeps []Keep }
 
-// A Keep says how many credits that are not out stay in the escrow of one window.
+// A Keep says how many credits the region keeps for one window, in addition to those that it has given
+// out.
 type Keep struct {
 	Policy, Key string
 	Window      clock.Millis // its start
@@ -225,21 +235,21 @@ func (m *Machine) sumEscrows() {
 	}
 }
 
-func appendSupply(b []byte, s *Supply) []byte {
+func appendUpstream(b []byte, s *Upstream) []byte {
 	return appendNumbers(appendNumbers(b, s.Elsewhere, s.Part, s.Headroom, s.Others.Demand), s.Others.Holders, s.Others.Refusals)
 }
 
-func (r *reader) supply() Supply {
-	return Supply{r.credits(), r.credits(), r.credits(), escrow.Outlook{Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32)), Refusals: int64(r.count(math.MaxInt32))}}
+func (r *reader) upstream() Upstream {
+	return Upstream{r.credits(), r.credits(), r.credits(), escrow.Outlook{Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32)), Refusals: int64(r.count(math.MaxInt32))}}
 }
 
 func appendGrant(b []byte, g *Grant) []byte {
 	b = appendAmount(b, g.Policy, g.Key, int64(g.Granted))
-	return appendSupply(appendNumbers(b, g.Window.Start, g.Window.End, g.TTL), &g.Supply)
+	return appendUpstream(appendNumbers(b, g.Window.Start, g.Window.End, g.TTL), &g.Upstream)
 }
 
 func (r *reader) grant() Grant {
-	g := Grant{Policy: r.policyName(), Key: r.string(MaxKeyLen), Granted: r.credits(), Window: escrow.Window{Start: r.millis(), End: r.millis()}, TTL: r.millis(), Supply: r.supply()}
+	g := Grant{Policy: r.policyName(), Key: r.string(MaxKeyLen), Granted: r.credits(), Window: escrow.Window{Start: r.millis(), End: r.millis()}, TTL: r.millis(), Upstream: r.upstream()}
 	if g.Window.Start >= g.Window.End {
 		r.fail("a window is empty")
 	}
@@ -248,7 +258,7 @@ func (r *reader) grant() Grant {
 
 func appendStock(b []byte, key string, s *stock) []byte {
 	b = appendNumbers(appendBudget(appendString(b, key), &s.budget), s.granted, s.returned, s.own)
-	return appendSupply(appendNumbers(appendNumbers(b, s.version), s.heardAt, s.grantEnd, s.grantSpan, s.ownEnd), &s.Supply)
+	return appendUpstream(appendNumbers(appendNumbers(b, s.version), s.heardAt, s.grantEnd, s.grantSpan, s.ownEnd), &s.Upstream)
 }
 
 func (l *loader) stock(r *reader) ([]byte, *stock) {
@@ -260,7 +270,7 @@ func (l *loader) stock(r *reader) ([]byte, *stock) {
 	name, _, _ := strings.Cut(string(key), "\x00")
 	s := &stock{
 		budget: *b, sums: l.m.sumsOf(name), granted: r.credits(), returned: r.credits(), own: r.credits(),
-		version: r.uvarint(), heardAt: r.millis(), grantEnd: r.millis(), grantSpan: r.millis(), ownEnd: r.millis(), Supply: r.supply(),
+		version: r.uvarint(), heardAt: r.millis(), grantEnd: r.millis(), grantSpan: r.millis(), ownEnd: r.millis(), Upstream: r.upstream(),
 	}
 	s.count()
 	return key, s

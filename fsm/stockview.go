@@ -16,7 +16,7 @@ type EscrowState struct {
 	// Holding has the totals to report to the parent. Granted credits count as used before those of
 	// the reserve do.
 	escrow.Holding
-	Supply
+	Upstream
 	Own, Out escrow.Credits // the reserve in this window, and what was given out of all
 	Unspent  escrow.Credits // what holders have not reported as used
 	// Expect is what the holders of this window expect to need in a whole one, and Expected what
@@ -32,8 +32,8 @@ type EscrowState struct {
 	Federated bool
 }
 
-// Report returns the totals for the parent. A window that the parent has not named may be in its
-// future, so nothing is reported of one without a grant.
+// Report returns the totals for the parent. Without a grant it reports no window and no totals, because
+// that window may not have begun at the parent.
 func (e *EscrowState) Report() Ask {
 	if e.Granted == 0 {
 		return Ask{Policy: e.Policy, Key: e.Key}
@@ -64,8 +64,8 @@ func (st *state) escrowState(name, key string, s *stock) EscrowState {
 	if s == nil {
 		return e
 	}
-	e.Holding = escrow.Holding{Window: s.Window(), Allotment: escrow.Allotment{Granted: s.granted, Returned: s.returned, Used: min(s.Used(), s.granted-s.returned)}}
-	e.Supply, e.Own, e.Out, e.Unspent = s.Supply, s.own, s.Out(), s.Out()-s.Used()
+	e.Holding = s.holding()
+	e.Upstream, e.Own, e.Out, e.Unspent = s.Upstream, s.own, s.Out(), s.Out()-s.Used()
 	e.Expect, e.Expected = s.Expecting(), s.Past().Demand
 	e.HeardAt = s.heardAt
 	e.Current = s.version == st.parent.Root.Version

@@ -25,8 +25,8 @@ var trialCommand = func() command {
 // Validate finds nothing.
 func (Trial) Validate() error { return nil }
 
-// RuleEverywhere is a mistake for a build with this format: the changed rule also
-// holds for entries of older formats.
+// RuleEverywhere is a deliberate bug for tests of the trial format: it also applies the changed rule to
+// entries of older formats.
 const RuleEverywhere bug.Name = "rule-everywhere"
 
 // sparing is the changed rule: a grant is one credit smaller than the wish, if that

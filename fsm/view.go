@@ -89,7 +89,8 @@ func (m *Machine) PolicyVersion() uint64 { return m.version }
 // meters count as budgets.
 func (m *Machine) Sizes() (budgets, edges int) { return m.records(), m.edges.len }
 
-// Idle reports whether there is no budget, cell, meter or slot.
+// Idle reports whether the machine has no record that a client relies on, such as a budget, meter or
+// slot.
 func (m *Machine) Idle() bool {
 	for _, e := range m.engines {
 		if !e.about().unheld && e.len(&m.state) > 0 {

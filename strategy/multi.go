@@ -26,7 +26,7 @@ const MaxDimensions = 64
 
 // A Multi decides on several dimensions at once. It holds no state and may be
 // used by many goroutines. It is for programs that use this package. A cluster
-// decides a request with several parts by the same rules, see Verdict.
+// decides a request with several parts by the same rules, see StackDecision.
 type Multi struct {
 	need Need
 	dims []Dimension

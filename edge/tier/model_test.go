@@ -112,7 +112,9 @@ func newTier(tb testing.TB, d *desk, change ...func(*Config)) *Tier {
 	tb.Helper()
 	cfg := DefaultConfig()
 	cfg.Authority, cfg.Clock = d.check, d.read
-	cfg.Stack = func(context.Context, []Part) (strategy.Verdict, error) { return strategy.Verdict{}, errDown }
+	cfg.Stack = func(context.Context, []Part) (strategy.StackDecision, error) {
+		return strategy.StackDecision{}, errDown
+	}
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
 	cfg.Edge.Exchange = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 		return nil, fmt.Errorf("no ledger here")

@@ -14,21 +14,21 @@ import (
 type Part = policy.Part
 
 // A StackAuthority lets the log decide parts in one command, all or none.
-type StackAuthority func(ctx context.Context, parts []Part) (strategy.Verdict, error)
+type StackAuthority func(ctx context.Context, parts []Part) (strategy.StackDecision, error)
 
 // CheckAll decides one request under 1 to edge.MaxParts policies, and charges all of them or none, as edge.CheckAll
 // does. Parts that are FromCredits take credits of this node. While these are on hold, the log decides the other parts
 // in one command. If the credits do not suffice it is not asked, and the decisions of its parts say only Allowed.
 //
 // An error means that there is no decision. Policies must never be changed, see Check.
-func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.Verdict, error) {
+func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.StackDecision, error) {
 	if len(parts) < 1 || len(parts) > edge.MaxParts {
-		return strategy.Verdict{}, fmt.Errorf("parts: got %d, want 1 to %d", len(parts), edge.MaxParts)
+		return strategy.StackDecision{}, fmt.Errorf("parts: got %d, want 1 to %d", len(parts), edge.MaxParts)
 	}
 	held, rest := make([]edge.Part, 0, 4), []Part(nil)
 	for _, p := range parts {
 		if p.Cost < 1 || p.Cost > strategy.MaxCost {
-			return strategy.Verdict{}, fmt.Errorf("cost: got %d, want 1 to %d", p.Cost, int64(strategy.MaxCost))
+			return strategy.StackDecision{}, fmt.Errorf("cost: got %d, want 1 to %d", p.Cost, int64(strategy.MaxCost))
 		}
 		if !p.FromCredits() {
 			rest = append(rest, p)
@@ -46,9 +46,9 @@ func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.Verdict, er
 }
 
 // fromLedgers is fromLedger for parts, which are divided into held and rest.
-func (t *Tier) fromLedgers(ctx context.Context, parts []Part, held []edge.Part, rest []Part) (strategy.Verdict, error) {
+func (t *Tier) fromLedgers(ctx context.Context, parts []Part, held []edge.Part, rest []Part) (strategy.StackDecision, error) {
 	var (
-		logged strategy.Verdict
+		logged strategy.StackDecision
 		failed error
 		agrees func() bool
 	)
@@ -60,7 +60,7 @@ func (t *Tier) fromLedgers(ctx context.Context, parts []Part, held []edge.Part, 
 	}
 	v, err := edge.CheckAllIf(ctx, agrees, held...)
 	if failed != nil {
-		return strategy.Verdict{}, failed
+		return strategy.StackDecision{}, failed
 	}
 	asked, cutOff := logged.Parts != nil, false
 	all := make([]strategy.Decision, len(parts))
@@ -82,9 +82,9 @@ func (t *Tier) fromLedgers(ctx context.Context, parts []Part, held []edge.Part, 
 	case err == nil, cutOff && errors.Is(err, edge.ErrUnavailable):
 		return strategy.Judge(strategy.All, all), nil
 	case asked || ctx.Err() != nil:
-		return strategy.Verdict{}, err
+		return strategy.StackDecision{}, err
 	}
-	return strategy.Verdict{}, errUndecided
+	return strategy.StackDecision{}, errUndecided
 }
 
 // partReply translates the decision of the edge on a part. Remaining is that of the whole budget, so that parts

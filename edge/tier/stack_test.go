@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-func (c *cluster) stack(ctx context.Context, parts []Part) (strategy.Verdict, error) {
+func (c *cluster) stack(ctx context.Context, parts []Part) (strategy.StackDecision, error) {
 	cmd := new(fsm.Stack)
 	for _, p := range parts {
 		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})

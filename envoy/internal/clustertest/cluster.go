@@ -146,14 +146,14 @@ func (c *Cluster) Exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*
 }
 
 // CheckStack is api.Server.CheckStack.
-func (c *Cluster) CheckStack(_ context.Context, parts []policy.Part) (strategy.Verdict, error) {
+func (c *Cluster) CheckStack(_ context.Context, parts []policy.Part) (strategy.StackDecision, error) {
 	cmd := new(fsm.Stack)
 	for _, p := range parts {
 		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
 	}
 	res, _, err := c.ask(cmd)
 	if err != nil {
-		return strategy.Verdict{}, err
+		return strategy.StackDecision{}, err
 	}
 	return strategy.Judge(strategy.All, res.Decisions), nil
 }

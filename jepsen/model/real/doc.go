@@ -7,7 +7,7 @@
 // sessions, ledgers, windows, the share rule, slots, meters, steps, sweeps, snapshots
 // and changes of the policy are the ones that run in production. Stamps come from one
 // clock.Source for each node, which notes, leads, follows and is steered as in package
-// transport. Edges spend from escrow.Lease, with deadlines from clock.Rates.Guarded.
+// transport. Edges spend from escrow.Lease, with deadlines from clock.Rates.Usable.
 // The rates are those that the world has: ρ is a quarter, so that a few ticks are
 // enough to see what 500 ppm do in hours.
 //

@@ -1,7 +1,7 @@
 package strategy
 
-// A Verdict is the answer to one request under several limits, its parts.
-type Verdict struct {
+// A StackDecision is the answer to one request under several limits, its parts.
+type StackDecision struct {
 	// Parts has a decision for each. Allowed says whether that part had enough. Remaining is what it has left
 	// afterwards, so of a part that was not charged it is what was left before.
 	Parts []Decision
@@ -9,9 +9,9 @@ type Verdict struct {
 	Binding int
 }
 
-// Judge returns the verdict on one or more parts.
-func Judge(need Need, parts []Decision) Verdict {
-	v := Verdict{Parts: parts}
+// Judge returns the decision on one or more parts.
+func Judge(need Need, parts []Decision) StackDecision {
+	v := StackDecision{Parts: parts}
 	for i := range parts {
 		if need.binds(&parts[i], &parts[v.Binding]) {
 			v.Binding = i
@@ -21,7 +21,7 @@ func Judge(need Need, parts []Decision) Verdict {
 }
 
 // Decision returns the decision on the whole request: that of the binding part, with the longest Delay of all.
-func (v Verdict) Decision() Decision {
+func (v StackDecision) Decision() Decision {
 	d := v.Parts[v.Binding]
 	for i := range v.Parts {
 		d.Delay = max(d.Delay, v.Parts[i].Delay)
