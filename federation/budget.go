@@ -22,6 +22,7 @@ type budget struct {
 
 	lends    bool // the newest draw was that of a holder
 	reported bool // and that holder needed nothing
+	done     bool // all holders have said that their demand has ended, so the region keeps nothing
 
 	retry
 
@@ -65,6 +66,7 @@ func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 	}
 	b.lends = d.Holder != 0
 	b.reported = b.lends && d.Lack == 0 && d.Cost == 0 && !d.Waits
+	b.done = b.done && b.reported
 	b.drawnAt, b.waits = now, b.waits || d.Waits
 	if now < b.retryAt { // those who wait ask again and again: only the largest need counts
 		b.lack = max(0, b.lack-d.Lack)

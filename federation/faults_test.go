@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-var seeds = flag.Int("seeds", 2, "runs of TestFaults")
+var seeds = flag.Int("seeds", 6, "runs of TestFaults")
 
 // A guard is an edge that has as many requests in flight as it may and wants.
 type guard struct {

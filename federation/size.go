@@ -38,7 +38,6 @@ type view struct {
 	fsm.EscrowState
 	now, trip    clock.Millis
 	ended        bool           // the region has no current window of it
-	done         bool           // all holders have said that their demand has ended
 	rest, length clock.Millis   // of the window that the parent will answer about
 	spare        escrow.Credits // granted and not out; negative while the reserve is in use
 	expect       escrow.Credits // in a whole window
@@ -57,7 +56,9 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	} else if root-e.Window.Start < v.grace() { // most edges have not asked in this window yet
 		v.expect = max(e.Expect, e.Expected)
 	}
-	if v.done = b.reported && b.lack == 0 && !b.waits && e.Expect == 0 && e.Unspent == 0 && e.Out > 0 && (v.ended || v.missed()); v.done {
+	// NB: nobody misses credits that were given back. If that ended done, the region would ask for them again.
+	idle := b.reported && b.lack == 0 && !b.waits && e.Expect == 0 && e.Unspent == 0 && e.Out > 0
+	if b.done = idle && (b.done || v.ended || v.missed()); b.done {
 		return v
 	}
 	if b.taken > 0 {
