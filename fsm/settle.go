@@ -24,7 +24,7 @@ func (m *Machine) exchange(r *reader, res *Result) error {
 	}
 	res.Err, res.Session = err, c.holder
 	if m.wanted && err == nil {
-		res.Answers = cut(&m.work.answers, x.asks, 16)
+		res.Answers = cut(&m.work.answers, x.asks, x.asks*min(16, 512/max(1, x.asks))) // for several exchanges of this size
 	}
 	for done := 0; done < x.asks; {
 		asks := m.work.asks[:min(x.asks-done, len(m.work.asks))]
@@ -62,27 +62,24 @@ func (m *Machine) settleAll(c caller, asks []askAt, answers []Answer) {
 		if i < len(answers) {
 			ans = &answers[i]
 		}
-		a := &asks[i]
-		if a.caller = c; a.under != nil {
-			a.source = a.under.source()
-		}
-		m.settle(a, ans)
+		asks[i].caller = c
+		m.settle(&asks[i], ans)
 	}
 }
 
 // An askAt is an ask with the policy and the place of its budget.
 type askAt struct {
 	askView
-	under *policyState // for writing, nil if unknown; policies stay while an exchange is settled
-	at    spot         // of the budget
-	whole []byte       // its key in the table; the memory is used again
+	under  *policyState // for writing, nil if unknown; policies stay while an exchange is settled
+	source *source      // of that policy
+	at     spot         // of the budget
+	whole  []byte       // its key in the table; the memory is used again
 
 	// Set while it is settled.
 	caller
-	source *source
-	from   supply
-	have   escrow.Allotment // of the caller in that window, before the ask
-	known  bool             // the ledger of that window knows the caller
+	from  supply
+	have  escrow.Allotment // of the caller in that window, before the ask
+	known bool             // the ledger of that window knows the caller
 }
 
 // gather finds the policies of some asks, and prefetches their budgets.
@@ -93,7 +90,8 @@ func (m *Machine) gather(asks []askAt) {
 		if i == 0 || string(a.policy) != string(asks[i-1].policy) {
 			p = m.policies.edit(a.policy)
 		}
-		if a.under = p; p != nil {
+		a.setPolicy(p)
+		if p != nil {
 			setKey(&a.whole, p.id, a.key)
 		}
 	}
@@ -106,6 +104,17 @@ func (m *Machine) gather(asks []askAt) {
 		}
 	}
 	m.budgets.prefetch()
+}
+
+// setPolicy sets under and source. Mostly they stay as they are, and to write a pointer is slow while the
+// garbage collector runs.
+func (a *askAt) setPolicy(p *policyState) {
+	if a.under != p {
+		a.under = p
+	}
+	if p != nil && a.source != p.source() {
+		a.source = p.source()
+	}
 }
 
 // expectExchange implements command.expect. With several asks Machine.gather reads ahead.

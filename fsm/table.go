@@ -21,6 +21,7 @@ import (
 type table[V any] struct {
 	shards   []shard[V] // none before the first value: most tables of most clusters have none
 	mask     uint64     // one less than their number
+	filled   bitSet     // the shards that have values
 	len      int
 	read     uint32                    // sum of what is read ahead; without a use the compiler would drop the reads
 	last     struct{ shard, slot int } // where edit looks first: commands of an entry mostly have the same policy
@@ -103,7 +104,7 @@ func (t *table[V]) put(key []byte, v *V) *V { return t.putAt(t.spotOf(key), key,
 // be too early, or 0 if it is not known: then the next dropEnded looks at the shard.
 func (t *table[V]) putAt(at spot, key []byte, v *V, end clock.Millis) *V {
 	if t.shards == nil {
-		t.shards = make([]shard[V], t.mask+1)
+		t.shards, t.filled = make([]shard[V], t.mask+1), make(bitSet, t.mask/64+1)
 	}
 	s := &t.shards[at.shard]
 	if s.len == 0 || end < s.quiet {
@@ -115,6 +116,7 @@ func (t *table[V]) putAt(at spot, key []byte, v *V, end clock.Millis) *V {
 		w.copied = t.copies.shared
 	} else {
 		w = s.add(key, at.tag, &t.copies)
+		t.filled.set(at.shard, true)
 		t.len++
 	}
 	w.value = *v
@@ -131,6 +133,7 @@ func (t *table[V]) drop(key []byte) {
 		s := &t.shards[at.shard]
 		s.remove(n, &t.copies)
 		s.shrink(&t.copies)
+		t.filled.set(at.shard, s.len > 0)
 		t.len--
 	}
 }
@@ -156,6 +159,7 @@ func (t *table[V]) dropFrom(i int, ended func(*V) bool, gone func(*V)) int {
 	}
 	if int(s.len) < before {
 		s.shrink(&t.copies)
+		t.filled.set(i, s.len > 0)
 	}
 	return before
 }
@@ -181,14 +185,7 @@ func (t *table[V]) dropEnded(i int, now clock.Millis, end func(*V) clock.Millis,
 
 // next returns the first shard from i on that has values, end if there is none before
 // end.
-func (t *table[V]) next(i, end int) int {
-	for ; i < min(end, len(t.shards)); i++ {
-		if t.shards[i].len > 0 {
-			return i
-		}
-	}
-	return end
-}
+func (t *table[V]) next(i, end int) int { return t.filled.next(i, end) }
 
 // look makes the next dropEnded look at each shard again. Call it when values may
 // end sooner than they did.
@@ -243,7 +240,7 @@ func (t *table[V]) freeze() *table[V] {
 	t.copies.open(t.len)
 	shards := append(t.spare, t.shards...)
 	t.spare = nil
-	return &table[V]{shards: shards, mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t}
+	return &table[V]{shards: shards, filled: slices.Clone(t.filled), mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t}
 }
 
 // release ends a frozen view. That is a write to its origin.

@@ -17,6 +17,9 @@ func (t *table[V]) check() error {
 	for i := range t.shards {
 		s := &t.shards[i]
 		total += int(s.len)
+		if filled := t.next(i, i+1) == i; filled != (s.len > 0) {
+			return fmt.Errorf("shard %d has %d values, and filled is %t", i, s.len, filled)
+		}
 		used := 0
 		for _, p := range s.index {
 			if p != 0 {
