@@ -80,22 +80,25 @@ func (v *span) unit(k float64) float64 {
 	return float64(v.kept[i].at)
 }
 
-func (l *stamps) Check(s *State, now int64, cost float64) Decision {
-	return l.decide(s, now, cost, true)
+func (l *stamps) Check(s *State, now int64, cost float64) (d Decision) {
+	l.decide(&d, s, now, cost, true)
+	return d
 }
 
-func (l *stamps) Test(s *State, now int64, cost float64) Decision {
-	return l.decide(s, now, cost, false)
+func (l *stamps) Test(s *State, now int64, cost float64) (d Decision) {
+	l.decide(&d, s, now, cost, false)
+	return d
 }
 
-func (l *stamps) decide(s *State, now int64, cost float64, take bool) Decision {
+func (l *stamps) decide(d *Decision, s *State, now int64, cost float64, take bool) {
 	if !costs(cost) {
-		return Decision{Limit: whole(l.limit)}
+		d.Limit = whole(l.limit)
+		return
 	}
 	now = instant(now)
 	v := l.read(s, now)
 	wants := math.Ceil(cost)
-	d := l.answer(&v, now, wants)
+	*d = l.answer(&v, now, wants)
 	if d.Allowed {
 		d.Remaining = units(l.limit - (v.n + wants))
 		d.ResetAt = ceil(v.first(v.at) + l.period)
@@ -103,7 +106,6 @@ func (l *stamps) decide(s *State, now int64, cost float64, take bool) Decision {
 			l.take(s, &v, s.live(kindLog, now), uint64(wants))
 		}
 	}
-	return d
 }
 
 // answer says whether some units would pass; Remaining is what is left before
