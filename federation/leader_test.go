@@ -1,6 +1,7 @@
 package federation
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -352,4 +353,33 @@ func TestOnlyFederatedPoliciesRetry(t *testing.T) {
 		us.lend(name, 1)
 		root.want("trips before a denial of "+name, len(us.asked), trips)
 	}
+}
+
+func TestRecalledCreditsAreNotLent(t *testing.T) {
+	root := newRoot(t, federated(10_000, "1h", 0))
+	us := root.region("us")
+	us.lend("api", 10)
+	root.must(root.put(federated(5, "1h", 0)))
+	for n := 0; n < 1000 && !us.m.Escrow("api", "k").Recalled; n++ {
+		root.now += 10
+		us.ask() // only once: with its next question the region gives the credits back
+	}
+	e := us.m.Escrow("api", "k")
+	root.want("it holds recalled credits", e.Recalled && e.Granted-e.Returned > e.Out, true)
+	a := us.lend("api", 11)
+	root.want("error, grant and ttl", []any{a.Err, a.Granted, a.TTL}, []any{nil, 10, 0})
+}
+
+func TestEdgeOverspendsInRegion(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0))
+	us := root.region("us")
+	ask := fsm.Ask{Policy: "api", Key: "k", Window: us.lend("api", 100).Window.Start, Used: 107}
+	m := us.load(us.backup()) // a copy, since any overshoot in the tree fails a test
+	b := fsm.Batch{Term: us.term}
+	b.Add(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Asks: []fsm.Ask{ask}})
+	out, err := m.Apply(m.Index()+1, b.Seal(us.Now(), 1), true)
+	root.must(err)
+	root.want("it is refused", errors.Is(out.Results[0].Answers[0].Err, escrow.ErrOverspent), true)
+	_, all := m.Policies()
+	root.want("the overshoot", all[0].Counters.WorstOvershoot, 7)
 }
