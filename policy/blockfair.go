@@ -127,12 +127,9 @@ func (b section) pool(policy string) {
 			id[i] = e.node.value
 		}
 	}
-	if other, ok := b.pools[id]; ok {
+	if other, ok := b.pools[id]; ok && other != policy {
 		b.refuse(b.line, b.at, "shares the budget of %q in the ThrottleKit contract, which is not served here: write one policy for both", other)
 		return
-	}
-	if b.pools == nil {
-		b.pools = make(map[[2]string]string)
 	}
 	b.pools[id] = policy
 }

@@ -2,13 +2,11 @@ package policy
 
 import (
 	"bytes"
-	"cmp"
 	"regexp"
-	"slices"
 	"unicode/utf8"
 )
 
-// A File is what a policy file says.
+// A File is what a policy file says, or several files together.
 type File struct {
 	Policies []Policy // by name, each name once
 	// Warnings are about keys that have no effect, or not the expected one, in the
@@ -49,14 +47,16 @@ type File struct {
 //   - maxKeys bounds the keys of every policy, not only of meters, and refuses keys
 //     beyond it instead of forgetting others. Its default is DefaultMaxKeys.
 //   - capture and replay have no effect, and give a warning in both versions.
-func Parse(name string, data []byte) (File, error) { return parse(name, data, false) }
+func Parse(name string, data []byte) (File, error) { return ParseAll([]Source{{name, data}}, false) }
 
 // ParseStrict is Parse, but what gives a warning in version 1 is a problem
 // there too. So it accepts fewer files than Parse, and gives the same policies.
-func ParseStrict(name string, data []byte) (File, error) { return parse(name, data, true) }
+func ParseStrict(name string, data []byte) (File, error) {
+	return ParseAll([]Source{{name, data}}, true)
+}
 
-func parse(name string, data []byte, strict bool) (File, error) {
-	t := &tree{file: name}
+// parse returns the policies of one file, and records its problems and warnings in t.
+func (t *tree) parse(data []byte, strict bool) []Policy {
 	var f File
 	if isRatelimit(data) {
 		f = t.ratelimit(data)
@@ -68,13 +68,7 @@ func parse(name string, data []byte, strict bool) (File, error) {
 	} else {
 		t.warnings.merge(&t.remarks)
 	}
-	t.problems.sort()
-	t.warnings.sort()
-	if len(t.problems.List) > 0 {
-		return File{}, &t.problems
-	}
-	f.Warnings = t.warnings
-	return f, nil
+	return f.Policies
 }
 
 // versionTwo finds a line "version: 2" at the left margin. It is needed before
@@ -165,9 +159,10 @@ func (t *tree) limiters(e *field, prefix *field) File {
 	}
 	var f File
 	for i := range e.node.fields {
-		f.Policies = append(f.Policies, t.policy(&e.node.fields[i], m.at))
+		p := t.policy(&e.node.fields[i], m.at)
+		f.Policies = append(f.Policies, p)
+		t.lines[p.Name] = e.node.fields[i].line
 	}
 	t.setPools(f.Policies, &e.node, prefix)
-	slices.SortFunc(f.Policies, func(a, b Policy) int { return cmp.Compare(a.Name, b.Name) })
 	return f
 }

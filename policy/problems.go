@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// MaxProblems is how many problems of one file are kept. Further ones are only
+// MaxProblems is how many problems are kept. Further ones are only
 // counted.
 const MaxProblems = 50
 
@@ -33,7 +33,7 @@ func (p Problem) String() string {
 	return b.String()
 }
 
-// Problems are the problems of one file, in the order of its lines.
+// Problems are the problems of one or more files, ordered by file and line.
 type Problems struct {
 	List []Problem // the first MaxProblems that were found
 	More int       // how many others there are

@@ -85,7 +85,6 @@ func (t *tree) ratelimit(data []byte) (f File) {
 	if len(f.Policies) > MaxPolicies {
 		t.refuse(0, nil, "got more than %d policies", MaxPolicies)
 	}
-	slices.SortFunc(f.Policies, func(a, b Policy) int { return cmp.Compare(a.Name, b.Name) })
 	return f
 }
 
@@ -155,6 +154,7 @@ func (d *ratelimitDomain) limit(m yamlMap, r *Rule) {
 	default:
 		r.Policy = ruleName(DomainName(d.domain), r.Descriptor)
 		d.policies = append(d.policies, m.policy(r.Policy, n, times*period))
+		m.lines[r.Policy] = m.line
 	}
 }
 
@@ -207,6 +207,11 @@ func (d *ratelimitDomain) finish(t *tree) []Policy {
 		if u.Name != "week" { // no request can name it
 			d.policies = append(d.policies, inFixedWindows(OverrideName(d.domain, u.Period), math.MaxUint32, u.Period))
 		}
+	}
+	t.lines[p.Name] = d.line
+	for _, derived := range d.policies {
+		t.domainOf[derived.Name] = p.Name
+		t.lines[derived.Name] = cmp.Or(t.lines[derived.Name], d.line)
 	}
 	return append(d.policies, p)
 }

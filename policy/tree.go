@@ -116,7 +116,10 @@ type tree struct {
 	remarks  Problems // these are problems if the file is read strictly, else warnings
 	warnings Problems
 
-	pools map[[2]string]string // policies of federatedFairEscrow by prefix and key
+	lines    map[string]int    // the line at which each policy is defined
+	domainOf map[string]string // for each policy that is derived from a ratelimit domain, the name of the Domain policy
+
+	pools map[[2]string]string // policies of federatedFairEscrow by prefix and key, in all files that are read together
 }
 
 func (t *tree) refuse(line int, at *path, format string, args ...any) {

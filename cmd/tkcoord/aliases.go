@@ -6,6 +6,7 @@ import (
 	"net"
 	"regexp"
 	"strconv"
+	"strings"
 
 	"github.com/spf13/pflag"
 )
@@ -48,8 +49,18 @@ func (c *contractAddress) over(flags *pflag.FlagSet, grpc *string) (line string,
 // registerContract defines what --port and --config mean to a development cluster.
 func (o *devOptions) registerContract(f *pflag.FlagSet) {
 	f.IntVarP(&o.basePort, "port", "p", o.basePort, "another name of --base-port")
-	f.StringVarP(&o.policies, "config", "c", o.policies, "another name of --policies, with port 50051 unless one is given")
+	f.StringArrayVarP(&o.policies, "config", "c", o.policies, "another name of --policies, with port 50051 unless one is given")
 	_ = errors.Join(f.MarkHidden("port"), f.MarkHidden("config")) // they are defined
+}
+
+// refuseBothNames returns an error if a flag of tkcoord dev is given under both of its names, because one value would replace the other.
+func refuseBothNames(flags *pflag.FlagSet) error {
+	for _, names := range [][2]string{{"port", "base-port"}, {"config", "policies"}} {
+		if flags.Changed(names[0]) && flags.Changed(names[1]) {
+			return fmt.Errorf("--%s is another name of --%s: use only one of them", names[0], names[1])
+		}
+	}
+	return nil
 }
 
 // contractLine completes the options if --port or --config is given, and returns a line that
@@ -61,7 +72,7 @@ func (o *devOptions) contractLine(flags *pflag.FlagSet) string {
 	}
 	switch {
 	case config:
-		return fmt.Sprintf("--config is read as --policies %s --base-port %d", o.policies, o.basePort)
+		return fmt.Sprintf("--config is read as --policies %s --base-port %d", strings.Join(o.policies, " --policies "), o.basePort)
 	case port:
 		return fmt.Sprintf("--port is read as --base-port %d", o.basePort)
 	}

@@ -51,7 +51,7 @@ func TestContractFlags(t *testing.T) {
 		if err := flags.Parse(strings.Fields(tt.args)); err != nil {
 			t.Fatal(err)
 		}
-		if line := o.contractLine(flags); line != tt.line || o.policies != tt.policies || o.basePort != tt.port {
+		if line := o.contractLine(flags); line != tt.line || strings.Join(o.policies, " ") != tt.policies || o.basePort != tt.port {
 			t.Errorf("dev %s: %q, policies %q, port %d, want %+v", tt.args, line, o.policies, o.basePort, tt)
 		}
 	}

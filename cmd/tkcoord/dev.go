@@ -26,7 +26,7 @@ type devOptions struct {
 	nodes    int
 	data     string
 	basePort int
-	policies string
+	policies []string
 	strict   bool
 	verbose  bool
 	doors    doorOptions
@@ -65,6 +65,9 @@ demo shows how escrow follows demand, and a region that is cut off and is back.`
 			if err := o.doors.resolveDoors(cmd.LocalFlags()); err != nil {
 				return usageError{err}
 			}
+			if err := refuseBothNames(cmd.LocalFlags()); err != nil {
+				return usageError{err}
+			}
 			alias := o.contractLine(cmd.LocalFlags())
 			if err := o.validate(); err != nil {
 				return usageError{err}
@@ -77,14 +80,18 @@ demo shows how escrow follows demand, and a region that is cut off and is back.`
 			}
 			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // the terminal was closed: leave nothing behind
 			defer stop()
-			return runDev(ctx, &o, a.stdout, a.stderr)
+			policies, err := o.firstPolicies(ctx, a)
+			if err != nil {
+				return err
+			}
+			return runDev(ctx, &o, policies, a.stdout, a.stderr)
 		},
 	}
 	f := cmd.Flags()
 	f.IntVar(&o.nodes, "nodes", o.nodes, "`number` of nodes: 1, 3 or 5")
 	f.StringVar(&o.data, "data", "", "`directory` of the nodes' data, kept; the default is a temporary one")
 	f.IntVar(&o.basePort, "base-port", o.basePort, "first `port`: node i uses four ports from base + 10·i; 0 picks free ones")
-	f.StringVar(&o.policies, "policies", "", "`file` of policies instead of the samples")
+	f.StringArrayVar(&o.policies, "policies", nil, "`file` or directory of policies instead of the samples; may be repeated")
 	o.registerContract(f)
 	registerStrict(f, "strict-policies", &o.strict)
 	f.BoolVar(&o.verbose, "verbose", false, "show the nodes' logs")
@@ -107,7 +114,7 @@ func (o *devOptions) validate() error {
 }
 
 // runDev runs the cluster until ctx ends.
-func runDev(ctx context.Context, o *devOptions, stdout, stderr io.Writer) (err error) {
+func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout, stderr io.Writer) (err error) {
 	dir, cleanup, err := devDirectory(o.data)
 	if err != nil {
 		return err
@@ -116,10 +123,6 @@ func runDev(ctx context.Context, o *devOptions, stdout, stderr io.Writer) (err e
 	log := slog.New(slog.DiscardHandler)
 	if o.verbose {
 		log = slog.New(slog.NewTextHandler(stderr, nil))
-	}
-	policies, err := o.firstPolicies(stderr)
-	if err != nil {
-		return err
 	}
 	fmt.Fprintf(stdout, "starting %s, data in %s\n", count(o.nodes+len(o.tree.names), "node"), dir)
 	c, err := openDevCluster(ctx, o, dir, policies, log)
@@ -158,9 +161,9 @@ func devDirectory(dir string) (string, func() error, error) {
 	return dir, func() error { return os.RemoveAll(dir) }, err
 }
 
-func (o *devOptions) firstPolicies(stderr io.Writer) ([]policy.Policy, error) {
-	if o.policies != "" {
-		return readPolicies(o.policies, o.strict, warnTo(stderr))
+func (o *devOptions) firstPolicies(ctx context.Context, a *cli) ([]policy.Policy, error) {
+	if len(o.policies) > 0 {
+		return a.readPolicies(ctx, o.policies, o.strict)
 	}
 	samples := samplePolicies
 	if len(o.tree.names) > 0 {

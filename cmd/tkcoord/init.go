@@ -73,7 +73,7 @@ const foundingTime = 30 * time.Second
 
 func newInitCommand(a *cli) *cobra.Command {
 	o := defaultClusterOptions()
-	var file string
+	var files []string
 	var strict bool
 	cmd := &cobra.Command{
 		Use:     "init HOST:PORT...",
@@ -113,8 +113,8 @@ The settings below are for the whole cluster and cannot be changed later.
 				return err
 			}
 			defer c.Close()
-			if file != "" {
-				policies, err := a.readPolicies(cmd.Context(), file, strict)
+			if len(files) > 0 {
+				policies, err := a.readPolicies(cmd.Context(), files, strict)
 				if err != nil {
 					return err
 				}
@@ -129,7 +129,7 @@ The settings below are for the whole cluster and cannot be changed later.
 			return a.found(cmd.Context(), c, req)
 		},
 	}
-	cmd.Flags().StringVar(&file, "policies", "", "`file` with the first policies, - for stdin; more can be applied at any time")
+	cmd.Flags().StringArrayVar(&files, "policies", nil, "`file` or directory with the first policies, - for stdin; may be repeated")
 	registerStrict(cmd.Flags(), "strict-policies", &strict)
 	o.register(cmd.Flags())
 	return cmd

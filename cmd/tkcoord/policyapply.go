@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api"
@@ -24,16 +25,19 @@ The plan is shown first. On a terminal it has to be confirmed, unless --yes is
 given. If the policies change between the plan and its application, nothing is
 applied. Policies that are not in the file stay, unless --prune is given.
 
+` + severalFilesHelp + `
+
 Keys of the file that are unknown or have no effect are warned about. In files of
 version 2, or with --strict, they are problems, and nothing is applied.`,
 		Example: `  tkcoord policy apply -f limits.yaml
   tkcoord policy apply -f limits.yaml --prune --yes
+  tkcoord policy apply -f limits.yaml -f policies.d
   tkcoord policy apply -f .throttlekit.yaml --strict
   generate-limits | tkcoord policy apply -f -`,
 		Args:              fileByFlag,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if flags.file == "-" && !yes && a.interactive() {
+			if slices.Contains(flags.files, stdinPath) && !yes && a.interactive() {
 				return usagef("-f - takes stdin, where the confirmation would come from: add --yes")
 			}
 			c, err := a.connect(cmd)

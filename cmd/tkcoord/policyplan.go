@@ -13,15 +13,15 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// planFlags are those of the commands that compare a file with the cluster.
+// planFlags are those of the commands that compare policy files with the cluster.
 type planFlags struct {
-	file          string
+	files         []string
 	prune, strict bool
 }
 
 func (f *planFlags) register(cmd *cobra.Command) {
-	cmd.Flags().StringVarP(&f.file, "file", "f", "", "policy `file`, - for stdin")
-	cmd.Flags().BoolVar(&f.prune, "prune", false, "delete the policies that are not in the file")
+	cmd.Flags().StringArrayVarP(&f.files, "file", "f", nil, "policy `file` or directory, - for stdin; may be repeated")
+	cmd.Flags().BoolVar(&f.prune, "prune", false, "delete the policies that are in none of the files")
 	registerStrict(cmd.Flags(), "strict", &f.strict)
 	_ = cmd.MarkFlagFilename("file", "yaml", "yml", "json")
 }
@@ -39,12 +39,15 @@ func newPolicyPlanCommand(a *cli) *cobra.Command {
 		Short: "Show what applying a policy file would change, and change nothing",
 		Long: `Show what applying a policy file would change, and change nothing.
 
+` + severalFilesHelp + `
+
 Keys of the file that are unknown or have no effect are warned about. In files of
 version 2, or with --strict, they are problems, and the file is refused.
 
 With --detailed-exitcode the exit code is 0 if there is nothing to change and 3
 if there is, for scripts; without it both are 0.`,
 		Example: `  tkcoord policy plan -f limits.yaml
+  tkcoord policy plan -f limits.yaml -f policies.d
   tkcoord policy plan -f limits.yaml --prune --detailed-exitcode`,
 		Args:              fileByFlag,
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -75,7 +78,7 @@ if there is, for scripts; without it both are 0.`,
 // fileByFlag refuses arguments, and says how a file is given: many give it as one.
 func fileByFlag(_ *cobra.Command, args []string) error {
 	if len(args) > 0 {
-		return usagef("got %q, want the file as -f %s", strings.Join(args, " "), args[0])
+		return usagef("got %q, want the file as -f %s", strings.Join(args, " "), strings.Join(args, " -f "))
 	}
 	return nil
 }
@@ -92,9 +95,12 @@ type plan struct {
 	inherited map[string]bool // in a region: the policies of the root
 }
 
-// plan reads a file and compares it with the cluster.
+// plan reads the policy files and compares them with the cluster.
 func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, error) {
-	wanted, err := a.readPolicies(ctx, flags.file, flags.strict)
+	if len(flags.files) == 0 {
+		return nil, usagef("--file is missing: name a policy file, a directory, or - for stdin")
+	}
+	wanted, err := a.readPolicies(ctx, flags.files, flags.strict)
 	if err != nil {
 		return nil, err
 	}

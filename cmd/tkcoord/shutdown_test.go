@@ -25,10 +25,7 @@ limiters:
 func TestGracefulStop(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var nodes []*realNode
-	policies, err := readPolicies(fileOf(t, "policies.yaml", onePerHour), true, func(string) {})
-	if err != nil {
-		t.Fatal(err)
-	}
+	policies := parse(t, onePerHour)
 	for _, id := range []string{"n1", "n2", "n3"} {
 		n := newNode(t, id, "e2e", nodes...)
 		n.cfg.node.Heartbeat = time.Second // on a busy machine leadership must not move by itself

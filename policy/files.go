@@ -1,0 +1,70 @@
+package policy
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+)
+
+// A Source is the text of one policy file, with the name by which problems refer to the file.
+type Source struct {
+	Name string
+	Data []byte
+}
+
+// ParseAll reads several policy files as one set of policies. Each file is read as by [Parse], so the files may have different
+// formats and versions, and the defaults of one file do not apply to another. If strict is true, what gives a warning in a file of
+// version 1 is a problem.
+//
+// It is a problem if two files define the same policy or the same domain of envoyproxy/ratelimit, even with equal contents, and if
+// the files together have more than MaxPolicies policies. The error is a *Problems with the problems of all files, in the order of
+// sources.
+func ParseAll(sources []Source, strict bool) (File, error) {
+	var all File
+	var problems Problems
+	first := map[string]*tree{} // the file that defines each policy
+	pools := map[[2]string]string{}
+	for _, source := range sources {
+		t := &tree{file: source.Name, lines: map[string]int{}, domainOf: map[string]string{}, pools: pools}
+		policies := t.parse(source.Data, strict)
+		t.refuseRedefined(policies, first)
+		before := len(all.Policies)
+		all.Policies = append(all.Policies, policies...)
+		if before > 0 && before <= MaxPolicies && len(all.Policies) > MaxPolicies {
+			t.refuse(0, nil, "got %d policies together with the files before this one: at most %d are allowed", len(all.Policies), MaxPolicies)
+		}
+		t.problems.sort()
+		t.warnings.sort()
+		problems.merge(&t.problems)
+		all.Warnings.merge(&t.warnings)
+	}
+	if len(problems.List) > 0 {
+		return File{}, &problems
+	}
+	slices.SortFunc(all.Policies, func(a, b Policy) int { return cmp.Compare(a.Name, b.Name) })
+	return all, nil
+}
+
+// refuseRedefined reports the policies of this file that an earlier file defines, and adds the others to first. A domain that two
+// files define is reported once, not once for each policy that is derived from it.
+func (t *tree) refuseRedefined(policies []Policy, first map[string]*tree) {
+	for _, p := range policies {
+		other := first[p.Name]
+		if other == nil || other == t {
+			first[p.Name] = t
+			continue
+		}
+		domain, derived := t.domainOf[p.Name]
+		if !derived {
+			domain, derived = other.domainOf[p.Name]
+		}
+		switch {
+		case p.Kind == Domain:
+			t.refuse(t.lines[p.Name], nil, "domain %q is already defined at %s:%d: define each domain in one file",
+				unescape(strings.TrimSuffix(p.Name, "/")), other.file, other.lines[p.Name])
+		case !derived || t.lines[domain] == 0 || other.lines[domain] == 0:
+			t.refuse(t.lines[p.Name], nil, "policy %q is already defined at %s:%d: define each policy in one file",
+				p.Name, other.file, other.lines[p.Name])
+		}
+	}
+}
