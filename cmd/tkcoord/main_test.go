@@ -11,6 +11,7 @@ import (
 	"os/signal"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -132,6 +133,19 @@ func (c *child) gone() bool {
 	}
 }
 
+// dropOverridden removes each "--flag value" pair whose flag appears again later, so that a test can override a node's default flags.
+func dropOverridden(args []string) []string {
+	var kept []string
+	for i := 0; i < len(args); i++ {
+		if strings.HasPrefix(args[i], "--") && slices.Contains(args[i+1:], args[i]) && !strings.HasPrefix(args[i+1], "--") {
+			i++
+			continue
+		}
+		kept = append(kept, args[i])
+	}
+	return kept
+}
+
 func (c *child) run() {
 	c.t.Helper()
 	args := append([]string{"serve", "--node-id", c.name}, c.args...)
@@ -142,7 +156,7 @@ func (c *child) run() {
 		}
 		args = append(args, "--"+door, at)
 	}
-	c.cmd, c.out, c.ended = exec.Command(os.Args[0], args...), &output{}, make(chan struct{})
+	c.cmd, c.out, c.ended = exec.Command(os.Args[0], dropOverridden(args)...), &output{}, make(chan struct{})
 	c.cmd.Env = append(append(os.Environ(), asProgram+"=1"), c.env...)
 	c.cmd.Stdout, c.cmd.Stderr = c.out, c.out
 	if err := c.cmd.Start(); err != nil {

@@ -17,6 +17,7 @@ import (
 type cli struct {
 	stdin          io.Reader
 	stdout, stderr io.Writer
+	args           []string // the command line, without the program's name
 	opts           options
 	started        bool // the command line was understood and the command runs
 }
@@ -24,7 +25,7 @@ type cli struct {
 // run executes one command line and returns the exit code, see the codes for
 // their meaning. Everything that can fail is said in one line on stderr.
 func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
-	a := &cli{stdin: stdin, stdout: stdout, stderr: stderr, opts: defaultOptions()}
+	a := &cli{stdin: stdin, stdout: stdout, stderr: stderr, args: args, opts: defaultOptions()}
 	root := newRootCommand(a)
 	root.SetArgs(append([]string{}, args...)) // NB: nil would mean those of the process
 	cmd, err := root.ExecuteContextC(ctx)
@@ -89,12 +90,15 @@ Exit codes: 0 done, 1 failed, 2 the command line is wrong, 3 the answer is no
 		Example: `  tkcoord status
   tkcoord policy apply -f limits.yaml --addr 10.0.0.1,10.0.0.2,10.0.0.3
   tkcoord check api user-17`,
-		Version:          buildVersion(),
-		SilenceErrors:    true,
-		SilenceUsage:     true,
-		Args:             unknownCommand,
-		RunE:             showHelp,
-		PersistentPreRun: func(*cobra.Command, []string) { a.started = true },
+		Version:       buildVersion(),
+		SilenceErrors: true,
+		SilenceUsage:  true,
+		Args:          unknownCommand,
+		RunE:          showHelp,
+		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
+			a.started = true
+			return refuseRepeatedFlags(cmd, a.args)
+		},
 	}
 	root.SetIn(a.stdin)
 	root.SetOut(a.stdout)
@@ -131,6 +135,28 @@ func unknownCommand(cmd *cobra.Command, args []string) error {
 		return usagef("unknown command %q: did you mean %s?", args[0], strings.Join(near, " or "))
 	}
 	return usagef("unknown command %q", args[0])
+}
+
+// refuseRepeatedFlags returns a usage error if args give different values to a flag of cmd that takes a single value. pflag would
+// keep the last value and silently drop the others. The error does not show the values, which may be secrets.
+func refuseRepeatedFlags(cmd *cobra.Command, args []string) error {
+	if cmd.DisableFlagParsing {
+		return nil
+	}
+	_, args, err := cmd.Root().Find(args)
+	if err != nil {
+		return usageError{err}
+	}
+	given := map[string]string{}
+	// ParseAll only calls the function. It does not set the flags a second time.
+	return cmd.Flags().ParseAll(args, func(flag *pflag.Flag, value string) error {
+		_, isList := flag.Value.(pflag.SliceValue)
+		if earlier, repeated := given[flag.Name]; repeated && !isList && earlier != value {
+			return usagef("--%s is given more than once with different values, but it takes only one", flag.Name)
+		}
+		given[flag.Name] = value
+		return nil
+	})
 }
 
 // wrongFlag suggests the flag that was probably meant.

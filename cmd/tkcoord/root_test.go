@@ -1,11 +1,13 @@
 package main
 
 import (
+	"context"
 	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 )
 
 func TestCommandLines(t *testing.T) {
@@ -37,6 +39,12 @@ func TestCommandLines(t *testing.T) {
 		{"lease flags", "lease api k --want 5 --need 6 --hold -1s", exitUsage, `--need: got 6, want 0 to --want (5); --hold: got -1s,`},
 		{"a secret for all to read", "top --secret s3cret", exitUsage, `tkcoord: top: --secret: everybody on this machine can read command lines: put the secret into a file and give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
 		{"another one", "reserve p --fleet-secret=s3cret", exitUsage, `tkcoord: reserve: --fleet-secret: everybody on this machine can read command lines`},
+		{"files without their flag", "policy apply -f a b c", exitUsage, `got "b c", want the file as -f b -f c`},
+		{"short and long name", "status -o json --output=table", exitUsage, `tkcoord: status: --output is given more than once`},
+		{"before and after the command", "--timeout 1s status --timeout 2s", exitUsage, `tkcoord: status: --timeout is given more than once`},
+		{"the same value twice", "policy plan --prune --prune --timeout 1s --timeout=1s", exitUsage, `--file is missing`},
+		{"flags of the locked command", "lock --ttl 0s p -- ls --ttl 1s --ttl 2s", exitUsage, `--ttl: got 0s`},
+		{"both names of a flag", "dev --port 1 --base-port 2", exitUsage, `--port is another name of --base-port`},
 		{"plan without file", "policy plan", exitUsage, `tkcoord: policy plan: --file is missing`},
 		{"no such file", "policy plan -f /none", exitFailed, `tkcoord: policy plan: read the policies: open /none: no such file or directory`},
 		{"no such directory", "status --tls-dir /none", exitFailed, `tkcoord: status: --tls-dir: open /none: no such file or directory`},
@@ -50,6 +58,40 @@ func TestCommandLines(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestRepeatedFlags gives every flag of every command twice. A flag either collects its values or is refused.
+func TestRepeatedFlags(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel() // A command that starts by mistake ends at once.
+	t.Chdir(t.TempDir())
+	var visit func(cmd *cobra.Command)
+	visit = func(cmd *cobra.Command) {
+		// The number of arguments is checked before the flags, so find a number that the command accepts.
+		var positional []string
+		for len(positional) < 3 && cmd.ValidateArgs(positional) != nil {
+			positional = append(positional, "x")
+		}
+		cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
+			_, isList := f.Value.(pflag.SliceValue)
+			_, isRefused := f.Value.(refused)
+			if isList || isRefused {
+				return
+			}
+			unit := map[string]string{"duration": "s"}[f.Value.Type()]
+			args := append(strings.Fields(cmd.CommandPath())[1:], "--"+f.Name+"=0"+unit, "--"+f.Name+"=1"+unit)
+			var out strings.Builder
+			code := run(ctx, append(args, positional...), nil, &out, &out)
+			invalid := strings.Contains(out.String(), "invalid argument") || cmd.ValidateArgs(positional) != nil
+			if code != exitUsage || !invalid && !strings.Contains(out.String(), "--"+f.Name+" is given more than once") {
+				t.Errorf("%v: exit code %d and %q, want a refusal of the repeated flag", args, code, out.String())
+			}
+		})
+		for _, sub := range cmd.Commands() {
+			visit(sub)
+		}
+	}
+	visit(newRootCommand(&cli{opts: defaultOptions()}))
 }
 
 func TestEnvironment(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 
@@ -122,7 +123,14 @@ func (n *Node) argv(int) []string {
 	if n.binary != "" {
 		argv[0] = n.binary
 	}
-	return append(append(argv, c.Flags...), n.extra...)
+	// tkcoord refuses a repeated flag, so a flag of the cluster or the node replaces an earlier one of the same name.
+	for _, flag := range slices.Concat(c.Flags, n.extra) {
+		if name, _, hasValue := strings.Cut(flag, "="); hasValue {
+			argv = slices.DeleteFunc(argv, func(earlier string) bool { return strings.HasPrefix(earlier, name+"=") })
+		}
+		argv = append(argv, flag)
+	}
+	return argv
 }
 
 // Serving returns when the node of the present life serves. It fails if the node
