@@ -33,7 +33,7 @@ const insistPause = 50 * time.Millisecond
 // the call without an answer. taken says whether that may be so, if there is an error.
 func (e *Edge) insist(ctx context.Context, req counted, res proto.Message) (taken bool, err error) {
 	for from := e.now(); ; {
-		actx, cancel := context.WithTimeout(ctx, e.cfg.AttemptTimeout)
+		actx, cancel := attemptContext(ctx, e.cfg.AttemptTimeout)
 		answers, err := e.call(actx, req, res)
 		cancel()
 		if err == nil {

@@ -137,8 +137,7 @@ func askNode[Q, R any](ctx context.Context, n *nodes, req Q, call func(tkcoordv1
 		return *new(R), err
 	}
 	res, err := call(tkcoordv1.NewEdgeClient(conn), ctx, req)
-	switch status.Code(err) {
-	case codes.Unavailable, codes.DeadlineExceeded:
+	if isNodeFailure(ctx, err) {
 		n.failed(address, err)
 	}
 	return res, err
@@ -156,11 +155,37 @@ func (n *nodes) call(ctx context.Context, req, res proto.Message) (answers strin
 	}
 	var header metadata.MD
 	err = conn.Invoke(ctx, method, req, res, grpc.Header(&header))
-	switch status.Code(err) {
-	case codes.Unavailable, codes.DeadlineExceeded:
+	if isNodeFailure(ctx, err) {
 		n.failed(address, err)
 	}
 	return strings.Join(header.Get(answersHeader), ","), err
+}
+
+// errAttemptTimeout is the cause of a context from attemptContext whose own timeout has expired.
+var errAttemptTimeout = fmt.Errorf("the node did not respond within Config.AttemptTimeout: %w", context.DeadlineExceeded)
+
+// attemptContext returns the context for one request to one node. The context ends with ctx or after
+// timeout. The node is sent only that timeout, and never the deadline of ctx, so an error that the node
+// returns is never caused by the deadline of the SDK's caller.
+func attemptContext(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeoutCause(hiddenDeadline{ctx}, timeout, errAttemptTimeout)
+}
+
+// hiddenDeadline is a context that ends with its parent but does not report the parent's deadline.
+type hiddenDeadline struct{ context.Context }
+
+func (hiddenDeadline) Deadline() (time.Time, bool) { return time.Time{}, false }
+
+// isNodeFailure reports whether err, the result of a request with a context from attemptContext, is a
+// reason to use another node. A request that ended because its caller stopped waiting is not.
+func isNodeFailure(ctx context.Context, err error) bool {
+	switch status.Code(err) {
+	case codes.Unavailable:
+		return true
+	case codes.DeadlineExceeded:
+		return ctx.Err() == nil || errors.Is(context.Cause(ctx), errAttemptTimeout)
+	}
+	return false
 }
 
 // skip makes the next call use another node, since one gave an answer that cannot be right.

@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -225,6 +226,52 @@ func TestSilentNode(t *testing.T) {
 			t.Errorf("%+v, want a failure", s)
 		}
 	})
+}
+
+// A request that ends by its caller's deadline says nothing about the node. A request that exceeds
+// AttemptTimeout makes the edge use another node.
+func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
+	requests := map[string]func(context.Context, *Edge) error{
+		"Acquire": func(ctx context.Context, e *Edge) error {
+			_, err := (&Semaphore{edge: e, policy: "p"}).ticket("", 1, true).ask(ctx, 0)
+			return err
+		},
+		"Check": func(ctx context.Context, e *Edge) error {
+			_, err := e.insist(ctx, &throttlekitv1.CheckRequest{Policy: "p"}, &throttlekitv1.CheckResponse{})
+			return err
+		},
+	}
+	for name, request := range requests {
+		for timeout, wantBlame := range map[time.Duration]bool{0: false, time.Millisecond: false, 600 * time.Millisecond: true} {
+			synctest.Test(t, func(t *testing.T) {
+				f := newFleet(t, semaphore("p", 1))
+				f.leader = "n2"
+				cfg := f.config("n1", "n2", "n3")
+				cfg.DialOptions = append(cfg.DialOptions, grpc.WithUnaryInterceptor(neverRespondExceptToExchange))
+				e := openEdge(t, cfg)
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
+				defer cancel()
+				if err := request(ctx, e); err == nil {
+					t.Fatalf("%s succeeded without a response", name)
+				}
+				e.nodes.mu.Lock()
+				defer e.nodes.mu.Unlock()
+				if blamed := e.nodes.shunned == "n2"; blamed != wantBlame {
+					t.Errorf("%s with a timeout of %v: leader blamed = %v, want %v", name, timeout, blamed, wantBlame)
+				}
+			})
+		}
+	}
+}
+
+func neverRespondExceptToExchange(
+	ctx context.Context, method string, req, res any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
+	if method == tkcoordv1.Edge_Exchange_FullMethodName {
+		return invoke(ctx, method, req, res, conn, opts...)
+	}
+	<-ctx.Done()
+	return status.FromContextError(ctx.Err()).Err()
 }
 
 // TestWatchTellsOfPolicies: a refusal is forgotten when the policy changes, though

@@ -178,7 +178,7 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 func (t *ticket) ask(ctx context.Context, wait time.Duration) (*tkcoordv1.AcquireResponse, error) {
 	t.req.Seq++
 	t.req.WaitMs = wait.Milliseconds()
-	ctx, cancel := context.WithTimeout(ctx, t.s.edge.cfg.AttemptTimeout+wait)
+	ctx, cancel := attemptContext(ctx, t.s.edge.cfg.AttemptTimeout+wait)
 	defer cancel()
 	res, err := t.s.edge.nodes.acquire(ctx, t.req)
 	switch {
@@ -217,7 +217,7 @@ func (t *ticket) giveUp() {
 	ctx, cancel := context.WithTimeout(context.Background(), min(e.cfg.CloseTimeout, t.s.o.TTL))
 	defer cancel()
 	for {
-		actx, done := context.WithTimeout(ctx, e.cfg.AttemptTimeout)
+		actx, done := attemptContext(ctx, e.cfg.AttemptTimeout)
 		err := e.nodes.giveUp(actx, &tkcoordv1.GiveUpRequest{Ticket: t.req.Ticket, ClusterId: t.req.ClusterId})
 		done()
 		if _, again := insistError(err); err == nil || !again || errors.Is(err, ErrClosed) {
