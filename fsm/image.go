@@ -58,6 +58,7 @@ type EdgeImage struct {
 	Incarnation uint64
 	Replaced    [4]uint64
 	Holder      escrow.HolderID
+	Previous    escrow.HolderID // the holder before Holder; 0 if there was none
 	Seq         uint64
 	Seen        clock.Millis
 }

@@ -15,7 +15,8 @@ type session struct {
 	incarnation uint64
 	replaced    [4]uint64 // incarnations that it replaced, newest first
 	holder      escrow.HolderID
-	seq         uint64 // highest seen
+	previous    escrow.HolderID // holder of the incarnation replaced[0]; 0 if there was none
+	seq         uint64          // highest seen
 	seen        clock.Millis
 	lasting     bool // it is that of a region; made from its id
 }
@@ -87,7 +88,7 @@ func (m *Machine) session(id []byte, incarnation uint64, claimed escrow.HolderID
 			return caller{}, fmt.Errorf("session: %d was not given to incarnation %016x of edge_id %q: %w", claimed, incarnation, id, ErrSession)
 		}
 		copy(s.replaced[1:], s.replaced[:])
-		s.replaced[0] = s.incarnation
+		s.replaced[0], s.previous = s.incarnation, s.holder
 		s.incarnation, s.holder, s.seq = incarnation, m.newHolder(), 0
 	}
 	if claimed != 0 && claimed != s.holder {
@@ -97,6 +98,13 @@ func (m *Machine) session(id []byte, incarnation uint64, claimed escrow.HolderID
 	s.seq = max(s.seq, seq)
 	s.seen = m.now
 	return c, nil
+}
+
+// ownedSession reports whether a session number is the current or the previous one of an edge. Session numbers are
+// easy to guess, so the totals of a refused exchange count only under such a number.
+func (m *Machine) ownedSession(id []byte, claimed escrow.HolderID) bool {
+	s := m.edges.get(id)
+	return s != nil && claimed != 0 && (claimed == s.holder || claimed == s.previous)
 }
 
 func (m *Machine) newHolder() escrow.HolderID {
@@ -111,6 +119,7 @@ func appendSession(b []byte, s *session) []byte {
 		b = binary.LittleEndian.AppendUint64(b, r)
 	}
 	b = binary.AppendUvarint(b, uint64(s.holder))
+	b = binary.AppendUvarint(b, uint64(s.previous))
 	b = binary.AppendUvarint(b, s.seq)
 	return binary.AppendUvarint(b, uint64(s.seen))
 }
@@ -121,6 +130,7 @@ func (r *reader) session() *session {
 		s.replaced[i] = r.u64()
 	}
 	s.holder = escrow.HolderID(r.uvarint())
+	s.previous = escrow.HolderID(r.uvarint())
 	s.seq = r.uvarint()
 	s.seen = r.millis()
 	return s
@@ -140,14 +150,14 @@ func (img *EdgeImage) key(*Machine) []byte { return []byte(img.ID) }
 func (img *EdgeImage) exists() bool        { return img.Exists }
 
 func (img *EdgeImage) load(_ *Machine, s *session) error {
-	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Seq, img.Seen, false}
+	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Previous, img.Seq, img.Seen, false}
 	return nil
 }
 
 func (img *EdgeImage) save(_ *Machine, s *session) error {
 	*img = EdgeImage{ID: img.ID}
 	if s != nil {
-		*img = EdgeImage{img.ID, true, s.incarnation, s.replaced, s.holder, s.seq, s.seen}
+		*img = EdgeImage{img.ID, true, s.incarnation, s.replaced, s.holder, s.previous, s.seq, s.seen}
 	}
 	return nil
 }

@@ -43,7 +43,7 @@ func (m *Machine) exchange(r *reader, res *Result) error {
 			for i := range asks {
 				m.learn(&x, &asks[i])
 			}
-		case x.session != 0 && !errors.Is(err, ErrExhausted):
+		case m.ownedSession(x.edgeID, x.session):
 			m.gather(asks)
 			for i := range asks {
 				m.hearOut(x.session, &asks[i])
