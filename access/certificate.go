@@ -111,5 +111,5 @@ func nameOf(c *x509.Certificate) string {
 	if name == "" && len(c.EmailAddresses) > 0 {
 		name = c.EmailAddresses[0]
 	}
-	return cmp.Or(name, "serial "+c.SerialNumber.String())
+	return cmp.Or(name, unnamedPrefix+c.SerialNumber.String())
 }

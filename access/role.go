@@ -43,6 +43,18 @@ type Identity struct {
 	Policies []string
 }
 
+// unnamedPrefix begins the Name of a certificate that has only a role. Its serial number follows.
+const unnamedPrefix = "serial "
+
+// Principal returns a string that identifies the caller and stays the same when its certificate is renewed or its token
+// is replaced. That is the name. Certificates without a name are told apart only by their role and policies.
+func (id *Identity) Principal() string {
+	if !strings.HasPrefix(id.Name, unnamedPrefix) {
+		return id.Name
+	}
+	return fmt.Sprintf("%s%s %q", unnamedPrefix, id.Role, slices.Sorted(slices.Values(id.Policies)))
+}
+
 // MayUse reports whether an identity may use a policy.
 func (id *Identity) MayUse(policy string) bool {
 	if len(id.Policies) == 0 {

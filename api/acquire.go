@@ -18,6 +18,7 @@ import (
 func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	caller := CallerOf(ctx)
 	req.EdgeId = edgeID(&caller, req.EdgeId) // NB: the key stays as it is, as in an exchange: shares of it draw on the same limit
+	req.Ticket = scopedTicket(callerScope(&caller), req.Ticket)
 	if p := e.door.catalog.find(req.Policy); p != nil && p.inherited && e.door.parent != nil {
 		return e.acquireAtRoot(ctx, req)
 	}
@@ -34,6 +35,7 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 
 // GiveUp ends a ticket.
 func (e *Edge) GiveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
+	req.Ticket = scopedTicket(callerScope(callerIn(ctx)), req.Ticket)
 	up := e.ticketOfRoot(req.Ticket)
 	answer, err := e.askLeader(ctx, req.ClusterId, req)
 	if err == nil && up {

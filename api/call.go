@@ -24,6 +24,9 @@ type call struct {
 	trace  []byte          // the span at the node that passed it on, nil if it is not traced
 	wire   *tkcoordv1.Call // made when the call is first passed on; never changed
 
+	scope    []byte   // the caller that the idempotency key belongs to, see callerScope
+	policies []string // the policies whose slots the call may name, see door.confine; empty allows all
+
 	// The answer: an error, or a response with the log entry that decided, or the last
 	// one before a read, and the cluster clock at that entry. Both are 0 if the cluster
 	// did not decide.
@@ -40,6 +43,9 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	c = &call{operation: operations[n], number: n, req: req}
 	if r, ok := req.(interface{ GetIdempotencyKey() string }); ok {
 		c.once, err = onceKey(ctx, r.GetIdempotencyKey())
+	}
+	if c.once != "" {
+		c.scope = callerScope(callerIn(ctx))
 	}
 	if c.needs == policy.Reserve {
 		c.shown = shown(ctx, fleetSecret)
@@ -71,13 +77,16 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.wire = &tkcoordv1.Call{Operation: c.number, Request: req, IdempotencyKey: c.once, Trace: trace, Shown: c.shown}
+	c.wire = &tkcoordv1.Call{
+		Operation: c.number, Request: req, IdempotencyKey: c.once, Trace: trace, Shown: c.shown, Scope: c.scope, Policies: c.policies,
+	}
 	return c.wire, nil
 }
 
 // receive reads a call that another node passed on. If it cannot be read, its err is set.
 func (c *call) receive(w *tkcoordv1.Call) {
 	c.number, c.once, c.trace, c.shown = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetShown()
+	c.scope, c.policies = w.GetScope(), w.GetPolicies()
 	if int(c.number) >= len(operations) || operations[c.number] == nil {
 		c.err = fmt.Errorf("%w: it is of another version and has no operation %d", transport.ErrNotLeader, c.number)
 		return

@@ -27,6 +27,7 @@ type door struct {
 	hub     *monitor.Hub // is told what edges did
 	traces  *tracing     // nil: none
 	log     *slog.Logger
+	lenient bool // see Config.Lenient
 }
 
 // errLeaderless: this node does not lead and knows no leader.

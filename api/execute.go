@@ -67,6 +67,9 @@ func (d *door) translate(c *call) (fsm.Command, error) {
 		c.res, err = c.respond(d, c.req, nil)
 		return nil, err
 	}
+	if err := d.confineSlots(c, cmd); err != nil {
+		return nil, err
+	}
 	return c.onceOnly(cmd), nil
 }
 

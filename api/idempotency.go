@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 
@@ -62,15 +61,13 @@ func badKey(value, want string) error {
 	return &fsm.FieldError{Field: "idempotency_key", Value: fmt.Sprintf("%q", value), Want: want}
 }
 
-// onceOnly puts a command into a Once if its call has an idempotency key. Calls
-// of different methods may have the same key. Only a hash of it gets into the
-// log.
+// onceOnly puts a command into a Once if its call has an idempotency key. The key is scoped to the
+// method, the caller and the policy. Only a hash of the four enters the log.
 func (c *call) onceOnly(cmd fsm.Command) fsm.Command {
 	if c.once == "" || bug.Planted(bug.KeyIgnored) {
 		return cmd
 	}
-	sum := sha256.Sum256(append([]byte{byte(c.number)}, c.once...))
-	return &fsm.Once{ID: fsm.OnceID(sum[:len(fsm.OnceID{})]), Do: cmd}
+	return &fsm.Once{ID: hashParts(c.rpc, string(c.scope), c.policy(), c.once), Do: cmd}
 }
 
 // doubted returns the error of a call whose last try failed, when an earlier

@@ -138,6 +138,9 @@ func (l *line) next(ctx context.Context) (batch []*waiter) {
 		}
 		if w.taken.CompareAndSwap(false, true) {
 			batch, size = append(batch, w), size+len(w.call.Request)+w.caller.size()
+			for _, p := range w.call.Policies {
+				size += len(p) + 3
+			}
 		}
 	}
 	return batch

@@ -15,7 +15,7 @@ import (
 )
 
 // operations are the methods that the leader answers for all nodes. An operation must keep
-// its number: nodes send it to each other, and with an idempotency key it is in the log.
+// its number: nodes send it to each other.
 var operations = [...]*operation{
 	1:  change(throttlekitv1.RateLimiter_Check_FullMethodName, policy.Check, checkOne, checkedOne),
 	2:  reading(throttlekitv1.RateLimiter_Peek_FullMethodName, policy.Peek, peek),

@@ -204,10 +204,11 @@ func (d *door) heartbeatInRegion(ctx context.Context, c *call, req *throttlekitv
 		}
 		res = c.res.(*throttlekitv1.HeartbeatResponse)
 	}
-	there, err := forwarded[*throttlekitv1.HeartbeatResponse](ctx, d, up)
-	if err != nil && len(res.LiveIds) == 0 {
+	atParent := &call{operation: c.operation, number: c.number, req: up, policies: c.policies}
+	if err := d.forward(ctx, atParent); err != nil && len(res.LiveIds) == 0 {
 		return err
 	}
+	there, _ := atParent.res.(*throttlekitv1.HeartbeatResponse) // nil if the parent did not answer
 	for _, id := range there.GetLiveIds() {
 		res.LiveIds = append(res.LiveIds, parentSlot+id)
 	}

@@ -33,6 +33,7 @@ type RateLimiter struct {
 func ask[Response proto.Message](ctx context.Context, d *door, req proto.Message) (none Response, err error) {
 	c, err := newCall(ctx, req)
 	if err == nil {
+		d.confine(c, callerIn(ctx))
 		err = d.run(ctx, c)
 	}
 	if err != nil {

@@ -137,6 +137,7 @@ func (r *Region) answer(ctx context.Context, region string, c *call) (err error)
 	if _, own := d.owners(c); own != "" && d.parentState().Owner != "" {
 		return fmt.Errorf("policy: %s: %w", quoted(own), fsm.ErrUnknownPolicy)
 	}
+	c.scope = regionScope(region, c.scope)
 	switch req := c.req.(type) {
 	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest: // NB: they could name any holder
 		return fmt.Errorf("%w: an exchange cannot be forwarded", fsm.ErrRegion)
@@ -144,8 +145,10 @@ func (r *Region) answer(ctx context.Context, region string, c *call) (err error)
 		if len(region)+1+len(req.EdgeId) <= fsm.MaxEdgeIDLen {
 			req.EdgeId = region + "/" + req.EdgeId
 		}
+		req.Ticket = scopedTicket(c.scope, req.Ticket)
 		c.res, err = r.edges.Acquire(ctx, req)
 	case *tkcoordv1.GiveUpRequest:
+		req.Ticket = scopedTicket(c.scope, req.Ticket)
 		c.res, err = r.edges.GiveUp(ctx, req)
 	default:
 		err = d.run(ctx, c)

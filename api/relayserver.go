@@ -99,6 +99,7 @@ func (r *Relay) answer(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv
 			c.err = r.permit(ctx, callers[by], c)
 		}
 		if c.err == nil {
+			r.door.confine(c, callers[by])
 			readable = append(readable, c)
 		}
 	}

@@ -161,6 +161,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 // nodes need among themselves for it.
 func (s *Server) registerPublic() {
 	d := &door{node: s.node, relay: s.relay, catalog: s.catalog, parent: s.cfg.Parent, hub: s.cfg.Hub, traces: s.traces, log: s.cfg.Log}
+	d.lenient = s.cfg.Lenient
 	fail := s.cfg.Fail
 	if fail == "" {
 		fail = FailClosed

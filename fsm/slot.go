@@ -82,29 +82,54 @@ func (m *Machine) slotKey(fence uint64) []byte {
 	return m.scratch
 }
 
-// lookUp returns the slot that a lease id names, for writing, or nil.
-func (m *Machine) lookUp(id []byte) (fence uint64, s *heldSlot) {
-	digits := len(id) - 1 - 2*len(heldSlot{}.nonce)
+// parseLeaseID is the inverse of leaseID. It reports false for any other text.
+func parseLeaseID(id []byte) (fence uint64, nonce [16]byte, ok bool) {
+	digits := len(id) - 1 - 2*len(nonce)
 	if digits < 1 || id[digits] != '-' || id[0] == '0' {
-		return 0, nil
+		return 0, nonce, false
 	}
 	for _, c := range id[:digits] {
 		n := unhex(c)
 		if n > 15 || fence >= 1<<60 {
-			return 0, nil
+			return 0, nonce, false
 		}
 		fence = fence<<4 | uint64(n)
 	}
-	s = m.slots.edit(m.slotKey(fence))
-	if s == nil {
+	for i := range nonce {
+		hi, lo := unhex(id[digits+1+2*i]), unhex(id[digits+2+2*i])
+		if hi > 15 || lo > 15 {
+			return 0, nonce, false
+		}
+		nonce[i] = hi<<4 | lo
+	}
+	return fence, nonce, true
+}
+
+// lookUp returns the slot that a lease id names, for writing, or nil.
+func (m *Machine) lookUp(id []byte) (fence uint64, s *heldSlot) {
+	fence, nonce, ok := parseLeaseID(id)
+	if !ok {
 		return 0, nil
 	}
-	for i, want := range s.nonce {
-		if hi, lo := unhex(id[digits+1+2*i]), unhex(id[digits+2+2*i]); hi > 15 || lo > 15 || hi<<4|lo != want {
-			return 0, nil
-		}
+	s = m.slots.edit(m.slotKey(fence))
+	if s == nil || s.nonce != nonce {
+		return 0, nil
 	}
 	return fence, s
+}
+
+// SlotPolicy returns the name of the policy under which a slot was taken. held is false if the lease id names no slot.
+// SlotPolicy only reads, so it may run concurrently with other queries.
+func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
+	fence, nonce, ok := parseLeaseID([]byte(leaseID))
+	if !ok {
+		return "", false
+	}
+	s := m.slots.get(binary.BigEndian.AppendUint64(nil, fence))
+	if s == nil || s.nonce != nonce {
+		return "", false
+	}
+	return m.names[s.guard], true
 }
 
 // unhex returns the value of a lower-case digit, 255 of any other byte.

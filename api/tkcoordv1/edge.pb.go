@@ -96,7 +96,8 @@ type AcquireRequest struct {
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// At most 1024 bytes. Empty unless the policy has a limit for each key (perKey).
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// 16 random bytes, new for each time that permits are wanted.
+	// 16 random bytes, new for each time that permits are wanted. Tickets are scoped to the
+	// authenticated caller: the same bytes from another caller name another ticket.
 	Ticket []byte `protobuf:"bytes,3,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// How many permits, from 1 to the minLimit of the policy.
 	N int64 `protobuf:"varint,4,opt,name=n,proto3" json:"n,omitempty"`

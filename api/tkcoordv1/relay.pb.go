@@ -222,7 +222,13 @@ type Call struct {
 	Trace []byte `protobuf:"bytes,4,opt,name=trace,proto3" json:"trace,omitempty"`
 	// For calls of Fleet: SHA-256 of the secret that the caller showed, empty if
 	// it showed none. Without TLS the leader compares it with its own secret.
-	Shown         []byte `protobuf:"bytes,5,opt,name=shown,proto3" json:"shown,omitempty"`
+	Shown []byte `protobuf:"bytes,5,opt,name=shown,proto3" json:"shown,omitempty"`
+	// For calls with an idempotency key: a hash that stands for the caller, 16 bytes. Keys of
+	// different scopes never match. It is empty if the caller is not authenticated.
+	Scope []byte `protobuf:"bytes,6,opt,name=scope,proto3" json:"scope,omitempty"`
+	// For Release and Heartbeat: the policies whose slots the caller may name, as in Caller.
+	// If there are none, the caller may name all slots.
+	Policies      []string `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -288,6 +294,20 @@ func (x *Call) GetTrace() []byte {
 func (x *Call) GetShown() []byte {
 	if x != nil {
 		return x.Shown
+	}
+	return nil
+}
+
+func (x *Call) GetScope() []byte {
+	if x != nil {
+		return x.Scope
+	}
+	return nil
+}
+
+func (x *Call) GetPolicies() []string {
+	if x != nil {
+		return x.Policies
 	}
 	return nil
 }
@@ -441,13 +461,15 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\x93\x01\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xc5\x01\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
 	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12\x14\n" +
 	"\x05trace\x18\x04 \x01(\fR\x05trace\x12\x14\n" +
-	"\x05shown\x18\x05 \x01(\fR\x05shown\"P\n" +
+	"\x05shown\x18\x05 \x01(\fR\x05shown\x12\x14\n" +
+	"\x05scope\x18\x06 \x01(\fR\x05scope\x12\x1a\n" +
+	"\bpolicies\x18\a \x03(\tR\bpolicies\"P\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\arepliesJ\x04\b\x02\x10\x03\"l\n" +
