@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
 	spb "google.golang.org/genproto/googleapis/rpc/status"
@@ -93,7 +94,7 @@ func (c *call) receive(w *tkcoordv1.Call) {
 	}
 	c.operation = operations[c.number]
 	c.req = c.request()
-	if err := proto.Unmarshal(w.GetRequest(), c.req); err != nil {
+	if err := rpclimit.Unmarshal(w.GetRequest(), c.req, maxDecoded); err != nil {
 		c.err = &fsm.FieldError{Field: "request", Value: err.Error(), Want: "a " + string(typeName(c.req))}
 	}
 }

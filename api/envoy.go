@@ -23,11 +23,10 @@ func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.
 	if s.open() {
 		return &anybody, nil
 	}
-	var about any
-	if policy != "" {
-		about = aboutPolicy(policy)
+	ctx, confined, err := s.enter(ctx, method)
+	if err == nil && confined && policy != "" {
+		err = s.judge(callerIn(ctx), nil, method, aboutPolicy(policy))
 	}
-	ctx, err := s.enter(ctx, method, about)
 	if err != nil {
 		return nil, err
 	}

@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/access"
@@ -13,18 +14,21 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// enter finds out who makes a call, and returns a context that says it, or the status that
-// refuses the call. req is nil for streams.
-func (s *Server) enter(ctx context.Context, method string, req any) (context.Context, error) {
+// enter identifies the caller and checks that its role allows the method. It needs only the
+// request's headers. It returns a context that carries the caller, or the status that refuses the
+// call. If confined is true, the caller may use only some policies, and the policies that the
+// request names must still be checked with judge.
+func (s *Server) enter(ctx context.Context, method string) (_ context.Context, confined bool, _ error) {
 	c, vouched, why := s.identify(ctx)
 	if !s.open() && !(vouched && s.cfg.Lenient) { // NB: the node that took the call has counted it
-		about, _ := req.(policied)
-		if err := s.judge(c, why, method, about); err != nil {
+		if err := s.judge(c, why, method, nil); err != nil {
 			s.audit.denied(withCaller(ctx, c), method, status.Convert(err).Message())
-			return nil, err
+			return nil, false, err
 		}
+		// A lenient node gets here with a wrong role too, and must not count that call twice.
+		confined = len(c.Policies) > 0 && slices.Contains(permissions[method], c.Role)
 	}
-	return withCaller(ctx, c), s.contract(ctx, c, method)
+	return withCaller(ctx, c), confined, s.contract(ctx, c, method)
 }
 
 // judge returns nil if the role of a caller allows a call, else the status that says what it
@@ -70,20 +74,13 @@ func (s *Server) contract(ctx context.Context, c *Caller, method string) error {
 	return gate.permit(ctx)
 }
 
-func (s *Server) guard(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	ctx, err := s.enter(ctx, info.FullMethod, req)
-	if err != nil {
-		return nil, err
-	}
-	return next(ctx, req)
-}
-
-func (s *Server) guardStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-	ctx, err := s.enter(stream.Context(), info.FullMethod, nil)
+// GuardStream authorises a streaming call and runs its handler.
+func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error {
+	ctx, _, err := s.enter(stream.Context(), method)
 	if err != nil {
 		return err
 	}
-	return next(srv, calledStream{stream, ctx})
+	return handler(calledStream{stream, ctx})
 }
 
 // A calledStream is a stream whose context says who calls.

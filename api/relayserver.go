@@ -83,10 +83,19 @@ func (r *Relay) answer(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv
 	for i, w := range req.Callers {
 		callers[1+i] = callerFromWire(w)
 	}
+	// Each call has its own limit on its decoded size. To bound their sum, only those calls are decoded
+	// that line.next could have put into one batch.
+	decodedBytes := 0
 	for i := range all {
 		c := &all[i]
-		if c.receive(req.Calls[i]); i >= maxBatch {
+		switch {
+		case i >= maxBatch:
 			c.err = tooMany("calls", len(all), maxBatch)
+		case decodedBytes >= maxBatchBytes:
+			c.err = fmt.Errorf("calls: a batch ends after %d bytes of requests: %w", maxBatchBytes, transport.ErrTooLarge)
+		default:
+			c.receive(req.Calls[i])
+			decodedBytes += len(req.Calls[i].GetRequest())
 		}
 		by := uint32(0)
 		if i < len(req.AskedBy) {

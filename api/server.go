@@ -5,12 +5,14 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/monitor"
 	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel/trace"
@@ -22,7 +24,6 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
-	"google.golang.org/grpc/status"
 )
 
 // MaxMessage bounds a request, in bytes. It is far more than fits into one log
@@ -84,7 +85,7 @@ type Config struct {
 // A Server is the gRPC server of a node, with all its services.
 type Server struct {
 	cfg     Config
-	grpc    *grpc.Server
+	grpc    guardedServer
 	health  *health.Server
 	forward *Forwarder
 	relay   *relay
@@ -128,17 +129,15 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		s.roles = cfg.Callers.Given()
 	}
 	s.relay = newRelay(s.forward, cfg.Log)
-	s.grpc = grpc.NewServer(append(s.traces.server(),
+	s.grpc.owner = s
+	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.server(), rpclimit.ServerOptions(MaxMessage)),
 		grpc.Creds(s.credentials()),
-		grpc.MaxRecvMsgSize(MaxMessage),
 		grpc.MaxConcurrentStreams(4096),
 		// Otherwise gRPC measures each connection with a ping after nearly each call of an edge.
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20),
 		grpc.NumStreamWorkers(streamWorkers), // their stacks have grown already
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 2 * time.Second, PermitWithoutStream: true}),
-		grpc.ChainUnaryInterceptor(s.observe, s.guard),
-		grpc.ChainStreamInterceptor(s.guardStream),
 		grpc.WaitForHandlers(true),
 	)...)
 	s.registerPublic()
@@ -279,14 +278,4 @@ func (s *Server) withoutFleet() bool {
 	}
 	s.catalog.refresh() // it may lag behind the replica
 	return !s.catalog.now.Load().leases
-}
-
-func (s *Server) observe(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	if s.cfg.Observe == nil {
-		return next(ctx, req)
-	}
-	start := time.Now()
-	res, err := next(ctx, req)
-	s.cfg.Observe(info.FullMethod, status.Code(err), time.Since(start))
-	return res, err
 }

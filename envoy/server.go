@@ -19,6 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge/tier"
 	"github.com/tkcoord/tkcoord/envoy/quota"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"go.opentelemetry.io/otel/metric"
@@ -26,7 +27,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
@@ -49,6 +49,18 @@ type Config struct {
 	Meter    metric.Meter
 	Log      *slog.Logger
 }
+
+// maxMessage bounds the encoded size of a message in bytes. An Envoy reports all its buckets in one
+// message, with about 70 bytes for each.
+const maxMessage = 32 << 20
+
+// requestLimit leaves room for maxDescriptors descriptors of 64 entries each, with 1 MiB of text.
+var requestLimit = rpclimit.Fixed(8 << 20)
+
+// reportLimit bounds the decoded size of a usage report. A bucket takes about 650 bytes of memory and,
+// if it names a policy and a key, at least 30 bytes on the wire. The limit grows with the encoded size,
+// so that a short message cannot claim the memory that the largest report needs.
+func reportLimit(encodedBytes int) int { return min(4<<20+22*encodedBytes, 384<<20) }
 
 // A Server answers Envoys while Run runs.
 type Server struct {
@@ -73,14 +85,14 @@ func NewServer(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: cfg, health: health.NewServer(), quotas: quotas}
 	s.complaint.Interval, s.unknown.Interval = 10*time.Second, time.Minute
-	s.grpc = grpc.NewServer(
-		grpc.Creds(cfg.Credentials), grpc.MaxRecvMsgSize(maxMessage), grpc.MaxConcurrentStreams(4096),
+	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
+		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096),
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128), // as in package api
 		// NB: gRPC makes Timeout the TCP_USER_TIMEOUT. So a stream ends if an assignment is not received in that time: see G7.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 500 * time.Millisecond, PermitWithoutStream: true}),
-		grpc.WaitForHandlers(true), grpc.ForceServerCodecV2(boundedCodec{encoding.GetCodecV2("proto")}),
-	)
+		grpc.WaitForHandlers(true),
+	)...)
 	s.grpc.RegisterService(&grpc.ServiceDesc{
 		ServiceName: envoyv1.RateLimitService,
 		Methods:     []grpc.MethodDesc{{MethodName: path.Base(envoyv1.ShouldRateLimit), Handler: s.handleCall}},
@@ -100,7 +112,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 		return nil, err
 	}
 	req := new(envoyv1.RateLimitRequest)
-	if err := read(req); err != nil {
+	if err := rpclimit.Receive(read, req, requestLimit); err != nil {
 		return nil, err
 	}
 	if len(who.Policies) > 0 {
@@ -144,7 +156,7 @@ func (c quotaConn) Send(m *envoyv1.QuotaResponse) error { return c.stream.SendMs
 
 func (c quotaConn) Recv() (*envoyv1.UsageReports, error) {
 	m := new(envoyv1.UsageReports)
-	if err := c.stream.RecvMsg(m); err != nil {
+	if err := rpclimit.Receive(c.stream.RecvMsg, m, reportLimit); err != nil {
 		return nil, err
 	}
 	who, err := c.server.cfg.Authorize(c.stream.Context(), envoyv1.StreamQuotas, "")

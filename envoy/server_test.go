@@ -4,24 +4,55 @@ import (
 	"bytes"
 	"context"
 	"net"
+	"slices"
 	"sync/atomic"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/envoy/internal/clustertest"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
 )
 
+// The largest legitimate messages are within the limits, and messages that only expand are not.
 func TestMessagesAreBounded(t *testing.T) {
-	empty := mem.BufferSlice{mem.SliceBuffer(bytes.Repeat([]byte{0x12, 0}, 1<<20))} // descriptors, or usages
-	for _, m := range []any{new(envoyv1.RateLimitRequest), new(envoyv1.UsageReports)} {
-		if (boundedCodec{}).Unmarshal(empty, m) == nil {
-			t.Errorf("%T was read", m)
+	repeat := func(m proto.Message, n int) []byte {
+		data, err := proto.Marshal(m)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return bytes.Repeat(data, n)
+	}
+	request := func(entries int, e *envoyv1.Entry) proto.Message {
+		return &envoyv1.RateLimitRequest{Descriptors: []*envoyv1.Descriptor{{Entries: slices.Repeat([]*envoyv1.Entry{e}, entries)}}}
+	}
+	report := func(id map[string][]byte) proto.Message {
+		usage := &envoyv1.Usage{BucketId: &envoyv1.BucketId{Bucket: id}, TimeElapsed: &durationpb.Duration{Seconds: 5}}
+		return &envoyv1.UsageReports{BucketQuotaUsages: []*envoyv1.Usage{usage}}
+	}
+	shortID := map[string][]byte{"policy": []byte("p"), "key": []byte("123")}
+	for _, c := range []struct {
+		name     string
+		data     []byte
+		into     proto.Message
+		limit    rpclimit.Limit
+		accepted bool
+	}{
+		{"largest request", repeat(request(64, &envoyv1.Entry{Key: "plan", Value: []byte("gold")}), maxDescriptors),
+			new(envoyv1.RateLimitRequest), requestLimit, true},
+		{"empty entries", repeat(request(1000, &envoyv1.Entry{}), 500), new(envoyv1.RateLimitRequest), requestLimit, false},
+		{"short bucket ids", repeat(report(shortID), 1<<16), new(envoyv1.UsageReports), reportLimit, true},
+		{"empty usages", bytes.Repeat([]byte{0x12, 0}, 1<<19), new(envoyv1.UsageReports), reportLimit, false},
+		{"empty bucket ids", repeat(report(map[string][]byte{"": nil}), 1<<16), new(envoyv1.UsageReports), reportLimit, false},
+	} {
+		if err := rpclimit.Unmarshal(c.data, c.into, c.limit(len(c.data))); (err == nil) != c.accepted {
+			t.Errorf("%s: got %v, want accepted: %v", c.name, err, c.accepted)
 		}
 	}
 }
