@@ -20,6 +20,7 @@ import (
 type Admin struct {
 	tkcoordv1.UnimplementedAdminServer
 	node    *transport.Node
+	parent  Parent // nil if the node was started without --parent
 	forward *Forwarder
 	saving  chan struct{} // holds a token while a snapshot is streamed
 	audit   *Auditor
@@ -60,15 +61,24 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	if s.NotServing != nil {
 		res.NotServingReason = s.NotServing.Error()
 	}
+	joined := false
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		res.ClusterId, res.Generation, res.PolicyVersion = cmp.Or(m.ClusterID(), s.ClusterID), m.Generation(), m.PolicyVersion()
-		res.ParentAway = m.Parent().Away
+		res.ParentAway, joined = m.Parent().Away, m.Parent().Owner != ""
+		for _, r := range m.Applicants() {
+			res.RegionApplicants = append(res.RegionApplicants, r.Name)
+		}
 		budgets, edges := m.Sizes()
 		res.Budgets, res.Edges = int64(budgets), int64(edges)
 		for _, al := range m.Alarms() {
 			res.Alarms = append(res.Alarms, &tkcoordv1.Alarm{Kind: al.Kind, NodeId: al.Node, Detail: al.Detail, RaisedAtMs: int64(al.At)})
 		}
 	})
+	if a.parent != nil && !joined && s.Leading { // only the leader talks to the parent
+		var p tkcoordv1.ParentStatus
+		a.parent.Describe(&p)
+		res.ParentJoinProblem = p.Problem
+	}
 	for _, m := range a.node.Members() {
 		res.Members = append(res.Members, &tkcoordv1.Member{
 			NodeId: m.ID, Region: m.Region, RaftAddress: m.RaftAddress, GrpcAddress: m.GRPCAddress, HttpAddress: m.HTTPAddress,

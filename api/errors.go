@@ -40,11 +40,12 @@ const (
 	ReasonQuorum        = "QUORUM"
 	ReasonInvalid       = "INVALID"
 	ReasonUnsupported   = "UNSUPPORTED"
-	ReasonForbidden     = "FORBIDDEN"     // the caller's role does not allow it
-	ReasonParentAway    = "PARENT_AWAY"   // this region cannot decide without its parent
-	ReasonForward       = "FORWARD"       // the root decides this, and this node has no parent to ask
-	ReasonRegion        = "REGION"        // it does not fit the place of a cluster in its tree
-	ReasonOtherRequest  = "OTHER_REQUEST" // the idempotency key was used for another one
+	ReasonForbidden     = "FORBIDDEN"        // the caller's role does not allow it
+	ReasonParentAway    = "PARENT_AWAY"      // this region cannot decide without its parent
+	ReasonForward       = "FORWARD"          // the root decides this, and this node has no parent to ask
+	ReasonRegion        = "REGION"           // it does not fit the place of a cluster in its tree
+	ReasonDestroyed     = "REGION_DESTROYED" // the parent has declared the calling region destroyed
+	ReasonOtherRequest  = "OTHER_REQUEST"    // the idempotency key was used for another one
 )
 
 // codeOf maps errors to codes. The first match wins, so an outcome that is
@@ -72,6 +73,7 @@ var codeOf = []struct {
 	{fsm.ErrUnsupported, codes.Unimplemented, ReasonUnsupported},
 	{fsm.ErrParentAway, codes.Unavailable, ReasonParentAway},
 	{fsm.ErrForward, codes.Unavailable, ReasonForward},
+	{fsm.ErrDestroyed, codes.FailedPrecondition, ReasonDestroyed},
 	{fsm.ErrRegion, codes.FailedPrecondition, ReasonRegion},
 	{transport.ErrLevel, codes.FailedPrecondition, ReasonLevel},
 	{transport.ErrOldVoter, codes.FailedPrecondition, ReasonLevel},

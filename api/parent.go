@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -138,6 +139,10 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 		}
 		if reason == reasonCrossing || errors.Is(err, fsm.ErrForward) {
 			return d.forward(ctx, c)
+		}
+		if reason == ReasonUnknownPolicy && d.parentState().Owner == "" {
+			return detailed(codes.NotFound, status.Convert(err).Message()+"; this cluster has not joined its parent: tkcoord regions says why",
+				&errdetails.ErrorInfo{Reason: reason, Domain: Domain})
 		}
 		if reason != reasonPending {
 			return err

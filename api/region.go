@@ -50,7 +50,9 @@ func (r *Region) admitKnown(ctx context.Context, who *tkcoordv1.Who, alsoRemoved
 		})
 	})
 	if !known {
-		return toStatus(fmt.Errorf("%w: region %s was removed, or this node does not know it yet", fsm.ErrRegion, quoted(who.GetRegion())), "", r.edges.log)
+		err := fmt.Errorf("%w: region %s has not joined this cluster, or was removed: see tkcoord region add",
+			fsm.ErrRegion, quoted(who.GetRegion()))
+		return toStatus(err, "", r.edges.log)
 	}
 	return nil
 }

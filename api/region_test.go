@@ -1,6 +1,7 @@
 package api
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"testing"
@@ -8,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -28,6 +30,22 @@ func expectCode(t *testing.T, what string, err error, want codes.Code) {
 	}
 }
 
+// expectRefusedAsRegion checks that every method of the Region service refuses a caller.
+func expectRefusedAsRegion(t *testing.T, conn *grpc.ClientConn, region string) {
+	t.Helper()
+	client, who := tkcoordv1.NewRegionClient(conn), &tkcoordv1.Who{Region: region, ClusterId: region}
+	expectCode(t, "Exchange", askAs(t, conn, region), codes.FailedPrecondition)
+	_, err := client.Policies(t.Context(), &tkcoordv1.RegionPoliciesRequest{Who: who})
+	expectCode(t, "Policies", err, codes.FailedPrecondition)
+	_, err = client.Forward(t.Context(), &tkcoordv1.RegionForwardRequest{Who: who})
+	expectCode(t, "Forward", err, codes.FailedPrecondition)
+	stream, err := client.Watch(t.Context(), &tkcoordv1.RegionWatchRequest{Who: who})
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	expectCode(t, "Watch", err, codes.FailedPrecondition)
+}
+
 // A region may ask only for itself, also at a node that only warns of other callers.
 func TestWhoIsARegion(t *testing.T) {
 	t.Parallel() // it mostly waits
@@ -36,6 +54,12 @@ func TestWhoIsARegion(t *testing.T) {
 		c.Lenient, c.FleetSecrets = true, func() []string { return []string{"secret"} }
 	}).nodes[0]
 	us, operator := n.as(certs.of("us", access.Region)), n.as(certs.of("us", access.Operator))
+	change := func(req *tkcoordv1.RegionsChangeRequest) error {
+		_, err := tkcoordv1.NewRegionsClient(operator).Change(t.Context(), req)
+		return err
+	}
+	expectRefusedAsRegion(t, us, "us")
+	expectCode(t, "adding it", change(&tkcoordv1.RegionsChangeRequest{Change: "add", Region: "us"}), codes.OK)
 	expectCode(t, "for itself", askAs(t, us, "us"), codes.OK)
 	expectCode(t, "for another", askAs(t, us, "eu"), codes.PermissionDenied)
 	expectCode(t, "an operator with its name", askAs(t, operator, "us"), codes.PermissionDenied)
@@ -54,8 +78,8 @@ func TestWhoIsARegion(t *testing.T) {
 	expectCode(t, "the exchange of an edge", forward(&tkcoordv1.ExchangeRequest{EdgeId: "node:n1", Incarnation: 1, Seq: 1}), codes.FailedPrecondition)
 	expectCode(t, "that of another region", forward(&tkcoordv1.RegionExchangeRequest{Who: &tkcoordv1.Who{Region: "eu"}}), codes.FailedPrecondition)
 	expectCode(t, "a reservation without the secret", forward(&throttlekitv1.ReserveRequest{Policy: "global"}), codes.Unauthenticated)
-	_, err := tkcoordv1.NewRegionsClient(operator).Change(t.Context(), &tkcoordv1.RegionsChangeRequest{Change: "remove", Region: "us"})
-	expectCode(t, "removing it", err, codes.OK)
+	expectCode(t, "destroying it unconfirmed", change(&tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: "us"}), codes.InvalidArgument)
+	expectCode(t, "removing it", change(&tkcoordv1.RegionsChangeRequest{Change: "remove", Region: "us"}), codes.OK)
 	expectCode(t, "a check after that", forward(check), codes.FailedPrecondition)
 }
 
@@ -90,4 +114,20 @@ func TestAuthorityOfARegion(t *testing.T) {
 		_, err := tkcoordv1.NewAdminClient(conn).Status(t.Context(), &tkcoordv1.StatusRequest{})
 		expectCode(t, name, err, codes.Unavailable)
 	}
+
+	// A destroyed region must still complete the handshake, or neither side would learn that it has returned.
+	commit := func(c fsm.Command) {
+		applied, err := n.node.Propose(t.Context(), c)
+		if err != nil || applied.Err != nil {
+			t.Fatal(err, applied.Err)
+		}
+	}
+	commit(fsm.Step{To: n.node.ClusterTime() + 11_000})
+	commit(fsm.ChangeRegion{Do: fsm.DestroyRegion, Name: "eu"})
+	if err := RegionError(askAs(t, node("eu"), "eu")); !errors.Is(err, fsm.ErrDestroyed) {
+		t.Errorf("a destroyed region that returns: %v, want %v", err, fsm.ErrDestroyed)
+	}
+	expectRefusedAsRegion(t, node("eu"), "eu")
+	commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "eu"})
+	expectCode(t, "after it was taken back", askAs(t, node("eu"), "eu"), codes.OK)
 }

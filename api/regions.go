@@ -5,9 +5,11 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -15,8 +17,7 @@ import (
 // Regions serves tkcoord.v1.Regions.
 type Regions struct {
 	tkcoordv1.UnimplementedRegionsServer
-	admin  *Admin
-	parent Parent // nil without one
+	admin *Admin
 }
 
 // Get describes the parent and the regions of this cluster.
@@ -28,20 +29,24 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 		}
 		res := &tkcoordv1.RegionsGetResponse{Cluster: node.Cluster(), Parent: r.describeParent()}
 		var regions []fsm.RegionState
+		node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() })
 		var holdings []fsm.RegionHolding
-		if node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() }); req.Holdings && len(regions) > 0 {
+		if req.Holdings && len(regions) > 0 {
 			view := node.Replica().Freeze()
 			defer node.Replica().Release(view)
 			holdings = view.RegionHoldings()
 		}
+		now := node.ClusterTime()
+		node.Replica().Query(func(m *fsm.Machine) {
+			for _, x := range m.Applicants() {
+				res.Applicants = append(res.Applicants, regionStatus(&x, now))
+			}
+			for _, x := range m.DestroyedRegions() {
+				res.Destroyed = append(res.Destroyed, regionStatus(&x, now))
+			}
+		})
 		for _, x := range regions {
-			s := &tkcoordv1.RegionStatus{
-				Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
-				Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "",
-			}
-			if x.Seen != 0 {
-				s.SilentMs = int64(max(0, node.ClusterTime()-x.Seen))
-			}
+			s := regionStatus(&x, now)
 			for _, h := range holdings {
 				if h.Region == x.Name {
 					s.Holdings = append(s.Holdings, &tkcoordv1.RegionHolding{
@@ -55,19 +60,32 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 	})
 }
 
+// regionStatus describes a region without its holdings. now is the cluster time.
+func regionStatus(x *fsm.RegionState, now clock.Millis) *tkcoordv1.RegionStatus {
+	s := &tkcoordv1.RegionStatus{
+		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
+		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "",
+	}
+	if x.Seen != 0 {
+		s.SilentMs = int64(max(0, now-x.Seen))
+	}
+	return s
+}
+
 // describeParent returns nil at a root.
 func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	node := r.admin.node
 	var p fsm.ParentState
 	var all []fsm.PolicyStatus
+	destroyed := false
 	node.Replica().Query(func(m *fsm.Machine) {
-		p = m.Parent()
+		p, destroyed = m.Parent(), m.HasAlarm(fsm.AlarmDestroyed)
 		_, all = m.Policies()
 	})
-	s := &tkcoordv1.ParentStatus{ClusterId: p.Owner, RootId: p.Root.ID, AnchorAgeMs: -1, Away: p.Away, Removed: p.Removed}
+	s := &tkcoordv1.ParentStatus{ClusterId: p.Owner, RootId: p.Root.ID, AnchorAgeMs: -1, Away: p.Away, Removed: p.Removed, Destroyed: destroyed}
 	switch {
-	case r.parent != nil:
-		r.parent.Describe(s)
+	case r.admin.parent != nil:
+		r.admin.parent.Describe(s)
 	case p.Owner == "":
 		return nil
 	default:
@@ -99,14 +117,21 @@ func escrowStatus(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 	return e
 }
 
-var regionChanges = map[string]fsm.RegionChange{"add": fsm.AddRegion, "remove": fsm.RemoveRegion, "destroy": fsm.DestroyRegion, "leave": fsm.LeaveParent}
+var regionChanges = map[string]fsm.RegionChange{
+	"add": fsm.AddRegion, "remove": fsm.RemoveRegion, "destroy": fsm.DestroyRegion, "leave": fsm.LeaveParent,
+	"clear-alarm": fsm.ClearRegionAlarm,
+}
 
 // Change adds or removes a region, or makes this one leave its parent.
 func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeRequest) (*tkcoordv1.RegionsChangeResponse, error) {
 	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change, func() (*tkcoordv1.RegionsChangeResponse, error) {
 		do, known := regionChanges[req.Change]
 		if !known {
-			return nil, &fsm.FieldError{Field: "change", Value: quoted(req.Change), Want: "add, remove, destroy or leave"}
+			return nil, &fsm.FieldError{Field: "change", Value: quoted(req.Change), Want: "add, remove, destroy, clear-alarm or leave"}
+		}
+		if do == fsm.DestroyRegion && !req.ConfirmDestroyed {
+			return nil, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node of the region " +
+				"will run again: a region that is only cut off goes on spending its reserves, and limits are exceeded by that much"}
 		}
 		if _, err := authoritiesIn(req.Authority); err != nil {
 			return nil, &fsm.FieldError{Field: "authority", Value: err.Error(), Want: "certificates of authorities, as PEM"}
@@ -143,14 +168,15 @@ func authoritiesIn(text string) (all []*x509.Certificate, err error) {
 }
 
 // regionAuthorities returns the authorities that are trusted for one region each, by its name.
+//
+// The authority of a destroyed region is included until its name is added again. Every call under
+// that name is refused meanwhile, but a region that returns gets far enough to learn why.
 func (s *Server) regionAuthorities() map[string][]*x509.Certificate {
 	var regions []fsm.RegionState
-	s.node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() })
+	s.node.Replica().Query(func(m *fsm.Machine) { regions = slices.Concat(m.DestroyedRegions(), m.Regions()) })
 	by := make(map[string][]*x509.Certificate)
 	for _, r := range regions {
-		if all, _ := authoritiesIn(r.Authority); len(all) > 0 { // Change has checked them
-			by[r.Name] = all
-		}
+		by[r.Name], _ = authoritiesIn(r.Authority) // Change has checked them
 	}
 	return by
 }

@@ -109,6 +109,8 @@ func RegionError(err error) error {
 	switch reason {
 	case ReasonSessionEnded, ReasonEdgeReplaced:
 		return there{fsm.ErrSession, status.Convert(err).Message()}
+	case ReasonDestroyed:
+		return there{fsm.ErrDestroyed, status.Convert(err).Message()}
 	case ReasonRegion:
 		return there{fsm.ErrRegion, status.Convert(err).Message()}
 	case ReasonRecovered:

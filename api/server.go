@@ -144,11 +144,11 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	s.edges = &Edge{door: s.checks.door, log: cfg.Log, drain: s.drain}
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
-		node: node, forward: s.forward, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain, log: cfg.Log,
+		node: node, parent: cfg.Parent, forward: s.forward, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain, log: cfg.Log,
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleet: &s.fleet})
-	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin, parent: cfg.Parent})
+	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
 	tkcoordv1.RegisterAccessServer(s.grpc, accessDoor{server: s})
 	grpc_health_v1.RegisterHealthServer(s.grpc, &healthDoor{Server: s.health, drain: s.drain})

@@ -26,6 +26,7 @@ func BenchmarkKeys(b *testing.B) {
 		must(err)
 		region, err := api.NewOffline("us", now)
 		must(err)
+		must(root.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "us"}))
 		l := NewLeader("us", 0, region, func() uint64 { return 1 })
 		var atRoot time.Duration
 		wire := 0

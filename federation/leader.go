@@ -32,6 +32,9 @@ const (
 	patience clock.Millis = 2000
 	// refusedFor is for how long the parent's refusal of a key is repeated.
 	refusedFor clock.Millis = 1000
+	// The longest pause before a failed exchange is repeated. It is longer after a refusal, because
+	// each refused exchange costs the parent a log entry and only an operator can end the refusal.
+	maxRetryPause, maxRefusedPause clock.Millis = 250, 1000
 )
 
 // A Leader speaks for a region during one term. Its owner calls Next, sends the question, and calls Heard or
@@ -186,7 +189,11 @@ func (l *Leader) Failed(q *Question, why error) error {
 	if l.failing == 0 {
 		l.failing = q.Mine
 	}
-	l.askAt, l.notBefore = 0, now+min(10+(now-l.failing)/16, 250)
+	longest := maxRetryPause
+	if errors.Is(why, fsm.ErrRegion) {
+		longest = maxRefusedPause
+	}
+	l.askAt, l.notBefore = 0, now+min(10+(now-l.failing)/16, longest)
 	for _, a := range q.Asks {
 		l.schedule.before(l.budgetOf(id{a.Policy, a.Key}, now), now)
 	}
@@ -196,7 +203,12 @@ func (l *Leader) Failed(q *Question, why error) error {
 	if g, ok := errors.AsType[*fsm.GenerationError](why); ok && g.Current > q.Generation && g.Current <= fsm.MaxGeneration {
 		return l.startOver(g.Current)
 	}
-	replaced := errors.Is(why, fsm.ErrRegion) && q.Session != 0 // another cluster has its name and its reserves now
+	if errors.Is(why, fsm.ErrDestroyed) {
+		if err := l.raiseDestroyedAlarm(); err != nil {
+			return err
+		}
+	}
+	replaced := errors.Is(why, fsm.ErrRegion) && q.Session != 0 // the parent no longer holds its reserves back
 	if replaced || errors.Is(why, fsm.ErrSession) || errors.Is(why, fsm.ErrReplaced) || errors.Is(why, ErrDisagree) {
 		return l.startOver(0)
 	}
@@ -205,6 +217,17 @@ func (l *Leader) Failed(q *Question, why error) error {
 		return nil
 	}
 	return l.log.Commit(fsm.Unlink{Lost: fsm.LostContact})
+}
+
+// raiseDestroyedAlarm raises fsm.AlarmDestroyed unless it is in force.
+func (l *Leader) raiseDestroyedAlarm() error {
+	raised := false
+	l.log.Query(func(m *fsm.Machine) { raised = m.HasAlarm(fsm.AlarmDestroyed) })
+	if raised {
+		return nil
+	}
+	return l.log.Commit(fsm.Alarm{Kind: fsm.AlarmDestroyed, Detail: "the parent has declared this region destroyed and refuses it; " +
+		"limits with a reserve may have been exceeded; tkcoord regions says what to do"})
 }
 
 // startOver makes the region a new holder.

@@ -174,7 +174,8 @@ func TestTwoClustersWithOneName(t *testing.T) {
 	old.cut = true
 	root.pass(11_000)
 	root.must(root.Commit(destroy))
-	root.pass(1000)
+	root.must(root.change(fsm.AddRegion, "us"))
+	root.pass(2000)
 	old.cut = false // the operator was wrong
 	root.pass(2 * minute)
 	root.want("admitted", []int{old.drain("api"), twin.drain("api")}, []int{0, 100})
@@ -184,6 +185,7 @@ func TestWrongParent(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
 	other := root.found("other")
+	root.must(errors.Join(other.change(fsm.AddRegion, "root"), other.change(fsm.AddRegion, "us")))
 	for _, root.parent = range []*cluster{root, us, us.region("ohio"), other} {
 		root.pass(1000)
 		root.want("the root below "+root.parent.name, root.problem, fsm.ErrRegion)

@@ -24,10 +24,11 @@ import (
 // A tenure runs the Leader of one term, and is its Log.
 type tenure struct {
 	*Agent
-	ctx    context.Context // ends with the term
-	leader *Leader
-	inbox  chan func() // calls of the leader's methods, from other goroutines
-	warned bool        // that the parent is away
+	ctx     context.Context // ends with the term
+	leader  *Leader
+	inbox   chan func() // calls of the leader's methods, from other goroutines
+	warned  bool        // that the parent is away
+	refusal string      // the parent's reason for refusing this region, as it was last logged; "" once it accepts
 
 	// While the policies cannot be mirrored: why, when to try again, and the pause before that.
 	unmirrored            *string
@@ -96,6 +97,10 @@ func (t *tenure) exchange(q *Question) error {
 		return t.unanswered(to, q, err)
 	}
 	t.answered.Add(1)
+	if t.refusal != "" {
+		t.refusal = ""
+		t.cfg.Log.Info("the parent has accepted this cluster as a region")
+	}
 	if t.problem.Store(t.unmirrored); t.warned {
 		t.warned = false
 		t.cfg.Log.Info("the parent answers again")
@@ -154,7 +159,12 @@ func (t *tenure) unanswered(to *peer, q *Question, err error) error {
 	} else if errors.Is(err, fsm.ErrSession) || errors.Is(err, ErrDisagree) {
 		t.cfg.Log.Warn("starting over as a new holder of the parent", "err", err)
 	}
-	if since := t.leader.failing; since != 0 && t.Now()-since >= patience && !t.warned {
+	if errors.Is(err, fsm.ErrRegion) {
+		if t.refusal != err.Error() {
+			t.refusal = err.Error()
+			t.cfg.Log.Error("the parent refuses this cluster as a region", "err", problem)
+		}
+	} else if since := t.leader.failing; since != 0 && t.Now()-since >= patience && !t.warned {
 		t.warned = true
 		t.cfg.Log.Warn("the parent is away: this region lends what it holds, and then only reserves", "err", problem)
 	}

@@ -57,6 +57,24 @@ func (tr *tree) found(name string) *cluster {
 
 // region returns a new region of c, which has asked for a while.
 func (c *cluster) region(name string) *cluster {
+	c.must(c.change(fsm.AddRegion, name))
+	return c.applicant(name)
+}
+
+func (c *cluster) change(do fsm.RegionChange, name string) error {
+	return c.Commit(fsm.ChangeRegion{Do: do, Name: name})
+}
+
+// alarms returns the kinds of the alarms in force.
+func (c *cluster) alarms() (kinds []string) {
+	for _, a := range c.m.Alarms() {
+		kinds = append(kinds, a.Kind)
+	}
+	return kinds
+}
+
+// applicant returns a new cluster that has c as its parent, without adding it there.
+func (c *cluster) applicant(name string) *cluster {
 	r := c.found(name)
 	r.parent = c
 	c.pass(300)

@@ -9,7 +9,7 @@ import (
 
 // Alarm raises an alarm, or clears it.
 type Alarm struct {
-	Kind   string // "digest" or "clock"
+	Kind   string // such as "digest" or "clock"
 	Node   string
 	Detail string
 	Clear  bool
@@ -68,3 +68,8 @@ func (m *Machine) alarm(c Alarm) Result {
 
 // Alarms returns the alarms in force, oldest first.
 func (m *Machine) Alarms() []RaisedAlarm { return slices.Clone(m.alarms) }
+
+// HasAlarm reports whether an alarm of this kind is in force.
+func (m *Machine) HasAlarm(kind string) bool {
+	return slices.ContainsFunc(m.alarms, func(a RaisedAlarm) bool { return a.Kind == kind })
+}

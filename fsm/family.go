@@ -13,20 +13,23 @@ import (
 // Clusters form a tree. A region is a cluster with a parent, and the root has none. To its parent a
 // region is a holder, as an edge is. docs/decisions/regions.md has the rules.
 //
-//	region.go    the parent's side: which regions there are, and their exchanges
-//	handover.go  reserves, on both sides
-//	link.go      the region's side: answers of the parent, and what they say of the root's clock
-//	mirror.go    the root's policies in a region
-//	stock.go     the escrow: credits that a region has of the root's budgets
-//	relend.go    how a region gives them to edges, checks and debits
-//	portion.go   the region's share of a concurrency limit
+//	region.go      the parent's side: which regions there are, and their exchanges
+//	nonmembers.go  the parent's side: clusters that were not added, or were declared destroyed
+//	handover.go    reserves, on both sides
+//	link.go        the region's side: answers of the parent, and what they say of the root's clock
+//	mirror.go      the root's policies in a region
+//	stock.go       the escrow: credits that a region has of the root's budgets
+//	relend.go      how a region gives them to edges, checks and debits
+//	portion.go     the region's share of a concurrency limit
 
 // A family is what a cluster knows of its parent and its regions.
 type family struct {
-	parent    ParentState
-	regions   []RegionState // by name; replaced and never changed, since views share it
-	stepped   clock.Millis  // the clock after its last step while there were regions, or 0
-	handovers uint64        // the newest generation of a reserve
+	parent  ParentState
+	regions []RegionState // by name; replaced and never changed, since views share it
+	// applicants and destroyed are the clusters that this parent refuses. They are shared like regions.
+	applicants, destroyed []RegionState
+	stepped               clock.Millis // the clock after its last step while there were regions, or 0
+	handovers             uint64       // the newest generation of a reserve
 }
 
 // Errors about regions. Nothing was counted.
@@ -94,6 +97,10 @@ func (m *Machine) recoverFamily() {
 	for i := range m.regions {
 		m.regions[i].Seen = 0
 	}
+	m.applicants, m.destroyed = nil, slices.Clone(m.destroyed)
+	for i := range m.destroyed { // a recovery ends all alarms; a region that still runs raises its alarm again
+		m.destroyed[i].Seen = 0
+	}
 	m.policies.editAll(func(p *policyState) {
 		p.own, p.reserves = ownReserve{}, slices.Clone(p.reserves)
 		for i, r := range p.reserves {
@@ -108,13 +115,14 @@ func (m *Machine) recoverFamily() {
 // appendFamily appends nothing for a cluster that never had a parent or a region.
 func (f *family) appendFamily(b []byte) []byte {
 	p := &f.parent
-	if *p == (ParentState{}) && len(f.regions) == 0 && f.stepped == 0 && f.handovers == 0 {
+	if *p == (ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.stepped == 0 && f.handovers == 0 {
 		return b
 	}
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
 	b = appendNumbers(b, p.Term, p.Mirrored, f.handovers)
 	b = appendNumbers(b, p.Mine, p.HeardAt, p.Reached, f.stepped)
-	return appendList(appendBool(appendBool(b, p.Away), p.Removed), f.regions, appendRegion)
+	b = appendList(appendBool(appendBool(b, p.Away), p.Removed), f.regions, appendRegion)
+	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
 
 func (r *reader) family() (f family) {
@@ -127,6 +135,8 @@ func (r *reader) family() (f family) {
 	p.Mine, p.HeardAt, p.Reached, f.stepped = r.millis(), r.millis(), r.millis(), r.millis()
 	p.Away, p.Removed = r.bool(), r.bool()
 	f.regions = readList(r, MaxRegions, (*reader).region)
+	f.applicants = readList(r, maxApplicants, (*reader).region)
+	f.destroyed = readList(r, maxDestroyed, (*reader).region)
 	return f
 }
 

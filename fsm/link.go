@@ -139,6 +139,7 @@ func (m *Machine) link(c *Link) Result {
 		m.dropAnchor()
 	}
 	m.endPolicyAlarm()
+	m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	if c.Policies == p.Mirrored { // else the region may not know their windows
 		for i := range c.Handovers {
 			m.takeOver(&c.Handovers[i])

@@ -86,6 +86,7 @@ func (m *Machine) leaveParent() Result {
 	}
 	m.startOver(escrow.Holder{})
 	m.parent = ParentState{}
+	m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	return m.changePolicies(all, true)
 }
 

@@ -41,8 +41,8 @@ func RegionEdge(name string) string { return regionMark + name }
 // RegionOf is the reverse of RegionEdge. ok is false for the id of an edge.
 func RegionOf(edge string) (name string, ok bool) { return strings.CutPrefix(edge, regionMark) }
 
-// RegionExchange is the Exchange of a region, whose name is EdgeID. A region that is not known yet
-// is added. Its session does not end by silence.
+// RegionExchange is the Exchange of a region, whose name is EdgeID. It is refused with
+// ErrRegion unless an operator has added the region. Its session does not end by silence.
 type RegionExchange struct {
 	Exchange
 	ClusterID     string // of the region
@@ -131,14 +131,21 @@ func (m *Machine) regionExchange(x *RegionExchange) Result {
 
 // recognise returns the region that sends an exchange.
 func (m *Machine) recognise(x *RegionExchange) (RegionState, error) {
-	r, err := m.regionOrNew(x.EdgeID)
+	if x.ClusterID == m.clusterID || x.ClusterID == m.parent.Owner || x.ClusterID == m.parent.Root.ID {
+		return RegionState{}, fmt.Errorf("%w: cluster %q would be a region of itself: take --parent away from it", ErrRegion, x.EdgeID)
+	}
+	if err := m.refuseDestroyed(x); err != nil {
+		return RegionState{}, err
+	}
+	i, added := m.findRegion(x.EdgeID)
+	if !added {
+		return RegionState{}, m.refuseApplicant(x)
+	}
+	r := m.regions[i]
 	switch {
-	case err != nil:
-		return r, err
-	case x.ClusterID == m.clusterID || x.ClusterID == m.parent.Owner || x.ClusterID == m.parent.Root.ID:
-		return r, fmt.Errorf("%w: cluster %q would be a region of itself: take --parent away from it", ErrRegion, r.Name)
 	case r.ClusterID != "" && r.ClusterID != x.ClusterID:
-		return r, fmt.Errorf("%w: region %q is cluster %s, not %s; if that one is gone for good, run at the parent: tkcoord region remove %[2]s --destroyed", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
+		return r, fmt.Errorf("%w: region %q is cluster %s, not %s; if that one is gone for good, run at the parent: "+
+			"tkcoord region remove %[2]s --destroyed, and then tkcoord region add %[2]s", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
 	case x.OwnGeneration < r.Generation:
 		return r, fmt.Errorf("%w: region %q was recovered, and this node is of the cluster before: stop it", ErrRegion, r.Name)
 	}
@@ -180,16 +187,6 @@ func (f *family) findRegion(name string) (int, bool) {
 	return slices.BinarySearchFunc(f.regions, name, func(r RegionState, name string) int { return cmp.Compare(r.Name, name) })
 }
 
-func (f *family) regionOrNew(name string) (RegionState, error) {
-	if i, known := f.findRegion(name); known {
-		return f.regions[i], nil
-	}
-	if len(f.regions) >= MaxRegions {
-		return RegionState{}, fmt.Errorf("region: there are %d regions, the maximum: %w", MaxRegions, ErrExhausted)
-	}
-	return RegionState{Name: name}, nil
-}
-
 func (f *family) putRegion(r RegionState) {
 	i, known := f.findRegion(r.Name)
 	if f.regions = slices.Clone(f.regions); known {
@@ -214,16 +211,19 @@ type ChangeRegion struct {
 type RegionChange uint8
 
 const (
-	// AddRegion lets a region ask, also one that was removed.
+	// AddRegion lets the cluster of this name join as a region. It also takes back a region that was
+	// removed, or that was declared destroyed and has returned since.
 	AddRegion RegionChange = iota
 	// RemoveRegion grants a region nothing more. What it holds stays counted until the windows
 	// end, and its reserves until it has heard of this.
 	RemoveRegion
 	// DestroyRegion forgets a region. Its reserves are free from their next windows on, so none of
-	// its nodes may ever run again.
+	// its nodes may ever run again. If one does, it is refused and AlarmReturned is raised.
 	DestroyRegion
 	// LeaveParent makes this region forget its parent and the root's policies.
 	LeaveParent
+	// ClearRegionAlarm ends AlarmReturned for a destroyed region whose nodes have been stopped.
+	ClearRegionAlarm
 )
 
 func (ChangeRegion) kind() Kind { return KindChangeRegion }
@@ -241,34 +241,65 @@ func (c ChangeRegion) append(b []byte) []byte {
 }
 
 func (r *reader) changeRegion() ChangeRegion {
-	return ChangeRegion{RegionChange(r.count(uint64(LeaveParent))), r.string(maxRegionName), r.string(maxAuthority)}
+	return ChangeRegion{RegionChange(r.count(uint64(ClearRegionAlarm))), r.string(maxRegionName), r.string(maxAuthority)}
 }
 
 // stillAlive is longer than a running region is silent.
 const stillAlive clock.Millis = 10_000
 
 func (m *Machine) changeRegion(c ChangeRegion) Result {
-	if c.Do == LeaveParent {
+	switch c.Do {
+	case AddRegion:
+		return m.addRegion(c.Name, c.Authority)
+	case LeaveParent:
 		return m.leaveParent()
-	}
-	i, known := m.findRegion(c.Name)
-	r, err := m.regionOrNew(c.Name)
-	switch {
-	case c.Do != AddRegion && !known:
-		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; tkcoord regions shows those that it has", ErrRegion, c.Name)}
-	case err != nil:
-		return Result{Err: err}
-	case c.Do == DestroyRegion && r.Seen != 0 && m.now-r.Seen < stillAlive:
-		return Result{Err: fmt.Errorf("%w: region %q asked %d ms ago, so it is not destroyed: stop its nodes, and try again %d s later", ErrRegion, c.Name, m.now-r.Seen, stillAlive/1000)}
-	case c.Do == DestroyRegion:
-		m.regions = slices.Delete(slices.Clone(m.regions), i, i+1)
-		m.edges.drop([]byte(RegionEdge(c.Name)))
-		m.takeBackReserves(c.Name)
+	case ClearRegionAlarm:
+		return m.clearRegionAlarm(c.Name)
 	default:
-		r.Removed, r.Authority = c.Do == RemoveRegion, cmp.Or(c.Authority, r.Authority)
-		m.putRegion(r)
+		return m.removeRegion(c.Name, c.Do == DestroyRegion)
 	}
+}
+
+func (m *Machine) addRegion(name, authority string) Result {
+	r := RegionState{Name: name}
+	if i, known := m.findRegion(name); known {
+		r = m.regions[i]
+	} else if len(m.regions) >= MaxRegions {
+		return Result{Err: fmt.Errorf("region: there are %d regions, the maximum: %w", MaxRegions, ErrExhausted)}
+	}
+	r.Removed, r.Authority = false, cmp.Or(authority, r.Authority)
+	if r.ClusterID == "" { // otherwise the name is taken, and no other cluster can join under it
+		r.Authority = cmp.Or(r.Authority, m.readmit(name))
+	}
+	m.putRegion(r)
 	return Result{}
+}
+
+func (m *Machine) removeRegion(name string, destroyed bool) Result {
+	i, known := m.findRegion(name)
+	if !known {
+		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; tkcoord regions shows those that it has", ErrRegion, name)}
+	}
+	r := m.regions[i]
+	if !destroyed {
+		r.Removed = true
+		m.putRegion(r)
+		return Result{}
+	}
+	if r.Seen != 0 && m.now-r.Seen < stillAlive {
+		return Result{Err: m.stillRunning(&r)}
+	}
+	m.regions = slices.Delete(slices.Clone(m.regions), i, i+1)
+	m.edges.drop([]byte(RegionEdge(name)))
+	m.takeBackReserves(name)
+	m.rememberDestroyed(r)
+	return Result{}
+}
+
+// stillRunning returns the error for a command that requires the nodes of a region to be stopped.
+func (m *Machine) stillRunning(r *RegionState) error {
+	return fmt.Errorf("%w: region %q asked %d ms ago, so it still runs: stop its nodes, and try again %d s later",
+		ErrRegion, r.Name, m.now-r.Seen, stillAlive/1000)
 }
 
 func appendRegion(b []byte, r *RegionState) []byte {

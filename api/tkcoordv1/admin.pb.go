@@ -630,9 +630,13 @@ type StatusResponse struct {
 	// The node knows no leader: what it says of the cluster may be old.
 	Stale bool `protobuf:"varint,26,opt,name=stale,proto3" json:"stale,omitempty"`
 	// The cluster is a region, and its parent does not answer or has removed it.
-	ParentAway    bool `protobuf:"varint,27,opt,name=parent_away,json=parentAway,proto3" json:"parent_away,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ParentAway bool `protobuf:"varint,27,opt,name=parent_away,json=parentAway,proto3" json:"parent_away,omitempty"`
+	// Why this cluster has not joined the parent that --parent names. Only the leader sets it.
+	ParentJoinProblem string `protobuf:"bytes,28,opt,name=parent_join_problem,json=parentJoinProblem,proto3" json:"parent_join_problem,omitempty"`
+	// The names of the clusters that ask to be regions of this one and have not been added.
+	RegionApplicants []string `protobuf:"bytes,29,rep,name=region_applicants,json=regionApplicants,proto3" json:"region_applicants,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -852,6 +856,20 @@ func (x *StatusResponse) GetParentAway() bool {
 		return x.ParentAway
 	}
 	return false
+}
+
+func (x *StatusResponse) GetParentJoinProblem() string {
+	if x != nil {
+		return x.ParentJoinProblem
+	}
+	return ""
+}
+
+func (x *StatusResponse) GetRegionApplicants() []string {
+	if x != nil {
+		return x.RegionApplicants
+	}
+	return nil
 }
 
 type Member struct {
@@ -4581,7 +4599,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x0eEntrustRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x11\n" +
 	"\x0fEntrustResponse\"\x0f\n" +
-	"\rStatusRequest\"\xd2\x06\n" +
+	"\rStatusRequest\"\xaf\a\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -4616,7 +4634,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"generation\x12\x14\n" +
 	"\x05stale\x18\x1a \x01(\bR\x05stale\x12\x1f\n" +
 	"\vparent_away\x18\x1b \x01(\bR\n" +
-	"parentAway\"\xae\x03\n" +
+	"parentAway\x12.\n" +
+	"\x13parent_join_problem\x18\x1c \x01(\tR\x11parentJoinProblem\x12+\n" +
+	"\x11region_applicants\x18\x1d \x03(\tR\x10regionApplicants\"\xae\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12!\n" +

@@ -811,8 +811,12 @@ type RegionsGetResponse struct {
 	// The name of this cluster.
 	Cluster string `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	// Absent at a root.
-	Parent        *ParentStatus   `protobuf:"bytes,2,opt,name=parent,proto3" json:"parent,omitempty"`
-	Regions       []*RegionStatus `protobuf:"bytes,3,rep,name=regions,proto3" json:"regions,omitempty"`
+	Parent  *ParentStatus   `protobuf:"bytes,2,opt,name=parent,proto3" json:"parent,omitempty"`
+	Regions []*RegionStatus `protobuf:"bytes,3,rep,name=regions,proto3" json:"regions,omitempty"`
+	// Clusters that asked to join within the last minute and have not been added; at most 16.
+	Applicants []*RegionStatus `protobuf:"bytes,4,rep,name=applicants,proto3" json:"applicants,omitempty"`
+	// Former regions that were declared destroyed; at most 64. silent_ms is -1 unless one has returned.
+	Destroyed     []*RegionStatus `protobuf:"bytes,5,rep,name=destroyed,proto3" json:"destroyed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -868,6 +872,20 @@ func (x *RegionsGetResponse) GetRegions() []*RegionStatus {
 	return nil
 }
 
+func (x *RegionsGetResponse) GetApplicants() []*RegionStatus {
+	if x != nil {
+		return x.Applicants
+	}
+	return nil
+}
+
+func (x *RegionsGetResponse) GetDestroyed() []*RegionStatus {
+	if x != nil {
+		return x.Destroyed
+	}
+	return nil
+}
+
 type ParentStatus struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Addresses []string               `protobuf:"bytes,1,rep,name=addresses,proto3" json:"addresses,omitempty"`
@@ -882,7 +900,9 @@ type ParentStatus struct {
 	// Why the last exchange failed; empty if it did not.
 	Problem string `protobuf:"bytes,8,opt,name=problem,proto3" json:"problem,omitempty"`
 	// One for each policy of the root.
-	Escrows       []*EscrowStatus `protobuf:"bytes,9,rep,name=escrows,proto3" json:"escrows,omitempty"`
+	Escrows []*EscrowStatus `protobuf:"bytes,9,rep,name=escrows,proto3" json:"escrows,omitempty"`
+	// The parent refuses this region because an operator has declared it destroyed.
+	Destroyed     bool `protobuf:"varint,10,opt,name=destroyed,proto3" json:"destroyed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -978,6 +998,13 @@ func (x *ParentStatus) GetEscrows() []*EscrowStatus {
 		return x.Escrows
 	}
 	return nil
+}
+
+func (x *ParentStatus) GetDestroyed() bool {
+	if x != nil {
+		return x.Destroyed
+	}
+	return false
 }
 
 // EscrowStatus is what a region has of one policy. Sums are over the keys that have a record.
@@ -1288,14 +1315,17 @@ func (x *RegionHolding) GetUnacknowledged() bool {
 
 type RegionsChangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// add, remove, destroy or leave.
+	// add, remove, destroy, clear-alarm or leave.
 	Change string `protobuf:"bytes,1,opt,name=change,proto3" json:"change,omitempty"`
 	// Not for leave.
 	Region string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`
 	// For add: certificates of authorities, as PEM, that are trusted for this region alone.
-	Authority     string `protobuf:"bytes,3,opt,name=authority,proto3" json:"authority,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Authority string `protobuf:"bytes,3,opt,name=authority,proto3" json:"authority,omitempty"`
+	// Required for destroy. It confirms that no node of the region will ever run again. A region that is only
+	// cut off goes on spending its reserves, and each limit is exceeded by up to its reserve in every window.
+	ConfirmDestroyed bool `protobuf:"varint,4,opt,name=confirm_destroyed,json=confirmDestroyed,proto3" json:"confirm_destroyed,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *RegionsChangeRequest) Reset() {
@@ -1347,6 +1377,13 @@ func (x *RegionsChangeRequest) GetAuthority() string {
 		return x.Authority
 	}
 	return ""
+}
+
+func (x *RegionsChangeRequest) GetConfirmDestroyed() bool {
+	if x != nil {
+		return x.ConfirmDestroyed
+	}
+	return false
 }
 
 type RegionsChangeResponse struct {
@@ -1450,11 +1487,15 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x05reply\x18\x01 \x01(\v2\x11.tkcoord.v1.ReplyR\x05reply\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x06R\x05nonce\"/\n" +
 	"\x11RegionsGetRequest\x12\x1a\n" +
-	"\bholdings\x18\x01 \x01(\bR\bholdings\"\x94\x01\n" +
+	"\bholdings\x18\x01 \x01(\bR\bholdings\"\x86\x02\n" +
 	"\x12RegionsGetResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x120\n" +
 	"\x06parent\x18\x02 \x01(\v2\x18.tkcoord.v1.ParentStatusR\x06parent\x122\n" +
-	"\aregions\x18\x03 \x03(\v2\x18.tkcoord.v1.RegionStatusR\aregions\"\xa8\x02\n" +
+	"\aregions\x18\x03 \x03(\v2\x18.tkcoord.v1.RegionStatusR\aregions\x128\n" +
+	"\n" +
+	"applicants\x18\x04 \x03(\v2\x18.tkcoord.v1.RegionStatusR\n" +
+	"applicants\x126\n" +
+	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\xc6\x02\n" +
 	"\fParentStatus\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x1d\n" +
 	"\n" +
@@ -1465,7 +1506,9 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x04away\x18\x06 \x01(\bR\x04away\x12\x18\n" +
 	"\aremoved\x18\a \x01(\bR\aremoved\x12\x18\n" +
 	"\aproblem\x18\b \x01(\tR\aproblem\x122\n" +
-	"\aescrows\x18\t \x03(\v2\x18.tkcoord.v1.EscrowStatusR\aescrows\"\xcc\x01\n" +
+	"\aescrows\x18\t \x03(\v2\x18.tkcoord.v1.EscrowStatusR\aescrows\x12\x1c\n" +
+	"\tdestroyed\x18\n" +
+	" \x01(\bR\tdestroyed\"\xcc\x01\n" +
 	"\fEscrowStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06outage\x18\x02 \x01(\tR\x06outage\x12\x12\n" +
@@ -1492,11 +1535,12 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x04held\x18\x03 \x01(\x03R\x04held\x12\x12\n" +
 	"\x04used\x18\x04 \x01(\x03R\x04used\x12\x18\n" +
 	"\areserve\x18\x05 \x01(\x03R\areserve\x12&\n" +
-	"\x0eunacknowledged\x18\x06 \x01(\bR\x0eunacknowledged\"d\n" +
+	"\x0eunacknowledged\x18\x06 \x01(\bR\x0eunacknowledged\"\x91\x01\n" +
 	"\x14RegionsChangeRequest\x12\x16\n" +
 	"\x06change\x18\x01 \x01(\tR\x06change\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1c\n" +
-	"\tauthority\x18\x03 \x01(\tR\tauthority\"\x17\n" +
+	"\tauthority\x18\x03 \x01(\tR\tauthority\x12+\n" +
+	"\x11confirm_destroyed\x18\x04 \x01(\bR\x10confirmDestroyed\"\x17\n" +
 	"\x15RegionsChangeResponse2\xca\x02\n" +
 	"\x06Region\x12Q\n" +
 	"\bExchange\x12!.tkcoord.v1.RegionExchangeRequest\x1a\".tkcoord.v1.RegionExchangeResponse\x12Q\n" +
@@ -1564,25 +1608,27 @@ var file_tkcoord_v1_region_proto_depIdxs = []int32{
 	25, // 12: tkcoord.v1.RegionForwardResponse.reply:type_name -> tkcoord.v1.Reply
 	14, // 13: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
 	16, // 14: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
-	15, // 15: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
-	17, // 16: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
-	1,  // 17: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
-	6,  // 18: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
-	8,  // 19: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
-	10, // 20: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
-	12, // 21: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
-	18, // 22: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
-	2,  // 23: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
-	7,  // 24: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
-	9,  // 25: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
-	11, // 26: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
-	13, // 27: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
-	19, // 28: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
-	23, // [23:29] is the sub-list for method output_type
-	17, // [17:23] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	16, // 15: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
+	16, // 16: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
+	15, // 17: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
+	17, // 18: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
+	1,  // 19: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
+	6,  // 20: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
+	8,  // 21: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
+	10, // 22: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
+	12, // 23: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
+	18, // 24: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
+	2,  // 25: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
+	7,  // 26: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
+	9,  // 27: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
+	11, // 28: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
+	13, // 29: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
+	19, // 30: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
+	25, // [25:31] is the sub-list for method output_type
+	19, // [19:25] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_region_proto_init() }

@@ -33,7 +33,8 @@ const (
 // certificate or a token may name only the region that it belongs to.
 type RegionClient interface {
 	// Exchange is Edge.Exchange for a region, with the same status codes. FAILED_PRECONDITION with the
-	// reason REGION says that the caller cannot be this region.
+	// reason REGION says that the caller cannot be this region, for example because no operator has added
+	// it. The reason is REGION_DESTROYED if an operator has declared the caller destroyed.
 	Exchange(ctx context.Context, in *RegionExchangeRequest, opts ...grpc.CallOption) (*RegionExchangeResponse, error)
 	// Policies returns the policies of the root, as this node has them.
 	Policies(ctx context.Context, in *RegionPoliciesRequest, opts ...grpc.CallOption) (*RegionPoliciesResponse, error)
@@ -108,7 +109,8 @@ func (c *regionClient) Forward(ctx context.Context, in *RegionForwardRequest, op
 // certificate or a token may name only the region that it belongs to.
 type RegionServer interface {
 	// Exchange is Edge.Exchange for a region, with the same status codes. FAILED_PRECONDITION with the
-	// reason REGION says that the caller cannot be this region.
+	// reason REGION says that the caller cannot be this region, for example because no operator has added
+	// it. The reason is REGION_DESTROYED if an operator has declared the caller destroyed.
 	Exchange(context.Context, *RegionExchangeRequest) (*RegionExchangeResponse, error)
 	// Policies returns the policies of the root, as this node has them.
 	Policies(context.Context, *RegionPoliciesRequest) (*RegionPoliciesResponse, error)

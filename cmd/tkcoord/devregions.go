@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/wan"
+	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sync/errgroup"
 )
 
@@ -83,6 +84,9 @@ func (c *devCluster) openRegions(ctx context.Context, o *devOptions, dir string,
 	var all errgroup.Group
 	for _, r := range c.regions {
 		all.Go(func() error {
+			if err := r.parent.addRegion(ctx, r.name); err != nil {
+				return fmt.Errorf("add region %s: %w", r.name, err)
+			}
 			if err := r.found(ctx, nil); err != nil {
 				return fmt.Errorf("region %s: %w", r.name, err)
 			}
@@ -90,6 +94,49 @@ func (c *devCluster) openRegions(ctx context.Context, o *devOptions, dir string,
 		})
 	}
 	return all.Wait()
+}
+
+// addRegion does what tkcoord region add does. It waits until the cluster has a leader. A region that
+// the cluster knows from an earlier run is left as it is, since the user may have removed it.
+func (c *devCluster) addRegion(ctx context.Context, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, devPatience)
+	defer cancel()
+	for {
+		err := transport.ErrNotLeader
+		if m := c.leader(); m != nil {
+			err = m.addRegion(ctx, name)
+		}
+		if err == nil {
+			return nil
+		}
+		select {
+		case <-ctx.Done():
+			return err
+		case <-time.After(20 * time.Millisecond):
+		}
+	}
+}
+
+// addRegion is one attempt of devCluster.addRegion, at the leader.
+func (m *devMember) addRegion(ctx context.Context, name string) error {
+	m.mu.Lock()
+	node := m.proc.node
+	m.mu.Unlock()
+	if err := node.ReadBarrier(ctx); err != nil {
+		return err
+	}
+	known := false
+	node.Replica().Query(func(m *fsm.Machine) {
+		known = slices.ContainsFunc(m.Regions(), func(r fsm.RegionState) bool { return r.Name == name })
+	})
+	if known {
+		return nil
+	}
+	applied, err := node.Propose(ctx, fsm.ChangeRegion{Do: fsm.AddRegion, Name: name})
+	if err != nil {
+		return err
+	}
+	return applied.Err
 }
 
 // linked returns nil at a root, and in a region that has heard from its parent and has the root's policies.

@@ -16,11 +16,13 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 	silence := r.gauge("tkcoord.region.silence", "ms", "Time since the last exchange of a region that is not removed, by region.")
 	exchanges := r.counter("tkcoord.region.exchanges", "", "Exchanges of a region, by region.")
 	refused := r.counter("tkcoord.region.refused", "", "Asks of a region that were not granted what they needed, by region.")
+	applicants := r.gauge("tkcoord.region.applicants", "", "Clusters that ask to be regions of this one and have not been added.")
 	if r.err != nil {
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
 		n.Replica().Query(func(m *fsm.Machine) {
+			o.ObserveInt64(applicants, int64(len(m.Applicants())))
 			for _, x := range m.Regions() {
 				by := metric.WithAttributes(attribute.String("region", x.Name))
 				if x.Seen != 0 && !x.Removed {

@@ -22,7 +22,8 @@ type parentOptions struct {
 }
 
 func (o *parentOptions) register(f *pflag.FlagSet) {
-	f.StringSliceVar(&o.addresses, "parent", nil, "gRPC `addresses` of nodes of another cluster: this one is a region of it, under the name of --cluster. Give it to all nodes; see docs/regions.md")
+	f.StringSliceVar(&o.addresses, "parent", nil, "gRPC `addresses` of nodes of another cluster: this one is a region of it, "+
+		"under the name of --cluster, once 'tkcoord region add' was run there. Give it to all nodes; see docs/regions.md")
 	f.StringVar(&o.ca, "parent-ca", "", "`file` with the certificates that the parent is checked against, if they are not those of --tls-ca")
 	f.StringVar(&o.tokenFile, "parent-token-file", "", "`file` with this region's token, for a parent that has no TLS of its own")
 }

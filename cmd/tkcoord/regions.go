@@ -24,7 +24,9 @@ given out of that. OUTAGE is what it does while its parent is away. The anchor
 is the newest answer of the parent: credits end at most one lease after it.
 
 At a parent: HELD is what each region has in the current windows, USED what it
-last reported, and RESERVE what it owns of each key without asking.`,
+last reported, and RESERVE what it owns of each key without asking. Clusters that
+wait for 'tkcoord region add', and destroyed regions that have returned, are
+listed at the end.`,
 		Example: `  tkcoord regions
   tkcoord regions --watch --addr eu-1:7700`,
 		Args: wantArgs(0, 0, ""),
@@ -91,7 +93,39 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	}
 	write(&regions, len(res.Regions))
 	write(&holdings, rows)
+	b.WriteString(nonmembersText(res))
 	return b.String()
+}
+
+// nonmembersText describes the clusters that a parent refuses, and what its operator can do about each.
+func nonmembersText(res *tkcoordv1.RegionsGetResponse) string {
+	var b strings.Builder
+	for _, r := range res.Applicants {
+		b.WriteString("\n" + fold("", fmt.Sprintf("cluster %s (%s) asks to be a region and has not been added", r.Name, oneLine(r.ClusterId))))
+		fmt.Fprintf(&b, "  to accept it: tkcoord region add %s\n", r.Name)
+	}
+	for _, r := range res.Destroyed {
+		if r.SilentMs < 0 {
+			continue
+		}
+		b.WriteString("\n" + fold("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; it last asked %s ago. "+
+			"It is refused. Limits with a reserve may have been exceeded.", r.Name, oneLine(r.ClusterId), span(r.SilentMs))))
+		if findRegion(res.Regions, r.Name).GetClusterId() == "" {
+			fmt.Fprintf(&b, "  to take it back: tkcoord region add %s\n", r.Name)
+		}
+		fmt.Fprintf(&b, "  after you have stopped its nodes: tkcoord region clear-alarm %s\n", r.Name)
+	}
+	return b.String()
+}
+
+// findRegion returns the first region with this name, or nil.
+func findRegion(all []*tkcoordv1.RegionStatus, name string) *tkcoordv1.RegionStatus {
+	for _, r := range all {
+		if r.Name == name {
+			return r
+		}
+	}
+	return nil
 }
 
 func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
@@ -99,6 +133,8 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 	switch {
 	case p.ClusterId == "":
 		state = "has not accepted it yet"
+	case p.Destroyed:
+		state = "has declared it destroyed"
 	case p.Removed:
 		state = "has removed it"
 	case p.Away:
@@ -111,6 +147,13 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, span(p.RoundTripMs), anchor)
 	if p.Problem != "" {
 		text += fold("", "problem: "+p.Problem)
+	}
+	if p.Destroyed {
+		text += fold("", "!!! ALARM: limits with a reserve may have been exceeded while this region was cut off")
+	}
+	if p.ClusterId == "" {
+		text += fmt.Sprintf("it joins after this was run at the parent: tkcoord region add %s\n", cluster) +
+			"  with --ca FILE if this cluster has a certificate authority of its own\n"
 	}
 	return text
 }
@@ -132,9 +175,26 @@ func regionState(r *tkcoordv1.RegionStatus) string {
 
 // A regionsReport is the JSON form of regions.
 type regionsReport struct {
-	Cluster string         `json:"cluster"`
-	Parent  *parentReport  `json:"parent"`
-	Regions []regionReport `json:"regions"`
+	Cluster    string            `json:"cluster"`
+	Parent     *parentReport     `json:"parent"`
+	Regions    []regionReport    `json:"regions"`
+	Applicants []nonmemberReport `json:"applicants"`
+	Destroyed  []nonmemberReport `json:"destroyed"`
+}
+
+// A nonmemberReport describes a cluster that the parent refuses.
+type nonmemberReport struct {
+	Name      string `json:"name"`
+	ClusterID string `json:"cluster_id"`
+	SilentMs  int64  `json:"silent_ms"` // since its last request; -1 for a destroyed region that has not returned
+}
+
+func newNonmemberReports(all []*tkcoordv1.RegionStatus) []nonmemberReport {
+	reports := []nonmemberReport{}
+	for _, r := range all {
+		reports = append(reports, nonmemberReport{r.Name, r.ClusterId, r.SilentMs})
+	}
+	return reports
 }
 
 type parentReport struct {
@@ -145,6 +205,7 @@ type parentReport struct {
 	AnchorAgeMs int64          `json:"anchor_age_ms"`
 	Away        bool           `json:"away"`
 	Removed     bool           `json:"removed"`
+	Destroyed   bool           `json:"destroyed"`
 	Problem     string         `json:"problem"`
 	Escrows     []escrowReport `json:"escrows"`
 }
@@ -183,8 +244,12 @@ type holdingReport struct {
 
 func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 	all := regionsReport{Cluster: res.Cluster, Regions: []regionReport{}}
+	all.Applicants, all.Destroyed = newNonmemberReports(res.Applicants), newNonmemberReports(res.Destroyed)
 	if p := res.Parent; p != nil {
-		all.Parent = &parentReport{append([]string{}, p.Addresses...), p.ClusterId, p.RootId, p.RoundTripMs, p.AnchorAgeMs, p.Away, p.Removed, p.Problem, []escrowReport{}}
+		all.Parent = &parentReport{
+			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
+			AnchorAgeMs: p.AnchorAgeMs, Away: p.Away, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem, Escrows: []escrowReport{},
+		}
 		for _, e := range p.Escrows {
 			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused})
 		}

@@ -2,7 +2,10 @@ package main
 
 import (
 	"errors"
+	"fmt"
+	"io"
 	"log/slog"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -12,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/wan"
 )
 
 // Windows are ten years long, so that no test sees two.
@@ -34,6 +38,110 @@ func (c *realCluster) withRegions(names ...string) (all []*realCluster) {
 		all = append(all, &realCluster{devCluster: r, t: c.t, log: c.log})
 	}
 	return all
+}
+
+// startApplicant starts a cluster with c as its parent. It is neither founded nor added at c.
+func (c *realCluster) startApplicant(name string, nodes int) *realCluster {
+	c.t.Helper()
+	place := devPlace{name: name, nodes: nodes, parent: c.devCluster, link: wan.New(0)}
+	r, err := startDevCluster(c.members[0].parent, &devOptions{}, place, filepath.Join(c.dir, "regions", name), textLog(c.log))
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	c.regions = append(c.regions, r)
+	return &realCluster{devCluster: r, t: c.t, log: c.log}
+}
+
+// contains reports whether text contains want, wherever its lines were folded.
+func contains(text, want string) bool {
+	return strings.Contains(strings.Join(strings.Fields(text), " "), want)
+}
+
+// awaitOutput repeats a command until its output contains want.
+func (c *realCluster) awaitOutput(t *testing.T, want string, args ...string) {
+	t.Helper()
+	within(t, fmt.Sprintf("%v at %s says %q", args, c.name, want), func() bool {
+		r := c.on(args...)
+		return contains(r.stdout+r.stderr, want)
+	})
+}
+
+// gauge returns the value of the series whose name is given and whose labels contain label, or -1.
+func (c *realCluster) gauge(t *testing.T, name, label string) float64 {
+	for _, s := range scrapeOf(t, c.members[0].addresses().HTTP) {
+		if s.name == name && strings.Contains(s.labels, label) {
+			return s.value
+		}
+	}
+	return -1
+}
+
+// A cluster gets nothing until it is added, and both operators are told which command adds it.
+func TestRegionMustBeAdded(t *testing.T) {
+	t.Parallel() // it mostly waits
+	root := startReal(t, 1, rootPolicies)
+	eu := root.startApplicant("eu", 1)
+	if err := eu.found(t.Context(), nil); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []*realCluster{eu, root} {
+		c.awaitOutput(t, "tkcoord region add eu", "status")
+		c.awaitOutput(t, "tkcoord region add eu", "regions")
+	}
+	within(t, "the log names the command", func() bool { return contains(root.log.String(), "tkcoord region add eu") })
+	eu.awaitOutput(t, "has not joined its parent", "check", "api", "k")
+	if n := root.gauge(t, "tkcoord_region_applicants", ""); n != 1 {
+		t.Errorf("tkcoord_region_applicants is %v, want 1", n)
+	}
+	root.awaitOutput(t, "no cluster named ue has asked to join yet, but cluster eu has", "region", "add", "ue")
+	root.on("region", "add", "eu").wants(t, exitDone, "")
+	within(t, "the region joins by itself", func() bool { return eu.on("check", "api", "k").code == exitDone })
+	for _, c := range []*realCluster{eu, root} {
+		if r := c.on("status"); contains(r.stdout, "region add") {
+			t.Errorf("status after the region has joined:\n%s", r.stdout)
+		}
+	}
+}
+
+// Declaring a region destroyed needs a confirmation, and a region that returns raises alarms on both sides.
+func TestDestroyedRegionReturns(t *testing.T) {
+	t.Parallel() // it mostly waits
+	root := startReal(t, 1, "version: 2\nlimiters: {api: {strategy: fixedWindow, limit: 20, period: 10s, federated: {reserve: 0.25}}}")
+	eu := root.withRegions("eu")[0]
+	eu.link.Cut(true)
+	destroy := []string{"region", "remove", "eu", "--destroyed", "--addr", root.addresses()}
+	// passTime steps the root's clock, so that the region has been silent for long enough.
+	passTime := func() {
+		node := root.members[0].proc.node
+		if _, err := node.Propose(t.Context(), fsm.Step{To: node.ClusterTime() + 11_000}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for name, stdin := range map[string]io.Reader{"a pipe": strings.NewReader("y\n"), "a terminal": terminal{strings.NewReader("n\n")}} {
+		r := tkcoordStdin(t, stdin, destroy...)
+		if r.code != exitFailed || !contains(r.stderr, `"api": up to 25 admitted under a limit of 20`) || !contains(r.stderr, "not confirmed") {
+			t.Errorf("on %s: exit code %d:\n%s", name, r.code, r.stderr)
+		}
+	}
+	within(t, "the region is declared destroyed", func() bool {
+		passTime() // each time, in case an exchange was under way at the cut
+		return tkcoordStdin(t, terminal{strings.NewReader("y\n")}, destroy...).code == exitDone
+	})
+	eu.link.Cut(false)
+	alarms := map[*realCluster]string{root: fsm.AlarmReturned, eu: fsm.AlarmDestroyed}
+	for c, kind := range alarms {
+		c.awaitOutput(t, "ALARM "+kind, "status")
+		c.awaitOutput(t, "ALARM", "regions")
+		c.awaitOutput(t, "tkcoord region add eu", "regions")
+		if n := c.gauge(t, "tkcoord_alarms", kind); n != 1 {
+			t.Errorf("tkcoord_alarms of kind %s is %v, want 1", kind, n)
+		}
+	}
+	root.awaitOutput(t, "it still runs", "region", "clear-alarm", "eu")
+	root.awaitOutput(t, "this takes back region eu", "region", "add", "eu")
+	for c, kind := range alarms {
+		within(t, "the alarm "+kind+" ends", func() bool { return c.gauge(t, "tkcoord_alarms", kind) == 0 })
+	}
 }
 
 func (c *realCluster) openEdge(t *testing.T, fail edge.Fail) *edge.Edge {
@@ -62,7 +170,8 @@ func TestRegions(t *testing.T) {
 		eu.on("check", "api", "k", "-n", "60").wants(t, exitNo, "")
 		for c, want := range []int{exitDone, exitDone, exitNo} {
 			regions[c%2].on("check", "login", "k").wants(t, want, "")
-			regions[c%2].on("debit", "tokens", "k", "-n", "600").wants(t, want, "")
+			// A debit is denied, and counts nothing, until the other region has given back its spare tokens.
+			within(t, "the debit is decided", func() bool { return regions[c%2].on("debit", "tokens", "k", "-n", "600").code == want })
 		}
 	})
 	t.Run("policies", func(t *testing.T) {

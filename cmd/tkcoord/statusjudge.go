@@ -22,6 +22,14 @@ func (r *statusReport) judge(answers []statusAnswer) {
 	if slices.ContainsFunc(answers, func(a statusAnswer) bool { return a.res.GetParentAway() && !a.res.Stale && r.isMember(a) }) {
 		problem("this region is cut off from its parent: tkcoord regions says why")
 	}
+	if s := best(answers); !s.Stale {
+		if s.ParentJoinProblem != "" {
+			problem("this cluster has not joined its parent: %s", s.ParentJoinProblem)
+		}
+		for _, name := range slices.Compact(slices.Sorted(slices.Values(s.RegionApplicants))) {
+			problem("cluster %s asks to be a region of this one; to accept it, run: tkcoord region add %[1]s", name)
+		}
+	}
 	if r.MedianLagMs != nil {
 		if lag := time.Duration(*r.MedianLagMs) * time.Millisecond; lag.Abs() > tolerableLag {
 			problem("the cluster clock is %s the voters' median wall clock", aside(lag))

@@ -33,6 +33,14 @@ tests:
       - eval_time: 1m
         alertname: TkcoordAlarm
         exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: digest}, exp_annotations: {summary: "The cluster has raised an alarm (digest): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordalarm'}}]
+  - name: TkcoordAlarm for a destroyed region that returns
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_alarms{instance="n1", kind="region-returned"}', values: '0x3 1x4'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: TkcoordAlarm
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: region-returned}, exp_annotations: {summary: "The cluster has raised an alarm (region-returned): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordalarm'}}]
   - name: TkcoordUndecided
     interval: 15s
     input_series:

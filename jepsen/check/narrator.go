@@ -196,6 +196,7 @@ func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
 		if c.Do != nil {
 			n.command(c.Do, res, at)
 		}
+	case fsm.ChangeRegion: // the harness only adds regions, which changes no budget
 	case fsm.Raise: // changes no budget
 	case fsm.Acquire, fsm.GiveUp: // judged by what holders say, see publicSlots
 	case *fsm.Once:

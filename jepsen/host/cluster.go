@@ -197,6 +197,9 @@ func (c *Cluster) start(ctx context.Context) error {
 	if err := c.Serving(ctx); err != nil {
 		return err
 	}
+	if err := c.addRegions(ctx); err != nil {
+		return err
+	}
 	return c.linked(ctx)
 }
 

@@ -90,6 +90,29 @@ func (c *Cluster) Ties(ctx context.Context) (*tkcoordv1.RegionsGetResponse, erro
 	return tkcoordv1.NewRegionsClient(conn).Get(ctx, &tkcoordv1.RegionsGetRequest{})
 }
 
+// addRegions runs tkcoord region add for each region of a root, and repeats it until it succeeds.
+func (c *Cluster) addRegions(ctx context.Context) error {
+	for _, r := range c.regions {
+		for err := c.addRegion(ctx, r.region); err != nil; err = c.addRegion(ctx, r.region) {
+			select {
+			case <-ctx.Done():
+				return fmt.Errorf("add region %s: %w", r.region, errors.Join(err, ctx.Err()))
+			case <-time.After(foundAgain):
+			}
+		}
+	}
+	return nil
+}
+
+func (c *Cluster) addRegion(ctx context.Context, name string) error {
+	conn, err := c.nodes[0].Conn()
+	if err != nil {
+		return err
+	}
+	_, err = tkcoordv1.NewRegionsClient(conn).Change(ctx, &tkcoordv1.RegionsChangeRequest{Change: "add", Region: name})
+	return err
+}
+
 // linked returns when a region has the policies of its root.
 func (c *Cluster) linked(ctx context.Context) error {
 	for c.root != nil && c.root.cfg.Policies != "" {

@@ -85,6 +85,9 @@ func (s *State) found() {
 	for i := range w.Regions + 1 {
 		s.Clusters[i] = cluster{Machine: w.machines.save(fsm.New()), Clock: int16(begin - tick), Term: 1, Edge: edge{Incarnation: 1}}
 		must(s.commit(i, fsm.Genesis{ClusterID: names[i], Settings: settings}).Err)
+		if i != root {
+			must(s.commit(w.parentOf(i), fsm.ChangeRegion{Do: fsm.AddRegion, Name: names[i]}).Err)
+		}
 		s.lease(i, false, 0)
 	}
 	must(s.commit(root, fsm.Policies{Put: []policy.Policy{{

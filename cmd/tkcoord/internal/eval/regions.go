@@ -90,6 +90,9 @@ func (c *country) newRegion(i int) (*region, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := c.owner.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: name}); err != nil {
+		return nil, err
+	}
 	r := &region{Offline: o, leader: federation.NewLeader(name, 0, o, func() uint64 { return c.roads.Uint64() | 1 })}
 	o.Asker, o.Drawn = r.leader, func(now clock.Millis, draws []fsm.Draw) {
 		r.leader.Drawn(now, draws)

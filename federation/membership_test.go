@@ -1,0 +1,118 @@
+package federation
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+func TestClusterThatWasNotAdded(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0.2))
+	us := root.applicant("us")
+	root.nextWindow(minute)
+	root.want("the parent's answer", us.problem, fsm.ErrRegion)
+	root.want("it names the command", strings.Contains(us.problem.Error(), "tkcoord region add us"), true)
+	root.want("a check in that cluster", us.do(check("api", 1, "k")).Err, fsm.ErrUnknownPolicy)
+	root.want("admitted at the root, which holds no reserve back", root.drain("api"), 100)
+	root.want("regions and applicants", []int{len(root.m.Regions()), len(root.m.Applicants())}, []int{0, 1})
+	root.restart()
+
+	root.must(root.change(fsm.AddRegion, "us"))
+	root.want("applicants after it was added", len(root.m.Applicants()), 0)
+	root.nextWindow(minute)
+	root.want("admitted after it was added", us.drain("api"), 100)
+}
+
+// Applicants take none of the places of regions, and are forgotten when they stop asking.
+func TestApplicantsAreBounded(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0))
+	for i := range 2 * fsm.MaxRegions {
+		x := &fsm.RegionExchange{Exchange: fsm.Exchange{EdgeID: fmt.Sprint("r", i), Incarnation: 1, Seq: 1}, ClusterID: "other"}
+		root.want("an exchange", root.Commit(x), fsm.ErrRegion)
+	}
+	root.want("applicants", len(root.m.Applicants()), 16)
+	root.restart()
+	root.want("admitted in a region", root.region("us").drain("api"), 100)
+	root.pass(minute + 3000)
+	root.want("applicants a minute later", len(root.m.Applicants()), 0)
+}
+
+// destroyedByMistake returns a root, and a region that was declared destroyed while it was only cut off.
+func destroyedByMistake(t *testing.T) (root, us *cluster) {
+	root = newRoot(t, federated(20, "1m", 0.25))
+	us = root.region("us")
+	root.nextWindow(minute)
+	us.cut = true
+	root.pass(11_000)
+	root.must(root.change(fsm.DestroyRegion, "us"))
+	root.nextWindow(minute)
+	root.nextWindow(minute)
+	return root, us
+}
+
+// reconnect ends the cut of a destroyed region, and checks that it is refused with an alarm on both sides.
+func (c *cluster) reconnect() {
+	c.t.Helper()
+	c.cut = false
+	c.pass(3000)
+	c.want("the parent's answer", c.problem, fsm.ErrDestroyed)
+	c.want("alarms at the parent", c.parent.alarms(), []string{fsm.AlarmReturned})
+	c.want("alarms in the region", c.alarms(), []string{fsm.AlarmDestroyed})
+	c.parent.restart()
+}
+
+func TestDestroyedRegionIsTakenBack(t *testing.T) {
+	root, us := destroyedByMistake(t)
+	root.want("admitted during the cut, as the documents warn", []int{us.drain("api"), root.drain("api")}, []int{5, 20})
+	us.reconnect()
+	root.nextWindow(minute)
+	root.want("admitted after it has returned", []int{us.drain("api"), root.drain("api")}, []int{0, 20})
+
+	root.must(root.change(fsm.AddRegion, "us"))
+	root.nextWindow(minute)
+	root.want("alarms after it was added", append(root.alarms(), us.alarms()...), []string{})
+	root.want("admitted after it was added", []int{us.drain("api"), root.drain("api")}, []int{20, 0})
+}
+
+// Adding the name for a replacement does not let the destroyed cluster in.
+func TestDestroyedRegionReturnsBeforeItsReplacement(t *testing.T) {
+	root, us := destroyedByMistake(t)
+	root.must(root.change(fsm.AddRegion, "us"))
+	us.reconnect()
+}
+
+func TestDestroyedRegionReturnsAfterItsReplacement(t *testing.T) {
+	root, old := destroyedByMistake(t)
+	replacement := root.region("us")
+	old.reconnect()
+	root.must(root.change(fsm.AddRegion, "us"))
+	old.reconnect()
+	root.want("clearing the alarm while it runs", root.change(fsm.ClearRegionAlarm, "us"), fsm.ErrRegion)
+
+	old.cut = true
+	root.pass(11_000)
+	root.want("alarms after it was stopped", root.alarms(), []string{fsm.AlarmReturned})
+	root.want("clearing the alarm of another name", root.change(fsm.ClearRegionAlarm, "eu"), fsm.ErrRegion)
+	root.must(root.change(fsm.ClearRegionAlarm, "us"))
+	root.want("alarms after they were cleared", root.alarms(), []string{})
+	root.want("admitted by the replacement", replacement.drain("api"), 20)
+
+	old.reconnect()
+	root.must(old.change(fsm.LeaveParent, ""))
+	root.want("alarms of a cluster that has left", old.alarms(), []string{})
+}
+
+// A destroyed region that is restored from a backup is a new cluster. It must be added, and raises no alarm.
+func TestDestroyedRegionIsRestored(t *testing.T) {
+	root, us := destroyedByMistake(t)
+	us.restore(us.backup())
+	us.cut = false
+	root.pass(3000)
+	root.want("applicants", len(root.m.Applicants()), 1)
+	root.must(root.change(fsm.AddRegion, "us"))
+	root.pass(3000)
+	root.want("alarms", append(root.alarms(), us.alarms()...), []string{})
+	root.want("admitted", us.drain("api"), 20)
+}

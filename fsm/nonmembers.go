@@ -1,0 +1,148 @@
+package fsm
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+)
+
+// A parent refuses every cluster that an operator has not added as a region. It remembers two kinds
+// of such clusters for its operator: applicants, which have asked to join, and former regions that
+// were declared destroyed. Neither kind counts against MaxRegions.
+
+const (
+	// maxApplicants bounds the applicants. A new one replaces the one that has been silent longest.
+	maxApplicants = 16
+	// applicantTTL is how long an applicant is listed after its last request.
+	applicantTTL clock.Millis = 60_000
+	// maxDestroyed bounds the destroyed regions. A new one replaces the oldest, which is then
+	// treated like any cluster that the parent does not know.
+	maxDestroyed = MaxRegions
+)
+
+// Kinds of the alarms about a region that runs although it was declared destroyed. While it was cut
+// off it may have spent reserves that the root had given to others.
+const (
+	// AlarmReturned is raised at the parent. AddRegion or ClearRegionAlarm ends it.
+	AlarmReturned = "region-returned"
+	// AlarmDestroyed is raised in the region. It ends when the parent accepts the region again, or
+	// with LeaveParent.
+	AlarmDestroyed = "region-destroyed"
+)
+
+// ErrDestroyed is the parent's answer to a region that was declared destroyed. It wraps ErrRegion.
+var ErrDestroyed = fmt.Errorf("%w: this region was declared destroyed", ErrRegion)
+
+// Applicants returns the clusters that were refused within the last minute because no operator has
+// added them, in the order of their last requests.
+func (m *Machine) Applicants() []RegionState {
+	return slices.DeleteFunc(slices.Clone(m.applicants), func(r RegionState) bool { return m.now-r.Seen >= applicantTTL })
+}
+
+// DestroyedRegions returns the regions that were declared destroyed, oldest first. Seen is 0 unless
+// the region has returned and its alarm is in force. The caller must not change the result.
+func (f *family) DestroyedRegions() []RegionState { return f.destroyed }
+
+// refuseApplicant records the sender of x as an applicant, and returns the error for it.
+func (m *Machine) refuseApplicant(x *RegionExchange) error {
+	others := slices.DeleteFunc(m.Applicants(), func(r RegionState) bool { return r.Name == x.EdgeID && r.ClusterID == x.ClusterID })
+	m.applicants = appendBounded(others, RegionState{Name: x.EdgeID, ClusterID: x.ClusterID, Seen: m.now}, maxApplicants)
+	return fmt.Errorf("%w: cluster %q has not been added as a region; run at the parent: tkcoord region add %[2]s", ErrRegion, x.EdgeID)
+}
+
+// refuseDestroyed returns ErrDestroyed and raises AlarmReturned if the sender of x was declared
+// destroyed, and returns nil otherwise. A later generation of that cluster was restored from a backup
+// or recovered, so it is treated as a new cluster.
+func (m *Machine) refuseDestroyed(x *RegionExchange) error {
+	i := slices.IndexFunc(m.destroyed, func(r RegionState) bool {
+		return r.Name == x.EdgeID && r.ClusterID == x.ClusterID && x.OwnGeneration <= r.Generation
+	})
+	if i < 0 {
+		return nil
+	}
+	first := m.destroyed[i].Seen == 0
+	m.destroyed = slices.Clone(m.destroyed)
+	m.destroyed[i].Seen = m.now
+	if first {
+		m.updateReturnedAlarm()
+	}
+	if k, known := m.findRegion(x.EdgeID); known && m.regions[k].ClusterID != "" {
+		return fmt.Errorf("%w, and cluster %s has its name now: stop the nodes of this cluster", ErrDestroyed, m.regions[k].ClusterID)
+	}
+	return fmt.Errorf("%w; stop its nodes, or take it back at the parent: tkcoord region add %s", ErrDestroyed, x.EdgeID)
+}
+
+// rememberDestroyed records that an operator has declared a region destroyed.
+func (m *Machine) rememberDestroyed(r RegionState) {
+	if r.ClusterID == "" { // it never joined, so it cannot return
+		return
+	}
+	r = RegionState{Name: r.Name, ClusterID: r.ClusterID, Generation: r.Generation, Authority: r.Authority}
+	m.destroyed = appendBounded(m.destroyed, r, maxDestroyed)
+	m.updateReturnedAlarm()
+}
+
+// readmit takes a name off the list of applicants, and lets a destroyed region of that name join again
+// if it has returned. It returns the certificate authority that this region had, or "".
+//
+// NB: a destroyed region that has not returned yet stays refused. The operator is then adding its
+// replacement, and does not know that the old cluster still runs.
+func (m *Machine) readmit(name string) (authority string) {
+	m.applicants = slices.DeleteFunc(m.Applicants(), func(r RegionState) bool { return r.Name == name })
+	m.destroyed = slices.DeleteFunc(slices.Clone(m.destroyed), func(r RegionState) bool {
+		returned := r.Name == name && r.Seen != 0
+		if returned {
+			authority = r.Authority
+		}
+		return returned
+	})
+	m.updateReturnedAlarm()
+	return authority
+}
+
+// clearRegionAlarm ends AlarmReturned for a region whose nodes have been stopped. The region stays
+// destroyed, and raises the alarm again if it returns again.
+func (m *Machine) clearRegionAlarm(name string) Result {
+	all, found := slices.Clone(m.destroyed), false
+	for i := range all {
+		r := &all[i]
+		if r.Name != name || r.Seen == 0 {
+			continue
+		}
+		if m.now-r.Seen < stillAlive {
+			return Result{Err: m.stillRunning(r)}
+		}
+		r.Seen, found = 0, true
+	}
+	if !found {
+		return Result{Err: fmt.Errorf("%w: no destroyed region %q has returned; tkcoord status shows the alarms", ErrRegion, name)}
+	}
+	m.destroyed = all
+	m.updateReturnedAlarm()
+	return Result{}
+}
+
+// updateReturnedAlarm makes AlarmReturned name the destroyed regions that have returned.
+func (m *Machine) updateReturnedAlarm() {
+	var names []string
+	for _, r := range m.destroyed {
+		if r.Seen != 0 && !slices.Contains(names, r.Name) {
+			names = append(names, r.Name)
+		}
+	}
+	if len(names) == 0 {
+		m.alarm(Alarm{Kind: AlarmReturned, Clear: true})
+		return
+	}
+	const maxNamed = 16 // keeps the text within maxDetailLen
+	m.alarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
+		"region %s was declared destroyed and has returned, so limits with a reserve may have been exceeded; tkcoord regions says what to do",
+		strings.Join(names[:min(len(names), maxNamed)], ", "))})
+}
+
+// appendBounded returns a new slice with the last limit-1 elements of all, followed by r.
+func appendBounded(all []RegionState, r RegionState, limit int) []RegionState {
+	return append(slices.Clone(all[max(0, len(all)-limit+1):]), r)
+}
