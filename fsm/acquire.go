@@ -89,17 +89,16 @@ type Permit struct {
 	Holder string
 }
 
-// permit describes a ticket, nil for none.
-func (m *Machine) permit(key string, guard uint32, t *ticket) *Permit {
-	a := &Permit{}
+// permit describes the ticket of a command, which may not exist.
+func (m *Machine) permit(c *Acquire, guard uint32) *Permit {
+	a, t := &Permit{}, m.tickets.get(c.Ticket[:])
 	if t != nil {
 		a.Token, a.TTL = t.token, t.end-m.now-clock.Resolution
 	}
-	if l := m.queues.line(guard, key); l != nil && a.Token == 0 {
-		a.Ahead = int64(len(l.queue))
+	if l := m.queues.line(guard, c.Key); l != nil && a.Token == 0 {
+		a.Ahead = int64(l.queue.len)
 		if t != nil {
-			at, _ := l.find(t.place)
-			a.Ahead = int64(at)
+			a.Ahead = int64(l.queue.ahead(t.turn(c.Ticket)))
 		}
 		if by := m.tickets.get(l.newest[:]); by != nil {
 			a.Holder = by.holder

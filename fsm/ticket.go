@@ -105,7 +105,7 @@ func (m *Machine) TicketToken(id TicketID) (token uint64, exists bool) {
 // removeTicket forgets a ticket. Call serve after it, for those who wait.
 func (m *Machine) removeTicket(id TicketID, t *ticket) {
 	p := m.policies.edit([]byte(m.names[t.guard]))
-	m.queues.leave(t)
+	m.queues.leave(id, t)
 	m.tickets.drop(id[:])
 	if p.guard.tickets--; p.guard.retired && p.guard.unused() {
 		m.dropGuard(p)
@@ -148,7 +148,7 @@ func (m *Machine) acquire(c Acquire) Result {
 		return Result{Err: fmt.Errorf("ticket: %w", ErrOtherRequest)}
 	case t == nil && !c.Wait && !m.available(p, c.Key, c.N):
 		m.refuseSlots(p, c.Key, c.N)
-		return Result{Own: Own{Permit: m.permit(c.Key, p.guard.id, nil)}}
+		return Result{Own: Own{Permit: m.permit(&c, p.guard.id)}}
 	case t == nil && m.tickets.len >= maxTickets:
 		return Result{Err: fmt.Errorf("ticket: %d callers hold permits or wait, the maximum: %w", maxTickets, ErrExhausted)}
 	case t == nil:
@@ -159,7 +159,7 @@ func (m *Machine) acquire(c Acquire) Result {
 	}
 	t.end = max(t.end, m.now+c.TTL)
 	m.serve(p, c.Key)
-	return Result{Own: Own{Permit: m.permit(c.Key, p.guard.id, m.tickets.get(c.Ticket[:]))}}
+	return Result{Own: Own{Permit: m.permit(&c, p.guard.id)}}
 }
 
 // giveUp ends a ticket. One that does not exist changes nothing.

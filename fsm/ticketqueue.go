@@ -27,28 +27,20 @@ type gate struct {
 type line struct {
 	held   int64    // permits
 	newest TicketID // that got permits last
-	queue  []turn   // tickets that wait, the next one first
+	queue  waitList // tickets that wait
 	wanted int64    // permits for which they wait
 }
 
 // waiting returns for how many permits the next ticket waits, and all tickets do. l may be nil.
 func (l *line) waiting() (next, all int64) {
-	if l == nil || len(l.queue) == 0 {
+	if l == nil || l.queue.len == 0 {
 		return 0, 0
 	}
-	return l.queue[0].n, l.wanted
+	return l.queue.first().n, l.wanted
 }
 
-type turn struct {
-	at uint64 // ticket.place
-	id TicketID
-	n  int64
-}
-
-// find returns where in the queue a place is, or belongs.
-func (l *line) find(at uint64) (int, bool) {
-	return slices.BinarySearchFunc(l.queue, at, func(p turn, at uint64) int { return cmp.Compare(p.at, at) })
-}
+// turn returns the entry of a waiting ticket in its waitList.
+func (t *ticket) turn(id TicketID) turn { return turn{t.place, id, t.n} }
 
 // line returns the line of a key, nil if it has no tickets.
 func (q *queues) line(guard uint32, key string) *line {
@@ -82,22 +74,21 @@ func (q *queues) enter(id TicketID, t *ticket) {
 		g.held, l.held, l.newest = g.held+t.n, l.held+t.n, id
 		return
 	}
-	i, _ := l.find(t.place)
-	l.queue = slices.Insert(l.queue, i, turn{t.place, id, t.n})
+	l.queue.push(t.turn(id))
 	l.wanted += t.n
 }
 
 // leave removes a ticket.
-func (q *queues) leave(t *ticket) {
+func (q *queues) leave(id TicketID, t *ticket) {
 	g := q.gates[t.guard]
 	l := g.lines[t.key]
 	if t.token != 0 {
 		g.held, l.held = g.held-t.n, l.held-t.n
-	} else if i, ok := l.find(t.place); ok {
-		l.queue = slices.Delete(l.queue, i, i+1)
+	} else {
+		l.queue.remove(t.turn(id))
 		l.wanted -= t.n
 	}
-	if l.held == 0 && len(l.queue) == 0 {
+	if l.held == 0 && l.queue.len == 0 {
 		delete(g.lines, t.key)
 	}
 	if len(g.lines) == 0 {
@@ -108,7 +99,7 @@ func (q *queues) leave(t *ticket) {
 // available reports whether n permits of a key can be had now. Nobody overtakes those who wait.
 func (m *Machine) available(p *policyState, key string, n int64) bool {
 	l := m.queues.line(p.guard.id, key)
-	return (l == nil || len(l.queue) == 0) && n <= m.vacant(p, key)
+	return (l == nil || l.queue.len == 0) && n <= m.vacant(p, key)
 }
 
 // vacant returns how many permits of a key nobody has. Slots, tickets and shares draw on one limit.
@@ -135,13 +126,13 @@ func (m *Machine) taken(p *policyState, key string) int64 {
 // serve gives permits to those who wait for a key, in their order. One for whom there are too
 // few holds up those behind, or it would wait for ever.
 func (m *Machine) serve(p *policyState, key string) {
-	for l := m.queues.line(p.guard.id, key); l != nil && len(l.queue) > 0 && !p.guard.retired; {
-		next := l.queue[0]
+	for l := m.queues.line(p.guard.id, key); l != nil && l.queue.len > 0 && !p.guard.retired; {
+		next := l.queue.first()
 		if next.n > m.vacant(p, key) {
 			return
 		}
 		t := m.tickets.edit(next.id[:])
-		m.queues.leave(t)
+		m.queues.leave(next.id, t)
 		t.token = m.nextToken()
 		m.queues.enter(next.id, t)
 		l = m.queues.line(p.guard.id, key) // NB: it may be a new one
@@ -178,7 +169,7 @@ func (m *Machine) dismiss(guard uint32) {
 		return
 	}
 	for _, key := range slices.Sorted(maps.Keys(g.lines)) {
-		for _, w := range slices.Clone(g.lines[key].queue) {
+		for _, w := range slices.Collect(g.lines[key].queue.all()) {
 			m.removeTicket(w.id, m.tickets.get(w.id[:]))
 		}
 	}
@@ -225,8 +216,13 @@ func (m *Machine) endTickets() {
 // queueTickets makes the queues of the tickets that there are.
 func (m *Machine) queueTickets() {
 	m.queues = queues{gates: make(map[uint32]*gate)}
+	var turns []turn
 	for key, t := range m.tickets.sorted() {
-		id, before := TicketID([]byte(key)), TicketID{}
+		turns = append(turns, t.turn(TicketID([]byte(key))))
+	}
+	slices.SortFunc(turns, turn.compare)
+	for _, next := range turns {
+		id, t, before := next.id, m.tickets.get(next.id[:]), TicketID{}
 		if l := m.queues.line(t.guard, t.key); l != nil {
 			before = l.newest
 		}
@@ -254,7 +250,8 @@ func (m *Machine) checkQueues() error {
 			continue
 		}
 		for key, l := range g.lines { // any order: likewise
-			if x := h.lines[key]; x == nil || x.held != l.held || x.wanted != l.wanted || !slices.Equal(x.queue, l.queue) {
+			x := h.lines[key]
+			if x == nil || x.held != l.held || x.wanted != l.wanted || !slices.Equal(slices.Collect(x.queue.all()), slices.Collect(l.queue.all())) {
 				errs = append(errs, fmt.Errorf("the queue of %q is %+v, its tickets make %+v", key, x, l))
 			}
 		}
