@@ -24,7 +24,8 @@ type Acquire struct {
 	Holder string       // who asks, for people; at most MaxEdgeIDLen bytes
 }
 
-// GiveUp gives permits back, or the place in the queue.
+// GiveUp gives permits back, or the place in the queue. An Acquire of the same ticket that is applied
+// later gets nothing; see tombstone.
 type GiveUp struct{ Ticket TicketID }
 
 func (Acquire) kind() Kind { return KindAcquire }
@@ -76,7 +77,8 @@ func (r *reader) permits() int64 {
 
 // A Permit is the answer to an Acquire. With a Token the permits are held. Without one the
 // ticket waits if TTL is above 0. If that is 0, too, there is no such ticket: the permits that
-// were to be renewed have ended, or there were not enough and the caller did not want to wait.
+// were to be renewed have ended, the ticket was given up, or there were not enough permits and the
+// caller did not want to wait.
 type Permit struct {
 	// Token is the fencing token. It is larger than that of all permits that were given out
 	// before.

@@ -64,6 +64,8 @@ const (
 	recordTicket  = 12
 	recordCeiling = 13
 	recordEscrow  = 14
+
+	recordTombstone = 15
 )
 
 // kept is what the engines keep.
@@ -79,6 +81,8 @@ type kept struct {
 	tickets  *table[ticket]    // by TicketID
 	ceilings ceilings          // by id of the guard and key
 	escrows  *table[stock]     // see escrowKey
+
+	tombstones *table[tombstone] // by TicketID
 }
 
 // derived is what engines compute from their records. It is in no snapshot.
@@ -87,6 +91,8 @@ type derived struct {
 	pots       map[uint32]pot        // those that have an account, by id of the policy's states
 	queues     queues                // of the tickets
 	escrowSums map[string]*stockSums // by name of the policy
+
+	tombstoneOrder []TicketID // of all tombstones, the oldest first
 }
 
 func newDerived() derived {
@@ -99,7 +105,10 @@ func newDerived() derived {
 }
 
 // engines, in the order of their records in a snapshot.
-var engines = [...]engine{&ledgerEngine, &cellEngine, &meterEngine, &slotEngine, &answerEngine, &auditEngine, &poolEngine, &fairEngine, &ticketEngine, &ceilingEngine, &escrowEngine}
+var engines = [...]engine{
+	&ledgerEngine, &cellEngine, &meterEngine, &slotEngine, &answerEngine, &auditEngine, &poolEngine, &fairEngine,
+	&ticketEngine, &ceilingEngine, &escrowEngine, &tombstoneEngine,
+}
 
 // tables are all tables of the machine. Policies and sessions are its own: engines
 // stand on them.

@@ -141,11 +141,13 @@ func (m *Machine) acquire(c Acquire) Result {
 	switch {
 	case err != nil:
 		if t != nil && t.token == 0 { // the policy has changed
-			m.giveUp(GiveUp{c.Ticket})
+			m.endTicket(c.Ticket)
 		}
 		return Result{Err: err}
 	case t != nil && (t.guard != p.guard.id || t.key != c.Key || t.n != c.N):
 		return Result{Err: fmt.Errorf("ticket: %w", ErrOtherRequest)}
+	case t == nil && m.tombstones.get(c.Ticket[:]) != nil:
+		return Result{Own: Own{Permit: &Permit{}}}
 	case t == nil && !c.Wait && !m.available(p, c.Key, c.N):
 		m.refuseSlots(p, c.Key, c.N)
 		return Result{Own: Own{Permit: m.permit(&c, p.guard.id)}}
@@ -162,12 +164,18 @@ func (m *Machine) acquire(c Acquire) Result {
 	return Result{Own: Own{Permit: m.permit(&c, p.guard.id)}}
 }
 
-// giveUp ends a ticket. One that does not exist changes nothing.
+// giveUp ends a ticket, and keeps a late Acquire from creating it, whether or not it exists.
 func (m *Machine) giveUp(c GiveUp) Result {
-	if t := m.tickets.get(c.Ticket[:]); t != nil {
+	m.addTombstone(c.Ticket)
+	m.endTicket(c.Ticket)
+	return Result{}
+}
+
+// endTicket removes a ticket, if it exists, and serves the tickets that wait behind it.
+func (m *Machine) endTicket(id TicketID) {
+	if t := m.tickets.get(id[:]); t != nil {
 		guard, key := t.guard, t.key
-		m.removeTicket(c.Ticket, t)
+		m.removeTicket(id, t)
 		m.serveNext(guard, key)
 	}
-	return Result{}
 }

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"bytes"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -94,14 +96,17 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 		one(t, m, now, Policies{Put: []policy.Policy{lockPolicy("p", int(want.limit), perKey)}})
 		tokens := map[TicketID]uint64{}
 		newest := uint64(0)
+		var givenUp [9]byte // how many tickets each caller has given up; it uses a new ID after each
 		for range rapid.IntRange(1, 60).Draw(t, "entries") {
 			now += rapid.SampledFrom([]clock.Millis{0, 0, 1, 300, 999, 1000, 2500}).Draw(t, "pause")
-			id := TicketID{byte(rapid.IntRange(1, 8).Draw(t, "ticket"))}
+			caller := rapid.IntRange(1, 8).Draw(t, "caller")
+			id := TicketID{byte(caller), givenUp[caller]}
 			want.drop(func(x *plainTicket) bool { return x.end <= now })
 			want.serve()
 			have := want.find(id)
 			if rapid.IntRange(0, 3).Draw(t, "giveUp") == 0 {
 				one(t, m, now, GiveUp{id})
+				givenUp[caller]++
 				want.drop(func(x *plainTicket) bool { return x == have })
 				want.serve()
 				delete(tokens, id)
@@ -257,6 +262,89 @@ func TestTicketsFollowTheirPolicy(t *testing.T) {
 	} {
 		if field, ok := errors.AsType[*FieldError](j.apply(c.cmd).Results[0].Err); !ok || field.Field != c.want {
 			t.Errorf("%+v: %v, want an error about %s", c.cmd, field, c.want)
+		}
+	}
+}
+
+// A ticket that expired can be created again by a late Acquire, and then has a new token. Its caller
+// must learn that the permits under the old token are lost: another holder came in between.
+func TestRenewalNeedsTheCurrentToken(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), lockPolicy("p", 1, false))
+	j.now = 1000
+	old := j.acquire("p", 1, 1000).Token
+	renewOld := func(state string) {
+		t.Helper()
+		renewal := Acquire{Policy: "p", Ticket: TicketID{1}, N: 1, TTL: MaxTicketTTL, Token: old}
+		if p := j.apply(renewal).Results[0].Permit; *p != (Permit{}) {
+			t.Errorf("a ticket that %s was renewed with its former token: %+v", state, p)
+		}
+	}
+	j.now += 1000
+	j.acquire("p", 2, 1000)
+	j.acquire("p", 1, 1000)
+	renewOld("waits")
+	j.apply(GiveUp{TicketID{2}})
+	renewOld("holds the lock again")
+	j.now += 1000
+	if p := j.acquire("p", 3, 1000); p.Token == 0 {
+		t.Errorf("the refused renewals extended the ticket: %+v", p)
+	}
+}
+
+func TestAcquireAfterGiveUpGetsNothing(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), lockPolicy("p", 1, false))
+	j.now = 1000
+	j.acquire("p", 1, 5000)
+	j.acquire("p", 2, 5000)
+	j.apply(GiveUp{TicketID{3}}, GiveUp{TicketID{2}}, GiveUp{TicketID{1}}) // unknown, waiting, holding
+	j.now += tombstoneTTL - 1
+	for id := byte(1); id <= 3; id++ {
+		if p := j.acquire("p", id, 5000); *p != (Permit{}) {
+			t.Errorf("ticket %d was given up, and a late Acquire got %+v", id, p)
+		}
+	}
+	if p := j.acquire("p", 4, 5000); p.Token == 0 {
+		t.Errorf("the lock is not free: %+v", p)
+	}
+	j.now++
+	j.apply()
+	if j.m.tombstones.len != 0 {
+		t.Errorf("%d tombstones have not expired", j.m.tombstones.len)
+	}
+}
+
+// At the bound the oldest tombstone is dropped, and a restored replica agrees on which one that is.
+func TestTombstonesAreBounded(t *testing.T) {
+	m := newJournal(t, DefaultSettings()).m
+	ticket := func(i int) (id TicketID) {
+		binary.BigEndian.PutUint64(id[:], uint64(2*maxTombstones-i))
+		return id
+	}
+	giveUp := func(from, to int) {
+		var b Batch
+		for i := from; i < to; i++ {
+			b.Add(GiveUp{ticket(i)})
+		}
+		if _, err := m.Apply(m.Index()+1, b.Seal(1000, 1), false); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for i := 0; i < maxTombstones; i += 512 {
+		giveUp(i, i+512)
+	}
+	var snapshot bytes.Buffer
+	if _, err := m.Freeze().WriteTo(&snapshot); err != nil {
+		t.Fatal(err)
+	}
+	m, err := Restore(&snapshot)
+	if err != nil {
+		t.Fatal(err)
+	}
+	giveUp(maxTombstones, maxTombstones+3)
+	for i, want := range map[int]bool{0: false, 2: false, 3: true, maxTombstones + 2: true} {
+		id := ticket(i)
+		if got := m.tombstones.get(id[:]) != nil; got != want {
+			t.Errorf("ticket %d has a tombstone: %v, want %v", i, got, want)
 		}
 	}
 }

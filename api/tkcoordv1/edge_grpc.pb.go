@@ -64,7 +64,8 @@ type EdgeClient interface {
 	// RESOURCE_EXHAUSTED, FAILED_PRECONDITION, UNAVAILABLE and UNKNOWN as of Exchange.
 	Acquire(ctx context.Context, in *AcquireRequest, opts ...grpc.CallOption) (*AcquireResponse, error)
 	// GiveUp gives permits back, or the place in the queue. A ticket that does not exist is no
-	// error.
+	// error. For the next 30 s an Acquire with this ticket gets nothing, so a GiveUp may overtake its
+	// Acquire.
 	GiveUp(ctx context.Context, in *GiveUpRequest, opts ...grpc.CallOption) (*GiveUpResponse, error)
 }
 
@@ -164,7 +165,8 @@ type EdgeServer interface {
 	// RESOURCE_EXHAUSTED, FAILED_PRECONDITION, UNAVAILABLE and UNKNOWN as of Exchange.
 	Acquire(context.Context, *AcquireRequest) (*AcquireResponse, error)
 	// GiveUp gives permits back, or the place in the queue. A ticket that does not exist is no
-	// error.
+	// error. For the next 30 s an Acquire with this ticket gets nothing, so a GiveUp may overtake its
+	// Acquire.
 	GiveUp(context.Context, *GiveUpRequest) (*GiveUpResponse, error)
 	mustEmbedUnimplementedEdgeServer()
 }
