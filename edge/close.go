@@ -10,13 +10,14 @@ import (
 )
 
 // Close ends the edge. It admits nothing more, reports the final totals and
-// pending tokens of meters, returns all permits and unspent credits, and ends all
+// pending tokens of meters, returns unspent credits, and ends all
 // goroutines. It takes at most CloseTimeout. An error says what could not be
 // returned: nobody can use that until its windows end. A second call returns
 // the same result.
 //
-// The contexts of slots end at once. A share is given back if its slots are released within half
-// of CloseTimeout; otherwise it ends by itself.
+// Calls of Acquire fail with ErrClosed and leave their queues. The contexts of slots and permits end at
+// once. Close waits for half of CloseTimeout for the work to stop and release them. A share or a permit
+// that is still in use after that is not given back: it is no longer renewed, and expires.
 func (e *Edge) Close() error {
 	e.closing.Do(func() { e.closed = e.end(true) })
 	return e.closed
@@ -35,23 +36,24 @@ func (e *Edge) end(giveBack bool) error {
 	e.cancel()
 	e.work.Wait()
 	e.endGuards()
-	e.permits.fence()
+	tickets := e.tickets.close()
 	var errs []error
 	ctx, cancel := context.WithTimeout(context.Background(), e.cfg.CloseTimeout)
 	defer cancel()
 	if giveBack {
 		half, cancel := context.WithTimeout(ctx, e.cfg.CloseTimeout/2)
 		defer cancel()
+		awaitRemoval(half, tickets)
 		e.drainGuards(half)
-	}
-	e.permits.end(giveBack)
-	if giveBack {
 		errs = append(errs, e.flushMeters(ctx))
 	}
 	if giveBack && e.outcast.Load() == 0 {
 		errs = append(errs, e.giveUp(ctx))
 	} else {
 		e.retireAll()
+	}
+	if giveBack { // The connections must outlive the GiveUp requests that are under way.
+		awaitRemoval(ctx, slices.DeleteFunc(tickets, func(t *ticket) bool { return t.inUse.Load() }))
 	}
 	e.metrics()
 	if e.nodes != nil {

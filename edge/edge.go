@@ -51,7 +51,7 @@ type Edge struct {
 	away    atomic.Bool           // the coordinator has been silent for longer than Patience
 	absence atomic.Pointer[error] // the error for callers while it is away
 	stop    atomic.Pointer[error] // why the edge asks for nothing any more
-	permits permits               // that Acquire returned
+	tickets openTickets           // of callers that wait for permits or hold them
 	keeps   atomic.Bool           // in some limiter idle keys keep their credits
 	outcast atomic.Int64          // reading until which another process has this edge's name; 0 if none has
 

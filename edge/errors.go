@@ -17,7 +17,8 @@ var (
 	// edge twice within a minute. This edge spends what it still holds and then
 	// denies. It takes the EdgeID back after a minute.
 	ErrReplaced = errors.New("another process runs with this edge_id")
-	// ErrFull: a Guard has no room for the request, and the caller may not wait any longer.
+	// ErrFull: a Guard has no room for the request, and the caller may not wait any longer; or
+	// Semaphore.TryAcquire would have to wait.
 	ErrFull = errors.New("the concurrency limit is reached")
 	// ErrLost: permits or a share were not renewed in time, or the cluster has taken them back. Others may hold
 	// them.

@@ -230,6 +230,32 @@ func TestGuardWithoutCoordinator(t *testing.T) {
 	}
 }
 
+// Requests that hold permits count against LocalLimit until they are released, even after the permits are lost.
+func TestLocalLimitCountsPermits(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 6), func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{Mode: Permits, LocalLimit: 3})
+		withPermits := w.must(g, 2)
+		g.cut.Store(true)
+		w.lone.Store(&g.edge.cfg.EdgeID)
+		time.Sleep(10 * time.Second)
+		admitted := func() (n int) {
+			for range 10 {
+				if _, err := g.Acquire(w.ctx, 1); err == nil {
+					n++
+				}
+			}
+			return n
+		}
+		if n := admitted(); n != 1 {
+			t.Errorf("%d requests were admitted beside 2 with permits, want 1 under a LocalLimit of 3", n)
+		}
+		withPermits.Release(OK)
+		if n := admitted(); n != 2 {
+			t.Errorf("%d requests were admitted after the 2 with permits had ended, want 2", n)
+		}
+	})
+}
+
 func TestGuardInShadow(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
 		g := w.join(GuardOptions{MaxWaiting: 9}, func(c *Config) { c.Shadow = true })

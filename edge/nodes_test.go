@@ -33,6 +33,8 @@ type fleet struct {
 	delay func() time.Duration   // of Acquire, each way
 	lone  atomic.Pointer[string] // the edge whose permits nobody hears of; nil for none
 
+	giveUpDelay func() time.Duration // of GiveUp on its way to the log; by default that of Acquire
+
 	mu      sync.Mutex // guards the rest
 	leader  string     // named to edges
 	refuse  bool       // nodes that do not lead refuse, rather than forward
@@ -53,6 +55,7 @@ type node struct {
 func newFleet(t *testing.T, policies ...policy.Policy) *fleet {
 	now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
 	f := &fleet{cluster: newCluster(t, now, fsm.DefaultSettings(), policies...), nodes: map[string]*node{}, changed: make(chan struct{}), delay: func() time.Duration { return time.Millisecond }}
+	f.giveUpDelay = func() time.Duration { return f.delay() }
 	for i := range 3 {
 		n := &node{f: f, name: fmt.Sprint("n", i+1), lis: bufconn.Listen(1 << 16), server: grpc.NewServer(
 			grpc.WaitForHandlers(true), // none of them outlives the test

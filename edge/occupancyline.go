@@ -267,18 +267,17 @@ func (o *occupancy) queue(ctx context.Context, c *caller) (Slot, error) {
 
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.tickets--; err != nil {
-		return Slot{}, err
-	}
-	if p == nil {
+	o.tickets--
+	switch {
+	case errors.Is(err, ErrFull):
 		return Slot{}, ErrFull
-	}
-	if o.over != nil { // Close may have given them back already
+	case err != nil:
+		return Slot{}, err
+	case o.over != nil:
 		go p.Release()
 		return Slot{}, o.over
 	}
 	o.permits += c.n
-	p.inUse.Store(true)
 	s := o.slot(c.n, c.n, e.now())
 	s.cell.permit, s.era, s.token = p, &era{ctx: p.Context(), lasts: p.Held}, p.Token()
 	return s, nil
@@ -286,7 +285,6 @@ func (o *occupancy) queue(ctx context.Context, c *caller) (Slot, error) {
 
 // freePermit ends requests that have permits.
 func (o *occupancy) freePermit(p *Permit, n int64) {
-	p.inUse.Store(false)
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.permits -= n

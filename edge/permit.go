@@ -3,7 +3,9 @@ package edge
 import (
 	"context"
 	"fmt"
+	"maps"
 	mathrand "math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,15 +19,11 @@ import (
 
 // A Permit is what Acquire returns. It is renewed until Release. Safe for concurrent use.
 type Permit struct {
-	ticket   *ticket
-	token    uint64
-	until    atomic.Int64 // reading of the clock up to which the permits are held
-	ctx      context.Context
-	end      context.CancelCauseFunc
-	dropping atomic.Bool
-	dropped  chan struct{} // closed when the first drop has ended
-	inUse    atomic.Bool   // by a Slot that is not released yet; then Close does not give it back
-	kept     chan struct{} // closed when nobody renews it any more
+	ticket  *ticket
+	token   uint64
+	until   atomic.Int64 // reading of the clock up to which the permits are held
+	release sync.Once
+	kept    chan struct{} // closed when nobody renews it any more
 }
 
 // Token returns the fencing token. It is larger than that of all permits which were given out before,
@@ -36,32 +34,27 @@ func (p *Permit) Token() uint64 { return p.token }
 
 // Context returns a context that ends when the permits are lost or released. context.Cause then says
 // ErrLost, ErrClosed or ErrReleased. It ends an eighth of the TTL before others can have the permits, so
-// that the work has time to stop.
-func (p *Permit) Context() context.Context { return p.ctx }
+// that the work has time to stop. That also holds for Edge.Close, which never releases a permit itself.
+func (p *Permit) Context() context.Context { return p.ticket.ctx }
 
 // Held reports whether the permits are held, by the clock. After a pause of the process it may say no
 // earlier than Context.
 func (p *Permit) Held() bool {
-	return p.ctx.Err() == nil && int64(p.ticket.s.edge.now()) < p.until.Load()
+	return p.ticket.ctx.Err() == nil && int64(p.ticket.s.edge.now()) < p.until.Load()
 }
 
 // Release gives the permits back and ends the Context. It waits until the cluster knows, for at most
 // Config.CloseTimeout; if no node answers, the permits end by themselves after the TTL. Only the first
 // call does anything.
-func (p *Permit) Release() { p.drop(ErrReleased, true) }
-
-func (p *Permit) drop(why error, tell bool) {
-	if p.dropping.Swap(true) {
-		<-p.dropped
-		return
-	}
-	defer close(p.dropped)
-	p.end(why)
-	<-p.kept
-	if tell {
-		p.ticket.giveUp()
-	}
-	p.ticket.s.edge.permits.remove(p) // NB: last, so that Close waits
+func (p *Permit) Release() {
+	p.release.Do(func() {
+		t := p.ticket
+		t.inUse.Store(false)
+		t.cancel(ErrReleased)
+		<-p.kept
+		t.giveUp()
+		t.s.edge.tickets.remove(t)
+	})
 }
 
 // permit returns the permits that an answer brings, nil if it brings none that can be used.
@@ -72,10 +65,9 @@ func (t *ticket) permit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permi
 		return nil
 	}
 	t.req.Token = res.Token
-	p := &Permit{ticket: t, token: res.Token, kept: make(chan struct{}), dropped: make(chan struct{})}
+	p := &Permit{ticket: t, token: res.Token, kept: make(chan struct{})}
 	p.until.Store(int64(until))
-	p.ctx, p.end = context.WithCancelCause(context.Background())
-	e.permits.add(p)
+	t.inUse.Store(true)
 	go p.keep(sent)
 	return p
 }
@@ -93,19 +85,19 @@ func (p *Permit) keep(sent clock.Nanos) {
 		timer.Reset(time.Duration(min(next, until) - e.now()))
 		select {
 		case <-timer.C:
-		case <-p.ctx.Done():
+		case <-p.ticket.ctx.Done():
 			return
 		}
 		now := e.now()
 		if now >= until {
-			p.end(fmt.Errorf("%w: no coordinator has answered in time", ErrLost))
+			p.ticket.cancel(fmt.Errorf("%w: no coordinator has answered in time", ErrLost))
 			return
 		}
-		ctx, cancel := context.WithTimeout(p.ctx, time.Duration(until-now))
+		ctx, cancel := context.WithTimeout(p.ticket.ctx, time.Duration(until-now))
 		res, err := p.ticket.ask(ctx, 0)
 		cancel()
 		if ended(res, err) {
-			p.end(fmt.Errorf("%w: the cluster does not know them any more", ErrLost))
+			p.ticket.cancel(fmt.Errorf("%w: the cluster does not know them any more", ErrLost))
 			return
 		}
 		if err != nil { // the deadline decides
@@ -130,43 +122,55 @@ func ended(res *tkcoordv1.AcquireResponse, err error) bool {
 	return told(err) != nil && (code == codes.NotFound || code == codes.Unimplemented)
 }
 
-// permits are those that this process holds.
-type permits struct {
-	mu   sync.Mutex // guards the rest
-	held map[*Permit]struct{}
+// openTickets are the tickets of an edge, each from the start of its Acquire until that call has failed or
+// its permit was released. Close waits for them, because a ticket that is not given up blocks other
+// processes until it expires. Safe for concurrent use.
+type openTickets struct {
+	mu     sync.Mutex // guards the rest
+	all    map[*ticket]struct{}
+	closed bool
 }
 
-func (a *permits) add(p *Permit) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.held == nil {
-		a.held = make(map[*Permit]struct{})
+// add registers a ticket. It returns false if the edge is closed.
+func (o *openTickets) add(t *ticket) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.closed {
+		return false
 	}
-	a.held[p] = struct{}{}
-}
-
-func (a *permits) remove(p *Permit) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	delete(a.held, p)
-}
-
-// fence ends the contexts of all permits.
-func (a *permits) fence() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for p := range a.held {
-		p.end(ErrClosed)
+	if o.all == nil {
+		o.all = make(map[*ticket]struct{})
 	}
+	o.all[t] = struct{}{}
+	return true
 }
 
-// end ends all permits. With giveBack the cluster is told.
-func (a *permits) end(giveBack bool) {
-	a.mu.Lock()
-	var ending sync.WaitGroup
-	for p := range a.held {
-		ending.Go(func() { p.drop(ErrClosed, giveBack && !p.inUse.Load()) })
+func (o *openTickets) remove(t *ticket) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	delete(o.all, t)
+	close(t.removed)
+}
+
+// close refuses new tickets, ends all calls of Acquire and the contexts of all permits, and returns the
+// tickets that are still open.
+func (o *openTickets) close() []*ticket {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.closed = true
+	for t := range o.all {
+		t.cancel(ErrClosed)
 	}
-	a.mu.Unlock()
-	ending.Wait()
+	return slices.Collect(maps.Keys(o.all))
+}
+
+// awaitRemoval waits until the tickets are no longer open, or ctx has ended.
+func awaitRemoval(ctx context.Context, tickets []*ticket) {
+	for _, t := range tickets {
+		select {
+		case <-t.removed:
+		case <-ctx.Done():
+			return
+		}
+	}
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	mathrand "math/rand/v2"
+	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
@@ -79,6 +80,10 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 // The place in the queue is in the state of the cluster, so it outlives a failover and a lost
 // connection. One who wants many permits holds up those who came later, and gets them.
 //
+// Acquire returns either a permit or an error. Before it returns an error, it gives up its place in the
+// queue and any permits that were granted meanwhile. That takes one round trip after ctx has ended, and at
+// most Config.CloseTimeout; if no node responds in that time, the place expires after the TTL.
+//
 // Errors: that of ctx; ErrUnavailable if no coordinator answers for Config.Patience at first, or for TTL later; ErrUnknownPolicy,
 // ErrUnsupported, ErrInvalid (n is above the minLimit of the policy, for example), ErrExhausted and
 // ErrClosed. Config.Fail and Config.Shadow have no effect: without an answer there are no permits.
@@ -86,7 +91,7 @@ func (s *Semaphore) Acquire(ctx context.Context, key string, n int64) (*Permit, 
 	return s.acquire(ctx, escrow.KeyOf(key), n, true)
 }
 
-// TryAcquire is Acquire that does not wait for others. It returns nil if there are not enough
+// TryAcquire is Acquire that does not wait for others. It fails with ErrFull if there are not enough
 // permits now, or if others wait for some.
 func (s *Semaphore) TryAcquire(ctx context.Context, key string, n int64) (*Permit, error) {
 	return s.acquire(ctx, escrow.KeyOf(key), n, false)
@@ -99,20 +104,27 @@ func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool)
 	if n < 1 || !utf8.ValidString(key) {
 		return nil, fmt.Errorf("%d permits of a key of %d bytes, want at least 1, and UTF-8: %w", n, len(key), ErrInvalid)
 	}
-	t := s.ticket(key, n, wait)
-	p, err := t.wait(ctx)
+	p, err := s.ticket(key, n, wait).acquire(ctx)
 	if err != nil {
-		t.giveUp() // it may have a place, or even permits
 		return nil, fmt.Errorf("acquire permits of %q: %w", shown(s.policy), err)
 	}
 	return p, nil
 }
 
-// A ticket is one caller's place in the queue, and then its permits. It belongs to one goroutine.
+// A ticket is one caller's place in the queue, and then its permits.
 type ticket struct {
-	s    *Semaphore
-	req  *tkcoordv1.AcquireRequest
-	told Queue
+	s *Semaphore
+
+	// ctx becomes the context of the permit. Close ends it, also while the ticket still waits.
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+	inUse   atomic.Bool   // true from the grant of the permit until its Release
+	removed chan struct{} // closed when the ticket is removed from Edge.tickets
+
+	// The remaining fields belong to one goroutine at a time.
+	req      *tkcoordv1.AcquireRequest
+	told     Queue
+	mayExist bool // true if the cluster has the ticket, or a request that creates it may still arrive there
 }
 
 func (s *Semaphore) ticket(key string, n int64, wait bool) *ticket {
@@ -122,11 +134,34 @@ func (s *Semaphore) ticket(key string, n int64, wait bool) *ticket {
 	e.mu.Unlock()
 	id := make([]byte, 16)
 	_, _ = crand.Read(id) // never fails
-	return &ticket{s: s, told: Queue{Ahead: -1}, req: &tkcoordv1.AcquireRequest{
+	t := &ticket{s: s, removed: make(chan struct{}), told: Queue{Ahead: -1}, req: &tkcoordv1.AcquireRequest{
 		Policy: s.policy, Key: key, Ticket: id, N: n, TtlMs: s.o.TTL.Milliseconds(), Wait: wait,
 		ClusterId: cluster, EdgeId: e.cfg.EdgeID,
 		Seq: mathrand.Uint64(), // so that an answer to another ticket is not taken for one to this
 	}}
+	t.ctx, t.cancel = context.WithCancelCause(context.Background())
+	return t
+}
+
+// acquire waits for the ticket's permits until ctx ends or the edge is closed. If it fails, it gives the
+// ticket up.
+func (t *ticket) acquire(ctx context.Context) (*Permit, error) {
+	e := t.s.edge
+	if !e.tickets.add(t) {
+		return nil, ErrClosed
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	stop := context.AfterFunc(t.ctx, func() { cancel(ErrClosed) })
+	defer stop()
+	p, err := t.wait(ctx)
+	if err != nil {
+		if t.mayExist {
+			t.giveUp()
+		}
+		e.tickets.remove(t)
+	}
+	return p, err
 }
 
 // wait asks until the ticket has its permits.
@@ -134,12 +169,13 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 	e := t.s.edge
 	var poll time.Duration // 0 at first, so that the caller hears at once for what it waits
 	for heard, patience := e.now(), e.cfg.Patience; ; {
-		if err := e.stop.Load(); err != nil {
-			return nil, *err
+		if ctx.Err() != nil {
+			return nil, context.Cause(ctx)
 		}
 		sent := e.now()
 		res, err := t.ask(ctx, poll)
 		now := e.now()
+		t.mayExist = t.mayExist || err != nil || res.TtlMs > 0
 		switch {
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
@@ -151,14 +187,10 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 		default:
 			heard, patience = now, t.s.o.TTL // for that long it keeps its place
 			if p := t.permit(res, sent); p != nil {
-				if err := e.stop.Load(); err != nil { // NB: Close may have missed it
-					p.drop(*err, false)
-					return nil, *err
-				}
 				return p, nil
 			}
 			if res.Token == 0 && res.TtlMs == 0 && !t.req.Wait {
-				return nil, nil
+				return nil, ErrFull
 			}
 			t.tell(res)
 			again := res.Turn || poll == 0 || now-sent > clock.Nanos(askPause)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -55,7 +56,7 @@ func (n *node) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 }
 
 func (n *node) GiveUp(_ context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
-	time.Sleep(n.f.delay())
+	time.Sleep(n.f.giveUpDelay())
 	n.f.cluster.mu.Lock()
 	defer n.f.cluster.mu.Unlock()
 	n.f.commit(fsm.GiveUp{Ticket: fsm.TicketID(req.Ticket)})
@@ -128,7 +129,7 @@ func TestPermitsAreNeverTooMany(t *testing.T) {
 					if rand.IntN(4) > 0 {
 						p.Release()
 					} else { // as if the process had died
-						p.drop(ErrReleased, false)
+						p.ticket.cancel(ErrReleased)
 					}
 				}
 				if turns < 10 {
@@ -168,7 +169,7 @@ func TestPermitIsLostInTime(t *testing.T) {
 		if !p.Held() || p.Context().Err() != nil {
 			t.Fatalf("after a minute the permit is lost: %v", context.Cause(p.Context()))
 		}
-		if other, err := s.TryAcquire(t.Context(), "", 1); other != nil || err != nil {
+		if other, err := s.TryAcquire(t.Context(), "", 1); other != nil || !errors.Is(err, ErrFull) {
 			t.Errorf("a second one got %v, %v", other, err)
 		}
 		f.lone.Store(&e.cfg.EdgeID)
@@ -191,5 +192,154 @@ func TestPermitIsLostInTime(t *testing.T) {
 		if _, err := s.Acquire(t.Context(), "", 1); !errors.Is(err, ErrClosed) {
 			t.Errorf("after Close: %v", err)
 		}
+	})
+}
+
+// openLock opens an edge and returns its semaphore of the policy db.
+func (f *fleet) openLock(t *testing.T, edgeID string) *Semaphore {
+	t.Helper()
+	cfg := f.config("n1", "n2", "n3")
+	cfg.EdgeID = edgeID
+	s, err := openEdge(t, cfg).Semaphore("db", SemaphoreOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+func mustAcquire(t *testing.T, s *Semaphore) *Permit {
+	t.Helper()
+	p, err := s.Acquire(t.Context(), "", 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+// wantFree checks that nobody holds the lock or waits for it.
+func wantFree(t *testing.T, s *Semaphore, when string) {
+	t.Helper()
+	p, err := s.TryAcquire(t.Context(), "", 1)
+	if err != nil {
+		t.Fatalf("%s: the lock is not free: %v", when, err)
+	}
+	p.Release()
+}
+
+func TestCloseKeepsPermitThatIsInUse(t *testing.T) {
+	for _, timeToStop := range []time.Duration{0, 500 * time.Millisecond, 5 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFleet(t, semaphore("db", 1))
+			closing, other := f.openLock(t, "closing"), f.openLock(t, "other")
+			p := mustAcquire(t, closing)
+			var work sync.WaitGroup
+			defer work.Wait()
+			work.Go(func() {
+				<-p.Context().Done()
+				time.Sleep(timeToStop)
+				p.Release()
+			})
+			start, closeTimeout := time.Now(), closing.edge.cfg.CloseTimeout
+			work.Go(func() {
+				if err := closing.edge.Close(); err != nil || time.Since(start) > closeTimeout {
+					t.Errorf("Close returned %v after %v", err, time.Since(start))
+				}
+			})
+			mustAcquire(t, other).Release()
+			switch waited := time.Since(start); {
+			case waited < timeToStop:
+				t.Errorf("another edge had the lock after %v, and the work stopped after %v", waited, timeToStop)
+			case timeToStop < closeTimeout/2 && waited > closeTimeout:
+				t.Errorf("the permit was released after %v, and another edge waited for %v", timeToStop, waited)
+			}
+		})
+	}
+}
+
+func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t, semaphore("db", 1))
+		closing, other := f.openLock(t, "closing"), f.openLock(t, "other")
+		held := mustAcquire(t, other)
+		failed := make(chan error)
+		go func() {
+			_, err := closing.Acquire(t.Context(), "", 1)
+			failed <- err
+		}()
+		time.Sleep(100 * time.Millisecond)
+		if err := errors.Join(closing.edge.Close(), <-failed); !errors.Is(err, ErrClosed) {
+			t.Errorf("Acquire during Close: %v, want ErrClosed", err)
+		}
+		held.Release()
+		wantFree(t, other, "after Close")
+	})
+}
+
+// The caller stops waiting at each moment of an Acquire, and its GiveUp overtakes the request that is under way.
+func TestAbandonedAcquireLeavesLockFree(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
+		w.delay = func() time.Duration { return 4 * time.Millisecond }
+		w.giveUpDelay = func() time.Duration { return 0 }
+		lock, other := w.openLock(t, "abandons"), w.openLock(t, "other")
+		guard := w.join(GuardOptions{Mode: Permits, MaxWaiting: 1})
+		attempts := map[string]func(context.Context){
+			"Semaphore": func(ctx context.Context) {
+				if p, err := lock.Acquire(ctx, "", 1); err == nil {
+					p.Release()
+				}
+			},
+			"Guard": func(ctx context.Context) {
+				if s, err := guard.Acquire(ctx, 1); err == nil {
+					s.Release(OK)
+				}
+			},
+		}
+		attempts["Guard"](w.ctx) // The guard learns the policy.
+		for name, attempt := range attempts {
+			for after := time.Duration(0); after < 30*time.Millisecond; after += 1500 * time.Microsecond {
+				for _, how := range []string{"deadline", "cancel", "deadline in the queue"} {
+					var held *Permit
+					if how == "deadline in the queue" {
+						held = mustAcquire(t, other)
+					}
+					ctx, cancel := context.WithTimeout(w.ctx, after)
+					if how == "cancel" {
+						cancel()
+						ctx, cancel = context.WithCancel(w.ctx)
+						time.AfterFunc(after, cancel)
+					}
+					attempt(ctx)
+					cancel()
+					time.Sleep(20 * time.Millisecond)
+					if held != nil {
+						held.Release()
+					}
+					wantFree(t, other, fmt.Sprintf("%s, %s after %v", name, how, after))
+				}
+			}
+		}
+	})
+}
+
+// The first request of a TryAcquire is delayed for longer than AttemptTimeout, and the second one is refused.
+func TestRefusedTryAcquireLeavesLockFree(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t, semaphore("db", 1))
+		var delayNext atomic.Bool
+		f.delay = func() time.Duration {
+			if delayNext.Swap(false) {
+				return 2 * time.Second
+			}
+			return time.Millisecond
+		}
+		lock, other := f.openLock(t, "tries"), f.openLock(t, "other")
+		held := mustAcquire(t, other)
+		delayNext.Store(true)
+		if p, err := lock.TryAcquire(t.Context(), "", 1); p != nil || !errors.Is(err, ErrFull) {
+			t.Fatalf("TryAcquire = %v, %v; want ErrFull", p, err)
+		}
+		held.Release()
+		time.Sleep(2 * time.Second)
+		wantFree(t, other, "after the delayed request has arrived")
 	})
 }

@@ -113,16 +113,16 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 			p.Release()
 		}
 		return exitError{exitLockFailed, errInterrupted}
+	case errors.Is(err, edge.ErrFull):
+		return exitError{exitLockWait, fmt.Errorf("%s was not free within %v", policy, f.wait)}
 	case err != nil:
 		return exitError{exitLockFailed, refusedPermit(err)}
-	case p == nil:
-		return exitError{exitLockWait, fmt.Errorf("%s was not free within %v", policy, f.wait)}
 	}
 	defer p.Release()
 	return a.runWith(p, f.ttl/10, path, command)
 }
 
-// acquire returns nil if the time to wait is over.
+// acquire fails with edge.ErrFull if the time to wait is over.
 func (f *lockFlags) acquire(ctx context.Context, s *edge.Semaphore) (*edge.Permit, error) {
 	switch {
 	case f.wait < 0:
@@ -130,13 +130,9 @@ func (f *lockFlags) acquire(ctx context.Context, s *edge.Semaphore) (*edge.Permi
 	case f.wait == 0:
 		return s.TryAcquire(ctx, f.key, f.n)
 	}
-	ctx, cancel := context.WithTimeout(ctx, f.wait)
+	ctx, cancel := context.WithTimeoutCause(ctx, f.wait, edge.ErrFull)
 	defer cancel()
-	p, err := s.Acquire(ctx, f.key, f.n)
-	if errors.Is(err, context.DeadlineExceeded) {
-		return nil, nil
-	}
-	return p, err
+	return s.Acquire(ctx, f.key, f.n)
 }
 
 func (a *cli) sayWaiting(policy string, q edge.Queue) {
