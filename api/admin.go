@@ -91,7 +91,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 
 // FoundCluster founds a cluster, see transport.Node.Found.
 func (a *Admin) FoundCluster(ctx context.Context, req *tkcoordv1.FoundClusterRequest) (*tkcoordv1.FoundClusterResponse, error) {
-	f := transport.Founding{Nodes: req.Nodes, Settings: fsm.DefaultSettings()}
+	f := transport.Founding{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: fsm.DefaultSettings()}
 	if s := req.Settings; s != nil {
 		f.Settings.LongestLease, f.Settings.SessionIdle = clock.Millis(s.LongestLeaseMs), clock.Millis(s.SessionIdleMs)
 		f.Settings.Rates = clock.Rates{Drift: clock.PPM(s.ClockDriftPpm), Slew: clock.PPM(s.ClockSlewPpm)}
@@ -129,11 +129,20 @@ func policiesFromWire(field string, wire []*tkcoordv1.Policy) (all []policy.Poli
 // GetPolicies returns policies with their counters. The read is linearizable, unless a
 // stale one is asked for.
 func (a *Admin) GetPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
+	var res *tkcoordv1.GetPoliciesResponse
+	var err error
 	if req.Stale {
-		res, err := a.stalePolicies(req)
-		return res, toStatus(err, "", a.log)
+		res, err = a.stalePolicies(req)
+	} else {
+		here := func() (*tkcoordv1.GetPoliciesResponse, error) { return a.getPolicies(ctx, req) }
+		res, err = passOn(ctx, a, req, tkcoordv1.AdminClient.GetPolicies, here)
 	}
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.GetPolicies, func() (*tkcoordv1.GetPoliciesResponse, error) { return a.getPolicies(ctx, req) })
+	if err != nil {
+		return nil, toStatus(err, "", a.log)
+	}
+	// NB: both this node and the leader add what they know, as in applyPolicies.
+	a.node.Replica().Query(func(m *fsm.Machine) { res.InRegion = res.InRegion || a.parent != nil || m.Parent().Owner != "" })
+	return res, nil
 }
 
 func (a *Admin) getPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
@@ -196,9 +205,20 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 	if err != nil {
 		return nil, err
 	}
-	cmd := fsm.Policies{Put: put, Delete: req.Delete, Expect: req.ExpectVersion}
+	cmd := fsm.Policies{Put: put, Delete: req.Delete, Expect: req.ExpectVersion, Local: req.Local}
 	if n := len(cmd.Put) + len(cmd.Delete); n > policy.MaxPolicies {
 		return nil, &fsm.FieldError{Field: "put", Value: fmt.Sprintf("%d changes", n), Want: fmt.Sprintf("at most %d", policy.MaxPolicies)}
+	}
+	// The state machine knows that the cluster is a region only after the parent has accepted it. Until
+	// then the check depends on --parent, of the node that takes the request and of the leader.
+	a.node.Replica().Query(func(m *fsm.Machine) {
+		if m.Parent().Owner == "" {
+			err = m.CheckScope(cmd, a.parent != nil)
+		}
+	})
+	if err != nil {
+		a.audit.Record(ctx, Change{What: changePolicies}, err)
+		return nil, err
 	}
 	applied, err := a.node.Propose(ctx, &fsm.Audited{Do: cmd, Note: a.audit.note(ctx, Change{What: changePolicies})})
 	if err == nil && applied.Err != nil {

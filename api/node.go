@@ -50,6 +50,7 @@ func (n *Node) Pledge(_ context.Context, req *tkcoordv1.PledgeRequest) (*tkcoord
 	res := &tkcoordv1.PledgeResponse{
 		ServerId: p.ServerID, Cluster: p.Cluster, Region: p.Region, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
 		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID, Members: p.Members,
+		HasParent: p.HasParent,
 	}
 	for _, s := range p.Sees {
 		res.Sees = append(res.Sees, &tkcoordv1.SeenNode{ServerId: s.ServerID, GrpcAddress: s.GRPCAddress})
@@ -140,6 +141,7 @@ func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeR
 	a := transport.Pledge{
 		ServerID: res.ServerId, Cluster: res.Cluster, Region: res.Region, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
 		GossipAddress: res.GossipAddress, Wall: clock.Millis(res.WallMs), LogVersion: res.LogVersion, Refusal: res.Refusal, ClusterID: res.ClusterId, Members: res.Members,
+		HasParent: res.HasParent,
 	}
 	for _, s := range res.Sees {
 		a.Sees = append(a.Sees, transport.Sight{ServerID: s.ServerId, GRPCAddress: s.GrpcAddress})

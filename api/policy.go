@@ -138,7 +138,7 @@ func cadenceOf(c *tkcoordv1.Cadence) (escrow.Cadence, error) {
 func wirePolicyStatus(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {
 	c := p.Counters
 	return &tkcoordv1.PolicyStatus{
-		Policy: PolicyToWire(p.Policy), Inherited: p.Inherited,
+		Policy: PolicyToWire(p.Policy), Inherited: p.Inherited, Local: p.Local,
 		Counters: &tkcoordv1.PolicyCounters{
 			LiveKeys: c.LiveKeys, LiveCapacity: int64(c.LiveCapacity), LiveOut: int64(c.LiveOut), LiveUsed: int64(c.LiveUsed),
 			GrantedTotal: int64(c.GrantedTotal), ReturnedTotal: int64(c.ReturnedTotal), UsedTotal: int64(c.Used),

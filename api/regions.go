@@ -38,6 +38,9 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 		}
 		now := node.ClusterTime()
 		node.Replica().Query(func(m *fsm.Machine) {
+			if res.Parent != nil {
+				res.Parent.LocalPolicies = localReportToWire(m.LocalReport())
+			}
 			for _, x := range m.Applicants() {
 				res.Applicants = append(res.Applicants, regionStatus(&x, now))
 			}
@@ -64,7 +67,7 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 func regionStatus(x *fsm.RegionState, now clock.Millis) *tkcoordv1.RegionStatus {
 	s := &tkcoordv1.RegionStatus{
 		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
-		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "",
+		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "", LocalPolicies: localReportToWire(&x.Local),
 	}
 	if x.Seen != 0 {
 		s.SilentMs = int64(max(0, now-x.Seen))

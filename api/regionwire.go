@@ -32,6 +32,7 @@ func RegionRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchan
 	req := &tkcoordv1.RegionExchangeRequest{
 		Who: &tkcoordv1.Who{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent}, Exchange: w, RoundTripMs: int64(x.RoundTrip),
 	}
+	req.LocalPolicies = localReportToWire(x.Local)
 	for _, a := range x.Acks {
 		req.Acks = append(req.Acks, &tkcoordv1.HandoverAck{Policy: a.Policy, Generation: a.Generation, UntilMs: int64(a.Until)})
 	}
@@ -41,11 +42,35 @@ func RegionRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchan
 // regionExchangeOf is the reverse of RegionRequest. x is the command for its exchange.
 func regionExchangeOf(req *tkcoordv1.RegionExchangeRequest, x *fsm.Exchange) *fsm.RegionExchange {
 	cmd := &fsm.RegionExchange{Exchange: *x, ClusterID: req.Who.GetClusterId(), OwnGeneration: req.Who.GetGeneration(), RoundTrip: clock.Millis(req.RoundTripMs)}
-	cmd.EdgeID = req.Who.GetRegion()
+	cmd.EdgeID, cmd.Local = req.Who.GetRegion(), localReportFromWire(req.LocalPolicies)
 	for _, a := range req.Acks {
 		cmd.Acks = append(cmd.Acks, fsm.Ack{Policy: a.GetPolicy(), Generation: a.GetGeneration(), Until: clock.Millis(a.GetUntilMs())})
 	}
 	return cmd
+}
+
+// localReportToWire returns nil for nil.
+func localReportToWire(r *fsm.LocalReport) *tkcoordv1.LocalPolicies {
+	if r == nil {
+		return nil
+	}
+	w := &tkcoordv1.LocalPolicies{Omitted: r.Omitted}
+	for _, p := range r.Policies {
+		w.Policies = append(w.Policies, &tkcoordv1.LocalPolicy{Region: p.Region, Name: p.Name})
+	}
+	return w
+}
+
+// localReportFromWire is the reverse of localReportToWire. It checks nothing.
+func localReportFromWire(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
+	if w == nil {
+		return nil
+	}
+	r := &fsm.LocalReport{Omitted: w.Omitted}
+	for _, p := range w.Policies {
+		r.Policies = append(r.Policies, fsm.LocalPolicy{Region: p.GetRegion(), Name: p.GetName()})
+	}
+	return r
 }
 
 func regionResponseTo(req *tkcoordv1.RegionExchangeRequest, a *transport.Applied, now *transport.Notice) *tkcoordv1.RegionExchangeResponse {

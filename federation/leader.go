@@ -51,6 +51,8 @@ type Leader struct {
 	usesDue  clock.Millis
 	acks     []string // policies whose handovers wait for an acknowledgement
 
+	local localReporter
+
 	seq                 uint64
 	beat                clock.Millis
 	askAt, notBefore    clock.Millis // when to ask without a reason, and the end of the pause after a failure
@@ -113,11 +115,12 @@ func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 		q = NewQuestion(l.name, m, l.term, l.seq, now)
 		l.addAsks(m, q, budgets)
 		l.addUses(m, q)
+		q.Local = l.local.pending(m, now)
 		for _, name := range l.acks {
 			q.Acks = append(q.Acks, m.Ack(name))
 		}
 	})
-	if len(q.Asks)+len(q.Uses) == 0 && now < l.askAt {
+	if len(q.Asks)+len(q.Uses) == 0 && q.Local == nil && now < l.askAt {
 		if due = min(l.askAt, l.usesDue); len(l.schedule) > 0 {
 			due = min(due, l.schedule[0].due)
 		}
@@ -146,6 +149,7 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	}
 	now := l.log.Now()
 	l.timed(now - q.Mine)
+	l.local.acknowledge(q.Local)
 	l.heardAt, l.failing, l.offered, l.acks = now, 0, link.Policies, nil
 	if link.Root.Latest == 0 { // the parent grants nothing at present
 		l.notBefore = now + shortestBeat
@@ -233,7 +237,7 @@ func (l *Leader) raiseDestroyedAlarm() error {
 // startOver makes the region a new holder.
 func (l *Leader) startOver(generation uint64) error {
 	clear(l.budgets)
-	l.schedule, l.acks, l.askAt = nil, nil, 0
+	l.schedule, l.acks, l.askAt, l.local = nil, nil, 0, localReporter{}
 	return l.log.Commit(fsm.Unlink{Lost: fsm.LostSession, Incarnation: l.draw(), Generation: generation})
 }
 

@@ -218,7 +218,7 @@ func TestRestored(t *testing.T) {
 func TestPoliciesOfTheRoot(t *testing.T) {
 	root := newRoot(t, "first: {concurrency: {}}")
 	us := root.region("us")
-	root.must(us.put(federated(1000, "1m", 0) + ", own: {strategy: fixedWindow, limit: 3, period: 1m}"))
+	root.must(us.putLocal(federated(1000, "1m", 0) + ", own: {strategy: fixedWindow, limit: 3, period: 1m}"))
 	many := federated(5, "1m", 0)
 	for i := range 1500 { // more than one entry takes
 		many += fmt.Sprintf(", p%0250d: {concurrency: {}}", i)
@@ -230,7 +230,7 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 	root.want("policies of the root", len(all), 1501)
 	root.want("the alarm", us.m.Alarms()[0].Kind, fsm.AlarmPolicy)
 	root.want("admitted", []int{us.drain("api"), us.drain("own")}, []int{5, 3})
-	root.want("changing one", us.put(federated(6, "1m", 0)), fsm.ErrRegion)
+	root.want("changing one", us.putLocal(federated(6, "1m", 0)), fsm.ErrRegion)
 	root.want("deleting one", us.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
 	root.must(us.Commit(fsm.Policies{Delete: []string{"own"}}))
 	root.want("alarms after that", len(us.m.Alarms()), 0)

@@ -71,6 +71,7 @@ func (t *tenure) step() error {
 	for range len(t.inbox) {
 		(<-t.inbox)()
 	}
+	changed := t.node.Replica().Changed() // NB: before Next, so that no change of the local policies is missed
 	q, due, err := t.leader.Next()
 	if err != nil {
 		return err
@@ -81,6 +82,7 @@ func (t *tenure) step() error {
 	select {
 	case <-t.ctx.Done():
 	case <-time.After(time.Duration(due-t.Now()) * time.Millisecond):
+	case <-changed:
 	case f := <-t.inbox:
 		f()
 	}

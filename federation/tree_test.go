@@ -95,10 +95,16 @@ func (tr *tree) want(what string, got, want any) {
 	}
 }
 
-func (c *cluster) put(policies string) error {
+func (c *cluster) put(policies string) error { return c.Commit(fsm.Policies{Put: c.parse(policies)}) }
+
+func (c *cluster) putLocal(policies string) error {
+	return c.Commit(fsm.Policies{Put: c.parse(policies), Local: true})
+}
+
+func (c *cluster) parse(policies string) []policy.Policy {
 	f, err := policy.Parse("test", []byte("version: 2\nlimiters: {"+policies+"}"))
 	c.must(err)
-	return c.Commit(fsm.Policies{Put: f.Policies})
+	return f.Policies
 }
 
 func (c *cluster) elect() {

@@ -34,6 +34,7 @@ type Genesis struct {
 	At       clock.Millis
 	Policies []policy.Policy // the first policies; may be empty
 	Asked    Note            // who founds the cluster, for its first audit record; zero for none
+	Local    bool            // see Policies.Local
 }
 
 // Step moves the cluster clock forward to To. It is for a cluster that was
@@ -104,11 +105,13 @@ func (c Genesis) append(b []byte) []byte {
 	b = appendString(b, c.ClusterID)
 	b = appendSettings(b, c.Settings)
 	b = binary.AppendUvarint(b, uint64(c.At))
-	return appendNote(appendPolicies(b, c.Policies), &c.Asked)
+	return appendNote(appendBool(appendPolicies(b, c.Policies), c.Local), &c.Asked)
 }
 
 func (r *reader) genesis() Genesis {
-	return Genesis{ClusterID: r.string(maxClusterID), Settings: r.settings(), At: r.millis(), Policies: r.policyList(), Asked: r.note()}
+	return Genesis{
+		ClusterID: r.string(maxClusterID), Settings: r.settings(), At: r.millis(), Policies: r.policyList(), Local: r.bool(), Asked: r.note(),
+	}
 }
 
 func (c Step) append(b []byte) []byte { return binary.AppendUvarint(b, uint64(c.To)) }
@@ -120,7 +123,7 @@ func (m *Machine) genesis(c Genesis) Result {
 	if m.clusterID != "" {
 		return Result{Err: fmt.Errorf("cluster_id: %q, this one is %q: %w", c.ClusterID, m.clusterID, ErrBorn)}
 	}
-	first := Policies{Put: c.Policies}
+	first := Policies{Put: c.Policies, Local: c.Local}
 	if err := m.checkPolicies(first); err != nil {
 		return Result{Err: err}
 	}

@@ -18,6 +18,7 @@ import (
 //	handover.go    reserves, on both sides
 //	link.go        the region's side: answers of the parent, and what they say of the root's clock
 //	mirror.go      the root's policies in a region
+//	local.go       a region's own policies, on both sides
 //	stock.go       the escrow: credits that a region has of the root's budgets
 //	relend.go      how a region gives them to edges, checks and debits
 //	portion.go     the region's share of a concurrency limit
@@ -152,23 +153,24 @@ func (r *reader) holder() escrow.Holder {
 // policyFamily is what a policy has in a tree of clusters.
 type policyFamily struct {
 	inherited bool          // it is the root's, and this cluster is a region
+	local     bool          // an operator has declared that it is meant for this cluster alone, see Policies.Local
 	own       ownReserve    // in a region
 	reserves  []heldReserve // at the root; replaced and never changed, since views share it
 }
 
 // appendPolicyFamily appends nothing for the zero value.
 func appendPolicyFamily(b []byte, f *policyFamily) []byte {
-	if !f.inherited && len(f.reserves) == 0 {
+	if !f.inherited && !f.local && len(f.reserves) == 0 {
 		return b
 	}
-	return appendList(appendOwnReserve(appendBool(b, f.inherited), &f.own), f.reserves, appendHeldReserve)
+	return appendList(appendOwnReserve(appendBool(appendBool(b, f.inherited), f.local), &f.own), f.reserves, appendHeldReserve)
 }
 
 func (r *reader) policyFamily() policyFamily {
 	if len(r.buf) == 0 {
 		return policyFamily{}
 	}
-	return policyFamily{r.bool(), r.ownReserve(), readList(r, MaxRegions, (*reader).heldReserve)}
+	return policyFamily{r.bool(), r.bool(), r.ownReserve(), readList(r, MaxRegions, (*reader).heldReserve)}
 }
 
 // checkFamily returns an error if a change of the policies does not fit the tree.
@@ -194,6 +196,9 @@ func (m *Machine) checkFamily(c Policies) error {
 		if err := check(name, no, no); err != nil {
 			return err
 		}
+	}
+	if m.parent.Owner != "" {
+		return m.checkDeclaredLocal(c)
 	}
 	return nil
 }

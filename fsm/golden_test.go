@@ -57,6 +57,7 @@ func TestEncodings(t *testing.T) {
 	show("snapshot", snapshot.Bytes())
 
 	pol.Kind, pol.Batch, pol.Reserve = policy.Federated, 1, 500_000
+	local := &LocalReport{[]LocalPolicy{{"f", "l"}}, 1}
 	root := RootClock{"r", 900, 901, 800, 2, clock.DefaultRates()}
 	batch.Reset()
 	for _, c := range []Command{
@@ -68,7 +69,8 @@ func TestEncodings(t *testing.T) {
 			Grants:   []Grant{{"p", "k", escrow.Window{Start: 1, End: 1000}, 4, 98, Upstream{1, 2, 3, escrow.Outlook{Demand: 4, Holders: 5, Refusals: 6}}}},
 			Portions: []Portion{{"q", "k", share.Share{Generation: 1, Share: 2, Ceiling: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
-		GiveBack{[]Keep{{"p", "k", 1, 3}}}, ChangeRegion{AddRegion, "e", "pem"}, &RegionExchange{*exchange, "d", 1, 80, []Ack{{"p", 1, 2}}},
+		GiveBack{[]Keep{{"p", "k", 1, 3}}}, ChangeRegion{AddRegion, "e", "pem"},
+		&RegionExchange{*exchange, "d", 1, 80, []Ack{{"p", 1, 2}}, local},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 		batch.Add(c)

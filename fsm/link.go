@@ -121,7 +121,11 @@ func (m *Machine) link(c *Link) Result {
 	if p.Owner == "" {
 		m.endSessions() // regions of its own must forget its clock
 	}
+	newSession := p.Session == 0
 	p.Holder, p.Away, p.Removed = h, c.Away || c.Removed, c.Removed
+	if newSession && c.Policies == 0 { // the parent has never had a policy, so no Mirror follows
+		m.updateUndeclaredAlarm()
+	}
 	switch {
 	case c.Root.Latest != 0:
 		reached, rates := max(p.Earliest(m.now), c.Root.Passed), m.Rates().Widest(c.Root.Rates)

@@ -16,8 +16,8 @@ type Mirror struct {
 	Version uint64 // of the parent's policies if the region has all of them after this, else 0
 }
 
-// AlarmPolicy is the kind of the alarm that a policy of the root has replaced one of the region. It
-// ends with the next change of the region's own policies, or after policyAlarmLasts.
+// AlarmPolicy is the kind of the alarm that a policy of the root has replaced one of a region. It is
+// raised on both sides, and ends with the next change of the cluster's own policies, or after policyAlarmLasts.
 const AlarmPolicy = "policy"
 
 const policyAlarmLasts clock.Millis = 3_600_000
@@ -61,7 +61,11 @@ func (m *Machine) mirror(c Mirror) Result {
 	}
 	m.changePolicies(c.Change, true)
 	if len(taken) > 0 {
-		m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("policies of the root have replaced %d of this region with the same names, such as %q", len(taken), taken[0])})
+		m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
+			taken[0], andMore(len(taken)-1), replacedRisk)})
+	}
+	if c.Version != 0 { // otherwise more policies of the root follow
+		m.updateUndeclaredAlarm()
 	}
 	m.parent.Mirrored = c.Version
 	return Result{Version: m.version}
@@ -87,6 +91,7 @@ func (m *Machine) leaveParent() Result {
 	m.startOver(escrow.Holder{})
 	m.parent = ParentState{}
 	m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
+	m.updateUndeclaredAlarm()
 	return m.changePolicies(all, true)
 }
 

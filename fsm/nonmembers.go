@@ -48,7 +48,11 @@ func (f *family) DestroyedRegions() []RegionState { return f.destroyed }
 // refuseApplicant records the sender of x as an applicant, and returns the error for it.
 func (m *Machine) refuseApplicant(x *RegionExchange) error {
 	others := slices.DeleteFunc(m.Applicants(), func(r RegionState) bool { return r.Name == x.EdgeID && r.ClusterID == x.ClusterID })
-	m.applicants = appendBounded(others, RegionState{Name: x.EdgeID, ClusterID: x.ClusterID, Seen: m.now}, maxApplicants)
+	applicant := RegionState{Name: x.EdgeID, ClusterID: x.ClusterID, Seen: m.now}
+	if x.Local != nil {
+		applicant.Local = *x.Local
+	}
+	m.applicants = appendBounded(others, applicant, maxApplicants)
 	return fmt.Errorf("%w: cluster %q has not been added as a region; run at the parent: tkcoord region add %[2]s", ErrRegion, x.EdgeID)
 }
 

@@ -15,6 +15,9 @@ type Policies struct {
 	Put    []policy.Policy
 	Delete []string
 	Expect uint64 // version of the policies for which the change was planned, else ErrVersion; 0 for any
+	// Local declares that the policies in Put are meant for this cluster alone. A region refuses to add
+	// or change a policy without it, with ErrRegion.
+	Local bool
 }
 
 func (Policies) kind() Kind { return KindPolicies }
@@ -47,7 +50,7 @@ func (c Policies) append(b []byte) []byte {
 	for _, name := range c.Delete {
 		b = appendString(b, name)
 	}
-	return binary.AppendUvarint(b, c.Expect)
+	return appendBool(binary.AppendUvarint(b, c.Expect), c.Local)
 }
 
 func (r *reader) policies() Policies {
@@ -55,7 +58,7 @@ func (r *reader) policies() Policies {
 	for n := int(r.count(maxPolicyBatch)); n > 0 && r.err == nil; n-- {
 		c.Delete = append(c.Delete, r.string(policy.MaxNameLen))
 	}
-	c.Expect = r.uvarint()
+	c.Expect, c.Local = r.uvarint(), r.bool()
 	return c
 }
 
@@ -75,7 +78,10 @@ func (m *Machine) applyPolicies(c Policies) Result {
 		return Result{Err: err}
 	}
 	m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
-	return m.changePolicies(c, false)
+	res := m.changePolicies(c, false)
+	m.updateUndeclaredAlarm()
+	m.raiseReplacedAlarm(m.regions...)
+	return res
 }
 
 // changePolicies makes a change that was checked. inherited says that it comes from the parent.
@@ -86,7 +92,9 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		if old := m.policies.get([]byte(c.Put[i].Name)); old != nil && callsIn(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
 			called[old.id] = true
 		}
-		if m.putPolicy(c.Put[i], inherited) {
+		replaced := m.putPolicy(c.Put[i], inherited)
+		declared := c.Local && m.declareLocal(c.Put[i].Name)
+		if replaced || declared {
 			m.out.ChangedPolicies = append(m.out.ChangedPolicies, c.Put[i].Name)
 		}
 	}
@@ -168,7 +176,7 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	if p.deleted {
 		before.Pool = "" // it left its pool when it was deleted, see enactPool
 	}
-	p.Policy, p.deleted, p.inherited = q, false, inherited
+	p.Policy, p.deleted, p.inherited, p.local = q, false, inherited, false
 	if err := m.prepare(p); err != nil {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))
 	}

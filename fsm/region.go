@@ -30,6 +30,8 @@ type RegionState struct {
 	RoundTrip  clock.Millis // as it reported then
 	Exchanges  uint64       // a total
 	Refused    uint64       // asks that were granted less than their need, a total
+	Local      LocalReport  // its newest report
+	localSeq   uint64       // of the exchange that carried Local, so that a delayed one cannot replace it
 }
 
 // regionMark begins the edge id of a region. That of an edge is printable.
@@ -49,6 +51,7 @@ type RegionExchange struct {
 	OwnGeneration uint64 // of the region
 	RoundTrip     clock.Millis
 	Acks          []Ack
+	Local         *LocalReport // nil if it has not changed since the last exchange that was answered
 }
 
 // News is what a parent tells a region beside the answers to its asks.
@@ -79,11 +82,18 @@ func checkRegionName(name string) error {
 
 func (x *RegionExchange) append(b []byte) []byte {
 	b = appendNumbers(appendString(b, x.ClusterID), x.OwnGeneration, uint64(x.RoundTrip))
-	return x.Exchange.append(appendBool(appendList(b, x.Acks, appendAck), len(x.Uses) > 0))
+	b = appendBool(appendList(b, x.Acks, appendAck), x.Local != nil)
+	if x.Local != nil {
+		b = appendLocalReport(b, x.Local)
+	}
+	return x.Exchange.append(appendBool(b, len(x.Uses) > 0))
 }
 
 func (r *reader) regionExchange() *RegionExchange {
 	x := &RegionExchange{ClusterID: r.string(maxClusterID), OwnGeneration: r.uvarint(), RoundTrip: r.millis(), Acks: readList(r, MaxHandovers, (*reader).ack)}
+	if r.bool() {
+		x.Local = new(r.localReport())
+	}
 	if r.bool() {
 		x.Exchange = *r.exchangeWithUses()
 	} else {
@@ -124,6 +134,11 @@ func (m *Machine) regionExchange(x *RegionExchange) Result {
 	for i := range res.Answers {
 		region.Refused += uint64(min(res.Answers[i].Retry, 1))
 	}
+	m.endPolicyAlarm()
+	if x.Local != nil && x.Seq >= region.localSeq {
+		region.Local, region.localSeq = *x.Local, x.Seq
+		m.raiseReplacedAlarm(region)
+	}
 	m.putRegion(region)
 	news.Handovers, res.News = m.handOver(&region, res.Session, x.Acks), news
 	return res
@@ -148,6 +163,9 @@ func (m *Machine) recognise(x *RegionExchange) (RegionState, error) {
 			"tkcoord region remove %[2]s --destroyed, and then tkcoord region add %[2]s", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
 	case x.OwnGeneration < r.Generation:
 		return r, fmt.Errorf("%w: region %q was recovered, and this node is of the cluster before: stop it", ErrRegion, r.Name)
+	}
+	if x.OwnGeneration > r.Generation { // a recovered region numbers its exchanges anew
+		r.localSeq = 0
 	}
 	r.ClusterID, r.Generation = x.ClusterID, x.OwnGeneration
 	return r, nil
@@ -305,13 +323,15 @@ func (m *Machine) stillRunning(r *RegionState) error {
 func appendRegion(b []byte, r *RegionState) []byte {
 	b = appendString(appendString(appendString(b, r.Name), r.ClusterID), r.Authority)
 	b = appendNumbers(b, r.Generation, r.Exchanges, r.Refused)
-	return appendBool(appendNumbers(b, r.Seen, r.RoundTrip), r.Removed)
+	b = appendBool(appendNumbers(b, r.Seen, r.RoundTrip), r.Removed)
+	return appendNumbers(appendLocalReport(b, &r.Local), r.localSeq)
 }
 
 func (r *reader) region() RegionState {
 	return RegionState{
 		Name: r.string(maxRegionName), ClusterID: r.string(maxClusterID), Authority: r.string(maxAuthority),
 		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), Seen: r.millis(), RoundTrip: r.millis(), Removed: r.bool(),
+		Local: r.localReport(), localSeq: r.uvarint(),
 	}
 }
 

@@ -52,6 +52,7 @@ type PolicyStatus struct {
 	HeldBack escrow.Credits
 	// Inherited says that it is the root's, and this cluster a region. The counters are about its escrows then.
 	Inherited  bool
+	Local      bool           // it was declared local, see Policies.Local
 	OwnReserve escrow.Credits // of each key in the present window, in a region
 }
 
@@ -59,7 +60,7 @@ type PolicyStatus struct {
 func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	for _, p := range m.policies.sorted() {
 		if !p.deleted {
-			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.shown()}
+			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.shown(), Local: p.local}
 			switch {
 			case p.Pool != "":
 				s.Counters.LiveKeys = m.poolKeys(p)

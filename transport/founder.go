@@ -39,6 +39,9 @@ func (n *Node) Found(ctx context.Context, f Founding) (Founded, error) {
 	}
 	r := &founder{n: n, id: newClusterID(), named: f.Nodes, pledges: map[string]pledged{}, asked: map[string]bool{}, begun: time.Now()}
 	done, err := r.gather(ctx)
+	if err == nil && !done.Before {
+		err = r.checkPolicyScope(&f)
+	}
 	if err != nil || done.Before {
 		r.giveUp()
 	}
@@ -47,7 +50,7 @@ func (n *Node) Found(ctx context.Context, f Founding) (Founded, error) {
 	}
 	if !done.Before {
 		done = Founded{ClusterID: r.id, Nodes: r.names()}
-		g := fsm.Genesis{ClusterID: r.id, Settings: f.Settings, Policies: f.Policies, At: r.time(), Asked: f.By}
+		g := fsm.Genesis{ClusterID: r.id, Settings: f.Settings, Policies: f.Policies, Local: f.Local, At: r.time(), Asked: f.By}
 		if err := r.begin(ctx, g); err != nil {
 			return Founded{}, err
 		}
@@ -256,6 +259,21 @@ func (r *founder) refused() error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// checkPolicyScope refuses to bootstrap a region with policies that are not declared local. One node
+// with a parent is enough, because the cluster joins that parent as soon as this node leads.
+func (r *founder) checkPolicyScope(f *Founding) error {
+	if len(f.Policies) == 0 || f.Local {
+		return nil
+	}
+	for _, a := range r.named {
+		if r.pledges[a].HasParent {
+			return fmt.Errorf("%s was started with --parent, so these policies would count only the requests of this region, and each "+
+				"region would admit their whole limits: leave --policies out and apply them at the root, or add --local if that is meant", a)
+		}
+	}
+	return nil
 }
 
 // strangers reports named nodes that do not see each other, and nodes that were

@@ -52,7 +52,9 @@ type Founding struct {
 	Nodes    []string // gRPC addresses of the first voters, including the node that is called
 	Settings fsm.Settings
 	Policies []policy.Policy
-	By       fsm.Note // who founds it, for the first audit record; zero for nobody
+	// Local declares Policies local, see fsm.Policies. Without it, nodes that have a parent refuse them.
+	Local bool
+	By    fsm.Note // who founds it, for the first audit record; zero for nobody
 }
 
 // A Founded is the result of a founding.
@@ -80,6 +82,7 @@ type Pledge struct {
 	GossipAddress             string
 	Wall                      clock.Millis
 	LogVersion                uint32
+	HasParent                 bool // the node was started with --parent
 	// Refusal is why the node does not take part; "" if it does.
 	Refusal string
 	// ClusterID is the cluster that the node belongs to, "" for none. Members are

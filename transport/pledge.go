@@ -64,6 +64,7 @@ func (n *Node) introduceSelf() Pledge {
 	a := Pledge{
 		ServerID: string(n.id), Cluster: n.cfg.Cluster, Region: n.cfg.Region, Wall: n.cfg.Clocks.Wall(), LogVersion: uint32(fsm.NewestFormat),
 		GRPCAddress: n.cfg.GRPCAddress, RaftAddress: n.cfg.RaftAddress, GossipAddress: g.Address(), ClusterID: n.clusterID(),
+		HasParent: n.replica.agent.Load() != nil,
 	}
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		a.Members = append(a.Members, string(s.ID))

@@ -22,10 +22,12 @@ const (
 )
 
 type FoundClusterRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Nodes         []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`       // gRPC addresses, one to five
-	Settings      *ClusterSettings       `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"` // absent: the defaults
-	Policies      []*Policy              `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"` // the first ones
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Nodes    []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`       // gRPC addresses, one to five
+	Settings *ClusterSettings       `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"` // absent: the defaults
+	Policies []*Policy              `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"` // the first ones
+	// As local of ApplyPoliciesRequest. It is required with policies if a node was started with --parent.
+	LocalPolicies bool `protobuf:"varint,4,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -79,6 +81,13 @@ func (x *FoundClusterRequest) GetPolicies() []*Policy {
 		return x.Policies
 	}
 	return nil
+}
+
+func (x *FoundClusterRequest) GetLocalPolicies() bool {
+	if x != nil {
+		return x.LocalPolicies
+	}
+	return false
 }
 
 // What is fixed when a cluster is founded, since all nodes and edges must use
@@ -309,6 +318,7 @@ type PledgeResponse struct {
 	ClusterId     string                 `protobuf:"bytes,10,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // of the cluster to which it belongs already
 	Members       []string               `protobuf:"bytes,11,rep,name=members,proto3" json:"members,omitempty"`                      // server ids of that cluster
 	Sees          []*SeenNode            `protobuf:"bytes,12,rep,name=sees,proto3" json:"sees,omitempty"`
+	HasParent     bool                   `protobuf:"varint,13,opt,name=has_parent,json=hasParent,proto3" json:"has_parent,omitempty"` // the node was started with --parent
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -425,6 +435,13 @@ func (x *PledgeResponse) GetSees() []*SeenNode {
 		return x.Sees
 	}
 	return nil
+}
+
+func (x *PledgeResponse) GetHasParent() bool {
+	if x != nil {
+		return x.HasParent
+	}
+	return false
 }
 
 // A node that another one sees by gossip.
@@ -1164,7 +1181,10 @@ type GetPoliciesResponse struct {
 	Version  uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	Policies []*PolicyStatus        `protobuf:"bytes,2,rep,name=policies,proto3" json:"policies,omitempty"`
 	// Of a stale answer; else absent.
-	Stale         *Staleness `protobuf:"bytes,3,opt,name=stale,proto3" json:"stale,omitempty"`
+	Stale *Staleness `protobuf:"bytes,3,opt,name=stale,proto3" json:"stale,omitempty"`
+	// The cluster is a region, or was started with --parent and has not joined yet. See local of
+	// ApplyPoliciesRequest.
+	InRegion      bool `protobuf:"varint,4,opt,name=in_region,json=inRegion,proto3" json:"in_region,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1218,6 +1238,13 @@ func (x *GetPoliciesResponse) GetStale() *Staleness {
 		return x.Stale
 	}
 	return nil
+}
+
+func (x *GetPoliciesResponse) GetInRegion() bool {
+	if x != nil {
+		return x.InRegion
+	}
+	return false
 }
 
 // A policy. Fields that its kind does not use are absent.
@@ -1964,7 +1991,9 @@ type PolicyStatus struct {
 	Policy   *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Counters *PolicyCounters        `protobuf:"bytes,2,opt,name=counters,proto3" json:"counters,omitempty"`
 	// It belongs to the root, and this cluster is a region. The counters are those of the region.
-	Inherited     bool `protobuf:"varint,3,opt,name=inherited,proto3" json:"inherited,omitempty"`
+	Inherited bool `protobuf:"varint,3,opt,name=inherited,proto3" json:"inherited,omitempty"`
+	// It was applied with local, see ApplyPoliciesRequest.
+	Local         bool `protobuf:"varint,4,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2016,6 +2045,13 @@ func (x *PolicyStatus) GetCounters() *PolicyCounters {
 func (x *PolicyStatus) GetInherited() bool {
 	if x != nil {
 		return x.Inherited
+	}
+	return false
+}
+
+func (x *PolicyStatus) GetLocal() bool {
+	if x != nil {
+		return x.Local
 	}
 	return false
 }
@@ -2921,6 +2957,10 @@ type ApplyPoliciesRequest struct {
 	Delete []string               `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
 	// The version of the policies for which the change was planned; 0 is any.
 	ExpectVersion uint64 `protobuf:"varint,3,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
+	// Declares that the policies in put are meant to count only the requests of this cluster. A region
+	// refuses to add or change a policy without it, and a root that has regions refuses it, both with
+	// FAILED_PRECONDITION and the reason REGION.
+	Local         bool `protobuf:"varint,4,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2974,6 +3014,13 @@ func (x *ApplyPoliciesRequest) GetExpectVersion() uint64 {
 		return x.ExpectVersion
 	}
 	return 0
+}
+
+func (x *ApplyPoliciesRequest) GetLocal() bool {
+	if x != nil {
+		return x.Local
+	}
+	return false
 }
 
 type ApplyPoliciesResponse struct {
@@ -4553,11 +4600,12 @@ var File_tkcoord_v1_admin_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/admin.proto\x12\n" +
-	"tkcoord.v1\x1a\x15tkcoord/v1/edge.proto\"\x94\x01\n" +
+	"tkcoord.v1\x1a\x15tkcoord/v1/edge.proto\"\xbb\x01\n" +
 	"\x13FoundClusterRequest\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x127\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1b.tkcoord.v1.ClusterSettingsR\bsettings\x12.\n" +
-	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\"\xf7\x01\n" +
+	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\x12%\n" +
+	"\x0elocal_policies\x18\x04 \x01(\bR\rlocalPolicies\"\xf7\x01\n" +
 	"\x0fClusterSettings\x12(\n" +
 	"\x10longest_lease_ms\x18\x01 \x01(\x03R\x0elongestLeaseMs\x12&\n" +
 	"\x0fsession_idle_ms\x18\x02 \x01(\x03R\rsessionIdleMs\x12&\n" +
@@ -4576,7 +4624,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
 	"\afounder\x18\x02 \x01(\tR\afounder\x12\x12\n" +
 	"\x04meet\x18\x03 \x03(\tR\x04meet\x12\x18\n" +
-	"\arelease\x18\x04 \x01(\bR\arelease\"\x83\x03\n" +
+	"\arelease\x18\x04 \x01(\bR\arelease\"\xa2\x03\n" +
 	"\x0ePledgeResponse\x12\x1b\n" +
 	"\tserver_id\x18\x01 \x01(\tR\bserverId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x16\n" +
@@ -4592,7 +4640,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"cluster_id\x18\n" +
 	" \x01(\tR\tclusterId\x12\x18\n" +
 	"\amembers\x18\v \x03(\tR\amembers\x12(\n" +
-	"\x04sees\x18\f \x03(\v2\x14.tkcoord.v1.SeenNodeR\x04sees\"J\n" +
+	"\x04sees\x18\f \x03(\v2\x14.tkcoord.v1.SeenNodeR\x04sees\x12\x1d\n" +
+	"\n" +
+	"has_parent\x18\r \x01(\bR\thasParent\"J\n" +
 	"\bSeenNode\x12\x1b\n" +
 	"\tserver_id\x18\x01 \x01(\tR\bserverId\x12!\n" +
 	"\fgrpc_address\x18\x02 \x01(\tR\vgrpcAddress\"&\n" +
@@ -4663,11 +4713,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"raisedAtMs\"@\n" +
 	"\x12GetPoliciesRequest\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12\x14\n" +
-	"\x05stale\x18\x02 \x01(\bR\x05stale\"\x92\x01\n" +
+	"\x05stale\x18\x02 \x01(\bR\x05stale\"\xaf\x01\n" +
 	"\x13GetPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
-	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\"\xd9\x03\n" +
+	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
+	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xd9\x03\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -4744,11 +4795,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tanchor_ms\x18\x03 \x01(\x03R\banchorMs\x12%\n" +
 	"\x0eoffset_minutes\x18\x04 \x01(\x05R\roffsetMinutes\x12\x1d\n" +
 	"\n" +
-	"week_start\x18\x05 \x01(\x05R\tweekStart\"\x90\x01\n" +
+	"week_start\x18\x05 \x01(\x05R\tweekStart\"\xa6\x01\n" +
 	"\fPolicyStatus\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06policy\x126\n" +
 	"\bcounters\x18\x02 \x01(\v2\x1a.tkcoord.v1.PolicyCountersR\bcounters\x12\x1c\n" +
-	"\tinherited\x18\x03 \x01(\bR\tinherited\"\xc3\x02\n" +
+	"\tinherited\x18\x03 \x01(\bR\tinherited\x12\x14\n" +
+	"\x05local\x18\x04 \x01(\bR\x05local\"\xc3\x02\n" +
 	"\x0ePolicyCounters\x12\x1b\n" +
 	"\tlive_keys\x18\x01 \x01(\x03R\bliveKeys\x12#\n" +
 	"\rlive_capacity\x18\x02 \x01(\x03R\fliveCapacity\x12\x19\n" +
@@ -4824,11 +4876,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\bexpected\x18\b \x01(\bR\bexpected\"\x15\n" +
 	"\x13SaveSnapshotRequest\"*\n" +
 	"\x14SaveSnapshotResponse\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\"{\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\"\x91\x01\n" +
 	"\x14ApplyPoliciesRequest\x12$\n" +
 	"\x03put\x18\x01 \x03(\v2\x12.tkcoord.v1.PolicyR\x03put\x12\x16\n" +
 	"\x06delete\x18\x02 \x03(\tR\x06delete\x12%\n" +
-	"\x0eexpect_version\x18\x03 \x01(\x04R\rexpectVersion\"1\n" +
+	"\x0eexpect_version\x18\x03 \x01(\x04R\rexpectVersion\x12\x14\n" +
+	"\x05local\x18\x04 \x01(\bR\x05local\"1\n" +
 	"\x15ApplyPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\"4\n" +
 	"\x19TransferLeadershipRequest\x12\x17\n" +

@@ -100,7 +100,9 @@ type RegionExchangeRequest struct {
 	// At most 128.
 	Acks []*HandoverAck `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
 	// How long exchanges take. It is only shown to people.
-	RoundTripMs   int64 `protobuf:"varint,4,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
+	RoundTripMs int64 `protobuf:"varint,4,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
+	// Absent if they have not changed since the last exchange that was answered.
+	LocalPolicies *LocalPolicies `protobuf:"bytes,5,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -163,6 +165,121 @@ func (x *RegionExchangeRequest) GetRoundTripMs() int64 {
 	return 0
 }
 
+func (x *RegionExchangeRequest) GetLocalPolicies() *LocalPolicies {
+	if x != nil {
+		return x.LocalPolicies
+	}
+	return nil
+}
+
+// LocalPolicies names the policies that belong to a region, or to a region below it, instead of the root.
+type LocalPolicies struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1024, with at most 16 KiB of names.
+	Policies []*LocalPolicy `protobuf:"bytes,1,rep,name=policies,proto3" json:"policies,omitempty"`
+	// How many more there are.
+	Omitted       uint64 `protobuf:"varint,2,opt,name=omitted,proto3" json:"omitted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LocalPolicies) Reset() {
+	*x = LocalPolicies{}
+	mi := &file_tkcoord_v1_region_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LocalPolicies) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LocalPolicies) ProtoMessage() {}
+
+func (x *LocalPolicies) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_region_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LocalPolicies.ProtoReflect.Descriptor instead.
+func (*LocalPolicies) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *LocalPolicies) GetPolicies() []*LocalPolicy {
+	if x != nil {
+		return x.Policies
+	}
+	return nil
+}
+
+func (x *LocalPolicies) GetOmitted() uint64 {
+	if x != nil {
+		return x.Omitted
+	}
+	return 0
+}
+
+type LocalPolicy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty for the region that reports it; otherwise a region below that one.
+	Region        string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	Name          string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LocalPolicy) Reset() {
+	*x = LocalPolicy{}
+	mi := &file_tkcoord_v1_region_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LocalPolicy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LocalPolicy) ProtoMessage() {}
+
+func (x *LocalPolicy) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_region_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LocalPolicy.ProtoReflect.Descriptor instead.
+func (*LocalPolicy) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *LocalPolicy) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *LocalPolicy) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
 type RegionExchangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its policy_version is that at the entry of the exchange.
@@ -180,7 +297,7 @@ type RegionExchangeResponse struct {
 
 func (x *RegionExchangeResponse) Reset() {
 	*x = RegionExchangeResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -192,7 +309,7 @@ func (x *RegionExchangeResponse) String() string {
 func (*RegionExchangeResponse) ProtoMessage() {}
 
 func (x *RegionExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -205,7 +322,7 @@ func (x *RegionExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionExchangeResponse.ProtoReflect.Descriptor instead.
 func (*RegionExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RegionExchangeResponse) GetExchange() *ExchangeResponse {
@@ -262,7 +379,7 @@ type RootClock struct {
 
 func (x *RootClock) Reset() {
 	*x = RootClock{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -274,7 +391,7 @@ func (x *RootClock) String() string {
 func (*RootClock) ProtoMessage() {}
 
 func (x *RootClock) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -287,7 +404,7 @@ func (x *RootClock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RootClock.ProtoReflect.Descriptor instead.
 func (*RootClock) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RootClock) GetClusterId() string {
@@ -339,7 +456,7 @@ type Handover struct {
 
 func (x *Handover) Reset() {
 	*x = Handover{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -351,7 +468,7 @@ func (x *Handover) String() string {
 func (*Handover) ProtoMessage() {}
 
 func (x *Handover) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -364,7 +481,7 @@ func (x *Handover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Handover.ProtoReflect.Descriptor instead.
 func (*Handover) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Handover) GetPolicy() string {
@@ -407,7 +524,7 @@ type HandoverAck struct {
 
 func (x *HandoverAck) Reset() {
 	*x = HandoverAck{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -419,7 +536,7 @@ func (x *HandoverAck) String() string {
 func (*HandoverAck) ProtoMessage() {}
 
 func (x *HandoverAck) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -432,7 +549,7 @@ func (x *HandoverAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverAck.ProtoReflect.Descriptor instead.
 func (*HandoverAck) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *HandoverAck) GetPolicy() string {
@@ -465,7 +582,7 @@ type RegionPoliciesRequest struct {
 
 func (x *RegionPoliciesRequest) Reset() {
 	*x = RegionPoliciesRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -477,7 +594,7 @@ func (x *RegionPoliciesRequest) String() string {
 func (*RegionPoliciesRequest) ProtoMessage() {}
 
 func (x *RegionPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -490,7 +607,7 @@ func (x *RegionPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*RegionPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RegionPoliciesRequest) GetWho() *Who {
@@ -511,7 +628,7 @@ type RegionPoliciesResponse struct {
 
 func (x *RegionPoliciesResponse) Reset() {
 	*x = RegionPoliciesResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -523,7 +640,7 @@ func (x *RegionPoliciesResponse) String() string {
 func (*RegionPoliciesResponse) ProtoMessage() {}
 
 func (x *RegionPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -536,7 +653,7 @@ func (x *RegionPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*RegionPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RegionPoliciesResponse) GetClusterId() string {
@@ -569,7 +686,7 @@ type RegionWatchRequest struct {
 
 func (x *RegionWatchRequest) Reset() {
 	*x = RegionWatchRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -581,7 +698,7 @@ func (x *RegionWatchRequest) String() string {
 func (*RegionWatchRequest) ProtoMessage() {}
 
 func (x *RegionWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -594,7 +711,7 @@ func (x *RegionWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionWatchRequest.ProtoReflect.Descriptor instead.
 func (*RegionWatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RegionWatchRequest) GetWho() *Who {
@@ -613,7 +730,7 @@ type RegionWatchResponse struct {
 
 func (x *RegionWatchResponse) Reset() {
 	*x = RegionWatchResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -625,7 +742,7 @@ func (x *RegionWatchResponse) String() string {
 func (*RegionWatchResponse) ProtoMessage() {}
 
 func (x *RegionWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -638,7 +755,7 @@ func (x *RegionWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionWatchResponse.ProtoReflect.Descriptor instead.
 func (*RegionWatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RegionWatchResponse) GetNews() *WatchResponse {
@@ -660,7 +777,7 @@ type RegionForwardRequest struct {
 
 func (x *RegionForwardRequest) Reset() {
 	*x = RegionForwardRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -672,7 +789,7 @@ func (x *RegionForwardRequest) String() string {
 func (*RegionForwardRequest) ProtoMessage() {}
 
 func (x *RegionForwardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -685,7 +802,7 @@ func (x *RegionForwardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionForwardRequest.ProtoReflect.Descriptor instead.
 func (*RegionForwardRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RegionForwardRequest) GetWho() *Who {
@@ -719,7 +836,7 @@ type RegionForwardResponse struct {
 
 func (x *RegionForwardResponse) Reset() {
 	*x = RegionForwardResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -731,7 +848,7 @@ func (x *RegionForwardResponse) String() string {
 func (*RegionForwardResponse) ProtoMessage() {}
 
 func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -744,7 +861,7 @@ func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionForwardResponse.ProtoReflect.Descriptor instead.
 func (*RegionForwardResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RegionForwardResponse) GetReply() *Reply {
@@ -771,7 +888,7 @@ type RegionsGetRequest struct {
 
 func (x *RegionsGetRequest) Reset() {
 	*x = RegionsGetRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -783,7 +900,7 @@ func (x *RegionsGetRequest) String() string {
 func (*RegionsGetRequest) ProtoMessage() {}
 
 func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -796,7 +913,7 @@ func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetRequest.ProtoReflect.Descriptor instead.
 func (*RegionsGetRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RegionsGetRequest) GetHoldings() bool {
@@ -823,7 +940,7 @@ type RegionsGetResponse struct {
 
 func (x *RegionsGetResponse) Reset() {
 	*x = RegionsGetResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -835,7 +952,7 @@ func (x *RegionsGetResponse) String() string {
 func (*RegionsGetResponse) ProtoMessage() {}
 
 func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -848,7 +965,7 @@ func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetResponse.ProtoReflect.Descriptor instead.
 func (*RegionsGetResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RegionsGetResponse) GetCluster() string {
@@ -902,14 +1019,16 @@ type ParentStatus struct {
 	// One for each policy of the root.
 	Escrows []*EscrowStatus `protobuf:"bytes,9,rep,name=escrows,proto3" json:"escrows,omitempty"`
 	// The parent refuses this region because an operator has declared it destroyed.
-	Destroyed     bool `protobuf:"varint,10,opt,name=destroyed,proto3" json:"destroyed,omitempty"`
+	Destroyed bool `protobuf:"varint,10,opt,name=destroyed,proto3" json:"destroyed,omitempty"`
+	// What this region reports to its parent.
+	LocalPolicies *LocalPolicies `protobuf:"bytes,11,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ParentStatus) Reset() {
 	*x = ParentStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -921,7 +1040,7 @@ func (x *ParentStatus) String() string {
 func (*ParentStatus) ProtoMessage() {}
 
 func (x *ParentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -934,7 +1053,7 @@ func (x *ParentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParentStatus.ProtoReflect.Descriptor instead.
 func (*ParentStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ParentStatus) GetAddresses() []string {
@@ -1007,6 +1126,13 @@ func (x *ParentStatus) GetDestroyed() bool {
 	return false
 }
 
+func (x *ParentStatus) GetLocalPolicies() *LocalPolicies {
+	if x != nil {
+		return x.LocalPolicies
+	}
+	return nil
+}
+
 // EscrowStatus is what a region has of one policy. Sums are over the keys that have a record.
 type EscrowStatus struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1030,7 +1156,7 @@ type EscrowStatus struct {
 
 func (x *EscrowStatus) Reset() {
 	*x = EscrowStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1042,7 +1168,7 @@ func (x *EscrowStatus) String() string {
 func (*EscrowStatus) ProtoMessage() {}
 
 func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1055,7 +1181,7 @@ func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EscrowStatus.ProtoReflect.Descriptor instead.
 func (*EscrowStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *EscrowStatus) GetPolicy() string {
@@ -1127,15 +1253,17 @@ type RegionStatus struct {
 	Exchanges uint64 `protobuf:"varint,6,opt,name=exchanges,proto3" json:"exchanges,omitempty"`
 	Refused   uint64 `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`
 	// It has an authority of its own.
-	OwnAuthority  bool             `protobuf:"varint,8,opt,name=own_authority,json=ownAuthority,proto3" json:"own_authority,omitempty"`
-	Holdings      []*RegionHolding `protobuf:"bytes,9,rep,name=holdings,proto3" json:"holdings,omitempty"`
+	OwnAuthority bool             `protobuf:"varint,8,opt,name=own_authority,json=ownAuthority,proto3" json:"own_authority,omitempty"`
+	Holdings     []*RegionHolding `protobuf:"bytes,9,rep,name=holdings,proto3" json:"holdings,omitempty"`
+	// As it last reported.
+	LocalPolicies *LocalPolicies `protobuf:"bytes,10,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RegionStatus) Reset() {
 	*x = RegionStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1147,7 +1275,7 @@ func (x *RegionStatus) String() string {
 func (*RegionStatus) ProtoMessage() {}
 
 func (x *RegionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1160,7 +1288,7 @@ func (x *RegionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionStatus.ProtoReflect.Descriptor instead.
 func (*RegionStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RegionStatus) GetName() string {
@@ -1226,6 +1354,13 @@ func (x *RegionStatus) GetHoldings() []*RegionHolding {
 	return nil
 }
 
+func (x *RegionStatus) GetLocalPolicies() *LocalPolicies {
+	if x != nil {
+		return x.LocalPolicies
+	}
+	return nil
+}
+
 // RegionHolding is what one region has of one policy in the current windows.
 type RegionHolding struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1243,7 +1378,7 @@ type RegionHolding struct {
 
 func (x *RegionHolding) Reset() {
 	*x = RegionHolding{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1255,7 +1390,7 @@ func (x *RegionHolding) String() string {
 func (*RegionHolding) ProtoMessage() {}
 
 func (x *RegionHolding) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1268,7 +1403,7 @@ func (x *RegionHolding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionHolding.ProtoReflect.Descriptor instead.
 func (*RegionHolding) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RegionHolding) GetPolicy() string {
@@ -1330,7 +1465,7 @@ type RegionsChangeRequest struct {
 
 func (x *RegionsChangeRequest) Reset() {
 	*x = RegionsChangeRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1342,7 +1477,7 @@ func (x *RegionsChangeRequest) String() string {
 func (*RegionsChangeRequest) ProtoMessage() {}
 
 func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1355,7 +1490,7 @@ func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeRequest.ProtoReflect.Descriptor instead.
 func (*RegionsChangeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RegionsChangeRequest) GetChange() string {
@@ -1394,7 +1529,7 @@ type RegionsChangeResponse struct {
 
 func (x *RegionsChangeResponse) Reset() {
 	*x = RegionsChangeResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1406,7 +1541,7 @@ func (x *RegionsChangeResponse) String() string {
 func (*RegionsChangeResponse) ProtoMessage() {}
 
 func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1419,7 +1554,7 @@ func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeResponse.ProtoReflect.Descriptor instead.
 func (*RegionsChangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{21}
 }
 
 var File_tkcoord_v1_region_proto protoreflect.FileDescriptor
@@ -1435,12 +1570,19 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\xc4\x01\n" +
+	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\x86\x02\n" +
 	"\x15RegionExchangeRequest\x12!\n" +
 	"\x03who\x18\x01 \x01(\v2\x0f.tkcoord.v1.WhoR\x03who\x127\n" +
 	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12+\n" +
 	"\x04acks\x18\x03 \x03(\v2\x17.tkcoord.v1.HandoverAckR\x04acks\x12\"\n" +
-	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\"\xdf\x01\n" +
+	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12@\n" +
+	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"^\n" +
+	"\rLocalPolicies\x123\n" +
+	"\bpolicies\x18\x01 \x03(\v2\x17.tkcoord.v1.LocalPolicyR\bpolicies\x12\x18\n" +
+	"\aomitted\x18\x02 \x01(\x04R\aomitted\"9\n" +
+	"\vLocalPolicy\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xdf\x01\n" +
 	"\x16RegionExchangeResponse\x128\n" +
 	"\bexchange\x18\x01 \x01(\v2\x1c.tkcoord.v1.ExchangeResponseR\bexchange\x12)\n" +
 	"\x04root\x18\x02 \x01(\v2\x15.tkcoord.v1.RootClockR\x04root\x12\x18\n" +
@@ -1495,7 +1637,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"applicants\x18\x04 \x03(\v2\x18.tkcoord.v1.RegionStatusR\n" +
 	"applicants\x126\n" +
-	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\xc6\x02\n" +
+	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\x88\x03\n" +
 	"\fParentStatus\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x1d\n" +
 	"\n" +
@@ -1508,7 +1650,8 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aproblem\x18\b \x01(\tR\aproblem\x122\n" +
 	"\aescrows\x18\t \x03(\v2\x18.tkcoord.v1.EscrowStatusR\aescrows\x12\x1c\n" +
 	"\tdestroyed\x18\n" +
-	" \x01(\bR\tdestroyed\"\xcc\x01\n" +
+	" \x01(\bR\tdestroyed\x12@\n" +
+	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"\xcc\x01\n" +
 	"\fEscrowStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06outage\x18\x02 \x01(\tR\x06outage\x12\x12\n" +
@@ -1517,7 +1660,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x04lent\x18\x05 \x01(\x03R\x04lent\x12\x18\n" +
 	"\areserve\x18\x06 \x01(\x03R\areserve\x12\x18\n" +
 	"\arefused\x18\a \x01(\x03R\arefused\x12\x1c\n" +
-	"\tforwarded\x18\b \x01(\bR\tforwarded\"\xb0\x02\n" +
+	"\tforwarded\x18\b \x01(\bR\tforwarded\"\xf2\x02\n" +
 	"\fRegionStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -1528,7 +1671,9 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\texchanges\x18\x06 \x01(\x04R\texchanges\x12\x18\n" +
 	"\arefused\x18\a \x01(\x04R\arefused\x12#\n" +
 	"\rown_authority\x18\b \x01(\bR\fownAuthority\x125\n" +
-	"\bholdings\x18\t \x03(\v2\x19.tkcoord.v1.RegionHoldingR\bholdings\"\xa5\x01\n" +
+	"\bholdings\x18\t \x03(\v2\x19.tkcoord.v1.RegionHoldingR\bholdings\x12@\n" +
+	"\x0elocal_policies\x18\n" +
+	" \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"\xa5\x01\n" +
 	"\rRegionHolding\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x03R\x04keys\x12\x12\n" +
@@ -1563,72 +1708,78 @@ func file_tkcoord_v1_region_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_region_proto_rawDescData
 }
 
-var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*Who)(nil),                    // 0: tkcoord.v1.Who
 	(*RegionExchangeRequest)(nil),  // 1: tkcoord.v1.RegionExchangeRequest
-	(*RegionExchangeResponse)(nil), // 2: tkcoord.v1.RegionExchangeResponse
-	(*RootClock)(nil),              // 3: tkcoord.v1.RootClock
-	(*Handover)(nil),               // 4: tkcoord.v1.Handover
-	(*HandoverAck)(nil),            // 5: tkcoord.v1.HandoverAck
-	(*RegionPoliciesRequest)(nil),  // 6: tkcoord.v1.RegionPoliciesRequest
-	(*RegionPoliciesResponse)(nil), // 7: tkcoord.v1.RegionPoliciesResponse
-	(*RegionWatchRequest)(nil),     // 8: tkcoord.v1.RegionWatchRequest
-	(*RegionWatchResponse)(nil),    // 9: tkcoord.v1.RegionWatchResponse
-	(*RegionForwardRequest)(nil),   // 10: tkcoord.v1.RegionForwardRequest
-	(*RegionForwardResponse)(nil),  // 11: tkcoord.v1.RegionForwardResponse
-	(*RegionsGetRequest)(nil),      // 12: tkcoord.v1.RegionsGetRequest
-	(*RegionsGetResponse)(nil),     // 13: tkcoord.v1.RegionsGetResponse
-	(*ParentStatus)(nil),           // 14: tkcoord.v1.ParentStatus
-	(*EscrowStatus)(nil),           // 15: tkcoord.v1.EscrowStatus
-	(*RegionStatus)(nil),           // 16: tkcoord.v1.RegionStatus
-	(*RegionHolding)(nil),          // 17: tkcoord.v1.RegionHolding
-	(*RegionsChangeRequest)(nil),   // 18: tkcoord.v1.RegionsChangeRequest
-	(*RegionsChangeResponse)(nil),  // 19: tkcoord.v1.RegionsChangeResponse
-	(*ExchangeRequest)(nil),        // 20: tkcoord.v1.ExchangeRequest
-	(*ExchangeResponse)(nil),       // 21: tkcoord.v1.ExchangeResponse
-	(*Policy)(nil),                 // 22: tkcoord.v1.Policy
-	(*WatchResponse)(nil),          // 23: tkcoord.v1.WatchResponse
-	(*Call)(nil),                   // 24: tkcoord.v1.Call
-	(*Reply)(nil),                  // 25: tkcoord.v1.Reply
+	(*LocalPolicies)(nil),          // 2: tkcoord.v1.LocalPolicies
+	(*LocalPolicy)(nil),            // 3: tkcoord.v1.LocalPolicy
+	(*RegionExchangeResponse)(nil), // 4: tkcoord.v1.RegionExchangeResponse
+	(*RootClock)(nil),              // 5: tkcoord.v1.RootClock
+	(*Handover)(nil),               // 6: tkcoord.v1.Handover
+	(*HandoverAck)(nil),            // 7: tkcoord.v1.HandoverAck
+	(*RegionPoliciesRequest)(nil),  // 8: tkcoord.v1.RegionPoliciesRequest
+	(*RegionPoliciesResponse)(nil), // 9: tkcoord.v1.RegionPoliciesResponse
+	(*RegionWatchRequest)(nil),     // 10: tkcoord.v1.RegionWatchRequest
+	(*RegionWatchResponse)(nil),    // 11: tkcoord.v1.RegionWatchResponse
+	(*RegionForwardRequest)(nil),   // 12: tkcoord.v1.RegionForwardRequest
+	(*RegionForwardResponse)(nil),  // 13: tkcoord.v1.RegionForwardResponse
+	(*RegionsGetRequest)(nil),      // 14: tkcoord.v1.RegionsGetRequest
+	(*RegionsGetResponse)(nil),     // 15: tkcoord.v1.RegionsGetResponse
+	(*ParentStatus)(nil),           // 16: tkcoord.v1.ParentStatus
+	(*EscrowStatus)(nil),           // 17: tkcoord.v1.EscrowStatus
+	(*RegionStatus)(nil),           // 18: tkcoord.v1.RegionStatus
+	(*RegionHolding)(nil),          // 19: tkcoord.v1.RegionHolding
+	(*RegionsChangeRequest)(nil),   // 20: tkcoord.v1.RegionsChangeRequest
+	(*RegionsChangeResponse)(nil),  // 21: tkcoord.v1.RegionsChangeResponse
+	(*ExchangeRequest)(nil),        // 22: tkcoord.v1.ExchangeRequest
+	(*ExchangeResponse)(nil),       // 23: tkcoord.v1.ExchangeResponse
+	(*Policy)(nil),                 // 24: tkcoord.v1.Policy
+	(*WatchResponse)(nil),          // 25: tkcoord.v1.WatchResponse
+	(*Call)(nil),                   // 26: tkcoord.v1.Call
+	(*Reply)(nil),                  // 27: tkcoord.v1.Reply
 }
 var file_tkcoord_v1_region_proto_depIdxs = []int32{
 	0,  // 0: tkcoord.v1.RegionExchangeRequest.who:type_name -> tkcoord.v1.Who
-	20, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
-	5,  // 2: tkcoord.v1.RegionExchangeRequest.acks:type_name -> tkcoord.v1.HandoverAck
-	21, // 3: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
-	3,  // 4: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
-	4,  // 5: tkcoord.v1.RegionExchangeResponse.handovers:type_name -> tkcoord.v1.Handover
-	0,  // 6: tkcoord.v1.RegionPoliciesRequest.who:type_name -> tkcoord.v1.Who
-	22, // 7: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
-	0,  // 8: tkcoord.v1.RegionWatchRequest.who:type_name -> tkcoord.v1.Who
-	23, // 9: tkcoord.v1.RegionWatchResponse.news:type_name -> tkcoord.v1.WatchResponse
-	0,  // 10: tkcoord.v1.RegionForwardRequest.who:type_name -> tkcoord.v1.Who
-	24, // 11: tkcoord.v1.RegionForwardRequest.call:type_name -> tkcoord.v1.Call
-	25, // 12: tkcoord.v1.RegionForwardResponse.reply:type_name -> tkcoord.v1.Reply
-	14, // 13: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
-	16, // 14: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
-	16, // 15: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
-	16, // 16: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
-	15, // 17: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
-	17, // 18: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
-	1,  // 19: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
-	6,  // 20: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
-	8,  // 21: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
-	10, // 22: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
-	12, // 23: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
-	18, // 24: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
-	2,  // 25: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
-	7,  // 26: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
-	9,  // 27: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
-	11, // 28: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
-	13, // 29: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
-	19, // 30: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
-	25, // [25:31] is the sub-list for method output_type
-	19, // [19:25] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	22, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
+	7,  // 2: tkcoord.v1.RegionExchangeRequest.acks:type_name -> tkcoord.v1.HandoverAck
+	2,  // 3: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	3,  // 4: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
+	23, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
+	5,  // 6: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
+	6,  // 7: tkcoord.v1.RegionExchangeResponse.handovers:type_name -> tkcoord.v1.Handover
+	0,  // 8: tkcoord.v1.RegionPoliciesRequest.who:type_name -> tkcoord.v1.Who
+	24, // 9: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
+	0,  // 10: tkcoord.v1.RegionWatchRequest.who:type_name -> tkcoord.v1.Who
+	25, // 11: tkcoord.v1.RegionWatchResponse.news:type_name -> tkcoord.v1.WatchResponse
+	0,  // 12: tkcoord.v1.RegionForwardRequest.who:type_name -> tkcoord.v1.Who
+	26, // 13: tkcoord.v1.RegionForwardRequest.call:type_name -> tkcoord.v1.Call
+	27, // 14: tkcoord.v1.RegionForwardResponse.reply:type_name -> tkcoord.v1.Reply
+	16, // 15: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
+	18, // 16: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
+	18, // 17: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
+	18, // 18: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
+	17, // 19: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
+	2,  // 20: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	19, // 21: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
+	2,  // 22: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	1,  // 23: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
+	8,  // 24: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
+	10, // 25: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
+	12, // 26: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
+	14, // 27: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
+	20, // 28: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
+	4,  // 29: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
+	9,  // 30: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
+	11, // 31: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
+	13, // 32: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
+	15, // 33: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
+	21, // 34: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
+	29, // [29:35] is the sub-list for method output_type
+	23, // [23:29] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_region_proto_init() }
@@ -1645,7 +1796,7 @@ func file_tkcoord_v1_region_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_region_proto_rawDesc), len(file_tkcoord_v1_region_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

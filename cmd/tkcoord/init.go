@@ -74,7 +74,7 @@ const foundingTime = 30 * time.Second
 func newInitCommand(a *cli) *cobra.Command {
 	o := defaultClusterOptions()
 	var files []string
-	var strict bool
+	var strict, local bool
 	cmd := &cobra.Command{
 		Use:     "init HOST:PORT...",
 		Short:   "Found a cluster, once",
@@ -97,7 +97,7 @@ The settings below are for the whole cluster and cannot be changed later.
 			if err := o.validate(); err != nil {
 				return usageError{err}
 			}
-			req := &tkcoordv1.FoundClusterRequest{Settings: o.wire()}
+			req := &tkcoordv1.FoundClusterRequest{Settings: o.wire(), LocalPolicies: local}
 			for _, arg := range args {
 				at, err := fullAddress(arg)
 				if err != nil {
@@ -130,6 +130,7 @@ The settings below are for the whole cluster and cannot be changed later.
 		},
 	}
 	cmd.Flags().StringArrayVar(&files, "policies", nil, "`file` or directory with the first policies, - for stdin; may be repeated")
+	cmd.Flags().BoolVar(&local, "local", false, "for a region: --policies are meant to count only the requests of this region")
 	registerStrict(cmd.Flags(), "strict-policies", &strict)
 	o.register(cmd.Flags())
 	return cmd

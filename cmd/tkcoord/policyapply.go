@@ -27,12 +27,15 @@ applied. Policies that are not in the file stay, unless --prune is given.
 
 ` + severalFilesHelp + `
 
+` + localHelp + `
+
 Keys of the file that are unknown or have no effect are warned about. In files of
 version 2, or with --strict, they are problems, and nothing is applied.`,
 		Example: `  tkcoord policy apply -f limits.yaml
   tkcoord policy apply -f limits.yaml --prune --yes
   tkcoord policy apply -f limits.yaml -f policies.d
   tkcoord policy apply -f .throttlekit.yaml --strict
+  tkcoord policy apply -f eu-only.yaml --local --addr eu-1:7700
   generate-limits | tkcoord policy apply -f -`,
 		Args:              fileByFlag,
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -114,7 +117,7 @@ func (p *plan) send(ctx context.Context, c *client) error {
 
 func (p *plan) request() *tkcoordv1.ApplyPoliciesRequest {
 	// NB: version 0, before the first policy, expects nothing in particular.
-	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: p.Version}
+	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: p.Version, Local: p.Local}
 	for _, c := range p.Changes {
 		switch c.Kind {
 		case policy.Add, policy.Update:

@@ -10,18 +10,20 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
 // planFlags are those of the commands that compare policy files with the cluster.
 type planFlags struct {
-	files         []string
-	prune, strict bool
+	files                []string
+	prune, strict, local bool
 }
 
 func (f *planFlags) register(cmd *cobra.Command) {
 	cmd.Flags().StringArrayVarP(&f.files, "file", "f", nil, "policy `file` or directory, - for stdin; may be repeated")
 	cmd.Flags().BoolVar(&f.prune, "prune", false, "delete the policies that are in none of the files")
+	cmd.Flags().BoolVar(&f.local, "local", false, "in a region: the policies are meant to count only the requests of this region")
 	registerStrict(cmd.Flags(), "strict", &f.strict)
 	_ = cmd.MarkFlagFilename("file", "yaml", "yml", "json")
 }
@@ -40,6 +42,8 @@ func newPolicyPlanCommand(a *cli) *cobra.Command {
 		Long: `Show what applying a policy file would change, and change nothing.
 
 ` + severalFilesHelp + `
+
+` + localHelp + `
 
 Keys of the file that are unknown or have no effect are warned about. In files of
 version 2, or with --strict, they are problems, and the file is refused.
@@ -91,8 +95,11 @@ type plan struct {
 	Applied bool            `json:"applied"`
 	// NewVersion is that of the policies once the plan was applied, else 0.
 	NewVersion uint64 `json:"new_version"`
+	// Local declares the policies that are added or updated local to the cluster.
+	Local bool `json:"local,omitempty"`
 
-	inherited map[string]bool // in a region: the policies of the root
+	inRegion bool                               // the cluster is a region, or is about to join a parent
+	current  map[string]*tkcoordv1.PolicyStatus // the policies in force, by name
 }
 
 // plan reads the policy files and compares them with the cluster.
@@ -110,8 +117,8 @@ func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, erro
 	if err != nil {
 		return nil, err
 	}
-	p.noteRegions(ctx, c)
-	return p, p.spareInherited()
+	p.Local = flags.local
+	return p, p.fitRegions(ctx, c, wanted)
 }
 
 // newPlan asks for the policies in force and plans on them.
@@ -124,9 +131,10 @@ func newPlan(ctx context.Context, c *client, changes func(current []policy.Polic
 	if err != nil {
 		return nil, err
 	}
-	p := &plan{Version: res.Version, Changes: slices.AppendSeq([]policy.Change{}, slices.Values(changes(current))), inherited: make(map[string]bool)}
+	p := &plan{Version: res.Version, Changes: slices.AppendSeq([]policy.Change{}, slices.Values(changes(current)))}
+	p.inRegion, p.current = res.InRegion, make(map[string]*tkcoordv1.PolicyStatus, len(res.Policies))
 	for _, s := range res.Policies {
-		p.inherited[s.Policy.GetName()] = s.Inherited
+		p.current[s.Policy.GetName()] = s
 	}
 	return p, nil
 }
@@ -163,6 +171,9 @@ func (p *plan) write(w io.Writer) error {
 		}
 	}
 	text := policy.Summary(p.Changes)
+	if p.Local {
+		text += ", local to this cluster"
+	}
 	if kept > 0 {
 		text += fmt.Sprintf(", %d of them not in the file (--prune deletes them)", kept)
 	}

@@ -68,6 +68,10 @@ func (a *cli) warnBeforeAdd(name string) regionPreflight {
 		if findRegion(now.Regions, name).GetClusterId() != "" {
 			return nil
 		}
+		if local := findRegion(now.Applicants, name).GetLocalPolicies().GetPolicies(); len(local) > 0 {
+			warn("cluster %s has policies of its own, such as %q. They count only its own requests. A policy of the root replaces "+
+				"one with the same name, and does not count what was admitted under it in the current window", name, local[0].Name)
+		}
 		destroyed := slices.DeleteFunc(slices.Clone(now.Destroyed), func(r *tkcoordv1.RegionStatus) bool { return r.Name != name })
 		switch {
 		case slices.ContainsFunc(destroyed, func(r *tkcoordv1.RegionStatus) bool { return r.SilentMs >= 0 }):
@@ -255,49 +259,4 @@ func (a *cli) changeRegion(cmd *cobra.Command, req *tkcoordv1.RegionsChangeReque
 		return writeJSON(a.stdout, map[string]string{"cluster": now.Cluster, "change": req.Change, "region": req.Region})
 	}
 	return a.print("cluster %s: %s\n", now.Cluster, done)
-}
-
-// slowTrips: each window begins with one round trip without credits, so it should have so many.
-const slowTrips = 20
-
-// noteRegions adds to a plan what its changes mean for the regions of a root. It adds nothing if
-// the cluster does not say.
-func (p *plan) noteRegions(ctx context.Context, c *client) {
-	var regions []*tkcoordv1.RegionStatus
-	asked := false
-	for i := range p.Changes {
-		change := &p.Changes[i]
-		q := &change.New
-		if change.Kind != policy.Add && change.Kind != policy.Update || !q.FromEscrow(policy.Check) && !q.FromEscrow(policy.Debit) {
-			continue
-		}
-		if !asked {
-			if res, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{}); err == nil && res.Parent == nil {
-				regions = slices.DeleteFunc(res.Regions, (*tkcoordv1.RegionStatus).GetRemoved)
-			}
-			asked = true
-		}
-		if len(regions) == 0 {
-			return
-		}
-		far := slices.MaxFunc(regions, func(a, b *tkcoordv1.RegionStatus) int { return cmp.Compare(a.RoundTripMs, b.RoundTripMs) })
-		if length := int64(q.Cadence.Period); length > 0 && length < slowTrips*far.RoundTripMs {
-			change.Notes = append(change.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: take windows of %s or more", far.Name, span(far.RoundTripMs), span(length), span(slowTrips*far.RoundTripMs)))
-		}
-		if int(q.Reserve)*len(regions) > int(policy.Whole) {
-			change.Notes = append(change.Notes, fmt.Sprintf("warning: the reserves of %d regions are more than the limit: those that ask last get less", len(regions)))
-		}
-	}
-}
-
-// spareInherited takes the policies of the root out of the plan for a region's file. It fails if the
-// file would change one.
-func (p *plan) spareInherited() error {
-	for _, c := range p.Changes {
-		if p.inherited[c.Name] && c.Kind == policy.Update {
-			return hint(fmt.Errorf("policy %q belongs to the root, and this cluster is a region", c.Name), "apply the file at the root; tkcoord regions shows the parent")
-		}
-	}
-	p.Changes = slices.DeleteFunc(p.Changes, func(c policy.Change) bool { return p.inherited[c.Name] })
-	return nil
 }

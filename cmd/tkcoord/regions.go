@@ -93,7 +93,42 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	}
 	write(&regions, len(res.Regions))
 	write(&holdings, rows)
+	b.WriteString(localPoliciesText(res))
 	b.WriteString(nonmembersText(res))
+	return b.String()
+}
+
+// localPoliciesText lists the local policies of a region and of the regions below a cluster.
+func localPoliciesText(res *tkcoordv1.RegionsGetResponse) string {
+	reports := res.Regions
+	if res.Parent != nil { // its own report includes those of its regions
+		reports = []*tkcoordv1.RegionStatus{{Name: res.Cluster, LocalPolicies: res.Parent.LocalPolicies}}
+	}
+	const maxRows = 20
+	var t table
+	t.row("REGION", "LOCAL POLICY")
+	rows, more := 0, uint64(0)
+	for _, r := range reports {
+		local := newLocalPoliciesReport(r.Name, r.LocalPolicies)
+		more += local.Omitted
+		for _, p := range local.Policies {
+			if rows == maxRows {
+				more++
+				continue
+			}
+			rows++
+			t.row(p.Region, shortEdge(oneLine(p.Name)))
+		}
+	}
+	if rows == 0 {
+		return ""
+	}
+	var b strings.Builder
+	b.WriteByte('\n')
+	_ = t.write(&b) // a Builder does not fail
+	if more > 0 {
+		fmt.Fprintf(&b, "and %d more\n", more)
+	}
 	return b.String()
 }
 
@@ -182,6 +217,25 @@ type regionsReport struct {
 	Destroyed  []nonmemberReport `json:"destroyed"`
 }
 
+// A localPoliciesReport lists the local policies of a region and of the regions below it.
+type localPoliciesReport struct {
+	Policies []localPolicyReport `json:"policies"`
+	Omitted  uint64              `json:"omitted"` // how many more there are
+}
+
+type localPolicyReport struct {
+	Region string `json:"region"`
+	Name   string `json:"name"`
+}
+
+func newLocalPoliciesReport(region string, w *tkcoordv1.LocalPolicies) localPoliciesReport {
+	report := localPoliciesReport{Policies: []localPolicyReport{}, Omitted: w.GetOmitted()}
+	for _, p := range w.GetPolicies() {
+		report.Policies = append(report.Policies, localPolicyReport{cmp.Or(p.Region, region), p.Name})
+	}
+	return report
+}
+
 // A nonmemberReport describes a cluster that the parent refuses.
 type nonmemberReport struct {
 	Name      string `json:"name"`
@@ -198,16 +252,17 @@ func newNonmemberReports(all []*tkcoordv1.RegionStatus) []nonmemberReport {
 }
 
 type parentReport struct {
-	Addresses   []string       `json:"addresses"`
-	ClusterID   string         `json:"cluster_id"`
-	RootID      string         `json:"root_id"`
-	RoundTripMs int64          `json:"round_trip_ms"`
-	AnchorAgeMs int64          `json:"anchor_age_ms"`
-	Away        bool           `json:"away"`
-	Removed     bool           `json:"removed"`
-	Destroyed   bool           `json:"destroyed"`
-	Problem     string         `json:"problem"`
-	Escrows     []escrowReport `json:"escrows"`
+	Addresses   []string            `json:"addresses"`
+	ClusterID   string              `json:"cluster_id"`
+	RootID      string              `json:"root_id"`
+	RoundTripMs int64               `json:"round_trip_ms"`
+	AnchorAgeMs int64               `json:"anchor_age_ms"`
+	Away        bool                `json:"away"`
+	Removed     bool                `json:"removed"`
+	Destroyed   bool                `json:"destroyed"`
+	Problem     string              `json:"problem"`
+	Escrows     []escrowReport      `json:"escrows"`
+	Local       localPoliciesReport `json:"local_policies"`
 }
 
 type escrowReport struct {
@@ -222,15 +277,16 @@ type escrowReport struct {
 }
 
 type regionReport struct {
-	Name         string          `json:"name"`
-	ClusterID    string          `json:"cluster_id"`
-	Removed      bool            `json:"removed"`
-	OwnAuthority bool            `json:"own_authority"`
-	SilentMs     int64           `json:"silent_ms"`
-	RoundTripMs  int64           `json:"round_trip_ms"`
-	Exchanges    uint64          `json:"exchanges"`
-	Refused      uint64          `json:"refused"`
-	Holdings     []holdingReport `json:"holdings"`
+	Name         string              `json:"name"`
+	ClusterID    string              `json:"cluster_id"`
+	Removed      bool                `json:"removed"`
+	OwnAuthority bool                `json:"own_authority"`
+	SilentMs     int64               `json:"silent_ms"`
+	RoundTripMs  int64               `json:"round_trip_ms"`
+	Exchanges    uint64              `json:"exchanges"`
+	Refused      uint64              `json:"refused"`
+	Holdings     []holdingReport     `json:"holdings"`
+	Local        localPoliciesReport `json:"local_policies"`
 }
 
 type holdingReport struct {
@@ -249,13 +305,17 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 		all.Parent = &parentReport{
 			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
 			AnchorAgeMs: p.AnchorAgeMs, Away: p.Away, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem, Escrows: []escrowReport{},
+			Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
 		}
 		for _, e := range p.Escrows {
 			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused})
 		}
 	}
 	for _, r := range res.Regions {
-		x := regionReport{r.Name, r.ClusterId, r.Removed, r.OwnAuthority, r.SilentMs, r.RoundTripMs, r.Exchanges, r.Refused, []holdingReport{}}
+		x := regionReport{
+			r.Name, r.ClusterId, r.Removed, r.OwnAuthority, r.SilentMs, r.RoundTripMs, r.Exchanges, r.Refused, []holdingReport{},
+			newLocalPoliciesReport(r.Name, r.LocalPolicies),
+		}
 		for _, h := range r.Holdings {
 			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used, h.Reserve, h.Unacknowledged})
 		}

@@ -5,13 +5,16 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -103,6 +106,98 @@ func TestRegionMustBeAdded(t *testing.T) {
 	}
 }
 
+// wantRefusal checks that a command failed with a message that contains want.
+func wantRefusal(t *testing.T, what string, r result, want string) {
+	t.Helper()
+	if r.code != exitFailed || !contains(r.stderr, want) {
+		t.Errorf("%s: exit code %d, want a refusal with %q:\n%s%s", what, r.code, want, r.stdout, r.stderr)
+	}
+}
+
+// A region refuses policies that are not declared local, however they arrive, before and after it has joined.
+func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
+	t.Parallel() // it mostly waits
+	root := startReal(t, 1, rootPolicies)
+	eu := root.startApplicant("eu", 3)
+	dir := t.TempDir()
+	limits, domain := filepath.Join(dir, "limits.yaml"), filepath.Join(dir, "domain.yaml")
+	if err := errors.Join(
+		os.WriteFile(limits, []byte("version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 20, period: 1d}}"), 0o600),
+		os.WriteFile(domain, []byte("domain: web\ndescriptors:\n  - key: user\n    rate_limit: {unit: day, requests_per_unit: 20}\n"), 0o600),
+	); err != nil {
+		t.Fatal(err)
+	}
+	bootstrap := append([]string{"init"}, eu.devCluster.addresses()...)
+	wantRefusal(t, "init", tkcoord(t, append(bootstrap, "--policies", limits)...), "--local")
+	tkcoord(t, append(bootstrap, "--policies", limits, "--local")...).wants(t, exitDone, "")
+
+	refusedEverywhere := func(when string) {
+		wire := api.PolicyToWire(parse(t, "version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
+		for _, addr := range eu.devCluster.addresses() {
+			for _, command := range []string{"plan", "apply"} {
+				wantRefusal(t, command+" "+when, tkcoord(t, "policy", command, "-f", domain, "--addr", addr), "--local")
+			}
+			req := &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{wire}}
+			within(t, "the gRPC call is refused "+when, func() bool { // it is repeated while the region has no leader
+				_, err := tkcoordv1.NewAdminClient(dialPlain(t, addr)).ApplyPolicies(t.Context(), req)
+				if err == nil {
+					t.Fatalf("the gRPC call %s changed a policy", when)
+				}
+				reason, _ := api.Reason(err)
+				return reason == api.ReasonRegion
+			})
+		}
+	}
+	refusedEverywhere("before the region has joined")
+	root.awaitOutput(t, "tkcoord region add eu", "regions")
+	root.awaitOutput(t, `has policies of its own, such as "day"`, "region", "add", "eu")
+	within(t, "the region has joined", func() bool { return eu.linked() == nil })
+	refusedEverywhere("after the region has joined")
+	eu.on("policy", "apply", "-f", domain, "--local").wants(t, exitDone, "")
+	if r := eu.on("status"); contains(r.stdout, fsm.AlarmUndeclared) {
+		t.Errorf("status with policies that were declared local:\n%s", r.stdout)
+	}
+
+	wantRefusal(t, "--local at the root", root.on("policy", "plan", "-f", limits, "--local"), "cannot be local")
+	root.awaitOutput(t, "eu day", "regions")
+	for _, file := range []string{limits, domain} {
+		root.awaitOutput(t, "replaces the local policy of the same name in region eu", "policy", "plan", "-f", file)
+	}
+	root.on("policy", "apply", "-f", limits).wants(t, exitDone, "")
+	root.awaitOutput(t, `ALARM policy: the root's policy replaces the local policy "day" of region eu`, "status")
+}
+
+// A cluster that has policies and then becomes a region raises an alarm until they are declared local.
+func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
+	t.Parallel() // it mostly waits
+	const own = "own: {strategy: fixedWindow, limit: 20, period: 1d}"
+	root := startReal(t, 1, rootPolicies)
+	eu := root.startApplicant("eu", 1)
+	m := eu.members[0]
+	restart := func(parents []string) {
+		if err := eu.kill(m); err != nil {
+			t.Fatal(err)
+		}
+		m.cfg.parent.Addresses = parents
+		if err := eu.start(m); err != nil {
+			t.Fatal(err)
+		}
+	}
+	restart(nil)
+	if err := eu.found(t.Context(), parse(t, "version: 2\nlimiters: {"+own+"}")); err != nil {
+		t.Fatal(err)
+	}
+	root.on("region", "add", "eu").wants(t, exitDone, "")
+	restart(root.devCluster.addresses())
+	eu.awaitOutput(t, "ALARM "+fsm.AlarmUndeclared, "status")
+	if r := eu.applyText(t, own, "--local"); r.code != exitDone || !contains(r.stdout, "applied") {
+		t.Fatalf("declaring the unchanged policy local: exit code %d:\n%s%s", r.code, r.stdout, r.stderr)
+	}
+	if n := eu.gauge(t, "tkcoord_alarms", fsm.AlarmUndeclared); n != 0 {
+		t.Errorf("tkcoord_alarms is %v after the policy was declared local, want 0", n)
+	}
+}
+
 // Declaring a region destroyed needs a confirmation, and a region that returns raises alarms on both sides.
 func TestDestroyedRegionReturns(t *testing.T) {
 	t.Parallel() // it mostly waits
@@ -175,7 +270,7 @@ func TestRegions(t *testing.T) {
 		}
 	})
 	t.Run("policies", func(t *testing.T) {
-		paris.applyText(t, "own: {concurrency: {}}, rate: {strategy: gcra, limit: 9, period: 1h}", "--prune").wants(t, exitDone, "")
+		paris.applyText(t, "own: {concurrency: {}}, rate: {strategy: gcra, limit: 9, period: 1h}", "--prune", "--local").wants(t, exitDone, "")
 		paris.applyText(t, "login: {concurrency: {}}").wants(t, exitFailed, `(?s).*"login" belongs to the root.*`)
 		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, federated: {}}"); !strings.Contains(r.stdout, "warning: region eu has no credits for") {
 			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)

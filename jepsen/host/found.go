@@ -68,6 +68,7 @@ func (c *Cluster) founding() (*tkcoordv1.FoundClusterRequest, error) {
 		LongestLeaseMs: c.cfg.MaxLease.Milliseconds(), SessionIdleMs: c.cfg.SessionIdle.Milliseconds(),
 		ClockDriftPpm: c.cfg.DriftPPM, ClockSlewPpm: c.cfg.SlewPPM,
 	}}
+	req.LocalPolicies = c.root != nil
 	for _, n := range c.nodes {
 		req.Nodes = append(req.Nodes, n.Calls)
 	}

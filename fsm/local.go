@@ -1,0 +1,174 @@
+package fsm
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+)
+
+// A local policy belongs to a region instead of the root, and counts only that region's requests.
+// Applied to n regions, it admits n times its limit, so an operator must declare that this is meant
+// (Policies.Local). Regions report the names of their local policies to the parent, so that the
+// root's operator is warned before taking such a name.
+
+// AlarmUndeclared is the kind of the alarm that a region has policies from before it joined its parent,
+// which nobody has declared local. It ends when all of them are declared local, deleted, or replaced
+// by policies of the root.
+const AlarmUndeclared = "undeclared-policy"
+
+// Bounds of a LocalReport.
+const (
+	maxReportedPolicies = 1024
+	maxReportedBytes    = 16 << 10 // of all names together
+)
+
+// A LocalPolicy names a policy that belongs to a region.
+type LocalPolicy struct {
+	Region string // "" for the region that reports it; otherwise a region below that one
+	Name   string
+}
+
+// A LocalReport lists the local policies of a region and of the regions below it. It is never
+// changed once it is made.
+type LocalReport struct {
+	Policies []LocalPolicy // at most 1024, with at most 16 KiB of names
+	Omitted  uint64        // how many more there are
+}
+
+// Equal reports whether two reports are the same.
+func (r *LocalReport) Equal(other *LocalReport) bool {
+	return r.Omitted == other.Omitted && slices.Equal(r.Policies, other.Policies)
+}
+
+// LocalReport returns what this region reports to its parent. It visits all policies.
+func (m *Machine) LocalReport() *LocalReport {
+	report, bytes := &LocalReport{}, 0
+	add := func(p LocalPolicy) {
+		bytes += len(p.Region) + len(p.Name)
+		if bytes > maxReportedBytes || len(report.Policies) == maxReportedPolicies {
+			report.Omitted++
+			return
+		}
+		report.Policies = append(report.Policies, p)
+	}
+	for _, p := range m.policies.sorted() {
+		if !p.inherited && !p.deleted {
+			add(LocalPolicy{Name: p.Name})
+		}
+	}
+	for _, r := range m.regions {
+		for _, p := range r.Local.Policies {
+			add(LocalPolicy{cmp.Or(p.Region, r.Name), p.Name})
+		}
+		report.Omitted += r.Local.Omitted
+	}
+	report.Omitted = min(report.Omitted, maxOmitted)
+	return report
+}
+
+// maxOmitted bounds LocalReport.Omitted, so that sums over regions cannot overflow.
+const maxOmitted = 1 << 32
+
+// CheckScope returns an error that wraps ErrRegion if c would give a region a policy of its own without
+// Local, or sets Local at a root that has regions. hasParent says that the calling node is configured
+// with a parent, which the state shows only after that parent has accepted the cluster.
+func (m *Machine) CheckScope(c Policies, hasParent bool) error {
+	if hasParent || m.parent.Owner != "" {
+		return m.checkDeclaredLocal(c)
+	}
+	if c.Local && len(c.Put) > 0 && len(m.regions) > 0 {
+		return fmt.Errorf("%w: this cluster is a root, so its policies hold in all of its regions and cannot be local", ErrRegion)
+	}
+	return nil
+}
+
+// checkDeclaredLocal returns an error if c adds or changes a policy of this region without Local.
+func (m *Machine) checkDeclaredLocal(c Policies) error {
+	if c.Local {
+		return nil
+	}
+	for i := range c.Put {
+		q := &c.Put[i]
+		if p := m.policies.get([]byte(q.Name)); p == nil || p.deleted || !p.inherited && p.Policy != *q {
+			return fmt.Errorf("%w: this cluster is a region, so policy %q would count only the requests of this region, and each region "+
+				"would admit its whole limit: apply it at the root, or declare it local (--local) if that is meant", ErrRegion, q.Name)
+		}
+	}
+	return nil
+}
+
+// declareLocal marks a policy of this cluster as local, and reports whether that changed anything.
+func (m *Machine) declareLocal(name string) bool {
+	if p := m.policies.get([]byte(name)); p.inherited || p.local {
+		return false
+	}
+	m.policies.edit([]byte(name)).local = true
+	return true
+}
+
+// updateUndeclaredAlarm raises or clears AlarmUndeclared.
+func (m *Machine) updateUndeclaredAlarm() {
+	var names []string
+	if m.parent.Owner != "" {
+		for _, p := range m.policies.sorted() {
+			if !p.inherited && !p.deleted && !p.local {
+				names = append(names, p.Name)
+			}
+		}
+	}
+	if len(names) == 0 {
+		m.alarm(Alarm{Kind: AlarmUndeclared, Clear: true})
+		return
+	}
+	m.alarm(Alarm{Kind: AlarmUndeclared, Detail: fmt.Sprintf("policy %q%s of this region is not shared with other regions, and was not "+
+		"declared local: apply it at the root, apply it here with --local, or delete it", names[0], andMore(len(names)-1))})
+}
+
+// raiseReplacedAlarm raises AlarmPolicy at a parent if one of these regions has reported a local policy
+// with the name of a policy of the root.
+func (m *Machine) raiseReplacedAlarm(regions ...RegionState) {
+	var replaced []LocalPolicy
+	for _, r := range regions {
+		for _, l := range r.Local.Policies {
+			if p := m.policies.get([]byte(l.Name)); p != nil && !p.deleted && (p.inherited || m.parent.Owner == "") {
+				replaced = append(replaced, LocalPolicy{cmp.Or(l.Region, r.Name), l.Name})
+			}
+		}
+	}
+	if len(replaced) > 0 {
+		m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy replaces the local policy %q of region %s%s; %s",
+			replaced[0].Name, replaced[0].Region, andMore(len(replaced)-1), replacedRisk)})
+	}
+}
+
+// replacedRisk ends the text of AlarmPolicy.
+const replacedRisk = "what the region has admitted is not counted at the root, so the limit may be exceeded in the current window"
+
+// andMore returns the text that follows the first element of a list if n more are left out.
+func andMore(n int) string {
+	if n == 0 {
+		return ""
+	}
+	return fmt.Sprintf(" (and %d more)", n)
+}
+
+func appendLocalReport(b []byte, r *LocalReport) []byte {
+	b = appendList(b, r.Policies, func(b []byte, p *LocalPolicy) []byte { return appendString(appendString(b, p.Region), p.Name) })
+	return appendNumbers(b, r.Omitted)
+}
+
+func (r *reader) localReport() LocalReport {
+	bytes := 0
+	policies := readList(r, maxReportedPolicies, func(r *reader) LocalPolicy {
+		p := LocalPolicy{r.string(maxRegionName), r.policyName()}
+		if p.Region != "" {
+			r.accept(checkRegionName(p.Region))
+		}
+		bytes += len(p.Region) + len(p.Name)
+		return p
+	})
+	if bytes > maxReportedBytes {
+		r.fail(fmt.Sprintf("%d bytes of names of local policies", bytes))
+	}
+	return LocalReport{policies, r.count(maxOmitted)}
+}
