@@ -28,12 +28,41 @@ type clubNode struct {
 	gossip  testGossip
 	stop    func()
 
+	expelled atomic.Pointer[time.Time] // see clubGossip
+
 	// What a test has instead of elect and pause, if anything.
 	electing atomic.Pointer[func(raft.Server) error]
 	pausing  atomic.Pointer[func(context.Context) (func(), error)]
 }
 
 func (n *clubNode) id() raft.ServerID { return n.config.LocalID }
+
+// clubGossip stands in for the directory, which needs raft connections over TCP.
+type clubGossip struct {
+	*Gossip
+	club *club
+	node *clubNode
+}
+
+func (g clubGossip) Expel(_ context.Context, id string) error {
+	p, _ := g.Peer(id)
+	g.club.mu.Lock()
+	defer g.club.mu.Unlock()
+	to := g.club.ids[raft.ServerAddress(p.RaftAddress)]
+	if to == nil || string(to.id()) != id {
+		return ErrUnknownMember
+	}
+	now := time.Now()
+	to.expelled.Store(&now)
+	return nil
+}
+
+func (g clubGossip) Expelled() time.Time {
+	if at := g.node.expelled.Load(); at != nil {
+		return *at
+	}
+	return time.Time{}
+}
 
 // A club is a set of such nodes.
 type club struct {
@@ -106,7 +135,7 @@ func (c *club) run(n *clubNode, address string) *clubNode {
 	mc := quickMembership()
 	mc.ID, mc.Stats = n.id(), c.stats
 	mc.Elect, mc.Pause = n.elect, n.pause
-	if n.Membership, err = NewMembership(mc, n.node, n.gossip.Gossip, n.gossip.lines.logger()); err != nil {
+	if n.Membership, err = NewMembership(mc, n.node, clubGossip{n.gossip.Gossip, c, n}, n.gossip.lines.logger()); err != nil {
 		t.Fatal(err)
 	}
 	c.mu.Lock()

@@ -153,6 +153,9 @@ func (r *founder) ask(ctx context.Context) error {
 	for _, p := range r.pledges {
 		req.Meet = append(req.Meet, p.GossipAddress)
 		for _, s := range p.Sees {
+			if s.GRPCAddress == "" {
+				continue // strangers waits for the node to authenticate
+			}
 			if !slices.ContainsFunc(addresses, func(a string) bool { return a == s.GRPCAddress || r.pledges[a].ServerID == s.ServerID }) {
 				addresses = append(addresses, s.GRPCAddress)
 			}
@@ -286,6 +289,10 @@ func (r *founder) strangers() error {
 	for _, a := range r.named {
 		p := r.pledges[a]
 		for _, s := range p.Sees {
+			if !asked[s.ServerID] && s.GRPCAddress == "" {
+				return fmt.Errorf("node %s, which %s sees in gossip, does not authenticate at its raft address: "+
+					"check its --raft address and its certificate, or stop it", nodeName(raft.ServerID(s.ServerID)), a)
+			}
 			if !asked[s.ServerID] {
 				return fmt.Errorf("node %s, which %s sees, was not asked yet", nodeName(raft.ServerID(s.ServerID)), a)
 			}

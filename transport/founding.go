@@ -93,4 +93,7 @@ type Pledge struct {
 }
 
 // A Sight is a node that another one sees now.
-type Sight struct{ ServerID, GRPCAddress string }
+type Sight struct {
+	ServerID    string
+	GRPCAddress string // empty until that node has authenticated itself
+}

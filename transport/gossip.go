@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
-	"github.com/hashicorp/raft"
 )
 
 // PeerState says whether a node takes part in gossip.
@@ -41,8 +40,8 @@ type Peer struct {
 func (p Peer) Present() bool { return p.State == PeerAlive || p.State == PeerSuspect }
 
 // A Gossip finds the other nodes of the cluster and passes on what they tell
-// about themselves. All of that is only a hint: it may be late or wrong, and no
-// promise depends on it.
+// about themselves. All of that is only a hint: it may be late, wrong or
+// forged. Take addresses from the directory, which authenticates them.
 //
 // Safe for concurrent use. Only while Run runs does the node join others and
 // publish changes.
@@ -70,16 +69,14 @@ type Gossip struct {
 	info     NodeInfo               // our own
 	peers    map[string]*peerRecord // others only
 	changed  chan struct{}          // closed at the next change
-	expelled time.Time              // see Expelled
 	namesake namesake               // met last
 }
 
 // A peerRecord is what is remembered of another node.
 type peerRecord struct {
 	Peer
-	node     memberlist.Node // where to send to
-	heard    time.Time       // last direct sign of life
-	stranger bool            // its newest metadata was refused; the rest is what it said before
+	heard    time.Time // last direct sign of life
+	stranger bool      // its newest metadata was refused; the rest is what it said before
 }
 
 // maxGone bounds the dead and left nodes that are remembered; beyond it the one
@@ -98,9 +95,6 @@ func OpenGossip(cfg GossipConfig, log *slog.Logger) (*Gossip, error) {
 		told:    make(chan []string, 1),
 		peers:   map[string]*peerRecord{},
 		changed: make(chan struct{}),
-	}
-	if cfg.Removed {
-		g.expelled = g.opened
 	}
 	mc, err := g.listConfig()
 	if err != nil {
@@ -149,20 +143,11 @@ func (g *Gossip) Peer(id string) (Peer, bool) {
 	return r.seen(g.silence(slowness)), true
 }
 
-// ServerAddr implements raft.ServerAddressProvider. It returns where a server
-// is now, which may have changed since it was added to the cluster. For a
-// server that gossip does not know it returns an error, and raft uses the
-// address in its configuration.
-func (g *Gossip) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
+// ownInfo returns what this node tells the others about itself.
+func (g *Gossip) ownInfo() NodeInfo {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if string(id) == g.cfg.NodeID {
-		return raft.ServerAddress(g.info.RaftAddress), nil
-	}
-	if r, ok := g.peers[string(id)]; ok && !r.stranger {
-		return raft.ServerAddress(r.RaftAddress), nil
-	}
-	return "", fmt.Errorf("server %s: %w", id, ErrUnknownMember)
+	return g.info
 }
 
 // self is this node as Members shows it. mu is held.

@@ -3,7 +3,6 @@ package transport
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -135,12 +134,6 @@ func TestGossipFindsOthers(t *testing.T) {
 	if !ok || p.NodeInfo != want || p.Address != a.Address() {
 		t.Errorf("c knows of a: %+v", p)
 	}
-	if addr, err := c.ServerAddr("a"); addr != "raft-a" || err != nil {
-		t.Errorf("ServerAddr(a) = %q, %v", addr, err)
-	}
-	if addr, err := c.ServerAddr("x"); err == nil {
-		t.Errorf("ServerAddr(x) = %q, want an error", addr)
-	}
 	a.SetRaftState(true, true)
 	if err := a.SetClusterID("id-1"); err != nil {
 		t.Fatal(err)
@@ -177,9 +170,6 @@ func TestGossipDeadAndLeft(t *testing.T) {
 	pollUntil(t, "c dead", func() bool { return a.sees("a", "b:left", "c:dead") })
 	if err := b.Leave(time.Second); err != nil { // after Close
 		t.Error(err)
-	}
-	if addr, err := a.ServerAddr("c"); addr != "raft-c" || err != nil {
-		t.Errorf("ServerAddr of a dead node = %q, %v", addr, err)
 	}
 	// memberlist has forgotten both by now, or will: the same nodes come back at
 	// other addresses, and find the others.
@@ -349,30 +339,6 @@ func TestGossipRefusesSameID(t *testing.T) {
 	if p, _ := b.Peer("a"); p.Address != a.Address() {
 		t.Errorf("b knows a at %s, want %s", p.Address, a.Address())
 	}
-}
-
-func TestGossipExpel(t *testing.T) {
-	t.Parallel() // it mostly waits
-	a := startGossip(t, testGossipConfig("a"))
-	b := startGossip(t, testGossipConfig("b", a.Address()))
-	pollUntil(t, "both", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
-	if err := a.SetClusterID("ours"); err != nil {
-		t.Fatal(err)
-	}
-	if err := a.Expel("stranger"); !errors.Is(err, ErrUnknownMember) {
-		t.Errorf("Expel(stranger) = %v, want %v", err, ErrUnknownMember)
-	}
-	for _, msg := range [][]byte{nil, []byte("x"), []byte("y"), encodeExpel("", "b"), encodeExpel("ours", "a")} {
-		b.hear(msg)
-	}
-	pollUntil(t, "sent to one that does not know yet of which cluster it is", func() bool { return a.Expel("b") == nil })
-	if err := b.SetClusterID("ours"); err != nil {
-		t.Fatal(err)
-	}
-	if at := b.Expelled(); !at.IsZero() {
-		t.Errorf("expelled at %v", at)
-	}
-	pollUntil(t, "told", func() bool { return a.Expel("b") == nil && time.Since(b.Expelled()) < time.Second })
 }
 
 func TestGossipConfigValidate(t *testing.T) {

@@ -20,11 +20,9 @@ func (d gossipDelegate) NodeMeta(int) []byte {
 	return d.info.encode()
 }
 
-// NotifyMsg implements memberlist.Delegate: a message for this node alone.
-func (d gossipDelegate) NotifyMsg(b []byte) { d.hear(b) }
-
-// GetBroadcasts, LocalState and MergeRemoteState belong to application messages
-// for all nodes, of which there are none.
+// NotifyMsg, GetBroadcasts, LocalState and MergeRemoteState belong to application
+// messages, of which there are none.
+func (gossipDelegate) NotifyMsg([]byte)                {}
 func (gossipDelegate) GetBroadcasts(int, int) [][]byte { return nil }
 func (gossipDelegate) LocalState(bool) []byte          { return nil }
 func (gossipDelegate) MergeRemoteState([]byte, bool)   {}
@@ -52,7 +50,7 @@ func (d gossipDelegate) vet(n *memberlist.Node) (NodeInfo, error) {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	err = d.belongs(info)
+	err = d.info.checkPeer(info)
 	d.meetNamesake(err, info, n.Address())
 	return info, err
 }
@@ -130,7 +128,6 @@ func (d gossipDelegate) learn(n *memberlist.Node) bool {
 	}
 	d.peers[n.Name] = &peerRecord{
 		Peer:  Peer{ID: n.Name, State: PeerAlive, Since: since, Address: n.Address(), NodeInfo: info},
-		node:  memberlist.Node{Name: n.Name, Addr: n.Addr, Port: n.Port},
 		heard: now,
 	}
 	d.notify()

@@ -17,7 +17,7 @@ func (g *Gossip) SetClusterID(id string) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for id, r := range g.peers {
-		if err := g.belongs(r.NodeInfo); err != nil && !r.stranger {
+		if err := g.info.checkPeer(r.NodeInfo); err != nil && !r.stranger {
 			r.stranger = true
 			g.meetNamesake(err, r.NodeInfo, r.Address)
 			g.log.Warn("gossip: node of another cluster", "peer", id, "address", r.Address, "err", err)
@@ -47,23 +47,6 @@ func (g *Gossip) publishSoon() {
 	case g.dirty <- struct{}{}:
 	default:
 	}
-}
-
-// belongs reports why a node is not of this cluster, or nil. mu is held.
-func (g *Gossip) belongs(n NodeInfo) error {
-	switch {
-	case n.Cluster != g.info.Cluster:
-		return fmt.Errorf("it is of cluster %q, this one of %q", n.Cluster, g.info.Cluster)
-	case outlives(g.info.ClusterID, n.ClusterID):
-		return fmt.Errorf("%w: clear its data directory, and it joins as a new server", errEarlier)
-	case outlives(n.ClusterID, g.info.ClusterID):
-		return fmt.Errorf("%w: clear the data directory of this node, and it joins as a new server", errLater)
-	case n.ClusterID != g.info.ClusterID && n.ClusterID != "" && g.info.ClusterID != "":
-		return fmt.Errorf("%w: id %s, here %s", errNamesake, n.ClusterID, g.info.ClusterID)
-	case n.Region != g.info.Region:
-		return fmt.Errorf("it is of region %q, this one of %q: nodes of one cluster share their region", n.Region, g.info.Region)
-	}
-	return nil
 }
 
 func (g *Gossip) keepPublished(ctx context.Context) {

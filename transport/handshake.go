@@ -1,6 +1,8 @@
 package transport
 
 import (
+	"cmp"
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -16,9 +18,13 @@ import (
 
 // shake secures a new connection and establishes who is at its ends. want is
 // empty at the accepting end. The connection is closed if that fails.
-func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID) (_ net.Conn, theirs hello, err error) {
+func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ net.Conn, theirs hello, err error) {
 	c := &stream{Conn: raw, raw: raw, layer: s, accepted: want == ""}
-	mine := hello{newest: fsm.NewestFormat, level: s.cfg.Level(), cluster: s.cfg.Cluster, from: s.cfg.ID, to: want}
+	mine := hello{newest: fsm.NewestFormat, level: s.cfg.Level(), cluster: s.cfg.Cluster, from: s.cfg.ID, to: want, purpose: why}
+	if s.cfg.ownInfo != nil {
+		info := s.cfg.ownInfo()
+		mine.info = string(info.encode())
+	}
 	if mine.clusterID, err = s.add(c); err != nil {
 		return nil, theirs, errors.Join(err, raw.Close())
 	}
@@ -36,6 +42,7 @@ func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID) (_ net.Conn, their
 		if theirs.cluster != mine.cluster || !certified(theirs, cert) {
 			return
 		}
+		theirs.authentic = true
 		if s.cfg.TooOld != nil && theirs.level > mine.newest {
 			s.cfg.TooOld(theirs.level)
 		}
@@ -47,8 +54,35 @@ func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID) (_ net.Conn, their
 	if err != nil {
 		return nil, theirs, err
 	}
+	if mine.purpose != purposeRaft || theirs.purpose != purposeRaft {
+		return c, theirs, nil // the caller closes the connection
+	}
 	raw.SetDeadline(time.Time{})
 	return c, theirs, s.establish(c, mine, theirs)
+}
+
+// exchangeHellos connects to a server, makes the handshake, and closes the connection. It returns the server's hello
+// if that is authentic, even if one end would refuse raft traffic from the other.
+func (s *StreamLayer) exchangeHellos(ctx context.Context, id raft.ServerID, hostport string, why purpose) (hello, error) {
+	if err := ctx.Err(); err != nil {
+		return hello{}, err
+	}
+	if err := checkLabel("node", nodeName(id)); err != nil { // the id may come from gossip
+		return hello{}, err
+	}
+	raw, err := s.cfg.Dial(hostport, probeDialTimeout)
+	if err != nil {
+		return hello{}, err
+	}
+	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
+	c, theirs, err := s.shake(raw, id, why)
+	if err == nil {
+		_ = c.Close() // nothing is left to send
+	}
+	if !theirs.authentic || theirs.from != id {
+		return hello{}, fmt.Errorf("handshake with %s at %s: %w", id, hostport, cmp.Or(err, ErrRefused))
+	}
+	return theirs, nil
 }
 
 // secure puts TLS around a connection, if it is on, and returns the peer's

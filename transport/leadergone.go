@@ -115,7 +115,7 @@ func (n *Node) stand() bool {
 // to this node, and its port refuses new ones or belongs to a process that does
 // not lead.
 func (n *Node) ended(ctx context.Context, id raft.ServerID, term uint64) bool {
-	p, ok := n.gossip.Load().Peer(string(id))
+	p, ok := n.directory.lookup(id)
 	for range goneTries {
 		if !ok || ctx.Err() != nil {
 			return false

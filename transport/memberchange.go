@@ -52,7 +52,7 @@ func (m *Membership) Remove(ctx context.Context, id raft.ServerID) error {
 	err = m.drop(ctx, l, id, "asked for")
 	switch {
 	case err == nil:
-		m.tell(l)
+		m.tell(ctx, l)
 	case !errors.Is(err, ErrOutcomeUnknown):
 		l.expel(id, false)
 	}

@@ -71,7 +71,7 @@ func (m *Membership) Lead(ctx context.Context) error {
 	for {
 		changed := m.gossip.Changed()
 		m.reconcile(ctx, l)
-		m.tell(l)
+		m.tell(ctx, l)
 		select {
 		case <-ctx.Done():
 			return nil
@@ -166,14 +166,14 @@ func (m *Membership) retire(ctx context.Context, l *leadership, id raft.ServerID
 
 // tell lets servers that were removed on purpose know, until they say so
 // themselves.
-func (m *Membership) tell(l *leadership) {
+func (m *Membership) tell(ctx context.Context, l *leadership) {
 	conf := m.configuration()
 	for _, p := range m.gossip.Members() {
 		id := raft.ServerID(p.ID)
 		if _, server := findServer(conf, id); server || !p.Present() || p.Removed || !l.isExpelled(id) {
 			continue
 		}
-		if err := m.gossip.Expel(p.ID); err != nil {
+		if err := m.gossip.Expel(ctx, p.ID); err != nil && ctx.Err() == nil {
 			l.quiet.complain(slog.LevelWarn, "tell "+p.ID, "membership: server does not know yet that it was removed", "server", id, "err", err)
 		}
 	}

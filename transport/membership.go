@@ -20,13 +20,13 @@ type raftServer interface {
 	DeregisterObserver(*raft.Observer)
 }
 
-// gossiper is what membership asks of *Gossip.
+// gossiper is what membership asks of *directory: gossip, restricted to authenticated nodes.
 type gossiper interface {
 	Members() []Peer
 	Peer(id string) (Peer, bool)
 	Changed() <-chan struct{}
 	SetRaftState(hasState, removed bool)
-	Expel(id string) error
+	Expel(ctx context.Context, id string) error
 	Expelled() time.Time
 }
 
@@ -56,7 +56,7 @@ type Membership struct {
 }
 
 // NewMembership returns the membership of a node.
-func NewMembership(cfg MembershipConfig, r *raft.Raft, g *Gossip, log *slog.Logger) (*Membership, error) {
+func NewMembership(cfg MembershipConfig, r *raft.Raft, g gossiper, log *slog.Logger) (*Membership, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}

@@ -39,10 +39,12 @@ func (n *Node) Members() []MemberStatus {
 			ID: nodeName(s.ID), ServerID: string(s.ID), RaftAddress: string(s.Address),
 			Voter: s.Suffrage == raft.Voter, Leader: s.ID == leader, Gossip: "unknown", Lag: -1,
 		}
+		if info, ok := n.directory.lookup(s.ID); ok {
+			m.Region, m.Version, m.LogVersion = info.Region, info.Version, info.LogVersion
+			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = info.RaftAddress, info.GRPCAddress, info.HTTPAddress
+		}
 		if p, ok := n.gossip.Load().Peer(string(s.ID)); ok {
-			m.Region, m.Version, m.Gossip, m.LogVersion = p.Region, p.Version, p.State.String(), p.LogVersion
-			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = p.RaftAddress, p.GRPCAddress, p.HTTPAddress
-			m.Healthy = p.State == PeerAlive
+			m.Gossip, m.Healthy = p.State.String(), p.State == PeerAlive && m.GRPCAddress != ""
 		}
 		if _, m.Replaced = heirOf(s); m.Replaced { // NB: its addresses are its heir's now
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress, m.Healthy = "", "", "", false

@@ -121,8 +121,9 @@ type Node struct {
 	trans         *RaftTransport
 	raft          *raft.Raft
 	gossip        atomic.Pointer[Gossip] // nil until it is open
-	hadState      bool                   // the log was not empty at start
-	begun         bool                   // and it was that of a cluster which had begun
+	directory     *directory
+	hadState      bool // the log was not empty at start
+	begun         bool // and it was that of a cluster which had begun
 	members       *Membership
 	replica       *Replica
 	clock         *ClusterClock
@@ -182,7 +183,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	mc := DefaultMembershipConfig()
 	mc.ID, mc.DeadAfter, mc.StableFor, mc.Stats = n.id, cfg.DeadAfter, cfg.stableFor, n.peerLog
 	mc.Elect, mc.Pause, mc.Told, mc.Removed = n.elect, n.holdUp, n.keepRemoved, n.removedServers
-	if n.members, err = NewMembership(mc, n.raft, n.gossip.Load(), n.log); err != nil {
+	if n.members, err = NewMembership(mc, n.raft, n.directory, n.log); err != nil {
 		return n, fmt.Errorf("membership: %w", err)
 	}
 	n.reads = NewReadIndexer(ReadConfig{
@@ -204,7 +205,13 @@ func (n *Node) openRaft() (err error) {
 	if err := n.recognise(); err != nil {
 		return err
 	}
+	gc, err := n.gossipConfig()
+	if err != nil {
+		return err
+	}
+	n.directory = newDirectory(n.id, gc.info(), n.gossip.Load, n.log)
 	stream := DefaultStreamConfig()
+	stream.ownInfo, stream.acceptHello = n.directory.ownInfo, n.directory.acceptHello
 	stream.Listener, stream.Advertise, stream.ID, stream.Cluster, stream.Log = c.RaftListener, c.RaftAddress, n.id, c.Cluster, n.log
 	stream.ClusterID, stream.Dial, stream.Level, stream.TooOld = n.storedCluster, c.RaftDial, n.replica.Level, n.tooOld
 	stream.Outlived = n.outlive
@@ -220,7 +227,8 @@ func (n *Node) openRaft() (err error) {
 	if n.stream, err = NewStreamLayer(stream); err != nil {
 		return fmt.Errorf("raft listener: %w", err)
 	}
-	n.trans = NewRaftTransport(n.stream, gossipAddresses{n}, n.log)
+	n.directory.stream = n.stream
+	n.trans = NewRaftTransport(n.stream, n.directory, n.log)
 	rc := n.raftConfig()
 	n.loop = NewLeadershipLoop(n.log)
 	n.loop.Configure(rc)
@@ -263,27 +271,21 @@ func (n *Node) recognise() (err error) {
 	return n.recallOutlived()
 }
 
-// gossipAddresses tell raft where servers are, by gossip once it runs.
-type gossipAddresses struct{ n *Node }
-
-// ServerAddr implements raft.ServerAddressProvider.
-func (b gossipAddresses) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
-	if g := b.n.gossip.Load(); g != nil {
-		return g.ServerAddr(id)
-	}
-	return "", errNoGossip
-}
-
-var errNoGossip = errors.New("gossip has not started")
-
-func (n *Node) openGossip() error {
+// gossipConfig completes the configuration of gossip with the identity and the state of the node.
+func (n *Node) gossipConfig() (GossipConfig, error) {
 	c := n.cfg.Gossip
 	c.NodeID, c.Cluster, c.Region, c.Version = string(n.id), n.cfg.Cluster, n.cfg.Region, n.cfg.Version
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = n.cfg.RaftAddress, n.cfg.GRPCAddress, n.cfg.HTTPAddress
 	c.LogVersion, c.HasState = uint32(fsm.NewestFormat), n.hadState
 	c.ClusterID = n.storedCluster
 	var err error
-	if c.Removed, err = n.wasRemoved(); err != nil {
+	c.Removed, err = n.wasRemoved()
+	return c, err
+}
+
+func (n *Node) openGossip() error {
+	c, err := n.gossipConfig()
+	if err != nil {
 		return err
 	}
 	c.Join = append(slices.Clone(c.Join), readSeeds(n.cfg.DataDir)...)
@@ -323,6 +325,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	n.running.Store(true)
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return n.gossip.Load().Run(gctx) })
+	g.Go(func() error { return n.directory.Run(gctx, n.members.configuration) })
 	g.Go(func() error { return n.keepSeeds(gctx) })
 	g.Go(func() error { return n.watchBirth(gctx) })
 	g.Go(func() error { return n.members.Run(gctx) })

@@ -8,9 +8,8 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// NodeInfo is what a node tells the others about itself through gossip. It is
-// only a hint: what matters is checked again by raft and by the handshake of
-// the raft connections.
+// NodeInfo is what a node tells the others about itself, through gossip and in the
+// handshake of raft connections. Only the latter is authenticated, see directory.
 type NodeInfo struct {
 	Cluster   string
 	ClusterID string // empty until the node has learnt it from the log
@@ -24,6 +23,23 @@ type NodeInfo struct {
 	HasState bool // raft holds a log, a term or a snapshot on it
 	Removed  bool // a leader told it that it was removed on purpose
 	Leaving  bool // it is about to shut down
+}
+
+// checkPeer returns why a peer does not belong to the cluster of node n, or nil.
+func (n *NodeInfo) checkPeer(peer NodeInfo) error {
+	switch {
+	case peer.Cluster != n.Cluster:
+		return fmt.Errorf("it is of cluster %q, this one of %q", peer.Cluster, n.Cluster)
+	case outlives(n.ClusterID, peer.ClusterID):
+		return fmt.Errorf("%w: clear its data directory, and it joins as a new server", errEarlier)
+	case outlives(peer.ClusterID, n.ClusterID):
+		return fmt.Errorf("%w: clear the data directory of this node, and it joins as a new server", errLater)
+	case peer.ClusterID != n.ClusterID && peer.ClusterID != "" && n.ClusterID != "":
+		return fmt.Errorf("%w: id %s, here %s", errNamesake, peer.ClusterID, n.ClusterID)
+	case peer.Region != n.Region:
+		return fmt.Errorf("it is of region %q, this one of %q: nodes of one cluster share their region", peer.Region, n.Region)
+	}
+	return nil
 }
 
 // maxClusterID is the room kept for a lineage: an id of 32 digits, + and fsm.MaxGeneration.

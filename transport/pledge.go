@@ -71,7 +71,8 @@ func (n *Node) introduceSelf() Pledge {
 	}
 	for _, o := range g.Members() {
 		if o.Present() && o.ID != string(n.id) {
-			a.Sees = append(a.Sees, Sight{o.ID, o.GRPCAddress})
+			info, _ := n.directory.lookup(raft.ServerID(o.ID))
+			a.Sees = append(a.Sees, Sight{o.ID, info.GRPCAddress})
 		}
 	}
 	return a
@@ -86,6 +87,7 @@ func (n *Node) unfit(req PledgeRequest) string {
 	if n.members.hasState() {
 		return "its log is not empty: " + startOver
 	}
+	// NB: unauthenticated gossip is enough to refuse. A second cluster would grant the same budgets again.
 	for _, o := range n.gossip.Load().Members() {
 		if o.ID != string(n.id) && (o.HasState || o.ClusterID != "") {
 			return fmt.Sprintf("it sees node %s (%s, %s), which has a cluster already. That cluster adds new nodes by itself; if it is gone for good, restart this node so that it forgets it",

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -11,10 +12,11 @@ import (
 
 // A hello is what each end of a new raft stream says first, at the same time:
 //
-//	magic  version  newest  level  cluster  cluster id  from  to
+//	magic  version  newest  level  purpose  cluster  cluster id  from  to  info
 //
 // Then each end says why it refuses the other: a text that is empty if it does
 // not. Strings have a length byte before them, the numbers are one byte each.
+// Only info has two length bytes, in big-endian order.
 type hello struct {
 	newest    fsm.Format    // log format that the speaker reads
 	level     fsm.Format    // of the cluster, as far as the speaker knows; 0 if it does not
@@ -22,11 +24,26 @@ type hello struct {
 	clusterID string        // the one in the first entry of the log; empty while not known
 	from      raft.ServerID // who speaks
 	to        raft.ServerID // whom the dialler wants; empty from the other end
+	purpose   purpose       // of the connection; only the dialler's counts
+	info      string        // the speaker's NodeInfo, encoded
+
+	// authentic is not sent. The handshake sets it if the speaker is a node of a cluster with this name and, with TLS,
+	// has that node's certificate. The connection may still be refused, for example because the speaker is outdated.
+	authentic bool
 }
+
+// A purpose says why a connection was opened. Unless it is for raft, the connection ends after the handshake.
+type purpose byte
+
+const (
+	purposeRaft  purpose = iota
+	purposeProbe         // the dialler wants the NodeInfo of the other end
+	purposeExpel         // the dialler, a leader, has removed the other end from the cluster
+)
 
 const (
 	prefaceMagic   = "tkraft"
-	prefaceVersion = 2
+	prefaceVersion = 3
 	maxPrefaceText = 255
 )
 
@@ -35,11 +52,11 @@ var errNotPeer = errors.New("not a tkcoord node, or one of another protocol vers
 
 func (h hello) appendTo(b []byte) []byte {
 	b = append(b, prefaceMagic...)
-	b = append(b, prefaceVersion, byte(h.newest), byte(h.level))
+	b = append(b, prefaceVersion, byte(h.newest), byte(h.level), byte(h.purpose))
 	for _, s := range []string{h.cluster, h.clusterID, string(h.from), string(h.to)} {
 		b = appendText(b, s)
 	}
-	return b
+	return append(binary.BigEndian.AppendUint16(b, uint16(len(h.info))), h.info...)
 }
 
 // appendText cuts a text that is too long. That may be a refusal that quotes
@@ -58,8 +75,8 @@ func readHello(r io.Reader) (hello, error) {
 	if string(start[:]) != prefaceMagic+string(rune(prefaceVersion)) {
 		return hello{}, errNotPeer
 	}
-	var formats [2]byte
-	if _, err := io.ReadFull(r, formats[:]); err != nil {
+	var numbers [3]byte
+	if _, err := io.ReadFull(r, numbers[:]); err != nil {
 		return hello{}, err
 	}
 	var text [4]string
@@ -69,7 +86,18 @@ func readHello(r io.Reader) (hello, error) {
 			return hello{}, err
 		}
 	}
-	return hello{fsm.Format(formats[0]), fsm.Format(formats[1]), text[0], text[1], raft.ServerID(text[2]), raft.ServerID(text[3])}, nil
+	var size [2]byte
+	if _, err := io.ReadFull(r, size[:]); err != nil {
+		return hello{}, err
+	}
+	info := make([]byte, binary.BigEndian.Uint16(size[:]))
+	if _, err := io.ReadFull(r, info); err != nil {
+		return hello{}, err
+	}
+	return hello{
+		newest: fsm.Format(numbers[0]), level: fsm.Format(numbers[1]), purpose: purpose(numbers[2]),
+		cluster: text[0], clusterID: text[1], from: raft.ServerID(text[2]), to: raft.ServerID(text[3]), info: string(info),
+	}, nil
 }
 
 func readText(r io.Reader) (string, error) {

@@ -50,11 +50,10 @@ func readSeeds(dir string) []string {
 // keepSeeds writes down where other nodes are until ctx ends. While there are none
 // it leaves those of before.
 func (n *Node) keepSeeds(ctx context.Context) error {
-	g := n.gossip.Load()
 	kept := map[string][]string{seedsFile: readSeeds(n.cfg.DataDir)}
 	for {
-		changed := g.Changed()
-		seeds, doors := n.seeds(g)
+		changed := n.directory.Changed()
+		seeds, doors := n.seeds()
 		for file, now := range map[string][]string{seedsFile: seeds, doorsFile: doors} {
 			if len(now) == 0 || slices.Equal(now, kept[file]) {
 				continue
@@ -74,9 +73,9 @@ func (n *Node) keepSeeds(ctx context.Context) error {
 
 // seeds returns where other nodes gossip, and the lines of doorsFile. That has those that
 // are gone, too.
-func (n *Node) seeds(g *Gossip) (at, doors []string) {
-	for _, p := range g.Members() {
-		if p.ID == string(n.id) || len(doors) >= maxSeeds {
+func (n *Node) seeds() (at, doors []string) {
+	for _, p := range n.directory.Members() {
+		if p.ID == string(n.id) || p.Address == "" || len(doors) >= maxSeeds {
 			continue
 		}
 		doors = append(doors, nodeName(raft.ServerID(p.ID))+" "+p.GRPCAddress)

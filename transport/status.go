@@ -15,7 +15,7 @@ import (
 // Leader names the node that leads.
 type Leader struct {
 	ID      string
-	Address string // gRPC; empty while gossip has not told it
+	Address string // gRPC, as the leader itself has authenticated it; empty if not known
 	Term    uint64
 }
 
@@ -31,8 +31,8 @@ func (n *Node) Leader() (Leader, bool) {
 		l.Address = n.cfg.GRPCAddress
 		return l, n.leading.Load()
 	}
-	if p, ok := n.gossip.Load().Peer(string(id)); ok {
-		l.Address = p.GRPCAddress
+	if info, ok := n.directory.lookup(id); ok {
+		l.Address = info.GRPCAddress
 	}
 	return l, true
 }
@@ -82,7 +82,7 @@ func (n *Node) watchBirth(ctx context.Context) error {
 	said := ""
 	settled := time.After(settleTime)
 	for {
-		changed, seen := n.replica.Changed(), n.gossip.Load().Changed()
+		changed, seen := n.replica.Changed(), n.directory.Changed()
 		id := ""
 		n.replica.Query(func(m *fsm.Machine) { id = lineageOf(m) })
 		if id != "" {

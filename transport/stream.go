@@ -171,7 +171,7 @@ func (s *StreamLayer) Dial(address raft.ServerAddress, timeout time.Duration) (n
 	if err != nil {
 		return nil, err
 	}
-	c, _, err := s.shake(raw, id)
+	c, _, err := s.shake(raw, id, purposeRaft)
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w", address, err)
 	}
@@ -237,8 +237,17 @@ func (s *StreamLayer) receive(raw net.Conn) {
 	if tcp, ok := raw.(*net.TCPConn); ok {
 		tcp.SetKeepAliveConfig(keepAlive)
 	}
-	c, theirs, err := s.shake(raw, "")
+	c, theirs, err := s.shake(raw, "", purposeRaft)
 	<-s.slots
+	if theirs.authentic && s.cfg.acceptHello != nil {
+		s.cfg.acceptHello(theirs) // NB: before raft gets the connection, so a leader's address is known before the leader is
+	}
+	if theirs.purpose != purposeRaft {
+		if err == nil {
+			_ = c.Close() // nothing is left to send
+		}
+		return
+	}
 	if err != nil {
 		s.refused(raw, theirs, err)
 		return

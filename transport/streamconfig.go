@@ -56,6 +56,11 @@ type StreamConfig struct {
 	MaxHandshakes, MaxStreams int
 
 	Log *slog.Logger
+
+	// ownInfo returns the NodeInfo for this node's hellos. acceptHello receives the authentic hello of each peer that
+	// dials this node, and must not block. Both may be nil.
+	ownInfo     func() NodeInfo
+	acceptHello func(hello)
 }
 
 // DefaultStreamConfig returns a configuration without listener and identity.

@@ -40,7 +40,9 @@ func (n *Node) unfounded() error {
 		case p.HasState || p.ClusterID != "":
 			return fmt.Errorf("%w: waiting to be added to the cluster of node %s", errUnfounded, nodeName(raft.ServerID(p.ID)))
 		default:
-			empty = append(empty, p.GRPCAddress)
+			if info, ok := n.directory.lookup(raft.ServerID(p.ID)); ok { // the operator's token goes to these addresses
+				empty = append(empty, info.GRPCAddress)
+			}
 		}
 	}
 	slices.Sort(empty)

@@ -1,0 +1,224 @@
+package transport
+
+import (
+	"encoding/binary"
+	"fmt"
+	"log/slog"
+	"math"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/hashicorp/memberlist"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/ports"
+)
+
+// newTLSNodes starts a cluster with certificates and without a gossip key.
+func newTLSNodes(t *testing.T, n int) *testNodes {
+	t.Helper()
+	dir := t.TempDir()
+	return newTestNodes(t, n, func(cfg *NodeConfig) {
+		var err error
+		cfg.TLS, err = issueNode(t, dir, cfg.ID).Open(slog.New(slog.DiscardHandler))
+		if err != nil {
+			t.Fatal(err)
+		}
+	})
+}
+
+// forgeAlive sends a node memberlist's alive message about another node, with an incarnation that cannot be refuted. It
+// returns once the recipient's gossip shows the result.
+func forgeAlive(t *testing.T, to, about *testNode, info NodeInfo, accepted func(Peer, bool) bool) {
+	t.Helper()
+	const labelMessage, aliveMessage = 244, 4
+	at, err := net.ResolveUDPAddr("udp", about.Addresses().Gossip)
+	if err != nil {
+		t.Fatal(err)
+	}
+	// The body is a MessagePack map of six entries, with 16-bit strings and 32-bit numbers.
+	text := func(s string) []byte { return append(binary.BigEndian.AppendUint16([]byte{0xda}, uint16(len(s))), s...) }
+	number := func(n uint32) []byte { return binary.BigEndian.AppendUint32([]byte{0xce}, n) }
+	versions := []byte{memberlist.ProtocolVersionMin, memberlist.ProtocolVersionMax, memberlist.ProtocolVersion2Compatible, 0, 0, 0}
+	packet := slices.Concat(
+		[]byte{labelMessage, byte(len(to.cfg.Cluster))}, []byte(to.cfg.Cluster), []byte{aliveMessage, 0x86},
+		text("Incarnation"), number(math.MaxUint32), text("Node"), text(string(about.id)),
+		text("Addr"), text(string(at.IP.To4())), text("Port"), number(uint32(at.Port)),
+		text("Meta"), text(string(info.encode())), text("Vsn"), text(string(versions)),
+	)
+	conn, err := net.Dial("udp", to.Addresses().Gossip)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	eventually(t, "gossip accepts the forged message", func() bool {
+		_, _ = conn.Write(packet) // a lost datagram is sent again
+		return accepted(to.gossip.Load().Peer(string(about.id)))
+	})
+}
+
+// awaitAddresses waits until each node knows the true addresses of all nodes, and of no others.
+func (c *testNodes) awaitAddresses() {
+	c.t.Helper()
+	for _, n := range c.nodes {
+		eventually(c.t, n.cfg.ID+" knows the true addresses", func() bool {
+			return slices.EqualFunc(n.Members(), c.nodes, func(m MemberStatus, o *testNode) bool {
+				return m.GRPCAddress == o.cfg.GRPCAddress && m.RaftAddress == o.cfg.RaftAddress
+			})
+		})
+	}
+}
+
+// Forged gossip about every node changes no address that is in use, and the cluster keeps deciding, also after a restart.
+func TestForgedAddressesAreIgnored(t *testing.T) {
+	t.Parallel()
+	c := newTLSNodes(t, 3)
+	c.ready()
+	c.awaitAddresses()
+	forger := ports.Must(t)
+	forgeAll := func(to *testNode) {
+		for _, about := range c.followers(to) {
+			info := about.directory.ownInfo()
+			info.GRPCAddress, info.RaftAddress, info.HTTPAddress = forger, forger, forger
+			forgeAlive(t, to, about, info, func(p Peer, _ bool) bool { return p.GRPCAddress == forger })
+		}
+	}
+	check := func() {
+		t.Helper()
+		for _, n := range c.nodes {
+			leader, _ := n.Leader()
+			used := []any{leader, n.Members(), n.members.configuration(), n.introduceSelf(), readDoors(n.cfg.DataDir), n.directory.Members()}
+			for _, o := range c.nodes {
+				address, _ := n.directory.ServerAddr(o.id)
+				used = append(used, address)
+			}
+			if text := fmt.Sprint(used); strings.Contains(text, forger) {
+				t.Fatalf("%s uses the forged address %s: %s", n.cfg.ID, forger, text)
+			}
+		}
+		c.must(fsm.Digest{})
+	}
+	for _, n := range c.nodes {
+		forgeAll(n)
+	}
+	check()
+
+	restarted := c.followers(c.leader())[0]
+	restarted.halt()
+	restarted.start()
+	forgeAll(restarted)
+	c.ready()
+	c.awaitAddresses()
+	check()
+}
+
+// Forged gossip that hides a node keeps it neither from being found nor from taking over leadership.
+func TestForgedGossipCannotHideANode(t *testing.T) {
+	t.Parallel()
+	c := newTLSNodes(t, 3)
+	leader := c.ready()
+	c.awaitAddresses()
+	hidden := c.followers(leader)[0]
+	info := hidden.directory.ownInfo()
+	info.Region = "elsewhere"
+	for _, n := range c.followers(hidden) {
+		forgeAlive(t, n, hidden, info, func(_ Peer, shown bool) bool { return !shown })
+	}
+	eventually(t, "the hidden node leads", func() bool {
+		return c.leader() == hidden || c.leader().Transfer(t.Context(), hidden.cfg.ID) == nil
+	})
+	for _, n := range c.nodes {
+		eventually(t, n.cfg.ID+" knows the leader's address", func() bool {
+			l, _ := n.Leader()
+			return l.Address == c.leader().cfg.GRPCAddress
+		})
+	}
+}
+
+// A participant of gossip without a certificate does not become a server, and cannot tell a node that it was removed.
+func TestUnauthenticatedNodeIsIgnored(t *testing.T) {
+	t.Parallel()
+	c := newTLSNodes(t, 1)
+	n := c.ready()
+	cfg := testGossipConfig("intruder/1", n.Addresses().Gossip)
+	cfg.Region, cfg.RaftAddress = n.cfg.Region, ports.Must(t)
+	intruder := startGossip(t, cfg)
+	eventually(t, "the node reports the intruder", func() bool { return n.out.count("does not authenticate", "intruder/1") > 0 })
+	if members := n.Members(); len(members) != 1 {
+		t.Errorf("members = %+v, want only the node itself", members)
+	}
+	if sees := n.introduceSelf().Sees; slices.ContainsFunc(sees, func(s Sight) bool { return s.GRPCAddress != "" }) {
+		t.Errorf("a bootstrap would call %+v", sees)
+	}
+
+	stream := DefaultStreamConfig()
+	stream.Listener, stream.ID, stream.Cluster = listenAgain(t, cfg.RaftAddress), "intruder/1", n.cfg.Cluster
+	stream.ClusterID, stream.ownInfo = n.directory.ownInfo().ClusterID, intruder.ownInfo
+	plain, err := NewStreamLayer(stream)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer plain.Close()
+	_, err = plain.exchangeHellos(t.Context(), n.id, n.cfg.RaftAddress, purposeExpel)
+	if err == nil || !n.directory.Expelled().IsZero() {
+		t.Errorf("an expulsion without a certificate: error %v, expelled at %v", err, n.directory.Expelled())
+	}
+}
+
+// All nodes come back at once at new addresses, as pods do. They know only the new gossip addresses.
+func TestAllNodesMove(t *testing.T) {
+	t.Parallel()
+	c := newTLSNodes(t, 3)
+	c.ready()
+	c.stop()
+	var seeds []string
+	for _, n := range c.nodes {
+		n.cfg.RaftAddress, n.cfg.GRPCAddress, n.cfg.Gossip.Bind = "", "moved-"+n.cfg.ID, ports.Must(t)
+		seeds = append(seeds, n.cfg.Gossip.Bind)
+	}
+	for _, n := range c.nodes {
+		n.cfg.Gossip.Join = seeds
+		n.start()
+	}
+	c.ready()
+	c.awaitAddresses()
+	c.must(fsm.Digest{})
+}
+
+// A copy of a running node's data directory does not attract its traffic, although it has the right certificate. Once
+// the original has stopped, the copy is a node that has moved.
+func TestCopyDoesNotDisplaceRunningNode(t *testing.T) {
+	t.Parallel()
+	c := newTLSNodes(t, 3)
+	c.ready()
+	original, observer := c.nodes[2], c.nodes[0]
+	original.halt()
+	copied := &testNode{cluster: c, cfg: original.cfg}
+	copied.cfg.DataDir = filepath.Join(t.TempDir(), "copy")
+	if err := os.CopyFS(copied.cfg.DataDir, os.DirFS(original.cfg.DataDir)); err != nil {
+		t.Fatal(err)
+	}
+	original.start()
+	c.ready()
+	c.awaitAddresses()
+
+	copied.cfg.RaftAddress, copied.cfg.GRPCAddress, copied.cfg.Gossip.Bind = "", "copy", ports.Must(t)
+	before, _ := observer.directory.entry(original.id)
+	copied.start()
+	defer copied.halt()
+	eventually(t, "the observer has probed the original", func() bool {
+		e, _ := observer.directory.entry(original.id)
+		return e.answered.After(before.answered) || e.info.GRPCAddress == "copy"
+	})
+	if info, _ := observer.directory.lookup(original.id); info.GRPCAddress != original.cfg.GRPCAddress {
+		t.Fatalf("the observer sends to %s, want %s", info.GRPCAddress, original.cfg.GRPCAddress)
+	}
+	original.halt()
+	eventually(t, "the observer follows the move", func() bool {
+		info, _ := observer.directory.lookup(original.id)
+		return info.GRPCAddress == "copy"
+	})
+}
