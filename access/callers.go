@@ -42,7 +42,8 @@ type listed struct {
 type list struct {
 	tokens       map[[sha256.Size]byte]Identity
 	certificates map[string]Identity
-	node         string // token that this node shows
+	node         string   // token that this node shows
+	nodeSecrets  [][]byte // see NodeSecrets
 }
 
 // OpenCallers reads a file, and reports all that is wrong with it. Later changes count within
@@ -70,6 +71,9 @@ func (c *Callers) OfCertificate(name string) (id Identity, ok bool) {
 
 // NodeToken returns what this node shows to others, "" if there is none.
 func (c *Callers) NodeToken() string { return c.file.Now().node }
+
+// NodeSecrets returns a secret for each token of the role node, in the order of the file. The caller must not change them.
+func (c *Callers) NodeSecrets() [][]byte { return c.file.Now().nodeSecrets }
 
 func parseCallers(text []byte) (*list, error) {
 	var all []listed
@@ -119,8 +123,9 @@ func (l *list) add(e listed) error {
 		return errors.New("the token is there already")
 	}
 	l.tokens[sum] = id
-	if id.Role == Node && l.node == "" {
-		l.node = e.Token
+	if id.Role == Node {
+		l.node = cmp.Or(l.node, e.Token)
+		l.nodeSecrets = append(l.nodeSecrets, sum[:])
 	}
 	return nil
 }

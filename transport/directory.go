@@ -17,9 +17,9 @@ import (
 // request, a token or a log entry goes, or which nodes become servers, reads the directory and not gossip.
 //
 // Anyone who reaches the gossip port can forge gossip, unless it has a key. So a node's NodeInfo is taken only from the
-// hello of a raft connection, in which the node describes itself under its certificate. Gossip says which nodes are
-// alive, where to look for a new or moved node, and when its NodeInfo has changed. The directory then asks that node
-// itself with a probe, see directoryprobe.go. A probe is a handshake without a request.
+// hello of a raft connection, in which the node describes itself under its certificate or secret.
+// Gossip says which nodes are alive, where to look for a new or moved node, and when its NodeInfo has changed. The
+// directory then asks that node itself with a probe, see directoryprobe.go. A probe is a handshake without a request.
 //
 // Safe for concurrent use.
 type directory struct {

@@ -40,7 +40,9 @@ func forgeAlive(t *testing.T, to, about *testNode, info NodeInfo, accepted func(
 		t.Fatal(err)
 	}
 	// The body is a MessagePack map of six entries, with 16-bit strings and 32-bit numbers.
-	text := func(s string) []byte { return append(binary.BigEndian.AppendUint16([]byte{0xda}, uint16(len(s))), s...) }
+	text := func(s string) []byte {
+		return append(binary.BigEndian.AppendUint16([]byte{0xda}, uint16(len(s))), s...)
+	}
 	number := func(n uint32) []byte { return binary.BigEndian.AppendUint32([]byte{0xce}, n) }
 	versions := []byte{memberlist.ProtocolVersionMin, memberlist.ProtocolVersionMax, memberlist.ProtocolVersion2Compatible, 0, 0, 0}
 	packet := slices.Concat(
@@ -138,33 +140,38 @@ func TestForgedGossipCannotHideANode(t *testing.T) {
 	}
 }
 
-// A participant of gossip without a certificate does not become a server, and cannot tell a node that it was removed.
+// A participant of gossip that lacks the certificate or the secret of a node does not become a server, although it answers
+// at its raft address. Nor can it tell a node that it was removed.
 func TestUnauthenticatedNodeIsIgnored(t *testing.T) {
-	t.Parallel()
-	c := newTLSNodes(t, 1)
-	n := c.ready()
-	cfg := testGossipConfig("intruder/1", n.Addresses().Gossip)
-	cfg.Region, cfg.RaftAddress = n.cfg.Region, ports.Must(t)
-	intruder := startGossip(t, cfg)
-	eventually(t, "the node reports the intruder", func() bool { return n.out.count("does not authenticate", "intruder/1") > 0 })
-	if members := n.Members(); len(members) != 1 {
-		t.Errorf("members = %+v, want only the node itself", members)
-	}
-	if sees := n.introduceSelf().Sees; slices.ContainsFunc(sees, func(s Sight) bool { return s.GRPCAddress != "" }) {
-		t.Errorf("a bootstrap would call %+v", sees)
-	}
+	secrets := func(s string) func() [][]byte { return func() [][]byte { return [][]byte{[]byte(s)} } }
+	for name, start := range map[string]func(*testing.T) *testNodes{
+		"TLS": func(t *testing.T) *testNodes { return newTLSNodes(t, 1) },
+		"secret": func(t *testing.T) *testNodes {
+			return newTestNodes(t, 2, func(cfg *NodeConfig) { cfg.Secrets = secrets("right") })
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := start(t)
+			n := c.ready()
+			c.awaitAddresses()
+			intruder := openTestNodes(t, 1, func(cfg *NodeConfig) {
+				cfg.ID, cfg.GRPCAddress, cfg.Secrets = "intruder", "forged", secrets("wrong")
+				cfg.Gossip.Join = []string{n.Addresses().Gossip}
+			}).nodes[0]
+			eventually(t, "the leader has judged the intruder", func() bool {
+				return n.out.count("does not authenticate", "intruder") > 0 || len(n.Members()) > len(c.nodes)
+			})
+			if used := fmt.Sprint(n.Members(), n.introduceSelf(), n.directory.Members()); strings.Contains(used, "forged") {
+				t.Errorf("the leader uses the intruder's address: %s", used)
+			}
 
-	stream := DefaultStreamConfig()
-	stream.Listener, stream.ID, stream.Cluster = listenAgain(t, cfg.RaftAddress), "intruder/1", n.cfg.Cluster
-	stream.ClusterID, stream.ownInfo = n.directory.ownInfo().ClusterID, intruder.ownInfo
-	plain, err := NewStreamLayer(stream)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer plain.Close()
-	_, err = plain.exchangeHellos(t.Context(), n.id, n.cfg.RaftAddress, purposeExpel)
-	if err == nil || !n.directory.Expelled().IsZero() {
-		t.Errorf("an expulsion without a certificate: error %v, expelled at %v", err, n.directory.Expelled())
+			intruder.stream.SetClusterID(n.directory.ownInfo().ClusterID)
+			_, _ = intruder.stream.exchangeHellos(t.Context(), n.id, n.cfg.RaftAddress, purposeExpel) // only the effect matters
+			if at := n.directory.Expelled(); !at.IsZero() {
+				t.Errorf("the intruder expelled the leader at %v", at)
+			}
+		})
 	}
 }
 

@@ -3,6 +3,7 @@ package transport
 import (
 	"cmp"
 	"context"
+	"crypto/hmac"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -38,8 +39,18 @@ func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ ne
 	if err != nil {
 		return nil, theirs, err
 	}
+	var secrets [][]byte
+	if s.cfg.Secrets != nil {
+		secrets = s.cfg.Secrets()
+	}
+	if len(secrets) > 0 {
+		mine.signature = mine.sign(secrets[0])
+	}
 	defer func() {
-		if theirs.cluster != mine.cluster || !certified(theirs, cert) {
+		signed := s.cfg.Secrets == nil || slices.ContainsFunc(secrets, func(secret []byte) bool {
+			return hmac.Equal([]byte(theirs.signature), []byte(theirs.sign(secret)))
+		})
+		if theirs.cluster != mine.cluster || !certified(theirs, cert) || !signed {
 			return
 		}
 		theirs.authentic = true
@@ -61,6 +72,8 @@ func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ ne
 	return c, theirs, s.establish(c, mine, theirs)
 }
 
+var errNotSigned = errors.New("it has none of the node tokens of this node's --callers file")
+
 // exchangeHellos connects to a server, makes the handshake, and closes the connection. It returns the server's hello
 // if that is authentic, even if one end would refuse raft traffic from the other.
 func (s *StreamLayer) exchangeHellos(ctx context.Context, id raft.ServerID, hostport string, why purpose) (hello, error) {
@@ -80,7 +93,7 @@ func (s *StreamLayer) exchangeHellos(ctx context.Context, id raft.ServerID, host
 		_ = c.Close() // nothing is left to send
 	}
 	if !theirs.authentic || theirs.from != id {
-		return hello{}, fmt.Errorf("handshake with %s at %s: %w", id, hostport, cmp.Or(err, ErrRefused))
+		return hello{}, fmt.Errorf("handshake with %s at %s: %w", id, hostport, cmp.Or(err, errNotSigned))
 	}
 	return theirs, nil
 }

@@ -37,6 +37,8 @@ type NodeConfig struct {
 	RaftAddress, GRPCAddress, HTTPAddress string
 	// TLS secures the raft connections; nil means plaintext.
 	TLS *TLS
+	// Secrets authenticates the addresses of nodes without TLS, see StreamConfig.Secrets. It may be nil.
+	Secrets func() [][]byte
 
 	Gossip GossipConfig // identity and addresses are filled in by Open
 
@@ -211,7 +213,7 @@ func (n *Node) openRaft() (err error) {
 	}
 	n.directory = newDirectory(n.id, gc.info(), n.gossip.Load, n.log)
 	stream := DefaultStreamConfig()
-	stream.ownInfo, stream.acceptHello = n.directory.ownInfo, n.directory.acceptHello
+	stream.ownInfo, stream.acceptHello, stream.Secrets = n.directory.ownInfo, n.directory.acceptHello, c.Secrets
 	stream.Listener, stream.Advertise, stream.ID, stream.Cluster, stream.Log = c.RaftListener, c.RaftAddress, n.id, c.Cluster, n.log
 	stream.ClusterID, stream.Dial, stream.Level, stream.TooOld = n.storedCluster, c.RaftDial, n.replica.Level, n.tooOld
 	stream.Outlived = n.outlive

@@ -1,6 +1,8 @@
 package transport
 
 import (
+	"crypto/hmac"
+	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -12,7 +14,7 @@ import (
 
 // A hello is what each end of a new raft stream says first, at the same time:
 //
-//	magic  version  newest  level  purpose  cluster  cluster id  from  to  info
+//	magic  version  newest  level  purpose  cluster  cluster id  from  to  signature  info
 //
 // Then each end says why it refuses the other: a text that is empty if it does
 // not. Strings have a length byte before them, the numbers are one byte each.
@@ -25,10 +27,12 @@ type hello struct {
 	from      raft.ServerID // who speaks
 	to        raft.ServerID // whom the dialler wants; empty from the other end
 	purpose   purpose       // of the connection; only the dialler's counts
+	signature string        // see hello.sign; empty without StreamConfig.Secrets
 	info      string        // the speaker's NodeInfo, encoded
 
-	// authentic is not sent. The handshake sets it if the speaker is a node of a cluster with this name and, with TLS,
-	// has that node's certificate. The connection may still be refused, for example because the speaker is outdated.
+	// authentic is not sent. The handshake sets it if the speaker is a node of a cluster with this name, and has the
+	// certificate or the secret that this node demands. The connection may still be refused, for example because the
+	// speaker is outdated.
 	authentic bool
 }
 
@@ -53,10 +57,19 @@ var errNotPeer = errors.New("not a tkcoord node, or one of another protocol vers
 func (h hello) appendTo(b []byte) []byte {
 	b = append(b, prefaceMagic...)
 	b = append(b, prefaceVersion, byte(h.newest), byte(h.level), byte(h.purpose))
-	for _, s := range []string{h.cluster, h.clusterID, string(h.from), string(h.to)} {
+	for _, s := range []string{h.cluster, h.clusterID, string(h.from), string(h.to), h.signature} {
 		b = appendText(b, s)
 	}
 	return append(binary.BigEndian.AppendUint16(b, uint16(len(h.info))), h.info...)
+}
+
+// sign returns the HMAC-SHA256 of all other fields of a hello. It proves that a node with the secret wrote the hello,
+// but not when.
+func (h hello) sign(secret []byte) string {
+	h.signature = ""
+	mac := hmac.New(sha256.New, secret)
+	_, _ = mac.Write(h.appendTo(nil)) // a hash never fails
+	return string(mac.Sum(nil))
 }
 
 // appendText cuts a text that is too long. That may be a refusal that quotes
@@ -79,7 +92,7 @@ func readHello(r io.Reader) (hello, error) {
 	if _, err := io.ReadFull(r, numbers[:]); err != nil {
 		return hello{}, err
 	}
-	var text [4]string
+	var text [5]string
 	for i := range text {
 		var err error
 		if text[i], err = readText(r); err != nil {
@@ -96,7 +109,8 @@ func readHello(r io.Reader) (hello, error) {
 	}
 	return hello{
 		newest: fsm.Format(numbers[0]), level: fsm.Format(numbers[1]), purpose: purpose(numbers[2]),
-		cluster: text[0], clusterID: text[1], from: raft.ServerID(text[2]), to: raft.ServerID(text[3]), info: string(info),
+		cluster: text[0], clusterID: text[1], from: raft.ServerID(text[2]), to: raft.ServerID(text[3]),
+		signature: text[4], info: string(info),
 	}, nil
 }
 

@@ -40,6 +40,11 @@ type StreamConfig struct {
 	// certificate. ClientTLS is used with ServerName set.
 	ServerTLS, ClientTLS *tls.Config
 
+	// Secrets returns the secrets that nodes share where they have no certificates. The first one signs this node's
+	// hellos, and a peer's hello is authentic if any of them signed it. They do not protect raft's own traffic. If
+	// Secrets is nil, hellos need no signature.
+	Secrets func() [][]byte
+
 	// Dial connects to a host:port. It is DialTCP, except in tests with a network
 	// of their own.
 	Dial func(hostport string, timeout time.Duration) (net.Conn, error)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel"
 )
@@ -281,6 +282,13 @@ func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
 	var err error
 	if n.Gossip.SecretKeys, err = openGossipKeys(o.gossipKey, o.access.gossipKeyFile, log); err != nil {
 		return processConfig{}, fmt.Errorf("--gossip-key: %w", err)
+	}
+	if o.access.callers != "" && (o.tls == transport.TLSFiles{}) {
+		callers, err := access.OpenCallers(o.access.callers, slog.New(slog.DiscardHandler)) // the server logs changes of the file
+		if err != nil {
+			return processConfig{}, fmt.Errorf("--callers: %w", err)
+		}
+		n.Secrets = callers.NodeSecrets
 	}
 	if err := injectFaults(o, &n); err != nil {
 		return processConfig{}, err
