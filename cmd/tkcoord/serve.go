@@ -73,7 +73,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operations.md")
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the certificates that nodes and clients are checked against")
-	f.BoolVar(&o.insecure, "insecure", false, "listen beyond this machine without TLS: anyone who reaches the ports is trusted")
+	f.BoolVar(&o.insecure, "insecure", false, "listen beyond this machine without TLS or a gossip key: anyone who reaches the ports is trusted")
 	o.doors.register(f)
 	o.access.register(f)
 	o.parent.register(f)
@@ -135,8 +135,22 @@ func (o *serveOptions) validate() error {
 	for _, l := range []struct{ flag, at string }{{"grpc", o.grpc}, {"raft", o.raft}, {"gossip", o.gossip}, {"http", o.http}} {
 		errs = append(errs, o.validateListener(l.flag, l.at, secure))
 	}
+	if o.gossipExposed() && !o.insecure {
+		errs = append(errs, fmt.Errorf("--gossip: %q is reachable from other machines and needs a key: create one with "+
+			"'head -c 32 /dev/urandom | base64 > gossip.key', copy it to all nodes and give --gossip-key-file gossip.key, "+
+			"or give --insecure if everyone who reaches the port is trusted", o.gossip))
+	}
 	return errors.Join(errs...)
 }
+
+// gossipExposed reports whether other machines can reach the gossip port, and gossip has no key.
+func (o *serveOptions) gossipExposed() bool {
+	host, _, err := net.SplitHostPort(o.gossip)
+	return err == nil && !isLoopbackHost(host) && o.gossipKey == "" && o.access.gossipKeyFile == ""
+}
+
+// isLoopbackHost reports whether only this machine can reach a listener on host.
+func isLoopbackHost(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
 
 // validateListener refuses addresses beyond this machine without TLS, and
 // addresses that nobody could be told.
@@ -149,7 +163,7 @@ func (o *serveOptions) validateListener(flag, address string, secure bool) error
 	switch {
 	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http":
 		return fmt.Errorf("--%s: got %q, which listens everywhere: say with --advertise where others reach this node", flag, address)
-	case host != "localhost" && (ip == nil || !ip.IsLoopback()) && !secure && !o.insecure && flag != "http":
+	case !isLoopbackHost(host) && !secure && !o.insecure && flag != "http":
 		return fmt.Errorf("--%s: %q is reachable from other machines: give --tls-cert, --tls-key and --tls-ca, or --insecure if everyone who reaches it may change limits", flag, address)
 	}
 	return nil
@@ -183,7 +197,7 @@ that was a member rejoins from its --data directory, whatever the flags say.`,
   tkcoord serve --config /etc/tkcoord/node.yaml
   tkcoord serve --node-id a --join 10.0.0.1:7702,10.0.0.2:7702,10.0.0.3:7702 \
       --grpc 10.0.0.1:7700 --raft 10.0.0.1:7701 --gossip 10.0.0.1:7702 --http 10.0.0.1:7703 \
-      --tls-cert a.pem --tls-key a-key.pem --tls-ca ca.pem`,
+      --tls-cert a.pem --tls-key a-key.pem --tls-ca ca.pem --gossip-key-file gossip.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
 			var typed error
@@ -243,8 +257,8 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Warn("--bootstrap-expect has no effect: a cluster is founded once, by tkcoord init")
 	}
 	o.doors.warn(log, o.tls == transport.TLSFiles{} && o.access.callers == "", !p.local())
-	if o.gossipKey == "" && o.access.gossipKeyFile == "" && !p.local() {
-		log.Warn("gossip is not encrypted: whoever reaches its port can make nodes lose sight of each other", "setting", "--gossip-key-file")
+	if o.gossipExposed() {
+		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
 	}
 	if o.access.roles == warn {
 		log.Warn("callers may do what their roles do not allow, which is only counted: tkcoord refused shows them", "setting", "--roles warn")

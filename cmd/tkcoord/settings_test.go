@@ -136,3 +136,30 @@ func TestAdvertised(t *testing.T) {
 		}
 	}
 }
+
+// Gossip that other machines can reach needs a key, even with TLS, unless --insecure is given.
+func TestGossipNeedsKey(t *testing.T) {
+	const key = "MDEyMzQ1Njc4OWFiY2RlZg=="
+	const advice = "needs a key: create one with 'head -c 32 /dev/urandom | base64 > gossip.key'"
+	for _, tt := range []struct {
+		name    string
+		change  func(*serveOptions)
+		refused bool
+	}{
+		{"all interfaces", func(*serveOptions) {}, true},
+		{"with TLS", func(o *serveOptions) { o.tls.Cert = "node.pem" }, true},
+		{"host name", func(o *serveOptions) { o.gossip = "node.example:7702" }, true},
+		{"loopback", func(o *serveOptions) { o.gossip = "[::1]:7702" }, false},
+		{"key in a variable", func(o *serveOptions) { o.gossipKey = key }, false},
+		{"key in a file", func(o *serveOptions) { o.access.gossipKeyFile = fileOf(t, "gossip.key", key) }, false},
+		{"insecure", func(o *serveOptions) { o.insecure = true }, false},
+	} {
+		o := defaultServeOptions()
+		o.nodeID, o.gossip, o.advertise = "a", ":7702", "192.0.2.1"
+		tt.change(&o)
+		err := o.validate()
+		if refused := err != nil && strings.Contains(err.Error(), advice); refused != tt.refused {
+			t.Errorf("%s: validate() = %v; want refused for lack of a key: %v", tt.name, err, tt.refused)
+		}
+	}
+}

@@ -1,6 +1,8 @@
 package host
 
 import (
+	"crypto/rand"
+	"encoding/base64"
 	"errors"
 	"os"
 	"path/filepath"
@@ -21,6 +23,9 @@ func (c *Cluster) openTLS() error {
 	if err := transport.WriteCA(dir, certValidity); err != nil && !errors.Is(err, os.ErrExist) {
 		return err
 	}
+	if err := c.writeGossipKey(); err != nil {
+		return err
+	}
 	files, err := c.ClientTLS(c.Prefix() + controlName)
 	if err != nil {
 		return err
@@ -29,6 +34,19 @@ func (c *Cluster) openTLS() error {
 	c.tls, err = files.Open(c.cfg.Log)
 	return err
 }
+
+// writeGossipKey creates the gossip key of the run, unless another cluster of the run has done so. Nodes with TLS run
+// without --insecure, so they need a key when they listen in a network namespace.
+func (c *Cluster) writeGossipKey() error {
+	if _, err := os.Stat(c.gossipKeyFile()); !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	key := make([]byte, 32)
+	_, _ = rand.Read(key) // never fails
+	return os.WriteFile(c.gossipKeyFile(), base64.StdEncoding.AppendEncode(nil, key), 0o600)
+}
+
+func (c *Cluster) gossipKeyFile() string { return filepath.Join(c.tlsDir(), "gossip.key") }
 
 const certValidity = 7 * 24 * time.Hour
 
@@ -49,7 +67,7 @@ func (c *Cluster) certify(name string, p place) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	return []string{"--tls-cert=" + f.Cert, "--tls-key=" + f.Key, "--tls-ca=" + f.CA}, nil
+	return []string{"--tls-cert=" + f.Cert, "--tls-key=" + f.Key, "--tls-ca=" + f.CA, "--gossip-key-file=" + c.gossipKeyFile()}, nil
 }
 
 // Credentials are those of the harness towards nodes.
