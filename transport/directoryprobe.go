@@ -162,7 +162,8 @@ func (d *directory) probe(ctx context.Context, id raft.ServerID, target probeTar
 		d.quiet.complain(slog.LevelWarn, key, "gossip: a node does not authenticate at its raft address, so its gossip is ignored",
 			"peer", string(id), "address", g.RaftAddress, "err", err)
 	case g.GRPCAddress != info.GRPCAddress || g.RaftAddress != info.RaftAddress:
-		d.quiet.complain(slog.LevelWarn, "forged"+string(id), "gossip: ignoring addresses that their node does not confirm; they may be forged",
+		d.quiet.complain(slog.LevelWarn, "unconfirmed"+string(id),
+			"gossip: ignoring addresses that their node does not confirm; the gossip is outdated or forged",
 			"peer", string(id), "grpc", g.GRPCAddress, "raft", g.RaftAddress)
 	}
 }
