@@ -8,7 +8,10 @@ package clientip
 import (
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
+	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -88,8 +91,14 @@ func Default() Rule { return Rule{IPv6Prefix: 64, Fallback: "anon"} }
 // Key returns the key of a request. peer is the other end of the connection,
 // with or without a port; forwarded are the values of X-Forwarded-For in the
 // order of their lines.
+//
+// An entry may have a port, as in 192.0.2.1:4711 or [2001:db8::1]:4711. An entry
+// that is not an address, such as "unknown" or an empty one, keeps its place in
+// the list and is in no trusted network. If it is in the client's place, the key
+// is Fallback. A proxy that appends a port to an IPv6 address must use brackets,
+// because a port of up to four digits cannot be told from a part of the address.
 func (r Rule) Key(peer string, forwarded []string) string {
-	a := r.client(socket(peer), forwarded)
+	a := r.client(parseAddress(peer), forwarded)
 	if !a.IsValid() {
 		return r.Fallback
 	}
@@ -107,22 +116,18 @@ func (r Rule) Key(peer string, forwarded []string) string {
 	return p.Addr().String()
 }
 
-// client picks the client's address; invalid if it is not known.
+// client picks the client's address, which is invalid if it is not known. It walks from the peer towards the client, one entry for
+// each trusted proxy, and so never reads what the client wrote.
 func (r Rule) client(peer netip.Addr, forwarded []string) netip.Addr {
-	if r.Trust.hops == 0 && len(r.Trust.nets) == 0 {
-		return peer
-	}
-	chain := append(list(forwarded), peer)
-	last := len(chain) - 1
-	if r.Trust.hops > 0 {
-		return chain[max(0, last-r.Trust.hops)]
-	}
-	for i := last; i > 0; i-- {
-		if !r.Trust.in(chain[i]) {
-			return chain[i]
+	current, hops := peer, r.Trust.hops
+	for entry := range entriesBackward(forwarded) {
+		if hops <= 0 && !r.Trust.in(current) {
+			break
 		}
+		current = parseAddress(entry)
+		hops--
 	}
-	return chain[0]
+	return current
 }
 
 func (t Trust) in(a netip.Addr) bool {
@@ -134,31 +139,35 @@ func (t Trust) in(a netip.Addr) bool {
 	return false
 }
 
-// list reads the addresses of X-Forwarded-For. Tokens that are not one are
-// dropped.
-func list(forwarded []string) []netip.Addr {
-	var chain []netip.Addr
-	for _, line := range forwarded {
-		for token := range strings.SplitSeq(line, ",") {
-			if a := address(strings.Trim(token, " \t")); a.IsValid() {
-				chain = append(chain, a)
+// entriesBackward yields the entries of X-Forwarded-For from the last to the first. It yields empty and malformed entries too: if
+// the entry of a trusted proxy were skipped, an entry that the client wrote would take its place.
+func entriesBackward(lines []string) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		for _, line := range slices.Backward(lines) {
+			for end := len(line); end >= 0; {
+				comma := strings.LastIndexByte(line[:end], ',')
+				if !yield(strings.Trim(line[comma+1:end], " \t")) {
+					return
+				}
+				end = comma
 			}
 		}
 	}
-	return chain
 }
 
-// socket reads the address of a peer, which usually has a port.
-func socket(peer string) netip.Addr {
-	if ap, err := netip.ParseAddrPort(peer); err == nil {
-		return ap.Addr().WithZone("").Unmap()
+// parseAddress parses an address with an optional port, and drops the port. The result is invalid if s is malformed.
+func parseAddress(s string) netip.Addr {
+	a := parseHost(s)
+	if colon := strings.LastIndexByte(s, ':'); !a.IsValid() && colon >= 0 {
+		if _, err := strconv.ParseUint(s[colon+1:], 10, 16); err == nil {
+			return parseHost(s[:colon])
+		}
 	}
-	return address(peer)
+	return a
 }
 
-// address reads an address: IPv4 in strict dotted decimal, or IPv6, perhaps in
-// brackets or with a zone. It is invalid if s is neither.
-func address(s string) netip.Addr {
+// parseHost parses IPv4 in strict dotted decimal, or IPv6, perhaps in brackets or with a zone. The result is invalid if s is neither.
+func parseHost(s string) netip.Addr {
 	if strings.HasPrefix(s, "[") && strings.HasSuffix(s, "]") {
 		s = s[1 : len(s)-1]
 	}

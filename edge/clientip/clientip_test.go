@@ -46,7 +46,11 @@ func TestKey(t *testing.T) {
 		{"more hops than addresses", hops(7), 64, peer, "198.51.100.1, 203.0.113.5", "198.51.100.1"},
 		{"hops without a header", hops(2), 64, peer, "", "192.0.2.9"},
 		{"several lines are one list", hops(2), 64, peer, "198.51.100.1,203.0.113.5|203.0.113.6", "203.0.113.5"},
-		{"unparsable tokens are dropped", hops(1), 64, peer, "198.51.100.1, unknown, 1.2.3.4:80, ", "198.51.100.1"},
+		{"a port", hops(1), 64, peer, "198.51.100.1, 203.0.113.5:4711", "203.0.113.5"},
+		{"unknown keeps its place", hops(1), 64, peer, "198.51.100.1, unknown", "anon"},
+		{"an empty entry keeps its place", hops(1), 64, peer, "198.51.100.1, ", "anon"},
+		{"an empty line keeps its place", hops(1), 64, peer, "198.51.100.1|", "anon"},
+		{"a trusted hop may be unreadable", hops(2), 64, peer, "198.51.100.1, 203.0.113.5, unknown", "203.0.113.5"},
 		{"a proxy behind a socket without an address", hops(1), 64, "@", "198.51.100.1", "198.51.100.1"},
 
 		// networks
@@ -54,6 +58,8 @@ func TestKey(t *testing.T) {
 		{"behind one proxy", networks("192.0.2.0/24"), 64, peer, "198.51.100.1", "198.51.100.1"},
 		{"behind two, with a forged head", networks("192.0.2.0/24", "10.0.0.0/8"), 64, peer, "1.1.1.1, 198.51.100.1, 10.1.2.3", "198.51.100.1"},
 		{"all trusted: the leftmost", networks("0.0.0.0/0"), 64, peer, "1.1.1.1, 198.51.100.1", "1.1.1.1"},
+		{"a proxy with a port", networks("192.0.2.0/24"), 64, peer, "1.1.1.1, 198.51.100.1:1, 192.0.2.1:2", "198.51.100.1"},
+		{"an unreadable entry is not trusted", networks("192.0.2.0/24"), 64, peer, "1.1.1.1, unknown, 192.0.2.1", "anon"},
 		{"a single address", networks("192.0.2.9"), 64, peer, "198.51.100.1", "198.51.100.1"},
 		{"a mapped network", networks("::ffff:192.0.2.0/120"), 64, peer, "198.51.100.1", "198.51.100.1"},
 		{"an IPv6 proxy", networks("2001:db8:1::/48"), 64, "[2001:db8:1::7]:443", "198.51.100.1", "198.51.100.1"},
@@ -71,7 +77,10 @@ func TestKey(t *testing.T) {
 		{"brackets in the header", hops(1), 128, peer, "[2001:db8::3]", "2001:db8::3"},
 		{"a zone in the header", hops(1), 128, peer, "fe80::1%eth0", "fe80::1"},
 		{"mapped in the header", hops(1), 64, peer, "::ffff:198.51.100.1", "198.51.100.1"},
-		{"a port in the header is not an address", hops(1), 64, peer, "[2001:db8::3]:443", "192.0.2.9"},
+		{"brackets and a port", hops(1), 128, peer, "[2001:db8::3]:443", "2001:db8::3"},
+		{"a zone and a port", hops(1), 128, peer, "[fe80::1%eth0]:443", "fe80::1"},
+		{"a port without brackets", hops(1), 128, peer, "2001:db8::3:54321", "2001:db8::3"},
+		{"a port out of range", hops(1), 64, peer, "198.51.100.1:65536", "anon"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := Default()
@@ -113,6 +122,39 @@ func FuzzKey(f *testing.F) {
 			}
 			if len(key) > 45 {
 				t.Errorf("Key(%q, %q) = %q", peer, forwarded, key)
+			}
+		}
+	})
+}
+
+// FuzzClientCannotChooseKey: whatever a trusted proxy appends for the client, the key does not depend on what the client wrote before it.
+func FuzzClientCannotChooseKey(f *testing.F) {
+	for _, forged := range []string{"198.51.100.1", "", ",", `"`, "[", "fe80::1%", "192.0.2.1", "198.51.100.1:1, 198.51.100.2"} {
+		for _, appended := range []string{
+			"203.0.113.5", "203.0.113.5:4711", "203.0.113.5:", "203.0.113.5:_port", "[2001:db8::1]:4711", "[2001:db8::1", "2001:db8::1:54321",
+			"[fe80::1%eth0]:1", "unknown", "_hidden", "unix:", "", " ", `"203.0.113.5"`, "client.example:80",
+		} {
+			f.Add(forged, appended)
+		}
+	}
+	const peer, innerProxy = "192.0.2.9:4711", "192.0.2.1:80"
+	proxies := networks("192.0.2.0/24")
+	f.Fuzz(func(t *testing.T, forged, appended string) {
+		if strings.Contains(appended, ",") || proxies.in(parseAddress(strings.Trim(appended, " \t"))) {
+			t.Skip("a proxy appends one entry, and a client in a trusted network is trusted")
+		}
+		for _, trust := range []Trust{hops(2), proxies} {
+			r := Default()
+			r.Trust = trust
+			want := r.Key(peer, []string{appended, innerProxy})
+			for _, lines := range [][]string{
+				{forged + ", " + appended + ", " + innerProxy},
+				{forged + "," + appended, innerProxy},
+				{forged, forged, appended + "," + innerProxy},
+			} {
+				if got := r.Key(peer, lines); got != want {
+					t.Errorf("%+v: Key(%q) = %q, but %q without the client's entries", trust, lines, got, want)
+				}
 			}
 		}
 	})

@@ -131,7 +131,8 @@ func TestKeyAndCost(t *testing.T) {
 				t.Fatal(err)
 			}
 			r := httptest.NewRequest("POST", "/", strings.NewReader("body"))
-			r.Header.Set("X-Forwarded-For", "203.0.113.1, 2001:db8::17")
+			r.Header.Add("X-Forwarded-For", "203.0.113.1")
+			r.Header.Add("X-Forwarded-For", "203.0.113.2, [2001:db8::17]:4711")
 			r.Header.Set("X-Tenant", "acme")
 			limit(http.NotFoundHandler()).ServeHTTP(httptest.NewRecorder(), r)
 			if v.key != tt.key || v.n != tt.n {
