@@ -29,8 +29,8 @@ type waiter struct {
 // denies it if ctx ends before that.
 //
 // An error means that there is no decision of the cluster. Decision.Allowed
-// then follows the fail policy with ErrUnavailable and at the deadline of ctx,
-// and is false with every other error.
+// then follows the fail policy with ErrUnavailable, and is false with every
+// other error, including that of ctx. See Config.Fail.
 func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
 	return k.check(ctx, k.edge.now(), n, nil)
 }
@@ -145,7 +145,7 @@ func (k *Key) denial(at clock.Nanos, n int64, from Source) Decision {
 func (k *Key) noAnswer(err error) (Decision, error) {
 	l := k.limiter
 	d := Decision{}
-	if errors.Is(err, ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) {
+	if errors.Is(err, ErrUnavailable) {
 		d.Source = FromFail
 		d.Allowed = l.failPolicy()
 		d.Shadow = d.Allowed && l.edge.cfg.Fail == FailClosed
@@ -192,7 +192,7 @@ func (k *Key) wait(ctx context.Context, w *waiter) error {
 		if context.Cause(ctx) == errWaited {
 			return errWaited
 		}
-		return ctx.Err() // NB: not the caller's cause, which the fail policy does not know
+		return ctx.Err() // NB: not the caller's cause, which could be an error that the fail policy applies to
 	}
 }
 

@@ -209,7 +209,7 @@ func TestCheckEndsWithItsContext(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 		defer cancel()
 		d, err := l.Check(ctx, "k", 1)
-		if !errors.Is(err, context.DeadlineExceeded) || d.Allowed || d.Source != FromFail {
+		if !errors.Is(err, context.DeadlineExceeded) || d.Allowed || d.Source != NoSource {
 			t.Errorf("Check = %+v, %v", d, err)
 		}
 		canceled, cancel := context.WithCancel(t.Context())

@@ -84,6 +84,12 @@ type Config struct {
 
 	// Fail is used only when this edge has no credits for a request and no
 	// coordinator answers. With FailOpen the limit does not hold meanwhile.
+	//
+	// Only the edge's own timeouts, Patience and AttemptTimeout, decide that no
+	// coordinator answers. A request whose context ends earlier is denied with the
+	// error of the context, so a client cannot bypass a limit with a short deadline.
+	// The edge keeps trying by itself. From about Patience after the first failure
+	// the fail policy decides at once, also for requests with short deadlines.
 	Fail Fail
 	// Shadow decides and counts as usual, but admits every request. Those that it
 	// would have denied are marked in the Decision and counted in Stats.

@@ -56,9 +56,9 @@ func (m *Meter) unanswered(k *metered, q *question, n int64, err error) (Decisio
 }
 
 // askDebit sends a question until it is answered, see Edge.insist.
-func (e *Edge) askDebit(ctx context.Context, q *question) (*throttlekitv1.Decision, error) {
+func (m *Meter) askDebit(ctx context.Context, q *question) (*throttlekitv1.Decision, error) {
 	var res throttlekitv1.DebitResponse
-	taken, err := e.insist(ctx, q.req, &res)
+	taken, err := m.edge.insist(ctx, &m.limiter.failures, q.req, &res)
 	q.taken = q.taken || taken
 	return res.GetDecision(), err
 }

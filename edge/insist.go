@@ -6,6 +6,7 @@ import (
 	"fmt"
 	mathrand "math/rand/v2"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -31,13 +32,23 @@ const insistPause = 50 * time.Millisecond
 // insist sends a request to one node after the other, until one answers, Patience is over,
 // or the loop has found out that the coordinator is away. The idempotency key is the same each time, so it does no harm if a node executed
 // the call without an answer. taken says whether that may be so, if there is an error.
-func (e *Edge) insist(ctx context.Context, req counted, res proto.Message) (taken bool, err error) {
+//
+// The error wraps ErrUnavailable only if the edge's own timeouts have expired. If ctx ends first, the error is that of ctx, and the
+// edge goes on to find out whether the cluster is unreachable, for the sake of later callers.
+func (e *Edge) insist(ctx context.Context, streak *failureStreak, req counted, res proto.Message) (taken bool, err error) {
+	defer func() {
+		if err != nil && (ctx.Err() != nil || errors.Is(err, ErrUnavailable)) {
+			e.probeCluster()
+		}
+	}()
 	for from := e.now(); ; {
+		sent := e.now()
 		actx, cancel := attemptContext(ctx, e.cfg.AttemptTimeout)
 		answers, err := e.call(actx, req, res)
 		cancel()
 		if err == nil {
 			if err = e.believe(answers, req.GetIdempotencyKey()); err == nil {
+				streak.reset()
 				return false, nil
 			}
 			proto.Reset(res)
@@ -51,7 +62,12 @@ func (e *Edge) insist(ctx context.Context, req counted, res proto.Message) (take
 		if ctx.Err() != nil {
 			return taken, ctx.Err()
 		}
-		if !again || e.away.Load() || e.now()-from >= clock.Nanos(e.cfg.Patience) {
+		if !again {
+			streak.reset()
+			return taken, final
+		}
+		now := e.now()
+		if failingSince := min(from, streak.extend(sent, now)); e.away.Load() || now-failingSince >= clock.Nanos(e.cfg.Patience) {
 			return taken, final
 		}
 		select {
@@ -60,6 +76,45 @@ func (e *Edge) insist(ctx context.Context, req counted, res proto.Message) (take
 			return taken, ctx.Err()
 		}
 	}
+}
+
+// probeCluster makes the loop send an exchange, even an empty one. The loop retries with its own timeouts, and so finds out whether
+// the cluster is unreachable and when it is back.
+func (e *Edge) probeCluster() {
+	e.mu.Lock()
+	e.hello = e.hello || !e.retiring
+	e.mu.Unlock()
+	e.queue.signal()
+}
+
+// A failureStreak records since when all attempts under one policy have failed. It lets callers that each wait for less than
+// Config.Patience detect an outage that exchanges do not reveal, such as a region that is cut off from its parent. Attempts that
+// their callers abandoned are not recorded. Safe for concurrent use.
+type failureStreak struct {
+	mu          sync.Mutex
+	active      bool
+	first, last clock.Nanos // when the first failed attempt was sent, and when the latest one failed
+}
+
+// maxStreakGap is the longest time between two failures that count as the same outage.
+const maxStreakGap = clock.Nanos(10 * time.Second)
+
+// extend records an attempt that was sent at sent and failed at now. It returns when the streak began.
+func (s *failureStreak) extend(sent, now clock.Nanos) clock.Nanos {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.active || sent-s.last > maxStreakGap {
+		s.active, s.first = true, sent
+	}
+	s.last = now
+	return s.first
+}
+
+// reset records that the cluster responded.
+func (s *failureStreak) reset() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.active = false
 }
 
 // believe returns an error unless answers names the cluster of this edge, and the

@@ -21,6 +21,8 @@ type Limiter struct {
 	unknown atomic.Int64          // reading until which the policy counts as unknown
 	asked   atomic.Bool           // its credits cannot be leased, so a node is asked about each request
 
+	failures failureStreak // of the requests that are sent to a node one by one
+
 	admitted                                   atomic.Int64 // units, by nodes that were asked
 	denied, shadowed, failedOpen, failedClosed atomic.Int64
 

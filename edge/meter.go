@@ -96,8 +96,8 @@ const denialAge = clock.Nanos(time.Second)
 // whole. Call it before you pass the tokens on, and stop at the first denial.
 //
 // An error means that there is no decision of the cluster. Decision.Allowed
-// then follows the fail policy with ErrUnavailable and at the deadline of ctx,
-// and is false with every other error.
+// then follows the fail policy with ErrUnavailable, and is false with every
+// other error, including that of ctx. See Config.Fail.
 //
 // A debit is counted once, even if it has to be sent several times: it has an
 // idempotency key. If no answer arrives and its tokens were admitted, it is
@@ -129,19 +129,23 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 		}
 		at := m.edge.now()
 		switch {
+		case at < k.deniedUntil:
+			d := k.denial(at)
+			m.mu.Unlock()
+			return m.shadow(d), nil
+		case m.edge.away.Load():
+			m.mu.Unlock()
+			return m.noAnswer(k, n, *m.edge.absence.Load())
 		case k.flight != nil:
 			flight := k.flight
 			m.mu.Unlock()
 			select {
 			case <-flight:
 			case <-ctx.Done():
+				m.edge.probeCluster()
 				return m.noAnswer(k, n, ctx.Err())
 			}
 			continue
-		case at < k.deniedUntil:
-			d := k.denial(at)
-			m.mu.Unlock()
-			return m.shadow(d), nil
 		case at < m.until:
 			m.mu.Unlock()
 			return m.noAnswer(k, n, ErrUnavailable)
@@ -216,7 +220,7 @@ func (m *Meter) count(ctx context.Context, name string, k *metered, n int64) (De
 			q = m.question(name, k.pending, n)
 		}
 		m.mu.Unlock()
-		d, err := m.edge.askDebit(ctx, q)
+		d, err := m.askDebit(ctx, q)
 		m.mu.Lock()
 		if err != nil {
 			return m.unanswered(k, q, n, err)
@@ -269,7 +273,7 @@ func (m *Meter) noAnswer(k *metered, n int64, err error) (Decision, error) {
 // without is noAnswer with mu held.
 func (m *Meter) without(k *metered, n int64, err error) (Decision, error) {
 	d := Decision{}
-	if errors.Is(err, ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) {
+	if errors.Is(err, ErrUnavailable) {
 		d.Source, d.Allowed = FromFail, m.edge.cfg.Fail == FailOpen
 	}
 	if d = m.shadow(d); d.Allowed && k != nil {

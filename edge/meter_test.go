@@ -386,11 +386,14 @@ func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 		var work sync.WaitGroup
 		work.Go(func() { b.take(m, "k", 1) })
 		synctest.Wait()
-		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
-		defer cancel()
-		if d, err := m.Debit(ctx, "k", 3); !errors.Is(err, context.DeadlineExceeded) || !d.Allowed {
+		b.fail(errDown)
+		m.edge.probeCluster()
+		time.Sleep(2 * time.Second)
+		if d, err := m.Debit(t.Context(), "k", 3); !errors.Is(err, ErrUnavailable) || !d.Allowed {
 			t.Errorf("%+v, %v", d, err)
 		}
+		b.fail(nil)
+		time.Sleep(2 * time.Second)
 		close(hold)
 		work.Wait()
 		if d := b.take(m, "k", 1); d.Remaining != 5 {

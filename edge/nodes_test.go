@@ -240,7 +240,7 @@ func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
 			return err
 		},
 		"Check": func(ctx context.Context, e *Edge) error {
-			_, err := e.insist(ctx, &throttlekitv1.CheckRequest{Policy: "p"}, &throttlekitv1.CheckResponse{})
+			_, err := e.insist(ctx, new(failureStreak), &throttlekitv1.CheckRequest{Policy: "p"}, &throttlekitv1.CheckResponse{})
 			return err
 		},
 	}

@@ -40,7 +40,7 @@ func (s stack) ask(ctx context.Context, e *Edge) (ok bool) {
 	}
 	sent := e.now()
 	var res throttlekitv1.CheckResponse
-	_, err := e.insist(ctx, req, &res)
+	_, err := e.insist(ctx, &s[open[0]].Limiter.failures, req, &res)
 	if len(open) == 1 {
 		res.Parts = []*throttlekitv1.Decision{res.Decision}
 	}
@@ -119,13 +119,7 @@ func (k *Key) heard(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decisi
 // it had no other part, which might be the cause.
 func (k *Key) unanswered(err error, alone bool) (Decision, error) {
 	e := k.edge
-	switch {
-	case errors.Is(err, ErrUnavailable), errors.Is(err, context.DeadlineExceeded): // NB: the loop finds out whether the coordinator is away, and when it is back
-		e.mu.Lock()
-		e.hello = true
-		e.mu.Unlock()
-		e.queue.signal()
-	case alone && (errors.Is(err, ErrUnknownPolicy) || errors.Is(err, ErrUnsupported)):
+	if alone && (errors.Is(err, ErrUnknownPolicy) || errors.Is(err, ErrUnsupported)) {
 		now := e.now()
 		k.newest.Store(&answer{err: err, at: now})
 		k.quiet.Store(int64(now + e.jitter(longQuiet)))

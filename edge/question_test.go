@@ -96,9 +96,11 @@ func TestNobodyToAsk(t *testing.T) {
 				l := e.Limiter("p")
 				b.check(l, "k", 1)
 				b.fail(errDown)
-				// The first one has the loop find out that nobody is there, which takes Patience again. The
-				// third may come a moment before that.
-				for i, most := range []time.Duration{e.cfg.Patience + e.cfg.AttemptTimeout, e.cfg.Patience + e.cfg.AttemptTimeout, 2 * insistPause, 0} {
+				// The first request waits for Patience. The second makes one attempt. By the third the loop has found the cluster away.
+				for i, most := range []time.Duration{e.cfg.Patience + e.cfg.AttemptTimeout, b.rtt, 0} {
+					if most == 0 {
+						time.Sleep(e.cfg.Patience + e.cfg.AttemptTimeout)
+					}
 					start := time.Now()
 					d, err := l.Check(t.Context(), "k", 1)
 					if took := time.Since(start); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) || d.Source != FromFail || took > most {

@@ -95,7 +95,8 @@ type Interceptor struct {
 
 // New returns an interceptor. A denied call fails with RESOURCE_EXHAUSTED. One
 // that could not be decided is admitted if the edge's fail policy says so, and
-// otherwise fails with UNAVAILABLE.
+// otherwise fails with UNAVAILABLE. A call whose context ends before the decision
+// is not admitted, and fails with DEADLINE_EXCEEDED or CANCELLED.
 func New(l Limiter, o Options) (*Interceptor, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("limit calls: %w", err)
@@ -139,6 +140,9 @@ func (o *Options) decided(ctx context.Context, method string, setHeader func(met
 		}
 		if d.Allowed {
 			return nil
+		}
+		if ctx.Err() != nil {
+			return status.FromContextError(ctx.Err()).Err()
 		}
 		return errUnavailable
 	}

@@ -147,7 +147,7 @@ func TestKeyBehindProxy(t *testing.T) {
 	o.Key = ByPeer(clientip.Rule{Trust: trust, IPv6Prefix: 64, Fallback: "anon"})
 	o.Cost = func(_ context.Context, method string) int64 { return int64(len(method)) }
 	c := serve(t, v, o)
-	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-forwarded-for", "198.51.100.7")
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-forwarded-for", "203.0.113.1", "x-forwarded-for", "198.51.100.7:4711")
 	if _, err := c.Check(ctx, &grpc_health_v1.HealthCheckRequest{}); err != nil {
 		t.Fatal(err)
 	}
@@ -165,5 +165,18 @@ func TestNewRefuses(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), field+":") {
 			t.Errorf("nothing about %s in %v", field, err)
 		}
+	}
+}
+
+// TestExpiredCallIsNotUnavailable: UNAVAILABLE would tell retrying clients and outer interceptors that the limiter is down.
+func TestExpiredCallIsNotUnavailable(t *testing.T) {
+	i, err := New(&fixedLimiter{err: context.DeadlineExceeded}, DefaultOptions())
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 0)
+	defer cancel()
+	if _, err := i.Unary(ctx, nil, &grpc.UnaryServerInfo{}, nil); status.Code(err) != codes.DeadlineExceeded {
+		t.Errorf("got %v, want DEADLINE_EXCEEDED", err)
 	}
 }

@@ -84,7 +84,8 @@ func (o *Options) Validate() error {
 
 // New returns middleware that limits requests. A request that could not be
 // decided is admitted if the edge's fail policy says so, and otherwise answered
-// by Unavailable.
+// by Unavailable. The fail policy does not apply to a request whose context ends
+// before the decision.
 func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("limit requests: %w", err)
