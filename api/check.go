@@ -18,7 +18,8 @@ import (
 )
 
 // A FailMode says how Check and CheckMany answer when nobody can decide,
-// because no leader can be reached or it does not answer.
+// because no leader can be reached or it does not answer. A check that
+// only ran out of its own short deadline is denied in both modes.
 type FailMode string
 
 const (
@@ -69,7 +70,7 @@ func (r *RateLimiter) check(ctx context.Context, req proto.Message, keys []strin
 	e := r.door.catalog.find(c.policy())
 	all, err := r.decide(ctx, e, c, keys, cost)
 	if err != nil {
-		return r.failed(ctx, e, c, len(keys), err)
+		return r.failed(ctx, begin, e, c, len(keys), err)
 	}
 	r.door.sign(ctx, c)
 	if e == nil { // it was new to this node
@@ -115,9 +116,11 @@ func decisions(res proto.Message) []*throttlekitv1.Decision {
 	return res.(*throttlekitv1.CheckManyResponse).Decisions
 }
 
-// failed answers a check that ended with an error. If nobody could decide it
-// answers by the fail mode; other errors are returned to the client.
-func (r *RateLimiter) failed(ctx context.Context, e *listing, c *call, keys int, err error) ([]*throttlekitv1.Decision, error) {
+// failed answers a check that arrived at begin and ended with an error. If nobody could decide the check, the fail mode answers
+// during an outage, and otherwise the check is denied. Other errors are returned to the client.
+func (r *RateLimiter) failed(
+	ctx context.Context, begin time.Time, e *listing, c *call, keys int, err error,
+) ([]*throttlekitv1.Decision, error) {
 	public := publicStatus(err, r.log)
 	switch status.Code(public) {
 	case codes.NotFound, codes.Unimplemented, codes.InvalidArgument, codes.PermissionDenied, codes.Unauthenticated:
@@ -133,9 +136,14 @@ func (r *RateLimiter) failed(ctx context.Context, e *listing, c *call, keys int,
 	if e == nil || !e.Serves(policy.Check) || errors.Is(ctx.Err(), context.Canceled) {
 		return nil, public // without a policy there is no limit to answer with, or the client is gone
 	}
-	r.undecided(keys)
-	r.log.Debug("check answered by the fail mode", "policy", e.Name, "fail", string(r.fail), "err", err)
-	return repeated(keys, undecided(e.ceiling, r.fail == FailOpen)), nil
+	outage := r.isOutage(ctx, begin, err)
+	if outage || !r.door.knowsLeader() { // A caller's deadline alone must not raise the alert for undecided checks.
+		r.undecided(keys)
+	}
+	// The tier denies a federated check during an outage. A caller that does not wait for that denial must not fare better.
+	allowed := outage && r.fail == FailOpen && e.Kind != policy.Federated
+	r.log.Debug("check answered without a decision", "policy", e.Name, "allowed", allowed, "err", err)
+	return repeated(keys, undecided(e.ceiling, allowed)), nil
 }
 
 func checkOne(_ *door, req *throttlekitv1.CheckRequest) (fsm.Command, error) {

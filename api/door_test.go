@@ -154,7 +154,7 @@ func TestFailMode(t *testing.T) {
 		r := &RateLimiter{door: d, fail: fail, undecided: func(n int) { undecided.Add(int64(n)) }, log: alone.cfg.Log}
 		for policy, limit := range limit {
 			want := &throttlekitv1.Decision{Limit: limit}
-			if fail == FailOpen {
+			if fail == FailOpen && policy != "global" { // A federated policy never fails open.
 				want.Allowed, want.Remaining = true, limit
 			}
 			asking.Go(func() {

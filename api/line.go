@@ -163,7 +163,7 @@ func request(id uint64, batch []*waiter) *tkcoordv1.RunRequest {
 			latest = w.until
 		}
 	}
-	req.TimeoutMs = time.Until(latest).Milliseconds()
+	req.TimeoutMs = time.Until(latest).Milliseconds() + 1 // rounded up, so that the leader does not give up before the callers
 	return req
 }
 

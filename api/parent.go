@@ -23,7 +23,8 @@ import (
 type Parent interface {
 	Asker
 	// Forward has the parent answer a call. It sends it twice only if it is repeatable. Errors wrap
-	// fsm.ErrParentAway if nothing was sent, and otherwise transport.ErrOutcomeUnknown.
+	// fsm.ErrParentAway if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
+	// they also wrap its error.
 	Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error)
 	// Describe sets the addresses, the round trip and the problem.
 	Describe(*tkcoordv1.ParentStatus)
@@ -134,7 +135,7 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 			select {
 			case <-time.After(time.Duration(max(1, ms)) * time.Millisecond):
 			case <-waiting.Done():
-				return fmt.Errorf("%w in time", fsm.ErrParentAway)
+				return fmt.Errorf("%w in time: %w", fsm.ErrParentAway, waiting.Err())
 			}
 		}
 		if reason == reasonCrossing || errors.Is(err, fsm.ErrForward) {

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"sync/atomic"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -26,18 +28,21 @@ type RateLimiter struct {
 	undecided func(keys int) // is told how many keys the fail mode answered for
 	record    *Recorder
 	log       *slog.Logger
+
+	leaderUnreachable atomic.Bool // the latest probe failed, see watchLeader; always false under FailClosed
 }
 
 // ask answers a request of the public contract. Its errors are those of the
 // contract.
 func ask[Response proto.Message](ctx context.Context, d *door, req proto.Message) (none Response, err error) {
+	begin := time.Now()
 	c, err := newCall(ctx, req)
 	if err == nil {
 		d.confine(c, callerIn(ctx))
 		err = d.run(ctx, c)
 	}
 	if err != nil {
-		return none, publicStatus(err, d.log)
+		return none, d.callerStatus(ctx, begin, err)
 	}
 	d.sign(ctx, c)
 	return c.res.(Response), nil
@@ -55,6 +60,7 @@ func publicStatus(err error, log *slog.Logger) error {
 		{transport.ErrNotLeader, ReasonNotLeader},
 		{transport.ErrNotProposed, ReasonNotLeader},
 		{transport.ErrOverloaded, ReasonOverloaded},
+		{fsm.ErrParentAway, ReasonParentAway},
 	} {
 		if errors.Is(err, u.err) {
 			return detailed(codes.Unavailable, err.Error(), &errdetails.ErrorInfo{Reason: u.reason, Domain: Domain})

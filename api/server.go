@@ -202,6 +202,9 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	var reports sync.WaitGroup
 	reports.Go(func() { s.reportHealth(reporting) })
 	reports.Go(func() { s.catalog.run(reporting) })
+	if s.cfg.Fail == FailOpen {
+		reports.Go(func() { s.checks.watchLeader(reporting) })
+	}
 	reports.Go(func() { s.audit.log(reporting) })
 	reports.Go(func() { s.audit.followRoles(reporting, s.cfg.Callers, s.roles) })
 	err := <-failed

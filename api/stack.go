@@ -40,7 +40,7 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		if parts == nil { // NB: the fail mode must not hide a misspelt policy
 			return nil, publicStatus(err, r.log)
 		}
-		all, err := r.failed(ctx, nil, c, 1, err)
+		all, err := r.failed(ctx, begin, nil, c, 1, err)
 		if err != nil {
 			return nil, err
 		}

@@ -243,6 +243,28 @@ func TestNodesShareALimitFromCredits(t *testing.T) {
 	})
 }
 
+// A request that runs out of its own time is never answered with OK, and does not affect later requests.
+func TestExpiredDeadlineAdmitsNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, clustertest.New(t, rules), "n")
+		for _, text := range []string{"user=ann", "smooth=s"} {
+			allowed := 0
+			for range 100 {
+				ctx, cancel := context.WithTimeout(t.Context(), 0)
+				if res, _ := n.shouldRateLimit(ctx, request(text)); res.GetOverallCode() == envoyv1.Code_CODE_OK {
+					allowed++
+				}
+				cancel()
+				time.Sleep(20 * time.Millisecond)
+			}
+			if allowed > 2 {
+				t.Errorf("%s: %d requests were allowed under a limit of 2", text, allowed)
+			}
+		}
+		n.play("team=t → OK 99/100")
+	})
+}
+
 func TestNobodyCanDecide(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := clustertest.New(t, rules)

@@ -113,13 +113,14 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 			}
 			a.peers.failed(to)
 			if reason, _ := api.Reason(err); reason == "" { // else the door has refused it, and nothing was done
-				if last = fmt.Errorf("%w: at the parent %s: %s", transport.ErrOutcomeUnknown, to.address, status.Convert(err).Message()); !repeatable {
+				last = fmt.Errorf("%w: at the parent %s: %s", transport.ErrOutcomeUnknown, to.address, status.Convert(err).Message())
+				if !repeatable && ctx.Err() == nil {
 					return nil, last
 				}
 			}
 		}
-		if !pause(ctx, retryPause) {
-			return nil, last
+		if ctx.Err() != nil || !pause(ctx, retryPause) {
+			return nil, fmt.Errorf("%w: %w", last, ctx.Err())
 		}
 	}
 }
