@@ -256,6 +256,36 @@ func TestLocalLimitCountsPermits(t *testing.T) {
 	})
 }
 
+// After a pause of the process, a response can be handled before the timer that ends the share. The response must not renew the
+// share for the old slots: the cluster may have given their places to others meanwhile.
+func TestGuardFencesBeforeRenewing(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 6), func(t *testing.T, w *guardWorld) {
+		var paused, pauseUntil atomic.Int64 // The pause advances the edge's clock without firing its timers.
+		var g *guarded
+		w.copies = func() []time.Duration {
+			if until := pauseUntil.Swap(0); until != 0 {
+				paused.Store(until - int64(g.edge.now()))
+			}
+			return []time.Duration{oneWay}
+		}
+		g = w.join(GuardOptions{Mode: Shares}, func(c *Config) {
+			monotonic := c.Monotonic
+			c.Monotonic = func() clock.Nanos { return monotonic() + clock.Nanos(paused.Load()) }
+		})
+		s := w.must(g, 1)
+		time.Sleep(2500 * time.Millisecond)
+		synctest.Wait()
+		pauseUntil.Store(s.era.until.Load() + 1) // The pause begins when the next report is sent, and lasts until the share has expired.
+		time.Sleep(2 * time.Second)
+		if cause := context.Cause(s.Context()); !errors.Is(cause, ErrLost) || s.Held() {
+			t.Errorf("after the pause the slot is held: %v, and its context has the cause %v, want ErrLost", s.Held(), cause)
+		}
+		if !w.must(g, 1).Held() {
+			t.Error("the renewed share gives no new slots")
+		}
+	})
+}
+
 func TestGuardInShadow(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
 		g := w.join(GuardOptions{MaxWaiting: 9}, func(c *Config) { c.Shadow = true })

@@ -402,6 +402,34 @@ func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 	}, metering("p", 10, time.Hour))
 }
 
+// TestMeterRemembersAnUnknownOutcome: once an attempt may have been counted, the debit keeps its idempotency key, even if all later
+// attempts certainly had no effect.
+func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
+	notLeader, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: "NOT_LEADER", Domain: domain})
+	inBubble(t, func(t *testing.T, b *bubble) {
+		m := b.meter(0, func(c *Config) { c.Fail = FailOpen })
+		counted := false
+		m.edge.call = func(ctx context.Context, req, res proto.Message) (string, error) {
+			if counted {
+				return "", notLeader.Err()
+			}
+			counted = true
+			_, _ = b.call(ctx, req, res)
+			return "", errLost
+		}
+		for _, n := range []int64{30, 2} { // The second debit sends the first one again.
+			if d, err := m.Debit(t.Context(), "k", n); !d.Allowed || !errors.Is(err, ErrUnavailable) {
+				t.Fatalf("debit of %d: %+v, %v, want an admission by the fail policy", n, d, err)
+			}
+			time.Sleep(time.Second)
+		}
+		m.edge.call = b.call
+		if d := b.take(m, "k", 1); d.Remaining != 67 {
+			t.Errorf("%d of 100 remain, want 67: 30, 2 and 1 are each counted once", d.Remaining)
+		}
+	}, metering("p", 100, time.Hour))
+}
+
 // TestMeterHearsOfABiggerBudget: within a second.
 func TestMeterHearsOfABiggerBudget(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {

@@ -147,6 +147,22 @@ func TestHoldExpires(t *testing.T) {
 	}, perWindow("p", 2, time.Second))
 }
 
+// G1: credits that expire on hold are not spent, even if no response of the cluster has replaced their lease.
+func TestHoldExpiresWithoutAnExchange(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		l, other := b.edge().Limiter("p"), b.edge(func(c *Config) { c.EdgeID = "other" }).Limiter("p")
+		v, err := CheckAllIf(t.Context(), func() bool {
+			b.fail(errDown)
+			time.Sleep(time.Minute)
+			b.fail(nil)
+			return b.check(other, "k", 10).Allowed // The other edge uses up the next window.
+		}, Part{l, "k", 10})
+		if v.Allowed {
+			t.Errorf("%+v, %v; want a denial, because 20 are now admitted in a window of 10", v, err)
+		}
+	}, perWindow("p", 10, time.Minute))
+}
+
 func TestStackAtTheCluster(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.asking()

@@ -199,6 +199,28 @@ func TestEdgesHearOfAllTenants(t *testing.T) {
 	}
 }
 
+// TestLoweredLimitEndsTenantLeases: while more is out than a lowered limit allows, the lease of a tenant is not renewed.
+func TestLoweredLimitEndsTenantLeases(t *testing.T) {
+	p := fixed("p", 100, 3_600_000)
+	p.Kind = policy.Fair
+	m, now := New(), clock.Millis(3_500_000)
+	apply(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
+	ask := Ask{Policy: "p", Key: "a", Need: 40, Want: 40}
+	exchange := func() Answer {
+		now++
+		return apply(t, m, now, &Exchange{EdgeID: "e", Incarnation: 1, Seq: uint64(now), Asks: []Ask{ask}}).Results[0].Answers[0]
+	}
+	ask.Window = exchange().Window.Start
+	if a := exchange(); a.Err != nil || a.Granted != 40 || a.TTL == 0 {
+		t.Fatalf("under a limit of 100: %+v, want a renewed lease of 40", a)
+	}
+	p.Limit = 10
+	apply(t, m, now, Policies{Put: []policy.Policy{p}})
+	if a := exchange(); a.Err != nil || a.TTL != 0 {
+		t.Errorf("under a limit of 10: %+v, want no renewal of the lease of 40", a)
+	}
+}
+
 // TestSharingBeginsAfterReservations: what Fleet.Reserve gave away under the policy as it was before
 // keeps its window, and nothing of the shared budget is lent in that.
 func TestSharingBeginsAfterReservations(t *testing.T) {
