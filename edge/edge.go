@@ -3,6 +3,7 @@
 // processes together never admit more than the limit of a policy.
 //
 //	e, err := edge.Open(ctx, cfg)
+//	defer e.Close()                       // returns unspent credits; make sure that it runs on SIGTERM too
 //	api := e.Limiter("api")
 //	ok := api.Allow(ctx, clientIP, 1)     // asks the cluster if this process has no credits
 //	d, err := api.Check(ctx, clientIP, 1) // the same, and says why and when to try again

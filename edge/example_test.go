@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"os"
+	"os/signal"
+	"syscall"
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
@@ -12,20 +15,22 @@ import (
 )
 
 func Example() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
 	cfg := edge.DefaultConfig()
 	cfg.Addresses = []string{"10.0.0.1:7700", "10.0.0.2:7700", "10.0.0.3:7700"}
-	e, err := edge.Open(context.Background(), cfg)
+	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer e.Close()
 
 	api := e.Limiter("api")
-	if api.Allow(context.Background(), "198.51.100.7", 1) {
+	if api.Allow(ctx, "198.51.100.7", 1) {
 		fmt.Println("welcome")
 	}
 	// To tell the client more:
-	d, err := api.Check(context.Background(), "198.51.100.7", 1)
+	d, err := api.Check(ctx, "198.51.100.7", 1)
 	switch {
 	case err != nil:
 		fmt.Println("no answer:", err, "and so:", d.Allowed) // as the fail policy says

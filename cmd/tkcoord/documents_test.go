@@ -86,6 +86,26 @@ func (b *block) sameAsProgram() error {
 	return err
 }
 
+// TestExamplesCloseOnSIGTERM checks the source of every example that opens an edge, including those that end too soon for
+// TestDocuments to send them a signal. The Go blocks of the pages are copies of these examples.
+func TestExamplesCloseOnSIGTERM(t *testing.T) {
+	paths, err := filepath.Glob("../../examples/*/main.go")
+	if err != nil || len(paths) == 0 {
+		t.Fatalf("found %d examples: %v", len(paths), err)
+	}
+	for _, path := range append(paths, "../../edge/example_test.go") {
+		text, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		before, after, opens := strings.Cut(string(text), "edge.Open(")
+		catches := strings.Contains(before, "ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)")
+		if opens && (!catches || !strings.HasPrefix(after, "ctx,") || !strings.Contains(after, "defer e.Close()")) {
+			t.Errorf("%s must open its edge with a context that ends on SIGTERM, and defer Close", path)
+		}
+	}
+}
+
 // checkPolicies reads a file of policies. Names that dev has among its samples mean the
 // same in all pages.
 func (b *block) checkPolicies() error {

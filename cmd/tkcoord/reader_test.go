@@ -173,7 +173,7 @@ func (r *reader) shell(b *block, text, dir string) error {
 	keep := "\nexport -p >" + r.dir + "/environment\n"
 	stays := b.says != "" || b.answers != ""
 	if stays {
-		keep = ""
+		keep, text = "", "trap : TERM\n"+text // The shell outlives a SIGTERM, and exits with the program's code.
 	}
 	cmd, out := exec.Command("bash", "-euc", ". "+r.dir+"/environment\n"+text+keep), &output{}
 	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, out, out
@@ -244,15 +244,20 @@ func (r *reader) stopNodes() {
 	}
 }
 
-// stop ends what still runs with Ctrl-C, and wants that to be enough.
+// stop ends what still runs, and wants each program to exit in good order. Examples get SIGTERM, as they would from a service
+// manager, and other programs get Ctrl-C.
 func (r *reader) stop() {
 	r.stopNodes()
 	for _, cmd := range slices.Backward(r.running) {
-		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGINT) // Wait tells
+		signal := syscall.SIGINT
+		if strings.Contains(cmd.String(), "go run ./examples/") {
+			signal = syscall.SIGTERM
+		}
+		_ = syscall.Kill(-cmd.Process.Pid, signal) // Wait tells
 		ended := make(chan error, 1)
 		go func() { ended <- cmd.Wait() }()
 		var err error
-		within(r.t, "a program ends after Ctrl-C", func() bool {
+		within(r.t, "a program ends after its signal", func() bool {
 			select {
 			case err = <-ended:
 				return true
@@ -261,7 +266,7 @@ func (r *reader) stop() {
 			}
 		})
 		if err != nil {
-			r.t.Errorf("after Ctrl-C: %v", err)
+			r.t.Errorf("after the signal %q: %v", signal, err)
 		}
 	}
 }

@@ -5,19 +5,24 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"os"
+	"os/signal"
+	"syscall"
 
 	"github.com/tkcoord/tkcoord/edge"
 )
 
 func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
 	cfg := edge.DefaultConfig()
 	cfg.Addresses = []string{"10.0.0.1:7700", "10.0.0.2:7700", "10.0.0.3:7700"}
 	cfg.TLSFiles = edge.TLSFiles{Cert: "tls/client-ops.pem", Key: "tls/client-ops-key.pem", CA: "tls/ca.pem"}
-	e, err := edge.Open(context.Background(), cfg)
+	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer e.Close()
 
-	fmt.Println("allowed:", e.Limiter("api").Allow(context.Background(), "ann", 1))
+	fmt.Println("allowed:", e.Limiter("api").Allow(ctx, "ann", 1))
 }

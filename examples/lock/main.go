@@ -7,34 +7,46 @@ import (
 	"log"
 	"os"
 	"os/signal"
+	"syscall"
 
 	"github.com/tkcoord/tkcoord/edge"
 )
 
 func main() {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
+	if err := run(); err != nil {
+		log.Fatal(err) // only here, because log.Fatal skips deferred calls such as Close
+	}
+}
+
+func run() error {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	cfg := edge.DefaultConfig()
 	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
-		log.Fatal(err)
+		return err
 	}
 	defer e.Close()
 
 	deploy, err := e.Semaphore("deploy", edge.SemaphoreOptions{})
 	if err != nil {
-		log.Fatal(err)
+		return err
 	}
 	permit, err := deploy.Acquire(ctx, "", 1) // waits for its turn
 	if err != nil {
-		log.Fatal(err)
+		return err
 	}
 	defer permit.Release()
-	work(permit.Context(), permit.Token())
+	working, cancel := context.WithCancel(permit.Context())
+	defer cancel()
+	context.AfterFunc(ctx, cancel)
+	work(working, permit.Token())
+	return nil
 }
 
-// work stops when ctx ends: the lock is lost then. It sends the token with each change.
+// work stops when ctx ends: the lock is lost then, or the process must stop. It sends the token
+// with each change.
 func work(ctx context.Context, token uint64) {
 	fmt.Println("it is my turn:", ctx.Err() == nil && token > 0)
 }

@@ -5,12 +5,16 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"os"
+	"os/signal"
+	"syscall"
 
 	"github.com/tkcoord/tkcoord/edge"
 )
 
 func main() {
-	ctx := context.Background()
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
 	cfg := edge.DefaultConfig()
 	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
 	e, err := edge.Open(ctx, cfg)

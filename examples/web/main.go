@@ -9,13 +9,16 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
+	"syscall"
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/edgehttp"
 )
 
 func main() {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
+	// Docker, systemd and Kubernetes stop a process with SIGTERM. The edge must be closed then,
+	// or its unspent credits are lost until their window ends.
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	cfg := edge.DefaultConfig()
 	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
