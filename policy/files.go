@@ -31,7 +31,8 @@ func ParseAll(sources []Source, strict bool) (File, error) {
 		before := len(all.Policies)
 		all.Policies = append(all.Policies, policies...)
 		if before > 0 && before <= MaxPolicies && len(all.Policies) > MaxPolicies {
-			t.refuse(0, nil, "got %d policies together with the files before this one: at most %d are allowed", len(all.Policies), MaxPolicies)
+			t.refuse(0, nil, "got %d policies together with the files before this one: at most %d are allowed",
+				len(all.Policies), MaxPolicies)
 		}
 		t.problems.sort()
 		t.warnings.sort()

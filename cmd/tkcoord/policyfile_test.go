@@ -72,7 +72,8 @@ func TestReadPolicyFiles(t *testing.T) {
 		{"dangling link", "dangling", "", `read the policies: open dangling/a.yaml: no such file or directory`},
 		{"policy twice", "a.yaml again.yaml", "", `again.yaml:4: policy "a" is already defined at a.yaml:3: .*\nagain.yaml has 1 problem`},
 		{"domain twice", "shop.yaml shop2.yaml", "", `shop2.yaml:2: domain "shop" is already defined at shop.yaml:1: .*\n.* 1 problem`},
-		{"policy of a rule", "shop.yaml rule.yaml", "", `rule.yaml:3: policy "shop/user" is already defined at shop.yaml:4: .*\n.* 1 problem`},
+		{"policy of a rule", "shop.yaml rule.yaml", "",
+			`rule.yaml:3: policy "shop/user" is already defined at shop.yaml:4: .*\n.* 1 problem`},
 		{"problems of all files", "bad", "", `bad/1.yaml:4: .*\nbad/2.yaml:5: .*\nthe policy files have 2 problems`},
 		{"too many together", "many.yaml a.yaml", "", `a.yaml: got 10001 policies together .*\n.* 1 problem`},
 	} {
@@ -89,7 +90,8 @@ func TestReadPolicyFiles(t *testing.T) {
 					names = append(names, p.Name)
 				}
 			}
-			if !slices.Equal(names, strings.Fields(tt.policies)) || !regexp.MustCompile(`^`+tt.messages+`$`).MatchString(messages.String()) {
+			want := regexp.MustCompile(`^` + tt.messages + `$`)
+			if !slices.Equal(names, strings.Fields(tt.policies)) || !want.MatchString(messages.String()) {
 				t.Errorf("got %v and %q, want %s and %q", names, messages.String(), tt.policies, tt.messages)
 			}
 		})

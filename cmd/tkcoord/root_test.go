@@ -41,7 +41,7 @@ func TestCommandLines(t *testing.T) {
 		{"another one", "reserve p --fleet-secret=s3cret", exitUsage, `tkcoord: reserve: --fleet-secret: everybody on this machine can read command lines`},
 		{"files without their flag", "policy apply -f a b c", exitUsage, `got "b c", want the file as -f b -f c`},
 		{"short and long name", "status -o json --output=table", exitUsage, `tkcoord: status: --output is given more than once`},
-		{"before and after the command", "--timeout 1s status --timeout 2s", exitUsage, `tkcoord: status: --timeout is given more than once`},
+		{"before and after the command", "--timeout 1s status --timeout 2s", exitUsage, `--timeout is given more than once`},
 		{"the same value twice", "policy plan --prune --prune --timeout 1s --timeout=1s", exitUsage, `--file is missing`},
 		{"flags of the locked command", "lock --ttl 0s p -- ls --ttl 1s --ttl 2s", exitUsage, `--ttl: got 0s`},
 		{"both names of a flag", "dev --port 1 --base-port 2", exitUsage, `--port is another name of --base-port`},

@@ -131,8 +131,8 @@ func FuzzKey(f *testing.F) {
 func FuzzClientCannotChooseKey(f *testing.F) {
 	for _, forged := range []string{"198.51.100.1", "", ",", `"`, "[", "fe80::1%", "192.0.2.1", "198.51.100.1:1, 198.51.100.2"} {
 		for _, appended := range []string{
-			"203.0.113.5", "203.0.113.5:4711", "203.0.113.5:", "203.0.113.5:_port", "[2001:db8::1]:4711", "[2001:db8::1", "2001:db8::1:54321",
-			"[fe80::1%eth0]:1", "unknown", "_hidden", "unix:", "", " ", `"203.0.113.5"`, "client.example:80",
+			"203.0.113.5", "203.0.113.5:4711", "203.0.113.5:", "203.0.113.5:_port", "[2001:db8::1]:4711", "[2001:db8::1",
+			"2001:db8::1:54321", "[fe80::1%eth0]:1", "unknown", "_hidden", "unix:", "", " ", `"203.0.113.5"`, "client.example:80",
 		} {
 			f.Add(forged, appended)
 		}
