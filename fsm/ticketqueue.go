@@ -251,7 +251,8 @@ func (m *Machine) checkQueues() error {
 		}
 		for key, l := range g.lines { // any order: likewise
 			x := h.lines[key]
-			if x == nil || x.held != l.held || x.wanted != l.wanted || !slices.Equal(slices.Collect(x.queue.all()), slices.Collect(l.queue.all())) {
+			if x == nil || x.held != l.held || x.wanted != l.wanted ||
+				!slices.Equal(slices.Collect(x.queue.all()), slices.Collect(l.queue.all())) {
 				errs = append(errs, fmt.Errorf("the queue of %q is %+v, its tickets make %+v", key, x, l))
 			}
 		}

@@ -38,7 +38,9 @@ var tombstoneEngine = records[tombstone]{
 	valid: (*Machine).checkTombstone,
 	step:  func(t *tombstone, before, now clock.Millis) { t.end += now - before },
 	image: func(*Image, int) imageOf[tombstone] { return nil }, // the explorer has no tickets
-	hooks: hooks{unheld: true, begin: (*Machine).expireTombstones, remake: (*Machine).orderTombstones, check: (*Machine).checkTombstoneOrder},
+	hooks: hooks{
+		unheld: true, begin: (*Machine).expireTombstones, remake: (*Machine).orderTombstones, check: (*Machine).checkTombstoneOrder,
+	},
 }
 
 // addTombstone records that a ticket was given up, unless that is recorded already.
@@ -81,7 +83,7 @@ func (m *Machine) tombstonesByAge() []TicketID {
 
 func (m *Machine) checkTombstoneOrder() error {
 	if !slices.Equal(m.tombstoneOrder, m.tombstonesByAge()) {
-		return fmt.Errorf("the list of %d tombstones is not the %d tombstones in the order of their age", len(m.tombstoneOrder), m.tombstones.len)
+		return fmt.Errorf("the list of %d tombstones differs from the %d records, ordered by age", len(m.tombstoneOrder), m.tombstones.len)
 	}
 	return nil
 }
