@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/exec"
+	"os/signal"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -28,10 +31,12 @@ type lockFlags struct {
 	n    int64
 	ttl  time.Duration
 	wait time.Duration // below 0: for ever
+
+	killAfter time.Duration // between SIGTERM and SIGKILL
 }
 
 func newLockCommand(a *cli) *cobra.Command {
-	flags := lockFlags{n: 1, ttl: 10 * time.Second, wait: -1}
+	flags := lockFlags{n: 1, ttl: 10 * time.Second, wait: -1, killAfter: 5 * time.Second}
 	cmd := &cobra.Command{
 		Use:     "lock POLICY -- COMMAND [ARGUMENT...]",
 		GroupID: groupPolicies,
@@ -44,8 +49,13 @@ COMMAND has the fencing token in ` + lockToken + `: a number that is larger than
 that of everybody who had a permit before. What COMMAND changes should refuse
 smaller ones than it has seen.
 
-Signals go to COMMAND. If the permit is lost, because no node answered in time,
-COMMAND gets SIGTERM, and SIGKILL a tenth of --ttl later.
+The permit is held until COMMAND and all processes that it started have exited.
+Processes that COMMAND leaves behind get SIGTERM, and SIGKILL after --kill-after.
+SIGTERM to tkcoord lock ends all of them in the same way. SIGINT, SIGHUP and
+SIGQUIT are passed on to all of them. If the permit is lost because no node
+answered in time, or tkcoord lock is killed, SIGKILL follows SIGTERM after a
+sixteenth of --ttl. A job that is suspended with Ctrl-Z keeps its permit. On
+macOS, a process that detaches from COMMAND quickly can be missed.
 
 The exit code is that of COMMAND, or 128 and the number of the signal that ended
 it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
@@ -69,12 +79,17 @@ it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
 			if flags.ttl < time.Second || flags.ttl > 30*time.Second {
 				return usagef("--ttl: got %v, want 1s to 30s", flags.ttl)
 			}
-			c, err := a.connect(cmd)
-			if err != nil {
-				return err
+			if flags.killAfter < 0 {
+				return usagef("--kill-after: got %v, want a duration that is not negative", flags.killAfter)
 			}
-			defer c.Close()
-			return a.lock(cmd.Context(), c, args[0], args[1:], flags)
+			return a.superviseLock(cmd.Context(), flags.ttl, func() error {
+				c, err := a.connect(cmd)
+				if err != nil {
+					return err
+				}
+				defer c.Close()
+				return a.lock(cmd.Context(), c, args[0], args[1:], flags)
+			})
 		},
 	}
 	f := cmd.Flags()
@@ -82,6 +97,7 @@ it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
 	f.Int64VarP(&flags.n, "permits", "n", flags.n, "how many permits to take")
 	f.DurationVar(&flags.wait, "wait", flags.wait, "how long to wait; 0 is not at all, and without this flag there is no end")
 	f.DurationVar(&flags.ttl, "ttl", flags.ttl, "how long others wait after this process has died, 1s to 30s")
+	f.DurationVar(&flags.killAfter, "kill-after", flags.killAfter, "how long processes of COMMAND have between SIGTERM and SIGKILL")
 	f.Lookup("wait").DefValue = "0s" // NB: which is not shown
 	return cmd
 }
@@ -92,6 +108,12 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 	if err != nil {
 		return exitError{exitNotFound, err}
 	}
+	signals := make(chan os.Signal, 8)
+	signal.Notify(signals, forwardedSignals()...) // until the process exits, so that no signal prevents the release
+	ctx, stop := signal.NotifyContext(ctx, stopSignals()...)
+	defer stop()
+	var warnings sync.WaitGroup
+	defer warnings.Wait()
 	if err := c.reach(ctx); err != nil {
 		return exitError{exitLockFailed, err}
 	}
@@ -108,7 +130,7 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 	}
 	p, err := f.acquire(ctx, s)
 	switch {
-	case ctx.Err() != nil:
+	case interruptPending(signals) || ctx.Err() != nil:
 		if p != nil {
 			p.Release()
 		}
@@ -119,7 +141,10 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 		return exitError{exitLockFailed, refusedPermit(err)}
 	}
 	defer p.Release()
-	return a.runWith(p, f.ttl/10, path, command)
+	r := lockedRun{permit: p, flags: f, signals: signals, frontend: a.frontend, warn: func(text string) {
+		warnings.Go(func() { fmt.Fprintln(a.stderr, "tkcoord: lock: "+text) }) // stderr may be blocked
+	}}
+	return r.run(&exec.Cmd{Path: path, Args: command, Stdin: a.stdin, Stdout: a.stdout, Stderr: a.stderr})
 }
 
 // acquire fails with edge.ErrFull if the time to wait is over.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"syscall"
@@ -39,11 +40,26 @@ type locked struct {
 	ended chan struct{}
 }
 
+// lockCommand returns a `tkcoord lock` in a session of its own, without a terminal. The command cannot run
+// inside the test's process, because it starts its own executable again and adopts orphans.
+func lockCommand(addresses string, args ...string) *exec.Cmd {
+	cmd := exec.Command(os.Args[0], append([]string{"lock", "--addr", addresses}, args...)...)
+	cmd.Env = append(os.Environ(), asProgram+"=1")
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	return cmd
+}
+
 func startLock(t *testing.T, c *realCluster, args ...string) *locked {
 	t.Helper()
-	l := &locked{exec.Command(os.Args[0], append([]string{"lock", "--addr", c.addresses()}, args...)...), &output{}, make(chan struct{})}
-	l.Env = append(os.Environ(), asProgram+"=1")
-	l.Stdout, l.Stderr = l.out, l.out
+	return startLocked(t, lockCommand(c.addresses(), args...))
+}
+
+func startLocked(t *testing.T, cmd *exec.Cmd) *locked {
+	t.Helper()
+	l := &locked{cmd, &output{}, make(chan struct{})}
+	if l.Stdout == nil {
+		l.Stdout, l.Stderr = l.out, l.out
+	}
 	l.WaitDelay = time.Second
 	if err := l.Start(); err != nil {
 		t.Fatal(err)
@@ -56,7 +72,7 @@ func startLock(t *testing.T, c *realCluster, args ...string) *locked {
 		_ = l.Process.Kill() // it may have ended
 		<-l.ended
 		if t.Failed() {
-			t.Logf("%v said:\n%s", args, l.out)
+			t.Logf("%v said:\n%s", cmd.Args[1:], l.out)
 		}
 	})
 	return l
@@ -65,6 +81,26 @@ func startLock(t *testing.T, c *realCluster, args ...string) *locked {
 func (l *locked) says(t *testing.T, text string) {
 	t.Helper()
 	within(t, fmt.Sprintf("a lock says %q", text), func() bool { return strings.Contains(l.out.String(), text) })
+}
+
+// number waits until the command has printed a line name=NUMBER, and returns the number.
+func (l *locked) number(t *testing.T, name string) int {
+	t.Helper()
+	line := regexp.MustCompile(name + `=(\d+)\r?\n`)
+	within(t, "the command prints "+name, func() bool { return line.MatchString(l.out.String()) })
+	n, err := strconv.Atoi(line.FindStringSubmatch(l.out.String())[1])
+	if err != nil {
+		t.Fatal(err)
+	}
+	return n
+}
+
+// sendSignal sends a signal to a process, or to a process group if pid is negative.
+func sendSignal(t *testing.T, pid int, s syscall.Signal) {
+	t.Helper()
+	if err := syscall.Kill(pid, s); err != nil {
+		t.Fatalf("send %v to %d: %v", s, pid, err)
+	}
 }
 
 func (l *locked) exits(t *testing.T, code int) {
@@ -84,7 +120,13 @@ func TestLock(t *testing.T) {
 	c := startReal(t, 1, lockPolicies)
 	lock := func(args ...string) result {
 		t.Helper()
-		return tkcoord(t, append([]string{"lock", "--addr", c.addresses()}, args...)...)
+		var stdout, stderr strings.Builder
+		cmd := lockCommand(c.addresses(), args...)
+		cmd.Stdout, cmd.Stderr = &stdout, &stderr
+		if err := cmd.Run(); cmd.ProcessState == nil {
+			t.Fatal(err)
+		}
+		return result{cmd.ProcessState.ExitCode(), stdout.String(), stderr.String()}
 	}
 	t.Run("the token is in the environment, and grows", func(t *testing.T) {
 		var last uint64
@@ -113,6 +155,7 @@ func TestLock(t *testing.T) {
 			{"api -- true", exitLockFailed, `tkcoord: lock: policy "api" has no permits; .*`},
 			{"jobs -n 4 -- true", exitLockFailed, `tkcoord: lock: n: got 4, want at most 3.*`},
 			{"deploy --key a -- true", exitLockFailed, `tkcoord: lock: key: got "a", want none.*perKey.*`},
+			{"deploy --kill-after -1s -- true", exitUsage, `tkcoord: lock: --kill-after: got -1s, .*`},
 			{"deploy true", exitUsage, `tkcoord: lock: want POLICY -- COMMAND, .*`},
 		} {
 			args := strings.Fields(tt.args)
@@ -163,11 +206,16 @@ func TestFencing(t *testing.T) {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	paused := startLock(t, c, "deploy", "--ttl", "1s", "--", "sh", "-c",
-		fmt.Sprintf("echo started; until [ -e %s ]; do sleep 0.02; done; %s %s old; echo ended with $?", wait, fenced, db))
-	paused.says(t, "started")
-	if err := paused.Process.Signal(syscall.SIGSTOP); err != nil { // NB: not its command, which cannot know
-		t.Fatal(err)
-	}
+		fmt.Sprintf("echo supervisor=$PPID; until [ -e %s ]; do sleep 0.02; done; %s %s old; echo ended with $?", wait, fenced, db))
+	supervisor := paused.number(t, "supervisor")
+	sendSignal(t, paused.Process.Pid, syscall.SIGSTOP)
+	within(t, "the frontend is stopped", func() bool { // Until then it would resume the supervisor.
+		var status syscall.WaitStatus
+		pid, _ := syscall.Wait4(paused.Process.Pid, &status, syscall.WUNTRACED|syscall.WNOHANG, nil)
+		return pid > 0
+	})
+	sendSignal(t, supervisor, syscall.SIGSTOP)                          // NB: not the command, which cannot know
+	t.Cleanup(func() { _ = syscall.Kill(supervisor, syscall.SIGCONT) }) // it has exited unless the test failed
 	next := startLock(t, c, "deploy", "--", fenced, db, "new")
 	next.exits(t, exitDone)
 	if err := os.WriteFile(wait, nil, 0o600); err != nil {

@@ -10,6 +10,9 @@ import (
 )
 
 func main() {
+	if code, isSupervisor := runAsSupervisor(); isSupervisor {
+		os.Exit(code)
+	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends the process at once
 	code := run(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr)

@@ -20,14 +20,21 @@ type cli struct {
 	args           []string // the command line, without the program's name
 	opts           options
 	started        bool // the command line was understood and the command runs
+
+	frontend *frontend // nil unless this process is the supervisor of `tkcoord lock`
 }
 
 // run executes one command line and returns the exit code, see the codes for
 // their meaning. Everything that can fail is said in one line on stderr.
 func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	a := &cli{stdin: stdin, stdout: stdout, stderr: stderr, args: args, opts: defaultOptions()}
+	return a.execute(ctx)
+}
+
+// execute runs the command line a.args and returns the exit code.
+func (a *cli) execute(ctx context.Context) int {
 	root := newRootCommand(a)
-	root.SetArgs(append([]string{}, args...)) // NB: nil would mean those of the process
+	root.SetArgs(append([]string{}, a.args...)) // NB: nil would mean those of the process
 	cmd, err := root.ExecuteContextC(ctx)
 	return a.report(cmd, err)
 }
