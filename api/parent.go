@@ -142,8 +142,8 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 			return d.forward(ctx, c)
 		}
 		if reason == ReasonUnknownPolicy && d.parentState().Owner == "" {
-			return detailed(codes.NotFound, status.Convert(err).Message()+"; this cluster has not joined its parent: tkcoord regions says why",
-				&errdetails.ErrorInfo{Reason: reason, Domain: Domain})
+			text := status.Convert(err).Message() + "; this cluster has not joined its parent: tkcoord regions says why"
+			return detailed(codes.NotFound, text, &errdetails.ErrorInfo{Reason: reason, Domain: Domain})
 		}
 		if reason != reasonPending {
 			return err

@@ -78,7 +78,8 @@ func TestWhoIsARegion(t *testing.T) {
 	expectCode(t, "the exchange of an edge", forward(&tkcoordv1.ExchangeRequest{EdgeId: "node:n1", Incarnation: 1, Seq: 1}), codes.FailedPrecondition)
 	expectCode(t, "that of another region", forward(&tkcoordv1.RegionExchangeRequest{Who: &tkcoordv1.Who{Region: "eu"}}), codes.FailedPrecondition)
 	expectCode(t, "a reservation without the secret", forward(&throttlekitv1.ReserveRequest{Policy: "global"}), codes.Unauthenticated)
-	expectCode(t, "destroying it unconfirmed", change(&tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: "us"}), codes.InvalidArgument)
+	unconfirmed := &tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: "us"}
+	expectCode(t, "destroying it unconfirmed", change(unconfirmed), codes.InvalidArgument)
 	expectCode(t, "removing it", change(&tkcoordv1.RegionsChangeRequest{Change: "remove", Region: "us"}), codes.OK)
 	expectCode(t, "a check after that", forward(check), codes.FailedPrecondition)
 }

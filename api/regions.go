@@ -85,7 +85,9 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 		p, destroyed = m.Parent(), m.HasAlarm(fsm.AlarmDestroyed)
 		_, all = m.Policies()
 	})
-	s := &tkcoordv1.ParentStatus{ClusterId: p.Owner, RootId: p.Root.ID, AnchorAgeMs: -1, Away: p.Away, Removed: p.Removed, Destroyed: destroyed}
+	s := &tkcoordv1.ParentStatus{
+		ClusterId: p.Owner, RootId: p.Root.ID, AnchorAgeMs: -1, Away: p.Away, Removed: p.Removed, Destroyed: destroyed,
+	}
 	switch {
 	case r.admin.parent != nil:
 		r.admin.parent.Describe(s)
@@ -133,8 +135,9 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 			return nil, &fsm.FieldError{Field: "change", Value: quoted(req.Change), Want: "add, remove, destroy, clear-alarm or leave"}
 		}
 		if do == fsm.DestroyRegion && !req.ConfirmDestroyed {
-			return nil, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node of the region " +
-				"will run again: a region that is only cut off goes on spending its reserves, and limits are exceeded by that much"}
+			return nil, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
+				"of the region will run again: a region that is only cut off goes on spending its reserves, " +
+				"and limits are exceeded by that much"}
 		}
 		if _, err := authoritiesIn(req.Authority); err != nil {
 			return nil, &fsm.FieldError{Field: "authority", Value: err.Error(), Want: "certificates of authorities, as PEM"}

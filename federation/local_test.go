@@ -48,7 +48,8 @@ func TestRootTakesLocalName(t *testing.T) {
 	root.must(eu.putLocal("mine: {concurrency: {}}"))
 	root.must(paris.putLocal("mine: {concurrency: {}}, " + federated(20, "1d", 0)))
 	root.pass(3000)
-	root.want("reported", root.reported(), []fsm.LocalPolicy{{Name: "mine"}, {Region: "paris", Name: "api"}, {Region: "paris", Name: "mine"}})
+	root.want("reported", root.reported(),
+		[]fsm.LocalPolicy{{Name: "mine"}, {Region: "paris", Name: "api"}, {Region: "paris", Name: "mine"}})
 	root.want("alarms about two local policies of one name", append(root.alarms(), eu.alarms()...), []string{})
 	root.restart()
 

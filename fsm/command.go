@@ -110,7 +110,8 @@ func (c Genesis) append(b []byte) []byte {
 
 func (r *reader) genesis() Genesis {
 	return Genesis{
-		ClusterID: r.string(maxClusterID), Settings: r.settings(), At: r.millis(), Policies: r.policyList(), Local: r.bool(), Asked: r.note(),
+		ClusterID: r.string(maxClusterID), Settings: r.settings(), At: r.millis(),
+		Policies: r.policyList(), Local: r.bool(), Asked: r.note(),
 	}
 }
 

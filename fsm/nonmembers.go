@@ -142,8 +142,8 @@ func (m *Machine) updateReturnedAlarm() {
 	}
 	const maxNamed = 16 // keeps the text within maxDetailLen
 	m.alarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
-		"region %s was declared destroyed and has returned, so limits with a reserve may have been exceeded; tkcoord regions says what to do",
-		strings.Join(names[:min(len(names), maxNamed)], ", "))})
+		"region %s was declared destroyed and has returned, so limits with a reserve may have been exceeded; "+
+			"tkcoord regions says what to do", strings.Join(names[:min(len(names), maxNamed)], ", "))})
 }
 
 // appendBounded returns a new slice with the last limit-1 elements of all, followed by r.

@@ -32,7 +32,8 @@ func (p *plan) fitRegions(ctx context.Context, c *client, wanted []policy.Policy
 	case p.inRegion:
 		return hint(fmt.Errorf("this cluster is a region, so policy %q would count only the requests of this region, "+
 			"and each region would admit its whole limit", p.Changes[first].Name),
-			"apply it at the root for one limit over all regions (tkcoord regions shows the parent), or add --local if a limit for this region is meant")
+			"apply it at the root for one limit over all regions (tkcoord regions shows the parent), "+
+				"or add --local if a limit for this region is meant")
 	}
 	res, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{})
 	if err != nil {
@@ -92,11 +93,12 @@ func (p *plan) noteReplaced(regions []*tkcoordv1.RegionStatus) {
 		c := &p.Changes[i]
 		switch {
 		case putsPolicy(*c) && len(owners[c.Name]) > 0:
-			c.Notes = append(c.Notes, fmt.Sprintf("warning: this replaces the local policy of the same name in region %s. What was admitted "+
-				"there is not counted at the root, so the limit may be exceeded in the current window", strings.Join(owners[c.Name], ", ")))
+			c.Notes = append(c.Notes, fmt.Sprintf("warning: this replaces the local policy of the same name in region %s. "+
+				"What was admitted there is not counted at the root, so the limit may be exceeded in the current window",
+				strings.Join(owners[c.Name], ", ")))
 		case c.Kind == policy.Add && len(incomplete) > 0:
-			c.Notes = append(c.Notes, fmt.Sprintf("warning: this may replace a local policy in region %s, which has too many to report them all",
-				strings.Join(incomplete, ", ")))
+			c.Notes = append(c.Notes, fmt.Sprintf("warning: this may replace a local policy in region %s, "+
+				"which has too many to report them all", strings.Join(incomplete, ", ")))
 		}
 	}
 }
@@ -117,8 +119,8 @@ func (p *plan) noteEscrows(regions []*tkcoordv1.RegionStatus) {
 			continue
 		}
 		if length := int64(q.Cadence.Period); length > 0 && length < slowTrips*far.RoundTripMs {
-			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: take windows of %s or more",
-				far.Name, span(far.RoundTripMs), span(length), span(slowTrips*far.RoundTripMs)))
+			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: "+
+				"take windows of %s or more", far.Name, span(far.RoundTripMs), span(length), span(slowTrips*far.RoundTripMs)))
 		}
 		if int(q.Reserve)*len(regions) > int(policy.Whole) {
 			c.Notes = append(c.Notes,

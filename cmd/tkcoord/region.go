@@ -157,7 +157,8 @@ func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, a
 	if region.SilentMs >= 0 {
 		heard = "was last heard from " + span(region.SilentMs) + " ago"
 	}
-	text := fold("", fmt.Sprintf("warning: region %s %s. The parent cannot tell whether it is destroyed or only cut off.", region.Name, heard))
+	text := fold("", fmt.Sprintf("warning: region %s %s. The parent cannot tell whether it is destroyed or only cut off.",
+		region.Name, heard))
 	heldBack := make(map[string]int64)
 	for _, h := range region.Holdings {
 		heldBack[h.Policy] = h.Reserve

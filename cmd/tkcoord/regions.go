@@ -136,15 +136,17 @@ func localPoliciesText(res *tkcoordv1.RegionsGetResponse) string {
 func nonmembersText(res *tkcoordv1.RegionsGetResponse) string {
 	var b strings.Builder
 	for _, r := range res.Applicants {
-		b.WriteString("\n" + fold("", fmt.Sprintf("cluster %s (%s) asks to be a region and has not been added", r.Name, oneLine(r.ClusterId))))
+		text := fmt.Sprintf("cluster %s (%s) asks to be a region and has not been added", r.Name, oneLine(r.ClusterId))
+		b.WriteString("\n" + fold("", text))
 		fmt.Fprintf(&b, "  to accept it: tkcoord region add %s\n", r.Name)
 	}
 	for _, r := range res.Destroyed {
 		if r.SilentMs < 0 {
 			continue
 		}
-		b.WriteString("\n" + fold("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; it last asked %s ago. "+
-			"It is refused. Limits with a reserve may have been exceeded.", r.Name, oneLine(r.ClusterId), span(r.SilentMs))))
+		b.WriteString("\n" + fold("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; "+
+			"it last asked %s ago. It is refused. Limits with a reserve may have been exceeded.",
+			r.Name, oneLine(r.ClusterId), span(r.SilentMs))))
 		if findRegion(res.Regions, r.Name).GetClusterId() == "" {
 			fmt.Fprintf(&b, "  to take it back: tkcoord region add %s\n", r.Name)
 		}
@@ -304,8 +306,8 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 	if p := res.Parent; p != nil {
 		all.Parent = &parentReport{
 			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
-			AnchorAgeMs: p.AnchorAgeMs, Away: p.Away, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem, Escrows: []escrowReport{},
-			Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
+			AnchorAgeMs: p.AnchorAgeMs, Away: p.Away, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem,
+			Escrows: []escrowReport{}, Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
 		}
 		for _, e := range p.Escrows {
 			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused})

@@ -123,7 +123,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	limits, domain := filepath.Join(dir, "limits.yaml"), filepath.Join(dir, "domain.yaml")
 	if err := errors.Join(
 		os.WriteFile(limits, []byte("version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 20, period: 1d}}"), 0o600),
-		os.WriteFile(domain, []byte("domain: web\ndescriptors:\n  - key: user\n    rate_limit: {unit: day, requests_per_unit: 20}\n"), 0o600),
+		os.WriteFile(domain, []byte("domain: web\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 20}}]"), 0o600),
 	); err != nil {
 		t.Fatal(err)
 	}
@@ -214,9 +214,8 @@ func TestDestroyedRegionReturns(t *testing.T) {
 	}
 	for name, stdin := range map[string]io.Reader{"a pipe": strings.NewReader("y\n"), "a terminal": terminal{strings.NewReader("n\n")}} {
 		r := tkcoordStdin(t, stdin, destroy...)
-		if r.code != exitFailed || !contains(r.stderr, `"api": up to 25 admitted under a limit of 20`) || !contains(r.stderr, "not confirmed") {
-			t.Errorf("on %s: exit code %d:\n%s", name, r.code, r.stderr)
-		}
+		wantRefusal(t, "on "+name, r, `"api": up to 25 admitted under a limit of 20`)
+		wantRefusal(t, "on "+name, r, "not confirmed")
 	}
 	within(t, "the region is declared destroyed", func() bool {
 		passTime() // each time, in case an exchange was under way at the cut
@@ -270,7 +269,8 @@ func TestRegions(t *testing.T) {
 		}
 	})
 	t.Run("policies", func(t *testing.T) {
-		paris.applyText(t, "own: {concurrency: {}}, rate: {strategy: gcra, limit: 9, period: 1h}", "--prune", "--local").wants(t, exitDone, "")
+		const local = "own: {concurrency: {}}, rate: {strategy: gcra, limit: 9, period: 1h}"
+		paris.applyText(t, local, "--prune", "--local").wants(t, exitDone, "")
 		paris.applyText(t, "login: {concurrency: {}}").wants(t, exitFailed, `(?s).*"login" belongs to the root.*`)
 		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, federated: {}}"); !strings.Contains(r.stdout, "warning: region eu has no credits for") {
 			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)
