@@ -33,3 +33,9 @@ func (m *Meter) Lend(n Credits) {
 	m.Served += n
 	m.Lent += n
 }
+
+// Consume counts tokens even if the budget is used up. Served stops rising at MaxCredits,
+// which no budget exceeds.
+func (m *Meter) Consume(tokens Credits) {
+	m.Served += max(0, min(tokens, MaxCredits-m.Served))
+}

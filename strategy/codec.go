@@ -104,7 +104,7 @@ func (d *decoder) state() State {
 	case kindGCRA, kindLeaky:
 		s.a = d.double("arrival", 0, 1<<55)
 	case kindBucket:
-		s.a = d.double("tokens", 0, MaxNumber)
+		s.a = d.double("tokens", -MaxNumber, MaxNumber)
 		s.b = d.instant()
 	case kindWindow:
 		s.a = d.double("start", -1<<55, 1<<55)

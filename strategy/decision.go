@@ -59,6 +59,12 @@ type Strategy interface {
 	// Check admits or denies a request of a cost. A cost of all that is left is
 	// admitted, one above the limit never. A denial does not change the state.
 	Check(s *State, now int64, cost float64) Decision
+	// Consume counts a cost that was already spent, even if Check would deny it. The
+	// key is then in debt, and is denied until the debt has left the window or was
+	// paid off at the rate of the strategy. A rate pays off any debt within an hour or
+	// within Window, whichever is longer; the excess is forgotten. The cost must be in
+	// (0, MaxCost].
+	Consume(s *State, now int64, cost float64)
 	// Test returns what Check would return, and changes nothing.
 	Test(s *State, now int64, cost float64) Decision
 	// Peek says whether a cost of 1 would be admitted. Remaining is what is left

@@ -8,7 +8,7 @@ type kind uint8
 const (
 	kindCold   kind = 0 // no strategy: as if never used
 	kindGCRA   kind = 1 // a: theoretical arrival time
-	kindBucket kind = 2 // a: tokens, b: instant of the last admission
+	kindBucket kind = 2 // a: tokens, negative in debt, b: instant of the last admission
 	kindWindow kind = 3 // a: start of the window, b: units admitted in it
 	kindRing   kind = 4 // a: instant of the last admission, b: length of a bucket; past: buckets by tick
 	kindLog    kind = 5 // past: admissions by instant

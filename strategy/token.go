@@ -81,7 +81,7 @@ func (b *tokenBucket) Forecast(s *State, now int64, cost float64) Forecast {
 	tok, _ := b.tokens(s, now)
 	f := Forecast{NextReplenishAt: now, FullAt: now}
 	if tok < b.capacity {
-		f.NextReplenishAt, f.FullAt = b.after(now, math.Floor(tok)+1-tok), b.after(now, b.capacity-tok)
+		f.NextReplenishAt, f.FullAt = b.after(now, max(0, math.Floor(tok))+1-tok), b.after(now, b.capacity-tok)
 	}
 	if costs(cost) {
 		f.SpendableNow = units(tok / cost)
