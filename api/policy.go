@@ -50,7 +50,8 @@ func PolicyToWire(p policy.Policy) *tkcoordv1.Policy {
 	}
 	for _, r := range p.Rules.All() {
 		w.Rules = append(w.Rules, &tkcoordv1.Rule{
-			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow, Shared: r.Shared, Name: r.Name, Replaces: r.Replaces,
+			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow,
+			Shared: r.Shared, Prepaid: r.Prepaid, Name: r.Name, Replaces: r.Replaces,
 		})
 	}
 	return w
@@ -113,7 +114,8 @@ func rulesOf(wire []*tkcoordv1.Rule) policy.Rules {
 	for _, r := range wire {
 		all = append(all, policy.Rule{
 			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
-			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Name: r.GetName(), Replaces: r.GetReplaces(),
+			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Prepaid: r.GetPrepaid(),
+			Name: r.GetName(), Replaces: r.GetReplaces(),
 		})
 	}
 	return policy.RulesOf(all)

@@ -39,7 +39,7 @@ var cellEngine = statesOf(records[cell]{
 	},
 	owner: func(c *cell) uint32 { return c.policy },
 	image: images[cell](func(img *Image) []CellImage { return img.Cells }),
-	hooks: hooks{commands: []command{checkCommand, stackCommand}, prepare: func(p *policyState) (err error) {
+	hooks: hooks{commands: []command{checkCommand, stackCommand, consumeCommand}, prepare: func(p *policyState) (err error) {
 		if p.rate = nil; p.Rate.Name != "" {
 			p.rate, err = strategy.New(p.Rate)
 		}

@@ -21,6 +21,7 @@ func TestDecodeReversesSeal(t *testing.T) {
 		Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
 		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},
+		&Consume{Parts: []Part{{"p", "k", 0, 7}, {"q", "", 300, 0}}},
 		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5},
 		&Reserve{Policy: "p", Key: "k", Wants: 1 << 50},
 		&Debit{Policy: "p", Key: "", Tokens: 3},

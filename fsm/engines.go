@@ -42,7 +42,8 @@ const (
 	KindMirror         Kind = 30
 	KindGiveBack       Kind = 31
 
-	KindStack Kind = 24
+	KindStack   Kind = 24
+	KindConsume Kind = 40
 
 	KindTrial Kind = 255 // see Trial
 )
@@ -134,6 +135,7 @@ type Own struct {
 	Admission *Admission // Admit
 	Beat      *Beat      // Heartbeat
 	Permit    *Permit    // Acquire
+	Consumed  *Consumed  // Consume
 	Audit     uint64     // Audited: the number of its record, 0 if it has none
 	News      *News      // RegionExchange
 	Crossing  bool       // Debit in a region: nothing was counted, and the root must decide it
@@ -141,7 +143,7 @@ type Own struct {
 
 // replyForms are the forms in which answers are remembered, by number. Numbers are
 // never reused.
-var replyForms = [...]replyForm{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply}
+var replyForms = [...]replyForm{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply, 6: consumedReply}
 
 // Images are the records of the engines that an Image names.
 type Images struct {

@@ -27,6 +27,7 @@ type account struct {
 // fair.Pot or a fair.Reference.
 type pot interface {
 	Take(*fair.Account, *fair.Ask) fair.Answer
+	Overdraw(*fair.Account, *fair.Ask)
 	Until(*fair.Account) int64
 	Load(*fair.Account)
 	Leave(*fair.Account)

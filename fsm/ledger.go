@@ -18,21 +18,26 @@ type budget struct {
 	// longest is the longest lease of the window in ms. It is 0 once the window is
 	// called in: then there are no more leases, and the window ends early.
 	longest uint32
+	// debt is what Consume counted in this window when no credits were left, at most
+	// escrow.MaxCredits. It lowers the capacity, so returned credits pay it off first.
+	debt escrow.Credits
 }
 
 // ledgerEngine counts what holders, checks and reservations take from the windows of
 // a key.
 var ledgerEngine = records[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, part: func(b *budget) { b.Ledger = b.Clone() },
-	table:  func(s *state) **table[budget] { return &s.budgets },
-	append: func(b []byte, key string, x *budget) []byte { return appendBudget(appendString(b, key), x) },
-	touch:  func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.Past().Holders) },
-	read:   (*loader).budget,
-	valid:  (*Machine).checkBudget,
-	owner:  func(b *budget) uint32 { return b.policy },
-	tally:  func(c *counters, b *budget) { c.add(&b.Ledger) },
-	end:    func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
-	gone:   (*Machine).forgetBudget,
+	table: func(s *state) **table[budget] { return &s.budgets },
+	append: func(b []byte, key string, x *budget) []byte {
+		return appendDebt(appendBudget(appendString(b, key), x), x.debt)
+	},
+	touch: func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.Past().Holders) },
+	read:  (*loader).budget,
+	valid: (*Machine).checkBudget,
+	owner: func(b *budget) uint32 { return b.policy },
+	tally: func(c *counters, b *budget) { c.add(&b.Ledger) },
+	end:   func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
+	gone:  (*Machine).forgetBudget,
 	step: func(b *budget, before, now clock.Millis) {
 		if b.Lent() && !bug.Planted(bug.NoStretch) {
 			b.stretch(before, now)
@@ -92,6 +97,9 @@ func (s *supply) of(p *policyState, b *budget, now clock.Millis) {
 		s.Window, s.live, s.calledIn = b.Window(), true, b.longest == 0
 	}
 	s.capacity = p.unreserved(s.Window)
+	if s.live {
+		s.capacity = max(0, s.capacity-b.debt)
+	}
 }
 
 // left returns what is left of the supply. b is the key's ledger.
@@ -115,7 +123,7 @@ func (m *Machine) open(p *policyState, at spot, key []byte, b *budget, s *supply
 		b = m.budgets.putAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
 		p.Counters.remove(&b.Ledger)
-		b.Ledger = b.Next(s.Window, s.capacity)
+		b.Ledger, b.debt = b.Next(s.Window, s.capacity), 0
 	}
 	b.longest = uint32(p.longestLease(m.settings))
 	p.Counters.add(&b.Ledger)
@@ -170,9 +178,25 @@ func appendBudget(b []byte, x *budget) []byte {
 	return b
 }
 
+// appendDebt ends the record of a budget. It appends nothing for a debt of 0, which most budgets have.
+func appendDebt(b []byte, debt escrow.Credits) []byte {
+	if debt == 0 {
+		return b
+	}
+	return binary.AppendUvarint(b, uint64(debt))
+}
+
 func (l *loader) budget(r *reader) ([]byte, *budget) {
 	key, id := l.idKey(r)
-	return key, r.budget(id)
+	b := r.budget(id)
+	if r.err != nil || len(r.buf) == 0 {
+		return key, b
+	}
+	b.debt = r.credits()
+	if b.debt == 0 {
+		r.fail("a budget ends with a debt of 0")
+	}
+	return key, b
 }
 
 func (r *reader) budget(id uint32) *budget {

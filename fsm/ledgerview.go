@@ -18,6 +18,7 @@ type BudgetState struct {
 	// Parts of Out: Taken was spent by checks and is part of Used, too. Given was
 	// given away for the rest of the window. Holders have the rest.
 	Taken, Given escrow.Credits
+	Debt         escrow.Credits // counted by Consume beyond the capacity; not part of Out
 	Past         escrow.Outlook // see escrow.Ledger.Past
 	Holders      []HolderState
 }
@@ -33,7 +34,7 @@ func (s *BudgetState) fill(policy string, b *budget) {
 	s.Policy, s.Window, s.Longest = policy, b.Window(), clock.Millis(b.longest)
 	s.Capacity, s.Peak, s.Out, s.Used = b.Capacity(), b.Peak(), b.Out(), b.Used()
 	s.Taken, s.Given = b.Unheld()
-	s.Past = b.Past()
+	s.Past, s.Debt = b.Past(), b.debt
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h)})
 	})
@@ -62,7 +63,7 @@ func (img *BudgetImage) key(m *Machine) []byte { return m.budgetKey(img.PolicyID
 func (img *BudgetImage) exists() bool          { return img.Exists }
 
 func (img *BudgetImage) load(m *Machine, b *budget) error {
-	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, longest: uint32(img.Longest)}
+	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, longest: uint32(img.Longest), debt: img.Debt}
 	for _, h := range img.Holders {
 		if err := b.Ledger.Load(h.Holder, h.Allotment); err != nil {
 			return err

@@ -17,7 +17,7 @@ import (
 // executes it again.
 type Once struct {
 	ID OnceID
-	Do Command // a *Check, *Stack, *Reserve, *Debit or *Admit
+	Do Command // a *Check, *Stack, *Consume, *Reserve, *Debit or *Admit
 }
 
 // A OnceID identifies a request that must take effect once. Callers must not

@@ -74,7 +74,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 	if c.Expect != 0 && c.Expect != m.version {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.Expect, m.version, ErrVersion)}
 	}
-	if err := cmp.Or(m.checkPolicies(c), m.checkFamily(c)); err != nil {
+	if err := cmp.Or(m.checkPolicies(c), m.checkFamily(c), m.checkRules(c)); err != nil {
 		return Result{Err: err}
 	}
 	m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
@@ -195,4 +195,45 @@ func (m *Machine) enact(p *policyState, before *policy.Policy) {
 			follow(m, p, before)
 		}
 	}
+}
+
+// checkRules returns an error if, after a change, a rule for Envoy would name a policy that
+// cannot count requests, such as a concurrency limit. A rule may name a policy that does
+// not exist yet.
+func (m *Machine) checkRules(c Policies) error {
+	changed := make(map[string]*policy.Policy, len(c.Put)+len(c.Delete)) // nil for a deleted policy
+	for _, name := range c.Delete {
+		changed[name] = nil
+	}
+	var domains []*policy.Policy
+	mayBreakRules := false
+	for i := range c.Put {
+		p := &c.Put[i]
+		changed[p.Name] = p
+		mayBreakRules = mayBreakRules || !p.Serves(policy.Consume)
+		if p.Kind == policy.Domain {
+			domains = append(domains, p)
+		}
+	}
+	if !mayBreakRules {
+		return nil
+	}
+	for name, p := range m.policies.sorted() {
+		if _, replaced := changed[name]; p.Kind == policy.Domain && !p.deleted && !replaced {
+			domains = append(domains, &p.Policy)
+		}
+	}
+	for _, d := range domains {
+		for _, r := range d.Rules.All() {
+			named, isChanged := changed[r.Policy]
+			if p := m.policies.get([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
+				named = &p.Policy
+			}
+			if named != nil && !named.Serves(policy.Consume) {
+				const want = "a rate limit, a quota, a fair share or a token budget, because the rule %q of %q names this policy"
+				return fieldError("policy", r.Policy, want, r.Descriptor, d.Name)
+			}
+		}
+	}
+	return nil
 }

@@ -89,8 +89,9 @@ type Outcome struct {
 	Stepped         bool
 	DigestDue       bool
 	AlarmsChanged   bool
-	Audited         bool   // there is a new audit record
-	Served          bool   // a ticket got its permits
-	Pushes          []Push // shares that changed, oldest first
-	Draws           []Draw // in a region, if results were asked for
+	Audited         bool     // there is a new audit record
+	Served          bool     // a ticket got its permits
+	Pushes          []Push   // shares that changed, oldest first
+	Recalls         []Recall // budgets whose leased credits the nodes should return
+	Draws           []Draw   // in a region, if results were asked for
 }

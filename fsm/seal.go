@@ -130,6 +130,7 @@ func (m *Machine) keepBudgets(before *table[budget]) {
 		p := m.policies.edit([]byte(m.names[b.policy]))
 		if w, open := m.learning(p); open && p.ledger && b.Window().End > m.now { // meters have counted theirs
 			kept := m.budgets.put([]byte(key), &budget{Ledger: b.Spent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(m.settings))})
+			kept.debt = b.debt
 			p.Counters.add(&kept.Ledger)
 		}
 	}

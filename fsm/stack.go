@@ -148,8 +148,8 @@ func (m *Machine) findParts(parts []partAt) (err error) {
 		if x.under, err = m.operand(x.policy, policy.Check); err != nil {
 			return err
 		}
-		if x.limit > 0 && (!x.under.ledger || x.under.Kind != policy.Plain) {
-			return fieldError("limit", x.limit, "none: policy %q is no plain fixedWindow or quota with windows", x.policy)
+		if err := x.under.checkPartLimit(x.limit); err != nil {
+			return err
 		}
 		x.at = m.spotOf(x.under, x.key)
 		x.first = slices.IndexFunc(parts, func(y partAt) bool {
@@ -167,6 +167,14 @@ func (m *Machine) findParts(parts []partAt) (err error) {
 		if err := checkAmount("sum of the costs of one key", first.cost); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// checkPartLimit returns an error if a Part under this policy cannot have this Limit.
+func (p *policyState) checkPartLimit(limit int64) error {
+	if limit > 0 && (!p.ledger || p.Kind != policy.Plain) {
+		return fieldError("limit", limit, "none: policy %q is no plain fixedWindow or quota with windows", p.Name)
 	}
 	return nil
 }

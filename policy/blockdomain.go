@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-var ruleKeys = []string{"policy", "deny", "unlimited", "shadow", "shared", "name", "replaces"}
+var ruleKeys = []string{"policy", "deny", "unlimited", "shadow", "shared", "prepaid", "name", "replaces"}
 
 var domainBlock = block{
 	names: []string{"descriptors"},
@@ -77,7 +77,7 @@ func (b section) descriptors(p *Policy) {
 func (m section) rule(descriptor string) Rule {
 	r := Rule{
 		Descriptor: ParseDescriptor(descriptor), Policy: m.text("policy"), Name: m.text("name"),
-		Unlimited: m.boolean("unlimited"), Shadow: m.boolean("shadow"), Shared: m.boolean("shared"),
+		Unlimited: m.boolean("unlimited"), Shadow: m.boolean("shadow"), Shared: m.boolean("shared"), Prepaid: m.boolean("prepaid"),
 	}
 	if e := m.find("deny"); e != nil {
 		decimal, unit, _ := parts(e.node.value)
@@ -124,6 +124,7 @@ func (r *Rule) format() string {
 	add(r.Unlimited, "unlimited: true")
 	add(r.Shadow, "shadow: true")
 	add(r.Shared, "shared: true")
+	add(r.Prepaid, "prepaid: true")
 	add(r.Name != "", "name: "+strconv.Quote(r.Name))
 	add(replaces != nil, "replaces: "+strconv.Quote(strings.Join(replaces, ",")))
 	return "{" + strings.Join(all, ", ") + "}"

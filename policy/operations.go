@@ -14,10 +14,12 @@ const (
 	Debit                     // count tokens that were spent already
 	Admit                     // take a slot, which Heartbeat keeps and Release gives back
 	Acquire                   // wait for permits and hold them, or hold a share of the limit
+	Consume                   // count a cost that may already be spent, even beyond the limit
 )
 
 var operationNames = [...]string{
 	Check: "check", Peek: "peek", Forecast: "forecast", Lease: "lease", Reserve: "reserve", Debit: "debit", Admit: "admit", Acquire: "acquire",
+	Consume: "consume",
 }
 
 func (op Operation) String() string {
@@ -41,6 +43,8 @@ func (p *Policy) Serves(op Operation) bool {
 		return p.Kind == Federated
 	case Debit:
 		return p.Kind == Meter
+	case Consume:
+		return p.Serves(Check) || p.Serves(Debit)
 	case Admit:
 		return p.Kind == Guarded && !p.Guard.PerKey
 	case Acquire:

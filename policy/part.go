@@ -4,7 +4,7 @@ package policy
 type Part struct {
 	Policy *Policy
 	Key    string // as escrow.KeyOf returns it
-	Cost   int64  // in [1, strategy.MaxCost]
+	Cost   int64  // in [1, strategy.MaxCost]; for the operation Consume it may be 0
 	// Limit lowers that of a Plain policy on a ledger for this request; 0 leaves it. Only the log can decide that.
 	Limit int64
 	// Local lets a node decide from its own credits also under a Plain policy, if that counts on a ledger.

@@ -28,12 +28,14 @@ func isRatelimit(data []byte) bool {
 	return len(data) <= MaxFileSize && domainLine.Match(data) && !limitersLine.Match(data)
 }
 
-// The keys of such a file. strategy, burst and unit_multiplier are additions.
+// The keys of such a file. strategy, burst, prepaid and unit_multiplier are additions.
 var (
 	ratelimitTop   = []string{"domain", "descriptors"}
 	ratelimitEntry = []string{"key", "value", "rate_limit", "descriptors", "shadow_mode", "share_threshold", "detailed_metric", "value_to_metric", "quota_mode", "metadata"}
-	ratelimitLimit = []string{"unit", "requests_per_unit", "unlimited", "name", "replaces", "unit_multiplier", "strategy", "burst"}
-	ratelimitKeys  = slices.Concat(ratelimitTop, ratelimitEntry, ratelimitLimit)
+	ratelimitLimit = []string{
+		"unit", "requests_per_unit", "unlimited", "name", "replaces", "unit_multiplier", "strategy", "burst", "prepaid",
+	}
+	ratelimitKeys = slices.Concat(ratelimitTop, ratelimitEntry, ratelimitLimit)
 
 	ratelimitStrategies = []string{string(FixedWindow), string(GCRA), string(SlidingWindow), string(SlidingWindowLog)}
 )
@@ -128,7 +130,7 @@ func (m yamlMap) unsupported() {
 
 // limit reads the rate_limit of a rule.
 func (d *ratelimitDomain) limit(m yamlMap, r *Rule) {
-	r.Name, r.Unlimited = m.text("name"), m.boolean("unlimited")
+	r.Name, r.Unlimited, r.Prepaid = m.text("name"), m.boolean("unlimited"), m.boolean("prepaid")
 	for _, o := range m.list("replaces", []string{"name"}) {
 		r.Replaces = append(r.Replaces, o.text("name"))
 	}

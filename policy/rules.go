@@ -26,6 +26,7 @@ type Rule struct {
 	Unlimited  bool
 	Shadow     bool     // requests over the limit are counted as denied, and pass
 	Shared     bool     // all values that fit the pattern of the last entry count as one, also in longer rules
+	Prepaid    bool     // costs are asked for in advance, so a denied request is not charged
 	Name       string   // is told to Envoy
 	Replaces   []string // names of rules that do not limit a request to which this one applies
 }
@@ -39,7 +40,8 @@ func RulesOf(all []Rule) Rules {
 	var b []byte
 	flag := map[bool]string{true: "1"}
 	for _, r := range all {
-		b = fmt.Appendf(b, "%v\t%s\t%d\t%s\t%s\t%s\t%s", r.Descriptor, Escape(r.Policy, ""), r.Deny, flag[r.Unlimited], flag[r.Shadow], flag[r.Shared], Escape(r.Name, ""))
+		b = fmt.Appendf(b, "%v\t%s\t%d\t", r.Descriptor, Escape(r.Policy, ""), r.Deny)
+		b = fmt.Appendf(b, "%s\t%s\t%s\t%s\t%s", flag[r.Unlimited], flag[r.Shadow], flag[r.Shared], flag[r.Prepaid], Escape(r.Name, ""))
 		for _, name := range r.Replaces {
 			b = append(b, "\t"+Escape(name, "")...)
 		}
@@ -52,15 +54,15 @@ func RulesOf(all []Rule) Rules {
 func (s Rules) All() (all []Rule) {
 	for line := range strings.SplitSeq(string(s), "\n") {
 		f := strings.Split(line, "\t")
-		if len(f) < 7 {
+		if len(f) < 8 {
 			continue
 		}
 		deny, _ := strconv.ParseInt(f[2], 10, 64) // check finds what is no number
 		r := Rule{
 			Descriptor: ParseDescriptor(f[0]), Policy: unescape(f[1]), Deny: escrow.Millis(deny),
-			Unlimited: f[3] != "", Shadow: f[4] != "", Shared: f[5] != "", Name: unescape(f[6]),
+			Unlimited: f[3] != "", Shadow: f[4] != "", Shared: f[5] != "", Prepaid: f[6] != "", Name: unescape(f[7]),
 		}
-		for _, name := range f[7:] {
+		for _, name := range f[8:] {
 			r.Replaces = append(r.Replaces, unescape(name))
 		}
 		all = append(all, r)

@@ -1419,6 +1419,7 @@ type Rule struct {
 	Shared        bool                   `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
 	Name          string                 `protobuf:"bytes,7,opt,name=name,proto3" json:"name,omitempty"`
 	Replaces      []string               `protobuf:"bytes,8,rep,name=replaces,proto3" json:"replaces,omitempty"`
+	Prepaid       bool                   `protobuf:"varint,9,opt,name=prepaid,proto3" json:"prepaid,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1507,6 +1508,13 @@ func (x *Rule) GetReplaces() []string {
 		return x.Replaces
 	}
 	return nil
+}
+
+func (x *Rule) GetPrepaid() bool {
+	if x != nil {
+		return x.Prepaid
+	}
+	return false
 }
 
 // How the tenants of a fair policy share its budget.
@@ -4736,7 +4744,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\asharing\x18\r \x01(\v2\x13.tkcoord.v1.SharingR\asharing\x12\x1f\n" +
 	"\vreserve_ppm\x18\x0e \x01(\rR\n" +
 	"reservePpm\x12&\n" +
-	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\"\xcf\x01\n" +
+	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\"\xe9\x01\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x17\n" +
@@ -4745,7 +4753,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06shadow\x18\x05 \x01(\bR\x06shadow\x12\x16\n" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x12\n" +
 	"\x04name\x18\a \x01(\tR\x04name\x12\x1a\n" +
-	"\breplaces\x18\b \x03(\tR\breplaces\"\x9f\x01\n" +
+	"\breplaces\x18\b \x03(\tR\breplaces\x12\x18\n" +
+	"\aprepaid\x18\t \x01(\bR\aprepaid\"\x9f\x01\n" +
 	"\aSharing\x12\x1c\n" +
 	"\treference\x18\x01 \x01(\bR\treference\x12:\n" +
 	"\aweights\x18\x02 \x03(\v2 .tkcoord.v1.Sharing.WeightsEntryR\aweights\x1a:\n" +

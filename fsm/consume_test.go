@@ -1,0 +1,124 @@
+package fsm
+
+import (
+	"bytes"
+	"errors"
+	"reflect"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+	"pgregory.net/rapid"
+)
+
+func policiesOfFile(t testing.TB, limiters string) []policy.Policy {
+	t.Helper()
+	f, err := policy.Parse("test", []byte("version: 2\nlimiters:\n"+limiters))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return f.Policies
+}
+
+// Whatever is consumed, the state is consistent and restores, a repeated command gets the
+// same result, and a key that was charged more than its limit has nothing left.
+func TestConsumeKeepsTheStateValid(outer *testing.T) {
+	all := policiesOfFile(outer, `
+  window: {strategy: fixedWindow, limit: 20, period: 1s}
+  gcra: {strategy: gcra, limit: 20, period: 1s}
+  fast: {strategy: gcra, limit: 9000000, burst: 20, period: 1s}
+  bucket: {strategy: tokenBucket, capacity: 20, refillPerSec: 7}
+  leaky: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 250}
+  ring: {strategy: slidingWindow, limit: 20, period: 1s}
+  log: {strategy: slidingWindowLog, limit: 3, period: 1s}
+  fair: {fairEscrow: {limit: 20, windowMs: 1000}}
+  reference: {fairEscrow: {limit: 20, windowMs: 1000, mode: reference}}
+  meter: {tokenBudget: {budget: 20, windowMs: 1000}}
+  pooled: {fleetBudget: {budget: 20, windowMs: 1000}}`)
+	rapid.Check(outer, func(t *rapid.T) {
+		j := newJournal(outer, DefaultSettings(), all...)
+		name := rapid.SampledFrom(all).Draw(t, "policy").Name
+		for i := range byte(10) {
+			j.now += clock.Millis(rapid.SampledFrom([]int{0, 1, 30, 400}).Draw(t, "later"))
+			key := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key")
+			cost := rapid.SampledFrom([]int64{0, 1, 5, 21, strategy.MaxCost}).Draw(t, "cost")
+			c := &Once{ID: OnceID{i}, Do: &Consume{Parts: []Part{{name, key, cost, 0}, {name, key, 0, 0}}}}
+			res := j.apply(c, c, &Check{name, []string{key}, 1}).Results
+			first, again := res[0].Consumptions(), res[1].Consumptions()
+			if !reflect.DeepEqual(first, again) {
+				t.Fatalf("the first result is %+v, and the repeated one %+v", first, again)
+			}
+			if cost > 20 && (first[1].Allowed || res[2].Err == nil && res[2].Decisions[0].Allowed) {
+				t.Fatalf("after a cost of %d something is left: %+v, %+v", cost, first, res[2])
+			}
+			if err := j.m.Check(); err != nil {
+				t.Fatal(err)
+			}
+		}
+		saved := bytesOf(outer, j.m.Freeze())
+		restored, err := Restore(bytes.NewReader(saved))
+		if err != nil {
+			t.Fatal(err)
+		}
+		look := &Consume{Parts: []Part{{name, "k", 0, 0}}}
+		want := j.apply(look).Results[0].Consumptions()
+		j.m = restored
+		if got := j.apply(look).Results[0].Consumptions(); !reflect.DeepEqual(got, want) {
+			t.Fatalf("after a restore the key is %+v, want %+v", got, want)
+		}
+	})
+}
+
+func TestConsumeChargesOtherPartsIfOneHasNoRoom(t *testing.T) {
+	few := fixed("few", 5, 1000)
+	few.MaxKeys = 1
+	j := newJournal(t, DefaultSettings(), few, fixed("other", 5, 1000))
+	got := j.apply(&Consume{Parts: []Part{{"few", "a", 1, 0}, {"few", "b", 1, 0}, {"other", "b", 2, 0}}}).Results[0].Consumptions()
+	if !got[0].Allowed || !errors.Is(got[1].Err, ErrExhausted) || got[2].Remaining != 3 {
+		t.Errorf("Consume = %+v, want the first and the last part charged", got)
+	}
+}
+
+// A cost that a tenant has spent counts against all tenants now, and against that tenant
+// in the next window.
+func TestConsumeBeyondAFairShare(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), policiesOfFile(t, "  p: {fairEscrow: {limit: 100, windowMs: 1000, weights: {a: 1, b: 1}}}")...)
+	allowed := func(tenant string, cost int64) bool {
+		return j.apply(&Consume{Parts: []Part{{"p", tenant, cost, 0}}}).Results[0].Decisions[0].Allowed
+	}
+	if !allowed("b", 0) || !allowed("a", 10) || allowed("a", 80) || allowed("a", 0) || !allowed("b", 10) || allowed("b", 0) {
+		t.Error("want 10 of 100 left for b after a has spent 90")
+	}
+	j.now += 1000
+	allowed("a", 0) // Both tenants are active in this window.
+	if !allowed("b", 1) || !allowed("b", 59) {
+		t.Error("b did not get more than half of the next window")
+	}
+}
+
+func TestRuleMustNameAPolicyThatCounts(t *testing.T) {
+	const (
+		domain = "  d/: {descriptors: {k: {policy: p}}}\n"
+		lock   = "  p: {concurrency: {}}\n"
+		rate   = "  p: {strategy: gcra, limit: 1, period: 1s}\n"
+	)
+	for _, c := range []struct {
+		name, before, change string
+		refused              bool
+	}{
+		{"both at once", rate, domain + lock, true},
+		{"the rule is new", lock, domain, true},
+		{"the policy changes", domain + rate, lock, true},
+		{"the rule names a domain", rate, strings.Replace(domain, "policy: p", "policy: d/", 1), true},
+		{"both change", lock, domain + rate, false},
+		{"the rule goes away", domain + rate, "  d/: {descriptors: {k: {}}}\n" + lock, false},
+	} {
+		j := newJournal(t, DefaultSettings(), policiesOfFile(t, c.before)...)
+		err := j.apply(Policies{Put: policiesOfFile(t, c.change)}).Results[0].Err
+		if refused := err != nil && strings.Contains(err.Error(), `the rule "k" of "d/"`); refused != c.refused || !refused && err != nil {
+			t.Errorf("%s: error = %v, want refused = %t", c.name, err, c.refused)
+		}
+	}
+}
