@@ -78,6 +78,42 @@ func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Deci
 	return k.check(ctx, l.edge.now(), n, h)
 }
 
+// Held returns how many credits of a key this edge can spend now. It asks for none.
+func (l *Limiter) Held(key string) int64 {
+	k := l.keys.find(l.edge.keyOf(key))
+	if k == nil {
+		return 0
+	}
+	return int64(k.held(l.edge.now()))
+}
+
+// Return gives the unspent credits of a key back to the cluster now, and reports the
+// credits that were used. It does not wait for the response. A later request for the key
+// asks for credits again.
+func (l *Limiter) Return(key string) {
+	e := l.edge
+	k := l.keys.find(e.keyOf(key))
+	if k == nil {
+		return
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	lease := k.lease.Load()
+	if lease == nil || e.stopped() != nil {
+		return
+	}
+	lease.Return(lease.Left())
+	if !lease.Holding().News(k.told) {
+		return
+	}
+	if k.rests() || k.state.Load() == queued {
+		e.askAbout(k, true)
+	} else {
+		k.kick() // An exchange is in flight, so the next one carries the new totals.
+	}
+	e.queue.rush()
+}
+
 // Policy returns the policy's name.
 func (l *Limiter) Policy() string { return l.policy }
 

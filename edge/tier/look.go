@@ -17,6 +17,22 @@ func (t *Tier) Look(ctx context.Context, p Part) (strategy.Decision, error) {
 	return partReply(&p, &v.Parts[0]), err
 }
 
+// Held returns how many credits of a key this node can spend now.
+func (t *Tier) Held(policy, key string) int64 {
+	if e := t.edge.Load(); e != nil {
+		return e.Limiter(policy).Held(key)
+	}
+	return 0
+}
+
+// Recall returns the credits that this node holds for a key to the cluster. It does not
+// wait for the response.
+func (t *Tier) Recall(policy, key string) {
+	if e := t.edge.Load(); e != nil {
+		e.Limiter(policy).Return(key)
+	}
+}
+
 // Refresh makes the node hear of changed policies now, and not only when it next needs credits.
 func (t *Tier) Refresh() {
 	if e := t.edge.Load(); e != nil {
