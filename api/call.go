@@ -3,7 +3,9 @@ package api
 import (
 	"context"
 	"fmt"
+	"slices"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -57,6 +59,9 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 // repeatable reports whether a call may be sent again without counting twice: it
 // changes nothing the second time, or it has an idempotency key.
 func (c *call) repeatable() bool {
+	if req, ok := c.req.(*tkcoordv1.ConsumeRequest); ok && c.once == "" {
+		return !slices.ContainsFunc(req.GetParts(), func(p *throttlekitv1.Part) bool { return p.GetCost() > 0 })
+	}
 	_, counts := c.req.(interface{ GetIdempotencyKey() string })
 	return !counts || c.once != ""
 }

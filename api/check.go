@@ -32,6 +32,7 @@ const (
 type localTier interface {
 	Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error)
 	CheckAll(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error)
+	Recall(policy, key string)
 }
 
 // Check spends a cost on a key, or denies that and spends nothing.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -30,6 +31,7 @@ var operations = [...]*operation{
 	11: change(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquire, acquired),
 	12: change(tkcoordv1.Edge_GiveUp_FullMethodName, noPolicy, giveUp, gaveUp),
 	13: change(tkcoordv1.Region_Exchange_FullMethodName, noPolicy, regionExchange, regionExchanged),
+	14: change(envoyv1.ShouldRateLimit, noPolicy, consume, consumed),
 }
 
 // numberOf finds an operation by the type of its request.

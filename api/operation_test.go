@@ -46,6 +46,10 @@ func TestOperations(t *testing.T) {
 	if found++; numberOf["tkcoord.v1.RegionExchangeRequest"] != 13 {
 		t.Error("the exchange of a region has lost its number")
 	}
+	found++
+	if numberOf["tkcoord.v1.ConsumeRequest"] != 14 {
+		t.Error("ConsumeRequest has lost its number")
+	}
 	if found != len(operations)-1 {
 		t.Errorf("%d methods for %d operations", found, len(operations)-1)
 	}

@@ -205,6 +205,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	if s.cfg.Fail == FailOpen {
 		reports.Go(func() { s.checks.watchLeader(reporting) })
 	}
+	reports.Go(func() { s.followRecalls(reporting) })
 	reports.Go(func() { s.audit.log(reporting) })
 	reports.Go(func() { s.audit.followRoles(reporting, s.cfg.Callers, s.roles) })
 	err := <-failed

@@ -43,6 +43,7 @@ type Replica struct {
 	firstAudit atomic.Uint64         // see FirstAudit
 	agent      atomic.Pointer[Agent] // nil unless the node has a parent
 
+	recalls   chan fsm.Recall // see Recalls
 	mailboxes mailboxes
 	applied   appliedIndex
 	hashing   sync.WaitGroup
@@ -81,6 +82,7 @@ const (
 // entry that this version cannot apply; the process must then end.
 func NewReplica(log *slog.Logger, c *ClusterClock, own uint64, fatal func(error)) *Replica {
 	r := &Replica{log: log, clock: c, own: own, fatal: fatal, machine: fsm.New(), changed: make(chan struct{}), served: make(chan struct{}), pausing: make(chan struct{}, 1), closing: make(chan struct{})}
+	r.recalls = make(chan fsm.Recall, maxQueuedRecalls)
 	r.wake()
 	return r
 }
@@ -147,6 +149,12 @@ func (r *Replica) announce(out fsm.Outcome) {
 	if len(out.Pushes) > 0 {
 		r.mailboxes.deliver(out.Pushes)
 	}
+	for _, recall := range out.Recalls {
+		select {
+		case r.recalls <- recall:
+		default: // A request that waits for the credits repeats the recall.
+		}
+	}
 	if out.Served {
 		r.wakeServed()
 	}
@@ -166,6 +174,13 @@ func (r *Replica) wakeServed() {
 	close(r.served)
 	r.served = make(chan struct{})
 }
+
+// maxQueuedRecalls bounds the recalls that wait in the channel of Recalls.
+const maxQueuedRecalls = 4096
+
+// Recalls returns the channel with the recalls of the applied entries, for one receiver.
+// Recalls are dropped while the channel is full.
+func (r *Replica) Recalls() <-chan fsm.Recall { return r.recalls }
 
 // Served returns a channel that is closed when a ticket gets its permits after this call.
 func (r *Replica) Served() <-chan struct{} {

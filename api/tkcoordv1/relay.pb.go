@@ -7,6 +7,7 @@
 package tkcoordv1
 
 import (
+	throttlekitv1 "github.com/tkcoord/tkcoord/api/throttlekitv1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -440,12 +441,189 @@ func (x *Reply) GetClockMs() int64 {
 	return 0
 }
 
+// ConsumeRequest counts costs that may already be spent. Each part is charged in full,
+// even beyond its limit, and independently of the others. No public method takes this
+// message: a node sends it in a Call, on behalf of an Envoy.
+type ConsumeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 64 parts. A cost of 0 charges nothing, and asks whether a unit is left.
+	Parts []*throttlekitv1.Part `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
+	// If it is not empty, the request takes effect once, however often it is sent.
+	IdempotencyKey string `protobuf:"bytes,2,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ConsumeRequest) Reset() {
+	*x = ConsumeRequest{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumeRequest) ProtoMessage() {}
+
+func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumeRequest.ProtoReflect.Descriptor instead.
+func (*ConsumeRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ConsumeRequest) GetParts() []*throttlekitv1.Part {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *ConsumeRequest) GetIdempotencyKey() string {
+	if x != nil {
+		return x.IdempotencyKey
+	}
+	return ""
+}
+
+// ConsumeResponse answers a ConsumeRequest.
+type ConsumeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each part, in the same order.
+	Parts         []*Consumption `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumeResponse) Reset() {
+	*x = ConsumeResponse{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumeResponse) ProtoMessage() {}
+
+func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
+func (*ConsumeResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *ConsumeResponse) GetParts() []*Consumption {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+// Consumption is the result of one part of a ConsumeRequest.
+type Consumption struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Says whether the cost was within the limit.
+	Decision *throttlekitv1.Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
+	// The limit of the window minus everything that was charged or leased. It is negative
+	// if the key is in debt.
+	Balance int64 `protobuf:"varint,2,opt,name=balance,proto3" json:"balance,omitempty"`
+	// The leased credits that may be unspent.
+	Leased int64 `protobuf:"varint,3,opt,name=leased,proto3" json:"leased,omitempty"`
+	// If it is not empty, there was no room for the key, and this part was not charged.
+	Error         string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Consumption) Reset() {
+	*x = Consumption{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Consumption) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Consumption) ProtoMessage() {}
+
+func (x *Consumption) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Consumption.ProtoReflect.Descriptor instead.
+func (*Consumption) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Consumption) GetDecision() *throttlekitv1.Decision {
+	if x != nil {
+		return x.Decision
+	}
+	return nil
+}
+
+func (x *Consumption) GetBalance() int64 {
+	if x != nil {
+		return x.Balance
+	}
+	return 0
+}
+
+func (x *Consumption) GetLeased() int64 {
+	if x != nil {
+		return x.Leased
+	}
+	return 0
+}
+
+func (x *Consumption) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\"\xb2\x01\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xb2\x01\n" +
 	"\n" +
 	"RunRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
@@ -477,7 +655,17 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\bresponse\x18\x01 \x01(\fR\bresponse\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\fR\x06status\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x04R\x05index\x12\x19\n" +
-	"\bclock_ms\x18\x04 \x01(\x03R\aclockMs2C\n" +
+	"\bclock_ms\x18\x04 \x01(\x03R\aclockMs\"e\n" +
+	"\x0eConsumeRequest\x12*\n" +
+	"\x05parts\x18\x01 \x03(\v2\x14.throttlekit.v1.PartR\x05parts\x12'\n" +
+	"\x0fidempotency_key\x18\x02 \x01(\tR\x0eidempotencyKey\"@\n" +
+	"\x0fConsumeResponse\x12-\n" +
+	"\x05parts\x18\x01 \x03(\v2\x17.tkcoord.v1.ConsumptionR\x05parts\"\x8b\x01\n" +
+	"\vConsumption\x124\n" +
+	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12\x18\n" +
+	"\abalance\x18\x02 \x01(\x03R\abalance\x12\x16\n" +
+	"\x06leased\x18\x03 \x01(\x03R\x06leased\x12\x14\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error2C\n" +
 	"\x05Relay\x12:\n" +
 	"\x03Run\x12\x16.tkcoord.v1.RunRequest\x1a\x17.tkcoord.v1.RunResponse(\x010\x01B4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
@@ -493,25 +681,33 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
-	(*RunRequest)(nil),  // 0: tkcoord.v1.RunRequest
-	(*Caller)(nil),      // 1: tkcoord.v1.Caller
-	(*Call)(nil),        // 2: tkcoord.v1.Call
-	(*RunResponse)(nil), // 3: tkcoord.v1.RunResponse
-	(*Reply)(nil),       // 4: tkcoord.v1.Reply
+	(*RunRequest)(nil),             // 0: tkcoord.v1.RunRequest
+	(*Caller)(nil),                 // 1: tkcoord.v1.Caller
+	(*Call)(nil),                   // 2: tkcoord.v1.Call
+	(*RunResponse)(nil),            // 3: tkcoord.v1.RunResponse
+	(*Reply)(nil),                  // 4: tkcoord.v1.Reply
+	(*ConsumeRequest)(nil),         // 5: tkcoord.v1.ConsumeRequest
+	(*ConsumeResponse)(nil),        // 6: tkcoord.v1.ConsumeResponse
+	(*Consumption)(nil),            // 7: tkcoord.v1.Consumption
+	(*throttlekitv1.Part)(nil),     // 8: throttlekit.v1.Part
+	(*throttlekitv1.Decision)(nil), // 9: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	2, // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
 	1, // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
 	4, // 2: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
-	0, // 3: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	3, // 4: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	4, // [4:5] is the sub-list for method output_type
-	3, // [3:4] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	8, // 3: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
+	7, // 4: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
+	9, // 5: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
+	0, // 6: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
+	3, // 7: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
+	7, // [7:8] is the sub-list for method output_type
+	6, // [6:7] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -525,7 +721,7 @@ func file_tkcoord_v1_relay_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
