@@ -24,7 +24,7 @@ type domain struct {
 // A rule is a policy.Rule with what its answers need.
 type rule struct {
 	policy.Rule
-	under *policy.Policy // nil if Policy names none that serves checks
+	under *policy.Policy // nil if Policy names none that serves policy.Consume
 	limit *envoyv1.Limit // shared by all answers
 	own   int64          // the limit that a request has brought, or 0
 }
@@ -46,14 +46,14 @@ func newDomains(policies map[string]*policy.Policy) *domains {
 }
 
 func newRule(r policy.Rule, p *policy.Policy) rule {
-	if p == nil || !p.Serves(policy.Check) {
+	if p == nil || !p.Serves(policy.Consume) {
 		return rule{Rule: r, limit: wireLimit(r.Name, 0, r.Deny)}
 	}
 	n, period := int64(p.Limit), p.Cadence.Period
 	switch {
 	case p.Rate.Period > 0:
 		n, period = int64(min(p.Rate.Limit, math.MaxUint32)), escrow.Millis(p.Rate.Period)
-	case !p.Ledger():
+	case !p.Ledger() && p.Kind != policy.Meter:
 		n = int64(min(p.Rate.Capacity, math.MaxUint32))
 	case p.Cadence.Kind != escrow.Fixed:
 		period = policy.Units[calendarUnits[p.Cadence.Kind]-1].Period

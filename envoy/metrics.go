@@ -25,6 +25,7 @@ const (
 type counts struct {
 	ok, over, unavailable, invalid atomic.Int64 // calls
 	passed                         [reasons]atomic.Int64
+	lostReports                    atomic.Int64 // descriptors
 }
 
 func (c *counts) call(res *envoyv1.RateLimitResponse, err error) {
@@ -68,6 +69,7 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 	counter("rls_passed", "Descriptors that were let through without a limit, or over one in shadow mode.", "reason", series{
 		"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits], "shadow": &c.passed[inShadow],
 	})
+	counter("rls_lost_reports", "Descriptors whose reported cost could not be confirmed as charged.", "", series{"": &c.lostReports})
 	gauge("streams", "Streams of RLQS at this node.", &q.Streams)
 	gauge("buckets", "Buckets of those streams.", &q.Buckets)
 	counter("credits_assigned", "Credits that were sent to Envoys as tokens.", "", series{"": &q.Assigned})

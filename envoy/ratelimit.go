@@ -26,6 +26,8 @@ type item struct {
 	rule *rule // nil if nothing limits it
 	key  string
 	hits int64 // 0 only looks
+	// reported is true if hits may be a cost that was already spent, see markReported.
+	reported bool
 	strategy.Decision
 	known bool // whether Decision was made; if not, the item refuses nothing
 
@@ -49,6 +51,7 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	soon := inTime(ctx)
 	defer soon.release()
 	allowed, err := s.decide(soon, items)
+	s.shadow(soon, items, allowed, err == nil)
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, "no decision: "+status.Convert(err).Message())
 	}
@@ -56,7 +59,6 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	if allowed {
 		res.OverallCode = envoyv1.Code_CODE_OK
 	}
-	s.shadow(soon, items, allowed)
 	now := s.cfg.Clock()
 	for i := range items {
 		res.Statuses[i] = items[i].answer(now)
@@ -97,11 +99,14 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 			s.counts.passed[negativeHits].Add(1)
 		case w.HitsAddend != nil:
 			it.rule, it.key, it.hits = r, key, int64(min(w.HitsAddend.Value, strategy.MaxCost/edge.MaxParts))
+			it.reported = it.hits > 0
 		default:
 			it.rule, it.key, it.hits = r, key, int64(max(1, req.HitsAddend))
+			it.reported = it.hits > 1
 		}
 	}
 	replace(items)
+	markReported(items)
 	return items, complete(items)
 }
 
@@ -142,33 +147,49 @@ func complete(items []item) error {
 	return nil
 }
 
-// decide decides the items that are enforced, and charges all of them or none.
+// decide decides the items that are enforced. It charges the reported costs in any case,
+// and then the other costs all or none.
 func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err error) {
+	var consumed, meters []*item
 	charged := make([]*item, 0, 4)
 	allowed = true
 	for i := range items {
 		switch it := &items[i]; {
 		case !it.enforced():
-		case it.rule.Deny == 0 && it.hits > 0:
-			charged = append(charged, it)
+		case it.rule.Deny != 0:
+			s.deny(it)
+			allowed = false
+		case it.reported || it.hits == 0:
+			consumed = append(consumed, it)
+		case it.rule.under.Kind == policy.Meter:
+			// A token budget cannot be part of a stack. It is checked now and charged last.
+			consumed, meters = append(consumed, it), append(meters, it)
 		default:
-			if err := s.look(ctx, it); err != nil {
-				return false, err
-			}
-			allowed = allowed && it.Allowed
+			charged = append(charged, it)
 		}
 	}
-	if !allowed || len(charged) == 0 {
-		return allowed, nil
+	err = s.consume(ctx, consumed, (*item).reportedCost)
+	if !allowed || slices.ContainsFunc(consumed, (*item).over) {
+		return false, nil
 	}
-	if allowed, err = s.charge(ctx, charged...); !allowed {
+	if err != nil {
 		return false, err
 	}
-	return awaitTurn(ctx, charged), nil
+	if len(charged) > 0 {
+		if allowed, err := s.charge(ctx, charged...); !allowed {
+			return false, err
+		}
+	}
+	if err := s.consume(ctx, meters, (*item).fullCost); err != nil || slices.ContainsFunc(meters, (*item).over) {
+		return false, err
+	}
+	return awaitTurn(ctx, append(charged, consumed...)), nil
 }
 
-// shadow decides the items in shadow mode, each by itself. They are charged if the request is allowed. Errors do not matter there.
-func (s *Server) shadow(ctx context.Context, items []item, allowed bool) {
+// shadow decides the items in shadow mode, each by itself. Their reported costs are charged
+// in any case, and their other costs if the request is allowed. decided is false if the
+// enforced items have no decision. Errors do not matter in shadow mode.
+func (s *Server) shadow(ctx context.Context, items []item, allowed, decided bool) {
 	for len(items) > 0 && (items[0].rule == nil || !items[0].rule.Shadow) {
 		items = items[1:]
 	}
@@ -181,12 +202,16 @@ func (s *Server) shadow(ctx context.Context, items []item, allowed bool) {
 	for i := range items {
 		it := &items[i]
 		switch {
-		case it.rule == nil || it.rule.Unlimited || it.enforced():
+		case it.rule == nil || it.rule.Unlimited || it.enforced() || !decided && !it.reported:
 			continue
-		case allowed && it.rule.Deny == 0 && it.hits > 0:
+		case it.rule.Deny != 0:
+			s.deny(it)
+		case it.reported || it.hits == 0 || allowed && it.rule.under.Kind == policy.Meter:
+			_ = s.consume(ctx, []*item{it}, (*item).fullCost)
+		case allowed:
 			_, _ = s.charge(ctx, it)
 		default:
-			_ = s.look(ctx, it)
+			s.preview(ctx, it)
 		}
 		if allowed && it.over() {
 			s.counts.passed[inShadow].Add(1)
@@ -194,24 +219,29 @@ func (s *Server) shadow(ctx context.Context, items []item, allowed bool) {
 	}
 }
 
-// look decides an item without a charge: it is allowed if something is left.
-func (s *Server) look(ctx context.Context, it *item) (err error) {
+// deny decides an item whose rule has a limit of 0.
+func (s *Server) deny(it *item) {
+	period := it.rule.Deny
+	it.ResetAt, it.known = int64((s.cfg.Clock()/period+1)*period), true
+}
+
+// preview fills in the status of a shadow item of a denied request, without a charge. It
+// prefers the node's credits, so that a flood of denied requests does not reach the log.
+func (s *Server) preview(ctx context.Context, it *item) {
+	var err error
 	defer func() { it.known = err == nil }()
-	if period := it.rule.Deny; period != 0 {
-		it.ResetAt = int64((s.cfg.Clock()/period + 1) * period)
-		return nil
-	}
 	p := it.part(1)
 	if p.FromCredits() {
-		if it.Decision, err = s.cfg.Tier.Look(ctx, p); !errors.Is(err, edge.ErrTooManyKeys) {
-			return err
+		it.Decision, err = s.cfg.Tier.Look(ctx, p)
+		if !errors.Is(err, edge.ErrTooManyKeys) {
+			return
 		}
 	}
-	if it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key); p.Limit > 0 {
+	it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key)
+	if p.Limit > 0 {
 		it.Remaining -= it.Limit - p.Limit
 		it.Allowed = it.Remaining > 0
 	}
-	return err
 }
 
 // charge decides items together.
@@ -229,28 +259,15 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 	for i, it := range items {
 		it.Decision = v.Parts[i]
 		it.known = !it.Allowed || it.ResetAt != 0 // after one has refused, others may not be asked
-		if it.over() && it.hits > 1 {
-			s.takeRest(ctx, it)
-		}
 	}
 	return v.Decision().Allowed, nil
 }
 
-// takeRest takes what is left of a budget that had too little for an item. Envoy tells a cost that is known only
-// afterwards in a second call, and ignores the answer. If that took nothing, the limit would never be reached.
-func (s *Server) takeRest(ctx context.Context, it *item) {
-	const tries = 3 // others may take some meanwhile
-	for i, left := 0, it.Remaining; i < tries && left > 0; i++ {
-		v, err := s.cfg.Tier.CheckAll(ctx, []policy.Part{it.part(min(left, it.hits))})
-		if err != nil || v.Decision().Allowed {
-			return
-		}
-		left = v.Decision().Remaining
-	}
-}
-
 // awaitTurn waits as long as leaky buckets say, and reports false if Envoy would not wait that long.
 func awaitTurn(ctx context.Context, items []*item) bool {
+	if len(items) == 0 {
+		return true
+	}
 	last := slices.MaxFunc(items, func(a, b *item) int { return cmp.Compare(a.Delay, b.Delay) })
 	if last.Delay <= 0 {
 		return true

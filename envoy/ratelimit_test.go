@@ -60,15 +60,20 @@ func startNode(t testing.TB, c *clustertest.Cluster, name string) *testNode {
 	n.Server, err = NewServer(Config{
 		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
 		Policies: c.Policies, Clock: clustertest.Now, Tier: credits, Peek: c.Peek, Quota: quota.Config{Edge: cfg.Edge}, Meter: noop.Meter{}, Log: log,
-		Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
+		Consume: c.Consume, Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+	c.OnRecall(credits.Recall)
 	all, _ := c.Policies()
 	n.use(all)
 	go n.follow(t.Context())
-	t.Cleanup(func() { credits.Abandon(); n.grpc.Stop() })
+	t.Cleanup(func() {
+		credits.Abandon()
+		n.grpc.Stop()
+		n.finishReports()
+	})
 	return n
 }
 

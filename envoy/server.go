@@ -23,6 +23,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"go.opentelemetry.io/otel/metric"
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -44,6 +45,7 @@ type Config struct {
 	Clock    func() clock.Millis // of the cluster
 	Tier     *tier.Tier
 	Peek     func(ctx context.Context, policy, key string) (strategy.Decision, error)
+	Consume  func(ctx context.Context, parts []policy.Part) []strategy.Consumption
 	Record   func(ctx context.Context, parts []policy.Part, v strategy.StackDecision, took time.Duration)
 	Quota    quota.Config
 	Meter    metric.Meter
@@ -71,6 +73,10 @@ type Server struct {
 	domains            atomic.Pointer[domains] // nil while the node is not ready
 	counts             counts
 	complaint, unknown rate.Sometimes // of the log
+
+	reports       errgroup.Group  // reported costs that are on their way to the log
+	reporting     context.Context // of those reports; it ends when the server stops
+	stopReporting context.CancelFunc
 }
 
 // NewServer returns a server that does nothing yet.
@@ -85,6 +91,8 @@ func NewServer(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: cfg, health: health.NewServer(), quotas: quotas}
 	s.complaint.Interval, s.unknown.Interval = 10*time.Second, time.Minute
+	s.reports.SetLimit(maxPendingReports)
+	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
 		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096),
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128), // as in package api
@@ -178,6 +186,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	following.Go(func() {
 		s.follow(ctx)
 		s.grpc.Stop()
+		s.finishReports()
 	})
 	err := s.grpc.Serve(whenReady{l, s})
 	cancel()
@@ -206,7 +215,7 @@ func (l whenReady) Accept() (net.Conn, error) {
 	}
 }
 
-// drainTime bounds Drain.
+// drainTime bounds how long Drain waits for calls, and then for reported costs.
 const drainTime = 2 * time.Second
 
 // Drain sends Envoys to other nodes. It answers the calls that are under way, and assigns credits for the time
@@ -216,6 +225,7 @@ func (s *Server) Drain() {
 	s.quotas.Drain()
 	defer time.AfterFunc(drainTime, s.grpc.Stop).Stop()
 	s.grpc.GracefulStop()
+	s.finishReports()
 }
 
 // follow keeps rules and health up to date until ctx ends. A node that is not ready has no rules: it may not know

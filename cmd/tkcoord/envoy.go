@@ -79,7 +79,7 @@ func (p *process) openEnvoy(c *processConfig, hub *monitor.Hub, record *api.Reco
 	}
 	cfg := envoy.Config{
 		Ready: p.readyForEnvoys(len(c.parent.Addresses) > 0), Policies: p.server.Policies, Clock: p.node.ClusterTime, Tier: p.tier, Peek: p.server.Peek,
-		Record: record.StackDecision, Quota: q, Meter: p.metrics.meter(), Log: c.log,
+		Consume: p.server.Consume, Record: record.StackDecision, Quota: q, Meter: p.metrics.meter(), Log: c.log,
 	}
 	if !c.envoy.insecure {
 		cfg.Credentials, cfg.Authorize = p.server.Credentials(), p.server.Authorize

@@ -3,6 +3,7 @@ package clustertest
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"sync"
 	"testing"
@@ -27,6 +28,7 @@ type Cluster struct {
 	index    uint64
 	election time.Time // until then nothing is answered
 	changed  chan struct{}
+	nodes    []func(policy, key string) // receive recalls
 }
 
 // Now reads the cluster clock.
@@ -91,15 +93,32 @@ func (c *Cluster) commit(cmd fsm.Command) (fsm.Result, clock.Millis) {
 	if err != nil {
 		panic(err)
 	}
+	for _, r := range out.Recalls {
+		for _, recall := range c.nodes {
+			time.AfterFunc(followerLag, func() { recall(r.Policy, r.Key) })
+		}
+	}
 	return out.Results[0], out.Now
 }
+
+// followerLag is how long after the leader a node applies an entry.
+const followerLag = 25 * time.Millisecond
+
+// OnRecall adds the function by which a node returns the credits that the log recalls.
+func (c *Cluster) OnRecall(recall func(policy, key string)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.nodes = append(c.nodes, recall)
+}
+
+var errNoLeader = errors.New("no leader")
 
 func (c *Cluster) travel() error {
 	time.Sleep(c.Way)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Now().Before(c.election) {
-		return errors.New("no leader")
+		return errNoLeader
 	}
 	return nil
 }
@@ -156,6 +175,27 @@ func (c *Cluster) CheckStack(_ context.Context, parts []policy.Part) (strategy.S
 		return strategy.StackDecision{}, err
 	}
 	return strategy.Judge(strategy.All, res.Decisions), nil
+}
+
+// Consume is api.Server.Consume.
+func (c *Cluster) Consume(ctx context.Context, parts []policy.Part) []strategy.Consumption {
+	cmd := new(fsm.Consume)
+	for _, p := range parts {
+		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
+	}
+	once := &fsm.Once{ID: fsm.OnceID([]byte(rand.Text())), Do: cmd}
+	res, _, err := c.ask(once)
+	for errors.Is(err, errNoLeader) && ctx.Err() == nil {
+		res, _, err = c.ask(once)
+	}
+	if err == nil {
+		return res.Consumptions()
+	}
+	failed := make([]strategy.Consumption, len(parts))
+	for i := range failed {
+		failed[i].Err = err
+	}
+	return failed
 }
 
 // Peek is api.Server.Peek.

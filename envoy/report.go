@@ -1,0 +1,170 @@
+package envoy
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// With apply_on_stream_done, Envoy reports the cost of a request after its response, in a
+// second call whose answer it ignores. Nothing in that call distinguishes it from one that
+// asks for a cost in advance. This file handles the calls that may be either: it charges
+// their costs in any case, and answers as if they had asked. docs/decisions/envoy.md gives
+// the reasons.
+
+const (
+	// reportTimeout is how long a node tries to get a reported cost into the log. It
+	// outlasts an election, and is far below fsm.OnceTTL, so that retries count once.
+	reportTimeout = 10 * time.Second
+	// maxPendingReports bounds the reports that may outlive their calls. Beyond it, a
+	// report is given up when its call ends.
+	maxPendingReports = 1 << 14
+
+	// A call waits for recalled credits until its deadline, and at most recallTimeout. It
+	// asks again after firstRecallPause, and doubles the pause each time.
+	recallTimeout    = time.Second
+	firstRecallPause = time.Millisecond
+)
+
+// markReported completes item.reported, which match has set for the items that have an
+// explicit cost. One such item makes the whole call a possible report, so the other costs
+// of the call may be spent, too. A shadow item does not change how other items are charged,
+// and a prepaid rule is never reported.
+func markReported(items []item) {
+	isReport := slices.ContainsFunc(items, func(it item) bool { return it.reported && it.enforced() && !it.rule.Prepaid })
+	for i := range items {
+		it := &items[i]
+		it.reported = it.rule != nil && !it.rule.Prepaid && it.hits > 0 && (it.reported || isReport)
+	}
+}
+
+// fullCost returns the cost of the item.
+func (it *item) fullCost() int64 { return it.hits }
+
+// reportedCost returns the cost of the item if it is reported, and otherwise 0.
+func (it *item) reportedCost() int64 {
+	if it.reported {
+		return it.hits
+	}
+	return 0
+}
+
+// consume charges each item its cost through the log, even beyond its limit, and stores
+// the decisions. A cost of 0 only checks that something is left. consume returns an error
+// if an item has no decision; the other items are still charged and decided.
+func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) int64) error {
+	if len(items) == 0 {
+		return nil
+	}
+	parts := make([]policy.Part, len(items))
+	for i, it := range items {
+		parts[i] = it.part(cost(it))
+	}
+	begin := time.Now()
+	results, err := s.submit(ctx, parts)
+	if err != nil {
+		return err
+	}
+	s.awaitRecall(ctx, parts, results)
+	for i, r := range results {
+		if r.Allowed && r.Leased > 0 { // As for other costs, the credits of this node count as remaining.
+			r.Remaining += min(r.Leased, s.cfg.Tier.Held(parts[i].Policy.Name, parts[i].Key))
+		}
+		items[i].Decision, items[i].known = r.Decision, r.Err == nil
+		err = cmp.Or(err, r.Err)
+		if r.Err == nil && parts[i].Cost > 0 {
+			s.cfg.Record(ctx, parts[i:i+1], strategy.StackDecision{Parts: []strategy.Decision{r.Decision}}, time.Since(begin))
+		}
+	}
+	return err
+}
+
+// submit sends parts to the log and waits for their results until ctx ends. Parts with a
+// cost stay on their way after that: Envoy's timeout, 20 ms by default, is shorter than an
+// election, and Envoy never repeats a report.
+func (s *Server) submit(ctx context.Context, parts []policy.Part) ([]strategy.Consumption, error) {
+	if !slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Cost > 0 }) {
+		return s.cfg.Consume(ctx, parts), nil
+	}
+	done := make(chan []strategy.Consumption, 1)
+	started := s.reports.TryGo(func() error {
+		detached, cancel := context.WithTimeout(s.reporting, reportTimeout)
+		defer cancel()
+		done <- s.report(detached, parts)
+		return nil
+	})
+	if !started {
+		return s.report(ctx, parts), nil
+	}
+	select {
+	case results := <-done:
+		return results, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// report charges parts, and counts those that failed in a metric.
+func (s *Server) report(ctx context.Context, parts []policy.Part) []strategy.Consumption {
+	results := s.cfg.Consume(ctx, parts)
+	for i, r := range results {
+		if r.Err != nil && parts[i].Cost > 0 {
+			s.counts.lostReports.Add(1)
+		}
+	}
+	return results
+}
+
+// finishReports waits for the reports that have outlived their calls, for at most
+// drainTime. Call it after the last call has ended.
+func (s *Server) finishReports() {
+	defer s.stopReporting()
+	defer time.AfterFunc(drainTime, s.stopReporting).Stop()
+	_ = s.reports.Wait() // The goroutines return no errors.
+}
+
+// awaitRecall updates the results of the parts that were denied while credits of their
+// keys were leased. Such a denial has made every node return its credits, and the part is
+// allowed if they cover its cost. The part stays denied if a holder does not answer in
+// time, because that holder may have spent the credits.
+func (s *Server) awaitRecall(ctx context.Context, parts []policy.Part, results []strategy.Consumption) {
+	deadline := time.Now().Add(recallTimeout)
+	for pause := firstRecallPause; time.Until(deadline) > pause; pause *= 2 {
+		var waiting []int
+		var checks []policy.Part
+		for i, p := range parts {
+			// A key that was used up before this cost is denied whatever the holders return.
+			if r := &results[i]; !r.Allowed && r.Leased > 0 && r.Balance+r.Leased+p.Cost > 0 {
+				p.Cost = 0
+				waiting, checks = append(waiting, i), append(checks, p)
+			}
+		}
+		if len(waiting) == 0 {
+			return
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return
+		}
+		for n, r := range s.cfg.Consume(ctx, checks) {
+			switch i := waiting[n]; {
+			case r.Err != nil:
+				return
+			case parts[i].Cost == 0:
+				results[i] = r
+			case r.ResetAt != results[i].ResetAt:
+				results[i].Leased = 0 // The window that was charged has ended.
+			case r.Balance == 0:
+				r.Allowed, r.RetryAfter = true, 0 // The cost has taken exactly the last credit.
+				results[i] = r
+			default:
+				results[i] = r
+			}
+		}
+	}
+}
