@@ -16,13 +16,17 @@ import (
 // Get returns a directory with the files of some packages, without what they depend on. It
 // is in the user's cache, and filled the first time. The lists of the machine say which
 // versions there are; if they are missing or too old, Get gets its own. Without apt it fails.
+//
+// A package may be given as NAME=VERSION, where VERSION may end with *. Get then fails
+// unless the lists have such a version.
 func Get(ctx context.Context, packages ...string) (dir string, err error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		return "", err
 	}
 	cache = filepath.Join(cache, "tkcoord-debs")
-	dir = filepath.Join(cache, strings.Join(packages, "+"))
+	// LD_LIBRARY_PATH cannot hold a colon, and Libraries would read a * as a pattern.
+	dir = filepath.Join(cache, strings.NewReplacer(":", "_", "*", "").Replace(strings.Join(packages, "+")))
 	if _, err := os.Stat(dir); err == nil {
 		return dir, nil
 	}

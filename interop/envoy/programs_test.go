@@ -143,6 +143,13 @@ func envoyProgram(t *testing.T) string {
 	}) + "/envoy/_bin/envoy"
 }
 
+// The versions of programs from Debian 12. Debian's own revision is left open, because its
+// mirrors drop a revision when a security update replaces it.
+const (
+	redisVersion = "5:7.0.15-*"
+	wrkVersion   = "4.1.0-*"
+)
+
 // debian returns a program out of Debian's packages, and the environment that it needs.
 func debian(t *testing.T, name string, packages ...string) (program string, env []string) {
 	dir, err := debs.Get(t.Context(), packages...)

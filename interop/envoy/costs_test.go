@@ -1,0 +1,105 @@
+package envoy
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+const tokenRules = `domain: edge
+descriptors:
+  - { key: user, rate_limit: { unit: day, requests_per_unit: 10000 } }
+  - { key: org, rate_limit: { unit: day, requests_per_unit: 50000 } }
+`
+
+// A tokenBackend uses as many tokens as a request asks for, and counts them.
+type tokenBackend struct {
+	mu   sync.Mutex
+	used map[string]int // by user and by organisation
+}
+
+func (b *tokenBackend) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	cost, _ := strconv.Atoi(r.Header.Get("x-cost")) // The test sets it.
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.used[r.Header.Get("x-user")] += cost
+	b.used[r.Header.Get("x-org")] += cost
+	w.Header().Set("x-tokens", strconv.Itoa(cost))
+}
+
+// tokensServed puts two Envoys in front of a backend, with the costs of docs/envoy.md and
+// the rate limit service of the nodes of c. It plays slow clients, and returns the tokens
+// that the backend has used for each user and organisation.
+func tokensServed(t *testing.T, c *cluster) map[string]int {
+	backend := &tokenBackend{used: map[string]int{}}
+	server := httptest.NewServer(backend)
+	defer server.Close()
+
+	head, rest, _ := strings.Cut(example(t, "rls.yaml"), "                    rate_limits:")
+	_, tail, _ := strings.Cut(rest, "          http_filters:\n")
+	costs := strings.ReplaceAll("\n"+example(t, "costs.yaml"), "\n", "\n                    ")
+	config := head + costs + "\n          http_filters:\n" + tail
+	// The machine may be busy.
+	config = regexp.MustCompile(`timeout: [0-9.]+s`).ReplaceAllString(config, "timeout: 10s")
+	envoys := []*proxy{c.startEnvoy(config, server), c.startEnvoy(config, server)}
+
+	// A slow client sends its next request when Envoy has reported the cost of the last one.
+	var calls [2]float64 // that each Envoy has made to the service
+	sent := 0
+	send := func(user, org string, cost int) {
+		sent++
+		p, made := envoys[sent%2], &calls[sent%2]
+		switch status := p.status("x-user", user, "x-org", org, "x-cost", strconv.Itoa(cost)); status {
+		case http.StatusOK:
+			*made += 2
+		case http.StatusTooManyRequests:
+			*made++ // The response has no cost, so Envoy reports none.
+		default:
+			t.Fatalf("a request of %s got the status %d", user, status)
+		}
+		await(t, "Envoy has reported the cost", func() bool {
+			return p.stat("cluster.tkcoord.upstream_rq_total") >= *made && p.stat("cluster.tkcoord.upstream_rq_active") == 0
+		})
+	}
+	for _, cost := range []int{1000, 3000, 6000, 25000} {
+		for range 15 {
+			send(fmt.Sprint("user with cost ", cost), fmt.Sprint("org with cost ", cost), cost)
+		}
+	}
+	for i := range 10 {
+		send(fmt.Sprint("member ", i), "shared org", 12000)
+	}
+	backend.mu.Lock()
+	defer backend.mu.Unlock()
+	return backend.used
+}
+
+// Envoy checks with a cost of 0 before a request, and reports the cost after it. Exactly
+// one request crosses a limit, so the backend sees no more than with envoyproxy/ratelimit.
+func TestCostsAfterTheResponse(t *testing.T) {
+	envoyProgram(t)
+	ratelimit, _ := startRatelimit(t, []string{tokenRules})
+	dial(t, ratelimit)
+	nodes := startCluster(t, false, tokenRules)
+	if left := time.Until(time.Now().Truncate(24 * time.Hour).Add(24 * time.Hour)); left < 2*time.Minute {
+		<-time.After(left + 2*time.Second) // The windows must not end during the test.
+	}
+	ours := tokensServed(t, nodes)
+	theirs := tokensServed(t, &cluster{t: t, dir: t.TempDir(), nodes: [3]node{{envoy: ratelimit}, {envoy: ratelimit}, {envoy: ratelimit}}})
+
+	for name, want := range map[string]int{
+		"user with cost 1000": 10000, "user with cost 3000": 12000, "user with cost 6000": 12000, "user with cost 25000": 25000,
+		"shared org": 60000,
+	} {
+		t.Logf("%s: %d tokens with tkcoord, %d with ratelimit", name, ours[name], theirs[name])
+		if ours[name] != want || ours[name] > theirs[name] {
+			t.Errorf("%s: the backend used %d tokens, want %d and at most ratelimit's %d", name, ours[name], want, theirs[name])
+		}
+	}
+}
