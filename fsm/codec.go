@@ -101,13 +101,14 @@ func (b *Batch) Seal(stamp clock.Millis, proposer uint64) []byte {
 // Void reports whether an entry must not be applied, on any replica, because it
 // is in the log in another term than its proposer meant. Then leadership was
 // lost and regained while raft accepted the entry, and the clock of its stamp
-// did not know the stamps of other leaders in between.
+// did not know the stamps of other leaders in between. A damaged entry is never
+// void, so that Apply reports it.
 func Void(entry []byte, term uint64) bool {
 	if len(entry) == 0 {
 		return false
 	}
 	meant, n := binary.Uvarint(entry[1:])
-	return n > 0 && meant != 0 && meant != term
+	return n > 0 && meant != 0 && meant != term && intact(entry)
 }
 
 // intact reports whether the checksum of an entry is right.

@@ -125,17 +125,9 @@ func readValue(store raft.StableStore, key []byte) (string, error) {
 // whole reports ErrIncomplete if entries are missing between the newest snapshot
 // and the log: a directory of snapshots that is not mounted, or was cleared.
 func (s *Stores) whole() error {
-	first, err := s.Log.FirstIndex()
+	first, _, covered, err := logBounds(s.Log, s.Snapshots)
 	if err != nil {
 		return err
-	}
-	snaps, err := s.Snapshots.List()
-	if err != nil {
-		return err
-	}
-	covered := uint64(0)
-	if len(snaps) > 0 {
-		covered = snaps[0].Index
 	}
 	if first > covered+1 {
 		return fmt.Errorf("%w: the log begins at entry %d, and the snapshot before it is gone; %s", ErrIncomplete, first, startOver)

@@ -112,8 +112,8 @@ func (c StoreConfig) Validate() error {
 }
 
 // Stores are what raft keeps on disk. A call of raft passes through these
-// layers: boundary, a cache of the newest entries, chunkedLog, failStop, the
-// file.
+// layers: boundary, a cache of the newest entries, chunkedLog, failStop,
+// checksums, the file.
 type Stores struct {
 	Log       raft.LogStore
 	Stable    raft.StableStore
@@ -130,6 +130,8 @@ const openTimeout = 2 * time.Second
 // OpenStores opens the stores in c.Dir, or creates them. Close undoes it. It
 // fails with fsm.ErrOldFormat or fsm.ErrNewFormat, and changes nothing, if
 // another version of the program wrote them and this one does not read that.
+// It fails with ErrDamaged if the term and the vote cannot be read. Damaged
+// entries after the newest snapshot are reported by verifyLog.
 func OpenStores(c StoreConfig) (*Stores, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("store config: %w", err)
@@ -138,7 +140,15 @@ func OpenStores(c StoreConfig) (*Stores, error) {
 	if err != nil {
 		return nil, err
 	}
+	file, err := withChecksums(disk.Log)
+	if err != nil {
+		return nil, errors.Join(err, disk.Log.Close())
+	}
+	disk.Log = file
 	if err := readable(disk); err != nil {
+		return nil, errors.Join(err, disk.Log.Close())
+	}
+	if err := dropDamagedPrefix(disk, c.Log); err != nil {
 		return nil, errors.Join(err, disk.Log.Close())
 	}
 	s := &Stores{file: disk.Log, stop: &failStop{
@@ -202,8 +212,14 @@ func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("%w: %v", ErrDamaged, p)
 		}
+		if errors.Is(err, bolterrors.ErrInvalid) || errors.Is(err, bolterrors.ErrChecksum) || errors.Is(err, bolterrors.ErrVersionMismatch) {
+			err = fmt.Errorf("%w: %w", ErrDamaged, err)
+		}
 	}()
-	store, err := raftboltdb.New(raftboltdb.Options{
+	if err := verifyBoltKeys(path); err != nil {
+		return nil, err
+	}
+	return raftboltdb.New(raftboltdb.Options{
 		Path: path,
 		BoltOptions: &bbolt.Options{
 			NoFreelistSync: true,
@@ -213,10 +229,6 @@ func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
 		NoSync:                  bug.Planted(bug.NoSync),
 		MsgpackUseNewTimeFormat: true, // both formats are read, this one is smaller
 	})
-	if errors.Is(err, bolterrors.ErrInvalid) || errors.Is(err, bolterrors.ErrChecksum) || errors.Is(err, bolterrors.ErrVersionMismatch) {
-		err = fmt.Errorf("%w: %w", ErrDamaged, err)
-	}
-	return store, err
 }
 
 // removeUnfinished deletes snapshots that a crash interrupted; raft leaves them

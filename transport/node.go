@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -260,7 +261,7 @@ func (n *Node) recognise() (err error) {
 	if err != nil {
 		return err
 	}
-	if err := s.whole(); err != nil {
+	if err := cmp.Or(s.whole(), s.verifyLog()); err != nil {
 		return fmt.Errorf("%s: %w", n.cfg.DataDir, err)
 	}
 	n.who, n.id, n.storedCluster, n.begun = who, who.server, who.cluster, who.cluster != ""

@@ -29,10 +29,8 @@ func readable(d Disk) error {
 	}
 	for i, n := last, 0; i >= max(first, 1) && n < looksBack; i, n = i-1, n+1 {
 		var l raft.Log
-		if err := d.Log.GetLog(i, &l); errors.Is(err, raft.ErrLogNotFound) {
-			break // a hole, which the boundary judges
-		} else if err != nil {
-			return fmt.Errorf("look at entry %d: %w", i, err)
+		if err := d.Log.GetLog(i, &l); err != nil {
+			break // the entry is missing or damaged, which verifyLog reports
 		}
 		if l.Type != raft.LogCommand {
 			continue

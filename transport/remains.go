@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/klauspost/compress/zstd"
 	"github.com/tkcoord/tkcoord/fsm"
+	bolterrors "go.etcd.io/bbolt/errors"
 )
 
 // Remains are what a node that does not run has on its disk. Close frees it.
@@ -95,7 +96,7 @@ func (r *Remains) open() (err error) {
 	c := DefaultStoreConfig(filepath.Join(r.dir, raftDirectory), time.Second)
 	c.Log, c.Deadline = r.log, time.Hour // nobody waits but a person
 	r.stores, err = OpenStores(c)
-	if err != nil && err.Error() == "open log: timeout" { // bbolt's own error is not wrapped
+	if errors.Is(err, bolterrors.ErrTimeout) {
 		return fmt.Errorf("%w: another process has %s open", ErrRuns, r.dir)
 	}
 	return err

@@ -54,4 +54,6 @@ const (
 	FounderTime   Name = "founder-time"   // a cluster begins with the time of the node that founds it
 	NoSync        Name = "nosync"         // the log store answers before the disk has what it wrote
 	SealAged      Name = "seal-aged"      // a recovery waits for leases that are as old as the backup, and not for newer ones
+
+	RecordUnchecked Name = "record-unchecked" // the log store does not verify the checksums of entries
 )

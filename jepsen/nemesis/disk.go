@@ -18,6 +18,11 @@ func disks() []Nemesis {
 		About: "give each node an empty disk, one after the other, as soon as the last one is ready",
 		Alone: true, // another fault at that time may take the last copy of what was promised
 		Start: startReplacing,
+	}, {
+		Name:  "disk-flip-record",
+		About: "flip a bit anywhere in a log entry or the vote of a node that is down, several times, and expect the node to refuse to start",
+		Alone: true, // as above
+		Start: startFlipping,
 	}}
 	for _, p := range parts() {
 		all = append(all, Nemesis{

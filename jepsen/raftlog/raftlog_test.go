@@ -1,10 +1,13 @@
 package raftlog
 
 import (
+	"errors"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -12,6 +15,7 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"github.com/klauspost/compress/zstd"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 func entry(index, term uint64, data string) Entry {
@@ -72,7 +76,7 @@ func TestReadNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	at := time.Unix(1_800_000_000, 123)
-	err = s.StoreLogs([]*raft.Log{
+	err = transport.ChecksummedLog(s).StoreLogs([]*raft.Log{
 		{Index: 5, Term: 2, Type: raft.LogCommand, Data: []byte("cmd"), AppendedAt: at},
 		{Index: 6, Term: 2, Type: raft.LogConfiguration, Data: []byte("servers")},
 		{Index: 7, Term: 3, Type: raft.LogNoop},
@@ -87,6 +91,21 @@ func TestReadNode(t *testing.T) {
 	want := []Entry{{Index: 5, Term: 2, Wall: at.UnixNano(), Data: []byte("cmd")}, {Index: 6, Term: 2, Type: raft.LogConfiguration}, {Index: 7, Term: 3, Type: raft.LogNoop}}
 	if err != nil || !reflect.DeepEqual(n.Entries, want) {
 		t.Errorf("ReadNode() = %+v, %v", n.Entries, err)
+	}
+
+	// The reader notices every bit that FlipBit flips, unless the bit is in a key.
+	rng := rand.New(rand.NewPCG(1, 2))
+	for range 200 {
+		flipped, undo, err := FlipBit(dir, rng)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := ReadNode("a", dir); !errors.Is(err, transport.ErrDamaged) && !strings.Contains(flipped, "key") {
+			t.Errorf("after flipping %s: ReadNode = %v, want ErrDamaged", flipped, err)
+		}
+		if err := undo(); err != nil {
+			t.Fatal(err)
+		}
 	}
 }
 

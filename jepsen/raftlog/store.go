@@ -9,6 +9,7 @@ import (
 
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
+	"github.com/tkcoord/tkcoord/transport"
 	"go.etcd.io/bbolt"
 )
 
@@ -22,22 +23,19 @@ const (
 const openTimeout = 5 * time.Second
 
 // ReadNode reads the log of a stopped node from its data directory. A node that
-// never wrote one has an empty log.
+// never wrote one has an empty log. A damaged entry is an error.
 func ReadNode(node, data string) (_ NodeLog, err error) {
 	n := NodeLog{Node: node}
 	path := filepath.Join(data, storeFile)
 	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
 		return n, nil
 	}
-	s, err := raftboltdb.New(raftboltdb.Options{
-		Path:                    path,
-		BoltOptions:             &bbolt.Options{ReadOnly: true, Timeout: openTimeout},
-		MsgpackUseNewTimeFormat: true,
-	})
+	file, err := openStore(path)
 	if err != nil {
 		return n, fmt.Errorf("open the log of %s: %w", node, err)
 	}
-	defer func() { err = errors.Join(err, s.Close()) }()
+	defer func() { err = errors.Join(err, file.Close()) }()
+	s := transport.ChecksummedLog(file)
 	first, err := s.FirstIndex()
 	if err != nil {
 		return n, fmt.Errorf("log of %s: %w", node, err)
@@ -50,7 +48,7 @@ func ReadNode(node, data string) (_ NodeLog, err error) {
 		var l raft.Log
 		err := s.GetLog(i, &l)
 		if errors.Is(err, raft.ErrLogNotFound) {
-			continue // below a snapshot that was installed
+			err = fmt.Errorf("%w: %w", transport.ErrDamaged, err) // a log has no holes, unless a key was damaged
 		}
 		if err != nil {
 			return n, fmt.Errorf("entry %d of %s: %w", i, node, err)
@@ -58,6 +56,14 @@ func ReadNode(node, data string) (_ NodeLog, err error) {
 		n.Entries = append(n.Entries, entryOf(&l))
 	}
 	return n, nil
+}
+
+func openStore(path string) (*raftboltdb.BoltStore, error) {
+	return raftboltdb.New(raftboltdb.Options{
+		Path:                    path,
+		BoltOptions:             &bbolt.Options{ReadOnly: true, Timeout: openTimeout},
+		MsgpackUseNewTimeFormat: true,
+	})
 }
 
 func entryOf(l *raft.Log) Entry {

@@ -71,6 +71,7 @@ func Plants() []Plant {
 		plant(bug.AnchorLate, "a region reads its clock when the root's answer comes, instead of before it asks", "F2 escrow", "regions", far, "wan-late"),
 		plant(bug.ReserveFree, "the root grants what regions have as their reserves", "F1 regions", "regions", far, "wan-cut"),
 		plant(bug.VoteForgotten, "a node that has lost its log comes back as who it was", "identity", "hot", nil, "disk-lose-log"),
+		plant(bug.RecordUnchecked, "the log store does not verify the checksums of entries", "identity", "hot", nil, "disk-flip-record"),
 		plant(bug.TwinJoins, "a node is added beside one of the same name that runs", "identity", "hot", nil, "twin-init"),
 		plant(bug.FounderTime, "a cluster begins with the time of the node that founds it", "cluster time", "hot", func(s *Scenario) { s.FounderClock = 10 * year }),
 		plant(bug.SealAged, "a recovery waits for leases that are as old as the backup, and not for newer ones", "I1 limit", "long", nil, "recover-backup"),

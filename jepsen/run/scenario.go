@@ -211,7 +211,7 @@ func CI() []Scenario {
 		make("clocks", "boundaries", drift, "clock-drift", "clock-bump+leader-transfer", "clock-step"),
 		make("slow", "returns", nil, "link-jitter", "store-slow-leader", "cpu-leader"),
 		make("operators", "churn", func(s *Scenario) { s.TLS = true }, "restart-rolling", "member-remove-leader"),
-		make("disks", "mixed", func(s *Scenario) { s.FounderClock = 10 * year }, "disk-rolling", "disk-lose-log", "twin-init"),
+		make("disks", "mixed", func(s *Scenario) { s.FounderClock = 10 * year }, "disk-rolling", "disk-lose-log", "disk-flip-record", "twin-init"),
 		make("recovery", "long", nil, "recover-backup"),
 		make("ahead", "mixed", nil, "recover-clock"),
 		make("far-clocks", "regions", far, "region-recover-backup", "region-clock-step", "wan-links+clock-step"),
