@@ -161,8 +161,9 @@ func (l *Ledger) Report(h HolderID, returned, used Credits) error {
 	return nil
 }
 
-// mostUsed bounds the sum of what holders say they used, so that it cannot
-// overflow.
+// mostUsed is the sum of used credits from which Overspent adds no more. Credits
+// that were really granted or taken still add to the sum, at most MaxCredits of
+// them, so it stays far below an overflow.
 const mostUsed Credits = 1 << 62
 
 // Overspent records that a holder says it used more than it had. Nobody gets
@@ -174,7 +175,7 @@ func (l *Ledger) Overspent(h HolderID, used Credits) {
 	if a == nil || used <= a.Used {
 		return
 	}
-	more := min(used-a.Used, mostUsed-l.used)
+	more := min(used-a.Used, max(0, mostUsed-l.used))
 	a.Used += more
 	l.used += more
 }
@@ -315,7 +316,8 @@ func (l *Ledger) Load(h HolderID, a Allotment) error {
 	if h == 0 || l.find(h) != nil {
 		return fmt.Errorf("holder %d is there twice or has no number", h)
 	}
-	if a.Used < 0 || a.Returned < 0 || a.Returned > a.Granted || a.Granted-a.Returned > l.peak-l.out || a.Used > mostUsed-l.used {
+	if a.Used < 0 || a.Returned < 0 || a.Returned > a.Granted || a.Granted-a.Returned > l.peak-l.out ||
+		a.Used > mostUsed+MaxCredits-l.used {
 		return fmt.Errorf("holder %d with %+v does not fit into %d of %d", h, a, l.peak-l.out, l.peak)
 	}
 	l.enter(h).Allotment = a

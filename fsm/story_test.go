@@ -116,7 +116,7 @@ func (s *story) ask(h escrow.HolderID) Ask {
 		}
 	}
 	near := func(label string, n escrow.Credits) escrow.Credits {
-		return max(0, n+escrow.Credits(pick(s, label, 0, 0, 0, 1, 10, -1)))
+		return min(max(0, n+escrow.Credits(pick(s, label, 0, 0, 0, 1, 10, -1))), escrow.MaxCredits)
 	}
 	switch s.one("window", 16) {
 	case 13:
@@ -130,8 +130,8 @@ func (s *story) ask(h escrow.HolderID) Ask {
 		a.Used = near("used", have.Used)
 		a.Returned = near("returned", have.Returned)
 	}
-	a.Need = pick(s, "need", have.Granted, have.Granted+1, have.Granted+20, 0, 1, 300)
-	a.Want = a.Need + pick[escrow.Credits](s, "want", 0, 1, 50, 1000)
+	a.Need = min(pick(s, "need", have.Granted, have.Granted+1, have.Granted+20, 0, 1, 300), escrow.MaxCredits)
+	a.Want = min(a.Need+pick[escrow.Credits](s, "want", 0, 1, 50, 1000), escrow.MaxCredits)
 	a.Expect = pick[escrow.Credits](s, "expect", 0, 0, 7, 150, 1, escrow.MaxCredits)
 	return a
 }

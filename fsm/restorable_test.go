@@ -1,0 +1,277 @@
+package fsm
+
+import (
+	"bytes"
+	"fmt"
+	"math"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+	"pgregory.net/rapid"
+)
+
+// TestEveryStateRestores checks that the snapshot reader accepts whatever the state machine can
+// write. A root and one of its regions get the commands of a story, extreme reports from hundreds
+// of holders, steps of the clock and recoveries. After every step both are restored to equal bytes.
+func TestEveryStateRestores(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		root, region := newExtremeStory(t, "root"), newExtremeStory(t, "region")
+		root.run(root.changePolicies(3))
+		root.run(ChangeRegion{Do: AddRegion, Name: "eu"})
+		linked := rapid.Bool().Draw(t, "linked")
+		for range rapid.IntRange(4, 16).Draw(t, "steps") {
+			if linked && root.one("inRegion", 2) == 1 {
+				region.exchangeWith(root)
+				region.step()
+				region.exchangeWith(root)
+				region.mustRestore()
+			} else {
+				root.step()
+			}
+			root.mustRestore()
+		}
+	})
+}
+
+// TestOverspentLedgerRestores: the sum of what holders claim to have used stops at a bound, and
+// honest use then adds to it. The snapshot reader once refused such a ledger.
+func TestOverspentLedgerRestores(t *testing.T) {
+	const now = 1_500_000
+	m := New()
+	apply(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings(), Policies: []policy.Policy{fixed("api", 10_000, 1_000_000)}})
+	report := func(edge int, used escrow.Credits) {
+		x := &Exchange{EdgeID: fmt.Sprint("e", edge), Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "api", Key: "k", Need: 1, Want: 1}}}
+		window := apply(t, m, now, x).Results[0].Answers[0].Window
+		x.Seq, x.Asks = 2, []Ask{{Policy: "api", Key: "k", Window: window.Start, Used: used}}
+		apply(t, m, now, x)
+	}
+	for edge := range 513 {
+		report(edge, escrow.MaxCredits)
+	}
+	report(513, 1)
+	apply(t, m, now, &Check{Policy: "api", Keys: []string{"k"}, Cost: 5})
+	report(514, escrow.MaxCredits)
+	if thaw(t, m.Freeze()).Freeze().Digest() != m.Freeze().Digest() {
+		t.Error("the restored state differs")
+	}
+}
+
+// An extremeStory extends a story with numbers at the ends of their ranges, crowds of edges,
+// recoveries and regions.
+type extremeStory struct {
+	*story
+	seq uint64 // of the newest exchange of a crowd or with the parent
+}
+
+// crowdSize is more than the 512 claims of escrow.MaxCredits that add up to 2^62.
+const crowdSize = 520
+
+func newExtremeStory(t *rapid.T, id string) *extremeStory {
+	s := &extremeStory{story: newStory(t, New())}
+	s.wide, s.queues, s.now = true, true, 1_800_000_000_000
+	settings := DefaultSettings()
+	settings.LongestLease = pick[clock.Millis](s.story, "longestLease", 600_000, 40)
+	s.run(Genesis{ClusterID: id, Settings: settings})
+	return s
+}
+
+func (s *extremeStory) run(commands ...Command) Outcome {
+	return apply(s.t, s.m, s.now, commands...)
+}
+
+func (s *extremeStory) mustRestore() {
+	var written, again bytes.Buffer
+	view := s.m.Freeze()
+	defer view.Release()
+	if _, err := view.WriteTo(&written); err != nil {
+		s.t.Fatal(err)
+	}
+	restored, err := Restore(bytes.NewReader(written.Bytes()))
+	if err != nil {
+		s.t.Fatalf("cluster %s: %v", s.m.clusterID, err)
+	}
+	if _, err := restored.Freeze().WriteTo(&again); err != nil || !bytes.Equal(again.Bytes(), written.Bytes()) {
+		s.t.Fatalf("cluster %s: the restored state differs: %v", s.m.clusterID, err)
+	}
+}
+
+func (s *extremeStory) step() {
+	s.now = max(s.now, s.m.now)
+	switch s.one("step", 12) {
+	case 0, 1, 2:
+		s.crowd()
+	case 3, 4:
+		s.run(s.changePolicies(1))
+	case 5:
+		s.now += pick[clock.Millis](s.story, "pause", 100, 20_000, 40*86_400_000)
+		s.run()
+	case 6:
+		s.run(Step{To: s.now + pick[clock.Millis](s.story, "to", 50, 20_000, 400*86_400_000)})
+	case 7:
+		to := s.now + pick[clock.Millis](s.story, "to", 0, 5000, -5000, -86_400_000)
+		c := Recover{Generation: s.m.NextGeneration(to), To: to, Learn: s.one("learn", 2) == 1, Asked: Note{What: "recover"}}
+		index, entry := s.m.RecoveryEntry(c)
+		if _, err := s.m.Apply(index, entry, false); err != nil {
+			s.t.Fatal(err)
+		}
+		s.now = to
+	case 8:
+		s.run(ChangeRegion{Do: pick(s.story, "change", AddRegion, AddRegion, RemoveRegion, DestroyRegion, LeaveParent), Name: "eu"})
+	default:
+		for range 6 {
+			if c := s.command(); c != nil {
+				s.heard(c, s.run(c).Results[0])
+			}
+		}
+	}
+}
+
+// changePolicies draws n policies whose parameters may be at the ends of their ranges.
+func (s *extremeStory) changePolicies(n int) Command {
+	c := Policies{Local: s.m.parent.Owner != ""}
+	first := s.one("name", 3)
+	for i := range n {
+		p := s.policy(fmt.Sprint("p", (first+i)%3))
+		switch s.one("forRegions", 5) {
+		case 3:
+			p = policy.Policy{Name: p.Name, Kind: policy.Guarded, MaxKeys: 9, Guard: concurrency.DefaultConfig()}
+		case 4:
+			p = fixed(p.Name, 1000, 100)
+			p.Kind, p.Batch, p.Reserve = policy.Federated, 16, pick(s.story, "reserve", policy.Whole/4, 0)
+		}
+		if q := s.stretch(p); q.Validate() == nil {
+			p = q
+		}
+		c.Put = append(c.Put, p)
+	}
+	return &Audited{Do: c, Note: Note{What: "policies"}}
+}
+
+// stretch moves some parameters of a policy. The result may not be valid.
+func (s *extremeStory) stretch(p policy.Policy) policy.Policy {
+	if p.Limit > 0 {
+		p.Limit = pick(s.story, "limit", p.Limit, 10_000, escrow.MaxCredits)
+	}
+	if p.Cadence.Period > 0 {
+		p.Cadence.Period = pick(s.story, "period", 3_600_000, p.Cadence.Period, escrow.MaxPeriod)
+	}
+	if p.Rate.Limit > 0 {
+		p.Rate.Limit = pick(s.story, "rateLimit", p.Rate.Limit, strategy.MaxNumber)
+		p.Rate.Period = pick(s.story, "ratePeriod", p.Rate.Period, float64(escrow.MaxPeriod))
+	}
+	if g := &p.Guard; p.Kind == policy.Guarded {
+		g.MaxLimit = pick(s.story, "maxLimit", g.MaxLimit, concurrency.MaxMaxLimit)
+		g.Heartbeat = pick(s.story, "heartbeat", concurrency.MaxHeartbeat, concurrency.MinHeartbeat)
+		switch s.one("guard", 4) {
+		case 1:
+			g.Aggregate = concurrency.Median
+		case 2:
+			g.Recalibration = concurrency.Recalibration{Every: 10, Limit: g.MinLimit, Samples: pick(s.story, "samples", 1, 1000)}
+		case 3:
+			g.MinLimit, g.InitialLimit, g.PerKey = g.MaxLimit, g.MaxLimit, true
+		}
+	}
+	return p
+}
+
+func (s *extremeStory) credits(label string) escrow.Credits {
+	return pick(s.story, label, 1, escrow.MaxCredits, 0, 17, escrow.MaxCredits/crowdSize)
+}
+
+func (s *extremeStory) use(name string) Use {
+	requests := func(label string) int64 { return pick[int64](s.story, label, 1, 0, share.MaxShare) }
+	return Use{Policy: name, RTT: clock.Millis(requests("rtt")), Dropped: s.one("dropped", 2) == 1, Use: share.Use{
+		Applied: pick[share.Generation](s.story, "applied", 0, math.MaxUint64), Queues: s.one("queues", 2) == 1,
+		InUse: requests("inUse"), Want: requests("want"), Waiting: requests("waiting"), Estimate: requests("estimate"),
+	}}
+}
+
+// crowd lets hundreds of edges ask for one key of a policy and then report on it. Nearly all of
+// them make the same claim, and the last few make another one.
+func (s *extremeStory) crowd() {
+	name, size := fmt.Sprint("p", s.one("name", 3)), pick(s.story, "crowd", crowdSize, 4)
+	want, expect, use := max(1, s.credits("want")), s.credits("expect"), s.use(name)
+	claims := [2]Ask{{Used: s.credits("used")}, {Used: s.credits("used"), Returned: s.credits("returned")}}
+	window, generation := s.now, uint64(0)
+	if s.m.recovery.At > 0 && s.one("ofLostCluster", 2) == 1 {
+		generation = 1
+	}
+	for round := range 2 {
+		s.seq++
+		exchanges := make([]Command, size)
+		for i := range exchanges {
+			a := Ask{Policy: name, Key: "k0", Need: 1, Want: want, Expect: expect}
+			if claim := claims[i/(size-2)]; round == 1 {
+				a.Window, a.Used, a.Returned = window, claim.Used, claim.Returned
+			}
+			x := &Exchange{EdgeID: fmt.Sprint("crowd", i), Incarnation: 1, Seq: s.seq, Asks: []Ask{a}, Uses: []Use{use}}
+			if generation != 0 {
+				x.Generation, x.Session = generation, escrow.HolderID(i+1)
+			}
+			exchanges[i] = x
+		}
+		if answers := s.run(exchanges...).Results[0].Answers; len(answers) > 0 && answers[0].Window.Start > 0 {
+			window = answers[0].Window.Start
+		}
+	}
+	s.run(&Check{Policy: name, Keys: []string{"k0"}, Cost: 1}, &Debit{Policy: name, Key: "k0", Tokens: strategy.MaxCost})
+}
+
+// exchangeWith does one round of a region's leader: it asks the parent for every policy, and puts
+// the answer and the parent's policies into the region's log.
+func (s *extremeStory) exchangeWith(parent *extremeStory) {
+	s.seq++
+	if s.m.parent.Incarnation == 0 || s.one("lost", 10) == 9 {
+		s.run(Unlink{Lost: pick(s.story, "loss", LostSession, LostContact, LostAnchor), Incarnation: s.seq})
+	}
+	self := s.m.parent.Holder
+	x := &RegionExchange{ClusterID: s.m.clusterID, OwnGeneration: s.m.Generation()}
+	x.Exchange = Exchange{EdgeID: "eu", Incarnation: max(1, self.Incarnation), Session: self.Session, Seq: s.seq, Generation: self.Generation}
+	want, use := s.credits("want"), s.use("")
+	for _, name := range []string{"p0", "p1", "p2"} {
+		held := s.m.stockOf(name, []byte("k0")).holding()
+		s.run(GiveBack{[]Keep{{Policy: name, Key: "k0", Window: held.Window.Start, Credits: want}}})
+		x.Asks = append(x.Asks, Ask{
+			Policy: name, Key: "k0", Window: held.Window.Start, Used: held.Used, Returned: held.Returned, Want: want, Expect: want,
+		})
+		use.Policy = name
+		x.Uses, x.Acks = append(x.Uses, use), append(x.Acks, s.m.Ack(name))
+	}
+	res := parent.run(x).Results[0]
+	if res.Err != nil {
+		s.run(Unlink{Lost: LostSession, Incarnation: s.seq, Generation: parent.m.Generation()})
+		return
+	}
+	link := &Link{Mine: s.m.now, News: *res.News, To: escrow.Holder{
+		Owner: parent.m.clusterID, Generation: parent.m.Generation(), Incarnation: x.Incarnation, Session: res.Session, Seq: x.Seq,
+	}}
+	for i, a := range res.Answers {
+		if a.Err == nil {
+			link.Grants = append(link.Grants, Grant{x.Asks[i].Policy, "k0", a.Window, a.Granted, a.TTL, Upstream{a.Left, a.Part, a.Headroom, a.Outlook}})
+		}
+	}
+	for i, a := range res.Shares {
+		if a.Err == nil {
+			a.Others = min(a.Others, share.MaxShare)
+			link.Portions = append(link.Portions, Portion{Policy: x.Uses[i].Policy, Share: a.Share})
+		}
+	}
+	mirror := Mirror{Version: parent.m.version}
+	for _, name := range []string{"p0", "p1", "p2"} {
+		if p := parent.m.policies.get([]byte(name)); p != nil && !p.deleted {
+			mirror.Change.Put = append(mirror.Change.Put, p.Policy)
+		} else {
+			mirror.Change.Delete = append(mirror.Change.Delete, name)
+		}
+	}
+	if self.Owner == "" { // only a region takes policies, and the first answer makes it one
+		s.run(link, mirror)
+	} else {
+		s.run(mirror, link)
+	}
+}
