@@ -108,19 +108,9 @@ func (c *counted) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// CheckBackup reads a backup to its end and returns its head if the checksum is right.
-func CheckBackup(r io.Reader) (BackupHead, error) {
-	h, _, err := readBackup(r, func(in io.Reader) (*fsm.Machine, error) {
-		_, err := io.Copy(io.Discard, in)
-		return nil, err
-	})
-	return h, err
-}
-
-// ReadBackup is CheckBackup and also returns the state.
-func ReadBackup(r io.Reader) (BackupHead, *fsm.Machine, error) { return readBackup(r, readState) }
-
-func readBackup(r io.Reader, state func(io.Reader) (*fsm.Machine, error)) (h BackupHead, m *fsm.Machine, err error) {
+// ReadBackup reads a backup to its end, verifies its checksum and restores its state. It fails with
+// ErrBackup if the backup is damaged or its state cannot be restored.
+func ReadBackup(r io.Reader) (h BackupHead, m *fsm.Machine, err error) {
 	in := &summed{bufio.NewReaderSize(r, maxBackupHead+sha256.Size), sha256.New()}
 	line, err := in.from.ReadSlice('\n')
 	if err != nil || json.Unmarshal(line, &h) != nil || h.Version == 0 {
@@ -130,7 +120,7 @@ func readBackup(r io.Reader, state func(io.Reader) (*fsm.Machine, error)) (h Bac
 		return h, nil, fmt.Errorf("%w: it has layout %d, this version of the program reads %d", ErrBackup, h.Version, backupVersion)
 	}
 	in.hash.Write(line)
-	m, damage := state(in)
+	m, damage := readState(in)
 	if _, err := io.Copy(io.Discard, in); err != nil { // what the state did not need
 		return h, nil, err
 	}

@@ -138,6 +138,8 @@ const (
 	AlarmClock  = "clock"  // the cluster clock is ahead of the voters' median
 	// AlarmNamesake: there is another cluster with the name of this one.
 	AlarmNamesake = "namesake"
+	// AlarmSnapshot: the leader's newest snapshot could not be restored.
+	AlarmSnapshot = "snapshot"
 )
 
 // alarmed reports whether an alarm is in force.

@@ -120,6 +120,7 @@ type Node struct {
 	storedCluster string        // identity of the cluster as the data directory has it, "" if not known yet
 	log           *slog.Logger
 	stores        *Stores
+	snapshots     *verifiedSnapshots // those of stores, as raft gets them
 	stream        *StreamLayer
 	trans         *RaftTransport
 	raft          *raft.Raft
@@ -235,7 +236,8 @@ func (n *Node) openRaft() (err error) {
 	rc := n.raftConfig()
 	n.loop = NewLeadershipLoop(n.log)
 	n.loop.Configure(rc)
-	if n.raft, err = raft.NewRaft(rc, n.replica, n.stores.Log, n.stores.Stable, n.stores.Snapshots, n.trans); err != nil {
+	n.snapshots = &verifiedSnapshots{SnapshotStore: n.stores.Snapshots, log: n.log}
+	if n.raft, err = raft.NewRaft(rc, n.replica, n.stores.Log, n.stores.Stable, n.snapshots, n.trans); err != nil {
 		if strings.Contains(err.Error(), "failed to load any existing snapshots") { // raft wraps nothing
 			err = fmt.Errorf("%w: no snapshot in it can be read; %s", ErrIncomplete, startOver)
 		}
@@ -443,6 +445,7 @@ func (n *Node) steer(ctx context.Context) error {
 		func(ahead clock.Millis) {
 			n.alarmClock(ctx, ahead)
 			n.alarmNamesake(ctx)
+			n.alarmSnapshot(ctx)
 		})
 }
 

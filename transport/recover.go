@@ -71,7 +71,8 @@ func (r *Remains) write(self raft.Server, term uint64) error {
 	self.Suffrage = raft.Voter
 	conf := raft.Configuration{Servers: []raft.Server{self}}
 	_, nobody := raft.NewInmemTransport("")
-	sink, err := r.stores.Snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, nobody)
+	snapshots := &verifiedSnapshots{SnapshotStore: r.stores.Snapshots, log: r.log}
+	sink, err := snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, nobody)
 	if err != nil {
 		return fmt.Errorf("write the new state: %w", err)
 	}

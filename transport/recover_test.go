@@ -240,16 +240,13 @@ func TestDamagedBackup(t *testing.T) {
 		t.Fatal(err)
 	}
 	whole := out.Bytes()
-	if _, err := CheckBackup(bytes.NewReader(whole)); err != nil {
+	if _, _, err := ReadBackup(bytes.NewReader(whole)); err != nil {
 		t.Fatal(err)
 	}
 	for i := range whole {
 		damaged := bytes.Clone(whole)
 		damaged[i] ^= 0x10
 		for what, file := range map[string][]byte{"damaged": damaged, "cut short": whole[:i]} {
-			if _, err := CheckBackup(bytes.NewReader(file)); !errors.Is(err, ErrBackup) {
-				t.Fatalf("%s at byte %d: %v, want ErrBackup", what, i, err)
-			}
 			if _, _, err := ReadBackup(bytes.NewReader(file)); !errors.Is(err, ErrBackup) {
 				t.Fatalf("%s at byte %d: ReadBackup = %v, want ErrBackup", what, i, err)
 			}

@@ -164,12 +164,24 @@ func newestSnapshot(snaps raft.SnapshotStore) (*replayed, error) {
 }
 
 // readState reads the state from a snapshot.
-func readState(in io.Reader) (*fsm.Machine, error) {
+func readState(in io.Reader) (*fsm.Machine, error) { return readStatePaced(in, nil) }
+
+// readStatePaced is readState that calls pause, unless it is nil, between pieces of the work. A
+// panic is returned as an error, so that verifying a snapshot never ends a healthy process.
+func readStatePaced(in io.Reader, pause func()) (_ *fsm.Machine, err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			err = fmt.Errorf("%w: panic: %v", fsm.ErrSnapshot, p)
+		}
+	}()
 	z, err := zstd.NewReader(in)
 	if err != nil {
 		return nil, err
 	}
 	defer z.Close()
+	if pause != nil {
+		return fsm.Restore(pacedReader{z, pause})
+	}
 	return fsm.Restore(z)
 }
 

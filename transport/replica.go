@@ -364,6 +364,9 @@ type persister struct {
 
 // Persist implements raft.FSMSnapshot.
 func (p *persister) Persist(sink raft.SnapshotSink) error {
+	if verified, ok := sink.(*verifiedSink); ok {
+		verified.pause = p.view.Pause
+	}
 	n, err := p.stream(sink)
 	if err != nil {
 		return errors.Join(fmt.Errorf("persist snapshot %s: %w", sink.ID(), err), sink.Cancel())

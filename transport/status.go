@@ -136,6 +136,7 @@ type NodeStatus struct {
 	Elections                            uint64       // leader changes seen since start
 	Namesake                             string       // see Gossip.Namesake
 	Saved                                clock.Millis // wall clock when somebody was sent a whole backup last; 0 if nobody was since the start
+	Unrestorable                         uint64       // snapshots that were discarded since the start because they could not be restored
 	NotServing                           error        // the error of Ready, or else of Deciding
 }
 
@@ -153,6 +154,7 @@ func (n *Node) Status() NodeStatus {
 		LastIndex: n.raft.LastIndex(), CommitIndex: n.raft.CommitIndex(), AppliedIndex: n.raft.AppliedIndex(),
 		Clock: n.clock.Now(), Wall: n.cfg.Clocks.Wall(), Timed: born && n.current.Load(), MedianLag: clock.Millis(n.lag.Load()), Namesake: n.gossip.Load().Namesake(),
 		Leading: n.leading.Load(), Elections: n.elections.Load(), Saved: clock.Millis(n.saved.Load()), NotServing: cmp.Or(n.Ready(), n.Deciding()),
+		Unrestorable: n.snapshots.failures.Load(),
 	}
 }
 

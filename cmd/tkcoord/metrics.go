@@ -151,6 +151,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	behind := r.gauge("tkcoord.clock.lag", "ms", "How far the cluster clock is behind the voters' median wall clock; leader only.")
 	offset := r.gauge("tkcoord.clock.wall_offset", "ms", "This node's wall clock minus the cluster clock; missing while the node does not know the latter.")
 	saved := r.gauge("tkcoord.snapshot.saved", "s", "Unix time at which somebody saved a snapshot of this node last; missing if nobody did since it started.")
+	unrestorable := r.counter("tkcoord.snapshot.unrestorable", "", "Snapshots that this node discarded because it could not restore them.")
 	budgets := r.gauge("tkcoord.budgets", "", "Budgets that the cluster keeps a record of.")
 	edges := r.gauge("tkcoord.edges", "", "Sessions of edges.")
 	alarms := r.gauge("tkcoord.alarms", "", "Alarms in force, by kind.")
@@ -165,6 +166,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 		o.ObserveInt64(term, int64(s.Term))
 		o.ObserveInt64(leads, flag(s.Leading))
 		o.ObserveInt64(elections, int64(s.Elections))
+		o.ObserveInt64(unrestorable, int64(s.Unrestorable))
 		o.ObserveInt64(serving, flag(n.Ready() == nil))
 		o.ObserveInt64(deciding, flag(s.NotServing == nil))
 		if s.Timed {

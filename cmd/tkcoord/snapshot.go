@@ -40,7 +40,8 @@ func newSnapshotSaveCommand(a *cli) *cobra.Command {
 		Long: `Save the state of a running cluster to a file: policies, and what is used and
 granted. The nodes go on serving meanwhile.
 
-The file appears when it is complete and its checksum was found right, under its
+The command verifies the snapshot by restoring it in memory, which takes as much
+memory as the state takes in a node. Only then does the file appear, under its
 name or, in a directory, under one with the time. A file that exists is left as it
 is, unless --overwrite is given. Keep copies on other machines than the nodes.
 

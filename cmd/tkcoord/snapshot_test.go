@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"crypto/sha256"
 	"os"
 	"path/filepath"
 	"slices"
@@ -155,4 +156,36 @@ func TestSnapshotWithoutLeader(t *testing.T) {
 	c := startCluster(t, 1)
 	c.set(func() { c.leader = -1 })
 	c.on("snapshot", "save", "--timeout", "300ms", filepath.Join(t.TempDir(), "a.snap")).wants(t, exitFailed, `tkcoord: snapshot save: .*: not the leader\n`)
+}
+
+// An unrestorable is a node that sends a snapshot with a right checksum and a state that cannot be
+// restored.
+type unrestorable struct {
+	tkcoordv1.UnimplementedAdminServer
+}
+
+func (unrestorable) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, s grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {
+	data := []byte(`{"tkcoord_snapshot":1,"cluster":"c","cluster_id":"c0ffee","index":9}` + "\nno state")
+	sum := sha256.Sum256(data)
+	return s.Send(&tkcoordv1.SaveSnapshotResponse{Data: append(data, sum[:]...)})
+}
+
+// A snapshot that cannot be restored is not saved, and replaces no older one.
+func TestUnrestorableSnapshotIsNotSaved(t *testing.T) {
+	t.Parallel()
+	addr := serveAdmin(t, unrestorable{})
+	const content = `{"tkcoord_snapshot":1,"cluster_id":"c0ffee","index":1}` + "\n"
+	dir := t.TempDir()
+	older := filepath.Join(dir, "older.snap")
+	if err := os.WriteFile(older, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for _, args := range [][]string{{"--keep", "1", dir}, {"--overwrite", older}} {
+		r := tkcoord(t, append([]string{"snapshot", "save", "--addr", addr}, args...)...)
+		r.wants(t, exitFailed, `.*nothing was saved.*\n`)
+		kept, err := os.ReadFile(older)
+		if r.stdout != "" || err != nil || string(kept) != content || len(filesIn(t, dir)) != 1 {
+			t.Errorf("%v: printed %q and left %v, %v; want only the older file, unchanged", args, r.stdout, filesIn(t, dir), err)
+		}
+	}
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 )
@@ -35,8 +36,8 @@ const longestDownload = 24 * time.Hour
 // errStalled: the node stopped sending.
 var errStalled = errors.New("no answer in time")
 
-// download receives a snapshot beside path, and checks it as it is on the disk. Call
-// discard in the end.
+// download receives a snapshot beside path, and verifies it by restoring the state from the
+// file. Call discard in the end.
 func download(ctx context.Context, c *client, path string) (_ *savedFile, err error) {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*"+partial)
 	if err != nil {
@@ -54,8 +55,12 @@ func download(ctx context.Context, c *client, path string) (_ *savedFile, err er
 	if err := seekStart(f); err != nil {
 		return nil, err
 	}
-	if s.head, err = transport.CheckBackup(f); err != nil {
-		return nil, fmt.Errorf("what arrived is %w", err)
+	s.head, _, err = transport.ReadBackup(f)
+	if errors.Is(err, fsm.ErrNewFormat) {
+		return nil, hint(errors.New("the cluster is newer than this program, which cannot verify its snapshot"), "upgrade tkcoord here")
+	}
+	if err != nil {
+		return nil, hint(fmt.Errorf("what arrived is %w", err), "nothing was saved, and no older file was deleted")
 	}
 	return s, f.Sync()
 }

@@ -1,0 +1,116 @@
+package transport
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"sync/atomic"
+
+	"github.com/hashicorp/raft"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// verifiedSnapshots is a snapshot store that completes a snapshot only after the state in it has
+// been restored. Completing a snapshot deletes older snapshots and log entries, so one that cannot
+// be restored would leave the node without any usable state. This holds for the node's own
+// snapshots, for those from the leader, and for that of a recovery.
+//
+// Verifying needs memory for a second copy of the state and for the compressed snapshot.
+type verifiedSnapshots struct {
+	raft.SnapshotStore
+	log *slog.Logger
+
+	failures atomic.Uint64         // snapshots that were discarded
+	newest   atomic.Pointer[error] // result of the newest verification; nil before the first
+}
+
+// errUnrestorable is wrapped by the error of a snapshot that failed its verification.
+var errUnrestorable = errors.New("the snapshot was discarded because it cannot be restored")
+
+// Create implements raft.SnapshotStore.
+func (s *verifiedSnapshots) Create(
+	v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, t raft.Transport,
+) (raft.SnapshotSink, error) {
+	sink, err := s.SnapshotStore.Create(v, index, term, c, ci, t)
+	if err != nil {
+		return nil, err
+	}
+	return &verifiedSink{SnapshotSink: sink, store: s, index: index}, nil
+}
+
+// A verifiedSink is a snapshot being written.
+type verifiedSink struct {
+	raft.SnapshotSink
+	store *verifiedSnapshots
+	index uint64
+	// pause is called between pieces of the verification, see fsm.View.Pause. It is nil if somebody
+	// waits for the snapshot.
+	pause func()
+
+	// written is a copy of all bytes that the sink below has taken. They cannot be read back from
+	// there before the snapshot is complete.
+	written bytes.Buffer
+	closed  bool
+	err     error // of the first Close
+}
+
+func (s *verifiedSink) Write(b []byte) (int, error) {
+	n, err := s.SnapshotSink.Write(b)
+	s.written.Write(b[:n])
+	return n, err
+}
+
+// Close implements raft.SnapshotSink. A second call returns the result of the first.
+func (s *verifiedSink) Close() error {
+	if s.closed {
+		return s.err
+	}
+	s.closed = true
+	_, err := readStatePaced(&s.written, s.pause)
+	s.written = bytes.Buffer{}
+	s.store.newest.Store(&err)
+	if err == nil {
+		s.err = s.SnapshotSink.Close()
+		return s.err
+	}
+	s.store.failures.Add(1)
+	s.store.log.Error("a new snapshot cannot be restored and was discarded; the log is kept and grows", "index", s.index, "err", err)
+	s.err = errors.Join(fmt.Errorf("%w: %w", errUnrestorable, err), s.Cancel())
+	return s.err
+}
+
+// A pacedReader calls pause before each read, and reads at most pacedPiece bytes at once.
+type pacedReader struct {
+	io.Reader
+	pause func()
+}
+
+// pacedPiece is about a millisecond of work for fsm.Restore.
+const pacedPiece = 64 << 10
+
+func (r pacedReader) Read(b []byte) (int, error) {
+	r.pause()
+	return r.Reader.Read(b[:min(len(b), pacedPiece)])
+}
+
+// maxAlarmCause bounds the error text in an alarm, in characters.
+const maxAlarmCause = 500
+
+// alarmSnapshot raises an alarm while the leader's newest snapshot cannot be restored, and clears
+// it after one that can. All replicas have the same state, so the leader speaks for all of them.
+func (n *Node) alarmSnapshot(ctx context.Context) {
+	result := n.snapshots.newest.Load()
+	if result == nil || (*result != nil) == n.alarmed(AlarmSnapshot, "") {
+		return
+	}
+	a := fsm.Alarm{Kind: AlarmSnapshot, Clear: *result == nil}
+	if *result != nil {
+		a.Detail = fmt.Sprintf("new snapshots cannot be restored, so the log grows and backups fail: %.*s", maxAlarmCause, *result)
+	}
+	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {
+		n.log.Warn("alarm not recorded", "err", err)
+	}
+}

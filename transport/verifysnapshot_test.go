@@ -1,0 +1,63 @@
+package transport
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// A snapshot that cannot be restored costs neither older snapshots nor log entries, and the node
+// reports it until a later snapshot can be restored.
+func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
+	t.Parallel()
+	c := newTestNodes(t, 1, func(cfg *NodeConfig) { cfg.TrailingLogs = 1 })
+	n := c.ready()
+	bounds := func() (first, covered uint64) {
+		first, _, covered, err := logBounds(n.stores.Log, n.stores.Snapshots)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return first, covered
+	}
+	if err := n.raft.Snapshot().Error(); err != nil {
+		t.Fatal(err)
+	}
+	first, covered := bounds()
+
+	// No log leads to a state that cannot be restored, so an image puts one into the replica: a
+	// session whose number was never handed out.
+	setSession := func(exists bool) {
+		n.replica.mu.Lock()
+		defer n.replica.mu.Unlock()
+		m := n.replica.machine
+		img := &fsm.Image{Edges: []fsm.EdgeImage{{ID: "e"}}}
+		_ = m.Save(img) // it fills in the image before it complains about the audit records
+		img.Edges[0] = fsm.EdgeImage{ID: "e", Exists: exists, Incarnation: 1, Holder: 1 << 40, Seen: m.Now()}
+		if err := m.Load(img); err != nil {
+			t.Fatal(err)
+		}
+	}
+	setSession(true)
+	c.must(fsm.Digest{})
+	if err := n.raft.Snapshot().Error(); err == nil || !strings.Contains(err.Error(), errUnrestorable.Error()) {
+		t.Fatalf("Snapshot = %v, want %v", err, errUnrestorable)
+	}
+	if f, s := bounds(); f != first || s != covered {
+		t.Errorf("the log begins at %d and the snapshot ends at %d, want %d and %d as before", f, s, first, covered)
+	}
+	if got := n.Status().Unrestorable; got != 1 {
+		t.Errorf("%d snapshots are counted as unrestorable, want 1", got)
+	}
+	eventually(t, "the alarm is raised", func() bool { return n.alarmed(AlarmSnapshot, "") })
+
+	setSession(false)
+	c.must(fsm.Digest{})
+	if err := n.raft.Snapshot().Error(); err != nil {
+		t.Fatal(err)
+	}
+	if f, s := bounds(); f <= first || s <= covered {
+		t.Errorf("the log begins at %d and the snapshot ends at %d, want more than %d and %d", f, s, first, covered)
+	}
+	eventually(t, "the alarm is cleared", func() bool { return !n.alarmed(AlarmSnapshot, "") })
+}
