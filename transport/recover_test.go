@@ -28,7 +28,7 @@ var quiet = slog.New(slog.DiscardHandler)
 // recoverNow recovers a stopped node as an operator would.
 func recoverNow(t *testing.T, dir string) {
 	t.Helper()
-	r, err := OpenRemains(dir, quiet)
+	r, err := OpenRemains(dir, 0, quiet)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -49,7 +49,7 @@ func TestRecoverFromOneNode(t *testing.T) {
 	c := newTestNodes(t, 3, nil, weekly)
 	c.ready()
 	n := c.nodes[0]
-	if _, err := OpenRemains(n.cfg.DataDir, quiet); !errors.Is(err, ErrRuns) {
+	if _, err := OpenRemains(n.cfg.DataDir, 0, quiet); !errors.Is(err, ErrRuns) {
 		t.Errorf("a node that runs: %v, want ErrRuns", err)
 	}
 	c.stop()
@@ -143,7 +143,7 @@ func TestRecoverIsOneStep(t *testing.T) {
 	_, dir := remainsOf(t)
 	look := func(dir string) (generation, last uint64) {
 		t.Helper()
-		r, err := OpenRemains(dir, quiet)
+		r, err := OpenRemains(dir, 0, quiet)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -153,7 +153,7 @@ func TestRecoverIsOneStep(t *testing.T) {
 	_, before := look(dir)
 	t.Run("before the snapshot is complete", func(t *testing.T) {
 		dir := copyOf(t, dir)
-		r, err := OpenRemains(dir, quiet)
+		r, err := OpenRemains(dir, 0, quiet)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -272,7 +272,7 @@ func TestDamagedSnapshot(t *testing.T) {
 	if err := os.WriteFile(found[0], state, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := OpenRemains(dir, quiet); err == nil {
+	if _, err := OpenRemains(dir, 0, quiet); err == nil {
 		t.Error("a damaged snapshot can be recovered")
 	}
 	n.cfg.RaftListener = listenAgain(t, n.cfg.RaftAddress)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -23,11 +24,13 @@ type Remains struct {
 	Server    string // name/incarnation
 	LastIndex uint64 // of its log, or of its newest snapshot
 	LastTerm  uint64
-	Members   []BackupMember // of the cluster, as far as this node knows
+	// StopBefore is the first entry that Machine does not have, or 0 if it has all.
+	StopBefore uint64
+	Members    []BackupMember // of the cluster, as far as this node knows
 	// Doors are the gRPC addresses at which other nodes were seen last, by name.
 	Doors map[string]string
 	// Machine has every entry of the log, also those of which the node never learnt
-	// whether they were committed.
+	// whether they were committed, except those from StopBefore on.
 	Machine *fsm.Machine
 
 	dir    string
@@ -44,12 +47,18 @@ var (
 	ErrRuns = errors.New("the node runs")
 	// ErrInUse: there is data of a node where a new one was to be made.
 	ErrInUse = errors.New("it is not empty")
+	// ErrCannotStop: the entry before which a recovery should stop is not in the node's log.
+	ErrCannotStop = errors.New("cannot stop before that entry")
 )
 
 // OpenRemains reads the data directory of a node that does not run. It changes nothing
 // that the next start of the node would not change. It fails with ErrNoNode, ErrRuns or
-// ErrIncomplete.
-func OpenRemains(dir string, log *slog.Logger) (_ *Remains, err error) {
+// ErrIncomplete, and with a *DamagedEntryError or a *HaltError at an entry that it cannot read or
+// apply.
+//
+// If stopBefore is not 0, the entry with that index and all later ones are not applied. It fails
+// with ErrCannotStop if the node does not have the state before that entry, or the entry itself.
+func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, err error) {
 	text, err := os.ReadFile(filepath.Join(dir, identityFile))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("%s: %w", dir, ErrNoNode)
@@ -60,7 +69,7 @@ func OpenRemains(dir string, log *slog.Logger) (_ *Remains, err error) {
 	if _, err := os.Stat(filepath.Join(dir, raftDirectory, logFile)); err != nil { // NB: to open it would make it
 		return nil, fmt.Errorf("%s: %w: %w", dir, ErrIncomplete, err)
 	}
-	r := &Remains{dir: dir, log: log}
+	r := &Remains{dir: dir, log: log, StopBefore: stopBefore}
 	if err := r.open(); err != nil {
 		return nil, err
 	}
@@ -82,9 +91,12 @@ func OpenRemains(dir string, log *slog.Logger) (_ *Remains, err error) {
 		return nil, fmt.Errorf("%s: %w", dir, err)
 	}
 	r.id, r.Server, r.Node = who.server, string(who.server), nodeName(who.server)
-	p, err := replay(s)
+	p, err := replay(s, stopBefore)
 	if err != nil {
 		return nil, err
+	}
+	if stopBefore > p.index {
+		return nil, fmt.Errorf("%w: the log ends at entry %d", ErrCannotStop, p.index)
 	}
 	r.Doors = readDoors(dir)
 	r.Machine, r.conf, r.LastIndex, r.LastTerm, r.Members = p.machine, p.conf, p.index, p.term, backupMembers(p.conf)
@@ -102,6 +114,13 @@ func (r *Remains) open() (err error) {
 	return err
 }
 
+// ReplayThrough applies the log up to and including an entry to a separate copy of the state, and
+// returns the *DamagedEntryError or *HaltError of the first entry that fails.
+func (r *Remains) ReplayThrough(index uint64) error {
+	_, err := replay(r.stores, index+1)
+	return err
+}
+
 // Close frees the data directory.
 func (r *Remains) Close() error { return r.stores.Close() }
 
@@ -112,27 +131,33 @@ type replayed struct {
 	conf    raft.Configuration
 }
 
-// replay makes the state from the newest snapshot and the log after it.
-func replay(s *Stores) (*replayed, error) {
-	p, err := newestSnapshot(s.Snapshots)
+// replay makes the state from the newest snapshot and the log after it. If stopBefore is not 0, the
+// entries from that index on only count for the last index and term and for the configuration.
+func replay(s *Stores, stopBefore uint64) (*replayed, error) {
+	stopBefore = cmp.Or(stopBefore, math.MaxUint64)
+	first, last, covered, err := logBounds(s.file, s.Snapshots)
 	if err != nil {
 		return nil, err
 	}
-	last, err := s.Log.LastIndex()
+	p, err := newestSnapshot(s.Snapshots, stopBefore)
 	if err != nil {
 		return nil, err
+	}
+	if p.index == 0 && covered > 0 && first != 1 {
+		return nil, fmt.Errorf("%w: the node has applied it, and keeps no state from before entry %d", ErrCannotStop, covered)
 	}
 	for i := p.index + 1; i <= last; i++ {
-		var l raft.Log
-		if err := s.Log.GetLog(i, &l); err != nil {
-			return nil, fmt.Errorf("entry %d: %w", i, err)
+		l, err := readEntry(s.file, i) // not s.Log, which fails for good at a damaged entry
+		if err != nil && i < stopBefore {
+			return nil, err
 		}
-		p.lastEntry = lastEntry{l.Index, l.Term}
+		p.index, p.term = i, max(p.term, l.Term)
 		switch {
+		case err != nil:
 		case l.Type == raft.LogConfiguration:
 			p.conf = raft.DecodeConfiguration(l.Data)
-		case l.Type == raft.LogCommand && !fsm.Void(l.Data, l.Term):
-			if _, err := p.machine.Apply(l.Index, l.Data, false); err != nil {
+		case l.Type == raft.LogCommand && i < stopBefore && !fsm.Void(l.Data, l.Term):
+			if _, err := applyEntry(p.machine, l, false); err != nil {
 				return nil, err
 			}
 		}
@@ -140,13 +165,14 @@ func replay(s *Stores) (*replayed, error) {
 	return p, nil
 }
 
-// newestSnapshot reads the newest snapshot that can be read. Without any it returns an
-// empty state.
-func newestSnapshot(snaps raft.SnapshotStore) (*replayed, error) {
+// newestSnapshot reads the newest snapshot that can be read and ends before an index. Without any
+// it returns an empty state.
+func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayed, error) {
 	metas, err := snaps.List()
 	if err != nil {
 		return nil, err
 	}
+	metas = slices.DeleteFunc(metas, func(m *raft.SnapshotMeta) bool { return m.Index >= before })
 	var errs []error
 	for _, m := range metas {
 		_, in, err := snaps.Open(m.ID)

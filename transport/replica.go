@@ -108,7 +108,7 @@ func (r *Replica) Apply(l *raft.Log) any {
 		r.mu.Unlock()
 		return err
 	}
-	out, err := r.machine.Apply(l.Index, l.Data, own)
+	out, err := applyEntry(r.machine, l, own)
 	if err != nil {
 		r.halted.Store(&err)
 		r.mu.Unlock()
@@ -296,8 +296,11 @@ func (r *Replica) pause() {
 }
 
 // Snapshot implements raft.FSM. Raft calls it between two entries; Persist then
-// runs beside Apply.
+// runs beside Apply. It fails after a halt, when the state may have half of an entry.
 func (r *Replica) Snapshot() (raft.FSMSnapshot, error) {
+	if err := r.Halted(); err != nil {
+		return nil, err
+	}
 	return &persister{view: r.Freeze(), log: r.log, of: r}, nil
 }
 

@@ -15,7 +15,7 @@ func (n *Node) Stale(f func(*fsm.Machine)) error {
 	}
 	n.rereading.Lock() // NB: one at a time, for the memory
 	defer n.rereading.Unlock()
-	p, err := replay(n.stores)
+	p, err := replay(n.stores, 0)
 	if err == nil {
 		f(p.machine)
 	}

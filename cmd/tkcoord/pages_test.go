@@ -29,6 +29,7 @@ type directives struct {
 	saved   string   // "saved as FILE" of the reader's directory
 	source  string   // "is FILE" of this repository
 	lost    []string // "lost ADDRESS": first the node there ends, and its disk is gone
+	halted  string   // "halted at INDEX": first an entry halts all nodes; from here on INDEX stands for its index
 	long    bool     // "long": the page is followed from here on only with -long
 	output  bool     // "output" of the block before; ... stands for anything
 }
@@ -102,6 +103,8 @@ func (b *block) read(t *testing.T, comment string) {
 			b.source = rest
 		case name == "lost":
 			b.lost = append(b.lost, rest)
+		case strings.HasPrefix(word, "halted at "):
+			b.halted = strings.TrimPrefix(word, "halted at ")
 		case word == "long":
 			b.long = true
 		case word == "output":

@@ -26,7 +26,8 @@ type reader struct {
 	t       *testing.T
 	dir     string // where the reader is; DIR/IP is the home directory on a machine
 	instead *strings.Replacer
-	base    int // first port of `tkcoord dev`
+	pairs   []string // of instead
+	base    int      // first port of `tkcoord dev`
 	running []*exec.Cmd
 	said    string // by the last block
 }
@@ -34,7 +35,7 @@ type reader struct {
 func newReader(t *testing.T) *reader {
 	r := &reader{t: t, dir: t.TempDir()}
 	r.base = freePorts(t)
-	r.instead = strings.NewReplacer(
+	r.replace(
 		"10.0.0.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)),
 		"127.0.0.1:7700", fmt.Sprintf("127.0.0.1:%d", r.base),
 		"127.0.0.1:7703", fmt.Sprintf("127.0.0.1:%d", r.base+3),
@@ -96,6 +97,36 @@ exec %[2]q -C %[3]q "$@"
 	return r
 }
 
+// replace adds pairs of a text in the page and the text that takes its place.
+func (r *reader) replace(pairs ...string) {
+	r.pairs = append(r.pairs, pairs...)
+	r.instead = strings.NewReplacer(r.pairs...)
+}
+
+// haltNodes gives the nodes of the page an entry that they cannot apply, and waits until one of
+// them has halted at it.
+func (r *reader) haltNodes(b *block) error {
+	systemctl := func(verb string) error {
+		return r.shell(b, "for i in 1 2 3; do ssh 10.0.0.$i systemctl "+verb+" tkcoord; done\n", r.dir)
+	}
+	if err := systemctl("stop"); err != nil {
+		return err
+	}
+	dirs, _ := filepath.Glob(filepath.Join(r.dir, "127.*", "tkcoord-data")) // the pattern is right
+	index := fmt.Sprint(appendHaltingEntry(r.t, dirs))
+	r.replace(b.halted, index)
+	if err := systemctl("start"); err != nil {
+		return err
+	}
+	within(r.t, "a node halts at entry "+index, func() bool {
+		return slices.ContainsFunc(dirs, func(dir string) bool {
+			log, _ := os.ReadFile(filepath.Join(dir, "..", "log")) // it may not exist yet
+			return strings.Contains(string(log), "--stop-before "+index)
+		})
+	})
+	return nil
+}
+
 // freePorts returns the first of forty ports that nobody uses. They lie below those that
 // connections are given.
 func freePorts(t *testing.T) int {
@@ -129,6 +160,12 @@ func (r *reader) run(b *block) error {
 		if err := r.run(lose); err != nil {
 			return err
 		}
+	}
+	if b.halted != "" {
+		if err := r.haltNodes(b); err != nil {
+			return err
+		}
+		return r.shell(b, b.text, r.dir)
 	}
 	if exitCode.MatchString(b.text) {
 		return r.withinMinute(b)

@@ -15,6 +15,7 @@ import (
 func newRecoverCommand(a *cli) *cobra.Command {
 	var r renewal
 	var look bool
+	var stopBefore uint64
 	cmd := &cobra.Command{
 		Use:     "recover",
 		Short:   "Make a cluster out of the node that is left, when the majority is gone for good",
@@ -33,14 +34,22 @@ is after one longest lease: edges report what they used by then, and those that
 cannot be heard may exceed the limit by what is printed. A fleetBudget waits for its
 next window all the same.
 
+If a log entry halts every node, stop all nodes and give its index, which a halting
+node logs, to --stop-before. That entry and all later ones are discarded, and
+limits are protected as after any other recovery. It also works for a damaged entry.
+
 It refuses while the node runs, while others have a leader or a majority, and if one of
 them has a newer log. --addr names nodes to ask beside those that this one knew.`,
 		Example: `  tkcoord recover --data tkcoord-data --dry-run
   tkcoord recover --data tkcoord-data
-  tkcoord recover --data tkcoord-data --learn --yes`,
+  tkcoord recover --data tkcoord-data --learn --yes
+  tkcoord recover --data tkcoord-data --stop-before 48213`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if cmd.Flags().Changed("stop-before") && stopBefore == 0 {
+				return usagef("--stop-before: got 0, want the index of a log entry")
+			}
 			c, err := a.connect(cmd)
 			if err != nil {
 				return err
@@ -50,11 +59,12 @@ them has a newer log. --addr names nodes to ask beside those that this one knew.
 				c.addrs = nil // the default is this node, which must not run
 			}
 			r.fromEnvironment(cmd)
-			return a.recover(cmd.Context(), c, &r, look)
+			return a.recover(cmd.Context(), c, &r, stopBefore, look)
 		},
 	}
 	r.register(cmd.Flags())
 	cmd.Flags().BoolVar(&look, "dry-run", false, "only show what is there and what would be done")
+	cmd.Flags().Uint64Var(&stopBefore, "stop-before", 0, "discard the log entry with this `index` and all later ones")
 	registerYes(cmd, &r.yes)
 	return cmd
 }
@@ -66,8 +76,8 @@ func (r *renewal) fromEnvironment(cmd *cobra.Command) {
 	}
 }
 
-func (a *cli) recover(ctx context.Context, c *client, r *renewal, look bool) (err error) {
-	left, err := transport.OpenRemains(r.data, slog.New(slog.DiscardHandler))
+func (a *cli) recover(ctx context.Context, c *client, r *renewal, stopBefore uint64, look bool) (err error) {
+	left, err := transport.OpenRemains(r.data, stopBefore, slog.New(slog.DiscardHandler))
 	if err != nil {
 		return explainRemains(err)
 	}
@@ -78,6 +88,11 @@ func (a *cli) recover(ctx context.Context, c *client, r *renewal, look bool) (er
 	}
 	others := askOthers(ctx, c, left)
 	against := objections(left, before, others)
+	if stopBefore > 0 && (look || !r.force) { // --force also gets past an entry that never returns
+		if o := objectionToStopping(left); o != "" {
+			against = append(against, o)
+		}
+	}
 	if a.opts.output != asJSON {
 		if err := a.showRemains(left, r, before, others); err != nil {
 			return err
@@ -127,7 +142,12 @@ func (a *cli) confirmRenewal(ctx context.Context, r *renewal, question string) e
 
 // explainRemains says what may help when a data directory cannot be recovered.
 func explainRemains(err error) error {
+	if index, ok := haltingEntry(err); ok {
+		return hint(err, "--stop-before %d discards this entry and all later ones", index)
+	}
 	switch {
+	case errors.Is(err, transport.ErrCannotStop):
+		return hint(err, "check the index, and run this on a node that halted at the entry")
 	case errors.Is(err, transport.ErrNoNode):
 		return hint(err, "--data names the directory that tkcoord serve has")
 	case errors.Is(err, transport.ErrRuns):
@@ -141,6 +161,9 @@ func (a *cli) showRemains(left *transport.Remains, r *renewal, generation uint64
 	t.row("this node", left.Server)
 	t.row("cluster", fmt.Sprintf("%s, generation %s", left.Machine.ClusterID(), generationText(generation)))
 	t.row("log", fmt.Sprintf("entry %d of term %d", left.LastIndex, left.LastTerm))
+	if left.StopBefore > 0 {
+		t.row("discarded", fmt.Sprintf("entries %d to %d", left.StopBefore, left.LastIndex))
+	}
 	t.row("clock", r.clockText())
 	t.row("members", memberNames(left.Members))
 	for _, o := range others {
@@ -165,7 +188,8 @@ type recoverReport struct {
 	Generation uint64            `json:"generation"` // the new one
 	LastIndex  uint64            `json:"last_index"`
 	LastTerm   uint64            `json:"last_term"`
-	ClockMs    int64             `json:"clock_ms"` // before
+	StopBefore uint64            `json:"stop_before,omitempty"` // the first entry that is discarded
+	ClockMs    int64             `json:"clock_ms"`              // before
 	WallMs     int64             `json:"wall_ms"`
 	Against    []string          `json:"against"`
 	Done       bool              `json:"recovered"`
@@ -176,5 +200,6 @@ func newRecoverReport(left *transport.Remains, r *renewal, against []string, don
 	return recoverReport{
 		Node: left.Server, ClusterID: left.Machine.ClusterID(), Generation: r.generation, LastIndex: left.LastIndex, LastTerm: left.LastTerm,
 		ClockMs: int64(r.before), WallMs: int64(r.wall), Against: append([]string{}, against...), Done: done, Policies: r.report(),
+		StopBefore: left.StopBefore,
 	}
 }

@@ -237,7 +237,11 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	}
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("telemetry not sent", "err", err) })) // the exporters know no other way
 	c.node.Fatal = func(err error) {
-		log.Error("node stops", "err", explainStart(err))
+		attrs := []any{"err", explainStart(err)}
+		if halt, ok := errors.AsType[*transport.HaltError](err); ok && halt.Stack != "" {
+			attrs = append(attrs, "stack", halt.Stack)
+		}
+		log.Error("node stops", attrs...)
 		os.Exit(exitFailed) // NB: raft must not run on without its store
 	}
 	p, err := openProcess(c)

@@ -25,7 +25,6 @@ var startFaults = []struct {
 	{syscall.EDQUOT, "", "make room, or name another directory with --data"},
 	{syscall.ENOTDIR, "", "--data must be a directory"},
 	{transport.ErrDamaged, "", damaged},
-	{errors.New("entry is damaged"), "", damaged},
 	{errors.New("timeout"), "open log", "another process runs on this --data directory: each node needs its own"},
 }
 
@@ -35,6 +34,9 @@ const damaged = "if the other nodes serve, clear the data directory: the node th
 // explainStart adds to an error what may help. NB: it also looks at the text, since
 // raft's stores and memberlist do not wrap what went wrong below them.
 func explainStart(err error) error {
+	if index, ok := haltingEntry(err); ok {
+		return hint(err, "%s", haltHint(index))
+	}
 	text := err.Error()
 	for _, f := range startFaults {
 		if (errors.Is(err, f.is) || strings.Contains(text, f.is.Error())) && strings.Contains(text, f.with) {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"errors"
+	"fmt"
 	"net"
 	"os"
 	"path/filepath"
@@ -99,7 +100,7 @@ func TestStartFaults(t *testing.T) {
 
 // A node that finds a damaged entry while it runs says the same as one that cannot start.
 func TestDamagedEntry(t *testing.T) {
-	err := explainStart(errors.New("apply: state machine halted: entry 34: entry is damaged: checksum is 0c977f79, want 1f35e70e"))
+	err := explainStart(fmt.Errorf("apply: %w", &transport.HaltError{Index: 34, Err: errors.New("entry 34: entry is damaged")}))
 	if !strings.Contains(err.Error(), "clear the data directory") {
 		t.Errorf("got %v, want what helps", err)
 	}

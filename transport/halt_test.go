@@ -1,0 +1,84 @@
+package transport
+
+import (
+	"errors"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/hashicorp/raft"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A panic in the state machine halts the replica with the index of the entry, and the state is not
+// written to a snapshot afterwards.
+func TestPanicInApplyNamesTheEntry(t *testing.T) {
+	var told error
+	r := NewReplica(quiet, NewClusterClock(SystemClocks()), 1, func(err error) { told = err })
+	r.machine = new(fsm.Machine) // it has no tables
+	var b fsm.Batch
+	b.Add(fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{weekly}})
+	r.Apply(&raft.Log{Index: 77, Data: b.Seal(1, 1)})
+	halt, ok := errors.AsType[*HaltError](told)
+	if !ok || halt.Index != 77 || !strings.Contains(told.Error(), "entry 77: panic") || !strings.Contains(halt.Stack, "fsm.(*Machine)") {
+		t.Fatalf("the node was stopped with %#v, want a panic at entry 77 with its stack", told)
+	}
+	if _, err := r.Snapshot(); !errors.Is(err, fsm.ErrHalt) {
+		t.Errorf("Snapshot = %v, want ErrHalt", err)
+	}
+}
+
+// A recovery can stop before any entry that the node still has, also a damaged one, and the new
+// cluster goes on above all discarded entries.
+func TestOpenRemainsStopsBefore(t *testing.T) {
+	t.Parallel()
+	c := newTestNodes(t, 1, func(cfg *NodeConfig) { cfg.TrailingLogs = 0 }, weekly)
+	n := c.ready()
+	add := func(name string) uint64 {
+		p := weekly
+		p.Name = name
+		return c.must(fsm.Policies{Put: []policy.Policy{p}}).Index
+	}
+	compacted := add("second")
+	if err := n.raft.Snapshot().Error(); err != nil {
+		t.Fatal(err)
+	}
+	third, fourth := add("third"), add("fourth")
+	c.stop()
+	dir := n.cfg.DataDir
+	damageEntry(t, filepath.Join(dir, raftDirectory), fourth)
+
+	for stopBefore, want := range map[uint64]error{0: ErrDamaged, fourth + 1: ErrDamaged, compacted: ErrCannotStop} {
+		if _, err := OpenRemains(dir, stopBefore, quiet); !errors.Is(err, want) {
+			t.Fatalf("stopping before %d: %v, want %v", stopBefore, err, want)
+		}
+	}
+	for _, tc := range []struct {
+		stopBefore uint64
+		policies   int
+		halts      error
+	}{{third, 2, nil}, {fourth, 3, ErrDamaged}} {
+		r, err := OpenRemains(dir, tc.stopBefore, quiet)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, all := r.Machine.Policies(); len(all) != tc.policies || r.LastIndex < fourth {
+			t.Errorf("before %d: %d policies, last index %d; want %d and at least %d", tc.stopBefore, len(all), r.LastIndex, tc.policies, fourth)
+		}
+		if err := r.ReplayThrough(tc.stopBefore); !errors.Is(err, tc.halts) {
+			t.Errorf("ReplayThrough(%d) = %v, want %v", tc.stopBefore, err, tc.halts)
+		}
+		if tc.halts != nil {
+			wall := n.Wall()
+			err = errors.Join(Renew(r.Machine, r.LastIndex, fsm.Recover{Generation: r.Machine.NextGeneration(wall), To: wall}), r.Recover())
+		}
+		if err := errors.Join(err, r.Close()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	n.start()
+	if index := add("fifth"); index <= fourth {
+		t.Errorf("the new cluster wrote entry %d, want one above %d", index, fourth)
+	}
+}
