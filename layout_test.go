@@ -42,7 +42,7 @@ var mayImport = map[string][]string{
 	"envoy":               {"envoy", "access", "internal/rpclimit", "api/envoyv1", "edge", "clock", "escrow", "strategy", "policy", "internal/bug"},
 	"envoy/internal":      {"api/tkcoordv1", "fsm", "clock", "escrow", "strategy", "policy"},
 	"transport":           {"access", "fsm", "clock", "escrow", "policy", "internal/bug", "internal/pki"},
-	"api":                 {"api", "access", "internal/rpclimit", "transport", "monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
+	"api":                 {"api", "access", "internal/rpclimit", "internal/pki", "transport", "monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
 	"federation":          {"api", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/bug"},
 	"cmd":                 {"cmd", "internal/plot", "envoy", "federation", "internal/wan", "internal/ports", "internal/secretfile", "internal/pki", "access", "api", "transport", "edge", "monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/seam"},
 	"jepsen":              {"jepsen", "internal/plot", "federation", "access", "cmd", "api", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/seam"},

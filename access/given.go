@@ -25,12 +25,12 @@ func (g Given) Since(before Given) (gone, given []string) {
 // without returns the lines of other that l does not have.
 func (l *list) without(other *list) (lines []string) {
 	for token, id := range other.tokens {
-		if now, ok := l.tokens[token]; !ok || !now.equal(&id) {
+		if now, ok := l.tokens[token]; !ok || !now.Equal(&id) {
 			lines = append(lines, id.given("token"))
 		}
 	}
 	for name, id := range other.certificates {
-		if now, ok := l.certificates[name]; !ok || !now.equal(&id) {
+		if now, ok := l.certificates[name]; !ok || !now.Equal(&id) {
 			lines = append(lines, id.given("certificate"))
 		}
 	}
@@ -38,7 +38,8 @@ func (l *list) without(other *list) (lines []string) {
 	return lines
 }
 
-func (id *Identity) equal(other *Identity) bool {
+// Equal reports whether two identities have the same name, role and policies.
+func (id *Identity) Equal(other *Identity) bool {
 	return id.Name == other.Name && id.Role == other.Role && slices.Equal(id.Policies, other.Policies)
 }
 

@@ -128,10 +128,11 @@ func TestWhoIsBelieved(t *testing.T) {
 		go func() {
 			_, _, _ = certs.of("x1", role).Credentials().ClientHandshake(t.Context(), "localhost", dialled)
 		}()
-		_, info, err := n.Server.credentials().ServerHandshake(serving)
+		conn, info, err := n.Server.credentials().ServerHandshake(serving)
 		if err != nil {
 			t.Fatal(err)
 		}
+		t.Cleanup(func() { _, _ = dialled.Close(), conn.Close() })
 		ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{Addr: &net.TCPAddr{}, AuthInfo: info})
 		if c, vouched, _ := n.identify(ctx); c.Name != want || vouched != (role == access.Node) {
 			t.Errorf("as %q it is %+v, vouched %v; want %s", role, c, vouched, want)

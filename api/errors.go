@@ -41,6 +41,7 @@ const (
 	ReasonInvalid       = "INVALID"
 	ReasonUnsupported   = "UNSUPPORTED"
 	ReasonForbidden     = "FORBIDDEN"        // the caller's role does not allow it
+	ReasonReconnect     = "RECONNECT"        // the caller's credentials have changed or expired; a refused call was not executed
 	ReasonParentAway    = "PARENT_AWAY"      // this region cannot decide without its parent
 	ReasonForward       = "FORWARD"          // the root decides this, and this node has no parent to ask
 	ReasonRegion        = "REGION"           // it does not fit the place of a cluster in its tree

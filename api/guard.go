@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -19,6 +18,9 @@ import (
 // call. If confined is true, the caller may use only some policies, and the policies that the
 // request names must still be checked with judge.
 func (s *Server) enter(ctx context.Context, method string) (_ context.Context, confined bool, _ error) {
+	if err := connectionOf(ctx).check(); err != nil {
+		return nil, false, err
+	}
 	c, vouched, why := s.identify(ctx)
 	if !s.open() && !(vouched && s.cfg.Lenient) { // NB: the node that took the call has counted it
 		if err := s.judge(c, why, method, nil); err != nil {
@@ -73,24 +75,6 @@ func (s *Server) contract(ctx context.Context, c *Caller, method string) error {
 	}
 	return gate.permit(ctx)
 }
-
-// GuardStream authorises a streaming call and runs its handler.
-func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error {
-	ctx, _, err := s.enter(stream.Context(), method)
-	if err != nil {
-		return err
-	}
-	return handler(calledStream{stream, ctx})
-}
-
-// A calledStream is a stream whose context says who calls.
-type calledStream struct {
-	grpc.ServerStream
-	ctx context.Context
-}
-
-// Context implements grpc.ServerStream.
-func (s calledStream) Context() context.Context { return s.ctx }
 
 // permitRelayed returns nil if this node answers a call that another node passes on for who, nil
 // for itself. It judges as if it had taken the call: else one node that only warns would be a

@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
@@ -19,62 +20,66 @@ import (
 // knowing are credentials of a server that find out once for each connection whose it is.
 type knowing struct {
 	credentials.TransportCredentials
-	cluster string
-	// vouches returns an error if the authority of a certificate may not name this identity. nil: all may.
-	vouches func(access.Identity, [][]*x509.Certificate) error
+	server *Server
 }
 
-// credentials returns those of the listener. An authority that is trusted for one region can name
-// nobody else.
+// credentials returns those of the listener.
 func (s *Server) credentials() knowing {
 	if s.cfg.TLS == nil {
-		return knowing{TransportCredentials: insecure.NewCredentials(), cluster: s.node.Cluster()}
+		return knowing{insecure.NewCredentials(), s}
 	}
 	guests := func() []*x509.Certificate {
 		return slices.Concat(slices.Collect(maps.Values(s.regionAuthorities()))...)
 	}
-	return knowing{s.cfg.TLS.CredentialsWith(guests), s.node.Cluster(), func(id access.Identity, chains [][]*x509.Certificate) error {
-		if s.cfg.TLS.Trusts(chains) {
-			return nil
-		}
-		for _, chain := range chains {
-			if id.Role == access.Region && slices.ContainsFunc(s.regionAuthorities()[id.Name], chain[len(chain)-1].Equal) {
-				return nil
-			}
-		}
-		return fmt.Errorf("the authority of the certificate of %s is trusted only for the nodes of a region", id.Name)
-	}}
+	return knowing{s.cfg.TLS.CredentialsWith(guests), s}
 }
 
 // A known peer is the other end of a connection.
 type known struct {
 	credentials.AuthInfo
-	caller *Caller // by its certificate, if it has shown one; never changed
-	why    error   // if that has no role
+	caller *Caller     // by its certificate, if it has shown one; never changed
+	why    error       // if that has no role
+	conn   *connection // nil without TLS
 }
+
+// handshakeMethod stands for the method in the record of a connection that was refused.
+const handshakeMethod = "TLS handshake"
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (k knowing) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	s, caller := k.server, &Caller{Address: raw.RemoteAddr().String()}
 	conn, info, err := k.TransportCredentials.ServerHandshake(raw)
+	if revoked, ok := errors.AsType[*pki.RevokedError](err); ok {
+		caller.Via = ByCertificate
+		caller.Identity, _ = access.OfCertificate(revoked.Certificate, s.node.Cluster()) // without a role it still has a name
+		s.refusals.note(caller, handshakeMethod, revoked.Error(), true)
+	}
 	if err != nil {
 		return conn, info, err
 	}
-	id := known{AuthInfo: info, caller: &Caller{Address: conn.RemoteAddr().String()}}
-	if t, ok := info.(credentials.TLSInfo); ok && len(t.State.PeerCertificates) > 0 {
-		id.caller.Via = ByCertificate
-		id.caller.Identity, id.why = access.OfCertificate(t.State.PeerCertificates[0], k.cluster)
-		if k.vouches != nil {
-			if err := k.vouches(id.caller.Identity, t.State.VerifiedChains); err != nil {
-				return nil, nil, errors.Join(err, conn.Close())
-			}
-		}
+	id := known{AuthInfo: info, caller: caller}
+	t, ok := info.(credentials.TLSInfo)
+	if !ok {
+		return conn, id, nil
 	}
-	return conn, id, nil
+	caller.Via = ByCertificate
+	caller.Identity, id.why = access.OfCertificate(t.State.PeerCertificates[0], s.node.Cluster())
+	// The handshake accepts the authorities of all regions, but each may certify only its own region.
+	var guests func() []*x509.Certificate
+	if caller.Role == access.Region {
+		guests = func() []*x509.Certificate { return s.regionAuthorities()[caller.Name] }
+	}
+	p, err := s.cfg.TLS.NewPeer(t.State.PeerCertificates, guests)
+	if err != nil {
+		return nil, nil, errors.Join(fmt.Errorf("certificate of %s: %w", caller.Name, err), conn.Close())
+	}
+	id.conn = s.connections.add(conn, raw, p, caller, s.cfg.Log)
+	return id.conn, id, nil
 }
 
 // Clone implements credentials.TransportCredentials.
 func (k knowing) Clone() credentials.TransportCredentials {
-	return knowing{k.TransportCredentials.Clone(), k.cluster, k.vouches}
+	return knowing{k.TransportCredentials.Clone(), k.server}
 }
 
 // open reports whether a node knows nobody: without TLS and tokens all who reach it may do

@@ -57,6 +57,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_GetLevel_FullMethodName:           seeingHere,
 	tkcoordv1.Admin_Digest_FullMethodName:             seeingHere,
 	tkcoordv1.Access_Refused_FullMethodName:           seeingHere,
+	tkcoordv1.Access_Certificates_FullMethodName:      seeing,
 	tkcoordv1.Admin_FoundCluster_FullMethodName:       founding,
 	tkcoordv1.Admin_ApplyPolicies_FullMethodName:      running,
 	tkcoordv1.Admin_GetAudit_FullMethodName:           seeing,

@@ -34,9 +34,9 @@ const (
 	longestRelayed = time.Minute
 )
 
-// Run answers batches until the other node closes the stream or this one shuts down. Then it
-// finishes the batches that it has begun, and ends the stream without an error. So the other
-// node knows that calls without an answer were not executed.
+// Run answers batches until the other node closes the stream, its credentials are about to end,
+// or this node shuts down. Then it finishes the batches that it has begun, and ends the stream without
+// an error. So the other node knows that calls without an answer were not executed.
 func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 	batches := make(chan *tkcoordv1.RunRequest)
 	go func() { // ends with the stream
@@ -55,6 +55,8 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 	for {
 		select {
 		case <-r.drain:
+			return nil
+		case <-finishSoon(stream.Context()):
 			return nil
 		case req := <-batches:
 			if len(req.GetCalls()) == 0 {

@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/monitor"
 	"github.com/tkcoord/tkcoord/transport"
@@ -45,6 +46,8 @@ type Config struct {
 	// TLS secures the listener. Then every client must have a certificate. nil is
 	// plaintext.
 	TLS *transport.TLS
+	// DenyList is the node's list of revoked certificates, whose state Access.Certificates reports. May be nil.
+	DenyList *pki.DenyList
 	// Dial makes connections to other nodes; nil dials TCP.
 	Dial func(ctx context.Context, hostport string) (net.Conn, error)
 	// Observe is called after every call, for metrics. May be nil.
@@ -101,6 +104,7 @@ type Server struct {
 
 	fleet, monitor secretGate
 	refusals       *refusals
+	connections    connectionSet
 }
 
 // NewServer returns a server. It serves while Run runs.

@@ -4,12 +4,10 @@ package envoy
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"path"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -34,11 +32,13 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Config is what a Server needs of its node. Only the first two may be nil; api.Server has most of the functions.
+// Config is what a Server needs of its node. Only the first three may be nil; api.Server has most of the functions.
 type Config struct {
 	// Credentials secure the listener; nil is plaintext. Authorize judges a call; with nil everybody may make it.
 	Credentials credentials.TransportCredentials
 	Authorize   func(ctx context.Context, method, policy string) (*access.Identity, error)
+	// GuardStream runs the handler of a stream, and ends the stream when its caller is no longer authorised.
+	GuardStream func(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error
 
 	Ready    func() error // nil once the node has the cluster's policies, also during later elections
 	Policies func() (all []*policy.Policy, changed <-chan struct{})
@@ -139,6 +139,13 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 }
 
 func (s *Server) handleStream(_ any, stream grpc.ServerStream) error {
+	if s.cfg.GuardStream == nil {
+		return s.serveQuotas(stream)
+	}
+	return s.cfg.GuardStream(stream, envoyv1.StreamQuotas, s.serveQuotas)
+}
+
+func (s *Server) serveQuotas(stream grpc.ServerStream) error {
 	who, err := s.cfg.Authorize(stream.Context(), envoyv1.StreamQuotas, "")
 	if err != nil {
 		return err
@@ -146,19 +153,15 @@ func (s *Server) handleStream(_ any, stream grpc.ServerStream) error {
 	if s.domains.Load() == nil {
 		return errNotReady
 	}
-	err = s.quotas.Serve(stream.Context(), quotaConn{stream, s, who}, who.MayUse)
+	err = s.quotas.Serve(stream.Context(), quotaConn{stream}, who.MayUse)
 	if _, ok := status.FromError(err); !ok {
 		return status.Error(codes.Unavailable, err.Error())
 	}
 	return err
 }
 
-// A quotaConn is a stream whose caller is judged again at each report. It never ends by itself, and a token may be withdrawn.
-type quotaConn struct {
-	stream grpc.ServerStream
-	server *Server
-	who    *access.Identity
-}
+// A quotaConn adapts a stream to quota.Conn.
+type quotaConn struct{ stream grpc.ServerStream }
 
 func (c quotaConn) Send(m *envoyv1.QuotaResponse) error { return c.stream.SendMsg(m) }
 
@@ -166,13 +169,6 @@ func (c quotaConn) Recv() (*envoyv1.UsageReports, error) {
 	m := new(envoyv1.UsageReports)
 	if err := rpclimit.Receive(c.stream.RecvMsg, m, reportLimit); err != nil {
 		return nil, err
-	}
-	who, err := c.server.cfg.Authorize(c.stream.Context(), envoyv1.StreamQuotas, "")
-	if err != nil {
-		return nil, err
-	}
-	if !slices.Equal(who.Policies, c.who.Policies) {
-		return nil, errors.New("the caller may now use other policies: connect again")
 	}
 	return m, nil
 }

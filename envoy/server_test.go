@@ -5,10 +5,8 @@ import (
 	"context"
 	"net"
 	"slices"
-	"sync/atomic"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/envoy/internal/clustertest"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
@@ -57,7 +55,7 @@ func TestMessagesAreBounded(t *testing.T) {
 	}
 }
 
-// A stream takes a large report, and ends when its caller's token is withdrawn.
+// A stream takes a large report, and ends while it is idle when the guard cancels its context.
 func TestWithdrawnCaller(t *testing.T) {
 	must := func(err error) {
 		t.Helper()
@@ -65,13 +63,12 @@ func TestWithdrawnCaller(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	var withdrawn atomic.Bool
+	withdrawn, withdraw := context.WithCancel(t.Context())
+	defer withdraw()
 	n := startNode(t, clustertest.New(t, rules), "n")
-	n.cfg.Authorize = func(context.Context, string, string) (*access.Identity, error) {
-		if withdrawn.Load() {
-			return nil, status.Error(codes.Unauthenticated, "no")
-		}
-		return new(access.Identity), nil
+	n.cfg.GuardStream = func(stream grpc.ServerStream, _ string, handler func(grpc.ServerStream) error) error {
+		_ = handler(streamWithContext{stream, withdrawn})
+		return status.Error(codes.Unauthenticated, "the token was withdrawn")
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	must(err)
@@ -88,9 +85,15 @@ func TestWithdrawnCaller(t *testing.T) {
 	if res.BucketAction[0].AbandonAction == nil {
 		t.Error("a bucket with so long an id was not abandoned")
 	}
-	withdrawn.Store(true)
-	must(s.SendMsg(report))
+	withdraw()
 	if err := s.RecvMsg(&res); status.Code(err) != codes.Unauthenticated {
 		t.Errorf("the stream goes on: %v", err)
 	}
 }
+
+type streamWithContext struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (s streamWithContext) Context() context.Context { return s.ctx }

@@ -119,6 +119,13 @@ func (s *StreamLayer) secure(c *stream, want raft.ServerID) (*x509.Certificate, 
 	if len(peer) == 0 {
 		return nil, errors.New("no certificate")
 	}
+	if s.cfg.Trust != nil {
+		cert, err := s.cfg.Trust.NewPeer(peer, nil)
+		if err != nil {
+			return nil, err
+		}
+		c.certificate.Store(cert)
+	}
 	c.Conn = conn
 	return peer[0], nil
 }

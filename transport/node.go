@@ -226,7 +226,7 @@ func (n *Node) openRaft() (err error) {
 		}
 	}
 	if c.TLS != nil {
-		stream.ServerTLS, stream.ClientTLS = c.TLS.ServerConfig(), c.TLS.ClientConfig()
+		stream.ServerTLS, stream.ClientTLS, stream.Trust = c.TLS.ServerConfig(), c.TLS.ClientConfig(), c.TLS
 	}
 	if n.stream, err = NewStreamLayer(stream); err != nil {
 		return fmt.Errorf("raft listener: %w", err)
@@ -339,9 +339,9 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	g.Go(func() error { return n.stayCurrent(gctx) })
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
 	if n.cfg.TLS != nil {
-		// Connections of raft last: a peer whose authority is no longer believed
-		// would stay.
+		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
 		g.Go(func() error { return n.cfg.TLS.Follow(gctx, n.trans.CloseStreams) })
+		g.Go(func() error { return n.stream.watchCertificates(gctx) })
 	}
 	err := g.Wait()
 	if errors.Is(err, context.Canceled) {

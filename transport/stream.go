@@ -7,9 +7,11 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"golang.org/x/time/rate"
 )
 
@@ -85,6 +87,8 @@ type stream struct {
 	layer    *StreamLayer
 	peer     *hello // nil until the handshake is complete
 	accepted bool   // the peer opened it
+	// certificate is the peer's, for watchCertificates. It is nil without TLS.
+	certificate atomic.Pointer[pki.Peer]
 }
 
 // Close implements net.Conn.

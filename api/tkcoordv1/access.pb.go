@@ -217,6 +217,228 @@ func (x *Refusal) GetLastMs() int64 {
 	return 0
 }
 
+type CertificatesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CertificatesRequest) Reset() {
+	*x = CertificatesRequest{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CertificatesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CertificatesRequest) ProtoMessage() {}
+
+func (x *CertificatesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CertificatesRequest.ProtoReflect.Descriptor instead.
+func (*CertificatesRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{3}
+}
+
+type CertificatesResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Sorted by name, at most 10,000.
+	Certificates []*ConnectedCertificate `protobuf:"bytes,2,rep,name=certificates,proto3" json:"certificates,omitempty"`
+	// The number of certificates beyond that limit.
+	Omitted int64 `protobuf:"varint,3,opt,name=omitted,proto3" json:"omitted,omitempty"`
+	// The file of the deny list; "" if the node has no TLS.
+	DenyListPath string `protobuf:"bytes,4,opt,name=deny_list_path,json=denyListPath,proto3" json:"deny_list_path,omitempty"`
+	// The number of entries in force.
+	DenyListEntries int64 `protobuf:"varint,5,opt,name=deny_list_entries,json=denyListEntries,proto3" json:"deny_list_entries,omitempty"`
+	// What is wrong with the file; "" if it is valid.
+	DenyListError string `protobuf:"bytes,6,opt,name=deny_list_error,json=denyListError,proto3" json:"deny_list_error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CertificatesResponse) Reset() {
+	*x = CertificatesResponse{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CertificatesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CertificatesResponse) ProtoMessage() {}
+
+func (x *CertificatesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CertificatesResponse.ProtoReflect.Descriptor instead.
+func (*CertificatesResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *CertificatesResponse) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *CertificatesResponse) GetCertificates() []*ConnectedCertificate {
+	if x != nil {
+		return x.Certificates
+	}
+	return nil
+}
+
+func (x *CertificatesResponse) GetOmitted() int64 {
+	if x != nil {
+		return x.Omitted
+	}
+	return 0
+}
+
+func (x *CertificatesResponse) GetDenyListPath() string {
+	if x != nil {
+		return x.DenyListPath
+	}
+	return ""
+}
+
+func (x *CertificatesResponse) GetDenyListEntries() int64 {
+	if x != nil {
+		return x.DenyListEntries
+	}
+	return 0
+}
+
+func (x *CertificatesResponse) GetDenyListError() string {
+	if x != nil {
+		return x.DenyListError
+	}
+	return ""
+}
+
+// ConnectedCertificate is a client certificate with at least one open connection.
+type ConnectedCertificate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The role that the certificate itself names; "" if it names none.
+	Role string `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
+	// The serial number and the SHA-256 fingerprint, in lower-case hexadecimal.
+	Serial      string `protobuf:"bytes,3,opt,name=serial,proto3" json:"serial,omitempty"`
+	Fingerprint string `protobuf:"bytes,4,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
+	// When the first certificate of the chain expires, in Unix ms.
+	ExpiresMs   int64 `protobuf:"varint,5,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
+	Connections int64 `protobuf:"varint,6,opt,name=connections,proto3" json:"connections,omitempty"`
+	// The client's address on one of the connections.
+	Address       string `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConnectedCertificate) Reset() {
+	*x = ConnectedCertificate{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConnectedCertificate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConnectedCertificate) ProtoMessage() {}
+
+func (x *ConnectedCertificate) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConnectedCertificate.ProtoReflect.Descriptor instead.
+func (*ConnectedCertificate) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ConnectedCertificate) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ConnectedCertificate) GetRole() string {
+	if x != nil {
+		return x.Role
+	}
+	return ""
+}
+
+func (x *ConnectedCertificate) GetSerial() string {
+	if x != nil {
+		return x.Serial
+	}
+	return ""
+}
+
+func (x *ConnectedCertificate) GetFingerprint() string {
+	if x != nil {
+		return x.Fingerprint
+	}
+	return ""
+}
+
+func (x *ConnectedCertificate) GetExpiresMs() int64 {
+	if x != nil {
+		return x.ExpiresMs
+	}
+	return 0
+}
+
+func (x *ConnectedCertificate) GetConnections() int64 {
+	if x != nil {
+		return x.Connections
+	}
+	return 0
+}
+
+func (x *ConnectedCertificate) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
 var File_tkcoord_v1_access_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_access_proto_rawDesc = "" +
@@ -235,9 +457,27 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05calls\x18\x06 \x01(\x03R\x05calls\x12\x17\n" +
-	"\alast_ms\x18\a \x01(\x03R\x06lastMs2L\n" +
+	"\alast_ms\x18\a \x01(\x03R\x06lastMs\"\x15\n" +
+	"\x13CertificatesRequest\"\x89\x02\n" +
+	"\x14CertificatesResponse\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12D\n" +
+	"\fcertificates\x18\x02 \x03(\v2 .tkcoord.v1.ConnectedCertificateR\fcertificates\x12\x18\n" +
+	"\aomitted\x18\x03 \x01(\x03R\aomitted\x12$\n" +
+	"\x0edeny_list_path\x18\x04 \x01(\tR\fdenyListPath\x12*\n" +
+	"\x11deny_list_entries\x18\x05 \x01(\x03R\x0fdenyListEntries\x12&\n" +
+	"\x0fdeny_list_error\x18\x06 \x01(\tR\rdenyListError\"\xd3\x01\n" +
+	"\x14ConnectedCertificate\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04role\x18\x02 \x01(\tR\x04role\x12\x16\n" +
+	"\x06serial\x18\x03 \x01(\tR\x06serial\x12 \n" +
+	"\vfingerprint\x18\x04 \x01(\tR\vfingerprint\x12\x1d\n" +
+	"\n" +
+	"expires_ms\x18\x05 \x01(\x03R\texpiresMs\x12 \n" +
+	"\vconnections\x18\x06 \x01(\x03R\vconnections\x12\x18\n" +
+	"\aaddress\x18\a \x01(\tR\aaddress2\x9f\x01\n" +
 	"\x06Access\x12B\n" +
-	"\aRefused\x12\x1a.tkcoord.v1.RefusedRequest\x1a\x1b.tkcoord.v1.RefusedResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\aRefused\x12\x1a.tkcoord.v1.RefusedRequest\x1a\x1b.tkcoord.v1.RefusedResponse\x12Q\n" +
+	"\fCertificates\x12\x1f.tkcoord.v1.CertificatesRequest\x1a .tkcoord.v1.CertificatesResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_access_proto_rawDescOnce sync.Once
@@ -251,21 +491,27 @@ func file_tkcoord_v1_access_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_access_proto_rawDescData
 }
 
-var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_tkcoord_v1_access_proto_goTypes = []any{
-	(*RefusedRequest)(nil),  // 0: tkcoord.v1.RefusedRequest
-	(*RefusedResponse)(nil), // 1: tkcoord.v1.RefusedResponse
-	(*Refusal)(nil),         // 2: tkcoord.v1.Refusal
+	(*RefusedRequest)(nil),       // 0: tkcoord.v1.RefusedRequest
+	(*RefusedResponse)(nil),      // 1: tkcoord.v1.RefusedResponse
+	(*Refusal)(nil),              // 2: tkcoord.v1.Refusal
+	(*CertificatesRequest)(nil),  // 3: tkcoord.v1.CertificatesRequest
+	(*CertificatesResponse)(nil), // 4: tkcoord.v1.CertificatesResponse
+	(*ConnectedCertificate)(nil), // 5: tkcoord.v1.ConnectedCertificate
 }
 var file_tkcoord_v1_access_proto_depIdxs = []int32{
 	2, // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
-	0, // 1: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
-	1, // 2: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
-	2, // [2:3] is the sub-list for method output_type
-	1, // [1:2] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	5, // 1: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
+	0, // 2: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
+	3, // 3: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
+	1, // 4: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
+	4, // 5: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
+	4, // [4:6] is the sub-list for method output_type
+	2, // [2:4] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_access_proto_init() }
@@ -279,7 +525,7 @@ func file_tkcoord_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_access_proto_rawDesc), len(file_tkcoord_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   3,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

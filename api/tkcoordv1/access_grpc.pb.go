@@ -19,7 +19,8 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Access_Refused_FullMethodName = "/tkcoord.v1.Access/Refused"
+	Access_Refused_FullMethodName      = "/tkcoord.v1.Access/Refused"
+	Access_Certificates_FullMethodName = "/tkcoord.v1.Access/Certificates"
 )
 
 // AccessClient is the client API for Access service.
@@ -31,6 +32,9 @@ type AccessClient interface {
 	// Refused lists whom this node has refused since its start, or would have refused if it
 	// did more than warn. Each node knows only its own callers.
 	Refused(ctx context.Context, in *RefusedRequest, opts ...grpc.CallOption) (*RefusedResponse, error)
+	// Certificates lists the certificates on this node's open gRPC connections, including those
+	// of Envoys, and the state of the node's deny list.
+	Certificates(ctx context.Context, in *CertificatesRequest, opts ...grpc.CallOption) (*CertificatesResponse, error)
 }
 
 type accessClient struct {
@@ -51,6 +55,16 @@ func (c *accessClient) Refused(ctx context.Context, in *RefusedRequest, opts ...
 	return out, nil
 }
 
+func (c *accessClient) Certificates(ctx context.Context, in *CertificatesRequest, opts ...grpc.CallOption) (*CertificatesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CertificatesResponse)
+	err := c.cc.Invoke(ctx, Access_Certificates_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AccessServer is the server API for Access service.
 // All implementations must embed UnimplementedAccessServer
 // for forward compatibility.
@@ -60,6 +74,9 @@ type AccessServer interface {
 	// Refused lists whom this node has refused since its start, or would have refused if it
 	// did more than warn. Each node knows only its own callers.
 	Refused(context.Context, *RefusedRequest) (*RefusedResponse, error)
+	// Certificates lists the certificates on this node's open gRPC connections, including those
+	// of Envoys, and the state of the node's deny list.
+	Certificates(context.Context, *CertificatesRequest) (*CertificatesResponse, error)
 	mustEmbedUnimplementedAccessServer()
 }
 
@@ -72,6 +89,9 @@ type UnimplementedAccessServer struct{}
 
 func (UnimplementedAccessServer) Refused(context.Context, *RefusedRequest) (*RefusedResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Refused not implemented")
+}
+func (UnimplementedAccessServer) Certificates(context.Context, *CertificatesRequest) (*CertificatesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Certificates not implemented")
 }
 func (UnimplementedAccessServer) mustEmbedUnimplementedAccessServer() {}
 func (UnimplementedAccessServer) testEmbeddedByValue()                {}
@@ -112,6 +132,24 @@ func _Access_Refused_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Access_Certificates_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CertificatesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServer).Certificates(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Access_Certificates_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServer).Certificates(ctx, req.(*CertificatesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Access_ServiceDesc is the grpc.ServiceDesc for Access service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -122,6 +160,10 @@ var Access_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Refused",
 			Handler:    _Access_Refused_Handler,
+		},
+		{
+			MethodName: "Certificates",
+			Handler:    _Access_Certificates_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

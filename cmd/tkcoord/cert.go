@@ -23,11 +23,12 @@ type certFlags struct {
 
 func newCertCommand(a *cli) *cobra.Command {
 	f := &certFlags{dir: ".", cluster: transport.DefaultNodeConfig().Cluster, days: 365}
-	cmd := newGroupCommand("cert", "Make certificates for trying TLS", newCertCACommand(a, f), newCertNodeCommand(a, f),
+	cmd := newGroupCommand("cert", "Issue and revoke certificates", newCertCACommand(a, f), newCertNodeCommand(a, f),
 		newCertRoleCommand(a, f, access.Operator, "Certify somebody who changes policies and members"),
 		newCertRoleCommand(a, f, access.Reader, "Certify somebody who only looks"),
 		newCertRoleCommand(a, f, access.Client, "Certify a client of the public contract"),
-		newCertRoleCommand(a, f, access.Edge, "Certify edges, which hold credits of their own"))
+		newCertRoleCommand(a, f, access.Edge, "Certify edges, which hold credits of their own"),
+		newCertRevokeCommand(a, f), newCertConnectedCommand(a))
 	cmd.GroupID = groupNodes
 	cmd.Long = `Make certificates for trying TLS, and for clusters that have no authority of
 their own. The authority's key lies unprotected in the directory: where that
@@ -36,7 +37,9 @@ carry NODE.CLUSTER.tkcoord and the addresses that clients dial. All others carry
 a URI that says what they may do, such as tkcoord://CLUSTER/operator.
 
 A certificate that is there already is replaced. What no flag says stays as it was:
-its cluster, the hosts of a node, and the policies of a client or an edge.`
+its cluster, the hosts of a node, and the policies of a client or an edge. The old
+certificate stays valid until it expires or is revoked: revoke it before you
+replace its file.`
 	cmd.Example = `  tkcoord cert ca --dir certs
   tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com
   tkcoord cert operator ops --dir certs

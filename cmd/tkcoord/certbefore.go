@@ -2,10 +2,7 @@ package main
 
 import (
 	"crypto/x509"
-	"encoding/pem"
-	"errors"
 	"net"
-	"os"
 	"path/filepath"
 	"strings"
 
@@ -39,15 +36,7 @@ func certified(dir, name string, node bool) (was transport.CertRequest, err erro
 	if node {
 		kind = "node-"
 	}
-	text, err := os.ReadFile(filepath.Join(dir, kind+name+".pem"))
-	if err != nil {
-		return was, err
-	}
-	block, _ := pem.Decode(text)
-	if block == nil {
-		return was, errors.New("no certificate in it")
-	}
-	c, err := x509.ParseCertificate(block.Bytes)
+	c, err := readCertificate(filepath.Join(dir, kind+name+".pem"))
 	if err != nil {
 		return was, err
 	}

@@ -82,7 +82,7 @@ func (p *process) openEnvoy(c *processConfig, hub *monitor.Hub, record *api.Reco
 		Consume: p.server.Consume, Record: record.StackDecision, Quota: q, Meter: p.metrics.meter(), Log: c.log,
 	}
 	if !c.envoy.insecure {
-		cfg.Credentials, cfg.Authorize = p.server.Credentials(), p.server.Authorize
+		cfg.Credentials, cfg.Authorize, cfg.GuardStream = p.server.Credentials(), p.server.Authorize, p.server.GuardStream
 	}
 	p.envoy.server, err = envoy.NewServer(cfg)
 	return err

@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -55,7 +56,7 @@ func (o *serveOptions) validateParent() error {
 }
 
 // config returns how to reach the parent. The node shows its token if it has one, and else its certificate.
-func (o *parentOptions) config(files transport.TLSFiles, log *slog.Logger) (federation.Config, error) {
+func (o *parentOptions) config(files transport.TLSFiles, denied *pki.DenyList, log *slog.Logger) (federation.Config, error) {
 	c, creds := federation.Config{Addresses: o.addresses, Log: log}, insecure.NewCredentials()
 	switch {
 	case o.tokenFile != "":
@@ -69,6 +70,9 @@ func (o *parentOptions) config(files transport.TLSFiles, log *slog.Logger) (fede
 		t, err := files.Open(log)
 		if err != nil {
 			return c, fmt.Errorf("--parent-ca: %w", err)
+		}
+		if err := t.UseDenyList(denied); err != nil {
+			return c, err
 		}
 		creds = t.Credentials()
 	}

@@ -112,6 +112,9 @@ func openProcess(c processConfig) (_ *process, err error) {
 		Fail: api.FailMode(c.doors.fail), Refused: p.metrics.observeRefused,
 		Monitor: c.doors.monitor != off, Hub: hub, Record: record, Traces: p.otlp.tracer(),
 	}
+	if p.tls != nil {
+		doors.DenyList = p.tls.DenyList()
+	}
 	if err := c.access.configure(&doors, &c.doors, c.log); err != nil {
 		return nil, errors.Join(err, p.node.Close())
 	}

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -17,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel"
 )
@@ -29,6 +31,7 @@ type serveOptions struct {
 	join                          []string
 	expect                        int
 	tls                           transport.TLSFiles
+	denyList                      string
 	insecure                      bool
 	gossipKey                     string
 	logLevel, logFormat           string
@@ -74,6 +77,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the certificates that nodes and clients are checked against")
 	f.BoolVar(&o.insecure, "insecure", false, "listen beyond this machine without TLS or a gossip key: anyone who reaches the ports is trusted")
+	f.StringVar(&o.denyList, "tls-deny-list", "", "`file` that lists revoked certificates, see tkcoord cert revoke; "+
+		"the default is "+pki.DenyListFile+" beside --tls-ca, which need not exist")
 	o.doors.register(f)
 	o.access.register(f)
 	o.parent.register(f)
@@ -131,6 +136,10 @@ func (o *serveOptions) validate() error {
 	errs = append(errs, o.access.validate(secure), o.validateParent(), o.envoy.validate(secure || o.insecure))
 	if secure {
 		errs = append(errs, o.tls.ValidateNode(transport.CertName(o.nodeID, o.cluster)))
+		_, err := o.openDenyList(slog.New(slog.DiscardHandler))
+		errs = append(errs, err)
+	} else if o.denyList != "" {
+		errs = append(errs, errors.New("--tls-deny-list: it needs --tls-cert, --tls-key and --tls-ca"))
 	}
 	for _, l := range []struct{ flag, at string }{{"grpc", o.grpc}, {"raft", o.raft}, {"gossip", o.gossip}, {"http", o.http}} {
 		errs = append(errs, o.validateListener(l.flag, l.at, secure))
@@ -312,16 +321,33 @@ func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
 		return processConfig{}, err
 	}
 	c := processConfig{node: n, grpc: o.grpc, raft: o.raft, http: o.http, advertise: o.advertise, profiles: o.profiles, doors: o.doors, access: o.access, envoy: o.envoy, log: log}
+	var denied *pki.DenyList
 	if (o.tls != transport.TLSFiles{}) {
 		if c.node.TLS, err = o.tls.OpenNode(transport.CertName(o.nodeID, o.cluster), log); err != nil {
+			return processConfig{}, err
+		}
+		denied, err = o.openDenyList(log)
+		if err != nil {
+			return processConfig{}, err
+		}
+		if err := c.node.TLS.UseDenyList(denied); err != nil {
 			return processConfig{}, err
 		}
 		if !o.access.plainGRPC {
 			c.doorTLS = c.node.TLS
 		}
 	}
-	c.parent, err = o.parent.config(o.tls, log)
+	c.parent, err = o.parent.config(o.tls, denied, log)
 	return c, err
+}
+
+// openDenyList reads the deny list of a node with TLS. It has a default path so that the first
+// revocation needs no restart.
+func (o *serveOptions) openDenyList(log *slog.Logger) (*pki.DenyList, error) {
+	if o.denyList != "" {
+		return pki.OpenDenyList(o.denyList, true, log)
+	}
+	return pki.OpenDenyList(filepath.Join(filepath.Dir(o.tls.CA), pki.DenyListFile), false, log)
 }
 
 func newLogger(w io.Writer, level, format string) *slog.Logger {

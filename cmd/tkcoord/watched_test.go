@@ -20,6 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/seam"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -82,7 +83,11 @@ func TestWatched(t *testing.T) {
 	lie(t, c)
 	saveSnapshot(t, admin.clients["c"]) // and then nobody does
 	overstep(t, c)
-	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateEnds", "TkcoordLimitExceeded", "TkcoordBackupOld", "TkcoordRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull")
+	denyList := filepath.Join(c.dir, pki.DenyListFile)
+	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
+	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateEnds", "TkcoordLimitExceeded", "TkcoordBackupOld", "TkcoordRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
+		"TkcoordDenyListInvalid")
+	replaceFile(t, denyList) // empty, so that nodes can start again
 	for _, f := range faults {
 		change(t, f, func(f *seam.Faults) { *f = seam.Faults{} })
 	}

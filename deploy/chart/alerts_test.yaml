@@ -131,6 +131,15 @@ tests:
       - eval_time: 45s
         alertname: TkcoordCertificateEnds
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, certificate: node}, exp_annotations: {summary: "A certificate of n1 (node) ends soon: replace its file", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateends'}}]
+  - name: TkcoordDenyListInvalid
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_deny_list_invalid{instance="n1"}', values: '0 0 0 1 1'}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: TkcoordDenyListInvalid, exp_alerts: []}
+      - eval_time: 45s
+        alertname: TkcoordDenyListInvalid
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The deny list of n1 is invalid, so a certificate may not be revoked: see tkcoord cert connected", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddenylistinvalid'}}]
   - name: TkcoordBackupOld
     interval: 15s
     input_series:

@@ -24,6 +24,7 @@ func (t *TLS) ServerConfig() *tls.Config {
 				ClientAuth:             tls.RequireAndVerifyClientCert,
 				ClientCAs:              id.ca,
 				SessionTicketsDisabled: true,
+				VerifyConnection:       t.refuseRevoked,
 			}, nil
 		},
 	}
@@ -54,7 +55,11 @@ func (t *TLS) verifyServer(c tls.ConnectionState) error {
 	for _, cert := range c.PeerCertificates[1:] {
 		opts.Intermediates.AddCert(cert)
 	}
-	_, err := c.PeerCertificates[0].Verify(opts)
+	chains, err := c.PeerCertificates[0].Verify(opts)
+	if err != nil {
+		return err
+	}
+	_, err = t.denyList.current().filter(chains)
 	return err
 }
 
@@ -73,11 +78,16 @@ type grpcCredentials struct {
 // ClientHandshake implements credentials.TransportCredentials.
 func (c *grpcCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	id := c.tls.identity()
-	return credentials.NewTLS(&tls.Config{
-		MinVersion:   tls.VersionTLS13,
-		Certificates: []tls.Certificate{id.cert},
-		RootCAs:      id.ca,
+	secured, info, err := credentials.NewTLS(&tls.Config{
+		MinVersion:       tls.VersionTLS13,
+		Certificates:     []tls.Certificate{id.cert},
+		RootCAs:          id.ca,
+		VerifyConnection: c.tls.refuseRevoked,
 	}).ClientHandshake(ctx, authority, conn)
+	if err != nil || c.tls.denyList == nil {
+		return secured, info, err
+	}
+	return c.tls.closeWhenRevoked(secured, conn, info.(credentials.TLSInfo).State.VerifiedChains), info, nil
 }
 
 // Clone implements credentials.TransportCredentials.

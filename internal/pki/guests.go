@@ -8,8 +8,8 @@ import (
 )
 
 // CredentialsWith returns credentials for a gRPC server that also accepts clients of other
-// authorities. guests returns those at each handshake. NB: the server must ask Trusts before it
-// believes what a certificate says.
+// authorities. guests returns those at each handshake. NB: the server must call NewPeer, with
+// only the authorities that are trusted for that client, before it believes what a certificate says.
 func (t *TLS) CredentialsWith(guests func() []*x509.Certificate) credentials.TransportCredentials {
 	c := t.ServerConfig()
 	own := c.GetConfigForClient
@@ -24,16 +24,4 @@ func (t *TLS) CredentialsWith(guests func() []*x509.Certificate) credentials.Tra
 		return c, err
 	}
 	return credentials.NewTLS(c)
-}
-
-// Trusts reports whether one of the chains that a handshake has verified ends at an authority of
-// this process's own file.
-func (t *TLS) Trusts(chains [][]*x509.Certificate) bool {
-	own := x509.VerifyOptions{Roots: t.identity().ca, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}
-	for _, chain := range chains {
-		if _, err := chain[len(chain)-1].Verify(own); err == nil {
-			return true
-		}
-	}
-	return false
 }

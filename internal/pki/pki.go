@@ -3,6 +3,7 @@
 package pki
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -42,7 +43,7 @@ func (f Files) Open(log *slog.Logger) (*TLS, error) { return f.open("", log) }
 func (f Files) OpenNode(name string, log *slog.Logger) (*TLS, error) { return f.open(name, log) }
 
 func (f Files) open(name string, log *slog.Logger) (*TLS, error) {
-	t := &TLS{files: f, name: name, log: log}
+	t := &TLS{files: f, name: name, log: cmp.Or(log, slog.New(slog.DiscardHandler))}
 	if _, err := t.Reload(); err != nil {
 		return nil, err
 	}

@@ -18,6 +18,8 @@ type TLS struct {
 	files Files
 	name  string // that a node's certificate must carry; "" for clients
 	log   *slog.Logger
+	// denyList holds the revoked certificates; nil if there is none. It is set before t is used.
+	denyList *DenyList
 
 	mu      sync.Mutex // guards the rest
 	now     *identity
@@ -26,6 +28,7 @@ type TLS struct {
 	checked time.Time
 	refused complaint
 	ending  complaint
+	revoked complaint
 }
 
 // Recheck is how often handshakes may look at the files.
@@ -63,6 +66,7 @@ func (t *TLS) Follow(ctx context.Context, changed func()) error {
 	defer tick.Stop()
 	for before := t.refresh(); ; {
 		t.warn()
+		t.warnRevoked()
 		select {
 		case <-ctx.Done():
 			return nil

@@ -83,6 +83,12 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) ends soon: replace its file"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateends
+      - alert: TkcoordDenyListInvalid
+        expr: tkcoord_deny_list_invalid > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The deny list of {{ $labels.instance }} is invalid, so a certificate may not be revoked: see tkcoord cert connected"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddenylistinvalid
       - alert: TkcoordBackupOld
         expr: time() - max by (job) (max_over_time(tkcoord_snapshot_saved_seconds[7d])) > 93600 # 26 hours
         labels: {severity: warning}
