@@ -112,7 +112,8 @@ func TestCallersAreIsolated(t *testing.T) {
 			_, err = shop.Release(ctx, &throttlekitv1.ReleaseRequest{LeaseId: own})
 			expectCode(t, "Release of an own slot", err, codes.OK)
 		}
-		_, err := forward(t, "eu", access.Identity{Name: "shop", Policies: []string{"shop-*"}}, &throttlekitv1.ReleaseRequest{LeaseId: foreign})
+		shop := access.Identity{Name: "shop", Policies: []string{"shop-*"}}
+		_, err := forward(t, "eu", shop, &throttlekitv1.ReleaseRequest{LeaseId: foreign})
 		if reason, _ := Reason(err); reason != ReasonForbidden {
 			t.Errorf("Release of a foreign slot through a region: %v, want the reason %s", err, ReasonForbidden)
 		}

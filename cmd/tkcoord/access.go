@@ -33,7 +33,8 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.roles, "roles", o.roles, "`enforce or warn`: whether callers are refused what their certificate or token does not allow, or only counted, see tkcoord refused")
 	f.StringVar(&o.callers, "callers", "", "`file` that gives roles to tokens, and to certificates that name none; see docs/security.md")
 	f.BoolVar(&o.plainGRPC, "tls-ends-before", false, "a proxy or mesh ends TLS before --grpc, which is plaintext then; callers and nodes show tokens, see --callers")
-	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the keys of gossip, each 16, 24 or 32 bytes in base64, one a line: the first encrypts, all are accepted. "+
+	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the keys of gossip, each 16, 24 or 32 bytes in base64, "+
+		"one a line: the first encrypts, all are accepted. "+
 		"Required unless --gossip is a loopback address. "+envName("gossip-key")+" may have a key itself")
 	f.StringVar(&o.fleetSecretFile, "fleet-secret-file", "", "`file` with the secrets of Fleet, one a line: callers must show one of them. "+secretVariables("fleet-secret"))
 	f.StringVar(&o.monitorSecretFile, "monitor-secret-file", "", "`file` with the secrets of Monitor, one a line: callers must show one of them, and nodes show the first. "+secretVariables("monitor-secret"))

@@ -76,7 +76,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operations.md")
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the certificates that nodes and clients are checked against")
-	f.BoolVar(&o.insecure, "insecure", false, "listen beyond this machine without TLS or a gossip key: anyone who reaches the ports is trusted")
+	f.BoolVar(&o.insecure, "insecure", false,
+		"listen beyond this machine without TLS or a gossip key: anyone who reaches the ports is trusted")
 	f.StringVar(&o.denyList, "tls-deny-list", "", "`file` that lists revoked certificates, see tkcoord cert revoke; "+
 		"the default is "+pki.DenyListFile+" beside --tls-ca, which need not exist")
 	o.doors.register(f)
