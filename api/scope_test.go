@@ -86,6 +86,7 @@ func TestCallersAreIsolated(t *testing.T) {
 			t.Errorf("after bob gave up the same ticket id, ann renews token %d, want %d", got, token)
 		}
 		giveUp("ann")
+		ticket[0]++ // A ticket that was given up cannot be used again.
 		if acquire(c.leader(), "bob", 0) == 0 {
 			t.Error("ann gave the lock up, and bob does not get it")
 		}
