@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -164,7 +165,11 @@ func (t *tenure) unanswered(to *peer, q *Question, err error) error {
 	if errors.Is(err, fsm.ErrRegion) {
 		if t.refusal != err.Error() {
 			t.refusal = err.Error()
-			t.cfg.Log.Error("the parent refuses this cluster as a region", "err", problem)
+			level := slog.LevelWarn // a new region waits like this until it is added
+			if errors.Is(err, fsm.ErrDestroyed) {
+				level = slog.LevelError
+			}
+			t.cfg.Log.Log(t.ctx, level, "the parent refuses this cluster as a region", "err", problem)
 		}
 	} else if since := t.leader.failing; since != 0 && t.Now()-since >= patience && !t.warned {
 		t.warned = true
