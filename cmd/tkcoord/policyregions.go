@@ -32,7 +32,7 @@ func (p *plan) fitRegions(ctx context.Context, c *client, wanted []policy.Policy
 	case p.inRegion:
 		return hint(fmt.Errorf("this cluster is a region, so policy %q would count only the requests of this region, "+
 			"and each region would admit its whole limit", p.Changes[first].Name),
-			"apply it at the root for one limit over all regions (tkcoord regions shows the parent), "+
+			"apply it at the root for one limit over all regions, "+
 				"or add --local if a limit for this region is meant")
 	}
 	res, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{})
