@@ -231,7 +231,9 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	}
 	self := s.m.parent.Holder
 	x := &RegionExchange{ClusterID: s.m.clusterID, OwnGeneration: s.m.Generation()}
-	x.Exchange = Exchange{EdgeID: "eu", Incarnation: max(1, self.Incarnation), Session: self.Session, Seq: s.seq, Generation: self.Generation}
+	x.Exchange = Exchange{
+		EdgeID: "eu", Incarnation: max(1, self.Incarnation), Session: self.Session, Seq: s.seq, Generation: self.Generation,
+	}
 	want, use := s.credits("want"), s.use("")
 	for _, name := range []string{"p0", "p1", "p2"} {
 		held := s.m.stockOf(name, []byte("k0")).holding()
@@ -252,7 +254,8 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	}}
 	for i, a := range res.Answers {
 		if a.Err == nil {
-			link.Grants = append(link.Grants, Grant{x.Asks[i].Policy, "k0", a.Window, a.Granted, a.TTL, Upstream{a.Left, a.Part, a.Headroom, a.Outlook}})
+			rest := Upstream{a.Left, a.Part, a.Headroom, a.Outlook}
+			link.Grants = append(link.Grants, Grant{x.Asks[i].Policy, "k0", a.Window, a.Granted, a.TTL, rest})
 		}
 	}
 	for i, a := range res.Shares {

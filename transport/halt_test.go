@@ -64,7 +64,8 @@ func TestOpenRemainsStopsBefore(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, all := r.Machine.Policies(); len(all) != tc.policies || r.LastIndex < fourth {
-			t.Errorf("before %d: %d policies, last index %d; want %d and at least %d", tc.stopBefore, len(all), r.LastIndex, tc.policies, fourth)
+			t.Errorf("before %d: %d policies, last index %d; want %d and at least %d",
+				tc.stopBefore, len(all), r.LastIndex, tc.policies, fourth)
 		}
 		if err := r.ReplayThrough(tc.stopBefore); !errors.Is(err, tc.halts) {
 			t.Errorf("ReplayThrough(%d) = %v, want %v", tc.stopBefore, err, tc.halts)

@@ -20,7 +20,7 @@ func disks() []Nemesis {
 		Start: startReplacing,
 	}, {
 		Name:  "disk-flip-record",
-		About: "flip a bit anywhere in a log entry or the vote of a node that is down, several times, and expect the node to refuse to start",
+		About: "flip bits in the log entries or the vote of a node that is down, and expect the node to refuse to start",
 		Alone: true, // as above
 		Start: startFlipping,
 	}}
