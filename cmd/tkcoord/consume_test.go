@@ -50,7 +50,7 @@ limiters:
   reserved: {strategy: fixedWindow, limit: 1000, period: 8760h, federated: {reserve: 0.4}}
 `)
 	region := root.withRegions("eu")[0]
-	region.applyText(t, "own: {strategy: fixedWindow, limit: 50, period: 8760h}").wants(t, exitDone, "")
+	region.applyText(t, "own: {strategy: fixedWindow, limit: 50, period: 8760h}", "--local").wants(t, exitDone, "")
 	eu := region.members[0].proc
 	nodes := []*process{root.members[0].proc, root.members[1].proc, root.members[2].proc, eu}
 
