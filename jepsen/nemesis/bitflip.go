@@ -26,12 +26,12 @@ func startFlipping(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault,
 		return Fault{}, errors.Join(err, ignore(n.Start(), host.ErrRunning))
 	}
 	stop := func(ctx context.Context) error {
-		for range flipsPerFault {
-			if err := expectRefusal(ctx, n, bits); err != nil {
-				return err
-			}
+		var err error
+		for i := 0; i < flipsPerFault && err == nil; i++ {
+			err = expectRefusal(ctx, n, bits)
 		}
-		return beginAnew(ctx, n)
+		// A node that started in spite of the damage is replaced too, so that the run can go on.
+		return errors.Join(err, ignore(n.Kill(), host.ErrNotRunning), beginAnew(ctx, n))
 	}
 	return Fault{Targets: names([]*host.Node{n}), Detail: fmt.Sprintf("%d bits, one at a time", flipsPerFault), Stop: stop}, nil
 }
