@@ -26,6 +26,7 @@ var mayImport = map[string][]string{
 	"internal/wan":        {},
 	"internal/debs":       {},
 	"internal/ports":      {},
+	"internal/testenv":    {},
 	"internal/pki":        {},
 	"internal/rpclimit":   {},
 	"internal/seam":       {"clock"},
@@ -45,10 +46,10 @@ var mayImport = map[string][]string{
 	"api":                 {"api", "access", "internal/rpclimit", "internal/pki", "transport", "monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
 	"federation":          {"api", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/bug"},
 	"cmd":                 {"cmd", "internal/plot", "envoy", "federation", "internal/wan", "internal/ports", "internal/secretfile", "internal/pki", "access", "api", "transport", "edge", "monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/seam"},
-	"jepsen":              {"jepsen", "internal/plot", "federation", "access", "cmd", "api", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/seam"},
+	"jepsen":              {"jepsen", "internal/plot", "internal/testenv", "federation", "access", "cmd", "api", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/seam"},
 	"deploy":              {},
 	"examples":            {"edge"},
-	"interop":             {"edge", "internal/ports", "internal/debs", "jepsen/host", "jepsen/netfault", "jepsen/history"},
+	"interop":             {"edge", "internal/ports", "internal/debs", "internal/testenv", "jepsen/host", "jepsen/netfault", "jepsen/history"},
 }
 
 // pure are the packages that are values in, values out.

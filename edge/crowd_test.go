@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // TestCrowd: many goroutines on a few edges and keys, over a network that loses
@@ -19,6 +20,7 @@ import (
 // window admits more than its limit.
 func TestCrowd(t *testing.T) {
 	const limit = 500
+	random := testenv.Rand(0)
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var mu sync.Mutex
 		spent := map[string]int64{}
@@ -31,11 +33,11 @@ func TestCrowd(t *testing.T) {
 			}
 		}
 		lossy := func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-			if rand.N(10) == 0 {
+			if random.IntN(10) == 0 {
 				return nil, errDown
 			}
 			res, err := b.exchange(ctx, req)
-			if rand.N(10) == 0 {
+			if random.IntN(10) == 0 {
 				return nil, errDown
 			}
 			return res, err
@@ -51,18 +53,18 @@ func TestCrowd(t *testing.T) {
 			for g := range 6 {
 				wg.Go(func() {
 					for n := range 400 {
-						l, key := e.Limiter("p"), fmt.Sprint("k", rand.N(7))
-						ctx, cancel := context.WithTimeout(t.Context(), time.Duration(rand.N(30*time.Millisecond)))
+						l, key := e.Limiter("p"), fmt.Sprint("k", random.IntN(7))
+						ctx, cancel := context.WithTimeout(t.Context(), randomDuration(random, 30*time.Millisecond))
 						if g%2 == 0 {
-							_, _ = l.Check(ctx, key, rand.Int64N(4))
+							_, _ = l.Check(ctx, key, random.Int64N(4))
 						} else {
-							l.TryAllow(key, rand.Int64N(4))
+							l.TryAllow(key, random.Int64N(4))
 						}
 						cancel()
 						if n%50 == 0 {
 							e.Stats()
 						}
-						time.Sleep(rand.N(20 * time.Millisecond))
+						time.Sleep(randomDuration(random, 20*time.Millisecond))
 					}
 				})
 			}
@@ -75,4 +77,9 @@ func TestCrowd(t *testing.T) {
 			t.Errorf("only %d windows saw any use", len(spent))
 		}
 	}, perWindow("p", limit, time.Second))
+}
+
+// randomDuration returns a duration in [0, limit).
+func randomDuration(random *rand.Rand, limit time.Duration) time.Duration {
+	return time.Duration(random.Int64N(int64(limit)))
 }

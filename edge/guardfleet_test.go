@@ -2,13 +2,13 @@ package edge
 
 import (
 	"bytes"
-	"math/rand/v2"
 	"testing"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -18,6 +18,7 @@ var patient = GuardOptions{MaxWaiting: 1000}
 // cluster restarts from snapshots, its clock steps, and it is recovered from a backup. Slots and permits draw on the
 // same limit.
 func TestNeverAboveTheCeiling(t *testing.T) {
+	random := testenv.Rand(0)
 	limits := []int{7, 1, 12}
 	if testing.Short() {
 		limits = limits[:1]
@@ -25,7 +26,16 @@ func TestNeverAboveTheCeiling(t *testing.T) {
 	for _, limit := range limits {
 		inGuardWorld(t, semaphore("db", limit), func(t *testing.T, w *guardWorld) {
 			w.copies = func() []time.Duration {
-				return [][]time.Duration{{}, {rand.N(8 * time.Second)}, {oneWay, rand.N(8 * time.Second)}, {rand.N(200 * time.Millisecond)}}[min(rand.IntN(12), 3)]
+				switch random.IntN(12) {
+				case 0: // The message is lost.
+					return nil
+				case 1: // The message is late.
+					return []time.Duration{randomDuration(random, 8*time.Second)}
+				case 2: // The message arrives twice.
+					return []time.Duration{oneWay, randomDuration(random, 8*time.Second)}
+				default:
+					return []time.Duration{randomDuration(random, 200*time.Millisecond)}
+				}
 			}
 			var all [4]*guarded
 			start := func(i int) {
@@ -39,12 +49,12 @@ func TestNeverAboveTheCeiling(t *testing.T) {
 			w.work.Go(w.admitSlots)
 			backup, full := w.snapshot(), 0
 			for range 45 {
-				time.Sleep(rand.N(5 * time.Second))
-				switch i, fault := rand.IntN(len(all)), rand.IntN(40); {
+				time.Sleep(randomDuration(random, 5*time.Second))
+				switch i, fault := random.IntN(len(all)), random.IntN(40); {
 				case fault < 12:
 					all[i].cut.Store(true)
 					g := all[i]
-					time.AfterFunc(rand.N(9*time.Second), func() { g.cut.Store(false) })
+					time.AfterFunc(randomDuration(random, 9*time.Second), func() { g.cut.Store(false) })
 				case fault < 15:
 					all[i].edge.Abandon()
 					start(i)
@@ -78,17 +88,18 @@ func TestNeverAboveTheCeiling(t *testing.T) {
 
 // admitSlots is a client of the public contract.
 func (w *guardWorld) admitSlots() {
+	random := testenv.Rand(1)
 	for w.ctx.Err() == nil {
 		w.cluster.mu.Lock()
 		res, _ := w.commit(&fsm.Admit{Policy: "db"})
 		w.cluster.mu.Unlock()
 		if a := res.Admission; a.Allowed {
 			w.use(1)
-			time.Sleep(rand.N(time.Second))
+			time.Sleep(randomDuration(random, time.Second))
 			w.use(-1)
 			w.apply(w.t, &fsm.Release{LeaseID: a.LeaseID})
 		}
-		time.Sleep(rand.N(time.Second))
+		time.Sleep(randomDuration(random, time.Second))
 	}
 }
 

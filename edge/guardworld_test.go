@@ -3,7 +3,6 @@ package edge
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -14,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -138,12 +138,13 @@ func (w *guardWorld) peak() (most int64) {
 // load has so many callers make one request of size n after the other. takes says how long one takes beside so
 // many others. Fenced work goes on for nearly as long as it may.
 func (w *guardWorld) load(g *guarded, callers int, n int64, takes func(inFlight int64) time.Duration) {
+	random := testenv.Rand(uint64(callers))
 	for range callers {
 		w.work.Go(func() {
 			for w.ctx.Err() == nil && g.edge.Err() == nil {
 				s, err := g.Acquire(w.ctx, n)
 				if err != nil {
-					time.Sleep(rand.N(200 * time.Millisecond))
+					time.Sleep(randomDuration(random, 200*time.Millisecond))
 					continue
 				}
 				g.served.Add(1)
@@ -161,8 +162,10 @@ func (w *guardWorld) load(g *guarded, callers int, n int64, takes func(inFlight 
 }
 
 func always(d time.Duration) func(int64) time.Duration { return func(int64) time.Duration { return d } }
+
 func upTo(d time.Duration) func(int64) time.Duration {
-	return func(int64) time.Duration { return rand.N(d) }
+	random := testenv.Rand(uint64(d))
+	return func(int64) time.Duration { return randomDuration(random, d) }
 }
 
 // occupancy returns what the cluster knows of a key now.

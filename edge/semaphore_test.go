@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -15,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -88,10 +88,11 @@ func (h *holders) count(p *Permit) (n int) {
 func TestPermitsAreNeverTooMany(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit, edges = 2, 6
+		random := testenv.Rand(0)
 		f := newFleet(t, semaphore("few", limit))
 		f.delay = func() time.Duration {
-			if rand.IntN(4) == 0 {
-				return rand.N(1900 * time.Millisecond)
+			if random.IntN(4) == 0 {
+				return randomDuration(random, 1900*time.Millisecond)
 			}
 			return time.Millisecond
 		}
@@ -119,14 +120,14 @@ func TestPermitsAreNeverTooMany(t *testing.T) {
 						continue
 					}
 					turns++
-					for range rand.IntN(300) { // longer than a ttl, which renewals must bridge
+					for range random.IntN(300) { // longer than a ttl, which renewals must bridge
 						if n := h.count(p); n > limit {
 							t.Errorf("%d hold one of %d permits", n, limit)
 							stop()
 						}
 						time.Sleep(50 * time.Millisecond)
 					}
-					if rand.IntN(4) > 0 {
+					if random.IntN(4) > 0 {
 						p.Release()
 					} else { // as if the process had died
 						p.ticket.cancel(ErrReleased)
@@ -138,10 +139,10 @@ func TestPermitsAreNeverTooMany(t *testing.T) {
 			})
 		}
 		for ctx.Err() == nil {
-			time.Sleep(rand.N(5 * time.Second))
-			lone := fmt.Sprint("edge-", rand.IntN(edges))
+			time.Sleep(randomDuration(random, 5*time.Second))
+			lone := fmt.Sprint("edge-", random.IntN(edges))
 			f.lone.Store(&lone)
-			time.Sleep(rand.N(10 * time.Second))
+			time.Sleep(randomDuration(random, 10*time.Second))
 			f.lone.Store(nil)
 		}
 		work.Wait()

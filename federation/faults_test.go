@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 var seeds = flag.Int("seeds", 6, "runs of TestFaults")
@@ -82,7 +83,7 @@ func TestShares(t *testing.T) {
 // All kinds of limits hold under random faults at three levels, replicas stay equal, and all serve again
 // at the end.
 func TestFaults(t *testing.T) {
-	for seed := range uint64(*seeds) {
+	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { faults(t, rand.New(rand.NewPCG(seed, 0))) })
 	}
 }

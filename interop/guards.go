@@ -4,11 +4,11 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"time"
 
 	sdk "github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
@@ -37,11 +37,12 @@ func (r *round) besideGuards(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		for range guardedLimit {
+		for caller := range uint64(guardedLimit) {
 			callers.Go(func() {
+				random := testenv.Rand(caller)
 				for s, err := g.Acquire(ctx, 1); err == nil; s, err = g.Acquire(ctx, 1) {
 					first := history.Now()
-					time.Sleep(rand.N(100 * time.Millisecond))
+					time.Sleep(time.Duration(random.IntN(100)) * time.Millisecond)
 					mu.Lock()
 					flights = append(flights, flight{first, history.Now()})
 					mu.Unlock()

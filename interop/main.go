@@ -18,6 +18,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // options are the flags.
@@ -27,7 +29,6 @@ type options struct {
 	kills   int
 	limit   time.Duration
 	prepare time.Duration
-	skipped string
 	keep    bool
 }
 
@@ -38,8 +39,7 @@ func main() {
 	flag.StringVar(&o.only, "only", "", "short `names` of the clients to run, with commas: sync, async, web, node, grpcurl")
 	flag.IntVar(&o.kills, "kills", 2, "how `often` the leader is killed")
 	flag.DurationVar(&o.limit, "limit", 4*time.Minute, "most `time` for all of it")
-	flag.DurationVar(&o.prepare, "prepare", 90*time.Second, "most `time` for installing clients")
-	flag.StringVar(&o.skipped, "skipped", "", "`file` to write what was left out to, one line each")
+	flag.DurationVar(&o.prepare, "prepare", 5*time.Minute, "most `time` for installing clients")
 	flag.BoolVar(&o.keep, "keep", false, "keep the temporary directory with the logs of nodes and suites")
 	flag.Parse()
 	err := run(ctx, &o)
@@ -98,8 +98,10 @@ func run(ctx context.Context, o *options) (err error) {
 
 	r := &round{dir: dir, tools: t, kills: o.kills}
 	r.choose(o.only)
-	if err := r.writeSkipped(o.skipped); err != nil {
-		return err
+	for tool, reason := range t.missing {
+		if err := testenv.ReportMissing(tool, reason); err != nil {
+			return err
+		}
 	}
 	if len(r.clients) == 0 {
 		r.print(os.Stdout)
@@ -156,15 +158,4 @@ func contains(names, name string) bool {
 		}
 	}
 	return false
-}
-
-func (r *round) writeSkipped(file string) error {
-	if file == "" {
-		return nil
-	}
-	text := ""
-	for _, s := range r.skipped {
-		text += s + "\n"
-	}
-	return os.WriteFile(file, []byte(text), 0o644)
 }

@@ -12,11 +12,12 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/debs"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
 )
 
-// long also runs what installs programs of others. .ci/run does.
+// long also runs the tests that install third-party programs. .ci/nightly sets it.
 var long = flag.Bool("long", false, "also install Redis, and have the scripts of throttlekit-py decide beside us")
 
 // longestCheck is how long the sequences of one strategy may take on a busy machine: fewer
@@ -81,11 +82,11 @@ func openReference(t *testing.T) *reference {
 	tools := &tools{missing: make(map[string]string)}
 	tools.installPython(t.Context(), defaultCache())
 	if why, missing := tools.missing["python"]; missing {
-		t.Skipf("throttlekit-py could not be installed: %s", tail([]byte(why)))
+		testenv.SkipMissing(t, "python", tail([]byte(why)))
 	}
 	root, err := debs.Get(t.Context(), "redis-tools", "redis-server", "libatomic1", "libjemalloc2", "liblzf1", "libfaketime")
 	if err != nil {
-		t.Skipf("Redis could not be installed: %s", tail([]byte(err.Error())))
+		testenv.SkipMissing(t, "redis", tail([]byte(err.Error())))
 	}
 	return startReference(t, root, tools.python)
 }

@@ -17,6 +17,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/internal/debs"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // A watcher is a real Prometheus, with our rules in short times.
@@ -123,7 +124,7 @@ func installPrometheus(t testing.TB) string {
 	t.Helper()
 	root, err := debs.Get(t.Context(), "prometheus")
 	if err != nil {
-		t.Skipf("Prometheus could not be installed: %s", strings.Join(strings.Fields(err.Error()), " "))
+		testenv.SkipMissing(t, "prometheus", err)
 	}
 	return root
 }

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 const unitFile = "../../deploy/systemd/tkcoord.service"
@@ -30,7 +32,7 @@ func TestSystemdUnit(t *testing.T) {
 	}
 	analyze, err := exec.LookPath("systemd-analyze")
 	if err != nil {
-		t.Skip("the directives are not checked: no systemd-analyze")
+		testenv.SkipMissing(t, "systemd-analyze", err)
 	}
 	// In a root of its own, where the program is installed.
 	root := t.TempDir()

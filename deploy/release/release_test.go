@@ -11,9 +11,11 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
-// long also makes a release, which compiles the program anew. .ci/run does.
+// long also makes a release, which compiles the program anew. .ci/nightly sets it.
 var long = flag.Bool("long", false, "also make a release for this machine, twice")
 
 // Two clones of the last commit at different places, and users with different settings,
@@ -64,7 +66,7 @@ func TestRelease(t *testing.T) {
 // environment.
 func serveIn(t *testing.T, image []byte) {
 	if os.Getuid() != 0 {
-		t.Skip("the image is not run: that needs root")
+		testenv.SkipMissing(t, "root", "only root can run a node in the image")
 	}
 	layer, config := rootOf(t, image)
 	root := t.TempDir()

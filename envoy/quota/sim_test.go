@@ -11,16 +11,17 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 var (
 	long  = flag.Bool("long", false, "also build the planted bugs")
-	seeds = flag.Uint64("seeds", 30, "runs of TestFaults")
+	seeds = flag.Int("seeds", 30, "runs of TestFaults")
 )
 
 // G7 holds while messages are late and lost, and streams, Envoys, nodes and leaders end.
 func TestFaults(t *testing.T) {
-	for seed := range *seeds {
+	for seed := range testenv.Seeds(*seeds) {
 		length := []time.Duration{3 * time.Second, 10 * time.Second, time.Minute}[seed%3]
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			inWorld(t, 100*int(length.Seconds()), length, func(t *testing.T, w *world) {

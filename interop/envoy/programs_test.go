@@ -17,6 +17,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/internal/debs"
 	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 	"github.com/tkcoord/tkcoord/policy"
@@ -129,7 +130,7 @@ func installed(t *testing.T, name string, argv func(dir string) []string) string
 		check(t, os.RemoveAll(dir))
 		args := argv(dir)
 		if out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).CombinedOutput(); err != nil {
-			t.Skipf("%s could not be installed: %v: %s", name, err, out)
+			testenv.SkipMissing(t, name, fmt.Sprintf("%v: %s", err, out))
 		}
 		write(t, dir, "done", "")
 	}
@@ -143,18 +144,11 @@ func envoyProgram(t *testing.T) string {
 	}) + "/envoy/_bin/envoy"
 }
 
-// The versions of programs from Debian 12. Debian's own revision is left open, because its
-// mirrors drop a revision when a security update replaces it.
-const (
-	redisVersion = "5:7.0.15-*"
-	wrkVersion   = "4.1.0-*"
-)
-
 // debian returns a program out of Debian's packages, and the environment that it needs.
 func debian(t *testing.T, name string, packages ...string) (program string, env []string) {
 	dir, err := debs.Get(t.Context(), packages...)
 	if err != nil {
-		t.Skipf("%s could not be installed: %v", name, err)
+		testenv.SkipMissing(t, name, err)
 	}
 	libraries, err := debs.Libraries(dir)
 	check(t, err)

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host/standin"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
@@ -30,7 +31,7 @@ func standIns(t testing.TB, m Mode) Config {
 func openCluster(t testing.TB, c Config) *Cluster {
 	t.Helper()
 	if probe := map[Mode]func() error{Loopback: probeLoopback, Netns: probeNetns}[c.Mode]; probe() != nil {
-		t.Skipf("no %s mode here: %v", c.Mode, probe())
+		testenv.SkipMissing(t, string(c.Mode), probe())
 	}
 	cluster, err := Open(c)
 	if err != nil {
@@ -112,7 +113,7 @@ func TestClusterLives(t *testing.T) {
 func dialer(t testing.TB, script string) func(int) []string {
 	t.Helper()
 	if _, err := os.Stat("/bin/bash"); err != nil {
-		t.Skip("needs bash")
+		testenv.SkipMissing(t, "bash", err)
 	}
 	return func(int) []string { return []string{"/bin/bash", "-c", script} }
 }
@@ -216,7 +217,7 @@ func TestLoopbackTakesAnotherNet(t *testing.T) {
 	defer l.close()
 	p, err := l.node(0, "n1")
 	if err != nil {
-		t.Skip(err)
+		testenv.SkipMissing(t, string(CanLoopback), err)
 	}
 	other := openLoopback(netfault.NewTable(), 1)
 	defer other.close()

@@ -7,12 +7,14 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 func needPower(t *testing.T) {
 	t.Helper()
 	if why := Lacks(t.Context(), CanCutPower); why != "" {
-		t.Skip(why)
+		testenv.SkipMissing(t, string(CanCutPower), why)
 	}
 }
 

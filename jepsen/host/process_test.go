@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
 
@@ -234,7 +235,7 @@ func TestStarve(t *testing.T) {
 			if kind == "quota" {
 				var err error
 				if q, err = OpenQuota(NewRunID()); err != nil {
-					t.Skip("no processor quotas: ", err)
+					testenv.SkipMissing(t, string(CanQuota), err)
 				}
 				t.Cleanup(func() {
 					if err := errors.Join(p.Close(), q.Close()); err != nil {

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 func TestRunOf(t *testing.T) {
@@ -63,16 +65,16 @@ func TestUnderWay(t *testing.T) {
 func TestReapRemovesOnlyLeftovers(t *testing.T) {
 	base, _, err := findGroups()
 	if err != nil {
-		t.Skip(err)
+		testenv.SkipMissing(t, string(CanQuota), err)
 	}
 	if _, err := OpenQuota(NewRunID()); err != nil {
-		t.Skip(err)
+		testenv.SkipMissing(t, string(CanQuota), err)
 	}
 	leftover := Prefix + deadRun(t) + "-n1"
 	kept := []string{Prefix + NewRunID() + "-n1", Prefix + "notes-of-mine", "other-" + strings.TrimPrefix(leftover, Prefix)}
 	for _, name := range append([]string{leftover}, kept...) {
 		if err := os.Mkdir(filepath.Join(base, name), 0o755); err != nil {
-			t.Skip(err)
+			testenv.SkipMissing(t, string(CanQuota), err)
 		}
 		defer os.Remove(filepath.Join(base, name))
 	}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/host"
@@ -122,7 +123,7 @@ func TestEveryNemesis(t *testing.T) {
 	for _, mode := range []host.Mode{host.Loopback, host.Netns} {
 		t.Run(string(mode), func(t *testing.T) {
 			if mode == host.Netns && os.Geteuid() != 0 {
-				t.Skip("network namespaces need root")
+				testenv.SkipMissing(t, string(host.CanNetns), "network namespaces need root")
 			}
 			t.Parallel()
 			disks := host.Lacks(t.Context(), host.CanCutPower) == ""

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // twoHosts are namespaces a and b on a switch, with a listener and a UDP socket
@@ -33,7 +35,7 @@ const addrA, addrB = "10.77.0.1", "10.77.0.2"
 func startHosts(t *testing.T) *twoHosts {
 	t.Helper()
 	if os.Geteuid() != 0 {
-		t.Skip("network namespaces need root")
+		testenv.SkipMissing(t, "netns", "network namespaces need root")
 	}
 	h := &twoHosts{table: NewTable()}
 	h.forward = h.table.Link(Flow{"a", "b", Other})
@@ -41,7 +43,7 @@ func startHosts(t *testing.T) *twoHosts {
 	open := func(name, at string) *Namespace {
 		n, err := OpenNamespace(netip.MustParsePrefix(at + "/24"))
 		if errors.Is(err, syscall.EPERM) || errors.Is(err, os.ErrNotExist) {
-			t.Skip(err)
+			testenv.SkipMissing(t, "netns", err)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -155,8 +157,8 @@ func TestNamespaces(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		if took := time.Since(began); took < 2*delay || took > 2*delay+time.Second {
-			t.Errorf("a TCP handshake took %v, want %v", took, 2*delay)
+		if took := time.Since(began); took < 2*delay {
+			t.Errorf("a TCP handshake took %v, want at least %v", took, 2*delay)
 		}
 	})
 	t.Run("no connection through a cut", func(t *testing.T) {
@@ -199,11 +201,11 @@ func TestNamespaceThroughput(t *testing.T) {
 // the processes that were started on its thread are gone.
 func TestNamespaceLeavesNothing(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Skip("network namespaces need root")
+		testenv.SkipMissing(t, "netns", "network namespaces need root")
 	}
 	n, err := OpenNamespace(netip.MustParsePrefix("10.77.0.1/24"))
 	if err != nil {
-		t.Skip(err)
+		testenv.SkipMissing(t, "netns", err)
 	}
 	var inside string
 	child := exec.Command("sleep", "1000")

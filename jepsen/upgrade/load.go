@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -50,19 +51,20 @@ func startLoad(ctx context.Context, c *host.Cluster, edges int) (*load, error) {
 			return nil, errors.Join(err, l.end())
 		}
 		l.edges = append(l.edges, e)
+		random := testenv.Rand(uint64(len(l.edges)))
 		for range 2 {
-			l.work.Go(func() { l.admit(ctx, e.Limiter(policyName), begin) })
+			l.work.Go(func() { l.admit(ctx, e.Limiter(policyName), begin, random) })
 		}
 	}
 	return l, nil
 }
 
 // admit asks for one request after the other.
-func (l *load) admit(ctx context.Context, limiter *edge.Limiter, begin time.Time) {
+func (l *load) admit(ctx context.Context, limiter *edge.Limiter, begin time.Time, random *rand.Rand) {
 	pause := time.NewTicker(time.Millisecond) // leaves the processors to the nodes
 	defer pause.Stop()
 	for ctx.Err() == nil {
-		key := fmt.Sprint("k", int(time.Since(begin)/newKeys)+rand.IntN(inUse))
+		key := fmt.Sprint("k", int(time.Since(begin)/newKeys)+random.IntN(inUse))
 		l.check(ctx, limiter, key)
 		select {
 		case <-ctx.Done():

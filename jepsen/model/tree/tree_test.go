@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
@@ -46,8 +47,8 @@ func explore(t *testing.T, w *World) *model.Result {
 // With two regions and all faults together there are too many states to visit. So it takes random ways.
 func TestWalks(t *testing.T) {
 	taken, spent := make([]int, len(kinds)), 0
-	for seed := range *walks {
-		rnd := rand.New(rand.NewPCG(uint64(seed), 0))
+	for seed := range testenv.Seeds(*walks) {
+		rnd := rand.New(rand.NewPCG(seed, 0))
 		upTo := func(n int8) int8 { return int8(rnd.IntN(int(n) + 1)) }
 		w := &World{Regions: 2, Deep: seed%3 == 0, Limit: 2 << upTo(1), Window: 2 + upTo(3), Longest: 1 + upTo(3), Slow: upTo(1) == 1, Budget: Budget{
 			Ticks: 14, Questions: 60, Returns: upTo(8), Elections: upTo(3), RootElections: upTo(2), Steps: upTo(1), RootSteps: upTo(2),
