@@ -37,6 +37,9 @@ type Scenario struct {
 	Compact bool
 	// Race builds the programs with the race detector.
 	Race bool
+	// Untimed leaves out the verdicts that depend on the speed of the machine. Latencies are not
+	// judged, and a tenth of the usual traffic is enough to show that the run was not idle.
+	Untimed bool
 }
 
 // DefaultScenario returns a run without faults. Name, workload and nemeses are
@@ -123,7 +126,7 @@ func (s Scenario) Flags() []string {
 	for _, f := range []struct {
 		on   bool
 		flag string
-	}{{s.Netns, "--netns"}, {s.TLS, "--tls"}, {s.Compact, "--compact"}, {s.Race, "--race"}} {
+	}{{s.Netns, "--netns"}, {s.TLS, "--tls"}, {s.Compact, "--compact"}, {s.Race, "--race"}, {s.Untimed, "--untimed"}} {
 		if f.on {
 			flags = append(flags, f.flag)
 		}
@@ -148,12 +151,26 @@ func (s Scenario) needs(w traffic.Workload) check.Needs {
 	case s.Compact:
 		n.Covered = 0.2
 	}
+	counts := []*int{
+		&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied,
+		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional,
+	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
-	for _, v := range []*int{&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied, &n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional} {
-		*v = int(float64(*v) * min(1, share))
+	for _, count := range counts {
+		*count = int(float64(*count) * min(1, share))
+	}
+	if s.Untimed {
+		for _, count := range counts {
+			*count = tenth(*count)
+		}
+		n.Admissions, n.Denials, n.WarmRate = tenth(n.Admissions), tenth(n.Denials), n.WarmRate/10
+		n.FirstReply, n.CatchUp, n.SlowFloor = time.Hour, time.Hour, time.Hour
 	}
 	return n
 }
+
+// tenth returns n/10, rounded up, so that a positive requirement stays positive.
+func tenth[T ~int | ~int64](n T) T { return (n + 9) / 10 }
 
 // Mix draws a scenario from a seed: any workload, two nemeses, now and then five
 // nodes, TLS or short logs.
@@ -194,7 +211,7 @@ func loopbackNemeses() []nemesis.Nemesis {
 func CI() []Scenario {
 	make := func(name, workload string, edit func(*Scenario), nemeses ...string) Scenario {
 		s := DefaultScenario()
-		s.Name, s.Workload, s.Nemeses = name, workload, nemeses
+		s.Name, s.Workload, s.Nemeses, s.Untimed = name, workload, nemeses, true
 		if edit != nil {
 			edit(&s)
 		}

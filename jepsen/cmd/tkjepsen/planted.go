@@ -14,21 +14,19 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 	"github.com/tkcoord/tkcoord/jepsen/run"
 )
 
 // plantedFlags are those of the command planted.
 type plantedFlags struct {
-	all     bool
-	rotate  int
-	seed    uint64
 	out     string
 	verbose bool
 }
 
 func newPlantedCommand() *cobra.Command {
-	f := plantedFlags{rotate: 2, seed: today()}
+	var f plantedFlags
 	c := &cobra.Command{
 		Use:   "planted [NAME...]",
 		Short: "Build tkcoord with known bugs, and make sure that the suite finds them",
@@ -36,57 +34,35 @@ func newPlantedCommand() *cobra.Command {
 must find it. A bug that is not found is a hole in the suite: the command then
 fails with status 1.
 
-Without names it takes some in turn, others each day.`,
+Without names it takes all bugs.`,
 		RunE: func(cmd *cobra.Command, names []string) error {
-			plants, err := f.choose(names)
+			plants, err := choosePlants(names)
 			if err != nil {
 				return err
 			}
 			return f.run(cmd.Context(), cmd.OutOrStdout(), plants)
 		},
 	}
-	c.Flags().BoolVar(&f.all, "all", false, "take all of them")
-	c.Flags().IntVar(&f.rotate, "rotate", f.rotate, "`number` of bugs to take in turn")
-	c.Flags().Uint64Var(&f.seed, "seed", f.seed, "`number` that says whose turn it is")
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for builds and runs (default: a new temporary one)")
 	c.Flags().BoolVarP(&f.verbose, "verbose", "v", false, "show what the runs say")
 	return c
 }
 
-// choose returns the bugs that are asked for.
-func (f *plantedFlags) choose(names []string) ([]run.Plant, error) {
+// choosePlants returns the planted bugs with the given names, or all of them if there are no names.
+func choosePlants(names []string) ([]run.Plant, error) {
 	all := run.Plants()
-	switch {
-	case len(names) > 0:
-		var chosen []run.Plant
-		for _, name := range names {
-			found := false
-			for _, p := range all {
-				if string(p.Bug) == name {
-					chosen, found = append(chosen, p), true
-				}
-			}
-			if !found {
-				return nil, fmt.Errorf("bug %q is not known, see tkjepsen list", name)
-			}
-		}
-		return chosen, nil
-	case f.all:
+	if len(names) == 0 {
 		return all, nil
-	case f.rotate < 1 || f.rotate > len(all):
-		return nil, fmt.Errorf("--rotate: got %d, want 1 to %d", f.rotate, len(all))
 	}
-	return inTurn(all, f.rotate, f.seed), nil
-}
-
-// today is a number for inTurn that changes each day.
-func today() uint64 { return uint64(time.Now().Unix() / 86_400) }
-
-// inTurn returns n of all, those after them for the next number of turn. n is at most
-// len(all).
-func inTurn[T any](all []T, n int, turn uint64) []T {
-	first := int(turn%uint64(len(all))) * n % len(all)
-	return slices.Concat(all, all)[first : first+n]
+	var chosen []run.Plant
+	for _, name := range names {
+		i := slices.IndexFunc(all, func(p run.Plant) bool { return string(p.Bug) == name })
+		if i < 0 {
+			return nil, fmt.Errorf("bug %q is not known, see tkjepsen list", name)
+		}
+		chosen = append(chosen, all[i])
+	}
+	return chosen, nil
 }
 
 // plantedRuns is in how many runs a bug must be found. Some do harm only if a fault meets the right instant.
@@ -100,8 +76,11 @@ func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plan
 	}
 	missed := 0
 	for _, p := range plants {
-		if why := lacks(ctx, p.Scenario); why != "" {
+		if capability, why := lacks(ctx, p.Scenario); why != "" {
 			fmt.Fprintf(out, "%-14s skipped: %s\n", p.Bug, why)
+			if err := testenv.ReportMissing(string(capability), why); err != nil {
+				return err
+			}
 			continue
 		}
 		began := time.Now()

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 	"github.com/tkcoord/tkcoord/jepsen/run"
@@ -19,7 +21,6 @@ import (
 type runFlags struct {
 	scenario run.Scenario
 	ci       bool
-	rotate   int
 	out      string
 	node     string
 	bug      string
@@ -42,8 +43,8 @@ committed log and by the nodes' logs. The directory of the run keeps all of it,
 with a report in report.html.
 
 Without flags it draws workload, faults and setup from a new seed, which the
-report and the last line name. --ci does the selection of the gate instead, one
-scenario after the other.
+report and the last line name. With --ci it runs the scenarios of the gate
+instead, one after the other, with --untimed and with seed 1 unless --seed is given.
 
 Exit status: 0 if all verdicts are good, 1 if one is not, 2 if a run could not be
 done.`,
@@ -53,8 +54,7 @@ done.`,
 		},
 	}
 	s := &f.scenario
-	c.Flags().BoolVar(&f.ci, "ci", false, "do the selection of the gate, in under 8 minutes")
-	c.Flags().IntVar(&f.rotate, "rotate", 0, "with --ci: only this `number` of scenarios, others each day; 0 for all")
+	c.Flags().BoolVar(&f.ci, "ci", false, "run all scenarios of the gate")
 	c.Flags().Uint64Var(&s.Seed, "seed", 0, "`seed` of what is drawn; 0 draws one")
 	c.Flags().StringVar(&s.Workload, "workload", s.Workload, "`name` of the workload, see tkjepsen list")
 	c.Flags().StringSliceVar(&s.Nemeses, "nemesis", nil, "`names` of nemeses, taken in turns; a plus sign combines two")
@@ -66,6 +66,7 @@ done.`,
 	c.Flags().BoolVar(&s.Netns, "netns", false, "hosts are network namespaces: needs root, and packets can be mistreated")
 	c.Flags().BoolVar(&s.TLS, "tls", false, "secure all connections")
 	c.Flags().BoolVar(&s.Compact, "compact", false, "most nodes keep little log and take many snapshots")
+	c.Flags().BoolVar(&s.Untimed, "untimed", false, "do not judge latency and throughput, which depend on the speed of this machine")
 	c.Flags().BoolVar(&s.Race, "race", false, "build the programs with the race detector")
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for runs (default: a new temporary one)")
 	c.Flags().BoolVar(&f.keep, "keep", false, "keep the nodes' data also if the run passes")
@@ -83,7 +84,7 @@ func (f *runFlags) run(cmd *cobra.Command) error {
 		return err
 	}
 	if !f.ci {
-		if why := lacks(cmd.Context(), scenarios[0]); why != "" {
+		if _, why := lacks(cmd.Context(), scenarios[0]); why != "" {
 			return fmt.Errorf("%s cannot run here: %s", scenarios[0].Name, why)
 		}
 	}
@@ -105,8 +106,11 @@ func (f *runFlags) run(cmd *cobra.Command) error {
 	failed := 0
 	var summary []string
 	for _, s := range scenarios {
-		if why := lacks(cmd.Context(), s); why != "" && f.ci {
+		if capability, why := lacks(cmd.Context(), s); why != "" && f.ci {
 			fmt.Fprintf(out, "\n=== %s\n--- skipped: %s\n", s.Name, why)
+			if err := testenv.ReportMissing(string(capability), why); err != nil {
+				return err
+			}
 			continue
 		}
 		res, line, err := f.one(cmd.Context(), out, s, programs)
@@ -128,33 +132,29 @@ func (f *runFlags) run(cmd *cobra.Command) error {
 	return nil
 }
 
-// lacks returns why this machine cannot do a scenario, "" if it can.
-func lacks(ctx context.Context, s run.Scenario) string {
+// lacks returns the first capability that a scenario requires and this machine does not have,
+// with the reason. Both are empty if the machine can run the scenario.
+func lacks(ctx context.Context, s run.Scenario) (host.Capability, string) {
 	for _, c := range s.Requires() {
 		if why := host.Lacks(ctx, c); why != "" {
-			return why
+			return c, why
 		}
 	}
-	return ""
+	return "", ""
 }
 
 // scenarios are those that the flags ask for.
 func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
-	if f.scenario.Seed == 0 {
-		f.scenario.Seed = uint64(time.Now().UnixNano()) % 1_000_000_000
-	}
 	if f.ci {
 		all := run.CI()
-		if f.rotate < 0 || f.rotate > len(all) {
-			return nil, fmt.Errorf("--rotate: got %d, want 0 to %d", f.rotate, len(all))
-		}
-		if f.rotate > 0 {
-			all = inTurn(all, f.rotate, today())
-		}
 		for i := range all {
-			all[i].Seed, all[i].Race = f.scenario.Seed, f.scenario.Race
+			all[i].Seed = cmp.Or(f.scenario.Seed, all[i].Seed)
+			all[i].Race = f.scenario.Race
 		}
 		return all, nil
+	}
+	if f.scenario.Seed == 0 {
+		f.scenario.Seed = uint64(time.Now().UnixNano()) % 1_000_000_000
 	}
 	s := f.scenario
 	if !cmd.Flags().Changed("workload") && !cmd.Flags().Changed("nemesis") {
@@ -174,10 +174,10 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 		if mix.Nodes < 3 && !cmd.Flags().Changed("founder-clock") {
 			mix.FounderClock = 0 // two nodes cannot tell whose clock is right
 		}
-		if why := lacks(cmd.Context(), mix); why != "" {
+		if _, why := lacks(cmd.Context(), mix); why != "" {
 			fmt.Fprintf(cmd.OutOrStdout(), "left out: %s: %s\n", strings.Join(mix.WithoutPowerCuts(), ", "), why)
 		}
-		mix.Netns, mix.Race = s.Netns, s.Race
+		mix.Netns, mix.Race, mix.Untimed = s.Netns, s.Race, s.Untimed
 		s = mix
 	}
 	if s.Name == "" {

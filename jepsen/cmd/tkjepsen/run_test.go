@@ -29,7 +29,7 @@ func TestRunRefuses(t *testing.T) {
 	for _, line := range []string{
 		"run --workload nothing", "run --nemesis nothing", "run --workload hot --time 1s", "run --workload hot --nodes 0",
 		"run --workload hot --edges 0", "run --workload hot --drift-ppm -1", "run surplus",
-		"run --ci --rotate -1", "run --ci --rotate 1000",
+		"planted nothing",
 	} {
 		if out, err := execute(t, line); exitCode(err) != 2 {
 			t.Errorf("%s: %v\n%s", line, err, out)
@@ -37,17 +37,21 @@ func TestRunRefuses(t *testing.T) {
 	}
 }
 
-// TestInTurn: two neighbouring days have all scenarios, if each has half of them.
-func TestInTurn(t *testing.T) {
-	all := run.CI()
-	half := (len(all) + 1) / 2
-	for day := range uint64(40) {
-		seen := map[string]bool{}
-		for _, s := range slices.Concat(inTurn(all, half, day), inTurn(all, half, day+1)) {
-			seen[s.Name] = true
-		}
-		if len(seen) < len(all) {
-			t.Errorf("days %d and %d have %d of %d scenarios", day, day+1, len(seen), len(all))
+// The gate runs every scenario, with a fixed seed and without the verdicts that depend on the
+// speed of the machine.
+func TestGateIsFixed(t *testing.T) {
+	f := runFlags{scenario: run.DefaultScenario()}
+	c := newRunCommandWith(&f)
+	if err := c.ParseFlags([]string{"--ci"}); err != nil {
+		t.Fatal(err)
+	}
+	got, err := f.scenarios(c)
+	if err != nil || len(got) != len(run.CI()) {
+		t.Fatalf("got %d scenarios, %v; want %d", len(got), err, len(run.CI()))
+	}
+	for _, s := range got {
+		if s.Seed != 1 || !s.Untimed {
+			t.Errorf("%s has seed %d and Untimed %v, want 1 and true", s.Name, s.Seed, s.Untimed)
 		}
 	}
 }
