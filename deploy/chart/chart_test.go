@@ -14,7 +14,7 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// long also installs the programs of requirements.txt. .ci/run does.
+// long also installs the programs of requirements.txt. .ci/nightly sets it.
 var (
 	long   = flag.Bool("long", false, "also install helm, and render and check the chart")
 	update = flag.Bool("update", false, "rewrite rendered.yaml")
@@ -88,7 +88,6 @@ func TestChart(t *testing.T) {
 	env := t.TempDir()
 	run(t, "python3", "-m", "venv", env)
 	run(t, env+"/bin/pip", "install", "-q", "--no-deps", "-r", "requirements.txt")
-	run(t, env+"/bin/pip", "install", "-q", "kubernetes-validate") // what it needs
 	run(t, env+"/bin/python", "-c", unpack)
 	helm := env + "/bin/helm"
 	if err := os.Chmod(helm, 0o755); err != nil {

@@ -13,20 +13,32 @@ import (
 	"strings"
 )
 
+// pinned holds the upstream version of each program that tests run. They are those of Debian 12.
+// The Debian revision is left open, because the archive drops a revision when it publishes a
+// security update. Shared libraries are not pinned.
+var pinned = map[string]string{
+	"libfaketime":  "0.9.10",
+	"prometheus":   "2.42.0",
+	"redis-server": "5:7.0.15",
+	"redis-tools":  "5:7.0.15",
+	"wrk":          "4.1.0",
+}
+
 // Get returns a directory with the files of some packages, without what they depend on. It
-// is in the user's cache, and filled the first time. The lists of the machine say which
-// versions there are; if they are missing or too old, Get gets its own. Without apt it fails.
-//
-// A package may be given as NAME=VERSION, where VERSION may end with *. Get then fails
-// unless the lists have such a version.
+// is in the user's cache, and filled the first time. If the machine's package lists are missing
+// or too old, Get downloads its own. It fails without apt, or if the machine's distribution does
+// not have the pinned version of a program.
 func Get(ctx context.Context, packages ...string) (dir string, err error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		return "", err
 	}
 	cache = filepath.Join(cache, "tkcoord-debs")
-	// LD_LIBRARY_PATH cannot hold a colon, and Libraries would read a * as a pattern.
-	dir = filepath.Join(cache, strings.NewReplacer(":", "_", "*", "").Replace(strings.Join(packages, "+")))
+	var names []string
+	for _, name := range packages {
+		names = append(names, name+strings.ReplaceAll(pinned[name], ":", "-"))
+	}
+	dir = filepath.Join(cache, strings.Join(names, "+"))
 	if _, err := os.Stat(dir); err == nil {
 		return dir, nil
 	}
@@ -56,7 +68,13 @@ func unpack(ctx context.Context, dir string, packages []string) error {
 		return err
 	}
 	defer os.RemoveAll(work)
-	download := append([]string{"download", "-q"}, packages...)
+	download := []string{"download", "-q"}
+	for _, name := range packages {
+		if version, ok := pinned[name]; ok {
+			name += "=" + version + "*"
+		}
+		download = append(download, name)
+	}
 	if err := run(ctx, work, "apt-get", download...); err != nil {
 		if err := os.MkdirAll(filepath.Join(work, "lists", "partial"), 0o755); err != nil {
 			return err

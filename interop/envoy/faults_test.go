@@ -107,7 +107,7 @@ func (f *fleet) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
 // startFleet starts one whose wrk waits so many ms between the requests of a connection.
 func (c *cluster) startFleet(name, header string, delay int) *fleet {
 	t := c.t
-	wrk, env := debian(t, "wrk", "wrk="+wrkVersion, "libluajit-5.1-2")
+	wrk, env := debian(t, "wrk", "wrk", "libluajit-5.1-2")
 	f := &fleet{t: t, name: name, header: header}
 	backend := httptest.NewServer(f)
 	t.Cleanup(backend.Close)

@@ -47,8 +47,7 @@ func startRatelimit(t *testing.T, files []string, settings ...string) (at string
 	program := installed(t, "ratelimit-"+version, func(dir string) []string {
 		return []string{"env", "GOBIN=" + dir, "go", "install", ratelimitModule + "/src/service_cmd@" + version}
 	}) + "/service_cmd"
-	server, env := debian(t, "redis-server",
-		"redis-tools="+redisVersion, "redis-server="+redisVersion, "libatomic1", "libjemalloc2", "liblzf1")
+	server, env := debian(t, "redis-server", "redis-tools", "redis-server", "libatomic1", "libjemalloc2", "liblzf1")
 	dir, store, at := t.TempDir(), address(t), address(t)
 	redis := start(t, dir, env, server, "--bind", "127.0.0.1", "--port", port(store), "--save", "")
 	awaitListener(t, store)
