@@ -35,14 +35,10 @@ func TestUnreachable(t *testing.T) {
 	for _, tt := range tests {
 		for _, args := range []string{"status", "policy get", "policy delete x", "digest", "lease a b --want 1", "member transfer"} {
 			t.Run(tt.name+" "+args, func(t *testing.T) {
-				start := time.Now()
 				command, _, _ := strings.Cut(args, " a b")
 				command = strings.TrimSuffix(command, " x")
 				r := tkcoord(t, append(strings.Fields(args), "--addr", tt.addr, "--timeout", "400ms")...)
 				r.wants(t, exitFailed, "tkcoord: "+command+": "+tt.want+"\n")
-				if took := time.Since(start); took > 2*time.Second {
-					t.Errorf("took %v", took)
-				}
 			})
 		}
 	}

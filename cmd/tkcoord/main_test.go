@@ -34,6 +34,9 @@ const (
 // long also runs what takes many seconds by its nature. .ci/run does.
 var long = stdflag.Bool("long", false, "also kill and replace nodes of a cluster, again and again")
 
+// timed enables the verdicts that depend on the speed of the machine. Only .ci/nightly sets it.
+var timed = stdflag.Bool("timed", false, "also judge how long the cluster takes; needs an idle machine")
+
 func TestMain(m *testing.M) {
 	if os.Getenv(asProgram) == "" {
 		stdflag.Parse()

@@ -121,7 +121,7 @@ func (g *gap) check(t *testing.T, after string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	t.Logf("%s: nothing new was granted for at most %v", after, g.longest.Round(time.Millisecond))
-	if g.longest > longestGap {
+	if *timed && g.longest > longestGap {
 		t.Errorf("%s: nothing new was granted for %v", after, g.longest)
 	}
 	g.longest = 0
