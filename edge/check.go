@@ -73,6 +73,9 @@ func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, h *hold) (Deci
 			ctx = bounded
 		}
 		if err := k.wait(ctx, w); err != nil {
+			if errors.Is(err, errWaited) && from == FromExchange {
+				err = ErrContended // The cluster has answered this check, so this is no outage.
+			}
 			return k.noAnswer(err)
 		}
 		if from == FromExchange { // other requests took the credits, or the window is about to end
@@ -85,8 +88,7 @@ func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, h *hold) (Deci
 // breather is the pause before a Check asks once more.
 const breather = time.Millisecond
 
-// errWaited also ends a Check whose credits always come too late, because windows are
-// shorter than a round trip to the cluster.
+// errWaited ends a request that has waited for the cluster for Config.Patience and one AttemptTimeout.
 var errWaited = fmt.Errorf("%w within Config.Patience", ErrUnavailable)
 
 // remembered decides without asking, if what the edge knows is still valid.
@@ -189,7 +191,7 @@ func (k *Key) wait(ctx context.Context, w *waiter) error {
 		return k.edge.stopped()
 	case <-ctx.Done():
 		k.leave(w)
-		if context.Cause(ctx) == errWaited {
+		if errors.Is(context.Cause(ctx), errWaited) {
 			return errWaited
 		}
 		return ctx.Err() // NB: not the caller's cause, which could be an error that the fail policy applies to

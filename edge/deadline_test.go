@@ -185,3 +185,16 @@ func TestDeadlineIsNotAnOutage(t *testing.T) {
 		}
 	})
 }
+
+// A cluster that answers is not unavailable, even if the credits that it grants never reach the request.
+func TestFailOpenNeedsAnOutage(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		b.rtt = 120 * time.Millisecond // Each window has ended when its credits arrive.
+		cfg := quietConfig()
+		cfg.Fail = FailOpen
+		d, err := connect(t, cfg, b.exchange).Limiter("p").Check(t.Context(), "k", 1)
+		if d.Allowed || !errors.Is(err, ErrContended) {
+			t.Errorf("Check = %+v, %v; want a denial with ErrContended", d, err)
+		}
+	}, perWindow("p", 5, 50*time.Millisecond))
+}

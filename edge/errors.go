@@ -39,6 +39,10 @@ var (
 	// ErrTooManyKeys: the edge has Config.MaxKeys keys, and cannot forget any of
 	// them yet.
 	ErrTooManyKeys = errors.New("too many keys at this edge")
+	// ErrContended: the cluster kept granting credits, but until the edge's timeout
+	// other requests took them first, or they had expired when they arrived. The latter
+	// happens if the policy's windows are shorter than a round trip to the cluster.
+	ErrContended = errors.New("the granted credits were spent or expired before the request could use them")
 	// ErrExhausted: a bound of the cluster is reached: keys of the policy, or
 	// holders of the budget.
 	ErrExhausted = errors.New("a bound of the cluster is reached")

@@ -218,7 +218,7 @@ func (s stack) hold(ctx context.Context, at clock.Nanos, giveUp bool) (clock.Nan
 			continue
 		}
 		if giveUp {
-			c.settle(c.key.noAnswer(errWaited))
+			c.settle(c.key.noAnswer(ErrContended))
 		} else if left, ok := c.take(c.key, at, c.Cost); ok {
 			c.Decision = c.key.decision(at, true, FromCredits, left)
 		} else {
