@@ -80,7 +80,7 @@ func (d *door) putOff(a *transport.Applied) error {
 	switch {
 	case a.Crossing:
 		pending, reason = &fsm.PendingError{Err: fsm.ErrForward}, reasonCrossing
-	case pending == nil || pending.Err != fsm.ErrPending:
+	case pending == nil || !errors.Is(pending.Err, fsm.ErrPending):
 		return a.Err
 	}
 	if d.parent == nil {

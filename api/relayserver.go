@@ -51,7 +51,7 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 	var sending sync.Mutex
 	var answering errgroup.Group
 	answering.SetLimit(relayedAtOnce)
-	defer answering.Wait()
+	defer func() { _ = answering.Wait() }() // The goroutines return no errors.
 	for {
 		select {
 		case <-r.drain:

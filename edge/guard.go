@@ -2,6 +2,7 @@ package edge
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -129,7 +130,7 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 		switch {
 		case err == nil:
 			return s, nil
-		case err == errLeft:
+		case errors.Is(err, errLeft):
 		case g.refuse():
 			return Slot{}, nil
 		default:

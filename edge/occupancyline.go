@@ -75,7 +75,7 @@ func (o *occupancy) acquire(ctx context.Context, n int64) (Slot, error) {
 		o.mu.Unlock()
 		err = <-c.done
 	}
-	if err == errQueue {
+	if errors.Is(err, errQueue) {
 		c.slot, err = o.queue(bounded, c)
 	}
 	switch {
@@ -219,7 +219,7 @@ func (o *occupancy) dismiss(why func(*caller) error) {
 func (o *occupancy) answer(c *caller, err error) {
 	o.line.Remove(c.place)
 	o.wanted, c.place = o.wanted-c.n, nil
-	if err == errQueue {
+	if errors.Is(err, errQueue) {
 		c.patient = o.tickets < o.seats()
 		o.tickets++
 	}

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"errors"
 	"fmt"
 	"time"
 
@@ -116,7 +117,7 @@ func (o *occupancy) report(as *escrow.Holder, now clock.Nanos) (u *tkcoordv1.Use
 	u = &tkcoordv1.Use{Policy: o.guard.policy, Key: o.key}
 	if o.leave(now); o.over != nil {
 		u.Leave = true
-		return u, o.over == ErrClosed
+		return u, errors.Is(o.over, ErrClosed)
 	}
 	urgent = o.urgentAt(now) <= now
 	want, h := o.want(), o.load()

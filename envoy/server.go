@@ -4,6 +4,7 @@ package envoy
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -188,7 +189,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	cancel()
 	following.Wait()
 	s.quotas.Close()
-	if err != nil && err != grpc.ErrServerStopped {
+	if err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 		return fmt.Errorf("serve Envoys on %s: %w", l.Addr(), err)
 	}
 	return nil

@@ -88,7 +88,7 @@ func TestSweepRecoversFromBound(t *testing.T) {
 	s.MaxBudgets = 50_000
 	j := newJournal(t, s, fixed("api", 10, 100))
 	ask := func(window, n int) (refused int) {
-		x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: uint64(j.index), Asks: make([]Ask, n)}
+		x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: j.index, Asks: make([]Ask, n)}
 		for i := range x.Asks {
 			x.Asks[i] = Ask{Policy: "api", Key: fmt.Sprintf("key-%d-%d", window, i), Need: 1, Want: 1}
 		}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"math/bits"
@@ -132,7 +133,7 @@ func (m *Machine) escrowSupply(a *askAt) (*budget, error) {
 	o, err := m.offerOf(a.under, a.key)
 	if err != nil {
 		a.trim(false)
-		m.drawn(a.under, a.key, Draw{Holder: a.holder, Lack: a.need, Waits: err == ErrPending})
+		m.drawn(a.under, a.key, Draw{Holder: a.holder, Lack: a.need, Waits: errors.Is(err, ErrPending)})
 		return nil, err
 	}
 	m.work.offer = o
@@ -164,7 +165,8 @@ func (m *Machine) lendOfEscrow(a *askAt, _ *budget, ans *Answer) {
 			ans.Retry = w.End - o.at
 		}
 	}
-	m.drawn(p, a.key, Draw{Holder: a.holder, Lack: lack, Waits: ans.Rest == ErrPending, Cost: max(0, min(a.need, granted)-a.have.Granted)})
+	cost := max(0, min(a.need, granted)-a.have.Granted)
+	m.drawn(p, a.key, Draw{Holder: a.holder, Lack: lack, Waits: errors.Is(ans.Rest, ErrPending), Cost: cost})
 }
 
 // grantOf records the totals of an ask, raises the grant of the caller, and returns it.
@@ -238,8 +240,8 @@ func (m *Machine) checkEscrow(p *policyState, c checkView, r *reader) (res Resul
 		if err == nil && all > o.left {
 			err = m.short(&o, cost-o.left%cost) // what it lacks for one more
 		}
-		if err == ErrPending || err == ErrParentAway {
-			m.drawn(p, key, Draw{Lack: all, Waits: err == ErrPending})
+		if errors.Is(err, ErrPending) || errors.Is(err, ErrParentAway) {
+			m.drawn(p, key, Draw{Lack: all, Waits: errors.Is(err, ErrPending)})
 			res.Err = &PendingError{p.Name, string(key), err}
 		}
 	}
@@ -302,8 +304,8 @@ func (m *Machine) debitEscrow(p *policyState, c amountView) Result {
 		err = ErrParentAway
 	}
 	switch {
-	case err == ErrPending || err == ErrParentAway:
-		m.drawn(p, c.key, Draw{Lack: n, Waits: err == ErrPending})
+	case errors.Is(err, ErrPending) || errors.Is(err, ErrParentAway):
+		m.drawn(p, c.key, Draw{Lack: n, Waits: errors.Is(err, ErrPending)})
 		return Result{Err: &PendingError{p.Name, string(c.key), err}}
 	case err != nil:
 		return Result{Err: err}

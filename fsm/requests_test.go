@@ -156,7 +156,7 @@ func TestLimitHoldsForAll(t *testing.T) {
 					a.Window = w.Start
 					a.Returned = l.returned + escrow.Credits(rapid.Int64Range(0, int64(l.granted-l.returned)).Draw(t, "returned"))
 				}
-				r := one(t, m, now, &Exchange{EdgeID: fmt.Sprint("e", i), Incarnation: 1, Seq: uint64(m.index), Asks: []Ask{a}})
+				r := one(t, m, now, &Exchange{EdgeID: fmt.Sprint("e", i), Incarnation: 1, Seq: m.index, Asks: []Ask{a}})
 				if r.Err != nil || r.Answers[0].Err != nil {
 					return
 				}

@@ -118,7 +118,7 @@ func (s *failStop) watch(op string, done *atomic.Bool) *time.Timer {
 		case late > s.deadline/4:
 			s.watch(op, done)
 		default:
-			s.fail(op, fmt.Errorf("no answer within %v", s.deadline))
+			_ = s.fail(op, fmt.Errorf("no answer within %v", s.deadline))
 		}
 	})
 }

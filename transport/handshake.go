@@ -34,7 +34,7 @@ func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ ne
 			c.Close()
 		}
 	}()
-	raw.SetDeadline(time.Now().Add(s.cfg.HandshakeTimeout))
+	_ = raw.SetDeadline(time.Now().Add(s.cfg.HandshakeTimeout))
 	cert, err := s.secure(c, want)
 	if err != nil {
 		return nil, theirs, err
@@ -68,7 +68,7 @@ func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ ne
 	if mine.purpose != purposeRaft || theirs.purpose != purposeRaft {
 		return c, theirs, nil // the caller closes the connection
 	}
-	raw.SetDeadline(time.Time{})
+	_ = raw.SetDeadline(time.Time{})
 	return c, theirs, s.establish(c, mine, theirs)
 }
 

@@ -239,7 +239,7 @@ func (s *StreamLayer) room() bool {
 // receive shakes hands with a peer that dialled, and gives up its slot.
 func (s *StreamLayer) receive(raw net.Conn) {
 	if tcp, ok := raw.(*net.TCPConn); ok {
-		tcp.SetKeepAliveConfig(keepAlive)
+		_ = tcp.SetKeepAliveConfig(keepAlive)
 	}
 	c, theirs, err := s.shake(raw, "", purposeRaft)
 	<-s.slots

@@ -46,7 +46,7 @@ func newMetrics(t *telemetry) (*metrics, error) {
 	if m.own, err = newMeters(m.registry, t); err != nil {
 		return nil, err
 	}
-	//lint:ignore SA1019 the contract's names end in _total and have no units, for which there is no strategy
+	//nolint:staticcheck // The contract's names end in _total and have no units, and no translation strategy gives that.
 	if m.contract, err = newMeters(m.registry, t, otelprom.WithoutUnits()); err != nil {
 		return nil, err
 	}

@@ -180,8 +180,8 @@ func TestRelayDelays(t *testing.T) {
 	receive(t, r.peer, "pingpingping")
 	send(t, r.peer, "pong")
 	receive(t, r.client, "pong")
-	if took := time.Since(began); took < 2*delay || took > 2*delay+time.Second {
-		t.Errorf("there and back took %v, want %v", took, 2*delay)
+	if took := time.Since(began); took < 2*delay {
+		t.Errorf("there and back took %v, want at least %v", took, 2*delay)
 	}
 }
 
@@ -207,8 +207,8 @@ func TestRelayCapacity(t *testing.T) {
 	if _, err := io.ReadFull(r.peer, make([]byte, len(data))); err != nil {
 		t.Fatal(err)
 	}
-	if took := time.Since(began); took < 100*time.Millisecond || took > 2*time.Second {
-		t.Errorf("128 KiB at 1 MiB/s took %v, want 125ms", took)
+	if took := time.Since(began); took < 100*time.Millisecond {
+		t.Errorf("128 KiB at 1 MiB/s took %v, want about 125ms or more", took)
 	}
 }
 

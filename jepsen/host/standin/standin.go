@@ -136,10 +136,10 @@ func serve(args []string) error {
 	}
 	self := net.JoinHostPort(o.advertise, fmt.Sprint(doors[0].Addr().(*net.TCPAddr).Port))
 	tkcoordv1.RegisterAdminServer(s, a)
-	go s.Serve(doors[0])
+	go func() { _ = s.Serve(doors[0]) }()
 	go echo(doors[1])
 	go echo(doors[2])
-	go http.Serve(doors[3], http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	health := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if m := a.members(); m != nil && !slices.Contains(m, self) {
 			http.Error(w, "another node named "+o.name+" runs", http.StatusServiceUnavailable)
 			return
@@ -150,7 +150,8 @@ func serve(args []string) error {
 		}
 		off := time.Duration(int64(faults.Wall())-time.Now().UnixMilli()) * time.Millisecond
 		fmt.Fprintf(w, "wall clock off by %.0f s\n", off.Round(time.Second).Seconds())
-	}))
+	})
+	go func() { _ = http.Serve(doors[3], health) }()
 	text := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s", where...)
 	fmt.Println("listening", text)
 	fmt.Println("ready", text)

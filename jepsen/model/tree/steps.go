@@ -296,7 +296,7 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 		a := &r.Answers[0]
 		told := escrow.Answer{Window: a.Window, Now: cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)), Granted: a.Granted, TTL: a.TTL}
 		switch {
-		case a.Err == fsm.ErrPending, a.Err == fsm.ErrParentAway, errors.Is(a.Err, fsm.ErrUnknownPolicy):
+		case errors.Is(a.Err, fsm.ErrPending), errors.Is(a.Err, fsm.ErrParentAway), errors.Is(a.Err, fsm.ErrUnknownPolicy):
 			return
 		case a.Err == nil && !told.Possible(q.Report) && s.w.Rule == Intact && i != root:
 			panic(fmt.Sprintf("a true answer is not believed: %+v to %+v", told, q))

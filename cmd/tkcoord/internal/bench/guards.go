@@ -153,7 +153,7 @@ func (f *fleet) offer(ctx context.Context, g *edge.Guard, every time.Duration) {
 	for next := time.Now(); ctx.Err() == nil; {
 		next = next.Add(about(every))
 		time.Sleep(time.Until(next))
-		go f.request(context.WithoutCancel(ctx), g, about(largeWork)) // one that is refused is shed
+		go func() { _ = f.request(context.WithoutCancel(ctx), g, about(largeWork)) }() // A refused request is shed.
 	}
 }
 
