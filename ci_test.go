@@ -1,0 +1,123 @@
+package tkcoord_test
+
+import (
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"runtime"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
+)
+
+// copyScripts copies the directory .ci into a new directory, and returns that directory.
+func copyScripts(t *testing.T) string {
+	t.Helper()
+	if runtime.GOOS == "windows" {
+		t.Skip("the scripts need a Unix system")
+	}
+	if _, err := exec.LookPath("bash"); err != nil {
+		testenv.SkipMissing(t, "bash", err)
+	}
+	root := t.TempDir()
+	if err := os.CopyFS(filepath.Join(root, ".ci"), os.DirFS(".ci")); err != nil {
+		t.Fatal(err)
+	}
+	return root
+}
+
+// bash runs bash with the arguments in a directory, and returns its output and exit status.
+func bash(t *testing.T, dir string, args ...string) (output string, status int) {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), "bash", args...)
+	cmd.Dir = dir
+	out, err := cmd.CombinedOutput()
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		return string(out), exit.ExitCode()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(out), 0
+}
+
+func TestStepRunner(t *testing.T) {
+	tests := []struct {
+		name   string
+		body   string // The body of the step "first", which is followed by a step that passes.
+		usual  string // The usual duration of that step, in seconds.
+		args   string
+		status int
+		want   string // A regular expression for the output.
+	}{
+		{name: "all steps pass", body: "true", usual: "100", want: `\n2 passed, 0 failed, 0 skipped\n$`},
+		{
+			name: "a failed command ends its step, but not the run", body: "false; true", usual: "100",
+			status: 1, want: `(?s)failed: first: exit status 1.*\n1 passed, 1 failed`,
+		},
+		{
+			name: "a failure inside a pipeline counts", body: "false | cat", usual: "100",
+			status: 1, want: `failed: first: exit status 1`,
+		},
+		{
+			// The output only ends, and bash only returns, when the background process has ended too.
+			name: "a timeout fails and ends the children", body: "sleep 3600 & sleep 3600", usual: "1",
+			status: 1, want: `failed: first: timed out after 3 s`,
+		},
+		{
+			name: "a missing tool fails", body: `echo "envoy not found" >>"$TKCOORD_TEST_MISSING_TOOLS"`, usual: "100",
+			status: 1, want: `failed: first: envoy is missing`,
+		},
+		{
+			name: "an optional tool may be missing", body: `echo "power no devices" >>"$TKCOORD_TEST_MISSING_TOOLS"`, usual: "100",
+			want: `(?s)skipped: first: .* power: no devices.*\n2 passed, 0 failed, 1 skipped`,
+		},
+		{name: "steps are chosen by name", body: "false", usual: "100", args: "second", want: `\n1 passed, 0 failed`},
+		{name: "a mistyped name runs nothing", body: "true", usual: "100", args: "first secnod", status: 2, want: `^[^=]*"secnod"[^=]*$`},
+	}
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			script := ". .ci/lib.sh; step_first() { " + tt.body + "; }; step_second() { true; }; " +
+				"step first " + tt.usual + "; step second 100; run_steps " + tt.args
+			out, status := bash(t, copyScripts(t), "-u", "-c", script)
+			if status != tt.status || !regexp.MustCompile(tt.want).MatchString(out) {
+				t.Errorf("got status %d, want %d and output that matches %q:\n%s", status, tt.status, tt.want, out)
+			}
+		})
+	}
+}
+
+// A seed that fails in the nightly run becomes a step of the gate, and nothing else changes the
+// gate's steps.
+func TestFailedSeedJoinsTheGate(t *testing.T) {
+	t.Parallel()
+	root := copyScripts(t) // It has no Go code, so every step fails.
+	before, _ := bash(t, root, ".ci/run", "--list")
+	out, status := bash(t, root, "-c", "NIGHTLY_SEED=4242 bash .ci/nightly model-tests")
+	if status != 1 || !strings.Contains(out, "failed: model-tests 4242") {
+		t.Fatalf("got status %d, want 1 and the seed in the output:\n%s", status, out)
+	}
+	after, _ := bash(t, root, ".ci/run", "--list")
+	added := regexp.MustCompile(`(?m)^model-tests 4242 .*\n`)
+	if !added.MatchString(after) || added.ReplaceAllString(after, "") != before {
+		t.Errorf("the gate had the steps\n%s\nand now has\n%s", before, after)
+	}
+}
+
+// The tools that tests report as missing reach the file that the step runner reads.
+func TestReportMissing(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "missing")
+	t.Setenv("TKCOORD_TEST_MISSING_TOOLS", path)
+	t.Run("a test that lacks a tool", func(t *testing.T) {
+		testenv.SkipMissing(t, "envoy", "pip failed:\n  no network")
+		t.Error("the test was not skipped")
+	})
+	got, err := os.ReadFile(path)
+	if want := "envoy pip failed: no network\n"; err != nil || string(got) != want {
+		t.Errorf("the file has %q, %v; want %q", got, err, want)
+	}
+}
