@@ -1,0 +1,15 @@
+name: Prepare
+description: Lets git use the checkout inside the container, and restores Go's caches.
+
+runs:
+  using: composite
+  steps:
+    - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      shell: bash
+    - uses: actions/cache@v4
+      with:
+        path: |
+          /go/pkg/mod
+          ~/.cache/go-build
+        key: go-${{ github.job }}-${{ hashFiles('**/go.sum') }}
+        restore-keys: go-

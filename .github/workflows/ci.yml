@@ -1,0 +1,39 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  gate:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # The fault suite needs root and network namespaces, and the tests need an init process that
+    # reaps orphans.
+    container:
+      image: golang:1.26-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+      - run: .ci/run
+      - if: failure()
+        name: Keep the reports of the fault suite
+        uses: actions/upload-artifact@v4
+        with:
+          name: fault-suite
+          path: |
+            /tmp/tkjepsen-*
+            !/tmp/tkjepsen-*/**/bin
+          if-no-files-found: ignore
