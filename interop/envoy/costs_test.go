@@ -82,24 +82,36 @@ func tokensServed(t *testing.T, c *cluster) map[string]int {
 
 // Envoy checks with a cost of 0 before a request, and reports the cost after it. Exactly
 // one request crosses a limit, so the backend sees no more than with envoyproxy/ratelimit.
+// With -long, the same traffic also goes through ratelimit itself.
 func TestCostsAfterTheResponse(t *testing.T) {
 	envoyProgram(t)
-	ratelimit, _ := startRatelimit(t, []string{tokenRules})
-	dial(t, ratelimit)
 	nodes := startCluster(t, false, tokenRules)
+	var ratelimit string
+	if *long {
+		ratelimit, _ = startRatelimit(t, []string{tokenRules})
+		dial(t, ratelimit)
+	}
 	if left := time.Until(time.Now().Truncate(24 * time.Hour).Add(24 * time.Hour)); left < 2*time.Minute {
 		<-time.After(left + 2*time.Second) // The windows must not end during the test.
 	}
-	ours := tokensServed(t, nodes)
-	theirs := tokensServed(t, &cluster{t: t, dir: t.TempDir(), nodes: [3]node{{envoy: ratelimit}, {envoy: ratelimit}, {envoy: ratelimit}}})
-
-	for name, want := range map[string]int{
+	want := map[string]int{
 		"user with cost 1000": 10000, "user with cost 3000": 12000, "user with cost 6000": 12000, "user with cost 25000": 25000,
 		"shared org": 60000,
-	} {
+	}
+	ours := tokensServed(t, nodes)
+	for name := range want {
+		if ours[name] != want[name] {
+			t.Errorf("%s: the backend used %d tokens, want %d", name, ours[name], want[name])
+		}
+	}
+	if !*long {
+		return
+	}
+	theirs := tokensServed(t, &cluster{t: t, dir: t.TempDir(), nodes: [3]node{{envoy: ratelimit}, {envoy: ratelimit}, {envoy: ratelimit}}})
+	for name := range want {
 		t.Logf("%s: %d tokens with tkcoord, %d with ratelimit", name, ours[name], theirs[name])
-		if ours[name] != want || ours[name] > theirs[name] {
-			t.Errorf("%s: the backend used %d tokens, want %d and at most ratelimit's %d", name, ours[name], want, theirs[name])
+		if ours[name] > theirs[name] {
+			t.Errorf("%s: the backend used %d tokens, and only %d with ratelimit", name, ours[name], theirs[name])
 		}
 	}
 }

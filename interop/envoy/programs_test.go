@@ -24,8 +24,8 @@ import (
 )
 
 var (
-	long  = flag.Bool("long", false, "also kill and stop nodes and Envoys, for two minutes")
-	quiet = flag.Bool("quiet", false, "the machine does nothing else: also judge what depends on time, and compare with envoyproxy/ratelimit")
+	long  = flag.Bool("long", false, "also kill and stop nodes and Envoys, and compare with envoyproxy/ratelimit")
+	quiet = flag.Bool("quiet", false, "the machine does nothing else: also judge what depends on time")
 	built = flag.String("tkcoord", "", "the program; by default it is built")
 )
 

@@ -71,7 +71,7 @@ descriptors:
 `
 
 // The requests of ratelimit's tests of its service and of the whole program, with the answers that they expect. With
-// -quiet ratelimit itself is asked, too, which shows that these are its answers.
+// -long ratelimit itself is asked, too, which shows that these are its answers.
 func TestTheirRequests(t *testing.T) {
 	paths, err := filepath.Glob(ratelimitDir(t) + "/test/integration/runtime/current/ratelimit/config/*.yaml")
 	check(t, err)
@@ -93,7 +93,7 @@ func TestTheirRequests(t *testing.T) {
 			t.Errorf("after all nodes were killed: %s", got)
 		}
 	})
-	if *quiet {
+	if *long {
 		t.Run("ratelimit", func(t *testing.T) {
 			at, _ := startRatelimit(t, files, "STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT=true")
 			replay(t, dial(t, at))
