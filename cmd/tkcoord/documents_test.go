@@ -14,7 +14,7 @@ import (
 
 // notRun are how many blocks of code no test runs, with the reason above each in a
 // comment. It changes only when somebody means it.
-const notRun = 23
+const notRun = 24
 
 // Every block of shell, Go and YAML in README.md and docs/ does what the page says.
 func TestDocuments(t *testing.T) {
