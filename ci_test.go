@@ -68,11 +68,11 @@ func TestStepRunner(t *testing.T) {
 			status: 1, want: `failed: first: timed out after 3 s`,
 		},
 		{
-			name: "a missing tool fails", body: `echo "envoy not found" >>"$TKCOORD_TEST_MISSING_TOOLS"`, usual: "100",
+			name: "a missing tool fails", body: `echo "envoy not found" >>"$TKTEST_MISSING_TOOLS"`, usual: "100",
 			status: 1, want: `failed: first: envoy is missing`,
 		},
 		{
-			name: "an optional tool may be missing", body: `echo "power no devices" >>"$TKCOORD_TEST_MISSING_TOOLS"`, usual: "100",
+			name: "an optional tool may be missing", body: `echo "power no devices" >>"$TKTEST_MISSING_TOOLS"`, usual: "100",
 			want: `(?s)skipped: first: .* power: no devices.*\n2 passed, 0 failed, 1 skipped`,
 		},
 		{name: "steps are chosen by name", body: "false", usual: "100", args: "second", want: `\n1 passed, 0 failed`},
@@ -111,7 +111,7 @@ func TestFailedSeedJoinsTheGate(t *testing.T) {
 // The tools that tests report as missing reach the file that the step runner reads.
 func TestReportMissing(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "missing")
-	t.Setenv("TKCOORD_TEST_MISSING_TOOLS", path)
+	t.Setenv("TKTEST_MISSING_TOOLS", path)
 	t.Run("a test that lacks a tool", func(t *testing.T) {
 		testenv.SkipMissing(t, "envoy", "pip failed:\n  no network")
 		t.Error("the test was not skipped")

@@ -14,12 +14,12 @@ import (
 
 const (
 	// seedVariable holds the seed of randomised tests, as a decimal number.
-	seedVariable = "TKCOORD_TEST_SEED"
+	seedVariable = "TKTEST_SEED"
 	// missingVariable holds the path of the file to which ReportMissing appends.
-	missingVariable = "TKCOORD_TEST_MISSING_TOOLS"
+	missingVariable = "TKTEST_MISSING_TOOLS"
 )
 
-// Seed returns the seed of randomised tests: the value of TKCOORD_TEST_SEED, or 1 if that
+// Seed returns the seed of randomised tests: the value of TKTEST_SEED, or 1 if that
 // variable is empty. It panics if the value is not an unsigned 64-bit number.
 func Seed() uint64 {
 	text := os.Getenv(seedVariable)
