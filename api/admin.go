@@ -140,7 +140,7 @@ func (a *Admin) GetPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
-	// NB: both this node and the leader add what they know, as in applyPolicies.
+	// NB: this node and the leader both set InRegion, because either may be the one with --parent. See applyPolicies.
 	a.node.Replica().Query(func(m *fsm.Machine) { res.InRegion = res.InRegion || a.parent != nil || m.Parent().Owner != "" })
 	return res, nil
 }
@@ -210,7 +210,7 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 		return nil, &fsm.FieldError{Field: "put", Value: fmt.Sprintf("%d changes", n), Want: fmt.Sprintf("at most %d", policy.MaxPolicies)}
 	}
 	// The state machine knows that the cluster is a region only after the parent has accepted it. Until
-	// then the check depends on --parent, of the node that takes the request and of the leader.
+	// then, the node that receives the request and the leader each check it against their own --parent flag.
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		if m.Parent().Owner == "" {
 			err = m.CheckScope(cmd, a.parent != nil)

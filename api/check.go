@@ -141,7 +141,7 @@ func (r *RateLimiter) failed(
 	if outage || !r.door.knowsLeader() { // A caller's deadline alone must not raise the alert for undecided checks.
 		r.undecided(keys)
 	}
-	// The tier denies a federated check during an outage. A caller that does not wait for that denial must not fare better.
+	// The tier denies a federated check during an outage, so a check that ends before that denial is denied too.
 	allowed := outage && r.fail == FailOpen && e.Kind != policy.Federated
 	r.log.Debug("check answered without a decision", "policy", e.Name, "allowed", allowed, "err", err)
 	return repeated(keys, undecided(e.ceiling, allowed)), nil

@@ -29,7 +29,7 @@ const (
 	closeGrace = time.Second
 )
 
-// A connection is a client's TLS connection, which lasts only as long as its certificate is valid.
+// A connection is a client's TLS connection, which lasts only as long as the client's certificate is valid.
 //
 // Shortly before the certificate expires, the client is asked to reconnect, so that a client with a
 // renewed certificate loses no call. Once the certificate is expired, revoked or of an authority
@@ -170,8 +170,8 @@ func (s *connectionSet) certificates() []*tkcoordv1.ConnectedCertificate {
 	})
 }
 
-// revocableName returns the name by which a deny list can revoke the certificate of a connection. The
-// callers of nodes and regions are named by a part of their DNS name only.
+// revocableName returns the name by which a deny list can revoke the certificate of a connection. For
+// nodes and regions that is the full DNS name, of which Caller.Name has only a part.
 func revocableName(c *connection) string {
 	if c.caller.Role == access.Node || c.caller.Role == access.Region {
 		for _, name := range c.peer.Certificate().DNSNames {

@@ -80,13 +80,13 @@ func (b *consumeBatch) sendToRoot(ctx context.Context, d *door, indexes []int) {
 		_, _ = runConsume(ctx, d.runHere, recalled) // If the recall fails, the credits return later.
 	}
 	for _, i := range reserved {
-		// The caller must not wait for returned credits. The reserve would answer its next
-		// check, and the reserve does not pay off a debt at the root.
+		// A Leased of 0 keeps the caller from polling for recalled credits. The region would answer
+		// such a poll from its reserve, which says nothing about the debt at the root.
 		b.results[i].Leased = 0
 	}
 }
 
-// send has run execute some parts in one command, and stores their results.
+// send executes the parts with the given indexes as one command, by calling run, and stores their results.
 func (b *consumeBatch) send(ctx context.Context, run func(context.Context, *call) error, indexes []int) {
 	if len(indexes) == 0 {
 		return
@@ -109,7 +109,7 @@ func (b *consumeBatch) send(ctx context.Context, run func(context.Context, *call
 	}
 }
 
-// runConsume has run execute a ConsumeRequest, and returns one result for each part.
+// runConsume executes a ConsumeRequest by calling run, and returns one result for each part.
 func runConsume(ctx context.Context, run func(context.Context, *call) error, parts []policy.Part) ([]*tkcoordv1.Consumption, error) {
 	req := new(tkcoordv1.ConsumeRequest)
 	for _, p := range parts {

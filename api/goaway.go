@@ -21,7 +21,7 @@ var gracefulGoAway = []byte{0, 0, 8, frameGoAway, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xf
 // A drainableConn is the server's end of an HTTP/2 connection that can ask the client to reconnect.
 // grpc.Server can drain only all of its connections at once, and closing a connection would fail the
 // calls in flight. So drainableConn follows the frames that gRPC writes and inserts a GOAWAY frame
-// between two of them. The frame needs no state in gRPC, because it refuses no stream.
+// between two of them. gRPC need not know about the frame, because it refuses no stream.
 type drainableConn struct {
 	net.Conn
 

@@ -27,7 +27,7 @@ func (s *Server) enter(ctx context.Context, method string) (_ context.Context, c
 			s.audit.denied(withCaller(ctx, c), method, status.Convert(err).Message())
 			return nil, false, err
 		}
-		// A lenient node gets here with a wrong role too, and must not count that call twice.
+		// A lenient node also gets here if the role is wrong. judge has counted that call, and must not see it again.
 		confined = len(c.Policies) > 0 && slices.Contains(permissions[method], c.Role)
 	}
 	return withCaller(ctx, c), confined, s.contract(ctx, c, method)

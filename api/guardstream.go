@@ -60,7 +60,7 @@ func (s *Server) watchStream(g *guardedStream, method string) (err error) {
 			err = s.reauthorize(g.ctx, method)
 		}
 	}
-	if method == tkcoordv1.Relay_Run_FullMethodName { // the batches that it has begun hold the calls of other callers
+	if method == tkcoordv1.Relay_Run_FullMethodName { // Batches in progress hold the calls of other callers, so let them finish.
 		finish()
 		select {
 		case <-g.ctx.Done():

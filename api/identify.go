@@ -23,7 +23,7 @@ type knowing struct {
 	server *Server
 }
 
-// credentials returns those of the listener.
+// credentials returns the transport credentials of the gRPC listener.
 func (s *Server) credentials() knowing {
 	if s.cfg.TLS == nil {
 		return knowing{insecure.NewCredentials(), s}
@@ -42,7 +42,7 @@ type known struct {
 	conn   *connection // nil without TLS
 }
 
-// handshakeMethod stands for the method in the record of a connection that was refused.
+// handshakeMethod is recorded in place of a method name when a connection is refused during its handshake.
 const handshakeMethod = "TLS handshake"
 
 // ServerHandshake implements credentials.TransportCredentials.

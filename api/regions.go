@@ -176,7 +176,7 @@ func authoritiesIn(text string) (all []*x509.Certificate, err error) {
 // regionAuthorities returns the authorities that are trusted for one region each, by its name.
 //
 // The authority of a destroyed region is included until its name is added again. Every call under
-// that name is refused meanwhile, but a region that returns gets far enough to learn why.
+// that name is refused meanwhile, but a region that returns completes the TLS handshake and learns why.
 func (s *Server) regionAuthorities() map[string][]*x509.Certificate {
 	var regions []fsm.RegionState
 	s.node.Replica().Query(func(m *fsm.Machine) { regions = slices.Concat(m.DestroyedRegions(), m.Regions()) })

@@ -49,7 +49,7 @@ func regionExchangeOf(req *tkcoordv1.RegionExchangeRequest, x *fsm.Exchange) *fs
 	return cmd
 }
 
-// localReportToWire returns nil for nil.
+// localReportToWire converts a report to its protobuf message. It returns nil if r is nil.
 func localReportToWire(r *fsm.LocalReport) *tkcoordv1.LocalPolicies {
 	if r == nil {
 		return nil

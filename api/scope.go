@@ -70,7 +70,7 @@ func (d *door) confine(c *call, caller *Caller) {
 }
 
 // confineSlots applies the policies of a confined call to its command. The Release of a slot under another policy is
-// refused. A Heartbeat loses such slots, which are then reported as reclaimed, and still renews the others.
+// refused. Such slots are removed from a Heartbeat and reported as reclaimed; its other slots are renewed.
 func (d *door) confineSlots(c *call, cmd fsm.Command) error {
 	if len(c.policies) == 0 {
 		return nil

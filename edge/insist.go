@@ -78,8 +78,8 @@ func (e *Edge) insist(ctx context.Context, streak *failureStreak, req counted, r
 	}
 }
 
-// probeCluster makes the loop send an exchange, even an empty one. The loop retries with its own timeouts, and so finds out whether
-// the cluster is unreachable and when it is back.
+// probeCluster makes the edge's exchange loop send an exchange, even an empty one. The loop retries with its own timeouts, and
+// so finds out whether the cluster is unreachable and when it is back.
 func (e *Edge) probeCluster() {
 	e.mu.Lock()
 	e.hello = e.hello || !e.retiring

@@ -78,7 +78,7 @@ func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Deci
 	return k.check(ctx, l.edge.now(), n, h)
 }
 
-// Held returns how many credits of a key this edge can spend now. It asks for none.
+// Held returns how many credits of a key this edge can spend now. It sends no request to the cluster.
 func (l *Limiter) Held(key string) int64 {
 	k := l.keys.find(l.edge.keyOf(key))
 	if k == nil {

@@ -34,7 +34,7 @@ func (p *Permit) Token() uint64 { return p.token }
 
 // Context returns a context that ends when the permits are lost or released. context.Cause then says
 // ErrLost, ErrClosed or ErrReleased. It ends an eighth of the TTL before others can have the permits, so
-// that the work has time to stop. That also holds for Edge.Close, which never releases a permit itself.
+// that the work has time to stop. Edge.Close also ends the context, but leaves the call of Release to the holder.
 func (p *Permit) Context() context.Context { return p.ticket.ctx }
 
 // Held reports whether the permits are held, by the clock. After a pause of the process it may say no

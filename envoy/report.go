@@ -13,8 +13,8 @@ import (
 // With apply_on_stream_done, Envoy reports the cost of a request after its response, in a
 // second call whose answer it ignores. Nothing in that call distinguishes it from one that
 // asks for a cost in advance. This file handles the calls that may be either: it charges
-// their costs in any case, and answers as if they had asked. docs/decisions/envoy.md gives
-// the reasons.
+// their costs in any case, and answers whether the costs were within the limits.
+// docs/decisions/envoy.md gives the reasons.
 
 const (
 	// reportTimeout is how long a node tries to get a reported cost into the log. It
@@ -83,9 +83,9 @@ func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) in
 	return err
 }
 
-// submit sends parts to the log and waits for their results until ctx ends. Parts with a
-// cost stay on their way after that: Envoy's timeout, 20 ms by default, is shorter than an
-// election, and Envoy never repeats a report.
+// submit sends parts to the log and waits for their results until ctx ends. If a part has a
+// cost, the node keeps trying in the background after that, because Envoy's timeout, 20 ms
+// by default, is shorter than an election, and Envoy never repeats a report.
 func (s *Server) submit(ctx context.Context, parts []policy.Part) ([]strategy.Consumption, error) {
 	if !slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Cost > 0 }) {
 		return s.cfg.Consume(ctx, parts), nil

@@ -33,7 +33,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Config is what a Server needs of its node. Only the first three may be nil; api.Server has most of the functions.
+// Config is what a Server needs of its node. Only Credentials, Authorize and GuardStream may be nil.
+// api.Server has most of the functions.
 type Config struct {
 	// Credentials secure the listener; nil is plaintext. Authorize judges a call; with nil everybody may make it.
 	Credentials credentials.TransportCredentials
@@ -60,7 +61,7 @@ const maxMessage = 32 << 20
 // requestLimit leaves room for maxDescriptors descriptors of 64 entries each, with 1 MiB of text.
 var requestLimit = rpclimit.Fixed(8 << 20)
 
-// reportLimit bounds the decoded size of a usage report. A bucket takes about 650 bytes of memory and,
+// reportLimit bounds the decoded size of an RLQS usage report. A bucket takes about 650 bytes of memory and,
 // if it names a policy and a key, at least 30 bytes on the wire. The limit grows with the encoded size,
 // so that a short message cannot claim the memory that the largest report needs.
 func reportLimit(encodedBytes int) int { return min(4<<20+22*encodedBytes, 384<<20) }
@@ -76,7 +77,7 @@ type Server struct {
 	complaint, unknown rate.Sometimes // of the log
 
 	reports       errgroup.Group  // reported costs that are on their way to the log
-	reporting     context.Context // of those reports; it ends when the server stops
+	reporting     context.Context // the context of those reports; it ends when the server stops
 	stopReporting context.CancelFunc
 }
 

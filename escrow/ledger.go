@@ -161,7 +161,7 @@ func (l *Ledger) Report(h HolderID, returned, used Credits) error {
 	return nil
 }
 
-// mostUsed is the sum of used credits from which Overspent adds no more. Credits
+// mostUsed bounds what Overspent adds: it never raises the sum of used credits above this. Credits
 // that were really granted or taken still add to the sum, at most MaxCredits of
 // them, so it stays far below an overflow.
 const mostUsed Credits = 1 << 62

@@ -30,8 +30,9 @@ type Consumed struct {
 	Balances []Balance // one for each part
 }
 
-// A Balance describes the ledger of a part after it was charged. Net is the Balance of
-// strategy.Consumption, and Leased is its Leased.
+// A Balance describes the ledger of a part after it was charged. Net is the limit of the window
+// minus everything that was charged or leased, and is negative if the key is in debt. Leased is
+// the number of leased credits that may be unspent.
 type Balance struct{ Net, Leased escrow.Credits }
 
 // A Recall names a budget that denied a part of a Consume while holders may have unspent
@@ -266,7 +267,7 @@ func (m *Machine) consumeMeter(p *policyState, key []byte, cost escrow.Credits) 
 	return strategy.Decision{Allowed: true, Limit: int64(p.Limit), Remaining: int64(max(0, left-cost)), ResetAt: int64(before.End)}, nil
 }
 
-// consumeReserve is the step of a region for a policy of the root. The root cannot spend
+// consumeReserve executes, in a region, one part under a policy of the root. The root cannot spend
 // the region's reserve, so a region that has one pays from its escrow first. The part is
 // allowed if the escrow covers it. Otherwise -Net is the cost that the root must still
 // count, and the region recalls what its nodes hold and returns what the root has granted.

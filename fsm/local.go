@@ -9,7 +9,7 @@ import (
 // A local policy belongs to a region instead of the root, and counts only that region's requests.
 // Applied to n regions, it admits n times its limit, so an operator must declare that this is meant
 // (Policies.Local). Regions report the names of their local policies to the parent, so that the
-// root's operator is warned before taking such a name.
+// root's operator is warned before applying a policy with such a name.
 
 // AlarmUndeclared is the kind of the alarm that a region has policies from before it joined its parent,
 // which nobody has declared local. It ends when all of them are declared local, deleted, or replaced

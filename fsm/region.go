@@ -31,7 +31,7 @@ type RegionState struct {
 	Exchanges  uint64       // a total
 	Refused    uint64       // asks that were granted less than their need, a total
 	Local      LocalReport  // its newest report
-	localSeq   uint64       // of the exchange that carried Local, so that a delayed one cannot replace it
+	localSeq   uint64       // Seq of the exchange that carried Local, so that a delayed exchange cannot replace Local
 }
 
 // regionMark begins the edge id of a region. That of an edge is printable.

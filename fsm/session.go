@@ -15,7 +15,7 @@ type session struct {
 	incarnation uint64
 	replaced    [4]uint64 // incarnations that it replaced, newest first
 	holder      escrow.HolderID
-	previous    escrow.HolderID // holder of the incarnation replaced[0]; 0 if there was none
+	previous    escrow.HolderID // the holder of the previous incarnation, replaced[0]; 0 if there was none
 	seq         uint64          // highest seen
 	seen        clock.Millis
 	lasting     bool // it is that of a region; made from its id

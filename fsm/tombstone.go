@@ -16,7 +16,7 @@ const (
 	maxTombstones = 1 << 16
 )
 
-// A tombstone records that a ticket was given up. A caller that stops waiting cannot recall an Acquire
+// A tombstone records that a ticket was given up. A caller that stops waiting cannot cancel an Acquire
 // that is still on its way, and its GiveUp may reach the log first. Without the tombstone, the late
 // Acquire would take permits that nobody uses or releases until they expire.
 type tombstone struct {

@@ -13,8 +13,8 @@ type Source struct {
 }
 
 // ParseAll reads several policy files as one set of policies. Each file is read as by [Parse], so the files may have different
-// formats and versions, and the defaults of one file do not apply to another. If strict is true, what gives a warning in a file of
-// version 1 is a problem.
+// formats and versions, and the defaults of one file do not apply to another. If strict is true, each file is read as by
+// [ParseStrict].
 //
 // It is a problem if two files define the same policy or the same domain of envoyproxy/ratelimit, even with equal contents, and if
 // the files together have more than MaxPolicies policies. The error is a *Problems with the problems of all files, in the order of

@@ -82,7 +82,7 @@ var otherMachines = flag.Bool("machines", false, "also compile for other machine
 // TestNothingIsFused compiles the package for machines that can fuse and reads what
 // came out; and a product that may be fused, to know that it would have been seen.
 // With an empty build cache that takes as long as all other tests of a package, so
-// only the gate does it.
+// only .ci/nightly runs it.
 func TestNothingIsFused(t *testing.T) {
 	if !*otherMachines {
 		t.Skip("compiles for other machines: run it with -machines")

@@ -84,7 +84,7 @@ func (s checksummedLog) StoreLogs(logs []*raft.Log) error {
 
 // GetLog implements raft.LogStore.
 func (s checksummedLog) GetLog(index uint64, out *raft.Log) error {
-	var l raft.Log // not out: a decoder leaves the fields alone that a damaged record lacks
+	var l raft.Log // Decoding into out would keep its old values in the fields that a damaged record lacks.
 	err := s.LogStore.GetLog(index, &l)
 	if errors.Is(err, raft.ErrLogNotFound) {
 		return err

@@ -50,7 +50,7 @@ const (
 	// maxDirectoryEntries bounds the directory. Beyond it, the entry with the oldest update is dropped. If that node
 	// still matters, a probe finds it again.
 	maxDirectoryEntries = 256
-	// answerLifetime is how long an answered probe overrules gossip that calls a server gone.
+	// answerLifetime is how long an answered probe overrules gossip that reports a server as dead or left.
 	answerLifetime = 2*maxProbeDelay + probeDialTimeout
 )
 
@@ -106,7 +106,7 @@ func (d *directory) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 	return raft.ServerAddress(info.RaftAddress), nil
 }
 
-// Peer returns an authenticated node with its state in gossip. A server that gossip calls gone but that answers
+// Peer returns an authenticated node with its state in gossip. A server that gossip reports as gone but that answers
 // probes is PeerSuspect, so forged gossip cannot keep it from being promoted or from taking over leadership.
 func (d *directory) Peer(id string) (Peer, bool) {
 	p, gossiped := d.gossip().Peer(id)
@@ -178,7 +178,7 @@ func (d *directory) acceptHello(h hello) {
 		d.notify()
 	}
 	// NB: a second process with the id of a running node must not attract its traffic, since both would vote. Gossip
-	// refuses such a process, so a new address needs the agreement of gossip, or a probe that fails at the old one.
+	// refuses such a process, so a new address is accepted only if gossip agrees, or if a probe fails at the old address.
 	e := d.entries[h.from]
 	if e != nil && info.RaftAddress != e.info.RaftAddress && info.RaftAddress != gossiped.RaftAddress {
 		e.claimed = info.RaftAddress

@@ -19,7 +19,8 @@ const (
 	// maxStrangerProbes bounds the concurrent probes of nodes that only gossip knows, since forged gossip can name any
 	// number of them. Further nodes wait. Servers and authenticated nodes never wait.
 	maxStrangerProbes = 16
-	// probesBeforeWarning is the number of probes after which a disagreement with gossip is no longer a race.
+	// probesBeforeWarning is the number of probes after which a disagreement with gossip is logged. Until then,
+	// gossip may merely be late.
 	probesBeforeWarning = 5
 )
 
@@ -74,7 +75,7 @@ func (d *directory) Run(ctx context.Context, configuration func() raft.Configura
 				}
 			})
 		}
-		wait := maxProbeDelay // a change of the configuration wakes nobody
+		wait := maxProbeDelay // Changes of the raft configuration are not signaled, so they are polled.
 		if len(targets) > 0 {
 			wait = minProbeDelay
 		}

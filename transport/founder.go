@@ -154,7 +154,7 @@ func (r *founder) ask(ctx context.Context) error {
 		req.Meet = append(req.Meet, p.GossipAddress)
 		for _, s := range p.Sees {
 			if s.GRPCAddress == "" {
-				continue // strangers waits for the node to authenticate
+				continue // The node has not authenticated yet, which founder.strangers reports.
 			}
 			if !slices.ContainsFunc(addresses, func(a string) bool { return a == s.GRPCAddress || r.pledges[a].ServerID == s.ServerID }) {
 				addresses = append(addresses, s.GRPCAddress)

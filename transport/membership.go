@@ -20,7 +20,7 @@ type raftServer interface {
 	DeregisterObserver(*raft.Observer)
 }
 
-// gossiper is what membership asks of *directory: gossip, restricted to authenticated nodes.
+// gossiper is the part of *directory that Membership uses: gossip, restricted to authenticated nodes.
 type gossiper interface {
 	Members() []Peer
 	Peer(id string) (Peer, bool)

@@ -120,7 +120,7 @@ type Node struct {
 	storedCluster string        // identity of the cluster as the data directory has it, "" if not known yet
 	log           *slog.Logger
 	stores        *Stores
-	snapshots     *verifiedSnapshots // those of stores, as raft gets them
+	snapshots     *verifiedSnapshots // wraps stores.Snapshots; raft uses this store
 	stream        *StreamLayer
 	trans         *RaftTransport
 	raft          *raft.Raft

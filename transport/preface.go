@@ -26,7 +26,7 @@ type hello struct {
 	clusterID string        // the one in the first entry of the log; empty while not known
 	from      raft.ServerID // who speaks
 	to        raft.ServerID // whom the dialler wants; empty from the other end
-	purpose   purpose       // of the connection; only the dialler's counts
+	purpose   purpose       // why the connection was opened; only the dialler sets it
 	signature string        // see hello.sign; empty without StreamConfig.Secrets
 	info      string        // the speaker's NodeInfo, encoded
 

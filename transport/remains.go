@@ -57,7 +57,7 @@ var (
 // apply.
 //
 // If stopBefore is not 0, the entry with that index and all later ones are not applied. It fails
-// with ErrCannotStop if the node does not have the state before that entry, or the entry itself.
+// with ErrCannotStop if the node lacks that entry or the state before it.
 func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, err error) {
 	text, err := os.ReadFile(filepath.Join(dir, identityFile))
 	if errors.Is(err, os.ErrNotExist) {

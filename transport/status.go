@@ -15,7 +15,7 @@ import (
 // Leader names the node that leads.
 type Leader struct {
 	ID      string
-	Address string // gRPC, as the leader itself has authenticated it; empty if not known
+	Address string // gRPC address from the leader's authenticated handshake; empty if not known
 	Term    uint64
 }
 

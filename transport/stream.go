@@ -244,7 +244,7 @@ func (s *StreamLayer) receive(raw net.Conn) {
 	c, theirs, err := s.shake(raw, "", purposeRaft)
 	<-s.slots
 	if theirs.authentic && s.cfg.acceptHello != nil {
-		s.cfg.acceptHello(theirs) // NB: before raft gets the connection, so a leader's address is known before the leader is
+		s.cfg.acceptHello(theirs) // NB: before raft gets the connection, so that a new leader's address is already known
 	}
 	if theirs.purpose != purposeRaft {
 		if err == nil {

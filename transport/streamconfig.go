@@ -39,7 +39,8 @@ type StreamConfig struct {
 	// anyone who can reach the port can pose as a node. ServerTLS must demand a
 	// certificate. ClientTLS is used with ServerName set.
 	ServerTLS, ClientTLS *tls.Config
-	// Trust is what the certificates of open streams are verified against again. It may be nil.
+	// Trust has the authorities and the deny list against which the certificates of open streams are verified
+	// periodically. It may be nil.
 	Trust *TLS
 
 	// Secrets returns the secrets that nodes share where they have no certificates. The first one signs this node's

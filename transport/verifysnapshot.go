@@ -46,8 +46,8 @@ type verifiedSink struct {
 	raft.SnapshotSink
 	store *verifiedSnapshots
 	index uint64
-	// pause is called between pieces of the verification, see fsm.View.Pause. It is nil if somebody
-	// waits for the snapshot.
+	// pause is called between pieces of the verification, see fsm.View.Pause. It is nil for a
+	// snapshot from the leader or of a recovery, which is verified at full speed.
 	pause func()
 
 	// written is a copy of all bytes that the sink below has taken. They cannot be read back from

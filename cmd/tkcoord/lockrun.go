@@ -30,7 +30,7 @@ const (
 type lockedRun struct {
 	permit   *edge.Permit
 	flags    lockFlags
-	signals  <-chan os.Signal  // that this process receives
+	signals  <-chan os.Signal  // the signals that this process receives
 	frontend *frontend         // the process that the user started
 	warn     func(text string) // never blocks
 
@@ -101,7 +101,7 @@ func (r *lockedRun) run(cmd *exec.Cmd) error {
 	}
 }
 
-// terminate asks all processes to exit, and has them killed after grace. Later calls can only shorten that time.
+// terminate asks all processes to exit, and schedules SIGKILL after grace. Later calls can only shorten that time.
 func (r *lockedRun) terminate(grace time.Duration) {
 	first, killAt := r.killAt.IsZero(), time.Now().Add(grace)
 	if first || killAt.Before(r.killAt) {

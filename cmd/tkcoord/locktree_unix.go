@@ -27,9 +27,9 @@ type processTree struct {
 
 // startProcessTree starts a command, whose standard streams must be files.
 //
-// The command joins the process group and session that this process has had so far, which are those of the
-// frontend. So the terminal and the shell treat it as if the user had started it. This process moves to a
-// session of its own, where no signal for that group reaches it.
+// The command runs in the frontend's process group and session, so the terminal and the shell treat it as if
+// the user had started it. The supervisor, which calls this function, moves to a session of its own, where no
+// signal for that group reaches it.
 func startProcessTree(cmd *exec.Cmd) (*processTree, error) {
 	all, err := watchDescendants()
 	if err != nil {

@@ -10,7 +10,7 @@ import (
 )
 
 // watchCertificates registers how long a node's certificates are still valid, and the state of its
-// deny list. Without TLS there is nothing to tell.
+// deny list. Without TLS these metrics have no values.
 func watchCertificates(meter metric.Meter, t *transport.TLS) error {
 	r := registrar{meter: meter}
 	left := r.gauge("tkcoord.certificate.left", "s", "Time until a certificate of this node ends: its own, or that of the authority that issued it. Below 0 it has ended.")

@@ -95,7 +95,7 @@ type plan struct {
 	Applied bool            `json:"applied"`
 	// NewVersion is that of the policies once the plan was applied, else 0.
 	NewVersion uint64 `json:"new_version"`
-	// Local declares the policies that are added or updated local to the cluster.
+	// Local declares that the added and updated policies count only the requests of this cluster.
 	Local bool `json:"local,omitempty"`
 
 	inRegion bool                               // the cluster is a region, or is about to join a parent

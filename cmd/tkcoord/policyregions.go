@@ -37,7 +37,7 @@ func (p *plan) fitRegions(ctx context.Context, c *client, wanted []policy.Policy
 	}
 	res, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{})
 	if err != nil {
-		return nil // the rest only explains: the cluster makes its own checks, and raises its own alarms
+		return nil // The remaining checks are advisory: the cluster makes its own, and raises its own alarms.
 	}
 	if p.Local && len(res.Regions) > 0 {
 		return hint(fmt.Errorf("cluster %s is a root, so its policies hold in all of its regions and cannot be local", res.Cluster),
@@ -51,8 +51,8 @@ func (p *plan) fitRegions(ctx context.Context, c *client, wanted []policy.Policy
 // putsPolicy reports whether a change adds or updates a policy.
 func putsPolicy(c policy.Change) bool { return c.Kind == policy.Add || c.Kind == policy.Update }
 
-// spareInherited takes the policies of the root out of the plan for a region's file. It fails if the
-// file would change one.
+// spareInherited removes the policies of the root from a plan for a region. It fails if the files
+// would change one of them.
 func (p *plan) spareInherited() error {
 	for _, c := range p.Changes {
 		if p.current[c.Name].GetInherited() && c.Kind == policy.Update {
@@ -103,7 +103,8 @@ func (p *plan) noteReplaced(regions []*tkcoordv1.RegionStatus) {
 	}
 }
 
-// slowTrips: each window begins with one round trip without credits, so it should have so many.
+// slowTrips is the shortest window that gives no warning, in round trips to the farthest region. A region
+// has no credits during the first round trip of each window.
 const slowTrips = 20
 
 // noteEscrows warns of policies of a root's plan whose windows or reserves do not suit its regions.

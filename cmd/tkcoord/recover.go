@@ -88,7 +88,7 @@ func (a *cli) recover(ctx context.Context, c *client, r *renewal, stopBefore uin
 	}
 	others := askOthers(ctx, c, left)
 	against := objections(left, before, others)
-	if stopBefore > 0 && (look || !r.force) { // --force also gets past an entry that never returns
+	if stopBefore > 0 && (look || !r.force) { // --force skips the replay, which would hang if applying the entry never returns.
 		if o := objectionToStopping(left); o != "" {
 			against = append(against, o)
 		}

@@ -2,9 +2,9 @@ package fair
 
 import "github.com/tkcoord/tkcoord/escrow"
 
-// Overdraw counts the cost of a request that Take has just denied, because the cost was
-// already spent. It reduces the budget of all tenants. The part of the cost above the
-// tenant's share is also a debt of that tenant in the following windows.
+// Overdraw counts a cost that was already spent, although Take has just denied it. The cost
+// reduces the budget of all tenants. The part of the cost above the tenant's share is also a
+// debt of that tenant in the following windows.
 func (p *Pot) Overdraw(a *Account, q *Ask) {
 	cost := overdraft(q, p.out)
 	p.Move(a, cost)
@@ -13,8 +13,7 @@ func (p *Pot) Overdraw(a *Account, q *Ask) {
 	}
 }
 
-// Overdraw counts the cost of a request that Take has just denied, because the cost was
-// already spent.
+// Overdraw counts a cost that was already spent, although Take has just denied it.
 func (p *Reference) Overdraw(a *Account, q *Ask) {
 	cost := overdraft(q, p.used)
 	a.Out += cost
@@ -22,8 +21,8 @@ func (p *Reference) Overdraw(a *Account, q *Ask) {
 	p.classOf(a.Weight).move(a.node, uint64(a.Out), 1)
 }
 
-// overdraft returns how much of a cost is counted in a window of which out credits are
-// taken. A window counts up to twice its limit, which bounds the debt from an absurd cost.
+// overdraft returns how much of q.Cost is counted. out is the number of credits that the window
+// has counted so far. A window counts up to twice its limit, which bounds the debt from an absurd cost.
 func overdraft(q *Ask, out escrow.Credits) escrow.Credits {
 	return max(0, min(q.Cost, min(2*q.Limit, escrow.MaxCredits)-out))
 }

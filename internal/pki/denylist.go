@@ -53,7 +53,7 @@ func ParseDenyEntry(kind, value string) (DenyEntry, error) {
 		}
 		return DenyEntry{kind, digits}, nil
 	case BySerial:
-		if !isHex || len(digits) > 50 { // 20 bytes have at most 49 decimal digits
+		if !isHex || len(digits) > 50 { // The value may be decimal, see Matches; 20 bytes have up to 49 decimal digits.
 			return DenyEntry{}, fmt.Errorf("serial %q: want a hexadecimal number of at most 20 bytes", value)
 		}
 		return DenyEntry{kind, cmp.Or(strings.TrimLeft(digits, "0"), "0")}, nil
@@ -100,7 +100,7 @@ func ParseDenyList(text []byte) ([]DenyEntry, error) {
 // in Recheck. A nil *DenyList is empty. Safe for concurrent use.
 //
 // An entry is dropped only after the file was found well-formed and unchanged twice in a row. So a
-// file that is malformed, deleted, unreadable or half written never restores a certificate. The
+// file that is malformed, deleted, unreadable or half written never undoes a revocation. The
 // well-formed lines of a malformed file take effect.
 type DenyList struct {
 	path string
@@ -227,7 +227,8 @@ func (s *denySet) filter(chains [][]*x509.Certificate) (valid [][]*x509.Certific
 func Matches(chain []*x509.Certificate) []DenyEntry {
 	leaf := chain[0]
 	all := []DenyEntry{{BySerial, leaf.SerialNumber.Text(16)}}
-	// Some authorities print serial numbers in decimal. A short one could be meant as hexadecimal.
+	// Some authorities print serial numbers in decimal, so that form matches too. A short decimal number does
+	// not match, because it could be the hexadecimal serial number of another certificate.
 	if decimal := leaf.SerialNumber.Text(10); len(decimal) >= 16 {
 		all = append(all, DenyEntry{BySerial, decimal})
 	}

@@ -8,7 +8,7 @@ import (
 )
 
 // CredentialsWith returns credentials for a gRPC server that also accepts clients of other
-// authorities. guests returns those at each handshake. NB: the server must call NewPeer, with
+// authorities. guests returns these authorities at each handshake. NB: the server must call NewPeer, with
 // only the authorities that are trusted for that client, before it believes what a certificate says.
 func (t *TLS) CredentialsWith(guests func() []*x509.Certificate) credentials.TransportCredentials {
 	c := t.ServerConfig()

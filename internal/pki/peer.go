@@ -21,8 +21,8 @@ func (t *TLS) UseDenyList(l *DenyList) error {
 	return nil
 }
 
-// warnRevoked logs an error if the deny list has come to revoke t's own certificate. It also makes the
-// list log its changes and errors while there is no connection.
+// warnRevoked logs an error if the deny list now revokes t's own certificate. It also makes the list
+// read its file again, so that changes and errors are logged even while there is no connection.
 func (t *TLS) warnRevoked() {
 	_, err := t.denyList.current().filter([][]*x509.Certificate{{t.identity().cert.Leaf}})
 	t.mu.Lock()
@@ -74,7 +74,7 @@ func (t *TLS) NewPeer(certs []*x509.Certificate, guests func() []*x509.Certifica
 // Certificate returns the peer's end-entity certificate.
 func (p *Peer) Certificate() *x509.Certificate { return p.certs[0] }
 
-// Expires returns when the first certificate of the peer's longest-lived chain expires.
+// Expires returns when the peer's longest-lived chain expires. A chain expires with the earliest NotAfter in it.
 func (p *Peer) Expires() time.Time { return p.verdict.Load().expires }
 
 // Err returns the error of the last Verify, or an error if the chain has expired since then. It takes
