@@ -231,7 +231,7 @@ func (l *Leader) raiseDestroyedAlarm() error {
 		return nil
 	}
 	return l.log.Commit(fsm.Alarm{Kind: fsm.AlarmDestroyed, Detail: "the parent has declared this region destroyed and refuses it; " +
-		"limits with a reserve may have been exceeded; tkcoord regions says what to do"})
+		"limits with a reserve may have been exceeded; run tkcoord regions for the next steps"})
 }
 
 // startOver makes the region a new holder.

@@ -143,7 +143,7 @@ func (m *Machine) updateReturnedAlarm() {
 	const maxNamed = 16 // keeps the text within maxDetailLen
 	m.alarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
 		"region %s was declared destroyed and has returned, so limits with a reserve may have been exceeded; "+
-			"tkcoord regions says what to do", strings.Join(names[:min(len(names), maxNamed)], ", "))})
+			"run tkcoord regions for the next steps", strings.Join(names[:min(len(names), maxNamed)], ", "))})
 }
 
 // appendBounded returns a new slice with the last limit-1 elements of all, followed by r.

@@ -287,7 +287,8 @@ func (m *Machine) addRegion(name, authority string) Result {
 	}
 	r.Removed, r.Authority = false, cmp.Or(authority, r.Authority)
 	if r.ClusterID == "" { // otherwise the name is taken, and no other cluster can join under it
-		r.Authority = cmp.Or(r.Authority, m.readmit(name))
+		former := m.readmit(name)
+		r.Authority = cmp.Or(r.Authority, former)
 	}
 	m.putRegion(r)
 	return Result{}

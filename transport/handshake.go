@@ -72,7 +72,7 @@ func (s *StreamLayer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ ne
 	return c, theirs, s.establish(c, mine, theirs)
 }
 
-var errNotSigned = errors.New("it has none of the node tokens of this node's --callers file")
+var errNotSigned = errors.New("the peer has none of the node tokens of this node's --callers file")
 
 // exchangeHellos connects to a server, makes the handshake, and closes the connection. It returns the server's hello
 // if that is authentic, even if one end would refuse raft traffic from the other.

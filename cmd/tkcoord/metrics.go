@@ -184,7 +184,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 			o.ObserveInt64(budgets, int64(b))
 			o.ObserveInt64(edges, int64(e))
 			kinds := map[string]int64{
-				transport.AlarmDigest: 0, transport.AlarmClock: 0,
+				transport.AlarmDigest: 0, transport.AlarmClock: 0, transport.AlarmSnapshot: 0,
 				fsm.AlarmReturned: 0, fsm.AlarmDestroyed: 0, fsm.AlarmPolicy: 0, fsm.AlarmUndeclared: 0,
 			}
 			for _, a := range m.Alarms() {

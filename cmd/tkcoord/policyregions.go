@@ -121,7 +121,7 @@ func (p *plan) noteEscrows(regions []*tkcoordv1.RegionStatus) {
 		}
 		if length := int64(q.Cadence.Period); length > 0 && length < slowTrips*far.RoundTripMs {
 			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: "+
-				"take windows of %s or more", far.Name, span(far.RoundTripMs), span(length), span(slowTrips*far.RoundTripMs)))
+				"use windows of %s or more", far.Name, span(far.RoundTripMs), span(length), span(slowTrips*far.RoundTripMs)))
 		}
 		if int(q.Reserve)*len(regions) > int(policy.Whole) {
 			c.Notes = append(c.Notes,

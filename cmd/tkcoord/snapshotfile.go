@@ -60,7 +60,7 @@ func download(ctx context.Context, c *client, path string) (_ *savedFile, err er
 		return nil, hint(errors.New("the cluster is newer than this program, which cannot verify its snapshot"), "upgrade tkcoord here")
 	}
 	if err != nil {
-		return nil, hint(fmt.Errorf("what arrived is %w", err), "nothing was saved, and no older file was deleted")
+		return nil, hint(fmt.Errorf("the received snapshot is %w", err), "nothing was saved, and no older file was deleted")
 	}
 	return s, f.Sync()
 }

@@ -45,8 +45,8 @@ func ServerOptions(maxMessage int) []grpc.ServerOption {
 		grpc.MaxRecvMsgSize(maxMessage),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.ForceServerCodecV2(codec{encoding.GetCodecV2(grpcproto.Name)}),
-		//lint:ignore SA1019 The replacement is a registry for the whole process. This option is supported throughout gRPC 1.x.
-		grpc.RPCDecompressor(decompressor{maxMessage: maxMessage, large: make(chan struct{}, 1)}), //nolint:staticcheck // see above
+		//nolint:staticcheck // The replacement is a registry for the whole process. gRPC 1.x keeps supporting this option.
+		grpc.RPCDecompressor(decompressor{maxMessage: maxMessage, large: make(chan struct{}, 1)}),
 	}
 }
 
