@@ -90,7 +90,7 @@ func (c *connection) watch(raw net.Conn, log *slog.Logger) {
 	lead := drainBeforeExpiry + rand.N(drainBeforeExpiry)
 	var err error
 	for err == nil {
-		if !c.sleep(min(pki.Recheck, time.Until(c.peer.Expires())+time.Millisecond)) {
+		if !c.sleep(verifyDelay(c.peer.Expires())) {
 			return
 		}
 		err = c.peer.Verify()
@@ -103,6 +103,13 @@ func (c *connection) watch(raw net.Conn, log *slog.Logger) {
 	if c.sleep(closeGrace) {
 		_ = raw.Close() // gRPC gets a read error and calls Close
 	}
+}
+
+// verifyDelay returns how long to wait before a certificate is verified again: pki.Recheck, or until
+// just after the certificate expires if that is sooner.
+func verifyDelay(expires time.Time) time.Duration {
+	// NB: time.Until saturates at 292 years, so adding to its result would overflow.
+	return min(pki.Recheck, time.Until(expires.Add(time.Millisecond)))
 }
 
 // sleep waits for d, and reports false if the connection is closed first.
