@@ -203,6 +203,37 @@ func TestDamagedEntryBeforeTheSnapshot(t *testing.T) {
 	}
 }
 
+// A damaged snapshot is no reason to delete the entries that it claims to cover.
+func TestDamagedSnapshotCoversNothing(t *testing.T) {
+	dir := t.TempDir()
+	s := openTestStores(t, dir)
+	if err := s.Log.StoreLogs(entriesOfEachType()); err != nil {
+		t.Fatal(err)
+	}
+	writeEmptySnapshot(t, s, 3)
+	list, err := s.Snapshots.List()
+	if err := errors.Join(err, s.Close()); err != nil {
+		t.Fatal(err)
+	}
+	damageEntry(t, dir, 3)
+	if err := os.WriteFile(filepath.Join(dir, "snapshots", list[0].ID, "state.bin"), []byte("damaged"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	c := DefaultStoreConfig(dir, 250*time.Millisecond)
+	c.Fatal = func(error) {}
+	if s, err := OpenStores(c); err == nil {
+		t.Errorf("the stores were opened; closing them: %v", s.Close())
+	}
+	file, err := openBolt(filepath.Join(dir, logFile))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	if first, err := file.FirstIndex(); err != nil || first != 1 {
+		t.Errorf("the log begins at entry %d, %v; want 1", first, err)
+	}
+}
+
 // A node with a damaged entry that it needs does not start.
 func TestNodeRefusesADamagedEntry(t *testing.T) {
 	t.Parallel()

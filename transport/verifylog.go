@@ -46,11 +46,24 @@ func dropDamagedPrefix(d Disk, logger *slog.Logger) error {
 	}
 	for i := min(covered, last); i >= first; i-- {
 		if _, err := readEntry(d.Log, i); err != nil {
+			if !newestSnapshotIsIntact(d.Snapshots) {
+				return nil // A recovery from an older snapshot needs the entries before the damaged one.
+			}
 			logger.Warn("deleting the log up to a damaged entry that the snapshot covers; check the disk", "err", err)
 			return d.Log.DeleteRange(first, i)
 		}
 	}
 	return nil
+}
+
+// newestSnapshotIsIntact reports whether the newest snapshot opens, which verifies its checksums.
+func newestSnapshotIsIntact(snapshots raft.SnapshotStore) bool {
+	metas, err := snapshots.List()
+	if err != nil || len(metas) == 0 {
+		return false
+	}
+	_, state, err := snapshots.Open(metas[0].ID)
+	return err == nil && state.Close() == nil
 }
 
 // verifyLog returns a *DamagedEntryError for the first entry after the newest snapshot that is
