@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
 	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
@@ -125,9 +127,13 @@ func refusal(wire []byte) error {
 	err := status.ErrorProto(&s)
 	reason, _ := Reason(err)
 	for _, e := range codeOf {
-		if e.reason == reason && reason != "" {
-			return there{e.err, s.Message}
+		if e.reason != reason || reason == "" {
+			continue
 		}
+		if status.Code(err) == codes.DeadlineExceeded {
+			return there{errors.Join(e.err, context.DeadlineExceeded), s.Message}
+		}
+		return there{e.err, s.Message}
 	}
 	return err // it says all by itself
 }

@@ -325,6 +325,10 @@ func TestErrorsPassOn(t *testing.T) {
 		if c.want != nil && !errors.Is(there, c.want) {
 			t.Errorf("%v became %v", here, there)
 		}
+		// callerStatus must recognise a timeout, or a client with a short deadline gets UNAVAILABLE and fails open.
+		if want := errors.Is(here, context.DeadlineExceeded); errors.Is(there, context.DeadlineExceeded) != want {
+			t.Errorf("%v is a timeout: %v at the node that failed, %v after the reply", here, want, !want)
+		}
 		a, b := status.Convert(publicStatus(here, log)), status.Convert(publicStatus(there, log))
 		if b.Code() != c.code || b.Message() != a.Message() || fmt.Sprint(a.Details()) != fmt.Sprint(b.Details()) {
 			t.Errorf("clients there see %v %v, here %v %v", a, a.Details(), b, b.Details())

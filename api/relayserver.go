@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
@@ -136,10 +137,14 @@ func (c *call) reply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byt
 		}
 		err = fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, unfit)
 	}
+	timedOut := errors.Is(err, context.DeadlineExceeded)
 	if errors.Is(err, transport.ErrNotProposed) { // NB: the batch was out of time, which need not be true of the caller
 		err = there{transport.ErrNotLeader, err.Error()}
 	}
 	s := status.Convert(toStatus(err, "", log)).Proto()
+	if timedOut { // The reason still says whether the call may have taken effect.
+		s.Code = int32(codes.DeadlineExceeded)
+	}
 	s.Message = strings.ToValidUTF8(s.Message, "?")
 	to.Status, _ = proto.Marshal(s) // it is valid now
 	return buffer
