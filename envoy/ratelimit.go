@@ -50,6 +50,10 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	}
 	soon := inTime(ctx)
 	defer soon.release()
+	if err := complete(items); err != nil {
+		s.chargeReported(soon, items)
+		return nil, err
+	}
 	allowed, err := s.decide(soon, items)
 	s.shadow(soon, items, allowed, err == nil)
 	if err != nil {
@@ -107,7 +111,7 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 	}
 	replace(items)
 	markReported(items)
-	return items, complete(items)
+	return items, nil
 }
 
 // replace takes the rules away that others replace.

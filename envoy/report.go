@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -51,6 +52,20 @@ func (it *item) reportedCost() int64 {
 		return it.hits
 	}
 	return 0
+}
+
+// chargeReported charges the reported costs of a call that cannot be decided, so that a
+// descriptor whose policy is missing does not keep the others from being charged.
+func (s *Server) chargeReported(ctx context.Context, items []item) {
+	var reported []*item
+	for i := range items {
+		if it := &items[i]; it.reported && it.rule != nil && it.rule.under != nil {
+			reported = append(reported, it)
+		}
+	}
+	if len(reported) <= edge.MaxParts {
+		_ = s.consume(ctx, reported, (*item).fullCost) // The call fails anyway, and report counts lost costs.
+	}
 }
 
 // consume charges each item its cost through the log, even beyond its limit, and stores

@@ -130,6 +130,20 @@ func TestReports(t *testing.T) {
 	}
 }
 
+// A descriptor whose policy is missing fails the call. The other costs of the report are spent all the same.
+func TestReportBesideMissingPolicy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clustertest.New(t, tokenRules)
+		n := startNode(t, c, "n")
+		c.Apply("limiters: {}", "d/user")
+		n.play(`
+			10ms
+			user=u +300 org=o +300 trial=o +300 upload=u +5 → FailedPrecondition
+			user=u calls=u → FailedPrecondition
+			org=o +0 trial=o +0 upload=u +0 calls=u +0 → OK 4700/5000 4700/5000 100/100 100/100`)
+	})
+}
+
 func TestPrepaidRuleChargesAllOrNone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		startNode(t, clustertest.New(t, tokenRules), "n").play(`
