@@ -36,7 +36,11 @@ const (
 // of the call may be spent, too. A shadow item does not change how other items are charged,
 // and a prepaid rule is never reported.
 func markReported(items []item) {
-	isReport := slices.ContainsFunc(items, func(it item) bool { return it.reported && it.enforced() && !it.rule.Prepaid })
+	isReport := false
+	for i := range items {
+		it := &items[i]
+		isReport = isReport || it.reported && it.enforced() && !it.rule.Prepaid
+	}
 	for i := range items {
 		it := &items[i]
 		it.reported = it.rule != nil && !it.rule.Prepaid && it.hits > 0 && (it.reported || isReport)
