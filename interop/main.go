@@ -38,7 +38,7 @@ func main() {
 	flag.StringVar(&o.cache, "cache", defaultCache(), "`directory` that clients are installed into, and found in the next time; empty for a temporary one")
 	flag.StringVar(&o.only, "only", "", "short `names` of the clients to run, with commas: sync, async, web, node, grpcurl")
 	flag.IntVar(&o.kills, "kills", 2, "how `often` the leader is killed")
-	flag.DurationVar(&o.limit, "limit", 4*time.Minute, "most `time` for all of it")
+	flag.DurationVar(&o.limit, "limit", 4*time.Minute, "most `time` for the tests, after the clients are installed")
 	flag.DurationVar(&o.prepare, "prepare", 5*time.Minute, "most `time` for installing clients")
 	flag.BoolVar(&o.keep, "keep", false, "keep the temporary directory with the logs of nodes and suites")
 	flag.Parse()
@@ -67,10 +67,6 @@ func run(ctx context.Context, o *options) (err error) {
 	}
 	begin := time.Now()
 	told := ctx // ends with a Ctrl-C
-	fresh := hourFor(begin, o.limit)
-	limit := o.limit + fresh.Sub(begin)
-	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("not done within %v", limit))
-	defer cancel()
 	dir, err := os.MkdirTemp("", "tkcoord-interop-")
 	if err != nil {
 		return err
@@ -107,13 +103,15 @@ func run(ctx context.Context, o *options) (err error) {
 		r.print(os.Stdout)
 		return errors.New("no client could be run")
 	}
-	if left := time.Until(fresh); left > 0 {
+	if left := time.Until(hourFor(time.Now(), o.limit)); left > 0 {
 		fmt.Printf("an hour ends in %.0f s, and with it the windows that all clients share: waiting for it\n", left.Seconds())
 		select {
 		case <-time.After(left):
 		case <-ctx.Done():
 		}
 	}
+	ctx, cancel := context.WithTimeoutCause(ctx, o.limit, fmt.Errorf("not done within %v", o.limit))
+	defer cancel()
 	err = r.run(ctx)
 	r.print(os.Stdout)
 	fmt.Printf("took %.0f s\n", time.Since(begin).Seconds())
