@@ -211,7 +211,7 @@ func (p *process) handOver(ctx context.Context) {
 		}
 	case <-p.kill:
 		cancel()
-		_ = <-done // The node is being killed, so the result does not matter.
+		<-done //nolint:errcheck // The node is being killed, so the result does not matter.
 	}
 }
 

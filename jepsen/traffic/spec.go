@@ -185,5 +185,5 @@ func openClocks(file string) (_ *clocks, stop func(), err error) {
 		}
 		ended <- err
 	}()
-	return c, func() { cancel(); _ = <-ended }, nil
+	return c, func() { cancel(); <-ended }, nil //nolint:errcheck // The error is that of the cancellation.
 }
