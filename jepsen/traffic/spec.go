@@ -176,14 +176,13 @@ func openClocks(file string) (_ *clocks, stop func(), err error) {
 	}
 	c.monotonic, c.bent = s.Monotonic, true
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
+	ended := make(chan struct{})
 	go func() {
-		err := s.Run(ctx)
-		if err != nil {
+		if err := s.Run(ctx); err != nil {
 			slog.Error("the fault file cannot be followed", "err", err)
 			os.Exit(1)
 		}
-		ended <- err
+		close(ended)
 	}()
-	return c, func() { cancel(); <-ended }, nil //nolint:errcheck // The error is that of the cancellation.
+	return c, func() { cancel(); <-ended }, nil
 }
