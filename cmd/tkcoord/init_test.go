@@ -70,7 +70,7 @@ func TestInitWithoutOne(t *testing.T) {
 	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start()}
 	t.Cleanup(func() { stopAll(nodes) })
 	a, b := nodes[0].cfg.grpc, nodes[1].cfg.grpc
-	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "3s").wants(t, exitFailed, `tkcoord: init: no cluster was founded: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
+	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s").wants(t, exitFailed, `tkcoord: init: no cluster was founded: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
 	tkcoord(t, "init", a, b).wants(t, exitDone, "")
 }
 

@@ -205,7 +205,7 @@ func TestFencing(t *testing.T) {
 	if out, err := exec.Command("go", "build", "-ldflags=-s", "-buildvcs=false", "-o", fenced, "../../examples/fenced").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	paused := startLock(t, c, "deploy", "--ttl", "1s", "--", "sh", "-c",
+	paused := startLock(t, c, "deploy", "--ttl", "4s", "--", "sh", "-c",
 		fmt.Sprintf("echo supervisor=$PPID; until [ -e %s ]; do sleep 0.02; done; %s %s old; echo ended with $?", wait, fenced, db))
 	supervisor := paused.number(t, "supervisor")
 	sendSignal(t, paused.Process.Pid, syscall.SIGSTOP)

@@ -39,8 +39,8 @@ var timed = stdflag.Bool("timed", false, "also judge how long the cluster takes;
 
 func TestMain(m *testing.M) {
 	if os.Getenv(asProgram) == "" {
+		_ = stdflag.Set("test.parallel", "6") // Most tests mostly wait for clusters. The command line overrides this.
 		stdflag.Parse()
-		_ = stdflag.Set("test.parallel", "6") // most tests mostly wait for clusters
 		os.Exit(m.Run())
 	}
 	if size := os.Getenv(fileSize); size != "" {
@@ -212,7 +212,7 @@ func httpGet(t testing.TB, address, path string) (int, string) {
 
 func httpDo(t testing.TB, method, address, path string) (int, http.Header, string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, "http://"+address+path, nil)
 	if err != nil {

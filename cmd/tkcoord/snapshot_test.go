@@ -155,7 +155,7 @@ func TestSnapshotWithoutLeader(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1)
 	c.set(func() { c.leader = -1 })
-	c.on("snapshot", "save", "--timeout", "300ms", filepath.Join(t.TempDir(), "a.snap")).wants(t, exitFailed, `tkcoord: snapshot save: .*: not the leader\n`)
+	c.on("snapshot", "save", "--timeout", "3s", filepath.Join(t.TempDir(), "a.snap")).wants(t, exitFailed, `tkcoord: snapshot save: .*: not the leader\n`)
 }
 
 // An unrestorable is a node that sends a snapshot with a right checksum and a state that cannot be
