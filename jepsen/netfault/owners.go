@@ -5,6 +5,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 )
 
 // Owners names the host that a connection on loopback comes from, by the process
@@ -14,8 +15,15 @@ import (
 type Owners struct {
 	starting sync.RWMutex // held for reading while a process starts
 
-	mu    sync.Mutex // guards the rest
+	mu    sync.Mutex // guards hosts
 	hosts map[int]string
+
+	// A scan of the processes' descriptors takes milliseconds. If each connection had its own
+	// scan, a slow relay would cause timeouts, the timeouts more connections, and those a slower
+	// relay. So only one scan runs at a time, and it serves all connections that wait for it.
+	scanning sync.Mutex     // guards sockets
+	sockets  map[uint32]int // the process of each socket that the latest scan saw, by inode
+	scans    atomic.Uint64  // the number of scans that have begun
 }
 
 // NewOwners knows no process.
@@ -47,14 +55,34 @@ func (o *Owners) Remove(pid int) {
 // Who returns the host at the other end, "" if it is no process that was added
 // or has just gone.
 func (o *Owners) Who(c net.Conn) string {
-	o.starting.Lock() // NB: whoever made the connection had begun to start before it
-	o.mu.Lock()
-	hosts := maps.Clone(o.hosts)
-	o.mu.Unlock()
-	o.starting.Unlock()
-	pid, err := owner(c, slices.Sorted(maps.Keys(hosts)))
-	if err != nil || pid == 0 {
+	inode, err := peerInode(c)
+	if err != nil || inode == 0 {
 		return ""
 	}
-	return hosts[pid]
+	before := o.scans.Load()
+	o.scanning.Lock()
+	defer o.scanning.Unlock()
+	// A scan that began during the wait has seen the socket, unless the socket was closed.
+	if _, seen := o.sockets[inode]; !seen && o.scans.Load() == before {
+		o.scan()
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.hosts[o.sockets[inode]]
+}
+
+// scan finds the sockets of all processes. The caller holds o.scanning.
+func (o *Owners) scan() {
+	o.scans.Add(1)
+	o.starting.Lock() // NB: whoever made a connection had begun to start before it
+	o.mu.Lock()
+	pids := slices.Collect(maps.Keys(o.hosts))
+	o.mu.Unlock()
+	o.starting.Unlock()
+	o.sockets = make(map[uint32]int, len(o.sockets))
+	for _, pid := range pids {
+		for _, inode := range socketsOf(pid) {
+			o.sockets[inode] = pid
+		}
+	}
 }

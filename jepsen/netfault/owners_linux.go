@@ -8,26 +8,16 @@ import (
 	"net/netip"
 	"os"
 	"strconv"
+	"strings"
 
 	"golang.org/x/sys/unix"
 )
 
-// owner returns which of the processes holds the other end of a connection
-// between two processes of this machine: the kernel tells the inode of a socket,
-// and each process's descriptors name the inodes of theirs.
-func owner(c net.Conn, pids []int) (int, error) {
+// peerInode returns the inode of the socket at the other end of a connection between two
+// processes of this machine. It is 0 if that socket has been closed.
+func peerInode(c net.Conn) (uint32, error) {
 	here, there := c.LocalAddr().(*net.TCPAddr).AddrPort(), c.RemoteAddr().(*net.TCPAddr).AddrPort()
-	inode, err := inodeOf(there, here)
-	if err != nil {
-		return 0, err
-	}
-	socket := "socket:[" + strconv.FormatUint(uint64(inode), 10) + "]"
-	for _, pid := range pids {
-		if holds(pid, socket) {
-			return pid, nil
-		}
-	}
-	return 0, nil
+	return inodeOf(there, here)
 }
 
 // Messages of the kernel's socket diagnostics, see sock_diag(7).
@@ -92,16 +82,19 @@ func diagAnswer(b []byte) (uint32, error) {
 	return binary.NativeEndian.Uint32(body[diagInode:]), nil
 }
 
-func holds(pid int, socket string) bool {
+// socketsOf returns the inodes of the sockets that a process has open, or nil if it is gone.
+func socketsOf(pid int) (inodes []uint32) {
 	dir := fmt.Sprintf("/proc/%d/fd", pid)
 	fds, err := os.ReadDir(dir)
 	if err != nil {
-		return false // it is gone
+		return nil
 	}
 	for _, fd := range fds {
-		if to, err := os.Readlink(dir + "/" + fd.Name()); err == nil && to == socket {
-			return true
+		target, _ := os.Readlink(dir + "/" + fd.Name()) // The target is empty if the descriptor was closed meanwhile.
+		number, isSocket := strings.CutPrefix(strings.TrimSuffix(target, "]"), "socket:[")
+		if inode, err := strconv.ParseUint(number, 10, 32); isSocket && err == nil {
+			inodes = append(inodes, uint32(inode))
 		}
 	}
-	return false
+	return inodes
 }

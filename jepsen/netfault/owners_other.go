@@ -7,4 +7,6 @@ import (
 	"net"
 )
 
-func owner(net.Conn, []int) (int, error) { return 0, errors.ErrUnsupported }
+func peerInode(net.Conn) (uint32, error) { return 0, errors.ErrUnsupported }
+
+func socketsOf(int) []uint32 { return nil }
