@@ -51,7 +51,7 @@ func startObserved(t *testing.T, nodes int) *realCluster {
 		})
 	}
 	// The counts are of one minute: what a test does must be in the same one.
-	within(t, "a minute has at least 10 s left", func() bool { return time.Now().UnixMilli()%monitor.Window < 50_000 })
+	within(t, "a minute has at least 20 s left", func() bool { return time.Now().UnixMilli()%monitor.Window < 40_000 })
 	return c
 }
 
