@@ -1,20 +1,12 @@
-// Command tkcoord is the coordinator and its tools: a node, and the commands
-// that ask a cluster, change its policies and try them.
+// Command tkcoord runs a node of the coordinator, and queries and administers a cluster.
 package main
 
 import (
-	"context"
 	"os"
-	"os/signal"
-	"syscall"
+
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/internal/cli"
 )
 
 func main() {
-	if code, isSupervisor := runAsSupervisor(); isSupervisor {
-		os.Exit(code)
-	}
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // a second signal ends the process at once
-	code := run(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
-	os.Exit(code)
+	os.Exit(cli.Main())
 }

@@ -1,0 +1,148 @@
+package cli
+
+import (
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+
+	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/internal/secretfile"
+)
+
+// accessOptions say who may do what at a node.
+type accessOptions struct {
+	roles                              string
+	callers                            string // file
+	fleetSecretFile, monitorSecretFile string
+	gossipKeyFile                      string
+	plainGRPC                          bool
+}
+
+// Forms of --roles.
+const (
+	enforce = "enforce"
+	warn    = "warn"
+)
+
+func (o *accessOptions) register(f *pflag.FlagSet) {
+	f.StringVar(&o.roles, "roles", o.roles, "`enforce or warn`: whether callers are refused what their certificate or token does not allow, or only counted, see tkcoord refused")
+	f.StringVar(&o.callers, "callers", "", "`file` that gives roles to tokens, and to certificates that name none; see docs/security.md")
+	f.BoolVar(&o.plainGRPC, "tls-ends-before", false, "a proxy or mesh ends TLS before --grpc, which is plaintext then; callers and nodes show tokens, see --callers")
+	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the keys of gossip, each 16, 24 or 32 bytes in base64, "+
+		"one a line: the first encrypts, all are accepted. "+
+		"Required unless --gossip is a loopback address. "+envName("gossip-key")+" may have a key itself")
+	f.StringVar(&o.fleetSecretFile, "fleet-secret-file", "", "`file` with the secrets of Fleet, one a line: callers must show one of them. "+secretVariables("fleet-secret"))
+	f.StringVar(&o.monitorSecretFile, "monitor-secret-file", "", "`file` with the secrets of Monitor, one a line: callers must show one of them, and nodes show the first. "+secretVariables("monitor-secret"))
+}
+
+// validate reports what does not fit together. tls is whether the node has certificates.
+func (o *accessOptions) validate(tls bool) error {
+	var errs []error
+	if o.roles != enforce && o.roles != warn {
+		errs = append(errs, fmt.Errorf("--roles: got %q, want enforce or warn", o.roles))
+	}
+	if o.plainGRPC && o.callers == "" {
+		errs = append(errs, errors.New("--tls-ends-before: without certificates callers need tokens: give --callers"))
+	}
+	quiet := slog.New(slog.DiscardHandler)
+	if o.callers != "" {
+		c, err := access.OpenCallers(o.callers, quiet)
+		if err != nil {
+			errs = append(errs, fmt.Errorf("--callers: %w", err))
+		} else if (o.plainGRPC || !tls) && c.NodeToken() == "" {
+			errs = append(errs, fmt.Errorf("--callers: %s has no token of the role node, which nodes show each other without TLS", o.callers))
+		}
+	}
+	if _, err := openGossipKeys("", o.gossipKeyFile, quiet); err != nil {
+		errs = append(errs, fmt.Errorf("--gossip-key-file: %w", err))
+	}
+	for _, s := range []struct{ flag, path string }{{"fleet-secret-file", o.fleetSecretFile}, {"monitor-secret-file", o.monitorSecretFile}} {
+		if _, err := openSecrets("", s.path, quiet); err != nil {
+			errs = append(errs, fmt.Errorf("--%s: %w", s.flag, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// configure sets what a server needs to know.
+func (o *accessOptions) configure(c *api.Config, d *doorOptions, log *slog.Logger) (err error) {
+	c.Lenient = o.roles == warn
+	if o.callers != "" {
+		if c.Callers, err = access.OpenCallers(o.callers, log); err != nil {
+			return err
+		}
+	}
+	if c.FleetSecrets, err = openSecrets(d.fleetSecret, o.fleetSecretFile, log); err != nil {
+		return err
+	}
+	c.MonitorSecrets, err = openSecrets(d.monitorSecret, o.monitorSecretFile, log)
+	return err
+}
+
+// openGossipKeys returns what returns the keys in a setting and a file, either of which may be "".
+// It returns nil if there are none.
+func openGossipKeys(setting, path string, log *slog.Logger) (func() [][]byte, error) {
+	parse := func(text []byte) (all [][]byte, err error) {
+		for i, line := range strings.Fields(string(text)) {
+			key, err := base64.StdEncoding.DecodeString(line)
+			if err != nil || !slices.Contains([]int{16, 24, 32}, len(key)) {
+				return nil, fmt.Errorf("key %d: want 16, 24 or 32 bytes in base64, as from: head -c 32 /dev/urandom | base64", i+1) // NB: err quotes it
+			}
+			all = append(all, key)
+		}
+		if len(all) == 0 {
+			return nil, errors.New("no key in it")
+		}
+		return all, nil
+	}
+	if path != "" {
+		f, err := secretfile.Open(path, log, parse)
+		if err != nil {
+			return nil, err
+		}
+		return f.Now, nil
+	}
+	if setting == "" {
+		return nil, nil
+	}
+	keys, err := parse([]byte(setting))
+	return func() [][]byte { return keys }, err
+}
+
+// openSecrets returns what returns the secrets in a setting and a file, either of which may
+// be "".
+func openSecrets(setting, path string, log *slog.Logger) (func() []string, error) {
+	var own []string
+	if setting != "" {
+		own = []string{setting}
+	}
+	if path == "" {
+		return func() []string { return own }, nil
+	}
+	f, err := secretfile.Open(path, log, func(text []byte) ([]string, error) {
+		var all []string
+		for line := range strings.Lines(string(text)) {
+			if s := strings.TrimSpace(line); s != "" {
+				all = append(all, s)
+			}
+		}
+		if len(all) == 0 {
+			return nil, errors.New("no secret in it")
+		}
+		for i, s := range all {
+			if !showable(s) {
+				return nil, fmt.Errorf("secret %d is one that no client could send, want at most %d printable ASCII characters", i+1, maxSecret)
+			}
+		}
+		return append(all, own...), nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return f.Now, nil
+}

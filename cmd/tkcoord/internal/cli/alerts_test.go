@@ -1,0 +1,130 @@
+package cli
+
+import (
+	"net/http"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// An alert is a rule for Prometheus.
+type alert struct {
+	Alert, Expr, For string
+	Labels           struct{ Severity string }
+	Annotations      struct {
+		Summary string
+		Runbook string `yaml:"runbook_url"`
+	}
+}
+
+func readAlerts(t *testing.T) []alert {
+	t.Helper()
+	data, err := os.ReadFile(alertsFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var file struct{ Groups []struct{ Rules []alert } }
+	if err := yaml.Unmarshal(data, &file); err != nil || len(file.Groups) != 1 || len(file.Groups[0].Rules) < 5 {
+		t.Fatalf("alerts: %v, %v", file, err)
+	}
+	return file.Groups[0].Rules
+}
+
+// A sample is one line of /metrics.
+type sample struct {
+	name, labels string
+	value        float64
+}
+
+func scrapeOf(t testing.TB, address string) (all []sample) {
+	t.Helper()
+	code, body := httpGet(t, address, "/metrics")
+	if code != http.StatusOK {
+		t.Fatalf("/metrics: %d: %s", code, body)
+	}
+	for _, m := range regexp.MustCompile(`(?m)^(\w+)(\{.*\})? (\S+)$`).FindAllStringSubmatch(body, -1) {
+		v, err := strconv.ParseFloat(m[3], 64)
+		if err != nil {
+			t.Fatal(err)
+		}
+		all = append(all, sample{m[1], m[2], v})
+	}
+	return all
+}
+
+var comparison = regexp.MustCompile(`^(?:abs\(|max by \(job\) \()?(tkcoord_\w+)\)? (>|<|==) (?:([\d.]+)|([\d.]+) \* (tkcoord_\w+))$`)
+
+// firing returns the samples for which a comparison of gauges holds, as PromQL
+// would. Rules over time begin with what they know, and cannot fire at a start.
+func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
+	t.Helper()
+	m := comparison.FindStringSubmatch(a.Expr)
+	if m == nil {
+		if !strings.Contains(a.Expr, "[") && !strings.HasPrefix(a.Expr, "absent(") {
+			t.Errorf("%s: the test cannot read %s", a.Alert, a.Expr)
+		}
+		return nil
+	}
+	for _, s := range all {
+		if s.name != m[1] {
+			continue
+		}
+		v, bound := s.value, 0.0
+		if strings.HasPrefix(a.Expr, "abs(") {
+			v = max(v, -v)
+		}
+		if m[5] == "" {
+			bound, _ = strconv.ParseFloat(m[3], 64)
+		}
+		for _, other := range all {
+			if other.name == m[5] && other.labels == s.labels {
+				factor, _ := strconv.ParseFloat(m[4], 64)
+				bound = factor * other.value
+			}
+		}
+		if m[2] == ">" && v > bound || m[2] == "<" && v < bound || m[2] == "==" && v == bound {
+			by = append(by, s)
+		}
+	}
+	return by
+}
+
+// No documented alert fires by itself: not at a node that has no cluster yet, but
+// that it has none, nor when it gets one, nor after a restart.
+func TestNoFalseAlerts(t *testing.T) {
+	t.Parallel()
+	alerts := readAlerts(t)
+	without := []string{"TkcoordNotReady", "TkcoordNotDeciding"}
+	// What fires only after a minute may be so for a few seconds: a node that starts is
+	// not ready, and a cluster that was down takes its time to believe that its clock is late.
+	firing := func(at string) (names []string) {
+		all := scrapeOf(t, at)
+		for _, a := range alerts {
+			if by := a.firing(t, all); len(by) > 0 {
+				names = append(names, a.Alert)
+				if a.For == "" {
+					t.Errorf("%s fires by %v", a.Alert, by)
+				}
+			}
+		}
+		return names
+	}
+	if got := firing(startAlone(t)); !slices.Equal(got, without) {
+		t.Errorf("without a cluster %v fire, want %v", got, without)
+	}
+	n := newNode(t, "n1", "e2e")
+	for range 2 { // the second time it has a cluster already
+		n.start()
+		found(t, nil, n)
+		within(t, "no alert fires, and the node tells how far its wall clock is off", func() bool {
+			_, body := httpGet(t, n.cfg.http, "/metrics")
+			return len(firing(n.cfg.http)) == 0 && strings.Contains(body, "\ntkcoord_clock_wall_offset_milliseconds ")
+		})
+		n.stop()
+	}
+}

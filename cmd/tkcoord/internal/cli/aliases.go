@@ -1,0 +1,90 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"regexp"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/pflag"
+)
+
+// The server of the ThrottleKit contract has flags with which command lines and charts
+// were written. Those that mean something here are accepted. They are flags only:
+// Kubernetes gives pods a variable TKCOORD_PORT for a service named tkcoord.
+
+// contractPort is the default of that server.
+const contractPort = 50051
+
+// contractAddress are its flags for the address of the gRPC listener.
+type contractAddress struct {
+	host string
+	port int
+}
+
+func (c *contractAddress) register(f *pflag.FlagSet) {
+	f.StringVar(&c.host, "host", "127.0.0.1", "with --port, what --grpc is here")
+	f.IntVarP(&c.port, "port", "p", contractPort, "with --host, what --grpc is here")
+	_ = errors.Join(f.MarkHidden("host"), f.MarkHidden("port")) // they are defined
+}
+
+// over puts the address in the place of grpc if one of its flags is given, and returns a
+// line that says so, "" if not.
+func (c *contractAddress) over(flags *pflag.FlagSet, grpc *string) (line string, err error) {
+	if !flags.Changed("host") && !flags.Changed("port") {
+		return "", nil
+	}
+	if flags.Changed("grpc") {
+		return "", fmt.Errorf("--port %d and --host %s: got --grpc %s as well, want one or the other", c.port, c.host, *grpc)
+	}
+	if c.port < 0 || c.port > 65535 {
+		return "", fmt.Errorf("--port: got %d, want 0 to 65535", c.port)
+	}
+	*grpc = net.JoinHostPort(c.host, strconv.Itoa(c.port))
+	return "--host and --port are read as --grpc " + *grpc, nil
+}
+
+// registerContract defines what --port and --config mean to a development cluster.
+func (o *devOptions) registerContract(f *pflag.FlagSet) {
+	f.IntVarP(&o.basePort, "port", "p", o.basePort, "another name of --base-port")
+	f.StringArrayVarP(&o.policies, "config", "c", o.policies, "another name of --policies, with port 50051 unless one is given")
+	_ = errors.Join(f.MarkHidden("port"), f.MarkHidden("config")) // they are defined
+}
+
+// refuseBothNames returns an error if a flag of tkcoord dev is given under both of its names, because one value would replace the other.
+func refuseBothNames(flags *pflag.FlagSet) error {
+	for _, names := range [][2]string{{"port", "base-port"}, {"config", "policies"}} {
+		if flags.Changed(names[0]) && flags.Changed(names[1]) {
+			return fmt.Errorf("--%s is another name of --%s: use only one of them", names[0], names[1])
+		}
+	}
+	return nil
+}
+
+// contractLine completes the options if --port or --config is given, and returns a line that
+// says what they mean, "" if neither is.
+func (o *devOptions) contractLine(flags *pflag.FlagSet) string {
+	config, port := flags.Changed("config"), flags.Changed("port")
+	if config && !port && !flags.Changed("base-port") {
+		o.basePort, port = contractPort, true
+	}
+	switch {
+	case config:
+		return fmt.Sprintf("--config is read as --policies %s --base-port %d", strings.Join(o.policies, " --policies "), o.basePort)
+	case port:
+		return fmt.Sprintf("--port is read as --base-port %d", o.basePort)
+	}
+	return ""
+}
+
+// ofPolicies finds the key that every policy file has and no file of settings.
+var ofPolicies = regexp.MustCompile(`\blimiters["']?\s*:`)
+
+// errPolicies says what to do with policies that are given to a node, as to the contract's
+// server.
+func errPolicies(file string) error {
+	return fmt.Errorf("--config: %s has policies, and this is for settings of a node. Policies belong to the cluster: "+
+		"give them to tkcoord init --policies %[1]s, or to tkcoord policy apply -f %[1]s once there is one", file)
+}

@@ -1,0 +1,281 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+func newAuditCommand(a *cli) *cobra.Command {
+	var req tkcoordv1.GetAuditRequest
+	var since string
+	var follow bool
+	cmd := &cobra.Command{
+		Use:     "audit",
+		GroupID: groupCluster,
+		Short:   "Show who changed policies, members and the cluster, or tried to",
+		Long: `Shows the audit records of a cluster, the newest last: who asked for a change, from
+where, what it changed, and whether it was done.
+
+A cluster keeps a bounded number of records, see tkcoord init --audit-records. Each
+node also writes every record to its log, with the message "audit".
+
+With --follow it goes on with new records until it is interrupted. It misses none and
+repeats none, also if nodes fail. With --output json it then writes a record a line.`,
+		Example: `  tkcoord audit
+  tkcoord audit --what policy --since 24h
+  tkcoord audit --who ann --follow --output json`,
+		Args:              wantArgs(0, 0, ""),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			var err error
+			if req.SinceMs, err = sinceWhen(since, time.Now()); err != nil {
+				return usageError{err}
+			}
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			return a.audit(cmd.Context(), c, &req, follow)
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&req.What, "what", "", "only changes whose `name` begins so, such as policy or \"member remove\", or that are about this node")
+	f.StringVar(&req.Who, "who", "", "only those of the caller with this `name`")
+	f.StringVar(&since, "since", "", "only those since this `time`: 2006-01-02T15:04:05Z, or how long ago, such as 24h")
+	f.BoolVar(&follow, "follow", false, "go on with new records until interrupted")
+	return cmd
+}
+
+// sinceWhen reads an instant, or how long before now it was, as Unix ms. "" is 0.
+func sinceWhen(s string, now time.Time) (int64, error) {
+	if s == "" {
+		return 0, nil
+	}
+	if ago, err := time.ParseDuration(s); err == nil && ago >= 0 {
+		return max(0, now.Add(-ago).UnixMilli()), nil
+	}
+	at, err := time.Parse(time.RFC3339, s)
+	if err != nil {
+		return 0, fmt.Errorf("--since: got %q, want a time such as 2006-01-02T15:04:05Z, or how long ago, such as 24h", s)
+	}
+	return max(0, at.UnixMilli()), nil
+}
+
+// An auditReport is the JSON form of audit.
+type auditReport struct {
+	Records       []auditRecord `json:"records"`
+	Dropped       uint64        `json:"dropped"`        // older ones that the cluster does not have any more
+	DroppedDenied uint64        `json:"dropped_denied"` // likewise, of requests that were denied
+}
+
+type auditRecord struct {
+	Number  uint64          `json:"number"`
+	At      string          `json:"at"` // on the cluster clock
+	Who     string          `json:"who"`
+	Role    string          `json:"role"`
+	Auth    string          `json:"auth"`
+	From    string          `json:"from"`
+	Node    string          `json:"node"`
+	Wall    string          `json:"wall"` // of that node
+	What    string          `json:"what"`
+	On      string          `json:"on"`
+	Before  string          `json:"before"`
+	After   string          `json:"after"`
+	Outcome string          `json:"outcome"`
+	Reason  string          `json:"reason"`
+	Denied  bool            `json:"denied"`
+	Skipped uint64          `json:"skipped"`
+	Ends    uint64          `json:"ends"`
+	Changes []policy.Change `json:"changes"`
+	More    int64           `json:"more"`
+
+	at int64 // as At, in Unix ms
+}
+
+func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest, follow bool) error {
+	report := auditReport{Records: []auditRecord{}}
+	cluster := ""
+	for {
+		res, err := getAudit(ctx, c, req)
+		if err != nil {
+			return err
+		}
+		if cluster == "" {
+			report.Dropped, report.DroppedDenied, cluster = res.Dropped, res.DroppedDenied, res.ClusterId
+		}
+		for _, w := range res.Records {
+			r, err := readAudit(w)
+			if err != nil {
+				return err
+			}
+			if a.opts.output == asJSON && !follow {
+				report.Records = append(report.Records, r)
+			} else if err := a.showAudit(&r); err != nil {
+				return err
+			}
+		}
+		if req.After = res.Seen; req.After >= res.Last {
+			break
+		}
+	}
+	if a.opts.output == asJSON && !follow {
+		return writeJSON(a.stdout, report)
+	}
+	if report.Dropped+report.DroppedDenied > 0 { // NB: not among the records, which a program may read
+		fmt.Fprintf(a.stderr, "the cluster has dropped older records: %d, and %d of denied requests; the logs of its nodes have them\n", report.Dropped, report.DroppedDenied)
+	}
+	if !follow {
+		return nil
+	}
+	return a.followAudit(ctx, c, req, cluster)
+}
+
+func getAudit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest) (*tkcoordv1.GetAuditResponse, error) {
+	return do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetAuditResponse, error) {
+		return tkcoordv1.NewAdminClient(conn).GetAudit(ctx, req)
+	})
+}
+
+// followAudit shows new records until ctx ends. Any node that answers will do: if it is
+// behind, it waits until it has what comes after the last one that was shown.
+func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest, cluster string) error {
+	req.WaitMs = max(1, c.timeout.Milliseconds()/2)
+	troubled := false
+	for ctx.Err() == nil {
+		res, err := getAudit(ctx, c, req)
+		switch {
+		case ctx.Err() != nil:
+			return nil
+		case err != nil && !passing(err):
+			return err
+		case err != nil:
+			if !troubled {
+				fmt.Fprintf(a.stderr, "no answer, will go on when there is one: %s\n", oneLine(err.Error()))
+			}
+			troubled = true
+			select {
+			case <-ctx.Done():
+			case <-time.After(time.Second):
+			}
+			continue
+		case res.ClusterId != "" && res.ClusterId != cluster:
+			return fmt.Errorf("another cluster answers now: %s, it was %s", res.ClusterId, cluster)
+		}
+		troubled = false
+		if res.Missed > 0 {
+			fmt.Fprintf(a.stderr, "%s dropped before they could be shown: the logs of the nodes have them\n", count(res.Missed, "record"))
+		}
+		for _, w := range res.Records {
+			r, err := readAudit(w)
+			if err != nil {
+				return err
+			}
+			if err := a.showAudit(&r); err != nil {
+				return err
+			}
+		}
+		req.After = max(req.After, res.Seen)
+	}
+	return nil
+}
+
+// passing reports whether an error may go away by itself.
+func passing(err error) bool {
+	_, none := errors.AsType[*nobody](err)
+	code := status.Code(err)
+	return none || errors.Is(err, context.DeadlineExceeded) || code == codes.Unavailable || code == codes.DeadlineExceeded
+}
+
+func readAudit(w *tkcoordv1.AuditRecord) (auditRecord, error) {
+	r := auditRecord{
+		Number: w.Number, At: instant(w.AtMs), Who: w.Who, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node, Wall: instant(w.WallMs),
+		What: w.What, On: w.On, Before: w.Before, After: w.After, Outcome: w.Outcome, Reason: w.Reason,
+		Denied: w.Denied, Skipped: w.Skipped, Ends: w.Ends, Changes: []policy.Change{}, More: w.More, at: w.AtMs,
+	}
+	for _, c := range w.Changes {
+		var sides [2][]policy.Policy
+		for i, p := range []*tkcoordv1.Policy{c.Before, c.After} {
+			if p == nil {
+				continue
+			}
+			q, err := api.PolicyFromWire(p)
+			if err != nil {
+				return r, fmt.Errorf("audit record %d: %w", w.Number, err)
+			}
+			sides[i] = append(sides[i], q)
+		}
+		for _, change := range policy.Plan(sides[0], sides[1], true) {
+			change.Notes = nil // they say what will happen
+			r.Changes = append(r.Changes, change)
+		}
+	}
+	return r, nil
+}
+
+// showAudit writes one record: what happened, who asked for it, and a line for each thing
+// that changed.
+func (a *cli) showAudit(r *auditRecord) error {
+	if a.opts.output == asJSON {
+		line, err := json.Marshal(r)
+		if err != nil {
+			return fmt.Errorf("audit record %d: %w", r.Number, err)
+		}
+		return a.print("%s\n", line)
+	}
+	var b strings.Builder
+	what := strings.TrimSpace(r.What + " " + r.On)
+	switch {
+	case r.Before != "" && r.After != "":
+		what += fmt.Sprintf(" (%s -> %s)", r.Before, r.After)
+	case r.Before+r.After != "":
+		what += fmt.Sprintf(" (%s)", r.Before+r.After)
+	}
+	b.WriteString(fold("", fmt.Sprintf("%d  %s  %s  %s", r.Number, second(r.at), r.Outcome, what)))
+	by := "by " + r.caller()
+	if r.From != "" {
+		by += " from " + r.From
+	}
+	if r.Node != "" { // a recovery is asked of no node
+		by += " at " + r.Node
+	}
+	if r.Ends > 0 {
+		by += fmt.Sprintf(", see %d", r.Ends)
+	}
+	if r.Reason != "" {
+		by += ": " + r.Reason
+	}
+	b.WriteString(fold("    ", by))
+	if r.Skipped > 0 {
+		fmt.Fprintf(&b, "    %d denied requests before this one have no record\n", r.Skipped)
+	}
+	for _, c := range r.Changes {
+		b.WriteString(changeText("    ", c))
+	}
+	if r.More > 0 {
+		fmt.Fprintf(&b, "    and %d policies more\n", r.More)
+	}
+	return a.print("%s", b.String())
+}
+
+// caller is who asked, with the role.
+func (r *auditRecord) caller() string {
+	who := cmp.Or(r.Who, "somebody")
+	if r.Role != "" {
+		who += " (" + r.Role + ")"
+	}
+	return who
+}

@@ -1,0 +1,98 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+	"unicode/utf8"
+
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+func (n *testNode) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*tkcoordv1.GetAuditResponse, error) {
+	if req.WaitMs > 0 {
+		select {
+		case <-ctx.Done():
+		case <-time.After(10 * time.Millisecond):
+		}
+	}
+	c := n.cluster
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	res := &tkcoordv1.GetAuditResponse{ClusterId: c.machine.ClusterID(), Seen: req.After}
+	s := c.machine.Audits(req.After, func(r *fsm.AuditRecord) bool {
+		res.Records, res.Seen = append(res.Records, api.AuditToWire(r)), r.Number
+		return len(res.Records) < 2 // there are several pages
+	})
+	res.Last, res.Dropped, res.Missed = s.Last, s.Dropped, s.Missed
+	return res, nil
+}
+
+func noteOf(who string) fsm.Note {
+	return fsm.Note{Who: who, Role: "operator", Auth: "certificate", From: "10.0.0.7:5", Node: "n2", Wall: noon, What: "policy apply"}
+}
+
+func TestAudit(t *testing.T) {
+	c := startCluster(t, 2)
+	limit := func(n int) policy.Policy {
+		f, err := policy.Parse("test", []byte(strings.Replace(onePolicy, "100", fmt.Sprint(n), 1)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return f.Policies[0]
+	}
+	c.must(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limit(100)}}, Note: noteOf("ann")})
+	c.must(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limit(50)}}, Note: noteOf("bob")})
+	c.apply(&fsm.Audited{Do: fsm.Policies{Delete: []string{"other"}}, Note: noteOf("bob")})
+	far := noteOf("spiffe://example.org/ns/payments/sa/limits")
+	far.From, far.What, far.On, far.Before = "[2001:db8:85a3::8a2e:370:7334]:52148", "member remove", "c", "c/1f2e3d4c"
+	far.Reason = "c is one of two voters that are left, and the other one has not caught up"
+	c.must(&fsm.Audited{Note: far})
+	c.must(&fsm.Audited{Note: fsm.Note{Who: "root", From: "vm", Wall: noon, What: "recover", On: "a"}}) // no node was asked
+	r := c.on("audit")
+	r.wants(t, exitDone, "")
+	c.golden(r, "audit")
+	r = c.on("audit", "--output", "json")
+	r.wants(t, exitDone, "")
+	c.golden(r, "audit-json")
+	for line := range strings.Lines(c.on("audit").stdout) {
+		if n := utf8.RuneCountInString(strings.TrimSpace(line)); n > columns {
+			t.Errorf("%d columns: %s", n, line)
+		}
+	}
+	c.on("audit", "--since", "yesterday").wants(t, exitUsage, `tkcoord: audit: --since: got "yesterday", .*\n`)
+}
+
+// TestAuditFollow: a node fails while records are followed. Each is shown once, and Ctrl-C is a
+// good end.
+func TestAuditFollow(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 2)
+	put := func(n int) {
+		c.must(&fsm.Audited{Note: noteOf(fmt.Sprintf("caller-%d-", n))})
+	}
+	put(1)
+	ctx, interrupt := context.WithCancel(t.Context())
+	var out, errs output
+	done := make(chan int, 1)
+	go func() {
+		done <- run(ctx, []string{"audit", "--follow", "--addr", strings.Join(c.addrs(), ",")}, strings.NewReader(""), &out, &errs)
+	}()
+	for n := 1; n <= 9; n++ {
+		within(t, "the record is shown", func() bool { return strings.Contains(out.String(), fmt.Sprintf("caller-%d-", n)) })
+		if n == 4 {
+			c.nodes[0].server.Stop()
+		}
+		put(n + 1)
+	}
+	within(t, "the last record is shown", func() bool { return strings.Contains(out.String(), "caller-10-") })
+	interrupt()
+	if code := <-done; code != exitDone || strings.Count(out.String(), "  done  ") != 10 {
+		t.Errorf("exit code %d, stdout:\n%sstderr:\n%s", code, out.String(), errs.String())
+	}
+}

@@ -1,0 +1,67 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+// A biller debits tokens from a budget that is never used up, and knows how many. It
+// has a few debits under way all the time, so that some are when a node dies.
+type biller struct {
+	*edge.Edge
+	billed atomic.Int64
+}
+
+const (
+	billLanes  = 24 // each with a key of its own, since a meter asks once at a time for a key
+	billBudget = 1_000_000_000
+	billPolicy = "  bill:\n    tokenBudget: {budget: 1000000000, windowMs: 31536000000}\n"
+)
+
+func newBiller(t testing.TB, c *children, count *admissions) *biller {
+	cfg := edge.DefaultConfig()
+	cfg.Patience = time.Minute
+	return &biller{Edge: openEdge(t, c, "biller", count, cfg)}
+}
+
+func (b *biller) bill(t testing.TB, ctx context.Context) {
+	var work sync.WaitGroup
+	defer work.Wait()
+	for lane := range billLanes {
+		work.Go(func() {
+			for ctx.Err() == nil {
+				// NB: without a context that ends, or nobody would know of the last one.
+				if d, err := b.Meter("bill").Debit(t.Context(), fmt.Sprint("lane-", lane), 7); err != nil || !d.Allowed {
+					t.Errorf("a debit: %+v, %v", d, err)
+					return
+				}
+				b.billed.Add(7)
+				time.Sleep(2 * time.Millisecond)
+			}
+		})
+	}
+}
+
+// check compares what was billed with what the cluster counted.
+func (b *biller) check(t testing.TB, c *children) {
+	t.Helper()
+	door, counted := throttlekitv1.NewRateLimiterClient(c.dial(t)[0]), int64(0)
+	for lane := range billLanes {
+		res, err := door.Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: "bill", Key: fmt.Sprint("lane-", lane), Tokens: 1})
+		if err != nil {
+			t.Fatal(err)
+		}
+		counted += billBudget - 1 - res.Decision.Remaining
+	}
+	t.Logf("%d tokens billed", b.billed.Load())
+	if n := b.billed.Load(); n != counted || n < 1000 {
+		t.Errorf("%d tokens were billed, %d were counted", n, counted)
+	}
+}

@@ -1,0 +1,144 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// certFlags are those of all cert commands.
+type certFlags struct {
+	dir     string
+	cluster string
+	days    int
+	hosts   []string
+	policy  []string
+}
+
+func newCertCommand(a *cli) *cobra.Command {
+	f := &certFlags{dir: ".", cluster: transport.DefaultNodeConfig().Cluster, days: 365}
+	cmd := newGroupCommand("cert", "Issue and revoke certificates", newCertCACommand(a, f), newCertNodeCommand(a, f),
+		newCertRoleCommand(a, f, access.Operator, "Certify somebody who changes policies and members"),
+		newCertRoleCommand(a, f, access.Reader, "Certify somebody who only looks"),
+		newCertRoleCommand(a, f, access.Client, "Certify a client of the public contract"),
+		newCertRoleCommand(a, f, access.Edge, "Certify edges, which hold credits of their own"),
+		newCertRevokeCommand(a, f), newCertConnectedCommand(a))
+	cmd.GroupID = groupNodes
+	cmd.Long = `Make certificates for trying TLS, and for clusters that have no authority of
+their own. The authority's key lies unprotected in the directory: where that
+matters, issue certificates with your own authority. A node's certificate has to
+carry NODE.CLUSTER.tkcoord and the addresses that clients dial. All others carry
+a URI that says what they may do, such as tkcoord://CLUSTER/operator.
+
+A certificate that is there already is replaced. What no flag says stays as it was:
+its cluster, the hosts of a node, and the policies of a client or an edge. The old
+certificate stays valid until it expires or is revoked: revoke it before you
+replace its file.`
+	cmd.Example = `  tkcoord cert ca --dir certs
+  tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com
+  tkcoord cert operator ops --dir certs
+  tkcoord status --tls-dir certs --addr 10.0.0.1`
+	p := cmd.PersistentFlags()
+	p.StringVar(&f.dir, "dir", f.dir, "`directory` of the authority, where the new files go too")
+	p.IntVar(&f.days, "days", f.days, "for how many days the certificate is valid, at most as long as the authority")
+	p.StringVar(&f.cluster, "cluster", f.cluster, "`name` of the cluster that the certificate is for")
+	_ = cmd.MarkPersistentFlagDirname("dir")
+	return cmd
+}
+
+func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
+	return &cobra.Command{
+		Use:               "ca",
+		Short:             "Make a certificate authority: ca.pem and ca-key.pem",
+		Example:           "  tkcoord cert ca --dir certs --days 3650",
+		Args:              wantArgs(0, 0, ""),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := f.settle(a, cmd); err != nil {
+				return err
+			}
+			err := transport.WriteCA(f.dir, f.validity())
+			if errors.Is(err, os.ErrExist) {
+				return hint(err, "it is kept: with a new one, all certificates would have to be made anew")
+			}
+			if err != nil {
+				return err
+			}
+			return a.showFiles(filepath.Join(f.dir, "ca.pem"), filepath.Join(f.dir, "ca-key.pem"))
+		},
+	}
+}
+
+func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
+	cmd := newIssueCommand(a, f, "node", "Certify a node: node-NAME.pem and node-NAME-key.pem", transport.IssueNode)
+	cmd.Example = "  tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com"
+	cmd.Flags().StringSliceVar(&f.hosts, "host", nil, "DNS `names` and IP addresses at which clients reach the node, beside localhost")
+	return cmd
+}
+
+// newCertRoleCommand returns the command that certifies somebody who is no node.
+func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobra.Command {
+	cmd := newIssueCommand(a, f, string(r), short+": client-NAME.pem and client-NAME-key.pem", func(req transport.CertRequest) (transport.TLSFiles, error) {
+		req.Role = r
+		return transport.IssueClient(req)
+	})
+	cmd.Example = fmt.Sprintf("  tkcoord cert %s ann --dir certs --cluster prod", r)
+	if r == access.Client || r == access.Edge {
+		cmd.Example += "\n  tkcoord cert " + string(r) + " shop --dir certs --cluster prod --policy 'orders,login-*'"
+		cmd.Flags().StringSliceVar(&f.policy, "policy", nil, "`names` of the policies that it may use, all that begin so for a name that ends in *; without any it may use all")
+	}
+	return cmd
+}
+
+func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(transport.CertRequest) (transport.TLSFiles, error)) *cobra.Command {
+	return &cobra.Command{
+		Use:               use + " NAME",
+		Short:             short,
+		Args:              wantArgs(1, 1, "one NAME"),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := f.settle(a, cmd); err != nil {
+				return err
+			}
+			req := transport.CertRequest{Dir: f.dir, Cluster: f.cluster, Name: args[0], Hosts: f.hosts, Policies: f.policy, Validity: f.validity()}
+			asBefore(cmd, &req, access.Role(use))
+			files, err := issue(req)
+			if errors.Is(err, os.ErrNotExist) {
+				return hint(err, "make an authority first: tkcoord cert ca --dir %s", f.dir)
+			}
+			if err != nil {
+				return err
+			}
+			return a.showFiles(files.Cert, files.Key)
+		},
+	}
+}
+
+func (f *certFlags) settle(a *cli, cmd *cobra.Command) error {
+	if err := a.opts.settle(cmd); err != nil {
+		return err
+	}
+	if f.days < 1 || f.days > 36_500 {
+		return usagef("--days: got %d, want 1 to 36500", f.days)
+	}
+	return nil
+}
+
+func (f *certFlags) validity() time.Duration { return time.Duration(f.days) * 24 * time.Hour }
+
+// showFiles says what was written.
+func (a *cli) showFiles(cert, key string) error {
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, struct {
+			Cert string `json:"cert"`
+			Key  string `json:"key"`
+		}{cert, key})
+	}
+	return a.print("%s", fmt.Sprintln("wrote", cert, "and", key))
+}

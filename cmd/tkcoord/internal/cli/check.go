@@ -1,0 +1,268 @@
+package cli
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"google.golang.org/grpc"
+)
+
+// maxRepeat bounds the decisions of one command, which are all kept.
+const maxRepeat = 1_000_000
+
+func newCheckCommand(a *cli) *cobra.Command {
+	costs, repeat, local, anyOf := []int64{1}, 1, false, false
+	cmd := &cobra.Command{
+		Use:     "check POLICY KEY [POLICY KEY]...",
+		GroupID: groupPolicies,
+		Short:   "Check a request against a policy, and show the decision",
+		Long: `Have a request decided by the cluster, and show the decision. What is allowed
+counts against the limit.
+
+With several policies the request is charged to all of them or to none. BOUND BY
+names the one that refused, or that has the least left.
+
+With --local this command acts as an edge: it leases credits and decides by
+itself. That works for policies with fixedWindow or quota. Credits that it did not
+spend are given back when it ends.
+
+The exit code is 0 if every request was allowed and 3 if one was denied. The
+command fails if the cluster could not decide, whatever the node's --fail answers
+then.`,
+		Example: `  tkcoord check api user-17
+  tkcoord check api user-17 -n 5 --repeat 30
+  tkcoord check user ann team red tokens acme -n 1,1,500
+  tkcoord check api user-17 --local --repeat 1000
+  tkcoord check api user-17 >/dev/null && echo allowed`,
+		Args:              wantArgs(2, -1, "POLICY and KEY"),
+		ValidArgsFunction: a.completePolicies(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			r, err := newCheckReport(args, costs)
+			if err != nil {
+				return err
+			}
+			if r.Any = anyOf; anyOf && local {
+				return usagef("--any: not with --local, only the cluster decides that")
+			}
+			if repeat < 1 || repeat > maxRepeat {
+				return usagef("--repeat: got %d, want 1 to %d", repeat, maxRepeat)
+			}
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			if local {
+				return a.checkLocal(cmd.Context(), c, r, repeat)
+			}
+			return a.showChecks(r, r.ask(cmd.Context(), c, repeat))
+		},
+	}
+	cmd.Flags().Int64SliceVarP(&costs, "cost", "n", costs, "`units` that a request costs, or a list by policy")
+	cmd.Flags().BoolVar(&anyOf, "any", false, "allow what at least one of the policies allows")
+	cmd.Flags().IntVar(&repeat, "repeat", repeat, "how many requests to decide on, one after the other")
+	cmd.Flags().BoolVar(&local, "local", false, "decide as an edge, from leased credits")
+	return cmd
+}
+
+// A checkReport is the JSON form of check.
+type checkReport struct {
+	Policy    string           `json:"policy"`
+	Key       string           `json:"key"`
+	N         int64            `json:"n"`
+	Also      []partReport     `json:"also,omitempty"`
+	Any       bool             `json:"any,omitempty"`
+	Allowed   int              `json:"allowed"`
+	Denied    int              `json:"denied"`
+	Decisions []decisionReport `json:"decisions"`
+}
+
+// A partReport is one more limit on the same request.
+type partReport struct {
+	Policy string `json:"policy"`
+	Key    string `json:"key"`
+	N      int64  `json:"n"`
+}
+
+// newCheckReport reads pairs of policy and key, with one cost for all or one for each.
+func newCheckReport(args []string, costs []int64) (*checkReport, error) {
+	parts := make([]partReport, len(args)/2)
+	switch {
+	case len(args)%2 != 0:
+		return nil, usagef("want a KEY after the policy %q", args[len(args)-1])
+	case len(costs) != 1 && len(costs) != len(parts):
+		return nil, usagef("-n: got %d costs, want one, or one for each policy", len(costs))
+	}
+	for i := range parts {
+		parts[i] = partReport{args[2*i], args[2*i+1], costs[i%len(costs)]}
+		if err := wantAmount("-n", parts[i].N); err != nil {
+			return nil, err
+		}
+	}
+	return &checkReport{Policy: args[0], Key: args[1], N: costs[0], Also: parts[1:], Decisions: []decisionReport{}}, nil
+}
+
+// ask makes repeat checks, one after the other, and stops at the first error.
+func (r *checkReport) ask(ctx context.Context, c *client, repeat int) error {
+	for range repeat {
+		req := &throttlekitv1.CheckRequest{Policy: r.Policy, Key: r.Key, Cost: r.N, AnyOf: r.Any, IdempotencyKey: rand.Text()}
+		for _, p := range r.Also {
+			req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Cost: p.N})
+		}
+		res, err := ask(ctx, c, counts, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.CheckResponse, error) {
+			return l.Check(ctx, req)
+		})
+		if err != nil {
+			return err
+		}
+		d, err := newDecisionReport(res.Decision)
+		if err != nil {
+			return err
+		}
+		r.add(d, int(res.BindingPart))
+	}
+	return nil
+}
+
+// showChecks shows decisions, also those before a failure.
+func (a *cli) showChecks(r *checkReport, failed error) error {
+	if len(r.Decisions) > 0 {
+		if err := r.write(a.stdout, a.opts.output); err != nil {
+			return err
+		}
+	}
+	if failed == nil && r.Denied > 0 {
+		return errNo
+	}
+	return failed
+}
+
+// checkLocal opens an edge for one command and shows its decisions.
+func (a *cli) checkLocal(ctx context.Context, c *client, r *checkReport, repeat int) (err error) {
+	// NB: an edge works without a cluster for a while; a person wants to know.
+	if err := c.reach(ctx); err != nil {
+		return err
+	}
+	e, err := edge.Open(ctx, c.edgeConfig())
+	if err != nil {
+		return err
+	}
+	failed := r.decide(ctx, e, c.timeout, repeat)
+	if err := e.Close(); err != nil && failed == nil {
+		failed = fmt.Errorf("end the edge: %w", err)
+	}
+	return a.showChecks(r, failed)
+}
+
+// reach connects to the first address that lets it.
+func (c *client) reach(ctx context.Context) error {
+	_, err := do(ctx, c, repeats, func(context.Context, grpc.ClientConnInterface) (struct{}, error) { return struct{}{}, nil })
+	return err
+}
+
+// edgeConfig describes an edge that lives for one command: it fails closed.
+func (c *client) edgeConfig() edge.Config {
+	cfg := edge.DefaultConfig()
+	cfg.EdgeID = newThrowaway().id
+	cfg.Addresses = c.addrs
+	cfg.DialOptions = []grpc.DialOption{grpc.WithTransportCredentials(c.creds)}
+	if c.token != nil {
+		cfg.DialOptions = append(cfg.DialOptions, grpc.WithPerRPCCredentials(c.token))
+	}
+	cfg.Patience = c.timeout
+	cfg.CloseTimeout = min(cfg.CloseTimeout, c.timeout)
+	cfg.Logger = slog.New(slog.DiscardHandler)
+	return cfg
+}
+
+// decide makes repeat checks, one after the other, and stops at the first
+// error.
+func (r *checkReport) decide(ctx context.Context, e *edge.Edge, timeout time.Duration, repeat int) error {
+	parts := []edge.Part{{Limiter: e.Limiter(r.Policy), Key: r.Key, Cost: r.N}}
+	for _, p := range r.Also {
+		parts = append(parts, edge.Part{Limiter: e.Limiter(p.Policy), Key: p.Key, Cost: p.N})
+	}
+	for range repeat {
+		limited, cancel := context.WithTimeout(ctx, timeout)
+		v, err := edge.CheckAll(limited, parts...)
+		cancel()
+		switch {
+		case ctx.Err() != nil:
+			return errInterrupted
+		case errors.Is(err, edge.ErrUnknownPolicy):
+			return hint(err, "tkcoord policy get --counters lists the policies")
+		case errors.Is(err, context.DeadlineExceeded), errors.Is(err, edge.ErrUnavailable) && !errors.Is(err, edge.ErrOtherCluster):
+			// Both end at the same moment: the edge's patience and the deadline.
+			return hint(fmt.Errorf("no answer in %v", timeout), "tkcoord status shows whether there is a leader")
+		case err != nil:
+			return err
+		}
+		r.add(edgeDecision(v.Decision), v.Binding)
+	}
+	return nil
+}
+
+func (r *checkReport) add(d decisionReport, binding int) {
+	if binding > 0 && binding <= len(r.Also) {
+		d.BoundBy = &r.Also[binding-1]
+	} else if len(r.Also) > 0 {
+		d.BoundBy = &partReport{r.Policy, r.Key, r.N}
+	}
+	if d.Allowed {
+		r.Allowed++
+	} else {
+		r.Denied++
+	}
+	r.Decisions = append(r.Decisions, d)
+}
+
+func edgeDecision(d edge.Decision) decisionReport {
+	one := decisionReport{
+		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAfterMs: d.ResetAfter.Milliseconds(),
+		RetryAfterMs: d.RetryAfter.Milliseconds(), WindowMs: d.Window.Milliseconds(), Source: d.Source.String(),
+	}
+	if !d.ResetAt.IsZero() {
+		one.ResetAtMs = d.ResetAt.UnixMilli()
+	}
+	return one
+}
+
+func (r *checkReport) write(w io.Writer, form string) error {
+	if form == asJSON {
+		return writeJSON(w, r)
+	}
+	var t table
+	delayed := slices.ContainsFunc(r.Decisions, func(d decisionReport) bool { return d.DelayMs > 0 })
+	row := func(cells []any, wait, bound string) {
+		if delayed || bound != "" {
+			cells = slices.Concat(cells[:3], cells[4:]) // RESET makes room
+		}
+		if delayed {
+			cells = append(cells, wait)
+		}
+		if bound != "" {
+			cells = append(cells, bound)
+		}
+		t.row(cells...)
+	}
+	for i, d := range r.Decisions {
+		head, bound := "", ""
+		if d.BoundBy != nil {
+			head, bound = "BOUND BY", d.BoundBy.Policy+" "+d.BoundBy.Key
+		}
+		if i == 0 {
+			row(decisionHead, "WAIT", head)
+		}
+		row(d.row(), span(d.DelayMs), bound)
+	}
+	return t.write(w)
+}

@@ -1,0 +1,229 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/status"
+)
+
+// A client asks a cluster through any of its nodes. Safe for concurrent use.
+type client struct {
+	addrs   []string
+	timeout time.Duration
+	creds   credentials.TransportCredentials
+	token   credentials.PerRPCCredentials // nil: none
+
+	mu    sync.Mutex // guards links
+	links map[string]*link
+}
+
+// connect reads the options of a command and returns a client for them. It
+// connects at the first call.
+func (a *cli) connect(cmd *cobra.Command, forms ...string) (*client, error) {
+	if err := a.opts.settle(cmd, forms...); err != nil {
+		return nil, err
+	}
+	creds, err := a.opts.tls.credentials()
+	if err != nil {
+		return nil, err
+	}
+	token, err := a.opts.token()
+	if err != nil {
+		return nil, err
+	}
+	return &client{addrs: a.opts.addrs, timeout: a.opts.timeout, creds: creds, token: token, links: make(map[string]*link)}, nil
+}
+
+// Close closes all connections.
+func (c *client) Close() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var errs []error
+	for addr, l := range c.links {
+		errs = append(errs, l.conn.Close())
+		delete(c.links, addr)
+	}
+	return errors.Join(errs...)
+}
+
+// patience is how long one address may take to connect while there are others:
+// at most two seconds, and short enough to try all of them within the timeout.
+func (c *client) patience() time.Duration {
+	return min(2*time.Second, c.timeout/time.Duration(max(2, len(c.addrs))))
+}
+
+// link returns the connected link to an address.
+func (c *client) link(ctx context.Context, addr string) (*link, error) {
+	c.mu.Lock()
+	l := c.links[addr]
+	if l == nil {
+		var err error
+		if l, err = newLink(addr, c.creds, c.token); err != nil {
+			c.mu.Unlock()
+			return nil, err
+		}
+		c.links[addr] = l
+	}
+	c.mu.Unlock()
+	if err := l.ready(ctx, c.patience()); err != nil {
+		c.mu.Lock()
+		delete(c.links, addr)
+		c.mu.Unlock()
+		_ = l.conn.Close() // it never was one
+		return nil, err
+	}
+	return l, nil
+}
+
+// An effect says what happens if a call is made twice.
+type effect int
+
+const (
+	repeats effect = iota // nothing: it only reads, or carries totals
+	changes               // it may fail the second time because the first worked
+	counts                // nothing: it has an idempotency key, or is found done
+)
+
+// roundPause is how long a client waits for an election before it asks all
+// addresses again.
+const roundPause = 100 * time.Millisecond
+
+// do makes one call with the client's timeout. Addresses that do not connect,
+// or whose node says that it cannot serve, are passed over for the next one, and
+// a leader that a node names is asked next. While nodes answer but none leads,
+// all are asked again until the timeout.
+//
+// A connection that breaks during the call leaves open whether it took effect:
+// a call that repeats or counts is then made at another node, and one that
+// changes something fails with errUnknownOutcome. So does one that counts if no
+// node answers.
+func do[R any](ctx context.Context, c *client, e effect, f func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	var before error // of the last full round
+	taken := false   // perhaps, in one of them
+	for {
+		res, err := round(ctx, c, e, taken, f)
+		failed, none := errors.AsType[*nobody](err)
+		if err != nil && (none || e == repeats) && ctx.Err() != nil && before != nil {
+			return res, before // it says more than "timeout"
+		}
+		if !none || !failed.alive {
+			return res, err
+		}
+		before, taken = err, failed.taken
+		select {
+		case <-ctx.Done():
+			if errors.Is(context.Cause(ctx), context.Canceled) {
+				err = errInterrupted
+			}
+			return res, err
+		case <-time.After(roundPause):
+		}
+	}
+}
+
+// round tries each address once. It returns *nobody if none took the call.
+func round[R any](ctx context.Context, c *client, e effect, taken bool, f func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
+	var none R
+	failed := nobody{taken: taken}
+	var tried []string
+	for queue := slices.Clone(c.addrs); len(queue) > 0; {
+		addr := queue[0]
+		queue = queue[1:]
+		if slices.Contains(tried, addr) {
+			continue
+		}
+		tried = append(tried, addr)
+		l, err := c.link(ctx, addr)
+		if errors.Is(err, errInterrupted) {
+			return none, err
+		}
+		if err != nil {
+			failed.add(addr, err)
+			continue
+		}
+		res, err := f(ctx, l.conn)
+		if err == nil {
+			return res, nil
+		}
+		reason, leader := api.Reason(err)
+		took := reason == "" || reason == api.ReasonUnknown // perhaps
+		code := status.Code(err)
+		elsewhere := code == codes.Unavailable || code == codes.Unknown
+		if !elsewhere || took && e == changes {
+			return none, explain(ctx, addr, c.timeout, e, err)
+		}
+		failed.alive = failed.alive || reason != ""
+		failed.taken = failed.taken || took && e == counts
+		failed.add(addr, describe(err))
+		if leader != "" {
+			queue = slices.Insert(queue, 0, leader)
+		}
+	}
+	return none, &failed
+}
+
+// nobody is the error of a call that no node answered. Nothing was changed,
+// unless taken says that a call may have been counted.
+type nobody struct {
+	alive  bool // some node answered, and can do no more for now
+	taken  bool // a call that counts may have been counted
+	addrs  []string
+	errors []error
+}
+
+func (n *nobody) add(addr string, err error) {
+	n.addrs, n.errors = append(n.addrs, addr), append(n.errors, err)
+}
+
+func (n *nobody) Error() string {
+	var parts []string
+	for i, err := range n.errors { // if several say the same, show it once
+		if slices.ContainsFunc(n.errors[:i], func(e error) bool { return e.Error() == err.Error() }) {
+			continue
+		}
+		var who []string
+		for j, addr := range n.addrs {
+			if n.errors[j].Error() == err.Error() {
+				who = append(who, addr)
+			}
+		}
+		parts = append(parts, fmt.Sprintf("%s: %v", strings.Join(who, ", "), err))
+	}
+	text := strings.Join(parts, "; ")
+	switch {
+	case len(n.addrs) > 1 && n.alive:
+		text = "no node can do it now: " + text
+	case len(n.addrs) > 1:
+		text = "no node answered: " + text
+	}
+	if n.taken {
+		return errUnknownOutcome.Error() + ": " + text
+	}
+	if _, hinted := errors.AsType[hinted](errors.Join(n.errors...)); !n.alive && !hinted {
+		return text + " (is a node running there? --addr names others)"
+	}
+	if n.alive && len(n.addrs) > 1 {
+		return text + " (tkcoord status shows more)"
+	}
+	return text
+}
+
+func (n *nobody) Unwrap() []error {
+	if n.taken {
+		return append([]error{errUnknownOutcome}, n.errors...)
+	}
+	return n.errors
+}

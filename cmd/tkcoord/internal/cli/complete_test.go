@@ -1,0 +1,32 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+)
+
+// Shells offer the names of policies and nodes, also while there is no leader. A cluster that does
+// not answer has none, and says nothing into the command line.
+func TestComplete(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 2).withPolicies(twoPolicies)
+	c.set(func() { c.leader = -1 })
+	for _, tt := range []struct{ line, want string }{
+		{"policy get", "api exports"},
+		{"policy delete api", "exports"},
+		{"check", "api exports"},
+		{"check api", ""},
+		{"member remove", "n1 n2"},
+		{"member transfer", "n1 n2"},
+		{"member safe n1", ""},
+	} {
+		for at, want := range map[string]string{c.nodes[1].addr: tt.want, refusing(t): ""} {
+			args := append([]string{"__complete"}, strings.Fields(tt.line)...)
+			r := tkcoord(t, append(args, "--addr", at, "")...)
+			names, _, _ := strings.Cut(r.stdout, ":4\n") // no names of files
+			if got := strings.Join(strings.Fields(names), " "); got != want || r.code != exitDone {
+				t.Errorf("%s at %s: got %q, want %q; exit code %d", tt.line, at, got, want, r.code)
+			}
+		}
+	}
+}

@@ -1,0 +1,171 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+)
+
+func newConcurrencyCommand(a *cli) *cobra.Command {
+	req := tkcoordv1.GetOccupancyRequest{Most: 15}
+	watch := false
+	cmd := &cobra.Command{
+		Use:     "concurrency POLICY [KEY]",
+		GroupID: groupPolicies,
+		Short:   "Show who has how much of a concurrency limit",
+		Long: `Show who has how much of a concurrency limit. KEY is for policies with perKey.
+
+Slots are held by callers of Admit, and permits by those who queue for them. An
+edge has a SHARE, and counts its own requests against it. IN USE, WANTS and
+WAITING are from its last report. RECALLED is what it still has to give back.
+An edge that stays silent is fenced: it stops by itself, and then others get
+its share.`,
+		Example: `  tkcoord concurrency db
+  tkcoord concurrency db --watch
+  tkcoord concurrency db --most 1000 -o json | jq '.shares[].in_use'`,
+		Args:              wantArgs(1, 2, "POLICY [KEY]"),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if req.Most < 1 || req.Most > 10_000 {
+				return usagef("--most: got %d, want 1 to 10000", req.Most)
+			}
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			req.Policy, req.Key = args[0], strings.Join(args[1:], "")
+			return a.showEachSecond(cmd.Context(), watch, func() (string, any, error) {
+				res, err := do(cmd.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetOccupancyResponse, error) {
+					return tkcoordv1.NewAdminClient(conn).GetOccupancy(ctx, &req)
+				})
+				if err != nil {
+					return "", nil, err
+				}
+				return occupancyText(req.Key, res), newOccupancyReport(&req, res), nil
+			})
+		},
+	}
+	cmd.Flags().Int32Var(&req.Most, "most", req.Most, "`number` of edges to show, those that have most; at most 10000")
+	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
+	return cmd
+}
+
+func occupancyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
+	var b strings.Builder
+	fmt.Fprintf(&b, "ceiling %d, %s\n", res.Ceiling, ceilingKind(key, res))
+	fmt.Fprintf(&b, "slots %d, permits %d, shares %d (%d in use, %d recalled), free %d\n",
+		res.Slots, res.Permits, res.Shared, res.InUse, res.Recalled, max(0, res.Ceiling-res.Slots-res.Permits-res.Shared))
+	fmt.Fprintf(&b, "%d waiting, %s, %d fenced so far\n", res.Waiting, count(res.Edges, "edge"), res.Fenced)
+	write := func(t *table, shown int, all int64) {
+		if shown > 0 {
+			b.WriteByte('\n')
+			_ = t.write(&b) // which does not fail
+		}
+		if more := all - int64(shown); more > 0 {
+			fmt.Fprintf(&b, "and %d more, see --most\n", more)
+		}
+	}
+	var shares, queue table
+	shares.row("EDGE", "SHARE", "IN USE", "WANTS", "RECALLED", "WAITING", "STATE")
+	for _, s := range res.Shares {
+		shares.row(shortEdge(s.Edge), s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, shareState(s, res.Terms))
+	}
+	write(&shares, len(res.Shares), res.Edges)
+	queue.row("CALLER", "PERMITS", "STATE")
+	for _, t := range res.Queue {
+		state := "waits"
+		if t.Token != 0 {
+			state = fmt.Sprint("holds, token ", t.Token)
+		}
+		queue.row(shortEdge(t.Holder), t.N, state)
+	}
+	write(&queue, len(res.Queue), res.Tickets)
+	return b.String()
+}
+
+func ceilingKind(key string, res *tkcoordv1.GetOccupancyResponse) string {
+	switch t := res.GetTerms(); {
+	case res.PerKey && key == "":
+		return "for each key: name one after the policy"
+	case t.GetMinLimit() == t.GetMaxLimit():
+		return "fixed"
+	case t.Estimator != nil && res.Edges > 0:
+		return fmt.Sprintf("the %s of the edges' estimates, from %d to %d", t.Estimator.Aggregate, t.MinLimit, t.MaxLimit)
+	default:
+		return fmt.Sprintf("adaptive from %d to %d", t.MinLimit, t.MaxLimit)
+	}
+}
+
+func shareState(s *tkcoordv1.EdgeShare, terms *tkcoordv1.ShareTerms) string {
+	switch {
+	case s.SilentMs > 2*terms.GetHeartbeatMs():
+		return fmt.Sprintf("silent %.1fs", float64(s.SilentMs)/1000)
+	case s.Queues:
+		return "queues"
+	case s.Estimate > 0:
+		return fmt.Sprint("estimate ", s.Estimate)
+	}
+	return "ok"
+}
+
+// shortEdge cuts a name to 22 characters. It keeps both ends, since names of edges often differ only in one of them.
+func shortEdge(name string) string {
+	if r := []rune(name); len(r) > 22 {
+		return string(r[:15]) + "…" + string(r[len(r)-6:])
+	}
+	return name
+}
+
+// An occupancyReport is the JSON form of concurrency.
+type occupancyReport struct {
+	Policy   string            `json:"policy"`
+	Key      string            `json:"key"`
+	Ceiling  int64             `json:"ceiling"`
+	Slots    int64             `json:"slots"`
+	Permits  int64             `json:"permits"`
+	Shared   int64             `json:"shared"`
+	InUse    int64             `json:"in_use"`
+	Recalled int64             `json:"recalled"`
+	Waiting  int64             `json:"waiting"`
+	Fenced   int64             `json:"fenced"`
+	Edges    int64             `json:"edges"`
+	Shares   []edgeShareReport `json:"shares"`
+	Queue    []ticketReport    `json:"queue"`
+}
+
+type edgeShareReport struct {
+	Edge     string `json:"edge"`
+	Share    int64  `json:"share"`
+	InUse    int64  `json:"in_use"`
+	Want     int64  `json:"want"`
+	Recalled int64  `json:"recalled"`
+	Waiting  int64  `json:"waiting"`
+	Estimate int64  `json:"estimate"`
+	SilentMs int64  `json:"silent_ms"`
+	Queues   bool   `json:"queues"`
+}
+
+type ticketReport struct {
+	Holder string `json:"holder"`
+	N      int64  `json:"n"`
+	Token  uint64 `json:"token"`
+}
+
+func newOccupancyReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv1.GetOccupancyResponse) occupancyReport {
+	r := occupancyReport{
+		Policy: req.Policy, Key: req.Key, Ceiling: res.Ceiling, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared, InUse: res.InUse,
+		Recalled: res.Recalled, Waiting: res.Waiting, Fenced: res.Fenced, Edges: res.Edges, Shares: []edgeShareReport{}, Queue: []ticketReport{},
+	}
+	for _, s := range res.Shares {
+		r.Shares = append(r.Shares, edgeShareReport{s.Edge, s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, s.Estimate, s.SilentMs, s.Queues})
+	}
+	for _, t := range res.Queue {
+		r.Queue = append(r.Queue, ticketReport{t.Holder, t.N, t.Token})
+	}
+	return r
+}

@@ -1,0 +1,94 @@
+package cli
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// partAt returns a part under a policy, once the node has that policy.
+func partAt(t *testing.T, p *process, name, key string, cost int64) policy.Part {
+	t.Helper()
+	for {
+		all, changed := p.server.Policies()
+		for _, found := range all {
+			if found.Name == name {
+				return policy.Part{Policy: found, Key: key, Cost: cost, Local: true}
+			}
+		}
+		select {
+		case <-changed:
+		case <-time.After(time.Minute):
+			t.Fatalf("the node has no policy %q", name)
+		}
+	}
+}
+
+func consumeAt(t *testing.T, p *process, parts ...policy.Part) []strategy.Consumption {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	all := p.server.Consume(ctx, parts)
+	for _, c := range all {
+		if c.Err != nil {
+			t.Fatal(c.Err)
+		}
+	}
+	return all
+}
+
+// Costs that Envoy reports are charged on the same budget from every node of the root and
+// of its regions, and recall the credits that those nodes hold.
+func TestConsumeInATreeOfClusters(t *testing.T) {
+	t.Parallel() // It mostly waits.
+	root := startReal(t, 3, `version: 2
+limiters:
+  tokens: {strategy: fixedWindow, limit: 1000, period: 8760h}
+  reserved: {strategy: fixedWindow, limit: 1000, period: 8760h, federated: {reserve: 0.4}}
+`)
+	region := root.withRegions("eu")[0]
+	region.applyText(t, "own: {strategy: fixedWindow, limit: 50, period: 8760h}", "--local").wants(t, exitDone, "")
+	eu := region.members[0].proc
+	nodes := []*process{root.members[0].proc, root.members[1].proc, root.members[2].proc, eu}
+
+	t.Run("policies of the root and of the region in one call", func(t *testing.T) {
+		got := consumeAt(t, eu, partAt(t, eu, "own", "k", 600), partAt(t, eu, "tokens", "k", 600))
+		if got[0].Balance != -550 || got[1].Balance != 400 {
+			t.Errorf("Consume = %+v, want balances of -550 and 400", got)
+		}
+		for i, p := range nodes {
+			if got := consumeAt(t, p, partAt(t, p, "tokens", "k", 150))[0]; got.Allowed != (i < 2) {
+				t.Errorf("node %d: Consume = %+v after %d of 1000", i, got, 600+150*i)
+			}
+		}
+	})
+	t.Run("recall", func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		for i, p := range nodes {
+			v, err := p.tier.CheckAll(ctx, []policy.Part{partAt(t, p, "tokens", "leased", 1)})
+			if err != nil || !v.Decision().Allowed {
+				t.Fatalf("node %d: CheckAll = %+v, %v", i, v, err)
+			}
+		}
+		got := consumeAt(t, eu, partAt(t, eu, "tokens", "leased", 996))[0]
+		for got.Leased > 0 && ctx.Err() == nil {
+			got = consumeAt(t, eu, partAt(t, eu, "tokens", "leased", 0))[0]
+		}
+		if got.Balance != 0 || got.Leased != 0 {
+			t.Errorf("Consume = %+v, want a balance of 0 and nothing leased", got)
+		}
+	})
+	t.Run("reserve", func(t *testing.T) {
+		served := 0
+		for ; served < 10 && consumeAt(t, eu, partAt(t, eu, "reserved", "k", 0))[0].Allowed; served++ {
+			consumeAt(t, eu, partAt(t, eu, "reserved", "k", 300))
+		}
+		if served != 4 {
+			t.Errorf("the region served %d requests of 300 under a limit of 1000, want 4", served)
+		}
+	})
+}

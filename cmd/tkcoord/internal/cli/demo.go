@@ -1,0 +1,209 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// demoOptions describe the fleet of edges that a demo runs.
+type demoOptions struct {
+	on         bool
+	edges      int
+	keys       int
+	skew       float64
+	rate       int
+	policy     string
+	killLeader time.Duration
+	duration   time.Duration
+}
+
+func defaultDemoOptions() demoOptions {
+	return demoOptions{edges: 10, keys: 100, skew: 1.1, rate: 2000}
+}
+
+func (o *demoOptions) register(f *pflag.FlagSet) {
+	f.BoolVar(&o.on, "demo", false, "send traffic from many edges, and show what is admitted and denied")
+	f.IntVar(&o.edges, "edges", o.edges, "with --demo: `number` of edges")
+	f.IntVar(&o.keys, "keys", o.keys, "with --demo: `number` of keys")
+	f.Float64Var(&o.skew, "skew", o.skew, "with --demo: Zipf exponent of the keys' popularity, above 1")
+	f.IntVar(&o.rate, "rate", o.rate, "with --demo: requests per second of each edge")
+	f.StringVar(&o.policy, "demo-policy", "", "with --demo: `name` of the policy; the default is the first one that edges can lease")
+	f.DurationVar(&o.killLeader, "kill-leader", 0, "with --demo: how often to kill the leader and start it again; 0 never")
+	f.DurationVar(&o.duration, "for", 0, "with --demo: stop after so long; 0 runs until Ctrl-C")
+}
+
+func (o *demoOptions) validate(nodes int) error {
+	var errs []error
+	want := func(ok bool, flag string, value any, text string) {
+		if !ok {
+			errs = append(errs, fmt.Errorf("--%s: got %v, want %s", flag, value, text))
+		}
+	}
+	want(o.edges >= 1 && o.edges <= 1000, "edges", o.edges, "1 to 1000")
+	want(o.keys >= 1 && o.keys <= 50_000, "keys", o.keys, "1 to 50000")
+	want(o.skew > 1 && o.skew <= 10, "skew", o.skew, "above 1, to 10")
+	want(o.rate >= 1 && o.rate <= 1_000_000, "rate", o.rate, "1 to 1000000")
+	want(o.killLeader == 0 || o.killLeader >= time.Second, "kill-leader", o.killLeader, "0 or at least 1s")
+	want(o.killLeader == 0 || nodes > 1, "kill-leader", o.killLeader, "0 with a single node: there would be nobody left")
+	want(o.duration >= 0, "for", o.duration, "0 or more")
+	return errors.Join(errs...)
+}
+
+// A demo is a fleet of edges in this process, and what they did.
+type demo struct {
+	opts    *demoOptions
+	cluster *devCluster
+	policy  policy.Policy
+	edges   []*edge.Edge
+	tally   tally
+	kills   atomic.Int64
+}
+
+// runDemo sends traffic until ctx ends, and shows it.
+func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []policy.Policy, out io.Writer) (err error) {
+	if o.duration > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, o.duration)
+		defer cancel()
+	}
+	p, err := demoPolicy(o.policy, policies)
+	if err != nil {
+		return err
+	}
+	d := &demo{opts: o, cluster: c, policy: p}
+	d.tally.start(int64(p.Limit))
+	defer func() {
+		for _, e := range d.edges {
+			if errors.Is(ctx.Err(), context.Canceled) { // the nodes stop, too
+				e.Abandon()
+			}
+			err = errors.Join(err, e.Close())
+		}
+	}()
+	if len(c.regions) > 0 {
+		return d.runTour(ctx, out)
+	}
+	for i := range o.edges {
+		e, err := d.open(ctx, i)
+		if err != nil {
+			return err
+		}
+		d.edges = append(d.edges, e)
+	}
+	work, stop := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	for _, e := range d.edges {
+		running.Go(func() { d.drive(work, e) })
+	}
+	if o.killLeader > 0 {
+		running.Go(func() { d.killLeaders(work) })
+	}
+	d.show(ctx, out)
+	stop()
+	running.Wait()
+	return nil
+}
+
+// demoPolicy chooses the policy of the traffic: the named one, else the first that
+// edges can have credits of.
+func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
+	for _, p := range policies {
+		requests := p.Serves(policy.Lease) && p.Kind != policy.Meter
+		switch {
+		case p.Name == name && !requests:
+			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease: fixedWindow or quota", name, describePolicy(&p))
+		case p.Name == name || name == "" && requests:
+			return p, nil
+		}
+	}
+	if name == "" {
+		return policy.Policy{}, errors.New("--demo: there is no policy whose credits edges can lease: fixedWindow or quota")
+	}
+	return policy.Policy{}, fmt.Errorf("--demo-policy: no policy %q", name)
+}
+
+// demoPatience is how long a request waits for credits before the fail policy
+// denies it. It is longer than an election on a busy machine.
+const demoPatience = 10 * time.Second
+
+func (d *demo) open(ctx context.Context, i int) (*edge.Edge, error) {
+	cfg := edge.DefaultConfig()
+	cfg.EdgeID = fmt.Sprintf("demo-%03d-%d", i, os.Getpid())
+	cfg.Addresses = d.cluster.addresses()
+	cfg.Patience = demoPatience
+	cfg.Logger = slog.New(slog.DiscardHandler) // the view says it all
+	cfg.OnAdmit = func(_, key string, n int64, w escrow.Window, _ clock.Nanos) {
+		d.tally.admit(key, n, w)
+	}
+	return edge.Open(ctx, cfg)
+}
+
+// drive sends one edge's requests at the configured rate.
+func (d *demo) drive(ctx context.Context, e *edge.Edge) {
+	l := e.Limiter(d.policy.Name)
+	rng := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
+	zipf := rand.NewZipf(rng, d.opts.skew, 1, uint64(d.opts.keys-1))
+	const slice = 5 * time.Millisecond
+	t := time.NewTicker(slice)
+	defer t.Stop()
+	owed := 0.0
+	for last := time.Now(); ; {
+		select {
+		case <-ctx.Done():
+			return
+		case now := <-t.C:
+			owed = min(owed+now.Sub(last).Seconds()*float64(d.opts.rate), float64(d.opts.rate))
+			last = now
+		}
+		for ; owed >= 1; owed-- {
+			key := fmt.Sprintf("tenant-%d", zipf.Uint64())
+			dec, _ := l.Check(ctx, key, 1)
+			if ctx.Err() != nil {
+				return
+			}
+			if dec.Source == edge.FromFail {
+				d.tally.lost.Add(1)
+			}
+			if !dec.Allowed {
+				d.tally.denied.Add(1)
+			}
+		}
+	}
+}
+
+// killLeaders kills the leader each time the interval has passed, and starts it
+// again.
+func (d *demo) killLeaders(ctx context.Context) {
+	t := time.NewTicker(d.opts.killLeader)
+	defer t.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.C:
+		}
+		m := d.cluster.leader()
+		if m == nil {
+			continue
+		}
+		d.kills.Add(1)
+		if err := errors.Join(d.cluster.kill(m), d.cluster.start(m)); err != nil {
+			d.cluster.fail(err)
+			return
+		}
+	}
+}

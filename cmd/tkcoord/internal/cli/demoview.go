@@ -1,0 +1,149 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"time"
+)
+
+// A frame is what one update of the live view shows.
+type frame struct {
+	at                          time.Time
+	admitted, denied, exchanges int64
+}
+
+// show prints the live view until ctx ends: one screen that is redrawn on a
+// terminal, one line a second elsewhere.
+func (d *demo) show(ctx context.Context, out io.Writer) {
+	live := isTerminal(out)
+	every := time.Second
+	if live {
+		every = 500 * time.Millisecond
+		fmt.Fprint(out, clearScreen)
+	}
+	t := time.NewTicker(every)
+	defer t.Stop()
+	begin, last := time.Now(), d.frame()
+	for {
+		select {
+		case <-ctx.Done():
+			d.sum(out, time.Since(begin))
+			return
+		case <-t.C:
+		}
+		now := d.frame()
+		if live {
+			fmt.Fprint(out, redraw(d.screen(last, now)))
+		} else {
+			d.line(out, last, now, time.Since(begin))
+		}
+		last = now
+	}
+}
+
+const clearScreen = "\x1b[H\x1b[2J"
+
+// redraw writes a screen over the one before. It does not clear the terminal first,
+// which would flicker.
+func redraw(screen string) string {
+	return "\x1b[H" + strings.ReplaceAll(screen, "\n", "\x1b[K\n") + "\x1b[J"
+}
+
+func isTerminal(w io.Writer) bool {
+	f, ok := w.(*os.File)
+	if !ok {
+		return false
+	}
+	st, err := f.Stat()
+	return err == nil && st.Mode()&os.ModeCharDevice != 0
+}
+
+func (d *demo) frame() frame {
+	f := frame{at: time.Now(), admitted: d.tally.admitted.Load(), denied: d.tally.denied.Load()}
+	for _, e := range d.edges {
+		f.exchanges += int64(e.Stats().Exchanges)
+	}
+	return f
+}
+
+func (d *demo) leads() (id string, elections uint64) {
+	id = "none"
+	if m := d.cluster.leader(); m != nil {
+		id = m.id
+	}
+	for _, m := range d.cluster.members {
+		m.mu.Lock()
+		elections = max(elections, m.proc.node.Status().Term)
+		m.mu.Unlock()
+	}
+	return id, elections
+}
+
+func rates(a, b frame) (admitted, denied, exchanges, perExchange float64) {
+	s := b.at.Sub(a.at).Seconds()
+	admitted, denied, exchanges = float64(b.admitted-a.admitted)/s, float64(b.denied-a.denied)/s, float64(b.exchanges-a.exchanges)/s
+	if exchanges > 0 {
+		perExchange = admitted / exchanges
+	}
+	return admitted, denied, exchanges, perExchange
+}
+
+func (d *demo) line(w io.Writer, a, b frame, since time.Duration) {
+	adm, den, exch, per := rates(a, b)
+	leader, term := d.leads()
+	worst, full := d.tally.overshoot()
+	fmt.Fprintf(w, "%4.0fs  admitted %8.0f/s  denied %7.0f/s  exchanges %6.0f/s  admissions/exchange %7.1f  leader %-4s term %-4d kills %-3d limit reached %-4d worst Δ %d  denied without coordinator %d\n",
+		since.Seconds(), adm, den, exch, per, leader, term, d.kills.Load(), full, worst, d.tally.lost.Load())
+}
+
+// Size of the screen: what every terminal has.
+const (
+	demoKeys  = 10
+	demoWidth = 46 // of a full bar
+)
+
+// screen shows the demo in 21 lines of at most 79 columns.
+func (d *demo) screen(a, b frame) string {
+	var s strings.Builder
+	row := func(format string, args ...any) { fmt.Fprintf(&s, format+"\n", args...) }
+	adm, den, exch, per := rates(a, b)
+	row("%s at %s, policy %s: %d per %s and key", count(len(d.edges), "edge"), count(len(d.cluster.members), "node"),
+		d.policy.Name, d.policy.Limit, windowText(&d.policy))
+	row("")
+	row("%-12s admitted in this window, a full bar is the limit", "KEY")
+	_, keys := d.tally.fillings(demoKeys)
+	for i := range demoKeys {
+		if i >= len(keys) {
+			row("")
+			continue
+		}
+		k := keys[i]
+		bar := int(min(demoWidth, k.admitted*demoWidth/d.tally.limit))
+		row("%-12s %s%s %d", k.key, strings.Repeat("#", bar), strings.Repeat(".", demoWidth-bar), k.admitted)
+	}
+	row("")
+	leader, term := d.leads()
+	worst, full := d.tally.overshoot()
+	row("requests/s   %-9.0f admitted %-9.0f denied %.0f", adm+den, adm, den)
+	row("exchanges/s  %-9.0f with %.0f admissions each", exch, per)
+	row("leader       %-9s killed %-11d term %d (one per election)", leader, d.kills.Load(), term)
+	row("limit        reached %s by a key in a window; exceeded by Δ = %d", count(full, "time"), worst)
+	row("no leader    %d denied because nobody could be asked", d.tally.lost.Load())
+	row("")
+	row("Ctrl-C stops it")
+	return s.String()
+}
+
+func (d *demo) sum(w io.Writer, took time.Duration) {
+	f := d.frame()
+	per := 0.0
+	if f.exchanges > 0 {
+		per = float64(f.admitted) / float64(f.exchanges)
+	}
+	worst, full := d.tally.overshoot()
+	fmt.Fprintf(w, "\nin %.0f s: admitted %d, denied %d (%d of them without a coordinator),\n%d exchanges with %.1f admissions each, leader killed %d times,\nlimit reached %d times, worst Δ %d\n",
+		took.Seconds(), f.admitted, f.denied, d.tally.lost.Load(), f.exchanges, per, d.kills.Load(), full, worst)
+}

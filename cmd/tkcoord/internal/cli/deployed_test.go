@@ -1,0 +1,141 @@
+package cli
+
+import (
+	"bytes"
+	"encoding/base64"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"runtime"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// A deployed is a node as a file of deploy/ starts it.
+type deployed struct {
+	id, host string
+	args     []string // after serve
+	env      map[string]string
+}
+
+// becomesCluster runs nodes with the settings that a file gives them, and the command
+// that founds their cluster. Here they are processes, and their hosts are addresses of
+// 127.0.0.0/8.
+func becomesCluster(t *testing.T, nodes []deployed, init []string) {
+	t.Helper()
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux has all addresses of 127.0.0.0/8")
+	}
+	dir, network := t.TempDir(), fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250))
+	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitDone, "")
+	tkcoord(t, "cert", "operator", "ops", "--cluster", "prod", "--dir", dir).wants(t, exitDone, "")
+	writeGossipKey(t, dir)
+	pairs, ids := []string{"/tls", dir}, []string{}
+	for i, n := range nodes {
+		at := network + fmt.Sprint(i+1)
+		pairs, ids = append(pairs, n.host, at), append(ids, n.id)
+		tkcoord(t, "cert", "node", n.id, "--cluster", "prod", "--host", at, "--dir", dir).wants(t, exitDone, "")
+	}
+	here := strings.NewReplacer(pairs...)
+	for _, n := range nodes {
+		c := &child{t: t, name: n.id, at: map[string]string{}, args: []string{"--data", t.TempDir()}}
+		for _, door := range []string{"grpc", "raft", "gossip", "http"} {
+			c.at[door] = here.Replace(n.host) + n.env[envName(door)] // there ":7700" is every address of the host
+		}
+		for name, value := range n.env {
+			c.env = append(c.env, name+"="+here.Replace(value))
+		}
+		for _, arg := range n.args {
+			c.args = append(c.args, here.Replace(arg))
+		}
+		c.start()
+		defer c.kill()
+	}
+	for i, arg := range init {
+		init[i] = here.Replace(arg)
+	}
+	for _, want := range []string{"founded cluster ", "nothing to do: cluster "} {
+		r := tkcoord(t, init...)
+		r.wants(t, exitDone, "")
+		if !strings.HasPrefix(r.stdout, want) || !strings.Contains(r.stdout, " of "+strings.Join(ids, ", ")) {
+			t.Errorf("%v says %q, want %q", init, r.stdout, want)
+		}
+	}
+}
+
+func TestCompose(t *testing.T) {
+	t.Parallel()
+	text, err := os.ReadFile("../../../../deploy/compose/compose.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var file struct {
+		Services map[string]struct {
+			Command, Profiles []string
+			Environment       map[string]string
+		}
+	}
+	if err := yaml.Unmarshal(text, &file); err != nil {
+		t.Fatal(err)
+	}
+	var nodes []deployed
+	for _, id := range []string{"a", "b", "c"} {
+		s := file.Services["tkcoord-"+id]
+		nodes = append(nodes, deployed{id, "tkcoord-" + id, s.Command[1:], s.Environment})
+	}
+	if len(file.Services["init"].Profiles) == 0 {
+		t.Error("each docker compose up would found a cluster")
+	}
+	becomesCluster(t, nodes, file.Services["init"].Command)
+}
+
+// rendered.yaml is what helm makes of the chart, which a test of deploy/chart checks.
+func TestChart(t *testing.T) {
+	t.Parallel()
+	text, err := os.ReadFile("../../../../deploy/chart/rendered.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	type container struct {
+		Args []string
+		Env  []struct{ Name, Value string }
+	}
+	containers := map[string]container{} // by kind
+	for _, part := range bytes.Split(text, []byte("\n---\n")) {
+		var object struct {
+			Kind string
+			Spec struct {
+				Template struct {
+					Spec struct{ Containers []container }
+				}
+			}
+		}
+		if err := yaml.Unmarshal(part, &object); err != nil {
+			t.Fatal(err)
+		}
+		if all := object.Spec.Template.Spec.Containers; len(all) > 0 {
+			containers[object.Kind] = all[0]
+		}
+	}
+	var nodes []deployed
+	for i := range 3 {
+		id := fmt.Sprintf("tkcoord-%d", i)
+		env := map[string]string{}
+		for _, v := range containers["StatefulSet"].Env {
+			env[v.Name] = strings.ReplaceAll(v.Value, "$(TKCOORD_NODE_ID)", id)
+		}
+		env["TKCOORD_NODE_ID"] = id // the name of the pod
+		nodes = append(nodes, deployed{id, id + ".tkcoord.default.svc", containers["StatefulSet"].Args[1:], env})
+	}
+	becomesCluster(t, nodes, containers["Job"].Args)
+}
+
+// writeGossipKey writes the file that docs/deploy.md makes.
+func writeGossipKey(t *testing.T, dir string) {
+	t.Helper()
+	if err := os.WriteFile(dir+"/gossip.key", []byte(base64.StdEncoding.EncodeToString(make([]byte, 32))+"\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+}

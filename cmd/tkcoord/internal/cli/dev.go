@@ -1,0 +1,248 @@
+package cli
+
+import (
+	"context"
+	_ "embed"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"strings"
+	"syscall"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+//go:embed samples.throttlekit.yaml
+var samplePolicies []byte
+
+// devOptions are the settings of a development cluster.
+type devOptions struct {
+	nodes    int
+	data     string
+	basePort int
+	policies []string
+	strict   bool
+	verbose  bool
+	doors    doorOptions
+	tree     devTree
+	envoy    envoyOptions
+	demo     demoOptions
+}
+
+func newDevCommand(a *cli) *cobra.Command {
+	o := devOptions{nodes: 3, basePort: 7700, doors: defaultDoorOptions(), demo: defaultDemoOptions()}
+	cmd := &cobra.Command{
+		Use:     "dev",
+		Short:   "Run a whole cluster in one process, with sample policies",
+		GroupID: groupNodes,
+		Args:    wantArgs(0, 0, ""),
+		Long: `Runs a cluster of one, three or five nodes in this process until Ctrl-C: real
+gRPC, raft over mutually authenticated TLS with certificates made on the spot,
+logs on disk, gossip and HTTP. gRPC itself is plaintext here and listens on
+127.0.0.1 only, so that every command works without further flags.
+
+With --demo a fleet of edges sends traffic, and a live view shows what is
+admitted and denied. With --kill-leader the leader is killed again and again, and
+the view shows that no limit is exceeded and nobody is denied because of it.
+
+With --regions the cluster is the root of regions that share its limits. Their
+demo shows how escrow follows demand, and a region that is cut off and is back.`,
+		Example: `  tkcoord dev
+  tkcoord dev --nodes 5 --data ./cluster --policies limits.yaml
+  tkcoord dev --demo --edges 20 --rate 5000 --kill-leader 5s
+  tkcoord dev --regions us,eu,ap --round-trip 80ms --demo`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			advice, err := typedSecrets(cmd.LocalFlags())
+			if err != nil {
+				return usageError{err}
+			}
+			if err := o.doors.resolveDoors(cmd.LocalFlags()); err != nil {
+				return usageError{err}
+			}
+			if err := refuseBothNames(cmd.LocalFlags()); err != nil {
+				return usageError{err}
+			}
+			alias := o.contractLine(cmd.LocalFlags())
+			if err := o.validate(); err != nil {
+				return usageError{err}
+			}
+			if alias != "" {
+				fmt.Fprintln(a.stdout, alias)
+			}
+			for _, line := range advice {
+				fmt.Fprintln(a.stderr, line)
+			}
+			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // the terminal was closed: leave nothing behind
+			defer stop()
+			policies, err := o.firstPolicies(ctx, a)
+			if err != nil {
+				return err
+			}
+			return runDev(ctx, &o, policies, a.stdout, a.stderr)
+		},
+	}
+	f := cmd.Flags()
+	f.IntVar(&o.nodes, "nodes", o.nodes, "`number` of nodes: 1, 3 or 5")
+	f.StringVar(&o.data, "data", "", "`directory` of the nodes' data, kept; the default is a temporary one")
+	f.IntVar(&o.basePort, "base-port", o.basePort, "first `port`: node i uses four ports from base + 10·i; 0 picks free ones")
+	f.StringArrayVar(&o.policies, "policies", nil, "`file` or directory of policies instead of the samples; may be repeated")
+	o.registerContract(f)
+	registerStrict(f, "strict-policies", &o.strict)
+	f.BoolVar(&o.verbose, "verbose", false, "show the nodes' logs")
+	o.doors.register(f)
+	o.tree.register(f)
+	o.envoy.register(f, "node i adds 10·i to the port")
+	o.demo.register(f)
+	return cmd
+}
+
+func (o *devOptions) validate() error {
+	var errs []error
+	if o.nodes != 1 && o.nodes != 3 && o.nodes != 5 {
+		errs = append(errs, fmt.Errorf("--nodes: got %d, want 1, 3 or 5", o.nodes))
+	}
+	if o.basePort != 0 && (o.basePort < 1024 || o.basePort > 65_000) {
+		errs = append(errs, fmt.Errorf("--base-port: got %d, want 0 or 1024 to 65000", o.basePort))
+	}
+	return errors.Join(append(errs, o.doors.validate(), o.tree.validate(), o.envoy.validate(false), o.demo.validate(o.nodes))...)
+}
+
+// runDev runs the cluster until ctx ends.
+func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout, stderr io.Writer) (err error) {
+	dir, cleanup, err := devDirectory(o.data)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, cleanup()) }()
+	log := slog.New(slog.DiscardHandler)
+	if o.verbose {
+		log = slog.New(slog.NewTextHandler(stderr, nil))
+	}
+	fmt.Fprintf(stdout, "starting %s, data in %s\n", count(o.nodes+len(o.tree.names), "node"), dir)
+	c, err := openDevCluster(ctx, o, dir, policies, log)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, c.close()) }()
+	if err = c.waitReady(ctx, devPatience); err == nil {
+		err = c.openRegions(ctx, o, dir, log)
+	}
+	if err != nil {
+		if ctx.Err() != nil {
+			return nil
+		}
+		return err
+	}
+	c.introduce(stdout, policies)
+	if o.demo.on {
+		err = runDemo(ctx, &o.demo, c, policies, stdout)
+	} else {
+		select {
+		case <-ctx.Done():
+		case err = <-c.failed:
+		}
+	}
+	fmt.Fprintln(stdout, "stopping")
+	return err
+}
+
+// devDirectory returns the data directory and what to do with it at the end.
+func devDirectory(dir string) (string, func() error, error) {
+	if dir != "" {
+		return dir, func() error { return nil }, os.MkdirAll(dir, 0o700)
+	}
+	dir, err := os.MkdirTemp("", "tkcoord-dev-")
+	return dir, func() error { return os.RemoveAll(dir) }, err
+}
+
+func (o *devOptions) firstPolicies(ctx context.Context, a *cli) ([]policy.Policy, error) {
+	if len(o.policies) > 0 {
+		return a.readPolicies(ctx, o.policies, o.strict)
+	}
+	samples := samplePolicies
+	if len(o.tree.names) > 0 {
+		samples = regionSamples
+	}
+	f, err := policy.Parse("samples.throttlekit.yaml", samples)
+	if err != nil {
+		return nil, fmt.Errorf("sample policies: %w", err)
+	}
+	return f.Policies, nil
+}
+
+// introduce says what runs where and what to try next. With the samples it fits into
+// 24 lines of 80 columns.
+func (c *devCluster) introduce(w io.Writer, policies []policy.Policy) {
+	nodes := &table{}
+	nodes.row("NODE", "GRPC", "RAFT (MTLS)", "GOSSIP", "HTTP")
+	for _, x := range append([]*devCluster{c}, c.regions...) {
+		for _, m := range x.members {
+			a := m.addresses()
+			nodes.row(m.id, a.GRPC, a.Raft, a.Gossip, a.HTTP)
+		}
+	}
+	_ = nodes.write(w) // as all that follows: a terminal that is gone ends the program by itself
+	fmt.Fprint(w, c.envoyLine())
+	list := &table{}
+	list.row("POLICY", "EACH KEY HAS")
+	for i := range policies {
+		list.row(policies[i].Name, describePolicy(&policies[i]))
+	}
+	_ = list.write(w)
+	try := suggestions(policies, programName(), c.addresses()[0])
+	if len(c.regions) > 0 {
+		try = suggestions(policies, programName(), c.regions[0].addresses()[0]) + fmt.Sprintf("  %s regions --addr %s\n", programName(), c.addresses()[0])
+	}
+	fmt.Fprintf(w, "try, in another terminal:\n%sready %s; Ctrl-C stops it\n", try, strings.Join(c.addresses(), ","))
+}
+
+// programName returns how this program was called, for commands to copy.
+func programName() string {
+	if exe, err := os.Executable(); err == nil && strings.Contains(exe, "go-build") && filepath.Base(filepath.Dir(exe)) == "exe" {
+		return "go run ./cmd/tkcoord"
+	}
+	return os.Args[0]
+}
+
+// suggestions are commands to try, each with the first policy that it is for.
+func suggestions(policies []policy.Policy, program, addr string) string {
+	where := ""
+	if addr != defaultOptions().addrs[0] {
+		where = " --addr " + addr
+	}
+	var b strings.Builder
+	for _, s := range []struct {
+		text string
+		op   policy.Operation
+	}{
+		{"check %s ann", policy.Check},
+		{"debit %s ann -n 1500", policy.Debit},
+		{"admit %s ann --hold 5s", policy.Admit},
+	} {
+		for i := range policies {
+			if policies[i].Serves(s.op) {
+				fmt.Fprintf(&b, "  %s "+s.text+"%s\n", program, policies[i].Name, where)
+				break
+			}
+		}
+	}
+	fmt.Fprintf(&b, "  %s top%s\n", program, where)
+	return b.String()
+}
+
+// address returns that of a door of node i.
+func (o *devOptions) address(i, door int) string {
+	port := 0
+	if o.basePort != 0 {
+		port = o.basePort + 10*i + door
+	}
+	return net.JoinHostPort("127.0.0.1", fmt.Sprint(port))
+}
+
+func nodeDir(dir, id string) string { return filepath.Join(dir, id) }

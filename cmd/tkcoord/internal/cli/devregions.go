@@ -1,0 +1,174 @@
+package cli
+
+import (
+	"context"
+	_ "embed"
+	"errors"
+	"fmt"
+	"log/slog"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/wan"
+	"github.com/tkcoord/tkcoord/transport"
+	"golang.org/x/sync/errgroup"
+)
+
+//go:embed regions.throttlekit.yaml
+var regionSamples []byte
+
+// devTree are the settings of regions below a development cluster.
+type devTree struct {
+	names []string // NAME, or PARENT/NAME
+	trip  time.Duration
+}
+
+const maxDevRegions = 8
+
+func (o *devTree) register(f *pflag.FlagSet) {
+	f.StringSliceVar(&o.names, "regions", nil, "`names` of regions with one node each, whose root the cluster is; eu/paris is a region of eu")
+	f.DurationVar(&o.trip, "round-trip", 0, "with --regions: the time from a region to its parent and back")
+}
+
+func (o *devTree) validate() error {
+	switch {
+	case len(o.names) > maxDevRegions:
+		return fmt.Errorf("--regions: got %d, want at most %d", len(o.names), maxDevRegions)
+	case o.trip < 0 || o.trip > time.Second/2:
+		return fmt.Errorf("--round-trip: got %v, want 0 to 500ms", o.trip)
+	case o.trip != 0 && len(o.names) == 0:
+		return errors.New("--round-trip: it needs --regions")
+	}
+	seen := []string{devClusterName}
+	for _, full := range o.names {
+		parent, name := splitRegion(full)
+		if !validName(name) || slices.Contains(seen, name) || !slices.Contains(seen, parent) {
+			return fmt.Errorf("--regions: got %q, want a new name of lower-case letters, digits and hyphens, or PARENT/NAME after PARENT", full)
+		}
+		seen = append(seen, name)
+	}
+	return nil
+}
+
+func splitRegion(full string) (parent, name string) {
+	if parent, name, ok := strings.Cut(full, "/"); ok {
+		return parent, name
+	}
+	return devClusterName, full
+}
+
+// A devPlace says where a development cluster is in its tree.
+type devPlace struct {
+	name         string
+	first, nodes int // the number of its first node, for the ports
+	parent       *devCluster
+	link         *wan.Link // to the parent
+}
+
+// openRegions starts the regions of a root, and waits until they have its policies. close stops them.
+func (c *devCluster) openRegions(ctx context.Context, o *devOptions, dir string, log *slog.Logger) error {
+	by := map[string]*devCluster{c.name: c}
+	for i, full := range o.tree.names {
+		parent, name := splitRegion(full)
+		place := devPlace{name, o.nodes + i, 1, by[parent], wan.New(o.tree.trip)}
+		r, err := startDevCluster(ctx, o, place, filepath.Join(dir, "regions", name), log)
+		if err != nil {
+			return fmt.Errorf("region %s: %w", name, err)
+		}
+		by[name], c.regions = r, append(c.regions, r)
+	}
+	var all errgroup.Group
+	for _, r := range c.regions {
+		all.Go(func() error {
+			if err := r.parent.addRegion(ctx, r.name); err != nil {
+				return fmt.Errorf("add region %s: %w", r.name, err)
+			}
+			if err := r.found(ctx, nil); err != nil {
+				return fmt.Errorf("region %s: %w", r.name, err)
+			}
+			return r.waitReady(ctx, devPatience)
+		})
+	}
+	return all.Wait()
+}
+
+// addRegion does what tkcoord region add does. It waits until the cluster has a leader. A region that
+// the cluster knows from an earlier run is left as it is, since the user may have removed it.
+func (c *devCluster) addRegion(ctx context.Context, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, devPatience)
+	defer cancel()
+	for {
+		err := transport.ErrNotLeader
+		if m := c.leader(); m != nil {
+			err = m.addRegion(ctx, name)
+		}
+		if err == nil {
+			return nil
+		}
+		select {
+		case <-ctx.Done():
+			return err
+		case <-time.After(20 * time.Millisecond):
+		}
+	}
+}
+
+// addRegion is one attempt of devCluster.addRegion, at the leader.
+func (m *devMember) addRegion(ctx context.Context, name string) error {
+	m.mu.Lock()
+	node := m.proc.node
+	m.mu.Unlock()
+	if err := node.ReadBarrier(ctx); err != nil {
+		return err
+	}
+	known := false
+	node.Replica().Query(func(m *fsm.Machine) {
+		known = slices.ContainsFunc(m.Regions(), func(r fsm.RegionState) bool { return r.Name == name })
+	})
+	if known {
+		return nil
+	}
+	applied, err := node.Propose(ctx, fsm.ChangeRegion{Do: fsm.AddRegion, Name: name})
+	if err != nil {
+		return err
+	}
+	return applied.Err
+}
+
+// linked returns nil at a root, and in a region that has heard from its parent and has the root's policies.
+func (c *devCluster) linked() (err error) {
+	if c.parent == nil {
+		return nil
+	}
+	if err := c.parent.linked(); err != nil {
+		return err
+	}
+	var version uint64
+	c.parent.query(func(m *fsm.Machine) { version = m.PolicyVersion() })
+	c.query(func(m *fsm.Machine) {
+		if p := m.Parent(); p.Session == 0 || p.Mirrored < version {
+			err = fmt.Errorf("region %s has not heard from its parent", c.name)
+		}
+	})
+	return err
+}
+
+// query reads the state of the first node.
+func (c *devCluster) query(f func(*fsm.Machine)) {
+	m := c.members[0]
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.proc.node.Replica().Query(f)
+}
+
+// addresses returns where the nodes serve gRPC.
+func (c *devCluster) addresses() (all []string) {
+	for _, m := range c.members {
+		all = append(all, m.addresses().GRPC)
+	}
+	return all
+}

@@ -1,0 +1,185 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// notRun are how many blocks of code no test runs, with the reason above each in a
+// comment. It changes only when somebody means it.
+const notRun = 24
+
+// Every block of shell, Go and YAML in README.md and docs/ does what the page says.
+func TestDocuments(t *testing.T) {
+	t.Parallel()
+	if runtime.GOOS != "linux" {
+		t.Skip("the machines of the pages are addresses of 127.0.0.0/8, which only Linux has")
+	}
+	skipped := 0
+	for _, page := range pages(t) {
+		all := blocksOf(t, page)
+		for i := range all {
+			if all[i].notRun != "" {
+				skipped++
+				all[i].spelled(t)
+			}
+		}
+		t.Run(filepath.Base(page), func(t *testing.T) {
+			t.Parallel()
+			follow(t, all)
+		})
+	}
+	if skipped != notRun {
+		t.Errorf("%d blocks are not run, want %d", skipped, notRun)
+	}
+}
+
+// follow does what the blocks of one page say, in their order, up to the first that
+// fails: those below it count on it.
+func follow(t *testing.T, blocks []block) {
+	var r *reader // made for pages that need one
+	for i := range blocks {
+		b := &blocks[i]
+		if b.long && !*long {
+			return
+		}
+		if b.notRun != "" || b.lang == "text" && !b.output || b.lang == "ini" {
+			continue
+		}
+		if r == nil && (b.lang != "yaml" || b.saved != "") {
+			r = newReader(t)
+		}
+		var err error
+		switch b.lang {
+		case "sh":
+			err = r.run(b)
+		case "text":
+			err = r.compare(b)
+		case "go":
+			err = b.sameAsProgram()
+		case "yaml":
+			err = b.checkPolicies()
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		if b.saved != "" {
+			r.write(b.saved, b.text, 0o644)
+		}
+	}
+}
+
+// sameAsProgram compares a block of Go with the program that its comment names, which
+// is built with everything else.
+func (b *block) sameAsProgram() error {
+	text, err := os.ReadFile(filepath.Join("../../../..", b.source))
+	if err == nil && string(text) != b.text {
+		err = fmt.Errorf("%s: it is not the text of %s, which the comment names", b, b.source)
+	}
+	return err
+}
+
+// TestExamplesCloseOnSIGTERM checks the source of every example that opens an edge, including those that end too soon for
+// TestDocuments to send them a signal. The Go blocks of the pages are copies of these examples.
+func TestExamplesCloseOnSIGTERM(t *testing.T) {
+	paths, err := filepath.Glob("../../../../examples/*/main.go")
+	if err != nil || len(paths) == 0 {
+		t.Fatalf("found %d examples: %v", len(paths), err)
+	}
+	for _, path := range append(paths, "../../../../edge/example_test.go") {
+		text, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		before, after, opens := strings.Cut(string(text), "edge.Open(")
+		catches := strings.Contains(before, "ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)")
+		if opens && (!catches || !strings.HasPrefix(after, "ctx,") || !strings.Contains(after, "defer e.Close()")) {
+			t.Errorf("%s must open its edge with a context that ends on SIGTERM, and defer Close", path)
+		}
+	}
+}
+
+// checkPolicies reads a file of policies. Names that dev has among its samples mean the
+// same in all pages.
+func (b *block) checkPolicies() error {
+	f, err := policy.Parse(b.String(), []byte(b.text))
+	if err != nil {
+		return err
+	}
+	samples, err := policy.Parse("samples", samplePolicies)
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for _, p := range f.Policies {
+		for _, s := range samples.Policies {
+			if s.Name == p.Name && s != p {
+				errs = append(errs, fmt.Errorf("%s: policy %s is %s, and among the samples of dev %s", b, p.Name, describePolicy(&p), describePolicy(&s)))
+			}
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// A slip in a page is found, be it in a command, in what it prints, in a program or in
+// a file.
+func TestSlipsInDocuments(t *testing.T) {
+	r := newReader(t)
+	right := &block{text: "tkcoord cert ca --dir tls\ntkcoord policy plan   # --file is missing: exit code 2\n"}
+	if err := r.run(right); err != nil {
+		t.Fatal(err)
+	}
+	said := block{text: "tkcoord: policy plan: --file ...\n"}
+	if err := r.compare(&said); err != nil {
+		t.Error(err)
+	}
+	for what, err := range map[string]error{
+		"a flag":         r.run(&block{text: "tkcoord cert node a --dir tls --hosts 10.0.0.1\ntrue\n"}),
+		"an exit code":   r.run(&block{text: "tkcoord policy plan   # exit code 3\n"}),
+		"a machine":      r.run(&block{text: "name=a\n", directives: directives{on: []string{"node=a"}}}),
+		"an output":      r.compare(&block{text: "tkcoord: policy plan: --flie ...\n"}),
+		"a program":      (&block{text: "package main\n", directives: directives{source: "examples/web/main.go"}}).sameAsProgram(),
+		"a policy":       (&block{text: "version: 2\nlimiters:\n  x: { strategy: fixedWidnow, limit: 1, period: 1s }\n"}).checkPolicies(),
+		"another sample": (&block{text: "version: 2\nlimiters:\n  api: { strategy: fixedWindow, limit: 1, period: 1s }\n"}).checkPolicies(),
+	} {
+		if err == nil {
+			t.Errorf("%s is wrong and was not found", what)
+		}
+	}
+}
+
+// Of blocks that are not run, at least what they name exists: commands with their
+// flags, and directories.
+func (b *block) spelled(t *testing.T) {
+	for line := range strings.Lines(strings.ReplaceAll(b.text, "\\\n", "")) {
+		line, _, _ = strings.Cut(strings.TrimSpace(line), " #")
+		words := strings.Fields(line)
+		for _, w := range words {
+			dir, _, _ := strings.Cut(w, "...")
+			if _, err := os.Stat(filepath.Join("../../../..", dir)); strings.HasPrefix(w, "./") && err != nil {
+				t.Errorf("%s: %s: %v", b, line, err)
+			}
+		}
+		line, ok := strings.CutPrefix(line, "go run ./cmd/tkcoord ")
+		if !ok {
+			line, ok = strings.CutPrefix(line, "tkcoord ")
+		}
+		if !ok {
+			continue
+		}
+		cmd, args, err := newRootCommand(&cli{opts: defaultOptions()}).Find(strings.Fields(line))
+		if err == nil {
+			err = cmd.ParseFlags(args)
+		}
+		if err != nil {
+			t.Errorf("%s: %s: %v", b, line, err)
+		}
+	}
+}

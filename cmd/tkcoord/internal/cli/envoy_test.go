@@ -1,0 +1,34 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestEnvoySettings(t *testing.T) {
+	for _, c := range []struct {
+		envoyOptions
+		secure bool
+		want   string
+	}{
+		{envoyOptions{address: "127.0.0.1:7704"}, false, ""},
+		{envoyOptions{address: ":7704"}, true, ""},
+		{envoyOptions{address: ":7704", insecure: true}, false, ""},
+		{envoyOptions{address: ":7704"}, false, "add --envoy-insecure"},
+		{envoyOptions{address: "7704"}, true, "want HOST:PORT"},
+		{envoyOptions{address: ":7704", handover: -time.Second}, true, "--envoy-handover"},
+	} {
+		if err := c.validate(c.secure); (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%+v: %v", c, err)
+		}
+	}
+}
+
+func TestNewRegionServesNoEnvoys(t *testing.T) {
+	t.Parallel()
+	p := startReal(t, 1, "domain: d").members[0].proc
+	if asRoot, asRegion := p.readyForEnvoys(false)(), p.readyForEnvoys(true)(); asRoot != nil || asRegion == nil {
+		t.Errorf("as a root: %v; as a region that has heard nothing: %v", asRoot, asRegion)
+	}
+}

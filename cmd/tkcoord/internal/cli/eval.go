@@ -1,0 +1,69 @@
+package cli
+
+import (
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/internal/eval"
+)
+
+func newEvalCommand(a *cli) *cobra.Command {
+	out, regions := "", false
+	cmd := &cobra.Command{
+		Use:     "eval",
+		GroupID: groupNodes,
+		Short:   "Evaluate how well edges use a shared budget, on virtual time",
+		Long: `Run edges and the state machine on virtual time, with demands of many shapes, and
+say which part of a budget is used and how many exchanges that takes: with the rule
+of the SDK, with the learner of the ThrottleKit contract, with batches of a fixed size,
+and with the best of those in hindsight.
+
+It needs no cluster and takes some minutes. docs/evaluation.md is what it writes.`,
+		Example: `  tkcoord eval
+  tkcoord eval --out docs`,
+		Args: wantArgs(0, 0, ""),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if regions {
+				table, err := eval.Scale(cmd.Context())
+				if err != nil {
+					return err
+				}
+				return a.print("%s", table)
+			}
+			if out != "" {
+				if err := os.MkdirAll(out, 0o755); err != nil {
+					return err
+				}
+			}
+			begun, n := time.Now(), 0
+			cases, distant, published := eval.Grid(), eval.Distant(), eval.Published()
+			done := func(r eval.Row) {
+				n++
+				ours := r.Results[eval.Forecast]
+				fmt.Fprintf(a.stderr, "%3d/%d  %v: %.4f used, %.0f exchanges\n", n, len(cases)+len(distant)+len(published), r.Case, ours.Used, ours.Exchanges)
+			}
+			r := &eval.Report{}
+			var err error
+			if r.Grid, err = eval.Compare(cmd.Context(), cases, []int64{20, 100}, done); err != nil {
+				return err
+			}
+			if r.Distant, err = eval.Compare(cmd.Context(), distant, nil, done); err != nil {
+				return err
+			}
+			if r.Published, err = eval.Compare(cmd.Context(), published, []int64{20}, done); err != nil {
+				return err
+			}
+			fmt.Fprintf(a.stderr, "took %v\n", time.Since(begun).Round(time.Second))
+			if out != "" {
+				return r.Write(out)
+			}
+			return a.print("%s\n%s\n%s\n%s", r.Summary(), r.Cases(), r.Trips(), r.Theirs())
+		},
+	}
+	cmd.Flags().StringVar(&out, "out", out, "`directory` to write the document and its plots to")
+	cmd.Flags().BoolVar(&regions, "regions", false, "only show what a root has to do for up to 100,000 edges in ten regions")
+	cmd.MarkFlagsMutuallyExclusive("out", "regions")
+	return cmd
+}

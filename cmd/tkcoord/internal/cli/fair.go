@@ -1,0 +1,123 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+)
+
+func newFairCommand(a *cli) *cobra.Command {
+	req := tkcoordv1.GetSharesRequest{Most: 20}
+	watch := false
+	cmd := &cobra.Command{
+		Use:     "fair POLICY",
+		GroupID: groupPolicies,
+		Short:   "Show how tenants share the budget of a fairEscrow policy",
+		Long: `Show how the tenants of a fairEscrow policy share its budget in the present window.
+
+GUARANTEED is the part of each by its weight. What it used beyond that is BORROWED
+from those who did not want theirs. OWED is what it was let have in earlier windows
+beyond its part, and counts as if it were used now. REFUSED is how many of its
+requests were denied; those that were denied FOR OTHERS had to wait because other
+tenants have less, and the rest came when the budget was used up. A tenant that was
+there in the last windows and has not asked in this one is EXPECTED: something is
+held back for it, less with each moment.`,
+		Example: `  tkcoord fair tenants
+  tkcoord fair tenants --watch
+  tkcoord fair tenants --most 1000 -o json | jq '.shares[] | select(.refused > 0)'`,
+		Args:              wantArgs(1, 1, "POLICY"),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			req.Policy = args[0]
+			return a.fair(cmd.Context(), c, &req, watch)
+		},
+	}
+	cmd.Flags().Int32Var(&req.Most, "most", req.Most, "`number` of tenants to show, those that used most; at most 10000")
+	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
+	return cmd
+}
+
+func (a *cli) fair(ctx context.Context, c *client, req *tkcoordv1.GetSharesRequest, watch bool) error {
+	if req.Most < 1 || req.Most > 10_000 {
+		return usagef("--most: got %d, want 1 to 10000", req.Most)
+	}
+	return a.showEachSecond(ctx, watch, func() (string, any, error) {
+		res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).GetShares(ctx, req)
+		})
+		if err != nil {
+			return "", nil, err
+		}
+		return sharesText(res), newSharesReport(req.Policy, res), nil
+	})
+}
+
+func sharesText(res *tkcoordv1.GetSharesResponse) string {
+	var b strings.Builder
+	fmt.Fprintf(&b, "used %d of %d, held back %d, %s left of %s\n", res.Used, res.Limit, res.HeldBack,
+		span(res.WindowEndMs-res.ClockMs), span(res.WindowEndMs-res.WindowStartMs))
+	fmt.Fprintf(&b, "%s, and %d expected\n", count(res.Tenants, "tenant"), res.Expected)
+	if len(res.Shares) == 0 {
+		return b.String()
+	}
+	var t table
+	t.row("TENANT", "WEIGHT", "GUARANTEED", "USED", "BORROWED", "OWED", "REFUSED", "FOR OTHERS", "STATE")
+	for _, s := range res.Shares {
+		state := "active"
+		if s.Expected {
+			state = "expected"
+		}
+		t.row(shortKey(s.Tenant), number(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Owed, s.Refused, s.Refused-s.RefusedAtEnd, state)
+	}
+	b.WriteByte('\n')
+	_ = t.write(&b) // which does not fail
+	return b.String()
+}
+
+// A sharesReport is the JSON form of fair.
+type sharesReport struct {
+	Policy      string        `json:"policy"`
+	ClockMs     int64         `json:"clock_ms"`
+	WindowStart int64         `json:"window_start_ms"`
+	WindowEnd   int64         `json:"window_end_ms"`
+	Limit       int64         `json:"limit"`
+	Used        int64         `json:"used"`
+	HeldBack    int64         `json:"held_back"`
+	Tenants     int64         `json:"tenants"`
+	Expected    int64         `json:"expected"`
+	Shares      []shareReport `json:"shares"`
+}
+
+type shareReport struct {
+	Tenant        string  `json:"tenant"`
+	Weight        float64 `json:"weight"`
+	Guaranteed    int64   `json:"guaranteed"`
+	Used          int64   `json:"used"`
+	Borrowed      int64   `json:"borrowed"`
+	Owed          int64   `json:"owed"`
+	Refused       int64   `json:"refused"`
+	RefusedOthers int64   `json:"refused_for_others"`
+	Expected      bool    `json:"expected"`
+}
+
+func newSharesReport(policy string, res *tkcoordv1.GetSharesResponse) sharesReport {
+	r := sharesReport{
+		Policy: policy, ClockMs: res.ClockMs, WindowStart: res.WindowStartMs, WindowEnd: res.WindowEndMs, Limit: res.Limit,
+		Used: res.Used, HeldBack: res.HeldBack, Tenants: res.Tenants, Expected: res.Expected, Shares: []shareReport{},
+	}
+	for _, s := range res.Shares {
+		r.Shares = append(r.Shares, shareReport{
+			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Owed, s.Refused, s.Refused - s.RefusedAtEnd, s.Expected,
+		})
+	}
+	return r
+}

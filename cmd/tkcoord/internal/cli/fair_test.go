@@ -1,0 +1,40 @@
+package cli
+
+import (
+	"context"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+func (n *testNode) GetShares(_ context.Context, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
+	c := n.cluster
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	res, err := api.SharesOf(c.machine.Freeze(), req)
+	if err != nil {
+		return nil, status.Error(codes.NotFound, err.Error())
+	}
+	return res, nil
+}
+
+func TestFair(t *testing.T) {
+	c := startCluster(t, 2).withPolicies(`version: 2
+limiters:
+  tenants: { fairEscrow: { limit: 90, windowMs: 60000, weights: { gold: 3, "trial-*": 0.5 } } }
+`)
+	check := func(cost int64, tenants ...string) { c.must(&fsm.Check{Policy: "tenants", Keys: tenants, Cost: cost}) }
+	check(2, "gold", "silver", "trial-7")
+	c.set(func() { c.now += 60_000 })
+	check(20, "silver", "silver", "gold")
+	c.set(func() { c.now += 54_000 })
+	check(10, "silver", "silver", "silver", "gold", "gold")
+	c.golden(c.on("fair", "tenants"), "fair")
+	c.golden(c.on("fair", "tenants", "-o", "json"), "fair.json")
+	c.on("fair", "other").wants(t, exitFailed, `tkcoord: fair: .*"other".*\n`)
+	c.on("fair", "tenants", "--most", "0").wants(t, exitUsage, `tkcoord: fair: --most: got 0, want 1 to 10000 .*\n`)
+}

@@ -1,0 +1,206 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"google.golang.org/grpc"
+)
+
+// clusterOptions are the settings that are fixed when a cluster is founded.
+type clusterOptions struct {
+	maxLease, sessionIdle time.Duration
+	drift, slew           int64
+	audits, auditBytes    int64
+}
+
+func defaultClusterOptions() clusterOptions {
+	s := fsm.DefaultSettings()
+	return clusterOptions{
+		maxLease:    time.Duration(s.LongestLease) * time.Millisecond,
+		sessionIdle: time.Duration(s.SessionIdle) * time.Millisecond,
+		drift:       int64(s.Rates.Drift), slew: int64(s.Rates.Slew),
+		audits: int64(s.MaxAudits), auditBytes: int64(s.MaxAuditBytes),
+	}
+}
+
+func (o *clusterOptions) register(f *pflag.FlagSet) {
+	f.DurationVar(&o.maxLease, "max-lease-ttl", o.maxLease, "longest time an edge may spend a grant without renewing it")
+	f.DurationVar(&o.sessionIdle, "session-idle", o.sessionIdle, "how long an edge may be silent before its session ends")
+	f.Int64Var(&o.drift, "clock-drift-ppm", o.drift, "how far any machine's clock rate may be off")
+	f.Int64Var(&o.slew, "clock-slew-ppm", o.slew, "how fast the cluster clock follows the wall clocks")
+	f.Int64Var(&o.audits, "audit-records", o.audits, "how many audit records the cluster keeps, see tkcoord audit")
+	f.Int64Var(&o.auditBytes, "audit-bytes", o.auditBytes, "how many bytes of them it keeps at most")
+}
+
+func (o *clusterOptions) validate() error {
+	var errs []error
+	want := func(ok bool, flag string, value any, text string) {
+		if !ok {
+			errs = append(errs, fmt.Errorf("--%s: got %v, want %s", flag, value, text))
+		}
+	}
+	want(o.maxLease >= 100*time.Millisecond && o.maxLease <= 24*time.Hour, "max-lease-ttl", o.maxLease, "100ms to 24h")
+	want(o.sessionIdle >= 2*o.maxLease && o.sessionIdle <= 30*24*time.Hour, "session-idle", o.sessionIdle, "twice --max-lease-ttl to 720h")
+	want(o.drift >= 0 && o.drift <= int64(clock.MaxRate), "clock-drift-ppm", o.drift, fmt.Sprintf("0 to %d", clock.MaxRate))
+	want(o.slew >= 0 && o.slew <= int64(clock.MaxRate), "clock-slew-ppm", o.slew, fmt.Sprintf("0 to %d", clock.MaxRate))
+	want(o.audits >= 100 && o.audits <= 1_000_000, "audit-records", o.audits, "100 to 1000000")
+	want(o.auditBytes >= 1<<20 && o.auditBytes <= 1<<30, "audit-bytes", o.auditBytes, "1048576 to 1073741824")
+	return errors.Join(errs...)
+}
+
+func (o *clusterOptions) wire() *tkcoordv1.ClusterSettings {
+	return &tkcoordv1.ClusterSettings{
+		LongestLeaseMs: o.maxLease.Milliseconds(), SessionIdleMs: o.sessionIdle.Milliseconds(),
+		ClockDriftPpm: o.drift, ClockSlewPpm: o.slew,
+		AuditRecords: o.audits, AuditBytes: o.auditBytes,
+	}
+}
+
+// foundingTime is how long a founding may take, unless --timeout says otherwise: the
+// nodes may be starting, and have to elect a leader.
+const foundingTime = 30 * time.Second
+
+func newInitCommand(a *cli) *cobra.Command {
+	o := defaultClusterOptions()
+	var files []string
+	var strict, local bool
+	cmd := &cobra.Command{
+		Use:     "init HOST:PORT...",
+		Short:   "Found a cluster, once",
+		GroupID: groupNodes,
+		Long: `Makes one cluster of the nodes at these gRPC addresses. They must run and be
+empty. Three is the usual number: then one may fail. Do this once for a cluster.
+Nodes that are started later with --join are added by themselves.
+
+Nothing is changed unless every named node answers, is empty, and sees no node of
+a cluster. So it is safe to run the command again: if the nodes are one cluster
+already, it only says so.
+
+The settings below are for the whole cluster and cannot be changed later.
+--addr has no effect here.`,
+		Example: `  tkcoord init 10.0.0.1:7700 10.0.0.2:7700 10.0.0.3:7700 --policies limits.yaml --tls-dir tls
+  tkcoord init 127.0.0.1`,
+		Args:              wantArgs(1, -1, "the gRPC addresses of the first nodes"),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := o.validate(); err != nil {
+				return usageError{err}
+			}
+			req := &tkcoordv1.FoundClusterRequest{Settings: o.wire(), LocalPolicies: local}
+			for _, arg := range args {
+				at, err := fullAddress(arg)
+				if err != nil {
+					return usageError{err}
+				}
+				if slices.Contains(req.Nodes, at) {
+					return usageError{fmt.Errorf("%s is named twice: name each node once", at)}
+				}
+				req.Nodes = append(req.Nodes, at)
+			}
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			if len(files) > 0 {
+				policies, err := a.readPolicies(cmd.Context(), files, strict)
+				if err != nil {
+					return err
+				}
+				for i := range policies {
+					req.Policies = append(req.Policies, api.PolicyToWire(policies[i]))
+				}
+			}
+			c.addrs = req.Nodes
+			if !cmd.Flags().Changed("timeout") {
+				c.timeout = foundingTime
+			}
+			return a.found(cmd.Context(), c, req)
+		},
+	}
+	cmd.Flags().StringArrayVar(&files, "policies", nil, "`file` or directory with the first policies, - for stdin; may be repeated")
+	cmd.Flags().BoolVar(&local, "local", false, "for a region: --policies are meant to count only the requests of this region")
+	registerStrict(cmd.Flags(), "strict-policies", &strict)
+	o.register(cmd.Flags())
+	return cmd
+}
+
+func (a *cli) found(ctx context.Context, c *client, req *tkcoordv1.FoundClusterRequest) error {
+	told := a.tellIfSlow("waiting until all %d nodes answer and see each other ...", len(req.Nodes))
+	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.FoundClusterResponse, error) {
+		return tkcoordv1.NewAdminClient(conn).FoundCluster(ctx, req)
+	})
+	told()
+	if err != nil {
+		return err
+	}
+	if !res.FoundedBefore {
+		awaitServing(ctx, c)
+	}
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, struct {
+			ClusterID string   `json:"cluster_id"`
+			Nodes     []string `json:"nodes"`
+			Before    bool     `json:"founded_before"`
+		}{res.ClusterId, res.NodeIds, res.FoundedBefore})
+	}
+	nodes := strings.Join(res.NodeIds, ", ")
+	if res.FoundedBefore {
+		return a.print("nothing to do: cluster %s of %s was founded before\n", res.ClusterId, nodes)
+	}
+	advice := ""
+	if len(res.NodeIds) == 2 { // one of two is no majority, so it could not even take a new one in
+		advice = "if either of the two loses its disk the cluster is lost: start a third node with --join\n"
+	}
+	return a.print("founded cluster %s of %s\n%s", res.ClusterId, nodes, advice)
+}
+
+// tellIfSlow tells a person at a terminal why nothing happens if it lasts for two seconds.
+// What it returns ends that, and must be called.
+func (a *cli) tellIfSlow(format string, args ...any) (end func()) {
+	if !isTerminal(a.stderr) {
+		return func() {}
+	}
+	over, done := make(chan struct{}), make(chan struct{})
+	go func() {
+		defer close(done)
+		select {
+		case <-over:
+		case <-time.After(2 * time.Second):
+			fmt.Fprintf(a.stderr, format+"\n", args...)
+		}
+	}()
+	return func() { close(over); <-done }
+}
+
+// awaitServing waits until every node of a new cluster has heard of it, so that the next
+// command finds no trouble. A node that takes longer is no reason to fail: status names it.
+func awaitServing(ctx context.Context, c *client) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	for ctx.Err() == nil {
+		if !slices.ContainsFunc(askStatus(ctx, c, c.addrs), func(s statusAnswer) bool { return !s.res.GetServing() }) {
+			return
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(50 * time.Millisecond):
+		}
+	}
+}
+
+// movedToInit are settings that belong to the cluster and not to a node.
+var movedToInit = []string{"policies", "strict-policies", "max-lease-ttl", "session-idle", "clock-drift-ppm", "clock-slew-ppm", "audit-records", "audit-bytes"}
+
+var errMoved = errors.New("it is a setting of the whole cluster: give it to tkcoord init")

@@ -1,0 +1,85 @@
+package cli
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// A cluster is founded by one command, and that command can do no harm later.
+func TestInit(t *testing.T) {
+	t.Parallel() // it mostly waits
+	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start(), newNode(t, "c", "e2e").start()}
+	t.Cleanup(func() { stopAll(nodes) })
+	var at []string
+	for _, n := range nodes {
+		at = append(at, n.cfg.grpc)
+	}
+	limits := fileOf(t, "limits.yaml", "limiters:\n  api: {strategy: gcra, limit: 5, period: 1s, brust: 5}\n")
+	tkcoord(t, "init", at[0], at[1], at[0]).wants(t, exitUsage, `.*`+at[0]+` is named twice: name each node once.*\n`)
+	if r := tkcoord(t, "status", "--addr", at[0]); !strings.Contains(r.stdout, "! node a is not a member: it is in no cluster yet: found one, once, with: tkcoord init ") {
+		t.Errorf("before init, status says\n%s", r.stdout)
+	}
+	tkcoord(t, "peek", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed, `tkcoord: peek: .*(it is in no cluster yet: found one|no answer in 3s).*\n`)
+	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed, `(?s).*did you mean burst\?.*`)
+	tkcoord(t, append([]string{"init", "--policies", manyPolicies(t)}, at...)...).wants(t, exitFailed, `tkcoord: init: .*3000 of them take \d+ bytes, more than the 524288 of one log entry.*\n`)
+	// A mistake is no cluster: the same nodes can be told rightly. They were not told
+	// of each other before.
+	first := tkcoord(t, append([]string{"init", "--policies", limits}, at...)...)
+	first.wants(t, exitDone, `warning: .*did you mean burst\?.*\n`)
+	if !strings.HasPrefix(first.stdout, "founded cluster ") || !strings.HasSuffix(first.stdout, " of a, b, c\n") {
+		t.Fatalf("init said %q", first.stdout)
+	}
+	if r := tkcoord(t, "status", "--addr", strings.Join(at, ",")); strings.Contains(r.stdout, "NOT SERVING") {
+		t.Errorf("right after init:\n%s", r.stdout)
+	}
+	// From its first answer on it serves its first policies.
+	for _, n := range nodes {
+		within(t, n.cfg.node.ID+" answers", func() bool {
+			_, err := throttlekitv1.NewRateLimiterClient(dialPlain(t, n.cfg.grpc)).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "k"})
+			if err != nil && status.Code(err) != codes.Unavailable {
+				t.Fatalf("%s: %v; want an answer, or Unavailable until there is one", n.cfg.node.ID, err)
+			}
+			return err == nil
+		})
+	}
+	for _, some := range [][]string{at, at[1:], at[2:]} {
+		again := tkcoord(t, append([]string{"init"}, some...)...)
+		again.wants(t, exitDone, "")
+		if id := strings.Fields(first.stdout)[2]; !strings.HasPrefix(again.stdout, "nothing to do: cluster "+id+" of ") || !strings.HasSuffix(again.stdout, " was founded before\n") {
+			t.Errorf("init %v said %q", some, again.stdout)
+		}
+	}
+	// A new node is no reason for a new cluster, whoever is asked.
+	d := newNode(t, "d", "e2e", nodes[0]).start()
+	nodes = append(nodes, d)
+	within(t, "the new node is added", func() bool { return d.node.Ready() == nil })
+	alone := newNode(t, "e", "e2e").start()
+	nodes = append(nodes, alone)
+	tkcoord(t, "init", alone.cfg.grpc, at[0]).wants(t, exitFailed, `tkcoord: init: no cluster was founded: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
+}
+
+// A node that does not answer is waited for, then named. Those that would have been of
+// the cluster can be told again.
+func TestInitWithoutOne(t *testing.T) {
+	t.Parallel() // it mostly waits
+	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start()}
+	t.Cleanup(func() { stopAll(nodes) })
+	a, b := nodes[0].cfg.grpc, nodes[1].cfg.grpc
+	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s").wants(t, exitFailed, `tkcoord: init: no cluster was founded: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
+	tkcoord(t, "init", a, b).wants(t, exitDone, "")
+}
+
+// manyPolicies returns a file with more policies than fit into a log entry.
+func manyPolicies(t testing.TB) string {
+	var b strings.Builder
+	b.WriteString("version: 1\nlimiters:\n")
+	for i := range 3000 {
+		fmt.Fprintf(&b, "  %0200d: {strategy: fixedWindow, limit: 1, period: 1s}\n", i)
+	}
+	return fileOf(t, "many.yaml", b.String())
+}

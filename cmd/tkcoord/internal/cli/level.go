@@ -1,0 +1,118 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+)
+
+func newLevelCommand(a *cli) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "level",
+		GroupID: groupCluster,
+		Short:   "Show the level of a cluster, and raise it after an upgrade",
+		Long: `Show the level of a cluster: the newest log format that is in use. New
+features that need the log work once the level is raised. Until then nodes can go
+back to the version before.`,
+		Example: `  tkcoord level
+  tkcoord level raise`,
+		Args:              unknownCommand,
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			res, err := do(cmd.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetLevelResponse, error) {
+				return tkcoordv1.NewAdminClient(conn).GetLevel(ctx, &tkcoordv1.GetLevelRequest{})
+			})
+			if err != nil {
+				return err
+			}
+			return a.showLevel(res)
+		},
+	}
+	cmd.AddCommand(newLevelRaiseCommand(a))
+	return cmd
+}
+
+// A levelReport is the JSON form of level.
+type levelReport struct {
+	Level    uint32        `json:"level"`
+	Possible uint32        `json:"possible"` // 0 while a voter does not answer
+	Voters   []voterFormat `json:"voters"`
+}
+
+type voterFormat struct {
+	NodeID string `json:"node_id"`
+	Newest uint32 `json:"newest"` // log format that it reads
+	Error  string `json:"error"`
+}
+
+func (a *cli) showLevel(res *tkcoordv1.GetLevelResponse) error {
+	r := levelReport{Level: res.Level, Possible: res.Possible, Voters: []voterFormat{}}
+	var t table
+	t.row("VOTER", "READS UP TO")
+	for _, v := range res.Voters {
+		r.Voters = append(r.Voters, voterFormat{v.NodeId, v.Newest, v.Error})
+		t.row(v.NodeId, cmp.Or(v.Error, fmt.Sprint(v.Newest)))
+	}
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, r)
+	}
+	if err := a.print("level %d: %s\n", res.Level, outlook(res)); err != nil {
+		return err
+	}
+	return t.write(a.stdout)
+}
+
+// outlook says whether the level can be raised.
+func outlook(res *tkcoordv1.GetLevelResponse) string {
+	switch {
+	case res.Possible == 0:
+		return "it cannot be raised while a voter does not answer"
+	case res.Possible > res.Level:
+		return fmt.Sprintf("tkcoord level raise raises it to %d", res.Possible)
+	}
+	return "the newest that all voters read"
+}
+
+func newLevelRaiseCommand(a *cli) *cobra.Command {
+	var to uint32
+	cmd := &cobra.Command{
+		Use:   "raise",
+		Short: "Raise the level, once every voter is upgraded",
+		Long: `Raise the level to the newest log format that every voter reads, or to the one given.
+This cannot be undone, and nodes of an older version can take part no more.`,
+		Example: `  tkcoord level raise
+  tkcoord level raise --to 3`,
+		Args:              wantArgs(0, 0, ""),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			res, err := do(cmd.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RaiseLevelResponse, error) {
+				return tkcoordv1.NewAdminClient(conn).RaiseLevel(ctx, &tkcoordv1.RaiseLevelRequest{To: to})
+			})
+			if err != nil {
+				return err
+			}
+			if a.opts.output == asJSON {
+				return writeJSON(a.stdout, struct {
+					Level uint32 `json:"level"`
+				}{res.Level})
+			}
+			return a.print("level %d\n", res.Level)
+		},
+	}
+	cmd.Flags().Uint32Var(&to, "to", 0, "`level` to raise to; 0 is the newest that every voter reads")
+	return cmd
+}

@@ -1,0 +1,26 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestLevel(t *testing.T) {
+	c := startCluster(t, 2)
+	c.golden(c.on("level"), "level")
+	c.golden(c.on("level", "-o", "json"), "level.json")
+	if r := c.on("level", "raise"); r.stdout != "level 3\n" {
+		t.Errorf("raise: %q, %q", r.stdout, r.stderr)
+	}
+	c.on("level", "raise", "--to", "4").wants(t, exitFailed, `tkcoord: level raise: .*the level stays as it is: n1 reads log formats up to 3: upgrade it\n`)
+}
+
+func TestVersion(t *testing.T) {
+	if r := tkcoord(t, "version"); r.code != exitDone || !strings.Contains(r.stdout, "commit ") || !strings.Contains(r.stdout, "log formats ") {
+		t.Errorf("got %d, %q, %q", r.code, r.stdout, r.stderr)
+	}
+	var report versionReport
+	if tkcoord(t, "version", "-o", "json").json(t, &report); report.Version != buildVersion() || report.OldestFormat == 0 || report.NewestFormat < report.OldestFormat {
+		t.Errorf("got %+v", report)
+	}
+}

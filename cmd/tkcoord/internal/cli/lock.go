@@ -1,0 +1,186 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"os/signal"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/edge"
+	"google.golang.org/grpc/status"
+)
+
+// Exit codes of lock beside those of the command that it runs. They are near the ones of timeout(1).
+const (
+	exitLockLost   = 123 // while the command ran; it was ended
+	exitLockWait   = 124 // --wait was over; the command did not run
+	exitLockFailed = 125 // likewise, for another reason
+	exitCannotRun  = 126
+	exitNotFound   = 127
+	exitSignal     = 128 // plus the number of the signal that ended the command
+)
+
+// lockFlags are those of lock.
+type lockFlags struct {
+	key  string
+	n    int64
+	ttl  time.Duration
+	wait time.Duration // below 0: for ever
+
+	killAfter time.Duration // between SIGTERM and SIGKILL
+}
+
+func newLockCommand(a *cli) *cobra.Command {
+	flags := lockFlags{n: 1, ttl: 10 * time.Second, wait: -1, killAfter: 5 * time.Second}
+	cmd := &cobra.Command{
+		Use:     "lock POLICY -- COMMAND [ARGUMENT...]",
+		GroupID: groupPolicies,
+		Short:   "Run a command while no other one runs, or only a few",
+		Long: `Wait for a permit of a policy with concurrency, run COMMAND, and give the permit
+back. With a limit of 1 the policy is a lock. Whoever came first is served first,
+wherever it waits.
+
+COMMAND has the fencing token in ` + lockToken + `: a number that is larger than
+that of everybody who had a permit before. What COMMAND changes should refuse
+smaller ones than it has seen.
+
+The permit is held until COMMAND and all processes that it started have exited.
+Processes that COMMAND leaves behind get SIGTERM, and SIGKILL after --kill-after.
+SIGTERM to tkcoord lock ends all of them in the same way. SIGINT, SIGHUP and
+SIGQUIT are passed on to all of them. If the permit is lost because no node
+answered in time, or tkcoord lock is killed, SIGKILL follows SIGTERM after a
+sixteenth of --ttl. A job that is suspended with Ctrl-Z keeps its permit. On
+macOS, a process that detaches from COMMAND quickly can be missed.
+
+The exit code is that of COMMAND, or 128 and the number of the signal that ended
+it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
+--wait was over, 125 another reason, 126 it cannot be run, 127 it was not found.`,
+		Example: `  tkcoord lock deploy -- ./deploy.sh production
+  tkcoord lock deploy --wait 1m -- sh -c 'echo "my token is $` + lockToken + `"'`,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if cmd.ArgsLenAtDash() != 1 || len(args) < 2 {
+				return usagef("want POLICY -- COMMAND, got %q", args)
+			}
+			return nil
+		},
+		ValidArgsFunction: a.completePolicies(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if cmd.Flags().Changed("wait") && flags.wait < 0 {
+				return usagef("--wait: got %v, want a duration that is not negative", flags.wait)
+			}
+			if flags.n < 1 {
+				return usagef("--permits: got %d, want 1 or more", flags.n)
+			}
+			if flags.ttl < time.Second || flags.ttl > 30*time.Second {
+				return usagef("--ttl: got %v, want 1s to 30s", flags.ttl)
+			}
+			if flags.killAfter < 0 {
+				return usagef("--kill-after: got %v, want a duration that is not negative", flags.killAfter)
+			}
+			return a.superviseLock(cmd.Context(), flags.ttl, func() error {
+				c, err := a.connect(cmd)
+				if err != nil {
+					return err
+				}
+				defer c.Close()
+				return a.lock(cmd.Context(), c, args[0], args[1:], flags)
+			})
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&flags.key, "key", "", "the lock's `name` under a policy that has one for each key (perKey)")
+	f.Int64VarP(&flags.n, "permits", "n", flags.n, "how many permits to take")
+	f.DurationVar(&flags.wait, "wait", flags.wait, "how long to wait; 0 is not at all, and without this flag there is no end")
+	f.DurationVar(&flags.ttl, "ttl", flags.ttl, "how long others wait after this process has died, 1s to 30s")
+	f.DurationVar(&flags.killAfter, "kill-after", flags.killAfter, "how long processes of COMMAND have between SIGTERM and SIGKILL")
+	f.Lookup("wait").DefValue = "0s" // NB: which is not shown
+	return cmd
+}
+
+// lock runs a command with permits of a policy.
+func (a *cli) lock(ctx context.Context, c *client, policy string, command []string, f lockFlags) (err error) {
+	path, err := exec.LookPath(command[0])
+	if err != nil {
+		return exitError{exitNotFound, err}
+	}
+	signals := make(chan os.Signal, 8)
+	signal.Notify(signals, forwardedSignals()...) // until the process exits, so that no signal prevents the release
+	ctx, stop := signal.NotifyContext(ctx, stopSignals()...)
+	defer stop()
+	var warnings sync.WaitGroup
+	defer warnings.Wait()
+	if err := c.reach(ctx); err != nil {
+		return exitError{exitLockFailed, err}
+	}
+	cfg := c.edgeConfig()
+	cfg.EdgeID = edge.DefaultConfig().EdgeID // which names the machine, for those who wait
+	e, err := edge.Open(ctx, cfg)
+	if err != nil {
+		return exitError{exitLockFailed, err}
+	}
+	defer e.Close() // NB: it held no credits, and the permits are given back before
+	s, err := e.Semaphore(policy, edge.SemaphoreOptions{TTL: f.ttl, Waiting: func(q edge.Queue) { a.sayWaiting(policy, q) }})
+	if err != nil {
+		return exitError{exitLockFailed, err}
+	}
+	p, err := f.acquire(ctx, s)
+	switch {
+	case interruptPending(signals) || ctx.Err() != nil:
+		if p != nil {
+			p.Release()
+		}
+		return exitError{exitLockFailed, errInterrupted}
+	case errors.Is(err, edge.ErrFull):
+		return exitError{exitLockWait, fmt.Errorf("%s was not free within %v", policy, f.wait)}
+	case err != nil:
+		return exitError{exitLockFailed, refusedPermit(err)}
+	}
+	defer p.Release()
+	r := lockedRun{permit: p, flags: f, signals: signals, frontend: a.frontend, warn: func(text string) {
+		warnings.Go(func() { fmt.Fprintln(a.stderr, "tkcoord: lock: "+text) }) // stderr may be blocked
+	}}
+	return r.run(&exec.Cmd{Path: path, Args: command, Stdin: a.stdin, Stdout: a.stdout, Stderr: a.stderr})
+}
+
+// acquire fails with edge.ErrFull if the time to wait is over.
+func (f *lockFlags) acquire(ctx context.Context, s *edge.Semaphore) (*edge.Permit, error) {
+	switch {
+	case f.wait < 0:
+		return s.Acquire(ctx, f.key, f.n)
+	case f.wait == 0:
+		return s.TryAcquire(ctx, f.key, f.n)
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, f.wait, edge.ErrFull)
+	defer cancel()
+	return s.Acquire(ctx, f.key, f.n)
+}
+
+func (a *cli) sayWaiting(policy string, q edge.Queue) {
+	text := "waiting for " + policy
+	if q.Key != "" {
+		text += "/" + q.Key
+	}
+	if q.Holder != "" {
+		text += ", which " + q.Holder + " has"
+	}
+	if q.Ahead > 0 {
+		text += fmt.Sprintf("; %d before this one", q.Ahead)
+	}
+	fmt.Fprintln(a.stderr, "tkcoord: lock: "+oneLine(text))
+}
+
+// refusedPermit returns what the cluster said, without the way that it took.
+func refusedPermit(err error) error {
+	if s, ok := errors.AsType[interface {
+		error
+		GRPCStatus() *status.Status
+	}](err); ok && !errors.Is(err, edge.ErrUnavailable) {
+		return errors.New(s.GRPCStatus().Message())
+	}
+	return err
+}

@@ -1,0 +1,322 @@
+package cli
+
+import (
+	"bytes"
+	"context"
+	stdflag "flag"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/transport"
+	"golang.org/x/sys/unix"
+)
+
+// Variables of processes that tests start from their own binary.
+const (
+	asProgram = "TEST_AS_TKCOORD" // be the program instead of its tests
+	fileSize  = "TEST_FILE_SIZE"  // bytes that a file may grow to, as if the disk were full
+	asNobody  = "TEST_AS_NOBODY"  // give up the rights of root, who may read everything
+)
+
+// long also runs what takes many seconds by its nature. .ci/run does.
+var long = stdflag.Bool("long", false, "also kill and replace nodes of a cluster, again and again")
+
+// timed enables the verdicts that depend on the speed of the machine. Only .ci/nightly sets it.
+var timed = stdflag.Bool("timed", false, "also judge how long the cluster takes; needs an idle machine")
+
+func TestMain(m *testing.M) {
+	if os.Getenv(asProgram) == "" {
+		_ = stdflag.Set("test.parallel", "6") // Most tests mostly wait for clusters. The command line overrides this.
+		stdflag.Parse()
+		os.Exit(m.Run())
+	}
+	if size := os.Getenv(fileSize); size != "" {
+		var l unix.Rlimit
+		fmt.Sscan(size, &l.Cur)
+		l.Max = l.Cur
+		if err := unix.Setrlimit(unix.RLIMIT_FSIZE, &l); err != nil {
+			panic(err)
+		}
+		signal.Ignore(syscall.SIGXFSZ) // so that writes fail instead
+	}
+	if os.Getenv(asNobody) != "" && os.Getuid() == 0 {
+		if err := syscall.Setuid(65534); err != nil {
+			panic(err)
+		}
+	}
+	os.Exit(Main())
+}
+
+// within waits for something that happens in its own time. On a busy machine
+// that can take long: the bound only ends a test that would not end.
+func within(t testing.TB, what string, cond func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(patience); !cond(); time.Sleep(5 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatalf("not within %v: %s", patience, what)
+		}
+	}
+}
+
+const patience = 30 * time.Second
+
+// A child is a `tkcoord serve` in a process of its own.
+type child struct {
+	t    testing.TB
+	name string
+	args []string // beside the addresses
+	env  []string
+	at   map[string]string // address by door, once it has started
+
+	cmd   *exec.Cmd
+	out   *output // of this start, both streams
+	ended chan struct{}
+	state *os.ProcessState // once ended
+}
+
+// output collects what a process says.
+type output struct {
+	mu  sync.Mutex // guards buf
+	buf bytes.Buffer
+}
+
+func (o *output) Write(p []byte) (int, error) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.buf.Write(p)
+}
+
+func (o *output) String() string {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.buf.String()
+}
+
+var listening = regexp.MustCompile(`(?m)^listening node=\S+ grpc=(\S+) raft=(\S+) gossip=(\S+) http=(\S+)$`)
+
+// start runs the process and waits until it listens, at the addresses that it
+// had before.
+func (c *child) start() {
+	c.t.Helper()
+	for tries := 1; ; tries++ {
+		c.run()
+		within(c.t, "node "+c.name+" listens", func() bool { return c.gone() || listening.MatchString(c.out.String()) })
+		if !c.gone() {
+			break
+		}
+		// A connection of somebody else may have its port for a moment.
+		if tries == 20 || !strings.Contains(c.out.String(), "address already in use") {
+			c.t.Fatalf("node %s ended: %v:\n%s", c.name, c.state, c.out)
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
+	m := listening.FindStringSubmatch(c.out.String())
+	c.at = map[string]string{"grpc": m[1], "raft": m[2], "gossip": m[3], "http": m[4]}
+}
+
+func (c *child) gone() bool {
+	select {
+	case <-c.ended:
+		return true
+	default:
+		return false
+	}
+}
+
+// dropOverridden removes each "--flag value" pair whose flag appears again later, so that a test can override a node's default flags.
+func dropOverridden(args []string) []string {
+	var kept []string
+	for i := 0; i < len(args); i++ {
+		if strings.HasPrefix(args[i], "--") && slices.Contains(args[i+1:], args[i]) && !strings.HasPrefix(args[i+1], "--") {
+			i++
+			continue
+		}
+		kept = append(kept, args[i])
+	}
+	return kept
+}
+
+func (c *child) run() {
+	c.t.Helper()
+	args := append([]string{"serve", "--node-id", c.name}, c.args...)
+	for _, door := range []string{"grpc", "raft", "gossip", "http"} {
+		at, ok := c.at[door]
+		if !ok {
+			at = ports.Must(c.t)
+		}
+		args = append(args, "--"+door, at)
+	}
+	c.cmd, c.out, c.ended = exec.Command(os.Args[0], dropOverridden(args)...), &output{}, make(chan struct{})
+	c.cmd.Env = append(append(os.Environ(), asProgram+"=1"), c.env...)
+	c.cmd.Stdout, c.cmd.Stderr = c.out, c.out
+	if err := c.cmd.Start(); err != nil {
+		c.t.Fatal(err)
+	}
+	go func() {
+		_ = c.cmd.Wait() // the state tells
+		c.state = c.cmd.ProcessState
+		close(c.ended)
+	}()
+}
+
+// signal sends a signal to the process.
+func (c *child) signal(s syscall.Signal) {
+	c.t.Helper()
+	if err := c.cmd.Process.Signal(s); err != nil {
+		c.t.Fatalf("%v to node %s: %v", s, c.name, err)
+	}
+}
+
+// kill ends the process as a crash would.
+func (c *child) kill() {
+	_ = c.cmd.Process.Kill() // it may be gone already
+	<-c.ended
+}
+
+// wait waits for the process to end and returns its exit code.
+func (c *child) wait() int {
+	c.t.Helper()
+	select {
+	case <-c.ended:
+	case <-time.After(patience):
+		c.t.Fatalf("node %s did not end within %v", c.name, patience)
+	}
+	return c.state.ExitCode()
+}
+
+// ready reports whether the node says that it should be sent traffic.
+func (c *child) ready() bool {
+	code, _ := httpGet(c.t, c.at["http"], "/readyz")
+	return code == http.StatusOK
+}
+
+// httpGet returns code and body, 0 if nobody answers.
+func httpGet(t testing.TB, address, path string) (int, string) {
+	t.Helper()
+	code, _, body := httpDo(t, http.MethodGet, address, path)
+	return code, body
+}
+
+func httpDo(t testing.TB, method, address, path string) (int, http.Header, string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, method, "http://"+address+path, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	// Without connections that are kept, none is left at the end of a test.
+	res, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).Do(req)
+	if err != nil {
+		return 0, nil, err.Error()
+	}
+	defer res.Body.Close()
+	var body bytes.Buffer
+	_, _ = body.ReadFrom(res.Body)
+	return res.StatusCode, res.Header, body.String()
+}
+
+// children are the nodes of one cluster, in processes of their own, with TLS.
+type children struct {
+	nodes []*child
+	tls   transport.TLSFiles // of a client
+	dir   string             // of certificates and data
+}
+
+// validity of certificates: nobody has to be warned of their end.
+const validity = 90 * 24 * time.Hour
+
+// startChildren starts nodes, makes a cluster of them with `tkcoord init` and its
+// args, and waits until all are ready.
+func startChildren(t testing.TB, names []string, policies string, args ...string) *children {
+	t.Helper()
+	dir := t.TempDir()
+	if err := transport.WriteCA(dir, validity); err != nil {
+		t.Fatal(err)
+	}
+	c := &children{dir: dir}
+	var err error
+	req := transport.CertRequest{Dir: dir, Cluster: "e2e", Name: "edge", Role: access.Operator, Validity: validity}
+	if c.tls, err = transport.IssueClient(req); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		for _, n := range c.nodes {
+			n.kill()
+			if t.Failed() {
+				t.Logf("node %s said:\n%s", n.name, n.out)
+			}
+		}
+	})
+	var join []string
+	for _, name := range names {
+		req.Name = name
+		tls, err := transport.IssueNode(req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		n := &child{t: t, name: name, args: []string{
+			"--cluster", "e2e", "--data", filepath.Join(dir, name),
+			"--tls-cert", tls.Cert, "--tls-key", tls.Key, "--tls-ca", tls.CA,
+			"--join", strings.Join(join, ","), "--digest-every", "0",
+		}}
+		n.start()
+		c.nodes = append(c.nodes, n)
+		join = append(join, n.at["gossip"])
+	}
+	for _, n := range c.nodes { // so that each finds the others after a restart
+		n.args = append(n.args, "--join", strings.Join(join, ","))
+	}
+	c.found(t, append(args, "--policies", fileOf(t, "policies.yaml", policies))...)
+	c.waitReady(t)
+	return c
+}
+
+// found makes one cluster of the nodes.
+func (c *children) found(t testing.TB, args ...string) {
+	t.Helper()
+	args = append([]string{"init", "--timeout", patience.String(), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key}, args...)
+	var out output
+	if code := run(t.Context(), append(args, c.addresses()...), nil, &out, &out); code != exitDone {
+		t.Fatalf("tkcoord init ended with %d: %s", code, &out)
+	}
+}
+
+func (c *children) waitReady(t testing.TB) {
+	t.Helper()
+	for _, n := range c.nodes {
+		within(t, "node "+n.name+" is ready", n.ready)
+	}
+}
+
+func (c *children) addresses() (all []string) {
+	for _, n := range c.nodes {
+		all = append(all, n.at["grpc"])
+	}
+	return all
+}
+
+// named returns the node of a name.
+func (c *children) named(t testing.TB, name string) *child {
+	t.Helper()
+	for _, n := range c.nodes {
+		if n.name == name {
+			return n
+		}
+	}
+	t.Fatalf("no node %q", name)
+	return nil
+}

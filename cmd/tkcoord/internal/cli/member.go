@@ -1,0 +1,210 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+)
+
+func newMemberCommand(a *cli) *cobra.Command {
+	cmd := newGroupCommand("member", "List the nodes of a cluster, hand over leadership, take a node down or out",
+		newMemberListCommand(a),
+		newMemberSafeCommand(a),
+		newMemberTransferCommand(a),
+		newMemberRemoveCommand(a),
+	)
+	cmd.GroupID = groupCluster
+	cmd.Example = `  tkcoord member list
+  tkcoord member safe n2
+  tkcoord member transfer n2
+  tkcoord member remove n3`
+	return cmd
+}
+
+func newMemberListCommand(a *cli) *cobra.Command {
+	return &cobra.Command{
+		Use:   "list",
+		Short: "List the nodes of a cluster with their addresses",
+		Long: `List the nodes of a cluster with their addresses, as the first node that answers
+sees them. 'tkcoord status' also asks each of them; -o json has more of each.
+
+A node that lost its disk comes back as a new server. Until that one votes both are
+listed, and told apart by their server ids: other commands take those, too.`,
+		Example:           "  tkcoord member list -o json",
+		Args:              wantArgs(0, 0, ""),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			s, err := getStatus(cmd.Context(), c)
+			if err != nil {
+				return err
+			}
+			return writeMembers(a.stdout, a.opts.output, s.Members)
+		},
+	}
+}
+
+// getStatus returns the status of the first node that answers.
+func getStatus(ctx context.Context, c *client) (*tkcoordv1.StatusResponse, error) {
+	return do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.StatusResponse, error) {
+		return tkcoordv1.NewAdminClient(conn).Status(ctx, &tkcoordv1.StatusRequest{})
+	})
+}
+
+// A membersReport is the JSON form of member list.
+type membersReport struct {
+	Members []memberAddresses `json:"members"`
+}
+
+type memberAddresses struct {
+	NodeID      string `json:"node_id"`
+	ServerID    string `json:"server_id"`
+	Region      string `json:"region"`
+	Role        string `json:"role"`
+	RaftAddress string `json:"raft_address"`
+	GRPCAddress string `json:"grpc_address"`
+	HTTPAddress string `json:"http_address"`
+	Gossip      string `json:"gossip"`
+	Version     string `json:"version"`
+	LogVersion  uint32 `json:"log_version"`
+}
+
+func writeMembers(w io.Writer, form string, members []*tkcoordv1.Member) error {
+	r := membersReport{[]memberAddresses{}}
+	var t table
+	t.row("NODE", "SERVER", "ROLE", "GRPC", "RAFT", "HTTP") // 80 columns
+	for _, m := range members {
+		r.Members = append(r.Members, memberAddresses{
+			m.NodeId, m.ServerId, m.Region, role(m), m.RaftAddress, m.GrpcAddress, m.HttpAddress, m.Gossip, m.Version, m.LogVersion,
+		})
+		t.row(m.NodeId, m.ServerId, role(m), m.GrpcAddress, m.RaftAddress, m.HttpAddress)
+	}
+	if form == asJSON {
+		return writeJSON(w, r)
+	}
+	return t.write(w)
+}
+
+func newMemberRemoveCommand(a *cli) *cobra.Command {
+	var yes bool
+	cmd := &cobra.Command{
+		Use:   "remove NODE",
+		Short: "Take a node out of a cluster for good",
+		Long: `Take a node out of a cluster for good. It cannot come back with its data
+directory. The removal has to be confirmed, unless --yes is given.
+
+If it is not known whether a removal was done, repeat the command: it is no error
+that the node is out already.`,
+		Example: `  tkcoord member remove n3
+  tkcoord member remove n3 --yes`,
+		Args:              wantArgs(1, 1, "one NODE"),
+		ValidArgsFunction: a.completeNode(),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			return a.removeMember(cmd.Context(), c, args[0], yes)
+		},
+	}
+	registerYes(cmd, &yes)
+	return cmd
+}
+
+func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool) error {
+	if !yes {
+		s, err := getStatus(ctx, c)
+		if err != nil {
+			return err
+		}
+		question, err := removal(s.Members, node)
+		if err == nil {
+			err = a.confirm(ctx, "%s Remove it?", question)
+		}
+		if errors.Is(err, errNoMember) {
+			err = nil // the cluster knows whether it was one, and somebody repeats the command
+		}
+		if errors.Is(err, errNotConfirmed) {
+			return hint(err, "--yes does not ask")
+		}
+		if err != nil {
+			return err
+		}
+	}
+	_, err := do(ctx, c, counts, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RemoveMemberResponse, error) {
+		return tkcoordv1.NewAdminClient(conn).RemoveMember(ctx, &tkcoordv1.RemoveMemberRequest{NodeId: node})
+	})
+	if err != nil {
+		return err
+	}
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, struct {
+			Removed string `json:"removed"`
+		}{node})
+	}
+	return a.print("removed %s\n", node)
+}
+
+// mayFail says how many of some voters the cluster can do without.
+func mayFail(voters int) string {
+	spare := "none"
+	if n := max(0, voters-1) / 2; n > 0 {
+		spare = fmt.Sprint(n)
+	}
+	return fmt.Sprintf("%s of %s may fail", spare, count(voters, "voter"))
+}
+
+// removal says what removing a node means.
+func removal(members []*tkcoordv1.Member, node string) (string, error) {
+	m, err := memberNamed(members, node)
+	if err != nil {
+		return "", err
+	}
+	switch {
+	case m.Replaced:
+		return fmt.Sprintf("%s was replaced, and leaves by itself when the new server votes.", node), nil
+	case !m.Voter:
+		return fmt.Sprintf("%s has no vote.", node), nil
+	}
+	voters := 0
+	for _, m := range members {
+		if m.Voter {
+			voters++
+		}
+	}
+	return fmt.Sprintf("%s is a %s. Now %s; without %s, %s.", node, role(m), mayFail(voters), node, mayFail(voters-1)), nil
+}
+
+var errNoMember = errors.New("no member has that name")
+
+// memberNamed returns the server of a name or an id. It fails with errNoMember if there is none.
+func memberNamed(members []*tkcoordv1.Member, name string) (*tkcoordv1.Member, error) {
+	var found []*tkcoordv1.Member
+	var ids []string
+	for _, m := range members {
+		switch name {
+		case m.ServerId:
+			return m, nil
+		case m.NodeId:
+			found, ids = append(found, m), append(ids, fmt.Sprintf("%s (%s)", m.ServerId, role(m)))
+		}
+	}
+	switch len(found) {
+	case 0:
+		return nil, errNoMember
+	case 1:
+		return found[0], nil
+	}
+	return nil, hint(fmt.Errorf("several servers are named %q: %s", name, strings.Join(ids, ", ")), "name one of them by its id")
+}

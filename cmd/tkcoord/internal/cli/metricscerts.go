@@ -1,0 +1,36 @@
+package cli
+
+import (
+	"context"
+	"time"
+
+	"github.com/tkcoord/tkcoord/transport"
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/metric"
+)
+
+// watchCertificates registers how long a node's certificates are still valid, and the state of its
+// deny list. Without TLS these metrics have no values.
+func watchCertificates(meter metric.Meter, t *transport.TLS) error {
+	r := registrar{meter: meter}
+	left := r.gauge("tkcoord.certificate.left", "s", "Time until a certificate of this node ends: its own, or that of the authority that issued it. Below 0 it has ended.")
+	invalid := r.gauge("tkcoord.deny_list.invalid", "", "1 while the deny list is malformed, unreadable or missing, otherwise 0.")
+	if r.err != nil {
+		return r.err
+	}
+	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
+		if t == nil {
+			return nil
+		}
+		if _, _, err := t.DenyList().Status(); err != nil {
+			o.ObserveInt64(invalid, 1)
+		} else {
+			o.ObserveInt64(invalid, 0)
+		}
+		for _, e := range t.Ends() {
+			o.ObserveInt64(left, int64(time.Until(e.At).Seconds()), metric.WithAttributes(attribute.String("certificate", e.Certificate)))
+		}
+		return nil
+	}, r.all...)
+	return err
+}

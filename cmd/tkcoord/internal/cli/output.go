@@ -1,0 +1,117 @@
+package cli
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"strings"
+	"text/tabwriter"
+	"time"
+	"unicode/utf8"
+)
+
+// writeJSON writes v as one indented JSON document.
+func writeJSON(w io.Writer, v any) error {
+	enc := json.NewEncoder(w)
+	enc.SetEscapeHTML(false)
+	enc.SetIndent("", "  ")
+	if err := enc.Encode(v); err != nil {
+		return fmt.Errorf("write the answer: %w", err)
+	}
+	return nil
+}
+
+// A table is text in aligned columns. Rows of different lengths are allowed.
+type table struct {
+	rows  [][]string
+	least int // width of a column with the space behind it
+}
+
+// facts is the width that lists of names and values have, to align with others.
+const facts = 11
+
+// row adds a row. Cells are written with Sprint; an empty one shows as "-".
+func (t *table) row(cells ...any) {
+	row := make([]string, len(cells))
+	for i, c := range cells {
+		if row[i] = oneLine(fmt.Sprint(c)); row[i] == "" {
+			row[i] = "-"
+		}
+	}
+	t.rows = append(t.rows, row)
+}
+
+// write writes the table.
+func (t *table) write(w io.Writer) error {
+	tw := tabwriter.NewWriter(w, t.least, 8, 2, ' ', 0)
+	for _, row := range t.rows {
+		_, _ = fmt.Fprintln(tw, strings.Join(row, "\t")) // Flush tells
+	}
+	if err := tw.Flush(); err != nil {
+		return fmt.Errorf("write the answer: %w", err)
+	}
+	return nil
+}
+
+// columns is the width of a terminal that nobody made wider.
+const columns = 80
+
+// fold returns text as lines of at most 80 columns. They begin with indent, from the second
+// on with 4 spaces more. A word that is longer stays whole.
+func fold(indent, text string) string {
+	var b strings.Builder
+	words := strings.Split(text, " ")
+	line := indent + words[0]
+	for _, word := range words[1:] {
+		switch {
+		case utf8.RuneCountInString(line)+1+utf8.RuneCountInString(word) <= columns:
+			line += " " + word
+		case word != "":
+			b.WriteString(line + "\n")
+			line = indent + "    " + word
+		}
+	}
+	return b.String() + line + "\n"
+}
+
+// print writes lines to stdout.
+func (a *cli) print(format string, args ...any) error {
+	if _, err := fmt.Fprintf(a.stdout, format, args...); err != nil {
+		return fmt.Errorf("write the answer: %w", err)
+	}
+	return nil
+}
+
+// instant shows Unix ms; 0 is none.
+func instant(ms int64) string {
+	if ms == 0 {
+		return ""
+	}
+	return time.UnixMilli(ms).UTC().Format("2006-01-02T15:04:05.000Z")
+}
+
+// second shows Unix ms without the part of a second, for tables that are wide.
+func second(ms int64) string {
+	if ms == 0 {
+		return ""
+	}
+	return time.UnixMilli(ms).UTC().Format(time.RFC3339)
+}
+
+// span shows ms as a duration.
+func span(ms int64) string { return (time.Duration(ms) * time.Millisecond).String() }
+
+func yesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "NO"
+}
+
+// count shows n things: "1 edge", "2 edges".
+func count[N int | int64 | uint64](n N, thing string) string {
+	if n == 1 {
+		return "1 " + thing
+	}
+	return fmt.Sprintf("%d %ss", n, thing)
+}

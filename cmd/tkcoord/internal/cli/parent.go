@@ -1,0 +1,89 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+
+	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+// parentOptions make the cluster of a node a region.
+type parentOptions struct {
+	addresses     []string
+	ca, tokenFile string
+}
+
+func (o *parentOptions) register(f *pflag.FlagSet) {
+	f.StringSliceVar(&o.addresses, "parent", nil, "gRPC `addresses` of nodes of another cluster: this one is a region of it, "+
+		"under the name of --cluster, once 'tkcoord region add' was run there. Give it to all nodes; see docs/regions.md")
+	f.StringVar(&o.ca, "parent-ca", "", "`file` with the certificates that the parent is checked against, if they are not those of --tls-ca")
+	f.StringVar(&o.tokenFile, "parent-token-file", "", "`file` with this region's token, for a parent that has no TLS of its own")
+}
+
+// validateParent reports what does not fit together.
+func (o *serveOptions) validateParent() error {
+	p, secure := &o.parent, o.tls != transport.TLSFiles{}
+	var errs []error
+	for _, a := range p.addresses {
+		host, port, err := net.SplitHostPort(a)
+		switch {
+		case err != nil || host == "" || port == "":
+			errs = append(errs, fmt.Errorf("--parent: got %q, want HOST:PORT, the --grpc of a node of the parent", a))
+		case a == o.grpc:
+			errs = append(errs, fmt.Errorf("--parent: %s is this node itself", a))
+		case host != "localhost" && !net.ParseIP(host).IsLoopback() && !secure && !o.insecure:
+			errs = append(errs, fmt.Errorf("--parent: %s is on another machine: give --tls-cert, --tls-key and --tls-ca, or --insecure if everyone on the way may change limits", a))
+		}
+	}
+	switch {
+	case len(p.addresses) == 0 && p.ca+p.tokenFile != "":
+		errs = append(errs, errors.New("--parent-ca, --parent-token-file: they need --parent"))
+	case len(p.addresses) > 0 && o.cluster == transport.DefaultNodeConfig().Cluster:
+		errs = append(errs, errors.New("--parent: a region needs a name of its own: give --cluster, such as --cluster eu"))
+	case p.ca != "" && (!secure || p.tokenFile != ""):
+		errs = append(errs, errors.New("--parent-ca: it needs --tls-cert, --tls-key and --tls-ca, and no --parent-token-file"))
+	}
+	return errors.Join(errs...)
+}
+
+// config returns how to reach the parent. The node shows its token if it has one, and else its certificate.
+func (o *parentOptions) config(files transport.TLSFiles, denied *pki.DenyList, log *slog.Logger) (federation.Config, error) {
+	c, creds := federation.Config{Addresses: o.addresses, Log: log}, insecure.NewCredentials()
+	switch {
+	case o.tokenFile != "":
+		token, err := secretfile.OpenToken(o.tokenFile, log)
+		if err != nil {
+			return c, fmt.Errorf("--parent-token-file: %w", err)
+		}
+		c.Options = append(c.Options, grpc.WithPerRPCCredentials(token))
+	case len(o.addresses) > 0 && files != transport.TLSFiles{}:
+		files.CA = cmp.Or(o.ca, files.CA)
+		t, err := files.Open(log)
+		if err != nil {
+			return c, fmt.Errorf("--parent-ca: %w", err)
+		}
+		if err := t.UseDenyList(denied); err != nil {
+			return c, err
+		}
+		creds = t.Credentials()
+	}
+	c.Options = append(c.Options, grpc.WithTransportCredentials(creds))
+	return c, nil
+}
+
+// closeAgent closes the connections to the parent, if there is one.
+func (p *process) closeAgent() error {
+	if p.agent == nil {
+		return nil
+	}
+	return p.agent.Close()
+}

@@ -1,0 +1,223 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+func newPolicyGetCommand(a *cli) *cobra.Command {
+	var counters, stale bool
+	cmd := &cobra.Command{
+		Use:   "get [NAME]...",
+		Short: "Print policies as a file, or with their counters",
+		Long: `Print policies, all or those named.
+
+The answer is a policy file in YAML, which policy apply takes back, unless
+--output or --counters ask for another form. The table has the counters of each
+policy, in credits: KEYS, OUT and USED are sums over its windows that have a
+record now, the other columns count since the policy was made. WORST is the
+largest use of a window minus its limit: it never goes above 0. For a tokenBucket
+LIMIT and WINDOW are its capacity and refill, and for a policy that limits only
+concurrency its slots. JSON has more counters.
+
+With --stale the first node that answers says what it has, also without a leader.
+That may be old, or never have come into force.`,
+		Example: `  tkcoord policy get > limits.yaml
+  tkcoord policy get api --counters
+  tkcoord policy get --stale --addr 10.0.0.2 > limits.yaml
+  tkcoord policy get -o json | jq '.policies[].counters'`,
+		ValidArgsFunction: a.completePolicies(0),
+		RunE: func(cmd *cobra.Command, names []string) error {
+			c, err := a.connect(cmd, asYAML)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			res, err := askPolicies(cmd.Context(), c, &tkcoordv1.GetPoliciesRequest{Names: names, Stale: stale})
+			if none, ok := errors.AsType[*nobody](err); ok && none.alive && !stale {
+				err = hint(err, "--stale shows what a node has without a leader")
+			}
+			if err != nil {
+				return err
+			}
+			form := asYAML
+			switch {
+			case cmd.Flags().Changed("output"):
+				form = a.opts.output
+			case counters:
+				form = asTable
+			}
+			return writePolicies(a.stdout, form, res)
+		},
+	}
+	cmd.Flags().BoolVar(&counters, "counters", false, "print a table with the counters, as -o table does")
+	cmd.Flags().BoolVar(&stale, "stale", false, "take what the node has, also if it knows no leader")
+	return cmd
+}
+
+func writePolicies(w io.Writer, form string, res *tkcoordv1.GetPoliciesResponse) error {
+	if form == asJSON {
+		return writeJSON(w, newPoliciesReport(res))
+	}
+	all, err := fromWire(res)
+	if err != nil {
+		return err
+	}
+	old := ""
+	if s := res.Stale; s != nil {
+		old = fmt.Sprintf("# Stale: what node %s has, as of %s on the cluster clock.\n", s.NodeId, instant(s.ClockMs))
+	}
+	if form == asTable {
+		if _, err := io.WriteString(w, old); err != nil {
+			return fmt.Errorf("write the answer: %w", err)
+		}
+		return countersTable(res, all).write(w)
+	}
+	if _, err := w.Write(append([]byte(old), policy.Format(all)...)); err != nil {
+		return fmt.Errorf("write the answer: %w", err)
+	}
+	return nil
+}
+
+func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *table {
+	var t table
+	t.row("NAME", "LIMIT", "WINDOW", "KEYS", "OUT", "USED", "USED TOTAL", "REFUSED", "WORST") // 80 columns
+	for i, p := range all {
+		c := res.Policies[i].GetCounters()
+		t.row(p.Name, limitText(&p), windowText(&p), c.GetLiveKeys(), c.GetLiveOut(), c.GetLiveUsed(),
+			c.GetUsedTotal(), c.GetRefusedTotal(), c.GetWorstOvershoot())
+	}
+	return &t
+}
+
+// A policiesReport is the JSON form of policies with their counters.
+type policiesReport struct {
+	Version  uint64         `json:"version"`
+	Stale    *staleReport   `json:"stale,omitempty"`
+	Policies []policyReport `json:"policies"`
+}
+
+// A staleReport says whose state a stale answer is, and of when.
+type staleReport struct {
+	NodeID  string `json:"node_id"`
+	Index   uint64 `json:"index"`
+	ClockMs int64  `json:"clock_ms"`
+}
+
+// A policyReport has what the kind of the policy uses, and null elsewhere.
+type policyReport struct {
+	Name     string            `json:"name"`
+	Kind     string            `json:"kind"`
+	Strategy string            `json:"strategy"` // "" for none
+	Limit    int64             `json:"limit"`    // of windows and meters, else 0
+	Cadence  *cadenceReport    `json:"cadence"`
+	MaxKeys  int64             `json:"max_keys"`
+	Rate     *rateReport       `json:"rate,omitempty"`
+	Tier     *tierReport       `json:"tier,omitempty"`
+	Batch    int64             `json:"batch,omitempty"`
+	Meter    string            `json:"meter,omitempty"`
+	Guard    *guardReport      `json:"guard,omitempty"`
+	Rules    []*tkcoordv1.Rule `json:"rules,omitempty"`
+	Counters countersReport    `json:"counters"`
+}
+
+type cadenceReport struct {
+	Kind          string `json:"kind"`
+	PeriodMs      int64  `json:"period_ms"`
+	AnchorMs      int64  `json:"anchor_ms"`
+	OffsetMinutes int32  `json:"offset_minutes"`
+	WeekStart     int32  `json:"week_start"`
+}
+
+type rateReport struct {
+	Limit        float64 `json:"limit,omitempty"`
+	PeriodMs     float64 `json:"period_ms,omitempty"`
+	Burst        float64 `json:"burst,omitempty"`
+	Capacity     float64 `json:"capacity,omitempty"`
+	RefillPerSec float64 `json:"refill_per_sec,omitempty"`
+	Buckets      int64   `json:"buckets,omitempty"`
+}
+
+type tierReport struct {
+	Mode              string  `json:"mode"`
+	Batch             int64   `json:"batch"`
+	LowWater          float64 `json:"low_water"`
+	WindowCoupled     bool    `json:"window_coupled"`
+	ReturnIdleAfterMs int64   `json:"return_idle_after_ms"`
+	Sizing            string  `json:"sizing,omitempty"` // none for batches of a fixed size
+	OrderCost         float64 `json:"order_cost,omitempty"`
+	StrandPenalty     float64 `json:"strand_penalty,omitempty"`
+}
+
+type guardReport struct {
+	MinLimit     int64   `json:"min_limit"`
+	MaxLimit     int64   `json:"max_limit"`
+	InitialLimit int64   `json:"initial_limit"`
+	Algorithm    string  `json:"algorithm"`
+	RTTWindow    int64   `json:"rtt_window"`
+	Smoothing    float64 `json:"smoothing"`
+	Tolerance    float64 `json:"tolerance"`
+	BackoffRatio float64 `json:"backoff_ratio"`
+	PerKey       bool    `json:"per_key"`
+}
+
+type countersReport struct {
+	LiveKeys       int64 `json:"live_keys"`
+	LiveCapacity   int64 `json:"live_capacity"`
+	LiveOut        int64 `json:"live_out"`
+	LiveUsed       int64 `json:"live_used"`
+	GrantedTotal   int64 `json:"granted_total"`
+	ReturnedTotal  int64 `json:"returned_total"`
+	UsedTotal      int64 `json:"used_total"`
+	RefusedTotal   int64 `json:"refused_total"`
+	WorstOvershoot int64 `json:"worst_overshoot"`
+}
+
+func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
+	r := policiesReport{Version: res.Version, Policies: []policyReport{}}
+	if s := res.Stale; s != nil {
+		r.Stale = &staleReport{s.NodeId, s.Index, s.ClockMs}
+	}
+	for _, s := range res.Policies {
+		p := newPolicyReport(s.GetPolicy())
+		c := s.GetCounters()
+		p.Counters = countersReport{
+			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOut: c.GetLiveOut(), LiveUsed: c.GetLiveUsed(),
+			GrantedTotal: c.GetGrantedTotal(), ReturnedTotal: c.GetReturnedTotal(), UsedTotal: c.GetUsedTotal(),
+			RefusedTotal: c.GetRefusedTotal(), WorstOvershoot: c.GetWorstOvershoot(),
+		}
+		r.Policies = append(r.Policies, p)
+	}
+	return r
+}
+
+func newPolicyReport(p *tkcoordv1.Policy) policyReport {
+	r := policyReport{
+		Name: p.GetName(), Kind: p.GetKind(), Strategy: p.GetStrategy(), Limit: p.GetLimit(), MaxKeys: p.GetMaxKeys(),
+		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(),
+	}
+	if c := p.GetCadence(); c != nil {
+		r.Cadence = &cadenceReport{c.GetKind(), c.GetPeriodMs(), c.GetAnchorMs(), c.GetOffsetMinutes(), c.GetWeekStart()}
+	}
+	if x := p.GetRate(); x != nil {
+		r.Rate = &rateReport{x.GetLimit(), x.GetPeriodMs(), x.GetBurst(), x.GetCapacity(), x.GetRefillPerSec(), x.GetBuckets()}
+	}
+	if t := p.GetTier(); t != nil {
+		r.Tier = &tierReport{
+			t.GetMode(), t.GetBatch(), t.GetLowWater(), t.GetWindowCoupled(), t.GetReturnIdleAfterMs(),
+			t.GetSizing(), t.GetOrderCost(), t.GetStrandPenalty(),
+		}
+	}
+	if g := p.GetGuard(); g != nil {
+		r.Guard = &guardReport{
+			g.GetMinLimit(), g.GetMaxLimit(), g.GetInitialLimit(), g.GetAlgorithm(), g.GetRttWindow(),
+			g.GetSmoothing(), g.GetTolerance(), g.GetBackoffRatio(), g.GetPerKey(),
+		}
+	}
+	return r
+}

@@ -1,0 +1,194 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// planFlags are those of the commands that compare policy files with the cluster.
+type planFlags struct {
+	files                []string
+	prune, strict, local bool
+}
+
+func (f *planFlags) register(cmd *cobra.Command) {
+	cmd.Flags().StringArrayVarP(&f.files, "file", "f", nil, "policy `file` or directory, - for stdin; may be repeated")
+	cmd.Flags().BoolVar(&f.prune, "prune", false, "delete the policies that are in none of the files")
+	cmd.Flags().BoolVar(&f.local, "local", false, "in a region: the policies are meant to count only the requests of this region")
+	registerStrict(cmd.Flags(), "strict", &f.strict)
+	_ = cmd.MarkFlagFilename("file", "yaml", "yml", "json")
+}
+
+// registerStrict adds the flag that makes warnings about a policy file problems.
+func registerStrict(f *pflag.FlagSet, name string, strict *bool) {
+	f.BoolVar(strict, name, false, "refuse keys of the policy file that are unknown or have no effect, as in files of version 2")
+}
+
+func newPolicyPlanCommand(a *cli) *cobra.Command {
+	var flags planFlags
+	var detailed bool
+	cmd := &cobra.Command{
+		Use:   "plan -f FILE",
+		Short: "Show what applying a policy file would change, and change nothing",
+		Long: `Show what applying a policy file would change, and change nothing.
+
+` + severalFilesHelp + `
+
+` + localHelp + `
+
+Keys of the file that are unknown or have no effect are warned about. In files of
+version 2, or with --strict, they are problems, and the file is refused.
+
+With --detailed-exitcode the exit code is 0 if there is nothing to change and 3
+if there is, for scripts; without it both are 0.`,
+		Example: `  tkcoord policy plan -f limits.yaml
+  tkcoord policy plan -f limits.yaml -f policies.d
+  tkcoord policy plan -f limits.yaml --prune --detailed-exitcode`,
+		Args:              fileByFlag,
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			p, err := a.plan(cmd.Context(), c, flags)
+			if err != nil {
+				return err
+			}
+			if err := a.show(p); err != nil {
+				return err
+			}
+			if detailed && p.changes() {
+				return errNo
+			}
+			return nil
+		},
+	}
+	flags.register(cmd)
+	cmd.Flags().BoolVar(&detailed, "detailed-exitcode", false, "exit with 3 if something would change")
+	return cmd
+}
+
+// fileByFlag refuses arguments, and says how a file is given: many give it as one.
+func fileByFlag(_ *cobra.Command, args []string) error {
+	if len(args) > 0 {
+		return usagef("got %q, want the file as -f %s", strings.Join(args, " "), strings.Join(args, " -f "))
+	}
+	return nil
+}
+
+// A plan is what a change does to the policies of one version. Its JSON form is
+// stable.
+type plan struct {
+	Version uint64          `json:"version"` // that the changes are about
+	Changes []policy.Change `json:"changes"`
+	Applied bool            `json:"applied"`
+	// NewVersion is that of the policies once the plan was applied, else 0.
+	NewVersion uint64 `json:"new_version"`
+	// Local declares that the added and updated policies count only the requests of this cluster.
+	Local bool `json:"local,omitempty"`
+
+	inRegion bool                               // the cluster is a region, or is about to join a parent
+	current  map[string]*tkcoordv1.PolicyStatus // the policies in force, by name
+}
+
+// plan reads the policy files and compares them with the cluster.
+func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, error) {
+	if len(flags.files) == 0 {
+		return nil, usagef("--file is missing: name a policy file, a directory, or - for stdin")
+	}
+	wanted, err := a.readPolicies(ctx, flags.files, flags.strict)
+	if err != nil {
+		return nil, err
+	}
+	p, err := newPlan(ctx, c, func(current []policy.Policy) []policy.Change {
+		return policy.Plan(current, wanted, flags.prune)
+	})
+	if err != nil {
+		return nil, err
+	}
+	p.Local = flags.local
+	return p, p.fitRegions(ctx, c, wanted)
+}
+
+// newPlan asks for the policies in force and plans on them.
+func newPlan(ctx context.Context, c *client, changes func(current []policy.Policy) []policy.Change) (*plan, error) {
+	res, err := getPolicies(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	current, err := fromWire(res)
+	if err != nil {
+		return nil, err
+	}
+	p := &plan{Version: res.Version, Changes: slices.AppendSeq([]policy.Change{}, slices.Values(changes(current)))}
+	p.inRegion, p.current = res.InRegion, make(map[string]*tkcoordv1.PolicyStatus, len(res.Policies))
+	for _, s := range res.Policies {
+		p.current[s.Policy.GetName()] = s
+	}
+	return p, nil
+}
+
+// changes reports whether the plan changes anything.
+func (p *plan) changes() bool {
+	return slices.ContainsFunc(p.Changes, func(c policy.Change) bool { return c.Kind != policy.Unchanged })
+}
+
+// show writes a plan to stdout in the form asked for.
+func (a *cli) show(p *plan) error {
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, p)
+	}
+	return p.write(a.stdout)
+}
+
+// write shows the plan to a person. Policies that stay as they are do not
+// appear, they are only counted.
+func (p *plan) write(w io.Writer) error {
+	kept := 0
+	var err error
+	for _, c := range p.Changes {
+		switch {
+		case c.Kind == policy.Add && c.New.Overrides() && c.New.Limit == math.MaxUint32: // each domain has six
+			_, err = io.WriteString(w, fold("", fmt.Sprintf("+ add %q, for requests that bring their own limit", c.Name)))
+		case c.Kind != policy.Unchanged:
+			_, err = io.WriteString(w, changeText("", c))
+		case len(c.Notes) > 0: // not in the file
+			kept++
+		}
+		if err != nil {
+			return fmt.Errorf("write the plan: %w", err)
+		}
+	}
+	text := policy.Summary(p.Changes)
+	if p.Local {
+		text += ", local to this cluster"
+	}
+	if kept > 0 {
+		text += fmt.Sprintf(", %d of them not in the file (--prune deletes them)", kept)
+	}
+	if _, err = io.WriteString(w, fold("", fmt.Sprintf("policies at version %d: %s", p.Version, text))); err != nil {
+		return fmt.Errorf("write the plan: %w", err)
+	}
+	return nil
+}
+
+// changeText shows what changes in a policy, in 80 columns.
+func changeText(indent string, c policy.Change) string {
+	var b strings.Builder
+	for line := range strings.SplitSeq(strings.TrimSpace(c.String()), "\n") {
+		text := strings.TrimLeft(line, " ")
+		b.WriteString(fold(indent+line[:len(line)-len(text)], text))
+	}
+	return b.String()
+}

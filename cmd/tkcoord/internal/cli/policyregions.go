@@ -1,0 +1,131 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// localHelp is the part of the help of policy plan and policy apply that is about regions.
+const localHelp = `Policies for a tree of regions are applied at the root. A policy that is applied
+in a region counts only the requests of that region, so it is refused unless
+--local says that this is meant.`
+
+// fitRegions adapts a plan to the place of its cluster in a tree of regions. It adds warnings, and
+// fails if the cluster would refuse the plan. wanted are the policies of the files.
+func (p *plan) fitRegions(ctx context.Context, c *client, wanted []policy.Policy) error {
+	if err := p.spareInherited(); err != nil {
+		return err
+	}
+	if p.Local {
+		p.declareLocal(wanted)
+	}
+	first := slices.IndexFunc(p.Changes, putsPolicy)
+	switch {
+	case first < 0 || p.inRegion && p.Local:
+		return nil
+	case p.inRegion:
+		return hint(fmt.Errorf("this cluster is a region, so policy %q would count only the requests of this region, "+
+			"and each region would admit its whole limit", p.Changes[first].Name),
+			"apply it at the root for one limit over all regions, "+
+				"or add --local if a limit for this region is meant")
+	}
+	res, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{})
+	if err != nil {
+		return nil // The remaining checks are advisory: the cluster makes its own, and raises its own alarms.
+	}
+	if p.Local && len(res.Regions) > 0 {
+		return hint(fmt.Errorf("cluster %s is a root, so its policies hold in all of its regions and cannot be local", res.Cluster),
+			"leave --local out, or give the --addr of a region")
+	}
+	p.noteReplaced(res.Regions)
+	p.noteEscrows(slices.DeleteFunc(res.Regions, (*tkcoordv1.RegionStatus).GetRemoved))
+	return nil
+}
+
+// putsPolicy reports whether a change adds or updates a policy.
+func putsPolicy(c policy.Change) bool { return c.Kind == policy.Add || c.Kind == policy.Update }
+
+// spareInherited removes the policies of the root from a plan for a region. It fails if the files
+// would change one of them.
+func (p *plan) spareInherited() error {
+	for _, c := range p.Changes {
+		if p.current[c.Name].GetInherited() && c.Kind == policy.Update {
+			return hint(fmt.Errorf("policy %q belongs to the root, and this cluster is a region", c.Name),
+				"apply the file at the root; tkcoord regions shows the parent")
+		}
+	}
+	p.Changes = slices.DeleteFunc(p.Changes, func(c policy.Change) bool { return p.current[c.Name].GetInherited() })
+	return nil
+}
+
+// declareLocal turns each unchanged policy of the files that is not declared local yet into an update.
+func (p *plan) declareLocal(wanted []policy.Policy) {
+	inFiles := make(map[string]bool, len(wanted))
+	for i := range wanted {
+		inFiles[wanted[i].Name] = true
+	}
+	for i := range p.Changes {
+		if c := &p.Changes[i]; c.Kind == policy.Unchanged && inFiles[c.Name] && !p.current[c.Name].GetLocal() {
+			c.Kind, c.Fields = policy.Update, []policy.FieldChange{{Key: "local", Old: "false", New: "true"}}
+		}
+	}
+}
+
+// noteReplaced warns of each policy of a root's plan that replaces a local policy of a region.
+func (p *plan) noteReplaced(regions []*tkcoordv1.RegionStatus) {
+	owners := make(map[string][]string) // regions, by the name of their policy
+	var incomplete []string             // regions that have more local policies than they can report
+	for _, r := range regions {
+		for _, l := range r.LocalPolicies.GetPolicies() {
+			owners[l.Name] = append(owners[l.Name], cmp.Or(l.Region, r.Name))
+		}
+		if r.LocalPolicies.GetOmitted() > 0 {
+			incomplete = append(incomplete, r.Name)
+		}
+	}
+	for i := range p.Changes {
+		c := &p.Changes[i]
+		switch {
+		case putsPolicy(*c) && len(owners[c.Name]) > 0:
+			c.Notes = append(c.Notes, fmt.Sprintf("warning: this replaces the local policy of the same name in region %s. "+
+				"What was admitted there is not counted at the root, so the limit may be exceeded in the current window",
+				strings.Join(owners[c.Name], ", ")))
+		case c.Kind == policy.Add && len(incomplete) > 0:
+			c.Notes = append(c.Notes, fmt.Sprintf("warning: this may replace a local policy in region %s, "+
+				"which has too many to report them all", strings.Join(incomplete, ", ")))
+		}
+	}
+}
+
+// slowTrips is the shortest window that gives no warning, in round trips to the farthest region. A region
+// has no credits during the first round trip of each window.
+const slowTrips = 20
+
+// noteEscrows warns of policies of a root's plan whose windows or reserves do not suit its regions.
+func (p *plan) noteEscrows(regions []*tkcoordv1.RegionStatus) {
+	if len(regions) == 0 {
+		return
+	}
+	far := slices.MaxFunc(regions, func(a, b *tkcoordv1.RegionStatus) int { return cmp.Compare(a.RoundTripMs, b.RoundTripMs) })
+	for i := range p.Changes {
+		c := &p.Changes[i]
+		q := &c.New
+		if !putsPolicy(*c) || !q.FromEscrow(policy.Check) && !q.FromEscrow(policy.Debit) {
+			continue
+		}
+		if length := int64(q.Cadence.Period); length > 0 && length < slowTrips*far.RoundTripMs {
+			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: "+
+				"use windows of %s or more", far.Name, span(far.RoundTripMs), span(length), span(slowTrips*far.RoundTripMs)))
+		}
+		if int(q.Reserve)*len(regions) > int(policy.Whole) {
+			c.Notes = append(c.Notes,
+				fmt.Sprintf("warning: the reserves of %d regions are more than the limit: those that ask last get less", len(regions)))
+		}
+	}
+}

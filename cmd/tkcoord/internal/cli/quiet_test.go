@@ -1,0 +1,54 @@
+package cli
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// A node that is gone is told once, and once more when it is back. It was ten lines
+// a second.
+func TestDeadPeerIsToldOnce(t *testing.T) {
+	t.Parallel() // it mostly waits
+	var nodes []*realNode
+	for _, id := range []string{"n1", "n2", "n3"} {
+		nodes = append(nodes, newNode(t, id, "e2e", nodes...).start())
+	}
+	t.Cleanup(func() { stopAll(nodes) })
+	found(t, nil, nodes...)
+	ready := func() {
+		for _, n := range nodes {
+			within(t, "all are ready", func() bool { return n.node.Ready() == nil })
+		}
+	}
+	ready()
+	i := slices.IndexFunc(nodes, func(n *realNode) bool { return !n.leads() })
+	gone, others := nodes[i], slices.Delete(slices.Clone(nodes), i, i+1)
+	said := func() (n int, text string) {
+		for _, o := range others {
+			for line := range strings.Lines(o.log.String()) {
+				if strings.Contains(line, "level=WARN") || strings.Contains(line, "level=ERROR") {
+					n, text = n+1, text+line
+				}
+			}
+		}
+		return n, text
+	}
+	before, _ := said()
+	gone.Kill()
+	gone.stop()
+	told := func(what string) func() bool {
+		return func() bool {
+			return slices.ContainsFunc(others, func(n *realNode) bool { return strings.Contains(n.log.String(), what) })
+		}
+	}
+	within(t, "the leader tells that a peer is away", told(`msg="peer does not answer"`))
+	time.Sleep(2 * time.Second) // for what is said again and again
+	if after, text := said(); after-before > 6 {
+		t.Errorf("%d warnings in a few seconds, want at most 6:\n%s", after-before, text)
+	}
+	gone.start()
+	within(t, "the leader tells that the peer is back", told(`msg="peer answers again"`))
+	ready()
+}

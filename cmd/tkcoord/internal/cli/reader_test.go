@@ -1,0 +1,327 @@
+package cli
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/internal/ports"
+)
+
+// A reader follows one page: in a clone of this repository, with Go, and with
+// tkcoord on the PATH. What a page writes is changed in one respect: addresses are
+// others, so that tests beside each other do not meet (instead). ssh reaches the machines,
+// where systemctl stops and starts the node that the page started there.
+type reader struct {
+	t       *testing.T
+	dir     string // where the reader is; DIR/IP is the home directory on a machine
+	instead *strings.Replacer
+	pairs   []string // of instead
+	base    int      // first port of `tkcoord dev`
+	running []*exec.Cmd
+	said    string // by the last block
+}
+
+func newReader(t *testing.T) *reader {
+	r := &reader{t: t, dir: t.TempDir()}
+	r.base = freePorts(t)
+	r.replace(
+		"10.0.0.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)),
+		"127.0.0.1:7700", fmt.Sprintf("127.0.0.1:%d", r.base),
+		"127.0.0.1:7703", fmt.Sprintf("127.0.0.1:%d", r.base+3),
+		"127.0.0.1:7730", fmt.Sprintf("127.0.0.1:%d", r.base+30),
+		"127.0.0.1:7740", fmt.Sprintf("127.0.0.1:%d", r.base+40),
+		"127.0.0.1:8080", fmt.Sprintf("127.0.0.1:%d", r.base+9),
+		"/var/lib/tkcoord", "tkcoord-data",
+	)
+	repo, err := filepath.Abs("../../../..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	self, err := os.Executable()
+	if err != nil {
+		t.Fatal(err)
+	}
+	golang, err := exec.LookPath("go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, text := range map[string]string{
+		"tkcoord": fmt.Sprintf("[ \"$1\" != dev ] || { shift; set -- dev --base-port %d \"$@\"; }\n", r.base) +
+			"[ \"$1\" != serve ] || { printf \"'%s' \" \"$@\" >served; echo $$ >pid; }\n" +
+			fmt.Sprintf("%s=1 exec %q \"$@\"\n", asProgram, self),
+		"ssh": "cd \"" + r.dir + "/$1\"\nshift\nunset TKCOORD_ADDR TKCOORD_TLS_DIR\nexec sh -c \"$*\"\n",
+		"systemctl": `case "$1 $2" in
+"start tkcoord") eval "setsid tkcoord $(cat served) >>log 2>&1 &" ;;
+"stop tkcoord") pid=$(cat pid); kill $pid
+	while grep -qs "^State:.[^Z]" /proc/$pid/status; do sleep 0.05; done ;;
+*) exit 1 ;;
+esac
+`,
+		// The program is there already, and those of examples/ are built with the addresses
+		// of this test.
+		"go": fmt.Sprintf(`case "$1 $2" in
+"run ./cmd/tkcoord") shift 2; exec tkcoord "$@" ;;
+"install ./cmd/tkcoord") exit ;;
+"run ./examples/"*) %[2]q -C %[3]q build -ldflags=-s -buildvcs=false -o %[1]q/bin/example %[1]q/"$2"/main.go; shift 2; exec %[1]q/bin/example "$@" ;;
+esac
+exec %[2]q -C %[3]q "$@"
+`, r.dir, golang, repo),
+		"scp": "for to; do :; done\nmkdir -p \"" + r.dir + "/${to%:}\"\nwhile [ $# -gt 1 ]; do cp \"$1\" \"" + r.dir + "/${to%:}/\"; shift; done\n",
+	} {
+		r.write("bin/"+name, "#!/bin/sh\n"+text, 0o755)
+	}
+	examples, err := filepath.Glob("../../../../examples/*/main.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, path := range examples {
+		text, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		r.write(strings.TrimPrefix(filepath.ToSlash(path), "../../../../"), r.instead.Replace(string(text)), 0o644)
+	}
+	r.write("environment", "", 0o644)
+	t.Cleanup(r.stop)
+	return r
+}
+
+// replace adds pairs of a text in the page and the text that takes its place.
+func (r *reader) replace(pairs ...string) {
+	r.pairs = append(r.pairs, pairs...)
+	r.instead = strings.NewReplacer(r.pairs...)
+}
+
+// haltNodes gives the nodes of the page an entry that they cannot apply, and waits until one of
+// them has halted at it.
+func (r *reader) haltNodes(b *block) error {
+	systemctl := func(verb string) error {
+		return r.shell(b, "for i in 1 2 3; do ssh 10.0.0.$i systemctl "+verb+" tkcoord; done\n", r.dir)
+	}
+	if err := systemctl("stop"); err != nil {
+		return err
+	}
+	dirs, _ := filepath.Glob(filepath.Join(r.dir, "127.*", "tkcoord-data")) // the pattern is right
+	index := fmt.Sprint(appendHaltingEntry(r.t, dirs))
+	r.replace(b.halted, index)
+	if err := systemctl("start"); err != nil {
+		return err
+	}
+	within(r.t, "a node halts at entry "+index, func() bool {
+		return slices.ContainsFunc(dirs, func(dir string) bool {
+			log, _ := os.ReadFile(filepath.Join(dir, "..", "log")) // it may not exist yet
+			return strings.Contains(string(log), "--stop-before "+index)
+		})
+	})
+	return nil
+}
+
+// freePorts returns the first of forty ports that nobody uses. They lie below those that
+// connections are given.
+func freePorts(t *testing.T) int {
+	t.Helper()
+	base, err := ports.Row(60)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return base
+}
+
+func (r *reader) write(name, text string, mode os.FileMode) {
+	r.t.Helper()
+	path := filepath.Join(r.dir, name)
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		r.t.Fatal(err)
+	}
+	if err := os.WriteFile(path, []byte(text), mode); err != nil {
+		r.t.Fatal(err)
+	}
+}
+
+// exitCode is how a page says that a command ends with another code than 0.
+var exitCode = regexp.MustCompile(`(?m)^(.*\S)\s+#.* exit code (\d+).*$`)
+
+// run runs a block of shell as it is written, and reports the first of its commands
+// that fails.
+func (r *reader) run(b *block) error {
+	for _, machine := range b.lost {
+		lose := &block{page: b.page, line: b.line, text: "ssh " + machine + " 'systemctl stop tkcoord; rm -r /var/lib/tkcoord'\n"}
+		if err := r.run(lose); err != nil {
+			return err
+		}
+	}
+	if b.halted != "" {
+		if err := r.haltNodes(b); err != nil {
+			return err
+		}
+		return r.shell(b, b.text, r.dir)
+	}
+	if exitCode.MatchString(b.text) {
+		return r.withinMinute(b)
+	}
+	if len(b.on) == 0 {
+		return r.shell(b, b.text, r.dir)
+	}
+	for _, on := range b.on {
+		if !strings.Contains(b.text, b.on[0]) {
+			return fmt.Errorf("%s: %q is not in it", b, b.on[0])
+		}
+		machine := r.instead.Replace(on[strings.LastIndex(on, "=")+1:])
+		home := filepath.Join(r.dir, machine)
+		if err := os.MkdirAll(home, 0o755); err != nil {
+			return err
+		}
+		if err := r.shell(b, strings.Replace(b.text, b.on[0], on, 1), home); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// withinMinute runs a block of which something is denied. In the next minute it would be
+// allowed again, so a block that took until then is run once more. The cluster clock may
+// be a second late, so the first two seconds of a minute do not count.
+func (r *reader) withinMinute(b *block) error {
+	for {
+		within(r.t, "a minute has 10 s left", func() bool { s := time.Now().Second(); return s >= 2 && s < 50 })
+		minute := time.Now().Minute()
+		err := r.shell(b, b.text, r.dir)
+		if err == nil || time.Now().Minute() == minute {
+			return err
+		}
+		for minute = time.Now().Minute(); time.Now().Minute() == minute; time.Sleep(100 * time.Millisecond) {
+		}
+	}
+}
+
+func (r *reader) shell(b *block, text, dir string) error {
+	text = exitCode.ReplaceAllString(r.instead.Replace(text), "code=0; { $1; } || code=$$?; [ $$code = $2 ]")
+	keep := "\nexport -p >" + r.dir + "/environment\n"
+	stays := b.says != "" || b.answers != ""
+	if stays {
+		keep, text = "", "trap : TERM\n"+text // The shell outlives a SIGTERM, and exits with the program's code.
+	}
+	cmd, out := exec.Command("bash", "-euc", ". "+r.dir+"/environment\n"+text+keep), &output{}
+	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, out, out
+	cmd.Env = append(os.Environ(), "PATH="+r.dir+"/bin:"+os.Getenv("PATH"), "HOME="+r.dir,
+		fmt.Sprintf("TKCOORD_ADDR=127.0.0.1:%d", r.base), goEnv("GOCACHE"), goEnv("GOPATH"), goEnv("GOMODCACHE"))
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	if !stays {
+		err := cmd.Wait()
+		if r.said = out.String(); err != nil {
+			return fmt.Errorf("%s: %w\n%s\nit said:\n%s", b, err, text, out)
+		}
+		return nil
+	}
+	r.running = append(r.running, cmd)
+	within(r.t, fmt.Sprintf("%s says %q and answers %q", b, b.says, b.answers), func() bool {
+		if strings.Contains(out.String(), b.says) && r.listens(b.answers) {
+			return true
+		}
+		if syscall.Kill(cmd.Process.Pid, 0) != nil {
+			r.t.Fatalf("%s: it ended:\n%s", b, out)
+		}
+		return false
+	})
+	r.said = out.String()
+	return nil
+}
+
+// listens reports whether somebody does at an address of the page; "" is nobody's.
+func (r *reader) listens(address string) bool {
+	if address == "" {
+		return true
+	}
+	conn, err := net.Dial("tcp", r.instead.Replace(address))
+	if err == nil {
+		conn.Close()
+	}
+	return err == nil
+}
+
+// goEnv keeps a setting of Go that depends on the home directory.
+var goEnv = func() func(string) string {
+	var mu sync.Mutex // guards known: pages are read beside each other
+	known := map[string]string{}
+	return func(name string) string {
+		mu.Lock()
+		defer mu.Unlock()
+		if known[name] == "" {
+			out, _ := exec.Command("go", "env", name).Output() // without it Go says what is missing
+			known[name] = strings.TrimSpace(string(out))
+		}
+		return name + "=" + known[name]
+	}
+}()
+
+// stopNodes ends the nodes that systemctl started.
+func (r *reader) stopNodes() {
+	found, _ := filepath.Glob(filepath.Join(r.dir, "*", "log")) // the pattern is right
+	for _, log := range found {
+		cmd := exec.Command(filepath.Join(r.dir, "bin", "systemctl"), "stop", "tkcoord")
+		cmd.Dir = filepath.Dir(log)
+		_ = cmd.Run() // it may have ended
+		if text, err := os.ReadFile(log); r.t.Failed() {
+			r.t.Logf("%s: %v\n%s", log, err, text)
+		}
+	}
+}
+
+// stop ends what still runs, and wants each program to exit in good order. Examples get SIGTERM, as they would from a service
+// manager, and other programs get Ctrl-C.
+func (r *reader) stop() {
+	r.stopNodes()
+	for _, cmd := range slices.Backward(r.running) {
+		signal := syscall.SIGINT
+		if strings.Contains(cmd.String(), "go run ./examples/") {
+			signal = syscall.SIGTERM
+		}
+		_ = syscall.Kill(-cmd.Process.Pid, signal) // Wait tells
+		ended := make(chan error, 1)
+		go func() { ended <- cmd.Wait() }()
+		var err error
+		within(r.t, "a program ends after its signal", func() bool {
+			select {
+			case err = <-ended:
+				return true
+			default:
+				return false
+			}
+		})
+		if err != nil {
+			r.t.Errorf("after the signal %q: %v", signal, err)
+		}
+	}
+}
+
+// compare holds what a page says a block prints against what it printed.
+func (r *reader) compare(b *block) error {
+	var pattern []string
+	for line := range strings.Lines(b.text) {
+		fields := strings.Fields(line)
+		for i, f := range fields {
+			fields[i] = strings.ReplaceAll(regexp.QuoteMeta(r.instead.Replace(f)), `\.\.\.`, ".*")
+		}
+		if len(fields) > 0 {
+			pattern = append(pattern, `[ \t]*`+strings.Join(fields, `[ \t]+`)+`[ \t]*`)
+		}
+	}
+	if !regexp.MustCompile(`(?m)^` + strings.Join(pattern, `\n(?:.*\n)*?`) + `$`).MatchString(r.said) {
+		return fmt.Errorf("%s: the page says\n%sit was\n%s", b, b.text, r.said)
+	}
+	return nil
+}

@@ -1,0 +1,205 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+func newRecoverCommand(a *cli) *cobra.Command {
+	var r renewal
+	var look bool
+	var stopBefore uint64
+	cmd := &cobra.Command{
+		Use:     "recover",
+		Short:   "Make a cluster out of the node that is left, when the majority is gone for good",
+		GroupID: groupCluster,
+		Long: `Make a cluster out of the node that is left, when the majority is gone for good.
+Run it on the machine of that node, while the node is stopped. If several are left,
+take the one with the newest log: --dry-run shows it, and changes nothing.
+
+The node becomes a cluster of its own, with the id and all policies of the old one.
+Start it then; the others join it with empty data directories. With their old ones
+they are refused.
+
+What the lost nodes granted last is not known. So a budget that may have credits out
+serves again when its window has ended, which the command prints. With --learn that
+is after one longest lease: edges report what they used by then, and those that
+cannot be heard may exceed the limit by what is printed. A fleetBudget waits for its
+next window all the same.
+
+If a log entry halts every node, stop all nodes and give its index, which a halting
+node logs, to --stop-before. That entry and all later ones are discarded, and
+limits are protected as after any other recovery. It also works for a damaged entry.
+
+It refuses while the node runs, while others have a leader or a majority, and if one of
+them has a newer log. --addr names nodes to ask beside those that this one knew.`,
+		Example: `  tkcoord recover --data tkcoord-data --dry-run
+  tkcoord recover --data tkcoord-data
+  tkcoord recover --data tkcoord-data --learn --yes
+  tkcoord recover --data tkcoord-data --stop-before 48213`,
+		Args:              wantArgs(0, 0, ""),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if cmd.Flags().Changed("stop-before") && stopBefore == 0 {
+				return usagef("--stop-before: got 0, want the index of a log entry")
+			}
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			if !cmd.Flags().Changed("addr") {
+				c.addrs = nil // the default is this node, which must not run
+			}
+			r.fromEnvironment(cmd)
+			return a.recover(cmd.Context(), c, &r, stopBefore, look)
+		},
+	}
+	r.register(cmd.Flags())
+	cmd.Flags().BoolVar(&look, "dry-run", false, "only show what is there and what would be done")
+	cmd.Flags().Uint64Var(&stopBefore, "stop-before", 0, "discard the log entry with this `index` and all later ones")
+	registerYes(cmd, &r.yes)
+	return cmd
+}
+
+// fromEnvironment takes the directory from where tkcoord serve has it.
+func (r *renewal) fromEnvironment(cmd *cobra.Command) {
+	if v := os.Getenv(envName("data")); v != "" && !cmd.Flags().Changed("data") {
+		r.data = v
+	}
+}
+
+func (a *cli) recover(ctx context.Context, c *client, r *renewal, stopBefore uint64, look bool) (err error) {
+	left, err := transport.OpenRemains(r.data, stopBefore, slog.New(slog.DiscardHandler))
+	if err != nil {
+		return explainRemains(err)
+	}
+	defer func() { err = errors.Join(err, left.Close()) }()
+	before := left.Machine.Generation()
+	if err := r.apply(left.Machine, left.LastIndex, "recover", left.Node); err != nil {
+		return fmt.Errorf("%s: %w", r.data, err)
+	}
+	others := askOthers(ctx, c, left)
+	against := objections(left, before, others)
+	if stopBefore > 0 && (look || !r.force) { // --force skips the replay, which would hang if applying the entry never returns.
+		if o := objectionToStopping(left); o != "" {
+			against = append(against, o)
+		}
+	}
+	if a.opts.output != asJSON {
+		if err := a.showRemains(left, r, before, others); err != nil {
+			return err
+		}
+	}
+	switch {
+	case look:
+		if a.opts.output == asJSON {
+			return writeJSON(a.stdout, newRecoverReport(left, r, against, false))
+		}
+		for _, o := range against {
+			if err := a.print("it would be refused: %s\n", o); err != nil {
+				return err
+			}
+		}
+		return nil
+	case len(against) > 0 && !r.force:
+		return hint(errors.New(strings.Join(against, "; ")),
+			"nothing was changed. --force does it all the same: then two clusters may grant the same budgets, and what this node does not have is lost")
+	}
+	for _, o := range against {
+		fmt.Fprintf(a.stderr, "in spite of this: %s\n", o)
+	}
+	if err := a.confirmRenewal(ctx, r, fmt.Sprintf("Make node %s a cluster of its own? The old one must be gone for good.", left.Node)); err != nil {
+		return err
+	}
+	if err := left.Recover(); err != nil {
+		return explainStart(err)
+	}
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, newRecoverReport(left, r, against, true))
+	}
+	return a.print("recovered. Start node %s now; clear the data directories of all others before you start them\n", left.Node)
+}
+
+// confirmRenewal asks unless --yes was given.
+func (a *cli) confirmRenewal(ctx context.Context, r *renewal, question string) error {
+	if r.yes {
+		return nil
+	}
+	err := a.confirm(ctx, "%s", question)
+	if errors.Is(err, errNotConfirmed) {
+		return hint(err, "--yes does not ask")
+	}
+	return err
+}
+
+// explainRemains says what may help when a data directory cannot be recovered.
+func explainRemains(err error) error {
+	if index, ok := haltingEntry(err); ok {
+		return hint(err, "--stop-before %d discards this entry and all later ones", index)
+	}
+	switch {
+	case errors.Is(err, transport.ErrCannotStop):
+		return hint(err, "check the index, and run this on a node that halted at the entry")
+	case errors.Is(err, transport.ErrNoNode):
+		return hint(err, "--data names the directory that tkcoord serve has")
+	case errors.Is(err, transport.ErrRuns):
+		return hint(err, "stop it first, if its cluster is really lost: tkcoord status tells")
+	}
+	return explainStart(err)
+}
+
+func (a *cli) showRemains(left *transport.Remains, r *renewal, generation uint64, others []other) error {
+	t := &table{least: facts}
+	t.row("this node", left.Server)
+	t.row("cluster", fmt.Sprintf("%s, generation %s", left.Machine.ClusterID(), generationText(generation)))
+	t.row("log", fmt.Sprintf("entry %d of term %d", left.LastIndex, left.LastTerm))
+	if left.StopBefore > 0 {
+		t.row("discarded", fmt.Sprintf("entries %d to %d", left.StopBefore, left.LastIndex))
+	}
+	t.row("clock", r.clockText())
+	t.row("members", memberNames(left.Members))
+	for _, o := range others {
+		t.row("node "+o.name, o)
+	}
+	if err := t.write(a.stdout); err != nil {
+		return err
+	}
+	if err := a.print("\n"); err != nil {
+		return err
+	}
+	if err := r.table().write(a.stdout); err != nil {
+		return err
+	}
+	return a.print("%s\n", r.regionsText())
+}
+
+// A recoverReport is the JSON form of what recover found and did.
+type recoverReport struct {
+	Node       string            `json:"server_id"`
+	ClusterID  string            `json:"cluster_id"`
+	Generation uint64            `json:"generation"` // the new one
+	LastIndex  uint64            `json:"last_index"`
+	LastTerm   uint64            `json:"last_term"`
+	StopBefore uint64            `json:"stop_before,omitempty"` // the first entry that is discarded
+	ClockMs    int64             `json:"clock_ms"`              // before
+	WallMs     int64             `json:"wall_ms"`
+	Against    []string          `json:"against"`
+	Done       bool              `json:"recovered"`
+	Policies   []reopeningReport `json:"policies"`
+}
+
+func newRecoverReport(left *transport.Remains, r *renewal, against []string, done bool) recoverReport {
+	return recoverReport{
+		Node: left.Server, ClusterID: left.Machine.ClusterID(), Generation: r.generation, LastIndex: left.LastIndex, LastTerm: left.LastTerm,
+		ClockMs: int64(r.before), WallMs: int64(r.wall), Against: append([]string{}, against...), Done: done, Policies: r.report(),
+		StopBefore: left.StopBefore,
+	}
+}

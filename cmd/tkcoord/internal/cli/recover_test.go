@@ -1,0 +1,79 @@
+package cli
+
+import (
+	"net"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+)
+
+// serveAdmin serves the calls of operators and returns where.
+func serveAdmin(t *testing.T, admin tkcoordv1.AdminServer) string {
+	t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := grpc.NewServer()
+	tkcoordv1.RegisterAdminServer(s, admin)
+	go s.Serve(l)
+	t.Cleanup(s.Stop)
+	return l.Addr().String()
+}
+
+// Node a is to be recovered, at entry 10 of term 3. What others say may speak against it.
+func TestObjections(t *testing.T) {
+	m := fsm.New()
+	var first fsm.Batch
+	first.Add(fsm.Genesis{ClusterID: "c0ffee", Settings: fsm.DefaultSettings()})
+	if _, err := m.Apply(1, first.Seal(5, 1), false); err != nil {
+		t.Fatal(err)
+	}
+	status := func(change func(*tkcoordv1.StatusResponse)) *tkcoordv1.StatusResponse {
+		s := &tkcoordv1.StatusResponse{ClusterId: "c0ffee", Generation: 1, LastIndex: 10, LastTerm: 3}
+		change(s)
+		return s
+	}
+	for _, tt := range []struct {
+		name   string
+		voters string // beside a
+		others map[string]*tkcoordv1.StatusResponse
+		runs   string // those that run and say nothing
+		want   string // in the only objection; "" for none
+	}{
+		{name: "nobody answers", voters: "b c"},
+		{name: "two of five are left, and the other is behind", voters: "b c d e", others: map[string]*tkcoordv1.StatusResponse{
+			"b": status(func(s *tkcoordv1.StatusResponse) { s.LastIndex = 9 })}},
+		{name: "and it is newer", voters: "b c d e", want: "b has a newer log", others: map[string]*tkcoordv1.StatusResponse{
+			"b": status(func(s *tkcoordv1.StatusResponse) { s.LastIndex = 11 })}},
+		{name: "a shorter log of a later term is newer", voters: "b c d e", want: "b has a newer log", others: map[string]*tkcoordv1.StatusResponse{
+			"b": status(func(s *tkcoordv1.StatusResponse) { s.LastIndex, s.LastTerm = 9, 4 })}},
+		{name: "there is a leader", voters: "b c d e", want: "has a leader, c", others: map[string]*tkcoordv1.StatusResponse{
+			"b": status(func(s *tkcoordv1.StatusResponse) { s.Leader = &tkcoordv1.Leader{NodeId: "c"} })}},
+		{name: "it was recovered without a", voters: "b c d e", want: "recovered already", others: map[string]*tkcoordv1.StatusResponse{
+			"b": status(func(s *tkcoordv1.StatusResponse) { s.Generation = 2 })}},
+		{name: "it was recovered without a, by one of three", voters: "b c", want: "recovered already", others: map[string]*tkcoordv1.StatusResponse{
+			"b": status(func(s *tkcoordv1.StatusResponse) { s.Generation = 2 })}},
+		{name: "with a there is a majority", voters: "b c", runs: "b", want: "start it, and they elect a leader"},
+		{name: "one that lost its disk waits to join", voters: "b c", others: map[string]*tkcoordv1.StatusResponse{"b": {}}},
+		{name: "another cluster has the address", voters: "b c", others: map[string]*tkcoordv1.StatusResponse{"b": {ClusterId: "d"}}},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			left := &transport.Remains{Node: "a", Server: "a/1", LastIndex: 10, LastTerm: 3, Machine: m, Members: []transport.BackupMember{{ServerID: "a/1", Voter: true}}}
+			var others []other
+			for name := range strings.FieldsSeq(tt.voters) {
+				o := other{name: name, voter: true, res: tt.others[name]}
+				o.runs = o.res != nil || name == tt.runs
+				others = append(others, o)
+			}
+			got := objections(left, 1, others)
+			if (len(got) == 0) != (tt.want == "") || len(got) > 0 && (len(got) > 1 || !strings.Contains(got[0], tt.want)) {
+				t.Errorf("objections %q, want one with %q", got, tt.want)
+			}
+		})
+	}
+}

@@ -1,0 +1,108 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+// scarceLimit is for a window that lasts for the whole test, and is soon used up.
+const scarceLimit = 600
+
+func recoveredPolicies() string {
+	return fmt.Sprintf(`version: 1
+limiters:
+  tight: {strategy: fixedWindow, limit: %d, period: 500ms}
+  scarce: {strategy: quota, limit: %d, resetCadence: fixed, period: 1d, anchor: %[3]d}
+  ample: {strategy: quota, limit: 1000000, resetCadence: fixed, period: 1d, anchor: %[3]d}
+`, tightLimit, scarceLimit, time.Now().Add(-time.Hour).UnixMilli()%86_400_000)
+}
+
+// All nodes crash while edges ask for more than their limits allow, and two disks are gone.
+// The third node is recovered, twice, the second time with --learn. No window ever has more
+// than its limit, counted at each admission. Budgets with short windows serve again soon;
+// one that lasts for the whole test only with --learn, with what the edges reported.
+func TestRecoveredUnderLoad(t *testing.T) {
+	if !*long {
+		t.Skip("takes about 20 s: run with -long")
+	}
+	c := startChildren(t, []string{"a", "b", "c"}, recoveredPolicies(), "--max-lease-ttl", "2s", "--session-idle", "5s")
+	count := newAdmissions()
+	work, stop := context.WithCancel(t.Context())
+	defer stop()
+	var running sync.WaitGroup
+	for i := range 3 {
+		e := openEdge(t, c, fmt.Sprintf("edge-%d", i), count, edge.DefaultConfig())
+		running.Go(func() { overload(work, e, "tenant") })
+		running.Go(func() { sip(work, e) })
+	}
+	for _, learn := range []bool{false, true} {
+		before := count.sum("ample")
+		if !learn {
+			within(t, "something is used of the long windows", func() bool { return count.sum("ample") > 100 && count.sum("scarce") > 100 })
+		}
+		survivor := c.nodes[0]
+		for _, n := range c.nodes {
+			n.kill()
+		}
+		args := []string{"recover", "--data", filepath.Join(c.dir, survivor.name), "--yes"}
+		if learn {
+			args = append(args, "--learn")
+		}
+		r := tkcoord(t, args...)
+		r.wants(t, exitDone, "")
+		if !strings.Contains(r.stdout, "scarce  2") { // a date
+			t.Errorf("recover says\n%s", r.stdout)
+		}
+		for _, n := range c.nodes {
+			if n != survivor {
+				if err := os.RemoveAll(filepath.Join(c.dir, n.name)); err != nil {
+					t.Fatal(err)
+				}
+			}
+			n.start()
+		}
+		c.waitReady(t)
+		seen := count.windows()
+		within(t, "short windows serve again", func() bool { return count.windows() > seen+2 })
+		if learn {
+			within(t, "long windows serve again", func() bool { return count.sum("ample") > before+100 })
+		}
+		t.Logf("learn %v: %d used of one long window, %d of the other", learn, count.sum("scarce"), count.sum("ample"))
+	}
+	stop()
+	running.Wait()
+	count.check(t)
+	if n := count.sum("scarce"); n > scarceLimit {
+		t.Errorf("%d admitted in the long window, the limit is %d", n, scarceLimit)
+	}
+}
+
+func (a *admissions) sum(policy string) int64 {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.sums[policy]
+}
+
+// sip uses a little of the long windows all the time.
+func sip(ctx context.Context, e *edge.Edge) {
+	scarce, ample := e.Limiter("scarce"), e.Limiter("ample")
+	t := time.NewTicker(20 * time.Millisecond)
+	defer t.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.C:
+			scarce.TryAllow("tenant", 3)
+			ample.TryAllow("tenant", 1)
+		}
+	}
+}

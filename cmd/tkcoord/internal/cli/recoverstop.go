@@ -1,0 +1,39 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// haltingEntry returns the index of the log entry that an error is about, if the entry is damaged
+// or cannot be applied. An entry of another version's format does not count: the remedy for that
+// is another version of the program.
+func haltingEntry(err error) (index uint64, ok bool) {
+	if damaged, ok := errors.AsType[*transport.DamagedEntryError](err); ok {
+		return damaged.Index, true
+	}
+	halt, ok := errors.AsType[*transport.HaltError](err)
+	if !ok || errors.Is(err, fsm.ErrNewFormat) || errors.Is(err, fsm.ErrOldFormat) {
+		return 0, false
+	}
+	return halt.Index, true
+}
+
+// haltHint is the advice of a node that cannot get past an entry.
+func haltHint(index uint64) string {
+	return fmt.Sprintf("if the other nodes serve, clear the data directory: the node then joins as a new server. "+
+		"If no node gets past this entry, see \"An entry halts every node\" in docs/operations.md: tkcoord recover --stop-before %d", index)
+}
+
+// objectionToStopping returns why a recovery should not stop before the entry that --stop-before
+// names, or "" if the entry really halts this node. A mistyped index would discard good entries.
+func objectionToStopping(left *transport.Remains) string {
+	if _, halts := haltingEntry(left.ReplayThrough(left.StopBefore)); halts {
+		return ""
+	}
+	return fmt.Sprintf("entry %d does not halt this version of tkcoord: --dry-run without --stop-before names the entry that does, if any",
+		left.StopBefore)
+}

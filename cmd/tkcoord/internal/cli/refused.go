@@ -1,0 +1,114 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+func newRefusedCommand(a *cli) *cobra.Command {
+	return &cobra.Command{
+		Use:     "refused",
+		GroupID: groupCluster,
+		Short:   "Show who may not do what it tried",
+		Long: `Show callers whose role did not allow what they tried, with what to change.
+
+Nodes remember them since their start. Those with --roles warn let such calls
+pass; set --roles enforce once nobody is listed any more who should be served. The
+exit code is 3 if somebody is listed.`,
+		Example:           "  tkcoord refused\n  tkcoord refused -o json | jq -r '.refused[].name'",
+		Args:              wantArgs(0, 0, ""),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			return a.refused(cmd.Context(), c)
+		},
+	}
+}
+
+// A refusedReport is the JSON form of refused.
+type refusedReport struct {
+	Refused []refusedCall `json:"refused"` // the newest first
+	Missing []string      `json:"missing"` // nodes that did not answer
+}
+
+type refusedCall struct {
+	Name    string `json:"name"` // "" if it showed nothing
+	Role    string `json:"role"`
+	Address string `json:"address"`
+	Method  string `json:"method"`
+	Reason  string `json:"reason"`
+	Calls   int64  `json:"calls"`
+	LastMs  int64  `json:"last_ms"`
+	Node    string `json:"node"`
+	Passed  bool   `json:"passed"` // it was let through, and only counted
+}
+
+func (a *cli) refused(ctx context.Context, c *client) error {
+	answers, err := askAll(ctx, c)
+	if err != nil {
+		return err
+	}
+	r := refusedReport{Refused: []refusedCall{}, Missing: []string{}}
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	for _, s := range answers {
+		if s.res == nil {
+			r.Missing = append(r.Missing, s.addr)
+			continue
+		}
+		l, err := c.link(ctx, s.addr)
+		if err != nil {
+			r.Missing = append(r.Missing, s.addr)
+			continue
+		}
+		res, err := tkcoordv1.NewAccessClient(l.conn).Refused(ctx, &tkcoordv1.RefusedRequest{})
+		if err != nil {
+			return describe(err)
+		}
+		for _, x := range res.Refusals {
+			r.Refused = append(r.Refused, refusedCall{x.Name, x.Role, x.Address, x.Method, x.Reason, x.Calls, x.LastMs, res.NodeId, !res.Enforced})
+		}
+	}
+	slices.SortStableFunc(r.Refused, func(a, b refusedCall) int { return cmp.Compare(b.LastMs, a.LastMs) })
+	if err := a.showRefused(&r); err != nil {
+		return err
+	}
+	if len(r.Refused) > 0 {
+		return errNo
+	}
+	return nil
+}
+
+func (a *cli) showRefused(r *refusedReport) error {
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, r)
+	}
+	for _, addr := range r.Missing {
+		if err := a.print("! %s does not answer: it may have refused others\n", addr); err != nil {
+			return err
+		}
+	}
+	if len(r.Refused) == 0 {
+		return a.print("nobody was refused\n")
+	}
+	for _, x := range r.Refused { // NB: as a table it would not fit into 80 columns
+		passed := ""
+		if x.Passed {
+			passed = ", let through"
+		}
+		err := a.print("%s  %s (%s) from %s at %s, %s%s\n    %s\n", second(x.LastMs), cmp.Or(x.Name, "somebody"), cmp.Or(x.Role, "no role"),
+			x.Address, x.Node, count(x.Calls, "call"), passed, x.Reason)
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

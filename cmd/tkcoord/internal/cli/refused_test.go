@@ -1,0 +1,46 @@
+package cli
+
+import (
+	"context"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// A strict node refuses whoever asks it.
+type strict struct {
+	tkcoordv1.UnimplementedAdminServer
+}
+
+func (strict) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {
+	return nil, status.Error(codes.PermissionDenied, "Status needs the role reader")
+}
+
+// Somebody whom a node refuses is told so, and not to look for a node that runs.
+func TestStatusNotAllowed(t *testing.T) {
+	at := serveAdmin(t, strict{})
+	tkcoord(t, "status", "--addr", refusing(t)+","+at).wants(t, exitFailed, `tkcoord: status: `+at+`: not allowed: Status needs the role reader\n`)
+}
+
+// A call that was refused takes two lines of 80 columns.
+func TestShowRefused(t *testing.T) {
+	var out output
+	a := &cli{stdout: &out, opts: defaultOptions()}
+	r := refusedReport{Refused: []refusedCall{
+		{Name: "board", Role: "reader", Address: "10.0.0.1:52148", Reason: "ApplyPolicies needs the role operator", Calls: 2, LastMs: 1000, Node: "a"},
+		{Address: "10.0.0.1:52148", Reason: "show a token", Calls: 1, LastMs: 1000, Node: "a", Passed: true},
+	}}
+	if err := a.showRefused(&r); err != nil {
+		t.Fatal(err)
+	}
+	want := `1970-01-01T00:00:01Z  board (reader) from 10.0.0.1:52148 at a, 2 calls
+    ApplyPolicies needs the role operator
+1970-01-01T00:00:01Z  somebody (no role) from 10.0.0.1:52148 at a, 1 call, let through
+    show a token
+`
+	if out.String() != want {
+		t.Errorf("got\n%swant\n%s", &out, want)
+	}
+}

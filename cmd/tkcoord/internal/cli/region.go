@@ -1,0 +1,263 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/grpc"
+)
+
+func newRegionCommand(a *cli) *cobra.Command {
+	cmd := newGroupCommand("region", "Add or remove a region, or leave a parent",
+		newRegionAddCommand(a), newRegionRemoveCommand(a), newRegionClearAlarmCommand(a), newRegionLeaveCommand(a))
+	cmd.Example = `  tkcoord region add eu
+  tkcoord region remove eu`
+	cmd.GroupID = groupCluster
+	return cmd
+}
+
+func newRegionAddCommand(a *cli) *cobra.Command {
+	var ca string
+	cmd := &cobra.Command{
+		Use:   "add NAME",
+		Short: "Let a cluster join as a region",
+		Long: `Let the cluster with this name join as a region. Run it at the parent, before or
+after that cluster is started with --parent. Until then the cluster gets nothing
+from the parent, and 'tkcoord regions' lists it there. It joins by itself within
+about a second. From then on it can draw on all budgets of the root.
+
+The command also takes back a region that was removed, or that was declared
+destroyed and has returned since.`,
+		Example: `  tkcoord region add eu
+  tkcoord region add eu --ca eu-ca.pem`,
+		Args: wantArgs(1, 1, "one NAME"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req := &tkcoordv1.RegionsChangeRequest{Change: "add", Region: args[0]}
+			if ca != "" {
+				text, err := os.ReadFile(ca)
+				if err != nil || len(text) == 0 {
+					return usagef("--ca: %v", cmp.Or(err, errors.New("the file is empty")))
+				}
+				req.Authority = string(text)
+			}
+			return a.changeRegion(cmd, req, "region "+args[0]+" is added", a.warnBeforeAdd(args[0]))
+		},
+	}
+	cmd.Flags().StringVar(&ca, "ca", "", "`file` with certificates of authorities to trust for this region's nodes, and for nobody else")
+	return cmd
+}
+
+// A regionPreflight runs before a change of the regions is sent, with the current state of the cluster.
+// It warns or asks the operator, and cancels the change by returning an error.
+type regionPreflight func(ctx context.Context, c *client, now *tkcoordv1.RegionsGetResponse) error
+
+// warnBeforeAdd warns if adding this name will not have the effect that the operator probably expects.
+func (a *cli) warnBeforeAdd(name string) regionPreflight {
+	return func(_ context.Context, _ *client, now *tkcoordv1.RegionsGetResponse) error {
+		warn := func(format string, args ...any) {
+			fmt.Fprint(a.stderr, fold("", "warning: "+fmt.Sprintf(format, args...)))
+		}
+		if findRegion(now.Regions, name).GetClusterId() != "" {
+			return nil
+		}
+		if local := findRegion(now.Applicants, name).GetLocalPolicies().GetPolicies(); len(local) > 0 {
+			warn("cluster %s has policies of its own, such as %q. They count only its own requests. A policy of the root replaces "+
+				"one with the same name, and does not count what was admitted under it in the current window", name, local[0].Name)
+		}
+		destroyed := slices.DeleteFunc(slices.Clone(now.Destroyed), func(r *tkcoordv1.RegionStatus) bool { return r.Name != name })
+		switch {
+		case slices.ContainsFunc(destroyed, func(r *tkcoordv1.RegionStatus) bool { return r.SilentMs >= 0 }):
+			warn("this takes back region %s, which was declared destroyed and has returned", name)
+		case len(destroyed) > 0:
+			warn("the name %s is added for a new or restored cluster. The cluster that was declared destroyed stays refused; "+
+				"if it returns, run this command again to take it back", name)
+		case len(now.Applicants) > 0 && findRegion(now.Applicants, name) == nil:
+			warn("no cluster named %s has asked to join yet, but cluster %s has", name, now.Applicants[0].Name)
+		}
+		return nil
+	}
+}
+
+func newRegionRemoveCommand(a *cli) *cobra.Command {
+	var yes, destroyed bool
+	cmd := &cobra.Command{
+		Use:   "remove NAME",
+		Short: "Grant a region nothing more",
+		Long: `Grant a region nothing more, until 'tkcoord region add'. Run it at the parent.
+
+What the region holds stays counted until the windows end. Its reserves are held
+back until it has heard of this, so the command never exceeds a limit.
+
+--destroyed can exceed limits. With it you declare that no node of the region
+will ever run again, and the parent frees the region's reserves and its name.
+The parent cannot tell a destroyed region from one that is cut off. A region
+that is only cut off goes on spending its reserves: with a limit of 20 and a
+reserve of 5, up to 25 are admitted for each key in every window. The command
+shows these figures for your policies and asks for confirmation; without a
+terminal it needs --yes. If the region returns, it is refused and both clusters
+raise an alarm.`,
+		Example: `  tkcoord region remove eu
+  tkcoord region remove eu --destroyed`,
+		Args: wantArgs(1, 1, "one NAME"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			name := args[0]
+			if destroyed {
+				req := &tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: name, ConfirmDestroyed: true}
+				return a.changeRegion(cmd, req, "region "+name+" is declared destroyed", a.confirmDestroyed(name, yes))
+			}
+			ask := a.confirmRegionChange(yes, "Region "+name+" will deny all requests under the root's policies. Go on?")
+			return a.changeRegion(cmd, &tkcoordv1.RegionsChangeRequest{Change: "remove", Region: name}, "region "+name+" is removed", ask)
+		},
+	}
+	cmd.Flags().BoolVar(&destroyed, "destroyed", false, "none of its nodes will ever run again; if one does, limits can be exceeded")
+	registerYes(cmd, &yes)
+	return cmd
+}
+
+// confirmDestroyed states the risk of declaring a region destroyed, also if yes is set, and otherwise
+// asks on the terminal.
+func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
+	return func(ctx context.Context, c *client, _ *tkcoordv1.RegionsGetResponse) error {
+		now, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{Holdings: true})
+		if err != nil {
+			return err
+		}
+		region := findRegion(now.Regions, name)
+		if region == nil {
+			return hint(fmt.Errorf("cluster %s has no region %q", now.Cluster, name), "tkcoord regions lists its regions")
+		}
+		res, err := getPolicies(ctx, c)
+		if err != nil {
+			return err
+		}
+		policies, err := fromWire(res)
+		if err != nil {
+			return err
+		}
+		fmt.Fprint(a.stderr, destroyRiskText(region, policies, now.Parent == nil))
+		if !yes && !a.interactive() {
+			return hint(errNotConfirmed, "there is no terminal to ask on: add --yes if no node of region %s will ever run again", name)
+		}
+		return a.confirmRegionChange(yes, "Are you sure that no node of region "+name+" will ever run again?")(ctx, c, now)
+	}
+}
+
+// destroyRiskText says by how much each limit can be exceeded if a region that is declared destroyed still runs.
+// Only the regions of a root have reserves.
+func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, atRoot bool) string {
+	heard := "has not been heard from"
+	if region.SilentMs >= 0 {
+		heard = "was last heard from " + span(region.SilentMs) + " ago"
+	}
+	text := fold("", fmt.Sprintf("warning: region %s %s. The parent cannot tell whether it is destroyed or only cut off.",
+		region.Name, heard))
+	heldBack := make(map[string]int64)
+	for _, h := range region.Holdings {
+		heldBack[h.Policy] = h.Reserve
+	}
+	var risks strings.Builder
+	for _, p := range policies {
+		limit, reserve := int64(p.Limit), heldBack[p.Name]
+		if atRoot && !region.Removed { // its reserve may begin with a later window
+			reserve = max(reserve, int64(p.Reserve.Of(p.Limit)))
+		}
+		if reserve > 0 {
+			risks.WriteString(fold("  ", fmt.Sprintf("%q: up to %d admitted under a limit of %d", p.Name, limit+reserve, limit)))
+		}
+	}
+	if risks.Len() == 0 {
+		return text + fold("", "It has no reserves, so no limit is exceeded if it still runs. It will be refused when it returns.")
+	}
+	return text + fold("", "If it still runs, it goes on spending its reserves while the parent grants the same credits to others. "+
+		"These limits are then exceeded for each key, in every window, until it reaches the parent again:") + risks.String()
+}
+
+func newRegionClearAlarmCommand(a *cli) *cobra.Command {
+	return &cobra.Command{
+		Use:   "clear-alarm NAME",
+		Short: "End the alarm about a destroyed region that has returned",
+		Long: `End the alarm about a region that was declared destroyed and has returned. Run it
+at the parent, at least 10 seconds after you have stopped the region's nodes. The
+region stays destroyed, and the alarm is raised again if it returns again.
+
+To take the region back instead, run 'tkcoord region add'.`,
+		Example: `  tkcoord region clear-alarm eu`,
+		Args:    wantArgs(1, 1, "one NAME"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req := &tkcoordv1.RegionsChangeRequest{Change: "clear-alarm", Region: args[0]}
+			return a.changeRegion(cmd, req, "the alarm about region "+args[0]+" is cleared", nil)
+		},
+	}
+}
+
+func newRegionLeaveCommand(a *cli) *cobra.Command {
+	var yes bool
+	cmd := &cobra.Command{
+		Use:   "leave",
+		Short: "Make a region forget its parent and the root's policies",
+		Long: `Make a region forget its parent and the root's policies. Run it in the region.
+
+A region believes only the cluster that answered it first. After this command it
+joins the one that --parent names now, once it has been added there. Without
+--parent it is a root.`,
+		Example: `  tkcoord region leave --addr eu-1:7700`,
+		Args:    wantArgs(0, 0, ""),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			ask := a.confirmRegionChange(yes, "It will lose all policies of the root. Go on?")
+			return a.changeRegion(cmd, &tkcoordv1.RegionsChangeRequest{Change: "leave"}, "the parent is forgotten", ask)
+		},
+	}
+	registerYes(cmd, &yes)
+	return cmd
+}
+
+// confirmRegionChange names the cluster and asks a question, unless yes is set.
+func (a *cli) confirmRegionChange(yes bool, question string) regionPreflight {
+	return func(ctx context.Context, _ *client, now *tkcoordv1.RegionsGetResponse) error {
+		if yes {
+			return nil
+		}
+		if err := a.confirm(ctx, "This is cluster %s.\n%s", now.Cluster, question); err != nil {
+			return hint(err, "--yes goes on without the question")
+		}
+		return nil
+	}
+}
+
+// changeRegion runs preflight, which may be nil, makes the change, and prints done.
+func (a *cli) changeRegion(cmd *cobra.Command, req *tkcoordv1.RegionsChangeRequest, done string, preflight regionPreflight) error {
+	c, err := a.connect(cmd)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	now, err := getRegions(cmd.Context(), c, &tkcoordv1.RegionsGetRequest{})
+	if err != nil {
+		return err
+	}
+	if preflight != nil {
+		if err := preflight(cmd.Context(), c, now); err != nil {
+			return err
+		}
+	}
+	_, err = do(cmd.Context(), c, changes, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsChangeResponse, error) {
+		return tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
+	})
+	switch {
+	case errors.Is(err, errUnknownOutcome):
+		return hint(err, "tkcoord regions shows whether it was done")
+	case err != nil:
+		return err
+	case a.opts.output == asJSON:
+		return writeJSON(a.stdout, map[string]string{"cluster": now.Cluster, "change": req.Change, "region": req.Region})
+	}
+	return a.print("cluster %s: %s\n", now.Cluster, done)
+}

@@ -1,0 +1,327 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+)
+
+func newRegionsCommand(a *cli) *cobra.Command {
+	watch := false
+	cmd := &cobra.Command{
+		Use:     "regions",
+		GroupID: groupCluster,
+		Short:   "Show the parent and the regions of a cluster, and what they hold",
+		Long: `Show the parent and the regions of a cluster, and what they hold.
+
+In a region: HELD is what it has of the root's budgets, and LENT what it has
+given out of that. OUTAGE is what it does while its parent is away. The anchor
+is the newest answer of the parent: credits end at most one lease after it.
+
+At a parent: HELD is what each region has in the current windows, USED what it
+last reported, and RESERVE what it owns of each key without asking. Clusters that
+wait for 'tkcoord region add', and destroyed regions that have returned, are
+listed at the end.`,
+		Example: `  tkcoord regions
+  tkcoord regions --watch --addr eu-1:7700`,
+		Args: wantArgs(0, 0, ""),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			return a.showEachSecond(cmd.Context(), watch, func() (string, any, error) {
+				res, err := getRegions(cmd.Context(), c, &tkcoordv1.RegionsGetRequest{Holdings: true})
+				if err != nil {
+					return "", nil, err
+				}
+				return regionsText(res), newRegionsReport(res), nil
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
+	return cmd
+}
+
+func getRegions(ctx context.Context, c *client, req *tkcoordv1.RegionsGetRequest) (*tkcoordv1.RegionsGetResponse, error) {
+	return do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsGetResponse, error) {
+		return tkcoordv1.NewRegionsClient(conn).Get(ctx, req)
+	})
+}
+
+func regionsText(res *tkcoordv1.RegionsGetResponse) string {
+	var b strings.Builder
+	write := func(t *table, rows int) {
+		if rows > 0 {
+			b.WriteByte('\n')
+			_ = t.write(&b) // which does not fail
+		}
+	}
+	var escrows, regions, holdings table
+	if p := res.Parent; p == nil {
+		fmt.Fprintf(&b, "cluster %s is a root with %s\n", res.Cluster, count(len(res.Regions), "region"))
+	} else {
+		b.WriteString(parentText(res.Cluster, p))
+		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "LENT", "RESERVE", "REFUSED")
+		for _, e := range p.Escrows {
+			calls := "here"
+			if e.Forwarded {
+				calls = "root"
+			}
+			escrows.row(shortEdge(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused)
+		}
+		write(&escrows, len(p.Escrows))
+	}
+	regions.row("REGION", "STATE", "ROUND TRIP", "EXCHANGES", "REFUSED")
+	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED", "RESERVE")
+	rows := 0
+	for _, r := range res.Regions {
+		regions.row(r.Name, regionState(r), span(r.RoundTripMs), r.Exchanges, r.Refused)
+		for _, h := range r.Holdings {
+			reserve := fmt.Sprint(h.Reserve)
+			if rows++; h.Unacknowledged {
+				reserve += ", changing"
+			}
+			holdings.row(r.Name, shortEdge(h.Policy), h.Keys, h.Held, h.Used, reserve)
+		}
+	}
+	write(&regions, len(res.Regions))
+	write(&holdings, rows)
+	b.WriteString(localPoliciesText(res))
+	b.WriteString(nonmembersText(res))
+	return b.String()
+}
+
+// localPoliciesText lists the local policies of a region and of the regions below a cluster.
+func localPoliciesText(res *tkcoordv1.RegionsGetResponse) string {
+	reports := res.Regions
+	if res.Parent != nil { // its own report includes those of its regions
+		reports = []*tkcoordv1.RegionStatus{{Name: res.Cluster, LocalPolicies: res.Parent.LocalPolicies}}
+	}
+	const maxRows = 20
+	var t table
+	t.row("REGION", "LOCAL POLICY")
+	rows, more := 0, uint64(0)
+	for _, r := range reports {
+		local := newLocalPoliciesReport(r.Name, r.LocalPolicies)
+		more += local.Omitted
+		for _, p := range local.Policies {
+			if rows == maxRows {
+				more++
+				continue
+			}
+			rows++
+			t.row(p.Region, shortEdge(oneLine(p.Name)))
+		}
+	}
+	if rows == 0 {
+		return ""
+	}
+	var b strings.Builder
+	b.WriteByte('\n')
+	_ = t.write(&b) // a Builder does not fail
+	if more > 0 {
+		fmt.Fprintf(&b, "and %d more\n", more)
+	}
+	return b.String()
+}
+
+// nonmembersText describes the clusters that a parent refuses, and what its operator can do about each.
+func nonmembersText(res *tkcoordv1.RegionsGetResponse) string {
+	var b strings.Builder
+	for _, r := range res.Applicants {
+		text := fmt.Sprintf("cluster %s (%s) asks to be a region and has not been added", r.Name, oneLine(r.ClusterId))
+		b.WriteString("\n" + fold("", text))
+		fmt.Fprintf(&b, "  to accept it: tkcoord region add %s\n", r.Name)
+	}
+	for _, r := range res.Destroyed {
+		if r.SilentMs < 0 {
+			continue
+		}
+		b.WriteString("\n" + fold("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; "+
+			"it last asked %s ago. It is refused. Limits with a reserve may have been exceeded.",
+			r.Name, oneLine(r.ClusterId), span(r.SilentMs))))
+		if findRegion(res.Regions, r.Name).GetClusterId() == "" {
+			fmt.Fprintf(&b, "  to take it back: tkcoord region add %s\n", r.Name)
+		}
+		fmt.Fprintf(&b, "  after you have stopped its nodes: tkcoord region clear-alarm %s\n", r.Name)
+	}
+	return b.String()
+}
+
+// findRegion returns the first region with this name, or nil.
+func findRegion(all []*tkcoordv1.RegionStatus, name string) *tkcoordv1.RegionStatus {
+	for _, r := range all {
+		if r.Name == name {
+			return r
+		}
+	}
+	return nil
+}
+
+func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
+	state, anchor := "answers", "no anchor"
+	switch {
+	case p.ClusterId == "":
+		state = "has not accepted it yet"
+	case p.Destroyed:
+		state = "has declared it destroyed"
+	case p.Removed:
+		state = "has removed it"
+	case p.Away:
+		state = "is away"
+	}
+	if p.AnchorAgeMs >= 0 {
+		anchor = "anchor " + span(p.AnchorAgeMs) + " old"
+	}
+	text := fold("", fmt.Sprintf("cluster %s is a region of %s", cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
+		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, span(p.RoundTripMs), anchor)
+	if p.Problem != "" {
+		text += fold("", "problem: "+p.Problem)
+	}
+	if p.Destroyed {
+		text += fold("", "!!! ALARM: limits with a reserve may have been exceeded while this region was cut off")
+	}
+	if p.ClusterId == "" {
+		text += fmt.Sprintf("it joins after this was run at the parent: tkcoord region add %s\n", cluster) +
+			"  with --ca FILE if this cluster has a certificate authority of its own\n"
+	}
+	return text
+}
+
+// silentRegion is after how many ms a region counts as silent. It asks every two seconds.
+const silentRegion = 5000
+
+func regionState(r *tkcoordv1.RegionStatus) string {
+	switch {
+	case r.Removed:
+		return "removed"
+	case r.SilentMs < 0:
+		return "not heard yet"
+	case r.SilentMs > silentRegion:
+		return "silent for " + span(r.SilentMs/1000*1000)
+	}
+	return "ok"
+}
+
+// A regionsReport is the JSON form of regions.
+type regionsReport struct {
+	Cluster    string            `json:"cluster"`
+	Parent     *parentReport     `json:"parent"`
+	Regions    []regionReport    `json:"regions"`
+	Applicants []nonmemberReport `json:"applicants"`
+	Destroyed  []nonmemberReport `json:"destroyed"`
+}
+
+// A localPoliciesReport lists the local policies of a region and of the regions below it.
+type localPoliciesReport struct {
+	Policies []localPolicyReport `json:"policies"`
+	Omitted  uint64              `json:"omitted"` // how many more there are
+}
+
+type localPolicyReport struct {
+	Region string `json:"region"`
+	Name   string `json:"name"`
+}
+
+func newLocalPoliciesReport(region string, w *tkcoordv1.LocalPolicies) localPoliciesReport {
+	report := localPoliciesReport{Policies: []localPolicyReport{}, Omitted: w.GetOmitted()}
+	for _, p := range w.GetPolicies() {
+		report.Policies = append(report.Policies, localPolicyReport{cmp.Or(p.Region, region), p.Name})
+	}
+	return report
+}
+
+// A nonmemberReport describes a cluster that the parent refuses.
+type nonmemberReport struct {
+	Name      string `json:"name"`
+	ClusterID string `json:"cluster_id"`
+	SilentMs  int64  `json:"silent_ms"` // since its last request; -1 for a destroyed region that has not returned
+}
+
+func newNonmemberReports(all []*tkcoordv1.RegionStatus) []nonmemberReport {
+	reports := []nonmemberReport{}
+	for _, r := range all {
+		reports = append(reports, nonmemberReport{r.Name, r.ClusterId, r.SilentMs})
+	}
+	return reports
+}
+
+type parentReport struct {
+	Addresses   []string            `json:"addresses"`
+	ClusterID   string              `json:"cluster_id"`
+	RootID      string              `json:"root_id"`
+	RoundTripMs int64               `json:"round_trip_ms"`
+	AnchorAgeMs int64               `json:"anchor_age_ms"`
+	Away        bool                `json:"away"`
+	Removed     bool                `json:"removed"`
+	Destroyed   bool                `json:"destroyed"`
+	Problem     string              `json:"problem"`
+	Escrows     []escrowReport      `json:"escrows"`
+	Local       localPoliciesReport `json:"local_policies"`
+}
+
+type escrowReport struct {
+	Policy    string `json:"policy"`
+	Forwarded bool   `json:"forwarded"`
+	Outage    string `json:"outage"`
+	Keys      int64  `json:"keys"`
+	Held      int64  `json:"held"`
+	Lent      int64  `json:"lent"`
+	Reserve   int64  `json:"reserve"`
+	Refused   int64  `json:"refused"`
+}
+
+type regionReport struct {
+	Name         string              `json:"name"`
+	ClusterID    string              `json:"cluster_id"`
+	Removed      bool                `json:"removed"`
+	OwnAuthority bool                `json:"own_authority"`
+	SilentMs     int64               `json:"silent_ms"`
+	RoundTripMs  int64               `json:"round_trip_ms"`
+	Exchanges    uint64              `json:"exchanges"`
+	Refused      uint64              `json:"refused"`
+	Holdings     []holdingReport     `json:"holdings"`
+	Local        localPoliciesReport `json:"local_policies"`
+}
+
+type holdingReport struct {
+	Policy         string `json:"policy"`
+	Keys           int64  `json:"keys"`
+	Held           int64  `json:"held"`
+	Used           int64  `json:"used"`
+	Reserve        int64  `json:"reserve"`
+	Unacknowledged bool   `json:"unacknowledged"`
+}
+
+func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
+	all := regionsReport{Cluster: res.Cluster, Regions: []regionReport{}}
+	all.Applicants, all.Destroyed = newNonmemberReports(res.Applicants), newNonmemberReports(res.Destroyed)
+	if p := res.Parent; p != nil {
+		all.Parent = &parentReport{
+			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
+			AnchorAgeMs: p.AnchorAgeMs, Away: p.Away, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem,
+			Escrows: []escrowReport{}, Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
+		}
+		for _, e := range p.Escrows {
+			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused})
+		}
+	}
+	for _, r := range res.Regions {
+		x := regionReport{
+			r.Name, r.ClusterId, r.Removed, r.OwnAuthority, r.SilentMs, r.RoundTripMs, r.Exchanges, r.Refused, []holdingReport{},
+			newLocalPoliciesReport(r.Name, r.LocalPolicies),
+		}
+		for _, h := range r.Holdings {
+			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used, h.Reserve, h.Unacknowledged})
+		}
+		all.Regions = append(all.Regions, x)
+	}
+	return all
+}

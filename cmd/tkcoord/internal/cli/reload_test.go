@@ -1,0 +1,92 @@
+package cli
+
+import (
+	"bufio"
+	"net/http"
+	"os"
+	"os/exec"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// SIGHUP has a node read its certificates again. It never ends one.
+func TestHangup(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("starts a process")
+	}
+	c := startChildren(t, []string{"a"}, onePerHour)
+	n := c.nodes[0]
+	hangup := func(want ...string) {
+		t.Helper()
+		before := len(n.out.String())
+		n.signal(syscall.SIGHUP)
+		within(t, "it says what was read", func() bool {
+			if n.gone() {
+				t.Fatalf("it ended: %v", n.state)
+			}
+			said := n.out.String()[before:]
+			for _, w := range want {
+				if !strings.Contains(said, w) {
+					return false
+				}
+			}
+			return true
+		})
+	}
+	hangup("certificates=unchanged")
+
+	// The wrong certificate is not taken, and the node goes on with its own.
+	r := transport.CertRequest{Dir: c.dir, Cluster: "other", Name: "a", Validity: time.Hour}
+	if _, err := transport.IssueNode(r); err != nil {
+		t.Fatal(err)
+	}
+	hangup("keeping the TLS certificates in use", "this node needs one for a.e2e.tkcoord", "certificates=kept")
+	r.Cluster = "e2e"
+	if _, err := transport.IssueNode(r); err != nil {
+		t.Fatal(err)
+	}
+	within(t, "the right one is read", func() bool {
+		return strings.Contains(n.out.String(), "TLS certificates read again") || strings.Contains(n.out.String(), "certificates=new")
+	})
+	within(t, "it says that its certificate ends soon", func() bool { // within the hour
+		return strings.Contains(n.out.String(), "certificate ends soon")
+	})
+	c.waitReady(t)
+}
+
+// A node whose log nobody reads any more goes on.
+func TestReaderGoesAway(t *testing.T) {
+	r, w, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	cmd := exec.Command(os.Args[0], "serve", "--node-id", "a", "--data", t.TempDir(),
+		"--grpc", "127.0.0.1:0", "--raft", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--http", "127.0.0.1:0")
+	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), asProgram+"=1"), w, w
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = cmd.Process.Kill(); _ = cmd.Wait() }()
+	w.Close()
+	at := ""
+	for lines := bufio.NewScanner(r); at == "" && lines.Scan(); {
+		if m := listening.FindStringSubmatch(lines.Text()); m != nil {
+			at = m[4]
+		}
+	}
+	r.Close()
+	for range 5 { // each has it write a line
+		if err := cmd.Process.Signal(syscall.SIGHUP); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(20 * time.Millisecond)
+		if code, _ := httpGet(t, at, "/healthz"); code != http.StatusOK {
+			t.Fatalf("/healthz: %d, want that it goes on", code)
+		}
+	}
+}

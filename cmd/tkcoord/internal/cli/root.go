@@ -1,0 +1,248 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"runtime/debug"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A cli is one run of the program: its streams and the global flags.
+type cli struct {
+	stdin          io.Reader
+	stdout, stderr io.Writer
+	args           []string // the command line, without the program's name
+	opts           options
+	started        bool // the command line was understood and the command runs
+
+	frontend *frontend // nil unless this process is the supervisor of `tkcoord lock`
+}
+
+// run executes one command line and returns the exit code, see the codes for
+// their meaning. Everything that can fail is said in one line on stderr.
+func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
+	a := &cli{stdin: stdin, stdout: stdout, stderr: stderr, args: args, opts: defaultOptions()}
+	return a.execute(ctx)
+}
+
+// execute runs the command line a.args and returns the exit code.
+func (a *cli) execute(ctx context.Context) int {
+	root := newRootCommand(a)
+	root.SetArgs(append([]string{}, a.args...)) // NB: nil would mean those of the process
+	cmd, err := root.ExecuteContextC(ctx)
+	return a.report(cmd, err)
+}
+
+// Groups of the root's commands, in the order of its help.
+const (
+	groupCluster  = "cluster"
+	groupPolicies = "policies"
+	groupNodes    = "nodes"
+)
+
+// commands returns the root's commands. A new one is added here.
+func commands(a *cli) []*cobra.Command {
+	return []*cobra.Command{
+		newDevCommand(a),
+		newServeCommand(a),
+		newInitCommand(a),
+		newBenchCommand(a),
+		newEvalCommand(a),
+		newStatusCommand(a),
+		newTopCommand(a),
+		newMemberCommand(a), newRegionsCommand(a), newRegionCommand(a),
+		newDigestCommand(a),
+		newRefusedCommand(a),
+		newLevelCommand(a),
+		newSnapshotCommand(a),
+		newRecoverCommand(a),
+		newAuditCommand(a),
+		newPolicyCommand(a),
+		newFairCommand(a),
+		newConcurrencyCommand(a),
+		newLeaseCommand(a),
+		newCheckCommand(a),
+		newPeekCommand(a),
+		newForecastCommand(a),
+		newDebitCommand(a),
+		newAdmitCommand(a),
+		newLockCommand(a),
+		newReserveCommand(a),
+		newCertCommand(a),
+		newVersionCommand(a),
+		newManCommand(),
+	}
+}
+
+func newRootCommand(a *cli) *cobra.Command {
+	root := &cobra.Command{
+		Use:   "tkcoord",
+		Short: "a replicated coordinator for rate budgets",
+		Long: `tkcoord grants leases on rate budgets to edges, from a cluster that replicates
+its state with Raft.
+
+Commands ask the node at --addr; with several addresses the first that answers.
+Each global flag can be set in the environment instead: --tls-dir is
+TKCOORD_TLS_DIR. A flag wins over the environment.
+
+Exit codes: 0 done, 1 failed, 2 the command line is wrong, 3 the answer is no
+(of check, peek, debit, admit, reserve, lease, member safe, and of policy plan
+--detailed-exitcode). lock has those of the command that it runs.`,
+		Example: `  tkcoord status
+  tkcoord policy apply -f limits.yaml --addr 10.0.0.1,10.0.0.2,10.0.0.3
+  tkcoord check api user-17`,
+		Version:       buildVersion(),
+		SilenceErrors: true,
+		SilenceUsage:  true,
+		Args:          unknownCommand,
+		RunE:          showHelp,
+		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
+			a.started = true
+			return refuseRepeatedFlags(cmd, a.args)
+		},
+	}
+	root.SetIn(a.stdin)
+	root.SetOut(a.stdout)
+	root.SetErr(a.stderr)
+	root.SetVersionTemplate("tkcoord {{.Version}}\n")
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsagesWrapped 80"))
+	root.SetFlagErrorFunc(wrongFlag)
+	root.AddGroup(
+		&cobra.Group{ID: groupNodes, Title: "Run nodes:"},
+		&cobra.Group{ID: groupCluster, Title: "Look after a cluster:"},
+		&cobra.Group{ID: groupPolicies, Title: "Set limits and try them:"},
+	)
+	a.opts.register(root)
+	root.AddCommand(commands(a)...)
+	return root
+}
+
+// newGroupCommand returns a command that only has commands of its own.
+func newGroupCommand(use, short string, subs ...*cobra.Command) *cobra.Command {
+	cmd := &cobra.Command{Use: use, Short: short, Args: unknownCommand, RunE: showHelp}
+	cmd.AddCommand(subs...)
+	return cmd
+}
+
+func showHelp(cmd *cobra.Command, _ []string) error { return cmd.Help() }
+
+// unknownCommand refuses the arguments of a command that only has commands.
+func unknownCommand(cmd *cobra.Command, args []string) error {
+	if len(args) == 0 {
+		return nil
+	}
+	cmd.SuggestionsMinimumDistance = 2
+	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
+		return usagef("unknown command %q: did you mean %s?", args[0], strings.Join(near, " or "))
+	}
+	return usagef("unknown command %q", args[0])
+}
+
+// refuseRepeatedFlags returns a usage error if args give different values to a flag of cmd that takes a single value. pflag would
+// keep the last value and silently drop the others. The error does not show the values, which may be secrets.
+func refuseRepeatedFlags(cmd *cobra.Command, args []string) error {
+	if cmd.DisableFlagParsing {
+		return nil
+	}
+	_, args, err := cmd.Root().Find(args)
+	if err != nil {
+		return usageError{err}
+	}
+	given := map[string]string{}
+	// ParseAll only calls the function. It does not set the flags a second time.
+	return cmd.Flags().ParseAll(args, func(flag *pflag.Flag, value string) error {
+		_, isList := flag.Value.(pflag.SliceValue)
+		if earlier, repeated := given[flag.Name]; repeated && !isList && earlier != value {
+			return usagef("--%s is given more than once with different values, but it takes only one", flag.Name)
+		}
+		given[flag.Name] = value
+		return nil
+	})
+}
+
+// wrongFlag suggests the flag that was probably meant.
+func wrongFlag(cmd *cobra.Command, err error) error {
+	if bad, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
+		if r, ok := bad.GetFlag().Value.(refused); ok {
+			return usagef("--%s: %w", bad.GetFlag().Name, r.why) // NB: without the value, which may be a secret
+		}
+	}
+	unknown, ok := errors.AsType[*pflag.NotExistError](err)
+	if !ok {
+		return usageError{err}
+	}
+	var names []string
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		if !f.Hidden {
+			names = append(names, f.Name)
+		}
+	})
+	if near := policy.Nearest(unknown.GetSpecifiedName(), names); near != "" {
+		return usagef("%w: did you mean --%s?", err, near)
+	}
+	return usageError{err}
+}
+
+// wantArgs checks the number of arguments; most < 0 is any. names shows them as
+// in the command's Use.
+func wantArgs(least, most int, names string) cobra.PositionalArgs {
+	return func(_ *cobra.Command, args []string) error {
+		switch n := len(args); {
+		case n >= least && (most < 0 || n <= most):
+			return nil
+		case most == 0:
+			return usagef("got %q, want no arguments", strings.Join(args, " "))
+		case n == 0:
+			return usagef("want %s, got no arguments", names)
+		default:
+			return usagef("want %s, got %q", names, strings.Join(args, " "))
+		}
+	}
+}
+
+// buildVersion is the version of the module that this program was built from.
+func buildVersion() string {
+	info, ok := debug.ReadBuildInfo()
+	if !ok || info.Main.Version == "" {
+		return "unknown"
+	}
+	return info.Main.Version
+}
+
+// report says what went wrong, if anything, and returns the exit code.
+func (a *cli) report(cmd *cobra.Command, err error) int {
+	switch {
+	case err == nil:
+		return exitDone
+	case errors.Is(err, errNo):
+		return exitNo
+	}
+	own, coded := errors.AsType[exitError](err)
+	if coded && own.error == nil {
+		return own.code
+	}
+	_, wrong := errors.AsType[usageError](err)
+	wrong = wrong || !a.started
+	text := oneLine(err.Error())
+	if wrong {
+		text += " (see " + cmd.CommandPath() + " --help)"
+	}
+	where := cmd.Root().Name()
+	if path, ok := strings.CutPrefix(cmd.CommandPath(), where+" "); ok {
+		where += ": " + path
+	}
+	fmt.Fprintf(a.stderr, "%s: %s\n", where, text)
+	if wrong {
+		return exitUsage
+	}
+	if coded {
+		return own.code
+	}
+	return exitFailed
+}

@@ -1,0 +1,362 @@
+package cli
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/transport"
+	"go.opentelemetry.io/otel"
+)
+
+// serveOptions are the settings of one node.
+type serveOptions struct {
+	nodeID, cluster, region, data string
+	grpc, raft, gossip, http      string
+	advertise                     string
+	join                          []string
+	expect                        int
+	tls                           transport.TLSFiles
+	denyList                      string
+	insecure                      bool
+	gossipKey                     string
+	logLevel, logFormat           string
+	profiles                      bool
+	doors                         doorOptions
+	access                        accessOptions
+	parent                        parentOptions
+	envoy                         envoyOptions
+	otlp                          string
+	tuning                        transport.NodeConfig
+	contract                      contractAddress
+	alias                         string   // what --host and --port mean here, "" if they are not given
+	strays                        []string // variables that look like settings
+	advice                        []string // about secrets on the command line
+	faultOptions
+}
+
+func defaultServeOptions() serveOptions {
+	host, _ := os.Hostname() // without one --node-id must be given
+	host, _, _ = strings.Cut(strings.ToLower(host), ".")
+	n := transport.DefaultNodeConfig()
+	return serveOptions{
+		nodeID: host, cluster: n.Cluster, region: n.Region, data: "tkcoord-data",
+		grpc: "127.0.0.1:7700", raft: "127.0.0.1:7701", gossip: "127.0.0.1:7702", http: "127.0.0.1:7703",
+		logLevel: "info", logFormat: "text", doors: defaultDoorOptions(), access: accessOptions{roles: enforce},
+		tuning: n,
+	}
+}
+
+func (o *serveOptions) register(f *pflag.FlagSet) {
+	f.StringVar(&o.nodeID, "node-id", o.nodeID, "`name` of this node, unique in the cluster and the same at every start")
+	f.StringVar(&o.cluster, "cluster", o.cluster, "`name` of the cluster; nodes of another one are refused")
+	f.StringVar(&o.region, "region", o.region, "`name` of the place where this node runs; it is only shown, see --parent")
+	f.StringVar(&o.data, "data", o.data, "`directory` of this node's log and snapshots")
+	f.StringVar(&o.grpc, "grpc", o.grpc, "`address` for edges, operators and forwarding")
+	f.StringVar(&o.raft, "raft", o.raft, "`address` for raft")
+	f.StringVar(&o.gossip, "gossip", o.gossip, "`address` for gossip, TCP and UDP")
+	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz, /safez")
+	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
+	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; any one that answers is enough")
+	f.IntVar(&o.expect, "bootstrap-expect", 0, "has no effect, and is accepted since other programs have it; a cluster is founded by tkcoord init")
+	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operations.md")
+	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
+	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the certificates that nodes and clients are checked against")
+	f.BoolVar(&o.insecure, "insecure", false,
+		"listen beyond this machine without TLS or a gossip key: anyone who reaches the ports is trusted")
+	f.StringVar(&o.denyList, "tls-deny-list", "", "`file` that lists revoked certificates, see tkcoord cert revoke; "+
+		"the default is "+pki.DenyListFile+" beside --tls-ca, which need not exist")
+	o.doors.register(f)
+	o.access.register(f)
+	o.parent.register(f)
+	o.envoy.register(f, "see docs/envoy.md")
+	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see typedSecrets
+	_ = f.MarkHidden("gossip-key")                  // it is defined
+	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
+	f.StringVar(&o.otlp, "otlp-endpoint", "", "`URL` to which metrics and traces are sent by OTLP over gRPC, such as http://127.0.0.1:4317; the standard variables OTEL_EXPORTER_OTLP_ENDPOINT and so on work, too")
+	f.StringVar(&o.logLevel, "log-level", o.logLevel, "debug, info, warn or error")
+	f.StringVar(&o.logFormat, "log-format", o.logFormat, "text or json")
+	o.contract.register(f)
+	registerRefused(f, errMoved, movedToInit...)
+	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat, "time without a leader's heartbeat after which nodes elect; a failover takes about twice this")
+	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how long the leader waits without commands before it writes an empty log entry")
+	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "entries after which a snapshot is taken")
+	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "entries kept after a snapshot for nodes that are behind")
+	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval, "how often the threshold is checked")
+	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often all replicas are compared; 0 never")
+	f.DurationVar(&o.tuning.DeadAfter, "dead-after", o.tuning.DeadAfter, "how long a node must be gone before it is removed from the cluster")
+	f.DurationVar(&o.tuning.RaiseLevelAfter, "raise-level-after", o.tuning.RaiseLevelAfter, "once all voters have been able to read a newer log format for so long, the leader raises the level by itself, and older versions can take part no more; 0 leaves it to an operator")
+	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight, "log entries on their way at once")
+	f.IntVar(&o.tuning.Proposer.MaxCommands, "batch-commands", o.tuning.Proposer.MaxCommands, "most commands in one log entry")
+}
+
+// validate reports every setting that is out of range.
+func (o *serveOptions) validate() error {
+	var errs []error
+	want := func(ok bool, flag string, value any, text string) {
+		if !ok {
+			errs = append(errs, fmt.Errorf("--%s: got %v, want %s", flag, value, text))
+		}
+	}
+	const label = "1 to 63 lower-case letters, digits and inner hyphens"
+	want(validName(o.nodeID), "node-id", fmt.Sprintf("%q", o.nodeID), label)
+	want(validName(o.cluster), "cluster", fmt.Sprintf("%q", o.cluster), label)
+	want(validName(o.region), "region", fmt.Sprintf("%q", o.region), label)
+	want(o.data != "", "data", `""`, "a directory")
+	key, err := base64.StdEncoding.DecodeString(o.gossipKey)
+	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
+	t := &o.tuning
+	want(t.Heartbeat >= 50*time.Millisecond && t.Heartbeat <= 30*time.Second, "heartbeat", t.Heartbeat, "50ms to 30s")
+	want(t.Tick >= 10*time.Millisecond && t.Tick <= 10*time.Second, "tick", t.Tick, "10ms to 10s")
+	want(t.SnapshotThreshold >= 8, "snapshot-threshold", t.SnapshotThreshold, "at least 8")
+	want(t.SnapshotInterval >= 50*time.Millisecond, "snapshot-interval", t.SnapshotInterval, "at least 50ms")
+	want(t.DigestEvery == 0 || t.DigestEvery >= time.Second, "digest-every", t.DigestEvery, "0 or at least 1s")
+	want(t.DeadAfter >= time.Second, "dead-after", t.DeadAfter, "at least 1s")
+	want(t.Proposer.InFlight >= 1 && t.Proposer.InFlight <= 64, "proposals-in-flight", t.Proposer.InFlight, "1 to 64")
+	want(t.Proposer.MaxCommands >= 1 && t.Proposer.MaxCommands <= 4096, "batch-commands", t.Proposer.MaxCommands, "1 to 4096")
+	want(slices.Contains([]string{"text", "json"}, o.logFormat), "log-format", o.logFormat, "text or json")
+	var level slog.Level
+	want(level.UnmarshalText([]byte(o.logLevel)) == nil, "log-level", o.logLevel, "debug, info, warn or error")
+	_, err = newOTLPConfig(o.otlp, os.Getenv)
+	errs = append(errs, o.doors.validate(), err)
+	secure := o.tls != transport.TLSFiles{}
+	errs = append(errs, o.access.validate(secure), o.validateParent(), o.envoy.validate(secure || o.insecure))
+	if secure {
+		errs = append(errs, o.tls.ValidateNode(transport.CertName(o.nodeID, o.cluster)))
+		_, err := o.openDenyList(slog.New(slog.DiscardHandler))
+		errs = append(errs, err)
+	} else if o.denyList != "" {
+		errs = append(errs, errors.New("--tls-deny-list: it needs --tls-cert, --tls-key and --tls-ca"))
+	}
+	for _, l := range []struct{ flag, at string }{{"grpc", o.grpc}, {"raft", o.raft}, {"gossip", o.gossip}, {"http", o.http}} {
+		errs = append(errs, o.validateListener(l.flag, l.at, secure))
+	}
+	if o.gossipExposed() && !o.insecure {
+		errs = append(errs, fmt.Errorf("--gossip: %q is reachable from other machines and needs a key: create one with "+
+			"'head -c 32 /dev/urandom | base64 > gossip.key', copy it to all nodes and give --gossip-key-file gossip.key, "+
+			"or give --insecure if everyone who reaches the port is trusted", o.gossip))
+	}
+	return errors.Join(errs...)
+}
+
+// gossipExposed reports whether other machines can reach the gossip port, and gossip has no key.
+func (o *serveOptions) gossipExposed() bool {
+	host, _, err := net.SplitHostPort(o.gossip)
+	return err == nil && !isLoopbackHost(host) && o.gossipKey == "" && o.access.gossipKeyFile == ""
+}
+
+// isLoopbackHost reports whether only this machine can reach a listener on host.
+func isLoopbackHost(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
+
+// validateListener refuses addresses beyond this machine without TLS, and
+// addresses that nobody could be told.
+func (o *serveOptions) validateListener(flag, address string, secure bool) error {
+	host, _, err := net.SplitHostPort(address)
+	if err != nil {
+		return fmt.Errorf("--%s: got %q, want HOST:PORT: %w", flag, address, err)
+	}
+	ip := net.ParseIP(host)
+	switch {
+	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http":
+		return fmt.Errorf("--%s: got %q, which listens everywhere: say with --advertise where others reach this node", flag, address)
+	case !isLoopbackHost(host) && !secure && !o.insecure && flag != "http":
+		return fmt.Errorf("--%s: %q is reachable from other machines: give --tls-cert, --tls-key and --tls-ca, or --insecure if everyone who reaches it may change limits", flag, address)
+	}
+	return nil
+}
+
+// validName reports whether a name can be a label of a DNS name: certificates
+// carry it as one.
+func validName(s string) bool {
+	return s != "" && len(s) <= 63 && strings.Trim(s, "abcdefghijklmnopqrstuvwxyz0123456789-") == "" && s[0] != '-' && s[len(s)-1] != '-'
+}
+
+func newServeCommand(a *cli) *cobra.Command {
+	o := defaultServeOptions()
+	var file string
+	cmd := &cobra.Command{
+		Use:     "serve",
+		Short:   "Run one node",
+		GroupID: groupNodes,
+		Args:    wantArgs(0, 0, ""),
+		Long: `Runs one node until it is told to stop (Ctrl-C or SIGTERM), which it does after
+handing leadership over.
+
+Each setting can be given as a flag, as a variable (TKCOORD_NODE_ID for
+--node-id), or in the file named by --config (node-id: a). A flag wins over the
+variable, the variable over the file, the file over the default.
+
+A node with an empty --data directory waits: until 'tkcoord init' founds a cluster
+of it and others, or until a cluster that it finds through --join adds it. A node
+that was a member rejoins from its --data directory, whatever the flags say.`,
+		Example: `  tkcoord serve --node-id a
+  tkcoord serve --config /etc/tkcoord/node.yaml
+  tkcoord serve --node-id a --join 10.0.0.1:7702,10.0.0.2:7702,10.0.0.3:7702 \
+      --grpc 10.0.0.1:7700 --raft 10.0.0.1:7701 --gossip 10.0.0.1:7702 --http 10.0.0.1:7703 \
+      --tls-cert a.pem --tls-key a-key.pem --tls-ca ca.pem --gossip-key-file gossip.key`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			var err error
+			var typed error
+			o.advice, typed = typedSecrets(cmd.LocalFlags())
+			if err := resolve(cmd.LocalFlags(), file, os.Getenv); err != nil {
+				return usageError{err}
+			}
+			if o.alias, err = o.contract.over(cmd.LocalFlags(), &o.grpc); err != nil {
+				return usageError{err}
+			}
+			if o.strays, err = strayVariables(cmd.LocalFlags(), os.Environ()); err != nil {
+				return usageError{err}
+			}
+			if err := errors.Join(typed, o.validate()); err != nil {
+				return usageError{err}
+			}
+			return serve(cmd.Context(), &o, a.stdout, a.stderr)
+		},
+	}
+	o.register(cmd.Flags())
+	cmd.Flags().StringVarP(&file, "config", "c", "", "YAML `file` with settings")
+	registerFaults(cmd.Flags(), &o)
+	return cmd
+}
+
+// serve runs a node until ctx ends or it must stop by itself.
+func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error {
+	hangups, stop := surviveSignals()
+	defer stop()
+	log := newLogger(stderr, o.logLevel, o.logFormat).With("node", o.nodeID)
+	c, err := o.processConfig(log)
+	if err != nil {
+		return err
+	}
+	if c.otlp, err = newOTLPConfig(o.otlp, os.Getenv); err != nil {
+		return err
+	}
+	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("telemetry not sent", "err", err) })) // the exporters know no other way
+	c.node.Fatal = func(err error) {
+		attrs := []any{"err", explainStart(err)}
+		if halt, ok := errors.AsType[*transport.HaltError](err); ok && halt.Stack != "" {
+			attrs = append(attrs, "stack", halt.Stack)
+		}
+		log.Error("node stops", attrs...)
+		os.Exit(exitFailed) // NB: raft must not run on without its store
+	}
+	p, err := openProcess(c)
+	if err != nil {
+		return explainStart(err)
+	}
+	if o.alias != "" {
+		log.Info(o.alias)
+	}
+	if len(o.strays) > 0 {
+		log.Warn("variables have no effect: they look like settings and are not", "variables", strings.Join(o.strays, " "))
+	}
+	for _, line := range o.advice {
+		log.Warn(line)
+	}
+	if o.expect != 0 {
+		log.Warn("--bootstrap-expect has no effect: a cluster is founded once, by tkcoord init")
+	}
+	o.doors.warn(log, o.tls == transport.TLSFiles{} && o.access.callers == "", !p.local())
+	if o.gossipExposed() {
+		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
+	}
+	if o.access.roles == warn {
+		log.Warn("callers may do what their roles do not allow, which is only counted: tkcoord refused shows them", "setting", "--roles warn")
+	}
+	at := p.node.Addresses()
+	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s", o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + p.envoy.describe(" envoy=")
+	fmt.Fprintln(stdout, "listening", where)
+	running, ended := context.WithCancel(ctx)
+	var saying sync.WaitGroup
+	saying.Go(func() {
+		if p.waitReady(running) == nil {
+			fmt.Fprintln(stdout, "ready", where)
+		}
+	})
+	saying.Go(func() { p.attend(running, hangups) })
+	err = p.Run(ctx)
+	ended()
+	saying.Wait()
+	return errors.Join(err, p.Close())
+}
+
+// processConfig turns checked settings into the configuration of a process.
+func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
+	n := o.tuning
+	n.ID, n.Cluster, n.Region, n.Version, n.DataDir = o.nodeID, o.cluster, o.region, buildVersion(), o.data
+	n.Log = log
+	n.Gossip.Bind, n.Gossip.Join = o.gossip, o.join
+	if net.ParseIP(o.advertise) != nil { // of a name, gossip finds the address itself
+		_, port, err := net.SplitHostPort(o.gossip)
+		if err != nil {
+			return processConfig{}, fmt.Errorf("--gossip: %w", err)
+		}
+		n.Gossip.Advertise = net.JoinHostPort(o.advertise, port)
+	}
+	var err error
+	if n.Gossip.SecretKeys, err = openGossipKeys(o.gossipKey, o.access.gossipKeyFile, log); err != nil {
+		return processConfig{}, fmt.Errorf("--gossip-key: %w", err)
+	}
+	if o.access.callers != "" && (o.tls == transport.TLSFiles{}) {
+		callers, err := access.OpenCallers(o.access.callers, slog.New(slog.DiscardHandler)) // the server logs changes of the file
+		if err != nil {
+			return processConfig{}, fmt.Errorf("--callers: %w", err)
+		}
+		n.Secrets = callers.NodeSecrets
+	}
+	if err := injectFaults(o, &n); err != nil {
+		return processConfig{}, err
+	}
+	c := processConfig{node: n, grpc: o.grpc, raft: o.raft, http: o.http, advertise: o.advertise, profiles: o.profiles, doors: o.doors, access: o.access, envoy: o.envoy, log: log}
+	var denied *pki.DenyList
+	if (o.tls != transport.TLSFiles{}) {
+		if c.node.TLS, err = o.tls.OpenNode(transport.CertName(o.nodeID, o.cluster), log); err != nil {
+			return processConfig{}, err
+		}
+		denied, err = o.openDenyList(log)
+		if err != nil {
+			return processConfig{}, err
+		}
+		if err := c.node.TLS.UseDenyList(denied); err != nil {
+			return processConfig{}, err
+		}
+		if !o.access.plainGRPC {
+			c.doorTLS = c.node.TLS
+		}
+	}
+	c.parent, err = o.parent.config(o.tls, denied, log)
+	return c, err
+}
+
+// openDenyList reads the deny list of a node with TLS. It has a default path so that the first
+// revocation needs no restart.
+func (o *serveOptions) openDenyList(log *slog.Logger) (*pki.DenyList, error) {
+	if o.denyList != "" {
+		return pki.OpenDenyList(o.denyList, true, log)
+	}
+	return pki.OpenDenyList(filepath.Join(filepath.Dir(o.tls.CA), pki.DenyListFile), false, log)
+}
+
+func newLogger(w io.Writer, level, format string) *slog.Logger {
+	var l slog.Level
+	_ = l.UnmarshalText([]byte(level)) // checked by validate
+	o := &slog.HandlerOptions{Level: l}
+	if format == "json" {
+		return slog.New(slog.NewJSONHandler(w, o))
+	}
+	return slog.New(slog.NewTextHandler(w, o))
+}

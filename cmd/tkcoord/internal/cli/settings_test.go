@@ -1,0 +1,165 @@
+package cli
+
+import (
+	"reflect"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spf13/pflag"
+)
+
+// A flag wins over the variable, that over the file, the file over the default.
+func TestSettingsPrecedence(t *testing.T) {
+	file := fileOf(t, "node.yaml", "heartbeat: 400ms\nnode_id: from-file\njoin: [f1:1, f2:2]\ninsecure: true\nbootstrap-expect: 3\n")
+	env := map[string]string{"TKCOORD_HEARTBEAT": "500ms", "TKCOORD_JOIN": "e1:1,e2:2", "TKCOORD_NODE_ID": "from-env"}
+	type set struct {
+		heartbeat time.Duration
+		id        string
+		join      []string
+		insecure  bool
+		expect    int
+	}
+	tests := []struct {
+		name string
+		args string
+		file string
+		env  map[string]string
+		want set
+	}{
+		{"default", "", "", nil, set{defaultServeOptions().tuning.Heartbeat, defaultServeOptions().nodeID, nil, false, 0}},
+		{"file", "", file, nil, set{400 * time.Millisecond, "from-file", []string{"f1:1", "f2:2"}, true, 3}},
+		{"variable", "", file, env, set{500 * time.Millisecond, "from-env", []string{"e1:1", "e2:2"}, true, 3}},
+		{"flag", "--heartbeat 600ms --node-id flag --join a:1 --join b:2 --insecure=false --bootstrap-expect 1", file, env,
+			set{600 * time.Millisecond, "flag", []string{"a:1", "b:2"}, false, 1}},
+		{"flag with the default's value", "--heartbeat " + defaultServeOptions().tuning.Heartbeat.String(), file, env, set{defaultServeOptions().tuning.Heartbeat, "from-env", []string{"e1:1", "e2:2"}, true, 3}},
+		{"file named by a variable", "", "", map[string]string{"TKCOORD_CONFIG": file}, set{400 * time.Millisecond, "from-file", []string{"f1:1", "f2:2"}, true, 3}},
+	}
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			o := defaultServeOptions()
+			flags := pflag.NewFlagSet("serve", pflag.ContinueOnError)
+			o.register(flags)
+			flags.String("config", "", "")
+			if err := flags.Parse(strings.Fields(tt.args)); err != nil {
+				t.Fatal(err)
+			}
+			if err := resolve(flags, tt.file, func(k string) string { return tt.env[k] }); err != nil {
+				t.Fatal(err)
+			}
+			if got := (set{o.tuning.Heartbeat, o.nodeID, o.join, o.insecure, o.expect}); !reflect.DeepEqual(got, tt.want) {
+				t.Errorf("got %+v, want %+v", got, tt.want)
+			}
+		})
+	}
+}
+
+// What is wrong with the settings is all said at once, before anything is opened.
+func TestSettingsRefused(t *testing.T) {
+	bad := fileOf(t, "bad.yaml", "node-id: a\nheart-beat: 1s\nconfig: x\nraft: {a: b}\nnode_id: b\ntick: soon\nbootstrap-expect: many\n")
+	tests := []struct {
+		name string
+		args string
+		want []string // in the one line on stderr
+	}{
+		{"file", "--config " + bad, []string{
+			bad + `:2: unknown setting "heart-beat"`, bad + `:3: unknown setting "config"`, bad + `:4: raft: want a single value or a list`,
+			bad + `:5: node-id is set in line 1 already`, `tick: "soon": `, `bootstrap-expect: "many": `}},
+		{"no such file", "--config /none", []string{"open /none: no such file"}},
+		{"a list for a file", "--config " + fileOf(t, "list.yaml", "- a\n- b\n"), []string{"list.yaml:1: want a mapping"}},
+		{"no YAML", "--config " + fileOf(t, "no.yaml", "a: [\n"), []string{"no.yaml: yaml:"}},
+		{"values", "--node-id A --cluster x.y --region _ --data= --heartbeat 1ms " +
+			"--batch-commands 0 --log-level loud --log-format xml --gossip-key nokey --digest-every 1ms --grpc nowhere", []string{
+			`--node-id: got "A", want 1 to 63`, `--cluster: got "x.y"`, `--region: got "_"`, `--data: got ""`,
+			`--heartbeat: got 1ms`, `--batch-commands: got 0`, `--log-level: got loud`,
+			`--log-format: got xml`, `--gossip-key: everybody on this machine can read command lines: put the secret into a file and give --gossip-key-file, or set TKCOORD_GOSSIP_KEY`,
+			`--gossip-key: got a secret, want 16, 24 or 32 bytes in base64`, `--digest-every: got 1ms`, `--grpc: got "nowhere", want HOST:PORT`}},
+		{"reachable without TLS", "--node-id a --grpc 10.0.0.1:7700 --raft node.example:7701 --gossip 0.0.0.0:7702 --advertise 10.0.0.1", []string{
+			`--grpc: "10.0.0.1:7700" is reachable from other machines: give --tls-cert`, `--raft: "node.example:7701" is reachable`, `--gossip: "0.0.0.0:7702" is reachable`}},
+		{"everywhere without a name", "--node-id a --insecure --grpc :7700 --raft [::]:7701", []string{
+			`--grpc: got ":7700", which listens everywhere: say with --advertise`, `--raft: got "[::]:7701", which listens everywhere`}},
+		{"half of TLS", "--node-id a --tls-cert x.pem", []string{"TLS needs a certificate and its key"}},
+	}
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			r := tkcoord(t, append([]string{"serve"}, strings.Fields(tt.args)...)...)
+			if r.code != exitUsage || strings.Count(r.stderr, "\n") != 1 {
+				t.Errorf("exit code %d, want %d and one line on stderr", r.code, exitUsage)
+			}
+			for _, want := range tt.want {
+				if !strings.Contains(r.stderr, want) {
+					t.Errorf("it does not say: %s", want)
+				}
+			}
+			if t.Failed() {
+				t.Logf("stderr: %s", r.stderr)
+			}
+		})
+	}
+	t.Run("variables", func(t *testing.T) {
+		t.Setenv("TKCOORD_TICK", "soon")
+		t.Setenv("TKCOORD_BOOTSTRAP_EXPECT", "many")
+		tkcoord(t, "serve").wants(t, exitUsage, `tkcoord: serve: .*TKCOORD_BOOTSTRAP_EXPECT="many": .*TKCOORD_TICK="soon": .*\n`)
+	})
+}
+
+// What belongs to the whole cluster is not taken from a node: two of them could say
+// different things.
+func TestSettingsMoved(t *testing.T) {
+	tkcoord(t, "serve", "--policies", "limits.yaml").wants(t, exitUsage, `tkcoord: serve: --policies: it is a setting of the whole cluster: give it to tkcoord init.*\n`)
+	t.Setenv("TKCOORD_MAX_LEASE_TTL", "1m")
+	tkcoord(t, "serve").wants(t, exitUsage, `tkcoord: serve: TKCOORD_MAX_LEASE_TTL="1m": it is a setting of the whole cluster.*\n`)
+}
+
+// Others are told the advertised address of each door, gossip included.
+func TestAdvertised(t *testing.T) {
+	o := defaultServeOptions()
+	o.nodeID, o.data, o.advertise, o.insecure = "a", t.TempDir(), "127.0.0.1", true
+	o.grpc, o.raft, o.gossip, o.http = "0.0.0.0:0", "0.0.0.0:0", "0.0.0.0:0", "0.0.0.0:0"
+	if err := o.validate(); err != nil {
+		t.Fatal(err)
+	}
+	c, err := o.processConfig(textLog(t.Output()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	p, err := openProcess(c)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer p.Close()
+	at := p.node.Addresses()
+	for door, address := range map[string]string{"gRPC": at.GRPC, "raft": at.Raft, "gossip": at.Gossip, "HTTP": at.HTTP} {
+		if !regexp.MustCompile(`^127\.0\.0\.1:[1-9]\d*$`).MatchString(address) {
+			t.Errorf("%s is advertised at %s", door, address)
+		}
+	}
+}
+
+// Gossip that other machines can reach needs a key, even with TLS, unless --insecure is given.
+func TestGossipNeedsKey(t *testing.T) {
+	const key = "MDEyMzQ1Njc4OWFiY2RlZg=="
+	const advice = "needs a key: create one with 'head -c 32 /dev/urandom | base64 > gossip.key'"
+	for _, tt := range []struct {
+		name    string
+		change  func(*serveOptions)
+		refused bool
+	}{
+		{"all interfaces", func(*serveOptions) {}, true},
+		{"with TLS", func(o *serveOptions) { o.tls.Cert = "node.pem" }, true},
+		{"host name", func(o *serveOptions) { o.gossip = "node.example:7702" }, true},
+		{"loopback", func(o *serveOptions) { o.gossip = "[::1]:7702" }, false},
+		{"key in a variable", func(o *serveOptions) { o.gossipKey = key }, false},
+		{"key in a file", func(o *serveOptions) { o.access.gossipKeyFile = fileOf(t, "gossip.key", key) }, false},
+		{"insecure", func(o *serveOptions) { o.insecure = true }, false},
+	} {
+		o := defaultServeOptions()
+		o.nodeID, o.gossip, o.advertise = "a", ":7702", "192.0.2.1"
+		tt.change(&o)
+		err := o.validate()
+		if refused := err != nil && strings.Contains(err.Error(), advice); refused != tt.refused {
+			t.Errorf("%s: validate() = %v; want refused for lack of a key: %v", tt.name, err, tt.refused)
+		}
+	}
+}

@@ -1,0 +1,109 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+)
+
+func newSnapshotCommand(a *cli) *cobra.Command {
+	cmd := newGroupCommand("snapshot", "Save the state of a cluster to a file, look into one, make a cluster out of one",
+		newSnapshotSaveCommand(a),
+		newSnapshotInspectCommand(a),
+		newSnapshotRestoreCommand(a),
+	)
+	cmd.GroupID = groupCluster
+	cmd.Example = `  tkcoord snapshot save backup.snap
+  tkcoord snapshot save --every 1h --keep 48 backups
+  tkcoord snapshot inspect backup.snap
+  tkcoord snapshot restore backup.snap --data tkcoord-data --node-id a`
+	return cmd
+}
+
+// A keeping says how often snapshots are saved to a directory, and how many stay.
+type keeping struct {
+	every     time.Duration // 0: once
+	keep      int           // 0: all
+	overwrite bool
+}
+
+func newSnapshotSaveCommand(a *cli) *cobra.Command {
+	var k keeping
+	cmd := &cobra.Command{
+		Use:   "save FILE|DIRECTORY",
+		Short: "Save the state of a running cluster to a file",
+		Long: `Save the state of a running cluster to a file: policies, and what is used and
+granted. The nodes go on serving meanwhile.
+
+The command verifies the snapshot by restoring it in memory, which takes as much
+memory as the state takes in a node. Only then does the file appear, under its
+name or, in a directory, under one with the time. A file that exists is left as it
+is, unless --overwrite is given. Keep copies on other machines than the nodes.
+
+With --every the command goes on until it is told to stop, and also after
+failures, which it reports. After a restart it continues where it was. --keep
+deletes the oldest snapshots of the same cluster after each new one. --timeout is
+how long to wait for the next piece of the answer.`,
+		Example: `  tkcoord snapshot save backup.snap
+  tkcoord snapshot save --every 1h --keep 48 backups`,
+		Args: wantArgs(1, 1, "one FILE or DIRECTORY"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			info, err := os.Stat(args[0])
+			directory := err == nil && info.IsDir()
+			switch {
+			case k.every != 0 && k.every < time.Second:
+				return usagef("--every: got %v, want at least 1s", k.every)
+			case k.keep < 0:
+				return usagef("--keep: got %d, want 1 or more, or 0 for all", k.keep)
+			case (k.every > 0 || k.keep > 0) && errors.Is(err, fs.ErrNotExist):
+				return hint(fmt.Errorf("there is no directory %s", args[0]), "make it first: a disk that is not mounted must not be missed")
+			case (k.every > 0 || k.keep > 0) && !directory:
+				return usagef("--every and --keep need a directory, and %s is none", args[0])
+			}
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			switch {
+			case k.every > 0:
+				return a.saveEvery(cmd.Context(), c, args[0], k)
+			case directory:
+				return a.saveInto(cmd.Context(), c, args[0], k.keep)
+			}
+			return a.saveAs(cmd.Context(), c, args[0], k.overwrite)
+		},
+	}
+	f := cmd.Flags()
+	f.DurationVar(&k.every, "every", 0, "save one so often, into a directory")
+	f.IntVar(&k.keep, "keep", 0, "`number` of snapshots of this cluster that stay in the directory; 0 is all")
+	f.BoolVar(&k.overwrite, "overwrite", false, "replace the file if it exists")
+	return cmd
+}
+
+func (a *cli) saveAs(ctx context.Context, c *client, path string, overwrite bool) error {
+	if _, err := os.Lstat(path); err == nil && !overwrite {
+		return errExists(path)
+	}
+	s, err := download(ctx, c, path)
+	if err != nil {
+		return err
+	}
+	defer s.discard()
+	if err := s.place(path, overwrite); err != nil {
+		return err
+	}
+	return a.saved(s, path)
+}
+
+func (a *cli) saved(s *savedFile, path string) error {
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, newSnapshotReport(path, s.head, s.size))
+	}
+	return a.print("saved %s: cluster %s, entry %d, %d bytes\n", path, s.head.ClusterID, s.head.Index, s.size)
+}

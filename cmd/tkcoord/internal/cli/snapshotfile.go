@@ -1,0 +1,150 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+)
+
+func errExists(path string) error {
+	return hint(fmt.Errorf("%s exists already", path), "--overwrite replaces it")
+}
+
+// A savedFile is a snapshot that was received and checked, under a name that nobody looks for.
+type savedFile struct {
+	file *os.File
+	head transport.BackupHead
+	size int64
+}
+
+// partial ends the names of files that are being written.
+const partial = ".partial"
+
+// longestDownload bounds a download that goes on.
+const longestDownload = 24 * time.Hour
+
+// errStalled: the node stopped sending.
+var errStalled = errors.New("no answer in time")
+
+// download receives a snapshot beside path, and verifies it by restoring the state from the
+// file. Call discard in the end.
+func download(ctx context.Context, c *client, path string) (_ *savedFile, err error) {
+	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*"+partial)
+	if err != nil {
+		return nil, err
+	}
+	s := &savedFile{file: f}
+	defer func() {
+		if err != nil {
+			s.discard()
+		}
+	}()
+	if s.size, err = receive(ctx, c, f); err != nil {
+		return nil, err
+	}
+	if err := seekStart(f); err != nil {
+		return nil, err
+	}
+	s.head, _, err = transport.ReadBackup(f)
+	if errors.Is(err, fsm.ErrNewFormat) {
+		return nil, hint(errors.New("the cluster is newer than this program, which cannot verify its snapshot"), "upgrade tkcoord here")
+	}
+	if err != nil {
+		return nil, hint(fmt.Errorf("the received snapshot is %w", err), "nothing was saved, and no older file was deleted")
+	}
+	return s, f.Sync()
+}
+
+// receive writes a snapshot to a file. If a node fails on the way, the next one begins
+// again.
+func receive(ctx context.Context, c *client, f *os.File) (size int64, err error) {
+	patience := c.timeout
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	stalled := time.AfterFunc(patience, func() { cancel(errStalled) })
+	defer stalled.Stop()
+	long := &client{addrs: c.addrs, timeout: longestDownload, creds: c.creds, token: c.token, links: make(map[string]*link)}
+	defer func() { err = errors.Join(err, long.Close()) }()
+	size, err = do(ctx, long, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (int64, error) {
+		if err := errors.Join(f.Truncate(0), seekStart(f)); err != nil {
+			return 0, err
+		}
+		stream, err := tkcoordv1.NewAdminClient(conn).SaveSnapshot(ctx, &tkcoordv1.SaveSnapshotRequest{})
+		if err != nil {
+			return 0, err
+		}
+		n := int64(0)
+		for {
+			piece, err := stream.Recv()
+			if errors.Is(err, io.EOF) {
+				return n, nil
+			}
+			if err != nil {
+				return n, err
+			}
+			stalled.Reset(patience)
+			w, err := f.Write(piece.Data)
+			if n += int64(w); err != nil {
+				return n, err
+			}
+		}
+	})
+	if err != nil && errors.Is(context.Cause(ctx), errStalled) && errors.Is(err, errInterrupted) {
+		err = hint(fmt.Errorf("no node sent anything for %v", patience), "try a longer --timeout")
+	}
+	return size, err
+}
+
+func seekStart(f *os.File) error {
+	_, err := f.Seek(0, io.SeekStart)
+	return err
+}
+
+// place gives the file its name, at once. Without overwrite it fails if there is one.
+func (s *savedFile) place(path string, overwrite bool) error {
+	if err := s.file.Close(); err != nil {
+		return err
+	}
+	if !overwrite {
+		err := os.Link(s.file.Name(), path) // NB: unlike Rename it replaces nothing
+		if errors.Is(err, fs.ErrExist) {
+			return errExists(path)
+		}
+		if err == nil {
+			return syncDirectory(filepath.Dir(path))
+		}
+		if _, err := os.Lstat(path); err == nil { // a file system without links
+			return errExists(path)
+		}
+	}
+	if err := os.Rename(s.file.Name(), path); err != nil {
+		return err
+	}
+	return syncDirectory(filepath.Dir(path))
+}
+
+// discard removes what is left under the hidden name.
+func (s *savedFile) discard() {
+	_ = s.file.Close()
+	_ = os.Remove(s.file.Name()) // it is gone if the file was placed by renaming
+}
+
+// syncDirectory makes a new name last through a power cut, where directories can be synced.
+func syncDirectory(dir string) error {
+	d, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	_ = d.Sync() // Windows and some network disks have no such thing
+	return d.Close()
+}

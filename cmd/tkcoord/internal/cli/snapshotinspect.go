@@ -1,0 +1,118 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+func newSnapshotInspectCommand(a *cli) *cobra.Command {
+	return &cobra.Command{
+		Use:   "inspect FILE",
+		Short: "Check a snapshot and show what is in it",
+		Long: `Check a snapshot and show what is in it. It needs no cluster.
+
+The whole file is read. The exit code is 1 if it is damaged.`,
+		Example: "  tkcoord snapshot inspect backup.snap",
+		Args:    wantArgs(1, 1, "one FILE"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := a.opts.settle(cmd); err != nil {
+				return err
+			}
+			head, m, size, err := readSnapshot(args[0])
+			if err != nil {
+				return err
+			}
+			r := newSnapshotReport(args[0], head, size)
+			r.hold(m)
+			if a.opts.output == asJSON {
+				return writeJSON(a.stdout, r)
+			}
+			return r.table(time.Now()).write(a.stdout)
+		},
+	}
+}
+
+// readSnapshot reads a whole file that tkcoord snapshot save wrote.
+func readSnapshot(path string) (transport.BackupHead, *fsm.Machine, int64, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return transport.BackupHead{}, nil, 0, err
+	}
+	defer f.Close()
+	info, err := f.Stat()
+	if err != nil {
+		return transport.BackupHead{}, nil, 0, err
+	}
+	head, m, err := transport.ReadBackup(f)
+	if errors.Is(err, transport.ErrBackup) {
+		err = hint(fmt.Errorf("%s: %w", path, err), "take an older one")
+	}
+	return head, m, info.Size(), err
+}
+
+// A snapshotReport is the JSON form of a snapshot.
+type snapshotReport struct {
+	File string `json:"file"`
+	Size int64  `json:"bytes"`
+	transport.BackupHead
+	Checksum string   `json:"checksum"` // right: nothing is reported of others
+	Policies []string `json:"policies,omitempty"`
+	Budgets  int      `json:"budgets,omitempty"`
+	Edges    int      `json:"edges,omitempty"`
+}
+
+func newSnapshotReport(path string, h transport.BackupHead, size int64) *snapshotReport {
+	return &snapshotReport{File: path, Size: size, BackupHead: h, Checksum: "right"}
+}
+
+// hold adds what is in the state.
+func (r *snapshotReport) hold(m *fsm.Machine) {
+	_, all := m.Policies()
+	for _, p := range all {
+		r.Policies = append(r.Policies, p.Name)
+	}
+	r.Budgets, r.Edges = m.Sizes()
+}
+
+func (r *snapshotReport) table(now time.Time) *table {
+	t := &table{least: facts}
+	t.row("cluster", fmt.Sprintf("%s (%s), generation %s", r.Cluster, r.ClusterID, generationText(r.Generation)))
+	t.row("saved", fmt.Sprintf("%s by node %s, %v ago", second(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
+	t.row("clock", instant(int64(r.Clock)))
+	t.row("entry", r.Index)
+	t.row("level", r.Level)
+	t.row("members", memberNames(r.Members))
+	t.row("holds", fmt.Sprintf("%d budgets, %d edges", r.Budgets, r.Edges))
+	t.row("policies", strings.Join(r.Policies, ", "))
+	t.row("checksum", r.Checksum)
+	return t
+}
+
+// generationText shows a generation: the first one is 1, and each later one the time of its
+// recovery.
+func generationText(g uint64) string {
+	if g < 1_000_000_000_000 {
+		return fmt.Sprint(g)
+	}
+	return fmt.Sprintf("%d (recovered %s)", g, second(int64(g)))
+}
+
+// memberNames names servers, with those that had no vote marked.
+func memberNames(all []transport.BackupMember) string {
+	var names []string
+	for _, m := range all {
+		name, _, _ := strings.Cut(m.ServerID, "/")
+		if !m.Voter {
+			name += " (no vote)"
+		}
+		names = append(names, name)
+	}
+	return strings.Join(names, ", ")
+}

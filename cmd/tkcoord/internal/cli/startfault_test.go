@@ -1,0 +1,137 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// A node that cannot start ends with one line that says why and what to change.
+func TestStartFaults(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("starts processes")
+	}
+	busy, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer busy.Close()
+	used := &child{t: t, name: "a", args: []string{"--data", t.TempDir()}}
+	used.start()
+	defer used.kill()
+	secret := fileOf(t, "secret.yaml", "node-id: a\n")
+	closed := t.TempDir()
+	for path, mode := range map[string]os.FileMode{secret: 0, closed: 0o500} {
+		if err := os.Chmod(path, mode); err != nil {
+			t.Fatal(err)
+		}
+	}
+	t.Cleanup(func() { _ = os.Chmod(closed, 0o700) })
+	tls := func(name, cluster string) string {
+		dir := t.TempDir()
+		if err := transport.WriteCA(dir, time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		f, err := transport.IssueNode(transport.CertRequest{Dir: dir, Cluster: cluster, Name: name, Validity: time.Hour})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return " --tls-cert " + f.Cert + " --tls-key " + f.Key + " --tls-ca " + f.CA
+	}
+	taken := "address already in use (another process has that port: end it, or choose another port)"
+	denied := "permission denied (give the user that runs the node access to it, or choose another one)"
+	broken := t.TempDir()
+	if err := errors.Join(os.Mkdir(filepath.Join(broken, "raft"), 0o700), os.WriteFile(filepath.Join(broken, "raft", "raft.db"), make([]byte, 1<<16), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	tests := []struct {
+		name string
+		args string
+		env  string
+		code int
+		want string
+	}{
+		{"gRPC port in use", "--grpc " + busy.Addr().String(), "", exitFailed, "listen for gRPC: .*" + taken},
+		{"raft port in use", "--raft " + busy.Addr().String(), "", exitFailed, "listen for raft: .*" + taken},
+		{"gossip port in use", "--gossip " + busy.Addr().String(), "", exitFailed, "gossip.*" + taken},
+		{"HTTP port in use", "--http " + busy.Addr().String(), "", exitFailed, "listen for HTTP: .*" + taken},
+		{"address of nobody", "--insecure --grpc 192.0.2.1:7700", "", exitFailed, "cannot assign requested address (this machine has no such address"},
+		{"directory in use", "--data " + used.args[1], "", exitFailed, "another process runs on this --data directory"},
+		{"directory of another node", "--node-id b --data " + used.args[1], "", exitFailed, `belongs to node "a", not to "b"`},
+		{"directory is a file", "--data " + secret, "", exitFailed, "not a directory (--data must be a directory)"},
+		{"damaged log", "--data " + broken, "", exitFailed, "the log is damaged: .* (if the other nodes serve, clear the data directory"},
+		{"directory without rights", "--data " + filepath.Join(closed, "a"), asNobody + "=1", exitFailed, "data directory: .*" + denied},
+		{"settings without rights", "--config " + secret, asNobody + "=1", exitUsage, secret + ": permission denied"},
+		{"key without rights", "--tls-cert " + secret + " --tls-key " + secret + " --tls-ca " + secret, asNobody + "=1", exitUsage, "certificate " + secret + " with key .*permission denied"},
+		{"certificate of another node", tls("b", "tkcoord"), "", exitUsage, "is for b.tkcoord.tkcoord, localhost, and this node needs one for a.tkcoord.tkcoord"},
+		{"certificate of another cluster", tls("a", "prod"), "", exitUsage, "this node needs one for a.tkcoord.tkcoord"},
+		{"certificate of another authority", tls("a", "tkcoord") + " --tls-ca " + strangersCertificate(t).CA, "", exitUsage, "was not issued by an authority in"},
+		{"misspelt variable", "", "TKCOORD_NOD_ID=b", exitUsage, "TKCOORD_NOD_ID is no setting: did you mean TKCOORD_NODE_ID?"},
+	}
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			n := &child{t: t, name: "a", args: append([]string{"--data", filepath.Join(t.TempDir(), "new")}, strings.Fields(tt.args)...), env: []string{tt.env}}
+			n.at = map[string]string{}
+			for _, door := range []string{"grpc", "raft", "gossip", "http"} {
+				if i := slices.Index(n.args, "--"+door); i >= 0 {
+					n.at[door] = n.args[i+1] // what is last on the command line counts
+				}
+			}
+			n.run()
+			defer n.kill()
+			code, out := n.wait(), regexp.MustCompile(`(?m)^time=.* level=INFO .*\n`).ReplaceAllString(n.out.String(), "")
+			want := strings.ReplaceAll(regexp.QuoteMeta(tt.want), `\.\*`, ".*")
+			if code != tt.code || strings.Count(out, "\n") != 1 || !regexp.MustCompile(`^tkcoord: serve: .*`+want).MatchString(out) {
+				t.Errorf("exit code %d, want %d, and it said:\n%s\nwant one line with:\n%s", code, tt.code, out, tt.want)
+			}
+		})
+	}
+}
+
+// A node that finds a damaged entry while it runs says the same as one that cannot start.
+func TestDamagedEntry(t *testing.T) {
+	err := explainStart(fmt.Errorf("apply: %w", &transport.HaltError{Index: 34, Err: errors.New("entry 34: entry is damaged")}))
+	if !strings.Contains(err.Error(), "clear the data directory") {
+		t.Errorf("got %v, want what helps", err)
+	}
+}
+
+// Only what is nearly a setting is refused. Kubernetes gives a pod variables of the
+// services around it.
+func TestStrayVariables(t *testing.T) {
+	flags := newServeCommand(&cli{}).Flags()
+	tests := []struct {
+		variable string
+		want     string // refused for, "other" or nothing
+	}{
+		{"TKCOORD_NODE_ID", ""}, {"TKCOORD_CONFIG", ""}, {"TKCOORD_ADDR", ""}, {"HOME", ""},
+		{"TKCOORD_NOD_ID", "TKCOORD_NODE_ID"}, {"TKCOORD_NODEID", "TKCOORD_NODE_ID"}, {"TKCOORD_JION", "other"},
+		{"TKCOORD_BOOTSTRAP_EXPCET", "TKCOORD_BOOTSTRAP_EXPECT"}, {"TKCOORD_GRCP_", "other"}, {"TKCOORD_JOINS", "TKCOORD_JOIN"},
+		{"TKCOORD_VERSION", "other"}, {"TKCOORD_IMAGE", "other"},
+		{"TKCOORD_SERVICE_HOST", ""}, {"TKCOORD_SERVICE_PORT", ""}, {"TKCOORD_SERVICE_PORT_GRPC", ""},
+		{"TKCOORD_PORT", ""}, {"TKCOORD_PORT_7700_TCP", ""}, {"TKCOORD_PORT_7700_TCP_ADDR", ""}, {"TKCOORD_HTTP_PORT", ""},
+	}
+	for _, tt := range tests {
+		got := ""
+		others, err := strayVariables(flags, []string{tt.variable + "=x"})
+		if len(others) > 0 {
+			got = "other"
+		}
+		if err != nil {
+			_, got, _ = strings.Cut(strings.TrimSuffix(err.Error(), "?"), "did you mean ")
+		}
+		if got != tt.want {
+			t.Errorf("%s: %q, want %q", tt.variable, got, tt.want)
+		}
+	}
+}

@@ -1,0 +1,116 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+// tolerableLag is how far the cluster clock may be from the voters' median wall
+// clock before it is worth telling: a leader steps the clock beyond it.
+const tolerableLag = time.Second
+
+// judge lists the problems that a person should know or act on, beside the
+// alarms.
+func (r *statusReport) judge(answers []statusAnswer) {
+	problem := func(format string, args ...any) { r.Problems = append(r.Problems, fmt.Sprintf(format, args...)) }
+	if r.Leader == nil && len(r.Members) > 0 {
+		problem("no leader is known: nothing new is granted, and what is shown may be old")
+	}
+	if slices.ContainsFunc(answers, func(a statusAnswer) bool { return a.res.GetParentAway() && !a.res.Stale && r.isMember(a) }) {
+		problem("this region is cut off from its parent: tkcoord regions says why")
+	}
+	if s := best(answers); !s.Stale {
+		if s.ParentJoinProblem != "" {
+			problem("this cluster has not joined its parent: %s", s.ParentJoinProblem)
+		}
+		for _, name := range slices.Compact(slices.Sorted(slices.Values(s.RegionApplicants))) {
+			problem("cluster %s asks to be a region of this one; to accept it, run: tkcoord region add %[1]s", name)
+		}
+	}
+	if r.MedianLagMs != nil {
+		if lag := time.Duration(*r.MedianLagMs) * time.Millisecond; lag.Abs() > tolerableLag {
+			problem("the cluster clock is %s the voters' median wall clock", aside(lag))
+		}
+	}
+	for _, m := range r.Members {
+		switch {
+		case m.Role == replacedRole:
+			problem("node %s is a new server, which does not vote yet: take no other node down", m.NodeID)
+			continue
+		case m.Node == nil:
+			problem("node %s did not answer: %s", m.NodeID, m.Error)
+			continue
+		case !m.Node.Serving:
+			problem("node %s does not serve: %s", m.NodeID, m.Node.NotServingReason)
+		case !m.Healthy:
+			problem("node %s is not healthy", m.NodeID)
+		}
+		if r.Leader != nil && m.Node.LeaderID != "" && m.Node.LeaderID != r.Leader.NodeID {
+			problem("node %s says that %s leads, in term %d", m.NodeID, m.Node.LeaderID, m.Node.Term)
+		}
+	}
+	for _, a := range answers {
+		r.judgeStranger(a, problem)
+	}
+	r.judgeOutsiders(answers, problem)
+}
+
+// judgeOutsiders reports nodes that are no members, and what they say about it: once,
+// if all of a new cluster say the same.
+func (r *statusReport) judgeOutsiders(answers []statusAnswer, problem func(string, ...any)) {
+	var reasons []string
+	nodes := map[string][]string{}
+	for _, a := range answers {
+		if a.res == nil || r.isMember(a) || r.isForeign(a) {
+			continue
+		}
+		why := cmp.Or(a.res.NotServingReason, "it was removed, or is about to join")
+		if nodes[why] == nil {
+			reasons = append(reasons, why)
+		}
+		nodes[why] = append(nodes[why], a.res.NodeId)
+	}
+	for _, why := range reasons {
+		if who := nodes[why]; len(who) == 1 {
+			problem("node %s is not a member: %s", who[0], why)
+		} else {
+			problem("nodes %s are not members: each says that %s", strings.Join(who, ", "), why)
+		}
+	}
+}
+
+func (r *statusReport) isMember(a statusAnswer) bool {
+	return slices.ContainsFunc(r.Members, func(m memberReport) bool {
+		return m.GRPCAddress == a.addr || a.res != nil && a.res.NodeId == m.NodeID
+	})
+}
+
+// isForeign reports whether an answer is of another cluster.
+func (r *statusReport) isForeign(a statusAnswer) bool {
+	return a.res != nil && a.res.ClusterId != r.ClusterID && a.res.ClusterId != ""
+}
+
+// judgeStranger reports an address where no node of this cluster answers.
+func (r *statusReport) judgeStranger(a statusAnswer, problem func(string, ...any)) {
+	switch {
+	case r.isForeign(a):
+		problem("%s answers for another cluster, %s (%s)", a.addr, a.res.Cluster, a.res.ClusterId)
+	case a.res == nil && !r.isMember(a):
+		problem("%s did not answer: %v", a.addr, a.err)
+	}
+}
+
+// aside says where a clock is that lags by d.
+func aside(d time.Duration) string {
+	switch {
+	case d > 0:
+		return d.String() + " behind"
+	case d < 0:
+		return (-d).String() + " ahead of"
+	default:
+		return "level with"
+	}
+}

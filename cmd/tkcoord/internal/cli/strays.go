@@ -1,0 +1,64 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/spf13/pflag"
+)
+
+// ofKubernetes are variables that a pod is given for a service named tkcoord.
+var ofKubernetes = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)$`)
+
+// strayVariables looks for variables that begin with TKCOORD_ and are not settings.
+// One that looks like a misspelt setting, such as TKCOORD_NOD_ID, is an error, since
+// the node would run without that setting. It returns the others, which may be there
+// for another purpose.
+func strayVariables(flags *pflag.FlagSet, environ []string) (others []string, err error) {
+	known := []string{tokenVariable, lockToken}
+	for _, name := range globalFlags {
+		known = append(known, envName(name))
+	}
+	flags.VisitAll(func(f *pflag.Flag) {
+		if isSetting(f.Name) || f.Name == "config" {
+			known = append(known, envName(f.Name))
+		}
+	})
+	var errs []error
+	for _, v := range environ {
+		name, _, _ := strings.Cut(v, "=")
+		if !strings.HasPrefix(name, envName("")) || slices.Contains(known, name) || ofKubernetes.MatchString(name) {
+			continue
+		}
+		near := slices.MinFunc(known, func(a, b string) int { return distance(name, a) - distance(name, b) })
+		if d := distance(name, near); d == 1 || d == 2 && len(near) > len("TKCOORD_GOSSIP") {
+			errs = append(errs, fmt.Errorf("%s is no setting: did you mean %s?", name, near))
+			continue
+		}
+		others = append(others, name)
+	}
+	return others, errors.Join(errs...)
+}
+
+// distance is how many letters must be added, left out or changed to get from a to b.
+func distance(a, b string) int {
+	row := make([]int, len(b)+1)
+	for j := range row {
+		row[j] = j
+	}
+	for i := range len(a) {
+		corner := row[0]
+		row[0] = i + 1
+		for j := range len(b) {
+			cost := corner
+			if a[i] != b[j] {
+				cost = 1 + min(corner, row[j], row[j+1])
+			}
+			corner, row[j+1] = row[j+1], cost
+		}
+	}
+	return row[len(b)]
+}

@@ -1,0 +1,281 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/monitor"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+)
+
+// topOptions are the settings of top.
+type topOptions struct {
+	secret string // file
+	every  time.Duration
+	once   bool
+}
+
+func newTopCommand(a *cli) *cobra.Command {
+	o := topOptions{every: time.Second}
+	cmd := &cobra.Command{
+		Use:     "top",
+		GroupID: groupCluster,
+		Short:   "Show what a cluster admits and denies, and which keys are denied most",
+		Long: `Show what a cluster admits and denies in the present minute, which keys are
+denied most, its guards and the newest denials.
+
+Any node answers for all nodes; those that did not answer it are named at the top.
+The view is drawn again each second until Ctrl-C; it is drawn once where the
+output is not a terminal, with --once, and with -o json.
+
+It shows keys of requests. Without a secret a node shows them only to its own
+machine and to those whose role allows it; with one, to those who show it.`,
+		Example: `  tkcoord top
+  tkcoord top -o json | jq '.policies[] | {name, denied: .analytics.denied}'`,
+		Args:              wantArgs(0, 0, ""),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE:              func(cmd *cobra.Command, _ []string) error { return a.top(cmd, &o) },
+	}
+	f := cmd.Flags()
+	registerSecret(f, &o.secret, "monitor-secret", "secret")
+	f.DurationVar(&o.every, "every", o.every, "how often the view is drawn again, at least 200ms")
+	f.BoolVar(&o.once, "once", false, "draw the view once")
+	return cmd
+}
+
+func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
+	if o.every < 200*time.Millisecond {
+		return usagef("--every: got %v, want at least 200ms", o.every)
+	}
+	c, err := a.connect(cmd)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	secret, err := secretToShow(o.secret, "monitor-secret")
+	if err != nil {
+		return err
+	}
+	raw, err := snapshot(cmd.Context(), c, secret)
+	if err != nil {
+		return err
+	}
+	if a.opts.output == asJSON {
+		return writeJSON(a.stdout, json.RawMessage(raw))
+	}
+	if o.once || !isTerminal(a.stdout) {
+		v, err := newTopView(raw, wholeTop)
+		if err != nil {
+			return err
+		}
+		return a.print("%s", v)
+	}
+	v, err := newTopView(raw, screenOf(a.stdout))
+	if err != nil {
+		return err
+	}
+	if err := a.print(clearScreen); err != nil {
+		return err
+	}
+	t := time.NewTicker(o.every)
+	defer t.Stop()
+	for {
+		if err := a.print("%s", redraw(v)); err != nil {
+			return err
+		}
+		select {
+		case <-cmd.Context().Done():
+			return nil
+		case <-t.C:
+		}
+		if raw, err = snapshot(cmd.Context(), c, secret); err == nil {
+			v, err = newTopView(raw, screenOf(a.stdout))
+		}
+		if err != nil && cmd.Context().Err() == nil { // the last view stays, below the reason
+			_, rest, _ := strings.Cut(v, "\n")
+			v = clip("! "+oneLine(err.Error())+"\n"+rest, screenOf(a.stdout))
+		}
+	}
+}
+
+// snapshot returns raw_json of the first node that answers.
+func snapshot(ctx context.Context, c *client, secret string) (string, error) {
+	if secret != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "x-monitor-secret", secret)
+	}
+	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.GetSnapshotResponse, error) {
+		return throttlekitv1.NewMonitorClient(conn).GetSnapshot(ctx, &throttlekitv1.GetSnapshotRequest{})
+	})
+	return res.GetSnapshot().GetRawJson(), err
+}
+
+// A screen is how much room a view has.
+type screen struct{ rows, columns int }
+
+// wholeTop has room for all that top ever shows.
+var wholeTop = screen{1000, 1000}
+
+// screenOf returns the size of a terminal, less the line that the cursor is on. One that
+// does not tell its size has 24 lines of 80 columns.
+func screenOf(w io.Writer) screen {
+	if f, ok := w.(*os.File); ok {
+		if rows, columns, err := terminalSize(f); err == nil && rows > 1 && columns > 0 {
+			return screen{rows - 1, columns}
+		}
+	}
+	return screen{23, 80}
+}
+
+// clip cuts text to a screen.
+func clip(text string, room screen) string {
+	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
+	for i, l := range lines {
+		if r := []rune(l); len(r) > room.columns {
+			lines[i] = string(r[:room.columns])
+		}
+	}
+	return strings.Join(lines[:min(len(lines), room.rows)], "\n") + "\n"
+}
+
+// topRows are the most rows of policies, guards, keys and denials, without their titles.
+var topRows = [4]int{20, 10, 10, 8}
+
+// newTopView shows a snapshot as text that fits into a screen. Where it is small, the
+// longest table is cut first.
+func newTopView(raw string, room screen) (string, error) {
+	var s monitor.Snapshot
+	if err := json.Unmarshal([]byte(raw), &s); err != nil {
+		return "", fmt.Errorf("read raw_json: %w", err)
+	}
+	var window int64
+	for _, p := range s.Policies {
+		window = max(window, p.Analytics.WindowStartedAt)
+	}
+	var b strings.Builder
+	fmt.Fprintf(&b, "%s  %s heard through %s, %s into the minute\n", instant(s.Meta.GeneratedAt), count(len(s.Meta.Nodes), "node"),
+		s.Meta.NodeID, span((s.Meta.GeneratedAt-window)/1000*1000))
+	for _, w := range s.Meta.Warnings {
+		fmt.Fprintf(&b, "! %s\n", oneLine(w))
+	}
+	tables := [4]*table{policiesTable(&s), guardsTable(&s), keysTable(&s), denialsTable(&s)}
+	left := room.rows - 1 - len(s.Meta.Warnings)
+	for i, t := range tables {
+		t.rows = t.rows[:min(len(t.rows), 1+topRows[i])]
+		if len(t.rows) > 1 {
+			left -= 1 + len(t.rows) // with the empty line above
+		}
+	}
+	for ; left < 0; left++ {
+		longest := slices.MaxFunc(tables[:], func(a, b *table) int { return cmp.Compare(len(a.rows), len(b.rows)) })
+		longest.rows = longest.rows[:max(1, len(longest.rows)-1)]
+	}
+	for _, t := range tables {
+		if len(t.rows) < 2 { // only its title
+			continue
+		}
+		b.WriteByte('\n')
+		if err := t.write(&b); err != nil {
+			return "", err
+		}
+	}
+	return clip(b.String(), room), nil
+}
+
+func policiesTable(s *monitor.Snapshot) *table {
+	all := slices.Clone(s.Policies)
+	slices.SortStableFunc(all, func(a, b monitor.PolicyView) int { return cmp.Compare(b.Analytics.Total, a.Analytics.Total) })
+	t := &table{}
+	t.row("POLICY", "KIND", "ALLOWED", "DENIED", "SHARE", "LIMIT", "P50", "P99", "BY")
+	for _, p := range all {
+		limit, p50, p99 := "", "", ""
+		if p.Limit != nil {
+			limit = fmt.Sprint(*p.Limit)
+		}
+		if l := p.Latency; l != nil {
+			p50, p99 = milliseconds(l.P50), milliseconds(l.P99)
+		}
+		t.row(p.Name, cmp.Or(p.Strategy, p.Kind), p.Analytics.Allowed, p.Analytics.Denied, fmt.Sprintf("%.1f %%", 100*float64(p.Analytics.DenyRate)),
+			limit, p50, p99, lanes(p.Analytics.DeniedByLane))
+	}
+	return t
+}
+
+// milliseconds shows a time; 0 is none.
+func milliseconds(n monitor.Number) string {
+	if n == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%.2f ms", float64(n))
+}
+
+// lanes names what denied, where something did.
+func lanes(denied map[string]int64) string {
+	var text []string
+	for _, l := range monitor.Lanes {
+		if n := denied[l.String()]; n > 0 {
+			text = append(text, fmt.Sprintf("%s %d", l, n))
+		}
+	}
+	return strings.Join(text, ", ")
+}
+
+func guardsTable(s *monitor.Snapshot) *table {
+	t := &table{}
+	t.row("GUARD", "HELD", "LIMIT", "LOWEST ROUND TRIP", "LAST")
+	for _, g := range s.Guards {
+		t.row(g.Name, g.Inflight, fmt.Sprintf("%.0f", float64(g.Limit)), milliseconds(g.RTTNoload), milliseconds(g.LastRTT))
+	}
+	return t
+}
+
+// keysTable shows the keys that are denied most, of all policies.
+func keysTable(s *monitor.Snapshot) *table {
+	type keyOf struct {
+		monitor.KeyCount
+		policy string
+	}
+	var all []keyOf
+	for _, p := range s.Policies {
+		for _, k := range p.Analytics.TopDenied {
+			all = append(all, keyOf{k, p.Name})
+		}
+	}
+	slices.SortStableFunc(all, func(a, b keyOf) int { return cmp.Compare(b.Count, a.Count) })
+	t := &table{}
+	t.row("DENIED MOST", "TIMES", "POLICY")
+	for _, k := range all {
+		t.row(shortKey(k.Key), k.Count, k.policy)
+	}
+	return t
+}
+
+func denialsTable(s *monitor.Snapshot) *table {
+	t := &table{}
+	t.row("NEWEST DENIALS", "POLICY", "KEY", "BY", "RETRY AFTER", "NODE")
+	for _, d := range slices.Backward(s.RecentDenials) {
+		t.row(time.UnixMilli(d.At).UTC().Format(time.TimeOnly), d.Policy, shortKey(d.Key), cmp.Or(d.Lane, "rate"), span(d.Decision.RetryAfterMs), d.Node)
+	}
+	return t
+}
+
+// shortKey fits a key into a column.
+func shortKey(key string) string {
+	const most = 30
+	switch r := []rune(key); {
+	case key == "":
+		return `""`
+	case len(r) > most:
+		return string(r[:most-3]) + "..."
+	}
+	return key
+}

@@ -1,0 +1,140 @@
+package cli
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/monitor"
+)
+
+// The view names what is wrong first, then what is busiest, and lets no key
+// command the terminal.
+func TestTopView(t *testing.T) {
+	limit := int64(10)
+	s := monitor.Snapshot{
+		Meta: monitor.Meta{GeneratedAt: 90_500, NodeID: "a", Nodes: []string{"a", "b"}, Warnings: []string{"node c did not answer\x1b[2J"}},
+		Policies: []monitor.PolicyView{
+			{Name: "quiet", Kind: "limiter", Strategy: "gcra", Analytics: monitor.Analytics{WindowStartedAt: 60_000}},
+			{Name: "busy", Kind: "limiter", Strategy: "quota", Limit: &limit, Latency: &monitor.Latency{P50: 1.5, P99: 20}, Analytics: monitor.Analytics{
+				Allowed: 3, Denied: 1, Total: 4, DenyRate: .25, TopDenied: []monitor.KeyCount{{Key: "\x1b[31mann", Count: 1}},
+			}},
+			{Name: "jobs", Kind: "admitter", Analytics: monitor.Analytics{Denied: 2, Total: 2, DenyRate: 1, TopDenied: []monitor.KeyCount{{Key: "", Count: 2}},
+				DeniedByLane: map[string]int64{"rate": 0, "concurrency": 2}}},
+		},
+		Guards:        []monitor.Guard{{Name: "jobs", Limit: 3, Inflight: 2}},
+		RecentDenials: []monitor.RecentDenial{{At: 80_000, Policy: "busy", Key: "old"}, {At: 90_000, Policy: "jobs", Key: strings.Repeat("k", 50), Lane: "concurrency", Node: "b"}},
+	}
+	raw, err := json.Marshal(s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	got, err := newTopView(string(raw), wholeTop)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const want = `1970-01-01T00:01:30.500Z  2 nodes heard through a, 30s into the minute
+! node c did not answer�[2J
+
+POLICY  KIND      ALLOWED  DENIED  SHARE    LIMIT  P50      P99       BY
+busy    quota     3        1       25.0 %   10     1.50 ms  20.00 ms  -
+jobs    admitter  0        2       100.0 %  -      -        -         concurrency 2
+quiet   gcra      0        0       0.0 %    -      -        -         -
+
+GUARD  HELD  LIMIT  LOWEST ROUND TRIP  LAST
+jobs   2     3      -                  -
+
+DENIED MOST  TIMES  POLICY
+""           2      jobs
+�[31mann     1      busy
+
+NEWEST DENIALS  POLICY  KEY                             BY           RETRY AFTER  NODE
+00:01:30        jobs    kkkkkkkkkkkkkkkkkkkkkkkkkkk...  concurrency  0s           b
+00:01:20        busy    old                             rate         0s           -
+`
+	if got != want {
+		t.Errorf("got\n%swant\n%s", got, want)
+	}
+}
+
+// On a terminal of 80x24, and on smaller ones, the view fits, and each table that there
+// is keeps a row where there is room for that.
+func TestTopViewFits(t *testing.T) {
+	s := monitor.Snapshot{Meta: monitor.Meta{NodeID: "a", Nodes: []string{"a"}, Warnings: []string{strings.Repeat("w", 200)}}}
+	for i := range 40 {
+		name := fmt.Sprintf("policy-with-a-long-name-%d", i)
+		s.Policies = append(s.Policies, monitor.PolicyView{Name: name, Kind: "limiter", Strategy: "fixedWindow",
+			Analytics: monitor.Analytics{Allowed: 1e9, Denied: 1e9, TopDenied: []monitor.KeyCount{{Key: strings.Repeat("k", 99), Count: 1e9}}}})
+		s.Guards = append(s.Guards, monitor.Guard{Name: name})
+		s.RecentDenials = append(s.RecentDenials, monitor.RecentDenial{Policy: name, Key: "some-key"})
+	}
+	raw, err := json.Marshal(s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, room := range []screen{{23, 80}, {14, 40}, {3, 10}, {60, 200}} {
+		view, err := newTopView(string(raw), room)
+		if err != nil {
+			t.Fatal(err)
+		}
+		lines := strings.Split(strings.TrimSuffix(view, "\n"), "\n")
+		if len(lines) > room.rows || room.rows > 13 && room.rows < 50 && len(lines) != room.rows {
+			t.Errorf("%+v: %d lines\n%s", room, len(lines), view)
+		}
+		for _, l := range lines {
+			if len([]rune(l)) > room.columns {
+				t.Errorf("%+v: %d columns in %q", room, len([]rune(l)), l)
+			}
+		}
+		for _, title := range []string{"\nPOLICY ", "\nGUARD ", "\nDENIED MOST ", "\nNEWEST DENIALS "} {
+			if room.rows > 13 && !strings.Contains(view, title) {
+				t.Errorf("%+v: no %q in\n%s", room, title, view)
+			}
+		}
+	}
+}
+
+func TestTop(t *testing.T) {
+	t.Parallel()
+	c := startObserved(t, 1)
+	for range 5 {
+		c.check(0, "api", "ann")
+	}
+	at := c.members[0].addresses().GRPC
+	r := tkcoord(t, "top", "--addr", at)
+	r.wants(t, exitDone, "")
+	if !strings.Contains(r.stdout, "1 node heard through n1") || !strings.Contains(r.stdout, "\nann ") {
+		t.Errorf("%s", r.stdout)
+	}
+	r = tkcoord(t, "top", "--addr", at, "-o", "json")
+	r.wants(t, exitDone, "")
+	var s monitor.Snapshot
+	if err := json.Unmarshal([]byte(r.stdout), &s); err != nil || s.Policies[0].Name != "api" {
+		t.Errorf("%v: %s", err, r.stdout)
+	}
+	tkcoord(t, "top", "--addr", at, "--every", "1ms").wants(t, exitUsage, `.*--every: got 1ms, want at least 200ms.*\n`)
+}
+
+// The screen of the demo fits into 80x24, too.
+func TestDemoScreenFits(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := startReal(t, 3, "version: 2\nlimiters:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")
+	d := demo{opts: &demoOptions{}, cluster: c.devCluster, policy: parse(t, "version: 2\nlimiters:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")[0]}
+	d.tally.start(1000)
+	for i := range 20 {
+		d.tally.admit(fmt.Sprintf("tenant-%d", i), int64(1000-50*i), escrow.Window{Start: 1, End: 2})
+	}
+	d.tally.lost.Store(1e6)
+	d.kills.Store(1e6)
+	now := time.Now()
+	view := d.screen(frame{at: now}, frame{at: now.Add(time.Second), admitted: 1e6, denied: 1e6, exchanges: 1e6})
+	if clipped := clip(view, screen{23, 80}); clipped != view {
+		t.Errorf("it does not fit:\n%s", view)
+	}
+	if !strings.Contains(view, "\ntenant-0     "+strings.Repeat("#", demoWidth)+" 1000\n") || !strings.Contains(view, "reached 1 time by") {
+		t.Errorf("the limit was reached once:\n%s", view)
+	}
+}

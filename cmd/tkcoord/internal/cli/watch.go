@@ -1,0 +1,44 @@
+package cli
+
+import (
+	"context"
+	"time"
+)
+
+const watchUsage = "draw it again each second until Ctrl-C; with -o json print a document each second"
+
+// showEachSecond prints what look returns, as text or as JSON. With watch it does so each
+// second until ctx ends, else once.
+func (a *cli) showEachSecond(ctx context.Context, watch bool, look func() (text string, report any, err error)) error {
+	screen := watch && a.opts.output != asJSON && isTerminal(a.stdout)
+	if screen {
+		if err := a.print(clearScreen); err != nil {
+			return err
+		}
+	}
+	t := time.NewTicker(time.Second)
+	defer t.Stop()
+	for {
+		text, report, err := look()
+		switch {
+		case ctx.Err() != nil && watch:
+			return nil
+		case err != nil:
+			return err
+		case a.opts.output == asJSON:
+			err = writeJSON(a.stdout, report)
+		case screen:
+			err = a.print("%s", redraw(clip(text, screenOf(a.stdout))))
+		default:
+			err = a.print("%s", text)
+		}
+		if err != nil || !watch {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-t.C:
+		}
+	}
+}

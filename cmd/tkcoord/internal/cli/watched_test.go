@@ -1,0 +1,262 @@
+//go:build faults
+
+package cli
+
+import (
+	"context"
+	"fmt"
+	"net/http/httptest"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+const watchedPolicies = `version: 2
+limiters:
+  api: {strategy: quota, limit: 100000000, resetCadence: fixed, period: 365d}
+  tight: {strategy: gcra, limit: 1, period: 1h}
+  few: {strategy: quota, limit: 100, resetCadence: fixed, period: 365d, maxKeys: 4}
+  jobs: {concurrency: {minLimit: 4, maxLimit: 4}}
+`
+
+// A Prometheus watches a cluster whose nodes are restarted one by one: every panel of the
+// dashboard has data, and no alert fires. Then one fault after the other is there, and each
+// alert fires for its own.
+func TestWatched(t *testing.T) {
+	if !*long {
+		t.Skip("takes about a minute: run with -long")
+	}
+	root := installPrometheus(t)
+	c := startChildren(t, []string{"a", "b", "c"}, watchedPolicies, "--max-lease-ttl", "2m")
+	faults := make(map[*child]*seam.File)
+	var at []string
+	for _, n := range c.nodes {
+		faults[n] = seam.NewFile(filepath.Join(c.dir, n.name+".faults"))
+		n.args = append(n.args, "--fault-file", faults[n].Path()) // from the restart on
+		at = append(at, n.at["http"])
+	}
+	admin := newAdmins(t, c)
+	edges := useCluster(t, c)
+	w := startPrometheus(t, root, at, edges)
+
+	for _, n := range c.nodes {
+		n.signal(syscall.SIGTERM)
+		n.wait()
+		n.start()
+		within(t, n.name+" is ready again", n.ready)
+	}
+	for _, p := range readDashboard(t) {
+		for _, target := range p.Targets {
+			q := strings.NewReplacer("$__rate_interval", "10s", "$job", "tkcoord").Replace(target.Expr)
+			within(t, fmt.Sprintf("panel %q has data: %s", p.Title, q), func() bool { return len(w.query(q)) > 0 })
+		}
+	}
+	within(t, "no alert waits to fire", func() bool {
+		return len(w.query(`tkcoord_node_ready == 1`)) == len(c.nodes) && len(w.query(`ALERTS{alertstate="pending"}`)) == 0
+	})
+	if fired := w.fired(); len(fired) > 0 {
+		t.Errorf("%v fired while nodes were restarted one by one", fired)
+	}
+
+	a, b := c.nodes[0], c.nodes[1]
+	// Two of three clocks are late: then so is their median.
+	change(t, faults[a], func(f *seam.Faults) { f.WallOffsetMS = -10_000 })
+	change(t, faults[b], func(f *seam.Faults) { f.WallOffsetMS, f.StoreDelayMS = -10_000, 150 })
+	r := transport.CertRequest{Dir: c.dir, Cluster: "e2e", Name: "c", Validity: time.Hour}
+	if _, err := transport.IssueNode(r); err != nil {
+		t.Fatal(err)
+	}
+	lie(t, c)
+	saveSnapshot(t, admin.clients["c"]) // and then nobody does
+	overstep(t, c)
+	denyList := filepath.Join(c.dir, pki.DenyListFile)
+	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
+	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateEnds", "TkcoordLimitExceeded", "TkcoordBackupOld", "TkcoordRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
+		"TkcoordDenyListInvalid")
+	replaceFile(t, denyList) // empty, so that nodes can start again
+	for _, f := range faults {
+		change(t, f, func(f *seam.Faults) { *f = seam.Faults{} })
+	}
+
+	var dead *child
+	for range 4 { // the last one stays dead
+		if dead != nil {
+			dead.args = append(dead.args, "--parent", "127.0.0.1:1") // where nobody answers
+			dead.start()
+			c.waitReady(t)
+		}
+		dead = c.named(t, admin.leader(t))
+		dead.kill()
+		within(t, "another node leads", func() bool {
+			return slices.ContainsFunc(c.nodes, func(n *child) bool { return n != dead && n.leads() })
+		})
+	}
+	work, stop := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	running.Go(func() { admin.swap(work) })
+	w.expect("TkcoordLeaderChanges", "TkcoordParentAway")
+	stop()
+	running.Wait()
+	w.expect("TkcoordVoterMissing")
+
+	dead.start() // NB: it may need longer to be ready than an alert waits here
+	tkcoord(t, "member", "remove", dead.name, "--yes", "--addr", strings.Join(c.addresses(), ","),
+		"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key).wants(t, exitDone, "")
+	for _, n := range c.nodes { // of two that are left
+		if n != dead {
+			n.kill()
+			break
+		}
+	}
+	w.expect("TkcoordNotReady", "TkcoordNotDeciding", "TkcoordNoLeader", "TkcoordUndecided", "TkcoordEdgeAway")
+	for _, a := range readAlerts(t) {
+		if !slices.Contains(w.fired(), a.Alert) {
+			t.Errorf("no fault makes %s fire", a.Alert)
+		}
+	}
+}
+
+// expect waits until some alerts fire. They must not have fired before the end of the last
+// call: since then there are the faults that they are for.
+func (w *watcher) expect(names ...string) {
+	w.t.Helper()
+	begin := time.Now()
+	for _, n := range names {
+		if slices.Contains(w.before, n) {
+			w.t.Errorf("%s fired before its fault was there", n)
+		}
+		within(w.t, n+" fires", func() bool { return slices.Contains(w.fired(), n) })
+		w.t.Logf("%s after %v", n, time.Since(begin).Round(time.Second))
+	}
+	w.before = w.fired()
+}
+
+func change(t testing.TB, f *seam.File, edit func(*seam.Faults)) {
+	t.Helper()
+	if err := f.Change(edit); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// leads reports whether a node says that it does.
+func (c *child) leads() bool {
+	_, body := httpGet(c.t, c.at["http"], "/metrics")
+	return strings.Contains(body, "\ntkcoord_raft_leading 1\n")
+}
+
+// swap has the nodes hand leadership to each other until ctx ends.
+func (a *admins) swap(ctx context.Context) {
+	for ctx.Err() == nil {
+		for _, c := range a.clients {
+			call, cancel := context.WithTimeout(ctx, time.Second)
+			_, _ = c.TransferLeadership(call, &tkcoordv1.TransferLeadershipRequest{}) // one of them leads
+			cancel()
+		}
+		time.Sleep(300 * time.Millisecond) // so that Prometheus sees them one by one
+	}
+}
+
+// useCluster has an edge and callers of each node use the cluster to the end of the test,
+// and returns where the edge shows its metrics.
+func useCluster(t *testing.T, c *children) string {
+	t.Helper()
+	reg := prometheus.NewRegistry()
+	meters, err := newMeters(reg, &telemetry{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	shown := httptest.NewServer(promhttp.HandlerFor(reg, promhttp.HandlerOpts{}))
+	t.Cleanup(shown.Close)
+	cfg := edge.DefaultConfig()
+	cfg.Meter = meters.Meter("edge")
+	e := openEdge(t, c, "edge", newAdmissions(), cfg)
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	t.Cleanup(func() {
+		cancel()
+		running.Wait()
+	})
+	running.Go(func() {
+		for ctx.Err() == nil {
+			e.Limiter("api").TryAllow("k", 1)
+			time.Sleep(5 * time.Millisecond)
+		}
+	})
+	for _, conn := range c.dial(t) {
+		client := throttlekitv1.NewRateLimiterClient(conn)
+		running.Go(func() {
+			for ctx.Err() == nil { // NB: errors are a part of it: nodes die
+				call, cancel := context.WithTimeout(ctx, time.Second)
+				_, _ = client.Check(call, &throttlekitv1.CheckRequest{Policy: "tight", Key: "k", Cost: 1})
+				_, _ = client.Check(call, &throttlekitv1.CheckRequest{Policy: "nobody", Key: "k", Cost: 1})
+				_, _ = client.Admit(call, &throttlekitv1.AdmitRequest{Policy: "jobs"})
+				cancel()
+				time.Sleep(50 * time.Millisecond)
+			}
+		})
+	}
+	return strings.TrimPrefix(shown.URL, "http://")
+}
+
+// overstep has a reader try to take a node out, to the end of the test.
+func overstep(t *testing.T, c *children) {
+	t.Helper()
+	reader, err := transport.IssueClient(transport.CertRequest{Dir: c.dir, Cluster: "e2e", Name: "reader", Role: access.Reader, Validity: time.Hour})
+	if err != nil {
+		t.Fatal(err)
+	}
+	client := tkcoordv1.NewAdminClient(dialTLS(t, c.nodes[2].at["grpc"], clientTLS(t, reader)))
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() {
+		for ctx.Err() == nil {
+			if _, err := client.RemoveMember(ctx, &tkcoordv1.RemoveMemberRequest{NodeId: "a"}); err == nil {
+				t.Error("a reader removed a node")
+			}
+			time.Sleep(100 * time.Millisecond)
+		}
+	})
+	t.Cleanup(func() {
+		cancel()
+		running.Wait()
+	})
+}
+
+// lie has an edge report more than it was granted, and hold all of a policy with as many
+// keys as there may be.
+func lie(t testing.TB, c *children) {
+	t.Helper()
+	client := tkcoordv1.NewEdgeClient(c.dial(t)[2])
+	req := &tkcoordv1.ExchangeRequest{EdgeId: "liar", Incarnation: 1, Asks: []*tkcoordv1.Ask{{Policy: "api", Key: "lie", Need: 1, Want: 1}}}
+	for i := range 4 {
+		req.Asks = append(req.Asks, &tkcoordv1.Ask{Policy: "few", Key: fmt.Sprint(i), Need: 100, Want: 100})
+	}
+	for req.Seq = 1; req.Seq <= 2; req.Seq++ {
+		within(t, "an edge is answered", func() bool {
+			res, err := client.Exchange(t.Context(), req)
+			if err != nil {
+				return false
+			}
+			req.Session = res.Session
+			for i, a := range res.Answers {
+				req.Asks[i].WindowStartMs = a.WindowStartMs
+			}
+			req.Asks[0].Used = 200_000_000
+			return true
+		})
+	}
+}
