@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// A Role is what a caller is for. api/permission.go says which calls it may make.
+// A Role is what a caller is for. server/rpc/permission.go says which calls it may make.
 type Role string
 
 // The roles. None is that of a caller who has not shown any.

@@ -9,12 +9,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
@@ -96,7 +96,7 @@ func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 	if own := c.m.ClusterID(); req.ClusterId != "" && req.ClusterId != own {
 		return nil, refusal(codes.FailedPrecondition, "another cluster", &errdetails.ErrorInfo{Reason: reasonOtherCluster, Domain: domain, Metadata: map[string]string{"cluster_id": own}})
 	}
-	cmd := api.ExchangeOf(req)
+	cmd := rpc.ExchangeOf(req)
 	if len(cmd.Asks) != len(req.Asks) || len(cmd.Uses) != len(req.Uses) {
 		panic(fmt.Sprint("the edge sent what is out of range: ", req))
 	}
@@ -111,7 +111,7 @@ func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 	if res.Err != nil {
 		return nil, c.status(res.Err)
 	}
-	return api.ResponseTo(req, &transport.Applied{Result: res, Index: c.index, Now: now}, &transport.Notice{
+	return rpc.ResponseTo(req, &transport.Applied{Result: res, Index: c.index, Now: now}, &transport.Notice{
 		ClusterID: c.m.ClusterID(), Recovery: c.m.Recovery(), PolicyVersion: c.m.PolicyVersion(), Rates: c.m.Settings().Rates,
 	}), nil
 }

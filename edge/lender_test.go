@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// A region first grants what it has, and asks its parent for the rest. An order waits for that. Package envoy/quota
+// A region first grants what it has, and asks its parent for the rest. An order waits for that. Package server/envoy/quota
 // tests lenders with the state machine.
 func TestLenderWaitsForTheRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

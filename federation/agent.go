@@ -10,10 +10,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
@@ -42,7 +42,7 @@ type Agent struct {
 }
 
 // Open starts to connect to the parent, and makes the node use the agent. Call it before the node
-// runs, give the agent to its api.Config, and call Close at the end.
+// runs, give the agent to its rpc.Config, and call Close at the end.
 func Open(node *transport.Node, cfg Config) (*Agent, error) {
 	if len(cfg.Addresses) == 0 {
 		return nil, errors.New("parent: want at least one address")
@@ -74,7 +74,7 @@ func (a *Agent) Drawn(now clock.Millis, draws []fsm.Draw) {
 	}
 }
 
-// Await implements api.Asker.
+// Await implements rpc.Asker.
 func (a *Agent) Await(policy, key string) (time.Duration, error) {
 	if t := a.tenure.Load(); t != nil {
 		return t.leader.Await(policy, key)
@@ -94,7 +94,7 @@ func (a *Agent) who() (w *tkcoordv1.Who, away bool) {
 	return w, away
 }
 
-// Forward implements api.Parent.
+// Forward implements rpc.Parent.
 func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error) {
 	a.forwarded.Add(1)
 	for last := fsm.ErrParentAway; ; {
@@ -112,7 +112,7 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 				return res.Reply, nil
 			}
 			a.peers.failed(to)
-			if reason, _ := api.Reason(err); reason == "" { // else the door has refused it, and nothing was done
+			if reason, _ := rpc.Reason(err); reason == "" { // else the door has refused it, and nothing was done
 				last = fmt.Errorf("%w: at the parent %s: %s", transport.ErrOutcomeUnknown, to.address, status.Convert(err).Message())
 				if !repeatable && ctx.Err() == nil {
 					return nil, last
@@ -135,7 +135,7 @@ func pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Describe implements api.Parent.
+// Describe implements rpc.Parent.
 func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 	s.Addresses, s.RoundTripMs = a.cfg.Addresses, a.Stats().RoundTrip.Milliseconds()
 	if p := a.problem.Load(); p != nil {

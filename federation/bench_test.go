@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -22,9 +22,9 @@ func BenchmarkKeys(b *testing.B) {
 	must(err)
 	for b.Loop() {
 		now := func() clock.Millis { return start }
-		root, err := api.NewOffline("root", now, file.Policies...)
+		root, err := rpc.NewOffline("root", now, file.Policies...)
 		must(err)
-		region, err := api.NewOffline("us", now)
+		region, err := rpc.NewOffline("us", now)
 		must(err)
 		must(root.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "us"}))
 		l := NewLeader("us", 0, region, func() uint64 { return 1 })
@@ -33,11 +33,11 @@ func BenchmarkKeys(b *testing.B) {
 		ask := func() {
 			for q, due, err := l.Next(); due <= start; q, due, err = l.Next() {
 				if must(err); q != nil {
-					req, begin := api.RegionRequest(&q.RegionExchange, q.Parent), time.Now()
+					req, begin := rpc.RegionRequest(&q.RegionExchange, q.Parent), time.Now()
 					res, err := root.RegionExchange(req)
 					must(err)
 					atRoot, wire = atRoot+time.Since(begin), wire+proto.Size(req)+proto.Size(res)
-					to, result := api.RegionResult(res)
+					to, result := rpc.RegionResult(res)
 					must(l.Heard(q, to, result))
 				}
 			}

@@ -11,12 +11,12 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -134,12 +134,12 @@ func (t *tenure) ask(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) 
 	ctx, cancel := context.WithTimeout(t.ctx, limit)
 	defer cancel()
 	var header metadata.MD
-	res, err := to.Exchange(ctx, api.RegionRequest(&q.RegionExchange, q.Parent), grpc.Header(&header))
+	res, err := to.Exchange(ctx, rpc.RegionRequest(&q.RegionExchange, q.Parent), grpc.Header(&header))
 	if err != nil {
-		return escrow.Holder{}, nil, api.RegionError(err)
+		return escrow.Holder{}, nil, rpc.RegionError(err)
 	}
-	holder, result := api.RegionResult(res)
-	if at := header.Get(api.LeaderHeader); len(at) > 0 && holder.Owner == q.Parent {
+	holder, result := rpc.RegionResult(res)
+	if at := header.Get(rpc.LeaderHeader); len(at) > 0 && holder.Owner == q.Parent {
 		t.peers.learn(at[0])
 	}
 	return holder, result, nil
@@ -150,7 +150,7 @@ func (t *tenure) unanswered(to *peer, q *Question, err error) error {
 		return nil
 	}
 	problem := fmt.Sprintf("%s: %s", to.address, status.Convert(err).Message())
-	if reason, _ := api.Reason(err); reason == api.ReasonOtherCluster {
+	if reason, _ := rpc.Reason(err); reason == rpc.ReasonOtherCluster {
 		problem += "; correct --parent or, if the old parent is gone for good, run here: tkcoord region leave"
 	}
 	t.failed.Add(1)
@@ -241,7 +241,7 @@ func (t *tenure) mirror(to *peer) error {
 	}
 	var all []policy.Policy
 	for _, w := range res.GetPolicies() {
-		p, bad := api.PolicyFromWire(w)
+		p, bad := rpc.PolicyFromWire(w)
 		if bad = cmp.Or(bad, p.Validate()); bad != nil {
 			t.cfg.Log.Error("this version cannot read a policy of the root, so it is unknown here: upgrade this region", "policy", w.GetName(), "err", bad)
 			continue

@@ -11,11 +11,11 @@ import (
 	"github.com/platinummonkey/go-concurrency-limits/limit"
 	"github.com/platinummonkey/go-concurrency-limits/limiter"
 	"github.com/platinummonkey/go-concurrency-limits/strategy"
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	sdk "github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"golang.org/x/sync/semaphore"
 )
 
@@ -64,7 +64,7 @@ func guarded(b *testing.B, block string) (once func()) {
 	}
 	file, err := policy.Parse("bench", []byte("version: 2\nlimiters:\n  db: { "+block+" }\n"))
 	must(err)
-	cluster, err := api.NewOffline("offline", func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, file.Policies...)
+	cluster, err := rpc.NewOffline("offline", func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, file.Policies...)
 	must(err)
 	cfg := sdk.DefaultConfig()
 	cfg.Exchange = func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {

@@ -211,7 +211,7 @@ func (x *Caller) GetWallMs() int64 {
 // Call is a request of a public service, as the client sent it.
 type Call struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The method that was called, by its number in api/operation.go.
+	// The method that was called, by its number in server/rpc/operation.go.
 	Operation uint32 `protobuf:"varint,1,opt,name=operation,proto3" json:"operation,omitempty"`
 	Request   []byte `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
 	// The idempotency key of the call, from the request or its metadata, "" if it

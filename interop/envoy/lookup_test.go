@@ -18,8 +18,8 @@ import (
 	"github.com/envoyproxy/ratelimit/src/stats"
 	"github.com/envoyproxy/ratelimit/src/utils"
 	gostats "github.com/lyft/gostats"
-	"github.com/tkcoord/tkcoord/envoy/descriptor"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
 )
 
 const ratelimitModule = "github.com/envoyproxy/ratelimit"

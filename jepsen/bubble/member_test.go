@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sync/errgroup"
 )
@@ -110,7 +110,7 @@ func (p *process) open() error {
 		return err
 	}
 	p.node = node
-	server := api.NewServer(api.Config{Listener: p.host.listen(grpcPort), Dial: p.host.dialPatiently, Log: p.logger()}, node)
+	server := rpc.NewServer(rpc.Config{Listener: p.host.listen(grpcPort), Dial: p.host.dialPatiently, Log: p.logger()}, node)
 	ctx, cancel := context.WithCancel(context.Background())
 	p.cancel = cancel
 	m.c.procs.Add(1)

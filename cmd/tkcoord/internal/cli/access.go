@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // accessOptions say who may do what at a node.
@@ -70,7 +70,7 @@ func (o *accessOptions) validate(tls bool) error {
 }
 
 // configure sets what a server needs to know.
-func (o *accessOptions) configure(c *api.Config, d *doorOptions, log *slog.Logger) (err error) {
+func (o *accessOptions) configure(c *rpc.Config, d *doorOptions, log *slog.Logger) (err error) {
 	c.Lenient = o.roles == warn
 	if o.callers != "" {
 		if c.Callers, err = access.OpenCallers(o.callers, log); err != nil {

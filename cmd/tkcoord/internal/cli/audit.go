@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -212,7 +212,7 @@ func readAudit(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 			if p == nil {
 				continue
 			}
-			q, err := api.PolicyFromWire(p)
+			q, err := rpc.PolicyFromWire(p)
 			if err != nil {
 				return r, fmt.Errorf("audit record %d: %w", w.Number, err)
 			}

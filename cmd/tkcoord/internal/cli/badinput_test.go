@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
@@ -225,7 +225,7 @@ func TestBadExchanges(t *testing.T) {
 		{"another cluster", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, ClusterId: "other"}, codes.FailedPrecondition, "", `cluster_id: got "other", this is cluster "`},
 		{"too many asks", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: many}, codes.InvalidArgument, "asks", "asks: got 4097 of them, want at most 4096"},
 		{"more than an entry holds", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: heavy}, codes.InvalidArgument, "", "asks: command of"},
-		{"more than a message", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "api", Key: strings.Repeat("k", api.MaxMessage)}}},
+		{"more than a message", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}}},
 			codes.ResourceExhausted, "", "message larger than max"},
 	}
 	for _, tt := range tests {
@@ -252,8 +252,8 @@ func TestDuplicateEdge(t *testing.T) {
 	for range 2 {
 		_, err := b.exchange(&tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 7})
 		wantsField(t, err, codes.Aborted, "", "incarnation: 0000000000000001")
-		if reason, _ := api.Reason(err); reason != api.ReasonEdgeReplaced {
-			t.Errorf("reason %q, want %q", reason, api.ReasonEdgeReplaced)
+		if reason, _ := rpc.Reason(err); reason != rpc.ReasonEdgeReplaced {
+			t.Errorf("reason %q, want %q", reason, rpc.ReasonEdgeReplaced)
 		}
 		b.changedNothing(t)
 	}

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -158,8 +158,8 @@ func round[R any](ctx context.Context, c *client, e effect, taken bool, f func(c
 		if err == nil {
 			return res, nil
 		}
-		reason, leader := api.Reason(err)
-		took := reason == "" || reason == api.ReasonUnknown // perhaps
+		reason, leader := rpc.Reason(err)
+		took := reason == "" || reason == rpc.ReasonUnknown // perhaps
 		code := status.Code(err)
 		elsewhere := code == codes.Unavailable || code == codes.Unknown
 		if !elsewhere || took && e == changes {

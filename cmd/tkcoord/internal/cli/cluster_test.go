@@ -8,12 +8,12 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -153,7 +153,7 @@ func (n *testNode) take(method string) error {
 	if leader == n.at {
 		return nil
 	}
-	info := &errdetails.ErrorInfo{Reason: api.ReasonNotLeader, Domain: api.Domain}
+	info := &errdetails.ErrorInfo{Reason: rpc.ReasonNotLeader, Domain: rpc.Domain}
 	if leader >= 0 {
 		info.Metadata = map[string]string{"leader": c.nodes[leader].addr}
 	}
@@ -178,12 +178,12 @@ func wireError(err error) error {
 		code   codes.Code
 		reason string
 	}{
-		{fsm.ErrVersion, codes.FailedPrecondition, api.ReasonVersion},
-		{fsm.ErrUnknownPolicy, codes.NotFound, api.ReasonUnknownPolicy},
-		{fsm.ErrSession, codes.Aborted, api.ReasonSessionEnded},
+		{fsm.ErrVersion, codes.FailedPrecondition, rpc.ReasonVersion},
+		{fsm.ErrUnknownPolicy, codes.NotFound, rpc.ReasonUnknownPolicy},
+		{fsm.ErrSession, codes.Aborted, rpc.ReasonSessionEnded},
 	} {
 		if errors.Is(err, e.err) {
-			return withDetail(e.code, err.Error(), &errdetails.ErrorInfo{Reason: e.reason, Domain: api.Domain})
+			return withDetail(e.code, err.Error(), &errdetails.ErrorInfo{Reason: e.reason, Domain: rpc.Domain})
 		}
 	}
 	return status.Error(codes.InvalidArgument, err.Error())

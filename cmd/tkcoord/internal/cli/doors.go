@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
-	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // doorOptions are the settings of the public services.
@@ -25,7 +25,7 @@ const (
 )
 
 func defaultDoorOptions() doorOptions {
-	return doorOptions{fail: string(api.FailClosed), monitor: on}
+	return doorOptions{fail: string(rpc.FailClosed), monitor: on}
 }
 
 // contractEnv are the variables that the public contract has for some settings.
@@ -61,7 +61,7 @@ func (o *doorOptions) resolveDoors(flags *pflag.FlagSet) error {
 // validate reports every setting that is out of range.
 func (o *doorOptions) validate() error {
 	var errs []error
-	if o.fail != string(api.FailClosed) && o.fail != string(api.FailOpen) {
+	if o.fail != string(rpc.FailClosed) && o.fail != string(rpc.FailOpen) {
 		errs = append(errs, fmt.Errorf("--fail: got %q, want closed or open", o.fail))
 	}
 	if o.monitor != on && o.monitor != off {
@@ -86,7 +86,7 @@ func showable(secret string) bool {
 // warn says what these settings expose. plain is whether the doors are without
 // TLS, beyond whether others than this machine's processes reach them.
 func (o *doorOptions) warn(log *slog.Logger, plain, beyond bool) {
-	if o.fail == string(api.FailOpen) {
+	if o.fail == string(rpc.FailOpen) {
 		log.Warn("checks are allowed while the cluster cannot decide: limits do not hold then", "setting", "--fail open")
 	}
 	if !plain || !beyond {

@@ -10,12 +10,12 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
-	"github.com/tkcoord/tkcoord/api"
-	"github.com/tkcoord/tkcoord/envoy"
-	"github.com/tkcoord/tkcoord/envoy/quota"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/monitor"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/envoy"
+	"github.com/tkcoord/tkcoord/server/envoy/quota"
+	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // envoyOptions are the settings of the listener for Envoys.
@@ -67,7 +67,7 @@ type envoyDoor struct {
 }
 
 // openEnvoy makes the server of the listener, if there is one.
-func (p *process) openEnvoy(c *processConfig, hub *monitor.Hub, record *api.Recorder) (err error) {
+func (p *process) openEnvoy(c *processConfig, hub *monitor.Hub, record *rpc.Recorder) (err error) {
 	if p.envoy.listener == nil {
 		return nil
 	}

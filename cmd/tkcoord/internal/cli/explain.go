@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -23,19 +23,19 @@ var errChanged = errors.New("the policies changed meanwhile")
 
 // hints says what may help, by the reason that a node gives for a refusal.
 var hints = map[string]string{
-	api.ReasonUnknownPolicy: "tkcoord policy get --counters lists the policies",
-	api.ReasonOverloaded:    "try again later",
-	api.ReasonTooLarge:      "split the change into smaller ones",
+	rpc.ReasonUnknownPolicy: "tkcoord policy get --counters lists the policies",
+	rpc.ReasonOverloaded:    "try again later",
+	rpc.ReasonTooLarge:      "split the change into smaller ones",
 }
 
 // explain turns the error of a call that was sent to addr into one for people.
 func explain(ctx context.Context, addr string, timeout time.Duration, e effect, err error) error {
-	reason, _ := api.Reason(err)
+	reason, _ := rpc.Reason(err)
 	code := status.Code(err)
 	late := code == codes.DeadlineExceeded || errors.Is(ctx.Err(), context.DeadlineExceeded)
 	stopped := code == codes.Canceled && ctx.Err() != nil
 	switch {
-	case reason == api.ReasonVersion:
+	case reason == rpc.ReasonVersion:
 		return errChanged
 	case e != repeats && (late || stopped || code == codes.Unavailable || code == codes.Unknown):
 		return fmt.Errorf("%s: %w: %w", addr, errUnknownOutcome, describe(err))

@@ -4,9 +4,9 @@ import (
 	"context"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -15,7 +15,7 @@ func (n *testNode) GetShares(_ context.Context, req *tkcoordv1.GetSharesRequest)
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	res, err := api.SharesOf(c.machine.Freeze(), req)
+	res, err := rpc.SharesOf(c.machine.Freeze(), req)
 	if err != nil {
 		return nil, status.Error(codes.NotFound, err.Error())
 	}

@@ -11,13 +11,13 @@ import (
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/envoy"
-	"github.com/tkcoord/tkcoord/envoy/quota"
-	"github.com/tkcoord/tkcoord/monitor"
+	"github.com/tkcoord/tkcoord/server/envoy"
+	"github.com/tkcoord/tkcoord/server/envoy/quota"
+	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"go.opentelemetry.io/otel/metric"
 	"go.opentelemetry.io/otel/metric/noop"
 )
@@ -29,7 +29,7 @@ const metricsPage = "../../../../docs/metrics.md"
 func TestMetricsPage(t *testing.T) {
 	t.Parallel()
 	node := newInstruments(noop.Meter{})
-	rec, err := api.NewRecorder(nil, node)
+	rec, err := rpc.NewRecorder(nil, node)
 	if err != nil || rec == nil {
 		t.Fatal(err)
 	}

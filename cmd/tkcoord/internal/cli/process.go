@@ -9,10 +9,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
-	"github.com/tkcoord/tkcoord/edge/tier"
 	"github.com/tkcoord/tkcoord/federation"
-	"github.com/tkcoord/tkcoord/monitor"
+	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sync/errgroup"
 )
@@ -22,7 +22,7 @@ import (
 type process struct {
 	log      *slog.Logger
 	node     *transport.Node
-	server   *api.Server
+	server   *rpc.Server
 	tier     *tier.Tier
 	agent    *federation.Agent // nil without a parent
 	envoy    envoyDoor
@@ -103,13 +103,13 @@ func openProcess(c processConfig) (_ *process, err error) {
 		Now:        func() int64 { return int64(p.node.ClusterTime()) },
 		Configured: func() []string { return p.server.PolicyNames() },
 	})
-	record, err := api.NewRecorder(hub, p.metrics.contractMeter())
+	record, err := rpc.NewRecorder(hub, p.metrics.contractMeter())
 	if err != nil {
 		return nil, errors.Join(err, p.node.Close())
 	}
-	doors := api.Config{
+	doors := rpc.Config{
 		Listener: p.grpc, TLS: c.doorTLS, Observe: p.metrics.observeCall, Undecided: p.metrics.observeUndecided, Log: c.log,
-		Fail: api.FailMode(c.doors.fail), Refused: p.metrics.observeRefused,
+		Fail: rpc.FailMode(c.doors.fail), Refused: p.metrics.observeRefused,
 		Monitor: c.doors.monitor != off, Hub: hub, Record: record, Traces: p.otlp.tracer(),
 	}
 	if p.tls != nil {
@@ -124,7 +124,7 @@ func openProcess(c processConfig) (_ *process, err error) {
 		}
 		doors.Parent = p.agent
 	}
-	p.server = api.NewServer(doors, p.node)
+	p.server = rpc.NewServer(doors, p.node)
 	if p.tier, err = openTier(p.node, p.server, c.node.Clocks, c.log); err != nil {
 		return nil, errors.Join(err, p.node.Close())
 	}

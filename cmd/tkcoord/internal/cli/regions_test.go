@@ -12,13 +12,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/wan"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // Windows are ten years long, so that no test sees two.
@@ -132,7 +132,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	tkcoord(t, append(bootstrap, "--policies", limits, "--local")...).wants(t, exitDone, "")
 
 	refusedEverywhere := func(when string) {
-		wire := api.PolicyToWire(parse(t, "version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
+		wire := rpc.PolicyToWire(parse(t, "version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
 		for _, addr := range eu.devCluster.addresses() {
 			for _, command := range []string{"plan", "apply"} {
 				wantRefusal(t, command+" "+when, tkcoord(t, "policy", command, "-f", domain, "--addr", addr), "--local")
@@ -143,8 +143,8 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 				if err == nil {
 					t.Fatalf("the gRPC call %s changed a policy", when)
 				}
-				reason, _ := api.Reason(err)
-				return reason == api.ReasonRegion
+				reason, _ := rpc.Reason(err)
+				return reason == rpc.ReasonRegion
 			})
 		}
 	}

@@ -3,14 +3,14 @@ package cli
 import (
 	"log/slog"
 
-	"github.com/tkcoord/tkcoord/api"
-	"github.com/tkcoord/tkcoord/edge/tier"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
 // openTier lets a node decide two-tier and federated checks from credits of its
 // own. It talks to the cluster through its own doors.
-func openTier(node *transport.Node, server *api.Server, clocks transport.Clocks, log *slog.Logger) (*tier.Tier, error) {
+func openTier(node *transport.Node, server *rpc.Server, clocks transport.Clocks, log *slog.Logger) (*tier.Tier, error) {
 	c := tier.DefaultConfig()
 	c.Authority, c.Stack, c.Clock = server.CheckStrict, server.CheckStack, node.ClusterTime
 	c.Edge.EdgeID, c.Edge.Exchange = tierPrefix+node.ID(), server.Exchange

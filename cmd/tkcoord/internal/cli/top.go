@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/monitor"
+	"github.com/tkcoord/tkcoord/server/monitor"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/monitor"
+	"github.com/tkcoord/tkcoord/server/monitor"
 )
 
 // The view names what is wrong first, then what is busiest, and lets no key

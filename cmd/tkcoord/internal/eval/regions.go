@@ -6,11 +6,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -33,7 +33,7 @@ type RootResult struct {
 
 // A region is a cluster below the owner of a town, with its real leader.
 type region struct {
-	*api.Offline
+	*rpc.Offline
 	leader *federation.Leader
 	asking bool
 	wakeAt clock.Nanos
@@ -86,7 +86,7 @@ func (c *country) result() RootResult {
 // newRegion returns a region that has the root's policy. Its clock is ahead of the root's.
 func (c *country) newRegion(i int) (*region, error) {
 	name := fmt.Sprint("region-", i)
-	o, err := api.NewOffline(name, func() clock.Millis { return c.owner.Now() + clock.Millis(7777*i) })
+	o, err := rpc.NewOffline(name, func() clock.Millis { return c.owner.Now() + clock.Millis(7777*i) })
 	if err != nil {
 		return nil, err
 	}
@@ -143,13 +143,13 @@ func (c *country) lead(r *region) {
 
 // serve has the root answer a question. The result makes the region hear that.
 func (c *country) serve(r *region, q *federation.Question) (hear func()) {
-	req := api.RegionRequest(&q.RegionExchange, q.Parent)
+	req := rpc.RegionRequest(&q.RegionExchange, q.Parent)
 	res, err := c.owner.RegionExchange(req)
 	if must(err); c.counts() {
 		c.trips, c.asks, c.bytes = c.trips+1, c.asks+len(q.Asks), c.bytes+proto.Size(req)+proto.Size(res)
 	}
 	return func() {
-		to, result := api.RegionResult(res)
+		to, result := rpc.RegionResult(res)
 		must(r.leader.Heard(q, to, result))
 	}
 }

@@ -8,11 +8,11 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // A town is a number of edges that share one budget, on virtual time. Edges and state
@@ -26,7 +26,7 @@ type town struct {
 	events    eventHeap
 	made      int // events
 	policy    policy.Policy
-	owner     *api.Offline
+	owner     *rpc.Offline
 	edges     []*resident
 	exchanges int // since the warm-up
 	slow      clock.Nanos
@@ -46,7 +46,7 @@ type window struct {
 // A resident is one edge of a town.
 type resident struct {
 	*edge.Steps
-	cluster *api.Offline
+	cluster *rpc.Offline
 	key     *edge.Key
 	wakeAt  clock.Nanos
 }
@@ -107,7 +107,7 @@ func newTown(c Case, r Rule) (*town, error) {
 	}
 	t.policy = p
 	var err error
-	if t.owner, err = api.NewOffline("owner", func() clock.Millis { return begin + clock.Millis(t.now/clock.NanosPerMilli) }, p); err != nil {
+	if t.owner, err = rpc.NewOffline("owner", func() clock.Millis { return begin + clock.Millis(t.now/clock.NanosPerMilli) }, p); err != nil {
 		return nil, err
 	}
 	for i := range c.Edges {

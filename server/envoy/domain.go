@@ -1,0 +1,122 @@
+package envoy
+
+import (
+	"math"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+)
+
+// domains are those of one version of the policies, by policy.DomainName. They never change.
+type domains map[string]*domain
+
+type domain struct {
+	table    *descriptor.Table
+	rules    []rule
+	policies map[string]*policy.Policy // all of the cluster
+}
+
+// A rule is a policy.Rule with what its answers need.
+type rule struct {
+	policy.Rule
+	under *policy.Policy // nil if Policy names none that serves policy.Consume
+	limit *envoyv1.Limit // shared by all answers
+	own   int64          // the limit that a request has brought, or 0
+}
+
+func newDomains(policies map[string]*policy.Policy) *domains {
+	all := domains{}
+	for name, p := range policies {
+		if p.Kind != policy.Domain {
+			continue
+		}
+		rules := p.Rules.All()
+		d := &domain{table: descriptor.NewTable(rules), policies: policies}
+		for _, r := range rules {
+			d.rules = append(d.rules, newRule(r, policies[r.Policy]))
+		}
+		all[name] = d
+	}
+	return &all
+}
+
+func newRule(r policy.Rule, p *policy.Policy) rule {
+	if p == nil || !p.Serves(policy.Consume) {
+		return rule{Rule: r, limit: wireLimit(r.Name, 0, r.Deny)}
+	}
+	n, period := int64(p.Limit), p.Cadence.Period
+	switch {
+	case p.Rate.Period > 0:
+		n, period = int64(min(p.Rate.Limit, math.MaxUint32)), escrow.Millis(p.Rate.Period)
+	case !p.Ledger() && p.Kind != policy.Meter:
+		n = int64(min(p.Rate.Capacity, math.MaxUint32))
+	case p.Cadence.Kind != escrow.Fixed:
+		period = policy.Units[calendarUnits[p.Cadence.Kind]-1].Period
+	}
+	return rule{Rule: r, under: p, limit: wireLimit(r.Name, n, period)}
+}
+
+var calendarUnits = map[escrow.Kind]envoyv1.Unit{
+	escrow.CalendarDay: envoyv1.Unit_UNIT_DAY, escrow.CalendarWeek: envoyv1.Unit_UNIT_WEEK, escrow.CalendarMonth: envoyv1.Unit_UNIT_MONTH,
+}
+
+// wireLimit returns n requests in a period, in the longest unit that divides it. Without one, Envoy's headers name no window.
+func wireLimit(name string, n int64, period escrow.Millis) *envoyv1.Limit {
+	l := &envoyv1.Limit{Name: name, RequestsPerUnit: clamp32(n)}
+	var longest escrow.Millis
+	for i, u := range policy.Units {
+		if period > 0 && period%u.Period == 0 && u.Period > longest {
+			l.Unit, longest = envoyv1.Unit(i+1), u.Period
+		}
+	}
+	if longest > 0 && period > longest {
+		l.UnitMultiplier = wrapperspb.UInt32(clamp32(int64(period / longest)))
+	}
+	return l
+}
+
+func clamp32(n int64) uint32 { return uint32(min(max(n, 0), math.MaxUint32)) }
+
+// find returns the rule for a descriptor, nil if there is none, and its key.
+func (d *domain) find(name string, w *envoyv1.Descriptor) (*rule, string, error) {
+	entries := make(policy.Descriptor, 0, 4)
+	for _, e := range w.Entries {
+		entries = append(entries, policy.Entry{Key: e.Key, Value: string(e.Value)})
+	}
+	if w.Limit != nil {
+		r, err := d.override(name, w.Limit)
+		return r, descriptor.Key(entries), err
+	}
+	i, key := d.table.Find(entries)
+	if i < 0 {
+		return nil, "", nil
+	}
+	return &d.rules[i], key, nil
+}
+
+// override returns the rule for a limit that a request brings.
+func (d *domain) override(name string, o *envoyv1.Override) (*rule, error) {
+	if o.Unit < 1 || int(o.Unit) > len(policy.Units) {
+		return nil, status.Errorf(codes.InvalidArgument, "limit.unit: got %d, want a unit from second to year", o.Unit)
+	}
+	unit, times := policy.Units[o.Unit-1].Period, escrow.Millis(max(1, o.UnitMultiplier.GetValue()))
+	if times > escrow.MaxPeriod/unit {
+		return nil, status.Errorf(codes.InvalidArgument, "limit.unit_multiplier: got %d, want at most %d", times, escrow.MaxPeriod/unit)
+	}
+	r, period := &rule{own: int64(o.RequestsPerUnit)}, times*unit
+	if r.own == 0 {
+		r.Deny = period
+	} else {
+		r.Policy = policy.OverrideName(name, period)
+	}
+	if p := d.policies[r.Policy]; p != nil && p.Overrides() {
+		r.under, r.own = p, min(r.own, int64(p.Limit))
+	}
+	r.limit = wireLimit("", r.own, period)
+	return r, nil
+}

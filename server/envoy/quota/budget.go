@@ -1,0 +1,133 @@
+package quota
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
+)
+
+type budgetID struct{ policy, key string }
+
+// entriesOf returns those of a bucket's id, sorted.
+func entriesOf(id *envoyv1.BucketId) policy.Descriptor {
+	var d policy.Descriptor
+	for _, name := range slices.Sorted(maps.Keys(id.GetBucket())) {
+		d = append(d, policy.Entry{Key: name, Value: string(id.Bucket[name])})
+	}
+	return d
+}
+
+// budgetOf returns the budget of a bucket. The entry policy names its policy, and the entry key its key. Without
+// that, the key is made of all other entries.
+func budgetOf(id *envoyv1.BucketId) budgetID {
+	name := string(id.Bucket["policy"])
+	if key := id.Bucket["key"]; len(key) > 0 {
+		return budgetID{name, escrow.KeyOf(policy.Escape(string(key), ","))} // as RLS has it
+	}
+	return budgetID{name, descriptor.Key(slices.DeleteFunc(entriesOf(id), func(e policy.Entry) bool { return e.Key == "policy" }))}
+}
+
+// unfit says why Envoys cannot be assigned credits of a policy, nil if they can.
+func unfit(p *policy.Policy) error {
+	switch {
+	case p == nil:
+		return errors.New("its entry policy names none that exists")
+	case !p.Ledger() || !p.Serves(policy.Lease):
+		return errors.New("the policy has no credits to lease: take fixedWindow or quota, or RLS")
+	case windowOf(p) < 2*time.Second:
+		return errors.New("the policy's windows are shorter than 2 s: take RLS")
+	}
+	return nil
+}
+
+// windowOf returns the length of a policy's windows, about.
+func windowOf(p *policy.Policy) time.Duration {
+	w := p.Cadence.At(1 << 40)
+	return time.Duration(w.End-w.Start) * time.Millisecond
+}
+
+// A budget is what the buckets of one key know together, over all streams of the node. Service.mu guards it.
+type budget struct {
+	buckets int
+	demand  float64   // of all of them, in requests a second
+	newest  edge.Loan // zero before the first one
+	// The others of the window before. Who asks first in a window may not be told of them.
+	others, holders int64
+}
+
+func (s *Service) join(id budgetID) *budget {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.budgets[id] == nil {
+		s.budgets[id] = new(budget)
+	}
+	s.budgets[id].buckets++
+	s.Counts.Buckets.Add(1)
+	return s.budgets[id]
+}
+
+func (s *Service) leave(b *bucket) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.Counts.Buckets.Add(-1)
+	b.shared.demand -= b.told
+	if b.shared.buckets--; b.shared.buckets == 0 {
+		delete(s.budgets, b.budgetID)
+	}
+}
+
+// tell adds the demand of a bucket to that of its budget.
+func (s *Service) tell(b *bucket) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	b.shared.demand += b.demand - b.told
+	b.told = b.demand
+}
+
+// heard notes what a loan says about the budget of a bucket.
+func (s *Service) heard(b *bucket, l *edge.Loan) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	g := b.shared
+	if l.Window.Start > g.newest.Window.Start {
+		g.others, g.holders = g.newest.Others, g.newest.Holders
+	}
+	if l.Window.Start >= g.newest.Window.Start {
+		g.newest = *l
+	}
+}
+
+// outlook returns what is known of the budget of a bucket.
+func (s *Service) outlook(b *bucket, now instant) outlook {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	g, l := b.shared, &b.shared.newest
+	o := outlook{length: windowOf(b.under), limit: float64(b.under.Limit), margin: s.cfg.Handover + b.margin}
+	o.here = max(g.demand, b.demand) * o.length.Seconds()
+	o.others, o.sharers = float64(max(l.Others, g.others)), float64(g.buckets)*float64(max(1, l.Holders, g.holders))
+	if b.under.Kind == policy.Fair && l.Limit > 0 {
+		o.limit = float64(l.Limit) // the part of the tenant
+	}
+	switch ends := instant(l.Ends); {
+	case l.Limit == 0:
+		o.left, o.ends = o.limit, now+o.length
+	case now >= ends-turning:
+		o.left, o.ends = o.limit, ends+(1+max(0, now-ends)/o.length)*o.length
+	default:
+		o.left, o.ends = max(0, float64(l.Left-l.Limit)+o.limit), ends // the limit may be new
+		if b.tab == l.Tab {
+			o.had = float64(b.lent)
+		}
+	}
+	return o
+}
+
+// turning is by how much two answers may differ about the end of a window.
+const turning = 100 * time.Millisecond

@@ -1,0 +1,324 @@
+package envoy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/envoy/internal/clustertest"
+	"github.com/tkcoord/tkcoord/server/envoy/quota"
+	"github.com/tkcoord/tkcoord/server/tier"
+	"github.com/tkcoord/tkcoord/strategy"
+	"go.opentelemetry.io/otel/metric/noop"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+)
+
+const rules = `domain: d
+descriptors:
+  - { key: user, rate_limit: { unit: minute, requests_per_unit: 2, name: usual } }
+  - { key: user, value: free }
+  - { key: user, value: root, rate_limit: { unlimited: true } }
+  - { key: user, value: banned, rate_limit: { unit: hour, requests_per_unit: 0 } }
+  - { key: team, rate_limit: { unit: minute, requests_per_unit: 100 } }
+  - { key: paid, rate_limit: { unit: minute, requests_per_unit: 5, replaces: [ { name: usual } ] } }
+  - { key: trial, shadow_mode: true, rate_limit: { unit: minute, requests_per_unit: 1 } }
+  - { key: smooth, rate_limit: { unit: minute, requests_per_unit: 2, strategy: gcra } }
+  - { key: sliding, rate_limit: { unit: minute, requests_per_unit: 2, strategy: slidingWindow } }
+  - { key: path, value: /a/*/b, share_threshold: true, rate_limit: { unit: second, unit_multiplier: 30, requests_per_unit: 5 } }
+  - { key: path, value: /a*, descriptors: [ { key: user, rate_limit: { unit: minute, requests_per_unit: 1 } } ] }
+  - { key: wide, rate_limit: { unit: hour, requests_per_unit: 4000000000 } }
+`
+
+type testNode struct {
+	*Server
+	t      testing.TB
+	behind atomic.Bool
+}
+
+func startNode(t testing.TB, c *clustertest.Cluster, name string) *testNode {
+	n, log := &testNode{t: t}, slog.New(slog.DiscardHandler)
+	cfg := tier.DefaultConfig()
+	cfg.Stack, cfg.Clock, cfg.Edge.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = c.CheckStack, clustertest.Now, c.Exchange, name, log
+	cfg.Authority = func(context.Context, string, string, int64) (strategy.Decision, clock.Millis, error) {
+		return strategy.Decision{}, 0, errors.ErrUnsupported
+	}
+	credits, err := tier.New(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	n.Server, err = NewServer(Config{
+		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
+		Policies: c.Policies, Clock: clustertest.Now, Tier: credits, Peek: c.Peek, Quota: quota.Config{Edge: cfg.Edge}, Meter: noop.Meter{}, Log: log,
+		Consume: c.Consume, Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.OnRecall(credits.Recall)
+	all, _ := c.Policies()
+	n.use(all)
+	go n.follow(t.Context())
+	t.Cleanup(func() {
+		credits.Abandon()
+		n.grpc.Stop()
+		n.finishReports()
+	})
+	return n
+}
+
+// request reads descriptors with spaces between them. After one, +N is its hits_addend, -N a negative one, and ~N its limit in a minute.
+// *N is the hits_addend of the request, @D its domain.
+func request(text string) *envoyv1.RateLimitRequest {
+	req := &envoyv1.RateLimitRequest{Domain: "d"}
+	var d *envoyv1.Descriptor
+	for word := range strings.FieldsSeq(text) {
+		var n uint64
+		_, _ = fmt.Sscan(word[1:], &n)
+		switch word[0] {
+		case '@':
+			req.Domain = word[1:]
+		case '*':
+			req.HitsAddend = uint32(n)
+		case '+', '-':
+			d.HitsAddend, d.IsNegativeHits = wrapperspb.UInt64(n), word[0] == '-'
+		case '~':
+			d.Limit = &envoyv1.Override{RequestsPerUnit: uint32(n), Unit: envoyv1.Unit_UNIT_MINUTE}
+		default:
+			d = new(envoyv1.Descriptor)
+			for _, e := range policy.ParseDescriptor(word) {
+				d.Entries = append(d.Entries, &envoyv1.Entry{Key: e.Key, Value: []byte(e.Value)})
+			}
+			req.Descriptors = append(req.Descriptors, d)
+		}
+	}
+	return req
+}
+
+// ask returns the code, and remaining/limit for each descriptor: with ! if it is over, - without a limit.
+func (n *testNode) ask(text string) string {
+	ctx, cancel := context.WithTimeout(context.Background(), 250*time.Millisecond)
+	defer cancel()
+	res, err := n.shouldRateLimit(ctx, request(text))
+	if end, _ := ctx.Deadline(); time.Until(end) < 10*time.Millisecond {
+		n.t.Errorf("%s: answered too late for Envoy", text)
+	}
+	if err != nil {
+		return status.Code(err).String()
+	}
+	out := strings.TrimPrefix(res.OverallCode.String(), "CODE_")
+	for _, s := range res.Statuses {
+		switch {
+		case s.CurrentLimit != nil:
+			out += fmt.Sprintf(" %d/%d", s.LimitRemaining, s.CurrentLimit.RequestsPerUnit)
+		case s.LimitRemaining == math.MaxUint32:
+			out += " all"
+		default:
+			out += " -"
+		}
+		if s.Code != envoyv1.Code_CODE_OK {
+			out += "!"
+		}
+	}
+	return out
+}
+
+// play reads lines that are "request → answer", or a time to pass.
+func (n *testNode) play(story string) {
+	n.t.Helper()
+	for line := range strings.Lines(strings.TrimSpace(story)) {
+		text, want, _ := strings.Cut(strings.TrimSpace(line), " → ")
+		if d, err := time.ParseDuration(text); err == nil {
+			time.Sleep(d)
+		} else if got := n.ask(text); got != want {
+			n.t.Errorf("%.80s → %s, want %s", text, got, want)
+		}
+	}
+}
+
+func TestAnswers(t *testing.T) {
+	for name, story := range map[string]string{
+		"a limit for each value": `
+			user=ann → OK 1/2
+			user=ann → OK 0/2
+			user=ann → OVER_LIMIT 0/2!
+			user= user=%25 user=%FF → OK 1/2 1/2 1/2
+			1m
+			user=ann → OK 1/2`,
+		"without a budget": `
+			user=free user=root other=x user=ann,more=x → OK - all - -
+			@unknown user=banned → OK -
+			user=ann user=banned → OVER_LIMIT - 0/0!
+			user=ann → OK 1/2`,
+		"patterns": `
+			path=/a/1/b → OK 4/5
+			path=/a/2/b → OK 3/5
+			path=/a/b path=/a/1/b,user=x → OK - -
+			path=/a%2Cx,user=y path=/a,user=x%2Cy → OK 0/1 0/1`,
+		"all or none": `
+			*2 team=t user=ann smooth=s → OK 98/100 0/2 0/2
+			team=t user=ann → OVER_LIMIT 98/100 0/2!
+			team=t smooth=s → OVER_LIMIT 98/100 0/2!
+			smooth=other user=ann → OVER_LIMIT - 0/2!
+			team=t smooth=other → OK 97/100 1/2`,
+		"costs that are known afterwards": `
+			team=t +0 smooth=s +0 → OK 100/100 2/2
+			*9 team=t +70 → OK 30/100
+			team=t -50 → OK -
+			team=t +0 → OK 30/100
+			team=t +70 → OVER_LIMIT 0/100!
+			team=t +0 → OVER_LIMIT 0/100!
+			team=u +18446744073709551615 → OVER_LIMIT 0/100!
+			team=u +0 → OVER_LIMIT 0/100!
+			smooth=s +3 → OVER_LIMIT 0/2!
+			smooth=s +0 → OVER_LIMIT 0/2!`,
+		"a limit of the request's own": `
+			user=ann ~1 → OK 0/1
+			user=ann ~1 team=t → OVER_LIMIT 0/1! 100/100
+			user=ann ~1 +0 → OVER_LIMIT 0/1!
+			user=ann ~9 → OK 7/9
+			user=ann ~9 +0 → OK 7/9
+			other=ann ~9 → OK 8/9
+			user=root ~0 → OVER_LIMIT 0/0!`,
+		"replaces": `
+			user=ann paid=ann → OK - 4/5
+			user=ann → OK 1/2`,
+		"shadow mode": `
+			trial=x user=ann → OK 0/1 1/2
+			trial=x user=ann → OK 0/1 0/2
+			trial=y user=ann → OVER_LIMIT 1/1 0/2!`,
+		"no doubling at the edge of a window": `
+			59s
+			*2 user=a smooth=a sliding=a → OK 0/2 0/2 0/2
+			2s
+			user=a → OK 1/2
+			smooth=a → OVER_LIMIT 0/2!
+			sliding=a → OVER_LIMIT 0/2!`,
+		"wrong requests": "@ user=a → InvalidArgument\n@d → InvalidArgument\n" +
+			strings.Repeat("team=t ", 65) + "→ InvalidArgument\n" + strings.Repeat("x ", 1025) + "→ InvalidArgument",
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { startNode(t, clustertest.New(t, rules), "n").play(story) })
+		})
+	}
+}
+
+func TestWhatHeadersAreMadeOf(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, clustertest.New(t, rules), "n")
+		n.play("20500ms\nsmooth=a +2 → OK 0/2")
+		for text, want := range map[string]string{
+			"user=a": "usual UNIT_MINUTE 0 40", "path=/a//b": " UNIT_SECOND 30 10", "user=banned": " UNIT_HOUR 0 3580", "smooth=a": " UNIT_MINUTE 0 30",
+		} {
+			res, err := n.shouldRateLimit(t.Context(), request(text))
+			if err != nil {
+				t.Fatal(err)
+			}
+			l := res.Statuses[0].CurrentLimit
+			if got := fmt.Sprintf("%s %v %d %d", l.Name, l.Unit, l.UnitMultiplier.GetValue(), res.Statuses[0].DurationUntilReset.Seconds); got != want {
+				t.Errorf("%s: %q, want %q", text, got, want)
+			}
+		}
+	})
+}
+
+func TestNodesShareALimitFromCredits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clustertest.New(t, strings.Replace(rules, "unit: 100 ", "unit: 5000 ", 1))
+		nodes, allowed := []*testNode{startNode(t, c, "a"), startNode(t, c, "b"), startNode(t, c, "c")}, 0
+		for i := range 8000 {
+			if strings.HasPrefix(nodes[i%3].ask("team=t wide=w"), "OK") {
+				allowed++
+			}
+			time.Sleep(time.Millisecond)
+		}
+		if allowed != 5000 || c.Entries() > 400 {
+			t.Errorf("%d allowed with %d entries, want 5000 with few", allowed, c.Entries())
+		}
+	})
+}
+
+// A request that runs out of its own time is never answered with OK, and does not affect later requests.
+func TestExpiredDeadlineAdmitsNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, clustertest.New(t, rules), "n")
+		for _, text := range []string{"user=ann", "smooth=s"} {
+			allowed := 0
+			for range 100 {
+				ctx, cancel := context.WithTimeout(t.Context(), 0)
+				if res, _ := n.shouldRateLimit(ctx, request(text)); res.GetOverallCode() == envoyv1.Code_CODE_OK {
+					allowed++
+				}
+				cancel()
+				time.Sleep(20 * time.Millisecond)
+			}
+			if allowed > 2 {
+				t.Errorf("%s: %d requests were allowed under a limit of 2", text, allowed)
+			}
+		}
+		n.play("team=t → OK 99/100")
+	})
+}
+
+func TestNobodyCanDecide(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clustertest.New(t, rules)
+		n := startNode(t, c, "n")
+		n.play("team=other → OK 99/100\nteam=t → OK 99/100")
+		c.Elect(5 * time.Second)
+		n.play(`team=t → OK 98/100
+			team=t trial=x → OK 97/100 -
+			team=t user=ann → Unavailable
+			user=ann +0 → Unavailable
+			smooth=s → Unavailable
+			2s
+			user=ann → Unavailable
+			5s
+			team=t user=ann → OK 96/100 1/2`)
+		n.behind.Store(true)
+		n.play("1s\n@unknown user=ann → Unavailable")
+	})
+}
+
+func TestRulesChange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clustertest.New(t, rules)
+		n := startNode(t, c, "n")
+		n.play("user=ann +2 → OK 0/2\nuser=ann → OVER_LIMIT 0/2!")
+		c.Apply(strings.Replace(rules, "2, name", "7, name", 1))
+		c.Apply("limiters: {}", "d/team")
+		n.play("10ms\nuser=ann → OK 4/7\nteam=t → FailedPrecondition")
+	})
+}
+
+func TestLeakyBucketDelays(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, clustertest.New(t, "version: 2\nlimiters:\n  d/: {descriptors: {a: {policy: p}}}\n  p: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 5000}"), "n")
+		begin := time.Now()
+		got := n.ask("a")[:2] + n.ask("a +5")[:2] + n.ask("a")[:2]
+		if took := time.Since(begin); got != "OKOKOV" || took.Round(50*time.Millisecond) != 100*time.Millisecond {
+			t.Errorf("%s in %v: the second one waits 100 ms, and the third one would wait for too long", got, took)
+		}
+	})
+}
+
+// One iteration is a request with two descriptors that is decided from credits, without gRPC.
+func BenchmarkShouldRateLimit(b *testing.B) {
+	n, req := startNode(b, clustertest.New(b, rules), "n"), request("wide=ann wide=bob")
+	b.ReportAllocs()
+	for b.Loop() {
+		if _, err := n.shouldRateLimit(b.Context(), req); err != nil {
+			b.Fatal(err)
+		}
+	}
+}

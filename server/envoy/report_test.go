@@ -1,0 +1,277 @@
+package envoy
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/server/envoy/internal/clustertest"
+)
+
+const tokenRules = `domain: d
+descriptors:
+  - { key: user, rate_limit: { unit: day, requests_per_unit: 1000 } }
+  - { key: brief, rate_limit: { unit: second, requests_per_unit: 1000 } }
+  - { key: org, rate_limit: { unit: day, requests_per_unit: 5000 } }
+  - { key: calls, rate_limit: { unit: day, requests_per_unit: 100 } }
+  - { key: trial, shadow_mode: true, rate_limit: { unit: day, requests_per_unit: 5000 } }
+  - { key: banned, rate_limit: { unit: day, requests_per_unit: 0 } }
+  - { key: upload, rate_limit: { unit: day, requests_per_unit: 100, prepaid: true } }
+`
+
+// A balancer sends each call to the next of three nodes, as Envoy does.
+type balancer struct {
+	nodes []*testNode
+	calls int
+}
+
+func startBalancer(t *testing.T, c *clustertest.Cluster) *balancer {
+	return &balancer{nodes: []*testNode{startNode(t, c, "a"), startNode(t, c, "b"), startNode(t, c, "c")}}
+}
+
+func (b *balancer) next() *testNode {
+	b.calls++
+	return b.nodes[b.calls%len(b.nodes)]
+}
+
+func (b *balancer) allows(format string, args ...any) bool {
+	return strings.HasPrefix(b.next().ask(fmt.Sprintf(format, args...)), "OK")
+}
+
+// play is testNode.play with the next node for each line.
+func (b *balancer) play(story string) {
+	b.nodes[0].t.Helper()
+	for line := range strings.Lines(strings.TrimSpace(story)) {
+		b.next().play(line)
+	}
+}
+
+// serve plays one client that sends requests one after the other, and returns how many
+// reach the backend. Envoy makes the call before for each, and the call after for those
+// that pass. The backend takes a millisecond, and the client does not pause.
+func (b *balancer) serve(requests int, before, after string) (served int) {
+	for range requests {
+		if b.allows("%s", before) {
+			served++
+			time.Sleep(time.Millisecond)
+			b.allows("%s", after)
+		}
+	}
+	return served
+}
+
+// Each node used to charge a reported cost only as far as its own credits went, and to
+// forget the rest. Exactly one request may cross the limit, and none before it is denied.
+func TestReportedCostsReachTheLimit(t *testing.T) {
+	for _, c := range []struct {
+		name, before, after string
+		want                int
+	}{
+		{"cost 100", "user=u +0", "user=u +100", 10},
+		{"cost 300", "user=u +0", "user=u +300", 4},
+		{"cost 600", "user=u +0", "user=u +600", 2},
+		{"cost above the limit", "user=u +0", "user=u +5000", 1},
+		{"cost 1", "calls=u +0", "calls=u +1", 100},
+		{"default cost afterwards", "calls=u +0", "calls=u", 100},
+		{"default cost before", "user=u", "*300 user=u", 4},
+		{"beside a limit on calls", "calls=u user=u +0", "user=u +300", 4},
+		{"limit of the request", "user=u ~700 +0", "user=u ~700 +300", 3},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				if got := startBalancer(t, clustertest.New(t, tokenRules)).serve(150, c.before, c.after); got != c.want {
+					t.Errorf("the backend served %d requests, want %d", got, c.want)
+				}
+			})
+		})
+	}
+}
+
+// The organisation used to be charged nothing when its user went over the limit.
+func TestReportedCostsAreChargedIndependently(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, served := startBalancer(t, clustertest.New(t, tokenRules)), 0
+		for user := range 20 {
+			served += b.serve(1, fmt.Sprintf("user=%d +0 org=o +0", user), fmt.Sprintf("user=%d +1200 org=o +1200", user))
+		}
+		if served != 5 {
+			t.Errorf("the backend served %d requests of 1,200 tokens under a limit of 5,000, want 5", served)
+		}
+	})
+}
+
+func TestReports(t *testing.T) {
+	for name, story := range map[string]string{
+		"requests that were in flight when the user reached the limit": `
+			user=u +1000 org=o +1000 → OK 0/1000 4000/5000
+			user=u +900 org=o +900 calls=u → OVER_LIMIT 0/1000! 3100/5000 99/100
+			user=u +1 org=o +1 → OVER_LIMIT 0/1000! 3099/5000
+			*99 user=u org=o banned=u → OVER_LIMIT 0/1000! 3000/5000 0/0!`,
+		"shadow mode": `
+			user=u +1200 trial=o +1200 → OVER_LIMIT 0/1000! 3800/5000
+			trial=o +4000 org=o +4000 → OK 0/5000 1000/5000
+			trial=o +0 → OK 0/5000
+			user=u calls=u trial=p +9 → OVER_LIMIT 0/1000! 100/100 4991/5000
+			calls=u +100 → OK 0/100`,
+		"a denied check charges nothing": `
+			user=u +1000 → OK 0/1000
+			calls=u user=u +0 → OVER_LIMIT - 0/1000!
+			calls=u +0 → OK 100/100`,
+		"a debt ends with its window": `
+			brief=u +9000 → OVER_LIMIT 0/1000!
+			1s
+			brief=u +1000 → OK 0/1000`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { startBalancer(t, clustertest.New(t, tokenRules)).play(story) })
+		})
+	}
+}
+
+// A descriptor whose policy is missing fails the call. The other costs of the report are spent all the same.
+func TestReportBesideMissingPolicy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clustertest.New(t, tokenRules)
+		n := startNode(t, c, "n")
+		c.Apply("limiters: {}", "d/user")
+		n.play(`
+			10ms
+			user=u +300 org=o +300 trial=o +300 upload=u +5 → FailedPrecondition
+			user=u calls=u → FailedPrecondition
+			org=o +0 trial=o +0 upload=u +0 calls=u +0 → OK 4700/5000 4700/5000 100/100 100/100`)
+	})
+}
+
+func TestPrepaidRuleChargesAllOrNone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		startNode(t, clustertest.New(t, tokenRules), "n").play(`
+			upload=u +70 upload=all +70 → OK 30/100 30/100
+			upload=v +40 upload=all +40 calls=v → OVER_LIMIT 100/100 0/100! 100/100
+			upload=v +0 upload=all +0 calls=v +0 → OK 100/100 30/100 100/100`)
+	})
+}
+
+// Requests with a cost of 1 leave credits at all nodes. A larger cost that needs those
+// credits gets them, and no node spends them afterwards.
+func TestLeasedCreditsAreRecalledForACost(t *testing.T) {
+	for _, cost := range []int{969, 970, 971, 5000} {
+		synctest.Test(t, func(t *testing.T) {
+			b, held := startBalancer(t, clustertest.New(t, tokenRules)), int64(0)
+			for range 30 {
+				b.allows("user=u")
+			}
+			for _, n := range b.nodes {
+				held += n.cfg.Tier.Held("d/user", "u")
+			}
+			if held < 2 {
+				t.Fatalf("the nodes hold %d credits, so this test shows nothing", held)
+			}
+			if got, want := b.allows("user=u +%d", cost), cost <= 970; got != want {
+				t.Errorf("a cost of %d after 30 of 1000: allowed = %t, want %t", cost, got, want)
+			}
+			served := 0
+			for range 9 {
+				if b.allows("user=u") {
+					served++
+				}
+			}
+			if want := max(0, 970-cost); served != want {
+				t.Errorf("after a cost of %d, %d more requests were allowed, want %d", cost, served, want)
+			}
+		})
+	}
+}
+
+// A node that has died may have spent its credits, so nobody else gets them.
+func TestCreditsOfADeadNodeAreNotAdmittedAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clustertest.New(t, tokenRules)
+		dead, alive := startNode(t, c, "dead"), startNode(t, c, "alive")
+		dead.play("calls=u → OK 99/100\ncalls=u → OK 98/100")
+		dead.cfg.Tier.Abandon()
+		alive.play("calls=u +99 → OVER_LIMIT 0/100!\ncalls=u +0 → OVER_LIMIT 0/100!")
+	})
+}
+
+func TestRaisedLimitCountsTheDebt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clustertest.New(t, tokenRules)
+		b := startBalancer(t, c)
+		b.play("user=u +1200 → OVER_LIMIT 0/1000!")
+		c.Apply(strings.Replace(tokenRules, "unit: 1000 ", "unit: 1500 ", 1))
+		b.play("10ms\nuser=u +0 → OK 300/1500\nuser=u → OK 299/1500")
+	})
+}
+
+// Envoy gives up a report after its timeout and never repeats it.
+func TestReportOutlivesAnElection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clustertest.New(t, tokenRules)
+		b := startBalancer(t, c)
+		time.AfterFunc(c.Way*3/2, func() { c.Elect(3 * time.Second) }) // The first response is lost.
+		b.play(`user=u +100 → Unavailable
+			user=u +200 trial=u +200 → Unavailable
+			4s
+			user=u +0 trial=u +0 → OK 700/1000 4800/5000`)
+		c.Elect(reportTimeout + time.Second)
+		n := b.next()
+		n.play("user=u +100 → Unavailable\n12s")
+		if got := n.counts.lostReports.Load(); got != 1 {
+			t.Errorf("%d reports are counted as lost, want 1", got)
+		}
+	})
+}
+
+// Under every kind of policy, a limit of 1,000 tokens an hour serves two requests of 600.
+// Rates then pay off the debt before they serve the next request.
+func TestReportedCostsUnderEveryPolicy(t *testing.T) {
+	const window = "strategy: fixedWindow, limit: 1000, period: 1h"
+	for name, c := range map[string]struct {
+		policy string
+		later  int // requests served after 10 minutes, in which a rate refills 166 tokens
+	}{
+		"fixed window":   {window, 0},
+		"quota":          {"strategy: quota, limit: 1000, resetCadence: calendar-month", 0},
+		"gcra":           {"strategy: gcra, limit: 1000, period: 1h", 0},
+		"faster gcra":    {"strategy: gcra, limit: 1000, period: 30m", 1},
+		"token bucket":   {"strategy: tokenBucket, capacity: 1000, refillPerSec: 0.277", 0},
+		"leaky bucket":   {"strategy: leakyBucket, ratePerSec: 0.277, maxQueueMs: 3600000", 0},
+		"sliding window": {"strategy: slidingWindow, limit: 1000, period: 1h", 0},
+		"sliding log":    {"strategy: slidingWindowLog, limit: 1000, period: 1h", 0},
+		"two tiers":      {window + ", twoTier: {mode: leased, batch: 50}", 0},
+		"cached deny":    {"strategy: gcra, limit: 1000, period: 1h, twoTier: {mode: cached-deny}", 0},
+		"federated":      {window + ", federated: {}", 0},
+		"fair":           {"fairEscrow: {limit: 1000, windowMs: 3600000}", 0},
+		"fair reference": {"fairEscrow: {limit: 1000, windowMs: 3600000, mode: reference}", 0},
+		"token budget":   {"tokenBudget: {budget: 1000, windowMs: 3600000}", 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				file := "version: 2\nlimiters:\n  d/: {descriptors: {k: {policy: p}}}\n  p: {" + c.policy + "}"
+				b := startBalancer(t, clustertest.New(t, file))
+				first := b.serve(10, "k=u +0", "k=u +600")
+				time.Sleep(10 * time.Minute)
+				if later := b.serve(10, "k=u +0", "k=u +600"); first != 2 || later != c.later {
+					t.Errorf("the backend served %d requests and then %d, want 2 and %d", first, later, c.later)
+				}
+			})
+		})
+	}
+}
+
+func TestTokenBudgetWithoutACost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		startBalancer(t, clustertest.New(t, `version: 2
+limiters:
+  d/: {descriptors: {tokens: {policy: tokens}, calls: {policy: calls}}}
+  tokens: {tokenBudget: {budget: 2, windowMs: 60000}}
+  calls: {strategy: gcra, limit: 1, period: 1h}`)).play(`
+			tokens=o calls=a → OK 1/2 0/1
+			tokens=o calls=a → OVER_LIMIT 1/2 0/1!
+			tokens=o calls=b → OK 0/2 0/1
+			tokens=o calls=c → OVER_LIMIT 0/2! -
+			calls=c → OK 0/1`)
+	})
+}

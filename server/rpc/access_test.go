@@ -1,0 +1,310 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/internal/secretfile"
+)
+
+// An edge can neither take the name of one with another certificate, nor draw from a
+// policy that is not its own. What it may do goes on beside that.
+func TestEdgeOfACertificate(t *testing.T) {
+	t.Parallel() // it mostly waits
+	certs := newCertificates(t)
+	for _, n := range startSecure(t, certs, 2, contractPolicies, nil).nodes { // one leads, one passes on
+		t.Run(n.cfg.ID, func(t *testing.T) { edgeOfACertificate(t, certs, n) })
+	}
+}
+
+// startSecure starts nodes with certificates, whose names are those of startNodes.
+func startSecure(t *testing.T, certs certificates, n int, policies string, setup func(*Config)) *testNodes {
+	t.Helper()
+	i := 0
+	return startNodes(t, n, policies, func(c *Config) {
+		i++
+		if c.TLS = certs.of(fmt.Sprintf("n%d", i), access.Node); setup != nil {
+			setup(c)
+		}
+	})
+}
+
+// patient answers exchanges once there is a leader.
+func patient(t *testing.T, c tkcoordv1.EdgeClient, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse) {
+	t.Helper()
+	within(t, "an exchange is answered", func() bool {
+		var err error
+		if res, err = c.Exchange(t.Context(), req); err != nil && status.Code(err) != codes.Unavailable {
+			t.Fatal(err)
+		}
+		return err == nil
+	})
+	return res
+}
+
+func edgeOfACertificate(t *testing.T, certs certificates, n *testNode) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	shop, other := tkcoordv1.NewEdgeClient(n.as(certs.of("shop", access.Edge, "window"))), tkcoordv1.NewEdgeClient(n.as(certs.of("other", access.Edge)))
+	ask := func(incarnation, seq, session uint64) *tkcoordv1.ExchangeRequest {
+		return &tkcoordv1.ExchangeRequest{EdgeId: "pod-" + n.cfg.ID, Incarnation: incarnation, Session: session, Seq: seq, Asks: []*tkcoordv1.Ask{
+			{Policy: "global", Key: "k", Need: 1, Want: 1}, {Policy: "window", Key: "k", Need: 1, Want: 1}, {Policy: "nowhere", Key: "k", Need: 1, Want: 1},
+		}}
+	}
+	first := patient(t, shop, ask(1, 1, 0))
+	if len(first.Answers) != 3 || first.Answers[1].GetGranted() != 1 {
+		t.Fatalf("answers %v, want a grant of the second", first.Answers)
+	}
+	for _, i := range []int{0, 2} {
+		if p := first.Answers[i].GetProblem(); p.GetReason() != tkcoordv1.Reason_REASON_UNKNOWN_POLICY || !strings.Contains(p.Message, "shop may not use the policy") {
+			t.Errorf("answer %d is %v, want that it is not its policy", i, first.Answers[i])
+		}
+	}
+	patient(t, other, ask(2, 1, 0))
+	patient(t, shop, ask(1, 2, first.Session)) // though somebody else came with its edge_id
+
+	checks := throttlekitv1.NewRateLimiterClient(n.as(certs.of("shop", access.Client, "window")))
+	if _, err := checks.Check(ctx, &throttlekitv1.CheckRequest{Policy: "window", Key: "k"}); err != nil {
+		t.Error(err)
+	}
+	if _, err := checks.Check(ctx, &throttlekitv1.CheckRequest{Policy: "global", Key: "k"}); status.Code(err) != codes.PermissionDenied {
+		t.Errorf("a check of another policy: %v", err)
+	}
+}
+
+func TestEdgeID(t *testing.T) {
+	id := func(via, name, id string) string {
+		return edgeID(&Caller{Identity: access.Identity{Name: name}, Via: via}, id)
+	}
+	if got := id("", "", "node:n1"); got != "node:n1" {
+		t.Errorf("a node's own edge is %q", got)
+	}
+	long := strings.Repeat("x", 128)
+	seen := map[string]bool{"node:n1": true}
+	for _, all := range [][2]string{{"a", "b/c"}, {"a/b", "c"}, {"a%2Fb", "c"}, {"a", "node:n1"}, {"a", long}, {"b", long}, {"a", long[1:]}} {
+		got := id(ByCertificate, all[0], all[1])
+		if seen[got] || len(got) > 128 {
+			t.Errorf("%q is %q, which is another's or too long", all, got)
+		}
+		seen[got] = true
+	}
+	for _, wrong := range []string{"", long + "x"} { // the state machine says what is wrong
+		if got := id(ByCertificate, "a", wrong); got != wrong {
+			t.Errorf("%q is %q", wrong, got)
+		}
+	}
+}
+
+// Whoever says that it speaks for somebody is believed only if it is a node.
+func TestWhoIsBelieved(t *testing.T) {
+	certs := newCertificates(t)
+	ann := &Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:1"}
+	sent, _ := metadata.FromOutgoingContext(speakFor(withCaller(t.Context(), ann), "n9", 0))
+	n := startNodes(t, 1, failoverPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
+	for role, want := range map[access.Role]string{access.Node: "ann", access.Operator: "x1", access.Client: "x1", access.None: "x1"} {
+		serving, dialled := net.Pipe()
+		go func() {
+			_, _, _ = certs.of("x1", role).Credentials().ClientHandshake(t.Context(), "localhost", dialled)
+		}()
+		conn, info, err := n.Server.credentials().ServerHandshake(serving)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _, _ = dialled.Close(), conn.Close() })
+		ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{Addr: &net.TCPAddr{}, AuthInfo: info})
+		if c, vouched, _ := n.identify(ctx); c.Name != want || vouched != (role == access.Node) {
+			t.Errorf("as %q it is %+v, vouched %v; want %s", role, c, vouched, want)
+		}
+	}
+	// An open node knows nobody, and puts no names on record.
+	ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{AuthInfo: known{caller: &Caller{}}})
+	if c, _, _ := (&Server{}).identify(ctx); c.Name != "" || c.Role != access.None || c.Via != "" || c.Address != ann.Address || c.Node != "n9" {
+		t.Errorf("an open node believes in %+v", c)
+	}
+}
+
+// A node that only warns is no way around the leader, which judges what is passed on as well. Its
+// audit records name who asked, from where and of whom, whichever node took the call. Nobody
+// else but a node may say for whom he calls.
+func TestLeaderJudges(t *testing.T) {
+	t.Parallel() // it mostly waits
+	certs := newCertificates(t)
+	warns := false
+	c := startSecure(t, certs, 2, contractPolicies, func(c *Config) { c.Lenient, warns = warns, true }) // the second one
+	strict, lenient := c.nodes[0], c.nodes[1]
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	within(t, "the strict node leads", func() bool {
+		_ = lenient.node.Transfer(ctx, strict.cfg.ID) // it fails if that is so, or is tried again
+		return strict.node.Status().Leading
+	})
+	ann := &Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:1"}
+	for _, asked := range c.nodes {
+		shop := throttlekitv1.NewRateLimiterClient(asked.as(certs.of("shop", access.Client, "window")))
+		board := asked.as(certs.of("board", access.Reader))
+		check := func(c throttlekitv1.RateLimiterClient, policy string) error {
+			_, err := c.Check(ctx, &throttlekitv1.CheckRequest{Policy: policy, Key: "k"})
+			return err
+		}
+		apply := func(ctx context.Context, conn *grpc.ClientConn) error {
+			_, err := tkcoordv1.NewAdminClient(conn).ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"nowhere"}})
+			return err
+		}
+		for what, err := range map[string]error{
+			"another policy":         check(shop, "global"),
+			"a check by a reader":    check(throttlekitv1.NewRateLimiterClient(board), "window"),
+			"a change by a reader":   apply(ctx, board),
+			"a change in ann's name": apply(speakFor(withCaller(ctx, ann), "n2", 1), board),
+		} {
+			if status.Code(err) != codes.PermissionDenied {
+				t.Errorf("%s, asked of %s: %v", what, asked.cfg.ID, err)
+			}
+		}
+		if err := check(shop, "window"); err != nil {
+			t.Errorf("its own policy, asked of %s: %v", asked.cfg.ID, err)
+		}
+		if err := apply(ctx, asked.as(certs.of("ann", access.Operator))); status.Code(err) != codes.NotFound {
+			t.Errorf("a change by ann, asked of %s: %v", asked.cfg.ID, err)
+		}
+	}
+	within(t, "the audit names everybody", func() bool {
+		seen := map[string]int{}
+		strict.node.Replica().Query(func(m *fsm.Machine) {
+			m.Audits(0, func(r *fsm.AuditRecord) bool {
+				if r.What == changePolicies && strings.HasPrefix(r.From, "127.0.0.1:") && r.Auth == ByCertificate {
+					seen[fmt.Sprintf("%s %s at %s, denied %v", r.Who, r.Role, r.Node, r.Denied)]++
+				}
+				return true
+			})
+		})
+		return maps.Equal(seen, map[string]int{
+			"board reader at n1, denied true": 2, "board reader at n2, denied true": 2,
+			"ann operator at n1, denied false": 1, "ann operator at n2, denied false": 1,
+		})
+	})
+	refused := map[string]int64{}
+	for _, r := range strict.refusals.list() {
+		refused[r.Name+" "+path.Base(r.Method)] = r.Calls
+	}
+	if want := map[string]int64{"shop Check": 2, "board Check": 2, "board ApplyPolicies": 4}; !maps.Equal(refused, want) {
+		t.Errorf("the leader refused %v, want %v", refused, want)
+	}
+}
+
+// Where TLS ends before the nodes, tokens say who calls, also from node to node. Nobody else
+// gets in, least of all through the doors between nodes.
+func TestTokens(t *testing.T) {
+	t.Parallel() // it mostly waits
+	path := filepath.Join(t.TempDir(), "callers.yaml")
+	if err := os.WriteFile(path, []byte(`
+- {name: nodes, role: node, token: nodes-0123456789}
+- {name: ann, role: operator, token: ann-0123456789ab}
+- {name: shop, role: client, token: shop-0123456789a}
+`), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	callers, err := access.OpenCallers(path, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	c := startNodes(t, 2, contractPolicies, func(c *Config) { c.Callers = callers })
+	follower := c.follower()
+	as := func(token string) *grpc.ClientConn {
+		options := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
+		if token != "" {
+			options = append(options, grpc.WithPerRPCCredentials(credentials.PerRPCCredentials(secretfile.FixedToken(token))))
+		}
+		conn, err := grpc.NewClient("passthrough:///"+follower.cfg.GRPCAddress, options...)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { conn.Close() })
+		return conn
+	}
+	for token, want := range map[string][3]codes.Code{ // of Check, ApplyPolicies and Relay
+		"":                 {codes.Unauthenticated, codes.Unauthenticated, codes.Unauthenticated},
+		"ann-0123456789":   {codes.Unauthenticated, codes.Unauthenticated, codes.Unauthenticated},
+		"shop-0123456789a": {codes.OK, codes.PermissionDenied, codes.PermissionDenied},
+		"ann-0123456789ab": {codes.OK, codes.OK, codes.PermissionDenied},
+	} {
+		conn := as(token)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		_, err1 := throttlekitv1.NewRateLimiterClient(conn).Check(ctx, &throttlekitv1.CheckRequest{Policy: "window", Key: "k"})
+		_, err2 := tkcoordv1.NewAdminClient(conn).ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{})
+		err3 := callEmpty(t, conn, tkcoordv1.Relay_Run_FullMethodName)
+		if got := [3]codes.Code{status.Code(err1), status.Code(err2), status.Code(err3)}; got != want {
+			t.Errorf("with the token %q: %v, %v, %v; want %v", token, err1, err2, err3, want)
+		}
+	}
+	if said := c.said.String(); strings.Contains(said, "0123456789") {
+		t.Error("a log has a token")
+	}
+}
+
+// A node that only warns lets everybody do all but what is for nodes, and remembers who would
+// be refused.
+func TestOnlyWarns(t *testing.T) {
+	t.Parallel() // it mostly waits
+	certs := newCertificates(t)
+	counted := make(chan bool, 100)
+	n := startNodes(t, 1, failoverPolicies, func(c *Config) {
+		c.TLS, c.Lenient, c.Refused = certs.of("n1", access.Node), true, func(_ string, enforced bool) { counted <- enforced }
+	}).nodes[0]
+	conn := n.as(certs.of("old", access.None))
+	for range 2 {
+		if err := callEmpty(t, conn, tkcoordv1.Admin_ApplyPolicies_FullMethodName); err != nil {
+			t.Error(err)
+		}
+	}
+	if err := callEmpty(t, conn, tkcoordv1.Node_Stats_FullMethodName); status.Code(err) != codes.PermissionDenied {
+		t.Errorf("a call between nodes: %v", err)
+	}
+	if got := []bool{<-counted, <-counted, <-counted}; !slices.Equal(got, []bool{false, false, true}) {
+		t.Errorf("refused: %v", got)
+	}
+	res, err := tkcoordv1.NewAccessClient(n.as(certs.of("ann", access.Reader))).Refused(t.Context(), &tkcoordv1.RefusedRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(res.Refusals) != 2 || res.Enforced {
+		t.Fatalf("%v, want two", res)
+	}
+	i := slices.IndexFunc(res.Refusals, func(r *tkcoordv1.Refusal) bool { return r.Method == tkcoordv1.Admin_ApplyPolicies_FullMethodName })
+	if r := res.Refusals[i]; r.Name != "old" || r.Calls != 2 || !strings.Contains(r.Reason, "ApplyPolicies needs the role operator") || !strings.Contains(r.Reason, "tkcoord://test/") {
+		t.Errorf("%v", r)
+	}
+}
+
+// What is remembered of refused callers is bounded.
+func TestRefusalsAreBounded(t *testing.T) {
+	r := &refusals{tell: func(string, bool) {}, log: slog.New(slog.DiscardHandler), all: map[refusedCaller]*tkcoordv1.Refusal{}}
+	for i := range maxRefusals + 10 {
+		r.note(&Caller{Identity: access.Identity{Name: strings.Repeat("x", i)}}, "m", "", true)
+	}
+	if n := len(r.list()); n != maxRefusals {
+		t.Errorf("%d are remembered", n)
+	}
+}

@@ -1,0 +1,131 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/protobuf/proto"
+)
+
+// Acquire asks for permits, see edge.proto. The log says at once whether they are held or the ticket
+// waits. Then this node holds the answer back until its own replica shows that the ticket's turn
+// has come. So those who wait cost nothing meanwhile, and a new leader finds their places in the log.
+func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
+	caller := CallerOf(ctx)
+	req.EdgeId = edgeID(&caller, req.EdgeId) // NB: the key stays as it is, as in an exchange: shares of it draw on the same limit
+	req.Ticket = scopedTicket(callerScope(&caller), req.Ticket)
+	if p := e.door.catalog.find(req.Policy); p != nil && p.inherited && e.door.parent != nil {
+		return e.acquireAtRoot(ctx, req)
+	}
+	answer, err := e.askLeader(ctx, req.ClusterId, req)
+	if err != nil {
+		return nil, err
+	}
+	res := answer.(*tkcoordv1.AcquireResponse)
+	if res.Token == 0 && res.TtlMs > 0 && req.WaitMs > 0 {
+		res.Turn = e.awaitTurn(ctx, fsm.TicketID(req.Ticket), time.Duration(min(req.WaitMs, res.TtlMs/2))*time.Millisecond)
+	}
+	return res, nil
+}
+
+// GiveUp ends a ticket.
+func (e *Edge) GiveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
+	req.Ticket = scopedTicket(callerScope(callerIn(ctx)), req.Ticket)
+	up := e.ticketOfRoot(req.Ticket)
+	answer, err := e.askLeader(ctx, req.ClusterId, req)
+	if err == nil && up {
+		_, err = forwarded[*tkcoordv1.GiveUpResponse](ctx, e.door, &tkcoordv1.GiveUpRequest{Ticket: req.Ticket})
+		err = toStatus(err, "", e.log)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return answer.(*tkcoordv1.GiveUpResponse), nil
+}
+
+// askLeader has the leader answer a call, if one is known. If not, the edge asks another node.
+func (e *Edge) askLeader(ctx context.Context, cluster string, req proto.Message) (proto.Message, error) {
+	at := leaderAddress(e.door.node)
+	if err := e.door.node.Serving(); err != nil {
+		return nil, toStatus(fmt.Errorf("%w: %w", errNotServing, err), at, e.log)
+	}
+	if err := e.door.concerns(cluster); err != nil {
+		return nil, err
+	}
+	c, err := newCall(ctx, req)
+	if err == nil {
+		err = e.door.try(ctx, c, e.door.node.LeaderChanged())
+	}
+	if err != nil {
+		return nil, toStatus(err, leaderAddress(e.door.node), e.log)
+	}
+	return c.res, nil
+}
+
+// awaitTurn waits until a ticket has its permits, and reports whether it has. The replica may be
+// behind and not know the ticket yet.
+func (e *Edge) awaitTurn(ctx context.Context, id fsm.TicketID, most time.Duration) bool {
+	end := time.NewTimer(most)
+	defer end.Stop()
+	for {
+		served := e.door.node.Replica().Served() // NB: before the ticket is looked at, so that no change falls between
+		var token uint64
+		e.door.node.Replica().Query(func(m *fsm.Machine) { token, _ = m.TicketToken(id) })
+		if token != 0 {
+			return true
+		}
+		select {
+		case <-served:
+		case <-end.C:
+			return false
+		case <-ctx.Done():
+			return false
+		case <-e.drain:
+			return false
+		}
+	}
+}
+
+func acquire(d *door, req *tkcoordv1.AcquireRequest) (fsm.Command, error) {
+	id, err := ticketOf(d, req.ClusterId, req.Ticket)
+	if err != nil {
+		return nil, err
+	}
+	cmd := fsm.Acquire{
+		Policy: req.Policy, Key: req.Key, Ticket: id, N: req.N, Token: req.Token,
+		TTL: clock.Millis(req.TtlMs), Wait: req.Wait, Holder: req.EdgeId,
+	}
+	return cmd, cmd.Validate()
+}
+
+func acquired(d *door, req *tkcoordv1.AcquireRequest, a *transport.Applied) (*tkcoordv1.AcquireResponse, error) {
+	now := d.node.Replica().Notice()
+	return &tkcoordv1.AcquireResponse{
+		Token: a.Permit.Token, TtlMs: int64(a.Permit.TTL), Ahead: a.Permit.Ahead, Holder: a.Permit.Holder,
+		ClusterId: now.ClusterID, Seq: req.Seq, DriftPpm: uint32(now.Rates.Drift), SlewPpm: uint32(now.Rates.Slew),
+	}, nil
+}
+
+func giveUp(d *door, req *tkcoordv1.GiveUpRequest) (fsm.Command, error) {
+	id, err := ticketOf(d, req.ClusterId, req.Ticket)
+	return fsm.GiveUp{Ticket: id}, err
+}
+
+func gaveUp(*door, *tkcoordv1.GiveUpRequest, *transport.Applied) (*tkcoordv1.GiveUpResponse, error) {
+	return &tkcoordv1.GiveUpResponse{}, nil
+}
+
+func ticketOf(d *door, cluster string, ticket []byte) (id fsm.TicketID, err error) {
+	if err := d.concerns(cluster); err != nil {
+		return id, err
+	}
+	if len(ticket) != len(id) {
+		return id, &fsm.FieldError{Field: "ticket", Value: fmt.Sprintf("%d bytes", len(ticket)), Want: fmt.Sprintf("%d random ones", len(id))}
+	}
+	return fsm.TicketID(ticket), nil
+}

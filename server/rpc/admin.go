@@ -1,0 +1,286 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+)
+
+// Admin serves tkcoord.v1.Admin.
+type Admin struct {
+	tkcoordv1.UnimplementedAdminServer
+	node    *transport.Node
+	parent  Parent // nil if the node was started without --parent
+	forward *Forwarder
+	saving  chan struct{} // holds a token while a snapshot is streamed
+	audit   *Auditor
+	drain   <-chan struct{}
+	log     *slog.Logger
+}
+
+// passOn makes a call here and, if this node does not lead, at the leader.
+func passOn[Q, R any](ctx context.Context, a *Admin, req Q, there func(tkcoordv1.AdminClient, context.Context, Q, ...grpc.CallOption) (R, error), here func() (R, error)) (R, error) {
+	return passOnTo(ctx, a, req, tkcoordv1.NewAdminClient, there, here)
+}
+
+// passOnTo is passOn for any service.
+func passOnTo[C, Q, R any](ctx context.Context, a *Admin, req Q, client func(grpc.ClientConnInterface) C, there func(C, context.Context, Q, ...grpc.CallOption) (R, error), here func() (R, error)) (R, error) {
+	res, err := here()
+	if !errors.Is(err, transport.ErrNotLeader) {
+		return res, toStatus(err, leaderAddress(a.node), a.log)
+	}
+	fctx, conn, ferr := a.forward.Leader(ctx)
+	if ferr != nil {
+		return res, toStatus(err, leaderAddress(a.node), a.log)
+	}
+	res, err = there(client(conn), fctx, req)
+	return res, toStatus(passedOn(err), leaderAddress(a.node), a.log)
+}
+
+// Status describes this node, and the cluster as it sees it.
+func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {
+	s := a.node.Status()
+	res := &tkcoordv1.StatusResponse{
+		NodeId: s.ID, Cluster: s.Cluster, Region: s.Region, Version: s.Version,
+		Leader: wireLeader(a.node), Term: s.Term, RaftState: s.RaftState,
+		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
+		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
+		Elections: s.Elections, Serving: s.NotServing == nil, Level: uint32(a.node.Replica().Level()), LastTerm: s.LastTerm,
+	}
+	res.Stale = res.Leader == nil
+	if s.NotServing != nil {
+		res.NotServingReason = s.NotServing.Error()
+	}
+	joined := false
+	a.node.Replica().Query(func(m *fsm.Machine) {
+		res.ClusterId, res.Generation, res.PolicyVersion = cmp.Or(m.ClusterID(), s.ClusterID), m.Generation(), m.PolicyVersion()
+		res.ParentAway, joined = m.Parent().Away, m.Parent().Owner != ""
+		for _, r := range m.Applicants() {
+			res.RegionApplicants = append(res.RegionApplicants, r.Name)
+		}
+		budgets, edges := m.Sizes()
+		res.Budgets, res.Edges = int64(budgets), int64(edges)
+		for _, al := range m.Alarms() {
+			res.Alarms = append(res.Alarms, &tkcoordv1.Alarm{Kind: al.Kind, NodeId: al.Node, Detail: al.Detail, RaisedAtMs: int64(al.At)})
+		}
+	})
+	if a.parent != nil && !joined && s.Leading { // only the leader talks to the parent
+		var p tkcoordv1.ParentStatus
+		a.parent.Describe(&p)
+		res.ParentJoinProblem = p.Problem
+	}
+	for _, m := range a.node.Members() {
+		res.Members = append(res.Members, &tkcoordv1.Member{
+			NodeId: m.ID, Region: m.Region, RaftAddress: m.RaftAddress, GrpcAddress: m.GRPCAddress, HttpAddress: m.HTTPAddress,
+			Version: m.Version, Voter: m.Voter, Leader: m.Leader, Gossip: m.Gossip, Lag: m.Lag,
+			WallOffsetMs: m.WallOffset, Healthy: m.Healthy, LogVersion: m.LogVersion, ServerId: m.ServerID, Replaced: m.Replaced,
+		})
+	}
+	return res, nil
+}
+
+// FoundCluster founds a cluster, see transport.Node.Found.
+func (a *Admin) FoundCluster(ctx context.Context, req *tkcoordv1.FoundClusterRequest) (*tkcoordv1.FoundClusterResponse, error) {
+	f := transport.Founding{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: fsm.DefaultSettings()}
+	if s := req.Settings; s != nil {
+		f.Settings.LongestLease, f.Settings.SessionIdle = clock.Millis(s.LongestLeaseMs), clock.Millis(s.SessionIdleMs)
+		f.Settings.Rates = clock.Rates{Drift: clock.PPM(s.ClockDriftPpm), Slew: clock.PPM(s.ClockSlewPpm)}
+		f.Settings.MaxAudits = int(cmp.Or(s.AuditRecords, int64(f.Settings.MaxAudits)))
+		f.Settings.MaxAuditBytes = int(cmp.Or(s.AuditBytes, int64(f.Settings.MaxAuditBytes)))
+	}
+	var err error
+	if f.Policies, err = policiesFromWire("policies", req.Policies); err != nil {
+		return nil, toStatus(err, "", a.log)
+	}
+	f.By = a.audit.note(ctx, Change{What: changeFound, After: strings.Join(req.Nodes, ", ")})
+	done, err := a.node.Found(ctx, f)
+	if err != nil {
+		return nil, toStatus(err, "", a.log)
+	}
+	return &tkcoordv1.FoundClusterResponse{ClusterId: done.ClusterID, NodeIds: done.Nodes, FoundedBefore: done.Before}, nil
+}
+
+// policiesFromWire translates the policies of a field, and names those that are not
+// valid.
+func policiesFromWire(field string, wire []*tkcoordv1.Policy) (all []policy.Policy, err error) {
+	for i, p := range wire {
+		q, err := PolicyFromWire(p)
+		if err == nil {
+			err = q.Validate()
+		}
+		if err != nil {
+			return nil, &fsm.FieldError{Field: fmt.Sprintf("%s[%d]", field, i), Value: p.GetName(), Want: err.Error()}
+		}
+		all = append(all, q)
+	}
+	return all, nil
+}
+
+// GetPolicies returns policies with their counters. The read is linearizable, unless a
+// stale one is asked for.
+func (a *Admin) GetPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
+	var res *tkcoordv1.GetPoliciesResponse
+	var err error
+	if req.Stale {
+		res, err = a.stalePolicies(req)
+	} else {
+		here := func() (*tkcoordv1.GetPoliciesResponse, error) { return a.getPolicies(ctx, req) }
+		res, err = passOn(ctx, a, req, tkcoordv1.AdminClient.GetPolicies, here)
+	}
+	if err != nil {
+		return nil, toStatus(err, "", a.log)
+	}
+	// NB: this node and the leader both set InRegion, because either may be the one with --parent. See applyPolicies.
+	a.node.Replica().Query(func(m *fsm.Machine) { res.InRegion = res.InRegion || a.parent != nil || m.Parent().Owner != "" })
+	return res, nil
+}
+
+func (a *Admin) getPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
+	if err := a.node.ReadBarrier(ctx); err != nil {
+		return nil, err
+	}
+	var version uint64
+	var all []fsm.PolicyStatus
+	a.node.Replica().Query(func(m *fsm.Machine) { version, all = m.Policies() })
+	return choosePolicies(req, version, all)
+}
+
+// stalePolicies answers from what this node has, whoever leads.
+func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1.GetPoliciesResponse, err error) {
+	serr := a.node.Stale(func(m *fsm.Machine) {
+		version, all := m.Policies()
+		if res, err = choosePolicies(req, version, all); err == nil {
+			res.Stale = &tkcoordv1.Staleness{NodeId: a.node.ID(), Index: m.Index(), ClockMs: int64(m.Now())}
+		}
+	})
+	return res, errors.Join(serr, err)
+}
+
+// choosePolicies returns the policies that are asked for.
+func choosePolicies(req *tkcoordv1.GetPoliciesRequest, version uint64, all []fsm.PolicyStatus) (*tkcoordv1.GetPoliciesResponse, error) {
+	wanted := make(map[string]bool, len(req.Names))
+	for _, n := range req.Names {
+		wanted[n] = true
+	}
+	res := &tkcoordv1.GetPoliciesResponse{Version: version}
+	for i := range all {
+		if len(req.Names) > 0 && !wanted[all[i].Name] {
+			continue
+		}
+		delete(wanted, all[i].Name)
+		res.Policies = append(res.Policies, wirePolicyStatus(&all[i]))
+	}
+	for _, n := range req.Names {
+		if wanted[n] {
+			return nil, fmt.Errorf("names: %q: %w", n, fsm.ErrUnknownPolicy)
+		}
+	}
+	return res, nil
+}
+
+// ApplyPolicies changes policies, all or nothing.
+func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
+	return passOn(ctx, a, req, tkcoordv1.AdminClient.ApplyPolicies, func() (*tkcoordv1.ApplyPoliciesResponse, error) {
+		res, err := a.applyPolicies(ctx, req)
+		_, logged := errors.AsType[inTheLog](err)
+		if wrong, ok := errors.AsType[*fsm.FieldError](err); ok && !logged {
+			a.audit.Record(ctx, Change{What: changePolicies}, wrong)
+		}
+		return res, err
+	})
+}
+
+func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
+	put, err := policiesFromWire("put", req.Put)
+	if err != nil {
+		return nil, err
+	}
+	cmd := fsm.Policies{Put: put, Delete: req.Delete, Expect: req.ExpectVersion, Local: req.Local}
+	if n := len(cmd.Put) + len(cmd.Delete); n > policy.MaxPolicies {
+		return nil, &fsm.FieldError{Field: "put", Value: fmt.Sprintf("%d changes", n), Want: fmt.Sprintf("at most %d", policy.MaxPolicies)}
+	}
+	// The state machine knows that the cluster is a region only after the parent has accepted it. Until
+	// then, the node that receives the request and the leader each check it against their own --parent flag.
+	a.node.Replica().Query(func(m *fsm.Machine) {
+		if m.Parent().Owner == "" {
+			err = m.CheckScope(cmd, a.parent != nil)
+		}
+	})
+	if err != nil {
+		a.audit.Record(ctx, Change{What: changePolicies}, err)
+		return nil, err
+	}
+	applied, err := a.node.Propose(ctx, &fsm.Audited{Do: cmd, Note: a.audit.note(ctx, Change{What: changePolicies})})
+	if err == nil && applied.Err != nil {
+		return nil, inTheLog{applied.Err}
+	}
+	if errors.Is(err, transport.ErrTooLarge) {
+		err = fmt.Errorf("put: %w", err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	a.log.Info("policies changed", "version", applied.Version, "put", len(cmd.Put), "deleted", len(cmd.Delete))
+	return &tkcoordv1.ApplyPoliciesResponse{Version: applied.Version}, nil
+}
+
+// TransferLeadership hands leadership to another voter.
+func (a *Admin) TransferLeadership(ctx context.Context, req *tkcoordv1.TransferLeadershipRequest) (*tkcoordv1.TransferLeadershipResponse, error) {
+	return passOn(ctx, a, req, tkcoordv1.AdminClient.TransferLeadership, func() (*tkcoordv1.TransferLeadershipResponse, error) {
+		err := a.audit.runHere(ctx, Change{What: transport.AuditTransfer, On: req.NodeId, Before: a.node.ID()}, func() error {
+			return a.node.Transfer(ctx, req.NodeId)
+		})
+		if err != nil {
+			return nil, err
+		}
+		return &tkcoordv1.TransferLeadershipResponse{Leader: wireLeader(a.node)}, nil
+	})
+}
+
+// RemoveMember takes a node out of the cluster for good.
+func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberRequest) (*tkcoordv1.RemoveMemberResponse, error) {
+	return passOn(ctx, a, req, tkcoordv1.AdminClient.RemoveMember, func() (*tkcoordv1.RemoveMemberResponse, error) {
+		change := Change{What: transport.AuditRemove, On: req.NodeId, Before: a.node.ServerID(req.NodeId)} // NB: later leaders read it
+		return &tkcoordv1.RemoveMemberResponse{}, a.audit.runHere(ctx, change, func() error {
+			return a.node.Remove(ctx, req.NodeId)
+		})
+	})
+}
+
+// TakeDown tells whether a node may be taken down now, as this node sees it.
+func (a *Admin) TakeDown(ctx context.Context, req *tkcoordv1.TakeDownRequest) (*tkcoordv1.TakeDownResponse, error) {
+	reason, err := transport.Safe(a.node.TakeDown(ctx, req.NodeId))
+	if err != nil {
+		return nil, toStatus(err, leaderAddress(a.node), a.log)
+	}
+	return &tkcoordv1.TakeDownResponse{Safe: reason == "", Reason: reason}, nil
+}
+
+// Digest compares the digests of all replicas at one index.
+func (a *Admin) Digest(ctx context.Context, req *tkcoordv1.DigestRequest) (*tkcoordv1.DigestResponse, error) {
+	return passOn(ctx, a, req, tkcoordv1.AdminClient.Digest, func() (*tkcoordv1.DigestResponse, error) {
+		report, err := a.node.CompareDigests(ctx)
+		if err != nil {
+			return nil, err
+		}
+		res := &tkcoordv1.DigestResponse{Index: report.Index, Equal: report.Equal}
+		for _, n := range report.Nodes {
+			d := &tkcoordv1.NodeDigest{NodeId: n.ID, Digest: n.Digest}
+			if n.Err != nil {
+				d.Error = n.Err.Error()
+			}
+			res.Nodes = append(res.Nodes, d)
+		}
+		return res, nil
+	})
+}

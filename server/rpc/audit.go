@@ -1,0 +1,212 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"path"
+	"strings"
+	"sync/atomic"
+	"time"
+	"unicode"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"golang.org/x/time/rate"
+)
+
+// An Auditor keeps audit records of what people ask of this node. Safe for concurrent use.
+type Auditor struct {
+	node    *transport.Node
+	forward *Forwarder
+	out     *slog.Logger
+
+	// Requests of those who have no right to them must not fill the log.
+	denials *rate.Limiter
+	skipped atomic.Uint64
+}
+
+// A Change is something that a person asks for. Texts may be of any length and content.
+type Change struct {
+	What          string // such as "snapshot save"; commands of the CLI, as far as there is one
+	On            string // what it is done to, such as a node or a file; may be empty
+	Before, After string // what changes, if that can be said in a few words; may be empty
+}
+
+// Changes that are commands of the log. Others are named in transport.
+const (
+	changePolicies = "policy apply"
+	changeLevel    = "level raise"
+	changeFound    = "init"
+	changeSnapshot = "snapshot save"
+)
+
+// deniedEvery and deniedBurst bound how many requests that were denied a node puts into
+// the log. The record of the next one says how many there were between.
+const (
+	deniedEvery = 10 * time.Second
+	deniedBurst = 10
+	// keepTimeout bounds how long a record may take that nobody waits for any more.
+	keepTimeout = 5 * time.Second
+)
+
+func newAuditor(node *transport.Node, forward *Forwarder, log *slog.Logger) *Auditor {
+	return &Auditor{node: node, forward: forward, out: log, denials: rate.NewLimiter(rate.Every(deniedEvery), deniedBurst)}
+}
+
+// note says who asks for a change.
+func (a *Auditor) note(ctx context.Context, c Change) fsm.Note {
+	by := CallerOf(ctx)
+	if by.Node == "" {
+		by.Node, by.Wall = a.node.ID(), int64(a.node.Wall())
+	}
+	return fsm.Note{
+		Who: plain(by.Name), Role: plain(string(by.Role)), Auth: plain(by.Via), From: plain(by.Address), Node: plain(by.Node),
+		Wall: max(0, min(clock.Millis(by.Wall), clock.MaxInstant)),
+		What: plain(c.What), On: plain(c.On), Before: plain(c.Before), After: plain(c.After),
+	}
+}
+
+// plain returns a text without control characters, which may come from a caller, and not
+// longer than a Note may have it.
+func plain(s string) string {
+	s = strings.Map(func(r rune) rune {
+		if unicode.IsPrint(r) {
+			return r
+		}
+		return '?'
+	}, s)
+	if len(s) > fsm.MaxNoteLen {
+		s = strings.ToValidUTF8(s[:fsm.MaxNoteLen-3], "") + "..."
+	}
+	return s
+}
+
+// Run makes a change that is not in the log itself, such as a snapshot, and keeps audit
+// records of it: one before, that it begins, and one after with its outcome. If the first
+// one cannot be kept, nothing is done. Any node can call it. ctx is that of the call in which a
+// person asks for the change.
+func (a *Auditor) Run(ctx context.Context, c Change, do func() error) error {
+	return a.run(ctx, c, a.keep, do)
+}
+
+// runHere is Run for what only the leader can do. If it loses leadership meanwhile, the next
+// leader keeps the second record, see transport.Node.settleAudits.
+func (a *Auditor) runHere(ctx context.Context, c Change, do func() error) error {
+	return a.run(ctx, c, a.keepHere, do)
+}
+
+func (a *Auditor) run(ctx context.Context, c Change, keep func(context.Context, fsm.Note) (uint64, error), do func() error) error {
+	note := a.note(ctx, c)
+	note.Outcome = fsm.AuditBegun
+	number, err := keep(ctx, note)
+	if err != nil {
+		return err
+	}
+	err = do()
+	note.Ends = number
+	note.Outcome, note.Reason = outcomeOf(err)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTimeout) // whoever asked may have left
+	defer cancel()
+	if _, lost := keep(ctx, note); lost != nil && !errors.Is(lost, transport.ErrNotLeader) {
+		a.out.Warn("audit record not ended", "number", number, "outcome", note.Outcome.String(), "err", lost)
+	}
+	return err
+}
+
+func outcomeOf(err error) (fsm.AuditOutcome, string) {
+	switch {
+	case err == nil:
+		return fsm.AuditDone, ""
+	case errors.Is(err, transport.ErrOutcomeUnknown):
+		return fsm.AuditUnknown, plain(err.Error())
+	}
+	return fsm.AuditRefused, plain(err.Error())
+}
+
+// Record keeps one audit record of something that is over: it was done if err is nil. It is
+// for what must work without a leader too. If the record cannot be kept, the log of this
+// node says so.
+func (a *Auditor) Record(ctx context.Context, c Change, err error) {
+	note := a.note(ctx, c)
+	note.Outcome, note.Reason = outcomeOf(err)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTimeout)
+	defer cancel()
+	if _, err := a.keep(ctx, note); err != nil {
+		a.out.Warn("audit record not kept", "what", note.What, "on", note.On, "who", note.Who, "from", note.From, "outcome", note.Outcome.String(), "err", err)
+	}
+}
+
+// inTheLog is an error that the state machine had, which has kept a record of it.
+type inTheLog struct{ error }
+
+func (e inTheLog) Unwrap() error { return e.error }
+
+// auditedMethods are the calls of Admin that change something, and what the audit calls them.
+var auditedMethods = map[string]string{
+	"ApplyPolicies": changePolicies, "RemoveMember": transport.AuditRemove, "TransferLeadership": transport.AuditTransfer,
+	"RaiseLevel": changeLevel, "FoundCluster": changeFound, "SaveSnapshot": changeSnapshot,
+}
+
+// denied keeps the record of a call that the caller has no right to make, if it is one that
+// changes something. It does not wait for that.
+func (a *Auditor) denied(ctx context.Context, method, why string) {
+	what, changes := auditedMethods[path.Base(method)]
+	if !changes || !strings.HasPrefix(method, "/"+tkcoordv1.Admin_ServiceDesc.ServiceName+"/") {
+		return
+	}
+	note := a.note(ctx, Change{What: what})
+	note.Outcome, note.Reason, note.Denied = fsm.AuditRefused, plain(why), true
+	if !a.denials.Allow() {
+		a.skipped.Add(1)
+		return
+	}
+	note.Skipped = a.skipped.Swap(0)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTimeout)
+	go func() { // ends with keepTimeout; there are few, see denials
+		defer cancel()
+		if _, err := a.keep(ctx, note); err != nil {
+			a.skipped.Add(1 + note.Skipped)
+			a.out.Warn("audit record of a denied request not kept", "what", what, "err", err)
+		}
+	}()
+}
+
+// keep puts a record into the log, here or at the leader.
+func (a *Auditor) keep(ctx context.Context, n fsm.Note) (uint64, error) {
+	number, err := a.keepHere(ctx, n)
+	if !errors.Is(err, transport.ErrNotLeader) {
+		return number, err
+	}
+	l, ok := a.node.Leader() // NB: not Forwarder.Leader, which passes no call on twice
+	if !ok || l.Address == "" || l.ID == a.node.ID() {
+		return 0, err
+	}
+	conn, err := a.forward.To(l.Address)
+	if err != nil {
+		return 0, err
+	}
+	res, err := tkcoordv1.NewNodeClient(conn).KeepAudit(ctx, &tkcoordv1.KeepAuditRequest{Record: wireNote(&n)})
+	if err != nil {
+		return 0, fmt.Errorf("audit record: %w", passedOn(err))
+	}
+	return res.Number, nil
+}
+
+// keepHere puts a record into the log of which this node is the leader.
+func (a *Auditor) keepHere(ctx context.Context, n fsm.Note) (uint64, error) {
+	applied, err := a.node.Propose(ctx, &fsm.Audited{Note: n})
+	return applied.Audit, err
+}
+
+// KeepAudit keeps the record that another node has made.
+func (n *Node) KeepAudit(ctx context.Context, req *tkcoordv1.KeepAuditRequest) (*tkcoordv1.KeepAuditResponse, error) {
+	number, err := n.audit.keepHere(ctx, noteFromWire(req.Record))
+	if err != nil {
+		return nil, toStatus(err, leaderAddress(n.node), n.audit.out)
+	}
+	return &tkcoordv1.KeepAuditResponse{Number: number}, nil
+}

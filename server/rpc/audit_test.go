@@ -1,0 +1,133 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+func shortly(r *tkcoordv1.AuditRecord) string {
+	return strings.TrimSpace(r.What+" "+r.On) + ": " + r.Outcome
+}
+
+// TestAuditSurvivesALeader: changes are asked of a follower. Their records say who took them
+// and what came of them, also of the change that ends the leadership of the one who wrote its
+// beginning. A reader at another node misses none and sees none twice.
+func TestAuditSurvivesALeader(t *testing.T) {
+	t.Parallel()
+	c := startNodes(t, 3, `{"version": 2, "limiters": {"a": {"strategy": "gcra", "limit": 1, "period": "1s"}}}`, nil)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // only ends a test that would not end
+	defer cancel()
+	lead := slices.IndexFunc(c.nodes, func(n *testNode) bool { return n.node.Status().Leading })
+	asked, reader := c.nodes[(lead+1)%3], c.nodes[(lead+2)%3]
+	admin := tkcoordv1.NewAdminClient(asked.conn)
+	var seen []string
+	after := uint64(0)
+	await := func(want ...string) {
+		t.Helper()
+		for len(seen) < len(want) {
+			res, err := tkcoordv1.NewAdminClient(reader.conn).GetAudit(ctx, &tkcoordv1.GetAuditRequest{After: after, WaitMs: 20_000})
+			if err != nil || res.Missed > 0 {
+				t.Fatalf("got %v, %v after %v", res, err, seen)
+			}
+			for _, r := range res.Records {
+				if r.Number != after+1 {
+					t.Fatalf("record %d follows %d", r.Number, after)
+				}
+				if r.Node != asked.cfg.ID || r.WallMs != int64(noon) || r.From == "" {
+					t.Errorf("%v was taken by %s", r, asked.cfg.ID)
+				}
+				after, seen = r.Number, append(seen, shortly(r))
+			}
+			after = res.Seen
+		}
+		if !slices.Equal(seen, want) {
+			t.Fatalf("got %q, want %q", seen, want)
+		}
+		seen = nil
+	}
+	b := &tkcoordv1.Policy{Name: "b", Strategy: "fixedWindow", Limit: 5, MaxKeys: 10, Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000}}
+	if _, err := admin.ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{b}}); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := admin.ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"c"}}); err == nil {
+		t.Error("a policy that does not exist was deleted")
+	}
+	b.Limit = -1
+	if _, err := admin.ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{b}}); err == nil {
+		t.Error("a limit of -1 was taken")
+	}
+	await("policy apply: done", "policy apply: refused", "policy apply: refused")
+
+	if _, err := admin.TransferLeadership(ctx, &tkcoordv1.TransferLeadershipRequest{NodeId: reader.cfg.ID}); err != nil {
+		t.Fatal(err)
+	}
+	transfer := "member transfer " + reader.cfg.ID
+	await(transfer+": begun", transfer+": done")
+
+	broken := errors.New("the disk is full")
+	run := withCaller(ctx, &Caller{Address: "here", Node: asked.cfg.ID, Wall: int64(noon)})
+	if err := asked.audit.Run(run, Change{What: "snapshot save", On: "a\x1bfile"}, func() error { return broken }); !errors.Is(err, broken) {
+		t.Errorf("got %v", err)
+	}
+	await("snapshot save a?file: begun", "snapshot save a?file: refused")
+
+	for range 3 * deniedBurst {
+		asked.audit.denied(run, tkcoordv1.Admin_RemoveMember_FullMethodName, "no")
+	}
+	within(t, "denied requests are in the log, a few", func() bool {
+		denied := 0
+		reader.node.Replica().Query(func(m *fsm.Machine) {
+			m.Audits(after, func(r *fsm.AuditRecord) bool { denied++; return r.Denied })
+		})
+		return denied == deniedBurst
+	})
+	within(t, "each node logs each record", func() bool {
+		return strings.Count(c.said.String(), "the disk is full\" denied=false") == 3
+	})
+}
+
+// Whoever edits the file of callers changes roles: the cluster has a record of it.
+func TestRolesAreAudited(t *testing.T) {
+	t.Parallel()
+	path := filepath.Join(t.TempDir(), "callers.yaml")
+	write := func(role string) {
+		t.Helper()
+		text := "- {name: nodes, role: node, token: nodes-0123456789}\n- {name: ann, role: " + role + ", token: ann-0123456789ab}\n"
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write("reader")
+	callers, err := access.OpenCallers(path, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.Callers = callers }).nodes[0]
+	write("operator")
+	var found *fsm.AuditRecord
+	within(t, "there is a record", func() bool {
+		n.node.Replica().Query(func(m *fsm.Machine) {
+			m.Audits(0, func(r *fsm.AuditRecord) bool {
+				if r.What == changeRoles {
+					found = new(*r) // the state machine keeps r
+				}
+				return true
+			})
+		})
+		return found != nil
+	})
+	if found.Before != "ann: reader by token" || found.After != "ann: operator by token" || found.Node != n.cfg.ID || found.Outcome != fsm.AuditDone {
+		t.Errorf("the record is %+v", found)
+	}
+}

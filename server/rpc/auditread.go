@@ -1,0 +1,153 @@
+package rpc
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"google.golang.org/protobuf/encoding/protojson"
+)
+
+const (
+	longestAuditWait = 30 * time.Second
+	auditPage        = 1 << 20 // bytes of records in one answer, and one record more
+)
+
+// GetAudit returns audit records.
+func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*tkcoordv1.GetAuditResponse, error) {
+	if req.WaitMs <= 0 {
+		return passOn(ctx, a, req, tkcoordv1.AdminClient.GetAudit, func() (*tkcoordv1.GetAuditResponse, error) {
+			if err := a.node.ReadBarrier(ctx); err != nil {
+				return nil, err
+			}
+			return a.audit.read(req), nil
+		})
+	}
+	late := time.NewTimer(min(time.Duration(min(req.WaitMs, longestAuditWait.Milliseconds()))*time.Millisecond, longestAuditWait))
+	defer late.Stop()
+	for {
+		changed := a.node.Replica().Changed() // NB: before the read, so that no record falls between
+		res := a.audit.read(req)
+		if len(res.Records) > 0 || res.Missed > 0 {
+			return res, nil
+		}
+		select {
+		case <-ctx.Done():
+			return nil, toStatus(ctx.Err(), "", a.log)
+		case <-a.drain:
+			return res, nil
+		case <-late.C:
+			return res, nil
+		case <-changed:
+		}
+	}
+}
+
+// read returns what this node's replica has.
+func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditResponse {
+	res := &tkcoordv1.GetAuditResponse{Seen: req.After}
+	var found []fsm.AuditRecord // NB: translated later, so that nothing waits to be applied
+	a.node.Replica().Query(func(m *fsm.Machine) {
+		all := true
+		size := 0
+		s := m.Audits(req.After, func(r *fsm.AuditRecord) bool {
+			if wanted(req, r) {
+				found = append(found, *r)
+				size += r.Size()
+			}
+			res.Seen, all = r.Number, size < auditPage
+			return all
+		})
+		if all {
+			res.Seen = max(req.After, s.Last)
+		}
+		res.ClusterId, res.Last, res.Dropped, res.DroppedDenied, res.Missed = m.ClusterID(), s.Last, s.Dropped, s.DroppedDenied, s.Missed
+	})
+	for i := range found {
+		res.Records = append(res.Records, AuditToWire(&found[i]))
+	}
+	return res
+}
+
+func wanted(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool {
+	return (strings.HasPrefix(r.What, req.What) || r.On == req.What) && (req.Who == "" || r.Who == req.Who) && r.At >= clock.Millis(req.SinceMs)
+}
+
+func wireNote(n *fsm.Note) *tkcoordv1.AuditRecord {
+	return &tkcoordv1.AuditRecord{
+		Who: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), What: n.What, On: n.On, Before: n.Before, After: n.After,
+		Outcome: n.Outcome.String(), Reason: n.Reason, Denied: n.Denied, Skipped: n.Skipped, Ends: n.Ends,
+	}
+}
+
+func noteFromWire(r *tkcoordv1.AuditRecord) fsm.Note {
+	n := fsm.Note{
+		Who: plain(r.GetWho()), Role: plain(r.GetRole()), Auth: plain(r.GetAuth()), From: plain(r.GetFrom()), Node: plain(r.GetNode()),
+		Wall: clock.Millis(r.GetWallMs()), What: plain(r.GetWhat()), On: plain(r.GetOn()), Before: plain(r.GetBefore()), After: plain(r.GetAfter()),
+		Outcome: fsm.AuditUnknown, Reason: plain(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetEnds(),
+	}
+	for o := fsm.AuditDone; o < fsm.AuditUnknown; o++ {
+		if o.String() == r.GetOutcome() {
+			n.Outcome = o
+		}
+	}
+	return n
+}
+
+// AuditToWire translates an audit record for the Admin door.
+func AuditToWire(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
+	w := wireNote(&r.Note)
+	w.Number, w.Index, w.AtMs, w.Reason, w.More = r.Number, r.Index, int64(r.At), r.Why(), int64(r.More)
+	for _, c := range r.Changes {
+		e := &tkcoordv1.PolicyChange{}
+		if c.Before != nil {
+			e.Before = PolicyToWire(*c.Before)
+		}
+		if c.After != nil {
+			e.After = PolicyToWire(*c.After)
+		}
+		w.Changes = append(w.Changes, e)
+	}
+	return w
+}
+
+// log writes each new audit record to the log of this node until ctx ends. After a restart
+// it may repeat some; their numbers tell.
+func (a *Auditor) log(ctx context.Context) {
+	seen := a.node.Replica().FirstAudit()
+	for {
+		changed := a.node.Replica().Changed()
+		res := a.read(&tkcoordv1.GetAuditRequest{After: seen})
+		if res.Missed > 0 {
+			a.out.Warn("audit records were dropped before this node had them", "records", res.Missed)
+		}
+		for _, r := range res.Records {
+			a.out.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "who", r.Who, "role", r.Role, "auth", r.Auth, "from", r.From,
+				"taken_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "what", r.What, "on", r.On, "before", r.Before, "after", r.After,
+				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "ends", r.Ends, "changes", changesText(r))
+		}
+		if seen = res.Seen; seen < res.Last {
+			continue
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-changed:
+		}
+	}
+}
+
+// changesText is what became of policies, as JSON, for programs that read logs.
+func changesText(r *tkcoordv1.AuditRecord) string {
+	if len(r.Changes) == 0 {
+		return ""
+	}
+	text, err := protojson.Marshal(&tkcoordv1.AuditRecord{Changes: r.Changes, More: r.More})
+	if err != nil {
+		return err.Error()
+	}
+	return string(text)
+}

@@ -1,0 +1,32 @@
+package rpc
+
+import (
+	"context"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/access"
+	"google.golang.org/grpc/metadata"
+)
+
+// A node that passes a call on says who makes it, and not more than once.
+func TestCallerIsPassedOn(t *testing.T) {
+	want := Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:4711"}
+	out := speakFor(withCaller(t.Context(), &want), "n2", 77)
+	sent, _ := metadata.FromOutgoingContext(out)
+	in := metadata.NewIncomingContext(context.Background(), sent)
+	got := spokenFor(in)
+	if got == nil || got.Name != want.Name || got.Role != want.Role || got.Via != want.Via || got.Address != want.Address || got.Node != "n2" || got.Wall != 77 {
+		t.Errorf("%+v, want %+v", got, want)
+	}
+	if c := spokenFor(metadata.NewIncomingContext(context.Background(), metadata.Join(sent, sent))); c == nil || c.Role != access.None || c.Name != "" {
+		t.Errorf("two callers are taken for %+v", c)
+	}
+	odd := &Caller{Identity: access.Identity{Name: "\xff", Role: access.Client, Policies: []string{"\xff*"}}}
+	sent, _ = metadata.FromOutgoingContext(speakFor(withCaller(t.Context(), odd), "n2", 77))
+	if c := spokenFor(metadata.NewIncomingContext(context.Background(), sent)); c == nil || c.Role != access.Client || len(c.Policies) != 1 {
+		t.Errorf("a name that is no text becomes %+v", c)
+	}
+	if c := CallerOf(context.Background()); c.Via != "" || c.Name != "" {
+		t.Errorf("a call of the node itself is by %+v", c)
+	}
+}

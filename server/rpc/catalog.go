@@ -1,0 +1,192 @@
+package rpc
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+)
+
+// A catalog is a copy of the policies in this node's replica, in which they can
+// be found without a lock. It is a little behind the replica. Safe for
+// concurrent use.
+type catalog struct {
+	replica *transport.Replica
+	now     atomic.Pointer[page]
+
+	mu sync.Mutex // makes refresh one at a time, so that no page replaces a newer one
+}
+
+// A page is the catalog at one version of the policies. It never changes.
+type page struct {
+	version uint64
+	all     []*listing // by name
+	by      map[string]*listing
+	leases  bool // whether some policy is federated
+
+	// What errors list, made when first needed.
+	configured, reservable, permitted func() string
+}
+
+// A listing is one policy.
+type listing struct {
+	policy.Policy
+	ceiling   int64 // what its decisions report as their limit
+	inherited bool  // it is the root's, and this cluster a region
+}
+
+func newCatalog(r *transport.Replica) *catalog {
+	c := &catalog{replica: r}
+	c.now.Store(newPage(0, nil))
+	c.refresh()
+	return c
+}
+
+// run keeps the catalog new until ctx ends.
+func (c *catalog) run(ctx context.Context) {
+	for {
+		changed := c.replica.Changed() // NB: before the refresh, so that no change falls between
+		c.refresh()
+		select {
+		case <-ctx.Done():
+			return
+		case <-changed:
+		}
+	}
+}
+
+// refresh takes what the replica has.
+func (c *catalog) refresh() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var version uint64
+	var all []fsm.PolicyStatus
+	c.replica.Query(func(m *fsm.Machine) {
+		if version = m.PolicyVersion(); version != c.now.Load().version {
+			version, all = m.Policies()
+		}
+	})
+	if version != c.now.Load().version {
+		c.now.Store(newPage(version, all))
+	}
+}
+
+func newPage(version uint64, all []fsm.PolicyStatus) *page {
+	p := &page{version: version, by: make(map[string]*listing, len(all))}
+	for i := range all {
+		e := &listing{Policy: all[i].Policy, ceiling: ceiling(&all[i].Policy), inherited: all[i].Inherited}
+		p.all, p.by[e.Name] = append(p.all, e), e
+		p.leases = p.leases || e.Serves(policy.Reserve)
+	}
+	p.configured = sync.OnceValue(func() string { return p.list(policy.Check, policy.Debit, policy.Admit) })
+	p.reservable = sync.OnceValue(func() string { return p.list(policy.Reserve) })
+	p.permitted = sync.OnceValue(func() string { return p.list(policy.Acquire) })
+	return p
+}
+
+// ceiling is what the decisions of a policy report as their limit.
+func ceiling(p *policy.Policy) int64 {
+	if p.Strategy == "" {
+		return int64(p.Limit)
+	}
+	s, err := strategy.New(p.Params())
+	if err != nil {
+		return int64(p.Limit)
+	}
+	return int64(s.Limit())
+}
+
+// find returns the listing of a policy, nil if there is none.
+func (c *catalog) find(name string) *listing { return c.now.Load().by[name] }
+
+// require returns nil if the policies of a call exist and serve it, and otherwise the
+// status that the contract has for that.
+func (p *page) require(c *call) error {
+	if c.needs == noPolicy {
+		return nil
+	}
+	err := p.requireOne(c, c.policy())
+	for _, part := range also(c.req) {
+		if err == nil {
+			err = p.requireOne(c, part.GetPolicy())
+		}
+	}
+	return err
+}
+
+func (p *page) requireOne(c *call, name string) error {
+	e := p.by[name]
+	switch {
+	case e != nil && e.Serves(c.needs):
+		return nil
+	case c.needs == policy.Reserve:
+		return detailed(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.reservable(),
+			&errdetails.ErrorInfo{Reason: ReasonUnknownPolicy, Domain: Domain})
+	case c.needs == policy.Acquire && e == nil:
+		return detailed(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitted(),
+			&errdetails.ErrorInfo{Reason: ReasonUnknownPolicy, Domain: Domain})
+	case c.needs == policy.Acquire:
+		return detailed(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitted(),
+			&errdetails.ErrorInfo{Reason: ReasonUnsupported, Domain: Domain})
+	case e == nil:
+		return detailed(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.configured(),
+			&errdetails.ErrorInfo{Reason: ReasonUnknownPolicy, Domain: Domain})
+	default:
+		return detailed(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.method(),
+			&errdetails.ErrorInfo{Reason: ReasonUnsupported, Domain: Domain})
+	}
+}
+
+// maxListed bounds the names in an error, in bytes: clients refuse a status whose
+// text is longer than a few KiB.
+const maxListed = 2048
+
+// list returns the names of the policies that serve one of these operations, for use in
+// an error. They are sorted by operation and then by name.
+func (p *page) list(operations ...policy.Operation) string {
+	var b strings.Builder
+	more := 0
+	for _, op := range operations {
+		for _, e := range p.all {
+			switch {
+			case !e.Serves(op):
+			case more > 0 || b.Len()+len(e.Name) > maxListed:
+				more++
+			case b.Len() > 0:
+				b.WriteString(", " + quoted(e.Name))
+			default:
+				b.WriteString(quoted(e.Name))
+			}
+		}
+	}
+	switch {
+	case more > 0:
+		return fmt.Sprintf("%s and %d more", b.String(), more)
+	case b.Len() == 0:
+		return "(none)"
+	}
+	return b.String()
+}
+
+// quoted writes a name as a JSON string. One that is longer than any policy's is
+// cut.
+func quoted(name string) string {
+	if len(name) > policy.MaxNameLen {
+		name = strings.ToValidUTF8(name[:policy.MaxNameLen], "") + "..."
+	}
+	var b bytes.Buffer
+	enc := json.NewEncoder(&b)
+	enc.SetEscapeHTML(false)
+	_ = enc.Encode(name) // a string always encodes
+	return strings.TrimSuffix(b.String(), "\n")
+}

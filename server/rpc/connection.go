@@ -1,0 +1,206 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+)
+
+const (
+	// A client is asked to reconnect between drainBeforeExpiry and twice that before its certificate
+	// expires. The spread keeps it from losing its connections to all nodes at the same moment.
+	drainBeforeExpiry = 3 * time.Second
+	// closeGrace is how long calls that were authorised in time may take to finish.
+	closeGrace = time.Second
+)
+
+// A connection is a client's TLS connection, which lasts only as long as the client's certificate is valid.
+//
+// Shortly before the certificate expires, the client is asked to reconnect, so that a client with a
+// renewed certificate loses no call. Once the certificate is expired, revoked or of an authority
+// that is no longer trusted, new calls are refused, streams end, and the connection is closed.
+type connection struct {
+	drainableConn
+	peer   *pki.Peer
+	caller *Caller
+	set    *connectionSet
+
+	draining chan struct{} // closed after the client was asked to reconnect
+	invalid  chan struct{} // closed once peer.Err returns an error for good
+	closed   chan struct{}
+	closing  sync.Once
+}
+
+// A connectionSet holds the open TLS connections of a server. Safe for concurrent use.
+type connectionSet struct {
+	mu  sync.Mutex // guards all
+	all map[*connection]struct{}
+}
+
+// add starts to watch a connection whose handshake is complete. raw is the connection below TLS.
+func (s *connectionSet) add(conn, raw net.Conn, p *pki.Peer, caller *Caller, log *slog.Logger) *connection {
+	c := &connection{
+		drainableConn: drainableConn{Conn: conn}, peer: p, caller: caller, set: s,
+		draining: make(chan struct{}), invalid: make(chan struct{}), closed: make(chan struct{}),
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.all == nil {
+		s.all = make(map[*connection]struct{})
+	}
+	s.all[c] = struct{}{}
+	go c.watch(raw, log) // ends with the connection
+	return c
+}
+
+// Close implements net.Conn.
+func (c *connection) Close() error {
+	c.closing.Do(func() {
+		close(c.closed)
+		c.set.mu.Lock()
+		defer c.set.mu.Unlock()
+		delete(c.set.all, c)
+	})
+	return c.Conn.Close()
+}
+
+// watch verifies the certificate until the connection is closed.
+func (c *connection) watch(raw net.Conn, log *slog.Logger) {
+	drain := sync.OnceFunc(func() {
+		go func() { // a client that does not read must not delay the end of its connection
+			c.goAway()
+			close(c.draining)
+		}()
+	})
+	lead := drainBeforeExpiry + rand.N(drainBeforeExpiry)
+	var err error
+	for err == nil {
+		if !c.sleep(verifyDelay(c.peer.Expires())) {
+			return
+		}
+		err = c.peer.Verify()
+		if err != nil || time.Until(c.peer.Expires()) < lead {
+			drain()
+		}
+	}
+	close(c.invalid)
+	log.Info("closing a connection whose certificate is no longer valid", "caller", c.caller, "err", err)
+	if c.sleep(closeGrace) {
+		_ = raw.Close() // gRPC gets a read error and calls Close
+	}
+}
+
+// verifyDelay returns how long to wait before a certificate is verified again: pki.Recheck, or until
+// just after the certificate expires if that is sooner.
+func verifyDelay(expires time.Time) time.Duration {
+	// NB: time.Until saturates at 292 years, so adding to its result would overflow.
+	return min(pki.Recheck, time.Until(expires.Add(time.Millisecond)))
+}
+
+// sleep waits for d, and reports false if the connection is closed first.
+func (c *connection) sleep(d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-c.closed:
+		return false
+	case <-timer.C:
+		return true
+	}
+}
+
+// connectionOf returns the connection of a call, or nil if it has no TLS.
+func connectionOf(ctx context.Context) *connection {
+	p, _ := peer.FromContext(ctx)
+	if p == nil {
+		return nil
+	}
+	k, _ := p.AuthInfo.(known)
+	return k.conn
+}
+
+// check returns the status for calls on a connection whose certificate is no longer valid, and
+// otherwise nil. c may be nil.
+func (c *connection) check() error {
+	if c == nil {
+		return nil
+	}
+	if err := c.peer.Err(); err != nil {
+		return reconnectStatus(fmt.Sprintf("the connection of %s has ended: %v; connect again with a valid certificate", c.caller.Name, err))
+	}
+	return nil
+}
+
+// reconnectStatus returns the status for a call whose credentials have changed since they were
+// presented. Its code is UNAVAILABLE, which clients retry, because the caller may have valid ones by now.
+func reconnectStatus(text string) error {
+	return detailed(codes.Unavailable, valid(text), &errdetails.ErrorInfo{Reason: ReasonReconnect, Domain: Domain})
+}
+
+// maxCertificatesListed bounds the response of Access.Certificates.
+const maxCertificatesListed = 10_000
+
+// certificates lists the certificates of the open connections, sorted by name.
+func (s *connectionSet) certificates() []*tkcoordv1.ConnectedCertificate {
+	s.mu.Lock()
+	open := slices.Collect(maps.Keys(s.all))
+	s.mu.Unlock()
+	byFingerprint := make(map[string]*tkcoordv1.ConnectedCertificate)
+	for _, c := range open {
+		cert := c.peer.Certificate()
+		fingerprint := pki.Fingerprint(cert)
+		if byFingerprint[fingerprint] == nil {
+			byFingerprint[fingerprint] = &tkcoordv1.ConnectedCertificate{
+				Name: valid(revocableName(c)), Role: string(c.caller.Role), Serial: cert.SerialNumber.Text(16), Fingerprint: fingerprint,
+				ExpiresMs: c.peer.Expires().UnixMilli(), Address: c.caller.Address,
+			}
+		}
+		byFingerprint[fingerprint].Connections++
+	}
+	return slices.SortedFunc(maps.Values(byFingerprint), func(a, b *tkcoordv1.ConnectedCertificate) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Fingerprint, b.Fingerprint))
+	})
+}
+
+// revocableName returns the name by which a deny list can revoke the certificate of a connection. For
+// nodes and regions that is the full DNS name, of which Caller.Name has only a part.
+func revocableName(c *connection) string {
+	if c.caller.Role == access.Node || c.caller.Role == access.Region {
+		for _, name := range c.peer.Certificate().DNSNames {
+			if strings.HasSuffix(name, ".tkcoord") {
+				return name
+			}
+		}
+	}
+	return c.caller.Name
+}
+
+// Certificates lists the certificates of this node's clients, and the state of its deny list.
+func (a accessDoor) Certificates(context.Context, *tkcoordv1.CertificatesRequest) (*tkcoordv1.CertificatesResponse, error) {
+	all := a.server.connections.certificates()
+	listed := min(len(all), maxCertificatesListed)
+	path, entries, err := a.server.cfg.DenyList.Status()
+	res := &tkcoordv1.CertificatesResponse{
+		NodeId: a.server.node.ID(), Certificates: all[:listed], Omitted: int64(len(all) - listed),
+		DenyListPath: valid(path), DenyListEntries: int64(entries),
+	}
+	if err != nil {
+		res.DenyListError = valid(err.Error())
+	}
+	return res, nil
+}

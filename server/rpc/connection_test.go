@@ -1,0 +1,309 @@
+package rpc
+
+import (
+	"bytes"
+	"context"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/test/bufconn"
+)
+
+// slowEdge is an Edge service whose exchanges take 100 ms and whose streams are idle.
+type slowEdge struct {
+	tkcoordv1.UnimplementedEdgeServer
+}
+
+func (slowEdge) Exchange(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+	time.Sleep(100 * time.Millisecond)
+	return &tkcoordv1.ExchangeResponse{}, nil
+}
+
+func (slowEdge) Watch(_ *tkcoordv1.WatchRequest, stream tkcoordv1.Edge_WatchServer) error {
+	<-stream.Context().Done()
+	return nil
+}
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+func writeFile(t *testing.T, path, text string) {
+	t.Helper()
+	if err := os.WriteFile(path+".new", []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Rename(path+".new", path); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// A connectionTest has a server with real TLS and authorisation, on the clock of a synctest bubble.
+type connectionTest struct {
+	*testing.T
+	certs  certificates
+	server *Server
+	client tkcoordv1.EdgeClient
+	watch  chan error // receives the end of an idle stream
+}
+
+// issueShop writes the client's certificate. Called again, it renews the files.
+func (c *connectionTest) issueShop(validity time.Duration) transport.TLSFiles {
+	r := transport.CertRequest{Dir: c.certs.dir, Cluster: "test", Name: "shop", Role: access.Edge, Validity: validity}
+	return must(transport.IssueClient(r))
+}
+
+func (c *connectionTest) exchange() error {
+	_, err := c.client.Exchange(c.Context(), &tkcoordv1.ExchangeRequest{})
+	return err
+}
+
+// expectEnded checks that the idle stream has ended for the reason, that calls fail, and that the
+// server closes the connection.
+func (c *connectionTest) expectEnded(reason string) {
+	c.Helper()
+	synctest.Wait()
+	select {
+	case err := <-c.watch:
+		if got, _ := Reason(err); got != ReasonReconnect || !strings.Contains(err.Error(), reason) {
+			c.Errorf("the stream ended with %v, want %q", err, reason)
+		}
+	default:
+		c.Error("the idle stream is still open")
+	}
+	if c.exchange() == nil {
+		c.Error("a call succeeded")
+	}
+	time.Sleep(closeGrace)
+	synctest.Wait()
+	if open := c.server.connections.certificates(); len(open) > 0 {
+		c.Errorf("connections are still open: %v", open)
+	}
+}
+
+// startConnectionTest connects a client whose certificate is valid for a minute. node only names the cluster.
+func startConnectionTest(t *testing.T, node *transport.Node) *connectionTest {
+	c := &connectionTest{T: t, certs: newCertificates(t), watch: make(chan error, 1)}
+	log := slog.New(slog.DiscardHandler)
+	files := must(transport.IssueNode(transport.CertRequest{Dir: c.certs.dir, Cluster: "test", Name: "n1", Validity: time.Hour}))
+	authority := must(os.ReadFile(files.CA))
+	files.CA = filepath.Join(c.certs.dir, "server-ca.pem")
+	writeFile(t, files.CA, string(authority))
+	cfg := Config{TLS: must(files.Open(log)), Log: log}
+	if err := cfg.TLS.UseDenyList(must(pki.OpenDenyList(filepath.Join(c.certs.dir, pki.DenyListFile), false, log))); err != nil {
+		t.Fatal(err)
+	}
+	c.server = NewServer(cfg, node)
+	c.server.grpc.Stop()
+	options := append(rpclimit.ServerOptions(MaxMessage), grpc.Creds(knowing{cfg.TLS.Credentials(), c.server}))
+	server := guardedServer{grpc.NewServer(options...), c.server}
+	tkcoordv1.RegisterEdgeServer(server, slowEdge{})
+	listener := bufconn.Listen(1 << 16)
+	go func() { _ = server.Serve(listener) }()
+	t.Cleanup(server.Stop)
+	conn := must(grpc.NewClient("passthrough:///localhost", grpc.WithDisableRetry(),
+		grpc.WithTransportCredentials(must(c.issueShop(time.Minute).Open(log)).Credentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) })))
+	t.Cleanup(func() { _ = conn.Close() })
+	c.client = tkcoordv1.NewEdgeClient(conn)
+	stream := must(c.client.Watch(t.Context(), &tkcoordv1.WatchRequest{}))
+	go func() {
+		_, err := stream.Recv()
+		c.watch <- err
+	}()
+	if err := c.exchange(); err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+func TestOpenConnections(t *testing.T) {
+	t.Parallel()
+	node := startNodes(t, 1, failoverPolicies, nil).nodes[0].node
+	for name, test := range map[string]func(*connectionTest){
+		"expired": func(c *connectionTest) {
+			time.Sleep(59 * time.Second)
+			if err := c.exchange(); err != nil || len(c.watch) > 0 {
+				c.Fatalf("access ended before the certificate expired: %v", err)
+			}
+			time.Sleep(810 * time.Millisecond)
+			c.expectEnded("expired at")
+		},
+		"revoked": func(c *connectionTest) {
+			serial := c.server.connections.certificates()[0].Serial
+			writeFile(c.T, filepath.Join(c.certs.dir, pki.DenyListFile), "serial "+serial)
+			time.Sleep(2 * time.Second)
+			c.expectEnded("revoked")
+			if r := c.server.refusals.list(); len(r) != 1 || r[0].Name != "shop" || !strings.Contains(r[0].Reason, serial) {
+				c.Errorf("refusals: %v, want the revoked certificate", r)
+			}
+		},
+		"authority removed": func(c *connectionTest) {
+			other := must(os.ReadFile(filepath.Join(newCertificates(c.T).dir, "ca.pem")))
+			writeFile(c.T, filepath.Join(c.certs.dir, "server-ca.pem"), string(other))
+			time.Sleep(2 * time.Second)
+			c.expectEnded("unknown authority")
+		},
+		"renewed": func(c *connectionTest) {
+			c.issueShop(time.Hour)
+			time.Sleep(50 * time.Second)
+			var calls sync.WaitGroup
+			var failed atomic.Int32
+			for range 500 { // for 15 s, so that calls are in flight at every moment around the expiry
+				calls.Go(func() {
+					if err := c.exchange(); err != nil && failed.Add(1) == 1 {
+						c.Errorf("a call failed: %v", err)
+					}
+				})
+				time.Sleep(30 * time.Millisecond)
+			}
+			calls.Wait()
+			if len(c.watch) == 0 {
+				c.Error("the stream of the old certificate is still open")
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { test(startConnectionTest(t, node)) })
+		})
+	}
+}
+
+// RFC 5280 gives certificates that never expire the year 9999. A delay that is not positive would
+// keep one processor busy for each of their connections.
+func TestCertificateWithoutExpiryIsNotVerifiedInALoop(t *testing.T) {
+	if got := verifyDelay(time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)); got != pki.Recheck {
+		t.Errorf("the delay is %v, want %v", got, pki.Recheck)
+	}
+}
+
+// recordingConn records what is written to it.
+type recordingConn struct {
+	net.Conn
+	written []byte
+}
+
+func (c *recordingConn) Write(p []byte) (int, error) {
+	c.written = append(c.written, p...)
+	return len(p), nil
+}
+
+// Whenever it is requested, GOAWAY is written once, between frames and outside a header block.
+func TestGoAwayIsWrittenBetweenFrames(t *testing.T) {
+	frame := func(kind, flags byte, size int) []byte {
+		return append([]byte{0, byte(size >> 8), byte(size), kind, flags, 0, 0, 0, 1}, bytes.Repeat([]byte{frameGoAway}, size)...)
+	}
+	const settings, data = 0x4, 0x0
+	groups := [][]byte{
+		frame(settings, 0, 6),
+		slices.Concat(frame(frameHeaders, 0, 5), frame(frameContinuation, 0, 0), frame(frameContinuation, flagEndHeaders, 3)),
+		frame(data, 0, 300),
+		frame(frameHeaders, flagEndHeaders, 4),
+	}
+	all := slices.Concat(groups...)
+	for requested := range all {
+		out := &recordingConn{}
+		c := &drainableConn{Conn: out}
+		for i := range all {
+			if i == requested {
+				c.goAway()
+			}
+			must(c.Write(all[i : i+1]))
+		}
+		at := len(groups[0])
+		for i := 1; at < requested; i++ {
+			at += len(groups[i])
+		}
+		if want := slices.Concat(all[:at], gracefulGoAway, all[at:]); !bytes.Equal(out.written, want) {
+			t.Fatalf("requested after %d bytes: GOAWAY is at %d, want only at %d", requested, bytes.Index(out.written, gracefulGoAway), at)
+		}
+	}
+}
+
+// Idle streams end when the token, the role, the policies or the secret that they depend on change.
+func TestStreamsEndWithTheirAuthorisation(t *testing.T) {
+	t.Parallel() // it mostly waits
+	path := filepath.Join(t.TempDir(), "callers.yaml")
+	const unchanged = `
+- {name: nodes, role: node, token: nodes-0123456789abcdef}
+- {name: ann, role: operator, token: ann-0123456789abcdef}
+- {name: kept, role: edge, token: kept-0123456789abcdef}
+- {name: board, role: reader, token: board-0123456789abcdef}
+`
+	writeFile(t, path, unchanged+`
+- {name: nodes, role: node, token: oldnode-0123456789abcdef}
+- {name: withdrawn, role: edge, token: withdrawn-0123456789abcdef}
+- {name: demoted, role: operator, token: demoted-0123456789abcdef}
+- {name: confined, role: edge, token: confined-0123456789abcdef}
+`)
+	var secret atomic.Value
+	secret.Store("old")
+	n := startNodes(t, 1, contractPolicies, func(c *Config) {
+		c.Callers = must(access.OpenCallers(path, c.Log))
+		c.MonitorSecrets = func() []string { return []string{secret.Load().(string)} }
+	}).nodes[0]
+	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), monitorSecret, "old"), 30*time.Second)
+	defer cancel()
+	as := func(name string) *grpc.ClientConn {
+		conn := must(grpc.NewClient("passthrough:///"+n.cfg.GRPCAddress, grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithPerRPCCredentials(secretfile.FixedToken(name+"-0123456789abcdef"))))
+		t.Cleanup(func() { _ = conn.Close() })
+		return conn
+	}
+	watches := make(map[string]tkcoordv1.Edge_WatchClient)
+	for _, name := range []string{"kept", "withdrawn", "demoted", "confined"} {
+		watches[name] = must(tkcoordv1.NewEdgeClient(as(name)).Watch(ctx, &tkcoordv1.WatchRequest{EdgeId: "e"}))
+		must(watches[name].Recv())
+	}
+	monitor := must(throttlekitv1.NewMonitorClient(as("board")).Watch(ctx, &throttlekitv1.WatchRequest{}))
+	must(monitor.Header())
+	relay := must(tkcoordv1.NewRelayClient(as("oldnode")).Run(ctx))
+	if err := relay.Send(&tkcoordv1.RunRequest{Calls: []*tkcoordv1.Call{{}}}); err != nil {
+		t.Fatal(err)
+	}
+	must(relay.Recv())
+
+	secret.Store("new")
+	writeFile(t, path, unchanged+`
+- {name: demoted, role: reader, token: demoted-0123456789abcdef}
+- {name: confined, role: edge, token: confined-0123456789abcdef, policies: [window]}
+`)
+	for name, want := range map[string]codes.Code{
+		"withdrawn": codes.Unauthenticated, "demoted": codes.PermissionDenied, "confined": codes.Unavailable,
+	} {
+		_, err := watches[name].Recv()
+		expectCode(t, name, err, want)
+	}
+	_, err := monitor.Recv()
+	expectCode(t, "with a withdrawn secret", err, codes.Unauthenticated)
+	if _, err := relay.Recv(); err == nil || ctx.Err() != nil {
+		t.Errorf("the relay stream of a withdrawn node token did not end: %v", err)
+	}
+	must(tkcoordv1.NewAdminClient(as("ann")).ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"bucket"}}))
+	if _, err := watches["kept"].Recv(); err != nil {
+		t.Errorf("the stream of an unchanged caller ended: %v", err)
+	}
+}

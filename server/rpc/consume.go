@@ -1,0 +1,173 @@
+package rpc
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// Consume counts costs that may already be spent, through the log; see fsm.Consume. It
+// takes 1 to fsm.MaxParts parts and returns a result for each. In a region, the parts may
+// mix policies of the region and of the root.
+//
+// Consume waits for a leader until ctx ends, and charges each part at most once. A part
+// whose result has an error may or may not have been charged. It is safe for concurrent use.
+func (s *Server) Consume(ctx context.Context, parts []policy.Part) []strategy.Consumption {
+	d, ctx := s.checks.door, withCaller(ctx, nil)
+	b := consumeBatch{parts: slices.Clone(parts), results: make([]strategy.Consumption, len(parts))}
+	var own, inherited []int
+	for i, p := range parts {
+		if e := d.catalog.find(p.Policy.Name); e != nil && e.inherited {
+			inherited = append(inherited, i)
+		} else {
+			own = append(own, i)
+		}
+	}
+	var atRoot sync.WaitGroup
+	if len(inherited) > 0 {
+		atRoot.Go(func() { b.sendToRoot(ctx, d, inherited) })
+	}
+	b.send(ctx, d.runHere, own)
+	atRoot.Wait()
+	return b.results
+}
+
+// A consumeBatch holds the parts of one call of Server.Consume and their results. Its
+// methods work on the parts with the given indexes.
+type consumeBatch struct {
+	parts   []policy.Part
+	results []strategy.Consumption
+}
+
+// sendToRoot charges parts under policies of the root, at a node of a region.
+func (b *consumeBatch) sendToRoot(ctx context.Context, d *door, indexes []int) {
+	var reserved, forwarded []int
+	for _, i := range indexes {
+		if b.parts[i].Policy.Reserve > 0 {
+			reserved = append(reserved, i)
+		} else {
+			forwarded = append(forwarded, i)
+		}
+	}
+	b.send(ctx, d.runHere, reserved)
+	for _, i := range reserved {
+		if r := b.results[i]; r.Err == nil && !r.Allowed {
+			b.parts[i].Cost = -r.Balance // what the reserve did not cover
+			forwarded = append(forwarded, i)
+		}
+	}
+	b.send(ctx, d.run, forwarded)
+
+	// The root's recall reaches only the root's nodes. A Consume without a cost in the
+	// region's own log recalls the credits that are held here.
+	var recalled []policy.Part
+	for _, i := range forwarded {
+		if r := b.results[i]; !r.Allowed && r.Leased > 0 {
+			recalled = append(recalled, policy.Part{Policy: b.parts[i].Policy, Key: b.parts[i].Key})
+		}
+	}
+	if len(recalled) > 0 {
+		_, _ = runConsume(ctx, d.runHere, recalled) // If the recall fails, the credits return later.
+	}
+	for _, i := range reserved {
+		// A Leased of 0 keeps the caller from polling for recalled credits. The region would answer
+		// such a poll from its reserve, which says nothing about the debt at the root.
+		b.results[i].Leased = 0
+	}
+}
+
+// send executes the parts with the given indexes as one command, by calling run, and stores their results.
+func (b *consumeBatch) send(ctx context.Context, run func(context.Context, *call) error, indexes []int) {
+	if len(indexes) == 0 {
+		return
+	}
+	parts := make([]policy.Part, len(indexes))
+	for n, i := range indexes {
+		parts[n] = b.parts[i]
+	}
+	results, err := runConsume(ctx, run, parts)
+	for n, i := range indexes {
+		if err != nil {
+			b.results[i] = strategy.Consumption{Err: err}
+			continue
+		}
+		r := results[n]
+		b.results[i] = strategy.Consumption{Decision: fromWire(r.GetDecision()), Balance: r.GetBalance(), Leased: r.GetLeased()}
+		if r.GetError() != "" {
+			b.results[i].Err = errors.New(r.GetError())
+		}
+	}
+}
+
+// runConsume executes a ConsumeRequest by calling run, and returns one result for each part.
+func runConsume(ctx context.Context, run func(context.Context, *call) error, parts []policy.Part) ([]*tkcoordv1.Consumption, error) {
+	req := new(tkcoordv1.ConsumeRequest)
+	for _, p := range parts {
+		req.Parts = append(req.Parts, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
+	}
+	if slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Cost > 0 }) {
+		req.IdempotencyKey = rand.Text() // With a key, the request is retried if the leader fails.
+	}
+	try := func() (*call, error) {
+		c, err := newCall(context.Background(), req) // NB: the idempotency key in ctx is that of another call.
+		if err != nil {
+			return nil, err
+		}
+		return c, run(ctx, c)
+	}
+	c, err := try()
+	if errors.Is(err, fsm.ErrExhausted) && req.IdempotencyKey != "" {
+		req.IdempotencyKey = "" // The cluster cannot remember more responses. The cost must count anyway.
+		c, err = try()
+	}
+	if err != nil {
+		return nil, err
+	}
+	results := c.res.(*tkcoordv1.ConsumeResponse).GetParts()
+	if len(results) != len(parts) {
+		return nil, fmt.Errorf("%w: the response has %d of %d parts", transport.ErrOutcomeUnknown, len(results), len(parts))
+	}
+	return results, nil
+}
+
+func consume(_ *door, req *tkcoordv1.ConsumeRequest) (fsm.Command, error) {
+	cmd := &fsm.Consume{Parts: make([]fsm.Part, len(req.GetParts()))}
+	for i, p := range req.GetParts() {
+		cmd.Parts[i] = fsm.Part{Policy: p.GetPolicy(), Key: p.GetKey(), Cost: p.GetCost(), Limit: p.GetLimit()}
+	}
+	return cmd, cmd.Validate()
+}
+
+func consumed(_ *door, _ *tkcoordv1.ConsumeRequest, a *transport.Applied) (*tkcoordv1.ConsumeResponse, error) {
+	res := new(tkcoordv1.ConsumeResponse)
+	for _, c := range a.Consumptions() {
+		part := &tkcoordv1.Consumption{Decision: wireDecision(&c.Decision), Balance: c.Balance, Leased: c.Leased}
+		if c.Err != nil {
+			part.Error = c.Err.Error()
+		}
+		res.Parts = append(res.Parts, part)
+	}
+	return res, nil
+}
+
+// followRecalls makes this node return the credits that the log recalls, until ctx ends.
+func (s *Server) followRecalls(ctx context.Context) {
+	for s.checks.tier != nil {
+		select {
+		case <-ctx.Done():
+			return
+		case r := <-s.node.Replica().Recalls():
+			s.checks.tier.Recall(r.Policy, r.Key)
+		}
+	}
+}

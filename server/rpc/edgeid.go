@@ -1,0 +1,58 @@
+package rpc
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// edgeID returns what the cluster calls an edge. Each certificate and token has names of its
+// own, so nobody can take those of another one. A node's own edge, and all edges of an open
+// node, keep theirs.
+func edgeID(c *Caller, id string) string {
+	if c.Via == "" || id == "" || len(id) > fsm.MaxEdgeIDLen {
+		return id // NB: the state machine refuses the latter two, by that name
+	}
+	full := strings.NewReplacer("%", "%25", "/", "%2F").Replace(c.Name) + "/" + id
+	if len(full) > fsm.MaxEdgeIDLen {
+		sum := sha256.Sum256([]byte(full))
+		full = hex.EncodeToString(sum[:]) + "/"
+	}
+	return full
+}
+
+// bar takes what is about policies that a caller may not use out of an exchange. The result
+// puts the refusals into the response.
+func bar(c *Caller, req *tkcoordv1.ExchangeRequest) (refuse func(*tkcoordv1.ExchangeResponse)) {
+	if len(c.Policies) == 0 {
+		return func(*tkcoordv1.ExchangeResponse) {}
+	}
+	asks, uses := req.Asks, req.Uses
+	req.Asks, req.Uses, req.Traffic = permitted(c, asks), permitted(c, uses), permitted(c, req.Traffic)
+	return func(res *tkcoordv1.ExchangeResponse) {
+		res.Answers = withRefusals(c, asks, res.Answers, func(p *tkcoordv1.Problem) *tkcoordv1.Answer { return &tkcoordv1.Answer{Problem: p} })
+		res.Shares = withRefusals(c, uses, res.Shares, func(p *tkcoordv1.Problem) *tkcoordv1.Share { return &tkcoordv1.Share{Problem: p} })
+	}
+}
+
+// permitted returns what is about policies that a caller may use.
+func permitted[Q policied](c *Caller, all []Q) []Q {
+	return slices.DeleteFunc(slices.Clone(all), func(q Q) bool { return !c.MayUse(q.GetPolicy()) })
+}
+
+// withRefusals returns an answer to each question. answers are to those that were permitted.
+func withRefusals[Q policied, A any](c *Caller, questions []Q, answers []A, refusal func(*tkcoordv1.Problem) A) []A {
+	all := make([]A, len(questions))
+	for i, q := range questions {
+		if c.MayUse(q.GetPolicy()) {
+			all[i], answers = answers[0], answers[1:]
+		} else {
+			all[i] = refusal(&tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_UNKNOWN_POLICY, Field: "policy", Message: notFor(c, q.GetPolicy())})
+		}
+	}
+	return all
+}

@@ -1,0 +1,83 @@
+package rpc
+
+import (
+	"net"
+	"sync"
+)
+
+// The parts of HTTP/2 framing (RFC 9113, sections 4.1 and 6) that a drainableConn needs.
+const (
+	frameHeaderLen    = 9
+	frameHeaders      = 0x1
+	frameGoAway       = 0x7
+	frameContinuation = 0x9
+	flagEndHeaders    = 0x4
+)
+
+// gracefulGoAway is a GOAWAY frame with the highest stream id and the code NO_ERROR. It tells a client
+// to finish its calls on this connection and to open another connection for new calls.
+var gracefulGoAway = []byte{0, 0, 8, frameGoAway, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0}
+
+// A drainableConn is the server's end of an HTTP/2 connection that can ask the client to reconnect.
+// grpc.Server can drain only all of its connections at once, and closing a connection would fail the
+// calls in flight. So drainableConn follows the frames that gRPC writes and inserts a GOAWAY frame
+// between two of them. gRPC need not know about the frame, because it refuses no stream.
+type drainableConn struct {
+	net.Conn
+
+	mu          sync.Mutex // serialises writes and guards the rest
+	header      [frameHeaderLen]byte
+	headerLen   int  // bytes of the next frame's header that were written
+	payloadLeft int  // bytes of the current frame that are still to be written
+	mayFollow   bool // another frame may follow the current one: the preface is sent and no header block is open
+	wanted      bool // goAway was called
+	sent        bool // a GOAWAY frame was written, by gRPC or by this type
+}
+
+// Write implements net.Conn.
+func (c *drainableConn) Write(p []byte) (int, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	n, err := c.Conn.Write(p)
+	c.advance(p[:n])
+	if err == nil {
+		c.flushGoAway()
+	}
+	return n, err
+}
+
+// goAway sends the GOAWAY frame now, or after the first write that ends at a frame boundary. It
+// blocks while the client does not read.
+func (c *drainableConn) goAway() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.wanted = true
+	c.flushGoAway()
+}
+
+func (c *drainableConn) flushGoAway() {
+	if c.wanted && !c.sent && c.mayFollow && c.headerLen == 0 && c.payloadLeft == 0 {
+		c.sent = true
+		_, _ = c.Conn.Write(gracefulGoAway) // after a failure gRPC's next read or write fails too
+	}
+}
+
+// advance updates the position in the stream of frames after p was written.
+func (c *drainableConn) advance(p []byte) {
+	for len(p) > 0 {
+		if c.payloadLeft > 0 {
+			n := min(c.payloadLeft, len(p))
+			c.payloadLeft, p = c.payloadLeft-n, p[n:]
+			continue
+		}
+		n := copy(c.header[c.headerLen:], p)
+		c.headerLen, p = c.headerLen+n, p[n:]
+		if c.headerLen < frameHeaderLen {
+			return
+		}
+		kind, flags := c.header[3], c.header[4]
+		c.headerLen, c.payloadLeft = 0, int(c.header[0])<<16|int(c.header[1])<<8|int(c.header[2])
+		c.mayFollow = kind != frameHeaders && kind != frameContinuation || flags&flagEndHeaders != 0
+		c.sent = c.sent || kind == frameGoAway
+	}
+}

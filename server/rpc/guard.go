@@ -1,0 +1,112 @@
+package rpc
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// enter identifies the caller and checks that its role allows the method. It needs only the
+// request's headers. It returns a context that carries the caller, or the status that refuses the
+// call. If confined is true, the caller may use only some policies, and the policies that the
+// request names must still be checked with judge.
+func (s *Server) enter(ctx context.Context, method string) (_ context.Context, confined bool, _ error) {
+	if err := connectionOf(ctx).check(); err != nil {
+		return nil, false, err
+	}
+	c, vouched, why := s.identify(ctx)
+	if !s.open() && !(vouched && s.cfg.Lenient) { // NB: the node that took the call has counted it
+		if err := s.judge(c, why, method, nil); err != nil {
+			s.audit.denied(withCaller(ctx, c), method, status.Convert(err).Message())
+			return nil, false, err
+		}
+		// A lenient node also gets here if the role is wrong. judge has counted that call, and must not see it again.
+		confined = len(c.Policies) > 0 && slices.Contains(permissions[method], c.Role)
+	}
+	return withCaller(ctx, c), confined, s.contract(ctx, c, method)
+}
+
+// judge returns nil if the role of a caller allows a call, else the status that says what it
+// takes. A node that is lenient refuses only what is for nodes and regions.
+func (s *Server) judge(c *Caller, why error, method string, about policied) error {
+	reason := forbids(c, method, about)
+	if reason == "" {
+		return nil
+	}
+	if c.Role == access.None && why != nil {
+		reason += ": " + why.Error()
+	}
+	lenient := s.cfg.Lenient && len(permissions[method]) > 0 && permissions[method][0] != access.Node && permissions[method][0] != access.Region
+	s.refusals.note(c, method, reason, !lenient)
+	if lenient {
+		return nil
+	}
+	code := codes.PermissionDenied
+	if c.Via == "" {
+		code = codes.Unauthenticated
+	}
+	return detailed(code, reason, &errdetails.ErrorInfo{Reason: ReasonForbidden, Domain: Domain})
+}
+
+// contract judges by the rules that the public contract has for Fleet and Monitor: their callers
+// show a secret or, if none is set, are on this machine. A role is as good as the latter.
+func (s *Server) contract(ctx context.Context, c *Caller, method string) error {
+	var gate *secretGate
+	switch service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/"); service {
+	case throttlekitv1.Fleet_ServiceDesc.ServiceName:
+		if s.withoutFleet() {
+			return errNoFleet
+		}
+		gate = &s.fleet
+	case throttlekitv1.Monitor_ServiceDesc.ServiceName:
+		gate = &s.monitor
+	default:
+		return nil
+	}
+	if c.Role != access.None && len(gate.secrets()) == 0 {
+		return nil
+	}
+	return gate.permit(ctx)
+}
+
+// permitRelayed returns nil if this node answers a call that another node passes on for who, nil
+// for itself. It judges as if it had taken the call: else one node that only warns would be a
+// way around all others.
+//
+// At an open node everybody can claim to be a node. So callers of Fleet must have shown the
+// secret that this node has for Fleet or, if there is none, the stream must come from this
+// machine.
+func (s *Server) permitRelayed(ctx context.Context, who *Caller, c *call) error {
+	switch {
+	case !s.open():
+		if who == nil || s.cfg.Lenient {
+			return nil
+		}
+		about, _ := c.req.(policied)
+		return s.judge(who, nil, c.rpc, about)
+	case c.needs != policy.Reserve:
+		return nil
+	case len(s.fleet.secrets()) > 0:
+		return s.fleet.judge(c.shown)
+	}
+	return s.fleet.permit(ctx)
+}
+
+// permitObserver returns nil if the caller may see what this node recorded: at an open node
+// whoever may use Monitor.
+func (s *Server) permitObserver(ctx context.Context) error {
+	if s.open() {
+		return s.monitor.permit(ctx)
+	}
+	if c := CallerOf(ctx); c.Role != access.Node {
+		return status.Error(codes.PermissionDenied, "only nodes of this cluster may call this service")
+	}
+	return nil
+}

@@ -1,0 +1,123 @@
+package rpc
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+)
+
+// reauthorizeEvery is how often the caller of an open stream is authorised again.
+const reauthorizeEvery = time.Second
+
+// GuardStream authorises a streaming call and runs its handler. The call stays authorised only while
+// the caller's certificate, token, role, policies and secret stay as they are. After a change,
+// GuardStream cancels the context of the handler's stream, also if the stream is idle, and returns
+// a status that names the reason.
+func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error {
+	ctx, _, err := s.enter(stream.Context(), method)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	g := &guardedStream{ServerStream: stream, finish: make(chan struct{})}
+	g.ctx = context.WithValue(ctx, finishKey{}, g.finish)
+	go func() { // ends with the stream
+		if err := s.watchStream(g, method); err != nil {
+			cancel(deauthorized{err})
+		}
+	}()
+	err = handler(g)
+	if ended := g.ended(); ended != nil {
+		return ended
+	}
+	return err
+}
+
+// watchStream returns the status that ends a stream, or nil once the stream has ended by itself.
+func (s *Server) watchStream(g *guardedStream, method string) (err error) {
+	var draining, invalid <-chan struct{}
+	if conn := connectionOf(g.ctx); conn != nil {
+		draining, invalid = conn.draining, conn.invalid
+	}
+	finish := sync.OnceFunc(func() { close(g.finish) })
+	tick := time.NewTicker(reauthorizeEvery)
+	defer tick.Stop()
+	for err == nil {
+		select {
+		case <-g.ctx.Done():
+			return nil
+		case <-draining:
+			draining = nil
+			finish()
+		case <-invalid:
+			err = connectionOf(g.ctx).check()
+		case <-tick.C:
+			err = s.reauthorize(g.ctx, method)
+		}
+	}
+	if method == tkcoordv1.Relay_Run_FullMethodName { // Batches in progress hold the calls of other callers, so let them finish.
+		finish()
+		select {
+		case <-g.ctx.Done():
+		case <-time.After(closeGrace):
+		}
+	}
+	return err
+}
+
+// reauthorize returns the status that ends a stream if its caller is no longer the one in ctx, or no
+// longer shows the secret that the method needs.
+func (s *Server) reauthorize(ctx context.Context, method string) error {
+	c, _, _ := s.identify(ctx)
+	if !isPublic(method) && !c.Equal(&callerIn(ctx).Identity) {
+		if _, _, err := s.enter(ctx, method); err != nil {
+			return err
+		}
+		return reconnectStatus("the role or the policies of the caller have changed: open the stream again")
+	}
+	if strings.HasPrefix(method, "/"+tkcoordv1.Observe_ServiceDesc.ServiceName+"/") {
+		return s.permitObserver(ctx)
+	}
+	return s.contract(ctx, c, method)
+}
+
+// A guardedStream is a stream whose context carries the caller and ends with the caller's authorisation.
+type guardedStream struct {
+	grpc.ServerStream
+	ctx    context.Context
+	finish chan struct{}
+}
+
+// deauthorized is the cause with which the context of a guardedStream is cancelled.
+type deauthorized struct{ error }
+
+// ended returns the status with which the stream was ended, or nil.
+func (g *guardedStream) ended() error {
+	d, _ := context.Cause(g.ctx).(deauthorized) //nolint:errorlint // the cause is never wrapped
+	return d.error
+}
+
+// Context implements grpc.ServerStream.
+func (g *guardedStream) Context() context.Context { return g.ctx }
+
+// SendMsg implements grpc.ServerStream. It stops handlers that do not look at their context.
+func (g *guardedStream) SendMsg(m any) error {
+	if err := g.ended(); err != nil {
+		return err
+	}
+	return g.ServerStream.SendMsg(m)
+}
+
+type finishKey struct{}
+
+// finishSoon returns a channel that is closed when the stream of ctx is about to be ended. A handler
+// can then finish its work and return, so that the client loses nothing.
+func finishSoon(ctx context.Context) <-chan struct{} {
+	finish, _ := ctx.Value(finishKey{}).(chan struct{})
+	return finish
+}

@@ -1,0 +1,81 @@
+package rpc
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// A key of any length has a budget of its own, the same one at every door. The hash that it
+// has inside names another one, so who reads it in a report cannot use up that of the key.
+func TestLongKeys(t *testing.T) {
+	t.Parallel() // it mostly waits
+	n := startNodes(t, 1, contractPolicies, nil).nodes[0]
+	ctx, rate := t.Context(), n.rate()
+	allowed := func(r interface {
+		GetDecision() *throttlekitv1.Decision
+	}, err error) bool {
+		if err != nil {
+			t.Error(err)
+		}
+		return r.GetDecision().GetAllowed()
+	}
+	check := func(policy string, cost int64) func(string) bool {
+		return func(key string) bool {
+			return allowed(rate.Check(ctx, &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: cost}))
+		}
+	}
+	reserve := func(key string) bool {
+		r, err := n.fleetClient().Reserve(ctx, &throttlekitv1.ReserveRequest{Policy: "global", Wants: 20, Caller: &throttlekitv1.Caller{Domain: key}})
+		if err != nil {
+			t.Error(err)
+		}
+		return r.GetLease().GetCapacity() == 20
+	}
+	many := func(key string) bool {
+		r, err := rate.CheckMany(ctx, &throttlekitv1.CheckManyRequest{Policy: "spaced", Keys: []string{key, key}, Cost: 3})
+		if err != nil || len(r.Decisions) != 2 || r.Decisions[1].Allowed {
+			t.Errorf("%v, %v, want two decisions, and the second no", r, err)
+		}
+		return r.GetDecisions()[0].GetAllowed()
+	}
+	forecast := func(key string) bool {
+		r, err := rate.Forecast(ctx, &throttlekitv1.ForecastRequest{Policy: "spaced", Key: key})
+		if err != nil {
+			t.Error(err)
+		}
+		return r.GetForecast().GetSpendableNow() > 0
+	}
+	admit := func(key string) bool {
+		return allowed(rate.Admit(ctx, &throttlekitv1.AdmitRequest{Policy: "both", Key: key}))
+	}
+	long := strings.Repeat("k", 100_000)
+	for _, tt := range []struct {
+		name      string
+		use, left func(key string) bool // takes all of a budget; whether there is any
+	}{
+		{"Check and Peek", check("window", 5), func(key string) bool {
+			return allowed(rate.Peek(ctx, &throttlekitv1.PeekRequest{Policy: "window", Key: key}))
+		}},
+		{"CheckMany and Forecast", many, forecast},
+		{"Reserve and Check", reserve, check("global", 1)},
+		{"Debit", func(key string) bool {
+			return allowed(rate.Debit(ctx, &throttlekitv1.DebitRequest{Policy: "tokens", Key: key, Tokens: 100}))
+		}, func(key string) bool {
+			return allowed(rate.Debit(ctx, &throttlekitv1.DebitRequest{Policy: "tokens", Key: key}))
+		}},
+		{"Admit", func(key string) bool {
+			first := admit(key)
+			return admit(key) && first
+		}, admit},
+	} {
+		if !tt.use(long) || tt.left(long) {
+			t.Errorf("%s: a long key was refused, or does not find what it used", tt.name)
+		}
+		if !tt.left(long+"k") || !tt.left(escrow.KeyOf(long)) {
+			t.Errorf("%s: another key has the budget of a long one", tt.name)
+		}
+	}
+}

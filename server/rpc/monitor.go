@@ -1,0 +1,223 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"math"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+)
+
+// MissingHeader is the response metadata of GetSnapshot with the nodes that did
+// not answer, one value for each.
+const MissingHeader = "tkcoord-missing"
+
+// Monitor serves throttlekit.v1.Monitor for all nodes of the cluster together.
+// An interceptor has checked that the caller may use it, since the answers
+// contain keys.
+type Monitor struct {
+	throttlekitv1.UnimplementedMonitorServer
+	node   *transport.Node
+	hub    *monitor.Hub
+	others *siblings
+	fail   string // what the doors do when they cannot decide: open or closed
+	log    *slog.Logger
+	drain  <-chan struct{} // closed when the node begins to shut down
+}
+
+// GetSnapshot returns what all nodes decided in the current window. Nodes that
+// do not answer within a second are named in raw_json and in MissingHeader.
+func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotRequest) (*throttlekitv1.GetSnapshotResponse, error) {
+	reports, missing := m.others.collect(ctx)
+	reports = append(reports, m.hub.Report(m.node.ID()))
+	for _, x := range missing {
+		_ = grpc.SetHeader(ctx, metadata.Pairs(MissingHeader, x.Node)) // raw_json says so too
+	}
+	v := m.view()
+	v.Missing = missing
+	s := monitor.NewSnapshot(v, reports)
+	out, err := wireSnapshot(&s)
+	if err != nil {
+		return nil, toStatus(fmt.Errorf("snapshot: %w", err), "", m.log)
+	}
+	return &throttlekitv1.GetSnapshotResponse{Snapshot: out}, nil
+}
+
+// view is what the replica adds to the reports.
+func (m *Monitor) view() monitor.View {
+	reachable := m.node.Ready() == nil
+	now := m.node.ClusterTime()
+	c := configured(m.node.Replica())
+	var slots int64
+	for _, g := range c.guards {
+		slots += g.Inflight
+	}
+	return monitor.View{
+		At: int64(now), Node: m.node.ID(), Policies: c.policies, Guards: c.guards, Stats: c.shares(m.node.Replica()),
+		Health:   &monitor.Health{Backend: "raft", FailMode: m.fail, Reachable: &reachable, LeaseTableSize: &slots},
+		Forecast: func(policy, key string) (strategy.Forecast, bool) { return m.forecast(policy, key, now) },
+	}
+}
+
+// forecast is that of this node's replica, which may lag behind the leader's.
+func (m *Monitor) forecast(policy, key string, now clock.Millis) (f strategy.Forecast, ok bool) {
+	m.node.Replica().Query(func(machine *fsm.Machine) {
+		var err error
+		f, err = machine.Forecast(policy, key, 1, now)
+		ok = err == nil
+	})
+	return f, ok
+}
+
+// configuration is what Monitor shows of the policies that there are.
+type configuration struct {
+	policies []monitor.Configured // no meters: Monitor does not list them
+	guards   []monitor.Guard
+	fair     bool // some policy is
+}
+
+// Bounds of what Monitor shows of Fair policies.
+const (
+	statPolicies = 20
+	statTenants  = 12 // of each, as in the contract
+)
+
+// shares returns how tenants share the budgets of Fair policies.
+func (c *configuration) shares(r *transport.Replica) (all []monitor.Stat) {
+	if !c.fair {
+		return nil
+	}
+	view := r.Freeze()
+	defer r.Release(view)
+	shares := view.AllShares(statTenants)
+	for _, s := range shares[:min(len(shares), statPolicies)] {
+		v := monitor.Shares{
+			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit), Pool: int64(max(0, s.Limit-s.Used)),
+			TotalUsed: int64(s.Used), HeldBack: int64(s.HeldBack), Expected: int64(s.Expected), ActiveTenants: int64(s.Tenants), Tenants: []monitor.TenantShare{},
+		}
+		for i := range s.List {
+			x := &s.List[i]
+			v.Tenants = append(v.Tenants, monitor.TenantShare{
+				Tenant: x.Tenant, Weight: float64(x.Weight) / float64(fair.One), Used: int64(x.Out), Guaranteed: int64(x.Share),
+				Borrowed: int64(max(0, x.Out-x.Share)), Refused: int64(x.Refused), RefusedForOthers: int64(x.Refused - x.Spent),
+			})
+		}
+		all = append(all, monitor.Stat{Name: s.Policy, Kind: "wfe", Value: v})
+	}
+	return all
+}
+
+// configured reads what a replica has.
+func configured(r *transport.Replica) (c configuration) {
+	var all []fsm.PolicyStatus
+	r.Query(func(m *fsm.Machine) { _, all = m.Policies() })
+	for i := range all {
+		p := &all[i]
+		c.fair = c.fair || p.Kind == policy.Fair
+		switch p.Kind {
+		case policy.Plain, policy.TwoTier, policy.Federated:
+			c.policies = append(c.policies, monitor.Configured{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Limiter})
+		case policy.Guarded:
+			c.policies = append(c.policies, monitor.Configured{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Admitter})
+			g := monitor.Guard{
+				Name: p.Name, Limit: monitor.Number(p.Guard.Limit), Inflight: p.Guard.InFlight,
+				RTTNoload: monitor.Number(math.Inf(1)), LastRTT: monitor.Number(p.Guard.LastRTT),
+			}
+			if p.Guard.Sampled {
+				g.RTTNoload = monitor.Number(p.Guard.LowestRTT)
+			}
+			c.guards = append(c.guards, g)
+		}
+	}
+	return c
+}
+
+// Watch streams the denials of all nodes from now on. It sends the header once
+// it listens at all nodes that can be reached.
+func (m *Monitor) Watch(req *throttlekitv1.WatchRequest, stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse]) error {
+	w, err := m.hub.Watch(req.Policy)
+	if err != nil {
+		return status.Error(codes.ResourceExhausted, err.Error())
+	}
+	defer w.Close()
+	ctx, cancel := context.WithCancel(stream.Context())
+	elsewhere, heard, ended := make(chan monitor.Denial, 64), make(chan struct{}), make(chan struct{})
+	go func() {
+		defer close(ended)
+		m.others.watch(ctx, req.Policy, elsewhere, func() { close(heard) })
+	}()
+	defer func() { cancel(); <-ended }()
+	return m.send(ctx, stream, w.C, elsewhere, heard)
+}
+
+// send sends what its channels bring until ctx ends or the node does.
+func (m *Monitor) send(ctx context.Context, stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse], here, elsewhere <-chan monitor.Denial, heard <-chan struct{}) error {
+	start := time.Now()
+	gate := monitor.NewGate(0)
+	for {
+		var d monitor.Denial
+		select {
+		case <-heard:
+			heard = nil
+			if err := stream.SendHeader(nil); err != nil {
+				return err
+			}
+			continue
+		case d = <-here:
+		case d = <-elsewhere:
+		case <-ctx.Done():
+			return nil
+		case <-m.drain:
+			return status.Error(codes.Unavailable, errNotServing.Error())
+		}
+		if !gate.Pass(time.Since(start).Milliseconds()) {
+			continue
+		}
+		if heard != nil { // a message sends the header, too
+			<-heard
+			heard = nil
+		}
+		if err := stream.Send(&throttlekitv1.WatchResponse{Denial: denialEvent(d)}); err != nil {
+			return err
+		}
+	}
+}
+
+func denialEvent(d monitor.Denial) *throttlekitv1.DenialEvent {
+	return &throttlekitv1.DenialEvent{
+		At: d.At, Policy: d.Policy, Key: d.Key, Axis: d.Lane.String(),
+		Limit: d.Decision.Limit, Remaining: d.Decision.Remaining, RetryAfterMs: d.Decision.RetryAfter,
+	}
+}
+
+// PolicyNames returns the names of the policies that Monitor lists.
+func (s *Server) PolicyNames() (names []string) {
+	for _, c := range configured(s.node.Replica()).policies {
+		names = append(names, c.Name)
+	}
+	return names
+}
+
+// WriteMetrics writes the series of the contract for Prometheus. They contain no
+// keys. Without a Hub it writes nothing.
+func (s *Server) WriteMetrics(w io.Writer) error {
+	if s.cfg.Hub == nil {
+		return nil
+	}
+	c := configured(s.node.Replica())
+	return s.cfg.Hub.WriteProm(w, c.policies, c.guards)
+}

@@ -1,0 +1,162 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// Node serves tkcoord.v1.Node, through which the nodes of a cluster talk to
+// each other.
+type Node struct {
+	tkcoordv1.UnimplementedNodeServer
+	node  *transport.Node
+	audit *Auditor
+}
+
+// Stats returns the newest log entries of this node, and its wall clock.
+func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.StatsResponse, error) {
+	s := n.node.Status()
+	return &tkcoordv1.StatsResponse{NodeId: s.ID, Term: s.LastTerm, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, WallMs: int64(s.Wall), NewestFormat: uint32(fsm.NewestFormat), Namesake: s.Namesake}, nil
+}
+
+// StateDigest returns the digest of this node's state at an index.
+func (n *Node) StateDigest(_ context.Context, req *tkcoordv1.StateDigestRequest) (*tkcoordv1.StateDigestResponse, error) {
+	d, ok := n.node.Replica().DigestAt(req.Index)
+	if !ok {
+		return nil, status.Errorf(codes.NotFound, "no digest at index %d", req.Index)
+	}
+	return &tkcoordv1.StateDigestResponse{Digest: d}, nil
+}
+
+// LeaderGone tells whether this node finds that the process of a leader is gone.
+func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest) (*tkcoordv1.LeaderGoneResponse, error) {
+	b := n.node.LeaderGone(ctx, req.ServerId, req.Term, transport.Candidate{ID: req.Asker, LastTerm: req.LastTerm, LastIndex: req.LastIndex})
+	return &tkcoordv1.LeaderGoneResponse{Gone: b.Gone, First: b.First}, nil
+}
+
+// Pledge answers the founder of a cluster.
+func (n *Node) Pledge(_ context.Context, req *tkcoordv1.PledgeRequest) (*tkcoordv1.PledgeResponse, error) {
+	p := n.node.Pledge(transport.PledgeRequest{ClusterID: req.ClusterId, Founder: req.Founder, Meet: req.Meet, Release: req.Release})
+	res := &tkcoordv1.PledgeResponse{
+		ServerId: p.ServerID, Cluster: p.Cluster, Region: p.Region, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
+		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID, Members: p.Members,
+		HasParent: p.HasParent,
+	}
+	for _, s := range p.Sees {
+		res.Sees = append(res.Sees, &tkcoordv1.SeenNode{ServerId: s.ServerID, GrpcAddress: s.GRPCAddress})
+	}
+	return res, nil
+}
+
+// Entrust accepts the first entry of a new cluster.
+func (n *Node) Entrust(_ context.Context, req *tkcoordv1.EntrustRequest) (*tkcoordv1.EntrustResponse, error) {
+	if err := n.node.Entrust(req.Entry); err != nil {
+		return nil, status.Error(codes.FailedPrecondition, err.Error())
+	}
+	return &tkcoordv1.EntrustResponse{}, nil
+}
+
+// Peers asks other nodes over the forwarder's connections. It implements
+// transport.Peers.
+type Peers struct{ Forward *Forwarder }
+
+// Stats implements transport.Peers.
+func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, error) {
+	conn, err := p.Forward.To(address)
+	if err != nil {
+		return transport.PeerStats{}, err
+	}
+	s, err := tkcoordv1.NewNodeClient(conn).Stats(ctx, &tkcoordv1.StatsRequest{})
+	if err != nil {
+		return transport.PeerStats{}, fmt.Errorf("stats of %s: %w", address, err)
+	}
+	return transport.PeerStats{ID: s.NodeId, LastTerm: s.Term, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, Wall: clock.Millis(s.WallMs), Newest: fsm.Format(min(s.NewestFormat, math.MaxUint8)), Namesake: s.Namesake}, nil
+}
+
+// Digest implements transport.Peers. It reports "" while the peer has none.
+func (p Peers) Digest(ctx context.Context, address string, index uint64) (string, error) {
+	conn, err := p.Forward.To(address)
+	if err != nil {
+		return "", err
+	}
+	d, err := tkcoordv1.NewNodeClient(conn).StateDigest(ctx, &tkcoordv1.StateDigestRequest{Index: index})
+	if status.Code(err) == codes.NotFound {
+		return "", nil
+	}
+	if err != nil {
+		return "", fmt.Errorf("digest of %s: %w", address, err)
+	}
+	return d.Digest, nil
+}
+
+// LeaderGone implements transport.Peers.
+func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, c transport.Candidate) (transport.GoneAnswer, error) {
+	conn, err := p.Forward.To(address)
+	if err != nil {
+		return transport.GoneAnswer{}, err
+	}
+	b, err := tkcoordv1.NewNodeClient(conn).LeaderGone(ctx, &tkcoordv1.LeaderGoneRequest{ServerId: id, Term: term, Asker: c.ID, LastTerm: c.LastTerm, LastIndex: c.LastIndex})
+	if err != nil {
+		return transport.GoneAnswer{}, fmt.Errorf("ask %s after the leader: %w", address, err)
+	}
+	return transport.GoneAnswer{Gone: b.Gone, First: b.First}, nil
+}
+
+// unreached returns only the reason why a node did not answer, without gRPC's prefixes:
+// "connection refused".
+func unreached(err error) error {
+	text := status.Convert(err).Message()
+	if _, dial, failed := strings.Cut(text, "Error while dialing: "); failed {
+		parts := strings.Split(strings.TrimSuffix(dial, `"`), ": ")
+		return errors.New(parts[len(parts)-1])
+	}
+	for _, sign := range []string{"ALPN", "server preface", "first record does not look like"} {
+		if strings.Contains(text, sign) {
+			return errors.New("what listens there is no node's --grpc, usually port 7700, or only one of both uses TLS")
+		}
+	}
+	return errors.New(text)
+}
+
+// Pledge implements transport.Peers.
+func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeRequest) (transport.Pledge, error) {
+	conn, err := p.Forward.To(address)
+	if err != nil {
+		return transport.Pledge{}, err
+	}
+	res, err := tkcoordv1.NewNodeClient(conn).Pledge(ctx, &tkcoordv1.PledgeRequest{ClusterId: req.ClusterID, Founder: req.Founder, Meet: req.Meet, Release: req.Release})
+	if err != nil {
+		return transport.Pledge{}, unreached(err)
+	}
+	a := transport.Pledge{
+		ServerID: res.ServerId, Cluster: res.Cluster, Region: res.Region, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
+		GossipAddress: res.GossipAddress, Wall: clock.Millis(res.WallMs), LogVersion: res.LogVersion, Refusal: res.Refusal, ClusterID: res.ClusterId, Members: res.Members,
+		HasParent: res.HasParent,
+	}
+	for _, s := range res.Sees {
+		a.Sees = append(a.Sees, transport.Sight{ServerID: s.ServerId, GRPCAddress: s.GrpcAddress})
+	}
+	return a, nil
+}
+
+// Entrust implements transport.Peers.
+func (p Peers) Entrust(ctx context.Context, address string, entry []byte) error {
+	conn, err := p.Forward.To(address)
+	if err != nil {
+		return err
+	}
+	if _, err = tkcoordv1.NewNodeClient(conn).Entrust(ctx, &tkcoordv1.EntrustRequest{Entry: entry}); err != nil {
+		return errors.New(status.Convert(err).Message())
+	}
+	return nil
+}

@@ -1,0 +1,56 @@
+package rpc
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// Each method that the log decides, or that reads what it decided, can be passed on, under
+// the number that nodes of other versions know it by.
+func TestOperations(t *testing.T) {
+	numbers := map[protoreflect.Name]uint32{
+		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8, "CheckMany": 9, "Exchange": 10, "Acquire": 11, "GiveUp": 12,
+	}
+	found := 0
+	for _, file := range []protoreflect.FileDescriptor{
+		throttlekitv1.File_throttlekit_v1_rate_limiter_proto, throttlekitv1.File_throttlekit_v1_fleet_proto, tkcoordv1.File_tkcoord_v1_edge_proto,
+	} {
+		methods := file.Services().Get(0).Methods()
+		for i := range methods.Len() {
+			m := methods.Get(i)
+			if m.IsStreamingServer() {
+				continue
+			}
+			found++
+			n := numberOf[m.Input().FullName()]
+			if n == 0 || n != numbers[m.Name()] {
+				t.Errorf("%s has number %d, want %d", m.FullName(), n, numbers[m.Name()])
+				continue
+			}
+			o := operations[n]
+			if want := fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()); o.rpc != want {
+				t.Errorf("%s is judged as %s", want, o.rpc)
+			}
+			if got := typeName(o.response()); got != m.Output().FullName() {
+				t.Errorf("%s answers with a %s, want %s", m.FullName(), got, m.Output().FullName())
+			}
+			if (o.read == nil) == (o.command == nil) || (o.command == nil) != (o.respond == nil) {
+				t.Errorf("%s has neither a read nor a command and a respond, or both", m.FullName())
+			}
+		}
+	}
+	if found++; numberOf["tkcoord.v1.RegionExchangeRequest"] != 13 {
+		t.Error("the exchange of a region has lost its number")
+	}
+	found++
+	if numberOf["tkcoord.v1.ConsumeRequest"] != 14 {
+		t.Error("ConsumeRequest has lost its number")
+	}
+	if found != len(operations)-1 {
+		t.Errorf("%d methods for %d operations", found, len(operations)-1)
+	}
+}

@@ -1,0 +1,250 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+// A Parent is the link of a region's node to the parent cluster. Safe for concurrent use.
+type Parent interface {
+	Asker
+	// Forward has the parent answer a call. It sends it twice only if it is repeatable. Errors wrap
+	// fsm.ErrParentAway if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
+	// they also wrap its error.
+	Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error)
+	// Describe sets the addresses, the round trip and the problem.
+	Describe(*tkcoordv1.ParentStatus)
+}
+
+// An Asker asks the parent for what its region lacks.
+type Asker interface {
+	// Await returns when the parent's next answer is expected, at least 1 ms from now. If the parent
+	// has just refused this key, it returns that error.
+	Await(policy, key string) (time.Duration, error)
+}
+
+func (d *door) parentState() (p fsm.ParentState) {
+	d.node.Replica().Query(func(m *fsm.Machine) { p = m.Parent() })
+	return p
+}
+
+// Postpone tells an edge when to ask again about all that is pending. Without an asker it does nothing.
+func Postpone(asker Asker, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
+	if asker == nil {
+		return
+	}
+	postponed := func(p *tkcoordv1.Problem, policy, key string) *tkcoordv1.Problem {
+		if p.GetReason() != tkcoordv1.Reason_REASON_PENDING {
+			return p
+		}
+		wait, err := asker.Await(policy, key)
+		if err != nil {
+			return problem(err)
+		}
+		p.MoreMs = wait.Milliseconds()
+		return p
+	}
+	for i, a := range res.Answers {
+		q := req.Asks[i]
+		a.Problem, a.Rest = postponed(a.Problem, q.GetPolicy(), q.GetKey()), postponed(a.Rest, q.GetPolicy(), q.GetKey())
+	}
+	for i, s := range res.Shares {
+		s.Problem = postponed(s.Problem, req.Uses[i].GetPolicy(), req.Uses[i].GetKey())
+	}
+}
+
+// Reasons by which the leader of a region tells the node that took a call what to do after more_ms.
+const (
+	reasonPending  = "PENDING"  // ask again
+	reasonCrossing = "CROSSING" // forward it; by then the root has got back what the region held
+)
+
+// putOff returns the error of a command at the leader of a region.
+func (d *door) putOff(a *transport.Applied) error {
+	pending, _ := errors.AsType[*fsm.PendingError](a.Err)
+	reason := reasonPending
+	switch {
+	case a.Crossing:
+		pending, reason = &fsm.PendingError{Err: fsm.ErrForward}, reasonCrossing
+	case pending == nil || !errors.Is(pending.Err, fsm.ErrPending):
+		return a.Err
+	}
+	if d.parent == nil {
+		return fsm.ErrParentAway
+	}
+	wait, err := d.parent.Await(pending.Policy, pending.Key)
+	if err != nil {
+		return err
+	}
+	return detailed(codes.Unavailable, pending.Err.Error(),
+		&errdetails.ErrorInfo{Reason: reason, Domain: Domain, Metadata: map[string]string{"more_ms": strconv.FormatInt(wait.Milliseconds(), 10)}})
+}
+
+// owners returns the name of one policy of a call that is the root's, and of one that is this
+// cluster's own; "" for none.
+func (d *door) owners(c *call) (inherited, own string) {
+	names := []string{c.policy()}
+	for _, p := range also(c.req) {
+		names = append(names, p.GetPolicy())
+	}
+	for _, name := range names {
+		if e := d.catalog.find(name); e != nil && e.inherited {
+			inherited = name
+		} else if e != nil {
+			own = name
+		}
+	}
+	return inherited, own
+}
+
+// runInRegion is run at a node that has a parent.
+func (d *door) runInRegion(ctx context.Context, c *call) error {
+	switch req := c.req.(type) {
+	case *throttlekitv1.ReleaseRequest:
+		if id, ok := strings.CutPrefix(req.LeaseId, parentSlot); ok {
+			req.LeaseId = id
+			return d.forward(ctx, c)
+		}
+	case *throttlekitv1.HeartbeatRequest:
+		return d.heartbeatInRegion(ctx, c, req)
+	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
+		return d.forward(ctx, c)
+	}
+	if e := d.catalog.find(c.policy()); e != nil && e.inherited && e.Serves(c.needs) && (!e.FromEscrow(c.needs) || len(also(c.req)) > 0) {
+		return d.forward(ctx, c)
+	}
+	waiting, cancel, _ := patience(ctx)
+	defer cancel()
+	for {
+		err := d.runHere(ctx, c)
+		reason, meta := reasonOf(err)
+		if reason == reasonPending || reason == reasonCrossing {
+			ms, _ := strconv.Atoi(meta["more_ms"])
+			select {
+			case <-time.After(time.Duration(max(1, ms)) * time.Millisecond):
+			case <-waiting.Done():
+				return fmt.Errorf("%w in time: %w", fsm.ErrParentAway, waiting.Err())
+			}
+		}
+		if reason == reasonCrossing || errors.Is(err, fsm.ErrForward) {
+			return d.forward(ctx, c)
+		}
+		if reason == ReasonUnknownPolicy && d.parentState().Owner == "" {
+			text := status.Convert(err).Message() + "; this cluster has not joined its parent: tkcoord regions says why"
+			return detailed(codes.NotFound, text, &errdetails.ErrorInfo{Reason: reason, Domain: Domain})
+		}
+		if reason != reasonPending {
+			return err
+		}
+	}
+}
+
+// parentSlot begins the lease id of a slot that the parent gave.
+const parentSlot = "up."
+
+// forward has the parent answer a call.
+func (d *door) forward(ctx context.Context, c *call) error {
+	if inherited, own := d.owners(c); inherited != "" && own != "" {
+		return &fsm.FieldError{Field: "also", Value: fmt.Sprintf("%s of the root and %s of this region", quoted(inherited), quoted(own)), Want: "policies of one cluster, since one log decides all parts"}
+	}
+	w, err := c.toWire(d.traces.parent(ctx))
+	if err != nil {
+		return err
+	}
+	if len(w.Request) > maxPassedOn {
+		return fmt.Errorf("request of %d bytes, at most %d are forwarded to the root: %w", len(w.Request), maxPassedOn, transport.ErrTooLarge)
+	}
+	ctx, cancel, _ := patience(ctx)
+	defer cancel()
+	reply, err := d.parent.Forward(ctx, w, c.repeatable())
+	if err == nil {
+		err = c.replied(reply)
+	}
+	if err != nil {
+		return err
+	}
+	if a, ok := c.res.(*throttlekitv1.AdmitResponse); ok && a.LeaseId != "" {
+		a.LeaseId = parentSlot + a.LeaseId
+	}
+	tell(ctx, c)
+	return nil
+}
+
+// forwarded has the parent answer a request.
+func forwarded[Response proto.Message](ctx context.Context, d *door, req proto.Message) (none Response, err error) {
+	c, err := newCall(ctx, req)
+	if err == nil {
+		err = d.forward(ctx, c)
+	}
+	if err != nil {
+		return none, err
+	}
+	return c.res.(Response), nil
+}
+
+// heartbeatInRegion renews slots of this cluster and of its parent. If only the parent does not
+// answer, its slots are reported as reclaimed, so that the client can keep the others.
+func (d *door) heartbeatInRegion(ctx context.Context, c *call, req *throttlekitv1.HeartbeatRequest) error {
+	up := &throttlekitv1.HeartbeatRequest{}
+	for _, id := range req.LeaseIds {
+		if id, ok := strings.CutPrefix(id, parentSlot); ok {
+			up.LeaseIds = append(up.LeaseIds, id)
+		}
+	}
+	res := &throttlekitv1.HeartbeatResponse{}
+	if len(up.LeaseIds) < len(req.LeaseIds) || len(up.LeaseIds) == 0 {
+		if err := d.runHere(ctx, c); err != nil || len(up.LeaseIds) == 0 {
+			return err
+		}
+		res = c.res.(*throttlekitv1.HeartbeatResponse)
+	}
+	atParent := &call{operation: c.operation, number: c.number, req: up, policies: c.policies}
+	if err := d.forward(ctx, atParent); err != nil && len(res.LiveIds) == 0 {
+		return err
+	}
+	there, _ := atParent.res.(*throttlekitv1.HeartbeatResponse) // nil if the parent did not answer
+	for _, id := range there.GetLiveIds() {
+		res.LiveIds = append(res.LiveIds, parentSlot+id)
+	}
+	res.ReclaimedIds, res.NextDeadline = reclaimed(req.LeaseIds, res.LiveIds), cmp.Or(res.NextDeadline, there.GetNextDeadline())
+	c.res = res
+	return nil
+}
+
+// acquireAtRoot forwards a ticket. The edge believes only its own cluster.
+func (e *Edge) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
+	if err := e.door.concerns(req.ClusterId); err != nil {
+		return nil, err
+	}
+	req.ClusterId, req.WaitMs = "", min(req.WaitMs, leaderPatience.Milliseconds())
+	res, err := forwarded[*tkcoordv1.AcquireResponse](ctx, e.door, req)
+	if err != nil {
+		return nil, toStatus(err, "", e.log)
+	}
+	res.ClusterId = e.door.node.Replica().Notice().ClusterID
+	return res, nil
+}
+
+// ticketOfRoot reports whether a ticket may be one that this region has forwarded.
+func (e *Edge) ticketOfRoot(ticket []byte) bool {
+	if e.door.parent == nil || len(ticket) != len(fsm.TicketID{}) {
+		return false
+	}
+	here := false
+	e.door.node.Replica().Query(func(m *fsm.Machine) { _, here = m.TicketToken(fsm.TicketID(ticket)) })
+	return !here
+}

@@ -1,0 +1,113 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+)
+
+// RateLimiter serves throttlekit.v1.RateLimiter.
+type RateLimiter struct {
+	throttlekitv1.UnimplementedRateLimiterServer
+	door      *door
+	tier      localTier // nil: the leader decides all checks
+	fail      FailMode
+	undecided func(keys int) // is told how many keys the fail mode answered for
+	record    *Recorder
+	log       *slog.Logger
+
+	leaderUnreachable atomic.Bool // the latest probe failed, see watchLeader; always false under FailClosed
+}
+
+// ask answers a request of the public contract. Its errors are those of the
+// contract.
+func ask[Response proto.Message](ctx context.Context, d *door, req proto.Message) (none Response, err error) {
+	begin := time.Now()
+	c, err := newCall(ctx, req)
+	if err == nil {
+		d.confine(c, callerIn(ctx))
+		err = d.run(ctx, c)
+	}
+	if err != nil {
+		return none, d.callerStatus(ctx, begin, err)
+	}
+	d.sign(ctx, c)
+	return c.res.(Response), nil
+}
+
+// publicStatus translates an error for clients of the public contract. For them
+// UNAVAILABLE is the one code about the service and not about their request. So it is
+// used whenever the cluster could not answer.
+func publicStatus(err error, log *slog.Logger) error {
+	for _, u := range []struct {
+		err    error
+		reason string
+	}{
+		{transport.ErrOutcomeUnknown, ReasonUnknown},
+		{transport.ErrNotLeader, ReasonNotLeader},
+		{transport.ErrNotProposed, ReasonNotLeader},
+		{transport.ErrOverloaded, ReasonOverloaded},
+		{fsm.ErrParentAway, ReasonParentAway},
+	} {
+		if errors.Is(err, u.err) {
+			return detailed(codes.Unavailable, err.Error(), &errdetails.ErrorInfo{Reason: u.reason, Domain: Domain})
+		}
+	}
+	return toStatus(err, "", log)
+}
+
+// Peek returns the decision that a check with a cost of 1 would get. It changes
+// nothing.
+func (r *RateLimiter) Peek(ctx context.Context, req *throttlekitv1.PeekRequest) (*throttlekitv1.PeekResponse, error) {
+	req.Key = escrow.KeyOf(req.Key)
+	return ask[*throttlekitv1.PeekResponse](ctx, r.door, req)
+}
+
+func peek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) (*throttlekitv1.PeekResponse, error) {
+	d, err := m.Peek(req.GetPolicy(), req.GetKey(), now)
+	return &throttlekitv1.PeekResponse{Decision: wireDecision(&d)}, err
+}
+
+// Forecast returns how much could be spent now, and when there will be more.
+func (r *RateLimiter) Forecast(ctx context.Context, req *throttlekitv1.ForecastRequest) (*throttlekitv1.ForecastResponse, error) {
+	req.Key = escrow.KeyOf(req.Key)
+	return ask[*throttlekitv1.ForecastResponse](ctx, r.door, req)
+}
+
+func forecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.Millis) (*throttlekitv1.ForecastResponse, error) {
+	cost := positive(req.GetCost())
+	if cost > strategy.MaxCost {
+		return nil, &fsm.FieldError{Field: "cost", Value: fmt.Sprint(cost), Want: fmt.Sprintf("1 to %d", int64(strategy.MaxCost))}
+	}
+	f, err := m.Forecast(req.GetPolicy(), req.GetKey(), cost, now)
+	return &throttlekitv1.ForecastResponse{
+		Forecast: &throttlekitv1.Forecast{SpendableNow: f.SpendableNow, NextReplenishAt: f.NextReplenishAt, FullAt: f.FullAt},
+	}, err
+}
+
+// Debit counts tokens that were spent already.
+func (r *RateLimiter) Debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
+	req.Key = escrow.KeyOf(req.Key)
+	return ask[*throttlekitv1.DebitResponse](ctx, r.door, req)
+}
+
+func debit(_ *door, req *throttlekitv1.DebitRequest) (fsm.Command, error) {
+	return &fsm.Debit{Policy: req.GetPolicy(), Key: req.GetKey(), Tokens: positive(req.GetTokens())}, nil
+}
+
+func debited(_ *door, _ *throttlekitv1.DebitRequest, a *transport.Applied) (*throttlekitv1.DebitResponse, error) {
+	return &throttlekitv1.DebitResponse{Decision: wireDecision(&a.Decisions[0])}, nil
+}

@@ -1,0 +1,90 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+// maxRefusals bounds what is remembered of refused callers. Beyond it the one that called
+// last longest ago is forgotten.
+const maxRefusals = 1000
+
+// refusals remembers whom roles did not allow to make a call. Safe for concurrent use.
+type refusals struct {
+	tell func(method string, enforced bool) // for metrics
+	log  *slog.Logger
+
+	mu  sync.Mutex // guards all
+	all map[refusedCaller]*tkcoordv1.Refusal
+}
+
+// A refusedCaller is one caller and one method.
+type refusedCaller struct {
+	name, method string
+	role         access.Role
+}
+
+// note counts a call. The log has one line for each caller and method.
+func (r *refusals) note(c *Caller, method, reason string, enforced bool) {
+	r.tell(method, enforced)
+	key, now := refusedCaller{c.Name, method, c.Role}, time.Now().UnixMilli()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	e := r.all[key]
+	if e == nil {
+		if len(r.all) >= maxRefusals {
+			r.forget()
+		}
+		e = &tkcoordv1.Refusal{Name: c.Name, Role: string(c.Role), Method: method}
+		r.all[key] = e
+		text := "call refused"
+		if !enforced {
+			text = "call would be refused with --roles enforce"
+		}
+		r.log.Warn(text, "caller", c, "method", method, "reason", reason)
+	}
+	e.Calls, e.LastMs, e.Address, e.Reason = e.Calls+1, now, c.Address, reason
+}
+
+// forget removes the oldest. mu is held.
+func (r *refusals) forget() {
+	var oldest refusedCaller
+	at := int64(-1)
+	for k, e := range r.all {
+		if at < 0 || e.LastMs < at {
+			oldest, at = k, e.LastMs
+		}
+	}
+	delete(r.all, oldest)
+}
+
+// list returns copies, the newest first.
+func (r *refusals) list() (all []*tkcoordv1.Refusal) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, e := range r.all {
+		all = append(all, &tkcoordv1.Refusal{Name: e.Name, Role: e.Role, Address: e.Address, Method: e.Method, Reason: e.Reason, Calls: e.Calls, LastMs: e.LastMs})
+	}
+	slices.SortFunc(all, func(a, b *tkcoordv1.Refusal) int {
+		return cmp.Or(cmp.Compare(b.LastMs, a.LastMs), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Method, b.Method))
+	})
+	return all
+}
+
+// accessDoor serves tkcoord.v1.Access.
+type accessDoor struct {
+	tkcoordv1.UnimplementedAccessServer
+	server *Server
+}
+
+// Refused lists whom this node refused, or would have.
+func (a accessDoor) Refused(context.Context, *tkcoordv1.RefusedRequest) (*tkcoordv1.RefusedResponse, error) {
+	return &tkcoordv1.RefusedResponse{NodeId: a.server.node.ID(), Enforced: !a.server.cfg.Lenient, Refusals: a.server.refusals.list()}, nil
+}

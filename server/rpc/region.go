@@ -1,0 +1,159 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+)
+
+// Region serves tkcoord.v1.Region: the clusters whose parent this one is.
+type Region struct {
+	tkcoordv1.UnimplementedRegionServer
+	edges *Edge
+	fleet *secretGate
+}
+
+// admit returns nil if the caller may speak for the region that it names, and means this cluster.
+func (r *Region) admit(ctx context.Context, who *tkcoordv1.Who) error {
+	d := r.edges.door
+	if who == nil {
+		return toStatus(&fsm.FieldError{Field: "who", Value: "none", Want: "the region that calls"}, "", d.log)
+	}
+	if c := CallerOf(ctx); c.Via != "" && c.Name != who.GetRegion() {
+		return detailed(codes.PermissionDenied, fmt.Sprintf("%s may not ask for region %s", c.Name, quoted(who.GetRegion())),
+			&errdetails.ErrorInfo{Reason: ReasonForbidden, Domain: Domain})
+	}
+	if d.parent != nil && d.parentState().Owner == "" { // it would pass for a root
+		return toStatus(fmt.Errorf("%w: it has not heard from its own parent yet", errNotServing), "", d.log)
+	}
+	return d.concerns(who.GetParentId())
+}
+
+// admitKnown is admit for a region that has made an exchange, and was not removed unless that is allowed.
+func (r *Region) admitKnown(ctx context.Context, who *tkcoordv1.Who, alsoRemoved bool) error {
+	if err := r.admit(ctx, who); err != nil {
+		return err
+	}
+	known := false
+	r.edges.door.node.Replica().Query(func(m *fsm.Machine) {
+		known = slices.ContainsFunc(m.Regions(), func(x fsm.RegionState) bool {
+			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && x.Generation <= who.GetGeneration() && (alsoRemoved || !x.Removed)
+		})
+	})
+	if !known {
+		err := fmt.Errorf("%w: region %s has not joined this cluster, or was removed: see tkcoord region add",
+			fsm.ErrRegion, quoted(who.GetRegion()))
+		return toStatus(err, "", r.edges.log)
+	}
+	return nil
+}
+
+// Exchange settles the budgets and shares of a region, see region.proto.
+func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequest) (*tkcoordv1.RegionExchangeResponse, error) {
+	if err := r.admit(ctx, req.Who); err != nil {
+		return nil, err
+	}
+	res, err := r.edges.askLeader(ctx, req.Who.GetParentId(), req)
+	if err != nil {
+		return nil, err
+	}
+	if at := leaderAddress(r.edges.door.node); at != "" {
+		_ = grpc.SetHeader(ctx, metadata.Pairs(LeaderHeader, at)) // only a hint
+	}
+	return res.(*tkcoordv1.RegionExchangeResponse), nil
+}
+
+func regionExchange(d *door, req *tkcoordv1.RegionExchangeRequest) (fsm.Command, error) {
+	if req.Exchange == nil {
+		return nil, &fsm.FieldError{Field: "exchange", Value: "none", Want: "one"}
+	}
+	req.Exchange.ClusterId = req.Who.GetParentId()
+	x, err := exchange(d, req.Exchange)
+	if err != nil {
+		return nil, err
+	}
+	return regionExchangeOf(req, x.(*fsm.Exchange)), nil
+}
+
+func regionExchanged(d *door, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied) (*tkcoordv1.RegionExchangeResponse, error) {
+	res := regionResponseTo(req, a, d.node.Replica().Notice())
+	Postpone(d.parent, req.Exchange, res.Exchange)
+	return res, nil
+}
+
+// Policies returns the policies of the root.
+func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequest) (*tkcoordv1.RegionPoliciesResponse, error) {
+	if err := r.admitKnown(ctx, req.Who, true); err != nil { // a removed region needs them to hand its reserves back
+		return nil, err
+	}
+	d := r.edges.door
+	d.catalog.refresh()
+	now, root := d.catalog.now.Load(), d.parentState().Owner == ""
+	res := &tkcoordv1.RegionPoliciesResponse{ClusterId: d.node.Replica().Notice().ClusterID, Version: now.version}
+	for _, e := range now.all {
+		if root || e.inherited {
+			res.Policies = append(res.Policies, PolicyToWire(e.Policy))
+		}
+	}
+	return res, nil
+}
+
+// Watch streams what Edge.Watch does, for a region.
+func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.RegionWatchResponse]) error {
+	if err := r.admitKnown(stream.Context(), req.Who, true); err != nil {
+		return err
+	}
+	return r.edges.watch(stream.Context(), fsm.RegionEdge(req.Who.GetRegion()), func(news *tkcoordv1.WatchResponse) error {
+		return stream.Send(&tkcoordv1.RegionWatchResponse{News: news})
+	})
+}
+
+// Forward answers a call that a region does not decide. The region has checked the role of its client.
+func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardRequest) (*tkcoordv1.RegionForwardResponse, error) {
+	if err := r.admitKnown(ctx, req.Who, false); err != nil {
+		return nil, err
+	}
+	var c call
+	if c.receive(req.Call); c.err == nil && c.needs == policy.Reserve && len(r.fleet.secrets()) > 0 {
+		c.err = r.fleet.judge(c.shown) // the region may have no secret
+	}
+	if c.err == nil {
+		c.err = r.answer(withCaller(ctx, nil), req.Who.GetRegion(), &c)
+	}
+	res := &tkcoordv1.RegionForwardResponse{Reply: &tkcoordv1.Reply{}, Nonce: req.Nonce}
+	c.reply(res.Reply, nil, r.edges.log)
+	return res, nil
+}
+
+func (r *Region) answer(ctx context.Context, region string, c *call) (err error) {
+	d := r.edges.door
+	if _, own := d.owners(c); own != "" && d.parentState().Owner != "" {
+		return fmt.Errorf("policy: %s: %w", quoted(own), fsm.ErrUnknownPolicy)
+	}
+	c.scope = regionScope(region, c.scope)
+	switch req := c.req.(type) {
+	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest: // NB: they could name any holder
+		return fmt.Errorf("%w: an exchange cannot be forwarded", fsm.ErrRegion)
+	case *tkcoordv1.AcquireRequest:
+		if len(region)+1+len(req.EdgeId) <= fsm.MaxEdgeIDLen {
+			req.EdgeId = region + "/" + req.EdgeId
+		}
+		req.Ticket = scopedTicket(c.scope, req.Ticket)
+		c.res, err = r.edges.Acquire(ctx, req)
+	case *tkcoordv1.GiveUpRequest:
+		req.Ticket = scopedTicket(c.scope, req.Ticket)
+		c.res, err = r.edges.GiveUp(ctx, req)
+	default:
+		err = d.run(ctx, c)
+	}
+	return err
+}

@@ -1,0 +1,134 @@
+package rpc
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+func askAs(t *testing.T, conn *grpc.ClientConn, region string) error {
+	_, err := tkcoordv1.NewRegionClient(conn).Exchange(t.Context(), &tkcoordv1.RegionExchangeRequest{
+		Who: &tkcoordv1.Who{Region: region, ClusterId: region}, Exchange: &tkcoordv1.ExchangeRequest{Incarnation: 1, Seq: 1},
+	})
+	return err
+}
+
+func expectCode(t *testing.T, what string, err error, want codes.Code) {
+	if t.Helper(); status.Code(err) != want {
+		t.Errorf("%s: %v, want %v", what, err, want)
+	}
+}
+
+// expectRefusedAsRegion checks that every method of the Region service refuses a caller.
+func expectRefusedAsRegion(t *testing.T, conn *grpc.ClientConn, region string) {
+	t.Helper()
+	client, who := tkcoordv1.NewRegionClient(conn), &tkcoordv1.Who{Region: region, ClusterId: region}
+	expectCode(t, "Exchange", askAs(t, conn, region), codes.FailedPrecondition)
+	_, err := client.Policies(t.Context(), &tkcoordv1.RegionPoliciesRequest{Who: who})
+	expectCode(t, "Policies", err, codes.FailedPrecondition)
+	_, err = client.Forward(t.Context(), &tkcoordv1.RegionForwardRequest{Who: who})
+	expectCode(t, "Forward", err, codes.FailedPrecondition)
+	stream, err := client.Watch(t.Context(), &tkcoordv1.RegionWatchRequest{Who: who})
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	expectCode(t, "Watch", err, codes.FailedPrecondition)
+}
+
+// A region may ask only for itself, also at a node that only warns of other callers.
+func TestWhoIsARegion(t *testing.T) {
+	t.Parallel() // it mostly waits
+	certs := newCertificates(t)
+	n := startSecure(t, certs, 1, contractPolicies, func(c *Config) {
+		c.Lenient, c.FleetSecrets = true, func() []string { return []string{"secret"} }
+	}).nodes[0]
+	us, operator := n.as(certs.of("us", access.Region)), n.as(certs.of("us", access.Operator))
+	change := func(req *tkcoordv1.RegionsChangeRequest) error {
+		_, err := tkcoordv1.NewRegionsClient(operator).Change(t.Context(), req)
+		return err
+	}
+	expectRefusedAsRegion(t, us, "us")
+	expectCode(t, "adding it", change(&tkcoordv1.RegionsChangeRequest{Change: "add", Region: "us"}), codes.OK)
+	expectCode(t, "for itself", askAs(t, us, "us"), codes.OK)
+	expectCode(t, "for another", askAs(t, us, "eu"), codes.PermissionDenied)
+	expectCode(t, "an operator with its name", askAs(t, operator, "us"), codes.PermissionDenied)
+
+	forward := func(req proto.Message) error {
+		c, _ := newCall(t.Context(), req)
+		w, _ := c.toWire(nil)
+		res, err := tkcoordv1.NewRegionClient(us).Forward(t.Context(), &tkcoordv1.RegionForwardRequest{Who: &tkcoordv1.Who{Region: "us", ClusterId: "us"}, Call: w})
+		if err == nil {
+			err = toStatus(c.replied(res.Reply), "", n.cfg.Log)
+		}
+		return err
+	}
+	check := &throttlekitv1.CheckRequest{Policy: "window"}
+	expectCode(t, "a check", forward(check), codes.OK)
+	expectCode(t, "the exchange of an edge", forward(&tkcoordv1.ExchangeRequest{EdgeId: "node:n1", Incarnation: 1, Seq: 1}), codes.FailedPrecondition)
+	expectCode(t, "that of another region", forward(&tkcoordv1.RegionExchangeRequest{Who: &tkcoordv1.Who{Region: "eu"}}), codes.FailedPrecondition)
+	expectCode(t, "a reservation without the secret", forward(&throttlekitv1.ReserveRequest{Policy: "global"}), codes.Unauthenticated)
+	unconfirmed := &tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: "us"}
+	expectCode(t, "destroying it unconfirmed", change(unconfirmed), codes.InvalidArgument)
+	expectCode(t, "removing it", change(&tkcoordv1.RegionsChangeRequest{Change: "remove", Region: "us"}), codes.OK)
+	expectCode(t, "a check after that", forward(check), codes.FailedPrecondition)
+}
+
+// The authority of one region can name nobody else.
+func TestAuthorityOfARegion(t *testing.T) {
+	t.Parallel() // it mostly waits
+	ours, theirs := newCertificates(t), newCertificates(t)
+	n := startSecure(t, ours, 1, contractPolicies, nil).nodes[0]
+	guest := func(how func(transport.CertRequest) (transport.TLSFiles, error), r transport.CertRequest) *grpc.ClientConn {
+		return n.as(theirs.issue(func(r transport.CertRequest) (transport.TLSFiles, error) {
+			f, err := how(r)
+			f.CA = filepath.Join(ours.dir, "ca.pem")
+			return f, err
+		}, r))
+	}
+	node := func(cluster string) *grpc.ClientConn {
+		return guest(transport.IssueNode, transport.CertRequest{Cluster: cluster, Name: cluster + "-1"})
+	}
+	trust := func(file string) error {
+		text, err := os.ReadFile(filepath.Join(theirs.dir, file))
+		if err == nil {
+			_, err = tkcoordv1.NewRegionsClient(n.as(ours.of("ann", access.Operator))).Change(t.Context(), &tkcoordv1.RegionsChangeRequest{Change: "add", Region: "eu", Authority: string(text)})
+		}
+		return err
+	}
+	expectCode(t, "before it is trusted", askAs(t, node("eu"), "eu"), codes.Unavailable)
+	expectCode(t, "trusting a key", trust("ca-key.pem"), codes.InvalidArgument)
+	expectCode(t, "trusting it", trust("ca.pem"), codes.OK)
+	expectCode(t, "its region", askAs(t, node("eu"), "eu"), codes.OK)
+	expectCode(t, "another region", askAs(t, node("us"), "us"), codes.Unavailable)
+	for name, conn := range map[string]*grpc.ClientConn{"a node of the parent": node("test"), "an operator": guest(transport.IssueClient, transport.CertRequest{Name: "eu", Role: access.Operator})} {
+		_, err := tkcoordv1.NewAdminClient(conn).Status(t.Context(), &tkcoordv1.StatusRequest{})
+		expectCode(t, name, err, codes.Unavailable)
+	}
+
+	// A destroyed region must still complete the handshake, or neither side would learn that it has returned.
+	commit := func(c fsm.Command) {
+		applied, err := n.node.Propose(t.Context(), c)
+		if err != nil || applied.Err != nil {
+			t.Fatal(err, applied.Err)
+		}
+	}
+	commit(fsm.Step{To: n.node.ClusterTime() + 11_000})
+	commit(fsm.ChangeRegion{Do: fsm.DestroyRegion, Name: "eu"})
+	if err := RegionError(askAs(t, node("eu"), "eu")); !errors.Is(err, fsm.ErrDestroyed) {
+		t.Errorf("a destroyed region that returns: %v, want %v", err, fsm.ErrDestroyed)
+	}
+	expectRefusedAsRegion(t, node("eu"), "eu")
+	commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "eu"})
+	expectCode(t, "after it was taken back", askAs(t, node("eu"), "eu"), codes.OK)
+}

@@ -1,0 +1,196 @@
+package rpc
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// Regions serves tkcoord.v1.Regions.
+type Regions struct {
+	tkcoordv1.UnimplementedRegionsServer
+	admin *Admin
+}
+
+// Get describes the parent and the regions of this cluster.
+func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*tkcoordv1.RegionsGetResponse, error) {
+	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Get, func() (*tkcoordv1.RegionsGetResponse, error) {
+		node := r.admin.node
+		if err := node.ReadBarrier(ctx); err != nil {
+			return nil, err
+		}
+		res := &tkcoordv1.RegionsGetResponse{Cluster: node.Cluster(), Parent: r.describeParent()}
+		var regions []fsm.RegionState
+		node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() })
+		var holdings []fsm.RegionHolding
+		if req.Holdings && len(regions) > 0 {
+			view := node.Replica().Freeze()
+			defer node.Replica().Release(view)
+			holdings = view.RegionHoldings()
+		}
+		now := node.ClusterTime()
+		node.Replica().Query(func(m *fsm.Machine) {
+			if res.Parent != nil {
+				res.Parent.LocalPolicies = localReportToWire(m.LocalReport())
+			}
+			for _, x := range m.Applicants() {
+				res.Applicants = append(res.Applicants, regionStatus(&x, now))
+			}
+			for _, x := range m.DestroyedRegions() {
+				res.Destroyed = append(res.Destroyed, regionStatus(&x, now))
+			}
+		})
+		for _, x := range regions {
+			s := regionStatus(&x, now)
+			for _, h := range holdings {
+				if h.Region == x.Name {
+					s.Holdings = append(s.Holdings, &tkcoordv1.RegionHolding{
+						Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Reserve: int64(h.Reserve), Unacknowledged: h.Unacknowledged,
+					})
+				}
+			}
+			res.Regions = append(res.Regions, s)
+		}
+		return res, nil
+	})
+}
+
+// regionStatus describes a region without its holdings. now is the cluster time.
+func regionStatus(x *fsm.RegionState, now clock.Millis) *tkcoordv1.RegionStatus {
+	s := &tkcoordv1.RegionStatus{
+		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
+		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "", LocalPolicies: localReportToWire(&x.Local),
+	}
+	if x.Seen != 0 {
+		s.SilentMs = int64(max(0, now-x.Seen))
+	}
+	return s
+}
+
+// describeParent returns nil at a root.
+func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
+	node := r.admin.node
+	var p fsm.ParentState
+	var all []fsm.PolicyStatus
+	destroyed := false
+	node.Replica().Query(func(m *fsm.Machine) {
+		p, destroyed = m.Parent(), m.HasAlarm(fsm.AlarmDestroyed)
+		_, all = m.Policies()
+	})
+	s := &tkcoordv1.ParentStatus{
+		ClusterId: p.Owner, RootId: p.Root.ID, AnchorAgeMs: -1, Away: p.Away, Removed: p.Removed, Destroyed: destroyed,
+	}
+	switch {
+	case r.admin.parent != nil:
+		r.admin.parent.Describe(s)
+	case p.Owner == "":
+		return nil
+	default:
+		s.Problem = fmt.Sprintf("node %s leads, and was started without --parent", node.ID())
+	}
+	if _, anchored := p.Latest(node.Status().Term, p.Mine); anchored {
+		s.AnchorAgeMs = int64(max(0, node.ClusterTime()-p.Mine))
+	}
+	for i := range all {
+		if x := &all[i]; x.Inherited {
+			s.Escrows = append(s.Escrows, escrowStatus(x))
+		}
+	}
+	return s
+}
+
+func escrowStatus(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
+	c := &x.Counters
+	e := &tkcoordv1.EscrowStatus{
+		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Lent: int64(c.LiveOut), Reserve: int64(x.OwnReserve), Refused: c.Refused,
+		Forwarded: !x.FromEscrow(policy.Check) && !x.FromEscrow(policy.Debit) && !x.HeldByNodes(),
+	}
+	if x.Reserve > 0 {
+		e.Outage = "reserve"
+	}
+	if x.Guard.Shared > 0 {
+		e.Held, e.Lent = x.Guard.Limit, x.Guard.Shared
+	}
+	return e
+}
+
+var regionChanges = map[string]fsm.RegionChange{
+	"add": fsm.AddRegion, "remove": fsm.RemoveRegion, "destroy": fsm.DestroyRegion, "leave": fsm.LeaveParent,
+	"clear-alarm": fsm.ClearRegionAlarm,
+}
+
+// Change adds or removes a region, or makes this one leave its parent.
+func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeRequest) (*tkcoordv1.RegionsChangeResponse, error) {
+	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change, func() (*tkcoordv1.RegionsChangeResponse, error) {
+		do, known := regionChanges[req.Change]
+		if !known {
+			return nil, &fsm.FieldError{Field: "change", Value: quoted(req.Change), Want: "add, remove, destroy, clear-alarm or leave"}
+		}
+		if do == fsm.DestroyRegion && !req.ConfirmDestroyed {
+			return nil, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
+				"of the region will run again: a region that is only cut off goes on spending its reserves, " +
+				"and limits are exceeded by that much"}
+		}
+		if _, err := authoritiesIn(req.Authority); err != nil {
+			return nil, &fsm.FieldError{Field: "authority", Value: err.Error(), Want: "certificates of authorities, as PEM"}
+		}
+		cmd := fsm.ChangeRegion{Do: do, Name: req.Region, Authority: req.Authority}
+		if err := cmd.Validate(); err != nil {
+			return nil, err
+		}
+		applied, err := r.admin.node.Propose(ctx, &fsm.Audited{Do: cmd, Note: r.admin.audit.note(ctx, Change{What: "region " + req.Change, On: req.Region})})
+		if err == nil {
+			err = applied.Err
+		}
+		return &tkcoordv1.RegionsChangeResponse{}, err
+	})
+}
+
+// authoritiesIn reads certificates of authorities. It refuses all else, so that no key gets into the log.
+func authoritiesIn(text string) (all []*x509.Certificate, err error) {
+	for rest := []byte(text); strings.TrimSpace(string(rest)) != ""; {
+		var block *pem.Block
+		if block, rest = pem.Decode(rest); block == nil || block.Type != "CERTIFICATE" {
+			return nil, fmt.Errorf("something else after %d certificates", len(all))
+		}
+		c, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			return nil, err
+		}
+		if !c.IsCA {
+			return nil, fmt.Errorf("the certificate of %q", c.Subject.CommonName)
+		}
+		all = append(all, c)
+	}
+	return all, nil
+}
+
+// regionAuthorities returns the authorities that are trusted for one region each, by its name.
+//
+// The authority of a destroyed region is included until its name is added again. Every call under
+// that name is refused meanwhile, but a region that returns completes the TLS handshake and learns why.
+func (s *Server) regionAuthorities() map[string][]*x509.Certificate {
+	var regions []fsm.RegionState
+	s.node.Replica().Query(func(m *fsm.Machine) { regions = slices.Concat(m.DestroyedRegions(), m.Regions()) })
+	by := make(map[string][]*x509.Certificate)
+	for _, r := range regions {
+		by[r.Name], _ = authoritiesIn(r.Authority) // Change has checked them
+	}
+	return by
+}
+
+// holderName returns what people call an edge or a region.
+func holderName(edge string) string {
+	if name, ok := fsm.RegionOf(edge); ok {
+		return "region " + name
+	}
+	return edge
+}

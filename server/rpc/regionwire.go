@@ -1,0 +1,148 @@
+package rpc
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc/status"
+)
+
+// RegionRequest returns the request for the exchange of a region with the cluster that has the id
+// parent, "" for any.
+func RegionRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchangeRequest {
+	w := &tkcoordv1.ExchangeRequest{Incarnation: x.Incarnation, Session: uint64(x.Session), Seq: x.Seq, Generation: x.Generation}
+	for _, a := range x.Asks {
+		w.Asks = append(w.Asks, &tkcoordv1.Ask{
+			Policy: a.Policy, Key: a.Key, WindowStartMs: int64(a.Window), Used: int64(a.Used), Returned: int64(a.Returned),
+			Need: int64(a.Need), Want: int64(a.Want), Expect: int64(a.Expect),
+		})
+	}
+	for _, u := range x.Uses {
+		w.Uses = append(w.Uses, &tkcoordv1.Use{
+			Policy: u.Policy, Key: u.Key, Applied: uint64(u.Applied), InUse: u.InUse, Want: u.Want, Waiting: u.Waiting,
+			Leave: u.Leave, Queues: u.Queues, Estimate: u.Estimate, RttMs: int64(u.RTT), Dropped: u.Dropped,
+		})
+	}
+	req := &tkcoordv1.RegionExchangeRequest{
+		Who: &tkcoordv1.Who{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent}, Exchange: w, RoundTripMs: int64(x.RoundTrip),
+	}
+	req.LocalPolicies = localReportToWire(x.Local)
+	for _, a := range x.Acks {
+		req.Acks = append(req.Acks, &tkcoordv1.HandoverAck{Policy: a.Policy, Generation: a.Generation, UntilMs: int64(a.Until)})
+	}
+	return req
+}
+
+// regionExchangeOf is the reverse of RegionRequest. x is the command for its exchange.
+func regionExchangeOf(req *tkcoordv1.RegionExchangeRequest, x *fsm.Exchange) *fsm.RegionExchange {
+	cmd := &fsm.RegionExchange{Exchange: *x, ClusterID: req.Who.GetClusterId(), OwnGeneration: req.Who.GetGeneration(), RoundTrip: clock.Millis(req.RoundTripMs)}
+	cmd.EdgeID, cmd.Local = req.Who.GetRegion(), localReportFromWire(req.LocalPolicies)
+	for _, a := range req.Acks {
+		cmd.Acks = append(cmd.Acks, fsm.Ack{Policy: a.GetPolicy(), Generation: a.GetGeneration(), Until: clock.Millis(a.GetUntilMs())})
+	}
+	return cmd
+}
+
+// localReportToWire converts a report to its protobuf message. It returns nil if r is nil.
+func localReportToWire(r *fsm.LocalReport) *tkcoordv1.LocalPolicies {
+	if r == nil {
+		return nil
+	}
+	w := &tkcoordv1.LocalPolicies{Omitted: r.Omitted}
+	for _, p := range r.Policies {
+		w.Policies = append(w.Policies, &tkcoordv1.LocalPolicy{Region: p.Region, Name: p.Name})
+	}
+	return w
+}
+
+// localReportFromWire is the reverse of localReportToWire. It checks nothing.
+func localReportFromWire(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
+	if w == nil {
+		return nil
+	}
+	r := &fsm.LocalReport{Omitted: w.Omitted}
+	for _, p := range w.Policies {
+		r.Policies = append(r.Policies, fsm.LocalPolicy{Region: p.GetRegion(), Name: p.GetName()})
+	}
+	return r
+}
+
+func regionResponseTo(req *tkcoordv1.RegionExchangeRequest, a *transport.Applied, now *transport.Notice) *tkcoordv1.RegionExchangeResponse {
+	n, root := a.News, &a.News.Root
+	res := &tkcoordv1.RegionExchangeResponse{
+		Exchange: ResponseTo(req.Exchange, a, now), Removed: n.Removed, Away: n.Away,
+		Root: &tkcoordv1.RootClock{ClusterId: root.ID, PassedMs: int64(root.Passed), LatestMs: int64(root.Latest), SteppedMs: int64(root.Stepped), PolicyVersion: root.Version},
+	}
+	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.Policies, uint32(root.Rates.Drift), uint32(root.Rates.Slew)
+	for _, h := range n.Handovers {
+		res.Handovers = append(res.Handovers, &tkcoordv1.Handover{Policy: h.Policy, Generation: h.Generation, Credits: int64(h.Credits), FromMs: int64(h.From)})
+	}
+	return res
+}
+
+// RegionResult returns whom a response names, and the result that the parent had, as far as a region
+// needs it. It checks nothing.
+func RegionResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
+	x, root := res.GetExchange(), res.GetRoot()
+	r := &fsm.Result{Own: fsm.Own{News: &fsm.News{Policies: x.GetPolicyVersion(), Removed: res.GetRemoved(), Away: res.GetAway(), Root: fsm.RootClock{
+		ID: root.GetClusterId(), Passed: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()), Stepped: clock.Millis(root.GetSteppedMs()),
+		Version: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
+	}}}}
+	for _, h := range res.GetHandovers() {
+		r.News.Handovers = append(r.News.Handovers, fsm.Handover{Policy: h.Policy, ReserveSize: fsm.ReserveSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)}})
+	}
+	for _, a := range x.GetAnswers() {
+		r.Answers = append(r.Answers, fsm.Answer{
+			Err: errorIn(a.Problem), Rest: errorIn(a.Rest), Window: escrow.Window{Start: clock.Millis(a.WindowStartMs), End: clock.Millis(a.WindowEndMs)},
+			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Left), Retry: clock.Millis(a.RetryAfterMs),
+			Outlook: escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders, Refusals: a.Refusals},
+			Part:    escrow.Credits(a.Part), Headroom: escrow.Credits(a.Headroom), Clock: clock.Millis(a.ClockMs),
+		})
+	}
+	for _, s := range x.GetShares() {
+		r.Shares = append(r.Shares, fsm.UseAnswer{Err: errorIn(s.Problem), Share: share.Share{
+			Holder: escrow.HolderID(s.Session), Generation: share.Generation(s.Generation), Share: s.Share, Recalls: s.Recalls,
+			TTL: clock.Millis(s.TtlMs), Ceiling: s.Ceiling, Holders: s.Holders, Others: s.Others,
+		}})
+	}
+	return escrow.Holder{Owner: x.GetClusterId(), Generation: x.GetGeneration(), Incarnation: x.GetIncarnation(), Session: escrow.HolderID(x.GetSession()), Seq: x.GetSeq()}, r
+}
+
+// errorIn is the reverse of problem.
+func errorIn(p *tkcoordv1.Problem) error {
+	if p == nil {
+		return nil
+	}
+	for _, known := range problemOf {
+		if known.reason == p.Reason {
+			return there{known.err, p.Message}
+		}
+	}
+	return errors.New(p.Message)
+}
+
+// RegionError returns the error of the state machine that a status of the Region door stands for. It
+// believes only the reason in the details, since proxies send codes, too.
+func RegionError(err error) error {
+	reason, meta := reasonOf(err)
+	switch reason {
+	case ReasonSessionEnded, ReasonEdgeReplaced:
+		return there{fsm.ErrSession, status.Convert(err).Message()}
+	case ReasonDestroyed:
+		return there{fsm.ErrDestroyed, status.Convert(err).Message()}
+	case ReasonRegion:
+		return there{fsm.ErrRegion, status.Convert(err).Message()}
+	case ReasonRecovered:
+		g := &fsm.GenerationError{Learns: meta["learns"] == "true"}
+		if _, bad := fmt.Sscan(meta["generation"], &g.Current); bad == nil {
+			return g
+		}
+	}
+	return err
+}

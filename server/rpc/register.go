@@ -1,0 +1,99 @@
+package rpc
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+)
+
+// Limits on the memory that one decoded request may take, in bytes.
+const (
+	// maxDecoded leaves room for an exchange with the maximum number of asks, uses and traffic reports
+	// (about 1.1 MiB) whose strings fill MaxMessage.
+	maxDecoded = 4 << 20
+	// maxDecodedPolicies is for requests that carry policies, which only operators and nodes may send.
+	// A log entry has room for about 100,000 rules or weights.
+	maxDecodedPolicies = 32 << 20
+)
+
+// decodeLimit returns the limit for the requests of a method. serverStream is true if the method
+// answers one request with a stream.
+func decodeLimit(method string, serverStream bool) rpclimit.Limit {
+	switch {
+	case isPublic(method), serverStream: // a stream keeps its request in memory for as long as it is open
+		return rpclimit.Small
+	case method == tkcoordv1.Admin_ApplyPolicies_FullMethodName, method == tkcoordv1.Admin_FoundCluster_FullMethodName:
+		return rpclimit.Fixed(maxDecodedPolicies)
+	}
+	return rpclimit.Fixed(maxDecoded)
+}
+
+// isPublic reports whether a caller without a role may call the method.
+func isPublic(method string) bool { return slices.Contains(permissions[method], access.None) }
+
+// A guardedServer is a gRPC server that authorises each call before it reads the request, and
+// bounds the decoded size of the request. It wraps the handlers of each registered service, because
+// gRPC runs unary interceptors only after it has decoded the request.
+type guardedServer struct {
+	*grpc.Server
+	owner *Server
+}
+
+// RegisterService implements grpc.ServiceRegistrar.
+func (g guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	guarded := *desc
+	guarded.Methods, guarded.Streams = slices.Clone(desc.Methods), slices.Clone(desc.Streams)
+	for i, m := range desc.Methods {
+		guarded.Methods[i].Handler = g.owner.guardUnary("/"+desc.ServiceName+"/"+m.MethodName, m.Handler)
+	}
+	for i, m := range desc.Streams {
+		method := "/" + desc.ServiceName + "/" + m.StreamName
+		limit := decodeLimit(method, !m.ClientStreams)
+		guarded.Streams[i].Handler = func(srv any, stream grpc.ServerStream) error {
+			return g.owner.GuardStream(boundedStream{stream, limit}, method, func(stream grpc.ServerStream) error {
+				return m.Handler(srv, stream)
+			})
+		}
+	}
+	g.Server.RegisterService(&guarded, impl)
+}
+
+// guardUnary returns a handler that checks the caller's role, decodes the request, checks the
+// policies that the request names, and then calls next. It reports each call to Config.Observe.
+func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodHandler {
+	limit := decodeLimit(method, false)
+	return func(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (res any, err error) {
+		if s.cfg.Observe != nil {
+			start := time.Now()
+			defer func() { s.cfg.Observe(method, status.Code(err), time.Since(start)) }()
+		}
+		ctx, confined, err := s.enter(ctx, method)
+		if err != nil {
+			return nil, err
+		}
+		return next(srv, ctx, func(req any) error {
+			if err := rpclimit.Receive(decode, req, limit); err != nil || !confined {
+				return err
+			}
+			about, _ := req.(policied)
+			return s.judge(callerIn(ctx), nil, method, about)
+		}, nil)
+	}
+}
+
+// A boundedStream applies a limit to each message that it receives.
+type boundedStream struct {
+	grpc.ServerStream
+	limit rpclimit.Limit
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (s boundedStream) RecvMsg(m any) error {
+	return rpclimit.Receive(s.ServerStream.RecvMsg, m, s.limit)
+}

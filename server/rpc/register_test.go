@@ -1,0 +1,154 @@
+package rpc
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
+)
+
+// emptyAsks returns an encoded ExchangeRequest with n asks of two bytes each.
+func emptyAsks(n int) []byte { return bytes.Repeat([]byte{5<<3 | 2, 0}, n) }
+
+// A caller without the role is refused although it has not sent a request, so the node cannot have
+// decoded one. The refusal is counted, logged and reported to the metrics like any other.
+func TestCallerIsAuthorisedBeforeTheRequestIsRead(t *testing.T) {
+	t.Parallel()
+	certs := newCertificates(t)
+	observed := make(chan codes.Code, 1)
+	c := startSecure(t, certs, 1, failoverPolicies, func(c *Config) {
+		c.Observe = func(method string, code codes.Code, _ time.Duration) {
+			if method == tkcoordv1.Edge_Exchange_FullMethodName {
+				observed <- code
+			}
+		}
+	})
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	conn := c.nodes[0].as(certs.of("stranger", access.None))
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, tkcoordv1.Edge_Exchange_FullMethodName)
+	if err != nil {
+		t.Fatal(err)
+	}
+	err = stream.RecvMsg(new(emptypb.Empty))
+	if reason, _ := Reason(err); status.Code(err) != codes.PermissionDenied || reason != ReasonForbidden {
+		t.Fatalf("got %v, want PermissionDenied", err)
+	}
+	if code := <-observed; code != codes.PermissionDenied {
+		t.Errorf("the metrics have the code %v", code)
+	}
+	if len(c.nodes[0].refusals.list()) != 1 || !strings.Contains(c.said.String(), "call refused") {
+		t.Error("the refusal was not counted and logged")
+	}
+}
+
+func TestDecodedSizeIsBounded(t *testing.T) {
+	t.Parallel()
+	n := startNodes(t, 1, failoverPolicies, nil).nodes[0]
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	wantTooLarge := func(what string, err error) {
+		t.Helper()
+		if err == nil || !strings.Contains(err.Error(), "of memory") {
+			t.Errorf("%s: got %v, want that the request takes too much memory", what, err)
+		}
+	}
+	bomb := new(emptypb.Empty)
+	bomb.ProtoReflect().SetUnknown(emptyAsks(500_000))
+	for name, options := range map[string][]grpc.CallOption{"plain": nil, "compressed": {grpc.UseCompressor(gzip.Name)}} {
+		err := n.conn.Invoke(ctx, tkcoordv1.Edge_Exchange_FullMethodName, bomb, new(emptypb.Empty), options...)
+		wantTooLarge(name+" exchange", err)
+		if s := status.Convert(err); s.Code() != codes.InvalidArgument || !strings.HasPrefix(s.Message(), "asks: ") {
+			t.Errorf("%s exchange: got %v, want InvalidArgument with the name of the field", name, err)
+		}
+		health := grpc_health_v1.NewHealthClient(n.conn)
+		if _, err := health.Check(ctx, &grpc_health_v1.HealthCheckRequest{}, options...); err != nil {
+			t.Errorf("%s health check: %v", name, err)
+		}
+		watch, err := health.Watch(ctx, &grpc_health_v1.HealthCheckRequest{Service: strings.Repeat("x", 1<<20)}, options...)
+		if err == nil {
+			_, err = watch.Recv()
+		}
+		wantTooLarge(name+" health watch", err)
+	}
+	longHeader := metadata.AppendToOutgoingContext(ctx, "padding", strings.Repeat("x", 1<<20))
+	if _, err := grpc_health_v1.NewHealthClient(n.conn).Check(longHeader, &grpc_health_v1.HealthCheckRequest{}); err == nil {
+		t.Error("a header of 1 MiB was accepted")
+	}
+
+	relay, err := tkcoordv1.NewRelayClient(n.conn).Run(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	exchange := numberOf[typeName(&tkcoordv1.ExchangeRequest{})]
+	calls := []*tkcoordv1.Call{{Operation: exchange, Request: emptyAsks(500_000)}, {Operation: exchange, Request: emptyAsks(1000)}}
+	if err := relay.Send(&tkcoordv1.RunRequest{Id: 1, TimeoutMs: 30_000, Calls: calls}); err != nil {
+		t.Fatal(err)
+	}
+	res, err := relay.Recv()
+	if err != nil {
+		t.Fatal(err)
+	}
+	wantTooLarge("relayed exchange", refusal(res.Replies[0].Status))
+	if err := refusal(res.Replies[1].Status); !strings.Contains(err.Error(), "a batch ends after") {
+		t.Errorf("a call beyond the size of a batch: got %v, want that it is not decoded", err)
+	}
+}
+
+func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
+	key := strings.Repeat("k", 200)
+	exchange := &tkcoordv1.ExchangeRequest{
+		Asks:    slices.Repeat([]*tkcoordv1.Ask{{Policy: "p", Key: key, WindowStartMs: 1 << 41, Used: 1 << 50, Want: 1 << 50}}, fsm.MaxAsks),
+		Traffic: slices.Repeat([]*tkcoordv1.Traffic{{Policy: "p", Key: key, Admitted: 1 << 50}}, fsm.MaxAsks),
+		Uses:    slices.Repeat([]*tkcoordv1.Use{{Policy: "p", Key: key, InUse: 1}}, fsm.MaxUses),
+	}
+	weights := make(map[string]uint32)
+	for i := range policy.MaxWeights {
+		weights[fmt.Sprint(i)] = 1
+	}
+	apply := func(p *tkcoordv1.Policy, n int) proto.Message {
+		return &tkcoordv1.ApplyPoliciesRequest{Put: slices.Repeat([]*tkcoordv1.Policy{p}, n)}
+	}
+	caller := &tkcoordv1.Caller{Policies: slices.Repeat([]string{"p"}, maxBatchBytes/maxBatch/4)}
+	batch := &tkcoordv1.RunRequest{
+		Calls:   append(slices.Repeat([]*tkcoordv1.Call{{Operation: 1}}, maxBatch-1), &tkcoordv1.Call{Request: make([]byte, maxPassedOn)}),
+		Callers: slices.Repeat([]*tkcoordv1.Caller{caller}, maxBatch), AskedBy: make([]uint32, maxBatch),
+	}
+	for method, requests := range map[string][]proto.Message{
+		tkcoordv1.Edge_Exchange_FullMethodName:   {exchange},
+		tkcoordv1.Region_Exchange_FullMethodName: {&tkcoordv1.RegionExchangeRequest{Exchange: exchange}},
+		tkcoordv1.Relay_Run_FullMethodName:       {batch},
+		tkcoordv1.Admin_ApplyPolicies_FullMethodName: {
+			apply(&tkcoordv1.Policy{Name: key[:150], Rate: &tkcoordv1.Rate{}, Tier: &tkcoordv1.Tier{}}, policy.MaxPolicies),
+			apply(&tkcoordv1.Policy{Sharing: &tkcoordv1.Sharing{Weights: weights}}, 100),
+			apply(&tkcoordv1.Policy{Rules: slices.Repeat([]*tkcoordv1.Rule{{Entries: "a=1", Policy: "p"}}, 1000)}, 100),
+		},
+	} {
+		for i, req := range requests {
+			data, err := proto.Marshal(req)
+			if err != nil || len(data) > MaxMessage {
+				t.Fatalf("%s, request %d: %d bytes, %v", method, i, len(data), err)
+			}
+			if err := rpclimit.Unmarshal(data, req.ProtoReflect().New().Interface(), decodeLimit(method, false)(len(data))); err != nil {
+				t.Errorf("%s, request %d: %v", method, i, err)
+			}
+		}
+	}
+}

@@ -1,0 +1,372 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+// A fakeLeader serves Relay. It gives each batch to the test and answers when it is
+// told to.
+type fakeLeader struct {
+	tkcoordv1.UnimplementedRelayServer
+	batches chan *batch
+	hangUp  chan error // ends the stream
+	streams atomic.Int32
+}
+
+type batch struct {
+	*tkcoordv1.RunRequest
+	stream tkcoordv1.Relay_RunServer
+}
+
+// answer answers every call with its request.
+func (b *batch) answer(t testing.TB) {
+	res := &tkcoordv1.RunResponse{Id: b.Id}
+	for _, c := range b.Calls {
+		res.Replies = append(res.Replies, &tkcoordv1.Reply{Response: c.Request})
+	}
+	b.send(t, res)
+}
+
+func (b *batch) send(t testing.TB, res *tkcoordv1.RunResponse) {
+	if err := b.stream.Send(res); err != nil {
+		t.Errorf("answer: %v", err)
+	}
+}
+
+func (f *fakeLeader) Run(stream tkcoordv1.Relay_RunServer) error {
+	f.streams.Add(1)
+	go func() {
+		for {
+			req, err := stream.Recv()
+			if err != nil {
+				return
+			}
+			f.batches <- &batch{req, stream}
+		}
+	}()
+	select {
+	case err := <-f.hangUp:
+		return err
+	case <-stream.Context().Done():
+		return nil
+	}
+}
+
+// relayTo starts a fake leader and a relay.
+func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
+	t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	f = &fakeLeader{batches: make(chan *batch, 1024), hangUp: make(chan error)}
+	s := grpc.NewServer(grpc.MaxRecvMsgSize(MaxMessage))
+	tkcoordv1.RegisterRelayServer(s, f)
+	go s.Serve(l)
+	forward := NewForwarder(nil, insecure.NewCredentials(), nil)
+	r = newRelay(forward, slog.New(slog.DiscardHandler))
+	t.Cleanup(func() {
+		r.close()
+		forward.Close()
+		s.Stop()
+	})
+	return f, r, l.Addr().String()
+}
+
+// sent passes a call on and returns where what became of it will be.
+func (r *relay) sent(ctx context.Context, address, request string, repeatable bool, moved <-chan struct{}) <-chan passed {
+	done := make(chan passed, 1)
+	go func() {
+		reply, err := r.do(ctx, address, &tkcoordv1.Call{Request: []byte(request)}, repeatable, moved)
+		done <- passed{reply, err}
+	}()
+	return done
+}
+
+func (p passed) wants(t *testing.T, what string, err error) {
+	t.Helper()
+	if !errors.Is(p.err, err) {
+		t.Errorf("%s: %v, want %v", what, p.err, err)
+	}
+}
+
+// waits waits until n calls are queued.
+func (r *relay) waits(t *testing.T, address string, n int) {
+	t.Helper()
+	within(t, fmt.Sprintf("%d calls wait", n), func() bool {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		l := r.lines[address]
+		return l != nil && len(l.waiting) == n
+	})
+}
+
+// fill has as many batches under way as may be.
+func fill(t *testing.T, f *fakeLeader, r *relay, address string) (under []*batch, done []<-chan passed) {
+	t.Helper()
+	for range batchesAhead {
+		done = append(done, r.sent(t.Context(), address, "k", false, nil))
+		under = append(under, <-f.batches)
+	}
+	return under, done
+}
+
+// While batches are under way what arrives collects for the next one, and every
+// answer reaches the one who asked.
+func TestRelayCollects(t *testing.T) {
+	f, r, at := relayTo(t)
+	under, first := fill(t, f, r, at)
+	var later []<-chan passed
+	requests := []string{"", "a", "bb", "ccc"}
+	for _, k := range requests {
+		later = append(later, r.sent(t.Context(), at, k, false, nil))
+	}
+	r.waits(t, at, len(requests))
+	for _, a := range under {
+		a.answer(t)
+	}
+	next := <-f.batches
+	if len(next.Calls) != len(requests) {
+		t.Fatalf("%d calls in the next batch, want %d", len(next.Calls), len(requests))
+	}
+	next.answer(t)
+	for _, d := range first {
+		(<-d).wants(t, "the first", nil)
+	}
+	for i, d := range later {
+		if p := <-d; p.err != nil || string(p.reply.Response) != requests[i] {
+			t.Errorf("request %q: %v, %v", requests[i], p.reply, p.err)
+		}
+	}
+}
+
+// A stream that breaks leaves open what became of what was sent. What was not, was
+// certainly not carried out.
+func TestRelayBreaks(t *testing.T) {
+	f, r, at := relayTo(t)
+	_, sent := fill(t, f, r, at)
+	waits := r.sent(t.Context(), at, "w", false, nil)
+	r.waits(t, at, 1)
+	f.hangUp <- status.Error(codes.Unavailable, "crashed")
+	for _, d := range sent {
+		(<-d).wants(t, "sent", transport.ErrOutcomeUnknown)
+	}
+	(<-waits).wants(t, "waiting", transport.ErrNotLeader)
+	again := r.sent(t.Context(), at, "x", false, nil) // over a new stream
+	(<-f.batches).answer(t)
+	(<-again).wants(t, "after that", nil)
+}
+
+// A leader that shuts down answers what it has begun and then ends the stream in
+// good order. What it did not answer may be asked of another.
+func TestRelayEndsInGoodOrder(t *testing.T) {
+	f, r, at := relayTo(t)
+	under, sent := fill(t, f, r, at)
+	under[0].answer(t)
+	(<-sent[0]).wants(t, "answered", nil)
+	f.hangUp <- nil
+	for _, d := range sent[1:] {
+		(<-d).wants(t, "not answered", transport.ErrNotLeader)
+	}
+}
+
+// Who stops waiting, or hears that somebody else leads, gets to know whether the
+// call may have been sent. Nobody else waits for that.
+func TestRelayWithdraws(t *testing.T) {
+	f, r, at := relayTo(t)
+	moved := make(chan struct{})
+	short, cancel := context.WithCancel(t.Context())
+	ask := func(request string) (one, read, brief <-chan passed) {
+		return r.sent(t.Context(), at, request, false, moved), r.sent(t.Context(), at, request, true, moved), r.sent(short, at, request, false, nil)
+	}
+	under, _ := fill(t, f, r, at)
+	sent, sentRead, sentBrief := ask("sent")
+	r.waits(t, at, 3)
+	under[0].answer(t)
+	last := <-f.batches
+	waiting, waitingRead, waitingBrief := ask("waiting")
+	other := r.sent(t.Context(), at, "other", false, nil)
+	r.waits(t, at, 4)
+	cancel()
+	(<-waitingBrief).wants(t, "gave up before it was sent", transport.ErrNotProposed)
+	(<-sentBrief).wants(t, "gave up after it was sent", transport.ErrOutcomeUnknown)
+	close(moved)
+	(<-waiting).wants(t, "leadership moved before it was sent", transport.ErrNotLeader)
+	(<-waitingRead).wants(t, "leadership moved before a read was sent", transport.ErrNotLeader)
+	(<-sentRead).wants(t, "leadership moved after a read was sent", transport.ErrOutcomeUnknown)
+	select {
+	case p := <-sent:
+		t.Errorf("a check that was sent has an answer when leadership moves: %v", p.err)
+	default:
+	}
+	last.answer(t)
+	(<-sent).wants(t, "an answer after leadership moved", nil)
+	next := <-f.batches
+	if len(next.Calls) != 1 || string(next.Calls[0].Request) != "other" {
+		t.Errorf("%v was sent, want what nobody withdrew", next.Calls)
+	}
+	next.answer(t)
+	(<-other).wants(t, "another call", nil)
+}
+
+// While a cluster is upgraded node by node, a leader of another version sees no calls in a
+// batch, and says or does what a leader does that has begun none of them.
+func TestRelayMeetsOtherVersions(t *testing.T) {
+	f, r, at := relayTo(t)
+	under, sent := fill(t, f, r, at)
+	under[0].send(t, &tkcoordv1.RunResponse{Id: under[0].Id})
+	(<-sent[0]).wants(t, "passed on to an older leader", transport.ErrNotLeader)
+	under[1].answer(t)
+	(<-sent[1]).wants(t, "the stream after that", nil)
+
+	n := startNodes(t, 1, failoverPolicies, nil).nodes[0]
+	stream, err := tkcoordv1.NewRelayClient(n.conn).Run(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := stream.Send(&tkcoordv1.RunRequest{Id: 1, TimeoutMs: 1000}); err != nil {
+		t.Fatal(err)
+	}
+	if res, err := stream.Recv(); !errors.Is(err, io.EOF) {
+		t.Errorf("an older follower gets %v, %v, want the end of the stream", res, err)
+	}
+	unknown := passCalls(t.Context(), t, n, &tkcoordv1.Call{Operation: 99}, &tkcoordv1.Call{Operation: 1, Request: []byte("x")})
+	for i, want := range []error{transport.ErrNotLeader, nil} {
+		err := (&call{operation: operations[1]}).replied(unknown[i])
+		if err == nil || want != nil && !errors.Is(err, want) {
+			t.Errorf("call %d that cannot be read: %v, want %v", i, err, want)
+		}
+	}
+}
+
+// The largest batch that there may be reaches a leader as nodes are configured, and neither
+// it nor its answer ends the stream that others use.
+func TestLargestBatch(t *testing.T) {
+	f, r, at := relayTo(t)
+	under, _ := fill(t, f, r, at)
+	small := r.sent(t.Context(), at, strings.Repeat("k", maxBatchBytes-1), false, nil)
+	r.waits(t, at, 1)
+	large := r.sent(t.Context(), at, strings.Repeat("k", maxPassedOn), false, nil)
+	r.waits(t, at, 2)
+	under[0].answer(t)
+	batch := <-f.batches
+	if len(batch.Calls) != 2 {
+		t.Errorf("%d calls, want both in one batch", len(batch.Calls))
+	}
+	batch.answer(t)
+	(<-small).wants(t, "the small one", nil)
+	(<-large).wants(t, "the large one", nil)
+	if n := f.streams.Load(); n != 1 {
+		t.Errorf("%d streams were opened", n)
+	}
+}
+
+// A follower refuses what is larger than that, and no other request that the leader takes.
+func TestLargestRequest(t *testing.T) {
+	t.Parallel() // it mostly waits
+	edge := tkcoordv1.NewEdgeClient(startNodes(t, 3, contractPolicies, nil).follower().conn)
+	for size, want := range map[int]codes.Code{maxPassedOn: codes.OK, maxPassedOn + 1: codes.InvalidArgument} {
+		req := &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, Asks: make([]*tkcoordv1.Ask, fsm.MaxAsks)}
+		for i := range req.Asks {
+			req.Asks[i] = &tkcoordv1.Ask{}
+		}
+		req.Traffic = []*tkcoordv1.Traffic{{Key: strings.Repeat("k", size-proto.Size(req)-8)}} // 8 bytes around it
+		if got := proto.Size(req); got != size {
+			t.Fatalf("the request has %d bytes, want %d", got, size)
+		}
+		within(t, fmt.Sprintf("%v for %d bytes", want, size), func() bool { // there may be no leader for a moment
+			res, err := edge.Exchange(t.Context(), req)
+			return status.Code(err) == want && (err != nil || len(res.Answers) == fsm.MaxAsks)
+		})
+	}
+}
+
+// What another node says of a call is what it would say to a client of its own: whether the
+// call was carried out, code, reason and details.
+func TestErrorsPassOn(t *testing.T) {
+	log := slog.New(slog.DiscardHandler)
+	for _, c := range []struct {
+		err  error
+		want error // that callers here can test for
+		code codes.Code
+	}{
+		{transport.ErrNotLeader, transport.ErrNotLeader, codes.Unavailable},
+		{fmt.Errorf("%w: %w", transport.ErrNotProposed, context.DeadlineExceeded), transport.ErrNotLeader, codes.Unavailable},
+		{fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.DeadlineExceeded), transport.ErrOutcomeUnknown, codes.Unavailable},
+		{transport.ErrOverloaded, transport.ErrOverloaded, codes.Unavailable},
+		{transport.ErrTooLarge, transport.ErrTooLarge, codes.InvalidArgument},
+		{fsm.ErrSession, fsm.ErrSession, codes.Aborted},
+		{fsm.ErrExhausted, fsm.ErrExhausted, codes.ResourceExhausted},
+		{&fsm.FieldError{Field: "cost", Value: "-1", Want: "more"}, nil, codes.InvalidArgument},
+		{newPage(1, nil).require(&call{operation: operations[2], req: &throttlekitv1.PeekRequest{}}), nil, codes.NotFound},
+		{errors.New("a bug, \xff"), nil, codes.Internal},
+	} {
+		var wire tkcoordv1.Reply
+		(&call{err: c.err}).reply(&wire, nil, log)
+		here, there := c.err, (&call{}).replied(&wire)
+		if c.want != nil && !errors.Is(there, c.want) {
+			t.Errorf("%v became %v", here, there)
+		}
+		// callerStatus must recognise a timeout, or a client with a short deadline gets UNAVAILABLE and fails open.
+		if want := errors.Is(here, context.DeadlineExceeded); errors.Is(there, context.DeadlineExceeded) != want {
+			t.Errorf("%v is a timeout: %v at the node that failed, %v after the reply", here, want, !want)
+		}
+		a, b := status.Convert(publicStatus(here, log)), status.Convert(publicStatus(there, log))
+		if b.Code() != c.code || b.Message() != a.Message() || fmt.Sprint(a.Details()) != fmt.Sprint(b.Details()) {
+			t.Errorf("clients there see %v %v, here %v %v", a, a.Details(), b, b.Details())
+		}
+	}
+}
+
+// Calls are sealed into batches by number and size.
+func TestLineSealsBatches(t *testing.T) {
+	for _, c := range []struct {
+		name               string
+		many, bytes        int
+		wantFirst, wantAll int // calls in the first batch, batches
+	}{
+		{"few", 3, 1, 3, 1},
+		{"calls", maxBatch + 1, 1, maxBatch, 2},
+		{"bytes", 5, maxBatchBytes / 2, 2, 3},
+		{"larger than a batch", 2, maxPassedOn, 1, 2},
+		{"the last goes beyond", 2, maxBatchBytes - 1, 2, 1},
+		{"the largest", maxBatch - 1, maxBatchBytes / maxBatch, maxBatch - 1, 1},
+	} {
+		l := newLine()
+		for range c.many {
+			l.add(&waiter{call: &tkcoordv1.Call{
+				Operation: 9, Request: make([]byte, c.bytes),
+				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, parentLen), Shown: digest(""),
+			}})
+		}
+		var sizes []int // of the batches, in calls
+		for all := 0; all < c.many; all += sizes[len(sizes)-1] {
+			batch := l.next(t.Context())
+			if size := proto.Size(request(1, batch)); size > MaxMessage {
+				t.Errorf("%s: a batch of %d bytes", c.name, size)
+			}
+			sizes = append(sizes, len(batch))
+		}
+		if sizes[0] != c.wantFirst || len(sizes) != c.wantAll {
+			t.Errorf("%s: batches of %v calls, want %d in the first of %d", c.name, sizes, c.wantFirst, c.wantAll)
+		}
+	}
+}

@@ -1,0 +1,151 @@
+package rpc
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// rolesInDocs reads the table of docs/security.md: for each call, in words of gRPC, the
+// roles that may make it.
+func rolesInDocs(t *testing.T) map[string][]access.Role {
+	t.Helper()
+	text, err := os.ReadFile("../../docs/security.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	name := regexp.MustCompile("`([^`]+)`")
+	all := make(map[string][]access.Role)
+	var columns []access.Role
+	for line := range strings.Lines(string(text)) {
+		cells := strings.Split(strings.Trim(strings.TrimSpace(line), "|"), "|")
+		if strings.HasPrefix(line, "| service | calls |") {
+			for _, c := range cells[2:] {
+				columns = append(columns, access.Role(strings.TrimSpace(c)))
+			}
+			columns[0] = access.None
+			continue
+		}
+		if columns == nil || !strings.HasPrefix(line, "| `") {
+			continue
+		}
+		if len(cells) != 2+len(columns) {
+			break // another table
+		}
+		service := name.FindStringSubmatch(cells[0])[1]
+		for _, m := range name.FindAllStringSubmatch(cells[1], -1) {
+			roles := []access.Role{}
+			for i, c := range cells[2:] {
+				if strings.TrimSpace(c) != "" {
+					roles = append(roles, columns[i])
+				}
+			}
+			all["/"+service+"/"+m[1]] = roles
+		}
+	}
+	if !slices.Equal(columns, append([]access.Role{access.None}, access.Roles...)) {
+		t.Fatalf("the columns are %q", columns)
+	}
+	return all
+}
+
+// certificates of one authority, for one cluster unless they say otherwise.
+type certificates struct {
+	t   testing.TB
+	dir string
+}
+
+func newCertificates(t testing.TB) certificates {
+	t.Helper()
+	c := certificates{t, t.TempDir()}
+	if err := transport.WriteCA(c.dir, time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+func (c certificates) issue(how func(transport.CertRequest) (transport.TLSFiles, error), r transport.CertRequest) *transport.TLS {
+	c.t.Helper()
+	r.Dir, r.Validity = c.dir, time.Hour
+	if r.Cluster == "" {
+		r.Cluster = "test"
+	}
+	f, err := how(r)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	open, err := f.Open(nil)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return open
+}
+
+// of returns the certificate of somebody with a role.
+func (c certificates) of(name string, r access.Role, policies ...string) *transport.TLS {
+	c.t.Helper()
+	if r == access.Region {
+		return c.issue(transport.IssueNode, transport.CertRequest{Name: name + "-1", Cluster: name})
+	}
+	if r == access.Node {
+		return c.issue(transport.IssueNode, transport.CertRequest{Name: name})
+	}
+	return c.issue(transport.IssueClient, transport.CertRequest{Name: name, Role: r, Policies: policies})
+}
+
+// as returns a connection to a node with a certificate.
+func (n *testNode) as(cert *transport.TLS) *grpc.ClientConn {
+	t := n.of.t
+	t.Helper()
+	conn, err := grpc.NewClient("passthrough:///"+n.cfg.GRPCAddress, grpc.WithTransportCredentials(cert.Credentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	return conn
+}
+
+// Each call of each service is for the roles that docs/security.md names, and for no other,
+// over real connections with certificates. A call that is not in that table is an error.
+func TestRolesOfEachCall(t *testing.T) {
+	t.Parallel() // it mostly waits
+	certs := newCertificates(t)
+	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
+	want := rolesInDocs(t)
+	for method := range permissions {
+		if want[method] == nil {
+			t.Errorf("docs/security.md does not have %s", method)
+		}
+	}
+	callers := make(map[access.Role]*grpc.ClientConn)
+	for _, r := range append([]access.Role{access.None}, access.Roles...) {
+		callers[r] = n.as(certs.of("some-"+string(r)+"1", r))
+	}
+	for service, info := range n.grpc.GetServiceInfo() {
+		t.Run(service, func(t *testing.T) {
+			for _, m := range info.Methods {
+				method := "/" + service + "/" + m.Name
+				if permissions[method] == nil {
+					t.Errorf("%s has no row in permissions", method)
+				}
+				for r, conn := range callers {
+					err := callEmpty(t, conn, method)
+					reason, _ := Reason(err)
+					refused := reason == ReasonForbidden && status.Code(err) == codes.PermissionDenied
+					if let := slices.Contains(want[method], r); refused == let || status.Code(err) == codes.DeadlineExceeded {
+						t.Errorf("%s as %q: %v, want let in: %v", method, r, err, let)
+					}
+				}
+			}
+		})
+	}
+}

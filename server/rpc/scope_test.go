@@ -1,0 +1,171 @@
+package rpc
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+)
+
+const scopePolicies = `version: 2
+limiters:
+  orders: { strategy: fixedWindow, limit: 100, period: 1h }
+  logins: { strategy: fixedWindow, limit: 200, period: 1h }
+  shop-db: { concurrency: { minLimit: 4, maxLimit: 4 } }
+  bank-db: { concurrency: { minLimit: 1, maxLimit: 1 } }
+  lock: { concurrency: { minLimit: 1, maxLimit: 1 } }
+`
+
+// Callers cannot reach each other's answers, tickets and slots, whether they ask the leader, a follower or a region.
+func TestCallersAreIsolated(t *testing.T) {
+	t.Parallel()
+	certs := newCertificates(t)
+	c := startSecure(t, certs, 3, scopePolicies, nil)
+	ctx := t.Context()
+	// Each call of rate and edge issues a new certificate, as a renewal does.
+	rate := func(n *testNode, name string, policies ...string) throttlekitv1.RateLimiterClient {
+		return throttlekitv1.NewRateLimiterClient(n.as(certs.of(name, access.Client, policies...)))
+	}
+	// forward sends a request of a region's client through a follower.
+	forward := func(t *testing.T, region string, client access.Identity, req proto.Message) (proto.Message, error) {
+		t.Helper()
+		caller := &Caller{Identity: client, Via: ByCertificate}
+		sent, err := newCall(withCaller(ctx, caller), req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		new(door).confine(sent, caller)
+		w, err := sent.toWire(nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		conn := c.follower().as(certs.of(region, access.Region))
+		operator := tkcoordv1.NewRegionsClient(c.leader().as(certs.of("root", access.Operator)))
+		_, err = operator.Change(ctx, &tkcoordv1.RegionsChangeRequest{Change: "add", Region: region})
+		expectCode(t, "adding the region", err, codes.OK)
+		who := &tkcoordv1.Who{Region: region, ClusterId: region}
+		var res *tkcoordv1.RegionForwardResponse
+		within(t, "the follower knows the region", func() bool {
+			_ = askAs(t, conn, region) // Forward reports the same errors
+			res, err = tkcoordv1.NewRegionClient(conn).Forward(ctx, &tkcoordv1.RegionForwardRequest{Who: who, Call: w})
+			return err == nil
+		})
+		err = sent.replied(res.Reply)
+		return sent.res, err
+	}
+
+	t.Run("tickets", func(t *testing.T) {
+		edge := func(n *testNode, name string) tkcoordv1.EdgeClient {
+			return tkcoordv1.NewEdgeClient(n.as(certs.of(name, access.Edge)))
+		}
+		ticket := make([]byte, 16)
+		acquire := func(n *testNode, name string, token uint64) uint64 {
+			t.Helper()
+			req := &tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: "lock", Ticket: ticket, N: 1, TtlMs: 10_000, Token: token}
+			res, err := edge(n, name).Acquire(ctx, req)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return res.Token
+		}
+		giveUp := func(name string) {
+			t.Helper()
+			_, err := edge(c.follower(), name).GiveUp(ctx, &tkcoordv1.GiveUpRequest{Ticket: ticket})
+			expectCode(t, "GiveUp by "+name, err, codes.OK)
+		}
+		token := acquire(c.leader(), "ann", 0)
+		if token == 0 || acquire(c.follower(), "bob", 0) != 0 || acquire(c.leader(), "bob", token) != 0 {
+			t.Errorf("ann has token %d: want that only ann holds the lock", token)
+		}
+		giveUp("bob")
+		if got := acquire(c.follower(), "ann", token); got != token {
+			t.Errorf("after bob gave up the same ticket id, ann renews token %d, want %d", got, token)
+		}
+		giveUp("ann")
+		ticket[0]++ // A ticket that was given up cannot be used again.
+		if acquire(c.leader(), "bob", 0) == 0 {
+			t.Error("ann gave the lock up, and bob does not get it")
+		}
+	})
+
+	t.Run("slots", func(t *testing.T) {
+		admit := func(policy string) string {
+			t.Helper()
+			res, err := rate(c.leader(), "any").Admit(ctx, &throttlekitv1.AdmitRequest{Policy: policy})
+			if err != nil {
+				t.Fatal(err)
+			}
+			return res.LeaseId
+		}
+		foreign := admit("bank-db")
+		for _, n := range []*testNode{c.leader(), c.follower()} {
+			shop, own := rate(n, "shop", "shop-*"), admit("shop-db")
+			beat, err := shop.Heartbeat(ctx, &throttlekitv1.HeartbeatRequest{LeaseIds: []string{foreign, own}})
+			if err != nil || !slices.Equal(beat.LiveIds, []string{own}) || !slices.Equal(beat.ReclaimedIds, []string{foreign}) {
+				t.Errorf("Heartbeat at %s = %v, %v; want only %s renewed", n.cfg.ID, beat, err, own)
+			}
+			_, err = shop.Release(ctx, &throttlekitv1.ReleaseRequest{LeaseId: foreign})
+			expectCode(t, "Release of a foreign slot", err, codes.PermissionDenied)
+			_, err = shop.Release(ctx, &throttlekitv1.ReleaseRequest{LeaseId: own})
+			expectCode(t, "Release of an own slot", err, codes.OK)
+		}
+		shop := access.Identity{Name: "shop", Policies: []string{"shop-*"}}
+		_, err := forward(t, "eu", shop, &throttlekitv1.ReleaseRequest{LeaseId: foreign})
+		if reason, _ := Reason(err); reason != ReasonForbidden {
+			t.Errorf("Release of a foreign slot through a region: %v, want the reason %s", err, ReasonForbidden)
+		}
+		if admit("bank-db") != "" {
+			t.Error("the foreign slot was released")
+		}
+	})
+
+	t.Run("idempotency keys", func(t *testing.T) {
+		request := func(policy string) *throttlekitv1.CheckRequest {
+			return &throttlekitv1.CheckRequest{Policy: policy, Key: "k", IdempotencyKey: "request-1"}
+		}
+		check := func(n *testNode, name, policy string, wantRemaining int64) {
+			t.Helper()
+			res, err := rate(n, name).Check(ctx, request(policy))
+			if err != nil || res.Decision.Remaining != wantRemaining {
+				t.Errorf("%s checks %s at %s: %v, %v; want %d remaining", name, policy, n.cfg.ID, res, err, wantRemaining)
+			}
+		}
+		checkInRegion := func(region, name string, wantRemaining int64) {
+			t.Helper()
+			res, err := forward(t, region, access.Identity{Name: name}, request("orders"))
+			if err != nil || res.(*throttlekitv1.CheckResponse).Decision.Remaining != wantRemaining {
+				t.Errorf("%s checks in %s: %v, %v; want %d remaining", name, region, res, err, wantRemaining)
+			}
+		}
+		check(c.leader(), "ann", "orders", 99)
+		check(c.follower(), "bob", "orders", 98)
+		check(c.follower(), "ann", "logins", 199)
+		check(c.follower(), "ann", "orders", 99)
+		checkInRegion("eu", "ann", 97)
+		checkInRegion("eu", "bob", 96)
+		checkInRegion("us", "ann", 95)
+		checkInRegion("eu", "ann", 97)
+
+		old := c.leader()
+		within(t, "another node leads", func() bool { return old.node.Transfer(ctx, "") == nil || c.leader() != old })
+		check(c.leader(), "bob", "orders", 98)
+		check(c.follower(), "ann", "orders", 99)
+	})
+}
+
+// A certificate without a name keeps its scope when it is renewed, although its serial number changes.
+func TestScopeOfUnnamedCertificate(t *testing.T) {
+	scope := func(name string, policies ...string) []byte {
+		return callerScope(&Caller{Identity: access.Identity{Name: name, Role: access.Edge, Policies: policies}, Via: ByCertificate})
+	}
+	if !slices.Equal(scope("serial 7", "a"), scope("serial 8", "a")) {
+		t.Error("a renewal changes the scope")
+	}
+	if slices.Equal(scope("serial 7", "a"), scope("serial 8", "b")) {
+		t.Error("certificates for different policies share a scope")
+	}
+}

@@ -1,0 +1,59 @@
+package rpc
+
+import (
+	"bufio"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc"
+)
+
+// snapshotPiece is how many bytes a message of SaveSnapshot has at most.
+const snapshotPiece = 64 << 10
+
+// SaveSnapshot streams the state of this node, once it has caught up with the leader. One
+// caller at a time is served: the state as it was is kept in memory for each.
+func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {
+	ctx := stream.Context()
+	select {
+	case a.saving <- struct{}{}:
+		defer func() { <-a.saving }()
+	case <-ctx.Done():
+		return toStatus(ctx.Err(), "", a.log)
+	}
+	b, err := a.node.Backup(ctx)
+	if err != nil {
+		return toStatus(err, leaderAddress(a.node), a.log)
+	}
+	defer b.Release()
+	out := bufio.NewWriterSize(pieces{stream}, snapshotPiece)
+	n, err := b.WriteTo(out)
+	if err == nil {
+		err = out.Flush()
+	}
+	a.audit.Record(ctx, Change{What: changeSnapshot, On: a.node.ID()}, err)
+	if ctx.Err() != nil { // the caller is gone
+		return toStatus(ctx.Err(), "", a.log)
+	}
+	if err != nil {
+		return toStatus(err, "", a.log)
+	}
+	a.node.NoteSaved()
+	a.log.Info("snapshot saved", "index", b.Head.Index, "bytes", n, "caller", CallerOf(ctx))
+	return nil
+}
+
+// pieces sends what is written to it, one message for each write.
+type pieces struct {
+	stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]
+}
+
+func (p pieces) Write(b []byte) (int, error) {
+	for rest := b; len(rest) > 0; {
+		n := min(len(rest), snapshotPiece)
+		if err := p.stream.Send(&tkcoordv1.SaveSnapshotResponse{Data: rest[:n]}); err != nil {
+			return len(b) - len(rest), err
+		}
+		rest = rest[n:]
+	}
+	return len(b), nil
+}

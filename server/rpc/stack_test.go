@@ -1,0 +1,94 @@
+package rpc
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const stackedPolicies = `version: 2
+limiters:
+  user: { strategy: gcra, limit: 2, period: 1d }
+  team: { strategy: tokenBucket, capacity: 3, refillPerSec: 0.000001 }
+  plan: { strategy: quota, limit: 4, resetCadence: fixed, period: 3000d }
+  slow: { strategy: leakyBucket, ratePerSec: 0.001, maxQueueMs: 3000000 }
+`
+
+func TestStackedCheck(t *testing.T) {
+	t.Parallel() // it mostly waits
+	n := startNodes(t, 3, stackedPolicies, nil).follower()
+	also := []*throttlekitv1.Part{{Policy: "team", Key: strings.Repeat("long", 1000)}, {Policy: "slow"}}
+	for i, c := range []struct {
+		user, once string
+		anyOf      bool
+		want       string // allowed, delayed, by what, and what each part has left
+	}{
+		{"ann", "", false, "true false 0 user [1 2 3]"},
+		{"ann", "x", false, "true true 0 user [0 1 2]"},
+		{"ann", "", false, "false false 0 user [0 1 2]"},
+		{"bob", "", false, "true true 1 team [1 0 1]"},
+		{"ann", "", false, "false false 1 team [0 0 1]"},
+		{"ann", "", true, "true true 2 slow [0 0 0]"},
+		{"ann", "x", false, "true true 0 user [0 1 2]"},
+	} {
+		res, err := n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "user", Key: c.user, Also: also, AnyOf: c.anyOf, IdempotencyKey: c.once})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var left []int64
+		for _, d := range res.Parts {
+			left = append(left, d.Remaining)
+		}
+		if got := fmt.Sprintf("%v %v %d %s %d", res.Decision.Allowed, res.Decision.DelayMs > 0, res.BindingPart, res.BindingPolicy, left); got != c.want {
+			t.Errorf("request %d: %s, want %s", i, got, c.want)
+		}
+	}
+	// A request may lower its limit, and never raise it.
+	for _, c := range []struct {
+		limit int64
+		want  string
+	}{{3, "true 1 of 3"}, {3, "false 1 of 3"}, {1, "false 0 of 1"}, {9, "true 0 of 4"}, {9, "false 0 of 4"}} {
+		v, err := n.CheckStack(t.Context(), []policy.Part{{Policy: &policy.Policy{Name: "plan"}, Cost: 2, Limit: c.limit}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if d := v.Decision(); fmt.Sprintf("%v %d of %d", d.Allowed, d.Remaining, d.Limit) != c.want || d.Allowed != (d.RetryAfter == 0) {
+			t.Errorf("limit %d: %+v, want %s", c.limit, d, c.want)
+		}
+	}
+	for _, c := range []struct {
+		also []*throttlekitv1.Part
+		code codes.Code
+		says string
+	}{
+		{[]*throttlekitv1.Part{{Policy: "typo"}}, codes.NotFound, `"typo"; configured policies`},
+		{[]*throttlekitv1.Part{{Policy: "team", Limit: 1}}, codes.InvalidArgument, "no plain fixedWindow"},
+		{[]*throttlekitv1.Part{{Policy: "plan", Limit: -1}}, codes.InvalidArgument, "limit"},
+		{slices.Repeat(also, 32), codes.InvalidArgument, "at most 63"},
+		{[]*throttlekitv1.Part{{Policy: "team", Cost: 1 << 53}}, codes.InvalidArgument, "cost"},
+		{[]*throttlekitv1.Part{{Policy: "user", Cost: 1<<53 - 1}}, codes.InvalidArgument, "sum of the costs"},
+	} {
+		_, err := n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "user", Also: c.also})
+		if status.Code(err) != c.code || !strings.Contains(err.Error(), c.says) {
+			t.Errorf("%v, want %v with %q", err, c.code, c.says)
+		}
+	}
+}
+
+func TestEachPartNeedsPermission(t *testing.T) {
+	var c Caller
+	c.Role, c.Policies = access.Client, []string{"user", "team"}
+	for name, may := range map[string]bool{"team": true, "org": false} {
+		req := &throttlekitv1.CheckRequest{Policy: "user", Also: []*throttlekitv1.Part{{Policy: name}}}
+		if why := forbids(&c, throttlekitv1.RateLimiter_Check_FullMethodName, req); may != (why == "") {
+			t.Errorf("with %s: %q", name, why)
+		}
+	}
+}
