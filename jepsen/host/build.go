@@ -19,7 +19,9 @@ type BuildOptions struct {
 	Tags    []string // beside faults, without which a program has no seams
 	LDFlags string   // for the linker, as in -X importpath.name=value
 	Race    bool     // with the race detector, which makes it several times slower
-	Out     string   // file to write
+	// NoFaults leaves out the faults tag, so that the program is built as it is released.
+	NoFaults bool
+	Out      string // file to write
 }
 
 // Build compiles a program with the Go toolchain. It must run within the
@@ -28,7 +30,11 @@ func Build(ctx context.Context, o BuildOptions) error {
 	if err := os.MkdirAll(filepath.Dir(o.Out), 0o755); err != nil {
 		return err
 	}
-	args := []string{"build", "-tags", strings.Join(append([]string{"faults"}, o.Tags...), ","), "-o", o.Out}
+	tags := o.Tags
+	if !o.NoFaults {
+		tags = append([]string{"faults"}, tags...)
+	}
+	args := []string{"build", "-tags", strings.Join(tags, ","), "-o", o.Out}
 	if o.Race {
 		args = append(args, "-race")
 	}

@@ -5,9 +5,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/plot"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/plot"
 )
 
 // An experiment makes one table.

@@ -52,8 +52,6 @@ func commands(a *cli) []*cobra.Command {
 		newDevCommand(a),
 		newServeCommand(a),
 		newInitCommand(a),
-		newBenchCommand(a),
-		newEvalCommand(a),
 		newStatusCommand(a),
 		newTopCommand(a),
 		newMemberCommand(a), newRegionsCommand(a), newRegionCommand(a),

@@ -1,34 +1,39 @@
-package cli
+package main
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/cmd/tkcoord/internal/bench"
+	"github.com/tkcoord/tkcoord/jepsen/bench"
+	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// benchOptions are the flags of bench.
-type benchOptions struct {
+// runOptions are the flags of the run command.
+type runOptions struct {
 	cfg        bench.Config
 	json       string
 	etcd       string
 	gubernator string
 }
 
-func newBenchCommand(a *cli) *cobra.Command {
-	o := benchOptions{etcd: "auto", gubernator: "auto", cfg: bench.Config{Nodes: 3, Duration: 5 * time.Second, Rounds: 3, Kills: 50, Holders: 100_000}}
+func newRunCommand() *cobra.Command {
+	o := runOptions{
+		etcd: "auto", gubernator: "auto",
+		cfg: bench.Config{Nodes: 3, Duration: 5 * time.Second, Rounds: 3, Kills: 50, Holders: 100_000},
+	}
 	cmd := &cobra.Command{
-		Use:     "bench",
-		Short:   "Measure a cluster of real node processes on this machine",
-		GroupID: groupNodes,
-		Args:    wantArgs(0, 0, ""),
+		Use:   "run",
+		Short: "Measure a cluster of real node processes on this machine",
+		Args:  cobra.NoArgs,
 		Long: `Starts a cluster of node processes on loopback with data in a temporary
 directory, puts load on it and prints a table: budget grants with 100 budgets per
 exchange, single-budget exchanges, checks of the public contract one by one, in
@@ -43,18 +48,16 @@ where Gubernator is, as many of its processes decide the requests of the edges, 
 turns in the same run. Compare the ratios: machines differ.
 
 Every grant is replicated and synced. No other machine is involved.`,
-		Example: `  tkcoord bench
-  tkcoord bench --only grants,exchanges,etcd --duration 10s --json bench.json
-  tkcoord bench --only checks,checkmany,leased
-  tkcoord bench --only edges --gubernator ~/go/bin/gubernator
-  tkcoord bench --only freeze
-  tkcoord bench --only failover --kills 10
-  tkcoord bench --only busy --duration 2m --rounds 1`,
+		Example: `  tkbench run
+  tkbench run --only grants,exchanges,etcd --duration 10s --json bench.json
+  tkbench run --only checks,checkmany,leased
+  tkbench run --only edges --gubernator ~/go/bin/gubernator
+  tkbench run --only freeze
+  tkbench run --only failover --kills 10
+  tkbench run --only busy --duration 2m --rounds 1`,
+		PreRunE: func(*cobra.Command, []string) error { return o.validate() },
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := o.validate(); err != nil {
-				return usageError{err}
-			}
-			return runBench(cmd.Context(), a, &o)
+			return o.run(cmd.Context(), cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
 	f := cmd.Flags()
@@ -64,13 +67,14 @@ Every grant is replicated and synced. No other machine is involved.`,
 	f.IntVar(&o.cfg.Kills, "kills", o.cfg.Kills, "how often the leader is killed")
 	f.IntVar(&o.cfg.Holders, "holders", o.cfg.Holders, "known holders in the larger measurement")
 	f.StringSliceVar(&o.cfg.Only, "only", nil, "`measurements` to make: "+strings.Join(bench.Measurements, ", "))
+	f.StringVar(&o.cfg.Binary, "tkcoord", "", "`path` of the tkcoord program to measure; by default it is built from this repository")
 	f.StringVar(&o.etcd, "etcd", o.etcd, "`path` of the etcd program; auto looks for it, off leaves it out")
 	f.StringVar(&o.gubernator, "gubernator", o.gubernator, "`path` of the gubernator program; auto looks for it, off leaves it out")
 	f.StringVar(&o.json, "json", "", "`file` to write the report to as JSON")
 	return cmd
 }
 
-func (o *benchOptions) validate() error {
+func (o *runOptions) validate() error {
 	var errs []error
 	want := func(ok bool, flag string, value any, text string) {
 		if !ok {
@@ -89,21 +93,24 @@ func (o *benchOptions) validate() error {
 	return errors.Join(errs...)
 }
 
-func runBench(ctx context.Context, a *cli, o *benchOptions) (err error) {
-	if o.cfg.Binary, err = os.Executable(); err != nil {
+func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err error) {
+	if o.cfg.Etcd, err = findProgram("etcd", o.etcd); err != nil {
 		return err
 	}
-	if o.cfg.Etcd, err = findProgram("etcd", o.etcd); err != nil {
-		return usageError{err}
-	}
 	if o.cfg.Gubernator, err = findProgram("gubernator", o.gubernator); err != nil {
-		return usageError{err}
+		return err
 	}
-	if o.cfg.Dir, err = os.MkdirTemp("", "tkcoord-bench-"); err != nil {
+	if o.cfg.Dir, err = os.MkdirTemp("", "tkbench-"); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(o.cfg.Dir)) }()
-	o.cfg.Progress = a.stderr
+	if o.cfg.Binary == "" {
+		o.cfg.Binary = filepath.Join(o.cfg.Dir, "tkcoord")
+		if err := host.Build(ctx, host.BuildOptions{Package: host.Program, NoFaults: true, Out: o.cfg.Binary}); err != nil {
+			return err
+		}
+	}
+	o.cfg.Progress = stderr
 	report, err := bench.Run(ctx, o.cfg)
 	if err != nil {
 		return err
@@ -117,10 +124,7 @@ func runBench(ctx context.Context, a *cli, o *benchOptions) (err error) {
 			return err
 		}
 	}
-	if a.opts.output == asJSON {
-		return report.WriteJSON(a.stdout)
-	}
-	return report.WriteTable(a.stdout)
+	return report.WriteTable(stdout)
 }
 
 // findProgram returns the path of a program, "" if it is left out or, with auto, not

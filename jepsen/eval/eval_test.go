@@ -14,7 +14,7 @@ import (
 // exchanges.
 func TestTable(t *testing.T) {
 	t.Parallel()
-	text, err := os.ReadFile("../../../../docs/evaluation.md")
+	text, err := os.ReadFile("../../docs/evaluation.md")
 	if err != nil {
 		t.Fatal(err)
 	}

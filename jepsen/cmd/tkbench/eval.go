@@ -1,4 +1,4 @@
-package cli
+package main
 
 import (
 	"fmt"
@@ -6,31 +6,31 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/cmd/tkcoord/internal/eval"
+	"github.com/tkcoord/tkcoord/jepsen/eval"
 )
 
-func newEvalCommand(a *cli) *cobra.Command {
+func newEvalCommand() *cobra.Command {
 	out, regions := "", false
 	cmd := &cobra.Command{
-		Use:     "eval",
-		GroupID: groupNodes,
-		Short:   "Evaluate how well edges use a shared budget, on virtual time",
+		Use:   "eval",
+		Short: "Evaluate how well edges use a shared budget, on virtual time",
 		Long: `Run edges and the state machine on virtual time, with demands of many shapes, and
 say which part of a budget is used and how many exchanges that takes: with the rule
 of the SDK, with the learner of the ThrottleKit contract, with batches of a fixed size,
 and with the best of those in hindsight.
 
 It needs no cluster and takes some minutes. docs/evaluation.md is what it writes.`,
-		Example: `  tkcoord eval
-  tkcoord eval --out docs`,
-		Args: wantArgs(0, 0, ""),
+		Example: `  tkbench eval
+  tkbench eval --out docs`,
+		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if regions {
 				table, err := eval.Scale(cmd.Context())
 				if err != nil {
 					return err
 				}
-				return a.print("%s", table)
+				_, err = fmt.Fprint(cmd.OutOrStdout(), table)
+				return err
 			}
 			if out != "" {
 				if err := os.MkdirAll(out, 0o755); err != nil {
@@ -42,7 +42,8 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 			done := func(r eval.Row) {
 				n++
 				ours := r.Results[eval.Forecast]
-				fmt.Fprintf(a.stderr, "%3d/%d  %v: %.4f used, %.0f exchanges\n", n, len(cases)+len(distant)+len(published), r.Case, ours.Used, ours.Exchanges)
+				fmt.Fprintf(cmd.ErrOrStderr(), "%3d/%d  %v: %.4f used, %.0f exchanges\n",
+					n, len(cases)+len(distant)+len(published), r.Case, ours.Used, ours.Exchanges)
 			}
 			r := &eval.Report{}
 			var err error
@@ -55,11 +56,12 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 			if r.Published, err = eval.Compare(cmd.Context(), published, []int64{20}, done); err != nil {
 				return err
 			}
-			fmt.Fprintf(a.stderr, "took %v\n", time.Since(begun).Round(time.Second))
+			fmt.Fprintf(cmd.ErrOrStderr(), "took %v\n", time.Since(begun).Round(time.Second))
 			if out != "" {
 				return r.Write(out)
 			}
-			return a.print("%s\n%s\n%s\n%s", r.Summary(), r.Cases(), r.Trips(), r.Theirs())
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s\n%s\n%s\n%s", r.Summary(), r.Cases(), r.Trips(), r.Theirs())
+			return err
 		},
 	}
 	cmd.Flags().StringVar(&out, "out", out, "`directory` to write the document and its plots to")

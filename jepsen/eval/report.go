@@ -12,7 +12,7 @@ import (
 	"strings"
 	"text/template"
 
-	"github.com/tkcoord/tkcoord/internal/plot"
+	"github.com/tkcoord/tkcoord/jepsen/plot"
 )
 
 // A Report is the whole evaluation.

@@ -1,0 +1,66 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+)
+
+// commandLine matches the arguments of tkbench in a document or in the help, up to the end of the
+// line, a shell comment or a closing backquote.
+var commandLine = regexp.MustCompile("(?m)(?:`|^  |go run ./jepsen/cmd/)tkbench ([^`#\n]+)")
+
+// TestDocumentedCommands checks that tkbench accepts every command line that the documents and the
+// help show. It does not run the measurements, which take minutes.
+func TestDocumentedCommands(t *testing.T) {
+	var texts []string
+	for _, cmd := range newRootCommand().Commands() {
+		texts = append(texts, cmd.Example)
+	}
+	for _, pattern := range []string{"*.md", "jepsen/*.md", "docs/*.md", "docs/*/*.md"} {
+		paths, err := filepath.Glob(filepath.Join("../../..", pattern))
+		if err != nil || len(paths) == 0 {
+			t.Fatalf("found no documents that match %s: %v", pattern, err)
+		}
+		for _, path := range paths {
+			text, err := os.ReadFile(path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			texts = append(texts, string(text))
+		}
+	}
+	matches := commandLine.FindAllStringSubmatch(strings.Join(texts, "\n"), -1)
+	if len(matches) == 0 {
+		t.Fatal("found no command lines")
+	}
+	for _, match := range matches {
+		if err := validateCommandLine(match[1]); err != nil {
+			t.Errorf("tkbench %s: %v", match[1], err)
+		}
+	}
+}
+
+func TestInvalidCommands(t *testing.T) {
+	for _, line := range []string{
+		"bench", "run grants", "run --round 1", "run --nodes 2", "run --only grant", "run --duration 1ms", "eval --regions --out docs",
+	} {
+		if err := validateCommandLine(line); err == nil {
+			t.Errorf("tkbench %s was accepted", line)
+		}
+	}
+}
+
+// validateCommandLine parses and validates the arguments without running the command.
+func validateCommandLine(line string) error {
+	root := newRootCommand()
+	for _, cmd := range root.Commands() {
+		cmd.RunE = func(*cobra.Command, []string) error { return nil }
+	}
+	root.SetArgs(strings.Fields(line))
+	return root.Execute()
+}
