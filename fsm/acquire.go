@@ -93,7 +93,7 @@ type Permit struct {
 
 // permit describes the ticket of a command, which may not exist.
 func (m *Machine) permit(c *Acquire, guard uint32) *Permit {
-	a, t := &Permit{}, m.tickets.get(c.Ticket[:])
+	a, t := &Permit{}, m.tickets.Get(c.Ticket[:])
 	if t != nil {
 		a.Token, a.TTL = t.token, t.end-m.now-clock.Resolution
 	}
@@ -102,7 +102,7 @@ func (m *Machine) permit(c *Acquire, guard uint32) *Permit {
 		if t != nil {
 			a.Ahead = int64(l.queue.ahead(t.turn(c.Ticket)))
 		}
-		if by := m.tickets.get(l.newest[:]); by != nil {
+		if by := m.tickets.Get(l.newest[:]); by != nil {
 			a.Holder = by.holder
 		}
 	}

@@ -218,7 +218,7 @@ func (m *Machine) heartbeat(r *reader, res *Result) error {
 		live := s != nil && !m.guardOf(s).retired
 		if live && !bug.Planted(bug.SlotNotKept) && s.end != m.now+SlotTTL {
 			s.end = m.now + SlotTTL
-			m.slots.endings.push(ending{s.end, fence}, m.slots.table)
+			m.slots.endings.push(ending{s.end, fence}, m.slots.Table)
 		}
 		switch {
 		case !m.wanted:

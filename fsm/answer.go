@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // An answered is what is remembered of a command that was in a Once.
@@ -21,7 +22,7 @@ type answered struct {
 // answers are all remembered answers, with a queue in the order in which they
 // end.
 type answers struct {
-	*table[answered]
+	*cow.Table[answered]
 	oldest    ageing
 	decisions int // in all answers
 }
@@ -29,7 +30,7 @@ type answers struct {
 // answerEngine remembers the answers to commands in a Once.
 var answerEngine = records[answered]{
 	name: "answer", record: recordAnswer, shards: edgeShards,
-	table: func(s *state) **table[answered] { return &s.answers.table },
+	table: func(s *state) **cow.Table[answered] { return &s.answers.Table },
 	append: func(b []byte, key string, a *answered) []byte {
 		b = append(b, key...)
 		b = binary.LittleEndian.AppendUint64(b, a.asked)
@@ -49,7 +50,7 @@ var answerEngine = records[answered]{
 }
 
 func (m *Machine) remember(id []byte, a *answered) {
-	m.answers.put(id, a)
+	m.answers.Put(id, a)
 	m.answers.decisions += int(a.weight)
 	m.answers.oldest.push(OnceID(id))
 }
@@ -58,19 +59,19 @@ func (m *Machine) remember(id []byte, a *answered) {
 // so that none of them finds such an answer.
 func (m *Machine) forget() {
 	for n := 0; m.answers.oldest.next < len(m.answers.oldest.list); n++ {
-		if rest := m.answers.oldest.list[m.answers.oldest.next:]; n%prefetchAtOnce == 4 { // after four, more will probably end
-			for i := range min(len(rest), prefetchAtOnce) {
-				m.answers.expectKey(rest[i][:])
+		if rest := m.answers.oldest.list[m.answers.oldest.next:]; n%cow.PrefetchBatch == 4 { // after four, more will probably end
+			for i := range min(len(rest), cow.PrefetchBatch) {
+				m.answers.ExpectKey(rest[i][:])
 			}
-			m.answers.prefetch()
+			m.answers.Prefetch()
 		}
 		id := m.answers.oldest.list[m.answers.oldest.next][:]
-		a := m.answers.get(id)
+		a := m.answers.Get(id)
 		if a.end > m.now {
 			return
 		}
 		m.answers.decisions -= int(a.weight)
-		m.answers.drop(id)
+		m.answers.Delete(id)
 		m.answers.oldest.next++
 	}
 }
@@ -96,16 +97,16 @@ func (q *ageing) push(id OnceID) {
 // queueAnswers makes the queue and the sum of the answers that there are.
 func (m *Machine) queueAnswers() {
 	all := &m.answers
-	if all.len == 0 && len(all.oldest.list) == 0 {
+	if all.Len() == 0 && len(all.oldest.list) == 0 {
 		return
 	}
-	all.oldest, all.decisions = ageing{list: make([]OnceID, 0, all.len)}, 0
-	for id, a := range all.sorted() {
+	all.oldest, all.decisions = ageing{list: make([]OnceID, 0, all.Len())}, 0
+	for id, a := range all.Sorted() {
 		all.oldest.list = append(all.oldest.list, OnceID([]byte(id)))
 		all.decisions += int(a.weight)
 	}
 	slices.SortFunc(all.oldest.list, func(a, b OnceID) int {
-		return cmp.Compare(all.get(a[:]).end, all.get(b[:]).end)
+		return cmp.Compare(all.Get(a[:]).end, all.Get(b[:]).end)
 	})
 }
 
@@ -116,17 +117,17 @@ func (m *Machine) checkQueue() error {
 	queued := make(map[OnceID]bool)
 	last := clock.Millis(0)
 	for _, id := range all.oldest.list[all.oldest.next:] {
-		a := all.get(id[:])
+		a := all.Get(id[:])
 		if a == nil || queued[id] || a.end < last {
 			return fmt.Errorf("answer %x is in the queue twice, out of its order, or gone", id)
 		}
 		queued[id], last = true, a.end
 	}
-	for _, a := range all.sorted() {
+	for _, a := range all.Sorted() {
 		weight += int(a.weight)
 	}
-	if all.len != len(queued) || weight != all.decisions {
-		errs = append(errs, fmt.Errorf("%d answers with %d decisions are counted as %d, and %d are queued", all.len, weight, all.decisions, len(queued)))
+	if all.Len() != len(queued) || weight != all.decisions {
+		errs = append(errs, fmt.Errorf("%d answers with %d decisions are counted as %d, and %d are queued", all.Len(), weight, all.decisions, len(queued)))
 	}
 	return errors.Join(errs...)
 }

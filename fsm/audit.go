@@ -231,7 +231,7 @@ func (m *Machine) edits(c Policies) (all []PolicyChange, more int) {
 	size := 0
 	note := func(name string, after *policy.Policy) {
 		e := PolicyChange{After: after}
-		if old := m.policies.get([]byte(name)); old != nil && !old.deleted {
+		if old := m.policies.Get([]byte(name)); old != nil && !old.deleted {
 			if after != nil && old.Policy == *after {
 				return
 			}

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // An AuditRecord is what the cluster keeps of a change that a person asked for. Records
@@ -29,9 +30,9 @@ type AuditRecord struct {
 // those of who was denied. A new record drops the oldest ones of its ring that are too
 // many. A ring that once had a record always has one.
 type audits struct {
-	*table[AuditRecord] // by number
-	last                uint64
-	rings               [2]auditRing // made from the table
+	*cow.Table[AuditRecord] // by number
+	last                    uint64
+	rings                   [2]auditRing // made from the table
 }
 
 type auditRing struct {
@@ -45,7 +46,7 @@ const deniedShare = 10
 
 var auditEngine = records[AuditRecord]{
 	name: "audit record", record: recordAudit, shards: auditShards,
-	table:  func(s *state) **table[AuditRecord] { return &s.audits.table },
+	table:  func(s *state) **cow.Table[AuditRecord] { return &s.audits.Table },
 	append: func(b []byte, _ string, a *AuditRecord) []byte { return appendRecord(b, a) },
 	read: func(_ *loader, r *reader) ([]byte, *AuditRecord) {
 		a := r.auditRecord()
@@ -110,7 +111,7 @@ func (m *Machine) keepRecord(a *AuditRecord) uint64 {
 	ring.ever++
 	a.Number, a.Index, a.At, a.nth = m.audits.last, m.index, m.now, ring.ever
 	a.size = len(appendRecord(nil, a))
-	m.audits.put(numberKey(a.Number), a)
+	m.audits.Put(numberKey(a.Number), a)
 	ring.numbers, ring.bytes = append(ring.numbers, a.Number), ring.bytes+a.size
 	most, bytes := m.settings.MaxAudits, m.settings.MaxAuditBytes
 	if a.Denied {
@@ -118,8 +119,8 @@ func (m *Machine) keepRecord(a *AuditRecord) uint64 {
 	}
 	for len(ring.numbers) > 1 && (len(ring.numbers) > most || ring.bytes > bytes) {
 		key := numberKey(ring.numbers[0])
-		ring.bytes -= m.audits.get(key).size
-		m.audits.drop(key)
+		ring.bytes -= m.audits.Get(key).size
+		m.audits.Delete(key)
 		ring.numbers = ring.numbers[1:]
 	}
 	m.out.Audited = true
@@ -129,11 +130,11 @@ func (m *Machine) keepRecord(a *AuditRecord) uint64 {
 // remakeRings makes the rings from the records.
 func (m *Machine) remakeRings() {
 	all := &m.audits
-	if all.len == 0 && all.last == 0 {
+	if all.Len() == 0 && all.last == 0 {
 		return
 	}
 	all.last, all.rings = 0, [2]auditRing{}
-	for _, a := range all.sorted() {
+	for _, a := range all.Sorted() {
 		ring := m.ringOf(a)
 		ring.numbers, ring.bytes, ring.ever = append(ring.numbers, a.Number), ring.bytes+a.size, max(ring.ever, a.nth)
 		all.last = max(all.last, a.Number)
@@ -158,7 +159,7 @@ func (m *Machine) checkRings() error {
 		ring, bytes := &m.audits.rings[i], 0
 		kept += len(ring.numbers)
 		for j, n := range ring.numbers {
-			a := m.audits.get(numberKey(n))
+			a := m.audits.Get(numberKey(n))
 			if a == nil || a.nth != ring.ever-uint64(len(ring.numbers)-1-j) || a.Denied != (i == 1) || a.size != len(appendRecord(nil, a)) {
 				return fmt.Errorf("audit record %d is not the one at place %d of ring %d", n, j, i)
 			}
@@ -168,8 +169,8 @@ func (m *Machine) checkRings() error {
 			errs = append(errs, fmt.Errorf("audit records of %d bytes are counted as %d", bytes, ring.bytes))
 		}
 	}
-	if kept != m.audits.len || m.audits.last != m.audits.rings[0].ever+m.audits.rings[1].ever {
-		errs = append(errs, fmt.Errorf("%d audit records, the last is %d, and the rings have %d", m.audits.len, m.audits.last, kept))
+	if kept != m.audits.Len() || m.audits.last != m.audits.rings[0].ever+m.audits.rings[1].ever {
+		errs = append(errs, fmt.Errorf("%d audit records, the last is %d, and the rings have %d", m.audits.Len(), m.audits.last, kept))
 	}
 	return errors.Join(errs...)
 }
@@ -197,7 +198,7 @@ func (m *Machine) Audits(after uint64, f func(*AuditRecord) bool) AuditStock {
 		if len(left[0]) == 0 || len(left[1]) > 0 && cmp.Less(left[1][0], left[0][0]) {
 			i = 1
 		}
-		if !f(a.get(numberKey(left[i][0]))) {
+		if !f(a.Get(numberKey(left[i][0]))) {
 			break
 		}
 		left[i] = left[i][1:]

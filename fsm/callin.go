@@ -31,24 +31,16 @@ func (m *Machine) callIn(ids map[uint32]bool) {
 	if len(ids) == 0 {
 		return
 	}
-	for i := range m.budgets.shards {
-		concerned := func(b *budget) bool { return ids[b.policy] && b.longest > 0 && m.now < b.Window().End }
-		if !m.budgets.any(i, concerned) {
-			continue
+	concerned := func(b *budget) bool { return ids[b.policy] && b.longest > 0 && m.now < b.Window().End }
+	m.budgets.EditIf(concerned, func(b *budget) {
+		if b.Given() == 0 {
+			b.Shorten(m.callInAt(b))
+		} else if m.owner(b.policy).Kind != policy.Meter {
+			return // NB: those who reserved credits were told when the window ends
 		}
-		m.budgets.editShard(i, func(b *budget) {
-			if !concerned(b) {
-				return
-			}
-			if b.Given() == 0 {
-				b.Shorten(m.callInAt(b))
-			} else if m.owner(b.policy).Kind != policy.Meter {
-				return // NB: those who reserved credits were told when the window ends
-			}
-			b.longest = 0 // a token budget must not lend of it
-		})
-	}
-	m.budgets.look()
+		b.longest = 0 // a token budget must not lend of it
+	})
+	m.budgets.ResetExpiry()
 }
 
 // callInAt returns when a window that is called in ends. That is now if nobody

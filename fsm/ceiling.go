@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
@@ -27,14 +28,14 @@ type ceiling struct {
 
 // ceilings are all ceilings, with the order in which their shares may end.
 type ceilings struct {
-	*table[ceiling]
+	*cow.Table[ceiling]
 	ends agenda[ceilingID]
 }
 
 // ceilingEngine keeps the shares that edges have of concurrency limits.
 var ceilingEngine = records[ceiling]{
 	name: "ceiling", record: recordCeiling, shards: edgeShards,
-	table:  func(s *state) **table[ceiling] { return &s.ceilings.table },
+	table:  func(s *state) **cow.Table[ceiling] { return &s.ceilings.Table },
 	part:   func(c *ceiling) { c.Ceiling = c.Clone() },
 	append: appendCeiling,
 	read:   (*loader).ceiling,
@@ -58,7 +59,7 @@ func (m *Machine) ceilingOf(p *policyState, key string) *ceiling {
 	if p.guard.ceilings == 0 {
 		return nil
 	}
-	c := m.ceilings.edit(m.ceilingKey(p.guard.id, key))
+	c := m.ceilings.Edit(m.ceilingKey(p.guard.id, key))
 	if c == nil {
 		return nil
 	}
@@ -135,7 +136,7 @@ func (m *Machine) membersChanged(p *policyState, c *ceiling) {
 	id, key := c.guard, c.key
 	switch {
 	case len(c.Members()) == 0:
-		m.ceilings.drop(m.ceilingKey(id, key))
+		m.ceilings.Delete(m.ceilingKey(id, key))
 		if p.guard.ceilings--; p.guard.retired && p.guard.unused() {
 			m.dropGuard(p)
 		}

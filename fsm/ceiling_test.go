@@ -89,7 +89,7 @@ func applyOne(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 
 // givenOut returns the slots, permits and highest shares that count against the limit of a key of policy p.
 func givenOut(m *Machine, key string) (n, limit int64) {
-	p := m.policies.get([]byte("p"))
+	p := m.policies.Get([]byte("p"))
 	if p == nil || p.guard == nil {
 		return 0, 0
 	}

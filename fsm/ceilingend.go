@@ -27,7 +27,7 @@ func (m *Machine) endShares() {
 	var due []ceilingID
 	for m.ceilings.ends.due(m.now) {
 		e := m.ceilings.ends.next()
-		c := m.ceilings.edit(m.ceilingKey(e.what.guard, e.what.key))
+		c := m.ceilings.Edit(m.ceilingKey(e.what.guard, e.what.key))
 		if c == nil || c.lookAt != e.at {
 			continue
 		}
@@ -40,7 +40,7 @@ func (m *Machine) endShares() {
 	}
 	slices.SortFunc(due, func(a, b ceilingID) int { return cmp.Or(cmp.Compare(a.guard, b.guard), cmp.Compare(a.key, b.key)) })
 	for _, id := range due {
-		p := m.policies.edit([]byte(m.names[id.guard]))
+		p := m.policies.Edit([]byte(m.names[id.guard]))
 		c := m.ceilingOf(p, id.key)
 		before := len(c.Members())
 		m.turn(c, c.Expire)
@@ -55,10 +55,10 @@ func (m *Machine) endShares() {
 // queueCeilings makes the agenda of the ceilings that there are.
 func (m *Machine) queueCeilings() {
 	m.ceilings.ends = nil
-	if m.ceilings.len == 0 {
+	if m.ceilings.Len() == 0 {
 		return
 	}
-	m.ceilings.editAll(func(c *ceiling) {
+	m.ceilings.EditAll(func(c *ceiling) {
 		c.lookAt = 0
 		m.lookAt(c, c.FirstEnd())
 	})

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -19,7 +20,7 @@ type cell struct {
 // ledger.
 var cellEngine = statesOf(records[cell]{
 	name: "cell", record: recordCell, shards: budgetShards, part: func(c *cell) { c.State = c.Clone() },
-	table:  func(s *state) **table[cell] { return &s.cells },
+	table:  func(s *state) **cow.Table[cell] { return &s.cells },
 	append: func(b []byte, key string, c *cell) []byte { return c.Append(appendString(b, key)) },
 	read: func(l *loader, r *reader) ([]byte, *cell) {
 		key, id := l.idKey(r)
@@ -53,14 +54,14 @@ var cellEngine = statesOf(records[cell]{
 // spend charges a key by its cell.
 func (m *Machine) spend(p *policyState, k *keyAt, cost int64, d *strategy.Decision) (err error) {
 	key := m.budgetKey(p.states, k.key)
-	c := m.cells.editAt(k.at, key)
+	c := m.cells.EditAt(k.at, key)
 	if c == nil {
 		*d, err = m.spendCold(p, k, key, cost)
 		return err
 	}
 	*d = p.rate.Check(&c.State, int64(m.now), strategy.Cost(cost))
 	if d.Allowed {
-		m.cells.endsAt(k.at, clock.Millis(c.Expires()))
+		m.cells.NoteExpiry(k.at, clock.Millis(c.Expires()))
 		p.Counters.spent(escrow.Credits(cost), 0)
 	}
 	return nil
@@ -80,7 +81,7 @@ func (m *Machine) spendCold(p *policyState, k *keyAt, key []byte, cost int64) (s
 	if err := m.roomForKey(p); err != nil {
 		return strategy.Decision{}, err
 	}
-	m.cells.putAt(k.at, key, &cell{m.work.cold, p.states}, clock.Millis(m.work.cold.Expires()))
+	m.cells.PutAt(k.at, key, &cell{m.work.cold, p.states}, clock.Millis(m.work.cold.Expires()))
 	p.Counters.states++
 	p.Counters.spent(escrow.Credits(cost), 0)
 	return d, nil
@@ -97,7 +98,7 @@ type CellState struct {
 // false.
 func (v *View) Cells(f func(CellState) bool) {
 	names := v.policyNames()
-	for k, c := range v.cells.sorted() {
+	for k, c := range v.cells.Sorted() {
 		if !f(CellState{names[c.policy], k[4:], clock.Millis(c.Expires())}) {
 			return
 		}

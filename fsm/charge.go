@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -76,7 +77,7 @@ func (r *reader) checkHead() checkView {
 // A keyAt is a key to charge, and the place of its record.
 type keyAt struct {
 	key []byte // in the entry
-	at  spot
+	at  cow.Location
 }
 
 // check charges the keys of a Check. It reads all of them, also if the policy
@@ -135,9 +136,9 @@ func (r *Result) record(i int, d strategy.Decision, err error) {
 
 // A finder is a table, whatever its values are.
 type finder interface {
-	spotOf(key []byte) spot
-	expect(spot)
-	prefetch()
+	Locate(key []byte) cow.Location
+	Expect(cow.Location)
+	Prefetch()
 }
 
 // finderOf returns the table with the records of a policy that has a strategy, and their id.
@@ -152,31 +153,31 @@ func (m *Machine) finderOf(p *policyState) (finder, uint32) {
 }
 
 // spotOf returns the place of the record of a key.
-func (m *Machine) spotOf(p *policyState, key []byte) spot {
+func (m *Machine) spotOf(p *policyState, key []byte) cow.Location {
 	t, id := m.finderOf(p)
-	return t.spotOf(m.budgetKey(id, key))
+	return t.Locate(m.budgetKey(id, key))
 }
 
 // find looks up where the keys of a policy belong, and prefetches their records.
 func (m *Machine) find(p *policyState, keys []keyAt) {
 	t, id := m.finderOf(p)
 	for i := range keys {
-		if keys[i].at = t.spotOf(m.budgetKey(id, keys[i].key)); len(keys) > 1 {
-			t.expect(keys[i].at)
+		if keys[i].at = t.Locate(m.budgetKey(id, keys[i].key)); len(keys) > 1 {
+			t.Expect(keys[i].at)
 		}
 	}
-	t.prefetch()
+	t.Prefetch()
 }
 
 // expectCheck implements command.expect. With several keys Machine.find reads ahead.
 func (m *Machine) expectCheck(r *reader) bool {
 	c := r.checkHead()
-	p := m.policies.edit(c.policy)
+	p := m.policies.Edit(c.policy)
 	if p == nil || c.keys != 1 {
 		return false
 	}
 	t, id := m.finderOf(p)
-	t.expect(t.spotOf(m.budgetKey(id, r.key())))
+	t.Expect(t.Locate(m.budgetKey(id, r.key())))
 	return true
 }
 

@@ -16,12 +16,12 @@ func (m *Machine) Check() error { return errors.Join(m.Consistent(), m.believed(
 // believed reports holders that said they spent more than they had.
 func (m *Machine) believed() error {
 	var errs []error
-	for name, p := range m.policies.sorted() {
+	for name, p := range m.policies.Sorted() {
 		if p.Counters.overshoot > 0 {
 			errs = append(errs, fmt.Errorf("policy %q was overshot by %d", name, p.Counters.overshoot))
 		}
 	}
-	for key, b := range m.budgets.sorted() {
+	for key, b := range m.budgets.Sorted() {
 		b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 			if a.Unspent() < 0 {
 				errs = append(errs, fmt.Errorf("budget %q: holder %d spent more than it had: %+v", key[4:], h, a))
@@ -37,14 +37,14 @@ func (m *Machine) Consistent() error {
 	errs := []error{m.checkHead()}
 	sums := make(map[uint32]*counters) // of all that has an id
 	ids := 0
-	for _, p := range m.policies.sorted() {
+	for _, p := range m.policies.Sorted() {
 		for _, id := range p.ids() {
 			sums[id] = &counters{}
 			ids++
 		}
 	}
 	if len(m.names) != ids || len(sums) != ids {
-		errs = append(errs, fmt.Errorf("%d policies have %d ids of %d things, and %d names", m.policies.len, len(sums), ids, len(m.names)))
+		errs = append(errs, fmt.Errorf("%d policies have %d ids of %d things, and %d names", m.policies.Len(), len(sums), ids, len(m.names)))
 	}
 	for _, t := range tables {
 		errs = append(errs, t.checkAll(m, sums))
@@ -53,7 +53,7 @@ func (m *Machine) Consistent() error {
 		}
 	}
 	errs = append(errs, m.checkOrphans(sums))
-	for name, p := range m.policies.sorted() {
+	for name, p := range m.policies.Sorted() {
 		c, s := p.Counters, sums[p.id]
 		if c.keys != s.keys || c.capacity != s.capacity || c.out != s.out || c.used != s.used {
 			errs = append(errs, fmt.Errorf("policy %q counts %+v, the sums over its ledgers are %+v", name, c, *s))

@@ -148,7 +148,7 @@ func (m *Machine) consume(c *Consume) Result {
 // the cost as far as they can, and the rest becomes debt. ownLimit is Part.Limit.
 func (m *Machine) consumeLedger(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
 	at, whole := m.spotOf(p, key), m.budgetKey(p.id, key)
-	b := m.budgets.editAt(at, whole)
+	b := m.budgets.EditAt(at, whole)
 	from, limit := p.supplyOf(b, m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
 	if from.sealed {
 		return m.denial(limit, from.End), Balance{}, nil
@@ -202,16 +202,16 @@ func (m *Machine) consumeRate(p *policyState, key []byte, cost escrow.Credits) (
 		return d, err
 	}
 	whole := m.budgetKey(p.states, key)
-	c := m.cells.editAt(k.at, whole)
+	c := m.cells.EditAt(k.at, whole)
 	if c == nil {
 		if err := m.roomForKey(p); err != nil {
 			return strategy.Decision{}, err
 		}
-		c = m.cells.putAt(k.at, whole, &cell{p.worn.Clone(), p.states}, 0)
+		c = m.cells.PutAt(k.at, whole, &cell{p.worn.Clone(), p.states}, 0)
 		p.Counters.states++
 	}
 	p.rate.Consume(&c.State, now, strategy.Cost(int64(cost)))
-	m.cells.endsAt(k.at, clock.Millis(c.Expires()))
+	m.cells.NoteExpiry(k.at, clock.Millis(c.Expires()))
 	p.Counters.spent(cost, 0)
 	d = p.rate.Peek(&c.State, now)
 	d.Allowed, d.RetryAfter = false, max(1, d.RetryAfter)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -13,12 +14,12 @@ import (
 // machine must know of them; engines.go lists all. Whatever is done with the whole
 // state, such as a snapshot, a digest or a step of the clock, goes through that list.
 type engine interface {
-	open(*state)         // makes the table
-	freeze(*state)       // puts a frozen view in the place of the table
-	release(*state)      // ends that view
-	len(*state) int      // records
-	counter(*state) *int // where len is, until the next open
-	look(*state)         // some may end sooner than they did, see table.look
+	open(*state)          // makes the table
+	freeze(*state)        // puts a frozen view in the place of the table
+	release(*state)       // ends that view
+	len(*state) int       // records
+	counter(*state) sized // the table, until the next open
+	look(*state)          // some may end sooner than they did, see cow.Table.ResetExpiry
 	prefetch(*state)
 	writeAll(*state, *recordWriter)
 	readOne(*loader, *reader) error
@@ -31,6 +32,9 @@ type engine interface {
 	kind() byte // of the records in snapshots
 	about() *hooks
 }
+
+// sized is a table with values of any type.
+type sized interface{ Len() int }
 
 // hooks are what an engine has beside its records. Each function may be nil.
 type hooks struct {
@@ -60,7 +64,7 @@ type records[V any] struct {
 	name   string // of one of them, in errors
 	record byte   // their kind in snapshots
 	shards int
-	table  func(*state) **table[V]
+	table  func(*state) **cow.Table[V]
 	part   func(*V)        // parts a copied value from its original; nil if they share nothing
 	touch  func(*V) uint32 // reads the middle of a value of several cache lines, for prefetch; may be nil
 
@@ -108,25 +112,22 @@ func images[V, I any, P interface {
 	}
 }
 
-func (e *records[V]) of(s *state) *table[V] { return *e.table(s) }
+func (e *records[V]) of(s *state) *cow.Table[V] { return *e.table(s) }
 
-func (e *records[V]) open(s *state) {
-	*e.table(s) = newTable(e.shards, e.part)
-	e.of(s).touch = e.touch
-}
+func (e *records[V]) open(s *state) { *e.table(s) = cow.New(e.shards, e.part, e.touch) }
 
-func (e *records[V]) freeze(s *state) { *e.table(s) = e.of(s).freeze() }
+func (e *records[V]) freeze(s *state) { *e.table(s) = e.of(s).Freeze() }
 
-func (e *records[V]) release(s *state) { e.of(s).release() }
+func (e *records[V]) release(s *state) { e.of(s).Release() }
 
-func (e *records[V]) len(s *state) int      { return e.of(s).len }
-func (e *records[V]) counter(s *state) *int { return &e.of(s).len }
-func (e *records[V]) look(s *state)         { e.of(s).look() }
-func (e *records[V]) prefetch(s *state)     { e.of(s).prefetch() }
-func (e *records[V]) kind() byte            { return e.record }
+func (e *records[V]) len(s *state) int       { return e.of(s).Len() }
+func (e *records[V]) counter(s *state) sized { return e.of(s) }
+func (e *records[V]) look(s *state)          { e.of(s).ResetExpiry() }
+func (e *records[V]) prefetch(s *state)      { e.of(s).Prefetch() }
+func (e *records[V]) kind() byte             { return e.record }
 
 func (e *records[V]) writeAll(s *state, w *recordWriter) {
-	for key, v := range e.of(s).sorted() {
+	for key, v := range e.of(s).Sorted() {
 		w.record(e.record, e.append(w.body[:0], key, v))
 	}
 }
@@ -137,8 +138,8 @@ func (e *records[V]) readOne(l *loader, r *reader) error {
 		return r.err
 	}
 	t := e.of(&l.m.state)
-	before := t.len
-	if t.put(key, v); t.len == before {
+	before := t.Len()
+	if t.Put(key, v); t.Len() == before {
 		return fmt.Errorf("%s %q is there twice", e.name, key)
 	}
 	if e.owner != nil {
@@ -153,23 +154,21 @@ func (e *records[V]) readOne(l *loader, r *reader) error {
 func (e *records[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {
 	t := e.of(&m.state)
 	switch {
-	case e.end == nil && e.over == nil || shard >= len(t.shards) || t.len == 0:
+	case e.end == nil && e.over == nil || shard >= e.shards || t.Len() == 0:
 		return 0, end
 	case e.over != nil:
-		visited = t.dropFrom(shard, func(v *V) bool { return e.over(m, v) }, func(v *V) { e.gone(m, v) })
-	case m.now < t.shards[shard].quiet: // mostly
-		visited = int(t.shards[shard].len)
+		visited = t.DeleteIf(shard, func(v *V) bool { return e.over(m, v) }, func(v *V) { e.gone(m, v) })
 	default:
-		visited = t.dropEnded(shard, m.now, func(v *V) clock.Millis { return e.end(m, v) }, func(v *V) { e.gone(m, v) })
+		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.end(m, v) }, func(v *V) { e.gone(m, v) })
 	}
-	return visited, t.next(shard+1, end)
+	return visited, t.NextShard(shard+1, end)
 }
 
 func (e *records[V]) stepAll(m *Machine, before, now clock.Millis) {
 	if e.step == nil {
 		return
 	}
-	e.of(&m.state).editAll(func(v *V) { e.step(v, before, now) })
+	e.of(&m.state).EditAll(func(v *V) { e.step(v, before, now) })
 	if e.remake != nil {
 		e.remake(m)
 	}
@@ -178,7 +177,7 @@ func (e *records[V]) stepAll(m *Machine, before, now clock.Millis) {
 func (e *records[V]) checkAll(m *Machine, sums map[uint32]*counters) error {
 	var errs []error
 	n, t := 0, e.of(&m.state)
-	for key, v := range t.sorted() {
+	for key, v := range t.Sorted() {
 		n++
 		errs = append(errs, e.valid(m, key, v))
 		if e.owner == nil {
@@ -191,8 +190,8 @@ func (e *records[V]) checkAll(m *Machine, sums map[uint32]*counters) error {
 		}
 		e.tally(s, v)
 	}
-	if n != t.len {
-		errs = append(errs, fmt.Errorf("%d records of kind %s are counted as %d", n, e.name, t.len))
+	if n != t.Len() {
+		errs = append(errs, fmt.Errorf("%d records of kind %s are counted as %d", n, e.name, t.Len()))
 	}
 	if e.check != nil {
 		errs = append(errs, e.check(m))
@@ -208,11 +207,11 @@ func (e *records[V]) loadAll(m *Machine, img *Image) error {
 			break
 		}
 		key := x.key(m)
-		if t.drop(key); !x.exists() {
+		if t.Delete(key); !x.exists() {
 			continue
 		}
 		var v V
-		at := t.put(key, &v)
+		at := t.Put(key, &v)
 		if err := x.load(m, at); err != nil {
 			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
 		}
@@ -233,7 +232,7 @@ func (e *records[V]) saveAll(m *Machine, img *Image) error {
 		if x == nil {
 			break
 		}
-		v := t.get(x.key(m))
+		v := t.Get(x.key(m))
 		if v != nil {
 			n++
 		}
@@ -241,8 +240,8 @@ func (e *records[V]) saveAll(m *Machine, img *Image) error {
 			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
 		}
 	}
-	if n != t.len {
-		return fmt.Errorf("the image names %d records of kind %s that exist, the machine has %d", n, e.name, t.len)
+	if n != t.Len() {
+		return fmt.Errorf("the image names %d records of kind %s that exist, the machine has %d", n, e.name, t.Len())
 	}
 	return nil
 }

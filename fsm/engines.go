@@ -3,6 +3,7 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -71,19 +72,19 @@ const (
 
 // kept is what the engines keep.
 type kept struct {
-	budgets  *table[budget] // by policy id and key
-	cells    *table[cell]   // by id of the policy's states and key
-	meters   *table[meter]  // likewise
-	slots    slots          // by fence
-	answers  answers        // by OnceID
+	budgets  *cow.Table[budget] // by policy id and key
+	cells    *cow.Table[cell]   // by id of the policy's states and key
+	meters   *cow.Table[meter]  // likewise
+	slots    slots              // by fence
+	answers  answers            // by OnceID
 	audits   audits
-	pools    *table[poolMeter] // by poolID and key
-	accounts *table[account]   // by id of the policy's states and tenant
-	tickets  *table[ticket]    // by TicketID
-	ceilings ceilings          // by id of the guard and key
-	escrows  *table[stock]     // see escrowKey
+	pools    *cow.Table[poolMeter] // by poolID and key
+	accounts *cow.Table[account]   // by id of the policy's states and tenant
+	tickets  *cow.Table[ticket]    // by TicketID
+	ceilings ceilings              // by id of the guard and key
+	escrows  *cow.Table[stock]     // see escrowKey
 
-	tombstones *table[tombstone] // by TicketID
+	tombstones *cow.Table[tombstone] // by TicketID
 }
 
 // derived is what engines compute from their records. It is in no snapshot.
@@ -159,8 +160,8 @@ type Images struct {
 // work is memory that engines use again for each command.
 type work struct {
 	share    fair.Ask // of a tenant; on the stack it would be allocated for each check
-	asks     [prefetchAtOnce]askAt
-	keys     [prefetchAtOnce]keyAt
+	asks     [cow.PrefetchBatch]askAt
+	keys     [cow.PrefetchBatch]keyAt
 	offer    offer  // for the ask in hand, in a region
 	unwanted Answer // that is not handed out
 	parts    []partAt

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -40,7 +41,7 @@ type pot interface {
 var fairEngine = func() records[account] {
 	e := statesOf(records[account]{
 		name: "account", record: recordAccount, shards: budgetShards,
-		table: func(s *state) **table[account] { return &s.accounts },
+		table: func(s *state) **cow.Table[account] { return &s.accounts },
 		append: func(b []byte, key string, a *account) []byte {
 			b = appendString(b, key)
 			for _, n := range [...]int64{a.Window, int64(a.Weight), int64(a.Out), int64(a.Share), int64(a.Debt), int64(a.Owed), int64(a.Refused), int64(a.Spent), int64(a.Expect), int64(a.Edges)} {
@@ -101,10 +102,10 @@ func (m *Machine) potOf(p *policyState) pot {
 // makePots makes all pots from their accounts.
 func (m *Machine) makePots() {
 	clear(m.pots)
-	if m.accounts.len == 0 {
+	if m.accounts.Len() == 0 {
 		return
 	}
-	m.accounts.editAll(func(a *account) {
+	m.accounts.EditAll(func(a *account) {
 		if p := m.owner(a.policy); p != nil {
 			x := m.potOf(p)
 			x.Load(&a.Account)
@@ -153,25 +154,25 @@ func (p *policyState) ask(tenant []byte, cost escrow.Credits, now clock.Millis) 
 }
 
 // keepUntil notes when an account may be forgotten.
-func (m *Machine) keepUntil(p *policyState, at spot, a *account, x pot) {
+func (m *Machine) keepUntil(p *policyState, at cow.Location, a *account, x pot) {
 	a.until = p.startOf(x.Until(&a.Account))
 	if bug.Planted(bug.TenantSwept) {
 		a.until = p.startOf(a.Window + 1)
 	}
-	m.accounts.endsAt(at, a.until)
+	m.accounts.NoteExpiry(at, a.until)
 }
 
 // accountOf returns the account of a tenant, for writing, which may be new.
 func (m *Machine) accountOf(p *policyState, k *keyAt) (*account, error) {
 	key := m.budgetKey(p.states, k.key)
-	if a := m.accounts.editAt(k.at, key); a != nil {
+	if a := m.accounts.EditAt(k.at, key); a != nil {
 		return a, nil
 	}
 	if err := m.roomForKey(p); err != nil {
 		return nil, err
 	}
 	p.Counters.states++
-	return m.accounts.putAt(k.at, key, &account{policy: p.states}, 0), nil
+	return m.accounts.PutAt(k.at, key, &account{policy: p.states}, 0), nil
 }
 
 // expectNamed has the tenants that a policy names be expected before they first ask, as if
@@ -182,10 +183,10 @@ func (m *Machine) expectNamed(p *policyState) {
 	}
 	for name, weight := range p.Sharing.Weights.All() {
 		key := m.budgetKey(p.states, []byte(name))
-		if policy.IsPattern(name) || m.accounts.get(key) != nil {
+		if policy.IsPattern(name) || m.accounts.Get(key) != nil {
 			continue
 		}
-		k := keyAt{key: []byte(name), at: m.accounts.spotOf(key)}
+		k := keyAt{key: []byte(name), at: m.accounts.Locate(key)}
 		a, err := m.accountOf(p, &k)
 		if err != nil {
 			return
@@ -201,7 +202,7 @@ func (m *Machine) expectNamed(p *policyState) {
 // the tenant's account that and what checks took.
 type borrower struct {
 	*account
-	at   spot
+	at   cow.Location
 	pot  *fair.Pot
 	ask  fair.Ask
 	room escrow.Credits // how much more the tenant may have; negative if the limit was lowered
@@ -209,7 +210,7 @@ type borrower struct {
 
 // borrower has a tenant ask for credits to lend.
 func (m *Machine) borrower(p *policyState, tenant []byte, need escrow.Credits) (*borrower, error) {
-	k := keyAt{key: tenant, at: m.accounts.spotOf(m.budgetKey(p.states, tenant))}
+	k := keyAt{key: tenant, at: m.accounts.Locate(m.budgetKey(p.states, tenant))}
 	a, err := m.accountOf(p, &k)
 	if err != nil {
 		return nil, err
@@ -312,11 +313,11 @@ func (m *Machine) showShared(p *policyState, s *PolicyStatus) {
 // checkPots checks that each pot is what its accounts make, and that no tenant has lent more
 // than it has.
 func (m *Machine) checkPots() error {
-	if m.accounts.len+len(m.pots) == 0 {
+	if m.accounts.Len()+len(m.pots) == 0 {
 		return nil
 	}
 	accounts := map[uint32][]*fair.Account{}
-	for _, a := range m.accounts.sorted() {
+	for _, a := range m.accounts.Sorted() {
 		if m.names[a.policy] != "" {
 			accounts[a.policy] = append(accounts[a.policy], &a.Account)
 		}
@@ -327,10 +328,10 @@ func (m *Machine) checkPots() error {
 			errs = append(errs, fmt.Errorf("policy %q has accounts and no pot", m.names[id]))
 		}
 	}
-	for key, b := range m.budgets.sorted() {
+	for key, b := range m.budgets.Sorted() {
 		if p := m.owner(b.policy); p == nil || p.deleted || p.Kind != policy.Fair || b.longest == 0 || m.now >= b.Window().End || p.left(b, m.now) {
 			continue
-		} else if a := m.accounts.get(m.budgetKey(p.states, []byte(key[4:]))); a == nil || a.Out < b.Out() {
+		} else if a := m.accounts.Get(m.budgetKey(p.states, []byte(key[4:]))); a == nil || a.Out < b.Out() {
 			errs = append(errs, fmt.Errorf("tenant %q has lent %d and its account is %+v", key[4:], b.Out(), a))
 		}
 	}
@@ -352,7 +353,7 @@ type TenantState struct {
 // returns false.
 func (v *View) Tenants(f func(TenantState) bool) {
 	names := v.policyNames()
-	for k, a := range v.accounts.sorted() {
+	for k, a := range v.accounts.Sorted() {
 		if !f(TenantState{names[a.policy], k[4:], a.Plain()}) {
 			return
 		}

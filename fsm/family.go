@@ -102,7 +102,7 @@ func (m *Machine) recoverFamily() {
 	for i := range m.destroyed { // a recovery ends all alarms; a region that still runs raises its alarm again
 		m.destroyed[i].Seen = 0
 	}
-	m.policies.editAll(func(p *policyState) {
+	m.policies.EditAll(func(p *policyState) {
 		p.own, p.reserves = ownReserve{}, slices.Clone(p.reserves)
 		for i, r := range p.reserves {
 			p.reserves[i] = heldReserve{region: r.region, before: max(r.before, r.Credits)}
@@ -176,7 +176,7 @@ func (r *reader) policyFamily() policyFamily {
 // checkFamily returns an error if a change of the policies does not fit the tree.
 func (m *Machine) checkFamily(c Policies) error {
 	check := func(name string, same, sameWindows func(*policyState) bool) error {
-		switch p := m.policies.get([]byte(name)); {
+		switch p := m.policies.Get([]byte(name)); {
 		case p == nil || p.deleted || same(p):
 		case p.inherited:
 			return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)

@@ -73,7 +73,7 @@ func (m *Machine) dropGuard(p *policyState) {
 
 // free ends a slot and tells its guard how long it was held.
 func (m *Machine) free(fence uint64, s *heldSlot, dropped bool) {
-	p := m.policies.edit([]byte(m.names[s.guard]))
+	p := m.policies.Edit([]byte(m.names[s.guard]))
 	g := p.guard
 	g.inflight--
 	if !g.retired {
@@ -81,7 +81,7 @@ func (m *Machine) free(fence uint64, s *heldSlot, dropped bool) {
 	} else if g.unused() {
 		m.dropGuard(p)
 	}
-	m.slots.drop(m.slotKey(fence))
+	m.slots.Delete(m.slotKey(fence))
 	if g.tickets+g.ceilings > 0 {
 		m.serveNext(g.id, "")
 	}
@@ -89,7 +89,7 @@ func (m *Machine) free(fence uint64, s *heldSlot, dropped bool) {
 
 // guardOf returns the guard that a slot is of, for writing.
 func (m *Machine) guardOf(s *heldSlot) *guard {
-	return m.policies.edit([]byte(m.names[s.guard])).guard
+	return m.policies.Edit([]byte(m.names[s.guard])).guard
 }
 
 func (m *Machine) guardStatus(p *policyState) GuardStatus {

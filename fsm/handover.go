@@ -91,7 +91,7 @@ func (m *Machine) handOver(region *RegionState, h escrow.HolderID, acks []Ack) (
 		return nil
 	}
 	for _, name := range m.reserving() {
-		p := m.policies.get([]byte(name))
+		p := m.policies.Get([]byte(name))
 		if p == nil || p.deleted {
 			continue
 		}
@@ -162,7 +162,7 @@ func (m *Machine) reservesOver(p *policyState) bool {
 
 // putReserve stores the reserve of a region, and forgets those that are over.
 func (m *Machine) putReserve(name string, r heldReserve) {
-	p := m.policies.edit([]byte(name))
+	p := m.policies.Edit([]byte(name))
 	if r.until != 0 { // at the end of a window, see settled
 		r.until = max(r.until, min(p.Cadence.At(r.until-1).End, clock.MaxInstant))
 	}
@@ -174,7 +174,7 @@ func (m *Machine) putReserve(name string, r heldReserve) {
 // takeBackReserves ends the reserves of a region that will never answer.
 func (m *Machine) takeBackReserves(region string) {
 	for _, name := range m.reserving() {
-		p := m.policies.get([]byte(name))
+		p := m.policies.Get([]byte(name))
 		if p == nil {
 			continue
 		}
@@ -189,7 +189,7 @@ func (m *Machine) takeBackReserves(region string) {
 func (m *Machine) reserving() []string {
 	if w := &m.work; w.reservingAt != m.version {
 		w.reserving, w.reservingAt = nil, m.version
-		for _, p := range m.policies.sorted() {
+		for _, p := range m.policies.Sorted() {
 			if p.Reserve > 0 || len(p.reserves) > 0 {
 				w.reserving = append(w.reserving, p.Name)
 			}
@@ -218,7 +218,7 @@ func (p *policyState) ownIn(start, reached clock.Millis) escrow.Credits {
 
 // takeOver applies a handover in a region.
 func (m *Machine) takeOver(h *Handover) {
-	p := m.policies.edit([]byte(h.Policy))
+	p := m.policies.Edit([]byte(h.Policy))
 	if p == nil || !p.inherited || h.Generation <= p.own.Generation || h.Credits > p.Reserve.Of(p.Limit) {
 		return
 	}
@@ -230,7 +230,7 @@ func (m *Machine) takeOver(h *Handover) {
 // Ack returns the acknowledgement of the newest handover of a policy. Its Generation is 0 if there
 // was none.
 func (m *Machine) Ack(name string) Ack {
-	if p := m.policies.get([]byte(name)); p != nil {
+	if p := m.policies.Get([]byte(name)); p != nil {
 		return Ack{name, p.own.Generation, p.own.until}
 	}
 	return Ack{}

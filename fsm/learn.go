@@ -38,7 +38,7 @@ func (m *Machine) learn(x *exchangeView, a *askAt) {
 		return
 	}
 	key := m.budgetKey(p.id, a.key)
-	b := m.budgets.editAt(a.at, key)
+	b := m.budgets.EditAt(a.at, key)
 	switch {
 	case b == nil:
 		if m.roomForKey(p) != nil {

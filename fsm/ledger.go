@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -27,7 +28,7 @@ type budget struct {
 // a key.
 var ledgerEngine = records[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, part: func(b *budget) { b.Ledger = b.Clone() },
-	table: func(s *state) **table[budget] { return &s.budgets },
+	table: func(s *state) **cow.Table[budget] { return &s.budgets },
 	append: func(b []byte, key string, x *budget) []byte {
 		return appendDebt(appendBudget(appendString(b, key), x), x.debt)
 	},
@@ -118,9 +119,9 @@ func (s *supply) left(b *budget) escrow.Credits {
 }
 
 // open begins a window of a key. b is its ledger, nil if it has none yet.
-func (m *Machine) open(p *policyState, at spot, key []byte, b *budget, s *supply) *budget {
+func (m *Machine) open(p *policyState, at cow.Location, key []byte, b *budget, s *supply) *budget {
 	if b == nil {
-		b = m.budgets.putAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
+		b = m.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
 		p.Counters.remove(&b.Ledger)
 		b.Ledger, b.debt = b.Next(s.Window, s.capacity), 0
@@ -149,7 +150,7 @@ func (m *Machine) roomFor(p *policyState, b *budget, live bool) error {
 // not end at a boundary of the cadence: it was stretched, or the cadence has
 // changed.
 func (m *Machine) forgetBudget(b *budget) {
-	p := m.policies.edit([]byte(m.names[b.policy]))
+	p := m.policies.Edit([]byte(m.names[b.policy]))
 	p.Counters.remove(&b.Ledger)
 	p.since = max(p.since, b.Window().End)
 }

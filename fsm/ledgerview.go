@@ -44,7 +44,7 @@ func (s *BudgetState) fill(policy string, b *budget) {
 // until f returns false.
 func (v *View) Budgets(f func(BudgetState) bool) {
 	names := v.policyNames()
-	for k, b := range v.budgets.sorted() {
+	for k, b := range v.budgets.Sorted() {
 		s := BudgetState{Key: k[4:]}
 		if s.fill(names[b.policy], b); !f(s) {
 			return
@@ -77,7 +77,7 @@ func (img *BudgetImage) load(m *Machine, b *budget) error {
 	if err := b.LoadUnheld(img.Taken, img.Given); err != nil {
 		return err
 	}
-	p := m.policies.edit([]byte(m.names[img.PolicyID]))
+	p := m.policies.Edit([]byte(m.names[img.PolicyID]))
 	if p == nil {
 		return fmt.Errorf("policy %d: %w", img.PolicyID, ErrUnknownPolicy)
 	}

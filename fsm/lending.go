@@ -62,10 +62,10 @@ func (m *Machine) meterNow(p *policyState, pool string, key []byte) escrow.Meter
 	var x *escrow.Meter
 	if pool != "" {
 		m.scratch = append(poolID(m.scratch[:0], pool, p.Cadence.Period), key...)
-		if y := m.pools.get(m.scratch); y != nil {
+		if y := m.pools.Get(m.scratch); y != nil {
 			x = &y.Meter
 		}
-	} else if y := m.meters.get(m.budgetKey(p.states, key)); y != nil {
+	} else if y := m.meters.Get(m.budgetKey(p.states, key)); y != nil {
 		x = &y.Meter
 	}
 	if x == nil || m.now >= x.End {
@@ -136,7 +136,7 @@ func (m *Machine) checkLent() error {
 	type place struct{ pool, key string }
 	lent := make(map[place]escrow.Credits)
 	var errs []error
-	for id, b := range m.budgets.sorted() {
+	for id, b := range m.budgets.Sorted() {
 		p := m.owner(b.policy)
 		if p == nil || p.Kind != policy.Meter || b.longest == 0 || m.now >= b.Window().End || b.Out() == 0 {
 			continue

@@ -155,7 +155,7 @@ func (m *Machine) link(c *Link) Result {
 // rules reports whether regions depend on this cluster.
 func (m *Machine) rules() bool {
 	for _, name := range m.reserving() {
-		if p := m.policies.get([]byte(name)); p != nil && p.checkHandedBack() != nil {
+		if p := m.policies.Get([]byte(name)); p != nil && p.checkHandedBack() != nil {
 			return true
 		}
 	}
@@ -209,7 +209,7 @@ func (m *Machine) unlink(c Unlink) Result {
 
 func (m *Machine) dropAnchor() {
 	m.parent.Root.Latest = 0
-	m.ceilings.editAll(func(c *ceiling) { c.portion.ttl = 0 })
+	m.ceilings.EditAll(func(c *ceiling) { c.portion.ttl = 0 })
 }
 
 // startOver makes the region a new holder.
@@ -218,18 +218,11 @@ func (m *Machine) startOver(as escrow.Holder) {
 		m.endSessions() // their totals are in the escrows
 	}
 	m.parent = ParentState{Holder: as, Root: RootClock{Rates: m.parent.Root.Rates}}
-	m.escrows.clear()
+	m.escrows.Clear()
 	m.sumEscrows()
-	m.ceilings.editAll(func(c *ceiling) { c.portion = portion{} })
-	m.policies.editAll(func(p *policyState) { p.own = ownReserve{} })
+	m.ceilings.EditAll(func(c *ceiling) { c.portion = portion{} })
+	m.policies.EditAll(func(p *policyState) { p.own = ownReserve{} })
 }
 
 // endSessions makes all edges and regions of this cluster start over.
-func (m *Machine) endSessions() { m.edges.clear() }
-
-// clear drops all values.
-func (t *table[V]) clear() {
-	for i, end := t.next(0, len(t.shards)), len(t.shards); i < end; i = t.next(i+1, end) {
-		t.dropFrom(i, func(*V) bool { return true }, func(*V) {})
-	}
-}
+func (m *Machine) endSessions() { m.edges.Clear() }

@@ -62,7 +62,7 @@ func (l *loader) complete() error {
 	if l.kind == 0 {
 		return fmt.Errorf("%w: it is empty", errCorrupt)
 	}
-	for name, p := range l.m.policies.sorted() {
+	for name, p := range l.m.policies.Sorted() {
 		if p.Counters.keys != l.records[p.id] {
 			return fmt.Errorf("policy %q counts %d keys and has %d", name, p.Counters.keys, l.records[p.id])
 		}

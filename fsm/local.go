@@ -51,7 +51,7 @@ func (m *Machine) LocalReport() *LocalReport {
 		}
 		report.Policies = append(report.Policies, p)
 	}
-	for _, p := range m.policies.sorted() {
+	for _, p := range m.policies.Sorted() {
 		if !p.inherited && !p.deleted {
 			add(LocalPolicy{Name: p.Name})
 		}
@@ -89,7 +89,7 @@ func (m *Machine) checkDeclaredLocal(c Policies) error {
 	}
 	for i := range c.Put {
 		q := &c.Put[i]
-		if p := m.policies.get([]byte(q.Name)); p == nil || p.deleted || !p.inherited && p.Policy != *q {
+		if p := m.policies.Get([]byte(q.Name)); p == nil || p.deleted || !p.inherited && p.Policy != *q {
 			return fmt.Errorf("%w: this cluster is a region, so policy %q would count only the requests of this region, and each region "+
 				"would admit its whole limit: apply it at the root, or declare it local (--local) if that is meant", ErrRegion, q.Name)
 		}
@@ -99,10 +99,10 @@ func (m *Machine) checkDeclaredLocal(c Policies) error {
 
 // declareLocal marks a policy of this cluster as local, and reports whether that changed anything.
 func (m *Machine) declareLocal(name string) bool {
-	if p := m.policies.get([]byte(name)); p.inherited || p.local {
+	if p := m.policies.Get([]byte(name)); p.inherited || p.local {
 		return false
 	}
-	m.policies.edit([]byte(name)).local = true
+	m.policies.Edit([]byte(name)).local = true
 	return true
 }
 
@@ -110,7 +110,7 @@ func (m *Machine) declareLocal(name string) bool {
 func (m *Machine) updateUndeclaredAlarm() {
 	var names []string
 	if m.parent.Owner != "" {
-		for _, p := range m.policies.sorted() {
+		for _, p := range m.policies.Sorted() {
 			if !p.inherited && !p.deleted && !p.local {
 				names = append(names, p.Name)
 			}
@@ -130,7 +130,7 @@ func (m *Machine) raiseReplacedAlarm(regions ...RegionState) {
 	var replaced []LocalPolicy
 	for _, r := range regions {
 		for _, l := range r.Local.Policies {
-			if p := m.policies.get([]byte(l.Name)); p != nil && !p.deleted && (p.inherited || m.parent.Owner == "") {
+			if p := m.policies.Get([]byte(l.Name)); p != nil && !p.deleted && (p.inherited || m.parent.Owner == "") {
 				replaced = append(replaced, LocalPolicy{cmp.Or(l.Region, r.Name), l.Name})
 			}
 		}

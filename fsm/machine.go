@@ -14,6 +14,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // A Machine holds the replicated state. It is not safe for concurrent use,
@@ -25,7 +26,7 @@ import (
 type Machine struct {
 	state
 	engines []engine // all
-	keyed   []*int   // sizes of the tables whose records count against MaxBudgets
+	keyed   []sized  // the tables whose records count against MaxBudgets
 
 	// Made from the state.
 	names   map[uint32]string // policies by their ids, see policyState
@@ -60,8 +61,8 @@ type state struct {
 	token      uint64       // the newest fencing token of permits, or generation of a share
 	trials     uint64       // commands that were carried out, see Trial
 	alarms     []RaisedAlarm
-	policies   *table[policyState] // by name
-	edges      *table[session]     // by edge id
+	policies   *cow.Table[policyState] // by name
+	edges      *cow.Table[session]     // by edge id
 	family
 	kept
 }

@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"encoding/binary"
 	"runtime"
 	"testing"
 )
@@ -68,40 +67,6 @@ func BenchmarkMemory(b *testing.B) {
 		m, heap := heapOf(func() *Machine { return fill(b, budgets) })
 		b.ReportMetric(float64(heap)/budgets, "bytes/budget")
 		runtime.KeepAlive(m)
-	}
-}
-
-// Writes beside a view use the pages of the view before, and writes after it copy nothing.
-func TestFreezesMakeLittleGarbage(t *testing.T) {
-	const values = 1 << 15
-	tab, key := newTable[budget](128, nil), make([]byte, 4)
-	write := func(every uint32) {
-		for i := uint32(0); i < values; i += every {
-			binary.BigEndian.PutUint32(key, i)
-			tab.put(key, &budget{})
-		}
-	}
-	write(1)
-	got := testing.AllocsPerRun(5, func() {
-		view := tab.freeze()
-		write(16)
-		view.release()
-		write(1)
-	})
-	if most := len(tab.shards) + 10; int(got) > most {
-		t.Errorf("%v allocations, want at most %d: a list of pages for each shard", got, most)
-	}
-}
-
-// Keys that come and go leave nothing in the text of their shard.
-func TestKeyTextIsBounded(t *testing.T) {
-	tab := newTable[budget](1, nil)
-	for i := range uint64(10_000) {
-		tab.put(binary.BigEndian.AppendUint64(nil, i+10), &budget{})
-		tab.drop(binary.BigEndian.AppendUint64(nil, i))
-	}
-	if n := tab.shards[0].text.Cap(); n > 3*80 {
-		t.Errorf("%d bytes for keys of 80", n)
 	}
 }
 

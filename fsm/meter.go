@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -19,7 +20,7 @@ type meter struct {
 // meterEngine counts tokens that were spent already.
 var meterEngine = statesOf(records[meter]{
 	name: "meter", record: recordMeter, shards: budgetShards,
-	table: func(s *state) **table[meter] { return &s.meters },
+	table: func(s *state) **cow.Table[meter] { return &s.meters },
 	append: func(b []byte, key string, x *meter) []byte {
 		b = appendString(b, key)
 		return appendMeter(b, &x.Meter)
@@ -94,8 +95,8 @@ var debitCommand = countable(command{
 
 func (m *Machine) expectDebit(r *reader) bool {
 	c := r.amountOf()
-	if p := m.policies.edit(c.policy); p != nil && p.Pool == "" {
-		m.meters.expectKey(m.budgetKey(p.states, c.key))
+	if p := m.policies.Edit(c.policy); p != nil && p.Pool == "" {
+		m.meters.ExpectKey(m.budgetKey(p.states, c.key))
 	}
 	return true
 }
@@ -160,15 +161,15 @@ func (m *Machine) meterOf(p *policyState, pool string, key []byte) (*escrow.Mete
 		return m.poolMeter(p, pool, key)
 	}
 	k := m.budgetKey(p.states, key)
-	at := m.meters.spotOf(k)
-	x := m.meters.editAt(at, k)
+	at := m.meters.Locate(k)
+	x := m.meters.EditAt(at, k)
 	switch {
 	case x == nil:
 		if err := m.roomForKey(p); err != nil {
 			return nil, err
 		}
 		end := p.Cadence.At(m.now).End
-		x = m.meters.putAt(at, k, &meter{escrow.Meter{End: end}, p.states}, end)
+		x = m.meters.PutAt(at, k, &meter{escrow.Meter{End: end}, p.states}, end)
 		p.Counters.states++
 	case m.now >= x.End:
 		x.Meter = escrow.Meter{End: p.Cadence.At(m.now).End}
@@ -186,7 +187,7 @@ type MeterState struct {
 // false.
 func (v *View) Meters(f func(MeterState) bool) {
 	names := v.policyNames()
-	for k, x := range v.meters.sorted() {
+	for k, x := range v.meters.Sorted() {
 		if !f(MeterState{names[x.policy], k[4:], x.Meter}) {
 			return
 		}

@@ -48,7 +48,7 @@ func (m *Machine) mirror(c Mirror) Result {
 	var taken []string
 	for i := range c.Change.Put {
 		q := &c.Change.Put[i]
-		switch p := m.policies.edit([]byte(q.Name)); {
+		switch p := m.policies.Edit([]byte(q.Name)); {
 		case p == nil:
 		case !p.inherited:
 			m.endSessions() // edges have totals of the region's own ledgers
@@ -73,7 +73,7 @@ func (m *Machine) mirror(c Mirror) Result {
 
 // Inherits reports whether this cluster has a policy of this name from its parent.
 func (m *Machine) Inherits(name string) bool {
-	p := m.policies.get([]byte(name))
+	p := m.policies.Get([]byte(name))
 	return p != nil && p.inherited && !p.deleted
 }
 
@@ -83,7 +83,7 @@ func (m *Machine) leaveParent() Result {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
 	}
 	var all Policies
-	for _, p := range m.policies.sorted() {
+	for _, p := range m.policies.Sorted() {
 		if p.inherited && !p.deleted {
 			all.Delete = append(all.Delete, p.Name)
 		}

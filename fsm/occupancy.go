@@ -32,7 +32,7 @@ type TicketState struct {
 // limit for each. It visits all tickets. It fails with ErrUnknownPolicy or a
 // FieldError.
 func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
-	p := v.policies.get([]byte(name))
+	p := v.policies.Get([]byte(name))
 	switch {
 	case p == nil || p.deleted:
 		return Occupancy{}, unknownPolicy([]byte(name))
@@ -50,7 +50,7 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 			return cmp.Or(cmp.Compare(b.Hold(), a.Hold()), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Holder, b.Holder))
 		})
 	}
-	for _, t := range v.tickets.sorted() {
+	for _, t := range v.tickets.Sorted() {
 		if t.guard == p.guard.id && t.key == key {
 			o.Tickets = append(o.Tickets, TicketState{t.holder, t.n, t.token, t.place})
 		}
@@ -64,5 +64,5 @@ func (s *state) ceilingAt(g *guard, key string) *ceiling {
 	if g.ceilings == 0 {
 		return nil
 	}
-	return s.ceilings.get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
+	return s.ceilings.Get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
 }

@@ -44,7 +44,7 @@ var onceCommand = command{
 	skip: func(r *reader) { r.once() },
 	run:  (*Machine).once,
 	expect: func(m *Machine, r *reader) bool {
-		m.answers.expectKey(r.fixed(len(OnceID{})))
+		m.answers.ExpectKey(r.fixed(len(OnceID{})))
 		r.bytes(MaxEntryBytes)
 		return true
 	},
@@ -107,7 +107,7 @@ func (m *Machine) once(r *reader, res *Result) error {
 	if r.err != nil {
 		return r.err
 	}
-	if a := m.answers.get(o.id); a != nil {
+	if a := m.answers.Get(o.id); a != nil {
 		if a.asked != o.asked {
 			res.Err = ErrOtherRequest
 			return nil

@@ -24,17 +24,17 @@ func (m *Machine) Pack() Packed {
 	for i := range m.regions {
 		m.regions[i].Seen, m.regions[i].Exchanges, m.regions[i].Refused = 0, 0, 0
 	}
-	for _, s := range m.edges.sorted() { // nothing is frozen, so they may be changed
+	for _, s := range m.edges.Sorted() { // nothing is frozen, so they may be changed
 		s.seen = 0
 	}
-	for _, p := range m.policies.sorted() {
+	for _, p := range m.policies.Sorted() {
 		c := &p.Counters
 		c.granted, c.returned, c.usedTotal, c.refused = 0, 0, 0, 0
 	}
-	for _, b := range m.budgets.sorted() {
+	for _, b := range m.budgets.Sorted() {
 		_ = b.LoadPast(escrow.Outlook{}) // which is in range
 	}
-	for _, s := range m.escrows.sorted() {
+	for _, s := range m.escrows.Sorted() {
 		_, s.Others = s.LoadPast(escrow.Outlook{}), escrow.Outlook{}
 	}
 	var text strings.Builder
@@ -51,10 +51,10 @@ func (m *Machine) Pack() Packed {
 
 // Unpack sets the state of a machine that has nothing but what Pack keeps.
 func (m *Machine) Unpack(p Packed) error {
-	m.policies.clear()
-	m.edges.clear()
-	m.budgets.clear()
-	m.escrows.clear()
+	m.policies.Clear()
+	m.edges.Clear()
+	m.budgets.Clear()
+	m.escrows.Clear()
 	clear(m.names)
 	clear(m.escrowSums)
 	m.alarms, m.work.reservingAt = nil, 0

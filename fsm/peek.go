@@ -53,7 +53,7 @@ func (m *Machine) Forecast(name, key string, cost int64, now clock.Millis) (stra
 
 // strict returns the policy of an operation that reads, for reading.
 func (m *Machine) strict(name string, op policy.Operation) (*policyState, error) {
-	p := m.policies.get([]byte(name))
+	p := m.policies.Get([]byte(name))
 	switch {
 	case p == nil || p.deleted:
 		return nil, unknownPolicy([]byte(name))
@@ -71,7 +71,7 @@ func keyOf(id uint32, key string) []byte {
 }
 
 func (m *Machine) stateOf(p *policyState, key string) *strategy.State {
-	if c := m.cells.get(keyOf(p.states, key)); c != nil {
+	if c := m.cells.Get(keyOf(p.states, key)); c != nil {
 		return &c.State
 	}
 	return &p.worn
@@ -79,7 +79,7 @@ func (m *Machine) stateOf(p *policyState, key string) *strategy.State {
 
 // leftOf returns what a key has left, and until when.
 func (m *Machine) leftOf(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
-	b := m.budgets.get(keyOf(p.id, key))
+	b := m.budgets.Get(keyOf(p.id, key))
 	from := p.supplyOf(b, now)
 	return from.left(b), from.Window
 }

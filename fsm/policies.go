@@ -89,7 +89,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	changed := len(m.out.ChangedPolicies)
 	called := make(map[uint32]bool)
 	for i := range c.Put {
-		if old := m.policies.get([]byte(c.Put[i].Name)); old != nil && callsIn(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
+		if old := m.policies.Get([]byte(c.Put[i].Name)); old != nil && callsIn(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
 			called[old.id] = true
 		}
 		replaced := m.putPolicy(c.Put[i], inherited)
@@ -99,7 +99,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		}
 	}
 	for _, name := range c.Delete {
-		p := m.policies.edit([]byte(name))
+		p := m.policies.Edit([]byte(name))
 		if p.Counters.keys > 0 {
 			called[p.id] = true
 		}
@@ -126,12 +126,12 @@ func (m *Machine) checkPolicies(c Policies) error {
 			return fmt.Errorf("put: policy %q: %w", c.Put[i].Name, err)
 		}
 		names = append(names, c.Put[i].Name)
-		if m.policies.get([]byte(c.Put[i].Name)) == nil {
+		if m.policies.Get([]byte(c.Put[i].Name)) == nil {
 			added++
 		}
 	}
 	for _, name := range c.Delete {
-		if p := m.policies.get([]byte(name)); p == nil || p.deleted {
+		if p := m.policies.Get([]byte(name)); p == nil || p.deleted {
 			return fmt.Errorf("delete: %q: %w", name, ErrUnknownPolicy)
 		}
 		names = append(names, name)
@@ -142,8 +142,8 @@ func (m *Machine) checkPolicies(c Policies) error {
 			return fieldError("put", names[i], "each policy once in put and delete")
 		}
 	}
-	if m.policies.len+added > policy.MaxPolicies {
-		return fmt.Errorf("put: %d policies in all, at most %d are allowed: %w", m.policies.len+added, policy.MaxPolicies, ErrExhausted)
+	if m.policies.Len()+added > policy.MaxPolicies {
+		return fmt.Errorf("put: %d policies in all, at most %d are allowed: %w", m.policies.Len()+added, policy.MaxPolicies, ErrExhausted)
 	}
 	return nil
 }
@@ -162,11 +162,11 @@ func callsIn(before, after *policy.Policy) bool {
 // putPolicy adds or replaces one policy and reports whether that changed
 // anything.
 func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
-	p := m.policies.edit([]byte(q.Name))
+	p := m.policies.Edit([]byte(q.Name))
 	begins := p == nil || restarts(&p.Policy, &q) || p.deleted
 	switch {
 	case p == nil:
-		p = m.policies.put([]byte(q.Name), &policyState{Policy: policy.Policy{Name: q.Name}, id: m.newID(q.Name), since: m.forgotten})
+		p = m.policies.Put([]byte(q.Name), &policyState{Policy: policy.Policy{Name: q.Name}, id: m.newID(q.Name), since: m.forgotten})
 	case p.Policy == q && !p.deleted && (p.inherited || !inherited):
 		return false
 	case begins:
@@ -218,7 +218,7 @@ func (m *Machine) checkRules(c Policies) error {
 	if !mayBreakRules {
 		return nil
 	}
-	for name, p := range m.policies.sorted() {
+	for name, p := range m.policies.Sorted() {
 		if _, replaced := changed[name]; p.Kind == policy.Domain && !p.deleted && !replaced {
 			domains = append(domains, &p.Policy)
 		}
@@ -226,7 +226,7 @@ func (m *Machine) checkRules(c Policies) error {
 	for _, d := range domains {
 		for _, r := range d.Rules.All() {
 			named, isChanged := changed[r.Policy]
-			if p := m.policies.get([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
+			if p := m.policies.Get([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
 				named = &p.Policy
 			}
 			if named != nil && !named.Serves(policy.Consume) {

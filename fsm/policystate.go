@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -39,7 +40,7 @@ type policyState struct {
 // policyTable keeps the policies, by name.
 var policyTable = records[policyState]{
 	name: "policy", record: recordPolicy, shards: policyShards, part: (*policyState).part,
-	table:  func(s *state) **table[policyState] { return &s.policies },
+	table:  func(s *state) **cow.Table[policyState] { return &s.policies },
 	append: func(b []byte, _ string, p *policyState) []byte { return appendPolicyState(b, p) },
 	read:   (*loader).policy,
 	valid:  (*Machine).checkPolicy,
@@ -104,13 +105,13 @@ func (m *Machine) owner(id uint32) *policyState {
 	if !owned {
 		return nil
 	}
-	return m.policies.get([]byte(name))
+	return m.policies.Get([]byte(name))
 }
 
 // anyOperand returns the policy for an operation, for writing. It fails if there
 // is none with that name, or it does not serve the operation.
 func (m *Machine) anyOperand(name []byte, op policy.Operation) (*policyState, error) {
-	p := m.policies.edit(name)
+	p := m.policies.Edit(name)
 	switch {
 	case p == nil || p.deleted:
 		return nil, unknownPolicy(name)
@@ -126,8 +127,8 @@ func unknownPolicy(name []byte) error {
 
 // records returns how many keys of policies have a record.
 func (m *Machine) records() (n int) {
-	for _, size := range m.keyed {
-		n += *size
+	for _, t := range m.keyed {
+		n += t.Len()
 	}
 	return n
 }

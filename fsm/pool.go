@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -27,7 +28,7 @@ type pool struct {
 
 var poolEngine = records[poolMeter]{
 	name: "shared meter", record: recordPool, shards: budgetShards,
-	table: func(s *state) **table[poolMeter] { return &s.pools },
+	table: func(s *state) **cow.Table[poolMeter] { return &s.pools },
 	append: func(b []byte, key string, x *poolMeter) []byte {
 		b = appendString(b, key)
 		return appendMeter(b, &x.Meter)
@@ -55,7 +56,7 @@ var poolEngine = records[poolMeter]{
 	step:  func(x *poolMeter, before, now clock.Millis) { stretchLent(&x.Meter, before, now) },
 	image: images[poolMeter](func(img *Image) []PoolImage { return img.Pools }),
 	hooks: hooks{keyed: true, enact: (*Machine).enactPool, check: (*Machine).checkPools, remake: func(m *Machine) {
-		if m.pools.len == 0 { // a recovery has dropped them
+		if m.pools.Len() == 0 { // a recovery has dropped them
 			clear(m.pooled)
 		}
 	}},
@@ -114,8 +115,8 @@ func (m *Machine) poolMeter(p *policyState, name string, key []byte) (*escrow.Me
 	m.scratch = poolID(m.scratch[:0], name, p.Cadence.Period)
 	id := len(m.scratch)
 	m.scratch = append(m.scratch, key...)
-	at := m.pools.spotOf(m.scratch)
-	x := m.pools.editAt(at, m.scratch)
+	at := m.pools.Locate(m.scratch)
+	x := m.pools.EditAt(at, m.scratch)
 	switch {
 	case x == nil:
 		if err := m.roomForKey(p); err != nil {
@@ -123,7 +124,7 @@ func (m *Machine) poolMeter(p *policyState, name string, key []byte) (*escrow.Me
 		}
 		in, end := m.poolOf(m.scratch[:id]), p.Cadence.At(m.now).End
 		in.keys++
-		x = m.pools.putAt(at, m.scratch, &poolMeter{escrow.Meter{End: end}, in}, end)
+		x = m.pools.PutAt(at, m.scratch, &poolMeter{escrow.Meter{End: end}, in}, end)
 	case m.now >= x.End:
 		x.Meter = escrow.Meter{End: p.Cadence.At(m.now).End}
 	}
@@ -148,7 +149,7 @@ func (p *policyState) alsoIn(now clock.Millis) (name string, ok bool) {
 // kept until then, in case it is made again.
 func (m *Machine) enactPool(p *policyState, before *policy.Policy) {
 	if p.deleted && bug.Planted(bug.PoolDropped) {
-		m.pools.editAll(func(x *poolMeter) {
+		m.pools.EditAll(func(x *poolMeter) {
 			if x.pool.id == string(poolID(nil, p.Pool, p.Cadence.Period)) {
 				x.Served = x.Lent
 			}
@@ -197,7 +198,7 @@ func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
 // checkPools checks how many meters each pool has.
 func (m *Machine) checkPools() error {
 	keys := map[*pool]int{}
-	for _, x := range m.pools.sorted() {
+	for _, x := range m.pools.Sorted() {
 		keys[x.pool]++
 	}
 	var errs []error

@@ -27,7 +27,7 @@ type portion struct {
 
 // takePortion records an answer of the parent, whose anchor is in force.
 func (m *Machine) takePortion(x *Portion) {
-	p := m.policies.edit([]byte(x.Policy))
+	p := m.policies.Edit([]byte(x.Policy))
 	if p == nil || !p.inherited || p.guard == nil {
 		return
 	}
@@ -67,7 +67,7 @@ type PortionState struct {
 
 // Portion returns the region's part of a concurrency limit. ok is false if no edge has a share of it.
 func (m *Machine) Portion(name, key string) (x PortionState, ok bool) {
-	p := m.policies.get([]byte(name))
+	p := m.policies.Get([]byte(name))
 	if p == nil || !p.inherited || p.guard == nil {
 		return x, false
 	}

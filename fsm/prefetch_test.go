@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // anyCommand draws from the commands that are read ahead, and some that are not.
@@ -57,7 +58,7 @@ func TestLargeStateKeepsItsDigest(t *testing.T) {
 	const want = "0cdf5956c4f783da47ecb93fdc2c29102cd59ea7c6e0f79cd18584a83c91d71d"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
-		if n := min(m.budgets.len, m.meters.len, m.edges.len, m.answers.len); n <= cachedRecords {
+		if n := min(m.budgets.Len(), m.meters.Len(), m.edges.Len(), m.answers.Len()); n <= cow.PrefetchThreshold {
 			t.Errorf("a table has only %d records", n)
 		}
 		if got, err := m.Freeze().Digest(), m.Check(); got != want || err != nil {

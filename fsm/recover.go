@@ -164,7 +164,7 @@ func (m *Machine) recover(c Recover) Result {
 		}
 	}
 	m.recoverFamily()
-	m.policies.editAll(m.reseal)
+	m.policies.EditAll(m.reseal)
 	m.sealCalledIn(budgets, before)
 	m.keepBudgets(budgets)
 	m.keepMeters(meters)

@@ -152,7 +152,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 		switch {
 		case old == nil:
 			r.policies[p.Name] = &refPolicy{Policy: p}
-		case m.policies.get([]byte(p.Name)) == nil: // deleted and forgotten
+		case m.policies.Get([]byte(p.Name)) == nil: // deleted and forgotten
 			r.policies[p.Name] = &refPolicy{Policy: p, odd: true}
 		case old.Policy == p && !old.deleted:
 			continue
@@ -180,7 +180,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 
 func (r *reference) exchange(m *Machine, x *Exchange) (Result, error) {
 	s := r.sessions[x.EdgeID]
-	if s != nil && m.edges.get([]byte(x.EdgeID)) == nil {
+	if s != nil && m.edges.Get([]byte(x.EdgeID)) == nil {
 		if m.now-s.seen <= r.settings.SessionIdle {
 			return Result{}, fmt.Errorf("the session of %s ended after %d ms", x.EdgeID, m.now-s.seen)
 		}
@@ -189,7 +189,7 @@ func (r *reference) exchange(m *Machine, x *Exchange) (Result, error) {
 	switch {
 	case s == nil && x.Session != 0:
 		return Result{Err: ErrSession}, nil
-	case s == nil && m.edges.len >= r.settings.MaxEdges:
+	case s == nil && m.edges.Len() >= r.settings.MaxEdges:
 		return Result{Err: ErrExhausted}, nil
 	case s == nil:
 		s = &refSession{incarnation: x.Incarnation, holder: r.holders}

@@ -309,7 +309,7 @@ func (m *Machine) removeRegion(name string, destroyed bool) Result {
 		return Result{Err: m.stillRunning(&r)}
 	}
 	m.regions = slices.Delete(slices.Clone(m.regions), i, i+1)
-	m.edges.drop([]byte(RegionEdge(name)))
+	m.edges.Delete([]byte(RegionEdge(name)))
 	m.takeBackReserves(name)
 	m.rememberDestroyed(r)
 	return Result{}

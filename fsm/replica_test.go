@@ -162,7 +162,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 	grew := func(before map[string]escrow.Credits, m *Machine) string {
 		for name, n := range outOf(m) {
 			policyName, _, _ := strings.Cut(name, "/")
-			if p := m.policies.get([]byte(policyName)); n != before[name] && p.Kind != policy.Fair {
+			if p := m.policies.Get([]byte(policyName)); n != before[name] && p.Kind != policy.Fair {
 				return fmt.Sprintf("%s has %d out after %d", name, n, before[name])
 			}
 		}
@@ -173,8 +173,8 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		wide.MaxBudgets, wide.MaxEdges, wide.MaxHolders = 1000, 1000, 1000
 		_, m := drawLog(rt, 10, wide)
 		// An exchange that an old session refuses is that of a new holder once the session is swept.
-		m.edges.editAll(func(s *session) { s.seen = m.now })
-		for _, p := range m.policies.sorted() {
+		m.edges.EditAll(func(s *session) { s.seen = m.now })
+		for _, p := range m.policies.Sorted() {
 			p.MaxKeys = 1000
 		}
 		s := newStory(rt, m)

@@ -441,8 +441,8 @@ func TestEndingsStayShort(t *testing.T) {
 	}
 	j.now += SlotTTL
 	j.apply()
-	if j.m.slots.len != 0 {
-		t.Errorf("%d slots are left", j.m.slots.len)
+	if j.m.slots.Len() != 0 {
+		t.Errorf("%d slots are left", j.m.slots.Len())
 	}
 }
 
@@ -472,16 +472,21 @@ func TestRequestBounds(t *testing.T) {
 	}
 	// No slot is taken if the rate cannot be charged.
 	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
-	if !errors.Is(r.Err, ErrExhausted) || r.Admission != nil || j.m.slots.len != 0 {
-		t.Errorf("admitted without a record: %+v, %d slots", r, j.m.slots.len)
+	if !errors.Is(r.Err, ErrExhausted) || r.Admission != nil || j.m.slots.Len() != 0 {
+		t.Errorf("admitted without a record: %+v, %d slots", r, j.m.slots.Len())
 	}
 	j.now = 2000
 	for range 64 {
 		j.apply()
 	}
-	j.m.slots.len += maxSlots // as if
+	if n := j.m.slots.Len(); n != 0 {
+		t.Fatalf("%d slots have not expired", n)
+	}
+	for fence := range uint64(maxSlots) {
+		j.m.slots.Put(j.m.slotKey(fence), &heldSlot{})
+	}
 	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
-	j.m.slots.len -= maxSlots
+	j.m.slots.Clear()
 	if !errors.Is(r.Err, ErrExhausted) || j.m.records() != 0 {
 		t.Errorf("one slot above the bound: %+v, %d records", r, j.m.records())
 	}

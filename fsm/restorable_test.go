@@ -266,7 +266,7 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	}
 	mirror := Mirror{Version: parent.m.version}
 	for _, name := range []string{"p0", "p1", "p2"} {
-		if p := parent.m.policies.get([]byte(name)); p != nil && !p.deleted {
+		if p := parent.m.policies.Get([]byte(name)); p != nil && !p.deleted {
 			mirror.Change.Put = append(mirror.Change.Put, p.Policy)
 		} else {
 			mirror.Change.Delete = append(mirror.Change.Delete, name)

@@ -47,9 +47,9 @@ func Restore(r io.Reader) (*Machine, error) {
 	}
 	switch {
 	case bug.Planted(bug.DebitForgotten):
-		l.m.meters.editAll(func(x *meter) { x.Served = x.Lent })
+		l.m.meters.EditAll(func(x *meter) { x.Served = x.Lent })
 	case bug.Planted(bug.SlotForgotten):
-		l.m.slots.editAll(func(s *heldSlot) { s.end = 0 })
+		l.m.slots.EditAll(func(s *heldSlot) { s.end = 0 })
 		l.m.queueSlots()
 	}
 	return l.m, nil

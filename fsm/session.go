@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // A session is what the state machine knows about one running edge.
@@ -24,7 +25,7 @@ type session struct {
 // sessionTable keeps the sessions, by edge id.
 var sessionTable = records[session]{
 	name: "edge", record: recordEdge, shards: edgeShards,
-	table:  func(s *state) **table[session] { return &s.edges },
+	table:  func(s *state) **cow.Table[session] { return &s.edges },
 	append: func(b []byte, id string, s *session) []byte { return appendSession(appendString(b, id), s) },
 	read: func(_ *loader, r *reader) ([]byte, *session) {
 		id, s := r.bytes(MaxEdgeIDLen), r.session()
@@ -42,12 +43,12 @@ var sessionTable = records[session]{
 	step:  func(s *session, before, now clock.Millis) { s.seen += now - before },
 	image: images[session](func(img *Image) []EdgeImage { return img.Edges }),
 	hooks: hooks{check: func(m *Machine) error {
-		holders := make(map[escrow.HolderID]bool, m.edges.len)
-		for _, s := range m.edges.sorted() {
+		holders := make(map[escrow.HolderID]bool, m.edges.Len())
+		for _, s := range m.edges.Sorted() {
 			holders[s.holder] = true
 		}
-		if len(holders) != m.edges.len {
-			return fmt.Errorf("%d edges have %d sessions", m.edges.len, len(holders))
+		if len(holders) != m.edges.Len() {
+			return fmt.Errorf("%d edges have %d sessions", m.edges.Len(), len(holders))
 		}
 		return nil
 	}},
@@ -68,15 +69,15 @@ type caller struct {
 //     process is told ErrReplaced, also if its first message arrives late.
 //   - A claimed session that is not current is refused with ErrSession.
 func (m *Machine) session(id []byte, incarnation uint64, claimed escrow.HolderID, seq uint64) (caller, error) {
-	s := m.edges.edit(id)
+	s := m.edges.Edit(id)
 	if s == nil {
 		if claimed != 0 {
 			return caller{}, fmt.Errorf("session: %d of edge_id %q has ended: %w", claimed, id, ErrSession)
 		}
-		if m.edges.len >= m.settings.MaxEdges {
-			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", m.edges.len, ErrExhausted)
+		if m.edges.Len() >= m.settings.MaxEdges {
+			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", m.edges.Len(), ErrExhausted)
 		}
-		s = m.edges.put(id, &session{incarnation: incarnation, holder: m.newHolder(), lasting: bytes.HasPrefix(id, []byte(regionMark))})
+		s = m.edges.Put(id, &session{incarnation: incarnation, holder: m.newHolder(), lasting: bytes.HasPrefix(id, []byte(regionMark))})
 	}
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {
@@ -103,7 +104,7 @@ func (m *Machine) session(id []byte, incarnation uint64, claimed escrow.HolderID
 // ownedSession reports whether a session number is the current or the previous one of an edge. Session numbers are
 // easy to guess, so the totals of a refused exchange count only under such a number.
 func (m *Machine) ownedSession(id []byte, claimed escrow.HolderID) bool {
-	s := m.edges.get(id)
+	s := m.edges.Get(id)
 	return s != nil && claimed != 0 && (claimed == s.holder || claimed == s.previous)
 }
 
@@ -172,7 +173,7 @@ type SessionState struct {
 // Sessions calls f for each session, in the order of the snapshot, until f returns
 // false.
 func (v *View) Sessions(f func(SessionState) bool) {
-	for id, s := range v.edges.sorted() {
+	for id, s := range v.edges.Sorted() {
 		if !f(SessionState{id, s.holder, s.seq}) {
 			return
 		}

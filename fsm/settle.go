@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
@@ -72,7 +73,7 @@ type askAt struct {
 	askView
 	under  *policyState // for writing, nil if unknown; policies stay while an exchange is settled
 	source *source      // of that policy
-	at     spot         // of the budget
+	at     cow.Location // of the budget
 	whole  []byte       // its key in the table; the memory is used again
 
 	// Set while it is settled.
@@ -88,7 +89,7 @@ func (m *Machine) gather(asks []askAt) {
 	for i := range asks {
 		a := &asks[i]
 		if i == 0 || string(a.policy) != string(asks[i-1].policy) {
-			p = m.policies.edit(a.policy)
+			p = m.policies.Edit(a.policy)
 		}
 		a.setPolicy(p)
 		if p != nil {
@@ -97,13 +98,13 @@ func (m *Machine) gather(asks []askAt) {
 	}
 	for i := range asks { // a hash is slower right after its bytes were written
 		if a := &asks[i]; a.under != nil {
-			a.at = m.budgets.spotOf(a.whole)
+			a.at = m.budgets.Locate(a.whole)
 			if len(asks) > 1 {
-				m.budgets.expect(a.at)
+				m.budgets.Expect(a.at)
 			}
 		}
 	}
-	m.budgets.prefetch()
+	m.budgets.Prefetch()
 }
 
 // setPolicy sets under and source. Mostly they stay as they are, and to write a pointer is slow while the
@@ -120,12 +121,12 @@ func (a *askAt) setPolicy(p *policyState) {
 // expectExchange implements command.expect. With several asks Machine.gather reads ahead.
 func (m *Machine) expectExchange(r *reader) bool {
 	x, a := r.exchangeHead(), &m.work.asks[0]
-	if m.edges.expectKey(x.edgeID); x.asks != 1 {
+	if m.edges.ExpectKey(x.edgeID); x.asks != 1 {
 		return x.asks == 0
 	}
 	r.ask(&a.askView)
-	if p := m.policies.edit(a.policy); p != nil {
-		m.budgets.expectKey(m.budgetKey(p.id, a.key))
+	if p := m.policies.Edit(a.policy); p != nil {
+		m.budgets.ExpectKey(m.budgetKey(p.id, a.key))
 	}
 	return true
 }
@@ -224,7 +225,7 @@ func (m *Machine) hearOut(h escrow.HolderID, a *askAt) {
 	if p == nil || p.deleted || !p.leased {
 		return
 	}
-	b := m.budgets.get(m.budgetKey(p.id, a.key))
+	b := m.budgets.Get(m.budgetKey(p.id, a.key))
 	if b == nil || b.Window().Start != a.window || m.now >= b.Window().End {
 		return
 	}

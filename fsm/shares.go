@@ -37,7 +37,7 @@ type Share struct {
 // SharesOf returns how a Fair policy is shared, with as many tenants as asked for. It
 // fails with ErrUnknownPolicy, and with ErrUnsupported for other policies.
 func (v *View) SharesOf(name string, most int) (*Shares, error) {
-	p := v.policies.get([]byte(name))
+	p := v.policies.Get([]byte(name))
 	switch {
 	case p == nil || p.deleted:
 		return nil, unknownPolicy([]byte(name))
@@ -52,7 +52,7 @@ func (v *View) SharesOf(name string, most int) (*Shares, error) {
 // AllShares returns SharesOf for all Fair policies, by name.
 func (v *View) AllShares(most int) []*Shares {
 	by, all := map[uint32]*Shares{}, []*Shares(nil)
-	for _, p := range v.policies.sorted() {
+	for _, p := range v.policies.Sorted() {
 		if p.Kind == policy.Fair && !p.deleted {
 			by[p.states] = v.shares(p)
 			all = append(all, by[p.states])
@@ -76,12 +76,12 @@ func (v *View) collect(of map[uint32]*Shares, most int) {
 	if len(of) == 0 {
 		return
 	}
-	for _, a := range v.accounts.sorted() {
+	for _, a := range v.accounts.Sorted() {
 		if s := of[a.policy]; s != nil {
 			s.sum.Add(&a.Account)
 		}
 	}
-	for key, a := range v.accounts.sorted() {
+	for key, a := range v.accounts.Sorted() {
 		if s := of[a.policy]; s != nil && s.sum.Counts(&a.Account) {
 			s.add(key[4:], a.Plain(), most)
 		}

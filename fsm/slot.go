@@ -7,6 +7,7 @@ import (
 	"strconv"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -28,14 +29,14 @@ type heldSlot struct {
 
 // slots are all slots with the queue in which they end.
 type slots struct {
-	*table[heldSlot]
+	*cow.Table[heldSlot]
 	endings endings
 }
 
 // slotEngine counts requests in flight.
 var slotEngine = records[heldSlot]{
 	name: "slot", record: recordSlot, shards: edgeShards,
-	table:  func(s *state) **table[heldSlot] { return &s.slots.table },
+	table:  func(s *state) **cow.Table[heldSlot] { return &s.slots.Table },
 	append: func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
 	read: func(_ *loader, r *reader) ([]byte, *heldSlot) {
 		return r.fixed(8), &heldSlot{
@@ -111,7 +112,7 @@ func (m *Machine) lookUp(id []byte) (fence uint64, s *heldSlot) {
 	if !ok {
 		return 0, nil
 	}
-	s = m.slots.edit(m.slotKey(fence))
+	s = m.slots.Edit(m.slotKey(fence))
 	if s == nil || s.nonce != nonce {
 		return 0, nil
 	}
@@ -125,7 +126,7 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 	if !ok {
 		return "", false
 	}
-	s := m.slots.get(binary.BigEndian.AppendUint64(nil, fence))
+	s := m.slots.Get(binary.BigEndian.AppendUint64(nil, fence))
 	if s == nil || s.nonce != nonce {
 		return "", false
 	}
@@ -144,8 +145,8 @@ func unhex(c byte) byte {
 }
 
 func (m *Machine) roomForSlot() error {
-	if m.slots.len >= maxSlots {
-		return fmt.Errorf("slots: the cluster holds %d, the maximum: %w", m.slots.len, ErrExhausted)
+	if m.slots.Len() >= maxSlots {
+		return fmt.Errorf("slots: the cluster holds %d, the maximum: %w", m.slots.Len(), ErrExhausted)
 	}
 	return nil
 }
@@ -153,8 +154,8 @@ func (m *Machine) roomForSlot() error {
 // addSlot adds a slot for the present command and returns its fencing token.
 func (m *Machine) addSlot(s *heldSlot) uint64 {
 	fence := m.index<<positionBits | uint64(m.position)
-	m.slots.put(m.slotKey(fence), s)
-	m.slots.endings.push(ending{s.end, fence}, m.slots.table)
+	m.slots.Put(m.slotKey(fence), s)
+	m.slots.endings.push(ending{s.end, fence}, m.slots.Table)
 	return fence
 }
 
@@ -197,7 +198,7 @@ type SlotState struct {
 // false.
 func (v *View) Slots(f func(SlotState) bool) {
 	names := v.policyNames()
-	for k, s := range v.slots.sorted() {
+	for k, s := range v.slots.Sorted() {
 		fence := binary.BigEndian.Uint64([]byte(k))
 		if !f(SlotState{names[s.guard], fence, leaseID(fence, s.nonce), s.atAcquire, s.start, s.end}) {
 			return
@@ -241,7 +242,7 @@ func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
 // Fences returns the fencing tokens of all slots, in order, to make an Image.
 func (m *Machine) Fences() []uint64 {
 	var all []uint64
-	for key := range m.slots.sorted() {
+	for key := range m.slots.Sorted() {
 		all = append(all, binary.BigEndian.Uint64([]byte(key)))
 	}
 	return all

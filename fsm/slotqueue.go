@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
@@ -17,7 +18,7 @@ import (
 // the same on all replicas.
 func (m *Machine) reclaim() {
 	for _, e := range m.slots.endings.due(m.now) {
-		if s := m.slots.edit(m.slotKey(e.fence)); s != nil && s.end == e.at {
+		if s := m.slots.Edit(m.slotKey(e.fence)); s != nil && s.end == e.at {
 			if bug.Planted(bug.SlotRevived) {
 				m.guardOf(s).inflight--
 				continue
@@ -47,10 +48,10 @@ type endings struct {
 // push appends an ending. To make room it drops endings that have passed and,
 // if these are few, stale ones. So the queue is at most a few times as long as
 // the number of slots, however often they are renewed.
-func (q *endings) push(e ending, slots *table[heldSlot]) {
+func (q *endings) push(e ending, slots *cow.Table[heldSlot]) {
 	if n := len(q.list); n == cap(q.list) && n > 0 {
 		keep := q.list[q.next:]
-		if len(keep) > 4*slots.len+64 {
+		if len(keep) > 4*slots.Len()+64 {
 			keep = slices.DeleteFunc(keep, func(e ending) bool { return e.stale(slots) })
 		}
 		if 2*len(keep) <= n {
@@ -60,10 +61,10 @@ func (q *endings) push(e ending, slots *table[heldSlot]) {
 	q.list = append(q.list, e)
 }
 
-func (e ending) stale(slots *table[heldSlot]) bool {
+func (e ending) stale(slots *cow.Table[heldSlot]) bool {
 	var key [8]byte
 	binary.BigEndian.PutUint64(key[:], e.fence)
-	s := slots.get(key[:])
+	s := slots.Get(key[:])
 	return s == nil || s.end != e.at
 }
 
@@ -88,11 +89,11 @@ func (e ending) compare(f ending) int {
 // queueSlots makes the queue of the slots that there are.
 func (m *Machine) queueSlots() {
 	q := &m.slots.endings
-	if m.slots.len == 0 && len(q.list) == 0 {
+	if m.slots.Len() == 0 && len(q.list) == 0 {
 		return
 	}
-	q.list, q.next = make([]ending, 0, m.slots.len+m.slots.len/2), 0
-	for key, s := range m.slots.sorted() {
+	q.list, q.next = make([]ending, 0, m.slots.Len()+m.slots.Len()/2), 0
+	for key, s := range m.slots.Sorted() {
 		q.list = append(q.list, ending{s.end, binary.BigEndian.Uint64([]byte(key))})
 	}
 	slices.SortFunc(q.list, ending.compare)
@@ -109,7 +110,7 @@ func (m *Machine) checkEndings() error {
 		}
 		queued[e] = i >= q.next
 	}
-	for key, s := range m.slots.sorted() {
+	for key, s := range m.slots.Sorted() {
 		if fence := binary.BigEndian.Uint64([]byte(key)); !queued[ending{s.end, fence}] {
 			errs = append(errs, fmt.Errorf("slot %x ends at %d, which is not queued", fence, s.end))
 		}

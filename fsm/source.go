@@ -21,7 +21,7 @@ type source struct {
 var limitSource = source{(*Machine).limitSupply, (*Machine).lendOfLimit, (*Machine).overspent}
 
 func (m *Machine) limitSupply(a *askAt) (*budget, error) {
-	b := m.budgets.editAt(a.at, a.whole)
+	b := m.budgets.EditAt(a.at, a.whole)
 	a.from.of(a.under, b, m.now)
 	return b, nil
 }
@@ -65,7 +65,7 @@ func (m *Machine) settleCalledIn(a *askAt, b *budget, ans *Answer) {
 	}
 	// Nobody can spend credits of the window any more, so the next one can begin.
 	b.Shorten(m.now)
-	m.budgets.endsAt(a.at, m.now)
+	m.budgets.NoteExpiry(a.at, m.now)
 	a.want = want
 	m.settle(a, ans)
 }

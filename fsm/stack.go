@@ -184,7 +184,7 @@ func (p *policyState) checkPartLimit(limit int64) error {
 func (m *Machine) test(x *partAt) (err error) {
 	switch p := x.under; {
 	case p.ledger:
-		b := m.budgets.get(m.budgetKey(p.id, x.key))
+		b := m.budgets.Get(m.budgetKey(p.id, x.key))
 		from := p.supplyOf(b, m.now)
 		limit := p.Limit
 		if x.limit > 0 {
@@ -198,7 +198,7 @@ func (m *Machine) test(x *partAt) (err error) {
 		x.Decision, err = m.share(p, &x.keyAt, escrow.Credits(x.cost), true)
 	default:
 		s := &p.worn
-		if c := m.cells.get(m.budgetKey(p.states, x.key)); c != nil {
+		if c := m.cells.Get(m.budgetKey(p.states, x.key)); c != nil {
 			s = &c.State
 		}
 		x.Decision, x.fresh = p.rate.Peek(s, int64(m.now)), s == &p.worn

@@ -93,7 +93,7 @@ func (m *Machine) dropStates(p *policyState) {
 // forgetState counts a record less, of a policy or of none.
 func (m *Machine) forgetState(id uint32) {
 	if name, owned := m.names[id]; owned {
-		m.policies.edit([]byte(name)).Counters.states--
+		m.policies.Edit([]byte(name)).Counters.states--
 		return
 	}
 	if m.orphans[id]--; m.orphans[id] <= 0 {
@@ -104,7 +104,7 @@ func (m *Machine) forgetState(id uint32) {
 // countState counts a state that was loaded.
 func (m *Machine) countState(id uint32) {
 	if name, owned := m.names[id]; owned {
-		m.policies.edit([]byte(name)).Counters.states++
+		m.policies.Edit([]byte(name)).Counters.states++
 	} else {
 		m.orphans[id]++
 	}

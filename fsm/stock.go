@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -56,7 +57,7 @@ type stockSums struct {
 
 var escrowEngine = records[stock]{
 	name: "escrow", record: recordEscrow, shards: budgetShards, part: func(s *stock) { s.Ledger = s.Clone() },
-	table:  func(s *state) **table[stock] { return &s.escrows },
+	table:  func(s *state) **cow.Table[stock] { return &s.escrows },
 	append: appendStock,
 	read:   (*loader).stock,
 	valid: func(_ *Machine, key string, s *stock) error {
@@ -83,7 +84,7 @@ func escrowKey[K string | []byte](b []byte, name string, key K) []byte {
 // stockOf returns the escrow of a key for writing, or nil. Its key is in the scratch buffer then.
 func (m *Machine) stockOf(name string, key []byte) *stock {
 	m.scratch = escrowKey(m.scratch[:0], name, key)
-	return m.escrows.edit(m.scratch)
+	return m.escrows.Edit(m.scratch)
 }
 
 // holding returns the totals of the region as a holder; they are zero if s is nil.
@@ -124,7 +125,7 @@ func (m *Machine) over(s *stock) bool {
 // openStock begins a later window of a key. Call it after stockOf, which returned s.
 func (m *Machine) openStock(p *policyState, s *stock, w escrow.Window) *stock {
 	if s == nil {
-		s = m.escrows.put(m.scratch, &stock{sums: m.sumsOf(p.Name)})
+		s = m.escrows.Put(m.scratch, &stock{sums: m.sumsOf(p.Name)})
 	} else {
 		s.uncount()
 	}
@@ -141,7 +142,7 @@ func (m *Machine) openStock(p *policyState, s *stock, w escrow.Window) *stock {
 
 // restock records an answer of the parent, whose anchor is in force.
 func (m *Machine) restock(g *Grant) {
-	p, root := m.policies.get([]byte(g.Policy)), &m.parent.Root
+	p, root := m.policies.Get([]byte(g.Policy)), &m.parent.Root
 	if p == nil || !p.inherited {
 		return
 	}
@@ -230,7 +231,7 @@ func (m *Machine) sumsOf(name string) *stockSums {
 
 // sumEscrows forgets the sums after all escrows were dropped.
 func (m *Machine) sumEscrows() {
-	if m.escrows.len == 0 {
+	if m.escrows.Len() == 0 {
 		clear(m.escrowSums)
 	}
 }

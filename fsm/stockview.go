@@ -44,12 +44,12 @@ func (e *EscrowState) Report() Ask {
 // Escrow returns what this region has of a budget. Several goroutines may call it, as Peek.
 func (m *Machine) Escrow(name, key string) EscrowState {
 	var buf [128]byte
-	return m.escrowState(name, key, m.escrows.get(escrowKey(buf[:0], name, key)))
+	return m.escrowState(name, key, m.escrows.Get(escrowKey(buf[:0], name, key)))
 }
 
 // Escrows calls f for each escrow, in the order of the snapshot, until f returns false.
 func (v *View) Escrows(f func(EscrowState) bool) {
-	for k, s := range v.escrows.sorted() {
+	for k, s := range v.escrows.Sorted() {
 		if name, key, _ := strings.Cut(k, "\x00"); !f(v.escrowState(name, key, s)) {
 			return
 		}
@@ -58,7 +58,7 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 
 func (st *state) escrowState(name, key string, s *stock) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
-	if p := st.policies.get([]byte(name)); p != nil && p.inherited && !p.deleted && p.leased {
+	if p := st.policies.Get([]byte(name)); p != nil && p.inherited && !p.deleted && p.leased {
 		e.Limit, e.Cadence, e.Federated = p.Limit, p.Cadence, p.Kind == policy.Federated
 	}
 	if s == nil {
@@ -102,7 +102,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	}
 	holders, places, names := make(map[escrow.HolderID]string), make(map[[2]string]int), v.policyNames()
 	for _, r := range v.regions {
-		if s := v.edges.get([]byte(RegionEdge(r.Name))); s != nil {
+		if s := v.edges.Get([]byte(RegionEdge(r.Name))); s != nil {
 			holders[s.holder] = r.Name
 		}
 	}
@@ -125,19 +125,19 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 			b.Each(func(h escrow.HolderID, a escrow.Allotment) { add(policy, h, a.Granted-a.Returned, a.Used) })
 		}
 	}
-	for _, b := range v.budgets.sorted() {
+	for _, b := range v.budgets.Sorted() {
 		ledger(names[b.policy], b, v.now)
 	}
-	for key, s := range v.escrows.sorted() {
+	for key, s := range v.escrows.Sorted() {
 		name, _, _ := strings.Cut(key, "\x00")
 		ledger(name, &s.budget, v.parent.Earliest(v.now))
 	}
-	for _, c := range v.ceilings.sorted() {
+	for _, c := range v.ceilings.Sorted() {
 		for _, x := range c.Members() {
 			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())))
 		}
 	}
-	for _, p := range v.policies.sorted() {
+	for _, p := range v.policies.Sorted() {
 		for _, r := range p.reserves {
 			if n := r.in(v.now); !p.deleted && (n > 0 || r.until == 0) {
 				x := of(r.region, p.Name)

@@ -87,7 +87,7 @@ func (s *story) request() Command {
 		kinds = 8
 	}
 	kind := s.one("request", kinds)
-	if p := s.m.policies.get([]byte(name)); p != nil && s.one("fitting", 4) > 0 {
+	if p := s.m.policies.Get([]byte(name)); p != nil && s.one("fitting", 4) > 0 {
 		kind = map[policy.Kind]int{policy.Federated: s.one("reserve", 2), policy.Meter: 2, policy.Guarded: 3 + s.one("slot", kinds-3)}[p.Kind]
 	}
 	key := func() string { return pick(s, "key", "k0", "k0", "k1", "k2") }
@@ -123,7 +123,7 @@ func (s *story) request() Command {
 	case 6:
 		c := Acquire{Policy: name, Key: pick(s, "lock", "", "", "k0"), Ticket: TicketID{byte(s.one("ticket", 9))}, N: int64(1 + s.one("permits", 3))}
 		c.TTL, c.Wait = pick(s, "ttl", MinTicketTTL, 5000), s.one("wait", 4) > 0
-		if t := s.m.tickets.get(c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
+		if t := s.m.tickets.Get(c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
 			c.Policy, c.Key, c.N, c.Token = s.m.names[t.guard], t.key, t.n, t.token
 		}
 		return c

@@ -39,8 +39,8 @@ func (m *Machine) sweep() {
 				next = min(next, due[k])
 			}
 			if i < policyShards {
-				m.policies.dropFrom(i, m.policyOver, m.forgetPolicy)
-				next = m.policies.next(i+1, next)
+				m.policies.DeleteIf(i, m.policyOver, m.forgetPolicy)
+				next = m.policies.NextShard(i+1, next)
 			}
 			if i++; visited < most {
 				i = next

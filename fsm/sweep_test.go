@@ -9,9 +9,9 @@ import (
 func TestSweepStopsAfterAFullShard(t *testing.T) {
 	const full = 300
 	m, c := requestMachine(t), &Check{Policy: "window", Cost: 1}
-	p := m.policies.get([]byte(c.Policy))
+	p := m.policies.Get([]byte(c.Policy))
 	for i, key := int64(0), []byte(nil); len(c.Keys) < sweepRecords; i++ {
-		if key = strconv.AppendInt(key[:0], i, 36); m.spotOf(p, key).shard == full {
+		if key = strconv.AppendInt(key[:0], i, 36); m.spotOf(p, key).Shard() == full {
 			c.Keys = append(c.Keys, string(key))
 		}
 	}

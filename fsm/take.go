@@ -101,7 +101,7 @@ func (m *Machine) take(p *policyState, k *keyAt, cost escrow.Credits, d *strateg
 // many credits are left. If that is less than need, the budget is nil.
 func (m *Machine) draw(p *policyState, k *keyAt, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
 	key := m.budgetKey(p.id, k.key)
-	b := m.budgets.editAt(k.at, key)
+	b := m.budgets.EditAt(k.at, key)
 	from := p.supplyOf(b, m.now)
 	left := from.left(b)
 	if need > left {

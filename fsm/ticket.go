@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -39,7 +40,7 @@ type ticket struct {
 // on the ceiling of the policy together with its slots.
 var ticketEngine = records[ticket]{
 	name: "ticket", record: recordTicket, shards: edgeShards,
-	table: func(s *state) **table[ticket] { return &s.tickets },
+	table: func(s *state) **cow.Table[ticket] { return &s.tickets },
 	append: func(b []byte, key string, t *ticket) []byte {
 		b = binary.AppendUvarint(append(b, key...), uint64(t.guard))
 		b = binary.AppendUvarint(appendString(b, t.key), uint64(t.n))
@@ -96,7 +97,7 @@ const maxToken = 1 << 60
 // TicketToken returns the fencing token of a ticket, 0 while it waits. exists is false if there is no
 // such ticket.
 func (m *Machine) TicketToken(id TicketID) (token uint64, exists bool) {
-	if t := m.tickets.get(id[:]); t != nil {
+	if t := m.tickets.Get(id[:]); t != nil {
 		return t.token, true
 	}
 	return 0, false
@@ -104,9 +105,9 @@ func (m *Machine) TicketToken(id TicketID) (token uint64, exists bool) {
 
 // removeTicket forgets a ticket. Call serve after it, for those who wait.
 func (m *Machine) removeTicket(id TicketID, t *ticket) {
-	p := m.policies.edit([]byte(m.names[t.guard]))
+	p := m.policies.Edit([]byte(m.names[t.guard]))
 	m.queues.leave(id, t)
-	m.tickets.drop(id[:])
+	m.tickets.Delete(id[:])
 	if p.guard.tickets--; p.guard.retired && p.guard.unused() {
 		m.dropGuard(p)
 	}
@@ -130,7 +131,7 @@ func (p *policyState) takesKey(key string) error {
 
 // acquire renews a ticket, or makes one that then waits for its turn.
 func (m *Machine) acquire(c Acquire) Result {
-	t := m.tickets.edit(c.Ticket[:])
+	t := m.tickets.Edit(c.Ticket[:])
 	if c.Token != 0 {
 		return m.renewPermits(&c, t)
 	}
@@ -146,15 +147,15 @@ func (m *Machine) acquire(c Acquire) Result {
 		return Result{Err: err}
 	case t != nil && (t.guard != p.guard.id || t.key != c.Key || t.n != c.N):
 		return Result{Err: fmt.Errorf("ticket: %w", ErrOtherRequest)}
-	case t == nil && m.tombstones.get(c.Ticket[:]) != nil:
+	case t == nil && m.tombstones.Get(c.Ticket[:]) != nil:
 		return Result{Own: Own{Permit: &Permit{}}}
 	case t == nil && !c.Wait && !m.available(p, c.Key, c.N):
 		m.refuseSlots(p, c.Key, c.N)
 		return Result{Own: Own{Permit: m.permit(&c, p.guard.id)}}
-	case t == nil && m.tickets.len >= maxTickets:
+	case t == nil && m.tickets.Len() >= maxTickets:
 		return Result{Err: fmt.Errorf("ticket: %d callers hold permits or wait, the maximum: %w", maxTickets, ErrExhausted)}
 	case t == nil:
-		t = m.tickets.put(c.Ticket[:], &ticket{guard: p.guard.id, key: c.Key, n: c.N, place: m.index<<positionBits | uint64(m.position), holder: c.Holder})
+		t = m.tickets.Put(c.Ticket[:], &ticket{guard: p.guard.id, key: c.Key, n: c.N, place: m.index<<positionBits | uint64(m.position), holder: c.Holder})
 		p.guard.tickets++
 		m.queues.enter(c.Ticket, t)
 		m.queues.endsAt(c.Ticket, t.place, m.now+c.TTL)
@@ -173,7 +174,7 @@ func (m *Machine) giveUp(c GiveUp) Result {
 
 // endTicket removes a ticket, if it exists, and serves the tickets that wait behind it.
 func (m *Machine) endTicket(id TicketID) {
-	if t := m.tickets.get(id[:]); t != nil {
+	if t := m.tickets.Get(id[:]); t != nil {
 		guard, key := t.guard, t.key
 		m.removeTicket(id, t)
 		m.serveNext(guard, key)

@@ -131,7 +131,7 @@ func (m *Machine) serve(p *policyState, key string) {
 		if next.n > m.vacant(p, key) {
 			return
 		}
-		t := m.tickets.edit(next.id[:])
+		t := m.tickets.Edit(next.id[:])
 		m.queues.leave(next.id, t)
 		t.token = m.nextToken()
 		m.queues.enter(next.id, t)
@@ -170,7 +170,7 @@ func (m *Machine) dismiss(guard uint32) {
 	}
 	for _, key := range slices.Sorted(maps.Keys(g.lines)) {
 		for _, w := range slices.Collect(g.lines[key].queue.all()) {
-			m.removeTicket(w.id, m.tickets.get(w.id[:]))
+			m.removeTicket(w.id, m.tickets.Get(w.id[:]))
 		}
 	}
 }
@@ -192,7 +192,7 @@ func (m *Machine) endTickets() {
 	var due []item[ticketEnd]
 	for q.ends.due(m.now) {
 		e := q.ends.next().what
-		switch t := m.tickets.get(e.id[:]); {
+		switch t := m.tickets.Get(e.id[:]); {
 		case t == nil || t.place != e.place:
 		case t.end > m.now:
 			q.endsAt(e.id, e.place, t.end)
@@ -205,7 +205,7 @@ func (m *Machine) endTickets() {
 	})
 	ended := make([]ticket, len(due))
 	for i, e := range due {
-		ended[i] = *m.tickets.get(e.what.id[:])
+		ended[i] = *m.tickets.Get(e.what.id[:])
 		m.removeTicket(e.what.id, &ended[i])
 	}
 	for _, t := range ended { // NB: when all are gone, so that none of them is served
@@ -217,17 +217,17 @@ func (m *Machine) endTickets() {
 func (m *Machine) queueTickets() {
 	m.queues = queues{gates: make(map[uint32]*gate)}
 	var turns []turn
-	for key, t := range m.tickets.sorted() {
+	for key, t := range m.tickets.Sorted() {
 		turns = append(turns, t.turn(TicketID([]byte(key))))
 	}
 	slices.SortFunc(turns, turn.compare)
 	for _, next := range turns {
-		id, t, before := next.id, m.tickets.get(next.id[:]), TicketID{}
+		id, t, before := next.id, m.tickets.Get(next.id[:]), TicketID{}
 		if l := m.queues.line(t.guard, t.key); l != nil {
 			before = l.newest
 		}
 		m.queues.enter(id, t)
-		if by := m.tickets.get(before[:]); by != nil && by.token > t.token {
+		if by := m.tickets.Get(before[:]); by != nil && by.token > t.token {
 			m.queues.line(t.guard, t.key).newest = before
 		}
 		m.queues.endsAt(id, t.place, t.end)
@@ -257,8 +257,8 @@ func (m *Machine) checkQueues() error {
 			}
 		}
 	}
-	if len(have.ends) < m.tickets.len {
-		errs = append(errs, fmt.Errorf("%d tickets have %d ends", m.tickets.len, len(have.ends)))
+	if len(have.ends) < m.tickets.Len() {
+		errs = append(errs, fmt.Errorf("%d tickets have %d ends", m.tickets.Len(), len(have.ends)))
 	}
 	return errors.Join(errs...)
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 const (
@@ -27,7 +28,7 @@ type tombstone struct {
 // tombstoneEngine keeps the tombstones, by TicketID.
 var tombstoneEngine = records[tombstone]{
 	name: "tombstone", record: recordTombstone, shards: edgeShards,
-	table: func(s *state) **table[tombstone] { return &s.tombstones },
+	table: func(s *state) **cow.Table[tombstone] { return &s.tombstones },
 	append: func(b []byte, key string, t *tombstone) []byte {
 		return binary.AppendUvarint(binary.AppendUvarint(append(b, key...), uint64(t.end)), t.place)
 	},
@@ -45,23 +46,23 @@ var tombstoneEngine = records[tombstone]{
 
 // addTombstone records that a ticket was given up, unless that is recorded already.
 func (m *Machine) addTombstone(id TicketID) {
-	if m.tombstones.get(id[:]) != nil {
+	if m.tombstones.Get(id[:]) != nil {
 		return
 	}
-	if m.tombstones.len >= maxTombstones {
+	if m.tombstones.Len() >= maxTombstones {
 		m.dropOldestTombstone()
 	}
-	m.tombstones.put(id[:], &tombstone{end: m.now + tombstoneTTL, place: m.index<<positionBits | uint64(m.position)})
+	m.tombstones.Put(id[:], &tombstone{end: m.now + tombstoneTTL, place: m.index<<positionBits | uint64(m.position)})
 	m.tombstoneOrder = append(m.tombstoneOrder, id)
 }
 
 func (m *Machine) dropOldestTombstone() {
-	m.tombstones.drop(m.tombstoneOrder[0][:])
+	m.tombstones.Delete(m.tombstoneOrder[0][:])
 	m.tombstoneOrder = m.tombstoneOrder[1:]
 }
 
 func (m *Machine) expireTombstones() {
-	for len(m.tombstoneOrder) > 0 && m.tombstones.get(m.tombstoneOrder[0][:]).end <= m.now {
+	for len(m.tombstoneOrder) > 0 && m.tombstones.Get(m.tombstoneOrder[0][:]).end <= m.now {
 		m.dropOldestTombstone()
 	}
 }
@@ -71,11 +72,11 @@ func (m *Machine) orderTombstones() { m.tombstoneOrder = m.tombstonesByAge() }
 // tombstonesByAge returns the tickets that have a tombstone, in the order in which they were given up.
 func (m *Machine) tombstonesByAge() []TicketID {
 	var ids []TicketID
-	for id := range m.tombstones.sorted() {
+	for id := range m.tombstones.Sorted() {
 		ids = append(ids, TicketID([]byte(id)))
 	}
 	slices.SortFunc(ids, func(a, b TicketID) int {
-		x, y := m.tombstones.get(a[:]), m.tombstones.get(b[:])
+		x, y := m.tombstones.Get(a[:]), m.tombstones.Get(b[:])
 		return cmp.Or(cmp.Compare(x.end, y.end), cmp.Compare(x.place, y.place))
 	})
 	return ids
@@ -83,7 +84,7 @@ func (m *Machine) tombstonesByAge() []TicketID {
 
 func (m *Machine) checkTombstoneOrder() error {
 	if !slices.Equal(m.tombstoneOrder, m.tombstonesByAge()) {
-		return fmt.Errorf("the list of %d tombstones differs from the %d records, ordered by age", len(m.tombstoneOrder), m.tombstones.len)
+		return fmt.Errorf("the list of %d tombstones differs from the %d records, ordered by age", len(m.tombstoneOrder), m.tombstones.Len())
 	}
 	return nil
 }

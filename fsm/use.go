@@ -88,7 +88,7 @@ func (m *Machine) report(h escrow.HolderID, u *Use) UseAnswer {
 	fresh := true
 	if c != nil && c.Member(h) != nil {
 		fresh = u.Seq > c.Member(h).Seq
-	} else if u.Leave || u.Seq < m.edges.get([]byte(u.Name)).seq { // the edge may have left since
+	} else if u.Leave || u.Seq < m.edges.Get([]byte(u.Name)).seq { // the edge may have left since
 		return none
 	} else if c, err = m.roomForSharer(p, u.Key, c); err != nil {
 		return UseAnswer{Err: err}
@@ -132,7 +132,7 @@ func (m *Machine) roomForSharer(p *policyState, key string, c *ceiling) (*ceilin
 	if err := m.roomForRecord(); err != nil {
 		return nil, err
 	}
-	m.ceilings.put(m.ceilingKey(p.guard.id, key), &ceiling{guard: p.guard.id, key: key})
+	m.ceilings.Put(m.ceilingKey(p.guard.id, key), &ceiling{guard: p.guard.id, key: key})
 	p.guard.ceilings++
 	return m.ceilingOf(p, key), nil
 }

@@ -58,7 +58,7 @@ type PolicyStatus struct {
 
 // Policies returns the version of the policies and those in force, by name.
 func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
-	for _, p := range m.policies.sorted() {
+	for _, p := range m.policies.Sorted() {
 		if !p.deleted {
 			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.shown(), Local: p.local}
 			switch {
@@ -88,7 +88,7 @@ func (m *Machine) PolicyVersion() uint64 { return m.version }
 
 // Sizes returns how many budgets and sessions of edges have a record. Cells and
 // meters count as budgets.
-func (m *Machine) Sizes() (budgets, edges int) { return m.records(), m.edges.len }
+func (m *Machine) Sizes() (budgets, edges int) { return m.records(), m.edges.Len() }
 
 // Idle reports whether the machine has no record that a client relies on, such as a budget, meter or
 // slot.
@@ -102,8 +102,8 @@ func (m *Machine) Idle() bool {
 }
 
 func (s *state) policyNames() map[uint32]string {
-	names := make(map[uint32]string, s.policies.len)
-	for name, p := range s.policies.sorted() {
+	names := make(map[uint32]string, s.policies.Len())
+	for name, p := range s.policies.Sorted() {
 		for _, id := range p.ids() {
 			names[id] = name
 		}

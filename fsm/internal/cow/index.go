@@ -1,4 +1,4 @@
-package fsm
+package cow
 
 // An index finds the slots of a shard by their tags. It has a power of two of places, or none.
 //

@@ -1,4 +1,4 @@
-package fsm
+package cow
 
 // A freezeNumber counts the freezes of a table. Pages and slots have that of the newest view at the time when they were
 // made or copied. That view, and older ones, do not have them.

@@ -1,6 +1,7 @@
-package fsm
+package cow
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
@@ -12,12 +13,12 @@ import (
 )
 
 // check reports a broken invariant of a table.
-func (t *table[V]) check() error {
+func (t *Table[V]) check() error {
 	total := 0
 	for i := range t.shards {
 		s := &t.shards[i]
 		total += int(s.len)
-		if filled := t.next(i, i+1) == i; filled != (s.len > 0) {
+		if filled := t.NextShard(i, i+1) == i; filled != (s.len > 0) {
 			return fmt.Errorf("shard %d has %d values, and filled is %t", i, s.len, filled)
 		}
 		used := 0
@@ -31,7 +32,7 @@ func (t *table[V]) check() error {
 		}
 		for n := range int(s.len) {
 			key := []byte(s.key(n))
-			if at := t.spotOf(key); at.shard != i || at.tag != s.slot(n).tag || s.find(key, at.tag) != n {
+			if at := t.Locate(key); at.shard != i || at.tag != s.slot(n).tag || s.find(key, at.tag) != n {
 				return fmt.Errorf("%q in slot %d of shard %d is not found", key, n, i)
 			}
 		}
@@ -57,12 +58,12 @@ func (d *deadline) delay(by clock.Millis) {
 	*d.apart += by
 }
 
-// contents returns what a table holds, and checks the order of sorted.
-func contents(tab *table[deadline]) (map[string]clock.Millis, error) {
+// contents returns what a table holds, and checks the order of Sorted.
+func contents(tab *Table[deadline]) (map[string]clock.Millis, error) {
 	all := map[string]clock.Millis{}
 	shard, before := -1, ""
-	for k, d := range tab.sorted() {
-		i := tab.spotOf([]byte(k)).shard
+	for k, d := range tab.Sorted() {
+		i := tab.Locate([]byte(k)).shard
 		if i < shard || i == shard && k <= before {
 			return nil, fmt.Errorf("%q in shard %d comes after %q in shard %d", k, i, before, shard)
 		}
@@ -78,7 +79,7 @@ func contents(tab *table[deadline]) (map[string]clock.Millis, error) {
 // A past is a frozen table with what it held then. Another goroutine reads it while the
 // table goes on.
 type past struct {
-	table *table[deadline]
+	table *Table[deadline]
 	want  map[string]clock.Millis
 	read  chan error
 }
@@ -90,7 +91,7 @@ func (p *past) check() error {
 		return fmt.Errorf("a frozen table has %v, want %v", got, p.want)
 	}
 	for k, end := range p.want {
-		if d := p.table.get([]byte(k)); d == nil || d.end != end {
+		if d := p.table.Get([]byte(k)); d == nil || d.end != end {
 			return fmt.Errorf("a frozen table has %v for %q, want %d", d, k, end)
 		}
 	}
@@ -100,7 +101,7 @@ func (p *past) check() error {
 // TestTable: a table is a map, and what was frozen stays as it was.
 func TestTable(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		tab := newTable(4, (*deadline).part)
+		tab := New(4, (*deadline).part, nil)
 		want := map[string]clock.Millis{}
 		var frozen []*past
 		now := clock.Millis(0)
@@ -120,7 +121,7 @@ func TestTable(t *testing.T) {
 				for range rapid.IntRange(1, 30).Draw(t, "keys") {
 					k, v := key.Draw(t, "k"), ends(end.Draw(t, "v"))
 					known := rapid.SampledFrom([]clock.Millis{0, v.end - 1, v.end}).Draw(t, "known")
-					if got := tab.putAt(tab.spotOf(k), k, &v, known); *got != v || got == &v {
+					if got := tab.PutAt(tab.Locate(k), k, &v, known); *got != v || got == &v {
 						t.Fatalf("put(%q, %d) = %d", k, v.end, got.end)
 					}
 					want[string(k)] = v.end
@@ -129,7 +130,7 @@ func TestTable(t *testing.T) {
 			"edit": func(t *rapid.T) {
 				k := key.Draw(t, "k")
 				v, known := want[string(k)]
-				got := tab.edit(k)
+				got := tab.Edit(k)
 				if (got != nil) != known || known && got.end != v {
 					t.Fatalf("edit(%q) = %v, want %d, %v", k, got, v, known)
 				}
@@ -140,13 +141,13 @@ func TestTable(t *testing.T) {
 			},
 			"drop": func(t *rapid.T) {
 				k := key.Draw(t, "k")
-				tab.drop(k)
+				tab.Delete(k)
 				delete(want, string(k))
 			},
 			"dropEnded": func(t *rapid.T) {
 				now += clock.Millis(rapid.IntRange(0, 40).Draw(t, "pass"))
 				for i := range tab.shards {
-					if n, has := tab.dropEnded(i, now, func(d *deadline) clock.Millis { return d.end }, drop), int(tab.shards[i].len); n < has {
+					if n, has := tab.DeleteExpired(i, now, func(d *deadline) clock.Millis { return d.end }, drop), int(tab.shards[i].len); n < has {
 						t.Fatalf("shard %d had %d values, %d are left", i, n, has)
 					}
 				}
@@ -157,13 +158,21 @@ func TestTable(t *testing.T) {
 				}
 			},
 			"editAll": func(t *rapid.T) {
-				tab.editAll(func(d *deadline) { d.delay(3) })
+				tab.EditAll(func(d *deadline) { d.delay(3) })
 				for k := range want {
 					want[k] += 3
 				}
 			},
+			"editIf": func(t *rapid.T) {
+				tab.EditIf(func(d *deadline) bool { return d.end%16 == 0 }, func(d *deadline) { d.delay(5) })
+				for k, end := range want {
+					if end%16 == 0 {
+						want[k] += 5
+					}
+				}
+			},
 			"freeze": func(t *rapid.T) {
-				p := &past{tab.freeze(), maps.Clone(want), make(chan error, 1)}
+				p := &past{tab.Freeze(), maps.Clone(want), make(chan error, 1)}
 				frozen = append(frozen, p)
 				go func() { p.read <- p.check() }()
 			},
@@ -173,7 +182,7 @@ func TestTable(t *testing.T) {
 					if err := errors.Join(<-frozen[i].read, frozen[i].check()); err != nil {
 						t.Fatal(err)
 					}
-					frozen[i].table.release()
+					frozen[i].table.Release()
 					frozen = slices.Delete(frozen, i, i+1)
 				}
 			},
@@ -185,8 +194,8 @@ func TestTable(t *testing.T) {
 					t.Fatalf("the table has %v, want %v; %v", got, want, err)
 				}
 				k := key.Draw(t, "k")
-				if v, known := want[string(k)]; (tab.get(k) != nil) != known || known && tab.get(k).end != v {
-					t.Fatalf("get(%q) = %v, want %d, %v", k, tab.get(k), v, known)
+				if v, known := want[string(k)]; (tab.Get(k) != nil) != known || known && tab.Get(k).end != v {
+					t.Fatalf("get(%q) = %v, want %d, %v", k, tab.Get(k), v, known)
 				}
 			},
 		})
@@ -236,4 +245,41 @@ func TestShardProbes(t *testing.T) {
 			},
 		})
 	})
+}
+
+// A ledger is a value of about the size of those that the state machine stores.
+type ledger [16]int64
+
+// Writes beside a view use the pages of the view before, and writes after it copy nothing.
+func TestFreezesMakeLittleGarbage(t *testing.T) {
+	const values = 1 << 15
+	tab, key := New[ledger](128, nil, nil), make([]byte, 4)
+	write := func(every uint32) {
+		for i := uint32(0); i < values; i += every {
+			binary.BigEndian.PutUint32(key, i)
+			tab.Put(key, &ledger{})
+		}
+	}
+	write(1)
+	got := testing.AllocsPerRun(5, func() {
+		view := tab.Freeze()
+		write(16)
+		view.Release()
+		write(1)
+	})
+	if most := len(tab.shards) + 10; int(got) > most {
+		t.Errorf("%v allocations, want at most %d: a list of pages for each shard", got, most)
+	}
+}
+
+// Keys that come and go leave nothing in the text of their shard.
+func TestKeyTextIsBounded(t *testing.T) {
+	tab := New[ledger](1, nil, nil)
+	for i := range uint64(10_000) {
+		tab.Put(binary.BigEndian.AppendUint64(nil, i+10), &ledger{})
+		tab.Delete(binary.BigEndian.AppendUint64(nil, i))
+	}
+	if n := tab.shards[0].text.Cap(); n > 3*80 {
+		t.Errorf("%d bytes for keys of 80", n)
+	}
 }

@@ -1,0 +1,103 @@
+package cow
+
+// In a large table, most of the time of a lookup is spent waiting for memory. The processor
+// overlaps reads that follow each other closely. So a caller that knows its next keys passes them
+// to Expect and then calls Prefetch, which reads a little of each value. Prefetching never changes
+// the contents of a table.
+
+const (
+	// PrefetchBatch is the number of expected locations that one call of Prefetch reads at most.
+	PrefetchBatch = 32
+	// PrefetchThreshold is the number of values that fit into the processor's caches. A table that
+	// has no more values than that does not prefetch.
+	PrefetchThreshold = 512
+
+	cacheLine = 64 // bytes
+)
+
+// Expect notes that the value at a location will be needed soon. Call Prefetch after several calls.
+func (t *Table[V]) Expect(at Location) {
+	if t.len > PrefetchThreshold {
+		t.expected = append(t.expected, at)
+	}
+}
+
+// ExpectKey is like Expect, for a key whose location is not known.
+func (t *Table[V]) ExpectKey(key []byte) {
+	if t.len > PrefetchThreshold {
+		t.expected = append(t.expected, t.Locate(key))
+	}
+}
+
+// Prefetch reads the memory that EditAt and PutAt will need for the expected locations. Each of its
+// loops follows one more pointer.
+func (t *Table[V]) Prefetch() {
+	if len(t.expected) == 0 {
+		return
+	}
+	var places [PrefetchBatch]place
+	var pages [PrefetchBatch]*page[V]
+	var numbers [PrefetchBatch]uint
+	var slots [PrefetchBatch]*slot[V]
+	spots, sum := t.expected[:min(len(t.expected), PrefetchBatch)], uint32(0)
+	for _, at := range spots {
+		s := &t.shards[at.shard]
+		sum += s.len + uint32(s.text.Len())
+	}
+	for i, at := range spots {
+		places[i] = t.shards[at.shard].index.home(at.tag)
+	}
+	for i, at := range spots {
+		if places[i] != 0 && places[i].tag() != at.tag {
+			places[i] = t.shards[at.shard].index.tagged(at.tag)
+		}
+	}
+	for i, at := range spots {
+		s, n := &t.shards[at.shard], places[i].slot()
+		if n < 0 {
+			n = int(s.len) // a new key would go there
+		}
+		if numbers[i] = uint(n) % pageSlots; n < pageSlots*len(s.pages) {
+			pages[i] = s.pages[uint(n)/pageSlots]
+		}
+	}
+	for i, p := range pages[:len(spots)] {
+		if p != nil {
+			slots[i] = &p.slots[numbers[i]]
+			sum += slots[i].tag + uint32(slots[i].key)
+		}
+	}
+	for _, w := range slots[:len(spots)] {
+		if w != nil && t.touch != nil {
+			sum += t.touch(&w.value)
+		}
+	}
+	for i, at := range spots {
+		text := t.shards[at.shard].text.String()
+		if places[i] != 0 {
+			text = slots[i].key.in(text)
+		}
+		if end := len(text) - 1; end >= 0 {
+			sum += uint32(text[max(0, end-cacheLine)] + text[end])
+		}
+	}
+	t.read, t.expected = t.read+sum, t.expected[:0]
+}
+
+// touchAll reads a little of each cache line of a shard. If it were inlined, the compiler would drop the reads.
+//
+//go:noinline
+func (s *shard[V]) touchAll(touch func(*V) uint32) (sum uint32) {
+	for i, text := 0, s.text.String(); i < len(text); i += cacheLine {
+		sum += uint32(text[i])
+	}
+	for _, p := range s.pages {
+		for i := range p.slots {
+			sum += p.slots[i].tag
+		}
+	}
+	for n := 0; touch != nil && n < int(s.len); n++ {
+		sum += touch(&s.slot(n).value)
+	}
+	return sum
+}

@@ -1,0 +1,328 @@
+// Package cow provides the copy-on-write hash table in which the state machine keeps its records.
+//
+// A [Table] can be frozen in constant time. A hash of the key selects one of a fixed number of
+// shards, and each shard stores its values in small pages. A frozen view shares all pages with the
+// table, and the first write to a shared page copies that page. Another goroutine can therefore
+// write a snapshot from the view while the table changes, and the cost of copying is spread over
+// the writes that happen before the view is released.
+//
+// The shard of a key is the same in every process, so all replicas iterate over equal tables, and
+// expire their values, in the same order.
+package cow
+
+import (
+	"cmp"
+	"hash/maphash"
+	"iter"
+	"slices"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/tkcoord/tkcoord/clock"
+)
+
+// A Table maps byte strings to values of type V. It is not safe for concurrent use, except that
+// another goroutine may read a frozen view while the table is written.
+type Table[V any] struct {
+	shards   []shard[V] // none before the first value: most tables of most clusters have none
+	mask     uint64     // one less than their number
+	filled   bitSet     // the shards that have values
+	len      int
+	read     uint32                    // sum of what is read ahead; without a use the compiler would drop the reads
+	last     struct{ shard, slot int } // where Edit looks first: commands of an entry mostly have the same policy
+	expected []Location                // see Prefetch
+	touch    func(*V) uint32           // see New
+	spare    []shard[V]                // of a view that was released, as memory for the next
+	seed     maphash.Seed
+	copies   copier[V]
+	origin   *Table[V] // of a frozen view that shares something
+}
+
+// New returns an empty table. The number of shards must be a power of two.
+//
+// clone turns a shallow copy of a value into a deep one, so that a frozen view does not see later
+// writes. It may be nil if copies of a V share no memory. touch reads from the middle of a value
+// that spans several cache lines, for Prefetch. It may be nil.
+func New[V any](shards int, clone func(*V), touch func(*V) uint32) *Table[V] {
+	return &Table[V]{mask: uint64(shards - 1), seed: maphash.MakeSeed(), touch: touch, copies: copier[V]{part: clone}}
+}
+
+// Len returns the number of values.
+func (t *Table[V]) Len() int { return t.len }
+
+// A Location is the hash of a key. A caller that uses a key several times computes its Location
+// once.
+type Location struct {
+	shard int    // the same on every replica: frozen views are written in this order
+	tag   uint32 // within the shard
+}
+
+// Shard returns the number of the shard that holds the key.
+func (at Location) Shard() int { return at.shard }
+
+// Locate returns the location of a key. Tags differ between processes, so that nobody can choose
+// keys with equal tags. Tags do not affect the contents or the order of a table.
+func (t *Table[V]) Locate(key []byte) Location {
+	return Location{int(xxhash.Sum64(key) & t.mask), uint32(maphash.Bytes(t.seed, key))}
+}
+
+// Get returns the value of key, or nil. The caller must not change the value.
+func (t *Table[V]) Get(key []byte) *V {
+	if t.len == 0 {
+		return nil
+	}
+	at := t.Locate(key)
+	s := &t.shards[at.shard]
+	if n := s.find(key, at.tag); n >= 0 {
+		return &s.slot(n).value
+	}
+	return nil
+}
+
+// Edit returns the value of key for writing, or nil. The pointer is valid until the next call that
+// freezes the table, or adds or deletes a value.
+func (t *Table[V]) Edit(key []byte) *V {
+	if t.len == 0 {
+		return nil
+	}
+	s, n := &t.shards[t.last.shard], t.last.slot
+	if n >= int(s.len) || s.key(n) != string(key) {
+		at := t.Locate(key)
+		s = &t.shards[at.shard]
+		if n = s.find(key, at.tag); n < 0 {
+			return nil
+		}
+		t.last.shard, t.last.slot = at.shard, n
+	}
+	return &s.own(n, &t.copies).value
+}
+
+// EditAt is like Edit, for a key whose location is known.
+func (t *Table[V]) EditAt(at Location, key []byte) *V {
+	if t.len == 0 {
+		return nil
+	}
+	s := &t.shards[at.shard]
+	n := s.find(key, at.tag)
+	if n < 0 {
+		return nil
+	}
+	if w := s.slot(n); w.copied >= t.copies.shared {
+		return &w.value
+	}
+	return &s.own(n, &t.copies).value
+}
+
+// Put stores a copy of *v under key, and returns the stored value for writing.
+func (t *Table[V]) Put(key []byte, v *V) *V { return t.PutAt(t.Locate(key), key, v, 0) }
+
+// PutAt is like Put, for a key whose location is known. end is when the value expires. It may be
+// too early, or 0 if it is not known; the next DeleteExpired then visits the shard.
+func (t *Table[V]) PutAt(at Location, key []byte, v *V, end clock.Millis) *V {
+	if t.shards == nil {
+		t.shards, t.filled = make([]shard[V], t.mask+1), make(bitSet, t.mask/64+1)
+	}
+	s := &t.shards[at.shard]
+	if s.len == 0 || end < s.quiet {
+		s.quiet = end
+	}
+	var w *slot[V]
+	if n := s.find(key, at.tag); n >= 0 {
+		w = s.write(n, &t.copies)
+		w.copied = t.copies.shared
+	} else {
+		w = s.add(key, at.tag, &t.copies)
+		t.filled.set(at.shard, true)
+		t.len++
+	}
+	w.value = *v
+	return &w.value
+}
+
+// Delete removes the value of key, if there is one.
+func (t *Table[V]) Delete(key []byte) {
+	if t.len == 0 {
+		return
+	}
+	at := t.Locate(key)
+	if n := t.shards[at.shard].find(key, at.tag); n >= 0 {
+		s := &t.shards[at.shard]
+		s.remove(n, &t.copies)
+		s.shrink(&t.copies)
+		t.filled.set(at.shard, s.len > 0)
+		t.len--
+	}
+}
+
+// DeleteIf removes the values of shard i for which ended returns true, and returns how many values
+// the shard had before. It calls gone with each removed value, for reading only and in any order.
+// If it removes nothing, it copies no page.
+func (t *Table[V]) DeleteIf(i int, ended func(*V) bool, gone func(*V)) int {
+	if t.len == 0 {
+		return 0
+	}
+	s := &t.shards[i]
+	before := int(s.len)
+	for n := range before { // reads directly after each other overlap, see Prefetch
+		t.read += uint32(s.slot(n).key) // beside it is what says when a value ends
+	}
+	for n := before - 1; n >= 0; n-- { // from the end: the last slot takes the place of one that is removed
+		if v := &s.slot(n).value; ended(v) {
+			gone(v)
+			s.remove(n, &t.copies)
+			t.len--
+		}
+	}
+	if int(s.len) < before {
+		s.shrink(&t.copies)
+		t.filled.set(i, s.len > 0)
+	}
+	return before
+}
+
+// DeleteExpired is like DeleteIf, for values that expire at the time that end returns. It skips a
+// shard until the earliest expiry that it knows of. A caller that moves the expiry of a value to an
+// earlier time must therefore call NoteExpiry or ResetExpiry.
+func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Millis, gone func(*V)) int {
+	before := int(t.shards[i].len)
+	if before == 0 || now < t.shards[i].quiet {
+		return before
+	}
+	first := clock.MaxInstant
+	t.DeleteIf(i, func(v *V) bool {
+		e := end(v)
+		if e > now {
+			first = min(first, e)
+		}
+		return e <= now
+	}, gone)
+	t.shards[i].quiet = first
+	return before
+}
+
+// NextShard returns the first shard in [i, end) that has values, or end if there is none.
+func (t *Table[V]) NextShard(i, end int) int { return t.filled.next(i, end) }
+
+// ResetExpiry makes DeleteExpired visit every shard again. Call it when values may expire earlier
+// than they did.
+func (t *Table[V]) ResetExpiry() {
+	for i := range t.shards {
+		t.shards[i].quiet = 0
+	}
+}
+
+// NoteExpiry tells DeleteExpired when the value at a location expires. Call it after changing the
+// value.
+func (t *Table[V]) NoteExpiry(at Location, end clock.Millis) {
+	s := &t.shards[at.shard]
+	s.quiet = min(s.quiet, end)
+}
+
+// EditAll calls f with every value, for writing, in any order.
+func (t *Table[V]) EditAll(f func(*V)) {
+	for i := range t.shards {
+		if t.shards[i].len > 0 {
+			t.editShard(i, f)
+		}
+	}
+}
+
+// EditIf calls f with every value for which match returns true, for writing, in any order. It
+// copies no page of a shard that has no such value.
+func (t *Table[V]) EditIf(match func(*V) bool, f func(*V)) {
+	for i := range t.shards {
+		if !t.any(i, match) {
+			continue
+		}
+		t.editShard(i, func(v *V) {
+			if match(v) {
+				f(v)
+			}
+		})
+	}
+}
+
+// editShard is EditAll for shard i.
+func (t *Table[V]) editShard(i int, f func(*V)) {
+	s := &t.shards[i]
+	for n := range int(s.len) {
+		f(&s.own(n, &t.copies).value)
+	}
+}
+
+// any reports whether f is true for some value of shard i.
+func (t *Table[V]) any(i int, f func(*V) bool) bool {
+	s := &t.shards[i]
+	for n := range int(s.len) {
+		if f(&s.slot(n).value) {
+			return true
+		}
+	}
+	return false
+}
+
+// Freeze returns a read-only view of the table as it is now. Its cost depends on the number of
+// shards, which is fixed, and not on the number of values.
+func (t *Table[V]) Freeze() *Table[V] {
+	if t.len == 0 {
+		t.copies.spare, t.spare = nil, nil
+		return New[V](1, nil, nil)
+	}
+	t.copies.open(t.len)
+	shards := append(t.spare, t.shards...)
+	t.spare = nil
+	return &Table[V]{shards: shards, filled: slices.Clone(t.filled), mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t}
+}
+
+// Release ends a frozen view, which must not be read afterwards. The call counts as a write to the
+// table that the view was taken from.
+func (t *Table[V]) Release() {
+	if t.origin != nil {
+		t.origin.copies.close()
+		clear(t.shards)
+		t.origin.spare = t.shards[:0]
+	}
+	t.origin, t.shards = nil, nil
+}
+
+// Sorted yields all keys and values in an order that depends on the keys alone: by shard, and by
+// key within a shard. The caller must not change the values.
+func (t *Table[V]) Sorted() iter.Seq2[string, *V] {
+	return func(yield func(string, *V) bool) {
+		var order []keyedSlot
+		if t.len == 0 {
+			return
+		}
+		for i, end := t.NextShard(0, len(t.shards)), len(t.shards); i < end; i = t.NextShard(i+1, end) {
+			s := &t.shards[i]
+			order = order[:0]
+			s.touchAll(t.touch)
+			for n := range int(s.len) {
+				order = append(order, keyedSlot{s.key(n), n})
+			}
+			sortByKey(order)
+			for _, e := range order {
+				if !yield(e.key, &s.slot(e.n).value) {
+					return
+				}
+			}
+		}
+	}
+}
+
+type keyedSlot struct {
+	key string
+	n   int
+}
+
+// sortByKey does not depend on the type of the values. Otherwise each package that uses a Machine
+// would compile a sort for each of its tables.
+func sortByKey(all []keyedSlot) {
+	slices.SortFunc(all, func(a, b keyedSlot) int { return cmp.Compare(a.key, b.key) })
+}
+
+// Clear removes all values.
+func (t *Table[V]) Clear() {
+	for i, end := t.NextShard(0, len(t.shards)), len(t.shards); i < end; i = t.NextShard(i+1, end) {
+		t.DeleteIf(i, func(*V) bool { return true }, func(*V) {})
+	}
+}
