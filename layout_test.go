@@ -20,6 +20,7 @@ const module = "github.com/tkcoord/tkcoord"
 // itself.
 var mayImport = map[string][]string{
 	"access":                {"internal/secretfile"},
+	"api/reason":            {},
 	"internal/secretfile":   {},
 	"internal/bug":          {},
 	"internal/wan":          {},
@@ -37,7 +38,7 @@ var mayImport = map[string][]string{
 	"policy":                {"escrow", "strategy", "concurrency", "clock"},
 	"server/monitor":        {"strategy"},
 	"fsm":                   {"clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
-	"edge":                  {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/tkcoordv1", "api/throttlekitv1", "internal/bug", "internal/pki"},
+	"edge":                  {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/reason", "api/tkcoordv1", "api/throttlekitv1", "internal/bug", "internal/pki"},
 	"server/tier":           {"edge", "escrow", "clock", "policy", "strategy"},
 	"server/envoy":          {"server/envoy", "access", "internal/rpclimit", "api/envoyv1", "edge", "server/tier", "clock", "escrow", "strategy", "policy", "internal/bug"},
 	"server/envoy/internal": {"api/tkcoordv1", "fsm", "clock", "escrow", "strategy", "policy"},

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -139,7 +140,7 @@ func (a *adversary) refusal() error {
 		return draw(a, &[]error{errors.New("<html>502 Bad Gateway</html>"), context.DeadlineExceeded, errors.New("unexpected EOF")})
 	}
 	s := status.New(codes.Code(1+a.rnd.IntN(16)), "fault filter abort")
-	info := &errdetails.ErrorInfo{Reason: draw(a, &[]string{reasonSessionEnded, reasonEdgeReplaced, reasonOtherCluster}), Domain: "mesh.example"}
+	info := &errdetails.ErrorInfo{Reason: draw(a, &[]string{reason.SessionEnded, reason.EdgeReplaced, reason.OtherCluster}), Domain: "mesh.example"}
 	if a.rnd.IntN(2) == 0 {
 		return s.Err()
 	}

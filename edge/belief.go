@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -98,8 +99,8 @@ func strange(err error) (*strangeCluster, bool) {
 	if s, ok := errors.AsType[*strangeCluster](err); ok {
 		return s, true
 	}
-	if info := told(err); info.GetReason() == reasonOtherCluster {
-		return &strangeCluster{info.Metadata["cluster_id"]}, true
+	if info := reason.Info(err); info.GetReason() == reason.OtherCluster {
+		return &strangeCluster{info.Metadata[reason.ClusterIDKey]}, true
 	}
 	return nil, false
 }

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -94,7 +95,7 @@ func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 		return nil, c.down
 	}
 	if own := c.m.ClusterID(); req.ClusterId != "" && req.ClusterId != own {
-		return nil, refusal(codes.FailedPrecondition, "another cluster", &errdetails.ErrorInfo{Reason: reasonOtherCluster, Domain: domain, Metadata: map[string]string{"cluster_id": own}})
+		return nil, refusal(codes.FailedPrecondition, "another cluster", &errdetails.ErrorInfo{Reason: reason.OtherCluster, Domain: reason.Domain, Metadata: map[string]string{"cluster_id": own}})
 	}
 	cmd := rpc.ExchangeOf(req)
 	if len(cmd.Asks) != len(req.Asks) || len(cmd.Uses) != len(req.Uses) {
@@ -118,18 +119,18 @@ func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 
 func (c *cluster) status(err error) error {
 	if g, ok := errors.AsType[*fsm.GenerationError](err); ok {
-		return refusal(codes.Aborted, err.Error(), &errdetails.ErrorInfo{Reason: reasonRecovered, Domain: domain, Metadata: map[string]string{
+		return refusal(codes.Aborted, err.Error(), &errdetails.ErrorInfo{Reason: reason.ClusterRecovered, Domain: reason.Domain, Metadata: map[string]string{
 			"generation": fmt.Sprint(g.Current), "learns": fmt.Sprint(g.Learns),
 		}})
 	}
-	code, reason := codes.ResourceExhausted, "EXHAUSTED"
+	code, why := codes.ResourceExhausted, reason.Exhausted
 	switch {
 	case errors.Is(err, fsm.ErrReplaced):
-		code, reason = codes.Aborted, reasonEdgeReplaced
+		code, why = codes.Aborted, reason.EdgeReplaced
 	case errors.Is(err, fsm.ErrSession):
-		code, reason = codes.Aborted, reasonSessionEnded
+		code, why = codes.Aborted, reason.SessionEnded
 	}
-	return refusal(code, err.Error(), &errdetails.ErrorInfo{Reason: reason, Domain: domain})
+	return refusal(code, err.Error(), &errdetails.ErrorInfo{Reason: why, Domain: reason.Domain})
 }
 
 func refusal(code codes.Code, text string, info *errdetails.ErrorInfo) error {

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -96,7 +97,7 @@ func (d *debitDoor) Debit(ctx context.Context, r *throttlekitv1.DebitRequest) (*
 	if d.die != nil {
 		d.die()
 	}
-	_ = grpc.SetHeader(ctx, metadata.Pairs(answersHeader, "test "+r.IdempotencyKey))
+	_ = grpc.SetHeader(ctx, metadata.Pairs(reason.AnswersHeader, "test "+r.IdempotencyKey))
 	return &throttlekitv1.DebitResponse{Decision: &throttlekitv1.Decision{Allowed: true, Limit: 1000, Remaining: 900, ResetAt: time.Now().Add(time.Hour).UnixMilli()}}, nil
 }
 

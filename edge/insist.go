@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"google.golang.org/grpc/codes"
@@ -17,7 +18,7 @@ import (
 )
 
 // A callFunc makes one call of throttlekit.v1 at one node. It returns what the response
-// metadata answersHeader says.
+// metadata reason.AnswersHeader says.
 type callFunc = func(ctx context.Context, req, res proto.Message) (answers string, err error)
 
 // A counted request has an idempotency key.
@@ -57,8 +58,8 @@ func (e *Edge) insist(ctx context.Context, streak *failureStreak, req counted, r
 			}
 		}
 		final, again := insistError(err)
-		reason := told(err).GetReason()
-		taken = taken || again && (reason == "" || reason == reasonOutcomeUnknown)
+		why := reason.Of(err)
+		taken = taken || again && (why == "" || why == reason.OutcomeUnknown)
 		if ctx.Err() != nil {
 			return taken, ctx.Err()
 		}
@@ -133,8 +134,6 @@ func (e *Edge) believe(answers, key string) error {
 	}
 	return nil
 }
-
-const reasonOutcomeUnknown = "OUTCOME_UNKNOWN"
 
 // insistError translates a status, and reports whether to try another node.
 func insistError(err error) (final error, again bool) {

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -289,7 +290,7 @@ func TestMeterOvershoot(t *testing.T) {
 
 // TestMeterErrors: why there is no answer, and what becomes of the tokens.
 func TestMeterErrors(t *testing.T) {
-	unknownOutcome, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: reasonOutcomeUnknown, Domain: domain})
+	unknownOutcome, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: reason.OutcomeUnknown, Domain: reason.Domain})
 	for _, tt := range []struct {
 		name    string
 		policy  string
@@ -405,7 +406,7 @@ func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 // TestMeterRemembersAnUnknownOutcome: once an attempt may have been counted, the debit keeps its idempotency key, even if all later
 // attempts certainly had no effect.
 func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
-	notLeader, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: "NOT_LEADER", Domain: domain})
+	notLeader, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: reason.NotLeader, Domain: reason.Domain})
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0, func(c *Config) { c.Fail = FailOpen })
 		counted := false

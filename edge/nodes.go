@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/pki"
@@ -25,13 +26,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
-
-// leaderHeader is the response metadata that names the leader's address.
-const leaderHeader = "tkcoord-leader"
-
-// answersHeader is the response metadata that names the cluster that answers, and after a
-// space the idempotency key of the call.
-const answersHeader = "tkcoord-answers"
 
 const (
 	maxConns = 16               // to configured addresses and to leaders heard of
@@ -114,7 +108,7 @@ func (n *nodes) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*
 		n.failed(address, err)
 		return nil, fmt.Errorf("exchange with %s: %w", address, err)
 	}
-	if at := header.Get(leaderHeader); len(at) > 0 {
+	if at := header.Get(reason.LeaderHeader); len(at) > 0 {
 		n.hint(at[0])
 	}
 	return res, nil
@@ -158,7 +152,7 @@ func (n *nodes) call(ctx context.Context, req, res proto.Message) (answers strin
 	if isNodeFailure(ctx, err) {
 		n.failed(address, err)
 	}
-	return strings.Join(header.Get(answersHeader), ","), err
+	return strings.Join(header.Get(reason.AnswersHeader), ","), err
 }
 
 // errAttemptTimeout is the cause of a context from attemptContext whose own timeout has expired.
@@ -245,7 +239,7 @@ func (n *nodes) forget() {
 // failed moves on to another node: the leader if the error names one, the next
 // address otherwise.
 func (n *nodes) failed(address string, err error) {
-	leader := told(err).GetMetadata()["leader"]
+	leader := reason.Leader(err)
 	n.mu.Lock()
 	if n.leader == address {
 		n.leader, n.shunned, n.until = "", address, time.Now().Add(distrust)

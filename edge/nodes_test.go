@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -109,7 +110,7 @@ func (n *node) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 	n.f.mu.Unlock()
 	if refuse && leader != n.name {
 		s, err := status.New(codes.Unavailable, "not the leader").WithDetails(&errdetails.ErrorInfo{
-			Reason: "NOT_LEADER", Domain: domain, Metadata: map[string]string{"leader": leader},
+			Reason: reason.NotLeader, Domain: reason.Domain, Metadata: map[string]string{reason.LeaderKey: leader},
 		})
 		if err != nil {
 			return nil, err
@@ -117,7 +118,7 @@ func (n *node) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 		return nil, s.Err()
 	}
 	if leader != "" {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(leaderHeader, leader))
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, leader))
 	}
 	return n.f.exchange(ctx, req)
 }

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/bug"
@@ -119,7 +120,7 @@ func ended(res *tkcoordv1.AcquireResponse, err error) bool {
 		return res.TtlMs == 0
 	}
 	code := status.Code(err)
-	return told(err) != nil && (code == codes.NotFound || code == codes.Unimplemented)
+	return reason.Info(err) != nil && (code == codes.NotFound || code == codes.Unimplemented)
 }
 
 // openTickets are the tickets of an edge, each from the start of its Acquire until that call has failed or

@@ -3,6 +3,7 @@ package edge
 import (
 	"strconv"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -22,7 +23,7 @@ type farewell struct {
 // clusterRecovered handles the news that the cluster has another generation. It reports whether
 // the edge follows: it ignores a lower one. Call it with mu held.
 func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
-	generation, err := strconv.ParseUint(info.Metadata["generation"], 10, 64)
+	generation, err := strconv.ParseUint(info.Metadata[reason.GenerationKey], 10, 64)
 	if f := &e.farewell; err == nil && generation == e.holder.Generation && len(f.asks) > 0 {
 		f.asks = f.asks[f.sent:]
 		return true
@@ -33,7 +34,7 @@ func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
 	}
 	e.log.Warn("the cluster was recovered from an older state: starting over as a new holder", "generation", generation, "before", was.Generation)
 	e.farewell = farewell{}
-	if info.Metadata["learns"] == "true" {
+	if info.Metadata[reason.LearnsKey] == "true" {
 		e.farewell = farewell{Holder: was, asks: e.lastTotals()}
 	}
 	e.policies, e.watched = 0, 0

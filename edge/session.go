@@ -5,43 +5,22 @@ import (
 	"slices"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/clock"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
-	"google.golang.org/grpc/status"
 )
-
-// What a status may say in its ErrorInfo.
-const (
-	domain             = "tkcoord"
-	reasonSessionEnded = "SESSION_ENDED"
-	reasonEdgeReplaced = "EDGE_REPLACED"
-	reasonOtherCluster = "OTHER_CLUSTER"
-	reasonRecovered    = "CLUSTER_RECOVERED"
-)
-
-// told returns the ErrorInfo of a status if it is from tkcoord, and nil
-// otherwise.
-func told(err error) *errdetails.ErrorInfo {
-	for _, d := range status.Convert(err).Details() {
-		if info, ok := d.(*errdetails.ErrorInfo); ok && info.Domain == domain {
-			return info
-		}
-	}
-	return nil
-}
 
 // sessionOver handles an error that says that the session has ended, and
 // reports whether err was one. It goes by the reason that the cluster gives,
 // and not by the code, which a proxy may also send. Call it with mu held.
 func (e *Edge) sessionOver(err error, now clock.Nanos) bool {
-	switch told(err).GetReason() {
-	case reasonSessionEnded:
+	switch reason.Of(err) {
+	case reason.SessionEnded:
 		e.log.Warn("session ended, starting a new one", "err", err)
 		e.startOver()
-	case reasonEdgeReplaced:
+	case reason.EdgeReplaced:
 		e.replaced(err, now)
-	case reasonRecovered:
-		return e.clusterRecovered(told(err))
+	case reason.ClusterRecovered:
+		return e.clusterRecovered(reason.Info(err))
 	default:
 		return false
 	}

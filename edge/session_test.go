@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -204,7 +205,7 @@ func TestDisagreement(t *testing.T) {
 // answers with, the edge keeps its totals. The session ends when the cluster says
 // so, and then the edge is a new holder.
 func TestStrangersEndNoSession(t *testing.T) {
-	foreign, err := status.New(codes.Aborted, "no healthy upstream").WithDetails(&errdetails.ErrorInfo{Reason: reasonSessionEnded, Domain: "mesh.example"})
+	foreign, err := status.New(codes.Aborted, "no healthy upstream").WithDetails(&errdetails.ErrorInfo{Reason: reason.SessionEnded, Domain: "mesh.example"})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -10,10 +10,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
@@ -112,7 +112,7 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 				return res.Reply, nil
 			}
 			a.peers.failed(to)
-			if reason, _ := rpc.Reason(err); reason == "" { // else the door has refused it, and nothing was done
+			if reason.Of(err) == "" { // else the door has refused it, and nothing was done
 				last = fmt.Errorf("%w: at the parent %s: %s", transport.ErrOutcomeUnknown, to.address, status.Convert(err).Message())
 				if !repeatable && ctx.Err() == nil {
 					return nil, last

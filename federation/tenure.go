@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -139,7 +140,7 @@ func (t *tenure) ask(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) 
 		return escrow.Holder{}, nil, rpc.RegionError(err)
 	}
 	holder, result := rpc.RegionResult(res)
-	if at := header.Get(rpc.LeaderHeader); len(at) > 0 && holder.Owner == q.Parent {
+	if at := header.Get(reason.LeaderHeader); len(at) > 0 && holder.Owner == q.Parent {
 		t.peers.learn(at[0])
 	}
 	return holder, result, nil
@@ -150,7 +151,7 @@ func (t *tenure) unanswered(to *peer, q *Question, err error) error {
 		return nil
 	}
 	problem := fmt.Sprintf("%s: %s", to.address, status.Convert(err).Message())
-	if reason, _ := rpc.Reason(err); reason == rpc.ReasonOtherCluster {
+	if reason.Of(err) == reason.OtherCluster {
 		problem += "; correct --parent or, if the old parent is gone for good, run here: tkcoord region leave"
 	}
 	t.failed.Add(1)

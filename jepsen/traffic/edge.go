@@ -8,13 +8,13 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )
@@ -162,14 +162,14 @@ func (e *edgeDebits) call(ctx context.Context, d *throttlekitv1.DebitRequest, ta
 	}
 	e.mu.Unlock()
 	var header metadata.MD
-	decision, err := send(metadata.AppendToOutgoingContext(ctx, rpc.IndexHeader, "1"), grpc.Header(&header))
+	decision, err := send(metadata.AppendToOutgoingContext(ctx, reason.IndexHeader, "1"), grpc.Header(&header))
 	at := history.Now()
 	if err != nil {
 		return err
 	}
 	reply := withDecisions(&history.PublicReply{}, decision)
 	// A node that has just started passes answers on before it knows the id of its cluster.
-	nameless := slices.Contains(header.Get(rpc.AnswersHeader), " "+d.IdempotencyKey)
+	nameless := slices.Contains(header.Get(reason.AnswersHeader), " "+d.IdempotencyKey)
 	if !decided(header, reply) || reply.Local || nameless {
 		return nil // the edge does not believe it either
 	}

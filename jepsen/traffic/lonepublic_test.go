@@ -6,10 +6,10 @@ import (
 	"math/rand/v2"
 	"strconv"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -29,10 +29,10 @@ type loneFleet struct {
 // public carries out a command, once if the call has an idempotency key, and tells the
 // index that decided.
 func (l *lone) public(ctx context.Context, cmd fsm.Command) (fsm.Result, error) {
-	if key := metadata.ValueFromIncomingContext(ctx, rpc.IdempotencyHeader); len(key) > 0 {
+	if key := metadata.ValueFromIncomingContext(ctx, reason.IdempotencyHeader); len(key) > 0 {
 		sum := sha256.Sum256([]byte(key[0]))
 		cmd = &fsm.Once{ID: fsm.OnceID(sum[:16]), Do: cmd}
-		if err := grpc.SetHeader(ctx, metadata.Pairs(rpc.AnswersHeader, "lone "+key[0])); err != nil {
+		if err := grpc.SetHeader(ctx, metadata.Pairs(reason.AnswersHeader, "lone "+key[0])); err != nil {
 			return fsm.Result{}, err
 		}
 	}
@@ -50,7 +50,7 @@ func (l *lone) public(ctx context.Context, cmd fsm.Command) (fsm.Result, error) 
 }
 
 func tell(ctx context.Context, index uint64, now clock.Millis) error {
-	return grpc.SetHeader(ctx, metadata.Pairs(rpc.IndexHeader, strconv.FormatUint(index, 10), rpc.ClockHeader, strconv.FormatInt(int64(now), 10)))
+	return grpc.SetHeader(ctx, metadata.Pairs(reason.IndexHeader, strconv.FormatUint(index, 10), reason.ClockHeader, strconv.FormatInt(int64(now), 10)))
 }
 
 func onWire(all []strategy.Decision) (out []*throttlekitv1.Decision) {
@@ -85,7 +85,7 @@ func (p lonePublic) Peek(ctx context.Context, req *throttlekitv1.PeekRequest) (*
 
 func (p lonePublic) Debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
 	if req.IdempotencyKey != "" { // as edges send it
-		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpc.IdempotencyHeader, req.IdempotencyKey))
+		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(reason.IdempotencyHeader, req.IdempotencyKey))
 	}
 	r, err := p.l.public(ctx, &fsm.Debit{Policy: req.Policy, Key: req.Key, Tokens: req.Tokens})
 	if err != nil {

@@ -3,10 +3,10 @@ package traffic
 import (
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
@@ -34,12 +34,12 @@ func outcome(err error) history.Outcome {
 	if err == nil {
 		return history.OK
 	}
-	reason, _ := rpc.Reason(err)
+	why := reason.Of(err)
 	switch status.Code(err) {
 	case codes.InvalidArgument, codes.Aborted, codes.ResourceExhausted, codes.FailedPrecondition, codes.NotFound:
 		return history.Fail
 	case codes.Unavailable:
-		if reason == rpc.ReasonNotLeader || reason == rpc.ReasonNotServing {
+		if why == reason.NotLeader || why == reason.NotServing {
 			return history.Fail
 		}
 	}

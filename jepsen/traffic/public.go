@@ -10,10 +10,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -182,9 +182,9 @@ func (c *caller) try(d publicDoor, call *history.Public) history.Return {
 	// NB: a call that has begun is finished when the program ends.
 	ctx, cancel := context.WithTimeout(context.Background(), askTime)
 	defer cancel()
-	ctx = metadata.AppendToOutgoingContext(ctx, rpc.IndexHeader, "1")
+	ctx = metadata.AppendToOutgoingContext(ctx, reason.IndexHeader, "1")
 	if call.Once != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, rpc.IdempotencyHeader, call.Once)
+		ctx = metadata.AppendToOutgoingContext(ctx, reason.IdempotencyHeader, call.Once)
 	}
 	var header metadata.MD
 	reply, err := d.call(ctx, call, grpc.Header(&header))
@@ -213,7 +213,7 @@ func publicOutcome(m history.Method, err error) history.Outcome {
 // decided takes over the entry that decided, and reports whether somebody did: an
 // answer that a node made up has no instant in it.
 func decided(header metadata.MD, r *history.PublicReply) bool {
-	index, now := header.Get(rpc.IndexHeader), header.Get(rpc.ClockHeader)
+	index, now := header.Get(reason.IndexHeader), header.Get(reason.ClockHeader)
 	if len(index) == 0 && len(r.Decisions) == 1 && r.Decisions[0].ResetAt != 0 {
 		r.Local = true
 		return true

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -53,7 +54,7 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 		c.scope = callerScope(callerIn(ctx))
 	}
 	if c.needs == policy.Reserve {
-		c.shown = shown(ctx, fleetSecret)
+		c.shown = shown(ctx, reason.FleetSecretHeader)
 	}
 	return c, err
 }
@@ -125,9 +126,9 @@ func refusal(wire []byte) error {
 		return fmt.Errorf("%w: unreadable answer: %v", transport.ErrOutcomeUnknown, err)
 	}
 	err := status.ErrorProto(&s)
-	reason, _ := Reason(err)
+	why := reason.Of(err)
 	for _, e := range codeOf {
-		if e.reason != reason || reason == "" {
+		if e.reason != why || why == "" {
 			continue
 		}
 		if status.Code(err) == codes.DeadlineExceeded {

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -131,19 +132,19 @@ func (p *page) requireOne(c *call, name string) error {
 		return nil
 	case c.needs == policy.Reserve:
 		return detailed(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.reservable(),
-			&errdetails.ErrorInfo{Reason: ReasonUnknownPolicy, Domain: Domain})
+			&errdetails.ErrorInfo{Reason: reason.UnknownPolicy, Domain: reason.Domain})
 	case c.needs == policy.Acquire && e == nil:
 		return detailed(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitted(),
-			&errdetails.ErrorInfo{Reason: ReasonUnknownPolicy, Domain: Domain})
+			&errdetails.ErrorInfo{Reason: reason.UnknownPolicy, Domain: reason.Domain})
 	case c.needs == policy.Acquire:
 		return detailed(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitted(),
-			&errdetails.ErrorInfo{Reason: ReasonUnsupported, Domain: Domain})
+			&errdetails.ErrorInfo{Reason: reason.Unsupported, Domain: reason.Domain})
 	case e == nil:
 		return detailed(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.configured(),
-			&errdetails.ErrorInfo{Reason: ReasonUnknownPolicy, Domain: Domain})
+			&errdetails.ErrorInfo{Reason: reason.UnknownPolicy, Domain: reason.Domain})
 	default:
 		return detailed(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.method(),
-			&errdetails.ErrorInfo{Reason: ReasonUnsupported, Domain: Domain})
+			&errdetails.ErrorInfo{Reason: reason.Unsupported, Domain: reason.Domain})
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -127,7 +128,7 @@ func (r *RateLimiter) failed(
 	case codes.NotFound, codes.Unimplemented, codes.InvalidArgument, codes.PermissionDenied, codes.Unauthenticated:
 		return nil, public
 	}
-	if reason, _ := Reason(public); reason == ReasonExhausted {
+	if reason.Of(public) == reason.Exhausted {
 		return nil, public
 	}
 	if e == nil { // the catalog may be behind the replica

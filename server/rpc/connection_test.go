@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/pki"
@@ -83,13 +84,13 @@ func (c *connectionTest) exchange() error {
 
 // expectEnded checks that the idle stream has ended for the reason, that calls fail, and that the
 // server closes the connection.
-func (c *connectionTest) expectEnded(reason string) {
+func (c *connectionTest) expectEnded(text string) {
 	c.Helper()
 	synctest.Wait()
 	select {
 	case err := <-c.watch:
-		if got, _ := Reason(err); got != ReasonReconnect || !strings.Contains(err.Error(), reason) {
-			c.Errorf("the stream ended with %v, want %q", err, reason)
+		if reason.Of(err) != reason.Reconnect || !strings.Contains(err.Error(), text) {
+			c.Errorf("the stream ended with %v, want %q", err, text)
 		}
 	default:
 		c.Error("the idle stream is still open")
@@ -265,7 +266,7 @@ func TestStreamsEndWithTheirAuthorisation(t *testing.T) {
 		c.Callers = must(access.OpenCallers(path, c.Log))
 		c.MonitorSecrets = func() []string { return []string{secret.Load().(string)} }
 	}).nodes[0]
-	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), monitorSecret, "old"), 30*time.Second)
+	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), reason.MonitorSecretHeader, "old"), 30*time.Second)
 	defer cancel()
 	as := func(name string) *grpc.ClientConn {
 		conn := must(grpc.NewClient("passthrough:///"+n.cfg.GRPCAddress, grpc.WithTransportCredentials(insecure.NewCredentials()),

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/policy"
@@ -75,23 +76,13 @@ func (d *door) runHere(ctx context.Context, c *call) error {
 	}
 }
 
-// If the request metadata of a call of a public service has IndexHeader, with any
-// value, the response headers say when it was decided. IndexHeader is the index of
-// the log entry, for Peek and Forecast that of the last entry before. ClockHeader is
-// the cluster clock at that entry, in Unix ms. Answers that the cluster did not
-// decide have neither.
-const (
-	IndexHeader = "tkcoord-index"
-	ClockHeader = "tkcoord-clock"
-)
-
-// tell sends those headers to callers that asked for them.
+// tell sends IndexHeader and ClockHeader to callers that asked for them.
 func tell(ctx context.Context, c *call) {
-	if c.index == 0 || metadata.ValueFromIncomingContext(ctx, IndexHeader) == nil {
+	if c.index == 0 || metadata.ValueFromIncomingContext(ctx, reason.IndexHeader) == nil {
 		return
 	}
 	// It fails only once the answer is on its way.
-	_ = grpc.SetHeader(ctx, metadata.Pairs(IndexHeader, strconv.FormatUint(c.index, 10), ClockHeader, strconv.FormatInt(int64(c.clock), 10)))
+	_ = grpc.SetHeader(ctx, metadata.Pairs(reason.IndexHeader, strconv.FormatUint(c.index, 10), reason.ClockHeader, strconv.FormatInt(int64(c.clock), 10)))
 }
 
 // try answers a call at the node that leads now. moved is closed when the

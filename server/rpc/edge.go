@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
@@ -20,9 +21,6 @@ type Edge struct {
 	log   *slog.Logger
 	drain <-chan struct{} // closed when the node begins to shut down
 }
-
-// LeaderHeader is the response metadata that names the leader's gRPC address.
-const LeaderHeader = "tkcoord-leader"
 
 // Exchange settles many budgets of one edge, see edge.proto. It does not wait for a
 // leader: the edge asks another node.
@@ -42,7 +40,7 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 	}
 	at := leaderAddress(e.door.node)
 	if at != "" { // whom to ask next time, which saves a hop
-		_ = grpc.SetHeader(ctx, metadata.Pairs(LeaderHeader, at)) // only a hint
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // only a hint
 	}
 	if errors.Is(err, transport.ErrTooLarge) {
 		err = fmt.Errorf("asks: %w", err)

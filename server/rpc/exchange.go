@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -120,7 +121,7 @@ func (d *door) concerns(wanted string) error {
 		return nil
 	}
 	return detailed(codes.FailedPrecondition, fmt.Sprintf("cluster_id: got %q, this is cluster %q", wanted, own),
-		&errdetails.ErrorInfo{Reason: ReasonOtherCluster, Domain: Domain, Metadata: map[string]string{"cluster_id": own}})
+		&errdetails.ErrorInfo{Reason: reason.OtherCluster, Domain: reason.Domain, Metadata: map[string]string{reason.ClusterIDKey: own}})
 }
 
 func wireAnswer(a *fsm.Answer) *tkcoordv1.Answer {

@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -31,7 +32,7 @@ func (f *Fleet) Reserve(ctx context.Context, req *throttlekitv1.ReserveRequest) 
 func reserve(_ *door, req *throttlekitv1.ReserveRequest) (fsm.Command, error) {
 	if req.GetAxis() == throttlekitv1.Axis_AXIS_CONCURRENCY {
 		return nil, detailed(codes.Unimplemented, "fleet: the concurrency axis is not leasable; take slots with Admit",
-			&errdetails.ErrorInfo{Reason: ReasonUnsupported, Domain: Domain})
+			&errdetails.ErrorInfo{Reason: reason.Unsupported, Domain: reason.Domain})
 	}
 	key := req.GetCaller().GetDomain()
 	if key == "" {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -104,7 +105,7 @@ func passedOn(err error) error {
 	if status.Code(err) != codes.Unavailable {
 		return err
 	}
-	if reason, _ := Reason(err); reason != "" {
+	if reason.Of(err) != "" {
 		return err
 	}
 	return fmt.Errorf("%w: connection to the leader: %w", transport.ErrOutcomeUnknown, errors.New(status.Convert(err).Message()))

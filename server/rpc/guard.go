@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -36,15 +37,15 @@ func (s *Server) enter(ctx context.Context, method string) (_ context.Context, c
 // judge returns nil if the role of a caller allows a call, else the status that says what it
 // takes. A node that is lenient refuses only what is for nodes and regions.
 func (s *Server) judge(c *Caller, why error, method string, about policied) error {
-	reason := forbids(c, method, about)
-	if reason == "" {
+	denial := forbids(c, method, about)
+	if denial == "" {
 		return nil
 	}
 	if c.Role == access.None && why != nil {
-		reason += ": " + why.Error()
+		denial += ": " + why.Error()
 	}
 	lenient := s.cfg.Lenient && len(permissions[method]) > 0 && permissions[method][0] != access.Node && permissions[method][0] != access.Region
-	s.refusals.note(c, method, reason, !lenient)
+	s.refusals.note(c, method, denial, !lenient)
 	if lenient {
 		return nil
 	}
@@ -52,7 +53,7 @@ func (s *Server) judge(c *Caller, why error, method string, about policied) erro
 	if c.Via == "" {
 		code = codes.Unauthenticated
 	}
-	return detailed(code, reason, &errdetails.ErrorInfo{Reason: ReasonForbidden, Domain: Domain})
+	return detailed(code, denial, &errdetails.ErrorInfo{Reason: reason.Forbidden, Domain: reason.Domain})
 }
 
 // contract judges by the rules that the public contract has for Fleet and Monitor: their callers

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/transport"
@@ -12,20 +13,10 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// IdempotencyHeader is the request metadata with the idempotency key of a call.
-// The field idempotency_key means the same. Calls that change nothing ignore
-// it.
-const IdempotencyHeader = "idempotency-key"
-
-// AnswersHeader is the response metadata that says whose answer this is and to what: the id of
-// the cluster, a space, and the idempotency key of the call. Calls without a key have none, nor
-// do answers that a node made up by its fail mode.
-const AnswersHeader = "tkcoord-answers"
-
-// sign sends that header.
+// sign sends AnswersHeader.
 func (d *door) sign(ctx context.Context, c *call) {
 	if c.once != "" {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(AnswersHeader, d.node.Replica().Notice().ClusterID+" "+c.once)) // fails only once the answer is on its way
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.AnswersHeader, d.node.Replica().Notice().ClusterID+" "+c.once)) // fails only once the answer is on its way
 	}
 }
 
@@ -37,7 +28,7 @@ const maxIdempotencyKey = 64
 // on it.
 func onceKey(ctx context.Context, field string) (string, error) {
 	key := field
-	for _, k := range metadata.ValueFromIncomingContext(ctx, IdempotencyHeader) {
+	for _, k := range metadata.ValueFromIncomingContext(ctx, reason.IdempotencyHeader) {
 		switch {
 		case k == "":
 			return "", badKey(k, "1 to 64 printable ASCII characters")

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -45,7 +46,7 @@ func TestIdempotencyKeys(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inHeader := func(key string) context.Context {
-				return metadata.AppendToOutgoingContext(t.Context(), IdempotencyHeader, key)
+				return metadata.AppendToOutgoingContext(t.Context(), reason.IdempotencyHeader, key)
 			}
 			first, err := call(t.Context(), at(0), "same for all methods", 1)
 			if err != nil {
@@ -102,7 +103,7 @@ func TestAnswersAreSigned(t *testing.T) {
 			} else {
 				_, err = n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: policy, Key: "signed", IdempotencyKey: once}, grpc.Header(&md))
 			}
-			if got := md.Get(AnswersHeader); err != nil || len(got) != 1 || got[0] != want {
+			if got := md.Get(reason.AnswersHeader); err != nil || len(got) != 1 || got[0] != want {
 				t.Errorf("%s at node %d: %v, %q, want %q", policy, i, err, got, want)
 			}
 		}

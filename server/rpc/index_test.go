@@ -4,6 +4,7 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -18,7 +19,7 @@ func TestIndexIsTold(t *testing.T) {
 	for _, n := range nodes.nodes {
 		c := throttlekitv1.NewRateLimiterClient(n.conn)
 		var none, of, after metadata.MD
-		ctx := metadata.AppendToOutgoingContext(t.Context(), IndexHeader, "1")
+		ctx := metadata.AppendToOutgoingContext(t.Context(), reason.IndexHeader, "1")
 		if _, err := c.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "p", Key: "k"}, grpc.Header(&none)); err != nil {
 			t.Fatal(err)
 		}
@@ -29,11 +30,11 @@ func TestIndexIsTold(t *testing.T) {
 			t.Fatal(err)
 		}
 		decided, read := indexIn(t, of), indexIn(t, after)
-		if len(none.Get(IndexHeader)) > 0 || decided <= last || read < decided {
+		if len(none.Get(reason.IndexHeader)) > 0 || decided <= last || read < decided {
 			t.Errorf("%s: entry %d after %d decided, entry %d was read, and %v was told to one who did not ask", n.cfg.ID, decided, last, read, none)
 		}
-		if len(of.Get(ClockHeader)) != 1 || of.Get(ClockHeader)[0] != strconv.FormatInt(int64(noon), 10) {
-			t.Errorf("%s: the clock is told as %v, want %d", n.cfg.ID, of.Get(ClockHeader), noon)
+		if len(of.Get(reason.ClockHeader)) != 1 || of.Get(reason.ClockHeader)[0] != strconv.FormatInt(int64(noon), 10) {
+			t.Errorf("%s: the clock is told as %v, want %d", n.cfg.ID, of.Get(reason.ClockHeader), noon)
 		}
 		last = decided
 	}
@@ -53,7 +54,7 @@ func BenchmarkIndexNotWanted(b *testing.B) {
 
 func indexIn(t *testing.T, md metadata.MD) uint64 {
 	t.Helper()
-	all := md.Get(IndexHeader)
+	all := md.Get(reason.IndexHeader)
 	if len(all) != 1 {
 		t.Fatalf("the header is %v, want an index", md)
 	}

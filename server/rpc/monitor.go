@@ -8,6 +8,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow/fair"
@@ -21,10 +22,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 )
-
-// MissingHeader is the response metadata of GetSnapshot with the nodes that did
-// not answer, one value for each.
-const MissingHeader = "tkcoord-missing"
 
 // Monitor serves throttlekit.v1.Monitor for all nodes of the cluster together.
 // An interceptor has checked that the caller may use it, since the answers
@@ -45,7 +42,7 @@ func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotR
 	reports, missing := m.others.collect(ctx)
 	reports = append(reports, m.hub.Report(m.node.ID()))
 	for _, x := range missing {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(MissingHeader, x.Node)) // raw_json says so too
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.MissingHeader, x.Node)) // raw_json says so too
 	}
 	v := m.view()
 	v.Missing = missing

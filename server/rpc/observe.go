@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport"
@@ -18,9 +19,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 )
-
-// monitorSecret is the request metadata that shows the secret of Monitor.
-const monitorSecret = "x-monitor-secret"
 
 // Observe serves tkcoord.v1.Observe, for Monitor at the other nodes.
 type Observe struct {
@@ -128,7 +126,7 @@ func (s *siblings) client(ctx context.Context, to sibling) (context.Context, tkc
 		return nil, nil, err
 	}
 	if all := s.secrets(); len(all) > 0 {
-		ctx = metadata.AppendToOutgoingContext(ctx, monitorSecret, all[0])
+		ctx = metadata.AppendToOutgoingContext(ctx, reason.MonitorSecretHeader, all[0])
 	}
 	return ctx, tkcoordv1.NewObserveClient(conn), nil
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -67,19 +68,13 @@ func Postpone(asker Asker, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.Exchan
 	}
 }
 
-// Reasons by which the leader of a region tells the node that took a call what to do after more_ms.
-const (
-	reasonPending  = "PENDING"  // ask again
-	reasonCrossing = "CROSSING" // forward it; by then the root has got back what the region held
-)
-
 // putOff returns the error of a command at the leader of a region.
 func (d *door) putOff(a *transport.Applied) error {
 	pending, _ := errors.AsType[*fsm.PendingError](a.Err)
-	reason := reasonPending
+	why := reason.Pending
 	switch {
 	case a.Crossing:
-		pending, reason = &fsm.PendingError{Err: fsm.ErrForward}, reasonCrossing
+		pending, why = &fsm.PendingError{Err: fsm.ErrForward}, reason.Crossing
 	case pending == nil || !errors.Is(pending.Err, fsm.ErrPending):
 		return a.Err
 	}
@@ -91,7 +86,7 @@ func (d *door) putOff(a *transport.Applied) error {
 		return err
 	}
 	return detailed(codes.Unavailable, pending.Err.Error(),
-		&errdetails.ErrorInfo{Reason: reason, Domain: Domain, Metadata: map[string]string{"more_ms": strconv.FormatInt(wait.Milliseconds(), 10)}})
+		&errdetails.ErrorInfo{Reason: why, Domain: reason.Domain, Metadata: map[string]string{reason.DelayKey: strconv.FormatInt(wait.Milliseconds(), 10)}})
 }
 
 // owners returns the name of one policy of a call that is the root's, and of one that is this
@@ -131,23 +126,24 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 	defer cancel()
 	for {
 		err := d.runHere(ctx, c)
-		reason, meta := reasonOf(err)
-		if reason == reasonPending || reason == reasonCrossing {
-			ms, _ := strconv.Atoi(meta["more_ms"])
+		info := reason.Info(err)
+		why := info.GetReason()
+		if why == reason.Pending || why == reason.Crossing {
+			ms, _ := strconv.Atoi(info.GetMetadata()[reason.DelayKey])
 			select {
 			case <-time.After(time.Duration(max(1, ms)) * time.Millisecond):
 			case <-waiting.Done():
 				return fmt.Errorf("%w in time: %w", fsm.ErrParentAway, waiting.Err())
 			}
 		}
-		if reason == reasonCrossing || errors.Is(err, fsm.ErrForward) {
+		if why == reason.Crossing || errors.Is(err, fsm.ErrForward) {
 			return d.forward(ctx, c)
 		}
-		if reason == ReasonUnknownPolicy && d.parentState().Owner == "" {
+		if why == reason.UnknownPolicy && d.parentState().Owner == "" {
 			text := status.Convert(err).Message() + "; this cluster has not joined its parent: tkcoord regions says why"
-			return detailed(codes.NotFound, text, &errdetails.ErrorInfo{Reason: reason, Domain: Domain})
+			return detailed(codes.NotFound, text, &errdetails.ErrorInfo{Reason: why, Domain: reason.Domain})
 		}
-		if reason != reasonPending {
+		if why != reason.Pending {
 			return err
 		}
 	}

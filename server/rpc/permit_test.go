@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/transport"
@@ -79,7 +80,7 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 		passed(&throttlekitv1.CheckRequest{Policy: "window"}, nil), passed(reservation, nil), passed(reservation, digest("g")), passed(reservation, digest("f")),
 		passed(reservation, []byte("f")), passed(&throttlekitv1.CheckRequest{Policy: "spaced"}, nil),
 	}
-	replies := passCalls(metadata.AppendToOutgoingContext(ctx, fleetSecret, "f"), t, n, calls...)
+	replies := passCalls(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), t, n, calls...)
 	var got []codes.Code
 	var all []proto.Message
 	for i, r := range replies {
@@ -100,7 +101,7 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 // Without TLS, tokens and a secret of Fleet, a reservation that is passed on has to come from
 // this machine, as one that is not.
 func TestReservationFromAfar(t *testing.T) {
-	s := &Server{fleet: secretGate{name: "fleet", header: fleetSecret, secrets: secretsOf(nil)}}
+	s := &Server{fleet: secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(nil)}}
 	for ip, want := range map[string]codes.Code{"127.0.0.1": codes.OK, "10.0.0.9": codes.Unauthenticated} {
 		ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.ParseIP(ip)}})
 		if err := s.permitRelayed(ctx, nil, &call{operation: operations[8]}); status.Code(err) != want {
@@ -124,7 +125,7 @@ func TestFleetSecretOfSomeNodes(t *testing.T) {
 			return l.ID == lead.cfg.ID
 		})
 		within(t, asked.cfg.ID+" passes on a call to "+lead.cfg.ID, func() bool { // it may stop leading for a moment
-			_, err := asked.fleetClient().Reserve(metadata.AppendToOutgoingContext(ctx, fleetSecret, "f"), &throttlekitv1.ReserveRequest{Policy: "global"})
+			_, err := asked.fleetClient().Reserve(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), &throttlekitv1.ReserveRequest{Policy: "global"})
 			if err != nil && status.Code(err) != codes.Unavailable {
 				t.Fatal(err)
 			}

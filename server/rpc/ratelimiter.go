@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -56,14 +57,14 @@ func publicStatus(err error, log *slog.Logger) error {
 		err    error
 		reason string
 	}{
-		{transport.ErrOutcomeUnknown, ReasonUnknown},
-		{transport.ErrNotLeader, ReasonNotLeader},
-		{transport.ErrNotProposed, ReasonNotLeader},
-		{transport.ErrOverloaded, ReasonOverloaded},
-		{fsm.ErrParentAway, ReasonParentAway},
+		{transport.ErrOutcomeUnknown, reason.OutcomeUnknown},
+		{transport.ErrNotLeader, reason.NotLeader},
+		{transport.ErrNotProposed, reason.NotLeader},
+		{transport.ErrOverloaded, reason.Overloaded},
+		{fsm.ErrParentAway, reason.ParentUnreachable},
 	} {
 		if errors.Is(err, u.err) {
-			return detailed(codes.Unavailable, err.Error(), &errdetails.ErrorInfo{Reason: u.reason, Domain: Domain})
+			return detailed(codes.Unavailable, err.Error(), &errdetails.ErrorInfo{Reason: u.reason, Domain: reason.Domain})
 		}
 	}
 	return toStatus(err, "", log)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -30,7 +31,7 @@ func (r *Region) admit(ctx context.Context, who *tkcoordv1.Who) error {
 	}
 	if c := CallerOf(ctx); c.Via != "" && c.Name != who.GetRegion() {
 		return detailed(codes.PermissionDenied, fmt.Sprintf("%s may not ask for region %s", c.Name, quoted(who.GetRegion())),
-			&errdetails.ErrorInfo{Reason: ReasonForbidden, Domain: Domain})
+			&errdetails.ErrorInfo{Reason: reason.Forbidden, Domain: reason.Domain})
 	}
 	if d.parent != nil && d.parentState().Owner == "" { // it would pass for a root
 		return toStatus(fmt.Errorf("%w: it has not heard from its own parent yet", errNotServing), "", d.log)
@@ -67,7 +68,7 @@ func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequ
 		return nil, err
 	}
 	if at := leaderAddress(r.edges.door.node); at != "" {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(LeaderHeader, at)) // only a hint
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // only a hint
 	}
 	return res.(*tkcoordv1.RegionExchangeResponse), nil
 }

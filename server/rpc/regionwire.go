@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
@@ -130,17 +131,17 @@ func errorIn(p *tkcoordv1.Problem) error {
 // RegionError returns the error of the state machine that a status of the Region door stands for. It
 // believes only the reason in the details, since proxies send codes, too.
 func RegionError(err error) error {
-	reason, meta := reasonOf(err)
-	switch reason {
-	case ReasonSessionEnded, ReasonEdgeReplaced:
+	info := reason.Info(err)
+	switch info.GetReason() {
+	case reason.SessionEnded, reason.EdgeReplaced:
 		return there{fsm.ErrSession, status.Convert(err).Message()}
-	case ReasonDestroyed:
+	case reason.RegionDestroyed:
 		return there{fsm.ErrDestroyed, status.Convert(err).Message()}
-	case ReasonRegion:
+	case reason.Region:
 		return there{fsm.ErrRegion, status.Convert(err).Message()}
-	case ReasonRecovered:
-		g := &fsm.GenerationError{Learns: meta["learns"] == "true"}
-		if _, bad := fmt.Sscan(meta["generation"], &g.Current); bad == nil {
+	case reason.ClusterRecovered:
+		g := &fsm.GenerationError{Learns: info.Metadata[reason.LearnsKey] == "true"}
+		if _, bad := fmt.Sscan(info.Metadata[reason.GenerationKey], &g.Current); bad == nil {
 			return g
 		}
 	}

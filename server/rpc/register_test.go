@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
@@ -48,7 +49,7 @@ func TestCallerIsAuthorisedBeforeTheRequestIsRead(t *testing.T) {
 		t.Fatal(err)
 	}
 	err = stream.RecvMsg(new(emptypb.Empty))
-	if reason, _ := Reason(err); status.Code(err) != codes.PermissionDenied || reason != ReasonForbidden {
+	if status.Code(err) != codes.PermissionDenied || reason.Of(err) != reason.Forbidden {
 		t.Fatalf("got %v, want PermissionDenied", err)
 	}
 	if code := <-observed; code != codes.PermissionDenied {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -139,8 +140,7 @@ func TestRolesOfEachCall(t *testing.T) {
 				}
 				for r, conn := range callers {
 					err := callEmpty(t, conn, method)
-					reason, _ := Reason(err)
-					refused := reason == ReasonForbidden && status.Code(err) == codes.PermissionDenied
+					refused := reason.Of(err) == reason.Forbidden && status.Code(err) == codes.PermissionDenied
 					if let := slices.Contains(want[method], r); refused == let || status.Code(err) == codes.DeadlineExceeded {
 						t.Errorf("%s as %q: %v, want let in: %v", method, r, err, let)
 					}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc/codes"
@@ -115,8 +116,8 @@ func TestCallersAreIsolated(t *testing.T) {
 		}
 		shop := access.Identity{Name: "shop", Policies: []string{"shop-*"}}
 		_, err := forward(t, "eu", shop, &throttlekitv1.ReleaseRequest{LeaseId: foreign})
-		if reason, _ := Reason(err); reason != ReasonForbidden {
-			t.Errorf("Release of a foreign slot through a region: %v, want the reason %s", err, ReasonForbidden)
+		if reason.Of(err) != reason.Forbidden {
+			t.Errorf("Release of a foreign slot through a region: %v, want the reason %s", err, reason.Forbidden)
 		}
 		if admit("bank-db") != "" {
 			t.Error("the foreign slot was released")

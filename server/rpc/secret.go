@@ -31,9 +31,6 @@ func secretsOf(f func() []string) func() []string {
 	return f
 }
 
-// fleetSecret is the request metadata that shows the secret of Fleet.
-const fleetSecret = "x-fleet-secret"
-
 // permit returns nil, or a status that says what is missing.
 func (g *secretGate) permit(ctx context.Context) error {
 	if len(g.secrets()) == 0 {

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -66,8 +67,8 @@ func TestOnThisMachine(t *testing.T) {
 
 func TestSecretGate(t *testing.T) {
 	near, far := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 9}, &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 9}
-	open := &secretGate{name: "fleet", header: fleetSecret, secrets: secretsOf(nil)}
-	locked := &secretGate{name: "fleet", header: fleetSecret, secrets: func() []string { return []string{"pass word", "next"} }} // while one takes the place of the other
+	open := &secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(nil)}
+	locked := &secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: func() []string { return []string{"pass word", "next"} }} // while one takes the place of the other
 	for _, c := range []struct {
 		name string
 		gate *secretGate
@@ -77,19 +78,19 @@ func TestSecretGate(t *testing.T) {
 	}{
 		{"no secret, near", open, near, nil, true},
 		{"no secret, far", open, far, nil, false},
-		{"no secret, far, shows one", open, far, []string{fleetSecret, "x"}, false},
-		{"no secret, near, shows one", open, near, []string{fleetSecret, "x"}, true},
+		{"no secret, far, shows one", open, far, []string{reason.FleetSecretHeader, "x"}, false},
+		{"no secret, near, shows one", open, near, []string{reason.FleetSecretHeader, "x"}, true},
 		{"no secret, from nowhere", open, nil, nil, false},
 		{"near without", locked, near, nil, false},
-		{"near with", locked, near, []string{fleetSecret, "pass word"}, true},
-		{"far with", locked, far, []string{fleetSecret, "pass word"}, true},
-		{"far, other header", locked, far, []string{monitorSecret, "pass word"}, false},
-		{"the next one", locked, far, []string{fleetSecret, "next"}, true},
-		{"wrong", locked, near, []string{fleetSecret, "pass wor"}, false},
-		{"longer", locked, near, []string{fleetSecret, "pass word "}, false},
-		{"only the first counts", locked, near, []string{fleetSecret, "wrong", fleetSecret, "pass word"}, false},
-		{"empty, then bearer", locked, near, []string{fleetSecret, "", "authorization", "Bearer pass word"}, true},
-		{"wrong, then bearer", locked, near, []string{fleetSecret, "wrong", "authorization", "Bearer pass word"}, false},
+		{"near with", locked, near, []string{reason.FleetSecretHeader, "pass word"}, true},
+		{"far with", locked, far, []string{reason.FleetSecretHeader, "pass word"}, true},
+		{"far, other header", locked, far, []string{reason.MonitorSecretHeader, "pass word"}, false},
+		{"the next one", locked, far, []string{reason.FleetSecretHeader, "next"}, true},
+		{"wrong", locked, near, []string{reason.FleetSecretHeader, "pass wor"}, false},
+		{"longer", locked, near, []string{reason.FleetSecretHeader, "pass word "}, false},
+		{"only the first counts", locked, near, []string{reason.FleetSecretHeader, "wrong", reason.FleetSecretHeader, "pass word"}, false},
+		{"empty, then bearer", locked, near, []string{reason.FleetSecretHeader, "", "authorization", "Bearer pass word"}, true},
+		{"wrong, then bearer", locked, near, []string{reason.FleetSecretHeader, "wrong", "authorization", "Bearer pass word"}, false},
 		{"bearer", locked, far, []string{"authorization", "bEaReR \t pass word"}, true},
 		{"bearer, second", locked, far, []string{"authorization", "Basic x", "authorization", "Bearer pass word"}, false},
 		{"bearer without a blank", locked, far, []string{"authorization", "Bearerpass word"}, false},
@@ -153,13 +154,13 @@ func TestDoorsAskForSecrets(t *testing.T) {
 	}{
 		{"check", check, t.Context(), codes.OK, ""},
 		{"reserve", reserve, t.Context(), codes.Unauthenticated, "fleet:"},
-		{"reserve with Monitor's secret", reserve, with(monitorSecret, "m"), codes.Unauthenticated, "fleet:"},
-		{"reserve with the secret", reserve, with(fleetSecret, "f"), codes.NotFound, `fleet: no leasable policy "none"`},
+		{"reserve with Monitor's secret", reserve, with(reason.MonitorSecretHeader, "m"), codes.Unauthenticated, "fleet:"},
+		{"reserve with the secret", reserve, with(reason.FleetSecretHeader, "f"), codes.NotFound, `fleet: no leasable policy "none"`},
 		{"snapshot", snapshot, t.Context(), codes.Unauthenticated, "monitor:"},
-		{"snapshot with Fleet's secret", snapshot, with(fleetSecret, "f"), codes.Unauthenticated, "monitor:"},
+		{"snapshot with Fleet's secret", snapshot, with(reason.FleetSecretHeader, "f"), codes.Unauthenticated, "monitor:"},
 		{"snapshot with the secret", snapshot, with("authorization", "Bearer m"), codes.OK, ""},
 		{"watch", watch, t.Context(), codes.Unauthenticated, "monitor:"},
-		{"watch with the secret", watch, with(monitorSecret, "m"), codes.OK, ""},
+		{"watch with the secret", watch, with(reason.MonitorSecretHeader, "m"), codes.OK, ""},
 	} {
 		err := c.call(c.ctx)
 		if status.Code(err) != c.want || !strings.HasPrefix(status.Convert(err).Message(), c.text) {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/pki"
@@ -119,8 +120,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	s := &Server{
 		cfg: cfg, node: node, health: health.NewServer(), drain: make(chan struct{}),
 		forward: NewForwarder(node, creds, cfg.Dial), catalog: newCatalog(node.Replica()),
-		fleet:   secretGate{name: "fleet", header: fleetSecret, secrets: secretsOf(cfg.FleetSecrets)},
-		monitor: secretGate{name: "monitor", header: monitorSecret, secrets: secretsOf(cfg.MonitorSecrets)},
+		fleet:   secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(cfg.FleetSecrets)},
+		monitor: secretGate{name: "monitor", header: reason.MonitorSecretHeader, secrets: secretsOf(cfg.MonitorSecrets)},
 	}
 	s.refusals = &refusals{tell: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)}
 	if cfg.TLS == nil && cfg.Callers != nil {

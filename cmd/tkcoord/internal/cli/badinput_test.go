@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/rpc"
@@ -252,8 +253,8 @@ func TestDuplicateEdge(t *testing.T) {
 	for range 2 {
 		_, err := b.exchange(&tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 7})
 		wantsField(t, err, codes.Aborted, "", "incarnation: 0000000000000001")
-		if reason, _ := rpc.Reason(err); reason != rpc.ReasonEdgeReplaced {
-			t.Errorf("reason %q, want %q", reason, rpc.ReasonEdgeReplaced)
+		if got := reason.Of(err); got != reason.EdgeReplaced {
+			t.Errorf("reason %q, want %q", got, reason.EdgeReplaced)
 		}
 		b.changedNothing(t)
 	}

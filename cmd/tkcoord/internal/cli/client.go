@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -158,14 +158,14 @@ func round[R any](ctx context.Context, c *client, e effect, taken bool, f func(c
 		if err == nil {
 			return res, nil
 		}
-		reason, leader := rpc.Reason(err)
-		took := reason == "" || reason == rpc.ReasonUnknown // perhaps
+		why, leader := reason.Of(err), reason.Leader(err)
+		took := why == "" || why == reason.OutcomeUnknown // perhaps
 		code := status.Code(err)
 		elsewhere := code == codes.Unavailable || code == codes.Unknown
 		if !elsewhere || took && e == changes {
 			return none, explain(ctx, addr, c.timeout, e, err)
 		}
-		failed.alive = failed.alive || reason != ""
+		failed.alive = failed.alive || why != ""
 		failed.taken = failed.taken || took && e == counts
 		failed.add(addr, describe(err))
 		if leader != "" {

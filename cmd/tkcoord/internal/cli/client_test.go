@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
@@ -86,9 +86,9 @@ func TestFailOver(t *testing.T) {
 // What a node answers to a change decides whether it is made again elsewhere.
 func TestOutcomes(t *testing.T) {
 	lost := status.Error(codes.Unavailable, "connection reset")
-	unknown := withDetail(codes.Unknown, "leadership lost", &errdetails.ErrorInfo{Reason: rpc.ReasonUnknown, Domain: rpc.Domain})
-	overloaded := withDetail(codes.ResourceExhausted, "queue is full", &errdetails.ErrorInfo{Reason: rpc.ReasonOverloaded, Domain: rpc.Domain})
-	serving := withDetail(codes.Unavailable, "this node does not serve", &errdetails.ErrorInfo{Reason: rpc.ReasonNotServing, Domain: rpc.Domain})
+	unknown := withDetail(codes.Unknown, "leadership lost", &errdetails.ErrorInfo{Reason: reason.OutcomeUnknown, Domain: reason.Domain})
+	overloaded := withDetail(codes.ResourceExhausted, "queue is full", &errdetails.ErrorInfo{Reason: reason.Overloaded, Domain: reason.Domain})
+	serving := withDetail(codes.Unavailable, "this node does not serve", &errdetails.ErrorInfo{Reason: reason.NotServing, Domain: reason.Domain})
 	tests := []struct {
 		name    string
 		err     error

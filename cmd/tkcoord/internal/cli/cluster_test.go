@@ -8,12 +8,12 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -153,7 +153,7 @@ func (n *testNode) take(method string) error {
 	if leader == n.at {
 		return nil
 	}
-	info := &errdetails.ErrorInfo{Reason: rpc.ReasonNotLeader, Domain: rpc.Domain}
+	info := &errdetails.ErrorInfo{Reason: reason.NotLeader, Domain: reason.Domain}
 	if leader >= 0 {
 		info.Metadata = map[string]string{"leader": c.nodes[leader].addr}
 	}
@@ -178,12 +178,12 @@ func wireError(err error) error {
 		code   codes.Code
 		reason string
 	}{
-		{fsm.ErrVersion, codes.FailedPrecondition, rpc.ReasonVersion},
-		{fsm.ErrUnknownPolicy, codes.NotFound, rpc.ReasonUnknownPolicy},
-		{fsm.ErrSession, codes.Aborted, rpc.ReasonSessionEnded},
+		{fsm.ErrVersion, codes.FailedPrecondition, reason.PolicyVersion},
+		{fsm.ErrUnknownPolicy, codes.NotFound, reason.UnknownPolicy},
+		{fsm.ErrSession, codes.Aborted, reason.SessionEnded},
 	} {
 		if errors.Is(err, e.err) {
-			return withDetail(e.code, err.Error(), &errdetails.ErrorInfo{Reason: e.reason, Domain: rpc.Domain})
+			return withDetail(e.code, err.Error(), &errdetails.ErrorInfo{Reason: e.reason, Domain: reason.Domain})
 		}
 	}
 	return status.Error(codes.InvalidArgument, err.Error())

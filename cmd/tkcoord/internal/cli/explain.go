@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -23,19 +23,19 @@ var errChanged = errors.New("the policies changed meanwhile")
 
 // hints says what may help, by the reason that a node gives for a refusal.
 var hints = map[string]string{
-	rpc.ReasonUnknownPolicy: "tkcoord policy get --counters lists the policies",
-	rpc.ReasonOverloaded:    "try again later",
-	rpc.ReasonTooLarge:      "split the change into smaller ones",
+	reason.UnknownPolicy: "tkcoord policy get --counters lists the policies",
+	reason.Overloaded:    "try again later",
+	reason.TooLarge:      "split the change into smaller ones",
 }
 
 // explain turns the error of a call that was sent to addr into one for people.
 func explain(ctx context.Context, addr string, timeout time.Duration, e effect, err error) error {
-	reason, _ := rpc.Reason(err)
+	why := reason.Of(err)
 	code := status.Code(err)
 	late := code == codes.DeadlineExceeded || errors.Is(ctx.Err(), context.DeadlineExceeded)
 	stopped := code == codes.Canceled && ctx.Err() != nil
 	switch {
-	case reason == rpc.ReasonVersion:
+	case why == reason.PolicyVersion:
 		return errChanged
 	case e != repeats && (late || stopped || code == codes.Unavailable || code == codes.Unknown):
 		return fmt.Errorf("%s: %w: %w", addr, errUnknownOutcome, describe(err))
@@ -43,10 +43,10 @@ func explain(ctx context.Context, addr string, timeout time.Duration, e effect, 
 		return hint(fmt.Errorf("%s: no answer in %v", addr, timeout), "try a longer --timeout")
 	case stopped:
 		return errInterrupted
-	case code == codes.Unimplemented && reason == "":
+	case code == codes.Unimplemented && why == "":
 		return hint(fmt.Errorf("%s: the node does not know this call", addr), "is its version older than %s?", buildVersion())
 	}
-	if h := hints[reason]; h != "" {
+	if h := hints[why]; h != "" {
 		return hint(describe(err), "%s", h)
 	}
 	return describe(err)

@@ -9,11 +9,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -205,7 +205,7 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 				t.Fatalf("%v at %s, want %d granted", res, n.cfg.node.ID, granted)
 			}
 			leader := slices.IndexFunc(nodes, (*realNode).leads)
-			return err == nil && leader >= 0 && slices.Equal(header.Get(rpc.LeaderHeader), []string{nodes[leader].cfg.grpc})
+			return err == nil && leader >= 0 && slices.Equal(header.Get(reason.LeaderHeader), []string{nodes[leader].cfg.grpc})
 		})
 		within(t, n.cfg.node.ID+" answers an operator", func() bool {
 			p, err := tkcoordv1.NewAdminClient(conn).GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{})

@@ -10,10 +10,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/monitor"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -89,8 +89,8 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	s := res.Snapshot
-	if s.Meta.Mode != "cluster" || s.Meta.NodeId != c.members[2].id || s.Meta.WindowMs != monitor.Window || len(header.Get(rpc.MissingHeader)) != 0 {
-		t.Errorf("meta %v, missing %v", s.Meta, header.Get(rpc.MissingHeader))
+	if s.Meta.Mode != "cluster" || s.Meta.NodeId != c.members[2].id || s.Meta.WindowMs != monitor.Window || len(header.Get(reason.MissingHeader)) != 0 {
+		t.Errorf("meta %v, missing %v", s.Meta, header.Get(reason.MissingHeader))
 	}
 	if len(s.Policies) != 2 || s.Policies[0].Name != "api" || s.Policies[1].Name != "jobs" {
 		t.Fatalf("policies %v", s.Policies)
@@ -151,7 +151,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	if err := json.Unmarshal([]byte(res.Snapshot.RawJson), &raw); err != nil {
 		t.Fatal(err)
 	}
-	if len(raw.Meta.Missing) != 1 || raw.Meta.Missing[0].Node != c.members[0].id || len(raw.Meta.Warnings) != 1 || !slices.Equal(header.Get(rpc.MissingHeader), []string{c.members[0].id}) {
+	if len(raw.Meta.Missing) != 1 || raw.Meta.Missing[0].Node != c.members[0].id || len(raw.Meta.Warnings) != 1 || !slices.Equal(header.Get(reason.MissingHeader), []string{c.members[0].id}) {
 		t.Errorf("missing %+v, warnings %q, header %v", raw.Meta.Missing, raw.Meta.Warnings, header)
 	}
 	if p := res.Snapshot.Policies[0]; p.Allowed+p.Denied != 5 {

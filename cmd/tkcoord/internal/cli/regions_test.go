@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
@@ -143,8 +144,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 				if err == nil {
 					t.Fatalf("the gRPC call %s changed a policy", when)
 				}
-				reason, _ := rpc.Reason(err)
-				return reason == rpc.ReasonRegion
+				return reason.Of(err) == reason.Region
 			})
 		}
 	}

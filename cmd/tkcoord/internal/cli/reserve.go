@@ -6,6 +6,7 @@ import (
 	"errors"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -61,7 +62,7 @@ those who show it. The exit code is 3 if nothing was left.`,
 			defer c.Close()
 			ctx := cmd.Context()
 			if secret != "" {
-				ctx = metadata.AppendToOutgoingContext(ctx, "x-fleet-secret", secret)
+				ctx = metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, secret)
 			}
 			return a.reserve(ctx, c, args[0], f)
 		},

@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -70,7 +70,7 @@ func TestRollingChanges(t *testing.T) {
 		}
 		for range 2 {
 			_, err := admin.clients[leader.name].TransferLeadership(t.Context(), &tkcoordv1.TransferLeadershipRequest{NodeId: other.name})
-			if reason, _ := rpc.Reason(err); status.Code(err) != codes.FailedPrecondition || reason != rpc.ReasonNotHandedOver {
+			if status.Code(err) != codes.FailedPrecondition || reason.Of(err) != reason.NotHandedOver {
 				t.Errorf("transfer to a node that %s: %v", how, err)
 			}
 		}

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -54,8 +54,8 @@ func TestGracefulStop(t *testing.T) {
 	for err == nil {
 		_, err = stream.Recv()
 	}
-	if reason, leader := rpc.Reason(err); status.Code(err) != codes.Unavailable || reason != rpc.ReasonNotServing || leader != l.Address {
-		t.Errorf("the stream ended with %v (reason %q, leader %q), want Unavailable and the new leader %s", err, reason, leader, l.Address)
+	if why, leader := reason.Of(err), reason.Leader(err); status.Code(err) != codes.Unavailable || why != reason.NotServing || leader != l.Address {
+		t.Errorf("the stream ended with %v (reason %q, leader %q), want Unavailable and the new leader %s", err, why, leader, l.Address)
 	}
 	for i, n := range others {
 		want := int64(i + 1)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"google.golang.org/grpc"
@@ -111,7 +112,7 @@ func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
 // snapshot returns raw_json of the first node that answers.
 func snapshot(ctx context.Context, c *client, secret string) (string, error) {
 	if secret != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "x-monitor-secret", secret)
+		ctx = metadata.AppendToOutgoingContext(ctx, reason.MonitorSecretHeader, secret)
 	}
 	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.GetSnapshotResponse, error) {
 		return throttlekitv1.NewMonitorClient(conn).GetSnapshot(ctx, &throttlekitv1.GetSnapshotRequest{})

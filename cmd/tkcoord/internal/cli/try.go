@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -214,6 +214,5 @@ The exit code is 0 if it was counted and 3 if the budget was used up before.`,
 
 // notThere reports whether an answer means that a service is not served.
 func notThere(err error) bool {
-	reason, _ := rpc.Reason(err)
-	return status.Code(err) == codes.Unimplemented && reason == ""
+	return status.Code(err) == codes.Unimplemented && reason.Of(err) == ""
 }

@@ -1,0 +1,35 @@
+package reason
+
+// These are the keys of request metadata.
+const (
+	// IdempotencyHeader carries the idempotency key of a request, as the field idempotency_key does.
+	// Requests that change nothing ignore it.
+	IdempotencyHeader = "idempotency-key"
+	// FleetSecretHeader carries the secret of the Fleet service.
+	FleetSecretHeader = "x-fleet-secret"
+	// MonitorSecretHeader carries the secret of the Monitor service.
+	MonitorSecretHeader = "x-monitor-secret"
+)
+
+// These are the keys of response metadata.
+const (
+	// LeaderHeader carries the leader's gRPC address.
+	LeaderHeader = "tkcoord-leader"
+	// AnswersHeader identifies the responding cluster and the request. Its value is the cluster ID,
+	// a space and the request's idempotency key. It is absent if the request has no such key, or if
+	// the node answered according to its fail mode.
+	AnswersHeader = "tkcoord-answers"
+	// MissingHeader lists the nodes that did not contribute to a response of Monitor.GetSnapshot,
+	// with one value for each node.
+	MissingHeader = "tkcoord-missing"
+)
+
+// If a request to a throttlekit.v1 service carries IndexHeader with any value, the response carries
+// both of these headers, provided that the cluster decided the request through its log.
+const (
+	// IndexHeader carries the index of the log entry that decided the request. For Peek and Forecast
+	// it is the index of the last entry before the read.
+	IndexHeader = "tkcoord-index"
+	// ClockHeader carries the cluster clock at that entry, in Unix milliseconds.
+	ClockHeader = "tkcoord-clock"
+)

@@ -1,0 +1,131 @@
+// Package reason lists the error reasons and the metadata keys of tkcoord's gRPC services.
+//
+// A node attaches a google.rpc.ErrorInfo detail to the errors that it returns. Programs should act
+// on the reason in that detail, because the text of a status is meant for people, and a proxy
+// between the client and the node can produce any status code.
+//
+//	if reason.Of(err) == reason.UnknownPolicy {
+//		// The request names a policy that the cluster does not have.
+//	}
+package reason
+
+import (
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/status"
+)
+
+// Domain is the domain of every ErrorInfo detail that a node sends.
+const Domain = "tkcoord"
+
+// These reasons mean that the request itself was rejected.
+const (
+	// Invalid means that a field is out of range. A BadRequest detail names the field.
+	Invalid = "INVALID"
+	// TooLarge means that the request exceeds a size limit, such as that of one log entry.
+	TooLarge = "TOO_LARGE"
+	// UnknownPolicy means that the cluster has no policy with the requested name.
+	UnknownPolicy = "UNKNOWN_POLICY"
+	// Unsupported means that the policy does not support the requested operation.
+	Unsupported = "UNSUPPORTED"
+	// Exhausted means that a table of the cluster is full, such as the keys of a policy.
+	Exhausted = "EXHAUSTED"
+	// OtherRequest means that the idempotency key was already used for a different request.
+	OtherRequest = "OTHER_REQUEST"
+	// OtherCluster means that the request is addressed to a different cluster. See ClusterIDKey.
+	OtherCluster = "OTHER_CLUSTER"
+	// Forbidden means that the caller's role does not allow the request.
+	Forbidden = "FORBIDDEN"
+	// Reconnect means that the caller's credentials have changed or expired, so that the caller
+	// must open a new connection. A request that is rejected for this reason was not executed.
+	Reconnect = "RECONNECT"
+)
+
+// These reasons mean that the cluster could not answer.
+const (
+	// NotLeader means that the node could not reach a leader. The request was not executed, and
+	// can be sent to another node. See LeaderKey.
+	NotLeader = "NOT_LEADER"
+	// NotServing means that the node is not ready, has an alarm or is shutting down. See LeaderKey.
+	NotServing = "NOT_SERVING"
+	// Overloaded means that too many requests are waiting. The request was not executed.
+	Overloaded = "OVERLOADED"
+	// OutcomeUnknown means that the request may or may not have been executed.
+	OutcomeUnknown = "OUTCOME_UNKNOWN"
+)
+
+// These reasons end the session of an edge or a region.
+const (
+	// SessionEnded means that the cluster no longer has the session.
+	SessionEnded = "SESSION_ENDED"
+	// EdgeReplaced means that another process has opened a session under the same edge ID.
+	EdgeReplaced = "EDGE_REPLACED"
+	// ClusterRecovered means that the cluster was recovered or restored from a backup after the
+	// session began. See GenerationKey and LearnsKey.
+	ClusterRecovered = "CLUSTER_RECOVERED"
+)
+
+// These reasons occur only in administrative requests.
+const (
+	// PolicyVersion means that the policies are not at the version that the request expects.
+	PolicyVersion = "POLICY_VERSION"
+	// ClusterVersion means that the cluster version, or a voter's version, does not allow the request.
+	ClusterVersion = "LEVEL"
+	// NotHandedOver means that a leadership transfer did not complete.
+	NotHandedOver = "NOT_HANDED_OVER"
+	// Transferring means that another leadership transfer is in progress.
+	Transferring = "TRANSFERRING"
+	// Ambiguous means that the node name in the request matches several members.
+	Ambiguous = "AMBIGUOUS"
+	// Quorum means that the membership change would cost the cluster its quorum.
+	Quorum = "QUORUM"
+)
+
+// These reasons occur only in a tree of regions.
+const (
+	// ParentUnreachable means that the region needs its parent to decide, and cannot reach it.
+	ParentUnreachable = "PARENT_AWAY"
+	// Forward means that only the root can decide the request, and the node has no link to a parent.
+	Forward = "FORWARD"
+	// Region means that the request does not fit the cluster's position in its tree.
+	Region = "REGION"
+	// RegionDestroyed means that the parent has declared the calling region destroyed.
+	RegionDestroyed = "REGION_DESTROYED"
+	// Pending tells the node that received a request to retry it at the region's leader, which is
+	// waiting for its parent. See DelayKey. Nodes send this reason only to each other.
+	Pending = "PENDING"
+	// Crossing tells the node that received a request to forward it to the parent, once the region
+	// has returned its credits. See DelayKey. Nodes send this reason only to each other.
+	Crossing = "CROSSING"
+)
+
+// These are the keys in the metadata of an ErrorInfo detail.
+const (
+	// LeaderKey holds the leader's gRPC address. It is absent if the node knows no leader.
+	LeaderKey = "leader"
+	// ClusterIDKey holds the ID of the cluster that answered.
+	ClusterIDKey = "cluster_id"
+	// GenerationKey holds the cluster's current generation, in decimal.
+	GenerationKey = "generation"
+	// LearnsKey holds "true" if the recovered cluster still counts the usage that holders of the
+	// previous generation report, and "false" otherwise.
+	LearnsKey = "learns"
+	// DelayKey holds the number of milliseconds to wait before the next attempt, in decimal.
+	DelayKey = "more_ms"
+)
+
+// Info returns the ErrorInfo detail of an error that a node returned, or nil if err has no detail
+// in Domain. The getters of the result may be called on nil.
+func Info(err error) *errdetails.ErrorInfo {
+	for _, d := range status.Convert(err).Details() {
+		if info, ok := d.(*errdetails.ErrorInfo); ok && info.Domain == Domain {
+			return info
+		}
+	}
+	return nil
+}
+
+// Of returns the reason of an error that a node returned, or "" if err has none.
+func Of(err error) string { return Info(err).GetReason() }
+
+// Leader returns the leader's gRPC address from an error that a node returned, or "" if err has none.
+func Leader(err error) string { return Info(err).GetMetadata()[LeaderKey] }
