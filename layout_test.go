@@ -20,7 +20,9 @@ const module = "github.com/tkcoord/tkcoord"
 // itself.
 var mayImport = map[string][]string{
 	"access":                {"internal/secretfile"},
+	"api":                   {},
 	"api/reason":            {},
+	"api/wire":              {"api/reason", "api/tkcoordv1", "api/throttlekitv1", "fsm", "clock", "escrow", "strategy", "concurrency", "policy"},
 	"internal/secretfile":   {},
 	"internal/bug":          {},
 	"internal/wan":          {},
@@ -44,7 +46,7 @@ var mayImport = map[string][]string{
 	"server/envoy/internal": {"api/tkcoordv1", "fsm", "clock", "escrow", "strategy", "policy"},
 	"transport":             {"access", "fsm", "clock", "escrow", "policy", "internal/bug", "internal/pki"},
 	"server/rpc":            {"api", "access", "internal/rpclimit", "internal/pki", "transport", "server/monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
-	"federation":            {"api", "server/rpc", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/bug"},
+	"federation":            {"api", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/bug"},
 	"cmd":                   {"cmd", "server/envoy", "federation", "internal/wan", "internal/ports", "internal/secretfile", "internal/pki", "access", "api", "server/rpc", "server/tier", "transport", "edge", "server/monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/seam"},
 	"jepsen":                {"jepsen", "internal/ports", "internal/testenv", "federation", "access", "cmd", "api", "server/rpc", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/seam"},
 	"deploy":                {},

@@ -11,12 +11,11 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -97,7 +96,11 @@ func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 	if own := c.m.ClusterID(); req.ClusterId != "" && req.ClusterId != own {
 		return nil, refusal(codes.FailedPrecondition, "another cluster", &errdetails.ErrorInfo{Reason: reason.OtherCluster, Domain: reason.Domain, Metadata: map[string]string{"cluster_id": own}})
 	}
-	cmd := rpc.ExchangeOf(req)
+	state := wire.Cluster{ID: c.m.ClusterID(), Recovery: c.m.Recovery(), PolicyVersion: c.m.PolicyVersion(), Rates: c.m.Settings().Rates}
+	cmd, err := wire.ExchangeCommand(req, state)
+	if err != nil {
+		return nil, c.status(err)
+	}
 	if len(cmd.Asks) != len(req.Asks) || len(cmd.Uses) != len(req.Uses) {
 		panic(fmt.Sprint("the edge sent what is out of range: ", req))
 	}
@@ -112,9 +115,7 @@ func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 	if res.Err != nil {
 		return nil, c.status(res.Err)
 	}
-	return rpc.ResponseTo(req, &transport.Applied{Result: res, Index: c.index, Now: now}, &transport.Notice{
-		ClusterID: c.m.ClusterID(), Recovery: c.m.Recovery(), PolicyVersion: c.m.PolicyVersion(), Rates: c.m.Settings().Rates,
-	}), nil
+	return wire.ExchangeResponse(req, wire.Applied{Result: &res, Index: c.index, Now: now}, state), nil
 }
 
 func (c *cluster) status(err error) error {

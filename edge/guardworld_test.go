@@ -10,11 +10,11 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // A guardWorld is real guards and the real state machine on virtual time, and the resource that they protect.
@@ -48,7 +48,7 @@ func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWor
 		w := &guardWorld{fleet: newFleet(t, p), t: t, ctx: ctx, copies: func() []time.Duration { return []time.Duration{oneWay} }}
 		w.push = func(p fsm.Push) {
 			if g, ok := w.edges.Load(p.Edge); ok {
-				w.send(g.(*guarded), func() { g.(*guarded).edge.pushed(rpc.WirePushes([]fsm.Push{p})) })
+				w.send(g.(*guarded), func() { g.(*guarded).edge.pushed(wire.PushesToProto([]fsm.Push{p})) })
 			}
 		}
 		defer func() {

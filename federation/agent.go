@@ -42,7 +42,7 @@ type Agent struct {
 }
 
 // Open starts to connect to the parent, and makes the node use the agent. Call it before the node
-// runs, give the agent to its rpc.Config, and call Close at the end.
+// runs, give the agent to the node's gRPC server, and call Close at the end.
 func Open(node *transport.Node, cfg Config) (*Agent, error) {
 	if len(cfg.Addresses) == 0 {
 		return nil, errors.New("parent: want at least one address")
@@ -74,7 +74,7 @@ func (a *Agent) Drawn(now clock.Millis, draws []fsm.Draw) {
 	}
 }
 
-// Await implements rpc.Asker.
+// Await implements wire.Asker.
 func (a *Agent) Await(policy, key string) (time.Duration, error) {
 	if t := a.tenure.Load(); t != nil {
 		return t.leader.Await(policy, key)

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -29,15 +30,15 @@ func BenchmarkKeys(b *testing.B) {
 		must(root.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "us"}))
 		l := NewLeader("us", 0, region, func() uint64 { return 1 })
 		var atRoot time.Duration
-		wire := 0
+		size := 0
 		ask := func() {
 			for q, due, err := l.Next(); due <= start; q, due, err = l.Next() {
 				if must(err); q != nil {
-					req, begin := rpc.RegionRequest(&q.RegionExchange, q.Parent), time.Now()
+					req, begin := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent), time.Now()
 					res, err := root.RegionExchange(req)
 					must(err)
-					atRoot, wire = atRoot+time.Since(begin), wire+proto.Size(req)+proto.Size(res)
-					to, result := rpc.RegionResult(res)
+					atRoot, size = atRoot+time.Since(begin), size+proto.Size(req)+proto.Size(res)
+					to, result := wire.RegionExchangeResult(res)
 					must(l.Heard(q, to, result))
 				}
 			}
@@ -51,7 +52,7 @@ func BenchmarkKeys(b *testing.B) {
 		ask()
 		b.ReportMetric(float64(atRoot)/keys, "root-ns/ask")
 		b.ReportMetric(float64(time.Since(begin)-atRoot)/keys, "region-ns/ask")
-		b.ReportMetric(float64(wire)/keys, "wire-B/ask")
+		b.ReportMetric(float64(size)/keys, "wire-B/ask")
 		b.ReportMetric(freed(&l)/keys, "leader-B/key")
 		b.ReportMetric(freed(&region)/keys, "region-B/key")
 		b.ReportMetric(freed(&root)/keys, "root-B/key")

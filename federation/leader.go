@@ -257,7 +257,7 @@ func (l *Leader) refuse(x id, err error, now clock.Millis) {
 	l.refused[x] = refusal{fmt.Errorf("at the parent: %w", err), now + refusedFor}
 }
 
-// Await implements rpc.Asker.
+// Await implements wire.Asker.
 func (l *Leader) Await(policy, key string) (time.Duration, error) {
 	now := l.log.Now()
 	l.mu.Lock()

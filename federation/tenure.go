@@ -13,11 +13,11 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -135,11 +135,11 @@ func (t *tenure) ask(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) 
 	ctx, cancel := context.WithTimeout(t.ctx, limit)
 	defer cancel()
 	var header metadata.MD
-	res, err := to.Exchange(ctx, rpc.RegionRequest(&q.RegionExchange, q.Parent), grpc.Header(&header))
+	res, err := to.Exchange(ctx, wire.RegionExchangeRequest(&q.RegionExchange, q.Parent), grpc.Header(&header))
 	if err != nil {
-		return escrow.Holder{}, nil, rpc.RegionError(err)
+		return escrow.Holder{}, nil, wire.RegionExchangeError(err)
 	}
-	holder, result := rpc.RegionResult(res)
+	holder, result := wire.RegionExchangeResult(res)
 	if at := header.Get(reason.LeaderHeader); len(at) > 0 && holder.Owner == q.Parent {
 		t.peers.learn(at[0])
 	}
@@ -242,7 +242,7 @@ func (t *tenure) mirror(to *peer) error {
 	}
 	var all []policy.Policy
 	for _, w := range res.GetPolicies() {
-		p, bad := rpc.PolicyFromWire(w)
+		p, bad := wire.PolicyFromProto(w)
 		if bad = cmp.Or(bad, p.Validate()); bad != nil {
 			t.cfg.Log.Error("this version cannot read a policy of the root, so it is unknown here: upgrade this region", "policy", w.GetName(), "err", bad)
 			continue

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -143,13 +144,13 @@ func (c *country) lead(r *region) {
 
 // serve has the root answer a question. The result makes the region hear that.
 func (c *country) serve(r *region, q *federation.Question) (hear func()) {
-	req := rpc.RegionRequest(&q.RegionExchange, q.Parent)
+	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
 	res, err := c.owner.RegionExchange(req)
 	if must(err); c.counts() {
 		c.trips, c.asks, c.bytes = c.trips+1, c.asks+len(q.Asks), c.bytes+proto.Size(req)+proto.Size(res)
 	}
 	return func() {
-		to, result := rpc.RegionResult(res)
+		to, result := wire.RegionExchangeResult(res)
 		must(r.leader.Heard(q, to, result))
 	}
 }

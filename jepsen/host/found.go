@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // foundAgain is the pause between attempts to found the cluster. Nodes may take their
@@ -74,7 +74,7 @@ func (c *Cluster) founding() (*tkcoordv1.FoundClusterRequest, error) {
 	}
 	policies, err := c.Policies()
 	for _, p := range policies {
-		req.Policies = append(req.Policies, rpc.PolicyToWire(p))
+		req.Policies = append(req.Policies, wire.PolicyToProto(p))
 	}
 	return req, err
 }

@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 )
 
@@ -84,7 +84,7 @@ func (o *operator) apply(put []policy.Policy, drop []string) {
 	req := &tkcoordv1.ApplyPoliciesRequest{Delete: drop}
 	changes := &history.PolicyChanges{Limits: make(map[string]escrow.Credits), Delete: drop}
 	for _, p := range put {
-		req.Put = append(req.Put, rpc.PolicyToWire(p))
+		req.Put = append(req.Put, wire.PolicyToProto(p))
 		changes.Limits[p.Name] = p.Limit
 	}
 	i := o.random.IntN(len(o.doors))

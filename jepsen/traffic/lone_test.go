@@ -11,12 +11,11 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -55,20 +54,24 @@ func (l *lone) entry(cmd fsm.Command) (fsm.Result, fsm.Outcome, error) {
 }
 
 func (l *lone) Exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-	r, out, err := l.entry(rpc.ExchangeOf(req))
+	cmd, err := wire.ExchangeCommand(req, wire.Cluster{})
+	if err != nil {
+		return nil, err
+	}
+	r, out, err := l.entry(cmd)
 	if err == nil {
 		err = r.Err
 	}
 	if err != nil {
 		return nil, err
 	}
-	return rpc.ResponseTo(req, &transport.Applied{Result: r, Index: out.Index, Now: out.Now}, &transport.Notice{ClusterID: "lone"}), nil
+	return wire.ExchangeResponse(req, wire.Applied{Result: &r, Index: out.Index, Now: out.Now}, wire.Cluster{ID: "lone"}), nil
 }
 
 func (l *lone) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
 	cmd := fsm.Policies{Delete: req.Delete}
 	for _, p := range req.Put {
-		q, err := rpc.PolicyFromWire(p)
+		q, err := wire.PolicyFromProto(p)
 		if err != nil {
 			return nil, err
 		}

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/protobuf/proto"
@@ -92,40 +92,17 @@ func (e *Edge) awaitTurn(ctx context.Context, id fsm.TicketID, most time.Duratio
 }
 
 func acquire(d *door, req *tkcoordv1.AcquireRequest) (fsm.Command, error) {
-	id, err := ticketOf(d, req.ClusterId, req.Ticket)
-	if err != nil {
-		return nil, err
-	}
-	cmd := fsm.Acquire{
-		Policy: req.Policy, Key: req.Key, Ticket: id, N: req.N, Token: req.Token,
-		TTL: clock.Millis(req.TtlMs), Wait: req.Wait, Holder: req.EdgeId,
-	}
-	return cmd, cmd.Validate()
+	return wire.AcquireCommand(req, d.cluster())
 }
 
 func acquired(d *door, req *tkcoordv1.AcquireRequest, a *transport.Applied) (*tkcoordv1.AcquireResponse, error) {
-	now := d.node.Replica().Notice()
-	return &tkcoordv1.AcquireResponse{
-		Token: a.Permit.Token, TtlMs: int64(a.Permit.TTL), Ahead: a.Permit.Ahead, Holder: a.Permit.Holder,
-		ClusterId: now.ClusterID, Seq: req.Seq, DriftPpm: uint32(now.Rates.Drift), SlewPpm: uint32(now.Rates.Slew),
-	}, nil
+	return wire.AcquireResponse(req, &a.Result, d.cluster()), nil
 }
 
 func giveUp(d *door, req *tkcoordv1.GiveUpRequest) (fsm.Command, error) {
-	id, err := ticketOf(d, req.ClusterId, req.Ticket)
-	return fsm.GiveUp{Ticket: id}, err
+	return wire.GiveUpCommand(req, d.cluster())
 }
 
 func gaveUp(*door, *tkcoordv1.GiveUpRequest, *transport.Applied) (*tkcoordv1.GiveUpResponse, error) {
 	return &tkcoordv1.GiveUpResponse{}, nil
-}
-
-func ticketOf(d *door, cluster string, ticket []byte) (id fsm.TicketID, err error) {
-	if err := d.concerns(cluster); err != nil {
-		return id, err
-	}
-	if len(ticket) != len(id) {
-		return id, &fsm.FieldError{Field: "ticket", Value: fmt.Sprintf("%d bytes", len(ticket)), Want: fmt.Sprintf("%d random ones", len(id))}
-	}
-	return fsm.TicketID(ticket), nil
 }

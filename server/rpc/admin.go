@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
@@ -71,7 +71,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		budgets, edges := m.Sizes()
 		res.Budgets, res.Edges = int64(budgets), int64(edges)
 		for _, al := range m.Alarms() {
-			res.Alarms = append(res.Alarms, &tkcoordv1.Alarm{Kind: al.Kind, NodeId: al.Node, Detail: al.Detail, RaisedAtMs: int64(al.At)})
+			res.Alarms = append(res.Alarms, wire.AlarmToProto(al))
 		}
 	})
 	if a.parent != nil && !joined && s.Leading { // only the leader talks to the parent
@@ -91,15 +91,9 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 
 // FoundCluster founds a cluster, see transport.Node.Found.
 func (a *Admin) FoundCluster(ctx context.Context, req *tkcoordv1.FoundClusterRequest) (*tkcoordv1.FoundClusterResponse, error) {
-	f := transport.Founding{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: fsm.DefaultSettings()}
-	if s := req.Settings; s != nil {
-		f.Settings.LongestLease, f.Settings.SessionIdle = clock.Millis(s.LongestLeaseMs), clock.Millis(s.SessionIdleMs)
-		f.Settings.Rates = clock.Rates{Drift: clock.PPM(s.ClockDriftPpm), Slew: clock.PPM(s.ClockSlewPpm)}
-		f.Settings.MaxAudits = int(cmp.Or(s.AuditRecords, int64(f.Settings.MaxAudits)))
-		f.Settings.MaxAuditBytes = int(cmp.Or(s.AuditBytes, int64(f.Settings.MaxAuditBytes)))
-	}
+	f := transport.Founding{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: wire.SettingsFromProto(req.Settings)}
 	var err error
-	if f.Policies, err = policiesFromWire("policies", req.Policies); err != nil {
+	if f.Policies, err = wire.PoliciesFromProto("policies", req.Policies); err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
 	f.By = a.audit.note(ctx, Change{What: changeFound, After: strings.Join(req.Nodes, ", ")})
@@ -108,22 +102,6 @@ func (a *Admin) FoundCluster(ctx context.Context, req *tkcoordv1.FoundClusterReq
 		return nil, toStatus(err, "", a.log)
 	}
 	return &tkcoordv1.FoundClusterResponse{ClusterId: done.ClusterID, NodeIds: done.Nodes, FoundedBefore: done.Before}, nil
-}
-
-// policiesFromWire translates the policies of a field, and names those that are not
-// valid.
-func policiesFromWire(field string, wire []*tkcoordv1.Policy) (all []policy.Policy, err error) {
-	for i, p := range wire {
-		q, err := PolicyFromWire(p)
-		if err == nil {
-			err = q.Validate()
-		}
-		if err != nil {
-			return nil, &fsm.FieldError{Field: fmt.Sprintf("%s[%d]", field, i), Value: p.GetName(), Want: err.Error()}
-		}
-		all = append(all, q)
-	}
-	return all, nil
 }
 
 // GetPolicies returns policies with their counters. The read is linearizable, unless a
@@ -152,40 +130,18 @@ func (a *Admin) getPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 	var version uint64
 	var all []fsm.PolicyStatus
 	a.node.Replica().Query(func(m *fsm.Machine) { version, all = m.Policies() })
-	return choosePolicies(req, version, all)
+	return wire.GetPoliciesResponse(req, version, all)
 }
 
 // stalePolicies answers from what this node has, whoever leads.
 func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1.GetPoliciesResponse, err error) {
 	serr := a.node.Stale(func(m *fsm.Machine) {
 		version, all := m.Policies()
-		if res, err = choosePolicies(req, version, all); err == nil {
+		if res, err = wire.GetPoliciesResponse(req, version, all); err == nil {
 			res.Stale = &tkcoordv1.Staleness{NodeId: a.node.ID(), Index: m.Index(), ClockMs: int64(m.Now())}
 		}
 	})
 	return res, errors.Join(serr, err)
-}
-
-// choosePolicies returns the policies that are asked for.
-func choosePolicies(req *tkcoordv1.GetPoliciesRequest, version uint64, all []fsm.PolicyStatus) (*tkcoordv1.GetPoliciesResponse, error) {
-	wanted := make(map[string]bool, len(req.Names))
-	for _, n := range req.Names {
-		wanted[n] = true
-	}
-	res := &tkcoordv1.GetPoliciesResponse{Version: version}
-	for i := range all {
-		if len(req.Names) > 0 && !wanted[all[i].Name] {
-			continue
-		}
-		delete(wanted, all[i].Name)
-		res.Policies = append(res.Policies, wirePolicyStatus(&all[i]))
-	}
-	for _, n := range req.Names {
-		if wanted[n] {
-			return nil, fmt.Errorf("names: %q: %w", n, fsm.ErrUnknownPolicy)
-		}
-	}
-	return res, nil
 }
 
 // ApplyPolicies changes policies, all or nothing.
@@ -201,7 +157,7 @@ func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 }
 
 func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
-	put, err := policiesFromWire("put", req.Put)
+	put, err := wire.PoliciesFromProto("put", req.Put)
 	if err != nil {
 		return nil, err
 	}

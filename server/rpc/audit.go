@@ -9,9 +9,9 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
-	"unicode"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
@@ -64,25 +64,10 @@ func (a *Auditor) note(ctx context.Context, c Change) fsm.Note {
 		by.Node, by.Wall = a.node.ID(), int64(a.node.Wall())
 	}
 	return fsm.Note{
-		Who: plain(by.Name), Role: plain(string(by.Role)), Auth: plain(by.Via), From: plain(by.Address), Node: plain(by.Node),
+		Who: wire.SanitizeNoteText(by.Name), Role: wire.SanitizeNoteText(string(by.Role)), Auth: wire.SanitizeNoteText(by.Via), From: wire.SanitizeNoteText(by.Address), Node: wire.SanitizeNoteText(by.Node),
 		Wall: max(0, min(clock.Millis(by.Wall), clock.MaxInstant)),
-		What: plain(c.What), On: plain(c.On), Before: plain(c.Before), After: plain(c.After),
+		What: wire.SanitizeNoteText(c.What), On: wire.SanitizeNoteText(c.On), Before: wire.SanitizeNoteText(c.Before), After: wire.SanitizeNoteText(c.After),
 	}
-}
-
-// plain returns a text without control characters, which may come from a caller, and not
-// longer than a Note may have it.
-func plain(s string) string {
-	s = strings.Map(func(r rune) rune {
-		if unicode.IsPrint(r) {
-			return r
-		}
-		return '?'
-	}, s)
-	if len(s) > fsm.MaxNoteLen {
-		s = strings.ToValidUTF8(s[:fsm.MaxNoteLen-3], "") + "..."
-	}
-	return s
 }
 
 // Run makes a change that is not in the log itself, such as a snapshot, and keeps audit
@@ -122,9 +107,9 @@ func outcomeOf(err error) (fsm.AuditOutcome, string) {
 	case err == nil:
 		return fsm.AuditDone, ""
 	case errors.Is(err, transport.ErrOutcomeUnknown):
-		return fsm.AuditUnknown, plain(err.Error())
+		return fsm.AuditUnknown, wire.SanitizeNoteText(err.Error())
 	}
-	return fsm.AuditRefused, plain(err.Error())
+	return fsm.AuditRefused, wire.SanitizeNoteText(err.Error())
 }
 
 // Record keeps one audit record of something that is over: it was done if err is nil. It is
@@ -159,7 +144,7 @@ func (a *Auditor) denied(ctx context.Context, method, why string) {
 		return
 	}
 	note := a.note(ctx, Change{What: what})
-	note.Outcome, note.Reason, note.Denied = fsm.AuditRefused, plain(why), true
+	note.Outcome, note.Reason, note.Denied = fsm.AuditRefused, wire.SanitizeNoteText(why), true
 	if !a.denials.Allow() {
 		a.skipped.Add(1)
 		return
@@ -189,7 +174,7 @@ func (a *Auditor) keep(ctx context.Context, n fsm.Note) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	res, err := tkcoordv1.NewNodeClient(conn).KeepAudit(ctx, &tkcoordv1.KeepAuditRequest{Record: wireNote(&n)})
+	res, err := tkcoordv1.NewNodeClient(conn).KeepAudit(ctx, &tkcoordv1.KeepAuditRequest{Record: wire.NoteToProto(&n)})
 	if err != nil {
 		return 0, fmt.Errorf("audit record: %w", passedOn(err))
 	}
@@ -204,7 +189,7 @@ func (a *Auditor) keepHere(ctx context.Context, n fsm.Note) (uint64, error) {
 
 // KeepAudit keeps the record that another node has made.
 func (n *Node) KeepAudit(ctx context.Context, req *tkcoordv1.KeepAuditRequest) (*tkcoordv1.KeepAuditResponse, error) {
-	number, err := n.audit.keepHere(ctx, noteFromWire(req.Record))
+	number, err := n.audit.keepHere(ctx, wire.NoteFromProto(req.Record))
 	if err != nil {
 		return nil, toStatus(err, leaderAddress(n.node), n.audit.out)
 	}

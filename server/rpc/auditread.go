@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -67,51 +68,13 @@ func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditRespon
 		res.ClusterId, res.Last, res.Dropped, res.DroppedDenied, res.Missed = m.ClusterID(), s.Last, s.Dropped, s.DroppedDenied, s.Missed
 	})
 	for i := range found {
-		res.Records = append(res.Records, AuditToWire(&found[i]))
+		res.Records = append(res.Records, wire.AuditRecordToProto(&found[i]))
 	}
 	return res
 }
 
 func wanted(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool {
 	return (strings.HasPrefix(r.What, req.What) || r.On == req.What) && (req.Who == "" || r.Who == req.Who) && r.At >= clock.Millis(req.SinceMs)
-}
-
-func wireNote(n *fsm.Note) *tkcoordv1.AuditRecord {
-	return &tkcoordv1.AuditRecord{
-		Who: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), What: n.What, On: n.On, Before: n.Before, After: n.After,
-		Outcome: n.Outcome.String(), Reason: n.Reason, Denied: n.Denied, Skipped: n.Skipped, Ends: n.Ends,
-	}
-}
-
-func noteFromWire(r *tkcoordv1.AuditRecord) fsm.Note {
-	n := fsm.Note{
-		Who: plain(r.GetWho()), Role: plain(r.GetRole()), Auth: plain(r.GetAuth()), From: plain(r.GetFrom()), Node: plain(r.GetNode()),
-		Wall: clock.Millis(r.GetWallMs()), What: plain(r.GetWhat()), On: plain(r.GetOn()), Before: plain(r.GetBefore()), After: plain(r.GetAfter()),
-		Outcome: fsm.AuditUnknown, Reason: plain(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetEnds(),
-	}
-	for o := fsm.AuditDone; o < fsm.AuditUnknown; o++ {
-		if o.String() == r.GetOutcome() {
-			n.Outcome = o
-		}
-	}
-	return n
-}
-
-// AuditToWire translates an audit record for the Admin door.
-func AuditToWire(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
-	w := wireNote(&r.Note)
-	w.Number, w.Index, w.AtMs, w.Reason, w.More = r.Number, r.Index, int64(r.At), r.Why(), int64(r.More)
-	for _, c := range r.Changes {
-		e := &tkcoordv1.PolicyChange{}
-		if c.Before != nil {
-			e.Before = PolicyToWire(*c.Before)
-		}
-		if c.After != nil {
-			e.After = PolicyToWire(*c.After)
-		}
-		w.Changes = append(w.Changes, e)
-	}
-	return w
 }
 
 // log writes each new audit record to the log of this node until ctx ends. After a restart

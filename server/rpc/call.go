@@ -2,7 +2,6 @@ package rpc
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -15,7 +14,6 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
 	spb "google.golang.org/genproto/googleapis/rpc/status"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
@@ -120,30 +118,10 @@ func (c *call) replied(r *tkcoordv1.Reply) error {
 }
 
 // refusal returns the error that another node had.
-func refusal(wire []byte) error {
+func refusal(encoded []byte) error {
 	var s spb.Status
-	if err := proto.Unmarshal(wire, &s); err != nil || s.Code == 0 {
+	if err := proto.Unmarshal(encoded, &s); err != nil || s.Code == 0 {
 		return fmt.Errorf("%w: unreadable answer: %v", transport.ErrOutcomeUnknown, err)
 	}
-	err := status.ErrorProto(&s)
-	why := reason.Of(err)
-	for _, e := range codeOf {
-		if e.reason != why || why == "" {
-			continue
-		}
-		if status.Code(err) == codes.DeadlineExceeded {
-			return there{errors.Join(e.err, context.DeadlineExceeded), s.Message}
-		}
-		return there{e.err, s.Message}
-	}
-	return err // it says all by itself
+	return codeOf.FromStatus(status.ErrorProto(&s))
 }
-
-// A there is an error of another node, with the same text, for errors.Is.
-type there struct {
-	is   error
-	text string
-}
-
-func (t there) Error() string { return t.text }
-func (t there) Unwrap() error { return t.is }

@@ -10,11 +10,11 @@ import (
 	"sync/atomic"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 )
 
@@ -131,20 +131,15 @@ func (p *page) requireOne(c *call, name string) error {
 	case e != nil && e.Serves(c.needs):
 		return nil
 	case c.needs == policy.Reserve:
-		return detailed(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.reservable(),
-			&errdetails.ErrorInfo{Reason: reason.UnknownPolicy, Domain: reason.Domain})
+		return wire.Error(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.reservable(), reason.UnknownPolicy, nil)
 	case c.needs == policy.Acquire && e == nil:
-		return detailed(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitted(),
-			&errdetails.ErrorInfo{Reason: reason.UnknownPolicy, Domain: reason.Domain})
+		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitted(), reason.UnknownPolicy, nil)
 	case c.needs == policy.Acquire:
-		return detailed(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitted(),
-			&errdetails.ErrorInfo{Reason: reason.Unsupported, Domain: reason.Domain})
+		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitted(), reason.Unsupported, nil)
 	case e == nil:
-		return detailed(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.configured(),
-			&errdetails.ErrorInfo{Reason: reason.UnknownPolicy, Domain: reason.Domain})
+		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.configured(), reason.UnknownPolicy, nil)
 	default:
-		return detailed(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.method(),
-			&errdetails.ErrorInfo{Reason: reason.Unsupported, Domain: reason.Domain})
+		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.method(), reason.Unsupported, nil)
 	}
 }
 

@@ -3,11 +3,11 @@ package rpc
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -39,10 +39,10 @@ type localTier interface {
 // Check spends a cost on a key, or denies that and spends nothing.
 func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
-	if stacked(req) {
+	if wire.IsStack(req) {
 		return r.checkStack(ctx, req)
 	}
-	all, err := r.check(ctx, req, []string{req.GetKey()}, positive(req.GetCost()))
+	all, err := r.check(ctx, req, []string{req.GetKey()}, wire.Cost(req.GetCost()))
 	if err != nil {
 		return nil, err
 	}
@@ -55,7 +55,7 @@ func (r *RateLimiter) CheckMany(ctx context.Context, req *throttlekitv1.CheckMan
 	for i, key := range req.Keys {
 		req.Keys[i] = escrow.KeyOf(key)
 	}
-	all, err := r.check(ctx, req, req.GetKeys(), positive(req.GetCost()))
+	all, err := r.check(ctx, req, req.GetKeys(), wire.Cost(req.GetCost()))
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +82,7 @@ func (r *RateLimiter) check(ctx context.Context, req proto.Message, keys []strin
 	if e != nil && len(all) > 0 {
 		took := time.Since(begin) / time.Duration(len(all))
 		for i, d := range all {
-			r.record.Decision(ctx, e.Name, e.Strategy, keys[i], cost, fromWire(d), took)
+			r.record.Decision(ctx, e.Name, e.Strategy, keys[i], cost, wire.DecisionFromProto(d), took)
 		}
 	}
 	return all, nil
@@ -149,43 +149,32 @@ func (r *RateLimiter) failed(
 }
 
 func checkOne(_ *door, req *throttlekitv1.CheckRequest) (fsm.Command, error) {
-	if stacked(req) {
-		return stackOf(req)
+	if !wire.IsStack(req) && impossible([]string{req.GetKey()}, wire.Cost(req.GetCost())) {
+		return nil, nil
 	}
-	return checkCommand(req.GetPolicy(), []string{req.GetKey()}, positive(req.GetCost())), nil
+	return wire.CheckCommand(req)
 }
 
 func checkedOne(d *door, req *throttlekitv1.CheckRequest, a *transport.Applied) (*throttlekitv1.CheckResponse, error) {
-	switch {
-	case a == nil:
+	if a == nil {
 		return &throttlekitv1.CheckResponse{Decision: d.denial(req.GetPolicy())}, nil
-	case stacked(req):
-		return checkedStack(req, a.Decisions), nil
-	case len(a.KeyErrs) > 0:
-		return nil, a.KeyErrs[0]
 	}
-	return &throttlekitv1.CheckResponse{Decision: wireDecision(&a.Decisions[0])}, nil
+	return wire.CheckResponse(req, &a.Result)
 }
 
 func checkMany(_ *door, req *throttlekitv1.CheckManyRequest) (fsm.Command, error) {
-	keys, bytes := req.GetKeys(), 0
-	if len(keys) > fsm.MaxCheckKeys {
-		return nil, tooMany("keys", len(keys), fsm.MaxCheckKeys)
+	cmd, err := wire.CheckManyCommand(req)
+	if err != nil || impossible(cmd.Keys, cmd.Cost) {
+		return nil, err
 	}
-	for _, key := range keys {
-		bytes += len(key)
-	}
-	if bytes > fsm.MaxEntryBytes {
-		return nil, &fsm.FieldError{Field: "keys", Value: fmt.Sprintf("%d bytes in all", bytes), Want: fmt.Sprintf("at most %d", fsm.MaxEntryBytes)}
-	}
-	return checkCommand(req.GetPolicy(), keys, positive(req.GetCost())), nil
+	return cmd, nil
 }
 
 func checkedMany(d *door, req *throttlekitv1.CheckManyRequest, a *transport.Applied) (*throttlekitv1.CheckManyResponse, error) {
 	if a == nil {
 		return &throttlekitv1.CheckManyResponse{Decisions: repeated(len(req.GetKeys()), d.denial(req.GetPolicy()))}, nil
 	}
-	res := &throttlekitv1.CheckManyResponse{Decisions: wireDecisions(a.Decisions)}
+	res := &throttlekitv1.CheckManyResponse{Decisions: wire.DecisionsToProto(a.Decisions)}
 	for i, err := range a.KeyErrs {
 		if err != nil { // a bound; the other keys were charged, so that this is no error
 			res.Decisions[i] = d.denial(req.GetPolicy())
@@ -201,14 +190,6 @@ func (d *door) denial(name string) *throttlekitv1.Decision {
 		e = &listing{}
 	}
 	return undecided(e.ceiling, false)
-}
-
-// checkCommand returns nil for what is impossible.
-func checkCommand(name string, keys []string, cost int64) fsm.Command {
-	if impossible(keys, cost) {
-		return nil
-	}
-	return &fsm.Check{Policy: name, Keys: keys, Cost: cost}
 }
 
 // impossible reports whether a check needs no decision: it has no keys, or a cost that
@@ -231,24 +212,4 @@ func repeated(n int, d *throttlekitv1.Decision) []*throttlekitv1.Decision {
 		all[i] = d
 	}
 	return all
-}
-
-func wireDecision(d *strategy.Decision) *throttlekitv1.Decision {
-	return &throttlekitv1.Decision{Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt, RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay)}
-}
-
-func wireDecisions(all []strategy.Decision) []*throttlekitv1.Decision {
-	slab := make([]throttlekitv1.Decision, len(all)) // one allocation for all
-	out := make([]*throttlekitv1.Decision, len(all))
-	for i := range all {
-		d, w := &all[i], &slab[i]
-		w.Allowed, w.Limit, w.Remaining, w.ResetAt, w.RetryAfterMs = d.Allowed, d.Limit, d.Remaining, d.ResetAt, d.RetryAfter
-		w.DelayMs = int64(d.Delay)
-		out[i] = w
-	}
-	return out
-}
-
-func fromWire(d *throttlekitv1.Decision) strategy.Decision {
-	return strategy.Decision{Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAt: d.GetResetAt(), RetryAfter: d.GetRetryAfterMs(), Delay: int32(d.GetDelayMs())}
 }

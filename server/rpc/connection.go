@@ -16,8 +16,8 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/pki"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 )
@@ -150,7 +150,7 @@ func (c *connection) check() error {
 // reconnectStatus returns the status for a call whose credentials have changed since they were
 // presented. Its code is UNAVAILABLE, which clients retry, because the caller may have valid ones by now.
 func reconnectStatus(text string) error {
-	return detailed(codes.Unavailable, valid(text), &errdetails.ErrorInfo{Reason: reason.Reconnect, Domain: reason.Domain})
+	return wire.Error(codes.Unavailable, valid(text), reason.Reconnect, nil)
 }
 
 // maxCertificatesListed bounds the response of Access.Certificates.

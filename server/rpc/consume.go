@@ -8,8 +8,8 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -101,20 +101,13 @@ func (b *consumeBatch) send(ctx context.Context, run func(context.Context, *call
 			b.results[i] = strategy.Consumption{Err: err}
 			continue
 		}
-		r := results[n]
-		b.results[i] = strategy.Consumption{Decision: fromWire(r.GetDecision()), Balance: r.GetBalance(), Leased: r.GetLeased()}
-		if r.GetError() != "" {
-			b.results[i].Err = errors.New(r.GetError())
-		}
+		b.results[i] = wire.ConsumptionFromProto(results[n])
 	}
 }
 
 // runConsume executes a ConsumeRequest by calling run, and returns one result for each part.
 func runConsume(ctx context.Context, run func(context.Context, *call) error, parts []policy.Part) ([]*tkcoordv1.Consumption, error) {
-	req := new(tkcoordv1.ConsumeRequest)
-	for _, p := range parts {
-		req.Parts = append(req.Parts, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
-	}
+	req := wire.ConsumeRequest(parts)
 	if slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Cost > 0 }) {
 		req.IdempotencyKey = rand.Text() // With a key, the request is retried if the leader fails.
 	}
@@ -141,23 +134,11 @@ func runConsume(ctx context.Context, run func(context.Context, *call) error, par
 }
 
 func consume(_ *door, req *tkcoordv1.ConsumeRequest) (fsm.Command, error) {
-	cmd := &fsm.Consume{Parts: make([]fsm.Part, len(req.GetParts()))}
-	for i, p := range req.GetParts() {
-		cmd.Parts[i] = fsm.Part{Policy: p.GetPolicy(), Key: p.GetKey(), Cost: p.GetCost(), Limit: p.GetLimit()}
-	}
-	return cmd, cmd.Validate()
+	return wire.ConsumeCommand(req)
 }
 
 func consumed(_ *door, _ *tkcoordv1.ConsumeRequest, a *transport.Applied) (*tkcoordv1.ConsumeResponse, error) {
-	res := new(tkcoordv1.ConsumeResponse)
-	for _, c := range a.Consumptions() {
-		part := &tkcoordv1.Consumption{Decision: wireDecision(&c.Decision), Balance: c.Balance, Leased: c.Leased}
-		if c.Err != nil {
-			part.Error = c.Err.Error()
-		}
-		res.Parts = append(res.Parts, part)
-	}
-	return res, nil
+	return wire.ConsumeResponse(&a.Result), nil
 }
 
 // followRecalls makes this node return the credits that the log recalls, until ctx ends.

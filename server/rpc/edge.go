@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -95,7 +96,7 @@ const maxChanged = 1000
 
 // news returns what changed since the message told, nil if nothing did.
 func (e *Edge) news(told *tkcoordv1.WatchResponse, pushes []fsm.Push) *tkcoordv1.WatchResponse {
-	next := &tkcoordv1.WatchResponse{Leader: wireLeader(e.door.node), ClusterId: e.door.node.Replica().Notice().ClusterID, Shares: WirePushes(pushes)}
+	next := &tkcoordv1.WatchResponse{Leader: wireLeader(e.door.node), ClusterId: e.door.node.Replica().Notice().ClusterID, Shares: wire.PushesToProto(pushes)}
 	if told == nil {
 		next.PolicyVersion = e.door.node.Replica().Notice().PolicyVersion
 		return next

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/credentials"
@@ -59,5 +60,5 @@ func (s *Server) Peek(ctx context.Context, policy, key string) (strategy.Decisio
 	if err != nil {
 		return strategy.Decision{}, err
 	}
-	return fromWire(c.res.(*throttlekitv1.PeekResponse).Decision), nil
+	return wire.DecisionFromProto(c.res.(*throttlekitv1.PeekResponse).Decision), nil
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -53,7 +53,7 @@ func (s *Server) judge(c *Caller, why error, method string, about policied) erro
 	if c.Via == "" {
 		code = codes.Unauthenticated
 	}
-	return detailed(code, denial, &errdetails.ErrorInfo{Reason: reason.Forbidden, Domain: reason.Domain})
+	return wire.Error(code, denial, reason.Forbidden, nil)
 }
 
 // contract judges by the rules that the public contract has for Fleet and Monitor: their callers

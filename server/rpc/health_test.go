@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
@@ -57,7 +58,7 @@ func TestHealth(t *testing.T) {
 	if s := <-watch; s != grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN {
 		t.Errorf("the first message about a service that is not served: %v", s)
 	}
-	version, err := n.adminClient().ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{PolicyToWire(parseOne(t, `version: 1
+	version, err := n.adminClient().ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{wire.PolicyToProto(parseOne(t, `version: 1
 limiters:
   later:
     strategy: fixedWindow

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
 	"golang.org/x/sync/errgroup"
 )
@@ -27,7 +28,7 @@ func checkHere(ctx context.Context, tier localTier, p *policy.Policy, keys []str
 	check := func(ctx context.Context, i int) error {
 		d, err := tier.Check(ctx, p, keys[i], cost)
 		if err == nil {
-			all[i] = wireDecision(&d)
+			all[i] = wire.DecisionToProto(&d)
 		}
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -14,9 +15,9 @@ import (
 // machine, but without a log, a network and a time of its own. Each exchange is an entry. It is for
 // simulations. Not safe for concurrent use.
 type Offline struct {
-	// For a region: Asker is that of Postpone, Drawn is as in transport.Agent, and Term is that of its
+	// For a region: Asker is that of wire.Postpone, Drawn is as in transport.Agent, and Term is that of its
 	// entries. They are zero at a root.
-	Asker Asker
+	Asker wire.Asker
 	Drawn func(clock.Millis, []fsm.Draw)
 	Term  uint64
 
@@ -55,27 +56,35 @@ func (o *Offline) Apply(c fsm.Command) (*transport.Applied, error) {
 
 // Exchange is the call of the Edge service. Its errors are those of the state machine.
 func (o *Offline) Exchange(req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-	a, err := o.Apply(ExchangeOf(req))
+	cmd, err := wire.ExchangeCommand(req, o.notice())
 	if err != nil {
 		return nil, err
 	}
-	res := ResponseTo(req, a, o.notice())
-	Postpone(o.Asker, req, res)
+	a, err := o.Apply(cmd)
+	if err != nil {
+		return nil, err
+	}
+	res := wire.ExchangeResponse(req, wireApplied(a), o.notice())
+	wire.Postpone(o.Asker, req, res)
 	return res, nil
 }
 
 // RegionExchange is Exchange of the Region service.
 func (o *Offline) RegionExchange(req *tkcoordv1.RegionExchangeRequest) (*tkcoordv1.RegionExchangeResponse, error) {
-	a, err := o.Apply(regionExchangeOf(req, ExchangeOf(req.Exchange)))
+	cmd, err := wire.RegionExchangeCommand(req, o.notice())
 	if err != nil {
 		return nil, err
 	}
-	return regionResponseTo(req, a, o.notice()), nil
+	a, err := o.Apply(cmd)
+	if err != nil {
+		return nil, err
+	}
+	return wire.RegionExchangeResponse(req, wireApplied(a), o.notice()), nil
 }
 
-func (o *Offline) notice() *transport.Notice {
+func (o *Offline) notice() wire.Cluster {
 	m := o.machine
-	return &transport.Notice{ClusterID: m.ClusterID(), Recovery: m.Recovery(), PolicyVersion: m.PolicyVersion(), Rates: m.Rates()}
+	return wire.Cluster{ID: m.ClusterID(), Recovery: m.Recovery(), PolicyVersion: m.PolicyVersion(), Rates: m.Rates()}
 }
 
 // Commit is Apply without the result. With Query and Now it makes a federation.Log.

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"fmt"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
@@ -104,10 +103,3 @@ func (o *operation) method() string {
 	name := strings.TrimSuffix(string(typeName(o.request()).Name()), "Request")
 	return strings.ToLower(name[:1]) + name[1:]
 }
-
-func tooMany(field string, n, most int) error {
-	return &fsm.FieldError{Field: field, Value: fmt.Sprintf("%d of them", n), Want: fmt.Sprintf("at most %d", most)}
-}
-
-// positive is the contract's default: what is not positive is 1.
-func positive(n int64) int64 { return max(n, 1) }

@@ -12,9 +12,9 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -22,7 +22,7 @@ import (
 
 // A Parent is the link of a region's node to the parent cluster. Safe for concurrent use.
 type Parent interface {
-	Asker
+	wire.Asker
 	// Forward has the parent answer a call. It sends it twice only if it is repeatable. Errors wrap
 	// fsm.ErrParentAway if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
 	// they also wrap its error.
@@ -31,41 +31,9 @@ type Parent interface {
 	Describe(*tkcoordv1.ParentStatus)
 }
 
-// An Asker asks the parent for what its region lacks.
-type Asker interface {
-	// Await returns when the parent's next answer is expected, at least 1 ms from now. If the parent
-	// has just refused this key, it returns that error.
-	Await(policy, key string) (time.Duration, error)
-}
-
 func (d *door) parentState() (p fsm.ParentState) {
 	d.node.Replica().Query(func(m *fsm.Machine) { p = m.Parent() })
 	return p
-}
-
-// Postpone tells an edge when to ask again about all that is pending. Without an asker it does nothing.
-func Postpone(asker Asker, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
-	if asker == nil {
-		return
-	}
-	postponed := func(p *tkcoordv1.Problem, policy, key string) *tkcoordv1.Problem {
-		if p.GetReason() != tkcoordv1.Reason_REASON_PENDING {
-			return p
-		}
-		wait, err := asker.Await(policy, key)
-		if err != nil {
-			return problem(err)
-		}
-		p.MoreMs = wait.Milliseconds()
-		return p
-	}
-	for i, a := range res.Answers {
-		q := req.Asks[i]
-		a.Problem, a.Rest = postponed(a.Problem, q.GetPolicy(), q.GetKey()), postponed(a.Rest, q.GetPolicy(), q.GetKey())
-	}
-	for i, s := range res.Shares {
-		s.Problem = postponed(s.Problem, req.Uses[i].GetPolicy(), req.Uses[i].GetKey())
-	}
 }
 
 // putOff returns the error of a command at the leader of a region.
@@ -85,8 +53,7 @@ func (d *door) putOff(a *transport.Applied) error {
 	if err != nil {
 		return err
 	}
-	return detailed(codes.Unavailable, pending.Err.Error(),
-		&errdetails.ErrorInfo{Reason: why, Domain: reason.Domain, Metadata: map[string]string{reason.DelayKey: strconv.FormatInt(wait.Milliseconds(), 10)}})
+	return wire.Error(codes.Unavailable, pending.Err.Error(), why, map[string]string{reason.DelayKey: strconv.FormatInt(wait.Milliseconds(), 10)})
 }
 
 // owners returns the name of one policy of a call that is the root's, and of one that is this
@@ -141,7 +108,7 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 		}
 		if why == reason.UnknownPolicy && d.parentState().Owner == "" {
 			text := status.Convert(err).Message() + "; this cluster has not joined its parent: tkcoord regions says why"
-			return detailed(codes.NotFound, text, &errdetails.ErrorInfo{Reason: why, Domain: reason.Domain})
+			return wire.Error(codes.NotFound, text, why, nil)
 		}
 		if why != reason.Pending {
 			return err
@@ -216,7 +183,7 @@ func (d *door) heartbeatInRegion(ctx context.Context, c *call, req *throttlekitv
 	for _, id := range there.GetLiveIds() {
 		res.LiveIds = append(res.LiveIds, parentSlot+id)
 	}
-	res.ReclaimedIds, res.NextDeadline = reclaimed(req.LeaseIds, res.LiveIds), cmp.Or(res.NextDeadline, there.GetNextDeadline())
+	res.ReclaimedIds, res.NextDeadline = wire.ReclaimedIDs(req.LeaseIds, res.LiveIds), cmp.Or(res.NextDeadline, there.GetNextDeadline())
 	c.res = res
 	return nil
 }

@@ -10,12 +10,12 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 )
@@ -64,7 +64,7 @@ func publicStatus(err error, log *slog.Logger) error {
 		{fsm.ErrParentAway, reason.ParentUnreachable},
 	} {
 		if errors.Is(err, u.err) {
-			return detailed(codes.Unavailable, err.Error(), &errdetails.ErrorInfo{Reason: u.reason, Domain: reason.Domain})
+			return wire.Error(codes.Unavailable, err.Error(), u.reason, nil)
 		}
 	}
 	return toStatus(err, "", log)
@@ -79,7 +79,7 @@ func (r *RateLimiter) Peek(ctx context.Context, req *throttlekitv1.PeekRequest) 
 
 func peek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) (*throttlekitv1.PeekResponse, error) {
 	d, err := m.Peek(req.GetPolicy(), req.GetKey(), now)
-	return &throttlekitv1.PeekResponse{Decision: wireDecision(&d)}, err
+	return &throttlekitv1.PeekResponse{Decision: wire.DecisionToProto(&d)}, err
 }
 
 // Forecast returns how much could be spent now, and when there will be more.
@@ -89,14 +89,12 @@ func (r *RateLimiter) Forecast(ctx context.Context, req *throttlekitv1.ForecastR
 }
 
 func forecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.Millis) (*throttlekitv1.ForecastResponse, error) {
-	cost := positive(req.GetCost())
+	cost := wire.Cost(req.GetCost())
 	if cost > strategy.MaxCost {
 		return nil, &fsm.FieldError{Field: "cost", Value: fmt.Sprint(cost), Want: fmt.Sprintf("1 to %d", int64(strategy.MaxCost))}
 	}
 	f, err := m.Forecast(req.GetPolicy(), req.GetKey(), cost, now)
-	return &throttlekitv1.ForecastResponse{
-		Forecast: &throttlekitv1.Forecast{SpendableNow: f.SpendableNow, NextReplenishAt: f.NextReplenishAt, FullAt: f.FullAt},
-	}, err
+	return &throttlekitv1.ForecastResponse{Forecast: wire.ForecastToProto(f)}, err
 }
 
 // Debit counts tokens that were spent already.
@@ -106,9 +104,9 @@ func (r *RateLimiter) Debit(ctx context.Context, req *throttlekitv1.DebitRequest
 }
 
 func debit(_ *door, req *throttlekitv1.DebitRequest) (fsm.Command, error) {
-	return &fsm.Debit{Policy: req.GetPolicy(), Key: req.GetKey(), Tokens: positive(req.GetTokens())}, nil
+	return wire.DebitCommand(req), nil
 }
 
 func debited(_ *door, _ *throttlekitv1.DebitRequest, a *transport.Applied) (*throttlekitv1.DebitResponse, error) {
-	return &throttlekitv1.DebitResponse{Decision: wireDecision(&a.Decisions[0])}, nil
+	return &throttlekitv1.DebitResponse{Decision: wire.DecisionToProto(&a.Decisions[0])}, nil
 }

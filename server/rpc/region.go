@@ -7,10 +7,10 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -30,8 +30,7 @@ func (r *Region) admit(ctx context.Context, who *tkcoordv1.Who) error {
 		return toStatus(&fsm.FieldError{Field: "who", Value: "none", Want: "the region that calls"}, "", d.log)
 	}
 	if c := CallerOf(ctx); c.Via != "" && c.Name != who.GetRegion() {
-		return detailed(codes.PermissionDenied, fmt.Sprintf("%s may not ask for region %s", c.Name, quoted(who.GetRegion())),
-			&errdetails.ErrorInfo{Reason: reason.Forbidden, Domain: reason.Domain})
+		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not ask for region %s", c.Name, quoted(who.GetRegion())), reason.Forbidden, nil)
 	}
 	if d.parent != nil && d.parentState().Owner == "" { // it would pass for a root
 		return toStatus(fmt.Errorf("%w: it has not heard from its own parent yet", errNotServing), "", d.log)
@@ -74,20 +73,12 @@ func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequ
 }
 
 func regionExchange(d *door, req *tkcoordv1.RegionExchangeRequest) (fsm.Command, error) {
-	if req.Exchange == nil {
-		return nil, &fsm.FieldError{Field: "exchange", Value: "none", Want: "one"}
-	}
-	req.Exchange.ClusterId = req.Who.GetParentId()
-	x, err := exchange(d, req.Exchange)
-	if err != nil {
-		return nil, err
-	}
-	return regionExchangeOf(req, x.(*fsm.Exchange)), nil
+	return wire.RegionExchangeCommand(req, d.cluster())
 }
 
 func regionExchanged(d *door, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied) (*tkcoordv1.RegionExchangeResponse, error) {
-	res := regionResponseTo(req, a, d.node.Replica().Notice())
-	Postpone(d.parent, req.Exchange, res.Exchange)
+	res := wire.RegionExchangeResponse(req, wireApplied(a), d.cluster())
+	wire.Postpone(d.parent, req.Exchange, res.Exchange)
 	return res, nil
 }
 
@@ -102,7 +93,7 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 	res := &tkcoordv1.RegionPoliciesResponse{ClusterId: d.node.Replica().Notice().ClusterID, Version: now.version}
 	for _, e := range now.all {
 		if root || e.inherited {
-			res.Policies = append(res.Policies, PolicyToWire(e.Policy))
+			res.Policies = append(res.Policies, wire.PolicyToProto(e.Policy))
 		}
 	}
 	return res, nil

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -125,7 +126,7 @@ func TestAuthorityOfARegion(t *testing.T) {
 	}
 	commit(fsm.Step{To: n.node.ClusterTime() + 11_000})
 	commit(fsm.ChangeRegion{Do: fsm.DestroyRegion, Name: "eu"})
-	if err := RegionError(askAs(t, node("eu"), "eu")); !errors.Is(err, fsm.ErrDestroyed) {
+	if err := wire.RegionExchangeError(askAs(t, node("eu"), "eu")); !errors.Is(err, fsm.ErrDestroyed) {
 		t.Errorf("a destroyed region that returns: %v, want %v", err, fsm.ErrDestroyed)
 	}
 	expectRefusedAsRegion(t, node("eu"), "eu")

@@ -9,9 +9,8 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Regions serves tkcoord.v1.Regions.
@@ -39,40 +38,26 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 		now := node.ClusterTime()
 		node.Replica().Query(func(m *fsm.Machine) {
 			if res.Parent != nil {
-				res.Parent.LocalPolicies = localReportToWire(m.LocalReport())
+				res.Parent.LocalPolicies = wire.LocalReportToProto(m.LocalReport())
 			}
 			for _, x := range m.Applicants() {
-				res.Applicants = append(res.Applicants, regionStatus(&x, now))
+				res.Applicants = append(res.Applicants, wire.RegionStatusToProto(&x, now))
 			}
 			for _, x := range m.DestroyedRegions() {
-				res.Destroyed = append(res.Destroyed, regionStatus(&x, now))
+				res.Destroyed = append(res.Destroyed, wire.RegionStatusToProto(&x, now))
 			}
 		})
 		for _, x := range regions {
-			s := regionStatus(&x, now)
+			s := wire.RegionStatusToProto(&x, now)
 			for _, h := range holdings {
 				if h.Region == x.Name {
-					s.Holdings = append(s.Holdings, &tkcoordv1.RegionHolding{
-						Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Reserve: int64(h.Reserve), Unacknowledged: h.Unacknowledged,
-					})
+					s.Holdings = append(s.Holdings, wire.RegionHoldingToProto(h))
 				}
 			}
 			res.Regions = append(res.Regions, s)
 		}
 		return res, nil
 	})
-}
-
-// regionStatus describes a region without its holdings. now is the cluster time.
-func regionStatus(x *fsm.RegionState, now clock.Millis) *tkcoordv1.RegionStatus {
-	s := &tkcoordv1.RegionStatus{
-		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
-		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "", LocalPolicies: localReportToWire(&x.Local),
-	}
-	if x.Seen != 0 {
-		s.SilentMs = int64(max(0, now-x.Seen))
-	}
-	return s
 }
 
 // describeParent returns nil at a root.
@@ -101,25 +86,10 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	}
 	for i := range all {
 		if x := &all[i]; x.Inherited {
-			s.Escrows = append(s.Escrows, escrowStatus(x))
+			s.Escrows = append(s.Escrows, wire.EscrowStatusToProto(x))
 		}
 	}
 	return s
-}
-
-func escrowStatus(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
-	c := &x.Counters
-	e := &tkcoordv1.EscrowStatus{
-		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Lent: int64(c.LiveOut), Reserve: int64(x.OwnReserve), Refused: c.Refused,
-		Forwarded: !x.FromEscrow(policy.Check) && !x.FromEscrow(policy.Debit) && !x.HeldByNodes(),
-	}
-	if x.Reserve > 0 {
-		e.Outage = "reserve"
-	}
-	if x.Guard.Shared > 0 {
-		e.Held, e.Lent = x.Guard.Limit, x.Guard.Shared
-	}
-	return e
 }
 
 var regionChanges = map[string]fsm.RegionChange{
@@ -185,12 +155,4 @@ func (s *Server) regionAuthorities() map[string][]*x509.Certificate {
 		by[r.Name], _ = authoritiesIn(r.Authority) // Change has checked them
 	}
 	return by
-}
-
-// holderName returns what people call an edge or a region.
-func holderName(edge string) string {
-	if name, ok := fsm.RegionOf(edge); ok {
-		return "region " + name
-	}
-	return edge
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sync/errgroup"
@@ -93,7 +94,7 @@ func (r *Relay) answer(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv
 		c := &all[i]
 		switch {
 		case i >= maxBatch:
-			c.err = tooMany("calls", len(all), maxBatch)
+			c.err = &fsm.FieldError{Field: "calls", Value: fmt.Sprintf("%d of them", len(all)), Want: fmt.Sprintf("at most %d", maxBatch)}
 		case decodedBytes >= maxBatchBytes:
 			c.err = fmt.Errorf("calls: a batch ends after %d bytes of requests: %w", maxBatchBytes, transport.ErrTooLarge)
 		default:
@@ -139,7 +140,7 @@ func (c *call) reply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byt
 	}
 	timedOut := errors.Is(err, context.DeadlineExceeded)
 	if errors.Is(err, transport.ErrNotProposed) { // NB: the batch was out of time, which need not be true of the caller
-		err = there{transport.ErrNotLeader, err.Error()}
+		err = wire.WithMessage(transport.ErrNotLeader, err.Error())
 	}
 	s := status.Convert(toStatus(err, "", log)).Proto()
 	if timedOut { // The reason still says whether the call may have taken effect.

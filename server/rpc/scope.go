@@ -9,9 +9,9 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 )
 
@@ -92,7 +92,7 @@ func (d *door) confineSlots(c *call, cmd fsm.Command) error {
 		case *fsm.Release:
 			if foreign(cmd.LeaseID) {
 				text := fmt.Sprintf("lease_id: the slot belongs to a policy that the caller may not use; it may use %v", c.policies)
-				err = detailed(codes.PermissionDenied, text, &errdetails.ErrorInfo{Reason: reason.Forbidden, Domain: reason.Domain})
+				err = wire.Error(codes.PermissionDenied, text, reason.Forbidden, nil)
 			}
 		}
 	})

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/monitor"
@@ -21,35 +22,32 @@ func (r *RateLimiter) Admit(ctx context.Context, req *throttlekitv1.AdmitRequest
 	if e := r.door.catalog.find(req.GetPolicy()); e != nil && err == nil {
 		r.record.Admission(ctx, monitor.Admission{
 			Policy: e.Name, Strategy: string(e.Strategy), Key: req.GetKey(), Cost: 1,
-			Decision: fromWire(res.Decision), Lane: monitor.LaneOf(res.BindingAxis), Took: time.Since(begin),
+			Decision: wire.DecisionFromProto(res.Decision), Lane: monitor.LaneOf(res.BindingAxis), Took: time.Since(begin),
 		})
 	}
 	return res, err
 }
 
 func admit(_ *door, req *throttlekitv1.AdmitRequest) (fsm.Command, error) {
-	cmd := &fsm.Admit{Policy: req.GetPolicy(), Key: req.GetKey()}
+	cmd := wire.AdmitCommand(req)
 	_, _ = rand.Read(cmd.Nonce[:]) // never fails
 	return cmd, nil
 }
 
 func admitted(_ *door, _ *throttlekitv1.AdmitRequest, a *transport.Applied) (*throttlekitv1.AdmitResponse, error) {
-	return &throttlekitv1.AdmitResponse{
-		Decision: wireDecision(&a.Admission.Decision), LeaseId: a.Admission.LeaseID,
-		LeaseExpiresAt: int64(a.Admission.ExpiresAt), BindingAxis: a.Admission.Axis,
-	}, nil
+	return wire.AdmitResponse(&a.Result), nil
 }
 
 // Release gives a slot back.
 func (r *RateLimiter) Release(ctx context.Context, req *throttlekitv1.ReleaseRequest) (*throttlekitv1.ReleaseResponse, error) {
-	if !nameable(req.GetLeaseId()) {
+	if !wire.ValidLeaseID(req.GetLeaseId()) {
 		return &throttlekitv1.ReleaseResponse{}, nil
 	}
 	return ask[*throttlekitv1.ReleaseResponse](ctx, r.door, req)
 }
 
 func release(_ *door, req *throttlekitv1.ReleaseRequest) (fsm.Command, error) {
-	return &fsm.Release{LeaseID: req.GetLeaseId(), Dropped: req.GetDropped()}, nil
+	return wire.ReleaseCommand(req), nil
 }
 
 func released(*door, *throttlekitv1.ReleaseRequest, *transport.Applied) (*throttlekitv1.ReleaseResponse, error) {
@@ -62,42 +60,9 @@ func (r *RateLimiter) Heartbeat(ctx context.Context, req *throttlekitv1.Heartbea
 }
 
 func heartbeat(_ *door, req *throttlekitv1.HeartbeatRequest) (fsm.Command, error) {
-	ids := req.GetLeaseIds()
-	if len(ids) > fsm.MaxLeaseIDs {
-		return nil, tooMany("lease_ids", len(ids), fsm.MaxLeaseIDs)
-	}
-	cmd := &fsm.Heartbeat{LeaseIDs: make([]string, 0, len(ids))}
-	for _, id := range ids {
-		if nameable(id) {
-			cmd.LeaseIDs = append(cmd.LeaseIDs, id)
-		}
-	}
-	return cmd, nil
+	return wire.HeartbeatCommand(req)
 }
 
 func kept(_ *door, req *throttlekitv1.HeartbeatRequest, a *transport.Applied) (*throttlekitv1.HeartbeatResponse, error) {
-	res := &throttlekitv1.HeartbeatResponse{LiveIds: a.Beat.Live, NextDeadline: int64(a.Beat.NextDeadline)}
-	if len(res.LiveIds) < len(req.GetLeaseIds()) {
-		res.ReclaimedIds = reclaimed(req.GetLeaseIds(), res.LiveIds)
-	}
-	return res, nil
-}
-
-// nameable reports whether an id can be that of a slot. Others need not be looked
-// for.
-func nameable(id string) bool { return id != "" && len(id) <= fsm.MaxLeaseIDLen }
-
-// reclaimed returns the ids that are not in live, in their order. Ids that never named
-// a slot are among them.
-func reclaimed(ids, live []string) (all []string) {
-	held := make(map[string]bool, len(live))
-	for _, id := range live {
-		held[id] = true
-	}
-	for _, id := range ids {
-		if !held[id] {
-			all = append(all, id)
-		}
-	}
-	return all
+	return wire.HeartbeatResponse(req, &a.Result), nil
 }

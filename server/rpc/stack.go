@@ -7,14 +7,12 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
-
-// stacked reports whether a request needs an fsm.Stack.
-func stacked(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 || req.Limit != 0 }
 
 // checkStack is Check for a request with several parts.
 func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
@@ -22,7 +20,7 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 	for _, p := range req.Also {
 		p.Key = escrow.KeyOf(p.Key)
 	}
-	cmd, err := stackOf(req)
+	cmd, err := wire.StackCommand(req)
 	if err != nil {
 		return nil, publicStatus(err, r.log)
 	}
@@ -50,7 +48,7 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
 	}
 	r.door.sign(ctx, c)
-	r.record.StackDecision(ctx, parts, stackDecisionOf(res), time.Since(begin))
+	r.record.StackDecision(ctx, parts, wire.StackDecisionFromProto(res), time.Since(begin))
 	return res, nil
 }
 
@@ -65,7 +63,7 @@ func neverOpen(parts []policy.Part, anyOf bool) bool {
 // stackResponse returns that of a call. A leader that knows no stacks has decided only the first part.
 func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
 	req, res := c.req.(*throttlekitv1.CheckRequest), c.res.(*throttlekitv1.CheckResponse)
-	if stacked(req) && (len(res.Parts) != 1+len(req.Also) || int(res.BindingPart) > len(req.Also)) {
+	if wire.IsStack(req) && (len(res.Parts) != 1+len(req.Also) || int(res.BindingPart) > len(req.Also)) {
 		return nil, fmt.Errorf("the leader answered for %d of %d parts: %w", len(res.Parts), 1+len(req.Also), fsm.ErrUnsupported)
 	}
 	return res, nil
@@ -82,7 +80,7 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 			if err != nil {
 				return nil, err
 			}
-			return wireStackDecision(c.req.(*throttlekitv1.CheckRequest), v), nil
+			return wire.StackDecisionToProto(c.req.(*throttlekitv1.CheckRequest), v), nil
 		}
 	}
 	if err := r.door.run(ctx, c); err != nil {
@@ -93,11 +91,7 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 
 // CheckStack has the leader decide 1 to fsm.MaxParts parts in one command, all or none. It waits as CheckStrict does.
 func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
-	req := &throttlekitv1.CheckRequest{Policy: parts[0].Policy.Name, Key: parts[0].Key, Cost: parts[0].Cost, Limit: parts[0].Limit}
-	for _, p := range parts[1:] {
-		req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
-	}
-	c, err := newCall(context.Background(), req) // NB: the idempotency key in ctx is that of another call
+	c, err := newCall(context.Background(), wire.CheckRequest(parts)) // NB: the idempotency key in ctx is that of another call
 	if err == nil {
 		err = s.checks.door.run(withCaller(ctx, nil), c)
 	}
@@ -108,7 +102,7 @@ func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.
 	if err != nil {
 		return strategy.StackDecision{}, err
 	}
-	return stackDecisionOf(res), nil
+	return wire.StackDecisionFromProto(res), nil
 }
 
 // StackDecision records the decision of a request with several parts. One that is allowed counts under the parts that were
@@ -131,19 +125,6 @@ func also(req any) []*throttlekitv1.Part {
 	return check.GetAlso()
 }
 
-// stackOf returns the valid command for a request.
-func stackOf(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
-	if len(req.Also) >= fsm.MaxParts {
-		return nil, tooMany("also", len(req.Also), fsm.MaxParts-1)
-	}
-	cmd := &fsm.Stack{Any: req.AnyOf, Parts: make([]fsm.Part, 0, 1+len(req.Also))}
-	cmd.Parts = append(cmd.Parts, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: positive(req.Cost), Limit: req.Limit})
-	for _, p := range req.Also {
-		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: positive(p.Cost), Limit: p.Limit})
-	}
-	return cmd, cmd.Validate()
-}
-
 // parts returns those of a command with their policies, nil unless all of these serve checks.
 func (c *catalog) parts(cmd *fsm.Stack) []policy.Part {
 	parts := make([]policy.Part, len(cmd.Parts))
@@ -155,32 +136,4 @@ func (c *catalog) parts(cmd *fsm.Stack) []policy.Part {
 		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost, Limit: p.Limit}
 	}
 	return parts
-}
-
-func checkedStack(req *throttlekitv1.CheckRequest, parts []strategy.Decision) *throttlekitv1.CheckResponse {
-	need := strategy.All
-	if req.AnyOf {
-		need = strategy.Any
-	}
-	return wireStackDecision(req, strategy.Judge(need, parts))
-}
-
-func wireStackDecision(req *throttlekitv1.CheckRequest, v strategy.StackDecision) *throttlekitv1.CheckResponse {
-	d := v.Decision()
-	res := &throttlekitv1.CheckResponse{Decision: wireDecision(&d), Parts: wireDecisions(v.Parts), BindingPart: uint32(v.Binding), BindingPolicy: req.Policy}
-	if v.Binding > 0 {
-		res.BindingPolicy = req.Also[v.Binding-1].Policy
-	}
-	return res
-}
-
-func stackDecisionOf(res *throttlekitv1.CheckResponse) strategy.StackDecision {
-	if len(res.Parts) == 0 {
-		return strategy.StackDecision{Parts: []strategy.Decision{fromWire(res.Decision)}}
-	}
-	v := strategy.StackDecision{Parts: make([]strategy.Decision, len(res.Parts)), Binding: int(res.BindingPart)}
-	for i, d := range res.Parts {
-		v.Parts[i] = fromWire(d)
-	}
-	return v
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -33,5 +34,5 @@ func (s *Server) CheckStrict(ctx context.Context, policy, key string, cost int64
 	if err != nil {
 		return strategy.Decision{}, 0, err
 	}
-	return fromWire(c.res.(*throttlekitv1.CheckResponse).Decision), c.clock, nil
+	return wire.DecisionFromProto(c.res.(*throttlekitv1.CheckResponse).Decision), c.clock, nil
 }

@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -212,7 +212,7 @@ func readAudit(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 			if p == nil {
 				continue
 			}
-			q, err := rpc.PolicyFromWire(p)
+			q, err := wire.PolicyFromProto(p)
 			if err != nil {
 				return r, fmt.Errorf("audit record %d: %w", w.Number, err)
 			}

@@ -9,9 +9,9 @@ import (
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 func (n *testNode) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*tkcoordv1.GetAuditResponse, error) {
@@ -26,7 +26,7 @@ func (n *testNode) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest)
 	defer c.mu.Unlock()
 	res := &tkcoordv1.GetAuditResponse{ClusterId: c.machine.ClusterID(), Seen: req.After}
 	s := c.machine.Audits(req.After, func(r *fsm.AuditRecord) bool {
-		res.Records, res.Seen = append(res.Records, rpc.AuditToWire(r)), r.Number
+		res.Records, res.Seen = append(res.Records, wire.AuditRecordToProto(r)), r.Number
 		return len(res.Records) < 2 // there are several pages
 	})
 	res.Last, res.Dropped, res.Missed = s.Last, s.Dropped, s.Missed

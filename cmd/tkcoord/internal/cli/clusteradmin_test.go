@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -76,7 +76,7 @@ func (n *testNode) GetPolicies(_ context.Context, req *tkcoordv1.GetPoliciesRequ
 		}
 		found++
 		k := p.Counters
-		res.Policies = append(res.Policies, &tkcoordv1.PolicyStatus{Policy: rpc.PolicyToWire(p.Policy), Counters: &tkcoordv1.PolicyCounters{
+		res.Policies = append(res.Policies, &tkcoordv1.PolicyStatus{Policy: wire.PolicyToProto(p.Policy), Counters: &tkcoordv1.PolicyCounters{
 			LiveKeys: k.LiveKeys, LiveCapacity: int64(k.LiveCapacity), LiveOut: int64(k.LiveOut), LiveUsed: int64(k.LiveUsed),
 			GrantedTotal: int64(k.GrantedTotal), ReturnedTotal: int64(k.ReturnedTotal), UsedTotal: int64(k.Used),
 			RefusedTotal: k.Refused, WorstOvershoot: int64(k.WorstOvershoot),
@@ -94,7 +94,7 @@ func (n *testNode) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPolicies
 	}
 	cmd := fsm.Policies{Delete: req.Delete, Expect: req.ExpectVersion}
 	for _, p := range req.Put {
-		q, err := rpc.PolicyFromWire(p)
+		q, err := wire.PolicyFromProto(p)
 		if err != nil {
 			return nil, wireError(err)
 		}

@@ -5,9 +5,9 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -15,7 +15,7 @@ import (
 func (n *testNode) GetOccupancy(_ context.Context, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.GetOccupancyResponse, error) {
 	n.cluster.mu.Lock()
 	defer n.cluster.mu.Unlock()
-	res, err := rpc.OccupancyOf(n.cluster.machine.Freeze(), req)
+	res, err := wire.GetOccupancyResponse(n.cluster.machine.Freeze(), req)
 	if err != nil {
 		return nil, status.Error(codes.NotFound, err.Error())
 	}

@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -15,7 +15,7 @@ func (n *testNode) GetShares(_ context.Context, req *tkcoordv1.GetSharesRequest)
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	res, err := rpc.SharesOf(c.machine.Freeze(), req)
+	res, err := wire.GetSharesResponse(c.machine.Freeze(), req)
 	if err != nil {
 		return nil, status.Error(codes.NotFound, err.Error())
 	}

@@ -11,9 +11,9 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 )
 
@@ -119,7 +119,7 @@ The settings below are for the whole cluster and cannot be changed later.
 					return err
 				}
 				for i := range policies {
-					req.Policies = append(req.Policies, rpc.PolicyToWire(policies[i]))
+					req.Policies = append(req.Policies, wire.PolicyToProto(policies[i]))
 				}
 			}
 			c.addrs = req.Nodes

@@ -6,8 +6,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 )
 
@@ -40,7 +40,7 @@ func askPolicies(ctx context.Context, c *client, req *tkcoordv1.GetPoliciesReque
 func fromWire(res *tkcoordv1.GetPoliciesResponse) ([]policy.Policy, error) {
 	all := make([]policy.Policy, len(res.Policies))
 	for i, s := range res.Policies {
-		p, err := rpc.PolicyFromWire(s.Policy)
+		p, err := wire.PolicyFromProto(s.Policy)
 		if err == nil {
 			err = p.Validate()
 		}

@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc"
 )
 
@@ -121,7 +121,7 @@ func (p *plan) request() *tkcoordv1.ApplyPoliciesRequest {
 	for _, c := range p.Changes {
 		switch c.Kind {
 		case policy.Add, policy.Update:
-			req.Put = append(req.Put, rpc.PolicyToWire(c.New))
+			req.Put = append(req.Put, wire.PolicyToProto(c.New))
 		case policy.Delete:
 			req.Delete = append(req.Delete, c.Name)
 		case policy.Unchanged:

@@ -15,11 +15,11 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/wan"
-	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // Windows are ten years long, so that no test sees two.
@@ -133,7 +133,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	tkcoord(t, append(bootstrap, "--policies", limits, "--local")...).wants(t, exitDone, "")
 
 	refusedEverywhere := func(when string) {
-		wire := rpc.PolicyToWire(parse(t, "version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
+		wire := wire.PolicyToProto(parse(t, "version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
 		for _, addr := range eu.devCluster.addresses() {
 			for _, command := range []string{"plan", "apply"} {
 				wantRefusal(t, command+" "+when, tkcoord(t, "policy", command, "-f", domain, "--addr", addr), "--local")

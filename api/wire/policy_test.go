@@ -1,4 +1,4 @@
-package rpc
+package wire
 
 import (
 	"os"
@@ -6,8 +6,6 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/protobuf/proto"
 )
@@ -25,15 +23,15 @@ func TestPolicyOnTheWire(t *testing.T) {
 	kinds := map[policy.Kind]bool{}
 	for _, p := range f.Policies {
 		kinds[p.Kind] = true
-		wire, err := proto.Marshal(PolicyToWire(p))
+		encoded, err := proto.Marshal(PolicyToProto(p))
 		if err != nil {
 			t.Fatal(err)
 		}
 		var w tkcoordv1.Policy
-		if err := proto.Unmarshal(wire, &w); err != nil {
+		if err := proto.Unmarshal(encoded, &w); err != nil {
 			t.Fatal(err)
 		}
-		if got, err := PolicyFromWire(&w); err != nil || got != p {
+		if got, err := PolicyFromProto(&w); err != nil || got != p {
 			t.Errorf("sent %+v, got %+v, %v", p, got, err)
 		}
 	}
@@ -43,7 +41,7 @@ func TestPolicyOnTheWire(t *testing.T) {
 }
 
 // What the translation cannot express is an error; the rest is left to Validate.
-func TestPolicyFromWireRefuses(t *testing.T) {
+func TestPolicyFromProtoRefuses(t *testing.T) {
 	fixed := &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000}
 	for _, tc := range []struct {
 		name string
@@ -59,7 +57,7 @@ func TestPolicyFromWireRefuses(t *testing.T) {
 		{"negative batch", &tkcoordv1.Policy{Name: "p", Kind: "federated", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed, Batch: -1}, "batch -1 is outside"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			p, err := PolicyFromWire(tc.w)
+			p, err := PolicyFromProto(tc.w)
 			if err == nil {
 				err = p.Validate()
 			}
@@ -67,27 +65,5 @@ func TestPolicyFromWireRefuses(t *testing.T) {
 				t.Errorf("got %+v, %v, want error %q", p, err, tc.want)
 			}
 		})
-	}
-}
-
-// TestBatchOnTheWire: an edge is told how a policy wants its batches only if it is to learn their sizes.
-func TestBatchOnTheWire(t *testing.T) {
-	p := policy.Policy{
-		Name: "p", Kind: policy.TwoTier, Strategy: policy.FixedWindow, Limit: 10, MaxKeys: 1,
-		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, Tier: policy.Tier{Mode: policy.Leased, Batch: 2, LowWater: 1.5, ReturnIdleAfter: 4},
-	}
-	learns := p
-	learns.Name, learns.Tier.Sizing, learns.Tier.OrderCost, learns.Tier.StrandPenalty = "learns", policy.PredictiveEOQ, 5, 6
-	o, err := NewOffline("offline", func() clock.Millis { return 1_000_000 }, p, learns)
-	if err != nil {
-		t.Fatal(err)
-	}
-	res, err := o.Exchange(&tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Want: 1}, {Policy: "learns", Key: "k", Want: 1}}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	want := &tkcoordv1.Batch{Size: 2, LowWater: 1, ReturnIdleMs: 4, OrderCost: 5, StrandPenalty: 6, Predicted: true}
-	if a := res.Answers; a[0].Batch != nil || !proto.Equal(a[1].Batch, want) {
-		t.Errorf("batches %v and %v, want none and %v", a[0].Batch, a[1].Batch, want)
 	}
 }

@@ -1,4 +1,4 @@
-package rpc
+package wire
 
 import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -8,60 +8,60 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// usesOf leaves out uses that are out of range.
-func usesOf(uses []*tkcoordv1.Use) (valid []fsm.Use) {
+// usesFromProto leaves out uses that are out of range.
+func usesFromProto(uses []*tkcoordv1.Use) (valid []fsm.Use) {
 	for _, u := range uses {
-		if use := useOf(u); use.Validate() == nil {
+		if use := useFromProto(u); use.Validate() == nil {
 			valid = append(valid, use)
 		}
 	}
 	return valid
 }
 
-func useOf(u *tkcoordv1.Use) fsm.Use {
+func useFromProto(u *tkcoordv1.Use) fsm.Use {
 	return fsm.Use{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()), Dropped: u.GetDropped(), Use: share.Use{
 		Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),
 		Leave: u.GetLeave(), Queues: u.GetQueues(), Estimate: u.GetEstimate(),
 	}}
 }
 
-// sharesFor returns a share for each use. answers are to those that usesOf kept.
+// sharesFor returns a share for each use. answers are to those that usesFromProto kept.
 func sharesFor(uses []*tkcoordv1.Use, answers []fsm.UseAnswer) (all []*tkcoordv1.Share) {
 	for _, u := range uses {
-		use := useOf(u)
+		use := useFromProto(u)
 		a := fsm.UseAnswer{Err: use.Validate()}
 		if a.Err == nil {
 			a, answers = answers[0], answers[1:]
 		}
 		if a.Err != nil {
-			all = append(all, &tkcoordv1.Share{Problem: problem(a.Err)})
+			all = append(all, &tkcoordv1.Share{Problem: problemToProto(a.Err)})
 			continue
 		}
-		s := wireShare(&a.Share)
-		s.Terms = wireTerms(&a.Config)
+		s := shareToProto(&a.Share)
+		s.Terms = termsToProto(&a.Config)
 		all = append(all, s)
 	}
 	return all
 }
 
-// WirePushes translates shares that changed, for a WatchResponse.
-func WirePushes(pushes []fsm.Push) (all []*tkcoordv1.Share) {
+// PushesToProto translates shares that changed, for a WatchResponse.
+func PushesToProto(pushes []fsm.Push) (all []*tkcoordv1.Share) {
 	for _, p := range pushes {
-		s := wireShare(&p.Share)
+		s := shareToProto(&p.Share)
 		s.Policy, s.Key = p.Policy, p.Key
 		all = append(all, s)
 	}
 	return all
 }
 
-func wireShare(s *share.Share) *tkcoordv1.Share {
+func shareToProto(s *share.Share) *tkcoordv1.Share {
 	return &tkcoordv1.Share{
 		Session: uint64(s.Holder), Generation: uint64(s.Generation), Share: s.Share, Recalls: s.Recalls, TtlMs: int64(s.TTL),
 		Ceiling: s.Ceiling, Holders: s.Holders, Others: s.Others,
 	}
 }
 
-func wireTerms(c *concurrency.Config) *tkcoordv1.ShareTerms {
+func termsToProto(c *concurrency.Config) *tkcoordv1.ShareTerms {
 	t := &tkcoordv1.ShareTerms{HeartbeatMs: int64(c.Heartbeat), MinLimit: int64(c.MinLimit), MaxLimit: int64(c.MaxLimit)}
 	if r := c.Recalibration; c.Aggregate != "" {
 		t.Estimator = &tkcoordv1.Estimator{

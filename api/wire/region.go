@@ -1,4 +1,4 @@
-package rpc
+package wire
 
 import (
 	"errors"
@@ -10,13 +10,12 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/status"
 )
 
-// RegionRequest returns the request for the exchange of a region with the cluster that has the id
+// RegionExchangeRequest returns the request for the exchange of a region with the cluster that has the id
 // parent, "" for any.
-func RegionRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchangeRequest {
+func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchangeRequest {
 	w := &tkcoordv1.ExchangeRequest{Incarnation: x.Incarnation, Session: uint64(x.Session), Seq: x.Seq, Generation: x.Generation}
 	for _, a := range x.Asks {
 		w.Asks = append(w.Asks, &tkcoordv1.Ask{
@@ -33,25 +32,34 @@ func RegionRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchan
 	req := &tkcoordv1.RegionExchangeRequest{
 		Who: &tkcoordv1.Who{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent}, Exchange: w, RoundTripMs: int64(x.RoundTrip),
 	}
-	req.LocalPolicies = localReportToWire(x.Local)
+	req.LocalPolicies = LocalReportToProto(x.Local)
 	for _, a := range x.Acks {
 		req.Acks = append(req.Acks, &tkcoordv1.HandoverAck{Policy: a.Policy, Generation: a.Generation, UntilMs: int64(a.Until)})
 	}
 	return req
 }
 
-// regionExchangeOf is the reverse of RegionRequest. x is the command for its exchange.
-func regionExchangeOf(req *tkcoordv1.RegionExchangeRequest, x *fsm.Exchange) *fsm.RegionExchange {
+// RegionExchangeCommand converts a region's request to its parent c. It is the reverse of
+// RegionExchangeRequest. It sets the cluster ID in req.Exchange to the parent that the region names.
+func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fsm.RegionExchange, error) {
+	if req.Exchange == nil {
+		return nil, &fsm.FieldError{Field: "exchange", Value: "none", Want: "one"}
+	}
+	req.Exchange.ClusterId = req.Who.GetParentId()
+	x, err := ExchangeCommand(req.Exchange, c)
+	if err != nil {
+		return nil, err
+	}
 	cmd := &fsm.RegionExchange{Exchange: *x, ClusterID: req.Who.GetClusterId(), OwnGeneration: req.Who.GetGeneration(), RoundTrip: clock.Millis(req.RoundTripMs)}
-	cmd.EdgeID, cmd.Local = req.Who.GetRegion(), localReportFromWire(req.LocalPolicies)
+	cmd.EdgeID, cmd.Local = req.Who.GetRegion(), localReportFromProto(req.LocalPolicies)
 	for _, a := range req.Acks {
 		cmd.Acks = append(cmd.Acks, fsm.Ack{Policy: a.GetPolicy(), Generation: a.GetGeneration(), Until: clock.Millis(a.GetUntilMs())})
 	}
-	return cmd
+	return cmd, nil
 }
 
-// localReportToWire converts a report to its protobuf message. It returns nil if r is nil.
-func localReportToWire(r *fsm.LocalReport) *tkcoordv1.LocalPolicies {
+// LocalReportToProto converts a report to its protobuf message. It returns nil if r is nil.
+func LocalReportToProto(r *fsm.LocalReport) *tkcoordv1.LocalPolicies {
 	if r == nil {
 		return nil
 	}
@@ -62,8 +70,8 @@ func localReportToWire(r *fsm.LocalReport) *tkcoordv1.LocalPolicies {
 	return w
 }
 
-// localReportFromWire is the reverse of localReportToWire. It checks nothing.
-func localReportFromWire(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
+// localReportFromProto is the reverse of LocalReportToProto. It checks nothing.
+func localReportFromProto(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
 	if w == nil {
 		return nil
 	}
@@ -74,10 +82,11 @@ func localReportFromWire(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
 	return r
 }
 
-func regionResponseTo(req *tkcoordv1.RegionExchangeRequest, a *transport.Applied, now *transport.Notice) *tkcoordv1.RegionExchangeResponse {
+// RegionExchangeResponse returns the response to a region whose command was applied.
+func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c Cluster) *tkcoordv1.RegionExchangeResponse {
 	n, root := a.News, &a.News.Root
 	res := &tkcoordv1.RegionExchangeResponse{
-		Exchange: ResponseTo(req.Exchange, a, now), Removed: n.Removed, Away: n.Away,
+		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, Away: n.Away,
 		Root: &tkcoordv1.RootClock{ClusterId: root.ID, PassedMs: int64(root.Passed), LatestMs: int64(root.Latest), SteppedMs: int64(root.Stepped), PolicyVersion: root.Version},
 	}
 	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.Policies, uint32(root.Rates.Drift), uint32(root.Rates.Slew)
@@ -87,9 +96,9 @@ func regionResponseTo(req *tkcoordv1.RegionExchangeRequest, a *transport.Applied
 	return res
 }
 
-// RegionResult returns whom a response names, and the result that the parent had, as far as a region
+// RegionExchangeResult returns whom a response names, and the result that the parent had, as far as a region
 // needs it. It checks nothing.
-func RegionResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
+func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
 	r := &fsm.Result{Own: fsm.Own{News: &fsm.News{Policies: x.GetPolicyVersion(), Removed: res.GetRemoved(), Away: res.GetAway(), Root: fsm.RootClock{
 		ID: root.GetClusterId(), Passed: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()), Stepped: clock.Millis(root.GetSteppedMs()),
@@ -100,14 +109,14 @@ func RegionResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Re
 	}
 	for _, a := range x.GetAnswers() {
 		r.Answers = append(r.Answers, fsm.Answer{
-			Err: errorIn(a.Problem), Rest: errorIn(a.Rest), Window: escrow.Window{Start: clock.Millis(a.WindowStartMs), End: clock.Millis(a.WindowEndMs)},
+			Err: problemFromProto(a.Problem), Rest: problemFromProto(a.Rest), Window: escrow.Window{Start: clock.Millis(a.WindowStartMs), End: clock.Millis(a.WindowEndMs)},
 			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Left), Retry: clock.Millis(a.RetryAfterMs),
 			Outlook: escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders, Refusals: a.Refusals},
 			Part:    escrow.Credits(a.Part), Headroom: escrow.Credits(a.Headroom), Clock: clock.Millis(a.ClockMs),
 		})
 	}
 	for _, s := range x.GetShares() {
-		r.Shares = append(r.Shares, fsm.UseAnswer{Err: errorIn(s.Problem), Share: share.Share{
+		r.Shares = append(r.Shares, fsm.UseAnswer{Err: problemFromProto(s.Problem), Share: share.Share{
 			Holder: escrow.HolderID(s.Session), Generation: share.Generation(s.Generation), Share: s.Share, Recalls: s.Recalls,
 			TTL: clock.Millis(s.TtlMs), Ceiling: s.Ceiling, Holders: s.Holders, Others: s.Others,
 		}})
@@ -115,30 +124,30 @@ func RegionResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Re
 	return escrow.Holder{Owner: x.GetClusterId(), Generation: x.GetGeneration(), Incarnation: x.GetIncarnation(), Session: escrow.HolderID(x.GetSession()), Seq: x.GetSeq()}, r
 }
 
-// errorIn is the reverse of problem.
-func errorIn(p *tkcoordv1.Problem) error {
+// problemFromProto is the reverse of problemToProto.
+func problemFromProto(p *tkcoordv1.Problem) error {
 	if p == nil {
 		return nil
 	}
 	for _, known := range problemOf {
 		if known.reason == p.Reason {
-			return there{known.err, p.Message}
+			return WithMessage(known.err, p.Message)
 		}
 	}
 	return errors.New(p.Message)
 }
 
-// RegionError returns the error of the state machine that a status of the Region door stands for. It
+// RegionExchangeError returns the error of the state machine that a status of the Region door stands for. It
 // believes only the reason in the details, since proxies send codes, too.
-func RegionError(err error) error {
+func RegionExchangeError(err error) error {
 	info := reason.Info(err)
 	switch info.GetReason() {
 	case reason.SessionEnded, reason.EdgeReplaced:
-		return there{fsm.ErrSession, status.Convert(err).Message()}
+		return WithMessage(fsm.ErrSession, status.Convert(err).Message())
 	case reason.RegionDestroyed:
-		return there{fsm.ErrDestroyed, status.Convert(err).Message()}
+		return WithMessage(fsm.ErrDestroyed, status.Convert(err).Message())
 	case reason.Region:
-		return there{fsm.ErrRegion, status.Convert(err).Message()}
+		return WithMessage(fsm.ErrRegion, status.Convert(err).Message())
 	case reason.ClusterRecovered:
 		g := &fsm.GenerationError{Learns: info.Metadata[reason.LearnsKey] == "true"}
 		if _, bad := fmt.Sscan(info.Metadata[reason.GenerationKey], &g.Current); bad == nil {

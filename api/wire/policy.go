@@ -1,4 +1,4 @@
-package rpc
+package wire
 
 import (
 	"fmt"
@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// PolicyToWire translates a policy for the Admin door.
-func PolicyToWire(p policy.Policy) *tkcoordv1.Policy {
+// PolicyToProto translates a policy for the Admin door.
+func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 	w := &tkcoordv1.Policy{
 		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
 		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, ReservePpm: uint32(p.Reserve),
@@ -57,9 +57,9 @@ func PolicyToWire(p policy.Policy) *tkcoordv1.Policy {
 	return w
 }
 
-// PolicyFromWire translates a policy of the Admin door. It checks what cannot be
+// PolicyFromProto translates a policy of the Admin door. It checks what cannot be
 // expressed otherwise; policy.Policy.Validate checks the rest.
-func PolicyFromWire(p *tkcoordv1.Policy) (policy.Policy, error) {
+func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 	q := policy.Policy{
 		Name: p.GetName(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()), MaxKeys: int(p.GetMaxKeys()),
 		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), Reserve: policy.Fraction(p.GetReservePpm()),
@@ -70,7 +70,7 @@ func PolicyFromWire(p *tkcoordv1.Policy) (policy.Policy, error) {
 			return q, err
 		}
 	}
-	if q.Cadence, err = cadenceOf(p.GetCadence()); err != nil {
+	if q.Cadence, err = cadenceFromProto(p.GetCadence()); err != nil {
 		return q, err
 	}
 	if q.Pool = p.GetPool(); q.Meter == policy.FleetBudget && q.Pool == "" { // an older client
@@ -105,13 +105,13 @@ func PolicyFromWire(p *tkcoordv1.Policy) (policy.Policy, error) {
 		}
 		q.Sharing = policy.Sharing{Reference: s.GetReference(), Weights: policy.WeightsOf(weights)}
 	}
-	q.Rules = rulesOf(p.GetRules())
+	q.Rules = rulesFromProto(p.GetRules())
 	return q, nil
 }
 
-func rulesOf(wire []*tkcoordv1.Rule) policy.Rules {
+func rulesFromProto(messages []*tkcoordv1.Rule) policy.Rules {
 	var all []policy.Rule
-	for _, r := range wire {
+	for _, r := range messages {
 		all = append(all, policy.Rule{
 			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
 			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Prepaid: r.GetPrepaid(),
@@ -121,8 +121,8 @@ func rulesOf(wire []*tkcoordv1.Rule) policy.Rules {
 	return policy.RulesOf(all)
 }
 
-// cadenceOf returns no cadence for none.
-func cadenceOf(c *tkcoordv1.Cadence) (escrow.Cadence, error) {
+// cadenceFromProto returns no cadence for none.
+func cadenceFromProto(c *tkcoordv1.Cadence) (escrow.Cadence, error) {
 	if c == nil {
 		return escrow.Cadence{}, nil
 	}
@@ -137,14 +137,52 @@ func cadenceOf(c *tkcoordv1.Cadence) (escrow.Cadence, error) {
 	return escrow.Cadence{}, fmt.Errorf("cadence.kind: got %.40q, want one of fixed, calendar-day, calendar-week, calendar-month", c.GetKind())
 }
 
-func wirePolicyStatus(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {
+func policyStatusToProto(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {
 	c := p.Counters
 	return &tkcoordv1.PolicyStatus{
-		Policy: PolicyToWire(p.Policy), Inherited: p.Inherited, Local: p.Local,
+		Policy: PolicyToProto(p.Policy), Inherited: p.Inherited, Local: p.Local,
 		Counters: &tkcoordv1.PolicyCounters{
 			LiveKeys: c.LiveKeys, LiveCapacity: int64(c.LiveCapacity), LiveOut: int64(c.LiveOut), LiveUsed: int64(c.LiveUsed),
 			GrantedTotal: int64(c.GrantedTotal), ReturnedTotal: int64(c.ReturnedTotal), UsedTotal: int64(c.Used),
 			RefusedTotal: c.Refused, WorstOvershoot: int64(c.WorstOvershoot),
 		},
 	}
+}
+
+// PoliciesFromProto translates the policies of a field, and names those that are not
+// valid.
+func PoliciesFromProto(field string, messages []*tkcoordv1.Policy) (all []policy.Policy, err error) {
+	for i, p := range messages {
+		q, err := PolicyFromProto(p)
+		if err == nil {
+			err = q.Validate()
+		}
+		if err != nil {
+			return nil, &fsm.FieldError{Field: fmt.Sprintf("%s[%d]", field, i), Value: p.GetName(), Want: err.Error()}
+		}
+		all = append(all, q)
+	}
+	return all, nil
+}
+
+// GetPoliciesResponse returns the policies that the request names, or all of them if it names none.
+func GetPoliciesResponse(req *tkcoordv1.GetPoliciesRequest, version uint64, all []fsm.PolicyStatus) (*tkcoordv1.GetPoliciesResponse, error) {
+	wanted := make(map[string]bool, len(req.Names))
+	for _, n := range req.Names {
+		wanted[n] = true
+	}
+	res := &tkcoordv1.GetPoliciesResponse{Version: version}
+	for i := range all {
+		if len(req.Names) > 0 && !wanted[all[i].Name] {
+			continue
+		}
+		delete(wanted, all[i].Name)
+		res.Policies = append(res.Policies, policyStatusToProto(&all[i]))
+	}
+	for _, n := range req.Names {
+		if wanted[n] {
+			return nil, fmt.Errorf("names: %q: %w", n, fsm.ErrUnknownPolicy)
+		}
+	}
+	return res, nil
 }

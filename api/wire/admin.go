@@ -1,0 +1,132 @@
+package wire
+
+import (
+	"cmp"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+const (
+	defaultShares = 100
+	mostShares    = 10_000
+)
+
+// GetSharesResponse answers GetShares from a view.
+func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
+	s, err := v.SharesOf(req.Policy, int(min(mostShares, max(0, cmp.Or(req.Most, defaultShares)))))
+	if err != nil {
+		return nil, err
+	}
+	res := &tkcoordv1.GetSharesResponse{
+		ClockMs: int64(v.Now()), WindowStartMs: int64(s.Window.Start), WindowEndMs: int64(s.Window.End),
+		Limit: int64(s.Limit), Used: int64(s.Used), HeldBack: int64(s.HeldBack), Tenants: int64(s.Tenants), Expected: int64(s.Expected),
+	}
+	for i := range s.List {
+		x := &s.List[i]
+		res.Shares = append(res.Shares, &tkcoordv1.TenantShare{
+			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Used: int64(x.Out), Owed: int64(x.Debt),
+			Refused: int64(x.Refused), RefusedAtEnd: int64(x.Spent), Expected: x.Expected,
+		})
+	}
+	return res, nil
+}
+
+// GetOccupancyResponse answers GetOccupancy from a view.
+func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.GetOccupancyResponse, error) {
+	o, err := v.OccupancyOf(req.Policy, escrow.KeyOf(req.Key))
+	if err != nil {
+		return nil, err
+	}
+	most := int(min(mostShares, cmp.Or(req.Most, defaultShares)))
+	res := &tkcoordv1.GetOccupancyResponse{
+		Ceiling: o.Limit, Terms: termsToProto(&o.Config), PerKey: o.Config.PerKey, Slots: o.Slots, Fenced: o.Reclaimed,
+		Edges: int64(len(o.Shares)), Tickets: int64(len(o.Tickets)),
+	}
+	for i, x := range o.Shares {
+		res.Shared, res.InUse = res.Shared+x.Hold(), res.InUse+x.InUse
+		res.Recalled, res.Waiting = res.Recalled+x.Hold()-x.Share, res.Waiting+x.Waiting
+		if i < most {
+			res.Shares = append(res.Shares, &tkcoordv1.EdgeShare{
+				Edge: holderName(x.Name), Share: x.Share, InUse: x.InUse, Want: x.Want, Recalled: x.Hold() - x.Share, Waiting: x.Waiting,
+				Estimate: x.Estimate, Queues: x.Queues, SilentMs: int64(max(0, v.Now()+o.Config.ShareTTL()-x.End)),
+			})
+		}
+	}
+	for i, t := range o.Tickets {
+		if t.Token != 0 {
+			res.Permits += t.N
+		} else {
+			res.Waiting += t.N
+		}
+		if i < most {
+			res.Queue = append(res.Queue, &tkcoordv1.Ticket{Holder: t.Holder, N: t.N, Token: t.Token})
+		}
+	}
+	return res, nil
+}
+
+// holderName returns what people call an edge or a region.
+func holderName(edge string) string {
+	if name, ok := fsm.RegionOf(edge); ok {
+		return "region " + name
+	}
+	return edge
+}
+
+// RegionStatusToProto describes a region without its holdings. now is the cluster time.
+func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.RegionStatus {
+	s := &tkcoordv1.RegionStatus{
+		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
+		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "", LocalPolicies: LocalReportToProto(&x.Local),
+	}
+	if x.Seen != 0 {
+		s.SilentMs = int64(max(0, now-x.Seen))
+	}
+	return s
+}
+
+// EscrowStatusToProto describes what a region holds under a policy that it has inherited.
+func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
+	c := &x.Counters
+	e := &tkcoordv1.EscrowStatus{
+		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Lent: int64(c.LiveOut), Reserve: int64(x.OwnReserve), Refused: c.Refused,
+		Forwarded: !x.FromEscrow(policy.Check) && !x.FromEscrow(policy.Debit) && !x.HeldByNodes(),
+	}
+	if x.Reserve > 0 {
+		e.Outage = "reserve"
+	}
+	if x.Guard.Shared > 0 {
+		e.Held, e.Lent = x.Guard.Limit, x.Guard.Shared
+	}
+	return e
+}
+
+// RegionHoldingToProto converts what a region holds under one policy.
+func RegionHoldingToProto(h fsm.RegionHolding) *tkcoordv1.RegionHolding {
+	return &tkcoordv1.RegionHolding{
+		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Reserve: int64(h.Reserve),
+		Unacknowledged: h.Unacknowledged,
+	}
+}
+
+// AlarmToProto converts an alarm.
+func AlarmToProto(a fsm.RaisedAlarm) *tkcoordv1.Alarm {
+	return &tkcoordv1.Alarm{Kind: a.Kind, NodeId: a.Node, Detail: a.Detail, RaisedAtMs: int64(a.At)}
+}
+
+// SettingsFromProto converts the settings for a new cluster. It returns the defaults if s is nil.
+func SettingsFromProto(s *tkcoordv1.ClusterSettings) fsm.Settings {
+	settings := fsm.DefaultSettings()
+	if s == nil {
+		return settings
+	}
+	settings.LongestLease, settings.SessionIdle = clock.Millis(s.LongestLeaseMs), clock.Millis(s.SessionIdleMs)
+	settings.Rates = clock.Rates{Drift: clock.PPM(s.ClockDriftPpm), Slew: clock.PPM(s.ClockSlewPpm)}
+	settings.MaxAudits = int(cmp.Or(s.AuditRecords, int64(settings.MaxAudits)))
+	settings.MaxAuditBytes = int(cmp.Or(s.AuditBytes, int64(settings.MaxAuditBytes)))
+	return settings
+}

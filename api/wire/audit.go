@@ -1,0 +1,65 @@
+package wire
+
+import (
+	"strings"
+	"unicode"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// AuditRecordToProto translates an audit record for the Admin door.
+func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
+	w := NoteToProto(&r.Note)
+	w.Number, w.Index, w.AtMs, w.Reason, w.More = r.Number, r.Index, int64(r.At), r.Why(), int64(r.More)
+	for _, c := range r.Changes {
+		e := &tkcoordv1.PolicyChange{}
+		if c.Before != nil {
+			e.Before = PolicyToProto(*c.Before)
+		}
+		if c.After != nil {
+			e.After = PolicyToProto(*c.After)
+		}
+		w.Changes = append(w.Changes, e)
+	}
+	return w
+}
+
+// NoteToProto converts the part of an audit record that the node which took the request supplies.
+func NoteToProto(n *fsm.Note) *tkcoordv1.AuditRecord {
+	return &tkcoordv1.AuditRecord{
+		Who: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), What: n.What, On: n.On, Before: n.Before, After: n.After,
+		Outcome: n.Outcome.String(), Reason: n.Reason, Denied: n.Denied, Skipped: n.Skipped, Ends: n.Ends,
+	}
+}
+
+// NoteFromProto is the reverse of NoteToProto. It sanitizes all texts.
+func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.Note {
+	n := fsm.Note{
+		Who: SanitizeNoteText(r.GetWho()), Role: SanitizeNoteText(r.GetRole()), Auth: SanitizeNoteText(r.GetAuth()), From: SanitizeNoteText(r.GetFrom()), Node: SanitizeNoteText(r.GetNode()),
+		Wall: clock.Millis(r.GetWallMs()), What: SanitizeNoteText(r.GetWhat()), On: SanitizeNoteText(r.GetOn()), Before: SanitizeNoteText(r.GetBefore()), After: SanitizeNoteText(r.GetAfter()),
+		Outcome: fsm.AuditUnknown, Reason: SanitizeNoteText(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetEnds(),
+	}
+	for o := fsm.AuditDone; o < fsm.AuditUnknown; o++ {
+		if o.String() == r.GetOutcome() {
+			n.Outcome = o
+		}
+	}
+	return n
+}
+
+// SanitizeNoteText prepares a text, which may come from a caller, for an [fsm.Note]. It replaces
+// unprintable characters and truncates the text to [fsm.MaxNoteLen] bytes.
+func SanitizeNoteText(s string) string {
+	s = strings.Map(func(r rune) rune {
+		if unicode.IsPrint(r) {
+			return r
+		}
+		return '?'
+	}, s)
+	if len(s) > fsm.MaxNoteLen {
+		s = strings.ToValidUTF8(s[:fsm.MaxNoteLen-3], "") + "..."
+	}
+	return s
+}

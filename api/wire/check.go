@@ -1,0 +1,139 @@
+package wire
+
+import (
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Cost returns the value of a request's cost, tokens or wants field. The contract treats a value
+// that is not positive as 1.
+func Cost(field int64) int64 { return max(field, 1) }
+
+// IsStack reports whether a request has several parts or a limit override, and so needs an [fsm.Stack].
+func IsStack(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 || req.Limit != 0 }
+
+// CheckRequest returns the request that checks all of the parts or none. parts must not be empty.
+func CheckRequest(parts []policy.Part) *throttlekitv1.CheckRequest {
+	first := &parts[0]
+	return &throttlekitv1.CheckRequest{
+		Policy: first.Policy.Name, Key: first.Key, Cost: first.Cost, Limit: first.Limit, Also: partsToProto(parts[1:]),
+	}
+}
+
+func partsToProto(parts []policy.Part) (all []*throttlekitv1.Part) {
+	for _, p := range parts {
+		all = append(all, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
+	}
+	return all
+}
+
+// CheckCommand converts a request to an [fsm.Stack] if IsStack is true, and to an [fsm.Check] otherwise.
+func CheckCommand(req *throttlekitv1.CheckRequest) (fsm.Command, error) {
+	if IsStack(req) {
+		return StackCommand(req)
+	}
+	return &fsm.Check{Policy: req.GetPolicy(), Keys: []string{req.GetKey()}, Cost: Cost(req.GetCost())}, nil
+}
+
+// StackCommand returns the valid command for a request.
+func StackCommand(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
+	if len(req.Also) >= fsm.MaxParts {
+		return nil, tooMany("also", len(req.Also), fsm.MaxParts-1)
+	}
+	cmd := &fsm.Stack{Any: req.AnyOf, Parts: make([]fsm.Part, 0, 1+len(req.Also))}
+	cmd.Parts = append(cmd.Parts, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: Cost(req.Cost), Limit: req.Limit})
+	for _, p := range req.Also {
+		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: Cost(p.Cost), Limit: p.Limit})
+	}
+	return cmd, cmd.Validate()
+}
+
+// CheckResponse converts the result of the command that CheckCommand returned for req.
+func CheckResponse(req *throttlekitv1.CheckRequest, r *fsm.Result) (*throttlekitv1.CheckResponse, error) {
+	switch {
+	case IsStack(req):
+		need := strategy.All
+		if req.AnyOf {
+			need = strategy.Any
+		}
+		return StackDecisionToProto(req, strategy.Judge(need, r.Decisions)), nil
+	case len(r.KeyErrs) > 0:
+		return nil, r.KeyErrs[0]
+	}
+	return &throttlekitv1.CheckResponse{Decision: DecisionToProto(&r.Decisions[0])}, nil
+}
+
+// CheckManyCommand converts a request of RateLimiter.CheckMany.
+func CheckManyCommand(req *throttlekitv1.CheckManyRequest) (*fsm.Check, error) {
+	keys, bytes := req.GetKeys(), 0
+	if len(keys) > fsm.MaxCheckKeys {
+		return nil, tooMany("keys", len(keys), fsm.MaxCheckKeys)
+	}
+	for _, key := range keys {
+		bytes += len(key)
+	}
+	if bytes > fsm.MaxEntryBytes {
+		return nil, &fsm.FieldError{Field: "keys", Value: fmt.Sprintf("%d bytes in all", bytes), Want: fmt.Sprintf("at most %d", fsm.MaxEntryBytes)}
+	}
+	return &fsm.Check{Policy: req.GetPolicy(), Keys: keys, Cost: Cost(req.GetCost())}, nil
+}
+
+// DebitCommand converts a request of RateLimiter.Debit.
+func DebitCommand(req *throttlekitv1.DebitRequest) *fsm.Debit {
+	return &fsm.Debit{Policy: req.GetPolicy(), Key: req.GetKey(), Tokens: Cost(req.GetTokens())}
+}
+
+// StackDecisionToProto returns the response to a request with several parts.
+func StackDecisionToProto(req *throttlekitv1.CheckRequest, v strategy.StackDecision) *throttlekitv1.CheckResponse {
+	d := v.Decision()
+	res := &throttlekitv1.CheckResponse{Decision: DecisionToProto(&d), Parts: DecisionsToProto(v.Parts), BindingPart: uint32(v.Binding), BindingPolicy: req.Policy}
+	if v.Binding > 0 {
+		res.BindingPolicy = req.Also[v.Binding-1].Policy
+	}
+	return res
+}
+
+// StackDecisionFromProto is the reverse of StackDecisionToProto. A response without parts becomes a
+// decision with one part.
+func StackDecisionFromProto(res *throttlekitv1.CheckResponse) strategy.StackDecision {
+	if len(res.Parts) == 0 {
+		return strategy.StackDecision{Parts: []strategy.Decision{DecisionFromProto(res.Decision)}}
+	}
+	v := strategy.StackDecision{Parts: make([]strategy.Decision, len(res.Parts)), Binding: int(res.BindingPart)}
+	for i, d := range res.Parts {
+		v.Parts[i] = DecisionFromProto(d)
+	}
+	return v
+}
+
+// DecisionToProto converts a decision.
+func DecisionToProto(d *strategy.Decision) *throttlekitv1.Decision {
+	return &throttlekitv1.Decision{Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt, RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay)}
+}
+
+// DecisionsToProto converts a list of decisions.
+func DecisionsToProto(all []strategy.Decision) []*throttlekitv1.Decision {
+	slab := make([]throttlekitv1.Decision, len(all)) // one allocation for all
+	out := make([]*throttlekitv1.Decision, len(all))
+	for i := range all {
+		d, w := &all[i], &slab[i]
+		w.Allowed, w.Limit, w.Remaining, w.ResetAt, w.RetryAfterMs = d.Allowed, d.Limit, d.Remaining, d.ResetAt, d.RetryAfter
+		w.DelayMs = int64(d.Delay)
+		out[i] = w
+	}
+	return out
+}
+
+// DecisionFromProto is the reverse of DecisionToProto.
+func DecisionFromProto(d *throttlekitv1.Decision) strategy.Decision {
+	return strategy.Decision{Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAt: d.GetResetAt(), RetryAfter: d.GetRetryAfterMs(), Delay: int32(d.GetDelayMs())}
+}
+
+// ForecastToProto converts a forecast.
+func ForecastToProto(f strategy.Forecast) *throttlekitv1.Forecast {
+	return &throttlekitv1.Forecast{SpendableNow: f.SpendableNow, NextReplenishAt: f.NextReplenishAt, FullAt: f.FullAt}
+}

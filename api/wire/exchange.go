@@ -1,0 +1,159 @@
+package wire
+
+import (
+	"errors"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// ExchangeCommand converts a request to cluster c. It omits the asks and uses that are out of range;
+// ExchangeResponse reports those.
+func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, error) {
+	if err := c.CheckID(req.ClusterId); err != nil {
+		return nil, err
+	}
+	if err := c.Recovery.Current(req.Generation); err != nil && !err.Learns {
+		return nil, err // The state machine would not count the usage that the request reports.
+	}
+	if len(req.Asks) > fsm.MaxAsks {
+		return nil, tooMany("asks", len(req.Asks), fsm.MaxAsks)
+	}
+	if len(req.Uses) > fsm.MaxUses {
+		return nil, tooMany("uses", len(req.Uses), fsm.MaxUses)
+	}
+	cmd := &fsm.Exchange{
+		EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq,
+		Generation: req.Generation, Asks: make([]fsm.Ask, 0, len(req.Asks)), Uses: usesFromProto(req.Uses),
+	}
+	for _, a := range req.Asks {
+		if ask := askFromProto(a); ask.Validate() == nil {
+			cmd.Asks = append(cmd.Asks, ask)
+		}
+	}
+	return cmd, nil
+}
+
+func askFromProto(a *tkcoordv1.Ask) fsm.Ask {
+	return fsm.Ask{
+		Policy: a.GetPolicy(), Key: a.GetKey(), Window: clock.Millis(a.GetWindowStartMs()),
+		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
+		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
+		Expect: min(max(0, escrow.Credits(a.GetExpect())), escrow.MaxCredits), // a wrong forecast is no reason to refuse
+	}
+}
+
+// ExchangeResponse returns the response to a request whose command was applied. It says what is wrong
+// with the asks and uses that were left out.
+func ExchangeResponse(req *tkcoordv1.ExchangeRequest, a Applied, c Cluster) *tkcoordv1.ExchangeResponse {
+	res := &tkcoordv1.ExchangeResponse{
+		Session: uint64(a.Session), Answers: make([]*tkcoordv1.Answer, len(req.Asks)), ClockMs: int64(a.Now), Index: a.Index,
+		ClusterId: c.ID, Incarnation: req.Incarnation, Seq: req.Seq,
+		Generation: c.Recovery.Generation, PolicyVersion: c.PolicyVersion, DriftPpm: uint32(c.Rates.Drift), SlewPpm: uint32(c.Rates.Slew),
+		WaitedMs: uint32(a.Waited.Milliseconds()), Shares: sharesFor(req.Uses, a.Shares),
+	}
+	answers, complete := a.Answers, len(a.Answers) == len(req.Asks)
+	for i, ask := range req.Asks {
+		if !complete {
+			ask := askFromProto(ask)
+			if err := ask.Validate(); err != nil {
+				res.Answers[i] = &tkcoordv1.Answer{Problem: problemToProto(err)}
+				continue
+			}
+		}
+		res.Answers[i], answers = answerToProto(&answers[0]), answers[1:]
+	}
+	return res
+}
+
+func answerToProto(a *fsm.Answer) *tkcoordv1.Answer {
+	if a.Err != nil {
+		return &tkcoordv1.Answer{Problem: problemToProto(a.Err)}
+	}
+	return &tkcoordv1.Answer{
+		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted),
+		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Left: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
+		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: batchToProto(a.Tier),
+		Part: int64(a.Part), Headroom: int64(a.Headroom), ClockMs: int64(a.Clock), Rest: problemToProto(a.Rest),
+	}
+}
+
+// batchToProto returns what a policy says of the batches of edges, nil for nothing.
+func batchToProto(t *policy.Tier) *tkcoordv1.Batch {
+	if t == nil {
+		return nil
+	}
+	return &tkcoordv1.Batch{
+		Size: int64(t.Batch), LowWater: int64(min(t.LowWater, strategy.MaxCost)), ReturnIdleMs: int64(t.ReturnIdleAfter),
+		OrderCost: t.OrderCost, StrandPenalty: t.StrandPenalty, Predicted: t.Sizing == policy.PredictiveEOQ,
+	}
+}
+
+// problemOf maps the refusals of a single ask. A field is named where the error
+// is not one that names its own.
+var problemOf = []struct {
+	err    error
+	reason tkcoordv1.Reason
+	field  string
+}{
+	{fsm.ErrUnknownPolicy, tkcoordv1.Reason_REASON_UNKNOWN_POLICY, "policy"},
+	{escrow.ErrOverspent, tkcoordv1.Reason_REASON_OVERSPENT, "used"},
+	{escrow.ErrBackwards, tkcoordv1.Reason_REASON_BACKWARDS, "used"},
+	{fsm.ErrFutureWindow, tkcoordv1.Reason_REASON_FUTURE_WINDOW, "window_start_ms"},
+	{fsm.ErrExhausted, tkcoordv1.Reason_REASON_EXHAUSTED, "key"},
+	{fsm.ErrUnsupported, tkcoordv1.Reason_REASON_UNSUPPORTED, "policy"},
+	{fsm.ErrPending, tkcoordv1.Reason_REASON_PENDING, ""},
+	{fsm.ErrParentAway, tkcoordv1.Reason_REASON_PARENT_AWAY, ""},
+}
+
+func problemToProto(err error) *tkcoordv1.Problem {
+	if err == nil {
+		return nil
+	}
+	if field, ok := errors.AsType[*fsm.FieldError](err); ok {
+		return &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_INVALID, Field: field.Field, Message: err.Error()}
+	}
+	for _, p := range problemOf {
+		if errors.Is(err, p.err) {
+			return &tkcoordv1.Problem{Reason: p.reason, Field: p.field, Message: err.Error()}
+		}
+	}
+	return &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_UNSPECIFIED, Message: err.Error()}
+}
+
+// An Asker asks the parent for what its region lacks.
+type Asker interface {
+	// Await returns when the parent's next answer is expected, at least 1 ms from now. If the parent
+	// has just refused this key, it returns that error.
+	Await(policy, key string) (time.Duration, error)
+}
+
+// Postpone tells an edge when to ask again about all that is pending. Without an asker it does nothing.
+func Postpone(asker Asker, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
+	if asker == nil {
+		return
+	}
+	postponed := func(p *tkcoordv1.Problem, policy, key string) *tkcoordv1.Problem {
+		if p.GetReason() != tkcoordv1.Reason_REASON_PENDING {
+			return p
+		}
+		wait, err := asker.Await(policy, key)
+		if err != nil {
+			return problemToProto(err)
+		}
+		p.MoreMs = wait.Milliseconds()
+		return p
+	}
+	for i, a := range res.Answers {
+		q := req.Asks[i]
+		a.Problem, a.Rest = postponed(a.Problem, q.GetPolicy(), q.GetKey()), postponed(a.Rest, q.GetPolicy(), q.GetKey())
+	}
+	for i, s := range res.Shares {
+		s.Problem = postponed(s.Problem, req.Uses[i].GetPolicy(), req.Uses[i].GetKey())
+	}
+}

@@ -1,0 +1,37 @@
+package wire
+
+import (
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
+	"google.golang.org/grpc/codes"
+)
+
+// ReserveCommand converts a request of Fleet.Reserve.
+func ReserveCommand(req *throttlekitv1.ReserveRequest) (*fsm.Reserve, error) {
+	if req.GetAxis() == throttlekitv1.Axis_AXIS_CONCURRENCY {
+		return nil, Error(codes.Unimplemented, "fleet: the concurrency axis is not leasable; take slots with Admit", reason.Unsupported, nil)
+	}
+	key := req.GetCaller().GetDomain()
+	if key == "" {
+		key = req.GetPolicy()
+	}
+	cmd := &fsm.Reserve{Policy: req.GetPolicy(), Key: key, Wants: min(Cost(req.GetWants()), strategy.MaxCost)}
+	return cmd, nil
+}
+
+// ReserveResponse describes the lease that was granted. Its times are on the cluster clock, so a
+// repeated response to the same idempotency key has new ones.
+func ReserveResponse(a Applied) *throttlekitv1.ReserveResponse {
+	r := a.Reserved
+	left := int64(r.Window.End - a.Now)
+	l := &throttlekitv1.Lease{
+		Capacity: int64(r.Granted), SafeCapacity: int64(r.Granted), ExpiryMs: int64(r.Window.End),
+		RefreshIntervalMs: max(1, left), Limit: int64(r.Limit),
+	}
+	if r.Granted == 0 {
+		l.RetryAfterMs = max(0, left)
+	}
+	return &throttlekitv1.ReserveResponse{Lease: l}
+}

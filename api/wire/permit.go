@@ -1,0 +1,46 @@
+package wire
+
+import (
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// AcquireCommand converts and validates a request of Edge.Acquire to cluster c.
+func AcquireCommand(req *tkcoordv1.AcquireRequest, c Cluster) (fsm.Acquire, error) {
+	id, err := ticketFromProto(c, req.ClusterId, req.Ticket)
+	if err != nil {
+		return fsm.Acquire{}, err
+	}
+	cmd := fsm.Acquire{
+		Policy: req.Policy, Key: req.Key, Ticket: id, N: req.N, Token: req.Token,
+		TTL: clock.Millis(req.TtlMs), Wait: req.Wait, Holder: req.EdgeId,
+	}
+	return cmd, cmd.Validate()
+}
+
+// AcquireResponse converts the result of an [fsm.Acquire].
+func AcquireResponse(req *tkcoordv1.AcquireRequest, r *fsm.Result, c Cluster) *tkcoordv1.AcquireResponse {
+	return &tkcoordv1.AcquireResponse{
+		Token: r.Permit.Token, TtlMs: int64(r.Permit.TTL), Ahead: r.Permit.Ahead, Holder: r.Permit.Holder,
+		ClusterId: c.ID, Seq: req.Seq, DriftPpm: uint32(c.Rates.Drift), SlewPpm: uint32(c.Rates.Slew),
+	}
+}
+
+// GiveUpCommand converts a request of Edge.GiveUp to cluster c.
+func GiveUpCommand(req *tkcoordv1.GiveUpRequest, c Cluster) (fsm.GiveUp, error) {
+	id, err := ticketFromProto(c, req.ClusterId, req.Ticket)
+	return fsm.GiveUp{Ticket: id}, err
+}
+
+func ticketFromProto(c Cluster, clusterID string, ticket []byte) (id fsm.TicketID, err error) {
+	if err := c.CheckID(clusterID); err != nil {
+		return id, err
+	}
+	if len(ticket) != len(id) {
+		return id, &fsm.FieldError{Field: "ticket", Value: fmt.Sprintf("%d bytes", len(ticket)), Want: fmt.Sprintf("%d random ones", len(id))}
+	}
+	return fsm.TicketID(ticket), nil
+}

@@ -1,0 +1,33 @@
+package rpc
+
+import (
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/protobuf/proto"
+)
+
+// TestBatchOnTheWire: an edge is told how a policy wants its batches only if it is to learn their sizes.
+func TestBatchOnTheWire(t *testing.T) {
+	p := policy.Policy{
+		Name: "p", Kind: policy.TwoTier, Strategy: policy.FixedWindow, Limit: 10, MaxKeys: 1,
+		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, Tier: policy.Tier{Mode: policy.Leased, Batch: 2, LowWater: 1.5, ReturnIdleAfter: 4},
+	}
+	learns := p
+	learns.Name, learns.Tier.Sizing, learns.Tier.OrderCost, learns.Tier.StrandPenalty = "learns", policy.PredictiveEOQ, 5, 6
+	o, err := NewOffline("offline", func() clock.Millis { return 1_000_000 }, p, learns)
+	if err != nil {
+		t.Fatal(err)
+	}
+	res, err := o.Exchange(&tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Want: 1}, {Policy: "learns", Key: "k", Want: 1}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := &tkcoordv1.Batch{Size: 2, LowWater: 1, ReturnIdleMs: 4, OrderCost: 5, StrandPenalty: 6, Predicted: true}
+	if a := res.Answers; a[0].Batch != nil || !proto.Equal(a[1].Batch, want) {
+		t.Errorf("batches %v and %v, want none and %v", a[0].Batch, a[1].Batch, want)
+	}
+}
