@@ -38,7 +38,7 @@ func transcriptEntries(t testing.TB) [][]byte {
 				continue
 			}
 			_, command, _ := strings.Cut(strings.TrimSpace(line), " ")
-			entry, _ := parseEntry(t, clock.Millis(stamp), []string{command})
+			entry, _ := parseEntry(t, 0, clock.Millis(stamp), []string{command})
 			entries = append(entries, entry)
 		}
 	}

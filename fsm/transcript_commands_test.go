@@ -27,17 +27,19 @@ import (
 //	RATE is LIMIT per CADENCE, gcra LIMIT per PERIOD burst N, bucket CAPACITY
 //	refill PER_SECOND, sliding LIMIT per PERIOD buckets N, log LIMIT per PERIOD or
 //	none.
-//	BLOCK is strict, leased, federated, meter, fair or reference, or guard MIN..MAX or
-//	aimd MIN..MAX, which begin at MIN. After fair and reference come any number of
-//	weighs TENANT THOUSANDTHS.
+//	BLOCK is strict, leased, federated [minimum PERCENT], meter, fair or reference, or guard MIN..MAX or
+//	aimd MIN..MAX, which begin at MIN and may be followed by per-key. After fair and reference
+//	come any number of weighs TENANT THOUSANDTHS.
 //	LEASE is INDEX.POSITION/NONCE, or any other word as it is.
 //	CADENCE is 1000, 1000@250, day, week, month, month+60 or month-60.
 //	ASK is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N].
+//
+// transcript_concurrency_test.go and transcript_region_test.go list further commands.
 
 // parseEntry builds the entry and returns its commands too.
-func parseEntry(t testing.TB, stamp clock.Millis, lines []string) ([]byte, []Command) {
+func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) ([]byte, []Command) {
 	t.Helper()
-	var b Batch
+	b := Batch{Term: term}
 	var cmds []Command
 	for _, line := range lines {
 		word, rest, _ := strings.Cut(line, " ")
@@ -65,6 +67,23 @@ func parseEntry(t testing.TB, stamp clock.Millis, lines []string) ([]byte, []Com
 			cmds = append(cmds, Digest{})
 		case "check", "reserve", "debit", "admit", "release", "heartbeat":
 			cmds = append(cmds, p.request(word))
+		case "acquire":
+			cmds = append(cmds, p.acquire())
+		case "give-up":
+			cmds = append(cmds, GiveUp{Ticket: p.ticket()})
+		case "region":
+			cmds = append(cmds, p.changeRegion())
+		case "request":
+			cmds = append(cmds, parseRegionRequest(t, rest))
+		case "reply":
+			cmds = append(cmds, parseParentReply(t, rest))
+		case "lost":
+			cmds = append(cmds, p.parentLost())
+		case "mirror":
+			version, change, _ := strings.Cut(rest, ":")
+			cmds = append(cmds, Mirror{Version: uint64(p.parse(version)), Change: parsePolicies(t, change)})
+		case "give-back":
+			cmds = append(cmds, p.giveBack())
 		case "once":
 			id := OnceID{byte(p.number())}
 			cmds = append(cmds, &Once{ID: id, Do: p.request(p.next())})
@@ -92,8 +111,52 @@ func (p *words) next() string {
 	return w
 }
 
-func (p *words) number() int64 {
-	w := p.next()
+// accept takes the next word if it is w, and reports whether it did.
+func (p *words) accept(w string) bool {
+	if len(p.list) == 0 || p.list[0] != w {
+		return false
+	}
+	p.next()
+	return true
+}
+
+// labeled takes a label, which must be the next word, and the number after it.
+func (p *words) labeled(label string) int64 {
+	if !p.accept(label) {
+		p.t.Fatalf("%q: %q is missing", p.line, label)
+	}
+	return p.number()
+}
+
+// optional is like labeled, but returns 0 if the next word is not the label.
+func (p *words) optional(label string) int64 {
+	if !p.accept(label) {
+		return 0
+	}
+	return p.number()
+}
+
+// end fails the test if words are left.
+func (p *words) end() {
+	if len(p.list) > 0 {
+		p.t.Fatalf("%q: unknown word %q", p.line, p.list[0])
+	}
+}
+
+// clauses splits a line of the form HEAD[: CLAUSE; CLAUSE ...].
+func clauses(t testing.TB, line string) (head *words, rest []*words) {
+	first, others, _ := strings.Cut(line, ":")
+	for clause := range strings.SplitSeq(others, ";") {
+		if list := strings.Fields(clause); len(list) > 0 {
+			rest = append(rest, &words{t: t, line: line, list: list})
+		}
+	}
+	return &words{t: t, line: line, list: strings.Fields(first)}, rest
+}
+
+func (p *words) number() int64 { return p.parse(p.next()) }
+
+func (p *words) parse(w string) int64 {
 	n, err := strconv.ParseInt(w, 10, 64)
 	if err != nil {
 		p.t.Fatalf("%q: %v", p.line, err)
@@ -165,35 +228,38 @@ func (p *words) cadence() (policy.Strategy, escrow.Cadence) {
 }
 
 func parseExchange(t testing.TB, line string) *Exchange {
-	head, asks, _ := strings.Cut(line, ":")
-	p := &words{t: t, line: line, list: strings.Fields(head)}
-	id, incarnation, _ := strings.Cut(p.next(), "/")
-	n, err := strconv.ParseUint(incarnation, 10, 64)
-	if err != nil {
-		t.Fatalf("%q: %v", line, err)
-	}
-	x := &Exchange{EdgeID: id, Incarnation: n}
-	p.next() // session
-	x.Session = escrow.HolderID(p.number())
-	p.next() // seq
-	x.Seq = uint64(p.number())
-	if len(p.list) > 0 && p.next() == "generation" {
-		x.Generation = uint64(p.number())
-	}
-	for part := range strings.SplitSeq(asks, ";") {
-		if strings.TrimSpace(part) != "" {
-			x.Asks = append(x.Asks, (&words{t: t, line: line, list: strings.Fields(part)}).ask())
-		}
+	head, rest := clauses(t, line)
+	x := head.exchangeHead()
+	for _, p := range rest {
+		p.addTo(x)
 	}
 	return x
+}
+
+// exchangeHead takes ID/INCARNATION session S seq N [generation G].
+func (p *words) exchangeHead() *Exchange {
+	id, incarnation, _ := strings.Cut(p.next(), "/")
+	return &Exchange{
+		EdgeID: id, Incarnation: uint64(p.parse(incarnation)), Session: escrow.HolderID(p.labeled("session")),
+		Seq: uint64(p.labeled("seq")), Generation: uint64(p.optional("generation")),
+	}
+}
+
+// addTo adds an ask or a concurrency report to x.
+func (p *words) addTo(x *Exchange) {
+	if p.accept("report") {
+		x.Uses = append(x.Uses, p.concurrencyReport())
+	} else {
+		x.Asks = append(x.Asks, p.ask())
+	}
 }
 
 func (p *words) ask() Ask {
 	var a Ask
 	a.Policy, a.Key, _ = strings.Cut(p.next(), "/")
 	need, want, _ := strings.Cut(p.next(), "..")
-	a.Need = escrow.Credits((&words{t: p.t, line: p.line, list: []string{need}}).number())
-	a.Want = escrow.Credits((&words{t: p.t, line: p.line, list: []string{want}}).number())
+	a.Need = escrow.Credits(p.parse(need))
+	a.Want = escrow.Credits(p.parse(want))
 	for len(p.list) > 0 {
 		switch w := p.next(); w {
 		case "in":

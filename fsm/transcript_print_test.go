@@ -28,12 +28,24 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 			lines = append(lines, fmt.Sprintf("version %d", r.Version))
 		}
 		lines = append(lines, describeRequest(cmds[i], r)...)
-		if x, ok := cmds[i].(*Exchange); ok {
-			lines = append(lines, fmt.Sprintf("session %d", r.Session))
-			for j, a := range r.Answers {
-				lines = append(lines, fmt.Sprintf("%s/%s %s", x.Asks[j].Policy, x.Asks[j].Key, describeAnswer(a)))
-			}
+		switch c := cmds[i].(type) {
+		case *Exchange:
+			lines = append(lines, describeExchange(c, r)...)
+		case *RegionExchange:
+			lines = append(lines, describeExchange(&c.Exchange, r)...)
+			lines = append(lines, describeParentStatus(r.News)...)
+		case Acquire:
+			lines = append(lines, describePermit(r.Permit))
 		}
+		if r.Crossing {
+			lines = append(lines, "the root must decide this debit")
+		}
+	}
+	for _, p := range out.Pushes {
+		lines = append(lines, fmt.Sprintf("push to %s: %s/%s %s", holderName(p.Edge), p.Policy, p.Key, describeShare(p.Share)))
+	}
+	for _, d := range out.Draws {
+		lines = append(lines, describeDemand(d))
 	}
 	var news []string
 	if len(out.ChangedPolicies) > 0 {
@@ -45,10 +57,24 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 	if out.DigestDue {
 		news = append(news, "a digest is due")
 	}
+	if out.Served {
+		news = append(news, "a ticket received its permits")
+	}
 	if out.AlarmsChanged {
 		news = append(news, "alarms changed")
 	}
 	return append(lines, news...)
+}
+
+func describeExchange(x *Exchange, r Result) []string {
+	lines := []string{fmt.Sprintf("session %d", r.Session)}
+	for i, a := range r.Answers {
+		lines = append(lines, fmt.Sprintf("%s/%s %s", x.Asks[i].Policy, x.Asks[i].Key, describeAnswer(a)))
+	}
+	for i, a := range r.Shares {
+		lines = append(lines, fmt.Sprintf("%s/%s %s", x.Uses[i].Policy, x.Uses[i].Key, describeShareAnswer(a)))
+	}
+	return lines
 }
 
 func describeAnswer(a Answer) string {
@@ -61,6 +87,12 @@ func describeAnswer(a Answer) string {
 	}
 	if o := a.Outlook; o.Demand > 0 {
 		s += fmt.Sprintf(", %d expect %d, %d refusals", o.Holders, o.Demand, o.Refusals)
+	}
+	if a.Clock != 0 {
+		s += fmt.Sprintf(", root clock %d", a.Clock)
+	}
+	if a.Rest != nil {
+		s += ", the rest is undecided: " + a.Rest.Error()
 	}
 	return s
 }
@@ -89,7 +121,8 @@ func describeState(m *Machine) []string {
 	for _, id := range slices.Sorted(maps.Keys(edges)) {
 		e := edges[id]
 		replaced := slices.DeleteFunc(slices.Clone(e.replaced[:]), func(i uint64) bool { return i == 0 })
-		lines = append(lines, fmt.Sprintf("edge %s: incarnation %d after %v, session %d, seq %d, seen %d", id, e.incarnation, replaced, e.holder, e.seq, e.seen))
+		lines = append(lines, fmt.Sprintf("edge %s: incarnation %d after %v, session %d, seq %d, seen %d",
+			holderName(id), e.incarnation, replaced, e.holder, e.seq, e.seen))
 	}
 	var budgets []string
 	for b := range m.Freeze().Budgets {
@@ -111,6 +144,8 @@ func describeState(m *Machine) []string {
 	budgets = append(budgets, describeStates(m)...)
 	slices.Sort(budgets)
 	lines = append(lines, budgets...)
+	lines = append(lines, describeRegions(m)...)
+	lines = append(lines, describeParent(m)...)
 	for _, a := range m.Alarms() {
 		lines = append(lines, fmt.Sprintf("alarm %s at %s since %d: %s", a.Kind, a.Node, a.At, a.Detail))
 	}

@@ -30,6 +30,10 @@ func (p *words) policy() policy.Policy {
 			}
 		case "federated":
 			q.Kind, q.Batch = policy.Federated, 16
+		case "minimum":
+			q.Reserve = policy.Whole / 100 * policy.Fraction(p.number())
+		case "per-key":
+			q.Guard.PerKey = true
 		case "fair", "reference":
 			q.Kind, q.Sharing.Reference = policy.Fair, w == "reference"
 		case "weighs": // one tenant more

@@ -23,7 +23,10 @@ var update = flag.Bool("update", false, "rewrite the transcripts in testdata")
 //	& COMMAND            one more command in the entry above
 //	@STAMP ticks N       N entries without a command, which sweep
 //	state                shows the whole state
+//	digest               shows the first 16 digits of the digest of the state
 //	restore              goes on with a machine that was restored from a snapshot
+//	occupancy POLICY/KEY                   shows the shares and tickets of a concurrency limit
+//	cluster NAME [term T]                  sends the next lines to this cluster and its leader
 //	peek POLICY/KEY [at NOW]               asks the machine beside the log
 //	forecast POLICY/KEY COST [at NOW]
 //
@@ -70,17 +73,33 @@ func firstDifference(got, want string) string {
 	return "no difference"
 }
 
-// A transcript is one run. The shadow applies the same entries without building
-// results and must stay byte-equal.
+// A transcript is one run of one file.
 type transcript struct {
-	t         testing.TB
-	m, shadow *Machine
-	index     uint64
-	out       strings.Builder
+	*transcriptCluster // the cluster that receives the next line
+	t                  testing.TB
+	clusters           map[string]*transcriptCluster
+	out                strings.Builder
+}
+
+// A transcriptCluster is one cluster of a transcript. The shadow applies the same entries as m
+// without building results, and must stay byte-equal.
+type transcriptCluster struct {
+	m, shadow   *Machine
+	index, term uint64
+}
+
+// selectCluster makes the named cluster receive the lines that follow. It creates the cluster if
+// the name is new.
+func (tr *transcript) selectCluster(name string) {
+	if tr.clusters[name] == nil {
+		tr.clusters[name] = &transcriptCluster{m: New(), shadow: New()}
+	}
+	tr.transcriptCluster = tr.clusters[name]
 }
 
 func runTranscript(t testing.TB, text string) string {
-	tr := &transcript{t: t, m: New(), shadow: New()}
+	tr := &transcript{t: t, clusters: make(map[string]*transcriptCluster)}
+	tr.selectCluster("")
 	lines := strings.Split(strings.TrimRight(text, "\n"), "\n")
 	for i := 0; i < len(lines); {
 		line := lines[i]
@@ -92,6 +111,16 @@ func runTranscript(t testing.TB, text string) string {
 		switch {
 		case line == "state":
 			tr.print(describeState(tr.m))
+		case line == "digest":
+			tr.print([]string{tr.m.Freeze().Digest()[:16]})
+		case strings.HasPrefix(line, "occupancy "):
+			tr.print(describeOccupancy(tr.m, strings.TrimPrefix(line, "occupancy ")))
+		case strings.HasPrefix(line, "cluster "):
+			p := &words{t: t, line: line, list: strings.Fields(line)[1:]}
+			tr.selectCluster(p.next())
+			if p.accept("term") {
+				tr.term = uint64(p.number())
+			}
 		case line == "restore":
 			tr.restore()
 		case strings.HasPrefix(line, "peek ") || strings.HasPrefix(line, "forecast "):
@@ -131,7 +160,7 @@ func (tr *transcript) print(lines []string) {
 // entry applies one entry and describes its outcome. After an entry that halts
 // the story goes on from the state before it.
 func (tr *transcript) entry(stamp clock.Millis, commands []string) []string {
-	entry, cmds := parseEntry(tr.t, stamp, commands)
+	entry, cmds := parseEntry(tr.t, tr.term, stamp, commands)
 	before := tr.m.Freeze()
 	out, err := tr.m.Apply(tr.index+1, entry, true)
 	if err != nil {

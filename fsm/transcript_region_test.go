@@ -1,0 +1,213 @@
+package fsm
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// The commands of a transcript for regions. The transcript plays the part of package federation: it
+// spells out each request to the parent, and each reply that reaches the region's log.
+//
+// At the parent:
+//
+//	region add|remove|destroy NAME
+//	request NAME/INCARNATION session S seq N[: ASK; REPORT; ACK ...]
+//
+//	ACK is ack POLICY generation G until START. The id of the region's cluster is its NAME.
+//
+// In a region, whose parent is always the cluster with the id "root":
+//
+//	reply to INCARNATION session S seq N term T sent-at MS stamp MS version V [removed]
+//	      [: GRANT; MINIMUM; SHARE ...]
+//	mirror VERSION: CHANGES                as for the command policies
+//	give-back POLICY/KEY in START keep N
+//	lost contact     lost clock-sample     lost session INCARNATION
+//
+//	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N.
+//	MINIMUM is minimum POLICY CREDITS generation G from START.
+//	SHARE is share POLICY/KEY N of LIMIT generation G holders N others N ttl MS.
+
+func (p *words) changeRegion() ChangeRegion {
+	do, ok := map[string]RegionChange{"add": AddRegion, "remove": RemoveRegion, "destroy": DestroyRegion}[p.next()]
+	if !ok {
+		p.t.Fatalf("%q: unknown change of a region", p.line)
+	}
+	return ChangeRegion{Do: do, Name: p.next()}
+}
+
+func parseRegionRequest(t testing.TB, line string) *RegionExchange {
+	head, rest := clauses(t, line)
+	x := &RegionExchange{Exchange: *head.exchangeHead(), OwnGeneration: 1}
+	x.ClusterID = x.EdgeID
+	for _, p := range rest {
+		if p.accept("ack") {
+			x.Acks = append(x.Acks, Ack{Policy: p.next(), Generation: uint64(p.labeled("generation")), Until: p.millis("until")})
+		} else {
+			p.addTo(&x.Exchange)
+		}
+	}
+	return x
+}
+
+func (p *words) millis(label string) clock.Millis { return clock.Millis(p.labeled(label)) }
+
+func parseParentReply(t testing.TB, line string) *Link {
+	p, rest := clauses(t, line)
+	c := &Link{To: escrow.Holder{Owner: "root", Generation: 1}}
+	c.To.Incarnation = uint64(p.labeled("to"))
+	c.To.Session = escrow.HolderID(p.labeled("session"))
+	c.To.Seq = uint64(p.labeled("seq"))
+	c.Term = uint64(p.labeled("term"))
+	c.Mine = p.millis("sent-at")
+	stamp := p.millis("stamp")
+	c.Policies = uint64(p.labeled("version"))
+	c.Root = RootClock{ID: "root", Passed: stamp, Latest: stamp, Version: c.Policies, Rates: clock.DefaultRates()}
+	if p.accept("removed") {
+		c.Removed, c.Root.Latest = true, 0
+	}
+	p.end()
+	for _, p := range rest {
+		switch w := p.next(); w {
+		case "grant":
+			c.Grants = append(c.Grants, p.grant())
+		case "minimum":
+			c.Handovers = append(c.Handovers, p.minimumUpdate())
+		case "share":
+			c.Portions = append(c.Portions, p.regionShare())
+		default:
+			t.Fatalf("%q: unknown word %q", line, w)
+		}
+		p.end()
+	}
+	return c
+}
+
+func (p *words) grant() Grant {
+	var g Grant
+	g.Policy, g.Key, _ = strings.Cut(p.next(), "/")
+	g.Granted = escrow.Credits(p.number())
+	p.next() // in
+	start, end, _ := strings.Cut(p.next(), "..")
+	g.Window = escrow.Window{Start: clock.Millis(p.parse(start)), End: clock.Millis(p.parse(end))}
+	g.TTL = p.millis("ttl")
+	g.Elsewhere = escrow.Credits(p.labeled("left"))
+	return g
+}
+
+func (p *words) minimumUpdate() Handover {
+	u := Handover{Policy: p.next()}
+	u.Credits = escrow.Credits(p.number())
+	u.Generation = uint64(p.labeled("generation"))
+	u.From = p.millis("from")
+	return u
+}
+
+func (p *words) regionShare() Portion {
+	name, key, _ := strings.Cut(p.next(), "/")
+	return Portion{Policy: name, Key: key, Share: share.Share{
+		Share: p.number(), Ceiling: p.labeled("of"), Generation: share.Generation(p.labeled("generation")),
+		Holders: p.labeled("holders"), Others: p.labeled("others"), TTL: p.millis("ttl"),
+	}}
+}
+
+func (p *words) parentLost() Unlink {
+	switch {
+	case p.accept("contact"):
+		return Unlink{Lost: LostContact}
+	case p.accept("clock-sample"):
+		return Unlink{Lost: LostAnchor}
+	}
+	return Unlink{Lost: LostSession, Incarnation: uint64(p.labeled("session"))}
+}
+
+func (p *words) giveBack() GiveBack {
+	name, key, _ := strings.Cut(p.next(), "/")
+	return GiveBack{Keeps: []Keep{{Policy: name, Key: key, Window: p.millis("in"), Credits: escrow.Credits(p.labeled("keep"))}}}
+}
+
+// holderName returns a printable name for the edge id of an edge or a region.
+func holderName(id string) string {
+	if name, ok := RegionOf(id); ok {
+		return "region " + name
+	}
+	return id
+}
+
+func describeParentStatus(n *News) []string {
+	s := fmt.Sprintf("stamp %d, version %d", n.Root.Passed, n.Policies)
+	if n.Removed {
+		s += ", removed"
+	}
+	lines := []string{s}
+	for _, u := range n.Handovers {
+		lines = append(lines, fmt.Sprintf("minimum %s %d, generation %d, from %d", u.Policy, u.Credits, u.Generation, u.From))
+	}
+	return lines
+}
+
+func describeDemand(d Draw) string {
+	s := fmt.Sprintf("demand for %s/%s: ", d.Policy, d.Key)
+	if d.Use != nil {
+		return s + fmt.Sprintf("want %d", d.Use.Want)
+	}
+	s += fmt.Sprintf("cost %d, lacking %d", d.Cost, d.Lack)
+	if d.Waits {
+		s += ", waiting"
+	}
+	return s
+}
+
+// describeRegions prints what a parent knows about its regions.
+func describeRegions(m *Machine) (lines []string) {
+	v := m.Freeze()
+	for _, r := range v.Regions() {
+		s := fmt.Sprintf("region %s: last seen %d, requests %d, refused asks %d", r.Name, r.Seen, r.Exchanges, r.Refused)
+		if r.Removed {
+			s += ", removed"
+		}
+		lines = append(lines, s)
+	}
+	for _, h := range v.RegionHoldings() {
+		s := fmt.Sprintf("region %s, policy %s: holds %d, used %d, minimum withheld %d", h.Region, h.Policy, h.Held, h.Used, h.Reserve)
+		if h.Unacknowledged {
+			s += ", not acknowledged"
+		}
+		lines = append(lines, s)
+	}
+	return lines
+}
+
+// describeParent prints what a region knows about its parent, and the credits that it holds.
+func describeParent(m *Machine) (lines []string) {
+	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
+	p, v := m.Parent(), m.Freeze()
+	if p.Owner == "" {
+		return nil
+	}
+	add("parent %q: incarnation %d, session %d, seq %d, unreachable %t, removed %t",
+		p.Owner, p.Incarnation, p.Session, p.Seq, p.Away, p.Removed)
+	add("root clock: stamp %d, at least %d", p.Root.Passed, p.Earliest(v.Now()))
+	if latest, ok := p.Latest(p.Term, v.Now()); ok {
+		add("clock sample of term %d, sent at %d: the root clock is at most %d", p.Term, p.Mine, latest)
+	}
+	_, policies := m.Policies()
+	for _, q := range policies {
+		if a := m.Ack(q.Name); a.Generation != 0 {
+			add("minimum %s: %d in this window, ack generation %d until %d", q.Name, q.OwnReserve, a.Generation, a.Until)
+		}
+	}
+	for e := range v.Escrows {
+		note := ""
+		if e.Recalled {
+			note = ", recalled"
+		}
+		add("escrow %s/%s %v: granted %d, returned %d, minimum %d, out %d, unspent %d, parent has %d left%s",
+			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Own, e.Out, e.Unspent, e.Elsewhere, note)
+	}
+	return lines
+}
