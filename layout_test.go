@@ -51,7 +51,7 @@ var mayImport = map[string][]string{
 	"jepsen":                {"jepsen", "internal/ports", "internal/testenv", "federation", "access", "cmd", "api", "server/rpc", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/seam"},
 	"deploy":                {},
 	"examples":              {"edge"},
-	"interop":               {"edge", "internal/ports", "internal/debs", "internal/testenv", "jepsen/host", "jepsen/netfault", "jepsen/history"},
+	"interop":               {"edge", "internal/ports", "internal/debs", "internal/testenv", "jepsen/host", "jepsen/history"},
 }
 
 // pure are the packages that are values in, values out.

@@ -27,7 +27,7 @@ func (r *round) besideGuards(ctx context.Context) error {
 	var callers sync.WaitGroup
 	for range 2 {
 		cfg := sdk.DefaultConfig()
-		cfg.Addresses = r.cluster.addresses(0)
+		cfg.Addresses = r.cluster.Addresses()
 		e, err := sdk.Open(ctx, cfg)
 		if err != nil {
 			return err
@@ -53,7 +53,7 @@ func (r *round) besideGuards(ctx context.Context) error {
 			})
 		}
 	}
-	out, err := output(command(ctx, "interop/python", r.tools.python, "holders.py", r.cluster.addresses(0)[0], guardedPolicy, "4"))
+	out, err := output(command(ctx, "interop/python", r.tools.python, "holders.py", r.cluster.Nodes[0].GRPC, guardedPolicy, "4"))
 	stop()
 	if callers.Wait(); err != nil {
 		return fmt.Errorf("holders.py: %w", err)

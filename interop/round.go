@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/jepsen/host/local"
 )
 
 // A round is one run of all clients.
@@ -19,7 +20,7 @@ type round struct {
 	clients []*client
 	skipped []string
 
-	cluster  *cluster
+	cluster  *local.Cluster
 	verdicts []*verdict
 	tallies  []*tally
 	outages  []outage
@@ -40,14 +41,14 @@ const (
 
 // run does the round. Everything that it started has ended when it returns.
 func (r *round) run(ctx context.Context) (err error) {
-	r.cluster, err = openCluster(r.tools.tkcoord, r.dir)
+	err = bounded(ctx, startTime, func(ctx context.Context) (err error) {
+		r.cluster, err = startCluster(ctx, r.tools.tkcoord, r.dir)
+		return err
+	})
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, r.cluster.close()) }()
-	if err := bounded(ctx, startTime, func(ctx context.Context) error { return r.cluster.start(ctx, "interop/policies.yaml") }); err != nil {
-		return fmt.Errorf("start the cluster: %w", err)
-	}
+	defer func() { err = errors.Join(err, r.cluster.Close()) }()
 	fmt.Println("three nodes serve; every client on its own")
 	if err := bounded(ctx, contractTime, r.contract); err != nil {
 		return err
@@ -63,8 +64,8 @@ func (r *round) run(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	err = bounded(ctx, stopTime, r.cluster.stop)
-	r.problems = append(r.problems, r.cluster.trouble()...)
+	err = bounded(ctx, stopTime, r.cluster.Stop)
+	r.problems = append(r.problems, r.cluster.Failures()...)
 	return err
 }
 
@@ -78,15 +79,15 @@ func bounded(ctx context.Context, most time.Duration, f func(context.Context) er
 func (r *round) suite(i int, mode string, leader int, stop <-chan struct{}) (*suite, error) {
 	c := r.clients[i]
 	j := job{
-		Mode: mode, Secret: secret, Guarded: r.cluster.guarded().calls,
-		Targets: r.cluster.addresses(leader + i), // so that some begin with the leader and some do not
+		Mode: mode, Secret: secret, Guarded: r.cluster.Nodes[guardedIndex].GRPC,
+		Targets: rotate(r.cluster.Addresses(), leader+i), // so that some begin with the leader and some do not
 	}
 	return newSuite(c, r.tools, j, filepath.Join(r.dir, c.name+"-"+mode+".log"), stop)
 }
 
 // contract runs every suite once, all at the same time: their keys differ.
 func (r *round) contract(ctx context.Context) error {
-	leader, term, err := r.cluster.awaitLeader(ctx, 0)
+	leader, term, err := r.cluster.AwaitLeader(ctx, 0)
 	if err != nil {
 		return err
 	}
@@ -106,7 +107,7 @@ func (r *round) contract(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	_, now, err := r.cluster.awaitLeader(ctx, 0)
+	_, now, err := r.cluster.AwaitLeader(ctx, 0)
 	for _, v := range r.verdicts {
 		if v.interrupted > 0 && now == term {
 			v.fail("%d calls had no answer, and there was no election", v.interrupted)
@@ -120,7 +121,7 @@ func (r *round) contract(ctx context.Context) error {
 
 // failover runs all suites together while leaders are killed and come back.
 func (r *round) failover(ctx context.Context) error {
-	leader, _, err := r.cluster.awaitLeader(ctx, 0)
+	leader, _, err := r.cluster.AwaitLeader(ctx, 0)
 	if err != nil {
 		return err
 	}
@@ -176,23 +177,23 @@ func (r *round) attack(ctx context.Context, suites []*suite) error {
 		return fmt.Errorf("before a leader was killed: %w", err)
 	}
 	for range r.kills {
-		leader, term, err := r.cluster.awaitLeader(ctx, 0)
+		leader, term, err := r.cluster.AwaitLeader(ctx, 0)
 		if err != nil {
 			return err
 		}
-		n := r.cluster.nodes[leader]
+		n := r.cluster.Nodes[leader]
 		killed := history.Now()
 		if err := n.Kill(); err != nil {
 			return err
 		}
 		var next int
-		err = bounded(ctx, electTime, func(ctx context.Context) (err error) { next, _, err = r.cluster.awaitLeader(ctx, term); return err })
+		err = bounded(ctx, electTime, func(ctx context.Context) (err error) { next, _, err = r.cluster.AwaitLeader(ctx, term); return err })
 		if err != nil {
 			return fmt.Errorf("no leader after %s was killed: %w", n.Name(), err)
 		}
 		elected := history.Now()
 		r.outages = append(r.outages, outage{int64(killed), int64(elected), never})
-		r.note("killed the leader %s; %s led after %.2f s", n.Name(), r.cluster.nodes[next].Name(), elected.Sub(killed).Seconds())
+		r.note("killed the leader %s; %s led after %.2f s", n.Name(), r.cluster.Nodes[next].Name(), elected.Sub(killed).Seconds())
 		if err := traffic(ctx, suites); err != nil {
 			return fmt.Errorf("while %s was gone: %w", n.Name(), err)
 		}

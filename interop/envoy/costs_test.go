@@ -107,7 +107,7 @@ func TestCostsAfterTheResponse(t *testing.T) {
 	if !*long {
 		return
 	}
-	theirs := tokensServed(t, &cluster{t: t, dir: t.TempDir(), nodes: [3]node{{envoy: ratelimit}, {envoy: ratelimit}, {envoy: ratelimit}}})
+	theirs := tokensServed(t, &cluster{t: t, dir: t.TempDir(), nodes: []node{{envoy: ratelimit}, {envoy: ratelimit}, {envoy: ratelimit}}})
 	for name := range want {
 		t.Logf("%s: %d tokens with tkcoord, %d with ratelimit", name, ours[name], theirs[name])
 		if ours[name] > theirs[name] {

@@ -85,7 +85,7 @@ func (f *fleet) tally(begin, end time.Time) tally {
 
 // lag returns how far the cluster clock is behind the wall clock. Each election adds a little.
 func (c *cluster) lag() time.Duration {
-	conn, err := grpc.NewClient(c.find(leads).grpc, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient(c.find(leads).GRPC, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	check(c.t, err)
 	defer conn.Close()
 	s, err := tkcoordv1.NewAdminClient(conn).Status(c.t.Context(), new(tkcoordv1.StatusRequest))

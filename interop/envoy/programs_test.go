@@ -19,7 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/local"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -95,22 +95,31 @@ func port(address string) string {
 
 // start starts a program, which ends with the test, also if that is killed.
 func start(t *testing.T, dir string, env []string, argv ...string) *host.Process {
-	thread, log := netfault.NewThread(), filepath.Join(t.TempDir(), "log")
-	p, err := host.NewProcess(host.Spec{Name: filepath.Base(argv[0]), Argv: func(int) []string { return argv }, Env: env, Dir: dir, Log: log, Thread: thread})
+	log := filepath.Join(t.TempDir(), "log")
+	p, err := host.StartProcess(host.Spec{
+		Name: filepath.Base(argv[0]), Argv: func(int) []string { return argv }, Env: env, Dir: dir, Log: log,
+	})
 	check(t, err)
+	showOnFailure(t, p.Name(), log)
 	t.Cleanup(func() {
 		for _, e := range p.Exits() {
 			if !e.Told {
 				t.Errorf("%s ended by itself: %s", p.Name(), e.State)
 			}
 		}
-		_, _ = p.Close(), thread.Close()
-		if text := read(t, log); t.Failed() {
-			t.Logf("%s said:\n%s", p.Name(), text[max(0, len(text)-1000):])
+		check(t, p.Close())
+	})
+	return p
+}
+
+// showOnFailure logs the end of a program's log file if the test fails.
+func showOnFailure(t *testing.T, name, log string) {
+	t.Cleanup(func() {
+		if t.Failed() {
+			text := read(t, log)
+			t.Logf("the log of %s ends with:\n%s", name, text[max(0, len(text)-1000):])
 		}
 	})
-	check(t, p.Start())
-	return p
 }
 
 func tkcoord(t *testing.T) string {
@@ -187,15 +196,15 @@ func metric(url, name string) float64 {
 type cluster struct {
 	t     *testing.T
 	dir   string
-	nodes [3]node
+	nodes []node
 }
 
 type node struct {
-	*host.Process
-	grpc, gossip, http, envoy string
+	*local.Node
+	envoy string // the address of the listener for Envoys
 }
 
-func (n *node) metric(name string) float64 { return metric(n.http+"/metrics", name) }
+func (n *node) metric(name string) float64 { return metric(n.HTTP+"/metrics", name) }
 
 // startCluster starts one with the policies of some files. A secure one has its certificates in tls.
 func startCluster(t *testing.T, secure bool, files ...string) *cluster {
@@ -212,22 +221,25 @@ func startCluster(t *testing.T, secure bool, files ...string) *cluster {
 		return fmt.Sprintf(" --tls-ca tls/ca.pem --tls-cert tls/%s.pem --tls-key tls/%[1]s-key.pem", kind+"-"+name)
 	}
 	do("cert ca --dir tls")
-	all := ""
-	for i := range c.nodes {
-		n, name := &c.nodes[i], fmt.Sprint("n", i)
-		*n = node{grpc: address(t), gossip: address(t), http: address(t), envoy: address(t)}
-		line := fmt.Sprintf("serve --cluster prod --node-id %s --data %[1]s --grpc %s --raft %s --gossip %s --http %s --envoy %s --join %s",
-			name, n.grpc, address(t), n.gossip, n.http, n.envoy, c.nodes[0].gossip) + tls("node", name, "--host 127.0.0.1")
-		n.Process = start(t, c.dir, nil, append([]string{tkcoord(t)}, strings.Fields(line)...)...)
-		_, err := n.AwaitListening(t.Context())
-		check(t, err)
-		all += " " + n.grpc
-	}
-	operator := " --addr " + c.nodes[0].grpc + tls("operator", "ann", "")
-	do("init" + all + operator + " --policies " + write(t, c.dir, "policies.yaml", merged(t, files)))
-	for _, n := range c.nodes {
-		_, err := n.AwaitReady(t.Context())
-		check(t, err)
+	started, err := local.Start(t.Context(), local.Config{
+		Binary: tkcoord(t), Dir: c.dir, Name: "prod", Nodes: 3, Policies: write(t, c.dir, "policies.yaml", merged(t, files)),
+		ClientFlags: strings.Fields(tls("operator", "ann", "")),
+		NodeSettings: func(name string) (flags, env []string) {
+			showOnFailure(t, name, filepath.Join(c.dir, name+".log"))
+			n := node{envoy: address(t)}
+			c.nodes = append(c.nodes, n)
+			return strings.Fields("--envoy " + n.envoy + tls("node", name, "--host 127.0.0.1")), nil
+		},
+	})
+	check(t, err)
+	t.Cleanup(func() {
+		for _, failure := range started.Failures() {
+			t.Error(failure)
+		}
+		check(t, started.Close())
+	})
+	for i, n := range started.Nodes {
+		c.nodes[i].Node = n
 	}
 	return c
 }

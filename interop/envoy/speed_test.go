@@ -5,14 +5,13 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"strconv"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
+
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -23,14 +22,9 @@ type target struct {
 }
 
 // busy returns the processor time of the processes so far.
-func (x *target) busy(t *testing.T) (sum time.Duration) {
+func (x *target) busy() (sum time.Duration) {
 	for _, p := range x.processes {
-		_, stat, _ := strings.Cut(read(t, fmt.Sprintf("/proc/%d/stat", p.PID())), ") ")
-		for _, field := range strings.Fields(stat)[11:13] { // user and system
-			ticks, err := strconv.Atoi(field)
-			check(t, err)
-			sum += time.Duration(ticks) * 10 * time.Millisecond
-		}
+		sum += p.CPUTime()
 	}
 	return sum
 }
@@ -40,7 +34,7 @@ func (x *target) measure(t *testing.T, requests []*rls.RateLimitRequest) (micros
 	const span = 2 * time.Second
 	var calls atomic.Int64
 	var callers sync.WaitGroup
-	before, end := x.busy(t), time.Now().Add(span)
+	before, end := x.busy(), time.Now().Add(span)
 	for i := range 64 {
 		callers.Go(func() {
 			for time.Now().Before(end) {
@@ -57,7 +51,7 @@ func (x *target) measure(t *testing.T, requests []*rls.RateLimitRequest) (micros
 	}
 	callers.Wait()
 	n := float64(calls.Load())
-	return float64((x.busy(t) - before).Microseconds()) / n, n / span.Seconds()
+	return float64((x.busy() - before).Microseconds()) / n, n / span.Seconds()
 }
 
 // One node of three is asked, and one ratelimit with its Redis, in turns. The time of all their processes counts.

@@ -22,8 +22,8 @@ func (c *Config) busy(ctx context.Context, r *Report) error {
 	}
 	defer cl.stop()
 	ours := []counter{func(ctx context.Context) (most int, err error) {
-		for i := range cl.nodes {
-			s, serr := cl.status(ctx, i)
+		for _, n := range cl.Nodes {
+			s, serr := n.Status(ctx)
 			if serr != nil {
 				return 0, serr
 			}
@@ -91,7 +91,7 @@ type counter func(ctx context.Context) (int, error)
 
 // patiently asks until there is an answer.
 func patiently(ctx context.Context, count counter) (n int, err error) {
-	ctx, cancel := context.WithTimeout(ctx, bootPatience)
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		if n, err = count(ctx); err == nil || ctx.Err() != nil {

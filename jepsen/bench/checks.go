@@ -47,11 +47,11 @@ var errDenied = errors.New("a check was denied")
 func (cl *cluster) checks(ctx context.Context, l checking, duration time.Duration) (sample, error) {
 	var clients []throttlekitv1.RateLimiterClient
 	for i := range l.callers {
-		if i >= connsPerNode*len(cl.grpc) { // share a connection
-			clients = append(clients, clients[i-connsPerNode*len(cl.grpc)])
+		if i >= connsPerNode*len(cl.Nodes) { // share a connection
+			clients = append(clients, clients[i-connsPerNode*len(cl.Nodes)])
 			continue
 		}
-		conn, err := grpc.NewClient("passthrough:///"+cl.grpc[i%len(cl.grpc)], grpc.WithTransportCredentials(insecure.NewCredentials()))
+		conn, err := grpc.NewClient("passthrough:///"+cl.Nodes[i%len(cl.Nodes)].GRPC, grpc.WithTransportCredentials(insecure.NewCredentials()))
 		if err != nil {
 			return sample{}, err
 		}

@@ -117,7 +117,7 @@ func (cl *cluster) serve(ctx context.Context, d demand, duration time.Duration) 
 	var all []*asker
 	keys, cfg := d.names(), edge.DefaultConfig()
 	for i := range d.edges {
-		cfg.Addresses, cfg.EdgeID = cl.grpc, fmt.Sprintf("edge-%d-%08x", i, rand.Uint32())
+		cfg.Addresses, cfg.EdgeID = cl.Addresses(), fmt.Sprintf("edge-%d-%08x", i, rand.Uint32())
 		e, err := edge.Open(ctx, cfg)
 		if err != nil {
 			return s, err

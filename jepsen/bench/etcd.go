@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
 )
@@ -16,13 +17,13 @@ import (
 type etcdCluster struct{ yardstick }
 
 func startEtcd(ctx context.Context, c *Config) (_ *etcdCluster, err error) {
-	ports, err := freePorts(2 * c.Nodes)
+	firstPort, err := ports.Row(2 * c.Nodes)
 	if err != nil {
 		return nil, err
 	}
 	var members []string
 	for i := range c.Nodes {
-		members = append(members, fmt.Sprintf("e%d=http://127.0.0.1:%d", i, ports[2*i]))
+		members = append(members, fmt.Sprintf("e%d=http://127.0.0.1:%d", i, firstPort+2*i))
 	}
 	e := &etcdCluster{yardstick{name: "etcd"}}
 	for i := range c.Nodes {
@@ -32,20 +33,18 @@ func startEtcd(ctx context.Context, c *Config) (_ *etcdCluster, err error) {
 			e.stop()
 			return nil, err
 		}
-		peer, client := fmt.Sprintf("http://127.0.0.1:%d", ports[2*i]), fmt.Sprintf("http://127.0.0.1:%d", ports[2*i+1])
-		n := &child{name: "etcd " + name, log: filepath.Join(c.Dir, "etcd-"+name+".log"), args: []string{
+		peer, client := fmt.Sprintf("http://127.0.0.1:%d", firstPort+2*i), fmt.Sprintf("http://127.0.0.1:%d", firstPort+2*i+1)
+		argv := []string{
 			c.Etcd, "--name", name, "--data-dir", dir,
 			"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
 			"--listen-client-urls", client, "--advertise-client-urls", client,
 			"--initial-cluster", strings.Join(members, ","), "--initial-cluster-state", "new",
 			"--initial-cluster-token", "tkcoord-bench", "--log-level", "error",
-		}}
-		if _, err := n.start(ctx, 0); err != nil {
+		}
+		if err := e.start(c.Dir, name, strings.TrimPrefix(client, "http://"), argv, nil); err != nil {
 			e.stop()
 			return nil, err
 		}
-		e.nodes = append(e.nodes, n)
-		e.clients = append(e.clients, strings.TrimPrefix(client, "http://"))
 	}
 	if err := e.waitReady(ctx, func(ctx context.Context, c *grpc.ClientConn) error { return put(ctx, c, "ready", "") }); err != nil {
 		e.stop()

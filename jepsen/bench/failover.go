@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/jepsen/host/local"
 )
 
 // failover kills the leader again and again and measures how long it takes until
@@ -19,7 +20,7 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 		return err
 	}
 	defer cl.stop()
-	w, err := startWitness(ctx, cl.grpc)
+	w, err := startWitness(ctx, cl.Addresses())
 	if err != nil {
 		return err
 	}
@@ -32,19 +33,21 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 		if err != nil {
 			return err
 		}
-		if err := cl.probe(ctx, prober, -1); err != nil {
+		if err := cl.probe(ctx, prober, nil); err != nil {
 			return fmt.Errorf("before kill %d: %w", kill+1, err)
 		}
 		at := time.Now()
-		cl.nodes[lead].kill()
+		if err := lead.Kill(); err != nil {
+			return err
+		}
 		if err := cl.probe(ctx, prober, lead); err != nil {
 			return fmt.Errorf("after kill %d: %w", kill+1, err)
 		}
 		s.latencies = append(s.latencies, time.Since(at))
-		if _, err := cl.nodes[lead].start(ctx, bootPatience); err != nil {
+		if err := lead.Start(); err != nil {
 			return err
 		}
-		if err := cl.waitReady(ctx, bootPatience); err != nil {
+		if err := cl.awaitServing(ctx); err != nil {
 			return err
 		}
 		if (kill+1)%10 == 0 {
@@ -62,21 +65,17 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 }
 
 // probe asks for a new grant at each node but one in turn until one gives it.
-func (cl *cluster) probe(ctx context.Context, e *edgeState, not int) error {
-	ctx, cancel := context.WithTimeout(ctx, bootPatience)
+func (cl *cluster) probe(ctx context.Context, e *edgeState, except *local.Node) error {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	var last error
 	for {
-		for i := range cl.nodes {
-			if i == not {
+		for _, n := range cl.Nodes {
+			if n == except {
 				continue
 			}
-			conn, err := cl.dial(cl.grpc[i])
-			if err != nil {
-				return err
-			}
 			try, stop := context.WithTimeout(ctx, 250*time.Millisecond)
-			last = e.exchange(try, tkcoordv1.NewEdgeClient(conn))
+			last = e.exchange(try, tkcoordv1.NewEdgeClient(n.Conn))
 			stop()
 			if last == nil {
 				return nil

@@ -158,10 +158,6 @@ func (cl *cluster) digests(ctx context.Context, every time.Duration) (all []span
 	if err != nil {
 		return nil, err
 	}
-	conn, err := cl.dial(cl.grpc[lead])
-	if err != nil {
-		return nil, err
-	}
 	t := time.NewTicker(every)
 	defer t.Stop()
 	for {
@@ -171,7 +167,7 @@ func (cl *cluster) digests(ctx context.Context, every time.Duration) (all []span
 		case <-t.C:
 		}
 		begin := time.Now()
-		res, err := tkcoordv1.NewAdminClient(conn).Digest(ctx, &tkcoordv1.DigestRequest{})
+		res, err := tkcoordv1.NewAdminClient(lead.Conn).Digest(ctx, &tkcoordv1.DigestRequest{})
 		all = append(all, span{begin, time.Now()})
 		if ctx.Err() != nil {
 			return all, nil

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/jepsen/host/local"
 )
 
 // Many edges share a large concurrency limit, and few a small one.
@@ -45,14 +46,14 @@ func (c *Config) guards(ctx context.Context, r *Report) error {
 		return err
 	}
 	c.say("%d edges share a limit of %d", largeEdges, largeLimit)
-	if err := c.manyGuards(ctx, r, &fleet{cl: cl, policy: "large"}, cl.nodes[lead]); err != nil {
+	if err := c.manyGuards(ctx, r, &fleet{cl: cl, policy: "large"}, lead); err != nil {
 		return err
 	}
 	c.say("edges join and die, and so does the leader")
-	return c.movingGuards(ctx, r, &fleet{cl: cl, policy: "small"}, cl.nodes[lead])
+	return c.movingGuards(ctx, r, &fleet{cl: cl, policy: "small"}, lead)
 }
 
-func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *child) error {
+func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *local.Node) error {
 	defer f.abandon()
 	for range largeEdges {
 		if _, err := f.join(ctx, 10); err != nil {
@@ -67,11 +68,12 @@ func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *ch
 		}
 		_ = pause(ctx, 12*time.Second) // until the shares have settled; if it fails, so does the next one
 		f.longestWait.Store(0)
-		begin, cpu, reports := time.Now(), leader.cpu(), f.exchanges()
+		begin, cpu, reports := time.Now(), leader.CPUTime(), f.exchanges()
 		used, err := f.meanInFlight(ctx, c.Duration)
 		took := time.Since(begin).Seconds()
 		r.Rows = append(r.Rows, Row{
-			Name: fmt.Sprintf("%d guards at a load of %.1f", largeEdges, load), Value: 100 * (leader.cpu() - cpu).Seconds() / took, Unit: "% of a core, leader",
+			Name:  fmt.Sprintf("%d guards at a load of %.1f", largeEdges, load),
+			Value: 100 * (leader.CPUTime() - cpu).Seconds() / took, Unit: "% of a core, leader",
 			Note: fmt.Sprintf("%.0f reports/s, %.1f %% of the limit in use, longest wait %.1f s",
 				float64(f.exchanges()-reports)/took, 100*used/largeLimit, time.Duration(f.longestWait.Load()).Seconds()),
 		})
@@ -83,7 +85,7 @@ func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *ch
 	return f.within(largeLimit)
 }
 
-func (c *Config) movingGuards(ctx context.Context, r *Report, f *fleet, leader *child) error {
+func (c *Config) movingGuards(ctx context.Context, r *Report, f *fleet, leader *local.Node) error {
 	var callers sync.WaitGroup
 	defer callers.Wait()
 	defer f.abandon()
@@ -116,7 +118,9 @@ func (c *Config) movingGuards(ctx context.Context, r *Report, f *fleet, leader *
 	}
 	r.Rows = append(r.Rows, Row{Name: "the share of a dead edge is back after", Value: ms(took), Unit: "ms", Note: "its ttl is 6 s"})
 	if c.Nodes > 1 {
-		leader.kill()
+		if err := leader.Kill(); err != nil {
+			return err
+		}
 		used, err := f.meanInFlight(ctx, 7*time.Second)
 		if err != nil {
 			return err
@@ -131,7 +135,7 @@ func (c *Config) movingGuards(ctx context.Context, r *Report, f *fleet, leader *
 
 func (f *fleet) join(ctx context.Context, waiting int) (*edge.Guard, error) {
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.Logger = f.cl.grpc, slog.New(slog.DiscardHandler)
+	cfg.Addresses, cfg.Logger = f.cl.Addresses(), slog.New(slog.DiscardHandler)
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		return nil, err

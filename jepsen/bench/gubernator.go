@@ -3,9 +3,9 @@ package bench
 import (
 	"context"
 	"fmt"
-	"path/filepath"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/ports"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
 )
@@ -16,25 +16,24 @@ type gubernator struct{ yardstick }
 // startGubernator starts the processes with their default settings. They tell each other apart by IP
 // address, so each has one of its own on loopback.
 func startGubernator(ctx context.Context, c *Config) (*gubernator, error) {
-	ports, err := freePorts(3)
+	firstPort, err := ports.Row(3)
 	if err != nil {
 		return nil, err
 	}
 	g := &gubernator{yardstick{name: "Gubernator"}}
 	for i := range c.Nodes {
 		name := fmt.Sprintf("g%d", i)
-		at := func(door int) string { return fmt.Sprintf("127.0.0.%d:%d", i+1, ports[door]) }
-		n := &child{name: "Gubernator " + name, log: filepath.Join(c.Dir, "gubernator-"+name+".log"), args: []string{c.Gubernator}, env: []string{
+		at := func(offset int) string { return fmt.Sprintf("127.0.0.%d:%d", i+1, firstPort+offset) }
+		env := []string{
 			"GUBER_GRPC_ADDRESS=" + at(0), "GUBER_ADVERTISE_ADDRESS=" + at(0), "GUBER_HTTP_ADDRESS=" + at(1),
 			"GUBER_PEER_DISCOVERY_TYPE=member-list", "GUBER_MEMBERLIST_NODE_NAME=" + name, "GUBER_INSTANCE_ID=" + name,
 			"GUBER_MEMBERLIST_ADDRESS=" + at(2), "GUBER_MEMBERLIST_BIND_ADDRESS=" + at(2), "GUBER_MEMBERLIST_ADVERTISE_ADDRESS=" + at(0),
-			fmt.Sprintf("GUBER_MEMBERLIST_KNOWN_NODES=127.0.0.1:%d", ports[2]), "GUBER_LOG_LEVEL=error",
-		}}
-		if _, err := n.start(ctx, 0); err != nil {
+			fmt.Sprintf("GUBER_MEMBERLIST_KNOWN_NODES=127.0.0.1:%d", firstPort+2), "GUBER_LOG_LEVEL=error",
+		}
+		if err := g.start(c.Dir, name, at(0), []string{c.Gubernator}, env); err != nil {
 			g.stop()
 			return nil, err
 		}
-		g.nodes, g.clients = append(g.nodes, n), append(g.clients, at(0))
 	}
 	if err := g.waitReady(ctx, g.complete); err != nil {
 		g.stop()

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/jepsen/host/local"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -128,9 +129,9 @@ func transient(err error) bool {
 	return code == codes.Unavailable || code == codes.Unknown && err != nil
 }
 
-// callers makes the callers of a load, a few connections to the leader between
+// newCallers makes the callers of a load, a few connections to the leader between
 // them.
-func (cl *cluster) callers(lead int, l load) ([]*caller, func(), error) {
+func newCallers(lead *local.Node, l load) ([]*caller, func(), error) {
 	const conns = 4
 	var open []*grpc.ClientConn
 	closeAll := func() {
@@ -139,7 +140,7 @@ func (cl *cluster) callers(lead int, l load) ([]*caller, func(), error) {
 		}
 	}
 	for range conns {
-		c, err := grpc.NewClient("passthrough:///"+cl.grpc[lead], grpc.WithTransportCredentials(insecure.NewCredentials()))
+		c, err := grpc.NewClient("passthrough:///"+lead.GRPC, grpc.WithTransportCredentials(insecure.NewCredentials()))
 		if err != nil {
 			closeAll()
 			return nil, nil, err
@@ -184,7 +185,7 @@ func (cl *cluster) introduce(ctx context.Context, l load) ([]*caller, func(), er
 	if err != nil {
 		return nil, nil, err
 	}
-	callers, closeAll, err := cl.callers(lead, l)
+	callers, closeAll, err := newCallers(lead, l)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/jepsen/host"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -16,8 +18,22 @@ import (
 // nodes, on the same machine.
 type yardstick struct {
 	name    string
-	nodes   []*child
+	nodes   []*host.Process
 	clients []string // where the processes take calls
+}
+
+// start starts one more process, whose output goes to a file in dir. client is the address at
+// which the process will accept requests.
+func (y *yardstick) start(dir, name, client string, argv, env []string) error {
+	name = y.name + "-" + name
+	p, err := host.StartProcess(host.Spec{
+		Name: name, Argv: func(int) []string { return argv }, Env: env, Log: filepath.Join(dir, name+".log"),
+	})
+	if err != nil {
+		return err
+	}
+	y.nodes, y.clients = append(y.nodes, p), append(y.clients, client)
+	return nil
 }
 
 // rawBytes sends and receives messages that are encoded already: the benchmark needs one call of
@@ -37,9 +53,9 @@ func (y *yardstick) dial(address string) (*grpc.ClientConn, error) {
 
 // waitReady returns once each process answers a call.
 func (y *yardstick) waitReady(ctx context.Context, call func(context.Context, *grpc.ClientConn) error) error {
-	ctx, cancel := context.WithTimeout(ctx, bootPatience)
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	for i, address := range y.clients {
+	for _, address := range y.clients {
 		conn, err := y.dial(address)
 		if err != nil {
 			return err
@@ -49,7 +65,7 @@ func (y *yardstick) waitReady(ctx context.Context, call func(context.Context, *g
 			err = call(try, conn)
 			stop()
 			if ctx.Err() != nil {
-				return errors.Join(fmt.Errorf("%s at %s not ready: %w: %s", y.name, address, err, tail(y.nodes[i].log)), conn.Close())
+				return errors.Join(fmt.Errorf("%s at %s not ready: %w", y.name, address, err), conn.Close())
 			}
 			if err != nil {
 				time.Sleep(retryPause)
@@ -105,13 +121,13 @@ func (y *yardstick) load(ctx context.Context, callers int, d time.Duration, call
 
 func (y *yardstick) cpu() (sum time.Duration) {
 	for _, n := range y.nodes {
-		sum += n.cpu()
+		sum += n.CPUTime()
 	}
 	return sum
 }
 
 func (y *yardstick) stop() {
 	for _, n := range y.nodes {
-		n.kill()
+		_ = n.Close() // An error here does not invalidate what was measured.
 	}
 }

@@ -35,6 +35,7 @@ type Spec struct {
 	Log string
 	// Thread is what the process is started on. It lives in the thread's network
 	// namespace and dies with the thread, so also when the harness is killed.
+	// If Thread is nil, the Process has a thread of its own until it is closed.
 	Thread *netfault.Thread
 	// Starting is called before each life of the process, and what it returns once
 	// the process is there, with its number, or 0 if it could not be started. Both
@@ -60,6 +61,8 @@ type Exit struct {
 type Process struct {
 	spec Spec
 	log  *logFile
+	// ownsThread is true if NewProcess created spec.Thread, so that Close must end it.
+	ownsThread bool
 
 	mu     sync.Mutex // guards the rest
 	life   *life      // nil while it does not run
@@ -83,7 +86,23 @@ func NewProcess(s Spec) (*Process, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Process{spec: s, log: l}, nil
+	p := &Process{spec: s, log: l}
+	if s.Thread == nil {
+		p.spec.Thread, p.ownsThread = netfault.NewThread(), true
+	}
+	return p, nil
+}
+
+// StartProcess creates a process and starts it. If it succeeds, the caller must call Close.
+func StartProcess(s Spec) (*Process, error) {
+	p, err := NewProcess(s)
+	if err != nil {
+		return nil, err
+	}
+	if err := p.Start(); err != nil {
+		return nil, errors.Join(err, p.Close())
+	}
+	return p, nil
 }
 
 // Name returns the name of the process's host.
@@ -107,7 +126,7 @@ func (p *Process) start(maybe int) (*life, error) {
 	}
 	argv := p.spec.Argv(p.lives)
 	cmd := exec.Command(argv[0], argv[1:]...)
-	cmd.Env = append(cleanEnviron(), p.spec.Env...)
+	cmd.Env = append(CleanEnviron(), p.spec.Env...)
 	cmd.Dir, cmd.Stdout, cmd.Stderr = p.spec.Dir, p.log, p.log
 	cmd.SysProcAttr, cmd.WaitDelay = dieWithParent(), outputTime
 	p.log.begin()
@@ -141,9 +160,9 @@ func (p *Process) begin(cmd *exec.Cmd) error {
 // child of it still holds the pipe.
 const outputTime = 200 * time.Millisecond
 
-// cleanEnviron is the harness's environment less what the program under test
-// would take for its settings.
-func cleanEnviron() []string {
+// CleanEnviron returns the environment of this process without the variables that tkcoord reads
+// as settings.
+func CleanEnviron() []string {
 	return slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "TKCOORD_") })
 }
 
@@ -285,6 +304,9 @@ func (p *Process) Close() error {
 		case <-time.After(closeTime):
 			return fmt.Errorf("%s, process %d, cannot be killed", p.spec.Name, l.cmd.Process.Pid)
 		}
+	}
+	if p.ownsThread {
+		return errors.Join(p.spec.Thread.Close(), p.log.Close())
 	}
 	return p.log.Close()
 }

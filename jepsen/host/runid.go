@@ -39,16 +39,9 @@ func underWay(id string) bool {
 // startTime returns when a process was started, in the kernel's ticks since
 // boot, or "gone".
 func startTime(pid int) string {
-	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	fields, err := procStat(pid)
 	if err != nil {
 		return "gone"
 	}
-	// The name is in parentheses and may hold anything; start time is field 22,
-	// the twentieth after it.
-	text := string(data)
-	fields := strings.Fields(text[strings.LastIndexByte(text, ')')+1:])
-	if len(fields) < 20 {
-		return "gone"
-	}
-	return fields[19]
+	return fields[statStartTime]
 }

@@ -38,7 +38,7 @@ func (c *Cluster) Tool(ctx context.Context, args ...string) ([]byte, error) {
 func (c *Cluster) tool(ctx context.Context, on *netfault.Thread, args []string) ([]byte, error) {
 	var out, said bytes.Buffer
 	cmd := exec.CommandContext(ctx, c.cfg.Binary, args...)
-	cmd.Env = append(cleanEnviron(), c.cfg.Env...) // as its nodes have it
+	cmd.Env = append(CleanEnviron(), c.cfg.Env...) // as its nodes have it
 	cmd.Stdout, cmd.Stderr = &out, &said
 	cmd.SysProcAttr, cmd.WaitDelay = dieWithParent(), outputTime
 	err := on.Do(cmd.Start)

@@ -64,3 +64,21 @@ func validateCommandLine(line string) error {
 	root.SetArgs(strings.Fields(line))
 	return root.Execute()
 }
+
+// TestRun builds tkcoord and makes one short measurement of three node processes.
+func TestRun(t *testing.T) {
+	if testing.Short() {
+		t.Skip("the test builds tkcoord")
+	}
+	var stdout strings.Builder
+	root := newRootCommand()
+	root.SetOut(&stdout)
+	root.SetErr(t.Output())
+	root.SetArgs(strings.Fields("run --only checks --duration 100ms --rounds 1"))
+	if err := root.ExecuteContext(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if !strings.Contains(stdout.String(), "strict checks") {
+		t.Errorf("the report has no row for strict checks:\n%s", &stdout)
+	}
+}

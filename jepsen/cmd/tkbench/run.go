@@ -103,7 +103,13 @@ func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err err
 	if o.cfg.Dir, err = os.MkdirTemp("", "tkbench-"); err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, os.RemoveAll(o.cfg.Dir)) }()
+	defer func() {
+		if err != nil && ctx.Err() == nil {
+			err = fmt.Errorf("%w\nthe logs and data of the processes are in %s", err, o.cfg.Dir)
+			return
+		}
+		err = errors.Join(err, os.RemoveAll(o.cfg.Dir))
+	}()
 	if o.cfg.Binary == "" {
 		o.cfg.Binary = filepath.Join(o.cfg.Dir, "tkcoord")
 		if err := host.Build(ctx, host.BuildOptions{Package: host.Program, NoFaults: true, Out: o.cfg.Binary}); err != nil {
