@@ -151,7 +151,7 @@ func (e *Edge) answered(k *Key, a *escrow.Answer, wire *tkcoordv1.Answer, sent, 
 		k.refuse(rest, now)
 	}
 	pending := wire.Rest.GetReason() == tkcoordv1.Reason_REASON_PENDING
-	others := e.lends && pending || k.wake(nil, ready) // the orders of a Lender wait for the rest
+	others := e.lends && pending || k.wake(nil, ready) // the orders of a delegator wait for the rest
 	e.plan(k, l, now)
 	if pending {
 		k.report, k.retire = false, false

@@ -31,7 +31,7 @@ type outlook struct {
 	rivals   bool        // the budget has other holders, by the newest answer
 	factor   float64     // how much to hold, by the newest answer: see forecast.Budget
 	length   clock.Nanos // of a window; 0 before the first answer
-	lent     *lending    // nil unless the key is of a Lender
+	lent     *lending    // nil unless the key is of a delegator
 	burst    burst
 	sizer    *sizer // nil unless the key learns the size of its batches
 }
@@ -183,7 +183,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
 		if k.spares(batch) {
 			wish = min(wish, need+stock)
 		}
-		if !batch.Sparing || !k.limiter.regional {
+		if !batch.shrinkWhenScarce || !k.limiter.regional {
 			need = wish // all of it, also when little is left and the cluster would grant only a share
 		}
 	default:

@@ -29,12 +29,9 @@ type Batch struct {
 	// EOQ, if it is not zero, makes each key learn a size of its own, from 1 to 1,000,000. It begins
 	// with Size.
 	EOQ EOQ
-	// Sparing makes a key hold less than Size if it will hardly spend so much until its window ends,
-	// while it competes with other holders for a budget that is too small for all. In a region
-	// it always does that. There a key also returns its credits as soon as a burst of requests has ended.
-	Sparing bool
 
-	told bool // by the policy, not by SetBatch
+	shrinkWhenScarce bool // set through hooks.ShrinkWhenScarce
+	told             bool // by the policy, not by SetBatch
 }
 
 // maxReturnIdle is as long as the longest window.

@@ -306,7 +306,7 @@ func TestBatchKeepsTheSession(t *testing.T) {
 func TestSparingBatch(t *testing.T) {
 	for _, sparing := range []bool{false, true} {
 		inBubble(t, func(t *testing.T, b *bubble) {
-			batch := Batch{Size: 16, Sparing: sparing}
+			batch := Batch{Size: 16, shrinkWhenScarce: sparing}
 			hot, cold := b.batched(b.edge(), batch), b.batched(b.edge(func(c *Config) { c.EdgeID = "cold" }), batch)
 			admitted := 0
 			for range 3 {

@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"context"
 	crand "crypto/rand"
 	"crypto/tls"
 	"encoding/hex"
@@ -13,9 +12,9 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"go.opentelemetry.io/otel/metric"
 	"google.golang.org/grpc"
 )
@@ -73,14 +72,6 @@ type Config struct {
 	// ignores HTTPS_PROXY and connects directly. If there must be a proxy, pass
 	// grpc.WithContextDialer with a function that connects through it.
 	DialOptions []grpc.DialOption
-	// Exchange makes one call of Edge/Exchange, and returns the same errors. It is
-	// for processes with another way to the cluster, such as nodes, and replaces
-	// Addresses, TLS and DialOptions. Such an edge learns only from its answers
-	// that policies changed, does not report its traffic, and refuses requests under
-	// policies whose credits cannot be leased. It sends keys as they
-	// are, so give it what escrow.KeyOf returns. If it is nil, the edge connects to
-	// Addresses.
-	Exchange func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error)
 
 	// Fail is used only when this edge has no credits for a request and no
 	// coordinator answers. With FailOpen the limit does not hold meanwhile.
@@ -139,6 +130,10 @@ type Config struct {
 	Logger *slog.Logger
 	// Meter makes the metrics, see docs/metrics.md. May be nil.
 	Meter metric.Meter
+
+	// exchange replaces the connections to Addresses in the edges that run inside a node. It is set
+	// through hooks.WithExchange.
+	exchange edgehook.ExchangeFunc
 }
 
 // DefaultConfig returns a configuration that lacks only Addresses.
@@ -184,9 +179,9 @@ func (c *Config) Validate() error {
 			errs = append(errs, fmt.Errorf(format, args...))
 		}
 	}
-	check(len(c.Addresses) > 0 || c.Exchange != nil, "Addresses: none given")
-	check(len(c.Addresses) == 0 || c.Exchange == nil, "Exchange: given beside Addresses, want one of the two")
-	check(c.TokenFile == "" || c.Exchange == nil, "TokenFile: given beside Exchange, want one of the two")
+	check(len(c.Addresses) > 0 || c.exchange != nil, "Addresses: none given")
+	check(len(c.Addresses) == 0 || c.exchange == nil, "Addresses: given beside an exchange function, want one of the two")
+	check(c.TokenFile == "" || c.exchange == nil, "TokenFile: given beside an exchange function, want one of the two")
 	check(c.TLS == nil || c.TLSFiles == TLSFiles{}, "TLSFiles: given beside TLS, want one of the two")
 	for i, a := range c.Addresses {
 		check(a != "" && strings.TrimSpace(a) == a, "Addresses[%d]: %q is not an address", i, a)

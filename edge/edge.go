@@ -57,7 +57,7 @@ type Edge struct {
 	outcast atomic.Int64          // reading until which another process has this edge's name; 0 if none has
 
 	// exchange makes one exchange with the coordinator. nodes is nil if
-	// Config.Exchange is set.
+	// Config.exchange is set.
 	exchange exchangeFunc
 	nodes    *nodes
 
@@ -73,7 +73,7 @@ type Edge struct {
 	closing sync.Once
 	closed  error
 
-	// call asks a node what cannot be decided here. It is nil if Config.Exchange is set.
+	// call asks a node what cannot be decided here. It is nil if Config.exchange is set.
 	call callFunc
 
 	// tables guards limiters, the writing side of their tables, meters, guards, and keys.
@@ -103,7 +103,7 @@ type Edge struct {
 	policies    uint64        // version in the newest answer
 	watched     uint64        // version that the watch told last
 	hello       bool          // make an exchange even if there is nothing to ask
-	lends       bool          // it is that of a Lender
+	lends       bool          // it is that of a delegator
 	mute        bool          // do not report traffic
 	news        []*Key        // keys with traffic that is not reported yet, oldest first
 	toldAt      clock.Nanos   // when it was last told; 0 for never
@@ -155,8 +155,8 @@ func newEdge(cfg Config) *Edge {
 		rates: cfg.Rates, hello: true,
 		holder: escrow.Holder{Owner: cfg.ClusterID, Incarnation: randomIncarnation()},
 	}
-	if cfg.Exchange != nil {
-		e.exchange, e.mute = believing(cfg.Exchange), true
+	if cfg.exchange != nil {
+		e.exchange, e.mute = believing(cfg.exchange), true
 	}
 	return e
 }
@@ -211,9 +211,9 @@ func checkPolicyName(policy string) error {
 	return nil
 }
 
-// Refresh makes an exchange soon, in which the edge hears whether policies have changed. Only an edge with
-// Config.Exchange needs that: others are told by their node.
-func (e *Edge) Refresh() {
+// refresh starts an exchange soon, whose response shows whether policies have changed. Only an edge
+// with Config.exchange needs that, because other edges watch their node.
+func (e *Edge) refresh() {
 	e.mu.Lock()
 	e.hello = !e.retiring
 	e.mu.Unlock()

@@ -47,8 +47,7 @@ var (
 	// holders of the budget.
 	ErrExhausted = errors.New("a bound of the cluster is reached")
 	// ErrUnsupported: the policy does not serve this operation. Debit is for
-	// meters, Check and Allow are for all that limit requests. An edge with
-	// Config.Exchange has them only under policies whose credits can be leased.
+	// meters, Check and Allow are for all that limit requests.
 	ErrUnsupported = errors.New("not an operation of this policy")
 	// ErrRefused: the cluster refused the request for a reason that this version
 	// of the package does not know.

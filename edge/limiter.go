@@ -78,8 +78,8 @@ func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Deci
 	return k.check(ctx, l.edge.now(), n, h)
 }
 
-// Held returns how many credits of a key this edge can spend now. It sends no request to the cluster.
-func (l *Limiter) Held(key string) int64 {
+// heldCredits returns how many credits of a key this edge can spend now. It sends no request to the cluster.
+func (l *Limiter) heldCredits(key string) int64 {
 	k := l.keys.find(l.edge.keyOf(key))
 	if k == nil {
 		return 0
@@ -87,10 +87,10 @@ func (l *Limiter) Held(key string) int64 {
 	return int64(k.held(l.edge.now()))
 }
 
-// Return gives the unspent credits of a key back to the cluster now, and reports the
+// returnCredits gives the unspent credits of a key back to the cluster now, and reports the
 // credits that were used. It does not wait for the response. A later request for the key
 // asks for credits again.
-func (l *Limiter) Return(key string) {
+func (l *Limiter) returnCredits(key string) {
 	e := l.edge
 	k := l.keys.find(e.keyOf(key))
 	if k == nil {
@@ -137,10 +137,10 @@ func (l *Limiter) key(name string) (*Key, error) {
 	return l.edge.addKey(l, name)
 }
 
-// keyOf returns a key as the log has it. An Exchange of the process's own is given keys
+// keyOf returns a key as the log has it. An exchange function of the process's own is given keys
 // like that already.
 func (e *Edge) keyOf(name string) string {
-	if e.cfg.Exchange != nil {
+	if e.cfg.exchange != nil {
 		return name
 	}
 	return escrow.KeyOf(name)

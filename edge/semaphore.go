@@ -55,8 +55,7 @@ const (
 )
 
 // Semaphore returns the semaphore of a policy. Acquire says whether the policy exists. It fails
-// with ErrInvalid if an argument is out of range, and with ErrUnsupported at an edge with
-// Config.Exchange.
+// with ErrInvalid if an argument is out of range.
 func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) {
 	if o.TTL == 0 {
 		o.TTL = defaultTTL
@@ -71,7 +70,7 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 	case o.TTL < minTTL || o.TTL > maxTTL:
 		return nil, fmt.Errorf("TTL: got %v, want %v to %v: %w", o.TTL, minTTL, maxTTL, ErrInvalid)
 	case e.nodes == nil:
-		return nil, fmt.Errorf("policy %q: an edge with Config.Exchange has no way to acquire permits: %w", policy, ErrUnsupported)
+		return nil, fmt.Errorf("policy %q: an edge without connections has no way to acquire permits: %w", policy, ErrUnsupported)
 	}
 	return &Semaphore{edge: e, policy: policy, o: o}, nil
 }

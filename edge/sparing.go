@@ -2,12 +2,12 @@ package edge
 
 import "github.com/tkcoord/tkcoord/clock"
 
-// What Batch.Sparing does. In a region it does more than in a single cluster: a key there does not see
+// What Batch.shrinkWhenScarce does. In a region it does more than in a single cluster: a key there does not see
 // soon enough that other regions want the same budget.
 
 // spares reports whether a key holds only what it expects to spend. b is nil without batches.
 func (k *Key) spares(b *Batch) bool {
-	return b == nil || b.Sparing && (k.limiter.regional || k.rivals && k.factor <= 0)
+	return b == nil || b.shrinkWhenScarce && (k.limiter.regional || k.rivals && k.factor <= 0)
 }
 
 const (
@@ -29,7 +29,7 @@ type burst struct {
 
 // filled notes that a key has got credits for waiting requests.
 func (k *Key) filled(b *Batch, now clock.Nanos) {
-	if b.Sparing && k.limiter.regional {
+	if b.shrinkWhenScarce && k.limiter.regional {
 		k.burst.filledAt, k.burst.taken = now, k.taken
 	}
 }

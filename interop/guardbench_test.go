@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	sdk "github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"golang.org/x/sync/semaphore"
@@ -66,11 +67,10 @@ func guarded(b *testing.B, block string) (once func()) {
 	must(err)
 	cluster, err := rpc.NewOffline("offline", func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, file.Policies...)
 	must(err)
-	cfg := sdk.DefaultConfig()
-	cfg.Exchange = func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+	exchange := func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 		return cluster.Exchange(req)
 	}
-	e, err := sdk.Open(b.Context(), cfg)
+	e, err := sdk.Open(b.Context(), private.Edge.WithExchange(sdk.DefaultConfig(), exchange))
 	must(err)
 	b.Cleanup(e.Abandon)
 	g, err := e.Guard("db", sdk.GuardOptions{})

@@ -30,9 +30,9 @@ const warmUp = 3
 
 // A Rule says how many credits an edge asks for.
 type Rule struct {
-	Name    string
-	Batch   int64 // always so many; 0: what it expects to need
-	Sparing bool  // as a node under a federated policy, see edge.Batch
+	Name             string
+	Batch            int64 // always so many; 0: what it expects to need
+	ShrinkWhenScarce bool  // as a node under a federated policy, see private.EdgeHooks
 	// Sizing is that of the policy, which tells the edges.
 	Sizing policy.Sizing
 }

@@ -52,7 +52,7 @@ func TestRootLoadWithManyEdges(t *testing.T) {
 }
 
 // node is the rule of a node under a federated policy.
-var node = Rule{Batch: 8, Sparing: true}
+var node = Rule{Batch: 8, ShrinkWhenScarce: true}
 
 // newKey plays the first two windows of a key in three regions, as tkjepsen regions does on real
 // processes. drive makes the requests of one window, at once or later.

@@ -11,6 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/rpc"
 )
@@ -45,9 +47,8 @@ type window struct {
 
 // A resident is one edge of a town.
 type resident struct {
-	*edge.Steps
+	edgehook.Steps
 	cluster *rpc.Offline
-	key     *edge.Key
 	wakeAt  clock.Nanos
 }
 
@@ -102,7 +103,7 @@ func newTown(c Case, r Rule) (*town, error) {
 			Mode: policy.Leased, Batch: c.learned(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost, StrandPenalty: policy.DefaultStrandPenalty,
 		}
 	}
-	if r.Sparing {
+	if r.ShrinkWhenScarce {
 		p.Kind, p.Batch = policy.Federated, int(r.Batch)
 	}
 	t.policy = p
@@ -115,21 +116,20 @@ func newTown(c Case, r Rule) (*town, error) {
 		cfg.EdgeID = fmt.Sprint("edge-", i)
 		cfg.Monotonic = func() clock.Nanos { return t.now }
 		cfg.Logger = slog.New(slog.DiscardHandler)
-		s, err := edge.NewSteps(cfg)
+		e, s, err := private.Edge.NewSteps(cfg)
 		if err != nil {
 			return nil, err
 		}
-		l := s.Limiter(onePolicy)
 		if r.Batch > 0 {
-			if err := l.SetBatch(edge.Batch{Size: r.Batch, Sparing: r.Sparing}); err != nil {
+			b := edge.Batch{Size: r.Batch}
+			if r.ShrinkWhenScarce {
+				b = private.Edge.ShrinkWhenScarce(b)
+			}
+			if err := e.Limiter(onePolicy).SetBatch(b); err != nil {
 				return nil, err
 			}
 		}
-		k, err := l.Key(oneKey)
-		if err != nil {
-			return nil, err
-		}
-		t.edges = append(t.edges, &resident{Steps: s, cluster: t.owner, key: k})
+		t.edges = append(t.edges, &resident{Steps: s, cluster: t.owner})
 	}
 	return t, nil
 }
@@ -184,11 +184,11 @@ func (t *town) request(i int, decided func()) {
 	if w.offered++; w.offered <= t.Limit {
 		w.askers[i] = true
 	}
-	e.Check(e.key, 1, func(d edge.Decision, err error) {
+	e.Check(onePolicy, oneKey, 1, func(allowed bool, err error) {
 		if must(err); t.counts() && t.now-came >= t.slow {
 			t.waited++
 		}
-		if d.Allowed {
+		if allowed {
 			w.served++
 			t.present().admitted++
 		}
@@ -216,7 +216,7 @@ func (t *town) step(e *resident) {
 	t.after(t.way(), func() {
 		res, err := e.cluster.Exchange(req)
 		t.after(t.way(), func() {
-			e.Answer(res, err)
+			e.Complete(res, err)
 			t.step(e)
 		})
 	})

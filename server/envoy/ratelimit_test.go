@@ -49,7 +49,7 @@ type testNode struct {
 func startNode(t testing.TB, c *clustertest.Cluster, name string) *testNode {
 	n, log := &testNode{t: t}, slog.New(slog.DiscardHandler)
 	cfg := tier.DefaultConfig()
-	cfg.Stack, cfg.Clock, cfg.Edge.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = c.CheckStack, clustertest.Now, c.Exchange, name, log
+	cfg.Stack, cfg.Clock, cfg.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = c.CheckStack, clustertest.Now, c.Exchange, name, log
 	cfg.Authority = func(context.Context, string, string, int64) (strategy.Decision, clock.Millis, error) {
 		return strategy.Decision{}, 0, errors.ErrUnsupported
 	}
@@ -59,7 +59,8 @@ func startNode(t testing.TB, c *clustertest.Cluster, name string) *testNode {
 	}
 	n.Server, err = NewServer(Config{
 		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
-		Policies: c.Policies, Clock: clustertest.Now, Tier: credits, Peek: c.Peek, Quota: quota.Config{Edge: cfg.Edge}, Meter: noop.Meter{}, Log: log,
+		Policies: c.Policies, Clock: clustertest.Now, Tier: credits, Peek: c.Peek, Meter: noop.Meter{}, Log: log,
+		Quota:   quota.Config{Exchange: c.Exchange, Edge: cfg.Edge},
 		Consume: c.Consume, Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
 	})
 	if err != nil {

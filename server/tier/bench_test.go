@@ -43,7 +43,7 @@ func BenchmarkCheck(b *testing.B) {
 				at := time.Now()
 				tier := newTier(b, newDesk(b, rate), func(c *Config) {
 					c.Edge.Monotonic = func() clock.Nanos { return clock.Nanos(time.Since(at)) }
-					c.Edge.Exchange = generous
+					c.Exchange = generous
 				})
 				defer tier.Close()
 				names := make([]string, keys)

@@ -163,7 +163,7 @@ func (c *cluster) fail(err error) {
 func (c *cluster) tier(node string, change ...func(*Config)) *Tier {
 	c.t.Helper()
 	cfg := DefaultConfig()
-	cfg.Authority, cfg.Edge.Exchange, cfg.Edge.EdgeID = c.check, c.exchange, node
+	cfg.Authority, cfg.Exchange, cfg.Edge.EdgeID = c.check, c.exchange, node
 	cfg.Stack = c.stack
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
 	cfg.Clock = func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -84,7 +85,7 @@ func (t *Tier) openLedger(p *policy.Policy) (*ledger, error) {
 		b.EOQ = edge.EOQ{OrderCost: p.Tier.OrderCost, StrandPenalty: p.Tier.StrandPenalty, Predicted: p.Tier.Sizing == policy.PredictiveEOQ}
 	}
 	if p.Kind == policy.Federated {
-		b = edge.Batch{Size: int64(p.Batch), Sparing: true}
+		b = private.Edge.ShrinkWhenScarce(edge.Batch{Size: int64(p.Batch)})
 	}
 	l := e.Limiter(p.Name)
 	return &ledger{l}, l.SetBatch(b)
@@ -105,7 +106,7 @@ func (t *Tier) openEdge() (*edge.Edge, error) {
 	}
 	ready, cancel := context.WithCancel(t.ctx)
 	cancel() // do not wait for the first exchange: the first check does
-	e, err := edge.Open(ready, t.cfg.Edge)
+	e, err := edge.Open(ready, private.Edge.WithExchange(t.cfg.Edge, t.cfg.Exchange))
 	if err != nil {
 		return nil, err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -20,7 +21,7 @@ func (t *Tier) Look(ctx context.Context, p Part) (strategy.Decision, error) {
 // Held returns how many credits of a key this node can spend now.
 func (t *Tier) Held(policy, key string) int64 {
 	if e := t.edge.Load(); e != nil {
-		return e.Limiter(policy).Held(key)
+		return private.Edge.Held(e.Limiter(policy), key)
 	}
 	return 0
 }
@@ -29,13 +30,13 @@ func (t *Tier) Held(policy, key string) int64 {
 // wait for the response.
 func (t *Tier) Recall(policy, key string) {
 	if e := t.edge.Load(); e != nil {
-		e.Limiter(policy).Return(key)
+		private.Edge.Return(e.Limiter(policy), key)
 	}
 }
 
 // Refresh makes the node hear of changed policies now, and not only when it next needs credits.
 func (t *Tier) Refresh() {
 	if e := t.edge.Load(); e != nil {
-		e.Refresh()
+		private.Edge.Refresh(e)
 	}
 }

@@ -116,7 +116,7 @@ func newTier(tb testing.TB, d *desk, change ...func(*Config)) *Tier {
 		return strategy.StackDecision{}, errDown
 	}
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
-	cfg.Edge.Exchange = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+	cfg.Exchange = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 		return nil, fmt.Errorf("no ledger here")
 	}
 	cfg.Edge.Monotonic = func() clock.Nanos { return clock.Nanos(d.read()) * clock.NanosPerMilli }

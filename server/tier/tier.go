@@ -22,6 +22,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -37,7 +39,9 @@ type Config struct {
 	Authority Authority
 	// Stack does the same for requests with several parts.
 	Stack StackAuthority
-	// Edge describes the node as an edge of its cluster. Set EdgeID, Exchange,
+	// Exchange carries the exchanges of the node's edge to the cluster.
+	Exchange edgehook.ExchangeFunc
+	// Edge describes the node as an edge of its cluster. Set EdgeID,
 	// Logger and Monotonic. Fail must be FailClosed: callers of Check decide what
 	// happens if nobody can decide.
 	Edge edge.Config
@@ -52,7 +56,7 @@ type Config struct {
 	BatchTimeout time.Duration
 }
 
-// DefaultConfig returns a configuration that lacks Authority, Stack, Clock and what the
+// DefaultConfig returns a configuration that lacks Authority, Stack, Exchange, Clock and what the
 // node knows of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
@@ -63,11 +67,12 @@ func DefaultConfig() Config {
 // Validate reports everything that is out of range.
 func (c *Config) Validate() error {
 	errs := []error{}
-	if err := c.Edge.Validate(); err != nil {
+	edgeConfig := private.Edge.WithExchange(c.Edge, c.Exchange)
+	if err := edgeConfig.Validate(); err != nil {
 		errs = append(errs, fmt.Errorf("Edge: %w", err))
 	}
-	if c.Edge.Exchange == nil {
-		errs = append(errs, errors.New("Edge.Exchange: missing"))
+	if c.Exchange == nil {
+		errs = append(errs, errors.New("Exchange: missing"))
 	}
 	if c.Edge.Fail != edge.FailClosed || c.Edge.Shadow {
 		errs = append(errs, errors.New("Edge: a node neither fails open nor runs in shadow mode"))

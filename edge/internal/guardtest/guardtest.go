@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/private"
 )
 
 // A Guard has an adaptive limit that stays at 1. Use it on the virtual time of testing/synctest.
@@ -27,8 +28,8 @@ type Guard struct {
 func New(t *testing.T) *Guard {
 	g, cfg := &Guard{}, edge.DefaultConfig()
 	g.ceiling.SetLimit(&g.turn, 1)
-	cfg.Exchange, cfg.Logger = g.exchange, slog.New(slog.DiscardHandler)
-	e, err := edge.Open(t.Context(), cfg)
+	cfg.Logger = slog.New(slog.DiscardHandler)
+	e, err := edge.Open(t.Context(), private.Edge.WithExchange(cfg, g.exchange))
 	if err == nil {
 		t.Cleanup(e.Abandon)
 		g.Guard, err = e.Guard("db", edge.GuardOptions{})

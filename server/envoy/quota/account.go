@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
 
 const (
@@ -33,29 +33,29 @@ func ttlOf(until, now instant, handover time.Duration, drift clock.PPM) time.Dur
 // An account counts the tokens that were sent to one bucket on one stream. When the stream ends they stay counted
 // in the ledger, since reports may be lost from then on.
 type account struct {
-	tab     edge.Tab // of the newest window
-	lent    int64    // from tab, and not given back
-	allowed int64    // what the Envoy has reported since; at least what it had spent of them by then
-	used    int64    // what tab was told
+	handle  edgehook.GrantHandle // of the newest window
+	lent    int64                // from handle, and not given back
+	allowed int64                // what the Envoy has reported since; at least what it had spent of them by then
+	used    int64                // what handle was told
 	// alive are the assignments that the Envoy may have spent from since its last report, oldest first. Each
 	// replaces the one before.
 	alive []assignment
 }
 
 type assignment struct {
-	tab      edge.Tab
+	handle   edgehook.GrantHandle
 	tokens   int64
 	sent     instant
 	reported instant // when the first report came after that; never before
 }
 
 // assign notes an assignment that was sent. Without tokens it denies all requests.
-func (a *account) assign(tab edge.Tab, tokens int64, now instant) {
-	if tokens > 0 && tab != a.tab {
-		*a = account{tab: tab, alive: a.alive}
+func (a *account) assign(handle edgehook.GrantHandle, tokens int64, now instant) {
+	if tokens > 0 && handle != a.handle {
+		*a = account{handle: handle, alive: a.alive}
 	}
 	a.lent += tokens
-	a.alive = append(a.alive, assignment{tab: tab, tokens: tokens, sent: now, reported: never})
+	a.alive = append(a.alive, assignment{handle: handle, tokens: tokens, sent: now, reported: never})
 }
 
 // report notes that the Envoy has allowed some requests, and returns how many of them cannot have had a token.
@@ -76,7 +76,7 @@ func (a *account) report(allowed int64, arrived instant) (without int64) {
 	// NB: never all. Some of these requests may have had older tokens, and a window that is called in ends as
 	// soon as all its credits count as used.
 	if more := min(a.allowed, a.lent-1) - a.used; more > 0 {
-		a.tab.Use(more)
+		a.handle.Use(more)
 		a.used += more
 	}
 	return max(0, without)
@@ -86,7 +86,7 @@ func (a *account) report(allowed int64, arrived instant) (without int64) {
 func (a *account) settle() int64 {
 	dead := a.lent - a.allowed
 	for _, x := range a.alive {
-		if x.tab == a.tab {
+		if x.handle == a.handle {
 			dead -= x.tokens
 		}
 	}
@@ -94,6 +94,6 @@ func (a *account) settle() int64 {
 		return 0
 	}
 	a.lent -= dead
-	a.tab.Repay(dead)
+	a.handle.Return(dead)
 	return dead
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
@@ -18,7 +19,7 @@ import (
 const (
 	// perMessage bounds the buckets of one message, so that Envoy applies it within the handover.
 	perMessage = 512
-	// breather is the shortest time between two orders for a bucket.
+	// breather is the shortest time between two requests for a bucket.
 	breather = 50 * time.Millisecond
 	// mostSlowness bounds how much earlier credits are drawn because that takes long, as in a region.
 	mostSlowness = 400 * time.Millisecond
@@ -66,7 +67,7 @@ func (b *bucket) closesAt() instant {
 type step struct {
 	*bucket
 	wish
-	loan   edge.Loan
+	grant  edgehook.Grant
 	tokens int64
 	ttl    time.Duration // 0 if nothing is sent
 }
@@ -119,7 +120,7 @@ func (st *stream) part(ctx context.Context) error {
 
 // draw gets credits for some buckets and a span, and sends them at an instant that is soon.
 func (st *stream) draw(ctx context.Context, buckets []*bucket, sendAt instant, span time.Duration) error {
-	steps, orders := make([]step, len(buckets)), make([]edge.Order, len(buckets))
+	steps, requests := make([]step, len(buckets)), make([]edgehook.GrantRequest, len(buckets))
 	for i, b := range buckets {
 		o := st.outlook(b, sendAt)
 		w := b.wish(&o, sendAt, span)
@@ -127,11 +128,13 @@ func (st *stream) draw(ctx context.Context, buckets []*bucket, sendAt instant, s
 			w.tokens = 1 // what it has when it is abandoned cannot be settled
 		}
 		steps[i] = step{bucket: b, wish: w}
-		orders[i] = edge.Order{Policy: b.policy, Key: b.key, Want: w.tokens + b.debt, Expect: int64(min(o.here, float64(escrow.MaxCredits)))}
+		requests[i] = edgehook.GrantRequest{
+			Policy: b.policy, Key: b.key, Want: w.tokens + b.debt, Expect: int64(min(o.here, float64(escrow.MaxCredits))),
+		}
 	}
 	begin := st.now()
-	for i, l := range st.lender.Draw(ctx, orders) {
-		if steps[i].loan = l; l.Err == nil {
+	for i, l := range st.delegator.RequestGrants(ctx, requests) {
+		if steps[i].grant = l; l.Err == nil {
 			st.heard(buckets[i], &l)
 			sendAt = st.onTime(&l, sendAt)
 		}
@@ -145,9 +148,9 @@ func (st *stream) draw(ctx context.Context, buckets []*bucket, sendAt instant, s
 	return st.send(new(envoyv1.QuotaResponse), steps)
 }
 
-// onTime returns an instant a little before a planned one, if the ttl of a loan is a second longer then. A
+// onTime returns an instant a little before a planned one, if the ttl of a grant is a second longer then. A
 // slow exchange makes a lease shorter than was planned.
-func (st *stream) onTime(l *edge.Loan, planned instant) instant {
+func (st *stream) onTime(l *edgehook.Grant, planned instant) instant {
 	best := st.ttl(l, planned-lead)
 	for st.ttl(l, planned+early) < best {
 		planned -= time.Millisecond
@@ -155,16 +158,16 @@ func (st *stream) onTime(l *edge.Loan, planned instant) instant {
 	return planned
 }
 
-func (st *stream) ttl(l *edge.Loan, now instant) time.Duration {
+func (st *stream) ttl(l *edgehook.Grant, now instant) time.Duration {
 	if l.Credits == 0 {
 		return 0
 	}
 	return ttlOf(instant(l.Until), now, st.cfg.Handover, l.Drift)
 }
 
-// decide says what is sent of a loan, and gives the rest back.
+// decide says what is sent of a grant, and gives the rest back.
 func (st *stream) decide(s *step, now instant) {
-	b, l := s.bucket, &s.loan
+	b, l := s.bucket, &s.grant
 	b.tried, b.paused = now, now+breather
 	if l.Err != nil {
 		if !errors.Is(l.Err, edge.ErrUnavailable) && !errors.Is(l.Err, context.Canceled) {
@@ -174,7 +177,7 @@ func (st *stream) decide(s *step, now instant) {
 		return
 	}
 	paid := min(b.debt, l.Credits)
-	l.Tab.Use(paid)
+	l.Handle.Use(paid)
 	st.Counts.Uncounted.Add(b.debt - paid)
 	b.debt = 0
 	tokens, ttl, outdated := l.Credits-paid, st.ttl(l, now), b.outdated
@@ -189,7 +192,7 @@ func (st *stream) decide(s *step, now instant) {
 		s.tokens, s.ttl = tokens, ttl
 		return
 	}
-	l.Tab.Repay(tokens)
+	l.Handle.Return(tokens)
 	b.paused = now + min(max((b.ends-now)/10, time.Second-2*lead), reportEvery) // others may give something back
 	empty := b.size > 0 && b.tokens == 0 && windowOf(b.under) >= settledFrom    // a denial lets it be settled
 	if outdated || empty || b.size == 0 && b.expires-now < denyTTL-2*time.Second {
@@ -217,7 +220,7 @@ func (st *stream) send(res *envoyv1.QuotaResponse, steps []step) error {
 	for i := range steps {
 		s := &steps[i]
 		if s.ttl > 0 {
-			s.assign(s.loan.Tab, s.tokens, now)
+			s.assign(s.grant.Handle, s.tokens, now)
 			s.assigned(s.tokens, s.wish.due, before, s.ttl)
 		}
 		if s.tokens > 0 {

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
 )
@@ -56,8 +56,8 @@ func windowOf(p *policy.Policy) time.Duration {
 // A budget is what the buckets of one key know together, over all streams of the node. Service.mu guards it.
 type budget struct {
 	buckets int
-	demand  float64   // of all of them, in requests a second
-	newest  edge.Loan // zero before the first one
+	demand  float64        // of all of them, in requests a second
+	newest  edgehook.Grant // zero before the first one
 	// The others of the window before. Who asks first in a window may not be told of them.
 	others, holders int64
 }
@@ -91,8 +91,8 @@ func (s *Service) tell(b *bucket) {
 	b.told = b.demand
 }
 
-// heard notes what a loan says about the budget of a bucket.
-func (s *Service) heard(b *bucket, l *edge.Loan) {
+// heard notes what a grant says about the budget of a bucket.
+func (s *Service) heard(b *bucket, l *edgehook.Grant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	g := b.shared
@@ -122,7 +122,7 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 		o.left, o.ends = o.limit, ends+(1+max(0, now-ends)/o.length)*o.length
 	default:
 		o.left, o.ends = max(0, float64(l.Left-l.Limit)+o.limit), ends // the limit may be new
-		if b.tab == l.Tab {
+		if b.handle == l.Handle {
 			o.had = float64(b.lent)
 		}
 	}

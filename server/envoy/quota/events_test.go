@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/edge"
 )
 
 func between[N int | int64](t *testing.T, what string, got, least, most N) {
@@ -170,7 +169,7 @@ func TestFarCluster(t *testing.T) {
 // Reports that were held up and come together say nothing about an assignment that was sent just before.
 func TestBurstOfReportsProvesNothing(t *testing.T) {
 	a := account{alive: []assignment{{tokens: 10, reported: never}}}
-	a.assign(edge.Tab{}, 0, 20*time.Second)
+	a.assign(nil, 0, 20*time.Second)
 	for _, at := range []instant{15_000, 20_001, 20_002, 20_003} {
 		a.report(0, at*time.Millisecond)
 	}

@@ -14,13 +14,17 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
 	"golang.org/x/time/rate"
 )
 
 // Config is what a Service needs. Start from DefaultConfig.
 type Config struct {
-	// Edge describes the edge through which credits are drawn. Set EdgeID, Exchange, Logger and Monotonic. Its MaxKeys also
+	// Exchange carries the service's requests for credits to the cluster.
+	Exchange edgehook.ExchangeFunc
+	// Edge describes the edge through which credits are drawn. Set EdgeID, Logger and Monotonic. Its MaxKeys also
 	// bounds the buckets of all streams, and half of it those of one: further ones get nothing.
 	Edge edge.Config
 	// Handover is how long an assignment may take until it has effect at an Envoy, in [0, MaxHandover]. Tokens that take longer
@@ -33,7 +37,7 @@ type Config struct {
 // MaxHandover bounds Config.Handover.
 const MaxHandover = 500 * time.Millisecond
 
-// DefaultConfig returns a configuration that lacks what the node knows of Edge.
+// DefaultConfig returns a configuration that lacks Exchange and what the node knows of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
 	e.MaxKeys = 1 << 18
@@ -58,9 +62,9 @@ type Service struct {
 	drains    sync.Once
 	complaint rate.Sometimes
 
-	mu      sync.Mutex   // guards the rest, and what is in each budget
-	lender  *edge.Lender // nil before the first stream
-	budgets map[budgetID]*budget
+	mu        sync.Mutex         // guards the rest, and what is in each budget
+	delegator edgehook.Delegator // nil before the first stream
+	budgets   map[budgetID]*budget
 }
 
 // A catalog is one version of the policies.
@@ -83,6 +87,7 @@ func New(cfg Config) (*Service, error) {
 	if cfg.Handover < 0 || cfg.Handover > MaxHandover {
 		return nil, fmt.Errorf("handover: got %v, want 0 to %v", cfg.Handover, MaxHandover)
 	}
+	cfg.Edge = private.Edge.WithExchange(cfg.Edge, cfg.Exchange)
 	s := &Service{cfg: cfg, draining: make(chan struct{}), budgets: map[budgetID]*budget{}, complaint: rate.Sometimes{Interval: time.Minute}}
 	s.catalog.Store(&catalog{replaced: make(chan struct{})})
 	return s, cfg.Edge.Validate()
@@ -101,18 +106,18 @@ func (s *Service) Drain() { s.drains.Do(func() { close(s.draining) }) }
 func (s *Service) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.lender != nil {
-		s.lender.Close()
+	if s.delegator != nil {
+		s.delegator.Close()
 	}
 }
 
-func (s *Service) openLender() (_ *edge.Lender, err error) {
+func (s *Service) openDelegator() (_ edgehook.Delegator, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.lender == nil {
-		s.lender, err = edge.NewLender(s.cfg.Edge)
+	if s.delegator == nil {
+		s.delegator, err = private.Edge.NewDelegator(s.cfg.Edge)
 	}
-	return s.lender, err
+	return s.delegator, err
 }
 
 // An instant is a reading of the node's monotonic clock.

@@ -9,10 +9,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A Conn is the stream of one Envoy. Both methods must return once its context has ended.
@@ -34,13 +35,13 @@ const (
 // A stream serves one Envoy, in one goroutine.
 type stream struct {
 	*Service
-	conn     Conn
-	lender   *edge.Lender
-	mayUse   func(policy string) bool
-	known    *catalog
-	buckets  map[string]*bucket
-	agenda   agenda        // of all buckets
-	slowness time.Duration // of recent draws
+	conn      Conn
+	delegator edgehook.Delegator
+	mayUse    func(policy string) bool
+	known     *catalog
+	buckets   map[string]*bucket
+	agenda    agenda        // of all buckets
+	slowness  time.Duration // of recent draws
 }
 
 // A bucket is one of an Envoy.
@@ -60,8 +61,8 @@ type bucket struct {
 
 	born, reported, active instant
 	tokensEnd              instant       // when the newest tokens expire
-	ends                   instant       // of the window, by the newest loan
-	margin                 time.Duration // how much earlier than that loans end, apart from drift: a round trip, and in a region more
+	ends                   instant       // of the window, by the newest grant
+	margin                 time.Duration // how much earlier than that grants end, apart from drift: a round trip, and in a region more
 	tried                  instant       // when credits were last ordered
 	paused                 instant       // none are ordered before, except for a new window
 	drawAt, sendAt         instant       // of the next assignment
@@ -76,11 +77,11 @@ func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy strin
 	if s.Counts.Streams.Add(1) > maxStreams {
 		return errCrowded
 	}
-	lender, err := s.openLender()
+	delegator, err := s.openDelegator()
 	if err != nil {
 		return err
 	}
-	st := &stream{Service: s, conn: conn, lender: lender, mayUse: mayUse, known: s.catalog.Load(), buckets: map[string]*bucket{}}
+	st := &stream{Service: s, conn: conn, delegator: delegator, mayUse: mayUse, known: s.catalog.Load(), buckets: map[string]*bucket{}}
 	in := &inbox{filled: make(chan struct{}, 1)}
 	go in.receive(conn, s.now)
 	err = st.run(ctx, in)

@@ -142,7 +142,7 @@ func (w *world) change(file string, deleted ...string) {
 
 func (w *world) start(i int) {
 	cfg := DefaultConfig()
-	cfg.Edge.EdgeID, cfg.Edge.Exchange, cfg.Edge.Logger = fmt.Sprint("n", i), w.cluster.Exchange, slog.New(slog.DiscardHandler)
+	cfg.Edge.EdgeID, cfg.Exchange, cfg.Edge.Logger = fmt.Sprint("n", i), w.cluster.Exchange, slog.New(slog.DiscardHandler)
 	s, err := New(cfg)
 	if err != nil {
 		w.t.Fatal(err)

@@ -72,7 +72,7 @@ func (p *process) openEnvoy(c *processConfig, hub *monitor.Hub, record *rpc.Reco
 		return nil
 	}
 	q := quota.DefaultConfig()
-	q.Edge.EdgeID, q.Edge.Exchange = tierPrefix+p.node.ID()+":envoy", p.server.Exchange
+	q.Edge.EdgeID, q.Exchange = tierPrefix+p.node.ID()+":envoy", p.server.Exchange
 	q.Edge.Monotonic, q.Edge.Logger, q.Handover = c.node.Clocks.Monotonic, c.log, c.envoy.handover
 	q.Reported = func(of *policy.Policy, key string, allowed, denied int64) {
 		hub.Traffic(monitor.Traffic{Policy: of.Name, Strategy: string(of.Strategy), Key: key, Admitted: allowed, Denied: denied, Limit: int64(of.Limit)})

@@ -13,7 +13,7 @@ import (
 func openTier(node *transport.Node, server *rpc.Server, clocks transport.Clocks, log *slog.Logger) (*tier.Tier, error) {
 	c := tier.DefaultConfig()
 	c.Authority, c.Stack, c.Clock = server.CheckStrict, server.CheckStack, node.ClusterTime
-	c.Edge.EdgeID, c.Edge.Exchange = tierPrefix+node.ID(), server.Exchange
+	c.Edge.EdgeID, c.Exchange = tierPrefix+node.ID(), server.Exchange
 	c.Edge.Monotonic, c.Edge.Logger = clocks.Monotonic, log
 	t, err := tier.New(c)
 	if err != nil {

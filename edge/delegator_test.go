@@ -6,26 +6,28 @@ import (
 	"testing/synctest"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
 
-// A region first grants what it has, and asks its parent for the rest. An order waits for that. Package server/envoy/quota
-// tests lenders with the state machine.
-func TestLenderWaitsForTheRest(t *testing.T) {
+// A region first grants what it has, and asks its parent for the rest. A request waits for that. Package server/envoy/quota
+// tests delegators with the state machine.
+func TestDelegatorWaitsForTheRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := DefaultConfig()
-		cfg.Exchange = func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+		cfg.exchange = func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			a := &tkcoordv1.Answer{WindowStartMs: 10_000, WindowEndMs: 20_000, TtlMs: 9000, Limit: 100, Left: 50, Granted: req.Asks[0].Need}
 			if req.Seq == 1 {
 				a.Granted, a.Rest = 3, &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_PENDING, MoreMs: 80}
 			}
 			return &tkcoordv1.ExchangeResponse{Session: 1, ClockMs: 10_000, ClusterId: "c", Incarnation: req.Incarnation, Seq: req.Seq, Answers: []*tkcoordv1.Answer{a}}, nil
 		}
-		l, err := NewLender(cfg)
+		l, err := newDelegator(cfg)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer l.Close()
-		if got := l.Draw(t.Context(), []Order{{Policy: "p", Key: "k", Want: 40}})[0]; got.Credits != 40 {
+		got := l.RequestGrants(t.Context(), []edgehook.GrantRequest{{Policy: "p", Key: "k", Want: 40}})[0]
+		if got.Credits != 40 {
 			t.Errorf("%d credits, %v; want 40", got.Credits, got.Err)
 		}
 	})
