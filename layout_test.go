@@ -34,6 +34,7 @@ var mayImport = map[string][]string{
 	"internal/edgehook":     {"api/tkcoordv1", "clock", "escrow"},
 	"internal/private":      {"edge", "internal/edgehook"},
 	"edge/internal":         {"edge", "api/tkcoordv1", "clock", "concurrency", "internal/private"},
+	"internal/deadline":     {},
 	"internal/seam":         {"clock"},
 	"clock":                 {"internal/bug"},
 	"escrow":                {"clock", "internal/bug"},
@@ -42,23 +43,23 @@ var mayImport = map[string][]string{
 	"concurrency":           {"escrow", "clock"},
 	"policy":                {"escrow", "strategy", "concurrency", "clock"},
 	"server/monitor":        {"strategy"},
-	"fsm":                   {"clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
-	"edge":                  {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/reason", "api/tkcoordv1", "api/throttlekitv1", "internal/bug", "internal/pki", "internal/edgehook"},
+	"fsm":                   {"clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/deadline"},
+	"edge":                  {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/reason", "api/tkcoordv1", "api/throttlekitv1", "internal/bug", "internal/pki", "internal/edgehook", "internal/deadline"},
 	"server/tier":           {"edge", "escrow", "clock", "policy", "strategy", "internal/edgehook", "internal/private"},
-	"server/envoy":          {"server/envoy", "access", "internal/rpclimit", "api/envoyv1", "edge", "server/tier", "clock", "escrow", "strategy", "policy", "internal/bug", "internal/edgehook", "internal/private"},
+	"server/envoy":          {"server/envoy", "access", "internal/rpclimit", "api/envoyv1", "edge", "server/tier", "clock", "escrow", "strategy", "policy", "internal/bug", "internal/edgehook", "internal/private", "internal/deadline"},
 	"server/envoy/internal": {"api/tkcoordv1", "fsm", "clock", "escrow", "strategy", "policy"},
 	"transport":             {"access", "fsm", "clock", "escrow", "policy", "internal/bug", "internal/pki"},
 	"server/rpc":            {"api", "access", "internal/rpclimit", "internal/pki", "transport", "server/monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug"},
-	"federation":            {"api", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/bug"},
+	"federation":            {"api", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/bug", "internal/deadline"},
 	"cmd":                   {"cmd", "server/envoy", "federation", "internal/wan", "internal/ports", "internal/secretfile", "internal/pki", "access", "api", "server/rpc", "server/tier", "transport", "edge", "server/monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/seam"},
-	"jepsen":                {"jepsen", "internal/ports", "internal/testenv", "federation", "access", "cmd", "api", "server/rpc", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/seam", "internal/edgehook", "internal/private"},
+	"jepsen":                {"jepsen", "internal/ports", "internal/testenv", "federation", "access", "cmd", "api", "server/rpc", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/seam", "internal/edgehook", "internal/private", "internal/deadline"},
 	"deploy":                {},
 	"examples":              {"edge"},
 	"interop":               {"edge", "internal/ports", "internal/debs", "internal/testenv", "jepsen/host", "jepsen/history"},
 }
 
 // pure are the packages that are values in, values out.
-var pure = []string{"clock", "escrow", "forecast", "strategy", "concurrency", "policy", "fsm"}
+var pure = []string{"clock", "escrow", "forecast", "strategy", "concurrency", "policy", "fsm", "internal/deadline"}
 
 // doubles are those of them that compute in IEEE doubles, as the ThrottleKit
 // contract does, in an order that is the same on every architecture. policy

@@ -136,7 +136,7 @@ func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
 			continue
 		}
 		e.land(k, false)
-		if l := k.lease.Load(); l != nil && k.place == 0 {
+		if l := k.lease.Load(); l != nil && !k.heapHandle.Queued() {
 			e.enter(k, l, now) // its review was due while it was queued
 		}
 	}

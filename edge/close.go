@@ -112,9 +112,9 @@ func (e *Edge) retireAll() int {
 	e.retiring, e.hello = true, false
 	now := e.now()
 	e.pending, e.riders = e.queue.drain(e.pending)[:0:0], nil
-	e.due, e.postponed, e.parked = nil, nil, parking{}
+	e.due.Clear()
+	e.postponed, e.parked = nil, parking{}
 	e.everyKey(func(k *Key) {
-		k.place = 0
 		k.missed.Store(0)
 		l := k.lease.Load()
 		if l != nil {

@@ -97,7 +97,7 @@ func (e *Edge) relieve(now clock.Nanos) {
 			if room <= 0 {
 				return false
 			}
-			if k.rests() && k.rollAt <= now && k.place == 0 {
+			if k.rests() && k.rollAt <= now && !k.heapHandle.Queued() {
 				e.askAbout(k, true)
 				room--
 			}

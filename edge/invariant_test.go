@@ -16,12 +16,9 @@ func (e *Edge) check() error {
 	for _, k := range append(slices.Clone(e.pending), e.riders...) {
 		listed[k]++
 	}
-	for i, k := range e.due {
-		if k.place != i+1 {
-			fail("%q has place %d in the heap, not %d", k.name, k.place, i+1)
-		}
-		if k.due < k.listedAt || i > 0 && k.listedAt < e.due[(i-1)/2].listedAt {
-			fail("%q is due before its parent in the heap", k.name)
+	for at, k := range e.due.All() {
+		if !k.heapHandle.Queued() || k.due < at {
+			fail("%q is due at %d, and in the heap at %d with the handle %v", k.name, k.due, at, k.heapHandle)
 		}
 	}
 	waits := make(map[*Key]bool)
@@ -44,10 +41,10 @@ func (e *Edge) check() error {
 				fail("%q in state %d is listed %d times", k.name, s, listed[k])
 			}
 			granted := k.lease.Load().Holding().Granted > 0
-			if s == gone || s == clean && (granted || k.place != 0) || (s == held || s == riding) && !granted {
-				fail("%q in state %d, granted %v, place %d", k.name, s, granted, k.place)
+			if s == gone || s == clean && (granted || k.heapHandle.Queued()) || (s == held || s == riding) && !granted {
+				fail("%q in state %d, granted %v, scheduled %v", k.name, s, granted, k.heapHandle.Queued())
 			}
-			if (s == held || s == riding) && k.place == 0 && !waits[k] && e.outcast.Load() == 0 && !l.batch.Load().keeps() && k.lease.Load().Left() > 0 && e.now() < min(k.rollAt, k.lease.Load().Deadline()) {
+			if (s == held || s == riding) && !k.heapHandle.Queued() && !waits[k] && e.outcast.Load() == 0 && !l.batch.Load().keeps() && k.lease.Load().Left() > 0 && e.now() < min(k.rollAt, k.lease.Load().Deadline()) {
 				fail("%q holds %d and will not be looked at", k.name, k.lease.Load().Left())
 			}
 			if k.counted > len(k.waiters) || s != flying && s != again && k.counted > 0 && s != queued {

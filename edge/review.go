@@ -1,26 +1,25 @@
 package edge
 
 import (
-	"container/heap"
 	"math"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // A schedule says when the loop looks at a key without a request for it.
 // Requests do not change it: the lease shows whether the key was used.
 type schedule struct {
-	due      clock.Nanos // when to review it
-	listedAt clock.Nanos // orders the heap; not after due
-	place    int         // in the heap, counted from 1; 0 if it is not in it
-	rollAt   clock.Nanos // when the window ends, about
-	capped   bool        // the lease ends long before the window and can be renewed
-	renewAt  clock.Nanos // when to ask for more time
-	backAt   clock.Nanos // when to give back what a short grant brought; 0 for never
-	activeAt clock.Nanos // when use was last seen
-	usedSeen escrow.Credits
+	due        clock.Nanos     // when to review it
+	heapHandle deadline.Handle // the position in Edge.due
+	rollAt     clock.Nanos     // when the window ends, about
+	capped     bool            // the lease ends long before the window and can be renewed
+	renewAt    clock.Nanos     // when to ask for more time
+	backAt     clock.Nanos     // when to give back what a short grant brought; 0 for never
+	activeAt   clock.Nanos     // when use was last seen
+	usedSeen   escrow.Credits
 }
 
 const never = clock.Nanos(math.MaxInt64)
@@ -231,8 +230,7 @@ func (e *Edge) askAbout(k *Key, retire bool) {
 
 // gather collects the keys for the next exchange.
 func (e *Edge) gather(now clock.Nanos) {
-	for e.due.next(now) <= now {
-		k := heap.Pop(&e.due).(*Key)
+	for k := e.due.popDue(now); k != nil; k = e.due.popDue(now) {
 		e.review(k, now)
 	}
 	e.relieve(now)
@@ -245,8 +243,9 @@ func (e *Edge) idleFor(now clock.Nanos) time.Duration {
 		return time.Duration(max(0, clock.Nanos(until)-now))
 	}
 	idle := min(clock.Nanos(time.Hour), e.silentFor(now))
-	if len(e.due) > 0 {
-		idle = min(idle, e.due[0].listedAt-now)
+	if e.due.Len() > 0 {
+		at, _ := e.due.Peek()
+		idle = min(idle, at-now)
 	}
 	if len(e.parked.keys) > 0 {
 		idle = min(idle, e.parked.until-now)
@@ -257,62 +256,30 @@ func (e *Edge) idleFor(now clock.Nanos) time.Duration {
 	return time.Duration(max(0, idle))
 }
 
-// A dueHeap holds keys by the time of their review, the next one first.
-type dueHeap []*Key
-
-func (h dueHeap) Len() int           { return len(h) }
-func (h dueHeap) Less(i, j int) bool { return h[i].listedAt < h[j].listedAt }
-func (h dueHeap) Swap(i, j int) {
-	h[i], h[j] = h[j], h[i]
-	h[i].place, h[j].place = i+1, j+1
+// A dueHeap holds keys by the time of their next review. Each response postpones the review of a
+// busy key, so the heap is updated lazily: a key's deadline in the heap may be before Key.due.
+type dueHeap struct {
+	deadline.Heap[clock.Nanos, *Key]
 }
 
-// Push implements heap.Interface.
-func (h *dueHeap) Push(x any) {
-	k := x.(*Key)
-	*h = append(*h, k)
-	k.place = len(*h)
-}
-
-// Pop implements heap.Interface.
-func (h *dueHeap) Pop() any {
-	old := *h
-	k := old[len(old)-1]
-	old[len(old)-1] = nil
-	*h = old[:len(old)-1]
-	k.place = 0
-	return k
-}
-
-// set enters k, or moves it, to a time.
+// set schedules the review of k.
 func (h *dueHeap) set(k *Key, due clock.Nanos) {
-	switch k.due = due; {
-	case k.place == 0:
-		k.listedAt = due
-		heap.Push(h, k)
-	case due < k.listedAt:
-		k.listedAt = due
-		heap.Fix(h, k.place-1)
-	}
+	k.due = due
+	h.Advance(&k.heapHandle, due, k)
 }
 
-// next returns the time of the first key if that is due by now, and else some later time. Each answer puts
-// off the review of a busy key. It is moved only here, when its old time has come.
-func (h *dueHeap) next(now clock.Nanos) clock.Nanos {
-	for len(*h) > 0 {
-		k := (*h)[0]
-		if k.listedAt > now || k.listedAt == k.due {
-			return k.listedAt
+// drop cancels the review of k, if it has one.
+func (h *dueHeap) drop(k *Key) { h.Remove(&k.heapHandle) }
+
+// popDue removes and returns a key whose review is due by now. It returns nil if there is none.
+func (h *dueHeap) popDue(now clock.Nanos) *Key {
+	for h.Due(now) {
+		at, k := h.Peek()
+		if at == k.due {
+			h.Pop()
+			return k
 		}
-		k.listedAt = k.due
-		heap.Fix(h, 0)
+		h.Set(&k.heapHandle, k.due, k)
 	}
-	return never
-}
-
-// drop takes k out, if it is there.
-func (h *dueHeap) drop(k *Key) {
-	if k.place != 0 {
-		heap.Remove(h, k.place-1)
-	}
+	return nil
 }

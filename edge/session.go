@@ -77,10 +77,8 @@ func (e *Edge) startOver() {
 	e.unpark(never)
 	e.holder.StartOver(randomIncarnation())
 	e.forgetShares()
-	for _, k := range e.due {
-		k.place = 0
-	}
-	e.due, e.postponed = nil, nil
+	e.due.Clear()
+	e.postponed = nil
 	e.everyKey(func(k *Key) {
 		e.replace(k, nil)
 		k.newest.Store(nil)

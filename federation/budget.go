@@ -1,13 +1,13 @@
 package federation
 
 import (
-	"container/heap"
 	"errors"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/forecast"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // An id names a budget or a concurrency limit.
@@ -33,8 +33,7 @@ type budget struct {
 	told                                           escrow.Report  // that the parent has answered
 	had                                            escrow.Credits // the grant when the newest question was made
 
-	due   clock.Millis // when to look at it; 0 while somebody waits
-	place int          // in the schedule, counted from 1; 0 if it is not there
+	heapHandle deadline.Handle // the position in Leader.schedule
 }
 
 const (
@@ -75,13 +74,13 @@ func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 	if b.waits {
 		now = 0
 	}
-	l.schedule.before(b, now)
+	l.scheduleBy(b, now)
 }
 
 // dueBudgets takes as many budgets off the schedule as one question can be about.
 func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
-	for bytes := 0; len(l.schedule) > 0 && l.schedule[0].due <= now && len(due) < fsm.MaxAsks && bytes < maxBytes; {
-		b := heap.Pop(&l.schedule).(*budget)
+	for bytes := 0; l.schedule.Due(now) && len(due) < fsm.MaxAsks && bytes < maxBytes; {
+		_, b := l.schedule.Pop()
 		due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+askBytes
 	}
 	return due
@@ -129,11 +128,11 @@ func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
 			continue
 		}
 		if early := v.Window.End + l.margin(m, now) - l.root(m, now); v.ended && early > 0 && v.Window.End != 0 {
-			l.schedule.before(b, now+early) // else the answer would be about the old window
+			l.scheduleBy(b, now+early) // else the answer would be about the old window
 			continue
 		}
 		if now < b.retryAt && !v.ended {
-			l.schedule.before(b, b.retryAt)
+			l.scheduleBy(b, b.retryAt)
 			continue
 		}
 		a, asks := v.ask()
@@ -157,15 +156,15 @@ func (l *Leader) margin(m *fsm.Machine, now clock.Millis) clock.Millis {
 func (l *Leader) plan(v *view) {
 	switch v.busy = v.rate > 0; {
 	case v.ended && v.rate >= hotRate && v.Out > 0:
-		l.schedule.before(v.budget, max(v.quietUntil, v.now+v.grace()))
+		l.scheduleBy(v.budget, max(v.quietUntil, v.now+v.grace()))
 	case !v.ended && v.retryAt != 0:
-		l.schedule.before(v.budget, max(v.askedAt+longestRetries, v.now+returnTime))
+		l.scheduleBy(v.budget, max(v.askedAt+longestRetries, v.now+returnTime))
 	case v.ended, v.rate == 0 && v.spare <= 0 && (v.taken == 0 || v.now > v.drawnAt+memory):
 		delete(l.budgets, v.id)
 	case v.rate == 0:
-		l.schedule.before(v.budget, min(max(v.drawnAt+v.rest/reviews, v.now+v.grace()), v.now+v.rest))
+		l.scheduleBy(v.budget, min(max(v.drawnAt+v.rest/reviews, v.now+v.grace()), v.now+v.rest))
 	default:
-		l.schedule.before(v.budget, v.now+min(max(min(v.rest, horizon)/reviews, v.grace()/2), v.rest))
+		l.scheduleBy(v.budget, v.now+min(max(min(v.rest, horizon)/reviews, v.grace()/2), v.rest))
 	}
 }
 
@@ -176,11 +175,11 @@ func (l *Leader) answered(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock
 		if b.quietUntil = now + refusedFor; errors.Is(a.Err, fsm.ErrPending) { // the parent asks its own
 			b.quietUntil = now + shortestBeat
 		}
-		l.schedule.before(b, b.quietUntil)
+		l.scheduleBy(b, b.quietUntil)
 		l.refuse(b.id, a.Err, now)
 		return
 	}
-	l.schedule.before(b, now)
+	l.scheduleBy(b, now)
 	if b.told = (escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}); a.Window.Start != ask.Window {
 		b.had = 0
 	}
@@ -200,38 +199,5 @@ func (l *Leader) answered(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock
 	}
 }
 
-// A schedule has budgets by the time at which to look at them, the next one first.
-type schedule []*budget
-
-func (s schedule) Len() int           { return len(s) }
-func (s schedule) Less(i, j int) bool { return s[i].due < s[j].due }
-func (s schedule) Swap(i, j int) {
-	s[i], s[j] = s[j], s[i]
-	s[i].place, s[j].place = i+1, j+1
-}
-
-// Push implements heap.Interface.
-func (s *schedule) Push(x any) {
-	*s = append(*s, x.(*budget))
-	x.(*budget).place = len(*s)
-}
-
-// Pop implements heap.Interface.
-func (s *schedule) Pop() any {
-	last := len(*s) - 1
-	b := (*s)[last]
-	(*s)[last], *s, b.place = nil, (*s)[:last], 0
-	return b
-}
-
-// before makes a budget due at an instant, unless it is earlier.
-func (s *schedule) before(b *budget, at clock.Millis) {
-	switch {
-	case b.place == 0:
-		b.due = at
-		heap.Push(s, b)
-	case at < b.due:
-		b.due = at
-		heap.Fix(s, b.place-1)
-	}
-}
+// scheduleBy makes a budget due at an instant, unless it is already due earlier.
+func (l *Leader) scheduleBy(b *budget, at clock.Millis) { l.schedule.Advance(&b.heapHandle, at, b) }

@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // A Log is the region's own cluster, at its leader.
@@ -46,7 +47,7 @@ type Leader struct {
 	draw func() uint64 // a random number other than 0
 
 	budgets  map[id]*budget
-	schedule schedule
+	schedule deadline.Heap[clock.Millis, *budget] // the budgets, by the time of their next review
 	ceilings map[id]*ceiling
 	usesDue  clock.Millis
 	acks     []string // policies whose handovers wait for an acknowledgement
@@ -121,8 +122,10 @@ func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 		}
 	})
 	if len(q.Asks)+len(q.Uses) == 0 && q.Local == nil && now < l.askAt {
-		if due = min(l.askAt, l.usesDue); len(l.schedule) > 0 {
-			due = min(due, l.schedule[0].due)
+		due = min(l.askAt, l.usesDue)
+		if l.schedule.Len() > 0 {
+			at, _ := l.schedule.Peek()
+			due = min(due, at)
 		}
 		return nil, due, err
 	}
@@ -199,7 +202,7 @@ func (l *Leader) Failed(q *Question, why error) error {
 	}
 	l.askAt, l.notBefore = 0, now+min(10+(now-l.failing)/16, longest)
 	for _, a := range q.Asks {
-		l.schedule.before(l.budgetOf(id{a.Policy, a.Key}, now), now)
+		l.scheduleBy(l.budgetOf(id{a.Policy, a.Key}, now), now)
 	}
 	for _, u := range q.Uses {
 		l.Pushed(u.Policy, u.Key)
@@ -237,7 +240,8 @@ func (l *Leader) raiseDestroyedAlarm() error {
 // startOver makes the region a new holder.
 func (l *Leader) startOver(generation uint64) error {
 	clear(l.budgets)
-	l.schedule, l.acks, l.askAt, l.local = nil, nil, 0, localReporter{}
+	l.schedule.Clear()
+	l.acks, l.askAt, l.local = nil, 0, localReporter{}
 	return l.log.Commit(fsm.Unlink{Lost: fsm.LostSession, Incarnation: l.draw(), Generation: generation})
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // A ceiling says which edges have shares of the concurrency limit of one key. It exists only
@@ -29,7 +30,7 @@ type ceiling struct {
 // ceilings are all ceilings, with the order in which their shares may end.
 type ceilings struct {
 	*cow.Table[ceiling]
-	ends agenda[ceilingID]
+	ends deadline.Heap[clock.Millis, ceilingID]
 }
 
 // ceilingEngine keeps the shares that edges have of concurrency limits.

@@ -17,7 +17,7 @@ type ceilingID struct {
 func (m *Machine) lookAt(c *ceiling, at clock.Millis) {
 	if c.lookAt == 0 || at < c.lookAt {
 		c.lookAt = at
-		m.ceilings.ends.add(at, ceilingID{c.guard, c.key})
+		m.ceilings.ends.Push(at, ceilingID{c.guard, c.key})
 	}
 }
 
@@ -25,17 +25,17 @@ func (m *Machine) lookAt(c *ceiling, at clock.Millis) {
 // commands of an entry. The order depends on the ceilings alone.
 func (m *Machine) endShares() {
 	var due []ceilingID
-	for m.ceilings.ends.due(m.now) {
-		e := m.ceilings.ends.next()
-		c := m.ceilings.Edit(m.ceilingKey(e.what.guard, e.what.key))
-		if c == nil || c.lookAt != e.at {
+	for m.ceilings.ends.Due(m.now) {
+		at, id := m.ceilings.ends.Pop()
+		c := m.ceilings.Edit(m.ceilingKey(id.guard, id.key))
+		if c == nil || c.lookAt != at {
 			continue
 		}
 		c.lookAt = 0
 		if end := c.FirstEnd(); end > m.now {
 			m.lookAt(c, end)
 		} else {
-			due = append(due, e.what)
+			due = append(due, id)
 		}
 	}
 	slices.SortFunc(due, func(a, b ceilingID) int { return cmp.Or(cmp.Compare(a.guard, b.guard), cmp.Compare(a.key, b.key)) })
@@ -52,9 +52,9 @@ func (m *Machine) endShares() {
 	}
 }
 
-// queueCeilings makes the agenda of the ceilings that there are.
+// queueCeilings rebuilds ceilings.ends from the existing ceilings.
 func (m *Machine) queueCeilings() {
-	m.ceilings.ends = nil
+	m.ceilings.ends.Clear()
 	if m.ceilings.Len() == 0 {
 		return
 	}

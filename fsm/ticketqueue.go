@@ -9,12 +9,16 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // queues are made from the tickets: who is next, and which tickets end next.
 type queues struct {
 	gates map[uint32]*gate // by the id of the guard
-	ends  agenda[ticketEnd]
+	// ends says when to check whether a ticket has expired. A renewal does not move its entry, so
+	// the heap differs between replicas that restored different snapshots. Its order must therefore
+	// have no effect on the state.
+	ends deadline.Heap[clock.Millis, ticketEnd]
 }
 
 // A gate has the tickets of one guard.
@@ -175,32 +179,36 @@ func (m *Machine) dismiss(guard uint32) {
 	}
 }
 
-// A ticketEnd names a ticket in the agenda. Each ticket has one.
+// A ticketEnd names a ticket in the heap of expiry times. Each ticket has one.
 type ticketEnd struct {
 	place uint64
 	id    TicketID
 }
 
 func (q *queues) endsAt(id TicketID, place uint64, at clock.Millis) {
-	q.ends.add(at, ticketEnd{place, id})
+	q.ends.Push(at, ticketEnd{place, id})
 }
 
 // endTickets drops the tickets that were not renewed. It runs before the commands of an entry,
 // so that none of them can renew one that has ended. The order depends on the tickets alone.
 func (m *Machine) endTickets() {
 	q := &m.queues
-	var due []item[ticketEnd]
-	for q.ends.due(m.now) {
-		e := q.ends.next().what
+	type expiry struct {
+		at   clock.Millis
+		what ticketEnd
+	}
+	var due []expiry
+	for q.ends.Due(m.now) {
+		_, e := q.ends.Pop()
 		switch t := m.tickets.Get(e.id[:]); {
 		case t == nil || t.place != e.place:
 		case t.end > m.now:
 			q.endsAt(e.id, e.place, t.end)
 		default:
-			due = append(due, item[ticketEnd]{t.end, e})
+			due = append(due, expiry{t.end, e})
 		}
 	}
-	slices.SortFunc(due, func(a, b item[ticketEnd]) int {
+	slices.SortFunc(due, func(a, b expiry) int {
 		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.what.place, b.what.place))
 	})
 	ended := make([]ticket, len(due))
@@ -257,8 +265,8 @@ func (m *Machine) checkQueues() error {
 			}
 		}
 	}
-	if len(have.ends) < m.tickets.Len() {
-		errs = append(errs, fmt.Errorf("%d tickets have %d ends", m.tickets.Len(), len(have.ends)))
+	if have.ends.Len() < m.tickets.Len() {
+		errs = append(errs, fmt.Errorf("%d tickets have %d ends", m.tickets.Len(), have.ends.Len()))
 	}
 	return errors.Join(errs...)
 }

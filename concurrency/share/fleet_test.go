@@ -1,11 +1,11 @@
 package share_test
 
 import (
-	"container/heap"
 	"math/rand/v2"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 const (
@@ -21,7 +21,7 @@ var terms = share.Terms{Rates: clock.DefaultRates(), Abort: 500 * milli}
 type fleet struct {
 	rnd     *rand.Rand
 	now     clock.Nanos
-	events  events
+	events  deadline.Heap[clock.Nanos, func()]
 	turn    share.Turn
 	ceiling share.Ceiling
 	edges   []*edge
@@ -39,36 +39,8 @@ func newFleet(seed uint64, limit int64) *fleet {
 	return f
 }
 
-// An event is something that happens at an instant; of several at once, in the order in which
-// they were planned.
-type event struct {
-	at clock.Nanos
-	n  int
-	do func()
-}
-
-type events struct {
-	list []event
-	n    int
-}
-
-func (e *events) Len() int { return len(e.list) }
-func (e *events) Less(i, j int) bool {
-	a, b := &e.list[i], &e.list[j]
-	return a.at < b.at || a.at == b.at && a.n < b.n
-}
-func (e *events) Swap(i, j int) { e.list[i], e.list[j] = e.list[j], e.list[i] }
-func (e *events) Push(x any)    { e.list = append(e.list, x.(event)) }
-func (e *events) Pop() any {
-	last := len(e.list) - 1
-	x := e.list[last]
-	e.list = e.list[:last]
-	return x
-}
-
 func (f *fleet) after(d clock.Nanos, do func()) {
-	f.events.n++
-	heap.Push(&f.events, event{f.now + max(0, d), f.events.n, do})
+	f.events.Push(f.now+max(0, d), do)
 }
 
 // message delivers something, unless it is lost.
@@ -81,10 +53,10 @@ func (f *fleet) message(d clock.Nanos, do func()) {
 // run lets time pass.
 func (f *fleet) run(d clock.Nanos) {
 	end := f.now + d
-	for len(f.events.list) > 0 && f.events.list[0].at <= end {
-		e := heap.Pop(&f.events).(event)
-		f.now = e.at
-		e.do()
+	for f.events.Due(end) {
+		at, do := f.events.Pop()
+		f.now = at
+		do()
 	}
 	f.now = end
 }

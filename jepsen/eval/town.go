@@ -1,7 +1,6 @@
 package eval
 
 import (
-	"container/heap"
 	"fmt"
 	"log/slog"
 	"math"
@@ -11,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
@@ -25,8 +25,7 @@ type town struct {
 	rnd       *rand.Rand // of the demand, which is the same for all rules
 	roads     *rand.Rand // of the network
 	now       clock.Nanos
-	events    eventHeap
-	made      int // events
+	events    deadline.Heap[clock.Nanos, func()]
 	policy    policy.Policy
 	owner     *rpc.Offline
 	edges     []*resident
@@ -50,32 +49,6 @@ type resident struct {
 	edgehook.Steps
 	cluster *rpc.Offline
 	wakeAt  clock.Nanos
-}
-
-type event struct {
-	at   clock.Nanos
-	made int // events at one instant happen in the order in which they were made
-	do   func()
-}
-
-type eventHeap []event
-
-func (h eventHeap) Len() int { return len(h) }
-func (h eventHeap) Less(i, j int) bool {
-	return h[i].at < h[j].at || h[i].at == h[j].at && h[i].made < h[j].made
-}
-func (h eventHeap) Swap(i, j int) { h[i], h[j] = h[j], h[i] }
-
-// Push implements heap.Interface.
-func (h *eventHeap) Push(x any) { *h = append(*h, x.(event)) }
-
-// Pop implements heap.Interface.
-func (h *eventHeap) Pop() any {
-	old := *h
-	e := old[len(old)-1]
-	old[len(old)-1] = event{}
-	*h = old[:len(old)-1]
-	return e
 }
 
 const (
@@ -142,8 +115,7 @@ func (c Case) learned() int {
 }
 
 func (t *town) after(d clock.Nanos, do func()) {
-	t.made++
-	heap.Push(&t.events, event{t.now + d, t.made, do})
+	t.events.Push(t.now+d, do)
 }
 
 // run lets requests come, see Shape.demand.
@@ -164,11 +136,12 @@ func (t *town) run(next func(edge int) (clock.Nanos, bool)) {
 		arrive()
 	}
 	for {
-		e := heap.Pop(&t.events).(event)
-		if t.now = e.at; t.now >= end {
+		at, do := t.events.Pop()
+		t.now = at
+		if t.now >= end {
 			return
 		}
-		e.do()
+		do()
 	}
 }
 

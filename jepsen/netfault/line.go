@@ -1,10 +1,11 @@
 package netfault
 
 import (
-	"container/heap"
 	"math/rand/v2"
 	"sync"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // maxQueue bounds the packets that wait in one line; more are lost, as at the
@@ -16,18 +17,18 @@ const maxQueue = 4096
 type line struct {
 	link    *Link
 	deliver func(packet []byte)
+	start   time.Time // the deadlines in queue count from this instant
 
 	mu    sync.Mutex // guards the rest. NB: held during deliver, which keeps packets in order
 	rng   *rand.Rand
-	queue packets
-	sent  uint64    // numbers packets, so that equal times keep their order
-	free  time.Time // when the capacity is next unused
+	queue deadline.Heap[time.Duration, []byte] // the packets in flight
+	free  time.Time                            // when the capacity is next unused
 	timer *time.Timer
 	shut  bool
 }
 
 func newLine(link *Link, rng *rand.Rand, deliver func([]byte)) *line {
-	l := &line{link: link, rng: rng, deliver: deliver}
+	l := &line{link: link, rng: rng, deliver: deliver, start: time.Now()}
 	l.timer = time.AfterFunc(time.Hour, l.flush)
 	l.timer.Stop()
 	return l
@@ -58,19 +59,19 @@ func (l *line) sendOne(e Effect, p []byte) {
 	now := time.Now()
 	due := l.due(e, now, len(p))
 	switch {
-	case !due.After(now) && (len(l.queue) == 0 || e.Reorder > 0):
+	case !due.After(now) && (l.queue.Len() == 0 || e.Reorder > 0):
 		l.pass(p)
 		return
-	case len(l.queue) >= maxQueue:
+	case l.queue.Len() >= maxQueue:
 		l.link.dropped.Add(1)
 		return
 	}
 	l.link.delayed.Add(1)
-	l.sent++
-	heap.Push(&l.queue, queued{due, l.sent, append([]byte(nil), p...)})
-	if l.queue[0].number == l.sent {
+	at := due.Sub(l.start)
+	if !l.queue.Due(at) { // This packet arrives before all others.
 		l.timer.Reset(due.Sub(now))
 	}
+	l.queue.Push(at, append([]byte(nil), p...))
 }
 
 // due returns when a packet of a size arrives.
@@ -106,17 +107,18 @@ func (l *line) pass(p []byte) {
 func (l *line) flush() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for len(l.queue) > 0 && !l.shut {
-		if wait := time.Until(l.queue[0].due); wait > 0 {
+	for l.queue.Len() > 0 && !l.shut {
+		at, p := l.queue.Peek()
+		if wait := at - time.Since(l.start); wait > 0 {
 			l.timer.Reset(wait)
 			return
 		}
-		p := heap.Pop(&l.queue).(queued)
+		l.queue.Pop()
 		if l.link.Effect().Cut {
 			l.link.dropped.Add(1)
 			continue
 		}
-		l.pass(p.bytes)
+		l.pass(p)
 	}
 }
 
@@ -124,33 +126,7 @@ func (l *line) flush() {
 func (l *line) close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.shut, l.queue = true, nil
+	l.shut = true
+	l.queue.Clear()
 	l.timer.Stop()
-}
-
-// queued is a packet on its way.
-type queued struct {
-	due    time.Time
-	number uint64
-	bytes  []byte
-}
-
-// packets is a heap by due time, then number.
-type packets []queued
-
-func (q packets) Len() int { return len(q) }
-func (q packets) Less(i, j int) bool {
-	if q[i].due.Equal(q[j].due) {
-		return q[i].number < q[j].number
-	}
-	return q[i].due.Before(q[j].due)
-}
-func (q packets) Swap(i, j int) { q[i], q[j] = q[j], q[i] }
-func (q *packets) Push(x any)   { *q = append(*q, x.(queued)) }
-func (q *packets) Pop() any {
-	old := *q
-	last := old[len(old)-1]
-	old[len(old)-1] = queued{} // lets go of the bytes
-	*q = old[:len(old)-1]
-	return last
 }

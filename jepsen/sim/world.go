@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -68,8 +69,8 @@ type world struct {
 	opt    Options
 	cfg    swarm
 	rnd    *rand.Rand
-	now    time.Duration // real time, known to nobody in the world
-	queue  queue
+	now    time.Duration                        // real time, known to nobody in the world
+	queue  deadline.Heap[time.Duration, func()] // the events that are scheduled
 	trace  trace
 	nodes  [replicas]*node
 	edges  []*edge
@@ -88,14 +89,14 @@ const beginning clock.Millis = 1_800_000_000_000
 func Run(o Options) Result {
 	w := newWorld(o)
 	minute := time.Minute
-	for w.res.Violation == nil && w.queue.len() > 0 {
-		e := w.queue.next()
-		if e.at > o.Span {
+	for w.res.Violation == nil && w.queue.Len() > 0 {
+		at, do := w.queue.Pop()
+		if at > o.Span {
 			break
 		}
-		w.now = e.at
+		w.now = at
 		w.res.Events++
-		e.do()
+		do()
 		if w.now >= minute && o.Progress != nil {
 			o.Progress(w.result())
 			minute += time.Minute
@@ -137,7 +138,7 @@ func (w *world) policyOf(name string) *policy.Policy {
 }
 
 // after schedules do.
-func (w *world) after(d time.Duration, do func()) { w.queue.add(w.now+max(d, 0), do) }
+func (w *world) after(d time.Duration, do func()) { w.queue.Push(w.now+max(d, 0), do) }
 
 // gap draws from the exponential distribution with a mean, cut at ten times it.
 func (w *world) gap(mean time.Duration) time.Duration {

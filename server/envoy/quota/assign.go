@@ -1,19 +1,19 @@
 package quota
 
 import (
-	"container/heap"
 	"context"
 	"errors"
 	"slices"
 	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"google.golang.org/protobuf/types/known/durationpb"
-	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
 const (
@@ -46,10 +46,7 @@ func (st *stream) plan(b *bucket, now instant) {
 	st.wakeAt(b, min(b.drawAt, b.closesAt(), b.active+idleAfter))
 }
 
-func (st *stream) wakeAt(b *bucket, at instant) {
-	b.wake = at
-	heap.Fix(&st.agenda, b.place)
-}
+func (st *stream) wakeAt(b *bucket, at instant) { st.agenda.Set(&b.heapHandle, at, b) }
 
 // closesAt returns when the tokens of a bucket are to be replaced by a denial. That ends them also if they came late, and
 // lets them be settled.
@@ -78,8 +75,8 @@ func (st *stream) act(ctx context.Context) error {
 	var drawing []*bucket
 	var closing []step
 	now, sendAt := st.now(), never
-	for n := 0; n < perMessage && len(st.agenda) > 0 && st.agenda[0].wake <= now; n++ {
-		switch b := st.agenda[0]; {
+	for n := 0; n < perMessage && st.agenda.Due(now); n++ {
+		switch _, b := st.agenda.Peek(); {
 		case now >= b.active+idleAfter:
 			res.BucketAction = append(res.BucketAction, &envoyv1.Action{BucketId: b.id, AbandonAction: &envoyv1.Abandon{}})
 			st.forget(b)
@@ -104,10 +101,12 @@ func (st *stream) act(ctx context.Context) error {
 func (st *stream) part(ctx context.Context) error {
 	now := st.now()
 	back := now
-	for _, b := range st.agenda {
+	var all []*bucket
+	for _, b := range st.agenda.All() {
+		all = append(all, b)
 		back = max(back, b.reported+reportEvery+lead)
 	}
-	needy := slices.DeleteFunc(slices.Clone(st.agenda), func(b *bucket) bool {
+	needy := slices.DeleteFunc(all, func(b *bucket) bool {
 		return b.sendAt >= min(back, b.ends) || b.scarce && b.remaining(now) > 0
 	})
 	for some := range slices.Chunk(needy, perMessage) {

@@ -1,7 +1,6 @@
 package quota
 
 import (
-	"container/heap"
 	"context"
 	"errors"
 	"io"
@@ -12,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -40,8 +40,8 @@ type stream struct {
 	mayUse    func(policy string) bool
 	known     *catalog
 	buckets   map[string]*bucket
-	agenda    agenda        // of all buckets
-	slowness  time.Duration // of recent draws
+	agenda    deadline.Heap[instant, *bucket] // all buckets, by the time of their next review
+	slowness  time.Duration                   // of recent draws
 }
 
 // A bucket is one of an Envoy.
@@ -60,14 +60,13 @@ type bucket struct {
 	outdated  bool  // its assignment is of a policy that has changed
 
 	born, reported, active instant
-	tokensEnd              instant       // when the newest tokens expire
-	ends                   instant       // of the window, by the newest grant
-	margin                 time.Duration // how much earlier than that grants end, apart from drift: a round trip, and in a region more
-	tried                  instant       // when credits were last ordered
-	paused                 instant       // none are ordered before, except for a new window
-	drawAt, sendAt         instant       // of the next assignment
-	wake                   instant       // when it is looked at
-	place                  int           // in the agenda
+	tokensEnd              instant         // when the newest tokens expire
+	ends                   instant         // of the window, by the newest grant
+	margin                 time.Duration   // how much earlier than that grants end, apart from drift: a round trip, and in a region more
+	tried                  instant         // when credits were last ordered
+	paused                 instant         // none are ordered before, except for a new window
+	drawAt, sendAt         instant         // of the next assignment
+	heapHandle             deadline.Handle // the position in stream.agenda
 }
 
 // Serve serves a stream until it or ctx ends, and returns why; nil if the Envoy has closed it. The caller must then
@@ -101,8 +100,9 @@ func (st *stream) run(ctx context.Context, in *inbox) (err error) {
 		if st.known.policies == nil {
 			return errNotReady
 		}
-		if len(st.agenda) > 0 {
-			timer.Reset(st.agenda[0].wake - st.now())
+		if st.agenda.Len() > 0 {
+			at, _ := st.agenda.Peek()
+			timer.Reset(at - st.now())
 		}
 		select {
 		case <-in.filled:
@@ -219,13 +219,13 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 	}
 	b.shared, b.counted, b.expires = st.join(b.budgetID), now, now
 	st.buckets[name] = b
-	heap.Push(&st.agenda, b)
+	st.wakeAt(b, 0)
 	st.lookUp(b)
 	return b
 }
 
 func (st *stream) forget(b *bucket) {
-	heap.Remove(&st.agenda, b.place)
+	st.agenda.Remove(&b.heapHandle)
 	delete(st.buckets, b.name)
 	st.leave(b)
 }
@@ -248,28 +248,4 @@ func (st *stream) complain(policy string, why error) {
 	st.complaint.Do(func() {
 		st.cfg.Edge.Logger.Warn("a bucket of an Envoy gets no assignment", "policy", policy, "err", why)
 	})
-}
-
-// An agenda is a heap of buckets, the one that is looked at next first.
-type agenda []*bucket
-
-func (a agenda) Len() int           { return len(a) }
-func (a agenda) Less(i, j int) bool { return a[i].wake < a[j].wake }
-func (a agenda) Swap(i, j int) {
-	a[i], a[j] = a[j], a[i]
-	a[i].place, a[j].place = i, j
-}
-
-// Push implements heap.Interface.
-func (a *agenda) Push(x any) {
-	x.(*bucket).place = len(*a)
-	*a = append(*a, x.(*bucket))
-}
-
-// Pop implements heap.Interface.
-func (a *agenda) Pop() any {
-	last := len(*a) - 1
-	b := (*a)[last]
-	(*a)[last], *a = nil, (*a)[:last]
-	return b
 }
