@@ -45,6 +45,20 @@ func URIs(cluster string, r Role, policies []string) []*url.URL {
 // whatever address they dialled.
 func NodeName(node, cluster string) string { return node + "." + cluster + ".tkcoord" }
 
+// CheckLabel returns an error unless s can be one label of a DNS name: lower-case letters, digits
+// and inner hyphens, at most 63. With a dot in its name, a node could pose as a node of another
+// cluster. what names the kind of s in the error, for example "node".
+func CheckLabel(what, s string) error {
+	ok := len(s) > 0 && len(s) <= 63 && s[0] != '-' && s[len(s)-1] != '-'
+	for _, c := range s {
+		ok = ok && (c >= 'a' && c <= 'z' || c >= '0' && c <= '9' || c == '-')
+	}
+	if !ok {
+		return fmt.Errorf("%s %q: use lower-case letters, digits and inner hyphens, at most 63", what, s)
+	}
+	return nil
+}
+
 // ErrNoRole says that a certificate is good, and has no role in this cluster.
 var ErrNoRole = errors.New("no role in this cluster")
 

@@ -13,7 +13,9 @@ import (
 	"testing"
 
 	"github.com/hashicorp/memberlist"
+
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/ca/catest"
 	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
@@ -23,7 +25,7 @@ func newTLSNodes(t *testing.T, n int) *testNodes {
 	dir := t.TempDir()
 	return newTestNodes(t, n, func(cfg *NodeConfig) {
 		var err error
-		cfg.TLS, err = issueNode(t, dir, cfg.ID).Open(slog.New(slog.DiscardHandler))
+		cfg.TLS, err = catest.Node(t, dir, cfg.ID).Open(slog.New(slog.DiscardHandler))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -80,7 +82,7 @@ func (s *StreamLayer) exchangeHellos(ctx context.Context, id raft.ServerID, host
 	if err := ctx.Err(); err != nil {
 		return hello{}, err
 	}
-	if err := checkLabel("node", nodeName(id)); err != nil { // the id may come from gossip
+	if err := access.CheckLabel("node", nodeName(id)); err != nil { // the id may come from gossip
 		return hello{}, err
 	}
 	raw, err := s.cfg.Dial(hostport, probeDialTimeout)
@@ -109,7 +111,7 @@ func (s *StreamLayer) secure(c *stream, want raft.ServerID) (*x509.Certificate, 
 		conn = tls.Server(c.raw, s.cfg.ServerTLS)
 	} else {
 		conf := s.cfg.ClientTLS.Clone()
-		conf.ServerName = CertName(nodeName(want), s.cfg.Cluster)
+		conf.ServerName = access.NodeName(nodeName(want), s.cfg.Cluster)
 		conn = tls.Client(c.raw, conf)
 	}
 	if err := conn.Handshake(); err != nil {
@@ -133,7 +135,7 @@ func (s *StreamLayer) secure(c *stream, want raft.ServerID) (*x509.Certificate, 
 // judge returns why this node will not talk to a peer, or "". cert is nil
 // without TLS.
 func judge(mine, theirs hello, cert *x509.Certificate) string {
-	if err := checkLabel("node", nodeName(theirs.from)); err != nil {
+	if err := access.CheckLabel("node", nodeName(theirs.from)); err != nil {
 		return err.Error()
 	}
 	switch {
@@ -152,7 +154,7 @@ func judge(mine, theirs hello, cert *x509.Certificate) string {
 	case mine.newest < theirs.level:
 		return outdated(mine.from, mine.newest, theirs.level)
 	case !certified(theirs, cert):
-		return fmt.Sprintf("the certificate of %s is for %s, not for %s", theirs.from, strings.Join(cert.DNSNames, ", "), CertName(nodeName(theirs.from), theirs.cluster))
+		return fmt.Sprintf("the certificate of %s is for %s, not for %s", theirs.from, strings.Join(cert.DNSNames, ", "), access.NodeName(nodeName(theirs.from), theirs.cluster))
 	}
 	return ""
 }
@@ -160,7 +162,7 @@ func judge(mine, theirs hello, cert *x509.Certificate) string {
 // certified reports whether a peer's certificate is that of the node that it says it is.
 // cert is nil without TLS.
 func certified(theirs hello, cert *x509.Certificate) bool {
-	return cert == nil || slices.Contains(cert.DNSNames, CertName(nodeName(theirs.from), theirs.cluster))
+	return cert == nil || slices.Contains(cert.DNSNames, access.NodeName(nodeName(theirs.from), theirs.cluster))
 }
 
 // outdated says that a node cannot take part any more.

@@ -134,3 +134,11 @@ func (s *Stores) whole() error {
 	}
 	return nil
 }
+
+// nodeName returns the node that a server is, or was: a node that lost its disk
+// joins as a new server under the same name and certificate, and its id then
+// has an incarnation after a slash.
+func nodeName(id raft.ServerID) string {
+	name, _, _ := strings.Cut(string(id), "/")
+	return name
+}

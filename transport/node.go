@@ -16,9 +16,11 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"golang.org/x/sync/errgroup"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"golang.org/x/sync/errgroup"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // NodeConfig describes one node. Begin with DefaultNodeConfig.
@@ -37,7 +39,7 @@ type NodeConfig struct {
 	// Addresses that other nodes reach this one at.
 	RaftAddress, GRPCAddress, HTTPAddress string
 	// TLS secures the raft connections; nil means plaintext.
-	TLS *TLS
+	TLS *pki.TLS
 	// Secrets authenticates the addresses of nodes without TLS, see StreamConfig.Secrets. It may be nil.
 	Secrets func() [][]byte
 

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/ca/catest"
 )
 
 // A changed certificate ends the raft connections that were made with the old
@@ -15,7 +16,7 @@ func TestNodeFollowsCertificates(t *testing.T) {
 	dir := t.TempDir()
 	c := newTestNodes(t, 2, func(cfg *NodeConfig) {
 		var err error
-		if cfg.TLS, err = issueNode(t, dir, cfg.ID).Open(slog.New(slog.DiscardHandler)); err != nil {
+		if cfg.TLS, err = catest.Node(t, dir, cfg.ID).Open(slog.New(slog.DiscardHandler)); err != nil {
 			t.Fatal(err)
 		}
 	})
@@ -30,7 +31,7 @@ func TestNodeFollowsCertificates(t *testing.T) {
 	if len(old) == 0 {
 		t.Fatal("the leader has no connection")
 	}
-	issueNode(t, dir, n.cfg.ID)
+	catest.Node(t, dir, n.cfg.ID)
 	eventually(t, "the old connections end", func() bool {
 		for s := range streams() {
 			if _, ok := old[s]; ok {

@@ -12,6 +12,9 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/internal/ca/catest"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // An addressBook is a raft.ServerAddressProvider.
@@ -36,7 +39,7 @@ func (b *addressBook) set(id raft.ServerID, a raft.ServerAddress) {
 }
 
 // newTestTransport is the transport of node id, and its log.
-func newTestTransport(t testing.TB, id raft.ServerID, files TLSFiles, book raft.ServerAddressProvider) (*RaftTransport, *lockedText) {
+func newTestTransport(t testing.TB, id raft.ServerID, files pki.Files, book raft.ServerAddressProvider) (*RaftTransport, *lockedText) {
 	t.Helper()
 	log := &lockedText{}
 	layer, err := NewStreamLayer(testStreamConfig(t, id, files, log))
@@ -63,7 +66,7 @@ func newNetCluster(t testing.TB, setup func(i int, n *memNode)) (c memCluster, t
 			setup(i, n)
 		}
 		id := n.config.LocalID
-		tr, _ := newTestTransport(t, id, issueNode(t, dir, string(id)), book)
+		tr, _ := newTestTransport(t, id, catest.Node(t, dir, string(id)), book)
 		book.set(id, tr.LocalAddr())
 		nobody := raft.ServerAddress(fmt.Sprintf("192.0.2.%d:7701", i))
 		members.Servers = append(members.Servers, raft.Server{ID: id, Address: nobody})
@@ -126,8 +129,8 @@ func TestRaftTransportCluster(t *testing.T) {
 func TestRaftTransportWrongServer(t *testing.T) {
 	dir := t.TempDir()
 	book := &addressBook{book: map[raft.ServerID]raft.ServerAddress{}}
-	n1, _ := newTestTransport(t, "n1", issueNode(t, dir, "n1"), book)
-	n3, n3log := newTestTransport(t, "n3", issueNode(t, dir, "n3"), nil)
+	n1, _ := newTestTransport(t, "n1", catest.Node(t, dir, "n1"), book)
+	n3, n3log := newTestTransport(t, "n3", catest.Node(t, dir, "n3"), nil)
 	book.set("n2", n3.LocalAddr()) // out of date
 	var resp raft.RequestVoteResponse
 	req := &raft.RequestVoteRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: 3}}
@@ -136,7 +139,7 @@ func TestRaftTransportWrongServer(t *testing.T) {
 	}
 	pollUntil(t, "n3 logs it", func() bool { return strings.Contains(n3log.String(), "raft connection refused") })
 
-	n2, _ := newTestTransport(t, "n2", issueNode(t, dir, "n2"), nil)
+	n2, _ := newTestTransport(t, "n2", catest.Node(t, dir, "n2"), nil)
 	book.set("n2", n2.LocalAddr())
 	go func() {
 		rpc := <-n2.Consumer()
@@ -150,7 +153,7 @@ func TestRaftTransportWrongServer(t *testing.T) {
 // With pipelining, a follower that refuses an entry once gets nothing any more
 // (hashicorp/raft#612).
 func TestRaftTransportDoesNotPipeline(t *testing.T) {
-	tr, _ := newTestTransport(t, "n1", TLSFiles{}, nil)
+	tr, _ := newTestTransport(t, "n1", pki.Files{}, nil)
 	if _, err := tr.AppendEntriesPipeline("n2", tr.LocalAddr()); err != raft.ErrPipelineReplicationNotSupported {
 		t.Errorf("AppendEntriesPipeline = %v, want raft.ErrPipelineReplicationNotSupported", err)
 	}
@@ -160,8 +163,8 @@ func TestRaftTransportDoesNotPipeline(t *testing.T) {
 // the leader while it reads entries for a follower; sending the stand-in would
 // put nothing in the place of a command.
 func TestRaftTransportKeepsStandIn(t *testing.T) {
-	n1, _ := newTestTransport(t, "n1", TLSFiles{}, nil)
-	n2, _ := newTestTransport(t, "n2", TLSFiles{}, nil)
+	n1, _ := newTestTransport(t, "n1", pki.Files{}, nil)
+	n2, _ := newTestTransport(t, "n2", pki.Files{}, nil)
 	go func() {
 		for {
 			select {

@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -86,7 +88,7 @@ func (r *Remains) write(self raft.Server, term uint64) error {
 // state of m, to which Renew was applied. dir must have no data of a node, or it fails with
 // ErrInUse.
 func RestoreBackup(dir, node string, m *fsm.Machine, log *slog.Logger) (err error) {
-	if err := checkLabel("node", node); err != nil {
+	if err := access.CheckLabel("node", node); err != nil {
 		return err
 	}
 	if err := Vacant(dir); err != nil {

@@ -20,7 +20,7 @@ import (
 //
 // At the start of a connection both ends say who they are, and the dialler says
 // which server it wants. Each end refuses a server of another cluster or
-// another server than that. With TLS each certificate must be for CertName of
+// another server than that. With TLS each certificate must be for access.NodeName of
 // the name that its owner says. Raft itself checks none of this.
 //
 // Addresses for Dial have the form id@host:port; RaftTransport makes them.

@@ -11,6 +11,9 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/internal/ca/catest"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // A lockedText collects a log.
@@ -38,8 +41,17 @@ type testStream struct {
 	accepted chan net.Conn
 }
 
+func openTLS(t testing.TB, f pki.Files) *pki.TLS {
+	t.Helper()
+	id, err := f.Open(slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return id
+}
+
 // testStreamConfig is that of a node of cluster "test" on a free local port.
-func testStreamConfig(t testing.TB, id raft.ServerID, files TLSFiles, log io.Writer) StreamConfig {
+func testStreamConfig(t testing.TB, id raft.ServerID, files pki.Files, log io.Writer) StreamConfig {
 	t.Helper()
 	c := DefaultStreamConfig()
 	var err error
@@ -47,14 +59,14 @@ func testStreamConfig(t testing.TB, id raft.ServerID, files TLSFiles, log io.Wri
 		t.Fatal(err)
 	}
 	c.ID, c.Cluster, c.Log = id, "test", slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	if files != (TLSFiles{}) {
+	if files != (pki.Files{}) {
 		id := openTLS(t, files)
 		c.ServerTLS, c.ClientTLS = id.ServerConfig(), id.ClientConfig()
 	}
 	return c
 }
 
-func newTestStream(t testing.TB, id raft.ServerID, files TLSFiles, setup func(*StreamConfig)) *testStream {
+func newTestStream(t testing.TB, id raft.ServerID, files pki.Files, setup func(*StreamConfig)) *testStream {
 	t.Helper()
 	ts := &testStream{log: &lockedText{}, accepted: make(chan net.Conn, 100)}
 	c := testStreamConfig(t, id, files, ts.log)
@@ -103,14 +115,14 @@ func echo(t *testing.T, a, b net.Conn) {
 
 func TestStreamHandshake(t *testing.T) {
 	dir, other := t.TempDir(), t.TempDir()
-	n1, n2, n3 := issueNode(t, dir, "n1"), issueNode(t, dir, "n2"), issueNode(t, dir, "n3")
-	client, stranger := issueClient(t, dir, "n1"), issueNode(t, other, "n1")
+	n1, n2, n3 := catest.Node(t, dir, "n1"), catest.Node(t, dir, "n2"), catest.Node(t, dir, "n3")
+	client, stranger := catest.Client(t, dir, "n1"), catest.Node(t, other, "n1")
 	cluster := func(name, id string) func(*StreamConfig) {
 		return func(c *StreamConfig) { c.Cluster, c.ClusterID = name, id }
 	}
 	type end struct {
 		id    raft.ServerID
-		files TLSFiles
+		files pki.Files
 		setup func(*StreamConfig)
 	}
 	for _, tt := range []struct {
@@ -126,7 +138,7 @@ func TestStreamHandshake(t *testing.T) {
 		{"same cluster id", end{"n1", n1, cluster("test", "7f")}, end{"n2", n2, cluster("test", "7f")}, "n2", "", ""},
 		{"one does not know its cluster id", end{"n1", n1, nil}, end{"n2", n2, cluster("test", "7f")}, "n2", "", ""},
 
-		{"another cluster", end{"n1", TLSFiles{}, cluster("prod", "")}, end{id: "n2"}, "n2",
+		{"another cluster", end{"n1", pki.Files{}, cluster("prod", "")}, end{id: "n2"}, "n2",
 			`n2 is of cluster "test", n1 of "prod"`, `n1 is of cluster \"prod\", n2 of \"test\"`},
 		{"another cluster of that name", end{"n1", n1, cluster("test", "7f")}, end{"n2", n2, cluster("test", "80")}, "n2",
 			"n2 is of cluster test with id 80", "n1 is of cluster test with id 7f"},
@@ -200,7 +212,7 @@ func TestStreamJudge(t *testing.T) {
 // Refusals that both sides explain are ErrRefused, so that a node can tell them
 // from a network that is down.
 func TestStreamRefusedError(t *testing.T) {
-	from, to := newTestStream(t, "n1", TLSFiles{}, nil), newTestStream(t, "n2", TLSFiles{}, nil)
+	from, to := newTestStream(t, "n1", pki.Files{}, nil), newTestStream(t, "n2", pki.Files{}, nil)
 	if _, err := from.dial(to, "n3"); !errors.Is(err, ErrRefused) {
 		t.Errorf("Dial = %v, want ErrRefused", err)
 	}
@@ -212,8 +224,8 @@ func TestStreamRefusedError(t *testing.T) {
 
 // Who connects and says nothing holds up nobody else, and not for long.
 func TestStreamSilentPeers(t *testing.T) {
-	n1 := newTestStream(t, "n1", TLSFiles{}, nil)
-	n2 := newTestStream(t, "n2", TLSFiles{}, func(c *StreamConfig) { c.MaxHandshakes, c.HandshakeTimeout = 3, 300*time.Millisecond })
+	n1 := newTestStream(t, "n1", pki.Files{}, nil)
+	n2 := newTestStream(t, "n2", pki.Files{}, func(c *StreamConfig) { c.MaxHandshakes, c.HandshakeTimeout = 3, 300*time.Millisecond })
 	silent := func() net.Conn {
 		c, err := net.Dial("tcp", n2.Addr().String())
 		if err != nil {
@@ -251,8 +263,8 @@ func TestStreamSilentPeers(t *testing.T) {
 }
 
 func TestStreamLimit(t *testing.T) {
-	n1 := newTestStream(t, "n1", TLSFiles{}, nil)
-	n2 := newTestStream(t, "n2", TLSFiles{}, func(c *StreamConfig) { c.MaxStreams = 2 })
+	n1 := newTestStream(t, "n1", pki.Files{}, nil)
+	n2 := newTestStream(t, "n2", pki.Files{}, func(c *StreamConfig) { c.MaxStreams = 2 })
 	for range 2 {
 		if _, err := n1.dial(n2, "n2"); err != nil {
 			t.Fatal(err)
@@ -277,7 +289,7 @@ func closedBy(t *testing.T, c net.Conn, within time.Duration) bool {
 // Whichever of two nodes learns first that it is of another cluster than the
 // other, the streams between them end, and stay away.
 func TestStreamClusterID(t *testing.T) {
-	n1, n2, n3 := newTestStream(t, "n1", TLSFiles{}, nil), newTestStream(t, "n2", TLSFiles{}, nil), newTestStream(t, "n3", TLSFiles{}, nil)
+	n1, n2, n3 := newTestStream(t, "n1", pki.Files{}, nil), newTestStream(t, "n2", pki.Files{}, nil), newTestStream(t, "n3", pki.Files{}, nil)
 	n3.SetClusterID("7f")
 	toN2, err := n1.dial(n2, "n2")
 	if err != nil {
@@ -311,7 +323,7 @@ func TestStreamClusterID(t *testing.T) {
 
 // A cluster id that becomes known in the middle of a handshake undoes it.
 func TestStreamClusterIDDuringHandshake(t *testing.T) {
-	n1 := newTestStream(t, "n1", TLSFiles{}, nil)
+	n1 := newTestStream(t, "n1", pki.Files{}, nil)
 	c := &stream{layer: n1.StreamLayer}
 	id, err := n1.add(c)
 	if err != nil {
@@ -327,7 +339,7 @@ func TestStreamClusterIDDuringHandshake(t *testing.T) {
 }
 
 func TestStreamClose(t *testing.T) {
-	n1, n2 := newTestStream(t, "n1", TLSFiles{}, nil), newTestStream(t, "n2", TLSFiles{}, nil)
+	n1, n2 := newTestStream(t, "n1", pki.Files{}, nil), newTestStream(t, "n2", pki.Files{}, nil)
 	first, err := n1.dial(n2, "n2")
 	if err != nil {
 		t.Fatal(err)
@@ -373,7 +385,7 @@ func TestStreamConfigValidate(t *testing.T) {
 		{"nothing", func(c *StreamConfig) { *c = StreamConfig{} }, "no listener"},
 		{"bad id", func(c *StreamConfig) { c.ID = "n1@x" }, "must not contain @"},
 		{"bad cluster", func(c *StreamConfig) { c.Cluster = "a.b" }, `cluster "a.b"`},
-		{"half TLS", func(c *StreamConfig) { c.ServerTLS = openTLS(t, issueNode(t, t.TempDir(), "n1")).ServerConfig() }, "TLS for one end"},
+		{"half TLS", func(c *StreamConfig) { c.ServerTLS = openTLS(t, catest.Node(t, t.TempDir(), "n1")).ServerConfig() }, "TLS for one end"},
 		{"fine", func(c *StreamConfig) {}, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -9,7 +9,10 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // StreamConfig describes this end of all raft streams.
@@ -41,7 +44,7 @@ type StreamConfig struct {
 	ServerTLS, ClientTLS *tls.Config
 	// Trust has the authorities and the deny list against which the certificates of open streams are verified
 	// periodically. It may be nil.
-	Trust *TLS
+	Trust *pki.TLS
 
 	// Secrets returns the secrets that nodes share where they have no certificates. The first one signs this node's
 	// hellos, and a peer's hello is authentic if any of them signed it. They do not protect raft's own traffic. If
@@ -96,5 +99,5 @@ func (c StreamConfig) Validate() error {
 			errs = append(errs, errors.New(p.text))
 		}
 	}
-	return errors.Join(append(errs, checkLabel("node", nodeName(c.ID)), checkLabel("cluster", c.Cluster))...)
+	return errors.Join(append(errs, access.CheckLabel("node", nodeName(c.ID)), access.CheckLabel("cluster", c.Cluster))...)
 }

@@ -10,8 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
-	"github.com/tkcoord/tkcoord/transport"
 )
 
 // lines is a log that one reads while others write.
@@ -83,7 +83,7 @@ func TestWrongCertificateIsNotTaken(t *testing.T) {
 		before := id.Serial()
 		r := request(t, dir, "n1")
 		r.Cluster = "prod"
-		if _, err := transport.IssueNode(r); err != nil {
+		if _, err := ca.IssueNode(r); err != nil {
 			t.Fatal(err)
 		}
 		for range 60 {

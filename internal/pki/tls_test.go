@@ -11,26 +11,27 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/pki"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/credentials"
+
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // request asks for a certificate of a cluster named test, whose authority it makes
 // if need be.
-func request(t testing.TB, dir, name string) transport.CertRequest {
+func request(t testing.TB, dir, name string) ca.Request {
 	t.Helper()
-	if err := transport.WriteCA(dir, 1000*time.Hour); err != nil && !errors.Is(err, os.ErrExist) {
+	if err := ca.Create(dir, 1000*time.Hour); err != nil && !errors.Is(err, os.ErrExist) {
 		t.Fatal(err)
 	}
-	return transport.CertRequest{Dir: dir, Cluster: "test", Name: name, Validity: 100 * time.Hour}
+	return ca.Request{Dir: dir, Cluster: "test", Name: name, Validity: 100 * time.Hour}
 }
 
 func issueNode(t testing.TB, dir, name string, hosts ...string) pki.Files {
 	t.Helper()
 	r := request(t, dir, name)
 	r.Hosts = hosts
-	f, err := transport.IssueNode(r)
+	f, err := ca.IssueNode(r)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -39,7 +40,7 @@ func issueNode(t testing.TB, dir, name string, hosts ...string) pki.Files {
 
 func issueClient(t testing.TB, dir, name string) pki.Files {
 	t.Helper()
-	f, err := transport.IssueClient(request(t, dir, name))
+	f, err := ca.IssueClient(request(t, dir, name))
 	if err != nil {
 		t.Fatal(err)
 	}

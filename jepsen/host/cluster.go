@@ -9,9 +9,10 @@ import (
 	"path/filepath"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
-	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
 
 // A Cluster is the nodes and edges of one run, and the network between them.
@@ -22,9 +23,9 @@ type Cluster struct {
 	net   network
 	nodes []*Node
 	edges []*Edge
-	quota *Quota         // nil where there is none
-	tls   *transport.TLS // the harness's own; nil without TLS
-	files transport.TLSFiles
+	quota *Quota   // nil where there is none
+	tls   *pki.TLS // the harness's own; nil without TLS
+	files pki.Files
 
 	regions []*Cluster
 	root    *Cluster // of a region, which shares its network and quota

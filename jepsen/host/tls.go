@@ -8,10 +8,12 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // openTLS makes the authority of the run and the harness's own certificate.
@@ -20,7 +22,7 @@ func (c *Cluster) openTLS() error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	if err := transport.WriteCA(dir, certValidity); err != nil && !errors.Is(err, os.ErrExist) {
+	if err := ca.Create(dir, certValidity); err != nil && !errors.Is(err, os.ErrExist) {
 		return err
 	}
 	if err := c.writeGossipKey(); err != nil {
@@ -54,13 +56,13 @@ func (c *Cluster) tlsDir() string { return filepath.Join(c.cfg.Dir, "tls") }
 
 // ClientTLS certifies a client of the cluster, which must have been opened with
 // TLS.
-func (c *Cluster) ClientTLS(name string) (transport.TLSFiles, error) {
-	return transport.IssueClient(transport.CertRequest{Dir: c.tlsDir(), Cluster: c.Name(), Name: name, Role: access.Operator, Validity: certValidity})
+func (c *Cluster) ClientTLS(name string) (pki.Files, error) {
+	return ca.IssueClient(ca.Request{Dir: c.tlsDir(), Cluster: c.Name(), Name: name, Role: access.Operator, Validity: certValidity})
 }
 
 // certify makes a node's certificate and returns the flags for it.
 func (c *Cluster) certify(name string, p place) ([]string, error) {
-	f, err := transport.IssueNode(transport.CertRequest{
+	f, err := ca.IssueNode(ca.Request{
 		Dir: c.tlsDir(), Cluster: c.Name(), Name: name, Validity: certValidity,
 		Hosts: []string{p.listen.String(), p.public.String()},
 	})

@@ -14,13 +14,14 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/seam"
-	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
 // A Spec says what one program does. Of Edge, Direct, Public, Admin and Resource one is set.
@@ -31,9 +32,9 @@ type Spec struct {
 	Addresses []string `json:"addresses"`
 	Records   string   `json:"records"` // directory
 	// FaultFile bends the program's clocks; empty for the machine's own.
-	FaultFile string             `json:"fault_file,omitempty"`
-	Rates     clock.Rates        `json:"rates"` // of the cluster
-	TLS       transport.TLSFiles `json:"tls"`   // empty: plaintext
+	FaultFile string      `json:"fault_file,omitempty"`
+	Rates     clock.Rates `json:"rates"` // of the cluster
+	TLS       pki.Files   `json:"tls"`   // empty: plaintext
 
 	Edge     *EdgeLoad   `json:"edge,omitempty"`
 	Direct   *DirectLoad `json:"direct,omitempty"`
@@ -145,7 +146,7 @@ func (r *running) settle(ctx context.Context) {
 
 // credentials are those of the program's connections.
 func (r *running) credentials() (credentials.TransportCredentials, error) {
-	if r.TLS == (transport.TLSFiles{}) {
+	if r.TLS == (pki.Files{}) {
 		return insecure.NewCredentials(), nil
 	}
 	t, err := r.TLS.Open(r.log)

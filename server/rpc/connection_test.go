@@ -15,19 +15,21 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/pki"
-	"github.com/tkcoord/tkcoord/internal/rpclimit"
-	"github.com/tkcoord/tkcoord/internal/secretfile"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // slowEdge is an Edge service whose exchanges take 100 ms and whose streams are idle.
@@ -72,9 +74,9 @@ type connectionTest struct {
 }
 
 // issueShop writes the client's certificate. Called again, it renews the files.
-func (c *connectionTest) issueShop(validity time.Duration) transport.TLSFiles {
-	r := transport.CertRequest{Dir: c.certs.dir, Cluster: "test", Name: "shop", Role: access.Edge, Validity: validity}
-	return must(transport.IssueClient(r))
+func (c *connectionTest) issueShop(validity time.Duration) pki.Files {
+	r := ca.Request{Dir: c.certs.dir, Cluster: "test", Name: "shop", Role: access.Edge, Validity: validity}
+	return must(ca.IssueClient(r))
 }
 
 func (c *connectionTest) exchange() error {
@@ -109,7 +111,7 @@ func (c *connectionTest) expectEnded(text string) {
 func startConnectionTest(t *testing.T, node *transport.Node) *connectionTest {
 	c := &connectionTest{T: t, certs: newCertificates(t), watch: make(chan error, 1)}
 	log := slog.New(slog.DiscardHandler)
-	files := must(transport.IssueNode(transport.CertRequest{Dir: c.certs.dir, Cluster: "test", Name: "n1", Validity: time.Hour}))
+	files := must(ca.IssueNode(ca.Request{Dir: c.certs.dir, Cluster: "test", Name: "n1", Validity: time.Hour}))
 	authority := must(os.ReadFile(files.CA))
 	files.CA = filepath.Join(c.certs.dir, "server-ca.pem")
 	writeFile(t, files.CA, string(authority))

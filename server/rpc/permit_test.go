@@ -8,11 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -20,6 +15,12 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
 // The node of another cluster is only a region here, though one authority certified both.
@@ -27,7 +28,7 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 	t.Parallel() // it mostly waits
 	certs := newCertificates(t)
 	n := startNodes(t, 1, failoverPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
-	conn := n.as(certs.issue(transport.IssueNode, transport.CertRequest{Cluster: "other", Name: "n1"}))
+	conn := n.as(certs.issue(ca.IssueNode, ca.Request{Cluster: "other", Name: "n1"}))
 	for method, roles := range permissions {
 		if slices.Contains(roles, access.None) || strings.HasPrefix(method, "/tkcoord.v1.Region/") || strings.HasPrefix(method, "/envoy.") {
 			continue

@@ -6,16 +6,18 @@ import (
 	"path/filepath"
 	"testing"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 func askAs(t *testing.T, conn *grpc.ClientConn, region string) error {
@@ -90,15 +92,15 @@ func TestAuthorityOfARegion(t *testing.T) {
 	t.Parallel() // it mostly waits
 	ours, theirs := newCertificates(t), newCertificates(t)
 	n := startSecure(t, ours, 1, contractPolicies, nil).nodes[0]
-	guest := func(how func(transport.CertRequest) (transport.TLSFiles, error), r transport.CertRequest) *grpc.ClientConn {
-		return n.as(theirs.issue(func(r transport.CertRequest) (transport.TLSFiles, error) {
+	guest := func(how func(ca.Request) (pki.Files, error), r ca.Request) *grpc.ClientConn {
+		return n.as(theirs.issue(func(r ca.Request) (pki.Files, error) {
 			f, err := how(r)
 			f.CA = filepath.Join(ours.dir, "ca.pem")
 			return f, err
 		}, r))
 	}
 	node := func(cluster string) *grpc.ClientConn {
-		return guest(transport.IssueNode, transport.CertRequest{Cluster: cluster, Name: cluster + "-1"})
+		return guest(ca.IssueNode, ca.Request{Cluster: cluster, Name: cluster + "-1"})
 	}
 	trust := func(file string) error {
 		text, err := os.ReadFile(filepath.Join(theirs.dir, file))
@@ -112,7 +114,7 @@ func TestAuthorityOfARegion(t *testing.T) {
 	expectCode(t, "trusting it", trust("ca.pem"), codes.OK)
 	expectCode(t, "its region", askAs(t, node("eu"), "eu"), codes.OK)
 	expectCode(t, "another region", askAs(t, node("us"), "us"), codes.Unavailable)
-	for name, conn := range map[string]*grpc.ClientConn{"a node of the parent": node("test"), "an operator": guest(transport.IssueClient, transport.CertRequest{Name: "eu", Role: access.Operator})} {
+	for name, conn := range map[string]*grpc.ClientConn{"a node of the parent": node("test"), "an operator": guest(ca.IssueClient, ca.Request{Name: "eu", Role: access.Operator})} {
 		_, err := tkcoordv1.NewAdminClient(conn).Status(t.Context(), &tkcoordv1.StatusRequest{})
 		expectCode(t, name, err, codes.Unavailable)
 	}

@@ -8,12 +8,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // rolesInDocs reads the table of docs/security.md: for each call, in words of gRPC, the
@@ -68,13 +70,13 @@ type certificates struct {
 func newCertificates(t testing.TB) certificates {
 	t.Helper()
 	c := certificates{t, t.TempDir()}
-	if err := transport.WriteCA(c.dir, time.Hour); err != nil {
+	if err := ca.Create(c.dir, time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	return c
 }
 
-func (c certificates) issue(how func(transport.CertRequest) (transport.TLSFiles, error), r transport.CertRequest) *transport.TLS {
+func (c certificates) issue(how func(ca.Request) (pki.Files, error), r ca.Request) *pki.TLS {
 	c.t.Helper()
 	r.Dir, r.Validity = c.dir, time.Hour
 	if r.Cluster == "" {
@@ -92,19 +94,19 @@ func (c certificates) issue(how func(transport.CertRequest) (transport.TLSFiles,
 }
 
 // of returns the certificate of somebody with a role.
-func (c certificates) of(name string, r access.Role, policies ...string) *transport.TLS {
+func (c certificates) of(name string, r access.Role, policies ...string) *pki.TLS {
 	c.t.Helper()
 	if r == access.Region {
-		return c.issue(transport.IssueNode, transport.CertRequest{Name: name + "-1", Cluster: name})
+		return c.issue(ca.IssueNode, ca.Request{Name: name + "-1", Cluster: name})
 	}
 	if r == access.Node {
-		return c.issue(transport.IssueNode, transport.CertRequest{Name: name})
+		return c.issue(ca.IssueNode, ca.Request{Name: name})
 	}
-	return c.issue(transport.IssueClient, transport.CertRequest{Name: name, Role: r, Policies: policies})
+	return c.issue(ca.IssueClient, ca.Request{Name: name, Role: r, Policies: policies})
 }
 
 // as returns a connection to a node with a certificate.
-func (n *testNode) as(cert *transport.TLS) *grpc.ClientConn {
+func (n *testNode) as(cert *pki.TLS) *grpc.ClientConn {
 	t := n.of.t
 	t.Helper()
 	conn, err := grpc.NewClient("passthrough:///"+n.cfg.GRPCAddress, grpc.WithTransportCredentials(cert.Credentials()))

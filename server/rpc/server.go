@@ -46,7 +46,7 @@ type Config struct {
 	Listener net.Listener
 	// TLS secures the listener. Then every client must have a certificate. nil is
 	// plaintext.
-	TLS *transport.TLS
+	TLS *pki.TLS
 	// DenyList is the node's list of revoked certificates, whose state Access.Certificates reports. May be nil.
 	DenyList *pki.DenyList
 	// Dial makes connections to other nodes; nil dials TCP.

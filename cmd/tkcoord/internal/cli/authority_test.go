@@ -11,11 +11,13 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // A cluster changes its authority as docs/operations.md says: the new one beside the old one,
@@ -28,11 +30,11 @@ func TestChangeOfAuthority(t *testing.T) {
 	}
 	c := startChildren(t, []string{"a", "b", "c"}, "version: 2\nlimiters:\n  p: {strategy: fixedWindow, limit: 1000000000, period: 1h}\n")
 	old, next := t.TempDir(), t.TempDir()
-	before := transport.TLSFiles{Cert: filepath.Join(old, "c.pem"), Key: filepath.Join(old, "k.pem"), CA: filepath.Join(old, "ca.pem")}
+	before := pki.Files{Cert: filepath.Join(old, "c.pem"), Key: filepath.Join(old, "k.pem"), CA: filepath.Join(old, "ca.pem")}
 	replaceFile(t, before.Cert, c.tls.Cert)
 	replaceFile(t, before.Key, c.tls.Key)
 	replaceFile(t, before.CA, c.tls.CA)
-	if err := transport.WriteCA(next, time.Hour); err != nil {
+	if err := ca.Create(next, time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	both := filepath.Join(next, "both.pem")
@@ -93,14 +95,14 @@ func TestChangeOfAuthority(t *testing.T) {
 	step("both authorities", func() { replaceFile(t, c.tls.CA, both) })
 	step("new certificates", func() {
 		for _, n := range c.nodes {
-			f, err := transport.IssueNode(transport.CertRequest{Dir: next, Cluster: "e2e", Name: n.name, Validity: time.Hour})
+			f, err := ca.IssueNode(ca.Request{Dir: next, Cluster: "e2e", Name: n.name, Validity: time.Hour})
 			if err != nil {
 				t.Fatal(err)
 			}
 			replaceFile(t, filepath.Join(c.dir, filepath.Base(f.Key)), f.Key)
 			replaceFile(t, filepath.Join(c.dir, filepath.Base(f.Cert)), f.Cert)
 		}
-		f, err := transport.IssueClient(transport.CertRequest{Dir: next, Cluster: "e2e", Name: "edge", Role: access.Operator, Validity: time.Hour})
+		f, err := ca.IssueClient(ca.Request{Dir: next, Cluster: "e2e", Name: "edge", Role: access.Operator, Validity: time.Hour})
 		if err != nil {
 			t.Fatal(err)
 		}

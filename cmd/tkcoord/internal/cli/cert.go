@@ -8,7 +8,10 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -63,7 +66,7 @@ func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 			if err := f.settle(a, cmd); err != nil {
 				return err
 			}
-			err := transport.WriteCA(f.dir, f.validity())
+			err := ca.Create(f.dir, f.validity())
 			if errors.Is(err, os.ErrExist) {
 				return hint(err, "it is kept: with a new one, all certificates would have to be made anew")
 			}
@@ -76,7 +79,7 @@ func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 }
 
 func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
-	cmd := newIssueCommand(a, f, "node", "Certify a node: node-NAME.pem and node-NAME-key.pem", transport.IssueNode)
+	cmd := newIssueCommand(a, f, "node", "Certify a node: node-NAME.pem and node-NAME-key.pem", ca.IssueNode)
 	cmd.Example = "  tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com"
 	cmd.Flags().StringSliceVar(&f.hosts, "host", nil, "DNS `names` and IP addresses at which clients reach the node, beside localhost")
 	return cmd
@@ -84,9 +87,9 @@ func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
 
 // newCertRoleCommand returns the command that certifies somebody who is no node.
 func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobra.Command {
-	cmd := newIssueCommand(a, f, string(r), short+": client-NAME.pem and client-NAME-key.pem", func(req transport.CertRequest) (transport.TLSFiles, error) {
+	cmd := newIssueCommand(a, f, string(r), short+": client-NAME.pem and client-NAME-key.pem", func(req ca.Request) (pki.Files, error) {
 		req.Role = r
-		return transport.IssueClient(req)
+		return ca.IssueClient(req)
 	})
 	cmd.Example = fmt.Sprintf("  tkcoord cert %s ann --dir certs --cluster prod", r)
 	if r == access.Client || r == access.Edge {
@@ -96,7 +99,7 @@ func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobr
 	return cmd
 }
 
-func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(transport.CertRequest) (transport.TLSFiles, error)) *cobra.Command {
+func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(ca.Request) (pki.Files, error)) *cobra.Command {
 	return &cobra.Command{
 		Use:               use + " NAME",
 		Short:             short,
@@ -106,7 +109,7 @@ func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(transpo
 			if err := f.settle(a, cmd); err != nil {
 				return err
 			}
-			req := transport.CertRequest{Dir: f.dir, Cluster: f.cluster, Name: args[0], Hosts: f.hosts, Policies: f.policy, Validity: f.validity()}
+			req := ca.Request{Dir: f.dir, Cluster: f.cluster, Name: args[0], Hosts: f.hosts, Policies: f.policy, Validity: f.validity()}
 			asBefore(cmd, &req, access.Role(use))
 			files, err := issue(req)
 			if errors.Is(err, os.ErrNotExist) {

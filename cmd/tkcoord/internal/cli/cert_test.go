@@ -8,9 +8,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // What the commands write is enough for a node and its client.
@@ -26,7 +28,7 @@ func TestCert(t *testing.T) {
 	if want := "{\n  \"cert\": \"" + dir + "/node-n1.pem\",\n  \"key\": \"" + dir + "/node-n1-key.pem\"\n}\n"; r.stdout != want {
 		t.Errorf("got %s, want %s", r.stdout, want)
 	}
-	node, err := transport.TLSFiles{CA: dir + "/ca.pem", Cert: dir + "/node-n1.pem", Key: dir + "/node-n1-key.pem"}.Open(nil)
+	node, err := pki.Files{CA: dir + "/ca.pem", Cert: dir + "/node-n1.pem", Key: dir + "/node-n1-key.pem"}.Open(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,10 +59,10 @@ func TestCert(t *testing.T) {
 // A command does not try with a certificate that has ended, and says which.
 func TestEndedCertificate(t *testing.T) {
 	dir := t.TempDir()
-	if err := transport.WriteCA(dir, time.Hour); err != nil {
+	if err := ca.Create(dir, time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := transport.IssueClient(transport.CertRequest{Dir: dir, Cluster: "dev", Name: "ops", Validity: -time.Hour}); err != nil {
+	if _, err := ca.IssueClient(ca.Request{Dir: dir, Cluster: "dev", Name: "ops", Validity: -time.Hour}); err != nil {
 		t.Fatal(err)
 	}
 	tkcoord(t, "status", "--tls-dir", dir).wants(t, exitFailed, `tkcoord: status: certificate .*client-ops.pem ended at .*: issue a new one\)\n`)
@@ -74,7 +76,7 @@ func TestRenewedCertificate(t *testing.T) {
 		t.Helper()
 		tkcoord(t, append([]string{"cert", "--dir", dir}, args...)...).wants(t, exitDone, "")
 	}
-	is := func(name string, node bool, want transport.CertRequest) {
+	is := func(name string, node bool, want ca.Request) {
 		t.Helper()
 		want.Dir, want.Name = dir, name
 		if got, err := certified(dir, name, node); err != nil || !reflect.DeepEqual(got, want) {
@@ -84,10 +86,10 @@ func TestRenewedCertificate(t *testing.T) {
 	cert("ca")
 	cert("node", "a", "--cluster", "prod", "--host", "10.0.0.1,a.example.com")
 	cert("node", "a")
-	is("a", true, transport.CertRequest{Cluster: "prod", Hosts: []string{"a.example.com", "10.0.0.1"}})
+	is("a", true, ca.Request{Cluster: "prod", Hosts: []string{"a.example.com", "10.0.0.1"}})
 	cert("edge", "shop", "--cluster", "prod", "--policy", "orders,login-*")
 	cert("edge", "shop")
-	is("shop", false, transport.CertRequest{Cluster: "prod", Role: access.Edge, Policies: []string{"orders", "login-*"}})
+	is("shop", false, ca.Request{Cluster: "prod", Role: access.Edge, Policies: []string{"orders", "login-*"}})
 	cert("operator", "shop", "--cluster", "test")
-	is("shop", false, transport.CertRequest{Cluster: "test", Role: access.Operator})
+	is("shop", false, ca.Request{Cluster: "test", Role: access.Operator})
 }

@@ -7,13 +7,14 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+
 	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
 // asBefore takes what no flag says from the certificate that is replaced, if there is one: whoever
 // renews it needs to say nothing again, and cannot give it to another cluster by an omission.
-func asBefore(cmd *cobra.Command, req *transport.CertRequest, role access.Role) {
+func asBefore(cmd *cobra.Command, req *ca.Request, role access.Role) {
 	was, err := certified(req.Dir, req.Name, role == access.Node)
 	if err != nil {
 		return // it is the first one, or nothing that could be renewed
@@ -31,7 +32,7 @@ func asBefore(cmd *cobra.Command, req *transport.CertRequest, role access.Role) 
 
 // certified returns the request that would make the certificate of a node or a client again that
 // lies in a directory.
-func certified(dir, name string, node bool) (was transport.CertRequest, err error) {
+func certified(dir, name string, node bool) (was ca.Request, err error) {
 	kind := "client-"
 	if node {
 		kind = "node-"
@@ -40,7 +41,7 @@ func certified(dir, name string, node bool) (was transport.CertRequest, err erro
 	if err != nil {
 		return was, err
 	}
-	was = transport.CertRequest{Dir: dir, Name: name}
+	was = ca.Request{Dir: dir, Name: name}
 	if node {
 		was.Cluster, was.Hosts = nodeNames(c, name)
 	} else if len(c.URIs) > 0 {

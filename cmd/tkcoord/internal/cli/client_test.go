@@ -14,12 +14,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
 func TestUnreachable(t *testing.T) {
@@ -147,16 +148,16 @@ func newTestClient(t testing.TB, timeout time.Duration, addrs ...string) *client
 
 func TestTLS(t *testing.T) {
 	dir := t.TempDir()
-	if err := transport.WriteCA(dir, time.Hour); err != nil {
+	if err := ca.Create(dir, time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	req := transport.CertRequest{Dir: dir, Cluster: "demo", Name: "n1", Validity: time.Hour}
-	node, err := transport.IssueNode(req)
+	req := ca.Request{Dir: dir, Cluster: "demo", Name: "n1", Validity: time.Hour}
+	node, err := ca.IssueNode(req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	req.Name = "ops"
-	if _, err := transport.IssueClient(req); err != nil {
+	if _, err := ca.IssueClient(req); err != nil {
 		t.Fatal(err)
 	}
 	open, err := node.Open(nil)
@@ -166,11 +167,11 @@ func TestTLS(t *testing.T) {
 	secure := startCluster(t, 1, grpc.Creds(open.Credentials())).nodes[0].addr
 	plaintext := startCluster(t, 1).nodes[0].addr
 	stranger := t.TempDir()
-	if err := transport.WriteCA(stranger, time.Hour); err != nil {
+	if err := ca.Create(stranger, time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	req.Dir = stranger
-	if _, err := transport.IssueClient(req); err != nil {
+	if _, err := ca.IssueClient(req); err != nil {
 		t.Fatal(err)
 	}
 	tests := []struct {

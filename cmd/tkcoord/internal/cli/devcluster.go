@@ -12,11 +12,15 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
 )
 
 // A devCluster is a cluster whose nodes run in this process.
@@ -66,7 +70,7 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPlace, dir str
 		c.failed = c.parent.failed
 	}
 	tlsDir := filepath.Join(dir, "tls")
-	if err := transport.WriteCA(tlsDir, devCertValidity); err != nil && !errors.Is(err, os.ErrExist) {
+	if err := ca.Create(tlsDir, devCertValidity); err != nil && !errors.Is(err, os.ErrExist) {
 		return nil, fmt.Errorf("certificates: %w", err)
 	}
 	var join []string
@@ -75,7 +79,7 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPlace, dir str
 		if c.parent != nil {
 			id = fmt.Sprintf("%.60s-%d", c.name, i+1)
 		}
-		files, err := transport.IssueNode(transport.CertRequest{Dir: tlsDir, Cluster: c.name, Name: id, Validity: devCertValidity})
+		files, err := ca.IssueNode(ca.Request{Dir: tlsDir, Cluster: c.name, Name: id, Validity: devCertValidity})
 		if err != nil {
 			return nil, errors.Join(fmt.Errorf("certificate of %s: %w", id, err), c.close())
 		}
@@ -105,7 +109,7 @@ func (c *devCluster) found(ctx context.Context, policies []policy.Policy) error 
 }
 
 // config returns the configuration of the node with the number i.
-func (p *devPlace) config(o *devOptions, i int, id, dir string, files transport.TLSFiles, log *slog.Logger) (processConfig, error) {
+func (p *devPlace) config(o *devOptions, i int, id, dir string, files pki.Files, log *slog.Logger) (processConfig, error) {
 	s := defaultServeOptions()
 	s.nodeID, s.cluster, s.region, s.data = id, p.name, "local", nodeDir(dir, id)
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
@@ -127,7 +131,7 @@ func (p *devPlace) config(o *devOptions, i int, id, dir string, files transport.
 	if p.parent != nil {
 		c.parent.Addresses, c.parent.Options = p.parent.addresses(), append(c.parent.Options, grpc.WithContextDialer(p.link.Dial))
 	}
-	c.node.TLS, err = files.OpenNode(transport.CertName(id, p.name), log)
+	c.node.TLS, err = files.OpenNode(access.NodeName(id, p.name), log)
 	return c, err
 }
 

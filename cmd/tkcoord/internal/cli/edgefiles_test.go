@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // An edge whose certificate is replaced uses the new one from its next connection
@@ -20,8 +20,8 @@ func TestEdgeFollowsCertificates(t *testing.T) {
 	}
 	c := startChildren(t, []string{"a"}, onePerHour)
 	dir := t.TempDir()
-	files := transport.TLSFiles{Cert: filepath.Join(dir, "edge.pem"), Key: filepath.Join(dir, "edge-key.pem"), CA: c.tls.CA}
-	install := func(from transport.TLSFiles) {
+	files := pki.Files{Cert: filepath.Join(dir, "edge.pem"), Key: filepath.Join(dir, "edge-key.pem"), CA: c.tls.CA}
+	install := func(from pki.Files) {
 		t.Helper()
 		for to, from := range map[string]string{files.Cert: from.Cert, files.Key: from.Key} {
 			data, err := os.ReadFile(from)

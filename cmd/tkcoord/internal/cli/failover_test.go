@@ -15,16 +15,17 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/transport"
 	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // Tight windows are short, so that many go by, and more is asked for than they
@@ -190,7 +191,7 @@ func openEdge(t testing.TB, c *children, id string, count *admissions, cfg edge.
 	return e
 }
 
-func clientTLS(t testing.TB, f transport.TLSFiles) *tls.Config {
+func clientTLS(t testing.TB, f pki.Files) *tls.Config {
 	t.Helper()
 	cert, err := tls.LoadX509KeyPair(f.Cert, f.Key)
 	if err != nil {

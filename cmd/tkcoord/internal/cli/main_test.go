@@ -18,10 +18,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/internal/ports"
-	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sys/unix"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
 // Variables of processes that tests start from their own binary.
@@ -232,8 +234,8 @@ func httpDo(t testing.TB, method, address, path string) (int, http.Header, strin
 // children are the nodes of one cluster, in processes of their own, with TLS.
 type children struct {
 	nodes []*child
-	tls   transport.TLSFiles // of a client
-	dir   string             // of certificates and data
+	tls   pki.Files // of a client
+	dir   string    // of certificates and data
 }
 
 // validity of certificates: nobody has to be warned of their end.
@@ -244,13 +246,13 @@ const validity = 90 * 24 * time.Hour
 func startChildren(t testing.TB, names []string, policies string, args ...string) *children {
 	t.Helper()
 	dir := t.TempDir()
-	if err := transport.WriteCA(dir, validity); err != nil {
+	if err := ca.Create(dir, validity); err != nil {
 		t.Fatal(err)
 	}
 	c := &children{dir: dir}
 	var err error
-	req := transport.CertRequest{Dir: dir, Cluster: "e2e", Name: "edge", Role: access.Operator, Validity: validity}
-	if c.tls, err = transport.IssueClient(req); err != nil {
+	req := ca.Request{Dir: dir, Cluster: "e2e", Name: "edge", Role: access.Operator, Validity: validity}
+	if c.tls, err = ca.IssueClient(req); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
@@ -264,7 +266,7 @@ func startChildren(t testing.TB, names []string, policies string, args ...string
 	var join []string
 	for _, name := range names {
 		req.Name = name
-		tls, err := transport.IssueNode(req)
+		tls, err := ca.IssueNode(req)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -4,14 +4,15 @@ import (
 	"context"
 	"time"
 
-	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
+
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // watchCertificates registers how long a node's certificates are still valid, and the state of its
 // deny list. Without TLS these metrics have no values.
-func watchCertificates(meter metric.Meter, t *transport.TLS) error {
+func watchCertificates(meter metric.Meter, t *pki.TLS) error {
 	r := registrar{meter: meter}
 	left := r.gauge("tkcoord.certificate.left", "s", "Time until a certificate of this node ends: its own, or that of the authority that issued it. Below 0 it has ended.")
 	invalid := r.gauge("tkcoord.deny_list.invalid", "", "1 while the deny list is malformed, unreadable or missing, otherwise 0.")

@@ -31,7 +31,7 @@ func (o *parentOptions) register(f *pflag.FlagSet) {
 
 // validateParent reports what does not fit together.
 func (o *serveOptions) validateParent() error {
-	p, secure := &o.parent, o.tls != transport.TLSFiles{}
+	p, secure := &o.parent, o.tls != pki.Files{}
 	var errs []error
 	for _, a := range p.addresses {
 		host, port, err := net.SplitHostPort(a)
@@ -56,7 +56,7 @@ func (o *serveOptions) validateParent() error {
 }
 
 // config returns how to reach the parent. The node shows its token if it has one, and else its certificate.
-func (o *parentOptions) config(files transport.TLSFiles, denied *pki.DenyList, log *slog.Logger) (federation.Config, error) {
+func (o *parentOptions) config(files pki.Files, denied *pki.DenyList, log *slog.Logger) (federation.Config, error) {
 	c, creds := federation.Config{Addresses: o.addresses, Log: log}, insecure.NewCredentials()
 	switch {
 	case o.tokenFile != "":
@@ -65,7 +65,7 @@ func (o *parentOptions) config(files transport.TLSFiles, denied *pki.DenyList, l
 			return c, fmt.Errorf("--parent-token-file: %w", err)
 		}
 		c.Options = append(c.Options, grpc.WithPerRPCCredentials(token))
-	case len(o.addresses) > 0 && files != transport.TLSFiles{}:
+	case len(o.addresses) > 0 && files != pki.Files{}:
 		files.CA = cmp.Or(o.ca, files.CA)
 		t, err := files.Open(log)
 		if err != nil {

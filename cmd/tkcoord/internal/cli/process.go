@@ -9,12 +9,14 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/transport"
-	"golang.org/x/sync/errgroup"
 )
 
 // A process is one node with its doors: what `tkcoord serve` runs, and `tkcoord
@@ -28,7 +30,7 @@ type process struct {
 	envoy    envoyDoor
 	metrics  *metrics
 	otlp     *telemetry
-	tls      *transport.TLS // of the node; nil is plaintext
+	tls      *pki.TLS // of the node; nil is plaintext
 	grpc     net.Listener
 	http     net.Listener
 	kill     chan struct{}
@@ -43,9 +45,9 @@ type processConfig struct {
 	// Addresses to listen on. Port 0 picks a free one; the addresses that
 	// others are told are then made from it and the advertised host.
 	grpc, raft, http string
-	advertise        string         // host that others reach this node at; "" is the listener's
-	doorTLS          *transport.TLS // secures gRPC; nil is plaintext
-	profiles         bool           // serve /debug/pprof/ over HTTP
+	advertise        string   // host that others reach this node at; "" is the listener's
+	doorTLS          *pki.TLS // secures gRPC; nil is plaintext
+	profiles         bool     // serve /debug/pprof/ over HTTP
 	otlp             otlpConfig
 	parent           federation.Config // without addresses at a root
 	doors            doorOptions

@@ -8,12 +8,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A realCluster is nodes in this process, as `tkcoord dev` runs them.
@@ -83,13 +85,13 @@ func dialTLS(t testing.TB, address string, cfg *tls.Config) *grpc.ClientConn {
 }
 
 // strangersCertificate is one of another authority.
-func strangersCertificate(t testing.TB) transport.TLSFiles {
+func strangersCertificate(t testing.TB) pki.Files {
 	t.Helper()
 	dir := t.TempDir()
-	if err := transport.WriteCA(dir, time.Hour); err != nil {
+	if err := ca.Create(dir, time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	f, err := transport.IssueClient(transport.CertRequest{Dir: dir, Cluster: "e2e", Name: "edge", Validity: time.Hour})
+	f, err := ca.IssueClient(ca.Request{Dir: dir, Cluster: "e2e", Name: "edge", Validity: time.Hour})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,7 +7,7 @@ import (
 	"os/signal"
 	"syscall"
 
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // surviveSignals makes the process ignore SIGPIPE, which it gets when the
@@ -33,7 +33,7 @@ func (p *process) attend(ctx context.Context, hangups <-chan os.Signal) {
 }
 
 // reloadTLS says in a word what became of the certificates.
-func reloadTLS(t *transport.TLS, log *slog.Logger) string {
+func reloadTLS(t *pki.TLS, log *slog.Logger) string {
 	if t == nil {
 		return "none"
 	}

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
 // SIGHUP has a node read its certificates again. It never ends one.
@@ -41,13 +41,13 @@ func TestHangup(t *testing.T) {
 	hangup("certificates=unchanged")
 
 	// The wrong certificate is not taken, and the node goes on with its own.
-	r := transport.CertRequest{Dir: c.dir, Cluster: "other", Name: "a", Validity: time.Hour}
-	if _, err := transport.IssueNode(r); err != nil {
+	r := ca.Request{Dir: c.dir, Cluster: "other", Name: "a", Validity: time.Hour}
+	if _, err := ca.IssueNode(r); err != nil {
 		t.Fatal(err)
 	}
 	hangup("keeping the TLS certificates in use", "this node needs one for a.e2e.tkcoord", "certificates=kept")
 	r.Cluster = "e2e"
-	if _, err := transport.IssueNode(r); err != nil {
+	if _, err := ca.IssueNode(r); err != nil {
 		t.Fatal(err)
 	}
 	within(t, "the right one is read", func() bool {

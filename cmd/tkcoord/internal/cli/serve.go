@@ -30,7 +30,7 @@ type serveOptions struct {
 	advertise                     string
 	join                          []string
 	expect                        int
-	tls                           transport.TLSFiles
+	tls                           pki.Files
 	denyList                      string
 	insecure                      bool
 	gossipKey                     string
@@ -133,10 +133,10 @@ func (o *serveOptions) validate() error {
 	want(level.UnmarshalText([]byte(o.logLevel)) == nil, "log-level", o.logLevel, "debug, info, warn or error")
 	_, err = newOTLPConfig(o.otlp, os.Getenv)
 	errs = append(errs, o.doors.validate(), err)
-	secure := o.tls != transport.TLSFiles{}
+	secure := o.tls != pki.Files{}
 	errs = append(errs, o.access.validate(secure), o.validateParent(), o.envoy.validate(secure || o.insecure))
 	if secure {
-		errs = append(errs, o.tls.ValidateNode(transport.CertName(o.nodeID, o.cluster)))
+		errs = append(errs, o.tls.ValidateNode(access.NodeName(o.nodeID, o.cluster)))
 		_, err := o.openDenyList(slog.New(slog.DiscardHandler))
 		errs = append(errs, err)
 	} else if o.denyList != "" {
@@ -270,7 +270,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	if o.expect != 0 {
 		log.Warn("--bootstrap-expect has no effect: a cluster is founded once, by tkcoord init")
 	}
-	o.doors.warn(log, o.tls == transport.TLSFiles{} && o.access.callers == "", !p.local())
+	o.doors.warn(log, o.tls == pki.Files{} && o.access.callers == "", !p.local())
 	if o.gossipExposed() {
 		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
 	}
@@ -311,7 +311,7 @@ func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
 	if n.Gossip.SecretKeys, err = openGossipKeys(o.gossipKey, o.access.gossipKeyFile, log); err != nil {
 		return processConfig{}, fmt.Errorf("--gossip-key: %w", err)
 	}
-	if o.access.callers != "" && (o.tls == transport.TLSFiles{}) {
+	if o.access.callers != "" && (o.tls == pki.Files{}) {
 		callers, err := access.OpenCallers(o.access.callers, slog.New(slog.DiscardHandler)) // the server logs changes of the file
 		if err != nil {
 			return processConfig{}, fmt.Errorf("--callers: %w", err)
@@ -323,8 +323,8 @@ func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
 	}
 	c := processConfig{node: n, grpc: o.grpc, raft: o.raft, http: o.http, advertise: o.advertise, profiles: o.profiles, doors: o.doors, access: o.access, envoy: o.envoy, log: log}
 	var denied *pki.DenyList
-	if (o.tls != transport.TLSFiles{}) {
-		if c.node.TLS, err = o.tls.OpenNode(transport.CertName(o.nodeID, o.cluster), log); err != nil {
+	if (o.tls != pki.Files{}) {
+		if c.node.TLS, err = o.tls.OpenNode(access.NodeName(o.nodeID, o.cluster), log); err != nil {
 			return processConfig{}, err
 		}
 		denied, err = o.openDenyList(log)

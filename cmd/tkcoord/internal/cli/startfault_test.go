@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -39,10 +40,10 @@ func TestStartFaults(t *testing.T) {
 	t.Cleanup(func() { _ = os.Chmod(closed, 0o700) })
 	tls := func(name, cluster string) string {
 		dir := t.TempDir()
-		if err := transport.WriteCA(dir, time.Hour); err != nil {
+		if err := ca.Create(dir, time.Hour); err != nil {
 			t.Fatal(err)
 		}
-		f, err := transport.IssueNode(transport.CertRequest{Dir: dir, Cluster: cluster, Name: name, Validity: time.Hour})
+		f, err := ca.IssueNode(ca.Request{Dir: dir, Cluster: cluster, Name: name, Validity: time.Hour})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -8,9 +8,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // tlsFlags say where a client's certificates are. All empty is plaintext.
@@ -41,8 +42,8 @@ func (t tlsFlags) validate() error {
 }
 
 // files returns the files with those of the directory filled in.
-func (t tlsFlags) files() (transport.TLSFiles, error) {
-	f := transport.TLSFiles{CA: t.ca, Cert: t.cert, Key: t.key}
+func (t tlsFlags) files() (pki.Files, error) {
+	f := pki.Files{CA: t.ca, Cert: t.cert, Key: t.key}
 	if t.dir == "" {
 		return f, nil
 	}

@@ -16,13 +16,14 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/seam"
-	"github.com/tkcoord/tkcoord/transport"
 )
 
 const watchedPolicies = `version: 2
@@ -76,8 +77,8 @@ func TestWatched(t *testing.T) {
 	// Two of three clocks are late: then so is their median.
 	change(t, faults[a], func(f *seam.Faults) { f.WallOffsetMS = -10_000 })
 	change(t, faults[b], func(f *seam.Faults) { f.WallOffsetMS, f.StoreDelayMS = -10_000, 150 })
-	r := transport.CertRequest{Dir: c.dir, Cluster: "e2e", Name: "c", Validity: time.Hour}
-	if _, err := transport.IssueNode(r); err != nil {
+	r := ca.Request{Dir: c.dir, Cluster: "e2e", Name: "c", Validity: time.Hour}
+	if _, err := ca.IssueNode(r); err != nil {
 		t.Fatal(err)
 	}
 	lie(t, c)
@@ -215,7 +216,7 @@ func useCluster(t *testing.T, c *children) string {
 // overstep has a reader try to take a node out, to the end of the test.
 func overstep(t *testing.T, c *children) {
 	t.Helper()
-	reader, err := transport.IssueClient(transport.CertRequest{Dir: c.dir, Cluster: "e2e", Name: "reader", Role: access.Reader, Validity: time.Hour})
+	reader, err := ca.IssueClient(ca.Request{Dir: c.dir, Cluster: "e2e", Name: "reader", Role: access.Reader, Validity: time.Hour})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,4 +1,7 @@
-package transport
+// Package ca is a small certificate authority. It creates the authority's key and issues the
+// certificates of nodes and clients as PEM files. Package pki reads those files. The two packages
+// are separate so that programs which only use certificates, such as the SDK, do not link this one.
+package ca
 
 import (
 	"crypto"
@@ -15,27 +18,14 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
-	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// CertName is the DNS name that the certificate of a node must have. Peers
-// check it, whatever address they dialled.
-func CertName(node, cluster string) string { return access.NodeName(node, cluster) }
-
-// nodeName returns the node that a server is, or was: a node that lost its disk
-// joins as a new server under the same name and certificate, and its id then
-// has an incarnation after a slash.
-func nodeName(id raft.ServerID) string {
-	name, _, _ := strings.Cut(string(id), "/")
-	return name
-}
-
-// A CertRequest says what to certify.
-type CertRequest struct {
+// A Request says what to certify.
+type Request struct {
 	Dir     string // of the authority's files; the new ones go there too
 	Cluster string
 	Name    string // of the node or the client
@@ -61,11 +51,11 @@ const (
 // backdate is how long before its issue a certificate becomes valid.
 const backdate = 24 * time.Hour
 
-// WriteCA makes a certificate authority: ca.pem, which every node and client
+// Create makes a certificate authority: ca.pem, which every node and client
 // needs, and ca-key.pem, which must stay secret and is needed only to issue
 // certificates. If there is an authority already, it fails with os.ErrExist and
 // changes nothing.
-func WriteCA(dir string, validity time.Duration) error {
+func Create(dir string, validity time.Duration) error {
 	if _, err := os.Stat(filepath.Join(dir, caKeyFile)); err == nil {
 		return fmt.Errorf("certificate authority in %s: %w", dir, os.ErrExist)
 	}
@@ -82,10 +72,10 @@ func WriteCA(dir string, validity time.Duration) error {
 // IssueNode certifies a node, for both ends of its connections, and returns the
 // files: node-NAME.pem and node-NAME-key.pem. It replaces existing files, and
 // running nodes begin to use the new ones.
-func IssueNode(r CertRequest) (TLSFiles, error) {
+func IssueNode(r Request) (pki.Files, error) {
 	t := template(r.Name, r.Validity)
 	t.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
-	t.DNSNames = []string{CertName(r.Name, r.Cluster), "localhost"}
+	t.DNSNames = []string{access.NodeName(r.Name, r.Cluster), "localhost"}
 	t.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1), net.IPv6loopback}
 	for _, h := range r.Hosts {
 		if ip := net.ParseIP(h); ip != nil {
@@ -100,7 +90,7 @@ func IssueNode(r CertRequest) (TLSFiles, error) {
 // IssueClient certifies a client: client-NAME.pem and client-NAME-key.pem. The
 // name is only its subject. With it as a DNS name the client could pose as a
 // node.
-func IssueClient(r CertRequest) (TLSFiles, error) {
+func IssueClient(r Request) (pki.Files, error) {
 	t := template(r.Name, r.Validity)
 	t.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if r.Role != access.None {
@@ -109,41 +99,27 @@ func IssueClient(r CertRequest) (TLSFiles, error) {
 	return issue(r, "client-"+r.Name, t)
 }
 
-func issue(r CertRequest, file string, t *x509.Certificate) (TLSFiles, error) {
-	if err := errors.Join(checkLabel("name", r.Name), checkLabel("cluster", r.Cluster)); err != nil {
-		return TLSFiles{}, err
+func issue(r Request, file string, t *x509.Certificate) (pki.Files, error) {
+	if err := errors.Join(access.CheckLabel("name", r.Name), access.CheckLabel("cluster", r.Cluster)); err != nil {
+		return pki.Files{}, err
 	}
-	f := TLSFiles{
+	f := pki.Files{
 		Cert: filepath.Join(r.Dir, file+".pem"),
 		Key:  filepath.Join(r.Dir, file+"-key.pem"),
 		CA:   filepath.Join(r.Dir, caCertFile),
 	}
-	ca, err := tls.LoadX509KeyPair(f.CA, filepath.Join(r.Dir, caKeyFile))
+	authority, err := tls.LoadX509KeyPair(f.CA, filepath.Join(r.Dir, caKeyFile))
 	if err != nil {
-		return TLSFiles{}, fmt.Errorf("read the certificate authority: %w", err)
+		return pki.Files{}, fmt.Errorf("read the certificate authority: %w", err)
 	}
-	if t.NotAfter.After(ca.Leaf.NotAfter) {
-		t.NotAfter = ca.Leaf.NotAfter
+	if t.NotAfter.After(authority.Leaf.NotAfter) {
+		t.NotAfter = authority.Leaf.NotAfter
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return TLSFiles{}, err
+		return pki.Files{}, err
 	}
-	return f, writePair(r.Dir, file, t, ca.Leaf, key, ca.PrivateKey)
-}
-
-// checkLabel reports whether a name can be one label of a DNS name: lower-case
-// letters, digits and inner hyphens, at most 63. With a dot in it, a node could
-// take the name of another cluster's.
-func checkLabel(what, s string) error {
-	ok := len(s) > 0 && len(s) <= 63 && s[0] != '-' && s[len(s)-1] != '-'
-	for _, c := range s {
-		ok = ok && (c >= 'a' && c <= 'z' || c >= '0' && c <= '9' || c == '-')
-	}
-	if !ok {
-		return fmt.Errorf("%s %q: use lower-case letters, digits and inner hyphens, at most 63", what, s)
-	}
-	return nil
+	return f, writePair(r.Dir, file, t, authority.Leaf, key, authority.PrivateKey)
 }
 
 func template(name string, validity time.Duration) *x509.Certificate {
