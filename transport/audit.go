@@ -7,7 +7,11 @@ import (
 	"slices"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
 // What the audit records of changes say that raft makes and not the log. The leader keeps
@@ -46,12 +50,12 @@ func (n *Node) outcomeOf(note *fsm.Note) {
 	note.Outcome = fsm.AuditDone
 	if note.What == AuditTransfer {
 		note.After = n.cfg.ID
-		if to := nodeName(raft.ServerID(note.On)); to != "" && to != n.cfg.ID {
+		if to := ident.NodeName(raft.ServerID(note.On)); to != "" && to != n.cfg.ID {
 			note.Outcome, note.Reason = fsm.AuditUnknown, "the leader failed meanwhile"
 		}
 		return
 	}
-	if _, err := n.server(cmp.Or(note.Before, note.On), true); !errors.Is(err, ErrUnknownMember) {
+	if _, err := n.server(cmp.Or(note.Before, note.On), true); !errors.Is(err, membership.ErrUnknownMember) {
 		note.Outcome, note.Reason = fsm.AuditRefused, "the leader changed before it was done"
 	}
 }
@@ -73,8 +77,8 @@ func (n *Node) removedServers() (all []raft.ServerID) {
 			return true
 		})
 	})
-	conf := n.members.configuration()
-	return slices.DeleteFunc(all, func(id raft.ServerID) bool { _, member := findServer(conf, id); return member })
+	conf := n.members.Configuration()
+	return slices.DeleteFunc(all, func(id raft.ServerID) bool { _, member := hraft.FindServer(conf, id); return member })
 }
 
 // FirstAudit returns the number of the last audit record that was in the replica when it

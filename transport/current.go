@@ -56,5 +56,5 @@ func (n *Node) caughtUp(ctx context.Context, changed <-chan struct{}) bool {
 	}
 	// NB: the newest entry may be one that the state machine never sees. It sees
 	// the next one, which the leader writes within a tick.
-	return n.replica.applied.wait(ctx, s.AppliedIndex) == nil
+	return n.replica.applied.Wait(ctx, s.AppliedIndex) == nil
 }

@@ -18,14 +18,14 @@ func TestNodeReadyOnceCurrent(t *testing.T) {
 	for range 100 {
 		c.must(fsm.Digest{})
 	}
-	held := l.replica.applied.load()
+	held := l.replica.applied.Load()
 	n.start()
 	for end := time.Now().Add(time.Minute); n.Ready() != nil; time.Sleep(100 * time.Microsecond) {
 		if time.Now().After(end) {
 			t.Fatalf("not ready: %v", n.Ready())
 		}
 	}
-	if got := n.replica.applied.load(); got < held {
+	if got := n.replica.applied.Load(); got < held {
 		t.Errorf("ready with entry %d, the leader held %d when it started", got, held)
 	}
 }

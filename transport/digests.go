@@ -131,18 +131,3 @@ func (n *Node) judge(ctx context.Context, r *DigestReport) error {
 	}
 	return errors.Join(errs...)
 }
-
-// Kinds of alarms.
-const (
-	AlarmDigest = "digest" // a replica's state differs
-	AlarmClock  = "clock"  // the cluster clock is ahead of the voters' median
-	// AlarmNamesake: there is another cluster with the name of this one.
-	AlarmNamesake = "namesake"
-	// AlarmSnapshot: the leader's newest snapshot could not be restored.
-	AlarmSnapshot = "snapshot"
-)
-
-// alarmed reports whether an alarm is in force.
-func (n *Node) alarmed(kind, node string) bool {
-	return slices.ContainsFunc(n.replica.Notice().Alarms, func(a fsm.RaisedAlarm) bool { return a.Kind == kind && a.Node == node })
-}

@@ -11,6 +11,11 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
+	"github.com/tkcoord/tkcoord/transport/membership"
+	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
 // A directory holds the authenticated addresses and metadata of the other nodes. Everything that decides where a
@@ -24,10 +29,10 @@ import (
 // Safe for concurrent use.
 type directory struct {
 	self    raft.ServerID
-	initial NodeInfo       // this node's own, until gossip is open
-	gossip  func() *Gossip // returns nil until gossip is open
-	stream  *StreamLayer   // set before the first connection is accepted
-	quiet   *complainer
+	initial gossip.NodeInfo       // this node's own, until gossip is open
+	gossip  func() *gossip.Gossip // returns nil until gossip is open
+	stream  *stream.Layer         // set before the first connection is accepted
+	quiet   *loglimit.Logger
 
 	mu       sync.Mutex // guards the rest; never held while calling gossip
 	entries  map[raft.ServerID]*directoryEntry
@@ -37,7 +42,7 @@ type directory struct {
 
 // A directoryEntry is what one node has said about itself.
 type directoryEntry struct {
-	info    NodeInfo
+	info    gossip.NodeInfo
 	updated time.Time
 	// claimed is another raft address that a node with this id has announced. Either the node has moved, or a copy of
 	// its data directory runs there. The next probe finds out which.
@@ -51,12 +56,12 @@ const (
 	// still matters, a probe finds it again.
 	maxDirectoryEntries = 256
 	// answerLifetime is how long an answered probe overrules gossip that reports a server as dead or left.
-	answerLifetime = 2*maxProbeDelay + probeDialTimeout
+	answerLifetime = 2*maxProbeDelay + stream.ProbeDialTimeout
 )
 
-func newDirectory(self raft.ServerID, initial NodeInfo, gossip func() *Gossip, log *slog.Logger) *directory {
+func newDirectory(self raft.ServerID, initial gossip.NodeInfo, getGossip func() *gossip.Gossip, log *slog.Logger) *directory {
 	d := &directory{
-		self: self, initial: initial, gossip: gossip, quiet: newComplainer(log),
+		self: self, initial: initial, gossip: getGossip, quiet: loglimit.New(log),
 		entries: map[raft.ServerID]*directoryEntry{}, changed: make(chan struct{}),
 	}
 	if initial.Removed {
@@ -66,11 +71,17 @@ func newDirectory(self raft.ServerID, initial NodeInfo, gossip func() *Gossip, l
 }
 
 // ownInfo returns what this node tells others about itself.
-func (d *directory) ownInfo() NodeInfo {
+func (d *directory) ownInfo() gossip.NodeInfo {
 	if g := d.gossip(); g != nil {
-		return g.ownInfo()
+		return g.OwnInfo()
 	}
 	return d.initial
+}
+
+// encodedOwnInfo is stream.Config.OwnInfo.
+func (d *directory) encodedOwnInfo() []byte {
+	info := d.ownInfo()
+	return info.Encode()
 }
 
 // entry returns a copy of a node's entry, even if the node belongs to another cluster of the same name.
@@ -84,14 +95,14 @@ func (d *directory) entry(id raft.ServerID) (directoryEntry, bool) {
 }
 
 // lookup returns the authenticated NodeInfo of a node of this cluster, which may be this node.
-func (d *directory) lookup(id raft.ServerID) (NodeInfo, bool) {
+func (d *directory) lookup(id raft.ServerID) (gossip.NodeInfo, bool) {
 	own := d.ownInfo()
 	if id == d.self {
 		return own, true
 	}
 	e, ok := d.entry(id)
-	if !ok || own.checkPeer(e.info) != nil {
-		return NodeInfo{}, false
+	if !ok || own.CheckPeer(e.info) != nil {
+		return gossip.NodeInfo{}, false
 	}
 	return e.info, true
 }
@@ -101,28 +112,28 @@ func (d *directory) lookup(id raft.ServerID) (NodeInfo, bool) {
 func (d *directory) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 	info, ok := d.lookup(id)
 	if !ok {
-		return "", fmt.Errorf("server %s: %w", id, ErrUnknownMember)
+		return "", fmt.Errorf("server %s: %w", id, membership.ErrUnknownMember)
 	}
 	return raft.ServerAddress(info.RaftAddress), nil
 }
 
 // Peer returns an authenticated node with its state in gossip. A server that gossip reports as gone but that answers
-// probes is PeerSuspect, so forged gossip cannot keep it from being promoted or from taking over leadership.
-func (d *directory) Peer(id string) (Peer, bool) {
+// probes is gossip.Suspect, so forged gossip cannot keep it from being promoted or from taking over leadership.
+func (d *directory) Peer(id string) (gossip.Peer, bool) {
 	p, gossiped := d.gossip().Peer(id)
 	if id == string(d.self) {
 		return p, true
 	}
 	info, ok := d.lookup(raft.ServerID(id))
 	if !ok {
-		return Peer{}, false
+		return gossip.Peer{}, false
 	}
 	if !gossiped {
-		p = Peer{ID: id, State: PeerDead}
+		p = gossip.Peer{ID: id, State: gossip.Dead}
 	}
 	e, _ := d.entry(raft.ServerID(id))
 	if !p.Present() && !info.Leaving && e.answered.After(p.Since) && time.Since(e.answered) < answerLifetime {
-		p.State, p.Leaving = PeerSuspect, false
+		p.State, p.Leaving = gossip.Suspect, false
 	}
 	info.Leaving = p.Leaving // a node that shuts down may be gone before it can be probed
 	p.NodeInfo = info
@@ -130,17 +141,17 @@ func (d *directory) Peer(id string) (Peer, bool) {
 }
 
 // Members returns this node and all authenticated nodes of the cluster, as Peer does, sorted by id.
-func (d *directory) Members() []Peer {
+func (d *directory) Members() []gossip.Peer {
 	d.mu.Lock()
 	ids := append(slices.Collect(maps.Keys(d.entries)), d.self)
 	d.mu.Unlock()
-	var all []Peer
+	var all []gossip.Peer
 	for _, id := range ids {
 		if p, ok := d.Peer(string(id)); ok {
 			all = append(all, p)
 		}
 	}
-	slices.SortFunc(all, func(a, b Peer) int { return cmp.Compare(a.ID, b.ID) })
+	slices.SortFunc(all, func(a, b gossip.Peer) int { return cmp.Compare(a.ID, b.ID) })
 	return all
 }
 
@@ -161,35 +172,35 @@ func (d *directory) notify() {
 func (d *directory) SetRaftState(hasState, removed bool) { d.gossip().SetRaftState(hasState, removed) }
 
 // acceptHello processes the authenticated hello of a node that has dialled this one.
-func (d *directory) acceptHello(h hello) {
-	info, err := decodeNodeInfo([]byte(h.info))
-	if err != nil || h.from == d.self {
+func (d *directory) acceptHello(h stream.Handshake) {
+	info, err := gossip.DecodeNodeInfo(h.Info)
+	if err != nil || h.From == d.self {
 		return
 	}
-	var gossiped Peer
+	var gossiped gossip.Peer
 	if g := d.gossip(); g != nil {
-		gossiped, _ = g.Peer(string(h.from))
+		gossiped, _ = g.Peer(string(h.From))
 	}
 	clusterID := d.ownInfo().ClusterID
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if h.purpose == purposeExpel && h.to == d.self && clusterID != "" && h.clusterID == clusterID {
+	if h.Removed && clusterID != "" && h.ClusterID == clusterID {
 		d.expelled = time.Now()
 		d.notify()
 	}
 	// NB: a second process with the id of a running node must not attract its traffic, since both would vote. Gossip
 	// refuses such a process, so a new address is accepted only if gossip agrees, or if a probe fails at the old address.
-	e := d.entries[h.from]
+	e := d.entries[h.From]
 	if e != nil && info.RaftAddress != e.info.RaftAddress && info.RaftAddress != gossiped.RaftAddress {
 		e.claimed = info.RaftAddress
 		d.notify()
 		return
 	}
-	d.record(h.from, info)
+	d.record(h.From, info)
 }
 
 // record stores the authenticated NodeInfo of a node, and returns its entry. mu is held.
-func (d *directory) record(id raft.ServerID, info NodeInfo) *directoryEntry {
+func (d *directory) record(id raft.ServerID, info gossip.NodeInfo) *directoryEntry {
 	e := d.entries[id]
 	if e == nil {
 		if len(d.entries) >= maxDirectoryEntries {
@@ -211,10 +222,9 @@ func (d *directory) record(id raft.ServerID, info NodeInfo) *directoryEntry {
 func (d *directory) Expel(ctx context.Context, id string) error {
 	info, ok := d.lookup(raft.ServerID(id))
 	if !ok {
-		return fmt.Errorf("tell %s that it was removed: %w", id, ErrUnknownMember)
+		return fmt.Errorf("tell %s that it was removed: %w", id, membership.ErrUnknownMember)
 	}
-	_, err := d.stream.exchangeHellos(ctx, raft.ServerID(id), info.RaftAddress, purposeExpel)
-	return err
+	return d.stream.NotifyRemoved(ctx, raft.ServerID(id), info.RaftAddress)
 }
 
 // Expelled returns when a leader last told this node that it was removed from the cluster. That is the time of the

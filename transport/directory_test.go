@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/ca/catest"
 	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/transport/gossip"
 )
 
 // newTLSNodes starts a cluster with certificates and without a gossip key.
@@ -34,7 +35,7 @@ func newTLSNodes(t *testing.T, n int) *testNodes {
 
 // forgeAlive sends a node memberlist's alive message about another node, with an incarnation that cannot be refuted. It
 // returns once the recipient's gossip shows the result.
-func forgeAlive(t *testing.T, to, about *testNode, info NodeInfo, accepted func(Peer, bool) bool) {
+func forgeAlive(t *testing.T, to, about *testNode, info gossip.NodeInfo, accepted func(gossip.Peer, bool) bool) {
 	t.Helper()
 	const labelMessage, aliveMessage = 244, 4
 	at, err := net.ResolveUDPAddr("udp", about.Addresses().Gossip)
@@ -51,7 +52,7 @@ func forgeAlive(t *testing.T, to, about *testNode, info NodeInfo, accepted func(
 		[]byte{labelMessage, byte(len(to.cfg.Cluster))}, []byte(to.cfg.Cluster), []byte{aliveMessage, 0x86},
 		text("Incarnation"), number(math.MaxUint32), text("Node"), text(string(about.id)),
 		text("Addr"), text(string(at.IP.To4())), text("Port"), number(uint32(at.Port)),
-		text("Meta"), text(string(info.encode())), text("Vsn"), text(string(versions)),
+		text("Meta"), text(string(info.Encode())), text("Vsn"), text(string(versions)),
 	)
 	conn, err := net.Dial("udp", to.Addresses().Gossip)
 	if err != nil {
@@ -87,14 +88,14 @@ func TestForgedAddressesAreIgnored(t *testing.T) {
 		for _, about := range c.followers(to) {
 			info := about.directory.ownInfo()
 			info.GRPCAddress, info.RaftAddress, info.HTTPAddress = forger, forger, forger
-			forgeAlive(t, to, about, info, func(p Peer, _ bool) bool { return p.GRPCAddress == forger })
+			forgeAlive(t, to, about, info, func(p gossip.Peer, _ bool) bool { return p.GRPCAddress == forger })
 		}
 	}
 	check := func() {
 		t.Helper()
 		for _, n := range c.nodes {
 			leader, _ := n.Leader()
-			used := []any{leader, n.Members(), n.members.configuration(), n.introduceSelf(), readDoors(n.cfg.DataDir), n.directory.Members()}
+			used := []any{leader, n.Members(), n.members.Configuration(), n.introduceSelf(), readDoors(n.cfg.DataDir), n.directory.Members()}
 			for _, o := range c.nodes {
 				address, _ := n.directory.ServerAddr(o.id)
 				used = append(used, address)
@@ -129,7 +130,7 @@ func TestForgedGossipCannotHideANode(t *testing.T) {
 	info := hidden.directory.ownInfo()
 	info.Region = "elsewhere"
 	for _, n := range c.followers(hidden) {
-		forgeAlive(t, n, hidden, info, func(_ Peer, shown bool) bool { return !shown })
+		forgeAlive(t, n, hidden, info, func(_ gossip.Peer, shown bool) bool { return !shown })
 	}
 	eventually(t, "the hidden node leads", func() bool {
 		return c.leader() == hidden || c.leader().Transfer(t.Context(), hidden.cfg.ID) == nil
@@ -162,14 +163,14 @@ func TestUnauthenticatedNodeIsIgnored(t *testing.T) {
 				cfg.Gossip.Join = []string{n.Addresses().Gossip}
 			}).nodes[0]
 			eventually(t, "the leader has judged the intruder", func() bool {
-				return n.out.count("does not authenticate", "intruder") > 0 || len(n.Members()) > len(c.nodes)
+				return n.out.Count("does not authenticate", "intruder") > 0 || len(n.Members()) > len(c.nodes)
 			})
 			if used := fmt.Sprint(n.Members(), n.introduceSelf(), n.directory.Members()); strings.Contains(used, "forged") {
 				t.Errorf("the leader uses the intruder's address: %s", used)
 			}
 
 			intruder.stream.SetClusterID(n.directory.ownInfo().ClusterID)
-			_, _ = intruder.stream.exchangeHellos(t.Context(), n.id, n.cfg.RaftAddress, purposeExpel) // only the effect matters
+			_ = intruder.stream.NotifyRemoved(t.Context(), n.id, n.cfg.RaftAddress) // only the effect matters
 			if at := n.directory.Expelled(); !at.IsZero() {
 				t.Errorf("the intruder expelled the leader at %v", at)
 			}

@@ -8,14 +8,16 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
 const (
 	// While a node needs probing, the delay between its probes doubles from minProbeDelay to maxProbeDelay.
 	minProbeDelay = 100 * time.Millisecond
 	maxProbeDelay = 2 * time.Second
-	// probeDialTimeout bounds the wait for the TCP connection of a probe.
-	probeDialTimeout = time.Second
 	// maxStrangerProbes bounds the concurrent probes of nodes that only gossip knows, since forged gossip can name any
 	// number of them. Further nodes wait. Servers and authenticated nodes never wait.
 	maxStrangerProbes = 16
@@ -26,9 +28,9 @@ const (
 
 // A probeTarget is a node whose directory entry is missing or in doubt.
 type probeTarget struct {
-	gossiped   *NodeInfo // nil unless gossip shows the node as present
-	configured string    // the address in the raft configuration; "" if the node is not a server
-	stranger   bool      // the node is neither a server nor in the directory
+	gossiped   *gossip.NodeInfo // nil unless gossip shows the node as present
+	configured string           // the address in the raft configuration; "" if the node is not a server
+	stranger   bool             // the node is neither a server nor in the directory
 }
 
 // A probeSchedule is the backoff of one target.
@@ -101,7 +103,7 @@ func (d *directory) Run(ctx context.Context, configuration func() raft.Configura
 func (d *directory) probeTargets(conf raft.Configuration) map[raft.ServerID]probeTarget {
 	all := map[raft.ServerID]probeTarget{}
 	for _, s := range conf.Servers {
-		if _, replaced := heirOf(s); !replaced {
+		if _, replaced := ident.Replacement(s); !replaced {
 			all[s.ID] = probeTarget{configured: string(s.Address)}
 		}
 	}
@@ -160,10 +162,10 @@ func (d *directory) probe(ctx context.Context, id raft.ServerID, target probeTar
 		if !target.stranger { // forged gossip must not flood the log with names
 			key += string(id)
 		}
-		d.quiet.complain(slog.LevelWarn, key, "gossip: a node does not authenticate at its raft address, so its gossip is ignored",
+		d.quiet.Log(slog.LevelWarn, key, "gossip: a node does not authenticate at its raft address, so its gossip is ignored",
 			"peer", string(id), "address", g.RaftAddress, "err", err)
 	case g.GRPCAddress != info.GRPCAddress || g.RaftAddress != info.RaftAddress:
-		d.quiet.complain(slog.LevelWarn, "unconfirmed"+string(id),
+		d.quiet.Log(slog.LevelWarn, "unconfirmed"+string(id),
 			"gossip: ignoring addresses that their node does not confirm; the gossip is outdated or forged",
 			"peer", string(id), "grpc", g.GRPCAddress, "raft", g.RaftAddress)
 	}
@@ -171,17 +173,17 @@ func (d *directory) probe(ctx context.Context, id raft.ServerID, target probeTar
 
 // firstAnswer tries raft addresses in order, and returns the NodeInfo from the first one at which the node
 // authenticates. The result has the addresses that the node itself advertises, so a relay in between gains nothing.
-func (d *directory) firstAnswer(ctx context.Context, id raft.ServerID, addresses []string) (NodeInfo, error) {
-	err := ErrUnknownMember
+func (d *directory) firstAnswer(ctx context.Context, id raft.ServerID, addresses []string) (gossip.NodeInfo, error) {
+	err := membership.ErrUnknownMember
 	for i, address := range addresses {
 		if address == "" || slices.Contains(addresses[:i], address) {
 			continue
 		}
-		var h hello
-		h, err = d.stream.exchangeHellos(ctx, id, address, purposeProbe)
+		var info []byte
+		info, err = d.stream.Probe(ctx, id, address)
 		if err == nil {
-			return decodeNodeInfo([]byte(h.info))
+			return gossip.DecodeNodeInfo(info)
 		}
 	}
-	return NodeInfo{}, err
+	return gossip.NodeInfo{}, err
 }

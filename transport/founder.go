@@ -10,9 +10,13 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
 const (
@@ -67,8 +71,8 @@ func (n *Node) Found(ctx context.Context, f Founding) (Founded, error) {
 func (n *Node) firstElection(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat)
 	defer cancel()
-	if self, votes := findServer(n.members.configuration(), n.id); votes {
-		_ = awaitCall(ctx, func() error { return n.elect(self) })
+	if self, votes := hraft.FindServer(n.members.Configuration(), n.id); votes {
+		_ = hraft.AwaitCall(ctx, func() error { return n.elect(self) })
 	}
 }
 
@@ -76,7 +80,7 @@ func (n *Node) firstElection(ctx context.Context) {
 func (n *Node) check(f *Founding) error {
 	slices.Sort(f.Nodes)
 	f.Nodes = slices.Compact(f.Nodes)
-	if most := DefaultMembershipConfig().MaxVoters; len(f.Nodes) == 0 || len(f.Nodes) > most {
+	if most := membership.DefaultConfig().MaxVoters; len(f.Nodes) == 0 || len(f.Nodes) > most {
 		return fmt.Errorf("nodes: %d of them, want 1 to %d: later ones join by themselves", len(f.Nodes), most)
 	}
 	g := fsm.Genesis{ClusterID: "dry run", Settings: f.Settings, Policies: f.Policies}
@@ -239,7 +243,7 @@ func (r *founder) refused() error {
 		self = self || p.ServerID == string(r.n.id)
 		switch us := r.n.cfg; {
 		case p.Refusal != "":
-			errs = append(errs, fmt.Errorf("%s (node %s) refuses: %s", a, nodeName(raft.ServerID(p.ServerID)), p.Refusal))
+			errs = append(errs, fmt.Errorf("%s (node %s) refuses: %s", a, ident.NodeName(raft.ServerID(p.ServerID)), p.Refusal))
 		case p.Cluster != us.Cluster || p.Region != us.Region:
 			errs = append(errs, fmt.Errorf("%s is told --cluster %s and --region %s, and node %s %s and %s: they must be the same", a, p.Cluster, p.Region, us.ID, us.Cluster, us.Region))
 		case p.LogVersion < uint32(fsm.OldestFormat):
@@ -250,7 +254,7 @@ func (r *founder) refused() error {
 			continue
 		}
 		by["server"+p.ServerID] = a
-		differ(a, "name", nodeName(raft.ServerID(p.ServerID)), "give each node a --node-id of its own")
+		differ(a, "name", ident.NodeName(raft.ServerID(p.ServerID)), "give each node a --node-id of its own")
 		differ(a, "raft address", p.RaftAddress, "say with --advertise where others reach each of them")
 	}
 	if !self && len(r.pledges) >= len(r.named) {
@@ -258,7 +262,7 @@ func (r *founder) refused() error {
 	}
 	for a, p := range r.pledges {
 		if !slices.Contains(r.named, a) && p.Refusal != "" {
-			errs = append(errs, fmt.Errorf("node %s (%s), which they see, refuses: %s", nodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
+			errs = append(errs, fmt.Errorf("node %s (%s), which they see, refuses: %s", ident.NodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
 		}
 	}
 	return errors.Join(errs...)
@@ -291,10 +295,10 @@ func (r *founder) strangers() error {
 		for _, s := range p.Sees {
 			if !asked[s.ServerID] && s.GRPCAddress == "" {
 				return fmt.Errorf("node %s, which %s sees in gossip, does not authenticate at its raft address: "+
-					"check its --raft address and its certificate, or stop it", nodeName(raft.ServerID(s.ServerID)), a)
+					"check its --raft address and its certificate, or stop it", ident.NodeName(raft.ServerID(s.ServerID)), a)
 			}
 			if !asked[s.ServerID] {
-				return fmt.Errorf("node %s, which %s sees, was not asked yet", nodeName(raft.ServerID(s.ServerID)), a)
+				return fmt.Errorf("node %s, which %s sees, was not asked yet", ident.NodeName(raft.ServerID(s.ServerID)), a)
 			}
 		}
 		for _, b := range r.named {
@@ -310,7 +314,7 @@ func (r *founder) strangers() error {
 func (r *founder) names() (all []string) {
 	for _, a := range r.named {
 		if p, ok := r.pledges[a]; ok {
-			all = append(all, nodeName(raft.ServerID(p.ServerID)))
+			all = append(all, ident.NodeName(raft.ServerID(p.ServerID)))
 		}
 	}
 	slices.Sort(all)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // clusterOf returns the id of the cluster that a node is of, "" for none.
@@ -64,7 +65,7 @@ func TestLogGoneIdentityKept(t *testing.T) {
 		cfg := n.cfg
 		cfg.RaftListener = listenAgain(t, cfg.RaftAddress)
 		node, err := OpenNode(cfg)
-		if !errors.Is(err, ErrIncomplete) || !strings.Contains(err.Error(), part.want) || !strings.Contains(err.Error(), "clear the data directory") {
+		if !errors.Is(err, store.ErrIncomplete) || !strings.Contains(err.Error(), part.want) || !strings.Contains(err.Error(), "clear the data directory") {
 			t.Errorf("without %s: OpenNode = %v; want a refusal with %q that says what to do", part.lose, err, part.want)
 		}
 		if err == nil {

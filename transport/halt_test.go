@@ -7,8 +7,11 @@ import (
 	"testing"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A panic in the state machine halts the replica with the index of the entry, and the state is not
@@ -47,9 +50,9 @@ func TestOpenRemainsStopsBefore(t *testing.T) {
 	third, fourth := add("third"), add("fourth")
 	c.stop()
 	dir := n.cfg.DataDir
-	damageEntry(t, filepath.Join(dir, raftDirectory), fourth)
+	rafttest.DamageEntry(t, filepath.Join(dir, raftDirectory, store.LogFileName), fourth)
 
-	for stopBefore, want := range map[uint64]error{0: ErrDamaged, fourth + 1: ErrDamaged, compacted: ErrCannotStop} {
+	for stopBefore, want := range map[uint64]error{0: store.ErrDamaged, fourth + 1: store.ErrDamaged, compacted: ErrCannotStop} {
 		if _, err := OpenRemains(dir, stopBefore, quiet); !errors.Is(err, want) {
 			t.Fatalf("stopping before %d: %v, want %v", stopBefore, err, want)
 		}
@@ -58,7 +61,7 @@ func TestOpenRemainsStopsBefore(t *testing.T) {
 		stopBefore uint64
 		policies   int
 		halts      error
-	}{{third, 2, nil}, {fourth, 3, ErrDamaged}} {
+	}{{third, 2, nil}, {fourth, 3, store.ErrDamaged}} {
 		r, err := OpenRemains(dir, tc.stopBefore, quiet)
 		if err != nil {
 			t.Fatal(err)
@@ -81,5 +84,27 @@ func TestOpenRemainsStopsBefore(t *testing.T) {
 	n.start()
 	if index := add("fifth"); index <= fourth {
 		t.Errorf("the new cluster wrote entry %d, want one above %d", index, fourth)
+	}
+}
+
+// A node with a damaged entry that it needs does not start.
+func TestNodeRefusesADamagedEntry(t *testing.T) {
+	t.Parallel()
+	n, dir := remainsOf(t)
+	rafttest.DamageEntry(t, filepath.Join(dir, raftDirectory, store.LogFileName), 2)
+	n.cfg.RaftListener = listenAgain(t, n.cfg.RaftAddress)
+	_, err := OpenNode(n.cfg)
+	if damaged, ok := errors.AsType[*store.DamagedEntryError](err); !ok || damaged.Index != 2 {
+		t.Errorf("OpenNode = %v, want entry 2 to be damaged", err)
+	}
+}
+
+// A flipped bit in the term inside a command must not make the entry look void.
+func TestDamagedEntryIsNotVoid(t *testing.T) {
+	entry := (&fsm.Batch{Term: 2}).Seal(1, 1)
+	entry[1] ^= 1
+	r, _ := newTestReplica()
+	if r.Apply(&raft.Log{Index: 1, Term: 2, Data: entry}); !errors.Is(r.Halted(), fsm.ErrHalt) {
+		t.Errorf("Halted = %v, want ErrHalt", r.Halted())
 	}
 }

@@ -1,6 +1,8 @@
 package transport
 
 import (
+	"crypto/rand"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"os"
@@ -8,7 +10,10 @@ import (
 	"strings"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A nodeIdentity says who a node is: the server to which its log and its vote
@@ -24,15 +29,13 @@ type nodeIdentity struct {
 	cluster string        // its lineage; "" until the node has learnt it from the log
 }
 
-const identityFile = "identity"
+// Names in a node's data directory.
+const (
+	identityFile  = "identity"
+	raftDirectory = "raft" // store.Config.Dir
+)
 
 var identityKey = []byte("tkcoord/identity")
-
-// ErrIncomplete: a part of the data directory is missing, or belongs to another
-// node.
-var ErrIncomplete = errors.New("the data directory is incomplete")
-
-const startOver = "if it cannot be had back, clear the data directory: the node then joins as a new server"
 
 // openDirectory makes a node's data directory if need be, and refuses that of another
 // node. NB: before the stores are opened, which wait for a process that has them.
@@ -49,7 +52,7 @@ func openDirectory(dir, name string) error {
 
 // named reports that a directory belongs to a node of another name.
 func (id nodeIdentity) named(dir, name string) error {
-	if got := nodeName(id.server); id.server != "" && got != name {
+	if got := ident.NodeName(id.server); id.server != "" && got != name {
 		return fmt.Errorf("%s belongs to node %q, not to %q", dir, got, name)
 	}
 	return nil
@@ -58,53 +61,53 @@ func (id nodeIdentity) named(dir, name string) error {
 // openIdentity returns who the node with this name and directory is, and makes it
 // somebody new if both directory and store are empty. hasState says whether raft
 // holds anything.
-func openIdentity(dir, name string, store raft.StableStore, hasState bool) (nodeIdentity, error) {
+func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nodeIdentity, error) {
 	path := filepath.Join(dir, identityFile)
 	text, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nodeIdentity{}, err
 	}
-	kept, err := readValue(store, identityKey)
+	kept, err := store.ReadValue(stable, identityKey)
 	if err != nil {
 		return nodeIdentity{}, err
 	}
 	inFile, inStore := parseIdentity(string(text)), parseIdentity(kept)
 	incomplete := func(format string, args ...any) (nodeIdentity, error) {
-		return nodeIdentity{}, fmt.Errorf("%s: %w: %s; %s", dir, ErrIncomplete, fmt.Sprintf(format, args...), startOver)
+		return nodeIdentity{}, fmt.Errorf("%s: %w: %s; %s", dir, store.ErrIncomplete, fmt.Sprintf(format, args...), store.ResetAdvice)
 	}
 	switch {
 	case inFile.server == "" && inStore.server == "" && !hasState:
 		id := nodeIdentity{server: raft.ServerID(name + "/" + randomHex(4))}
-		return id, id.keep(dir, store)
+		return id, id.keep(dir, stable)
 	case inFile.server == "" && !hasState: // the first start was interrupted between the two
 	case inStore.server == "" && bug.Planted(bug.VoteForgotten):
-		return inFile, inFile.keep(dir, store)
+		return inFile, inFile.keep(dir, stable)
 	case inStore.server == "":
 		return incomplete("it was in use, and the log is gone: is %s mounted?", filepath.Join(dir, "raft"))
 	case inFile.server == "":
 		return incomplete("there is the log of %s, and %s is missing", inStore.server, path)
 	case inFile.server != inStore.server:
 		return incomplete("%s is that of %s, and the log that of %s", path, inFile.server, inStore.server)
-	case inFile.cluster != "" && inFile.cluster != inStore.cluster && !outlives(inStore.cluster, inFile.cluster):
+	case inFile.cluster != "" && inFile.cluster != inStore.cluster && !ident.Supersedes(inStore.cluster, inFile.cluster):
 		return incomplete("%s says cluster %s, and the log says %q", path, inFile.cluster, inStore.cluster)
 	}
 	if err := inStore.named(dir, name); err != nil {
 		return nodeIdentity{}, err
 	}
 	if inFile != inStore {
-		return inStore, inStore.keep(dir, store)
+		return inStore, inStore.keep(dir, stable)
 	}
 	return inStore, nil
 }
 
 // keep writes the identity down. NB: to the store first, so that a file without
 // its counterpart means that the store was lost.
-func (id nodeIdentity) keep(dir string, store raft.StableStore) error {
+func (id nodeIdentity) keep(dir string, stable raft.StableStore) error {
 	text := fmt.Appendf(nil, "%s\n%s\n", id.server, id.cluster)
-	if err := store.Set(identityKey, text); err != nil {
+	if err := stable.Set(identityKey, text); err != nil {
 		return err
 	}
-	return writeSynced(filepath.Join(dir, identityFile), text)
+	return store.WriteFile(filepath.Join(dir, identityFile), text)
 }
 
 // parseIdentity reads what keep wrote; anything else is nobody.
@@ -113,32 +116,11 @@ func parseIdentity(text string) nodeIdentity {
 	return nodeIdentity{raft.ServerID(server), strings.TrimSuffix(cluster, "\n")}
 }
 
-// readValue returns what the store has under a key, "" if nothing.
-func readValue(store raft.StableStore, key []byte) (string, error) {
-	v, err := store.Get(key)
-	if err != nil && !isKeyNotFound(err) {
-		return "", err
-	}
-	return string(v), nil
-}
+// newClusterID draws the identity of a new cluster.
+func newClusterID() string { return randomHex(16) }
 
-// whole reports ErrIncomplete if entries are missing between the newest snapshot
-// and the log: a directory of snapshots that is not mounted, or was cleared.
-func (s *Stores) whole() error {
-	first, _, covered, err := logBounds(s.Log, s.Snapshots)
-	if err != nil {
-		return err
-	}
-	if first > covered+1 {
-		return fmt.Errorf("%w: the log begins at entry %d, and the snapshot before it is gone; %s", ErrIncomplete, first, startOver)
-	}
-	return nil
-}
-
-// nodeName returns the node that a server is, or was: a node that lost its disk
-// joins as a new server under the same name and certificate, and its id then
-// has an incarnation after a slash.
-func nodeName(id raft.ServerID) string {
-	name, _, _ := strings.Cut(string(id), "/")
-	return name
+func randomHex(n int) string {
+	b := make([]byte, n)
+	_, _ = rand.Read(b) // never fails
+	return hex.EncodeToString(b)
 }

@@ -8,6 +8,9 @@ import (
 	"testing"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // Who a node is lies in its directory and in its store. Whatever is lost of the two,
@@ -15,7 +18,7 @@ import (
 func TestIdentityIsLostAsAWhole(t *testing.T) {
 	for _, tt := range []struct {
 		name     string
-		lose     func(dir string, store *raft.InmemStore) *raft.InmemStore
+		lose     func(dir string, stable *raft.InmemStore) *raft.InmemStore
 		hasState bool
 		as       string // name that the node is started with
 		want     string // of the error; "" for none
@@ -50,21 +53,21 @@ func TestIdentityIsLostAsAWhole(t *testing.T) {
 		{name: "its name", hasState: true, as: "b", want: `belongs to node "a"`},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			dir, store := t.TempDir(), raft.NewInmemStore()
-			first, err := openIdentity(dir, "a", store, false)
-			if err != nil || nodeName(first.server) != "a" {
+			dir, stable := t.TempDir(), raft.NewInmemStore()
+			first, err := openIdentity(dir, "a", stable, false)
+			if err != nil || ident.NodeName(first.server) != "a" {
 				t.Fatalf("openIdentity = %+v, %v", first, err)
 			}
 			if tt.lose != nil {
-				store = tt.lose(dir, store)
+				stable = tt.lose(dir, stable)
 			}
 			name := "a"
 			if tt.as != "" {
 				name = tt.as
 			}
-			got, err := openIdentity(dir, name, store, tt.hasState)
+			got, err := openIdentity(dir, name, stable, tt.hasState)
 			if tt.want != "" {
-				if err == nil || !strings.Contains(err.Error(), tt.want) || tt.as == "" && !errors.Is(err, ErrIncomplete) {
+				if err == nil || !strings.Contains(err.Error(), tt.want) || tt.as == "" && !errors.Is(err, store.ErrIncomplete) {
 					t.Errorf("openIdentity = %+v, %v; want an error with %q", got, err, tt.want)
 				}
 				return
@@ -72,23 +75,10 @@ func TestIdentityIsLostAsAWhole(t *testing.T) {
 			if err != nil || (got == first) == tt.anew {
 				t.Errorf("openIdentity = %+v, %v; before it was %+v", got, err, first)
 			}
-			if again, err := openIdentity(dir, name, store, tt.hasState); again != got || err != nil {
+			if again, err := openIdentity(dir, name, stable, tt.hasState); again != got || err != nil {
 				t.Errorf("and then %+v, %v; want the same again", again, err)
 			}
 		})
-	}
-}
-
-// A log that begins after entries that no snapshot covers is a part of what there was.
-func TestSnapshotsGone(t *testing.T) {
-	for first, want := range map[uint64]error{1: nil, 5: ErrIncomplete} {
-		log := raft.NewInmemStore()
-		if err := log.StoreLog(&raft.Log{Index: first, Term: 1}); err != nil {
-			t.Fatal(err)
-		}
-		if err := (&Stores{Log: log, Snapshots: raft.NewInmemSnapshotStore()}).whole(); !errors.Is(err, want) {
-			t.Errorf("a log from entry %d on without a snapshot: %v, want %v", first, err, want)
-		}
 	}
 }
 
@@ -98,15 +88,15 @@ func TestIdentityAfterRecovery(t *testing.T) {
 	for _, tt := range []struct {
 		file, store string
 		want        error
-	}{{"c", "c+5", nil}, {"c+4", "c+5", nil}, {"c+5", "c", ErrIncomplete}, {"c", "d+5", ErrIncomplete}} {
-		dir, store := t.TempDir(), raft.NewInmemStore()
-		if err := (nodeIdentity{"a/1", tt.file}).keep(dir, store); err != nil {
+	}{{"c", "c+5", nil}, {"c+4", "c+5", nil}, {"c+5", "c", store.ErrIncomplete}, {"c", "d+5", store.ErrIncomplete}} {
+		dir, stable := t.TempDir(), raft.NewInmemStore()
+		if err := (nodeIdentity{"a/1", tt.file}).keep(dir, stable); err != nil {
 			t.Fatal(err)
 		}
-		if err := store.Set(identityKey, []byte("a/1\n"+tt.store+"\n")); err != nil {
+		if err := stable.Set(identityKey, []byte("a/1\n"+tt.store+"\n")); err != nil {
 			t.Fatal(err)
 		}
-		if got, err := openIdentity(dir, "a", store, true); !errors.Is(err, tt.want) || err == nil && got.cluster != tt.store {
+		if got, err := openIdentity(dir, "a", stable, true); !errors.Is(err, tt.want) || err == nil && got.cluster != tt.store {
 			t.Errorf("%s in the file and %s in the store: %+v, %v; want %v", tt.file, tt.store, got, err, tt.want)
 		}
 	}

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
 // How a leader whose process has ended is replaced without waiting.
@@ -32,7 +34,7 @@ import (
 //
 // Before an election raft asks its peers whether they have lost the leader, too, and
 // they say no until they have waited themselves. That question is left out here, as in
-// a transfer of leadership, see Membership.Transfer.
+// a transfer of leadership, see membership.Controller.Transfer.
 
 const (
 	// A process that ends does not close everything at the same instant. So the
@@ -120,7 +122,7 @@ func (n *Node) ended(ctx context.Context, id raft.ServerID, term uint64) bool {
 		if !ok || ctx.Err() != nil {
 			return false
 		}
-		if !n.stream.hears(id) {
+		if !n.stream.HasInbound(id) {
 			c, err := n.cfg.RaftDial(p.RaftAddress, goneDial)
 			if errors.Is(err, syscall.ECONNREFUSED) {
 				return true
@@ -177,7 +179,7 @@ func (n *Node) replaceLeader(ctx context.Context) bool {
 	term := n.raft.CurrentTerm()
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat) // from then on raft does it
 	defer cancel()
-	self, ok := mayReplace(n.members.configuration(), leader, n.id)
+	self, ok := mayReplace(n.members.Configuration(), leader, n.id)
 	if !ok || !n.ended(ctx, leader, term) {
 		return false
 	}
@@ -189,7 +191,7 @@ func (n *Node) replaceLeader(ctx context.Context) bool {
 			return false
 		}
 		if agreed {
-			return awaitCall(ctx, func() error { return n.elect(self) }) == nil
+			return hraft.AwaitCall(ctx, func() error { return n.elect(self) }) == nil
 		}
 		select {
 		case <-ctx.Done():
@@ -202,7 +204,7 @@ func (n *Node) replaceLeader(ctx context.Context) bool {
 // mayReplace returns the server id, if it votes and so may call an election
 // when the leader is gone.
 func mayReplace(conf raft.Configuration, leader, id raft.ServerID) (self raft.Server, ok bool) {
-	self, ok = findServer(conf, id)
+	self, ok = hraft.FindServer(conf, id)
 	return self, ok && self.Suffrage == raft.Voter && leader != "" && leader != id
 }
 
@@ -225,5 +227,5 @@ func (n *Node) agreed(ctx context.Context, leader raft.ServerID, term uint64) bo
 			gone++
 		}
 	}
-	return gone >= majority(count)
+	return gone >= hraft.Majority(count)
 }

@@ -9,6 +9,9 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
+	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
 // patientNodes wait for a silent leader for longer than any test lasts: whoever leads
@@ -21,7 +24,7 @@ func patientNodes(t *testing.T, n int, dial map[string]*atomic.Pointer[error]) *
 				if err := fails.Load(); err != nil {
 					return nil, *err
 				}
-				return DialTCP(at, timeout)
+				return stream.DialTCP(at, timeout)
 			}
 		}
 	})
@@ -105,7 +108,7 @@ func TestInheritNothing(t *testing.T) {
 
 	cut := func(n *testNode) { // and raft does not get through any more
 		dial[l.cfg.ID].Store(&hangs)
-		eventually(t, "it hears nothing", func() bool { n.stream.CloseStreams(); return !n.stream.hears(l.id) })
+		eventually(t, "it hears nothing", func() bool { n.stream.CloseStreams(); return !n.stream.HasInbound(l.id) })
 	}
 	all(nil)
 	dial[f[0].cfg.ID].Store(&refused)
@@ -127,7 +130,7 @@ func TestInheritNothing(t *testing.T) {
 }
 
 func TestHeirTo(t *testing.T) {
-	conf := configurationOf("a b (c)")
+	conf := rafttest.ParseConfiguration("a b (c)")
 	for _, tt := range []struct {
 		leader, id raft.ServerID
 		want       bool

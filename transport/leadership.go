@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
 // A LeadershipLoop runs a leader's work while this node leads.
@@ -26,14 +28,14 @@ type LeadershipLoop struct {
 type candidate interface {
 	State() raft.RaftState
 	CurrentTerm() uint64
-	// Transfer hands leadership to whoever takes it, as Membership.Transfer does.
+	// Transfer hands leadership to whoever takes it, as membership.Controller.Transfer does.
 	Transfer(ctx context.Context, to raft.ServerID) error
 }
 
 // ourTransfer is raft with another way to hand leadership over than its own.
 type ourTransfer struct {
 	*raft.Raft
-	members *Membership
+	members *membership.Controller
 }
 
 func (t ourTransfer) Transfer(ctx context.Context, to raft.ServerID) error {
@@ -115,7 +117,7 @@ func (l *LeadershipLoop) giveUp(ctx context.Context, r candidate, term uint64, w
 	if len(l.changes) > 0 || r.State() != raft.Leader || r.CurrentTerm() != term {
 		return
 	}
-	go func() { // ends within askTimeout and handOverTime, or with ctx
+	go func() { // Transfer has timeouts of its own, and also ends with ctx.
 		if err := r.Transfer(ctx, ""); err != nil {
 			l.log.Warn("leadership not handed over", "term", term, "err", err)
 		}

@@ -11,6 +11,9 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
 // A fakeLeadership stands for raft in a loop under test.
@@ -279,10 +282,10 @@ func TestLeadershipRunEnds(t *testing.T) {
 // and none of it is left.
 func TestLeadershipCluster(t *testing.T) {
 	var loops [3]*LeadershipLoop
-	c := newMemCluster(t, 3, func(i int, n *memNode) {
-		n.shortTimeouts()
+	c := rafttest.NewCluster(t, 3, func(i int, n *rafttest.Node) {
+		n.ShortenTimeouts()
 		loops[i] = NewLeadershipLoop(slog.New(slog.DiscardHandler))
-		loops[i].Configure(&n.config)
+		loops[i].Configure(&n.Config)
 	})
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
@@ -290,7 +293,7 @@ func TestLeadershipCluster(t *testing.T) {
 	for i, n := range c {
 		running.Go(func() {
 			loops[i].Run(ctx, ourTransfer{Raft: n.Raft}, func(ctx context.Context, term uint64) error {
-				if err := await(ctx, n.Barrier(0)); err != nil {
+				if err := hraft.Await(ctx, n.Barrier(0)); err != nil {
 					return err
 				}
 				leading[i].Store(term)
@@ -301,10 +304,10 @@ func TestLeadershipCluster(t *testing.T) {
 		})
 	}
 	at := func() int {
-		lead := c.leader(t)
-		pollUntil(t, "the leader's work runs in its term", func() bool {
+		lead := c.Leader(t)
+		rafttest.PollUntil(t, "the leader's work runs in its term", func() bool {
 			if c[lead].State() != raft.Leader {
-				lead = c.leader(t)
+				lead = c.Leader(t)
 			}
 			return leading[lead].Load() == c[lead].CurrentTerm()
 		})
@@ -315,11 +318,11 @@ func TestLeadershipCluster(t *testing.T) {
 		if err := c[lead].LeadershipTransfer().Error(); err != nil {
 			t.Logf("transfer: %v", err) // an election timeout is short here
 		}
-		pollUntil(t, "the old leader's work ends", func() bool { return leading[lead].Load() == 0 || c[lead].State() == raft.Leader })
+		rafttest.PollUntil(t, "the old leader's work ends", func() bool { return leading[lead].Load() == 0 || c[lead].State() == raft.Leader })
 	}
 	lead := at()
-	c.cut(lead)
-	pollUntil(t, "the isolated leader's work ends", func() bool { return leading[lead].Load() == 0 })
+	c.Cut(lead)
+	rafttest.PollUntil(t, "the isolated leader's work ends", func() bool { return leading[lead].Load() == 0 })
 	cancel()
 	running.Wait()
 }

@@ -97,7 +97,7 @@ func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.Note) (Leve
 	}
 	var r LevelReport
 	// NB: no server may get a vote between the question and the answer of the log.
-	err := n.members.still(ctx, func() (err error) {
+	err := n.members.WithoutChanges(ctx, func() (err error) {
 		if r, err = n.Level(ctx); err != nil {
 			return err
 		}
@@ -126,16 +126,6 @@ func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.Note) (Leve
 		return nil
 	})
 	return r, err
-}
-
-// still calls f while nobody else changes the configuration. Fails with ErrNotLeader
-// where Lead does not run.
-func (m *Membership) still(ctx context.Context, f func() error) error {
-	if _, err := m.begin(ctx); err != nil {
-		return err
-	}
-	defer m.release()
-	return f()
 }
 
 // lookForLevel is how often a leader looks whether the level can be raised.

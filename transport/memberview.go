@@ -9,6 +9,10 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
 // A MemberStatus is one server of the cluster as this node sees it.
@@ -36,7 +40,7 @@ func (n *Node) Members() []MemberStatus {
 	var all []MemberStatus
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		m := MemberStatus{
-			ID: nodeName(s.ID), ServerID: string(s.ID), RaftAddress: string(s.Address),
+			ID: ident.NodeName(s.ID), ServerID: string(s.ID), RaftAddress: string(s.Address),
 			Voter: s.Suffrage == raft.Voter, Leader: s.ID == leader, Gossip: "unknown", Lag: -1,
 		}
 		if info, ok := n.directory.lookup(s.ID); ok {
@@ -44,9 +48,9 @@ func (n *Node) Members() []MemberStatus {
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = info.RaftAddress, info.GRPCAddress, info.HTTPAddress
 		}
 		if p, ok := n.gossip.Load().Peer(string(s.ID)); ok {
-			m.Gossip, m.Healthy = p.State.String(), p.State == PeerAlive && m.GRPCAddress != ""
+			m.Gossip, m.Healthy = p.State.String(), p.State == gossip.Alive && m.GRPCAddress != ""
 		}
-		if _, m.Replaced = heirOf(s); m.Replaced { // NB: its addresses are its heir's now
+		if _, m.Replaced = ident.Replacement(s); m.Replaced { // NB: its addresses are its heir's now
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress, m.Healthy = "", "", "", false
 		}
 		if st, ok := heard[string(s.ID)]; ok {
@@ -101,7 +105,7 @@ func (n *Node) server(name string, replaced bool) (raft.ServerID, error) {
 	}
 	switch len(found) {
 	case 0:
-		return "", fmt.Errorf("node_id: %q: %w: the cluster has %s", name, ErrUnknownMember, strings.Join(n.namesOf(n.members.configuration()), ", "))
+		return "", fmt.Errorf("node_id: %q: %w: the cluster has %s", name, membership.ErrUnknownMember, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	case 1:
 		return raft.ServerID(found[0].ServerID), nil
 	}
@@ -129,7 +133,7 @@ func (n *Node) ServerID(name string) string {
 	return string(id)
 }
 
-// Remove takes a server out of the cluster for good. See Membership.Remove for
+// Remove takes a server out of the cluster for good. See membership.Controller.Remove for
 // the errors. If it was removed before, nothing is left to do: who asks again after a failure
 // gets nil.
 func (n *Node) Remove(ctx context.Context, name string) error {
@@ -137,7 +141,7 @@ func (n *Node) Remove(ctx context.Context, name string) error {
 		return ErrNotLeader
 	}
 	id, err := n.server(name, true)
-	if errors.Is(err, ErrUnknownMember) && slices.ContainsFunc(n.removedServers(), func(id raft.ServerID) bool { return string(id) == name || nodeName(id) == name }) {
+	if errors.Is(err, membership.ErrUnknownMember) && slices.ContainsFunc(n.removedServers(), func(id raft.ServerID) bool { return string(id) == name || ident.NodeName(id) == name }) {
 		return nil
 	}
 	if err != nil {
@@ -147,7 +151,7 @@ func (n *Node) Remove(ctx context.Context, name string) error {
 }
 
 // Transfer hands leadership to a voter, or to the first one that can take it if
-// name is empty. See Membership.Transfer for the errors.
+// name is empty. See membership.Controller.Transfer for the errors.
 func (n *Node) Transfer(ctx context.Context, name string) error {
 	if !n.leading.Load() {
 		return ErrNotLeader
@@ -162,12 +166,12 @@ func (n *Node) Transfer(ctx context.Context, name string) error {
 	return n.members.Transfer(ctx, id)
 }
 
-// holdUp is MembershipConfig.Pause.
+// holdUp is membership.Config.Pause.
 func (n *Node) holdUp(ctx context.Context) (resume func(), err error) {
 	return n.proposer.resume, n.proposer.pause(ctx)
 }
 
-// elect is MembershipConfig.Elect.
+// elect is membership.Config.Elect.
 func (n *Node) elect(s raft.Server) error {
 	req := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(n.id), Addr: []byte(n.cfg.RaftAddress)}}
 	return n.trans.TimeoutNow(s.ID, s.Address, req, &raft.TimeoutNowResponse{})

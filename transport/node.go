@@ -21,6 +21,12 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/membership"
+	"github.com/tkcoord/tkcoord/transport/store"
+	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
 // NodeConfig describes one node. Begin with DefaultNodeConfig.
@@ -33,17 +39,17 @@ type NodeConfig struct {
 	DataDir      string
 	RaftListener net.Listener // owned by the node from Open on
 	// RaftDial and OpenDisk are replaced where network and disk are a test's own,
-	// see StreamConfig.Dial and StoreConfig.Open.
+	// see stream.Config.Dial and store.Config.Open.
 	RaftDial func(hostport string, timeout time.Duration) (net.Conn, error)
-	OpenDisk func(StoreConfig) (Disk, error)
+	OpenDisk func(store.Config) (store.Disk, error)
 	// Addresses that other nodes reach this one at.
 	RaftAddress, GRPCAddress, HTTPAddress string
 	// TLS secures the raft connections; nil means plaintext.
 	TLS *pki.TLS
-	// Secrets authenticates the addresses of nodes without TLS, see StreamConfig.Secrets. It may be nil.
+	// Secrets authenticates the addresses of nodes without TLS, see stream.Config.Secrets. It may be nil.
 	Secrets func() [][]byte
 
-	Gossip GossipConfig // identity and addresses are filled in by Open
+	Gossip gossip.Config // identity and addresses are filled in by Open
 
 	// Heartbeat is for how long a leader may be silent before a follower calls an
 	// election. A new leader takes over after about twice that, and at once if the
@@ -83,7 +89,7 @@ type NodeConfig struct {
 	Log   *slog.Logger
 
 	// Only tests change these. steerEvery is how often the leader compares the cluster
-	// clock with the voters' wall clocks; stableFor is that of MembershipConfig.
+	// clock with the voters' wall clocks; stableFor is that of membership.Config.
 	steerEvery, stableFor time.Duration
 }
 
@@ -92,8 +98,8 @@ type NodeConfig struct {
 func DefaultNodeConfig() NodeConfig {
 	return NodeConfig{
 		Cluster: "tkcoord", Region: "default",
-		RaftDial: DialTCP, OpenDisk: OpenFiles,
-		Gossip:    DefaultGossipConfig(),
+		RaftDial: stream.DialTCP, OpenDisk: store.OpenFiles,
+		Gossip:    gossip.DefaultConfig(),
 		Heartbeat: time.Second,
 		// A snapshot each 16k entries; one node restart replays at most about
 		// that many.
@@ -109,7 +115,7 @@ func DefaultNodeConfig() NodeConfig {
 		Fatal:  func(error) {},
 		Log:    slog.New(slog.DiscardHandler),
 
-		steerEvery: time.Second, stableFor: DefaultMembershipConfig().StableFor,
+		steerEvery: time.Second, stableFor: membership.DefaultConfig().StableFor,
 	}
 }
 
@@ -121,16 +127,16 @@ type Node struct {
 	id            raft.ServerID // name/incarnation
 	storedCluster string        // identity of the cluster as the data directory has it, "" if not known yet
 	log           *slog.Logger
-	stores        *Stores
+	stores        *store.Store
 	snapshots     *verifiedSnapshots // wraps stores.Snapshots; raft uses this store
-	stream        *StreamLayer
-	trans         *RaftTransport
+	stream        *stream.Layer
+	trans         *stream.Transport
 	raft          *raft.Raft
-	gossip        atomic.Pointer[Gossip] // nil until it is open
+	gossip        atomic.Pointer[gossip.Gossip] // nil until it is open
 	directory     *directory
 	hadState      bool // the log was not empty at start
 	begun         bool // and it was that of a cluster which had begun
-	members       *Membership
+	members       *membership.Controller
 	replica       *Replica
 	clock         *ClusterClock
 	proposer      *Proposer
@@ -186,10 +192,10 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	if err := n.openGossip(); err != nil {
 		return n, err
 	}
-	mc := DefaultMembershipConfig()
+	mc := membership.DefaultConfig()
 	mc.ID, mc.DeadAfter, mc.StableFor, mc.Stats = n.id, cfg.DeadAfter, cfg.stableFor, n.peerLog
 	mc.Elect, mc.Pause, mc.Told, mc.Removed = n.elect, n.holdUp, n.keepRemoved, n.removedServers
-	if n.members, err = NewMembership(mc, n.raft, n.directory, n.log); err != nil {
+	if n.members, err = membership.New(mc, n.raft, n.directory, n.log); err != nil {
 		return n, fmt.Errorf("membership: %w", err)
 	}
 	n.reads = NewReadIndexer(ReadConfig{
@@ -203,9 +209,9 @@ func (n *Node) openRaft() (err error) {
 	if err := openDirectory(c.DataDir, c.ID); err != nil {
 		return fmt.Errorf("data directory: %w", err)
 	}
-	sc := DefaultStoreConfig(filepath.Join(c.DataDir, raftDirectory), c.Heartbeat)
+	sc := store.DefaultConfig(filepath.Join(c.DataDir, raftDirectory), c.Heartbeat)
 	sc.Fatal, sc.Observe, sc.Delay, sc.Open, sc.Log = c.Fatal, c.Observe, c.Delay, c.OpenDisk, n.log
-	if n.stores, err = OpenStores(sc); err != nil {
+	if n.stores, err = store.Open(sc); err != nil {
 		return fmt.Errorf("open stores: %w", err)
 	}
 	if err := n.recognise(); err != nil {
@@ -215,39 +221,25 @@ func (n *Node) openRaft() (err error) {
 	if err != nil {
 		return err
 	}
-	n.directory = newDirectory(n.id, gc.info(), n.gossip.Load, n.log)
-	stream := DefaultStreamConfig()
-	stream.ownInfo, stream.acceptHello, stream.Secrets = n.directory.ownInfo, n.directory.acceptHello, c.Secrets
-	stream.Listener, stream.Advertise, stream.ID, stream.Cluster, stream.Log = c.RaftListener, c.RaftAddress, n.id, c.Cluster, n.log
-	stream.ClusterID, stream.Dial, stream.Level, stream.TooOld = n.storedCluster, c.RaftDial, n.replica.Level, n.tooOld
-	stream.Outlived = n.outlive
-	stream.Ended = func() {
-		select {
-		case n.severed <- struct{}{}:
-		default:
-		}
-	}
-	if c.TLS != nil {
-		stream.ServerTLS, stream.ClientTLS, stream.Trust = c.TLS.ServerConfig(), c.TLS.ClientConfig(), c.TLS
-	}
-	if n.stream, err = NewStreamLayer(stream); err != nil {
+	n.directory = newDirectory(n.id, gc.NodeInfo(), n.gossip.Load, n.log)
+	if n.stream, err = stream.NewLayer(n.streamConfig()); err != nil {
 		return fmt.Errorf("raft listener: %w", err)
 	}
 	n.directory.stream = n.stream
-	n.trans = NewRaftTransport(n.stream, n.directory, n.log)
+	n.trans = stream.NewTransport(n.stream, n.directory, n.log)
 	rc := n.raftConfig()
 	n.loop = NewLeadershipLoop(n.log)
 	n.loop.Configure(rc)
 	n.snapshots = &verifiedSnapshots{SnapshotStore: n.stores.Snapshots, log: n.log}
 	if n.raft, err = raft.NewRaft(rc, n.replica, n.stores.Log, n.stores.Stable, n.snapshots, n.trans); err != nil {
 		if strings.Contains(err.Error(), "failed to load any existing snapshots") { // raft wraps nothing
-			err = fmt.Errorf("%w: no snapshot in it can be read; %s", ErrIncomplete, startOver)
+			err = fmt.Errorf("%w: no snapshot in it can be read; %s", store.ErrIncomplete, store.ResetAdvice)
 		}
 		return fmt.Errorf("start raft: %w", err)
 	}
 	// A recovery is in the snapshot, which raft has restored, and perhaps nowhere else.
 	n.replica.Query(func(m *fsm.Machine) {
-		if l := lineageOf(m); n.storedCluster == "" || outlives(l, n.storedCluster) {
+		if l := lineageOf(m); n.storedCluster == "" || ident.Supersedes(l, n.storedCluster) {
 			n.storedCluster = l
 		}
 	})
@@ -265,7 +257,7 @@ func (n *Node) recognise() (err error) {
 	if err != nil {
 		return err
 	}
-	if err := cmp.Or(s.whole(), s.verifyLog()); err != nil {
+	if err := cmp.Or(s.VerifyComplete(), s.VerifyLog()); err != nil {
 		return fmt.Errorf("%s: %w", n.cfg.DataDir, err)
 	}
 	n.who, n.id, n.storedCluster, n.begun = who, who.server, who.cluster, who.cluster != ""
@@ -278,8 +270,27 @@ func (n *Node) recognise() (err error) {
 	return n.recallOutlived()
 }
 
+// streamConfig connects the stream layer to the node and to its directory.
+func (n *Node) streamConfig() stream.Config {
+	c := stream.DefaultConfig()
+	c.ID, c.Cluster, c.ClusterID, c.Log = n.id, n.cfg.Cluster, n.storedCluster, n.log
+	c.Listener, c.Advertise, c.Dial, c.Secrets = n.cfg.RaftListener, n.cfg.RaftAddress, n.cfg.RaftDial, n.cfg.Secrets
+	c.OwnInfo, c.OnHandshake = n.directory.encodedOwnInfo, n.directory.acceptHello
+	c.Level, c.TooOld, c.Outlived = n.replica.Level, n.tooOld, n.outlive
+	c.Ended = func() {
+		select {
+		case n.severed <- struct{}{}:
+		default:
+		}
+	}
+	if t := n.cfg.TLS; t != nil {
+		c.ServerTLS, c.ClientTLS, c.Trust = t.ServerConfig(), t.ClientConfig(), t
+	}
+	return c
+}
+
 // gossipConfig completes the configuration of gossip with the identity and the state of the node.
-func (n *Node) gossipConfig() (GossipConfig, error) {
+func (n *Node) gossipConfig() (gossip.Config, error) {
 	c := n.cfg.Gossip
 	c.NodeID, c.Cluster, c.Region, c.Version = string(n.id), n.cfg.Cluster, n.cfg.Region, n.cfg.Version
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = n.cfg.RaftAddress, n.cfg.GRPCAddress, n.cfg.HTTPAddress
@@ -296,7 +307,7 @@ func (n *Node) openGossip() error {
 		return err
 	}
 	c.Join = append(slices.Clone(c.Join), readSeeds(n.cfg.DataDir)...)
-	g, err := OpenGossip(c, n.log)
+	g, err := gossip.Open(c, n.log)
 	if err != nil {
 		return err
 	}
@@ -317,7 +328,7 @@ func (n *Node) raftConfig() *raft.Config {
 	rc.SnapshotThreshold, rc.TrailingLogs, rc.SnapshotInterval = c.SnapshotThreshold, c.TrailingLogs, c.SnapshotInterval
 	rc.ShutdownOnRemove = false // a removed node says so instead of going silent
 	rc.NoLegacyTelemetry = true
-	rc.Logger = hclogTo(c.Log)
+	rc.Logger = hraft.NewLogger(c.Log)
 	return rc
 }
 
@@ -332,7 +343,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	n.running.Store(true)
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return n.gossip.Load().Run(gctx) })
-	g.Go(func() error { return n.directory.Run(gctx, n.members.configuration) })
+	g.Go(func() error { return n.directory.Run(gctx, n.members.Configuration) })
 	g.Go(func() error { return n.keepSeeds(gctx) })
 	g.Go(func() error { return n.watchBirth(gctx) })
 	g.Go(func() error { return n.members.Run(gctx) })
@@ -343,7 +354,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	if n.cfg.TLS != nil {
 		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
 		g.Go(func() error { return n.cfg.TLS.Follow(gctx, n.trans.CloseStreams) })
-		g.Go(func() error { return n.stream.watchCertificates(gctx) })
+		g.Go(func() error { return n.stream.WatchCertificates(gctx) })
 	}
 	err := g.Wait()
 	if errors.Is(err, context.Canceled) {
@@ -360,7 +371,7 @@ const barrierTimeout = 10 * time.Second
 func (n *Node) lead(ctx context.Context, term uint64) error {
 	// NB: only after the barrier is the newest applied entry the newest stamped
 	// one, which Lemma 1 needs.
-	if err := await(ctx, n.raft.Barrier(barrierTimeout)); err != nil {
+	if err := hraft.Await(ctx, n.raft.Barrier(barrierTimeout)); err != nil {
 		return fmt.Errorf("barrier of term %d: %w", term, err)
 	}
 	if err := n.dropOwnAnchor(ctx, term); err != nil {
@@ -451,23 +462,6 @@ func (n *Node) steer(ctx context.Context) error {
 		})
 }
 
-// alarmClock raises an alarm while the cluster clock is far ahead, and clears it
-// when it no longer is.
-func (n *Node) alarmClock(ctx context.Context, ahead clock.Millis) {
-	raise := ahead > 5*stepBeyond
-	if raise == n.alarmed(AlarmClock, "") {
-		return
-	}
-	a := fsm.Alarm{Kind: AlarmClock, Clear: !raise}
-	if raise {
-		a.Detail = fmt.Sprintf("the cluster clock is %d ms ahead of the voters' median wall clock and is slowed down until they meet", ahead)
-		n.log.Error("cluster clock is ahead", "ahead_ms", int64(ahead))
-	}
-	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {
-		n.log.Warn("alarm not recorded", "err", err)
-	}
-}
-
 // compareNowAndThen compares the replicas' digests at the configured interval.
 func (n *Node) compareNowAndThen(ctx context.Context) error {
 	if n.cfg.DigestEvery <= 0 {
@@ -522,7 +516,7 @@ func (n *Node) Close() error {
 	if n.raft != nil {
 		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 		defer cancel()
-		errs = append(errs, await(ctx, n.raft.Shutdown()))
+		errs = append(errs, hraft.Await(ctx, n.raft.Shutdown()))
 	}
 	if n.trans != nil {
 		errs = append(errs, n.trans.Close())

@@ -11,10 +11,12 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // testPolicy has one window that began an hour ago and outlasts any test.
@@ -314,7 +316,7 @@ func TestNodeReadsWaitForTheBarrier(t *testing.T) {
 	var c *testNodes
 	c = newTestNodes(t, 3, func(cfg *NodeConfig) {
 		cfg.Delay = func(op string) { // only who leads may write to its log
-			for op == OpStoreLogs && slow.Load() && !c.leads(cfg.ID) {
+			for op == store.OpStoreLogs && slow.Load() && !c.leads(cfg.ID) {
 				time.Sleep(2 * time.Millisecond)
 			}
 		}
@@ -337,7 +339,7 @@ func TestNodeReadsWaitForTheBarrier(t *testing.T) {
 	})
 	for range 50 {
 		if err := leader.ReadBarrier(t.Context()); err == nil {
-			t.Fatalf("a read passes at entry %d, before what was acknowledged", leader.replica.applied.load())
+			t.Fatalf("a read passes at entry %d, before what was acknowledged", leader.replica.applied.Load())
 		}
 		time.Sleep(5 * time.Millisecond) // for the leader's work to begin, which must not matter
 	}

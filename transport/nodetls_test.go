@@ -2,7 +2,7 @@ package transport
 
 import (
 	"log/slog"
-	"maps"
+	"slices"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
@@ -21,24 +21,14 @@ func TestNodeFollowsCertificates(t *testing.T) {
 		}
 	})
 	n := c.ready()
-	streams := func() map[*stream]struct{} {
-		n.stream.mu.Lock()
-		defer n.stream.mu.Unlock()
-		return maps.Clone(n.stream.streams)
-	}
 	c.must(fsm.Digest{})
-	old := streams()
+	old := n.conns.open()
 	if len(old) == 0 {
 		t.Fatal("the leader has no connection")
 	}
 	catest.Node(t, dir, n.cfg.ID)
 	eventually(t, "the old connections end", func() bool {
-		for s := range streams() {
-			if _, ok := old[s]; ok {
-				return false
-			}
-		}
-		return true
+		return !slices.ContainsFunc(old, isOpen)
 	})
 	c.ready()
 	c.must(fsm.Digest{})

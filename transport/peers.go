@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/gossip"
 )
 
 // Peers puts questions to other nodes of the cluster, by their gRPC address.
@@ -101,7 +102,7 @@ func (n *Node) heardStats() map[string]heard {
 }
 
 // peerLog asks a node for its newest log entry.
-func (n *Node) peerLog(ctx context.Context, p Peer) (lastIndex, lastTerm uint64, err error) {
+func (n *Node) peerLog(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error) {
 	s, err := n.peers.Stats(ctx, p.GRPCAddress)
 	return s.LastIndex, s.LastTerm, err
 }

@@ -8,8 +8,11 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A pledging is a node's part in a founding: the one it has pledged to, and the
@@ -84,20 +87,20 @@ func (n *Node) unfit(req PledgeRequest) string {
 	if id := n.clusterID(); id != "" {
 		return fmt.Sprintf("it belongs to cluster %s, which adds new nodes by itself", id)
 	}
-	if n.members.hasState() {
-		return "its log is not empty: " + startOver
+	if n.members.HasState() {
+		return "its log is not empty: " + store.ResetAdvice
 	}
 	// NB: unauthenticated gossip is enough to refuse. A second cluster would grant the same budgets again.
 	for _, o := range n.gossip.Load().Members() {
 		if o.ID != string(n.id) && (o.HasState || o.ClusterID != "") {
 			return fmt.Sprintf("it sees node %s (%s, %s), which has a cluster already. That cluster adds new nodes by itself; if it is gone for good, restart this node so that it forgets it",
-				nodeName(raft.ServerID(o.ID)), o.Address, o.State)
+				ident.NodeName(raft.ServerID(o.ID)), o.Address, o.State)
 		}
 	}
 	// NB: a founder that asks for another founding has given up the one before.
 	if p := &n.pledging; p.to.ClusterID != "" && p.to.Founder != req.Founder {
 		return fmt.Sprintf("it takes part in another founding, which node %s began; that ends within %v",
-			nodeName(raft.ServerID(p.to.Founder)), time.Until(p.until).Round(time.Second))
+			ident.NodeName(raft.ServerID(p.to.Founder)), time.Until(p.until).Round(time.Second))
 	}
 	return ""
 }
@@ -148,7 +151,7 @@ func (p *pledging) close() {
 // holds the lock of the pledging.
 func (n *Node) release() {
 	p := &n.pledging
-	if p.to.ClusterID == "" || n.closed.Load() || n.members.hasState() {
+	if p.to.ClusterID == "" || n.closed.Load() || n.members.HasState() {
 		return
 	}
 	if p.genesis.ClusterID != "" {
@@ -163,7 +166,7 @@ func (n *Node) release() {
 // recall reads the Genesis that this node was given before a restart. If raft
 // holds nothing, that founding failed for this node.
 func (n *Node) recall() error {
-	entry, err := readValue(n.stores.Stable, genesisKey)
+	entry, err := store.ReadValue(n.stores.Stable, genesisKey)
 	if err != nil || entry == "" {
 		return err
 	}
@@ -180,7 +183,7 @@ func (n *Node) recall() error {
 func (n *Node) clusterID() string {
 	id := n.storedCluster
 	n.replica.Query(func(m *fsm.Machine) { id = cmp.Or(m.ClusterID(), id) })
-	if id == "" && n.members.hasState() {
+	if id == "" && n.members.HasState() {
 		id = n.pledging.genesis.ClusterID
 	}
 	return id

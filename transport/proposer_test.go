@@ -14,15 +14,17 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
 // A proposing node is a raft node without disk or network, with the real state
 // machine and a proposer before it.
 type proposing struct {
-	*memNode
+	*rafttest.Node
 	*Proposer
 	replica *Replica
 	now     atomic.Int64 // stamps: one more for each that was read
@@ -32,19 +34,16 @@ type proposing struct {
 
 // newProposing starts n connected nodes of which the first leads and has applied
 // a Genesis. Each proposer believes that it leads.
-func newProposing(t testing.TB, n int, setup func(*memNode, *ProposerConfig)) []*proposing {
+func newProposing(t testing.TB, n int, setup func(*rafttest.Node, *ProposerConfig)) []*proposing {
 	t.Helper()
 	var nodes []*proposing
-	var mem memCluster
+	var mem rafttest.Cluster
 	var members raft.Configuration
 	for i := range n {
-		p := &proposing{memNode: &memNode{config: memConfig(i), snaps: raft.NewInmemSnapshotStore()}}
-		store := raft.NewInmemStore()
-		p.logs, p.stable = store, store
-		p.newTransport()
+		p := &proposing{Node: rafttest.NewNode(i)}
 		cfg := DefaultProposerConfig()
 		if setup != nil {
-			setup(p.memNode, &cfg)
+			setup(p.Node, &cfg)
 		}
 		id := uint64(i + 1)
 		quiet := slog.New(slog.DiscardHandler)
@@ -56,13 +55,13 @@ func newProposing(t testing.TB, n int, setup func(*memNode, *ProposerConfig)) []
 			return p.Raft.Apply(b, d)
 		}
 		p.Proposer = NewProposer(cfg, id, apply, func() clock.Millis { return clock.Millis(p.now.Add(1)) })
-		nodes, mem = append(nodes, p), append(mem, p.memNode)
-		members.Servers = append(members.Servers, raft.Server{ID: p.config.LocalID, Address: p.address})
+		nodes, mem = append(nodes, p), append(mem, p.Node)
+		members.Servers = append(members.Servers, raft.Server{ID: p.Config.LocalID, Address: p.Address})
 	}
 	for i, p := range nodes {
-		mem.connect(i)
+		mem.Connect(i)
 		var err error
-		if p.Raft, err = raft.NewRaft(&p.config, p.replica, p.logs, p.stable, p.snaps, p.trans); err != nil {
+		if p.Raft, err = raft.NewRaft(&p.Config, p.replica, p.Logs, p.Stable, p.Snapshots, p.Transport); err != nil {
 			t.Fatal(err)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
@@ -76,25 +75,25 @@ func newProposing(t testing.TB, n int, setup func(*memNode, *ProposerConfig)) []
 		t.Cleanup(func() {
 			p.Shutdown().Error()
 			p.stop()
-			p.trans.Close()
+			p.Transport.Close()
 		})
 	}
 	if err := nodes[0].BootstrapCluster(members).Error(); err != nil {
 		t.Fatal(err)
 	}
-	mem.elect(t, 0)
+	mem.Elect(t, 0)
 	nodes[0].must(t, fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings()})
 	return nodes
 }
 
-func memOf(nodes []*proposing) (mem memCluster) {
+func memOf(nodes []*proposing) (mem rafttest.Cluster) {
 	for _, p := range nodes {
-		mem = append(mem, p.memNode)
+		mem = append(mem, p.Node)
 	}
 	return mem
 }
 
-func cutOff(nodes []*proposing, i int) { memOf(nodes).cut(i) }
+func cutOff(nodes []*proposing, i int) { memOf(nodes).Cut(i) }
 
 // must puts a command through that nobody may refuse.
 func (p *proposing) must(t testing.TB, c fsm.Command) Applied {
@@ -132,7 +131,7 @@ func TestProposeRefuses(t *testing.T) {
 		}
 		return x
 	}
-	n := newProposing(t, 3, func(_ *memNode, c *ProposerConfig) { c.MaxBytes = 4096 })
+	n := newProposing(t, 3, func(_ *rafttest.Node, c *ProposerConfig) { c.MaxBytes = 4096 })
 	lead, follower := n[0], n[1]
 	before := lead.LastIndex()
 	refused := func(name string, p *proposing, c fsm.Command, want error, text string) {
@@ -333,8 +332,8 @@ func TestProposeGivenUpAfterSealing(t *testing.T) {
 // A leader that lost its followers steps down. What it had proposed may be in
 // the next leader's log or not, and its callers are told so.
 func TestProposeLeadershipLost(t *testing.T) {
-	n := newProposing(t, 3, func(m *memNode, _ *ProposerConfig) { m.shortTimeouts() })
-	pollUntil(t, "a leader with a proposal that nobody hears", func() bool {
+	n := newProposing(t, 3, func(m *rafttest.Node, _ *ProposerConfig) { m.ShortenTimeouts() })
+	rafttest.PollUntil(t, "a leader with a proposal that nobody hears", func() bool {
 		for i, p := range n {
 			if p.State() != raft.Leader {
 				continue
@@ -369,8 +368,8 @@ func TestProposeLeadershipRegained(t *testing.T) {
 	}()
 	<-waits
 	for _, next := range []int{1, 0} {
-		memOf(n).settle(t)
-		memOf(n).elect(t, next)
+		memOf(n).Settle(t)
+		memOf(n).Elect(t, next)
 	}
 	close(goOn)
 	if err := <-outcome; !errors.Is(err, ErrNotLeader) {
@@ -393,7 +392,7 @@ func TestProposeAppliedAndRefused(t *testing.T) {
 // However raft ends, everybody who waits is told something, and those who are
 // told of success are right.
 func TestProposeShutdownUnderLoad(t *testing.T) {
-	lead := newProposing(t, 1, func(_ *memNode, c *ProposerConfig) { c.MaxCommands = 7 })[0]
+	lead := newProposing(t, 1, func(_ *rafttest.Node, c *ProposerConfig) { c.MaxCommands = 7 })[0]
 	const callers = 200
 	var ok, unknown, refused, edges atomic.Int64
 	var wait sync.WaitGroup
@@ -416,7 +415,7 @@ func TestProposeShutdownUnderLoad(t *testing.T) {
 			}
 		})
 	}
-	pollUntil(t, "commands flow", func() bool { return ok.Load() > callers })
+	rafttest.PollUntil(t, "commands flow", func() bool { return ok.Load() > callers })
 	if err := lead.Shutdown().Error(); err != nil {
 		t.Fatal(err)
 	}
@@ -668,7 +667,7 @@ func TestProposeLargest(t *testing.T) {
 // Of several commands each gets the reply that Propose would have given it, at its
 // place; those that are refused keep none of the others back.
 func TestProposeAll(t *testing.T) {
-	n := newProposing(t, 1, func(_ *memNode, c *ProposerConfig) { c.MaxBytes = 4096 })[0]
+	n := newProposing(t, 1, func(_ *rafttest.Node, c *ProposerConfig) { c.MaxBytes = 4096 })[0]
 	big := session("big")
 	for len(fsm.Encode(big)) <= 4096 {
 		big.Asks = append(big.Asks, fsm.Ask{Policy: "p", Key: strings.Repeat("k", fsm.MaxKeyLen)})

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
 // ReadConfig is what a ReadIndexer reads from.
@@ -27,14 +29,14 @@ type ReadConfig struct {
 	Log interface {
 		GetLog(index uint64, out *raft.Log) error
 	}
-	// Peers is raft's transport, *RaftTransport.
+	// Peers is raft's transport, *stream.Transport.
 	Peers interface {
-		begin() (round uint64)
-		acknowledged(peer raft.ServerID, term, round uint64) bool
+		Begin() (round uint64)
+		Acknowledged(peer raft.ServerID, term, round uint64) bool
 	}
 	// Applied waits until the state machine holds an entry.
 	Applied interface {
-		wait(ctx context.Context, index uint64) error
+		Wait(ctx context.Context, index uint64) error
 	}
 
 	// Timeout is how long a majority may take to confirm that this node leads.
@@ -59,7 +61,7 @@ type ReadConfig struct {
 // One round runs at a time, for all reads that waited when it began. Later
 // reads wait for the next round, since this one may be confirmed by answers
 // from before they arrived. For the same reason raft's VerifyLeader is not
-// enough for step 3, see acks.
+// enough for step 3, see hraft.Acks.
 //
 // Safe for concurrent use.
 type ReadIndexer struct {
@@ -97,7 +99,7 @@ func NewReadIndexer(c ReadConfig) *ReadIndexer {
 func (r *ReadIndexer) Established(term uint64) { r.established.Store(term) }
 
 // Await waits until the local state machine holds everything that was
-// acknowledged before the call, and returns the index of the newest entry of
+// Acknowledged before the call, and returns the index of the newest entry of
 // that. It fails with ErrNotLeader, or with ctx's error.
 func (r *ReadIndexer) Await(ctx context.Context) (index uint64, err error) {
 	round := r.join()
@@ -109,7 +111,7 @@ func (r *ReadIndexer) Await(ctx context.Context) (index uint64, err error) {
 	if round.err != nil {
 		return 0, round.err
 	}
-	if err := r.cfg.Applied.wait(ctx, round.command); err != nil {
+	if err := r.cfg.Applied.Wait(ctx, round.command); err != nil {
 		return 0, err
 	}
 	return round.index, nil
@@ -150,7 +152,7 @@ func (r *ReadIndexer) run() {
 func (r *ReadIndexer) confirm() (index, command uint64, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), r.cfg.Timeout)
 	defer cancel()
-	round := r.cfg.Peers.begin()
+	round := r.cfg.Peers.Begin()
 	term := r.cfg.Raft.CurrentTerm()
 	if err := r.leads(term); err != nil {
 		return 0, 0, err
@@ -191,7 +193,7 @@ func (r *ReadIndexer) verify(ctx context.Context) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-	return awaitCall(ctx, func() error {
+	return hraft.AwaitCall(ctx, func() error {
 		defer func() { <-r.asking }()
 		return r.cfg.Raft.VerifyLeader().Error()
 	})
@@ -206,7 +208,7 @@ func (r *ReadIndexer) quorum(term, round uint64) bool {
 			continue
 		}
 		voters++
-		if s.ID == r.cfg.ID || r.cfg.Peers.acknowledged(s.ID, term, round) {
+		if s.ID == r.cfg.ID || r.cfg.Peers.Acknowledged(s.ID, term, round) {
 			agree++
 		}
 	}

@@ -11,11 +11,15 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A fakeReads is a leader of three whose peers answer when the test says so.
 type fakeReads struct {
-	acks
+	hraft.Acks
 	log *raft.InmemStore
 
 	mu       sync.Mutex // guards the rest
@@ -49,7 +53,7 @@ func (f *fakeReads) VerifyLeader() raft.Future {
 	defer f.mu.Unlock()
 	f.verifies++
 	n := f.verifies
-	return futureFunc(func() error { return f.verify(n) })
+	return rafttest.FutureFunc(func() error { return f.verify(n) })
 }
 
 func (f *fakeReads) GetConfiguration() raft.ConfigurationFuture {
@@ -66,7 +70,7 @@ func (f fakeConfiguration) Configuration() raft.Configuration { return f.c }
 
 // acknowledge is a request to peer and its answer, both now.
 func (f *fakeReads) acknowledge(peer raft.ServerID) {
-	f.note(peer, &raft.AppendEntriesRequest{Term: f.CurrentTerm()}, &raft.AppendEntriesResponse{Term: f.CurrentTerm()}, func() error { return nil })
+	f.Note(peer, &raft.AppendEntriesRequest{Term: f.CurrentTerm()}, &raft.AppendEntriesResponse{Term: f.CurrentTerm()}, func() error { return nil })
 }
 
 // asked returns how often VerifyLeader was called.
@@ -83,15 +87,15 @@ func (f *fakeReads) set(change func()) {
 }
 
 // newFakeReads leads in term 3, with entries 1 to 10 committed and applied.
-func newFakeReads(t *testing.T) (*fakeReads, *ReadIndexer, *appliedIndex) {
+func newFakeReads(t *testing.T) (*fakeReads, *ReadIndexer, *hraft.AppliedIndex) {
 	t.Helper()
 	f := &fakeReads{log: raft.NewInmemStore(), state: raft.Leader, term: 3, commit: 10}
 	f.verify = func(int) error { f.acknowledge("n2"); return nil }
-	if err := f.log.StoreLogs((&fakeLeader{}).entries(1, 30, 3)); err != nil {
+	if err := f.log.StoreLogs(rafttest.Entries(1, 30, 3)); err != nil {
 		t.Fatal(err)
 	}
-	applied := &appliedIndex{}
-	applied.advance(10)
+	applied := &hraft.AppliedIndex{}
+	applied.Advance(10)
 	r := NewReadIndexer(ReadConfig{ID: "n1", Raft: f, Log: f.log, Peers: f, Applied: applied, Timeout: time.Second})
 	r.Established(3)
 	return f, r, applied
@@ -102,7 +106,7 @@ func newFakeReads(t *testing.T) (*fakeReads, *ReadIndexer, *appliedIndex) {
 func TestReadsLateArrivals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, r, applied := newFakeReads(t)
-		applied.advance(30)
+		applied.Advance(30)
 		answer := make(chan struct{})
 		f.verify = func(int) error { <-answer; f.acknowledge("n3"); return nil }
 		type result struct{ reader, index uint64 }
@@ -236,12 +240,12 @@ func TestReadsWaitForApplied(t *testing.T) {
 		if err := <-gaveUp; !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("Await = %v, want its context's error", err)
 		}
-		applied.advance(24)
+		applied.Advance(24)
 		synctest.Wait()
 		if len(served) > 0 {
 			t.Fatal("served before entry 25 was applied")
 		}
-		applied.advance(25)
+		applied.Advance(25)
 		if index := <-served; index != 25 {
 			t.Errorf("Await = %d, want 25", index)
 		}
@@ -260,7 +264,7 @@ func TestReadsSkipRaftsOwnEntries(t *testing.T) {
 		{"a no-op", map[uint64]raft.LogType{20: raft.LogNoop}, 1, 19},
 		{"several", map[uint64]raft.LogType{20: raft.LogBarrier, 19: raft.LogConfiguration, 18: raft.LogNoop}, 1, 17},
 		{"back to the last index", map[uint64]raft.LogType{20: raft.LogNoop, 19: raft.LogNoop, 18: raft.LogNoop, 17: raft.LogNoop, 16: raft.LogNoop}, 1, 14},
-		{"back to the snapshot", map[uint64]raft.LogType{20: raft.LogNoop, 19: boundaryEntry}, 19, 0},
+		{"back to the snapshot", map[uint64]raft.LogType{20: raft.LogNoop, 19: store.BoundaryEntry}, 19, 0},
 		{"all in the snapshot", nil, 21, 0},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -280,9 +284,11 @@ func TestReadsSkipRaftsOwnEntries(t *testing.T) {
 	}
 }
 
-// reader is the ReadIndexer of a node in a cluster.
-func (n *memNode) reader(timeout time.Duration) *ReadIndexer {
-	return NewReadIndexer(ReadConfig{ID: n.config.LocalID, Raft: n.Raft, Log: n.logs, Peers: &n.trans.acks, Applied: &n.fsm.applied, Timeout: timeout})
+// newReader returns the ReadIndexer of a node in a cluster.
+func newReader(n *rafttest.Node, timeout time.Duration) *ReadIndexer {
+	return NewReadIndexer(ReadConfig{
+		ID: n.Config.LocalID, Raft: n.Raft, Log: n.Logs, Peers: &n.Transport.Acks, Applied: &n.FSM.Applied, Timeout: timeout,
+	})
 }
 
 // soon is a context for what is not a matter of time with real nodes.
@@ -293,9 +299,9 @@ func soon(t testing.TB) context.Context {
 }
 
 func TestReadsCluster(t *testing.T) {
-	c := newMemCluster(t, 3, nil)
+	c := rafttest.NewCluster(t, 3, nil)
 	const lead = 0
-	r := c[lead].reader(time.Second)
+	r := newReader(c[lead], time.Second)
 	r.Established(c[lead].CurrentTerm())
 	var readers sync.WaitGroup
 	for range 8 { // everyone sees what he wrote
@@ -307,8 +313,8 @@ func TestReadsCluster(t *testing.T) {
 					return
 				}
 				index, err := r.Await(soon(t))
-				if err != nil || index < f.Index() || c[lead].fsm.applied.load() < f.Index() {
-					t.Errorf("read at %d after a write at %d, applied %d: %v", index, f.Index(), c[lead].fsm.applied.load(), err)
+				if err != nil || index < f.Index() || c[lead].FSM.Applied.Load() < f.Index() {
+					t.Errorf("read at %d after a write at %d, applied %d: %v", index, f.Index(), c[lead].FSM.Applied.Load(), err)
 				}
 			}
 		})
@@ -320,17 +326,17 @@ func TestReadsCluster(t *testing.T) {
 	if _, err := r.Await(soon(t)); err != nil {
 		t.Errorf("Await after a barrier = %v", err)
 	}
-	if _, err := c[(lead+1)%3].reader(time.Second).Await(soon(t)); !errors.Is(err, ErrNotLeader) {
+	if _, err := newReader(c[(lead+1)%3], time.Second).Await(soon(t)); !errors.Is(err, ErrNotLeader) {
 		t.Errorf("Await on a follower = %v, want ErrNotLeader", err)
 	}
-	c.settle(t)
-	c.cut(lead)
+	c.Settle(t)
+	c.Cut(lead)
 	if _, err := r.Await(soon(t)); !errors.Is(err, ErrNotLeader) {
 		t.Errorf("Await on an isolated leader = %v, want ErrNotLeader", err)
 	}
-	c.elect(t, 1)
-	c.connect(lead)
-	pollUntil(t, "the old leader follows", func() bool { return c[lead].State() == raft.Follower })
+	c.Elect(t, 1)
+	c.Connect(lead)
+	rafttest.PollUntil(t, "the old leader follows", func() bool { return c[lead].State() == raft.Follower })
 	if _, err := r.Await(soon(t)); !errors.Is(err, ErrNotLeader) {
 		t.Errorf("Await on a deposed leader = %v, want ErrNotLeader", err)
 	}
@@ -341,28 +347,28 @@ func TestReadsCluster(t *testing.T) {
 // it for proof of leadership now. Timeouts are long, so the old leader has no
 // other way to notice, as if its clock had stood still.
 func TestReadsAfterAPause(t *testing.T) {
-	c := newMemCluster(t, 3, nil)
-	r := c[0].reader(time.Second)
+	c := rafttest.NewCluster(t, 3, nil)
+	r := newReader(c[0], time.Second)
 	r.Established(c[0].CurrentTerm())
 	if _, err := r.Await(soon(t)); err != nil {
 		t.Fatalf("Await while all is well = %v", err)
 	}
 
-	release := c[0].trans.hold(t, "n1")
-	pollUntil(t, "an answer of n1 is on its way", func() bool { return c[0].trans.waiting.Load() > 0 })
-	c.cut(0)
-	c.elect(t, 1)
-	c.apply(t, 1, 1, "new")
+	release := c[0].Transport.Hold(t, "n1")
+	rafttest.PollUntil(t, "an answer of n1 is on its way", func() bool { return c[0].Transport.Waiting.Load() > 0 })
+	c.Cut(0)
+	c.Elect(t, 1)
+	c.Apply(t, 1, 1, "new")
 
 	fooled := c[0].VerifyLeader()
 	for i := range 30 { // raft takes one request at a time, in any order
 		last := c[0].LastIndex()
 		c[0].Apply(fmt.Append(nil, "old", i), time.Second)
-		pollUntil(t, "raft has taken a request", func() bool { return c[0].LastIndex() > last })
+		rafttest.PollUntil(t, "raft has taken a request", func() bool { return c[0].LastIndex() > last })
 	}
 	answer := make(chan error, 1)
 	go func() { _, err := r.Await(soon(t)); answer <- err }()
-	pollUntil(t, "a round has begun", func() bool { return len(r.asking) > 0 })
+	rafttest.PollUntil(t, "a round has begun", func() bool { return len(r.asking) > 0 })
 	release()
 	if err := fooled.Error(); err != nil {
 		t.Errorf("VerifyLeader = %v: raft does better now, acks may be needed no more", err)
@@ -370,16 +376,16 @@ func TestReadsAfterAPause(t *testing.T) {
 	if err := <-answer; !errors.Is(err, ErrNotLeader) {
 		t.Errorf("Await on a leader that was replaced = %v, want ErrNotLeader", err)
 	}
-	if slices.Contains(c[0].fsm.contents(), "new0") {
+	if slices.Contains(c[0].FSM.Contents(), "new0") {
 		t.Error("the test is wrong: the old leader is up to date")
 	}
 }
 
 // One iteration is one read; the cluster has three nodes in memory.
 func BenchmarkReads(b *testing.B) {
-	c := newMemCluster(b, 3, nil)
+	c := rafttest.NewCluster(b, 3, nil)
 	const lead = 0
-	r := c[lead].reader(time.Second)
+	r := newReader(c[lead], time.Second)
 	r.Established(c[lead].CurrentTerm())
 	for _, readers := range []int{1, 64} {
 		b.Run(fmt.Sprintf("readers=%d", readers), func(b *testing.B) {

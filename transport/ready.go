@@ -4,8 +4,8 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
 // Reasons for not serving.
@@ -28,7 +28,7 @@ func (n *Node) Serving() error {
 		return fmt.Errorf("the cluster has level %d, this node reads log formats up to %d: upgrade it", level, fsm.NewestFormat)
 	}
 	if now := n.outlived.Load(); now != nil {
-		return errors.New(outlived(n.id, *now))
+		return errors.New(ident.SupersededMessage(n.id, *now))
 	}
 	if n.members.Removed() {
 		return errRemoved
@@ -99,19 +99,6 @@ func (n *Node) Ready() error {
 	}
 	n.arrived.Store(true)
 	return nil
-}
-
-// AwaitsVote reports whether a server will get a vote and has none yet. Servers
-// beyond MaxVoters, and one that would make the number of voters even, will get
-// none.
-func (m *Membership) AwaitsVote(id raft.ServerID) bool {
-	return awaitsVote(m.configuration(), id, m.cfg.MaxVoters, m.present)
-}
-
-// present reports whether gossip shows a server.
-func (m *Membership) present(id raft.ServerID) bool {
-	p, ok := m.gossip.Peer(string(id))
-	return ok && p.Present()
 }
 
 // settled reports whether the configuration that this node has is committed;

@@ -11,6 +11,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
 // How a cluster is recovered.
@@ -52,8 +54,8 @@ func Renew(m *fsm.Machine, last uint64, c fsm.Recover) error {
 // applied. The node can then be started. After an error the disk has the old state, or the
 // new one as a whole.
 func (r *Remains) Recover() error {
-	self, ok := findServer(r.conf, r.id)
-	if _, replaced := heirOf(self); !ok || replaced {
+	self, ok := hraft.FindServer(r.conf, r.id)
+	if _, replaced := ident.Replacement(self); !ok || replaced {
 		self = raft.Server{ID: r.id, Address: nowhere}
 	}
 	for _, key := range [][]byte{removedKey, outlivedKey} { // what it was told by the old cluster

@@ -11,11 +11,13 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 var weekly = policy.Policy{
@@ -72,7 +74,7 @@ func TestRecoverFromOneNode(t *testing.T) {
 			return err != nil && strings.Contains(err.Error(), "clear its data directory")
 		})
 	}
-	if members := n.members.configuration().Servers; len(members) != 1 {
+	if members := n.members.Configuration().Servers; len(members) != 1 {
 		t.Errorf("members %v, want the survivor alone", members)
 	}
 	for _, o := range old {
@@ -172,11 +174,11 @@ func TestRecoverIsOneStep(t *testing.T) {
 	t.Run("before the old log is deleted", func(t *testing.T) {
 		dir, old := copyOf(t, dir), copyOf(t, dir)
 		recoverNow(t, dir)
-		log, err := os.ReadFile(filepath.Join(old, raftDirectory, logFile))
+		log, err := os.ReadFile(filepath.Join(old, raftDirectory, store.LogFileName))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := os.WriteFile(filepath.Join(dir, raftDirectory, logFile), log, 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, raftDirectory, store.LogFileName), log, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		if g, last := look(dir); g < 2 || last <= before {
@@ -276,7 +278,7 @@ func TestDamagedSnapshot(t *testing.T) {
 		t.Error("a damaged snapshot can be recovered")
 	}
 	n.cfg.RaftListener = listenAgain(t, n.cfg.RaftAddress)
-	if _, err := OpenNode(n.cfg); !errors.Is(err, ErrIncomplete) || !strings.Contains(err.Error(), "clear the data directory") {
+	if _, err := OpenNode(n.cfg); !errors.Is(err, store.ErrIncomplete) || !strings.Contains(err.Error(), "clear the data directory") {
 		t.Errorf("OpenNode = %v, want ErrIncomplete with what to do", err)
 	}
 }

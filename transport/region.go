@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
 // An Agent speaks for a region to its parent.
@@ -48,7 +49,7 @@ func (n *Node) dropOwnAnchor(ctx context.Context, term uint64) error {
 	}
 	b := fsm.Batch{Format: n.replica.Level(), Term: term}
 	b.Add(fsm.Unlink{Lost: fsm.LostAnchor})
-	if err := await(ctx, n.raft.Apply(b.Seal(n.replica.Clock(), n.proposer.id), barrierTimeout)); err != nil {
+	if err := hraft.Await(ctx, n.raft.Apply(b.Seal(n.replica.Clock(), n.proposer.id), barrierTimeout)); err != nil {
 		return fmt.Errorf("drop the anchor of term %d: %w", term, err)
 	}
 	return nil

@@ -14,8 +14,11 @@ import (
 
 	"github.com/hashicorp/raft"
 	"github.com/klauspost/compress/zstd"
-	"github.com/tkcoord/tkcoord/fsm"
 	bolterrors "go.etcd.io/bbolt/errors"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // Remains are what a node that does not run has on its disk. Close frees it.
@@ -35,7 +38,7 @@ type Remains struct {
 
 	dir    string
 	id     raft.ServerID
-	stores *Stores
+	stores *store.Store
 	conf   raft.Configuration
 	log    *slog.Logger
 }
@@ -53,7 +56,7 @@ var (
 
 // OpenRemains reads the data directory of a node that does not run. It changes nothing
 // that the next start of the node would not change. It fails with ErrNoNode, ErrRuns or
-// ErrIncomplete, and with a *DamagedEntryError or a *HaltError at an entry that it cannot read or
+// store.ErrIncomplete, and with a *store.DamagedEntryError or a *HaltError at an entry that it cannot read or
 // apply.
 //
 // If stopBefore is not 0, the entry with that index and all later ones are not applied. It fails
@@ -66,8 +69,8 @@ func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, e
 	if err != nil {
 		return nil, err
 	}
-	if _, err := os.Stat(filepath.Join(dir, raftDirectory, logFile)); err != nil { // NB: to open it would make it
-		return nil, fmt.Errorf("%s: %w: %w", dir, ErrIncomplete, err)
+	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.LogFileName)); err != nil { // NB: to open it would make it
+		return nil, fmt.Errorf("%s: %w: %w", dir, store.ErrIncomplete, err)
 	}
 	r := &Remains{dir: dir, log: log, StopBefore: stopBefore}
 	if err := r.open(); err != nil {
@@ -83,14 +86,14 @@ func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, e
 	if err != nil {
 		return nil, fmt.Errorf("look at the log: %w", err)
 	}
-	who, err := openIdentity(dir, nodeName(parseIdentity(string(text)).server), s.Stable, hasState)
+	who, err := openIdentity(dir, ident.NodeName(parseIdentity(string(text)).server), s.Stable, hasState)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.whole(); err != nil {
+	if err := s.VerifyComplete(); err != nil {
 		return nil, fmt.Errorf("%s: %w", dir, err)
 	}
-	r.id, r.Server, r.Node = who.server, string(who.server), nodeName(who.server)
+	r.id, r.Server, r.Node = who.server, string(who.server), ident.NodeName(who.server)
 	p, err := replay(s, stopBefore)
 	if err != nil {
 		return nil, err
@@ -105,9 +108,9 @@ func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, e
 
 // open opens the stores, which no other process may have.
 func (r *Remains) open() (err error) {
-	c := DefaultStoreConfig(filepath.Join(r.dir, raftDirectory), time.Second)
+	c := store.DefaultConfig(filepath.Join(r.dir, raftDirectory), time.Second)
 	c.Log, c.Deadline = r.log, time.Hour // nobody waits but a person
-	r.stores, err = OpenStores(c)
+	r.stores, err = store.Open(c)
 	if errors.Is(err, bolterrors.ErrTimeout) {
 		return fmt.Errorf("%w: another process has %s open", ErrRuns, r.dir)
 	}
@@ -115,7 +118,7 @@ func (r *Remains) open() (err error) {
 }
 
 // ReplayThrough applies the log up to and including an entry to a separate copy of the state, and
-// returns the *DamagedEntryError or *HaltError of the first entry that fails.
+// returns the *store.DamagedEntryError or *HaltError of the first entry that fails.
 func (r *Remains) ReplayThrough(index uint64) error {
 	_, err := replay(r.stores, index+1)
 	return err
@@ -126,16 +129,16 @@ func (r *Remains) Close() error { return r.stores.Close() }
 
 // A replayed is the state after the last entry of a log.
 type replayed struct {
-	lastEntry
-	machine *fsm.Machine
-	conf    raft.Configuration
+	index, term uint64 // of the last entry
+	machine     *fsm.Machine
+	conf        raft.Configuration
 }
 
 // replay makes the state from the newest snapshot and the log after it. If stopBefore is not 0, the
 // entries from that index on only count for the last index and term and for the configuration.
-func replay(s *Stores, stopBefore uint64) (*replayed, error) {
+func replay(s *store.Store, stopBefore uint64) (*replayed, error) {
 	stopBefore = cmp.Or(stopBefore, math.MaxUint64)
-	first, last, covered, err := logBounds(s.file, s.Snapshots)
+	first, last, covered, err := s.Bounds()
 	if err != nil {
 		return nil, err
 	}
@@ -147,7 +150,7 @@ func replay(s *Stores, stopBefore uint64) (*replayed, error) {
 		return nil, fmt.Errorf("%w: the node has applied it, and keeps no state from before entry %d", ErrCannotStop, covered)
 	}
 	for i := p.index + 1; i <= last; i++ {
-		l, err := readEntry(s.file, i) // not s.Log, which fails for good at a damaged entry
+		l, err := s.ReadEntry(i)
 		if err != nil && i < stopBefore {
 			return nil, err
 		}
@@ -182,7 +185,7 @@ func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayed, error) 
 		}
 		state, err := readState(in)
 		if err = errors.Join(err, in.Close()); err == nil {
-			return &replayed{lastEntry{m.Index, m.Term}, state, m.Configuration}, nil
+			return &replayed{m.Index, m.Term, state, m.Configuration}, nil
 		}
 		errs = append(errs, fmt.Errorf("snapshot %s: %w", m.ID, err))
 	}

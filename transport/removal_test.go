@@ -2,14 +2,13 @@ package transport
 
 import (
 	"context"
-	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
 // audited keeps a record of a change as the leader does.
@@ -74,8 +73,8 @@ func TestLeaderFailsInARemoval(t *testing.T) {
 				return p.Removed
 			})
 			eventually(t, "the audit has its end", func() bool { return len(c.leader().openAudits()) == 0 })
-			if conf := c.leader().members.configuration(); strings.Contains(shape(conf), string(gone.id)) || len(voters(conf)) != 3 {
-				t.Errorf("the cluster has %s", shape(conf))
+			if conf := c.leader().members.Configuration(); strings.Contains(rafttest.FormatConfiguration(conf), string(gone.id)) || len(hraft.Voters(conf)) != 3 {
+				t.Errorf("the cluster has %s", rafttest.FormatConfiguration(conf))
 			}
 			if err := c.leader().Remove(ctx, "stranger"); err == nil {
 				t.Error("a node that never was a member was removed")
@@ -107,39 +106,5 @@ func TestLeaderFailsInATransfer(t *testing.T) {
 	}
 	if end.Outcome != want {
 		t.Errorf("after %s took over instead of %s the outcome is %v", end.After, to.cfg.ID, end.Outcome)
-	}
-}
-
-// While a voter is removed, another server gets its vote first. So there are never fewer voters
-// than before, whenever the leader fails.
-func TestMembershipStandIn(t *testing.T) {
-	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
-	c.start("n3", "n3")
-	c.become("n0 n1 n2 (n3)")
-	c.poll("n3 is well", func() bool { return c.leader().Health()["n3"].Healthy })
-	gone := c.follower()
-	if err := c.asLeader(func(l *clubNode) error { return l.Remove(t.Context(), gone.id()) }); err != nil {
-		t.Fatal(err)
-	}
-	rest := slices.DeleteFunc([]string{"n0", "n1", "n2", "n3"}, func(s string) bool { return s == string(gone.id()) })
-	delete(c.nodes, string(gone.id()))
-	c.become(strings.Join(rest, " "))
-	store := c.leader().store
-	last, _ := store.LastIndex()
-	var all []string
-	for i := uint64(1); i <= last; i++ {
-		var l raft.Log
-		if err := store.GetLog(i, &l); err != nil {
-			t.Fatal(err)
-		}
-		if l.Type != raft.LogConfiguration {
-			continue
-		}
-		conf := raft.DecodeConfiguration(l.Data)
-		if all = append(all, fmt.Sprint(shape(conf))); len(voters(conf)) < 3 {
-			t.Errorf("only %d voters in %q", len(voters(conf)), all)
-		}
 	}
 }

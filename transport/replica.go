@@ -13,8 +13,10 @@ import (
 
 	"github.com/hashicorp/raft"
 	"github.com/klauspost/compress/zstd"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
 // A Replica is the state machine of this node as raft sees it: a thin adapter
@@ -45,7 +47,7 @@ type Replica struct {
 
 	recalls   chan fsm.Recall // see Recalls
 	mailboxes mailboxes
-	applied   appliedIndex
+	applied   hraft.AppliedIndex
 	hashing   sync.WaitGroup
 	pausing   chan struct{} // full during a pause; not a mutex, since virtual time stands while somebody waits for one
 	closing   chan struct{} // closed when the node closes, see pause
@@ -95,7 +97,7 @@ var errVoid = errors.New("leadership was lost and regained before raft took the 
 // when the replica has halted.
 func (r *Replica) Apply(l *raft.Log) any {
 	if fsm.Void(l.Data, l.Term) {
-		r.applied.advance(l.Index)
+		r.applied.Advance(l.Index)
 		return errVoid
 	}
 	own := fsm.Proposer(l.Data) == r.own
@@ -125,7 +127,7 @@ func (r *Replica) Apply(l *raft.Log) any {
 	if a := r.agent.Load(); a != nil && own && len(out.Draws) > 0 {
 		(*a).Drawn(out.Now, out.Draws)
 	}
-	r.applied.advance(l.Index)
+	r.applied.Advance(l.Index)
 	return out
 }
 
@@ -325,7 +327,7 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	r.wakeServed()
 	r.mu.Unlock()
 	r.clock.Note(m.Now())
-	r.applied.advance(m.Index())
+	r.applied.Advance(m.Index())
 	r.log.Info("restored from snapshot", "index", m.Index(), "clock", int64(m.Now()))
 	return nil
 }

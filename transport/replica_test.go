@@ -70,7 +70,7 @@ func TestRestoreIsNoticed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, c := newTestReplica()
 		changed, waited := r.Changed(), make(chan error, 1)
-		go func() { waited <- r.applied.wait(t.Context(), 7) }()
+		go func() { waited <- r.applied.Wait(t.Context(), 7) }()
 		synctest.Wait()
 		if err := r.Restore(io.NopCloser(&disk.Buffer)); err != nil {
 			t.Fatal(err)

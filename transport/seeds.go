@@ -8,6 +8,9 @@ import (
 	"strings"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // seedsFile is a file in the data directory with the gossip addresses of the
@@ -58,7 +61,7 @@ func (n *Node) keepSeeds(ctx context.Context) error {
 			if len(now) == 0 || slices.Equal(now, kept[file]) {
 				continue
 			}
-			if err := writeSynced(filepath.Join(n.cfg.DataDir, file), []byte(strings.Join(now, "\n")+"\n")); err != nil {
+			if err := store.WriteFile(filepath.Join(n.cfg.DataDir, file), []byte(strings.Join(now, "\n")+"\n")); err != nil {
 				n.log.Warn("addresses of other nodes not kept", "err", err)
 			}
 			kept[file] = now
@@ -78,7 +81,7 @@ func (n *Node) seeds() (at, doors []string) {
 		if p.ID == string(n.id) || p.Address == "" || len(doors) >= maxSeeds {
 			continue
 		}
-		doors = append(doors, nodeName(raft.ServerID(p.ID))+" "+p.GRPCAddress)
+		doors = append(doors, ident.NodeName(raft.ServerID(p.ID))+" "+p.GRPCAddress)
 		if p.Present() {
 			at = append(at, p.Address)
 		}

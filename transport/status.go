@@ -8,8 +8,10 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
 // Leader names the node that leads.
@@ -26,7 +28,7 @@ func (n *Node) Leader() (Leader, bool) {
 	if id == "" {
 		return Leader{}, false
 	}
-	l := Leader{ID: nodeName(id), Term: n.raft.CurrentTerm()}
+	l := Leader{ID: ident.NodeName(id), Term: n.raft.CurrentTerm()}
 	if id == n.id {
 		l.Address = n.cfg.GRPCAddress
 		return l, n.leading.Load()
@@ -110,7 +112,7 @@ const settleTime = time.Second
 // born keeps the identity of the cluster, and refuses a log of another one than
 // the data directory says.
 func (n *Node) born(id string) error {
-	if n.storedCluster != "" && n.storedCluster != id && !outlives(id, n.storedCluster) {
+	if n.storedCluster != "" && n.storedCluster != id && !ident.Supersedes(id, n.storedCluster) {
 		return fmt.Errorf("the log is of cluster %s, the data directory %s of %s", id, n.cfg.DataDir, n.storedCluster)
 	}
 	if who := (nodeIdentity{n.id, id}); who != n.who {
@@ -146,7 +148,7 @@ func (n *Node) Status() NodeStatus {
 	lastTerm, _ := strconv.ParseUint(stats["last_log_term"], 10, 64)
 	born := false
 	n.replica.Query(func(m *fsm.Machine) { born = m.ClusterID() != "" })
-	id, _ := splitLineage(n.storedCluster)
+	id, _ := ident.SplitCluster(n.storedCluster)
 	return NodeStatus{
 		ClusterID: id,
 		ID:        n.cfg.ID, Cluster: n.cfg.Cluster, Region: n.cfg.Region, Version: n.cfg.Version,

@@ -7,6 +7,9 @@ import (
 	"strings"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
 // errKeep begins each reason not to take a node down.
@@ -33,12 +36,12 @@ func (n *Node) TakeDown(ctx context.Context, name string) error {
 	if _, ok := n.Leader(); !ok || !n.running.Load() {
 		return fmt.Errorf("%w: no leader is known", errKeep)
 	}
-	conf := n.members.configuration()
+	conf := n.members.Configuration()
 	for _, s := range conf.Servers {
-		if heir, replaced := heirOf(s); replaced {
+		if heir, replaced := ident.Replacement(s); replaced {
 			return fmt.Errorf("%w: %s replaces %s and does not vote yet", errKeep, heir, s.ID)
 		}
-		if n.members.present(s.ID) && n.members.AwaitsVote(s.ID) {
+		if n.members.Present(s.ID) && n.members.AwaitsVote(s.ID) {
 			return fmt.Errorf("%w: %s does not vote yet", errKeep, s.ID)
 		}
 	}
@@ -47,7 +50,7 @@ func (n *Node) TakeDown(ctx context.Context, name string) error {
 	}
 	// What was in the log when the servers were looked at is committed: so are they.
 	last := n.raft.LastIndex()
-	if n.members.awaitState(ctx, func() bool { return n.raft.CommitIndex() >= last }) != nil {
+	if hraft.Poll(ctx, func() bool { return n.raft.CommitIndex() >= last }) != nil {
 		return fmt.Errorf("%w: nothing is committed at present", errKeep)
 	}
 	return nil
@@ -56,7 +59,7 @@ func (n *Node) TakeDown(ctx context.Context, name string) error {
 // othersSuffice returns an error unless the other voters are a majority without one
 // server. A server without a vote is not needed.
 func (n *Node) othersSuffice(ctx context.Context, conf raft.Configuration, without raft.ServerID) error {
-	if s, _ := findServer(conf, without); s.Suffrage != raft.Voter {
+	if s, _ := hraft.FindServer(conf, without); s.Suffrage != raft.Voter {
 		return nil
 	}
 	count, others := n.voters()
@@ -75,24 +78,24 @@ func (n *Node) othersSuffice(ctx context.Context, conf raft.Configuration, witho
 	}
 	well := map[string]bool{}
 	for _, a := range answers {
-		well[a.id] = a.AppliedIndex+n.members.cfg.MaxLag >= newest
+		well[a.id] = a.AppliedIndex+n.members.MaxLag() >= newest
 	}
 	left, lacking := 0, []string(nil)
-	for _, s := range voters(conf) {
+	for _, s := range hraft.Voters(conf) {
 		switch caughtUp, answered := well[string(s.ID)]; {
 		case s.ID == without:
 		case caughtUp:
 			left++
 		case answered:
-			lacking = append(lacking, nodeName(s.ID)+" is behind")
+			lacking = append(lacking, ident.NodeName(s.ID)+" is behind")
 		default:
-			lacking = append(lacking, nodeName(s.ID)+" does not answer")
+			lacking = append(lacking, ident.NodeName(s.ID)+" does not answer")
 		}
 	}
-	if left >= majority(count) {
+	if left >= hraft.Majority(count) {
 		return nil
 	}
-	why := fmt.Sprintf("without it %d of %d voters would be left, and %d are needed", left, count, majority(count))
+	why := fmt.Sprintf("without it %d of %d voters would be left, and %d are needed", left, count, hraft.Majority(count))
 	return fmt.Errorf("%w: %s", errKeep, strings.Join(append([]string{why}, lacking...), "; "))
 }
 

@@ -15,10 +15,13 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
+	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
 // A testNode is a whole node with real stores, streams and gossip on loopback
@@ -27,9 +30,10 @@ type testNode struct {
 	*Node
 	cluster *testNodes
 	wall    *atomic.Int64 // added to the wall clock, ms
-	out     *lines
+	out     *rafttest.LogBuffer
 	cfg     NodeConfig
 	fatal   atomic.Pointer[error]
+	conns   connRecorder
 	halt    func()
 }
 
@@ -42,7 +46,7 @@ func calmTiming() *memberlist.Config {
 	return c
 }
 
-// eventually is pollUntil for whole nodes, which take longer.
+// eventually is rafttest.PollUntil for whole nodes, which take longer.
 func eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(30 * time.Second); !cond(); time.Sleep(2 * time.Millisecond) {
@@ -51,6 +55,8 @@ func eventually(t testing.TB, what string, cond func() bool) {
 		}
 	}
 }
+
+var errDown = errors.New("down")
 
 // testNodes form one cluster.
 type testNodes struct {
@@ -95,10 +101,10 @@ func openTestNodes(t testing.TB, n int, setup func(*NodeConfig)) *testNodes {
 	t.Cleanup(c.stop)
 	for i := range n {
 		id := fmt.Sprintf("n%d", i)
-		node := &testNode{cluster: c, wall: &atomic.Int64{}, out: &lines{}, cfg: DefaultNodeConfig()}
+		node := &testNode{cluster: c, wall: &atomic.Int64{}, out: &rafttest.LogBuffer{}, cfg: DefaultNodeConfig()}
 		cfg := &node.cfg
 		cfg.ID, cfg.Cluster, cfg.DataDir, cfg.GRPCAddress = id, "test", filepath.Join(dir, id), "grpc-"+id
-		cfg.DigestEvery = 0
+		cfg.DigestEvery, cfg.RaftDial = 0, node.conns.dial
 		cfg.Heartbeat = time.Second // the machine may be busy
 		cfg.steerEvery, cfg.stableFor = 50*time.Millisecond, 100*time.Millisecond
 		cfg.Gossip.Bind, cfg.Gossip.Timing = ports.Must(t), calmTiming
@@ -131,7 +137,7 @@ func (n *testNode) start() {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n.cfg.RaftListener, n.cfg.RaftAddress = l, l.Addr().String()
+	n.cfg.RaftListener, n.cfg.RaftAddress = recordingListener{l, &n.conns}, l.Addr().String()
 	node, err := OpenNode(n.cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -351,3 +357,40 @@ func listenAgain(t testing.TB, at string) net.Listener {
 	}
 	return l
 }
+
+// A connRecorder remembers the Raft connections that a node has dialled or accepted.
+type connRecorder struct {
+	mu  sync.Mutex // guards all
+	all []*net.TCPConn
+}
+
+func (r *connRecorder) record(c net.Conn, err error) (net.Conn, error) {
+	if err != nil {
+		return nil, err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.all = append(r.all, c.(*net.TCPConn))
+	return c, nil
+}
+
+func (r *connRecorder) dial(hostport string, timeout time.Duration) (net.Conn, error) {
+	return r.record(stream.DialTCP(hostport, timeout))
+}
+
+// open returns the connections that the node has not closed.
+func (r *connRecorder) open() []*net.TCPConn {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(r.all), func(c *net.TCPConn) bool { return !isOpen(c) })
+}
+
+// isOpen sets an option to its default value, which fails only on a closed connection.
+func isOpen(c *net.TCPConn) bool { return !errors.Is(c.SetNoDelay(true), net.ErrClosed) }
+
+type recordingListener struct {
+	net.Listener
+	conns *connRecorder
+}
+
+func (l recordingListener) Accept() (net.Conn, error) { return l.conns.record(l.Listener.Accept()) }

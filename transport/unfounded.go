@@ -6,7 +6,9 @@ import (
 	"strings"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
 // Unfounded returns nil once this node has applied the first entry of a cluster. Until
@@ -23,14 +25,14 @@ func (n *Node) Unfounded() error {
 
 func (n *Node) unfounded() error {
 	if n.begun { // NB: nobody must be led to found it again, or to clear its disk
-		return fmt.Errorf("%w: a majority of %s must run", errNobody, strings.Join(n.namesOf(n.members.configuration()), ", "))
+		return fmt.Errorf("%w: a majority of %s must run", errNobody, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
-	if n.members.hasState() {
-		return fmt.Errorf("%w: its cluster has not begun: a majority of %s must run", errUnfounded, strings.Join(n.namesOf(n.members.configuration()), ", "))
+	if n.members.HasState() {
+		return fmt.Errorf("%w: its cluster has not begun: a majority of %s must run", errUnfounded, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
 	empty, all := []string{n.cfg.GRPCAddress}, n.gossip.Load().Members()
 	for _, p := range all {
-		if self, _ := n.gossip.Load().Peer(string(n.id)); p.isTwinOf(self) {
+		if self, _ := n.gossip.Load().Peer(string(n.id)); p.DuplicatesNameOf(self) {
 			return fmt.Errorf("%w: another node named %s runs at %s: start this one with another --node-id", errUnfounded, n.cfg.ID, p.Address)
 		}
 	}
@@ -38,7 +40,7 @@ func (n *Node) unfounded() error {
 		switch {
 		case p.ID == string(n.id) || !p.Present():
 		case p.HasState || p.ClusterID != "":
-			return fmt.Errorf("%w: waiting to be added to the cluster of node %s", errUnfounded, nodeName(raft.ServerID(p.ID)))
+			return fmt.Errorf("%w: waiting to be added to the cluster of node %s", errUnfounded, ident.NodeName(raft.ServerID(p.ID)))
 		default:
 			if info, ok := n.directory.lookup(raft.ServerID(p.ID)); ok { // the operator's token goes to these addresses
 				empty = append(empty, info.GRPCAddress)
@@ -52,7 +54,7 @@ func (n *Node) unfounded() error {
 
 func (n *Node) namesOf(conf raft.Configuration) (names []string) {
 	for _, s := range conf.Servers {
-		names = append(names, nodeName(s.ID))
+		names = append(names, ident.NodeName(s.ID))
 	}
 	return names
 }

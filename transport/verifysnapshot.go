@@ -2,7 +2,6 @@ package transport
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -10,7 +9,6 @@ import (
 	"sync/atomic"
 
 	"github.com/hashicorp/raft"
-	"github.com/tkcoord/tkcoord/fsm"
 )
 
 // verifiedSnapshots is a snapshot store that completes a snapshot only after the state in it has
@@ -94,23 +92,4 @@ const pacedPiece = 64 << 10
 func (r pacedReader) Read(b []byte) (int, error) {
 	r.pause()
 	return r.Reader.Read(b[:min(len(b), pacedPiece)])
-}
-
-// maxAlarmCause bounds the error text in an alarm, in characters.
-const maxAlarmCause = 500
-
-// alarmSnapshot raises an alarm while the leader's newest snapshot cannot be restored, and clears
-// it after one that can. All replicas have the same state, so the leader speaks for all of them.
-func (n *Node) alarmSnapshot(ctx context.Context) {
-	result := n.snapshots.newest.Load()
-	if result == nil || (*result != nil) == n.alarmed(AlarmSnapshot, "") {
-		return
-	}
-	a := fsm.Alarm{Kind: AlarmSnapshot, Clear: *result == nil}
-	if *result != nil {
-		a.Detail = fmt.Sprintf("new snapshots cannot be restored, so the log grows and backups fail: %.*s", maxAlarmCause, *result)
-	}
-	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {
-		n.log.Warn("alarm not recorded", "err", err)
-	}
 }

@@ -14,7 +14,7 @@ func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 	c := newTestNodes(t, 1, func(cfg *NodeConfig) { cfg.TrailingLogs = 1 })
 	n := c.ready()
 	bounds := func() (first, covered uint64) {
-		first, _, covered, err := logBounds(n.stores.Log, n.stores.Snapshots)
+		first, _, covered, err := n.stores.Bounds()
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -13,7 +13,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
-	"github.com/tkcoord/tkcoord/transport"
+
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A disk holds what a node stored. A write takes its time, and whether it is
@@ -61,9 +62,9 @@ func (d *disk) crash() *disk {
 	return c
 }
 
-// open implements transport.StoreConfig.Open.
-func (d *disk) open(transport.StoreConfig) (transport.Disk, error) {
-	return transport.Disk{Log: d, Snapshots: snapshots{d}}, nil
+// open implements store.Config.Open.
+func (d *disk) open(store.Config) (store.Disk, error) {
+	return store.Disk{Log: d, Snapshots: snapshots{d}}, nil
 }
 
 func (d *disk) Close() error { return nil }

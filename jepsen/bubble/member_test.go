@@ -12,10 +12,12 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+	"golang.org/x/sync/errgroup"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
-	"golang.org/x/sync/errgroup"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A member is one machine of the cluster, with a process or without.
@@ -161,7 +163,7 @@ func (p *process) fatal(err error) {
 	}
 	p.logger().Error("node stops", "err", err)
 	p.m.c.count(&p.m.c.stats.Fatal)
-	if !errors.Is(err, transport.ErrStoreFailed) {
+	if !errors.Is(err, store.ErrFailed) {
 		p.m.c.violated("%s stops for good: %v", p.m.id, err)
 	}
 	p.abandon()

@@ -67,7 +67,7 @@ func stores() []Nemesis {
 }
 
 // writeDeadline is after what time a node gives up a write, see
-// transport.DefaultStoreConfig.
+// store.DefaultConfig.
 const writeDeadline = 5 * time.Second
 
 // hinder changes the fault files of nodes. While it lasts, a node may end by

@@ -14,8 +14,9 @@ import (
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"github.com/klauspost/compress/zstd"
+
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 func entry(index, term uint64, data string) Entry {
@@ -76,7 +77,7 @@ func TestReadNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	at := time.Unix(1_800_000_000, 123)
-	err = transport.ChecksummedLog(s).StoreLogs([]*raft.Log{
+	err = store.ChecksummedLog(s).StoreLogs([]*raft.Log{
 		{Index: 5, Term: 2, Type: raft.LogCommand, Data: []byte("cmd"), AppendedAt: at},
 		{Index: 6, Term: 2, Type: raft.LogConfiguration, Data: []byte("servers")},
 		{Index: 7, Term: 3, Type: raft.LogNoop},
@@ -100,7 +101,7 @@ func TestReadNode(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := ReadNode("a", dir); !errors.Is(err, transport.ErrDamaged) && !strings.Contains(flipped, "key") {
+		if _, err := ReadNode("a", dir); !errors.Is(err, store.ErrDamaged) && !strings.Contains(flipped, "key") {
 			t.Errorf("after flipping %s: ReadNode = %v, want ErrDamaged", flipped, err)
 		}
 		if err := undo(); err != nil {

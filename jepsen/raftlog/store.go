@@ -9,8 +9,9 @@ import (
 
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
-	"github.com/tkcoord/tkcoord/transport"
 	"go.etcd.io/bbolt"
+
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // Where a node keeps its log and snapshots below its data directory.
@@ -35,7 +36,7 @@ func ReadNode(node, data string) (_ NodeLog, err error) {
 		return n, fmt.Errorf("open the log of %s: %w", node, err)
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	s := transport.ChecksummedLog(file)
+	s := store.ChecksummedLog(file)
 	first, err := s.FirstIndex()
 	if err != nil {
 		return n, fmt.Errorf("log of %s: %w", node, err)
@@ -48,7 +49,7 @@ func ReadNode(node, data string) (_ NodeLog, err error) {
 		var l raft.Log
 		err := s.GetLog(i, &l)
 		if errors.Is(err, raft.ErrLogNotFound) {
-			err = fmt.Errorf("%w: %w", transport.ErrDamaged, err) // a log has no holes, unless a key was damaged
+			err = fmt.Errorf("%w: %w", store.ErrDamaged, err) // a log has no holes, unless a key was damaged
 		}
 		if err != nil {
 			return n, fmt.Errorf("entry %d of %s: %w", i, node, err)

@@ -9,11 +9,13 @@ import (
 	"log/slog"
 	"slices"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
 // codeOf maps errors to codes. The first match wins, so an outcome that is
@@ -22,7 +24,7 @@ var codeOf = slices.Concat(wire.ErrorTable{
 	// The command may still commit. Repeating an exchange is safe, because it reports totals.
 	{Err: transport.ErrOutcomeUnknown, Code: codes.Unknown, Reason: reason.OutcomeUnknown},
 	// An immediate retry could delay other requests.
-	{Err: transport.ErrNotHandedOver, Code: codes.FailedPrecondition, Reason: reason.NotHandedOver},
+	{Err: membership.ErrNotHandedOver, Code: codes.FailedPrecondition, Reason: reason.NotHandedOver},
 	// Nothing was proposed, so the client can retry at another node.
 	{Err: transport.ErrNotLeader, Code: codes.Unavailable, Reason: reason.NotLeader},
 	{Err: transport.ErrOverloaded, Code: codes.ResourceExhausted, Reason: reason.Overloaded},
@@ -36,10 +38,10 @@ var codeOf = slices.Concat(wire.ErrorTable{
 	{Err: transport.ErrLevel, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
 	{Err: transport.ErrOldVoter, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
 	{Err: transport.ErrNotFounded, Code: codes.FailedPrecondition},
-	{Err: transport.ErrUnknownMember, Code: codes.NotFound},
-	{Err: transport.ErrTransferring, Code: codes.FailedPrecondition, Reason: reason.Transferring},
+	{Err: membership.ErrUnknownMember, Code: codes.NotFound},
+	{Err: membership.ErrTransferring, Code: codes.FailedPrecondition, Reason: reason.Transferring},
 	{Err: transport.ErrAmbiguous, Code: codes.InvalidArgument, Reason: reason.Ambiguous},
-	{Err: transport.ErrQuorum, Code: codes.FailedPrecondition, Reason: reason.Quorum},
+	{Err: membership.ErrQuorum, Code: codes.FailedPrecondition, Reason: reason.Quorum},
 })
 
 // errNotServing: there is an alarm for this node, or it is shutting down.

@@ -10,8 +10,10 @@ import (
 
 	"github.com/hashicorp/raft"
 	"github.com/spf13/pflag"
+
 	"github.com/tkcoord/tkcoord/internal/seam"
 	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A program built with the faults tag is one that the fault suite runs: its
@@ -19,7 +21,7 @@ import (
 
 // A fullDisk refuses writes while the fault file says so.
 type fullDisk struct {
-	transport.LogFile
+	store.LogFile
 	full func() bool
 }
 
@@ -72,8 +74,8 @@ func injectFaults(o *serveOptions, n *transport.NodeConfig) error {
 	}
 	n.Clocks = transport.Clocks{Monotonic: s.Monotonic, Wall: s.Wall}
 	n.Delay = s.Delay
-	n.OpenDisk = func(c transport.StoreConfig) (transport.Disk, error) {
-		d, err := transport.OpenFiles(c)
+	n.OpenDisk = func(c store.Config) (store.Disk, error) {
+		d, err := store.OpenFiles(c)
 		if err == nil {
 			d.Log = fullDisk{d.Log, s.Full}
 		}

@@ -6,13 +6,14 @@ import (
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // haltingEntry returns the index of the log entry that an error is about, if the entry is damaged
 // or cannot be applied. An entry of another version's format does not count: the remedy for that
 // is another version of the program.
 func haltingEntry(err error) (index uint64, ok bool) {
-	if damaged, ok := errors.AsType[*transport.DamagedEntryError](err); ok {
+	if damaged, ok := errors.AsType[*store.DamagedEntryError](err); ok {
 		return damaged.Index, true
 	}
 	halt, ok := errors.AsType[*transport.HaltError](err)

@@ -12,8 +12,9 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // appendHaltingEntry appends an entry that no replica can apply to the logs of stopped nodes, as if
@@ -32,7 +33,7 @@ func appendHaltingEntry(t *testing.T, dirs []string) uint64 {
 	}
 	var logs []nodeLog
 	for _, dir := range dirs {
-		stores, err := transport.OpenStores(transport.DefaultStoreConfig(filepath.Join(dir, "raft"), time.Hour))
+		stores, err := store.Open(store.DefaultConfig(filepath.Join(dir, "raft"), time.Hour))
 		must(err)
 		defer func() { must(stores.Close()) }()
 		l := nodeLog{LogStore: stores.Log}

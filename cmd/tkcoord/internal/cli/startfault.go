@@ -6,7 +6,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // startFaults say what to change when a node does not start. The first that fits
@@ -24,7 +24,7 @@ var startFaults = []struct {
 	{syscall.ENOSPC, "", "make room, or name another directory with --data"},
 	{syscall.EDQUOT, "", "make room, or name another directory with --data"},
 	{syscall.ENOTDIR, "", "--data must be a directory"},
-	{transport.ErrDamaged, "", damaged},
+	{store.ErrDamaged, "", damaged},
 	{errors.New("timeout"), "open log", "another process runs on this --data directory: each node needs its own"},
 }
 

@@ -1,0 +1,83 @@
+package transport
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// Kinds of alarms.
+const (
+	AlarmDigest = "digest" // a replica's state differs
+	AlarmClock  = "clock"  // the cluster clock is ahead of the voters' median
+	// AlarmNamesake: there is another cluster with the name of this one.
+	AlarmNamesake = "namesake"
+	// AlarmSnapshot: the leader's newest snapshot could not be restored.
+	AlarmSnapshot = "snapshot"
+)
+
+// alarmed reports whether an alarm is in force.
+func (n *Node) alarmed(kind, node string) bool {
+	return slices.ContainsFunc(n.replica.Notice().Alarms, func(a fsm.RaisedAlarm) bool { return a.Kind == kind && a.Node == node })
+}
+
+// alarmClock raises an alarm while the cluster clock is far ahead, and clears it
+// when it no longer is.
+func (n *Node) alarmClock(ctx context.Context, ahead clock.Millis) {
+	raise := ahead > 5*stepBeyond
+	if raise == n.alarmed(AlarmClock, "") {
+		return
+	}
+	a := fsm.Alarm{Kind: AlarmClock, Clear: !raise}
+	if raise {
+		a.Detail = fmt.Sprintf("the cluster clock is %d ms ahead of the voters' median wall clock and is slowed down until they meet", ahead)
+		n.log.Error("cluster clock is ahead", "ahead_ms", int64(ahead))
+	}
+	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {
+		n.log.Warn("alarm not recorded", "err", err)
+	}
+}
+
+// alarmNamesake raises an alarm while this node or another voter meets a namesake, and
+// clears it when none does any more.
+func (n *Node) alarmNamesake(ctx context.Context) {
+	other := n.gossip.Load().Namesake()
+	for _, h := range n.heardStats() {
+		if other == "" {
+			other = h.Namesake
+		}
+	}
+	if (other != "") == n.alarmed(AlarmNamesake, "") {
+		return
+	}
+	a := fsm.Alarm{Kind: AlarmNamesake, Clear: other == ""}
+	if other != "" {
+		a.Detail = fmt.Sprintf("there is another cluster named %s: %s. Both grant the same budgets: stop one of them, or give it another --cluster", n.cfg.Cluster, other)
+		n.log.Error("another cluster has the name of this one", "other", other)
+	}
+	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {
+		n.log.Warn("alarm not recorded", "err", err)
+	}
+}
+
+// maxAlarmCause bounds the error text in an alarm, in characters.
+const maxAlarmCause = 500
+
+// alarmSnapshot raises an alarm while the leader's newest snapshot cannot be restored, and clears
+// it after one that can. All replicas have the same state, so the leader speaks for all of them.
+func (n *Node) alarmSnapshot(ctx context.Context) {
+	result := n.snapshots.newest.Load()
+	if result == nil || (*result != nil) == n.alarmed(AlarmSnapshot, "") {
+		return
+	}
+	a := fsm.Alarm{Kind: AlarmSnapshot, Clear: *result == nil}
+	if *result != nil {
+		a.Detail = fmt.Sprintf("new snapshots cannot be restored, so the log grows and backups fail: %.*s", maxAlarmCause, *result)
+	}
+	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {
+		n.log.Warn("alarm not recorded", "err", err)
+	}
+}

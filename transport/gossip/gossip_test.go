@@ -1,0 +1,358 @@
+package gossip
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
+)
+
+func testGossipConfig(id string, join ...string) Config {
+	c := DefaultConfig()
+	c.NodeID, c.Cluster, c.Region = id, "test", "here"
+	c.Bind, c.Join = "127.0.0.1:0", join
+	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = "raft-"+id, "grpc-"+id, "http-"+id
+	c.Version, c.LogVersion = "v1", 7
+	c.JoinRetry = 20 * time.Millisecond
+	c.Timing = rafttest.QuickGossip
+	return c
+}
+
+// A testGossip runs until the test ends or stop is called.
+type testGossip struct {
+	*Gossip
+	lines *rafttest.LogBuffer
+	stop  func()
+}
+
+func startGossip(t testing.TB, cfg Config) testGossip {
+	t.Helper()
+	out := &rafttest.LogBuffer{}
+	g, err := Open(cfg, out.Logger())
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		g.Run(ctx)
+	}()
+	stop := func() {
+		cancel()
+		<-done
+		if err := g.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+	t.Cleanup(func() {
+		stop()
+		if t.Failed() {
+			t.Logf("log of %s:\n%s", cfg.NodeID, out)
+		}
+	})
+	return testGossip{g, out, stop}
+}
+
+// sees reports whether a node knows exactly these others and itself, as id or
+// id:state where the state is not alive.
+func (g testGossip) sees(want ...string) bool {
+	var got []string
+	for _, p := range g.Members() {
+		s := p.ID
+		if !p.Present() {
+			s += ":" + p.State.String()
+		}
+		got = append(got, s)
+	}
+	return slices.Equal(got, want)
+}
+
+func TestGossipFindsOthers(t *testing.T) {
+	t.Parallel() // it mostly waits
+	a := startGossip(t, testGossipConfig("a"))
+	b := startGossip(t, testGossipConfig("b", a.Address(), "127.0.0.1:1"))
+	c := startGossip(t, testGossipConfig("c", b.Address()))
+	for _, g := range []testGossip{a, b, c} {
+		rafttest.PollUntil(t, "all see all", func() bool { return g.sees("a", "b", "c") })
+	}
+	p, ok := c.Peer("a")
+	want := NodeInfo{Cluster: "test", Region: "here", RaftAddress: "raft-a", GRPCAddress: "grpc-a", HTTPAddress: "http-a", Version: "v1", LogVersion: 7}
+	if !ok || p.NodeInfo != want || p.Address != a.Address() {
+		t.Errorf("c knows of a: %+v", p)
+	}
+	a.SetRaftState(true, true)
+	if err := a.SetClusterID("id-1"); err != nil {
+		t.Fatal(err)
+	}
+	want.HasState, want.Removed, want.ClusterID = true, true, "id-1"
+	rafttest.PollUntil(t, "c hears what changed at a", func() bool {
+		changed := c.Changed()
+		if p, _ := c.Peer("a"); p.NodeInfo == want {
+			return true
+		}
+		<-changed // a change must come, or the test hangs
+		return false
+	})
+}
+
+func TestGossipDeadAndLeft(t *testing.T) {
+	t.Parallel() // it mostly waits
+	a := startGossip(t, testGossipConfig("a"))
+	b := startGossip(t, testGossipConfig("b", a.Address()))
+	c := startGossip(t, testGossipConfig("c", a.Address()))
+	for _, g := range []testGossip{a, b, c} {
+		rafttest.PollUntil(t, "all see all", func() bool { return g.sees("a", "b", "c") })
+	}
+	if err := b.Leave(6 * time.Second); err != nil {
+		t.Log(err) // the machine is busy
+	}
+	if !b.sees("a", "b:left", "c") {
+		t.Errorf("b sees %+v after leaving", b.Members())
+	}
+	b.SetRaftState(true, false) // must not hang or come back
+	b.stop()
+	rafttest.PollUntil(t, "b left", func() bool { return a.sees("a", "b:left", "c") && c.sees("a", "b:left", "c") })
+	c.stop()
+	rafttest.PollUntil(t, "c dead", func() bool { return a.sees("a", "b:left", "c:dead") })
+	if err := b.Leave(time.Second); err != nil { // after Close
+		t.Error(err)
+	}
+	// memberlist has forgotten both by now, or will: the same nodes come back at
+	// other addresses, and find the others.
+	b2 := startGossip(t, testGossipConfig("b", a.Address()))
+	c2 := startGossip(t, testGossipConfig("c", a.Address()))
+	for _, g := range []testGossip{a, b2, c2} {
+		rafttest.PollUntil(t, "both are back", func() bool { return g.sees("a", "b", "c") })
+	}
+}
+
+// A node that starts before its seeds, or loses all others, goes on trying.
+func TestGossipKeepsTrying(t *testing.T) {
+	t.Parallel() // it mostly waits
+	seed := ports.Must(t)
+	a := startGossip(t, testGossipConfig("a", seed, "seed.invalid:1"))
+	rafttest.PollUntil(t, "complaints", func() bool {
+		return a.lines.Count("WARN", "not reached", seed) == 1 && a.lines.Count("WARN", "not resolved", "seed.invalid") == 1
+	})
+	cfg := testGossipConfig("b", seed)
+	cfg.Bind = seed
+	b := startGossip(t, cfg)
+	rafttest.PollUntil(t, "joined", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
+	b.stop()
+	rafttest.PollUntil(t, "b dead", func() bool { return a.sees("a", "b:dead") })
+	cfg.Join = nil
+	b = startGossip(t, cfg) // has no seed: it is a that must find it
+	rafttest.PollUntil(t, "joined again", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
+}
+
+func TestGossipRefusesStrangers(t *testing.T) {
+	t.Parallel() // it mostly waits
+	for _, tc := range []struct {
+		name   string
+		change func(*Config)
+		says   string
+	}{
+		{"cluster id", func(c *Config) { c.ClusterID = "theirs" }, "another cluster of the same name"},
+		{"region", func(c *Config) { c.Region = "there" }, "nodes of one cluster share their region"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			cfg := testGossipConfig("a")
+			cfg.ClusterID = "ours"
+			a := startGossip(t, cfg)
+			cfg = testGossipConfig("b", a.Address())
+			tc.change(&cfg)
+			b := startGossip(t, cfg)
+			for _, g := range []testGossip{a, b} {
+				rafttest.PollUntil(t, "both refuse", func() bool { return g.lines.Count("WARN", "node refused", tc.says) > 0 })
+			}
+			if !a.sees("a") || !b.sees("b") {
+				t.Errorf("a sees %v, b %v", a.Members(), b.Members())
+			}
+		})
+	}
+	t.Run("cluster name", func(t *testing.T) {
+		a := startGossip(t, testGossipConfig("a"))
+		cfg := testGossipConfig("b", a.Address())
+		cfg.Cluster = "other"
+		b := startGossip(t, cfg)
+		rafttest.PollUntil(t, "both complain", func() bool {
+			return a.lines.Count("WARN", "unacceptable label") == 1 && b.lines.Count("WARN", "do cluster name and secret key agree") == 1
+		})
+	})
+	t.Run("secret key", func(t *testing.T) {
+		cfg := testGossipConfig("a")
+		cfg.SecretKeys = gossipKeys(1)
+		a := startGossip(t, cfg)
+		b := startGossip(t, testGossipConfig("b", a.Address()))
+		cfg = testGossipConfig("c", a.Address())
+		cfg.SecretKeys = gossipKeys(1)
+		c := startGossip(t, cfg)
+		rafttest.PollUntil(t, "who has the key joins", func() bool { return a.sees("a", "c") && c.sees("a", "c") })
+		rafttest.PollUntil(t, "who has not is told", func() bool { return b.lines.Count("WARN", "encryption is not configured") == 1 })
+		if !b.sees("b") {
+			t.Errorf("b sees %v without the key", b.Members())
+		}
+	})
+}
+
+// gossipKeys returns keys that are made of these numbers.
+func gossipKeys(numbers ...byte) func() [][]byte {
+	return func() (all [][]byte) {
+		for _, n := range numbers {
+			all = append(all, bytes.Repeat([]byte{n}, 32))
+		}
+		return all
+	}
+}
+
+// A key takes the place of another one while nodes hear each other: it is added everywhere,
+// then used, then the old one is taken out. Who has the old one only is nobody then.
+func TestGossipKeyChanges(t *testing.T) {
+	t.Parallel() // it mostly waits
+	var keys atomic.Value
+	keys.Store(gossipKeys(1))
+	changing := func() [][]byte { return keys.Load().(func() [][]byte)() }
+	cfg := testGossipConfig("a")
+	cfg.SecretKeys = changing
+	a := startGossip(t, cfg)
+	cfg = testGossipConfig("b", a.Address())
+	cfg.SecretKeys = changing
+	b := startGossip(t, cfg)
+	rafttest.PollUntil(t, "a and b", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
+	for _, next := range [][]byte{{1, 2}, {2, 1}, {2}} {
+		keys.Store(gossipKeys(next...))
+		rafttest.PollUntil(t, fmt.Sprintf("both have the keys %v", next), func() bool {
+			for _, g := range []testGossip{a, b} {
+				if !slices.EqualFunc(g.ring.GetKeys(), changing(), bytes.Equal) {
+					return false
+				}
+			}
+			return true
+		})
+	}
+	cfg = testGossipConfig("c", a.Address())
+	cfg.SecretKeys = gossipKeys(2)
+	c := startGossip(t, cfg)
+	cfg = testGossipConfig("d", a.Address())
+	cfg.SecretKeys = gossipKeys(1)
+	d := startGossip(t, cfg)
+	rafttest.PollUntil(t, "the new key is good", func() bool { return a.sees("a", "b", "c") && c.sees("a", "b", "c") })
+	rafttest.PollUntil(t, "who has the old one is told", func() bool { return d.lines.Count("WARN", "") > 0 })
+	if !d.sees("d") || !a.sees("a", "b", "c") {
+		t.Errorf("with the old key d sees %v, and a %v", d.Members(), a.Members())
+	}
+}
+
+// Two clusters of one name were founded apart and meet when one of their nodes
+// had not yet learnt its cluster id.
+func TestGossipStrangerFoundLater(t *testing.T) {
+	t.Parallel() // it mostly waits
+	a := startGossip(t, testGossipConfig("a"))
+	b := startGossip(t, testGossipConfig("b", a.Address()))
+	c := startGossip(t, testGossipConfig("c", a.Address()))
+	for _, g := range []testGossip{a, b, c} {
+		rafttest.PollUntil(t, "all see all", func() bool { return g.sees("a", "b", "c") })
+	}
+	a.SetClusterID("ours")
+	b.SetClusterID("theirs")
+	rafttest.PollUntil(t, "apart", func() bool { return a.sees("a", "c") && b.sees("b", "c") })
+	c.SetClusterID("ours")
+	rafttest.PollUntil(t, "b is alone", func() bool { return a.sees("a", "c") && b.sees("b") && c.sees("a", "c") })
+	// b restarts without its data and may join.
+	b.stop()
+	rafttest.PollUntil(t, "b is found dead", func() bool {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		return a.peers["b"].State == Dead
+	})
+	b = startGossip(t, testGossipConfig("b", a.Address()))
+	for _, g := range []testGossip{a, b, c} {
+		rafttest.PollUntil(t, "all see all again", func() bool { return g.sees("a", "b", "c") })
+	}
+}
+
+func TestGossipRefusesSameID(t *testing.T) {
+	t.Parallel() // it mostly waits
+	a := startGossip(t, testGossipConfig("a"))
+	b := startGossip(t, testGossipConfig("b", a.Address()))
+	rafttest.PollUntil(t, "a and b", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
+	impostor := startGossip(t, testGossipConfig("a", a.Address()))
+	for _, g := range []testGossip{a, impostor} {
+		rafttest.PollUntil(t, "both say so", func() bool {
+			return g.lines.Count("ERROR", "two nodes have one id", a.Address(), impostor.Address()) == 1
+		})
+	}
+	if p, _ := b.Peer("a"); p.Address != a.Address() {
+		t.Errorf("b knows a at %s, want %s", p.Address, a.Address())
+	}
+}
+
+func TestGossipConfigValidate(t *testing.T) {
+	valid := testGossipConfig("a")
+	if err := valid.Validate(); err != nil {
+		t.Fatal(err)
+	}
+	bad := Config{SecretKeys: func() [][]byte { return [][]byte{[]byte("short")} }, ClusterID: strings.Repeat("i", 48)}
+	err := bad.Validate()
+	for _, want := range []string{"no node id", "cluster name of 0 bytes", "no raft address", "secret key of 5 bytes", "cluster id of 48", "join retry", "no timing"} {
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Validate() = %v, lacks %q", err, want)
+		}
+	}
+	for _, bind := range []string{"nonsense", "127.0.0.1", "no.such.host.invalid:1", "127.0.0.1:99999"} {
+		c := valid
+		c.Bind = bind
+		if g, err := Open(c, slog.New(slog.DiscardHandler)); err == nil {
+			g.Close()
+			t.Errorf("listens on %q", bind)
+		}
+	}
+}
+
+func TestGossipForgetsTheLongestGone(t *testing.T) {
+	g := &Gossip{peers: map[string]*peerRecord{}}
+	start := time.Now()
+	for i := range maxGone + 2 {
+		id := fmt.Sprint(i)
+		g.peers[id] = &peerRecord{Peer: Peer{ID: id, State: Dead, Since: start.Add(time.Duration(i))}}
+		delegate{g}.forget()
+	}
+	g.peers["here"] = &peerRecord{Peer: Peer{ID: "here"}}
+	delegate{g}.forget()
+	_, first := g.peers["0"]
+	_, third := g.peers["2"]
+	if len(g.peers) != maxGone+1 || first || !third {
+		t.Errorf("%d remembered, 0 among them: %v, 2: %v", len(g.peers), first, third)
+	}
+}
+
+// lines of memberlist 0.6.0, and what becomes of them at level info.
+func TestGossipLines(t *testing.T) {
+	out := &rafttest.LogBuffer{}
+	w := logWriter{out.Logger(), loglimit.New(out.Logger())}
+	for _, line := range []string{
+		"[DEBUG] memberlist: Stream connection from=127.0.0.1:1\n",
+		"[INFO] memberlist: Suspect b has failed, no acks received\n",
+		"[WARN] memberlist: Refuting a suspect message (from: b)\n",
+		"[WARN] memberlist: Was able to connect to b over TCP but UDP probes failed, network may be misconfigured\n",
+		"[ERR] memberlist: Failed to receive: EOF from=127.0.0.1:1\n",
+		"[ERR] memberlist: Failed to receive: EOF from=127.0.0.1:2\n",
+	} {
+		if n, err := w.Write([]byte(line)); n != len(line) || err != nil {
+			t.Errorf("Write = %d, %v", n, err)
+		}
+	}
+	if all := out.Count(""); all != 2 || out.Count("level=WARN", "UDP probes failed") != 1 || out.Count("level=WARN", `text="Failed to receive: EOF from=127.0.0.1:1"`) != 1 {
+		t.Errorf("logged:\n%s", out)
+	}
+}

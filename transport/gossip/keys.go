@@ -1,0 +1,68 @@
+package gossip
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+)
+
+// newKeyring returns the keys of gossip, nil if there are none.
+func newKeyring(keys [][]byte) (*memberlist.Keyring, error) {
+	if len(keys) == 0 {
+		return nil, nil
+	}
+	ring, err := memberlist.NewKeyring(keys, keys[0])
+	if err != nil {
+		return nil, fmt.Errorf("gossip keys: %w", err)
+	}
+	return ring, nil
+}
+
+// keepKeys takes over keys that change, until ctx ends. Gossip that began without a key goes on
+// without one.
+func (g *Gossip) keepKeys(ctx context.Context) {
+	if g.ring == nil {
+		return
+	}
+	t := time.NewTicker(time.Second)
+	defer t.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.C:
+			g.changeKeys(g.cfg.SecretKeys())
+		}
+	}
+}
+
+// changeKeys makes keys those of the ring; the first encrypts from now on.
+func (g *Gossip) changeKeys(keys [][]byte) {
+	before := g.ring.GetKeys() // the first is in use
+	if len(keys) == 0 || slices.EqualFunc(keys, before, bytes.Equal) {
+		return
+	}
+	for _, k := range keys {
+		if err := g.ring.AddKey(k); err != nil {
+			g.log.Warn("keeping the gossip keys in use", "err", err)
+			return
+		}
+	}
+	err := g.ring.UseKey(keys[0])
+	for _, k := range before {
+		if err == nil && !slices.ContainsFunc(keys, func(x []byte) bool { return bytes.Equal(x, k) }) {
+			err = g.ring.RemoveKey(k)
+		}
+	}
+	if err != nil {
+		g.log.Warn("gossip keys changed in part", "err", err)
+		return
+	}
+	if !bytes.Equal(before[0], keys[0]) || len(before) != len(keys) {
+		g.log.Info("gossip keys changed", "accepted", len(keys))
+	}
+}

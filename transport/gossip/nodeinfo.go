@@ -1,0 +1,170 @@
+package gossip
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+)
+
+// NodeInfo is what a node tells the others about itself, through gossip and in the
+// handshake of raft connections. Only the latter is authenticated; see directory.go
+// in package transport.
+type NodeInfo struct {
+	Cluster   string
+	ClusterID string // empty until the node has learnt it from the log
+	Region    string
+
+	RaftAddress, GRPCAddress, HTTPAddress string
+
+	Version    string // of the program
+	LogVersion uint32 // newest log format that it understands
+
+	HasState bool // raft holds a log, a term or a snapshot on it
+	Removed  bool // a leader told it that it was removed on purpose
+	Leaving  bool // it is about to shut down
+}
+
+// CheckPeer returns why a peer does not belong to the cluster of node n, or nil.
+func (n *NodeInfo) CheckPeer(peer NodeInfo) error {
+	switch {
+	case peer.Cluster != n.Cluster:
+		return fmt.Errorf("it is of cluster %q, this one of %q", peer.Cluster, n.Cluster)
+	case ident.Supersedes(n.ClusterID, peer.ClusterID):
+		return fmt.Errorf("%w: clear its data directory, and it joins as a new server", errEarlier)
+	case ident.Supersedes(peer.ClusterID, n.ClusterID):
+		return fmt.Errorf("%w: clear the data directory of this node, and it joins as a new server", errLater)
+	case peer.ClusterID != n.ClusterID && peer.ClusterID != "" && n.ClusterID != "":
+		return fmt.Errorf("%w: id %s, here %s", errNamesake, peer.ClusterID, n.ClusterID)
+	case peer.Region != n.Region:
+		return fmt.Errorf("it is of region %q, this one of %q: nodes of one cluster share their region", peer.Region, n.Region)
+	}
+	return nil
+}
+
+// maxClusterID is the room kept for a lineage: an id of 32 digits, + and fsm.MaxGeneration.
+const maxClusterID = 47
+
+const nodeInfoVersion = 1
+
+// Bits of the flag byte.
+const (
+	flagHasState = 1 << iota
+	flagRemoved
+	flagLeaving
+)
+
+// errNodeInfo says that metadata cannot be decoded: it was cut short, or comes
+// from a later version whose encoding differs.
+var errNodeInfo = errors.New("malformed node metadata")
+
+// strings returns the text fields in the order of the encoding.
+func (n *NodeInfo) strings() []*string {
+	return []*string{&n.Cluster, &n.ClusterID, &n.Region, &n.RaftAddress, &n.GRPCAddress, &n.HTTPAddress, &n.Version}
+}
+
+func (n *NodeInfo) flags() (f byte) {
+	for _, b := range []struct {
+		set bool
+		bit byte
+	}{{n.HasState, flagHasState}, {n.Removed, flagRemoved}, {n.Leaving, flagLeaving}} {
+		if b.set {
+			f |= b.bit
+		}
+	}
+	return f
+}
+
+// Encode returns version, flags, each text with its length, then the numbers.
+// A later minor version appends fields; decoders leave out what they do not
+// know.
+func (n *NodeInfo) Encode() []byte {
+	b := []byte{nodeInfoVersion, n.flags()}
+	for _, s := range n.strings() {
+		b = binary.AppendUvarint(b, uint64(len(*s)))
+		b = append(b, *s...)
+	}
+	return binary.AppendUvarint(b, uint64(n.LogVersion))
+}
+
+// maxNumbers is the most that Encode needs beside the texts and their lengths.
+const maxNumbers = 2 + binary.MaxVarintLen32
+
+// fits reports whether the metadata will fit into a gossip message whatever the
+// fields that change become.
+func (n *NodeInfo) fits() error {
+	size := maxNumbers
+	for _, s := range n.strings() {
+		size += len(binary.AppendUvarint(nil, uint64(len(*s)))) + len(*s)
+	}
+	size += maxClusterID - min(len(n.ClusterID), maxClusterID)
+	if size <= memberlist.MetaMaxSize {
+		return nil
+	}
+	return fmt.Errorf("metadata needs %d bytes and %d fit: cluster has %d, region %d, raft address %d, grpc address %d, http address %d, version %d",
+		size, memberlist.MetaMaxSize, len(n.Cluster), len(n.Region), len(n.RaftAddress), len(n.GRPCAddress), len(n.HTTPAddress), len(n.Version))
+}
+
+// DecodeNodeInfo reads what Encode wrote, here or in another version.
+func DecodeNodeInfo(b []byte) (NodeInfo, error) {
+	var n NodeInfo
+	if len(b) < 2 {
+		return NodeInfo{}, fmt.Errorf("%d bytes: %w", len(b), errNodeInfo)
+	}
+	if b[0] != nodeInfoVersion {
+		return NodeInfo{}, fmt.Errorf("version %d, this node reads %d: %w", b[0], nodeInfoVersion, errNodeInfo)
+	}
+	f := b[1]
+	n.HasState, n.Removed, n.Leaving = f&flagHasState != 0, f&flagRemoved != 0, f&flagLeaving != 0
+	r := infoReader{rest: b[2:]}
+	for _, s := range n.strings() {
+		*s = r.text()
+	}
+	n.LogVersion = r.uint32()
+	if r.bad {
+		return NodeInfo{}, errNodeInfo
+	}
+	return n, nil
+}
+
+// An infoReader reads fields until one is missing; then bad is set and the rest
+// are zero.
+type infoReader struct {
+	rest []byte
+	bad  bool
+}
+
+func (r *infoReader) take(n uint64) []byte {
+	if r.bad || n > uint64(len(r.rest)) {
+		r.bad, n = true, 0
+	}
+	head := r.rest[:n]
+	r.rest = r.rest[n:]
+	return head
+}
+
+// advance consumes what a varint took; 0 or less means that there was none.
+func (r *infoReader) advance(n int) {
+	if n <= 0 {
+		r.bad, n = true, 0
+	}
+	r.take(uint64(n))
+}
+
+func (r *infoReader) text() string {
+	n, size := binary.Uvarint(r.rest)
+	r.advance(size)
+	return string(r.take(n))
+}
+
+func (r *infoReader) uint32() uint32 {
+	n, size := binary.Uvarint(r.rest)
+	r.advance(size)
+	if n > 1<<32-1 {
+		r.bad = true
+	}
+	return uint32(n)
+}

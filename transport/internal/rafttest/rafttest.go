@@ -1,0 +1,120 @@
+// Package rafttest holds what the tests of transport and its sub-packages share. Its main part is
+// [Cluster], a cluster of hashicorp/raft nodes without disks or a network.
+package rafttest
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+	"github.com/hashicorp/raft"
+	"github.com/hashicorp/raft-boltdb/v2"
+	"go.uber.org/goleak"
+)
+
+// Main is the TestMain of packages whose tests start clusters. Such tests mostly wait, so Main runs
+// more of them in parallel than there are processors. Afterwards it checks for leaked goroutines,
+// except for those of libraries that end by themselves or with the process.
+func Main(m *testing.M) {
+	flag.Parse()
+	_ = flag.Set("test.parallel", "12")
+	if testing.Short() { // with the race detector
+		_ = flag.Set("test.parallel", "6")
+	}
+	goleak.VerifyTestMain(m,
+		goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"),
+		goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).handleIndirectPing.func2"),
+		goleak.IgnoreAnyFunction("go.etcd.io/bbolt.(*DB).freepages.func2"), // of a damaged log, with which a process ends
+		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*inmemPipeline).decodeResponses"),
+		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*Raft).leaderLoop.func2"), // a transfer that timed out
+		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*Raft).leadershipTransfer"),
+		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*deferError).Error")) // raft leaves some futures without an answer
+}
+
+// PollUntil waits for cond to hold. It is for tests with real raft nodes; where
+// time can be virtual, testing/synctest is better.
+func PollUntil(t testing.TB, what string, cond func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(10 * time.Second); !cond(); time.Sleep(time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatalf("not within 10 s: %s", what)
+		}
+	}
+}
+
+// QuickGossip finds a dead node within about a second.
+func QuickGossip() *memberlist.Config {
+	c := memberlist.DefaultLocalConfig()
+	c.ProbeInterval, c.ProbeTimeout = 100*time.Millisecond, 50*time.Millisecond
+	c.SuspicionMult, c.SuspicionMaxTimeoutMult = 2, 2
+	c.GossipInterval = 10 * time.Millisecond
+	c.PushPullInterval = time.Second
+	c.GossipToTheDeadTime = 5 * time.Second
+	c.TCPTimeout = 500 * time.Millisecond
+	return c
+}
+
+// A FutureFunc is a raft.Future whose result is that of a function.
+type FutureFunc func() error
+
+// Error implements raft.Future.
+func (f FutureFunc) Error() error { return f() }
+
+// Entries returns the commands with the indexes from to to, inclusive. The data of each is
+// "index/term".
+func Entries(from, to, term uint64) []*raft.Log {
+	var es []*raft.Log
+	for i := from; i <= to; i++ {
+		es = append(es, &raft.Log{Index: i, Term: term, Data: fmt.Appendf(nil, "%d/%d", i, term)})
+	}
+	return es
+}
+
+// DamageEntry flips a bit in the term of an entry in the log file at path, which must not be open.
+func DamageEntry(t testing.TB, path string, index uint64) {
+	t.Helper()
+	file, err := raftboltdb.New(raftboltdb.Options{Path: path, MsgpackUseNewTimeFormat: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var l raft.Log
+	err = file.GetLog(index, &l)
+	l.Term ^= 1
+	if err := errors.Join(err, file.StoreLog(&l), file.Close()); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// ParseConfiguration reads a list of servers such as "a@addr1 b (c@addr3)". The address is
+// optional, and servers in parentheses have no vote.
+func ParseConfiguration(text string) (conf raft.Configuration) {
+	for f := range strings.FieldsSeq(text) {
+		s := raft.Server{}
+		if strings.HasPrefix(f, "(") {
+			s.Suffrage = raft.Nonvoter
+		}
+		id, at, _ := strings.Cut(strings.Trim(f, "()"), "@")
+		s.ID, s.Address = raft.ServerID(id), raft.ServerAddress(at)
+		conf.Servers = append(conf.Servers, s)
+	}
+	return conf
+}
+
+// FormatConfiguration returns the sorted ids of the servers, with non-voters in parentheses.
+func FormatConfiguration(conf raft.Configuration) string {
+	var ids []string
+	for _, s := range conf.Servers {
+		id := string(s.ID)
+		if s.Suffrage != raft.Voter {
+			id = "(" + id + ")"
+		}
+		ids = append(ids, id)
+	}
+	slices.SortFunc(ids, func(a, b string) int { return strings.Compare(strings.Trim(a, "()"), strings.Trim(b, "()")) })
+	return strings.Join(ids, " ")
+}

@@ -1,0 +1,230 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+)
+
+const (
+	// enqueueTimeout bounds the wait for raft to take a change up: it waits for
+	// the change before to be committed.
+	enqueueTimeout = 5 * time.Second
+	// changeTimeout bounds the wait for a change to be committed.
+	changeTimeout = 10 * time.Second
+)
+
+// Remove takes a server out of the cluster for good. The leader does not add it again,
+// and tells it, and it tells later leaders. So do audit records, as long as there are any of
+// the removal. If a spare server can vote in its place, it gets the vote first: so the cluster
+// can lose as many voters as before at any time, also if this leader fails in between.
+//
+// It fails with ErrUnknownMember, and with ErrQuorum if those of the remaining
+// voters that answer are no majority. If the server is the leader itself, it
+// hands leadership over and returns ErrNotLeader: ask the next leader.
+func (m *Controller) Remove(ctx context.Context, id raft.ServerID) error {
+	l, err := m.begin(ctx)
+	if err != nil {
+		return err
+	}
+	defer m.release()
+	conf := m.Configuration()
+	if _, ok := hraft.FindServer(conf, id); !ok {
+		return fmt.Errorf("remove %s: %w", id, ErrUnknownMember)
+	}
+	if err := m.spare(conf, id, l); err != nil {
+		return fmt.Errorf("remove %s: %w", id, err)
+	}
+	if id == m.cfg.ID {
+		if err := m.handOver(ctx, ""); err != nil {
+			return fmt.Errorf("remove %s, which leads: %w", id, err)
+		}
+		return fmt.Errorf("remove %s, which led until now: %w", id, hraft.ErrNotLeader)
+	}
+	if err := m.standIn(ctx, l, conf, id); err != nil {
+		return fmt.Errorf("%w: nothing was removed: %w", hraft.ErrNotLeader, err)
+	}
+	l.expel(id, true)
+	err = m.drop(ctx, l, id, "asked for")
+	switch {
+	case err == nil:
+		m.tell(ctx, l)
+	case !errors.Is(err, hraft.ErrOutcomeUnknown):
+		l.expel(id, false)
+	}
+	return err
+}
+
+// standIn promotes a spare server that keeps up, if there is one that would vote once this
+// voter is gone.
+func (m *Controller) standIn(ctx context.Context, l *leadership, conf raft.Configuration, leaving raft.ServerID) error {
+	places, heirs := electorate(conf)
+	old, _ := hraft.FindServer(conf, leaving)
+	if _, replaced := ident.Replacement(old); replaced || old.Suffrage != raft.Voter {
+		return nil
+	}
+	health := m.Health()
+	spare := slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool {
+		return s.Suffrage == raft.Voter || slices.Contains(heirs, s.ID) || !health[s.ID].Healthy
+	})
+	if promotions(places-1, len(spare), m.cfg.MaxVoters) == 0 {
+		return nil
+	}
+	return m.change(ctx, l, "voter set", spare[0], "it votes in place of "+string(leaving), func(prev uint64) raft.IndexFuture {
+		return m.raft.AddVoter(spare[0].ID, spare[0].Address, prev, enqueueTimeout)
+	})
+}
+
+// Add adds a node that gossip knows, as a non-voter. It is needed only for one
+// that was removed: the leader adds new nodes by itself.
+func (m *Controller) Add(ctx context.Context, id raft.ServerID) error {
+	l, err := m.begin(ctx)
+	if err != nil {
+		return err
+	}
+	defer m.release()
+	p, ok := m.gossip.Peer(string(id))
+	if !ok || !p.Present() {
+		return fmt.Errorf("add %s: %w", id, ErrUnknownMember)
+	}
+	l.expel(id, false)
+	if _, ok := hraft.FindServer(m.Configuration(), id); ok {
+		return nil
+	}
+	s := raft.Server{Suffrage: raft.Nonvoter, ID: id, Address: raft.ServerAddress(p.RaftAddress)}
+	return m.change(ctx, l, "non-voter set", s, "asked for", func(prev uint64) raft.IndexFuture {
+		return m.raft.AddNonvoter(id, s.Address, prev, enqueueTimeout)
+	})
+}
+
+// Promote makes a non-voter a voter, also beyond MaxVoters. Up to MaxVoters the
+// leader does that by itself once a server keeps up.
+func (m *Controller) Promote(ctx context.Context, id raft.ServerID) error {
+	l, err := m.begin(ctx)
+	if err != nil {
+		return err
+	}
+	defer m.release()
+	s, ok := hraft.FindServer(m.Configuration(), id)
+	if !ok {
+		return fmt.Errorf("promote %s: %w", id, ErrUnknownMember)
+	}
+	if s.Suffrage == raft.Voter {
+		return nil
+	}
+	return m.change(ctx, l, "voter set", s, "asked for", func(prev uint64) raft.IndexFuture {
+		return m.raft.AddVoter(id, s.Address, prev, enqueueTimeout)
+	})
+}
+
+// WithoutChanges calls f, and delays all changes to the configuration until f returns. It fails with
+// ErrNotLeader unless Lead is running.
+func (m *Controller) WithoutChanges(ctx context.Context, f func() error) error {
+	if _, err := m.begin(ctx); err != nil {
+		return err
+	}
+	defer m.release()
+	return f()
+}
+
+// begin takes the turn, see take, and returns this node's leadership.
+func (m *Controller) begin(ctx context.Context) (*leadership, error) {
+	if err := m.take(ctx); err != nil {
+		return nil, err
+	}
+	l := m.lead.Load()
+	if l == nil || m.raft.State() != raft.Leader {
+		m.release()
+		return nil, hraft.ErrNotLeader
+	}
+	return l, nil
+}
+
+// take waits for the turn. Who has it may change the configuration, so that
+// only one change is decided and made at a time.
+func (m *Controller) take(ctx context.Context) error {
+	select {
+	case m.turn <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+func (m *Controller) release() { <-m.turn }
+
+// spare reports why a server cannot be removed, or nil. Non-voters always can.
+func (m *Controller) spare(conf raft.Configuration, id raft.ServerID, l *leadership) error {
+	v := hraft.Voters(conf)
+	rest := slices.DeleteFunc(slices.Clone(v), func(s raft.Server) bool { return s.ID == id })
+	if len(rest) == len(v) {
+		return nil
+	}
+	if answering := m.answering(rest, l); answering < hraft.Majority(len(rest)) {
+		return fmt.Errorf("%d of %d remaining voters answer: %w", answering, len(rest), ErrQuorum)
+	}
+	return nil
+}
+
+// answering counts the servers that answer raft, this one included.
+func (m *Controller) answering(servers []raft.Server, l *leadership) (count int) {
+	for _, s := range servers {
+		if s.ID == m.cfg.ID || l.contact.lostFor(s.ID) == 0 {
+			count++
+		}
+	}
+	return count
+}
+
+func (m *Controller) drop(ctx context.Context, l *leadership, id raft.ServerID, why string) error {
+	return m.change(ctx, l, "server removed", raft.Server{ID: id}, why, func(prev uint64) raft.IndexFuture {
+		return m.raft.RemoveServer(id, prev, enqueueTimeout)
+	})
+}
+
+// change has raft make one change. The caller has the turn and decided on the
+// newest configuration.
+//
+// NB: raft refuses a change if the configuration has another index than the one
+// given here. But a leader learns that index only from its own changes:
+// GetConfiguration leaves it 0. Its first change is therefore made without that
+// check.
+func (m *Controller) change(ctx context.Context, l *leadership, what string, s raft.Server, why string, request func(prev uint64) raft.IndexFuture) error {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+	var future raft.IndexFuture
+	prev := l.index
+	l.index = 0
+	err := hraft.AwaitCall(ctx, func() error {
+		future = request(prev)
+		return future.Error()
+	})
+	if err != nil {
+		return fmt.Errorf("change server %s: %w", s.ID, refusal(err))
+	}
+	l.index = future.Index()
+	m.log.Info("membership: "+what, "server", s.ID, "address", s.Address, "why", why, "index", l.index)
+	return nil
+}
+
+// refusal sorts raft's errors into those that changed nothing and the others.
+func refusal(err error) error {
+	for _, e := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout} {
+		if errors.Is(err, e) {
+			return fmt.Errorf("%w: %w", hraft.ErrNotLeader, err)
+		}
+	}
+	for _, e := range []error{raft.ErrLeadershipLost, raft.ErrRaftShutdown, context.Canceled, context.DeadlineExceeded} {
+		if errors.Is(err, e) {
+			return fmt.Errorf("%w: %w", hraft.ErrOutcomeUnknown, err)
+		}
+	}
+	return err // from the check of the new configuration, before it is written
+}

@@ -1,0 +1,438 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
+)
+
+// A clubNode is a node with everything that membership needs: raft in memory,
+// gossip on a loopback port, and a loop that leads while raft does.
+type clubNode struct {
+	*Controller
+	node    *raft.Raft
+	config  raft.Config
+	store   *raft.InmemStore // log and stable store
+	snaps   *raft.InmemSnapshotStore
+	trans   *raft.InmemTransport
+	address raft.ServerAddress
+	gossip  *gossip.Gossip
+	stop    func()
+
+	expelled atomic.Pointer[time.Time] // see clubGossip
+
+	// What a test has instead of elect and pause, if anything.
+	electing atomic.Pointer[func(raft.Server) error]
+	pausing  atomic.Pointer[func(context.Context) (func(), error)]
+}
+
+func (n *clubNode) id() raft.ServerID { return n.config.LocalID }
+
+// clubGossip stands in for the directory, which needs raft connections over TCP.
+type clubGossip struct {
+	*gossip.Gossip
+	club *club
+	node *clubNode
+}
+
+func (g clubGossip) Expel(_ context.Context, id string) error {
+	p, _ := g.Peer(id)
+	g.club.mu.Lock()
+	defer g.club.mu.Unlock()
+	to := g.club.ids[raft.ServerAddress(p.RaftAddress)]
+	if to == nil || string(to.id()) != id {
+		return ErrUnknownMember
+	}
+	now := time.Now()
+	to.expelled.Store(&now)
+	return nil
+}
+
+func (g clubGossip) Expelled() time.Time {
+	if at := g.node.expelled.Load(); at != nil {
+		return *at
+	}
+	return time.Time{}
+}
+
+// A club is a set of such nodes.
+type club struct {
+	t     testing.TB
+	nodes map[string]*clubNode // those that run
+
+	mu  sync.Mutex                       // guards ids
+	ids map[raft.ServerAddress]*clubNode // who is where, as the nodes' goroutines see it
+}
+
+// clubs bounds how many run beside each other: their timeouts are short, and with more of
+// them on a busy machine leaders would be deposed.
+var clubs = make(chan struct{}, 2)
+
+func newClub(t testing.TB) *club {
+	clubs <- struct{}{}
+	t.Cleanup(func() { <-clubs })
+	return &club{t: t, nodes: map[string]*clubNode{}, ids: map[raft.ServerAddress]*clubNode{}}
+}
+
+func quickMembership() Config {
+	c := DefaultConfig()
+	c.Every = 20 * time.Millisecond
+	c.StableFor = 100 * time.Millisecond
+	c.MaxSilence = 500 * time.Millisecond
+	c.DeadAfter = 800 * time.Millisecond
+	c.RemovedAfter = 500 * time.Millisecond
+	return c
+}
+
+// start runs a node with an empty disk, at the raft address, which is usually its
+// id.
+func (c *club) start(id, address string) *clubNode {
+	c.t.Helper()
+	n := &clubNode{config: *raft.DefaultConfig(), store: raft.NewInmemStore(), snaps: raft.NewInmemSnapshotStore()}
+	n.config.LocalID, n.config.ShutdownOnRemove = raft.ServerID(id), false
+	n.config.Logger = hraft.NewLogger(slog.New(slog.DiscardHandler))
+	n.config.HeartbeatTimeout, n.config.ElectionTimeout, n.config.LeaderLeaseTimeout = 250*time.Millisecond, 250*time.Millisecond, 200*time.Millisecond
+	n.config.CommitTimeout = 5 * time.Millisecond
+	return c.run(n, address)
+}
+
+// restart runs a stopped node again, with what it had on disk.
+func (c *club) restart(n *clubNode, address string) *clubNode {
+	c.t.Helper()
+	return c.run(&clubNode{config: n.config, store: n.store, snaps: n.snaps}, address)
+}
+
+func (c *club) run(n *clubNode, address string) *clubNode {
+	t := c.t
+	t.Helper()
+	n.address, n.trans = raft.NewInmemTransport(raft.ServerAddress(address))
+	hadState, err := raft.HasExistingState(n.store, n.store, n.snaps)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if n.node, err = raft.NewRaft(&n.config, &raft.MockFSM{}, n.store, n.store, n.snaps, clubTransport{n.trans, c}); err != nil {
+		t.Fatal(err)
+	}
+	var seeds []string
+	for _, other := range c.nodes {
+		seeds = append(seeds, other.gossip.Address())
+	}
+	gc := gossip.DefaultConfig()
+	gc.NodeID, gc.Cluster, gc.Bind, gc.Join = string(n.id()), "test", "127.0.0.1:0", seeds
+	gc.JoinRetry, gc.Timing = 20*time.Millisecond, rafttest.QuickGossip
+	gc.RaftAddress, gc.HasState = address, hadState
+	if hadState {
+		gc.ClusterID = clubID
+	}
+	out := &rafttest.LogBuffer{}
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("log of %s:\n%s", n.id(), out)
+		}
+	})
+	if n.gossip, err = gossip.Open(gc, out.Logger()); err != nil {
+		t.Fatal(err)
+	}
+	mc := quickMembership()
+	mc.ID, mc.Stats = n.id(), c.stats
+	mc.Elect, mc.Pause = n.elect, n.pause
+	if n.Controller, err = New(mc, n.node, clubGossip{n.gossip, c, n}, out.Logger()); err != nil {
+		t.Fatal(err)
+	}
+	c.mu.Lock()
+	c.ids[n.address] = n
+	c.mu.Unlock()
+	c.nodes[string(n.id())] = n
+	c.heal(n)
+	n.stop = c.loops(n)
+	t.Cleanup(n.stop)
+	return n
+}
+
+// cut takes a node's raft links away and leaves gossip.
+func (c *club) cut(n *clubNode) {
+	n.trans.DisconnectAll()
+	for _, other := range c.nodes {
+		other.trans.Disconnect(n.address)
+	}
+}
+
+func (c *club) heal(n *clubNode) {
+	for _, other := range c.nodes {
+		if other != n {
+			n.trans.Connect(other.address, other.trans)
+			other.trans.Connect(n.address, n.trans)
+		}
+	}
+}
+
+// A clubTransport makes sure that the right server answers, as stream.Layer does.
+type clubTransport struct {
+	*raft.InmemTransport
+	club *club
+}
+
+var errSomebodyElse = errors.New("another server is at that address")
+
+// check finds out who is at an address.
+func (t clubTransport) check(id raft.ServerID, at raft.ServerAddress) error {
+	t.club.mu.Lock()
+	defer t.club.mu.Unlock()
+	if n := t.club.ids[at]; n != nil && n.id() != id {
+		return errSomebodyElse
+	}
+	return nil
+}
+
+func (t clubTransport) AppendEntries(id raft.ServerID, at raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	if err := t.check(id, at); err != nil {
+		return err
+	}
+	return t.InmemTransport.AppendEntries(id, at, args, resp)
+}
+
+func (t clubTransport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
+	return nil, raft.ErrPipelineReplicationNotSupported
+}
+
+func (t clubTransport) RequestVote(id raft.ServerID, at raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+	if err := t.check(id, at); err != nil {
+		return err
+	}
+	return t.InmemTransport.RequestVote(id, at, args, resp)
+}
+
+func (t clubTransport) RequestPreVote(id raft.ServerID, at raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
+	if err := t.check(id, at); err != nil {
+		return err
+	}
+	return t.InmemTransport.RequestPreVote(id, at, args, resp)
+}
+
+// elect has another node call an election.
+func (n *clubNode) elect(s raft.Server) error {
+	if f := n.electing.Load(); f != nil {
+		return (*f)(s)
+	}
+	req := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
+	return n.trans.TimeoutNow(s.ID, s.Address, req, &raft.TimeoutNowResponse{})
+}
+
+func (n *clubNode) pause(ctx context.Context) (resume func(), err error) {
+	if f := n.pausing.Load(); f != nil {
+		return (*f)(ctx)
+	}
+	return func() {}, nil
+}
+
+// loops runs what a node runs, and returns what stops all of it.
+func (c *club) loops(n *clubNode) func() {
+	ctx, cancel := context.WithCancel(context.Background())
+	var all sync.WaitGroup
+	for _, run := range []func(context.Context) error{n.gossip.Run, n.Run} {
+		all.Go(func() {
+			if err := run(ctx); err != nil {
+				c.t.Errorf("Run of %s: %v", n.id(), err)
+			}
+		})
+	}
+	all.Go(func() {
+		for ctx.Err() == nil {
+			if n.node.State() == raft.Leader {
+				c.lead(ctx, n)
+			}
+			if n.node.AppliedIndex() > 1 { // beyond the configuration that all bootstrapped with
+				if err := n.gossip.SetClusterID(clubID); err != nil {
+					c.t.Error(err)
+				}
+			}
+			time.Sleep(time.Millisecond)
+		}
+	})
+	return sync.OnceFunc(func() {
+		cancel()
+		all.Wait()
+		if err := n.gossip.Close(); err != nil {
+			c.t.Error(err)
+		}
+		c.cut(n)
+		c.mu.Lock()
+		delete(c.ids, n.address)
+		c.mu.Unlock()
+		delete(c.nodes, string(n.id()))
+		if err := n.node.Shutdown().Error(); err != nil {
+			c.t.Error(err)
+		}
+		n.trans.Close()
+	})
+}
+
+// lead leads until raft does not. A leader knows the cluster's id; the others
+// need not.
+func (c *club) lead(ctx context.Context, n *clubNode) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if err := n.node.Barrier(time.Second).Error(); err != nil {
+		return
+	}
+	if err := n.gossip.SetClusterID(clubID); err != nil {
+		c.t.Error(err)
+	}
+	go func() {
+		for n.node.State() == raft.Leader && ctx.Err() == nil {
+			time.Sleep(time.Millisecond)
+		}
+		cancel()
+	}()
+	if err := n.Lead(ctx); err != nil {
+		c.t.Errorf("Lead of %s: %v", n.id(), err)
+	}
+}
+
+// clubID is what the nodes learn from the log as the cluster's id.
+const clubID = "club"
+
+var errDown = errors.New("down")
+
+func (c *club) stats(_ context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error) {
+	c.mu.Lock()
+	n := c.ids[raft.ServerAddress(p.RaftAddress)]
+	c.mu.Unlock()
+	if n == nil || string(n.id()) != p.ID {
+		return 0, 0, errDown
+	}
+	var l raft.Log
+	lastIndex = n.node.LastIndex()
+	err = n.store.GetLog(lastIndex, &l)
+	return lastIndex, l.Term, err
+}
+
+// poll is rafttest.PollUntil with the patience that a dozen elections on a busy machine
+// need.
+func (c *club) poll(what string, cond func() bool) {
+	c.t.Helper()
+	for deadline := time.Now().Add(30 * time.Second); !cond(); time.Sleep(time.Millisecond) {
+		if time.Now().After(deadline) {
+			c.t.Fatalf("not within 30 s: %s", what)
+		}
+	}
+}
+
+// leader waits for a leader among the running nodes.
+func (c *club) leader() *clubNode {
+	c.t.Helper()
+	var found *clubNode
+	c.poll("a leader", func() bool {
+		for _, n := range c.nodes {
+			if n.lead.Load() != nil {
+				found = n
+				return true
+			}
+		}
+		return false
+	})
+	return found
+}
+
+// become waits until the configuration of all running nodes has a shape.
+func (c *club) become(want string) {
+	c.t.Helper()
+	c.poll(want, func() bool {
+		for _, n := range c.nodes {
+			if rafttest.FormatConfiguration(n.Configuration()) != want {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// stays makes sure that the configuration keeps a shape for a while.
+func (c *club) stays(want string, d time.Duration) {
+	c.t.Helper()
+	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
+		for _, n := range c.nodes {
+			if got := rafttest.FormatConfiguration(n.Configuration()); got != want {
+				c.t.Fatalf("%s has %s, want %s", n.id(), got, want)
+			}
+		}
+	}
+}
+
+// founded starts n nodes and makes them one cluster.
+func (c *club) founded(n int) {
+	c.t.Helper()
+	var ids []string
+	var conf raft.Configuration
+	for i := range n {
+		id := fmt.Sprintf("n%d", i)
+		c.start(id, id)
+		ids = append(ids, id)
+		conf.Servers = append(conf.Servers, raft.Server{ID: raft.ServerID(id), Address: raft.ServerAddress(id)})
+	}
+	if err := c.nodes["n0"].node.BootstrapCluster(conf).Error(); err != nil {
+		c.t.Fatal(err)
+	}
+	c.become(strings.Join(ids, " "))
+}
+
+// leave says that a node goes. On a busy machine not everybody hears it in time.
+func (c *club) leave(n *clubNode) {
+	if err := n.gossip.Leave(6 * time.Second); err != nil {
+		c.t.Log(err)
+	}
+}
+
+// asLeader repeats a request at whoever leads, as a client does. A server that is
+// no longer there after a removal of unknown outcome was removed.
+func (c *club) asLeader(request func(*clubNode) error) error {
+	c.t.Helper()
+	var err error
+	unknown := false
+	c.poll("a leader's answer", func() bool {
+		err = request(c.leader())
+		unknown = unknown || errors.Is(err, hraft.ErrOutcomeUnknown)
+		return !errors.Is(err, hraft.ErrNotLeader) && !errors.Is(err, hraft.ErrOutcomeUnknown)
+	})
+	if unknown && errors.Is(err, ErrUnknownMember) {
+		return nil
+	}
+	return err
+}
+
+// follower returns a running voter other than the leader and those named.
+func (c *club) follower(except ...string) *clubNode {
+	c.t.Helper()
+	l := c.leader()
+	for id, n := range c.nodes {
+		s, _ := hraft.FindServer(l.Configuration(), n.id())
+		if n != l && s.Suffrage == raft.Voter && s.ID != "" && !slices.Contains(except, id) {
+			return n
+		}
+	}
+	c.t.Fatal("no follower")
+	return nil
+}
+
+// lost reports whether the leader finds that a server does not answer.
+func (c *club) lost(id raft.ServerID) bool {
+	for _, n := range c.nodes {
+		if l := n.lead.Load(); l != nil {
+			return l.contact.lostFor(id) > 0
+		}
+	}
+	return false
+}

@@ -1,0 +1,80 @@
+package membership
+
+import (
+	"bytes"
+	"log/slog"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+func TestContact(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newContact(slog.New(slog.DiscardHandler))
+		tell := func(data any) {
+			if c.observe(&raft.Observation{Data: data}) {
+				t.Errorf("%T is passed on", data)
+			}
+		}
+		want := func(lost time.Duration) {
+			t.Helper()
+			if got := c.lostFor("a"); got != lost {
+				t.Errorf("lostFor(a) = %v, want %v", got, lost)
+			}
+		}
+		want(0)
+		heard := time.Now()
+		for range 4 { // since the first of them
+			time.Sleep(silenceHolds / 2)
+			tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: heard})
+			want(time.Since(heard))
+		}
+		want(2 * silenceHolds)
+		tell(raft.ResumedHeartbeatObservation{PeerID: "a"})
+		want(0)
+		for _, removed := range []bool{true, false} {
+			tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: time.Now()})
+			want(1)
+			tell(raft.PeerObservation{Peer: raft.Server{ID: "a"}, Removed: removed})
+			want(0)
+		}
+		// A server was removed and added again; then a request to its old self
+		// fails. Raft tells of no success, since the new self never failed.
+		tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: heard})
+		want(time.Since(heard))
+		time.Sleep(silenceHolds + 1)
+		want(0)
+		later := time.Now()
+		tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: later})
+		time.Sleep(time.Second)
+		want(time.Second)
+	})
+}
+
+// A peer that is away for an hour is told once, then each ten minutes, and once when
+// it is back. One that misses a heartbeat is not told at all.
+func TestContactTells(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log bytes.Buffer
+		c := newContact(slog.New(slog.NewTextHandler(&log, nil)))
+		away := func(d time.Duration) {
+			heard := time.Now()
+			for time.Since(heard) < d {
+				time.Sleep(125 * time.Millisecond)
+				c.observe(&raft.Observation{Data: raft.FailedHeartbeatObservation{PeerID: "a", LastContact: heard}})
+			}
+			c.observe(&raft.Observation{Data: raft.ResumedHeartbeatObservation{PeerID: "a"}})
+		}
+		away(sayAfter / 2)
+		if log.Len() != 0 {
+			t.Errorf("after half a second: %s", log.String())
+		}
+		away(time.Hour)
+		if gone, back := strings.Count(log.String(), "does not answer"), strings.Count(log.String(), "answers again"); gone != 6 || back != 1 {
+			t.Errorf("after an hour it told %d times that a peer is away and %d times that it is back, want 6 and 1:\n%s", gone, back, log.String())
+		}
+	})
+}

@@ -1,0 +1,424 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
+	"github.com/tkcoord/tkcoord/transport/stream"
+)
+
+func TestMembershipOfOne(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(1)
+	n := c.leader() // for ever: nobody else votes
+	if err := n.Remove(t.Context(), n.id()); !errors.Is(err, ErrQuorum) {
+		t.Errorf("Remove of the only voter = %v, want %v", err, ErrQuorum)
+	}
+	if err := n.Transfer(t.Context(), ""); !errors.Is(err, ErrQuorum) {
+		t.Errorf("Transfer by the only voter = %v, want %v", err, ErrQuorum)
+	}
+	// A second one would make two voters, which is worse than one.
+	c.start("n1", "n1")
+	c.become("n0 (n1)")
+	c.poll("n1 is well", func() bool { return n.Health()["n1"].Healthy })
+	c.stays("n0 (n1)", 300*time.Millisecond)
+	if n.Removed() {
+		t.Error("removed")
+	}
+}
+
+// Nodes that come after the first three join them.
+func TestMembershipGrows(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(3)
+	c.start("n3", "n3")
+	c.become("n0 n1 n2 (n3)")
+	c.start("n4", "n4")
+	c.become("n0 n1 n2 n3 n4")
+	c.start("n5", "n5")
+	c.become("n0 n1 n2 n3 n4 (n5)")
+	c.poll("n5 is well", func() bool { return c.leader().Health()["n5"].Healthy })
+	c.stays("n0 n1 n2 n3 n4 (n5)", 300*time.Millisecond)
+	// A voter dies for good, and the spare takes its place.
+	victim := "n0"
+	if c.leader().id() == "n0" {
+		victim = "n1"
+	}
+	c.nodes[victim].stop()
+	rest := slices.DeleteFunc([]string{"n0", "n1", "n2", "n3", "n4", "n5"}, func(s string) bool { return s == victim })
+	c.become(strings.Join(rest, " "))
+}
+
+// A node loses its disk and comes back. Its raft address is the old one, its id is new.
+func TestMembershipWiped(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(3)
+	c.leader()
+	victim := "n0"
+	if c.leader().id() == "n0" {
+		victim = "n1"
+	}
+	c.nodes[victim].stop()
+	c.start(victim+"again", victim)
+	all := []string{"n0", "n1", "n2"}
+	all[slices.Index(all, victim)] = victim + "again"
+	c.poll("the new server votes instead of the old one", func() bool {
+		got := c.leader().Configuration()
+		if len(hraft.Voters(got)) < 3 { // with two, the next disk could not be replaced
+			t.Fatalf("the old server left too early: %s", rafttest.FormatConfiguration(got))
+		}
+		return rafttest.FormatConfiguration(got) == strings.Join(all, " ")
+	})
+	c.become(strings.Join(all, " "))
+}
+
+func TestMembershipMoves(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(3)
+	for _, id := range []string{"n0", "n1", "n2"} { // one of them leads
+		n := c.nodes[id]
+		c.leave(n) // or its new self is an impostor until the old is found dead
+		n.stop()
+		c.restart(n, id+"-elsewhere")
+		c.poll(id+" is found elsewhere", func() bool {
+			for _, n := range c.nodes {
+				if s, ok := hraft.FindServer(n.Configuration(), raft.ServerID(id)); !ok || s.Address != raft.ServerAddress(id+"-elsewhere") || s.Suffrage != raft.Voter {
+					return false
+				}
+			}
+			return true
+		})
+	}
+	c.become("n0 n1 n2")
+}
+
+// A server is dead only if neither gossip nor raft hears of it, for long enough.
+func TestMembershipGone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLeadership(slog.New(slog.DiscardHandler))
+		v := clusterView{conf: raft.Configuration{Servers: []raft.Server{{ID: "a"}, {ID: "b"}}}}
+		here := []gossip.Peer{{ID: "a"}, {ID: "b", State: gossip.Suspect}}
+		left := []gossip.Peer{{ID: "a"}, {ID: "b", State: gossip.Left}}
+		silent := func() {
+			l.contact.observe(&raft.Observation{Data: raft.FailedHeartbeatObservation{PeerID: "b", LastContact: time.Now()}})
+		}
+		answers := func() { l.contact.observe(&raft.Observation{Data: raft.ResumedHeartbeatObservation{PeerID: "b"}}) }
+		after := func(peers []gossip.Peer, seconds int) bool {
+			for range seconds {
+				v.peers = peers
+				l.watch(v)
+				if l.contact.lostFor("b") > 0 {
+					silent() // again
+				}
+				time.Sleep(time.Second)
+			}
+			return l.gone("b", 5*time.Second)
+		}
+		for _, step := range []struct {
+			name    string
+			before  func()
+			peers   []gossip.Peer
+			seconds int
+			gone    bool
+		}{
+			{"well", func() {}, here, 10, false},
+			{"silent to raft only", silent, here, 10, false},
+			{"leaves gossip too", func() {}, left, 4, false},
+			{"for long enough", func() {}, left, 1, true},
+			{"answers raft only", answers, left, 10, false},
+			{"silent again", silent, left, 4, false},
+			{"for long enough again", func() {}, nil, 1, true}, // forgotten by gossip
+			{"seen again", func() {}, here, 1, false},
+			{"leaves again", func() {}, left, 4, false},
+		} {
+			step.before()
+			if got := after(step.peers, step.seconds); got != step.gone {
+				t.Errorf("%s: gone is %v, want %v", step.name, got, step.gone)
+			}
+		}
+		// It is removed, and comes back with and without its state.
+		v.conf.Servers = v.conf.Servers[:1]
+		l.watch(v)
+		if len(l.absent) != 0 || l.backFor("b") != 0 {
+			t.Errorf("remembers %v and %v, which are no servers", l.absent, l.back)
+		}
+		here[1].HasState = true
+		after(here, 3)
+		if got := l.backFor("b"); got != 3*time.Second || l.backFor("a") != 0 {
+			t.Errorf("back for %v, want 3s", got)
+		}
+		here[1].HasState = false
+		after(here, 3)
+		if got := l.backFor("b"); got != 0 {
+			t.Errorf("back for %v without state", got)
+		}
+	})
+}
+
+func TestMembershipDead(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(3)
+	c.start("n3", "n3")
+	c.become("n0 n1 n2 (n3)")
+
+	first := c.follower()
+	c.leave(first)
+	first.stop()
+	rest := slices.Sorted(maps.Keys(c.nodes))
+	c.become(strings.Join(rest, " ")) // the spare votes in its place
+
+	// One more is not given up: it would leave fewer than three.
+	second := c.follower()
+	second.stop()
+	c.stays(strings.Join(rest, " "), 1500*time.Millisecond)
+
+	// The first comes back to life. Nobody meant to remove it, so it is added
+	// again, and the second can be spared.
+	c.restart(first, string(first.id()))
+	c.become(strings.Join(slices.Sorted(maps.Keys(c.nodes)), " "))
+}
+
+func TestMembershipRemove(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(3)
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	if err := c.follower().Remove(ctx, "n0"); !errors.Is(err, hraft.ErrNotLeader) {
+		t.Errorf("Remove at a follower = %v, want %v", err, hraft.ErrNotLeader)
+	}
+	if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, "stranger") }); !errors.Is(err, ErrUnknownMember) {
+		t.Errorf("Remove of a stranger = %v, want %v", err, ErrUnknownMember)
+	}
+
+	// The leader hands over and is removed by its successor.
+	var first *clubNode
+	c.poll("handed over", func() bool {
+		first = c.leader()
+		err := first.Remove(ctx, first.id())
+		return errors.Is(err, hraft.ErrNotLeader) && strings.Contains(err.Error(), "led until now") // not a timeout
+	})
+	if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, first.id()) }); err != nil {
+		t.Fatalf("Remove at the next leader = %v", err)
+	}
+	c.poll("it knows", first.Removed)
+	rest := slices.DeleteFunc([]string{"n0", "n1", "n2"}, func(s string) bool { return s == string(first.id()) })
+	c.poll("the others know", func() bool { p, _ := c.leader().gossip.Peer(string(first.id())); return p.Removed })
+	stays := func() { // not added again
+		t.Helper()
+		for end := time.Now().Add(300 * time.Millisecond); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
+			if got := rafttest.FormatConfiguration(c.leader().Configuration()); got != strings.Join(rest, " ") {
+				t.Fatalf("the leader has %s, want %v", got, rest)
+			}
+		}
+	}
+	stays()
+	if err := c.asLeader(func(l *clubNode) error { return l.Transfer(ctx, "stranger") }); !errors.Is(err, ErrUnknownMember) {
+		t.Errorf("Transfer to a stranger = %v, want %v", err, ErrUnknownMember)
+	}
+	// Nor by another leader, since it says itself that it was removed.
+	if err := c.asLeader(func(l *clubNode) error { return l.Transfer(ctx, "") }); err != nil {
+		t.Fatal(err)
+	}
+	stays()
+
+	// Added again on request.
+	c.poll("added", func() bool {
+		err := c.asLeader(func(l *clubNode) error { return l.Add(ctx, first.id()) })
+		return err == nil // gossip may have taken it for dead
+	})
+	c.become("n0 n1 n2") // promoted: three are odd
+	c.poll("it knows", func() bool { return !first.Removed() })
+
+	// With one of three down, neither of the two others can be spared. The one that
+	// is down can.
+	down := c.follower()
+	c.cut(down)
+	c.poll("raft misses it", func() bool { return c.lost(down.id()) })
+	for _, n := range c.nodes {
+		if n == down {
+			continue
+		}
+		if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, n.id()) }); !errors.Is(err, ErrQuorum) {
+			t.Errorf("Remove(%s) with %s down = %v, want %v", n.id(), down.id(), err, ErrQuorum)
+		}
+	}
+	if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, down.id()) }); err != nil {
+		t.Errorf("Remove of the one that is down = %v", err)
+	}
+	// It cannot get the entry that removes it, and is told.
+	c.poll("it knows", down.Removed)
+	if got := rafttest.FormatConfiguration(down.Configuration()); got != "n0 n1 n2" {
+		t.Errorf("it has %s: it was not down", got)
+	}
+}
+
+func TestMembershipTransfer(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(3)
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	if err := c.asLeader(func(l *clubNode) error { return l.Transfer(ctx, l.id()) }); err != nil {
+		t.Errorf("Transfer to itself = %v", err)
+	}
+	to := c.follower()
+	var l *clubNode
+	if err := c.asLeader(func(n *clubNode) error {
+		l = n
+		closed := 0 // idle connections that the other has closed
+		ask := func(s raft.Server) error {
+			if closed++; closed <= stream.MaxIdleConns {
+				return fmt.Errorf("read: %w", io.EOF)
+			}
+			return n.trans.TimeoutNow(s.ID, s.Address, &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}, &raft.TimeoutNowResponse{})
+		}
+		n.electing.Store(&ask)
+		return n.Transfer(ctx, to.id())
+	}); err != nil {
+		t.Fatalf("Transfer = %v", err)
+	}
+	c.poll("it leads", func() bool { return c.leader() == to })
+	if err := l.Transfer(ctx, to.id()); !errors.Is(err, hraft.ErrNotLeader) {
+		t.Errorf("Transfer at a follower = %v, want %v", err, hraft.ErrNotLeader)
+	}
+	c.poll("only the leader knows how others are", func() bool { return l.Health() == nil })
+}
+
+// Transfers to a node that is down, or answers and does not take over, are refused in
+// words and leave the cluster as it was, however often they are tried. Nobody waits
+// for one that is down.
+func TestMembershipTransferToNobody(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(3)
+	dead := c.follower()
+	dead.stop()
+	l := c.leader()
+	var held atomic.Int64 // how many pauses there were, and are
+	pause := func(context.Context) (func(), error) {
+		held.Add(1)
+		return func() { held.Add(1 << 32) }, nil
+	}
+	l.pausing.Store(&pause)
+	for range 3 {
+		err := l.Transfer(t.Context(), dead.id())
+		if !errors.Is(err, ErrNotHandedOver) || !strings.Contains(err.Error(), "no command had to wait") {
+			t.Errorf("Transfer to a dead node = %v, want %v", err, ErrNotHandedOver)
+		}
+	}
+	if n := held.Load(); n != 0 {
+		t.Errorf("commands were held up for a dead node")
+	}
+
+	asked, other := make(chan struct{}), c.follower()
+	hang := func(raft.Server) error { close(asked); return nil }
+	l.electing.Store(&hang)
+	begin := time.Now()
+	first := make(chan error, 1)
+	go func() { first <- l.Transfer(t.Context(), other.id()) }()
+	<-asked
+	if err := l.Transfer(t.Context(), ""); !errors.Is(err, ErrTransferring) {
+		t.Errorf("a second transfer = %v, want %v", err, ErrTransferring)
+	}
+	if err := <-first; !errors.Is(err, ErrNotHandedOver) {
+		t.Errorf("Transfer to a node that hangs = %v, want %v", err, ErrNotHandedOver)
+	}
+	if n := held.Load(); n != 1<<32+1 {
+		t.Errorf("held up %d times, and released %d times", n&(1<<32-1), n>>32)
+	}
+	err := l.node.Barrier(time.Second).Error()
+	if lost := errors.Is(err, raft.ErrLeadershipLost) || errors.Is(err, raft.ErrNotLeader); err != nil && !lost { // a busy machine may elect another
+		t.Errorf("after %v the leader refuses: %v", time.Since(begin), err)
+	}
+}
+
+func TestMembershipPromote(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(1)
+	l := c.leader()
+	c.start("n1", "n1")
+	c.become("n0 (n1)")
+	if err := l.Promote(t.Context(), "n1"); err != nil {
+		t.Fatal(err)
+	}
+	c.become("n0 n1")
+	if err := l.Promote(t.Context(), "n1"); err != nil {
+		t.Error(err)
+	}
+	if err := l.Promote(t.Context(), "stranger"); !errors.Is(err, ErrUnknownMember) {
+		t.Errorf("Promote of a stranger = %v", err)
+	}
+}
+
+func TestMembershipConfigValidate(t *testing.T) {
+	c := quickMembership()
+	c.ID, c.Stats, c.Elect, c.Pause = "a", newClub(t).stats, (&clubNode{}).elect, (&clubNode{}).pause
+	if err := c.Validate(); err != nil {
+		t.Fatal(err)
+	}
+	err := Config{MaxVoters: 4, MinServers: -1}.Validate()
+	for _, want := range []string{"no server id", "max voters 4", "min servers -1", "durations", "no way to ask"} {
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Validate() = %v, lacks %q", err, want)
+		}
+	}
+	if _, err := New(Config{}, nil, nil, slog.New(slog.DiscardHandler)); err == nil {
+		t.Error("made without configuration")
+	}
+}
+
+// While a voter is removed, another server gets its vote first. So there are never fewer voters
+// than before, whenever the leader fails.
+func TestMembershipStandIn(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newClub(t)
+	c.founded(3)
+	c.start("n3", "n3")
+	c.become("n0 n1 n2 (n3)")
+	c.poll("n3 is well", func() bool { return c.leader().Health()["n3"].Healthy })
+	gone := c.follower()
+	if err := c.asLeader(func(l *clubNode) error { return l.Remove(t.Context(), gone.id()) }); err != nil {
+		t.Fatal(err)
+	}
+	rest := slices.DeleteFunc([]string{"n0", "n1", "n2", "n3"}, func(s string) bool { return s == string(gone.id()) })
+	delete(c.nodes, string(gone.id()))
+	c.become(strings.Join(rest, " "))
+	logs := c.leader().store
+	last, _ := logs.LastIndex()
+	var all []string
+	for i := uint64(1); i <= last; i++ {
+		var l raft.Log
+		if err := logs.GetLog(i, &l); err != nil {
+			t.Fatal(err)
+		}
+		if l.Type != raft.LogConfiguration {
+			continue
+		}
+		conf := raft.DecodeConfiguration(l.Data)
+		if all = append(all, fmt.Sprint(rafttest.FormatConfiguration(conf))); len(hraft.Voters(conf)) < 3 {
+			t.Errorf("only %d voters in %q", len(hraft.Voters(conf)), all)
+		}
+	}
+}

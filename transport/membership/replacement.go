@@ -1,0 +1,109 @@
+package membership
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+)
+
+// A node that lost its disk comes back as a new server, the heir of its old
+// one. If the old server voted, it stays in the configuration until the heir
+// votes. So the number of voters stays the same meanwhile. The steps are
+//
+//  1. the address of the old server is replaced by the id of its heir, since
+//     raft allows each address only once;
+//  2. the heir is added, gets the data, and becomes a voter;
+//  3. the old server is removed.
+//
+// All of that stands in the configuration, so any leader can continue from any
+// step, and each node can tell whether it will vote.
+
+// keepsPlace reports whether a server was replaced and its heir does not vote yet. Then
+// it stays, however long that takes: the heir may need time for a large state.
+func keepsPlace(conf raft.Configuration, s raft.Server) bool {
+	heir, replaced := ident.Replacement(s)
+	h, member := hraft.FindServer(conf, heir)
+	return replaced && member && h.Suffrage != raft.Voter
+}
+
+// replace is the first step for a voter. A server without a vote just leaves.
+func replace(old raft.Server, by raft.ServerID) serverChange {
+	why := fmt.Sprintf("node %s takes its place", by)
+	if old.Suffrage != raft.Voter {
+		return serverChange{dropServer, old, why}
+	}
+	old.Address = ident.ReplacedAddress(by)
+	return serverChange{moveServer, old, why}
+}
+
+// succeeded finds servers whose node is back as another one, at whatever address,
+// and those whose heir votes by now.
+func (v clusterView) succeeded() serverChange {
+	for _, s := range v.conf.Servers {
+		heir, replaced := ident.Replacement(s)
+		if h, ok := hraft.FindServer(v.conf, heir); replaced && ok {
+			if h.Suffrage == raft.Voter && !v.present(s.ID) {
+				return serverChange{dropServer, s, fmt.Sprintf("node %s votes in its place", heir)}
+			}
+			continue
+		}
+		if i := slices.IndexFunc(v.peers, func(p gossip.Peer) bool { return v.isHeir(p, s) }); i >= 0 && v.gone(s.ID) {
+			if id := raft.ServerID(v.peers[i].ID); id != heir {
+				return replace(s, id)
+			}
+		}
+	}
+	return serverChange{}
+}
+
+// isHeir reports whether a node is one of the same name as a server, and may be in
+// the cluster.
+func (v clusterView) isHeir(p gossip.Peer, s raft.Server) bool {
+	id := raft.ServerID(p.ID)
+	_, member := hraft.FindServer(v.conf, id)
+	return id != s.ID && ident.NodeName(id) == ident.NodeName(s.ID) && p.Present() && (member || v.mayJoin(p))
+}
+
+// electorate returns how many voters the cluster has or will have, and the heirs,
+// with a vote or still without. A server that was replaced and its heir count as
+// one. So no spare server gets the vote of an heir, and the number of voters stays
+// as it was, even if it is even.
+func electorate(conf raft.Configuration) (places int, heirs []raft.ServerID) {
+	for _, s := range hraft.Voters(conf) {
+		heir, replaced := ident.Replacement(s)
+		if replaced {
+			heirs = append(heirs, heir)
+		}
+		if h, ok := hraft.FindServer(conf, heir); !replaced || !ok || h.Suffrage != raft.Voter {
+			places++
+		}
+	}
+	return places, heirs
+}
+
+// awaitsVote reports whether a server will get a vote, or has one while the
+// server that it replaced is still in the configuration: that dead one counts
+// in each majority until it is removed. present tells which other servers are
+// there.
+func awaitsVote(conf raft.Configuration, id raft.ServerID, most int, present func(raft.ServerID) bool) bool {
+	places, heirs := electorate(conf)
+	s, member := hraft.FindServer(conf, id)
+	if !member || slices.Contains(heirs, id) {
+		return true
+	}
+	if s.Suffrage == raft.Voter {
+		return false
+	}
+	candidates := 0
+	for _, o := range conf.Servers {
+		if o.Suffrage != raft.Voter && !slices.Contains(heirs, o.ID) && (o.ID == id || present(o.ID)) {
+			candidates++
+		}
+	}
+	return promotions(places, candidates, most) > 0
+}

@@ -1,0 +1,219 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+
+	"github.com/hashicorp/raft"
+)
+
+// A lastEntry is the last entry of the log that a snapshot covers.
+type lastEntry struct{ index, term uint64 }
+
+// A boundary keeps a node's log and its newest snapshot consistent. The
+// snapshot covers the entries up to index S, whose term is T.
+//
+// Invariant: the log is empty, or begins after S, or holds (S, T).
+//
+// hashicorp/raft does not keep this invariant. When it installs a snapshot over
+// a log without (S, T), all newer entries and up to TrailingLogs older ones
+// stay in the log. That has two consequences.
+//
+// First, the leader continues with an AppendEntries whose previous entry is (S,
+// T). The follower looks for that only in its log, and refuses. So the leader
+// sends the same snapshot again, tens of thousands of times
+// (hashicorp/raft#697). Therefore the log store here knows entry S even if the
+// log does not have it.
+//
+// Second, nobody notices entries below S that contradict the snapshot. If this
+// node leads one day, it sends them to a follower that lags behind S, where
+// they overwrite committed entries. Therefore entries up to S that do not lead
+// to (S, T) are deleted when the snapshot is complete. Nothing is lost, since
+// the snapshot covers them. Entries above S are left to raft, which may have
+// acknowledged them.
+type boundary struct {
+	log    raft.LogStore
+	wedged func(error)
+
+	mu     sync.Mutex // guards newest, and holds off a second snapshot while one is connected
+	newest lastEntry  // zero: none
+}
+
+// newBoundary connects log and the newest snapshot of snaps, and returns the
+// stores to give to raft. wedged is called if raft cannot go on without a
+// restart; see connect.
+func newBoundary(log raft.LogStore, snaps raft.SnapshotStore, wedged func(error)) (boundaryLog, boundarySnapshots, error) {
+	b := &boundary{log: log, wedged: func(error) {}}
+	l, s := boundaryLog{log, b}, boundarySnapshots{snaps, b}
+	metas, err := snaps.List()
+	if err != nil {
+		return l, s, fmt.Errorf("list snapshots: %w", err)
+	}
+	if len(metas) > 0 {
+		if err := b.advance(lastEntry{metas[0].Index, metas[0].Term}); err != nil {
+			return l, s, err
+		}
+	}
+	b.wedged = wedged // NB: only now, since what raft has in memory is yet to be read
+	return l, s, nil
+}
+
+// advance notes that a snapshot up to e is complete. Snapshots may complete out
+// of order: one of our own, begun earlier, ends after one that was installed.
+func (b *boundary) advance(e lastEntry) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if e.index < b.newest.index {
+		return nil
+	}
+	if err := b.connect(e); err != nil {
+		return fmt.Errorf("connect the log to the snapshot at %d: %w", e.index, err)
+	}
+	b.newest = e
+	return nil
+}
+
+// connect establishes the invariant for e.
+//
+// One case is beyond it: a log that ends at exactly S with another term. Raft
+// keeps index and term of the last entry in memory, prefers them to the
+// snapshot's when the indexes are equal, and would refuse to go on from (S, T)
+// until the leader's next snapshot. After a restart it reads them again, and
+// is well.
+func (b *boundary) connect(e lastEntry) error {
+	var at raft.Log
+	err := b.log.GetLog(e.index, &at)
+	if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
+		return err
+	}
+	found := err == nil
+	if found && at.Term == e.term {
+		return nil
+	}
+	first, err := b.log.FirstIndex()
+	if err != nil {
+		return err
+	}
+	last, err := b.log.LastIndex()
+	if err != nil {
+		return err
+	}
+	if first == 0 || first > e.index {
+		return nil
+	}
+	if err := b.log.DeleteRange(first, min(last, e.index)); err != nil {
+		return err
+	}
+	if found && last == e.index {
+		b.wedged(fmt.Errorf("the last entry of the log, %d of term %d, is not the one of term %d that the snapshot ends with: restart to forget it (hashicorp/raft#697)", e.index, at.Term, e.term))
+	}
+	return nil
+}
+
+func (b *boundary) last() lastEntry {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.newest
+}
+
+// BoundaryEntry is the type of the entry that stands for a snapshot. It has a
+// term and no content, so it must not be taken for the entry itself: raft
+// panics on a type it does not know, and stream.Transport does not send it.
+const BoundaryEntry raft.LogType = 255
+
+// A boundaryLog is a log store that also knows the entry before its first one.
+type boundaryLog struct {
+	raft.LogStore
+	b *boundary
+}
+
+// GetLog implements raft.LogStore.
+//
+// It never answers for entry 1 if the log does not have it. A leader that needs
+// an entry reads the one before it as well, and sends the snapshot if that is
+// missing. Before entry 1 there is none.
+func (l boundaryLog) GetLog(index uint64, out *raft.Log) error {
+	err := l.LogStore.GetLog(index, out)
+	if !errors.Is(err, raft.ErrLogNotFound) || index == 1 {
+		return err
+	}
+	e := l.b.last()
+	if index != e.index {
+		return err
+	}
+	*out = raft.Log{Index: e.index, Term: e.term, Type: BoundaryEntry}
+	return nil
+}
+
+// IsMonotonic implements raft.MonotonicLogStore. It says no, although this log
+// never has holes. Otherwise raft would delete the whole log after each
+// snapshot that it installs, including entries that this node has acknowledged
+// and the leader counts on.
+func (boundaryLog) IsMonotonic() bool { return false }
+
+// boundarySnapshots is a snapshot store that tells its boundary about every
+// snapshot that is completed.
+type boundarySnapshots struct {
+	raft.SnapshotStore
+	b *boundary
+}
+
+// Create implements raft.SnapshotStore.
+func (s boundarySnapshots) Create(v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, t raft.Transport) (raft.SnapshotSink, error) {
+	sink, err := s.SnapshotStore.Create(v, index, term, c, ci, t)
+	if err != nil {
+		return nil, err
+	}
+	return &boundarySink{SnapshotSink: sink, b: s.b, last: lastEntry{index, term}}, nil
+}
+
+// List implements raft.SnapshotStore. Raft falls back to an older snapshot if
+// the newest cannot be read, and counts on the log to lead on from there. One
+// from which it does not is left out: starting from it would forget entries
+// that this node has acknowledged. Raft then refuses to start.
+func (s boundarySnapshots) List() ([]*raft.SnapshotMeta, error) {
+	metas, err := s.SnapshotStore.List()
+	if err != nil || len(metas) < 2 {
+		return metas, err
+	}
+	first, err := s.b.log.FirstIndex()
+	if err != nil {
+		return nil, err
+	}
+	usable := metas[:1:1]
+	for _, m := range metas[1:] {
+		if 0 < first && first <= m.Index+1 {
+			usable = append(usable, m)
+		}
+	}
+	return usable, nil
+}
+
+// A boundarySink is a snapshot being written.
+type boundarySink struct {
+	raft.SnapshotSink
+	b    *boundary
+	last lastEntry
+
+	ended bool // closed or cancelled
+	err   error
+}
+
+// Close implements raft.SnapshotSink. Calling it again answers what the first
+// call did: FSMs close the sink, then raft does.
+func (s *boundarySink) Close() error {
+	if !s.ended {
+		s.ended = true
+		if s.err = s.SnapshotSink.Close(); s.err == nil {
+			s.err = s.b.advance(s.last)
+		}
+	}
+	return s.err
+}
+
+// Cancel implements raft.SnapshotSink.
+func (s *boundarySink) Cancel() error {
+	s.ended = true
+	return s.SnapshotSink.Cancel()
+}

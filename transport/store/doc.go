@@ -1,0 +1,18 @@
+// Package store keeps a node's Raft log, vote and snapshots on disk.
+//
+// [Open] returns a [Store] with the three stores that hashicorp/raft needs. They are raft-boltdb and
+// Raft's snapshot files, wrapped in layers that each correct one weakness of those libraries. A call
+// from Raft passes through the layers in this order:
+//
+//	boundary.go   keeps the log consistent with the newest snapshot
+//	raft.LogCache serves the newest entries from memory
+//	chunked.go    deletes long ranges in pieces, so that appends do not wait for a compaction
+//	failstop.go   stops the node when a write fails or hangs
+//	checksums.go  detects damaged entries and a damaged vote
+//
+// Start reading at store.go, which assembles the layers. snapshotfiles.go adds checksums and
+// incremental syncs to snapshots. formats.go and verify.go have the checks that run when a node
+// starts. docs/decisions/log-store.md gives the reasons for the design.
+//
+// This package is not a stable API.
+package store

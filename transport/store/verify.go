@@ -1,0 +1,142 @@
+package store
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+
+	"github.com/hashicorp/raft"
+	"go.etcd.io/bbolt"
+)
+
+// A node reads its whole log when it starts, so that damage is reported before the node votes or
+// acknowledges anything. Raft itself would panic at an entry that it cannot read.
+
+// readEntry reads an entry that the log must have. Every error is a *DamagedEntryError if log is
+// checksummed.
+func readEntry(log raft.LogStore, index uint64) (*raft.Log, error) {
+	var l raft.Log
+	err := log.GetLog(index, &l)
+	if errors.Is(err, raft.ErrLogNotFound) {
+		err = &DamagedEntryError{index, errors.New("the entry is missing")}
+	}
+	return &l, err
+}
+
+// logBounds returns the first and the last index of a log, which are 0 if it is empty, and the
+// index of the newest snapshot, which is 0 if there is none.
+func logBounds(log raft.LogStore, snapshots raft.SnapshotStore) (first, last, covered uint64, err error) {
+	first, firstErr := log.FirstIndex()
+	last, lastErr := log.LastIndex()
+	metas, listErr := snapshots.List()
+	if len(metas) > 0 {
+		covered = metas[0].Index
+	}
+	return first, last, covered, errors.Join(firstErr, lastErr, listErr)
+}
+
+// dropDamagedPrefix deletes the log up to the last damaged entry that the newest snapshot covers.
+// The node needs such entries only for followers that lag, and can send those the snapshot.
+func dropDamagedPrefix(d Disk, logger *slog.Logger) error {
+	first, last, covered, err := logBounds(d.Log, d.Snapshots)
+	if err != nil || first == 0 {
+		return err
+	}
+	for i := min(covered, last); i >= first; i-- {
+		if _, err := readEntry(d.Log, i); err != nil {
+			if !newestSnapshotIsIntact(d.Snapshots) {
+				return nil // A recovery from an older snapshot needs the entries before the damaged one.
+			}
+			logger.Warn("deleting the log up to a damaged entry that the snapshot covers; check the disk", "err", err)
+			return d.Log.DeleteRange(first, i)
+		}
+	}
+	return nil
+}
+
+// newestSnapshotIsIntact reports whether the newest snapshot opens, which verifies its checksums.
+func newestSnapshotIsIntact(snapshots raft.SnapshotStore) bool {
+	metas, err := snapshots.List()
+	if err != nil || len(metas) == 0 {
+		return false
+	}
+	_, state, err := snapshots.Open(metas[0].ID)
+	return err == nil && state.Close() == nil
+}
+
+// VerifyLog returns a *DamagedEntryError for the first entry after the newest snapshot that is
+// damaged or missing.
+func (s *Store) VerifyLog() error {
+	_, last, covered, err := logBounds(s.file, s.Snapshots)
+	for i := covered + 1; i <= last && err == nil; i++ {
+		_, err = readEntry(s.file, i)
+	}
+	return err
+}
+
+// VerifyComplete reports ErrIncomplete if entries are missing between the newest snapshot
+// and the log: a directory of snapshots that is not mounted, or was cleared.
+func (s *Store) VerifyComplete() error {
+	first, _, covered, err := logBounds(s.Log, s.Snapshots)
+	if err != nil {
+		return err
+	}
+	if first > covered+1 {
+		return fmt.Errorf("%w: the log begins at entry %d, and the snapshot before it is gone; %s", ErrIncomplete, first, ResetAdvice)
+	}
+	return nil
+}
+
+// Bounds returns the first and the last index of the log, which are 0 if it is empty, and the index
+// of the newest snapshot, which is 0 if there is none.
+func (s *Store) Bounds() (first, last, snapshot uint64, err error) {
+	return logBounds(s.file, s.Snapshots)
+}
+
+// ReadEntry reads an entry that the log must have. Every error is a [*DamagedEntryError]. Unlike a
+// read from s.Log, a failed ReadEntry does not stop the store, so a recovery can read on past a
+// damaged entry.
+func (s *Store) ReadEntry(index uint64) (*raft.Log, error) { return readEntry(s.file, index) }
+
+// The buckets of raft-boltdb.
+const (
+	boltLogBucket    = "logs"
+	boltValuesBucket = "conf"
+)
+
+// verifyBoltKeys fails with ErrDamaged if a key in a bbolt file is not what was written. The
+// checksum of a record cannot show that, because the record is no longer found. A damaged name of
+// a bucket would look like an empty log, and bbolt panics at keys that are out of order in a
+// goroutine of its own, where nobody can recover. So the file is read once before it is opened for
+// writing.
+func verifyBoltKeys(path string) (err error) {
+	if info, err := os.Stat(path); err != nil || info.Size() == 0 {
+		return nil // the caller creates the file, or reports why it cannot
+	}
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: openTimeout})
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, db.Close()) }()
+	return db.View(func(tx *bbolt.Tx) error {
+		return tx.ForEach(func(name []byte, b *bbolt.Bucket) error {
+			if b == nil || string(name) != boltLogBucket && string(name) != boltValuesBucket {
+				return fmt.Errorf("%w: it has an unknown bucket %.20q", ErrDamaged, name)
+			}
+			var previous []byte
+			return b.ForEach(func(key, _ []byte) error {
+				expected := len(key) == 8
+				if string(name) == boltValuesBucket {
+					expected = bytes.Equal(key, stableKey)
+				}
+				if !expected || bytes.Compare(previous, key) >= 0 || b.Get(key) == nil {
+					return fmt.Errorf("%w: the key %.20x in bucket %s is out of place", ErrDamaged, key, name)
+				}
+				previous = key
+				return nil
+			})
+		})
+	})
+}
