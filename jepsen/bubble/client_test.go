@@ -37,7 +37,7 @@ func (k *client) live(ctx context.Context) {
 
 // once runs one process. It ends in order, or by a crash with credits in hand.
 func (k *client) once(ctx context.Context, life int) {
-	h := k.c.net.host(k.ip)
+	h := k.c.net.NewHost(k.ip)
 	mono := k.c.newOscillator()
 	cfg := edge.DefaultConfig()
 	cfg.EdgeID = fmt.Sprintf("e%d", k.i)
@@ -50,7 +50,7 @@ func (k *client) once(ctx context.Context, life int) {
 		panic(err) // in memory
 	}
 	cfg.DialOptions = []grpc.DialOption{
-		grpc.WithContextDialer(h.dialPatiently),
+		grpc.WithContextDialer(h.Dial),
 		grpc.WithChainUnaryInterceptor(k.heard, traffic.Recorder(w)),
 	}
 	cfg.Horizon, cfg.IdleAfter = k.c.swarm.horizon, k.c.swarm.idleAfter
@@ -70,13 +70,13 @@ func (k *client) once(ctx context.Context, life int) {
 	k.traffic(living, e, mono)
 	crashed := ctx.Err() == nil && k.rnd.IntN(2) == 0
 	if crashed {
-		h.kill()
+		h.Kill()
 	}
 	_ = e.Close() // what cannot be given back stays counted as granted
 	if crashed {
 		k.c.count(&k.c.stats.EdgeCrashes)
 	}
-	h.kill()
+	h.Kill()
 	k.c.keep(w, r)
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
@@ -35,7 +36,7 @@ func (c *cluster) names() (all []string) {
 type cluster struct {
 	dir     string
 	swarm   swarm
-	net     *network
+	net     *memnet.Network
 	members []*member
 	clients []*client
 	log     *slog.Logger
@@ -102,7 +103,7 @@ func newCluster(dir string, seed uint64) *cluster {
 	c := &cluster{dir: dir, swarm: drawSwarm(rnd), rnd: rnd, began: time.Now(), lines: &lines{to: io.Discard}, digests: make(map[uint64]raftlog.Seen)}
 	c.stats.Seeds = 1
 	c.log = slog.New(slog.NewTextHandler(c.lines, &slog.HandlerOptions{ReplaceAttr: c.sinceBegin}))
-	c.net = newNetwork(rand.New(rand.NewPCG(seed, 2)), c.swarm.base, c.swarm.jitter, c.swarm.loss)
+	c.net = memnet.New(memnet.Config{Latency: c.swarm.base, Jitter: c.swarm.jitter, Loss: c.swarm.loss, Seed: seed})
 	for i := range members {
 		c.members = append(c.members, c.newMember(i))
 	}
@@ -266,7 +267,7 @@ func (c *cluster) calm(clients []*client) {
 	c.note("calm", "all")
 	c.count(&c.stats.Calms)
 	since := time.Now()
-	c.net.heal()
+	c.net.Heal()
 	for _, m := range c.members {
 		m.stall.Store(0)
 		m.start()
@@ -427,4 +428,14 @@ func (l *lines) Write(b []byte) (int, error) {
 		l.put++
 	}
 	return l.to.Write(b)
+}
+
+// sleep waits for d. It returns the error of ctx if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }

@@ -87,8 +87,8 @@ func (c *cluster) isolate(m *member) {
 	}
 	set := func(cut bool) {
 		for _, ip := range others {
-			c.net.setCut(m.ip, ip, cut)
-			c.net.setCut(ip, m.ip, cut)
+			c.net.SetCut(m.ip, ip, cut)
+			c.net.SetCut(ip, m.ip, cut)
 		}
 	}
 	set(true)
@@ -101,8 +101,8 @@ func (c *cluster) cutLink() {
 	if from == to {
 		return
 	}
-	c.net.setCut(from, to, true)
-	c.until(c.gap(4*time.Second), func() { c.net.setCut(from, to, false) })
+	c.net.SetCut(from, to, true)
+	c.until(c.gap(4*time.Second), func() { c.net.SetCut(from, to, false) })
 }
 
 // cutClients keeps one client from some members, or all, one way or both.
@@ -114,21 +114,21 @@ func (c *cluster) cutClients() {
 			continue
 		}
 		if way > 0 {
-			c.net.setCut(k.ip, m.ip, true)
+			c.net.SetCut(k.ip, m.ip, true)
 		}
 		if way < 2 {
-			c.net.setCut(m.ip, k.ip, true)
+			c.net.SetCut(m.ip, k.ip, true)
 		}
 		c.until(c.gap(4*time.Second), func() {
-			c.net.setCut(k.ip, m.ip, false)
-			c.net.setCut(m.ip, k.ip, false)
+			c.net.SetCut(k.ip, m.ip, false)
+			c.net.SetCut(m.ip, k.ip, false)
 		})
 	}
 }
 
 func (c *cluster) slowNetwork() {
-	c.net.trouble(c.gap(40*time.Millisecond), min(c.exp(0.1), 0.6))
-	c.until(c.gap(4*time.Second), func() { c.net.trouble(0, 0) })
+	c.net.Degrade(c.gap(40*time.Millisecond), min(c.exp(0.1), 0.6))
+	c.until(c.gap(4*time.Second), func() { c.net.Degrade(0, 0) })
 }
 
 func (c *cluster) slowDisk() { c.stall(c.any(), c.gap(100*time.Millisecond), c.gap(3*time.Second)) }

@@ -11,11 +11,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/hashicorp/memberlist"
-	"golang.org/x/sync/errgroup"
-
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/internal/memnet"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -40,11 +38,13 @@ type member struct {
 // A process is one node with its doors.
 type process struct {
 	m      *member
-	host   *host
+	host   *memnet.Host
 	disk   *disk
+	server *server.Server
 	node   *transport.Node
 	cancel context.CancelFunc
-	ended  chan error
+	ended  chan struct{} // ended is closed when Run has returned err.
+	err    error
 	clock  clock.Millis // newest that was seen; of the watcher
 }
 
@@ -52,6 +52,7 @@ const (
 	grpcPort   = "7700"
 	raftPort   = "7701"
 	gossipPort = "7702"
+	envoyPort  = "7704"
 )
 
 func (c *cluster) newMember(i int) *member {
@@ -63,6 +64,16 @@ func (c *cluster) newMember(i int) *member {
 }
 
 func memberIP(i int) string { return fmt.Sprintf("10.0.0.%d", i+1) }
+
+func (m *member) address(port string) string { return net.JoinHostPort(m.ip, port) }
+
+// addresses returns the address of the given port on every member.
+func (c *cluster) addresses(port string) (all []string) {
+	for _, m := range c.members {
+		all = append(all, m.address(port))
+	}
+	return all
+}
 
 // pace draws how long a write takes, and when in this time it happens. A process
 // that starts is not hung up: raft panics there if its store gives up.
@@ -90,7 +101,7 @@ func (m *member) start() {
 		return
 	}
 	m.busy = true
-	p := &process{m: m, host: m.c.net.host(m.ip), disk: m.disk, ended: make(chan error, 1)}
+	p := &process{m: m, host: m.c.net.NewHost(m.ip), disk: m.disk, ended: make(chan struct{})}
 	m.mu.Unlock()
 	err := p.open()
 	m.mu.Lock()
@@ -104,45 +115,37 @@ func (m *member) start() {
 	m.c.note("start", m.id)
 }
 
-// open opens the node and its doors, and runs them.
+// open opens the node and runs it.
 func (p *process) open() error {
-	m := p.m
-	node, err := transport.OpenNode(p.config())
+	s, err := server.Open(p.config())
 	if err != nil {
 		return err
 	}
-	p.node = node
-	server := rpc.NewServer(rpc.Config{Listener: p.host.listen(grpcPort), Dial: p.host.dialPatiently, Log: p.logger()}, node)
 	ctx, cancel := context.WithCancel(context.Background())
-	p.cancel = cancel
-	m.c.procs.Add(1)
+	p.server, p.node, p.cancel = s, s.Node(), cancel
+	p.m.c.procs.Add(1)
 	go func() {
-		g, gctx := errgroup.WithContext(ctx)
-		g.Go(func() error { return node.Run(gctx, server.Peers()) })
-		g.Go(func() error { return server.Run(gctx, 200*time.Millisecond) })
-		p.ended <- g.Wait()
+		defer close(p.ended)
+		p.err = s.Run(ctx)
 	}()
 	return nil
 }
 
 func (p *process) logger() *slog.Logger { return p.m.c.log.With("node", p.m.id) }
 
-func (p *process) config() transport.NodeConfig {
+func (p *process) config() server.Config {
+	cfg := server.DefaultConfig()
+	cfg.Node, cfg.Network = p.nodeConfig(), p.host
+	cfg.GRPCAddress, cfg.RaftAddress, cfg.Envoy.Address = p.m.address(grpcPort), p.m.address(raftPort), p.m.address(envoyPort)
+	return cfg
+}
+
+func (p *process) nodeConfig() transport.NodeConfig {
 	m, s := p.m, &p.m.c.swarm
 	cfg := transport.DefaultNodeConfig()
 	cfg.ID, cfg.Cluster, cfg.DataDir, cfg.Version = m.id, "bubble", m.dir, "test"
-	cfg.RaftListener, cfg.RaftDial, cfg.OpenDisk = p.host.listen(raftPort), p.host.dialFor, p.disk.open
-	cfg.GRPCAddress, cfg.RaftAddress, cfg.HTTPAddress = net.JoinHostPort(m.ip, grpcPort), net.JoinHostPort(m.ip, raftPort), ""
-	gossip := p.host.openGossip(gossipPort)
-	cfg.Gossip.Bind = net.JoinHostPort(m.ip, gossipPort)
-	cfg.Gossip.Timing = func() *memberlist.Config {
-		mc := memberlist.DefaultLANConfig()
-		mc.Transport = gossip
-		return mc
-	}
-	for i := range members {
-		cfg.Gossip.Join = append(cfg.Gossip.Join, net.JoinHostPort(memberIP(i), gossipPort))
-	}
+	cfg.OpenDisk = p.disk.open
+	cfg.Gossip.Bind, cfg.Gossip.Join = m.address(gossipPort), m.c.addresses(gossipPort)
 	cfg.Heartbeat, cfg.Tick, cfg.DigestEvery, cfg.DeadAfter = s.heartbeat, s.tick, s.digestEvery, 24*time.Hour
 	cfg.SnapshotThreshold, cfg.TrailingLogs, cfg.SnapshotInterval = s.threshold, s.trailing, s.interval
 	cfg.Proposer.InFlight, cfg.Proposer.MaxCommands = s.inFlight, s.maxBatch
@@ -158,7 +161,7 @@ func (p *process) config() transport.NodeConfig {
 // fatal is the end of a process that must not go on: a supervisor starts it
 // again.
 func (p *process) fatal(err error) {
-	if p.host.isDead() {
+	if p.host.Killed() {
 		return
 	}
 	p.logger().Error("node stops", "err", err)
@@ -185,7 +188,7 @@ func (p *process) abandon() {
 	m := p.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	p.host.kill()
+	p.host.Kill()
 	if m.disk == p.disk {
 		m.disk = p.disk.crash()
 	}
@@ -208,11 +211,8 @@ func (m *member) stop() {
 		return
 	}
 	m.c.note("stop", m.id)
-	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
-	defer cancel()
-	if err := p.node.HandOver(ctx); err != nil {
-		p.logger().Warn("leadership not handed over", "err", err)
-	}
+	p.cancel()
+	<-p.ended
 	m.mu.Lock()
 	if m.proc != p { // it crashed meanwhile
 		m.mu.Unlock()
@@ -221,7 +221,7 @@ func (m *member) stop() {
 	m.proc, m.busy = nil, true
 	m.mu.Unlock()
 	p.free()
-	p.host.kill()
+	p.host.Kill()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.busy = false
@@ -229,9 +229,11 @@ func (m *member) stop() {
 
 // free ends what the process runs.
 func (p *process) free() {
+	p.server.Kill()
+	<-p.ended
 	p.cancel()
-	err := errors.Join(<-p.ended, p.node.Close())
-	if err != nil && !p.host.isDead() {
+	err := errors.Join(p.err, p.server.Close())
+	if err != nil && !p.host.Killed() {
 		p.logger().Warn("not stopped in order", "err", err)
 	}
 	p.m.c.procs.Done()

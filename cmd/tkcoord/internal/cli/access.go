@@ -9,9 +9,10 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
+
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server"
 )
 
 // accessOptions say who may do what at a node.
@@ -70,7 +71,7 @@ func (o *accessOptions) validate(tls bool) error {
 }
 
 // configure sets what a server needs to know.
-func (o *accessOptions) configure(c *rpc.Config, d *doorOptions, log *slog.Logger) (err error) {
+func (o *accessOptions) configure(c *server.Config, d *doorOptions, log *slog.Logger) (err error) {
 	c.Lenient = o.roles == warn
 	if o.callers != "" {
 		if c.Callers, err = access.OpenCallers(o.callers, log); err != nil {

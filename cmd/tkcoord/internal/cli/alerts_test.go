@@ -122,8 +122,8 @@ func TestNoFalseAlerts(t *testing.T) {
 		n.start()
 		found(t, nil, n)
 		within(t, "no alert fires, and the node tells how far its wall clock is off", func() bool {
-			_, body := httpGet(t, n.cfg.http, "/metrics")
-			return len(firing(n.cfg.http)) == 0 && strings.Contains(body, "\ntkcoord_clock_wall_offset_milliseconds ")
+			_, body := httpGet(t, n.cfg.HTTPAddress, "/metrics")
+			return len(firing(n.cfg.HTTPAddress)) == 0 && strings.Contains(body, "\ntkcoord_clock_wall_offset_milliseconds ")
 		})
 		n.stop()
 	}

@@ -66,7 +66,7 @@ func newBadInput(t *testing.T) *badInput {
 	b.window = a.WindowStartMs
 	b.must(&tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 2})
 	b.must(&tkcoordv1.Ask{Policy: "few", Key: "one", Want: 1})
-	b.before = booksOf(c.members[0].proc.node.Replica())
+	b.before = booksOf(c.members[0].server.Node().Replica())
 	return b
 }
 
@@ -88,7 +88,7 @@ func (b *badInput) must(ask *tkcoordv1.Ask) *tkcoordv1.Answer {
 // changedNothing compares the books with those at the beginning.
 func (b *badInput) changedNothing(t *testing.T) {
 	t.Helper()
-	if now := booksOf(b.cluster.members[0].proc.node.Replica()); !reflect.DeepEqual(now, b.before) {
+	if now := booksOf(b.cluster.members[0].server.Node().Replica()); !reflect.DeepEqual(now, b.before) {
 		t.Errorf("the books changed:\n%+v\nto\n%+v", b.before, now)
 	}
 }
@@ -249,7 +249,7 @@ func TestDuplicateEdge(t *testing.T) {
 	if err != nil || second.Session == b.session || second.Answers[0].Granted != 92 {
 		t.Fatalf("the second: %v, %v; want a session of its own and the 92 credits that the first has not", second, err)
 	}
-	b.before = booksOf(b.cluster.members[0].proc.node.Replica())
+	b.before = booksOf(b.cluster.members[0].server.Node().Replica())
 	for range 2 {
 		_, err := b.exchange(&tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 7})
 		wantsField(t, err, codes.Aborted, "", "incarnation: 0000000000000001")

@@ -104,7 +104,9 @@ func (t *tour) drive(ctx context.Context, l *edge.Limiter, region, edges int) {
 		case ctx.Err() == nil:
 			s.denied.Add(1)
 			t.tally.denied.Add(1)
-			t.tally.lost.Add(flag(errors.Is(err, edge.ErrUnavailable)))
+			if errors.Is(err, edge.ErrUnavailable) {
+				t.tally.lost.Add(1)
+			}
 		}
 	}
 }

@@ -76,7 +76,7 @@ func (d *demo) leads() (id string, elections uint64) {
 	}
 	for _, m := range d.cluster.members {
 		m.mu.Lock()
-		elections = max(elections, m.proc.node.Status().Term)
+		elections = max(elections, m.server.Node().Status().Term)
 		m.mu.Unlock()
 	}
 	return id, elections

@@ -20,6 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -35,13 +36,13 @@ type devCluster struct {
 // A devMember is one node of it, which can be killed and started again.
 type devMember struct {
 	id     string
-	cfg    processConfig
+	cfg    server.Config
 	parent context.Context
 
 	mu     sync.Mutex // guards the rest
-	proc   *process
+	server *server.Server
 	cancel context.CancelFunc
-	ended  chan struct{} // closed when proc's Run has returned
+	ended  chan struct{} // closed when server's Run has returned
 }
 
 const (
@@ -88,8 +89,8 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPlace, dir str
 		if err != nil {
 			return nil, errors.Join(err, c.close())
 		}
-		m.cfg.node.Gossip.Join = join
-		m.cfg.node.Fatal = func(err error) { c.fail(fmt.Errorf("node %s: %w", id, err)) }
+		m.cfg.Node.Gossip.Join = join
+		m.cfg.Node.Fatal = func(err error) { c.fail(fmt.Errorf("node %s: %w", id, err)) }
 		if err := c.start(m); err != nil {
 			return nil, errors.Join(err, c.close())
 		}
@@ -104,12 +105,12 @@ func (c *devCluster) found(ctx context.Context, policies []policy.Policy) error 
 	ctx, cancel := context.WithTimeout(ctx, foundingTime)
 	defer cancel()
 	f := transport.Founding{Settings: fsm.DefaultSettings(), Policies: policies, Nodes: c.addresses()}
-	_, err := c.members[0].proc.node.Found(ctx, f)
+	_, err := c.members[0].server.Node().Found(ctx, f)
 	return err
 }
 
 // config returns the configuration of the node with the number i.
-func (p *devPlace) config(o *devOptions, i int, id, dir string, files pki.Files, log *slog.Logger) (processConfig, error) {
+func (p *devPlace) config(o *devOptions, i int, id, dir string, files pki.Files, log *slog.Logger) (server.Config, error) {
 	s := defaultServeOptions()
 	s.nodeID, s.cluster, s.region, s.data = id, p.name, "local", nodeDir(dir, id)
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
@@ -118,20 +119,20 @@ func (p *devPlace) config(o *devOptions, i int, id, dir string, files pki.Files,
 		if *at == "127.0.0.1:0" { // a node that is killed needs its port again
 			var err error
 			if *at, err = ports.Reserve(); err != nil {
-				return processConfig{}, err
+				return server.Config{}, err
 			}
 		}
 	}
 	s.doors = o.doors
 	s.tuning.Gossip.Timing = loopbackTiming
-	c, err := s.processConfig(log)
+	c, err := s.serverConfig(log)
 	if err != nil {
 		return c, err
 	}
 	if p.parent != nil {
-		c.parent.Addresses, c.parent.Options = p.parent.addresses(), append(c.parent.Options, grpc.WithContextDialer(p.link.Dial))
+		c.Parent.Addresses, c.Parent.Options = p.parent.addresses(), append(c.Parent.Options, grpc.WithContextDialer(p.link.Dial))
 	}
-	c.node.TLS, err = files.OpenNode(access.NodeName(id, p.name), log)
+	c.Node.TLS, err = files.OpenNode(access.NodeName(id, p.name), log)
 	return c, err
 }
 
@@ -148,18 +149,18 @@ func loopbackTiming() *memberlist.Config {
 func (c *devCluster) start(m *devMember) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	p, err := openProcess(m.cfg)
+	s, err := server.Open(m.cfg)
 	if err != nil {
 		return fmt.Errorf("node %s: %w", m.id, err)
 	}
-	a := p.node.Addresses()
-	m.cfg.grpc, m.cfg.raft, m.cfg.http, m.cfg.node.Gossip.Bind = a.GRPC, a.Raft, a.HTTP, a.Gossip
+	a := s.Node().Addresses()
+	m.cfg.GRPCAddress, m.cfg.RaftAddress, m.cfg.HTTPAddress, m.cfg.Node.Gossip.Bind = a.GRPC, a.Raft, a.HTTP, a.Gossip
 	ctx, cancel := context.WithCancel(m.parent)
-	m.proc, m.cancel, m.ended = p, cancel, make(chan struct{})
+	m.server, m.cancel, m.ended = s, cancel, make(chan struct{})
 	ended := m.ended
 	c.running.Go(func() {
 		defer close(ended)
-		if err := p.Run(ctx); err != nil {
+		if err := s.Run(ctx); err != nil {
 			c.fail(fmt.Errorf("node %s: %w", m.id, err))
 		}
 	})
@@ -177,30 +178,30 @@ func (c *devCluster) fail(err error) {
 func (c *devCluster) kill(m *devMember) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.proc.Kill()
+	m.server.Kill()
 	<-m.ended
 	m.cancel()
-	return m.proc.Close()
+	return m.server.Close()
 }
 
 func (m *devMember) addresses() transport.Addresses {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.proc.node.Addresses()
+	return m.server.Node().Addresses()
 }
 
 // ready reports why the member does not serve, or nil.
 func (m *devMember) ready() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.proc.node.Ready()
+	return m.server.Node().Ready()
 }
 
 // leader returns the member that leads, or nil.
 func (c *devCluster) leader() *devMember {
 	for _, m := range c.members {
 		m.mu.Lock()
-		leads := m.proc.node.Status().Leading
+		leads := m.server.Node().Status().Leading
 		m.mu.Unlock()
 		if leads {
 			return m
@@ -244,13 +245,13 @@ func (c *devCluster) close() error {
 	}
 	for _, m := range c.members {
 		m.mu.Lock()
-		m.proc.Kill()
+		m.server.Kill()
 		m.mu.Unlock()
 	}
 	c.running.Wait()
 	for _, m := range c.members {
 		m.cancel()
-		errs = append(errs, m.proc.Close())
+		errs = append(errs, m.server.Close())
 	}
 	return errors.Join(errs...)
 }

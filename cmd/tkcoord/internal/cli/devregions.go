@@ -120,7 +120,7 @@ func (c *devCluster) addRegion(ctx context.Context, name string) error {
 // addRegion is one attempt of devCluster.addRegion, at the leader.
 func (m *devMember) addRegion(ctx context.Context, name string) error {
 	m.mu.Lock()
-	node := m.proc.node
+	node := m.server.Node()
 	m.mu.Unlock()
 	if err := node.ReadBarrier(ctx); err != nil {
 		return err
@@ -162,7 +162,7 @@ func (c *devCluster) query(f func(*fsm.Machine)) {
 	m := c.members[0]
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.proc.node.Replica().Query(f)
+	m.server.Node().Replica().Query(f)
 }
 
 // addresses returns where the nodes serve gRPC.

@@ -24,11 +24,3 @@ func TestEnvoySettings(t *testing.T) {
 		}
 	}
 }
-
-func TestNewRegionServesNoEnvoys(t *testing.T) {
-	t.Parallel()
-	p := startReal(t, 1, "domain: d").members[0].proc
-	if asRoot, asRegion := p.readyForEnvoys(false)(), p.readyForEnvoys(true)(); asRoot != nil || asRegion == nil {
-		t.Errorf("as a root: %v; as a region that has heard nothing: %v", asRoot, asRegion)
-	}
-}

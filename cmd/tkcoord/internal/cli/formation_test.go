@@ -9,22 +9,24 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 )
 
 // A realNode is what `tkcoord serve` runs, in this process, on free ports.
 type realNode struct {
-	*process
+	*server.Server
 	t    testing.TB
 	log  *output
-	cfg  processConfig
+	cfg  server.Config
 	quit func() // returns when Run has
 	stop func() // quits and closes
 }
@@ -38,11 +40,11 @@ func newNode(t testing.TB, id, cluster string, join ...*realNode) *realNode {
 	o.grpc, o.raft, o.gossip, o.http = ports.Must(t), ports.Must(t), ports.Must(t), ports.Must(t)
 	o.tuning.Gossip.Timing, o.tuning.Gossip.JoinRetry = loopbackTiming, 50*time.Millisecond
 	for _, n := range join {
-		o.join = append(o.join, n.node.Addresses().Gossip)
+		o.join = append(o.join, n.Node().Addresses().Gossip)
 	}
 	n := &realNode{t: t, log: &output{}}
 	var err error
-	if n.cfg, err = o.processConfig(textLog(n.log)); err != nil {
+	if n.cfg, err = o.serverConfig(textLog(n.log)); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
@@ -57,12 +59,12 @@ func newNode(t testing.TB, id, cluster string, join ...*realNode) *realNode {
 func (n *realNode) start() *realNode {
 	n.t.Helper()
 	var err error
-	if n.process, err = openProcess(n.cfg); err != nil {
+	if n.Server, err = server.Open(n.cfg); err != nil {
 		n.t.Fatal(err)
 	}
-	at := n.node.Addresses()
-	n.cfg.grpc, n.cfg.raft, n.cfg.http, n.cfg.node.Gossip.Bind = at.GRPC, at.Raft, at.HTTP, at.Gossip
-	p, ended := n.process, make(chan error, 1)
+	at := n.Node().Addresses()
+	n.cfg.GRPCAddress, n.cfg.RaftAddress, n.cfg.HTTPAddress, n.cfg.Node.Gossip.Bind = at.GRPC, at.Raft, at.HTTP, at.Gossip
+	p, ended := n.Server, make(chan error, 1)
 	ctx, cancel := context.WithCancel(context.Background())
 	go func() { ended <- p.Run(ctx) }()
 	n.quit = sync.OnceFunc(func() {
@@ -87,16 +89,16 @@ func found(t testing.TB, policies []policy.Policy, nodes ...*realNode) {
 	t.Helper()
 	f := transport.Founding{Settings: fsm.DefaultSettings(), Policies: policies}
 	for _, n := range nodes {
-		f.Nodes = append(f.Nodes, n.cfg.grpc)
+		f.Nodes = append(f.Nodes, n.cfg.GRPCAddress)
 	}
-	if _, err := nodes[0].node.Found(t.Context(), f); err != nil {
+	if _, err := nodes[0].Node().Found(t.Context(), f); err != nil {
 		t.Fatal(err)
 	}
 }
 
 func (n *realNode) status() *tkcoordv1.StatusResponse {
 	n.t.Helper()
-	s, err := tkcoordv1.NewAdminClient(dialPlain(n.t, n.cfg.grpc)).Status(n.t.Context(), &tkcoordv1.StatusRequest{})
+	s, err := tkcoordv1.NewAdminClient(dialPlain(n.t, n.cfg.GRPCAddress)).Status(n.t.Context(), &tkcoordv1.StatusRequest{})
 	if err != nil {
 		n.t.Fatal(err)
 	}
@@ -106,7 +108,7 @@ func (n *realNode) status() *tkcoordv1.StatusResponse {
 // startAlone starts a node that is of no cluster and returns its HTTP address.
 func startAlone(t testing.TB) string {
 	t.Helper()
-	return newNode(t, "alone", "e2e").start().cfg.http
+	return newNode(t, "alone", "e2e").start().cfg.HTTPAddress
 }
 
 func stopAll(nodes []*realNode) {
@@ -145,7 +147,7 @@ func TestSixNodes(t *testing.T) {
 	ready := func() {
 		t.Helper()
 		for _, n := range nodes {
-			within(t, "all are ready", func() bool { return n.node.Ready() == nil })
+			within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
 		}
 	}
 	found(t, nil, nodes...)
@@ -163,7 +165,7 @@ func TestSixNodes(t *testing.T) {
 			return v == "n1 n2 n3 n4 n5" && o == "n6" && s.Leader.GetAddress() != ""
 		})
 	}
-	applied, err := tkcoordv1.NewAdminClient(dialPlain(t, nodes[5].cfg.grpc)).ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{
+	applied, err := tkcoordv1.NewAdminClient(dialPlain(t, nodes[5].cfg.GRPCAddress)).ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{
 		Put: []*tkcoordv1.Policy{{Name: "p", Strategy: "fixedWindow", Limit: 1000, MaxKeys: 10, Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 7 * 86_400_000}}},
 	})
 	if err != nil {
@@ -187,30 +189,30 @@ func TestSixNodes(t *testing.T) {
 	everyNodeAnswers(t, nodes, applied.Version, 6)
 }
 
-func (n *realNode) leads() bool { return n.node.Status().Leading }
+func (n *realNode) leads() bool { return n.Node().Status().Leading }
 
 // everyNodeAnswers asks each node for one credit more than the last was granted.
 // A question that an election swallowed is put again.
 func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted int64) {
 	t.Helper()
 	for _, n := range nodes {
-		conn := dialPlain(t, n.cfg.grpc)
+		conn := dialPlain(t, n.cfg.GRPCAddress)
 		granted++
-		within(t, n.cfg.node.ID+" answers an edge and names the leader", func() bool {
+		within(t, n.cfg.Node.ID+" answers an edge and names the leader", func() bool {
 			var header metadata.MD
 			res, err := tkcoordv1.NewEdgeClient(conn).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
 				EdgeId: "e", Incarnation: 1, Seq: uint64(granted), Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Need: granted, Want: granted}},
 			}, grpc.Header(&header))
 			if err == nil && res.Answers[0].Granted != granted {
-				t.Fatalf("%v at %s, want %d granted", res, n.cfg.node.ID, granted)
+				t.Fatalf("%v at %s, want %d granted", res, n.cfg.Node.ID, granted)
 			}
 			leader := slices.IndexFunc(nodes, (*realNode).leads)
-			return err == nil && leader >= 0 && slices.Equal(header.Get(reason.LeaderHeader), []string{nodes[leader].cfg.grpc})
+			return err == nil && leader >= 0 && slices.Equal(header.Get(reason.LeaderHeader), []string{nodes[leader].cfg.GRPCAddress})
 		})
-		within(t, n.cfg.node.ID+" answers an operator", func() bool {
+		within(t, n.cfg.Node.ID+" answers an operator", func() bool {
 			p, err := tkcoordv1.NewAdminClient(conn).GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{})
 			if err == nil && (p.Version < version || p.Policies[0].Counters.GrantedTotal != granted) {
-				t.Fatalf("policies at %s: %v; want version %d with %d granted", n.cfg.node.ID, p, version, granted)
+				t.Fatalf("policies at %s: %v; want version %d with %d granted", n.cfg.Node.ID, p, version, granted)
 			}
 			return err == nil
 		})
@@ -223,28 +225,28 @@ func TestStrangersStayOut(t *testing.T) {
 	t.Parallel()
 	ours := newNode(t, "n1", "ours").start()
 	found(t, nil, ours)
-	within(t, "it is ready", func() bool { return ours.node.Ready() == nil })
+	within(t, "it is ready", func() bool { return ours.Node().Ready() == nil })
 	t.Run("name", func(t *testing.T) {
 		theirs := newNode(t, "n2", "theirs", ours).start()
 		within(t, "it says why", func() bool {
 			return strings.Contains(theirs.log.String(), "do cluster name and secret key agree?")
 		})
-		if code, _ := httpGet(t, theirs.cfg.http, "/readyz"); code != http.StatusServiceUnavailable {
+		if code, _ := httpGet(t, theirs.cfg.HTTPAddress, "/readyz"); code != http.StatusServiceUnavailable {
 			t.Errorf("/readyz of the stranger: %d", code)
 		}
 	})
 	t.Run("identity", func(t *testing.T) {
 		theirs := newNode(t, "n3", "ours").start() // a cluster of the same name
 		found(t, nil, theirs)
-		within(t, "it is ready", func() bool { return theirs.node.Ready() == nil })
+		within(t, "it is ready", func() bool { return theirs.Node().Ready() == nil })
 		theirs.stop()
-		theirs.cfg.node.Gossip.Join = []string{ours.node.Addresses().Gossip}
+		theirs.cfg.Node.Gossip.Join = []string{ours.Node().Addresses().Gossip}
 		theirs.start()
 		for _, n := range []*realNode{ours, theirs} {
-			within(t, n.cfg.node.ID+" says why", func() bool {
+			within(t, n.cfg.Node.ID+" says why", func() bool {
 				return strings.Contains(n.log.String(), "another cluster of the same name")
 			})
-			within(t, n.cfg.node.ID+" goes on alone", func() bool { return n.node.Ready() == nil && len(n.status().Members) == 1 })
+			within(t, n.cfg.Node.ID+" goes on alone", func() bool { return n.Node().Ready() == nil && len(n.status().Members) == 1 })
 		}
 	})
 	if v, o := votersOf(ours.status()); v != "n1" || o != "" {

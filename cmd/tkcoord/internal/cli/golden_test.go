@@ -2,7 +2,7 @@ package cli
 
 import (
 	"bytes"
-	stdflag "flag"
+	"flag"
 	"io"
 	"net"
 	"os"
@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
-var update = stdflag.Bool("update", false, "rewrite the golden files")
+var update = flag.Bool("update", false, "rewrite the golden files")
 
 // A result is what one command line did.
 type result struct {

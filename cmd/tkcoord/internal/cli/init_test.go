@@ -17,7 +17,7 @@ func TestInit(t *testing.T) {
 	t.Cleanup(func() { stopAll(nodes) })
 	var at []string
 	for _, n := range nodes {
-		at = append(at, n.cfg.grpc)
+		at = append(at, n.cfg.GRPCAddress)
 	}
 	limits := fileOf(t, "limits.yaml", "limiters:\n  api: {strategy: gcra, limit: 5, period: 1s, brust: 5}\n")
 	tkcoord(t, "init", at[0], at[1], at[0]).wants(t, exitUsage, `.*`+at[0]+` is named twice: name each node once.*\n`)
@@ -39,10 +39,10 @@ func TestInit(t *testing.T) {
 	}
 	// From its first answer on it serves its first policies.
 	for _, n := range nodes {
-		within(t, n.cfg.node.ID+" answers", func() bool {
-			_, err := throttlekitv1.NewRateLimiterClient(dialPlain(t, n.cfg.grpc)).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "k"})
+		within(t, n.cfg.Node.ID+" answers", func() bool {
+			_, err := throttlekitv1.NewRateLimiterClient(dialPlain(t, n.cfg.GRPCAddress)).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "k"})
 			if err != nil && status.Code(err) != codes.Unavailable {
-				t.Fatalf("%s: %v; want an answer, or Unavailable until there is one", n.cfg.node.ID, err)
+				t.Fatalf("%s: %v; want an answer, or Unavailable until there is one", n.cfg.Node.ID, err)
 			}
 			return err == nil
 		})
@@ -57,10 +57,10 @@ func TestInit(t *testing.T) {
 	// A new node is no reason for a new cluster, whoever is asked.
 	d := newNode(t, "d", "e2e", nodes[0]).start()
 	nodes = append(nodes, d)
-	within(t, "the new node is added", func() bool { return d.node.Ready() == nil })
+	within(t, "the new node is added", func() bool { return d.Node().Ready() == nil })
 	alone := newNode(t, "e", "e2e").start()
 	nodes = append(nodes, alone)
-	tkcoord(t, "init", alone.cfg.grpc, at[0]).wants(t, exitFailed, `tkcoord: init: no cluster was founded: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
+	tkcoord(t, "init", alone.cfg.GRPCAddress, at[0]).wants(t, exitFailed, `tkcoord: init: no cluster was founded: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
 }
 
 // A node that does not answer is waited for, then named. Those that would have been of
@@ -69,7 +69,7 @@ func TestInitWithoutOne(t *testing.T) {
 	t.Parallel() // it mostly waits
 	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start()}
 	t.Cleanup(func() { stopAll(nodes) })
-	a, b := nodes[0].cfg.grpc, nodes[1].cfg.grpc
+	a, b := nodes[0].cfg.GRPCAddress, nodes[1].cfg.GRPCAddress
 	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s").wants(t, exitFailed, `tkcoord: init: no cluster was founded: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
 	tkcoord(t, "init", a, b).wants(t, exitDone, "")
 }

@@ -3,7 +3,7 @@ package cli
 import (
 	"bytes"
 	"context"
-	stdflag "flag"
+	"flag"
 	"fmt"
 	"net/http"
 	"os"
@@ -34,15 +34,15 @@ const (
 )
 
 // long also runs what takes many seconds by its nature. .ci/run does.
-var long = stdflag.Bool("long", false, "also kill and replace nodes of a cluster, again and again")
+var long = flag.Bool("long", false, "also kill and replace nodes of a cluster, again and again")
 
 // timed enables the verdicts that depend on the speed of the machine. Only .ci/nightly sets it.
-var timed = stdflag.Bool("timed", false, "also judge how long the cluster takes; needs an idle machine")
+var timed = flag.Bool("timed", false, "also judge how long the cluster takes; needs an idle machine")
 
 func TestMain(m *testing.M) {
 	if os.Getenv(asProgram) == "" {
-		_ = stdflag.Set("test.parallel", "6") // Most tests mostly wait for clusters. The command line overrides this.
-		stdflag.Parse()
+		_ = flag.Set("test.parallel", "6") // Most tests mostly wait for clusters. The command line overrides this.
+		flag.Parse()
 		os.Exit(m.Run())
 	}
 	if size := os.Getenv(fileSize); size != "" {

@@ -16,10 +16,10 @@ func TestSafeToTakeDown(t *testing.T) {
 	}
 	t.Cleanup(func() { stopAll(nodes) })
 	found(t, nil, nodes...)
-	at := nodes[0].cfg.grpc
+	at := nodes[0].cfg.GRPCAddress
 	safe := func(want bool) func() bool {
 		return func() bool {
-			status, _ := httpGet(t, nodes[1].cfg.http, "/safez")
+			status, _ := httpGet(t, nodes[1].cfg.HTTPAddress, "/safez")
 			return (status == http.StatusOK) == want && (tkcoord(t, "member", "safe", "n2", "--addr", at).code == exitDone) == want
 		}
 	}

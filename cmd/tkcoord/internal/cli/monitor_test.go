@@ -207,11 +207,11 @@ func TestWatchShowsTheCluster(t *testing.T) {
 func TestKeysWantTheSecret(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "a", "c")
-	n.cfg.doors.monitorSecret = "s3cret"
+	n.cfg.MonitorSecrets = func() []string { return []string{"s3cret"} }
 	n.start()
 	found(t, nil, n)
-	within(t, "the node is ready", func() bool { return n.node.Ready() == nil })
-	conn := dialPlain(t, n.node.Addresses().GRPC)
+	within(t, "the node is ready", func() bool { return n.Node().Ready() == nil })
+	conn := dialPlain(t, n.Node().Addresses().GRPC)
 	calls := map[string]func(context.Context) error{
 		"GetSnapshot": func(ctx context.Context) error {
 			_, err := throttlekitv1.NewMonitorClient(conn).GetSnapshot(ctx, &throttlekitv1.GetSnapshotRequest{})

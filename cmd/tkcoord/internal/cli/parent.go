@@ -57,7 +57,7 @@ func (o *serveOptions) validateParent() error {
 
 // config returns how to reach the parent. The node shows its token if it has one, and else its certificate.
 func (o *parentOptions) config(files pki.Files, denied *pki.DenyList, log *slog.Logger) (federation.Config, error) {
-	c, creds := federation.Config{Addresses: o.addresses, Log: log}, insecure.NewCredentials()
+	c, creds := federation.Config{Addresses: o.addresses}, insecure.NewCredentials()
 	switch {
 	case o.tokenFile != "":
 		token, err := secretfile.OpenToken(o.tokenFile, log)
@@ -78,12 +78,4 @@ func (o *parentOptions) config(files pki.Files, denied *pki.DenyList, log *slog.
 	}
 	c.Options = append(c.Options, grpc.WithTransportCredentials(creds))
 	return c, nil
-}
-
-// closeAgent closes the connections to the parent, if there is one.
-func (p *process) closeAgent() error {
-	if p.agent == nil {
-		return nil
-	}
-	return p.agent.Close()
 }

@@ -14,6 +14,7 @@ const (
 	alertsFile    = "../../../../deploy/chart/tkcoord/watch/alerts.yaml"
 	dashboardFile = "../../../../deploy/chart/tkcoord/watch/dashboard.json"
 	runbook       = "../../../../docs/alerts.md"
+	metricsPage   = "../../../../docs/metrics.md"
 	runbookURL    = "https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#"
 )
 

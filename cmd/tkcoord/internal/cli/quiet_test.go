@@ -19,7 +19,7 @@ func TestDeadPeerIsToldOnce(t *testing.T) {
 	found(t, nil, nodes...)
 	ready := func() {
 		for _, n := range nodes {
-			within(t, "all are ready", func() bool { return n.node.Ready() == nil })
+			within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
 		}
 	}
 	ready()

@@ -178,7 +178,7 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 		if err := eu.kill(m); err != nil {
 			t.Fatal(err)
 		}
-		m.cfg.parent.Addresses = parents
+		m.cfg.Parent.Addresses = parents
 		if err := eu.start(m); err != nil {
 			t.Fatal(err)
 		}
@@ -207,7 +207,7 @@ func TestDestroyedRegionReturns(t *testing.T) {
 	destroy := []string{"region", "remove", "eu", "--destroyed", "--addr", root.addresses()}
 	// passTime steps the root's clock, so that the region has been silent for long enough.
 	passTime := func() {
-		node := root.members[0].proc.node
+		node := root.members[0].server.Node()
 		if _, err := node.Propose(t.Context(), fsm.Step{To: node.ClusterTime() + 11_000}); err != nil {
 			t.Fatal(err)
 		}

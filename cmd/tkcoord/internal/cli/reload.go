@@ -20,14 +20,14 @@ func surviveSignals() (hangups <-chan os.Signal, stop func()) {
 	return c, func() { signal.Stop(c) }
 }
 
-// attend reads the certificates again at each hangup, until ctx ends.
-func (p *process) attend(ctx context.Context, hangups <-chan os.Signal) {
+// reloadOnHangup reads the certificates again at each hangup, until ctx ends.
+func reloadOnHangup(ctx context.Context, hangups <-chan os.Signal, t *pki.TLS, log *slog.Logger) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-hangups:
-			p.log.Info("reload: SIGHUP reads certificates again; other settings need a restart", "certificates", reloadTLS(p.tls, p.log))
+			log.Info("reload: SIGHUP reads certificates again; other settings need a restart", "certificates", reloadTLS(t, log))
 		}
 	}
 }

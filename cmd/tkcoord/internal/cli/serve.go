@@ -17,10 +17,13 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"go.opentelemetry.io/otel"
+
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
-	"go.opentelemetry.io/otel"
 )
 
 // serveOptions are the settings of one node.
@@ -238,15 +241,15 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	hangups, stop := surviveSignals()
 	defer stop()
 	log := newLogger(stderr, o.logLevel, o.logFormat).With("node", o.nodeID)
-	c, err := o.processConfig(log)
+	c, err := o.serverConfig(log)
 	if err != nil {
 		return err
 	}
-	if c.otlp, err = newOTLPConfig(o.otlp, os.Getenv); err != nil {
+	if c.OTLP, err = newOTLPConfig(o.otlp, os.Getenv); err != nil {
 		return err
 	}
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("telemetry not sent", "err", err) })) // the exporters know no other way
-	c.node.Fatal = func(err error) {
+	c.Node.Fatal = func(err error) {
 		attrs := []any{"err", explainStart(err)}
 		if halt, ok := errors.AsType[*transport.HaltError](err); ok && halt.Stack != "" {
 			attrs = append(attrs, "stack", halt.Stack)
@@ -254,7 +257,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Error("node stops", attrs...)
 		os.Exit(exitFailed) // NB: raft must not run on without its store
 	}
-	p, err := openProcess(c)
+	s, err := server.Open(c)
 	if err != nil {
 		return explainStart(err)
 	}
@@ -270,32 +273,33 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	if o.expect != 0 {
 		log.Warn("--bootstrap-expect has no effect: a cluster is founded once, by tkcoord init")
 	}
-	o.doors.warn(log, o.tls == pki.Files{} && o.access.callers == "", !p.local())
+	o.doors.warn(log, o.tls == pki.Files{} && o.access.callers == "", !s.GRPCAddr().(*net.TCPAddr).IP.IsLoopback())
 	if o.gossipExposed() {
 		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
 	}
 	if o.access.roles == warn {
 		log.Warn("callers may do what their roles do not allow, which is only counted: tkcoord refused shows them", "setting", "--roles warn")
 	}
-	at := p.node.Addresses()
-	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s", o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + p.envoy.describe(" envoy=")
+	at := s.Node().Addresses()
+	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s", o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + envoyAddress(" envoy=", s)
 	fmt.Fprintln(stdout, "listening", where)
 	running, ended := context.WithCancel(ctx)
 	var saying sync.WaitGroup
 	saying.Go(func() {
-		if p.waitReady(running) == nil {
+		if s.WaitReady(running) == nil {
 			fmt.Fprintln(stdout, "ready", where)
 		}
 	})
-	saying.Go(func() { p.attend(running, hangups) })
-	err = p.Run(ctx)
+	saying.Go(func() { reloadOnHangup(running, hangups, c.Node.TLS, log) })
+	err = s.Run(ctx)
 	ended()
 	saying.Wait()
-	return errors.Join(err, p.Close())
+	return errors.Join(err, s.Close())
 }
 
-// processConfig turns checked settings into the configuration of a process.
-func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
+// serverConfig converts validated settings into the configuration of a node. It opens the files
+// that the settings name.
+func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 	n := o.tuning
 	n.ID, n.Cluster, n.Region, n.Version, n.DataDir = o.nodeID, o.cluster, o.region, buildVersion(), o.data
 	n.Log = log
@@ -303,42 +307,55 @@ func (o *serveOptions) processConfig(log *slog.Logger) (processConfig, error) {
 	if net.ParseIP(o.advertise) != nil { // of a name, gossip finds the address itself
 		_, port, err := net.SplitHostPort(o.gossip)
 		if err != nil {
-			return processConfig{}, fmt.Errorf("--gossip: %w", err)
+			return server.Config{}, fmt.Errorf("--gossip: %w", err)
 		}
 		n.Gossip.Advertise = net.JoinHostPort(o.advertise, port)
 	}
 	var err error
 	if n.Gossip.SecretKeys, err = openGossipKeys(o.gossipKey, o.access.gossipKeyFile, log); err != nil {
-		return processConfig{}, fmt.Errorf("--gossip-key: %w", err)
+		return server.Config{}, fmt.Errorf("--gossip-key: %w", err)
 	}
 	if o.access.callers != "" && (o.tls == pki.Files{}) {
 		callers, err := access.OpenCallers(o.access.callers, slog.New(slog.DiscardHandler)) // the server logs changes of the file
 		if err != nil {
-			return processConfig{}, fmt.Errorf("--callers: %w", err)
+			return server.Config{}, fmt.Errorf("--callers: %w", err)
 		}
 		n.Secrets = callers.NodeSecrets
 	}
 	if err := injectFaults(o, &n); err != nil {
-		return processConfig{}, err
+		return server.Config{}, err
 	}
-	c := processConfig{node: n, grpc: o.grpc, raft: o.raft, http: o.http, advertise: o.advertise, profiles: o.profiles, doors: o.doors, access: o.access, envoy: o.envoy, log: log}
+	c := server.Config{
+		Node:          n,
+		GRPCAddress:   o.grpc,
+		RaftAddress:   o.raft,
+		HTTPAddress:   o.http,
+		AdvertiseHost: o.advertise,
+		Fail:          rpc.FailMode(o.doors.fail),
+		Monitor:       o.doors.monitor != off,
+		Profiles:      o.profiles,
+		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, Handover: o.envoy.handover},
+	}
+	if err := o.access.configure(&c, &o.doors, log); err != nil {
+		return server.Config{}, err
+	}
 	var denied *pki.DenyList
 	if (o.tls != pki.Files{}) {
-		if c.node.TLS, err = o.tls.OpenNode(access.NodeName(o.nodeID, o.cluster), log); err != nil {
-			return processConfig{}, err
+		if c.Node.TLS, err = o.tls.OpenNode(access.NodeName(o.nodeID, o.cluster), log); err != nil {
+			return server.Config{}, err
 		}
 		denied, err = o.openDenyList(log)
 		if err != nil {
-			return processConfig{}, err
+			return server.Config{}, err
 		}
-		if err := c.node.TLS.UseDenyList(denied); err != nil {
-			return processConfig{}, err
+		if err := c.Node.TLS.UseDenyList(denied); err != nil {
+			return server.Config{}, err
 		}
 		if !o.access.plainGRPC {
-			c.doorTLS = c.node.TLS
+			c.GRPCTLS = c.Node.TLS
 		}
 	}
-	c.parent, err = o.parent.config(o.tls, denied, log)
+	c.Parent, err = o.parent.config(o.tls, denied, log)
 	return c, err
 }
 

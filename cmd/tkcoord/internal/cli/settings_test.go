@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
+
+	"github.com/tkcoord/tkcoord/server"
 )
 
 // A flag wins over the variable, that over the file, the file over the default.
@@ -120,16 +122,16 @@ func TestAdvertised(t *testing.T) {
 	if err := o.validate(); err != nil {
 		t.Fatal(err)
 	}
-	c, err := o.processConfig(textLog(t.Output()))
+	c, err := o.serverConfig(textLog(t.Output()))
 	if err != nil {
 		t.Fatal(err)
 	}
-	p, err := openProcess(c)
+	s, err := server.Open(c)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer p.Close()
-	at := p.node.Addresses()
+	defer s.Close()
+	at := s.Node().Addresses()
 	for door, address := range map[string]string{"gRPC": at.GRPC, "raft": at.Raft, "gossip": at.Gossip, "HTTP": at.HTTP} {
 		if !regexp.MustCompile(`^127\.0\.0\.1:[1-9]\d*$`).MatchString(address) {
 			t.Errorf("%s is advertised at %s", door, address)

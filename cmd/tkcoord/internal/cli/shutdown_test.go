@@ -28,27 +28,27 @@ func TestGracefulStop(t *testing.T) {
 	policies := parse(t, onePerHour)
 	for _, id := range []string{"n1", "n2", "n3"} {
 		n := newNode(t, id, "e2e", nodes...)
-		n.cfg.node.Heartbeat = time.Second // on a busy machine leadership must not move by itself
+		n.cfg.Node.Heartbeat = time.Second // on a busy machine leadership must not move by itself
 		nodes = append(nodes, n.start())
 	}
 	t.Cleanup(func() { stopAll(nodes) })
 	found(t, policies, nodes...)
 	for _, n := range nodes {
-		within(t, "all are ready", func() bool { return n.node.Ready() == nil })
+		within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
 	}
 	i := slices.IndexFunc(nodes, (*realNode).leads)
 	lead, others := nodes[i], slices.Delete(slices.Clone(nodes), i, i+1)
-	stream, err := tkcoordv1.NewEdgeClient(dialPlain(t, lead.cfg.grpc)).Watch(t.Context(), &tkcoordv1.WatchRequest{EdgeId: "e"})
+	stream, err := tkcoordv1.NewEdgeClient(dialPlain(t, lead.cfg.GRPCAddress)).Watch(t.Context(), &tkcoordv1.WatchRequest{EdgeId: "e"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if first, err := stream.Recv(); err != nil || first.Leader.GetAddress() != lead.cfg.grpc {
-		t.Fatalf("watch: %v, %v; want %s as the leader", first, err, lead.cfg.grpc)
+	if first, err := stream.Recv(); err != nil || first.Leader.GetAddress() != lead.cfg.GRPCAddress {
+		t.Fatalf("watch: %v, %v; want %s as the leader", first, err, lead.cfg.GRPCAddress)
 	}
 	lead.quit()
 	// From here on the process would free its directory and exit.
-	l, ok := lead.node.Leader()
-	if !ok || l.Address == "" || l.Address == lead.cfg.grpc {
+	l, ok := lead.Node().Leader()
+	if !ok || l.Address == "" || l.Address == lead.cfg.GRPCAddress {
 		t.Errorf("at its end the old leader knows of %+v, want the next one", l)
 	}
 	for err == nil {
@@ -60,7 +60,7 @@ func TestGracefulStop(t *testing.T) {
 	for i, n := range others {
 		want := int64(i + 1)
 		within(t, "the others grant", func() bool {
-			res, err := tkcoordv1.NewEdgeClient(dialPlain(t, n.cfg.grpc)).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
+			res, err := tkcoordv1.NewEdgeClient(dialPlain(t, n.cfg.GRPCAddress)).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
 				EdgeId: "e", Incarnation: 1, Seq: uint64(want), Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Need: want, Want: want}},
 			})
 			return err == nil && res.Answers[0].Granted == want

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/server"
 )
 
 const unitFile = "../../../../deploy/systemd/tkcoord.service"
@@ -27,7 +28,7 @@ func TestSystemdUnit(t *testing.T) {
 		t.Fatal("TimeoutStopSec is missing")
 	}
 	stop, err := time.ParseDuration(string(m[1]))
-	if least := 2 * (handOverTime + drainTime); err != nil || stop < least {
+	if least := 2 * (server.TransferTimeout + server.DrainTimeout); err != nil || stop < least {
 		t.Errorf("TimeoutStopSec=%s, %v, want %v or more", m[1], err, least)
 	}
 	analyze, err := exec.LookPath("systemd-analyze")

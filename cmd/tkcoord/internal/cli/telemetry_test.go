@@ -9,14 +9,16 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/policy"
 	colmetricpb "go.opentelemetry.io/proto/otlp/collector/metrics/v1"
 	coltracepb "go.opentelemetry.io/proto/otlp/collector/trace/v1"
 	commonpb "go.opentelemetry.io/proto/otlp/common/v1"
 	metricpb "go.opentelemetry.io/proto/otlp/metrics/v1"
 	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server"
 )
 
 // A collector takes what nodes send by OTLP.
@@ -105,19 +107,19 @@ func TestOTLP(t *testing.T) {
 	var nodes []*realNode
 	for _, id := range []string{"n1", "n2", "n3"} {
 		n := newNode(t, id, "e2e", nodes...)
-		n.cfg.otlp = otlpConfig{endpoint: c.at, metrics: true, traces: true}
+		n.cfg.OTLP = server.OTLPConfig{Endpoint: c.at, Metrics: true, Traces: true}
 		nodes = append(nodes, n.start())
 	}
 	found(t, f.Policies, nodes...)
 	asked := -1
 	within(t, "a follower is ready and knows the policies", func() bool {
 		asked = slices.IndexFunc(nodes, func(n *realNode) bool {
-			return n.node.Ready() == nil && !n.leads() && len(n.server.PolicyNames()) == 2
+			return n.Node().Ready() == nil && !n.leads() && len(n.RPC().PolicyNames()) == 2
 		})
 		return asked >= 0
 	})
-	leader := nodes[slices.IndexFunc(nodes, (*realNode).leads)].cfg.node.ID
-	limiter := throttlekitv1.NewRateLimiterClient(dialPlain(t, nodes[asked].node.Addresses().GRPC))
+	leader := nodes[slices.IndexFunc(nodes, (*realNode).leads)].cfg.Node.ID
+	limiter := throttlekitv1.NewRateLimiterClient(dialPlain(t, nodes[asked].Node().Addresses().GRPC))
 	if _, err := limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "customer-4711"}); err != nil {
 		t.Fatal(err)
 	}
@@ -134,7 +136,7 @@ func TestOTLP(t *testing.T) {
 		return nil
 	}
 	call := find("throttlekit.v1.RateLimiter/Check", nil)
-	if call.node != `"`+nodes[asked].cfg.node.ID+`"` || attributeOf(call.Attributes, "throttlekit.allowed") != "bool_value:true" {
+	if call.node != `"`+nodes[asked].cfg.Node.ID+`"` || attributeOf(call.Attributes, "throttlekit.allowed") != "bool_value:true" {
 		t.Errorf("call at %s: %v", call.node, call.Span)
 	}
 	log := find("tkcoord.propose", call.SpanId)
@@ -184,7 +186,7 @@ func TestOTLPSettings(t *testing.T) {
 				}
 				return
 			}
-			if err != nil || got.metrics != c.metrics || got.traces != c.traces {
+			if err != nil || got.Metrics != c.metrics || got.Traces != c.traces {
 				t.Errorf("%+v, %v; want metrics %v, traces %v", got, err, c.metrics, c.traces)
 			}
 		})

@@ -151,7 +151,7 @@ func (c *realCluster) knows(policy string) {
 		within(c.t, m.id+" to have the policies", func() bool {
 			m.mu.Lock()
 			defer m.mu.Unlock()
-			return m.proc.server.Configured(policy)
+			return m.server.RPC().Configured(policy)
 		})
 	}
 }
@@ -160,7 +160,7 @@ func (c *realCluster) knows(policy string) {
 func (c *realCluster) applied() (index uint64) {
 	for _, m := range c.members {
 		m.mu.Lock()
-		index = max(index, m.proc.node.Status().AppliedIndex)
+		index = max(index, m.server.Node().Status().AppliedIndex)
 		m.mu.Unlock()
 	}
 	return index

@@ -176,7 +176,7 @@ func TestTryLeaderless(t *testing.T) {
 	// NB: a node that was cut off before it heard of the policies has none to make a
 	// denial of.
 	within(t, "the node knows the policies", func() (known bool) {
-		alone.proc.node.Replica().Query(func(m *fsm.Machine) { known = m.PolicyVersion() > 0 })
+		alone.server.Node().Replica().Query(func(m *fsm.Machine) { known = m.PolicyVersion() > 0 })
 		return known
 	})
 	for _, m := range c.members {
@@ -187,7 +187,7 @@ func TestTryLeaderless(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	within(t, "the node has given up its leader", func() bool { _, known := alone.proc.node.Leader(); return !known })
+	within(t, "the node has given up its leader", func() bool { _, known := alone.server.Node().Leader(); return !known })
 	at := alone.addresses().GRPC
 	tkcoord(t, "check", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: check: the cluster could not decide; the node denies then \(tkcoord status shows whether there is a leader\)\n`)

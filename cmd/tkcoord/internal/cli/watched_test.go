@@ -4,7 +4,9 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"net/http/httptest"
 	"path/filepath"
 	"slices"
@@ -16,6 +18,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+	otelprom "go.opentelemetry.io/otel/exporters/prometheus"
+	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -176,14 +180,14 @@ func (a *admins) swap(ctx context.Context) {
 func useCluster(t *testing.T, c *children) string {
 	t.Helper()
 	reg := prometheus.NewRegistry()
-	meters, err := newMeters(reg, &telemetry{})
+	exporter, err := otelprom.New(otelprom.WithRegisterer(reg), otelprom.WithoutScopeInfo(), otelprom.WithoutTargetInfo())
 	if err != nil {
 		t.Fatal(err)
 	}
 	shown := httptest.NewServer(promhttp.HandlerFor(reg, promhttp.HandlerOpts{}))
 	t.Cleanup(shown.Close)
 	cfg := edge.DefaultConfig()
-	cfg.Meter = meters.Meter("edge")
+	cfg.Meter = sdkmetric.NewMeterProvider(sdkmetric.WithReader(exporter)).Meter("edge")
 	e := openEdge(t, c, "edge", newAdmissions(), cfg)
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -259,5 +263,17 @@ func lie(t testing.TB, c *children) {
 			req.Asks[0].Used = 200_000_000
 			return true
 		})
+	}
+}
+
+// saveSnapshot reads a snapshot to its end.
+func saveSnapshot(t testing.TB, admin tkcoordv1.AdminClient) {
+	t.Helper()
+	stream, err := admin.SaveSnapshot(t.Context(), &tkcoordv1.SaveSnapshotRequest{})
+	for err == nil {
+		_, err = stream.Recv()
+	}
+	if !errors.Is(err, io.EOF) {
+		t.Fatal(err)
 	}
 }

@@ -1,28 +1,51 @@
-package cli
+package server_test
 
 import (
 	"cmp"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"go.opentelemetry.io/otel/metric"
+	"go.opentelemetry.io/otel/metric/noop"
+
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/rpc"
-	"go.opentelemetry.io/otel/metric"
-	"go.opentelemetry.io/otel/metric/noop"
+	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
-const metricsPage = "../../../../docs/metrics.md"
+const metricsPage = "../docs/metrics.md"
+
+var update = flag.Bool("update", false, "rewrite the tables of "+metricsPage)
+
+const observedPolicies = `version: 2
+limiters:
+  api: {strategy: fixedWindow, limit: 4, period: 720h}
+  global: {strategy: fixedWindow, limit: 9, period: 1m, federated: {reserve: 0.5}}
+  jobs:
+    concurrency: {minLimit: 1, maxLimit: 1}
+  tokens:
+    tokenBudget: {budget: 1000, windowMs: 3600000}
+  tenants:
+    fairEscrow: {limit: 10, windowMs: 3600000}
+`
 
 // The page lists every metric that the code makes, and no other, with the type,
 // unit and text of its instrument, and the name and labels that Prometheus sees.
@@ -33,13 +56,11 @@ func TestMetricsPage(t *testing.T) {
 	if err != nil || rec == nil {
 		t.Fatal(err)
 	}
-	for _, err := range []error{(&metrics{}).instrument(node), watchNode(node, nil), watchGuards(node, nil), watchHub(node, nil), watchRegions(node, nil), watchParent(node, nil, nil), watchCertificates(node, nil)} {
-		if err != nil {
-			t.Fatal(err)
-		}
+	if err := server.CreateInstruments(node); err != nil {
+		t.Fatal(err)
 	}
 	reg := prometheus.NewRegistry()
-	meters, err := newMeters(reg, &telemetry{})
+	meters, err := server.NewMeterProvider(reg)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,12 +72,14 @@ func TestMetricsPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer forEnvoys.Drain()
-	c := startObserved(t, 1)
+	authority := newAuthority(t)
+	c := servertest.NewCluster(t, observedPolicies, servertest.WithServerConfig(func(cfg *server.Config) {
+		cfg.Node.TLS = nodeTLS(t, authority, cfg.Node.ID, cfg.Node.Cluster)
+	}))
 	busy(t, c, edges)
-	certifiedEdge(t, edges)
-	c.applyText(t, "global: {strategy: fixedWindow, limit: 9, period: 1m, federated: {reserve: 0.5}}").wants(t, exitDone, "")
-	ofRegion := labelsOf(t, c.withRegions("eu")[0].members[0].proc.metrics.registry)
-	seen, seenByEdges := labelsOf(t, c.members[0].proc.metrics.registry), labelsOf(t, reg)
+	certifiedEdge(t, authority, edges)
+	ofRegion := labelsOf(t, c.NewRegion("eu").Nodes[0].Server().Gatherer())
+	seen, seenByEdges := labelsOf(t, c.Nodes[0].Server().Gatherer()), labelsOf(t, reg)
 	for name, s := range ofRegion {
 		if _, has := seen[name]; !has {
 			seen[name] = s
@@ -91,13 +114,17 @@ func TestMetricsPage(t *testing.T) {
 }
 
 // busy makes a node and an edge do what each of their metrics counts.
-func busy(t *testing.T, c *realCluster, m metric.Meter) {
+func busy(t *testing.T, c *servertest.Cluster, m metric.Meter) {
 	t.Helper()
+	conn := c.Conn()
+	limiter := throttlekitv1.NewRateLimiterClient(conn)
 	for range 5 {
-		c.check(0, "api", "k")
+		if _, err := limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "k"}); err != nil {
+			t.Fatal(err)
+		}
 	}
 	for range 2 {
-		res, err := c.rateLimiter(0).Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "jobs"})
+		res, err := limiter.Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "jobs"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -105,14 +132,14 @@ func busy(t *testing.T, c *realCluster, m metric.Meter) {
 			continue
 		}
 		defer func() { // one that was released makes the first round trip
-			if _, err := c.rateLimiter(0).Release(t.Context(), &throttlekitv1.ReleaseRequest{LeaseId: res.LeaseId}); err != nil {
+			if _, err := limiter.Release(t.Context(), &throttlekitv1.ReleaseRequest{LeaseId: res.LeaseId}); err != nil {
 				t.Fatal(err)
 			}
 		}()
 	}
-	saveSnapshot(t, c.admin(0))
-	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.EdgeID, cfg.Meter = []string{c.members[0].addresses().GRPC}, "e", m
+	saveSnapshot(t, tkcoordv1.NewAdminClient(conn))
+	cfg := c.EdgeConfig()
+	cfg.Meter = m
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -126,11 +153,40 @@ func busy(t *testing.T, c *realCluster, m metric.Meter) {
 	}
 }
 
-// certifiedEdge opens an edge with a certificate, for what it measures of that.
-func certifiedEdge(t testing.TB, m metric.Meter) {
+// newAuthority creates a certificate authority and returns its directory.
+func newAuthority(t testing.TB) string {
 	t.Helper()
+	dir := t.TempDir()
+	if err := ca.Create(dir, time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// nodeTLS issues and loads the certificate of a node.
+func nodeTLS(t testing.TB, authority, id, cluster string) *pki.TLS {
+	t.Helper()
+	files, err := ca.IssueNode(ca.Request{Dir: authority, Cluster: cluster, Name: id, Validity: time.Hour})
+	if err != nil {
+		t.Fatal(err)
+	}
+	tls, err := files.OpenNode(access.NodeName(id, cluster), slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return tls
+}
+
+// certifiedEdge opens an edge with a certificate, for what it measures of that.
+func certifiedEdge(t testing.TB, authority string, m metric.Meter) {
+	t.Helper()
+	files, err := ca.IssueClient(ca.Request{Dir: authority, Cluster: "test", Name: "edge", Validity: time.Hour})
+	if err != nil {
+		t.Fatal(err)
+	}
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.Meter, cfg.TLSFiles = []string{"127.0.0.1:1"}, m, edge.TLSFiles(strangersCertificate(t))
+	cfg.Addresses, cfg.Meter, cfg.TLSFiles = []string{"127.0.0.1:1"}, m, edge.TLSFiles(files)
+	cfg.Logger = slog.New(slog.DiscardHandler)
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -1,4 +1,4 @@
-package cli
+package server
 
 import (
 	"context"
@@ -136,6 +136,19 @@ func (m *metrics) labels(k1, v1, k2, v2 string) metric.MeasurementOption {
 	o := metric.WithAttributeSet(attribute.NewSet(attrs...))
 	m.made.Store(key, o)
 	return o
+}
+
+// registerObservers registers the metrics that are read from the components at each collection.
+// The meter own gets the tkcoord.* metrics, and contract gets the throttlekit.* metrics.
+func (s *Server) registerObservers(own, contract metric.Meter) error {
+	return errors.Join(
+		watchNode(own, s.node),
+		watchGuards(contract, s.node),
+		watchHub(own, s.hub),
+		watchRegions(own, s.node),
+		watchParent(own, s.node, s.parent),
+		watchCertificates(own, s.cfg.Node.TLS),
+	)
 }
 
 // watchNode registers what is read off a node when metrics are collected.

@@ -1,4 +1,4 @@
-package bubble
+package memnet
 
 import (
 	"io"
@@ -15,7 +15,7 @@ import (
 //
 // Waiting is by a sync.Cond: to a bubble that is idleness, so time goes on.
 type pipe struct {
-	net      *network
+	net      *Network
 	from, to string // hosts
 
 	mu        sync.Mutex // guards the rest
@@ -45,7 +45,7 @@ type deadline struct {
 const window = 256 << 10
 
 // newPipes returns the two directions of a connection.
-func newPipes(n *network, from, to string) (there, back *pipe) {
+func newPipes(n *Network, from, to string) (there, back *pipe) {
 	there, back = &pipe{net: n, from: from, to: to}, &pipe{net: n, from: to, to: from}
 	there.change, back.change = sync.NewCond(&there.mu), sync.NewCond(&back.mu)
 	there.back, back.back = back, there

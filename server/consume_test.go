@@ -1,4 +1,4 @@
-package cli
+package server_test
 
 import (
 	"context"
@@ -6,14 +6,16 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // partAt returns a part under a policy, once the node has that policy.
-func partAt(t *testing.T, p *process, name, key string, cost int64) policy.Part {
+func partAt(t *testing.T, s *server.Server, name, key string, cost int64) policy.Part {
 	t.Helper()
 	for {
-		all, changed := p.server.Policies()
+		all, changed := s.RPC().Policies()
 		for _, found := range all {
 			if found.Name == name {
 				return policy.Part{Policy: found, Key: key, Cost: cost, Local: true}
@@ -27,11 +29,11 @@ func partAt(t *testing.T, p *process, name, key string, cost int64) policy.Part 
 	}
 }
 
-func consumeAt(t *testing.T, p *process, parts ...policy.Part) []strategy.Consumption {
+func consumeAt(t *testing.T, s *server.Server, parts ...policy.Part) []strategy.Consumption {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	all := p.server.Consume(ctx, parts)
+	all := s.RPC().Consume(ctx, parts)
 	for _, c := range all {
 		if c.Err != nil {
 			t.Fatal(c.Err)
@@ -44,23 +46,23 @@ func consumeAt(t *testing.T, p *process, parts ...policy.Part) []strategy.Consum
 // of its regions, and recall the credits that those nodes hold.
 func TestConsumeInATreeOfClusters(t *testing.T) {
 	t.Parallel() // It mostly waits.
-	root := startReal(t, 3, `version: 2
+	root := servertest.NewCluster(t, `version: 2
 limiters:
   tokens: {strategy: fixedWindow, limit: 1000, period: 8760h}
   reserved: {strategy: fixedWindow, limit: 1000, period: 8760h, federated: {reserve: 0.4}}
-`)
-	region := root.withRegions("eu")[0]
-	region.applyText(t, "own: {strategy: fixedWindow, limit: 50, period: 8760h}", "--local").wants(t, exitDone, "")
-	eu := region.members[0].proc
-	nodes := []*process{root.members[0].proc, root.members[1].proc, root.members[2].proc, eu}
+`, servertest.WithNodes(3))
+	region := root.NewRegion("eu")
+	region.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 50, period: 8760h}")
+	eu := region.Nodes[0].Server()
+	nodes := []*server.Server{root.Nodes[0].Server(), root.Nodes[1].Server(), root.Nodes[2].Server(), eu}
 
 	t.Run("policies of the root and of the region in one call", func(t *testing.T) {
 		got := consumeAt(t, eu, partAt(t, eu, "own", "k", 600), partAt(t, eu, "tokens", "k", 600))
 		if got[0].Balance != -550 || got[1].Balance != 400 {
 			t.Errorf("Consume = %+v, want balances of -550 and 400", got)
 		}
-		for i, p := range nodes {
-			if got := consumeAt(t, p, partAt(t, p, "tokens", "k", 150))[0]; got.Allowed != (i < 2) {
+		for i, s := range nodes {
+			if got := consumeAt(t, s, partAt(t, s, "tokens", "k", 150))[0]; got.Allowed != (i < 2) {
 				t.Errorf("node %d: Consume = %+v after %d of 1000", i, got, 600+150*i)
 			}
 		}
@@ -68,8 +70,8 @@ limiters:
 	t.Run("recall", func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		for i, p := range nodes {
-			v, err := p.tier.CheckAll(ctx, []policy.Part{partAt(t, p, "tokens", "leased", 1)})
+		for i, s := range nodes {
+			v, err := s.Tier().CheckAll(ctx, []policy.Part{partAt(t, s, "tokens", "leased", 1)})
 			if err != nil || !v.Decision().Allowed {
 				t.Fatalf("node %d: CheckAll = %+v, %v", i, v, err)
 			}

@@ -1,11 +1,9 @@
-package cli
+package server
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"net/url"
-	"strings"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
@@ -17,47 +15,6 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// An otlpConfig says what is sent by OTLP, over gRPC. The exporters themselves read the
-// rest of the standard variables: OTEL_EXPORTER_OTLP_HEADERS, _CERTIFICATE, _TIMEOUT and
-// so on, OTEL_METRIC_EXPORT_INTERVAL, OTEL_TRACES_SAMPLER, OTEL_RESOURCE_ATTRIBUTES.
-type otlpConfig struct {
-	endpoint        string // URL; "" leaves it to the standard variables
-	metrics, traces bool
-}
-
-// newOTLPConfig decides by the flag and the standard variables: nothing is sent
-// unless one of them names an endpoint.
-func newOTLPConfig(endpoint string, getenv func(string) string) (otlpConfig, error) {
-	c := otlpConfig{endpoint: endpoint}
-	if endpoint != "" {
-		if u, err := url.Parse(endpoint); err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" {
-			return c, fmt.Errorf("--otlp-endpoint: got %q, want http://HOST:PORT or, with TLS, https://HOST:PORT", endpoint)
-		}
-	}
-	var errs []error
-	signal := func(name string) bool {
-		exporter := getenv("OTEL_" + name + "_EXPORTER")
-		if exporter != "" && exporter != "otlp" && exporter != "none" {
-			errs = append(errs, fmt.Errorf("OTEL_%s_EXPORTER: got %q, want otlp or none", name, exporter))
-		}
-		to := endpoint != "" || getenv("OTEL_EXPORTER_OTLP_ENDPOINT") != "" || getenv("OTEL_EXPORTER_OTLP_"+name+"_ENDPOINT") != ""
-		if !to || exporter == "none" {
-			return false
-		}
-		for _, v := range []string{"OTEL_EXPORTER_OTLP_PROTOCOL", "OTEL_EXPORTER_OTLP_" + name + "_PROTOCOL"} {
-			if p := getenv(v); p != "" && p != "grpc" {
-				errs = append(errs, fmt.Errorf("%s: got %q, want grpc", v, p))
-			}
-		}
-		return true
-	}
-	c.metrics, c.traces = signal("METRICS"), signal("TRACES")
-	if strings.EqualFold(getenv("OTEL_SDK_DISABLED"), "true") {
-		c.metrics, c.traces = false, false
-	}
-	return c, errors.Join(errs...)
-}
-
 // A telemetry is what one node sends by OTLP. The zero value sends nothing.
 type telemetry struct {
 	resource *resource.Resource
@@ -67,9 +24,9 @@ type telemetry struct {
 
 // openTelemetry makes the exporters. They connect when there is something to send,
 // and try again by themselves.
-func openTelemetry(ctx context.Context, c otlpConfig, node, cluster, region, version string) (*telemetry, error) {
+func openTelemetry(ctx context.Context, c OTLPConfig, node, cluster, region, version string) (*telemetry, error) {
 	t := &telemetry{}
-	if !c.metrics && !c.traces {
+	if !c.Metrics && !c.Traces {
 		return t, nil
 	}
 	own := resource.NewSchemaless(
@@ -84,19 +41,19 @@ func openTelemetry(ctx context.Context, c otlpConfig, node, cluster, region, ver
 	if err != nil {
 		return nil, fmt.Errorf("OTEL_RESOURCE_ATTRIBUTES: %w", err)
 	}
-	if c.metrics {
+	if c.Metrics {
 		var o []otlpmetricgrpc.Option
-		if c.endpoint != "" {
-			o = append(o, otlpmetricgrpc.WithEndpointURL(c.endpoint))
+		if c.Endpoint != "" {
+			o = append(o, otlpmetricgrpc.WithEndpointURL(c.Endpoint))
 		}
 		if t.metrics, err = otlpmetricgrpc.New(ctx, o...); err != nil {
 			return nil, fmt.Errorf("OTLP metrics: %w", err)
 		}
 	}
-	if c.traces {
+	if c.Traces {
 		var o []otlptracegrpc.Option
-		if c.endpoint != "" {
-			o = append(o, otlptracegrpc.WithEndpointURL(c.endpoint))
+		if c.Endpoint != "" {
+			o = append(o, otlptracegrpc.WithEndpointURL(c.Endpoint))
 		}
 		exporter, err := otlptracegrpc.New(ctx, o...)
 		if err != nil {

@@ -1,0 +1,83 @@
+package server
+
+import (
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/server/envoy/quota"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// Config describes one node. Start from DefaultConfig.
+type Config struct {
+	// Node configures Raft, gossip, storage and the clocks. Its logger is used by all components.
+	// Open sets the Raft listener, the advertised addresses and the hooks for metrics and traces.
+	Node transport.NodeConfig
+
+	// GRPCAddress, RaftAddress and HTTPAddress are the host:port addresses to listen on. Port 0
+	// picks a free port. If HTTPAddress is empty, the node does not serve HTTP.
+	GRPCAddress, RaftAddress, HTTPAddress string
+	// AdvertiseHost is the host name or IP address at which others reach those three listeners.
+	// If it is empty, the node advertises the IP address of each listener.
+	AdvertiseHost string
+	// Network replaces the operating system's network for all traffic except OTLP. It may be nil.
+	Network Network
+
+	// GRPCTLS secures the gRPC listener and the gRPC connections to other nodes. If it is nil, they
+	// use plaintext. Node.TLS secures the Raft connections.
+	GRPCTLS *pki.TLS
+	// Callers assigns roles to tokens, and to certificates that name no role. Without Callers and
+	// GRPCTLS, every caller may do everything.
+	Callers *access.Callers
+	// Lenient makes the node count the requests that a caller's role forbids, instead of refusing
+	// them.
+	Lenient bool
+	// FleetSecrets and MonitorSecrets return the shared secrets that the Fleet and Monitor services
+	// accept. They may be nil.
+	FleetSecrets, MonitorSecrets func() []string
+
+	// Fail says how checks are answered while the cluster cannot decide them.
+	Fail rpc.FailMode
+	// Monitor enables the Monitor service, which reveals the keys of requests.
+	Monitor bool
+	// Profiles enables /debug/pprof/ on the HTTP listener.
+	Profiles bool
+
+	// Parent makes the cluster a region of another cluster. It has no addresses in a root cluster.
+	Parent federation.Config
+	Envoy  EnvoyConfig
+	OTLP   OTLPConfig
+}
+
+// EnvoyConfig configures the listener for Envoy's rate limit and quota services.
+type EnvoyConfig struct {
+	// Address is the host:port to listen on. If it is empty, the node does not serve Envoy.
+	Address string
+	// Insecure turns off TLS and authorization on this listener.
+	Insecure bool
+	// Handover is the longest time that a quota assignment is assumed to take to reach an Envoy. An
+	// assignment that takes longer can be spent after its window has ended.
+	Handover time.Duration
+}
+
+// OTLPConfig selects the signals that the node exports by OTLP over gRPC. The zero value exports
+// nothing. The exporters read their other settings from the standard OTEL_* environment variables.
+type OTLPConfig struct {
+	// Endpoint is the URL of the collector. If it is empty, the environment variables name it.
+	Endpoint        string
+	Metrics, Traces bool
+}
+
+// DefaultConfig returns a configuration that lacks only the node's ID, its data directory and its
+// addresses.
+func DefaultConfig() Config {
+	return Config{
+		Node:    transport.DefaultNodeConfig(),
+		Fail:    rpc.FailClosed,
+		Monitor: true,
+		Envoy:   EnvoyConfig{Handover: quota.DefaultConfig().Handover},
+	}
+}

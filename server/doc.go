@@ -1,0 +1,57 @@
+// Package server runs one complete tkcoord node. It connects the Raft node of package transport to
+// the gRPC services, the Envoy listener, the HTTP endpoints, the metrics and, in a region, the link
+// to the parent cluster. The commands "tkcoord serve" and "tkcoord dev" and all in-process test
+// clusters start their nodes through this package, so tests run the same wiring as production.
+//
+// # Lifecycle
+//
+// [Open] binds the listeners, opens the data directory and builds the components. [Server.Run]
+// serves until its context ends, and [Server.Close] releases what Open acquired. A node with an
+// empty data directory waits until it is bootstrapped into a new cluster or added to an existing
+// one.
+//
+// A graceful shutdown has four steps. The node sends its Envoys to other nodes, transfers
+// leadership, returns its unspent credits to the leader, and waits for the requests in flight.
+// [Server.Kill] skips the first three.
+//
+// # Components
+//
+// An arrow points from a caller to the component that it calls.
+//
+//	SDK, CLI, other nodes        Envoy               Prometheus, probes
+//	         |                     |                        |
+//	         v                     v                        v
+//	        rpc <--------------- envoy                   http.go
+//	       | | ^                   |
+//	       | | +-----> tier <------+
+//	       | v
+//	       | federation ---> parent cluster
+//	       v   v
+//	     transport (Raft) ---> fsm
+//
+// Package rpc authorizes each request, and either proposes it as a command or forwards it to the
+// leader. Package tier decides two-tier checks locally, from credits that the node leases in the
+// same way as an SDK client. Package envoy implements Envoy's rate limit and quota services on top
+// of those two. Package monitor aggregates the decisions of the node for the Monitor service and
+// the metrics.
+//
+// # Testing
+//
+// The package reads no flags and installs no signal handlers. [Config.Network] replaces the
+// sockets, and the OpenDisk and Clocks fields of [Config.Node] replace the Raft stores and the
+// clocks. A node then also runs under [testing/synctest]. Package servertest builds a cluster in
+// this way.
+//
+// # Reading order
+//
+//  1. config.go lists everything that a node can be configured with.
+//  2. server.go has the lifecycle, and shows how the components depend on each other.
+//  3. network.go opens the listeners and installs a replacement network.
+//  4. tier.go and envoy.go wire up the two components that spend leased credits.
+//  5. http.go serves the health probes and the metrics.
+//  6. metrics*.go define the instruments, and telemetry.go exports them by OTLP.
+//
+// To follow a request further, continue with package rpc and then package transport.
+//
+// This package is not a stable API.
+package server

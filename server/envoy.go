@@ -1,0 +1,63 @@
+package server
+
+import (
+	"errors"
+	"sync/atomic"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/envoy"
+	"github.com/tkcoord/tkcoord/server/envoy/quota"
+	"github.com/tkcoord/tkcoord/server/monitor"
+)
+
+// openEnvoy creates the server for the Envoy listener, if the node has one.
+func (s *Server) openEnvoy() (err error) {
+	if s.listeners.envoy == nil {
+		return nil
+	}
+	quotas := quota.DefaultConfig()
+	quotas.Handover = s.cfg.Envoy.Handover
+	quotas.Edge.EdgeID = nodeEdgePrefix + s.node.ID() + ":envoy"
+	quotas.Exchange = s.rpc.Exchange
+	quotas.Edge.Monotonic = s.cfg.Node.Clocks.Monotonic
+	quotas.Edge.Logger = s.log
+	quotas.Reported = func(p *policy.Policy, key string, allowed, denied int64) {
+		s.hub.Traffic(monitor.Traffic{
+			Policy: p.Name, Strategy: string(p.Strategy), Key: key, Admitted: allowed, Denied: denied, Limit: int64(p.Limit),
+		})
+	}
+	cfg := envoy.Config{
+		Ready:    s.envoyReadiness(s.parent != nil),
+		Policies: s.rpc.Policies,
+		Clock:    s.node.ClusterTime,
+		Tier:     s.tier,
+		Peek:     s.rpc.Peek,
+		Consume:  s.rpc.Consume,
+		Record:   s.recorder.StackDecision,
+		Quota:    quotas,
+		Meter:    s.metrics.meter(),
+		Log:      s.log,
+	}
+	if !s.cfg.Envoy.Insecure {
+		cfg.Credentials, cfg.Authorize, cfg.GuardStream = s.rpc.Credentials(), s.rpc.Authorize, s.rpc.GuardStream
+	}
+	s.envoy, err = envoy.NewServer(cfg)
+	return err
+}
+
+// envoyReadiness returns the function for envoy.Config.Ready. A new region is not ready until it
+// has received the root's policies, because it would know no domain and allow every request.
+func (s *Server) envoyReadiness(isRegion bool) func() error {
+	var mirrored atomic.Bool
+	return func() error {
+		if err := s.node.Ready(); err != nil || !isRegion || mirrored.Load() {
+			return err
+		}
+		s.node.Replica().Query(func(m *fsm.Machine) { mirrored.Store(m.Parent().Mirrored != 0) })
+		if !mirrored.Load() {
+			return errors.New("the policies of the root have not come yet")
+		}
+		return nil
+	}
+}

@@ -1,0 +1,28 @@
+package server
+
+import (
+	"errors"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/tkcoord/tkcoord/server/tier"
+	"go.opentelemetry.io/otel/metric"
+	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
+)
+
+// The tests of this package are external, because package servertest imports it.
+
+func (s *Server) Tier() *tier.Tier { return s.tier }
+
+func (s *Server) Gatherer() prometheus.Gatherer { return s.metrics.registry }
+
+func (s *Server) EnvoyReady(isRegion bool) error { return s.envoyReadiness(isRegion)() }
+
+// NewMeterProvider returns a provider that exports to reg under the same naming rules as a node.
+func NewMeterProvider(reg *prometheus.Registry) (*sdkmetric.MeterProvider, error) {
+	return newMeters(reg, &telemetry{})
+}
+
+// CreateInstruments creates all instruments of this package with meter, which must not collect.
+func CreateInstruments(meter metric.Meter) error {
+	return errors.Join(new(metrics).instrument(meter), new(Server).registerObservers(meter, meter))
+}

@@ -1,0 +1,264 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"time"
+
+	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/server/envoy"
+	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/tier"
+	"github.com/tkcoord/tkcoord/transport"
+	"golang.org/x/sync/errgroup"
+)
+
+// These timeouts bound the steps of a graceful shutdown.
+const (
+	// TransferTimeout is how long a leader tries to transfer its leadership.
+	TransferTimeout = 3 * time.Second
+	// DrainTimeout is how long the gRPC server waits for the requests in flight.
+	DrainTimeout = 5 * time.Second
+)
+
+// A Server is one node of a cluster with all of its services.
+type Server struct {
+	cfg Config
+	log *slog.Logger
+
+	// Open creates the components in this order.
+	listeners listeners
+	telemetry *telemetry
+	metrics   *metrics
+	node      *transport.Node
+	parent    *federation.Agent // parent is nil in a root cluster.
+	hub       *monitor.Hub
+	recorder  *rpc.Recorder
+	rpc       *rpc.Server
+	tier      *tier.Tier
+	envoy     *envoy.Server // envoy is nil without an Envoy listener.
+
+	killed context.Context // killed ends when Kill is called.
+	kill   context.CancelFunc
+}
+
+// Open binds the listeners, opens the data directory and starts Raft. The node does not answer
+// requests until Run is called. The caller must call Close unless Open returns an error.
+func Open(cfg Config) (*Server, error) {
+	s := &Server{cfg: cfg, log: cfg.Node.Log}
+	s.killed, s.kill = context.WithCancel(context.Background())
+	steps := []func() error{
+		s.listen,
+		s.openMetrics,
+		s.openNode,
+		s.openParent,
+		s.openRPC,
+		s.openTier,
+		s.openEnvoy,
+		func() error { return s.registerObservers(s.metrics.meter(), s.metrics.contractMeter()) },
+	}
+	for _, step := range steps {
+		if err := step(); err != nil {
+			return nil, errors.Join(err, s.Close())
+		}
+	}
+	return s, nil
+}
+
+func (s *Server) listen() error {
+	if err := s.listeners.open(&s.cfg); err != nil {
+		return err
+	}
+	if s.cfg.Network != nil {
+		s.cfg.useNetwork(s.listeners.gossip)
+	}
+	return nil
+}
+
+func (s *Server) openMetrics() (err error) {
+	n := &s.cfg.Node
+	if s.telemetry, err = openTelemetry(context.Background(), s.cfg.OTLP, n.ID, n.Cluster, n.Region, n.Version); err != nil {
+		return err
+	}
+	s.metrics, err = newMetrics(s.telemetry)
+	return err
+}
+
+func (s *Server) openNode() error {
+	cfg := s.cfg.Node
+	cfg.RaftListener = s.listeners.raft
+	cfg.RaftAddress = advertisedAddress(s.listeners.raft, s.cfg.AdvertiseHost)
+	cfg.GRPCAddress = advertisedAddress(s.listeners.grpc, s.cfg.AdvertiseHost)
+	cfg.HTTPAddress = advertisedAddress(s.listeners.http, s.cfg.AdvertiseHost)
+	cfg.Observe = s.metrics.observeStore
+	cfg.Timed = s.telemetry.tracer() != nil
+	node, err := transport.OpenNode(cfg)
+	if err != nil {
+		return err
+	}
+	s.node = node
+	return nil
+}
+
+func (s *Server) openParent() (err error) {
+	if len(s.cfg.Parent.Addresses) == 0 {
+		return nil
+	}
+	cfg := s.cfg.Parent
+	cfg.Log = s.log
+	s.parent, err = federation.Open(s.node, cfg)
+	return err
+}
+
+func (s *Server) openRPC() (err error) {
+	s.hub = monitor.New(monitor.Config{
+		Now:        func() int64 { return int64(s.node.ClusterTime()) },
+		Configured: func() []string { return s.rpc.PolicyNames() },
+	})
+	if s.recorder, err = rpc.NewRecorder(s.hub, s.metrics.contractMeter()); err != nil {
+		return err
+	}
+	cfg := rpc.Config{
+		Listener:       s.listeners.grpc,
+		TLS:            s.cfg.GRPCTLS,
+		Callers:        s.cfg.Callers,
+		Lenient:        s.cfg.Lenient,
+		FleetSecrets:   s.cfg.FleetSecrets,
+		MonitorSecrets: s.cfg.MonitorSecrets,
+		Fail:           s.cfg.Fail,
+		Monitor:        s.cfg.Monitor,
+		Hub:            s.hub,
+		Record:         s.recorder,
+		Observe:        s.metrics.observeCall,
+		Undecided:      s.metrics.observeUndecided,
+		Refused:        s.metrics.observeRefused,
+		Traces:         s.telemetry.tracer(),
+		Log:            s.log,
+	}
+	if s.cfg.Network != nil {
+		cfg.Dial = s.cfg.Network.Dial
+	}
+	if s.cfg.Node.TLS != nil {
+		cfg.DenyList = s.cfg.Node.TLS.DenyList()
+	}
+	if s.parent != nil {
+		cfg.Parent = s.parent
+	}
+	s.rpc = rpc.NewServer(cfg, s.node)
+	return nil
+}
+
+// Run serves until ctx ends, and then shuts the node down gracefully and returns nil. It returns
+// earlier if Kill is called or a component fails. Run must be called at most once.
+func (s *Server) Run(ctx context.Context) error {
+	// The components keep running after ctx has ended, because a graceful shutdown needs them.
+	running, stop := context.WithCancel(context.WithoutCancel(ctx))
+	defer stop()
+	g, running := errgroup.WithContext(running)
+	g.Go(func() error { return s.node.Run(running, s.rpc.Peers()) })
+	g.Go(func() error { return s.rpc.Run(running, DrainTimeout) })
+	if s.envoy != nil {
+		g.Go(func() error { return s.envoy.Run(running, s.listeners.envoy) })
+	}
+	if s.listeners.http != nil {
+		metrics := &scrape{contract: s.rpc.WriteMetrics, rest: s.metrics.registry, log: s.log}
+		g.Go(func() error {
+			return serveHTTP(running, s.listeners.http, httpHandler(s.node, metrics, s.cfg.Profiles))
+		})
+	}
+	select {
+	case <-running.Done():
+	case <-s.killed.Done():
+	case <-ctx.Done():
+		s.prepareShutdown()
+	}
+	stop()
+	return g.Wait()
+}
+
+// prepareShutdown moves the work of this node to the other nodes while it can still reach them.
+func (s *Server) prepareShutdown() {
+	if s.envoy != nil {
+		s.envoy.Drain()
+	}
+	ctx, cancel := context.WithTimeout(s.killed, TransferTimeout)
+	defer cancel()
+	if err := s.node.HandOver(ctx); err != nil && s.killed.Err() == nil {
+		s.log.Warn("leadership not handed over", "err", err)
+	}
+	if err := s.tier.Close(); err != nil {
+		s.log.Warn("some credits of this node were not given back", "err", err)
+	}
+}
+
+// Kill makes Run return without transferring leadership or returning credits, so that the rest of
+// the cluster sees a crash. Kill does not wait for Run, and may be called more than once.
+func (s *Server) Kill() { s.kill() }
+
+// Close stops Raft and releases the listeners and the data directory. If Run was called, it must
+// have returned.
+func (s *Server) Close() error {
+	// Open also calls Close after a failure, when only some of the components exist.
+	if s.tier != nil {
+		s.tier.Abandon()
+	}
+	s.closeMetrics() // The last export reads the node, so the node must still be open.
+	var errs []error
+	if s.node != nil {
+		errs = append(errs, s.node.Close())
+	}
+	if s.parent != nil {
+		errs = append(errs, s.parent.Close())
+	}
+	return errors.Join(append(errs, s.listeners.close())...)
+}
+
+// closeMetrics exports the remaining metrics and spans. An unreachable collector is only logged.
+func (s *Server) closeMetrics() {
+	var err error
+	if s.metrics != nil {
+		err = s.metrics.Close()
+	}
+	if s.telemetry != nil {
+		err = errors.Join(err, s.telemetry.Close())
+	}
+	if err != nil {
+		s.log.Warn("telemetry not sent", "err", err)
+	}
+}
+
+// WaitReady blocks until the node is ready for traffic. It returns the error of ctx if ctx ends
+// first.
+func (s *Server) WaitReady(ctx context.Context) error {
+	t := time.NewTicker(10 * time.Millisecond)
+	defer t.Stop()
+	for s.node.Ready() != nil {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-t.C:
+		}
+	}
+	return nil
+}
+
+// Node returns the Raft node.
+func (s *Server) Node() *transport.Node { return s.node }
+
+// RPC returns the gRPC server.
+func (s *Server) RPC() *rpc.Server { return s.rpc }
+
+// GRPCAddr returns the local address of the gRPC listener. Node().Addresses() returns the
+// advertised addresses.
+func (s *Server) GRPCAddr() net.Addr { return s.listeners.grpc.Addr() }
+
+// EnvoyAddr returns the local address of the Envoy listener, or nil if the node has none.
+func (s *Server) EnvoyAddr() net.Addr {
+	if s.listeners.envoy == nil {
+		return nil
+	}
+	return s.listeners.envoy.Addr()
+}

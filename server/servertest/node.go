@@ -1,0 +1,177 @@
+package servertest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"time"
+
+	"github.com/hashicorp/raft"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/memnet"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/transport/store"
+)
+
+// Every node listens on these ports of its own IP address in the in-memory network.
+const (
+	grpcPort   = "7700"
+	raftPort   = "7701"
+	gossipPort = "7702"
+	envoyPort  = "7704"
+)
+
+// A Node is one member of a Cluster. It keeps its data when it is stopped or killed.
+type Node struct {
+	// Name is the ID of the node: "n1", "n2" and so on.
+	Name string
+
+	cluster *Cluster
+	ip      string
+	config  server.Config
+
+	// These fields describe the current run. server is nil while the node is down.
+	server *server.Server
+	host   *memnet.Host
+	cancel context.CancelFunc // cancel starts a graceful shutdown.
+	done   chan error         // done receives the result of server.Run.
+}
+
+// newNode configures the next node of c without starting it.
+func (c *Cluster) newNode() *Node {
+	number := len(c.Nodes) + 1
+	n := &Node{
+		Name:    fmt.Sprintf("n%d", number),
+		cluster: c,
+		// This range is reserved for testing (RFC 2544), so a client that lacks the dial options
+		// cannot reach a real cluster by mistake.
+		ip: fmt.Sprintf("198.18.%d.%d", len(c.network.clusters), number),
+	}
+	cfg := server.DefaultConfig()
+	cfg.GRPCAddress = n.address(grpcPort)
+	cfg.RaftAddress = n.address(raftPort)
+	cfg.Envoy.Address = n.address(envoyPort)
+	cfg.Node.ID = n.Name
+	cfg.Node.Cluster = c.name
+	cfg.Node.DataDir = c.t.TempDir()
+	cfg.Node.OpenDisk = memoryLog{raft.NewInmemStore()}.openDisk
+	cfg.Node.Gossip.Bind = n.address(gossipPort)
+	cfg.Node.Gossip.Join = c.addresses(gossipPort)
+	cfg.Node.Log = c.options.logger.With("cluster", c.name, "node", n.Name)
+	cfg.Node.Fatal = func(err error) { c.t.Errorf("servertest: node %s failed: %v", n.Name, err) }
+	if c.parent != nil {
+		cfg.Parent.Addresses = c.parent.addresses(grpcPort)
+		cfg.Parent.Options = []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
+	}
+	for _, configure := range c.options.configure {
+		configure(&cfg)
+	}
+	n.config = cfg
+	return n
+}
+
+// Start starts a node that was stopped or killed, and does nothing if the node is running. If a
+// majority of the nodes is then running, Start waits until all of them are ready.
+func (n *Node) Start() {
+	c := n.cluster
+	c.t.Helper()
+	if n.server != nil {
+		return
+	}
+	n.start()
+	if running := c.running(); len(running) > len(c.Nodes)/2 {
+		for _, other := range running {
+			c.await("wait for node "+other.Name, other.server.Node().Ready)
+		}
+	}
+}
+
+func (n *Node) start() {
+	n.cluster.t.Helper()
+	n.host = n.cluster.network.NewHost(n.ip)
+	n.config.Network = n.host
+	s, err := server.Open(n.config)
+	if err != nil {
+		n.cluster.t.Fatalf("servertest: start node %s: %v", n.Name, err)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan error, 1)
+	go func() { done <- s.Run(ctx) }()
+	n.server, n.cancel, n.done = s, cancel, done
+}
+
+// Stop shuts the node down gracefully, as SIGTERM does: the node transfers its leadership and
+// returns its unspent credits. Stop does nothing if the node is down.
+func (n *Node) Stop() {
+	n.cluster.t.Helper()
+	if n.server == nil {
+		return
+	}
+	n.cancel()
+	n.close()
+}
+
+// Kill crashes the node: its connections are reset, and the credits that it holds are lost. Kill
+// does nothing if the node is down.
+func (n *Node) Kill() {
+	n.cluster.t.Helper()
+	if n.server == nil {
+		return
+	}
+	n.host.Kill()
+	n.server.Kill()
+	n.close()
+}
+
+// close waits for the server to stop and releases its resources.
+func (n *Node) close() {
+	n.cluster.t.Helper()
+	err := <-n.done
+	// Raft never completes the future of an entry that is committed but not yet applied when it
+	// shuts down (hashicorp/raft#498). In a bubble, this sleep lets it apply all such entries first.
+	time.Sleep(time.Millisecond)
+	if err := errors.Join(err, n.server.Close()); err != nil {
+		n.cluster.t.Errorf("servertest: stop node %s: %v", n.Name, err)
+	}
+	n.cancel()
+	n.host.Kill()
+	n.server = nil
+}
+
+// Server returns the node's server, or nil while the node is down. Unlike the rest of this package,
+// server.Server is not a stable API.
+func (n *Node) Server() *server.Server { return n.server }
+
+func (n *Node) address(port string) string { return net.JoinHostPort(n.ip, port) }
+
+func (n *Node) policyVersion() (version uint64) {
+	n.server.Node().Replica().Query(func(m *fsm.Machine) { version = m.PolicyVersion() })
+	return version
+}
+
+// hasMirrored reports whether n leads a region that has a session with its parent and has copied
+// the given version of the parent's policies.
+func (n *Node) hasMirrored(version uint64) bool {
+	var parent fsm.ParentState
+	n.server.Node().Replica().Query(func(m *fsm.Machine) { parent = m.Parent() })
+	return n.server.Node().Status().Leading && parent.Session != 0 && parent.Mirrored >= version
+}
+
+// A memoryLog is a Raft log that survives the restarts of its node without writing to disk.
+type memoryLog struct{ *raft.InmemStore }
+
+func (memoryLog) Close() error { return nil }
+
+// openDisk implements transport.NodeConfig.OpenDisk. Snapshots are rare, so they stay in files.
+func (l memoryLog) openDisk(cfg store.Config) (store.Disk, error) {
+	snapshots, err := raft.NewFileSnapshotStore(cfg.Dir, cfg.Retain, io.Discard)
+	if err != nil {
+		return store.Disk{}, err
+	}
+	return store.Disk{Log: l, Snapshots: snapshots}, nil
+}

@@ -1,0 +1,25 @@
+package server
+
+import "github.com/tkcoord/tkcoord/server/tier"
+
+// nodeEdgePrefix starts the edge IDs under which a node leases credits. Clients must not use it,
+// because two edges with the same ID keep replacing each other's session.
+const nodeEdgePrefix = "node:"
+
+// openTier lets the node decide two-tier and federated checks from credits that it leases itself.
+// The tier calls the node's gRPC handlers directly, and they forward to the leader if necessary.
+func (s *Server) openTier() (err error) {
+	cfg := tier.DefaultConfig()
+	cfg.Authority = s.rpc.CheckStrict
+	cfg.Stack = s.rpc.CheckStack
+	cfg.Clock = s.node.ClusterTime
+	cfg.Edge.EdgeID = nodeEdgePrefix + s.node.ID()
+	cfg.Exchange = s.rpc.Exchange
+	cfg.Edge.Monotonic = s.cfg.Node.Clocks.Monotonic
+	cfg.Edge.Logger = s.log
+	if s.tier, err = tier.New(cfg); err != nil {
+		return err
+	}
+	s.rpc.UseTier(s.tier)
+	return nil
+}
