@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -23,9 +23,9 @@ func BenchmarkKeys(b *testing.B) {
 	must(err)
 	for b.Loop() {
 		now := func() clock.Millis { return start }
-		root, err := rpc.NewOffline("root", now, file.Policies...)
+		root, err := fakecluster.New(fakecluster.Config{ID: "root", Clock: now, Policies: file.Policies})
 		must(err)
-		region, err := rpc.NewOffline("us", now)
+		region, err := fakecluster.New(fakecluster.Config{ID: "us", Clock: now})
 		must(err)
 		must(root.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "us"}))
 		l := NewLeader("us", 0, region, func() uint64 { return 1 })
@@ -35,7 +35,7 @@ func BenchmarkKeys(b *testing.B) {
 			for q, due, err := l.Next(); due <= start; q, due, err = l.Next() {
 				if must(err); q != nil {
 					req, begin := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent), time.Now()
-					res, err := root.RegionExchange(req)
+					res, err := root.RegionExchange(b.Context(), req)
 					must(err)
 					atRoot, size = atRoot+time.Since(begin), size+proto.Size(req)+proto.Size(res)
 					to, result := wire.RegionExchangeResult(res)

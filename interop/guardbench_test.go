@@ -11,12 +11,10 @@ import (
 	"github.com/platinummonkey/go-concurrency-limits/limit"
 	"github.com/platinummonkey/go-concurrency-limits/limiter"
 	"github.com/platinummonkey/go-concurrency-limits/strategy"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
 	sdk "github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"golang.org/x/sync/semaphore"
 )
 
@@ -65,12 +63,9 @@ func guarded(b *testing.B, block string) (once func()) {
 	}
 	file, err := policy.Parse("bench", []byte("version: 2\nlimiters:\n  db: { "+block+" }\n"))
 	must(err)
-	cluster, err := rpc.NewOffline("offline", func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, file.Policies...)
+	cluster, err := fakecluster.New(fakecluster.Config{ID: "bench", Policies: file.Policies})
 	must(err)
-	exchange := func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-		return cluster.Exchange(req)
-	}
-	e, err := sdk.Open(b.Context(), private.Edge.WithExchange(sdk.DefaultConfig(), exchange))
+	e, err := sdk.Open(b.Context(), private.Edge.WithExchange(sdk.DefaultConfig(), cluster.Exchange))
 	must(err)
 	b.Cleanup(e.Abandon)
 	g, err := e.Guard("db", sdk.GuardOptions{})

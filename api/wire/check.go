@@ -87,6 +87,11 @@ func DebitCommand(req *throttlekitv1.DebitRequest) *fsm.Debit {
 	return &fsm.Debit{Policy: req.GetPolicy(), Key: req.GetKey(), Tokens: Cost(req.GetTokens())}
 }
 
+// DebitResponse converts the result of an [fsm.Debit].
+func DebitResponse(r *fsm.Result) *throttlekitv1.DebitResponse {
+	return &throttlekitv1.DebitResponse{Decision: DecisionToProto(&r.Decisions[0])}
+}
+
 // StackDecisionToProto returns the response to a request with several parts.
 func StackDecisionToProto(req *throttlekitv1.CheckRequest, v strategy.StackDecision) *throttlekitv1.CheckResponse {
 	d := v.Decision()

@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -34,7 +34,7 @@ type RootResult struct {
 
 // A region is a cluster below the owner of a town, with its real leader.
 type region struct {
-	*rpc.Offline
+	*fakecluster.Cluster
 	leader *federation.Leader
 	asking bool
 	wakeAt clock.Nanos
@@ -70,7 +70,7 @@ func newCountry(s Spread, r Rule) (*country, error) {
 			return nil, err
 		}
 		for k := i; k < len(t.edges); k += s.Regions {
-			t.edges[k].cluster = r.Offline
+			t.edges[k].cluster = r.Cluster
 		}
 	}
 	return c, nil
@@ -87,18 +87,22 @@ func (c *country) result() RootResult {
 // newRegion returns a region that has the root's policy. Its clock is ahead of the root's.
 func (c *country) newRegion(i int) (*region, error) {
 	name := fmt.Sprint("region-", i)
-	o, err := rpc.NewOffline(name, func() clock.Millis { return c.owner.Now() + clock.Millis(7777*i) })
+	now := func() clock.Millis { return c.owner.Now() + clock.Millis(7777*i) }
+	o, err := fakecluster.New(fakecluster.Config{ID: name, Clock: now})
 	if err != nil {
 		return nil, err
 	}
 	if err := c.owner.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: name}); err != nil {
 		return nil, err
 	}
-	r := &region{Offline: o, leader: federation.NewLeader(name, 0, o, func() uint64 { return c.roads.Uint64() | 1 })}
-	o.Asker, o.Drawn = r.leader, func(now clock.Millis, draws []fsm.Draw) {
-		r.leader.Drawn(now, draws)
-		c.wake(r, 0)
-	}
+	r := &region{Cluster: o, leader: federation.NewLeader(name, 0, o, func() uint64 { return c.roads.Uint64() | 1 })}
+	o.SetParent(r.leader)
+	o.Subscribe(func(_ []byte, out *fsm.Outcome) {
+		if len(out.Draws) > 0 {
+			r.leader.Drawn(out.Now, out.Draws)
+			c.wake(r, 0)
+		}
+	})
 	for !r.leader.Outdated() {
 		if q, _, err := r.leader.Next(); err != nil {
 			return nil, err
@@ -145,7 +149,7 @@ func (c *country) lead(r *region) {
 // serve has the root answer a question. The result makes the region hear that.
 func (c *country) serve(r *region, q *federation.Question) (hear func()) {
 	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
-	res, err := c.owner.RegionExchange(req)
+	res, err := c.owner.RegionExchange(context.Background(), req)
 	if must(err); c.counts() {
 		c.trips, c.asks, c.bytes = c.trips+1, c.asks+len(q.Asks), c.bytes+proto.Size(req)+proto.Size(res)
 	}

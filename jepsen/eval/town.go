@@ -1,6 +1,7 @@
 package eval
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"math"
@@ -12,9 +13,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // A town is a number of edges that share one budget, on virtual time. Edges and state
@@ -27,7 +28,7 @@ type town struct {
 	now       clock.Nanos
 	events    deadline.Heap[clock.Nanos, func()]
 	policy    policy.Policy
-	owner     *rpc.Offline
+	owner     *fakecluster.Cluster
 	edges     []*resident
 	exchanges int // since the warm-up
 	slow      clock.Nanos
@@ -47,7 +48,7 @@ type window struct {
 // A resident is one edge of a town.
 type resident struct {
 	edgehook.Steps
-	cluster *rpc.Offline
+	cluster *fakecluster.Cluster
 	wakeAt  clock.Nanos
 }
 
@@ -81,7 +82,9 @@ func newTown(c Case, r Rule) (*town, error) {
 	}
 	t.policy = p
 	var err error
-	if t.owner, err = rpc.NewOffline("owner", func() clock.Millis { return begin + clock.Millis(t.now/clock.NanosPerMilli) }, p); err != nil {
+	now := func() clock.Millis { return begin + clock.Millis(t.now/clock.NanosPerMilli) }
+	t.owner, err = fakecluster.New(fakecluster.Config{ID: "owner", Clock: now, Policies: []policy.Policy{p}})
+	if err != nil {
 		return nil, err
 	}
 	for i := range c.Edges {
@@ -187,7 +190,7 @@ func (t *town) step(e *resident) {
 		t.exchanges++
 	}
 	t.after(t.way(), func() {
-		res, err := e.cluster.Exchange(req)
+		res, err := e.cluster.Exchange(context.Background(), req)
 		t.after(t.way(), func() {
 			e.Complete(res, err)
 			t.step(e)

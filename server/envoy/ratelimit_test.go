@@ -2,7 +2,6 @@ package envoy
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -13,9 +12,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/envoy/internal/clustertest"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -46,20 +44,18 @@ type testNode struct {
 	behind atomic.Bool
 }
 
-func startNode(t testing.TB, c *clustertest.Cluster, name string) *testNode {
+func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	n, log := &testNode{t: t}, slog.New(slog.DiscardHandler)
 	cfg := tier.DefaultConfig()
-	cfg.Stack, cfg.Clock, cfg.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = c.CheckStack, clustertest.Now, c.Exchange, name, log
-	cfg.Authority = func(context.Context, string, string, int64) (strategy.Decision, clock.Millis, error) {
-		return strategy.Decision{}, 0, errors.ErrUnsupported
-	}
+	cfg.Stack, cfg.Clock, cfg.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = c.CheckStack, fakecluster.WallClock, c.Exchange, name, log
+	cfg.Authority = c.CheckStrict
 	credits, err := tier.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
 	n.Server, err = NewServer(Config{
 		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
-		Policies: c.Policies, Clock: clustertest.Now, Tier: credits, Peek: c.Peek, Meter: noop.Meter{}, Log: log,
+		Policies: c.Policies, Clock: fakecluster.WallClock, Tier: credits, Peek: c.Peek, Meter: noop.Meter{}, Log: log,
 		Quota:   quota.Config{Exchange: c.Exchange, Edge: cfg.Edge},
 		Consume: c.Consume, Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
 	})
@@ -209,14 +205,14 @@ func TestAnswers(t *testing.T) {
 			strings.Repeat("team=t ", 65) + "→ InvalidArgument\n" + strings.Repeat("x ", 1025) + "→ InvalidArgument",
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { startNode(t, clustertest.New(t, rules), "n").play(story) })
+			synctest.Test(t, func(t *testing.T) { startNode(t, fakecluster.FromFile(t, rules), "n").play(story) })
 		})
 	}
 }
 
 func TestWhatHeadersAreMadeOf(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := startNode(t, clustertest.New(t, rules), "n")
+		n := startNode(t, fakecluster.FromFile(t, rules), "n")
 		n.play("20500ms\nsmooth=a +2 → OK 0/2")
 		for text, want := range map[string]string{
 			"user=a": "usual UNIT_MINUTE 0 40", "path=/a//b": " UNIT_SECOND 30 10", "user=banned": " UNIT_HOUR 0 3580", "smooth=a": " UNIT_MINUTE 0 30",
@@ -235,7 +231,7 @@ func TestWhatHeadersAreMadeOf(t *testing.T) {
 
 func TestNodesShareALimitFromCredits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := clustertest.New(t, strings.Replace(rules, "unit: 100 ", "unit: 5000 ", 1))
+		c := fakecluster.FromFile(t, strings.Replace(rules, "unit: 100 ", "unit: 5000 ", 1))
 		nodes, allowed := []*testNode{startNode(t, c, "a"), startNode(t, c, "b"), startNode(t, c, "c")}, 0
 		for i := range 8000 {
 			if strings.HasPrefix(nodes[i%3].ask("team=t wide=w"), "OK") {
@@ -243,8 +239,8 @@ func TestNodesShareALimitFromCredits(t *testing.T) {
 			}
 			time.Sleep(time.Millisecond)
 		}
-		if allowed != 5000 || c.Entries() > 400 {
-			t.Errorf("%d allowed with %d entries, want 5000 with few", allowed, c.Entries())
+		if allowed != 5000 || c.Index() > 400 {
+			t.Errorf("%d allowed with %d entries, want 5000 with few", allowed, c.Index())
 		}
 	})
 }
@@ -252,7 +248,7 @@ func TestNodesShareALimitFromCredits(t *testing.T) {
 // A request that runs out of its own time is never answered with OK, and does not affect later requests.
 func TestExpiredDeadlineAdmitsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := startNode(t, clustertest.New(t, rules), "n")
+		n := startNode(t, fakecluster.FromFile(t, rules), "n")
 		for _, text := range []string{"user=ann", "smooth=s"} {
 			allowed := 0
 			for range 100 {
@@ -273,10 +269,10 @@ func TestExpiredDeadlineAdmitsNothing(t *testing.T) {
 
 func TestNobodyCanDecide(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := clustertest.New(t, rules)
+		c := fakecluster.FromFile(t, rules)
 		n := startNode(t, c, "n")
 		n.play("team=other → OK 99/100\nteam=t → OK 99/100")
-		c.Elect(5 * time.Second)
+		c.LoseLeader(5 * time.Second)
 		n.play(`team=t → OK 98/100
 			team=t trial=x → OK 97/100 -
 			team=t user=ann → Unavailable
@@ -293,18 +289,18 @@ func TestNobodyCanDecide(t *testing.T) {
 
 func TestRulesChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := clustertest.New(t, rules)
+		c := fakecluster.FromFile(t, rules)
 		n := startNode(t, c, "n")
 		n.play("user=ann +2 → OK 0/2\nuser=ann → OVER_LIMIT 0/2!")
-		c.Apply(strings.Replace(rules, "2, name", "7, name", 1))
-		c.Apply("limiters: {}", "d/team")
+		c.ApplyFile(t, strings.Replace(rules, "2, name", "7, name", 1))
+		c.ApplyFile(t, "limiters: {}", "d/team")
 		n.play("10ms\nuser=ann → OK 4/7\nteam=t → FailedPrecondition")
 	})
 }
 
 func TestLeakyBucketDelays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := startNode(t, clustertest.New(t, "version: 2\nlimiters:\n  d/: {descriptors: {a: {policy: p}}}\n  p: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 5000}"), "n")
+		n := startNode(t, fakecluster.FromFile(t, "version: 2\nlimiters:\n  d/: {descriptors: {a: {policy: p}}}\n  p: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 5000}"), "n")
 		begin := time.Now()
 		got := n.ask("a")[:2] + n.ask("a +5")[:2] + n.ask("a")[:2]
 		if took := time.Since(begin); got != "OKOKOV" || took.Round(50*time.Millisecond) != 100*time.Millisecond {
@@ -315,7 +311,7 @@ func TestLeakyBucketDelays(t *testing.T) {
 
 // One iteration is a request with two descriptors that is decided from credits, without gRPC.
 func BenchmarkShouldRateLimit(b *testing.B) {
-	n, req := startNode(b, clustertest.New(b, rules), "n"), request("wide=ann wide=bob")
+	n, req := startNode(b, fakecluster.FromFile(b, rules), "n"), request("wide=ann wide=bob")
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := n.shouldRateLimit(b.Context(), req); err != nil {

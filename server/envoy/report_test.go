@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/server/envoy/internal/clustertest"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 )
 
 const tokenRules = `domain: d
@@ -27,7 +27,7 @@ type balancer struct {
 	calls int
 }
 
-func startBalancer(t *testing.T, c *clustertest.Cluster) *balancer {
+func startBalancer(t *testing.T, c *fakecluster.Cluster) *balancer {
 	return &balancer{nodes: []*testNode{startNode(t, c, "a"), startNode(t, c, "b"), startNode(t, c, "c")}}
 }
 
@@ -81,7 +81,7 @@ func TestReportedCostsReachTheLimit(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				if got := startBalancer(t, clustertest.New(t, tokenRules)).serve(150, c.before, c.after); got != c.want {
+				if got := startBalancer(t, fakecluster.FromFile(t, tokenRules)).serve(150, c.before, c.after); got != c.want {
 					t.Errorf("the backend served %d requests, want %d", got, c.want)
 				}
 			})
@@ -92,7 +92,7 @@ func TestReportedCostsReachTheLimit(t *testing.T) {
 // The organisation used to be charged nothing when its user went over the limit.
 func TestReportedCostsAreChargedIndependently(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, served := startBalancer(t, clustertest.New(t, tokenRules)), 0
+		b, served := startBalancer(t, fakecluster.FromFile(t, tokenRules)), 0
 		for user := range 20 {
 			served += b.serve(1, fmt.Sprintf("user=%d +0 org=o +0", user), fmt.Sprintf("user=%d +1200 org=o +1200", user))
 		}
@@ -125,7 +125,7 @@ func TestReports(t *testing.T) {
 			brief=u +1000 → OK 0/1000`,
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { startBalancer(t, clustertest.New(t, tokenRules)).play(story) })
+			synctest.Test(t, func(t *testing.T) { startBalancer(t, fakecluster.FromFile(t, tokenRules)).play(story) })
 		})
 	}
 }
@@ -133,9 +133,9 @@ func TestReports(t *testing.T) {
 // A descriptor whose policy is missing fails the call. The other costs of the report are spent all the same.
 func TestReportBesideMissingPolicy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := clustertest.New(t, tokenRules)
+		c := fakecluster.FromFile(t, tokenRules)
 		n := startNode(t, c, "n")
-		c.Apply("limiters: {}", "d/user")
+		c.ApplyFile(t, "limiters: {}", "d/user")
 		n.play(`
 			10ms
 			user=u +300 org=o +300 trial=o +300 upload=u +5 → FailedPrecondition
@@ -146,7 +146,7 @@ func TestReportBesideMissingPolicy(t *testing.T) {
 
 func TestPrepaidRuleChargesAllOrNone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		startNode(t, clustertest.New(t, tokenRules), "n").play(`
+		startNode(t, fakecluster.FromFile(t, tokenRules), "n").play(`
 			upload=u +70 upload=all +70 → OK 30/100 30/100
 			upload=v +40 upload=all +40 calls=v → OVER_LIMIT 100/100 0/100! 100/100
 			upload=v +0 upload=all +0 calls=v +0 → OK 100/100 30/100 100/100`)
@@ -158,7 +158,7 @@ func TestPrepaidRuleChargesAllOrNone(t *testing.T) {
 func TestLeasedCreditsAreRecalledForACost(t *testing.T) {
 	for _, cost := range []int{969, 970, 971, 5000} {
 		synctest.Test(t, func(t *testing.T) {
-			b, held := startBalancer(t, clustertest.New(t, tokenRules)), int64(0)
+			b, held := startBalancer(t, fakecluster.FromFile(t, tokenRules)), int64(0)
 			for range 30 {
 				b.allows("user=u")
 			}
@@ -187,7 +187,7 @@ func TestLeasedCreditsAreRecalledForACost(t *testing.T) {
 // A node that has died may have spent its credits, so nobody else gets them.
 func TestCreditsOfADeadNodeAreNotAdmittedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := clustertest.New(t, tokenRules)
+		c := fakecluster.FromFile(t, tokenRules)
 		dead, alive := startNode(t, c, "dead"), startNode(t, c, "alive")
 		dead.play("calls=u → OK 99/100\ncalls=u → OK 98/100")
 		dead.cfg.Tier.Abandon()
@@ -197,10 +197,10 @@ func TestCreditsOfADeadNodeAreNotAdmittedAgain(t *testing.T) {
 
 func TestRaisedLimitCountsTheDebt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := clustertest.New(t, tokenRules)
+		c := fakecluster.FromFile(t, tokenRules)
 		b := startBalancer(t, c)
 		b.play("user=u +1200 → OVER_LIMIT 0/1000!")
-		c.Apply(strings.Replace(tokenRules, "unit: 1000 ", "unit: 1500 ", 1))
+		c.ApplyFile(t, strings.Replace(tokenRules, "unit: 1000 ", "unit: 1500 ", 1))
 		b.play("10ms\nuser=u +0 → OK 300/1500\nuser=u → OK 299/1500")
 	})
 }
@@ -208,14 +208,14 @@ func TestRaisedLimitCountsTheDebt(t *testing.T) {
 // Envoy gives up a report after its timeout and never repeats it.
 func TestReportOutlivesAnElection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := clustertest.New(t, tokenRules)
+		c := fakecluster.FromFile(t, tokenRules)
 		b := startBalancer(t, c)
-		time.AfterFunc(c.Way*3/2, func() { c.Elect(3 * time.Second) }) // The first response is lost.
+		time.AfterFunc(1500*time.Microsecond, func() { c.LoseLeader(3 * time.Second) }) // The first response is lost.
 		b.play(`user=u +100 → Unavailable
 			user=u +200 trial=u +200 → Unavailable
 			4s
 			user=u +0 trial=u +0 → OK 700/1000 4800/5000`)
-		c.Elect(reportTimeout + time.Second)
+		c.LoseLeader(reportTimeout + time.Second)
 		n := b.next()
 		n.play("user=u +100 → Unavailable\n12s")
 		if got := n.counts.lostReports.Load(); got != 1 {
@@ -250,7 +250,7 @@ func TestReportedCostsUnderEveryPolicy(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				file := "version: 2\nlimiters:\n  d/: {descriptors: {k: {policy: p}}}\n  p: {" + c.policy + "}"
-				b := startBalancer(t, clustertest.New(t, file))
+				b := startBalancer(t, fakecluster.FromFile(t, file))
 				first := b.serve(10, "k=u +0", "k=u +600")
 				time.Sleep(10 * time.Minute)
 				if later := b.serve(10, "k=u +0", "k=u +600"); first != 2 || later != c.later {
@@ -263,7 +263,7 @@ func TestReportedCostsUnderEveryPolicy(t *testing.T) {
 
 func TestTokenBudgetWithoutACost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		startBalancer(t, clustertest.New(t, `version: 2
+		startBalancer(t, fakecluster.FromFile(t, `version: 2
 limiters:
   d/: {descriptors: {tokens: {policy: tokens}, calls: {policy: calls}}}
   tokens: {tokenBudget: {budget: 2, windowMs: 60000}}

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
-	"github.com/tkcoord/tkcoord/server/envoy/internal/clustertest"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -65,7 +65,7 @@ func TestWithdrawnCaller(t *testing.T) {
 	}
 	withdrawn, withdraw := context.WithCancel(t.Context())
 	defer withdraw()
-	n := startNode(t, clustertest.New(t, rules), "n")
+	n := startNode(t, fakecluster.FromFile(t, rules), "n")
 	n.cfg.GuardStream = func(stream grpc.ServerStream, _ string, handler func(grpc.ServerStream) error) error {
 		_ = handler(streamWithContext{stream, withdrawn})
 		return status.Error(codes.Unauthenticated, "the token was withdrawn")

@@ -108,5 +108,5 @@ func debit(_ *door, req *throttlekitv1.DebitRequest) (fsm.Command, error) {
 }
 
 func debited(_ *door, _ *throttlekitv1.DebitRequest, a *transport.Applied) (*throttlekitv1.DebitResponse, error) {
-	return &throttlekitv1.DebitResponse{Decision: wire.DecisionToProto(&a.Decisions[0])}, nil
+	return wire.DebitResponse(&a.Result), nil
 }

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -154,7 +155,7 @@ func TestFederatedCountsDown(t *testing.T) {
 func TestNodesShareOneLimit(t *testing.T) {
 	p := leased(100, time.Second, policy.Tier{Batch: 7, LowWater: 3, ReturnIdleAfter: 50})
 	inCluster(t, func(t *testing.T, c *cluster) {
-		c.way = time.Millisecond
+		c.SetLatency(time.Millisecond)
 		nodes := []*Tier{c.tier("n1"), c.tier("n2"), c.tier("n3")}
 		var mu sync.Mutex
 		admitted := map[int64]int64{} // by the end of the window
@@ -277,7 +278,7 @@ func TestCutOff(t *testing.T) {
 		tier := c.tier("n1")
 		c.decide(tier, fed, "k", 1)
 		c.decide(tier, two, "k", 1)
-		c.fail(errDown)
+		c.SetFailure(errDown)
 		for range 2 {
 			if d := c.decide(tier, fed, "k", 1); !d.Allowed {
 				t.Errorf("with credits: %+v", d)
@@ -293,7 +294,7 @@ func TestCutOff(t *testing.T) {
 		if d, err := tier.Check(t.Context(), &two, "k", 1); !errors.Is(err, errDown) {
 			t.Errorf("two-tier, cut off: %+v, %v", d, err)
 		}
-		c.fail(nil)
+		c.SetFailure(nil)
 		time.Sleep(2 * time.Second)
 		if d := c.decide(tier, fed, "k", 1); !d.Allowed {
 			t.Errorf("with the coordinator back: %+v", d)
@@ -331,7 +332,7 @@ func TestPolicyChanges(t *testing.T) {
 		}
 		c.apply(fsm.Policies{Delete: []string{"p"}})
 		time.Sleep(2 * time.Second)
-		if d, err := tier.Check(t.Context(), &p, "other", 1); !errors.Is(err, fsm.ErrUnknownPolicy) || d.Allowed {
+		if d, err := tier.Check(t.Context(), &p, "other", 1); reason.Of(err) != reason.UnknownPolicy || d.Allowed {
 			t.Errorf("deleted: %+v, %v", d, err)
 		}
 	}, p)
@@ -374,7 +375,7 @@ func TestAbandon(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
 		c.decide(tier, p, "k", 5)
-		c.fail(errDown)
+		c.SetFailure(errDown)
 		start := time.Now()
 		tier.Abandon()
 		if n := c.out("k"); n != 30 || time.Since(start) != 0 {

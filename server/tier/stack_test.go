@@ -1,24 +1,12 @@
 package tier
 
 import (
-	"context"
 	"errors"
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
-
-func (c *cluster) stack(ctx context.Context, parts []Part) (strategy.StackDecision, error) {
-	cmd := new(fsm.Stack)
-	for _, p := range parts {
-		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
-	}
-	res, _, err := c.ask(ctx, cmd, &c.strict)
-	return strategy.Judge(strategy.All, res.Decisions), err
-}
 
 func TestCheckAll(t *testing.T) {
 	team, user := leased(10, time.Minute, policy.Tier{Batch: 10}), windows(3, time.Minute)
@@ -42,7 +30,7 @@ func TestCheckAll(t *testing.T) {
 			{Part{Key: "cat", Cost: 1}, 9, nil, false, 1, 8, 2},
 			{Part{Key: "cat", Cost: 2}, 8, nil, true, 1, 0, 3},
 		} {
-			c.fail(r.down)
+			c.SetFailure(r.down)
 			r.user.Policy = &user
 			v, err := node.CheckAll(t.Context(), []Part{r.user, {Policy: &team, Key: "red", Cost: r.cost}})
 			if _, n := c.counts(); !errors.Is(err, r.down) || n != r.commands ||

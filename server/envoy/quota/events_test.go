@@ -51,7 +51,7 @@ func TestRequestsWithoutTokens(t *testing.T) {
 		between(t, "admitted after the first request of another Envoy", w.run(time.Minute), 0, 0)
 		between(t, "uncounted", w.nodes[0].Counts.Uncounted.Load(), 1, 1)
 		between(t, "late", w.nodes[0].Counts.Late.Load(), 0, 0)
-		w.cluster.Elect(time.Minute)
+		w.cluster.LoseLeader(time.Minute)
 		between(t, "admitted without a cluster", w.run(time.Minute), 900, 1300)
 		between(t, "late", w.nodes[0].Counts.Late.Load(), 400, 700)
 	})
@@ -59,7 +59,7 @@ func TestRequestsWithoutTokens(t *testing.T) {
 
 func TestDebtOutlastsAnElection(t *testing.T) {
 	inWorld(t, 1000, time.Hour, func(t *testing.T, w *world) {
-		w.cluster.Elect(12 * time.Second)
+		w.cluster.LoseLeader(12 * time.Second)
 		e := w.envoy(10, func(e *fakeEnvoy) { e.open = true })
 		w.run(10 * time.Minute)
 		between(t, "admitted", e.admitted, 1000, 1000)
@@ -84,12 +84,12 @@ func TestPoliciesChange(t *testing.T) {
 func TestUnfitPolicies(t *testing.T) {
 	inWorld(t, 100, time.Second, func(t *testing.T, w *world) {
 		w.change("limiters:\n  smooth: { strategy: gcra, limit: 9, period: 1m }\n  forbidden: { strategy: fixedWindow, limit: 9, period: 1m }")
-		entries := w.cluster.Entries()
+		entries := w.cluster.Index()
 		for _, name := range []string{"p", "smooth", "forbidden", "unknown", ""} {
 			w.envoy(10, func(e *fakeEnvoy) { e.id, e.node = idOf("policy", name), 0 })
 		}
 		w.run(6 * time.Second)
-		between(t, "entries", int(w.cluster.Entries()-entries), 0, 0)
+		between(t, "entries", int(w.cluster.Index()-entries), 0, 0)
 		between(t, "messages, of which one abandons the forbidden bucket", w.messages, 1, 1)
 		between(t, "unassigned", w.nodes[0].Counts.Unassigned.Load(), 10, 10)
 	})
@@ -159,7 +159,7 @@ func TestTokensOutliveTheirStream(t *testing.T) {
 // Slow answers cost their own time at the turn of a window, and not its whole last second.
 func TestFarCluster(t *testing.T) {
 	inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
-		w.cluster.Way = 75 * time.Millisecond
+		w.cluster.SetLatency(75 * time.Millisecond)
 		w.envoy(100)
 		w.run(2 * time.Minute)
 		between(t, "per cent used", int(w.used(2)), 96, 100)
@@ -214,7 +214,7 @@ func TestManyBuckets(t *testing.T) {
 		between(t, "buckets with an assignment", len(c.tokens), n, n)
 		between(t, "tokens of the last one", int(c.tokens[fmt.Sprint(n-1)]), 10, 10)
 		between(t, "unassigned", s.Counts.Unassigned.Load(), 12, 12)
-		between(t, "entries", int(w.cluster.Entries()), 1, 5+n/perMessage)
+		between(t, "entries", int(w.cluster.Index()), 1, 5+n/perMessage)
 		between(t, "buckets at the end", s.Counts.Buckets.Load(), 0, 0)
 	})
 }
@@ -222,7 +222,7 @@ func TestManyBuckets(t *testing.T) {
 // Reports are read when they come, also while the stream waits for the cluster. Settling goes by that instant.
 func TestReportsNeverWait(t *testing.T) {
 	inWorld(t, 80, time.Minute, func(t *testing.T, w *world) {
-		w.cluster.Way = 100 * time.Millisecond
+		w.cluster.SetLatency(100 * time.Millisecond)
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		c := &crowd{link{ctx: ctx, reports: make(chan *envoyv1.UsageReports, 300)}, map[string]uint32{}}

@@ -62,7 +62,7 @@ func (w *world) fault(r *rand.Rand, kind int) {
 	case 5:
 		w.restart(e.node)
 	case 6:
-		w.cluster.Elect(time.Duration(r.Int64N(3e9)))
+		w.cluster.LoseLeader(time.Duration(r.Int64N(3e9)))
 	case 7: // the Envoy starts again
 		w.do(func() {
 			e.advance()
@@ -129,7 +129,7 @@ func TestUse(t *testing.T) {
 				}
 				w.run(max(300*s, 2*c.length) - time.Since(w.begin))
 				used, each := w.used(1+int(20*s/c.length)), float64(w.messages)/float64(len(c.rates))/time.Since(w.begin).Seconds()
-				t.Logf("%.1f %% used, %.2f messages a second to each Envoy, %d entries", used, each, w.cluster.Entries())
+				t.Logf("%.1f %% used, %.2f messages a second to each Envoy, %d entries", used, each, w.cluster.Index())
 				if used < c.want || each > 2 {
 					t.Errorf("want %v %% with at most 2 messages a second", c.want)
 				}

@@ -11,14 +11,14 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/envoy/internal/clustertest"
 )
 
 // A world has three nodes, and Envoys that share one budget, on virtual time.
 type world struct {
 	t       *testing.T
-	cluster *clustertest.Cluster
+	cluster *fakecluster.Cluster
 	begin   time.Time // of a window
 	limit   int
 	length  time.Duration
@@ -53,7 +53,7 @@ func fileOf(limit int, length time.Duration) string {
 // inWorld runs f, and then checks G7.
 func inWorld(t *testing.T, limit int, length time.Duration, f func(t *testing.T, w *world)) {
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{t: t, cluster: clustertest.New(t, fileOf(limit, length)), begin: time.Now(), limit: limit, length: length, windows: map[int]*tally{}}
+		w := &world{t: t, cluster: fakecluster.FromFile(t, fileOf(limit, length)), begin: time.Now(), limit: limit, length: length, windows: map[int]*tally{}}
 		for i := range w.nodes {
 			w.start(i)
 		}
@@ -134,7 +134,7 @@ func (w *world) policies() map[string]*policy.Policy {
 }
 
 func (w *world) change(file string, deleted ...string) {
-	w.cluster.Apply(file, deleted...)
+	w.cluster.ApplyFile(w.t, file, deleted...)
 	for _, n := range w.nodes {
 		n.SetPolicies(w.policies())
 	}

@@ -1,4 +1,4 @@
-package rpc
+package wire_test
 
 import (
 	"testing"
@@ -6,6 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/protobuf/proto"
 )
@@ -18,11 +19,12 @@ func TestBatchOnTheWire(t *testing.T) {
 	}
 	learns := p
 	learns.Name, learns.Tier.Sizing, learns.Tier.OrderCost, learns.Tier.StrandPenalty = "learns", policy.PredictiveEOQ, 5, 6
-	o, err := NewOffline("offline", func() clock.Millis { return 1_000_000 }, p, learns)
-	if err != nil {
-		t.Fatal(err)
-	}
-	res, err := o.Exchange(&tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Want: 1}, {Policy: "learns", Key: "k", Want: 1}}})
+	c := fakecluster.Must(t, fakecluster.Config{
+		ID: "test", Policies: []policy.Policy{p, learns}, Clock: func() clock.Millis { return 1_000_000 },
+	})
+	res, err := c.Exchange(t.Context(), &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{
+		{Policy: "p", Key: "k", Want: 1}, {Policy: "learns", Key: "k", Want: 1},
+	}})
 	if err != nil {
 		t.Fatal(err)
 	}
