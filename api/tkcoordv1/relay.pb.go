@@ -30,8 +30,7 @@ type RunRequest struct {
 	// The longest time that one of the callers waits. Calls that were not begun
 	// by then are not executed.
 	TimeoutMs int64 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// At least 1 and at most 1024. Without any the request is from another version, and
-	// the node ends the stream with status OK.
+	// At least 1 and at most 1024. If there are none, the node ends the stream with status OK.
 	Calls []*Call `protobuf:"bytes,4,rep,name=calls,proto3" json:"calls,omitempty"`
 	// Who makes the calls: each caller once, or more often.
 	Callers []*Caller `protobuf:"bytes,5,rep,name=callers,proto3" json:"callers,omitempty"`
@@ -623,7 +622,7 @@ var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xb2\x01\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xac\x01\n" +
 	"\n" +
 	"RunRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
@@ -631,7 +630,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\x12&\n" +
 	"\x05calls\x18\x04 \x03(\v2\x10.tkcoord.v1.CallR\x05calls\x12,\n" +
 	"\acallers\x18\x05 \x03(\v2\x12.tkcoord.v1.CallerR\acallers\x12\x19\n" +
-	"\basked_by\x18\x06 \x03(\rR\aaskedByJ\x04\b\x02\x10\x03\"\xa5\x01\n" +
+	"\basked_by\x18\x06 \x03(\rR\aaskedBy\"\xa5\x01\n" +
 	"\x06Caller\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x1a\n" +
@@ -647,10 +646,10 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x05trace\x18\x04 \x01(\fR\x05trace\x12\x14\n" +
 	"\x05shown\x18\x05 \x01(\fR\x05shown\x12\x14\n" +
 	"\x05scope\x18\x06 \x01(\fR\x05scope\x12\x1a\n" +
-	"\bpolicies\x18\a \x03(\tR\bpolicies\"P\n" +
+	"\bpolicies\x18\a \x03(\tR\bpolicies\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
-	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\arepliesJ\x04\b\x02\x10\x03\"l\n" +
+	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"l\n" +
 	"\x05Reply\x12\x1a\n" +
 	"\bresponse\x18\x01 \x01(\fR\bresponse\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\fR\x06status\x12\x14\n" +

@@ -182,17 +182,13 @@ func (l *line) receive(stream tkcoordv1.Relay_RunClient) error {
 		batch := l.sent[res.Id]
 		delete(l.sent, res.Id)
 		l.mu.Unlock()
-		switch len(res.Replies) {
-		case len(batch):
-			for i, w := range batch {
-				w.done <- passed{reply: res.Replies[i]}
-			}
-		case 0:
-			fail(batch, fmt.Errorf("%w: the node that leads is of an older version and saw no calls", transport.ErrNotLeader))
-		default:
+		if len(res.Replies) != len(batch) {
 			err = fmt.Errorf("%w: %d answers to %d calls", transport.ErrOutcomeUnknown, len(res.Replies), len(batch))
 			fail(batch, err)
 			return err
+		}
+		for i, w := range batch {
+			w.done <- passed{reply: res.Replies[i]}
 		}
 		<-l.slots
 	}

@@ -227,16 +227,9 @@ func TestRelayWithdraws(t *testing.T) {
 	(<-other).wants(t, "another call", nil)
 }
 
-// While a cluster is upgraded node by node, a leader of another version sees no calls in a
-// batch, and says or does what a leader does that has begun none of them.
-func TestRelayMeetsOtherVersions(t *testing.T) {
-	f, r, at := relayTo(t)
-	under, sent := fill(t, f, r, at)
-	under[0].send(t, &tkcoordv1.RunResponse{Id: under[0].Id})
-	(<-sent[0]).wants(t, "passed on to an older leader", transport.ErrNotLeader)
-	under[1].answer(t)
-	(<-sent[1]).wants(t, "the stream after that", nil)
-
+// An empty batch ends the stream. A call with an unknown operation, which a node of a newer version
+// may send during an upgrade, is refused as not executed.
+func TestRelayInvalidRequests(t *testing.T) {
 	n := startNodes(t, 1, failoverPolicies, nil).nodes[0]
 	stream, err := tkcoordv1.NewRelayClient(n.conn).Run(t.Context())
 	if err != nil {
@@ -246,7 +239,7 @@ func TestRelayMeetsOtherVersions(t *testing.T) {
 		t.Fatal(err)
 	}
 	if res, err := stream.Recv(); !errors.Is(err, io.EOF) {
-		t.Errorf("an older follower gets %v, %v, want the end of the stream", res, err)
+		t.Errorf("an empty batch gets %v, %v, want the end of the stream", res, err)
 	}
 	unknown := passCalls(t.Context(), t, n, &tkcoordv1.Call{Operation: 99}, &tkcoordv1.Call{Operation: 1, Request: []byte("x")})
 	for i, want := range []error{transport.ErrNotLeader, nil} {

@@ -62,7 +62,7 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 			return nil
 		case req := <-batches:
 			if len(req.GetCalls()) == 0 {
-				return nil // the stream ended, or is of an older version, which has calls elsewhere
+				return nil // The stream has ended, or the other node has sent an invalid, empty batch.
 			}
 			answering.Go(func() error {
 				res := r.answer(stream.Context(), req)

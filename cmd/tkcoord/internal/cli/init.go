@@ -199,8 +199,3 @@ func awaitServing(ctx context.Context, c *client) {
 		}
 	}
 }
-
-// movedToInit are settings that belong to the cluster and not to a node.
-var movedToInit = []string{"policies", "strict-policies", "max-lease-ttl", "session-idle", "clock-drift-ppm", "clock-slew-ppm", "audit-records", "audit-bytes"}
-
-var errMoved = errors.New("it is a setting of the whole cluster: give it to tkcoord init")

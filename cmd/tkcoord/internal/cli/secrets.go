@@ -49,7 +49,9 @@ func secretVariables(setting string) string {
 // might try instead.
 func registerSecret(f *pflag.FlagSet, path *string, setting, flag string) {
 	f.StringVar(path, setting+"-file", "", "`file` with the secret to show in its first line. "+secretVariables(setting))
-	registerRefused(f, notOnALine(setting), flag)
+	f.Var(refused{notOnALine(setting)}, flag, "")
+	f.Lookup(flag).NoOptDefVal = "true" // The flag is also refused if it has no value.
+	f.Lookup(flag).Hidden = true
 }
 
 // secretToShow returns the secret in such a file, else that of the environment, "" if there is none.
@@ -75,11 +77,3 @@ type refused struct{ why error }
 func (refused) String() string     { return "" }
 func (refused) Type() string       { return "value" }
 func (r refused) Set(string) error { return r.why }
-
-func registerRefused(f *pflag.FlagSet, why error, names ...string) {
-	for _, name := range names {
-		f.Var(refused{why}, name, "")
-		f.Lookup(name).NoOptDefVal = "true" // some were switches
-		_ = f.MarkHidden(name)              // it is defined
-	}
-}

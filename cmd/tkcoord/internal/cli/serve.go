@@ -32,7 +32,6 @@ type serveOptions struct {
 	grpc, raft, gossip, http      string
 	advertise                     string
 	join                          []string
-	expect                        int
 	tls                           pki.Files
 	denyList                      string
 	insecure                      bool
@@ -75,7 +74,6 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz, /safez")
 	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
 	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; any one that answers is enough")
-	f.IntVar(&o.expect, "bootstrap-expect", 0, "has no effect, and is accepted since other programs have it; a cluster is founded by tkcoord init")
 	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operations.md")
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the certificates that nodes and clients are checked against")
@@ -94,7 +92,6 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.logLevel, "log-level", o.logLevel, "debug, info, warn or error")
 	f.StringVar(&o.logFormat, "log-format", o.logFormat, "text or json")
 	o.contract.register(f)
-	registerRefused(f, errMoved, movedToInit...)
 	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat, "time without a leader's heartbeat after which nodes elect; a failover takes about twice this")
 	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how long the leader waits without commands before it writes an empty log entry")
 	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "entries after which a snapshot is taken")
@@ -269,9 +266,6 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	}
 	for _, line := range o.advice {
 		log.Warn(line)
-	}
-	if o.expect != 0 {
-		log.Warn("--bootstrap-expect has no effect: a cluster is founded once, by tkcoord init")
 	}
 	o.doors.warn(log, o.tls == pki.Files{} && o.access.callers == "", !s.GRPCAddr().(*net.TCPAddr).IP.IsLoopback())
 	if o.gossipExposed() {

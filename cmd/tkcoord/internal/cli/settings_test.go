@@ -14,14 +14,15 @@ import (
 
 // A flag wins over the variable, that over the file, the file over the default.
 func TestSettingsPrecedence(t *testing.T) {
-	file := fileOf(t, "node.yaml", "heartbeat: 400ms\nnode_id: from-file\njoin: [f1:1, f2:2]\ninsecure: true\nbootstrap-expect: 3\n")
+	file := fileOf(t, "node.yaml", "heartbeat: 400ms\nnode_id: from-file\njoin: [f1:1, f2:2]\ninsecure: true\nbatch-commands: 3\n")
 	env := map[string]string{"TKCOORD_HEARTBEAT": "500ms", "TKCOORD_JOIN": "e1:1,e2:2", "TKCOORD_NODE_ID": "from-env"}
+	defaults := defaultServeOptions()
 	type set struct {
 		heartbeat time.Duration
 		id        string
 		join      []string
 		insecure  bool
-		expect    int
+		batch     int
 	}
 	tests := []struct {
 		name string
@@ -30,10 +31,10 @@ func TestSettingsPrecedence(t *testing.T) {
 		env  map[string]string
 		want set
 	}{
-		{"default", "", "", nil, set{defaultServeOptions().tuning.Heartbeat, defaultServeOptions().nodeID, nil, false, 0}},
+		{"default", "", "", nil, set{defaults.tuning.Heartbeat, defaults.nodeID, nil, false, defaults.tuning.Proposer.MaxCommands}},
 		{"file", "", file, nil, set{400 * time.Millisecond, "from-file", []string{"f1:1", "f2:2"}, true, 3}},
 		{"variable", "", file, env, set{500 * time.Millisecond, "from-env", []string{"e1:1", "e2:2"}, true, 3}},
-		{"flag", "--heartbeat 600ms --node-id flag --join a:1 --join b:2 --insecure=false --bootstrap-expect 1", file, env,
+		{"flag", "--heartbeat 600ms --node-id flag --join a:1 --join b:2 --insecure=false --batch-commands 1", file, env,
 			set{600 * time.Millisecond, "flag", []string{"a:1", "b:2"}, false, 1}},
 		{"flag with the default's value", "--heartbeat " + defaultServeOptions().tuning.Heartbeat.String(), file, env, set{defaultServeOptions().tuning.Heartbeat, "from-env", []string{"e1:1", "e2:2"}, true, 3}},
 		{"file named by a variable", "", "", map[string]string{"TKCOORD_CONFIG": file}, set{400 * time.Millisecond, "from-file", []string{"f1:1", "f2:2"}, true, 3}},
@@ -50,7 +51,7 @@ func TestSettingsPrecedence(t *testing.T) {
 			if err := resolve(flags, tt.file, func(k string) string { return tt.env[k] }); err != nil {
 				t.Fatal(err)
 			}
-			if got := (set{o.tuning.Heartbeat, o.nodeID, o.join, o.insecure, o.expect}); !reflect.DeepEqual(got, tt.want) {
+			if got := (set{o.tuning.Heartbeat, o.nodeID, o.join, o.insecure, o.tuning.Proposer.MaxCommands}); !reflect.DeepEqual(got, tt.want) {
 				t.Errorf("got %+v, want %+v", got, tt.want)
 			}
 		})
@@ -59,7 +60,7 @@ func TestSettingsPrecedence(t *testing.T) {
 
 // What is wrong with the settings is all said at once, before anything is opened.
 func TestSettingsRefused(t *testing.T) {
-	bad := fileOf(t, "bad.yaml", "node-id: a\nheart-beat: 1s\nconfig: x\nraft: {a: b}\nnode_id: b\ntick: soon\nbootstrap-expect: many\n")
+	bad := fileOf(t, "bad.yaml", "node-id: a\nheart-beat: 1s\nconfig: x\nraft: {a: b}\nnode_id: b\ntick: soon\nbatch-commands: many\n")
 	tests := []struct {
 		name string
 		args string
@@ -67,7 +68,7 @@ func TestSettingsRefused(t *testing.T) {
 	}{
 		{"file", "--config " + bad, []string{
 			bad + `:2: unknown setting "heart-beat"`, bad + `:3: unknown setting "config"`, bad + `:4: raft: want a single value or a list`,
-			bad + `:5: node-id is set in line 1 already`, `tick: "soon": `, `bootstrap-expect: "many": `}},
+			bad + `:5: node-id is set in line 1 already`, `tick: "soon": `, `batch-commands: "many": `}},
 		{"no such file", "--config /none", []string{"open /none: no such file"}},
 		{"a list for a file", "--config " + fileOf(t, "list.yaml", "- a\n- b\n"), []string{"list.yaml:1: want a mapping"}},
 		{"no YAML", "--config " + fileOf(t, "no.yaml", "a: [\n"), []string{"no.yaml: yaml:"}},
@@ -101,17 +102,9 @@ func TestSettingsRefused(t *testing.T) {
 	}
 	t.Run("variables", func(t *testing.T) {
 		t.Setenv("TKCOORD_TICK", "soon")
-		t.Setenv("TKCOORD_BOOTSTRAP_EXPECT", "many")
-		tkcoord(t, "serve").wants(t, exitUsage, `tkcoord: serve: .*TKCOORD_BOOTSTRAP_EXPECT="many": .*TKCOORD_TICK="soon": .*\n`)
+		t.Setenv("TKCOORD_BATCH_COMMANDS", "many")
+		tkcoord(t, "serve").wants(t, exitUsage, `tkcoord: serve: .*TKCOORD_BATCH_COMMANDS="many": .*TKCOORD_TICK="soon": .*\n`)
 	})
-}
-
-// What belongs to the whole cluster is not taken from a node: two of them could say
-// different things.
-func TestSettingsMoved(t *testing.T) {
-	tkcoord(t, "serve", "--policies", "limits.yaml").wants(t, exitUsage, `tkcoord: serve: --policies: it is a setting of the whole cluster: give it to tkcoord init.*\n`)
-	t.Setenv("TKCOORD_MAX_LEASE_TTL", "1m")
-	tkcoord(t, "serve").wants(t, exitUsage, `tkcoord: serve: TKCOORD_MAX_LEASE_TTL="1m": it is a setting of the whole cluster.*\n`)
 }
 
 // Others are told the advertised address of each door, gossip included.
