@@ -10,7 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	"github.com/tkcoord/tkcoord/policy"
+
+	"github.com/tkcoord/tkcoord/internal/spelling"
 )
 
 // A cli is one run of the program: its streams and the global flags.
@@ -181,7 +182,7 @@ func wrongFlag(cmd *cobra.Command, err error) error {
 			names = append(names, f.Name)
 		}
 	})
-	if near := policy.Nearest(unknown.GetSpecifiedName(), names); near != "" {
+	if near := spelling.Nearest(unknown.GetSpecifiedName(), names); near != "" {
 		return usagef("%w: did you mean --%s?", err, near)
 	}
 	return usageError{err}

@@ -116,7 +116,7 @@ func TestStrayVariables(t *testing.T) {
 		want     string // refused for, "other" or nothing
 	}{
 		{"TKCOORD_NODE_ID", ""}, {"TKCOORD_CONFIG", ""}, {"TKCOORD_ADDR", ""}, {"HOME", ""},
-		{"TKCOORD_NOD_ID", "TKCOORD_NODE_ID"}, {"TKCOORD_NODEID", "TKCOORD_NODE_ID"}, {"TKCOORD_JION", "other"},
+		{"TKCOORD_NOD_ID", "TKCOORD_NODE_ID"}, {"TKCOORD_NODEID", "TKCOORD_NODE_ID"}, {"TKCOORD_JION", "TKCOORD_JOIN"},
 		{"TKCOORD_TRALING_LOG", "TKCOORD_TRAILING_LOGS"}, {"TKCOORD_GRCP_", "other"}, {"TKCOORD_JOINS", "TKCOORD_JOIN"},
 		{"TKCOORD_VERSION", "other"}, {"TKCOORD_IMAGE", "other"},
 		{"TKCOORD_SERVICE_HOST", ""}, {"TKCOORD_SERVICE_PORT", ""}, {"TKCOORD_SERVICE_PORT_GRPC", ""},

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/internal/spelling"
 )
 
 // ofKubernetes are variables that a pod is given for a service named tkcoord.
@@ -33,32 +34,12 @@ func strayVariables(flags *pflag.FlagSet, environ []string) (others []string, er
 		if !strings.HasPrefix(name, envName("")) || slices.Contains(known, name) || ofKubernetes.MatchString(name) {
 			continue
 		}
-		near := slices.MinFunc(known, func(a, b string) int { return distance(name, a) - distance(name, b) })
-		if d := distance(name, near); d == 1 || d == 2 && len(near) > len("TKCOORD_GOSSIP") {
+		near := slices.MinFunc(known, func(a, b string) int { return spelling.Distance(name, a) - spelling.Distance(name, b) })
+		if d := spelling.Distance(name, near); d == 1 || d == 2 && len(near) > len("TKCOORD_GOSSIP") {
 			errs = append(errs, fmt.Errorf("%s is no setting: did you mean %s?", name, near))
 			continue
 		}
 		others = append(others, name)
 	}
 	return others, errors.Join(errs...)
-}
-
-// distance is how many letters must be added, left out or changed to get from a to b.
-func distance(a, b string) int {
-	row := make([]int, len(b)+1)
-	for j := range row {
-		row[j] = j
-	}
-	for i := range len(a) {
-		corner := row[0]
-		row[0] = i + 1
-		for j := range len(b) {
-			cost := corner
-			if a[i] != b[j] {
-				cost = 1 + min(corner, row[j], row[j+1])
-			}
-			corner, row[j+1] = row[j+1], cost
-		}
-	}
-	return row[len(b)]
 }
