@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/server/monitor"
+	"golang.org/x/term"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )
@@ -130,7 +131,7 @@ var wholeTop = screen{1000, 1000}
 // does not tell its size has 24 lines of 80 columns.
 func screenOf(w io.Writer) screen {
 	if f, ok := w.(*os.File); ok {
-		if rows, columns, err := terminalSize(f); err == nil && rows > 1 && columns > 0 {
+		if columns, rows, err := term.GetSize(int(f.Fd())); err == nil && rows > 1 && columns > 0 {
 			return screen{rows - 1, columns}
 		}
 	}
