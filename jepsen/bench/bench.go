@@ -1,10 +1,13 @@
-// Package bench measures a cluster of three real node processes: grants,
-// exchanges, checks of the public contract, what edges admit, the cost of many holders,
-// snapshots and digests of a large state, failovers, and elections for no reason, beside
-// etcd and Gubernator where they are installed.
+// Package bench benchmarks a cluster of real node processes. It measures the throughput of grants,
+// exchanges and ThrottleKit checks, the admissions of edges, concurrency limits, the cost of many
+// lease holders, the latency during snapshots and digests of a large state, failover times, and
+// spurious elections on a busy machine. If etcd or Gubernator is installed, it measures them too,
+// for comparison.
 //
-// Everything that is compared runs in the same run, in turns, since machines
-// differ and shared ones change from minute to minute.
+// Systems that are compared take turns within one run, because machines differ and the speed of a
+// shared machine changes from minute to minute.
+//
+// This package is not a stable API.
 package bench
 
 import (

@@ -1,13 +1,14 @@
-// Package check judges runs. A checker is a pure function of what a run left
-// behind: what clients recorded, the committed log, the faults and what the
-// nodes logged. It proves nothing about runs that did not happen; what it says
-// about this one, it says without a doubt: every problem that it reports is one.
+// Package check verifies a run of the fault suite. Each checker is a pure function of the run's
+// records: the clients' histories, the committed Raft log, the injected faults and the nodes'
+// output. The checkers report no false positives, but a run that passes proves nothing about other
+// runs.
 //
-// Three sources are set against each other. The clients' own records say what
-// was admitted and acknowledged, and when. The log says what was decided; it is
-// replayed through the real state machine, and beside it through a ledger that
-// is kept in the dumbest way (books). The dates that raft gives entries place
-// both on one time line.
+// The checkers compare three sources. The clients' histories say what was admitted and
+// acknowledged, and when. The Raft log says what the cluster decided; it is replayed both through
+// the real state machine and through a deliberately simple reference ledger (the type books). The
+// timestamps that Raft gives to log entries place the histories and the log on one timeline.
+//
+// This package is not a stable API.
 package check
 
 import (

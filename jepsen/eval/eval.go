@@ -1,6 +1,9 @@
-// Package eval measures how well edges use a budget that they share, and how many
-// exchanges that takes. The edges and the state machine are the real ones, and time is virtual.
-// So a minute of many edges takes a second, and says the same on each machine.
+// Package eval measures what fraction of a shared budget edges manage to use, and how many
+// exchanges with the cluster they need for it. It runs the real SDK and the real state machine on
+// virtual time, so a simulated minute of many edges takes about a second, and the results are the
+// same on every machine. It also generates docs/evaluation.md.
+//
+// This package is not a stable API.
 package eval
 
 import (

@@ -1,20 +1,21 @@
-// Package history holds what the clients of a run did and saw: one append-only
-// file per client, written as it happens, and the reader that puts them back
-// together and checks what the recording itself promises.
+// Package history records the operations of a run's clients and their results. Each client appends
+// to its own file as it runs. The reader merges the files and validates that the recording is
+// consistent.
 //
-// A file is a sequence of JSON lines: a Head, then names of keys, calls and
-// their returns, and sums of admissions and denials. A call is written through
-// to the operating system before its message is sent, so a client that is
-// killed leaves no operation that nobody knows of. A call without a return has
-// an unknown outcome, as has one that returned Info.
+// A file is a sequence of JSON lines: first a Head, then key names, calls, returns, and sums of
+// admissions and denials. A call is written to the operating system before its request is sent, so
+// even a client that is killed leaves no operation unrecorded. The outcome of a call is unknown if
+// the call has no return, or if it returned Info.
 //
-// Operations are recorded one by one. Admissions are too many for that and are
-// summed, exactly, per budget, window and slot of a few milliseconds, with the
-// instants of the first and the last one. The sums are what the limit is about,
-// and the last instant of a window is all that matters to when it must have
-// ended, so nothing that is checked is lost by it. A client that is killed loses
-// its open slots: sums can only be too small by that, so it can hide a violation
-// of a few milliseconds and never make one up.
+// Operations are recorded individually. Admissions are too numerous for that, so they are summed
+// exactly for each budget, window and time slot of a few milliseconds, together with the times of
+// the first and the last admission. This loses nothing that the checkers need: limits apply to the
+// sums, and only the last admission of a window matters for the time by which the window must have
+// ended. A client that is killed loses the sums of its open time slots. That can only make the
+// totals too small, so it may hide a violation that lasted a few milliseconds, but it cannot
+// produce a false one.
+//
+// This package is not a stable API.
 package history
 
 import (

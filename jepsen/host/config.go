@@ -1,10 +1,13 @@
-// Package host runs the processes of a test cluster: real tkcoord nodes with
-// real disks, and edges. It starts, kills, pauses and starves them, connects
-// them through a network that can be mistreated, and knows which of them ended
-// without having been told to.
+// Package host runs the processes of a test cluster: real tkcoord nodes with real disks, and edges.
+// It starts, kills, pauses and throttles the processes, connects them through a network that can
+// inject faults, and records which of them exited unexpectedly.
 //
-// A Cluster owns all of it. What it makes lies in its directory, or ends with
-// the harness's process, or is found again by Reap.
+// A Cluster owns all of these resources. Each resource is a file in the cluster's directory, or
+// ends with the harness's process, or is removed by Reap after the harness has been killed.
+//
+// For a cluster without fault injection, see the subpackage local.
+//
+// This package is not a stable API.
 package host
 
 import (

@@ -1,5 +1,8 @@
-// Package measure makes the tables of "Regions" in docs/evaluation.md, which says what they mean. A root and
-// three regions are real processes. Their clients and edges are in this one.
+// Package measure produces the tables in the section "Regions" of docs/evaluation.md, which
+// explains them. The root cluster and three regions run as real processes. Their clients and edges
+// run in the calling process.
+//
+// This package is not a stable API.
 package measure
 
 import (

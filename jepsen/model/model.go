@@ -1,16 +1,18 @@
-// Package model explores every state that a small system can reach.
+// Package model is an explicit-state model checker. It explores every state that a small system can
+// reach.
 //
-// A Model says which actions are enabled in a state and what each of them does;
-// Explore visits all reachable states breadth first, checks each of them, and
-// answers with counts or with a shortest counterexample, which Replay executes
-// again. Package reference holds the protocols of the ThrottleKit reference in
-// this form: their published state counts are what the engine is tested on.
+// A Model defines which actions are enabled in a state, and the effect of each action. Explore
+// visits all reachable states breadth first and checks each of them. It returns either state counts
+// or a shortest counterexample, which Replay can execute again. Package reference contains models
+// of the ThrottleKit reference's protocols, whose published state counts are used to test the model
+// checker.
 //
-// The method is explicit-state model checking with hash compaction (Wolper and
-// Leroy 1993; Stern and Dill 1995). A visited state is remembered by 128 bits of
-// hash, not by its bytes: if the hash behaves like a random one, the probability
-// that any two of n states were taken for one is below n²/2^129, which for ten
-// million is 10^-24.
+// The model checker uses hash compaction (Wolper and Leroy 1993; Stern and Dill 1995): it stores a
+// 128-bit hash of each visited state instead of the state. If the hash behaves like a random
+// function, the probability that any two of n states collide is below n²/2^129, which is about
+// 10^-24 for ten million states.
+//
+// This package is not a stable API.
 package model
 
 import "fmt"

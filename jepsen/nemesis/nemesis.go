@@ -1,9 +1,11 @@
-// Package nemesis holds the ways in which the suite hurts a cluster. Each one
-// has a start and a stop; a Session runs them, keeps the record of what was done
-// when, and takes back everything in the end.
+// Package nemesis contains the faults that the fault suite injects into a cluster. Each nemesis can
+// start and stop its fault. A Session runs nemeses, records what they did and when, and undoes all
+// faults at the end.
 //
-// A nemesis that cannot run on a cluster is skipped and recorded as such. It is
-// never counted as withstood.
+// A nemesis that cannot run on a cluster is skipped and is recorded as skipped. It never counts as
+// a fault that the cluster survived.
+//
+// This package is not a stable API.
 package nemesis
 
 import (

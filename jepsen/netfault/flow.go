@@ -1,13 +1,15 @@
-// Package netfault carries the traffic of a test cluster and mistreats it. A
-// Table says what happens to each flow; two carriers obey it:
+// Package netfault carries the traffic of a test cluster and injects network faults into it. A
+// Table defines the faults of each flow, and two implementations apply the Table:
 //
-//   - a Switch forwards packets between hosts that are network namespaces
-//     (needs root): everything can happen to a packet;
-//   - Relays copy the connections and datagrams of hosts on loopback (no root
-//     needed): a connection can be cut one way, delayed and slowed, but its
-//     bytes cannot be lost, doubled or reordered. Datagrams can.
+//   - A Switch forwards packets between hosts that are network namespaces. It needs root, and can
+//     apply every kind of fault to a packet.
+//   - Relays copy the connections and datagrams of hosts on the loopback interface, and do not need
+//     root. They can block a connection in one direction, delay it and limit its bandwidth. They can
+//     drop, duplicate and reorder datagrams, but not the bytes of a connection.
 //
-// Neither touches anything of the machine that it did not make.
+// Neither implementation changes any network configuration that it did not create.
+//
+// This package is not a stable API.
 package netfault
 
 import "time"

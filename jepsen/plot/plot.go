@@ -1,4 +1,6 @@
-// Package plot draws the charts of docs/evaluation.md.
+// Package plot draws the SVG charts of docs/evaluation.md.
+//
+// This package is not a stable API.
 package plot
 
 import (

@@ -1,9 +1,12 @@
-// Package raftlog recovers the committed log of a run from what its nodes left
-// behind: their log stores once they have stopped, and links to the snapshots
-// that they made on the way.
+// Package raftlog reconstructs the committed Raft log of a run. It reads the log stores of the
+// nodes after they have stopped, and the snapshots that were preserved by links while the nodes
+// ran.
 //
-// Nodes compact their logs, so none of them need have all entries. What one has
-// dropped another may still hold, and a snapshot bridges what all have dropped.
+// Nodes compact their logs, so it is possible that no single node has all entries. Entries that one
+// node has dropped may remain on another node, and a snapshot bridges the entries that all nodes
+// have dropped.
+//
+// This package is not a stable API.
 package raftlog
 
 import (

@@ -1,5 +1,7 @@
-// Package report shows a run: result.json for programs, and one page for people
-// that needs nothing but itself.
+// Package report writes the results of a run: result.json for programs, and a self-contained HTML
+// page for people.
+//
+// This package is not a stable API.
 package report
 
 import (

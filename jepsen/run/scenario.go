@@ -1,5 +1,7 @@
-// Package run carries out runs of the suite: it boots a cluster, puts traffic on
-// it, hurts it, heals it, and has what is left judged and reported.
+// Package run executes one run of the fault suite. It starts a cluster, puts a workload on it,
+// injects faults, heals them, and then checks and reports the results.
+//
+// This package is not a stable API.
 package run
 
 import (

@@ -1,6 +1,8 @@
-// Package traffic is the load of a run: programs that use a cluster through its
-// public doors and record what they do and see. A workload says which programs
-// run, under which policies; each program is one process, driven by a Spec.
+// Package traffic contains the workloads of the fault suite: client programs that use a cluster
+// through its public API, and record their operations and the results. A workload defines which
+// programs run, and under which policies. Each program is one process, configured by a Spec.
+//
+// This package is not a stable API.
 package traffic
 
 import (

@@ -1,6 +1,8 @@
-// Package upgrade replaces the program of a running cluster node by node, by a build
-// with a made-up next log format, takes it back, does it again and raises the level,
-// while edges admit requests and count them.
+// Package upgrade tests rolling upgrades. It upgrades a running cluster node by node to a build
+// with an artificial next log format, rolls it back, upgrades it again, and raises the cluster
+// version. Meanwhile edges admit requests and count them.
+//
+// This package is not a stable API.
 package upgrade
 
 import (

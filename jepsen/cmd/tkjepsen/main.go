@@ -1,5 +1,5 @@
-// Command tkjepsen runs real clusters, breaks them on purpose, and judges what
-// they did.
+// Command tkjepsen runs clusters of real tkcoord processes, injects faults into them, and checks
+// that they kept the guarantees of docs/guarantees.md. See jepsen/README.md.
 package main
 
 import (

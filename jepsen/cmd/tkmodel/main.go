@@ -1,4 +1,5 @@
-// Command tkmodel explores the real code and models of protocols; see package cli.
+// Command tkmodel is the model checker. It explores the states of tkcoord's real code and of
+// abstract protocol models. Package jepsen/model/cli implements its commands.
 package main
 
 import (

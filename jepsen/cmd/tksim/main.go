@@ -1,5 +1,5 @@
-// Command tksim runs whole clusters and their edges on virtual time, from seeds,
-// and checks the promises of docs/guarantees.md. See docs/simulation.md.
+// Command tksim simulates whole clusters and their edges on virtual time, and checks the guarantees
+// of docs/guarantees.md. A seed determines each run. See docs/simulation.md.
 package main
 
 import (

@@ -1,7 +1,8 @@
-// Package standin is a program that a harness takes for `tkcoord serve`: it
-// understands the flags, says the same lines, answers the questions that the
-// harness asks, and follows its fault file. Tests of the harness run their own
-// binary as one, since it starts in milliseconds.
+// Package standin is a fake `tkcoord serve` for the tests of the harness itself. It accepts the
+// same flags, prints the same startup lines, responds to the requests that the harness sends, and
+// obeys its fault file. A test runs its own binary as the fake, which starts in milliseconds.
+//
+// This package is not a stable API.
 package standin
 
 import (

@@ -1,6 +1,8 @@
-// Package cli is the command line of the explorer: it runs the real code and the
-// models of the reference at any size, replays counterexamples, breaks the rules
-// of the real code one by one, and compares state counts with the known ones.
+// Package cli implements the command line of the model checker. Its commands explore the real code
+// and the models of the ThrottleKit reference at any size, replay counterexamples, disable the
+// rules of the real code one at a time, and compare state counts with the published ones.
+//
+// This package is not a stable API.
 package cli
 
 import (

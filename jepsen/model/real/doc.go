@@ -1,52 +1,53 @@
-// Package real explores the real code in small worlds: every run of a cluster of
-// a few nodes and a few clients, for a while, with a bounded number of faults.
+// Package real model-checks tkcoord's real code in small configurations. It explores every
+// execution of a few nodes and a few clients, for a bounded time and with a bounded number of
+// faults.
 //
 // # What is real
 //
-// Entries of the log are built by fsm.Batch and applied by fsm.Machine, so
-// sessions, ledgers, windows, the share rule, slots, meters, steps, sweeps, snapshots
-// and changes of the policy are the ones that run in production. Stamps come from one
-// clock.Source for each node, which notes, leads, follows and is steered as in package
-// transport. Edges spend from escrow.Lease, with deadlines from clock.Rates.Usable.
-// The rates are those that the world has: ρ is a quarter, so that a few ticks are
-// enough to see what 500 ppm do in hours.
+// Log entries are built by fsm.Batch and applied by fsm.Machine. So sessions, ledgers, windows, the
+// share rule, slots, meters, clock steps, sweeps, snapshots and policy changes use the production
+// code. Each node has a clock.Source that produces its timestamps, and that is driven by the same
+// calls as in package transport. Edges spend credits from an escrow.Lease, with deadlines from
+// clock.Rates.Usable. The bound ρ on clock drift is one quarter, so that a few ticks show the
+// effect that 500 ppm have after hours.
 //
 // # What is modelled
 //
-// The network is a set of requests and answers. Each may arrive at any later
-// time, before or after others, again while Duplicates lasts, or never. Raft is a
-// log that some node is elected to extend: a node that is elected has applied
-// everything committed, which is what its barrier waits for, and what its
-// predecessor had sealed but not committed is lost. Real time passes in ticks. In one
-// tick every clock advances by Beat·(1+ρ) or Beat·(1−ρ); which of them is part of the
-// initial state. Everything else takes no time and may happen in any number and order
-// between two ticks.
+// The network is a set of requests and responses. A message may arrive at any later time and in any
+// order, may be duplicated up to Duplicates times in a run, or may be lost. Raft is modelled as a
+// log that an elected node extends. A new leader has applied all committed entries, as the barrier
+// ensures in production, and the entries that its predecessor had built but not committed are lost.
+// Real time passes in ticks. In one tick each clock advances by either Beat·(1+ρ) or Beat·(1−ρ);
+// the choice is part of the initial state. All other actions take no time, and any number of them
+// may happen in any order between two ticks.
 //
 // # Engines
 //
-// What clients ask for is the business of engines, of which a state has one: its
-// file says who does what, what must hold, and which rules can be broken. See engine
-// for how to add one.
+// An engine models one kind of client request, and each state has one engine. The engine's file
+// describes its actions, its invariants, and the rules that can be disabled. The comment on the
+// type engine explains how to add one.
 //
-// Leases: edges follow the SDK in what they take from an answer and say in a request.
+// Leases: edges build requests and apply responses as the SDK does.
 //
-// Slots: a client asks for one at a time. It relies on it for g·(ttl − 1 ms) from
-// before it sent the Admit or Heartbeat that was answered, on its own clock; the
-// millisecond is the grain of stamps. What comes back later than that, twice, or
-// after it gave up, it does not use.
+// Slots: a client requests one slot at a time. It relies on the slot for g·(ttl − 1 ms) on its own
+// clock, counted from just before it sent the Admit or Heartbeat that succeeded. The millisecond is
+// the resolution of timestamps. The client ignores a response that arrives after that time, a
+// duplicate response, and a response to a request that it has abandoned.
 //
-// Units, tokens and pools: a strict check and a debit hold nothing back and say nothing that
-// gets old, so one that is late or repeated is like one that is sent then. They are
-// therefore actions of the leader, and count as admitted at their entry, whether or
-// not somebody hears of it.
+// Units, tokens and pools: a strict check or a debit reserves nothing and carries no data that can
+// become stale, so a delayed or duplicated request is equivalent to a new request at that time.
+// These requests are therefore modelled as actions of the leader. They count as admitted at their
+// log entry, whether or not a client receives the response.
 //
-// # What makes it finite
+// # Why the state space is finite
 //
-// Time ends after some ticks, and the bounds in World hold for each run. States
-// that differ only in what can no longer matter are taken for one, see normalise;
-// exchanging processes changes nothing, see Canonicalise. An entry is committed as
-// it is sealed unless World.Pipeline is set. That loses no run: until it is
-// committed an entry influences nothing but whether an election loses it, which
-// is the same as a request that never arrived; answers may be late and nodes may
-// apply it late anyway. Worlds with a pipeline are explored as well.
+// Time ends after a fixed number of ticks, and the bounds in World apply to each execution. States
+// that differ only in data that can no longer matter are merged (see normalise), and so are states
+// that differ only by a permutation of processes (see Canonicalise). An entry is committed as soon
+// as it is built, unless World.Pipeline is set. This omits no behaviour. Before an entry is
+// committed, its only effect is that an election may lose it, which is equivalent to a request that
+// never arrived; and responses may be delayed, and nodes may apply entries late, in any case.
+// Configurations with a pipeline are explored as well.
+//
+// This package is not a stable API.
 package real

@@ -1,11 +1,13 @@
-// Package reference holds abstract models of the protocols of ThrottleKit, the
-// reference implementation, with the state counts that were published for them.
+// Package reference contains abstract models of the protocols of ThrottleKit, the reference
+// implementation, together with their published state counts.
 //
-// They serve two ends. They validate the explorer: an engine that loses a state,
-// or takes two for one, does not arrive at these numbers. And they show what each
-// rule is for, since the models can be run without it. Our own protocols are
-// explored through their real code, elsewhere.
+// The models serve two purposes. They validate the model checker, which would not reproduce the
+// counts if it lost a state or merged two states. They also show why each rule of a protocol is
+// needed, because a model can be run without the rule. The protocols of tkcoord are checked through
+// their real code, in the sibling packages.
 //
-// Reading them: messages are instantaneous except in Handoff, there is one clock,
-// a request costs 1, and nothing fails. What is proved is that much.
+// The models assume that messages are instantaneous (except in Handoff), that there is one clock,
+// that every request costs 1, and that nothing fails. They prove nothing beyond these assumptions.
+//
+// This package is not a stable API.
 package reference

@@ -1,12 +1,16 @@
-// Package tree explores one budget in a tree of clusters: a root, one or two regions, and an edge at each.
-// Each cluster is a real fsm.Machine. Questions and answers pass through federation.Question, and edges are
-// escrow.Lease. What is made up is time, the network, and when somebody asks.
+// Package tree model-checks one budget in a tree of clusters: a root, one or two regions, and one
+// edge at each cluster. Each cluster is a real fsm.Machine. The requests and responses between
+// clusters pass through the real code of package federation, and each edge is an escrow.Lease.
+// Time, the network, and the timing of requests are modelled.
 //
-// Two promises are checked in each state. Limit: the credits of a window that were spent or can be are at most
-// the limit. Window: nobody can spend a credit of a window that the root has left. With reserves only
-// the first one is made.
+// Two invariants are checked in every state. Limit: the credits of a window that have been spent or
+// can still be spent add up to at most the limit. Window: no credit can be spent after the root has
+// left the credit's window. If regions have a guaranteed minimum, only Limit applies.
 //
-// An edge hears its answer at once, which gives it the latest deadline. Package real explores its messages.
+// An edge receives its response immediately, which gives its lease the latest possible deadline.
+// Package real covers delayed and lost messages between an edge and its cluster.
+//
+// This package is not a stable API.
 package tree
 
 import (
