@@ -42,7 +42,7 @@ import (
 // somebody else refuse its streams.
 //
 // Nothing can prevent two foundings on two sides of a partition. Both clusters
-// raise an alarm when they meet, see namesake.go.
+// raise an alarm when they meet, see gossip/nameconflict.go.
 
 // pledgeTime is for how long a pledge binds a node.
 const pledgeTime = 30 * time.Second

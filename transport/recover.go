@@ -22,7 +22,7 @@ import (
 // state after the last entry, and the result is written as a snapshot whose configuration
 // has this node alone.
 //
-// Raft begins from its newest snapshot, and newBoundary deletes a log that does not lead on
+// Raft begins from its newest snapshot, and store.Open deletes a log that does not lead on
 // from it. So the one step that counts is the rename that completes the snapshot. A crash
 // before it leaves the node as it was, and one after it leaves the new cluster.
 

@@ -43,8 +43,8 @@ func (t *TLS) refuseRevoked(c tls.ConnectionState) error {
 }
 
 // A Peer is the certificate that the other end of an open connection has presented. TLS verifies a
-// certificate only during the handshake, so the owner of the connection must call Verify about once
-// in Recheck, and end the connection when that fails. Safe for concurrent use.
+// certificate only during the handshake, so the owner of the connection must call Watch, and end
+// the connection when Watch returns an error. Safe for concurrent use.
 type Peer struct {
 	tls     *TLS
 	certs   []*x509.Certificate
@@ -104,6 +104,41 @@ func (p *Peer) Verify() error {
 	return next.err
 }
 
+// Watch calls Verify once in Recheck, and also just after the certificate expires. It returns the
+// first error of Verify, or nil when closed is closed. Unless onValid is nil, Watch calls it after
+// each successful verification.
+func (p *Peer) Watch(closed <-chan struct{}, onValid func()) error {
+	return repeatCheck(closed, func() time.Duration { return verifyDelay(p.Expires()) }, func() error {
+		err := p.Verify()
+		if err == nil && onValid != nil {
+			onValid()
+		}
+		return err
+	})
+}
+
+// verifyDelay returns how long to wait before a certificate is verified again: Recheck, or until
+// just after the certificate expires if that is sooner.
+func verifyDelay(expires time.Time) time.Duration {
+	// NB: time.Until saturates at 292 years, so adding to its result would overflow.
+	return min(Recheck, time.Until(expires.Add(time.Millisecond)))
+}
+
+// repeatCheck waits for delay and calls check, again and again. It returns the first error of
+// check, or nil when closed is closed.
+func repeatCheck(closed <-chan struct{}, delay func() time.Duration, check func() error) error {
+	for {
+		select {
+		case <-closed:
+			return nil
+		case <-time.After(delay()):
+		}
+		if err := check(); err != nil {
+			return err
+		}
+	}
+}
+
 func (p *Peer) verifyChains(roots *x509.CertPool, denied *denySet) (expires time.Time, err error) {
 	if p.guests != nil {
 		roots = roots.Clone()
@@ -135,19 +170,13 @@ func (p *Peer) verifyChains(roots *x509.CertPool, denied *denySet) (expires time
 func (t *TLS) closeWhenRevoked(conn, raw net.Conn, chains [][]*x509.Certificate) net.Conn {
 	closed := make(chan struct{})
 	go func() { // ends with the connection
-		tick := time.NewTicker(Recheck)
-		defer tick.Stop()
-		for {
-			select {
-			case <-closed:
-				return
-			case <-tick.C:
-			}
-			if _, err := t.denyList.current().filter(chains); err != nil {
-				t.log.Info("closing a connection to a server", "remote", raw.RemoteAddr().String(), "err", err)
-				_ = raw.Close() // the reader of the connection gets an error either way
-				return
-			}
+		err := repeatCheck(closed, func() time.Duration { return Recheck }, func() error {
+			_, err := t.denyList.current().filter(chains)
+			return err
+		})
+		if err != nil {
+			t.log.Info("closing a connection to a server", "remote", raw.RemoteAddr().String(), "err", err)
+			_ = raw.Close() // the reader of the connection gets an error either way
 		}
 	}()
 	return &notifyingConn{conn, sync.OnceFunc(func() { close(closed) })}

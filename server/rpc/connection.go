@@ -89,39 +89,21 @@ func (c *connection) watch(raw net.Conn, log *slog.Logger) {
 		}()
 	})
 	lead := drainBeforeExpiry + rand.N(drainBeforeExpiry)
-	var err error
-	for err == nil {
-		if !c.sleep(verifyDelay(c.peer.Expires())) {
-			return
-		}
-		err = c.peer.Verify()
-		if err != nil || time.Until(c.peer.Expires()) < lead {
+	err := c.peer.Watch(c.closed, func() {
+		if time.Until(c.peer.Expires()) < lead {
 			drain()
 		}
+	})
+	if err == nil {
+		return
 	}
+	drain()
 	close(c.invalid)
 	log.Info("closing a connection whose certificate is no longer valid", "caller", c.caller, "err", err)
-	if c.sleep(closeGrace) {
-		_ = raw.Close() // gRPC gets a read error and calls Close
-	}
-}
-
-// verifyDelay returns how long to wait before a certificate is verified again: pki.Recheck, or until
-// just after the certificate expires if that is sooner.
-func verifyDelay(expires time.Time) time.Duration {
-	// NB: time.Until saturates at 292 years, so adding to its result would overflow.
-	return min(pki.Recheck, time.Until(expires.Add(time.Millisecond)))
-}
-
-// sleep waits for d, and reports false if the connection is closed first.
-func (c *connection) sleep(d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
 	select {
 	case <-c.closed:
-		return false
-	case <-timer.C:
-		return true
+	case <-time.After(closeGrace):
+		_ = raw.Close() // gRPC gets a read error and calls Close
 	}
 }
 

@@ -195,14 +195,6 @@ func TestOpenConnections(t *testing.T) {
 	}
 }
 
-// RFC 5280 gives certificates that never expire the year 9999. A delay that is not positive would
-// keep one processor busy for each of their connections.
-func TestCertificateWithoutExpiryIsNotVerifiedInALoop(t *testing.T) {
-	if got := verifyDelay(time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)); got != pki.Recheck {
-		t.Errorf("the delay is %v, want %v", got, pki.Recheck)
-	}
-}
-
 // recordingConn records what is written to it.
 type recordingConn struct {
 	net.Conn

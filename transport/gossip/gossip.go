@@ -52,7 +52,7 @@ func (p Peer) DuplicatesNameOf(o Peer) bool {
 
 // A Gossip finds the other nodes of the cluster and passes on what they tell
 // about themselves. All of that is only a hint: it may be late, wrong or
-// forged. Take addresses from the directory, which authenticates them.
+// forged. Package transport authenticates the addresses before it uses them.
 //
 // Safe for concurrent use. Only while Run runs does the node join others and
 // publish changes.

@@ -152,7 +152,7 @@ func (s *Layer) secure(c *stream, want raft.ServerID) (*x509.Certificate, error)
 		if err != nil {
 			return nil, err
 		}
-		c.certificate.Store(cert)
+		c.certificate = cert
 	}
 	c.Conn = conn
 	return peer[0], nil

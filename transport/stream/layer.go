@@ -7,7 +7,6 @@ import (
 	"net"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -89,8 +88,10 @@ type stream struct {
 	layer    *Layer
 	peer     *hello // nil until the handshake is complete
 	accepted bool   // the peer opened it
-	// certificate is the peer's, for WatchCertificates. It is nil without TLS.
-	certificate atomic.Pointer[pki.Peer]
+	// certificate is the peer's. It is nil without Config.Trust.
+	certificate *pki.Peer
+	// stopWatch ends watchCertificate. It is nil unless that was started, and layer.mu guards it.
+	stopWatch func()
 }
 
 // Close implements net.Conn.
@@ -98,6 +99,9 @@ func (c *stream) Close() error {
 	c.layer.mu.Lock()
 	_, open := c.layer.streams[c]
 	delete(c.layer.streams, c)
+	if c.stopWatch != nil {
+		c.stopWatch()
+	}
 	told := open && c.accepted && c.peer != nil && c.layer.cfg.Ended != nil
 	c.layer.mu.Unlock()
 	err := c.Conn.Close()
@@ -122,7 +126,7 @@ func (s *Layer) HasInbound(id raft.ServerID) bool {
 // itself is the address of a node for itself.
 const itself = "itself"
 
-// toSelf opens a stream from this node to itself, without a network. Membership uses
+// toSelf opens a stream from this node to itself, without a network. The node uses
 // it to make its own raft call an election.
 func (s *Layer) toSelf() (net.Conn, error) {
 	here, there := net.Pipe()
@@ -301,7 +305,23 @@ func (s *Layer) establish(c *stream, mine, theirs hello) error {
 		return fmt.Errorf("%w: the cluster id became known, dial again", ErrRefused)
 	}
 	c.peer = &theirs
+	if !s.closed && c.certificate != nil {
+		closed := make(chan struct{})
+		c.stopWatch = sync.OnceFunc(func() { close(closed) })
+		s.work.Go(func() { s.watchCertificate(c, closed) })
+	}
 	return nil
+}
+
+// watchCertificate closes a stream when the peer's certificate has expired, is revoked, or is from
+// an authority that is no longer trusted. It runs for dialled and for accepted streams, so such a
+// peer neither sends nor receives log entries.
+func (s *Layer) watchCertificate(c *stream, closed <-chan struct{}) {
+	if err := c.certificate.Watch(closed, nil); err != nil {
+		s.cfg.Log.Warn("closing a raft connection whose certificate is no longer valid",
+			"remote", c.raw.RemoteAddr().String(), "peer", c.certificate.Certificate().Subject.CommonName, "err", err)
+		_ = c.raw.Close() // Raft gets an error when it next uses the stream.
+	}
 }
 
 // SetClusterID sets the id of the cluster that this node belongs to, once its
@@ -329,6 +349,9 @@ func (s *Layer) CloseStreams() {
 	defer s.mu.Unlock()
 	for c := range s.streams {
 		c.raw.Close()
+		if c.stopWatch != nil {
+			c.stopWatch() // Raft may keep the stream in its pool and never close it.
+		}
 	}
 }
 

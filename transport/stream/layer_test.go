@@ -5,6 +5,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -318,6 +319,33 @@ func TestStreamClusterIDDuringHandshake(t *testing.T) {
 	n1.mu.Lock()
 	delete(n1.streams, c)
 	n1.mu.Unlock()
+}
+
+// A stream ends when the authority of the peer's certificate is no longer trusted, whichever end
+// dialled.
+func TestStreamEndsWithTrustInItsPeer(t *testing.T) {
+	t.Parallel()
+	dir, otherDir := t.TempDir(), t.TempDir()
+	files := catest.Node(t, dir, "n1")
+	trust := openTLS(t, files)
+	n1 := newTestStream(t, "n1", files, func(c *Config) { c.Trust = trust })
+	n2 := newTestStream(t, "n2", catest.Node(t, dir, "n2"), nil)
+	if _, err := n1.dial(n2, "n2"); err != nil {
+		t.Fatal(err)
+	}
+	toN1, err := n2.dial(n1, "n1")
+	if err != nil {
+		t.Fatal(err)
+	}
+	other := catest.Node(t, otherDir, "n1")
+	if err := errors.Join(os.Rename(other.Key, files.Key), os.Rename(other.Cert, files.Cert), os.Rename(other.CA, files.CA)); err != nil {
+		t.Fatal(err)
+	}
+	for name, c := range map[string]net.Conn{"dialled": <-n2.accepted, "accepted": toN1} {
+		if !closedBy(t, c, time.Minute) {
+			t.Errorf("n1 keeps the stream that it %s", name)
+		}
+	}
 }
 
 func TestStreamClose(t *testing.T) {

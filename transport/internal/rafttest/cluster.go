@@ -95,7 +95,9 @@ func (m *Transport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (ra
 }
 
 // AppendEntries implements raft.Transport.
-func (m *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (m *Transport) AppendEntries(
+	id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	return m.Acks.Note(id, args, resp, func() error {
 		err := m.InmemTransport.AppendEntries(id, target, args, resp)
 		m.mu.Lock()
@@ -182,7 +184,8 @@ func NewConfig(i int) raft.Config {
 // ShortenTimeouts is for tests in which nodes must notice by themselves that
 // another one is gone.
 func (n *Node) ShortenTimeouts() {
-	n.Config.HeartbeatTimeout, n.Config.ElectionTimeout, n.Config.LeaderLeaseTimeout = 300*time.Millisecond, 300*time.Millisecond, 200*time.Millisecond
+	n.Config.HeartbeatTimeout, n.Config.ElectionTimeout = 300*time.Millisecond, 300*time.Millisecond
+	n.Config.LeaderLeaseTimeout = 200 * time.Millisecond
 }
 
 // ResetTransport gives the node a new transport without connections, as a restart does.
