@@ -22,7 +22,7 @@ func TestKeepsWhatItHolds(t *testing.T) {
 					b.check(l, "k", 1)
 				}
 				time.Sleep(1100 * time.Millisecond)
-				b.fail(errDown)
+				b.SetFailure(errDown)
 				k, _ := l.Key("k")
 				held := k.lease.Load().Left()
 				time.Sleep(tt.quiet)
@@ -42,12 +42,12 @@ func TestKeepsWhatItHolds(t *testing.T) {
 		l := e.Limiter("p")
 		b.check(l, "k", 1)
 		b.check(l, "k", 1)
-		b.fail(errDown)
+		b.SetFailure(errDown)
 		time.Sleep(20 * time.Second)
 		if s := b.budget("p", "k"); s.Out == s.Used {
 			t.Fatalf("nothing is held: %+v", s)
 		}
-		b.fail(nil)
+		b.SetFailure(nil)
 		time.Sleep(2 * time.Second)
 		if s := b.budget("p", "k"); s.Out != 2 || s.Used != 2 {
 			t.Errorf("with the coordinator back: %+v, want what lies idle returned", s)

@@ -2,37 +2,29 @@ package edge
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"sync"
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
 
-// A cluster is the real state machine behind a door: what a cluster does, with
-// the log replaced by a lock.
+// A cluster is a fake cluster that also checks and counts what edges ask for.
 type cluster struct {
-	stamp func() clock.Millis // read by the leader for each entry
+	*fakecluster.Cluster
 
-	mu        sync.Mutex // guards the rest
-	m         *fsm.Machine
-	index     uint64
-	exchanges int
-	asked     map[string]int // exchanges that asked about a key
-	down      error          // what exchanges fail with
-	push      func(fsm.Push) // takes shares that changed, with mu held; may be nil
+	mu    sync.Mutex     // guards asked
+	asked map[string]int // number of requests about each key
 }
 
 func newCluster(tb testing.TB, stamp func() clock.Millis, settings fsm.Settings, policies ...policy.Policy) *cluster {
@@ -42,10 +34,11 @@ func newCluster(tb testing.TB, stamp func() clock.Millis, settings fsm.Settings,
 
 func foundCluster(tb testing.TB, id string, stamp func() clock.Millis, settings fsm.Settings, policies ...policy.Policy) *cluster {
 	tb.Helper()
-	c := &cluster{stamp: stamp, m: fsm.New(), asked: make(map[string]int)}
-	c.apply(tb, fsm.Genesis{ClusterID: id, Settings: settings})
-	c.apply(tb, fsm.Policies{Put: policies})
-	return c
+	c, err := fakecluster.New(fakecluster.Config{ID: id, Settings: settings, Policies: policies, Clock: stamp})
+	if err != nil {
+		tb.Fatalf("new cluster: %v", err)
+	}
+	return &cluster{Cluster: c, asked: make(map[string]int)}
 }
 
 // perWindow is a policy of limit per window of a fixed length.
@@ -59,94 +52,42 @@ func perWindow(name string, limit escrow.Credits, length time.Duration) policy.P
 // apply commits one command and fails the test if it is refused.
 func (c *cluster) apply(tb testing.TB, cmd fsm.Command) {
 	tb.Helper()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if res, _ := c.commit(cmd); res.Err != nil {
-		tb.Fatalf("%T: %v", cmd, res.Err)
+	if err := c.Commit(cmd); err != nil {
+		tb.Fatalf("%T: %v", cmd, err)
 	}
 }
 
-// commit appends an entry with one command. mu is held.
-func (c *cluster) commit(cmd fsm.Command) (fsm.Result, clock.Millis) {
-	var b fsm.Batch
-	b.Add(cmd)
-	c.index++
-	out, err := c.m.Apply(c.index, b.Seal(c.stamp(), 1), true)
-	if err != nil {
-		panic(err)
-	}
-	for _, p := range out.Pushes {
-		if c.push != nil {
-			c.push(p)
-		}
-	}
-	return out.Results[0], out.Now
-}
-
-// exchange is what the Edge door does.
+// exchange serves Edge.Exchange and counts the keys of a successful exchange. It panics if the edge
+// has sent a value that is out of range.
 func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-	if err := ctx.Err(); err != nil {
-		return nil, status.FromContextError(err).Err()
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.down != nil {
-		return nil, c.down
-	}
-	if own := c.m.ClusterID(); req.ClusterId != "" && req.ClusterId != own {
-		return nil, refusal(codes.FailedPrecondition, "another cluster", &errdetails.ErrorInfo{Reason: reason.OtherCluster, Domain: reason.Domain, Metadata: map[string]string{"cluster_id": own}})
-	}
-	state := wire.Cluster{ID: c.m.ClusterID(), Recovery: c.m.Recovery(), PolicyVersion: c.m.PolicyVersion(), Rates: c.m.Settings().Rates}
-	cmd, err := wire.ExchangeCommand(req, state)
-	if err != nil {
-		return nil, c.status(err)
-	}
-	if len(cmd.Asks) != len(req.Asks) || len(cmd.Uses) != len(req.Uses) {
+	cmd, err := wire.ExchangeCommand(req, wire.Cluster{})
+	if err != nil || cmd.Validate() != nil || len(cmd.Asks) != len(req.Asks) || len(cmd.Uses) != len(req.Uses) {
 		panic(fmt.Sprint("the edge sent what is out of range: ", req))
 	}
-	for _, a := range req.Asks {
-		c.asked[a.Key]++
+	res, err := c.Exchange(ctx, req)
+	if err == nil {
+		for _, a := range req.Asks {
+			c.countRequest(a.Key)
+		}
 	}
-	if err := cmd.Validate(); err != nil {
-		panic(err)
-	}
-	c.exchanges++
-	res, now := c.commit(cmd)
-	if res.Err != nil {
-		return nil, c.status(res.Err)
-	}
-	return wire.ExchangeResponse(req, wire.Applied{Result: &res, Index: c.index, Now: now}, state), nil
+	return res, err
 }
 
-func (c *cluster) status(err error) error {
-	if g, ok := errors.AsType[*fsm.GenerationError](err); ok {
-		return refusal(codes.Aborted, err.Error(), &errdetails.ErrorInfo{Reason: reason.ClusterRecovered, Domain: reason.Domain, Metadata: map[string]string{
-			"generation": fmt.Sprint(g.Current), "learns": fmt.Sprint(g.Learns),
-		}})
-	}
-	code, why := codes.ResourceExhausted, reason.Exhausted
-	switch {
-	case errors.Is(err, fsm.ErrReplaced):
-		code, why = codes.Aborted, reason.EdgeReplaced
-	case errors.Is(err, fsm.ErrSession):
-		code, why = codes.Aborted, reason.SessionEnded
-	}
-	return refusal(code, err.Error(), &errdetails.ErrorInfo{Reason: why, Domain: reason.Domain})
+func (c *cluster) countRequest(key string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.asked[key]++
 }
 
-func refusal(code codes.Code, text string, info *errdetails.ErrorInfo) error {
-	s, err := status.New(code, text).WithDetails(info)
-	if err != nil {
-		panic(err)
-	}
-	return s.Err()
+// freeze returns a view of the current state.
+func (c *cluster) freeze() (v *fsm.View) {
+	c.Query(func(m *fsm.Machine) { v = m.Freeze() })
+	return v
 }
 
 // budget returns the state of one budget, zero if it has none.
 func (c *cluster) budget(pol, key string) (found fsm.BudgetState) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.m.Freeze().Budgets(func(b fsm.BudgetState) bool {
+	c.freeze().Budgets(func(b fsm.BudgetState) bool {
 		if b.Policy == pol && b.Key == key {
 			found = b
 		}
@@ -159,13 +100,6 @@ func (c *cluster) count(key string) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.asked[key]
-}
-
-// fail makes exchanges fail with err, nil for not at all.
-func (c *cluster) fail(err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.down = err
 }
 
 var errDown = status.Error(codes.Unavailable, "no leader")

@@ -144,8 +144,8 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 						var restore func()
 						switch outage {
 						case "refused":
-							b.fail(errDown)
-							restore = func() { b.fail(nil) }
+							b.SetFailure(errDown)
+							restore = func() { b.SetFailure(nil) }
 						case "silent":
 							restore = b.block()
 						default: // A region that is cut off from its parent still responds to exchanges.

@@ -17,9 +17,7 @@ import (
 
 // served returns what the cluster counted for a key under policy p.
 func (b *bubble) served(key string) int64 {
-	b.cluster.mu.Lock()
-	defer b.cluster.mu.Unlock()
-	for x := range b.m.Freeze().Meters {
+	for x := range b.freeze().Meters {
 		if x.Key == key {
 			return int64(x.Served)
 		}

@@ -24,7 +24,7 @@ func TestFailPolicy(t *testing.T) {
 				if d := b.check(l, "spent", 1); d.Allowed {
 					t.Fatalf("spent key: %+v", d)
 				}
-				b.fail(errDown)
+				b.SetFailure(errDown)
 				start := time.Now()
 				d, err := l.Check(t.Context(), "new", 1)
 				if took := time.Since(start); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) || d.Source != FromFail || took < e.cfg.Patience || took > 2*e.cfg.Patience {
@@ -49,7 +49,7 @@ func TestFailPolicy(t *testing.T) {
 				if !e.Stats().Away {
 					t.Error("Stats().Away = false")
 				}
-				b.fail(nil)
+				b.SetFailure(nil)
 				time.Sleep(2 * time.Second)
 				synctest.Wait()
 				if d := b.check(l, "new", 1); !d.Allowed || d.Source == FromFail || e.Stats().Away {
@@ -69,8 +69,8 @@ func TestFailPolicy(t *testing.T) {
 func TestFailPolicyWaitsOutAnElection(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.Fail = FailOpen }).Limiter("p")
-		b.fail(errDown)
-		time.AfterFunc(600*time.Millisecond, func() { b.fail(nil) })
+		b.SetFailure(errDown)
+		time.AfterFunc(600*time.Millisecond, func() { b.SetFailure(nil) })
 		if d := b.check(l, "k", 1); !d.Allowed || d.Source != FromExchange {
 			t.Errorf("Check across an election: %+v", d)
 		}
@@ -107,14 +107,14 @@ func TestCheckFindsTheCoordinatorAgain(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		b.fail(errDown)
+		b.SetFailure(errDown)
 		for range 3 {
 			if d, err := l.Check(t.Context(), "k", 1); !errors.Is(err, ErrUnavailable) || d.Allowed {
 				t.Fatalf("while away: %+v, %v", d, err)
 			}
 		}
 		time.Sleep(time.Minute)
-		b.fail(nil)
+		b.SetFailure(nil)
 		time.Sleep(2 * time.Second)
 		if d := b.check(l, "k", 1); !d.Allowed || e.Stats().Away {
 			t.Errorf("with the coordinator back: %+v, away: %v", d, e.Stats().Away)

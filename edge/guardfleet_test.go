@@ -1,11 +1,9 @@
 package edge
 
 import (
-	"bytes"
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testenv"
@@ -47,7 +45,7 @@ func TestNeverAboveTheCeiling(t *testing.T) {
 				start(i)
 			}
 			w.work.Go(w.admitSlots)
-			backup, full := w.snapshot(), 0
+			backup, full := w.Snapshot(), 0
 			for range 45 {
 				time.Sleep(randomDuration(random, 5*time.Second))
 				switch i, fault := random.IntN(len(all)), random.IntN(40); {
@@ -90,9 +88,7 @@ func TestNeverAboveTheCeiling(t *testing.T) {
 func (w *guardWorld) admitSlots() {
 	random := testenv.Rand(1)
 	for w.ctx.Err() == nil {
-		w.cluster.mu.Lock()
-		res, _ := w.commit(&fsm.Admit{Policy: "db"})
-		w.cluster.mu.Unlock()
+		res, _ := w.Apply(&fsm.Admit{Policy: "db"})
 		if a := res.Admission; a.Allowed {
 			w.use(1)
 			time.Sleep(randomDuration(random, time.Second))
@@ -103,38 +99,25 @@ func (w *guardWorld) admitSlots() {
 	}
 }
 
-func (w *guardWorld) snapshot() []byte {
-	w.cluster.mu.Lock()
-	defer w.cluster.mu.Unlock()
-	var b bytes.Buffer
-	_, _ = w.m.Freeze().WriteTo(&b)
-	return b.Bytes()
-}
-
 // restore recovers the cluster from a backup. With nil it only restarts from its own snapshot.
 func (w *guardWorld) restore(backup []byte) {
-	w.cluster.mu.Lock()
-	defer w.cluster.mu.Unlock()
-	b := bytes.NewBuffer(backup)
+	var err error
 	if backup == nil {
-		_, _ = w.m.Freeze().WriteTo(b)
+		err = w.Restart()
+	} else {
+		var generation uint64
+		w.Query(func(m *fsm.Machine) { generation = m.NextGeneration(w.Now()) })
+		err = w.Recover(backup, fsm.Recover{Generation: generation, To: w.Now()})
 	}
-	m, err := fsm.Restore(b)
 	if err != nil {
 		w.t.Fatal(err)
-	}
-	if w.m = m; backup != nil {
-		w.commit(fsm.Recover{Generation: m.NextGeneration(w.stamp()), To: w.stamp()})
 	}
 }
 
 // step moves the cluster clock by a minute.
 func (w *guardWorld) step() {
-	w.cluster.mu.Lock()
-	defer w.cluster.mu.Unlock()
-	before := w.stamp
-	w.commit(fsm.Step{To: before() + 60_000})
-	w.stamp = func() clock.Millis { return before() + 60_000 }
+	w.apply(w.t, fsm.Step{To: w.Now() + 60_000})
+	w.ahead.Add(60_000)
 }
 
 // A joiner has its part after two round trips and what must drain. Under overload all of the limit is used, and a

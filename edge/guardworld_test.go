@@ -46,11 +46,13 @@ func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWor
 	synctest.Test(t, func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
 		w := &guardWorld{fleet: newFleet(t, p), t: t, ctx: ctx, copies: func() []time.Duration { return []time.Duration{oneWay} }}
-		w.push = func(p fsm.Push) {
-			if g, ok := w.edges.Load(p.Edge); ok {
-				w.send(g.(*guarded), func() { g.(*guarded).edge.pushed(wire.PushesToProto([]fsm.Push{p})) })
+		w.Subscribe(func(_ []byte, out *fsm.Outcome) {
+			for _, p := range out.Pushes {
+				if g, ok := w.edges.Load(p.Edge); ok {
+					w.send(g.(*guarded), func() { g.(*guarded).edge.pushed(wire.PushesToProto([]fsm.Push{p})) })
+				}
 			}
-		}
+		})
 		defer func() {
 			stop()
 			w.work.Wait()
@@ -58,11 +60,11 @@ func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWor
 				g.(*guarded).edge.Abandon()
 			}
 			time.Sleep(time.Minute) // for messages that are under way
-			w.cluster.mu.Lock()
-			defer w.cluster.mu.Unlock()
-			if err := w.m.Check(); err != nil {
-				t.Error(err)
-			}
+			w.Query(func(m *fsm.Machine) {
+				if err := m.Check(); err != nil {
+					t.Error(err)
+				}
+			})
 		}()
 		test(t, w)
 	})
@@ -170,10 +172,8 @@ func upTo(d time.Duration) func(int64) time.Duration {
 
 // occupancy returns what the cluster knows of a key now.
 func (w *guardWorld) occupancy(key string) fsm.Occupancy {
-	w.cluster.mu.Lock()
-	defer w.cluster.mu.Unlock()
-	w.commit(fsm.Digest{}) // as the entries of an idle leader do
-	o, err := w.m.Freeze().OccupancyOf("db", key)
+	w.apply(w.t, fsm.Digest{}) // as the entries of an idle leader do
+	o, err := w.freeze().OccupancyOf("db", key)
 	if err != nil {
 		w.t.Fatal(err)
 	}

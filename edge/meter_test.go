@@ -2,7 +2,6 @@ package edge
 
 import (
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -11,16 +10,16 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 )
 
 // metering is a policy of tokens per window.
@@ -30,82 +29,36 @@ func metering(name string, budget escrow.Credits, length time.Duration) policy.P
 	return p
 }
 
-// debit is what the public door does.
-func (b *bubble) debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
-	d, err := b.decide(ctx, req.Key, req.IdempotencyKey, &fsm.Debit{Policy: req.Policy, Key: req.Key, Tokens: req.Tokens})
-	return &throttlekitv1.DebitResponse{Decision: d.GetDecision()}, err
-}
-
 // call is a callFunc that reaches the cluster.
 func (b *bubble) call(ctx context.Context, req, res proto.Message) (answers string, err error) {
-	switch r := req.(type) {
-	case *throttlekitv1.DebitRequest:
-		return b.signed(r.IdempotencyKey, res)(b.debit(ctx, r))
-	case *throttlekitv1.CheckRequest:
-		var cmd fsm.Command = &fsm.Check{Policy: r.Policy, Keys: []string{r.Key}, Cost: r.Cost}
-		parts := []fsm.Part{{Policy: r.Policy, Key: r.Key, Cost: r.Cost}}
-		for _, p := range r.Also {
-			parts = append(parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: p.Cost})
-			cmd = &fsm.Stack{Parts: parts}
-		}
-		return b.signed(r.IdempotencyKey, res)(b.decide(ctx, r.Key, r.IdempotencyKey, cmd))
-	}
-	panic(fmt.Sprintf("%T", req))
-}
-
-// signed returns a function that fills in a response, and says to what it is the answer.
-func (b *bubble) signed(key string, res proto.Message) func(proto.Message, error) (string, error) {
-	return func(got proto.Message, err error) (string, error) {
-		if err == nil {
-			proto.Merge(res, got)
-		}
-		return b.m.ClusterID() + " " + key, err
-	}
-}
-
-// decide commits a command of a public call.
-func (b *bubble) decide(ctx context.Context, key, once string, do fsm.Command) (*throttlekitv1.CheckResponse, error) {
 	time.Sleep(b.rtt / 2)
 	defer time.Sleep(b.rtt / 2)
 	if err := ctx.Err(); err != nil {
-		return nil, status.FromContextError(err).Err()
+		return "", status.FromContextError(err).Err()
 	}
-	c := b.cluster
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.asked[key]++
-	if c.down != nil {
-		return nil, c.down
+	var got proto.Message
+	var idempotencyKey string
+	switch r := req.(type) {
+	case *throttlekitv1.DebitRequest:
+		b.countRequest(r.Key)
+		idempotencyKey = r.IdempotencyKey
+		got, err = b.Debit(ctx, r)
+	case *throttlekitv1.CheckRequest:
+		b.countRequest(r.Key)
+		idempotencyKey = r.IdempotencyKey
+		got, err = b.Check(ctx, r)
+	default:
+		panic(fmt.Sprintf("%T", req))
 	}
-	if once != "" {
-		id := sha256.Sum256([]byte(once))
-		do = &fsm.Once{ID: fsm.OnceID(id[:16]), Do: do}
+	if err != nil {
+		return "", err
 	}
-	res, _ := c.commit(do)
-	if b.deaf != nil && b.deaf() {
-		return nil, errLost
+	if b.loses() {
+		return "", errLost
 	}
-	if len(res.KeyErrs) > 0 {
-		res.Err = res.KeyErrs[0]
-	}
-	switch {
-	case errors.Is(res.Err, fsm.ErrUnknownPolicy):
-		return nil, status.Error(codes.NotFound, res.Err.Error())
-	case errors.Is(res.Err, fsm.ErrUnsupported):
-		return nil, status.Error(codes.Unimplemented, res.Err.Error())
-	case res.Err != nil:
-		return nil, status.Error(codes.Internal, res.Err.Error())
-	}
-	wire := func(d strategy.Decision) *throttlekitv1.Decision {
-		return &throttlekitv1.Decision{Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt, RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay)}
-	}
-	out := &throttlekitv1.CheckResponse{Decision: wire(strategy.Judge(strategy.All, res.Decisions).Decision())}
-	if len(res.Decisions) > 1 {
-		for _, d := range res.Decisions {
-			out.Parts = append(out.Parts, wire(d))
-		}
-	}
-	return out, nil
+	proto.Merge(res, got)
+	b.Query(func(m *fsm.Machine) { answers = m.ClusterID() + " " + idempotencyKey })
+	return answers, nil
 }
 
 // meter returns a meter of policy p at a new edge, which debits from blocks unless size is 0.
@@ -316,7 +269,7 @@ func TestMeterErrors(t *testing.T) {
 				inBubble(t, func(t *testing.T, b *bubble) {
 					e := b.edge(func(c *Config) { c.Fail = fail })
 					e.call = b.call
-					b.fail(tt.down)
+					b.SetFailure(tt.down)
 					m := e.Meter(tt.policy)
 					d, err := m.Debit(t.Context(), tt.key, tt.n)
 					if !errors.Is(err, tt.want) || d.Allowed != (tt.covered && fail == FailOpen) {
@@ -325,7 +278,7 @@ func TestMeterErrors(t *testing.T) {
 					if n := b.count(tt.key); (n > 1) != tt.asked {
 						t.Errorf("asked %d times", n)
 					}
-					b.fail(nil)
+					b.SetFailure(nil)
 					time.Sleep(time.Second)
 					if !tt.covered {
 						return
@@ -387,13 +340,13 @@ func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 		var work sync.WaitGroup
 		work.Go(func() { b.take(m, "k", 1) })
 		synctest.Wait()
-		b.fail(errDown)
+		b.SetFailure(errDown)
 		m.edge.probeCluster()
 		time.Sleep(2 * time.Second)
 		if d, err := m.Debit(t.Context(), "k", 3); !errors.Is(err, ErrUnavailable) || !d.Allowed {
 			t.Errorf("%+v, %v", d, err)
 		}
-		b.fail(nil)
+		b.SetFailure(nil)
 		time.Sleep(2 * time.Second)
 		close(hold)
 		work.Wait()
@@ -454,7 +407,7 @@ func TestMeterKeysAreBounded(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0, func(c *Config) { c.MaxKeys, c.Fail = 2, FailOpen })
 		b.take(m, "b", 1)
-		b.fail(errDown)
+		b.SetFailure(errDown)
 		for _, key := range []string{"a", "c"} {
 			if d, err := m.Debit(t.Context(), key, 1); !errors.Is(err, ErrUnavailable) || !d.Allowed {
 				t.Errorf("%s: %+v, %v", key, d, err)

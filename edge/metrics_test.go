@@ -19,7 +19,7 @@ func TestMetrics(t *testing.T) {
 		l := e.Limiter("p")
 		b.check(l, "k", 3)
 		b.check(l, "k", 1) // over the limit
-		b.fail(errDown)
+		b.SetFailure(errDown)
 		_, _ = l.Check(t.Context(), "new", 1)
 		for _, want := range []struct {
 			name  string

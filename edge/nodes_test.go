@@ -15,10 +15,11 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/keepalive"
@@ -33,6 +34,7 @@ type fleet struct {
 	nodes map[string]*node
 	delay func() time.Duration   // of Acquire, each way
 	lone  atomic.Pointer[string] // the edge whose permits nobody hears of; nil for none
+	ahead atomic.Int64           // of the cluster clock, in ms
 
 	giveUpDelay func() time.Duration // of GiveUp on its way to the log; by default that of Acquire
 
@@ -54,8 +56,9 @@ type node struct {
 }
 
 func newFleet(t *testing.T, policies ...policy.Policy) *fleet {
-	now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
-	f := &fleet{cluster: newCluster(t, now, fsm.DefaultSettings(), policies...), nodes: map[string]*node{}, changed: make(chan struct{}), delay: func() time.Duration { return time.Millisecond }}
+	f := &fleet{nodes: map[string]*node{}, changed: make(chan struct{}), delay: func() time.Duration { return time.Millisecond }}
+	now := func() clock.Millis { return fakecluster.WallClock() + clock.Millis(f.ahead.Load()) }
+	f.cluster = newCluster(t, now, fsm.DefaultSettings(), policies...)
 	f.giveUpDelay = func() time.Duration { return f.delay() }
 	for i := range 3 {
 		n := &node{f: f, name: fmt.Sprint("n", i+1), lis: bufconn.Listen(1 << 16), server: grpc.NewServer(
@@ -109,13 +112,7 @@ func (n *node) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 	leader, refuse := n.f.leader, n.f.refuse
 	n.f.mu.Unlock()
 	if refuse && leader != n.name {
-		s, err := status.New(codes.Unavailable, "not the leader").WithDetails(&errdetails.ErrorInfo{
-			Reason: reason.NotLeader, Domain: reason.Domain, Metadata: map[string]string{reason.LeaderKey: leader},
-		})
-		if err != nil {
-			return nil, err
-		}
-		return nil, s.Err()
+		return nil, wire.Error(codes.Unavailable, "not the leader", reason.NotLeader, map[string]string{reason.LeaderKey: leader})
 	}
 	if leader != "" {
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, leader))
@@ -129,9 +126,7 @@ func (n *node) Watch(_ *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServe
 		changed := n.f.changed
 		m := &tkcoordv1.WatchResponse{Leader: &tkcoordv1.Leader{Address: n.f.leader}, ChangedPolicies: n.f.names}
 		n.f.mu.Unlock()
-		n.f.cluster.mu.Lock()
-		m.PolicyVersion, m.ClusterId = n.f.m.PolicyVersion(), n.f.m.ClusterID()
-		n.f.cluster.mu.Unlock()
+		n.f.Query(func(state *fsm.Machine) { m.PolicyVersion, m.ClusterId = state.PolicyVersion(), state.ClusterID() })
 		if err := stream.Send(m); err != nil {
 			return err
 		}

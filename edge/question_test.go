@@ -95,7 +95,7 @@ func TestNobodyToAsk(t *testing.T) {
 				e := b.asking(func(c *Config) { c.Fail = fail })
 				l := e.Limiter("p")
 				b.check(l, "k", 1)
-				b.fail(errDown)
+				b.SetFailure(errDown)
 				// The first request waits for Patience. The second makes one attempt. By the third the loop has found the cluster away.
 				for i, most := range []time.Duration{e.cfg.Patience + e.cfg.AttemptTimeout, b.rtt, 0} {
 					if most == 0 {
@@ -107,7 +107,7 @@ func TestNobodyToAsk(t *testing.T) {
 						t.Errorf("request %d: %+v, %v after %v, want at most %v", i+1, d, err, took, most)
 					}
 				}
-				b.fail(nil)
+				b.SetFailure(nil)
 				time.Sleep(2 * time.Second)
 				if d := b.check(l, "k", 1); !d.Allowed || d.Source != FromExchange {
 					t.Errorf("with the coordinator back: %+v", d)

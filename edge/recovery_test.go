@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"bytes"
 	"errors"
 	"testing"
 	"time"
@@ -10,30 +9,17 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// backup returns the state of the cluster.
-func (c *cluster) backup(tb testing.TB) []byte {
-	tb.Helper()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	var b bytes.Buffer
-	if _, err := c.m.Freeze().WriteTo(&b); err != nil {
-		tb.Fatal(err)
-	}
-	return b.Bytes()
-}
-
 // restore puts a cluster back to an older state, and recovers it unless generation is 0.
 func (c *cluster) restore(tb testing.TB, backup []byte, generation uint64, learn bool) {
 	tb.Helper()
-	m, err := fsm.Restore(bytes.NewReader(backup))
-	if err != nil {
-		tb.Fatal(err)
+	var err error
+	if generation == 0 {
+		err = c.Rollback(backup)
+	} else {
+		err = c.Recover(backup, fsm.Recover{Generation: generation, To: c.Now(), Learn: learn})
 	}
-	c.mu.Lock()
-	c.m = m
-	c.mu.Unlock()
-	if generation > 0 {
-		c.apply(tb, fsm.Recover{Generation: generation, To: c.stamp(), Learn: learn})
+	if err != nil {
+		tb.Fatalf("restore: %v", err)
 	}
 }
 
@@ -43,7 +29,7 @@ func TestRecovery(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		backup := b.backup(t)
+		backup := b.Snapshot()
 		b.check(l, "k", 4)
 		b.restore(t, backup, 7, false)
 		if d := b.check(l, "new", 1); d.Allowed {
@@ -73,7 +59,7 @@ func TestRecoveryLearns(t *testing.T) {
 		e := b.edge()
 		l := e.Limiter("p")
 		b.check(l, "known", 1)
-		backup := b.backup(t)
+		backup := b.Snapshot()
 		b.check(l, "known", 3)
 		b.check(l, "k", 5)
 		b.restore(t, backup, 7, true)

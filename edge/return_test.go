@@ -158,7 +158,7 @@ func TestCloseIsBounded(t *testing.T) {
 		e := b.edge()
 		b.check(e.Limiter("p"), "k", 1)
 		b.check(e.Limiter("p"), "k", 1)
-		b.fail(errDown)
+		b.SetFailure(errDown)
 		start := time.Now()
 		err := e.Close()
 		if took := time.Since(start); err == nil || took > e.cfg.CloseTimeout+e.cfg.AttemptTimeout {
@@ -177,7 +177,7 @@ func TestAbandon(t *testing.T) {
 		b.check(l, "k", 1)
 		b.check(l, "k", 1)
 		held, before := policyStats(e, "p").Held, e.Stats().Exchanges
-		b.fail(errDown)
+		b.SetFailure(errDown)
 		start := time.Now()
 		e.Abandon()
 		if err := e.Close(); err != nil || time.Since(start) != 0 || l.TryAllow("k", 1) {

@@ -11,13 +11,9 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // semaphore is a policy with a fixed number of permits.
@@ -30,21 +26,13 @@ func semaphore(name string, permits int) policy.Policy {
 // Acquire is what the door of a node does. Whoever waits is told of its turn when wait_ms is over.
 func (n *node) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	time.Sleep(n.f.delay())
-	n.f.cluster.mu.Lock()
 	if lone := n.f.lone.Load(); lone != nil && *lone == req.EdgeId {
-		n.f.cluster.mu.Unlock()
 		return nil, errDown
 	}
-	res, _ := n.f.commit(fsm.Acquire{
-		Policy: req.Policy, Key: req.Key, Ticket: fsm.TicketID(req.Ticket), N: req.N, Token: req.Token,
-		TTL: clock.Millis(req.TtlMs), Wait: req.Wait, Holder: req.EdgeId,
-	})
-	out := &tkcoordv1.AcquireResponse{ClusterId: n.f.m.ClusterID(), Seq: req.Seq}
-	n.f.cluster.mu.Unlock()
-	if res.Err != nil {
-		return nil, status.Error(codes.NotFound, res.Err.Error())
+	out, err := n.f.Acquire(context.WithoutCancel(ctx), req) // A request takes effect even if its caller has left.
+	if err != nil {
+		return nil, err
 	}
-	out.Token, out.TtlMs, out.Ahead, out.Holder = res.Permit.Token, int64(res.Permit.TTL), res.Permit.Ahead, res.Permit.Holder
 	if out.Token == 0 && out.TtlMs > 0 {
 		select {
 		case <-time.After(time.Duration(req.WaitMs) * time.Millisecond / 10):
@@ -55,12 +43,9 @@ func (n *node) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 	return out, nil
 }
 
-func (n *node) GiveUp(_ context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
+func (n *node) GiveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
 	time.Sleep(n.f.giveUpDelay())
-	n.f.cluster.mu.Lock()
-	defer n.f.cluster.mu.Unlock()
-	n.f.commit(fsm.GiveUp{Ticket: fsm.TicketID(req.Ticket)})
-	return &tkcoordv1.GiveUpResponse{}, nil
+	return n.f.GiveUp(context.WithoutCancel(ctx), req)
 }
 
 // holders are all who have permits, as they see it.

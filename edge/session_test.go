@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -242,10 +243,10 @@ func TestNewTotalsNewHolder(t *testing.T) {
 		admitted := 0
 		for i := range 20 {
 			if i == 10 {
-				b.fail(b.status(fsm.ErrSession))
+				b.SetFailure(fakecluster.Status(fsm.ErrSession))
 				e.Limiter("p").TryAllow("k2", 1) // has to ask
 				time.Sleep(10 * b.rtt)
-				b.fail(nil)
+				b.SetFailure(nil)
 			}
 			if b.check(e.Limiter("p"), "k", 10).Allowed {
 				admitted += 10

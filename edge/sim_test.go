@@ -144,8 +144,8 @@ func (w *world) newEdge(id string) *simEdge {
 // admitted checks one admission against the owner.
 func (w *world) admitted(_, key string, n int64, win escrow.Window, _ clock.Nanos) {
 	b := w.budget(key)
-	if b.Window.Start > win.Start || b.Window.Start == win.Start && w.c.m.Now() >= b.Window.End {
-		w.t.Fatalf("%d of %q admitted in window %v, the owner's clock is %d and its window %v", n, key, win, w.c.m.Now(), b.Window)
+	if b.Window.Start > win.Start || b.Window.Start == win.Start && w.c.Machine().Now() >= b.Window.End {
+		w.t.Fatalf("%d of %q admitted in window %v, the owner's clock is %d and its window %v", n, key, win, w.c.Machine().Now(), b.Window)
 	}
 	id := fmt.Sprint(key, win.Start)
 	w.spent[id] += escrow.Credits(n)
@@ -157,10 +157,10 @@ func (w *world) admitted(_, key string, n int64, win escrow.Window, _ clock.Nano
 
 // budget returns a budget as it stands in the machine.
 func (w *world) budget(key string) fsm.BudgetState {
-	if w.asOf != w.c.index {
-		w.asOf = w.c.index
+	if w.asOf != w.c.Index() {
+		w.asOf = w.c.Index()
 		clear(w.budgets)
-		w.c.m.Freeze().Budgets(func(b fsm.BudgetState) bool {
+		w.c.freeze().Budgets(func(b fsm.BudgetState) bool {
 			w.budgets[b.Key] = b
 			return true
 		})
@@ -353,7 +353,7 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 			},
 			"failover": func(t *rapid.T) { // the new leader applied the newest entry some time after it was stamped
 				at := clock.Nanos(rapid.Int64Range(int64(w.entry), int64(w.real)).Draw(t, "applied"))
-				w.lead = leader{now: w.c.m.Now(), at: at, ppm: w.ownerRate()}
+				w.lead = leader{now: w.c.Machine().Now(), at: at, ppm: w.ownerRate()}
 			},
 			"step": func(t *rapid.T) {
 				to := w.stamp() + clock.Millis(rapid.Int64Range(1, 5000).Draw(t, "by"))

@@ -85,7 +85,7 @@ func TestStacksRace(t *testing.T) {
 		all := int64(0)
 		for u := range admitted {
 			n := admitted[u].Load()
-			if d, _ := b.m.Peek("user", fmt.Sprint(u), 0); d.Remaining != 40-n {
+			if d, _ := b.Machine().Peek("user", fmt.Sprint(u), 0); d.Remaining != 40-n {
 				t.Errorf("user %d: %d of 40 admitted, and %d left", u, n, d.Remaining)
 			}
 			all += n
@@ -140,7 +140,7 @@ func TestHoldExpires(t *testing.T) {
 		for _, others := range []int64{1, 2} {
 			time.Sleep(time.Second)
 			v, err := CheckAllIf(t.Context(), func() bool { time.Sleep(time.Second); return b.check(l, "k", others).Allowed }, Part{l, "k", 1})
-			if err != nil || v.Allowed != (others == 1) || !in.Contains(b.stamp()) {
+			if err != nil || v.Allowed != (others == 1) || !in.Contains(b.Now()) {
 				t.Errorf("others took %d of 2: %+v, %v, in window %v", others, v, err, in)
 			}
 		}
@@ -152,9 +152,9 @@ func TestHoldExpiresWithoutAnExchange(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l, other := b.edge().Limiter("p"), b.edge(func(c *Config) { c.EdgeID = "other" }).Limiter("p")
 		v, err := CheckAllIf(t.Context(), func() bool {
-			b.fail(errDown)
+			b.SetFailure(errDown)
 			time.Sleep(time.Minute)
-			b.fail(nil)
+			b.SetFailure(nil)
 			return b.check(other, "k", 10).Allowed // The other edge uses up the next window.
 		}, Part{l, "k", 10})
 		if v.Allowed {
@@ -200,7 +200,7 @@ func TestStackWithoutAnswer(t *testing.T) {
 				t.Fatal(err)
 			}
 			b.check(l, "held", 1)
-			b.fail(errDown)
+			b.SetFailure(errDown)
 			v, err := CheckAll(t.Context(), Part{l, "held", 1}, Part{l, "new", 1})
 			if s := policyStats(e, "p"); !errors.Is(err, ErrUnavailable) || v.Allowed != c.allowed || v.Binding != 1 || s.Spent != c.spent {
 				t.Errorf("%s: %+v, %v, %+v", name, v, err, s)

@@ -79,7 +79,7 @@ func BenchmarkRelend(b *testing.B) {
 	root.nextWindow(minute)
 	for _, c := range []*cluster{root, us} {
 		b.Run(c.name, func(b *testing.B) {
-			x, m := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}, c.load(c.backup())
+			x, m := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}, c.load(c.Snapshot())
 			for i := range 100 {
 				x.Asks = append(x.Asks, fsm.Ask{Policy: "api", Key: fmt.Sprint(i), Need: 1, Want: 5})
 			}

@@ -73,7 +73,7 @@ func TestShares(t *testing.T) {
 	root.want("when it is cut off", work(8000, a, b), []int{0, 20})
 	us.cut = false
 	for range 2 { // what others say of themselves cannot cut a region off
-		root.do(&fsm.Exchange{EdgeID: fmt.Sprint(root.m.Index()), Incarnation: 1, Seq: 1, Uses: []fsm.Use{{Policy: "db", Use: share.Use{InUse: share.MaxShare}}}})
+		root.do(&fsm.Exchange{EdgeID: fmt.Sprint(root.Machine().Index()), Incarnation: 1, Seq: 1, Uses: []fsm.Use{{Policy: "db", Use: share.Use{InUse: share.MaxShare}}}})
 	}
 	work(1000, a, b)
 	root.must(us.problem)
@@ -96,7 +96,7 @@ func faults(t *testing.T, rnd *rand.Rand) {
 	var guards []*guard
 	backups := map[*cluster][]byte{}
 	for _, c := range root.all {
-		guards, backups[c] = append(guards, &guard{at: c, name: "a"}, &guard{at: c, name: "b"}), c.backup()
+		guards, backups[c] = append(guards, &guard{at: c, name: "a"}, &guard{at: c, name: "b"}), c.Snapshot()
 	}
 	admitted := map[string]int64{}
 	for range 3000 {
@@ -141,7 +141,7 @@ func (c *cluster) misfortune(rnd *rand.Rand, backup []byte) {
 	case n < 30:
 		c.cut, c.deaf = rnd.IntN(4) == 0, rnd.IntN(4) == 0
 	case n < 60:
-		c.ahead = c.m.Now() - c.now // the new leader's clock lags
+		c.ahead = c.Machine().Now() - c.now // the new leader's clock lags
 		c.elect()
 	case n < 70 && c.parent != nil:
 		c.step(clock.Millis(rnd.IntN(20_000)))

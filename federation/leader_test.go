@@ -31,7 +31,7 @@ func TestOneLimit(t *testing.T) {
 
 	root.pass(3 * minute)
 	for _, c := range root.all {
-		budgets, _ := c.m.Sizes()
+		budgets, _ := c.Machine().Sizes()
 		root.want("what "+c.name+" remembers at the end", budgets+len(c.leader.budgets), 0)
 	}
 }
@@ -47,7 +47,7 @@ func TestWhatIsForwarded(t *testing.T) {
 	} {
 		root.want(fmt.Sprintf("%T %[1]v", cmd), us.Commit(cmd), fsm.ErrForward)
 	}
-	_, err := us.m.Peek("plain", "k", 0)
+	_, err := us.Machine().Peek("plain", "k", 0)
 	root.want("peek", err, fsm.ErrForward)
 }
 
@@ -69,7 +69,7 @@ func TestAllKeysOrNone(t *testing.T) {
 	us := newRoot(t, "api: {fairEscrow: {limit: 100, windowMs: 60000}}").region("us")
 	us.call(check("api", 1, "k"))
 	us.want("with a new key", us.Commit(check("api", 1, "k", "new")), fsm.ErrPending)
-	us.want("charged", us.m.Escrow("api", "k").Out, 1)
+	us.want("charged", us.Machine().Escrow("api", "k").Out, 1)
 	us.want("the last of many", us.call(check("api", 1, strings.Split(strings.Repeat("k", 20), "")...)).Decisions[19].Allowed, true)
 }
 
@@ -84,7 +84,7 @@ func TestFailClosed(t *testing.T) {
 	root.pass(5000)
 	root.want("after it", us.Commit(check("api", 1, "k")), fsm.ErrParentAway)
 
-	session := us.m.Parent().Session
+	session := us.Machine().Parent().Session
 	root.pass(hour)
 	for range 100 { // a whole sweep
 		root.do(fsm.Digest{})
@@ -92,7 +92,7 @@ func TestFailClosed(t *testing.T) {
 	us.cut = false
 	root.pass(300)
 	root.must(us.call(check("api", 1, "k")).Err)
-	root.want("the session after a long silence", us.m.Parent().Session, session)
+	root.want("the session after a long silence", us.Machine().Parent().Session, session)
 }
 
 func TestReserve(t *testing.T) {
@@ -203,7 +203,7 @@ func TestWrongParent(t *testing.T) {
 func TestRestored(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
-	ofRoot, ofRegion := root.backup(), us.backup()
+	ofRoot, ofRegion := root.Snapshot(), us.Snapshot()
 	root.want("at first", us.drain("api"), 100)
 	us.restore(ofRegion)
 	root.want("after the region was restored", us.drain("api"), 0)
@@ -228,12 +228,12 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 	root.pass(3000)
 	_, all := us.policies()
 	root.want("policies of the root", len(all), 1501)
-	root.want("the alarm", us.m.Alarms()[0].Kind, fsm.AlarmPolicy)
+	root.want("the alarm", us.Machine().Alarms()[0].Kind, fsm.AlarmPolicy)
 	root.want("admitted", []int{us.drain("api"), us.drain("own")}, []int{5, 3})
 	root.want("changing one", us.putLocal(federated(6, "1m", 0)), fsm.ErrRegion)
 	root.want("deleting one", us.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
 	root.must(us.Commit(fsm.Policies{Delete: []string{"own"}}))
-	root.want("alarms after that", len(us.m.Alarms()), 0)
+	root.want("alarms after that", len(us.Machine().Alarms()), 0)
 }
 
 // One debit of all regions may cross the budget, and its repeat counts nothing.
@@ -246,7 +246,7 @@ func TestRightToCross(t *testing.T) {
 	root.want("allowed", []bool{debit(us, 1, 600), debit(eu, 2, 600), debit(us, 3, 600), debit(eu, 4, 600)}, []bool{true, true, false, false})
 	root.nextWindow(minute - 1000)
 	root.want("the repeat", debit(eu, 2, 600), true)
-	root.want("what it took of the next window", eu.m.Escrow("llm", "k").Out, 0)
+	root.want("what it took of the next window", eu.Machine().Escrow("llm", "k").Out, 0)
 }
 
 // Weights hold over regions, and a tenant has no more for being in two.
@@ -362,11 +362,11 @@ func TestRecalledCreditsAreNotLent(t *testing.T) {
 	us := root.region("us")
 	us.lend("api", 10)
 	root.must(root.put(federated(5, "1h", 0)))
-	for n := 0; n < 1000 && !us.m.Escrow("api", "k").Recalled; n++ {
+	for n := 0; n < 1000 && !us.Machine().Escrow("api", "k").Recalled; n++ {
 		root.now += 10
 		us.ask() // only once: with its next question the region gives the credits back
 	}
-	e := us.m.Escrow("api", "k")
+	e := us.Machine().Escrow("api", "k")
 	root.want("it holds recalled credits", e.Recalled && e.Granted-e.Returned > e.Out, true)
 	a := us.lend("api", 11)
 	root.want("error, grant and ttl", []any{a.Err, a.Granted, a.TTL}, []any{nil, 10, 0})
@@ -376,7 +376,7 @@ func TestEdgeOverspendsInRegion(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
 	ask := fsm.Ask{Policy: "api", Key: "k", Window: us.lend("api", 100).Window.Start, Used: 107}
-	m := us.load(us.backup()) // a copy, since any overshoot in the tree fails a test
+	m := us.load(us.Snapshot()) // a copy, since any overshoot in the tree fails a test
 	b := fsm.Batch{Term: us.term}
 	b.Add(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Asks: []fsm.Ask{ask}})
 	out, err := m.Apply(m.Index()+1, b.Seal(us.Now(), 1), true)

@@ -8,7 +8,7 @@ import (
 )
 
 // reported returns the local policies that the first region of c has reported.
-func (c *cluster) reported() []fsm.LocalPolicy { return c.m.Regions()[0].Local.Policies }
+func (c *cluster) reported() []fsm.LocalPolicy { return c.Machine().Regions()[0].Local.Policies }
 
 // One file that is applied to the regions before the root admits its limit once.
 func TestFileAppliedToRegionsFirst(t *testing.T) {
@@ -90,7 +90,7 @@ func TestClusterWithPoliciesJoinsRootWithout(t *testing.T) {
 func TestLocalReportSurvivesFaults(t *testing.T) {
 	root := newRoot(t, "other: {concurrency: {}}")
 	us := root.region("us")
-	ofRoot, ofRegion := root.backup(), us.backup()
+	ofRoot, ofRegion := root.Snapshot(), us.Snapshot()
 	us.cut = true
 	root.must(us.putLocal("a: {concurrency: {}}"))
 	root.pass(100)
@@ -121,6 +121,6 @@ func TestLocalReportIsBounded(t *testing.T) {
 	}
 	root.must(us.putLocal(many))
 	root.pass(100)
-	report := root.m.Regions()[0].Local
+	report := root.Machine().Regions()[0].Local
 	root.want("reported and omitted", []int{len(report.Policies), int(report.Omitted)}, []int{64, 36})
 }

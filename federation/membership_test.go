@@ -16,11 +16,11 @@ func TestClusterThatWasNotAdded(t *testing.T) {
 	root.want("it names the command", strings.Contains(us.problem.Error(), "tkcoord region add us"), true)
 	root.want("a check in that cluster", us.do(check("api", 1, "k")).Err, fsm.ErrUnknownPolicy)
 	root.want("admitted at the root, which holds no reserve back", root.drain("api"), 100)
-	root.want("regions and applicants", []int{len(root.m.Regions()), len(root.m.Applicants())}, []int{0, 1})
+	root.want("regions and applicants", []int{len(root.Machine().Regions()), len(root.Machine().Applicants())}, []int{0, 1})
 	root.restart()
 
 	root.must(root.change(fsm.AddRegion, "us"))
-	root.want("applicants after it was added", len(root.m.Applicants()), 0)
+	root.want("applicants after it was added", len(root.Machine().Applicants()), 0)
 	root.nextWindow(minute)
 	root.want("admitted after it was added", us.drain("api"), 100)
 }
@@ -32,11 +32,11 @@ func TestApplicantsAreBounded(t *testing.T) {
 		x := &fsm.RegionExchange{Exchange: fsm.Exchange{EdgeID: fmt.Sprint("r", i), Incarnation: 1, Seq: 1}, ClusterID: "other"}
 		root.want("an exchange", root.Commit(x), fsm.ErrRegion)
 	}
-	root.want("applicants", len(root.m.Applicants()), 16)
+	root.want("applicants", len(root.Machine().Applicants()), 16)
 	root.restart()
 	root.want("admitted in a region", root.region("us").drain("api"), 100)
 	root.pass(minute + 3000)
-	root.want("applicants a minute later", len(root.m.Applicants()), 0)
+	root.want("applicants a minute later", len(root.Machine().Applicants()), 0)
 }
 
 // destroyedByMistake returns a root, and a region that was declared destroyed while it was only cut off.
@@ -107,10 +107,10 @@ func TestDestroyedRegionReturnsAfterItsReplacement(t *testing.T) {
 // A destroyed region that is restored from a backup is a new cluster. It must be added, and raises no alarm.
 func TestDestroyedRegionIsRestored(t *testing.T) {
 	root, us := destroyedByMistake(t)
-	us.restore(us.backup())
+	us.restore(us.Snapshot())
 	us.cut = false
 	root.pass(3000)
-	root.want("applicants", len(root.m.Applicants()), 1)
+	root.want("applicants", len(root.Machine().Applicants()), 1)
 	root.must(root.change(fsm.AddRegion, "us"))
 	root.pass(3000)
 	root.want("alarms", append(root.alarms(), us.alarms()...), []string{})

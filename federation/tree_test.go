@@ -2,13 +2,16 @@ package federation
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -23,15 +26,16 @@ type tree struct {
 // A cluster has the state of its leader, and that of a follower, which must be the same.
 type cluster struct {
 	*tree
-	name        string
-	m, follower *fsm.Machine
-	ahead       clock.Millis // of its clock
-	term        uint64
-	parent      *cluster
-	leader      *Leader
-	cut, deaf   bool // its questions are lost; the answers are
-	asked       []*Question
-	problem     error // of the newest question
+	*fakecluster.Cluster
+	name      string
+	follower  *fsm.Machine
+	ahead     clock.Millis // of its clock
+	term      uint64
+	parent    *cluster
+	leader    *Leader
+	cut, deaf bool // its questions are lost; the answers are
+	asked     []*Question
+	problem   error // of the newest question
 }
 
 const start clock.Millis = 86_400_000_000 // of a day
@@ -48,10 +52,14 @@ func newRoot(t testing.TB, policies string) *cluster {
 }
 
 func (tr *tree) found(name string) *cluster {
-	c := &cluster{tree: tr, name: name, m: fsm.New(), follower: fsm.New(), ahead: 777_777 * clock.Millis(len(tr.all))}
+	c := &cluster{tree: tr, name: name, ahead: 777_777 * clock.Millis(len(tr.all))}
 	tr.all = append(tr.all, c)
+	c.Cluster = fakecluster.Must(tr.t, fakecluster.Config{
+		ID: fmt.Sprint(name, len(tr.all)), Clock: func() clock.Millis { return c.now + c.ahead },
+	})
+	c.follower = c.load(c.Snapshot())
+	c.Subscribe(c.onEntry)
 	c.elect()
-	c.must(c.Commit(fsm.Genesis{ClusterID: fmt.Sprint(name, len(tr.all)), Settings: fsm.DefaultSettings()}))
 	return c
 }
 
@@ -67,7 +75,7 @@ func (c *cluster) change(do fsm.RegionChange, name string) error {
 
 // alarms returns the kinds of the alarms in force.
 func (c *cluster) alarms() (kinds []string) {
-	for _, a := range c.m.Alarms() {
+	for _, a := range c.Machine().Alarms() {
 		kinds = append(kinds, a.Kind)
 	}
 	return kinds
@@ -109,24 +117,26 @@ func (c *cluster) parse(policies string) []policy.Policy {
 
 func (c *cluster) elect() {
 	c.term++
+	c.SetTerm(c.term)
 	c.leader = NewLeader(c.name, c.term, c, func() uint64 { c.draw++; return c.draw })
 }
 
-func (c *cluster) Now() clock.Millis            { return c.now + c.ahead }
-func (c *cluster) Query(f func(*fsm.Machine))   { f(c.m) }
+// Commit overrides that of the fake cluster, so that an invalid command of the Leader fails the test.
 func (c *cluster) Commit(cmd fsm.Command) error { return c.do(cmd).Err }
 
+// do applies a command, which must be valid, and returns its result.
 func (c *cluster) do(cmd fsm.Command) fsm.Result {
-	c.must(cmd.Validate())
-	b := fsm.Batch{Term: c.term}
-	b.Add(cmd)
-	return c.apply(c.m.Index()+1, b.Seal(c.Now(), 1))
+	a, err := c.Apply(cmd)
+	if a.Result == nil {
+		c.t.Fatal(err)
+	}
+	return *a.Result
 }
 
-func (c *cluster) apply(index uint64, entry []byte) fsm.Result {
-	_, unwanted := c.follower.Apply(index, entry, false)
-	out, err := c.m.Apply(index, entry, true)
-	c.must(errors.Join(err, unwanted))
+// onEntry passes a log entry to the follower, and its outcome to the leaders that wait for it.
+func (c *cluster) onEntry(entry []byte, out *fsm.Outcome) {
+	_, err := c.follower.Apply(out.Index, entry, false)
+	c.must(err)
 	c.leader.Drawn(out.Now, out.Draws)
 	for _, p := range out.Pushes {
 		for _, r := range c.all {
@@ -135,14 +145,6 @@ func (c *cluster) apply(index uint64, entry []byte) fsm.Result {
 			}
 		}
 	}
-	return out.Results[0]
-}
-
-func (c *cluster) backup() []byte {
-	var b bytes.Buffer
-	_, err := c.m.Freeze().WriteTo(&b)
-	c.must(err)
-	return b.Bytes()
 }
 
 func (c *cluster) load(backup []byte) *fsm.Machine {
@@ -153,10 +155,10 @@ func (c *cluster) load(backup []byte) *fsm.Machine {
 
 // restart compares the follower with the leader, and starts it again from a snapshot.
 func (c *cluster) restart() {
-	c.must(c.m.Check())
-	c.want("the digest of the follower of "+c.name, c.follower.Freeze().Digest(), c.m.Freeze().Digest())
-	c.follower = c.load(c.backup())
-	_, live := c.m.Policies()
+	c.must(c.Machine().Check())
+	c.want("the digest of the follower of "+c.name, c.follower.Freeze().Digest(), c.Machine().Freeze().Digest())
+	c.follower = c.load(c.Snapshot())
+	_, live := c.Machine().Policies()
 	_, loaded := c.follower.Policies()
 	if c.parent != nil {
 		c.want("the sums of its escrows after a restart", loaded, live)
@@ -165,10 +167,10 @@ func (c *cluster) restart() {
 
 // restore makes the cluster anew from a backup. Its terms begin again.
 func (c *cluster) restore(backup []byte) {
-	generation := c.m.NextGeneration(c.Now())
-	c.m, c.follower, c.term = c.load(backup), c.load(backup), 0
+	generation := c.Machine().NextGeneration(c.Now())
+	c.follower, c.term = c.load(backup), 0
 	c.elect()
-	c.must(c.apply(c.m.RecoveryEntry(fsm.Recover{Generation: generation, To: c.Now()})).Err)
+	c.must(c.Recover(backup, fsm.Recover{Generation: generation, To: c.Now()}))
 }
 
 func (c *cluster) step(by clock.Millis) {
@@ -212,13 +214,18 @@ func (c *cluster) ask() bool {
 	return true
 }
 
+// answer sends a region's request to c through the wire format. The request names no parent, so the
+// region itself must notice a response from the wrong cluster.
 func (c *cluster) answer(q *Question) (escrow.Holder, *fsm.Result) {
-	r := c.do(&q.RegionExchange)
-	return escrow.Holder{Owner: c.m.ClusterID(), Generation: c.m.Generation(), Incarnation: q.Incarnation, Session: r.Session, Seq: q.Seq}, &r
+	res, err := c.RegionExchange(context.Background(), wire.RegionExchangeRequest(&q.RegionExchange, ""))
+	if err != nil {
+		return escrow.Holder{}, &fsm.Result{Err: wire.RegionExchangeError(err)}
+	}
+	return wire.RegionExchangeResult(res)
 }
 
 func (c *cluster) policies() (version uint64, all []policy.Policy) {
-	version, have := c.m.Policies()
+	version, have := c.Machine().Policies()
 	for _, p := range have {
 		if p.Inherited || c.parent == nil {
 			all = append(all, p.Policy)

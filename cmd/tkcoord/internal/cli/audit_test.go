@@ -24,8 +24,8 @@ func (n *testNode) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest)
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	res := &tkcoordv1.GetAuditResponse{ClusterId: c.machine.ClusterID(), Seen: req.After}
-	s := c.machine.Audits(req.After, func(r *fsm.AuditRecord) bool {
+	res := &tkcoordv1.GetAuditResponse{ClusterId: c.fake.Machine().ClusterID(), Seen: req.After}
+	s := c.fake.Machine().Audits(req.After, func(r *fsm.AuditRecord) bool {
 		res.Records, res.Seen = append(res.Records, wire.AuditRecordToProto(r)), r.Number
 		return len(res.Records) < 2 // there are several pages
 	})
@@ -48,7 +48,7 @@ func TestAudit(t *testing.T) {
 	}
 	c.must(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limit(100)}}, Note: noteOf("ann")})
 	c.must(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limit(50)}}, Note: noteOf("bob")})
-	c.apply(&fsm.Audited{Do: fsm.Policies{Delete: []string{"other"}}, Note: noteOf("bob")})
+	_, _ = c.apply(&fsm.Audited{Do: fsm.Policies{Delete: []string{"other"}}, Note: noteOf("bob")}) // The command is refused, which the audit log records.
 	far := noteOf("spiffe://example.org/ns/payments/sa/limits")
 	far.From, far.What, far.On, far.Before = "[2001:db8:85a3::8a2e:370:7334]:52148", "member remove", "c", "c/1f2e3d4c"
 	far.Reason = "c is one of two voters that are left, and the other one has not caught up"

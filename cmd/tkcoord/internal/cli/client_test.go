@@ -14,13 +14,12 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/ca"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
 func TestUnreachable(t *testing.T) {
@@ -87,9 +86,9 @@ func TestFailOver(t *testing.T) {
 // What a node answers to a change decides whether it is made again elsewhere.
 func TestOutcomes(t *testing.T) {
 	lost := status.Error(codes.Unavailable, "connection reset")
-	unknown := withDetail(codes.Unknown, "leadership lost", &errdetails.ErrorInfo{Reason: reason.OutcomeUnknown, Domain: reason.Domain})
-	overloaded := withDetail(codes.ResourceExhausted, "queue is full", &errdetails.ErrorInfo{Reason: reason.Overloaded, Domain: reason.Domain})
-	serving := withDetail(codes.Unavailable, "this node does not serve", &errdetails.ErrorInfo{Reason: reason.NotServing, Domain: reason.Domain})
+	unknown := wire.Error(codes.Unknown, "leadership lost", reason.OutcomeUnknown, nil)
+	overloaded := wire.Error(codes.ResourceExhausted, "queue is full", reason.Overloaded, nil)
+	serving := wire.Error(codes.Unavailable, "this node does not serve", reason.NotServing, nil)
 	tests := []struct {
 		name    string
 		err     error

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"sync"
@@ -10,14 +9,13 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // noon is what the clocks of a test cluster show: 2026-08-01T12:00:00Z.
@@ -43,19 +41,18 @@ limiters:
     resetCadence: calendar-day
 `
 
-// A testCluster is nodes on the loopback that share one state machine, the real
-// one, and apply commands to it without raft. Fields may be set before a call.
+// A testCluster is nodes on the loopback that share one fake cluster, so that the output of
+// commands is the same in every run. Fields may be set before a call.
 type testCluster struct {
 	t     testing.TB
 	nodes []*testNode
 
-	mu      sync.Mutex // guards the rest
-	machine *fsm.Machine
-	index   uint64
-	now     clock.Millis
-	leader  int    // index of the node that leads, -1 for none
-	odd     int    // index of the node whose digest differs, -1 for none
-	twice   string // a node that is listed twice, "" for none
+	mu     sync.Mutex           // guards the rest
+	fake   *fakecluster.Cluster // called only with mu held, because its clock reads now
+	now    clock.Millis
+	leader int    // index of the node that leads, -1 for none
+	odd    int    // index of the node whose digest differs, -1 for none
+	twice  string // a node that is listed twice, "" for none
 }
 
 // A testNode is the doors of one node.
@@ -76,8 +73,8 @@ type testNode struct {
 // startCluster starts n nodes; the first leads.
 func startCluster(t testing.TB, n int, opts ...grpc.ServerOption) *testCluster {
 	t.Helper()
-	c := &testCluster{t: t, machine: fsm.New(), now: noon, odd: -1}
-	c.must(fsm.Genesis{ClusterID: "c0ffee", Settings: fsm.DefaultSettings()})
+	c := &testCluster{t: t, now: noon, odd: -1}
+	c.reset("c0ffee")
 	for i := range n {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -91,6 +88,13 @@ func startCluster(t testing.TB, n int, opts ...grpc.ServerOption) *testCluster {
 		t.Cleanup(node.server.Stop)
 	}
 	return c
+}
+
+// reset replaces the state with that of a new cluster. If id is empty, the cluster is not bootstrapped.
+func (c *testCluster) reset(id string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.fake = fakecluster.Must(c.t, fakecluster.Config{ID: id, Clock: func() clock.Millis { return c.now }})
 }
 
 // withPolicies puts the policies of a file into the cluster.
@@ -107,23 +111,15 @@ func (c *testCluster) withPolicies(file string) *testCluster {
 // must applies a command that is not refused.
 func (c *testCluster) must(cmd fsm.Command) {
 	c.t.Helper()
-	if res := c.apply(cmd); res.Err != nil {
-		c.t.Fatal(res.Err)
+	if _, err := c.apply(cmd); err != nil {
+		c.t.Fatal(err)
 	}
 }
 
-func (c *testCluster) apply(cmd fsm.Command) fsm.Result {
+func (c *testCluster) apply(cmd fsm.Command) (wire.Applied, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	var b fsm.Batch
-	b.Add(cmd)
-	c.index++
-	out, err := c.machine.Apply(c.index, b.Seal(c.now, 1), true)
-	if err != nil {
-		c.t.Errorf("Apply: %v", err)
-		return fsm.Result{Err: err}
-	}
-	return out.Results[0]
+	return c.fake.Apply(cmd)
 }
 
 // set changes the cluster between calls.
@@ -153,77 +149,27 @@ func (n *testNode) take(method string) error {
 	if leader == n.at {
 		return nil
 	}
-	info := &errdetails.ErrorInfo{Reason: reason.NotLeader, Domain: reason.Domain}
+	var metadata map[string]string
 	if leader >= 0 {
-		info.Metadata = map[string]string{"leader": c.nodes[leader].addr}
+		metadata = map[string]string{reason.LeaderKey: c.nodes[leader].addr}
 	}
-	return withDetail(codes.Unavailable, "not the leader", info)
+	return wire.Error(codes.Unavailable, "not the leader", reason.NotLeader, metadata)
 }
 
-func withDetail(code codes.Code, text string, info *errdetails.ErrorInfo) error {
-	s, err := status.New(code, text).WithDetails(info)
-	if err != nil {
-		return err
-	}
-	return s.Err()
-}
-
-// wireError translates a refusal of the state machine.
-func wireError(err error) error {
-	if err == nil {
-		return nil
-	}
-	for _, e := range []struct {
-		err    error
-		code   codes.Code
-		reason string
-	}{
-		{fsm.ErrVersion, codes.FailedPrecondition, reason.PolicyVersion},
-		{fsm.ErrUnknownPolicy, codes.NotFound, reason.UnknownPolicy},
-		{fsm.ErrSession, codes.Aborted, reason.SessionEnded},
-	} {
-		if errors.Is(err, e.err) {
-			return withDetail(e.code, err.Error(), &errdetails.ErrorInfo{Reason: e.reason, Domain: reason.Domain})
-		}
-	}
-	return status.Error(codes.InvalidArgument, err.Error())
-}
-
-func (n *testNode) Exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+func (n *testNode) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	if err := n.take("Exchange"); err != nil {
 		return nil, err
 	}
-	cmd := &fsm.Exchange{EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq}
-	for _, a := range req.Asks {
-		cmd.Asks = append(cmd.Asks, fsm.Ask{
-			Policy: a.Policy, Key: a.Key, Window: clock.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used),
-			Returned: escrow.Credits(a.Returned), Need: escrow.Credits(a.Need), Want: escrow.Credits(a.Want), Expect: escrow.Credits(a.Expect),
-		})
-	}
-	if err := cmd.Validate(); err != nil {
-		return nil, wireError(err)
-	}
-	applied := n.cluster.apply(cmd)
-	if applied.Err != nil {
-		return nil, wireError(applied.Err)
-	}
 	n.cluster.mu.Lock()
 	defer n.cluster.mu.Unlock()
-	res := &tkcoordv1.ExchangeResponse{
-		Session: uint64(applied.Session), ClockMs: int64(n.cluster.machine.Now()), Index: n.cluster.index, PolicyVersion: n.cluster.machine.PolicyVersion(),
-		ClusterId: n.cluster.machine.ClusterID(), Incarnation: req.Incarnation, Seq: req.Seq, // or the edge does not believe it
-	}
-	for _, a := range applied.Answers {
-		res.Answers = append(res.Answers, wireAnswer(a))
-	}
-	return res, nil
+	return n.cluster.fake.Exchange(ctx, req)
 }
 
 // Watch tells who leads and then nothing.
 func (n *testNode) Watch(_ *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
 	res := &tkcoordv1.WatchResponse{}
 	n.cluster.set(func() {
-		res.PolicyVersion = n.cluster.machine.PolicyVersion()
+		res.PolicyVersion = n.cluster.fake.Machine().PolicyVersion()
 		if n.cluster.leader >= 0 {
 			res.Leader = &tkcoordv1.Leader{NodeId: n.id, Address: n.cluster.nodes[n.cluster.leader].addr, Term: 3}
 		}
@@ -233,18 +179,4 @@ func (n *testNode) Watch(_ *tkcoordv1.WatchRequest, stream grpc.ServerStreamingS
 	}
 	<-stream.Context().Done()
 	return nil
-}
-
-func wireAnswer(a fsm.Answer) *tkcoordv1.Answer {
-	if a.Err != nil {
-		p := &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_INVALID, Message: a.Err.Error()}
-		if errors.Is(a.Err, fsm.ErrUnknownPolicy) {
-			p.Reason = tkcoordv1.Reason_REASON_UNKNOWN_POLICY
-		}
-		return &tkcoordv1.Answer{Problem: p}
-	}
-	return &tkcoordv1.Answer{
-		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted), TtlMs: int64(a.TTL),
-		Limit: int64(a.Limit), Left: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
-	}
 }

@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -18,21 +20,22 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	budgets, edges := c.machine.Sizes()
+	state := c.fake.Machine()
+	budgets, edges := state.Sizes()
 	res := &tkcoordv1.StatusResponse{
-		NodeId: n.id, Cluster: "demo", ClusterId: c.machine.ClusterID(), Region: "eu-1", Version: "v0.1.0", Term: 3, RaftState: "Follower",
-		LastIndex: c.index, CommitIndex: c.index, AppliedIndex: c.index, ClockMs: int64(c.machine.Now()), WallMs: int64(c.now) + 12,
-		PolicyVersion: c.machine.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets), Serving: true, Level: uint32(c.machine.Level()),
+		NodeId: n.id, Cluster: "demo", ClusterId: state.ClusterID(), Region: "eu-1", Version: "v0.1.0", Term: 3, RaftState: "Follower",
+		LastIndex: state.Index(), CommitIndex: state.Index(), AppliedIndex: state.Index(), ClockMs: int64(state.Now()), WallMs: int64(c.now) + 12,
+		PolicyVersion: state.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets), Serving: true, Level: uint32(state.Level()),
 	}
-	res.Generation, res.Stale = c.machine.Generation(), c.leader < 0
+	res.Generation, res.Stale = state.Generation(), c.leader < 0
 	if c.leader >= 0 {
 		res.Leader = &tkcoordv1.Leader{NodeId: c.nodes[c.leader].id, Address: c.nodes[c.leader].addr, Term: 3}
 	}
 	if c.leader == n.at {
 		res.RaftState, res.MedianLagMs = "Leader", 7
 	}
-	for _, a := range c.machine.Alarms() {
-		res.Alarms = append(res.Alarms, &tkcoordv1.Alarm{Kind: a.Kind, NodeId: a.Node, Detail: a.Detail, RaisedAtMs: int64(a.At)})
+	for _, a := range state.Alarms() {
+		res.Alarms = append(res.Alarms, wire.AlarmToProto(a))
 	}
 	for i, m := range c.nodes {
 		lag := int64(-1)
@@ -67,23 +70,10 @@ func (n *testNode) GetPolicies(_ context.Context, req *tkcoordv1.GetPoliciesRequ
 	}
 	n.cluster.mu.Lock()
 	defer n.cluster.mu.Unlock()
-	version, all := n.cluster.machine.Policies()
-	res := &tkcoordv1.GetPoliciesResponse{Version: version}
-	found := 0
-	for _, p := range all {
-		if len(req.Names) > 0 && !slices.Contains(req.Names, p.Name) {
-			continue
-		}
-		found++
-		k := p.Counters
-		res.Policies = append(res.Policies, &tkcoordv1.PolicyStatus{Policy: wire.PolicyToProto(p.Policy), Counters: &tkcoordv1.PolicyCounters{
-			LiveKeys: k.LiveKeys, LiveCapacity: int64(k.LiveCapacity), LiveOut: int64(k.LiveOut), LiveUsed: int64(k.LiveUsed),
-			GrantedTotal: int64(k.GrantedTotal), ReturnedTotal: int64(k.ReturnedTotal), UsedTotal: int64(k.Used),
-			RefusedTotal: k.Refused, WorstOvershoot: int64(k.WorstOvershoot),
-		}})
-	}
-	if found < len(req.Names) {
-		return nil, wireError(fsm.ErrUnknownPolicy)
+	version, all := n.cluster.fake.Machine().Policies()
+	res, err := wire.GetPoliciesResponse(req, version, all)
+	if err != nil {
+		return nil, fakecluster.Status(err)
 	}
 	return res, nil
 }
@@ -92,16 +82,15 @@ func (n *testNode) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPolicies
 	if err := n.take("ApplyPolicies"); err != nil {
 		return nil, err
 	}
-	cmd := fsm.Policies{Delete: req.Delete, Expect: req.ExpectVersion}
-	for _, p := range req.Put {
-		q, err := wire.PolicyFromProto(p)
-		if err != nil {
-			return nil, wireError(err)
-		}
-		cmd.Put = append(cmd.Put, q)
+	put, err := wire.PoliciesFromProto("put", req.Put)
+	if err != nil {
+		return nil, fakecluster.Status(err)
 	}
-	res := n.cluster.apply(cmd)
-	return &tkcoordv1.ApplyPoliciesResponse{Version: res.Version}, wireError(res.Err)
+	res, err := n.cluster.apply(fsm.Policies{Put: put, Delete: req.Delete, Expect: req.ExpectVersion})
+	if err != nil {
+		return nil, fakecluster.Status(err)
+	}
+	return &tkcoordv1.ApplyPoliciesResponse{Version: res.Version}, nil
 }
 
 func (n *testNode) TransferLeadership(_ context.Context, req *tkcoordv1.TransferLeadershipRequest) (*tkcoordv1.TransferLeadershipResponse, error) {
@@ -147,8 +136,8 @@ func (n *testNode) Digest(context.Context, *tkcoordv1.DigestRequest) (*tkcoordv1
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	digest := c.machine.Freeze().Digest()
-	res := &tkcoordv1.DigestResponse{Index: c.index, Equal: c.odd < 0}
+	digest := c.fake.Machine().Freeze().Digest()
+	res := &tkcoordv1.DigestResponse{Index: c.fake.Index(), Equal: c.odd < 0}
 	for i, m := range c.nodes {
 		d := &tkcoordv1.NodeDigest{NodeId: m.id, Digest: digest}
 		switch {
@@ -171,7 +160,8 @@ func (n *testNode) RaiseLevel(_ context.Context, req *tkcoordv1.RaiseLevelReques
 		return nil, err
 	}
 	if req.To > 3 {
-		return nil, wireError(fmt.Errorf("%w: n1 reads log formats up to 3: upgrade it", transport.ErrOldVoter))
+		err := fmt.Errorf("%w: n1 reads log formats up to 3: upgrade it", transport.ErrOldVoter)
+		return nil, wire.Error(codes.FailedPrecondition, err.Error(), reason.ClusterVersion, nil)
 	}
 	return &tkcoordv1.RaiseLevelResponse{Level: 3}, nil
 }

@@ -8,16 +8,15 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/fsm"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 )
 
 func (n *testNode) GetOccupancy(_ context.Context, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.GetOccupancyResponse, error) {
 	n.cluster.mu.Lock()
 	defer n.cluster.mu.Unlock()
-	res, err := wire.GetOccupancyResponse(n.cluster.machine.Freeze(), req)
+	res, err := wire.GetOccupancyResponse(n.cluster.fake.Machine().Freeze(), req)
 	if err != nil {
-		return nil, status.Error(codes.NotFound, err.Error())
+		return nil, fakecluster.Status(err)
 	}
 	return res, nil
 }

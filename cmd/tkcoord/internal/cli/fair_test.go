@@ -7,17 +7,16 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
 )
 
 func (n *testNode) GetShares(_ context.Context, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	res, err := wire.GetSharesResponse(c.machine.Freeze(), req)
+	res, err := wire.GetSharesResponse(c.fake.Machine().Freeze(), req)
 	if err != nil {
-		return nil, status.Error(codes.NotFound, err.Error())
+		return nil, fakecluster.Status(err)
 	}
 	return res, nil
 }

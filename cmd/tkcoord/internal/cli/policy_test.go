@@ -74,7 +74,7 @@ func TestPolicyPlan(t *testing.T) {
 		c.on("policy", "plan", "-f", file, "--strict").wants(t, exitFailed,
 			`/.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\ntkcoord: policy plan: /.*/contract.yaml has 1 problem\n`)
 	})
-	if v := c.machine.PolicyVersion(); v != 1 {
+	if v := c.fake.Machine().PolicyVersion(); v != 1 {
 		t.Errorf("version %d after plans, want 1", v)
 	}
 }

@@ -105,7 +105,7 @@ func TestPolicyApplySeveralFiles(t *testing.T) {
 	c.on("policy", "apply", "-f", "a.yaml", "-f", "dir", "--prune").wants(t, exitDone, "")
 	c.on("policy", "plan", "-f", "a.yaml", "-f", "dir", "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 	got := parse(t, c.on("policy", "get").stdout)
-	if version := c.machine.PolicyVersion(); version != 2 || !slices.Equal(got, parse(t, limiterFile("a", "b", "c"))) {
+	if version := c.fake.Machine().PolicyVersion(); version != 2 || !slices.Equal(got, parse(t, limiterFile("a", "b", "c"))) {
 		t.Errorf("got version %d with %v, want a, b and c after one change", version, got)
 	}
 }

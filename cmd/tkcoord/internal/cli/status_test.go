@@ -46,15 +46,14 @@ func TestStatusInTrouble(t *testing.T) {
 	})
 	t.Run("not formed", func(t *testing.T) {
 		young := startCluster(t, 1)
-		young.set(func() { young.machine, young.leader = fsm.New(), -1 })
+		young.reset("")
+		young.set(func() { young.leader = -1 })
 		young.golden(young.on("status"), "status-unformed")
 	})
 	t.Run("an address that is no member", func(t *testing.T) {
 		c.set(func() { c.leader = 0 })
 		other := startCluster(t, 1)
-		other.machine = fsm.New()
-		other.index = 0
-		other.must(fsm.Genesis{ClusterID: "other", Settings: fsm.DefaultSettings()})
+		other.reset("other")
 		lost := refusing(t)
 		r := tkcoord(t, "status", "-o", "json", "--addr", strings.Join([]string{lost, c.nodes[0].addr, other.nodes[0].addr}, ","))
 		r.wants(t, exitDone, "")
