@@ -10,16 +10,16 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
-
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // metering is a policy of tokens per window.
@@ -243,7 +243,7 @@ func TestMeterOvershoot(t *testing.T) {
 
 // TestMeterErrors: why there is no answer, and what becomes of the tokens.
 func TestMeterErrors(t *testing.T) {
-	unknownOutcome, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: reason.OutcomeUnknown, Domain: reason.Domain})
+	unknownOutcome := wire.Error(codes.Unavailable, "", reason.OutcomeUnknown, nil)
 	for _, tt := range []struct {
 		name    string
 		policy  string
@@ -255,7 +255,7 @@ func TestMeterErrors(t *testing.T) {
 		asked   bool // more than once
 	}{
 		{"no leader", "p", "k", 1, errDown, ErrUnavailable, true, true},
-		{"it may have been counted", "p", "k", 1, unknownOutcome.Err(), ErrUnavailable, true, true},
+		{"it may have been counted", "p", "k", 1, unknownOutcome, ErrUnavailable, true, true},
 		{"unknown policy", "q", "k", 1, nil, ErrUnknownPolicy, false, false},
 		{"no meter", "window", "k", 1, nil, ErrUnsupported, false, false},
 		{"a key of bytes", "p", "\xff", 1, nil, ErrInvalid, false, false},

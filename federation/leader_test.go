@@ -3,6 +3,7 @@ package federation
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -223,7 +224,9 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 	for i := range 1500 { // more than one entry takes
 		many += fmt.Sprintf(", p%0250d: {concurrency: {}}", i)
 	}
-	root.must(root.put(many))
+	for half := range slices.Chunk(root.parse(many), 751) {
+		root.must(root.Commit(fsm.Policies{Put: half}))
+	}
 	root.must(root.Commit(fsm.Policies{Delete: []string{"first"}}))
 	root.pass(3000)
 	_, all := us.policies()

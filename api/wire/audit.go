@@ -36,10 +36,11 @@ func NoteToProto(n *fsm.Note) *tkcoordv1.AuditRecord {
 
 // NoteFromProto is the reverse of NoteToProto. It sanitizes all texts.
 func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.Note {
+	clean := SanitizeNoteText
 	n := fsm.Note{
-		Who: SanitizeNoteText(r.GetWho()), Role: SanitizeNoteText(r.GetRole()), Auth: SanitizeNoteText(r.GetAuth()), From: SanitizeNoteText(r.GetFrom()), Node: SanitizeNoteText(r.GetNode()),
-		Wall: clock.Millis(r.GetWallMs()), What: SanitizeNoteText(r.GetWhat()), On: SanitizeNoteText(r.GetOn()), Before: SanitizeNoteText(r.GetBefore()), After: SanitizeNoteText(r.GetAfter()),
-		Outcome: fsm.AuditUnknown, Reason: SanitizeNoteText(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetEnds(),
+		Who: clean(r.GetWho()), Role: clean(r.GetRole()), Auth: clean(r.GetAuth()), From: clean(r.GetFrom()), Node: clean(r.GetNode()),
+		Wall: clock.Millis(r.GetWallMs()), What: clean(r.GetWhat()), On: clean(r.GetOn()), Before: clean(r.GetBefore()), After: clean(r.GetAfter()),
+		Outcome: fsm.AuditUnknown, Reason: clean(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetEnds(),
 	}
 	for o := fsm.AuditDone; o < fsm.AuditUnknown; o++ {
 		if o.String() == r.GetOutcome() {

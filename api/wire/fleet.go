@@ -11,7 +11,8 @@ import (
 // ReserveCommand converts a request of Fleet.Reserve.
 func ReserveCommand(req *throttlekitv1.ReserveRequest) (*fsm.Reserve, error) {
 	if req.GetAxis() == throttlekitv1.Axis_AXIS_CONCURRENCY {
-		return nil, Error(codes.Unimplemented, "fleet: the concurrency axis is not leasable; take slots with Admit", reason.Unsupported, nil)
+		return nil, Error(codes.Unimplemented, "fleet: the concurrency axis is not leasable; take slots with Admit",
+			reason.Unsupported, nil)
 	}
 	key := req.GetCaller().GetDomain()
 	if key == "" {

@@ -166,7 +166,9 @@ func PoliciesFromProto(field string, messages []*tkcoordv1.Policy) (all []policy
 }
 
 // GetPoliciesResponse returns the policies that the request names, or all of them if it names none.
-func GetPoliciesResponse(req *tkcoordv1.GetPoliciesRequest, version uint64, all []fsm.PolicyStatus) (*tkcoordv1.GetPoliciesResponse, error) {
+func GetPoliciesResponse(
+	req *tkcoordv1.GetPoliciesRequest, version uint64, all []fsm.PolicyStatus,
+) (*tkcoordv1.GetPoliciesResponse, error) {
 	wanted := make(map[string]bool, len(req.Names))
 	for _, n := range req.Names {
 		wanted[n] = true

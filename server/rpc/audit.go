@@ -63,10 +63,11 @@ func (a *Auditor) note(ctx context.Context, c Change) fsm.Note {
 	if by.Node == "" {
 		by.Node, by.Wall = a.node.ID(), int64(a.node.Wall())
 	}
+	clean := wire.SanitizeNoteText
 	return fsm.Note{
-		Who: wire.SanitizeNoteText(by.Name), Role: wire.SanitizeNoteText(string(by.Role)), Auth: wire.SanitizeNoteText(by.Via), From: wire.SanitizeNoteText(by.Address), Node: wire.SanitizeNoteText(by.Node),
+		Who: clean(by.Name), Role: clean(string(by.Role)), Auth: clean(by.Via), From: clean(by.Address), Node: clean(by.Node),
 		Wall: max(0, min(clock.Millis(by.Wall), clock.MaxInstant)),
-		What: wire.SanitizeNoteText(c.What), On: wire.SanitizeNoteText(c.On), Before: wire.SanitizeNoteText(c.Before), After: wire.SanitizeNoteText(c.After),
+		What: clean(c.What), On: clean(c.On), Before: clean(c.Before), After: clean(c.After),
 	}
 }
 

@@ -131,15 +131,20 @@ func (p *page) requireOne(c *call, name string) error {
 	case e != nil && e.Serves(c.needs):
 		return nil
 	case c.needs == policy.Reserve:
-		return wire.Error(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.reservable(), reason.UnknownPolicy, nil)
+		return wire.Error(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.reservable(),
+			reason.UnknownPolicy, nil)
 	case c.needs == policy.Acquire && e == nil:
-		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitted(), reason.UnknownPolicy, nil)
+		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitted(),
+			reason.UnknownPolicy, nil)
 	case c.needs == policy.Acquire:
-		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitted(), reason.Unsupported, nil)
+		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitted(),
+			reason.Unsupported, nil)
 	case e == nil:
-		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.configured(), reason.UnknownPolicy, nil)
+		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.configured(),
+			reason.UnknownPolicy, nil)
 	default:
-		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.method(), reason.Unsupported, nil)
+		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.method(),
+			reason.Unsupported, nil)
 	}
 }
 

@@ -82,7 +82,10 @@ func tell(ctx context.Context, c *call) {
 		return
 	}
 	// It fails only once the answer is on its way.
-	_ = grpc.SetHeader(ctx, metadata.Pairs(reason.IndexHeader, strconv.FormatUint(c.index, 10), reason.ClockHeader, strconv.FormatInt(int64(c.clock), 10)))
+	_ = grpc.SetHeader(ctx, metadata.Pairs(
+		reason.IndexHeader, strconv.FormatUint(c.index, 10),
+		reason.ClockHeader, strconv.FormatInt(int64(c.clock), 10),
+	))
 }
 
 // try answers a call at the node that leads now. moved is closed when the

@@ -53,7 +53,8 @@ func (d *door) putOff(a *transport.Applied) error {
 	if err != nil {
 		return err
 	}
-	return wire.Error(codes.Unavailable, pending.Err.Error(), why, map[string]string{reason.DelayKey: strconv.FormatInt(wait.Milliseconds(), 10)})
+	delay := strconv.FormatInt(wait.Milliseconds(), 10)
+	return wire.Error(codes.Unavailable, pending.Err.Error(), why, map[string]string{reason.DelayKey: delay})
 }
 
 // owners returns the name of one policy of a call that is the root's, and of one that is this

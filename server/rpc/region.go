@@ -30,7 +30,8 @@ func (r *Region) admit(ctx context.Context, who *tkcoordv1.Who) error {
 		return toStatus(&fsm.FieldError{Field: "who", Value: "none", Want: "the region that calls"}, "", d.log)
 	}
 	if c := CallerOf(ctx); c.Via != "" && c.Name != who.GetRegion() {
-		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not ask for region %s", c.Name, quoted(who.GetRegion())), reason.Forbidden, nil)
+		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not ask for region %s", c.Name, quoted(who.GetRegion())),
+			reason.Forbidden, nil)
 	}
 	if d.parent != nil && d.parentState().Owner == "" { // it would pass for a root
 		return toStatus(fmt.Errorf("%w: it has not heard from its own parent yet", errNotServing), "", d.log)

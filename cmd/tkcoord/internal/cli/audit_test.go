@@ -48,7 +48,8 @@ func TestAudit(t *testing.T) {
 	}
 	c.must(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limit(100)}}, Note: noteOf("ann")})
 	c.must(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limit(50)}}, Note: noteOf("bob")})
-	_, _ = c.apply(&fsm.Audited{Do: fsm.Policies{Delete: []string{"other"}}, Note: noteOf("bob")}) // The command is refused, which the audit log records.
+	// The command is refused, which the audit log records.
+	_, _ = c.apply(&fsm.Audited{Do: fsm.Policies{Delete: []string{"other"}}, Note: noteOf("bob")})
 	far := noteOf("spiffe://example.org/ns/payments/sa/limits")
 	far.From, far.What, far.On, far.Before = "[2001:db8:85a3::8a2e:370:7334]:52148", "member remove", "c", "c/1f2e3d4c"
 	far.Reason = "c is one of two voters that are left, and the other one has not caught up"

@@ -24,8 +24,10 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 	budgets, edges := state.Sizes()
 	res := &tkcoordv1.StatusResponse{
 		NodeId: n.id, Cluster: "demo", ClusterId: state.ClusterID(), Region: "eu-1", Version: "v0.1.0", Term: 3, RaftState: "Follower",
-		LastIndex: state.Index(), CommitIndex: state.Index(), AppliedIndex: state.Index(), ClockMs: int64(state.Now()), WallMs: int64(c.now) + 12,
-		PolicyVersion: state.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets), Serving: true, Level: uint32(state.Level()),
+		LastIndex: state.Index(), CommitIndex: state.Index(), AppliedIndex: state.Index(),
+		ClockMs: int64(state.Now()), WallMs: int64(c.now) + 12,
+		PolicyVersion: state.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets),
+		Serving: true, Level: uint32(state.Level()),
 	}
 	res.Generation, res.Stale = state.Generation(), c.leader < 0
 	if c.leader >= 0 {

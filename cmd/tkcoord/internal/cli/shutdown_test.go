@@ -54,7 +54,8 @@ func TestGracefulStop(t *testing.T) {
 	for err == nil {
 		_, err = stream.Recv()
 	}
-	if why, leader := reason.Of(err), reason.Leader(err); status.Code(err) != codes.Unavailable || why != reason.NotServing || leader != l.Address {
+	why, leader := reason.Of(err), reason.Leader(err)
+	if status.Code(err) != codes.Unavailable || why != reason.NotServing || leader != l.Address {
 		t.Errorf("the stream ended with %v (reason %q, leader %q), want Unavailable and the new leader %s", err, why, leader, l.Address)
 	}
 	for i, n := range others {
