@@ -89,7 +89,7 @@ const retryPause = 20 * time.Millisecond
 func (a *Agent) who() (w *tkcoordv1.Who, away bool) {
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		p := m.Parent()
-		w, away = &tkcoordv1.Who{Region: a.node.Cluster(), ClusterId: m.ClusterID(), Generation: m.Generation(), ParentId: p.Owner}, p.Away
+		w, away = &tkcoordv1.Who{Region: a.node.Cluster(), ClusterId: m.ClusterID(), Generation: m.Generation(), ParentId: p.Owner}, p.Unreachable
 	})
 	return w, away
 }
@@ -97,7 +97,7 @@ func (a *Agent) who() (w *tkcoordv1.Who, away bool) {
 // Forward implements rpc.Parent.
 func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error) {
 	a.forwarded.Add(1)
-	for last := fsm.ErrParentAway; ; {
+	for last := fsm.ErrParentUnreachable; ; {
 		who, away := a.who()
 		if away {
 			return nil, last

@@ -120,7 +120,7 @@ func (l *Leader) surplus(m *fsm.Machine, due []*budget, now clock.Millis) (back 
 
 // addAsks adds the asks about some budgets to a question, and schedules the others.
 func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
-	now := q.Mine
+	now := q.SentAt
 	for _, b := range due {
 		v, ok := l.look(m, b, now)
 		if !ok {
@@ -148,7 +148,7 @@ func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
 // margin returns by how much the root's clock may be behind root: the newest question may have been slower
 // than the next one, and clocks drift.
 func (l *Leader) margin(m *fsm.Machine, now clock.Millis) clock.Millis {
-	age := min(now-m.Parent().Mine, longestBeat)
+	age := min(now-m.Parent().SentAt, longestBeat)
 	return min(l.lastTrip-l.leastTrip, l.leastTrip/2) + m.Rates().Most(age) - age + clock.Resolution
 }
 

@@ -144,14 +144,14 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 		return err
 	}
 	if bug.Planted(bug.AnchorLate) {
-		link.Mine = l.log.Now()
+		link.SentAt = l.log.Now()
 	}
 	l.awaitReturns(link)
 	if err := l.log.Commit(link); err != nil {
 		return err
 	}
 	now := l.log.Now()
-	l.timed(now - q.Mine)
+	l.timed(now - q.SentAt)
 	l.local.acknowledge(q.Local)
 	l.heardAt, l.failing, l.offered, l.acks = now, 0, link.Policies, nil
 	if link.Root.Latest == 0 { // the parent grants nothing at present
@@ -170,7 +170,7 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 			l.refuse(c.id, r.Shares[i].Err, now)
 		}
 	}
-	if l.askAt = q.Mine + l.beat; len(link.Handovers) > 0 || link.Root.Latest == 0 && !link.Removed {
+	if l.askAt = q.SentAt + l.beat; len(link.Handovers) > 0 || link.Root.Latest == 0 && !link.Removed {
 		l.askAt = now + shortestBeat
 	}
 	for _, h := range link.Handovers {
@@ -194,7 +194,7 @@ func (l *Leader) timed(trip clock.Millis) {
 func (l *Leader) Failed(q *Question, why error) error {
 	now := l.log.Now()
 	if l.failing == 0 {
-		l.failing = q.Mine
+		l.failing = q.SentAt
 	}
 	longest := maxRetryPause
 	if errors.Is(why, fsm.ErrRegion) {
@@ -220,7 +220,7 @@ func (l *Leader) Failed(q *Question, why error) error {
 		return l.startOver(0)
 	}
 	var p fsm.ParentState
-	if l.log.Query(func(m *fsm.Machine) { p = m.Parent() }); now-l.failing < patience || p.Away || p.Owner == "" {
+	if l.log.Query(func(m *fsm.Machine) { p = m.Parent() }); now-l.failing < patience || p.Unreachable || p.Owner == "" {
 		return nil
 	}
 	return l.log.Commit(fsm.Unlink{Lost: fsm.LostContact})

@@ -81,9 +81,9 @@ func TestFailClosed(t *testing.T) {
 	us.cut = true
 	root.pass(25_000)
 	root.want("within the longest lease", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
-	root.want("a new key", us.Commit(check("api", 1, "new")), fsm.ErrParentAway)
+	root.want("a new key", us.Commit(check("api", 1, "new")), fsm.ErrParentUnreachable)
 	root.pass(5000)
-	root.want("after it", us.Commit(check("api", 1, "k")), fsm.ErrParentAway)
+	root.want("after it", us.Commit(check("api", 1, "k")), fsm.ErrParentUnreachable)
 
 	session := us.Machine().Parent().Session
 	root.pass(hour)
@@ -292,7 +292,7 @@ func TestAnswersThatAreNotBelieved(t *testing.T) {
 		"a long ttl":        func(_ *escrow.Holder, r *fsm.Result) { r.Answers[0].TTL = hour },
 		"a negative number": func(_ *escrow.Holder, r *fsm.Result) { r.Answers[0].Part = -1 },
 		"an early clock":    func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Latest-- },
-		"a clock gone back": func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Passed = start },
+		"a clock gone back": func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.RootStamp = start },
 		"wild rates":        func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Rates.Drift = 1_000_000 },
 	} {
 		to, r := root.answer(q)

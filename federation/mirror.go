@@ -9,7 +9,7 @@ import (
 
 // Outdated reports whether the parent has newer policies than the region.
 func (l *Leader) Outdated() (is bool) {
-	l.log.Query(func(m *fsm.Machine) { is = l.failing == 0 && l.offered > m.Parent().Mirrored })
+	l.log.Query(func(m *fsm.Machine) { is = l.failing == 0 && l.offered > m.Parent().MirroredVersion })
 	return is
 }
 

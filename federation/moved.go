@@ -31,7 +31,7 @@ type retry struct {
 // view.stale. A region that is cut off before that leaves the key to the fail policy.
 func (l *Leader) awaitReturns(link *fsm.Link) {
 	now := l.log.Now()
-	trip := now - link.Mine
+	trip := now - link.SentAt
 	for i := range link.Grants {
 		g := &link.Grants[i]
 		b, refusals := l.budgets[id{g.Policy, g.Key}], clock.Millis(g.Others.Refusals)
@@ -39,10 +39,10 @@ func (l *Leader) awaitReturns(link *fsm.Link) {
 			continue
 		}
 		switch b.retryAt = 0; {
-		case !b.may, g.Elsewhere > 0, g.Others.Holders < 2:
+		case !b.may, g.ParentLeft > 0, g.Others.Holders < 2:
 		case refusals > retries, max(1, refusals)*trip > longestRetries:
 		case now-b.beganAt < 2*graceOf(g.Window.End-g.Window.Start, l.trip):
-			g.Elsewhere, b.retryAt = 1, now+returnTime*refusals
+			g.ParentLeft, b.retryAt = 1, now+returnTime*refusals
 		}
 	}
 }

@@ -16,7 +16,7 @@ type Question struct {
 	fsm.RegionExchange
 	Parent string       // the id of that cluster, "" if it has never answered
 	Term   uint64       // of the leader that asks
-	Mine   clock.Millis // its clock before it sent the question
+	SentAt clock.Millis // its clock before it sent the question
 }
 
 // termBits of a question's number are its term. So the numbers grow from one leader to the next.
@@ -26,7 +26,7 @@ const termBits = 24
 // number is above after.
 func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Millis) *Question {
 	p := m.Parent()
-	return &Question{Parent: p.Owner, Term: term, Mine: now, RegionExchange: fsm.RegionExchange{
+	return &Question{Parent: p.Owner, Term: term, SentAt: now, RegionExchange: fsm.RegionExchange{
 		ClusterID: m.ClusterID(), OwnGeneration: m.Generation(),
 		Exchange: fsm.Exchange{EdgeID: name, Incarnation: p.Incarnation, Session: p.Session, Generation: p.Generation, Seq: max(after, p.Seq, term<<(64-termBits)) + 1},
 	}}
@@ -44,10 +44,10 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 		return nil, err
 	}
 	root := &r.News.Root
-	if len(r.Answers) != len(q.Asks) || len(r.Shares) != len(q.Uses) || root.Latest != 0 && (root.Latest < root.Passed || root.Stepped > root.Passed || root.ID == "") {
+	if len(r.Answers) != len(q.Asks) || len(r.Shares) != len(q.Uses) || root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {
 		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v", escrow.ErrNotAnswer, len(r.Answers), len(r.Shares), *root)
 	}
-	link := &fsm.Link{Term: q.Term, Mine: q.Mine, To: to, News: *r.News}
+	link := &fsm.Link{Term: q.Term, SentAt: q.SentAt, To: to, News: *r.News}
 	if root.Latest != 0 {
 		if err := errors.Join(q.addGrants(link, r.Answers), q.addPortions(link, r.Shares)); err != nil {
 			return nil, err
@@ -73,10 +73,10 @@ func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
 		}
 		g := fsm.Grant{
 			Policy: ask.Policy, Key: ask.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
-			Upstream: fsm.Upstream{Elsewhere: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
+			Upstream: fsm.Upstream{ParentLeft: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
 		}
 		if a.Retry > 0 { // what is left is not for this tenant
-			g.Elsewhere = 0
+			g.ParentLeft = 0
 		}
 		link.Grants = append(link.Grants, g)
 	}

@@ -56,7 +56,7 @@ func (l *Leader) Pushed(policy, key string) {
 
 // addUses adds the reports that are due to a question, the oldest first.
 func (l *Leader) addUses(m *fsm.Machine, q *Question) {
-	now := q.Mine
+	now := q.SentAt
 	if now < l.usesDue {
 		return
 	}

@@ -52,7 +52,7 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	v := view{budget: b, EscrowState: e, now: now, trip: trip, ended: root >= e.Window.End-clock.Resolution, length: next.End - next.Start}
 	v.rest, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Out, e.Expect
 	if v.ended {
-		v.rest, v.spare, v.Unspent, v.Elsewhere = min(next.End-root, v.length), 0, 0, e.Limit
+		v.rest, v.spare, v.Unspent, v.ParentLeft = min(next.End-root, v.length), 0, 0, e.Limit
 	} else if root-e.Window.Start < v.grace() { // most edges have not asked in this window yet
 		v.expect = max(e.Expect, e.Expected)
 	}
@@ -82,7 +82,7 @@ func graceOf(window, trip clock.Millis) clock.Millis { return max(min(window/rev
 // deviation, and how many of these it may hold in addition.
 func (v *view) ahead() (mean, deviation, factor float64) {
 	all := v.rate * float64(min(v.rest, horizon))
-	factor = forecast.Budget{Limit: v.Limit, Left: v.Elsewhere, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
+	factor = forecast.Budget{Limit: v.Limit, Left: v.ParentLeft, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
 		SafetyFactor(nanos(v.rest), nanos(v.length), nanos(horizon))
 	// Edges hold about half of what they have not reported. But if each sees only few requests, they hold
 	// nothing, and all of these come here.
@@ -115,7 +115,7 @@ func (v *view) hold() escrow.Credits {
 			return 0 // not worth a trip of its own
 		}
 	}
-	part := float64(min(v.Elsewhere+max(0, v.spare+v.usable()), v.Limit))
+	part := float64(min(v.ParentLeft+max(0, v.spare+v.usable()), v.Limit))
 	if v.expect > 0 {
 		part *= float64(v.expect) / float64(max(v.Others.Demand, v.expect))
 	}
@@ -135,13 +135,13 @@ func (v *view) bursts() bool {
 
 // trifle returns how many credits nobody misses.
 func (v *view) trifle() escrow.Credits {
-	return v.Elsewhere / escrow.Credits(trifleShare*max(1, v.Others.Holders))
+	return v.ParentLeft / escrow.Credits(trifleShare*max(1, v.Others.Holders))
 }
 
 // missed reports whether others may miss what the region holds: it is more than a trifle, or the budget is
 // used faster than its window passes.
 func (v *view) missed() bool {
-	return v.spare > v.trifle() || float64(v.Elsewhere+v.spare)*float64(v.length) < float64(v.Limit)*float64(v.rest)
+	return v.spare > v.trifle() || float64(v.ParentLeft+v.spare)*float64(v.length) < float64(v.Limit)*float64(v.rest)
 }
 
 // stale reports whether the region should ask whether the credits that it holds have become scarce, or
@@ -163,7 +163,7 @@ func (v *view) keep() escrow.Credits {
 		return escrow.MaxCredits
 	}
 	mean, deviation, factor := v.ahead()
-	if factor > 0 && v.Elsewhere > v.spare {
+	if factor > 0 && v.ParentLeft > v.spare {
 		mean, deviation = 2*mean, 6*deviation
 	}
 	keep := max(0, escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))-v.usable())
@@ -187,7 +187,7 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 	stock := v.spare + v.usable()
 	more := need > 0 || v.lack+hold > stock
 	switch {
-	case v.waits && (v.ended || v.HeardAt <= v.drawnAt || need > 0 && v.Elsewhere > 0):
+	case v.waits && (v.ended || v.HeardAt <= v.drawnAt || need > 0 && v.ParentLeft > 0):
 	case v.ended:
 		if v.rate < hotRate || v.Out == 0 || v.now < v.quietUntil {
 			return a, false
@@ -224,7 +224,7 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 
 // low reports whether to ask for more before anybody waits.
 func (v *view) low(stock, hold escrow.Credits) bool {
-	if v.Elsewhere == 0 || v.Others.Holders > 1 && hold-stock < fewest {
+	if v.ParentLeft == 0 || v.Others.Holders > 1 && hold-stock < fewest {
 		return false
 	}
 	return stock <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))

@@ -9,7 +9,7 @@ import (
 // shared returns a budget of 1,000 a minute that three regions share. This one needs about 2 more in the window.
 func shared() view {
 	v := view{budget: &budget{}, now: 59_000, trip: 10, rest: 1000, length: 60_000, expect: 120, rate: 0.002}
-	v.Limit, v.Elsewhere, v.Others = 1000, 480, escrow.Outlook{Demand: 1000, Holders: 3}
+	v.Limit, v.ParentLeft, v.Others = 1000, 480, escrow.Outlook{Demand: 1000, Holders: 3}
 	return v
 }
 

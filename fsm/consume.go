@@ -272,7 +272,7 @@ func (m *Machine) consumeMeter(p *policyState, key []byte, cost escrow.Credits) 
 // allowed if the escrow covers it. Otherwise -Net is the cost that the root must still
 // count, and the region recalls what its nodes hold and returns what the root has granted.
 func (m *Machine) consumeReserve(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
-	if p.own.Credits > 0 {
+	if p.minimum.Credits > 0 {
 		o, err := m.offerOf(p, key)
 		if err == nil && o.left >= max(cost, 1) {
 			return m.takeOf(p, key, &o, cost), Balance{}
@@ -285,7 +285,7 @@ func (m *Machine) consumeReserve(p *policyState, key []byte, cost escrow.Credits
 			m.drawn(p, key, Draw{Waits: true})
 		}
 	}
-	if s := m.stockOf(p.Name, key); s != nil {
+	if s := m.escrowOf(p.Name, key); s != nil {
 		if s.Out() > s.Used() {
 			m.out.Recalls = append(m.out.Recalls, Recall{p.Name, string(key)})
 		}

@@ -78,21 +78,21 @@ type kept struct {
 	slots    slots              // by fence
 	answers  answers            // by OnceID
 	audits   audits
-	pools    *cow.Table[poolMeter] // by poolID and key
-	accounts *cow.Table[account]   // by id of the policy's states and tenant
-	tickets  *cow.Table[ticket]    // by TicketID
-	ceilings ceilings              // by id of the guard and key
-	escrows  *cow.Table[stock]     // see escrowKey
+	pools    *cow.Table[poolMeter]    // by poolID and key
+	accounts *cow.Table[account]      // by id of the policy's states and tenant
+	tickets  *cow.Table[ticket]       // by TicketID
+	ceilings ceilings                 // by id of the guard and key
+	escrows  *cow.Table[regionEscrow] // see escrowKey
 
 	tombstones *cow.Table[tombstone] // by TicketID
 }
 
 // derived is what engines compute from their records. It is in no snapshot.
 type derived struct {
-	pooled     map[string]*pool      // those that have a meter, by poolID
-	pots       map[uint32]pot        // those that have an account, by id of the policy's states
-	queues     queues                // of the tickets
-	escrowSums map[string]*stockSums // by name of the policy
+	pooled     map[string]*pool       // those that have a meter, by poolID
+	pots       map[uint32]pot         // those that have an account, by id of the policy's states
+	queues     queues                 // of the tickets
+	escrowSums map[string]*escrowSums // by name of the policy
 
 	tombstoneOrder []TicketID // of all tombstones, the oldest first
 }
@@ -102,7 +102,7 @@ func newDerived() derived {
 		pooled:     make(map[string]*pool),
 		pots:       make(map[uint32]pot),
 		queues:     queues{gates: make(map[uint32]*gate)},
-		escrowSums: make(map[string]*stockSums),
+		escrowSums: make(map[string]*escrowSums),
 	}
 }
 

@@ -37,8 +37,8 @@ type family struct {
 var (
 	// ErrPending: this region must hear from its parent first. Ask again soon.
 	ErrPending = errors.New("the region is asking its parent")
-	// ErrParentAway: this region cannot decide without its parent, which does not answer.
-	ErrParentAway = errors.New("the parent of this region does not answer")
+	// ErrParentUnreachable: this region cannot decide without its parent, which does not answer.
+	ErrParentUnreachable = errors.New("the parent of this region does not answer")
 	// ErrForward: the root decides this.
 	ErrForward = errors.New("the root decides this")
 	// ErrRegion: this does not fit the place of the cluster in its tree.
@@ -85,8 +85,8 @@ func (m *Machine) stepFamily(before clock.Millis) {
 	if len(m.regions) > 0 {
 		m.stepped = m.now
 	}
-	if m.parent.HeardAt != 0 {
-		m.parent.HeardAt += m.now - before // a wrong wall clock here must not open windows of a reserve
+	if m.parent.LastReplyAt != 0 {
+		m.parent.LastReplyAt += m.now - before // a wrong wall clock here must not open windows of a reserve
 	}
 }
 
@@ -103,11 +103,11 @@ func (m *Machine) recoverFamily() {
 		m.destroyed[i].Seen = 0
 	}
 	m.policies.EditAll(func(p *policyState) {
-		p.own, p.reserves = ownReserve{}, slices.Clone(p.reserves)
-		for i, r := range p.reserves {
-			p.reserves[i] = heldReserve{region: r.region, before: max(r.before, r.Credits)}
+		p.minimum, p.minimums = ownReserve{}, slices.Clone(p.minimums)
+		for i, r := range p.minimums {
+			p.minimums[i] = heldReserve{region: r.region, before: max(r.before, r.Credits)}
 			if r.Credits == 0 && r.until != 0 { // it was handed back, and its region may never ask again
-				p.reserves[i].until = m.nextStart(p, true)
+				p.minimums[i].until = m.nextStart(p, true)
 			}
 		}
 	})
@@ -120,9 +120,9 @@ func (f *family) appendFamily(b []byte) []byte {
 		return b
 	}
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
-	b = appendNumbers(b, p.Term, p.Mirrored, f.handovers)
-	b = appendNumbers(b, p.Mine, p.HeardAt, p.Reached, f.stepped)
-	b = appendList(appendBool(appendBool(b, p.Away), p.Removed), f.regions, appendRegion)
+	b = appendNumbers(b, p.Term, p.MirroredVersion, f.handovers)
+	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, f.stepped)
+	b = appendList(appendBool(appendBool(b, p.Unreachable), p.Removed), f.regions, appendRegion)
 	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
 
@@ -132,9 +132,9 @@ func (r *reader) family() (f family) {
 	}
 	p := &f.parent
 	p.Holder, p.Root = r.holder(), r.rootClock()
-	p.Term, p.Mirrored, f.handovers = r.uvarint(), r.uvarint(), r.uvarint()
-	p.Mine, p.HeardAt, p.Reached, f.stepped = r.millis(), r.millis(), r.millis(), r.millis()
-	p.Away, p.Removed = r.bool(), r.bool()
+	p.Term, p.MirroredVersion, f.handovers = r.uvarint(), r.uvarint(), r.uvarint()
+	p.SentAt, p.LastReplyAt, p.EarliestAtReply, f.stepped = r.millis(), r.millis(), r.millis(), r.millis()
+	p.Unreachable, p.Removed = r.bool(), r.bool()
 	f.regions = readList(r, MaxRegions, (*reader).region)
 	f.applicants = readList(r, maxApplicants, (*reader).region)
 	f.destroyed = readList(r, maxDestroyed, (*reader).region)
@@ -154,23 +154,23 @@ func (r *reader) holder() escrow.Holder {
 type policyFamily struct {
 	inherited bool          // it is the root's, and this cluster is a region
 	local     bool          // an operator has declared that it is meant for this cluster alone, see Policies.Local
-	own       ownReserve    // in a region
-	reserves  []heldReserve // at the root; replaced and never changed, since views share it
+	minimum   ownReserve    // in a region
+	minimums  []heldReserve // at the root; replaced and never changed, since views share it
 }
 
 // appendPolicyFamily appends nothing for the zero value.
 func appendPolicyFamily(b []byte, f *policyFamily) []byte {
-	if !f.inherited && !f.local && len(f.reserves) == 0 {
+	if !f.inherited && !f.local && len(f.minimums) == 0 {
 		return b
 	}
-	return appendList(appendOwnReserve(appendBool(appendBool(b, f.inherited), f.local), &f.own), f.reserves, appendHeldReserve)
+	return appendList(appendMinimum(appendBool(appendBool(b, f.inherited), f.local), &f.minimum), f.minimums, appendWithheldMinimum)
 }
 
 func (r *reader) policyFamily() policyFamily {
 	if len(r.buf) == 0 {
 		return policyFamily{}
 	}
-	return policyFamily{r.bool(), r.bool(), r.ownReserve(), readList(r, MaxRegions, (*reader).heldReserve)}
+	return policyFamily{r.bool(), r.bool(), r.minimum(), readList(r, MaxRegions, (*reader).withheldMinimum)}
 }
 
 // checkFamily returns an error if a change of the policies does not fit the tree.

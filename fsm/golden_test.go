@@ -64,13 +64,13 @@ func TestEncodings(t *testing.T) {
 		Unlink{LostSession, 1, 2}, &Link{Term: 3, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 5}},
 		Mirror{Policies{Put: []policy.Policy{pol}}, 2},
 		&Link{
-			Term: 3, Mine: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
-			News:     News{Root: root, Policies: 2, Handovers: []Handover{{"p", ReserveSize{1, 3, 1000}}}},
+			Term: 3, SentAt: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
+			News:     News{Root: root, Policies: 2, Handovers: []MinimumUpdate{{"p", MinimumSize{1, 3, 1000}}}},
 			Grants:   []Grant{{"p", "k", escrow.Window{Start: 1, End: 1000}, 4, 98, Upstream{1, 2, 3, escrow.Outlook{Demand: 4, Holders: 5, Refusals: 6}}}},
 			Portions: []Portion{{"q", "k", share.Share{Generation: 1, Share: 2, Ceiling: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
 		GiveBack{[]Keep{{"p", "k", 1, 3}}}, ChangeRegion{AddRegion, "e", "pem"},
-		&RegionExchange{*exchange, "d", 1, 80, []Ack{{"p", 1, 2}}, local},
+		&RegionExchange{*exchange, "d", 1, 80, []MinimumAck{{"p", 1, 2}}, local},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 		batch.Add(c)

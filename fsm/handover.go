@@ -19,28 +19,28 @@ import (
 // MaxHandovers bounds the handovers in one answer. Others follow in the next.
 const MaxHandovers = 128
 
-// A Handover tells a region its reserve of a policy.
-type Handover struct {
+// A MinimumUpdate tells a region its reserve of a policy.
+type MinimumUpdate struct {
 	Policy string
-	ReserveSize
+	MinimumSize
 }
 
-// A ReserveSize is one size of a reserve.
-type ReserveSize struct {
+// A MinimumSize is one size of a reserve.
+type MinimumSize struct {
 	Generation uint64 // grows with each change
 	Credits    escrow.Credits
 	From       clock.Millis // it is for windows that start then or later
 }
 
-func (r *ReserveSize) in(start clock.Millis) escrow.Credits {
+func (r *MinimumSize) in(start clock.Millis) escrow.Credits {
 	if start < r.From {
 		return 0
 	}
 	return r.Credits
 }
 
-// An Ack says that the log of a region has a Handover.
-type Ack struct {
+// An MinimumAck says that the log of a region has a Handover.
+type MinimumAck struct {
 	Policy     string
 	Generation uint64
 	Until      clock.Millis // older reserves are in no window that starts then or later
@@ -48,7 +48,7 @@ type Ack struct {
 
 // A heldReserve is the reserve of one region, at the root.
 type heldReserve struct {
-	ReserveSize
+	MinimumSize
 	region string
 	holder escrow.HolderID // that was told; a new holder has forgotten what it used
 	before escrow.Credits  // the largest reserve that it had earlier
@@ -58,17 +58,17 @@ type heldReserve struct {
 // in returns what the root holds back in a window.
 func (r *heldReserve) in(start clock.Millis) escrow.Credits {
 	if r.until == 0 || start < r.until {
-		return max(r.before, r.ReserveSize.in(start))
+		return max(r.before, r.MinimumSize.in(start))
 	}
-	return r.ReserveSize.in(start)
+	return r.MinimumSize.in(start)
 }
 
 // unreserved returns what the root itself may give out of a window.
 func (p *policyState) unreserved(w escrow.Window) escrow.Credits {
 	n := p.Limit
-	for i := range p.reserves {
+	for i := range p.minimums {
 		if !bug.Planted(bug.ReserveFree) {
-			n -= p.reserves[i].in(w.Start)
+			n -= p.minimums[i].in(w.Start)
 		}
 	}
 	return max(0, n)
@@ -76,7 +76,7 @@ func (p *policyState) unreserved(w escrow.Window) escrow.Credits {
 
 // checkHandedBack returns an error while a region may open more windows by itself.
 func (p *policyState) checkHandedBack() error {
-	for _, r := range p.reserves {
+	for _, r := range p.minimums {
 		if r.Credits > 0 || r.until == 0 {
 			return fmt.Errorf("%w: region %q has a reserve of policy %q, so its kind and its windows must stay: apply it without reserve first, and try again when the region has heard of that", ErrRegion, r.region, p.Name)
 		}
@@ -86,7 +86,7 @@ func (p *policyState) checkHandedBack() error {
 
 // handOver records the acknowledgements of a region, gives it the reserves that it should have,
 // and returns those that it has not acknowledged. Only the root has reserves to give.
-func (m *Machine) handOver(region *RegionState, h escrow.HolderID, acks []Ack) (open []Handover) {
+func (m *Machine) handOver(region *RegionState, h escrow.HolderID, acks []MinimumAck) (open []MinimumUpdate) {
 	if m.parent.Owner != "" {
 		return nil
 	}
@@ -95,22 +95,22 @@ func (m *Machine) handOver(region *RegionState, h escrow.HolderID, acks []Ack) (
 		if p == nil || p.deleted {
 			continue
 		}
-		i := slices.IndexFunc(p.reserves, func(r heldReserve) bool { return r.region == region.Name })
+		i := slices.IndexFunc(p.minimums, func(r heldReserve) bool { return r.region == region.Name })
 		was := heldReserve{region: region.Name, holder: h, until: 1}
 		if i >= 0 {
-			was = p.reserves[i]
-		} else if len(p.reserves) >= MaxRegions {
+			was = p.minimums[i]
+		} else if len(p.minimums) >= MaxRegions {
 			continue
 		}
 		r := was
-		if k := slices.IndexFunc(acks, func(a Ack) bool { return a.Generation == r.Generation && a.Policy == name }); k >= 0 && r.until == 0 && r.holder == h {
+		if k := slices.IndexFunc(acks, func(a MinimumAck) bool { return a.Generation == r.Generation && a.Policy == name }); k >= 0 && r.until == 0 && r.holder == h {
 			r.until = max(r.From, acks[k].Until)
 		}
 		if m.resize(p, &r, region.Removed, h); r != was {
 			m.putReserve(name, r)
 		}
 		if r.until == 0 && len(open) < MaxHandovers {
-			open = append(open, Handover{name, r.ReserveSize})
+			open = append(open, MinimumUpdate{name, r.MinimumSize})
 		}
 	}
 	return open
@@ -121,7 +121,7 @@ func (m *Machine) handOver(region *RegionState, h escrow.HolderID, acks []Ack) (
 func (m *Machine) resize(p *policyState, r *heldReserve, removed bool, h escrow.HolderID) {
 	from := m.nextStart(p, r.holder != h)
 	room := p.Limit
-	for _, other := range p.reserves {
+	for _, other := range p.minimums {
 		if other.region != r.region {
 			room -= max(other.Credits, other.in(from))
 		}
@@ -137,7 +137,7 @@ func (m *Machine) resize(p *policyState, r *heldReserve, removed bool, h escrow.
 		r.before = 0
 	}
 	m.handovers++
-	*r = heldReserve{ReserveSize: ReserveSize{m.handovers, n, max(from, r.From)}, region: r.region, holder: h, before: max(r.before, r.Credits)}
+	*r = heldReserve{MinimumSize: MinimumSize{m.handovers, n, max(from, r.From)}, region: r.region, holder: h, before: max(r.before, r.Credits)}
 }
 
 // nextStart returns the start of the next window. If a region has lost its state, it may have been
@@ -157,7 +157,7 @@ func (m *Machine) settled(r *heldReserve) bool {
 
 // reservesOver reports whether no region can have a reserve of a policy any more.
 func (m *Machine) reservesOver(p *policyState) bool {
-	return !slices.ContainsFunc(p.reserves, func(r heldReserve) bool { return r.Credits > 0 || !m.settled(&r) })
+	return !slices.ContainsFunc(p.minimums, func(r heldReserve) bool { return r.Credits > 0 || !m.settled(&r) })
 }
 
 // putReserve stores the reserve of a region, and forgets those that are over.
@@ -166,7 +166,7 @@ func (m *Machine) putReserve(name string, r heldReserve) {
 	if r.until != 0 { // at the end of a window, see settled
 		r.until = max(r.until, min(p.Cadence.At(r.until-1).End, clock.MaxInstant))
 	}
-	p.reserves = append(slices.DeleteFunc(slices.Clone(p.reserves), func(x heldReserve) bool {
+	p.minimums = append(slices.DeleteFunc(slices.Clone(p.minimums), func(x heldReserve) bool {
 		return x.region == r.region || x.Credits == 0 && m.settled(&x)
 	}), r)
 }
@@ -178,8 +178,8 @@ func (m *Machine) takeBackReserves(region string) {
 		if p == nil {
 			continue
 		}
-		if i := slices.IndexFunc(p.reserves, func(r heldReserve) bool { return r.region == region }); i >= 0 {
-			r := p.reserves[i]
+		if i := slices.IndexFunc(p.minimums, func(r heldReserve) bool { return r.region == region }); i >= 0 {
+			r := p.minimums[i]
 			m.putReserve(name, heldReserve{region: region, before: max(r.before, r.Credits), until: max(r.until, m.nextStart(p, true))})
 		}
 	}
@@ -190,7 +190,7 @@ func (m *Machine) reserving() []string {
 	if w := &m.work; w.reservingAt != m.version {
 		w.reserving, w.reservingAt = nil, m.version
 		for _, p := range m.policies.Sorted() {
-			if p.Reserve > 0 || len(p.reserves) > 0 {
+			if p.Reserve > 0 || len(p.minimums) > 0 {
 				w.reserving = append(w.reserving, p.Name)
 			}
 		}
@@ -200,8 +200,8 @@ func (m *Machine) reserving() []string {
 
 // An ownReserve is the reserve of a policy in a region.
 type ownReserve struct {
-	ReserveSize
-	before ReserveSize  // for windows before From; at most as large
+	MinimumSize
+	before MinimumSize  // for windows before From; at most as large
 	until  clock.Millis // see Ack
 }
 
@@ -209,7 +209,7 @@ type ownReserve struct {
 // A window has none if the root has moved its start, or if it is past: the region may have used
 // its reserve and forgotten that.
 func (p *policyState) ownIn(start, reached clock.Millis) escrow.Credits {
-	n := max(p.own.in(start), p.own.before.in(start))
+	n := max(p.minimum.in(start), p.minimum.before.in(start))
 	if n == 0 || p.Cadence.At(reached).Start != start {
 		return 0
 	}
@@ -217,55 +217,55 @@ func (p *policyState) ownIn(start, reached clock.Millis) escrow.Credits {
 }
 
 // takeOver applies a handover in a region.
-func (m *Machine) takeOver(h *Handover) {
+func (m *Machine) takeOver(h *MinimumUpdate) {
 	p := m.policies.Edit([]byte(h.Policy))
-	if p == nil || !p.inherited || h.Generation <= p.own.Generation || h.Credits > p.Reserve.Of(p.Limit) {
+	if p == nil || !p.inherited || h.Generation <= p.minimum.Generation || h.Credits > p.Reserve.Of(p.Limit) {
 		return
 	}
-	before := p.own.ReserveSize
+	before := p.minimum.MinimumSize
 	before.Credits = min(before.Credits, h.Credits)
-	p.own = ownReserve{h.ReserveSize, before, min(m.parent.Earliest(m.now)+1, clock.MaxInstant)}
+	p.minimum = ownReserve{h.MinimumSize, before, min(m.parent.Earliest(m.now)+1, clock.MaxInstant)}
 }
 
 // Ack returns the acknowledgement of the newest handover of a policy. Its Generation is 0 if there
 // was none.
-func (m *Machine) Ack(name string) Ack {
+func (m *Machine) Ack(name string) MinimumAck {
 	if p := m.policies.Get([]byte(name)); p != nil {
-		return Ack{name, p.own.Generation, p.own.until}
+		return MinimumAck{name, p.minimum.Generation, p.minimum.until}
 	}
-	return Ack{}
+	return MinimumAck{}
 }
 
-func appendReserveSize(b []byte, r *ReserveSize) []byte {
+func appendMinimumSize(b []byte, r *MinimumSize) []byte {
 	return appendNumbers(b, r.Generation, uint64(r.Credits), uint64(r.From))
 }
 
-func (r *reader) reserveSize() ReserveSize { return ReserveSize{r.uvarint(), r.credits(), r.millis()} }
+func (r *reader) minimumSize() MinimumSize { return MinimumSize{r.uvarint(), r.credits(), r.millis()} }
 
-func appendHandover(b []byte, h *Handover) []byte {
-	return appendReserveSize(appendString(b, h.Policy), &h.ReserveSize)
+func appendMinimumUpdate(b []byte, h *MinimumUpdate) []byte {
+	return appendMinimumSize(appendString(b, h.Policy), &h.MinimumSize)
 }
 
-func (r *reader) handover() Handover { return Handover{r.policyName(), r.reserveSize()} }
+func (r *reader) minimumUpdate() MinimumUpdate { return MinimumUpdate{r.policyName(), r.minimumSize()} }
 
-func appendAck(b []byte, a *Ack) []byte {
+func appendAck(b []byte, a *MinimumAck) []byte {
 	return appendNumbers(appendString(b, a.Policy), a.Generation, uint64(a.Until))
 }
 
-func (r *reader) ack() Ack { return Ack{r.policyName(), r.uvarint(), r.millis()} }
+func (r *reader) ack() MinimumAck { return MinimumAck{r.policyName(), r.uvarint(), r.millis()} }
 
-func appendHeldReserve(b []byte, r *heldReserve) []byte {
-	return appendNumbers(appendString(appendReserveSize(b, &r.ReserveSize), r.region), uint64(r.holder), uint64(r.before), uint64(r.until))
+func appendWithheldMinimum(b []byte, r *heldReserve) []byte {
+	return appendNumbers(appendString(appendMinimumSize(b, &r.MinimumSize), r.region), uint64(r.holder), uint64(r.before), uint64(r.until))
 }
 
-func (r *reader) heldReserve() heldReserve {
-	return heldReserve{r.reserveSize(), r.string(maxRegionName), escrow.HolderID(r.uvarint()), r.credits(), r.millis()}
+func (r *reader) withheldMinimum() heldReserve {
+	return heldReserve{r.minimumSize(), r.string(maxRegionName), escrow.HolderID(r.uvarint()), r.credits(), r.millis()}
 }
 
-func appendOwnReserve(b []byte, r *ownReserve) []byte {
-	return appendNumbers(appendReserveSize(appendReserveSize(b, &r.ReserveSize), &r.before), r.until)
+func appendMinimum(b []byte, r *ownReserve) []byte {
+	return appendNumbers(appendMinimumSize(appendMinimumSize(b, &r.MinimumSize), &r.before), r.until)
 }
 
-func (r *reader) ownReserve() ownReserve {
-	return ownReserve{r.reserveSize(), r.reserveSize(), r.millis()}
+func (r *reader) minimum() ownReserve {
+	return ownReserve{r.minimumSize(), r.minimumSize(), r.millis()}
 }

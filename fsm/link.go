@@ -11,14 +11,14 @@ import (
 // A RootClock is what an answer of a parent says about the root. In a region the windows of the
 // root's budgets begin and end by that clock, never by the region's own.
 type RootClock struct {
-	ID     string       // of the root's cluster
-	Passed clock.Millis // a stamp of the root: its clock has certainly reached it
+	ID        string       // of the root's cluster
+	RootStamp clock.Millis // a stamp of the root: its clock has certainly reached it
 	// Latest is the most that its clock could show when the parent answered, without steps since
 	// Passed. At the root that is Passed. It is 0 if the region must not go by this answer.
-	Latest  clock.Millis
-	Stepped clock.Millis // its clock after the last step until Passed, or 0
-	Version uint64       // of its policies at Passed
-	Rates   clock.Rates  // the widest of all clusters on the way
+	Latest        clock.Millis
+	SteppedAt     clock.Millis // its clock after the last step until Passed, or 0
+	PolicyVersion uint64       // of its policies at Passed
+	Rates         clock.Rates  // the widest of all clusters on the way
 }
 
 // ParentState is what a region knows of its parent.
@@ -28,14 +28,14 @@ type ParentState struct {
 	escrow.Holder
 	// The anchor: Root was told in the answer to a question that the leader of Term sent when its
 	// clock showed Mine, or later.
-	Root RootClock
-	Term uint64
-	Mine clock.Millis
+	Root   RootClock
+	Term   uint64
+	SentAt clock.Millis
 
-	HeardAt, Reached clock.Millis // at HeardAt, on the region's clock, Earliest was Reached
-	Mirrored         uint64       // version of the parent's policies that the region has, or 0
-	Away             bool         // the parent does not answer, or grants nothing
-	Removed          bool         // the parent has removed this region
+	LastReplyAt, EarliestAtReply clock.Millis // at HeardAt, on the region's clock, Earliest was Reached
+	MirroredVersion              uint64       // version of the parent's policies that the region has, or 0
+	Unreachable                  bool         // the parent does not answer, or grants nothing
+	Removed                      bool         // the parent has removed this region
 }
 
 // Parent returns what this cluster knows of its parent.
@@ -51,16 +51,16 @@ func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, an
 	if p.Root.Latest == 0 || p.Term != term {
 		return 0, false
 	}
-	return min(p.Root.Latest+p.Root.Rates.Most(now-p.Mine), clock.MaxInstant), true
+	return min(p.Root.Latest+p.Root.Rates.Most(now-p.SentAt), clock.MaxInstant), true
 }
 
 // Earliest returns a lower bound for the root's clock. The bound may not hold after an election or an
 // outage of the root. It never runs back. Windows of a reserve begin by it.
 func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
-	if p.HeardAt == 0 {
+	if p.LastReplyAt == 0 {
 		return 0
 	}
-	return min(p.Reached+p.Root.Rates.Least(now-p.HeardAt), clock.MaxInstant)
+	return min(p.EarliestAtReply+p.Root.Rates.Least(now-p.LastReplyAt), clock.MaxInstant)
 }
 
 // Link puts an answer of the parent into the log of a region. It is refused with
@@ -68,9 +68,9 @@ func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
 type Link struct {
 	// Term and Mine are the term and the cluster clock of the leader. NB: both are read before the
 	// question is sent.
-	Term uint64
-	Mine clock.Millis
-	To   escrow.Holder // as the answer names it
+	Term   uint64
+	SentAt clock.Millis
+	To     escrow.Holder // as the answer names it
 	News
 	Grants   []Grant
 	Portions []Portion
@@ -82,22 +82,22 @@ func (*Link) kind() Kind { return KindLink }
 func (c *Link) Validate() error { return decodes(c, (*reader).link) }
 
 func (c *Link) append(b []byte) []byte {
-	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.Mine)), &c.To), &c.Root)
-	b = appendList(appendBool(appendBool(appendNumbers(b, c.Policies), c.Removed), c.Away), c.Handovers, appendHandover)
+	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
+	b = appendList(appendBool(appendBool(appendNumbers(b, c.Policies), c.Removed), c.Away), c.Handovers, appendMinimumUpdate)
 	return appendList(appendList(b, c.Grants, appendGrant), c.Portions, appendPortion)
 }
 
 func (r *reader) link() *Link {
 	return &Link{
-		Term: r.uvarint(), Mine: r.millis(), To: r.holder(),
-		News:   News{Root: r.rootClock(), Policies: r.uvarint(), Removed: r.bool(), Away: r.bool(), Handovers: readList(r, MaxHandovers, (*reader).handover)},
+		Term: r.uvarint(), SentAt: r.millis(), To: r.holder(),
+		News:   News{Root: r.rootClock(), Policies: r.uvarint(), Removed: r.bool(), Away: r.bool(), Handovers: readList(r, MaxHandovers, (*reader).minimumUpdate)},
 		Grants: readList(r, MaxAsks, (*reader).grant), Portions: readList(r, MaxUses, (*reader).portion),
 	}
 }
 
 func appendRootClock(b []byte, c *RootClock) []byte {
-	b = appendNumbers(appendString(b, c.ID), c.Passed, c.Latest, c.Stepped)
-	return appendNumbers(b, c.Version, uint64(c.Rates.Drift), uint64(c.Rates.Slew))
+	b = appendNumbers(appendString(b, c.ID), c.RootStamp, c.Latest, c.SteppedAt)
+	return appendNumbers(b, c.PolicyVersion, uint64(c.Rates.Drift), uint64(c.Rates.Slew))
 }
 
 func (r *reader) rootClock() RootClock {
@@ -107,7 +107,7 @@ func (r *reader) rootClock() RootClock {
 
 func (m *Machine) link(c *Link) Result {
 	p := &m.parent
-	if c.Term != m.term || c.To.Seq <= p.Seq || p.Incarnation == 0 || c.Root.Latest != 0 && (c.Root.Passed < p.Root.Passed || c.Root.Version < p.Root.Version) {
+	if c.Term != m.term || c.To.Seq <= p.Seq || p.Incarnation == 0 || c.Root.Latest != 0 && (c.Root.RootStamp < p.Root.RootStamp || c.Root.PolicyVersion < p.Root.PolicyVersion) {
 		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrNotAnswer, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && m.rules() {
@@ -122,19 +122,19 @@ func (m *Machine) link(c *Link) Result {
 		m.endSessions() // regions of its own must forget its clock
 	}
 	newSession := p.Session == 0
-	p.Holder, p.Away, p.Removed = h, c.Away || c.Removed, c.Removed
+	p.Holder, p.Unreachable, p.Removed = h, c.Away || c.Removed, c.Removed
 	if newSession && c.Policies == 0 { // the parent has never had a policy, so no Mirror follows
 		m.updateUndeclaredAlarm()
 	}
 	switch {
 	case c.Root.Latest != 0:
-		reached, rates := max(p.Earliest(m.now), c.Root.Passed), m.Rates().Widest(c.Root.Rates)
+		reached, rates := max(p.Earliest(m.now), c.Root.RootStamp), m.Rates().Widest(c.Root.Rates)
 		// NB: the anchor is replaced. An edge may keep the later of two deadlines, a region must not: it
 		// would lend what it was granted after a step of the root by a clock from before the step.
-		p.Root, p.Term, p.Mine = c.Root, c.Term, min(c.Mine, m.now)
-		p.Root.Rates, p.Reached, p.HeardAt = rates, reached, m.now
+		p.Root, p.Term, p.SentAt = c.Root, c.Term, min(c.SentAt, m.now)
+		p.Root.Rates, p.EarliestAtReply, p.LastReplyAt = rates, reached, m.now
 		for i := range c.Grants {
-			m.restock(&c.Grants[i])
+			m.applyGrant(&c.Grants[i])
 		}
 		for i := range c.Portions {
 			m.takePortion(&c.Portions[i])
@@ -144,7 +144,7 @@ func (m *Machine) link(c *Link) Result {
 	}
 	m.endPolicyAlarm()
 	m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
-	if c.Policies == p.Mirrored { // else the region may not know their windows
+	if c.Policies == p.MirroredVersion { // else the region may not know their windows
 		for i := range c.Handovers {
 			m.takeOver(&c.Handovers[i])
 		}
@@ -198,7 +198,7 @@ func (r *reader) unlink() Unlink {
 func (m *Machine) unlink(c Unlink) Result {
 	switch p := &m.parent; c.Lost {
 	case LostContact:
-		p.Away = p.Owner != ""
+		p.Unreachable = p.Owner != ""
 	case LostAnchor:
 		m.dropAnchor()
 	case LostSession:
@@ -221,7 +221,7 @@ func (m *Machine) startOver(as escrow.Holder) {
 	m.escrows.Clear()
 	m.sumEscrows()
 	m.ceilings.EditAll(func(c *ceiling) { c.portion = portion{} })
-	m.policies.EditAll(func(p *policyState) { p.own = ownReserve{} })
+	m.policies.EditAll(func(p *policyState) { p.minimum = ownReserve{} })
 }
 
 // endSessions makes all edges and regions of this cluster start over.

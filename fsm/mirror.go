@@ -56,7 +56,7 @@ func (m *Machine) mirror(c Mirror) Result {
 				taken = append(taken, q.Name)
 			}
 		case p.Kind != q.Kind || p.Cadence != q.Cadence:
-			p.own = ownReserve{}
+			p.minimum = ownReserve{}
 		}
 	}
 	m.changePolicies(c.Change, true)
@@ -67,7 +67,7 @@ func (m *Machine) mirror(c Mirror) Result {
 	if c.Version != 0 { // otherwise more policies of the root follow
 		m.updateUndeclaredAlarm()
 	}
-	m.parent.Mirrored = c.Version
+	m.parent.MirroredVersion = c.Version
 	return Result{Version: m.version}
 }
 

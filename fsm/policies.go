@@ -103,7 +103,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		if p.Counters.keys > 0 {
 			called[p.id] = true
 		}
-		p.deleted, p.own = true, ownReserve{}
+		p.deleted, p.minimum = true, ownReserve{}
 		m.enact(p, &p.Policy)
 		m.out.ChangedPolicies = append(m.out.ChangedPolicies, name)
 	}

@@ -35,7 +35,7 @@ func (m *Machine) takePortion(x *Portion) {
 	if c == nil || x.Generation < c.portion.applied {
 		return
 	}
-	c.portion = portion{x.Generation, x.Share.Share, x.Ceiling, x.Holders, x.Others, m.term, m.parent.Mine, x.TTL}
+	c.portion = portion{x.Generation, x.Share.Share, x.Ceiling, x.Holders, x.Others, m.term, m.parent.SentAt, x.TTL}
 	// NB: shares are lowered in this entry. The parent may have taken the region's share back after
 	// a silence. Then no edge may be told its old share with a new ttl.
 	m.turn(c, func(t *share.Turn) { c.Resize(t, m.limitOf(p, c)) })

@@ -50,7 +50,7 @@ type RegionExchange struct {
 	ClusterID     string // of the region
 	OwnGeneration uint64 // of the region
 	RoundTrip     clock.Millis
-	Acks          []Ack
+	Acks          []MinimumAck
 	Local         *LocalReport // nil if it has not changed since the last exchange that was answered
 }
 
@@ -59,8 +59,8 @@ type News struct {
 	Root      RootClock
 	Policies  uint64 // version of the parent's policies
 	Removed   bool
-	Away      bool       // the parent is a region that is cut off
-	Handovers []Handover // that are not acknowledged
+	Away      bool            // the parent is a region that is cut off
+	Handovers []MinimumUpdate // that are not acknowledged
 }
 
 func (*RegionExchange) kind() Kind { return KindRegionExchange }
@@ -109,7 +109,7 @@ func (m *Machine) regionExchange(x *RegionExchange) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
-	news := &News{Root: m.rootClock(), Policies: m.version, Removed: region.Removed, Away: m.parent.Away}
+	news := &News{Root: m.rootClock(), Policies: m.version, Removed: region.Removed, Away: m.parent.Unreachable}
 	if news.Removed || news.Away {
 		news.Root.Latest = 0
 	}
@@ -194,7 +194,7 @@ func (m *Machine) confine(x *RegionExchange, lends bool) {
 // rootClock returns what this cluster can tell its regions of the root's clock.
 func (m *Machine) rootClock() RootClock {
 	if m.parent.Owner == "" {
-		return RootClock{ID: m.clusterID, Passed: m.now, Latest: m.now, Stepped: m.stepped, Version: m.version, Rates: m.settings.Rates}
+		return RootClock{ID: m.clusterID, RootStamp: m.now, Latest: m.now, SteppedAt: m.stepped, PolicyVersion: m.version, Rates: m.settings.Rates}
 	}
 	c := m.parent.Root
 	c.Latest, _ = m.parent.Latest(m.term, m.now)

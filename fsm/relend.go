@@ -36,24 +36,24 @@ func (m *Machine) drawn(p *policyState, key []byte, d Draw) {
 
 // An offer is what a region can do with one escrow in the entry in hand.
 type offer struct {
-	*stock
+	*regionEscrow
 	at   clock.Millis   // the root's clock, within the window
 	ttl  clock.Millis   // 0 while the parent wants its credits back
 	left escrow.Credits // that can be given out
 	sure bool           // Elsewhere is believed
 }
 
-// offerOf returns the offer for a key. Without one it fails with ErrPending, ErrParentAway or
+// offerOf returns the offer for a key. Without one it fails with ErrPending, ErrParentUnreachable or
 // ErrExhausted.
 func (m *Machine) offerOf(p *policyState, key []byte) (offer, error) {
-	parent, s := &m.parent, m.stockOf(p.Name, key)
+	parent, s := &m.parent, m.escrowOf(p.Name, key)
 	if s == nil {
-		if err := m.roomForStock(p); err != nil {
+		if err := m.roomForEscrow(p); err != nil {
 			return offer{}, err
 		}
 	}
 	reached := parent.Earliest(m.now)
-	if p.own.Credits > 0 {
+	if p.minimum.Credits > 0 {
 		if w := p.Cadence.At(reached); p.ownIn(w.Start, reached) > 0 && (s == nil || w.Start > s.Window().Start) {
 			s = m.openStock(p, s, w)
 		}
@@ -63,10 +63,10 @@ func (m *Machine) offerOf(p *policyState, key []byte) (offer, error) {
 	}
 	w, recent := s.Window(), s.heardAt != 0 && m.now-s.heardAt < believedFor
 	at, anchored := parent.Latest(m.term, m.now)
-	o := offer{stock: s, at: max(at, w.Start), left: s.free(), sure: recent || parent.Away}
-	if anchored && s.version == parent.Root.Version { // a change of a policy may have shortened the window
+	o := offer{regionEscrow: s, at: max(at, w.Start), left: s.free(), sure: recent || parent.Unreachable}
+	if anchored && s.version == parent.Root.PolicyVersion { // a change of a policy may have shortened the window
 		// NB: after a step of the root a window lasts no longer than its longest lease.
-		if o.ttl = w.TTL(o.at, parent.Root.Passed+clock.Millis(s.longest)-o.at); o.ttl > 0 {
+		if o.ttl = w.TTL(o.at, parent.Root.RootStamp+clock.Millis(s.longest)-o.at); o.ttl > 0 {
 			return o, nil
 		}
 		if s.longest == 0 && recent && w.TTL(o.at, 1) > 0 {
@@ -77,7 +77,7 @@ func (m *Machine) offerOf(p *policyState, key []byte) (offer, error) {
 	switch {
 	case s.own == 0:
 		return offer{}, m.unheard()
-	case parent.Away:
+	case parent.Unreachable:
 		s.giveBack(0) // the lease of what was granted has ended
 		o.at, o.left = max(reached, w.Start), s.free()
 	case !anchored || s.granted > s.returned:
@@ -94,8 +94,8 @@ func (m *Machine) offerOf(p *policyState, key []byte) (offer, error) {
 
 // unheard is the error for what the region cannot decide by itself.
 func (m *Machine) unheard() error {
-	if m.parent.Away {
-		return ErrParentAway
+	if m.parent.Unreachable {
+		return ErrParentUnreachable
 	}
 	return ErrPending
 }
@@ -103,7 +103,7 @@ func (m *Machine) unheard() error {
 // short returns nil if a request that lacks so many credits is denied, and otherwise why it is not
 // decided. A region that lives on its reserve has all that it can get.
 func (m *Machine) short(o *offer, lack escrow.Credits) error {
-	if o.ttl == 0 || o.sure && o.Elsewhere < lack || m.parent.Away && o.own > 0 {
+	if o.ttl == 0 || o.sure && o.ParentLeft < lack || m.parent.Unreachable && o.own > 0 {
 		return nil
 	}
 	return m.unheard()
@@ -111,13 +111,13 @@ func (m *Machine) short(o *offer, lack escrow.Credits) error {
 
 // remaining returns about how many credits requests in this region can still get.
 func (m *Machine) remaining(o *offer) escrow.Credits {
-	if o.ttl == 0 || m.parent.Away && o.own > 0 {
+	if o.ttl == 0 || m.parent.Unreachable && o.own > 0 {
 		return o.left
 	}
-	return min(o.left+o.Elsewhere, escrow.MaxCredits)
+	return min(o.left+o.ParentLeft, escrow.MaxCredits)
 }
 
-func (m *Machine) roomForStock(p *policyState) error {
+func (m *Machine) roomForEscrow(p *policyState) error {
 	m.newKeys++
 	// The root enforces maxKeys. A region forgets keys later than the root does, so it needs more room.
 	if s := m.escrowSums[p.Name]; s != nil && s.keys >= 2*int64(p.MaxKeys) {
@@ -199,7 +199,7 @@ func (m *Machine) grantOf(o *offer, a *askAt) (escrow.Credits, error) {
 
 // ration returns how many credits a holder gets beyond its need: its part of what the region has,
 // by what it expects. So the first edge that asks in a window leaves some to the others.
-func (s *stock) ration(h escrow.HolderID) escrow.Credits {
+func (s *regionEscrow) ration(h escrow.HolderID) escrow.Credits {
 	all := s.Outlook()
 	expect := s.Expected(h)
 	if expect == 0 {
@@ -211,7 +211,7 @@ func (s *stock) ration(h escrow.HolderID) escrow.Credits {
 }
 
 // outlook is that of the whole tree, as if all regions had as many holders as this one.
-func (s *stock) outlook() escrow.Outlook {
+func (s *regionEscrow) outlook() escrow.Outlook {
 	o := s.Outlook()
 	o.Demand, o.Holders = max(o.Demand, s.Others.Demand), min(o.Holders*max(1, s.Others.Holders), math.MaxInt32)
 	return o
@@ -240,7 +240,7 @@ func (m *Machine) checkEscrow(p *policyState, c checkView, r *reader) (res Resul
 		if err == nil && all > o.left {
 			err = m.short(&o, cost-o.left%cost) // what it lacks for one more
 		}
-		if errors.Is(err, ErrPending) || errors.Is(err, ErrParentAway) {
+		if errors.Is(err, ErrPending) || errors.Is(err, ErrParentUnreachable) {
 			m.drawn(p, key, Draw{Lack: all, Waits: errors.Is(err, ErrPending)})
 			res.Err = &PendingError{p.Name, string(key), err}
 		}
@@ -260,7 +260,7 @@ func (m *Machine) checkEscrow(p *policyState, c checkView, r *reader) (res Resul
 }
 
 // A PendingError names a key about which a region must hear from its parent. It wraps ErrPending or
-// ErrParentAway.
+// ErrParentUnreachable.
 type PendingError struct {
 	Policy, Key string
 	Err         error
@@ -299,12 +299,12 @@ func (m *Machine) debitEscrow(p *policyState, c amountView) Result {
 	if err == nil && n > o.left {
 		err = m.short(&o, n-o.left)
 	}
-	crosses := err == nil && n > o.left && (o.ttl == 0 || o.left+o.Elsewhere > 0)
-	if crosses && m.parent.Away {
-		err = ErrParentAway
+	crosses := err == nil && n > o.left && (o.ttl == 0 || o.left+o.ParentLeft > 0)
+	if crosses && m.parent.Unreachable {
+		err = ErrParentUnreachable
 	}
 	switch {
-	case errors.Is(err, ErrPending) || errors.Is(err, ErrParentAway):
+	case errors.Is(err, ErrPending) || errors.Is(err, ErrParentUnreachable):
 		m.drawn(p, c.key, Draw{Lack: n, Waits: errors.Is(err, ErrPending)})
 		return Result{Err: &PendingError{p.Name, string(c.key), err}}
 	case err != nil:

@@ -236,7 +236,7 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	}
 	want, use := s.credits("want"), s.use("")
 	for _, name := range []string{"p0", "p1", "p2"} {
-		held := s.m.stockOf(name, []byte("k0")).holding()
+		held := s.m.escrowOf(name, []byte("k0")).holding()
 		s.run(GiveBack{[]Keep{{Policy: name, Key: "k0", Window: held.Window.Start, Credits: want}}})
 		x.Asks = append(x.Asks, Ask{
 			Policy: name, Key: "k0", Window: held.Window.Start, Used: held.Used, Returned: held.Returned, Want: want, Expect: want,
@@ -249,7 +249,7 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 		s.run(Unlink{Lost: LostSession, Incarnation: s.seq, Generation: parent.m.Generation()})
 		return
 	}
-	link := &Link{Mine: s.m.now, News: *res.News, To: escrow.Holder{
+	link := &Link{SentAt: s.m.now, News: *res.News, To: escrow.Holder{
 		Owner: parent.m.clusterID, Generation: parent.m.Generation(), Incarnation: x.Incarnation, Session: res.Session, Seq: x.Seq,
 	}}
 	for i, a := range res.Answers {

@@ -73,7 +73,7 @@ type Answer struct {
 	Part, Headroom escrow.Credits
 
 	// In a region, about a budget of the root: Clock is the root's, by which Window is counted. Rest is
-	// ErrPending or ErrParentAway if need was not met and the parent may have more; Retry is 0 then.
+	// ErrPending or ErrParentUnreachable if need was not met and the parent may have more; Retry is 0 then.
 	Clock clock.Millis
 	Rest  error
 }

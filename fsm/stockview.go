@@ -56,7 +56,7 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 	}
 }
 
-func (st *state) escrowState(name, key string, s *stock) EscrowState {
+func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
 	if p := st.policies.Get([]byte(name)); p != nil && p.inherited && !p.deleted && p.leased {
 		e.Limit, e.Cadence, e.Federated = p.Limit, p.Cadence, p.Kind == policy.Federated
@@ -68,7 +68,7 @@ func (st *state) escrowState(name, key string, s *stock) EscrowState {
 	e.Upstream, e.Own, e.Out, e.Unspent = s.Upstream, s.own, s.Out(), s.Out()-s.Used()
 	e.Expect, e.Expected = s.Expecting(), s.Past().Demand
 	e.HeardAt = s.heardAt
-	e.Current = s.version == st.parent.Root.Version
+	e.Current = s.version == st.parent.Root.PolicyVersion
 	e.Recalled = e.Current && s.longest == 0
 	return e
 }
@@ -81,7 +81,7 @@ func (m *Machine) showInherited(p *policyState, s *PolicyStatus) {
 	if x := m.escrowSums[p.Name]; x != nil {
 		c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = x.keys, x.held.credits(), x.out.credits(), x.used.credits()
 	}
-	if reached := m.parent.Earliest(m.now); p.own.Credits > 0 {
+	if reached := m.parent.Earliest(m.now); p.minimum.Credits > 0 {
 		s.OwnReserve = p.ownIn(p.Cadence.At(reached).Start, reached)
 	}
 }
@@ -138,7 +138,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 		}
 	}
 	for _, p := range v.policies.Sorted() {
-		for _, r := range p.reserves {
+		for _, r := range p.minimums {
 			if n := r.in(v.now); !p.deleted && (n > 0 || r.until == 0) {
 				x := of(r.region, p.Name)
 				x.Reserve, x.Unacknowledged = n, r.until == 0

@@ -46,7 +46,7 @@ func parseRegionRequest(t testing.TB, line string) *RegionExchange {
 	x.ClusterID = x.EdgeID
 	for _, p := range rest {
 		if p.accept("ack") {
-			x.Acks = append(x.Acks, Ack{Policy: p.next(), Generation: uint64(p.labeled("generation")), Until: p.millis("until")})
+			x.Acks = append(x.Acks, MinimumAck{Policy: p.next(), Generation: uint64(p.labeled("generation")), Until: p.millis("until")})
 		} else {
 			p.addTo(&x.Exchange)
 		}
@@ -63,10 +63,10 @@ func parseParentReply(t testing.TB, line string) *Link {
 	c.To.Session = escrow.HolderID(p.labeled("session"))
 	c.To.Seq = uint64(p.labeled("seq"))
 	c.Term = uint64(p.labeled("term"))
-	c.Mine = p.millis("sent-at")
+	c.SentAt = p.millis("sent-at")
 	stamp := p.millis("stamp")
 	c.Policies = uint64(p.labeled("version"))
-	c.Root = RootClock{ID: "root", Passed: stamp, Latest: stamp, Version: c.Policies, Rates: clock.DefaultRates()}
+	c.Root = RootClock{ID: "root", RootStamp: stamp, Latest: stamp, PolicyVersion: c.Policies, Rates: clock.DefaultRates()}
 	if p.accept("removed") {
 		c.Removed, c.Root.Latest = true, 0
 	}
@@ -95,12 +95,12 @@ func (p *words) grant() Grant {
 	start, end, _ := strings.Cut(p.next(), "..")
 	g.Window = escrow.Window{Start: clock.Millis(p.parse(start)), End: clock.Millis(p.parse(end))}
 	g.TTL = p.millis("ttl")
-	g.Elsewhere = escrow.Credits(p.labeled("left"))
+	g.ParentLeft = escrow.Credits(p.labeled("left"))
 	return g
 }
 
-func (p *words) minimumUpdate() Handover {
-	u := Handover{Policy: p.next()}
+func (p *words) minimumUpdate() MinimumUpdate {
+	u := MinimumUpdate{Policy: p.next()}
 	u.Credits = escrow.Credits(p.number())
 	u.Generation = uint64(p.labeled("generation"))
 	u.From = p.millis("from")
@@ -139,7 +139,7 @@ func holderName(id string) string {
 }
 
 func describeParentStatus(n *News) []string {
-	s := fmt.Sprintf("stamp %d, version %d", n.Root.Passed, n.Policies)
+	s := fmt.Sprintf("stamp %d, version %d", n.Root.RootStamp, n.Policies)
 	if n.Removed {
 		s += ", removed"
 	}
@@ -190,10 +190,10 @@ func describeParent(m *Machine) (lines []string) {
 		return nil
 	}
 	add("parent %q: incarnation %d, session %d, seq %d, unreachable %t, removed %t",
-		p.Owner, p.Incarnation, p.Session, p.Seq, p.Away, p.Removed)
-	add("root clock: stamp %d, at least %d", p.Root.Passed, p.Earliest(v.Now()))
+		p.Owner, p.Incarnation, p.Session, p.Seq, p.Unreachable, p.Removed)
+	add("root clock: stamp %d, at least %d", p.Root.RootStamp, p.Earliest(v.Now()))
 	if latest, ok := p.Latest(p.Term, v.Now()); ok {
-		add("clock sample of term %d, sent at %d: the root clock is at most %d", p.Term, p.Mine, latest)
+		add("clock sample of term %d, sent at %d: the root clock is at most %d", p.Term, p.SentAt, latest)
 	}
 	_, policies := m.Policies()
 	for _, q := range policies {
@@ -207,7 +207,7 @@ func describeParent(m *Machine) (lines []string) {
 			note = ", recalled"
 		}
 		add("escrow %s/%s %v: granted %d, returned %d, minimum %d, out %d, unspent %d, parent has %d left%s",
-			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Own, e.Out, e.Unspent, e.Elsewhere, note)
+			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Own, e.Out, e.Unspent, e.ParentLeft, note)
 	}
 	return lines
 }

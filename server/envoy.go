@@ -54,7 +54,7 @@ func (s *Server) envoyReadiness(isRegion bool) func() error {
 		if err := s.node.Ready(); err != nil || !isRegion || mirrored.Load() {
 			return err
 		}
-		s.node.Replica().Query(func(m *fsm.Machine) { mirrored.Store(m.Parent().Mirrored != 0) })
+		s.node.Replica().Query(func(m *fsm.Machine) { mirrored.Store(m.Parent().MirroredVersion != 0) })
 		if !mirrored.Load() {
 			return errors.New("the policies of the root have not come yet")
 		}

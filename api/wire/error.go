@@ -33,7 +33,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrOtherRequest, Code: codes.InvalidArgument, Reason: reason.OtherRequest},
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
-	{Err: fsm.ErrParentAway, Code: codes.Unavailable, Reason: reason.ParentUnreachable},
+	{Err: fsm.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},
 	{Err: fsm.ErrForward, Code: codes.Unavailable, Reason: reason.Forward},
 	{Err: fsm.ErrDestroyed, Code: codes.FailedPrecondition, Reason: reason.RegionDestroyed},
 	{Err: fsm.ErrRegion, Code: codes.FailedPrecondition, Reason: reason.Region},

@@ -108,7 +108,7 @@ var problemOf = []struct {
 	{fsm.ErrExhausted, tkcoordv1.Reason_REASON_EXHAUSTED, "key"},
 	{fsm.ErrUnsupported, tkcoordv1.Reason_REASON_UNSUPPORTED, "policy"},
 	{fsm.ErrPending, tkcoordv1.Reason_REASON_PENDING, ""},
-	{fsm.ErrParentAway, tkcoordv1.Reason_REASON_PARENT_AWAY, ""},
+	{fsm.ErrParentUnreachable, tkcoordv1.Reason_REASON_PARENT_AWAY, ""},
 }
 
 func problemToProto(err error) *tkcoordv1.Problem {

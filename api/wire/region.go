@@ -53,7 +53,7 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 	cmd := &fsm.RegionExchange{Exchange: *x, ClusterID: req.Who.GetClusterId(), OwnGeneration: req.Who.GetGeneration(), RoundTrip: clock.Millis(req.RoundTripMs)}
 	cmd.EdgeID, cmd.Local = req.Who.GetRegion(), localReportFromProto(req.LocalPolicies)
 	for _, a := range req.Acks {
-		cmd.Acks = append(cmd.Acks, fsm.Ack{Policy: a.GetPolicy(), Generation: a.GetGeneration(), Until: clock.Millis(a.GetUntilMs())})
+		cmd.Acks = append(cmd.Acks, fsm.MinimumAck{Policy: a.GetPolicy(), Generation: a.GetGeneration(), Until: clock.Millis(a.GetUntilMs())})
 	}
 	return cmd, nil
 }
@@ -87,7 +87,7 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 	n, root := a.News, &a.News.Root
 	res := &tkcoordv1.RegionExchangeResponse{
 		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, Away: n.Away,
-		Root: &tkcoordv1.RootClock{ClusterId: root.ID, PassedMs: int64(root.Passed), LatestMs: int64(root.Latest), SteppedMs: int64(root.Stepped), PolicyVersion: root.Version},
+		Root: &tkcoordv1.RootClock{ClusterId: root.ID, PassedMs: int64(root.RootStamp), LatestMs: int64(root.Latest), SteppedMs: int64(root.SteppedAt), PolicyVersion: root.PolicyVersion},
 	}
 	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.Policies, uint32(root.Rates.Drift), uint32(root.Rates.Slew)
 	for _, h := range n.Handovers {
@@ -101,11 +101,11 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
 	r := &fsm.Result{Own: fsm.Own{News: &fsm.News{Policies: x.GetPolicyVersion(), Removed: res.GetRemoved(), Away: res.GetAway(), Root: fsm.RootClock{
-		ID: root.GetClusterId(), Passed: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()), Stepped: clock.Millis(root.GetSteppedMs()),
-		Version: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
+		ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()), SteppedAt: clock.Millis(root.GetSteppedMs()),
+		PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
 	}}}}
 	for _, h := range res.GetHandovers() {
-		r.News.Handovers = append(r.News.Handovers, fsm.Handover{Policy: h.Policy, ReserveSize: fsm.ReserveSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)}})
+		r.News.Handovers = append(r.News.Handovers, fsm.MinimumUpdate{Policy: h.Policy, MinimumSize: fsm.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)}})
 	}
 	for _, a := range x.GetAnswers() {
 		r.Answers = append(r.Answers, fsm.Answer{

@@ -64,7 +64,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	joined := false
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		res.ClusterId, res.Generation, res.PolicyVersion = cmp.Or(m.ClusterID(), s.ClusterID), m.Generation(), m.PolicyVersion()
-		res.ParentAway, joined = m.Parent().Away, m.Parent().Owner != ""
+		res.ParentAway, joined = m.Parent().Unreachable, m.Parent().Owner != ""
 		for _, r := range m.Applicants() {
 			res.RegionApplicants = append(res.RegionApplicants, r.Name)
 		}

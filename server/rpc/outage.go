@@ -35,7 +35,7 @@ func hasShortDeadline(ctx context.Context, begin time.Time) bool {
 // isOutage reports whether err, the failure of a check that arrived at begin, is the cluster's fault and not possibly the result of
 // the caller's deadline.
 func (r *RateLimiter) isOutage(ctx context.Context, begin time.Time, err error) bool {
-	parentAway := errors.Is(err, fsm.ErrParentAway) && !errors.Is(err, context.DeadlineExceeded)
+	parentAway := errors.Is(err, fsm.ErrParentUnreachable) && !errors.Is(err, context.DeadlineExceeded)
 	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentAway || errors.Is(err, transport.ErrOverloaded)
 }
 

@@ -74,8 +74,8 @@ func TestIsOutage(t *testing.T) {
 		{"short deadline", time.Second, timedOut, false},
 		{"long deadline", shortDeadline, timedOut, true},
 		{"election", time.Second, errLeaderless, false},
-		{"the parent is unreachable", time.Millisecond, fsm.ErrParentAway, true},
-		{"no time to ask the parent", time.Millisecond, fmt.Errorf("%w: %w", fsm.ErrParentAway, context.DeadlineExceeded), false},
+		{"the parent is unreachable", time.Millisecond, fsm.ErrParentUnreachable, true},
+		{"no time to ask the parent", time.Millisecond, fmt.Errorf("%w: %w", fsm.ErrParentUnreachable, context.DeadlineExceeded), false},
 	} {
 		ctx, cancel := context.WithDeadline(t.Context(), begin.Add(tt.deadline))
 		if got := new(RateLimiter).isOutage(ctx, begin, tt.err); got != tt.want {

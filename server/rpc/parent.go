@@ -24,7 +24,7 @@ import (
 type Parent interface {
 	wire.Asker
 	// Forward has the parent answer a call. It sends it twice only if it is repeatable. Errors wrap
-	// fsm.ErrParentAway if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
+	// fsm.ErrParentUnreachable if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
 	// they also wrap its error.
 	Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error)
 	// Describe sets the addresses, the round trip and the problem.
@@ -47,7 +47,7 @@ func (d *door) putOff(a *transport.Applied) error {
 		return a.Err
 	}
 	if d.parent == nil {
-		return fsm.ErrParentAway
+		return fsm.ErrParentUnreachable
 	}
 	wait, err := d.parent.Await(pending.Policy, pending.Key)
 	if err != nil {
@@ -101,7 +101,7 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 			select {
 			case <-time.After(time.Duration(max(1, ms)) * time.Millisecond):
 			case <-waiting.Done():
-				return fmt.Errorf("%w in time: %w", fsm.ErrParentAway, waiting.Err())
+				return fmt.Errorf("%w in time: %w", fsm.ErrParentUnreachable, waiting.Err())
 			}
 		}
 		if why == reason.Crossing || errors.Is(err, fsm.ErrForward) {

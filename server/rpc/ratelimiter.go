@@ -61,7 +61,7 @@ func publicStatus(err error, log *slog.Logger) error {
 		{transport.ErrNotLeader, reason.NotLeader},
 		{transport.ErrNotProposed, reason.NotLeader},
 		{transport.ErrOverloaded, reason.Overloaded},
-		{fsm.ErrParentAway, reason.ParentUnreachable},
+		{fsm.ErrParentUnreachable, reason.ParentUnreachable},
 	} {
 		if errors.Is(err, u.err) {
 			return wire.Error(codes.Unavailable, err.Error(), u.reason, nil)

@@ -159,7 +159,7 @@ func (n *Node) policyVersion() (version uint64) {
 func (n *Node) hasMirrored(version uint64) bool {
 	var parent fsm.ParentState
 	n.server.Node().Replica().Query(func(m *fsm.Machine) { parent = m.Parent() })
-	return n.server.Node().Status().Leading && parent.Session != 0 && parent.Mirrored >= version
+	return n.server.Node().Status().Leading && parent.Session != 0 && parent.MirroredVersion >= version
 }
 
 // A memoryLog is a Raft log that survives the restarts of its node without writing to disk.

@@ -27,7 +27,7 @@ type machine struct {
 	policy   policy.Policy
 	version  uint64
 	escrow   fsm.EscrowState
-	ack      fsm.Ack
+	ack      fsm.MinimumAck
 	question federation.Question // without asks, of term 0
 }
 

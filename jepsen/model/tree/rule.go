@@ -50,13 +50,13 @@ func (s *State) breakLink(i int, l *fsm.Link) {
 	longer := clock.Millis(0)
 	switch s.w.Rule {
 	case HeardSweep:
-		l.Root.Stepped = 0
+		l.Root.SteppedAt = 0
 	case FromReceipt:
-		l.Mine = clock.Millis(c.Clock)
+		l.SentAt = clock.Millis(c.Clock)
 	case TermLate:
 		l.Term = uint64(c.Term)
 	case BestAnchor:
-		if old, ok := p.Latest(l.Term, l.Mine); ok && old < l.Root.Latest {
+		if old, ok := p.Latest(l.Term, l.SentAt); ok && old < l.Root.Latest {
 			longer, l.Root.Latest = l.Root.Latest-old, old
 		}
 	case NoLongest:
@@ -66,11 +66,11 @@ func (s *State) breakLink(i int, l *fsm.Link) {
 			l.Handovers[k].From = 0
 		}
 	case ReserveAgain:
-		s.tamper(i, func(p *fsm.Packed) { p.Parent.HeardAt = 0 })
+		s.tamper(i, func(p *fsm.Packed) { p.Parent.LastReplyAt = 0 })
 	case WholeLongest:
-		l.Root.Passed = l.Root.Latest
+		l.Root.RootStamp = l.Root.Latest
 	case AnyVersion:
-		l.Root.Version = 1
+		l.Root.PolicyVersion = 1
 	}
 	for k := range l.Grants {
 		l.Grants[k].TTL += longer
@@ -127,7 +127,7 @@ func Rules() (all []Rule) {
 func (s *State) assumeHeard() {
 	q := s.at(1).question
 	for _, h := range s.commit(root, &q.RegionExchange).News.Handovers {
-		q.Acks = append(q.Acks, fsm.Ack{Policy: h.Policy, Generation: h.Generation})
+		q.Acks = append(q.Acks, fsm.MinimumAck{Policy: h.Policy, Generation: h.Generation})
 	}
 	s.commit(root, &q.RegionExchange)
 }

@@ -162,7 +162,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 	}
 	c, m := &s.Clusters[i], s.at(i)
 	q := m.question
-	q.Term, q.Mine, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []fsm.Ack{m.ack}
+	q.Term, q.SentAt, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []fsm.MinimumAck{m.ack}
 	if last := c.Mail[0].Question; last != 0 {
 		q.Seq = max(q.Seq, get[*federation.Question](&s.w.machines, last).Seq+1)
 	}
@@ -227,7 +227,7 @@ func (s *State) hear(i, slot int) {
 	}
 	link := *a.link
 	s.breakLink(i, &link)
-	if parent := s.at(s.w.parentOf(i)); s.commit(i, &link).Err == nil && link.Policies > s.at(i).packed.Parent.Mirrored {
+	if parent := s.at(s.w.parentOf(i)); s.commit(i, &link).Err == nil && link.Policies > s.at(i).packed.Parent.MirroredVersion {
 		must(s.commit(i, fsm.Mirror{Change: fsm.Policies{Put: []policy.Policy{parent.policy}}, Version: parent.version}).Err)
 	}
 }
@@ -296,7 +296,7 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 		a := &r.Answers[0]
 		told := escrow.Answer{Window: a.Window, Now: cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)), Granted: a.Granted, TTL: a.TTL}
 		switch {
-		case errors.Is(a.Err, fsm.ErrPending), errors.Is(a.Err, fsm.ErrParentAway), errors.Is(a.Err, fsm.ErrUnknownPolicy):
+		case errors.Is(a.Err, fsm.ErrPending), errors.Is(a.Err, fsm.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
 			return
 		case a.Err == nil && !told.Possible(q.Report) && s.w.Rule == Intact && i != root:
 			panic(fmt.Sprintf("a true answer is not believed: %+v to %+v", told, q))

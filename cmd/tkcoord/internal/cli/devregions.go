@@ -150,7 +150,7 @@ func (c *devCluster) linked() (err error) {
 	var version uint64
 	c.parent.query(func(m *fsm.Machine) { version = m.PolicyVersion() })
 	c.query(func(m *fsm.Machine) {
-		if p := m.Parent(); p.Session == 0 || p.Mirrored < version {
+		if p := m.Parent(); p.Session == 0 || p.MirroredVersion < version {
 			err = fmt.Errorf("region %s has not heard from its parent", c.name)
 		}
 	})
