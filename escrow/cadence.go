@@ -154,10 +154,12 @@ func (c Cadence) Following(floor, t Millis) Window {
 
 // Bounds of the longest lease of a window, see Cadence.LongestLease.
 const (
-	leaseShare        = 20 // part of a window
-	shortLease        = 30_000
-	longLease  Millis = 600_000
+	leaseShare = 20 // part of a window
+	shortLease = 30_000
 )
+
+// MaxLease is the longest lease of any window, in ms; see Cadence.LongestLease.
+const MaxLease Millis = 600_000
 
 // LongestLease returns for how long a grant in a window of the cadence may be
 // spent before it must be renewed: a twentieth of the window, at least 30 s and
@@ -169,5 +171,5 @@ func (c Cadence) LongestLease(most Millis) Millis {
 	if c.Kind != Fixed {
 		length = day // at least; any is long enough for the longest lease
 	}
-	return min(most, max(shortLease, min(longLease, length/leaseShare)))
+	return min(most, max(shortLease, min(MaxLease, length/leaseShare)))
 }

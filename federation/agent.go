@@ -10,13 +10,15 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/status"
 )
 
 // Config says where the parent of a region is.
@@ -97,7 +99,7 @@ func (a *Agent) who() (w *tkcoordv1.Who, away bool) {
 // Forward implements rpc.Parent.
 func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error) {
 	a.forwarded.Add(1)
-	for last := fsm.ErrParentUnreachable; ; {
+	for last := region.ErrParentUnreachable; ; {
 		who, away := a.who()
 		if away {
 			return nil, last

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/forecast"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/deadline"
@@ -172,7 +173,7 @@ func (l *Leader) plan(v *view) {
 func (l *Leader) answered(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock.Millis) {
 	b := l.budgetOf(id{ask.Policy, ask.Key}, now)
 	if a.Err != nil {
-		if b.quietUntil = now + refusedFor; errors.Is(a.Err, fsm.ErrPending) { // the parent asks its own
+		if b.quietUntil = now + refusedFor; errors.Is(a.Err, region.ErrPending) { // the parent asks its own
 			b.quietUntil = now + shortestBeat
 		}
 		l.scheduleBy(b, b.quietUntil)

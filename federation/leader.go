@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/internal/deadline"
@@ -102,7 +103,7 @@ func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 		return nil, l.notBefore, nil
 	}
 	var back fsm.GiveBack
-	var p fsm.ParentState
+	var p region.ParentState
 	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
 	if p.Incarnation == 0 {
 		return nil, now, l.startOver(0)
@@ -164,7 +165,7 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	})
 	for i, u := range q.Uses {
 		if c := l.ceilings[id{u.Policy, u.Key}]; c != nil {
-			if l.review(c); errors.Is(r.Shares[i].Err, fsm.ErrPending) {
+			if l.review(c); errors.Is(r.Shares[i].Err, region.ErrPending) {
 				c.renewAt = 0
 			}
 			l.refuse(c.id, r.Shares[i].Err, now)
@@ -219,7 +220,7 @@ func (l *Leader) Failed(q *Question, why error) error {
 	if replaced || errors.Is(why, fsm.ErrSession) || errors.Is(why, fsm.ErrReplaced) || errors.Is(why, ErrDisagree) {
 		return l.startOver(0)
 	}
-	var p fsm.ParentState
+	var p region.ParentState
 	if l.log.Query(func(m *fsm.Machine) { p = m.Parent() }); now-l.failing < patience || p.Unreachable || p.Owner == "" {
 		return nil
 	}

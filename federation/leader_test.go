@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -56,20 +57,20 @@ func TestNewLeaderLendsAfterOneQuestion(t *testing.T) {
 	us := newRoot(t, federated(1000, "1m", 0)).region("us")
 	us.call(check("api", 1, "a", "b"))
 	us.elect()
-	us.want("before the question", us.Commit(check("api", 1, "a")), fsm.ErrPending)
+	us.want("before the question", us.Commit(check("api", 1, "a")), region.ErrPending)
 	us.elect()
 	us.ask()
 	us.want("asks in the question", len(us.asked[len(us.asked)-1].Asks), 0)
 	us.must(us.Commit(check("api", 1, "a", "b")))
 	us.must(us.Commit(fsm.Unlink{Lost: fsm.LostAnchor}))
-	us.want("without the anchor", us.Commit(check("api", 1, "a")), fsm.ErrPending)
+	us.want("without the anchor", us.Commit(check("api", 1, "a")), region.ErrPending)
 }
 
 // A command that waits for one key charges no other, since it will be repeated.
 func TestAllKeysOrNone(t *testing.T) {
 	us := newRoot(t, "api: {fairEscrow: {limit: 100, windowMs: 60000}}").region("us")
 	us.call(check("api", 1, "k"))
-	us.want("with a new key", us.Commit(check("api", 1, "k", "new")), fsm.ErrPending)
+	us.want("with a new key", us.Commit(check("api", 1, "k", "new")), region.ErrPending)
 	us.want("charged", us.Machine().Escrow("api", "k").Out, 1)
 	us.want("the last of many", us.call(check("api", 1, strings.Split(strings.Repeat("k", 20), "")...)).Decisions[19].Allowed, true)
 }
@@ -81,9 +82,9 @@ func TestFailClosed(t *testing.T) {
 	us.cut = true
 	root.pass(25_000)
 	root.want("within the longest lease", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
-	root.want("a new key", us.Commit(check("api", 1, "new")), fsm.ErrParentUnreachable)
+	root.want("a new key", us.Commit(check("api", 1, "new")), region.ErrParentUnreachable)
 	root.pass(5000)
-	root.want("after it", us.Commit(check("api", 1, "k")), fsm.ErrParentUnreachable)
+	root.want("after it", us.Commit(check("api", 1, "k")), region.ErrParentUnreachable)
 
 	session := us.Machine().Parent().Session
 	root.pass(hour)
@@ -327,7 +328,7 @@ func TestBurstsInTurn(t *testing.T) {
 func (c *cluster) lend(name string, need escrow.Credits) fsm.Answer {
 	for range 400 {
 		a := c.do(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: name, Key: "k", Need: need, Want: need}}}).Answers[0]
-		if a.Err != fsm.ErrPending && a.Rest != fsm.ErrPending {
+		if a.Err != region.ErrPending && a.Rest != region.ErrPending {
 			return a
 		}
 		c.pass(10)

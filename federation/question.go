@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -71,9 +72,9 @@ func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
 		case !told.Possible(escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}):
 			return fmt.Errorf("%w: %+v is impossible for a budget", escrow.ErrNotAnswer, told)
 		}
-		g := fsm.Grant{
+		g := region.Grant{
 			Policy: ask.Policy, Key: ask.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
-			Upstream: fsm.Upstream{ParentLeft: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
+			Upstream: region.Upstream{ParentLeft: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
 		}
 		if a.Retry > 0 { // what is left is not for this tenant
 			g.ParentLeft = 0

@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
@@ -242,7 +243,7 @@ func (c *cluster) call(cmd fsm.Command) fsm.Result {
 			c.pass(10)
 			return c.parent.call(cmd)
 		}
-		if !errors.Is(r.Err, fsm.ErrPending) {
+		if !errors.Is(r.Err, region.ErrPending) {
 			return r
 		}
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -274,14 +275,14 @@ func (m *Machine) consumeMeter(p *policyState, key []byte, cost escrow.Credits) 
 func (m *Machine) consumeReserve(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
 	if p.minimum.Credits > 0 {
 		o, err := m.offerOf(p, key)
-		if err == nil && o.left >= max(cost, 1) {
+		if err == nil && o.Available >= max(cost, 1) {
 			return m.takeOf(p, key, &o, cost), Balance{}
 		}
-		if err == nil && o.left > 0 {
-			cost -= o.left
-			m.takeOf(p, key, &o, o.left)
+		if err == nil && o.Available > 0 {
+			cost -= o.Available
+			m.takeOf(p, key, &o, o.Available)
 		}
-		if errors.Is(err, ErrPending) {
+		if errors.Is(err, region.ErrPending) {
 			m.drawn(p, key, Draw{Waits: true})
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
 // Clusters form a tree. A region is a cluster with a parent, and the root has none. To its parent a
@@ -25,7 +26,7 @@ import (
 
 // A family is what a cluster knows of its parent and its regions.
 type family struct {
-	parent  ParentState
+	parent  region.ParentState
 	regions []RegionState // by name; replaced and never changed, since views share it
 	// applicants and destroyed are the clusters that this parent refuses. They are shared like regions.
 	applicants, destroyed []RegionState
@@ -35,10 +36,6 @@ type family struct {
 
 // Errors about regions. Nothing was counted.
 var (
-	// ErrPending: this region must hear from its parent first. Ask again soon.
-	ErrPending = errors.New("the region is asking its parent")
-	// ErrParentUnreachable: this region cannot decide without its parent, which does not answer.
-	ErrParentUnreachable = errors.New("the parent of this region does not answer")
 	// ErrForward: the root decides this.
 	ErrForward = errors.New("the root decides this")
 	// ErrRegion: this does not fit the place of the cluster in its tree.
@@ -85,15 +82,16 @@ func (m *Machine) stepFamily(before clock.Millis) {
 	if len(m.regions) > 0 {
 		m.stepped = m.now
 	}
-	if m.parent.LastReplyAt != 0 {
-		m.parent.LastReplyAt += m.now - before // a wrong wall clock here must not open windows of a reserve
-	}
+	m.parent.Step(m.now - before)
 }
 
 // recoverFamily follows a recovery. The cluster is a new holder to its parent, and so are its
 // regions to it.
 func (m *Machine) recoverFamily() {
-	m.parent = ParentState{Holder: escrow.Holder{Owner: m.parent.Owner, Generation: m.parent.Generation}, Root: RootClock{Rates: m.parent.Root.Rates}}
+	m.parent = region.ParentState{
+		Holder: escrow.Holder{Owner: m.parent.Owner, Generation: m.parent.Generation},
+		Root:   region.RootClock{Rates: m.parent.Root.Rates},
+	}
 	m.stepped, m.regions = 0, slices.Clone(m.regions)
 	for i := range m.regions {
 		m.regions[i].Seen = 0
@@ -103,20 +101,14 @@ func (m *Machine) recoverFamily() {
 		m.destroyed[i].Seen = 0
 	}
 	m.policies.EditAll(func(p *policyState) {
-		p.minimum, p.minimums = ownReserve{}, slices.Clone(p.minimums)
-		for i, r := range p.minimums {
-			p.minimums[i] = heldReserve{region: r.region, before: max(r.before, r.Credits)}
-			if r.Credits == 0 && r.until != 0 { // it was handed back, and its region may never ask again
-				p.minimums[i].until = m.nextStart(p, true)
-			}
-		}
+		p.minimum, p.minimums = region.Minimum{}, p.minimums.AfterRecovery(m.rootInputs(p))
 	})
 }
 
 // appendFamily appends nothing for a cluster that never had a parent or a region.
 func (f *family) appendFamily(b []byte) []byte {
 	p := &f.parent
-	if *p == (ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.stepped == 0 && f.handovers == 0 {
+	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.stepped == 0 && f.handovers == 0 {
 		return b
 	}
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
@@ -152,10 +144,10 @@ func (r *reader) holder() escrow.Holder {
 
 // policyFamily is what a policy has in a tree of clusters.
 type policyFamily struct {
-	inherited bool          // it is the root's, and this cluster is a region
-	local     bool          // an operator has declared that it is meant for this cluster alone, see Policies.Local
-	minimum   ownReserve    // in a region
-	minimums  []heldReserve // at the root; replaced and never changed, since views share it
+	inherited bool                    // it is the root's, and this cluster is a region
+	local     bool                    // an operator has declared that it is meant for this cluster alone, see Policies.Local
+	minimum   region.Minimum          // in a region
+	minimums  region.WithheldMinimums // at the root; replaced and never changed, since views share it
 }
 
 // appendPolicyFamily appends nothing for the zero value.

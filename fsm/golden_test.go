@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -58,19 +59,24 @@ func TestEncodings(t *testing.T) {
 
 	pol.Kind, pol.Batch, pol.Reserve = policy.Federated, 1, 500_000
 	local := &LocalReport{[]LocalPolicy{{"f", "l"}}, 1}
-	root := RootClock{"r", 900, 901, 800, 2, clock.DefaultRates()}
+	root := region.RootClock{ID: "r", RootStamp: 900, Latest: 901, SteppedAt: 800, PolicyVersion: 2, Rates: clock.DefaultRates()}
+	minimum := region.MinimumUpdate{Policy: "p", MinimumSize: region.MinimumSize{Generation: 1, Credits: 3, From: 1000}}
+	grant := region.Grant{
+		Policy: "p", Key: "k", Window: escrow.Window{Start: 1, End: 1000}, Granted: 4, TTL: 98,
+		Upstream: region.Upstream{ParentLeft: 1, Part: 2, Headroom: 3, Others: escrow.Outlook{Demand: 4, Holders: 5, Refusals: 6}},
+	}
 	batch.Reset()
 	for _, c := range []Command{
 		Unlink{LostSession, 1, 2}, &Link{Term: 3, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 5}},
 		Mirror{Policies{Put: []policy.Policy{pol}}, 2},
 		&Link{
 			Term: 3, SentAt: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
-			News:     News{Root: root, Policies: 2, Handovers: []MinimumUpdate{{"p", MinimumSize{1, 3, 1000}}}},
-			Grants:   []Grant{{"p", "k", escrow.Window{Start: 1, End: 1000}, 4, 98, Upstream{1, 2, 3, escrow.Outlook{Demand: 4, Holders: 5, Refusals: 6}}}},
+			News:     News{Root: root, Policies: 2, Handovers: []region.MinimumUpdate{minimum}},
+			Grants:   []region.Grant{grant},
 			Portions: []Portion{{"q", "k", share.Share{Generation: 1, Share: 2, Ceiling: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
 		GiveBack{[]Keep{{"p", "k", 1, 3}}}, ChangeRegion{AddRegion, "e", "pem"},
-		&RegionExchange{*exchange, "d", 1, 80, []MinimumAck{{"p", 1, 2}}, local},
+		&RegionExchange{*exchange, "d", 1, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 		batch.Add(c)

@@ -139,8 +139,17 @@ func (m *Machine) roomFor(p *policyState, b *budget, live bool) error {
 		return m.roomForRecord() // what counts as its key is the account of the tenant, or the meter
 	case b == nil:
 		return m.roomForKey(p)
-	case live && b.Holders() >= m.settings.MaxHolders:
-		return fmt.Errorf("key: %d edges have asked for it in window %v, the maximum: %w: %w", b.Holders(), b.Window(), escrow.ErrHolders, ErrExhausted)
+	case live:
+		return m.roomForHolder(&b.Ledger)
+	}
+	return nil
+}
+
+// roomForHolder returns an error if a ledger has as many holders as the settings allow.
+func (m *Machine) roomForHolder(l *escrow.Ledger) error {
+	if l.Holders() >= m.settings.MaxHolders {
+		return fmt.Errorf("key: %d edges have asked for it in window %v, the maximum: %w: %w",
+			l.Holders(), l.Window(), escrow.ErrHolders, ErrExhausted)
 	}
 	return nil
 }

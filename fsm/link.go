@@ -6,62 +6,14 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
-// A RootClock is what an answer of a parent says about the root. In a region the windows of the
-// root's budgets begin and end by that clock, never by the region's own.
-type RootClock struct {
-	ID        string       // of the root's cluster
-	RootStamp clock.Millis // a stamp of the root: its clock has certainly reached it
-	// Latest is the most that its clock could show when the parent answered, without steps since
-	// Passed. At the root that is Passed. It is 0 if the region must not go by this answer.
-	Latest        clock.Millis
-	SteppedAt     clock.Millis // its clock after the last step until Passed, or 0
-	PolicyVersion uint64       // of its policies at Passed
-	Rates         clock.Rates  // the widest of all clusters on the way
-}
-
-// ParentState is what a region knows of its parent.
-type ParentState struct {
-	// Holder is who the region is to its parent. Owner is "" unless the cluster is a region. Seq
-	// is that of the newest answer.
-	escrow.Holder
-	// The anchor: Root was told in the answer to a question that the leader of Term sent when its
-	// clock showed Mine, or later.
-	Root   RootClock
-	Term   uint64
-	SentAt clock.Millis
-
-	LastReplyAt, EarliestAtReply clock.Millis // at HeardAt, on the region's clock, Earliest was Reached
-	MirroredVersion              uint64       // version of the parent's policies that the region has, or 0
-	Unreachable                  bool         // the parent does not answer, or grants nothing
-	Removed                      bool         // the parent has removed this region
-}
-
 // Parent returns what this cluster knows of its parent.
-func (f *family) Parent() ParentState { return f.parent }
+func (f *family) Parent() region.ParentState { return f.parent }
 
 // Rates returns the clock rates that holders of this cluster must assume.
 func (m *Machine) Rates() clock.Rates { return m.settings.Rates.Widest(m.parent.Root.Rates) }
-
-// Latest returns the most that the root's clock can show when that of the region's leader shows
-// now (Lemma 3). Without an anchor of that leader's term it returns 0 and false: the clock of a
-// new leader may be behind that of the last one.
-func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, anchored bool) {
-	if p.Root.Latest == 0 || p.Term != term {
-		return 0, false
-	}
-	return min(p.Root.Latest+p.Root.Rates.Most(now-p.SentAt), clock.MaxInstant), true
-}
-
-// Earliest returns a lower bound for the root's clock. The bound may not hold after an election or an
-// outage of the root. It never runs back. Windows of a reserve begin by it.
-func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
-	if p.LastReplyAt == 0 {
-		return 0
-	}
-	return min(p.EarliestAtReply+p.Root.Rates.Least(now-p.LastReplyAt), clock.MaxInstant)
-}
 
 // Link puts an answer of the parent into the log of a region. It is refused with
 // escrow.ErrNotAnswer if it is older than another one, or for another holder or leader.
@@ -72,7 +24,7 @@ type Link struct {
 	SentAt clock.Millis
 	To     escrow.Holder // as the answer names it
 	News
-	Grants   []Grant
+	Grants   []region.Grant
 	Portions []Portion
 }
 
@@ -95,19 +47,22 @@ func (r *reader) link() *Link {
 	}
 }
 
-func appendRootClock(b []byte, c *RootClock) []byte {
+func appendRootClock(b []byte, c *region.RootClock) []byte {
 	b = appendNumbers(appendString(b, c.ID), c.RootStamp, c.Latest, c.SteppedAt)
 	return appendNumbers(b, c.PolicyVersion, uint64(c.Rates.Drift), uint64(c.Rates.Slew))
 }
 
-func (r *reader) rootClock() RootClock {
+func (r *reader) rootClock() region.RootClock {
 	rate := func() clock.PPM { return clock.PPM(r.count(uint64(clock.MaxRate))) }
-	return RootClock{r.string(maxClusterID), r.millis(), r.millis(), r.millis(), r.uvarint(), clock.Rates{Drift: rate(), Slew: rate()}}
+	return region.RootClock{
+		ID: r.string(maxClusterID), RootStamp: r.millis(), Latest: r.millis(), SteppedAt: r.millis(), PolicyVersion: r.uvarint(),
+		Rates: clock.Rates{Drift: rate(), Slew: rate()},
+	}
 }
 
 func (m *Machine) link(c *Link) Result {
 	p := &m.parent
-	if c.Term != m.term || c.To.Seq <= p.Seq || p.Incarnation == 0 || c.Root.Latest != 0 && (c.Root.RootStamp < p.Root.RootStamp || c.Root.PolicyVersion < p.Root.PolicyVersion) {
+	if c.Term != m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
 		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrNotAnswer, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && m.rules() {
@@ -128,11 +83,9 @@ func (m *Machine) link(c *Link) Result {
 	}
 	switch {
 	case c.Root.Latest != 0:
-		reached, rates := max(p.Earliest(m.now), c.Root.RootStamp), m.Rates().Widest(c.Root.Rates)
-		// NB: the anchor is replaced. An edge may keep the later of two deadlines, a region must not: it
-		// would lend what it was granted after a step of the root by a clock from before the step.
-		p.Root, p.Term, p.SentAt = c.Root, c.Term, min(c.SentAt, m.now)
-		p.Root.Rates, p.EarliestAtReply, p.LastReplyAt = rates, reached, m.now
+		root := c.Root
+		root.Rates = m.Rates().Widest(root.Rates)
+		p.ApplySample(root, c.Term, c.SentAt, m.now)
 		for i := range c.Grants {
 			m.applyGrant(&c.Grants[i])
 		}
@@ -146,7 +99,7 @@ func (m *Machine) link(c *Link) Result {
 	m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	if c.Policies == p.MirroredVersion { // else the region may not know their windows
 		for i := range c.Handovers {
-			m.takeOver(&c.Handovers[i])
+			m.applyMinimumUpdate(&c.Handovers[i])
 		}
 	}
 	return Result{}
@@ -208,7 +161,7 @@ func (m *Machine) unlink(c Unlink) Result {
 }
 
 func (m *Machine) dropAnchor() {
-	m.parent.Root.Latest = 0
+	m.parent.DropSample()
 	m.ceilings.EditAll(func(c *ceiling) { c.portion.ttl = 0 })
 }
 
@@ -217,11 +170,11 @@ func (m *Machine) startOver(as escrow.Holder) {
 	if m.parent.Session != 0 {
 		m.endSessions() // their totals are in the escrows
 	}
-	m.parent = ParentState{Holder: as, Root: RootClock{Rates: m.parent.Root.Rates}}
+	m.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: m.parent.Root.Rates}}
 	m.escrows.Clear()
 	m.sumEscrows()
 	m.ceilings.EditAll(func(c *ceiling) { c.portion = portion{} })
-	m.policies.EditAll(func(p *policyState) { p.minimum = ownReserve{} })
+	m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
 }
 
 // endSessions makes all edges and regions of this cluster start over.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -56,7 +57,7 @@ func (m *Machine) mirror(c Mirror) Result {
 				taken = append(taken, q.Name)
 			}
 		case p.Kind != q.Kind || p.Cadence != q.Cadence:
-			p.minimum = ownReserve{}
+			p.minimum = region.Minimum{}
 		}
 	}
 	m.changePolicies(c.Change, true)
@@ -89,7 +90,7 @@ func (m *Machine) leaveParent() Result {
 		}
 	}
 	m.startOver(escrow.Holder{})
-	m.parent = ParentState{}
+	m.parent = region.ParentState{}
 	m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	m.updateUndeclaredAlarm()
 	return m.changePolicies(all, true)

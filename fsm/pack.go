@@ -6,13 +6,14 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
 // A Packed is the state of a small machine as one comparable value, for the explorer of regions. Unlike
 // a snapshot it is read into a machine that exists, which takes microseconds. It has budgets and
 // escrows, and no records of other engines.
 type Packed struct {
-	Parent  ParentState
+	Parent  region.ParentState
 	Escrows string // their records; "" is none
 	rest    string
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -103,7 +104,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		if p.Counters.keys > 0 {
 			called[p.id] = true
 		}
-		p.deleted, p.minimum = true, ownReserve{}
+		p.deleted, p.minimum = true, region.Minimum{}
 		m.enact(p, &p.Policy)
 		m.out.ChangedPolicies = append(m.out.ChangedPolicies, name)
 	}

@@ -52,7 +52,7 @@ func (x *portion) widen(s *share.Share) {
 func (m *Machine) within(c *ceiling, a UseAnswer) UseAnswer {
 	x := &c.portion
 	if a.TTL = min(a.TTL, x.ttl-m.Rates().Most(m.now-x.mine)); a.TTL <= 0 || x.term != m.term {
-		return UseAnswer{Err: m.unheard()}
+		return UseAnswer{Err: m.parent.Undecided()}
 	}
 	x.widen(&a.Share)
 	return a

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -50,17 +51,17 @@ type RegionExchange struct {
 	ClusterID     string // of the region
 	OwnGeneration uint64 // of the region
 	RoundTrip     clock.Millis
-	Acks          []MinimumAck
+	Acks          []region.MinimumAck
 	Local         *LocalReport // nil if it has not changed since the last exchange that was answered
 }
 
 // News is what a parent tells a region beside the answers to its asks.
 type News struct {
-	Root      RootClock
+	Root      region.RootClock
 	Policies  uint64 // version of the parent's policies
 	Removed   bool
-	Away      bool            // the parent is a region that is cut off
-	Handovers []MinimumUpdate // that are not acknowledged
+	Away      bool                   // the parent is a region that is cut off
+	Handovers []region.MinimumUpdate // that are not acknowledged
 }
 
 func (*RegionExchange) kind() Kind { return KindRegionExchange }
@@ -105,11 +106,11 @@ func (r *reader) regionExchange() *RegionExchange {
 
 // regionExchange settles the asks and uses of a region like those of an edge.
 func (m *Machine) regionExchange(x *RegionExchange) Result {
-	region, err := m.recognise(x)
+	r, err := m.recognise(x)
 	if err != nil {
 		return Result{Err: err}
 	}
-	news := &News{Root: m.rootClock(), Policies: m.version, Removed: region.Removed, Away: m.parent.Unreachable}
+	news := &News{Root: m.rootClock(), Policies: m.version, Removed: r.Removed, Away: m.parent.Unreachable}
 	if news.Removed || news.Away {
 		news.Root.Latest = 0
 	}
@@ -124,23 +125,24 @@ func (m *Machine) regionExchange(x *RegionExchange) Result {
 	var res Result
 	err = run(m, &reader{buf: x.Exchange.append(nil), format: m.format}, &res)
 	if m.wanted = wanted; err != nil {
-		panic(fmt.Sprintf("fsm: the exchange of region %q was read before: %v", region.Name, err))
+		panic(fmt.Sprintf("fsm: the exchange of region %q was read before: %v", r.Name, err))
 	}
 	if res.Err != nil {
 		return res
 	}
-	region.Seen, region.RoundTrip = m.now, x.RoundTrip
-	region.Exchanges++
+	r.Seen, r.RoundTrip = m.now, x.RoundTrip
+	r.Exchanges++
 	for i := range res.Answers {
-		region.Refused += uint64(min(res.Answers[i].Retry, 1))
+		r.Refused += uint64(min(res.Answers[i].Retry, 1))
 	}
 	m.endPolicyAlarm()
-	if x.Local != nil && x.Seq >= region.localSeq {
-		region.Local, region.localSeq = *x.Local, x.Seq
-		m.raiseReplacedAlarm(region)
+	if x.Local != nil && x.Seq >= r.localSeq {
+		r.Local, r.localSeq = *x.Local, x.Seq
+		m.raiseReplacedAlarm(r)
 	}
-	m.putRegion(region)
-	news.Handovers, res.News = m.handOver(&region, res.Session, x.Acks), news
+	m.putRegion(r)
+	req := &region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed, Acks: x.Acks}
+	news.Handovers, res.News = m.reconcileMinimums(req), news
 	return res
 }
 
@@ -192,9 +194,11 @@ func (m *Machine) confine(x *RegionExchange, lends bool) {
 }
 
 // rootClock returns what this cluster can tell its regions of the root's clock.
-func (m *Machine) rootClock() RootClock {
+func (m *Machine) rootClock() region.RootClock {
 	if m.parent.Owner == "" {
-		return RootClock{ID: m.clusterID, RootStamp: m.now, Latest: m.now, SteppedAt: m.stepped, PolicyVersion: m.version, Rates: m.settings.Rates}
+		return region.RootClock{
+			ID: m.clusterID, RootStamp: m.now, Latest: m.now, SteppedAt: m.stepped, PolicyVersion: m.version, Rates: m.settings.Rates,
+		}
 	}
 	c := m.parent.Root
 	c.Latest, _ = m.parent.Latest(m.term, m.now)
@@ -310,7 +314,7 @@ func (m *Machine) removeRegion(name string, destroyed bool) Result {
 	}
 	m.regions = slices.Delete(slices.Clone(m.regions), i, i+1)
 	m.edges.Delete([]byte(RegionEdge(name)))
-	m.takeBackReserves(name)
+	m.revokeMinimums(name)
 	m.rememberDestroyed(r)
 	return Result{}
 }

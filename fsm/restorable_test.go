@@ -6,13 +6,15 @@ import (
 	"math"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
-	"pgregory.net/rapid"
 )
 
 // TestEveryStateRestores checks that the snapshot reader accepts whatever the state machine can
@@ -236,7 +238,7 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	}
 	want, use := s.credits("want"), s.use("")
 	for _, name := range []string{"p0", "p1", "p2"} {
-		held := s.m.escrowOf(name, []byte("k0")).holding()
+		held := s.m.Escrow(name, "k0").Holding
 		s.run(GiveBack{[]Keep{{Policy: name, Key: "k0", Window: held.Window.Start, Credits: want}}})
 		x.Asks = append(x.Asks, Ask{
 			Policy: name, Key: "k0", Window: held.Window.Start, Used: held.Used, Returned: held.Returned, Want: want, Expect: want,
@@ -254,8 +256,10 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	}}
 	for i, a := range res.Answers {
 		if a.Err == nil {
-			rest := Upstream{a.Left, a.Part, a.Headroom, a.Outlook}
-			link.Grants = append(link.Grants, Grant{x.Asks[i].Policy, "k0", a.Window, a.Granted, a.TTL, rest})
+			rest := region.Upstream{ParentLeft: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook}
+			link.Grants = append(link.Grants, region.Grant{
+				Policy: x.Asks[i].Policy, Key: "k0", Window: a.Window, Granted: a.Granted, TTL: a.TTL, Upstream: rest,
+			})
 		}
 	}
 	for i, a := range res.Shares {

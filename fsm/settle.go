@@ -143,6 +143,7 @@ func (m *Machine) settle(a *askAt, ans *Answer) {
 		ans.Err = fmt.Errorf("policy: %q (%v %s) has no credits to lease: %w", p.Name, p.Kind, p.Strategy, ErrUnsupported)
 		return
 	}
+	a.have, a.known = escrow.Allotment{}, false
 	b, err := a.source.supply(m, a)
 	if err != nil {
 		ans.Err = err
@@ -165,7 +166,7 @@ func (m *Machine) settle(a *askAt, ans *Answer) {
 	if bug.Planted(bug.GrantTwice) && a.again {
 		a.need, a.want = 2*a.need, 2*a.want
 	}
-	if a.have, a.known = (escrow.Allotment{}), false; a.from.live {
+	if b != nil && a.from.live {
 		a.have, a.known = b.Of(a.holder)
 	}
 	if err := a.acceptable(a.have, w, a.newest && a.window == w.Start); err != nil {

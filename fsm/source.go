@@ -9,7 +9,8 @@ import (
 // a region's escrow. Machine.settle treats all alike. policyState.source lists them.
 type source struct {
 	// supply sets a.from, and returns the key's ledger for writing, or nil if it has none. An error
-	// refuses the ask.
+	// refuses the ask. The ledger of a region's escrow is not a budget, so that source returns nil
+	// and sets a.have and a.known itself.
 	supply func(m *Machine, a *askAt) (*budget, error)
 	// lend records the totals of an acceptable ask, raises its grant within a.from, and fills in the answer.
 	lend func(m *Machine, a *askAt, b *budget, ans *Answer)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -16,7 +17,7 @@ type EscrowState struct {
 	// Holding has the totals to report to the parent. Granted credits count as used before those of
 	// the reserve do.
 	escrow.Holding
-	Upstream
+	region.Upstream
 	Own, Out escrow.Credits // the reserve in this window, and what was given out of all
 	Unspent  escrow.Credits // what holders have not reported as used
 	// Expect is what the holders of this window expect to need in a whole one, and Expected what
@@ -64,12 +65,12 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	if s == nil {
 		return e
 	}
-	e.Holding = s.holding()
-	e.Upstream, e.Own, e.Out, e.Unspent = s.Upstream, s.own, s.Out(), s.Out()-s.Used()
+	e.Holding = s.Holding()
+	e.Upstream, e.Own, e.Out, e.Unspent = s.Upstream, s.Minimum, s.Out(), s.Out()-s.Used()
 	e.Expect, e.Expected = s.Expecting(), s.Past().Demand
-	e.HeardAt = s.heardAt
-	e.Current = s.version == st.parent.Root.PolicyVersion
-	e.Recalled = e.Current && s.longest == 0
+	e.HeardAt = s.LastReplyAt
+	e.Current = s.PolicyVersion == st.parent.Root.PolicyVersion
+	e.Recalled = e.Current && s.LeaseLength == 0
 	return e
 }
 
@@ -82,7 +83,7 @@ func (m *Machine) showInherited(p *policyState, s *PolicyStatus) {
 		c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = x.keys, x.held.credits(), x.out.credits(), x.used.credits()
 	}
 	if reached := m.parent.Earliest(m.now); p.minimum.Credits > 0 {
-		s.OwnReserve = p.ownIn(p.Cadence.At(reached).Start, reached)
+		s.OwnReserve = p.minimum.In(p.Cadence, p.Cadence.At(reached).Start, reached)
 	}
 }
 
@@ -120,17 +121,17 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 			x.Keys, x.Held, x.Used = x.Keys+1, saturated(x.Held, held), saturated(x.Used, used)
 		}
 	}
-	ledger := func(policy string, b *budget, now clock.Millis) {
+	ledger := func(policy string, b *escrow.Ledger, now clock.Millis) {
 		if now < b.Window().End {
 			b.Each(func(h escrow.HolderID, a escrow.Allotment) { add(policy, h, a.Granted-a.Returned, a.Used) })
 		}
 	}
 	for _, b := range v.budgets.Sorted() {
-		ledger(names[b.policy], b, v.now)
+		ledger(names[b.policy], &b.Ledger, v.now)
 	}
 	for key, s := range v.escrows.Sorted() {
 		name, _, _ := strings.Cut(key, "\x00")
-		ledger(name, &s.budget, v.parent.Earliest(v.now))
+		ledger(name, &s.Ledger, v.parent.Earliest(v.now))
 	}
 	for _, c := range v.ceilings.Sorted() {
 		for _, x := range c.Members() {
@@ -139,9 +140,9 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	}
 	for _, p := range v.policies.Sorted() {
 		for _, r := range p.minimums {
-			if n := r.in(v.now); !p.deleted && (n > 0 || r.until == 0) {
-				x := of(r.region, p.Name)
-				x.Reserve, x.Unacknowledged = n, r.until == 0
+			if n := r.In(v.now); !p.deleted && (n > 0 || !r.Acknowledged()) {
+				x := of(r.Region, p.Name)
+				x.Reserve, x.Unacknowledged = n, !r.Acknowledged()
 			}
 		}
 	}

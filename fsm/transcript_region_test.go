@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
 // The commands of a transcript for regions. The transcript plays the part of package federation: it
@@ -46,7 +47,8 @@ func parseRegionRequest(t testing.TB, line string) *RegionExchange {
 	x.ClusterID = x.EdgeID
 	for _, p := range rest {
 		if p.accept("ack") {
-			x.Acks = append(x.Acks, MinimumAck{Policy: p.next(), Generation: uint64(p.labeled("generation")), Until: p.millis("until")})
+			ack := region.MinimumAck{Policy: p.next(), Generation: uint64(p.labeled("generation")), Until: p.millis("until")}
+			x.Acks = append(x.Acks, ack)
 		} else {
 			p.addTo(&x.Exchange)
 		}
@@ -66,7 +68,7 @@ func parseParentReply(t testing.TB, line string) *Link {
 	c.SentAt = p.millis("sent-at")
 	stamp := p.millis("stamp")
 	c.Policies = uint64(p.labeled("version"))
-	c.Root = RootClock{ID: "root", RootStamp: stamp, Latest: stamp, PolicyVersion: c.Policies, Rates: clock.DefaultRates()}
+	c.Root = region.RootClock{ID: "root", RootStamp: stamp, Latest: stamp, PolicyVersion: c.Policies, Rates: clock.DefaultRates()}
 	if p.accept("removed") {
 		c.Removed, c.Root.Latest = true, 0
 	}
@@ -87,8 +89,8 @@ func parseParentReply(t testing.TB, line string) *Link {
 	return c
 }
 
-func (p *words) grant() Grant {
-	var g Grant
+func (p *words) grant() region.Grant {
+	var g region.Grant
 	g.Policy, g.Key, _ = strings.Cut(p.next(), "/")
 	g.Granted = escrow.Credits(p.number())
 	p.next() // in
@@ -99,8 +101,8 @@ func (p *words) grant() Grant {
 	return g
 }
 
-func (p *words) minimumUpdate() MinimumUpdate {
-	u := MinimumUpdate{Policy: p.next()}
+func (p *words) minimumUpdate() region.MinimumUpdate {
+	u := region.MinimumUpdate{Policy: p.next()}
 	u.Credits = escrow.Credits(p.number())
 	u.Generation = uint64(p.labeled("generation"))
 	u.From = p.millis("from")

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -17,7 +18,7 @@ func TestSecondLeadOfATermDropsItsAnchor(t *testing.T) {
 	c.must(fsm.Unlink{Lost: fsm.LostSession, Incarnation: 1})
 	c.must(&fsm.Link{
 		Term: term, To: escrow.Holder{Owner: "root", Generation: 1, Incarnation: 1, Session: 1, Seq: 1},
-		News: fsm.News{Root: fsm.RootClock{ID: "root", RootStamp: 1000, Latest: 1000, Rates: clock.DefaultRates()}},
+		News: fsm.News{Root: region.RootClock{ID: "root", RootStamp: 1000, Latest: 1000, Rates: clock.DefaultRates()}},
 	})
 	for _, leads := range []uint64{term + 1, term} {
 		if err := n.dropOwnAnchor(t.Context(), leads); err != nil {

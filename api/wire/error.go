@@ -6,12 +6,14 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/fsm"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/protoadapt"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm"
 )
 
 // An ErrorCode is the status code and the reason with which an error is sent to clients.
@@ -33,7 +35,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrOtherRequest, Code: codes.InvalidArgument, Reason: reason.OtherRequest},
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
-	{Err: fsm.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},
+	{Err: region.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},
 	{Err: fsm.ErrForward, Code: codes.Unavailable, Reason: reason.Forward},
 	{Err: fsm.ErrDestroyed, Code: codes.FailedPrecondition, Reason: reason.RegionDestroyed},
 	{Err: fsm.ErrRegion, Code: codes.FailedPrecondition, Reason: reason.Region},

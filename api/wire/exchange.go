@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -107,8 +108,8 @@ var problemOf = []struct {
 	{fsm.ErrFutureWindow, tkcoordv1.Reason_REASON_FUTURE_WINDOW, "window_start_ms"},
 	{fsm.ErrExhausted, tkcoordv1.Reason_REASON_EXHAUSTED, "key"},
 	{fsm.ErrUnsupported, tkcoordv1.Reason_REASON_UNSUPPORTED, "policy"},
-	{fsm.ErrPending, tkcoordv1.Reason_REASON_PENDING, ""},
-	{fsm.ErrParentUnreachable, tkcoordv1.Reason_REASON_PARENT_AWAY, ""},
+	{region.ErrPending, tkcoordv1.Reason_REASON_PENDING, ""},
+	{region.ErrParentUnreachable, tkcoordv1.Reason_REASON_PARENT_AWAY, ""},
 }
 
 func problemToProto(err error) *tkcoordv1.Problem {

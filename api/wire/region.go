@@ -4,13 +4,15 @@ import (
 	"errors"
 	"fmt"
 
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
-	"google.golang.org/grpc/status"
 )
 
 // RegionExchangeRequest returns the request for the exchange of a region with the cluster that has the id
@@ -53,7 +55,7 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 	cmd := &fsm.RegionExchange{Exchange: *x, ClusterID: req.Who.GetClusterId(), OwnGeneration: req.Who.GetGeneration(), RoundTrip: clock.Millis(req.RoundTripMs)}
 	cmd.EdgeID, cmd.Local = req.Who.GetRegion(), localReportFromProto(req.LocalPolicies)
 	for _, a := range req.Acks {
-		cmd.Acks = append(cmd.Acks, fsm.MinimumAck{Policy: a.GetPolicy(), Generation: a.GetGeneration(), Until: clock.Millis(a.GetUntilMs())})
+		cmd.Acks = append(cmd.Acks, region.MinimumAck{Policy: a.GetPolicy(), Generation: a.GetGeneration(), Until: clock.Millis(a.GetUntilMs())})
 	}
 	return cmd, nil
 }
@@ -100,12 +102,12 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 // needs it. It checks nothing.
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
-	r := &fsm.Result{Own: fsm.Own{News: &fsm.News{Policies: x.GetPolicyVersion(), Removed: res.GetRemoved(), Away: res.GetAway(), Root: fsm.RootClock{
+	r := &fsm.Result{Own: fsm.Own{News: &fsm.News{Policies: x.GetPolicyVersion(), Removed: res.GetRemoved(), Away: res.GetAway(), Root: region.RootClock{
 		ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()), SteppedAt: clock.Millis(root.GetSteppedMs()),
 		PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
 	}}}}
 	for _, h := range res.GetHandovers() {
-		r.News.Handovers = append(r.News.Handovers, fsm.MinimumUpdate{Policy: h.Policy, MinimumSize: fsm.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)}})
+		r.News.Handovers = append(r.News.Handovers, region.MinimumUpdate{Policy: h.Policy, MinimumSize: region.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)}})
 	}
 	for _, a := range x.GetAnswers() {
 		r.Answers = append(r.Answers, fsm.Answer{

@@ -5,11 +5,12 @@ import (
 	"errors"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A request with a short deadline can time out on a healthy cluster, so its failure is no evidence of an outage. If FailOpen applied
@@ -35,7 +36,7 @@ func hasShortDeadline(ctx context.Context, begin time.Time) bool {
 // isOutage reports whether err, the failure of a check that arrived at begin, is the cluster's fault and not possibly the result of
 // the caller's deadline.
 func (r *RateLimiter) isOutage(ctx context.Context, begin time.Time, err error) bool {
-	parentAway := errors.Is(err, fsm.ErrParentUnreachable) && !errors.Is(err, context.DeadlineExceeded)
+	parentAway := errors.Is(err, region.ErrParentUnreachable) && !errors.Is(err, context.DeadlineExceeded)
 	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentAway || errors.Is(err, transport.ErrOverloaded)
 }
 

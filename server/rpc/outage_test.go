@@ -6,11 +6,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // TestCallerCannotTriggerFailOpen: on a healthy cluster, a node that fails open never admits a check without a decision, however
@@ -74,8 +75,8 @@ func TestIsOutage(t *testing.T) {
 		{"short deadline", time.Second, timedOut, false},
 		{"long deadline", shortDeadline, timedOut, true},
 		{"election", time.Second, errLeaderless, false},
-		{"the parent is unreachable", time.Millisecond, fsm.ErrParentUnreachable, true},
-		{"no time to ask the parent", time.Millisecond, fmt.Errorf("%w: %w", fsm.ErrParentUnreachable, context.DeadlineExceeded), false},
+		{"the parent is unreachable", time.Millisecond, region.ErrParentUnreachable, true},
+		{"no time to ask the parent", time.Millisecond, fmt.Errorf("%w: %w", region.ErrParentUnreachable, context.DeadlineExceeded), false},
 	} {
 		ctx, cancel := context.WithDeadline(t.Context(), begin.Add(tt.deadline))
 		if got := new(RateLimiter).isOutage(ctx, begin, tt.err); got != tt.want {

@@ -9,29 +9,31 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 )
 
 // A Parent is the link of a region's node to the parent cluster. Safe for concurrent use.
 type Parent interface {
 	wire.Asker
 	// Forward has the parent answer a call. It sends it twice only if it is repeatable. Errors wrap
-	// fsm.ErrParentUnreachable if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
+	// region.ErrParentUnreachable if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
 	// they also wrap its error.
 	Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error)
 	// Describe sets the addresses, the round trip and the problem.
 	Describe(*tkcoordv1.ParentStatus)
 }
 
-func (d *door) parentState() (p fsm.ParentState) {
+func (d *door) parentState() (p region.ParentState) {
 	d.node.Replica().Query(func(m *fsm.Machine) { p = m.Parent() })
 	return p
 }
@@ -43,11 +45,11 @@ func (d *door) putOff(a *transport.Applied) error {
 	switch {
 	case a.Crossing:
 		pending, why = &fsm.PendingError{Err: fsm.ErrForward}, reason.Crossing
-	case pending == nil || !errors.Is(pending.Err, fsm.ErrPending):
+	case pending == nil || !errors.Is(pending.Err, region.ErrPending):
 		return a.Err
 	}
 	if d.parent == nil {
-		return fsm.ErrParentUnreachable
+		return region.ErrParentUnreachable
 	}
 	wait, err := d.parent.Await(pending.Policy, pending.Key)
 	if err != nil {
@@ -101,7 +103,7 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 			select {
 			case <-time.After(time.Duration(max(1, ms)) * time.Millisecond):
 			case <-waiting.Done():
-				return fmt.Errorf("%w in time: %w", fsm.ErrParentUnreachable, waiting.Err())
+				return fmt.Errorf("%w in time: %w", region.ErrParentUnreachable, waiting.Err())
 			}
 		}
 		if why == reason.Crossing || errors.Is(err, fsm.ErrForward) {

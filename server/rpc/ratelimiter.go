@@ -8,16 +8,18 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/protobuf/proto"
 )
 
 // RateLimiter serves throttlekit.v1.RateLimiter.
@@ -61,7 +63,7 @@ func publicStatus(err error, log *slog.Logger) error {
 		{transport.ErrNotLeader, reason.NotLeader},
 		{transport.ErrNotProposed, reason.NotLeader},
 		{transport.ErrOverloaded, reason.Overloaded},
-		{fsm.ErrParentUnreachable, reason.ParentUnreachable},
+		{region.ErrParentUnreachable, reason.ParentUnreachable},
 	} {
 		if errors.Is(err, u.err) {
 			return wire.Error(codes.Unavailable, err.Error(), u.reason, nil)

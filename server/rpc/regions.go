@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -63,7 +64,7 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 // describeParent returns nil at a root.
 func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	node := r.admin.node
-	var p fsm.ParentState
+	var p region.ParentState
 	var all []fsm.PolicyStatus
 	destroyed := false
 	node.Replica().Query(func(m *fsm.Machine) {

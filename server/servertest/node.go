@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/server"
@@ -157,7 +158,7 @@ func (n *Node) policyVersion() (version uint64) {
 // hasMirrored reports whether n leads a region that has a session with its parent and has copied
 // the given version of the parent's policies.
 func (n *Node) hasMirrored(version uint64) bool {
-	var parent fsm.ParentState
+	var parent region.ParentState
 	n.server.Node().Replica().Query(func(m *fsm.Machine) { parent = m.Parent() })
 	return n.server.Node().Status().Leading && parent.Session != 0 && parent.MirroredVersion >= version
 }

@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -27,7 +28,7 @@ type machine struct {
 	policy   policy.Policy
 	version  uint64
 	escrow   fsm.EscrowState
-	ack      fsm.MinimumAck
+	ack      region.MinimumAck
 	question federation.Question // without asks, of term 0
 }
 

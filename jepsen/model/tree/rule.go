@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -127,7 +128,7 @@ func Rules() (all []Rule) {
 func (s *State) assumeHeard() {
 	q := s.at(1).question
 	for _, h := range s.commit(root, &q.RegionExchange).News.Handovers {
-		q.Acks = append(q.Acks, fsm.MinimumAck{Policy: h.Policy, Generation: h.Generation})
+		q.Acks = append(q.Acks, region.MinimumAck{Policy: h.Policy, Generation: h.Generation})
 	}
 	s.commit(root, &q.RegionExchange)
 }

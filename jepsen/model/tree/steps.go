@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -162,7 +163,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 	}
 	c, m := &s.Clusters[i], s.at(i)
 	q := m.question
-	q.Term, q.SentAt, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []fsm.MinimumAck{m.ack}
+	q.Term, q.SentAt, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []region.MinimumAck{m.ack}
 	if last := c.Mail[0].Question; last != 0 {
 		q.Seq = max(q.Seq, get[*federation.Question](&s.w.machines, last).Seq+1)
 	}
@@ -296,7 +297,7 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 		a := &r.Answers[0]
 		told := escrow.Answer{Window: a.Window, Now: cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)), Granted: a.Granted, TTL: a.TTL}
 		switch {
-		case errors.Is(a.Err, fsm.ErrPending), errors.Is(a.Err, fsm.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
+		case errors.Is(a.Err, region.ErrPending), errors.Is(a.Err, region.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
 			return
 		case a.Err == nil && !told.Possible(q.Report) && s.w.Rule == Intact && i != root:
 			panic(fmt.Sprintf("a true answer is not believed: %+v to %+v", told, q))

@@ -1,0 +1,115 @@
+package region
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// A RootClock is the part of a parent's reply that describes the root's clock. All its instants
+// are on that clock.
+type RootClock struct {
+	// ID is the id of the root cluster.
+	ID string
+	// RootStamp is the timestamp of a log entry of the root, so the root's clock has reached it.
+	RootStamp clock.Millis
+	// Latest is an upper bound on the root's clock when the parent replied, not counting steps of
+	// that clock after RootStamp. If the parent is the root, Latest equals RootStamp. It is 0 if
+	// the reply carries no clock sample, because the parent grants nothing at present.
+	Latest clock.Millis
+	// SteppedAt is the root's clock just after its last step up to RootStamp, or 0.
+	SteppedAt clock.Millis
+	// PolicyVersion is the version of the root's policies at RootStamp.
+	PolicyVersion uint64
+	// Rates are the widest clock rates of all clusters on the path from the root.
+	Rates clock.Rates
+}
+
+// ParentState is what a region knows about its parent and about the root's clock.
+//
+// Root, Term and SentAt form the clock sample: the leader of Term read SentAt from the region's
+// clock, then sent a request, and the reply contained Root.
+type ParentState struct {
+	// Holder is the region's identity at its parent. Owner is "" if the cluster is not a region.
+	// Seq is the sequence number of the newest reply that was applied.
+	escrow.Holder
+
+	Root   RootClock
+	Term   uint64
+	SentAt clock.Millis
+
+	// LastReplyAt is when the newest clock sample was applied, on the region's clock. It is 0 if
+	// there has been none.
+	LastReplyAt clock.Millis
+	// EarliestAtReply is the value that Earliest had at LastReplyAt.
+	EarliestAtReply clock.Millis
+
+	// MirroredVersion is the version of the parent's policies that the region has copied
+	// completely, or 0.
+	MirroredVersion uint64
+	// Unreachable is true while the parent does not reply, or replies that it grants nothing.
+	Unreachable bool
+	// Removed is true if the parent has removed this region.
+	Removed bool
+}
+
+// Latest returns an upper bound on the root's clock when the clock of the region's leader shows
+// now (Lemma 3 in docs/guarantees.md). Granted credits are spent by this bound. Latest returns 0
+// and false unless the clock sample is from the given term, because the clock of a new leader may
+// be behind that of the previous one.
+func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, ok bool) {
+	if p.Root.Latest == 0 || p.Term != term {
+		return 0, false
+	}
+	return min(p.Root.Latest+p.Root.Rates.Most(now-p.SentAt), clock.MaxInstant), true
+}
+
+// Earliest returns a lower bound on the root's clock when the region's clock shows now, or 0 before
+// the first reply. It never decreases. Windows of a guaranteed minimum open by this bound. The bound
+// may be too high if the root lost time in an election or an outage.
+func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
+	if p.LastReplyAt == 0 {
+		return 0
+	}
+	return min(p.EarliestAtReply+p.Root.Rates.Least(now-p.LastReplyAt), clock.MaxInstant)
+}
+
+// IsStale reports whether a reply must be refused because the region has already applied a newer
+// one. The reply is to the request with the sequence number seq, and contains root.
+func (p *ParentState) IsStale(seq uint64, root *RootClock) bool {
+	if seq <= p.Seq {
+		return true
+	}
+	return root.Latest != 0 && (root.RootStamp < p.Root.RootStamp || root.PolicyVersion < p.Root.PolicyVersion)
+}
+
+// ApplySample replaces the clock sample. The leader of term sent a request at sentAt, and applies
+// the reply, which contains root, at now. root.Latest must not be 0.
+//
+// NB: the sample is replaced even if the old one gives a tighter bound. The root's clock may have
+// stepped in between, and credits granted after a step must not be leased by a sample from before.
+func (p *ParentState) ApplySample(root RootClock, term uint64, sentAt, now clock.Millis) {
+	p.EarliestAtReply = max(p.Earliest(now), root.RootStamp)
+	p.LastReplyAt = now
+	p.Root, p.Term, p.SentAt = root, term, min(sentAt, now)
+}
+
+// DropSample invalidates the clock sample, so that Latest fails until the next reply.
+func (p *ParentState) DropSample() { p.Root.Latest = 0 }
+
+// Step records that the region's clock has jumped forward by the given amount. Earliest ignores
+// the jump, so that a wrong wall clock in the region cannot open windows of a guaranteed minimum.
+// Latest counts it as elapsed time, which is safe for an upper bound.
+func (p *ParentState) Step(by clock.Millis) {
+	if p.LastReplyAt != 0 {
+		p.LastReplyAt += by
+	}
+}
+
+// Undecided returns the error for a request that the region cannot decide without its parent:
+// ErrParentUnreachable or ErrPending.
+func (p *ParentState) Undecided() error {
+	if p.Unreachable {
+		return ErrParentUnreachable
+	}
+	return ErrPending
+}

@@ -1,0 +1,202 @@
+package region
+
+import (
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bug"
+)
+
+// A Policy is the part of one of the root's policies that the rules depend on.
+type Policy struct {
+	Name    string
+	Limit   escrow.Credits // for each key and window
+	Cadence escrow.Cadence
+	// Minimum is the guaranteed minimum that the operator has configured for each region.
+	Minimum escrow.Credits
+	// LongestLease is the longest lease that this cluster gives under the policy, in ms.
+	LongestLease clock.Millis
+}
+
+// Inputs are the state of a region, apart from the Escrow, when it applies one command.
+type Inputs struct {
+	Policy Policy
+	// Minimum is the region's guaranteed minimum under Policy.
+	Minimum *Minimum
+	Parent  *ParentState
+	// Term and Now are the Raft term of the log entry, and the region's clock.
+	Term uint64
+	Now  clock.Millis
+}
+
+// A Grant is the parent's reply about one budget.
+type Grant struct {
+	Policy, Key string
+	Window      escrow.Window
+	// Granted is the total that the parent has granted to the region in Window.
+	Granted escrow.Credits
+	// TTL is for how many ms after RootClock.Latest the credits may be spent. A TTL of 0 recalls
+	// them.
+	TTL clock.Millis
+	Upstream
+}
+
+// Upstream is what the parent reports about the rest of a budget. The region uses it to choose
+// between denying a request and waiting, and to size its requests. The limit does not depend on it.
+type Upstream struct {
+	// ParentLeft is how many more credits the parent could grant to this region. If the parent
+	// reports 0 and the region's leader is going to retry, the leader stores 1, so that requests
+	// wait and are not denied.
+	ParentLeft escrow.Credits
+	// Part is the tenant's weighted share of a fair-share policy, and Headroom is how much of that
+	// share the parent can still grant. Both are 0 for other policies.
+	Part, Headroom escrow.Credits
+	// Others is the demand of all holders of the parent, including this region.
+	Others escrow.Outlook
+}
+
+// An Escrow is what a region holds of one budget of the root, in the newest window that the region
+// knows. The window has the same start in all clusters. The zero Escrow has no window yet.
+//
+// Invariant: Returned <= Granted, and Out() <= Minimum + Granted − Returned.
+type Escrow struct {
+	// Ledger counts what the region has spent and what it has leased to its own holders. Its
+	// capacity is not used; see Free.
+	escrow.Ledger
+	// Granted and Returned are the region's totals at its parent for the window.
+	Granted, Returned escrow.Credits
+	// Minimum is the region's guaranteed minimum in the window.
+	Minimum escrow.Credits
+
+	// LeaseLength is the length of the region's lease in ms. Granted credits may be spent until the
+	// root's clock shows RootClock.RootStamp + LeaseLength. It is 0 while the parent recalls them.
+	LeaseLength clock.Millis
+	// PolicyVersion is the version of the root's policies in the newest grant for the window, or 0.
+	// The lease is valid only while the root's policies have that version.
+	PolicyVersion uint64
+	// LastReplyAt is when the parent last replied about the budget during this window, on the
+	// region's clock, or 0.
+	LastReplyAt clock.Millis
+	Upstream
+
+	Retention Retention
+}
+
+// Retention says for how long an Escrow must be kept; see Escrow.Expired. It covers the earlier
+// windows of the key, too. Instants are on the root's clock, and 0 means that there is none.
+type Retention struct {
+	// GrantEnd is the latest end of a window in which the region was granted credits.
+	GrantEnd clock.Millis
+	// StepMargin is for how many ms after a step of the root's clock such a window may last.
+	StepMargin clock.Millis
+	// MinimumEnd is the latest end of a window in which the region had a guaranteed minimum.
+	MinimumEnd clock.Millis
+}
+
+// Held returns the credits that the region has for the window, whether spent or not.
+func (e *Escrow) Held() escrow.Credits { return e.Minimum + e.Granted - e.Returned }
+
+// Free returns the credits that the region has neither spent nor leased.
+func (e *Escrow) Free() escrow.Credits { return min(e.Held(), escrow.MaxCredits) - e.Out() }
+
+// Holding returns the totals that the region reports to its parent. Granted credits count as used
+// before those of the guaranteed minimum do.
+func (e *Escrow) Holding() escrow.Holding {
+	return escrow.Holding{
+		Window:    e.Window(),
+		Allotment: escrow.Allotment{Granted: e.Granted, Returned: e.Returned, Used: min(e.Used(), e.Granted-e.Returned)},
+	}
+}
+
+// Check returns an error if the invariant is broken or the window is empty.
+func (e *Escrow) Check() error {
+	if w := e.Window(); e.Free() < 0 || e.Returned > e.Granted || w.Start >= w.End {
+		return fmt.Errorf("in %v: %d are out of %d + %d − %d", w, e.Out(), e.Minimum, e.Granted, e.Returned)
+	}
+	return nil
+}
+
+// ApplyGrant records a grant. The clock sample of the same reply must have been applied already.
+// Applying a grant twice adds no credits, because it carries a total.
+func (e *Escrow) ApplyGrant(in *Inputs, g *Grant) {
+	root := &in.Parent.Root
+	switch {
+	case e.precedes(g.Window):
+		e.open(in, g.Window)
+		if g.Window.Start <= root.RootStamp { // the root has left all earlier windows
+			e.Retention.GrantEnd, e.Retention.StepMargin = 0, 0
+		}
+	case g.Window.Start < e.Window().Start:
+		// The region has opened a window with its minimum before the root did, so the parent has
+		// nothing to grant in that window yet.
+		e.LastReplyAt, e.ParentLeft = in.Now, 0
+		return
+	}
+	// The root may have moved the end of the window in either direction.
+	e.Stretch(g.Window.End)
+	e.Shorten(g.Window.End)
+	e.Granted = max(e.Granted, g.Granted)
+	e.PolicyVersion, e.LastReplyAt, e.Upstream = root.PolicyVersion, in.Now, g.Upstream
+	if e.Granted > 0 {
+		r := &e.Retention
+		r.GrantEnd = max(r.GrantEnd, g.Window.End)
+		r.StepMargin = max(r.StepMargin, min(g.Window.End-g.Window.Start, escrow.MaxLease+clock.Resolution))
+	}
+	e.LeaseLength = 0
+	if g.TTL > 0 {
+		// While the root's policies do not change, the root would renew the lease for the same
+		// length at any later timestamp. So the escrow stores a length, and no deadline.
+		e.LeaseLength = min(max(0, root.Latest+g.TTL-root.RootStamp), escrow.MaxLease)
+	}
+}
+
+// precedes reports whether w is later than the escrow's window, or the escrow has no window.
+func (e *Escrow) precedes(w escrow.Window) bool {
+	return e.Window() == escrow.Window{} || w.Start > e.Window().Start
+}
+
+// open moves the escrow to the later window w, in which it holds only the guaranteed minimum.
+func (e *Escrow) open(in *Inputs, w escrow.Window) {
+	*e = Escrow{
+		Ledger:    e.Next(w, escrow.MaxCredits),
+		Minimum:   in.Minimum.In(in.Policy.Cadence, w.Start, in.Parent.Earliest(in.Now)),
+		Upstream:  Upstream{ParentLeft: in.Policy.Limit, Others: e.Others},
+		Retention: e.Retention,
+	}
+	if e.Minimum > 0 {
+		e.Retention.MinimumEnd = max(e.Retention.MinimumEnd, in.Policy.windowEnd(w.Start))
+	}
+}
+
+// windowEnd returns the end of the window of the policy's cadence that contains the instant at.
+func (p *Policy) windowEnd(at clock.Millis) clock.Millis {
+	return min(p.Cadence.At(at).End, clock.MaxInstant)
+}
+
+// Return gives up all but keep of the granted credits that are neither spent nor leased. The region
+// may report the new total to its parent only after the return is in its log. Otherwise its next
+// leader could spend the credits again.
+func (e *Escrow) Return(keep escrow.Credits) {
+	n := max(0, e.Granted-e.Returned-e.Out()-keep)
+	e.Returned += n
+	e.ParentLeft = min(e.ParentLeft+n, escrow.MaxCredits)
+}
+
+// Expired reports whether the region may forget the escrow when its clock shows now.
+//
+// A timestamp must prove that the root has left every window in which it granted credits, even if
+// all of them were returned. Otherwise the parent could repeat its total, and the region would take
+// it for new credits. A step of the root's clock may have extended such a window by StepMargin.
+// Likewise, the region must be unable to open a window of its guaranteed minimum a second time.
+func (e *Escrow) Expired(parent *ParentState, now clock.Millis) bool {
+	if bug.Planted(bug.OwnSweep) {
+		return now >= e.Window().End
+	}
+	r, root := &e.Retention, &parent.Root
+	mayBeExtended := r.GrantEnd != 0 && root.RootStamp <= root.SteppedAt+r.StepMargin
+	if root.RootStamp < r.GrantEnd || mayBeExtended {
+		return false
+	}
+	return parent.Earliest(now) >= max(e.Window().End, r.MinimumEnd)
+}
