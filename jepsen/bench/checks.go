@@ -51,7 +51,8 @@ func (cl *cluster) checks(ctx context.Context, l checking, duration time.Duratio
 			clients = append(clients, clients[i-connsPerNode*len(cl.Nodes)])
 			continue
 		}
-		conn, err := grpc.NewClient("passthrough:///"+cl.Nodes[i%len(cl.Nodes)].GRPC, grpc.WithTransportCredentials(insecure.NewCredentials()))
+		address := cl.Nodes[i%len(cl.Nodes)].GRPC
+		conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 		if err != nil {
 			return sample{}, err
 		}
