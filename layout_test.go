@@ -47,7 +47,7 @@ var mayImport = map[string][]string{
 	"concurrency":          {"escrow", "clock"},
 	"policy":               {"escrow", "strategy", "concurrency", "clock", "internal/spelling"},
 	"server":               {"server/envoy", "server/monitor", "server/rpc", "server/tier", "federation", "transport", "access", "fsm", "escrow", "policy", "internal/pki"},
-	"server/servertest":    {"server", "internal/memnet", "edge", "transport", "fsm", "policy"},
+	"server/servertest":    {"server", "internal/memnet", "edge", "transport", "fsm", "escrow/region", "policy"},
 	"server/monitor":       {"strategy"},
 	"fsm":                  {"clock", "escrow", "strategy", "concurrency", "policy", "internal/bug", "internal/deadline"},
 	"edge":                 {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/reason", "api/tkcoordv1", "api/throttlekitv1", "internal/bug", "internal/pki", "internal/edgehook", "internal/deadline"},
