@@ -63,6 +63,10 @@ type Edge struct {
 
 	// draw returns a random number below this one, from 0 on.
 	draw func(int64) int64
+	// randomBits is the source of incarnations.
+	randomBits func() uint64
+	// deterministic makes the edge visit its keys in sorted order, for simulations. See newSteps.
+	deterministic bool
 
 	cancel  context.CancelFunc
 	work    sync.WaitGroup // the goroutines of this edge
@@ -153,8 +157,9 @@ func newEdge(cfg Config) *Edge {
 		cancel: func() {}, greeted: make(chan struct{}), halted: make(chan struct{}), metrics: func() {},
 		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), guards: make(map[string]*Guard),
 		rates: cfg.Rates, hello: true,
-		holder: escrow.Holder{Owner: cfg.ClusterID, Incarnation: randomIncarnation()},
+		holder: escrow.Holder{Owner: cfg.ClusterID}, randomBits: systemRandomBits,
 	}
+	e.holder.Incarnation = e.newIncarnation()
 	if cfg.exchange != nil {
 		e.exchange, e.mute = believing(cfg.exchange), true
 	}
@@ -174,14 +179,19 @@ func (e *Edge) start() {
 	}
 }
 
-// randomIncarnation draws the number of a holder, not 0.
-func randomIncarnation() uint64 {
+// newIncarnation draws the number of a holder, not 0.
+func (e *Edge) newIncarnation() uint64 {
 	if bug.Planted(bug.SameHolder) {
 		return 1
 	}
+	return max(1, e.randomBits())
+}
+
+// systemRandomBits reads the operating system's generator, so that clones of a machine differ.
+func systemRandomBits() uint64 {
 	var b [8]byte
 	_, _ = crand.Read(b[:]) // never fails
-	return max(1, binary.LittleEndian.Uint64(b[:]))
+	return binary.LittleEndian.Uint64(b[:])
 }
 
 // Limiter returns the limiter of a policy, the same one at each call. If the

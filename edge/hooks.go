@@ -26,4 +26,6 @@ func (hooks) ShrinkWhenScarce(b Batch) Batch {
 
 func (hooks) NewDelegator(cfg Config) (edgehook.Delegator, error) { return newDelegator(cfg) }
 
-func (hooks) NewSteps(cfg Config) (*Edge, edgehook.Steps, error) { return newSteps(cfg) }
+func (hooks) NewSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
+	return newSteps(cfg, seed)
+}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"math/rand/v2"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -34,10 +33,7 @@ func (e *Edge) run(ctx context.Context) {
 			case <-ctx.Done():
 			}
 		case !asked:
-			e.mu.Lock()
-			idle := e.idleFor(e.now())
-			e.mu.Unlock()
-			timer.Reset(idle)
+			timer.Reset(e.idleTime())
 			select {
 			case <-timer.C:
 			case <-e.queue.wake:
@@ -51,9 +47,7 @@ func (e *Edge) run(ctx context.Context) {
 // false if there was nothing to ask. If it fails, the keys stay queued, and the
 // next attempt sends their totals as they are then.
 func (e *Edge) attempt(ctx context.Context) (asked bool, err error) {
-	e.mu.Lock()
-	b := e.build(e.now())
-	e.mu.Unlock()
+	b := e.beginAttempt()
 	if b == nil {
 		return false, nil
 	}
@@ -64,6 +58,26 @@ func (e *Edge) attempt(ctx context.Context) (asked bool, err error) {
 	// cluster.
 	sent := e.now()
 	res, err := e.exchange(actx, b.req)
+	return true, e.endAttempt(b, res, err, sent, ctx.Err() != nil)
+}
+
+// idleTime returns how long the loop can sleep if no request arrives.
+func (e *Edge) idleTime() time.Duration {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.idleFor(e.now())
+}
+
+// beginAttempt returns the next exchange, or nil if there is nothing to send.
+func (e *Edge) beginAttempt() *batch {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.build(e.now())
+}
+
+// endAttempt applies the response to b, or its error. sent is the edge's clock from before the request
+// was sent. givenUp is true if the attempt was canceled because the edge is closing.
+func (e *Edge) endAttempt(b *batch, res *tkcoordv1.ExchangeResponse, err error, sent clock.Nanos, givenUp bool) error {
 	now := e.now()
 	if bug.Planted(bug.ReadLate) {
 		sent = now
@@ -72,7 +86,7 @@ func (e *Edge) attempt(ctx context.Context) (asked bool, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.greet.Do(func() { close(e.greeted) })
-	return true, e.finish(b, res, err, sent, now, ctx.Err() != nil)
+	return e.finish(b, res, err, sent, now, givenUp)
 }
 
 // finish handles the answer to a batch, or that there was none. givenUp says that this is
@@ -170,9 +184,9 @@ func (e *Edge) pause() time.Duration {
 	if e.fails == 0 {
 		return 0
 	}
-	pause := rand.N(min(firstPause<<min(e.fails-1, 20), longPause))
+	pause := time.Duration(e.draw(int64(min(firstPause<<min(e.fails-1, 20), longPause))))
 	if e.reports.any() && e.now()-e.answeredAt < clock.Nanos(concurrency.MaxShareTTL)*clock.NanosPerMilli {
-		pause = min(pause, rand.N(reportPause))
+		pause = min(pause, time.Duration(e.draw(int64(reportPause))))
 	}
 	if left := time.Duration(e.failingFrom-e.now()) + e.cfg.Patience; left > 0 {
 		pause = min(pause, left)

@@ -1,6 +1,8 @@
 package edge
 
 import (
+	"cmp"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -75,7 +77,7 @@ func (e *Edge) turnAway() {
 // exchange opens its session.
 func (e *Edge) startOver() {
 	e.unpark(never)
-	e.holder.StartOver(randomIncarnation())
+	e.holder.StartOver(e.newIncarnation())
 	e.forgetShares()
 	e.due.Clear()
 	e.postponed = nil
@@ -103,11 +105,24 @@ func (e *Edge) halt(err error) {
 func (e *Edge) everyKey(f func(*Key)) {
 	e.tables.Lock()
 	defer e.tables.Unlock()
-	for _, l := range e.limiters {
-		l.keys.each(func(k *Key) bool {
-			f(k)
-			return true
-		})
+	e.visitKeys(slices.Collect(maps.Values(e.limiters)), f)
+}
+
+// visitKeys calls f for each key of the given limiters. The order is random unless the edge is
+// deterministic. Call it with tables held.
+func (e *Edge) visitKeys(limiters []*Limiter, f func(*Key)) {
+	keys := func(yield func(*Key) bool) {
+		for _, l := range limiters {
+			l.keys.each(yield)
+		}
+	}
+	if e.deterministic {
+		keys = slices.Values(slices.SortedFunc(keys, func(a, b *Key) int {
+			return cmp.Or(cmp.Compare(a.limiter.policy, b.limiter.policy), cmp.Compare(a.name, b.name))
+		}))
+	}
+	for k := range keys {
+		f(k)
 	}
 }
 
@@ -131,6 +146,7 @@ func (e *Edge) corrected(names []string, holdings bool) {
 	}
 	e.tables.Lock()
 	defer e.tables.Unlock()
+	var changed []*Limiter
 	for name, l := range e.limiters {
 		if len(names) > 0 && !slices.Contains(names, name) {
 			continue
@@ -138,12 +154,12 @@ func (e *Edge) corrected(names []string, holdings bool) {
 		l.unknown.Store(0)
 		l.asked.Store(false) // an exchange tells whether it is still so
 		l.limit.Store(0)
-		l.keys.each(func(k *Key) bool {
-			k.quiet.Store(0)
-			if l := k.lease.Load(); holdings && l != nil && l.Left() > 0 && k.rests() {
-				e.askAbout(k, false)
-			}
-			return true
-		})
+		changed = append(changed, l)
 	}
+	e.visitKeys(changed, func(k *Key) {
+		k.quiet.Store(0)
+		if l := k.lease.Load(); holdings && l != nil && l.Left() > 0 && k.rests() {
+			e.askAbout(k, false)
+		}
+	})
 }

@@ -16,10 +16,10 @@ import (
 
 // steps implements edgehook.Steps.
 type steps struct {
-	edge  *Edge
-	batch *batch      // under way
-	sent  clock.Nanos // when it was taken
-	waits []stepCheck
+	edge    *Edge
+	batch   *batch      // under way
+	retryAt clock.Nanos // when the pause after a failed exchange ends
+	waits   []stepCheck
 }
 
 // A stepCheck is a check that waits for an answer.
@@ -29,7 +29,7 @@ type stepCheck struct {
 	decided func(Decision, error)
 }
 
-func newSteps(cfg Config) (*Edge, edgehook.Steps, error) {
+func newSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
 	cfg.Addresses, cfg.TLS, cfg.TLSFiles, cfg.TokenFile = nil, nil, TLSFiles{}, ""
 	cfg.exchange = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 		return nil, errors.New("the owner of Steps carries its exchanges")
@@ -39,7 +39,10 @@ func newSteps(cfg Config) (*Edge, edgehook.Steps, error) {
 	}
 	e, name := newEdge(cfg), fnv.New64a()
 	_, _ = name.Write([]byte(cfg.EdgeID)) // never fails
-	e.draw = rand.New(rand.NewPCG(name.Sum64(), 0)).Int64N
+	e.draw = rand.New(rand.NewPCG(name.Sum64(), seed)).Int64N
+	e.randomBits = rand.NewPCG(seed, name.Sum64()).Uint64
+	e.holder.Incarnation = e.newIncarnation()
+	e.deterministic = true
 	return e, &steps{edge: e}, nil
 }
 
@@ -77,26 +80,39 @@ func (s *steps) try(k *Key, n int64, from Source, decided func(Decision, error))
 	s.waits = append(s.waits, stepCheck{k, w, decided})
 }
 
+// Next and Complete together are one iteration of Edge.run.
 func (s *steps) Next() (req *tkcoordv1.ExchangeRequest, idle time.Duration) {
+	e := s.edge
 	if s.batch != nil {
 		return nil, time.Hour
 	}
-	e := s.edge
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if s.batch = e.build(e.now()); s.batch == nil {
-		return nil, e.idleFor(e.now())
+	if pause := s.retryAt - e.now(); pause > 0 {
+		return nil, time.Duration(pause)
 	}
-	s.sent = e.now()
+	s.batch = e.beginAttempt()
+	s.resumeChecks() // An edge that was replaced ends its waiting checks without an exchange.
+	if s.batch == nil {
+		return nil, e.idleTime()
+	}
 	return s.batch.req, 0
 }
 
-func (s *steps) Complete(res *tkcoordv1.ExchangeResponse, err error) {
+func (s *steps) Complete(sentAt clock.Nanos, res *tkcoordv1.ExchangeResponse, err error) error {
 	e, b := s.edge, s.batch
 	s.batch = nil
-	e.mu.Lock()
-	_ = e.finish(b, res, err, s.sent, e.now(), false) // the next Next tries again
-	e.mu.Unlock()
+	if err == nil {
+		err = credible(b.req, res)
+	}
+	err = e.endAttempt(b, res, err, sentAt-e.origin, false)
+	if err != nil {
+		s.retryAt = e.now() + clock.Nanos(e.pause())
+	}
+	s.resumeChecks()
+	return err
+}
+
+// resumeChecks continues the waiting checks that the edge has woken.
+func (s *steps) resumeChecks() {
 	waits := s.waits
 	s.waits = nil
 	for _, c := range waits {
@@ -111,4 +127,15 @@ func (s *steps) Complete(res *tkcoordv1.ExchangeResponse, err error) {
 			s.waits = append(s.waits, c)
 		}
 	}
+}
+
+func (s *steps) Holder() escrow.Holder { return s.edge.holder }
+
+func (s *steps) Lease(policy, key string) (h escrow.Holding, deadline clock.Nanos) {
+	k := s.edge.Limiter(policy).keys.find(key)
+	if k == nil || k.lease.Load() == nil {
+		return escrow.Holding{}, 0
+	}
+	l := k.lease.Load()
+	return l.Holding(), l.Deadline() + s.edge.origin
 }

@@ -73,16 +73,25 @@ type GrantHandle interface {
 
 // Steps drives an edge that has no goroutines, connections or timers. The caller runs each step of
 // the edge's loop and carries its exchanges, so a simulation can run hundreds of edges in one
-// goroutine on virtual time. The same steps always have the same results.
+// goroutine on virtual time. The same steps always have the same results, provided that the
+// edge stays well below edge.Config.MaxKeys and therefore evicts no keys.
 //
 // Steps is not safe for concurrent use.
 type Steps interface {
 	// Check decides a request for n units as edge.Limiter.Check does. It calls decided once, either
-	// before it returns or during a later call of Complete.
+	// before it returns or during a later call of Next or Complete.
 	Check(policy, key string, n int64, decided func(allowed bool, err error))
 	// Next returns the exchange that the edge starts now. If there is none to start, req is nil, and
 	// idle is how long the edge sleeps unless a request arrives or an exchange completes.
 	Next() (req *tkcoordv1.ExchangeRequest, idle time.Duration)
-	// Complete ends the exchange in flight with its response or its error.
-	Complete(res *tkcoordv1.ExchangeResponse, err error)
+	// Complete ends the exchange in flight with its response or its error. sentAt is the reading of
+	// edge.Config.Monotonic from before the request was sent. Complete returns an error if the
+	// exchange failed or the edge rejected the response; the edge then backs off and retries.
+	Complete(sentAt clock.Nanos, res *tkcoordv1.ExchangeResponse, err error) error
+
+	// Holder returns the identity under which the edge currently holds credits.
+	Holder() escrow.Holder
+	// Lease returns the totals of a key, and the reading of edge.Config.Monotonic at which its credits
+	// expire. Both are zero if the key has no lease.
+	Lease(policy, key string) (h escrow.Holding, deadline clock.Nanos)
 }

@@ -44,6 +44,6 @@ type EdgeHooks interface {
 
 	// NewSteps returns an edge that does nothing by itself, and the Steps that drive it. Its clock is
 	// cfg.Monotonic, and the connection settings in cfg are ignored. Its random choices depend only
-	// on cfg.EdgeID. Do not call methods of the edge that wait.
-	NewSteps(cfg edge.Config) (*edge.Edge, edgehook.Steps, error)
+	// on cfg.EdgeID and seed. Do not call methods of the edge that wait.
+	NewSteps(cfg edge.Config, seed uint64) (*edge.Edge, edgehook.Steps, error)
 }

@@ -92,7 +92,7 @@ func newTown(c Case, r Rule) (*town, error) {
 		cfg.EdgeID = fmt.Sprint("edge-", i)
 		cfg.Monotonic = func() clock.Nanos { return t.now }
 		cfg.Logger = slog.New(slog.DiscardHandler)
-		e, s, err := private.Edge.NewSteps(cfg)
+		e, s, err := private.Edge.NewSteps(cfg, 0)
 		if err != nil {
 			return nil, err
 		}
@@ -189,10 +189,11 @@ func (t *town) step(e *resident) {
 	if t.counts() {
 		t.exchanges++
 	}
+	sentAt := t.now
 	t.after(t.way(), func() {
 		res, err := e.cluster.Exchange(context.Background(), req)
 		t.after(t.way(), func() {
-			e.Complete(res, err)
+			_ = e.Complete(sentAt, res, err) // After an error, the edge retries by itself.
 			t.step(e)
 		})
 	})

@@ -15,7 +15,7 @@ func (w *world) calm() {
 		}
 	}
 	for _, e := range w.edges {
-		e.hello = true
+		e.in(0, e.refresh)
 	}
 	since := w.now
 	w.after(w.cfg.calmFor, func() {
@@ -27,7 +27,7 @@ func (w *world) calm() {
 
 // alive checks what must hold once everything was whole for a while: one node
 // leads and commits, all have applied what was committed a moment ago, and every
-// edge has had an answer.
+// edge has had an answer, unless it was waiting to take its name back.
 func (w *world) alive(since time.Duration) {
 	w.res.Calms++
 	leads := 0
@@ -46,7 +46,7 @@ func (w *world) alive(since time.Duration) {
 		w.fail("nothing was committed for %v of calm", quiet)
 	}
 	for _, e := range w.edges {
-		if e.answered < since {
+		if e.answered < since && e.replacedUntil < since+longestPause {
 			w.fail("edge %d had no answer in %v of calm", e.id, w.now-since)
 		}
 	}

@@ -1,51 +1,53 @@
 package sim
 
 import (
+	"log/slog"
+	"slices"
 	"strconv"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
+	sdk "github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/private"
 )
 
-// An edge is a real holder with real leases. The loop around them is as simple as it
-// can be: it spends, asks for more, renews, and gives back what lies idle.
+// An edge is an application process that uses the SDK. The SDK decides its requests and builds its
+// exchanges. The simulation supplies the requests, the clock, the timers and the network.
 type edge struct {
-	w           *world
-	id          int
-	name        string
-	life        uint64 // counts processes
-	holder      escrow.Holder
-	mono        oscillator
-	accounts    []*account
-	flight      *exchange
-	bye         *farewell // to say, nil for none
-	hello       bool      // ask even without a reason
-	target      int       // node it talks to
-	fails       int
-	cut         uint8 // nodes that it cannot reach, as bits
+	w    *world
+	id   int
+	life uint64 // life counts the processes that have run as this edge.
+	mono oscillator
+
+	sdk      *sdk.Edge
+	steps    edgehook.Steps
+	accounts []*account
+
+	inFlight *exchange
+	bye      *farewell     // bye is the latest final report that the SDK sent after a recovery.
+	wakeAt   time.Duration // wakeAt is when the SDK's timer fires, or 0 if it is not set.
+	target   int           // target is the node that receives the next exchange.
+	fails    int           // fails counts consecutive exchanges without a response.
+
+	cut         uint8 // cut has a bit for each node that the edge cannot reach.
 	pausedUntil time.Duration
-	quietFrom   time.Duration // no requests between the two
-	quietUntil  time.Duration
-	answered    time.Duration // when an exchange last succeeded
+	quietUntil  time.Duration // No requests arrive before quietUntil.
+	answered    time.Duration // answered is when an exchange last succeeded.
+	// replacedUntil is when the SDK resumes its exchanges after it lost its name twice to delayed
+	// requests of earlier incarnations. See escrow.Holder.Replaced.
+	replacedUntil time.Duration
 }
 
-// An account is one budget as an edge knows it.
+// An account is a budget that an edge uses.
 type account struct {
 	budget
-	lease   *escrow.Lease  // nil before the first answer
-	window  *window        // of the lease, in the books
-	told    escrow.Report  // the newest one that was answered
-	need    escrow.Credits // that requests were refused
-	spent   bool           // the owner had nothing more
-	capped  bool           // the deadline is not the window's end
-	sent    clock.Nanos    // the reading the deadline is counted from
-	rollAt  clock.Nanos    // when the window ends, about
-	heardAt uint64         // index of the newest answer
+	replyIndex uint64 // replyIndex is the log index of the latest response that the SDK accepted.
 }
 
 func newEdge(w *world, id int) *edge {
-	e := &edge{w: w, id: id, name: "edge-" + strconv.Itoa(id)}
+	e := &edge{w: w, id: id}
 	e.boot()
 	return e
 }
@@ -54,11 +56,9 @@ func newEdge(w *world, id int) *edge {
 func (e *edge) boot() {
 	w := e.w
 	e.life++
-	e.holder = escrow.Holder{}
-	e.renew()
 	e.mono = w.newOscillator()
 	e.mono.base -= 5e14 // every other clock shows less than 0
-	e.flight, e.bye, e.fails, e.hello = nil, nil, 0, true
+	e.inFlight, e.bye, e.wakeAt, e.fails, e.replacedUntil = nil, nil, 0, 0, 0
 	e.target = w.rnd.IntN(replicas)
 	e.accounts = nil
 	n := 1 + w.rnd.IntN(w.cfg.keysEach)
@@ -69,20 +69,43 @@ func (e *edge) boot() {
 	for i := range min(n, len(w.cfg.keys)) {
 		e.accounts = append(e.accounts, &account{budget: w.cfg.keys[(at+i)%len(w.cfg.keys)]})
 	}
-	w.note("boot", e.id, int64(e.holder.Incarnation), int64(at), int64(n))
+	if err := e.openSDK(); err != nil {
+		w.fail("edge %d: %v", e.id, err)
+		return
+	}
+	w.note("boot", e.id, int64(e.steps.Holder().Incarnation), int64(at), int64(n))
 	e.in(w.gap(w.cfg.beat), e.beat)
 }
 
-// renew makes the edge a holder that nobody has seen.
-func (e *edge) renew() { e.holder.StartOver(e.w.id()<<20 | e.w.rnd.Uint64N(1<<20)) }
-
-// startOver drops every lease: the session ended and the totals with it.
-func (e *edge) startOver() {
-	e.renew()
-	e.hello = true
-	for _, a := range e.accounts {
-		*a = account{budget: a.budget, need: a.need}
+// openSDK creates the SDK's edge for a new process. A third of the processes request fixed batches,
+// and the others let the SDK forecast their demand.
+func (e *edge) openSDK() (err error) {
+	w := e.w
+	cfg := sdk.DefaultConfig()
+	cfg.EdgeID, cfg.Logger = "edge-"+strconv.Itoa(e.id), slog.New(slog.DiscardHandler)
+	cfg.AttemptTimeout, cfg.IdleAfter = w.cfg.patience, w.cfg.idleAfter
+	cfg.Rates = clock.Rates{} // The SDK must learn the cluster's rates from the responses.
+	cfg.Monotonic = func() clock.Nanos { return w.reading(&e.mono) }
+	cfg.OnAdmit = func(policy, key string, n int64, window escrow.Window, _ clock.Nanos) {
+		w.books.admit(e, e.account(policy, key), window, escrow.Credits(n))
 	}
+	e.sdk, e.steps, err = private.Edge.NewSteps(cfg, w.id())
+	if err != nil || w.rnd.IntN(3) > 0 {
+		return err
+	}
+	size := int64(1 + w.rnd.IntN(w.cfg.prefetch))
+	batch := sdk.Batch{Size: size, LowWater: size / 4, ReturnIdle: pick(w.rnd, 0, w.cfg.idleAfter)}
+	for _, a := range e.accounts {
+		if err := e.sdk.Limiter(a.policy).SetBatch(batch); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// account returns the account of a budget, which must be one that the edge uses.
+func (e *edge) account(policy, key string) *account {
+	return e.accounts[slices.IndexFunc(e.accounts, func(a *account) bool { return a.policy == policy && a.key == key })]
 }
 
 // in schedules do in this life of the process, after the pause if it is paused.
@@ -101,47 +124,75 @@ func (e *edge) run(life uint64, do func()) {
 	}
 }
 
-// beat is when requests come and the loop looks at its budgets.
+// beat sends a few requests to the SDK, unless the application is idle, and schedules the next beat.
 func (e *edge) beat() {
 	w := e.w
 	if w.now >= e.quietUntil && w.rnd.IntN(100) == 0 {
-		e.quietFrom, e.quietUntil = w.now, w.now+w.gap(8*time.Second)
+		e.quietUntil = w.now + w.gap(8*time.Second)
 	}
-	idle := w.now >= e.quietFrom && w.now < e.quietUntil
-	if !idle {
+	if w.now >= e.quietUntil {
 		a := e.accounts[w.rnd.IntN(len(e.accounts))]
 		for range 1 + w.rnd.IntN(3) {
-			e.request(a, escrow.Credits(1+w.rnd.IntN(w.cfg.demand)))
+			e.request(a, int64(1+w.rnd.IntN(w.cfg.demand)))
 		}
 	}
-	e.ask(idle)
+	e.step()
 	e.in(w.cfg.beat/2+w.gap(w.cfg.beat/2), e.beat)
 }
 
-// request admits n credits at this instant, or remembers that they were wanted.
-func (e *edge) request(a *account, n escrow.Credits) {
-	// NB: the clock is read at the admission.
-	if a.lease != nil && a.lease.Spend(e.w.reading(&e.mono), n) {
-		e.w.books.admit(e, a, n)
-		return
+// request asks the SDK to admit n units. Half of the requests wait for an exchange if the edge has no
+// credits. The decision is ignored, because the books learn of every admission through OnAdmit.
+func (e *edge) request(a *account, n int64) {
+	if e.w.rnd.IntN(2) == 0 {
+		e.sdk.Limiter(a.policy).TryAllow(a.key, n)
+	} else {
+		e.steps.Check(a.policy, a.key, n, func(bool, error) {})
 	}
-	a.need = min(a.need+n, 100)
 }
 
 // lastMoment requests a credit just before the deadline of a lease, which is
 // where a wrong deadline shows.
-func (e *edge) lastMoment(a *account) {
+func (e *edge) lastMoment(a *account, deadline clock.Nanos) {
 	before := time.Duration(e.w.rnd.Int64N(int64(2 * time.Millisecond)))
 	if e.w.rnd.IntN(2) == 0 {
 		before = time.Microsecond
 	}
-	at := e.mono.when(a.lease.Deadline()) - before
+	at := e.mono.when(deadline) - before
 	if at <= e.w.now {
 		return
 	}
 	e.in(at-e.w.now, func() {
-		if a.lease != nil && a.lease.Left() > 0 {
-			e.request(a, 1)
+		e.request(a, 1)
+		e.step()
+	})
+}
+
+// step runs one iteration of the SDK's loop: it sends the next exchange, or sets the timer.
+func (e *edge) step() {
+	if e.inFlight != nil {
+		return
+	}
+	req, idle := e.steps.Next()
+	if req != nil {
+		e.send(req)
+		return
+	}
+	w := e.w
+	at := max(w.now, e.mono.when(w.reading(&e.mono)+clock.Nanos(idle))) + time.Microsecond
+	if e.wakeAt != 0 && e.wakeAt <= at {
+		return // The earlier timer sets a new one when it fires.
+	}
+	e.wakeAt = at
+	e.in(at-w.now, func() {
+		if e.wakeAt == at {
+			e.wakeAt = 0
+			e.step()
 		}
 	})
+}
+
+// refresh makes the SDK start an exchange even if it needs no credits.
+func (e *edge) refresh() {
+	private.Edge.Refresh(e.sdk)
+	e.step()
 }

@@ -1,19 +1,20 @@
 package sim
 
 import (
+	"errors"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
 // admit counts an admission at this instant. G1: no more than the highest limit
 // in force, and nothing after the window ended at its owner.
-func (b *books) admit(e *edge, a *account, n escrow.Credits) {
-	w, o := b.w, a.window
+func (b *books) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) {
+	w, o := b.w, b.windowOf(a.id, in.Start, e.steps.Holder().Generation)
 	w.res.Admissions++
 	w.res.Credits += uint64(n)
-	w.note("admit", e.id, int64(a.id), int64(a.lease.Window().Start), int64(n))
+	w.note("admit", e.id, int64(a.id), int64(in.Start), int64(n))
 	if o == nil {
-		w.fail("budget %d: edge %d admitted in window %v, which had ended when its answer came", a.id, e.id, a.lease.Window())
+		w.fail("budget %d: edge %d admitted in window %v, which has ended (Lemma 2)", a.id, e.id, in)
 		return
 	}
 	o.admitted += n
@@ -24,6 +25,30 @@ func (b *books) admit(e *edge, a *account, n escrow.Credits) {
 	if o.closed {
 		w.fail("budget %d: edge %d admitted %d in window [%d, %d), %v after the stamp that ended it (Lemma 2)", a.id, e.id, n, o.start, o.end, w.now-o.closedAt)
 	}
+}
+
+// checkAnswers checks that the cluster refused no ask of an exchange (G3), and granted no less than in
+// its earlier answers (G2). It reports whether the SDK should accept the answers. The SDK must reject
+// them if their entry also stepped the clock past the end of a window.
+func (w *world) checkAnswers(e *edge, x *exchange, o *outcome) (possible bool) {
+	possible = true
+	for i, a := range o.Answers {
+		if a.Err != nil {
+			if !errors.Is(a.Err, fsm.ErrUnknownPolicy) {
+				w.fail("edge %d: an honest ask was refused: %v", e.id, a.Err)
+			}
+			continue
+		}
+		ask := x.req.Asks[i]
+		answer := escrow.Answer{Window: a.Window, Now: o.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+		report := escrow.Report{Window: millis(ask.WindowStartMs), Used: escrow.Credits(ask.Used), Returned: escrow.Credits(ask.Returned)}
+		if !answer.Possible(report) {
+			possible = false
+		} else if h, _ := e.steps.Lease(ask.Policy, ask.Key); h.Disagrees(answer) {
+			w.fail("edge %d, budget %d: entry %d answers %+v, it has %+v (G2)", e.id, x.accounts[i].id, o.index, answer, h)
+		}
+	}
+	return possible
 }
 
 // digest compares a replica's state with what the others had at the same index,
@@ -86,15 +111,17 @@ func (w *world) compareHolders(n *node) {
 		return true
 	})
 	for _, e := range w.edges {
-		if e.holder.Generation != n.machine.Generation() {
+		holder := e.steps.Holder()
+		if holder.Generation != n.machine.Generation() {
 			continue // it has not heard of the recovery
 		}
 		for _, a := range e.accounts {
 			s := known[a.policy+"\x00"+a.key]
-			if a.lease == nil || s.Window.Start != a.lease.Window().Start || a.heardAt > n.applied {
+			is, _ := e.steps.Lease(a.policy, a.key)
+			if is == (escrow.Holding{}) || s.Window.Start != is.Window.Start || a.replyIndex > n.applied {
 				continue
 			}
-			has, is := holderOf(s, e.holder.Session), a.lease.Holding()
+			has := holderOf(s, holder.Session)
 			if has.Granted < is.Granted || has.Used > is.Used || has.Returned > is.Returned {
 				w.fail("edge %d, budget %d: its owner has %+v, it has %+v", e.id, a.id, has, is)
 			}

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -34,9 +35,9 @@ type call struct {
 type outcome struct {
 	refused, unknown bool
 	fsm.Result
-	index      uint64
-	now        clock.Millis
-	generation uint64 // of the cluster
+	index   uint64
+	now     clock.Millis
+	cluster wire.Cluster
 }
 
 // maxQueue bounds the commands that wait.
@@ -144,7 +145,7 @@ func (n *node) settle(e *entry, out fsm.Outcome) {
 	}
 	n.flying = slices.Delete(n.flying, i, i+1)
 	for i, c := range e.calls {
-		c.answer(n, outcome{Result: out.Results[i], index: out.Index, now: out.Now, generation: n.machine.Generation()})
+		c.answer(n, outcome{Result: out.Results[i], index: out.Index, now: out.Now, cluster: n.cluster()})
 	}
 }
 

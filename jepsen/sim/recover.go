@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -93,47 +94,22 @@ func firstError(out fsm.Outcome) error {
 
 // A farewell has the last totals of a holder whose cluster was recovered.
 type farewell struct {
-	escrow.Holder
-	asks    []fsm.Ask
-	ids     []int // of the budgets
-	counted bool  // by the books
+	incarnation uint64
+	asks        []*tkcoordv1.Ask
+	ids         []int // of the budgets
+	counted     bool  // by the books
 }
 
-// recovered handles the news that the cluster has another generation, as package edge does.
-func (e *edge) recovered(other *fsm.GenerationError) {
-	if e.bye != nil && other.Current == e.holder.Generation {
-		e.bye = nil // it was heard
-		return
+// farewellIn returns the farewell that a request carries, or nil for an ordinary request. Retries of
+// a farewell have the same result, so that the books count it once.
+func (e *edge) farewellIn(req *tkcoordv1.ExchangeRequest, ids []int) *farewell {
+	if req.Generation == e.steps.Holder().Generation {
+		return nil
 	}
-	bye := &farewell{Holder: e.holder}
-	if !e.holder.Recovered(other.Current) {
-		return
+	if e.bye == nil || e.bye.incarnation != req.Incarnation {
+		e.bye = &farewell{incarnation: req.Incarnation, asks: req.Asks, ids: ids}
 	}
-	for _, a := range e.accounts {
-		if a.lease == nil {
-			continue
-		}
-		a.lease.Return(a.lease.Left()) // NB: before the totals are read
-		if h := a.lease.Holding(); h.Used > 0 {
-			bye.asks = append(bye.asks, fsm.Ask{Policy: a.policy, Key: a.key, Window: h.Window.Start, Used: h.Used})
-			bye.ids = append(bye.ids, a.id)
-		}
-	}
-	e.w.note("renewed", e.id, int64(other.Current), int64(len(bye.asks)), 0)
-	e.startOver()
-	if e.bye = nil; len(bye.asks) > 0 {
-		e.bye = bye
-	}
-}
-
-// sayFarewell reports the last totals of who the edge was before the recovery.
-func (e *edge) sayFarewell() {
-	f := e.bye
-	f.Seq++
-	x := &exchange{holder: f.Holder}
-	e.transmit(x, &call{asks: f.ids, bye: f, command: fsm.Encode(&fsm.Exchange{
-		EdgeID: e.name, Incarnation: f.Incarnation, Session: f.Session, Seq: f.Seq, Generation: f.Generation, Asks: f.asks,
-	})})
+	return e.bye
 }
 
 // A recovery is what the books know of the last one.
@@ -198,15 +174,18 @@ func (b *books) closeLost(stamp millis, made time.Duration) {
 }
 
 // hear counts the last totals of a holder of a lost cluster, if they come before the policy
-// opens again. Such a cluster counts them, too, if the window goes on.
+// opens again. Such a cluster counts them, too, if the window goes on. It stops counting at the
+// regular end of the recovery's window, even if a clock step has stretched the window beyond it.
 func (b *books) hear(f *farewell, now millis) {
 	if f.counted {
 		return
 	}
 	f.counted = true
 	for i, a := range f.asks {
-		if p := b.w.policyOf(a.Policy); now < b.opens[a.Policy] && p.Cadence.At(a.Window).End > b.at {
-			b.told[f.ids[i]] += a.Used
+		cadence := b.w.policyOf(a.Policy).Cadence
+		if now < min(b.opens[a.Policy], cadence.At(b.at).End) && cadence.At(millis(a.WindowStartMs)).End > b.at {
+			b.told[f.ids[i]] += escrow.Credits(a.Used)
+			b.w.note("told", f.ids[i], a.WindowStartMs, a.Used, int64(now))
 		}
 	}
 }

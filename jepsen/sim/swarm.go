@@ -35,11 +35,12 @@ type swarm struct {
 	snapTrail uint64 // entries that stay in the log after a snapshot
 	digestGap time.Duration
 
-	beat     time.Duration // mean, between two looks of an edge at its keys
-	patience time.Duration // of an edge with an exchange
-	keysEach int           // of an edge, at most
-	demand   int           // credits of one request, at most
-	prefetch int           // at most
+	beat      time.Duration // mean, between two groups of requests at an edge
+	patience  time.Duration // of an edge with an exchange
+	idleAfter time.Duration // edge.Config.IdleAfter
+	keysEach  int           // of an edge, at most
+	demand    int           // credits of one request, at most
+	prefetch  int           // credits of a fixed batch, at most
 }
 
 // A budget is one key of one policy.
@@ -91,6 +92,7 @@ func drawSwarm(r *rand.Rand, edges int) swarm {
 
 	s.beat = span(r, 400*time.Millisecond, 1200*time.Millisecond)
 	s.patience = span(r, 300*time.Millisecond, 2*time.Second)
+	s.idleAfter = pick(r, 500*time.Millisecond, 2*time.Second, 5*time.Second)
 	s.keysEach = 1 + r.IntN(3)
 	s.demand = 1 + r.IntN(4)
 	s.prefetch = 1 + r.IntN(16)

@@ -77,7 +77,7 @@ type world struct {
 	net    network
 	books  books
 	backup snapshot // of the cluster, at some time
-	nextID uint64   // of proposers and incarnations
+	nextID uint64   // of proposers and edge processes
 	storm  uint64   // counts calms, so that faults of the storm before end
 	res    Result
 }

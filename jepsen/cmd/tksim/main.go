@@ -40,7 +40,7 @@ func newRootCommand() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "tksim",
 		Short: "run clusters on virtual time, from seeds",
-		Long: `tksim runs the state machine, the clock source and the leases of tkcoord on a
+		Long: `tksim runs the state machine, the clock source and the edges of tkcoord on a
 modelled log, network, disk and clock, in one goroutine and on virtual time. One
 seed is one run: the same seed does the same thing again.
 
