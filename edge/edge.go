@@ -1,26 +1,3 @@
-// Package edge is the SDK of tkcoord. It admits requests in this process, in
-// nanoseconds, from credits that a coordinator cluster has leased to it. All
-// processes together never admit more than the limit of a policy.
-//
-//	e, err := edge.Open(ctx, cfg)
-//	defer e.Close()                       // returns unspent credits; make sure that it runs on SIGTERM too
-//	api := e.Limiter("api")
-//	ok := api.Allow(ctx, clientIP, 1)     // asks the cluster if this process has no credits
-//	d, err := api.Check(ctx, clientIP, 1) // the same, and says why and when to try again
-//	ok = api.TryAllow(clientIP, 1)        // never waits
-//
-// One goroutine talks to the coordinator, with one exchange at a time for all
-// keys. It asks for credits before they run out (size.go has the rule) and
-// returns credits that are not used. An edge that loses its coordinator goes on
-// with the credits that it holds. The fail policy decides only if there are
-// neither credits nor a coordinator.
-//
-// All policies that limit requests are served. Credits of gcra, token buckets and
-// sliding windows cannot be leased, so Allow and Check ask a node about each request
-// there, and remember what was denied. TryAllow denies them all.
-//
-// Edge.Guard limits how many requests are in flight, and Axes decide on that, a rate and a
-// cost in one call. Edge.Semaphore gives out permits for what may be done once at a time, or a few times.
 package edge
 
 import (

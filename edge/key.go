@@ -11,12 +11,6 @@ import (
 
 // A Key is one key of a policy at this edge. Callers that use a key often can
 // get it from Limiter.Key and save the lookup. Safe for concurrent use.
-//
-// A key moves between its states like this; only the goroutine that holds
-// Edge.mu takes it out of queued, flying and again:
-//
-//	clean, held → queued → flying ⇄ again → queued, held or clean;  clean → gone
-//	held → riding → queued or flying
 type Key struct {
 	// What an admission reads: 64 bytes, a line of the processor's caches.
 	hash  uint64
@@ -25,6 +19,11 @@ type Key struct {
 	low   atomic.Int64                 // at or below it more is asked for; never if negative
 	rides atomic.Int64                 // the same, if an exchange is made anyway; at least low
 	edge  *Edge
+	// A key moves between its states like this; only the goroutine that holds
+	// Edge.mu takes it out of queued, flying and again:
+	//
+	//	clean, held → queued → flying ⇄ again → queued, held or clean;  clean → gone
+	//	held → riding → queued or flying
 	state atomic.Uint32
 
 	local   atomic.Bool // used by TryAllow

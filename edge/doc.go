@@ -1,0 +1,71 @@
+// Package edge is the Go SDK of tkcoord. It enforces rate limits, token budgets and concurrency
+// limits that all processes of a service share.
+//
+// A process opens one [Edge]. The edge leases credits from a tkcoord cluster in the background, and
+// admits most requests from those credits in nanoseconds, without a network call. All edges together
+// never admit more than the limit of a policy.
+//
+//	cfg := edge.DefaultConfig()
+//	cfg.Addresses = []string{"10.0.0.1:7700", "10.0.0.2:7700", "10.0.0.3:7700"}
+//	e, err := edge.Open(ctx, cfg)
+//	if err != nil {
+//		return err
+//	}
+//	defer e.Close()
+//
+//	if !e.Limiter("api").Allow(ctx, userID, 1) {
+//		return errTooManyRequests
+//	}
+//
+// Make sure that [Edge.Close] also runs on SIGTERM. It returns the unspent credits, which no other
+// process could use until the end of their window.
+//
+// # Choosing a feature
+//
+// Policies are defined in the cluster, and the SDK refers to them by name.
+//
+//   - A [Limiter] limits requests per key. [Limiter.Allow] waits for the cluster if the edge has no
+//     credits, [Limiter.Check] also says when to retry, and [Limiter.TryAllow] never waits. Under a
+//     fairEscrow policy, the keys are tenants that share one budget.
+//   - [CheckAll] charges one request to several limiters, or to none of them.
+//   - A [Meter] limits a cost that becomes known while it is produced, such as the tokens of a
+//     streamed response.
+//   - A [Guard] limits the number of requests in flight, using this process's share of the limit.
+//   - A [Semaphore] grants permits in order of arrival, with fencing tokens. With a limit of 1 it
+//     is a lock.
+//   - [Axes] combine a guard, a rate limit and a cost limit in one decision.
+//
+// The packages edgehttp and edgegrpc provide middleware. To test a service against its real
+// policies, use [github.com/tkcoord/tkcoord/server/servertest].
+//
+// # Leased and strict policies
+//
+// An edge can lease the credits of fixedWindow, quota and fairEscrow policies. The other strategies,
+// such as gcra, token buckets and sliding windows, have no window that could be divided. For them,
+// Allow and Check send each request to the cluster and cache denials, and TryAllow denies every
+// request.
+//
+// # When the cluster is unreachable
+//
+// An edge keeps spending the credits that it holds until their lease expires. [Config.Fail] decides
+// a request only if the edge has no credits and the cluster has not responded for [Config.Patience].
+// The default is to deny the request.
+//
+// # Reading order for maintainers
+//
+// Callers spend credits with atomic operations. One goroutine per edge exchanges messages with the
+// leader, one exchange at a time for all keys. Package escrow has the rules that keep the limit;
+// this package decides when to request credits, and how many. Read the files in this order:
+//
+//  1. Admission: edge.go, limiter.go and key.go hold the fast path, and check.go makes a caller wait
+//     for credits.
+//  2. The exchange loop: queue.go passes keys to loop.go, ask.go builds a request, belief.go
+//     validates the response, and answer.go applies it.
+//  3. Lease management: size.go and batch.go choose how many credits to request. review.go renews
+//     leases and returns unused credits, and evict.go bounds the number of keys.
+//  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
+//     close.go shuts the edge down.
+//  5. Features on top of the loop: stack.go, question.go for strict checks, meter.go, guard.go with
+//     occupancy.go, and semaphore.go.
+//  6. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.
+package edge
