@@ -37,7 +37,7 @@ func TestPolicyGet(t *testing.T) {
 	})
 	t.Run("json", func(t *testing.T) { c.golden(c.on("policy", "get", "-o", "json"), "policy-get.json") })
 	t.Run("unknown", func(t *testing.T) {
-		c.on("policy", "get", "nope").wants(t, exitFailed, `tkcoord: policy get: unknown policy \(tkcoord policy get --counters lists the policies\)\n`)
+		c.on("policy", "get", "nope").wants(t, exitFailed, `tkcoord: policy get: names: "nope": unknown policy \(tkcoord policy get --counters lists the policies\)\n`)
 	})
 }
 
