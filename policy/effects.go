@@ -5,7 +5,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Notes on what a change does. The state machine does it, see fsm/policies.go.
+// Notes on what a change does. The state machine does it, see fsm/policy_change.go.
 const (
 	noteKind      = "it becomes another kind of policy: requests that the new kind does not serve are refused at once"
 	noteRaise     = "the higher limit holds at once, also in the current windows"
