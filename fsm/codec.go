@@ -161,3 +161,30 @@ func appendBool(b []byte, v bool) []byte {
 	}
 	return append(b, 0)
 }
+
+// appendNumbers appends numbers that are not negative.
+func appendNumbers[N ~int | ~int64 | ~uint32 | ~uint64](b []byte, all ...N) []byte {
+	for _, n := range all {
+		b = binary.AppendUvarint(b, uint64(n))
+	}
+	return b
+}
+
+func appendStrings(b []byte, list []string) []byte {
+	b = binary.AppendUvarint(b, uint64(len(list)))
+	for _, s := range list {
+		b = appendString(b, s)
+	}
+	return b
+}
+
+// Proposer returns the number of the process that proposed an entry, see
+// Batch.Seal. It returns 0 if the entry is too short. It does not check the
+// rest.
+func Proposer(entry []byte) uint64 {
+	r := reader{buf: entry}
+	r.u8()
+	r.uvarint()
+	r.uvarint()
+	return r.u64()
+}

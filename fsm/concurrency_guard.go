@@ -3,7 +3,6 @@ package fsm
 import (
 	"encoding/binary"
 
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -90,40 +89,6 @@ func (m *Machine) free(fence uint64, s *heldSlot, dropped bool) {
 // guardOf returns the guard that a slot is of, for writing.
 func (m *Machine) guardOf(s *heldSlot) *guard {
 	return m.policies.Edit([]byte(m.names[s.guard])).guard
-}
-
-func (m *Machine) guardStatus(p *policyState) GuardStatus {
-	g := p.guard
-	s := GuardStatus{Limit: g.limiter.Ceiling(), InFlight: g.inflight + m.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed}
-	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
-	_, s.Waiting = m.queues.line(g.id, "").waiting()
-	if c := m.ceilingAt(g, ""); c != nil {
-		s.Limit = m.limitOf(p, c)
-		for _, x := range c.Members() {
-			s.InFlight += x.InUse
-			s.Shared += x.Hold()
-			s.Recalled += x.Hold() - x.Share
-			s.Waiting += x.Waiting
-		}
-	}
-	return s
-}
-
-// A GuardStatus is the present state of the concurrency limit of a Guarded
-// policy.
-type GuardStatus struct {
-	Limit    int64 // requests that may be in flight, with perKey of each key
-	InFlight int64 // slots and permits of all keys, and what edges last reported of their shares
-	// Shared is what edges may have in flight, and Recalled the part of it that they were asked to
-	// give back. Waiting are the requests that wait, at edges and for permits. With perKey, shares
-	// and those who wait count only for the key "".
-	Shared, Recalled, Waiting int64
-	Reclaimed                 int64 // shares that ended because their edge was silent, a total
-	LastRTT                   clock.Millis
-	// LowestRTT is the lowest of the samples in the limiter's window. Sampled says
-	// whether there are any.
-	LowestRTT clock.Millis
-	Sampled   bool
 }
 
 func appendGuardState(b []byte, g *guard) []byte {

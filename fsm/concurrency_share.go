@@ -210,11 +210,3 @@ func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
 
 // requests reads a number of requests in flight.
 func (r *reader) requests() int64 { return int64(r.count(share.MaxShare)) }
-
-// appendNumbers appends numbers that are not negative.
-func appendNumbers[N ~int | ~int64 | ~uint32 | ~uint64](b []byte, all ...N) []byte {
-	for _, n := range all {
-		b = binary.AppendUvarint(b, uint64(n))
-	}
-	return b
-}

@@ -119,20 +119,6 @@ func (m *Machine) lookUp(id []byte) (fence uint64, s *heldSlot) {
 	return fence, s
 }
 
-// SlotPolicy returns the name of the policy under which a slot was taken. held is false if the lease id names no slot.
-// SlotPolicy only reads, so it may run concurrently with other queries.
-func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
-	fence, nonce, ok := parseLeaseID([]byte(leaseID))
-	if !ok {
-		return "", false
-	}
-	s := m.slots.Get(binary.BigEndian.AppendUint64(nil, fence))
-	if s == nil || s.nonce != nonce {
-		return "", false
-	}
-	return m.names[s.guard], true
-}
-
 // unhex returns the value of a lower-case digit, 255 of any other byte.
 func unhex(c byte) byte {
 	switch {
@@ -183,67 +169,4 @@ func (m *Machine) checkSlot(key string, s *heldSlot) error {
 		return fmt.Errorf("slot %x: id %d is not that of a guard", fence, s.guard)
 	}
 	return nil
-}
-
-// A SlotState is one slot that is held.
-type SlotState struct {
-	Policy     string // "" if it is gone
-	Fence      uint64
-	LeaseID    string
-	AtAcquire  int64 // slots of the policy when it was taken, itself included
-	Start, End clock.Millis
-}
-
-// Slots calls f for each slot, in the order of the snapshot, until f returns
-// false.
-func (v *View) Slots(f func(SlotState) bool) {
-	names := v.policyNames()
-	for k, s := range v.slots.Sorted() {
-		fence := binary.BigEndian.Uint64([]byte(k))
-		if !f(SlotState{names[s.guard], fence, leaseID(fence, s.nonce), s.atAcquire, s.start, s.end}) {
-			return
-		}
-	}
-}
-
-// A SlotImage is the slot with this Fence.
-type SlotImage struct {
-	Fence      uint64
-	Exists     bool
-	Nonce      [16]byte
-	Guard      uint32 // GuardImage.ID
-	AtAcquire  int64
-	Start, End clock.Millis
-}
-
-// LeaseID returns the lease id of the slot.
-func (s *SlotImage) LeaseID() string { return leaseID(s.Fence, s.Nonce) }
-
-func (s *SlotImage) key(m *Machine) []byte { return m.slotKey(s.Fence) }
-func (s *SlotImage) exists() bool          { return s.Exists }
-
-func (s *SlotImage) load(m *Machine, v *heldSlot) error {
-	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End}
-	if p := m.owner(s.Guard); p == nil || p.guard == nil || p.guard.id != s.Guard {
-		return fmt.Errorf("id %d is not that of a guard", s.Guard)
-	}
-	m.guardOf(v).inflight++
-	return nil
-}
-
-func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
-	*s = SlotImage{Fence: s.Fence}
-	if v != nil {
-		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.atAcquire, v.start, v.end}
-	}
-	return nil
-}
-
-// Fences returns the fencing tokens of all slots, in order, to make an Image.
-func (m *Machine) Fences() []uint64 {
-	var all []uint64
-	for key := range m.slots.Sorted() {
-		all = append(all, binary.BigEndian.Uint64([]byte(key)))
-	}
-	return all
 }

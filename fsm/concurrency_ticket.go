@@ -94,15 +94,6 @@ const tokensLost = 1 << 40
 // maxToken bounds tokens. Each is a whole number in an IEEE double until the year 2255.
 const maxToken = 1 << 60
 
-// TicketToken returns the fencing token of a ticket, 0 while it waits. exists is false if there is no
-// such ticket.
-func (m *Machine) TicketToken(id TicketID) (token uint64, exists bool) {
-	if t := m.tickets.Get(id[:]); t != nil {
-		return t.token, true
-	}
-	return 0, false
-}
-
 // removeTicket forgets a ticket. Call serve after it, for those who wait.
 func (m *Machine) removeTicket(id TicketID, t *ticket) {
 	p := m.policies.Edit([]byte(m.names[t.guard]))

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/policy"
@@ -65,4 +66,82 @@ func (s *state) ceilingAt(g *guard, key string) *ceiling {
 		return nil
 	}
 	return s.ceilings.Get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
+}
+
+func (m *Machine) guardStatus(p *policyState) GuardStatus {
+	g := p.guard
+	s := GuardStatus{Limit: g.limiter.Ceiling(), InFlight: g.inflight + m.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed}
+	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
+	_, s.Waiting = m.queues.line(g.id, "").waiting()
+	if c := m.ceilingAt(g, ""); c != nil {
+		s.Limit = m.limitOf(p, c)
+		for _, x := range c.Members() {
+			s.InFlight += x.InUse
+			s.Shared += x.Hold()
+			s.Recalled += x.Hold() - x.Share
+			s.Waiting += x.Waiting
+		}
+	}
+	return s
+}
+
+// A GuardStatus is the present state of the concurrency limit of a Guarded
+// policy.
+type GuardStatus struct {
+	Limit    int64 // requests that may be in flight, with perKey of each key
+	InFlight int64 // slots and permits of all keys, and what edges last reported of their shares
+	// Shared is what edges may have in flight, and Recalled the part of it that they were asked to
+	// give back. Waiting are the requests that wait, at edges and for permits. With perKey, shares
+	// and those who wait count only for the key "".
+	Shared, Recalled, Waiting int64
+	Reclaimed                 int64 // shares that ended because their edge was silent, a total
+	LastRTT                   clock.Millis
+	// LowestRTT is the lowest of the samples in the limiter's window. Sampled says
+	// whether there are any.
+	LowestRTT clock.Millis
+	Sampled   bool
+}
+
+// A SlotState is one slot that is held.
+type SlotState struct {
+	Policy     string // "" if it is gone
+	Fence      uint64
+	LeaseID    string
+	AtAcquire  int64 // slots of the policy when it was taken, itself included
+	Start, End clock.Millis
+}
+
+// Slots calls f for each slot, in the order of the snapshot, until f returns
+// false.
+func (v *View) Slots(f func(SlotState) bool) {
+	names := v.policyNames()
+	for k, s := range v.slots.Sorted() {
+		fence := binary.BigEndian.Uint64([]byte(k))
+		if !f(SlotState{names[s.guard], fence, leaseID(fence, s.nonce), s.atAcquire, s.start, s.end}) {
+			return
+		}
+	}
+}
+
+// SlotPolicy returns the name of the policy under which a slot was taken. held is false if the lease id names no slot.
+// SlotPolicy only reads, so it may run concurrently with other queries.
+func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
+	fence, nonce, ok := parseLeaseID([]byte(leaseID))
+	if !ok {
+		return "", false
+	}
+	s := m.slots.Get(binary.BigEndian.AppendUint64(nil, fence))
+	if s == nil || s.nonce != nonce {
+		return "", false
+	}
+	return m.names[s.guard], true
+}
+
+// TicketToken returns the fencing token of a ticket, 0 while it waits. exists is false if there is no
+// such ticket.
+func (m *Machine) TicketToken(id TicketID) (token uint64, exists bool) {
+	if t := m.tickets.Get(id[:]); t != nil {
+		return t.token, true
+	}
+	return 0, false
 }

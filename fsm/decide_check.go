@@ -122,18 +122,6 @@ func (m *Machine) check(r *reader, res *Result) error {
 	return nil
 }
 
-// record stores the decision or the error of the i-th key.
-func (r *Result) record(i int, d strategy.Decision, err error) {
-	r.Decisions[i] = d
-	if err == nil {
-		return
-	}
-	if r.KeyErrs == nil {
-		r.KeyErrs = make([]error, len(r.Decisions))
-	}
-	r.KeyErrs[i] = err
-}
-
 // A finder is a table, whatever its values are.
 type finder interface {
 	Locate(key []byte) cow.Location

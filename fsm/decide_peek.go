@@ -1,10 +1,7 @@
 package fsm
 
 import (
-	"encoding/binary"
-
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -49,37 +46,4 @@ func (m *Machine) Forecast(name, key string, cost int64, now clock.Millis) (stra
 	}
 	left, w := m.leftOf(p, key, now)
 	return strategy.Forecast{SpendableNow: int64(left) / cost, NextReplenishAt: int64(w.End), FullAt: int64(w.End)}, nil
-}
-
-// strict returns the policy of an operation that reads, for reading.
-func (m *Machine) strict(name string, op policy.Operation) (*policyState, error) {
-	p := m.policies.Get([]byte(name))
-	switch {
-	case p == nil || p.deleted:
-		return nil, unknownPolicy([]byte(name))
-	case !p.Serves(op):
-		return nil, p.unsupported(op)
-	case p.inherited:
-		return nil, p.forward()
-	}
-	return p, nil
-}
-
-// keyOf builds a key without the scratch buffer.
-func keyOf(id uint32, key string) []byte {
-	return append(binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(key)), id), key...)
-}
-
-func (m *Machine) stateOf(p *policyState, key string) *strategy.State {
-	if c := m.cells.Get(keyOf(p.states, key)); c != nil {
-		return &c.State
-	}
-	return &p.worn
-}
-
-// leftOf returns what a key has left, and until when.
-func (m *Machine) leftOf(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
-	b := m.budgets.Get(keyOf(p.id, key))
-	from := p.supplyOf(b, now)
-	return from.left(b), from.Window
 }

@@ -129,33 +129,9 @@ func (p *policyState) source() *source {
 	return &limitSource
 }
 
-// Own holds the parts of a Result that only one kind of command has. They are
-// zero for all others.
-type Own struct {
-	Reserved  *Reserved  // Reserve
-	Admission *Admission // Admit
-	Beat      *Beat      // Heartbeat
-	Permit    *Permit    // Acquire
-	Consumed  *Consumed  // Consume
-	Audit     uint64     // Audited: the number of its record, 0 if it has none
-	News      *News      // RegionExchange
-	Crossing  bool       // Debit in a region: nothing was counted, and the root must decide it
-}
-
 // replyForms are the forms in which answers are remembered, by number. Numbers are
 // never reused.
 var replyForms = [...]replyForm{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply, 6: consumedReply}
-
-// Images are the records of the engines that an Image names.
-type Images struct {
-	Budgets  []BudgetImage
-	Cells    []CellImage
-	Meters   []MeterImage
-	Slots    []SlotImage
-	Answers  []AnswerImage
-	Accounts []AccountImage
-	Pools    []PoolImage
-}
 
 // work is memory that engines use again for each command.
 type work struct {

@@ -197,96 +197,6 @@ func (m *Machine) expectNamed(p *policyState) {
 	}
 }
 
-// A borrower is a tenant of a Fair policy of which an edge asks for credits. Its ledger gives
-// out what the tenant has of the pot, and what it may have more. So it has what it lent, and
-// the tenant's account that and what checks took.
-type borrower struct {
-	*account
-	at   cow.Location
-	pot  *fair.Pot
-	ask  fair.Ask
-	room escrow.Credits // how much more the tenant may have; negative if the limit was lowered
-}
-
-// borrower has a tenant ask for credits to lend.
-func (m *Machine) borrower(p *policyState, tenant []byte, need escrow.Credits) (*borrower, error) {
-	k := keyAt{key: tenant, at: m.accounts.Locate(m.budgetKey(p.states, tenant))}
-	a, err := m.accountOf(p, &k)
-	if err != nil {
-		return nil, err
-	}
-	t := &borrower{account: a, at: k.at, pot: m.potOf(p).(*fair.Pot), ask: p.ask(tenant, max(1, need), m.now)}
-	t.room = t.pot.Room(&a.Account, &t.ask)
-	return t, nil
-}
-
-// tenantSource gives out what a tenant may have of a shared budget.
-var tenantSource = source{(*Machine).tenantSupply, (*Machine).lendOfTenant, (*Machine).overspent}
-
-// tenantSupply has the whole limit as its capacity. lendOfTenant lowers that, since only an acceptable ask
-// may make a tenant active.
-func (m *Machine) tenantSupply(a *askAt) (*budget, error) {
-	b, err := m.limitSupply(a)
-	a.from.calledIn = a.from.calledIn || a.from.live && a.under.left(b, m.now)
-	return b, err
-}
-
-func (m *Machine) lendOfTenant(a *askAt, b *budget, ans *Answer) {
-	if a.want == 0 && !a.from.live { // an ask for nothing makes no tenant active
-		m.answerNothing(ans, a.under, &a.from, a.from.capacity)
-		return
-	}
-	if !m.mayLend(a, b, ans) {
-		return
-	}
-	t, err := m.borrower(a.under, a.key, a.need-a.have.Granted)
-	if ans.Err = err; err != nil {
-		return
-	}
-	b = m.opened(a, b)
-	before := b.Out()
-	a.from.capacity = before + max(0, t.room)
-	granted, retry := m.grant(a, b), clock.Millis(0)
-	moved := b.Out() - before
-	if bug.Planted(bug.ReturnTwice) {
-		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Out)
-	}
-	t.pot.Move(&t.Account, moved)
-	o := b.Outlook()
-	t.pot.Foresee(&t.Account, fair.Demand{Expect: o.Demand, Edges: int32(o.Holders)})
-	if granted < a.need {
-		r := t.pot.Refuse(&t.Account, &t.ask)
-		if retry = r.Retry; !r.Spent {
-			a.under.Counters.forOthers++
-		}
-	}
-	m.keepUntil(a.under, t.at, t.account, t.pot)
-	m.answerGrant(a, b, granted, retry, ans)
-	t.tell(ans)
-}
-
-// tell tells an edge about the whole budget: it is the one that is scarce or not. What is left
-// of it is nothing to a tenant that may not have more now.
-func (t *borrower) tell(ans *Answer) {
-	if ans.Left > 0 {
-		ans.Left = max(0, t.ask.Limit-t.pot.Out(t.ask.Window))
-	}
-	if t.room < 0 { // the limit was lowered
-		ans.TTL = 0
-	}
-	d := t.pot.Outlook()
-	ans.Outlook.Demand, ans.Outlook.Holders = d.Expect, int64(d.Edges)
-	ans.Part = max(1, t.Out, t.Share)
-	ans.Headroom = min(ans.Part-t.Out, ans.Left)
-}
-
-// left reports whether the pot has left the window of a tenant's ledger behind: the clock has
-// stepped, or the policy was of another kind and gave credits away in it. What was lent or given
-// of it may still be used, and no more is lent.
-func (p *policyState) left(b *budget, now clock.Millis) bool {
-	return p.Kind == policy.Fair && (b.Given() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
-}
-
 func (m *Machine) checkAccount(key string, a *account) error {
 	p := m.owner(a.policy)
 	switch {
@@ -296,18 +206,6 @@ func (m *Machine) checkAccount(key string, a *account) error {
 		return fmt.Errorf("account %q: window %d has not begun", key[4:], a.Window)
 	}
 	return nil
-}
-
-// showShared shows the budget of a Fair policy as one.
-func (m *Machine) showShared(p *policyState, s *PolicyStatus) {
-	c := &s.Counters
-	unspent := c.LiveOut - c.LiveUsed // what edges hold
-	c.LiveKeys, c.LiveCapacity, c.LiveOut = p.Counters.states, 0, 0
-	if x := m.pots[p.states]; x != nil {
-		q := p.ask(nil, 1, m.now)
-		c.LiveCapacity, c.LiveOut, s.HeldBack = p.Limit, x.Out(q.Window), x.HeldBack(&q)
-	}
-	c.LiveUsed = max(0, c.LiveOut-unspent)
 }
 
 // checkPots checks that each pot is what its accounts make, and that no tenant has lent more
@@ -343,43 +241,20 @@ func (m *Machine) checkPots() error {
 	return errors.Join(errs...)
 }
 
-// A TenantState is what one tenant has of the budget of a Fair policy.
-type TenantState struct {
-	Policy, Tenant string // Policy is "" if it is gone
-	fair.Account
-}
-
-// Tenants calls f for each tenant that is remembered, in the order of the snapshot, until f
-// returns false.
-func (v *View) Tenants(f func(TenantState) bool) {
-	names := v.policyNames()
-	for k, a := range v.accounts.Sorted() {
-		if !f(TenantState{names[a.policy], k[4:], a.Plain()}) {
-			return
-		}
+// consumeShare charges a tenant of a Fair policy.
+func (m *Machine) consumeShare(p *policyState, tenant []byte, cost escrow.Credits) (strategy.Decision, error) {
+	k := keyAt{key: tenant, at: m.spotOf(p, tenant)}
+	d, err := m.share(p, &k, max(cost, 1), cost == 0)
+	if err != nil || d.Allowed || cost == 0 || p.sealed(nil, m.now) {
+		return d, err
 	}
-}
-
-// An AccountImage is the account of the tenant Key of the policy whose accounts have the id
-// States.
-type AccountImage struct {
-	States uint32
-	Key    string
-	Exists bool
-	fair.Account
-}
-
-func (img *AccountImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
-func (img *AccountImage) exists() bool          { return img.Exists }
-
-func (img *AccountImage) load(_ *Machine, a *account) error {
-	*a = account{Account: img.Account, policy: img.States}
-	return nil
-}
-
-func (img *AccountImage) save(_ *Machine, a *account) error {
-	if img.Exists, img.Account = a != nil, (fair.Account{}); a != nil {
-		img.Account = a.Plain()
+	a, err := m.accountOf(p, &k)
+	if err != nil {
+		return strategy.Decision{}, err
 	}
-	return nil
+	pot, ask := m.potOf(p), p.ask(tenant, cost, m.now)
+	pot.Overdraw(&a.Account, &ask)
+	m.keepUntil(p, k.at, a, pot)
+	p.Counters.spent(cost, 0)
+	return d, nil
 }

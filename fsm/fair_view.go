@@ -112,3 +112,32 @@ func first(list []Share, most int) []Share {
 	slices.SortFunc(list, func(a, b Share) int { return cmp.Or(cmp.Compare(b.Out, a.Out), cmp.Compare(a.Tenant, b.Tenant)) })
 	return list[:min(len(list), most)]
 }
+
+// showShared shows the budget of a Fair policy as one.
+func (m *Machine) showShared(p *policyState, s *PolicyStatus) {
+	c := &s.Counters
+	unspent := c.LiveOut - c.LiveUsed // what edges hold
+	c.LiveKeys, c.LiveCapacity, c.LiveOut = p.Counters.states, 0, 0
+	if x := m.pots[p.states]; x != nil {
+		q := p.ask(nil, 1, m.now)
+		c.LiveCapacity, c.LiveOut, s.HeldBack = p.Limit, x.Out(q.Window), x.HeldBack(&q)
+	}
+	c.LiveUsed = max(0, c.LiveOut-unspent)
+}
+
+// A TenantState is what one tenant has of the budget of a Fair policy.
+type TenantState struct {
+	Policy, Tenant string // Policy is "" if it is gone
+	fair.Account
+}
+
+// Tenants calls f for each tenant that is remembered, in the order of the snapshot, until f
+// returns false.
+func (v *View) Tenants(f func(TenantState) bool) {
+	names := v.policyNames()
+	for k, a := range v.accounts.Sorted() {
+		if !f(TenantState{names[a.policy], k[4:], a.Plain()}) {
+			return
+		}
+	}
+}

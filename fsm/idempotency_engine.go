@@ -146,29 +146,3 @@ func (m *Machine) checkAnswer(id string, a *answered) error {
 	}
 	return nil
 }
-
-// An AnswerImage is what is remembered of the Once with an ID.
-type AnswerImage struct {
-	ID     OnceID
-	Exists bool
-	Asked  uint64 // hash of its command
-	End    clock.Millis
-	Reply  string // as the snapshot has it
-}
-
-func (img *AnswerImage) key(*Machine) []byte { return img.ID[:] }
-func (img *AnswerImage) exists() bool        { return img.Exists }
-
-func (img *AnswerImage) load(m *Machine, a *answered) error {
-	*a = answered{asked: img.Asked, end: img.End, reply: img.Reply}
-	a.weigh(&m.work)
-	return nil
-}
-
-func (img *AnswerImage) save(_ *Machine, a *answered) error {
-	*img = AnswerImage{ID: img.ID}
-	if a != nil {
-		*img = AnswerImage{img.ID, true, a.asked, a.end, a.reply}
-	}
-	return nil
-}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"encoding/binary"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -120,4 +121,52 @@ func (m *Machine) draw(p *policyState, k *keyAt, need escrow.Credits) (*budget, 
 		p.Counters.add(&b.Ledger)
 	}
 	return b, from.Window, left, nil
+}
+
+// consumeLedger charges a key that counts on a ledger. The credits that are left pay for
+// the cost as far as they can, and the rest becomes debt. ownLimit is Part.Limit.
+func (m *Machine) consumeLedger(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
+	at, whole := m.spotOf(p, key), m.budgetKey(p.id, key)
+	b := m.budgets.EditAt(at, whole)
+	from, limit := p.supplyOf(b, m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
+	if from.sealed {
+		return m.denial(limit, from.End), Balance{}, nil
+	}
+	if cost > 0 {
+		if b == nil {
+			if err := m.roomForKey(p); err != nil {
+				return strategy.Decision{}, Balance{}, err
+			}
+		}
+		taken := min(cost, from.left(b))
+		if !from.live {
+			b, from.live = m.open(p, at, whole, b, &from), true
+		}
+		p.Counters.remove(&b.Ledger)
+		b.SetCapacity(from.capacity)
+		b.Take(taken)
+		b.debt = min(b.debt+cost-taken, escrow.MaxCredits)
+		b.SetCapacity(max(0, from.capacity-(cost-taken)))
+		p.Counters.add(&b.Ledger)
+		p.Counters.spent(cost, 0)
+	}
+	balance := Balance{Net: p.unreserved(from.Window) - (p.Limit - limit)}
+	if from.live {
+		balance.Net -= b.Out() + b.debt
+		balance.Leased = max(0, b.Out()-b.Used()-b.Given())
+	}
+	if balance.Net > 0 || balance.Net == 0 && cost > 0 {
+		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(balance.Net), ResetAt: int64(from.End)}, balance, nil
+	}
+	if balance.Leased > 0 {
+		m.out.Recalls = append(m.out.Recalls, Recall{p.Name, string(key)})
+	}
+	return m.denial(limit, from.End), balance, nil
+}
+
+// leftOf returns what a key has left, and until when.
+func (m *Machine) leftOf(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
+	b := m.budgets.Get(keyOf(p.id, key))
+	from := p.supplyOf(b, now)
+	return from.left(b), from.Window
 }

@@ -1,31 +1,10 @@
 package fsm
 
 import (
-	"fmt"
-
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
-
-// A GenerationError refuses an exchange of another generation. The edge then reports its
-// last totals, if this cluster is newer, and starts over. It wraps ErrGeneration.
-type GenerationError struct {
-	Got, Current uint64
-	Learns       bool // what the exchange says is counted
-}
-
-func (e *GenerationError) Error() string {
-	return fmt.Sprintf("generation: got %d, this is %d: %v", e.Got, e.Current, ErrGeneration)
-}
-func (e *GenerationError) Unwrap() error { return ErrGeneration }
-
-// Current returns an error if the generation that an edge sent differs from the cluster's. 0 means
-// unknown, and is accepted.
-func (r *Recovery) Current(generation uint64) *GenerationError {
-	if generation == 0 || r.Generation == 0 || generation == r.Generation {
-		return nil
-	}
-	return &GenerationError{generation, r.Generation, generation < r.Generation}
-}
 
 // learn counts what a holder of an earlier generation has used, if that was in a window
 // that lasts longer than the recovery. It does so whether the cluster learns or not, see
@@ -65,4 +44,34 @@ func (m *Machine) learn(x *exchangeView, a *askAt) {
 	c.add(&b.Ledger)
 	c.usedTotal = saturated(c.usedTotal, b.Used()-before)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
+}
+
+// sealCalledIn keeps policies sealed while credits may be in use of windows that had been called
+// in. Such a window was of another cadence, so longestUse does not know how long its leases are.
+func (m *Machine) sealCalledIn(budgets *cow.Table[budget], before clock.Millis) {
+	left := make(map[uint32]clock.Millis) // of the longest one, by policy
+	for _, b := range budgets.Sorted() {
+		if b.longest == 0 {
+			left[b.policy] = max(left[b.policy], b.Window().End-before)
+		}
+	}
+	m.policies.EditAll(func(p *policyState) {
+		if longest := left[p.id]; longest > 0 {
+			m.seal(p, longest)
+		}
+	})
+}
+
+// keepBudgets keeps what a state before the recovery knew to be used in windows that have
+// not ended. A cluster that does not learn has no use for it, unless it is recovered once
+// more and then learns.
+func (m *Machine) keepBudgets(before *cow.Table[budget]) {
+	for key, b := range before.Sorted() {
+		p := m.policies.Edit([]byte(m.names[b.policy]))
+		if w, open := m.learning(p); open && p.ledger && b.Window().End > m.now { // meters have counted theirs
+			kept := m.budgets.Put([]byte(key), &budget{Ledger: b.Spent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(m.settings))})
+			kept.debt = b.debt
+			p.Counters.add(&kept.Ledger)
+		}
+	}
 }

@@ -1,8 +1,6 @@
 package fsm
 
 import (
-	"fmt"
-
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -50,47 +48,4 @@ func (v *View) Budgets(f func(BudgetState) bool) {
 			return
 		}
 	}
-}
-
-// A BudgetImage is the ledger of a Key under the policy with the id PolicyID.
-type BudgetImage struct {
-	BudgetState
-	Exists   bool
-	PolicyID uint32
-}
-
-func (img *BudgetImage) key(m *Machine) []byte { return m.budgetKey(img.PolicyID, []byte(img.Key)) }
-func (img *BudgetImage) exists() bool          { return img.Exists }
-
-func (img *BudgetImage) load(m *Machine, b *budget) error {
-	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, longest: uint32(img.Longest), debt: img.Debt}
-	for _, h := range img.Holders {
-		if err := b.Ledger.Load(h.Holder, h.Allotment); err != nil {
-			return err
-		}
-		b.Expect(h.Holder, h.Expect)
-	}
-	b.SetCapacity(img.Capacity) // NB: what holders expect may be more than a lowered one
-	if err := b.LoadPast(img.Past); err != nil {
-		return err
-	}
-	if err := b.LoadUnheld(img.Taken, img.Given); err != nil {
-		return err
-	}
-	p := m.policies.Edit([]byte(m.names[img.PolicyID]))
-	if p == nil {
-		return fmt.Errorf("policy %d: %w", img.PolicyID, ErrUnknownPolicy)
-	}
-	p.Counters.add(&b.Ledger)
-	return nil
-}
-
-func (img *BudgetImage) save(m *Machine, b *budget) error {
-	*img = BudgetImage{BudgetState: BudgetState{Key: img.Key, Holders: img.Holders[:0]}, PolicyID: img.PolicyID}
-	if b == nil {
-		return nil
-	}
-	img.Exists = true
-	img.fill(m.names[b.policy], b)
-	return b.Check()
 }

@@ -9,7 +9,6 @@
 package fsm
 
 import (
-	"encoding/binary"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -113,17 +112,6 @@ func (m *Machine) ClusterID() string { return m.clusterID }
 // Settings returns the settings of Genesis; they are zero before it.
 func (m *Machine) Settings() Settings { return m.settings }
 
-// Proposer returns the number of the process that proposed an entry, see
-// Batch.Seal. It returns 0 if the entry is too short. It does not check the
-// rest.
-func Proposer(entry []byte) uint64 {
-	r := reader{buf: entry}
-	r.u8()
-	r.uvarint()
-	r.uvarint()
-	return r.u64()
-}
-
 // Apply executes the entry at index, which must be larger than that of the last
 // one. Do not call it for an entry that is Void. Outcome has Results only if
 // results is set: a follower does not need them. An error wraps ErrHalt and
@@ -192,20 +180,4 @@ func (m *Machine) next(res *Result) error {
 		return ErrUnborn
 	}
 	return c.run(m, &m.commands, res)
-}
-
-// budgetKey builds the key of a budget in the scratch buffer.
-func (m *Machine) budgetKey(policyID uint32, key []byte) []byte {
-	setKey(&m.scratch, policyID, key)
-	return m.scratch
-}
-
-// setKey builds the key of a budget in a buffer.
-func setKey(b *[]byte, policyID uint32, key []byte) {
-	if cap(*b) < 4+len(key) {
-		*b = make([]byte, 4+2*len(key))
-	}
-	*b = (*b)[:4+len(key)]
-	binary.BigEndian.PutUint32(*b, policyID)
-	copy((*b)[4:], key)
 }

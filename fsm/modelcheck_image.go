@@ -1,10 +1,11 @@
 package fsm
 
 import (
+	"encoding/binary"
+	"fmt"
+
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // An Image is the state of a small machine as plain values, for the explorer,
@@ -25,42 +26,6 @@ type Image struct {
 	Policies   []PolicyImage
 	Edges      []EdgeImage
 	Images
-}
-
-// A PolicyImage is the state of the policy with this Name.
-type PolicyImage struct {
-	policy.Policy
-	Exists  bool
-	ID      uint32
-	Since   clock.Millis // windows opened from now on begin no earlier
-	Closed  clock.Millis // see Recover
-	Deleted bool         // it was deleted, and some of its budgets have not ended
-	States  uint32       // id of its cells or meters, 0 without
-	Guard   GuardImage
-
-	// The pool in which it counts as well, until PastEnd; see pastPool.
-	PastPool            string
-	PastPeriod, PastEnd clock.Millis
-}
-
-// A GuardImage is the concurrency limit of a Guarded policy. Load counts its
-// slots.
-type GuardImage struct {
-	ID      uint32 // 0 without a guard
-	Retired bool   // the policy does not have it any more, and some slots have not ended
-	Limiter []byte // concurrency.Limiter.Append, unless retired
-}
-
-// An EdgeImage is the session of the edge with an ID.
-type EdgeImage struct {
-	ID          string
-	Exists      bool
-	Incarnation uint64
-	Replaced    [4]uint64
-	Holder      escrow.HolderID
-	Previous    escrow.HolderID // the holder before Holder; 0 if there was none
-	Seq         uint64
-	Seen        clock.Millis
 }
 
 // Load sets the state of m to img. It does not change records that img does not
@@ -95,42 +60,99 @@ func (m *Machine) Save(img *Image) error {
 	return nil
 }
 
-func (img *PolicyImage) key(*Machine) []byte { return []byte(img.Name) }
-func (img *PolicyImage) exists() bool        { return img.Exists }
+// Images are the records of the engines that an Image names.
+type Images struct {
+	Budgets  []BudgetImage
+	Cells    []CellImage
+	Meters   []MeterImage
+	Slots    []SlotImage
+	Answers  []AnswerImage
+	Accounts []AccountImage
+	Pools    []PoolImage
+}
 
-func (img *PolicyImage) load(m *Machine, p *policyState) error {
-	*p = policyState{Policy: img.Policy, id: img.ID, since: img.Since, closed: img.Closed, deleted: img.Deleted, states: img.States, past: pastPool{img.PastPool, img.PastPeriod, img.PastEnd}}
-	if err := m.prepare(p); err != nil {
-		return err
-	}
-	if img.Guard.Retired {
-		p.guard = &guard{id: img.Guard.ID, retired: true}
-	} else if img.Guard.ID != 0 {
-		limiter, _, err := concurrency.Decode(p.Guard, img.Guard.Limiter)
-		if err != nil {
-			return err
+// An imageOf is one record that an Image names.
+type imageOf[V any] interface {
+	key(*Machine) []byte // may be in the scratch buffer
+	exists() bool
+	load(*Machine, *V) error // makes v, a new record in the table, what the image says
+	save(*Machine, *V) error // v is nil if there is none
+}
+
+// images returns records.image for a list of an Image.
+func images[V, I any, P interface {
+	*I
+	imageOf[V]
+}](list func(*Image) []I) func(*Image, int) imageOf[V] {
+	return func(img *Image, i int) imageOf[V] {
+		if all := list(img); i < len(all) {
+			return P(&all[i])
 		}
-		p.guard = &guard{id: img.Guard.ID, limiter: limiter}
+		return nil
 	}
-	for _, id := range p.ids() {
-		m.names[id] = p.Name
+}
+
+func (e *records[V]) loadAll(m *Machine, img *Image) error {
+	t := e.of(&m.state)
+	for i := 0; ; i++ {
+		x := e.image(img, i)
+		if x == nil {
+			break
+		}
+		key := x.key(m)
+		if t.Delete(key); !x.exists() {
+			continue
+		}
+		var v V
+		at := t.Put(key, &v)
+		if err := x.load(m, at); err != nil {
+			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
+		}
+		if e.states != nil {
+			m.countState(e.owner(at))
+		}
+	}
+	if e.remake != nil {
+		e.remake(m)
 	}
 	return nil
 }
 
-func (img *PolicyImage) save(_ *Machine, p *policyState) error {
-	limiter := img.Guard.Limiter[:0]
-	if p == nil {
-		*img = PolicyImage{Policy: policy.Policy{Name: img.Name}}
-		return nil
+func (e *records[V]) saveAll(m *Machine, img *Image) error {
+	n, t := 0, e.of(&m.state)
+	for i := 0; ; i++ {
+		x := e.image(img, i)
+		if x == nil {
+			break
+		}
+		v := t.Get(x.key(m))
+		if v != nil {
+			n++
+		}
+		if err := x.save(m, v); err != nil {
+			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
+		}
 	}
-	*img = PolicyImage{Policy: p.Policy, Exists: true, ID: p.id, Since: p.since, Closed: p.closed, Deleted: p.deleted, States: p.states, PastPool: p.past.name, PastPeriod: p.past.period, PastEnd: p.past.end}
-	switch {
-	case p.guard == nil:
-	case p.guard.retired:
-		img.Guard = GuardImage{ID: p.guard.id, Retired: true, Limiter: limiter}
-	default:
-		img.Guard = GuardImage{ID: p.guard.id, Limiter: p.guard.limiter.Append(limiter)}
+	if n != t.Len() {
+		return fmt.Errorf("the image names %d records of kind %s that exist, the machine has %d", n, e.name, t.Len())
 	}
 	return nil
+}
+
+// countState counts a state that was loaded.
+func (m *Machine) countState(id uint32) {
+	if name, owned := m.names[id]; owned {
+		m.policies.Edit([]byte(name)).Counters.states++
+	} else {
+		m.orphans[id]++
+	}
+}
+
+// Fences returns the fencing tokens of all slots, in order, to make an Image.
+func (m *Machine) Fences() []uint64 {
+	var all []uint64
+	for key := range m.slots.Sorted() {
+		all = append(all, binary.BigEndian.Uint64([]byte(key)))
+	}
+	return all
 }

@@ -101,15 +101,6 @@ func (m *Machine) forgetState(id uint32) {
 	}
 }
 
-// countState counts a state that was loaded.
-func (m *Machine) countState(id uint32) {
-	if name, owned := m.names[id]; owned {
-		m.policies.Edit([]byte(name)).Counters.states++
-	} else {
-		m.orphans[id]++
-	}
-}
-
 // idKey reads a key and the id in front of it, which is a part of the key.
 func (l *loader) idKey(r *reader) (key []byte, id uint32) {
 	key = r.bytes(4 + MaxKeyLen)
@@ -159,4 +150,65 @@ func (m *Machine) checkOrphans(sums map[uint32]*counters) error {
 		errs = append(errs, fmt.Errorf("states without a policy have %d ids, %d are counted", ids, len(m.orphans)))
 	}
 	return errors.Join(errs...)
+}
+
+// budgetKey builds the key of a budget in the scratch buffer.
+func (m *Machine) budgetKey(policyID uint32, key []byte) []byte {
+	setKey(&m.scratch, policyID, key)
+	return m.scratch
+}
+
+// setKey builds the key of a budget in a buffer.
+func setKey(b *[]byte, policyID uint32, key []byte) {
+	if cap(*b) < 4+len(key) {
+		*b = make([]byte, 4+2*len(key))
+	}
+	*b = (*b)[:4+len(key)]
+	binary.BigEndian.PutUint32(*b, policyID)
+	copy((*b)[4:], key)
+}
+
+// keyOf builds a key without the scratch buffer.
+func keyOf(id uint32, key string) []byte {
+	return append(binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(key)), id), key...)
+}
+
+// records returns how many keys of policies have a record.
+func (m *Machine) records() (n int) {
+	for _, t := range m.keyed {
+		n += t.Len()
+	}
+	return n
+}
+
+// roomForKey returns an error that names the bound if the policy cannot have
+// one more key.
+func (m *Machine) roomForKey(p *policyState) error {
+	m.newKeys++
+	return m.roomAfter(p, 0, 0)
+}
+
+// roomAfter is roomForKey after other new keys: own of this policy, and all of any.
+func (m *Machine) roomAfter(p *policyState, own, all int) error {
+	keys := p.Counters.keys + p.Counters.states
+	switch {
+	case p.Pool != "":
+		keys = m.poolKeys(p)
+	case p.Kind == policy.Fair || p.Kind == policy.Meter:
+		keys = p.Counters.states // tenants or meters, some of which have a ledger besides
+	}
+	if keys += int64(own); keys >= int64(p.MaxKeys) {
+		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
+	}
+	return m.roomBeside(m.records() + all)
+}
+
+// roomForRecord returns an error if the cluster cannot have one more key of any policy.
+func (m *Machine) roomForRecord() error { return m.roomBeside(m.records()) }
+
+func (m *Machine) roomBeside(n int) error {
+	if n >= m.settings.MaxBudgets {
+		return fmt.Errorf("key: the cluster holds %d budgets, the maximum: %w", n, ErrExhausted)
+	}
+	return nil
 }

@@ -108,6 +108,20 @@ func (m *Machine) owner(id uint32) *policyState {
 	return m.policies.Get([]byte(name))
 }
 
+// strict returns the policy of an operation that reads, for reading.
+func (m *Machine) strict(name string, op policy.Operation) (*policyState, error) {
+	p := m.policies.Get([]byte(name))
+	switch {
+	case p == nil || p.deleted:
+		return nil, unknownPolicy([]byte(name))
+	case !p.Serves(op):
+		return nil, p.unsupported(op)
+	case p.inherited:
+		return nil, p.forward()
+	}
+	return p, nil
+}
+
 // anyOperand returns the policy for an operation, for writing. It fails if there
 // is none with that name, or it does not serve the operation.
 func (m *Machine) anyOperand(name []byte, op policy.Operation) (*policyState, error) {
@@ -123,46 +137,6 @@ func (m *Machine) anyOperand(name []byte, op policy.Operation) (*policyState, er
 
 func unknownPolicy(name []byte) error {
 	return fmt.Errorf("policy: %q: %w", name, ErrUnknownPolicy)
-}
-
-// records returns how many keys of policies have a record.
-func (m *Machine) records() (n int) {
-	for _, t := range m.keyed {
-		n += t.Len()
-	}
-	return n
-}
-
-// roomForKey returns an error that names the bound if the policy cannot have
-// one more key.
-func (m *Machine) roomForKey(p *policyState) error {
-	m.newKeys++
-	return m.roomAfter(p, 0, 0)
-}
-
-// roomAfter is roomForKey after other new keys: own of this policy, and all of any.
-func (m *Machine) roomAfter(p *policyState, own, all int) error {
-	keys := p.Counters.keys + p.Counters.states
-	switch {
-	case p.Pool != "":
-		keys = m.poolKeys(p)
-	case p.Kind == policy.Fair || p.Kind == policy.Meter:
-		keys = p.Counters.states // tenants or meters, some of which have a ledger besides
-	}
-	if keys += int64(own); keys >= int64(p.MaxKeys) {
-		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
-	}
-	return m.roomBeside(m.records() + all)
-}
-
-// roomForRecord returns an error if the cluster cannot have one more key of any policy.
-func (m *Machine) roomForRecord() error { return m.roomBeside(m.records()) }
-
-func (m *Machine) roomBeside(n int) error {
-	if n >= m.settings.MaxBudgets {
-		return fmt.Errorf("key: the cluster holds %d budgets, the maximum: %w", n, ErrExhausted)
-	}
-	return nil
 }
 
 // unsupported says that an operation is not for the policy's kind.

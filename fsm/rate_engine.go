@@ -105,27 +105,37 @@ func (v *View) Cells(f func(CellState) bool) {
 	}
 }
 
-// A CellImage is the cell of a Key under the policy whose cells have the id
-// States.
-type CellImage struct {
-	States uint32
-	Key    string
-	Exists bool
-	State  []byte // strategy.State.Append
-}
-
-func (img *CellImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
-func (img *CellImage) exists() bool          { return img.Exists }
-
-func (img *CellImage) load(m *Machine, c *cell) error {
-	s, _, err := strategy.Decode(img.State)
-	*c = cell{s, img.States}
-	return err
-}
-
-func (img *CellImage) save(_ *Machine, c *cell) error {
-	if img.Exists, img.State = c != nil, img.State[:0]; c != nil {
-		img.State = c.Append(img.State)
+// consumeRate charges a key under a strategy that does not count on a ledger.
+func (m *Machine) consumeRate(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
+	now := int64(m.now)
+	if cost == 0 {
+		return p.rate.Peek(m.stateOf(p, string(key)), now), nil
 	}
-	return nil
+	k := keyAt{key: key, at: m.spotOf(p, key)}
+	var d strategy.Decision
+	if err := m.spend(p, &k, int64(cost), &d); err != nil || d.Allowed {
+		return d, err
+	}
+	whole := m.budgetKey(p.states, key)
+	c := m.cells.EditAt(k.at, whole)
+	if c == nil {
+		if err := m.roomForKey(p); err != nil {
+			return strategy.Decision{}, err
+		}
+		c = m.cells.PutAt(k.at, whole, &cell{p.worn.Clone(), p.states}, 0)
+		p.Counters.states++
+	}
+	p.rate.Consume(&c.State, now, strategy.Cost(int64(cost)))
+	m.cells.NoteExpiry(k.at, clock.Millis(c.Expires()))
+	p.Counters.spent(cost, 0)
+	d = p.rate.Peek(&c.State, now)
+	d.Allowed, d.RetryAfter = false, max(1, d.RetryAfter)
+	return d, nil
+}
+
+func (m *Machine) stateOf(p *policyState, key string) *strategy.State {
+	if c := m.cells.Get(keyOf(p.states, key)); c != nil {
+		return &c.State
+	}
+	return &p.worn
 }

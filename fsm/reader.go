@@ -135,3 +135,5 @@ func (r *reader) fixed(n int) []byte {
 func (r *reader) string(limit int) string { return string(r.bytes(limit)) }
 
 func (r *reader) bool() bool { return r.u8() == 1 }
+
+func (r *reader) id() uint32 { return uint32(r.count(1<<32 - 1)) }

@@ -177,3 +177,25 @@ func (m *Machine) recover(c Recover) Result {
 // recoveredVersions is by how much a recovery raises the version of the policies. Changes
 // may have been forgotten, so a plan that was made before must not fit afterwards.
 const recoveredVersions = 1000
+
+// A GenerationError refuses an exchange of another generation. The edge then reports its
+// last totals, if this cluster is newer, and starts over. It wraps ErrGeneration.
+type GenerationError struct {
+	Got, Current uint64
+	Learns       bool // what the exchange says is counted
+}
+
+func (e *GenerationError) Error() string {
+	return fmt.Sprintf("generation: got %d, this is %d: %v", e.Got, e.Current, ErrGeneration)
+}
+
+func (e *GenerationError) Unwrap() error { return ErrGeneration }
+
+// Current returns an error if the generation that an edge sent differs from the cluster's. 0 means
+// unknown, and is accepted.
+func (r *Recovery) Current(generation uint64) *GenerationError {
+	if generation == 0 || r.Generation == 0 || generation == r.Generation {
+		return nil
+	}
+	return &GenerationError{generation, r.Generation, generation < r.Generation}
+}

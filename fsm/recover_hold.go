@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -66,22 +65,6 @@ func (m *Machine) seal(p *policyState, longest clock.Millis) {
 	}
 }
 
-// sealCalledIn keeps policies sealed while credits may be in use of windows that had been called
-// in. Such a window was of another cadence, so longestUse does not know how long its leases are.
-func (m *Machine) sealCalledIn(budgets *cow.Table[budget], before clock.Millis) {
-	left := make(map[uint32]clock.Millis) // of the longest one, by policy
-	for _, b := range budgets.Sorted() {
-		if b.longest == 0 {
-			left[b.policy] = max(left[b.policy], b.Window().End-before)
-		}
-	}
-	m.policies.EditAll(func(p *policyState) {
-		if longest := left[p.id]; longest > 0 {
-			m.seal(p, longest)
-		}
-	})
-}
-
 func (m *Machine) unused(p *policyState, longest clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
 	if (p.ledger || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited { // the root still counts what a lost region had
@@ -121,32 +104,6 @@ func (m *Machine) stretchSeal(before, now clock.Millis) {
 	m.policies.EditAll(func(p *policyState) {
 		p.since = clock.Stretch(p.since, before, now, max(SlotTTL, MaxTicketTTL, m.settings.LongestLease))
 	})
-}
-
-// keepBudgets keeps what a state before the recovery knew to be used in windows that have
-// not ended. A cluster that does not learn has no use for it, unless it is recovered once
-// more and then learns.
-func (m *Machine) keepBudgets(before *cow.Table[budget]) {
-	for key, b := range before.Sorted() {
-		p := m.policies.Edit([]byte(m.names[b.policy]))
-		if w, open := m.learning(p); open && p.ledger && b.Window().End > m.now { // meters have counted theirs
-			kept := m.budgets.Put([]byte(key), &budget{Ledger: b.Spent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(m.settings))})
-			kept.debt = b.debt
-			p.Counters.add(&kept.Ledger)
-		}
-	}
-}
-
-func (m *Machine) keepMeters(before *cow.Table[meter]) {
-	for key, x := range before.Sorted() {
-		p := m.owner(x.policy)
-		if w, open := m.learning(p); open && x.End > m.now {
-			x := *x
-			x.End, x.Lent = w.End, 0 // it stays served: nobody can return it any more
-			m.meters.Put([]byte(key), &x)
-			m.policies.Edit([]byte(p.Name)).Counters.states++
-		}
-	}
 }
 
 // learning returns the window in which reports about the lost cluster count: that of the

@@ -66,14 +66,6 @@ func appendAmount(b []byte, name, key string, n int64) []byte {
 	return binary.AppendUvarint(b, uint64(n))
 }
 
-func appendStrings(b []byte, list []string) []byte {
-	b = binary.AppendUvarint(b, uint64(len(list)))
-	for _, s := range list {
-		b = appendString(b, s)
-	}
-	return b
-}
-
 func (r *reader) key() []byte { return r.bytes(MaxKeyLen) }
 
 // amount reads the number of a Reserve or a Debit.

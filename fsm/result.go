@@ -95,3 +95,28 @@ type Outcome struct {
 	Recalls         []Recall // budgets whose leased credits the nodes should return
 	Draws           []Draw   // in a region, if results were asked for
 }
+
+// Own holds the parts of a Result that only one kind of command has. They are
+// zero for all others.
+type Own struct {
+	Reserved  *Reserved  // Reserve
+	Admission *Admission // Admit
+	Beat      *Beat      // Heartbeat
+	Permit    *Permit    // Acquire
+	Consumed  *Consumed  // Consume
+	Audit     uint64     // Audited: the number of its record, 0 if it has none
+	News      *News      // RegionExchange
+	Crossing  bool       // Debit in a region: nothing was counted, and the root must decide it
+}
+
+// record stores the decision or the error of the i-th key.
+func (r *Result) record(i int, d strategy.Decision, err error) {
+	r.Decisions[i] = d
+	if err == nil {
+		return
+	}
+	if r.KeyErrs == nil {
+		r.KeyErrs = make([]error, len(r.Decisions))
+	}
+	r.KeyErrs[i] = err
+}

@@ -147,22 +147,6 @@ func (m *Machine) checkSession(id string, s *session) error {
 	return nil
 }
 
-func (img *EdgeImage) key(*Machine) []byte { return []byte(img.ID) }
-func (img *EdgeImage) exists() bool        { return img.Exists }
-
-func (img *EdgeImage) load(_ *Machine, s *session) error {
-	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Previous, img.Seq, img.Seen, false}
-	return nil
-}
-
-func (img *EdgeImage) save(_ *Machine, s *session) error {
-	*img = EdgeImage{ID: img.ID}
-	if s != nil {
-		*img = EdgeImage{img.ID, true, s.incarnation, s.replaced, s.holder, s.previous, s.seq, s.seen}
-	}
-	return nil
-}
-
 // A SessionState is the session of one edge.
 type SessionState struct {
 	Edge   string

@@ -104,5 +104,3 @@ func (m *Machine) loadHead(r *reader) {
 	}
 	m.family = r.family()
 }
-
-func (r *reader) id() uint32 { return uint32(r.count(1<<32 - 1)) }

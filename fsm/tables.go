@@ -91,27 +91,6 @@ type records[V any] struct {
 	image func(img *Image, i int) imageOf[V] // the i-th that img names, nil after the last
 }
 
-// An imageOf is one record that an Image names.
-type imageOf[V any] interface {
-	key(*Machine) []byte // may be in the scratch buffer
-	exists() bool
-	load(*Machine, *V) error // makes v, a new record in the table, what the image says
-	save(*Machine, *V) error // v is nil if there is none
-}
-
-// images returns records.image for a list of an Image.
-func images[V, I any, P interface {
-	*I
-	imageOf[V]
-}](list func(*Image) []I) func(*Image, int) imageOf[V] {
-	return func(img *Image, i int) imageOf[V] {
-		if all := list(img); i < len(all) {
-			return P(&all[i])
-		}
-		return nil
-	}
-}
-
 func (e *records[V]) of(s *state) *cow.Table[V] { return *e.table(s) }
 
 func (e *records[V]) open(s *state) { *e.table(s) = cow.New(e.shards, e.part, e.touch) }
@@ -197,51 +176,4 @@ func (e *records[V]) checkAll(m *Machine, sums map[uint32]*counters) error {
 		errs = append(errs, e.check(m))
 	}
 	return errors.Join(errs...)
-}
-
-func (e *records[V]) loadAll(m *Machine, img *Image) error {
-	t := e.of(&m.state)
-	for i := 0; ; i++ {
-		x := e.image(img, i)
-		if x == nil {
-			break
-		}
-		key := x.key(m)
-		if t.Delete(key); !x.exists() {
-			continue
-		}
-		var v V
-		at := t.Put(key, &v)
-		if err := x.load(m, at); err != nil {
-			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
-		}
-		if e.states != nil {
-			m.countState(e.owner(at))
-		}
-	}
-	if e.remake != nil {
-		e.remake(m)
-	}
-	return nil
-}
-
-func (e *records[V]) saveAll(m *Machine, img *Image) error {
-	n, t := 0, e.of(&m.state)
-	for i := 0; ; i++ {
-		x := e.image(img, i)
-		if x == nil {
-			break
-		}
-		v := t.Get(x.key(m))
-		if v != nil {
-			n++
-		}
-		if err := x.save(m, v); err != nil {
-			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
-		}
-	}
-	if n != t.Len() {
-		return fmt.Errorf("the image names %d records of kind %s that exist, the machine has %d", n, e.name, t.Len())
-	}
-	return nil
 }

@@ -8,7 +8,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A meter counts the tokens of one key of a Meter policy.
@@ -63,97 +62,6 @@ func (r *reader) meter() escrow.Meter {
 	return escrow.Meter{End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(most)), Lent: escrow.Credits(r.count(most))}
 }
 
-// Debit counts tokens that were spent already. It is denied, and counts
-// nothing, if the budget was used up before. It is for Meter policies.
-type Debit struct {
-	Policy, Key string
-	Tokens      int64 // in [1, strategy.MaxCost]
-}
-
-func (*Debit) kind() Kind { return KindDebit }
-
-// Validate reports the first field that is out of range.
-func (c *Debit) Validate() error { return checkRequest(c.Policy, c.Key, "tokens", c.Tokens) }
-
-func (c *Debit) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Tokens) }
-
-var debitCommand = countable(command{
-	kind: KindDebit,
-	read: func(r *reader) Command {
-		v := r.amountOf()
-		return &Debit{Policy: string(v.policy), Key: string(v.key), Tokens: v.n}
-	},
-	skip: func(r *reader) { r.amountOf() },
-	run: func(m *Machine, r *reader, res *Result) error {
-		if c := r.amountOf(); r.err == nil {
-			res.Err = m.debit(&c, res)
-		}
-		return r.err
-	},
-	expect: (*Machine).expectDebit,
-})
-
-func (m *Machine) expectDebit(r *reader) bool {
-	c := r.amountOf()
-	if p := m.policies.Edit(c.policy); p != nil && p.Pool == "" {
-		m.meters.ExpectKey(m.budgetKey(p.states, c.key))
-	}
-	return true
-}
-
-// debit counts tokens of a key, and fills in res. It returns an error if it refuses the command.
-func (m *Machine) debit(c *amountView, res *Result) error {
-	p, err := m.anyOperand(c.policy, policy.Debit)
-	if err != nil {
-		return err
-	}
-	if p.inherited {
-		*res = m.debitEscrow(p, *c)
-		return res.Err
-	}
-	list := m.room(1)
-	if p.sealed(nil, m.now) {
-		p.Counters.refused++
-		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - m.now)}
-	} else if err := m.count(p, c.key, escrow.Credits(c.n), &list[0]); err != nil {
-		return err
-	}
-	res.Decisions = list
-	return nil
-}
-
-// count counts tokens of a key, also in the pool that the policy had before. It fills in d, which is zero.
-func (m *Machine) count(p *policyState, key []byte, tokens escrow.Credits, d *strategy.Decision) error {
-	left := p.Limit
-	past, moved := p.alsoIn(m.now)
-	if moved {
-		x, err := m.poolMeter(p, past, key)
-		if err != nil {
-			return err
-		}
-		left = p.Limit - x.Served
-	}
-	x, err := m.meterOf(p, p.Pool, key)
-	if err != nil {
-		return err
-	}
-	d.Limit, d.ResetAt = int64(p.Limit), int64(x.End)
-	if d.Allowed = left > 0 && x.Debit(p.Limit, tokens); d.Allowed {
-		left -= tokens
-		p.Counters.spent(tokens, 0)
-	} else {
-		p.Counters.refused++
-		d.RetryAfter = int64(x.End - m.now)
-	}
-	d.Remaining = max(0, int64(min(left, p.Limit-x.Served)))
-	if d.Allowed && moved { // NB: last, x may be of the same page
-		if x, err := m.poolMeter(p, past, key); err == nil { // it is there
-			x.Debit(p.Limit, tokens)
-		}
-	}
-	return nil
-}
-
 // meterOf returns the meter of a key in a pool, or in none if that is "", for writing, in the
 // window that runs now.
 func (m *Machine) meterOf(p *policyState, pool string, key []byte) (*escrow.Meter, error) {
@@ -194,26 +102,14 @@ func (v *View) Meters(f func(MeterState) bool) {
 	}
 }
 
-// A MeterImage is the meter of a Key under the policy whose meters have the id
-// States.
-type MeterImage struct {
-	States uint32
-	Key    string
-	Exists bool
-	escrow.Meter
-}
-
-func (img *MeterImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
-func (img *MeterImage) exists() bool          { return img.Exists }
-
-func (img *MeterImage) load(m *Machine, x *meter) error {
-	*x = meter{img.Meter, img.States}
-	return nil
-}
-
-func (img *MeterImage) save(_ *Machine, x *meter) error {
-	if img.Exists, img.Meter = x != nil, (escrow.Meter{}); x != nil {
-		img.Meter = x.Meter
+func (m *Machine) keepMeters(before *cow.Table[meter]) {
+	for key, x := range before.Sorted() {
+		p := m.owner(x.policy)
+		if w, open := m.learning(p); open && x.End > m.now {
+			x := *x
+			x.End, x.Lent = w.End, 0 // it stays served: nobody can return it any more
+			m.meters.Put([]byte(key), &x)
+			m.policies.Edit([]byte(p.Name)).Counters.states++
+		}
 	}
-	return nil
 }

@@ -161,40 +161,6 @@ func (m *Machine) enactPool(p *policyState, before *policy.Policy) {
 	}
 }
 
-// A PoolImage is the shared meter of one Key. All policies with this Pool and this Period use it.
-type PoolImage struct {
-	Pool   string
-	Period clock.Millis
-	Key    string
-	Exists bool
-	escrow.Meter
-}
-
-func (img *PoolImage) id(m *Machine) []byte {
-	m.scratch = poolID(m.scratch[:0], img.Pool, img.Period)
-	return m.scratch
-}
-
-func (img *PoolImage) key(m *Machine) []byte {
-	m.scratch = append(img.id(m), img.Key...)
-	return m.scratch
-}
-
-func (img *PoolImage) exists() bool { return img.Exists }
-
-func (img *PoolImage) load(m *Machine, x *poolMeter) error {
-	*x = poolMeter{img.Meter, m.poolOf(img.id(m))}
-	x.pool.keys++
-	return nil
-}
-
-func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
-	if img.Exists, img.Meter = x != nil, (escrow.Meter{}); x != nil {
-		img.Meter = x.Meter
-	}
-	return nil
-}
-
 // checkPools checks how many meters each pool has.
 func (m *Machine) checkPools() error {
 	keys := map[*pool]int{}

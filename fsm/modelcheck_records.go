@@ -1,0 +1,321 @@
+package fsm
+
+import (
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A PolicyImage is the state of the policy with this Name.
+type PolicyImage struct {
+	policy.Policy
+	Exists  bool
+	ID      uint32
+	Since   clock.Millis // windows opened from now on begin no earlier
+	Closed  clock.Millis // see Recover
+	Deleted bool         // it was deleted, and some of its budgets have not ended
+	States  uint32       // id of its cells or meters, 0 without
+	Guard   GuardImage
+
+	// The pool in which it counts as well, until PastEnd; see pastPool.
+	PastPool            string
+	PastPeriod, PastEnd clock.Millis
+}
+
+// A GuardImage is the concurrency limit of a Guarded policy. Load counts its
+// slots.
+type GuardImage struct {
+	ID      uint32 // 0 without a guard
+	Retired bool   // the policy does not have it any more, and some slots have not ended
+	Limiter []byte // concurrency.Limiter.Append, unless retired
+}
+
+func (img *PolicyImage) key(*Machine) []byte { return []byte(img.Name) }
+
+func (img *PolicyImage) exists() bool { return img.Exists }
+
+func (img *PolicyImage) load(m *Machine, p *policyState) error {
+	*p = policyState{Policy: img.Policy, id: img.ID, since: img.Since, closed: img.Closed, deleted: img.Deleted, states: img.States, past: pastPool{img.PastPool, img.PastPeriod, img.PastEnd}}
+	if err := m.prepare(p); err != nil {
+		return err
+	}
+	if img.Guard.Retired {
+		p.guard = &guard{id: img.Guard.ID, retired: true}
+	} else if img.Guard.ID != 0 {
+		limiter, _, err := concurrency.Decode(p.Guard, img.Guard.Limiter)
+		if err != nil {
+			return err
+		}
+		p.guard = &guard{id: img.Guard.ID, limiter: limiter}
+	}
+	for _, id := range p.ids() {
+		m.names[id] = p.Name
+	}
+	return nil
+}
+
+func (img *PolicyImage) save(_ *Machine, p *policyState) error {
+	limiter := img.Guard.Limiter[:0]
+	if p == nil {
+		*img = PolicyImage{Policy: policy.Policy{Name: img.Name}}
+		return nil
+	}
+	*img = PolicyImage{Policy: p.Policy, Exists: true, ID: p.id, Since: p.since, Closed: p.closed, Deleted: p.deleted, States: p.states, PastPool: p.past.name, PastPeriod: p.past.period, PastEnd: p.past.end}
+	switch {
+	case p.guard == nil:
+	case p.guard.retired:
+		img.Guard = GuardImage{ID: p.guard.id, Retired: true, Limiter: limiter}
+	default:
+		img.Guard = GuardImage{ID: p.guard.id, Limiter: p.guard.limiter.Append(limiter)}
+	}
+	return nil
+}
+
+// An EdgeImage is the session of the edge with an ID.
+type EdgeImage struct {
+	ID          string
+	Exists      bool
+	Incarnation uint64
+	Replaced    [4]uint64
+	Holder      escrow.HolderID
+	Previous    escrow.HolderID // the holder before Holder; 0 if there was none
+	Seq         uint64
+	Seen        clock.Millis
+}
+
+func (img *EdgeImage) key(*Machine) []byte { return []byte(img.ID) }
+
+func (img *EdgeImage) exists() bool { return img.Exists }
+
+func (img *EdgeImage) load(_ *Machine, s *session) error {
+	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Previous, img.Seq, img.Seen, false}
+	return nil
+}
+
+func (img *EdgeImage) save(_ *Machine, s *session) error {
+	*img = EdgeImage{ID: img.ID}
+	if s != nil {
+		*img = EdgeImage{img.ID, true, s.incarnation, s.replaced, s.holder, s.previous, s.seq, s.seen}
+	}
+	return nil
+}
+
+// A BudgetImage is the ledger of a Key under the policy with the id PolicyID.
+type BudgetImage struct {
+	BudgetState
+	Exists   bool
+	PolicyID uint32
+}
+
+func (img *BudgetImage) key(m *Machine) []byte { return m.budgetKey(img.PolicyID, []byte(img.Key)) }
+
+func (img *BudgetImage) exists() bool { return img.Exists }
+
+func (img *BudgetImage) load(m *Machine, b *budget) error {
+	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, longest: uint32(img.Longest), debt: img.Debt}
+	for _, h := range img.Holders {
+		if err := b.Ledger.Load(h.Holder, h.Allotment); err != nil {
+			return err
+		}
+		b.Expect(h.Holder, h.Expect)
+	}
+	b.SetCapacity(img.Capacity) // NB: what holders expect may be more than a lowered one
+	if err := b.LoadPast(img.Past); err != nil {
+		return err
+	}
+	if err := b.LoadUnheld(img.Taken, img.Given); err != nil {
+		return err
+	}
+	p := m.policies.Edit([]byte(m.names[img.PolicyID]))
+	if p == nil {
+		return fmt.Errorf("policy %d: %w", img.PolicyID, ErrUnknownPolicy)
+	}
+	p.Counters.add(&b.Ledger)
+	return nil
+}
+
+func (img *BudgetImage) save(m *Machine, b *budget) error {
+	*img = BudgetImage{BudgetState: BudgetState{Key: img.Key, Holders: img.Holders[:0]}, PolicyID: img.PolicyID}
+	if b == nil {
+		return nil
+	}
+	img.Exists = true
+	img.fill(m.names[b.policy], b)
+	return b.Check()
+}
+
+// A CellImage is the cell of a Key under the policy whose cells have the id
+// States.
+type CellImage struct {
+	States uint32
+	Key    string
+	Exists bool
+	State  []byte // strategy.State.Append
+}
+
+func (img *CellImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
+
+func (img *CellImage) exists() bool { return img.Exists }
+
+func (img *CellImage) load(m *Machine, c *cell) error {
+	s, _, err := strategy.Decode(img.State)
+	*c = cell{s, img.States}
+	return err
+}
+
+func (img *CellImage) save(_ *Machine, c *cell) error {
+	if img.Exists, img.State = c != nil, img.State[:0]; c != nil {
+		img.State = c.Append(img.State)
+	}
+	return nil
+}
+
+// A MeterImage is the meter of a Key under the policy whose meters have the id
+// States.
+type MeterImage struct {
+	States uint32
+	Key    string
+	Exists bool
+	escrow.Meter
+}
+
+func (img *MeterImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
+
+func (img *MeterImage) exists() bool { return img.Exists }
+
+func (img *MeterImage) load(m *Machine, x *meter) error {
+	*x = meter{img.Meter, img.States}
+	return nil
+}
+
+func (img *MeterImage) save(_ *Machine, x *meter) error {
+	if img.Exists, img.Meter = x != nil, (escrow.Meter{}); x != nil {
+		img.Meter = x.Meter
+	}
+	return nil
+}
+
+// A PoolImage is the shared meter of one Key. All policies with this Pool and this Period use it.
+type PoolImage struct {
+	Pool   string
+	Period clock.Millis
+	Key    string
+	Exists bool
+	escrow.Meter
+}
+
+func (img *PoolImage) id(m *Machine) []byte {
+	m.scratch = poolID(m.scratch[:0], img.Pool, img.Period)
+	return m.scratch
+}
+
+func (img *PoolImage) key(m *Machine) []byte {
+	m.scratch = append(img.id(m), img.Key...)
+	return m.scratch
+}
+
+func (img *PoolImage) exists() bool { return img.Exists }
+
+func (img *PoolImage) load(m *Machine, x *poolMeter) error {
+	*x = poolMeter{img.Meter, m.poolOf(img.id(m))}
+	x.pool.keys++
+	return nil
+}
+
+func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
+	if img.Exists, img.Meter = x != nil, (escrow.Meter{}); x != nil {
+		img.Meter = x.Meter
+	}
+	return nil
+}
+
+// An AccountImage is the account of the tenant Key of the policy whose accounts have the id
+// States.
+type AccountImage struct {
+	States uint32
+	Key    string
+	Exists bool
+	fair.Account
+}
+
+func (img *AccountImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
+
+func (img *AccountImage) exists() bool { return img.Exists }
+
+func (img *AccountImage) load(_ *Machine, a *account) error {
+	*a = account{Account: img.Account, policy: img.States}
+	return nil
+}
+
+func (img *AccountImage) save(_ *Machine, a *account) error {
+	if img.Exists, img.Account = a != nil, (fair.Account{}); a != nil {
+		img.Account = a.Plain()
+	}
+	return nil
+}
+
+// A SlotImage is the slot with this Fence.
+type SlotImage struct {
+	Fence      uint64
+	Exists     bool
+	Nonce      [16]byte
+	Guard      uint32 // GuardImage.ID
+	AtAcquire  int64
+	Start, End clock.Millis
+}
+
+// LeaseID returns the lease id of the slot.
+func (s *SlotImage) LeaseID() string { return leaseID(s.Fence, s.Nonce) }
+
+func (s *SlotImage) key(m *Machine) []byte { return m.slotKey(s.Fence) }
+
+func (s *SlotImage) exists() bool { return s.Exists }
+
+func (s *SlotImage) load(m *Machine, v *heldSlot) error {
+	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End}
+	if p := m.owner(s.Guard); p == nil || p.guard == nil || p.guard.id != s.Guard {
+		return fmt.Errorf("id %d is not that of a guard", s.Guard)
+	}
+	m.guardOf(v).inflight++
+	return nil
+}
+
+func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
+	*s = SlotImage{Fence: s.Fence}
+	if v != nil {
+		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.atAcquire, v.start, v.end}
+	}
+	return nil
+}
+
+// An AnswerImage is what is remembered of the Once with an ID.
+type AnswerImage struct {
+	ID     OnceID
+	Exists bool
+	Asked  uint64 // hash of its command
+	End    clock.Millis
+	Reply  string // as the snapshot has it
+}
+
+func (img *AnswerImage) key(*Machine) []byte { return img.ID[:] }
+
+func (img *AnswerImage) exists() bool { return img.Exists }
+
+func (img *AnswerImage) load(m *Machine, a *answered) error {
+	*a = answered{asked: img.Asked, end: img.End, reply: img.Reply}
+	a.weigh(&m.work)
+	return nil
+}
+
+func (img *AnswerImage) save(_ *Machine, a *answered) error {
+	*img = AnswerImage{ID: img.ID}
+	if a != nil {
+		*img = AnswerImage{img.ID, true, a.asked, a.end, a.reply}
+	}
+	return nil
+}
