@@ -150,7 +150,7 @@ var auditedCommand = command{
 	kind: KindAudited,
 	read: func(r *reader) Command { return r.auditedCommand() },
 	skip: func(r *reader) { r.auditedCommand() },
-	run:  (*Machine).audited,
+	run:  func(m *Machine, r *reader, res *Result) error { return m.audit.runAudited(r, res) },
 }
 
 func (r *reader) auditedCommand() *Audited {
@@ -168,36 +168,36 @@ func (r *reader) auditedCommand() *Audited {
 	return c
 }
 
-// audited executes a command and keeps the record of it.
-func (m *Machine) audited(r *reader, res *Result) error {
+// runAudited executes a command and keeps the record of it.
+func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	do := *r
 	c := r.auditedCommand()
 	if r.err != nil {
 		return r.err
 	}
 	a := AuditRecord{Note: c.Note}
-	if c.Do == nil && m.ended(&a) {
+	if c.Do == nil && e.alreadyEnded(&a) {
 		return nil
 	}
 	if c.Do == nil {
-		res.Audit = m.keepRecord(&a)
+		res.Audit = e.addRecord(&a)
 		return nil
 	}
 	change, isPolicies := c.Do.(Policies)
 	if isPolicies {
-		a.Changes, a.More = m.edits(change)
+		a.Changes, a.More = e.describeChanges(change)
 	}
-	version := m.version
-	err := do.command().run(m, &do, res)
+	version := e.m.version
+	err := do.command().run(e.m, &do, res)
 	switch {
 	case err != nil:
 		return err
 	case res.Err != nil:
 		a.Outcome, a.refusal = AuditRefused, refusalOf(res.Err)
-	case isPolicies && m.version == version:
+	case isPolicies && e.m.version == version:
 		return nil
 	}
-	res.Audit = m.keepRecord(&a)
+	res.Audit = e.addRecord(&a)
 	return nil
 }
 
@@ -225,27 +225,27 @@ type PolicyChange struct{ Before, After *policy.Policy }
 // some times more in memory.
 const maxEditBytes = 32 << 10
 
-// edits returns what a change does to each policy, as far as there is room for it, and how
+// describeChanges returns what a change does to each policy, as far as there is room for it, and how
 // many are left out.
-func (m *Machine) edits(c Policies) (all []PolicyChange, more int) {
+func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int) {
 	size := 0
 	note := func(name string, after *policy.Policy) {
-		e := PolicyChange{After: after}
-		if old := m.policies.Get([]byte(name)); old != nil && !old.deleted {
+		change := PolicyChange{After: after}
+		if old := e.m.policies.Get([]byte(name)); old != nil && !old.deleted {
 			if after != nil && old.Policy == *after {
 				return
 			}
 			before := old.Policy
-			e.Before = &before
+			change.Before = &before
 		}
-		if e.Before == nil && after == nil {
+		if change.Before == nil && after == nil {
 			return // it will be refused
 		}
-		if size += len(appendChange(nil, &e)); size > maxEditBytes || more > 0 {
+		if size += len(appendChange(nil, &change)); size > maxEditBytes || more > 0 {
 			more++
 			return
 		}
-		all = append(all, e)
+		all = append(all, change)
 	}
 	for i := range c.Put {
 		after := c.Put[i]

@@ -11,6 +11,21 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
+// auditEngine keeps the audit log. Its records form two rings: one for callers who had the right to
+// make their request, and one for callers who were denied. A new record drops the oldest records of
+// its ring that exceed the ring's bounds. A ring that once had a record always has one.
+type auditEngine struct {
+	m *Machine // nil in a View
+
+	records *cow.Table[AuditRecord] // by number
+
+	// Derived from the records.
+	last  uint64 // the number of the newest record
+	rings [2]auditRing
+}
+
+func newAuditEngine(m *Machine) auditEngine { return auditEngine{m: m} }
+
 // An AuditRecord is what the cluster keeps of a change that a person asked for. Records
 // never change.
 type AuditRecord struct {
@@ -26,15 +41,6 @@ type AuditRecord struct {
 	size    int    // bytes in a snapshot; made from the rest
 }
 
-// audits are the audit records in two rings: those of who may ask for what they ask, and
-// those of who was denied. A new record drops the oldest ones of its ring that are too
-// many. A ring that once had a record always has one.
-type audits struct {
-	*cow.Table[AuditRecord] // by number
-	last                    uint64
-	rings                   [2]auditRing // made from the table
-}
-
 type auditRing struct {
 	numbers []uint64 // of its records, in their order
 	bytes   int
@@ -44,17 +50,20 @@ type auditRing struct {
 // deniedShare is how much smaller the ring of those who were denied is.
 const deniedShare = 10
 
-var auditEngine = records[AuditRecord]{
+var auditTable = tableSpec[AuditRecord]{
 	name: "audit record", record: recordAudit, shards: auditShards,
-	table:  func(s *state) **cow.Table[AuditRecord] { return &s.audits.Table },
+	table:  func(s *state) **cow.Table[AuditRecord] { return &s.audit.records },
 	append: func(b []byte, _ string, a *AuditRecord) []byte { return appendRecord(b, a) },
 	read: func(_ *loader, r *reader) ([]byte, *AuditRecord) {
 		a := r.auditRecord()
 		return numberKey(a.Number), a
 	},
-	valid: (*Machine).checkRecord,
-	image: func(*Image, int) imageOf[AuditRecord] { return nil }, // the explorer has none
-	hooks: hooks{commands: []command{auditedCommand}, unheld: true, remake: (*Machine).remakeRings, check: (*Machine).checkRings},
+	valid: func(m *Machine, key string, a *AuditRecord) error { return m.audit.checkRecord(key, a) },
+	hooks: hooks{
+		unheld: true,
+		remake: func(m *Machine) { m.audit.rebuildRings() },
+		check:  func(m *Machine) error { return m.audit.checkRings() },
+	},
 }
 
 func numberKey(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }
@@ -84,18 +93,18 @@ func (r *reader) auditRecord() *AuditRecord {
 	return a
 }
 
-func (m *Machine) ringOf(a *AuditRecord) *auditRing {
+func (e *auditEngine) ringOf(a *AuditRecord) *auditRing {
 	if a.Denied {
-		return &m.audits.rings[1]
+		return &e.rings[1]
 	}
-	return &m.audits.rings[0]
+	return &e.rings[0]
 }
 
-// ended reports whether a record ends one that has an end already: a leader that lost
+// alreadyEnded reports whether a record ends one that has an end already: a leader that lost
 // leadership and the next one may both say how a change ended.
-func (m *Machine) ended(a *AuditRecord) (before bool) {
+func (e *auditEngine) alreadyEnded(a *AuditRecord) (before bool) {
 	if a.Ends != 0 {
-		m.Audits(a.Ends, func(b *AuditRecord) bool {
+		e.listRecords(a.Ends, func(b *AuditRecord) bool {
 			before = b.Ends == a.Ends
 			return !before
 		})
@@ -103,63 +112,62 @@ func (m *Machine) ended(a *AuditRecord) (before bool) {
 	return before
 }
 
-// keepRecord numbers a record, keeps it, and drops those for which there is no room any
+// addRecord numbers a record, keeps it, and drops those for which there is no room any
 // more.
-func (m *Machine) keepRecord(a *AuditRecord) uint64 {
-	ring := m.ringOf(a)
-	m.audits.last++
+func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
+	ring := e.ringOf(a)
+	e.last++
 	ring.ever++
-	a.Number, a.Index, a.At, a.nth = m.audits.last, m.index, m.now, ring.ever
+	a.Number, a.Index, a.At, a.nth = e.last, e.m.index, e.m.now, ring.ever
 	a.size = len(appendRecord(nil, a))
-	m.audits.Put(numberKey(a.Number), a)
+	e.records.Put(numberKey(a.Number), a)
 	ring.numbers, ring.bytes = append(ring.numbers, a.Number), ring.bytes+a.size
-	most, bytes := m.settings.MaxAudits, m.settings.MaxAuditBytes
+	most, bytes := e.m.settings.MaxAudits, e.m.settings.MaxAuditBytes
 	if a.Denied {
 		most, bytes = max(1, most/deniedShare), bytes/deniedShare
 	}
 	for len(ring.numbers) > 1 && (len(ring.numbers) > most || ring.bytes > bytes) {
 		key := numberKey(ring.numbers[0])
-		ring.bytes -= m.audits.Get(key).size
-		m.audits.Delete(key)
+		ring.bytes -= e.records.Get(key).size
+		e.records.Delete(key)
 		ring.numbers = ring.numbers[1:]
 	}
-	m.out.Audited = true
+	e.m.out.Audited = true
 	return a.Number
 }
 
-// remakeRings makes the rings from the records.
-func (m *Machine) remakeRings() {
-	all := &m.audits
-	if all.Len() == 0 && all.last == 0 {
+// rebuildRings makes the rings from the records.
+func (e *auditEngine) rebuildRings() {
+	if e.records.Len() == 0 && e.last == 0 {
 		return
 	}
-	all.last, all.rings = 0, [2]auditRing{}
-	for _, a := range all.Sorted() {
-		ring := m.ringOf(a)
+	e.last, e.rings = 0, [2]auditRing{}
+	for _, a := range e.records.Sorted() {
+		ring := e.ringOf(a)
 		ring.numbers, ring.bytes, ring.ever = append(ring.numbers, a.Number), ring.bytes+a.size, max(ring.ever, a.nth)
-		all.last = max(all.last, a.Number)
+		e.last = max(e.last, a.Number)
 	}
-	for i := range all.rings {
-		slices.Sort(all.rings[i].numbers)
+	for i := range e.rings {
+		slices.Sort(e.rings[i].numbers)
 	}
 }
 
-func (m *Machine) checkRecord(key string, a *AuditRecord) error {
-	if key != string(numberKey(a.Number)) || a.Number == 0 || a.nth == 0 || a.nth > a.Number || a.Index > m.index {
+func (e *auditEngine) checkRecord(key string, a *AuditRecord) error {
+	if key != string(numberKey(a.Number)) || a.Number == 0 || a.nth == 0 || a.nth > a.Number || a.Index > e.m.index {
 		return fmt.Errorf("audit record %d, the %d. of its ring, of entry %d at %d, lies under %x", a.Number, a.nth, a.Index, a.At, key)
 	}
 	return nil
 }
 
 // checkRings checks that each ring has the newest of its records, without a gap.
-func (m *Machine) checkRings() error {
+func (e *auditEngine) checkRings() error {
 	var errs []error
 	kept := 0
-	for i := range m.audits.rings {
-		ring, bytes := &m.audits.rings[i], 0
+	for i := range e.rings {
+		ring, bytes := &e.rings[i], 0
 		kept += len(ring.numbers)
 		for j, n := range ring.numbers {
-			a := m.audits.Get(numberKey(n))
+			a := e.records.Get(numberKey(n))
 			if a == nil || a.nth != ring.ever-uint64(len(ring.numbers)-1-j) || a.Denied != (i == 1) || a.size != len(appendRecord(nil, a)) {
 				return fmt.Errorf("audit record %d is not the one at place %d of ring %d", n, j, i)
 			}
@@ -169,8 +177,8 @@ func (m *Machine) checkRings() error {
 			errs = append(errs, fmt.Errorf("audit records of %d bytes are counted as %d", bytes, ring.bytes))
 		}
 	}
-	if kept != m.audits.Len() || m.audits.last != m.audits.rings[0].ever+m.audits.rings[1].ever {
-		errs = append(errs, fmt.Errorf("%d audit records, the last is %d, and the rings have %d", m.audits.Len(), m.audits.last, kept))
+	if kept != e.records.Len() || e.last != e.rings[0].ever+e.rings[1].ever {
+		errs = append(errs, fmt.Errorf("%d audit records, the last is %d, and the rings have %d", e.records.Len(), e.last, kept))
 	}
 	return errors.Join(errs...)
 }
@@ -185,26 +193,30 @@ type AuditStock struct {
 // Audits calls f with the audit records whose number is above after, in their order, until
 // it returns false. The records are shared: do not change them.
 func (m *Machine) Audits(after uint64, f func(*AuditRecord) bool) AuditStock {
-	a := &m.audits
+	return m.audit.listRecords(after, f)
+}
+
+// listRecords implements Machine.Audits.
+func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) AuditStock {
 	var left [2][]uint64
-	for i := range a.rings {
-		numbers := a.rings[i].numbers
+	for i := range e.rings {
+		numbers := e.rings[i].numbers
 		from, _ := slices.BinarySearch(numbers, after+1)
 		left[i] = numbers[from:]
 	}
-	missed := a.last - min(after, a.last) - uint64(len(left[0])+len(left[1]))
+	missed := e.last - min(after, e.last) - uint64(len(left[0])+len(left[1]))
 	for len(left[0])+len(left[1]) > 0 {
 		i := 0
 		if len(left[0]) == 0 || len(left[1]) > 0 && cmp.Less(left[1][0], left[0][0]) {
 			i = 1
 		}
-		if !f(a.Get(numberKey(left[i][0]))) {
+		if !f(e.records.Get(numberKey(left[i][0]))) {
 			break
 		}
 		left[i] = left[i][1:]
 	}
 	dropped := func(r *auditRing) uint64 { return r.ever - uint64(len(r.numbers)) }
-	return AuditStock{Last: a.last, Dropped: dropped(&a.rings[0]), DroppedDenied: dropped(&a.rings[1]), Missed: missed}
+	return AuditStock{Last: e.last, Dropped: dropped(&e.rings[0]), DroppedDenied: dropped(&e.rings[1]), Missed: missed}
 }
 
 // Size returns the bytes that a record takes in a snapshot.

@@ -8,6 +8,44 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
+// Kind identifies a command in the log. Numbers are never reused.
+type Kind uint8
+
+const (
+	KindGenesis  Kind = 1
+	KindStep     Kind = 2
+	KindExchange Kind = 3
+	KindPolicies Kind = 4
+	KindDigest   Kind = 5
+	KindAlarm    Kind = 6
+
+	KindCheck     Kind = 7
+	KindReserve   Kind = 8
+	KindDebit     Kind = 9
+	KindAdmit     Kind = 10
+	KindRelease   Kind = 11
+	KindHeartbeat Kind = 12
+	KindOnce      Kind = 13
+	KindRaise     Kind = 14
+	KindRecover   Kind = 15
+	KindAudited   Kind = 16
+	KindAcquire   Kind = 17
+	KindGiveUp    Kind = 18
+	KindUses      Kind = 19
+
+	KindRegionExchange Kind = 20
+	KindChangeRegion   Kind = 21
+	KindLink           Kind = 22
+	KindUnlink         Kind = 23
+	KindMirror         Kind = 30
+	KindGiveBack       Kind = 31
+
+	KindStack   Kind = 24
+	KindConsume Kind = 40
+
+	KindTrial Kind = 255 // see Trial
+)
+
 // A Command is one thing that the state machine is told to do. A log entry holds a
 // batch of them. The types are those below and those of the engines.
 //
@@ -66,6 +104,7 @@ var machineCommands = []command{
 	}),
 	commandOf(KindAlarm, (*reader).alarm, itself, (*Machine).alarm),
 	byHand(commandOf(KindRaise, func(*reader) Raise { return Raise{} }, itself, (*Machine).raise)),
+	policiesCommand,
 	recoverCommand,
 	trialCommand,
 }
@@ -133,8 +172,8 @@ func (m *Machine) genesis(c Genesis) Result {
 	m.advance(c.At)
 	if c.Asked != (Note{}) {
 		a := AuditRecord{Note: c.Asked}
-		a.Changes, a.More = m.edits(first)
-		m.keepRecord(&a)
+		a.Changes, a.More = m.audit.describeChanges(first)
+		m.audit.addRecord(&a)
 	}
 	return m.applyPolicies(first)
 }

@@ -31,32 +31,32 @@ func (g *guard) clone() *guard {
 	return &c
 }
 
-// enactGuard follows a change of a policy. If the policy still limits concurrency, slots
+// applyPolicy follows a change of a policy. If the policy still limits concurrency, slots
 // stay held and the estimate moves into the new bounds. Otherwise the guard is retired.
-func (m *Machine) enactGuard(p *policyState, _ *policy.Policy) {
+func (e *concurrencyEngine) applyPolicy(p *policyState) {
 	switch {
 	case p.deleted || p.Kind != policy.Guarded:
-		m.retireGuard(p)
+		e.retireGuard(p)
 	case p.guard == nil:
-		p.guard = &guard{id: m.newID(p.Name), limiter: concurrency.New(p.Guard)}
+		p.guard = &guard{id: e.m.newID(p.Name), limiter: concurrency.New(p.Guard)}
 	case p.guard.retired:
 		p.guard.retired, p.guard.limiter = false, concurrency.New(p.Guard)
 	default:
 		p.guard.limiter.Reconfigure(p.Guard)
-		m.serveAll(p)
+		e.serveAllQueues(p)
 	}
 }
 
 // retireGuard ends the concurrency limit of a policy. Slots, permits and shares cannot be
 // renewed any more, and end within SlotTTL and MaxTicketTTL. Nobody waits any more.
-func (m *Machine) retireGuard(p *policyState) {
+func (e *concurrencyEngine) retireGuard(p *policyState) {
 	switch {
 	case p.guard == nil:
 	case p.guard.unused():
-		m.dropGuard(p)
+		e.dropGuard(p)
 	default:
 		p.guard.retired, p.guard.limiter = true, concurrency.Limiter{}
-		m.dismiss(p.guard.id)
+		e.dropWaiters(p.guard.id)
 	}
 }
 
@@ -65,30 +65,41 @@ func (g *guard) records() int64 { return g.inflight + g.tickets + g.ceilings }
 
 func (g *guard) unused() bool { return g.records() == 0 }
 
-func (m *Machine) dropGuard(p *policyState) {
-	delete(m.names, p.guard.id)
+func (e *concurrencyEngine) dropGuard(p *policyState) {
+	delete(e.m.names, p.guard.id)
 	p.guard = nil
 }
 
-// free ends a slot and tells its guard how long it was held.
-func (m *Machine) free(fence uint64, s *heldSlot, dropped bool) {
-	p := m.policies.Edit([]byte(m.names[s.guard]))
+// resetGuard follows a recovery, which has dropped all slots, tickets and shares of a policy.
+func (e *concurrencyEngine) resetGuard(p *policyState) {
+	if p.guard == nil {
+		return
+	}
+	p.guard.inflight, p.guard.tickets, p.guard.ceilings = 0, 0, 0
+	if p.guard.retired {
+		e.dropGuard(p)
+	}
+}
+
+// releaseSlot ends a slot and tells its guard how long it was held.
+func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool) {
+	p := e.m.policies.Edit([]byte(e.m.names[s.guard]))
 	g := p.guard
 	g.inflight--
 	if !g.retired {
-		g.limiter.Observe(m.now, m.now-s.start, s.atAcquire, dropped)
+		g.limiter.Observe(e.m.now, e.m.now-s.start, s.atAcquire, dropped)
 	} else if g.unused() {
-		m.dropGuard(p)
+		e.dropGuard(p)
 	}
-	m.slots.Delete(m.slotKey(fence))
+	e.slots.Delete(e.slotKey(fence))
 	if g.tickets+g.ceilings > 0 {
-		m.serveNext(g.id, "")
+		e.serveNext(g.id, "")
 	}
 }
 
 // guardOf returns the guard that a slot is of, for writing.
-func (m *Machine) guardOf(s *heldSlot) *guard {
-	return m.policies.Edit([]byte(m.names[s.guard])).guard
+func (e *concurrencyEngine) guardOf(s *heldSlot) *guard {
+	return e.m.policies.Edit([]byte(e.m.names[s.guard])).guard
 }
 
 func appendGuardState(b []byte, g *guard) []byte {

@@ -11,7 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bug"
-	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // A ceiling says which edges have shares of the concurrency limit of one key. It exists only
@@ -24,52 +23,48 @@ type ceiling struct {
 	estimate int64   // the aggregate of the edges' own estimates, 0 without any
 	portion  portion // in a region, under a policy of the root
 
-	lookAt clock.Millis // its place in ceilings.ends, 0 for none; not part of the state
+	lookAt clock.Millis // its place in shareEnds, 0 for none; not part of the state
 }
 
-// ceilings are all ceilings, with the order in which their shares may end.
-type ceilings struct {
-	*cow.Table[ceiling]
-	ends deadline.Heap[clock.Millis, ceilingID]
-}
-
-// ceilingEngine keeps the shares that edges have of concurrency limits.
-var ceilingEngine = records[ceiling]{
+// ceilingTable keeps the shares that edges have of concurrency limits.
+var ceilingTable = tableSpec[ceiling]{
 	name: "ceiling", record: recordCeiling, shards: edgeShards,
-	table:  func(s *state) **cow.Table[ceiling] { return &s.ceilings.Table },
+	table:  func(s *state) **cow.Table[ceiling] { return &s.concurrency.ceilings },
 	part:   func(c *ceiling) { c.Ceiling = c.Clone() },
 	append: appendCeiling,
 	read:   (*loader).ceiling,
-	valid:  (*Machine).checkCeiling,
+	valid:  func(m *Machine, key string, c *ceiling) error { return m.concurrency.checkCeiling(key, c) },
 	owner:  func(c *ceiling) uint32 { return c.guard },
 	tally:  func(c *counters, _ *ceiling) { c.states++ },
 	step:   func(c *ceiling, before, now clock.Millis) { c.Step(now - before) },
-	image:  func(*Image, int) imageOf[ceiling] { return nil }, // the explorer has share.Ceiling itself
-	hooks:  hooks{commands: []command{usesCommand}, keyed: true, begin: (*Machine).endShares, remake: (*Machine).queueCeilings},
+	hooks: hooks{
+		keyed:  true,
+		remake: func(m *Machine) { m.concurrency.rebuildShareExpiry() },
+	},
 }
 
 // ceilingKey builds the key of a ceiling in the scratch buffer.
-func (m *Machine) ceilingKey(guard uint32, key string) []byte {
-	m.scratch = append(binary.BigEndian.AppendUint32(m.scratch[:0], guard), key...)
-	return m.scratch
+func (e *concurrencyEngine) ceilingKey(guard uint32, key string) []byte {
+	e.key = append(binary.BigEndian.AppendUint32(e.key[:0], guard), key...)
+	return e.key
 }
 
-// ceilingOf returns the ceiling of a key for writing, nil if no edge has a share of it. The
+// editCeiling returns the ceiling of a key for writing, nil if no edge has a share of it. The
 // ceiling knows the present limit, slots and queue.
-func (m *Machine) ceilingOf(p *policyState, key string) *ceiling {
+func (e *concurrencyEngine) editCeiling(p *policyState, key string) *ceiling {
 	if p.guard.ceilings == 0 {
 		return nil
 	}
-	c := m.ceilings.Edit(m.ceilingKey(p.guard.id, key))
+	c := e.ceilings.Edit(e.ceilingKey(p.guard.id, key))
 	if c == nil {
 		return nil
 	}
-	limit, slots := m.limitOf(p, c), m.taken(p, key)
-	first, all := m.queues.line(p.guard.id, key).waiting()
+	limit, slots := p.concurrencyLimit(c, e.m.now), e.heldPermits(p, key)
+	first, all := e.queues.line(p.guard.id, key).waiting()
 	if bug.Planted(bug.SharesApart) {
 		slots = 0
 	}
-	m.turn(c, func(t *share.Turn) {
+	e.changeCeiling(c, func(t *share.Turn) {
 		// NB: each call may give shares out. So what leaves less room comes first.
 		c.SetSlots(t, max(c.Slots, slots))
 		c.SetLimit(t, limit)
@@ -79,14 +74,14 @@ func (m *Machine) ceilingOf(p *policyState, key string) *ceiling {
 	return c
 }
 
-// limitOf returns how many requests of a key may be in flight now. c is its ceiling, or nil.
-func (s *state) limitOf(p *policyState, c *ceiling) int64 {
+// concurrencyLimit returns how many requests of a key may be in flight now. c is its ceiling, or nil.
+func (p *policyState) concurrencyLimit(c *ceiling, now clock.Millis) int64 {
 	g, others := p.guard, p.guard.ceilings
 	if c != nil && c.key == "" {
 		others--
 	}
 	switch {
-	case g.retired, p.sealed(nil, s.now) && !p.ledger: // with windows the charge denies it
+	case g.retired, p.sealed(nil, now) && !p.ledger: // with windows the charge denies it
 		return 0
 	case !p.Guard.PerKey && others > 0: // it had a limit for each key, and shares of those have not ended
 		return 0
@@ -100,19 +95,19 @@ func (s *state) limitOf(p *policyState, c *ceiling) int64 {
 	return g.limiter.Ceiling()
 }
 
-// turn lets change call the methods of a ceiling, and adds the shares that it changed to the
+// changeCeiling lets change call the methods of a ceiling, and adds the shares that it changed to the
 // outcome. Generations are fencing tokens, too: they come from the same counter as those of
 // permits.
-func (m *Machine) turn(c *ceiling, change func(*share.Turn)) {
-	t, before := &m.work.turn, share.Generation(max(m.token, uint64(m.now)*1000))
-	t.Now, t.Newest, t.Pushes = m.now, before, t.Pushes[:0]
+func (e *concurrencyEngine) changeCeiling(c *ceiling, change func(*share.Turn)) {
+	t, before := &e.turn, share.Generation(max(e.m.token, uint64(e.m.now)*1000))
+	t.Now, t.Newest, t.Pushes = e.m.now, before, t.Pushes[:0]
 	if change(t); t.Newest > before {
-		m.token = uint64(t.Newest)
+		e.m.token = uint64(t.Newest)
 	}
 	for _, s := range t.Pushes {
 		if to := c.Member(s.Holder); to != nil {
 			c.portion.widen(&s)
-			m.out.Pushes = append(m.out.Pushes, Push{Edge: to.Name, Policy: m.names[c.guard], Key: c.key, Share: s})
+			e.m.out.Pushes = append(e.m.out.Pushes, Push{Edge: to.Name, Policy: e.m.names[c.guard], Key: c.key, Share: s})
 		}
 	}
 }
@@ -124,48 +119,59 @@ type Push struct {
 }
 
 // refuseSlots counts that n slots or permits were refused, and has edges make room for more.
-func (m *Machine) refuseSlots(p *policyState, key string, n int64) {
+func (e *concurrencyEngine) refuseSlots(p *policyState, key string, n int64) {
 	p.Counters.refused++
-	if c := m.ceilingOf(p, key); c != nil {
-		m.turn(c, func(t *share.Turn) { c.Refuse(t, n) })
+	if c := e.editCeiling(p, key); c != nil {
+		e.changeCeiling(c, func(t *share.Turn) { c.Refuse(t, n) })
 	}
 }
 
-// membersChanged follows a change of the edges of a ceiling, or of what they report. It drops
+// applyMemberChange follows a change of the edges of a ceiling, or of what they report. It drops
 // a ceiling without edges, so c must not be used afterwards.
-func (m *Machine) membersChanged(p *policyState, c *ceiling) {
+func (e *concurrencyEngine) applyMemberChange(p *policyState, c *ceiling) {
 	id, key := c.guard, c.key
 	switch {
 	case len(c.Members()) == 0:
-		m.ceilings.Delete(m.ceilingKey(id, key))
+		e.ceilings.Delete(e.ceilingKey(id, key))
 		if p.guard.ceilings--; p.guard.retired && p.guard.unused() {
-			m.dropGuard(p)
+			e.dropGuard(p)
 		}
 	case p.Guard.Aggregate != "" && c.Events == 0: // as seldom as the ceiling is divided anew
-		estimates := m.work.estimates[:0]
+		estimates := e.estimates[:0]
 		for _, x := range c.Members() {
 			if x.Estimate > 0 {
 				estimates = append(estimates, x.Estimate)
 			}
 		}
-		c.estimate, m.work.estimates = p.Guard.Aggregate.Of(estimates), estimates
+		c.estimate, e.estimates = p.Guard.Aggregate.Of(estimates), estimates
 	}
-	m.serveNext(id, key)
+	e.serveNext(id, key)
 }
 
-func (m *Machine) checkCeiling(_ string, c *ceiling) error {
-	if p := m.owner(c.guard); p == nil || p.guard == nil || p.guard.id != c.guard {
+// expireRegionShares ends the shares that this region has from its parent. Their sizes stay in force,
+// but no share of an edge is renewed until the parent replies again.
+func (e *concurrencyEngine) expireRegionShares() {
+	e.ceilings.EditAll(func(c *ceiling) { c.portion.ttl = 0 })
+}
+
+// dropRegionShares forgets the shares that this region has from its parent.
+func (e *concurrencyEngine) dropRegionShares() {
+	e.ceilings.EditAll(func(c *ceiling) { c.portion = portion{} })
+}
+
+func (e *concurrencyEngine) checkCeiling(_ string, c *ceiling) error {
+	if p := e.m.owner(c.guard); p == nil || p.guard == nil || p.guard.id != c.guard {
 		return fmt.Errorf("ceiling %q: id %d is not that of a guard", c.key, c.guard)
 	}
 	if len(c.Members()) == 0 {
 		return fmt.Errorf("ceiling %q has no edges", c.key)
 	}
 	for _, x := range c.Members() {
-		if x.End <= m.now || x.End > m.now+concurrency.MaxShareTTL {
-			return fmt.Errorf("ceiling %q: the share of %q until %d is over or lasts too long at %d", c.key, x.Name, x.End, m.now)
+		if x.End <= e.m.now || x.End > e.m.now+concurrency.MaxShareTTL {
+			return fmt.Errorf("ceiling %q: the share of %q until %d is over or lasts too long at %d", c.key, x.Name, x.End, e.m.now)
 		}
 	}
-	if err := c.Check(share.Generation(m.token)); err != nil {
+	if err := c.Check(share.Generation(e.m.token)); err != nil {
 		return fmt.Errorf("ceiling %q: %w", c.key, err)
 	}
 	return nil
@@ -205,7 +211,7 @@ func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
 	if c.Ceiling, err = share.Load(s, members, share.Generation(l.m.token)); err != nil {
 		r.fail(err.Error())
 	}
-	return l.m.ceilingKey(c.guard, c.key), c
+	return l.m.concurrency.ceilingKey(c.guard, c.key), c
 }
 
 // requests reads a number of requests in flight.

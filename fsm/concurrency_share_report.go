@@ -57,7 +57,7 @@ var usesCommand = command{
 	run: func(m *Machine, r *reader, res *Result) error {
 		head := *r
 		x := head.exchangeHead()
-		_ = m.exchange(r, res) // its error is that of r
+		_ = m.ledgers.runExchange(r, res) // its error is that of r
 		uses := r.uses()
 		if r.err != nil || res.Err != nil {
 			return r.err
@@ -66,7 +66,7 @@ var usesCommand = command{
 		for i := range uses {
 			uses[i].Seq, uses[i].Name = x.seq, name
 			_, uses[i].Lends = RegionOf(name)
-			if a := m.report(res.Session, &uses[i]); m.wanted {
+			if a := m.concurrency.applyReport(res.Session, &uses[i]); m.wanted {
 				res.Shares = append(res.Shares, a)
 			}
 		}
@@ -74,23 +74,23 @@ var usesCommand = command{
 	},
 }
 
-// report records one use of a holder.
-func (m *Machine) report(h escrow.HolderID, u *Use) UseAnswer {
-	p, err := m.anyOperand([]byte(u.Policy), policy.Acquire)
+// applyReport records one use of a holder.
+func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
+	p, err := e.m.anyOperand([]byte(u.Policy), policy.Acquire)
 	if err == nil {
 		err = p.takesKey(u.Key)
 	}
 	if err != nil {
 		return UseAnswer{Err: err}
 	}
-	pushes, none := len(m.out.Pushes), UseAnswer{Share: share.Share{Holder: h}}
-	c := m.ceilingOf(p, u.Key)
+	pushes, none := len(e.m.out.Pushes), UseAnswer{Share: share.Share{Holder: h}}
+	c := e.editCeiling(p, u.Key)
 	fresh := true
 	if c != nil && c.Member(h) != nil {
 		fresh = u.Seq > c.Member(h).Seq
-	} else if u.Leave || u.Seq < m.edges.Get([]byte(u.Name)).seq { // the edge may have left since
+	} else if s, _ := e.m.sessions.lookUp(u.Name); u.Leave || u.Seq < s.seq { // the edge may have left since
 		return none
-	} else if c, err = m.roomForSharer(p, u.Key, c); err != nil {
+	} else if c, err = e.roomForSharer(p, u.Key, c); err != nil {
 		return UseAnswer{Err: err}
 	}
 	terms := p.Guard.Among(len(c.Members()))
@@ -98,29 +98,29 @@ func (m *Machine) report(h escrow.HolderID, u *Use) UseAnswer {
 	if bug.Planted(bug.UseUnseen) {
 		u.InUse = 0
 	}
-	m.turn(c, func(t *share.Turn) { c.Report(t, h, u.Use, ttl) })
-	m.lookAt(c, m.now+ttl)
+	e.changeCeiling(c, func(t *share.Turn) { c.Report(t, h, u.Use, ttl) })
+	e.scheduleShareExpiry(c, e.m.now+ttl)
 	if p.inherited {
-		m.drawn(p, []byte(u.Key), Draw{Holder: h, Use: u})
+		e.m.drawn(p, []byte(u.Key), Draw{Holder: h, Use: u})
 	} else if fresh && u.RTT > 0 && p.Guard.Aggregate == "" {
-		p.guard.limiter.Observe(m.now, u.RTT, c.Busy(), u.Dropped)
+		p.guard.limiter.Observe(e.m.now, u.RTT, c.Busy(), u.Dropped)
 	}
-	if m.membersChanged(p, c); u.Leave {
+	if e.applyMemberChange(p, c); u.Leave {
 		return none
 	}
-	c = m.ceilingOf(p, u.Key)
-	others := slices.DeleteFunc(m.out.Pushes[pushes:], func(s Push) bool { return s.Holder == h }) // the answer says it
-	m.out.Pushes = m.out.Pushes[:pushes+len(others)]
+	c = e.editCeiling(p, u.Key)
+	others := slices.DeleteFunc(e.m.out.Pushes[pushes:], func(s Push) bool { return s.Holder == h }) // the answer says it
+	e.m.out.Pushes = e.m.out.Pushes[:pushes+len(others)]
 	a := UseAnswer{Share: c.Told(c.Member(h), ttl-clock.Resolution), Config: terms}
 	if p.inherited {
-		return m.within(c, a)
+		return e.m.within(c, a)
 	}
 	return a
 }
 
 // roomForSharer returns the ceiling of a key if one more edge can have a share of it. c is
 // that ceiling, or nil if it must be made.
-func (m *Machine) roomForSharer(p *policyState, key string, c *ceiling) (*ceiling, error) {
+func (e *concurrencyEngine) roomForSharer(p *policyState, key string, c *ceiling) (*ceiling, error) {
 	switch {
 	case c != nil && len(c.Members()) >= maxSharers:
 		return nil, fmt.Errorf("policy: %d edges have a share of %q, the maximum: %w", maxSharers, p.Name, ErrExhausted)
@@ -129,12 +129,12 @@ func (m *Machine) roomForSharer(p *policyState, key string, c *ceiling) (*ceilin
 	case p.guard.ceilings >= int64(p.MaxKeys):
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w", p.guard.ceilings, p.Name, ErrExhausted)
 	}
-	if err := m.roomForRecord(); err != nil {
+	if err := e.m.roomForRecord(); err != nil {
 		return nil, err
 	}
-	m.ceilings.Put(m.ceilingKey(p.guard.id, key), &ceiling{guard: p.guard.id, key: key})
+	e.ceilings.Put(e.ceilingKey(p.guard.id, key), &ceiling{guard: p.guard.id, key: key})
 	p.guard.ceilings++
-	return m.ceilingOf(p, key), nil
+	return e.editCeiling(p, key), nil
 }
 
 func appendUses(b []byte, uses []Use) []byte {

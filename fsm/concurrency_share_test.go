@@ -94,13 +94,13 @@ func givenOut(m *Machine, key string) (n, limit int64) {
 		return 0, 0
 	}
 	for _, k := range []string{"", "k"} {
-		if c := m.ceilingAt(p.guard, k); c != nil && (k == key || !p.Guard.PerKey) {
+		if c := m.concurrency.ceilingAt(p.guard, k); c != nil && (k == key || !p.Guard.PerKey) {
 			for _, x := range c.Members() {
 				n += x.High
 			}
 		}
 	}
-	return n + m.taken(p, key), int64(p.Guard.MaxLimit)
+	return n + m.concurrency.heldPermits(p, key), int64(p.Guard.MaxLimit)
 }
 
 // A report that arrives after the edge has left takes no share.

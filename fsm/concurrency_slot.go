@@ -8,7 +8,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // SlotTTL is how long a slot is held after its Admit, and after each Heartbeat
@@ -27,16 +26,10 @@ type heldSlot struct {
 	end       clock.Millis // when it is reclaimed
 }
 
-// slots are all slots with the queue in which they end.
-type slots struct {
-	*cow.Table[heldSlot]
-	endings endings
-}
-
-// slotEngine counts requests in flight.
-var slotEngine = records[heldSlot]{
+// slotTable counts requests in flight.
+var slotTable = tableSpec[heldSlot]{
 	name: "slot", record: recordSlot, shards: edgeShards,
-	table:  func(s *state) **cow.Table[heldSlot] { return &s.slots.Table },
+	table:  func(s *state) **cow.Table[heldSlot] { return &s.concurrency.slots },
 	append: func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
 	read: func(_ *loader, r *reader) ([]byte, *heldSlot) {
 		return r.fixed(8), &heldSlot{
@@ -44,20 +37,14 @@ var slotEngine = records[heldSlot]{
 			end: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))),
 		}
 	},
-	valid: (*Machine).checkSlot,
+	valid: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
 	owner: func(s *heldSlot) uint32 { return s.guard },
 	tally: func(c *counters, _ *heldSlot) { c.states++ },
 	step:  func(s *heldSlot, before, now clock.Millis) { s.start, s.end = s.start+now-before, s.end+now-before },
 	image: images[heldSlot](func(img *Image) []SlotImage { return img.Slots }),
 	hooks: hooks{
-		commands: []command{admitCommand, releaseCommand, heartbeatCommand},
-		begin:    (*Machine).reclaim, remake: (*Machine).queueSlots, check: (*Machine).checkEndings,
-		enact: (*Machine).enactGuard, prepare: func(p *policyState) error {
-			if p.Kind != policy.Guarded {
-				return nil
-			}
-			return p.Guard.Validate()
-		},
+		remake: func(m *Machine) { m.concurrency.rebuildSlotExpiry() },
+		check:  func(m *Machine) error { return m.concurrency.checkSlotExpiry() },
 	},
 }
 
@@ -78,9 +65,9 @@ func leaseID(fence uint64, nonce [16]byte) string {
 }
 
 // slotKey builds the key of a slot in the scratch buffer.
-func (m *Machine) slotKey(fence uint64) []byte {
-	m.scratch = binary.BigEndian.AppendUint64(m.scratch[:0], fence)
-	return m.scratch
+func (e *concurrencyEngine) slotKey(fence uint64) []byte {
+	e.key = binary.BigEndian.AppendUint64(e.key[:0], fence)
+	return e.key
 }
 
 // parseLeaseID is the inverse of leaseID. It reports false for any other text.
@@ -106,13 +93,13 @@ func parseLeaseID(id []byte) (fence uint64, nonce [16]byte, ok bool) {
 	return fence, nonce, true
 }
 
-// lookUp returns the slot that a lease id names, for writing, or nil.
-func (m *Machine) lookUp(id []byte) (fence uint64, s *heldSlot) {
+// findSlot returns the slot that a lease id names, for writing, or nil.
+func (e *concurrencyEngine) findSlot(id []byte) (fence uint64, s *heldSlot) {
 	fence, nonce, ok := parseLeaseID(id)
 	if !ok {
 		return 0, nil
 	}
-	s = m.slots.Edit(m.slotKey(fence))
+	s = e.slots.Edit(e.slotKey(fence))
 	if s == nil || s.nonce != nonce {
 		return 0, nil
 	}
@@ -130,18 +117,18 @@ func unhex(c byte) byte {
 	return 255
 }
 
-func (m *Machine) roomForSlot() error {
-	if m.slots.Len() >= maxSlots {
-		return fmt.Errorf("slots: the cluster holds %d, the maximum: %w", m.slots.Len(), ErrExhausted)
+func (e *concurrencyEngine) roomForSlot() error {
+	if e.slots.Len() >= maxSlots {
+		return fmt.Errorf("slots: the cluster holds %d, the maximum: %w", e.slots.Len(), ErrExhausted)
 	}
 	return nil
 }
 
 // addSlot adds a slot for the present command and returns its fencing token.
-func (m *Machine) addSlot(s *heldSlot) uint64 {
-	fence := m.index<<positionBits | uint64(m.position)
-	m.slots.Put(m.slotKey(fence), s)
-	m.slots.endings.push(ending{s.end, fence}, m.slots.Table)
+func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
+	fence := e.m.index<<positionBits | uint64(e.m.position)
+	e.slots.Put(e.slotKey(fence), s)
+	e.slotEnds.push(ending{s.end, fence}, e.slots)
 	return fence
 }
 
@@ -153,19 +140,19 @@ func appendSlot(b []byte, s *heldSlot) []byte {
 	return binary.AppendUvarint(b, uint64(s.end))
 }
 
-func (m *Machine) checkSlot(key string, s *heldSlot) error {
+func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {
 	fence := binary.BigEndian.Uint64([]byte(key))
 	switch {
-	case fence>>positionBits == 0 || fence>>positionBits > m.index:
-		return fmt.Errorf("slot %x was taken by an entry to come, after %d", fence, m.index)
-	case s.start > m.now || s.end <= m.now || s.end > m.now+SlotTTL:
-		return fmt.Errorf("slot %x from %d to %d has not begun, is over or lasts too long at %d", fence, s.start, s.end, m.now)
+	case fence>>positionBits == 0 || fence>>positionBits > e.m.index:
+		return fmt.Errorf("slot %x was taken by an entry to come, after %d", fence, e.m.index)
+	case s.start > e.m.now || s.end <= e.m.now || s.end > e.m.now+SlotTTL:
+		return fmt.Errorf("slot %x from %d to %d has not begun, is over or lasts too long at %d", fence, s.start, s.end, e.m.now)
 	case s.atAcquire < 1:
 		return fmt.Errorf("slot %x was one of %d", fence, s.atAcquire)
-	case s.guard == 0 || s.guard >= m.nextPolicy:
+	case s.guard == 0 || s.guard >= e.m.nextPolicy:
 		return fmt.Errorf("slot %x: id %d was never handed out", fence, s.guard)
 	}
-	if p := m.owner(s.guard); p == nil || p.guard == nil || p.guard.id != s.guard {
+	if p := e.m.owner(s.guard); p == nil || p.guard == nil || p.guard.id != s.guard {
 		return fmt.Errorf("slot %x: id %d is not that of a guard", fence, s.guard)
 	}
 	return nil

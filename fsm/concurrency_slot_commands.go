@@ -63,7 +63,7 @@ func (c *Heartbeat) append(b []byte) []byte { return appendStrings(b, c.LeaseIDs
 var admitCommand = func() command {
 	c := countable(commandOf(KindAdmit, (*reader).admit, func(v admitView) Command {
 		return &Admit{Policy: string(v.policy), Key: string(v.key), Nonce: v.nonce}
-	}, (*Machine).admit))
+	}, func(m *Machine, c admitView) Result { return m.concurrency.admit(c) }))
 	c.nonce = len(Admit{}.Nonce)
 	return c
 }()
@@ -78,8 +78,8 @@ var releaseCommand = commandOf(KindRelease,
 	func(r *reader) releaseView { return releaseView{r.leaseID(), r.bool()} },
 	func(v releaseView) Command { return &Release{LeaseID: string(v.id), Dropped: v.dropped} },
 	func(m *Machine, v releaseView) Result {
-		if fence, s := m.lookUp(v.id); s != nil { // an id that names none changes nothing
-			m.free(fence, s, v.dropped)
+		if fence, s := m.concurrency.findSlot(v.id); s != nil { // an id that names none changes nothing
+			m.concurrency.releaseSlot(fence, s, v.dropped)
 		}
 		return Result{}
 	})
@@ -98,7 +98,7 @@ var heartbeatCommand = command{
 			r.leaseID()
 		}
 	},
-	run: (*Machine).heartbeat,
+	run: func(m *Machine, r *reader, res *Result) error { return m.concurrency.runHeartbeat(r, res) },
 }
 
 // An Admission is the answer to an Admit. If the request was denied, it has
@@ -152,35 +152,35 @@ func (r *reader) admit() admitView {
 }
 
 // admit takes a slot and, with a strategy, one unit of the key's rate, or neither.
-func (m *Machine) admit(c admitView) Result {
-	p, err := m.operand(c.policy, policy.Admit)
+func (e *concurrencyEngine) admit(c admitView) Result {
+	p, err := e.m.operand(c.policy, policy.Admit)
 	if err != nil {
 		return Result{Err: err}
 	}
 	g := p.guard
 	ceiling, beside := g.limiter.Ceiling(), int64(0)
-	if shared := m.ceilingOf(p, ""); shared != nil {
+	if shared := e.editCeiling(p, ""); shared != nil {
 		ceiling, beside = shared.Limit, shared.Busy()-shared.Slots
 	}
 	a := &Admission{Decision: strategy.Decision{
-		Allowed: true, Limit: ceiling, Remaining: max(0, m.vacant(p, "")-1), ResetAt: int64(m.now),
+		Allowed: true, Limit: ceiling, Remaining: max(0, e.freePermits(p, "")-1), ResetAt: int64(e.m.now),
 	}}
-	if p.sealed(nil, m.now) && !p.ledger { // with windows the charge denies it
-		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.since-m.now), AxisConcurrency
+	if p.sealed(nil, e.m.now) && !p.ledger { // with windows the charge denies it
+		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.since-e.m.now), AxisConcurrency
 		p.Counters.refused++
 		return Result{Own: Own{Admission: a}}
 	}
-	if !m.available(p, "", 1) {
+	if !e.permitsAvailable(p, "", 1) {
 		a.Allowed, a.RetryAfter, a.Axis = false, max(1, int64(g.limiter.LastRTT())), AxisConcurrency
-		m.refuseSlots(p, "", 1)
+		e.refuseSlots(p, "", 1)
 		return Result{Own: Own{Admission: a}}
 	}
-	if err := m.roomForSlot(); err != nil {
+	if err := e.roomForSlot(); err != nil {
 		return Result{Err: err}
 	}
 	if p.Strategy != "" {
 		var d strategy.Decision
-		err := m.charge(p, &keyAt{key: c.key, at: m.spotOf(p, c.key)}, 1, &d)
+		err := e.m.charge(p, &keyAt{key: c.key, at: e.m.spotOf(p, c.key)}, 1, &d)
 		if err != nil {
 			return Result{Err: err}
 		}
@@ -190,8 +190,8 @@ func (m *Machine) admit(c admitView) Result {
 		}
 	}
 	g.inflight++
-	s := heldSlot{nonce: c.nonce, guard: g.id, atAcquire: min(g.inflight+beside, maxSlots), start: m.now, end: m.now + SlotTTL}
-	a.Fence, a.ExpiresAt = m.addSlot(&s), s.end
+	s := heldSlot{nonce: c.nonce, guard: g.id, atAcquire: min(g.inflight+beside, maxSlots), start: e.m.now, end: e.m.now + SlotTTL}
+	a.Fence, a.ExpiresAt = e.addSlot(&s), s.end
 	a.LeaseID = leaseID(a.Fence, c.nonce)
 	return Result{Own: Own{Admission: a}}
 }
@@ -208,30 +208,30 @@ func combine(a, b strategy.Decision) strategy.Decision {
 	}
 }
 
-// heartbeat renews slots for SlotTTL from now, unless their policy is gone.
-func (m *Machine) heartbeat(r *reader, res *Result) error {
+// runHeartbeat renews slots for SlotTTL from now, unless their policy is gone.
+func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 	n := int(r.count(MaxLeaseIDs))
 	var beat Beat
 	for ; n > 0 && r.err == nil; n-- {
 		id := r.leaseID()
-		fence, s := m.lookUp(id)
-		live := s != nil && !m.guardOf(s).retired
-		if live && !bug.Planted(bug.SlotNotKept) && s.end != m.now+SlotTTL {
-			s.end = m.now + SlotTTL
-			m.slots.endings.push(ending{s.end, fence}, m.slots.Table)
+		fence, s := e.findSlot(id)
+		live := s != nil && !e.guardOf(s).retired
+		if live && !bug.Planted(bug.SlotNotKept) && s.end != e.m.now+SlotTTL {
+			s.end = e.m.now + SlotTTL
+			e.slotEnds.push(ending{s.end, fence}, e.slots)
 		}
 		switch {
-		case !m.wanted:
+		case !e.m.wanted:
 		case live:
 			beat.Live = append(beat.Live, string(id))
 		default:
 			beat.Reclaimed = append(beat.Reclaimed, string(id))
 		}
 	}
-	if r.err != nil || !m.wanted {
+	if r.err != nil || !e.m.wanted {
 		return r.err
 	}
-	beat.NextDeadline = m.now + SlotTTL
+	beat.NextDeadline = e.m.now + SlotTTL
 	res.Beat = &beat
 	return nil
 }

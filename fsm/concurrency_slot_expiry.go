@@ -12,18 +12,18 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
-// reclaim ends the slots that were not renewed, as dropped requests. It runs
+// expireSlots ends the slots that were not renewed, as dropped requests. It runs
 // before the commands of an entry, so that none of them can renew a slot that
 // has ended. The order depends on the slots alone, so that the estimates are
 // the same on all replicas.
-func (m *Machine) reclaim() {
-	for _, e := range m.slots.endings.due(m.now) {
-		if s := m.slots.Edit(m.slotKey(e.fence)); s != nil && s.end == e.at {
+func (e *concurrencyEngine) expireSlots() {
+	for _, entry := range e.slotEnds.due(e.m.now) {
+		if s := e.slots.Edit(e.slotKey(entry.fence)); s != nil && s.end == entry.at {
 			if bug.Planted(bug.SlotRevived) {
-				m.guardOf(s).inflight--
+				e.guardOf(s).inflight--
 				continue
 			}
-			m.free(e.fence, s, true)
+			e.releaseSlot(entry.fence, s, true)
 		}
 	}
 }
@@ -86,34 +86,40 @@ func (e ending) compare(f ending) int {
 	return cmp.Or(cmp.Compare(e.at, f.at), cmp.Compare(e.fence, f.fence))
 }
 
-// queueSlots makes the queue of the slots that there are.
-func (m *Machine) queueSlots() {
-	q := &m.slots.endings
-	if m.slots.Len() == 0 && len(q.list) == 0 {
+// rebuildSlotExpiry makes the queue of the slots that there are.
+func (e *concurrencyEngine) rebuildSlotExpiry() {
+	q := &e.slotEnds
+	if e.slots.Len() == 0 && len(q.list) == 0 {
 		return
 	}
-	q.list, q.next = make([]ending, 0, m.slots.Len()+m.slots.Len()/2), 0
-	for key, s := range m.slots.Sorted() {
+	q.list, q.next = make([]ending, 0, e.slots.Len()+e.slots.Len()/2), 0
+	for key, s := range e.slots.Sorted() {
 		q.list = append(q.list, ending{s.end, binary.BigEndian.Uint64([]byte(key))})
 	}
 	slices.SortFunc(q.list, ending.compare)
 }
 
-// checkEndings checks the queue.
-func (m *Machine) checkEndings() error {
+// checkSlotExpiry checks the queue.
+func (e *concurrencyEngine) checkSlotExpiry() error {
 	var errs []error
-	q := &m.slots.endings
+	q := &e.slotEnds
 	queued := make(map[ending]bool)
-	for i, e := range q.list {
-		if i > q.next && e.at < q.list[i-1].at {
-			errs = append(errs, fmt.Errorf("the slot that ends at %d comes after one that ends at %d", e.at, q.list[i-1].at))
+	for i, entry := range q.list {
+		if i > q.next && entry.at < q.list[i-1].at {
+			errs = append(errs, fmt.Errorf("the slot that ends at %d comes after one that ends at %d", entry.at, q.list[i-1].at))
 		}
-		queued[e] = i >= q.next
+		queued[entry] = i >= q.next
 	}
-	for key, s := range m.slots.Sorted() {
+	for key, s := range e.slots.Sorted() {
 		if fence := binary.BigEndian.Uint64([]byte(key)); !queued[ending{s.end, fence}] {
 			errs = append(errs, fmt.Errorf("slot %x ends at %d, which is not queued", fence, s.end))
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// forgetSlots plants bug.SlotForgotten in a machine that was just restored.
+func (e *concurrencyEngine) forgetSlots() {
+	e.slots.EditAll(func(s *heldSlot) { s.end = 0 })
+	e.rebuildSlotExpiry()
 }

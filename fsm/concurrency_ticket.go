@@ -36,11 +36,11 @@ type ticket struct {
 	holder string       // who has it, for people
 }
 
-// ticketEngine keeps who waits for permits of a Guarded policy, and who has some. They draw
+// ticketTable keeps who waits for permits of a Guarded policy, and who has some. They draw
 // on the ceiling of the policy together with its slots.
-var ticketEngine = records[ticket]{
+var ticketTable = tableSpec[ticket]{
 	name: "ticket", record: recordTicket, shards: edgeShards,
-	table: func(s *state) **cow.Table[ticket] { return &s.tickets },
+	table: func(s *state) **cow.Table[ticket] { return &s.concurrency.tickets },
 	append: func(b []byte, key string, t *ticket) []byte {
 		b = binary.AppendUvarint(append(b, key...), uint64(t.guard))
 		b = binary.AppendUvarint(appendString(b, t.key), uint64(t.n))
@@ -54,27 +54,26 @@ var ticketEngine = records[ticket]{
 			end: clock.Millis(r.count(uint64(clock.MaxInstant + MaxTicketTTL))), holder: r.string(MaxEdgeIDLen),
 		}
 	},
-	valid: (*Machine).checkTicket,
+	valid: func(m *Machine, key string, t *ticket) error { return m.concurrency.checkTicket(key, t) },
 	owner: func(t *ticket) uint32 { return t.guard },
 	tally: func(c *counters, _ *ticket) { c.states++ },
 	step:  func(t *ticket, before, now clock.Millis) { t.end += now - before },
-	image: func(*Image, int) imageOf[ticket] { return nil }, // the explorer has none
 	hooks: hooks{
-		commands: []command{commandOf(KindAcquire, (*reader).acquire, itself, (*Machine).acquire), commandOf(KindGiveUp, (*reader).giveUp, itself, (*Machine).giveUp)},
-		begin:    (*Machine).endTickets, remake: (*Machine).queueTickets, check: (*Machine).checkQueues,
+		remake: func(m *Machine) { m.concurrency.rebuildQueues() },
+		check:  func(m *Machine) error { return m.concurrency.checkQueues() },
 	},
 }
 
-func (m *Machine) checkTicket(_ string, t *ticket) error {
-	switch p := m.owner(t.guard); {
+func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
+	switch p := e.m.owner(t.guard); {
 	case p == nil || p.guard == nil || p.guard.id != t.guard:
 		return fmt.Errorf("ticket %x: id %d is not that of a guard", t.place, t.guard)
-	case t.place>>positionBits == 0 || t.place>>positionBits > m.index:
-		return fmt.Errorf("ticket %x was made by an entry to come, after %d", t.place, m.index)
-	case t.token > m.token:
-		return fmt.Errorf("ticket %x has the token %d, the newest is %d", t.place, t.token, m.token)
-	case t.end <= m.now || t.end > m.now+MaxTicketTTL:
-		return fmt.Errorf("ticket %x until %d is over or lasts too long at %d", t.place, t.end, m.now)
+	case t.place>>positionBits == 0 || t.place>>positionBits > e.m.index:
+		return fmt.Errorf("ticket %x was made by an entry to come, after %d", t.place, e.m.index)
+	case t.token > e.m.token:
+		return fmt.Errorf("ticket %x has the token %d, the newest is %d", t.place, t.token, e.m.token)
+	case t.end <= e.m.now || t.end > e.m.now+MaxTicketTTL:
+		return fmt.Errorf("ticket %x until %d is over or lasts too long at %d", t.place, t.end, e.m.now)
 	}
 	return nil
 }
@@ -82,9 +81,9 @@ func (m *Machine) checkTicket(_ string, t *ticket) error {
 // nextToken returns a fencing token. Each is larger than all before. It is the cluster clock in
 // microseconds, as far as that grows, so that tokens go on growing when somebody founds a
 // cluster anew. The clock has ms, so there are a thousand for each.
-func (m *Machine) nextToken() uint64 {
-	m.token = max(m.token+1, uint64(m.now)*1000)
-	return m.token
+func (e *concurrencyEngine) nextToken() uint64 {
+	e.m.token = max(e.m.token+1, uint64(e.m.now)*1000)
+	return e.m.token
 }
 
 // tokensLost is by how much a recovery raises the tokens: the lost cluster gave out fewer after
@@ -95,12 +94,12 @@ const tokensLost = 1 << 40
 const maxToken = 1 << 60
 
 // removeTicket forgets a ticket. Call serve after it, for those who wait.
-func (m *Machine) removeTicket(id TicketID, t *ticket) {
-	p := m.policies.Edit([]byte(m.names[t.guard]))
-	m.queues.leave(id, t)
-	m.tickets.Delete(id[:])
+func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
+	p := e.m.policies.Edit([]byte(e.m.names[t.guard]))
+	e.queues.leave(id, t)
+	e.tickets.Delete(id[:])
 	if p.guard.tickets--; p.guard.retired && p.guard.unused() {
-		m.dropGuard(p)
+		e.dropGuard(p)
 	}
 }
 
@@ -121,53 +120,53 @@ func (p *policyState) takesKey(key string) error {
 }
 
 // acquire renews a ticket, or makes one that then waits for its turn.
-func (m *Machine) acquire(c Acquire) Result {
-	t := m.tickets.Edit(c.Ticket[:])
+func (e *concurrencyEngine) acquire(c Acquire) Result {
+	t := e.tickets.Edit(c.Ticket[:])
 	if c.Token != 0 {
-		return m.renewPermits(&c, t)
+		return e.renewPermits(&c, t)
 	}
-	p, err := m.operand([]byte(c.Policy), policy.Acquire)
+	p, err := e.m.operand([]byte(c.Policy), policy.Acquire)
 	if err == nil {
 		err = c.fits(p)
 	}
 	switch {
 	case err != nil:
 		if t != nil && t.token == 0 { // the policy has changed
-			m.endTicket(c.Ticket)
+			e.endTicket(c.Ticket)
 		}
 		return Result{Err: err}
 	case t != nil && (t.guard != p.guard.id || t.key != c.Key || t.n != c.N):
 		return Result{Err: fmt.Errorf("ticket: %w", ErrOtherRequest)}
-	case t == nil && m.tombstones.Get(c.Ticket[:]) != nil:
+	case t == nil && e.tombstones.Get(c.Ticket[:]) != nil:
 		return Result{Own: Own{Permit: &Permit{}}}
-	case t == nil && !c.Wait && !m.available(p, c.Key, c.N):
-		m.refuseSlots(p, c.Key, c.N)
-		return Result{Own: Own{Permit: m.permit(&c, p.guard.id)}}
-	case t == nil && m.tickets.Len() >= maxTickets:
+	case t == nil && !c.Wait && !e.permitsAvailable(p, c.Key, c.N):
+		e.refuseSlots(p, c.Key, c.N)
+		return Result{Own: Own{Permit: e.describePermit(&c, p.guard.id)}}
+	case t == nil && e.tickets.Len() >= maxTickets:
 		return Result{Err: fmt.Errorf("ticket: %d callers hold permits or wait, the maximum: %w", maxTickets, ErrExhausted)}
 	case t == nil:
-		t = m.tickets.Put(c.Ticket[:], &ticket{guard: p.guard.id, key: c.Key, n: c.N, place: m.index<<positionBits | uint64(m.position), holder: c.Holder})
+		t = e.tickets.Put(c.Ticket[:], &ticket{guard: p.guard.id, key: c.Key, n: c.N, place: e.m.index<<positionBits | uint64(e.m.position), holder: c.Holder})
 		p.guard.tickets++
-		m.queues.enter(c.Ticket, t)
-		m.queues.endsAt(c.Ticket, t.place, m.now+c.TTL)
+		e.queues.enter(c.Ticket, t)
+		e.queues.endsAt(c.Ticket, t.place, e.m.now+c.TTL)
 	}
-	t.end = max(t.end, m.now+c.TTL)
-	m.serve(p, c.Key)
-	return Result{Own: Own{Permit: m.permit(&c, p.guard.id)}}
+	t.end = max(t.end, e.m.now+c.TTL)
+	e.serveQueue(p, c.Key)
+	return Result{Own: Own{Permit: e.describePermit(&c, p.guard.id)}}
 }
 
 // giveUp ends a ticket, and keeps a late Acquire from creating it, whether or not it exists.
-func (m *Machine) giveUp(c GiveUp) Result {
-	m.addTombstone(c.Ticket)
-	m.endTicket(c.Ticket)
+func (e *concurrencyEngine) giveUp(c GiveUp) Result {
+	e.addTombstone(c.Ticket)
+	e.endTicket(c.Ticket)
 	return Result{}
 }
 
 // endTicket removes a ticket, if it exists, and serves the tickets that wait behind it.
-func (m *Machine) endTicket(id TicketID) {
-	if t := m.tickets.Get(id[:]); t != nil {
+func (e *concurrencyEngine) endTicket(id TicketID) {
+	if t := e.tickets.Get(id[:]); t != nil {
 		guard, key := t.guard, t.key
-		m.removeTicket(id, t)
-		m.serveNext(guard, key)
+		e.removeTicket(id, t)
+		e.serveNext(guard, key)
 	}
 }

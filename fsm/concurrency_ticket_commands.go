@@ -75,6 +75,12 @@ func (r *reader) permits() int64 {
 	return n
 }
 
+var acquireCommand = commandOf(KindAcquire, (*reader).acquire, itself,
+	func(m *Machine, c Acquire) Result { return m.concurrency.acquire(c) })
+
+var giveUpCommand = commandOf(KindGiveUp, (*reader).giveUp, itself,
+	func(m *Machine, c GiveUp) Result { return m.concurrency.giveUp(c) })
+
 // A Permit is the answer to an Acquire. With a Token the permits are held. Without one the
 // ticket waits if TTL is above 0. If that is 0, too, there is no such ticket: the permits that
 // were to be renewed have ended, the ticket was given up, or there were not enough permits and the
@@ -91,18 +97,18 @@ type Permit struct {
 	Holder string
 }
 
-// permit describes the ticket of a command, which may not exist.
-func (m *Machine) permit(c *Acquire, guard uint32) *Permit {
-	a, t := &Permit{}, m.tickets.Get(c.Ticket[:])
+// describePermit describes the ticket of a command, which may not exist.
+func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
+	a, t := &Permit{}, e.tickets.Get(c.Ticket[:])
 	if t != nil {
-		a.Token, a.TTL = t.token, t.end-m.now-clock.Resolution
+		a.Token, a.TTL = t.token, t.end-e.m.now-clock.Resolution
 	}
-	if l := m.queues.line(guard, c.Key); l != nil && a.Token == 0 {
+	if l := e.queues.line(guard, c.Key); l != nil && a.Token == 0 {
 		a.Ahead = int64(l.queue.len)
 		if t != nil {
 			a.Ahead = int64(l.queue.ahead(t.turn(c.Ticket)))
 		}
-		if by := m.tickets.Get(l.newest[:]); by != nil {
+		if by := e.tickets.Get(l.newest[:]); by != nil {
 			a.Holder = by.holder
 		}
 	}
@@ -111,14 +117,14 @@ func (m *Machine) permit(c *Acquire, guard uint32) *Permit {
 
 // renewPermits prolongs permits that are held under the token of the command. Those that have
 // ended never come back: somebody else may have them.
-func (m *Machine) renewPermits(c *Acquire, t *ticket) Result {
+func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 	a := &Permit{}
-	if t != nil && t.token == c.Token && !m.owner(t.guard).guard.retired {
-		end := max(t.end, m.now+c.TTL)
+	if t != nil && t.token == c.Token && !e.m.owner(t.guard).guard.retired {
+		end := max(t.end, e.m.now+c.TTL)
 		if !bug.Planted(bug.PermitNotKept) {
 			t.end = end
 		}
-		a.Token, a.TTL = t.token, end-m.now-clock.Resolution
+		a.Token, a.TTL = t.token, end-e.m.now-clock.Resolution
 	}
 	return Result{Own: Own{Permit: a}}
 }

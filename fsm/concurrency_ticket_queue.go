@@ -100,81 +100,81 @@ func (q *queues) leave(id TicketID, t *ticket) {
 	}
 }
 
-// available reports whether n permits of a key can be had now. Nobody overtakes those who wait.
-func (m *Machine) available(p *policyState, key string, n int64) bool {
-	l := m.queues.line(p.guard.id, key)
-	return (l == nil || l.queue.len == 0) && n <= m.vacant(p, key)
+// permitsAvailable reports whether n permits of a key can be had now. Nobody overtakes those who wait.
+func (e *concurrencyEngine) permitsAvailable(p *policyState, key string, n int64) bool {
+	l := e.queues.line(p.guard.id, key)
+	return (l == nil || l.queue.len == 0) && n <= e.freePermits(p, key)
 }
 
-// vacant returns how many permits of a key nobody has. Slots, tickets and shares draw on one limit.
-func (m *Machine) vacant(p *policyState, key string) (n int64) {
-	c := m.ceilingOf(p, key)
+// freePermits returns how many permits of a key nobody has. Slots, tickets and shares draw on one limit.
+func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
+	c := e.editCeiling(p, key)
 	if c == nil {
-		return m.limitOf(p, nil) - m.taken(p, key)
+		return p.concurrencyLimit(nil, e.m.now) - e.heldPermits(p, key)
 	}
-	m.turn(c, func(t *share.Turn) { n = c.Room(t) })
+	e.changeCeiling(c, func(t *share.Turn) { n = c.Room(t) })
 	return n
 }
 
-// taken returns how many slots and permits count against the limit of a key.
-func (m *Machine) taken(p *policyState, key string) int64 {
+// heldPermits returns how many slots and permits count against the limit of a key.
+func (e *concurrencyEngine) heldPermits(p *policyState, key string) int64 {
 	if !p.Guard.PerKey {
-		return p.guard.inflight + m.queues.held(p.guard.id)
+		return p.guard.inflight + e.queues.held(p.guard.id)
 	}
-	if l := m.queues.line(p.guard.id, key); l != nil {
+	if l := e.queues.line(p.guard.id, key); l != nil {
 		return p.guard.inflight + l.held
 	}
 	return p.guard.inflight
 }
 
-// serve gives permits to those who wait for a key, in their order. One for whom there are too
+// serveQueue gives permits to those who wait for a key, in their order. One for whom there are too
 // few holds up those behind, or it would wait for ever.
-func (m *Machine) serve(p *policyState, key string) {
-	for l := m.queues.line(p.guard.id, key); l != nil && l.queue.len > 0 && !p.guard.retired; {
+func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
+	for l := e.queues.line(p.guard.id, key); l != nil && l.queue.len > 0 && !p.guard.retired; {
 		next := l.queue.first()
-		if next.n > m.vacant(p, key) {
+		if next.n > e.freePermits(p, key) {
 			return
 		}
-		t := m.tickets.Edit(next.id[:])
-		m.queues.leave(next.id, t)
-		t.token = m.nextToken()
-		m.queues.enter(next.id, t)
-		l = m.queues.line(p.guard.id, key) // NB: it may be a new one
-		m.out.Served = true
+		t := e.tickets.Edit(next.id[:])
+		e.queues.leave(next.id, t)
+		t.token = e.nextToken()
+		e.queues.enter(next.id, t)
+		l = e.queues.line(p.guard.id, key) // NB: it may be a new one
+		e.m.out.Served = true
 	}
-	m.ceilingOf(p, key) // which gives edges what is free now
+	e.editCeiling(p, key) // which gives edges what is free now
 }
 
 // serveNext is serve after a ticket or a slot of a guard is gone, which may be gone, too.
-func (m *Machine) serveNext(guard uint32, key string) {
-	p := m.owner(guard)
+func (e *concurrencyEngine) serveNext(guard uint32, key string) {
+	p := e.m.owner(guard)
 	if p == nil || p.guard == nil || p.guard.id != guard || p.guard.retired {
 		return
 	}
 	if !p.Guard.PerKey {
 		key = ""
 	}
-	m.serve(p, key)
+	e.serveQueue(p, key)
 }
 
-// serveAll serves all keys of a policy, after its ceiling may have grown.
-func (m *Machine) serveAll(p *policyState) {
-	if g := m.queues.gates[p.guard.id]; g != nil {
+// serveAllQueues serves all keys of a policy, after its ceiling may have grown.
+func (e *concurrencyEngine) serveAllQueues(p *policyState) {
+	if g := e.queues.gates[p.guard.id]; g != nil {
 		for _, key := range slices.Sorted(maps.Keys(g.lines)) {
-			m.serveNext(p.guard.id, key)
+			e.serveNext(p.guard.id, key)
 		}
 	}
 }
 
-// dismiss drops those who wait at a guard that is retired.
-func (m *Machine) dismiss(guard uint32) {
-	g := m.queues.gates[guard]
+// dropWaiters drops those who wait at a guard that is retired.
+func (e *concurrencyEngine) dropWaiters(guard uint32) {
+	g := e.queues.gates[guard]
 	if g == nil {
 		return
 	}
 	for _, key := range slices.Sorted(maps.Keys(g.lines)) {
 		for _, w := range slices.Collect(g.lines[key].queue.all()) {
-			m.removeTicket(w.id, m.tickets.Get(w.id[:]))
+			e.removeTicket(w.id, e.tickets.Get(w.id[:]))
 		}
 	}
 }
@@ -189,69 +189,69 @@ func (q *queues) endsAt(id TicketID, place uint64, at clock.Millis) {
 	q.ends.Push(at, ticketEnd{place, id})
 }
 
-// endTickets drops the tickets that were not renewed. It runs before the commands of an entry,
+// expireTickets drops the tickets that were not renewed. It runs before the commands of an entry,
 // so that none of them can renew one that has ended. The order depends on the tickets alone.
-func (m *Machine) endTickets() {
-	q := &m.queues
+func (e *concurrencyEngine) expireTickets() {
+	q := &e.queues
 	type expiry struct {
 		at   clock.Millis
 		what ticketEnd
 	}
 	var due []expiry
-	for q.ends.Due(m.now) {
-		_, e := q.ends.Pop()
-		switch t := m.tickets.Get(e.id[:]); {
-		case t == nil || t.place != e.place:
-		case t.end > m.now:
-			q.endsAt(e.id, e.place, t.end)
+	for q.ends.Due(e.m.now) {
+		_, entry := q.ends.Pop()
+		switch t := e.tickets.Get(entry.id[:]); {
+		case t == nil || t.place != entry.place:
+		case t.end > e.m.now:
+			q.endsAt(entry.id, entry.place, t.end)
 		default:
-			due = append(due, expiry{t.end, e})
+			due = append(due, expiry{t.end, entry})
 		}
 	}
 	slices.SortFunc(due, func(a, b expiry) int {
 		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.what.place, b.what.place))
 	})
 	ended := make([]ticket, len(due))
-	for i, e := range due {
-		ended[i] = *m.tickets.Get(e.what.id[:])
-		m.removeTicket(e.what.id, &ended[i])
+	for i, entry := range due {
+		ended[i] = *e.tickets.Get(entry.what.id[:])
+		e.removeTicket(entry.what.id, &ended[i])
 	}
 	for _, t := range ended { // NB: when all are gone, so that none of them is served
-		m.serveNext(t.guard, t.key)
+		e.serveNext(t.guard, t.key)
 	}
 }
 
-// queueTickets makes the queues of the tickets that there are.
-func (m *Machine) queueTickets() {
-	m.queues = queues{gates: make(map[uint32]*gate)}
+// rebuildQueues makes the queues of the tickets that there are.
+func (e *concurrencyEngine) rebuildQueues() {
+	e.queues = queues{gates: make(map[uint32]*gate)}
 	var turns []turn
-	for key, t := range m.tickets.Sorted() {
+	for key, t := range e.tickets.Sorted() {
 		turns = append(turns, t.turn(TicketID([]byte(key))))
 	}
 	slices.SortFunc(turns, turn.compare)
 	for _, next := range turns {
-		id, t, before := next.id, m.tickets.Get(next.id[:]), TicketID{}
-		if l := m.queues.line(t.guard, t.key); l != nil {
+		id, t, before := next.id, e.tickets.Get(next.id[:]), TicketID{}
+		if l := e.queues.line(t.guard, t.key); l != nil {
 			before = l.newest
 		}
-		m.queues.enter(id, t)
-		if by := m.tickets.Get(before[:]); by != nil && by.token > t.token {
-			m.queues.line(t.guard, t.key).newest = before
+		e.queues.enter(id, t)
+		if by := e.tickets.Get(before[:]); by != nil && by.token > t.token {
+			e.queues.line(t.guard, t.key).newest = before
 		}
-		m.queues.endsAt(id, t.place, t.end)
+		e.queues.endsAt(id, t.place, t.end)
 	}
 }
 
 // checkQueues checks the queues, and that no line is held up by itself.
-func (m *Machine) checkQueues() error {
-	have := m.queues
-	defer func() { m.queues = have }()
-	m.queueTickets()
+func (e *concurrencyEngine) checkQueues() error {
+	have := e.queues
+	defer func() { e.queues = have }()
+	e.rebuildQueues()
 	var errs []error
-	if len(have.gates) != len(m.queues.gates) {
-		errs = append(errs, fmt.Errorf("%d guards have tickets, %d have queues", len(m.queues.gates), len(have.gates)))
+	if len(have.gates) != len(e.queues.gates) {
+		errs = append(errs, fmt.Errorf("%d guards have tickets, %d have queues", len(e.queues.gates), len(have.gates)))
 	}
-	for id, g := range m.queues.gates { // any order: it is an error for each
+	for id, g := range e.queues.gates { // any order: it is an error for each
 		h := have.gates[id]
 		if h == nil || h.held != g.held || len(h.lines) != len(g.lines) {
 			errs = append(errs, fmt.Errorf("the queues of guard %d are %+v, its tickets make %+v", id, h, g))
@@ -265,8 +265,8 @@ func (m *Machine) checkQueues() error {
 			}
 		}
 	}
-	if have.ends.Len() < m.tickets.Len() {
-		errs = append(errs, fmt.Errorf("%d tickets have %d ends", m.tickets.Len(), have.ends.Len()))
+	if have.ends.Len() < e.tickets.Len() {
+		errs = append(errs, fmt.Errorf("%d tickets have %d ends", e.tickets.Len(), have.ends.Len()))
 	}
 	return errors.Join(errs...)
 }

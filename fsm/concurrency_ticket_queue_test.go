@@ -55,7 +55,7 @@ func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 	var snapshot bytes.Buffer
 	restore := func() {
 		m, err := Restore(bytes.NewReader(snapshot.Bytes()))
-		if err != nil || m.tickets.Len() != maxTickets {
+		if err != nil || m.concurrency.tickets.Len() != maxTickets {
 			t.Fatalf("the tickets were not restored: %v", err)
 		}
 		j.m = m
@@ -73,8 +73,8 @@ func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 	restore()
 	j.now += MaxTicketTTL
 	measure("expiring", func() { j.apply() })
-	if j.m.tickets.Len() != 0 {
-		t.Fatalf("%d tickets have not expired", j.m.tickets.Len())
+	if j.m.concurrency.tickets.Len() != 0 {
+		t.Fatalf("%d tickets have not expired", j.m.concurrency.tickets.Len())
 	}
 	return costs
 }

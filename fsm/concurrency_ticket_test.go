@@ -245,8 +245,8 @@ func TestTicketsFollowTheirPolicy(t *testing.T) {
 	if p := renewed(); *p != (Permit{}) {
 		t.Errorf("permits of a deleted policy were renewed: %+v", p)
 	}
-	if j.m.tickets.Len() != 2 {
-		t.Errorf("%d tickets are left, want the 2 that hold permits", j.m.tickets.Len())
+	if j.m.concurrency.tickets.Len() != 2 {
+		t.Errorf("%d tickets are left, want the 2 that hold permits", j.m.concurrency.tickets.Len())
 	}
 	// Made again, it counts what is still held.
 	j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 2, false)}})
@@ -308,8 +308,8 @@ func TestAcquireAfterGiveUpGetsNothing(t *testing.T) {
 	}
 	j.now++
 	j.apply()
-	if j.m.tombstones.Len() != 0 {
-		t.Errorf("%d tombstones have not expired", j.m.tombstones.Len())
+	if j.m.concurrency.tombstones.Len() != 0 {
+		t.Errorf("%d tombstones have not expired", j.m.concurrency.tombstones.Len())
 	}
 }
 
@@ -343,7 +343,7 @@ func TestTombstonesAreBounded(t *testing.T) {
 	giveUp(maxTombstones, maxTombstones+3)
 	for i, want := range map[int]bool{0: false, 2: false, 3: true, maxTombstones + 2: true} {
 		id := ticket(i)
-		if got := m.tombstones.Get(id[:]) != nil; got != want {
+		if got := m.concurrency.tombstones.Get(id[:]) != nil; got != want {
 			t.Errorf("ticket %d has a tombstone: %v, want %v", i, got, want)
 		}
 	}

@@ -25,10 +25,10 @@ type tombstone struct {
 	place uint64       // the index of the GiveUp's entry and its position there, as in ticket.place
 }
 
-// tombstoneEngine keeps the tombstones, by TicketID.
-var tombstoneEngine = records[tombstone]{
+// tombstoneTable keeps the tombstones, by TicketID.
+var tombstoneTable = tableSpec[tombstone]{
 	name: "tombstone", record: recordTombstone, shards: edgeShards,
-	table: func(s *state) **cow.Table[tombstone] { return &s.tombstones },
+	table: func(s *state) **cow.Table[tombstone] { return &s.concurrency.tombstones },
 	append: func(b []byte, key string, t *tombstone) []byte {
 		return binary.AppendUvarint(binary.AppendUvarint(append(b, key...), uint64(t.end)), t.place)
 	},
@@ -36,65 +36,66 @@ var tombstoneEngine = records[tombstone]{
 		id := r.fixed(len(TicketID{}))
 		return id, &tombstone{end: clock.Millis(r.count(uint64(clock.MaxInstant + tombstoneTTL))), place: r.uvarint()}
 	},
-	valid: (*Machine).checkTombstone,
+	valid: func(m *Machine, id string, t *tombstone) error { return m.concurrency.checkTombstone(id, t) },
 	step:  func(t *tombstone, before, now clock.Millis) { t.end += now - before },
-	image: func(*Image, int) imageOf[tombstone] { return nil }, // the explorer has no tickets
 	hooks: hooks{
-		unheld: true, begin: (*Machine).expireTombstones, remake: (*Machine).orderTombstones, check: (*Machine).checkTombstoneOrder,
+		unheld: true,
+		remake: func(m *Machine) { m.concurrency.orderTombstones() },
+		check:  func(m *Machine) error { return m.concurrency.checkTombstoneOrder() },
 	},
 }
 
 // addTombstone records that a ticket was given up, unless that is recorded already.
-func (m *Machine) addTombstone(id TicketID) {
-	if m.tombstones.Get(id[:]) != nil {
+func (e *concurrencyEngine) addTombstone(id TicketID) {
+	if e.tombstones.Get(id[:]) != nil {
 		return
 	}
-	if m.tombstones.Len() >= maxTombstones {
-		m.dropOldestTombstone()
+	if e.tombstones.Len() >= maxTombstones {
+		e.dropOldestTombstone()
 	}
-	m.tombstones.Put(id[:], &tombstone{end: m.now + tombstoneTTL, place: m.index<<positionBits | uint64(m.position)})
-	m.tombstoneOrder = append(m.tombstoneOrder, id)
+	e.tombstones.Put(id[:], &tombstone{end: e.m.now + tombstoneTTL, place: e.m.index<<positionBits | uint64(e.m.position)})
+	e.tombstoneOrder = append(e.tombstoneOrder, id)
 }
 
-func (m *Machine) dropOldestTombstone() {
-	m.tombstones.Delete(m.tombstoneOrder[0][:])
-	m.tombstoneOrder = m.tombstoneOrder[1:]
+func (e *concurrencyEngine) dropOldestTombstone() {
+	e.tombstones.Delete(e.tombstoneOrder[0][:])
+	e.tombstoneOrder = e.tombstoneOrder[1:]
 }
 
-func (m *Machine) expireTombstones() {
-	for len(m.tombstoneOrder) > 0 && m.tombstones.Get(m.tombstoneOrder[0][:]).end <= m.now {
-		m.dropOldestTombstone()
+func (e *concurrencyEngine) expireTombstones() {
+	for len(e.tombstoneOrder) > 0 && e.tombstones.Get(e.tombstoneOrder[0][:]).end <= e.m.now {
+		e.dropOldestTombstone()
 	}
 }
 
-func (m *Machine) orderTombstones() { m.tombstoneOrder = m.tombstonesByAge() }
+func (e *concurrencyEngine) orderTombstones() { e.tombstoneOrder = e.tombstonesByAge() }
 
 // tombstonesByAge returns the tickets that have a tombstone, in the order in which they were given up.
-func (m *Machine) tombstonesByAge() []TicketID {
+func (e *concurrencyEngine) tombstonesByAge() []TicketID {
 	var ids []TicketID
-	for id := range m.tombstones.Sorted() {
+	for id := range e.tombstones.Sorted() {
 		ids = append(ids, TicketID([]byte(id)))
 	}
 	slices.SortFunc(ids, func(a, b TicketID) int {
-		x, y := m.tombstones.Get(a[:]), m.tombstones.Get(b[:])
+		x, y := e.tombstones.Get(a[:]), e.tombstones.Get(b[:])
 		return cmp.Or(cmp.Compare(x.end, y.end), cmp.Compare(x.place, y.place))
 	})
 	return ids
 }
 
-func (m *Machine) checkTombstoneOrder() error {
-	if !slices.Equal(m.tombstoneOrder, m.tombstonesByAge()) {
-		return fmt.Errorf("the list of %d tombstones differs from the %d records, ordered by age", len(m.tombstoneOrder), m.tombstones.Len())
+func (e *concurrencyEngine) checkTombstoneOrder() error {
+	if !slices.Equal(e.tombstoneOrder, e.tombstonesByAge()) {
+		return fmt.Errorf("the list of %d tombstones differs from the %d records, ordered by age", len(e.tombstoneOrder), e.tombstones.Len())
 	}
 	return nil
 }
 
-func (m *Machine) checkTombstone(id string, t *tombstone) error {
+func (e *concurrencyEngine) checkTombstone(id string, t *tombstone) error {
 	switch {
-	case t.end <= m.now || t.end > m.now+tombstoneTTL:
-		return fmt.Errorf("the tombstone of ticket %x, kept until %d, has expired or is kept too long at %d", id, t.end, m.now)
-	case t.place>>positionBits > m.index:
-		return fmt.Errorf("the tombstone of ticket %x is from an entry after the last one, %d", id, m.index)
+	case t.end <= e.m.now || t.end > e.m.now+tombstoneTTL:
+		return fmt.Errorf("the tombstone of ticket %x, kept until %d, has expired or is kept too long at %d", id, t.end, e.m.now)
+	case t.place>>positionBits > e.m.index:
+		return fmt.Errorf("the tombstone of ticket %x is from an entry after the last one, %d", id, e.m.index)
 	}
 	return nil
 }

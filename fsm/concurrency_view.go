@@ -3,6 +3,7 @@ package fsm
 import (
 	"cmp"
 	"encoding/binary"
+	"iter"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -43,15 +44,15 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	if err := p.takesKey(key); err != nil {
 		return Occupancy{}, err
 	}
-	c := v.ceilingAt(p.guard, key)
-	o := Occupancy{Config: p.Guard, Limit: v.limitOf(p, c), Slots: p.guard.inflight, Reclaimed: p.guard.reclaimed}
+	c := v.concurrency.ceilingAt(p.guard, key)
+	o := Occupancy{Config: p.Guard, Limit: p.concurrencyLimit(c, v.now), Slots: p.guard.inflight, Reclaimed: p.guard.reclaimed}
 	if c != nil {
 		o.Shares, o.Config = slices.Clone(c.Members()), p.Guard.Among(len(c.Members()))
 		slices.SortFunc(o.Shares, func(a, b share.Member) int {
 			return cmp.Or(cmp.Compare(b.Hold(), a.Hold()), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Holder, b.Holder))
 		})
 	}
-	for _, t := range v.tickets.Sorted() {
+	for _, t := range v.concurrency.tickets.Sorted() {
 		if t.guard == p.guard.id && t.key == key {
 			o.Tickets = append(o.Tickets, TicketState{t.holder, t.n, t.token, t.place})
 		}
@@ -61,20 +62,23 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 }
 
 // ceilingAt returns the ceiling of a key for reading, or nil. Several goroutines may call it.
-func (s *state) ceilingAt(g *guard, key string) *ceiling {
+func (e *concurrencyEngine) ceilingAt(g *guard, key string) *ceiling {
 	if g.ceilings == 0 {
 		return nil
 	}
-	return s.ceilings.Get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
+	return e.ceilings.Get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
 }
 
-func (m *Machine) guardStatus(p *policyState) GuardStatus {
+// allCeilings yields every ceiling with its key in the table, for reading only.
+func (e *concurrencyEngine) allCeilings() iter.Seq2[string, *ceiling] { return e.ceilings.Sorted() }
+
+func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	g := p.guard
-	s := GuardStatus{Limit: g.limiter.Ceiling(), InFlight: g.inflight + m.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed}
+	s := GuardStatus{Limit: g.limiter.Ceiling(), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed}
 	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
-	_, s.Waiting = m.queues.line(g.id, "").waiting()
-	if c := m.ceilingAt(g, ""); c != nil {
-		s.Limit = m.limitOf(p, c)
+	_, s.Waiting = e.queues.line(g.id, "").waiting()
+	if c := e.ceilingAt(g, ""); c != nil {
+		s.Limit = p.concurrencyLimit(c, e.m.now)
 		for _, x := range c.Members() {
 			s.InFlight += x.InUse
 			s.Shared += x.Hold()
@@ -115,7 +119,7 @@ type SlotState struct {
 // false.
 func (v *View) Slots(f func(SlotState) bool) {
 	names := v.policyNames()
-	for k, s := range v.slots.Sorted() {
+	for k, s := range v.concurrency.slots.Sorted() {
 		fence := binary.BigEndian.Uint64([]byte(k))
 		if !f(SlotState{names[s.guard], fence, leaseID(fence, s.nonce), s.atAcquire, s.start, s.end}) {
 			return
@@ -130,7 +134,7 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 	if !ok {
 		return "", false
 	}
-	s := m.slots.Get(binary.BigEndian.AppendUint64(nil, fence))
+	s := m.concurrency.slots.Get(binary.BigEndian.AppendUint64(nil, fence))
 	if s == nil || s.nonce != nonce {
 		return "", false
 	}
@@ -140,7 +144,7 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 // TicketToken returns the fencing token of a ticket, 0 while it waits. exists is false if there is no
 // such ticket.
 func (m *Machine) TicketToken(id TicketID) (token uint64, exists bool) {
-	if t := m.tickets.Get(id[:]); t != nil {
+	if t := m.concurrency.tickets.Get(id[:]); t != nil {
 		return t.token, true
 	}
 	return 0, false

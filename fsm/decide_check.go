@@ -133,11 +133,11 @@ type finder interface {
 func (m *Machine) finderOf(p *policyState) (finder, uint32) {
 	switch {
 	case p.ledger:
-		return m.budgets, p.id
+		return m.ledgers.finder(), p.id
 	case p.Kind == policy.Fair:
-		return m.accounts, p.states
+		return m.fair.finder(), p.states
 	}
-	return m.cells, p.states
+	return m.rates.finder(), p.states
 }
 
 // spotOf returns the place of the record of a key.
@@ -174,11 +174,11 @@ func (m *Machine) expectCheck(r *reader) bool {
 func (m *Machine) charge(p *policyState, k *keyAt, cost int64, d *strategy.Decision) (err error) {
 	switch {
 	case p.ledger:
-		err = m.take(p, k, escrow.Credits(cost), d)
+		err = m.ledgers.charge(p, k, escrow.Credits(cost), d)
 	case p.Kind == policy.Fair:
-		*d, err = m.share(p, k, escrow.Credits(cost), false)
+		*d, err = m.fair.charge(p, k, escrow.Credits(cost), false)
 	default:
-		err = m.spend(p, k, cost, d)
+		err = m.rates.charge(p, k, cost, d)
 	}
 	if err == nil && !d.Allowed {
 		p.Counters.refused++

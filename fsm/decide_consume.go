@@ -129,13 +129,13 @@ func (m *Machine) consume(c *Consume) Result {
 		var err error
 		switch {
 		case p.Kind == policy.Meter:
-			d, err = m.consumeMeter(p, key, cost)
+			d, err = m.tokens.consume(p, key, cost)
 		case p.Kind == policy.Fair:
-			d, err = m.consumeShare(p, key, cost)
+			d, err = m.fair.consume(p, key, cost)
 		case p.ledger:
-			d, balances[i], err = m.consumeLedger(p, key, cost, escrow.Credits(part.Limit))
+			d, balances[i], err = m.ledgers.consume(p, key, cost, escrow.Credits(part.Limit))
 		default:
-			d, err = m.consumeRate(p, key, cost)
+			d, err = m.rates.consume(p, key, cost)
 		}
 		if err == nil && cost > 0 && !d.Allowed {
 			p.Counters.refused++

@@ -20,9 +20,9 @@ func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, e
 		return strategy.Decision{}, err
 	}
 	if !p.ledger {
-		return p.rate.Peek(m.stateOf(p, key), int64(now)), nil
+		return p.rate.Peek(m.rates.stateOf(p, key), int64(now)), nil
 	}
-	left, w := m.leftOf(p, key, now)
+	left, w := m.ledgers.creditsLeft(p, key, now)
 	d := strategy.Decision{Allowed: left >= 1, Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
 	if !d.Allowed {
 		d.RetryAfter = int64(w.End - now)
@@ -42,8 +42,8 @@ func (m *Machine) Forecast(name, key string, cost int64, now clock.Millis) (stra
 		return strategy.Forecast{}, err
 	}
 	if !p.ledger {
-		return p.rate.Forecast(m.stateOf(p, key), int64(now), strategy.Cost(cost)), nil
+		return p.rate.Forecast(m.rates.stateOf(p, key), int64(now), strategy.Cost(cost)), nil
 	}
-	left, w := m.leftOf(p, key, now)
+	left, w := m.ledgers.creditsLeft(p, key, now)
 	return strategy.Forecast{SpendableNow: int64(left) / cost, NextReplenishAt: int64(w.End), FullAt: int64(w.End)}, nil
 }

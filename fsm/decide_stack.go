@@ -184,25 +184,11 @@ func (p *policyState) checkPartLimit(limit int64) error {
 func (m *Machine) test(x *partAt) (err error) {
 	switch p := x.under; {
 	case p.ledger:
-		b := m.budgets.Get(m.budgetKey(p.id, x.key))
-		from := p.supplyOf(b, m.now)
-		limit := p.Limit
-		if x.limit > 0 {
-			limit = min(limit, escrow.Credits(x.limit))
-			from.capacity = max(0, from.capacity-(p.Limit-limit)) // what regions have in reserve counts against it
-		}
-		left := int64(from.left(b))
-		x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(limit), Remaining: left, ResetAt: int64(from.End)}
-		x.fresh = b == nil
+		m.ledgers.testPart(x)
 	case p.Kind == policy.Fair:
-		x.Decision, err = m.share(p, &x.keyAt, escrow.Credits(x.cost), true)
+		x.Decision, err = m.fair.charge(p, &x.keyAt, escrow.Credits(x.cost), true)
 	default:
-		s := &p.worn
-		if c := m.cells.Get(m.budgetKey(p.states, x.key)); c != nil {
-			s = &c.State
-		}
-		x.Decision, x.fresh = p.rate.Peek(s, int64(m.now)), s == &p.worn
-		x.Allowed, x.RetryAfter = p.rate.Test(s, int64(m.now), strategy.Cost(x.cost)).Allowed, 0
+		m.rates.testPart(x)
 	}
 	return err
 }

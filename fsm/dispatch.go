@@ -54,18 +54,12 @@ func byHand(c command) command {
 
 // commands are the rows of all commands, by kind. Those without a run do not exist.
 var commands = func() (all [256]command) {
-	lists := [][]command{machineCommands, policyTable.commands, sessionTable.commands}
-	for _, e := range engines {
-		lists = append(lists, e.about().commands)
-	}
-	for _, list := range lists {
-		for _, c := range list {
-			if all[c.kind].run != nil {
-				panic(fmt.Sprintf("fsm: command kind %d is there twice", c.kind))
-			}
-			c.since = max(c.since, OldestFormat)
-			all[c.kind] = c
+	for _, c := range commandList {
+		if all[c.kind].run != nil {
+			panic(fmt.Sprintf("fsm: command kind %d is there twice", c.kind))
 		}
+		c.since = max(c.since, OldestFormat)
+		all[c.kind] = c
 	}
 	return all
 }()

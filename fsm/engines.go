@@ -1,158 +1,102 @@
 package fsm
 
 import (
-	"github.com/tkcoord/tkcoord/concurrency/share"
-	"github.com/tkcoord/tkcoord/escrow/fair"
+	"cmp"
+	"slices"
+
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// To add an engine, give its commands and its records numbers here, its table a
-// field in kept, and add it to engines. All else is in its own files.
+// This file has every place where the machine calls all engines. The package comment says how to
+// add an engine.
 
-// Kind identifies a command in the log. Numbers are never reused.
-type Kind uint8
-
-const (
-	KindGenesis  Kind = 1
-	KindStep     Kind = 2
-	KindExchange Kind = 3
-	KindPolicies Kind = 4
-	KindDigest   Kind = 5
-	KindAlarm    Kind = 6
-
-	KindCheck     Kind = 7
-	KindReserve   Kind = 8
-	KindDebit     Kind = 9
-	KindAdmit     Kind = 10
-	KindRelease   Kind = 11
-	KindHeartbeat Kind = 12
-	KindOnce      Kind = 13
-	KindRaise     Kind = 14
-	KindRecover   Kind = 15
-	KindAudited   Kind = 16
-	KindAcquire   Kind = 17
-	KindGiveUp    Kind = 18
-	KindUses      Kind = 19
-
-	KindRegionExchange Kind = 20
-	KindChangeRegion   Kind = 21
-	KindLink           Kind = 22
-	KindUnlink         Kind = 23
-	KindMirror         Kind = 30
-	KindGiveBack       Kind = 31
-
-	KindStack   Kind = 24
-	KindConsume Kind = 40
-
-	KindTrial Kind = 255 // see Trial
-)
-
-// Kinds of records in a snapshot, in their order there. Numbers are never reused.
-const (
-	recordEnd     = 0
-	recordHead    = 1 // everything that is not in a table
-	recordPolicy  = 2
-	recordEdge    = 3
-	recordBudget  = 4
-	recordCell    = 5
-	recordMeter   = 6
-	recordSlot    = 7
-	recordAnswer  = 8
-	recordAudit   = 9
-	recordPool    = 10
-	recordAccount = 11
-	recordTicket  = 12
-	recordCeiling = 13
-	recordEscrow  = 14
-
-	recordTombstone = 15
-)
-
-// kept is what the engines keep.
-type kept struct {
-	budgets  *cow.Table[budget] // by policy id and key
-	cells    *cow.Table[cell]   // by id of the policy's states and key
-	meters   *cow.Table[meter]  // likewise
-	slots    slots              // by fence
-	answers  answers            // by OnceID
-	audits   audits
-	pools    *cow.Table[poolMeter]    // by poolID and key
-	accounts *cow.Table[account]      // by id of the policy's states and tenant
-	tickets  *cow.Table[ticket]       // by TicketID
-	ceilings ceilings                 // by id of the guard and key
-	escrows  *cow.Table[regionEscrow] // see escrowKey
-
-	tombstones *cow.Table[tombstone] // by TicketID
+// engines are the parts of the state machine. Each engine owns its tables, the state that it derives
+// from them, and its scratch memory. Only the files with an engine's prefix use its fields, which
+// TestEngineBoundaries checks; other code calls its methods.
+//
+// The engines of a View have frozen tables and no machine, derived state or scratch memory.
+type engines struct {
+	sessions    sessionEngine
+	ledgers     ledgerEngine
+	rates       rateEngine
+	tokens      tokenEngine
+	fair        fairEngine
+	concurrency concurrencyEngine
+	idempotency idempotencyEngine
+	audit       auditEngine
+	escrows     *cow.Table[regionEscrow] // see escrowKey
 }
 
-// derived is what engines compute from their records. It is in no snapshot.
-type derived struct {
-	pooled     map[string]*pool       // those that have a meter, by poolID
-	pots       map[uint32]pot         // those that have an account, by id of the policy's states
-	queues     queues                 // of the tickets
-	escrowSums map[string]*escrowSums // by name of the policy
-
-	tombstoneOrder []TicketID // of all tombstones, the oldest first
-}
-
-func newDerived() derived {
-	return derived{
-		pooled:     make(map[string]*pool),
-		pots:       make(map[uint32]pot),
-		queues:     queues{gates: make(map[uint32]*gate)},
-		escrowSums: make(map[string]*escrowSums),
+// newEngines returns the engines of m. Their tables are not open yet.
+func newEngines(m *Machine) engines {
+	return engines{
+		sessions:    newSessionEngine(m),
+		ledgers:     newLedgerEngine(m),
+		rates:       newRateEngine(m),
+		tokens:      newTokenEngine(m),
+		fair:        newFairEngine(m),
+		concurrency: newConcurrencyEngine(m),
+		idempotency: newIdempotencyEngine(m),
+		audit:       newAuditEngine(m),
 	}
 }
 
-// engines, in the order of their records in a snapshot.
-var engines = [...]engine{
-	&ledgerEngine, &cellEngine, &meterEngine, &slotEngine, &answerEngine, &auditEngine, &poolEngine, &fairEngine,
-	&ticketEngine, &ceilingEngine, &escrowEngine, &tombstoneEngine,
+// tables lists all tables, in the order of their records in a snapshot.
+var tables = [...]anyTable{
+	&policyTable, &sessionTable, &budgetTable, &cellTable, &meterTable, &slotTable, &answerTable, &auditTable,
+	&poolTable, &accountTable, &ticketTable, &ceilingTable, &escrowTable, &tombstoneTable,
 }
 
-// tables are all tables of the machine. Policies and sessions are its own: engines
-// stand on them.
-var tables = append([]engine{&policyTable, &sessionTable}, engines[:]...)
+// commandList lists all commands.
+var commandList = slices.Concat(
+	machineCommands,
+	[]command{checkCommand, stackCommand, consumeCommand}, // the policy selects the engine
+	[]command{exchangeCommand, reserveCommand},
+	[]command{debitCommand},
+	[]command{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, giveUpCommand, usesCommand},
+	[]command{onceCommand},
+	[]command{auditedCommand},
+	familyCommands,
+)
 
-// source returns where the ledgers of a policy get their credits.
-func (p *policyState) source() *source {
+// expireRecords ends the records that expire at an exact time. It runs before the commands of each
+// entry, so that no command sees an expired record. Machine.sweep removes other records lazily.
+func (m *Machine) expireRecords() {
+	m.concurrency.expireRecords()
+	m.idempotency.expireAnswers()
+}
+
+// prepareEngines lets each engine derive what it needs from a policy. It returns the first reason
+// why an engine cannot enforce the policy.
+func (m *Machine) prepareEngines(p *policyState) error {
+	return cmp.Or(
+		m.ledgers.preparePolicy(p),
+		m.rates.preparePolicy(p),
+		m.tokens.preparePolicy(p),
+		m.concurrency.preparePolicy(p),
+		m.fair.preparePolicy(p),
+	)
+}
+
+// enact lets each engine follow a change of a policy. p is the policy from now on, and before is
+// what it was.
+func (m *Machine) enact(p *policyState, before *policy.Policy) {
+	m.enactStates(p, before)
+	m.concurrency.applyPolicy(p)
+	m.tokens.applyPolicy(p, before)
+	m.fair.applyPolicy(p)
+}
+
+// sourceOf returns the engine from which the ledgers of a policy get their credits.
+func (m *Machine) sourceOf(p *policyState) source {
 	switch {
 	case p.inherited:
-		return &escrowSource
+		return (*escrowSource)(m)
 	case p.Kind == policy.Meter:
-		return &meterSource
+		return &m.tokens
 	case p.Kind == policy.Fair:
-		return &tenantSource
+		return &m.fair
 	}
-	return &limitSource
-}
-
-// replyForms are the forms in which answers are remembered, by number. Numbers are
-// never reused.
-var replyForms = [...]replyForm{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply, 6: consumedReply}
-
-// work is memory that engines use again for each command.
-type work struct {
-	share    fair.Ask // of a tenant; on the stack it would be allocated for each check
-	asks     [cow.PrefetchBatch]askAt
-	keys     [cow.PrefetchBatch]keyAt
-	offer    offer  // for the ask in hand, in a region
-	unwanted Answer // that is not handed out
-	parts    []partAt
-	ahead    reader // see readAhead
-	cold     strategy.State
-	slab     []strategy.Decision // not handed out yet
-	answers  []Answer            // likewise
-	firsts   []First             // likewise
-	reply    []byte
-	result   Result // that is not handed out
-	answer   reader // of what was remembered
-
-	turn      share.Turn
-	estimates []int64
-
-	reserving   []string // see Machine.reserving
-	reservingAt uint64   // the version of the policies that it is of
+	return &m.ledgers
 }

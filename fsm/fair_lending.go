@@ -20,45 +20,43 @@ type borrower struct {
 	room escrow.Credits // how much more the tenant may have; negative if the limit was lowered
 }
 
-// borrower has a tenant ask for credits to lend.
-func (m *Machine) borrower(p *policyState, tenant []byte, need escrow.Credits) (*borrower, error) {
-	k := keyAt{key: tenant, at: m.accounts.Locate(m.budgetKey(p.states, tenant))}
-	a, err := m.accountOf(p, &k)
+// newBorrower has a tenant ask for credits to lend.
+func (e *fairEngine) newBorrower(p *policyState, tenant []byte, need escrow.Credits) (*borrower, error) {
+	k := keyAt{key: tenant, at: e.accounts.Locate(e.m.budgetKey(p.states, tenant))}
+	a, err := e.editAccount(p, &k)
 	if err != nil {
 		return nil, err
 	}
-	t := &borrower{account: a, at: k.at, pot: m.potOf(p).(*fair.Pot), ask: p.ask(tenant, max(1, need), m.now)}
+	t := &borrower{account: a, at: k.at, pot: e.potOf(p).(*fair.Pot), ask: p.ask(tenant, max(1, need), e.m.now)}
 	t.room = t.pot.Room(&a.Account, &t.ask)
 	return t, nil
 }
 
-// tenantSource gives out what a tenant may have of a shared budget.
-var tenantSource = source{(*Machine).tenantSupply, (*Machine).lendOfTenant, (*Machine).overspent}
-
-// tenantSupply has the whole limit as its capacity. lendOfTenant lowers that, since only an acceptable ask
+// findSupply has the whole limit as its capacity. lendOfTenant lowers that, since only an acceptable ask
 // may make a tenant active.
-func (m *Machine) tenantSupply(a *askAt) (*budget, error) {
-	b, err := m.limitSupply(a)
-	a.from.calledIn = a.from.calledIn || a.from.live && a.under.left(b, m.now)
+func (e *fairEngine) findSupply(a *askAt) (*budget, error) {
+	b, err := e.m.ledgers.findSupply(a)
+	a.from.calledIn = a.from.calledIn || a.from.live && a.under.left(b, e.m.now)
 	return b, err
 }
 
-func (m *Machine) lendOfTenant(a *askAt, b *budget, ans *Answer) {
+// lend implements source.
+func (e *fairEngine) lend(a *askAt, b *budget, ans *Answer) {
 	if a.want == 0 && !a.from.live { // an ask for nothing makes no tenant active
-		m.answerNothing(ans, a.under, &a.from, a.from.capacity)
+		e.m.ledgers.answerNothing(ans, a.under, &a.from, a.from.capacity)
 		return
 	}
-	if !m.mayLend(a, b, ans) {
+	if !e.m.ledgers.mayLend(a, b, ans) {
 		return
 	}
-	t, err := m.borrower(a.under, a.key, a.need-a.have.Granted)
+	t, err := e.newBorrower(a.under, a.key, a.need-a.have.Granted)
 	if ans.Err = err; err != nil {
 		return
 	}
-	b = m.opened(a, b)
+	b = e.m.ledgers.currentBudget(a, b)
 	before := b.Out()
 	a.from.capacity = before + max(0, t.room)
-	granted, retry := m.grant(a, b), clock.Millis(0)
+	granted, retry := e.m.ledgers.raiseGrant(a, b), clock.Millis(0)
 	moved := b.Out() - before
 	if bug.Planted(bug.ReturnTwice) {
 		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Out)
@@ -72,10 +70,13 @@ func (m *Machine) lendOfTenant(a *askAt, b *budget, ans *Answer) {
 			a.under.Counters.forOthers++
 		}
 	}
-	m.keepUntil(a.under, t.at, t.account, t.pot)
-	m.answerGrant(a, b, granted, retry, ans)
+	e.updateExpiry(a.under, t.at, t.account, t.pot)
+	e.m.ledgers.answerGrant(a, b, granted, retry, ans)
 	t.tell(ans)
 }
+
+// countOverspent implements source.
+func (e *fairEngine) countOverspent(a *askAt, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
 // tell tells an edge about the whole budget: it is the one that is scarce or not. What is left
 // of it is nothing to a tenant that may not have more now.

@@ -76,12 +76,12 @@ func (v *View) collect(of map[uint32]*Shares, most int) {
 	if len(of) == 0 {
 		return
 	}
-	for _, a := range v.accounts.Sorted() {
+	for _, a := range v.fair.accounts.Sorted() {
 		if s := of[a.policy]; s != nil {
 			s.sum.Add(&a.Account)
 		}
 	}
-	for key, a := range v.accounts.Sorted() {
+	for key, a := range v.fair.accounts.Sorted() {
 		if s := of[a.policy]; s != nil && s.sum.Counts(&a.Account) {
 			s.add(key[4:], a.Plain(), most)
 		}
@@ -113,13 +113,13 @@ func first(list []Share, most int) []Share {
 	return list[:min(len(list), most)]
 }
 
-// showShared shows the budget of a Fair policy as one.
-func (m *Machine) showShared(p *policyState, s *PolicyStatus) {
+// fillStatus shows the budget of a Fair policy as one.
+func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
 	unspent := c.LiveOut - c.LiveUsed // what edges hold
 	c.LiveKeys, c.LiveCapacity, c.LiveOut = p.Counters.states, 0, 0
-	if x := m.pots[p.states]; x != nil {
-		q := p.ask(nil, 1, m.now)
+	if x := e.pots[p.states]; x != nil {
+		q := p.ask(nil, 1, e.m.now)
 		c.LiveCapacity, c.LiveOut, s.HeldBack = p.Limit, x.Out(q.Window), x.HeldBack(&q)
 	}
 	c.LiveUsed = max(0, c.LiveOut-unspent)
@@ -135,7 +135,7 @@ type TenantState struct {
 // returns false.
 func (v *View) Tenants(f func(TenantState) bool) {
 	names := v.policyNames()
-	for k, a := range v.accounts.Sorted() {
+	for k, a := range v.fair.accounts.Sorted() {
 		if !f(TenantState{names[a.policy], k[4:], a.Plain()}) {
 			return
 		}

@@ -203,7 +203,7 @@ func goOn(t *testing.T, m *Machine) {
 			requests = append(requests, &Heartbeat{LeaseIDs: []string{s.LeaseID, s.LeaseID}}, &Release{LeaseID: s.LeaseID})
 		}
 	}
-	for id := range m.answers.Sorted() {
+	for id := range m.idempotency.answers.Sorted() {
 		requests = append(requests, &Once{ID: OnceID([]byte(id)), Do: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}})
 	}
 	stamp := m.now

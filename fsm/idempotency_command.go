@@ -42,9 +42,9 @@ var onceCommand = command{
 	kind: KindOnce,
 	read: func(r *reader) Command { return r.wholeOnce() },
 	skip: func(r *reader) { r.once() },
-	run:  (*Machine).once,
+	run:  func(m *Machine, r *reader, res *Result) error { return m.idempotency.runOnce(r, res) },
 	expect: func(m *Machine, r *reader) bool {
-		m.answers.ExpectKey(r.fixed(len(OnceID{})))
+		m.idempotency.answers.ExpectKey(r.fixed(len(OnceID{})))
 		r.bytes(MaxEntryBytes)
 		return true
 	},
@@ -101,33 +101,33 @@ func (r *reader) wholeOnce() *Once {
 	return c
 }
 
-// once executes a command, or repeats the answer that it had before.
-func (m *Machine) once(r *reader, res *Result) error {
+// runOnce executes a command, or repeats the answer that it had before.
+func (e *idempotencyEngine) runOnce(r *reader, res *Result) error {
 	o := r.once()
 	if r.err != nil {
 		return r.err
 	}
-	if a := m.answers.Get(o.id); a != nil {
+	if a := e.answers.Get(o.id); a != nil {
 		if a.asked != o.asked {
 			res.Err = ErrOtherRequest
 			return nil
 		}
-		a.result(&m.work, res)
+		e.replayAnswer(a, res)
 		return nil
 	}
-	if n := m.answers.decisions; n >= m.settings.MaxAnswers {
+	if n := e.decisions; n >= e.m.settings.MaxAnswers {
 		res.Err = fmt.Errorf("idempotency keys: the cluster remembers %d answers, the maximum (max_answers): %w", n, ErrExhausted)
 		return nil
 	}
-	wanted := m.wanted
-	m.wanted = true // NB: followers remember the answer, too
-	err := o.do.command().run(m, o.do, res)
-	m.wanted = wanted
+	wanted := e.m.wanted
+	e.m.wanted = true // NB: followers remember the answer, too
+	err := o.do.command().run(e.m, o.do, res)
+	e.m.wanted = wanted
 	if err != nil || res.refused() {
 		return err
 	}
-	m.work.reply = appendReply(m.work.reply[:0], First{m.index, m.now}, res)
-	m.remember(o.id, &answered{asked: o.asked, end: m.now + OnceTTL, reply: string(m.work.reply), weight: res.weight()})
+	e.reply = appendReply(e.reply[:0], First{e.m.index, e.m.now}, res)
+	e.rememberAnswer(o.id, &answered{asked: o.asked, end: e.m.now + OnceTTL, reply: string(e.reply), weight: res.weight()})
 	return nil
 }
 

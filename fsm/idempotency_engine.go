@@ -11,6 +11,26 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
+// idempotencyEngine remembers the answer to each command in a Once for OnceTTL, so that a retried
+// request gets the same answer and is not executed again.
+type idempotencyEngine struct {
+	m *Machine // nil in a View
+
+	answers *cow.Table[answered] // by OnceID
+
+	// Derived from the answers.
+	oldest    ageing // their ids, in the order in which they expire
+	decisions int    // the number of decisions in all of them
+
+	// Scratch memory.
+	reply  []byte  // an encoded answer
+	reader reader  // reads reply
+	result Result  // receives an answer that is only weighed
+	firsts []First // allocated, and not yet part of a Result
+}
+
+func newIdempotencyEngine(m *Machine) idempotencyEngine { return idempotencyEngine{m: m} }
+
 // An answered is what is remembered of a command that was in a Once.
 type answered struct {
 	asked  uint64       // hash of the command
@@ -19,18 +39,10 @@ type answered struct {
 	weight uint32
 }
 
-// answers are all remembered answers, with a queue in the order in which they
-// end.
-type answers struct {
-	*cow.Table[answered]
-	oldest    ageing
-	decisions int // in all answers
-}
-
-// answerEngine remembers the answers to commands in a Once.
-var answerEngine = records[answered]{
+// answerTable remembers the answers to commands in a Once.
+var answerTable = tableSpec[answered]{
 	name: "answer", record: recordAnswer, shards: edgeShards,
-	table: func(s *state) **cow.Table[answered] { return &s.answers.Table },
+	table: func(s *state) **cow.Table[answered] { return &s.idempotency.answers },
 	append: func(b []byte, key string, a *answered) []byte {
 		b = append(b, key...)
 		b = binary.LittleEndian.AppendUint64(b, a.asked)
@@ -40,39 +52,46 @@ var answerEngine = records[answered]{
 	read: func(l *loader, r *reader) ([]byte, *answered) {
 		id := r.fixed(len(OnceID{}))
 		a := &answered{asked: r.u64(), end: clock.Millis(r.count(uint64(clock.MaxInstant + OnceTTL))), reply: r.string(maxRecord)}
-		a.weigh(&l.m.work)
+		l.m.idempotency.weighAnswer(a)
 		return id, a
 	},
-	valid: (*Machine).checkAnswer,
+	valid: func(m *Machine, id string, a *answered) error { return m.idempotency.checkAnswer(id, a) },
 	step:  func(a *answered, before, now clock.Millis) { a.end += now - before },
 	image: images[answered](func(img *Image) []AnswerImage { return img.Answers }),
-	hooks: hooks{commands: []command{onceCommand}, unheld: true, begin: (*Machine).forget, remake: (*Machine).queueAnswers, check: (*Machine).checkQueue},
+	hooks: hooks{
+		unheld: true,
+		remake: func(m *Machine) { m.idempotency.rebuildQueue() },
+		check:  func(m *Machine) error { return m.idempotency.checkQueue() },
+	},
 }
 
-func (m *Machine) remember(id []byte, a *answered) {
-	m.answers.Put(id, a)
-	m.answers.decisions += int(a.weight)
-	m.answers.oldest.push(OnceID(id))
+// count returns the number of remembered answers.
+func (e *idempotencyEngine) count() int { return e.answers.Len() }
+
+func (e *idempotencyEngine) rememberAnswer(id []byte, a *answered) {
+	e.answers.Put(id, a)
+	e.decisions += int(a.weight)
+	e.oldest.push(OnceID(id))
 }
 
-// forget drops the answers that have ended. It runs before the commands of an entry,
+// expireAnswers drops the answers that have ended. It runs before the commands of an entry,
 // so that none of them finds such an answer.
-func (m *Machine) forget() {
-	for n := 0; m.answers.oldest.next < len(m.answers.oldest.list); n++ {
-		if rest := m.answers.oldest.list[m.answers.oldest.next:]; n%cow.PrefetchBatch == 4 { // after four, more will probably end
+func (e *idempotencyEngine) expireAnswers() {
+	for n := 0; e.oldest.next < len(e.oldest.list); n++ {
+		if rest := e.oldest.list[e.oldest.next:]; n%cow.PrefetchBatch == 4 { // after four, more will probably end
 			for i := range min(len(rest), cow.PrefetchBatch) {
-				m.answers.ExpectKey(rest[i][:])
+				e.answers.ExpectKey(rest[i][:])
 			}
-			m.answers.Prefetch()
+			e.answers.Prefetch()
 		}
-		id := m.answers.oldest.list[m.answers.oldest.next][:]
-		a := m.answers.Get(id)
-		if a.end > m.now {
+		id := e.oldest.list[e.oldest.next][:]
+		a := e.answers.Get(id)
+		if a.end > e.m.now {
 			return
 		}
-		m.answers.decisions -= int(a.weight)
-		m.answers.Delete(id)
-		m.answers.oldest.next++
+		e.decisions -= int(a.weight)
+		e.answers.Delete(id)
+		e.oldest.next++
 	}
 }
 
@@ -94,55 +113,54 @@ func (q *ageing) push(id OnceID) {
 	q.list = append(q.list, id)
 }
 
-// queueAnswers makes the queue and the sum of the answers that there are.
-func (m *Machine) queueAnswers() {
-	all := &m.answers
-	if all.Len() == 0 && len(all.oldest.list) == 0 {
+// rebuildQueue makes the queue and the sum of the answers that there are.
+func (e *idempotencyEngine) rebuildQueue() {
+	if e.answers.Len() == 0 && len(e.oldest.list) == 0 {
 		return
 	}
-	all.oldest, all.decisions = ageing{list: make([]OnceID, 0, all.Len())}, 0
-	for id, a := range all.Sorted() {
-		all.oldest.list = append(all.oldest.list, OnceID([]byte(id)))
-		all.decisions += int(a.weight)
+	e.oldest, e.decisions = ageing{list: make([]OnceID, 0, e.answers.Len())}, 0
+	for id, a := range e.answers.Sorted() {
+		e.oldest.list = append(e.oldest.list, OnceID([]byte(id)))
+		e.decisions += int(a.weight)
 	}
-	slices.SortFunc(all.oldest.list, func(a, b OnceID) int {
-		return cmp.Compare(all.Get(a[:]).end, all.Get(b[:]).end)
+	slices.SortFunc(e.oldest.list, func(a, b OnceID) int {
+		return cmp.Compare(e.answers.Get(a[:]).end, e.answers.Get(b[:]).end)
 	})
 }
 
 // checkQueue checks the queue and the sum.
-func (m *Machine) checkQueue() error {
+func (e *idempotencyEngine) checkQueue() error {
 	var errs []error
-	all, weight := &m.answers, 0
+	weight := 0
 	queued := make(map[OnceID]bool)
 	last := clock.Millis(0)
-	for _, id := range all.oldest.list[all.oldest.next:] {
-		a := all.Get(id[:])
+	for _, id := range e.oldest.list[e.oldest.next:] {
+		a := e.answers.Get(id[:])
 		if a == nil || queued[id] || a.end < last {
 			return fmt.Errorf("answer %x is in the queue twice, out of its order, or gone", id)
 		}
 		queued[id], last = true, a.end
 	}
-	for _, a := range all.Sorted() {
+	for _, a := range e.answers.Sorted() {
 		weight += int(a.weight)
 	}
-	if all.Len() != len(queued) || weight != all.decisions {
-		errs = append(errs, fmt.Errorf("%d answers with %d decisions are counted as %d, and %d are queued", all.Len(), weight, all.decisions, len(queued)))
+	if e.answers.Len() != len(queued) || weight != e.decisions {
+		errs = append(errs, fmt.Errorf("%d answers with %d decisions are counted as %d, and %d are queued", e.answers.Len(), weight, e.decisions, len(queued)))
 	}
 	return errors.Join(errs...)
 }
 
-func (m *Machine) checkAnswer(id string, a *answered) error {
+func (e *idempotencyEngine) checkAnswer(id string, a *answered) error {
 	r := reader{buf: []byte(a.reply)}
 	res := Result{First: new(First)}
 	r.reply(&res)
 	switch {
 	case r.err != nil || len(r.buf) > 0:
 		return fmt.Errorf("answer %x cannot be read: %v, %d bytes are left", id, r.err, len(r.buf))
-	case a.end <= m.now || a.end > m.now+OnceTTL:
-		return fmt.Errorf("answer %x, kept until %d, is over or is kept too long at %d", id, a.end, m.now)
-	case res.First.Index > m.index || res.First.Now > m.now || res.weight() != a.weight:
-		return fmt.Errorf("answer %x of weight %d is of entry %+v, after %d at %d", id, a.weight, *res.First, m.index, m.now)
+	case a.end <= e.m.now || a.end > e.m.now+OnceTTL:
+		return fmt.Errorf("answer %x, kept until %d, is over or is kept too long at %d", id, a.end, e.m.now)
+	case res.First.Index > e.m.index || res.First.Now > e.m.now || res.weight() != a.weight:
+		return fmt.Errorf("answer %x of weight %d is of entry %+v, after %d at %d", id, a.weight, *res.First, e.m.index, e.m.now)
 	}
 	return nil
 }

@@ -28,6 +28,10 @@ type replyForm struct {
 	read   func(*reader, *Result)
 }
 
+// replyForms are the forms in which answers are remembered, by number. Numbers are
+// never reused.
+var replyForms = [...]replyForm{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply, 6: consumedReply}
+
 var decisionsReply = replyForm{
 	is: func(r *Result) bool { return r.Own == Own{} },
 	append: func(b []byte, r *Result) []byte {
@@ -87,19 +91,19 @@ func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
 	return b
 }
 
-// result fills in a zero Result with the remembered answer.
-func (a *answered) result(w *work, res *Result) {
-	w.reply = append(w.reply[:0], a.reply...)
-	w.answer.buf, w.answer.err = w.reply, nil
-	res.First = &cut(&w.firsts, 1, 64)[0]
-	w.answer.reply(res)
+// replayAnswer fills in a zero Result with a remembered answer.
+func (e *idempotencyEngine) replayAnswer(a *answered, res *Result) {
+	e.reply = append(e.reply[:0], a.reply...)
+	e.reader.buf, e.reader.err = e.reply, nil
+	res.First = &cut(&e.firsts, 1, 64)[0]
+	e.reader.reply(res)
 }
 
-// weigh sets the weight of an answer that was loaded.
-func (a *answered) weigh(w *work) {
-	w.result = Result{}
-	a.result(w, &w.result)
-	a.weight = w.result.weight()
+// weighAnswer sets the weight of an answer that was loaded.
+func (e *idempotencyEngine) weighAnswer(a *answered) {
+	e.result = Result{}
+	e.replayAnswer(a, &e.result)
+	a.weight = e.result.weight()
 }
 
 // reply reads a remembered answer into res, which has memory for First.

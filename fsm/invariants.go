@@ -4,8 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-
-	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // Check reports every broken invariant of the machine, and every holder that says
@@ -21,14 +19,7 @@ func (m *Machine) believed() error {
 			errs = append(errs, fmt.Errorf("policy %q was overshot by %d", name, p.Counters.overshoot))
 		}
 	}
-	for key, b := range m.budgets.Sorted() {
-		b.Each(func(h escrow.HolderID, a escrow.Allotment) {
-			if a.Unspent() < 0 {
-				errs = append(errs, fmt.Errorf("budget %q: holder %d spent more than it had: %+v", key[4:], h, a))
-			}
-		})
-	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, m.ledgers.checkReportedUse())...)
 }
 
 // Consistent reports every broken invariant that does not depend on what holders say. After a recovery

@@ -26,7 +26,7 @@ func (c *Reserve) append(b []byte) []byte { return appendAmount(b, c.Policy, c.K
 
 var reserveCommand = countable(commandOf(KindReserve, (*reader).amountOf, func(v amountView) Command {
 	return &Reserve{Policy: string(v.policy), Key: string(v.key), Wants: v.n}
-}, (*Machine).reserve))
+}, func(m *Machine, c amountView) Result { return m.ledgers.reserve(c) }))
 
 // Reserved is the answer to a Reserve.
 type Reserved struct {
@@ -54,12 +54,12 @@ var reservedReply = replyForm{
 }
 
 // reserve gives credits of a key away for the rest of the window.
-func (m *Machine) reserve(c amountView) Result {
-	p, err := m.operand(c.policy, policy.Reserve)
+func (e *ledgerEngine) reserve(c amountView) Result {
+	p, err := e.m.operand(c.policy, policy.Reserve)
 	if err != nil {
 		return Result{Err: err}
 	}
-	b, w, left, err := m.draw(p, &keyAt{key: c.key, at: m.spotOf(p, c.key)}, 1)
+	b, w, left, err := e.findCredits(p, &keyAt{key: c.key, at: e.m.spotOf(p, c.key)}, 1)
 	res := &Reserved{Left: left, Limit: p.Limit, Window: w}
 	switch {
 	case err != nil:
@@ -75,18 +75,18 @@ func (m *Machine) reserve(c amountView) Result {
 	return Result{Own: Own{Reserved: res}}
 }
 
-// take spends a cost on a key from the ledger from which leases are granted,
+// charge spends a cost on a key from the ledger from which leases are granted,
 // too. Without leases the decisions are those of the strategies fixedWindow and
 // quota.
-func (m *Machine) take(p *policyState, k *keyAt, cost escrow.Credits, d *strategy.Decision) error {
-	b, w, left, err := m.draw(p, k, cost)
+func (e *ledgerEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, d *strategy.Decision) error {
+	b, w, left, err := e.findCredits(p, k, cost)
 	*d = strategy.Decision{Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
 	switch {
 	case err != nil:
 		*d = strategy.Decision{}
 		return err
 	case b == nil:
-		d.RetryAfter = int64(w.End - m.now)
+		d.RetryAfter = int64(w.End - e.m.now)
 		return nil
 	}
 	b.Take(cost)
@@ -98,23 +98,23 @@ func (m *Machine) take(p *policyState, k *keyAt, cost escrow.Credits, d *strateg
 	return nil
 }
 
-// draw returns the budget of a key in the current window, that window, and how
+// findCredits returns the budget of a key in the current window, that window, and how
 // many credits are left. If that is less than need, the budget is nil.
-func (m *Machine) draw(p *policyState, k *keyAt, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
-	key := m.budgetKey(p.id, k.key)
-	b := m.budgets.EditAt(k.at, key)
-	from := p.supplyOf(b, m.now)
+func (e *ledgerEngine) findCredits(p *policyState, k *keyAt, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
+	key := e.m.budgetKey(p.id, k.key)
+	b := e.budgets.EditAt(k.at, key)
+	from := p.supplyOf(b, e.m.now)
 	left := from.left(b)
 	if need > left {
 		return nil, from.Window, left, nil
 	}
 	if b == nil {
-		if err := m.roomForKey(p); err != nil {
+		if err := e.m.roomForKey(p); err != nil {
 			return nil, from.Window, left, err
 		}
 	}
 	if !from.live {
-		b = m.open(p, k.at, key, b, &from)
+		b = e.openWindow(p, k.at, key, b, &from)
 	} else if b.Capacity() != from.capacity {
 		p.Counters.remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
@@ -123,24 +123,24 @@ func (m *Machine) draw(p *policyState, k *keyAt, need escrow.Credits) (*budget, 
 	return b, from.Window, left, nil
 }
 
-// consumeLedger charges a key that counts on a ledger. The credits that are left pay for
+// consume charges a key that counts on a ledger. The credits that are left pay for
 // the cost as far as they can, and the rest becomes debt. ownLimit is Part.Limit.
-func (m *Machine) consumeLedger(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
-	at, whole := m.spotOf(p, key), m.budgetKey(p.id, key)
-	b := m.budgets.EditAt(at, whole)
-	from, limit := p.supplyOf(b, m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
+func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
+	at, whole := e.m.spotOf(p, key), e.m.budgetKey(p.id, key)
+	b := e.budgets.EditAt(at, whole)
+	from, limit := p.supplyOf(b, e.m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
 	if from.sealed {
-		return m.denial(limit, from.End), Balance{}, nil
+		return e.m.denial(limit, from.End), Balance{}, nil
 	}
 	if cost > 0 {
 		if b == nil {
-			if err := m.roomForKey(p); err != nil {
+			if err := e.m.roomForKey(p); err != nil {
 				return strategy.Decision{}, Balance{}, err
 			}
 		}
 		taken := min(cost, from.left(b))
 		if !from.live {
-			b, from.live = m.open(p, at, whole, b, &from), true
+			b, from.live = e.openWindow(p, at, whole, b, &from), true
 		}
 		p.Counters.remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
@@ -159,14 +159,29 @@ func (m *Machine) consumeLedger(p *policyState, key []byte, cost, ownLimit escro
 		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(balance.Net), ResetAt: int64(from.End)}, balance, nil
 	}
 	if balance.Leased > 0 {
-		m.out.Recalls = append(m.out.Recalls, Recall{p.Name, string(key)})
+		e.m.out.Recalls = append(e.m.out.Recalls, Recall{p.Name, string(key)})
 	}
-	return m.denial(limit, from.End), balance, nil
+	return e.m.denial(limit, from.End), balance, nil
 }
 
-// leftOf returns what a key has left, and until when.
-func (m *Machine) leftOf(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
-	b := m.budgets.Get(keyOf(p.id, key))
+// creditsLeft returns what a key has left, and until when.
+func (e *ledgerEngine) creditsLeft(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
+	b := e.budgets.Get(keyOf(p.id, key))
 	from := p.supplyOf(b, now)
 	return from.left(b), from.Window
+}
+
+// testPart implements Machine.test for a policy that counts on ledgers.
+func (e *ledgerEngine) testPart(x *partAt) {
+	p := x.under
+	b := e.budgets.Get(e.m.budgetKey(p.id, x.key))
+	from := p.supplyOf(b, e.m.now)
+	limit := p.Limit
+	if x.limit > 0 {
+		limit = min(limit, escrow.Credits(x.limit))
+		from.capacity = max(0, from.capacity-(p.Limit-limit)) // what regions have in reserve counts against it
+	}
+	left := int64(from.left(b))
+	x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(limit), Remaining: left, ResetAt: int64(from.End)}
+	x.fresh = b == nil
 }

@@ -2,7 +2,9 @@ package fsm
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
+	"iter"
 	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -11,6 +13,22 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/policy"
 )
+
+// ledgerEngine keeps the ledger of each key that counts in windows. It settles the exchanges of
+// edges, and it charges strict checks and Fleet leases to the same ledgers. The credits that a
+// ledger grants come from a source, which may be another engine.
+type ledgerEngine struct {
+	m *Machine // nil in a View
+
+	budgets *cow.Table[budget] // by policy id and key
+
+	// Scratch memory, reused for each exchange.
+	asks     [cow.PrefetchBatch]askAt
+	answers  []Answer // allocated, and not yet part of a Result
+	unwanted Answer   // receives the answers that the caller of Apply does not need
+}
+
+func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
 
 // A budget is the ledger of one key of a policy.
 type budget struct {
@@ -24,40 +42,46 @@ type budget struct {
 	debt escrow.Credits
 }
 
-// ledgerEngine counts what holders, checks and reservations take from the windows of
+// budgetTable counts what holders, checks and reservations take from the windows of
 // a key.
-var ledgerEngine = records[budget]{
+var budgetTable = tableSpec[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, part: func(b *budget) { b.Ledger = b.Clone() },
-	table: func(s *state) **cow.Table[budget] { return &s.budgets },
+	table: func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
 	append: func(b []byte, key string, x *budget) []byte {
 		return appendDebt(appendBudget(appendString(b, key), x), x.debt)
 	},
 	touch: func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.Past().Holders) },
 	read:  (*loader).budget,
-	valid: (*Machine).checkBudget,
+	valid: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
 	owner: func(b *budget) uint32 { return b.policy },
 	tally: func(c *counters, b *budget) { c.add(&b.Ledger) },
 	end:   func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
-	gone:  (*Machine).forgetBudget,
+	gone:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	step: func(b *budget, before, now clock.Millis) {
 		if b.Lent() && !bug.Planted(bug.NoStretch) {
 			b.stretch(before, now)
 		}
 	},
 	image: images[budget](func(img *Image) []BudgetImage { return img.Budgets }),
-	hooks: hooks{
-		commands: []command{exchangeCommand, reserveCommand}, keyed: true,
-		prepare: func(p *policyState) error {
-			if !p.ledger {
-				if p.Kind == policy.Federated {
-					return fmt.Errorf("a policy of kind %v counts in windows, not by %q", p.Kind, p.Strategy)
-				}
-				return nil
-			}
-			return p.checkWindows()
-		},
-	},
+	hooks: hooks{keyed: true},
 }
+
+// preparePolicy returns an error if a policy that needs ledgers has no valid windows.
+func (*ledgerEngine) preparePolicy(p *policyState) error {
+	switch {
+	case p.ledger:
+		return p.checkWindows()
+	case p.Kind == policy.Federated:
+		return fmt.Errorf("a policy of kind %v counts in windows, not by %q", p.Kind, p.Strategy)
+	}
+	return nil
+}
+
+// finder returns the finder for the keys of ledgers.
+func (e *ledgerEngine) finder() finder { return e.budgets }
+
+// all yields every budget with its key in the table, for reading only.
+func (e *ledgerEngine) all() iter.Seq2[string, *budget] { return e.budgets.Sorted() }
 
 // checkWindows reports a limit or a cadence that nobody could count by.
 func (p *policyState) checkWindows() error {
@@ -118,29 +142,29 @@ func (s *supply) left(b *budget) escrow.Credits {
 	return max(0, s.capacity-b.Out())
 }
 
-// open begins a window of a key. b is its ledger, nil if it has none yet.
-func (m *Machine) open(p *policyState, at cow.Location, key []byte, b *budget, s *supply) *budget {
+// openWindow begins a window of a key. b is its ledger, nil if it has none yet.
+func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b *budget, s *supply) *budget {
 	if b == nil {
-		b = m.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
+		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
 		p.Counters.remove(&b.Ledger)
 		b.Ledger, b.debt = b.Next(s.Window, s.capacity), 0
 	}
-	b.longest = uint32(p.longestLease(m.settings))
+	b.longest = uint32(p.longestLease(e.m.settings))
 	p.Counters.add(&b.Ledger)
 	return b
 }
 
-// roomFor returns an error that names the bound if the budget cannot have one
+// roomForHolder returns an error that names the bound if the budget cannot have one
 // more holder. The budget may have no record yet.
-func (m *Machine) roomFor(p *policyState, b *budget, live bool) error {
+func (e *ledgerEngine) roomForHolder(p *policyState, b *budget, live bool) error {
 	switch {
 	case b == nil && (p.Kind == policy.Fair || p.Kind == policy.Meter):
-		return m.roomForRecord() // what counts as its key is the account of the tenant, or the meter
+		return e.m.roomForRecord() // what counts as its key is the account of the tenant, or the meter
 	case b == nil:
-		return m.roomForKey(p)
+		return e.m.roomForKey(p)
 	case live:
-		return m.roomForHolder(&b.Ledger)
+		return e.m.roomForHolder(&b.Ledger)
 	}
 	return nil
 }
@@ -158,8 +182,8 @@ func (m *Machine) roomForHolder(l *escrow.Ledger) error {
 // later windows of the policy begin after it. That matters if the window did
 // not end at a boundary of the cadence: it was stretched, or the cadence has
 // changed.
-func (m *Machine) forgetBudget(b *budget) {
-	p := m.policies.Edit([]byte(m.names[b.policy]))
+func (e *ledgerEngine) forgetBudget(b *budget) {
+	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 	p.Counters.remove(&b.Ledger)
 	p.since = max(p.since, b.Window().End)
 }
@@ -236,21 +260,34 @@ func (r *reader) budget(id uint32) *budget {
 }
 
 // checkBudget checks a budget, but not the invariant of its ledger.
-func (m *Machine) checkBudget(key string, b *budget) error {
+func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 	w := b.Window()
 	switch {
-	case m.names[b.policy] == "":
+	case e.m.names[b.policy] == "":
 		return fmt.Errorf("budget %q belongs to policy %d, which is unknown", key[4:], b.policy)
-	case string(m.budgetKey(b.policy, []byte(key[4:]))) != key:
+	case string(e.m.budgetKey(b.policy, []byte(key[4:]))) != key:
 		return fmt.Errorf("budget %q of policy %d lies under another key", key[4:], b.policy)
-	case w.Start >= w.End || w.Start > m.now:
-		return fmt.Errorf("budget %q: window %v at %d is empty or has not begun", key[4:], w, m.now)
+	case w.Start >= w.End || w.Start > e.m.now:
+		return fmt.Errorf("budget %q: window %v at %d is empty or has not begun", key[4:], w, e.m.now)
 	}
 	var err error
 	b.Each(func(h escrow.HolderID, _ escrow.Allotment) {
-		if h == 0 || h >= m.nextHolder {
+		if h == 0 || h >= e.m.nextHolder {
 			err = fmt.Errorf("budget %q: holder %d was never handed out", key[4:], h)
 		}
 	})
 	return err
+}
+
+// checkReportedUse reports the holders that said they spent more than they had.
+func (e *ledgerEngine) checkReportedUse() error {
+	var errs []error
+	for key, b := range e.budgets.Sorted() {
+		b.Each(func(h escrow.HolderID, a escrow.Allotment) {
+			if a.Unspent() < 0 {
+				errs = append(errs, fmt.Errorf("budget %q: holder %d spent more than it had: %+v", key[4:], h, a))
+			}
+		})
+	}
+	return errors.Join(errs...)
 }

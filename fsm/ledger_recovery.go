@@ -6,32 +6,32 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// learn counts what a holder of an earlier generation has used, if that was in a window
+// learnUsage counts what a holder of an earlier generation has used, if that was in a window
 // that lasts longer than the recovery. It does so whether the cluster learns or not, see
 // keepBudgets.
-func (m *Machine) learn(x *exchangeView, a *askAt) {
-	p, r := a.under, &m.recovery
-	w, open := m.learning(p)
+func (e *ledgerEngine) learnUsage(x *exchangeView, a *askAt) {
+	p, r := a.under, &e.m.recovery
+	w, open := e.m.learning(p)
 	if !open || !p.ledger || a.used == 0 || p.Cadence.At(a.window).End <= r.At ||
 		x.generation > r.Generation || x.session == 0 || x.session >= r.Holders {
 		return
 	}
-	key := m.budgetKey(p.id, a.key)
-	b := m.budgets.EditAt(a.at, key)
+	key := e.m.budgetKey(p.id, a.key)
+	b := e.budgets.EditAt(a.at, key)
 	switch {
 	case b == nil:
-		if m.roomForKey(p) != nil {
+		if e.m.roomForKey(p) != nil {
 			return
 		}
-		b = m.open(p, a.at, key, nil, &supply{Window: w, capacity: p.Limit})
-	case m.now >= b.Window().End:
+		b = e.openWindow(p, a.at, key, nil, &supply{Window: w, capacity: p.Limit})
+	case e.m.now >= b.Window().End:
 		return
 	}
 	c := &p.Counters
 	c.remove(&b.Ledger)
 	before := b.Used()
-	if have, known := b.Of(x.session); known || b.Holders() < m.settings.MaxHolders {
-		if all := b.Out() + a.used - have.Used; m.now < p.since && all > p.Limit {
+	if have, known := b.Of(x.session); known || b.Holders() < e.m.settings.MaxHolders {
+		if all := b.Out() + a.used - have.Used; e.m.now < p.since && all > p.Limit {
 			// The lost cluster granted all of it, so it had a higher limit than this state knows.
 			// That is no overshoot, and it must count in full if the limit is raised again.
 			b.SetCapacity(min(all, escrow.MaxCredits))
@@ -46,18 +46,25 @@ func (m *Machine) learn(x *exchangeView, a *askAt) {
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 }
 
-// sealCalledIn keeps policies sealed while credits may be in use of windows that had been called
+// recoverFrom carries over what must outlast a recovery. old is the engine as it was before the
+// recovery, when the cluster clock showed before.
+func (e *ledgerEngine) recoverFrom(old *ledgerEngine, before clock.Millis) {
+	e.holdRevoked(old.budgets, before)
+	e.keepBudgets(old.budgets)
+}
+
+// holdRevoked keeps policies sealed while credits may be in use of windows that had been called
 // in. Such a window was of another cadence, so longestUse does not know how long its leases are.
-func (m *Machine) sealCalledIn(budgets *cow.Table[budget], before clock.Millis) {
+func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Millis) {
 	left := make(map[uint32]clock.Millis) // of the longest one, by policy
 	for _, b := range budgets.Sorted() {
 		if b.longest == 0 {
 			left[b.policy] = max(left[b.policy], b.Window().End-before)
 		}
 	}
-	m.policies.EditAll(func(p *policyState) {
+	e.m.policies.EditAll(func(p *policyState) {
 		if longest := left[p.id]; longest > 0 {
-			m.seal(p, longest)
+			e.m.seal(p, longest)
 		}
 	})
 }
@@ -65,11 +72,11 @@ func (m *Machine) sealCalledIn(budgets *cow.Table[budget], before clock.Millis) 
 // keepBudgets keeps what a state before the recovery knew to be used in windows that have
 // not ended. A cluster that does not learn has no use for it, unless it is recovered once
 // more and then learns.
-func (m *Machine) keepBudgets(before *cow.Table[budget]) {
+func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
-		p := m.policies.Edit([]byte(m.names[b.policy]))
-		if w, open := m.learning(p); open && p.ledger && b.Window().End > m.now { // meters have counted theirs
-			kept := m.budgets.Put([]byte(key), &budget{Ledger: b.Spent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(m.settings))})
+		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
+		if w, open := e.m.learning(p); open && p.ledger && b.Window().End > e.m.now { // meters have counted theirs
+			kept := e.budgets.Put([]byte(key), &budget{Ledger: b.Spent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(e.m.settings))})
 			kept.debt = b.debt
 			p.Counters.add(&kept.Ledger)
 		}

@@ -23,33 +23,33 @@ func (b *budget) ttl(now clock.Millis) clock.Millis {
 	return b.Window().TTL(now, clock.Millis(b.longest))
 }
 
-// callIn ends the current windows of some policies, given by their ids, as soon as
+// revokeWindows ends the current windows of some policies, given by their ids, as soon as
 // nobody may spend credits of them. Their leases are not renewed any more, so that
 // takes at most the longest lease of the window. It visits all budgets, which is
 // seldom needed.
-func (m *Machine) callIn(ids map[uint32]bool) {
+func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	if len(ids) == 0 {
 		return
 	}
-	concerned := func(b *budget) bool { return ids[b.policy] && b.longest > 0 && m.now < b.Window().End }
-	m.budgets.EditIf(concerned, func(b *budget) {
+	concerned := func(b *budget) bool { return ids[b.policy] && b.longest > 0 && e.m.now < b.Window().End }
+	e.budgets.EditIf(concerned, func(b *budget) {
 		if b.Given() == 0 {
-			b.Shorten(m.callInAt(b))
-		} else if m.owner(b.policy).Kind != policy.Meter {
+			b.Shorten(e.revokedWindowEnd(b))
+		} else if e.m.owner(b.policy).Kind != policy.Meter {
 			return // NB: those who reserved credits were told when the window ends
 		}
 		b.longest = 0 // a token budget must not lend of it
 	})
-	m.budgets.ResetExpiry()
+	e.budgets.ResetExpiry()
 }
 
-// callInAt returns when a window that is called in ends. That is now if nobody
+// revokedWindowEnd returns when a window that is called in ends. That is now if nobody
 // holds credits of it.
-func (m *Machine) callInAt(b *budget) clock.Millis {
+func (e *ledgerEngine) revokedWindowEnd(b *budget) clock.Millis {
 	if !b.Spendable() {
-		return m.now
+		return e.m.now
 	}
-	return m.now + clock.Millis(b.longest) + clock.Resolution
+	return e.m.now + clock.Millis(b.longest) + clock.Resolution
 }
 
 // stretch moves the end of a window when the clock steps, so that holders can

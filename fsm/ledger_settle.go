@@ -9,26 +9,26 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
-// exchange settles the asks of one edge. It reads all of them, also if the
+// runExchange settles the asks of one edge. It reads all of them, also if the
 // session is refused, since the next command follows them.
-func (m *Machine) exchange(r *reader, res *Result) error {
+func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
 	x := r.exchangeHead()
 	if r.err != nil {
 		return r.err
 	}
 	var c caller
 	var err error
-	if other := m.recovery.Current(x.generation); other != nil {
+	if other := e.m.recovery.Current(x.generation); other != nil {
 		err = other
 	} else {
-		c, err = m.session(x.edgeID, x.incarnation, x.session, x.seq)
+		c, err = e.m.sessions.openSession(x.edgeID, x.incarnation, x.session, x.seq)
 	}
 	res.Err, res.Session = err, c.holder
-	if m.wanted && err == nil {
-		res.Answers = cut(&m.work.answers, x.asks, x.asks*min(16, 512/max(1, x.asks))) // for several exchanges of this size
+	if e.m.wanted && err == nil {
+		res.Answers = cut(&e.answers, x.asks, x.asks*min(16, 512/max(1, x.asks))) // for several exchanges of this size
 	}
 	for done := 0; done < x.asks; {
-		asks := m.work.asks[:min(x.asks-done, len(m.work.asks))]
+		asks := e.asks[:min(x.asks-done, len(e.asks))]
 		for i := range asks {
 			r.ask(&asks[i].askView)
 		}
@@ -37,17 +37,17 @@ func (m *Machine) exchange(r *reader, res *Result) error {
 		}
 		switch {
 		case err == nil:
-			m.gather(asks)
-			m.settleAll(c, asks, res.Answers[min(done, len(res.Answers)):])
+			e.locateAsks(asks)
+			e.settleAsks(c, asks, res.Answers[min(done, len(res.Answers)):])
 		case errors.Is(err, ErrGeneration):
-			m.gather(asks)
+			e.locateAsks(asks)
 			for i := range asks {
-				m.learn(&x, &asks[i])
+				e.learnUsage(&x, &asks[i])
 			}
-		case m.ownedSession(x.edgeID, x.session):
-			m.gather(asks)
+		case e.m.sessions.ownsSession(x.edgeID, x.session):
+			e.locateAsks(asks)
 			for i := range asks {
-				m.hearOut(x.session, &asks[i])
+				e.checkFinalReport(x.session, &asks[i])
 			}
 		}
 		done += len(asks)
@@ -55,26 +55,25 @@ func (m *Machine) exchange(r *reader, res *Result) error {
 	return nil
 }
 
-// settleAll settles asks in their order and stores the answers, unless there is
+// settleAsks settles asks in their order and stores the answers, unless there is
 // no room for them.
-func (m *Machine) settleAll(c caller, asks []askAt, answers []Answer) {
+func (e *ledgerEngine) settleAsks(c caller, asks []askAt, answers []Answer) {
 	for i := range asks {
-		ans := &m.work.unwanted
+		ans := &e.unwanted
 		if i < len(answers) {
 			ans = &answers[i]
 		}
 		asks[i].caller = c
-		m.settle(&asks[i], ans)
+		e.settleAsk(&asks[i], ans)
 	}
 }
 
 // An askAt is an ask with the policy and the place of its budget.
 type askAt struct {
 	askView
-	under  *policyState // for writing, nil if unknown; policies stay while an exchange is settled
-	source *source      // of that policy
-	at     cow.Location // of the budget
-	whole  []byte       // its key in the table; the memory is used again
+	under *policyState // for writing, nil if unknown; policies stay while an exchange is settled
+	at    cow.Location // of the budget
+	whole []byte       // its key in the table; the memory is used again
 
 	// Set while it is settled.
 	caller
@@ -83,57 +82,49 @@ type askAt struct {
 	known bool             // the ledger of that window knows the caller
 }
 
-// gather finds the policies of some asks, and prefetches their budgets.
-func (m *Machine) gather(asks []askAt) {
+// locateAsks finds the policies of some asks, and prefetches their budgets.
+func (e *ledgerEngine) locateAsks(asks []askAt) {
 	var p *policyState
 	for i := range asks {
 		a := &asks[i]
 		if i == 0 || string(a.policy) != string(asks[i-1].policy) {
-			p = m.policies.Edit(a.policy)
+			p = e.m.policies.Edit(a.policy)
 		}
-		a.setPolicy(p)
+		if a.under != p { // mostly it stays as it is, and to write a pointer is slow while the garbage collector runs
+			a.under = p
+		}
 		if p != nil {
 			setKey(&a.whole, p.id, a.key)
 		}
 	}
 	for i := range asks { // a hash is slower right after its bytes were written
 		if a := &asks[i]; a.under != nil {
-			a.at = m.budgets.Locate(a.whole)
+			a.at = e.budgets.Locate(a.whole)
 			if len(asks) > 1 {
-				m.budgets.Expect(a.at)
+				e.budgets.Expect(a.at)
 			}
 		}
 	}
-	m.budgets.Prefetch()
-}
-
-// setPolicy sets under and source. Mostly they stay as they are, and to write a pointer is slow while the
-// garbage collector runs.
-func (a *askAt) setPolicy(p *policyState) {
-	if a.under != p {
-		a.under = p
-	}
-	if p != nil && a.source != p.source() {
-		a.source = p.source()
-	}
+	e.budgets.Prefetch()
 }
 
 // expectExchange implements command.expect. With several asks Machine.gather reads ahead.
-func (m *Machine) expectExchange(r *reader) bool {
-	x, a := r.exchangeHead(), &m.work.asks[0]
-	if m.edges.ExpectKey(x.edgeID); x.asks != 1 {
+func (e *ledgerEngine) expectExchange(r *reader) bool {
+	x, a := r.exchangeHead(), &e.asks[0]
+	e.m.sessions.expect(x.edgeID)
+	if x.asks != 1 {
 		return x.asks == 0
 	}
 	r.ask(&a.askView)
-	if p := m.policies.Edit(a.policy); p != nil {
-		m.budgets.ExpectKey(m.budgetKey(p.id, a.key))
+	if p := e.m.policies.Edit(a.policy); p != nil {
+		e.budgets.ExpectKey(e.m.budgetKey(p.id, a.key))
 	}
 	return true
 }
 
-// settle records what a holder reports about one budget and raises its grant.
+// settleAsk records what a holder reports about one budget and raises its grant.
 // If the answer is an error, nothing changed but what is recorded by overspent.
-func (m *Machine) settle(a *askAt, ans *Answer) {
+func (e *ledgerEngine) settleAsk(a *askAt, ans *Answer) {
 	p := a.under
 	switch {
 	case p == nil || p.deleted:
@@ -144,17 +135,18 @@ func (m *Machine) settle(a *askAt, ans *Answer) {
 		return
 	}
 	a.have, a.known = escrow.Allotment{}, false
-	b, err := a.source.supply(m, a)
+	src := e.m.sourceOf(p)
+	b, err := src.findSupply(a)
 	if err != nil {
 		ans.Err = err
 		return
 	}
 	w := a.from.Window
 	if a.from.sealed {
-		m.answerNothing(ans, p, &a.from, 0)
+		e.answerNothing(ans, p, &a.from, 0)
 		if a.need > 0 {
 			p.Counters.refused++
-			ans.Retry = w.End - m.now
+			ans.Retry = w.End - e.m.now
 		}
 		return
 	}
@@ -171,11 +163,11 @@ func (m *Machine) settle(a *askAt, ans *Answer) {
 	}
 	if err := a.acceptable(a.have, w, a.newest && a.window == w.Start); err != nil {
 		if ans.Err = err; a.known {
-			a.source.overspent(m, a, b)
+			src.countOverspent(a, b)
 		}
 		return
 	}
-	a.source.lend(m, a, b, ans)
+	src.lend(a, b, ans)
 }
 
 // trim takes out of an ask what is out of date. current says that its totals are about the current window.
@@ -203,9 +195,9 @@ func (a *askView) acceptable(have escrow.Allotment, w escrow.Window, newest bool
 	return nil
 }
 
-// overspent counts what a holder says it used, although it never had that much,
+// countOverspent counts what a holder says it used, although it never had that much,
 // so that an exceeded limit is seen.
-func (m *Machine) overspent(a *askAt, b *budget) {
+func (e *ledgerEngine) countOverspent(a *askAt, b *budget) {
 	if a.used <= a.have.Granted-a.have.Returned {
 		return
 	}
@@ -218,16 +210,16 @@ func (m *Machine) overspent(a *askAt, b *budget) {
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 }
 
-// hearOut checks what a holder says it used after its session has ended. Its
+// checkFinalReport checks what a holder says it used after its session has ended. Its
 // credits stay counted as they are. If it used more than it had, that is
 // counted, see overspent.
-func (m *Machine) hearOut(h escrow.HolderID, a *askAt) {
+func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *askAt) {
 	p := a.under
 	if p == nil || p.deleted || !p.leased {
 		return
 	}
-	b := m.budgets.Get(m.budgetKey(p.id, a.key))
-	if b == nil || b.Window().Start != a.window || m.now >= b.Window().End {
+	b := e.budgets.Get(e.m.budgetKey(p.id, a.key))
+	if b == nil || b.Window().Start != a.window || e.m.now >= b.Window().End {
 		return
 	}
 	if have, known := b.Of(h); known && a.used > have.Granted-have.Returned {
@@ -235,9 +227,9 @@ func (m *Machine) hearOut(h escrow.HolderID, a *askAt) {
 	}
 }
 
-// grant records totals that are acceptable, raises the grant of the caller, and
+// raiseGrant records totals that are acceptable, raises the grant of the caller, and
 // returns it.
-func (m *Machine) grant(a *askAt, b *budget) escrow.Credits {
+func (e *ledgerEngine) raiseGrant(a *askAt, b *budget) escrow.Credits {
 	c, h, have, capacity := &a.under.Counters, a.holder, a.have, a.from.capacity
 	c.capacity.move(capacity - b.Capacity())
 	b.SetCapacity(capacity)
@@ -262,9 +254,9 @@ func (m *Machine) grant(a *askAt, b *budget) escrow.Credits {
 }
 
 // answerNothing answers an ask without a grant.
-func (m *Machine) answerNothing(ans *Answer, p *policyState, from *supply, left escrow.Credits) {
+func (e *ledgerEngine) answerNothing(ans *Answer, p *policyState, from *supply, left escrow.Credits) {
 	ans.describe(p, from.Window, left)
-	ans.TTL = from.TTL(m.now, p.longestLease(m.settings))
+	ans.TTL = from.TTL(e.m.now, p.longestLease(e.m.settings))
 }
 
 // describe fills in what is the same for all holders.

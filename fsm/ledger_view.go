@@ -42,7 +42,7 @@ func (s *BudgetState) fill(policy string, b *budget) {
 // until f returns false.
 func (v *View) Budgets(f func(BudgetState) bool) {
 	names := v.policyNames()
-	for k, b := range v.budgets.Sorted() {
+	for k, b := range v.ledgers.budgets.Sorted() {
 		s := BudgetState{Key: k[4:]}
 		if s.fill(names[b.policy], b); !f(s) {
 			return

@@ -74,7 +74,7 @@ func (m *Machine) link(c *Link) Result {
 		return Result{Err: err}
 	}
 	if p.Owner == "" {
-		m.endSessions() // regions of its own must forget its clock
+		m.sessions.endAll() // regions of its own must forget its clock
 	}
 	newSession := p.Session == 0
 	p.Holder, p.Unreachable, p.Removed = h, c.Away || c.Removed, c.Removed
@@ -162,20 +162,17 @@ func (m *Machine) unlink(c Unlink) Result {
 
 func (m *Machine) dropAnchor() {
 	m.parent.DropSample()
-	m.ceilings.EditAll(func(c *ceiling) { c.portion.ttl = 0 })
+	m.concurrency.expireRegionShares()
 }
 
 // startOver makes the region a new holder.
 func (m *Machine) startOver(as escrow.Holder) {
 	if m.parent.Session != 0 {
-		m.endSessions() // their totals are in the escrows
+		m.sessions.endAll() // their totals are in the escrows
 	}
 	m.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: m.parent.Root.Rates}}
 	m.escrows.Clear()
 	m.sumEscrows()
-	m.ceilings.EditAll(func(c *ceiling) { c.portion = portion{} })
+	m.concurrency.dropRegionShares()
 	m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
 }
-
-// endSessions makes all edges and regions of this cluster start over.
-func (m *Machine) endSessions() { m.edges.Clear() }

@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A Machine holds the replicated state. It is not safe for concurrent use,
@@ -24,13 +25,13 @@ import (
 // nothing.
 type Machine struct {
 	state
-	engines []engine // all
-	keyed   []sized  // the tables whose records count against MaxBudgets
+	tables []anyTable // the variable tables, for code that would form an initialization cycle with it
+	keyed  []sized    // the tables whose records count against MaxBudgets
 
 	// Made from the state.
-	names   map[uint32]string // policies by their ids, see policyState
-	orphans map[uint32]int    // cells and meters whose id has no policy any more, by id
-	derived
+	names      map[uint32]string // policies by their ids, see policyState
+	orphans    map[uint32]int    // cells and meters whose id has no policy any more, by id
+	escrowSums map[string]*escrowSums
 
 	// Of the entry in hand.
 	format   Format  // which rules hold
@@ -61,9 +62,21 @@ type state struct {
 	trials     uint64       // commands that were carried out, see Trial
 	alarms     []RaisedAlarm
 	policies   *cow.Table[policyState] // by name
-	edges      *cow.Table[session]     // by edge id
 	family
-	kept
+	engines
+}
+
+// work is memory that the machine uses again for each command.
+type work struct {
+	keys   [cow.PrefetchBatch]keyAt
+	offer  offer // for the ask in hand, in a region
+	parts  []partAt
+	ahead  reader              // see readAhead
+	slab   []strategy.Decision // not handed out yet
+	result Result              // that is not handed out
+
+	reserving   []string // see Machine.reserving
+	reservingAt uint64   // the version of the policies that it is of
 }
 
 // Shards of the tables.
@@ -77,12 +90,13 @@ const (
 // New returns a machine that waits for its Genesis.
 func New() *Machine {
 	m := &Machine{
-		names:   make(map[uint32]string),
-		orphans: make(map[uint32]int),
-		derived: newDerived(),
-		engines: engines[:],
-		state:   state{nextHolder: 1, nextPolicy: 1},
+		names:      make(map[uint32]string),
+		orphans:    make(map[uint32]int),
+		escrowSums: make(map[string]*escrowSums),
+		tables:     tables[:],
+		state:      state{nextHolder: 1, nextPolicy: 1},
 	}
+	m.engines = newEngines(m)
 	for _, t := range tables {
 		t.open(&m.state)
 	}
@@ -93,9 +107,9 @@ func New() *Machine {
 // listKeyed makes keyed. Call it after tables were opened.
 func (m *Machine) listKeyed() {
 	m.keyed = nil
-	for _, e := range m.engines {
-		if e.about().counts() {
-			m.keyed = append(m.keyed, e.counter(&m.state))
+	for _, t := range m.tables {
+		if t.about().counts() {
+			m.keyed = append(m.keyed, t.counter(&m.state))
 		}
 	}
 }
@@ -133,11 +147,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	r.inner = m.commands.inner
 	m.out, m.commands = Outcome{Index: index}, r
 	m.advance(h.stamp)
-	for _, e := range engines {
-		if begin := e.about().begin; begin != nil {
-			begin(m)
-		}
-	}
+	m.expireRecords()
 	if results {
 		m.out.Results = make([]Result, h.count)
 	}

@@ -52,7 +52,7 @@ func (m *Machine) mirror(c Mirror) Result {
 		switch p := m.policies.Edit([]byte(q.Name)); {
 		case p == nil:
 		case !p.inherited:
-			m.endSessions() // edges have totals of the region's own ledgers
+			m.sessions.endAll() // edges have totals of the region's own ledgers
 			if !p.deleted {
 				taken = append(taken, q.Name)
 			}

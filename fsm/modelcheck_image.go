@@ -37,7 +37,7 @@ func (m *Machine) Load(img *Image) error {
 	m.recovery, m.token = img.Recovery, 0
 	clear(m.names)
 	clear(m.orphans)
-	clear(m.pooled)
+	m.tokens.clearPools()
 	for _, t := range tables {
 		if err := t.loadAll(m, img); err != nil {
 			return err
@@ -79,7 +79,7 @@ type imageOf[V any] interface {
 	save(*Machine, *V) error // v is nil if there is none
 }
 
-// images returns records.image for a list of an Image.
+// images returns tableSpec.image for a list of an Image.
 func images[V, I any, P interface {
 	*I
 	imageOf[V]
@@ -92,9 +92,9 @@ func images[V, I any, P interface {
 	}
 }
 
-func (e *records[V]) loadAll(m *Machine, img *Image) error {
+func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 	t := e.of(&m.state)
-	for i := 0; ; i++ {
+	for i := 0; e.image != nil; i++ {
 		x := e.image(img, i)
 		if x == nil {
 			break
@@ -118,9 +118,9 @@ func (e *records[V]) loadAll(m *Machine, img *Image) error {
 	return nil
 }
 
-func (e *records[V]) saveAll(m *Machine, img *Image) error {
+func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 	n, t := 0, e.of(&m.state)
-	for i := 0; ; i++ {
+	for i := 0; e.image != nil; i++ {
 		x := e.image(img, i)
 		if x == nil {
 			break
@@ -149,9 +149,11 @@ func (m *Machine) countState(id uint32) {
 }
 
 // Fences returns the fencing tokens of all slots, in order, to make an Image.
-func (m *Machine) Fences() []uint64 {
+func (m *Machine) Fences() []uint64 { return m.concurrency.fences() }
+
+func (e *concurrencyEngine) fences() []uint64 {
 	var all []uint64
-	for key := range m.slots.Sorted() {
+	for key := range e.slots.Sorted() {
 		all = append(all, binary.BigEndian.Uint64([]byte(key)))
 	}
 	return all

@@ -38,7 +38,7 @@ func naming(m *Machine) *Image {
 	for _, fence := range m.Fences() {
 		img.Slots = append(img.Slots, SlotImage{Fence: fence})
 	}
-	for id := range m.answers.Sorted() {
+	for id := range m.idempotency.answers.Sorted() {
 		img.Answers = append(img.Answers, AnswerImage{ID: OnceID([]byte(id))})
 	}
 	return img

@@ -25,27 +25,23 @@ func (m *Machine) Pack() Packed {
 	for i := range m.regions {
 		m.regions[i].Seen, m.regions[i].Exchanges, m.regions[i].Refused = 0, 0, 0
 	}
-	for _, s := range m.edges.Sorted() { // nothing is frozen, so they may be changed
-		s.seen = 0
-	}
+	m.sessions.resetForPack()
 	for _, p := range m.policies.Sorted() {
 		c := &p.Counters
 		c.granted, c.returned, c.usedTotal, c.refused = 0, 0, 0, 0
 	}
-	for _, b := range m.budgets.Sorted() {
-		_ = b.LoadPast(escrow.Outlook{}) // which is in range
-	}
+	m.ledgers.resetForPack()
 	for _, s := range m.escrows.Sorted() {
 		_, s.Others = s.LoadPast(escrow.Outlook{}), escrow.Outlook{}
 	}
 	var text strings.Builder
 	w := &recordWriter{w: &text}
 	w.record(recordHead, m.appendHead(nil))
-	for _, t := range [...]engine{&policyTable, &sessionTable, &ledgerEngine} {
+	for _, t := range [...]anyTable{&policyTable, &sessionTable, &budgetTable} {
 		t.writeAll(&m.state, w)
 	}
 	n := text.Len() + len(w.rest)
-	escrowEngine.writeAll(&m.state, w)
+	escrowTable.writeAll(&m.state, w)
 	_ = w.flush() // a Builder takes everything
 	return Packed{m.parent, text.String()[n:], text.String()[:n]}
 }
@@ -53,8 +49,8 @@ func (m *Machine) Pack() Packed {
 // Unpack sets the state of a machine that has nothing but what Pack keeps.
 func (m *Machine) Unpack(p Packed) error {
 	m.policies.Clear()
-	m.edges.Clear()
-	m.budgets.Clear()
+	m.sessions.endAll()
+	m.ledgers.clearForUnpack()
 	m.escrows.Clear()
 	clear(m.names)
 	clear(m.escrowSums)
@@ -68,6 +64,23 @@ func (m *Machine) Unpack(p Packed) error {
 	m.parent = p.Parent
 	return nil
 }
+
+// The following methods change records in place, which is safe because the model checker freezes no
+// views.
+
+func (e *sessionEngine) resetForPack() {
+	for _, s := range e.edges.Sorted() {
+		s.seen = 0
+	}
+}
+
+func (e *ledgerEngine) resetForPack() {
+	for _, b := range e.budgets.Sorted() {
+		_ = b.LoadPast(escrow.Outlook{}) // which is in range
+	}
+}
+
+func (e *ledgerEngine) clearForUnpack() { e.budgets.Clear() }
 
 // SweepAll forgets at once all that the next entries could. Only the explorer may call it: a
 // replica that did would differ from the others.

@@ -222,7 +222,7 @@ func (img *PoolImage) key(m *Machine) []byte {
 func (img *PoolImage) exists() bool { return img.Exists }
 
 func (img *PoolImage) load(m *Machine, x *poolMeter) error {
-	*x = poolMeter{img.Meter, m.poolOf(img.id(m))}
+	*x = poolMeter{img.Meter, m.tokens.poolOf(img.id(m))}
 	x.pool.keys++
 	return nil
 }
@@ -233,6 +233,9 @@ func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
 	}
 	return nil
 }
+
+// clearPools forgets all pools, before Load creates those of an Image.
+func (e *tokenEngine) clearPools() { clear(e.pools) }
 
 // An AccountImage is the account of the tenant Key of the policy whose accounts have the id
 // States.
@@ -272,7 +275,7 @@ type SlotImage struct {
 // LeaseID returns the lease id of the slot.
 func (s *SlotImage) LeaseID() string { return leaseID(s.Fence, s.Nonce) }
 
-func (s *SlotImage) key(m *Machine) []byte { return m.slotKey(s.Fence) }
+func (s *SlotImage) key(m *Machine) []byte { return m.concurrency.slotKey(s.Fence) }
 
 func (s *SlotImage) exists() bool { return s.Exists }
 
@@ -281,7 +284,7 @@ func (s *SlotImage) load(m *Machine, v *heldSlot) error {
 	if p := m.owner(s.Guard); p == nil || p.guard == nil || p.guard.id != s.Guard {
 		return fmt.Errorf("id %d is not that of a guard", s.Guard)
 	}
-	m.guardOf(v).inflight++
+	m.concurrency.guardOf(v).inflight++
 	return nil
 }
 
@@ -308,7 +311,7 @@ func (img *AnswerImage) exists() bool { return img.Exists }
 
 func (img *AnswerImage) load(m *Machine, a *answered) error {
 	*a = answered{asked: img.Asked, end: img.End, reply: img.Reply}
-	a.weigh(&m.work)
+	m.idempotency.weighAnswer(a)
 	return nil
 }
 

@@ -63,6 +63,8 @@ func (r *reader) policies() Policies {
 	return c
 }
 
+var policiesCommand = byHand(commandOf(KindPolicies, (*reader).policies, itself, (*Machine).applyPolicies))
+
 // applyPolicies executes a change of the policies.
 //
 // A new limit holds for current windows from their next use on. If the cadence
@@ -70,7 +72,7 @@ func (r *reader) policies() Policies {
 // start when they have ended. A deleted policy refuses every request at once, and its
 // current windows are called in, too. Its name is kept until they have ended, so that
 // a new policy of the same name cannot grant again what is still out. Other changes
-// are made by the hook enact of each engine.
+// are made by each engine, see enact.
 func (m *Machine) applyPolicies(c Policies) Result {
 	if c.Expect != 0 && c.Expect != m.version {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.Expect, m.version, ErrVersion)}
@@ -108,7 +110,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		m.enact(p, &p.Policy)
 		m.out.ChangedPolicies = append(m.out.ChangedPolicies, name)
 	}
-	m.callIn(called)
+	m.ledgers.revokeWindows(called)
 	if len(m.out.ChangedPolicies) > changed {
 		m.version++
 	}
@@ -186,16 +188,6 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	}
 	m.enact(p, &before)
 	return true
-}
-
-// enact has every engine follow a change of a policy.
-func (m *Machine) enact(p *policyState, before *policy.Policy) {
-	m.enactStates(p, before)
-	for _, e := range m.engines {
-		if follow := e.about().enact; follow != nil {
-			follow(m, p, before)
-		}
-	}
 }
 
 // checkRules returns an error if, after a change, a rule for Envoy would name a policy that

@@ -25,7 +25,7 @@ type stateRule struct {
 
 // statesOf completes an engine whose records are the states of keys. expires
 // returns the instant from which a state has no effect any more.
-func statesOf[V any](e records[V], rule stateRule, expires func(*V) clock.Millis) records[V] {
+func statesOf[V any](e tableSpec[V], rule stateRule, expires func(*V) clock.Millis) tableSpec[V] {
 	e.states = &rule
 	e.tally = func(c *counters, _ *V) { c.states++ }
 	e.end = func(m *Machine, v *V) clock.Millis {
@@ -54,8 +54,8 @@ func statesOf[V any](e records[V], rule stateRule, expires func(*V) clock.Millis
 // stateRuleOf returns the rule of the engine that has the states of a policy's keys, nil
 // if they have none.
 func (m *Machine) stateRuleOf(p *policy.Policy) *stateRule {
-	for _, e := range m.engines {
-		if rule := e.about().states; rule != nil && rule.has(p) {
+	for _, t := range m.tables {
+		if rule := t.about().states; rule != nil && rule.has(p) {
 			return rule
 		}
 	}
@@ -81,9 +81,9 @@ func (m *Machine) dropStates(p *policyState) {
 	delete(m.names, p.states)
 	if p.Counters.states > 0 {
 		m.orphans[p.states] = int(p.Counters.states)
-		for _, e := range m.engines {
-			if e.about().states != nil {
-				e.look(&m.state)
+		for _, t := range m.tables {
+			if t.about().states != nil {
+				t.look(&m.state)
 			}
 		}
 	}
@@ -193,7 +193,7 @@ func (m *Machine) roomAfter(p *policyState, own, all int) error {
 	keys := p.Counters.keys + p.Counters.states
 	switch {
 	case p.Pool != "":
-		keys = m.poolKeys(p)
+		keys = m.tokens.poolKeys(p)
 	case p.Kind == policy.Fair || p.Kind == policy.Meter:
 		keys = p.Counters.states // tenants or meters, some of which have a ledger besides
 	}

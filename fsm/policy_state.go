@@ -38,14 +38,14 @@ type policyState struct {
 }
 
 // policyTable keeps the policies, by name.
-var policyTable = records[policyState]{
+var policyTable = tableSpec[policyState]{
 	name: "policy", record: recordPolicy, shards: policyShards, part: (*policyState).part,
 	table:  func(s *state) **cow.Table[policyState] { return &s.policies },
 	append: func(b []byte, _ string, p *policyState) []byte { return appendPolicyState(b, p) },
 	read:   (*loader).policy,
 	valid:  (*Machine).checkPolicy,
 	image:  images[policyState](func(img *Image) []PolicyImage { return img.Policies }),
-	hooks:  hooks{commands: []command{byHand(commandOf(KindPolicies, (*reader).policies, itself, (*Machine).applyPolicies))}},
+	hooks:  hooks{unheld: true},
 }
 
 // prepare computes the fields that are made from the policy. It fails only for
@@ -61,12 +61,8 @@ func (m *Machine) prepare(p *policyState) error {
 	if states := m.stateRuleOf(&p.Policy) != nil || p.Pool != ""; !states && !p.ledger && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
 		return fmt.Errorf("a policy of kind %v needs a strategy with parameters, and has %q", p.Kind, p.Strategy)
 	}
-	for _, e := range m.engines {
-		if prepare := e.about().prepare; prepare != nil {
-			if err := prepare(p); err != nil {
-				return err
-			}
-		}
+	if err := m.prepareEngines(p); err != nil {
+		return err
 	}
 	m.wear(p)
 	return nil

@@ -31,14 +31,14 @@ func (m *Machine) takePortion(x *Portion) {
 	if p == nil || !p.inherited || p.guard == nil {
 		return
 	}
-	c := m.ceilingOf(p, x.Key)
+	c := m.concurrency.editCeiling(p, x.Key)
 	if c == nil || x.Generation < c.portion.applied {
 		return
 	}
 	c.portion = portion{x.Generation, x.Share.Share, x.Ceiling, x.Holders, x.Others, m.term, m.parent.SentAt, x.TTL}
 	// NB: shares are lowered in this entry. The parent may have taken the region's share back after
 	// a silence. Then no edge may be told its old share with a new ttl.
-	m.turn(c, func(t *share.Turn) { c.Resize(t, m.limitOf(p, c)) })
+	m.concurrency.changeCeiling(c, func(t *share.Turn) { c.Resize(t, p.concurrencyLimit(c, m.now)) })
 }
 
 // widen makes a share tell of the whole tree.
@@ -71,7 +71,7 @@ func (m *Machine) Portion(name, key string) (x PortionState, ok bool) {
 	if p == nil || !p.inherited || p.guard == nil {
 		return x, false
 	}
-	c := m.ceilingAt(p.guard, key)
+	c := m.concurrency.ceilingAt(p.guard, key)
 	if c == nil {
 		return x, false
 	}

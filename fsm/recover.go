@@ -139,7 +139,7 @@ func (m *Machine) recover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
 	}
-	budgets, meters, before := m.budgets, m.meters, m.now
+	old, before := m.engines, m.now
 	m.now, m.forgotten = c.To, 0
 	m.token = max(m.token, uint64(before)*1000) + tokensLost
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
@@ -152,7 +152,7 @@ func (m *Machine) recover(c Recover) Result {
 	m.out.AlarmsChanged, m.out.Stepped = true, true
 	clear(m.orphans)
 	for _, t := range tables {
-		if t == engine(&policyTable) || t == engine(&auditEngine) {
+		if t == anyTable(&policyTable) || t == anyTable(&auditTable) {
 			continue
 		}
 		if t.len(&m.state) > 0 {
@@ -165,11 +165,10 @@ func (m *Machine) recover(c Recover) Result {
 	}
 	m.recoverFamily()
 	m.policies.EditAll(m.reseal)
-	m.sealCalledIn(budgets, before)
-	m.keepBudgets(budgets)
-	m.keepMeters(meters)
+	m.ledgers.recoverFrom(&old.ledgers, before)
+	m.tokens.recoverFrom(&old.tokens)
 	if c.Asked != (Note{}) {
-		m.keepRecord(&AuditRecord{Note: c.Asked})
+		m.audit.addRecord(&AuditRecord{Note: c.Asked})
 	}
 	return Result{}
 }

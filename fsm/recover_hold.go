@@ -32,11 +32,7 @@ func (p *policyState) sealed(b *budget, now clock.Millis) bool {
 func (m *Machine) reseal(p *policyState) {
 	c := &p.Counters
 	c.keys, c.states, c.capacity, c.out, c.used = 0, 0, sum{}, sum{}, sum{}
-	if p.guard != nil {
-		if p.guard.inflight, p.guard.tickets, p.guard.ceilings = 0, 0, 0; p.guard.retired {
-			m.dropGuard(p)
-		}
-	}
+	m.concurrency.resetGuard(p)
 	p.since, p.closed, p.past = m.now, m.now, pastPool{}
 	m.seal(p, p.longestUse(m.settings))
 	m.wear(p)

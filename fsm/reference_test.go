@@ -180,7 +180,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 
 func (r *reference) exchange(m *Machine, x *Exchange) (Result, error) {
 	s := r.sessions[x.EdgeID]
-	if s != nil && m.edges.Get([]byte(x.EdgeID)) == nil {
+	if s != nil && m.sessions.edges.Get([]byte(x.EdgeID)) == nil {
 		if m.now-s.seen <= r.settings.SessionIdle {
 			return Result{}, fmt.Errorf("the session of %s ended after %d ms", x.EdgeID, m.now-s.seen)
 		}
@@ -189,7 +189,7 @@ func (r *reference) exchange(m *Machine, x *Exchange) (Result, error) {
 	switch {
 	case s == nil && x.Session != 0:
 		return Result{Err: ErrSession}, nil
-	case s == nil && m.edges.Len() >= r.settings.MaxEdges:
+	case s == nil && m.sessions.edges.Len() >= r.settings.MaxEdges:
 		return Result{Err: ErrExhausted}, nil
 	case s == nil:
 		s = &refSession{incarnation: x.Incarnation, holder: r.holders}

@@ -44,7 +44,7 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 	case newest && (used < have.Used || returned < have.Returned):
 		return Answer{Err: escrow.ErrBackwards}, nil
 	}
-	record := m.budgets.Get(m.budgetKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil || l != nil && l.window == w
+	record := m.ledgers.budgets.Get(m.budgetKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil || l != nil && l.window == w
 	if !record {
 		if want == 0 {
 			return r.answer(p, w, 0, p.Limit, 0), nil
@@ -52,7 +52,7 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 		if m.policies.Get([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= int64(p.MaxKeys) {
 			return Answer{Err: ErrExhausted}, nil
 		}
-		if int64(m.budgets.Len())+keys[""] >= int64(r.settings.MaxBudgets) {
+		if int64(m.ledgers.budgets.Len())+keys[""] >= int64(r.settings.MaxBudgets) {
 			return Answer{Err: ErrExhausted}, nil
 		}
 		keys[a.Policy]++
@@ -67,7 +67,7 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 			window: w, longest: p.Cadence.LongestLease(r.settings.LongestLease),
 			holders: map[escrow.HolderID]*escrow.Allotment{}, expect: map[escrow.HolderID]escrow.Credits{},
 		}
-		if before != nil && before.window.End == w.Start && m.budgets.Get(m.budgetKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil {
+		if before != nil && before.window.End == w.Start && m.ledgers.budgets.Get(m.budgetKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil {
 			l.past = escrow.Outlook{Demand: before.expected(), Holders: int64(len(before.holders))}
 		}
 		r.ledgers[name] = l

@@ -313,7 +313,7 @@ func (m *Machine) removeRegion(name string, destroyed bool) Result {
 		return Result{Err: m.stillRunning(&r)}
 	}
 	m.regions = slices.Delete(slices.Clone(m.regions), i, i+1)
-	m.edges.Delete([]byte(RegionEdge(name)))
+	m.sessions.end(RegionEdge(name))
 	m.revokeMinimums(name)
 	m.rememberDestroyed(r)
 	return Result{}

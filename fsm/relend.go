@@ -63,7 +63,11 @@ func (m *Machine) roomForEscrow(p *policyState) error {
 }
 
 // escrowSource gives out what a region has of a budget of the root.
-var escrowSource = source{(*Machine).escrowSupply, (*Machine).lendOfEscrow, (*Machine).overspentOfEscrow}
+type escrowSource Machine
+
+func (s *escrowSource) findSupply(a *askAt) (*budget, error)  { return (*Machine)(s).escrowSupply(a) }
+func (s *escrowSource) lend(a *askAt, b *budget, ans *Answer) { (*Machine)(s).lendOfEscrow(a, b, ans) }
+func (s *escrowSource) countOverspent(a *askAt, b *budget)    { (*Machine)(s).overspentOfEscrow(a, b) }
 
 func (m *Machine) escrowSupply(a *askAt) (*budget, error) {
 	o, err := m.offerOf(a.under, a.key)

@@ -173,7 +173,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		wide.MaxBudgets, wide.MaxEdges, wide.MaxHolders = 1000, 1000, 1000
 		_, m := drawLog(rt, 10, wide)
 		// An exchange that an old session refuses is that of a new holder once the session is swept.
-		m.edges.EditAll(func(s *session) { s.seen = m.now })
+		m.sessions.edges.EditAll(func(s *session) { s.seen = m.now })
 		for _, p := range m.policies.Sorted() {
 			p.MaxKeys = 1000
 		}

@@ -436,13 +436,13 @@ func TestEndingsStayShort(t *testing.T) {
 			t.Fatalf("at %d only %d slots live", j.now, len(live))
 		}
 	}
-	if n := cap(j.m.slots.endings.list); n > 1000 {
+	if n := cap(j.m.concurrency.slotEnds.list); n > 1000 {
 		t.Errorf("the queue of 20 slots has room for %d", n)
 	}
 	j.now += SlotTTL
 	j.apply()
-	if j.m.slots.Len() != 0 {
-		t.Errorf("%d slots are left", j.m.slots.Len())
+	if j.m.concurrency.slots.Len() != 0 {
+		t.Errorf("%d slots are left", j.m.concurrency.slots.Len())
 	}
 }
 
@@ -472,21 +472,21 @@ func TestRequestBounds(t *testing.T) {
 	}
 	// No slot is taken if the rate cannot be charged.
 	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
-	if !errors.Is(r.Err, ErrExhausted) || r.Admission != nil || j.m.slots.Len() != 0 {
-		t.Errorf("admitted without a record: %+v, %d slots", r, j.m.slots.Len())
+	if !errors.Is(r.Err, ErrExhausted) || r.Admission != nil || j.m.concurrency.slots.Len() != 0 {
+		t.Errorf("admitted without a record: %+v, %d slots", r, j.m.concurrency.slots.Len())
 	}
 	j.now = 2000
 	for range 64 {
 		j.apply()
 	}
-	if n := j.m.slots.Len(); n != 0 {
+	if n := j.m.concurrency.slots.Len(); n != 0 {
 		t.Fatalf("%d slots have not expired", n)
 	}
 	for fence := range uint64(maxSlots) {
-		j.m.slots.Put(j.m.slotKey(fence), &heldSlot{})
+		j.m.concurrency.slots.Put(j.m.concurrency.slotKey(fence), &heldSlot{})
 	}
 	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
-	j.m.slots.Clear()
+	j.m.concurrency.slots.Clear()
 	if !errors.Is(r.Err, ErrExhausted) || j.m.records() != 0 {
 		t.Errorf("one slot above the bound: %+v, %d records", r, j.m.records())
 	}

@@ -11,6 +11,16 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
+// sessionEngine keeps the session of each edge and region. A session identifies the holder to which
+// ledgers grant credits.
+type sessionEngine struct {
+	m *Machine // nil in a View
+
+	edges *cow.Table[session] // by edge id
+}
+
+func newSessionEngine(m *Machine) sessionEngine { return sessionEngine{m: m} }
+
 // A session is what the state machine knows about one running edge.
 type session struct {
 	incarnation uint64
@@ -23,16 +33,16 @@ type session struct {
 }
 
 // sessionTable keeps the sessions, by edge id.
-var sessionTable = records[session]{
+var sessionTable = tableSpec[session]{
 	name: "edge", record: recordEdge, shards: edgeShards,
-	table:  func(s *state) **cow.Table[session] { return &s.edges },
+	table:  func(s *state) **cow.Table[session] { return &s.sessions.edges },
 	append: func(b []byte, id string, s *session) []byte { return appendSession(appendString(b, id), s) },
 	read: func(_ *loader, r *reader) ([]byte, *session) {
 		id, s := r.bytes(MaxEdgeIDLen), r.session()
 		s.lasting = bytes.HasPrefix(id, []byte(regionMark))
 		return id, s
 	},
-	valid: (*Machine).checkSession,
+	valid: func(m *Machine, id string, s *session) error { return m.sessions.checkSession(id, s) },
 	end: func(m *Machine, s *session) clock.Millis {
 		if s.lasting {
 			return math.MaxInt64
@@ -42,16 +52,10 @@ var sessionTable = records[session]{
 	gone:  func(*Machine, *session) {},
 	step:  func(s *session, before, now clock.Millis) { s.seen += now - before },
 	image: images[session](func(img *Image) []EdgeImage { return img.Edges }),
-	hooks: hooks{check: func(m *Machine) error {
-		holders := make(map[escrow.HolderID]bool, m.edges.Len())
-		for _, s := range m.edges.Sorted() {
-			holders[s.holder] = true
-		}
-		if len(holders) != m.edges.Len() {
-			return fmt.Errorf("%d edges have %d sessions", m.edges.Len(), len(holders))
-		}
-		return nil
-	}},
+	hooks: hooks{
+		unheld: true,
+		check:  func(m *Machine) error { return m.sessions.checkHolders() },
+	},
 }
 
 // A caller is the holder that sent an exchange.
@@ -61,23 +65,23 @@ type caller struct {
 	again  bool // not the first of its number; see bug.GrantTwice
 }
 
-// session finds or opens the session of an edge. The rules:
+// openSession finds or opens the session of an edge. The rules:
 //
 //   - An unknown edge that claims no session gets one, and with it a new holder.
 //   - The same incarnation asking again without a session gets the same one.
 //   - A new incarnation replaces the one before. That one never comes back: its
 //     process is told ErrReplaced, also if its first message arrives late.
 //   - A claimed session that is not current is refused with ErrSession.
-func (m *Machine) session(id []byte, incarnation uint64, claimed escrow.HolderID, seq uint64) (caller, error) {
-	s := m.edges.Edit(id)
+func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escrow.HolderID, seq uint64) (caller, error) {
+	s := e.edges.Edit(id)
 	if s == nil {
 		if claimed != 0 {
 			return caller{}, fmt.Errorf("session: %d of edge_id %q has ended: %w", claimed, id, ErrSession)
 		}
-		if m.edges.Len() >= m.settings.MaxEdges {
-			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", m.edges.Len(), ErrExhausted)
+		if e.edges.Len() >= e.m.settings.MaxEdges {
+			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", e.edges.Len(), ErrExhausted)
 		}
-		s = m.edges.Put(id, &session{incarnation: incarnation, holder: m.newHolder(), lasting: bytes.HasPrefix(id, []byte(regionMark))})
+		s = e.edges.Put(id, &session{incarnation: incarnation, holder: e.newHolder(), lasting: bytes.HasPrefix(id, []byte(regionMark))})
 	}
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {
@@ -90,29 +94,49 @@ func (m *Machine) session(id []byte, incarnation uint64, claimed escrow.HolderID
 		}
 		copy(s.replaced[1:], s.replaced[:])
 		s.replaced[0], s.previous = s.incarnation, s.holder
-		s.incarnation, s.holder, s.seq = incarnation, m.newHolder(), 0
+		s.incarnation, s.holder, s.seq = incarnation, e.newHolder(), 0
 	}
 	if claimed != 0 && claimed != s.holder {
 		return caller{}, fmt.Errorf("session: %d, edge_id %q has %d now: %w", claimed, id, s.holder, ErrSession)
 	}
 	c := caller{holder: s.holder, newest: seq >= s.seq, again: seq <= s.seq}
 	s.seq = max(s.seq, seq)
-	s.seen = m.now
+	s.seen = e.m.now
 	return c, nil
 }
 
-// ownedSession reports whether a session number is the current or the previous one of an edge. Session numbers are
+// ownsSession reports whether a session number is the current or the previous one of an edge. Session numbers are
 // easy to guess, so the totals of a refused exchange count only under such a number.
-func (m *Machine) ownedSession(id []byte, claimed escrow.HolderID) bool {
-	s := m.edges.Get(id)
+func (e *sessionEngine) ownsSession(id []byte, claimed escrow.HolderID) bool {
+	s := e.edges.Get(id)
 	return s != nil && claimed != 0 && (claimed == s.holder || claimed == s.previous)
 }
 
-func (m *Machine) newHolder() escrow.HolderID {
-	h := m.nextHolder
-	m.nextHolder++
+func (e *sessionEngine) newHolder() escrow.HolderID {
+	h := e.m.nextHolder
+	e.m.nextHolder++
 	return h
 }
+
+// count returns the number of sessions.
+func (e *sessionEngine) count() int { return e.edges.Len() }
+
+// lookUp returns a copy of the session of an edge. ok is false if the edge has no session.
+func (e *sessionEngine) lookUp(id string) (s session, ok bool) {
+	if found := e.edges.Get([]byte(id)); found != nil {
+		return *found, true
+	}
+	return session{}, false
+}
+
+// expect notes that the session of an edge will be needed soon. See Machine.readAhead.
+func (e *sessionEngine) expect(id []byte) { e.edges.ExpectKey(id) }
+
+// end ends the session of an edge or a region, if it has one.
+func (e *sessionEngine) end(id string) { e.edges.Delete([]byte(id)) }
+
+// endAll makes all edges and regions of this cluster start over.
+func (e *sessionEngine) endAll() { e.edges.Clear() }
 
 func appendSession(b []byte, s *session) []byte {
 	b = binary.LittleEndian.AppendUint64(b, s.incarnation)
@@ -137,12 +161,24 @@ func (r *reader) session() *session {
 	return s
 }
 
-func (m *Machine) checkSession(id string, s *session) error {
+func (e *sessionEngine) checkSession(id string, s *session) error {
 	switch {
-	case s.holder == 0 || s.holder >= m.nextHolder:
+	case s.holder == 0 || s.holder >= e.m.nextHolder:
 		return fmt.Errorf("edge %q: session %d was never handed out", id, s.holder)
-	case s.seen > m.now:
-		return fmt.Errorf("edge %q was seen at %d, and now is %d", id, s.seen, m.now)
+	case s.seen > e.m.now:
+		return fmt.Errorf("edge %q was seen at %d, and now is %d", id, s.seen, e.m.now)
+	}
+	return nil
+}
+
+// checkHolders checks that no two sessions have the same holder.
+func (e *sessionEngine) checkHolders() error {
+	holders := make(map[escrow.HolderID]bool, e.edges.Len())
+	for _, s := range e.edges.Sorted() {
+		holders[s.holder] = true
+	}
+	if len(holders) != e.edges.Len() {
+		return fmt.Errorf("%d edges have %d sessions", e.edges.Len(), len(holders))
 	}
 	return nil
 }
@@ -157,7 +193,7 @@ type SessionState struct {
 // Sessions calls f for each session, in the order of the snapshot, until f returns
 // false.
 func (v *View) Sessions(f func(SessionState) bool) {
-	for id, s := range v.edges.Sorted() {
+	for id, s := range v.sessions.edges.Sorted() {
 		if !f(SessionState{id, s.holder, s.seq}) {
 			return
 		}

@@ -73,8 +73,8 @@ func (l *loader) complete() error {
 			return fmt.Errorf("policy %q counts %d slots, tickets and ceilings, and has %d", name, p.guard.records(), l.records[p.guard.id])
 		}
 	}
-	for _, e := range engines {
-		if remake := e.about().remake; remake != nil {
+	for _, t := range tables {
+		if remake := t.about().remake; remake != nil {
 			remake(l.m)
 		}
 	}

@@ -47,10 +47,9 @@ func Restore(r io.Reader) (*Machine, error) {
 	}
 	switch {
 	case bug.Planted(bug.DebitForgotten):
-		l.m.meters.EditAll(func(x *meter) { x.Served = x.Lent })
+		l.m.tokens.forgetDebits()
 	case bug.Planted(bug.SlotForgotten):
-		l.m.slots.EditAll(func(s *heldSlot) { s.end = 0 })
-		l.m.queueSlots()
+		l.m.concurrency.forgetSlots()
 	}
 	return l.m, nil
 }

@@ -48,16 +48,16 @@ func TestRestorePassesErrorsOn(t *testing.T) {
 func TestRestoreChecksContent(t *testing.T) {
 	policyOf := func(m *Machine, name string) *policyState { return m.policies.Edit([]byte(name)) }
 	budgetOf := func(m *Machine, name, key string) *budget {
-		return m.budgets.Edit(m.budgetKey(m.policies.Get([]byte(name)).id, []byte(key)))
+		return m.ledgers.budgets.Edit(m.budgetKey(m.policies.Get([]byte(name)).id, []byte(key)))
 	}
 	cellOf := func(m *Machine) *strategy.State {
-		return &m.cells.Edit(m.budgetKey(policyOf(m, "rate").states, []byte("k"))).State
+		return &m.rates.cells.Edit(m.budgetKey(policyOf(m, "rate").states, []byte("k"))).State
 	}
 	accountOf := func(m *Machine) *account {
-		return m.accounts.Edit(m.budgetKey(policyOf(m, "shared").states, []byte("k")))
+		return m.fair.accounts.Edit(m.budgetKey(policyOf(m, "shared").states, []byte("k")))
 	}
 	answer := append([]byte{1}, make([]byte, 15)...) // of the first Once
-	slotOf := func(m *Machine) *heldSlot { return m.slots.Edit(m.slotKey(m.Fences()[0])) }
+	slotOf := func(m *Machine) *heldSlot { return m.concurrency.slots.Edit(m.concurrency.slotKey(m.Fences()[0])) }
 	for _, tc := range []struct {
 		name   string
 		breaks func(*Machine)
@@ -81,8 +81,8 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a window to come", func(m *Machine) {
 			budgetOf(m, "api", "k").Ledger = escrow.Open(escrow.Window{Start: m.now + 1, End: m.now + 2}, 1)
 		}, "has not begun"},
-		{"an edge of the future", func(m *Machine) { m.edges.Edit([]byte("e1")).seen = m.now + 1 }, "was seen at"},
-		{"an edge with a session to come", func(m *Machine) { m.edges.Edit([]byte("e1")).holder = m.nextHolder }, "was never handed out"},
+		{"an edge of the future", func(m *Machine) { m.sessions.edges.Edit([]byte("e1")).seen = m.now + 1 }, "was seen at"},
+		{"an edge with a session to come", func(m *Machine) { m.sessions.edges.Edit([]byte("e1")).holder = m.nextHolder }, "was never handed out"},
 		{"an index that no fence holds", func(m *Machine) { m.index = 1 << 60 }, "is above"},
 		{"one id of two things", func(m *Machine) { policyOf(m, "rate").states = policyOf(m, "tokens").states }, "is there twice"},
 		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").states = 0 }, "has states 0"},
@@ -97,44 +97,44 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a cell of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
 			c := &cell{*cellOf(m), p.states}
-			m.cells.Put(m.budgetKey(p.states, []byte("c")), c)
+			m.rates.cells.Put(m.budgetKey(p.states, []byte("c")), c)
 		}, "cell \"c\" of policy \"tokens\""},
 		{"a meter of a strategy", func(m *Machine) {
 			p := policyOf(m, "rate")
-			m.meters.Put(m.budgetKey(p.states, []byte("x")), &meter{escrow.Meter{End: 1, Served: 1}, p.states})
+			m.tokens.meters.Put(m.budgetKey(p.states, []byte("x")), &meter{escrow.Meter{End: 1, Served: 1}, p.states})
 		}, "meter \"x\" of policy \"rate\""},
 		{"a cold cell", func(m *Machine) {
 			*cellOf(m) = strategy.State{}
 		}, "is cold"},
 		{"a cell of a policy to come", func(m *Machine) {
 			c := &cell{*cellOf(m), m.nextPolicy}
-			m.cells.Put(m.budgetKey(m.nextPolicy, []byte("c")), c)
+			m.rates.cells.Put(m.budgetKey(m.nextPolicy, []byte("c")), c)
 		}, "was never handed out"},
 		{"an account without a weight", func(m *Machine) { accountOf(m).Weight = 0 }, "has weight 0"},
 		{"an account of a window to come", func(m *Machine) { accountOf(m).Window++ }, "has not begun"},
 		{"an account of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
-			m.accounts.Put(m.budgetKey(p.states, []byte("x")), &account{Account: fair.Account{Window: 1, Weight: 1}, policy: p.states})
+			m.fair.accounts.Put(m.budgetKey(p.states, []byte("x")), &account{Account: fair.Account{Window: 1, Weight: 1}, policy: p.states})
 		}, "account \"x\" of policy \"tokens\""},
 		{"a meter that lent more than it served", func(m *Machine) {
-			m.meters.Edit(m.budgetKey(policyOf(m, "tokens").states, []byte("k"))).Lent = 100
+			m.tokens.meters.Edit(m.budgetKey(policyOf(m, "tokens").states, []byte("k"))).Lent = 100
 		}, "of which 100 are lent"},
 		{"a slot that has ended", func(m *Machine) { slotOf(m).end = m.now }, "is over"},
 		{"a slot that lasts too long", func(m *Machine) { slotOf(m).end = m.now + SlotTTL + 1 }, "lasts too long"},
 		{"a slot of the future", func(m *Machine) { slotOf(m).start = m.now + 1 }, "has not begun"},
 		{"a slot of an entry to come", func(m *Machine) {
 			s := *slotOf(m)
-			m.slots.Put(m.slotKey((m.index+1)<<positionBits), &s)
+			m.concurrency.slots.Put(m.concurrency.slotKey((m.index+1)<<positionBits), &s)
 		}, "entry to come"},
 		{"a slot of no guard", func(m *Machine) { slotOf(m).guard = policyOf(m, "rate").id }, "is not that of a guard"},
 		{"a slot out of none", func(m *Machine) { slotOf(m).atAcquire = 0 }, "one of 0"},
-		{"an answer that has ended", func(m *Machine) { m.answers.Edit(answer).end = m.now }, "is over"},
-		{"an answer for too long", func(m *Machine) { m.answers.Edit(answer).end = m.now + OnceTTL + 1 }, "is kept too long"},
+		{"an answer that has ended", func(m *Machine) { m.idempotency.answers.Edit(answer).end = m.now }, "is over"},
+		{"an answer for too long", func(m *Machine) { m.idempotency.answers.Edit(answer).end = m.now + OnceTTL + 1 }, "is kept too long"},
 		{"an answer of an entry to come", func(m *Machine) {
-			a := m.answers.Edit(answer)
+			a := m.idempotency.answers.Edit(answer)
 			a.reply = string(appendReply(nil, First{m.index + 1, m.now}, &Result{Decisions: make([]strategy.Decision, a.weight)}))
 		}, "is of entry"},
-		{"an answer that says nothing", func(m *Machine) { m.answers.Edit(answer).reply = "" }, "cannot be read"},
+		{"an answer that says nothing", func(m *Machine) { m.idempotency.answers.Edit(answer).reply = "" }, "cannot be read"},
 		{"an alarm of the future", func(m *Machine) { m.alarms[0].At = m.now + 1 }, "alarm"},
 		{"a policy forgotten in the future", func(m *Machine) { m.forgotten = m.now + 1 }, "was forgotten"},
 	} {

@@ -27,7 +27,7 @@ type escrowSums struct {
 	held, out, used sum
 }
 
-var escrowEngine = records[regionEscrow]{
+var escrowTable = tableSpec[regionEscrow]{
 	name: "escrow", record: recordEscrow, shards: budgetShards, part: func(s *regionEscrow) { s.Ledger = s.Clone() },
 	table:  func(s *state) **cow.Table[regionEscrow] { return &s.escrows },
 	append: appendEscrow,
@@ -44,8 +44,7 @@ var escrowEngine = records[regionEscrow]{
 			delete(m.escrowSums, s.sums.policy)
 		}
 	},
-	image: func(*Image, int) imageOf[regionEscrow] { return nil }, // the explorer has them by Pack
-	hooks: hooks{commands: familyCommands, keyed: true, remake: (*Machine).sumEscrows},
+	hooks: hooks{keyed: true, remake: (*Machine).sumEscrows},
 }
 
 // escrowKey appends the key of an escrow. Names of policies have no control characters.

@@ -103,7 +103,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	}
 	holders, places, names := make(map[escrow.HolderID]string), make(map[[2]string]int), v.policyNames()
 	for _, r := range v.regions {
-		if s := v.edges.Get([]byte(RegionEdge(r.Name))); s != nil {
+		if s, ok := v.sessions.lookUp(RegionEdge(r.Name)); ok {
 			holders[s.holder] = r.Name
 		}
 	}
@@ -126,14 +126,14 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 			b.Each(func(h escrow.HolderID, a escrow.Allotment) { add(policy, h, a.Granted-a.Returned, a.Used) })
 		}
 	}
-	for _, b := range v.budgets.Sorted() {
+	for _, b := range v.ledgers.all() {
 		ledger(names[b.policy], &b.Ledger, v.now)
 	}
 	for key, s := range v.escrows.Sorted() {
 		name, _, _ := strings.Cut(key, "\x00")
 		ledger(name, &s.Ledger, v.parent.Earliest(v.now))
 	}
-	for _, c := range v.ceilings.Sorted() {
+	for _, c := range v.concurrency.allCeilings() {
 		for _, x := range c.Members() {
 			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())))
 		}

@@ -123,7 +123,7 @@ func (s *story) request() Command {
 	case 6:
 		c := Acquire{Policy: name, Key: pick(s, "lock", "", "", "k0"), Ticket: TicketID{byte(s.one("ticket", 9))}, N: int64(1 + s.one("permits", 3))}
 		c.TTL, c.Wait = pick(s, "ttl", MinTicketTTL, 5000), s.one("wait", 4) > 0
-		if t := s.m.tickets.Get(c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
+		if t := s.m.concurrency.tickets.Get(c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
 			c.Policy, c.Key, c.N, c.Token = s.m.names[t.guard], t.key, t.n, t.token
 		}
 		return c

@@ -18,11 +18,11 @@ const (
 // longer be spent, later windows begin after it, and an edge whose session was
 // removed is told so.
 func (m *Machine) sweep() {
-	var list [1 + len(engines)]engine
-	busy := append(list[:0], &sessionTable)
-	for _, e := range engines { // of most there are no records
-		if e.len(&m.state) > 0 {
-			busy = append(busy, e)
+	var list [len(tables)]anyTable
+	busy := list[:0]
+	for _, t := range tables { // of most there are no records
+		if t.len(&m.state) > 0 {
+			busy = append(busy, t)
 		}
 	}
 	visited, most := 0, sweepRecords+2*m.newKeys

@@ -6,20 +6,38 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
-// An engine keeps records of one kind in a table, and has the commands that change
-// them. Its one value of type records stands beside its own code and tells what the
-// machine must know of them; engines.go lists all. Whatever is done with the whole
-// state, such as a snapshot, a digest or a step of the clock, goes through that list.
-type engine interface {
-	open(*state)          // makes the table
-	freeze(*state)        // puts a frozen view in the place of the table
-	release(*state)       // ends that view
-	len(*state) int       // records
-	counter(*state) sized // the table, until the next open
-	look(*state)          // some may end sooner than they did, see cow.Table.ResetExpiry
+// Kinds of records in a snapshot, in their order there. Numbers are never reused.
+const (
+	recordEnd     = 0
+	recordHead    = 1 // everything that is not in a table
+	recordPolicy  = 2
+	recordEdge    = 3
+	recordBudget  = 4
+	recordCell    = 5
+	recordMeter   = 6
+	recordSlot    = 7
+	recordAnswer  = 8
+	recordAudit   = 9
+	recordPool    = 10
+	recordAccount = 11
+	recordTicket  = 12
+	recordCeiling = 13
+	recordEscrow  = 14
+
+	recordTombstone = 15
+)
+
+// anyTable is a tableSpec with values of any type. Everything that is done with the whole state, such
+// as a snapshot, a digest, the sweep or a step of the clock, loops over the list tables.
+type anyTable interface {
+	open(*state)              // makes the table
+	freeze(view, live *state) // gives view a frozen copy of the table of live
+	release(*state)           // ends that view
+	len(*state) int           // records
+	counter(*state) sized     // the table, until the next open
+	look(*state)              // some may end sooner than they did, see cow.Table.ResetExpiry
 	prefetch(*state)
 	writeAll(*state, *recordWriter)
 	readOne(*loader, *reader) error
@@ -36,21 +54,17 @@ type engine interface {
 // sized is a table with values of any type.
 type sized interface{ Len() int }
 
-// hooks are what an engine has beside its records. Each function may be nil.
+// hooks are the parts of a tableSpec that do not depend on the type of its values.
 type hooks struct {
-	commands []command
-	states   *stateRule           // nil unless its records are the states of keys, see statesOf
-	keyed    bool                 // its records count against MaxBudgets; those that are states do
-	unheld   bool                 // nobody relies on its records: a cluster that has no others is idle
-	begin    func(*Machine)       // before the commands of each entry
-	remake   func(*Machine)       // makes what is made from the records, after they were loaded or the clock stepped
-	check    func(*Machine) error // what is wrong beside single records
-	// prepare makes what the engine needs of a policy, or reports what it could not work
-	// with.
-	prepare func(*policyState) error
-	// enact follows a change of a policy: p is what it is from now on, before what it
-	// was.
-	enact func(m *Machine, p *policyState, before *policy.Policy)
+	states *stateRule // nil unless its records are the states of keys, see statesOf
+	keyed  bool       // its records count against MaxBudgets; those that are states do
+	unheld bool       // nobody relies on its records: a cluster that has no others is idle
+
+	// remake rebuilds the state that the engine derives from the records, after they were loaded or
+	// the clock stepped. It may be nil.
+	remake func(*Machine)
+	// check reports broken invariants that concern more than one record. It may be nil.
+	check func(*Machine) error
 }
 
 func (h *hooks) about() *hooks { return h }
@@ -58,8 +72,9 @@ func (h *hooks) about() *hooks { return h }
 // counts reports whether the records count against MaxBudgets.
 func (h *hooks) counts() bool { return h.keyed || h.states != nil }
 
-// records are an engine whose table has values of type V.
-type records[V any] struct {
+// A tableSpec tells the machine how to encode, check, expire and step the records of one table. Each
+// spec is declared in the files of the engine that owns the table.
+type tableSpec[V any] struct {
 	hooks
 	name   string // of one of them, in errors
 	record byte   // their kind in snapshots
@@ -88,30 +103,30 @@ type records[V any] struct {
 	// is to it time that has passed.
 	step func(v *V, before, now clock.Millis)
 
-	image func(img *Image, i int) imageOf[V] // the i-th that img names, nil after the last
+	image func(img *Image, i int) imageOf[V] // the i-th that img names, nil after the last; nil if an Image has none
 }
 
-func (e *records[V]) of(s *state) *cow.Table[V] { return *e.table(s) }
+func (e *tableSpec[V]) of(s *state) *cow.Table[V] { return *e.table(s) }
 
-func (e *records[V]) open(s *state) { *e.table(s) = cow.New(e.shards, e.part, e.touch) }
+func (e *tableSpec[V]) open(s *state) { *e.table(s) = cow.New(e.shards, e.part, e.touch) }
 
-func (e *records[V]) freeze(s *state) { *e.table(s) = e.of(s).Freeze() }
+func (e *tableSpec[V]) freeze(view, live *state) { *e.table(view) = e.of(live).Freeze() }
 
-func (e *records[V]) release(s *state) { e.of(s).Release() }
+func (e *tableSpec[V]) release(s *state) { e.of(s).Release() }
 
-func (e *records[V]) len(s *state) int       { return e.of(s).Len() }
-func (e *records[V]) counter(s *state) sized { return e.of(s) }
-func (e *records[V]) look(s *state)          { e.of(s).ResetExpiry() }
-func (e *records[V]) prefetch(s *state)      { e.of(s).Prefetch() }
-func (e *records[V]) kind() byte             { return e.record }
+func (e *tableSpec[V]) len(s *state) int       { return e.of(s).Len() }
+func (e *tableSpec[V]) counter(s *state) sized { return e.of(s) }
+func (e *tableSpec[V]) look(s *state)          { e.of(s).ResetExpiry() }
+func (e *tableSpec[V]) prefetch(s *state)      { e.of(s).Prefetch() }
+func (e *tableSpec[V]) kind() byte             { return e.record }
 
-func (e *records[V]) writeAll(s *state, w *recordWriter) {
+func (e *tableSpec[V]) writeAll(s *state, w *recordWriter) {
 	for key, v := range e.of(s).Sorted() {
 		w.record(e.record, e.append(w.body[:0], key, v))
 	}
 }
 
-func (e *records[V]) readOne(l *loader, r *reader) error {
+func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 	key, v := e.read(l, r)
 	if r.err != nil {
 		return r.err
@@ -130,7 +145,7 @@ func (e *records[V]) readOne(l *loader, r *reader) error {
 	return e.valid(l.m, string(key), v)
 }
 
-func (e *records[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {
+func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {
 	t := e.of(&m.state)
 	switch {
 	case e.end == nil && e.over == nil || shard >= e.shards || t.Len() == 0:
@@ -143,7 +158,7 @@ func (e *records[V]) sweepShard(m *Machine, shard, end int) (visited, next int) 
 	return visited, t.NextShard(shard+1, end)
 }
 
-func (e *records[V]) stepAll(m *Machine, before, now clock.Millis) {
+func (e *tableSpec[V]) stepAll(m *Machine, before, now clock.Millis) {
 	if e.step == nil {
 		return
 	}
@@ -153,7 +168,7 @@ func (e *records[V]) stepAll(m *Machine, before, now clock.Millis) {
 	}
 }
 
-func (e *records[V]) checkAll(m *Machine, sums map[uint32]*counters) error {
+func (e *tableSpec[V]) checkAll(m *Machine, sums map[uint32]*counters) error {
 	var errs []error
 	n, t := 0, e.of(&m.state)
 	for key, v := range t.Sorted() {

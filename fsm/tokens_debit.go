@@ -29,54 +29,54 @@ var debitCommand = countable(command{
 	skip: func(r *reader) { r.amountOf() },
 	run: func(m *Machine, r *reader, res *Result) error {
 		if c := r.amountOf(); r.err == nil {
-			res.Err = m.debit(&c, res)
+			res.Err = m.tokens.debit(&c, res)
 		}
 		return r.err
 	},
-	expect: (*Machine).expectDebit,
+	expect: func(m *Machine, r *reader) bool { return m.tokens.expectDebit(r) },
 })
 
-func (m *Machine) expectDebit(r *reader) bool {
+func (e *tokenEngine) expectDebit(r *reader) bool {
 	c := r.amountOf()
-	if p := m.policies.Edit(c.policy); p != nil && p.Pool == "" {
-		m.meters.ExpectKey(m.budgetKey(p.states, c.key))
+	if p := e.m.policies.Edit(c.policy); p != nil && p.Pool == "" {
+		e.meters.ExpectKey(e.m.budgetKey(p.states, c.key))
 	}
 	return true
 }
 
 // debit counts tokens of a key, and fills in res. It returns an error if it refuses the command.
-func (m *Machine) debit(c *amountView, res *Result) error {
-	p, err := m.anyOperand(c.policy, policy.Debit)
+func (e *tokenEngine) debit(c *amountView, res *Result) error {
+	p, err := e.m.anyOperand(c.policy, policy.Debit)
 	if err != nil {
 		return err
 	}
 	if p.inherited {
-		*res = m.debitEscrow(p, *c)
+		*res = e.m.debitEscrow(p, *c)
 		return res.Err
 	}
-	list := m.room(1)
-	if p.sealed(nil, m.now) {
+	list := e.m.room(1)
+	if p.sealed(nil, e.m.now) {
 		p.Counters.refused++
-		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - m.now)}
-	} else if err := m.count(p, c.key, escrow.Credits(c.n), &list[0]); err != nil {
+		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - e.m.now)}
+	} else if err := e.countTokens(p, c.key, escrow.Credits(c.n), &list[0]); err != nil {
 		return err
 	}
 	res.Decisions = list
 	return nil
 }
 
-// count counts tokens of a key, also in the pool that the policy had before. It fills in d, which is zero.
-func (m *Machine) count(p *policyState, key []byte, tokens escrow.Credits, d *strategy.Decision) error {
+// countTokens counts tokens of a key, also in the pool that the policy had before. It fills in d, which is zero.
+func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Credits, d *strategy.Decision) error {
 	left := p.Limit
-	past, moved := p.alsoIn(m.now)
+	past, moved := p.alsoIn(e.m.now)
 	if moved {
-		x, err := m.poolMeter(p, past, key)
+		x, err := e.editPoolMeter(p, past, key)
 		if err != nil {
 			return err
 		}
 		left = p.Limit - x.Served
 	}
-	x, err := m.meterOf(p, p.Pool, key)
+	x, err := e.editMeter(p, p.Pool, key)
 	if err != nil {
 		return err
 	}
@@ -86,34 +86,34 @@ func (m *Machine) count(p *policyState, key []byte, tokens escrow.Credits, d *st
 		p.Counters.spent(tokens, 0)
 	} else {
 		p.Counters.refused++
-		d.RetryAfter = int64(x.End - m.now)
+		d.RetryAfter = int64(x.End - e.m.now)
 	}
 	d.Remaining = max(0, int64(min(left, p.Limit-x.Served)))
 	if d.Allowed && moved { // NB: last, x may be of the same page
-		if x, err := m.poolMeter(p, past, key); err == nil { // it is there
+		if x, err := e.editPoolMeter(p, past, key); err == nil { // it is there
 			x.Debit(p.Limit, tokens)
 		}
 	}
 	return nil
 }
 
-// consumeMeter charges a key of a token budget. As with Debit, the cost that crosses the
+// consume charges a key of a token budget. As with Debit, the cost that crosses the
 // budget is allowed.
-func (m *Machine) consumeMeter(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
-	if p.sealed(nil, m.now) {
-		return m.denial(p.Limit, p.since), nil
+func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
+	if p.sealed(nil, e.m.now) {
+		return e.m.denial(p.Limit, p.since), nil
 	}
-	before := m.counted(p, key)
+	before := e.servedTokens(p, key)
 	if cost > 0 {
 		pools := []string{p.Pool}
-		if past, moved := p.alsoIn(m.now); moved {
+		if past, moved := p.alsoIn(e.m.now); moved {
 			pools = append(pools, past)
 		}
-		if err := m.lender(p, key); err != nil { // It creates all meters first, so that all or none are charged.
+		if err := e.ensureMeters(p, key); err != nil { // It creates all meters first, so that all or none are charged.
 			return strategy.Decision{}, err
 		}
 		for _, pool := range pools {
-			x, err := m.meterOf(p, pool, key)
+			x, err := e.editMeter(p, pool, key)
 			if err != nil {
 				return strategy.Decision{}, err
 			}
@@ -123,7 +123,7 @@ func (m *Machine) consumeMeter(p *policyState, key []byte, cost escrow.Credits) 
 	}
 	left := p.Limit - before.Served
 	if left <= 0 {
-		return m.denial(p.Limit, before.End), nil
+		return e.m.denial(p.Limit, before.End), nil
 	}
 	return strategy.Decision{Allowed: true, Limit: int64(p.Limit), Remaining: int64(max(0, left-cost)), ResetAt: int64(before.End)}, nil
 }

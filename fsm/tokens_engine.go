@@ -10,16 +10,32 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
+// tokenEngine keeps token budgets, which count tokens after they were spent. A key has a meter of
+// its own policy, or one that all policies of a pool share (tokens_pool.go). Tokens are also leased
+// to edges through ledgers (tokens_lending.go).
+type tokenEngine struct {
+	m *Machine // nil in a View
+
+	meters     *cow.Table[meter]     // by the id of the policy's states and key
+	poolMeters *cow.Table[poolMeter] // by poolID and key
+
+	pools map[string]*pool // derived from poolMeters, by poolID
+
+	key []byte // scratch memory for a key of poolMeters
+}
+
+func newTokenEngine(m *Machine) tokenEngine { return tokenEngine{m: m, pools: make(map[string]*pool)} }
+
 // A meter counts the tokens of one key of a Meter policy.
 type meter struct {
 	escrow.Meter
 	policy uint32 // id of the policy's states
 }
 
-// meterEngine counts tokens that were spent already.
-var meterEngine = statesOf(records[meter]{
+// meterTable counts tokens that were spent already.
+var meterTable = statesOf(tableSpec[meter]{
 	name: "meter", record: recordMeter, shards: budgetShards,
-	table: func(s *state) **cow.Table[meter] { return &s.meters },
+	table: func(s *state) **cow.Table[meter] { return &s.tokens.meters },
 	append: func(b []byte, key string, x *meter) []byte {
 		b = appendString(b, key)
 		return appendMeter(b, &x.Meter)
@@ -37,19 +53,22 @@ var meterEngine = statesOf(records[meter]{
 	owner: func(x *meter) uint32 { return x.policy },
 	step:  func(x *meter, before, now clock.Millis) { stretchLent(&x.Meter, before, now) },
 	image: images[meter](func(img *Image) []MeterImage { return img.Meters }),
-	hooks: hooks{commands: []command{debitCommand}, check: (*Machine).checkLent, prepare: func(p *policyState) error {
-		switch {
-		case p.Kind != policy.Meter:
-			return nil
-		case p.Strategy != "":
-			return fmt.Errorf("a meter has no strategy, this one has %q", p.Strategy)
-		}
-		return p.checkWindows()
-	}},
+	hooks: hooks{check: func(m *Machine) error { return m.tokens.checkLent() }},
 }, stateRule{
 	has:  func(p *policy.Policy) bool { return p.Kind == policy.Meter && p.Pool == "" },
 	same: func(before, after *policy.Policy) bool { return before.Cadence == after.Cadence },
 }, func(x *meter) clock.Millis { return x.End })
+
+// preparePolicy returns an error if a token budget has a strategy, or has no valid windows.
+func (*tokenEngine) preparePolicy(p *policyState) error {
+	switch {
+	case p.Kind != policy.Meter:
+		return nil
+	case p.Strategy != "":
+		return fmt.Errorf("a meter has no strategy, this one has %q", p.Strategy)
+	}
+	return p.checkWindows()
+}
 
 func appendMeter(b []byte, x *escrow.Meter) []byte {
 	b = binary.AppendVarint(b, int64(x.End))
@@ -62,27 +81,41 @@ func (r *reader) meter() escrow.Meter {
 	return escrow.Meter{End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(most)), Lent: escrow.Credits(r.count(most))}
 }
 
-// meterOf returns the meter of a key in a pool, or in none if that is "", for writing, in the
+// editMeter returns the meter of a key in a pool, or in none if that is "", for writing, in the
 // window that runs now.
-func (m *Machine) meterOf(p *policyState, pool string, key []byte) (*escrow.Meter, error) {
+func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escrow.Meter, error) {
 	if pool != "" {
-		return m.poolMeter(p, pool, key)
+		return e.editPoolMeter(p, pool, key)
 	}
-	k := m.budgetKey(p.states, key)
-	at := m.meters.Locate(k)
-	x := m.meters.EditAt(at, k)
+	k := e.m.budgetKey(p.states, key)
+	at := e.meters.Locate(k)
+	x := e.meters.EditAt(at, k)
 	switch {
 	case x == nil:
-		if err := m.roomForKey(p); err != nil {
+		if err := e.m.roomForKey(p); err != nil {
 			return nil, err
 		}
-		end := p.Cadence.At(m.now).End
-		x = m.meters.PutAt(at, k, &meter{escrow.Meter{End: end}, p.states}, end)
+		end := p.Cadence.At(e.m.now).End
+		x = e.meters.PutAt(at, k, &meter{escrow.Meter{End: end}, p.states}, end)
 		p.Counters.states++
-	case m.now >= x.End:
-		x.Meter = escrow.Meter{End: p.Cadence.At(m.now).End}
+	case e.m.now >= x.End:
+		x.Meter = escrow.Meter{End: p.Cadence.At(e.m.now).End}
 	}
 	return &x.Meter, nil
+}
+
+// recoverFrom keeps what meters had counted before a recovery, in windows that have not ended. old
+// is the engine as it was before the recovery.
+func (e *tokenEngine) recoverFrom(old *tokenEngine) {
+	for key, x := range old.meters.Sorted() {
+		p := e.m.owner(x.policy)
+		if w, open := e.m.learning(p); open && x.End > e.m.now {
+			x := *x
+			x.End, x.Lent = w.End, 0 // it stays served: nobody can return it any more
+			e.meters.Put([]byte(key), &x)
+			e.m.policies.Edit([]byte(p.Name)).Counters.states++
+		}
+	}
 }
 
 // A MeterState is one key of a Meter policy.
@@ -95,21 +128,12 @@ type MeterState struct {
 // false.
 func (v *View) Meters(f func(MeterState) bool) {
 	names := v.policyNames()
-	for k, x := range v.meters.Sorted() {
+	for k, x := range v.tokens.meters.Sorted() {
 		if !f(MeterState{names[x.policy], k[4:], x.Meter}) {
 			return
 		}
 	}
 }
 
-func (m *Machine) keepMeters(before *cow.Table[meter]) {
-	for key, x := range before.Sorted() {
-		p := m.owner(x.policy)
-		if w, open := m.learning(p); open && x.End > m.now {
-			x := *x
-			x.End, x.Lent = w.End, 0 // it stays served: nobody can return it any more
-			m.meters.Put([]byte(key), &x)
-			m.policies.Edit([]byte(p.Name)).Counters.states++
-		}
-	}
-}
+// forgetDebits plants bug.DebitForgotten in a machine that was just restored.
+func (e *tokenEngine) forgetDebits() { e.meters.EditAll(func(x *meter) { x.Served = x.Lent }) }

@@ -19,69 +19,71 @@ import (
 // pool, its kind or its cadence. Then nothing of it is lent any more, and what comes back stays
 // counted in the meter that lent it.
 
-// meterSource gives out what a meter has left.
-var meterSource = source{(*Machine).meterSupply, (*Machine).lendOfMeter, (*Machine).overspent}
-
-func (m *Machine) meterSupply(a *askAt) (*budget, error) {
-	x := m.counted(a.under, a.key)
-	b, err := m.limitSupply(a)
+// findSupply implements source. The supply is what the meter of the key has left.
+func (e *tokenEngine) findSupply(a *askAt) (*budget, error) {
+	x := e.servedTokens(a.under, a.key)
+	b, err := e.m.ledgers.findSupply(a)
 	a.from.limitTo(b, &x)
 	return b, err
 }
 
-func (m *Machine) lendOfMeter(a *askAt, b *budget, ans *Answer) {
+// lend implements source.
+func (e *tokenEngine) lend(a *askAt, b *budget, ans *Answer) {
 	if a.want > 0 {
-		if ans.Err = m.lender(a.under, a.key); ans.Err != nil {
+		if ans.Err = e.ensureMeters(a.under, a.key); ans.Err != nil {
 			return
 		}
 	}
-	if !m.mayLend(a, b, ans) {
+	if !e.m.ledgers.mayLend(a, b, ans) {
 		return
 	}
-	b = m.opened(a, b)
+	b = e.m.ledgers.currentBudget(a, b)
 	before := b.Out()
-	granted := m.grant(a, b)
-	m.countLent(a.under, a.key, b.Out()-before)
-	m.answerGrant(a, b, granted, a.from.End-m.now, ans)
+	granted := e.m.ledgers.raiseGrant(a, b)
+	e.countLent(a.under, a.key, b.Out()-before)
+	e.m.ledgers.answerGrant(a, b, granted, a.from.End-e.m.now, ans)
 }
 
-// counted returns what is counted of a key, in the pool that the policy had before, too. Its End
+// countOverspent implements source.
+func (e *tokenEngine) countOverspent(a *askAt, b *budget) { e.m.ledgers.countOverspent(a, b) }
+
+// servedTokens returns what is counted of a key, in the pool that the policy had before, too. Its End
 // is the earlier one, so that no window of the ledger outlasts a meter. It changes nothing.
-func (m *Machine) counted(p *policyState, key []byte) escrow.Meter {
-	x := m.meterNow(p, p.Pool, key)
-	if past, moved := p.alsoIn(m.now); moved {
-		y := m.meterNow(p, past, key)
+func (e *tokenEngine) servedTokens(p *policyState, key []byte) escrow.Meter {
+	x := e.currentMeter(p, p.Pool, key)
+	if past, moved := p.alsoIn(e.m.now); moved {
+		y := e.currentMeter(p, past, key)
 		x.Served, x.End = max(x.Served, y.Served), min(x.End, y.End)
 	}
 	return x
 }
 
-// meterNow returns the meter of a key in the window that runs now, in a pool or in none, and
+// currentMeter returns the meter of a key in the window that runs now, in a pool or in none, and
 // changes nothing.
-func (m *Machine) meterNow(p *policyState, pool string, key []byte) escrow.Meter {
+func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escrow.Meter {
 	var x *escrow.Meter
 	if pool != "" {
-		m.scratch = append(poolID(m.scratch[:0], pool, p.Cadence.Period), key...)
-		if y := m.pools.Get(m.scratch); y != nil {
+		e.key = append(poolID(e.key[:0], pool, p.Cadence.Period), key...)
+		if y := e.poolMeters.Get(e.key); y != nil {
 			x = &y.Meter
 		}
-	} else if y := m.meters.Get(m.budgetKey(p.states, key)); y != nil {
+	} else if y := e.meters.Get(e.m.budgetKey(p.states, key)); y != nil {
 		x = &y.Meter
 	}
-	if x == nil || m.now >= x.End {
-		return escrow.Meter{End: p.Cadence.At(m.now).End}
+	if x == nil || e.m.now >= x.End {
+		return escrow.Meter{End: p.Cadence.At(e.m.now).End}
 	}
 	return *x
 }
 
-// lender gives a key the meters that count what is lent, unless it has them.
-func (m *Machine) lender(p *policyState, key []byte) error {
-	if past, moved := p.alsoIn(m.now); moved {
-		if _, err := m.meterOf(p, past, key); err != nil {
+// ensureMeters gives a key the meters that count what is lent, unless it has them.
+func (e *tokenEngine) ensureMeters(p *policyState, key []byte) error {
+	if past, moved := p.alsoIn(e.m.now); moved {
+		if _, err := e.editMeter(p, past, key); err != nil {
 			return err
 		}
 	}
-	_, err := m.meterOf(p, p.Pool, key)
+	_, err := e.editMeter(p, p.Pool, key)
 	return err
 }
 
@@ -101,19 +103,19 @@ func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 }
 
 // countLent counts tokens that the ledger of a key has given to holders, or got back if n < 0.
-func (m *Machine) countLent(p *policyState, key []byte, n escrow.Credits) {
+func (e *tokenEngine) countLent(p *policyState, key []byte, n escrow.Credits) {
 	if n == 0 || bug.Planted(bug.LentFree) {
 		return
 	}
-	if past, moved := p.alsoIn(m.now); moved {
-		m.countLentIn(p, past, key, n)
+	if past, moved := p.alsoIn(e.m.now); moved {
+		e.countLentIn(p, past, key, n)
 	}
-	m.countLentIn(p, p.Pool, key, n)
+	e.countLentIn(p, p.Pool, key, n)
 }
 
 // countLentIn is countLent for one pool, or none. The key has a meter there, see lender.
-func (m *Machine) countLentIn(p *policyState, pool string, key []byte, n escrow.Credits) {
-	x, err := m.meterOf(p, pool, key)
+func (e *tokenEngine) countLentIn(p *policyState, pool string, key []byte, n escrow.Credits) {
+	x, err := e.editMeter(p, pool, key)
 	if err != nil {
 		panic(fmt.Sprintf("fsm: a ledger of policy %q lends without a meter: %v", p.Name, err))
 	}
@@ -132,24 +134,24 @@ func stretchLent(x *escrow.Meter, before, now clock.Millis) {
 }
 
 // checkLent checks that what a ledger has lent is counted in its meters for as long as it may be used.
-func (m *Machine) checkLent() error {
+func (e *tokenEngine) checkLent() error {
 	type place struct{ pool, key string }
 	lent := make(map[place]escrow.Credits)
 	var errs []error
-	for id, b := range m.budgets.Sorted() {
-		p := m.owner(b.policy)
-		if p == nil || p.Kind != policy.Meter || b.longest == 0 || m.now >= b.Window().End || b.Out() == 0 {
+	for id, b := range e.m.ledgers.all() {
+		p := e.m.owner(b.policy)
+		if p == nil || p.Kind != policy.Meter || b.longest == 0 || e.m.now >= b.Window().End || b.Out() == 0 {
 			continue
 		}
 		key := []byte(id[4:])
 		pools := []string{p.Pool}
-		if past, moved := p.alsoIn(m.now); moved {
+		if past, moved := p.alsoIn(e.m.now); moved {
 			pools = append(pools, past)
 		}
 		for _, pool := range pools {
-			x, at := m.meterNow(p, pool, key), place{string(poolID(nil, pool, p.Cadence.Period)), id[4:]}
+			x, at := e.currentMeter(p, pool, key), place{string(poolID(nil, pool, p.Cadence.Period)), id[4:]}
 			if pool == "" {
-				at.key = string(m.budgetKey(p.states, key))
+				at.key = string(e.m.budgetKey(p.states, key))
 			}
 			if lent[at] += b.Out(); lent[at] > x.Lent || b.Window().End > x.End {
 				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are lent until %d, and its meter has %d until %d", key, p.Name, lent[at], b.Window().End, x.Lent, x.End))

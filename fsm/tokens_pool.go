@@ -26,9 +26,9 @@ type pool struct {
 	keys int
 }
 
-var poolEngine = records[poolMeter]{
+var poolTable = tableSpec[poolMeter]{
 	name: "shared meter", record: recordPool, shards: budgetShards,
-	table: func(s *state) **cow.Table[poolMeter] { return &s.pools },
+	table: func(s *state) **cow.Table[poolMeter] { return &s.tokens.poolMeters },
 	append: func(b []byte, key string, x *poolMeter) []byte {
 		b = appendString(b, key)
 		return appendMeter(b, &x.Meter)
@@ -41,7 +41,7 @@ var poolEngine = records[poolMeter]{
 			r.fail("a shared meter without a pool")
 			return nil, nil
 		}
-		x.pool = l.m.poolOf(id)
+		x.pool = l.m.tokens.poolOf(id)
 		x.pool.keys++
 		return key, x
 	},
@@ -52,14 +52,14 @@ var poolEngine = records[poolMeter]{
 		return nil
 	},
 	end:   func(_ *Machine, x *poolMeter) clock.Millis { return x.End },
-	gone:  (*Machine).leavePool,
+	gone:  func(m *Machine, x *poolMeter) { m.tokens.leavePool(x) },
 	step:  func(x *poolMeter, before, now clock.Millis) { stretchLent(&x.Meter, before, now) },
 	image: images[poolMeter](func(img *Image) []PoolImage { return img.Pools }),
-	hooks: hooks{keyed: true, enact: (*Machine).enactPool, check: (*Machine).checkPools, remake: func(m *Machine) {
-		if m.pools.Len() == 0 { // a recovery has dropped them
-			clear(m.pooled)
-		}
-	}},
+	hooks: hooks{
+		keyed:  true,
+		remake: func(m *Machine) { m.tokens.resetEmptyPools() },
+		check:  func(m *Machine) error { return m.tokens.checkPools() },
+	},
 }
 
 // poolHead is what precedes the name of a pool in a key: the length of its windows in ms,
@@ -86,47 +86,54 @@ func poolIn(key []byte) (id []byte, ok bool) {
 }
 
 // poolOf returns the pool with an id, which may be new.
-func (m *Machine) poolOf(id []byte) *pool {
-	p := m.pooled[string(id)]
+func (e *tokenEngine) poolOf(id []byte) *pool {
+	p := e.pools[string(id)]
 	if p == nil {
 		p = &pool{id: string(id)}
-		m.pooled[p.id] = p
+		e.pools[p.id] = p
 	}
 	return p
 }
 
 // leavePool counts a meter that is gone.
-func (m *Machine) leavePool(x *poolMeter) {
+func (e *tokenEngine) leavePool(x *poolMeter) {
 	if x.pool.keys--; x.pool.keys == 0 {
-		delete(m.pooled, x.pool.id)
+		delete(e.pools, x.pool.id)
+	}
+}
+
+// resetEmptyPools forgets all pools after a recovery has dropped their meters.
+func (e *tokenEngine) resetEmptyPools() {
+	if e.poolMeters.Len() == 0 {
+		clear(e.pools)
 	}
 }
 
 // poolKeys returns how many keys the pool of a policy has.
-func (m *Machine) poolKeys(p *policyState) int64 {
-	if x := m.pooled[string(poolID(nil, p.Pool, p.Cadence.Period))]; x != nil {
+func (e *tokenEngine) poolKeys(p *policyState) int64 {
+	if x := e.pools[string(poolID(nil, p.Pool, p.Cadence.Period))]; x != nil {
 		return int64(x.keys)
 	}
 	return 0
 }
 
-// poolMeter returns the meter of a key in a pool, for writing, in the window that runs now.
-func (m *Machine) poolMeter(p *policyState, name string, key []byte) (*escrow.Meter, error) {
-	m.scratch = poolID(m.scratch[:0], name, p.Cadence.Period)
-	id := len(m.scratch)
-	m.scratch = append(m.scratch, key...)
-	at := m.pools.Locate(m.scratch)
-	x := m.pools.EditAt(at, m.scratch)
+// editPoolMeter returns the meter of a key in a pool, for writing, in the window that runs now.
+func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*escrow.Meter, error) {
+	e.key = poolID(e.key[:0], name, p.Cadence.Period)
+	id := len(e.key)
+	e.key = append(e.key, key...)
+	at := e.poolMeters.Locate(e.key)
+	x := e.poolMeters.EditAt(at, e.key)
 	switch {
 	case x == nil:
-		if err := m.roomForKey(p); err != nil {
+		if err := e.m.roomForKey(p); err != nil {
 			return nil, err
 		}
-		in, end := m.poolOf(m.scratch[:id]), p.Cadence.At(m.now).End
+		in, end := e.poolOf(e.key[:id]), p.Cadence.At(e.m.now).End
 		in.keys++
-		x = m.pools.PutAt(at, m.scratch, &poolMeter{escrow.Meter{End: end}, in}, end)
-	case m.now >= x.End:
-		x.Meter = escrow.Meter{End: p.Cadence.At(m.now).End}
+		x = e.poolMeters.PutAt(at, e.key, &poolMeter{escrow.Meter{End: end}, in}, end)
+	case e.m.now >= x.End:
+		x.Meter = escrow.Meter{End: p.Cadence.At(e.m.now).End}
 	}
 	return &x.Meter, nil
 }
@@ -144,37 +151,37 @@ func (p *policyState) alsoIn(now clock.Millis) (name string, ok bool) {
 	return p.past.name, now < p.past.end && p.past.name != p.Pool && p.past.period == p.Cadence.Period
 }
 
-// enactPool follows a change of the pool. After several changes in a window, what counts is
+// applyPolicy follows a change of the pool. After several changes in a window, what counts is
 // the pool in which the policy began it: that one has all that it used. A deleted policy is
 // kept until then, in case it is made again.
-func (m *Machine) enactPool(p *policyState, before *policy.Policy) {
+func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
 	if p.deleted && bug.Planted(bug.PoolDropped) {
-		m.pools.EditAll(func(x *poolMeter) {
+		e.poolMeters.EditAll(func(x *poolMeter) {
 			if x.pool.id == string(poolID(nil, p.Pool, p.Cadence.Period)) {
 				x.Served = x.Lent
 			}
 		})
 	}
 	left := p.deleted || before.Pool != p.Pool && before.Cadence == p.Cadence
-	if left && before.Pool != "" && (m.now >= p.past.end || p.past.period != p.Cadence.Period) {
-		p.past = pastPool{before.Pool, p.Cadence.Period, p.Cadence.At(m.now).End}
+	if left && before.Pool != "" && (e.m.now >= p.past.end || p.past.period != p.Cadence.Period) {
+		p.past = pastPool{before.Pool, p.Cadence.Period, p.Cadence.At(e.m.now).End}
 	}
 }
 
 // checkPools checks how many meters each pool has.
-func (m *Machine) checkPools() error {
+func (e *tokenEngine) checkPools() error {
 	keys := map[*pool]int{}
-	for _, x := range m.pools.Sorted() {
+	for _, x := range e.poolMeters.Sorted() {
 		keys[x.pool]++
 	}
 	var errs []error
-	for id, p := range m.pooled { // any order: it is an error for each
+	for id, p := range e.pools { // any order: it is an error for each
 		if p.keys != keys[p] || p.keys == 0 || p.id != id {
 			errs = append(errs, fmt.Errorf("pool %q has %d meters, counted as %d", id, keys[p], p.keys))
 		}
 	}
-	if len(keys) != len(m.pooled) {
-		errs = append(errs, fmt.Errorf("%d pools are counted as %d", len(keys), len(m.pooled)))
+	if len(keys) != len(e.pools) {
+		errs = append(errs, fmt.Errorf("%d pools are counted as %d", len(keys), len(e.pools)))
 	}
 	return errors.Join(errs...)
 }

@@ -117,7 +117,7 @@ func describeState(m *Machine) []string {
 			lines = append(lines, fmt.Sprintf("    overshot by %d", c.WorstOvershoot))
 		}
 	}
-	edges := maps.Collect(m.edges.Sorted())
+	edges := maps.Collect(m.sessions.edges.Sorted())
 	for _, id := range slices.Sorted(maps.Keys(edges)) {
 		e := edges[id]
 		replaced := slices.DeleteFunc(slices.Clone(e.replaced[:]), func(i uint64) bool { return i == 0 })

@@ -278,7 +278,7 @@ func describeStates(m *Machine) (lines []string) {
 		}
 		lines = append(lines, s)
 	}
-	for id, a := range v.answers.Sorted() {
+	for id, a := range v.idempotency.answers.Sorted() {
 		add("answer %d of %d until %d", id[0], a.weight, a.end)
 	}
 	for s := range v.Slots {

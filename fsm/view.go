@@ -22,8 +22,9 @@ type View struct {
 func (m *Machine) Freeze() *View {
 	v := &View{state: m.state}
 	v.alarms = slices.Clone(m.alarms)
+	v.engines = engines{}
 	for _, t := range tables {
-		t.freeze(&v.state)
+		t.freeze(&v.state, &m.state)
 	}
 	return v
 }
@@ -37,7 +38,7 @@ func (v *View) Release() {
 	for _, t := range tables {
 		t.release(&v.state)
 	}
-	v.policies, v.edges, v.kept = nil, nil, kept{} // who reads on panics, and does not see an empty state
+	v.policies, v.engines = nil, engines{} // who reads on panics, and does not see an empty state
 }
 
 // Index returns the index of the last entry in the view.
@@ -63,18 +64,18 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.shown(), Local: p.local}
 			switch {
 			case p.Pool != "":
-				s.Counters.LiveKeys = m.poolKeys(p)
+				s.Counters.LiveKeys = m.tokens.poolKeys(p)
 			case p.Kind == policy.Meter:
 				s.Counters.LiveKeys = p.Counters.states // of which some have a ledger, too
 			}
 			if p.Kind == policy.Fair {
-				m.showShared(p, &s)
+				m.fair.fillStatus(p, &s)
 			}
 			if p.inherited {
 				m.showInherited(p, &s)
 			}
 			if p.guard != nil && !p.guard.retired {
-				s.Guard = m.guardStatus(p)
+				s.Guard = m.concurrency.guardStatus(p)
 			}
 			all = append(all, s)
 		}
@@ -88,13 +89,13 @@ func (m *Machine) PolicyVersion() uint64 { return m.version }
 
 // Sizes returns how many budgets and sessions of edges have a record. Cells and
 // meters count as budgets.
-func (m *Machine) Sizes() (budgets, edges int) { return m.records(), m.edges.Len() }
+func (m *Machine) Sizes() (budgets, edges int) { return m.records(), m.sessions.count() }
 
 // Idle reports whether the machine has no record that a client relies on, such as a budget, meter or
 // slot.
 func (m *Machine) Idle() bool {
-	for _, e := range m.engines {
-		if !e.about().unheld && e.len(&m.state) > 0 {
+	for _, t := range m.tables {
+		if !t.about().unheld && t.len(&m.state) > 0 {
 			return false
 		}
 	}
