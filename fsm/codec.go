@@ -188,3 +188,20 @@ func Proposer(entry []byte) uint64 {
 	r.uvarint()
 	return r.u64()
 }
+
+// decodes is Validate for a command whose reader checks all ranges.
+func decodes[C Command](c C, read func(*reader) C) error {
+	r := reader{buf: c.append(nil), format: NewestFormat}
+	if read(&r); r.err != nil {
+		return &FieldError{Field: "request", Value: r.err.Error(), Want: "numbers and names in range"}
+	}
+	return nil
+}
+
+func appendList[T any](b []byte, all []T, one func([]byte, *T) []byte) []byte {
+	b = appendNumbers(b, len(all))
+	for i := range all {
+		b = one(b, &all[i])
+	}
+	return b
+}

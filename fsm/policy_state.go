@@ -131,6 +131,18 @@ func (m *Machine) anyOperand(name []byte, op policy.Operation) (*policyState, er
 	return p, nil
 }
 
+// operand is anyOperand for a command that counts in this cluster alone. That must never happen
+// under a policy of the root: each region would admit the whole limit.
+func (m *Machine) operand(name []byte, op policy.Operation) (*policyState, error) {
+	p, err := m.anyOperand(name, op)
+	if err == nil && p.inherited {
+		return nil, p.forward()
+	}
+	return p, err
+}
+
+func (p *policyState) forward() error { return fmt.Errorf("policy: %q: %w", p.Name, ErrForward) }
+
 func unknownPolicy(name []byte) error {
 	return fmt.Errorf("policy: %q: %w", name, ErrUnknownPolicy)
 }

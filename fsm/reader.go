@@ -137,3 +137,10 @@ func (r *reader) string(limit int) string { return string(r.bytes(limit)) }
 func (r *reader) bool() bool { return r.u8() == 1 }
 
 func (r *reader) id() uint32 { return uint32(r.count(1<<32 - 1)) }
+
+func readList[T any](r *reader, most uint64, one func(*reader) T) (all []T) {
+	for n := r.count(most); n > 0 && r.err == nil; n-- {
+		all = append(all, one(r))
+	}
+	return all
+}

@@ -94,3 +94,5 @@ func (r *reader) nonce() (n [16]byte) {
 }
 
 func (r *reader) leaseID() []byte { return r.bytes(MaxLeaseIDLen) }
+
+func (r *reader) policyName() string { return r.string(policy.MaxNameLen) }

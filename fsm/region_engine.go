@@ -52,30 +52,6 @@ var familyCommands = []command{
 	commandOf(KindGiveBack, (*reader).giveBack, itself, (*Machine).giveBack),
 }
 
-// decodes is Validate for a command whose reader checks all ranges.
-func decodes[C Command](c C, read func(*reader) C) error {
-	r := reader{buf: c.append(nil), format: NewestFormat}
-	if read(&r); r.err != nil {
-		return &FieldError{Field: "request", Value: r.err.Error(), Want: "numbers and names in range"}
-	}
-	return nil
-}
-
-func appendList[T any](b []byte, all []T, one func([]byte, *T) []byte) []byte {
-	b = appendNumbers(b, len(all))
-	for i := range all {
-		b = one(b, &all[i])
-	}
-	return b
-}
-
-func readList[T any](r *reader, most uint64, one func(*reader) T) (all []T) {
-	for n := r.count(most); n > 0 && r.err == nil; n-- {
-		all = append(all, one(r))
-	}
-	return all
-}
-
 // stepFamily follows a step of this cluster's clock. The anchor stays as it is: a step only makes
 // the bound of the root's clock later, which is safe.
 func (m *Machine) stepFamily(before clock.Millis) {

@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Mirror changes the policies that a region has from the root. One of them replaces a policy of the
@@ -95,15 +94,3 @@ func (m *Machine) leaveParent() Result {
 	m.updateUndeclaredAlarm()
 	return m.changePolicies(all, true)
 }
-
-// operand is anyOperand for a command that counts in this cluster alone. That must never happen
-// under a policy of the root: each region would admit the whole limit.
-func (m *Machine) operand(name []byte, op policy.Operation) (*policyState, error) {
-	p, err := m.anyOperand(name, op)
-	if err == nil && p.inherited {
-		return nil, p.forward()
-	}
-	return p, err
-}
-
-func (p *policyState) forward() error { return fmt.Errorf("policy: %q: %w", p.Name, ErrForward) }

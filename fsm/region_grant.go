@@ -242,3 +242,31 @@ var crossingReply = replyForm{
 	append: func(b []byte, _ *Result) []byte { return b },
 	read:   func(_ *reader, res *Result) { res.Crossing = true },
 }
+
+// consumeReserve executes, in a region, one part under a policy of the root. The root cannot spend
+// the region's reserve, so a region that has one pays from its escrow first. The part is
+// allowed if the escrow covers it. Otherwise -Net is the cost that the root must still
+// count, and the region recalls what its nodes hold and returns what the root has granted.
+func (m *Machine) consumeReserve(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
+	if p.minimum.Credits > 0 {
+		o, err := m.offerOf(p, key)
+		if err == nil && o.Available >= max(cost, 1) {
+			return m.takeOf(p, key, &o, cost), Balance{}
+		}
+		if err == nil && o.Available > 0 {
+			cost -= o.Available
+			m.takeOf(p, key, &o, o.Available)
+		}
+		if errors.Is(err, region.ErrPending) {
+			m.drawn(p, key, Draw{Waits: true})
+		}
+	}
+	if s := m.escrowOf(p.Name, key); s != nil {
+		if s.Out() > s.Used() {
+			m.out.Recalls = append(m.out.Recalls, Recall{p.Name, string(key)})
+		}
+		s.giveBack(0)
+		m.drawn(p, key, Draw{Waits: true})
+	}
+	return strategy.Decision{}, Balance{Net: -cost}
+}
