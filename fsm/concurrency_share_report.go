@@ -101,7 +101,7 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
 	e.changeCeiling(c, func(t *share.Turn) { c.Report(t, h, u.Use, ttl) })
 	e.scheduleShareExpiry(c, e.m.now+ttl)
 	if p.inherited {
-		e.m.drawn(p, []byte(u.Key), Draw{Holder: h, Use: u})
+		e.m.regions.reportDemand(p, []byte(u.Key), Draw{Holder: h, Use: u})
 	} else if fresh && u.RTT > 0 && p.Guard.Aggregate == "" {
 		p.guard.limiter.Observe(e.m.now, u.RTT, c.Busy(), u.Dropped)
 	}
@@ -113,7 +113,7 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
 	e.m.out.Pushes = e.m.out.Pushes[:pushes+len(others)]
 	a := UseAnswer{Share: c.Told(c.Member(h), ttl-clock.Resolution), Config: terms}
 	if p.inherited {
-		return e.m.within(c, a)
+		return e.m.regions.limitShare(c, a)
 	}
 	return a
 }

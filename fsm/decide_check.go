@@ -89,7 +89,7 @@ func (m *Machine) check(r *reader, res *Result) error {
 	}
 	p, err := m.anyOperand(c.policy, policy.Check)
 	if err == nil && p.inherited {
-		*res, err = m.checkEscrow(p, c, r)
+		*res, err = m.regions.runCheck(p, c, r)
 		return err
 	}
 	var unwanted strategy.Decision

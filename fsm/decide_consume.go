@@ -120,7 +120,7 @@ func (m *Machine) consume(c *Consume) Result {
 	for i, part := range c.Parts {
 		p, key, cost := policies[i], []byte(part.Key), escrow.Credits(part.Cost)
 		if p.inherited {
-			res.Decisions[i], balances[i] = m.consumeReserve(p, key, cost)
+			res.Decisions[i], balances[i] = m.regions.consume(p, key, cost)
 			continue
 		}
 		var d strategy.Decision

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -25,7 +24,7 @@ type engines struct {
 	concurrency concurrencyEngine
 	idempotency idempotencyEngine
 	audit       auditEngine
-	escrows     *cow.Table[regionEscrow] // see escrowKey
+	regions     regionEngine
 }
 
 // newEngines returns the engines of m. Their tables are not open yet.
@@ -39,6 +38,7 @@ func newEngines(m *Machine) engines {
 		concurrency: newConcurrencyEngine(m),
 		idempotency: newIdempotencyEngine(m),
 		audit:       newAuditEngine(m),
+		regions:     newRegionEngine(m),
 	}
 }
 
@@ -57,7 +57,7 @@ var commandList = slices.Concat(
 	[]command{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, giveUpCommand, usesCommand},
 	[]command{onceCommand},
 	[]command{auditedCommand},
-	familyCommands,
+	regionCommands,
 )
 
 // expireRecords ends the records that expire at an exact time. It runs before the commands of each
@@ -92,7 +92,7 @@ func (m *Machine) enact(p *policyState, before *policy.Policy) {
 func (m *Machine) sourceOf(p *policyState) source {
 	switch {
 	case p.inherited:
-		return (*escrowSource)(m)
+		return &m.regions
 	case p.Kind == policy.Meter:
 		return &m.tokens
 	case p.Kind == policy.Fair:

@@ -29,9 +29,8 @@ type Machine struct {
 	keyed  []sized    // the tables whose records count against MaxBudgets
 
 	// Made from the state.
-	names      map[uint32]string // policies by their ids, see policyState
-	orphans    map[uint32]int    // cells and meters whose id has no policy any more, by id
-	escrowSums map[string]*escrowSums
+	names   map[uint32]string // policies by their ids, see policyState
+	orphans map[uint32]int    // cells and meters whose id has no policy any more, by id
 
 	// Of the entry in hand.
 	format   Format  // which rules hold
@@ -45,7 +44,7 @@ type Machine struct {
 	work     work
 }
 
-// state is everything that replicas agree on.
+// state is everything that replicas agree on, and what the engines derive from it. A View has one too.
 type state struct {
 	level      Format // the newest that may be in the log; 0 before Genesis
 	index      uint64 // of the last applied entry
@@ -62,21 +61,17 @@ type state struct {
 	trials     uint64       // commands that were carried out, see Trial
 	alarms     []RaisedAlarm
 	policies   *cow.Table[policyState] // by name
-	family
 	engines
 }
 
 // work is memory that the machine uses again for each command.
 type work struct {
 	keys   [cow.PrefetchBatch]keyAt
-	offer  offer // for the ask in hand, in a region
 	parts  []partAt
 	ahead  reader              // see readAhead
 	slab   []strategy.Decision // not handed out yet
 	result Result              // that is not handed out
 
-	reserving   []string // see Machine.reserving
-	reservingAt uint64   // the version of the policies that it is of
 }
 
 // Shards of the tables.
@@ -90,11 +85,10 @@ const (
 // New returns a machine that waits for its Genesis.
 func New() *Machine {
 	m := &Machine{
-		names:      make(map[uint32]string),
-		orphans:    make(map[uint32]int),
-		escrowSums: make(map[string]*escrowSums),
-		tables:     tables[:],
-		state:      state{nextHolder: 1, nextPolicy: 1},
+		names:   make(map[uint32]string),
+		orphans: make(map[uint32]int),
+		tables:  tables[:],
+		state:   state{nextHolder: 1, nextPolicy: 1},
 	}
 	m.engines = newEngines(m)
 	for _, t := range tables {

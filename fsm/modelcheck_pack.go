@@ -21,19 +21,14 @@ type Packed struct {
 // Pack returns the state. It first resets what has no effect on grants: the index, the place of the sweep,
 // totals, and when holders were seen.
 func (m *Machine) Pack() Packed {
-	m.index, m.cursor, m.regions = 0, 0, slices.Clone(m.regions)
-	for i := range m.regions {
-		m.regions[i].Seen, m.regions[i].Exchanges, m.regions[i].Refused = 0, 0, 0
-	}
+	m.index, m.cursor = 0, 0
 	m.sessions.resetForPack()
 	for _, p := range m.policies.Sorted() {
 		c := &p.Counters
 		c.granted, c.returned, c.usedTotal, c.refused = 0, 0, 0, 0
 	}
 	m.ledgers.resetForPack()
-	for _, s := range m.escrows.Sorted() {
-		_, s.Others = s.LoadPast(escrow.Outlook{}), escrow.Outlook{}
-	}
+	m.regions.resetForPack()
 	var text strings.Builder
 	w := &recordWriter{w: &text}
 	w.record(recordHead, m.appendHead(nil))
@@ -43,7 +38,7 @@ func (m *Machine) Pack() Packed {
 	n := text.Len() + len(w.rest)
 	escrowTable.writeAll(&m.state, w)
 	_ = w.flush() // a Builder takes everything
-	return Packed{m.parent, text.String()[n:], text.String()[:n]}
+	return Packed{m.Parent(), text.String()[n:], text.String()[:n]}
 }
 
 // Unpack sets the state of a machine that has nothing but what Pack keeps.
@@ -51,18 +46,25 @@ func (m *Machine) Unpack(p Packed) error {
 	m.policies.Clear()
 	m.sessions.endAll()
 	m.ledgers.clearForUnpack()
-	m.escrows.Clear()
+	m.regions.clearForUnpack()
 	clear(m.names)
-	clear(m.escrowSums)
-	m.alarms, m.work.reservingAt = nil, 0
+	m.alarms = nil
 	l := loader{m: m, format: NewestFormat, records: make(map[uint32]int64)}
 	for r := (reader{buf: []byte(p.rest + p.Escrows)}); len(r.buf) > 0; {
 		if err := l.load(r.u8(), r.bytes(maxRecord)); err != nil {
 			return cmp.Or(r.err, err)
 		}
 	}
-	m.parent = p.Parent
+	m.regions.unpackParent(p.Parent)
 	return nil
+}
+
+// SweepAll forgets at once all that the next entries could. Only the explorer may call it: a
+// replica that did would differ from the others.
+func (m *Machine) SweepAll() {
+	for range budgetShards / sweepShards {
+		m.sweep()
+	}
 }
 
 // The following methods change records in place, which is safe because the model checker freezes no
@@ -80,12 +82,23 @@ func (e *ledgerEngine) resetForPack() {
 	}
 }
 
-func (e *ledgerEngine) clearForUnpack() { e.budgets.Clear() }
-
-// SweepAll forgets at once all that the next entries could. Only the explorer may call it: a
-// replica that did would differ from the others.
-func (m *Machine) SweepAll() {
-	for range budgetShards / sweepShards {
-		m.sweep()
+func (e *regionEngine) resetForPack() {
+	e.regions = slices.Clone(e.regions)
+	for i := range e.regions {
+		r := &e.regions[i]
+		r.Seen, r.Exchanges, r.Refused = 0, 0, 0
+	}
+	for _, s := range e.escrows.Sorted() {
+		_, s.Others = s.LoadPast(escrow.Outlook{}), escrow.Outlook{}
 	}
 }
+
+func (e *ledgerEngine) clearForUnpack() { e.budgets.Clear() }
+
+func (e *regionEngine) clearForUnpack() {
+	e.escrows.Clear()
+	clear(e.sums)
+	e.withMinimumsAt = 0
+}
+
+func (e *regionEngine) unpackParent(p region.ParentState) { e.parent = p }

@@ -77,13 +77,12 @@ func (m *Machine) applyPolicies(c Policies) Result {
 	if c.Expect != 0 && c.Expect != m.version {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.Expect, m.version, ErrVersion)}
 	}
-	if err := cmp.Or(m.checkPolicies(c), m.checkFamily(c), m.checkRules(c)); err != nil {
+	if err := cmp.Or(m.checkPolicies(c), m.regions.checkPolicyChange(c), m.checkRules(c)); err != nil {
 		return Result{Err: err}
 	}
 	m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
 	res := m.changePolicies(c, false)
-	m.updateUndeclaredAlarm()
-	m.raiseReplacedAlarm(m.regions...)
+	m.regions.updatePolicyAlarms()
 	return res
 }
 
@@ -96,7 +95,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 			called[old.id] = true
 		}
 		replaced := m.putPolicy(c.Put[i], inherited)
-		declared := c.Local && m.declareLocal(c.Put[i].Name)
+		declared := c.Local && m.regions.declareLocal(c.Put[i].Name)
 		if replaced || declared {
 			m.out.ChangedPolicies = append(m.out.ChangedPolicies, c.Put[i].Name)
 		}

@@ -163,7 +163,7 @@ func (m *Machine) recover(c Recover) Result {
 			remake(m)
 		}
 	}
-	m.recoverFamily()
+	m.regions.applyRecovery()
 	m.policies.EditAll(m.reseal)
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.tokens.recoverFrom(&old.tokens)

@@ -9,20 +9,54 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// Clusters form a tree. A region is a cluster with a parent, and the root has none. To its parent a
-// region is a holder, as an edge is. docs/decisions/regions.md has the rules.
+// regionEngine keeps a cluster's place in the tree of clusters. A region is a cluster with a parent,
+// and the root has none. To its parent a region is a holder, as an edge is. Package escrow/region has
+// the arithmetic, and docs/decisions/regions.md explains the rules.
 //
-//	region.go      the parent's side: which regions there are, and their exchanges
-//	nonmembers.go  the parent's side: clusters that were not added, or were declared destroyed
-//	handover.go    reserves, on both sides
-//	link.go        the region's side: answers of the parent, and what they say of the root's clock
-//	mirror.go      the root's policies in a region
-//	local.go       a region's own policies, on both sides
-//	stock.go       the escrow: credits that a region has of the root's budgets
-//	relend.go      how a region gives them to edges, checks and debits
-//	portion.go     the region's share of a concurrency limit
+// The parent's side:
+//
+//	region_members.go     the list of regions, and the commands that change it
+//	region_nonmembers.go  clusters that were not added, or were declared destroyed
+//	region_exchange.go    the requests of regions
+//
+// The region's side:
+//
+//	region_parent.go      the parent's replies, and what they say about the root's clock
+//	region_mirror.go      the copies of the root's policies
+//	region_escrow.go      the credits that the region holds of the root's budgets
+//	region_grant.go       how the region spends them on leases, checks and debits
+//	region_share.go       the region's share of a concurrency limit
+//
+// Both sides:
+//
+//	region_minimum.go     guaranteed minimums
+//	region_local.go       policies that belong to one region
+//	region_view.go        queries
+type regionEngine struct {
+	m *Machine // nil in a View
+
+	family
+	escrows *cow.Table[regionEscrow] // see escrowKey
+
+	// Derived from the escrows and the policies.
+	sums           map[string]*escrowSums // by name of the policy
+	withMinimums   []string               // the cached result of policiesWithMinimums
+	withMinimumsAt uint64                 // the version of the policies for which it was computed
+
+	// Scratch memory.
+	key   []byte // a key of escrows
+	offer offer  // passed from findSupply to lend
+}
+
+func newRegionEngine(m *Machine) regionEngine {
+	return regionEngine{m: m, sums: make(map[string]*escrowSums)}
+}
+
+// forView returns the part of the engine's replicated state that is not in a table.
+func (e *regionEngine) forView() regionEngine { return regionEngine{family: e.family} }
 
 // A family is what a cluster knows of its parent and its regions.
 type family struct {
@@ -42,42 +76,48 @@ var (
 	ErrRegion = errors.New("refused")
 )
 
-// familyCommands are the commands about parents and regions.
-var familyCommands = []command{
-	commandOf(KindRegionExchange, (*reader).regionExchange, itself, (*Machine).regionExchange),
-	byHand(commandOf(KindChangeRegion, (*reader).changeRegion, itself, (*Machine).changeRegion)),
-	commandOf(KindLink, (*reader).link, itself, (*Machine).link),
-	commandOf(KindUnlink, (*reader).unlink, itself, (*Machine).unlink),
-	commandOf(KindMirror, (*reader).mirror, itself, (*Machine).mirror),
-	commandOf(KindGiveBack, (*reader).giveBack, itself, (*Machine).giveBack),
+// regionCommands are the commands about parents and regions.
+var regionCommands = []command{
+	commandOf(KindRegionExchange, (*reader).regionExchange, itself,
+		func(m *Machine, c *RegionExchange) Result { return m.regions.runExchange(c) }),
+	byHand(commandOf(KindChangeRegion, (*reader).changeRegion, itself,
+		func(m *Machine, c ChangeRegion) Result { return m.regions.changeRegion(c) })),
+	commandOf(KindLink, (*reader).link, itself,
+		func(m *Machine, c *Link) Result { return m.regions.applyReply(c) }),
+	commandOf(KindUnlink, (*reader).unlink, itself,
+		func(m *Machine, c Unlink) Result { return m.regions.applyParentLost(c) }),
+	commandOf(KindMirror, (*reader).mirror, itself,
+		func(m *Machine, c Mirror) Result { return m.regions.mirrorPolicies(c) }),
+	commandOf(KindGiveBack, (*reader).giveBack, itself,
+		func(m *Machine, c GiveBack) Result { return m.regions.returnCredits(c) }),
 }
 
-// stepFamily follows a step of this cluster's clock. The anchor stays as it is: a step only makes
+// applyClockStep follows a step of this cluster's clock. The anchor stays as it is: a step only makes
 // the bound of the root's clock later, which is safe.
-func (m *Machine) stepFamily(before clock.Millis) {
-	if len(m.regions) > 0 {
-		m.stepped = m.now
+func (e *regionEngine) applyClockStep(before clock.Millis) {
+	if len(e.regions) > 0 {
+		e.stepped = e.m.now
 	}
-	m.parent.Step(m.now - before)
+	e.parent.Step(e.m.now - before)
 }
 
-// recoverFamily follows a recovery. The cluster is a new holder to its parent, and so are its
+// applyRecovery follows a recovery. The cluster is a new holder to its parent, and so are its
 // regions to it.
-func (m *Machine) recoverFamily() {
-	m.parent = region.ParentState{
-		Holder: escrow.Holder{Owner: m.parent.Owner, Generation: m.parent.Generation},
-		Root:   region.RootClock{Rates: m.parent.Root.Rates},
+func (e *regionEngine) applyRecovery() {
+	e.parent = region.ParentState{
+		Holder: escrow.Holder{Owner: e.parent.Owner, Generation: e.parent.Generation},
+		Root:   region.RootClock{Rates: e.parent.Root.Rates},
 	}
-	m.stepped, m.regions = 0, slices.Clone(m.regions)
-	for i := range m.regions {
-		m.regions[i].Seen = 0
+	e.stepped, e.regions = 0, slices.Clone(e.regions)
+	for i := range e.regions {
+		e.regions[i].Seen = 0
 	}
-	m.applicants, m.destroyed = nil, slices.Clone(m.destroyed)
-	for i := range m.destroyed { // a recovery ends all alarms; a region that still runs raises its alarm again
-		m.destroyed[i].Seen = 0
+	e.applicants, e.destroyed = nil, slices.Clone(e.destroyed)
+	for i := range e.destroyed { // a recovery ends all alarms; a region that still runs raises its alarm again
+		e.destroyed[i].Seen = 0
 	}
-	m.policies.EditAll(func(p *policyState) {
-		p.minimum, p.minimums = region.Minimum{}, p.minimums.AfterRecovery(m.rootInputs(p))
+	e.m.policies.EditAll(func(p *policyState) {
+		p.minimum, p.minimums = region.Minimum{}, p.minimums.AfterRecovery(e.rootInputs(p))
 	})
 }
 
@@ -93,6 +133,9 @@ func (f *family) appendFamily(b []byte) []byte {
 	b = appendList(appendBool(appendBool(b, p.Unreachable), p.Removed), f.regions, appendRegion)
 	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
+
+// loadFamily reads what appendFamily has written.
+func (e *regionEngine) loadFamily(r *reader) { e.family = r.family() }
 
 func (r *reader) family() (f family) {
 	if len(r.buf) == 0 {
@@ -141,10 +184,10 @@ func (r *reader) policyFamily() policyFamily {
 	return policyFamily{r.bool(), r.bool(), r.minimum(), readList(r, MaxRegions, (*reader).withheldMinimum)}
 }
 
-// checkFamily returns an error if a change of the policies does not fit the tree.
-func (m *Machine) checkFamily(c Policies) error {
+// checkPolicyChange returns an error if a change of the policies does not fit the tree.
+func (e *regionEngine) checkPolicyChange(c Policies) error {
 	check := func(name string, same, sameWindows func(*policyState) bool) error {
-		switch p := m.policies.Get([]byte(name)); {
+		switch p := e.m.policies.Get([]byte(name)); {
 		case p == nil || p.deleted || same(p):
 		case p.inherited:
 			return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)
@@ -165,8 +208,8 @@ func (m *Machine) checkFamily(c Policies) error {
 			return err
 		}
 	}
-	if m.parent.Owner != "" {
-		return m.checkDeclaredLocal(c)
+	if e.parent.Owner != "" {
+		return e.checkDeclaredLocal(c)
 	}
 	return nil
 }

@@ -29,7 +29,7 @@ type escrowSums struct {
 
 var escrowTable = tableSpec[regionEscrow]{
 	name: "escrow", record: recordEscrow, shards: budgetShards, part: func(s *regionEscrow) { s.Ledger = s.Clone() },
-	table:  func(s *state) **cow.Table[regionEscrow] { return &s.escrows },
+	table:  func(s *state) **cow.Table[regionEscrow] { return &s.regions.escrows },
 	append: appendEscrow,
 	read:   (*loader).regionEscrow,
 	valid: func(_ *Machine, key string, s *regionEscrow) error {
@@ -38,13 +38,13 @@ var escrowTable = tableSpec[regionEscrow]{
 		}
 		return nil
 	},
-	over: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.parent, m.now) },
+	over: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
 	gone: func(m *Machine, s *regionEscrow) {
 		if s.uncount(); s.sums.keys == 0 {
-			delete(m.escrowSums, s.sums.policy)
+			delete(m.regions.sums, s.sums.policy)
 		}
 	},
-	hooks: hooks{keyed: true, remake: (*Machine).sumEscrows},
+	hooks: hooks{keyed: true, remake: func(m *Machine) { m.regions.resetEmptySums() }},
 }
 
 // escrowKey appends the key of an escrow. Names of policies have no control characters.
@@ -52,10 +52,10 @@ func escrowKey[K string | []byte](b []byte, name string, key K) []byte {
 	return append(append(append(b, name...), 0), key...)
 }
 
-// escrowOf returns the escrow of a key for writing, or nil. Its key is in the scratch buffer then.
-func (m *Machine) escrowOf(name string, key []byte) *regionEscrow {
-	m.scratch = escrowKey(m.scratch[:0], name, key)
-	return m.escrows.Edit(m.scratch)
+// editEscrow returns the escrow of a key for writing, or nil. Its key is in the scratch buffer then.
+func (e *regionEngine) editEscrow(name string, key []byte) *regionEscrow {
+	e.key = escrowKey(e.key[:0], name, key)
+	return e.escrows.Edit(e.key)
 }
 
 // giveBack is region.Escrow.Return for an escrow that is counted in its sums.
@@ -65,39 +65,39 @@ func (s *regionEscrow) giveBack(keep escrow.Credits) {
 	s.count()
 }
 
-// newEscrow creates the record for a key. Call it directly after escrowOf has returned nil for that
+// newEscrow creates the record for a key. Call it directly after editEscrow has returned nil for that
 // key. The escrow has no window, so the caller must apply a grant or open a minimum window.
-func (m *Machine) newEscrow(p *policyState) *regionEscrow {
-	s := m.escrows.Put(m.scratch, &regionEscrow{sums: m.sumsOf(p.Name)})
+func (e *regionEngine) newEscrow(p *policyState) *regionEscrow {
+	s := e.escrows.Put(e.key, &regionEscrow{sums: e.sumsOf(p.Name)})
 	s.count()
 	return s
 }
 
 // regionPolicy returns the part of a policy that package region depends on.
-func (m *Machine) regionPolicy(p *policyState) region.Policy {
+func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 	return region.Policy{
-		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.Reserve.Of(p.Limit), LongestLease: p.longestLease(m.settings),
+		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.Reserve.Of(p.Limit), LongestLease: p.longestLease(e.m.settings),
 	}
 }
 
 // regionInputs returns the inputs for the escrows of an inherited policy.
-func (m *Machine) regionInputs(p *policyState) *region.Inputs {
-	return &region.Inputs{Policy: m.regionPolicy(p), Minimum: &p.minimum, Parent: &m.parent, Term: m.term, Now: m.now}
+func (e *regionEngine) regionInputs(p *policyState) *region.Inputs {
+	return &region.Inputs{Policy: e.regionPolicy(p), Minimum: &p.minimum, Parent: &e.parent, Term: e.m.term, Now: e.m.now}
 }
 
 // applyGrant records a grant of the parent. The clock sample of its reply must have been applied.
-func (m *Machine) applyGrant(g *region.Grant) {
-	p := m.policies.Get([]byte(g.Policy))
+func (e *regionEngine) applyGrant(g *region.Grant) {
+	p := e.m.policies.Get([]byte(g.Policy))
 	if p == nil || !p.inherited {
 		return
 	}
-	m.newKeys++
-	s := m.escrowOf(g.Policy, []byte(g.Key))
+	e.m.newKeys++
+	s := e.editEscrow(g.Policy, []byte(g.Key))
 	if s == nil {
-		s = m.newEscrow(p)
+		s = e.newEscrow(p)
 	}
 	s.uncount()
-	s.ApplyGrant(m.regionInputs(p), g)
+	s.ApplyGrant(e.regionInputs(p), g)
 	s.count()
 }
 
@@ -128,9 +128,9 @@ func (r *reader) giveBack() GiveBack {
 	return GiveBack{readList(r, MaxAsks, func(r *reader) Keep { return Keep{r.policyName(), r.string(MaxKeyLen), r.millis(), r.credits()} })}
 }
 
-func (m *Machine) giveBack(c GiveBack) Result {
+func (e *regionEngine) returnCredits(c GiveBack) Result {
 	for _, k := range c.Keeps {
-		if s := m.escrowOf(k.Policy, []byte(k.Key)); s != nil && s.Window().Start == k.Window {
+		if s := e.editEscrow(k.Policy, []byte(k.Key)); s != nil && s.Window().Start == k.Window {
 			s.giveBack(k.Credits)
 		}
 	}
@@ -152,17 +152,17 @@ func (s *regionEscrow) uncount() {
 	s.sums.used.sub(s.Used())
 }
 
-func (m *Machine) sumsOf(name string) *escrowSums {
-	if m.escrowSums[name] == nil {
-		m.escrowSums[name] = &escrowSums{policy: name}
+func (e *regionEngine) sumsOf(name string) *escrowSums {
+	if e.sums[name] == nil {
+		e.sums[name] = &escrowSums{policy: name}
 	}
-	return m.escrowSums[name]
+	return e.sums[name]
 }
 
-// sumEscrows forgets the sums after all escrows were dropped.
-func (m *Machine) sumEscrows() {
-	if m.escrows.Len() == 0 {
-		clear(m.escrowSums)
+// resetEmptySums forgets the sums after all escrows were dropped.
+func (e *regionEngine) resetEmptySums() {
+	if e.escrows.Len() == 0 {
+		clear(e.sums)
 	}
 }
 
@@ -209,7 +209,7 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 		return nil, nil
 	}
 	name, _, _ := strings.Cut(string(key), "\x00")
-	s := &regionEscrow{sums: l.m.sumsOf(name), Escrow: region.Escrow{
+	s := &regionEscrow{sums: l.m.regions.sumsOf(name), Escrow: region.Escrow{
 		Ledger: b.Ledger, LeaseLength: clock.Millis(b.longest),
 		Granted: r.credits(), Returned: r.credits(), Minimum: r.credits(), PolicyVersion: r.uvarint(), LastReplyAt: r.millis(),
 		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis(), MinimumEnd: r.millis()},

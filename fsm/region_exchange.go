@@ -71,61 +71,61 @@ func (r *reader) regionExchange() *RegionExchange {
 	return x
 }
 
-// regionExchange settles the asks and uses of a region like those of an edge.
-func (m *Machine) regionExchange(x *RegionExchange) Result {
-	r, err := m.recognise(x)
+// runExchange settles the asks and uses of a region like those of an edge.
+func (e *regionEngine) runExchange(x *RegionExchange) Result {
+	r, err := e.identifyRegion(x)
 	if err != nil {
 		return Result{Err: err}
 	}
-	news := &News{Root: m.rootClock(), Policies: m.version, Removed: r.Removed, Away: m.parent.Unreachable}
+	news := &News{Root: e.rootClock(), Policies: e.m.version, Removed: r.Removed, Away: e.parent.Unreachable}
 	if news.Removed || news.Away {
 		news.Root.Latest = 0
 	}
-	m.confine(x, news.Root.Latest != 0)
+	e.restrictExchange(x, news.Root.Latest != 0)
 	x.EdgeID = RegionEdge(x.EdgeID)
 	run := exchangeCommand.run
 	if len(x.Uses) > 0 {
 		run = usesCommand.run
 	}
-	wanted := m.wanted
-	m.wanted = true // followers count refusals, too
+	wanted := e.m.wanted
+	e.m.wanted = true // followers count refusals, too
 	var res Result
-	err = run(m, &reader{buf: x.Exchange.append(nil), format: m.format}, &res)
-	if m.wanted = wanted; err != nil {
+	err = run(e.m, &reader{buf: x.Exchange.append(nil), format: e.m.format}, &res)
+	if e.m.wanted = wanted; err != nil {
 		panic(fmt.Sprintf("fsm: the exchange of region %q was read before: %v", r.Name, err))
 	}
 	if res.Err != nil {
 		return res
 	}
-	r.Seen, r.RoundTrip = m.now, x.RoundTrip
+	r.Seen, r.RoundTrip = e.m.now, x.RoundTrip
 	r.Exchanges++
 	for i := range res.Answers {
 		r.Refused += uint64(min(res.Answers[i].Retry, 1))
 	}
-	m.endPolicyAlarm()
+	e.endPolicyAlarm()
 	if x.Local != nil && x.Seq >= r.localSeq {
 		r.Local, r.localSeq = *x.Local, x.Seq
-		m.raiseReplacedAlarm(r)
+		e.raiseReplacedAlarm(r)
 	}
-	m.putRegion(r)
+	e.putRegion(r)
 	req := &region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed, Acks: x.Acks}
-	news.Handovers, res.News = m.reconcileMinimums(req), news
+	news.Handovers, res.News = e.reconcileMinimums(req), news
 	return res
 }
 
-// recognise returns the region that sends an exchange.
-func (m *Machine) recognise(x *RegionExchange) (RegionState, error) {
-	if x.ClusterID == m.clusterID || x.ClusterID == m.parent.Owner || x.ClusterID == m.parent.Root.ID {
+// identifyRegion returns the region that sends an exchange.
+func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
+	if x.ClusterID == e.m.clusterID || x.ClusterID == e.parent.Owner || x.ClusterID == e.parent.Root.ID {
 		return RegionState{}, fmt.Errorf("%w: cluster %q would be a region of itself: take --parent away from it", ErrRegion, x.EdgeID)
 	}
-	if err := m.refuseDestroyed(x); err != nil {
+	if err := e.refuseDestroyed(x); err != nil {
 		return RegionState{}, err
 	}
-	i, added := m.findRegion(x.EdgeID)
+	i, added := e.findRegion(x.EdgeID)
 	if !added {
-		return RegionState{}, m.refuseApplicant(x)
+		return RegionState{}, e.refuseApplicant(x)
 	}
-	r := m.regions[i]
+	r := e.regions[i]
 	switch {
 	case r.ClusterID != "" && r.ClusterID != x.ClusterID:
 		return r, fmt.Errorf("%w: region %q is cluster %s, not %s; if that one is gone for good, run at the parent: "+
@@ -140,10 +140,10 @@ func (m *Machine) recognise(x *RegionExchange) (RegionState, error) {
 	return r, nil
 }
 
-// confine takes out of an exchange what a region may not ask for: policies that are not the
+// restrictExchange takes out of an exchange what a region may not ask for: policies that are not the
 // root's and, unless it may lend, more credits and shares.
-func (m *Machine) confine(x *RegionExchange, lends bool) {
-	hidden := func(name string) bool { return m.parent.Owner != "" && !m.Inherits(name) }
+func (e *regionEngine) restrictExchange(x *RegionExchange, lends bool) {
+	hidden := func(name string) bool { return e.parent.Owner != "" && !e.m.Inherits(name) }
 	for i := range x.Asks {
 		a := &x.Asks[i]
 		if hidden(a.Policy) {
@@ -161,13 +161,13 @@ func (m *Machine) confine(x *RegionExchange, lends bool) {
 }
 
 // rootClock returns what this cluster can tell its regions of the root's clock.
-func (m *Machine) rootClock() region.RootClock {
-	if m.parent.Owner == "" {
+func (e *regionEngine) rootClock() region.RootClock {
+	if e.parent.Owner == "" {
 		return region.RootClock{
-			ID: m.clusterID, RootStamp: m.now, Latest: m.now, SteppedAt: m.stepped, PolicyVersion: m.version, Rates: m.settings.Rates,
+			ID: e.m.clusterID, RootStamp: e.m.now, Latest: e.m.now, SteppedAt: e.stepped, PolicyVersion: e.m.version, Rates: e.m.settings.Rates,
 		}
 	}
-	c := m.parent.Root
-	c.Latest, _ = m.parent.Latest(m.term, m.now)
+	c := e.parent.Root
+	c.Latest, _ = e.parent.Latest(e.m.term, e.m.now)
 	return c
 }

@@ -21,10 +21,10 @@ type Draw struct {
 	Use         *Use            // not nil for a concurrency limit
 }
 
-func (m *Machine) drawn(p *policyState, key []byte, d Draw) {
-	if m.wanted {
+func (e *regionEngine) reportDemand(p *policyState, key []byte, d Draw) {
+	if e.m.wanted {
 		d.Policy, d.Key = p.Name, string(key)
-		m.out.Draws = append(m.out.Draws, d)
+		e.m.out.Draws = append(e.m.out.Draws, d)
 	}
 }
 
@@ -36,16 +36,16 @@ type offer struct {
 
 // offerOf returns the offer for a key. It fails with region.ErrPending, region.ErrParentUnreachable
 // or ErrExhausted.
-func (m *Machine) offerOf(p *policyState, key []byte) (offer, error) {
-	in, s := m.regionInputs(p), m.escrowOf(p.Name, key)
+func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
+	in, s := e.regionInputs(p), e.editEscrow(p.Name, key)
 	if s == nil {
-		if err := m.roomForEscrow(p); err != nil {
+		if err := e.roomForEscrow(p); err != nil {
 			return offer{}, err
 		}
 		if _, ok := in.MinimumWindow(); !ok {
-			return offer{}, m.parent.Undecided()
+			return offer{}, e.parent.Undecided()
 		}
-		s = m.newEscrow(p)
+		s = e.newEscrow(p)
 	}
 	s.uncount()
 	o, err := s.Offer(in)
@@ -53,43 +53,39 @@ func (m *Machine) offerOf(p *policyState, key []byte) (offer, error) {
 	return offer{s, o}, err
 }
 
-func (m *Machine) roomForEscrow(p *policyState) error {
-	m.newKeys++
+func (e *regionEngine) roomForEscrow(p *policyState) error {
+	e.m.newKeys++
 	// The root enforces maxKeys. A region forgets keys later than the root does, so it needs more room.
-	if s := m.escrowSums[p.Name]; s != nil && s.keys >= 2*int64(p.MaxKeys) {
+	if s := e.sums[p.Name]; s != nil && s.keys >= 2*int64(p.MaxKeys) {
 		return fmt.Errorf("key: this region has escrows of %d keys of policy %q, twice its maxKeys: %w", s.keys, p.Name, ErrExhausted)
 	}
-	return m.roomForRecord()
+	return e.m.roomForRecord()
 }
 
-// escrowSource gives out what a region has of a budget of the root.
-type escrowSource Machine
-
-func (s *escrowSource) findSupply(a *askAt) (*budget, error)  { return (*Machine)(s).escrowSupply(a) }
-func (s *escrowSource) lend(a *askAt, b *budget, ans *Answer) { (*Machine)(s).lendOfEscrow(a, b, ans) }
-func (s *escrowSource) countOverspent(a *askAt, b *budget)    { (*Machine)(s).overspentOfEscrow(a, b) }
-
-func (m *Machine) escrowSupply(a *askAt) (*budget, error) {
-	o, err := m.offerOf(a.under, a.key)
+// findSupply implements source. The supply is what the region holds of a budget of the root.
+func (e *regionEngine) findSupply(a *askAt) (*budget, error) {
+	o, err := e.offerOf(a.under, a.key)
 	if err != nil {
 		a.trim(false)
-		m.drawn(a.under, a.key, Draw{Holder: a.holder, Lack: a.need, Waits: errors.Is(err, region.ErrPending)})
+		e.reportDemand(a.under, a.key, Draw{Holder: a.holder, Lack: a.need, Waits: errors.Is(err, region.ErrPending)})
 		return nil, err
 	}
-	m.work.offer = o
+	e.offer = o
 	a.from = supply{Window: o.Window(), capacity: o.Out() + o.Free(), live: true, calledIn: o.TTL == 0}
 	a.have, a.known = o.Of(a.holder)
 	return nil, nil
 }
 
-func (m *Machine) overspentOfEscrow(a *askAt, _ *budget) {
+// countOverspent implements source.
+func (e *regionEngine) countOverspent(a *askAt, _ *budget) {
 	c := &a.under.Counters
-	c.overshoot = max(c.overshoot, m.work.offer.Used()-a.have.Used+a.used-a.from.capacity)
+	c.overshoot = max(c.overshoot, e.offer.Used()-a.have.Used+a.used-a.from.capacity)
 }
 
-func (m *Machine) lendOfEscrow(a *askAt, _ *budget, ans *Answer) {
-	p, o := a.under, m.work.offer
-	granted, err := m.grantOf(&o, a)
+// lend implements source.
+func (e *regionEngine) lend(a *askAt, _ *budget, ans *Answer) {
+	p, o := a.under, e.offer
+	granted, err := e.raiseGrant(&o, a)
 	if ans.Err = err; err != nil {
 		return
 	}
@@ -107,17 +103,17 @@ func (m *Machine) lendOfEscrow(a *askAt, _ *budget, ans *Answer) {
 		}
 	}
 	cost := max(0, min(a.need, granted)-a.have.Granted)
-	m.drawn(p, a.key, Draw{Holder: a.holder, Lack: lack, Waits: errors.Is(ans.Rest, region.ErrPending), Cost: cost})
+	e.reportDemand(p, a.key, Draw{Holder: a.holder, Lack: lack, Waits: errors.Is(ans.Rest, region.ErrPending), Cost: cost})
 }
 
-// grantOf records the totals of an ask, raises the grant of the caller, and returns it.
-func (m *Machine) grantOf(o *offer, a *askAt) (escrow.Credits, error) {
+// raiseGrant records the totals of an ask, raises the grant of the caller, and returns it.
+func (e *regionEngine) raiseGrant(o *offer, a *askAt) (escrow.Credits, error) {
 	p, h, have, known := a.under, a.holder, a.have, a.known
 	if !known && a.want == 0 {
 		return 0, nil
 	}
 	if !known {
-		if err := m.roomForHolder(&o.Ledger); err != nil {
+		if err := e.m.roomForHolder(&o.Ledger); err != nil {
 			return 0, err
 		}
 	}
@@ -135,9 +131,9 @@ func (m *Machine) grantOf(o *offer, a *askAt) (escrow.Credits, error) {
 	return now.Granted, nil
 }
 
-// checkEscrow is check for a policy of the root. It decides all keys or none, so that the
+// runCheck is check for a policy of the root. It decides all keys or none, so that the
 // command can be repeated when the parent has answered.
-func (m *Machine) checkEscrow(p *policyState, c checkView, r *reader) (res Result, _ error) {
+func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Result, _ error) {
 	keys := make([][]byte, 0, c.keys)
 	for range c.keys {
 		keys = append(keys, r.key())
@@ -154,24 +150,24 @@ func (m *Machine) checkEscrow(p *policyState, c checkView, r *reader) (res Resul
 		if delete(costs, string(key)); all == 0 {
 			continue // it is listed more than once
 		}
-		o, err := m.offerOf(p, key)
+		o, err := e.offerOf(p, key)
 		if err == nil && all > o.Available {
 			err = o.Undecided(cost - o.Available%cost) // what it lacks for one more
 		}
 		if errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable) {
-			m.drawn(p, key, Draw{Lack: all, Waits: errors.Is(err, region.ErrPending)})
+			e.reportDemand(p, key, Draw{Lack: all, Waits: errors.Is(err, region.ErrPending)})
 			res.Err = &PendingError{p.Name, string(key), err}
 		}
 	}
 	if res.Err != nil {
 		return res, nil
 	}
-	res.Decisions = m.room(len(keys))
+	res.Decisions = e.m.room(len(keys))
 	for i, key := range keys {
-		if o, err := m.offerOf(p, key); err != nil {
+		if o, err := e.offerOf(p, key); err != nil {
 			res.record(i, strategy.Decision{}, err)
 		} else {
-			res.record(i, m.takeOf(p, key, &o, cost), nil)
+			res.record(i, e.charge(p, key, &o, cost), nil)
 		}
 	}
 	return res, nil
@@ -187,19 +183,19 @@ type PendingError struct {
 func (e *PendingError) Error() string { return fmt.Sprintf("policy: %q: %v", e.Policy, e.Err) }
 func (e *PendingError) Unwrap() error { return e.Err }
 
-// takeOf spends a cost from an escrow, or denies it.
-func (m *Machine) takeOf(p *policyState, key []byte, o *offer, cost escrow.Credits) strategy.Decision {
+// charge spends a cost from an escrow, or denies it.
+func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.Credits) strategy.Decision {
 	d := strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(o.Window().End)}
 	o.uncount()
 	d.Allowed = o.Spend(cost)
 	o.count()
 	if d.Allowed {
 		p.Counters.spent(cost, 0)
-		m.drawn(p, key, Draw{Cost: cost})
+		e.reportDemand(p, key, Draw{Cost: cost})
 	} else {
 		p.Counters.refused++
 		d.RetryAfter = d.ResetAt - int64(o.RootNow)
-		m.drawn(p, key, Draw{Cost: cost, Lack: cost})
+		e.reportDemand(p, key, Draw{Cost: cost, Lack: cost})
 	}
 	if d.Remaining = int64(min(o.Remaining(), p.Limit)); o.Part > 0 {
 		d.Limit, d.Remaining = int64(o.Part), int64(min(o.Headroom+o.Available, o.Part))
@@ -207,32 +203,32 @@ func (m *Machine) takeOf(p *policyState, key []byte, o *offer, cost escrow.Credi
 	return d
 }
 
-// debitEscrow is debit for a policy of the root. A debit that is larger than all that is left may
+// debit is debit for a policy of the root. A debit that is larger than all that is left may
 // cross the budget, and only the root can give that right to one debit of all regions. So the region
 // gives its rest back, and the result is Crossing.
-func (m *Machine) debitEscrow(p *policyState, c amountView) Result {
+func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	n := escrow.Credits(c.n)
-	o, err := m.offerOf(p, c.key)
+	o, err := e.offerOf(p, c.key)
 	if err == nil && n > o.Available {
 		err = o.Undecided(n - o.Available)
 	}
 	crosses := err == nil && n > o.Available && (o.TTL == 0 || o.Available+o.ParentLeft > 0)
-	if crosses && m.parent.Unreachable {
+	if crosses && e.parent.Unreachable {
 		err = region.ErrParentUnreachable
 	}
 	switch {
 	case errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable):
-		m.drawn(p, c.key, Draw{Lack: n, Waits: errors.Is(err, region.ErrPending)})
+		e.reportDemand(p, c.key, Draw{Lack: n, Waits: errors.Is(err, region.ErrPending)})
 		return Result{Err: &PendingError{p.Name, string(c.key), err}}
 	case err != nil:
 		return Result{Err: err}
 	case crosses:
 		o.giveBack(0)
-		m.drawn(p, c.key, Draw{Waits: true})
+		e.reportDemand(p, c.key, Draw{Waits: true})
 		return Result{Own: Own{Crossing: true}}
 	}
-	list := m.room(1)
-	list[0] = m.takeOf(p, c.key, &o, n)
+	list := e.m.room(1)
+	list[0] = e.charge(p, c.key, &o, n)
 	return Result{Decisions: list}
 }
 
@@ -243,30 +239,30 @@ var crossingReply = replyForm{
 	read:   func(_ *reader, res *Result) { res.Crossing = true },
 }
 
-// consumeReserve executes, in a region, one part under a policy of the root. The root cannot spend
+// consume executes, in a region, one part under a policy of the root. The root cannot spend
 // the region's reserve, so a region that has one pays from its escrow first. The part is
 // allowed if the escrow covers it. Otherwise -Net is the cost that the root must still
 // count, and the region recalls what its nodes hold and returns what the root has granted.
-func (m *Machine) consumeReserve(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
+func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
 	if p.minimum.Credits > 0 {
-		o, err := m.offerOf(p, key)
+		o, err := e.offerOf(p, key)
 		if err == nil && o.Available >= max(cost, 1) {
-			return m.takeOf(p, key, &o, cost), Balance{}
+			return e.charge(p, key, &o, cost), Balance{}
 		}
 		if err == nil && o.Available > 0 {
 			cost -= o.Available
-			m.takeOf(p, key, &o, o.Available)
+			e.charge(p, key, &o, o.Available)
 		}
 		if errors.Is(err, region.ErrPending) {
-			m.drawn(p, key, Draw{Waits: true})
+			e.reportDemand(p, key, Draw{Waits: true})
 		}
 	}
-	if s := m.escrowOf(p.Name, key); s != nil {
+	if s := e.editEscrow(p.Name, key); s != nil {
 		if s.Out() > s.Used() {
-			m.out.Recalls = append(m.out.Recalls, Recall{p.Name, string(key)})
+			e.m.out.Recalls = append(e.m.out.Recalls, Recall{p.Name, string(key)})
 		}
 		s.giveBack(0)
-		m.drawn(p, key, Draw{Waits: true})
+		e.reportDemand(p, key, Draw{Waits: true})
 	}
 	return strategy.Decision{}, Balance{Net: -cost}
 }

@@ -56,7 +56,7 @@ func (m *Machine) LocalReport() *LocalReport {
 			add(LocalPolicy{Name: p.Name})
 		}
 	}
-	for _, r := range m.regions {
+	for _, r := range m.regions.regions {
 		for _, p := range r.Local.Policies {
 			add(LocalPolicy{cmp.Or(p.Region, r.Name), p.Name})
 		}
@@ -73,23 +73,23 @@ const maxOmitted = 1 << 32
 // Local, or sets Local at a root that has regions. hasParent says that the calling node is configured
 // with a parent, which the state shows only after that parent has accepted the cluster.
 func (m *Machine) CheckScope(c Policies, hasParent bool) error {
-	if hasParent || m.parent.Owner != "" {
-		return m.checkDeclaredLocal(c)
+	if hasParent || m.regions.parent.Owner != "" {
+		return m.regions.checkDeclaredLocal(c)
 	}
-	if c.Local && len(c.Put) > 0 && len(m.regions) > 0 {
+	if c.Local && len(c.Put) > 0 && len(m.regions.regions) > 0 {
 		return fmt.Errorf("%w: this cluster is a root, so its policies hold in all of its regions and cannot be local", ErrRegion)
 	}
 	return nil
 }
 
 // checkDeclaredLocal returns an error if c adds or changes a policy of this region without Local.
-func (m *Machine) checkDeclaredLocal(c Policies) error {
+func (e *regionEngine) checkDeclaredLocal(c Policies) error {
 	if c.Local {
 		return nil
 	}
 	for i := range c.Put {
 		q := &c.Put[i]
-		if p := m.policies.Get([]byte(q.Name)); p == nil || p.deleted || !p.inherited && p.Policy != *q {
+		if p := e.m.policies.Get([]byte(q.Name)); p == nil || p.deleted || !p.inherited && p.Policy != *q {
 			return fmt.Errorf("%w: this cluster is a region, so policy %q would count only the requests of this region, and each region "+
 				"would admit its whole limit: apply it at the root, or declare it local (--local) if that is meant", ErrRegion, q.Name)
 		}
@@ -98,45 +98,52 @@ func (m *Machine) checkDeclaredLocal(c Policies) error {
 }
 
 // declareLocal marks a policy of this cluster as local, and reports whether that changed anything.
-func (m *Machine) declareLocal(name string) bool {
-	if p := m.policies.Get([]byte(name)); p.inherited || p.local {
+func (e *regionEngine) declareLocal(name string) bool {
+	if p := e.m.policies.Get([]byte(name)); p.inherited || p.local {
 		return false
 	}
-	m.policies.Edit([]byte(name)).local = true
+	e.m.policies.Edit([]byte(name)).local = true
 	return true
 }
 
+// updatePolicyAlarms raises or clears the alarms about local policies, after an operator has changed
+// the policies of this cluster.
+func (e *regionEngine) updatePolicyAlarms() {
+	e.updateUndeclaredAlarm()
+	e.raiseReplacedAlarm(e.regions...)
+}
+
 // updateUndeclaredAlarm raises or clears AlarmUndeclared.
-func (m *Machine) updateUndeclaredAlarm() {
+func (e *regionEngine) updateUndeclaredAlarm() {
 	var names []string
-	if m.parent.Owner != "" {
-		for _, p := range m.policies.Sorted() {
+	if e.parent.Owner != "" {
+		for _, p := range e.m.policies.Sorted() {
 			if !p.inherited && !p.deleted && !p.local {
 				names = append(names, p.Name)
 			}
 		}
 	}
 	if len(names) == 0 {
-		m.alarm(Alarm{Kind: AlarmUndeclared, Clear: true})
+		e.m.alarm(Alarm{Kind: AlarmUndeclared, Clear: true})
 		return
 	}
-	m.alarm(Alarm{Kind: AlarmUndeclared, Detail: fmt.Sprintf("policy %q%s of this region is not shared with other regions, and was not "+
+	e.m.alarm(Alarm{Kind: AlarmUndeclared, Detail: fmt.Sprintf("policy %q%s of this region is not shared with other regions, and was not "+
 		"declared local: apply it at the root, apply it here with --local, or delete it", names[0], andMore(len(names)-1))})
 }
 
 // raiseReplacedAlarm raises AlarmPolicy at a parent if one of these regions has reported a local policy
 // with the name of a policy of the root.
-func (m *Machine) raiseReplacedAlarm(regions ...RegionState) {
+func (e *regionEngine) raiseReplacedAlarm(regions ...RegionState) {
 	var replaced []LocalPolicy
 	for _, r := range regions {
 		for _, l := range r.Local.Policies {
-			if p := m.policies.Get([]byte(l.Name)); p != nil && !p.deleted && (p.inherited || m.parent.Owner == "") {
+			if p := e.m.policies.Get([]byte(l.Name)); p != nil && !p.deleted && (p.inherited || e.parent.Owner == "") {
 				replaced = append(replaced, LocalPolicy{cmp.Or(l.Region, r.Name), l.Name})
 			}
 		}
 	}
 	if len(replaced) > 0 {
-		m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy replaces the local policy %q of region %s%s; %s",
+		e.m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy replaces the local policy %q of region %s%s; %s",
 			replaced[0].Name, replaced[0].Region, andMore(len(replaced)-1), replacedRisk)})
 	}
 }

@@ -54,7 +54,7 @@ func (f *family) putRegion(r RegionState) {
 }
 
 // Regions returns the regions of this cluster, by name. The caller must not change them.
-func (f *family) Regions() []RegionState { return f.regions }
+func (s *state) Regions() []RegionState { return s.regions.regions }
 
 // ChangeRegion is an operator's command. It adds, removes or destroys a region, or makes this region
 // leave its parent.
@@ -104,60 +104,60 @@ func (r *reader) changeRegion() ChangeRegion {
 // stillAlive is longer than a running region is silent.
 const stillAlive clock.Millis = 10_000
 
-func (m *Machine) changeRegion(c ChangeRegion) Result {
+func (e *regionEngine) changeRegion(c ChangeRegion) Result {
 	switch c.Do {
 	case AddRegion:
-		return m.addRegion(c.Name, c.Authority)
+		return e.addRegion(c.Name, c.Authority)
 	case LeaveParent:
-		return m.leaveParent()
+		return e.leaveParent()
 	case ClearRegionAlarm:
-		return m.clearRegionAlarm(c.Name)
+		return e.clearRegionAlarm(c.Name)
 	default:
-		return m.removeRegion(c.Name, c.Do == DestroyRegion)
+		return e.removeRegion(c.Name, c.Do == DestroyRegion)
 	}
 }
 
-func (m *Machine) addRegion(name, authority string) Result {
+func (e *regionEngine) addRegion(name, authority string) Result {
 	r := RegionState{Name: name}
-	if i, known := m.findRegion(name); known {
-		r = m.regions[i]
-	} else if len(m.regions) >= MaxRegions {
+	if i, known := e.findRegion(name); known {
+		r = e.regions[i]
+	} else if len(e.regions) >= MaxRegions {
 		return Result{Err: fmt.Errorf("region: there are %d regions, the maximum: %w", MaxRegions, ErrExhausted)}
 	}
 	r.Removed, r.Authority = false, cmp.Or(authority, r.Authority)
 	if r.ClusterID == "" { // otherwise the name is taken, and no other cluster can join under it
-		former := m.readmit(name)
+		former := e.readmitRegion(name)
 		r.Authority = cmp.Or(r.Authority, former)
 	}
-	m.putRegion(r)
+	e.putRegion(r)
 	return Result{}
 }
 
-func (m *Machine) removeRegion(name string, destroyed bool) Result {
-	i, known := m.findRegion(name)
+func (e *regionEngine) removeRegion(name string, destroyed bool) Result {
+	i, known := e.findRegion(name)
 	if !known {
 		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; tkcoord regions shows those that it has", ErrRegion, name)}
 	}
-	r := m.regions[i]
+	r := e.regions[i]
 	if !destroyed {
 		r.Removed = true
-		m.putRegion(r)
+		e.putRegion(r)
 		return Result{}
 	}
-	if r.Seen != 0 && m.now-r.Seen < stillAlive {
-		return Result{Err: m.stillRunning(&r)}
+	if r.Seen != 0 && e.m.now-r.Seen < stillAlive {
+		return Result{Err: e.stillRunning(&r)}
 	}
-	m.regions = slices.Delete(slices.Clone(m.regions), i, i+1)
-	m.sessions.end(RegionEdge(name))
-	m.revokeMinimums(name)
-	m.rememberDestroyed(r)
+	e.regions = slices.Delete(slices.Clone(e.regions), i, i+1)
+	e.m.sessions.end(RegionEdge(name))
+	e.revokeMinimums(name)
+	e.rememberDestroyed(r)
 	return Result{}
 }
 
 // stillRunning returns the error for a command that requires the nodes of a region to be stopped.
-func (m *Machine) stillRunning(r *RegionState) error {
+func (e *regionEngine) stillRunning(r *RegionState) error {
 	return fmt.Errorf("%w: region %q asked %d ms ago, so it still runs: stop its nodes, and try again %d s later",
-		ErrRegion, r.Name, m.now-r.Seen, stillAlive/1000)
+		ErrRegion, r.Name, e.m.now-r.Seen, stillAlive/1000)
 }
 
 func appendRegion(b []byte, r *RegionState) []byte {

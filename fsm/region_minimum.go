@@ -19,8 +19,8 @@ func (p *policyState) unreserved(w escrow.Window) escrow.Credits {
 }
 
 // rootInputs returns the inputs for the minimums that the root withholds under a policy.
-func (m *Machine) rootInputs(p *policyState) *region.RootInputs {
-	return &region.RootInputs{Policy: m.regionPolicy(p), Now: m.now, SteppedAt: m.stepped}
+func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
+	return &region.RootInputs{Policy: e.regionPolicy(p), Now: e.m.now, SteppedAt: e.stepped}
 }
 
 // checkHandedBack returns an error while a region may open more windows by itself.
@@ -35,23 +35,23 @@ func (p *policyState) checkHandedBack() error {
 // reconcileMinimums applies the acknowledgements in a region's request, updates the region's
 // minimums under all policies, and returns the updates that the region has not acknowledged. Only
 // the root guarantees minimums.
-func (m *Machine) reconcileMinimums(req *region.Request) (pending []region.MinimumUpdate) {
-	if m.parent.Owner != "" {
+func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.MinimumUpdate) {
+	if e.parent.Owner != "" {
 		return nil
 	}
-	for _, name := range m.reserving() {
-		p := m.policies.Get([]byte(name))
+	for _, name := range e.policiesWithMinimums() {
+		p := e.m.policies.Get([]byte(name))
 		if p == nil || p.deleted {
 			continue
 		}
 		if _, known := p.minimums.Of(req.Region); !known && len(p.minimums) >= MaxRegions {
 			continue
 		}
-		in := m.rootInputs(p)
-		minimum, changed := p.minimums.Reconcile(in, req, m.handovers+1)
+		in := e.rootInputs(p)
+		minimum, changed := p.minimums.Reconcile(in, req, e.handovers+1)
 		if changed {
-			m.handovers = max(m.handovers, minimum.Generation)
-			p = m.policies.Edit([]byte(name))
+			e.handovers = max(e.handovers, minimum.Generation)
+			p = e.m.policies.Edit([]byte(name))
 			p.minimums = p.minimums.Put(in, minimum)
 		}
 		if !minimum.Acknowledged() && len(pending) < MaxHandovers {
@@ -61,35 +61,35 @@ func (m *Machine) reconcileMinimums(req *region.Request) (pending []region.Minim
 	return pending
 }
 
-// reservesOver reports whether no region can have a guaranteed minimum under a policy any more.
-func (m *Machine) reservesOver(p *policyState) bool { return p.minimums.Ended(m.rootInputs(p)) }
+// minimumsEnded reports whether no region can have a guaranteed minimum under a policy any more.
+func (e *regionEngine) minimumsEnded(p *policyState) bool { return p.minimums.Ended(e.rootInputs(p)) }
 
 // revokeMinimums ends the guaranteed minimums of a destroyed region.
-func (m *Machine) revokeMinimums(regionName string) {
-	for _, name := range m.reserving() {
-		if p := m.policies.Edit([]byte(name)); p != nil {
-			p.minimums = p.minimums.Revoke(m.rootInputs(p), regionName)
+func (e *regionEngine) revokeMinimums(regionName string) {
+	for _, name := range e.policiesWithMinimums() {
+		if p := e.m.policies.Edit([]byte(name)); p != nil {
+			p.minimums = p.minimums.Revoke(e.rootInputs(p), regionName)
 		}
 	}
 }
 
-// reserving returns the names of the policies that have reserves or should, and perhaps others.
-func (m *Machine) reserving() []string {
-	if w := &m.work; w.reservingAt != m.version {
-		w.reserving, w.reservingAt = nil, m.version
-		for _, p := range m.policies.Sorted() {
+// policiesWithMinimums returns the names of the policies that have reserves or should, and perhaps others.
+func (e *regionEngine) policiesWithMinimums() []string {
+	if e.withMinimumsAt != e.m.version {
+		e.withMinimums, e.withMinimumsAt = nil, e.m.version
+		for _, p := range e.m.policies.Sorted() {
 			if p.Reserve > 0 || len(p.minimums) > 0 {
-				w.reserving = append(w.reserving, p.Name)
+				e.withMinimums = append(e.withMinimums, p.Name)
 			}
 		}
 	}
-	return m.work.reserving
+	return e.withMinimums
 }
 
 // applyMinimumUpdate records, in a region, the new size of a guaranteed minimum.
-func (m *Machine) applyMinimumUpdate(u *region.MinimumUpdate) {
-	if p := m.policies.Edit([]byte(u.Policy)); p != nil && p.inherited {
-		p.minimum.Apply(new(m.regionPolicy(p)), u.MinimumSize, m.parent.Earliest(m.now))
+func (e *regionEngine) applyMinimumUpdate(u *region.MinimumUpdate) {
+	if p := e.m.policies.Edit([]byte(u.Policy)); p != nil && p.inherited {
+		p.minimum.Apply(new(e.regionPolicy(p)), u.MinimumSize, e.parent.Earliest(e.m.now))
 	}
 }
 

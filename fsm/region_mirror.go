@@ -22,9 +22,9 @@ const AlarmPolicy = "policy"
 
 const policyAlarmLasts clock.Millis = 3_600_000
 
-func (m *Machine) endPolicyAlarm() {
-	if slices.ContainsFunc(m.alarms, func(a RaisedAlarm) bool { return a.Kind == AlarmPolicy && m.now-a.At >= policyAlarmLasts }) {
-		m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
+func (e *regionEngine) endPolicyAlarm() {
+	if slices.ContainsFunc(e.m.alarms, func(a RaisedAlarm) bool { return a.Kind == AlarmPolicy && e.m.now-a.At >= policyAlarmLasts }) {
+		e.m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
 	}
 }
 
@@ -37,21 +37,21 @@ func (c Mirror) append(b []byte) []byte { return appendNumbers(c.Change.append(b
 
 func (r *reader) mirror() Mirror { return Mirror{r.policies(), r.uvarint()} }
 
-func (m *Machine) mirror(c Mirror) Result {
-	if m.parent.Owner == "" {
+func (e *regionEngine) mirrorPolicies(c Mirror) Result {
+	if e.parent.Owner == "" {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
 	}
-	c.Change.Delete = slices.DeleteFunc(c.Change.Delete, func(name string) bool { return !m.Inherits(name) })
-	if err := m.checkPolicies(c.Change); err != nil {
+	c.Change.Delete = slices.DeleteFunc(c.Change.Delete, func(name string) bool { return !e.m.Inherits(name) })
+	if err := e.m.checkPolicies(c.Change); err != nil {
 		return Result{Err: err}
 	}
 	var taken []string
 	for i := range c.Change.Put {
 		q := &c.Change.Put[i]
-		switch p := m.policies.Edit([]byte(q.Name)); {
+		switch p := e.m.policies.Edit([]byte(q.Name)); {
 		case p == nil:
 		case !p.inherited:
-			m.sessions.endAll() // edges have totals of the region's own ledgers
+			e.m.sessions.endAll() // edges have totals of the region's own ledgers
 			if !p.deleted {
 				taken = append(taken, q.Name)
 			}
@@ -59,16 +59,16 @@ func (m *Machine) mirror(c Mirror) Result {
 			p.minimum = region.Minimum{}
 		}
 	}
-	m.changePolicies(c.Change, true)
+	e.m.changePolicies(c.Change, true)
 	if len(taken) > 0 {
-		m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
+		e.m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
 			taken[0], andMore(len(taken)-1), replacedRisk)})
 	}
 	if c.Version != 0 { // otherwise more policies of the root follow
-		m.updateUndeclaredAlarm()
+		e.updateUndeclaredAlarm()
 	}
-	m.parent.MirroredVersion = c.Version
-	return Result{Version: m.version}
+	e.parent.MirroredVersion = c.Version
+	return Result{Version: e.m.version}
 }
 
 // Inherits reports whether this cluster has a policy of this name from its parent.
@@ -78,19 +78,19 @@ func (m *Machine) Inherits(name string) bool {
 }
 
 // leaveParent makes a region a cluster by itself.
-func (m *Machine) leaveParent() Result {
-	if m.parent.Owner == "" {
+func (e *regionEngine) leaveParent() Result {
+	if e.parent.Owner == "" {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
 	}
 	var all Policies
-	for _, p := range m.policies.Sorted() {
+	for _, p := range e.m.policies.Sorted() {
 		if p.inherited && !p.deleted {
 			all.Delete = append(all.Delete, p.Name)
 		}
 	}
-	m.startOver(escrow.Holder{})
-	m.parent = region.ParentState{}
-	m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
-	m.updateUndeclaredAlarm()
-	return m.changePolicies(all, true)
+	e.resetHolder(escrow.Holder{})
+	e.parent = region.ParentState{}
+	e.m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
+	e.updateUndeclaredAlarm()
+	return e.m.changePolicies(all, true)
 }

@@ -38,110 +38,110 @@ var ErrDestroyed = fmt.Errorf("%w: this region was declared destroyed", ErrRegio
 // Applicants returns the clusters that were refused within the last minute because no operator has
 // added them, in the order of their last requests.
 func (m *Machine) Applicants() []RegionState {
-	return slices.DeleteFunc(slices.Clone(m.applicants), func(r RegionState) bool { return m.now-r.Seen >= applicantTTL })
+	return slices.DeleteFunc(slices.Clone(m.regions.applicants), func(r RegionState) bool { return m.now-r.Seen >= applicantTTL })
 }
 
 // DestroyedRegions returns the regions that were declared destroyed, oldest first. Seen is 0 unless
 // the region has returned and its alarm is in force. The caller must not change the result.
-func (f *family) DestroyedRegions() []RegionState { return f.destroyed }
+func (s *state) DestroyedRegions() []RegionState { return s.regions.destroyed }
 
 // refuseApplicant records the sender of x as an applicant, and returns the error for it.
-func (m *Machine) refuseApplicant(x *RegionExchange) error {
-	others := slices.DeleteFunc(m.Applicants(), func(r RegionState) bool { return r.Name == x.EdgeID && r.ClusterID == x.ClusterID })
-	applicant := RegionState{Name: x.EdgeID, ClusterID: x.ClusterID, Seen: m.now}
+func (e *regionEngine) refuseApplicant(x *RegionExchange) error {
+	others := slices.DeleteFunc(e.m.Applicants(), func(r RegionState) bool { return r.Name == x.EdgeID && r.ClusterID == x.ClusterID })
+	applicant := RegionState{Name: x.EdgeID, ClusterID: x.ClusterID, Seen: e.m.now}
 	if x.Local != nil {
 		applicant.Local = *x.Local
 	}
-	m.applicants = appendBounded(others, applicant, maxApplicants)
+	e.applicants = appendBounded(others, applicant, maxApplicants)
 	return fmt.Errorf("%w: cluster %q has not been added as a region; run at the parent: tkcoord region add %[2]s", ErrRegion, x.EdgeID)
 }
 
 // refuseDestroyed returns ErrDestroyed and raises AlarmReturned if the sender of x was declared
 // destroyed, and returns nil otherwise. A later generation of that cluster was restored from a backup
 // or recovered, so it is treated as a new cluster.
-func (m *Machine) refuseDestroyed(x *RegionExchange) error {
-	i := slices.IndexFunc(m.destroyed, func(r RegionState) bool {
+func (e *regionEngine) refuseDestroyed(x *RegionExchange) error {
+	i := slices.IndexFunc(e.destroyed, func(r RegionState) bool {
 		return r.Name == x.EdgeID && r.ClusterID == x.ClusterID && x.OwnGeneration <= r.Generation
 	})
 	if i < 0 {
 		return nil
 	}
-	first := m.destroyed[i].Seen == 0
-	m.destroyed = slices.Clone(m.destroyed)
-	m.destroyed[i].Seen = m.now
+	first := e.destroyed[i].Seen == 0
+	e.destroyed = slices.Clone(e.destroyed)
+	e.destroyed[i].Seen = e.m.now
 	if first {
-		m.updateReturnedAlarm()
+		e.updateReturnedAlarm()
 	}
-	if k, known := m.findRegion(x.EdgeID); known && m.regions[k].ClusterID != "" {
-		return fmt.Errorf("%w, and cluster %s has its name now: stop the nodes of this cluster", ErrDestroyed, m.regions[k].ClusterID)
+	if k, known := e.findRegion(x.EdgeID); known && e.regions[k].ClusterID != "" {
+		return fmt.Errorf("%w, and cluster %s has its name now: stop the nodes of this cluster", ErrDestroyed, e.regions[k].ClusterID)
 	}
 	return fmt.Errorf("%w; stop its nodes, or take it back at the parent: tkcoord region add %s", ErrDestroyed, x.EdgeID)
 }
 
 // rememberDestroyed records that an operator has declared a region destroyed.
-func (m *Machine) rememberDestroyed(r RegionState) {
+func (e *regionEngine) rememberDestroyed(r RegionState) {
 	if r.ClusterID == "" { // it never joined, so it cannot return
 		return
 	}
 	r = RegionState{Name: r.Name, ClusterID: r.ClusterID, Generation: r.Generation, Authority: r.Authority}
-	m.destroyed = appendBounded(m.destroyed, r, maxDestroyed)
-	m.updateReturnedAlarm()
+	e.destroyed = appendBounded(e.destroyed, r, maxDestroyed)
+	e.updateReturnedAlarm()
 }
 
-// readmit takes a name off the list of applicants, and lets a destroyed region of that name join again
+// readmitRegion takes a name off the list of applicants, and lets a destroyed region of that name join again
 // if it has returned. It returns the certificate authority that this region had, or "".
 //
 // NB: a destroyed region that has not returned yet stays refused. The operator is then adding its
 // replacement, and does not know that the old cluster still runs.
-func (m *Machine) readmit(name string) (authority string) {
-	m.applicants = slices.DeleteFunc(m.Applicants(), func(r RegionState) bool { return r.Name == name })
-	m.destroyed = slices.DeleteFunc(slices.Clone(m.destroyed), func(r RegionState) bool {
+func (e *regionEngine) readmitRegion(name string) (authority string) {
+	e.applicants = slices.DeleteFunc(e.m.Applicants(), func(r RegionState) bool { return r.Name == name })
+	e.destroyed = slices.DeleteFunc(slices.Clone(e.destroyed), func(r RegionState) bool {
 		returned := r.Name == name && r.Seen != 0
 		if returned {
 			authority = r.Authority
 		}
 		return returned
 	})
-	m.updateReturnedAlarm()
+	e.updateReturnedAlarm()
 	return authority
 }
 
 // clearRegionAlarm ends AlarmReturned for a region whose nodes have been stopped. The region stays
 // destroyed, and raises the alarm again if it returns again.
-func (m *Machine) clearRegionAlarm(name string) Result {
-	all, found := slices.Clone(m.destroyed), false
+func (e *regionEngine) clearRegionAlarm(name string) Result {
+	all, found := slices.Clone(e.destroyed), false
 	for i := range all {
 		r := &all[i]
 		if r.Name != name || r.Seen == 0 {
 			continue
 		}
-		if m.now-r.Seen < stillAlive {
-			return Result{Err: m.stillRunning(r)}
+		if e.m.now-r.Seen < stillAlive {
+			return Result{Err: e.stillRunning(r)}
 		}
 		r.Seen, found = 0, true
 	}
 	if !found {
 		return Result{Err: fmt.Errorf("%w: no destroyed region %q has returned; tkcoord status shows the alarms", ErrRegion, name)}
 	}
-	m.destroyed = all
-	m.updateReturnedAlarm()
+	e.destroyed = all
+	e.updateReturnedAlarm()
 	return Result{}
 }
 
 // updateReturnedAlarm makes AlarmReturned name the destroyed regions that have returned.
-func (m *Machine) updateReturnedAlarm() {
+func (e *regionEngine) updateReturnedAlarm() {
 	var names []string
-	for _, r := range m.destroyed {
+	for _, r := range e.destroyed {
 		if r.Seen != 0 && !slices.Contains(names, r.Name) {
 			names = append(names, r.Name)
 		}
 	}
 	if len(names) == 0 {
-		m.alarm(Alarm{Kind: AlarmReturned, Clear: true})
+		e.m.alarm(Alarm{Kind: AlarmReturned, Clear: true})
 		return
 	}
 	const maxNamed = 16 // keeps the text within maxDetailLen
-	m.alarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
+	e.m.alarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
 		"region %s was declared destroyed and has returned, so limits with a reserve may have been exceeded; "+
 			"run tkcoord regions for the next steps", strings.Join(names[:min(len(names), maxNamed)], ", "))})
 }

@@ -10,10 +10,10 @@ import (
 )
 
 // Parent returns what this cluster knows of its parent.
-func (f *family) Parent() region.ParentState { return f.parent }
+func (s *state) Parent() region.ParentState { return s.regions.parent }
 
 // Rates returns the clock rates that holders of this cluster must assume.
-func (m *Machine) Rates() clock.Rates { return m.settings.Rates.Widest(m.parent.Root.Rates) }
+func (m *Machine) Rates() clock.Rates { return m.settings.Rates.Widest(m.regions.parent.Root.Rates) }
 
 // Link puts an answer of the parent into the log of a region. It is refused with
 // escrow.ErrNotAnswer if it is older than another one, or for another holder or leader.
@@ -60,12 +60,12 @@ func (r *reader) rootClock() region.RootClock {
 	}
 }
 
-func (m *Machine) link(c *Link) Result {
-	p := &m.parent
-	if c.Term != m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
+func (e *regionEngine) applyReply(c *Link) Result {
+	p := &e.parent
+	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
 		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrNotAnswer, c.To.Seq, c.Term)}
 	}
-	if p.Owner == "" && m.rules() {
+	if p.Owner == "" && e.hasDependents() {
 		return Result{Err: fmt.Errorf("%w: this cluster is the root of other regions: take --parent away from it, or remove them first", ErrRegion)}
 	}
 	h := p.Holder
@@ -74,45 +74,45 @@ func (m *Machine) link(c *Link) Result {
 		return Result{Err: err}
 	}
 	if p.Owner == "" {
-		m.sessions.endAll() // regions of its own must forget its clock
+		e.m.sessions.endAll() // regions of its own must forget its clock
 	}
 	newSession := p.Session == 0
 	p.Holder, p.Unreachable, p.Removed = h, c.Away || c.Removed, c.Removed
 	if newSession && c.Policies == 0 { // the parent has never had a policy, so no Mirror follows
-		m.updateUndeclaredAlarm()
+		e.updateUndeclaredAlarm()
 	}
 	switch {
 	case c.Root.Latest != 0:
 		root := c.Root
-		root.Rates = m.Rates().Widest(root.Rates)
-		p.ApplySample(root, c.Term, c.SentAt, m.now)
+		root.Rates = e.m.Rates().Widest(root.Rates)
+		p.ApplySample(root, c.Term, c.SentAt, e.m.now)
 		for i := range c.Grants {
-			m.applyGrant(&c.Grants[i])
+			e.applyGrant(&c.Grants[i])
 		}
 		for i := range c.Portions {
-			m.takePortion(&c.Portions[i])
+			e.applyShare(&c.Portions[i])
 		}
 	case c.Removed:
-		m.dropAnchor()
+		e.dropClockSample()
 	}
-	m.endPolicyAlarm()
-	m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
+	e.endPolicyAlarm()
+	e.m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	if c.Policies == p.MirroredVersion { // else the region may not know their windows
 		for i := range c.Handovers {
-			m.applyMinimumUpdate(&c.Handovers[i])
+			e.applyMinimumUpdate(&c.Handovers[i])
 		}
 	}
 	return Result{}
 }
 
-// rules reports whether regions depend on this cluster.
-func (m *Machine) rules() bool {
-	for _, name := range m.reserving() {
-		if p := m.policies.Get([]byte(name)); p != nil && p.checkHandedBack() != nil {
+// hasDependents reports whether regions depend on this cluster.
+func (e *regionEngine) hasDependents() bool {
+	for _, name := range e.policiesWithMinimums() {
+		if p := e.m.policies.Get([]byte(name)); p != nil && p.checkHandedBack() != nil {
 			return true
 		}
 	}
-	return slices.ContainsFunc(m.regions, func(r RegionState) bool { return !r.Removed && r.ClusterID != "" })
+	return slices.ContainsFunc(e.regions, func(r RegionState) bool { return !r.Removed && r.ClusterID != "" })
 }
 
 // Unlink records that a region has lost contact with its parent, its anchor, or its session. See Loss.
@@ -148,31 +148,31 @@ func (r *reader) unlink() Unlink {
 	return Unlink{Loss(r.count(uint64(LostSession))), r.uvarint(), r.count(MaxGeneration)}
 }
 
-func (m *Machine) unlink(c Unlink) Result {
-	switch p := &m.parent; c.Lost {
+func (e *regionEngine) applyParentLost(c Unlink) Result {
+	switch p := &e.parent; c.Lost {
 	case LostContact:
 		p.Unreachable = p.Owner != ""
 	case LostAnchor:
-		m.dropAnchor()
+		e.dropClockSample()
 	case LostSession:
-		m.startOver(escrow.Holder{Owner: p.Owner, Generation: max(p.Generation, c.Generation), Incarnation: c.Incarnation})
+		e.resetHolder(escrow.Holder{Owner: p.Owner, Generation: max(p.Generation, c.Generation), Incarnation: c.Incarnation})
 	}
 	return Result{}
 }
 
-func (m *Machine) dropAnchor() {
-	m.parent.DropSample()
-	m.concurrency.expireRegionShares()
+func (e *regionEngine) dropClockSample() {
+	e.parent.DropSample()
+	e.m.concurrency.expireRegionShares()
 }
 
-// startOver makes the region a new holder.
-func (m *Machine) startOver(as escrow.Holder) {
-	if m.parent.Session != 0 {
-		m.sessions.endAll() // their totals are in the escrows
+// resetHolder makes the region a new holder.
+func (e *regionEngine) resetHolder(as escrow.Holder) {
+	if e.parent.Session != 0 {
+		e.m.sessions.endAll() // their totals are in the escrows
 	}
-	m.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: m.parent.Root.Rates}}
-	m.escrows.Clear()
-	m.sumEscrows()
-	m.concurrency.dropRegionShares()
-	m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
+	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
+	e.escrows.Clear()
+	e.resetEmptySums()
+	e.m.concurrency.dropRegionShares()
+	e.m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
 }

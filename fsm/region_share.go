@@ -25,20 +25,20 @@ type portion struct {
 	mine, ttl clock.Millis
 }
 
-// takePortion records an answer of the parent, whose anchor is in force.
-func (m *Machine) takePortion(x *Portion) {
-	p := m.policies.Edit([]byte(x.Policy))
+// applyShare records an answer of the parent, whose anchor is in force.
+func (e *regionEngine) applyShare(x *Portion) {
+	p := e.m.policies.Edit([]byte(x.Policy))
 	if p == nil || !p.inherited || p.guard == nil {
 		return
 	}
-	c := m.concurrency.editCeiling(p, x.Key)
+	c := e.m.concurrency.editCeiling(p, x.Key)
 	if c == nil || x.Generation < c.portion.applied {
 		return
 	}
-	c.portion = portion{x.Generation, x.Share.Share, x.Ceiling, x.Holders, x.Others, m.term, m.parent.SentAt, x.TTL}
+	c.portion = portion{x.Generation, x.Share.Share, x.Ceiling, x.Holders, x.Others, e.m.term, e.parent.SentAt, x.TTL}
 	// NB: shares are lowered in this entry. The parent may have taken the region's share back after
 	// a silence. Then no edge may be told its old share with a new ttl.
-	m.concurrency.changeCeiling(c, func(t *share.Turn) { c.Resize(t, p.concurrencyLimit(c, m.now)) })
+	e.m.concurrency.changeCeiling(c, func(t *share.Turn) { c.Resize(t, p.concurrencyLimit(c, e.m.now)) })
 }
 
 // widen makes a share tell of the whole tree.
@@ -48,11 +48,11 @@ func (x *portion) widen(s *share.Share) {
 	}
 }
 
-// within makes the answer to a use end before the region's own share.
-func (m *Machine) within(c *ceiling, a UseAnswer) UseAnswer {
+// limitShare makes the answer to a use end before the region's own share.
+func (e *regionEngine) limitShare(c *ceiling, a UseAnswer) UseAnswer {
 	x := &c.portion
-	if a.TTL = min(a.TTL, x.ttl-m.Rates().Most(m.now-x.mine)); a.TTL <= 0 || x.term != m.term {
-		return UseAnswer{Err: m.parent.Undecided()}
+	if a.TTL = min(a.TTL, x.ttl-e.m.Rates().Most(e.m.now-x.mine)); a.TTL <= 0 || x.term != e.m.term {
+		return UseAnswer{Err: e.parent.Undecided()}
 	}
 	x.widen(&a.Share)
 	return a

@@ -45,12 +45,12 @@ func (e *EscrowState) Report() Ask {
 // Escrow returns what this region has of a budget. Several goroutines may call it, as Peek.
 func (m *Machine) Escrow(name, key string) EscrowState {
 	var buf [128]byte
-	return m.escrowState(name, key, m.escrows.Get(escrowKey(buf[:0], name, key)))
+	return m.escrowState(name, key, m.regions.escrows.Get(escrowKey(buf[:0], name, key)))
 }
 
 // Escrows calls f for each escrow, in the order of the snapshot, until f returns false.
 func (v *View) Escrows(f func(EscrowState) bool) {
-	for k, s := range v.escrows.Sorted() {
+	for k, s := range v.regions.escrows.Sorted() {
 		if name, key, _ := strings.Cut(k, "\x00"); !f(v.escrowState(name, key, s)) {
 			return
 		}
@@ -69,20 +69,20 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e.Upstream, e.Own, e.Out, e.Unspent = s.Upstream, s.Minimum, s.Out(), s.Out()-s.Used()
 	e.Expect, e.Expected = s.Expecting(), s.Past().Demand
 	e.HeardAt = s.LastReplyAt
-	e.Current = s.PolicyVersion == st.parent.Root.PolicyVersion
+	e.Current = s.PolicyVersion == st.regions.parent.Root.PolicyVersion
 	e.Recalled = e.Current && s.LeaseLength == 0
 	return e
 }
 
-// showInherited shows the escrows of a policy of the root as its budgets.
-func (m *Machine) showInherited(p *policyState, s *PolicyStatus) {
+// fillStatus shows the escrows of a policy of the root as its budgets.
+func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
 	s.Inherited, s.HeldBack = true, 0
 	c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = 0, 0, 0, 0
-	if x := m.escrowSums[p.Name]; x != nil {
+	if x := e.sums[p.Name]; x != nil {
 		c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = x.keys, x.held.credits(), x.out.credits(), x.used.credits()
 	}
-	if reached := m.parent.Earliest(m.now); p.minimum.Credits > 0 {
+	if reached := e.parent.Earliest(e.m.now); p.minimum.Credits > 0 {
 		s.OwnReserve = p.minimum.In(p.Cadence, p.Cadence.At(reached).Start, reached)
 	}
 }
@@ -98,11 +98,11 @@ type RegionHolding struct {
 
 // RegionHoldings returns what the regions of this cluster have, by region and policy. It visits all budgets.
 func (v *View) RegionHoldings() (all []RegionHolding) {
-	if len(v.regions) == 0 {
+	if len(v.regions.regions) == 0 {
 		return nil
 	}
 	holders, places, names := make(map[escrow.HolderID]string), make(map[[2]string]int), v.policyNames()
-	for _, r := range v.regions {
+	for _, r := range v.regions.regions {
 		if s, ok := v.sessions.lookUp(RegionEdge(r.Name)); ok {
 			holders[s.holder] = r.Name
 		}
@@ -129,9 +129,9 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	for _, b := range v.ledgers.all() {
 		ledger(names[b.policy], &b.Ledger, v.now)
 	}
-	for key, s := range v.escrows.Sorted() {
+	for key, s := range v.regions.escrows.Sorted() {
 		name, _, _ := strings.Cut(key, "\x00")
-		ledger(name, &s.Ledger, v.parent.Earliest(v.now))
+		ledger(name, &s.Ledger, v.regions.parent.Earliest(v.now))
 	}
 	for _, c := range v.concurrency.allCeilings() {
 		for _, x := range c.Members() {

@@ -135,7 +135,7 @@ func (s *extremeStory) step() {
 
 // changePolicies draws n policies whose parameters may be at the ends of their ranges.
 func (s *extremeStory) changePolicies(n int) Command {
-	c := Policies{Local: s.m.parent.Owner != ""}
+	c := Policies{Local: s.m.regions.parent.Owner != ""}
 	first := s.one("name", 3)
 	for i := range n {
 		p := s.policy(fmt.Sprint("p", (first+i)%3))
@@ -228,10 +228,10 @@ func (s *extremeStory) crowd() {
 // the answer and the parent's policies into the region's log.
 func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	s.seq++
-	if s.m.parent.Incarnation == 0 || s.one("lost", 10) == 9 {
+	if s.m.regions.parent.Incarnation == 0 || s.one("lost", 10) == 9 {
 		s.run(Unlink{Lost: pick(s.story, "loss", LostSession, LostContact, LostAnchor), Incarnation: s.seq})
 	}
-	self := s.m.parent.Holder
+	self := s.m.regions.parent.Holder
 	x := &RegionExchange{ClusterID: s.m.clusterID, OwnGeneration: s.m.Generation()}
 	x.Exchange = Exchange{
 		EdgeID: "eu", Incarnation: max(1, self.Incarnation), Session: self.Session, Seq: s.seq, Generation: self.Generation,

@@ -17,7 +17,7 @@ func (m *Machine) step(c Step) Result {
 		t.stepAll(m, before, m.now)
 	}
 	m.stretchSeal(before, m.now)
-	m.stepFamily(before)
+	m.regions.applyClockStep(before)
 	m.out.Stepped = true
 	return Result{}
 }

@@ -52,7 +52,7 @@ func (m *Machine) sweep() {
 }
 
 func (m *Machine) policyOver(p *policyState) bool {
-	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.reservesOver(p)
+	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.regions.minimumsEnded(p)
 }
 
 func (m *Machine) forgetPolicy(p *policyState) {

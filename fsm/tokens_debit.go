@@ -51,7 +51,7 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 		return err
 	}
 	if p.inherited {
-		*res = e.m.debitEscrow(p, *c)
+		*res = e.m.regions.debit(p, *c)
 		return res.Err
 	}
 	list := e.m.room(1)

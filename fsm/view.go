@@ -22,7 +22,7 @@ type View struct {
 func (m *Machine) Freeze() *View {
 	v := &View{state: m.state}
 	v.alarms = slices.Clone(m.alarms)
-	v.engines = engines{}
+	v.engines = engines{regions: m.regions.forView()}
 	for _, t := range tables {
 		t.freeze(&v.state, &m.state)
 	}
@@ -72,7 +72,7 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 				m.fair.fillStatus(p, &s)
 			}
 			if p.inherited {
-				m.showInherited(p, &s)
+				m.regions.fillStatus(p, &s)
 			}
 			if p.guard != nil && !p.guard.retired {
 				s.Guard = m.concurrency.guardStatus(p)
