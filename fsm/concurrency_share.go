@@ -15,7 +15,7 @@ import (
 
 // A ceiling says which edges have shares of the concurrency limit of one key. It exists only
 // while some do. Slots and permits are counted by their own engines, which ask the ceiling
-// before they give any out, see vacant.
+// before they give any out, see freePermits.
 type ceiling struct {
 	share.Ceiling
 	guard    uint32 // id

@@ -13,7 +13,7 @@ type ceilingID struct {
 	key   string
 }
 
-// scheduleShareExpiry makes endShares look at a ceiling at an instant, or before.
+// scheduleShareExpiry makes expireShares look at a ceiling at an instant, or before.
 func (e *concurrencyEngine) scheduleShareExpiry(c *ceiling, at clock.Millis) {
 	if c.lookAt == 0 || at < c.lookAt {
 		c.lookAt = at

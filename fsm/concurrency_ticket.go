@@ -93,7 +93,7 @@ const tokensLost = 1 << 40
 // maxToken bounds tokens. Each is a whole number in an IEEE double until the year 2255.
 const maxToken = 1 << 60
 
-// removeTicket forgets a ticket. Call serve after it, for those who wait.
+// removeTicket forgets a ticket. Call serveNext after it, for those who wait.
 func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	p := e.m.policies.Edit([]byte(e.m.names[t.guard]))
 	e.queues.leave(id, t)
@@ -145,7 +145,9 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	case t == nil && e.tickets.Len() >= maxTickets:
 		return Result{Err: fmt.Errorf("ticket: %d callers hold permits or wait, the maximum: %w", maxTickets, ErrExhausted)}
 	case t == nil:
-		t = e.tickets.Put(c.Ticket[:], &ticket{guard: p.guard.id, key: c.Key, n: c.N, place: e.m.index<<positionBits | uint64(e.m.position), holder: c.Holder})
+		t = e.tickets.Put(c.Ticket[:], &ticket{
+			guard: p.guard.id, key: c.Key, n: c.N, place: e.m.index<<positionBits | uint64(e.m.position), holder: c.Holder,
+		})
 		p.guard.tickets++
 		e.queues.enter(c.Ticket, t)
 		e.queues.endsAt(c.Ticket, t.place, e.m.now+c.TTL)

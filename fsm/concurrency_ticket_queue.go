@@ -145,7 +145,7 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 	e.editCeiling(p, key) // which gives edges what is free now
 }
 
-// serveNext is serve after a ticket or a slot of a guard is gone, which may be gone, too.
+// serveNext is serveQueue after a ticket or a slot of a guard is gone, which may be gone, too.
 func (e *concurrencyEngine) serveNext(guard uint32, key string) {
 	p := e.m.owner(guard)
 	if p == nil || p.guard == nil || p.guard.id != guard || p.guard.retired {

@@ -85,7 +85,8 @@ func (e *concurrencyEngine) tombstonesByAge() []TicketID {
 
 func (e *concurrencyEngine) checkTombstoneOrder() error {
 	if !slices.Equal(e.tombstoneOrder, e.tombstonesByAge()) {
-		return fmt.Errorf("the list of %d tombstones differs from the %d records, ordered by age", len(e.tombstoneOrder), e.tombstones.Len())
+		return fmt.Errorf("the list of %d tombstones differs from the %d records, ordered by age",
+			len(e.tombstoneOrder), e.tombstones.Len())
 	}
 	return nil
 }

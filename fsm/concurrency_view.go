@@ -74,7 +74,9 @@ func (e *concurrencyEngine) allCeilings() iter.Seq2[string, *ceiling] { return e
 
 func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	g := p.guard
-	s := GuardStatus{Limit: g.limiter.Ceiling(), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed}
+	s := GuardStatus{
+		Limit: g.limiter.Ceiling(), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed,
+	}
 	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
 	_, s.Waiting = e.queues.line(g.id, "").waiting()
 	if c := e.ceilingAt(g, ""); c != nil {

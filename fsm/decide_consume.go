@@ -19,7 +19,7 @@ import (
 // Decisions, KeyErrs and Consumed, see Result.Consumptions.
 //
 // A region executes the command for a policy of the root only against its own reserve, see
-// consumeReserve. The caller forwards the rest of the cost to the root.
+// regionEngine.consume. The caller forwards the rest of the cost to the root.
 type Consume struct {
 	Parts []Part // 1 to MaxParts; a Cost may be 0
 }

@@ -57,7 +57,10 @@ var accountTable = statesOf(tableSpec[account]{
 	table: func(s *state) **cow.Table[account] { return &s.fair.accounts },
 	append: func(b []byte, key string, a *account) []byte {
 		b = appendString(b, key)
-		for _, n := range [...]int64{a.Window, int64(a.Weight), int64(a.Out), int64(a.Share), int64(a.Debt), int64(a.Owed), int64(a.Refused), int64(a.Spent), int64(a.Expect), int64(a.Edges)} {
+		for _, n := range [...]int64{
+			a.Window, int64(a.Weight), int64(a.Out), int64(a.Share), int64(a.Debt),
+			int64(a.Owed), int64(a.Refused), int64(a.Spent), int64(a.Expect), int64(a.Edges),
+		} {
 			b = binary.AppendUvarint(b, uint64(n))
 		}
 		return b
@@ -169,7 +172,10 @@ func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dry b
 	case !r.Spent:
 		p.Counters.forOthers++
 	}
-	return strategy.Decision{Allowed: r.Allowed, Limit: int64(r.Ceiling), Remaining: int64(r.Left), ResetAt: int64(e.m.now + q.Length - q.Passed), RetryAfter: int64(r.Retry)}, nil
+	return strategy.Decision{
+		Allowed: r.Allowed, Limit: int64(r.Ceiling), Remaining: int64(r.Left),
+		ResetAt: int64(e.m.now + q.Length - q.Passed), RetryAfter: int64(r.Retry),
+	}, nil
 }
 
 // ask returns what a tenant asks for now.
@@ -252,9 +258,11 @@ func (e *fairEngine) checkPots() error {
 		}
 	}
 	for key, b := range e.m.ledgers.all() {
-		if p := e.m.owner(b.policy); p == nil || p.deleted || p.Kind != policy.Fair || b.longest == 0 || e.m.now >= b.Window().End || p.left(b, e.m.now) {
+		p := e.m.owner(b.policy)
+		if p == nil || p.deleted || p.Kind != policy.Fair || b.longest == 0 || e.m.now >= b.Window().End || p.left(b, e.m.now) {
 			continue
-		} else if a := e.accounts.Get(e.m.budgetKey(p.states, []byte(key[4:]))); a == nil || a.Out < b.Out() {
+		}
+		if a := e.accounts.Get(e.m.budgetKey(p.states, []byte(key[4:]))); a == nil || a.Out < b.Out() {
 			errs = append(errs, fmt.Errorf("tenant %q has lent %d and its account is %+v", key[4:], b.Out(), a))
 		}
 	}

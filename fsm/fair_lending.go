@@ -32,7 +32,7 @@ func (e *fairEngine) newBorrower(p *policyState, tenant []byte, need escrow.Cred
 	return t, nil
 }
 
-// findSupply has the whole limit as its capacity. lendOfTenant lowers that, since only an acceptable ask
+// findSupply has the whole limit as its capacity. lend lowers that, since only an acceptable ask
 // may make a tenant active.
 func (e *fairEngine) findSupply(a *askAt) (*budget, error) {
 	b, err := e.m.ledgers.findSupply(a)

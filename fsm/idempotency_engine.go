@@ -145,7 +145,8 @@ func (e *idempotencyEngine) checkQueue() error {
 		weight += int(a.weight)
 	}
 	if e.answers.Len() != len(queued) || weight != e.decisions {
-		errs = append(errs, fmt.Errorf("%d answers with %d decisions are counted as %d, and %d are queued", e.answers.Len(), weight, e.decisions, len(queued)))
+		errs = append(errs, fmt.Errorf("%d answers with %d decisions are counted as %d, and %d are queued",
+			e.answers.Len(), weight, e.decisions, len(queued)))
 	}
 	return errors.Join(errs...)
 }

@@ -164,14 +164,14 @@ func (e *ledgerEngine) roomForHolder(p *policyState, b *budget, live bool) error
 	case b == nil:
 		return e.m.roomForKey(p)
 	case live:
-		return e.m.roomForHolder(&b.Ledger)
+		return e.checkHolderLimit(&b.Ledger)
 	}
 	return nil
 }
 
-// roomForHolder returns an error if a ledger has as many holders as the settings allow.
-func (m *Machine) roomForHolder(l *escrow.Ledger) error {
-	if l.Holders() >= m.settings.MaxHolders {
+// checkHolderLimit returns an error if a ledger has as many holders as the settings allow.
+func (e *ledgerEngine) checkHolderLimit(l *escrow.Ledger) error {
+	if l.Holders() >= e.m.settings.MaxHolders {
 		return fmt.Errorf("key: %d edges have asked for it in window %v, the maximum: %w: %w",
 			l.Holders(), l.Window(), escrow.ErrHolders, ErrExhausted)
 	}

@@ -99,7 +99,8 @@ var exchangeCommand = command{
 			r.ask(&a)
 		}
 	},
-	run: func(m *Machine, r *reader, res *Result) error { return m.ledgers.runExchange(r, res) }, expect: func(m *Machine, r *reader) bool { return m.ledgers.expectExchange(r) },
+	run:    func(m *Machine, r *reader, res *Result) error { return m.ledgers.runExchange(r, res) },
+	expect: func(m *Machine, r *reader) bool { return m.ledgers.expectExchange(r) },
 }
 
 func (x *Exchange) append(b []byte) []byte {

@@ -76,7 +76,9 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 		if w, open := e.m.learning(p); open && p.ledger && b.Window().End > e.m.now { // meters have counted theirs
-			kept := e.budgets.Put([]byte(key), &budget{Ledger: b.Spent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(e.m.settings))})
+			kept := e.budgets.Put([]byte(key), &budget{
+				Ledger: b.Spent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(e.m.settings)),
+			})
 			kept.debt = b.debt
 			p.Counters.add(&kept.Ledger)
 		}

@@ -108,7 +108,7 @@ func (e *ledgerEngine) locateAsks(asks []askAt) {
 	e.budgets.Prefetch()
 }
 
-// expectExchange implements command.expect. With several asks Machine.gather reads ahead.
+// expectExchange implements command.expect. With several asks locateAsks reads ahead.
 func (e *ledgerEngine) expectExchange(r *reader) bool {
 	x, a := r.exchangeHead(), &e.asks[0]
 	e.m.sessions.expect(x.edgeID)
@@ -123,7 +123,7 @@ func (e *ledgerEngine) expectExchange(r *reader) bool {
 }
 
 // settleAsk records what a holder reports about one budget and raises its grant.
-// If the answer is an error, nothing changed but what is recorded by overspent.
+// If the answer is an error, nothing changed but what is recorded by countOverspent.
 func (e *ledgerEngine) settleAsk(a *askAt, ans *Answer) {
 	p := a.under
 	switch {
@@ -212,7 +212,7 @@ func (e *ledgerEngine) countOverspent(a *askAt, b *budget) {
 
 // checkFinalReport checks what a holder says it used after its session has ended. Its
 // credits stay counted as they are. If it used more than it had, that is
-// counted, see overspent.
+// counted, see countOverspent.
 func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *askAt) {
 	p := a.under
 	if p == nil || p.deleted || !p.leased {

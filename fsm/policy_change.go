@@ -68,7 +68,7 @@ var policiesCommand = byHand(commandOf(KindPolicies, (*reader).policies, itself,
 // applyPolicies executes a change of the policies.
 //
 // A new limit holds for current windows from their next use on. If the cadence
-// changes, current windows are called in, see callIn, and those of the new cadence
+// changes, current windows are called in, see ledgerEngine.revokeWindows, and those of the new cadence
 // start when they have ended. A deleted policy refuses every request at once, and its
 // current windows are called in, too. Its name is kept until they have ended, so that
 // a new policy of the same name cannot grant again what is still out. Other changes
@@ -176,7 +176,7 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	}
 	before := p.Policy
 	if p.deleted {
-		before.Pool = "" // it left its pool when it was deleted, see enactPool
+		before.Pool = "" // it left its pool when it was deleted, see tokenEngine.applyPolicy
 	}
 	p.Policy, p.deleted, p.inherited, p.local = q, false, inherited, false
 	if err := m.prepare(p); err != nil {

@@ -58,7 +58,8 @@ func TestLargeStateKeepsItsDigest(t *testing.T) {
 	const want = "0cdf5956c4f783da47ecb93fdc2c29102cd59ea7c6e0f79cd18584a83c91d71d"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
-		if n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.edges.Len(), m.idempotency.answers.Len()); n <= cow.PrefetchThreshold {
+		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())
+		if n <= cow.PrefetchThreshold {
 			t.Errorf("a table has only %d records", n)
 		}
 		if got, err := m.Freeze().Digest(), m.Check(); got != want || err != nil {

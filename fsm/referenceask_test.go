@@ -67,7 +67,8 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 			window: w, longest: p.Cadence.LongestLease(r.settings.LongestLease),
 			holders: map[escrow.HolderID]*escrow.Allotment{}, expect: map[escrow.HolderID]escrow.Credits{},
 		}
-		if before != nil && before.window.End == w.Start && m.ledgers.budgets.Get(m.budgetKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil {
+		if before != nil && before.window.End == w.Start &&
+			m.ledgers.budgets.Get(m.budgetKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil {
 			l.past = escrow.Outlook{Demand: before.expected(), Holders: int64(len(before.holders))}
 		}
 		r.ledgers[name] = l

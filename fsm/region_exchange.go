@@ -164,7 +164,8 @@ func (e *regionEngine) restrictExchange(x *RegionExchange, lends bool) {
 func (e *regionEngine) rootClock() region.RootClock {
 	if e.parent.Owner == "" {
 		return region.RootClock{
-			ID: e.m.clusterID, RootStamp: e.m.now, Latest: e.m.now, SteppedAt: e.stepped, PolicyVersion: e.m.version, Rates: e.m.settings.Rates,
+			ID: e.m.clusterID, RootStamp: e.m.now, Latest: e.m.now, SteppedAt: e.stepped,
+			PolicyVersion: e.m.version, Rates: e.m.settings.Rates,
 		}
 	}
 	c := e.parent.Root

@@ -113,7 +113,7 @@ func (e *regionEngine) raiseGrant(o *offer, a *askAt) (escrow.Credits, error) {
 		return 0, nil
 	}
 	if !known {
-		if err := e.m.roomForHolder(&o.Ledger); err != nil {
+		if err := e.m.ledgers.checkHolderLimit(&o.Ledger); err != nil {
 			return 0, err
 		}
 	}
@@ -131,7 +131,7 @@ func (e *regionEngine) raiseGrant(o *offer, a *askAt) (escrow.Credits, error) {
 	return now.Granted, nil
 }
 
-// runCheck is check for a policy of the root. It decides all keys or none, so that the
+// runCheck is Machine.check for a policy of the root. It decides all keys or none, so that the
 // command can be repeated when the parent has answered.
 func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Result, _ error) {
 	keys := make([][]byte, 0, c.keys)
@@ -203,7 +203,7 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 	return d
 }
 
-// debit is debit for a policy of the root. A debit that is larger than all that is left may
+// debit is tokenEngine.debit for a policy of the root. A debit that is larger than all that is left may
 // cross the budget, and only the root can give that right to one debit of all regions. So the region
 // gives its rest back, and the result is Crossing.
 func (e *regionEngine) debit(p *policyState, c amountView) Result {

@@ -82,7 +82,9 @@ func TestRestoreChecksContent(t *testing.T) {
 			budgetOf(m, "api", "k").Ledger = escrow.Open(escrow.Window{Start: m.now + 1, End: m.now + 2}, 1)
 		}, "has not begun"},
 		{"an edge of the future", func(m *Machine) { m.sessions.edges.Edit([]byte("e1")).seen = m.now + 1 }, "was seen at"},
-		{"an edge with a session to come", func(m *Machine) { m.sessions.edges.Edit([]byte("e1")).holder = m.nextHolder }, "was never handed out"},
+		{"an edge with a session to come", func(m *Machine) {
+			m.sessions.edges.Edit([]byte("e1")).holder = m.nextHolder
+		}, "was never handed out"},
 		{"an index that no fence holds", func(m *Machine) { m.index = 1 << 60 }, "is above"},
 		{"one id of two things", func(m *Machine) { policyOf(m, "rate").states = policyOf(m, "tokens").states }, "is there twice"},
 		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").states = 0 }, "has states 0"},

@@ -113,7 +113,7 @@ func (e *tokenEngine) countLent(p *policyState, key []byte, n escrow.Credits) {
 	e.countLentIn(p, p.Pool, key, n)
 }
 
-// countLentIn is countLent for one pool, or none. The key has a meter there, see lender.
+// countLentIn is countLent for one pool, or none. The key has a meter there, see ensureMeters.
 func (e *tokenEngine) countLentIn(p *policyState, pool string, key []byte, n escrow.Credits) {
 	x, err := e.editMeter(p, pool, key)
 	if err != nil {
