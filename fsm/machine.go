@@ -1,11 +1,3 @@
-// Package fsm is the replicated state machine: commands and their encoding in
-// the log, the ledgers of all budgets, sessions of edges, policies, the cluster
-// clock, snapshots and digests.
-//
-// It is a pure function of (state, entry). It has no clock, no random numbers
-// and no goroutines, and the order of a Go map never has an effect on the
-// state. So equal logs give equal bytes on every replica. Identities and times
-// are in the entries, where the leader that proposed them has put them.
 package fsm
 
 import (

@@ -1,0 +1,79 @@
+// Package fsm is the replicated state machine of a cluster. It holds the policies and everything
+// that is counted under them, and it defines the encoding of log entries and snapshots.
+//
+// [Machine.Apply] is a pure function of the state and one log entry. The package reads no clock,
+// draws no random numbers and starts no goroutines, and the iteration order of a Go map never
+// affects the state. The leader that proposes an entry puts the time and all identities into it.
+// Equal logs therefore produce equal snapshots on every replica, and replicas compare their states
+// by the hash of the snapshot, the digest.
+//
+// # Applying an entry
+//
+// The leader collects commands in a [Batch], which encodes them as one entry with one timestamp. For
+// each entry, Machine.Apply
+//
+//  1. advances the cluster clock to the timestamp, unless the clock is already later;
+//  2. expires the slots, tickets, shares and remembered answers whose time has passed;
+//  3. executes each command in the engine that owns it, and fills in a [Result];
+//  4. sweeps a few shards of the tables for records that no longer have an effect.
+//
+// A refused command is a normal Result. An entry that cannot be decoded halts the replica, because
+// a replica that skipped it would diverge from the others.
+//
+// # Engines
+//
+// The [Machine] keeps the cluster clock, the policies and the alarms, and it dispatches commands. All
+// other state belongs to an engine. An engine is a struct that owns its tables, the state that it
+// derives from them, and its scratch memory. Only the files with the engine's prefix use its fields.
+//
+//	Files           What the engine keeps                                 Its rules
+//	session_*       the session of each edge and region
+//	ledger_*        the credits that are leased or spent in each window   escrow
+//	rate_*          the state of keys under GCRA, token buckets, etc.     strategy
+//	tokens_*        token budgets, and the pools that share them          escrow
+//	fair_*          each tenant's share of a common budget                escrow/fair
+//	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
+//	idempotency_*   the answers to requests with an idempotency key
+//	audit_*         the audit log
+//	region_*        this cluster's parent, its regions, and its escrows   escrow/region
+//
+// The packages in the last column hold the arithmetic as pure functions and value types. The engines
+// store those values, decode commands, and enforce the bounds of the state.
+//
+// Tables are copy-on-write (package internal/cow). [Machine.Freeze] therefore returns a [View] in
+// constant time, and another goroutine can write a snapshot from it while entries are applied.
+// Derived state, such as a queue of expiry times, is in no snapshot and is rebuilt after [Restore].
+//
+// # Reading order
+//
+//  1. machine.go has the state and Apply. engines.go lists the engines, their tables and their
+//     commands, and tables.go says how a table is described to the machine.
+//  2. command.go, dispatch.go, codec.go and result.go define commands, their encoding and their
+//     results. format.go explains how the encoding may change between releases.
+//  3. policy_state.go and policy_change.go hold the policies. policy_keys.go ties records to them.
+//  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (who
+//     asks), ledger_settle.go and ledger_source.go (the grant), and ledger_revoke.go.
+//  5. decide_*.go has the commands that decide a request directly, without a lease. The policy
+//     selects the engine.
+//  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
+//     engine last, because it builds on ledgers and concurrency shares.
+//  7. sweep.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the whole state.
+//
+// The files modelcheck_*.go serve only the model checker, and trial*.go only the upgrade tests. The
+// transcripts in testdata show commands with their results, and are a good way to see an engine work.
+//
+// # Adding a kind of policy
+//
+// Declare the kind, its block in the policy file and the operations that it serves in package policy.
+// If no engine can count it, add one:
+//
+//  1. In NAME_engine.go, declare the engine, its records and a tableSpec for each table.
+//  2. Give its commands numbers in command.go, and its records numbers in tables.go.
+//  3. In engines.go, add the engine, its tables and its commands to the lists, and call it from the
+//     functions that concern it. If it serves [Check] or [Consume], add a case in decide_*.go.
+//  4. Add its prefix to engines_test.go, and a transcript to testdata.
+//
+// New commands and records need a new log format once a release exists; see [Format].
+//
+// This package is not a stable API.
+package fsm
