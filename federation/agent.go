@@ -21,30 +21,33 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// Config says where the parent of a region is.
+// Config says how a region connects to its parent.
 type Config struct {
-	// Addresses are gRPC addresses of nodes of the parent, at least one.
+	// Addresses are the gRPC addresses of nodes of the parent. There must be at least one.
 	Addresses []string
-	// Options must have the credentials.
+	// Options are used to dial each node of the parent. They must include transport credentials.
 	Options []grpc.DialOption
 	Log     *slog.Logger
 }
 
-// An Agent is the link of one node to the parent. It forwards calls, and while the node leads it
-// runs a Leader. Safe for concurrent use.
+// An Agent connects one node of a region to the parent. It forwards the calls that only the root
+// can decide, and it runs a Leader while the node is the region's Raft leader. It is safe for
+// concurrent use.
 type Agent struct {
-	cfg     Config
-	node    *transport.Node
-	peers   *peers
-	tenure  atomic.Pointer[tenure] // nil while the node does not lead
-	problem atomic.Pointer[string] // why the last exchange failed; nil if it did not
+	cfg    Config
+	node   *transport.Node
+	peers  *peers
+	tenure atomic.Pointer[tenure] // nil while the node is not the leader
+	// problem says why the last request to the parent failed. It is nil if the request succeeded.
+	problem atomic.Pointer[string]
 	closing sync.Once
 
-	answered, failed, waits, returned, unanchored, forwarded atomic.Uint64 // see Stats
+	// These counters are described in Stats.
+	answered, failed, waits, returned, unanchored, forwarded atomic.Uint64
 }
 
-// Open starts to connect to the parent, and makes the node use the agent. Call it before the node
-// runs, give the agent to the node's gRPC server, and call Close at the end.
+// Open starts connecting to the parent and registers the Agent with the node. Call it before the
+// node runs, pass the Agent to the node's gRPC server, and call Close when the node has stopped.
 func Open(node *transport.Node, cfg Config) (*Agent, error) {
 	if len(cfg.Addresses) == 0 {
 		return nil, errors.New("parent: want at least one address")
@@ -58,13 +61,13 @@ func Open(node *transport.Node, cfg Config) (*Agent, error) {
 	return a, nil
 }
 
-// Close closes the connections. A second call does nothing.
+// Close closes the connections to the parent. A second call does nothing.
 func (a *Agent) Close() (err error) {
 	a.closing.Do(func() { err = a.peers.close() })
 	return err
 }
 
-// Drawn implements transport.Agent.
+// Drawn implements transport.Agent. It passes the demand in one log entry to the Leader.
 func (a *Agent) Drawn(now clock.Millis, draws []fsm.Draw) {
 	for i := range draws {
 		if draws[i].Waits {
@@ -76,7 +79,7 @@ func (a *Agent) Drawn(now clock.Millis, draws []fsm.Draw) {
 	}
 }
 
-// Await implements wire.Asker.
+// Await implements wire.Asker; see Leader.Await.
 func (a *Agent) Await(policy, key string) (time.Duration, error) {
 	if t := a.tenure.Load(); t != nil {
 		return t.leader.Await(policy, key)
@@ -84,10 +87,11 @@ func (a *Agent) Await(policy, key string) (time.Duration, error) {
 	return retryPause, nil
 }
 
-// retryPause is the time before a call is tried again.
+// retryPause is the time between two attempts of a call.
 const retryPause = 20 * time.Millisecond
 
-// who names the region and its parent.
+// who returns the identity that the region sends to its parent, and whether the parent is
+// unreachable.
 func (a *Agent) who() (w *tkcoordv1.Who, away bool) {
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		p := m.Parent()
@@ -96,7 +100,9 @@ func (a *Agent) who() (w *tkcoordv1.Who, away bool) {
 	return w, away
 }
 
-// Forward implements rpc.Parent.
+// Forward implements rpc.Parent. It sends a call to the parent, and retries at other nodes of the
+// parent until ctx ends or the parent is declared unreachable. A call whose outcome is unknown is
+// retried only if it is repeatable.
 func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error) {
 	a.forwarded.Add(1)
 	for last := region.ErrParentUnreachable; ; {
@@ -109,12 +115,14 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 			res, err := to.Forward(ctx, req)
 			if err == nil && res.Nonce == req.Nonce && res.Reply != nil {
 				if len(res.Reply.Status) > 0 {
-					a.peers.failed(to) // it may be cut off from its leader
+					a.peers.failed(to) // the node may be partitioned from its leader
 				}
 				return res.Reply, nil
 			}
 			a.peers.failed(to)
-			if reason.Of(err) == "" { // else the door has refused it, and nothing was done
+			if reason.Of(err) == "" {
+				// An error with a reason means that the parent refused the call without executing
+				// it.
 				last = fmt.Errorf("%w: at the parent %s: %s", transport.ErrOutcomeUnknown, to.address, status.Convert(err).Message())
 				if !repeatable && ctx.Err() == nil {
 					return nil, last
@@ -127,7 +135,7 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 	}
 }
 
-// pause waits, and reports false if ctx ends first.
+// pause waits for d, and returns false if ctx ends first.
 func pause(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-ctx.Done():
@@ -137,7 +145,7 @@ func pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Describe implements rpc.Parent.
+// Describe implements rpc.Parent. It adds this node's view of the connection to s.
 func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 	s.Addresses, s.RoundTripMs = a.cfg.Addresses, a.Stats().RoundTrip.Milliseconds()
 	if p := a.problem.Load(); p != nil {
@@ -145,17 +153,23 @@ func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 	}
 }
 
-// Stats are totals of this node since it started.
+// Stats are counters of this node since it started, and the current round-trip time.
 type Stats struct {
-	Answered, Failed uint64        // exchanges with the parent
-	Waits            uint64        // how often somebody was told to wait for the parent
-	Returned         uint64        // how often credits of a key were given back
-	Unanchored       uint64        // terms in which this node led and the parent never answered
-	Forwarded        uint64        // calls
-	RoundTrip        time.Duration // see Leader.RoundTrip; 0 while the node does not lead
+	// Answered and Failed count the requests to the parent that succeeded and failed.
+	Answered, Failed uint64
+	// Waits counts how often a client or an edge was told to wait for the parent.
+	Waits uint64
+	// Returned counts how often the region returned credits of a key.
+	Returned uint64
+	// Unanchored counts the terms in which this node was the leader and never received a reply.
+	Unanchored uint64
+	// Forwarded counts the calls that this node tried to forward to the parent.
+	Forwarded uint64
+	// RoundTrip is the result of Leader.RoundTrip, or 0 while the node is not the leader.
+	RoundTrip time.Duration
 }
 
-// Stats returns the totals.
+// Stats returns the current values of the counters.
 func (a *Agent) Stats() Stats {
 	s := Stats{a.answered.Load(), a.failed.Load(), a.waits.Load(), a.returned.Load(), a.unanchored.Load(), a.forwarded.Load(), 0}
 	if t := a.tenure.Load(); t != nil {

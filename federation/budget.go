@@ -11,40 +11,55 @@ import (
 	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
-// An id names a budget or a concurrency limit.
+// An id identifies a budget or a concurrency limit.
 type id struct{ policy, key string }
 
-// A budget is what the leader remembers of one key. Instants are on the region's clock.
+// A budget is what the leader remembers about the demand for one key. Its instants are on the
+// region's clock.
 type budget struct {
 	id
-	// Since it was last looked at:
-	lack  escrow.Credits // see fsm.Draw
+	// lack is the number of credits that requests needed and did not get since the last review.
+	lack escrow.Credits
+	// waits is true if a request was told to wait for the parent since the last review.
 	waits bool
 
-	lends    bool // the newest draw was that of a holder
-	reported bool // and that holder needed nothing
-	done     bool // all holders have said that their demand has ended, so the region keeps nothing
+	// lends is true if the newest demand came from a holder, and not from a check or a debit.
+	lends bool
+	// reported is true if the newest demand was a holder's report that needed no credits.
+	reported bool
+	// done is true if all holders have reported that their demand has ended. The region then keeps
+	// no credits.
+	done bool
 
 	retry
 
-	direct forecast.Demand // of requests that come to the region itself, see fsm.Draw.Cost
-	taken  escrow.Credits  // what they asked for from since on
+	// direct forecasts the demand of requests that wait for the region itself; see fsm.Draw.Cost.
+	direct forecast.Demand
+	// taken is the total cost of those requests after since.
+	taken escrow.Credits
 
+	// since is when the leader began to track the key, and drawnAt is when it last saw demand for
+	// the key. askedAt is when it last asked the parent about the key, and grantedAt is when the
+	// grant last grew. Before quietUntil, the leader asks for more credits only if a request waits.
 	since, drawnAt, askedAt, grantedAt, quietUntil clock.Millis
-	told                                           escrow.Report  // that the parent has answered
-	had                                            escrow.Credits // the grant when the newest question was made
+	// told is the newest report of the region's totals to which the parent has replied.
+	told escrow.Report
+	// had is the total that had been granted when the newest ask was made.
+	had escrow.Credits
 
 	heapHandle deadline.Handle // the position in Leader.schedule
 }
 
 const (
-	// maxBudgets bounds the keys that a leader remembers without anybody waiting for them. Each
-	// takes about 300 bytes. Others are asked for only when a request waits.
+	// maxBudgets bounds the number of keys that a leader tracks, at about 300 bytes each. Beyond
+	// the bound, it tracks only keys for which a request waits, up to twice as many.
 	maxBudgets = 1 << 20
-	// Bounds of the asks of one question.
+	// maxBytes bounds the size of the asks in one request. askBytes is the size of one ask without
+	// its policy name and key.
 	maxBytes, askBytes = 384 << 10, 96
 )
 
+// budgetOf returns the budget with the given id, and creates it if necessary.
 func (l *Leader) budgetOf(x id, now clock.Millis) *budget {
 	b := l.budgets[x]
 	if b == nil {
@@ -54,7 +69,7 @@ func (l *Leader) budgetOf(x id, now clock.Millis) *budget {
 	return b
 }
 
-// drawn notes one draw on a budget.
+// drawn records demand for a budget, and schedules the budget for review.
 func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 	x := id{d.Policy, d.Key}
 	if len(l.budgets) >= maxBudgets && l.budgets[x] == nil && (!d.Waits || len(l.budgets) >= 2*maxBudgets) {
@@ -68,7 +83,7 @@ func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 	b.reported = b.lends && d.Lack == 0 && d.Cost == 0 && !d.Waits
 	b.done = b.done && b.reported
 	b.drawnAt, b.waits = now, b.waits || d.Waits
-	if now < b.retryAt { // those who wait ask again and again: only the largest need counts
+	if now < b.retryAt { // Requests that wait are repeated until the retry, so only the largest need counts.
 		b.lack = max(0, b.lack-d.Lack)
 	}
 	b.lack, b.taken = min(b.lack+d.Lack, escrow.MaxCredits), min(b.taken+d.Cost, 1<<62)
@@ -78,7 +93,7 @@ func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 	l.scheduleBy(b, now)
 }
 
-// dueBudgets takes as many budgets off the schedule as one question can be about.
+// dueBudgets removes the budgets that are due from the schedule, as many as fit into one request.
 func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
 	for bytes := 0; l.schedule.Due(now) && len(due) < fsm.MaxAsks && bytes < maxBytes; {
 		_, b := l.schedule.Pop()
@@ -87,7 +102,7 @@ func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
 	return due
 }
 
-// look returns the view of a budget. ok is false if the region does not have its policy.
+// look returns the current view of a budget. ok is false if the region does not have its policy.
 func (l *Leader) look(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok bool) {
 	e := m.Escrow(b.policy, b.key)
 	if e.Limit == 0 {
@@ -96,7 +111,7 @@ func (l *Leader) look(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok b
 	return b.look(e, now, l.root(m, now), l.trip), true
 }
 
-// root returns about what the root's clock shows when a question arrives that is sent now.
+// root estimates what the root's clock will show when a request that is sent now arrives.
 func (l *Leader) root(m *fsm.Machine, now clock.Millis) clock.Millis {
 	p := m.Parent()
 	if at, anchored := p.Latest(l.term, now); anchored {
@@ -105,8 +120,8 @@ func (l *Leader) root(m *fsm.Machine, now clock.Millis) clock.Millis {
 	return p.Earliest(now)
 }
 
-// surplus returns what to give back. Nothing goes back while the parent does not answer: it would be
-// lost to everybody.
+// surplus returns the command that gives up the credits that the region does not need. Nothing is
+// returned while the parent does not reply, because then no cluster could use those credits.
 func (l *Leader) surplus(m *fsm.Machine, due []*budget, now clock.Millis) (back fsm.GiveBack) {
 	if l.failing != 0 || l.heardAt == 0 {
 		return back
@@ -119,7 +134,8 @@ func (l *Leader) surplus(m *fsm.Machine, due []*budget, now clock.Millis) (back 
 	return back
 }
 
-// addAsks adds the asks about some budgets to a question, and schedules the others.
+// addAsks reviews the due budgets. It adds an ask to q for each budget that needs one, and
+// schedules the next review of the others.
 func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
 	now := q.SentAt
 	for _, b := range due {
@@ -129,7 +145,7 @@ func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
 			continue
 		}
 		if early := v.Window.End + l.margin(m, now) - l.root(m, now); v.ended && early > 0 && v.Window.End != 0 {
-			l.scheduleBy(b, now+early) // else the answer would be about the old window
+			l.scheduleBy(b, now+early) // An earlier request could be answered for the old window.
 			continue
 		}
 		if now < b.retryAt && !v.ended {
@@ -146,14 +162,14 @@ func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
 	}
 }
 
-// margin returns by how much the root's clock may be behind root: the newest question may have been slower
-// than the next one, and clocks drift.
+// margin returns by how many ms the root's clock may be behind the estimate of Leader.root. The
+// newest request may have been slower than the next one will be, and clocks drift.
 func (l *Leader) margin(m *fsm.Machine, now clock.Millis) clock.Millis {
 	age := min(now-m.Parent().SentAt, longestBeat)
 	return min(l.lastTrip-l.leastTrip, l.leastTrip/2) + m.Rates().Most(age) - age + clock.Resolution
 }
 
-// plan says when to look at a budget again, or forgets it.
+// plan schedules the next review of a budget, or forgets the budget if it is idle.
 func (l *Leader) plan(v *view) {
 	switch v.busy = v.rate > 0; {
 	case v.ended && v.rate >= hotRate && v.Out > 0:
@@ -169,11 +185,12 @@ func (l *Leader) plan(v *view) {
 	}
 }
 
-// answered follows the answer to an ask, which is in the log.
+// answered updates a budget after the parent's answer to its ask has been committed.
 func (l *Leader) answered(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock.Millis) {
 	b := l.budgetOf(id{ask.Policy, ask.Key}, now)
 	if a.Err != nil {
-		if b.quietUntil = now + refusedFor; errors.Is(a.Err, region.ErrPending) { // the parent asks its own
+		if b.quietUntil = now + refusedFor; errors.Is(a.Err, region.ErrPending) {
+			// The parent is a region that is waiting for its own parent.
 			b.quietUntil = now + shortestBeat
 		}
 		l.scheduleBy(b, b.quietUntil)
@@ -200,5 +217,5 @@ func (l *Leader) answered(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock
 	}
 }
 
-// scheduleBy makes a budget due at an instant, unless it is already due earlier.
+// scheduleBy makes a budget due for review at the given instant, unless it is already due earlier.
 func (l *Leader) scheduleBy(b *budget, at clock.Millis) { l.schedule.Advance(&b.heapHandle, at, b) }

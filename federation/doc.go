@@ -1,10 +1,60 @@
-// Package federation makes a cluster a region of another one. Its leader asks the parent for credits and
-// shares, as an edge asks its cluster, and puts the answers into the region's log.
+// Package federation connects a region to its parent cluster. The region's Raft leader requests
+// credits and concurrency shares from the parent, as an edge does from its cluster, and commits
+// each reply to the region's log. The region's state machine then spends the credits, or leases
+// them to the region's edges, without further round trips to the parent.
 //
-// The rules that keep the limit are in package fsm, and three are here: the leader reads its clock before it
-// sends a question, it reports only totals that its log has, and it believes only a possible answer to
-// its newest question. All else in this package decides how much to ask for and when, and is
-// forgotten at an election. docs/regions.md is for operators, and docs/decisions/regions.md gives the reasons.
+// # The life of a request
 //
-// A Leader is that work for one term, in steps, without goroutines or a clock. An Agent runs it in a node.
+//	edge or client        region's log        region's leader              parent
+//	     | needs credits      |                     |                        |
+//	     |------------------->|---- demand -------->|                        |
+//	     |<-- retry soon -----|                     |--- totals, need ------>|
+//	     |                    |<--- commit reply ---|<-- grant, timestamp ---|
+//	     |------ retry ------>|                     |                        |
+//	     |<----- lease -------|                     |                        |
+//
+// Under steady demand the leader asks ahead of time, so that no request has to wait. It has at most
+// one request in flight, which covers all keys that are due. It also sends a request at least every
+// two seconds, because each reply renews the leases on all the credits that the region holds.
+//
+// # What the limit depends on
+//
+// Package [github.com/tkcoord/tkcoord/escrow/region] has the rules that keep the root's limit, and
+// explains why they hold across an election and a lost reply. They rely on this package for three
+// things:
+//
+//   - The leader reads its clock before it sends a request ([Leader.Next]).
+//   - The leader reports only totals that are in the region's log. In particular, it commits a
+//     return of credits before it reports the return.
+//   - The leader commits a reply only if it matches the request and its numbers are possible
+//     ([Question.Link]).
+//
+// Everything else in this package decides how much to ask for and when. That state is not
+// replicated: a new leader starts without it, and a mistake in it costs availability but cannot
+// exceed the limit.
+//
+// # Reading order
+//
+// A [Leader] is the logic for one Raft term. It has no goroutines, timers or connections, so tests
+// and simulations can drive it step by step:
+//
+//	request.go   one request, and the validation of its reply
+//	leader.go    Leader: when to send a request, and what follows a reply or a failure
+//	budget.go    the demand for each key, and the schedule on which keys are reviewed
+//	size.go      how many credits to ask for, and how many to return
+//	retry.go     retrying a refusal when demand has moved between regions
+//	share.go     reports on concurrency limits
+//	mirror.go    copying the root's policies
+//	local.go     reporting the names of the region's own policies
+//
+// An [Agent] runs a Leader inside a node:
+//
+//	agent.go        Agent: its lifetime, statistics, and calls that are forwarded to the root
+//	leader_loop.go  the goroutines and gRPC calls of one term
+//	peers.go        the connections to the parent's nodes
+//
+// docs/regions.md is the guide for operators, and docs/decisions/regions.md gives the reasons for
+// the design.
+//
+// This package is not a stable API.
 package federation

@@ -14,66 +14,91 @@ import (
 	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
-// A Log is the region's own cluster, at its leader.
+// A Log gives a Leader access to the replicated state of its own region.
 type Log interface {
-	// Query calls f with the state, which has all that Commit has returned. f only reads.
+	// Query calls f with a state that includes every command for which Commit has returned. f must
+	// not modify the state.
 	Query(f func(*fsm.Machine))
-	// Commit puts a valid command through the log. It fails if that is refused, or the term has ended.
+	// Commit proposes a valid command and waits until it is applied. It fails if the state machine
+	// refuses the command, or the leader's term has ended.
 	Commit(fsm.Command) error
-	// Now reads the cluster clock.
+	// Now reads the region's cluster clock.
 	Now() clock.Millis
 }
 
-// Times of a leader, in ms.
+// Intervals and timeouts of a Leader, in ms.
 const (
-	// A region asks at least so often, which renews all its escrows. It asks more often if the root's
-	// leases are short.
+	// longestBeat and shortestBeat bound the interval between heartbeats. A heartbeat is a request
+	// that the region sends even if it needs nothing, because each reply renews the leases of all
+	// its escrows. The interval is longestBeat unless the root's leases are short.
 	longestBeat, shortestBeat clock.Millis = 2000, 100
-	// patience is for how long the parent may not answer before it counts as away. An election there
-	// is shorter.
+	// patience is for how long requests may fail before the parent is declared unreachable. It is
+	// longer than an election at the parent.
 	patience clock.Millis = 2000
-	// refusedFor is for how long the parent's refusal of a key is repeated.
+	// refusedFor is for how long the region remembers that the parent has refused a key.
 	refusedFor clock.Millis = 1000
-	// The longest pause before a failed exchange is repeated. It is longer after a refusal, because
-	// each refused exchange costs the parent a log entry and only an operator can end the refusal.
+	// maxRetryPause bounds the pause before a failed request is retried. maxRefusedPause applies
+	// instead if the parent has refused the region, because each refused request costs the parent a
+	// log entry and only an operator can end the refusal.
 	maxRetryPause, maxRefusedPause clock.Millis = 250, 1000
 )
 
-// A Leader speaks for a region during one term. Its owner calls Next, sends the question, and calls Heard or
-// Failed before the next one. Only Await and RoundTrip may be called at the same time as other methods.
+// A Leader decides what a region sends to its parent during one Raft term, and commits the replies.
+// It starts no goroutines and does no network I/O. Its owner calls Next, sends the request, and
+// calls either Leader.Heard or Leader.Failed before it calls Next again.
+//
+// Only Leader.Await and RoundTrip may be called concurrently with other methods. All instants are
+// on the region's clock.
 type Leader struct {
+	// name is the name of the region.
 	name string
 	term uint64
 	log  Log
-	draw func() uint64 // a random number other than 0
+	// draw returns a random number other than 0.
+	draw func() uint64
 
 	budgets  map[id]*budget
 	schedule deadline.Heap[clock.Millis, *budget] // the budgets, by the time of their next review
 	ceilings map[id]*ceiling
-	usesDue  clock.Millis
-	acks     []string // policies whose handovers wait for an acknowledgement
+	// usesDue is the earliest instant at which a concurrency limit is due for review.
+	usesDue clock.Millis
+	// acks names the policies whose minimum updates the next request acknowledges.
+	acks []string
 
 	local localReporter
 
-	seq                 uint64
-	beat                clock.Millis
-	askAt, notBefore    clock.Millis // when to ask without a reason, and the end of the pause after a failure
-	heardAt, failing    clock.Millis // the newest answer, and the first failure since; 0 for none
+	// seq is the sequence number of the newest request.
+	seq uint64
+	// beat is the current interval between heartbeats.
+	beat clock.Millis
+	// askAt is when the next heartbeat is due. No request is sent before notBefore.
+	askAt, notBefore clock.Millis
+	// heardAt is when the newest reply was committed. failing is when the first request was sent
+	// that has failed since then. Each is 0 if there is none.
+	heardAt, failing clock.Millis
+	// lastTrip is the newest round-trip time, and leastTrip is the minimum of the recent ones.
 	lastTrip, leastTrip clock.Millis
-	offered             uint64 // version of the parent's policies
+	// offered is the version of the parent's policies in the newest reply.
+	offered uint64
 
-	mu      sync.Mutex   // guards writes of the rest, and reads by other goroutines
-	trip    clock.Millis // from a question until its answer is in the log, on average
-	sentAt  clock.Millis // of the question under way, 0 for none
+	// mu guards the fields below. The owner of the Leader may read them without it.
+	mu sync.Mutex
+	// trip is the moving average of the time from sending a request until its reply is committed.
+	trip clock.Millis
+	// sentAt is when the request in flight was sent, or 0.
+	sentAt clock.Millis
+	// refused holds the keys for which the parent has no room.
 	refused map[id]refusal
 }
 
+// A refusal is the parent's error for one key, and the instant until which the region repeats it.
 type refusal struct {
 	err   error
 	until clock.Millis
 }
 
-// NewLeader returns the leader of the region with this name. draw returns random numbers other than 0.
+// NewLeader returns the Leader of the named region for one term. The function draw must return
+// random numbers other than 0.
 func NewLeader(name string, term uint64, log Log, draw func() uint64) *Leader {
 	return &Leader{
 		name: name, term: term, log: log, draw: draw, beat: longestBeat,
@@ -81,7 +106,7 @@ func NewLeader(name string, term uint64, log Log, draw func() uint64) *Leader {
 	}
 }
 
-// Drawn notes the draws of a log entry.
+// Drawn records the demand in one log entry.
 func (l *Leader) Drawn(now clock.Millis, draws []fsm.Draw) {
 	for i := range draws {
 		if d := &draws[i]; d.Use != nil {
@@ -92,11 +117,12 @@ func (l *Leader) Drawn(now clock.Millis, draws []fsm.Draw) {
 	}
 }
 
-// Prompt makes the region ask soon.
+// Prompt makes the next heartbeat due immediately.
 func (l *Leader) Prompt() { l.askAt = 0 }
 
-// Next returns the question to send now. If there is none, it returns when to call it again, unless there
-// are draws before. An error is that of Commit.
+// Next returns the request to send now. If there is none, it returns the instant at which to call
+// Next again; new demand is a reason to call it earlier. Next may commit commands, and returns the
+// error of Log.Commit.
 func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 	now := l.log.Now()
 	if now < l.notBefore {
@@ -110,9 +136,11 @@ func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 	}
 	budgets := l.dueBudgets(now)
 	if l.log.Query(func(m *fsm.Machine) { back = l.surplus(m, budgets, now) }); len(back.Keeps) > 0 {
-		err = l.log.Commit(back) // if it fails, the question does not report it
+		err = l.log.Commit(back) // If the commit fails, the request does not report the return.
 	}
-	now = l.log.Now() // NB: before the question is sent. A later reading would lend the time of the trip.
+	// NB: the clock is read before the request is sent. A later reading would extend the region's
+	// leases by the duration of the round trip.
+	now = l.log.Now()
 	l.log.Query(func(m *fsm.Machine) {
 		q = NewQuestion(l.name, m, l.term, l.seq, now)
 		l.addAsks(m, q, budgets)
@@ -137,8 +165,8 @@ func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 	return q, now, nil
 }
 
-// Heard puts the answer to a question into the log. The argument to is the holder that the answer is
-// addressed to. After an error call Failed.
+// Heard validates the reply r to the request q and commits it. The argument to is the holder that
+// the reply is addressed to. If Heard returns an error, the caller must call Leader.Failed.
 func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	link, err := q.Link(to, r)
 	if err != nil {
@@ -180,18 +208,20 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	return nil
 }
 
-// timed notes how long a question took.
+// timed records the round-trip time of a request.
 func (l *Leader) timed(trip clock.Millis) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if trip = min(max(trip, 1), patience); l.trip == 0 || trip < l.trip/2 { // the first ones also open connections
+	if trip = min(max(trip, 1), patience); l.trip == 0 || trip < l.trip/2 {
+		// A much faster trip resets the average, because the first requests also open connections.
 		l.trip, l.leastTrip = trip, trip
 	}
 	l.trip, l.lastTrip, l.leastTrip, l.sentAt = (3*l.trip+min(trip, 2*l.trip+2)+2)/4, trip, min(l.leastTrip+1, trip), 0
 }
 
-// Failed handles a question without an answer. why may be an error of the parent's state machine. The
-// result is that of Commit.
+// Failed handles a request that did not get a valid reply. The cause, why, may be an error of the
+// parent's state machine. Depending on the cause, Failed starts a new session or declares the
+// parent unreachable. It returns the error of Log.Commit.
 func (l *Leader) Failed(q *Question, why error) error {
 	now := l.log.Now()
 	if l.failing == 0 {
@@ -216,7 +246,8 @@ func (l *Leader) Failed(q *Question, why error) error {
 			return err
 		}
 	}
-	replaced := errors.Is(why, fsm.ErrRegion) && q.Session != 0 // the parent no longer holds its reserves back
+	// A parent that refuses a region with a session no longer withholds that region's minimums.
+	replaced := errors.Is(why, fsm.ErrRegion) && q.Session != 0
 	if replaced || errors.Is(why, fsm.ErrSession) || errors.Is(why, fsm.ErrReplaced) || errors.Is(why, ErrDisagree) {
 		return l.startOver(0)
 	}
@@ -238,7 +269,8 @@ func (l *Leader) raiseDestroyedAlarm() error {
 		"limits with a reserve may have been exceeded; run tkcoord regions for the next steps"})
 }
 
-// startOver makes the region a new holder.
+// startOver makes the region a new holder at its parent, which holds nothing. generation is the
+// parent's new generation if the parent was recovered, and 0 otherwise.
 func (l *Leader) startOver(generation uint64) error {
 	clear(l.budgets)
 	l.schedule.Clear()
@@ -246,10 +278,11 @@ func (l *Leader) startOver(generation uint64) error {
 	return l.log.Commit(fsm.Unlink{Lost: fsm.LostSession, Incarnation: l.draw(), Generation: generation})
 }
 
-// maxRefused bounds the refusals that are remembered.
+// maxRefused bounds the number of refusals that a Leader remembers.
 const maxRefused = 1 << 16
 
-// refuse remembers that the parent has no room for a key, so that nobody waits for it.
+// refuse remembers that the parent has no room for a key, so that requests for the key fail and do
+// not wait. It ignores all errors except fsm.ErrExhausted.
 func (l *Leader) refuse(x id, err error, now clock.Millis) {
 	if !errors.Is(err, fsm.ErrExhausted) {
 		return
@@ -262,7 +295,8 @@ func (l *Leader) refuse(x id, err error, now clock.Millis) {
 	l.refused[x] = refusal{fmt.Errorf("at the parent: %w", err), now + refusedFor}
 }
 
-// Await implements wire.Asker.
+// Await implements wire.Asker. It returns how long a request that waits for the parent should pause
+// before it is retried, or the error with which the parent has recently refused the key.
 func (l *Leader) Await(policy, key string) (time.Duration, error) {
 	now := l.log.Now()
 	l.mu.Lock()
@@ -274,14 +308,14 @@ func (l *Leader) Await(policy, key string) (time.Duration, error) {
 	if l.sentAt != 0 {
 		wait -= now - l.sentAt
 	}
-	if wait <= 0 { // the answer is late
+	if wait <= 0 { // the reply is late
 		wait = min(max(-wait/4, l.trip/8), 50)
 	}
 	return time.Duration(wait+2) * time.Millisecond, nil
 }
 
-// RoundTrip returns how long it takes on average until the answer to a question is in the log; 0 before
-// the first one.
+// RoundTrip returns the average time from sending a request until its reply is committed. It is 0
+// before the first reply.
 func (l *Leader) RoundTrip() time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -11,13 +11,15 @@ const reportInterval clock.Millis = 1000
 // A localReporter decides when a region sends the names of its local policies to its parent. The
 // parent stores them, so they are sent only at the start of a term or session, and when they change.
 type localReporter struct {
-	report    *fsm.LocalReport // nil until the first call of pending
-	version   uint64           // of the region's policies when report was made
-	madeAt    clock.Millis
-	delivered bool // the parent has answered an exchange that carried report
+	report *fsm.LocalReport // nil until the first call of pending
+	// version is the version of the region's policies when report was made.
+	version uint64
+	madeAt  clock.Millis
+	// delivered is true if the parent has replied to a request that carried report.
+	delivered bool
 }
 
-// pending returns the report for the next exchange, or nil if the parent has the current one.
+// pending returns the report for the next request, or nil if the parent has the current one.
 func (r *localReporter) pending(m *fsm.Machine, now clock.Millis) *fsm.LocalReport {
 	if r.report == nil || r.version != m.PolicyVersion() || now-r.madeAt >= reportInterval && len(m.Regions()) > 0 {
 		r.version, r.madeAt = m.PolicyVersion(), now
@@ -31,7 +33,7 @@ func (r *localReporter) pending(m *fsm.Machine, now clock.Millis) *fsm.LocalRepo
 	return r.report
 }
 
-// acknowledge records that the parent has answered an exchange that carried sent, which may be nil.
+// acknowledge records that the parent has replied to a request that carried sent, which may be nil.
 func (r *localReporter) acknowledge(sent *fsm.LocalReport) {
 	if sent != nil && sent == r.report {
 		r.delivered = true

@@ -7,14 +7,14 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Outdated reports whether the parent has newer policies than the region.
+// Outdated reports whether the parent is replying and has newer policies than the region.
 func (l *Leader) Outdated() (is bool) {
 	l.log.Query(func(m *fsm.Machine) { is = l.failing == 0 && l.offered > m.Parent().MirroredVersion })
 	return is
 }
 
-// Mirror makes the region have these valid policies of the root, and no others. version is the parent's.
-// A large change takes several log entries.
+// Mirror replaces the policies that the region has inherited with all, which must be valid. version
+// is the version of the parent's policies. A large change is split into several log entries.
 func (l *Leader) Mirror(version uint64, all []policy.Policy) error {
 	if version < l.offered {
 		return fmt.Errorf("the node of the parent has version %d of the policies, and its leader %d", version, l.offered)
@@ -37,7 +37,8 @@ func (l *Leader) Mirror(version uint64, all []policy.Policy) error {
 	return l.log.Commit(next)
 }
 
-// changes returns one change for each policy that differs.
+// changes returns the changes that turn the inherited policies in have into want, one change for
+// each policy that differs.
 func changes(have []fsm.PolicyStatus, want []policy.Policy) (all []fsm.Policies) {
 	missing := make(map[string]*policy.Policy, len(want))
 	for i := range want {

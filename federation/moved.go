@@ -5,30 +5,40 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// Demand that has just begun in a region may have moved there from another one. Under a federated policy the
-// credits of that region may then be on their way back to the parent. So the region does not take the parent's
-// first refusals as final. Its requests wait, and it asks again after a pause.
+// Demand that has just begun in a region may have moved there from another region. Under a
+// federated policy, the other region's credits may then be on their way back to the parent. So a
+// region does not treat the parent's first refusals as final: it lets requests wait, and asks again
+// after a pause.
 const (
-	// retries is how many refusals are not final. The parent counts them for each key and window, of all
-	// regions together. So a key that is used up costs no more trips, however often it is asked for.
+	// retries is the number of refusals that are not final. The parent counts the refusals of all
+	// regions together, for each key and window. So an exhausted key causes no further round trips,
+	// however often it is requested.
 	retries = 3
-	// longestRetries bounds the sum of their round trips.
+	// longestRetries bounds the total round-trip time of the retries, in ms.
 	longestRetries clock.Millis = 250
-	// returnTime is about how long a region needs to notice the end of a fast burst.
+	// returnTime is roughly how many ms a region needs to notice the end of a short burst.
 	returnTime clock.Millis = 20
 )
 
-// A retry is what the leader remembers of a budget for that.
+// A retry is the part of a budget that decides whether a refusal by the parent is retried.
 type retry struct {
-	busy    bool         // it had demand when it was last planned, or since
-	beganAt clock.Millis // when it became busy
-	may     bool         // the newest ask was for holders of a federated policy, who wanted more
-	retryAt clock.Millis // no ask before then; 0 if the log has what the parent said
+	// busy is true if the budget had demand when its review was last scheduled, or has had any
+	// since.
+	busy bool
+	// beganAt is when busy became true.
+	beganAt clock.Millis
+	// may is true if the newest ask wanted more credits for holders under a federated policy.
+	may bool
+	// retryAt is the earliest instant for the next ask. It is 0 unless awaitReturns has changed the
+	// parent's newest reply.
+	retryAt clock.Millis
 }
 
-// awaitReturns makes requests wait where a retry may help: it writes into the link that the parent has one
-// credit left. No grant changes, so the limit does not depend on it. NB: the true number must follow soon, see
-// view.stale. A region that is cut off before that leaves the key to the fail policy.
+// awaitReturns makes requests wait where a retry may help. It changes the reply to say that the
+// parent has one credit left. No grant changes, so the limit is not affected.
+//
+// NB: the true number must follow soon; see view.stale. If the parent becomes unreachable before
+// that, the key is left to the fail policy instead of being denied.
 func (l *Leader) awaitReturns(link *fsm.Link) {
 	now := l.log.Now()
 	trip := now - link.SentAt

@@ -22,20 +22,24 @@ type peer struct {
 	conn    *grpc.ClientConn
 }
 
-// peers are the nodes of the parent. All connections are kept open: over a long way a new one takes
-// longer than an election. Safe for concurrent use.
+// peers holds a connection to each known node of the parent. All connections are kept open, because
+// opening one across a WAN takes longer than an election. It is safe for concurrent use.
 type peers struct {
-	options    []grpc.DialOption
-	configured int // the first so many were given; the others have been named as leaders
+	options []grpc.DialOption
+	// configured is the number of peers at the front of all that come from Config.Addresses. The
+	// others were learned from replies that named the parent's leader.
+	configured int
 
-	mu   sync.Mutex // guards the rest
-	all  []*peer
+	mu  sync.Mutex // guards the fields below
+	all []*peer
+	// next is the index of the peer that pick tries first.
 	next int
 }
 
 const (
+	// maxLearnt bounds the number of learned peers. The oldest one is dropped first.
 	maxLearnt = 8
-	// maxPolicyBytes bounds the answer that has all policies.
+	// maxPolicyBytes bounds the size of the response that contains all policies.
 	maxPolicyBytes = 256 << 20
 )
 
@@ -66,7 +70,7 @@ func (p *peers) add(address string) error {
 	return nil
 }
 
-// pick returns the node to ask, and whether it is connected.
+// pick returns the node to which the next request should go, and whether it is connected.
 func (p *peers) pick() (to *peer, ready bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -83,7 +87,7 @@ func (p *peers) pick() (to *peer, ready bool) {
 	return p.all[p.next], ready
 }
 
-// failed makes pick try another node.
+// failed makes pick prefer another node than at.
 func (p *peers) failed(at *peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -92,7 +96,8 @@ func (p *peers) failed(at *peer) {
 	}
 }
 
-// learn adds a node that an answer has named. So a region still finds a parent whose nodes were replaced.
+// learn adds a node that a reply has named as the leader. This lets a region find a parent whose
+// configured nodes have all been replaced.
 func (p *peers) learn(address string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -100,11 +105,11 @@ func (p *peers) learn(address string) {
 		return
 	}
 	if len(p.all) == p.configured+maxLearnt {
-		_ = p.all[p.configured].conn.Close() // fails only if it is closed already
+		_ = p.all[p.configured].conn.Close() // Close fails only if the connection is already closed.
 		p.all = slices.Delete(p.all, p.configured, p.configured+1)
 		p.next %= len(p.all)
 	}
-	_ = p.add(address) // only a hint
+	_ = p.add(address) // The address is only a hint.
 }
 
 func (p *peers) close() (err error) {

@@ -12,19 +12,23 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A Question is one exchange of a region with its parent.
+// A Question is one request of a region to its parent.
 type Question struct {
 	fsm.RegionExchange
-	Parent string       // the id of that cluster, "" if it has never answered
-	Term   uint64       // of the leader that asks
-	SentAt clock.Millis // its clock before it sent the question
+	// Parent is the id of the parent cluster, or "" if the parent has never replied.
+	Parent string
+	// Term is the Raft term of the leader that sends the request.
+	Term uint64
+	// SentAt is the clock of that leader, read before it sent the request.
+	SentAt clock.Millis
 }
 
-// termBits of a question's number are its term. So the numbers grow from one leader to the next.
+// termBits is the number of high bits of a sequence number that hold the Raft term. They make the
+// sequence numbers of a new leader larger than all that its predecessors used.
 const termBits = 24
 
-// NewQuestion returns a question without asks, from the region with this name and state. Its
-// number is above after.
+// NewQuestion returns a request without asks from the region with the given name and state. Its
+// sequence number is larger than after.
 func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Millis) *Question {
 	p := m.Parent()
 	return &Question{Parent: p.Owner, Term: term, SentAt: now, RegionExchange: fsm.RegionExchange{
@@ -33,12 +37,13 @@ func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Mill
 	}}
 }
 
-// ErrDisagree: the parent has other totals than the region, which must become a new holder.
+// ErrDisagree means that the parent has other totals than the region. The region must become a new
+// holder.
 var ErrDisagree = errors.New("the parent's totals differ from those of this region")
 
-// Link returns the command that puts an answer into the region's log. The argument to is the holder
-// that the answer is addressed to. Errors wrap ErrDisagree, escrow.ErrOtherOwner or
-// escrow.ErrNotAnswer.
+// Link validates the reply r to this request, and returns the command that applies it to the
+// region's state. The argument to is the holder that the reply is addressed to. Errors wrap
+// ErrDisagree, escrow.ErrOtherOwner or escrow.ErrNotAnswer.
 func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 	asked := escrow.Holder{Owner: q.Parent, Generation: q.Generation, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq}
 	if err := asked.Hear(to); err != nil {
@@ -60,6 +65,7 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 	return link, nil
 }
 
+// addGrants validates the parent's answers to the asks, and adds them to the command as grants.
 func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
 	for i := range answers {
 		ask, a := &q.Asks[i], &answers[i]
@@ -76,7 +82,7 @@ func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
 			Policy: ask.Policy, Key: ask.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
 			Upstream: region.Upstream{ParentLeft: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
 		}
-		if a.Retry > 0 { // what is left is not for this tenant
+		if a.Retry > 0 { // The need was not met, so any credits that are left are for other tenants.
 			g.ParentLeft = 0
 		}
 		link.Grants = append(link.Grants, g)
@@ -84,6 +90,8 @@ func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
 	return nil
 }
 
+// addPortions validates the parent's answers to the concurrency reports, and adds them to the
+// command as shares.
 func (q *Question) addPortions(link *fsm.Link, shares []fsm.UseAnswer) error {
 	for i := range shares {
 		switch u, s := &q.Uses[i], &shares[i]; {
@@ -92,7 +100,9 @@ func (q *Question) addPortions(link *fsm.Link, shares []fsm.UseAnswer) error {
 			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrNotAnswer, s.Share)
 		default:
 			p := fsm.Portion{Policy: u.Policy, Key: u.Key, Share: s.Share}
-			p.Others, p.Holders = min(p.Others, share.MaxShare), min(p.Holders, share.MaxShare) // other holders may say anything
+			// These sums come from the reports of other holders, which must not invalidate the
+			// reply.
+			p.Others, p.Holders = min(p.Others, share.MaxShare), min(p.Holders, share.MaxShare)
 			link.Portions = append(link.Portions, p)
 		}
 	}

@@ -23,25 +23,34 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A tenure runs the Leader of one term, and is its Log.
+// A tenure runs the Leader of one Raft term: it sends the Leader's requests over gRPC, and
+// implements Log on the node.
 type tenure struct {
 	*Agent
-	ctx     context.Context // ends with the term
-	leader  *Leader
-	inbox   chan func() // calls of the leader's methods, from other goroutines
-	warned  bool        // that the parent is away
-	refusal string      // the parent's reason for refusing this region, as it was last logged; "" once it accepts
+	ctx    context.Context // canceled when the term ends
+	leader *Leader
+	// inbox carries calls of the Leader's methods from other goroutines to the loop.
+	inbox chan func()
+	// warned is true if the loop has logged that the parent is unreachable, and has had no reply
+	// since.
+	warned bool
+	// refusal is the parent's reason for refusing this region, as it was last logged. It is "" once
+	// the parent accepts the region.
+	refusal string
 
-	// While the policies cannot be mirrored: why, when to try again, and the pause before that.
-	unmirrored            *string
+	// unmirrored says why the root's policies could not be copied. It is nil if the last attempt
+	// succeeded.
+	unmirrored *string
+	// mirrorAt is the earliest instant for the next attempt, and mirrorPause is the backoff after
+	// the next failure.
 	mirrorAt, mirrorPause clock.Millis
 }
 
-// inboxSize is for the entries of the log during one slow question. If it is full, draws are lost: who
-// waits for them asks again.
+// inboxSize leaves room for the log entries that are applied during one slow request. If the inbox
+// is full, demand is dropped. Requests that wait are retried, and report their demand again.
 const inboxSize = 1 << 13
 
-// Lead implements transport.Agent.
+// Lead implements transport.Agent. It runs a Leader until ctx ends.
 func (a *Agent) Lead(ctx context.Context, term uint64) {
 	t := &tenure{Agent: a, ctx: ctx, inbox: make(chan func(), inboxSize)}
 	t.leader = NewLeader(a.node.Cluster(), term, t, func() uint64 { return rand.Uint64() | 1 })
@@ -61,6 +70,7 @@ func (a *Agent) Lead(ctx context.Context, term uint64) {
 	}
 }
 
+// post has the loop call f, unless the inbox is full.
 func (t *tenure) post(f func()) {
 	select {
 	case t.inbox <- f:
@@ -68,12 +78,13 @@ func (t *tenure) post(f func()) {
 	}
 }
 
-// step makes one exchange, or waits until there may be a reason for one.
+// step sends one request to the parent, or waits until there may be a reason to send one.
 func (t *tenure) step() error {
 	for range len(t.inbox) {
 		(<-t.inbox)()
 	}
-	changed := t.node.Replica().Changed() // NB: before Next, so that no change of the local policies is missed
+	// NB: the channel is taken before Next, so that no change of the local policies is missed.
+	changed := t.node.Replica().Changed()
 	q, due, err := t.leader.Next()
 	if err != nil {
 		return err
@@ -91,6 +102,8 @@ func (t *tenure) step() error {
 	return nil
 }
 
+// exchange sends q, passes the outcome to the Leader, and copies the parent's policies if they have
+// changed.
 func (t *tenure) exchange(q *Question) error {
 	to, _ := t.peers.pick()
 	holder, result, err := t.ask(to, q)
@@ -115,21 +128,25 @@ func (t *tenure) exchange(q *Question) error {
 	return nil
 }
 
-// mirrored follows a try to mirror the policies. Exchanges go on between tries that fail.
+// mirrored records the outcome of an attempt to copy the policies. After a failure it backs off,
+// while other requests continue.
 func (t *tenure) mirrored(err error) {
 	if t.leader.Prompt(); err == nil {
 		t.unmirrored, t.mirrorPause = nil, 0
 		return
 	}
-	if t.mirrorPause == shortestBeat { // the first time the node may only be behind its leader
+	if t.mirrorPause == shortestBeat {
+		// The first failure is not logged, because the parent's node may only be behind its leader.
 		t.cfg.Log.Warn("this region does not have the newest policies of the root", "err", err)
 	}
 	t.unmirrored, t.mirrorAt, t.mirrorPause = new(err.Error()), t.Now()+t.mirrorPause, min(2*t.mirrorPause+shortestBeat, 10*longestBeat)
 }
 
+// ask sends q to one node of the parent. It returns the reply and the holder that the reply is
+// addressed to.
 func (t *tenure) ask(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) {
 	limit := 500*time.Millisecond + 3*cmp.Or(t.leader.RoundTrip(), 300*time.Millisecond) + time.Duration(len(q.Asks))*time.Millisecond
-	if t.warned { // the way may have become longer
+	if t.warned { // The round trip may have become longer.
 		limit = max(limit, time.Duration(patience)*time.Millisecond)
 	}
 	ctx, cancel := context.WithTimeout(t.ctx, limit)
@@ -146,6 +163,7 @@ func (t *tenure) ask(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) 
 	return holder, result, nil
 }
 
+// unanswered logs why q has failed, and passes the failure to the Leader.
 func (t *tenure) unanswered(to *peer, q *Question, err error) error {
 	if t.ctx.Err() != nil {
 		return nil
@@ -166,7 +184,7 @@ func (t *tenure) unanswered(to *peer, q *Question, err error) error {
 	if errors.Is(err, fsm.ErrRegion) {
 		if t.refusal != err.Error() {
 			t.refusal = err.Error()
-			level := slog.LevelWarn // a new region waits like this until it is added
+			level := slog.LevelWarn // A new region is refused until an operator adds it.
 			if errors.Is(err, fsm.ErrDestroyed) {
 				level = slog.LevelError
 			}
@@ -179,8 +197,8 @@ func (t *tenure) unanswered(to *peer, q *Question, err error) error {
 	return t.leader.Failed(q, err)
 }
 
-// farewell tells a parent that was recovered what this region has given out, see fsm.Recover. The parent
-// refuses each of these exchanges, and counts it.
+// farewell reports to a recovered parent how many credits this region has spent or leased; see
+// fsm.Recover. The parent refuses each of these requests, but counts its totals.
 func (t *tenure) farewell(to *peer, last *Question) {
 	if t.Commit(fsm.Unlink{Lost: fsm.LostAnchor}) != nil {
 		return
@@ -188,7 +206,8 @@ func (t *tenure) farewell(to *peer, last *Question) {
 	var asks []fsm.Ask
 	t.escrows(func(e *fsm.EscrowState) {
 		if a := e.Report(); e.Out > 0 && e.Granted > 0 {
-			a.Used = min(e.Out, e.Granted-e.Returned) // edges may spend it before they hear of this
+			// Edges may spend their leases before they learn of the recovery.
+			a.Used = min(e.Out, e.Granted-e.Returned)
 			asks = append(asks, a)
 		}
 	})
@@ -205,7 +224,8 @@ func (t *tenure) farewell(to *peer, last *Question) {
 	}
 }
 
-// escrows calls f for each escrow of the region, beside the log.
+// escrows calls f for each escrow of the region. It reads a frozen view, so it does not block the
+// log.
 func (t *tenure) escrows(f func(*fsm.EscrowState)) {
 	view := t.node.Replica().Freeze()
 	defer t.node.Replica().Release(view)
@@ -215,8 +235,8 @@ func (t *tenure) escrows(f func(*fsm.EscrowState)) {
 	})
 }
 
-// adopt has the leader look at the credits that earlier leaders have left, so that it gives back those that
-// nobody asks for.
+// adopt makes the Leader review the free credits that earlier leaders have left in escrow, so that
+// it returns those for which there is no demand.
 func (t *tenure) adopt() {
 	var held []fsm.Draw
 	t.escrows(func(e *fsm.EscrowState) {
@@ -231,7 +251,8 @@ func (t *tenure) adopt() {
 	}
 }
 
-// mirror gets the policies of the root. It leaves out those that this version cannot read.
+// mirror fetches the root's policies from the parent and commits them. It skips the policies that
+// this version cannot read.
 func (t *tenure) mirror(to *peer) error {
 	ctx, cancel := context.WithTimeout(t.ctx, 10*time.Second)
 	defer cancel()
@@ -258,7 +279,8 @@ func (t *tenure) mirror(to *peer) error {
 	return nil
 }
 
-// watch has the region ask as soon as the parent has news. Nothing depends on it but speed.
+// watch follows the parent's stream of notifications, and makes the Leader send a request as soon
+// as policies or shares have changed. It only reduces latency: heartbeats find the same changes.
 func (t *tenure) watch() {
 	for again := true; again; again = pause(t.ctx, 10*retryPause) {
 		who, _ := t.who()
