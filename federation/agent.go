@@ -34,16 +34,16 @@ type Config struct {
 // can decide, and it runs a Leader while the node is the region's Raft leader. It is safe for
 // concurrent use.
 type Agent struct {
-	cfg    Config
-	node   *transport.Node
-	peers  *peers
-	tenure atomic.Pointer[tenure] // nil while the node is not the leader
-	// problem says why the last request to the parent failed. It is nil if the request succeeded.
-	problem atomic.Pointer[string]
-	closing sync.Once
+	cfg   Config
+	node  *transport.Node
+	peers *peers
+	loop  atomic.Pointer[leaderLoop] // nil while the node is not the leader
+	// lastError says why the last request to the parent failed. It is nil if the request succeeded.
+	lastError atomic.Pointer[string]
+	closeOnce sync.Once
 
 	// These counters are described in Stats.
-	answered, failed, waits, returned, unanchored, forwarded atomic.Uint64
+	answered, failed, waits, returned, termsWithoutReply, forwarded atomic.Uint64
 }
 
 // Open starts connecting to the parent and registers the Agent with the node. Call it before the
@@ -63,7 +63,7 @@ func Open(node *transport.Node, cfg Config) (*Agent, error) {
 
 // Close closes the connections to the parent. A second call does nothing.
 func (a *Agent) Close() (err error) {
-	a.closing.Do(func() { err = a.peers.close() })
+	a.closeOnce.Do(func() { err = a.peers.close() })
 	return err
 }
 
@@ -74,15 +74,15 @@ func (a *Agent) Drawn(now clock.Millis, draws []fsm.Draw) {
 			a.waits.Add(1)
 		}
 	}
-	if t := a.tenure.Load(); t != nil {
-		t.post(func() { t.leader.Drawn(now, draws) })
+	if l := a.loop.Load(); l != nil {
+		l.post(func() { l.leader.Drawn(now, draws) })
 	}
 }
 
 // Await implements wire.Asker; see Leader.Await.
 func (a *Agent) Await(policy, key string) (time.Duration, error) {
-	if t := a.tenure.Load(); t != nil {
-		return t.leader.Await(policy, key)
+	if l := a.loop.Load(); l != nil {
+		return l.leader.Await(policy, key)
 	}
 	return retryPause, nil
 }
@@ -90,14 +90,14 @@ func (a *Agent) Await(policy, key string) (time.Duration, error) {
 // retryPause is the time between two attempts of a call.
 const retryPause = 20 * time.Millisecond
 
-// who returns the identity that the region sends to its parent, and whether the parent is
+// identity returns the identity that the region sends to its parent, and whether the parent is
 // unreachable.
-func (a *Agent) who() (w *tkcoordv1.Who, away bool) {
+func (a *Agent) identity() (w *tkcoordv1.Who, unreachable bool) {
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		p := m.Parent()
-		w, away = &tkcoordv1.Who{Region: a.node.Cluster(), ClusterId: m.ClusterID(), Generation: m.Generation(), ParentId: p.Owner}, p.Unreachable
+		w, unreachable = &tkcoordv1.Who{Region: a.node.Cluster(), ClusterId: m.ClusterID(), Generation: m.Generation(), ParentId: p.Owner}, p.Unreachable
 	})
-	return w, away
+	return w, unreachable
 }
 
 // Forward implements rpc.Parent. It sends a call to the parent, and retries at other nodes of the
@@ -106,8 +106,8 @@ func (a *Agent) who() (w *tkcoordv1.Who, away bool) {
 func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error) {
 	a.forwarded.Add(1)
 	for last := region.ErrParentUnreachable; ; {
-		who, away := a.who()
-		if away {
+		who, unreachable := a.identity()
+		if unreachable {
 			return nil, last
 		}
 		if to, ready := a.peers.pick(); ready {
@@ -115,28 +115,27 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 			res, err := to.Forward(ctx, req)
 			if err == nil && res.Nonce == req.Nonce && res.Reply != nil {
 				if len(res.Reply.Status) > 0 {
-					a.peers.failed(to) // the node may be partitioned from its leader
+					a.peers.markFailed(to) // the node may be partitioned from its leader
 				}
 				return res.Reply, nil
 			}
-			a.peers.failed(to)
+			a.peers.markFailed(to)
 			if reason.Of(err) == "" {
-				// An error with a reason means that the parent refused the call without executing
-				// it.
+				// An error with a reason means that the parent did not execute the call.
 				last = fmt.Errorf("%w: at the parent %s: %s", transport.ErrOutcomeUnknown, to.address, status.Convert(err).Message())
 				if !repeatable && ctx.Err() == nil {
 					return nil, last
 				}
 			}
 		}
-		if ctx.Err() != nil || !pause(ctx, retryPause) {
+		if ctx.Err() != nil || !sleep(ctx, retryPause) {
 			return nil, fmt.Errorf("%w: %w", last, ctx.Err())
 		}
 	}
 }
 
-// pause waits for d, and returns false if ctx ends first.
-func pause(ctx context.Context, d time.Duration) bool {
+// sleep waits for d, and returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-ctx.Done():
 		return false
@@ -148,7 +147,7 @@ func pause(ctx context.Context, d time.Duration) bool {
 // Describe implements rpc.Parent. It adds this node's view of the connection to s.
 func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 	s.Addresses, s.RoundTripMs = a.cfg.Addresses, a.Stats().RoundTrip.Milliseconds()
-	if p := a.problem.Load(); p != nil {
+	if p := a.lastError.Load(); p != nil {
 		s.Problem = *p
 	}
 }
@@ -171,9 +170,9 @@ type Stats struct {
 
 // Stats returns the current values of the counters.
 func (a *Agent) Stats() Stats {
-	s := Stats{a.answered.Load(), a.failed.Load(), a.waits.Load(), a.returned.Load(), a.unanchored.Load(), a.forwarded.Load(), 0}
-	if t := a.tenure.Load(); t != nil {
-		s.RoundTrip = t.leader.RoundTrip()
+	s := Stats{a.answered.Load(), a.failed.Load(), a.waits.Load(), a.returned.Load(), a.termsWithoutReply.Load(), a.forwarded.Load(), 0}
+	if l := a.loop.Load(); l != nil {
+		s.RoundTrip = l.leader.RoundTrip()
 	}
 	return s
 }

@@ -11,41 +11,43 @@ import (
 	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
-// An id identifies a budget or a concurrency limit.
-type id struct{ policy, key string }
+// A limitID identifies a budget or a concurrency limit.
+type limitID struct{ policy, key string }
 
 // A budget is what the leader remembers about the demand for one key. Its instants are on the
 // region's clock.
 type budget struct {
-	id
+	limitID
 	// lack is the number of credits that requests needed and did not get since the last review.
 	lack escrow.Credits
-	// waits is true if a request was told to wait for the parent since the last review.
-	waits bool
+	// waiting is true if a request was told to wait for the parent since the last review.
+	waiting bool
 
-	// lends is true if the newest demand came from a holder, and not from a check or a debit.
-	lends bool
-	// reported is true if the newest demand was a holder's report that needed no credits.
-	reported bool
-	// done is true if all holders have reported that their demand has ended. The region then keeps
-	// no credits.
-	done bool
+	// fromHolder is true if the newest demand came from a holder, and not from a check or a debit.
+	fromHolder bool
+	// reportOnly is true if the newest demand was a holder's report that needed no credits.
+	reportOnly bool
+	// demandEnded is true if all holders have reported that their demand has ended. The region then
+	// keeps no credits.
+	demandEnded bool
 
-	retry
+	retryState
 
-	// direct forecasts the demand of requests that wait for the region itself; see fsm.Draw.Cost.
+	// direct forecasts the demand of the checks and debits that the region decides, and of the
+	// requests that waited at its holders; see fsm.Draw.Cost.
 	direct forecast.Demand
-	// taken is the total cost of those requests after since.
-	taken escrow.Credits
+	// directCost is the total cost of those requests after trackedSince.
+	directCost escrow.Credits
 
-	// since is when the leader began to track the key, and drawnAt is when it last saw demand for
-	// the key. askedAt is when it last asked the parent about the key, and grantedAt is when the
-	// grant last grew. Before quietUntil, the leader asks for more credits only if a request waits.
-	since, drawnAt, askedAt, grantedAt, quietUntil clock.Millis
-	// told is the newest report of the region's totals to which the parent has replied.
-	told escrow.Report
-	// had is the total that had been granted when the newest ask was made.
-	had escrow.Credits
+	// trackedSince is when the leader began to track the key, and lastDemandAt is when it last saw
+	// demand for the key. askedAt is when it last asked the parent about the key, and grantedAt is
+	// when the grant last grew. Before quietUntil, the leader asks for more credits only if a
+	// request waits.
+	trackedSince, lastDemandAt, askedAt, grantedAt, quietUntil clock.Millis
+	// lastReport is the newest report of the region's totals to which the parent has replied.
+	lastReport escrow.Report
+	// grantedBefore is the total that had been granted when the newest lease request was made.
+	grantedBefore escrow.Credits
 
 	heapHandle deadline.Handle // the position in Leader.schedule
 }
@@ -54,40 +56,40 @@ const (
 	// maxBudgets bounds the number of keys that a leader tracks, at about 300 bytes each. Beyond
 	// the bound, it tracks only keys for which a request waits, up to twice as many.
 	maxBudgets = 1 << 20
-	// maxBytes bounds the size of the asks in one request. askBytes is the size of one ask without
-	// its policy name and key.
-	maxBytes, askBytes = 384 << 10, 96
+	// maxRequestBytes bounds the size of the lease requests in one request. askBytes is the size of
+	// one lease request without its policy name and key.
+	maxRequestBytes, askBytes = 384 << 10, 96
 )
 
 // budgetOf returns the budget with the given id, and creates it if necessary.
-func (l *Leader) budgetOf(x id, now clock.Millis) *budget {
+func (l *Leader) budgetOf(x limitID, now clock.Millis) *budget {
 	b := l.budgets[x]
 	if b == nil {
-		b = &budget{id: x, since: now, drawnAt: now}
+		b = &budget{limitID: x, trackedSince: now, lastDemandAt: now}
 		l.budgets[x] = b
 	}
 	return b
 }
 
-// drawn records demand for a budget, and schedules the budget for review.
-func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
-	x := id{d.Policy, d.Key}
+// recordBudgetDemand records demand for a budget, and schedules the budget for review.
+func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Draw) {
+	x := limitID{d.Policy, d.Key}
 	if len(l.budgets) >= maxBudgets && l.budgets[x] == nil && (!d.Waits || len(l.budgets) >= 2*maxBudgets) {
 		return
 	}
 	b := l.budgetOf(x, now)
 	if !b.busy {
-		b.busy, b.beganAt = true, now
+		b.busy, b.busySince = true, now
 	}
-	b.lends = d.Holder != 0
-	b.reported = b.lends && d.Lack == 0 && d.Cost == 0 && !d.Waits
-	b.done = b.done && b.reported
-	b.drawnAt, b.waits = now, b.waits || d.Waits
+	b.fromHolder = d.Holder != 0
+	b.reportOnly = b.fromHolder && d.Lack == 0 && d.Cost == 0 && !d.Waits
+	b.demandEnded = b.demandEnded && b.reportOnly
+	b.lastDemandAt, b.waiting = now, b.waiting || d.Waits
 	if now < b.retryAt { // Requests that wait are repeated until the retry, so only the largest need counts.
 		b.lack = max(0, b.lack-d.Lack)
 	}
-	b.lack, b.taken = min(b.lack+d.Lack, escrow.MaxCredits), min(b.taken+d.Cost, 1<<62)
-	if b.waits {
+	b.lack, b.directCost = min(b.lack+d.Lack, escrow.MaxCredits), min(b.directCost+d.Cost, 1<<62)
+	if b.waiting {
 		now = 0
 	}
 	l.scheduleBy(b, now)
@@ -95,56 +97,58 @@ func (l *Leader) drawn(now clock.Millis, d *fsm.Draw) {
 
 // dueBudgets removes the budgets that are due from the schedule, as many as fit into one request.
 func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
-	for bytes := 0; l.schedule.Due(now) && len(due) < fsm.MaxAsks && bytes < maxBytes; {
+	for bytes := 0; l.schedule.Due(now) && len(due) < fsm.MaxAsks && bytes < maxRequestBytes; {
 		_, b := l.schedule.Pop()
 		due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+askBytes
 	}
 	return due
 }
 
-// look returns the current view of a budget. ok is false if the region does not have its policy.
-func (l *Leader) look(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok bool) {
+// viewOf returns the current view of a budget. ok is false if the region does not have its policy.
+func (l *Leader) viewOf(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok bool) {
 	e := m.Escrow(b.policy, b.key)
 	if e.Limit == 0 {
 		return v, false
 	}
-	return b.look(e, now, l.root(m, now), l.trip), true
+	return b.look(e, now, l.estimateRootClock(m, now), l.avgRTT), true
 }
 
-// root estimates what the root's clock will show when a request that is sent now arrives.
-func (l *Leader) root(m *fsm.Machine, now clock.Millis) clock.Millis {
+// estimateRootClock estimates what the root's clock will show when a request that is sent now
+// arrives.
+func (l *Leader) estimateRootClock(m *fsm.Machine, now clock.Millis) clock.Millis {
 	p := m.Parent()
-	if at, anchored := p.Latest(l.term, now); anchored {
+	if at, ok := p.Latest(l.term, now); ok {
 		return at
 	}
 	return p.Earliest(now)
 }
 
-// surplus returns the command that gives up the credits that the region does not need. Nothing is
-// returned while the parent does not reply, because then no cluster could use those credits.
-func (l *Leader) surplus(m *fsm.Machine, due []*budget, now clock.Millis) (back fsm.GiveBack) {
-	if l.failing != 0 || l.heardAt == 0 {
+// surplusToReturn returns the command that gives up the credits that the region does not need.
+// Nothing is returned while the parent does not reply, because then no cluster could use those
+// credits.
+func (l *Leader) surplusToReturn(m *fsm.Machine, due []*budget, now clock.Millis) (back fsm.GiveBack) {
+	if l.failingSince != 0 || l.lastReplyAt == 0 {
 		return back
 	}
 	for _, b := range due {
-		if v, ok := l.look(m, b, now); ok && !v.ended && (!b.waits || v.Recalled) && v.spare > v.keep() {
+		if v, ok := l.viewOf(m, b, now); ok && !v.ended && (!b.waiting || v.Recalled) && v.spare > v.keep() {
 			back.Keeps = append(back.Keeps, fsm.Keep{Policy: b.policy, Key: b.key, Window: v.Window.Start, Credits: v.keep()})
 		}
 	}
 	return back
 }
 
-// addAsks reviews the due budgets. It adds an ask to q for each budget that needs one, and
-// schedules the next review of the others.
-func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
+// addLeaseRequests reviews the due budgets. It adds a lease request to q for each budget that needs
+// one, and schedules the next review of the others.
+func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Question, due []*budget) {
 	now := q.SentAt
 	for _, b := range due {
-		v, ok := l.look(m, b, now)
+		v, ok := l.viewOf(m, b, now)
 		if !ok {
-			delete(l.budgets, b.id)
+			delete(l.budgets, b.limitID)
 			continue
 		}
-		if early := v.Window.End + l.margin(m, now) - l.root(m, now); v.ended && early > 0 && v.Window.End != 0 {
+		if early := v.Window.End + l.rootClockMargin(m, now) - l.estimateRootClock(m, now); v.ended && early > 0 && v.Window.End != 0 {
 			l.scheduleBy(b, now+early) // An earlier request could be answered for the old window.
 			continue
 		}
@@ -153,59 +157,61 @@ func (l *Leader) addAsks(m *fsm.Machine, q *Question, due []*budget) {
 			continue
 		}
 		a, asks := v.ask()
-		if b.lack, b.waits = 0, false; asks {
-			q.Asks, b.had = append(q.Asks, a), v.Granted
-			b.askedAt, b.may = now, v.Federated && b.lends && a.Want > 0
+		if b.lack, b.waiting = 0, false; asks {
+			q.Asks, b.grantedBefore = append(q.Asks, a), v.Granted
+			b.askedAt, b.mayRetry = now, v.Federated && b.fromHolder && a.Want > 0
 		} else {
-			l.plan(&v)
+			l.scheduleReview(&v)
 		}
 	}
 }
 
-// margin returns by how many ms the root's clock may be behind the estimate of Leader.root. The
-// newest request may have been slower than the next one will be, and clocks drift.
-func (l *Leader) margin(m *fsm.Machine, now clock.Millis) clock.Millis {
-	age := min(now-m.Parent().SentAt, longestBeat)
-	return min(l.lastTrip-l.leastTrip, l.leastTrip/2) + m.Rates().Most(age) - age + clock.Resolution
+// rootClockMargin returns by how many ms the root's clock may be behind the estimate of
+// Leader.estimateRootClock. The newest request may have been slower than the next one will be, and
+// clocks drift.
+func (l *Leader) rootClockMargin(m *fsm.Machine, now clock.Millis) clock.Millis {
+	age := min(now-m.Parent().SentAt, maxHeartbeat)
+	return min(l.lastRTT-l.minRTT, l.minRTT/2) + m.Rates().Most(age) - age + clock.Resolution
 }
 
-// plan schedules the next review of a budget, or forgets the budget if it is idle.
-func (l *Leader) plan(v *view) {
+// scheduleReview schedules the next review of a budget, or forgets the budget if it is idle.
+func (l *Leader) scheduleReview(v *view) {
 	switch v.busy = v.rate > 0; {
 	case v.ended && v.rate >= hotRate && v.Out > 0:
 		l.scheduleBy(v.budget, max(v.quietUntil, v.now+v.grace()))
 	case !v.ended && v.retryAt != 0:
-		l.scheduleBy(v.budget, max(v.askedAt+longestRetries, v.now+returnTime))
-	case v.ended, v.rate == 0 && v.spare <= 0 && (v.taken == 0 || v.now > v.drawnAt+memory):
-		delete(l.budgets, v.id)
+		l.scheduleBy(v.budget, max(v.askedAt+maxRetryTime, v.now+returnTime))
+	case v.ended, v.rate == 0 && v.spare <= 0 && (v.directCost == 0 || v.now > v.lastDemandAt+memory):
+		delete(l.budgets, v.limitID)
 	case v.rate == 0:
-		l.scheduleBy(v.budget, min(max(v.drawnAt+v.rest/reviews, v.now+v.grace()), v.now+v.rest))
+		l.scheduleBy(v.budget, min(max(v.lastDemandAt+v.rest/reviews, v.now+v.grace()), v.now+v.rest))
 	default:
 		l.scheduleBy(v.budget, v.now+min(max(min(v.rest, horizon)/reviews, v.grace()/2), v.rest))
 	}
 }
 
-// answered updates a budget after the parent's answer to its ask has been committed.
-func (l *Leader) answered(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock.Millis) {
-	b := l.budgetOf(id{ask.Policy, ask.Key}, now)
+// recordLeaseResponse updates a budget after the parent's response to its lease request has been
+// committed.
+func (l *Leader) recordLeaseResponse(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock.Millis) {
+	b := l.budgetOf(limitID{ask.Policy, ask.Key}, now)
 	if a.Err != nil {
-		if b.quietUntil = now + refusedFor; errors.Is(a.Err, region.ErrPending) {
+		if b.quietUntil = now + refusalTTL; errors.Is(a.Err, region.ErrPending) {
 			// The parent is a region that is waiting for its own parent.
-			b.quietUntil = now + shortestBeat
+			b.quietUntil = now + minHeartbeat
 		}
 		l.scheduleBy(b, b.quietUntil)
-		l.refuse(b.id, a.Err, now)
+		l.recordRefusal(b.limitID, a.Err, now)
 		return
 	}
 	l.scheduleBy(b, now)
-	if b.told = (escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}); a.Window.Start != ask.Window {
-		b.had = 0
+	if b.lastReport = (escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}); a.Window.Start != ask.Window {
+		b.grantedBefore = 0
 	}
 	if a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution {
-		l.beat = max(min(l.beat, a.TTL/3), shortestBeat)
+		l.heartbeat = max(min(l.heartbeat, a.TTL/3), minHeartbeat)
 	}
-	v, ok := l.look(m, b, now)
-	if b.quietUntil = 0; a.Granted > b.had {
+	v, ok := l.viewOf(m, b, now)
+	if b.quietUntil = 0; a.Granted > b.grantedBefore {
 		b.grantedAt = now
 	}
 	switch {

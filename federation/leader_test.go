@@ -53,7 +53,7 @@ func TestWhatIsForwarded(t *testing.T) {
 	root.want("peek", err, fsm.ErrForward)
 }
 
-func TestNewLeaderLendsAfterOneQuestion(t *testing.T) {
+func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
 	us := newRoot(t, federated(1000, "1m", 0)).region("us")
 	us.call(check("api", 1, "a", "b"))
 	us.elect()
@@ -137,7 +137,7 @@ func TestGrantsEndBesideAReserve(t *testing.T) {
 	root.nextWindow(10 * minute)
 	us.call(check("api", 50, "k"))
 	us.deaf = true
-	us.leader.failing = us.Now() // so it gives nothing back
+	us.leader.failingSince = us.Now() // so it gives nothing back
 	root.pass(minute)
 	root.want("admitted", us.drain("api"), 10)
 }
@@ -281,7 +281,7 @@ func TestKeysThatTheRootRefuses(t *testing.T) {
 }
 
 // A proxy may answer anything.
-func TestAnswersThatAreNotBelieved(t *testing.T) {
+func TestInvalidRepliesAreRefused(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
 	us.do(check("api", 1, "k"))
@@ -353,7 +353,7 @@ func TestUsedUpBeforeACut(t *testing.T) {
 func TestOnlyFederatedPoliciesRetry(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0)+", plain: {strategy: fixedWindow, limit: 100, period: 1m}")
 	us := root.region("us")
-	for name, trips := range map[string]int{"plain": 1, "api": 1 + retries} {
+	for name, trips := range map[string]int{"plain": 1, "api": 1 + maxRetries} {
 		root.lend(name, 100)
 		us.asked = nil
 		us.lend(name, 1)

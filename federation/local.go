@@ -9,7 +9,8 @@ import (
 const reportInterval clock.Millis = 1000
 
 // A localReporter decides when a region sends the names of its local policies to its parent. The
-// parent stores them, so they are sent only at the start of a term or session, and when they change.
+// parent stores them, so they are sent only at the start of a term or session, and when they
+// change.
 type localReporter struct {
 	report *fsm.LocalReport // nil until the first call of pending
 	// version is the version of the region's policies when report was made.

@@ -8,24 +8,24 @@ import (
 )
 
 // Outdated reports whether the parent is replying and has newer policies than the region.
-func (l *Leader) Outdated() (is bool) {
-	l.log.Query(func(m *fsm.Machine) { is = l.failing == 0 && l.offered > m.Parent().MirroredVersion })
-	return is
+func (l *Leader) Outdated() (outdated bool) {
+	l.log.Query(func(m *fsm.Machine) { outdated = l.failingSince == 0 && l.parentVersion > m.Parent().MirroredVersion })
+	return outdated
 }
 
 // Mirror replaces the policies that the region has inherited with all, which must be valid. version
 // is the version of the parent's policies. A large change is split into several log entries.
 func (l *Leader) Mirror(version uint64, all []policy.Policy) error {
-	if version < l.offered {
-		return fmt.Errorf("the node of the parent has version %d of the policies, and its leader %d", version, l.offered)
+	if version < l.parentVersion {
+		return fmt.Errorf("the node of the parent has version %d of the policies, and its leader %d", version, l.parentVersion)
 	}
 	var have []fsm.PolicyStatus
 	l.log.Query(func(m *fsm.Machine) { _, have = m.Policies() })
 	var next fsm.Mirror
 	bytes := 0
-	for _, c := range changes(have, all) {
+	for _, c := range diffPolicies(have, all) {
 		size := len(fsm.Encode(c))
-		if bytes > 0 && bytes+size > maxBytes {
+		if bytes > 0 && bytes+size > maxRequestBytes {
 			if err := l.log.Commit(next); err != nil {
 				return err
 			}
@@ -33,13 +33,13 @@ func (l *Leader) Mirror(version uint64, all []policy.Policy) error {
 		}
 		next.Change.Put, next.Change.Delete, bytes = append(next.Change.Put, c.Put...), append(next.Change.Delete, c.Delete...), bytes+size
 	}
-	next.Version, l.beat = version, longestBeat
+	next.Version, l.heartbeat = version, maxHeartbeat
 	return l.log.Commit(next)
 }
 
-// changes returns the changes that turn the inherited policies in have into want, one change for
-// each policy that differs.
-func changes(have []fsm.PolicyStatus, want []policy.Policy) (all []fsm.Policies) {
+// diffPolicies returns the changes that turn the inherited policies in have into want, one change
+// for each policy that differs.
+func diffPolicies(have []fsm.PolicyStatus, want []policy.Policy) (all []fsm.Policies) {
 	missing := make(map[string]*policy.Policy, len(want))
 	for i := range want {
 		missing[want[i].Name] = &want[i]

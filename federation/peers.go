@@ -37,8 +37,8 @@ type peers struct {
 }
 
 const (
-	// maxLearnt bounds the number of learned peers. The oldest one is dropped first.
-	maxLearnt = 8
+	// maxLearned bounds the number of learned peers. The oldest one is dropped first.
+	maxLearned = 8
 	// maxPolicyBytes bounds the size of the response that contains all policies.
 	maxPolicyBytes = 256 << 20
 )
@@ -87,8 +87,8 @@ func (p *peers) pick() (to *peer, ready bool) {
 	return p.all[p.next], ready
 }
 
-// failed makes pick prefer another node than at.
-func (p *peers) failed(at *peer) {
+// markFailed makes pick prefer another node than at.
+func (p *peers) markFailed(at *peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.all[p.next] == at {
@@ -96,15 +96,15 @@ func (p *peers) failed(at *peer) {
 	}
 }
 
-// learn adds a node that a reply has named as the leader. This lets a region find a parent whose
-// configured nodes have all been replaced.
-func (p *peers) learn(address string) {
+// addLearned adds a node that a reply has named as the leader. This lets a region find a parent
+// whose configured nodes have all been replaced.
+func (p *peers) addLearned(address string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if slices.ContainsFunc(p.all, func(x *peer) bool { return x.address == address }) {
 		return
 	}
-	if len(p.all) == p.configured+maxLearnt {
+	if len(p.all) == p.configured+maxLearned {
 		_ = p.all[p.configured].conn.Close() // Close fails only if the connection is already closed.
 		p.all = slices.Delete(p.all, p.configured, p.configured+1)
 		p.next %= len(p.all)

@@ -57,17 +57,17 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 		v.expect = max(e.Expect, e.Expected)
 	}
 	// NB: nobody misses credits that were given back. If that ended done, the region would ask for them again.
-	idle := b.reported && b.lack == 0 && !b.waits && e.Expect == 0 && e.Unspent == 0 && e.Out > 0
-	if b.done = idle && (b.done || v.ended || v.missed()); b.done {
+	idle := b.reportOnly && b.lack == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Out > 0
+	if b.demandEnded = idle && (b.demandEnded || v.ended || v.missed()); b.demandEnded {
 		return v
 	}
-	if b.taken > 0 {
-		b.direct.Learn(nanos(now-b.since), int64(b.taken), nanos(min(v.length, memory)))
+	if b.directCost > 0 {
+		b.direct.Learn(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(v.length, memory)))
 	}
 	v.expect = min(max(v.expect, b.direct.Window(nanos(v.length))), escrow.MaxCredits)
 	rate := float64(v.expect) / float64(v.length)
 	// Edges come back when they have spent what they hold. If none does, the demand is gone.
-	if silence := now - b.drawnAt - v.grace(); float64(silence)*rate <= float64(e.Unspent)+2 && silence < horizon {
+	if silence := now - b.lastDemandAt - v.grace(); float64(silence)*rate <= float64(e.Unspent)+2 && silence < horizon {
 		v.rate = rate
 	}
 	return v
@@ -126,7 +126,7 @@ func (v *view) hold() escrow.Credits {
 // bursts reports whether demand has only just begun, at a speed that cannot last. It may end at any
 // moment. What the region holds then is missing elsewhere, until it has noticed that.
 func (v *view) bursts() bool {
-	age := v.now - v.since
+	age := v.now - v.trackedSince
 	if v.ended { // demand is back after a pause, and what edges expect is from before it
 		return v.grantedAt == 0 && v.expect >= v.Limit/2
 	}
@@ -145,10 +145,10 @@ func (v *view) missed() bool {
 }
 
 // stale reports whether the region should ask whether the credits that it holds have become scarce, or
-// what the parent has left after all, see awaitReturns.
+// what the parent has left after all, see deferDenials.
 func (v *view) stale() bool {
 	if v.retryAt != 0 {
-		return v.now-v.askedAt >= longestRetries
+		return v.now-v.askedAt >= maxRetryTime
 	}
 	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.HeardAt, v.askedAt) > max(min(v.length, horizon)/4, v.grace())
 }
@@ -157,9 +157,9 @@ func (v *view) stale() bool {
 // back and forth.
 func (v *view) keep() escrow.Credits {
 	switch {
-	case v.Recalled, v.done:
+	case v.Recalled, v.demandEnded:
 		return 0
-	case v.now < v.grantedAt+v.grace(), v.spare <= v.trifle() && v.now < v.drawnAt+v.rest/reviews:
+	case v.now < v.grantedAt+v.grace(), v.spare <= v.trifle() && v.now < v.lastDemandAt+v.rest/reviews:
 		return escrow.MaxCredits
 	}
 	mean, deviation, factor := v.ahead()
@@ -176,7 +176,7 @@ func (v *view) keep() escrow.Credits {
 // ask returns what to ask the parent. ok is false if there is nothing to say.
 func (v *view) ask() (a fsm.Ask, ok bool) {
 	a = v.Report()
-	told := v.told
+	told := v.lastReport
 	if told.Window != a.Window {
 		told = escrow.Report{}
 	}
@@ -187,7 +187,7 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 	stock := v.spare + v.usable()
 	more := need > 0 || v.lack+hold > stock
 	switch {
-	case v.waits && (v.ended || v.HeardAt <= v.drawnAt || need > 0 && v.ParentLeft > 0):
+	case v.waiting && (v.ended || v.HeardAt <= v.lastDemandAt || need > 0 && v.ParentLeft > 0):
 	case v.ended:
 		if v.rate < hotRate || v.Out == 0 || v.now < v.quietUntil {
 			return a, false

@@ -27,8 +27,8 @@ type Question struct {
 // sequence numbers of a new leader larger than all that its predecessors used.
 const termBits = 24
 
-// NewQuestion returns a request without asks from the region with the given name and state. Its
-// sequence number is larger than after.
+// NewQuestion returns an empty request from the region with the given name and state. Its sequence
+// number is larger than after.
 func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Millis) *Question {
 	p := m.Parent()
 	return &Question{Parent: p.Owner, Term: term, SentAt: now, RegionExchange: fsm.RegionExchange{
@@ -53,30 +53,31 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 	if len(r.Answers) != len(q.Asks) || len(r.Shares) != len(q.Uses) || root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {
 		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v", escrow.ErrNotAnswer, len(r.Answers), len(r.Shares), *root)
 	}
-	link := &fsm.Link{Term: q.Term, SentAt: q.SentAt, To: to, News: *r.News}
+	reply := &fsm.Link{Term: q.Term, SentAt: q.SentAt, To: to, News: *r.News}
 	if root.Latest != 0 {
-		if err := errors.Join(q.addGrants(link, r.Answers), q.addPortions(link, r.Shares)); err != nil {
+		if err := errors.Join(q.addGrants(reply, r.Answers), q.addShares(reply, r.Shares)); err != nil {
 			return nil, err
 		}
 	}
-	if err := link.Validate(); err != nil {
+	if err := reply.Validate(); err != nil {
 		return nil, fmt.Errorf("%w: %w", escrow.ErrNotAnswer, err)
 	}
-	return link, nil
+	return reply, nil
 }
 
-// addGrants validates the parent's answers to the asks, and adds them to the command as grants.
-func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
+// addGrants validates the parent's responses to the lease requests, and adds them to the command as
+// grants.
+func (q *Question) addGrants(reply *fsm.Link, answers []fsm.Answer) error {
 	for i := range answers {
 		ask, a := &q.Asks[i], &answers[i]
-		told := escrow.Answer{Window: a.Window, Now: max(link.Root.Latest, a.Clock), Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+		response := escrow.Answer{Window: a.Window, Now: max(reply.Root.Latest, a.Clock), Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
 		switch {
 		case errors.Is(a.Err, escrow.ErrOverspent), errors.Is(a.Err, escrow.ErrBackwards), errors.Is(a.Err, fsm.ErrFutureWindow):
 			return fmt.Errorf("%w: policy %q: %w", ErrDisagree, ask.Policy, a.Err)
 		case a.Err != nil:
 			continue
-		case !told.Possible(escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}):
-			return fmt.Errorf("%w: %+v is impossible for a budget", escrow.ErrNotAnswer, told)
+		case !response.Possible(escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}):
+			return fmt.Errorf("%w: %+v is impossible for a budget", escrow.ErrNotAnswer, response)
 		}
 		g := region.Grant{
 			Policy: ask.Policy, Key: ask.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
@@ -85,25 +86,25 @@ func (q *Question) addGrants(link *fsm.Link, answers []fsm.Answer) error {
 		if a.Retry > 0 { // The need was not met, so any credits that are left are for other tenants.
 			g.ParentLeft = 0
 		}
-		link.Grants = append(link.Grants, g)
+		reply.Grants = append(reply.Grants, g)
 	}
 	return nil
 }
 
-// addPortions validates the parent's answers to the concurrency reports, and adds them to the
+// addShares validates the parent's responses to the concurrency reports, and adds them to the
 // command as shares.
-func (q *Question) addPortions(link *fsm.Link, shares []fsm.UseAnswer) error {
+func (q *Question) addShares(reply *fsm.Link, shares []fsm.UseAnswer) error {
 	for i := range shares {
 		switch u, s := &q.Uses[i], &shares[i]; {
 		case s.Err != nil || u.Leave:
-		case s.Holder != link.To.Session || s.Generation < max(1, u.Applied) || s.Share.Share > concurrency.MaxMaxLimit:
+		case s.Holder != reply.To.Session || s.Generation < max(1, u.Applied) || s.Share.Share > concurrency.MaxMaxLimit:
 			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrNotAnswer, s.Share)
 		default:
 			p := fsm.Portion{Policy: u.Policy, Key: u.Key, Share: s.Share}
 			// These sums come from the reports of other holders, which must not invalidate the
 			// reply.
 			p.Others, p.Holders = min(p.Others, share.MaxShare), min(p.Holders, share.MaxShare)
-			link.Portions = append(link.Portions, p)
+			reply.Portions = append(reply.Portions, p)
 		}
 	}
 	return nil

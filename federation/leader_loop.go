@@ -1,0 +1,321 @@
+package federation
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+)
+
+// A leaderLoop runs the Leader of one Raft term: it sends the Leader's requests over gRPC, and
+// implements Log on the node.
+type leaderLoop struct {
+	*Agent
+	ctx    context.Context // canceled when the term ends
+	leader *Leader
+	// inbox carries calls of the Leader's methods from other goroutines to the loop.
+	inbox chan func()
+	// warnedUnreachable is true if the loop has logged that the parent is unreachable, and has had
+	// no reply since.
+	warnedUnreachable bool
+	// refusal is the parent's reason for refusing this region, as it was last logged. It is "" once
+	// the parent accepts the region.
+	refusal string
+
+	// mirrorError says why the root's policies could not be copied. It is nil if the last attempt
+	// succeeded.
+	mirrorError *string
+	// mirrorAt is the earliest instant for the next attempt, and mirrorPause is the backoff after
+	// the next failure.
+	mirrorAt, mirrorPause clock.Millis
+}
+
+// inboxSize leaves room for the log entries that are applied during one slow request. If the inbox
+// is full, demand is dropped. Requests that wait are retried, and report their demand again.
+const inboxSize = 1 << 13
+
+// Lead implements transport.Agent. It runs a Leader until ctx ends.
+func (a *Agent) Lead(ctx context.Context, term uint64) {
+	l := &leaderLoop{Agent: a, ctx: ctx, inbox: make(chan func(), inboxSize)}
+	l.leader = NewLeader(a.node.Cluster(), term, l, func() uint64 { return rand.Uint64() | 1 })
+	a.loop.Store(l)
+	var helpers sync.WaitGroup
+	helpers.Go(l.watchParent)
+	helpers.Go(l.adoptEscrows)
+	for ctx.Err() == nil {
+		if err := l.step(); err != nil && sleep(ctx, 10*retryPause) {
+			l.lastError.Store(new(err.Error()))
+			l.cfg.Log.Debug("the link to the parent is held up", "err", err)
+		}
+	}
+	a.loop.Store(nil)
+	if helpers.Wait(); l.leader.lastReplyAt == 0 {
+		a.termsWithoutReply.Add(1)
+	}
+}
+
+// post has the loop call f, unless the inbox is full.
+func (l *leaderLoop) post(f func()) {
+	select {
+	case l.inbox <- f:
+	default:
+	}
+}
+
+// step sends one request to the parent, or waits until there may be a reason to send one.
+func (l *leaderLoop) step() error {
+	for range len(l.inbox) {
+		(<-l.inbox)()
+	}
+	// NB: the channel is taken before Next, so that no change of the local policies is missed.
+	changed := l.node.Replica().Changed()
+	q, due, err := l.leader.Next()
+	if err != nil {
+		return err
+	}
+	if q != nil {
+		return l.exchange(q)
+	}
+	select {
+	case <-l.ctx.Done():
+	case <-time.After(time.Duration(due-l.Now()) * time.Millisecond):
+	case <-changed:
+	case f := <-l.inbox:
+		f()
+	}
+	return nil
+}
+
+// exchange sends q, passes the outcome to the Leader, and copies the parent's policies if they have
+// changed.
+func (l *leaderLoop) exchange(q *Question) error {
+	to, _ := l.peers.pick()
+	holder, result, err := l.send(to, q)
+	if err == nil {
+		err = l.leader.Heard(q, holder, result)
+	}
+	if err != nil {
+		return l.handleFailure(to, q, err)
+	}
+	l.answered.Add(1)
+	if l.refusal != "" {
+		l.refusal = ""
+		l.cfg.Log.Info("the parent has accepted this cluster as a region")
+	}
+	if l.lastError.Store(l.mirrorError); l.warnedUnreachable {
+		l.warnedUnreachable = false
+		l.cfg.Log.Info("the parent answers again")
+	}
+	if l.Now() >= l.mirrorAt && l.leader.Outdated() {
+		l.recordMirrorResult(l.mirrorPolicies(to))
+	}
+	return nil
+}
+
+// recordMirrorResult records the outcome of an attempt to copy the policies. After a failure it
+// backs off, while other requests continue.
+func (l *leaderLoop) recordMirrorResult(err error) {
+	if l.leader.Prompt(); err == nil {
+		l.mirrorError, l.mirrorPause = nil, 0
+		return
+	}
+	if l.mirrorPause == minHeartbeat {
+		// The first failure is not logged, because the parent's node may only be behind its leader.
+		l.cfg.Log.Warn("this region does not have the newest policies of the root", "err", err)
+	}
+	l.mirrorError, l.mirrorAt, l.mirrorPause = new(err.Error()), l.Now()+l.mirrorPause, min(2*l.mirrorPause+minHeartbeat, 10*maxHeartbeat)
+}
+
+// send sends q to one node of the parent. It returns the reply and the holder that the reply is
+// addressed to.
+func (l *leaderLoop) send(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) {
+	timeout := 500*time.Millisecond + 3*cmp.Or(l.leader.RoundTrip(), 300*time.Millisecond) + time.Duration(len(q.Asks))*time.Millisecond
+	if l.warnedUnreachable { // The round trip may have become longer.
+		timeout = max(timeout, time.Duration(unreachableAfter)*time.Millisecond)
+	}
+	ctx, cancel := context.WithTimeout(l.ctx, timeout)
+	defer cancel()
+	var header metadata.MD
+	res, err := to.Exchange(ctx, wire.RegionExchangeRequest(&q.RegionExchange, q.Parent), grpc.Header(&header))
+	if err != nil {
+		return escrow.Holder{}, nil, wire.RegionExchangeError(err)
+	}
+	holder, result := wire.RegionExchangeResult(res)
+	if at := header.Get(reason.LeaderHeader); len(at) > 0 && holder.Owner == q.Parent {
+		l.peers.addLearned(at[0])
+	}
+	return holder, result, nil
+}
+
+// handleFailure logs why q has failed, and passes the failure to the Leader.
+func (l *leaderLoop) handleFailure(to *peer, q *Question, err error) error {
+	if l.ctx.Err() != nil {
+		return nil
+	}
+	problem := fmt.Sprintf("%s: %s", to.address, status.Convert(err).Message())
+	if reason.Of(err) == reason.OtherCluster {
+		problem += "; correct --parent or, if the old parent is gone for good, run here: tkcoord region leave"
+	}
+	l.failed.Add(1)
+	l.lastError.Store(&problem)
+	l.peers.markFailed(to)
+	if g, ok := errors.AsType[*fsm.GenerationError](err); ok && g.Learns {
+		l.cfg.Log.Warn("the parent was recovered: starting over as a new holder", "generation", g.Current)
+		l.sendFinalReport(to, q)
+	} else if errors.Is(err, fsm.ErrSession) || errors.Is(err, ErrDisagree) {
+		l.cfg.Log.Warn("starting over as a new holder of the parent", "err", err)
+	}
+	if errors.Is(err, fsm.ErrRegion) {
+		if l.refusal != err.Error() {
+			l.refusal = err.Error()
+			level := slog.LevelWarn // A new region is refused until an operator adds it.
+			if errors.Is(err, fsm.ErrDestroyed) {
+				level = slog.LevelError
+			}
+			l.cfg.Log.Log(l.ctx, level, "the parent refuses this cluster as a region", "err", problem)
+		}
+	} else if since := l.leader.failingSince; since != 0 && l.Now()-since >= unreachableAfter && !l.warnedUnreachable {
+		l.warnedUnreachable = true
+		l.cfg.Log.Warn("the parent is away: this region lends what it holds, and then only reserves", "err", problem)
+	}
+	return l.leader.Failed(q, err)
+}
+
+// sendFinalReport reports to a recovered parent how many credits this region has spent or leased;
+// see fsm.Recover. The parent refuses each of these requests, but counts its totals.
+func (l *leaderLoop) sendFinalReport(to *peer, last *Question) {
+	if l.Commit(fsm.Unlink{Lost: fsm.LostAnchor}) != nil {
+		return
+	}
+	var asks []fsm.Ask
+	l.forEachEscrow(func(e *fsm.EscrowState) {
+		if a := e.Report(); e.Out > 0 && e.Granted > 0 {
+			// Edges may spend their leases before they learn of the recovery.
+			a.Used = min(e.Out, e.Granted-e.Returned)
+			asks = append(asks, a)
+		}
+	})
+	for len(asks) > 0 {
+		q, n := *last, 0
+		for bytes := 0; n < min(len(asks), fsm.MaxAsks) && bytes < maxRequestBytes; n++ {
+			bytes += len(asks[n].Policy) + len(asks[n].Key) + askBytes
+		}
+		q.Asks, q.Uses, asks = asks[:n], nil, asks[n:]
+		if _, _, err := l.send(to, &q); !errors.Is(err, fsm.ErrGeneration) {
+			l.cfg.Log.Warn("the parent was not told all that this region has used", "keys", n+len(asks), "err", err)
+			return
+		}
+	}
+}
+
+// forEachEscrow calls f for each escrow of the region. It reads a frozen view, so it does not block
+// the log.
+func (l *leaderLoop) forEachEscrow(f func(*fsm.EscrowState)) {
+	view := l.node.Replica().Freeze()
+	defer l.node.Replica().Release(view)
+	view.Escrows(func(e fsm.EscrowState) bool {
+		f(&e)
+		return l.ctx.Err() == nil
+	})
+}
+
+// adoptEscrows makes the Leader review the free credits that earlier leaders have left in escrow,
+// so that it returns those for which there is no demand.
+func (l *leaderLoop) adoptEscrows() {
+	var held []fsm.Draw
+	l.forEachEscrow(func(e *fsm.EscrowState) {
+		if e.Granted > e.Out && len(held) < maxBudgets {
+			held = append(held, fsm.Draw{Policy: e.Policy, Key: e.Key})
+		}
+	})
+	for some := range slices.Chunk(held, fsm.MaxAsks) {
+		if sleep(l.ctx, retryPause) {
+			l.Drawn(l.Now(), some)
+		}
+	}
+}
+
+// mirrorPolicies fetches the root's policies from the parent and commits them. It skips the
+// policies that this version cannot read.
+func (l *leaderLoop) mirrorPolicies(to *peer) error {
+	ctx, cancel := context.WithTimeout(l.ctx, 10*time.Second)
+	defer cancel()
+	who, _ := l.identity()
+	res, err := to.Policies(ctx, &tkcoordv1.RegionPoliciesRequest{Who: who})
+	if err == nil && res.ClusterId != who.ParentId {
+		err = escrow.ErrOtherOwner
+	}
+	var all []policy.Policy
+	for _, w := range res.GetPolicies() {
+		p, invalid := wire.PolicyFromProto(w)
+		if invalid = cmp.Or(invalid, p.Validate()); invalid != nil {
+			l.cfg.Log.Error("this version cannot read a policy of the root, so it is unknown here: upgrade this region", "policy", w.GetName(), "err", invalid)
+			continue
+		}
+		all = append(all, p)
+	}
+	if err == nil {
+		err = l.leader.Mirror(res.Version, all)
+	}
+	if err != nil {
+		return fmt.Errorf("policies of %s: %w", to.address, err)
+	}
+	return nil
+}
+
+// watchParent follows the parent's stream of notifications, and makes the Leader send a request as
+// soon as policies or shares have changed. It only reduces latency: heartbeats find the same
+// changes.
+func (l *leaderLoop) watchParent() {
+	for again := true; again; again = sleep(l.ctx, 10*retryPause) {
+		who, _ := l.identity()
+		to, ready := l.peers.pick()
+		if !ready || who.ParentId == "" {
+			continue
+		}
+		stream, err := to.Watch(l.ctx, &tkcoordv1.RegionWatchRequest{Who: who})
+		for err == nil {
+			var res *tkcoordv1.RegionWatchResponse
+			res, err = stream.Recv()
+			l.post(func() {
+				if res.GetNews().GetPolicyVersion() > l.leader.parentVersion {
+					l.leader.Prompt()
+				}
+				for _, s := range res.GetNews().GetShares() {
+					l.leader.Pushed(s.Policy, s.Key)
+				}
+			})
+		}
+	}
+}
+
+// Query implements Log.
+func (l *leaderLoop) Query(f func(*fsm.Machine)) { l.node.Replica().Query(f) }
+
+// Now implements Log.
+func (l *leaderLoop) Now() clock.Millis { return l.node.ClusterTime() }
+
+// Commit implements Log.
+func (l *leaderLoop) Commit(c fsm.Command) error {
+	applied, err := l.node.Propose(l.ctx, c)
+	if back, ok := c.(fsm.GiveBack); ok && err == nil {
+		l.returned.Add(uint64(len(back.Keeps)))
+	}
+	return cmp.Or(err, applied.Err)
+}
