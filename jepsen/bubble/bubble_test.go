@@ -47,7 +47,7 @@ func soak(t *testing.T, n int) {
 		if testing.Verbose() {
 			fmt.Fprintln(os.Stderr, "seed", seed) // also if it panics
 		}
-		c := inBubble(t, seed)
+		c := inBubble(t, seed, (*cluster).run)
 		all.add(c.stats)
 		for _, v := range c.violations {
 			t.Errorf("seed %d: %s", seed, v)
@@ -67,7 +67,7 @@ func soak(t *testing.T, n int) {
 }
 
 // inBubble lives one seed. Files of a node are few and small: its names.
-func inBubble(t *testing.T, seed uint64) (c *cluster) {
+func inBubble(t *testing.T, seed uint64, run func(*cluster)) (c *cluster) {
 	t.Helper()
 	dir := t.TempDir()
 	var name string
@@ -87,7 +87,7 @@ func inBubble(t *testing.T, seed uint64) (c *cluster) {
 			defer f.Close()
 			c.lines.to = f
 		}
-		c.run()
+		run(c)
 		time.Sleep(time.Minute) // what only waits for its time to end, ends
 	})
 	return c

@@ -4,8 +4,9 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"time"
+
+	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -13,7 +14,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/traffic"
-	"google.golang.org/grpc"
 )
 
 // A client is one machine with an edge. Its edges come and go under one name,
@@ -42,7 +42,7 @@ func (k *client) once(ctx context.Context, life int) {
 	cfg := edge.DefaultConfig()
 	cfg.EdgeID = fmt.Sprintf("e%d", k.i)
 	for i := range members {
-		cfg.Addresses = append(cfg.Addresses, net.JoinHostPort(memberIP((i+k.i)%members), grpcPort))
+		cfg.Addresses = append(cfg.Addresses, k.c.members[(i+k.i)%members].address(grpcPort))
 	}
 	r := &record{}
 	w, err := history.NewWriter(r, history.Head{Client: fmt.Sprintf("%s/%d", cfg.EdgeID, life), Role: history.RoleEdge, Edge: cfg.EdgeID}, k.c.time)

@@ -7,7 +7,6 @@ import (
 	"io"
 	"log/slog"
 	"math/rand/v2"
-	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -34,6 +33,9 @@ func (c *cluster) names() (all []string) {
 // A cluster is one run: members, clients, the network, and the records from
 // which it is judged.
 type cluster struct {
+	name    string
+	subnet  int      // The members are at 10.0.subnet.*, and their clients in the next subnet.
+	parent  *cluster // parent is nil unless the cluster is a region.
 	dir     string
 	swarm   swarm
 	net     *memnet.Network
@@ -60,6 +62,7 @@ type cluster struct {
 	digests    map[uint64]raftlog.Seen
 
 	// Of the goroutine that runs the cluster:
+	closers  []io.Closer // shutDown closes these clients.
 	phases   check.Phases
 	compared *check.Digests // by the cluster itself, at the end
 }
@@ -100,7 +103,10 @@ func (s stats) String() string {
 
 func newCluster(dir string, seed uint64) *cluster {
 	rnd := rand.New(rand.NewPCG(seed, 1))
-	c := &cluster{dir: dir, swarm: drawSwarm(rnd), rnd: rnd, began: time.Now(), lines: &lines{to: io.Discard}, digests: make(map[uint64]raftlog.Seen)}
+	c := &cluster{
+		name: "bubble", dir: dir, swarm: drawSwarm(rnd), rnd: rnd, began: time.Now(),
+		lines: &lines{to: io.Discard}, digests: make(map[uint64]raftlog.Seen),
+	}
 	c.stats.Seeds = 1
 	c.log = slog.New(slog.NewTextHandler(c.lines, &slog.HandlerOptions{ReplaceAttr: c.sinceBegin}))
 	c.net = memnet.New(memnet.Config{Latency: c.swarm.base, Jitter: c.swarm.jitter, Loss: c.swarm.loss, Seed: seed})
@@ -212,24 +218,38 @@ func (c *cluster) run() {
 	c.settle()
 	cancel()
 	watching.Wait()
-	c.over.Store(true)
-	for _, m := range c.members {
-		c.do(m.stop)
-	}
-	c.tasks.Wait()
-	c.procs.Wait()
+	c.shutDown()
 	c.stats.Simulated, c.phases.End = time.Since(c.began), c.time()
 	if c.applied() > 0 {
 		c.judge()
 	}
 }
 
+// boot starts the members, bootstraps the cluster and waits until it serves.
+func (c *cluster) boot() {
+	for _, m := range c.members {
+		m.start()
+	}
+	c.found(context.Background())
+	c.calm(nil)
+}
+
+// shutDown closes the clients, stops all members and waits for the faults that are still active.
+func (c *cluster) shutDown() {
+	for _, client := range c.closers {
+		_ = client.Close() // Credits that cannot be returned only stay granted.
+	}
+	c.over.Store(true)
+	for _, m := range c.members {
+		c.do(m.stop)
+	}
+	c.tasks.Wait()
+	c.procs.Wait()
+}
+
 // found makes one cluster of all members.
 func (c *cluster) found(ctx context.Context) {
-	f := transport.Founding{Settings: c.swarm.settings, Policies: c.swarm.policies}
-	for _, m := range c.members {
-		f.Nodes = append(f.Nodes, net.JoinHostPort(m.ip, grpcPort))
-	}
+	f := transport.Founding{Settings: c.swarm.settings, Policies: c.swarm.policies, Nodes: c.addresses(grpcPort)}
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	for {

@@ -1,6 +1,6 @@
 // Package bubble runs whole clusters, the real ones, on virtual time: three
-// nodes with their raft, gossip and doors, and edges with the SDK, inside a
-// bubble of testing/synctest. Only the network and the disks below them are
+// nodes of package server, and edges with the SDK, inside a bubble of
+// testing/synctest. Only the network and the disks below them are
 // models. It is all tests; docs/simulation.md says what is real, what is checked
 // and how to run it.
 //

@@ -11,6 +11,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/server"
@@ -56,14 +59,12 @@ const (
 )
 
 func (c *cluster) newMember(i int) *member {
-	m := &member{c: c, id: fmt.Sprintf("n%d", i), ip: memberIP(i), mono: c.newOscillator()}
+	m := &member{c: c, id: fmt.Sprintf("n%d", i), ip: fmt.Sprintf("10.0.%d.%d", c.subnet, i+1), mono: c.newOscillator()}
 	m.dir = filepath.Join(c.dir, m.id)
 	m.wall.Store(c.draw(100) - 50)
 	m.disk = newDisk(m.pace)
 	return m
 }
-
-func memberIP(i int) string { return fmt.Sprintf("10.0.0.%d", i+1) }
 
 func (m *member) address(port string) string { return net.JoinHostPort(m.ip, port) }
 
@@ -137,13 +138,17 @@ func (p *process) config() server.Config {
 	cfg := server.DefaultConfig()
 	cfg.Node, cfg.Network = p.nodeConfig(), p.host
 	cfg.GRPCAddress, cfg.RaftAddress, cfg.Envoy.Address = p.m.address(grpcPort), p.m.address(raftPort), p.m.address(envoyPort)
+	if parent := p.m.c.parent; parent != nil {
+		cfg.Parent.Addresses = parent.addresses(grpcPort)
+		cfg.Parent.Options = []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
+	}
 	return cfg
 }
 
 func (p *process) nodeConfig() transport.NodeConfig {
 	m, s := p.m, &p.m.c.swarm
 	cfg := transport.DefaultNodeConfig()
-	cfg.ID, cfg.Cluster, cfg.DataDir, cfg.Version = m.id, "bubble", m.dir, "test"
+	cfg.ID, cfg.Cluster, cfg.DataDir, cfg.Version = m.id, m.c.name, m.dir, "test"
 	cfg.OpenDisk = p.disk.open
 	cfg.Gossip.Bind, cfg.Gossip.Join = m.address(gossipPort), m.c.addresses(gossipPort)
 	cfg.Heartbeat, cfg.Tick, cfg.DigestEvery, cfg.DeadAfter = s.heartbeat, s.tick, s.digestEvery, 24*time.Hour

@@ -13,7 +13,7 @@ const patient = 60
 //	go test -tags bugs -ldflags "-X github.com/tkcoord/tkcoord/internal/bug.planted=ack-early" ./jepsen/bubble -run Planted -v
 func TestPlanted(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+patient; seed++ {
-		if c := inBubble(t, seed); len(c.violations) > 0 {
+		if c := inBubble(t, seed, (*cluster).run); len(c.violations) > 0 {
 			t.Logf("found by seed %d: %s", seed, c.violations[0])
 			return
 		}
