@@ -2,113 +2,141 @@ package traffic
 
 import (
 	"context"
-	"math/rand/v2"
+	"errors"
+	"io"
 	"net"
-	"sync"
+	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/raft"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/jepsen/raftlog"
-	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/memnet"
+	"github.com/tkcoord/tkcoord/jepsen/raftlog"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// A lone coordinator: the real state machine behind the real doors, with a log
-// in memory.
-type lone struct {
-	tkcoordv1.UnimplementedEdgeServer
-	tkcoordv1.UnimplementedAdminServer
-
-	mu      sync.Mutex // guards the rest
-	machine *fsm.Machine
-	log     raftlog.Log
-	random  *rand.Rand
-	losing  bool // a tenth of the replies is lost
+// A lossyNode is a cluster of one real node behind a proxy that loses every tenth response.
+type lossyNode struct {
+	address   string // address is the proxy's, on loopback.
+	server    *server.Server
+	log       memoryLog
+	conn      *grpc.ClientConn // conn leads from the proxy to the node.
+	responses atomic.Int64
 }
 
-func (l *lone) entry(cmd fsm.Command) (fsm.Result, fsm.Outcome, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	var b fsm.Batch
-	b.Add(cmd)
-	index := uint64(len(l.log.Entries) + 1)
-	data := b.Seal(clock.Millis(time.Now().UnixMilli()), 1)
-	out, err := l.machine.Apply(index, data, true)
-	if err != nil {
-		return fsm.Result{}, out, err
-	}
-	l.log.Entries = append(l.log.Entries, raftlog.Entry{Index: index, Term: 1, Type: raft.LogCommand, Wall: time.Now().UnixNano(), Data: data})
-	l.log.Committed = index
-	if l.losing && l.random.IntN(10) == 0 {
-		return fsm.Result{}, out, status.Error(codes.Unknown, "the reply was lost")
-	}
-	return out.Results[0], out, nil
-}
+type memoryLog struct{ *raft.InmemStore }
 
-func (l *lone) Exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-	cmd, err := wire.ExchangeCommand(req, wire.Cluster{})
-	if err != nil {
-		return nil, err
-	}
-	r, out, err := l.entry(cmd)
-	if err == nil {
-		err = r.Err
-	}
-	if err != nil {
-		return nil, err
-	}
-	return wire.ExchangeResponse(req, wire.Applied{Result: &r, Index: out.Index, Now: out.Now}, wire.Cluster{ID: "lone"}), nil
-}
+func (memoryLog) Close() error { return nil }
 
-func (l *lone) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
-	cmd := fsm.Policies{Delete: req.Delete}
-	for _, p := range req.Put {
-		q, err := wire.PolicyFromProto(p)
-		if err != nil {
-			return nil, err
-		}
-		cmd.Put = append(cmd.Put, q)
-	}
-	r, _, err := l.entry(cmd)
-	if err == nil {
-		err = r.Err
-	}
-	return &tkcoordv1.ApplyPoliciesResponse{Version: r.Version}, err
-}
-
-// serve starts the coordinator with policies and returns its address.
-func (l *lone) serve(t *testing.T, policies []policy.Policy) string {
+// startLossyNode starts a node with the given policies, and stops it when the test ends.
+func startLossyNode(t *testing.T, policies []policy.Policy) *lossyNode {
 	t.Helper()
-	l.machine, l.random = fsm.New(), rand.New(rand.NewPCG(1, 1))
-	for _, c := range []fsm.Command{fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings()}, fsm.Policies{Put: policies}} {
-		if _, _, err := l.entry(c); err != nil {
-			t.Fatal(err)
-		}
-	}
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := grpc.NewServer()
-	tkcoordv1.RegisterEdgeServer(s, l)
-	tkcoordv1.RegisterAdminServer(s, l)
-	throttlekitv1.RegisterRateLimiterServer(s, lonePublic{l: l})
-	throttlekitv1.RegisterFleetServer(s, loneFleet{l: l})
-	served := make(chan error, 1)
-	go func() { served <- s.Serve(listener) }()
+	n := &lossyNode{address: listener.Addr().String(), log: memoryLog{raft.NewInmemStore()}}
+
+	// In its in-memory network the node has the address that the proxy has in the real one. Clients
+	// that follow the leader's advertised address therefore still go through the proxy.
+	host := memnet.New(memnet.Config{}).NewHost("127.0.0.1")
+	cfg := server.DefaultConfig()
+	cfg.Network, cfg.GRPCAddress, cfg.RaftAddress, cfg.Node.Gossip.Bind = host, n.address, "127.0.0.1:1", "127.0.0.1:2"
+	cfg.Node.ID, cfg.Node.DataDir = "n1", t.TempDir()
+	cfg.Node.OpenDisk = func(store.Config) (store.Disk, error) {
+		return store.Disk{Log: n.log, Snapshots: raft.NewInmemSnapshotStore()}, nil
+	}
+	cfg.Node.Fatal = func(err error) { t.Errorf("the node failed: %v", err) }
+	if n.server, err = server.Open(cfg); err != nil {
+		t.Fatal(err)
+	}
+	n.conn, err = grpc.NewClient("passthrough:///"+n.address,
+		grpc.WithContextDialer(host.Dial), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	proxy := grpc.NewServer(grpc.UnknownServiceHandler(n.forward))
+	ended := make(chan error, 2)
+	go func() { ended <- n.server.Run(context.Background()) }()
+	go func() { ended <- proxy.Serve(listener) }()
 	t.Cleanup(func() {
-		s.Stop()
-		if err := <-served; err != nil {
+		proxy.Stop()
+		n.server.Kill()
+		if err := errors.Join(n.conn.Close(), <-ended, <-ended, n.server.Close()); err != nil {
 			t.Error(err)
 		}
 	})
-	return listener.Addr().String()
+
+	bootstrap := transport.Founding{Nodes: []string{n.address}, Settings: fsm.DefaultSettings(), Policies: policies}
+	if _, err := n.server.Node().Found(t.Context(), bootstrap); err != nil {
+		t.Fatal(err)
+	}
+	if err := n.server.WaitReady(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	return n
+}
+
+// forward relays one unary or server-streaming call. It does not need to know the message types,
+// because an Empty message keeps all fields as unknown fields.
+func (n *lossyNode) forward(_ any, client grpc.ServerStream) error {
+	method, _ := grpc.MethodFromServerStream(client)
+	md, _ := metadata.FromIncomingContext(client.Context())
+	node, err := n.conn.NewStream(metadata.NewOutgoingContext(client.Context(), md), &grpc.StreamDesc{ServerStreams: true}, method)
+	if err != nil {
+		return err
+	}
+	message := new(emptypb.Empty)
+	if err := client.RecvMsg(message); err != nil {
+		return err
+	}
+	if err := node.SendMsg(message); err != nil {
+		return err
+	}
+	header, err := node.Header()
+	if err != nil {
+		return err
+	}
+	if n.responses.Add(1)%10 == 0 {
+		return status.Error(codes.Unknown, "the response was lost")
+	}
+	if err := client.SetHeader(header); err != nil {
+		return err
+	}
+	for {
+		if err := node.RecvMsg(message); err != nil {
+			client.SetTrailer(node.Trailer())
+			if errors.Is(err, io.EOF) {
+				return nil
+			}
+			return err
+		}
+		if err := client.SendMsg(message); err != nil {
+			return err
+		}
+	}
+}
+
+// committedLog returns the entries that the node has committed so far.
+func (n *lossyNode) committedLog(t *testing.T) *raftlog.Log {
+	t.Helper()
+	log := &raftlog.Log{Committed: n.server.Node().Status().CommitIndex}
+	for i := uint64(1); i <= log.Committed; i++ {
+		var l raft.Log
+		if err := n.log.GetLog(i, &l); err != nil {
+			t.Fatalf("entry %d: %v", i, err)
+		}
+		log.Entries = append(log.Entries, raftlog.Entry{Index: i, Term: l.Term, Type: l.Type, Wall: l.AppendedAt.UnixNano(), Data: l.Data})
+	}
+	return log
 }

@@ -24,17 +24,15 @@ func TestWorkloads(t *testing.T) {
 	for _, w := range Workloads() {
 		t.Run(w.Name, func(t *testing.T) {
 			t.Parallel()
-			l := &lone{}
-			address := l.serve(t, w.Policies)
+			node := startLossyNode(t, w.Policies)
 			dir := t.TempDir()
 			bend := seam.NewFile(filepath.Join(dir, "faults.json"))
 			if err := bend.Change(func(f *seam.Faults) { f.MonotonicRatePPM = -450 }); err != nil {
 				t.Fatal(err)
 			}
-			specs := w.Specs(2, Spec{Seed: 3, Addresses: []string{address}, Records: dir, FaultFile: bend.Path(), Rates: clock.DefaultRates()})
+			specs := w.Specs(2, Spec{Seed: 3, Addresses: []string{node.address}, Records: dir, FaultFile: bend.Path(), Rates: clock.DefaultRates()})
 			meta := check.Meta{Linear: []string{CellPolicy}, Wall: history.WallClock{history.PairNow()}, Need: w.Needs}
 			meta.Phases.Boot, meta.Phases.Warm = history.Now(), history.Now()
-			l.losing = true
 			ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 			defer cancel()
 			var programs sync.WaitGroup
@@ -46,13 +44,14 @@ func TestWorkloads(t *testing.T) {
 				})
 			}
 			programs.Wait()
+			log := node.committedLog(t)
 			meta.Phases.Faults, meta.Phases.Healed, meta.Phases.Quiet, meta.Phases.End = history.Now(), history.Now(), history.Now(), history.Now()
 			meta.Wall = append(meta.Wall, history.PairNow())
 			h, err := history.ReadDir(dir)
 			if err != nil {
 				t.Fatal(err)
 			}
-			judge(t, check.NewCase(meta, h, &l.log, nil, nil))
+			judge(t, check.NewCase(meta, h, log, nil, nil))
 		})
 	}
 }
