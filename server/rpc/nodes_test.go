@@ -3,9 +3,9 @@ package rpc
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -14,17 +14,17 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials/insecure"
+
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials/insecure"
 )
 
 // noon is what the clocks of test nodes show at first: 2026-08-01T12:00:00Z. It is
@@ -51,7 +51,19 @@ type testNodes struct {
 	said    saidLines
 }
 
-// A testNode is one of them.
+// WholeNode is the part of server.Server that these tests use.
+type WholeNode interface {
+	Run(context.Context) error
+	Kill()
+	Close() error
+	Node() *transport.Node
+	RPC() *Server
+}
+
+// OpenWholeNode calls server.Open. It is set in wholenode_test.go, to avoid an import cycle.
+var OpenWholeNode func(transport.NodeConfig, Config) (WholeNode, error)
+
+// A testNode is one node of a testNodes cluster.
 type testNode struct {
 	of   *testNodes
 	cfg  transport.NodeConfig
@@ -102,6 +114,7 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 		cfg.ID = fmt.Sprintf("n%d", i+1)
 		cfg.Cluster, cfg.DataDir, cfg.DigestEvery = "test", filepath.Join(dir, cfg.ID), 0
 		cfg.Heartbeat = 500 * time.Millisecond // the machine may be busy
+		cfg.GRPCAddress, cfg.RaftAddress = ports.Must(t), ports.Must(t)
 		cfg.Gossip.Bind, cfg.Gossip.Timing, cfg.Gossip.JoinRetry = ports.Must(t), localTiming, 20*time.Millisecond
 		for _, other := range c.nodes {
 			cfg.Gossip.Join = append(cfg.Gossip.Join, other.node.Addresses().Gossip)
@@ -135,42 +148,25 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 func (n *testNode) start(setup func(*Config)) {
 	t := n.of.t
 	t.Helper()
-	listen := func(at string) net.Listener {
-		if at == "" {
-			at = ports.Must(t)
-		}
-		l, err := net.Listen("tcp", at)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return l
-	}
-	door := listen(n.cfg.GRPCAddress)
-	n.cfg.RaftListener = listen(n.cfg.RaftAddress)
-	n.cfg.GRPCAddress, n.cfg.RaftAddress = door.Addr().String(), n.cfg.RaftListener.Addr().String()
-	var err error
-	if n.node, err = transport.OpenNode(n.cfg); err != nil {
-		t.Fatal(err)
-	}
-	n.cfg.Gossip.Bind = n.node.Addresses().Gossip
-	cfg := Config{Listener: door, Log: n.cfg.Log, Monitor: true}
-	cfg.Hub = monitor.New(monitor.Config{Now: func() int64 { return int64(n.node.ClusterTime()) }})
+	cfg := Config{Log: n.cfg.Log, Monitor: true}
 	if setup != nil {
 		setup(&cfg)
 	}
-	n.Server = NewServer(cfg, n.node)
-	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	running.Go(func() {
-		if err := n.node.Run(ctx, n.Peers()); err != nil {
-			t.Errorf("node: %v", err)
-		}
-	})
-	running.Go(func() {
-		if err := n.Server.Run(ctx, 5*time.Second); err != nil {
-			t.Errorf("server: %v", err)
-		}
-	})
+	whole, err := OpenWholeNode(n.cfg, cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	n.node, n.Server = whole.Node(), whole.RPC()
+	n.UseTier(nil) // These tests cover the path through the leader, so it decides all checks.
+	// The test's hooks replace those through which package server feeds its metrics.
+	if cfg.Refused != nil {
+		n.refusals.tell = cfg.Refused
+	}
+	if cfg.Observe != nil {
+		n.Server.cfg.Observe = cfg.Observe
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- whole.Run(context.Background()) }()
 	n.conn, err = grpc.NewClient("passthrough:///"+n.cfg.GRPCAddress, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 1, MaxDelay: 20 * time.Millisecond}, MinConnectTimeout: time.Second}))
 	if err != nil {
@@ -178,10 +174,9 @@ func (n *testNode) start(setup func(*Config)) {
 	}
 	n.halt = sync.OnceFunc(func() {
 		n.conn.Close()
-		cancel()
-		running.Wait()
-		if err := n.node.Close(); err != nil {
-			t.Errorf("close: %v", err)
+		whole.Kill()
+		if err := errors.Join(<-ended, whole.Close()); err != nil {
+			t.Errorf("node %s: %v", n.cfg.ID, err)
 		}
 	})
 }
