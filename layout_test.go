@@ -36,7 +36,7 @@ var mayImport = map[string][]string{
 	"internal/rpclimit":    {},
 	"internal/edgehook":    {"api/tkcoordv1", "clock", "escrow"},
 	"internal/private":     {"edge", "internal/edgehook"},
-	"edge/internal":        {"edge", "api/tkcoordv1", "clock", "concurrency", "internal/private"},
+	"edge/internal":        {"edge", "api/tkcoordv1", "clock", "concurrency", "internal/private", "server/servertest"},
 	"internal/deadline":    {},
 	"internal/seam":        {"clock"},
 	"internal/fakecluster": {"api", "fsm", "clock", "policy", "strategy"},

@@ -1,0 +1,68 @@
+package edgehttp_test
+
+import (
+	"fmt"
+	"log"
+	"net/http"
+	"net/http/httptest"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/edgehttp"
+	"github.com/tkcoord/tkcoord/edge/internal/exampletest"
+)
+
+// By default, the middleware limits each client address and sets the RateLimit headers.
+func ExampleNew() {
+	cluster := exampletest.NewCluster(`
+version: 2
+limiters:
+  login: {strategy: fixedWindow, limit: 2, period: 24h}
+`)
+	defer cluster.Close()
+
+	limit, err := edgehttp.New(cluster.NewEdge().Limiter("login"), edgehttp.DefaultOptions())
+	if err != nil {
+		log.Fatal(err)
+	}
+	handler := limit(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "welcome") }))
+
+	for range 3 {
+		response := httptest.NewRecorder()
+		handler.ServeHTTP(response, httptest.NewRequest(http.MethodPost, "/login", nil))
+		fmt.Println(response.Code, "remaining:", response.Header().Get("RateLimit-Remaining"))
+	}
+	// Output:
+	// 200 remaining: 1
+	// 200 remaining: 0
+	// 429 remaining: 0
+}
+
+// Admit also limits the number of requests in flight, and releases the slot when the handler returns.
+func ExampleAdmit() {
+	cluster := exampletest.NewCluster(`
+version: 2
+limiters:
+  workers: {concurrency: {minLimit: 8, maxLimit: 8, heartbeatMs: 5000}}
+  api: {strategy: fixedWindow, limit: 100, period: 24h}
+`)
+	defer cluster.Close()
+
+	e := cluster.NewEdge()
+	workers, err := e.Guard("workers", edge.GuardOptions{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	admit, err := edgehttp.Admit(edge.Axes{Guard: workers, Rate: e.Limiter("api")}, edgehttp.DefaultAdmitOptions())
+	if err != nil {
+		log.Fatal(err)
+	}
+	handler := admit(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		fmt.Println("in flight in the handler:", workers.Stats().InUse)
+	}))
+
+	handler.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/", nil))
+	fmt.Println("in flight afterwards:", workers.Stats().InUse)
+	// Output:
+	// in flight in the handler: 1
+	// in flight afterwards: 0
+}

@@ -1,0 +1,80 @@
+// Package exampletest lets the examples of the SDK use package servertest, which needs a testing.TB
+// that an example does not have.
+package exampletest
+
+import (
+	"context"
+	"log"
+	"os"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// A Cluster is a real single-node cluster that runs in this process, on real time.
+type Cluster struct {
+	*servertest.Cluster
+	tb *exampleTB
+}
+
+// NewCluster starts a cluster from the text of a policy file. The caller must call Close.
+//
+// Examples use windows of one day. NewCluster waits if the day is about to end, so that no example
+// straddles two windows.
+func NewCluster(policies string) *Cluster {
+	const day = 24 * time.Hour
+	if left := time.Until(time.Now().Truncate(day).Add(day)); left < time.Minute {
+		time.Sleep(left + time.Second)
+	}
+	tb := &exampleTB{}
+	return &Cluster{Cluster: servertest.NewCluster(tb, policies), tb: tb}
+}
+
+// EdgeConfig returns the configuration of an edge of the cluster. Its timeouts are long, so that the
+// output of an example does not depend on the speed of the machine.
+func (c *Cluster) EdgeConfig() edge.Config {
+	cfg := c.Cluster.EdgeConfig()
+	cfg.AttemptTimeout, cfg.Patience, cfg.CloseTimeout = time.Minute, time.Minute, time.Minute
+	return cfg
+}
+
+// NewEdge opens an edge with EdgeConfig. The edge is closed with the cluster.
+func (c *Cluster) NewEdge() *edge.Edge {
+	e, err := edge.Open(context.Background(), c.EdgeConfig())
+	if err != nil {
+		c.tb.Fatalf("open an edge: %v", err)
+	}
+	c.tb.Cleanup(e.Abandon)
+	return e
+}
+
+// Close stops the cluster and the edges that NewEdge opened.
+func (c *Cluster) Close() {
+	for _, f := range slices.Backward(c.tb.cleanups) {
+		f()
+	}
+}
+
+// exampleTB implements the methods of testing.TB that package servertest calls. The others panic.
+type exampleTB struct {
+	testing.TB
+	cleanups []func()
+}
+
+func (t *exampleTB) Helper()                           {}
+func (t *exampleTB) Cleanup(f func())                  { t.cleanups = append(t.cleanups, f) }
+func (t *exampleTB) Logf(format string, args ...any)   { log.Printf(format, args...) }
+func (t *exampleTB) Errorf(format string, args ...any) { log.Panicf(format, args...) }
+func (t *exampleTB) Fatalf(format string, args ...any) { log.Panicf(format, args...) }
+
+func (t *exampleTB) TempDir() string {
+	dir, err := os.MkdirTemp("", "tkcoord-example")
+	if err != nil {
+		t.Fatalf("%v", err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) }) // A leftover directory does not fail an example.
+	return dir
+}
