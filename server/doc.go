@@ -18,16 +18,14 @@
 //
 // An arrow points from a caller to the component that it calls.
 //
-//	SDK, CLI, other nodes        Envoy               Prometheus, probes
-//	         |                     |                        |
-//	         v                     v                        v
-//	        rpc <--------------- envoy                   http.go
-//	       | | ^                   |
-//	       | | +-----> tier <------+
-//	       | v
-//	       | federation ---> parent cluster
-//	       v   v
-//	     transport (Raft) ---> fsm
+//	SDK, CLI, other nodes              Envoy
+//	         |                           |
+//	         v                           v
+//	        rpc <-------> tier <------ envoy
+//	         |
+//	         +---> federation ---> parent cluster
+//	         |
+//	         +---> transport (Raft) ---> fsm
 //
 // Package rpc authorizes each request, and either proposes it as a command or forwards it to the
 // leader. Package tier decides two-tier checks locally, from credits that the node leases in the
