@@ -19,8 +19,7 @@ func exactUsable(r Rates, ttl Millis) *big.Rat {
 	return g.Mul(g, new(big.Rat).SetInt64(int64(ttl)*NanosPerMilli))
 }
 
-// TestUsableIsExact: never longer than the formula allows, and short of it by
-// less than 2 ns.
+// Usable never exceeds the exact formula, and falls short of it by less than 2 ns.
 func TestUsableIsExact(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		r := drawRates(t)
@@ -97,16 +96,15 @@ func TestStretch(t *testing.T) {
 	}
 }
 
-// TestStretchKeepsLeases: a lease that was granted before a step for at most
-// longest, and no further than the window's end, fits into what the window has
-// left after the step. So it does over several steps.
+// A lease that was granted before a clock step, within the maximum lease TTL and the window's end,
+// still fits in the window after one or more steps.
 func TestStretchKeepsLeases(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		span := rapid.Int64Range(0, 100_000)
 		longest := Millis(span.Draw(t, "longest") + 1)
 		now := Millis(span.Draw(t, "now"))
 		end := now + Millis(span.Draw(t, "left")+1)
-		left := min(end-now, longest) // of the lease, on the owner's clock
+		left := min(end-now, longest) // the lease's remaining time, on the owner's clock
 		for range rapid.IntRange(1, 3).Draw(t, "steps") {
 			run := min(Millis(span.Draw(t, "run")), left)
 			now, left = now+run, left-run

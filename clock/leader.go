@@ -1,50 +1,53 @@
 package clock
 
-// A pair is one point of the cluster clock as this process knows it: the state
-// machine's clock after an entry was applied, and the own monotonic clock read
-// after that.
-type pair struct {
+// A sample relates the cluster clock to this process's monotonic clock. now is the state machine's
+// clock after a log entry was applied, and at is the monotonic clock, read afterwards.
+type sample struct {
 	now Millis
 	at  Nanos
 }
 
-// A Source runs the cluster clock forward on the leader, and on a follower
-// keeps what it needs to become leader. It reads no clock: callers pass what
-// the monotonic clock of their process shows.
+// A Source produces the cluster clock on the leader. On a follower it tracks the state needed to
+// continue that clock after winning an election. A Source reads no clock: callers pass readings of
+// their process's monotonic clock.
 //
-// A pair is noted after its stamp was made. So a clock that continues from the
-// newest pair is never ahead of the clock of the leader that made the stamp,
-// which is what Lemma 1 needs when the leader changes. The zero Source has seen
-// no entry and stays at 0. Not safe for concurrent use.
+// A sample is always recorded after its stamp was made. A clock that continues from the newest
+// sample is therefore never ahead of the clock of the leader that made the stamp, as Lemma 1
+// requires when the leader changes.
+//
+// The zero Source has seen no entry and stays at 0. A Source is not safe for concurrent use.
 type Source struct {
-	newest  pair // of the newest applied entry
-	base    pair // where the running clock started; only while leading
+	// newest is the sample of the most recently applied log entry.
+	newest sample
+	// base is the sample from which the leader's clock runs. It is used only while leading.
+	base    sample
 	leading bool
-	slew    PPM // correction of the own rate while leading, within ±σ
+	// slew is the correction that a leader applies to the rate of its monotonic clock, within ±σ.
+	slew PPM
 }
 
-// Note records two clocks after an entry was applied. The argument now is the state machine's clock.
-// The argument at is the monotonic clock, read afterwards. A leader keeps running from where it
-// started, since its own entries come back late; only a step carries it forward.
+// RecordApplied records a sample after a log entry was applied. now is the state machine's clock,
+// and at is the monotonic clock, read afterwards. A leader keeps running from its base sample,
+// because its own entries are applied some time after they were stamped. Only a clock step moves
+// the base forward.
 func (s *Source) Note(now Millis, at Nanos) {
-	s.newest = pair{now, at}
+	s.newest = sample{now, at}
 	if s.leading && now > s.At(at) {
 		s.base = s.newest
 	}
 }
 
-// Lead makes the clock continue from the newest pair. Call it once the barrier
-// of the new term has been applied: before that a newer stamp may exist.
+// BecomeLeader makes the clock continue from the newest sample. Call it after the new term's
+// barrier entry has been applied; until then the log may hold a newer stamp.
 func (s *Source) Lead() { s.base, s.leading, s.slew = s.newest, true, 0 }
 
-// Follow ends leadership. At then answers from the newest pair.
+// BecomeFollower ends leadership. Afterwards At extrapolates from the newest sample.
 func (s *Source) Follow() { s.leading, s.slew = false, 0 }
 
-// Steer sets the slew of a leading clock from its distance to the voters'
-// median wall clock (positive when the cluster clock lags): one ppm for each
-// millisecond, limited to ±limit. The clock does not jump: at the instant of
-// the call it shows what it showed before, less up to 2 ns. Without leadership
-// it does nothing.
+// Steer sets the slew of a leader's clock. lag is how far the cluster clock is behind the voters'
+// median wall clock, and is negative if it is ahead. The slew is one ppm per millisecond of lag,
+// clamped to ±limit. The clock does not jump: at the monotonic reading at, it shows its previous
+// value minus at most 2 ns. On a follower Steer does nothing.
 func (s *Source) Steer(lag Millis, limit PPM, at Nanos) {
 	if !s.leading || at < s.base.at {
 		return
@@ -52,14 +55,14 @@ func (s *Source) Steer(lag Millis, limit PPM, at Nanos) {
 	d := s.elapsed(at)
 	whole, rest := d/NanosPerMilli, d%NanosPerMilli
 	s.slew = max(-limit, min(limit, PPM(lag)))
-	// NB: at the new slew, and rounded down. The fraction runs at the new slew
-	// from now on: rounded up, it would put the clock ahead of what it showed.
+	// NB: Convert the sub-millisecond remainder at the new slew, and round down. The remainder runs
+	// at the new slew from now on, so rounding up would move the clock ahead of its previous value.
 	s.base.now += Millis(whole)
 	s.base.at = at - Nanos(mulDiv(int64(rest), million, million+int64(s.slew)))
 }
 
-// At returns the cluster clock when the own monotonic clock shows at, rounded
-// down to a millisecond. Before the first Note it is 0.
+// At returns the cluster clock at the monotonic reading at, rounded down to a millisecond. It
+// returns 0 before the first RecordApplied.
 func (s *Source) At(at Nanos) Millis {
 	from := s.newest
 	if s.leading {
@@ -68,15 +71,15 @@ func (s *Source) At(at Nanos) Millis {
 	return from.now + Millis(s.elapsed(at)/NanosPerMilli)
 }
 
-// elapsed is the span of the cluster clock, in nanoseconds, since the pair it
-// runs from. A clock that has seen nothing does not run.
+// elapsed returns how many nanoseconds the cluster clock has advanced since the sample from which
+// it runs. It returns 0 if the Source has seen no entry.
 func (s *Source) elapsed(at Nanos) Nanos {
 	from := s.newest
 	if s.leading {
 		from = s.base
 	}
 	d := int64(at - from.at)
-	if d <= 0 || from == (pair{}) {
+	if d <= 0 || from == (sample{}) {
 		return 0
 	}
 	// ⌊d·(1 + slew/1e6)⌋, split so that it stays within 63 bits for centuries.

@@ -19,7 +19,7 @@ func search(rates Rates, r rules, seeds uint64, events int) string {
 
 var searched = []Rates{DefaultRates(), {Drift: 300_000, Slew: 300_000}, {Drift: 100_000}, {Slew: 100_000}, {}}
 
-// TestLemmas: no violation on adversarial clocks.
+// Lemmas 1 and 2 hold under adversarial clocks.
 func TestLemmas(t *testing.T) {
 	for _, rates := range searched {
 		if broken := search(rates, rules{}, 300, 600); broken != "" {
@@ -28,7 +28,7 @@ func TestLemmas(t *testing.T) {
 	}
 }
 
-// TestLemmasNeedTheirRules: each rule that is switched off is missed.
+// Disabling any one rule of the proofs leads to a violation.
 func TestLemmasNeedTheirRules(t *testing.T) {
 	for name, r := range map[string]rules{
 		"a pair noted before the stamp":                {noteBeforeStamp: true},
@@ -36,7 +36,7 @@ func TestLemmasNeedTheirRules(t *testing.T) {
 		"a slew that changes the past":                 {naiveSteer: true},
 		"no margin":                                    {noMargin: true},
 		"the reading is taken after the reply":         {readAfterReply: true},
-		"the stamp is read before the batch is sealed": {stampBeforeSeal: true},
+		"the stamp is read before the batch is sealed": {stampBeforeFinish: true},
 		"a stamp of an earlier term that was lost":     {oldStamps: true},
 		"no stretch at a step":                         {noStretch: true},
 		"no resolution in the ttl":                     {wholeMillisecond: true},
@@ -53,8 +53,8 @@ func TestLemmasNeedTheirRules(t *testing.T) {
 	}
 }
 
-// naiveSteer is Steer as it once was: the fraction of a millisecond that has run
-// already is counted again at the new rate.
+// naiveSteer is an earlier, faulty version of Steer: it recounts the elapsed fraction of a
+// millisecond at the new rate.
 func naiveSteer(s *Source, lag Millis, limit PPM, at Nanos) {
 	if !s.leading {
 		return

@@ -1,7 +1,7 @@
 package clock
 
-// execute is what the state machine does, and checks both lemmas: the clock does
-// not outrun real time, and no lease of a window lives when the clock leaves it.
+// execute applies an entry as the state machine would, and checks both lemmas: the cluster clock
+// does not outrun real time, and no lease is still usable when its window ends.
 func (w *world) execute(e *entry) {
 	r := (1 + float64(w.rates.Slew)/million) * (1 + float64(w.rates.Drift)/million)
 	w.now = max(w.now, e.stamp)
@@ -23,7 +23,7 @@ func (w *world) execute(e *entry) {
 		w.start = max(w.end, w.now/w.period*w.period)
 		w.end = (w.start/w.period + 1) * w.period
 	}
-	if e.question >= 0 {
+	if e.requester >= 0 {
 		w.grant(e)
 	}
 }
@@ -60,7 +60,7 @@ func (w *world) grant(e *entry) {
 	}
 	from := e.sent
 	if w.rules.readAfterReply {
-		from = w.holders[e.question].at(w.t)
+		from = w.holders[e.requester].at(w.t)
 	}
-	w.leases = append(w.leases, lease{e.question, from + usable, w.end})
+	w.leases = append(w.leases, lease{e.requester, from + usable, w.end})
 }

@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// Lemma 3, with the clocks of two leaders at the ends of what the rates allow. The bounds are also
-// nearly reached, so they hold for no other reason.
+// Lemma 3 holds when the clocks of two leaders run at the extremes that the rates allow. The test
+// also checks that the bounds are nearly reached, so they are tight.
 func TestBoundsOfAnotherClock(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(1, 2))
 	for _, r := range []Rates{{}, DefaultRates(), {Drift: 100_000}, {Slew: 100_000}, {MaxRate, MaxRate}} {

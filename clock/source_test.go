@@ -42,8 +42,8 @@ func TestSourceRuns(t *testing.T) {
 	check("and cannot be", 2_001_530*ms, 9000+2_001_000)
 }
 
-// TestSourceSteersSmoothly: a change of the slew moves nothing when it happens,
-// loses less than 2 ns, and never makes the clock lead the one there was.
+// Changing the slew does not make the clock jump. It loses less than 2 ns, and never moves the
+// clock forward.
 func TestSourceSteersSmoothly(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var s Source
@@ -65,8 +65,8 @@ func TestSourceSteersSmoothly(t *testing.T) {
 	})
 }
 
-// TestSourceIgnoresOldReadings: a reading from before the newest steering must
-// not move the start of the clock back, since it would then lead.
+// A reading from before the latest Steer must not move the clock's base back, because the clock
+// would then run ahead.
 func TestSourceIgnoresOldReadings(t *testing.T) {
 	var s Source
 	s.Note(1000, 0)

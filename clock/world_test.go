@@ -5,11 +5,11 @@ import (
 	"math/rand/v2"
 )
 
-// A world is a cluster on adversarial clocks: nodes that lead one after the
-// other, stamp entries, lose some of them, and apply the others late. Real time
-// t is in nanoseconds and known to nobody in it.
+// A world simulates a cluster with adversarial clocks. Nodes take turns as leader, stamp entries,
+// lose some of them, and apply the others late. Real time t is in nanoseconds, and no simulated
+// process can observe it.
 //
-// The fields of rules are what the proofs rest on, to be switched off one by one.
+// The fields of rules disable the assumptions of the proofs one at a time.
 type world struct {
 	rates   Rates
 	rules   rules
@@ -26,27 +26,29 @@ type world struct {
 	now, start, end Millis
 	longest, period Millis
 	leases          []lease // of windows that have not ended
-	line            float64 // smallest now − (1+σ)(1+ρ)·t over the log, in ns; steps aside
-	broken          string  // the first violation
+	// line is the minimum of now − (1+σ)(1+ρ)·t over the log, in ns, not counting steps.
+	line   float64
+	broken string // the first violation
 }
 
-// rules are the details that carry the proofs. The zero value is all of them.
+// rules has one switch for each detail on which the proofs rely. Each switch introduces a fault, so
+// the zero value is the correct protocol.
 type rules struct {
-	noteBeforeStamp  bool // a pair with a reading from before the stamp was made
-	noBarrier        bool // a leader starts before it has applied what is committed
-	naiveSteer       bool // a change of slew also changes the fraction already run
-	noMargin         bool // holders use the whole ttl
-	readAfterReply   bool // holders count the ttl from when they have the answer
-	stampBeforeSeal  bool // the stamp is read before questions join the batch
-	noStretch        bool // a step does not keep windows alive
-	wholeMillisecond bool // owners grant ttl = end − stamp, without the resolution
-	oldStamps        bool // a leader stamps no less than it did in an earlier term
+	noteBeforeStamp   bool // a sample's reading is from before the stamp was made
+	noBarrier         bool // a leader starts before it has applied what is committed
+	naiveSteer        bool // a change of slew also changes the fraction already run
+	noMargin          bool // holders use the whole TTL
+	readAfterReply    bool // holders measure the TTL from when the response arrives
+	stampBeforeFinish bool // the stamp is read before requests join the batch
+	noStretch         bool // a step does not keep windows alive
+	wholeMillisecond  bool // owners grant ttl = end − stamp, without the resolution
+	oldStamps         bool // a leader stamps no less than it did in an earlier term
 }
 
 // An oscillator is the monotonic clock of one process. Its rate is within ±ρ of
 // real time and changes now and then.
 type oscillator struct {
-	t, reading int64 // where the present rate began
+	t, reading int64 // when the current rate took effect
 	ppm        int64
 }
 
@@ -57,23 +59,23 @@ func (o *oscillator) at(t int64) Nanos {
 type node struct {
 	oscillator
 	source  Source
-	applied int    // entries of the log
-	stamped Millis // newest
+	applied int    // the number of log entries applied
+	stamped Millis // the latest stamp that this node made
 }
 
 type entry struct {
-	stamp    Millis
-	t        int64   // real time of the stamp
-	seen     []Nanos // what the holders' clocks showed then
-	question int     // holder that asks, or -1
-	sent     Nanos   // its reading before it asked
-	step     Millis  // > 0: the clock steps there
+	stamp     Millis
+	t         int64   // real time of the stamp
+	seen      []Nanos // what the holders' clocks showed then
+	requester int     // the requesting holder, or -1
+	sent      Nanos   // the holder's clock before it sent the request
+	step      Millis  // if positive, the instant to which the clock steps
 
 	now Millis // the state machine's clock after it
 }
 
-// A lease is a grant: until deadline on the holder's clock, in a window that the
-// owner leaves at end.
+// A lease is a grant that is usable until deadline on the holder's clock. Its window ends at end on
+// the owner's clock.
 type lease struct {
 	holder   int
 	deadline Nanos
@@ -107,7 +109,7 @@ func (w *world) fail(format string, args ...any) {
 	}
 }
 
-// pass lets real time go on, mostly a little.
+// pass advances real time, usually by a small amount.
 func (w *world) pass() {
 	w.t += w.rnd.Int64N(1 + 1e6<<w.rnd.IntN(9))
 }
@@ -130,9 +132,9 @@ func (w *world) drift() {
 	}
 }
 
-// stamp adds an entry stamped with c to those under way.
-func (w *world) stamp(c Millis, question int, sent Nanos, step Millis) {
-	e := entry{stamp: c, t: w.t, question: question, sent: sent, step: step}
+// stamp adds an entry with the stamp c to the pending entries.
+func (w *world) stamp(c Millis, requester int, sent Nanos, step Millis) {
+	e := entry{stamp: c, t: w.t, requester: requester, sent: sent, step: step}
 	for i := range w.holders {
 		e.seen = append(e.seen, w.holders[i].at(w.t))
 	}
@@ -150,7 +152,7 @@ func (w *world) read() Millis {
 	return c
 }
 
-// commit takes the first n entries under way into the log and executes them.
+// commit appends the first n pending entries to the log and executes them.
 func (w *world) commit(n int) {
 	for _, e := range w.pending[:n] {
 		w.execute(&e)
@@ -173,7 +175,7 @@ func (w *world) apply(i, n int) {
 	}
 }
 
-// elect makes a node the leader. What the leader before had under way is lost.
+// elect makes node i the leader. The previous leader's pending entries are lost.
 func (w *world) elect(i int) {
 	w.pending = nil
 	w.nodes[w.leader].source.Follow()
@@ -184,12 +186,12 @@ func (w *world) elect(i int) {
 	w.nodes[i].source.Lead()
 }
 
-// ask lets a holder ask through the leader: it reads its clock, then the question
-// is on its way, then it is stamped.
+// ask simulates a lease request: the holder reads its clock, the request travels to the leader, and
+// the leader stamps it.
 func (w *world) ask() {
 	h := w.rnd.IntN(len(w.holders))
 	early := w.read()
-	if w.rules.stampBeforeSeal {
+	if w.rules.stampBeforeFinish {
 		w.pass()
 	}
 	sent := w.holders[h].at(w.t)
@@ -197,13 +199,13 @@ func (w *world) ask() {
 		w.pass()
 	}
 	c := w.read()
-	if w.rules.stampBeforeSeal {
+	if w.rules.stampBeforeFinish {
 		c = early
 	}
 	w.stamp(c, h, sent, 0)
 }
 
-// steer follows a wall clock that may show anything.
+// steer steers the leader's clock towards an arbitrary wall clock.
 func (w *world) steer() {
 	n := &w.nodes[w.leader]
 	lag := Millis(w.rnd.Int64N(2_000_001) - 1_000_000)
@@ -218,7 +220,7 @@ func (w *world) steer() {
 	}
 }
 
-// run lets n random things happen.
+// run performs n random actions.
 func (w *world) run(n int) {
 	for range n {
 		w.pass()
