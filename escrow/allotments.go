@@ -2,27 +2,29 @@ package escrow
 
 import "maps"
 
-// allotments are those of a ledger with several holders, in the order in which
-// the holders first appeared. To find one takes as long among a hundred thousand
-// as among ten: a short list is searched, a long one has an index.
+// allotments holds the accounts of a ledger's holders other than the first, in the order in which
+// the holders appeared. A lookup takes constant time: a short list is searched, and a long one has
+// an index.
 type allotments struct {
-	list  []held
-	index map[HolderID]int32 // nil while the list is short
+	list []holderAccount
+	// index maps a holder to its position in list. It is nil while the list is short.
+	index map[HolderID]int32
 }
 
-type held struct {
+type holderAccount struct {
 	holder HolderID
 	account
 }
 
-// An account is what a ledger knows of a holder.
+// An account is a ledger's record of one holder.
 type account struct {
 	Allotment
-	expect Credits // see Ledger.Expect
+	// expected is the holder's expected demand for the window; see Ledger.SetExpected.
+	expected Credits
 }
 
-// indexFrom is the length from which a map is faster than searching the list.
-const indexFrom = 12
+// minIndexedLen is the list length from which a map lookup is faster than a linear search.
+const minIndexedLen = 12
 
 func (r *allotments) find(h HolderID) *account {
 	if r.index != nil {
@@ -41,11 +43,11 @@ func (r *allotments) find(h HolderID) *account {
 
 // add appends an empty account for h, which must not be present.
 func (r *allotments) add(h HolderID) *account {
-	r.list = append(r.list, held{holder: h})
+	r.list = append(r.list, holderAccount{holder: h})
 	switch n := len(r.list); {
 	case r.index != nil:
 		r.index[h] = int32(n - 1)
-	case n >= indexFrom:
+	case n >= minIndexedLen:
 		r.index = make(map[HolderID]int32, 2*n)
 		for i := range r.list {
 			r.index[r.list[i].holder] = int32(i)
@@ -55,5 +57,5 @@ func (r *allotments) add(h HolderID) *account {
 }
 
 func (r *allotments) clone() *allotments {
-	return &allotments{list: append([]held(nil), r.list...), index: maps.Clone(r.index)}
+	return &allotments{list: append([]holderAccount(nil), r.list...), index: maps.Clone(r.index)}
 }

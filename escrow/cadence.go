@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Kind says how a cadence cuts time into windows.
+// Kind selects how a cadence divides time into windows.
 type Kind uint8
 
 const (
@@ -28,15 +28,14 @@ func (k Kind) String() string {
 	return fmt.Sprintf("Kind(%d)", uint8(k))
 }
 
-// A Cadence cuts the cluster clock into windows that follow each other without
-// a gap. Fields that its Kind does not use are zero. Two budgets with equal
-// cadences have equal windows.
+// A Cadence divides the cluster clock into consecutive windows without gaps. Fields that its Kind
+// does not use are zero. Two budgets with equal cadences have equal windows.
 type Cadence struct {
 	Kind Kind
-	// Period of a Fixed cadence in ms, in [1, MaxPeriod].
+	// Period is the window length of a Fixed cadence in ms, in [1, MaxPeriod].
 	Period Millis
-	// Anchor of a Fixed cadence: some window starts at this instant. Any value
-	// within ±MaxPeriod.
+	// Anchor aligns a Fixed cadence: one of its windows starts at this instant. It lies within
+	// ±MaxPeriod.
 	Anchor Millis
 	// OffsetMinutes shifts the calendar kinds east of UTC, in [−840, 840]. It is
 	// a fixed offset: there is no daylight saving.
@@ -45,7 +44,7 @@ type Cadence struct {
 	WeekStart int32
 }
 
-// MaxPeriod bounds the windows of a Fixed cadence: ten years of 366 days.
+// MaxPeriod is the longest window of a Fixed cadence: ten years of 366 days.
 const MaxPeriod Millis = 3660 * day
 
 const (
@@ -53,7 +52,7 @@ const (
 	minute Millis = 60_000
 )
 
-// Validate reports every field that is out of range for the kind.
+// Validate returns an error that lists every field that is out of range for c.Kind.
 func (c Cadence) Validate() error {
 	var errs []error
 	switch c.Kind {
@@ -77,8 +76,8 @@ func (c Cadence) Validate() error {
 	return errors.Join(errs...)
 }
 
-// At returns the window that contains t, for a valid cadence and t in [0,
-// clock.MaxInstant]. All divisions round down, as in the public contract.
+// At returns the window that contains t. c must be valid and t must be in [0, clock.MaxInstant].
+// All divisions round down, as in the ThrottleKit contract.
 func (c Cadence) At(t Millis) Window {
 	if c.Kind == Fixed {
 		start := c.Anchor + floorDiv(t-c.Anchor, c.Period)*c.Period
@@ -93,9 +92,9 @@ func (c Cadence) At(t Millis) Window {
 		first = d - floorMod(weekday-Millis(c.WeekStart), 7)
 		next = first + 7
 	case CalendarMonth:
-		y, m := civil(d)
-		first = days(y, m)
-		next = days(y+m/12, m%12+1)
+		y, m := yearAndMonth(d)
+		first = firstOfMonth(y, m)
+		next = firstOfMonth(y+m/12, m%12+1)
 	}
 	return Window{first*day - off, next*day - off}
 }
@@ -112,10 +111,10 @@ func floorDiv(a, b Millis) Millis {
 // floorMod is a − b·⌊a/b⌋, in [0, b).
 func floorMod(a, b Millis) Millis { return a - b*floorDiv(a, b) }
 
-// civil returns year and month (1..12) of a day counted from 1970-01-01, in the
-// proleptic Gregorian calendar. Years are counted from March so that the leap
-// day comes last (Hinnant, "chrono-Compatible Low-Level Date Algorithms").
-func civil(d Millis) (year, month Millis) {
+// yearAndMonth returns the year and the month (1 to 12) of day d, counted from 1970-01-01, in the
+// proleptic Gregorian calendar. Internally years start in March, so that the leap day comes last
+// (Hinnant, "chrono-Compatible Low-Level Date Algorithms").
+func yearAndMonth(d Millis) (year, month Millis) {
 	d += 719_468 // days from 0000-03-01
 	era := floorDiv(d, 146_097)
 	doe := d - era*146_097
@@ -129,8 +128,8 @@ func civil(d Millis) (year, month Millis) {
 	return year + 1, m - 9
 }
 
-// days returns the day number, counted from 1970-01-01, of the first of a month.
-func days(year, month Millis) Millis {
+// firstOfMonth returns the day number, counted from 1970-01-01, of the first of a month.
+func firstOfMonth(year, month Millis) Millis {
 	if month <= 2 {
 		year--
 		month += 12
@@ -142,34 +141,36 @@ func days(year, month Millis) Millis {
 	return era*146_097 + doe - 719_468
 }
 
-// Following returns the window of t if the last window of the budget ended at
-// floor: At(t), but begun at floor if that lies inside it. So windows of one
-// budget never overlap, also when the cadence changed or a step stretched the
-// last window.
-func (c Cadence) Following(floor, t Millis) Window {
+// WindowAfter returns the window that contains t, for a budget whose previous window ended at
+// prevEnd. It is At(t), except that it starts no earlier than prevEnd. The windows of one budget
+// therefore never overlap, even if the cadence changed or a clock step extended the previous
+// window.
+func (c Cadence) Following(prevEnd, t Millis) Window {
 	w := c.At(min(t, clock.MaxInstant))
-	w.Start = max(w.Start, floor)
+	w.Start = max(w.Start, prevEnd)
 	return w
 }
 
-// Bounds of the longest lease of a window, see Cadence.LongestLease.
+// These constants determine the maximum lease TTL of a window; see Cadence.MaxLeaseTTL.
 const (
-	leaseShare = 20 // part of a window
-	shortLease = 30_000
+	leaseTTLDivisor    = 20 // the TTL is the window length divided by this
+	leaseTTLLowerBound = 30_000
 )
 
-// MaxLease is the longest lease of any window, in ms; see Cadence.LongestLease.
+// MaxLease is the upper bound, in ms, on the lease TTL of any window; see Cadence.MaxLeaseTTL.
 const MaxLease Millis = 600_000
 
-// LongestLease returns for how long a grant in a window of the cadence may be
-// spent before it must be renewed: a twentieth of the window, at least 30 s and
-// at most 10 min, and never more than most. An edge that loses its coordinator
-// can spend what it holds for at least half of this time. After the whole of it
-// no edge spends by an older answer, even one that cannot be reached.
-func (c Cadence) LongestLease(most Millis) Millis {
+// MaxLeaseTTL returns how long a grant in one of c's windows may be spent before it must be
+// renewed. That is a twentieth of the window, clamped to between 30 s and 10 min, and never more
+// than limit.
+//
+// An edge that loses contact with the cluster can keep spending its credits for at least half of
+// this time. After the full time no edge is still spending under an older response, even an edge
+// that is unreachable.
+func (c Cadence) LongestLease(limit Millis) Millis {
 	length := c.Period
 	if c.Kind != Fixed {
-		length = day // at least; any is long enough for the longest lease
+		length = day // Every calendar window lasts at least a day, which already reaches MaxLease.
 	}
-	return min(most, max(shortLease, min(MaxLease, length/leaseShare)))
+	return min(limit, max(leaseTTLLowerBound, min(MaxLease, length/leaseTTLDivisor)))
 }

@@ -9,8 +9,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestCadencePublished holds the windows that the ThrottleKit contract publishes
-// for its quotas, at 2024-02-29 23:30 UTC except for the fixed one.
+// TestCadencePublished checks the quota windows that the ThrottleKit contract publishes, at
+// 2024-02-29 23:30 UTC except for the fixed cadence.
 func TestCadencePublished(t *testing.T) {
 	const now = 1_709_249_400_000
 	for _, tc := range []struct {
@@ -68,7 +68,7 @@ var (
 	)
 )
 
-// dated is the calendar of the Go library, which says the same.
+// dated computes the same window as Cadence.At, using package time.
 func dated(c Cadence, t Millis) Window {
 	zone := time.FixedZone("", int(c.OffsetMinutes)*60)
 	y, m, d := time.UnixMilli(int64(t)).In(zone).Date()
@@ -110,8 +110,8 @@ func TestCadenceEveryMonth(t *testing.T) {
 	}
 }
 
-// TestCadenceTiles: the windows of a cadence lie side by side, each instant is
-// in one of them, and every instant of a window names the same one.
+// The windows of a cadence are adjacent, every instant lies in one of them, and all instants of a
+// window map to that window.
 func TestCadenceTiles(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c, at := anyCadence.Draw(t, "cadence"), instant.Draw(t, "instant")
@@ -134,10 +134,9 @@ func TestCadenceTiles(t *testing.T) {
 	})
 }
 
-// TestFollowing: whatever the cadence changes to and however far a step
-// stretched a window, the windows of one budget never overlap, their starts
-// grow, and each contains the instant that it was opened at.
-func TestFollowing(t *testing.T) {
+// However the cadence changes and however far a step extends a window, the windows of one budget
+// never overlap, their starts increase, and each contains the instant at which it was opened.
+func TestWindowAfter(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c, now := anyCadence.Draw(t, "cadence"), instant.Draw(t, "instant")
 		w := c.Following(0, now)

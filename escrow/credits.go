@@ -1,11 +1,14 @@
-// Package escrow counts budgets. It holds the windows in which they count, the
-// ledger that grants parts of them to holders, the rule for how much a holder
-// gets when little is left, and the lease that a holder spends from.
+// Package escrow does the accounting for rate-limit budgets. It defines the windows in which a
+// budget counts, the ledger from which the budget's owner (the cluster) grants credits to holders,
+// the rule that sizes grants when credits are scarce, and the lease from which a holder spends.
 //
-// All counters are totals for one window and only grow. So messages may be
-// repeated, lost or reordered without harm.
+// All counters are totals for one window and only grow, so messages may be duplicated, lost or
+// reordered without harm.
 //
-// The package is pure: no clock, no goroutine, no I/O. Callers pass the time.
+// The package is pure: it reads no clock, starts no goroutine and does no I/O. Callers pass the
+// time.
+//
+// This package is not a stable API.
 package escrow
 
 import (
@@ -15,24 +18,23 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
-// Millis is an instant or span in milliseconds, see clock.Millis.
+// Millis is an instant or a duration in milliseconds; see clock.Millis.
 type Millis = clock.Millis
 
 // Credits are units of a budget. One credit admits one unit of cost.
 type Credits int64
 
-// MaxCredits bounds every limit, total and request: 2^53−1, which a double
-// holds exactly. Sums of two never overflow.
+// MaxCredits bounds every limit, total and request. It is 2^53−1, which a float64 represents
+// exactly. The sum of two such values never overflows.
 const MaxCredits Credits = 1<<53 - 1
 
-// HolderID names a holder in a ledger: one identity in one incarnation. Zero is
-// no holder. The state machine hands them out and never reuses one.
+// HolderID identifies a holder in a ledger: one identity in one incarnation. Zero means no holder.
+// The state machine assigns the IDs and never reuses one.
 type HolderID uint64
 
-// A Window is the half-open interval [Start, End) of the cluster clock in which
-// a budget counts. Start identifies it: of two windows of one budget the one
-// with the larger Start is the later one. End may move: away when the clock
-// steps, closer when the window is called in (Ledger.Shorten).
+// A Window is the half-open interval [Start, End) of the cluster clock in which a budget counts.
+// Start identifies the window, and orders the windows of one budget. End can move: later when the
+// clock steps, and earlier when the window is revoked (Ledger.Shorten).
 type Window struct {
 	Start, End Millis
 }
@@ -40,14 +42,13 @@ type Window struct {
 // Contains reports whether t lies in [Start, End).
 func (w Window) Contains(t Millis) bool { return w.Start <= t && t < w.End }
 
-// TTL returns for how long a grant made at now may be spent on the owner's
-// clock: to the end of the window less the clock's resolution, and no longer
-// than longest. It is 0 when nothing is left.
-func (w Window) TTL(now, longest Millis) Millis {
+// TTL returns how long a grant made at now may be spent, on the cluster clock: the rest of the
+// window minus clock.Resolution, and at most maxTTL. It returns 0 if no time is left.
+func (w Window) TTL(now, maxTTL Millis) Millis {
 	if bug.Planted(bug.TTLToEnd) {
-		return max(0, min(w.End-now, longest))
+		return max(0, min(w.End-now, maxTTL))
 	}
-	return max(0, min(w.End-now-clock.Resolution, longest))
+	return max(0, min(w.End-now-clock.Resolution, maxTTL))
 }
 
 func (w Window) String() string { return fmt.Sprintf("[%d, %d)", w.Start, w.End) }

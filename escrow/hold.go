@@ -2,12 +2,14 @@ package escrow
 
 import "sync/atomic"
 
-// holds count the credits that were ever held of one lease. Both only grow, and may wrap around.
+// holds counts the credits of one lease for which a hold has begun, and those for which it has
+// ended. The difference is on hold now. Both counters only grow, and may wrap around.
 type holds struct{ begun, ended atomic.Uint64 }
 
-// Hold is Take for a request that other limits may still refuse. Nobody else can spend or return
-// the credits, and they do not count as used. If ok is true, call Commit or PutBack once, with the same n.
-// All three are safe for concurrent use.
+// Hold is like Take, but for a request that other limits may still deny. Credits on hold cannot be
+// spent or returned by anyone else, and do not count as used. If ok is true, the caller must call
+// either Commit or PutBack exactly once, with the same n. All three methods are safe for concurrent
+// use.
 func (l *Lease) Hold(at Nanos, n Credits) (left Credits, ok bool) {
 	if l.Left() < n {
 		return 0, false
@@ -16,30 +18,35 @@ func (l *Lease) Hold(at Nanos, n Credits) (left Credits, ok bool) {
 		l.holds.CompareAndSwap(nil, new(holds))
 	}
 	h := l.holds.Load()
-	h.begun.Add(uint64(n)) // NB: first, or they would look used for a moment
+	// NB: Count the hold before taking the credits. Otherwise Used could briefly count them as
+	// used.
+	h.begun.Add(uint64(n))
 	if left, ok = l.Take(at, n); !ok {
 		h.ended.Add(uint64(n))
 	}
 	return left, ok
 }
 
-// Commit spends n credits that are held. If time has passed since Hold, the caller must first see that the
-// lease has not Expired.
+// Commit spends n credits that are on hold. If time has passed since Hold, the caller must first
+// check that the lease has not Expired.
 func (l *Lease) Commit(n Credits) { l.holds.Load().ended.Add(uint64(n)) }
 
-// PutBack lets others spend n credits that are held.
+// PutBack releases n credits that are on hold, so that other requests can spend them.
 func (l *Lease) PutBack(n Credits) {
-	l.left.Add(int64(n)) // NB: first, see Hold
+	// NB: Restore the credits before ending the hold, so that Used never counts them as used.
+	l.left.Add(int64(n))
 	l.holds.Load().ended.Add(uint64(n))
 }
 
-// Used returns the credits that were taken and cannot be put back. That is exact unless a hold begins or ends
-// during the call. Then it may be less, but never less than before. l must not be nil. Only the
-// goroutine that talks to the owner may call it.
+// Used returns the number of credits that were spent and can no longer be put back. The result is
+// exact unless a hold begins or ends during the call. In that case it may be too low, but it is
+// never lower than an earlier result. l must not be nil. Only the goroutine that exchanges with the
+// owner may call Used.
 func (l *Lease) Used() Credits {
 	used := l.Taken()
 	if h := l.holds.Load(); h != nil {
-		// NB: in this order the difference includes each hold that lasts while Taken reads.
+		// NB: ended is read before Taken and begun after it, so begun − ended includes every hold
+		// that is active while Taken runs.
 		ended := h.ended.Load()
 		used = l.Taken()
 		used -= Credits(min(h.begun.Load()-ended, uint64(used)))
@@ -48,7 +55,7 @@ func (l *Lease) Used() Credits {
 	return l.used
 }
 
-// Taken returns the credits that are used or held, 0 if l is nil.
+// Taken returns the number of credits that are used or on hold. It returns 0 if l is nil.
 func (l *Lease) Taken() Credits {
 	if l == nil {
 		return 0
@@ -56,9 +63,9 @@ func (l *Lease) Taken() Credits {
 	return l.granted - l.returned - l.Left()
 }
 
-// Stop is Return for all credits that are left. It also makes the lease expire, so that those on hold are not spent,
-// unless a later answer gives more time.
+// Stop returns all remaining credits, like Return. It also expires the lease, so that credits on
+// hold cannot be spent unless a later response extends the deadline.
 func (l *Lease) Stop() Credits {
-	l.deadline.Store(over)
+	l.deadline.Store(expiredDeadline)
 	return l.Return(MaxCredits)
 }

@@ -7,64 +7,76 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A Holder identifies a holder of credits in each question to their owner and
-// in each answer. It is used by the one goroutine that talks to the owner, with
-// one question at a time.
+// A Holder is the identity that a holder of credits sends in each request to their owner, and that
+// the owner echoes in each response. It belongs to the single goroutine that exchanges with the
+// owner, which has one request in flight at a time.
 //
-// The owner has totals for each holder, and the holder has the same totals. A
-// holder that forgets its totals, for any reason, must call StartOver.
-// Otherwise the owner would tell it the same grants again, and they would be
-// spent twice.
+// The owner and the holder both keep the holder's totals. A holder that loses its totals for any
+// reason must call StartOver. Otherwise the owner would report the same grants again, and the
+// holder would spend them twice.
 type Holder struct {
-	Owner       string   // cluster that the credits belong to; "" until one has answered
-	Generation  uint64   // of the owner, see Recovered; 0 until it has answered
-	Incarnation uint64   // a random number other than 0, drawn by the holder
-	Session     HolderID // given by the owner with its first answer; 0 until then
-	Seq         uint64   // of the newest question, counted from 1
-	TookBack    Nanos    // when it last took its name back, see Replaced; 0 for never
+	// Owner is the ID of the cluster that owns the credits. It is empty until a cluster has
+	// responded.
+	Owner string
+	// Generation is the owner's generation, or 0 until the owner has responded. See
+	// AdvanceGeneration.
+	Generation uint64
+	// Incarnation is a nonzero random number that the holder chooses.
+	Incarnation uint64
+	// Session is assigned by the owner in its first response, and is 0 until then.
+	Session HolderID
+	// Seq is the sequence number of the latest request, starting at 1.
+	Seq uint64
+	// ReclaimedAt is the monotonic time at which the holder last reclaimed its name, or 0 if it
+	// never did. See NextReclaimAt.
+	TookBack Nanos
 }
 
 var (
-	// ErrNotAnswer: this is not an answer to the newest question of the holder.
-	// Ask again: the next question includes all that this one said.
-	ErrNotAnswer = errors.New("not an answer to this question")
-	// ErrOtherOwner: the answer is from another cluster, where the credits of this
-	// holder are not known. To change to that cluster, call StartOver.
-	ErrOtherOwner = errors.New("not the owner of these credits")
+	// ErrUnexpectedResponse means that a message is not the response to the holder's latest
+	// request. The holder should retry: the next request includes everything that the last one
+	// reported.
+	ErrNotAnswer = errors.New("not a response to the latest request")
+	// ErrOtherOwner means that the response came from a different cluster, which does not know this
+	// holder's credits. To switch to that cluster, call StartOver.
+	ErrOtherOwner = errors.New("the response is from a cluster that does not own these credits")
 )
 
-// Hear handles the identity in an answer. It fails with ErrNotAnswer or
-// ErrOtherOwner, and changes nothing, if that is not an answer to the newest
-// question; then ignore the whole answer. NB: before it, check with Possible
-// what the answer says about budgets, since a forged answer may have a wrong
-// session.
-func (h *Holder) Hear(a Holder) error {
+// Apply checks the identity in a response and adopts its owner, session and generation. If resp
+// does not belong to the latest request, Apply changes nothing and returns ErrUnexpectedResponse or
+// ErrOtherOwner, and the caller must ignore the whole response.
+//
+// NB: Validate the budgets in the response with LeaseResponse.ValidFor before calling Apply,
+// because a forged response may carry a wrong session.
+func (h *Holder) Hear(resp Holder) error {
 	switch {
-	case a.Owner == "":
+	case resp.Owner == "":
 		return fmt.Errorf("%w: it names no cluster", ErrNotAnswer)
-	case h.Owner != "" && a.Owner != h.Owner:
-		return fmt.Errorf("%w: cluster %q, not %q", ErrOtherOwner, a.Owner, h.Owner)
-	case h.Generation != 0 && a.Generation != h.Generation:
-		return fmt.Errorf("%w: the cluster is of generation %d, not %d", ErrNotAnswer, a.Generation, h.Generation)
-	case a.Incarnation != h.Incarnation || a.Seq != h.Seq:
-		return fmt.Errorf("%w: it is to exchange %d of %016x, not %d of %016x", ErrNotAnswer, a.Seq, a.Incarnation, h.Seq, h.Incarnation)
-	case a.Session == 0 || h.Session != 0 && a.Session != h.Session:
-		return fmt.Errorf("%w: it is for session %d, not %d", ErrNotAnswer, a.Session, h.Session)
+	case h.Owner != "" && resp.Owner != h.Owner:
+		return fmt.Errorf("%w: cluster %q, not %q", ErrOtherOwner, resp.Owner, h.Owner)
+	case h.Generation != 0 && resp.Generation != h.Generation:
+		return fmt.Errorf("%w: the cluster has generation %d, want %d", ErrNotAnswer, resp.Generation, h.Generation)
+	case resp.Incarnation != h.Incarnation || resp.Seq != h.Seq:
+		return fmt.Errorf("%w: it responds to exchange %d of incarnation %016x, want %d of %016x", ErrNotAnswer, resp.Seq, resp.Incarnation, h.Seq, h.Incarnation)
+	case resp.Session == 0 || h.Session != 0 && resp.Session != h.Session:
+		return fmt.Errorf("%w: it is for session %d, not %d", ErrNotAnswer, resp.Session, h.Session)
 	}
-	h.Owner, h.Session, h.Generation = a.Owner, a.Session, a.Generation
+	h.Owner, h.Session, h.Generation = resp.Owner, resp.Session, resp.Generation
 	return nil
 }
 
-// StartOver makes h a new holder, which holds nothing. The caller must forget
-// every Holding at the same time. Call it when the owner has ended the session,
-// and when the two sides disagree about totals.
+// StartOver makes h a new holder that holds nothing. The caller must discard every Holding at the
+// same time. Call StartOver when the owner has ended the session, or when the holder and the owner
+// disagree about totals.
 func (h *Holder) StartOver(incarnation uint64) { h.Incarnation, h.Session = incarnation, 0 }
 
-// Recovered handles the news that the owner has another generation: it lost what it knew
-// of its last grants, and was made anew from an older state. It reports whether generation is higher
-// than the known one. If so, the holder must stop spending. It may report its last totals under its old
-// identity. Then it must call StartOver. A lower generation is that of nodes that should not run any
-// more: nothing changes, and the holder asks others.
+// AdvanceGeneration records the owner's generation and reports whether it is higher than the known
+// one. A higher generation means that the owner was recovered from an older state and has lost its
+// latest grants. The holder must then stop spending, may report its final totals under its old
+// identity, and must call StartOver.
+//
+// A lower generation comes from nodes that should no longer be running. Nothing changes, and the
+// holder should try other nodes.
 func (h *Holder) Recovered(generation uint64) bool {
 	if generation <= h.Generation {
 		return false
@@ -73,15 +85,14 @@ func (h *Holder) Recovered(generation uint64) bool {
 	return true
 }
 
-// TakeBackPause is the shortest time between two calls of Replaced after which
-// a holder takes its name back.
+// ReclaimInterval is the minimum time between two occasions on which a holder reclaims its name
+// from another holder. See NextReclaimAt.
 const TakeBackPause Nanos = 60_000 * clock.NanosPerMilli
 
-// Replaced is for a holder that is told that another one has its name. It
-// returns the reading from which the holder may take the name back, with
-// StartOver. The first time it may do so at once, because the cause may be a late message from a
-// process that has ended. If two processes really use one name, each takes it back at most once per
-// TakeBackPause.
+// NextReclaimAt returns the monotonic time from which a holder that was replaced by another holder
+// of the same name may reclaim the name by calling StartOver. The first time it may do so at once,
+// because the cause may be a delayed message from a process that has exited. If two live processes
+// use the same name, each reclaims it at most once per ReclaimInterval.
 func (h *Holder) Replaced(now Nanos) Nanos {
 	if h.TookBack == 0 {
 		return now

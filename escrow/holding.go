@@ -5,13 +5,14 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
-// A Report is what a holder tells the owner of one budget: its totals for a window.
+// A Report carries a holder's totals for one budget and window to the budget's owner.
 type Report struct {
-	Window         Millis // start of the window; 0 before the first answer
+	// Window is the start of the window, or 0 before the first response.
+	Window         Millis
 	Used, Returned Credits
 }
 
-// In returns r if it is about w, and otherwise the zero Report.
+// In returns r if r refers to window w, and otherwise the zero Report.
 func (r Report) In(w Window) Report {
 	if r.Window != w.Start {
 		return Report{}
@@ -19,23 +20,30 @@ func (r Report) In(w Window) Report {
 	return r
 }
 
-// An Ask is a question about one budget. Need and Want are totals for the window, too.
+// A LeaseRequest reports a holder's totals for one budget and requests credits.
 type Ask struct {
 	Report
-	Need, Want Credits // the smallest grant that is of use, and the grant that it would like; 0 for none
+	// Need is the smallest grant that is useful to the holder, and Want is the grant that it would
+	// like. Both are totals for the window; 0 requests nothing.
+	Need, Want Credits
 }
 
-// An Answer is the answer of the owner about one budget.
+// A LeaseResponse is the owner's response to a LeaseRequest.
 type Answer struct {
-	Window      Window
-	Now         Millis  // on the owner's clock
-	Granted     Credits // to this holder in this window, a total
-	TTL         Millis  // for how long it may be spent, on the owner's clock
-	Limit, Left Credits // limit of the budget, and what can still be granted
+	Window Window
+	// Now is the time of the response on the owner's clock.
+	Now Millis
+	// Granted is the total granted to this holder in this window.
+	Granted Credits
+	// TTL is how long the granted credits may be spent, on the owner's clock.
+	TTL Millis
+	// Limit is the budget's limit, and Left is how many credits can still be granted.
+	Limit, Left Credits
 }
 
-// Possible reports whether a can be the answer of a ledger to an ask with this report.
-// Its window must be the current one, and the ttl must end within it.
+// ValidFor reports whether a ledger could have produced this response to a request that carried r.
+// The window must contain Now and be no older than the reported one, the TTL must end within the
+// window, and the grant must cover the reported totals.
 func (a *Answer) Possible(r Report) bool {
 	inRange := func(c Credits) bool { return c >= 0 && c <= MaxCredits }
 	return a.Window.Contains(a.Now) && a.Window.Start >= r.Window && a.TTL >= 0 && a.TTL <= a.Window.End-a.Now &&
@@ -43,75 +51,73 @@ func (a *Answer) Possible(r Report) bool {
 		(a.Window.Start != r.Window || a.Granted >= r.Used+r.Returned)
 }
 
-// Renewable reports whether the window lasts longer than the ttl, so that the
-// lease can be renewed.
+// Renewable reports whether the window outlasts the TTL, so that the lease can be renewed.
 func (a *Answer) Renewable() bool { return a.TTL < a.Window.End-a.Now-clock.Resolution }
 
-// Recalls reports whether the owner wants unspent credits back: the ttl is 0,
-// though the window has not ended. That happens when a limit was lowered or a
-// window is called in.
+// IsRecall reports whether the owner wants unspent credits back, which it signals with a TTL of 0
+// in a window that has not ended. That happens when a limit was lowered or a window is being
+// revoked.
 func (a *Answer) Recalls() bool { return a.TTL == 0 && a.Renewable() }
 
-// A Holding has the totals of one holder for one budget, in the newest window
-// that it knows. It does not say until when the credits may be spent: an edge
-// has a Lease for that. A holder that lends its credits to others must go by
-// the newest answer alone.
+// A Holding is one holder's totals for one budget, in the latest window that the holder knows. It
+// has no deadline for spending the credits; an edge uses a Lease for that. A holder that grants its
+// credits on to others must take the deadline from the latest response alone.
 type Holding struct {
 	Window Window
 	Allotment
 }
 
-// Hear returns the holding after an answer. If that is about a later window,
-// the totals begin anew. If it is about an earlier one, ok is false and nothing
-// changes. Answers may come late or several times, since totals only grow.
-func (h Holding) Hear(a Answer) (after Holding, ok bool) {
+// Apply returns the holding updated with a response. If resp refers to a later window, the totals
+// restart from zero. If it refers to an earlier window, ok is false and h is returned unchanged.
+// Delayed and duplicate responses are harmless, because totals only grow.
+func (h Holding) Hear(resp Answer) (after Holding, ok bool) {
 	switch {
-	case a.Window.Start < h.Window.Start:
+	case resp.Window.Start < h.Window.Start:
 		return h, false
-	case a.Window.Start > h.Window.Start:
+	case resp.Window.Start > h.Window.Start:
 		h = Holding{}
 	}
-	h.Window = a.Window
-	h.Granted = max(h.Granted, a.Granted)
+	h.Window = resp.Window
+	h.Granted = max(h.Granted, resp.Granted)
 	return h, true
 }
 
-// Disagrees reports whether an answer to the newest question shows that the
-// owner has forgotten a grant. Then the holder must start over.
-func (h Holding) Disagrees(a Answer) bool {
-	return a.Window.Start == h.Window.Start && a.Granted < h.Granted
+// ConflictsWith reports whether resp, the response to the latest request, shows that the owner has
+// lost a grant. If so, the holder must call Holder.StartOver.
+func (h Holding) Disagrees(resp Answer) bool {
+	return resp.Window.Start == h.Window.Start && resp.Granted < h.Granted
 }
 
-// Ask returns an ask with the present totals, for credits beyond those that
-// were used or returned. need is the smallest number that is of use, and want
-// how many the holder would like. With both 0 it only reports.
+// Request returns a LeaseRequest that reports the current totals and requests credits beyond those
+// already used or returned. need is the smallest useful number of such credits, and want is how
+// many the holder would like. If both are 0, the request only reports.
 //
-// Credits that count as returned here must not be spendable any more: an answer
-// that is under way may grant them again.
+// Credits that h counts as returned must no longer be spendable, because the owner may grant them
+// again as soon as it receives the request.
 func (h Holding) Ask(need, want Credits) Ask {
 	if bug.Planted(bug.ReturnEarly) {
 		h.Returned += h.Unspent() / 2
 	}
 	q := Ask{Report: Report{h.Window.Start, h.Used, h.Returned}}
-	gone := h.Used + h.Returned
+	consumed := h.Used + h.Returned
 	if need > 0 {
-		q.Need = min(gone+need, MaxCredits)
+		q.Need = min(consumed+need, MaxCredits)
 	}
 	if want > 0 {
-		q.Want = min(gone+want, MaxCredits)
+		q.Want = min(consumed+want, MaxCredits)
 	}
 	return q
 }
 
-// News reports whether the owner does not know the present totals yet. told is
-// the newest report that it answered.
-func (h Holding) News(told Report) bool { return h.Differs(told.In(h.Window)) }
+// HasUnreported reports whether the owner has yet to learn the current totals. acked is the latest
+// report to which the owner responded.
+func (h Holding) News(acked Report) bool { return h.Differs(acked.In(h.Window)) }
 
-// Differs reports whether a report about the same window has other totals.
+// Differs reports whether r, a report for the same window, has different totals from a.
 func (a Allotment) Differs(r Report) bool { return a.Used != r.Used || a.Returned != r.Returned }
 
-// Forgettable reports whether the holder may forget the budget without starting
-// over. After any grant it must remember the budget until an answer is about a
-// later window, even if all was returned: the owner would tell it the same
-// total again.
+// CanForget reports whether the holder may drop its state for the budget without calling StartOver.
+// After any grant the holder must keep that state until a response refers to a later window, even
+// if it returned every credit. Otherwise it would mistake the owner's unchanged total for a new
+// grant.
 func (a Allotment) Forgettable() bool { return a.Granted == 0 }

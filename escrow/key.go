@@ -6,27 +6,29 @@ import (
 	"strings"
 )
 
-// MaxKeyLen is how many bytes the key of a budget has at most.
+// MaxKeyLen is the maximum length of a budget's key, in bytes.
 const MaxKeyLen = 1024
 
-// hashedKey begins the keys that stand for longer ones.
-const hashedKey = "long-key:sha256:"
+// hashedKeyPrefix is the prefix of keys that are the hash of a client's key.
+const hashedKeyPrefix = "long-key:sha256:"
 
-// KeyOf returns the key that a budget has in the log, for the key that a client names: the
-// same one, or a hash of it where it is longer than MaxKeyLen. Keys that look like such a
-// hash are hashed, too, so nobody can name the budget of a long key without knowing
-// it. So call it once, where a key comes in.
+// KeyOf maps a key supplied by a client to the key used in the log: the key itself, or its hash if
+// it is longer than MaxKeyLen. Keys that look like such a hash are hashed too, so a client cannot
+// address the budget of a long key without knowing that key. KeyOf is therefore not idempotent:
+// call it exactly once, where the key enters the system.
 func KeyOf(name string) string {
-	if len(name) < len(hashedKey)+2*sha256.Size { // too short for a hash: nearly all keys, so this is inlined
+	if len(name) < len(hashedKeyPrefix)+2*sha256.Size {
+		// Nearly all keys are shorter than a hashed key. This fast path is small enough to be
+		// inlined.
 		return name
 	}
 	return keyOfLong(name)
 }
 
 func keyOfLong(name string) string {
-	if len(name) <= MaxKeyLen && !strings.HasPrefix(name, hashedKey) {
+	if len(name) <= MaxKeyLen && !strings.HasPrefix(name, hashedKeyPrefix) {
 		return name
 	}
 	sum := sha256.Sum256([]byte(name))
-	return hashedKey + hex.EncodeToString(sum[:])
+	return hashedKeyPrefix + hex.EncodeToString(sum[:])
 }

@@ -12,7 +12,8 @@ func TestKeyOf(t *testing.T) {
 	for _, tt := range []struct{ name, want string }{
 		{"", ""}, {"k", "k"}, {hash[:79], hash[:79]}, {longest, longest},
 		{longest + "k", hash},
-		{hash, "long-key:sha256:3381eed99c02bed2f0571e1c9577db6f3b634fe0d4bed1a8b28129b5639d4c47"}, // or else who reads it somewhere could use up the budget of its key
+		// otherwise anyone who sees the hash could exhaust the budget of its key
+		{hash, "long-key:sha256:3381eed99c02bed2f0571e1c9577db6f3b634fe0d4bed1a8b28129b5639d4c47"},
 	} {
 		if got := KeyOf(tt.name); got != tt.want {
 			t.Errorf("KeyOf(%.90q of %d bytes) = %q, want %q", tt.name, len(tt.name), got, tt.want)

@@ -10,41 +10,41 @@ import (
 // Nanos is a reading of the holder's own monotonic clock, see clock.Nanos.
 type Nanos = clock.Nanos
 
-// A Lease is a Holding from which credits are spent, with a deadline. It keeps the
-// rules of the proof in docs/guarantees.md: no more than granted − returned is ever
-// spent, nothing is spent at or after the deadline, and credits cannot be spent any
-// more before they count as returned.
+// A Lease is a Holding with a deadline, from which requests spend credits. It enforces the rules on
+// which the proof in docs/guarantees.md relies: at most granted − returned credits are ever spent,
+// nothing is spent at or after the deadline, and credits become unspendable before they count as
+// returned.
 //
-// Take, Spend, Left, Expired, Deadline and Window are safe for concurrent use,
-// also with the other methods. So are Hold, Commit and PutBack. Only the goroutine that talks to the
-// owner may call the remaining methods.
+// Take, Spend, Hold, Commit, PutBack, Left, Expired, Deadline and Window may be called concurrently
+// with any method. Only the goroutine that exchanges with the owner may call the other methods.
 //
 // Invariant: left = granted − returned − used − held >= 0.
 type Lease struct {
-	window   Window       // never changes: a new window is a new lease
+	// window never changes; a new window gets a new Lease.
+	window   Window
 	deadline atomic.Int64 // Nanos on the holder's monotonic clock
-	left     atomic.Int64 // what may be spent now
+	left     atomic.Int64 // credits that can be spent now
 	granted  Credits
 	returned Credits
-	used     Credits               // as Used last returned it
+	used     Credits               // the latest result of Used
 	holds    atomic.Pointer[holds] // nil before the first Hold
 }
 
-// over is the deadline of a lease that admits nothing. It is lower than every
-// reading: a monotonic clock may show less than 0.
-const over = math.MinInt64
+// expiredDeadline is the deadline of a lease that admits nothing. It is not 0, because a monotonic
+// clock reading can be negative.
+const expiredDeadline = math.MinInt64
 
-// NewLease returns a lease of what h has. It may be spent while the clock shows
-// less than until.
-func NewLease(h Holding, until Nanos) *Lease {
+// NewLease returns a lease with the totals of h. Its credits can be spent while the holder's
+// monotonic clock is before deadline.
+func NewLease(h Holding, deadline Nanos) *Lease {
 	l := &Lease{window: h.Window, granted: h.Granted, returned: h.Returned, used: h.Used}
-	l.deadline.Store(int64(until))
+	l.deadline.Store(int64(deadline))
 	l.left.Store(int64(h.Unspent()))
 	return l
 }
 
-// Window returns the window the lease belongs to. The owner may have stretched
-// its End since. It is zero if l is nil.
+// Window returns the lease's window, or the zero Window if l is nil. The owner may have extended
+// the window's End since the lease was created.
 func (l *Lease) Window() Window {
 	if l == nil {
 		return Window{}
@@ -52,9 +52,8 @@ func (l *Lease) Window() Window {
 	return l.window
 }
 
-// Holding returns the present totals. Used only grows from one call to the next, and
-// leaves out credits on hold. If
-// l is nil it returns the zero Holding.
+// Holding returns the current totals, or the zero Holding if l is nil. The Used total excludes
+// credits on hold, and never decreases from one call to the next.
 func (l *Lease) Holding() Holding {
 	if l == nil {
 		return Holding{}
@@ -62,7 +61,7 @@ func (l *Lease) Holding() Holding {
 	return Holding{l.window, l.Totals()}
 }
 
-// Totals is Holding without the window. It is faster, since its result fits into registers.
+// Totals is like Holding but omits the window. It is faster, because its result fits in registers.
 func (l *Lease) Totals() Allotment {
 	if l == nil {
 		return Allotment{}
@@ -70,16 +69,17 @@ func (l *Lease) Totals() Allotment {
 	return Allotment{Granted: l.granted, Returned: l.returned, Used: l.Used()}
 }
 
-// Spend takes n > 0 credits, all or none. at is the monotonic clock, read for
-// this admission. It must be before the deadline, and n credits must be left.
+// Spend spends n > 0 credits, all or none, and reports whether it did. at is a reading of the
+// monotonic clock taken for this admission. Spend succeeds if at is before the deadline and at
+// least n credits are left.
 func (l *Lease) Spend(at Nanos, n Credits) bool {
 	_, ok := l.Take(at, n)
 	return ok
 }
 
-// Take is Spend, but it also returns how many credits are left after it. If ok
-// is false, left is 0. Of several calls at once each gets another number,
-// unless credits are added meanwhile.
+// Take is like Spend but also returns how many credits are left afterwards, or 0 if ok is false.
+// Concurrent successful calls return distinct values of left, unless credits are added between
+// them.
 func (l *Lease) Take(at Nanos, n Credits) (left Credits, ok bool) {
 	if int64(at) >= l.deadline.Load() {
 		return 0, false
@@ -95,50 +95,50 @@ func (l *Lease) Take(at Nanos, n Credits) (left Credits, ok bool) {
 	}
 }
 
-// Left returns the credits that are left, also if they have expired.
+// Left returns the number of remaining credits, even if the lease has expired.
 func (l *Lease) Left() Credits { return Credits(l.left.Load()) }
 
-// Expired reports whether nothing may be spent at that reading.
+// Expired reports whether the monotonic reading at is at or after the deadline.
 func (l *Lease) Expired(at Nanos) bool { return int64(at) >= l.deadline.Load() }
 
-// Deadline returns the reading from which nothing may be spent.
+// Deadline returns the monotonic time from which no credits may be spent.
 func (l *Lease) Deadline() Nanos { return Nanos(l.deadline.Load()) }
 
-// Hear handles an answer to a question. sent is the monotonic clock, read
-// before the question was sent. It returns the lease from which to spend from
-// now on. That is l, or a new lease if l is nil or the answer is about a later
-// window. If it is about an earlier window, nothing changes and the result is
-// nil.
+// Apply applies the owner's response and returns the lease to spend from afterwards. sentAt is the
+// monotonic clock, read before the request was sent. The result is l, or a new lease if l is nil or
+// resp refers to a later window. If resp refers to an earlier window, Apply changes nothing and
+// returns nil.
 //
-// Each answer has a deadline that is safe, so the latest one counts. If all credits in an
-// answer were returned meanwhile, its deadline does not count.
-func (l *Lease) Hear(a Answer, sent Nanos, rates clock.Rates) *Lease {
-	if l == nil || a.Window.Start != l.window.Start {
-		h, ok := l.Holding().Hear(a)
+// The deadline of every response is safe on its own, so the lease keeps the latest one. The
+// exception is a response whose credits have all been returned in the meantime: its deadline is
+// ignored.
+func (l *Lease) Hear(resp Answer, sentAt Nanos, rates clock.Rates) *Lease {
+	if l == nil || resp.Window.Start != l.window.Start {
+		h, ok := l.Holding().Hear(resp)
 		if !ok {
 			return nil
 		}
-		l = NewLease(Holding{Window: h.Window}, over)
+		l = NewLease(Holding{Window: h.Window}, expiredDeadline)
 	}
-	if more := a.Granted - l.granted; more > 0 {
-		l.granted = a.Granted
+	if more := resp.Granted - l.granted; more > 0 {
+		l.granted = resp.Granted
 		l.left.Add(int64(more))
 	}
-	if a.Granted <= l.returned {
-		// NB: the owner does not stretch a window without credits out when its
-		// clock steps, so the deadline of such an answer may outlive the window.
-		// With more granted than returned since, the owner had credits out all the
-		// time from the answer on.
+	if resp.Granted <= l.returned {
+		// NB: When the cluster clock steps, the owner does not extend a window that has no
+		// outstanding credits, so this response's deadline could lie beyond the end of the window.
+		// If the response grants more than has been returned, credits have been outstanding ever
+		// since it was made, and its deadline is safe.
 		return l
 	}
-	if until := int64(sent + rates.Usable(a.TTL)); until > l.deadline.Load() {
+	if until := int64(sentAt + rates.Usable(resp.TTL)); until > l.deadline.Load() {
 		l.deadline.Store(until)
 	}
 	return l
 }
 
-// Return takes up to n unspent credits away, so that they can be reported as
-// returned, and returns how many. After the call they cannot be spent any more.
+// Return removes up to n unspent credits from the lease, so that they can be reported as returned,
+// and returns how many it removed. Those credits can no longer be spent.
 func (l *Lease) Return(n Credits) Credits {
 	for {
 		left := l.left.Load()
@@ -149,7 +149,7 @@ func (l *Lease) Return(n Credits) Credits {
 		if l.left.CompareAndSwap(left, left-take) {
 			l.returned += Credits(take)
 			if l.returned == l.granted {
-				l.deadline.Store(over) // see Hear
+				l.deadline.Store(expiredDeadline) // see the NB in Apply
 			}
 			return Credits(take)
 		}

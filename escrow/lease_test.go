@@ -9,12 +9,11 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestLeaseSpendsWithinTotals: whatever order grants, stale answers, returns
-// and spends come in, spent <= granted − returned at every instant, and nothing
-// is spent at or after the deadline.
+// For any order of grants, stale responses, returns and spends, spent <= granted − returned always
+// holds, and nothing is spent at or after the deadline.
 func TestLeaseSpendsWithinTotals(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		l := NewLease(Holding{}, over)
+		l := NewLease(Holding{}, expiredDeadline)
 		rates := clock.Rates{Drift: 100_000, Slew: 100_000}
 		var now Nanos
 		var spent, granted, returned Credits
@@ -22,7 +21,7 @@ func TestLeaseSpendsWithinTotals(t *testing.T) {
 		small := rapid.Int64Range(0, 30)
 		t.Repeat(map[string]func(*rapid.T){
 			"tick": func(t *rapid.T) { now += Nanos(small.Draw(t, "ms") * clock.NanosPerMilli) },
-			"answer": func(t *rapid.T) { // possibly an old one
+			"response": func(t *rapid.T) { // possibly an old one
 				g, ttl := Credits(small.Draw(t, "granted")), Millis(small.Draw(t, "ttl"))
 				sent := now - min(now, Nanos(small.Draw(t, "ago")*clock.NanosPerMilli))
 				l.Hear(Answer{Granted: g, TTL: ttl}, sent, rates)
@@ -63,7 +62,7 @@ func TestLeaseSpendsWithinTotals(t *testing.T) {
 
 // TestLeaseConcurrentSpends: spenders and a returner race for the same credits.
 func TestLeaseConcurrentSpends(t *testing.T) {
-	l := NewLease(Holding{}, over)
+	l := NewLease(Holding{}, expiredDeadline)
 	l.Hear(Answer{Granted: 10_000, TTL: 500}, 0, clock.DefaultRates())
 	spent := make([]Credits, 8)
 	var wg sync.WaitGroup
@@ -87,20 +86,20 @@ func TestLeaseConcurrentSpends(t *testing.T) {
 	}
 }
 
-// A holder that has nothing out keeps no deadline. The owner does not stretch such
-// a window when its clock steps; with the deadline from before the step, credits
-// of a later grant in the same window were spent after its end. Found by tksim
-// run --seed 1199 --hours 0.1 --edges 40.
+// A holder without outstanding credits keeps no deadline, because the owner does not extend its
+// window when the clock steps. With the deadline from before the step, credits of a later grant in
+// the same window were spent after the window's end. Found by tksim run --seed 1199 --hours 0.1
+// --edges 40.
 func TestLeaseKeepsNoDeadlineWithoutCredits(t *testing.T) {
 	rates := clock.DefaultRates()
 	const ms = clock.NanosPerMilli
 	for _, before := range []Credits{0, 5} {
-		l := NewLease(Holding{}, over)
+		l := NewLease(Holding{}, expiredDeadline)
 		l.Hear(Answer{Granted: before, TTL: 9_000}, 0, rates)
 		l.Return(before)
-		l.Hear(Answer{Granted: before, TTL: 8_990}, 1*ms, rates) // an answer that brings nothing
+		l.Hear(Answer{Granted: before, TTL: 8_990}, 1*ms, rates) // a response that grants nothing new
 		l.Hear(Answer{Granted: before + 3, TTL: 100}, 2000*ms, rates)
-		l.Hear(Answer{Granted: before, TTL: 8_990}, 1*ms, rates) // the same again, later
+		l.Hear(Answer{Granted: before, TTL: 8_990}, 1*ms, rates) // a delayed duplicate
 		if l.Spend(2200*ms, 1) {
 			t.Errorf("after %d credits came and went, one of a lease of 100 ms was spent after 200 ms", before)
 		}
@@ -110,12 +109,11 @@ func TestLeaseKeepsNoDeadlineWithoutCredits(t *testing.T) {
 	}
 }
 
-// TestLeaseLateAnswerBringsNoDeadlineBack: an answer from before everything was
-// returned arrives again after new credits did. The clock may have stepped in
-// between, and the window was not stretched for a holder with nothing out.
-func TestLeaseLateAnswerBringsNoDeadlineBack(t *testing.T) {
+// A response from before all credits were returned arrives again after a new grant. It must not
+// restore its deadline: the clock may have stepped in between, without extending the window.
+func TestLeaseLateResponseRestoresNoDeadline(t *testing.T) {
 	const second = Nanos(1000 * clock.NanosPerMilli)
-	l := NewLease(Holding{}, over)
+	l := NewLease(Holding{}, expiredDeadline)
 	l.Hear(Answer{Granted: 10, TTL: 30_000}, 1*second, clock.Rates{})
 	l.Return(10)
 	l.Hear(Answer{Granted: 15, TTL: 100}, 2*second, clock.Rates{}) // after a step little of the window is left
@@ -125,16 +123,15 @@ func TestLeaseLateAnswerBringsNoDeadlineBack(t *testing.T) {
 	}
 	l.Hear(Answer{Granted: 10, TTL: 30_000}, 1*second, clock.Rates{})
 	if got := l.Deadline(); got != want {
-		t.Fatalf("deadline %d after a late answer, want %d still", got, want)
+		t.Fatalf("deadline %d after a late response, want %d still", got, want)
 	}
 }
 
-// TestLeaseOfAnyOrigin: a monotonic clock that shows less than zero ends leases like
-// any other.
-func TestLeaseOfAnyOrigin(t *testing.T) {
+// Leases expire correctly when the monotonic clock is negative.
+func TestLeaseWithNegativeClock(t *testing.T) {
 	const s = 1000 * clock.NanosPerMilli
 	for _, origin := range []Nanos{-1000 * s, -1, 0, 1000 * s, math.MinInt64 + 1, math.MaxInt64 - 1000*s} {
-		l := NewLease(Holding{}, over)
+		l := NewLease(Holding{}, expiredDeadline)
 		if !l.Expired(origin) {
 			t.Errorf("at %d a lease without credits is live", origin)
 		}

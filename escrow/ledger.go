@@ -8,51 +8,55 @@ import (
 )
 
 var (
-	// ErrOverspent: used + returned would exceed what the holder was granted in
-	// this window. Nothing changed.
+	// ErrOverspent means that a holder's used and returned credits together would exceed what it
+	// was granted in this window. The ledger is unchanged.
 	ErrOverspent = errors.New("used and returned exceed what was granted")
-	// ErrBackwards: a newer message of a holder has a lower total than an older
-	// one. Nothing changed.
+	// ErrBackwards means that a holder's newer message has a lower total than an older one. The
+	// ledger is unchanged.
 	ErrBackwards = errors.New("a total for the window runs backwards")
-	// ErrHolders: the ledger has as many holders as it may have.
+	// ErrTooManyHolders means that the ledger has reached its maximum number of holders.
 	ErrHolders = errors.New("too many holders of this budget in this window")
 )
 
-// An Allotment is what one holder has of one budget in one window. All three
-// are totals that only grow. Used is what the holder reported.
+// An Allotment is one holder's totals for one budget in one window. All three only grow. In a
+// ledger, Used and Returned are the totals that the holder has reported.
 type Allotment struct {
 	Granted, Returned, Used Credits
 }
 
-// Unspent returns what the holder may still spend, as far as its owner knows.
-// It is negative if the holder spent more than it had.
+// Unspent returns how many credits the holder can still spend, as far as the owner knows. It is
+// negative if the holder overspent.
 func (a Allotment) Unspent() Credits { return a.Granted - a.Returned - a.Used }
 
-// A Ledger counts one budget in one window. Every counter is a total for the
-// window and only grows, so a repeated or late message changes nothing.
+// A Ledger is the owner's record of one budget in one window. A holder's counters are totals for
+// the window and only grow, so a duplicate or delayed message changes nothing.
 //
-// Some credits have no holder: those that the owner spends itself (taken), and
-// those that it gives to somebody who will not report (given). They are counted
-// only in out and used.
+// Two kinds of credits have no holder. Taken credits are spent by the owner itself, for strict
+// checks. Untracked credits are granted to a client that never reports its usage, as in a Fleet
+// lease.
 //
-// Invariants: 0 <= Used <= Granted−Returned for each holder, except after
-// Overspent. used is taken and the sum of Used. out is taken, given and the sum
-// of Granted−Returned, and out <= peak. No call raises out above the capacity
-// in force. outlook.expect is the sum of what holders expect.
+// Invariants:
 //
-// A ledger with one holder allocates no memory for it. Not safe for concurrent
-// use.
+//   - 0 <= Used <= Granted−Returned for each holder, except after RecordOverspend.
+//   - used = taken + Σ Used.
+//   - outstanding = taken + untracked + Σ (Granted−Returned), and outstanding <= peak.
+//   - No call raises outstanding above the current capacity.
+//   - outlook.expected is the sum of the holders' expected demand.
+//
+// A ledger with a single holder does not allocate. A Ledger is not safe for concurrent use.
 type Ledger struct {
-	others   *allotments // holders beyond the first, nil while there are none; in front for the garbage collector
-	window   Window
-	capacity Credits // in force now
-	peak     Credits // highest capacity that was in force in this window
-	out      Credits
-	used     Credits
-	given    Credits
-	outlook  outlook
-	first    HolderID
-	one      account // of first
+	// others holds the accounts of all holders but the first, or is nil if there are none. It is
+	// the first field, so that the garbage collector need not scan the rest of the struct.
+	others       *allotments
+	window       Window
+	capacity     Credits // the current capacity
+	peak         Credits // the highest capacity so far in this window
+	outstanding  Credits
+	used         Credits
+	untracked    Credits
+	outlook      outlook
+	first        HolderID
+	firstAccount account // the account of the holder first
 }
 
 // Open returns an empty ledger. The capacity must lie in [0, MaxCredits].
@@ -63,25 +67,25 @@ func Open(w Window, capacity Credits) Ledger {
 // Window returns the window that the ledger counts.
 func (l *Ledger) Window() Window { return l.window }
 
-// Capacity returns the capacity in force.
+// Capacity returns the current capacity.
 func (l *Ledger) Capacity() Credits { return l.capacity }
 
-// Peak returns the highest capacity that was in force in this window. No more
-// than that is admitted in it.
+// Peak returns the highest capacity that the window has had. No more credits than that are admitted
+// in the window.
 func (l *Ledger) Peak() Credits { return l.peak }
 
-// Out returns the credits that were given out, spent or not, less those that
-// were returned. Credits without a holder are included.
-func (l *Ledger) Out() Credits { return l.out }
+// Outstanding returns the number of credits that were granted and not returned, whether spent or
+// not. It includes credits without a holder.
+func (l *Ledger) Out() Credits { return l.outstanding }
 
 // Used returns the credits that are known to be spent.
 func (l *Ledger) Used() Credits { return l.used }
 
-// Left returns what may still be granted. It is 0 when a lowered capacity is
-// below what is out.
-func (l *Ledger) Left() Credits { return max(0, l.capacity-l.out) }
+// Left returns how many credits can still be granted. It is 0 if the capacity was lowered below
+// Outstanding.
+func (l *Ledger) Left() Credits { return max(0, l.capacity-l.outstanding) }
 
-// Holders returns how many holders were granted something or asked for it.
+// Holders returns how many holders have requested or been granted credits.
 func (l *Ledger) Holders() int {
 	n := 0
 	if l.first != 0 {
@@ -93,7 +97,7 @@ func (l *Ledger) Holders() int {
 	return n
 }
 
-// Of returns what h has, and whether the ledger knows it.
+// AllotmentOf returns the totals of h, and whether the ledger has an account for h.
 func (l *Ledger) Of(h HolderID) (Allotment, bool) {
 	if a := l.find(h); a != nil {
 		return a.Allotment, true
@@ -101,20 +105,19 @@ func (l *Ledger) Of(h HolderID) (Allotment, bool) {
 	return Allotment{}, false
 }
 
-// Knows reports whether h was granted something or asked for it.
+// HasHolder reports whether h has requested or been granted credits.
 func (l *Ledger) Knows(h HolderID) bool { return l.find(h) != nil }
 
-// SetCapacity changes the capacity for the rest of the window. If more than
-// that is out, nothing is taken back, and nothing is granted until enough was
-// returned.
+// SetCapacity changes the capacity for the rest of the window. If more than c credits are
+// outstanding, the ledger takes none back, and grants no more until enough have been returned.
 func (l *Ledger) SetCapacity(c Credits) {
 	l.capacity = c
 	l.peak = max(l.peak, c)
 }
 
-// Shorten moves the end of the window closer, to end, but not before the window has
-// lasted a millisecond. Nothing that was granted may be spent from end on. A later
-// end is ignored.
+// Shorten moves the end of the window earlier, to end, but leaves the window at least one
+// millisecond long. The caller must ensure that no granted credits can be spent at or after end. An
+// end later than the current one is ignored.
 func (l *Ledger) Shorten(end Millis) {
 	l.window.End = min(l.window.End, max(end, l.window.Start+1))
 }
@@ -122,27 +125,26 @@ func (l *Ledger) Shorten(end Millis) {
 // Stretch moves the end of the window to end. An earlier end is ignored.
 func (l *Ledger) Stretch(end Millis) { l.window.End = max(l.window.End, end) }
 
-// Grant raises the holder's total towards want, as far as capacity allows, and
-// returns that total. A partial grant is normal; a total that did not move is a
-// refusal. Asking again with the same want returns the same total while nobody
-// else asks or returns. want is taken as MaxCredits if larger.
+// Grant raises the total granted to h towards want, as far as the capacity allows, and returns the
+// new total. A partial grant is normal, and an unchanged total is a refusal. Repeating the call
+// returns the same total unless credits were granted or returned in between. want is capped at
+// MaxCredits.
 func (l *Ledger) Grant(h HolderID, want Credits) Credits {
 	if bug.Planted(bug.ForgetUsed) && l.Left() == 0 {
 		*l = Open(l.window, l.capacity)
 	}
-	a := l.enter(h)
+	a := l.findOrAdd(h)
 	more := min(min(want, MaxCredits)-a.Granted, l.Left())
 	if more > 0 {
 		a.Granted += more
-		l.out += more
+		l.outstanding += more
 	}
 	return a.Granted
 }
 
-// Report records the holder's totals of returned and used credits. A total that
-// is lower than the known one comes from an older message and changes nothing.
-// It reports ErrOverspent, and changes nothing, if the totals together exceed
-// what the holder was granted. The totals must not be negative.
+// Report records a holder's totals of returned and used credits, which must not be negative. A
+// total below the known one comes from an older message and is ignored. If the two totals together
+// exceed the holder's grant, Report changes nothing and returns ErrOverspent.
 func (l *Ledger) Report(h HolderID, returned, used Credits) error {
 	a := l.find(h)
 	if a == nil {
@@ -155,84 +157,85 @@ func (l *Ledger) Report(h HolderID, returned, used Credits) error {
 	if r > a.Granted || u > a.Granted-r {
 		return fmt.Errorf("used %d + returned %d > granted %d: %w", used, returned, a.Granted, ErrOverspent)
 	}
-	l.out -= r - a.Returned
+	l.outstanding -= r - a.Returned
 	l.used += u - a.Used
 	a.Returned, a.Used = r, u
 	return nil
 }
 
-// mostUsed bounds what Overspent adds: it never raises the sum of used credits above this. Credits
-// that were really granted or taken still add to the sum, at most MaxCredits of
-// them, so it stays far below an overflow.
-const mostUsed Credits = 1 << 62
+// maxUsed is the value above which RecordOverspend never raises Ledger.used. Credits that were
+// really granted or taken can add at most MaxCredits more, so the sum stays far from overflowing.
+const maxUsed Credits = 1 << 62
 
-// Overspent records that a holder says it used more than it had. Nobody gets
-// fewer credits for that, but it shows in Used: if that is above Peak, the
-// limit was exceeded. Later reports of this holder in this window are refused.
-// A holder that the ledger does not know is ignored.
+// RecordOverspend records that a holder reported using more credits than it had. This does not
+// reduce what other holders can be granted, but it shows in Used: if Used exceeds Peak, the limit
+// was exceeded. Report rejects this holder's later reports in this window. An unknown holder is
+// ignored.
 func (l *Ledger) Overspent(h HolderID, used Credits) {
 	a := l.find(h)
 	if a == nil || used <= a.Used {
 		return
 	}
-	more := min(used-a.Used, max(0, mostUsed-l.used))
+	more := min(used-a.Used, max(0, maxUsed-l.used))
 	a.Used += more
 	l.used += more
 }
 
-// Take spends n > 0 credits at once, all or none.
+// Take spends n > 0 credits on behalf of the owner, all or none, and reports whether it did.
 func (l *Ledger) Take(n Credits) bool {
 	if n > l.Left() {
 		return false
 	}
-	l.out += n
+	l.outstanding += n
 	l.used += n
 	return true
 }
 
-// Give gives away up to n > 0 credits for the rest of the window, as many as
-// are left, and returns how many. Nobody will report whether they were spent.
+// GrantUntracked grants up to n > 0 credits for the rest of the window to a client that will never
+// report whether it spent them. It returns how many it granted, which is fewer than n if fewer are
+// left.
 func (l *Ledger) Give(n Credits) Credits {
 	n = min(n, l.Left())
-	l.out += n
-	l.given += n
+	l.outstanding += n
+	l.untracked += n
 	return n
 }
 
-// Given returns what was given away in all, in constant time.
-func (l *Ledger) Given() Credits { return l.given }
+// Untracked returns the total granted by GrantUntracked, in constant time.
+func (l *Ledger) Given() Credits { return l.untracked }
 
-// Unheld returns what was taken and given in all. It visits every holder.
-func (l *Ledger) Unheld() (taken, given Credits) {
-	taken, given = l.used, l.out-l.used
+// WithoutHolder returns the totals of the credits spent by Take and granted by GrantUntracked. It
+// takes time linear in the number of holders.
+func (l *Ledger) Unheld() (taken, untracked Credits) {
+	taken, untracked = l.used, l.outstanding-l.used
 	l.Each(func(_ HolderID, a Allotment) {
 		taken -= a.Used
-		given -= a.Unspent()
+		untracked -= a.Unspent()
 	})
-	return taken, given
+	return taken, untracked
 }
 
-// Lent reports whether somebody beside the owner has credits of the window,
-// spent or not. It may visit every holder.
+// HasLeased reports whether any credits, spent or not, are outstanding with a holder or an
+// untracked client. It may take time linear in the number of holders.
 func (l *Ledger) Lent() bool {
-	if l.first == 0 || l.out == 0 {
-		return l.out > l.used // given
+	if l.first == 0 || l.outstanding == 0 {
+		return l.outstanding > l.used // true if there are untracked credits
 	}
 	taken, _ := l.Unheld()
-	return l.out > taken
+	return l.outstanding > taken
 }
 
-// Spendable reports whether somebody beside the owner has credits of the window
-// that are not spent, as far as the owner knows. It may visit every holder.
+// HasUnspent reports whether a holder or an untracked client may still have unspent credits, as far
+// as the owner knows. It may take time linear in the number of holders.
 //
-// A holder that has spent all it had counts for Lent and not for Spendable. If
-// it is granted more, it may spend that until the deadline it was told before.
+// A holder that has spent its whole grant counts for HasLeased but not for HasUnspent. If such a
+// holder is granted more, it may spend the new credits until the deadline of its earlier lease.
 func (l *Ledger) Spendable() bool {
-	if l.out > l.used {
+	if l.outstanding > l.used {
 		return true
 	}
-	_, given := l.Unheld()
-	some := given > 0
+	_, untracked := l.Unheld()
+	some := untracked > 0
 	l.Each(func(_ HolderID, a Allotment) { some = some || a.Unspent() > 0 })
 	return some
 }
@@ -240,7 +243,7 @@ func (l *Ledger) Spendable() bool {
 // find returns h's account or nil.
 func (l *Ledger) find(h HolderID) *account {
 	if h == l.first && h != 0 {
-		return &l.one
+		return &l.firstAccount
 	}
 	if l.others != nil {
 		return l.others.find(h)
@@ -248,14 +251,14 @@ func (l *Ledger) find(h HolderID) *account {
 	return nil
 }
 
-// enter returns h's account, empty if h is new.
-func (l *Ledger) enter(h HolderID) *account {
+// findOrAdd returns h's account, and adds an empty one if h is new.
+func (l *Ledger) findOrAdd(h HolderID) *account {
 	if a := l.find(h); a != nil {
 		return a
 	}
 	if l.first == 0 {
 		l.first = h
-		return &l.one
+		return &l.firstAccount
 	}
 	if l.others == nil {
 		l.others = &allotments{}
@@ -268,7 +271,7 @@ func (l *Ledger) Each(f func(HolderID, Allotment)) {
 	if l.first == 0 {
 		return
 	}
-	f(l.first, l.one.Allotment)
+	f(l.first, l.firstAccount.Allotment)
 	if l.others != nil {
 		for i := range l.others.list {
 			f(l.others.list[i].holder, l.others.list[i].Allotment)
@@ -276,7 +279,7 @@ func (l *Ledger) Each(f func(HolderID, Allotment)) {
 	}
 }
 
-// Clone returns a ledger that shares nothing with l.
+// Clone returns a deep copy of l.
 func (l *Ledger) Clone() Ledger {
 	c := *l
 	if l.others != nil {
@@ -285,8 +288,8 @@ func (l *Ledger) Clone() Ledger {
 	return c
 }
 
-// Check reports a broken invariant, for tests and digests. It visits every
-// holder.
+// Check returns an error if an invariant is violated. It is meant for tests and digests, and takes
+// time linear in the number of holders.
 func (l *Ledger) Check() error {
 	var out, used, expect Credits
 	var err error
@@ -298,42 +301,42 @@ func (l *Ledger) Check() error {
 		used += a.Used
 		expect += l.Expected(h)
 	})
-	if expect != l.outlook.expect {
-		err = errors.Join(err, fmt.Errorf("holders expect %d, and %d in sum", expect, l.outlook.expect))
+	if expect != l.outlook.expected {
+		err = errors.Join(err, fmt.Errorf("holders expect %d, and %d in sum", expect, l.outlook.expected))
 	}
-	if taken, given := l.Unheld(); taken < 0 || given < 0 || given != l.given {
-		err = errors.Join(err, fmt.Errorf("sums over holders are out %d, used %d; the ledger has %d, %d, so %d were taken and %d given", out, used, l.out, l.used, taken, given))
+	if taken, untracked := l.Unheld(); taken < 0 || untracked < 0 || untracked != l.untracked {
+		err = errors.Join(err, fmt.Errorf("sums over holders are outstanding %d, used %d; the ledger has %d, %d, which implies %d taken and %d untracked", out, used, l.outstanding, l.used, taken, untracked))
 	}
-	if l.out > l.peak || l.capacity > l.peak {
-		err = errors.Join(err, fmt.Errorf("out %d and capacity %d must not exceed peak %d", l.out, l.capacity, l.peak))
+	if l.outstanding > l.peak || l.capacity > l.peak {
+		err = errors.Join(err, fmt.Errorf("outstanding %d and capacity %d must not exceed peak %d", l.outstanding, l.capacity, l.peak))
 	}
 	return err
 }
 
-// Load puts back the allotment of a holder as it was read from a snapshot. It
-// fails if the holder is known already or the ledger's invariant would break.
+// Load restores a holder's allotment from a snapshot. It returns an error if the holder is already
+// present or an invariant would be violated.
 func (l *Ledger) Load(h HolderID, a Allotment) error {
 	if h == 0 || l.find(h) != nil {
-		return fmt.Errorf("holder %d is there twice or has no number", h)
+		return fmt.Errorf("holder ID %d is duplicated or zero", h)
 	}
-	if a.Used < 0 || a.Returned < 0 || a.Returned > a.Granted || a.Granted-a.Returned > l.peak-l.out ||
-		a.Used > mostUsed+MaxCredits-l.used {
-		return fmt.Errorf("holder %d with %+v does not fit into %d of %d", h, a, l.peak-l.out, l.peak)
+	if a.Used < 0 || a.Returned < 0 || a.Returned > a.Granted || a.Granted-a.Returned > l.peak-l.outstanding ||
+		a.Used > maxUsed+MaxCredits-l.used {
+		return fmt.Errorf("holder %d with %+v does not fit into %d of %d", h, a, l.peak-l.outstanding, l.peak)
 	}
-	l.enter(h).Allotment = a
-	l.out += a.Granted - a.Returned
+	l.findOrAdd(h).Allotment = a
+	l.outstanding += a.Granted - a.Returned
 	l.used += a.Used
 	return nil
 }
 
-// LoadUnheld puts back what has no holder, as Unheld returned it. It fails if the
-// ledger's invariant would break.
-func (l *Ledger) LoadUnheld(taken, given Credits) error {
-	if taken < 0 || given < 0 || taken > l.peak-l.out || given > l.peak-l.out-taken {
-		return fmt.Errorf("%d taken and %d given do not fit into %d of %d", taken, given, l.peak-l.out, l.peak)
+// LoadWithoutHolder restores the totals that WithoutHolder returned. It returns an error if an
+// invariant would be violated.
+func (l *Ledger) LoadUnheld(taken, untracked Credits) error {
+	if taken < 0 || untracked < 0 || taken > l.peak-l.outstanding || untracked > l.peak-l.outstanding-taken {
+		return fmt.Errorf("%d taken and %d untracked credits do not fit into %d of %d", taken, untracked, l.peak-l.outstanding, l.peak)
 	}
-	l.out += taken + given
-	l.given += given
+	l.outstanding += taken + untracked
+	l.untracked += untracked
 	l.used += taken
 	return nil
 }

@@ -12,7 +12,7 @@ func TestLedgerConserves(t *testing.T) {
 		holder := rapid.Custom(func(t *rapid.T) HolderID { return HolderID(rapid.Uint64Range(1, 20).Draw(t, "h")) })
 		total := rapid.Custom(func(t *rapid.T) Credits { return Credits(rapid.Int64Range(0, 120).Draw(t, "total")) })
 		granted, used := map[HolderID]Credits{}, map[HolderID]Credits{}
-		var taken, given Credits
+		var taken, untracked Credits
 		t.Repeat(map[string]func(*rapid.T){
 			"grant": func(t *rapid.T) {
 				h, want := holder.Draw(t, "h"), total.Draw(t, "want")
@@ -26,7 +26,7 @@ func TestLedgerConserves(t *testing.T) {
 				}
 				granted[h] = g
 			},
-			"report": func(t *rapid.T) { // perhaps more than held: that must be refused
+			"report": func(t *rapid.T) { // possibly more than was granted, which must be rejected
 				h, r, u := holder.Draw(t, "h"), total.Draw(t, "returned"), total.Draw(t, "used")
 				before, _ := l.Of(h)
 				err := l.Report(h, r, u)
@@ -69,7 +69,7 @@ func TestLedgerConserves(t *testing.T) {
 				if got != min(n, left) {
 					t.Fatalf("Give(%d) = %d with %d left", n, got, left)
 				}
-				given += got
+				untracked += got
 			},
 			"load": func(t *rapid.T) {
 				c := Open(l.Window(), l.Peak())
@@ -94,7 +94,7 @@ func TestLedgerConserves(t *testing.T) {
 			"expect": func(t *rapid.T) {
 				l.Expect(holder.Draw(t, "h"), Credits(rapid.Int64Range(0, int64(MaxCredits)).Draw(t, "expect")))
 			},
-			"next": func(t *rapid.T) { // a window that follows at once
+			"next": func(t *rapid.T) { // the immediately following window
 				o, w := l.Outlook(), l.Window()
 				l = l.Next(Window{w.End, w.End + 50}, l.Capacity())
 				if now := l.Outlook(); now.Demand > o.Demand || now.Holders > o.Holders || now.Refusals != 0 {
@@ -102,7 +102,7 @@ func TestLedgerConserves(t *testing.T) {
 				}
 				clear(granted)
 				clear(used)
-				taken, given = 0, 0
+				taken, untracked = 0, 0
 			},
 			"capacity": func(t *rapid.T) {
 				before := l.Out()
@@ -120,13 +120,13 @@ func TestLedgerConserves(t *testing.T) {
 				if err := l.Check(); err != nil {
 					t.Fatal(err)
 				}
-				if a, b := l.Unheld(); a != taken || b != given {
-					t.Fatalf("taken %d, given %d; want %d, %d", a, b, taken, given)
+				if a, b := l.Unheld(); a != taken || b != untracked {
+					t.Fatalf("taken %d, given %d; want %d, %d", a, b, taken, untracked)
 				}
-				lent := given > 0
+				lent := untracked > 0
 				l.Each(func(_ HolderID, a Allotment) { lent = lent || a.Granted > a.Returned })
 				if l.Lent() != lent {
-					t.Fatalf("Lent() = %v of %+v", !lent, l)
+					t.Fatalf("HasLeased() = %v of %+v", !lent, l)
 				}
 			},
 		})

@@ -1,24 +1,25 @@
 package escrow
 
-// A Meter counts one budget of tokens whose number is known only once they are
-// spent (the ThrottleKit contract, token budget). The debit that crosses the
-// budget is counted in full, so a window is overshot by less than its largest
-// debit; later ones are denied until it ends.
+// A Meter counts a token budget as the ThrottleKit contract defines it: the cost of a request is
+// known only after the tokens are spent. The debit that crosses the budget is counted in full, and
+// later debits are denied until the window ends. The overshoot of a window is therefore less than
+// its largest debit.
 //
-// Unlike a Ledger it has no holders: its owner alone decides. Tokens that a
-// ledger lends in advance are counted here when they are granted. So whoever
-// holds some can spend them later, whatever was debited meanwhile, and the
-// bound is the same.
+// Unlike a Ledger, a Meter has no holders. Tokens that a ledger leases in advance are counted in
+// the meter when they are granted. A holder can therefore spend them later regardless of other
+// debits, and the bound on the overshoot still holds.
 //
-// Invariant: 0 <= Lent <= Served.
+// Invariant: 0 <= Leased <= Served.
 type Meter struct {
-	End    Millis // of the window
+	End    Millis // the end of the window
 	Served Credits
-	Lent   Credits // part of Served: given to holders, spent or not, and not returned
+	// Leased is the part of Served that was granted to holders and not returned, whether spent or
+	// not.
+	Lent Credits
 }
 
-// Debit counts tokens, from 1 to MaxCredits, if less than the budget was served
-// before. Otherwise it reports false and counts nothing.
+// Debit counts tokens, from 1 to MaxCredits, and returns true if Served was below budget. Otherwise
+// it counts nothing and returns false.
 func (m *Meter) Debit(budget, tokens Credits) bool {
 	if m.Served >= budget {
 		return false
@@ -27,8 +28,8 @@ func (m *Meter) Debit(budget, tokens Credits) bool {
 	return true
 }
 
-// Lend counts n tokens that holders are given. With n < 0 they have returned -n,
-// which must have been lent in this window.
+// AddLeased counts n tokens that were granted to holders. A negative n records that holders
+// returned -n tokens, which must have been leased in this window.
 func (m *Meter) Lend(n Credits) {
 	m.Served += n
 	m.Lent += n

@@ -12,7 +12,7 @@ func TestMeter(t *testing.T) {
 		{10, 9, true, 9},
 		{10, 1, true, 10},
 		{10, 1, false, 10},
-		{11, MaxCredits, true, 10 + MaxCredits}, // crosses, in full
+		{11, MaxCredits, true, 10 + MaxCredits}, // crosses the budget, and counts in full
 		{MaxCredits, MaxCredits, false, 10 + MaxCredits},
 	} {
 		if ok := m.Debit(d.budget, d.tokens); ok != d.ok || m.Served != d.served {

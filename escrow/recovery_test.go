@@ -6,9 +6,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestLearn: what a ledger learns keeps its invariant, in any order and however often it is
-// told; all that was used counts, and all that is not used can be granted again.
-func TestLearn(t *testing.T) {
+// RecordUsed preserves the ledger's invariants for any order and repetition of calls. All used
+// credits count, and all unused credits can be granted again.
+func TestRecordUsed(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		few := rapid.Int64Range(0, 40)
 		draw := func(name string) Credits { return Credits(few.Draw(t, name)) }

@@ -6,106 +6,113 @@ import (
 	"math/bits"
 )
 
-// What the holders of a budget expect to need decides how much of it each may hold
-// while it is scarce. It never matters to safety.
+// This file sizes grants. While a budget is scarce, the demand that each holder expects determines
+// how many credits it may hold. Safety never depends on these estimates.
 
-// An outlook is what a ledger knows of the demand for its budget.
+// An outlook is a ledger's record of the demand for its budget.
 type outlook struct {
-	expect     Credits // sum over the holders of this window
-	lastExpect Credits // the same at the end of the window before, 0 if that is not known
-	holders    int32   // that the window before had
-	refusals   int32   // asks of this window whose need was not met
+	// expected is the sum of the demand that the holders expect in this window.
+	expected Credits
+	// lastExpected is the value of expected at the end of the previous window, or 0 if unknown.
+	lastExpected Credits
+	// lastHolders is the number of holders in the previous window.
+	lastHolders int32
+	// refusals counts the lease requests in this window that were granted less than their Need.
+	refusals int32
 }
 
-// Next returns an empty ledger for a later window of the budget that l counts. If w begins where
-// the window of l ends, the new ledger remembers the demand and the number of holders of l.
+// Next returns an empty ledger for a later window w of the same budget. If w immediately follows
+// l's window, the new ledger remembers l's expected demand and number of holders.
 func (l *Ledger) Next(w Window, capacity Credits) Ledger {
 	n := Open(w, capacity)
 	if w.Start == l.window.End {
-		n.outlook = outlook{lastExpect: l.outlook.expect, holders: int32(l.Holders())}
+		n.outlook = outlook{lastExpected: l.outlook.expected, lastHolders: int32(l.Holders())}
 	}
 	return n
 }
 
-// mostExpected bounds the sum of what holders expect, so that it cannot overflow.
-const mostExpected Credits = 1 << 62
+// maxExpected caps the sum of the holders' expected demand, so that the sum cannot overflow.
+const maxExpected Credits = 1 << 62
 
-// Expect records how many credits h expects to need in the whole window, n >= 0, spent
-// ones included; 0 if it does not say. More than the capacity counts as the capacity.
+// SetExpected records that h expects to need n >= 0 credits in the whole window, including those
+// already spent. Zero means that h gives no estimate. n is capped at the capacity.
 func (l *Ledger) Expect(h HolderID, n Credits) {
-	a := l.enter(h)
-	others := l.outlook.expect - a.expect
-	a.expect = min(n, l.capacity, mostExpected-others)
-	l.outlook.expect = others + a.expect
+	a := l.findOrAdd(h)
+	others := l.outlook.expected - a.expected
+	a.expected = min(n, l.capacity, maxExpected-others)
+	l.outlook.expected = others + a.expected
 }
 
-// Expected returns what h said that it expects, see Expect.
+// Expected returns the demand that SetExpected recorded for h.
 func (l *Ledger) Expected(h HolderID) Credits {
 	if a := l.find(h); a != nil {
-		return a.expect
+		return a.expected
 	}
 	return 0
 }
 
-// Expecting returns what all holders of this window expect.
-func (l *Ledger) Expecting() Credits { return l.outlook.expect }
+// TotalExpected returns the sum of the demand that the holders expect in this window.
+func (l *Ledger) Expecting() Credits { return l.outlook.expected }
 
-// Refuse records that an ask was answered with less than its need.
+// RecordRefusal counts a lease request that was granted less than its Need.
 func (l *Ledger) Refuse() { l.outlook.refusals = max(l.outlook.refusals, l.outlook.refusals+1) }
 
-// Past returns what the ledger remembers beside its holders: the demand and the holders of the
-// window before, and the refusals of this one.
+// History returns the part of the outlook that cannot be derived from the holders' accounts: the
+// demand and the number of holders of the previous window, and the refusals of this one.
 func (l *Ledger) Past() Outlook {
 	o := &l.outlook
-	return Outlook{o.lastExpect, int64(o.holders), int64(o.refusals)}
+	return Outlook{o.lastExpected, int64(o.lastHolders), int64(o.refusals)}
 }
 
-// LoadPast puts back what Past returned. It fails if a number is out of range.
+// LoadHistory restores a value that History returned. It returns an error if a field is out of
+// range.
 func (l *Ledger) LoadPast(p Outlook) error {
-	if p.Demand < 0 || p.Demand > mostExpected || p.Holders < 0 || p.Holders > math.MaxInt32 || p.Refusals < 0 || p.Refusals > math.MaxInt32 {
-		return fmt.Errorf("%+v is no outlook", p)
+	if p.Demand < 0 || p.Demand > maxExpected || p.Holders < 0 || p.Holders > math.MaxInt32 || p.Refusals < 0 || p.Refusals > math.MaxInt32 {
+		return fmt.Errorf("outlook %+v is out of range", p)
 	}
-	l.outlook.lastExpect, l.outlook.holders, l.outlook.refusals = p.Demand, int32(p.Holders), int32(p.Refusals)
+	l.outlook.lastExpected, l.outlook.lastHolders, l.outlook.refusals = p.Demand, int32(p.Holders), int32(p.Refusals)
 	return nil
 }
 
-// An Outlook is what holders are told about the demand for a budget, so that they know how
-// much of it to leave to others.
+// An Outlook summarizes the demand for a budget. The owner sends it to holders, so that each can
+// judge how many credits to leave for the others.
 type Outlook struct {
-	Demand   Credits // that all holders expect in a whole window
-	Holders  int64   // that share the budget
-	Refusals int64   // asks of this window whose need was not met
+	// Demand is the number of credits that all holders together expect to need in a whole window.
+	Demand Credits
+	// Holders is the number of holders that share the budget.
+	Holders int64
+	// Refusals counts the lease requests in this window that were granted less than their Need.
+	Refusals int64
 }
 
-// Outlook returns the outlook. At the begin of a window, when few holders have asked, demand and
-// holders are those of the window before.
+// Outlook returns the current outlook. Demand and Holders are at least those of the previous
+// window, because few holders have sent a request early in a window.
 func (l *Ledger) Outlook() Outlook {
 	o := &l.outlook
-	return Outlook{max(o.expect, o.lastExpect), max(int64(l.Holders()), int64(o.holders)), int64(o.refusals)}
+	return Outlook{max(o.expected, o.lastExpected), max(int64(l.Holders()), int64(o.lastHolders)), int64(o.refusals)}
 }
 
-// Target returns the total that h's grant should be raised to when it needs its
-// grant to reach at least need and would like want, both totals for the window.
-// Beyond its need it gets no more than its part of the window, which is in
-// proportion to what it expects to need:
+// Target returns the total to which the grant of h should be raised. need is the smallest total
+// that is useful to h, and want is the total that h would like. Beyond need, h gets at most its
+// part of the window, which is proportional to its expected demand:
 //
-//	part = ⌈expect · capacity / max(demand, capacity)⌉
+//	part = ⌈expected · capacity / max(demand, capacity)⌉
 //
-// where demand is what all expect. Credits that it has used or returned count towards its part. But it
-// may always hold ⌈capacity / 8n⌉, an eighth of an equal part, where n is the number of holders with h
-// among them. Whoever needs more than that asks again. One that does not say what it expects gets what
-// it wants.
+// where demand is the expected demand of all holders. Credits that h has used or returned count
+// towards its part. Regardless of its part, h may always hold ⌈capacity / 8n⌉ unspent credits, an
+// eighth of an equal split among the n holders including h. A holder that needs more sends another
+// request. A holder that gives no estimate gets want.
 //
-// The state machine applies the rule, since only it knows the demand of all at the
-// instant of the grant. What a holder asks for never matters to safety.
+// The state machine applies this rule, because only it knows the total demand at the time of the
+// grant. Safety never depends on what a holder requests.
 func (l *Ledger) Target(h HolderID, need, want Credits) Credits {
 	need = min(need, MaxCredits)
 	a := l.find(h)
-	if a == nil || a.expect == 0 {
+	if a == nil || a.expected == 0 {
 		return max(need, want)
 	}
 	o := l.Outlook()
-	part := partOf(l.capacity, a.expect, max(o.Demand, l.capacity, 1))
+	part := partOf(l.capacity, a.expected, max(o.Demand, l.capacity, 1))
 	least := a.Used + a.Returned + partOf(l.capacity, 1, 8*Credits(o.Holders))
 	return max(need, min(want, max(part, least)))
 }

@@ -39,8 +39,8 @@ func TestTarget(t *testing.T) {
 	}
 }
 
-// TestTargetsOfAll: whatever holders say that they expect and in which order they ask, each can have its part,
-// so none is left with nothing because others came first. And no number that is sent makes the arithmetic fail.
+// Whatever demand holders expect and in whatever order they request, each can get its part, so none
+// starves because others came first. No input makes the arithmetic overflow.
 func TestTargetsOfAll(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		credits := rapid.Custom(func(t *rapid.T) Credits {
@@ -68,7 +68,7 @@ func TestTargetsOfAll(t *testing.T) {
 			}
 			g := l.Grant(id, l.Target(id, 0, want)) // nobody needs anything now
 			if again := l.Grant(id, l.Target(id, 0, want)); again != g {
-				t.Fatalf("the same ask raised a grant from %d to %d", g, again)
+				t.Fatalf("the same request raised a grant from %d to %d", g, again)
 			}
 			expect, demand := l.Expected(id), max(l.Outlook().Demand, l.Capacity())
 			part := partOf(l.Capacity(), expect, max(1, demand)) - Credits(n) // rounded up for each

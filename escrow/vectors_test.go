@@ -9,10 +9,10 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// TestContractVectors: the lease suites that the ThrottleKit contract publishes for
-// whoever holds credits, those of credits that die with their window. (The sixth
-// lets them outlive it, which a Lease never does.) G<credits>@<expiry> grants,
-// S<at>/<cost>=<left> spends, x for left is a refusal. Readings are in ms.
+// TestContractVectors runs the ThrottleKit contract's lease suites in which credits expire with
+// their window. (The sixth suite lets credits outlive the window, which a Lease never does.)
+// G<credits>@<expiry> is a grant, and S<at>/<cost>=<left> is a spend, where x for left means a
+// denial. Times are in ms.
 func TestContractVectors(t *testing.T) {
 	for _, tt := range []struct{ suite, script string }{
 		{"spend-to-exhaustion", "G5@1000 S0/1=4 S0/1=3 S0/1=2 S0/1=1 S0/1=0 S0/1=x"},

@@ -10,73 +10,78 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bug"
 )
 
-// A Pot shares the budget of each window so that tenants who want more than their part rise
-// evenly, and what others leave is not lost.
+// An Allocator divides the budget of each window among tenants. Tenants that want more than their
+// share grow evenly by weight, and credits that other tenants leave unused are not wasted.
 //
-// The level of a tenant is what it has of the window for each unit of its weight, out/weight.
-// A tenant may rise to a level z if what is then left is enough for every other tenant below
-// z. For each that is the smaller one of two amounts:
+// A tenant's level is the credits that it has in the window per unit of its weight. A request may
+// raise a tenant to level z if the remaining budget is then enough to set aside, for every other
+// tenant below z, the smaller of two amounts:
 //
-//   - its way up to z;
-//   - what is left of its part, (1−τ)·weight·Λ, and twice its own pace so far for the rest of
-//     the window, 2·out·(1−τ)/τ, where τ is the part of the window that has passed and Λ the
-//     limit for each unit of the weight of all.
+//   - the credits that would raise that tenant to z;
+//   - the remainder of that tenant's share, (1−τ)·weight·Λ, plus twice its pace so far for the rest
+//     of the window, 2·credits·(1−τ)/τ. Here τ is the elapsed fraction of the window, and Λ is the
+//     limit divided by the total weight.
 //
-// So a tenant that has less than others can catch up, and what it does not use becomes free
-// little by little until the window ends. Tenants that asked in an earlier window and not yet
-// in this one are expected: (1−τ)·weight·Λ is kept for each, with half of its weight after a
-// window in which it did not come, and so on for `remembered` windows.
+// A tenant that is behind can therefore catch up, and the credits that it does not use are
+// gradually released to others as the window passes.
 //
-// A request that cannot be split may need more than its turn gives. It is let through if
-// nobody is below the tenant and nobody is expected. What it takes beyond the tenant's part is
-// a debt: it counts as if it were out in the windows after this one, and one part is paid
-// off in each. Otherwise who asks for nearly everything at once would get that in each window.
+// A tenant that made requests in an earlier window but none yet in this one is called expected. The
+// allocator holds back (1−τ)·weight·Λ for each expected tenant. That tenant's weight is halved for
+// each window in which it stays absent, and is dropped after expectedWindows windows.
 //
-// Edges that lend credits to a tenant say what they expect to need. The sums of that tell each of
-// them how scarce the whole budget is, see Outlook. They never matter to who may have more.
+// An indivisible request may need more than the rule allows. As an exception, it is allowed if no
+// tenant has a lower level and no tenant is expected. The credits that it takes beyond the tenant's
+// share become debt, which counts towards the tenant's level in later windows and is paid off by
+// one share per window. Without debt, a tenant that requests nearly the whole budget at once would
+// get it in every window.
 //
-// The zero Pot is one of which nobody has asked. All of it follows from the accounts.
-// Not safe for concurrent use.
+// Edges that hold credits for a tenant report their expected demand. The sum tells each edge how
+// scarce the whole budget is (see Outlook), and never affects which requests are allowed.
 //
-// Invariant: out is the sum of Out over the accounts of this window, levels has exactly these,
-// and past[i] is the weight of the accounts whose last window was i+1 windows ago. demand is the
-// sum of Demand over the accounts of this window, and lastDemand over those of the one before.
+// The zero Allocator has seen no requests. Its entire state can be rebuilt from the accounts. It is
+// not safe for concurrent use.
+//
+// Invariants: granted is the sum of Account.Granted over the accounts of this window, and levels
+// contains exactly those accounts. pastWeights[i] is the total weight of the accounts whose latest
+// request was i+1 windows ago. demand is the sum of Account.Demand over the accounts of this
+// window, and lastDemand is the sum over those of the previous window.
 type Pot struct {
 	window             int64
-	out                escrow.Credits
-	past               [remembered]uint64
+	granted            escrow.Credits
+	pastWeights        [expectedWindows]uint64
 	demand, lastDemand Demand
 	levels             levels
 }
 
 const (
-	// remembered is for how many windows a tenant is expected that does not come.
-	remembered = 4
-	// longestDebt is after how many windows without a request a debt is forgotten.
-	longestDebt = 1000
+	// expectedWindows is the number of windows for which an absent tenant is still expected.
+	expectedWindows = 4
+	// maxDebtWindows is the number of windows without a request after which a tenant's debt is
+	// forgotten.
+	maxDebtWindows = 1000
 )
 
-// Take spends the cost of a request, or denies it, which changes nothing but that the tenant
-// has asked: from then on it is one of those who share the window.
+// Take allows a request and spends its cost, or denies it. Even a denied request makes the tenant
+// active, so that it has a share of the current window.
 func (p *Pot) Take(a *Account, q *Ask) Answer {
-	p.roll(q.Window)
-	p.enter(a, q)
-	if bug.Planted(bug.TenantEvicted) && q.Cost > q.Limit-p.out {
+	p.advanceWindow(q.Window)
+	p.activate(a, q)
+	if bug.Planted(bug.TenantEvicted) && q.Cost > q.Limit-p.granted {
 		p.Leave(a)
 		*a = Account{}
-		p.enter(a, q)
+		p.activate(a, q)
 	}
-	left := q.Limit - p.out
-	may, early := q.Cost <= left, false
+	left := q.Limit - p.granted
+	may, byException := q.Cost <= left, false
 	if may {
-		may, early = p.mayRise(a, q, q.Cost, true)
+		may, byException = p.mayRise(a, q, q.Cost, true)
 	}
 	var r Answer
 	switch {
 	case q.Dry:
 		r.Allowed = may
 	case may:
-		if had := a.Out + a.Debt + q.Cost; early && had > a.Share {
+		if had := a.Out + a.Debt + q.Cost; byException && had > a.Share {
 			a.Owed = min(had-a.Share, escrow.MaxCredits)
 		}
 		p.Move(a, q.Cost)
@@ -90,35 +95,37 @@ func (p *Pot) Take(a *Account, q *Ask) Answer {
 	return r
 }
 
-// Refuse counts a request that is denied. The answer says why, and nothing else.
+// Refuse counts a denied request. It sets only Exhausted and RetryAfter in the result.
 func (p *Pot) Refuse(a *Account, q *Ask) (r Answer) {
-	if q.Cost > q.Limit-p.out {
+	if q.Cost > q.Limit-p.granted {
 		r.refuse(a, true, q.Length-q.Passed)
 	} else {
-		r.refuse(a, false, max(1, min((q.Length-q.Passed)/8, 1000))) // more becomes free as time passes
+		// Held-back credits are released as the window passes, so an early retry may succeed.
+		r.refuse(a, false, max(1, min((q.Length-q.Passed)/8, 1000)))
 	}
 	return r
 }
 
-// HeldBack returns what is kept for tenants that are expected. It changes nothing, so several
-// goroutines may call it at once.
+// HeldBack returns the number of credits held back for expected tenants. It does not modify p, so
+// several goroutines may call it concurrently.
 func (p *Pot) HeldBack(q *Ask) escrow.Credits {
 	now := *p
-	now.roll(q.Window)
-	e := now.expected()
-	return max(0, min(q.Limit-now.out, heldBack(e, now.levels.all().weight+e, q)))
+	now.advanceWindow(q.Window)
+	e := now.expectedWeight()
+	return max(0, min(q.Limit-now.granted, heldBack(e, now.levels.total().weight+e, q)))
 }
 
 func heldBack(expected, all uint64, q *Ask) escrow.Credits {
-	return escrow.Credits(mulDiv(uint64(q.Limit), expected*restOf(q.Passed, q.Length), max(1, all)*parts))
+	return escrow.Credits(mulDiv(uint64(q.Limit), expected*ticksLeft(q.Passed, q.Length), max(1, all)*ticksPerWindow))
 }
 
-// Room has a tenant ask for whatever it can get, and returns how much that is. It is
-// negative if more is out than the limit. Move then says how much it took.
+// Available makes the tenant active and returns the largest number of additional credits that it
+// may take. The result is negative if more than the limit has been granted. The caller records what
+// the tenant actually takes with Adjust.
 func (p *Pot) Room(a *Account, q *Ask) escrow.Credits {
-	p.roll(q.Window)
-	p.enter(a, q)
-	left := q.Limit - p.out
+	p.advanceWindow(q.Window)
+	p.activate(a, q)
+	left := q.Limit - p.granted
 	if left <= 0 {
 		return left
 	}
@@ -128,44 +135,46 @@ func (p *Pot) Room(a *Account, q *Ask) escrow.Credits {
 	}))
 }
 
-// Move gives a tenant more of the window for which it asked last, or takes back what it
-// returned.
+// Adjust adds by credits to the tenant's total for the window of its latest request. A negative
+// value records returned credits.
 func (p *Pot) Move(a *Account, by escrow.Credits) {
 	a.Out += by
-	p.out += by
-	p.levels.move(a.node, a.height(), uint64(a.Weight))
+	p.granted += by
+	p.levels.move(a.node, a.charged(), uint64(a.Weight))
 }
 
-// height is the level of the tenant times its weight.
-func (a *Account) height() uint64 { return uint64(a.Out + a.Debt) }
+// charged returns the credits that count towards the tenant's level. The level is this value
+// divided by the weight.
+func (a *Account) charged() uint64 { return uint64(a.Out + a.Debt) }
 
-// Until returns the number of the first window in which the account does not matter any
-// more. Whoever keeps it may then forget it, after a Leave.
+// ExpiryWindow returns the number of the first window in which the account no longer affects any
+// decision. From then on the caller may call Remove and delete the account.
 func (*Pot) Until(a *Account) int64 {
-	return a.Window + 1 + max(remembered, min(longestDebt, int64(a.Owed/max(1, a.Share))+1))
+	return a.Window + 1 + max(expectedWindows, min(maxDebtWindows, int64(a.Owed/max(1, a.Share))+1))
 }
 
-// roll begins a window, in constant time.
-func (p *Pot) roll(window int64) {
+// advanceWindow starts the given window if it is later than the current one. It takes constant
+// time.
+func (p *Pot) advanceWindow(window int64) {
 	n := window - p.window
 	if n <= 0 {
 		return
 	}
-	var past [remembered]uint64
+	var past [expectedWindows]uint64
 	p.lastDemand = Demand{}
 	if n == 1 {
 		p.lastDemand = p.demand
 	}
-	if n <= remembered {
-		past[n-1] = p.levels.all().weight
-		copy(past[n:], p.past[:])
+	if n <= expectedWindows {
+		past[n-1] = p.levels.total().weight
+		copy(past[n:], p.pastWeights[:])
 	}
-	p.window, p.out, p.past, p.demand = window, 0, past, Demand{}
+	p.window, p.granted, p.pastWeights, p.demand = window, 0, past, Demand{}
 	p.levels.clear()
 }
 
-// enter makes the tenant one of this window, with the weight that it has now.
-func (p *Pot) enter(a *Account, q *Ask) {
+// activate adds the tenant to the current window if necessary, and updates its weight and share.
+func (p *Pot) activate(a *Account, q *Ask) {
 	switch {
 	case a.Weight == 0 || a.Window != p.window:
 		p.Leave(a)
@@ -175,27 +184,29 @@ func (p *Pot) enter(a *Account, q *Ask) {
 		}
 		a.Window, a.Weight, a.Out, a.Refused, a.Spent = p.window, q.Weight, 0, 0, 0
 		a.Demand = Demand{}
-		a.node = p.levels.insert(a.height(), uint64(a.Weight))
-		a.Share = p.part(a, q.Limit)
+		a.node = p.levels.insert(a.charged(), uint64(a.Weight))
+		a.Share = p.shareOf(a, q.Limit)
 		a.Owed = max(0, a.Debt-max(1, a.Share))
 	case a.Weight != q.Weight:
 		a.Weight = q.Weight
-		p.levels.move(a.node, a.height(), uint64(a.Weight))
+		p.levels.move(a.node, a.charged(), uint64(a.Weight))
 		fallthrough
 	default:
-		a.Share = p.part(a, q.Limit)
+		a.Share = p.shareOf(a, q.Limit)
 	}
 }
 
-// part returns what the weight of a tenant gives it of the limit.
-func (p *Pot) part(a *Account, limit escrow.Credits) escrow.Credits {
-	return escrow.Credits(mulDiv(uint64(limit), uint64(a.Weight), p.levels.all().weight+p.expected()))
+// shareOf returns the tenant's part of limit, in proportion to its weight among the active and
+// expected tenants.
+func (p *Pot) shareOf(a *Account, limit escrow.Credits) escrow.Credits {
+	return escrow.Credits(mulDiv(uint64(limit), uint64(a.Weight), p.levels.total().weight+p.expectedWeight()))
 }
 
-func (p *Pot) expected() uint64 { return expected(&p.past) }
+func (p *Pot) expectedWeight() uint64 { return expectedWeight(&p.pastWeights) }
 
-// expected is the weight of the tenants that may still come, see Pot.
-func expected(past *[remembered]uint64) (weight uint64) {
+// expectedWeight returns the total weight of the expected tenants, halved for each window of
+// absence; see Allocator.
+func expectedWeight(past *[expectedWindows]uint64) (weight uint64) {
 	for i, w := range past {
 		weight += w >> i
 	}
@@ -205,114 +216,121 @@ func expected(past *[remembered]uint64) (weight uint64) {
 	return weight
 }
 
-// parts is into how many parts a window is divided.
-const parts = 1024
+// ticksPerWindow is the resolution with which the elapsed fraction of a window is measured.
+const ticksPerWindow = 1024
 
-// restOf returns how many parts are left, from 1 to all.
-func restOf(passed, length escrow.Millis) uint64 { return parts - uint64(passed)*parts/uint64(length) }
+// ticksLeft returns how many ticks of the window remain, from 1 to ticksPerWindow.
+func ticksLeft(passed, length escrow.Millis) uint64 {
+	return ticksPerWindow - uint64(passed)*ticksPerWindow/uint64(length)
+}
 
-// mayRise reports whether the rule of a Pot lets a tenant have more, of which there is
-// enough. whole says that it cannot be split. It is early if that is so only because nobody is
-// below the tenant.
-func (p *Pot) mayRise(a *Account, q *Ask, more escrow.Credits, whole bool) (may, early bool) {
-	had, weight := a.height(), uint64(a.Weight)
+// mayRise reports whether the rule described at Allocator lets the tenant take more additional
+// credits. The caller has checked that the budget has that many left. indivisible means that the
+// request cannot be granted in part. byException is true if the request is allowed only because no
+// tenant has a lower level.
+func (p *Pot) mayRise(a *Account, q *Ask, more escrow.Credits, indivisible bool) (may, byException bool) {
+	had, weight := a.charged(), uint64(a.Weight)
 	own := sums{weight, had}
 	to := had + uint64(more) // z = to/weight
-	below := p.levels.below(to, weight).less(own)
-	expected := p.expected()
+	below := p.levels.below(to, weight).minus(own)
+	expected := p.expectedWeight()
 	if expected == 0 {
 		if below.weight == 0 {
 			return true, false
 		}
-		if (whole || more == 1) && p.levels.below(had, weight).weight == 0 {
+		if (indivisible || more == 1) && p.levels.below(had, weight).weight == 0 {
 			return true, true
 		}
 	}
-	rest := restOf(q.Passed, q.Length)
-	passed := parts - rest
-	all := p.levels.all().weight + expected
+	rest := ticksLeft(q.Passed, q.Length)
+	passed := ticksPerWindow - rest
+	all := p.levels.total().weight + expected
 
-	// The second amount is the smaller one below the level (z − (1−τ)·Λ)·τ/(2−τ).
+	// Of the rule's two amounts, the pace-based one is the smaller for tenants below the level (z −
+	// (1−τ)·Λ)·τ/(2−τ). slow sums those tenants, and fast sums the other tenants below z.
 	var slow sums
-	one := uint64(1) << min(40, 61+bits.Len64(weight)-bits.Len64(to)) // as fine as fits
-	if z, part := mulDiv(to, one, weight), mulDiv(uint64(q.Limit)*rest, one, all*parts); z > part && passed > 0 {
-		level := mulDiv(z-part, passed, parts+rest)
-		if slow = p.levels.below(level, one); less(had, weight, level, one) {
-			slow = slow.less(own)
+	// scale is the largest fixed-point scale, up to 2^40, at which the levels do not overflow.
+	scale := uint64(1) << min(40, 61+bits.Len64(weight)-bits.Len64(to))
+	if z, part := mulDiv(to, scale, weight), mulDiv(uint64(q.Limit)*rest, scale, all*ticksPerWindow); z > part && passed > 0 {
+		level := mulDiv(z-part, passed, ticksPerWindow+rest)
+		if slow = p.levels.below(level, scale); less(had, weight, level, scale) {
+			slow = slow.minus(own)
 		}
 	}
-	keep := mulDiv(uint64(q.Limit), (slow.weight+expected)*rest, all*parts)
+	keep := mulDiv(uint64(q.Limit), (slow.weight+expected)*rest, all*ticksPerWindow)
 	if passed > 0 {
-		keep += mulDiv(slow.out, 2*rest, passed)
+		keep += mulDiv(slow.credits, 2*rest, passed)
 	}
-	fast := below.less(slow)
-	free := uint64(q.Limit-p.out-more) + fast.out // z·fast.weight − fast.out + keep <= what is left
+	fast := below.minus(slow)
+	// The rule requires z·fast.weight − fast.credits + keep <= the budget left after the request.
+	free := uint64(q.Limit-p.granted-more) + fast.credits
 	return free >= keep && !less(free-keep, fast.weight, to, weight), false
 }
 
-// Out returns what tenants have of a window.
+// Granted returns the total credits that tenants have in the given window, or 0 if it is not the
+// current window.
 func (p *Pot) Out(window int64) escrow.Credits {
 	if window != p.window {
 		return 0
 	}
-	return p.out
+	return p.granted
 }
 
-// Leave takes an account out that will not be kept.
+// Remove subtracts an account from the allocator's sums. Call it before deleting the account.
 func (p *Pot) Leave(a *Account) {
 	switch ago := p.window - a.Window; {
 	case a.Weight == 0:
 	case ago == 0:
 		p.levels.remove(a.node)
-		p.out -= a.Out
+		p.granted -= a.Out
 		p.demand.add(a.Demand, -1)
-	case ago <= remembered:
-		p.past[ago-1] -= uint64(a.Weight)
+	case ago <= expectedWindows:
+		p.pastWeights[ago-1] -= uint64(a.Weight)
 		if ago == 1 {
 			p.lastDemand.add(a.Demand, -1)
 		}
 	}
 }
 
-// Load puts an account back that was kept, for example in a snapshot. They may come in any
-// order, each once, before the first Take.
+// Load adds a stored account, for example from a snapshot. Accounts may be loaded in any order,
+// each once, before the first Take.
 func (p *Pot) Load(a *Account) {
-	p.roll(a.Window)
+	p.advanceWindow(a.Window)
 	switch ago := p.window - a.Window; {
 	case ago == 0:
-		a.node = p.levels.insert(a.height(), uint64(a.Weight))
-		p.out += a.Out
+		a.node = p.levels.insert(a.charged(), uint64(a.Weight))
+		p.granted += a.Out
 		p.demand.add(a.Demand, 1)
-	case ago <= remembered:
-		p.past[ago-1] += uint64(a.Weight)
+	case ago <= expectedWindows:
+		p.pastWeights[ago-1] += uint64(a.Weight)
 		if ago == 1 {
 			p.lastDemand.add(a.Demand, 1)
 		}
 	}
 }
 
-// Expect makes the account of a tenant that has never asked. It is expected in a window as if it had asked in
-// the one before.
+// Expect initializes the account of a tenant that has never made a request. The tenant is expected
+// in the given window as if it had made a request in the previous one.
 func (p *Pot) Expect(a *Account, window int64, weight Weight) {
-	p.roll(window)
+	p.advanceWindow(window)
 	*a = Account{Window: window - 1, Weight: weight}
 	p.Load(a)
 }
 
-// Check reports a broken invariant, given all accounts.
+// Check rebuilds the allocator's sums from all accounts and returns an error if they differ.
 func (p *Pot) Check(all iter.Seq[*Account]) error {
-	var again Pot
+	var rebuilt Pot
 	for a := range all {
 		a := *a
-		again.Load(&a)
+		rebuilt.Load(&a)
 	}
-	again.roll(p.window)
-	if again.out != p.out || again.past != p.past || again.levels.all() != p.levels.all() {
-		return fmt.Errorf("window %d has %d out, levels %+v and past %v; by the accounts it has %d, %+v and %v",
-			p.window, p.out, p.levels.all(), p.past, again.out, again.levels.all(), again.past)
+	rebuilt.advanceWindow(p.window)
+	if rebuilt.granted != p.granted || rebuilt.pastWeights != p.pastWeights || rebuilt.levels.total() != p.levels.total() {
+		return fmt.Errorf("window %d has %d granted, levels %+v and past weights %v; the accounts give %d, %+v and %v",
+			p.window, p.granted, p.levels.total(), p.pastWeights, rebuilt.granted, rebuilt.levels.total(), rebuilt.pastWeights)
 	}
-	if again.demand != p.demand || again.lastDemand != p.lastDemand {
-		return fmt.Errorf("window %d has the demand %+v, and before %+v; by the accounts it is %+v and %+v", p.window, p.demand, p.lastDemand, again.demand, again.lastDemand)
+	if rebuilt.demand != p.demand || rebuilt.lastDemand != p.lastDemand {
+		return fmt.Errorf("window %d has the demand %+v, and before %+v; by the accounts it is %+v and %+v", p.window, p.demand, p.lastDemand, rebuilt.demand, rebuilt.lastDemand)
 	}
 	return nil
 }

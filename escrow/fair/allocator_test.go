@@ -11,48 +11,48 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A shop is a pot with its accounts, as whoever keeps them has it.
-type shop struct {
-	pot      Pot
+// A harness is an allocator together with the accounts that its caller stores.
+type harness struct {
+	alloc    Pot
 	accounts map[int]*Account
 }
 
-func (s *shop) take(tenant int, q Ask) Answer {
+func (s *harness) take(tenant int, q Ask) Answer {
 	a := s.accounts[tenant]
 	if a == nil {
 		a = &Account{}
 		s.accounts[tenant] = a
 	}
-	return s.pot.Take(a, &q)
+	return s.alloc.Take(a, &q)
 }
 
-// forget drops the accounts that do not matter any more.
-func (s *shop) forget(window int64) {
+// forget deletes the accounts that have expired.
+func (s *harness) forget(window int64) {
 	for tenant, a := range s.accounts {
-		if s.pot.Until(a) <= window {
-			s.pot.Leave(a)
+		if s.alloc.Until(a) <= window {
+			s.alloc.Leave(a)
 			delete(s.accounts, tenant)
 		}
 	}
 }
 
-// restore makes the pot again from copies of the accounts.
-func (s *shop) restore() {
-	s.pot = Pot{}
+// restore rebuilds the allocator from copies of the accounts.
+func (s *harness) restore() {
+	s.alloc = Pot{}
 	for tenant, a := range s.accounts { // in any order
 		b := *a
 		b.node = 0
 		s.accounts[tenant] = &b
-		s.pot.Load(&b)
+		s.alloc.Load(&b)
 	}
 }
 
-// TestPotFollowsFromAccounts: a pot that was made again from its accounts, and one whose old
-// accounts are forgotten, answer like the one that has lived through everything. What is
-// out never exceeds the limit, unless that was lowered.
-func TestPotFollowsFromAccounts(t *testing.T) {
+// An allocator that was rebuilt from its accounts, and one whose expired accounts were deleted,
+// decide like one that saw the whole history. The granted credits never exceed the limit unless it
+// was lowered.
+func TestAllocatorRebuildsFromAccounts(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		one, two := shop{accounts: map[int]*Account{}}, shop{accounts: map[int]*Account{}}
+		one, two := harness{accounts: map[int]*Account{}}, harness{accounts: map[int]*Account{}}
 		q := Ask{Window: 1, Length: 100, Limit: 30}
 		t.Repeat(map[string]func(*rapid.T){
 			"take": func(t *rapid.T) {
@@ -63,8 +63,8 @@ func TestPotFollowsFromAccounts(t *testing.T) {
 				if got != want {
 					t.Fatalf("%+v: %+v and %+v", q, got, want)
 				}
-				if want.Allowed && one.pot.out > q.Limit {
-					t.Fatalf("%d are out of %d", one.pot.out, q.Limit)
+				if want.Allowed && one.alloc.granted > q.Limit {
+					t.Fatalf("%d are granted of %d", one.alloc.granted, q.Limit)
 				}
 			},
 			"wait": func(t *rapid.T) {
@@ -77,8 +77,8 @@ func TestPotFollowsFromAccounts(t *testing.T) {
 			"forget":  func(*rapid.T) { two.forget(q.Window) },
 			"restore": func(*rapid.T) { two.restore() },
 			"": func(t *rapid.T) {
-				for _, s := range []*shop{&one, &two} {
-					if err := s.pot.Check(maps.Values(s.accounts)); err != nil {
+				for _, s := range []*harness{&one, &two} {
+					if err := s.alloc.Check(maps.Values(s.accounts)); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -87,19 +87,19 @@ func TestPotFollowsFromAccounts(t *testing.T) {
 	})
 }
 
-// A scene is how much each tenant wants, in limits for each window, at a part of a window.
-type scene struct {
+// A scenario gives each tenant's demand, in limits per window, at each point of a window.
+type scenario struct {
 	name    string
 	tenants int
 	demand  func(tenant, window int, at float64) float64
-	// used is the least part of what could be used that must be used, and part the least
-	// part of its share that a tenant must get that wants at least that.
+	// used is the minimum utilization of the usable budget. part is the minimum fraction of its
+	// share that a tenant must get if it wants at least that much.
 	used, part float64
 }
 
-// TestScenes: one tenant wants three times the limit all the time, and others come and go. The
-// shares are those of the oracle for what each wants in the whole window.
-func TestScenes(t *testing.T) {
+// One tenant always wants three times the limit, while others come and go. The resulting shares are
+// compared with the oracle's for each tenant's demand over the whole window.
+func TestScenarios(t *testing.T) {
 	always := func(x float64) func(int, int, float64) float64 {
 		return func(int, int, float64) float64 { return x }
 	}
@@ -117,7 +117,7 @@ func TestScenes(t *testing.T) {
 		}
 		return 0
 	}
-	for _, s := range []scene{
+	for _, s := range []scenario{
 		{"all want everything", 10, always(1), 1, 0.98},
 		{"alone", 1, always(2), 1, 1},
 		{"others use a tenth of their part", 10, hog(always(0.01)), 0.98, 0.98},
@@ -137,10 +137,10 @@ func TestScenes(t *testing.T) {
 	}
 }
 
-func (s *scene) play() (used, part float64) {
+func (s *scenario) play() (used, part float64) {
 	const limit, length, windows = 1000, 100, 10
 	r := rand.New(rand.NewPCG(5, 6))
-	shop := shop{accounts: map[int]*Account{}}
+	shop := harness{accounts: map[int]*Account{}}
 	got, could := int64(0), int64(0)
 	part = 1
 	for window := range windows {
@@ -160,7 +160,7 @@ func (s *scene) play() (used, part float64) {
 		for i := range x.weights {
 			x.weights[i] = 1
 		}
-		if window < 2 { // nobody is known yet
+		if window < 2 { // no tenant is known yet
 			continue
 		}
 		got, could = got+sum(has), could+min(limit, sum(x.wants))
@@ -173,11 +173,11 @@ func (s *scene) play() (used, part float64) {
 	return float64(got) / float64(could), part
 }
 
-// TestLateJoiner: who was there in the last window gets its part for the rest of the window,
-// whenever it comes, whatever a tenant that wants everything has done before.
+// A tenant that was active in the previous window gets its share of the rest of the window whenever
+// it arrives, whatever a greedy tenant did before.
 func TestLateJoiner(t *testing.T) {
 	for passed := escrow.Millis(0); passed < 100; passed += 9 {
-		s := shop{accounts: map[int]*Account{}}
+		s := harness{accounts: map[int]*Account{}}
 		q := Ask{Window: 1, Length: 100, Limit: 1000, Weight: One, Cost: 1}
 		for range 2 {
 			for tenant := range 5 {
@@ -199,14 +199,15 @@ func TestLateJoiner(t *testing.T) {
 	}
 }
 
-// TestNearlyEverything: a tenant that sends its demand as one large request gets no more
-// than its part over many windows. The others get theirs, or nine tenths if they never ask again.
+// A tenant that sends its demand as one large request gets no more than its share over many
+// windows. The others get their shares, or 90% of them if they never retry.
 func TestNearlyEverything(t *testing.T) {
 	for _, cost := range []escrow.Credits{100, 500, 900} {
-		for _, greedy := range []int{1, 9} { // how often the others ask in a ms; with 1 each wants its part
+		for _, greedy := range []int{1, 9} {
+			// requests per ms of the other tenants; with 1, each wants exactly its share
 			t.Run(fmt.Sprint(cost, "/", greedy), func(t *testing.T) {
 				r := rand.New(rand.NewPCG(1, 2))
-				s := shop{accounts: map[int]*Account{}}
+				s := harness{accounts: map[int]*Account{}}
 				const windows = 60
 				has := make([]float64, 10)
 				for window := range windows {
@@ -232,12 +233,11 @@ func TestNearlyEverything(t *testing.T) {
 	}
 }
 
-// TestOccasional: beside a tenant that wants everything, others with a request now and then
-// are admitted when they come.
+// Tenants with occasional requests are admitted even beside a greedy tenant.
 func TestOccasional(t *testing.T) {
 	for gap := 1; gap <= 3; gap++ {
 		r := rand.New(rand.NewPCG(3, 4))
-		s := shop{accounts: map[int]*Account{}}
+		s := harness{accounts: map[int]*Account{}}
 		asked, admitted := 0, 0
 		for window := range 60 {
 			when := r.IntN(100)
@@ -259,13 +259,13 @@ func TestOccasional(t *testing.T) {
 	}
 }
 
-// TestWeightChange: a new weight counts from the next request of the tenant on.
+// A new weight applies from the tenant's next request.
 func TestWeightChange(t *testing.T) {
-	s := shop{accounts: map[int]*Account{}}
+	s := harness{accounts: map[int]*Account{}}
 	q := Ask{Window: 1, Length: 100, Limit: 90, Weight: One, Cost: 1}
 	has := map[int]int{}
-	for again := true; again; {
-		again = false
+	for rebuilt := true; rebuilt; {
+		rebuilt = false
 		for tenant := range 2 {
 			q.Weight = One
 			if tenant == 1 && has[0]+has[1] >= 30 {
@@ -273,7 +273,7 @@ func TestWeightChange(t *testing.T) {
 			}
 			if s.take(tenant, q).Allowed {
 				has[tenant]++
-				again = true
+				rebuilt = true
 			}
 		}
 	}
@@ -282,7 +282,7 @@ func TestWeightChange(t *testing.T) {
 	}
 }
 
-// BenchmarkTake has tenants ask in any order. One iteration is a request.
+// BenchmarkTake measures one request per iteration, from tenants in random order.
 func BenchmarkTake(b *testing.B) {
 	for _, tenants := range []int{10, 10_000, 1_000_000} {
 		b.Run(fmt.Sprintf("tenants=%d", tenants), func(b *testing.B) {

@@ -2,14 +2,16 @@ package fair
 
 import "github.com/tkcoord/tkcoord/escrow"
 
-// A Demand is what edges expect to need in a whole window.
+// A Demand is the number of credits that edges expect to need in a whole window.
 type Demand struct {
-	Expect escrow.Credits // for an account, in [0, MostExpected]
-	Edges  int32          // how many they are
+	// Expect is the expected number of credits. In an Account it is in [0, MaxExpected].
+	Expect escrow.Credits
+	// Edges is the number of edges that contribute to Expect.
+	Edges int32
 }
 
-// MostExpected is the largest demand that is counted for one tenant, so that the sum over all
-// that there may be fits into 63 bits.
+// MaxExpected caps the demand that is counted for one tenant, so that the sum over the largest
+// possible number of tenants fits in 63 bits.
 const MostExpected escrow.Credits = 1 << 35
 
 func (d *Demand) add(x Demand, times int32) {
@@ -17,7 +19,7 @@ func (d *Demand) add(x Demand, times int32) {
 	d.Edges += times * x.Edges
 }
 
-// Foresee notes the demand for a tenant in the window in which it asked last.
+// SetDemand records a tenant's demand for the window of its latest request.
 func (p *Pot) Foresee(a *Account, d Demand) {
 	p.demand.add(a.Demand, -1)
 	d.Expect = min(d.Expect, MostExpected)
@@ -25,8 +27,8 @@ func (p *Pot) Foresee(a *Account, d Demand) {
 	p.demand.add(d, 1)
 }
 
-// Outlook returns the demand for the whole budget. Tenants that have not asked in this window
-// yet count with that of the one before.
+// Outlook returns the demand for the whole budget. A tenant that has made no request in this window
+// yet contributes its demand from the previous window.
 func (p *Pot) Outlook() Demand {
 	all := p.demand
 	all.add(p.lastDemand, 1)

@@ -1,8 +1,10 @@
-// Package fair shares one budget among tenants by their weights.
+// Package fair divides one budget among tenants in proportion to their weights.
 //
-// A Pot does so with guarantees that docs/guarantees.md states as G5. A Reference decides as
-// the ThrottleKit contract does. Both are values in, values out: whoever keeps the accounts of
-// the tenants passes the time with each request, and can make the Pot again from the accounts.
+// An Allocator provides the fairness guarantee G5 of docs/guarantees.md. A Reference decides
+// exactly as the ThrottleKit contract specifies. Both are pure: the caller stores the tenants'
+// accounts, passes the time with each request, and can rebuild the allocator from the accounts.
+//
+// This package is not a stable API.
 package fair
 
 import (
@@ -12,77 +14,98 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Weight says how large the part of a tenant is beside those of others, in thousandths.
+// A Weight is the size of a tenant's share relative to the shares of other tenants, in thousandths.
 type Weight uint32
 
 const (
-	One       Weight = 1000 // of tenants without a weight of their own
+	One       Weight = 1000 // the default weight of a tenant
 	MaxWeight        = 100_000 * One
 )
 
-// An Account is what a tenant has of the budget. The zero Account is that of a tenant that
-// has never asked.
+// An Account is one tenant's usage of the budget. The zero Account belongs to a tenant that has
+// never made a request.
 type Account struct {
-	Window int64          // in which the tenant asked last, see Ask
-	Weight Weight         // it had then; 0 if it has never asked
-	Out    escrow.Credits // it was given in that window
-	Share  escrow.Credits // what it was guaranteed there: its part by weight, see Pot
-	// Debt counts as if it were out, and Owed is the Debt with which its next window begins.
-	// A Reference has none.
+	// Window is the number of the window of the tenant's latest request; see Request.Window.
+	Window int64
+	// Weight is the tenant's weight at its latest request, or 0 if it has never made one.
+	Weight Weight
+	Out    escrow.Credits // Granted is the number of credits that the tenant received in Window.
+	// Share is the tenant's guaranteed part of the limit in Window, by weight; see Allocator.
+	Share escrow.Credits
+	// Debt is carried over from earlier windows, and counts towards the tenant's level like
+	// Granted. NextDebt is the Debt with which the tenant's next window begins. A Reference uses
+	// neither.
 	Debt, Owed escrow.Credits
 
-	// Refused is how many requests of that window were denied, and Spent how many of them
-	// because the budget was used up. The others had to wait for other tenants. Both stay at the
-	// largest number once there.
+	// Refused counts the tenant's denied requests in Window. Exhausted counts those among them that
+	// were denied because the whole budget was used up; the rest were denied to leave credits for
+	// other tenants. Both counters saturate.
 	Refused, Spent uint32
 
-	Demand // of the edges that lend to the tenant; none in a Reference
+	// Demand is the demand of the edges that hold credits for the tenant. It is zero in a
+	// Reference.
+	Demand
 
-	node int32 // its number in levels; means nothing once Window is over
+	// node is the tenant's ID in the levels tree. It is meaningless once Window has ended.
+	node int32
 }
 
-// Plain returns the account without what its Pot has noted in it, so that equal accounts are
-// equal values.
+// Normalized returns the account without the allocator's internal node ID, so that equivalent
+// accounts compare equal.
 func (a Account) Plain() Account {
 	a.node = 0
 	return a
 }
 
-// An Ask is one request. Its cost cannot be split.
+// A Request is one tenant's request for credits. Its cost is granted in full or not at all.
 type Ask struct {
-	Window         int64          // the number of the current window, above 0: one more than that of the window before
-	Passed, Length escrow.Millis  // of the window; 0 <= Passed < Length
-	Limit          escrow.Credits // of all tenants together, in [1, escrow.MaxCredits]
-	Weight         Weight         // of the tenant, in [1, MaxWeight]
-	Cost           escrow.Credits // in [1, escrow.MaxCredits]
-	Dry            bool           // Take says whether it is allowed, and neither spends nor counts a refusal
+	// Window is the number of the current window. It is positive, and consecutive windows have
+	// consecutive numbers.
+	Window int64
+	// Elapsed is how much of the window has passed, and Length is the window's length. 0 <= Elapsed
+	// < Length.
+	Passed, Length escrow.Millis
+	// Limit is the budget of all tenants together, in [1, escrow.MaxCredits].
+	Limit escrow.Credits
+	// Weight is the tenant's weight, in [1, MaxWeight].
+	Weight Weight
+	// Cost is the number of credits requested, in [1, escrow.MaxCredits].
+	Cost escrow.Credits
+	// DryRun makes Take report whether the request would be allowed, without spending credits or
+	// counting a denial.
+	Dry bool
 }
 
-// An Answer says what became of an Ask, and how the tenant stands after it.
+// A Result is the decision on a Request, with the tenant's state after it.
 type Answer struct {
 	Allowed bool
-	Ceiling escrow.Credits // what the tenant may have in this window
-	Left    escrow.Credits // of that; also a denial may leave something
-	Retry   escrow.Millis  // when it is worthwhile to ask again; 0 if it was allowed
-	Spent   bool           // it was denied because the budget is used up, and not for other tenants
+	Ceiling escrow.Credits // Allowance is how many credits the tenant may have in this window.
+	// Left is the unused part of Allowance. It can be positive even after a denial.
+	Left escrow.Credits
+	// RetryAfter is how long to wait before a retry is worthwhile. It is 0 if the request was
+	// allowed.
+	Retry escrow.Millis
+	// Exhausted is true if the request was denied because the whole budget is used up, rather than
+	// to leave credits for other tenants.
+	Spent bool
 }
 
-// refuse counts a denial, and says in the answer why and for how long.
-func (r *Answer) refuse(a *Account, spent bool, retry escrow.Millis) {
-	r.Spent, r.Retry = spent, retry
+// refuse counts a denial in the account, and records its cause and the retry delay in r.
+func (r *Answer) refuse(a *Account, exhausted bool, retry escrow.Millis) {
+	r.Spent, r.Retry = exhausted, retry
 	if a.Refused < math.MaxUint32 {
 		a.Refused++
-		if spent {
+		if exhausted {
 			a.Spent++
 		}
 	}
 }
 
-// mulDiv is ⌊a·b/c⌋, or the largest number if that does not fit.
+// mulDiv returns ⌊a·b/c⌋, capped at math.MaxUint64/2.
 func mulDiv(a, b, c uint64) uint64 {
 	h, l := bits.Mul64(a, b)
 	if h >= c {
-		return math.MaxUint64 / 2 // so that two of them can be added
+		return math.MaxUint64 / 2 // so that the sum of two results cannot overflow
 	}
 	q, _ := bits.Div64(h, l, c)
 	return min(q, math.MaxUint64/2)

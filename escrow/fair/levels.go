@@ -2,48 +2,51 @@ package fair
 
 import "math/bits"
 
-// levels has the tenants of a window in the order of their levels, with sums. A level is
-// a fraction, out/weight. It is a balanced tree (AVL), so that each method takes a time that
-// grows with the logarithm of how many tenants there are.
+// levels is an AVL tree of the tenants of one window, ordered by level. A tenant's level is the
+// fraction credits/weight. Each node stores the sums over its subtree, so updates and prefix sums
+// take time logarithmic in the number of tenants.
 //
-// Equal levels are in the order of their numbers. That and the form of the tree depend on
-// the history, and no sum does.
+// Tenants with equal levels are ordered by node ID. The IDs and the shape of the tree depend on the
+// history of operations, but the sums that the methods return do not.
 type levels struct {
-	nodes []node // a tenant is known by its place here; 0 is nobody
+	// nodes is indexed by node ID. ID 0 means no node.
+	nodes []node
 	root  int32
-	free  int32 // first of the places that are free, each has the next one in left
+	// free is the head of the list of unused node IDs, which is linked through node.left.
+	free int32
 }
 
 type node struct {
-	out, weight uint64 // weight > 0
-	sum         sums   // of the node and all below it in the tree
+	credits, weight uint64 // weight > 0
+	// sum covers the node and its whole subtree.
+	sum         sums
 	left, right int32
 	height      int32
 }
 
-type sums struct{ weight, out uint64 }
+type sums struct{ weight, credits uint64 }
 
-func (s sums) less(t sums) sums { return sums{s.weight - t.weight, s.out - t.out} }
+func (s sums) minus(t sums) sums { return sums{s.weight - t.weight, s.credits - t.credits} }
 
-// all returns the sums over all tenants.
-func (l *levels) all() sums {
+// total returns the sums over all tenants.
+func (l *levels) total() sums {
 	if l.root == 0 {
 		return sums{}
 	}
 	return l.nodes[l.root].sum
 }
 
-// below returns the sums over the tenants whose level is less than out/weight.
-func (l *levels) below(out, weight uint64) (s sums) {
+// below returns the sums over the tenants whose level is less than credits/weight.
+func (l *levels) below(credits, weight uint64) (s sums) {
 	for n := l.root; n != 0; {
 		x := &l.nodes[n]
-		if !less(x.out, x.weight, out, weight) {
+		if !less(x.credits, x.weight, credits, weight) {
 			n = x.left
 			continue
 		}
 		left := &l.nodes[x.left].sum
 		s.weight += x.weight + left.weight
-		s.out += x.out + left.out
+		s.credits += x.credits + left.credits
 		n = x.right
 	}
 	return s
@@ -56,7 +59,7 @@ func less(a, b, c, d uint64) bool {
 	return xh < yh || xh == yh && xl < yl
 }
 
-// clear removes all tenants. It keeps the memory for as many as there were.
+// clear removes all tenants. It keeps the allocated memory unless most of it was unused.
 func (l *levels) clear() {
 	if cap(l.nodes) > 4*len(l.nodes) {
 		l.nodes = nil
@@ -64,8 +67,8 @@ func (l *levels) clear() {
 	*l = levels{nodes: l.nodes[:0]}
 }
 
-// insert adds a tenant and returns its number.
-func (l *levels) insert(out, weight uint64) int32 {
+// insert adds a tenant and returns its node ID.
+func (l *levels) insert(credits, weight uint64) int32 {
 	if len(l.nodes) == 0 {
 		l.nodes = append(l.nodes, node{})
 	}
@@ -76,51 +79,51 @@ func (l *levels) insert(out, weight uint64) int32 {
 		id = int32(len(l.nodes))
 		l.nodes = append(l.nodes, node{})
 	}
-	l.put(id, out, weight)
+	l.put(id, credits, weight)
 	return id
 }
 
-// remove takes a tenant out. Its number may be given to another one.
+// remove removes a tenant. Its node ID may be reused.
 func (l *levels) remove(id int32) {
-	l.root = l.cut(l.root, id)
+	l.root = l.removeAt(l.root, id)
 	l.nodes[id] = node{left: l.free}
 	l.free = id
 }
 
-// move gives a tenant another level.
-func (l *levels) move(id int32, out, weight uint64) {
-	l.root = l.cut(l.root, id)
-	l.put(id, out, weight)
+// move changes a tenant's level to credits/weight.
+func (l *levels) move(id int32, credits, weight uint64) {
+	l.root = l.removeAt(l.root, id)
+	l.put(id, credits, weight)
 }
 
-func (l *levels) put(id int32, out, weight uint64) {
-	l.nodes[id] = node{out: out, weight: weight, sum: sums{weight, out}, height: 1}
-	l.root = l.join(l.root, id)
+func (l *levels) put(id int32, credits, weight uint64) {
+	l.nodes[id] = node{credits: credits, weight: weight, sum: sums{weight, credits}, height: 1}
+	l.root = l.insertAt(l.root, id)
 }
 
 func (l *levels) before(a, b int32) bool {
 	x, y := &l.nodes[a], &l.nodes[b]
-	if less(x.out, x.weight, y.out, y.weight) {
+	if less(x.credits, x.weight, y.credits, y.weight) {
 		return true
 	}
-	return a < b && !less(y.out, y.weight, x.out, x.weight)
+	return a < b && !less(y.credits, y.weight, x.credits, x.weight)
 }
 
-// join adds a node to the tree n and returns its new root.
-func (l *levels) join(n, id int32) int32 {
+// insertAt adds node id to the subtree rooted at n and returns the subtree's new root.
+func (l *levels) insertAt(n, id int32) int32 {
 	if n == 0 {
 		return id
 	}
 	if x := &l.nodes[n]; l.before(id, n) {
-		x.left = l.join(x.left, id)
+		x.left = l.insertAt(x.left, id)
 	} else {
-		x.right = l.join(x.right, id)
+		x.right = l.insertAt(x.right, id)
 	}
 	return l.balance(n)
 }
 
-// cut removes a node from the tree n and returns its new root.
-func (l *levels) cut(n, id int32) int32 {
+// removeAt removes node id from the subtree rooted at n and returns the subtree's new root.
+func (l *levels) removeAt(n, id int32) int32 {
 	x := &l.nodes[n]
 	switch {
 	case n == id && x.left == 0:
@@ -128,69 +131,71 @@ func (l *levels) cut(n, id int32) int32 {
 	case n == id && x.right == 0:
 		return x.left
 	case n == id:
-		next, right := l.cutFirst(x.right)
+		next, right := l.removeFirst(x.right)
 		l.nodes[next].left, l.nodes[next].right = x.left, right
 		return l.balance(next)
 	case l.before(id, n):
-		x.left = l.cut(x.left, id)
+		x.left = l.removeAt(x.left, id)
 	default:
-		x.right = l.cut(x.right, id)
+		x.right = l.removeAt(x.right, id)
 	}
 	return l.balance(n)
 }
 
-// cutFirst removes the first node of the tree n and returns it, with the root of the rest.
-func (l *levels) cutFirst(n int32) (first, rest int32) {
+// removeFirst removes the leftmost node from the subtree rooted at n. It returns that node and the
+// root of the remaining subtree.
+func (l *levels) removeFirst(n int32) (first, rest int32) {
 	x := &l.nodes[n]
 	if x.left == 0 {
 		return n, x.right
 	}
-	first, x.left = l.cutFirst(x.left)
+	first, x.left = l.removeFirst(x.left)
 	return first, l.balance(n)
 }
 
-// balance restores the sums of n and the invariant that the heights of its two sides differ
-// by 1 at most, after one of them has changed by 1. It returns the new root.
+// balance recomputes the sums of n and restores the AVL invariant, that the heights of its two
+// subtrees differ by at most 1, after one of those heights has changed by 1. It returns the
+// subtree's new root.
 func (l *levels) balance(n int32) int32 {
 	x := &l.nodes[n]
 	switch lean := l.nodes[x.left].height - l.nodes[x.right].height; {
 	case lean > 1:
 		if y := &l.nodes[x.left]; l.nodes[y.left].height < l.nodes[y.right].height {
-			x.left = l.raiseRight(x.left)
+			x.left = l.rotateLeft(x.left)
 		}
-		return l.raiseLeft(n)
+		return l.rotateRight(n)
 	case lean < -1:
 		if y := &l.nodes[x.right]; l.nodes[y.right].height < l.nodes[y.left].height {
-			x.right = l.raiseLeft(x.right)
+			x.right = l.rotateRight(x.right)
 		}
-		return l.raiseRight(n)
+		return l.rotateLeft(n)
 	}
-	l.count(n)
+	l.recompute(n)
 	return n
 }
 
-// raiseLeft puts the left child of n in its place.
-func (l *levels) raiseLeft(n int32) int32 {
+// rotateRight makes the left child of n the root of the subtree, and returns that child.
+func (l *levels) rotateRight(n int32) int32 {
 	up := l.nodes[n].left
 	l.nodes[n].left, l.nodes[up].right = l.nodes[up].right, n
-	l.count(n)
-	l.count(up)
+	l.recompute(n)
+	l.recompute(up)
 	return up
 }
 
-// raiseRight puts the right child of n in its place.
-func (l *levels) raiseRight(n int32) int32 {
+// rotateLeft makes the right child of n the root of the subtree, and returns that child.
+func (l *levels) rotateLeft(n int32) int32 {
 	up := l.nodes[n].right
 	l.nodes[n].right, l.nodes[up].left = l.nodes[up].left, n
-	l.count(n)
-	l.count(up)
+	l.recompute(n)
+	l.recompute(up)
 	return up
 }
 
-// count makes the sums and the height of n from those of its children.
-func (l *levels) count(n int32) {
+// recompute derives the sums and the height of n from those of its children.
+func (l *levels) recompute(n int32) {
 	x := &l.nodes[n]
 	a, b := &l.nodes[x.left], &l.nodes[x.right]
-	x.sum = sums{x.weight + a.sum.weight + b.sum.weight, x.out + a.sum.out + b.sum.out}
+	x.sum = sums{x.weight + a.sum.weight + b.sum.weight, x.credits + a.sum.credits + b.sum.credits}
 	x.height = 1 + max(a.height, b.height)
 }

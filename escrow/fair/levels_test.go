@@ -34,13 +34,13 @@ func TestLevels(t *testing.T) {
 		}
 		var all, below sums
 		for _, y := range there {
-			all = sums{all.weight + y.weight, all.out + y.out}
+			all = sums{all.weight + y.weight, all.credits + y.out}
 			if y.out*x.weight < x.out*y.weight {
-				below = sums{below.weight + y.weight, below.out + y.out}
+				below = sums{below.weight + y.weight, below.credits + y.out}
 			}
 		}
-		if got := l.below(x.out, x.weight); got != below || l.all() != all {
-			t.Fatalf("step %d: below %d/%d are %+v of %+v, want %+v of %+v", step, x.out, x.weight, got, l.all(), below, all)
+		if got := l.below(x.out, x.weight); got != below || l.total() != all {
+			t.Fatalf("step %d: below %d/%d are %+v of %+v, want %+v of %+v", step, x.out, x.weight, got, l.total(), below, all)
 		}
 		for n := range l.nodes {
 			a, b := l.nodes[l.nodes[n].left].height, l.nodes[l.nodes[n].right].height

@@ -33,8 +33,9 @@ func (x *instance) drip() []int64 {
 	return a
 }
 
-// fill shares by water-filling: whoever wants less than its part of what is left gets that,
-// in the order of what they want for each weight; the others share the rest. Units that rounding leaves go to the lowest levels.
+// fill divides the limit by water-filling. In order of demand per weight, each tenant that wants
+// less than its share of the remainder gets its demand, and the others share the rest. Units left
+// by rounding go to the lowest levels.
 func (x *instance) fill() []int64 {
 	order := make([]int, len(x.wants))
 	weight, left := int64(0), x.limit
@@ -83,25 +84,26 @@ func random(r *rand.Rand, tenants int, most int64) instance {
 	return x
 }
 
-// play has all tenants ask for what they want, in any order and in bursts, from the start of a window to its end.
+// play sends all tenants' requests to an allocator, in random order and in bursts, over one whole
+// window.
 func (x *instance) play(r *rand.Rand) []int64 {
 	var p Pot
 	a, accounts := make([]int64, len(x.wants)), make([]Account, len(x.wants))
 	ask := func(i int, passed escrow.Millis) bool {
-		return p.Take(&accounts[i], &Ask{Window: 1, Passed: passed, Length: parts, Limit: escrow.Credits(x.limit), Weight: Weight(x.weights[i]) * One, Cost: 1}).Allowed
+		return p.Take(&accounts[i], &Ask{Window: 1, Passed: passed, Length: ticksPerWindow, Limit: escrow.Credits(x.limit), Weight: Weight(x.weights[i]) * One, Cost: 1}).Allowed
 	}
-	for _, i := range r.Perm(len(a)) { // all have asked before one has much
+	for _, i := range r.Perm(len(a)) { // every tenant is active before any has many credits
 		if x.wants[i] > 0 && ask(i, 0) {
 			a[i]++
 		}
 	}
-	for passed := escrow.Millis(0); passed < parts && int64(p.out) < x.limit; passed += 31 {
-		for again := true; again; {
-			again = false
+	for passed := escrow.Millis(0); passed < ticksPerWindow && int64(p.granted) < x.limit; passed += 31 {
+		for rebuilt := true; rebuilt; {
+			rebuilt = false
 			for _, i := range r.Perm(len(a)) {
 				for n := r.IntN(5); n >= 0 && a[i] < x.wants[i] && ask(i, passed); n-- {
 					a[i]++
-					again = true
+					rebuilt = true
 				}
 			}
 		}
@@ -109,11 +111,12 @@ func (x *instance) play(r *rand.Rand) []int64 {
 	return a
 }
 
-// TestShares: tenants who ask for all they want get what both oracles give them, within a
-// few units, and nothing is left over that somebody wants.
+// Tenants that request their full demand get what both oracles give them, within a few units, and
+// no credits that a tenant wants are left over.
 func TestShares(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
-	worst, late, exact := int64(0), int64(0), 0 // late: some were satisfied, so what was kept for them came later
+	// late is the worst error where some tenants were satisfied, so their credits were released later.
+	worst, late, exact := int64(0), int64(0), 0
 	const instances = 20_000
 	for range instances {
 		x := random(r, 2+r.IntN(5), 150)

@@ -6,7 +6,7 @@ import "github.com/tkcoord/tkcoord/escrow"
 // reduces the budget of all tenants. The part of the cost above the tenant's share is also a
 // debt of that tenant in the following windows.
 func (p *Pot) Overdraw(a *Account, q *Ask) {
-	cost := overdraft(q, p.out)
+	cost := overdraft(q, p.granted)
 	p.Move(a, cost)
 	if excess := a.Out + a.Debt - a.Share; excess > a.Owed {
 		a.Owed = min(a.Owed+cost, excess, escrow.MaxCredits)
@@ -21,8 +21,9 @@ func (p *Reference) Overdraw(a *Account, q *Ask) {
 	p.classOf(a.Weight).move(a.node, uint64(a.Out), 1)
 }
 
-// overdraft returns how much of q.Cost is counted. out is the number of credits that the window
-// has counted so far. A window counts up to twice its limit, which bounds the debt from an absurd cost.
-func overdraft(q *Ask, out escrow.Credits) escrow.Credits {
-	return max(0, min(q.Cost, min(2*q.Limit, escrow.MaxCredits)-out))
+// overdraft returns how much of q.Cost is counted. credits is the number of credits that the window
+// has counted so far. A window counts up to twice its limit, which bounds the debt from an absurdly
+// large cost.
+func overdraft(q *Ask, credits escrow.Credits) escrow.Credits {
+	return max(0, min(q.Cost, min(2*q.Limit, escrow.MaxCredits)-credits))
 }

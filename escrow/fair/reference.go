@@ -8,12 +8,13 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Reference shares as the ThrottleKit contract does. Each tenant that has asked in the
-// window is guaranteed ⌊weight·limit/weight of all⌋, which becomes less when others come. It may
-// exceed that by what nobody is guaranteed, at most by the cost of one request. Who does not
-// use its guarantee keeps it until the window ends, and nothing is remembered after that.
+// A Reference divides a budget as the ThrottleKit contract specifies. Each tenant that has made a
+// request in the window is guaranteed ⌊weight·limit/total weight⌋, which shrinks as more tenants
+// arrive. A tenant may exceed its guarantee with credits that are guaranteed to no one, by at most
+// the cost of one request. An unused guarantee stays reserved until the window ends, and nothing
+// carries over to the next window.
 //
-// The zero Reference is one of which nobody has asked. Not safe for concurrent use.
+// The zero Reference has seen no requests. A Reference is not safe for concurrent use.
 type Reference struct {
 	window  int64
 	used    escrow.Credits
@@ -21,17 +22,18 @@ type Reference struct {
 	classes []class
 }
 
-// A class has the tenants of one weight, so that all have the same guarantee. In its levels
-// each has weight 1: they are in the order of what they used, and are counted.
+// A class groups the tenants of one weight, which all have the same guarantee. In the class's
+// levels tree every tenant has weight 1, so the tree orders tenants by usage and a sum of weights
+// is a count of tenants.
 type class struct {
 	weight Weight
 	levels levels
 }
 
-// Take decides a request.
+// Take allows a request and spends its cost, or denies it.
 func (p *Reference) Take(a *Account, q *Ask) Answer {
-	p.roll(q.Window)
-	p.enter(a, q.Weight)
+	p.advanceWindow(q.Window)
+	p.activate(a, q.Weight)
 	a.Share = p.guarantee(a.Weight, q.Limit)
 	left := q.Limit - p.used
 	ceiling := a.Share
@@ -60,24 +62,24 @@ func (p *Reference) guarantee(w Weight, limit escrow.Credits) escrow.Credits {
 	return escrow.Credits(mulDiv(uint64(limit), uint64(w), p.weight))
 }
 
-// reserved returns what is left of the guarantees of all but a.
+// reserved returns the sum of the unused guarantees of all tenants other than a.
 func (p *Reference) reserved(a *Account, limit escrow.Credits) escrow.Credits {
 	sum := -max(0, a.Share-a.Out)
 	for i := range p.classes {
 		g := p.guarantee(p.classes[i].weight, limit)
 		below := p.classes[i].levels.below(uint64(g), 1)
-		sum += g*escrow.Credits(below.weight) - escrow.Credits(below.out)
+		sum += g*escrow.Credits(below.weight) - escrow.Credits(below.credits)
 	}
 	return sum
 }
 
-func (p *Reference) roll(window int64) {
+func (p *Reference) advanceWindow(window int64) {
 	if window > p.window {
 		*p = Reference{window: window}
 	}
 }
 
-func (p *Reference) enter(a *Account, w Weight) {
+func (p *Reference) activate(a *Account, w Weight) {
 	switch {
 	case a.Weight == 0 || a.Window != p.window:
 		*a = Account{Window: p.window}
@@ -92,7 +94,7 @@ func (p *Reference) enter(a *Account, w Weight) {
 	p.weight += uint64(w)
 }
 
-// classOf returns the tenants of a weight, of which there may be none yet.
+// classOf returns the tree of the tenants with weight w, and creates it if necessary.
 func (p *Reference) classOf(w Weight) *levels {
 	i := slices.IndexFunc(p.classes, func(c class) bool { return c.weight == w })
 	if i < 0 {
@@ -102,14 +104,15 @@ func (p *Reference) classOf(w Weight) *levels {
 	return &p.classes[i].levels
 }
 
-// Until returns the number of the first window in which the account does not matter any
-// more.
+// ExpiryWindow returns the number of the first window in which the account no longer affects any
+// decision.
 func (*Reference) Until(a *Account) int64 { return a.Window + 1 }
 
-// HeldBack returns nothing: nobody is expected.
+// HeldBack returns 0, because a Reference holds nothing back for absent tenants.
 func (*Reference) HeldBack(*Ask) escrow.Credits { return 0 }
 
-// Out returns what tenants have of a window.
+// Granted returns the total credits that tenants have in the given window, or 0 if it is not the
+// current window.
 func (p *Reference) Out(window int64) escrow.Credits {
 	if window != p.window {
 		return 0
@@ -117,7 +120,7 @@ func (p *Reference) Out(window int64) escrow.Credits {
 	return p.used
 }
 
-// Leave takes an account out that will not be kept.
+// Remove subtracts an account from the sums. Call it before deleting the account.
 func (p *Reference) Leave(a *Account) {
 	if a.Window == p.window {
 		p.classOf(a.Weight).remove(a.node)
@@ -126,9 +129,9 @@ func (p *Reference) Leave(a *Account) {
 	}
 }
 
-// Load puts an account back that was kept, see Pot.Load.
+// Load adds a stored account; see Allocator.Load.
 func (p *Reference) Load(a *Account) {
-	p.roll(a.Window)
+	p.advanceWindow(a.Window)
 	if a.Window < p.window {
 		return
 	}
@@ -137,16 +140,16 @@ func (p *Reference) Load(a *Account) {
 	p.used += a.Out
 }
 
-// Check reports sums that are wrong, given all accounts.
+// Check rebuilds the sums from all accounts and returns an error if they differ.
 func (p *Reference) Check(all iter.Seq[*Account]) error {
-	var again Reference
+	var rebuilt Reference
 	for a := range all {
 		a := *a
-		again.Load(&a)
+		rebuilt.Load(&a)
 	}
-	again.roll(p.window)
-	if again.used != p.used || again.weight != p.weight {
-		return fmt.Errorf("window %d has %d used and weight %d; by the accounts it has %d and %d", p.window, p.used, p.weight, again.used, again.weight)
+	rebuilt.advanceWindow(p.window)
+	if rebuilt.used != p.used || rebuilt.weight != p.weight {
+		return fmt.Errorf("window %d has %d used and weight %d; by the accounts it has %d and %d", p.window, p.used, p.weight, rebuilt.used, rebuilt.weight)
 	}
 	return nil
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// TestReferenceTranscripts: what the ThrottleKit contract publishes. Each line is the time in
-// ms, the tenant, its cost, and of the answer: whether it was allowed, limit, remaining and
+// TestReferenceTranscripts checks the transcripts that the ThrottleKit contract publishes. Each
+// line has the time in ms, the tenant, the cost, and the result: allowed, limit, remaining and
 // retry_after_ms.
 func TestReferenceTranscripts(t *testing.T) {
 	for _, tt := range []struct {
@@ -64,7 +64,7 @@ func TestReferenceTranscripts(t *testing.T) {
 	}
 }
 
-// TestReferenceIsTheRule: the sums give what the rule says when it is read over all tenants.
+// The incremental sums give the same results as evaluating the contract's rule over all tenants.
 func TestReferenceIsTheRule(t *testing.T) {
 	r := rand.New(rand.NewPCG(5, 6))
 	for range 300 {
@@ -77,7 +77,7 @@ func TestReferenceIsTheRule(t *testing.T) {
 			if a.Weight != 0 && r.IntN(5) > 0 {
 				q.Weight = a.Weight
 			}
-			want := slowly(accounts, a, &q)
+			want := naiveTake(accounts, a, &q)
 			if got := p.Take(a, &q); got.Allowed != want.Allowed || got.Ceiling != want.Ceiling || got.Left != want.Left {
 				t.Fatalf("step %d of %+v: got %+v, want %+v", step, q, got, want)
 			}
@@ -85,42 +85,42 @@ func TestReferenceIsTheRule(t *testing.T) {
 	}
 }
 
-// slowly is the rule as the contract has it.
-func slowly(all []Account, a *Account, q *Ask) Answer {
+// naiveTake is a literal transcription of the contract's rule.
+func naiveTake(all []Account, a *Account, q *Ask) Answer {
 	weight, used := escrow.Credits(0), escrow.Credits(0)
-	here := func(o *Account) (w, out escrow.Credits) {
+	here := func(o *Account) (w, credits escrow.Credits) {
 		switch {
 		case o.Window == q.Window && o.Weight > 0:
-			w, out = escrow.Credits(o.Weight), o.Out
+			w, credits = escrow.Credits(o.Weight), o.Out
 		case o != a:
 			return 0, 0
 		}
 		if o == a {
 			w = escrow.Credits(q.Weight)
 		}
-		return w, out
+		return w, credits
 	}
 	for i := range all {
-		w, out := here(&all[i])
-		weight, used = weight+w, used+out
+		w, credits := here(&all[i])
+		weight, used = weight+w, used+credits
 	}
 	reserve := escrow.Credits(0)
 	for i := range all {
-		if w, out := here(&all[i]); &all[i] != a {
-			reserve += max(0, w*q.Limit/weight-out)
+		if w, credits := here(&all[i]); &all[i] != a {
+			reserve += max(0, w*q.Limit/weight-credits)
 		}
 	}
-	w, out := here(a)
+	w, credits := here(a)
 	g, rest := w*q.Limit/weight, q.Limit-used
 	if q.Cost > rest {
-		return Answer{Ceiling: max(g, out), Left: max(0, g-out)}
+		return Answer{Ceiling: max(g, credits), Left: max(0, g-credits)}
 	}
-	if out+q.Cost <= g {
-		return Answer{Allowed: true, Ceiling: g, Left: g - out - q.Cost}
+	if credits+q.Cost <= g {
+		return Answer{Allowed: true, Ceiling: g, Left: g - credits - q.Cost}
 	}
-	ceiling := g + min(out+q.Cost-g, q.Cost, max(0, rest-reserve), rest)
-	if out+q.Cost <= ceiling {
-		return Answer{Allowed: true, Ceiling: ceiling, Left: ceiling - out - q.Cost}
+	ceiling := g + min(credits+q.Cost-g, q.Cost, max(0, rest-reserve), rest)
+	if credits+q.Cost <= ceiling {
+		return Answer{Allowed: true, Ceiling: ceiling, Left: ceiling - credits - q.Cost}
 	}
-	return Answer{Ceiling: ceiling, Left: max(0, ceiling-out)}
+	return Answer{Ceiling: ceiling, Left: max(0, ceiling-credits)}
 }

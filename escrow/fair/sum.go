@@ -2,39 +2,42 @@ package fair
 
 import "github.com/tkcoord/tkcoord/escrow"
 
-// A Sum adds up the weights of accounts for a report, without making a Pot.
+// A WeightSum adds up the weights of accounts, so that a report can show shares without building an
+// Allocator.
 type Sum struct {
-	Window    int64 // the current one
-	Reference bool  // nobody is expected
+	Window int64 // the number of the current window
+	// Reference selects the rules of a Reference, under which absent tenants do not count.
+	Reference bool
 
-	active uint64
-	past   [remembered]uint64
+	active      uint64
+	pastWeights [expectedWindows]uint64
 }
 
-// Counts reports whether a tenant has asked in the window or is expected.
+// Includes reports whether the tenant has made a request in the current window or is expected in
+// it.
 func (s *Sum) Counts(a *Account) bool {
 	ago := s.Window - a.Window
-	return ago == 0 || ago <= remembered && !s.Reference
+	return ago == 0 || ago <= expectedWindows && !s.Reference
 }
 
-// Add adds an account.
+// Add adds the account's weight if Includes(a) is true.
 func (s *Sum) Add(a *Account) {
 	switch ago := s.Window - a.Window; {
 	case !s.Counts(a):
 	case ago == 0:
 		s.active += uint64(a.Weight)
 	default:
-		s.past[ago-1] += uint64(a.Weight)
+		s.pastWeights[ago-1] += uint64(a.Weight)
 	}
 }
 
-// Part returns what an account is guaranteed by its weight.
+// ShareOf returns the part of limit that the account's weight guarantees it.
 func (s *Sum) Part(a *Account, limit escrow.Credits) escrow.Credits {
-	return escrow.Credits(mulDiv(uint64(limit), uint64(a.Weight), max(1, s.active+expected(&s.past))))
+	return escrow.Credits(mulDiv(uint64(limit), uint64(a.Weight), max(1, s.active+expectedWeight(&s.pastWeights))))
 }
 
-// HeldBack returns what is kept for tenants that are expected.
+// HeldBack returns the number of credits held back for expected tenants.
 func (s *Sum) HeldBack(q *Ask) escrow.Credits {
-	e := expected(&s.past)
+	e := expectedWeight(&s.pastWeights)
 	return heldBack(e, s.active+e, q)
 }
