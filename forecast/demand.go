@@ -1,16 +1,16 @@
-// Package forecast says how many credits a holder should have. It learns the
-// demand for a budget from what was asked for so far.
+// Package forecast estimates how many credits a holder should lease, from the requests that the
+// holder has seen so far.
 //
-// Credits end with their window, so what is not spent by then is lost to
-// everybody. A holder that can ask again should therefore have what will almost
-// surely be used, and not more: while credits are scarce that is a little less than
-// the demand that it expects for the rest of the window, and while there are plenty
-// it is a little more. In the theory of inventories this is the newsvendor's
-// problem, with orders during the day.
+// Credits expire with their window, so credits that a holder leaves unspent are lost to all
+// holders. A holder that can request more later should therefore hold only what it will almost
+// certainly use. That is slightly less than its expected demand for the rest of the window when
+// credits are scarce, and slightly more when they are plentiful. In inventory theory this is the
+// newsvendor problem with reordering.
 //
-// What is computed here has no effect on the limit, and is nobody's replicated
-// state: the numbers are doubles. The package is pure. Callers pass readings of
-// their own clock.
+// The estimates do not affect safety and are not part of the replicated state, so they use floating
+// point. The package is pure: callers pass readings of their own monotonic clock.
+//
+// This package is not a stable API.
 package forecast
 
 import (
@@ -20,76 +20,88 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Demand is the demand of one holder for one budget, as learned from Learn. The
-// older something is, the less it counts. The zero Demand knows nothing.
+// A Demand estimates one holder's demand for one budget from the totals passed to Observe.
+// Observations decay exponentially, with a time constant that the methods call memory. The zero
+// Demand has no observations.
 type Demand struct {
-	past   fading // over the memory
-	recent fading // over an eighth of it
+	// past decays with the time constant memory.
+	past decayingSum
+	// recent decays with the time constant memory/recentDivisor.
+	recent decayingSum
 	at     clock.Nanos
-	total  int64   // of the newest Learn
-	large  float64 // credits of the largest request that was noted, fading over the memory
+	// total is the total passed to the latest Observe.
+	total int64
+	// largestRequest is the largest cost passed to ObserveRequest. It decays like past.
+	largestRequest float64
 }
 
-// A fading sum counts credits and the time in which they were asked for. Both are
-// forgotten at the same rate, so that their ratio is the rate of the demand.
-type fading struct{ credits, span float64 }
+// A decayingSum accumulates requested credits and the time span, in ns, over which they were
+// requested. Both decay at the same rate, so their ratio is the rate of demand.
+type decayingSum struct{ credits, span float64 }
 
-// add counts a time with an even rate, in credits per ns, in which the part lost of all before is forgotten.
-func (f *fading) add(rate, lost, memory float64) {
-	counts := memory * lost // so much of that time is not forgotten yet
+// add appends an interval with a constant rate, in credits per ns. lost is the fraction by which
+// the earlier sums decay during the interval.
+func (f *decayingSum) add(rate, lost, memory float64) {
+	counts := memory * lost // the interval's length after its own decay
 	f.credits = f.credits*(1-lost) + rate*counts
 	f.span = f.span*(1-lost) + counts
 }
 
-// Thresholds for a change of the demand, see Learn, and for how far a Demand looks
-// ahead after one, see Ahead.
+// These constants control how Observe detects a change in demand, and how far Forecast looks ahead
+// after a change.
 const (
-	recentPart = 8   // a power of two
-	surprise   = 2   // standard deviations
-	unsettled  = 0.6 // of the memory
+	// recentDivisor is the ratio of the two time constants. It must be a power of two.
+	recentDivisor = 8
+	// changeThreshold is the deviation of the recent demand that counts as a change, in standard
+	// deviations.
+	changeThreshold = 2
+	// settledFraction is the fraction of memory that the observations must span before Forecast
+	// looks further ahead than that span.
+	settledFraction = 0.6
 )
 
-// Learn records the total of credits requested so far, including refused requests. The total only
-// grows. Without refused requests a budget that is used up would look like one that nobody needs.
-// memory is how far back the demand counts, more than 0.
+// Observe records the total number of credits requested up to now. The total only grows, and must
+// include denied requests; otherwise an exhausted budget would look like one without demand. memory
+// is the time constant of the decay, and must be positive.
 //
-// If the newest eighth of the memory is too different from the rest to be chance, the
-// rest is forgotten.
+// If the demand in the latest eighth of memory differs from the long-term rate by more than chance
+// explains, the older observations are discarded.
 func (d *Demand) Learn(now clock.Nanos, total int64, memory clock.Nanos) {
 	m := float64(memory)
 	if d.past.span == 0 {
-		d.at = now - memory // as if nobody had asked before
+		d.at = now - memory // assume no requests before the first observation
 	}
 	n := float64(max(0, total-d.total))
 	if now < d.at || now == d.at && n == 0 {
 		return
 	}
 	dt := float64(max(1, now-d.at))
-	lost := faded(dt / m)
+	lost := decay(dt / m)
 	if d.past.span > 0 {
-		d.large *= 1 - lost
+		d.largestRequest *= 1 - lost
 	}
 	d.past.add(n/dt, lost, m)
-	for part := 1; part < recentPart; part *= 2 {
-		lost *= 2 - lost // with half the memory
+	for part := 1; part < recentDivisor; part *= 2 {
+		lost *= 2 - lost // the decay for half the time constant
 	}
-	d.recent.add(n/dt, lost, m/recentPart)
+	d.recent.add(n/dt, lost, m/recentDivisor)
 	d.at, d.total = now, total
 	usual := d.rate() * d.recent.span
-	if d.past.span > 1.5*d.recent.span && math.Abs(d.recent.credits-usual) > surprise*math.Sqrt(max(1, d.large/2)*(usual/2+1)) {
+	if d.past.span > 1.5*d.recent.span && math.Abs(d.recent.credits-usual) > changeThreshold*math.Sqrt(max(1, d.largestRequest/2)*(usual/2+1)) {
 		d.past = d.recent
 	}
 }
 
-// faded returns 1 − e^−x for x >= 0. Mostly x is small. Then the series is faster, and right to nine digits.
-func faded(x float64) float64 {
+// decay returns 1 − e^−x for x >= 0. x is usually small, and then a Taylor series is faster and
+// accurate to nine digits.
+func decay(x float64) float64 {
 	if x > 1.0/64 {
 		return -math.Expm1(-x)
 	}
 	return x - x*x*(1.0/2-x*(1.0/6-x*(1.0/24)))
 }
 
-// rate returns the credits per ns.
+// rate returns the estimated demand in credits per ns.
 func (d *Demand) rate() float64 {
 	if d.past.span == 0 {
 		return 0
@@ -97,11 +109,11 @@ func (d *Demand) rate() float64 {
 	return d.past.credits / d.past.span
 }
 
-// In returns the credits that are needed in a span at the present rate.
+// ExpectedIn returns the expected demand, in credits, over the given duration at the current rate.
 func (d *Demand) In(span clock.Nanos) float64 { return d.rate() * float64(max(0, span)) }
 
-// Window returns the credits that are needed in a whole window: at least 1 if anything
-// was asked for, and 0 otherwise. It is also 0 if length is 0, which means unknown.
+// PerWindow returns the expected demand over a whole window of the given length. It is at least 1
+// if any credits were requested. It is 0 if none were, or if length is 0, which means unknown.
 func (d *Demand) Window(length clock.Nanos) escrow.Credits {
 	if d.past.credits == 0 || length <= 0 {
 		return 0
@@ -109,25 +121,26 @@ func (d *Demand) Window(length clock.Nanos) escrow.Credits {
 	return max(1, credits(d.In(length)+0.5))
 }
 
-// Ahead returns the credits that are needed in the rest of a window, and their
-// standard deviation. It looks no further than the memory. A demand that has just
-// changed is expected to last as long as it has lasted.
+// Forecast returns the mean and the standard deviation of the demand, in credits, over rest, the
+// remaining time of the window. It looks ahead by at most memory. After a recent change, the new
+// demand is assumed to last only as long as it has lasted so far.
 func (d *Demand) Ahead(rest, memory clock.Nanos) (mean, deviation float64) {
 	span := min(float64(max(0, rest)), float64(memory))
-	if d.past.span < unsettled*float64(memory) {
+	if d.past.span < settledFraction*float64(memory) {
 		span = min(span, d.past.span)
 	}
 	mean = d.rate() * span
-	// Requests come at random, and the rate is known from past.credits. If they take several credits
-	// each, there are fewer of them, and the demand is as much more uneven.
-	return mean, math.Sqrt(max(1, d.large/2) * (mean + mean*mean/max(d.past.credits, 1)))
+	// The variance has two terms: requests arrive at random (mean), and the rate is estimated from
+	// only past.credits samples (mean²/past.credits). Requests that cost several credits each are
+	// fewer, which scales the variance up.
+	return mean, math.Sqrt(max(1, d.largestRequest/2) * (mean + mean*mean/max(d.past.credits, 1)))
 }
 
-// Note records that there was a request for n credits at once. It is enough to note those for which
-// the credits in hand were too few.
-func (d *Demand) Note(n escrow.Credits) { d.large = max(d.large, float64(n)) }
+// ObserveRequest records a single request for n credits. It is enough to record the requests for
+// which the holder had too few credits.
+func (d *Demand) Note(n escrow.Credits) { d.largestRequest = max(d.largestRequest, float64(n)) }
 
-// credits returns n as Credits, within [0, escrow.MaxCredits].
+// credits converts n to Credits, clamped to [0, escrow.MaxCredits].
 func credits(n float64) escrow.Credits {
 	switch {
 	case n >= float64(escrow.MaxCredits):

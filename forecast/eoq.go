@@ -6,40 +6,46 @@ import (
 	"math"
 )
 
-// A Learner sizes leases as the ThrottleKit contract does (two-tier limits, sizing eoq): by the economic
-// order quantity. A lease has a price, and so has each credit that is left when its window ends. With a demand of
-// D in a window, leases of b credits cost
+// A Learner sizes leases by the economic order quantity, as the ThrottleKit contract specifies for
+// two-tier limits with eoq sizing. Each lease has a cost, and so does each credit that is left
+// unspent when its window ends. With a demand of D per window, leases of b credits cost
 //
-//	f(b) = Order·D/b + Strand·b/2
+//	f(b) = OrderCost·D/b + StrandCost·b/2
 //
-// which is least at √(2·Order·D/Strand). The learner moves the logarithm of its size against the gradient of
-// that, after each window (AdaGrad). It has no clock, and no randomness.
+// which is minimal at b = √(2·OrderCost·D/StrandCost). After each window the learner takes one
+// AdaGrad step on the logarithm of the lease size. It uses no clock and no randomness.
 //
-// All arithmetic is in doubles in the order of the contract, so sizes are the same to the last bit.
+// All arithmetic is in float64, in the order that the contract specifies, so the sizes match the
+// contract bit for bit.
 type Learner struct {
-	cfg LearnerConfig
-	log float64 // of the size
-	sum float64 // of the squares of all gradients
+	cfg        LearnerConfig
+	logSize    float64 // the natural logarithm of the lease size
+	sumSquares float64 // the sum of the squares of all gradients so far
 }
 
-// A LearnerConfig has the parameters of a Learner. Begin with DefaultLearner.
+// A LearnerConfig holds the parameters of a Learner. Start from DefaultLearner.
 type LearnerConfig struct {
-	Order, Strand float64 // prices of a lease and of a credit that is left; above 0, at most MaxPrice
-	Least, Most   float64 // bounds of the size, 1 <= Least <= Most
-	First         float64 // the first size; it is moved between the bounds
-	Step          float64 // the first step, as a factor e^Step; above 0
-	Epsilon       float64 // above 0
+	// OrderCost is the cost of one lease, and StrandCost is the cost of one credit that is left
+	// unspent. Both are in (0, MaxPrice].
+	Order, Strand float64
+	Least, Most   float64 // MinSize and MaxSize bound the lease size. 1 <= MinSize <= MaxSize.
+	First         float64 // InitialSize is the first lease size. It is clamped to the bounds.
+	// Step is the learning rate: the first step changes the size by a factor of e^Step. It must be
+	// positive.
+	Step float64
+	// Epsilon keeps the divisor of the AdaGrad step above zero. It must be positive.
+	Epsilon float64
 }
 
-// MaxPrice bounds prices, so that no gradient overflows.
+// MaxPrice bounds OrderCost and StrandCost, so that no gradient overflows.
 const MaxPrice = 1e9
 
-// DefaultLearner returns the defaults of the contract for two prices.
+// DefaultLearner returns the contract's default parameters with the given OrderCost and StrandCost.
 func DefaultLearner(order, strand float64) LearnerConfig {
 	return LearnerConfig{Order: order, Strand: strand, Least: 1, Most: 1_000_000, First: 1, Step: 1, Epsilon: 1e-8}
 }
 
-// Validate reports everything that is out of range.
+// Validate returns an error that lists every field that is out of range.
 func (c LearnerConfig) Validate() error {
 	var errs []error
 	for _, f := range []struct {
@@ -58,33 +64,33 @@ func (c LearnerConfig) Validate() error {
 	return errors.Join(errs...)
 }
 
-// NewLearner returns a learner that has seen nothing. cfg must be valid.
+// NewLearner returns a learner without observations. cfg must be valid.
 func NewLearner(cfg LearnerConfig) *Learner {
-	return &Learner{cfg: cfg, log: log(min(max(cfg.First, cfg.Least), cfg.Most))}
+	return &Learner{cfg: cfg, logSize: log(min(max(cfg.First, cfg.Least), cfg.Most))}
 }
 
 // Size returns how many credits the next lease should have.
-func (l *Learner) Size() float64 { return l.whole(l.Exact()) }
+func (l *Learner) Size() float64 { return l.round(l.Exact()) }
 
 // Exact returns the size before it is rounded.
-func (l *Learner) Exact() float64 { return exp(l.log) }
+func (l *Learner) Exact() float64 { return exp(l.logSize) }
 
-// whole rounds a size to the nearest whole number within the bounds.
-func (l *Learner) whole(b float64) float64 {
+// round clamps a size to the configured bounds and rounds it to the nearest integer.
+func (l *Learner) round(b float64) float64 {
 	return math.Floor(min(max(b, l.cfg.Least), l.cfg.Most) + 0.5)
 }
 
-// Observe records the demand of a window, at least 0.
+// Observe updates the lease size from the demand of one window, which must not be negative.
 func (l *Learner) Observe(demand float64) {
 	c, b := &l.cfg, l.Exact()
-	// NB: the conversions keep products and sums apart, also on machines that could fuse them.
+	// NB: The float64 conversions prevent the compiler from using fused multiply-add.
 	g := float64(-c.Order*demand/b) + float64(c.Strand/2*b)
-	l.sum += float64(g * g)
-	step := float64(c.Step / math.Sqrt(c.Epsilon+l.sum) * g)
-	l.log = min(max(l.log-step, log(c.Least)), log(c.Most))
+	l.sumSquares += float64(g * g)
+	step := float64(c.Step / math.Sqrt(c.Epsilon+l.sumSquares) * g)
+	l.logSize = min(max(l.logSize-step, log(c.Least)), log(c.Most))
 }
 
-// cost returns f(b), 0 without demand.
+// cost returns f(b) as defined at Learner, or 0 if there is no demand.
 func (l *Learner) cost(demand, b float64) float64 {
 	if demand <= 0 {
 		return 0
@@ -92,36 +98,42 @@ func (l *Learner) cost(demand, b float64) float64 {
 	return float64(l.cfg.Order*demand/b) + float64(l.cfg.Strand*b/2)
 }
 
-// A Predictor is a Learner that is told what the demand will be, and finds out how far to trust that: it mixes the best
-// size for the prediction with that of the learner, by what each would have cost so far.
+// A Predictor combines a Learner with an external prediction of the demand, and learns how far to
+// trust the prediction. It returns a weighted mean of the optimal size for the prediction and the
+// Learner's size. The weights depend on what each of the two would have cost so far.
 type Predictor struct {
-	Learner        *Learner
-	follow, robust float64 // costs so far
-	played         [2]float64
+	Learner *Learner
+	// followCost is the accumulated cost of always following the prediction, and learnerCost is
+	// that of always using the Learner's size.
+	followCost, learnerCost float64
+	// candidates holds the prediction's size and the Learner's size from the latest call of Size.
+	// It is zero after Observe.
+	candidates [2]float64
 }
 
-// trust is how fast the weights of a Predictor follow the costs.
-const trust = 0.01
+// mixingRate determines how quickly a Predictor's weights respond to a difference in cost.
+const mixingRate = 0.01
 
 // Size returns the size for a window with a predicted demand. Call Observe after the window.
 func (p *Predictor) Size(predicted float64) float64 {
 	l := p.Learner
 	follow := l.cfg.Least
 	if predicted > 0 {
-		follow = l.whole(math.Sqrt(2 * l.cfg.Order * predicted / l.cfg.Strand))
+		follow = l.round(math.Sqrt(2 * l.cfg.Order * predicted / l.cfg.Strand))
 	}
-	p.played = [2]float64{follow, l.Size()}
-	least := min(p.follow, p.robust)
-	f, r := exp(-trust*(p.follow-least)), exp(-trust*(p.robust-least))
-	return l.whole(float64(f/(f+r)*follow) + float64(r/(f+r)*p.played[1]))
+	p.candidates = [2]float64{follow, l.Size()}
+	least := min(p.followCost, p.learnerCost)
+	f, r := exp(-mixingRate*(p.followCost-least)), exp(-mixingRate*(p.learnerCost-least))
+	return l.round(float64(f/(f+r)*follow) + float64(r/(f+r)*p.candidates[1]))
 }
 
-// Observe records the demand of a window. If Size was not called for it, only the Learner learns.
+// Observe records the actual demand of a window. If Size was not called for that window, only the
+// Learner is updated.
 func (p *Predictor) Observe(demand float64) {
-	if p.played[0] > 0 {
-		p.follow += p.Learner.cost(demand, p.played[0])
-		p.robust += p.Learner.cost(demand, p.played[1])
-		p.played = [2]float64{}
+	if p.candidates[0] > 0 {
+		p.followCost += p.Learner.cost(demand, p.candidates[0])
+		p.learnerCost += p.Learner.cost(demand, p.candidates[1])
+		p.candidates = [2]float64{}
 	}
 	p.Learner.Observe(demand)
 }

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// TestLearnerVectors: the sizes are those that the contract's own learner has.
+// The lease sizes match those of the ThrottleKit contract's learner.
 func TestLearnerVectors(t *testing.T) {
 	l := NewLearner(DefaultLearner(20, 1))
 	for i, want := range []float64{2.718282, 3.837311, 4.862812, 5.841199, 6.789753, 7.716939, 8.627528, 9.524445, 10.409584, 11.284218, 12.149218, 13.005188} {
@@ -27,12 +27,12 @@ func TestLearnerVectors(t *testing.T) {
 				t.Fatalf("demand %d of the trace is %v, want %v", i, d, first[i])
 			}
 			l.Observe(d)
-			bits.Write(binary.BigEndian.AppendUint64(nil, math.Float64bits(l.log)))
+			bits.Write(binary.BigEndian.AppendUint64(nil, math.Float64bits(l.logSize)))
 		}
 		if math.Abs(l.Exact()-want) > 5e-7 {
 			t.Errorf("at the end of the trace with a first step of %v: %.6f, want %.6f", step, l.Exact(), want)
 		}
-		// The sum is that of the same trace in JavaScript.
+		// The expected checksum comes from the same trace run in JavaScript.
 		if got := bits.Sum32(); step == 1 && got != 0xd75a4b98 {
 			t.Errorf("the logarithms of the sizes differ in some bit: %08x", got)
 		}
@@ -59,7 +59,7 @@ func TestFdlibm(t *testing.T) {
 	}
 }
 
-// TestPredictorVectors: with predictions that come true it soon follows them.
+// With accurate predictions, a Predictor soon follows them.
 func TestPredictorVectors(t *testing.T) {
 	cfg := DefaultLearner(20, 1)
 	cfg.Most = 1000
@@ -72,8 +72,8 @@ func TestPredictorVectors(t *testing.T) {
 	}
 }
 
-// TestPredictorDoubts: with predictions that are always wrong it costs hardly more than its learner alone.
-func TestPredictorDoubts(t *testing.T) {
+// With predictions that are always wrong, a Predictor costs little more than its Learner alone.
+func TestPredictorIgnoresBadPredictions(t *testing.T) {
 	p, alone := &Predictor{Learner: NewLearner(DefaultLearner(20, 1))}, NewLearner(DefaultLearner(20, 1))
 	cost, least := 0.0, 0.0
 	for i := range 3000 {

@@ -2,23 +2,25 @@ package forecast
 
 import "math"
 
-// The contract runs where exp and log are those of fdlibm, a library that Sun published in 1993. Package math has
-// faster ones for some processors, whose last bit differs now and then. With these, sizes are the same
-// everywhere. NB: the conversions keep products and sums apart, also on machines that could fuse them.
+// The ThrottleKit contract's results were computed with the exp and log of fdlibm (Sun, 1993). On
+// some processors package math uses faster implementations, which occasionally differ in the last
+// bit. The ports in this file give the same lease sizes on every platform.
+//
+// NB: The float64 conversions prevent the compiler from using fused multiply-add.
 
-// ln 2 is the sum of both. The product of the first with a small whole number is exact.
+// ln2High + ln2Low is ln 2. The product of ln2High and a small integer is exact.
 const (
 	ln2High = 6.93147180369123816490e-01
 	ln2Low  = 1.90821492927058770002e-10
 )
 
-// exp returns e^x, for x of at most 700.
+// exp returns e^x for x <= 700.
 func exp(x float64) float64 {
 	if x == 1 {
 		return math.E
 	}
-	x = max(x, -1000) // which is 0 already
-	// x = k·ln 2 + r, with r at most half of ln 2 away from 0.
+	x = max(x, -1000) // e^-1000 already underflows to 0
+	// Reduce the argument: x = k·ln 2 + r, with |r| <= (ln 2)/2.
 	k := math.Floor(float64(x*(1/math.Ln2)) + 0.5)
 	high, low := x-float64(k*ln2High), float64(k*ln2Low)
 	r := high - low
@@ -27,11 +29,12 @@ func exp(x float64) float64 {
 	return math.Ldexp(1-((low-float64(r*c)/(2-c))-high), int(k))
 }
 
-// log returns the natural logarithm of x, at least 1. Only for a whole x is it that of fdlibm to the last bit.
+// log returns the natural logarithm of x >= 1. The result matches fdlibm bit for bit only if x is
+// an integer.
 func log(x float64) float64 {
 	// x = 2^k·(1+f), with 1+f from √½ to √2.
 	half, e := math.Frexp(x)
-	odd := half > 0.69 && half < 0.71 // where another formula is more exact
+	odd := half > 0.69 && half < 0.71 // in this range a different formula is more accurate
 	if half < math.Sqrt2/2 {
 		half, e = 2*half, e-1
 	}

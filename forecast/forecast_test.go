@@ -12,8 +12,8 @@ import (
 
 const second = 1000 * clock.NanosPerMilli
 
-// arrivals calls f at each request of a Poisson process with so many per second, from
-// one reading to another.
+// arrivals calls f for each request of a Poisson process with the rate perSecond, between the clock
+// readings from and to.
 func arrivals(r *rand.Rand, from, to clock.Nanos, perSecond float64, f func(at clock.Nanos)) {
 	for at := from; ; {
 		at += clock.Nanos(r.ExpFloat64() / perSecond * float64(second))
@@ -24,8 +24,8 @@ func arrivals(r *rand.Rand, from, to clock.Nanos, perSecond float64, f func(at c
 	}
 }
 
-// TestLearnsTheRate: however often it is told, a Demand ends near the true rate, and within the
-// deviation that it states.
+// However often Observe is called, a Demand converges to the true rate, within the standard
+// deviation that it reports.
 func TestLearnsTheRate(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	for _, rate := range []float64{0.5, 10, 300} {
@@ -41,7 +41,8 @@ func TestLearnsTheRate(t *testing.T) {
 			})
 			d.Learn(20*second, total, 2*second)
 			mean, deviation := d.Ahead(second, 2*second)
-			ahead := min(1, mean/max(d.In(second), 1e-9)) // seconds: less than one after what looked like a change
+			// in seconds; less than one after an apparent change in demand
+			ahead := min(1, mean/max(d.In(second), 1e-9))
 			if math.Abs(mean-rate*ahead) > 3*deviation+1 {
 				far++
 			}
@@ -52,8 +53,8 @@ func TestLearnsTheRate(t *testing.T) {
 	}
 }
 
-// TestFollowsAChange: a demand that is ten times higher is known after a fraction of the memory,
-// and until then is not expected to last for long.
+// A tenfold increase in demand is detected within a fraction of memory, and at first is not
+// expected to last long.
 func TestFollowsAChange(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
 	const memory = 10 * second
@@ -81,7 +82,8 @@ func TestFollowsAChange(t *testing.T) {
 	}
 }
 
-// TestFirstRequest: one request is one in a memory, and not one in the instant since.
+// The first request counts as one request per memory, not as one in the short time since it
+// arrived.
 func TestFirstRequest(t *testing.T) {
 	var d Demand
 	if d.Window(second) != 0 || d.Stock(Plenty, second, second) != 0 {
@@ -92,11 +94,11 @@ func TestFirstRequest(t *testing.T) {
 		t.Errorf("after one request %d are expected in a window, want 1", got)
 	}
 	if got := d.Window(second / 1000); got != 1 {
-		t.Errorf("a demand below 1 is told as %d, which would say that it is not known", got)
+		t.Errorf("a demand below 1 is reported as %d, which would say that it is not known", got)
 	}
 }
 
-// TestSafetyFactor: the less is spare for each holder, the less it has, between the bounds.
+// The safety factor decreases with the spare credits per holder, and stays within its bounds.
 func TestSafetyFactor(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		credits := rapid.Custom(func(t *rapid.T) escrow.Credits {
@@ -128,7 +130,7 @@ func TestSafetyFactor(t *testing.T) {
 	}
 }
 
-// TestAnyNumbers: nothing that a holder may see leads out of range.
+// No input that a holder can see produces a result that is out of range.
 func TestAnyNumbers(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var d Demand
@@ -155,8 +157,8 @@ func TestAnyNumbers(t *testing.T) {
 	})
 }
 
-// TestLargeRequests: one request for many credits is no steady demand, and nothing is held for the next one while
-// credits are scarce.
+// One large request does not count as steady demand, and no credits are held for a repeat while
+// they are scarce.
 func TestLargeRequests(t *testing.T) {
 	var one, many Demand
 	one.Note(800)
@@ -169,9 +171,9 @@ func TestLargeRequests(t *testing.T) {
 	}
 }
 
-func TestFaded(t *testing.T) {
+func TestDecay(t *testing.T) {
 	for x := 1e-15; x < 100; x *= 1.1 {
-		if got, want := faded(x), -math.Expm1(-x); math.Abs(got/want-1) > 1e-9 {
+		if got, want := decay(x), -math.Expm1(-x); math.Abs(got/want-1) > 1e-9 {
 			t.Errorf("faded(%g) = %g, want %g", x, got, want)
 		}
 	}

@@ -7,48 +7,54 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Budget is what its owner says about a budget.
+// A Budget is the state of a budget as its owner reported it.
 type Budget struct {
-	Limit, Left escrow.Credits // of the window, and what can still be granted
-	Demand      escrow.Credits // of all holders for a whole window, at least 0
-	Holders     int64          // at least 0
+	// Limit is the window's limit, and Left is how many credits can still be granted.
+	Limit, Left escrow.Credits
+	// Demand is the expected demand of all holders for a whole window. It is not negative.
+	Demand escrow.Credits
+	// Holders is the number of holders that share the budget. It is not negative.
+	Holders int64
 }
 
-// Bounds of a SafetyFactor.
+// Scarce and Plenty are the lowest and the highest result of SafetyFactor.
 const (
-	Scarce = -1.3 // not more than so is left for anybody
+	Scarce = -1.3 // used when the budget has no spare credits
 	Plenty = 3.0
 )
 
-// SafetyFactor returns how many standard deviations above the expected demand each holder may
-// have, from Scarce to Plenty. length is that of the window, and rest what is left of
-// it.
+// SafetyFactor returns how many standard deviations above its expected demand each holder may hold,
+// from Scarce to Plenty. length is the length of the window, and rest is its remaining time.
 //
-// If the holders need less than the limit in all, the rest is shared: n holders with a
-// demand of D deviate by √(n·D) together, so each may have (limit−D)/√(n·D) deviations
-// more. Somewhat less than that avoids most of the loss.
+// If the total demand D is below the limit, the holders share the surplus. The standard deviations
+// of n holders add up to √(n·D), so each holder may hold (limit−D)/√(n·D) standard deviations
+// extra. The result is somewhat lower than that, which avoids most of the loss from unspent
+// credits.
 func (b Budget) SafetyFactor(rest, length, memory clock.Nanos) float64 {
 	demand := float64(max(b.Demand, 1))
 	spare := float64(b.Limit) - demand
-	if length > memory { // the demand so far may have been above the average
+	if length > memory {
+		// The demand earlier in the window may have been above the current estimate, so also
+		// consider what is actually left.
 		spare = min(spare, float64(b.Left)-demand*float64(max(0, rest-memory))/float64(length))
 	}
 	variance := float64(max(b.Holders, 1)) * demand
-	if spare > 0 && spare*spare > (Plenty+1)*(Plenty+1)*variance { // most budgets
+	if spare > 0 && spare*spare > (Plenty+1)*(Plenty+1)*variance { // the common case
 		return Plenty
 	}
 	x := max(0, spare/math.Sqrt(variance))
 	return min(max(x-0.4/(x+0.2), Scarce), Plenty)
 }
 
-// Stock returns how many credits to hold at a safety factor.
+// Stock returns how many credits the holder should hold: the forecast demand plus factor standard
+// deviations.
 func (d *Demand) Stock(factor float64, rest, memory clock.Nanos) escrow.Credits {
 	mean, deviation := d.Ahead(rest, memory)
 	return credits(mean + factor*deviation)
 }
 
-// Keep returns how many credits a holder keeps when it looks at what it has. That is
-// more than Stock, so that credits do not go back and forth.
+// MaxStock returns how many credits a holder may keep before it returns a surplus. It is higher
+// than Stock, so that credits are not repeatedly returned and requested again.
 func (d *Demand) Keep(factor float64, rest, memory clock.Nanos) escrow.Credits {
 	mean, deviation := d.Ahead(rest, memory)
 	if factor > 0 {
@@ -57,17 +63,17 @@ func (d *Demand) Keep(factor float64, rest, memory clock.Nanos) escrow.Credits {
 	return credits(mean + deviation + 0.5)
 }
 
-// Lasts returns for how long n credits last at the present rate, at most longest.
-func (d *Demand) Lasts(n escrow.Credits, longest clock.Nanos) clock.Nanos {
-	if float64(n) >= d.In(longest) {
-		return longest
+// TimeToSpend returns how long n credits last at the current rate, capped at limit.
+func (d *Demand) Lasts(n escrow.Credits, limit clock.Nanos) clock.Nanos {
+	if float64(n) >= d.In(limit) {
+		return limit
 	}
 	return clock.Nanos(float64(max(0, n)) / d.rate())
 }
 
-// Reorder returns the number of remaining credits at which a holder should ask for more. lead is how
-// long an answer takes. The result is the expected demand in that time, plus the given number of
-// standard deviations.
+// ReorderPoint returns the number of remaining credits at which a holder should request more. lead
+// is the time that the response takes to arrive. The result is the expected demand in that time,
+// plus the given number of standard deviations.
 func (d *Demand) Reorder(lead clock.Nanos, deviations float64) escrow.Credits {
 	mean := d.In(lead)
 	return credits(mean + deviations*math.Sqrt(mean))
