@@ -2,16 +2,17 @@ package concurrency
 
 import "slices"
 
-// An Aggregate says how the estimates of several processes become one limit. Each of them
-// estimates what the whole service can take, so the limit is never their sum.
+// An Aggregate selects how the estimates of several processes are combined into one limit. Each
+// process estimates the capacity of the whole service, so the estimates are never summed.
 type Aggregate string
 
 const (
-	Median  Aggregate = "median" // the lower one, of an even number
+	Median  Aggregate = "median" // the lower median if the count is even
 	Minimum Aggregate = "min"
 )
 
-// Of returns the limit for some estimates, 0 for none. It sorts them.
+// Of returns the limit for the given estimates, or 0 if there are none. It sorts estimates in
+// place.
 func (a Aggregate) Of(estimates []int64) int64 {
 	if len(estimates) == 0 {
 		return 0

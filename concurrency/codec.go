@@ -9,19 +9,18 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// ErrCorrupt: the bytes are not the state of a limiter.
+// ErrCorrupt means that the bytes are not a valid encoding of a Limiter.
 var ErrCorrupt = errors.New("limiter is damaged")
 
-// Append appends the state to b, without the parameters. Equal states give equal
-// bytes.
+// Append appends the limiter's state, without its Config, to b. Equal states have equal encodings.
 func (l *Limiter) Append(b []byte) []byte {
 	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(l.estimate))
 	b = binary.AppendUvarint(b, uint64(l.lastRTT))
-	b = binary.AppendUvarint(b, l.low.seq)
-	b = binary.AppendUvarint(b, uint64(l.low.n))
-	for i := range l.low.n {
-		s := l.low.at(i)
-		b = binary.AppendUvarint(b, l.low.seq-s.seq)
+	b = binary.AppendUvarint(b, l.minRTT.seq)
+	b = binary.AppendUvarint(b, uint64(l.minRTT.n))
+	for i := range l.minRTT.n {
+		s := l.minRTT.at(i)
+		b = binary.AppendUvarint(b, l.minRTT.seq-s.seq)
 		b = binary.AppendUvarint(b, uint64(s.rtt))
 	}
 	if l.cfg.Recalibration.Every > 0 {
@@ -32,23 +31,22 @@ func (l *Limiter) Append(b []byte) []byte {
 	return b
 }
 
-// Decode reads a state that Append wrote, of a limiter with these parameters,
-// and returns what follows it. An error wraps ErrCorrupt. A state that breaks
-// the limiter's invariant is refused.
+// Decode reads a state that Append wrote for a limiter with the configuration cfg, and also returns
+// the rest of b. It rejects a state that violates the limiter's invariants. Errors wrap ErrCorrupt.
 func Decode(cfg Config, b []byte) (Limiter, []byte, error) {
 	d := decoder{buf: b}
 	l := Limiter{cfg: cfg, estimate: d.double(), lastRTT: d.millis()}
-	l.low.seq = d.uvarint()
+	l.minRTT.seq = d.uvarint()
 	for n := d.uvarint(); n > 0 && d.err == nil; n-- {
 		age, rtt := d.uvarint(), d.millis()
 		switch {
 		case d.err != nil:
-		case age >= l.low.seq || l.low.n == MaxRTTWindow:
+		case age >= l.minRTT.seq || l.minRTT.n == MaxRTTWindow:
 			d.fail("a sample before the first")
-		case l.low.n > 0 && (l.low.at(l.low.n-1).seq >= l.low.seq-age || l.low.at(l.low.n-1).rtt >= rtt):
+		case l.minRTT.n > 0 && (l.minRTT.at(l.minRTT.n-1).seq >= l.minRTT.seq-age || l.minRTT.at(l.minRTT.n-1).rtt >= rtt):
 			d.fail("samples out of order")
 		default:
-			l.low.put(sample{l.low.seq - age, rtt})
+			l.minRTT.put(sample{l.minRTT.seq - age, rtt})
 		}
 	}
 	probes := cfg.Recalibration.Every > 0
@@ -57,13 +55,13 @@ func Decode(cfg Config, b []byte) (Limiter, []byte, error) {
 	}
 	switch {
 	case d.err != nil:
-	case l.probe.left < 0 || l.probe.left > cfg.Recalibration.Samples || l.low.seq == 0 && l.probe != probe{}:
+	case l.probe.left < 0 || l.probe.left > cfg.Recalibration.Samples || l.minRTT.seq == 0 && l.probe != probe{}:
 		d.fail("an impossible probe")
 	case !(l.estimate >= float64(cfg.MinLimit) && l.estimate <= float64(cfg.MaxLimit)):
 		d.fail(fmt.Sprintf("estimate %v is outside [%d, %d]", l.estimate, cfg.MinLimit, cfg.MaxLimit))
-	case l.low.seq > 0 && (l.low.n == 0 || l.low.at(l.low.n-1).seq != l.low.seq || !probes && l.low.at(l.low.n-1).rtt != l.lastRTT):
+	case l.minRTT.seq > 0 && (l.minRTT.n == 0 || l.minRTT.at(l.minRTT.n-1).seq != l.minRTT.seq || !probes && l.minRTT.at(l.minRTT.n-1).rtt != l.lastRTT):
 		d.fail("the newest sample is not the last")
-	case l.low.seq == 0 && l.lastRTT != 0:
+	case l.minRTT.seq == 0 && l.lastRTT != 0:
 		d.fail("a round trip without a sample")
 	}
 	if d.err != nil {
@@ -72,8 +70,7 @@ func Decode(cfg Config, b []byte) (Limiter, []byte, error) {
 	return l, d.buf, nil
 }
 
-// A decoder takes numbers off the front of a buffer. After the first failure it
-// yields zeros.
+// A decoder reads numbers from the front of a buffer. After the first error it returns zeros.
 type decoder struct {
 	buf []byte
 	err error
@@ -96,8 +93,8 @@ func (d *decoder) double() float64 {
 	return x
 }
 
-// uvarint refuses numbers that are longer than they need to be: equal states are
-// equal bytes.
+// uvarint reads a varint. It rejects non-minimal encodings, so that each state has exactly one
+// encoding.
 func (d *decoder) uvarint() uint64 {
 	x, n := binary.Uvarint(d.buf)
 	if n <= 0 || n > 1 && d.buf[n-1] == 0 {

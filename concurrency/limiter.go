@@ -6,32 +6,33 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Millis is a span in milliseconds, see clock.Millis.
+// Millis is an instant or a duration in milliseconds; see clock.Millis.
 type Millis = clock.Millis
 
-// A Limiter is the adaptive estimate of one limit (the ThrottleKit contract,
-// adaptive guard). It does not count requests: its owner
-// does that, and tells it how each one ended.
+// A Limiter estimates one adaptive concurrency limit, like the adaptive guard of the ThrottleKit
+// contract. It does not count requests in flight. The caller does that, and passes the outcome of
+// each request to Observe.
 //
-// Equal samples in equal order make equal states, bit for bit. A Limiter belongs
-// to one goroutine; the copy that Clone returns may belong to another.
+// The same samples in the same order produce the same state, bit for bit. A Limiter is not safe for
+// concurrent use, but a Clone may be used by another goroutine.
 //
 // Invariant: MinLimit <= estimate <= MaxLimit.
 type Limiter struct {
 	cfg      Config
 	estimate float64
-	lastRTT  Millis // of the newest sample, 0 before the first
-	low      lowest // of the newest RTTWindow samples
+	lastRTT  Millis     // the latest sample, or 0 before the first
+	minRTT   slidingMin // the minimum of the latest RTTWindow samples
 	probe    probe
 }
 
 // New returns a limiter that has seen no sample. cfg must be valid.
 func New(cfg Config) Limiter { return Limiter{cfg: cfg, estimate: float64(cfg.InitialLimit)} }
 
-// Estimate returns how many requests the service is thought to take at once, rounded down.
+// Estimate returns the estimated number of concurrent requests that the service can handle, rounded
+// down.
 func (l *Limiter) Estimate() int64 { return int64(l.estimate) }
 
-// Ceiling returns how many requests may run at once: the Estimate, or fewer during a probe.
+// Limit returns how many requests may be in flight: the Estimate, or fewer during a probe.
 func (l *Limiter) Ceiling() int64 {
 	if l.Probing() {
 		return min(l.Estimate(), int64(l.cfg.Recalibration.Limit))
@@ -42,29 +43,29 @@ func (l *Limiter) Ceiling() int64 {
 // LastRTT returns the newest sample, 0 before the first.
 func (l *Limiter) LastRTT() Millis { return l.lastRTT }
 
-// LowestRTT returns the lowest of the newest RTTWindow samples, and false before the
-// first.
+// LowestRTT returns the minimum of the latest RTTWindow samples. ok is false before the first
+// sample.
 func (l *Limiter) LowestRTT() (rtt Millis, ok bool) {
-	if l.low.n == 0 {
+	if l.minRTT.n == 0 {
 		return 0, false
 	}
-	return l.low.at(0).rtt, true
+	return l.minRTT.at(0).rtt, true
 }
 
-// Reconfigure changes the parameters, which must be valid. The estimate moves
-// into the new bounds, and the samples are kept. If RTTWindow is smaller now,
-// the next Observe drops the oldest ones.
+// Reconfigure replaces the configuration, which must be valid. The estimate is clamped to the new
+// bounds, and the samples are kept. If RTTWindow has shrunk, the next Observe drops the oldest
+// samples.
 func (l *Limiter) Reconfigure(cfg Config) {
-	if cfg.Recalibration != l.cfg.Recalibration && l.low.n > 0 {
-		l.probe, l.lastRTT = probe{}, l.low.at(l.low.n-1).rtt // the samples of probes are forgotten
+	if cfg.Recalibration != l.cfg.Recalibration && l.minRTT.n > 0 {
+		l.probe, l.lastRTT = probe{}, l.minRTT.at(l.minRTT.n-1).rtt // discard the probe's samples
 	}
 	l.cfg = cfg
-	l.estimate = l.within(l.estimate)
+	l.estimate = l.clamp(l.estimate)
 }
 
-// Observe records the end of a request at now > 0: how long it took, how many were running
-// when it was admitted, itself included, and whether it was dropped. The time
-// of a dropped one is a sample too. A negative rtt counts as 0.
+// Observe records a request that ended at now > 0. rtt is its duration; a negative value counts as
+// 0. atAcquire is the number of requests in flight when it was admitted, including itself. dropped
+// says whether the request was dropped. The RTT of a dropped request also counts as a sample.
 func (l *Limiter) Observe(now, rtt Millis, atAcquire int64, dropped bool) {
 	rtt = max(0, rtt)
 	l.lastRTT = rtt
@@ -73,7 +74,7 @@ func (l *Limiter) Observe(now, rtt Millis, atAcquire int64, dropped bool) {
 		return
 	}
 	l.startProbe(now)
-	noload := l.low.push(rtt, l.cfg.RTTWindow)
+	noload := l.minRTT.push(rtt, l.cfg.RTTWindow)
 	busy := float64(2*atAcquire) >= l.estimate
 	if l.cfg.Algorithm == AIMD {
 		l.aimd(rtt, noload, busy, dropped)
@@ -88,12 +89,12 @@ func (l *Limiter) gradient2(rtt, noload Millis, busy, dropped bool) {
 	case dropped:
 		gradient = 0.5
 	case !busy:
-		return // under-used: nothing can be learnt
+		return // the limit is underused, so the sample says nothing about it
 	case rtt > 0:
 		gradient = min(max(float64(l.cfg.Tolerance*float64(noload))/float64(rtt), 0.5), 1)
 	}
 	next := float64(l.estimate*gradient) + math.Sqrt(l.estimate)
-	l.estimate = l.within(float64(l.estimate*(1-l.cfg.Smoothing)) + float64(next*l.cfg.Smoothing))
+	l.estimate = l.clamp(float64(l.estimate*(1-l.cfg.Smoothing)) + float64(next*l.cfg.Smoothing))
 }
 
 func (l *Limiter) aimd(rtt, noload Millis, busy, dropped bool) {
@@ -105,14 +106,14 @@ func (l *Limiter) aimd(rtt, noload Millis, busy, dropped bool) {
 	}
 }
 
-func (l *Limiter) within(x float64) float64 {
+func (l *Limiter) clamp(x float64) float64 {
 	return min(max(x, float64(l.cfg.MinLimit)), float64(l.cfg.MaxLimit))
 }
 
-// Clone returns a limiter that shares nothing with l. It copies the samples
-// that may still become the lowest, mostly a few.
+// Clone returns a deep copy of l. It copies only the samples that can still become the minimum,
+// which are usually few.
 func (l *Limiter) Clone() Limiter {
 	c := *l
-	c.low.ring = append([]sample(nil), l.low.ring...)
+	c.minRTT.ring = append([]sample(nil), l.minRTT.ring...)
 	return c
 }

@@ -10,12 +10,12 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestPublishedVector: gradient2 with the defaults, as the contract's reference
-// has it.
+// With the default parameters, gradient2 matches the vector that the ThrottleKit contract
+// publishes.
 func TestPublishedVector(t *testing.T) {
 	l := New(DefaultConfig())
 	if l.Ceiling() != 4 || l.LastRTT() != 0 {
-		t.Fatalf("a new limiter has ceiling %d, last rtt %d; want 4, 0", l.Ceiling(), l.LastRTT())
+		t.Fatalf("a new limiter has limit %d, last rtt %d; want 4, 0", l.Ceiling(), l.LastRTT())
 	}
 	for i, s := range []struct {
 		rtt       Millis
@@ -38,7 +38,7 @@ func TestPublishedVector(t *testing.T) {
 	}
 }
 
-// TestLaws: one sample at a time, from an estimate of 20 and a lowest round trip
+// TestLaws checks the effect of a single sample, starting from an estimate of 20 and a minimum RTT
 // of 10 ms.
 func TestLaws(t *testing.T) {
 	config := func(a Algorithm) Config {
@@ -69,18 +69,18 @@ func TestLaws(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			c := config(tc.algorithm)
 			l := New(c)
-			l.low.push(10, c.RTTWindow)
+			l.minRTT.push(10, c.RTTWindow)
 			l.Observe(1, tc.rtt, tc.atAcquire, tc.dropped)
 			if l.estimate != tc.want || l.Ceiling() != int64(tc.want) {
-				t.Errorf("estimate %v, ceiling %d; want %v", l.estimate, l.Ceiling(), tc.want)
+				t.Errorf("estimate %v, limit %d; want %v", l.estimate, l.Ceiling(), tc.want)
 			}
 		})
 	}
 }
 
-// TestWindowForgets: the lowest round trip counts for RTTWindow samples.
+// The minimum RTT is forgotten after RTTWindow samples.
 func TestWindowForgets(t *testing.T) {
-	var w lowest
+	var w slidingMin
 	for i, rtt := range []Millis{5, 9, 8, 9, 9} {
 		if got, want := w.push(rtt, 3), []Millis{5, 5, 5, 8, 8}[i]; got != want {
 			t.Errorf("after sample %d: lowest %d, want %d", i, got, want)
@@ -91,14 +91,14 @@ func TestWindowForgets(t *testing.T) {
 	}
 }
 
-// A dumb is the limiter as the contract writes it down.
-type dumb struct {
+// A naiveLimiter is a literal transcription of the limiter in the ThrottleKit contract.
+type naiveLimiter struct {
 	c   Config
 	est float64
 	all []Millis
 }
 
-func (d *dumb) observe(rtt Millis, atAcquire int64, dropped bool) {
+func (d *naiveLimiter) observe(rtt Millis, atAcquire int64, dropped bool) {
 	d.all = append(d.all, rtt)
 	noload := float64(slices.Min(d.all[max(0, len(d.all)-d.c.RTTWindow):]))
 	if d.c.Algorithm == AIMD {
@@ -136,8 +136,7 @@ func drawConfig(t *rapid.T) Config {
 	return c
 }
 
-// TestLimiter: it is the dumb one bit for bit, through other parameters, copies
-// and encodings.
+// Limiter matches naiveLimiter bit for bit, across reconfiguration, cloning and encoding.
 func TestLimiter(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := drawConfig(t)
@@ -145,7 +144,7 @@ func TestLimiter(t *testing.T) {
 			t.Fatal(err)
 		}
 		l := New(c)
-		d := &dumb{c: c, est: float64(c.InitialLimit)}
+		d := &naiveLimiter{c: c, est: float64(c.InitialLimit)}
 		t.Repeat(map[string]func(*rapid.T){
 			"observe": func(t *rapid.T) {
 				rtt := Millis(rapid.IntRange(0, 30).Draw(t, "rtt"))
@@ -153,12 +152,12 @@ func TestLimiter(t *testing.T) {
 				dropped := rapid.IntRange(0, 4).Draw(t, "dropped") == 0
 				l.Observe(1, rtt, at, dropped)
 				d.observe(rtt, at, dropped)
-				if l.low.n > l.cfg.RTTWindow {
-					t.Fatalf("%d samples are kept of a window of %d", l.low.n, l.cfg.RTTWindow)
+				if l.minRTT.n > l.cfg.RTTWindow {
+					t.Fatalf("%d samples are kept of a window of %d", l.minRTT.n, l.cfg.RTTWindow)
 				}
 			},
 			"reconfigure": func(t *rapid.T) {
-				// A window that was shortened does not get samples back.
+				// Samples that left a shortened window do not come back.
 				d.all = d.all[max(0, len(d.all)-d.c.RTTWindow):]
 				d.c = drawConfig(t)
 				d.c.RTTWindow = min(d.c.RTTWindow, l.cfg.RTTWindow)
@@ -236,12 +235,12 @@ func TestDecodeRefuses(t *testing.T) {
 		"an estimate below the minimum":     func(l *Limiter) { l.estimate = 3 },
 		"an estimate that is no number":     func(l *Limiter) { l.estimate = math.NaN() },
 		"another last sample":               func(l *Limiter) { l.lastRTT = 6 },
-		"no samples":                        func(l *Limiter) { l.low.n = 0 },
-		"samples that descend":              func(l *Limiter) { l.low.at(0).rtt = 9 },
-		"two samples with one number":       func(l *Limiter) { l.low.at(0).seq = 3 },
-		"a sample of the year 10000":        func(l *Limiter) { l.low.at(1).rtt, l.lastRTT = 1<<60, 1<<60 },
-		"a round trip without any sample":   func(l *Limiter) { l.low = lowest{} },
-		"a sample that nobody has numbered": func(l *Limiter) { l.low.at(0).seq = 0 },
+		"no samples":                        func(l *Limiter) { l.minRTT.n = 0 },
+		"samples that descend":              func(l *Limiter) { l.minRTT.at(0).rtt = 9 },
+		"two samples with one number":       func(l *Limiter) { l.minRTT.at(0).seq = 3 },
+		"a sample of the year 10000":        func(l *Limiter) { l.minRTT.at(1).rtt, l.lastRTT = 1<<60, 1<<60 },
+		"a round trip without any sample":   func(l *Limiter) { l.minRTT = slidingMin{} },
+		"a sample that nobody has numbered": func(l *Limiter) { l.minRTT.at(0).seq = 0 },
 	} {
 		bad := l.Clone()
 		spoil(&bad)
@@ -251,7 +250,7 @@ func TestDecodeRefuses(t *testing.T) {
 	}
 }
 
-// FuzzDecode: bytes are a limiter, or refused. A limiter goes on.
+// Decode either rejects its input or returns a limiter that keeps working.
 func FuzzDecode(f *testing.F) {
 	l := New(DefaultConfig())
 	f.Add(l.Append(nil))
@@ -271,7 +270,7 @@ func FuzzDecode(f *testing.F) {
 			l.Observe(1, Millis(i), int64(i), i%3 == 0)
 		}
 		if c := l.Ceiling(); c < 4 || c > 512 {
-			t.Errorf("ceiling %d", c)
+			t.Errorf("limit %d", c)
 		}
 	})
 }

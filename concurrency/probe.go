@@ -1,13 +1,15 @@
 package concurrency
 
-// A Recalibration says how a limiter measures anew how fast a service is without load.
-// Under a load that never ends, all samples include time in queues, and so does their
-// minimum. So from time to time a probe lets only few requests run. The zero
-// Recalibration never probes.
+// A Recalibration configures how a limiter periodically measures a service's unloaded RTT. Under
+// constant load every sample includes queueing time, and so does the minimum. A probe therefore
+// lowers the limit for a while, to let the queues drain. The zero Recalibration never probes.
 type Recalibration struct {
-	Every   Millis // from the end of one probe to the next one, in [1, MaxProbeEvery]
-	Limit   int    // requests that may run at once during a probe, in [MinLimit, MaxLimit]
-	Samples int    // that end a probe, in [1, MaxRTTWindow]
+	// Every is the time from the end of one probe to the start of the next, in [1, MaxProbeEvery].
+	Every Millis
+	// Limit is the concurrency limit during a probe, in [MinLimit, MaxLimit].
+	Limit int
+	// Samples is the number of samples after which a probe ends, in [1, MaxRTTWindow].
+	Samples int
 }
 
 // MaxProbeEvery bounds Recalibration.Every: a day.
@@ -15,12 +17,17 @@ const MaxProbeEvery Millis = 86_400_000
 
 // A probe is the state of a Recalibration.
 type probe struct {
-	last   Millis // when the last probe ended, or the first sample came; 0 before that
-	left   int    // samples that the running probe still needs; 0 if none runs
-	lowest Millis // of the samples that it has
+	// last is when the previous probe ended or, before any probe, when the first sample arrived. It
+	// is 0 before the first sample.
+	last Millis
+	// left is the number of samples that the running probe still needs, or 0 if no probe is
+	// running.
+	left int
+	// lowest is the minimum RTT that the running probe has seen.
+	lowest Millis
 }
 
-// Probing reports whether a probe runs.
+// Probing reports whether a probe is running.
 func (l *Limiter) Probing() bool { return l.probe.left > 0 }
 
 // startProbe starts a probe if one is due.
@@ -34,7 +41,7 @@ func (l *Limiter) startProbe(now Millis) {
 	}
 }
 
-// observeProbe is Observe during a probe. The estimate stays as it is.
+// observeProbe implements Observe during a probe. It does not change the estimate.
 func (l *Limiter) observeProbe(now, rtt Millis, atAcquire int64, dropped bool) {
 	r, p := l.cfg.Recalibration, &l.probe
 	if dropped || atAcquire > int64(r.Limit) {
@@ -44,7 +51,7 @@ func (l *Limiter) observeProbe(now, rtt Millis, atAcquire int64, dropped bool) {
 		p.lowest = rtt
 	}
 	if p.left--; p.left == 0 {
-		l.low.push(p.lowest, 1) // a window of one forgets all other samples
+		l.minRTT.push(p.lowest, 1) // a window of 1 discards all other samples
 		*p = probe{last: now}
 	}
 }

@@ -2,7 +2,8 @@ package concurrency
 
 import "testing"
 
-// A probe lowers the ceiling, takes only requests that ran with few others, and then replaces the lowest round trip.
+// A probe lowers the limit, samples only requests that ran at low concurrency, and then replaces
+// the minimum RTT.
 func TestRecalibration(t *testing.T) {
 	cfg := DefaultConfig()
 	cfg.MinLimit, cfg.InitialLimit, cfg.Recalibration = 2, 40, Recalibration{Every: 1000, Limit: 2, Samples: 2}
@@ -22,18 +23,18 @@ func TestRecalibration(t *testing.T) {
 		var err error
 		l, _, err = Decode(cfg, l.Append(nil))
 		if lowest, _ := l.LowestRTT(); err != nil || l.Ceiling() != s.ceiling || lowest != s.lowest || l.Estimate() != 40 {
-			t.Fatalf("after sample %d: ceiling %d, lowest %d, estimate %d, %v", i, l.Ceiling(), lowest, l.Estimate(), err)
+			t.Fatalf("after sample %d: limit %d, lowest %d, estimate %d, %v", i, l.Ceiling(), lowest, l.Estimate(), err)
 		}
 	}
 	l.Observe(2006, 7, 1, false)
 	cfg.Recalibration = Recalibration{}
 	l.Reconfigure(cfg)
 	if l, _, err := Decode(cfg, l.Append(nil)); err != nil || l.Ceiling() != 40 {
-		t.Errorf("switched off in a probe: ceiling %d, %v", l.Ceiling(), err)
+		t.Errorf("switched off in a probe: limit %d, %v", l.Ceiling(), err)
 	}
 }
 
-// The example of the contract.
+// TestAggregate checks the example in the ThrottleKit contract.
 func TestAggregate(t *testing.T) {
 	if median, least := Median.Of([]int64{12, 4, 9, 6}), Minimum.Of([]int64{12, 4, 9, 6}); median != 6 || least != 4 {
 		t.Errorf("median %d, minimum %d", median, least)

@@ -1,29 +1,31 @@
 package concurrency
 
-// A sample is a round trip, numbered from 1.
+// A sample is one RTT with its sequence number, which starts at 1.
 type sample struct {
 	seq uint64
 	rtt Millis
 }
 
-// A lowest finds the lowest of the newest samples. It keeps only the samples
-// that may still become the lowest: those without a later one that is as low or
-// lower.
+// A slidingMin tracks the minimum RTT over a sliding window of samples, using a monotonic queue. It
+// stores only the samples that can still become the minimum: those that are lower than every later
+// sample.
 //
-// Invariant: seq and rtt grow from the front to the back.
-type lowest struct {
-	seq  uint64   // of the newest sample, 0 before the first
-	ring []sample // of a length that is a power of two, or 0
-	head int      // where the front is
+// Invariant: seq and rtt increase from the front of the queue to the back.
+type slidingMin struct {
+	// seq is the sequence number of the latest sample, or 0 before the first.
+	seq uint64
+	// ring is the queue's buffer. Its length is 0 or a power of two.
+	ring []sample
+	// head is the index in ring of the front of the queue.
+	head int
 	n    int
 }
 
 // at returns the i-th sample from the front.
-func (w *lowest) at(i int) *sample { return &w.ring[(w.head+i)&(len(w.ring)-1)] }
+func (w *slidingMin) at(i int) *sample { return &w.ring[(w.head+i)&(len(w.ring)-1)] }
 
-// push adds a sample and returns the lowest of the newest ones, of which there
-// are window.
-func (w *lowest) push(rtt Millis, window int) Millis {
+// push adds a sample and returns the minimum RTT of the latest window samples.
+func (w *slidingMin) push(rtt Millis, window int) Millis {
 	w.seq++
 	for w.n > 0 && w.at(w.n-1).rtt >= rtt {
 		w.n--
@@ -37,7 +39,7 @@ func (w *lowest) push(rtt Millis, window int) Millis {
 }
 
 // put appends a sample at the back.
-func (w *lowest) put(s sample) {
+func (w *slidingMin) put(s sample) {
 	if w.n == len(w.ring) {
 		w.grow()
 	}
@@ -45,7 +47,7 @@ func (w *lowest) put(s sample) {
 	*w.at(w.n - 1) = s
 }
 
-func (w *lowest) grow() {
+func (w *slidingMin) grow() {
 	ring := make([]sample, max(4, 2*len(w.ring)))
 	for i := range w.n {
 		ring[i] = *w.at(i)

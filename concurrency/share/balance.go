@@ -7,52 +7,54 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// patience is for how long the owner waits for something to change by itself: for requests that
-// a holder has beyond its share, for a slot to be asked for again, and with fewer requests
-// than holders for one of them to leave its turn to the next.
-const patience clock.Millis = 1000
+// settleTime is how long, in ms, a pool waits for a situation to resolve itself. It is how long a
+// holder may exceed its share before it counts as stuck, how long refused slots count as demand,
+// how long the slot queue may stall before it takes priority, and how long a holder's turn lasts
+// when the limit is lower than the number of holders.
+const settleTime clock.Millis = 1000
 
-// balance divides the ceiling anew, and changes shares where it matters.
+// balance recomputes each holder's target share, and changes the shares that need to change.
 //
-// Everybody has what it wants up to one level, and the level is as high as the ceiling allows.
-// All slots together count as one holder. What is then left, because nobody wants it, is divided
-// equally, so that a holder can start more requests without asking; what is left by rounding
-// goes out one by one.
+// The limit is divided by water-filling: every holder gets what it wants up to a common level,
+// which is as high as the limit allows. All slots together count as one holder. Capacity that no
+// holder wants is divided equally, so that a holder can start more requests without contacting the
+// owner. The remainder from rounding is assigned one unit at a time.
 //
-// A share is lowered only if another one lacks something, or if the shares are together more than the
-// ceiling. So nothing changes while everybody has enough.
+// A share is lowered only if another holder needs the capacity, or if the shares together exceed
+// the limit. Nothing changes while every holder has enough.
 func (c *Ceiling) balance(t *Turn) {
 	c.Events = 0
-	if c.Asked > 0 && t.Now-c.AskedAt > patience {
+	if c.Asked > 0 && t.Now-c.AskedAt > settleTime {
 		c.Asked = 0
 	}
-	c.divide(t)
-	c.lower(t)
-	c.raise(t)
+	c.computeTargets(t)
+	c.lowerShares(t)
+	c.raiseShares(t)
 }
 
-// divide sets the target of each member, and Kept.
-func (c *Ceiling) divide(t *Turn) {
-	// What a holder has beyond its share for long, in requests that do not end, is not there
-	// for others. If it were counted as theirs, who comes first would take all the rest.
-	overdue := c.overdue(t)
-	room := c.Limit - c.Slots - overdue
-	t.parts = t.parts[:0]
+// computeTargets sets t.targets, the target share of each member, and KeptForSlots.
+func (c *Ceiling) computeTargets(t *Turn) {
+	// A stuck holder has long-running requests beyond its share, and that capacity is not available
+	// to others. If it were divided as well, the first holder to be raised would take all the
+	// capacity that is really free.
+	overdue := c.overdueSlots(t)
+	capacity := c.Limit - c.Slots - overdue
+	t.claims = t.claims[:0]
 	for i := range c.members {
-		p := part{0, c.members[i].wants()}
-		if m := &c.members[i]; m.stuck(t.Now) {
-			p.least = m.Hold()
-			room -= p.least
+		p := claim{0, c.members[i].wants()}
+		if m := &c.members[i]; m.isStuck(t.Now) {
+			p.base = m.Hold()
+			capacity -= p.base
 		}
-		t.parts = append(t.parts, p)
+		t.claims = append(t.claims, p)
 	}
-	slots := part{c.Slots + overdue, c.Slots + c.Asked + c.Queued}
-	t.parts = append(t.parts, slots)
-	level, rest := divide(max(0, room), t.parts)
+	slots := claim{c.Slots + overdue, c.Slots + c.Asked + c.Queued}
+	t.claims = append(t.claims, slots)
+	level, rest := waterFill(max(0, capacity), t.claims)
 
 	wanting := t.wanting[:0]
-	for i, p := range t.parts {
-		if p.least <= level && level < p.most {
+	for i, p := range t.claims {
+		if p.base <= level && level < p.want {
 			wanting = append(wanting, i)
 		}
 	}
@@ -60,14 +62,14 @@ func (c *Ceiling) divide(t *Turn) {
 	spare := int64(0)
 	if len(wanting) == 0 {
 		n := int64(len(c.members))
-		if slots.most > 0 {
+		if slots.want > 0 {
 			n++
 		}
-		spare = max(0, rest-1) / max(1, n) // one stays free for the first slot
+		spare = max(0, rest-1) / max(1, n) // keep one unit free for the first slot
 	} else if level > 0 {
-		c.keep(wanting, level)
+		c.preferIncumbents(wanting, level)
 	} else {
-		c.takeTurns(t)
+		c.orderByTurn(t)
 	}
 	t.targets = t.targets[:0]
 	for i := range c.members {
@@ -87,33 +89,36 @@ func (c *Ceiling) divide(t *Turn) {
 	}
 }
 
-// has returns what a part has now: a member its share, and the last part the slots.
-func (c *Ceiling) has(i int) (n int64, since clock.Millis) {
+// allocationOf returns the current allocation of claim i and when its turn began. The allocation is
+// a member's share or, for the last claim, the number of slots held.
+func (c *Ceiling) allocationOf(i int) (n int64, since clock.Millis) {
 	if i == len(c.members) {
 		return c.Slots, c.SlotsSince
 	}
 	return c.members[i].Share, c.members[i].Since
 }
 
-// keep puts those first who have more than the level already.
-func (c *Ceiling) keep(wanting []int, level int64) {
+// preferIncumbents moves the claims that already have more than level to the front of wanting, so
+// that the remainder from rounding stays where it is.
+func (c *Ceiling) preferIncumbents(wanting []int, level int64) {
 	first := 0
 	for k, i := range wanting {
-		if n, _ := c.has(i); n > level {
+		if n, _ := c.allocationOf(i); n > level {
 			wanting[k], wanting[first] = wanting[first], i
 			first++
 		}
 	}
 }
 
-// takeTurns orders those who want something when there is not one request for each. Who has one
-// keeps it for a while. Then it is the turn of who has had none for longest.
-func (c *Ceiling) takeTurns(t *Turn) {
+// orderByTurn sorts t.wanting when the limit is too low to give each claim one unit. Claims that
+// received a unit less than settleTime ago come first and keep it. Next come the claims without a
+// unit, longest wait first.
+func (c *Ceiling) orderByTurn(t *Turn) {
 	rank := func(i int) (class int, since clock.Millis) {
-		switch n, since := c.has(i); {
+		switch n, since := c.allocationOf(i); {
 		case n == 0:
 			return 1, since
-		case t.Now-since < patience:
+		case t.Now-since < settleTime:
 			return 0, since
 		default:
 			return 2, since
@@ -126,11 +131,11 @@ func (c *Ceiling) takeTurns(t *Turn) {
 	})
 }
 
-// stuck reports whether the holder has had more than its share for long.
-func (m *Member) stuck(now clock.Millis) bool { return m.Over > 0 && now-m.Over >= patience }
+// isStuck reports whether the holder has held more than its share for at least settleTime.
+func (m *Member) isStuck(now clock.Millis) bool { return m.Over > 0 && now-m.Over >= settleTime }
 
-// short reports whether the holder lacks something. One that has enough is not given more only
-// because there is more.
-func (m *Member) short(target int64) bool {
+// needsRaise reports whether the holder's share should be raised towards target. A nonzero share
+// that covers the holder's demand is not raised merely because capacity is free.
+func (m *Member) needsRaise(target int64) bool {
 	return m.Share < target && (m.Want > m.Share || m.Share == 0)
 }

@@ -7,11 +7,11 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Members returns what the ceiling knows of its holders, in the order of their numbers. The caller
-// must not change it, and it is valid until the ceiling changes.
+// Members returns the pool's members, sorted by holder ID. The caller must not modify the slice,
+// which is valid until the pool changes.
 func (c *Ceiling) Members() []Member { return c.members }
 
-// Member returns one of Members, nil if the holder is none.
+// Member returns the member for holder h, or nil if there is none.
 func (c *Ceiling) Member(h escrow.HolderID) *Member {
 	if i, known := c.find(h); known {
 		return &c.members[i]
@@ -19,25 +19,26 @@ func (c *Ceiling) Member(h escrow.HolderID) *Member {
 	return nil
 }
 
-// Load returns the ceiling with this state and these members, of which it takes possession. It
-// fails if they are not what a Ceiling can have at that instant.
+// Load builds a pool from stored state and members, and takes ownership of the slice. It returns an
+// error if they violate an invariant; see Check.
 func Load(s State, members []Member, newest Generation) (Ceiling, error) {
-	c := Ceiling{State: s, members: members, ends: clock.MaxInstant}
+	c := Ceiling{State: s, members: members, earliestExpiry: clock.MaxInstant}
 	for i := range members {
-		c.count(&members[i], 1)
-		c.ends = min(c.ends, members[i].End)
+		c.addToSums(&members[i], 1)
+		c.earliestExpiry = min(c.earliestExpiry, members[i].End)
 	}
 	return c, c.Check(newest)
 }
 
-// Clone returns a ceiling that shares nothing with c.
+// Clone returns a deep copy of c.
 func (c *Ceiling) Clone() Ceiling {
 	d := *c
 	d.members = append([]Member(nil), c.members...)
 	return d
 }
 
-// Check reports a broken invariant. newest is the newest generation of the owner.
+// Check returns an error if an invariant is violated. newest is the highest generation that the
+// owner has used.
 func (c *Ceiling) Check(newest Generation) error {
 	held := int64(0)
 	for i := range c.members {
@@ -49,16 +50,16 @@ func (c *Ceiling) Check(newest Generation) error {
 		case m.Generation == 0 || m.Generation > newest:
 			return fmt.Errorf("holder %d has generation %d of %d", m.Holder, m.Generation, newest)
 		case m.Share < 0 || m.High < m.Share || m.InUse < 0 || m.Want < 0 || m.End > clock.MaxInstant*2:
-			return fmt.Errorf("holder %d is impossible: %+v", m.Holder, *m)
+			return fmt.Errorf("holder %d has an invalid state: %+v", m.Holder, *m)
 		case (m.Over != 0) != (m.Hold() > m.Share):
 			return fmt.Errorf("holder %d holds %d with share %d, and more than that since %d", m.Holder, m.Hold(), m.Share, m.Over)
 		}
 	}
 	switch s := &c.State; {
 	case held != c.held:
-		return fmt.Errorf("%d are held, and counted as %d", held, c.held)
+		return fmt.Errorf("members hold %d in total, but the cached sum is %d", held, c.held)
 	case s.Limit < 0 || s.Slots < 0 || s.Asked < 0 || s.Kept < 0 || s.Lack < 0 || s.Events < 0:
-		return fmt.Errorf("the ceiling is impossible: %+v", *s)
+		return fmt.Errorf("invalid pool state: %+v", *s)
 	}
 	return nil
 }

@@ -1,25 +1,29 @@
-// Package share divides one ceiling of requests in flight among many holders. A holder
-// counts its own requests against its share, without asking anybody. Slots, which the owner
-// gives out one by one, draw on the same ceiling.
+// Package share divides one concurrency limit among many holders. Each holder counts its own
+// requests in flight against its share, without contacting the limit's owner. Slots, which the
+// owner grants individually, count against the same limit.
 //
-// The owner has a Ceiling, and each holder has a Holding. A holder reports its Use now and
-// then, and each report is answered with a Share. The owner may also push a Share at any
-// time. Reports, answers and pushes may be lost, late, repeated, and overtake each other.
+// The owner keeps a Pool, and each holder keeps a Holding. A holder periodically sends a Report,
+// and the owner responds with a Share. The owner may also push a Share at any time. Reports,
+// responses and pushes may be lost, delayed, duplicated and reordered.
 //
-// Promise: the requests in flight under slots and shares are never more than the ceiling,
-// except for those that were admitted before the ceiling came down. It rests on these rules:
+// The package guarantees that the requests in flight under slots and shares never exceed the limit,
+// except for requests that were admitted before the limit was lowered. The guarantee rests on these
+// rules:
 //
-//   - The owner counts for each holder the highest share that it may still come to use, or
-//     what it has in use if that is more. The sum of these and the slots is what is out. New
-//     slots and shares are only given out below the ceiling.
-//   - A share is lowered in three steps: the owner tells the holder, the holder applies it and
-//     reports that, and only then is the rest given to others.
-//   - Each change of a share has a generation, which is never used again. The holder applies
-//     only newer ones, and the owner takes only the newest one for an acknowledgement.
-//   - A holder that hears no answer stops before the owner forgets it. It counts the time from
-//     before it sent its question. A push changes a share, and never prolongs it.
+//   - For each holder, the owner counts the highest share that the holder may still apply, or the
+//     holder's reported in-flight count if that is higher. The sum of these counts and the slots is
+//     the outstanding capacity. New slots and shares are granted only while it stays within the
+//     limit.
+//   - A share is lowered in three steps: the owner sends the lower share, the holder applies and
+//     acknowledges it, and only then does the owner grant the freed capacity to others.
+//   - Each change of a share has a generation that is never reused. A holder applies only newer
+//     generations, and the owner accepts only the newest one as an acknowledgement.
+//   - A holder that receives no response stops before the owner expires it. The holder measures the
+//     TTL from before it sent its report. A push changes a share but never extends its lifetime.
 //
-// How the ceiling is divided never matters to that promise; balance.go has the rule. What each
-// of the rules prevents is in docs/decisions/shares.md. All types are values without a
-// clock and without locks.
+// The guarantee does not depend on how the limit is divided, which balance.go implements.
+// docs/decisions/shares.md explains what each rule prevents. The types in this package read no
+// clock and use no locks.
+//
+// This package is not a stable API.
 package share

@@ -6,31 +6,31 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// An edge runs requests, and lets those wait for which it has no room. It reports every second, and
+// An edge runs requests, and queues those that exceed its share. It reports every second, and
 // sooner if its Holding says so.
 type edge struct {
-	f       *fleet
-	h       share.Holding
-	demand  share.Demand
-	every   clock.Nanos // between two requests, on average; 0 for none
-	work    clock.Nanos // that one takes, on average
-	patient int         // requests that may wait
-	waiting int
-	refused int // since the last report
+	f          *fleet
+	h          share.Holding
+	demand     share.Demand
+	every      clock.Nanos // the mean time between two requests; 0 for no requests
+	work       clock.Nanos // the mean duration of a request
+	maxWaiting int         // how many requests may wait
+	waiting    int
+	refused    int // since the last report
 
-	seq     uint64
-	sent    clock.Nanos
-	flying  bool // a report is
-	again   bool
-	planned bool
+	seq            uint64
+	sent           clock.Nanos
+	reportInFlight bool // true while a report is in flight
+	again          bool
+	planned        bool
 
 	admitted int
-	fences   int // times that the deadline passed with requests in flight
+	fences   int // how often the deadline passed with requests in flight
 }
 
-// join adds an edge with so many requests a second.
-func (f *fleet) join(load float64, work clock.Nanos, patient int) *edge {
-	e := &edge{f: f, h: share.Holding{Holder: escrow.HolderID(len(f.edges) + 1)}, work: work, patient: patient}
+// join adds an edge that receives load requests per second.
+func (f *fleet) join(load float64, work clock.Nanos, maxWaiting int) *edge {
+	e := &edge{f: f, h: share.Holding{Holder: escrow.HolderID(len(f.edges) + 1)}, work: work, maxWaiting: maxWaiting}
 	f.edges = append(f.edges, e)
 	if load > 0 {
 		e.every = clock.Nanos(float64(second) / load)
@@ -61,9 +61,9 @@ func (e *edge) arrive() {
 // busy is how many requests the edge would have in flight now if it could.
 func (e *edge) busy() int64 { return e.h.Word.InUse() + int64(e.waiting+e.refused) }
 
-// offer has a request arrive.
+// offer simulates the arrival of one request.
 func (e *edge) offer() {
-	if e.waiting < e.patient {
+	if e.waiting < e.maxWaiting {
 		e.waiting++
 	} else if !e.start() {
 		e.refused++
@@ -97,7 +97,7 @@ func (e *edge) fence() {
 	}
 }
 
-// next starts those that wait, and reports if that is of use.
+// next starts waiting requests, and sends a report if one is useful.
 func (e *edge) next() {
 	for e.waiting > 0 && e.start() {
 		e.waiting--
@@ -113,9 +113,10 @@ func (e *edge) next() {
 	}
 }
 
-// report asks the owner. One report is under way at a time, and is given up after a second.
+// report sends a report to the owner. One report is in flight at a time, and it times out after a
+// second.
 func (e *edge) report() {
-	if e.flying {
+	if e.reportInFlight {
 		e.again = true
 		return
 	}
@@ -123,11 +124,11 @@ func (e *edge) report() {
 	e.seq++
 	seq, use := e.seq, e.h.Report(e.seq, e.demand.Want())
 	sent := f.now
-	e.flying, e.again, e.sent, e.refused = true, false, sent, 0
+	e.reportInFlight, e.again, e.sent, e.refused = true, false, sent, 0
 	f.reports++
 	over := func() {
-		if e.flying && e.seq == seq {
-			if e.flying = false; e.again {
+		if e.reportInFlight && e.seq == seq {
+			if e.reportInFlight = false; e.again {
 				e.report()
 			}
 			e.next()

@@ -10,9 +10,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestOverload: whatever is lost on the way, no more requests than the ceiling are ever in flight, nearly
-// all of it is used, and nobody waits for long, neither at an edge nor for a slot. With fewer
-// requests than edges they take turns.
+// Under overload and message loss, the requests in flight never exceed the limit, nearly all of the
+// limit is used, and neither edges nor slot clients starve. If the limit is lower than the number
+// of edges, they take turns.
 func TestOverload(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const work = 50 * milli
@@ -20,9 +20,9 @@ func TestOverload(t *testing.T) {
 		f := newFleet(rapid.Uint64().Draw(t, "seed"), int64(limit))
 		f.trip = clock.Nanos(rapid.IntRange(1, 10).Draw(t, "trip")) * milli
 		f.lost = rapid.SampledFrom([]float64{0, 0, 0.05, 0.3}).Draw(t, "lost")
-		patient := rapid.SampledFrom([]int{0, 100}).Draw(t, "patient")
+		maxWaiting := rapid.SampledFrom([]int{0, 100}).Draw(t, "patient")
 		for range n {
-			f.join(30*float64(limit)/float64(n), work, patient)
+			f.join(30*float64(limit)/float64(n), work, maxWaiting)
 		}
 		slots := make([]int, rapid.IntRange(0, 2).Draw(t, "clients"))
 		for i := range slots {
@@ -32,7 +32,7 @@ func TestOverload(t *testing.T) {
 
 		turn := 2 * second
 		if f.lost > 0 {
-			turn = 5 * second // a holder that hears nothing is forgotten after 4
+			turn = 5 * second // a holder that receives nothing expires after 4 s
 		}
 		pause := turn * clock.Nanos(2+(n+1)/limit)
 		done, before := f.done, make([]int, n)
@@ -42,8 +42,8 @@ func TestOverload(t *testing.T) {
 		clear(slots)
 		f.run(pause)
 		for i, e := range f.edges {
-			// Where no request waits, none may come in the second in which it is the edge's turn.
-			if e.admitted == before[i] && f.lost < 0.1 && (patient > 0 || limit > n) {
+			// An edge without a queue may receive no request during its one-second turn.
+			if e.admitted == before[i] && f.lost < 0.1 && (maxWaiting > 0 || limit > n) {
 				t.Errorf("edge %d admitted nothing for %d s", i, pause/second)
 			}
 		}
@@ -52,17 +52,17 @@ func TestOverload(t *testing.T) {
 		}
 		used := float64(f.done-done) * float64(work) / float64(pause) / float64(limit)
 		chance := 6 / math.Sqrt(float64(limit)*float64(pause/work)) // each request takes a random time
-		if least := min(0.8, 1-chance); f.lost == 0 && patient > 0 && limit >= 2*(n+1) && used < least {
-			t.Errorf("%.2f of the ceiling were used, want %.2f", used, least)
+		if least := min(0.8, 1-chance); f.lost == 0 && maxWaiting > 0 && limit >= 2*(n+1) && used < least {
+			t.Errorf("%.2f of the limit were used, want %.2f", used, least)
 		}
 		if f.most > limit {
-			t.Errorf("%d requests were in flight, the ceiling is %d", f.most, limit)
+			t.Errorf("%d requests were in flight, the limit is %d", f.most, limit)
 		}
 	})
 }
 
-// TestJoiner: one that joins a busy fleet has nine tenths of its fair share after four round trips and
-// decisions, and the time in which so many requests end.
+// An edge that joins a busy fleet has 90% of its fair share after four round trips and commits,
+// plus the time for that many requests to finish.
 func TestJoiner(t *testing.T) {
 	for _, trip := range []clock.Nanos{milli / 2, 25 * milli} {
 		for _, limit := range []int{100, 1000} {
@@ -79,17 +79,17 @@ func TestJoiner(t *testing.T) {
 				f.run(milli)
 			}
 			if took, most := f.now-from, 4*(2*f.trip+f.commit)+work; took > most {
-				t.Errorf("ceiling %d, %d µs one way: it took %d ms, want %d", limit, trip/1000, took/milli, most/milli)
+				t.Errorf("limit %d, %d µs one way: it took %d ms, want %d", limit, trip/1000, took/milli, most/milli)
 			}
 			if f.most > limit {
-				t.Errorf("%d requests were in flight, the ceiling is %d", f.most, limit)
+				t.Errorf("%d requests were in flight, the limit is %d", f.most, limit)
 			}
 		}
 	}
 }
 
-// TestLongRequests: one edge has most of the ceiling in requests that do not end. The others share
-// the rest, also those that came last.
+// When one edge holds most of the limit with requests that never end, the other edges share the
+// rest, including those that joined last.
 func TestLongRequests(t *testing.T) {
 	f := newFleet(1, 24)
 	first := f.join(0, 3600*second, 100)
@@ -110,8 +110,8 @@ func TestLongRequests(t *testing.T) {
 	}
 }
 
-// TestLowerCeiling: a ceiling that comes down is enforced, also if nobody lacks anything.
-func TestLowerCeiling(t *testing.T) {
+// A lowered limit is enforced even if no holder needs more capacity.
+func TestLowerLimit(t *testing.T) {
 	f := newFleet(1, 100)
 	for range 4 {
 		f.join(0.2*50*100, 20*milli, 100) // 80 in use
@@ -122,16 +122,16 @@ func TestLowerCeiling(t *testing.T) {
 	f.most = f.use
 	f.run(2 * second)
 	if f.most > 50 {
-		t.Errorf("%d requests are in flight, the ceiling is 50", f.most)
+		t.Errorf("%d requests are in flight, the limit is 50", f.most)
 	}
 }
 
-// TestReports: how many reports and pushes 100 edges need that share a ceiling of 1000, by how
-// much of it they use. 100 reports a second are those that every edge sends anyway.
+// TestReports measures the reports and pushes of 100 edges that share a limit of 1000, at several
+// loads. The heartbeats alone account for 100 reports per second.
 func TestReports(t *testing.T) {
 	for _, c := range []struct {
 		load            float64
-		reports, pushes int // a second
+		reports, pushes int // per second
 	}{{0.5, 250, 30}, {0.9, 350, 30}, {1.5, 700, 30}} {
 		f := newFleet(1, 1000)
 		for range 100 {

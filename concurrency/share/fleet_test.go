@@ -16,8 +16,8 @@ const (
 
 var terms = share.Terms{Rates: clock.DefaultRates(), Abort: 500 * milli}
 
-// A fleet is one owner with edges on virtual time. Messages take time, may be lost, and pushes
-// and answers may overtake each other.
+// A fleet simulates one owner and its edges in virtual time. Messages are delayed and may be lost,
+// and pushes and responses may overtake each other.
 type fleet struct {
 	rnd     *rand.Rand
 	now     clock.Nanos
@@ -25,11 +25,11 @@ type fleet struct {
 	turn    share.Turn
 	ceiling share.Ceiling
 	edges   []*edge
-	trip    clock.Nanos // one way between an edge and the owner
-	commit  clock.Nanos // until the owner has decided
-	lost    float64     // part of the messages that never arrive
+	trip    clock.Nanos // the one-way delay between an edge and the owner
+	commit  clock.Nanos // the time that the owner takes to commit a decision
+	lost    float64     // the fraction of messages that are lost
 
-	use, most, done int // requests in flight, the most at one time, and those that ended
+	use, most, done int // requests in flight, their peak, and requests completed
 	reports, pushes int
 }
 
@@ -43,7 +43,7 @@ func (f *fleet) after(d clock.Nanos, do func()) {
 	f.events.Push(f.now+max(0, d), do)
 }
 
-// message delivers something, unless it is lost.
+// message runs do after a delay, unless the simulated message is lost.
 func (f *fleet) message(d clock.Nanos, do func()) {
 	if f.rnd.Float64() >= f.lost {
 		f.after(d, do)
@@ -61,12 +61,12 @@ func (f *fleet) run(d clock.Nanos) {
 	f.now = end
 }
 
-// about draws a time that is d on average.
+// about returns a random duration with mean d.
 func (f *fleet) about(d clock.Nanos) clock.Nanos {
 	return clock.Nanos(f.rnd.ExpFloat64() * float64(d))
 }
 
-// entry has the owner decide something, and delivers what it pushes.
+// entry runs a command at the owner, and delivers the resulting pushes.
 func (f *fleet) entry(do func(*share.Turn)) {
 	f.turn.Now = 1 + clock.Millis(f.now/milli)
 	f.turn.Pushes = f.turn.Pushes[:0]
@@ -96,8 +96,8 @@ func (f *fleet) end() {
 	f.done++
 }
 
-// client takes one slot after the other, and asks again after 50 ms if it gets none. It counts
-// them in got.
+// client acquires slots one after another, and retries after 50 ms when it is refused. It counts
+// the acquired slots in got.
 func (f *fleet) client(work clock.Nanos, got *int) {
 	ok := false
 	if f.entry(func(t *share.Turn) { ok = f.ceiling.Admit(t) }); !ok {

@@ -7,59 +7,66 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Holding is what one holder has of one ceiling, as a value. Its zero value with a Holder has
-// nothing and may start no request. One goroutine asks the owner and calls the methods.
+// A Holding is one holder's state for one concurrency limit. A Holding with only Holder set has no
+// share and admits no request. A single goroutine exchanges with the owner and calls the methods.
 //
-// Requests may be counted by other goroutines. These share two atomic variables with that
-// one: the Word, and the reading Until. They must admit a request in this order:
+// Other goroutines may admit requests if Word and Deadline are published to them in two atomic
+// variables. They must admit a request in this order:
 //
-//  1. read Until;
-//  2. count the request in the Word, or refuse it;
-//  3. read the clock: if it does not show less than Until, free the request again and refuse it.
+//  1. Read Deadline.
+//  2. Count the request in Word, or refuse it.
+//  3. Read the clock. If it is not before Deadline, uncount the request and refuse it.
 //
-// Before the last step the request must be one of those that are cancelled at the deadline.
+// Before step 3, the request must be registered for cancellation at the deadline.
 //
-// And an answer is published in this order: first the Word, then Until. Otherwise a request that
-// was paused between two steps could start under a share that was taken away long ago. If Until
-// becomes earlier, which only the first answer after StartOver can do, that is published before the Word,
-// and step 3 reads Until once more.
+// A response must be published in the opposite order: first Word, then Deadline. Otherwise a
+// request that was paused between two steps could start under a share that was withdrawn long ago.
+// Deadline can move earlier only with the first response after StartOver. In that case it is
+// published before Word, and step 3 reads Deadline again.
 type Holding struct {
-	Holder  escrow.HolderID // who it is; what is told to others does not count
-	Applied Generation      // newest generation in force
+	// Holder is this holder's ID. Shares that are addressed to other holders are ignored.
+	Holder escrow.HolderID
+	// Applied is the newest generation that the holder has applied.
+	Applied Generation
 	Word    Word
-	// Until is the reading of the holder's clock from which on no request may be started, and
-	// those in flight are cancelled. The next answer ends that. It changes no share.
+	// Deadline is the time, on the holder's monotonic clock, from which no request may start and
+	// requests in flight are cancelled. The next response extends it. Reaching the deadline does
+	// not change the share.
 	Until clock.Nanos
-	// First is the number of the first report whose answer counts, see Leave.
+	// FirstSeq is the lowest sequence number of a report whose response is still accepted; see
+	// Leave.
 	First uint64
-	// Told is the newest report, and Recalls whether the owner waits for another one.
+	// LastReport is the latest report that was made. Recalls is true if the owner is waiting for
+	// another one; see Share.Recalls.
 	Told    Use
 	Recalls bool
 }
 
-// Terms are what a holder needs to know to stop in time.
+// Margins are the parameters by which a holder shortens a share's TTL, so that it stops in time.
 type Terms struct {
 	Rates clock.Rates
-	// Abort is how long a request may go on using the resource after it was cancelled.
+	// AbortTime is how long a request may keep using the resource after it was cancelled.
 	Abort clock.Nanos
 }
 
-// Report returns a report to send. seq is higher than in any report before, and want is how many
-// requests the holder would like to have in flight. What is in use is read after the
-// generation was in force: the report says that no more than that is left of older shares.
+// Report returns the next report to send. seq must be higher than that of every earlier report, and
+// want is how many requests the holder would like to have in flight. The in-flight count is read
+// after the reported generation was applied, so it bounds the requests that remain from older
+// shares.
 func (h *Holding) Report(seq uint64, want int64) Use {
 	h.Told = Use{Seq: seq, Applied: h.Applied, InUse: h.Word.InUse(), Want: max(want, h.Word.InUse())}
 	return h.Told
 }
 
-// Push handles a share that the owner sent by itself. It reports whether
-// that changed anything: a share for another holder, and one that is older than what is in
-// force, do not. A push never prolongs a share: it may have been under way for long.
-func (h *Holding) Push(s Share) bool { return !h.inherits() && h.apply(s) }
+// ApplyPush applies a share that the owner sent unprompted, and reports whether it changed
+// anything. It ignores a share for another holder, and one that is not newer than the applied
+// generation. A push never extends the deadline, because it may have been delayed for any length of
+// time.
+func (h *Holding) Push(s Share) bool { return !h.hasInheritedDeadline() && h.apply(s) }
 
-// inherits reports whether the deadline is that of who the holder was before StartOver. It
-// may be later than the end of any share of the new holder, if the ttl was shortened.
-func (h *Holding) inherits() bool { return h.Applied == 0 && h.Until > 0 }
+// hasInheritedDeadline reports whether Deadline still dates from before StartOver. If the TTL was
+// shortened since, that deadline may be later than the expiry of any share of the new holder.
+func (h *Holding) hasInheritedDeadline() bool { return h.Applied == 0 && h.Until > 0 }
 
 func (h *Holding) apply(s Share) bool {
 	if s.Holder != h.Holder || s.Generation <= h.Applied || s.Share < 0 || s.Share > MaxShare {
@@ -69,23 +76,24 @@ func (h *Holding) apply(s Share) bool {
 	return true
 }
 
-// Answer handles the answer to report seq. sent is the holder's clock, read before that was sent.
-// Answers may come late and in any order: each has a deadline that is safe.
-func (h *Holding) Answer(s Share, seq uint64, sent clock.Nanos, terms Terms) {
+// ApplyResponse applies the response to report seq. sentAt is the holder's monotonic clock, read
+// before that report was sent. Responses may arrive late and in any order, because the deadline of
+// each is safe on its own.
+func (h *Holding) Answer(s Share, seq uint64, sentAt clock.Nanos, margins Terms) {
 	if s.Holder != h.Holder || seq < h.First {
 		return
 	}
-	if h.inherits() {
+	if h.hasInheritedDeadline() {
 		h.Until = math.MinInt64
 	}
 	if h.apply(s); s.Generation == h.Applied {
 		h.Recalls = s.Recalls
 	}
-	h.Until = max(h.Until, sent+terms.Rates.Usable(s.TTL)-terms.Abort)
+	h.Until = max(h.Until, sentAt+margins.Rates.Usable(s.TTL)-margins.Abort)
 }
 
-// Take starts n requests if the share has room for them at that reading of the clock. It is for a
-// holder that does everything in one goroutine.
+// Take starts n requests if they fit within the share and the monotonic reading at is before the
+// deadline. It is for a holder that runs in a single goroutine.
 func (h *Holding) Take(at clock.Nanos, n int64) bool {
 	w, ok := h.Word.Take(n)
 	if !ok || at >= h.Until {
@@ -95,22 +103,22 @@ func (h *Holding) Take(at clock.Nanos, n int64) bool {
 	return true
 }
 
-// Owes reports whether the owner waits for what the holder could tell it now: that a lowered
-// share is applied, or that no more than the share is in use any more. Then it should report at
-// once, since others wait for that.
+// OwesReport reports whether the owner is waiting for something that the holder can now confirm:
+// that it has applied a lowered share, or that its in-flight count is within its share again. The
+// holder should then report immediately, because other holders are waiting for the capacity.
 func (h *Holding) Owes() bool {
 	share := h.Word.Share()
 	return h.Recalls && h.Told.Applied < h.Applied || h.Told.InUse > share && h.Word.InUse() <= share
 }
 
-// Lacks reports whether the holder wants more than its share, and more than it told the owner. To
-// report that sooner than usual helps only then. Pause says how soon.
+// WantsMore reports whether want exceeds both the holder's share and the demand that it last
+// reported. Only then is an early report useful. ReportDelay says how early it may be sent.
 func (h *Holding) Lacks(want int64) bool { return want > h.Word.Share() && want > h.Told.Want }
 
-// Pause returns how long after its newest report a holder should wait before it reports only that
-// it wants more, with so many holders of one ceiling. Together they send no more than two
-// thousand such reports a second, and each at most twenty. If it wants twice as much as
-// it told, it need not wait: so a holder that begins has its part after a few reports.
+// ReportDelay returns how long after its latest report a holder should wait before it reports only
+// a higher demand. holders is the number of holders of the limit. The delay limits such reports to
+// 2,000 per second in total and 20 per second per holder. There is no delay if the demand has at
+// least doubled, so that a new holder reaches its fair share within a few reports.
 func (h *Holding) Pause(want, holders int64) clock.Nanos {
 	const second = 1000 * clock.NanosPerMilli
 	if want >= 2*h.Told.Want {
@@ -119,19 +127,21 @@ func (h *Holding) Pause(want, holders int64) clock.Nanos {
 	return max(second/20, clock.Nanos(holders)*(second/2000))
 }
 
-// Leave gives everything back. Nothing may be in use. It returns the last report, with number seq,
-// which may be sent several times. Afterwards the holder may begin again, with a later report. Answers
-// to the earlier ones do not count any more, since the owner has given the share to others. The share
-// itself stays as it was, without a deadline: if the owner never hears of this, it will not
-// name it anew.
+// Leave gives up the share and returns the final report, with sequence number seq. No requests may
+// be in flight. The report may be sent more than once, and the holder may rejoin with a later
+// report.
+//
+// Responses to earlier reports are ignored from now on, because the owner may have granted the
+// capacity to others. Leave expires the deadline but keeps the share's value: if the final report
+// is lost, the owner will not send that share under a new generation.
 func (h *Holding) Leave(seq uint64) Use {
 	h.First, h.Until, h.Recalls = seq+1, math.MinInt64, false
 	h.Told = Use{Seq: seq, Applied: h.Applied, Leave: true}
 	return h.Told
 }
 
-// StartOver makes h another holder, which has no share. Requests in flight go on until the
-// deadline that they had, and after the first answer to the new holder until the deadline of that.
+// StartOver gives h a new holder ID and no share. Requests in flight keep their deadline until the
+// first response to the new holder replaces it.
 func (h *Holding) StartOver(as escrow.HolderID) {
 	*h = Holding{Holder: as, Word: h.Word.Become(0), Until: h.Until}
 }

@@ -9,7 +9,7 @@ import (
 func TestHolding(t *testing.T) {
 	h := share.Holding{Holder: 7}
 	if h.Take(0, 1) {
-		t.Error("a holder that heard nothing started a request")
+		t.Error("a holder that received no share started a request")
 	}
 	use := h.Report(1, 3)
 	if use != (share.Use{Seq: 1, Want: 3}) {
@@ -23,7 +23,7 @@ func TestHolding(t *testing.T) {
 	}
 	h.Answer(share.Share{Holder: 7, Generation: 3, Share: 1, TTL: 4000}, 1, 100*milli, terms)
 	if want := 100*milli + terms.Rates.Usable(4000) - terms.Abort; h.Until != want || h.Word.Share() != 3 || h.Applied != 4 {
-		t.Errorf("after an answer that was overtaken by a push: %+v, want until %d", h, want)
+		t.Errorf("after a response that was overtaken by a push: %+v, want until %d", h, want)
 	}
 	if !h.Take(h.Until-1, 3) || h.Take(h.Until-1, 1) || h.Word.InUse() != 3 {
 		t.Errorf("a share of 3 has %d in use", h.Word.InUse())
@@ -51,7 +51,7 @@ func TestHolding(t *testing.T) {
 		t.Error("owes no report when only the share is in use")
 	}
 	if h.Report(4, 3); h.Lacks(3) || !h.Lacks(4) {
-		t.Error("lacks what it told, or does not lack more")
+		t.Error("WantsMore must be true only for a demand above the reported one")
 	}
 	if h.Pause(4, 10) != 50*milli || h.Pause(4, 1000) != 500*milli || h.Pause(6, 1000) != 0 {
 		t.Errorf("waits for %d, %d and %d ns", h.Pause(4, 10), h.Pause(4, 1000), h.Pause(6, 1000))
@@ -62,11 +62,11 @@ func TestHolding(t *testing.T) {
 		t.Errorf("after it left with %+v a holder starts requests", use)
 	}
 	if h.Answer(share.Share{Holder: 7, Generation: 6, Share: 1, TTL: 4000}, 4, 100*milli, terms); h.Take(0, 1) {
-		t.Error("an answer from before it left counts")
+		t.Error("a response from before it left counts")
 	}
 	h.Report(6, 1)
 	if h.Answer(share.Share{Holder: 7, Generation: 6, Share: 1, TTL: 4000}, 6, 100*milli, terms); !h.Take(0, 1) {
-		t.Error("a holder whose leaving was not heard of does not begin again")
+		t.Error("a holder whose final report was lost cannot rejoin")
 	}
 
 	until := h.Until

@@ -5,23 +5,31 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Member is what a Ceiling knows of one holder. It is exported to be stored.
+// A Member is a Pool's record of one holder. It is exported for snapshots. All instants are on the
+// owner's clock.
 type Member struct {
-	Holder     escrow.HolderID
-	Generation Generation // of the newest change of Share, or of the first report
-	Share      int64      // that the holder has been told, or will be
-	High       int64      // highest share that the holder may still come to apply, at least Share
-	InUse      int64      // by its newest report
-	Want       int64      // by its newest report
-	Seq        uint64     // of its newest report
-	End        clock.Millis
-	// Since is when it last got a share after it had none, or lost all of its share. It
-	// decides whose turn it is when there is not one request for each.
+	Holder escrow.HolderID
+	// Generation is the generation of the latest change of Share, or the one assigned at the first
+	// report.
+	Generation Generation
+	// Share is the holder's current share. The holder may not have received it yet.
+	Share int64
+	// High is the highest share that the holder may still apply. It is at least Share.
+	High int64
+	// InUse is the in-flight count in the holder's latest report.
+	InUse int64
+	// Want is the demand in the holder's latest report.
+	Want int64
+	// Seq is the sequence number of the holder's latest report.
+	Seq uint64
+	End clock.Millis
+	// TurnSince is when Share last changed from or to zero. It decides whose turn it is when the
+	// limit is too low to give each holder one unit.
 	Since clock.Millis
-	// Over is since when it has held more than its share, 0 if it does not.
+	// OverSince is when Hold began to exceed Share, or 0 if it does not exceed it.
 	Over clock.Millis
 
-	// As in its newest Use.
+	// The remaining fields are copied from the holder's latest Report.
 	Name              string
 	Estimate, Waiting int64
 	Queues            bool
@@ -30,7 +38,7 @@ type Member struct {
 // Hold returns how many requests the holder may have in flight until it reports again.
 func (m *Member) Hold() int64 { return max(m.High, m.InUse) }
 
-// busy returns about how many requests the holder had in flight at most of late.
+// busy estimates the holder's recent peak number of requests in flight.
 func (m *Member) busy() int64 { return min(m.Want, m.Hold()) }
 
 // wants returns how large a share the holder would like.
@@ -41,7 +49,7 @@ func (m *Member) wants() int64 {
 	return m.Want
 }
 
-// Told returns what a member is told of its share. ttl is 0 for a push.
+// ShareOf returns the message that sends member m its share. ttl is 0 for a push.
 func (c *Ceiling) Told(m *Member, ttl clock.Millis) Share {
 	return Share{
 		Holder: m.Holder, Generation: m.Generation, Share: m.Share, Recalls: m.Hold() > m.Share, TTL: ttl,

@@ -5,51 +5,51 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Generation numbers the changes of shares. One counter serves all ceilings of an owner, so
-// that no generation is ever used twice, not even after a holder or a ceiling was forgotten.
-// 0 comes before the first.
+// A Generation numbers the changes of shares. All pools of an owner use one counter, so a
+// generation is never reused, even after a holder or a pool was removed. The first generation is 1.
 type Generation uint64
 
-// A Use is what a holder reports about one ceiling.
+// A Report is a holder's message to the owner about one concurrency limit.
 type Use struct {
-	// Seq orders the reports of a holder: later ones have higher numbers. From 1.
+	// Seq orders a holder's reports. It starts at 1, and later reports have higher numbers.
 	Seq uint64
-	// Applied is the newest generation that was in force at the holder when it read InUse.
+	// Applied is the newest generation that the holder had applied when it read InUse.
 	Applied Generation
-	// InUse is the number of requests in flight, at least 0. It may be more than the share
-	// for a while after that was lowered.
+	// InUse is the number of requests in flight, at least 0. It can exceed the share for a while
+	// after the share was lowered.
 	InUse int64
-	// Want is how many requests the holder would have in flight if it could, see Demand.
-	// Less than InUse counts as InUse, and more than MaxShare as that.
+	// Want is how many requests the holder would have in flight without a limit; see Demand. The
+	// owner caps it at MaxShare and, unless IsRegion is set, raises it to InUse.
 	Want int64
-	// Leave says that the holder has stopped, with nothing in use, see Holding.Leave.
+	// Leave is true if the holder has stopped and has nothing in flight; see Holding.Leave.
 	Leave bool
-	// Queues says that the holder takes slots for its requests, and wants no share. It still
+	// UsesSlots is true if the holder acquires a slot for each request and wants no share. It still
 	// counts as a holder.
 	Queues bool
-	// Lends says that the holder is a region. Its InUse is what it has given out, needed or not, so
-	// its Want may be less.
+	// IsRegion is true if the holder is a region. A region's InUse is the capacity that it has
+	// granted, whether needed or not, so its Want may be lower than its InUse.
 	Lends bool
 
-	// The ceiling only keeps these for its owner.
-	Name     string // of the holder
-	Estimate int64  // its own estimate of the limit, 0 for none
-	Waiting  int64  // requests that wait at the holder
+	// The pool stores the following fields for its owner and does not interpret them.
+	Name     string // the holder's name
+	Estimate int64  // the holder's own estimate of the limit, or 0 for none
+	Waiting  int64  // the number of requests waiting at the holder
 }
 
-// A Share is what the owner tells a holder, in an answer or in a push.
+// A Share is the owner's message to a holder, sent as a response or as a push.
 type Share struct {
-	Holder     escrow.HolderID // whom it is for
-	Generation Generation      // of the change that made the share what it is
+	Holder     escrow.HolderID // the recipient
+	Generation Generation      // the generation of the change that set this share
 	Share      int64           // requests that the holder may have in flight
-	// Recalls says that the owner waits for a report that this generation is applied, or
-	// that no more than the share is in use.
+	// Recalls is true if the owner is waiting for a report that the holder has applied this
+	// generation, or that its in-flight count is within the share.
 	Recalls bool
-	// TTL is for how long the holder may go on, on the owner's clock, counted from when it
-	// sent the report that this answers. 0 in a push, which prolongs nothing.
+	// TTL is how long the holder may use the share, on the owner's clock, counted from when the
+	// holder sent the report being answered. It is 0 in a push, which never extends the deadline.
 	TTL clock.Millis
-	// Ceiling and Holders tell how much is shared among how many, for information.
+	// Limit is the whole concurrency limit, and Holders is the number of holders that share it.
+	// Both are informational.
 	Ceiling, Holders int64
-	// Others is about how many requests all others have in flight, see Ceiling.Busy.
+	// Others estimates the requests in flight at all other holders and under slots; see Pool.Busy.
 	Others int64
 }

@@ -1,59 +1,60 @@
 package share
 
-// lower takes from holders that have more than their target what others lack, and what is
-// beyond the ceiling. It begins where it ended the last time, so that it is not always the same
-// ones who have nothing to spare.
-func (c *Ceiling) lower(t *Turn) {
-	lack, coming, shares := c.Kept, max(0, c.free(t)), int64(0)
+// lowerShares lowers shares that are above their target, until enough capacity is being freed to
+// cover the shortfall of other holders and any excess over the limit. It resumes where the previous
+// call stopped, so that the same holders do not always lose their spare capacity.
+func (c *Ceiling) lowerShares(t *Turn) {
+	shortfall, coming, shares := c.Kept, max(0, c.free(t)), int64(0)
 	for i := range c.members {
 		m := &c.members[i]
 		if m.Queues {
-			c.give(t, m, 0)
+			c.setShare(t, m, 0)
 		}
 		shares += m.Share
-		if target := t.targets[i]; m.short(target) {
-			lack += max(0, target-m.Hold())
-		} else if !m.stuck(t.Now) {
-			coming += m.Hold() - m.Share // was lowered, and not acknowledged yet
+		if target := t.targets[i]; m.needsRaise(target) {
+			shortfall += max(0, target-m.Hold())
+		} else if !m.isStuck(t.Now) {
+			coming += m.Hold() - m.Share // capacity from a lowered share that is not yet acknowledged
 		}
 	}
-	need := max(lack-coming, c.Slots+shares-c.Limit)
+	need := max(shortfall-coming, c.Slots+shares-c.Limit)
 	first, _ := c.find(c.Next)
 	for k := 0; k < len(c.members) && need > 0; k++ {
 		i := (first + k) % len(c.members)
 		m := &c.members[i]
 		if target := t.targets[i]; m.Share > target {
 			need -= m.Share - target
-			c.give(t, m, target)
+			c.setShare(t, m, target)
 			c.Next = m.Holder + 1
 		}
 	}
 }
 
-// raise gives what is free to those who lack it. If that is not enough, those with the least
-// come first.
-func (c *Ceiling) raise(t *Turn) {
+// raiseShares grants free capacity to the holders that need a larger share. If there is not enough
+// for all, the holders with the least are raised first.
+func (c *Ceiling) raiseShares(t *Turn) {
 	free := c.free(t)
-	t.parts, t.wanting = t.parts[:0], t.wanting[:0]
+	t.claims, t.wanting = t.claims[:0], t.wanting[:0]
 	for i := range c.members {
-		if m := &c.members[i]; m.short(t.targets[i]) {
-			t.parts = append(t.parts, part{m.Hold(), t.targets[i]})
+		if m := &c.members[i]; m.needsRaise(t.targets[i]) {
+			t.claims = append(t.claims, claim{m.Hold(), t.targets[i]})
 			t.wanting = append(t.wanting, i)
 		}
 	}
-	level, rest := divide(max(0, free-c.Kept), t.parts)
+	level, rest := waterFill(max(0, free-c.Kept), t.claims)
 	c.Lack = 0
 	for k, i := range t.wanting {
-		m, p := &c.members[i], t.parts[k]
-		share := min(p.most, max(p.least, level))
-		if share < p.most && share == level && rest > 0 {
+		m, p := &c.members[i], t.claims[k]
+		share := min(p.want, max(p.base, level))
+		if share < p.want && share == level && rest > 0 {
 			share++
 			rest--
 		}
-		// NB: a share up to what the holder has in flight anyway costs nothing, but not while
-		// more than the ceiling is out. Then it would stay when these requests have ended.
+		// NB: Raising a share up to the holder's in-flight count takes no free capacity. It is
+		// still not allowed while more than the limit is outstanding, because the excess would then
+		// remain after those requests have ended.
 		if share > m.Share && free >= 0 && t.Now >= c.Opens {
-			c.give(t, m, share)
+			c.setShare(t, m, share)
 		}
 		c.Lack += max(0, t.targets[i]-m.Share)
 	}

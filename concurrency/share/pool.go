@@ -9,61 +9,72 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Ceiling is the owner's record of one ceiling: who holds how much of it. It is part of
-// a replicated state: equal calls in equal order make equal ceilings. The zero Ceiling admits
-// nothing. Not safe for concurrent use.
+// A Pool is the owner's record of one concurrency limit: which holders have shares of it, and how
+// many slots are held. It is part of the replicated state, so the same calls in the same order
+// produce equal pools. The zero Pool admits nothing. A Pool is not safe for concurrent use.
 //
-// Invariant: a slot or a larger share is only given out if Slots + held <= Limit afterwards.
+// Invariant: a slot or a larger share is granted only if Slots + held <= Limit afterwards.
 type Ceiling struct {
 	State
-	members []Member     // by number
-	held    int64        // sum of hold over the members
-	busy    int64        // sum of busy over the members
-	ends    clock.Millis // no member ends before
+	members []Member // sorted by holder ID
+	held    int64    // the sum of Member.Hold
+	busy    int64    // the sum of Member.busy
+	// earliestExpiry is a lower bound on the ExpiresAt of all members.
+	earliestExpiry clock.Millis
 }
 
-// A State is what a Ceiling knows beside its members. It is exported to be stored.
+// State is the part of a Pool other than its members. It is exported for snapshots. All instants
+// are on the owner's clock.
 type State struct {
-	Limit int64 // that is in force, at least 0
-	Slots int64 // that are held
-	// Opens is the instant from which something may be given out, see Void.
+	// Limit is the current concurrency limit. It is not negative.
+	Limit int64
+	// Slots is the number of slots that are held.
+	Slots int64
+	// OpensAt is the instant before which nothing is granted; see Reset.
 	Opens clock.Millis
-	// Asked is how many slots were refused of late, and AskedAt when that was the last time.
+	// RefusedSlots is the number of slots that were refused recently, and RefusedAt is the time of
+	// the latest refusal.
 	Asked   int64
 	AskedAt clock.Millis
-	// SlotsSince is when the first slot was given out after there was none, or the last came back.
+	// SlotsSince is when Slots last changed from or to zero.
 	SlotsSince clock.Millis
-	// First and Queued are how many slots the first caller in the queue waits for, and all of
-	// them. FirstSince is when the queue last moved.
+	// HeadSlots is the number of slots that the caller at the head of the queue waits for, and
+	// QueuedSlots is the total for all waiting callers. HeadSince is when the queue last advanced.
 	First, Queued int64
 	FirstSince    clock.Millis
-	// Kept is how many requests are free for slots only.
+	// KeptForSlots is the capacity that is set aside for new slots and not granted as shares.
 	Kept int64
-	// Lack is by how much holders had less than their part at the last balance.
+	// Shortfall is the total by which shares fell short of their targets after the latest balance.
 	Lack int64
-	// Events counts reports, and slots that came back or were refused, since the last balance.
+	// Events counts the reports, released slots and refused slots since the latest balance.
 	Events int64
-	// Next is the member from which the next balance begins to lower shares.
+	// NextToLower is the holder at which the next balance starts lowering shares.
 	Next escrow.HolderID
 }
 
-// A Turn is what a state machine lends its ceilings while it executes a command.
+// An Env is the environment that a state machine passes to its pools while it executes a command.
 type Turn struct {
-	Now    clock.Millis // the owner's clock, which never goes back
-	Newest Generation   // that was used by any ceiling of the owner; a Turn raises it
-	Pushes []Share      // shares that were changed, to be told to their holders; a Turn appends
+	// Now is the owner's clock, which never goes backwards.
+	Now clock.Millis
+	// Newest is the highest generation that any of the owner's pools has used. Pool methods
+	// increment it.
+	Newest Generation
+	// Pushes collects changed shares, which the caller must send to their holders. Pool methods
+	// append to it.
+	Pushes []Share
 
-	// Scratch memory of a balance. The last part is that of slots.
-	parts   []part
-	wanting []int   // parts that want more than the level
-	targets []int64 // what each member should have
+	// claims and the following fields are scratch space for balance. The last claim stands for the
+	// slots.
+	claims  []claim
+	wanting []int   // the indexes of the claims that want more than the level
+	targets []int64 // the target share of each member
 }
 
-// Report records what a holder reports, and returns the answer. The holder is forgotten when it
-// reports nothing more for ttl, which must be longer than clock.Resolution. Its number is
-// never that of another holder.
+// ApplyReport records a report from holder h and returns the response. The holder expires if it
+// sends no further report for ttl, which must be longer than clock.Resolution. Holder IDs must
+// never be reused.
 //
-// A report that arrives late or again, after a newer one, keeps the holder and tells nothing.
+// A delayed or duplicate report extends the holder's lifetime, but its content is ignored.
 func (c *Ceiling) Report(t *Turn, h escrow.HolderID, u Use, ttl clock.Millis) Share {
 	c.Expire(t)
 	i, known := c.find(h)
@@ -71,20 +82,21 @@ func (c *Ceiling) Report(t *Turn, h escrow.HolderID, u Use, ttl clock.Millis) Sh
 	case u.Leave && (!known || u.Seq > c.members[i].Seq):
 		if known {
 			c.remove(i)
-			c.event(t)
+			c.countEvent(t)
 		}
 		return Share{Holder: h, Ceiling: c.Limit, Holders: int64(len(c.members))}
 	case !known:
-		// NB: it has a generation of its own before it has a share. Otherwise the holder
-		// could still apply a share of the time before it was forgotten.
+		// NB: A new member gets a fresh generation even before it has a share. Otherwise the holder
+		// could still apply a delayed share from before it expired.
 		t.Newest++
 		c.members = slices.Insert(c.members, i, Member{Holder: h, Name: u.Name, Generation: t.Newest, Since: t.Now})
 	}
 	m := &c.members[i]
-	m.End = max(m.End, t.Now+ttl) // a shorter ttl than before does not shorten what was promised
-	c.ends = min(c.ends, m.End)
+	// A shorter TTL must not cut short a lifetime that an earlier response promised.
+	m.End = max(m.End, t.Now+ttl)
+	c.earliestExpiry = min(c.earliestExpiry, m.End)
 	if u.Seq > m.Seq {
-		c.edit(t, m, func() {
+		c.updateMember(t, m, func() {
 			m.Seq, m.InUse = u.Seq, min(max(0, u.InUse), MaxShare)
 			if m.Want = min(max(0, u.Want), MaxShare); !u.Lends {
 				m.Want = max(m.Want, m.InUse)
@@ -95,39 +107,39 @@ func (c *Ceiling) Report(t *Turn, h escrow.HolderID, u Use, ttl clock.Millis) Sh
 			}
 		})
 	}
-	c.event(t)
+	c.countEvent(t)
 	return c.Told(m, ttl-clock.Resolution)
 }
 
-// SetLimit changes the ceiling to n, from 0 to MaxShare. If that is less than what is out, nothing is given
-// out until enough has come back, and the next balance lowers shares.
+// SetLimit changes the limit to n, from 0 to MaxShare. If n is below Outstanding, nothing is
+// granted until enough capacity has been released, and the next balance lowers shares.
 func (c *Ceiling) SetLimit(t *Turn, n int64) {
 	if n != c.Limit {
 		c.Limit = n
-		c.event(t)
+		c.countEvent(t)
 	}
 }
 
-// Resize is SetLimit, but it lowers and raises shares at once.
+// Resize is like SetLimit but rebalances the shares immediately.
 func (c *Ceiling) Resize(t *Turn, n int64) {
 	c.Limit = n
 	c.balance(t)
 }
 
-// Expire forgets the holders that have not reported in time. Report and Admit do it, too;
-// a state machine calls it for ceilings of which it hears nothing.
+// Expire removes the holders that have not reported in time. ApplyReport and Admit call it; the
+// state machine must call it for pools that have no traffic.
 func (c *Ceiling) Expire(t *Turn) {
-	if t.Now < c.ends {
-		return // so a pass over all members is rare: each of them is kept for a while
+	if t.Now < c.earliestExpiry {
+		return // the common case, which avoids scanning all members
 	}
 	n := len(c.members)
-	c.ends = clock.MaxInstant
+	c.earliestExpiry = clock.MaxInstant
 	c.members = slices.DeleteFunc(c.members, func(m Member) bool {
 		if m.End <= t.Now {
-			c.count(&m, -1)
+			c.addToSums(&m, -1)
 			return true
 		}
-		c.ends = min(c.ends, m.End)
+		c.earliestExpiry = min(c.earliestExpiry, m.End)
 		return false
 	})
 	if len(c.members) < n {
@@ -135,7 +147,8 @@ func (c *Ceiling) Expire(t *Turn) {
 	}
 }
 
-// FirstEnd returns when the first holder is forgotten unless it reports again. It visits all.
+// NextExpiry returns when the first holder expires unless it reports again. It takes time linear in
+// the number of members.
 func (c *Ceiling) FirstEnd() clock.Millis {
 	end := clock.Millis(math.MaxInt64)
 	for i := range c.members {
@@ -144,8 +157,8 @@ func (c *Ceiling) FirstEnd() clock.Millis {
 	return end
 }
 
-// Step keeps each holder for as long as it was to be kept when the owner's clock steps forward
-// by that much.
+// Step shifts all instants in the pool when the owner's clock steps forward by the given duration,
+// so that each holder keeps its remaining lifetime.
 func (c *Ceiling) Step(by clock.Millis) {
 	for i := range c.members {
 		m := &c.members[i]
@@ -154,33 +167,34 @@ func (c *Ceiling) Step(by clock.Millis) {
 			m.Over += by
 		}
 	}
-	c.ends, c.FirstSince = c.ends+by, c.FirstSince+by
+	c.earliestExpiry, c.FirstSince = c.earliestExpiry+by, c.FirstSince+by
 	c.Opens, c.AskedAt, c.SlotsSince = c.Opens+by, c.AskedAt+by, c.SlotsSince+by
 }
 
-// Void forgets all holders and slots, and gives out nothing before opens. It is for an owner that
-// cannot know what is in use, because it was made anew from an older state. By then all holders
-// of before must have stopped: wait for the longest ttl that any of them may have been told. They
-// must have other numbers afterwards, and their slots must not be released any more.
+// Reset removes all holders and slots, and grants nothing before opens. It is for an owner that was
+// recovered from an older state and cannot know what is in flight. All earlier holders must have
+// stopped by opens, so the caller must allow for the longest TTL that any of them may have
+// received. Those holders must get new IDs afterwards, and their slots must not be released.
 func (c *Ceiling) Void(opens clock.Millis) {
 	*c = Ceiling{State: State{Limit: c.Limit, Opens: max(c.Opens, opens)}}
 }
 
-// Idle reports whether nothing is out, so that the ceiling may be forgotten. A ceiling whose
-// policy was deleted must be kept until then, with a limit of 0: if the policy is made again, it
-// must know who still has requests in flight.
+// Idle reports whether the pool has no slots or members and is not waiting for OpensAt, so that it
+// can be deleted. The pool of a deleted policy must be kept until then, with a limit of 0: if the
+// policy is recreated, the pool must still know which holders have requests in flight.
 func (c *Ceiling) Idle(now clock.Millis) bool {
 	return c.Slots == 0 && len(c.members) == 0 && c.Opens <= now
 }
 
-// Out returns how many requests may be in flight, slots included. A region that has a share of
-// a larger ceiling reports it as what it has in use.
+// Outstanding returns an upper bound on the requests in flight, including slots. A region that has
+// a share of its parent's limit reports this value as its InUse.
 func (c *Ceiling) Out() int64 { return c.Slots + c.held }
 
-// Busy returns about how many requests were in flight at most of late, slots included.
+// Busy estimates the recent peak number of requests in flight, including slots.
 func (c *Ceiling) Busy() int64 { return c.Slots + c.busy }
 
-// free returns how many requests can be given out, to slots or shares. It may be negative.
+// free returns the capacity that can be granted as slots or shares. It is negative if more than the
+// limit is outstanding.
 func (c *Ceiling) free(t *Turn) int64 {
 	if t.Now < c.Opens {
 		return 0
@@ -188,10 +202,10 @@ func (c *Ceiling) free(t *Turn) int64 {
 	return c.Limit - c.Out()
 }
 
-// event counts something after which the parts may be others. Each pass over all members is
-// paid for by as many events as a 64th of them, so that an event costs the same among a thousand
-// holders as among 64.
-func (c *Ceiling) event(t *Turn) {
+// countEvent counts an event that may change the targets, and rebalances once the count reaches a
+// 64th of the number of members. This amortizes the scan of all members, so that an event costs the
+// same with a thousand holders as with 64.
+func (c *Ceiling) countEvent(t *Turn) {
 	if c.Events++; c.Events*64 >= int64(len(c.members)) {
 		c.balance(t)
 	}
@@ -202,21 +216,22 @@ func (c *Ceiling) find(h escrow.HolderID) (int, bool) {
 }
 
 func (c *Ceiling) remove(i int) {
-	c.count(&c.members[i], -1)
+	c.addToSums(&c.members[i], -1)
 	c.members = slices.Delete(c.members, i, i+1)
 }
 
-// count adds a member to the sums, or with -1 takes it out.
-func (c *Ceiling) count(m *Member, sign int64) {
+// addToSums adds a member to held and busy if sign is 1, and subtracts it if sign is -1.
+func (c *Ceiling) addToSums(m *Member, sign int64) {
 	c.held += sign * m.Hold()
 	c.busy += sign * m.busy()
 }
 
-// edit changes a member and keeps what follows from it.
-func (c *Ceiling) edit(t *Turn, m *Member, change func()) {
-	c.count(m, -1)
+// updateMember calls change, which modifies m, and updates the pool's sums and m.OverSince to
+// match.
+func (c *Ceiling) updateMember(t *Turn, m *Member, change func()) {
+	c.addToSums(m, -1)
 	change()
-	c.count(m, 1)
+	c.addToSums(m, 1)
 	switch over := m.Hold() > m.Share; {
 	case !over:
 		m.Over = 0
@@ -225,15 +240,15 @@ func (c *Ceiling) edit(t *Turn, m *Member, change func()) {
 	}
 }
 
-// give changes the share of a member.
-func (c *Ceiling) give(t *Turn, m *Member, share int64) {
+// setShare changes a member's share under a new generation, and queues a push to its holder.
+func (c *Ceiling) setShare(t *Turn, m *Member, share int64) {
 	if share == m.Share {
 		return
 	}
 	if share == 0 || m.Share == 0 {
 		m.Since = t.Now
 	}
-	c.edit(t, m, func() {
+	c.updateMember(t, m, func() {
 		t.Newest++
 		m.Share, m.Generation, m.High = share, t.Newest, max(m.High, share)
 	})

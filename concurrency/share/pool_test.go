@@ -12,8 +12,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestHandover follows a share from one holder to another: it is lowered, acknowledged, and only then
-// given out.
+// TestHandover follows capacity from one holder to another: the first holder's share is lowered and
+// acknowledged, and only then is the capacity granted.
 func TestHandover(t *testing.T) {
 	var c share.Ceiling
 	turn := share.Turn{Now: 1000}
@@ -39,10 +39,10 @@ func TestHandover(t *testing.T) {
 		{1, share.Use{Seq: 1, Want: 50}, "10 by 2, push 10 to 1 by 2"},
 		{1, share.Use{Seq: 2, Applied: 2, InUse: 10, Want: 50}, "10 by 2"},
 		{2, share.Use{Seq: 1, Want: 50}, "0 by 3, push 5 to 1 by 4"},
-		{1, share.Use{Seq: 2, Applied: 2, InUse: 10, Want: 50}, "5 by 4"},                  // came again
+		{1, share.Use{Seq: 2, Applied: 2, InUse: 10, Want: 50}, "5 by 4"},                  // a duplicate
 		{1, share.Use{Seq: 3, Applied: 2, InUse: 0, Want: 50}, "5 by 4"},                   // may still start 10
 		{1, share.Use{Seq: 4, Applied: 4, InUse: 8, Want: 50}, "5 by 4, push 2 to 2 by 5"}, // 2 of 10 have ended
-		{1, share.Use{Seq: 3, Applied: 4, InUse: 0, Want: 50}, "5 by 4"},                   // was overtaken
+		{1, share.Use{Seq: 3, Applied: 4, InUse: 0, Want: 50}, "5 by 4"},                   // reordered
 		{1, share.Use{Seq: 5, Applied: 4, InUse: 5, Want: 50}, "5 by 4, push 5 to 2 by 6"},
 		{2, share.Use{Seq: 2, Applied: 6, InUse: 0, Want: 50}, "5 by 6"},
 		{2, share.Use{Seq: 3, Applied: 6, Leave: true}, "0 by 0, push 10 to 1 by 7"},
@@ -54,23 +54,23 @@ func TestHandover(t *testing.T) {
 	}
 }
 
-// TestForgotten: a holder that is silent for its ttl is forgotten, and not before, also if the ttl
-// gets shorter or the clock steps.
-func TestForgotten(t *testing.T) {
+// A silent holder expires after its TTL and no earlier, even if the TTL is shortened or the clock
+// steps.
+func TestHolderExpires(t *testing.T) {
 	var c share.Ceiling
 	turn := share.Turn{Now: 1000}
 	c.SetLimit(&turn, 1)
 	c.Report(&turn, 1, share.Use{Seq: 1, Want: 1}, 4000)
 	c.Report(&turn, 1, share.Use{Seq: 2, Want: 1}, 100)
 	if turn.Now = 4999; c.Admit(&turn) {
-		t.Error("a slot was given out beside a share that may be in use")
+		t.Error("a slot was granted beside a share that may be in use")
 	}
 	c.Step(3000)
 	if turn.Now = 7999; c.Admit(&turn) {
 		t.Error("a step of the clock took a share away")
 	}
 	if turn.Now = 8000; !c.Admit(&turn) {
-		t.Error("what a silent holder had is not given out")
+		t.Error("what a silent holder had is not granted")
 	}
 	c.Release(&turn)
 	if !c.Idle(turn.Now) {
@@ -79,17 +79,17 @@ func TestForgotten(t *testing.T) {
 
 	c.Void(9000)
 	if s := c.Report(&turn, 2, share.Use{Seq: 1, InUse: 1, Want: 1}, ttl); s.Share != 0 {
-		t.Errorf("a share of %d is given out before the ceiling opens", s.Share)
+		t.Errorf("a share of %d is granted before OpensAt", s.Share)
 	}
 	if c.Report(&turn, 2, share.Use{Seq: 2, Leave: true}, ttl); c.Idle(8999) || c.Admit(&turn) {
-		t.Error("a slot is given out before the ceiling opens")
+		t.Error("a slot is granted before OpensAt")
 	}
 	if turn.Now = 9000; !c.Admit(&turn) {
-		t.Error("nothing is given out after the ceiling has opened")
+		t.Error("nothing is granted after OpensAt")
 	}
 }
 
-// TestGreed: who claims to want everything, or to use it, gets no more than others.
+// A holder that claims to want or use the whole limit gets no more than the others.
 func TestGreed(t *testing.T) {
 	var c share.Ceiling
 	turn := share.Turn{Now: 1000}
@@ -112,8 +112,8 @@ func TestGreed(t *testing.T) {
 	}
 }
 
-// TestReplicas: two ceilings to which the same happens are equal, also if one is stored and
-// loaded at any time.
+// Two pools that receive the same calls stay equal, even if one is stored and reloaded at arbitrary
+// times.
 func TestReplicas(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var c, d share.Ceiling
@@ -142,8 +142,8 @@ func TestReplicas(t *testing.T) {
 					InUse: rapid.Int64Range(0, 9).Draw(t, "in use"), Want: rapid.Int64Range(0, 30).Draw(t, "want"), Leave: rapid.IntRange(0, 9).Draw(t, "leave") == 0,
 				}
 				h := escrow.HolderID(rapid.IntRange(1, 150).Draw(t, "holder"))
-				// What a report says is in use was out before. So shares that are raised because others have ended
-				// are looked at by themselves.
+				// A report's InUse was already outstanding. Expire holders first, so that the
+				// shares raised by an expiry are checked separately.
 				both((*share.Ceiling).Expire)
 				both(func(c *share.Ceiling, turn *share.Turn) { c.Report(turn, h, u, ttl) })
 			},
@@ -176,7 +176,7 @@ func TestReplicas(t *testing.T) {
 	})
 }
 
-// TestCheck: what no ceiling can have is not loaded.
+// Load rejects invalid states.
 func TestCheck(t *testing.T) {
 	good := share.Member{Holder: 2, Generation: 3, Share: 1, High: 2, Over: 5}
 	for name, members := range map[string][]share.Member{

@@ -1,11 +1,11 @@
 package share
 
-// Slots are given out by the owner itself, one by one or several at once. The owner counts
-// them, and keeps the queue of those who wait for some. It asks Room before it gives any
-// out, and tells the ceiling of each change before it calls anything else.
+// The owner grants slots itself, singly or several at once. It counts them and keeps the queue of
+// waiting callers. It must call AvailableSlots before granting any, and must report each change to
+// the pool before it calls any other method.
 
-// Room returns how many slots may be given out now. What is free for holders that have
-// less than their part is not among them.
+// AvailableSlots returns how many slots may be granted now. It excludes free capacity that is
+// needed by holders whose shares are below their targets.
 func (c *Ceiling) Room(t *Turn) int64 {
 	if c.Lack > 0 {
 		return max(0, min(c.free(t), c.Kept))
@@ -24,25 +24,27 @@ func (c *Ceiling) SetSlots(t *Turn, n int64) {
 	case more > 0:
 		c.Asked, c.Kept = max(0, c.Asked-more), max(0, c.Kept-more)
 		if c.First > 0 {
-			c.FirstSince = t.Now // the queue has moved
+			c.FirstSince = t.Now // the queue has advanced
 		}
 	case more < 0:
-		c.event(t)
+		c.countEvent(t)
 	}
 }
 
-// Refuse records that n slots were refused, so that holders make room for the next ones.
+// RecordRefusal records that n slots were refused, so that shares are lowered to free capacity for
+// a retry.
 func (c *Ceiling) Refuse(t *Turn, n int64) {
-	if t.Now-c.AskedAt > patience {
+	if t.Now-c.AskedAt > settleTime {
 		c.Asked = 0
 	}
 	c.Asked, c.AskedAt = min(c.Asked+n, c.Limit), t.Now
-	c.event(t)
+	c.countEvent(t)
 }
 
-// SetQueue records how many slots the first caller in the queue waits for, and how many all
-// of them do; 0 if nobody waits. When the queue has not moved for a second, holders make
-// room for its first caller, however many slots that wants, unless slots have an equal part already.
+// SetQueue records how many slots the caller at the head of the queue waits for (first) and how
+// many all callers wait for (all). Both are 0 if the queue is empty. Once the queue has not
+// advanced for settleTime, shares are lowered to fit the head's request, however large, unless
+// slots already have an equal part of the limit.
 func (c *Ceiling) SetQueue(t *Turn, first, all int64) {
 	if first == c.First && all == c.Queued {
 		return
@@ -51,12 +53,12 @@ func (c *Ceiling) SetQueue(t *Turn, first, all int64) {
 		c.FirstSince = t.Now
 	}
 	c.First, c.Queued = first, all
-	c.event(t)
+	c.countEvent(t)
 }
 
-// overdue returns how many slots come before all shares, see SetQueue.
-func (c *Ceiling) overdue(t *Turn) int64 {
-	if c.First == 0 || c.First > c.Limit || t.Now-c.FirstSince < patience {
+// overdueSlots returns how many slots take priority over all shares; see SetQueue.
+func (c *Ceiling) overdueSlots(t *Turn) int64 {
+	if c.First == 0 || c.First > c.Limit || t.Now-c.FirstSince < settleTime {
 		return 0
 	}
 	parts := int64(1)
@@ -69,8 +71,8 @@ func (c *Ceiling) overdue(t *Turn) int64 {
 	return c.First
 }
 
-// Admit gives out one slot if there is Room for it, and records the result. It is for an
-// owner that has no count of its own.
+// Admit grants one slot if one is available, and otherwise records a refusal. It is for an owner
+// that does not count slots itself.
 func (c *Ceiling) Admit(t *Turn) bool {
 	if c.Expire(t); c.Room(t) == 0 {
 		c.Refuse(t, 1)
@@ -80,5 +82,5 @@ func (c *Ceiling) Admit(t *Turn) bool {
 	return true
 }
 
-// Release takes back a slot that Admit gave out.
+// Release releases a slot that Admit granted.
 func (c *Ceiling) Release(t *Turn) { c.SetSlots(t, c.Slots-1) }

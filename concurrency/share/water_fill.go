@@ -2,25 +2,26 @@ package share
 
 import "sort"
 
-// A part is what somebody has of an amount that is divided by level: at level x it has x, but
-// not more than most. It has least anyway, and that is not part of the amount.
-type part struct{ least, most int64 }
+// A claim is one participant in water-filling. At level x it receives x, up to want. It already has
+// base, which is not taken from the capacity being divided.
+type claim struct{ base, want int64 }
 
-func (p part) at(level int64) int64 { return max(0, min(level, p.most)-p.least) }
+// at returns how much of the divided capacity the claim takes at the given level.
+func (p claim) at(level int64) int64 { return max(0, min(level, p.want)-p.base) }
 
-// divide returns the highest level at which all parts together take at most room, and what is
-// then left of it. If there is room for the most of each, the level is that of the largest.
-func divide(room int64, parts []part) (level, rest int64) {
+// waterFill returns the highest level at which the claims together take at most capacity, and the
+// capacity left at that level. If every claim can be met in full, the level is the largest want.
+func waterFill(capacity int64, claims []claim) (level, rest int64) {
 	top := int64(0)
-	for _, p := range parts {
-		top = max(top, p.most)
+	for _, p := range claims {
+		top = max(top, p.want)
 	}
 	taken := func(level int64) (sum int64) {
-		for _, p := range parts {
+		for _, p := range claims {
 			sum += p.at(level)
 		}
 		return sum
 	}
-	level = int64(sort.Search(int(top), func(n int) bool { return taken(int64(n)+1) > room }))
-	return level, room - taken(level)
+	level = int64(sort.Search(int(top), func(n int) bool { return taken(int64(n)+1) > capacity }))
+	return level, capacity - taken(level)
 }
