@@ -24,8 +24,8 @@ var benchmarks = []struct {
 	{"quota_rolling", rollingOf(1000, 1000, 10)},
 }
 
-// BenchmarkCheck is one request of cost 1 to one key in steady state, a ms after
-// the one before; sliding states are full of buckets and stamps.
+// BenchmarkCheck measures one request of cost 1 per ms to one key in steady state. Sliding-window
+// states are full of buckets or log entries.
 func BenchmarkCheck(b *testing.B) {
 	for _, bb := range benchmarks {
 		b.Run(bb.name, func(b *testing.B) {
@@ -61,7 +61,7 @@ func warm(tb testing.TB, p Params) (Strategy, State, int64) {
 	return st, s, now
 }
 
-// TestAllocations: deciding allocates nothing once a key's past has its room.
+// A decision does not allocate once the key's history has reached its capacity.
 func TestAllocations(t *testing.T) {
 	for _, bb := range benchmarks {
 		st, s, now := warm(t, bb.params)
@@ -79,7 +79,7 @@ func TestAllocations(t *testing.T) {
 	}
 }
 
-// TestStateIsSmall: a million keys of gcra take 40 MB, beside what names them.
+// A million gcra states take 40 MB, not counting their keys.
 func TestStateIsSmall(t *testing.T) {
 	if n := unsafe.Sizeof(State{}); n > 40 {
 		t.Errorf("a state takes %d bytes, want 40", n)

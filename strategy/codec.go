@@ -9,30 +9,30 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Errors of Decode.
+// Decode returns these errors.
 var (
 	ErrTruncated = errors.New("the state ends early")
 	ErrCorrupt   = errors.New("the state is damaged")
 )
 
-// Append appends the state to b: one byte for a cold one, 15 to 23 for the
-// others, and then about 9 for each bucket of a SlidingWindow, or 3 for each
-// instant of a SlidingWindowLog. Equal states give equal bytes.
+// Append appends the encoded state to b. A cold state takes one byte. Other states take 15 to 23
+// bytes, plus about 9 for each bucket of a SlidingWindow or 3 for each entry of a SlidingWindowLog.
+// Equal states have equal encodings.
 func (s *State) Append(b []byte) []byte {
 	b = append(b, byte(s.kind))
 	if s.kind == kindCold {
 		return b
 	}
-	b = binary.AppendUvarint(b, uint64(s.exp))
+	b = binary.AppendUvarint(b, uint64(s.expiresAt))
 	switch s.kind {
 	case kindGCRA, kindLeaky:
 		return appendDouble(b, s.a)
 	case kindLog:
-		return appendLog(b, s.past)
+		return appendLog(b, s.history)
 	}
 	b = appendDouble(appendDouble(b, s.a), s.b)
 	if s.kind == kindRing {
-		b = appendRing(b, s.past)
+		b = appendRing(b, s.history)
 	}
 	return b
 }
@@ -41,8 +41,9 @@ func appendDouble(b []byte, x float64) []byte {
 	return binary.LittleEndian.AppendUint64(b, math.Float64bits(x))
 }
 
-// appendRing appends each bucket with the distance of its tick to the one before.
-func appendRing(b []byte, p *past) []byte {
+// appendRing appends the buckets of a ring. Each bucket's tick is encoded as the difference from
+// the previous tick.
+func appendRing(b []byte, p *history) []byte {
 	b = binary.AppendUvarint(b, uint64(len(p.items())))
 	at := int64(0)
 	for _, e := range p.items() {
@@ -53,11 +54,11 @@ func appendRing(b []byte, p *past) []byte {
 	return b
 }
 
-// appendLog appends each instant as the distance to the one before, with the units
-// admitted at it.
-func appendLog(b []byte, p *past) []byte {
+// appendLog appends the entries of a log. Each entry is the time since the previous entry, followed
+// by the units admitted at that instant.
+func appendLog(b []byte, p *history) []byte {
 	b = binary.AppendUvarint(b, uint64(len(p.items())))
-	at, n := int64(0), p.before
+	at, n := int64(0), p.droppedTotal
 	for _, e := range p.items() {
 		b = binary.AppendUvarint(b, uint64(e.at-at))
 		b = binary.AppendUvarint(b, e.n-n)
@@ -66,9 +67,8 @@ func appendLog(b []byte, p *past) []byte {
 	return b
 }
 
-// Decode reads a state that Append wrote, and returns what follows it. It
-// refuses what Append would write in another way, and numbers that no strategy
-// can reach. The errors are ErrTruncated and ErrCorrupt.
+// Decode reads a state that Append wrote, and also returns the rest of b. It rejects non-canonical
+// encodings, and values that no strategy can produce. Errors wrap ErrTruncated or ErrCorrupt.
 func Decode(b []byte) (State, []byte, error) {
 	d := decoder{buf: b}
 	s := d.state()
@@ -78,7 +78,7 @@ func Decode(b []byte) (State, []byte, error) {
 	return s, d.buf, nil
 }
 
-// A decoder reads from buf until the first error, and zeros after it.
+// A decoder reads values from the front of buf. After the first error it returns zeros.
 type decoder struct {
 	buf []byte
 	err error
@@ -98,8 +98,8 @@ func (d *decoder) state() State {
 		d.err = fmt.Errorf("kind %d: %w", s.kind, ErrCorrupt)
 		return State{}
 	}
-	// 2^55 is above every instant plus every period.
-	s.exp = int64(d.within("expiry", d.uvarint(), 1, 1<<55))
+	// 2^55 exceeds the sum of any valid instant and any valid period.
+	s.expiresAt = int64(d.within("expiry", d.uvarint(), 1, 1<<55))
 	switch s.kind {
 	case kindGCRA, kindLeaky:
 		s.a = d.double("arrival", 0, 1<<55)
@@ -112,19 +112,19 @@ func (d *decoder) state() State {
 	case kindRing:
 		s.a = d.instant()
 		s.b = d.double("bucket", MinSpan, MaxNumber)
-		s.past = d.ring(math.Floor(s.a / s.b))
+		s.history = d.ring(math.Floor(s.a / s.b))
 	case kindLog:
-		s.past = d.log()
+		s.history = d.log()
 	}
 	return s
 }
 
-// ring reads the buckets up to the newest one, which has a tick.
-func (d *decoder) ring(newest float64) *past {
-	p := &past{all: make([]item, 0, d.count(9, MaxBuckets+1))}
+// ring reads the buckets of a ring. The last bucket must have the tick newest.
+func (d *decoder) ring(newest float64) *history {
+	p := &history{all: make([]item, 0, d.count(9, MaxBuckets+1))}
 	at := uint64(0)
 	for i := range cap(p.all) {
-		at += d.step(i, at)
+		at += d.delta(i, at)
 		p.put(float64(at), d.double("units", math.SmallestNonzeroFloat64, maxUnits))
 	}
 	if d.err == nil && (float64(at) != newest || int64(at)-p.all[0].at > MaxBuckets) {
@@ -133,11 +133,11 @@ func (d *decoder) ring(newest float64) *past {
 	return p
 }
 
-func (d *decoder) log() *past {
-	p := &past{all: make([]item, 0, d.count(2, MaxStamps+1))}
+func (d *decoder) log() *history {
+	p := &history{all: make([]item, 0, d.count(2, MaxStamps+1))}
 	at, n := uint64(0), uint64(0)
 	for i := range cap(p.all) {
-		at += d.step(i, at)
+		at += d.delta(i, at)
 		n += d.within("units", d.uvarint(), 1, MaxNumber-min(n, MaxNumber))
 		p.all = append(p.all, item{int64(at), n})
 	}
@@ -145,11 +145,11 @@ func (d *decoder) log() *past {
 	return p
 }
 
-// count reads how many items follow, at most most, of at least so many bytes
-// each.
-func (d *decoder) count(bytes, most int) int {
-	n := d.within("items", d.uvarint(), 1, uint64(most))
-	if d.err == nil && n > uint64(len(d.buf)/bytes) {
+// count reads the number of items that follow. It must be from 1 to maxCount, and the buffer must
+// be long enough for that many items of minItemSize bytes.
+func (d *decoder) count(minItemSize, maxCount int) int {
+	n := d.within("items", d.uvarint(), 1, uint64(maxCount))
+	if d.err == nil && n > uint64(len(d.buf)/minItemSize) {
 		d.err = ErrTruncated
 	}
 	if d.err != nil {
@@ -158,13 +158,13 @@ func (d *decoder) count(bytes, most int) int {
 	return int(n)
 }
 
-// step reads the distance of item i to the one before, which is not 0, so that the
-// sum stays below 2^53.
-func (d *decoder) step(i int, at uint64) uint64 {
+// delta reads the difference between the time of item i and at, the time of the previous item. The
+// difference must be positive except for the first item, and the sum must stay below 2^53.
+func (d *decoder) delta(i int, at uint64) uint64 {
 	return d.within("distance", d.uvarint(), uint64(min(i, 1)), MaxNumber-at)
 }
 
-// uvarint reads a number in as few bytes as it fits in.
+// uvarint reads a varint, and rejects non-minimal encodings.
 func (d *decoder) uvarint() uint64 {
 	if d.err != nil {
 		return 0
@@ -192,7 +192,7 @@ func (d *decoder) within(what string, v, lowest, highest uint64) uint64 {
 	return v
 }
 
-// double reads a double in a range; a zero has no sign.
+// double reads a float64 in [lowest, highest]. It rejects negative zero.
 func (d *decoder) double(what string, lowest, highest float64) float64 {
 	if d.err == nil && len(d.buf) < 8 {
 		d.err = ErrTruncated
@@ -209,7 +209,7 @@ func (d *decoder) double(what string, lowest, highest float64) float64 {
 	return x
 }
 
-// instant reads a whole number of ms that is kept as a double.
+// instant reads a whole number of Unix ms that is stored as a float64.
 func (d *decoder) instant() float64 {
 	x := d.double("instant", 0, float64(clock.MaxInstant))
 	if d.err == nil && x != math.Floor(x) {

@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// sampleStates are states of every kind, with a past where there is one.
+// sampleStates returns states of every kind, with a history where the kind has one.
 func sampleStates(t testing.TB) (all []State) {
 	const now = 1_700_000_000_000
 	for _, p := range []Params{gcraOf(7, 60000, 3), bucketOf(4, 0.3), fixedOf(3, 60000), slidingOf(8, 60000, 6), logOf(8, 10000)} {
@@ -29,8 +29,7 @@ func sampleStates(t testing.TB) (all []State) {
 	return append(all, s, State{})
 }
 
-// FuzzDecode: what is read is written in the same way, and every strategy can
-// work with it.
+// A decoded state encodes to the same bytes, and every strategy can work with it.
 func FuzzDecode(f *testing.F) {
 	for _, s := range sampleStates(f) {
 		f.Add(s.Append(nil), int64(1_700_000_000_000), 1.0)
@@ -65,7 +64,7 @@ func FuzzDecode(f *testing.F) {
 	})
 }
 
-// TestDecodeRefuses: a state that is cut, or that has what no strategy leaves.
+// Decode rejects truncated states, and values that no strategy produces.
 func TestDecodeRefuses(t *testing.T) {
 	for _, s := range sampleStates(t) {
 		b := s.Append(nil)
@@ -106,21 +105,21 @@ func TestDecodeRefuses(t *testing.T) {
 	}
 }
 
-// TestPast: whatever is added and forgotten, a past has what is left, and little
-// room beside it.
-func TestPast(t *testing.T) {
+// After any sequence of additions and drops, a history holds the remaining items and little spare
+// capacity.
+func TestHistory(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		p, want, before, next := &past{}, []item(nil), uint64(0), uint64(0)
+		p, want, before, next := &history{}, []item(nil), uint64(0), uint64(0)
 		for range rapid.IntRange(1, 200).Draw(t, "steps") {
 			switch n := rapid.IntRange(-2, 40).Draw(t, "step"); {
 			case n == -2:
 				p.clear()
 				want, before = nil, 0
 			case n == -1:
-				gone := rapid.IntRange(0, len(want)).Draw(t, "gone")
-				p.forget(gone)
-				if gone > 0 {
-					before, want = want[gone-1].n, want[gone:]
+				expired := rapid.IntRange(0, len(want)).Draw(t, "gone")
+				p.dropFront(expired)
+				if expired > 0 {
+					before, want = want[expired-1].n, want[expired:]
 				}
 			default:
 				for range n {
@@ -130,8 +129,8 @@ func TestPast(t *testing.T) {
 				}
 			}
 			c := p.clone()
-			for _, got := range []*past{p, c} {
-				if len(got.items()) != len(want) || got.before != before {
+			for _, got := range []*history{p, c} {
+				if len(got.items()) != len(want) || got.droppedTotal != before {
 					t.Fatalf("%+v, want %v after %d", got, want, before)
 				}
 				for i, e := range got.items() {
@@ -148,16 +147,15 @@ func TestPast(t *testing.T) {
 	})
 }
 
-// TestPastReusesRoom: a list that is forgotten as fast as it grows stays where it is,
-// and one that has shrunk gives its room back.
-func TestPastReusesRoom(t *testing.T) {
-	p := &past{}
+// A history of constant length reuses its buffer, and one that has shrunk releases memory.
+func TestHistoryReusesCapacity(t *testing.T) {
+	p := &history{}
 	for i := range int64(1000) {
 		p.add(item{at: i})
 	}
 	at := int64(1000)
 	slide := func() {
-		p.forget(1)
+		p.dropFront(1)
 		p.add(item{at: at})
 		at++
 	}
@@ -171,11 +169,11 @@ func TestPastReusesRoom(t *testing.T) {
 	if &p.all[0] != place || room > 4000 {
 		t.Errorf("room for %d items and then for %d elsewhere; 1000 are in use", room, cap(p.all))
 	}
-	p.forget(990)
+	p.dropFront(990)
 	for range 20_000 {
 		slide()
 	}
-	if cap(p.all) > keepRoom {
+	if cap(p.all) > minCapacity {
 		t.Errorf("room for %d items, of which 10 are left", cap(p.all))
 	}
 	for i := range int64(1000) {
@@ -186,8 +184,8 @@ func TestPastReusesRoom(t *testing.T) {
 	}
 }
 
-// TestRestore: long traffic, of which much is forgotten, goes on after Decode as if
-// nothing had been.
+// A state that has seen long traffic, and dropped many items, behaves the same after Append and
+// Decode.
 func TestRestore(t *testing.T) {
 	for _, p := range []Params{gcraOf(7, 60000, 3), bucketOf(4, 0.3), fixedOf(3, 60000), slidingOf(8, 60000, 6), logOf(8, 60000)} {
 		st, a := must(t, p), State{}
@@ -205,9 +203,9 @@ func TestRestore(t *testing.T) {
 	}
 }
 
-// Parameters of a sliding window were changed while its oldest and its newest
-// bucket had a limit of about 2^53 between them each. The one bucket that they
-// became was more than Decode took, so no snapshot with it could be restored.
+// Regression test: a sliding window's parameters changed while its oldest and newest buckets each
+// held about 2^53 units. The merged bucket exceeded what Decode accepted, so no snapshot that
+// contained it could be restored.
 func TestChangedRingIsReadBack(t *testing.T) {
 	var s State
 	must(t, slidingOf(MaxNumber, 1000, 10)).Check(&s, 0, MaxNumber)

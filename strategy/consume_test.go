@@ -25,12 +25,12 @@ func TestConsumeBlocksUntilTheDebtIsPaid(t *testing.T) {
 }
 
 func TestConsumeBoundsTheLog(t *testing.T) {
-	by := newStamps(Params{Limit: 3, Period: 1000})
+	by := newWindowLog(Params{Limit: 3, Period: 1000})
 	var s State
 	for now := range int64(100) {
 		by.Consume(&s, now, 1)
 	}
-	if n := len(s.past.items()); n > 4 {
+	if n := len(s.history.items()); n > 4 {
 		t.Errorf("the log has %d items under a limit of 3", n)
 	}
 	if by.Peek(&s, 1096).Allowed || !by.Peek(&s, 1097).Allowed {

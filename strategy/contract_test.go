@@ -8,12 +8,11 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// This file is the contract once more, and nothing else: its formulas line by line,
-// with the state that it describes (one stamp for each unit, a ring of S+1 slots)
-// and its rule of expiry, in doubles made of big.Float with 53 bits, which round
-// to nearest even after every operation on any machine. It is what golden files
-// are made with and what properties compare the package with. It follows the
-// reference only while time does not run back.
+// This file is a literal transcription of the ThrottleKit contract: its formulas line by line, its
+// state (one timestamp per unit, a ring of S+1 slots) and its expiry rule. It computes with 53-bit
+// big.Float values, which round to nearest even after every operation on any machine. The golden
+// files are generated from this model, and the property tests compare the package with it. It
+// matches the reference implementation only while time does not go backwards.
 
 // A double is an IEEE double without the bounds of its exponent.
 type double struct{ f *big.Float }
@@ -41,12 +40,12 @@ func (x double) floor() double {
 	return double{soft().SetInt(i)}
 }
 
-// int is what the wire carries: truncated towards zero, the nearest that fits.
+// int converts x as the wire format does: truncated towards zero and clamped to int64.
 func (x double) int() int64 { i, _ := x.f.Int64(); return i }
 
 var zero, one = dbl(0), dbl(1)
 
-// A model answers like the reference. Its state is that of one key.
+// A model decides like the reference implementation, for one key.
 type model interface {
 	check(now, cost double) Decision
 	peek(now double) Decision

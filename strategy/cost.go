@@ -1,4 +1,4 @@
 package strategy
 
-// Cost returns a whole cost as a double, which holds it exactly up to MaxCost.
+// Cost converts an integer cost to a float64. The conversion is exact up to MaxCost.
 func Cost(n int64) float64 { return float64(n) }

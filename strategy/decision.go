@@ -7,75 +7,80 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// MaxCost bounds the cost of one request: 2^53-1, up to which doubles hold all
-// integers.
+// MaxCost is the highest cost of one request: 2^53-1, up to which a float64 represents every
+// integer exactly.
 const MaxCost = 1<<53 - 1
 
-// A Decision is the answer to one request. The contract computes its numbers as
-// doubles. Here they are truncated towards zero, and one that does not fit in
-// an int64 becomes the nearest that does.
+// A Decision is the outcome of one request. The ThrottleKit contract computes its numbers as
+// doubles. Here they are truncated towards zero and clamped to the range of int64.
 type Decision struct {
-	Allowed    bool
-	Delay      int32 // ms that an admitted request must wait for its turn; 0 except under Leaky
-	Limit      int64 // Strategy.Limit
-	Remaining  int64 // whole units that are left, at least 0
-	ResetAt    int64 // Unix ms: when nothing will be used any more, or the window ends
-	RetryAfter int64 // ms to wait before asking again; 0 when allowed. Not a promise
+	Allowed bool
+	// Delay is how many ms an admitted request must wait before it proceeds. It is 0 except under
+	// Leaky.
+	Delay int32
+	Limit int64 // the value of Strategy.Limit
+	// Remaining is the number of whole units that are left. It is never negative.
+	Remaining int64
+	// ResetAt is when the key's full limit is available again or its window ends, in Unix ms.
+	ResetAt int64
+	// RetryAfter is how many ms to wait before retrying, or 0 if the request was allowed. The retry
+	// is not guaranteed to succeed.
+	RetryAfter int64
 }
 
-// A Forecast says what a key could spend.
+// A Forecast describes how much a key can spend now, and when it can spend more.
 type Forecast struct {
-	SpendableNow    int64 // how many requests of that cost would be admitted now
-	NextReplenishAt int64 // Unix ms: when at least one more unit appears
-	FullAt          int64 // Unix ms: when everything is there again
+	// SpendableNow is how many requests of the given cost would be admitted now.
+	SpendableNow int64
+	// NextReplenishAt is when at least one more unit becomes available, in Unix ms.
+	NextReplenishAt int64
+	// FullAt is when the full limit is available again, in Unix ms.
+	FullAt int64
 }
 
-// A Strategy decides by one set of parameters for any number of keys. What a
-// key used is in its State. A Strategy may be used by many goroutines at once,
-// a State by one. To check several keys, call Check for each with the same now;
-// a key that comes twice is charged twice.
+// A Strategy is a rate-limiting algorithm with fixed parameters. It serves any number of keys, and
+// the usage of each key is kept in a separate State. A Strategy is safe for concurrent use; a State
+// is not. To check several keys, call Check for each with the same now. A key that appears twice is
+// charged twice.
 //
-// Instants are Unix ms in [0, clock.MaxInstant]; one outside counts as the
-// nearest bound. A cost must be in (0, MaxCost], see CheckCost. For any other
-// one Check and Test deny with a ResetAt of 0, which no other decision has, and
-// Forecast says that nothing can be spent.
+// Instants are Unix ms, and are clamped to [0, clock.MaxInstant]. A cost must be in (0, MaxCost];
+// see CheckCost. Given an invalid cost, Check and Test deny with a ResetAt of 0, which no other
+// decision has, and Forecast reports that nothing can be spent.
 //
-// A cold state is that of a key that was never used. One that has expired, or
-// that another kind of strategy wrote, is read as cold. One that the same kind
-// wrote with other parameters stays valid: no unit in it is forgotten before it
-// would have expired.
+// A key that was never used has a cold state. A state that has expired, or that a different kind of
+// strategy wrote, is treated as cold. A state that the same kind of strategy wrote with different
+// parameters stays valid: none of its usage is forgotten before it would have expired.
 //
-// The clock of a cluster never runs back. If now is still earlier than the last
-// admission of a state, no strategy admits more than it would have at that
-// admission.
+// The cluster clock never goes backwards. If now is nevertheless earlier than a state's latest
+// admission, no strategy admits more than it would have at the time of that admission.
 type Strategy interface {
 	Name() Name
-	// Limit is the limit that decisions report: Burst of GCRA, Capacity of
-	// TokenBucket, Limit of the others.
+	// Limit returns the limit that decisions report: Burst for GCRA, Capacity for TokenBucket, the
+	// size of the queue for Leaky, and Limit for the other strategies.
 	Limit() float64
-	// Window is the time in ms to which Limit refers: Period, the time in which a
-	// TokenBucket fills, or 0 for a quota by the calendar.
+	// Window returns the duration, in ms, to which Limit applies. That is Period, or the time that
+	// a TokenBucket takes to fill or a full Leaky queue takes to drain. It is 0 for a calendar
+	// quota.
 	Window() float64
-	// Check admits or denies a request of a cost. A cost of all that is left is
-	// admitted, one above the limit never. A denial does not change the state.
+	// Check admits or denies a request with the given cost. A cost equal to all that remains is
+	// admitted, and a cost above the limit is always denied. A denial does not change the state.
 	Check(s *State, now int64, cost float64) Decision
-	// Consume counts a cost that was already spent, even if Check would deny it. The
-	// key is then in debt, and is denied until the debt has left the window or was
-	// paid off at the rate of the strategy. A rate pays off any debt within an hour or
-	// within Window, whichever is longer; the excess is forgotten. The cost must be in
-	// (0, MaxCost].
+	// Consume counts a cost that was already spent, even if Check would deny it. The key is then in
+	// debt, and is denied until the debt has left the window or was paid off at the strategy's
+	// rate. Rate-based strategies cap the debt at what they pay off within an hour or within
+	// Window, whichever is longer. The cost must be in (0, MaxCost].
 	Consume(s *State, now int64, cost float64)
-	// Test returns what Check would return, and changes nothing.
+	// Test returns what Check would return, without changing the state.
 	Test(s *State, now int64, cost float64) Decision
-	// Peek says whether a cost of 1 would be admitted. Remaining is what is left
-	// now. It changes nothing.
+	// Peek reports whether a cost of 1 would be admitted, without changing the state. Remaining is
+	// the number of units that are left now.
 	Peek(s *State, now int64) Decision
-	// Forecast says how many requests of a cost could be admitted now, and when
-	// more can. It changes nothing.
+	// Forecast reports how many requests of the given cost could be admitted now, and when more can
+	// be, without changing the state.
 	Forecast(s *State, now int64, cost float64) Forecast
 }
 
-// New returns the strategy of valid parameters; see Params.Validate.
+// New returns the strategy that p describes, or the error from Params.Validate.
 func New(p Params) (Strategy, error) {
 	if err := p.Validate(); err != nil {
 		return nil, err
@@ -93,7 +98,7 @@ func New(p Params) (Strategy, error) {
 	case SlidingWindow:
 		return newRing(p), nil
 	case SlidingWindowLog:
-		return newStamps(p), nil
+		return newWindowLog(p), nil
 	case Quota:
 		if p.Rolling {
 			return newRing(p), nil
@@ -102,7 +107,7 @@ func New(p Params) (Strategy, error) {
 	return newWindow(p), nil
 }
 
-// CheckCost returns an error if a cost is outside of (0, MaxCost].
+// CheckCost returns an error if cost is outside (0, MaxCost].
 func CheckCost(cost float64) error {
 	switch {
 	case !(cost > 0) || math.IsInf(cost, 1):
@@ -113,16 +118,16 @@ func CheckCost(cost float64) error {
 	return nil
 }
 
-// costs reports whether a cost is in (0, MaxCost]. NaN is not.
-func costs(cost float64) bool { return cost > 0 && cost <= MaxCost }
+// validCost reports whether cost is in (0, MaxCost]. It is false for NaN.
+func validCost(cost float64) bool { return cost > 0 && cost <= MaxCost }
 
-// instant brings an instant into the range in which the arithmetic is that of
-// the contract.
-func instant(now int64) int64 { return min(max(now, 0), int64(clock.MaxInstant)) }
+// clampInstant clamps now to [0, clock.MaxInstant], the range in which the arithmetic matches the
+// ThrottleKit contract.
+func clampInstant(now int64) int64 { return min(max(now, 0), int64(clock.MaxInstant)) }
 
-// whole converts a double to an integer: towards zero, and to the nearest one
-// that fits. Go itself does not define what becomes of those that do not fit.
-func whole(x float64) int64 {
+// toInt64 truncates x towards zero and clamps it to the range of int64. A plain conversion will not
+// do, because Go leaves the result for out-of-range values to the implementation.
+func toInt64(x float64) int64 {
 	switch {
 	case x >= 1<<63:
 		return math.MaxInt64
@@ -134,8 +139,8 @@ func whole(x float64) int64 {
 	return 0 // NaN
 }
 
-// units is max(0, ⌊x⌋).
-func units(x float64) int64 { return whole(max(0, x)) }
+// wholeUnits returns max(0, ⌊x⌋).
+func wholeUnits(x float64) int64 { return toInt64(max(0, x)) }
 
 // ceil is ⌈x⌉.
-func ceil(x float64) int64 { return whole(math.Ceil(x)) }
+func ceil(x float64) int64 { return toInt64(math.Ceil(x)) }

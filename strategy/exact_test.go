@@ -9,10 +9,9 @@ import (
 	"testing"
 )
 
-// This file is an exact twin of the strategies whose doubles round: the same
-// formulas in rational numbers, without any rounding but the floors and ceilings
-// that the contract names. It shows where and how often the contract's doubles
-// differ from arithmetic.
+// This file reimplements the strategies that are subject to floating-point rounding, using the same
+// formulas in rational numbers. The only roundings are the floors and ceilings that the contract
+// specifies. It measures where and how often the contract's doubles differ from exact arithmetic.
 
 type rat = *big.Rat
 
@@ -35,16 +34,16 @@ func floorOf(x rat) int64 { return new(big.Int).Div(x.Num(), x.Denom()).Int64() 
 func ceilOf(x rat) int64  { return -floorOf(new(big.Rat).Neg(x)) }
 func left(x rat) int64    { return max(0, floorOf(x)) }
 
-// A twin decides exactly.
-type twin interface {
+// An exactModel decides in exact arithmetic.
+type exactModel interface {
 	check(now int64, cost float64) Decision
-	// follow takes over the state that the doubles have.
+	// follow adopts the state of the floating-point implementation.
 	follow(s *State, now int64)
 }
 
 type exactGCRA struct{ t, tau, burst, tat rat }
 
-func newExactGCRA(p Params) twin {
+func newExactGCRA(p Params) exactModel {
 	t := over(fraction(p.Period), fraction(p.Limit))
 	return &exactGCRA{t: t, tau: times(t, fraction(p.Burst)), burst: fraction(p.Burst), tat: new(big.Rat)}
 }
@@ -68,7 +67,7 @@ type exactBucket struct {
 	last                int64
 }
 
-func newExactBucket(p Params) twin {
+func newExactBucket(p Params) exactModel {
 	c := fraction(p.Capacity)
 	return &exactBucket{capacity: c, r: over(fraction(p.RefillPerSec), whole64(1000)), tokens: c}
 }
@@ -85,7 +84,7 @@ func (b *exactBucket) check(now int64, cost float64) Decision {
 }
 
 func (b *exactBucket) follow(s *State, now int64) {
-	if s.live(kindBucket, now) {
+	if s.isLive(kindBucket, now) {
 		b.tokens, b.last = fraction(s.a), int64(s.b)
 	} else {
 		b.tokens, b.last = b.capacity, now
@@ -98,7 +97,7 @@ type exactRing struct {
 	counts           map[int64]rat
 }
 
-func newExactRing(p Params) twin {
+func newExactRing(p Params) exactModel {
 	period := fraction(p.Period)
 	return &exactRing{
 		limit: fraction(p.Limit), period: period, w: over(period, whole64(int64(p.Buckets))),
@@ -138,7 +137,7 @@ func (r *exactRing) check(now int64, cost float64) Decision {
 
 func (r *exactRing) follow(s *State, _ int64) {
 	clear(r.counts)
-	for _, e := range s.past.items() {
+	for _, e := range s.history.items() {
 		r.counts[e.at] = fraction(math.Float64frombits(e.n))
 	}
 }
@@ -147,7 +146,7 @@ func (r *exactRing) follow(s *State, _ int64) {
 type drift struct {
 	replies, any, allowed      int
 	remaining, resetAt, retry  int   // in how many replies that agree on allowed
-	mostLeft, mostAt, mostWait int64 // by how much at most
+	mostLeft, mostAt, mostWait int64 // the largest differences
 }
 
 func (d *drift) count(got, exact Decision) (agree bool) {
@@ -172,18 +171,18 @@ func (d *drift) count(got, exact Decision) (agree bool) {
 	return true
 }
 
-// TestDrift compares random traffic of this year with the exact twin; -v shows the
-// table. How often they differ depends on the traffic. The contract publishes, for
-// its own: gcra 0 replies with a whole period/limit, otherwise 4 % in any field and
-// 0.02 % in allowed; tokenBucket 24 % and 0.06 %; slidingWindow up to 1.2 % and none.
-// The bounds are twice the larger one of that and what this traffic shows. A field
-// may be off by one only. After a reply in which they do not agree on whether to
-// admit, the twin goes on from the state of the doubles.
+// TestDrift compares the strategies with their exact models on random present-day traffic; -v
+// prints the table. How often they differ depends on the traffic. For its own traffic the contract
+// publishes these rates of differences in any field and in allowed: gcra none if period/limit is an
+// integer, and otherwise 4% and 0.02%; tokenBucket 24% and 0.06%; slidingWindow up to 1.2% and
+// none. The test's bounds are twice the larger of those rates and the rates for this traffic. A
+// field may be off by at most one. After the two disagree on an admission, the exact model
+// continues from the floating-point state.
 func TestDrift(t *testing.T) {
 	rows := []struct {
 		name         string
 		params       func(r *rand.Rand) Params
-		twin         func(Params) twin
+		twin         func(Params) exactModel
 		any, allowed float64 // at most, in %
 	}{
 		{"gcra, whole period/limit", func(r *rand.Rand) Params {
@@ -238,11 +237,11 @@ func TestDrift(t *testing.T) {
 	t.Log("doubles and rational numbers\n" + table.String())
 }
 
-// run sends 600 requests to one key that gets a new unit every so many ms: four
-// times what it takes, as much as that, or less.
-func (d *drift) run(st Strategy, unit float64, exact twin, r *rand.Rand) {
+// run sends 600 requests to a key that gains one unit every unit ms. The load is four times the
+// key's rate, equal to it, or below it.
+func (d *drift) run(st Strategy, unit float64, exact exactModel, r *rand.Rand) {
 	s, now := State{}, int64(1_700_000_000_000)+r.Int64N(1e9)
-	exact.follow(&State{past: &past{}}, now)
+	exact.follow(&State{history: &history{}}, now)
 	gap := unit * []float64{1, 4, 10}[r.IntN(3)]
 	for range 600 {
 		now += r.Int64N(2 + int64(gap))

@@ -1,13 +1,14 @@
 package strategy
 
-// resolution is how far apart, in ms, the instants are that doubles can hold from 2004
-// to 2039.
+// resolution is the spacing, in ms, of the float64 values that represent the instants from 2004 to
+// 2039.
 const resolution = 1.0 / 4096
 
-// fastGCRA is gcra with units that are due less than one resolution apart. An instant
-// cannot count these, so it counts units: what a bucket holds that has room for the
-// burst and fills at the rate, which is the same rule. (The reference rounds each unit to a
-// whole step of the clock, and from half a step on to nothing: then it admits any number.)
+// fastGCRA implements GCRA for rates at which consecutive units are due less than resolution apart.
+// A float64 arrival time cannot count such units, so fastGCRA uses the equivalent token bucket,
+// whose capacity is the burst. (ThrottleKit's reference implementation rounds each unit's interval
+// to a multiple of resolution. Below half of resolution the interval becomes zero, and it admits
+// any number of requests.)
 type fastGCRA struct {
 	*tokenBucket
 	period float64

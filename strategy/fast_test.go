@@ -2,8 +2,8 @@ package strategy
 
 import "testing"
 
-// gcra admits its burst at once and then its rate, however high that is. Above 8,192 units
-// per ms it once denied small bursts for ever, and gave large ones half of their rate.
+// gcra admits its burst at once and then its rate, however high the rate is. Above 8,192 units per
+// ms, an earlier version denied small bursts forever, and gave large ones half of their rate.
 func TestFastGCRA(t *testing.T) {
 	const begin, ms = 1_766_000_000_000, 20
 	for _, rate := range []float64{4000, 4096, 4097, 5000, 8191, 8193, 10_000, 1e6, 1e15} { // per ms

@@ -13,9 +13,9 @@ import (
 	"testing"
 )
 
-// TestProductsAreRounded: a product of doubles that is added to something may become
-// one instruction that rounds once, on some machines, and replicas would differ. A
-// conversion around it forbids that, so every product has one.
+// On some machines the compiler fuses a floating-point multiplication and an addition into one
+// instruction that rounds only once, so replicas would diverge. A float64 conversion around the
+// product prevents that, and this test checks that every product has one.
 func TestProductsAreRounded(t *testing.T) {
 	names, err := filepath.Glob("*.go")
 	if err != nil {
@@ -49,8 +49,8 @@ func TestProductsAreRounded(t *testing.T) {
 	}
 }
 
-// products counts the products that are all that a float64(...) converts, and
-// returns where the others are. Integers are not told apart: there are none.
+// products counts the products that are the whole operand of a float64 conversion, and returns the
+// positions of all others. It need not distinguish integer products, because the package has none.
 func products(f *ast.File) (rounded int, bare []token.Pos) {
 	inside := map[ast.Expr]bool{}
 	ast.Inspect(f, func(n ast.Node) bool {
@@ -79,10 +79,9 @@ func products(f *ast.File) (rounded int, bare []token.Pos) {
 
 var otherMachines = flag.Bool("machines", false, "also compile for other machines")
 
-// TestNothingIsFused compiles the package for machines that can fuse and reads what
-// came out; and a product that may be fused, to know that it would have been seen.
-// With an empty build cache that takes as long as all other tests of a package, so
-// only .ci/nightly runs it.
+// TestNothingIsFused compiles the package for architectures with fused multiply-add, and checks
+// that the assembly has no such instruction. As a control, it also compiles a product that may be
+// fused. With an empty build cache this is slow, so only .ci/nightly runs it.
 func TestNothingIsFused(t *testing.T) {
 	if !*otherMachines {
 		t.Skip("compiles for other machines: run it with -machines")
@@ -108,7 +107,7 @@ func fused(assembly []byte) bool {
 		bytes.Contains(assembly, []byte("FNMADDD")) || bytes.Contains(assembly, []byte("FNMSUBD"))
 }
 
-// assembly returns what the compiler makes of the package in a directory.
+// assembly returns the compiler's assembly output for the package in dir.
 func assembly(t *testing.T, arch, dir string) []byte {
 	cmd := exec.Command("go", "build", "-gcflags=-S", "-o", os.DevNull, ".")
 	cmd.Dir = dir

@@ -2,15 +2,14 @@ package strategy
 
 import "math"
 
-// gcra is the generic cell rate algorithm: units are due T apart, and may come
-// up to τ = T·burst early. Its state is the theoretical arrival time of the next
-// unit (tat).
+// gcra implements the generic cell rate algorithm: units are due T ms apart, and may arrive up to τ
+// = T·burst early. A key's state is the theoretical arrival time (TAT) of its next unit.
 //
-// A clock that runs back finds tat where it was, so it admits less.
+// If the clock goes backwards, the TAT stays where it was, so fewer requests are admitted.
 //
-// At the instants of this century doubles are 2^-12 ms apart. A request whose
-// T·cost would be rounded to nothing is charged one such step. (The reference
-// admits any number of them.)
+// Present-day instants have a float64 resolution of 2^-12 ms. A request whose T·cost would be lost
+// to rounding is charged one such step. (ThrottleKit's reference implementation admits any number
+// of such requests.)
 type gcra struct {
 	burst, period float64
 	t, tau        float64 // T and τ in ms
@@ -25,15 +24,16 @@ func (g *gcra) Name() Name      { return GCRA }
 func (g *gcra) Limit() float64  { return g.burst }
 func (g *gcra) Window() float64 { return g.period }
 
-// arrival returns tat.
+// arrival returns the key's theoretical arrival time, which is at least now.
 func (g *gcra) arrival(s *State, now int64) float64 {
-	if s.live(kindGCRA, now) {
+	if s.isLive(kindGCRA, now) {
 		return max(s.a, float64(now))
 	}
 	return float64(now)
 }
 
-// left is how much of the burst is there when tat is ahead by some ms.
+// left returns how many units of the burst remain when the theoretical arrival time is ahead ms in
+// the future.
 func (g *gcra) left(ahead float64) float64 { return (g.tau - ahead) / g.t }
 
 func (g *gcra) Check(s *State, now int64, cost float64) (d Decision) {
@@ -46,13 +46,14 @@ func (g *gcra) Test(s *State, now int64, cost float64) (d Decision) {
 	return d
 }
 
-// decide fills in d, which is zero. That is faster than to return it.
+// decide implements Check (take is true) and Test. It fills in d, which must be zero, because that
+// is faster than returning a Decision.
 func (g *gcra) decide(d *Decision, s *State, now int64, cost float64, take bool) {
-	d.Limit = whole(g.burst)
-	if !costs(cost) {
+	d.Limit = toInt64(g.burst)
+	if !validCost(cost) {
 		return
 	}
-	now = instant(now)
+	now = clampInstant(now)
 	t, tat := float64(now), g.arrival(s, now)
 	next := tat + float64(g.t*cost)
 	if next == tat {
@@ -60,19 +61,19 @@ func (g *gcra) decide(d *Decision, s *State, now int64, cost float64, take bool)
 	}
 	at := next - g.tau
 	if t < at {
-		d.Remaining, d.ResetAt, d.RetryAfter = units(g.left(tat-t)), ceil(tat), ceil(at-t)
+		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(g.left(tat-t)), ceil(tat), ceil(at-t)
 		return
 	}
 	if take {
-		*s = State{kind: kindGCRA, a: next, exp: now + max(1, ceil(next-t))}
+		*s = State{kind: kindGCRA, a: next, expiresAt: now + max(1, ceil(next-t))}
 	}
-	d.Allowed, d.Remaining, d.ResetAt = true, units(g.left(next-t)), ceil(next)
+	d.Allowed, d.Remaining, d.ResetAt = true, wholeUnits(g.left(next-t)), ceil(next)
 }
 
 func (g *gcra) Peek(s *State, now int64) Decision {
-	now = instant(now)
+	now = clampInstant(now)
 	t, tat := float64(now), g.arrival(s, now)
-	d := Decision{Limit: whole(g.burst), Remaining: units(g.left(tat - t)), ResetAt: ceil(tat)}
+	d := Decision{Limit: toInt64(g.burst), Remaining: wholeUnits(g.left(tat - t)), ResetAt: ceil(tat)}
 	if d.Allowed = d.Remaining >= 1; !d.Allowed {
 		d.RetryAfter = ceil(tat + g.t - g.tau - t)
 	}
@@ -80,15 +81,15 @@ func (g *gcra) Peek(s *State, now int64) Decision {
 }
 
 func (g *gcra) Forecast(s *State, now int64, cost float64) Forecast {
-	now = instant(now)
+	now = clampInstant(now)
 	t, tat := float64(now), g.arrival(s, now)
 	k := max(0, math.Floor(g.left(tat-t)))
 	f := Forecast{NextReplenishAt: now, FullAt: now}
 	if tat > t {
 		f.NextReplenishAt, f.FullAt = ceil(tat-g.tau+float64((k+1)*g.t)), ceil(tat)
 	}
-	if costs(cost) {
-		f.SpendableNow = units(k / cost)
+	if validCost(cost) {
+		f.SpendableNow = wholeUnits(k / cost)
 	}
 	return f
 }

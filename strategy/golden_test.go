@@ -13,10 +13,10 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-var update = flag.Bool("update", false, "write the answers in testdata anew, from the model in contract_test.go")
+var update = flag.Bool("update", false, "regenerate the results in testdata from the model in contract_test.go")
 
-// TestGolden holds the package and the model against the files in testdata, which
-// say how they are read.
+// TestGolden compares the package and the model with the files in testdata, which document their
+// own format.
 func TestGolden(t *testing.T) {
 	for _, name := range []Name{GCRA, TokenBucket, FixedWindow, SlidingWindow, SlidingWindowLog, Quota} {
 		t.Run(string(name), func(t *testing.T) { golden(t, filepath.Join("testdata", string(name)+".txt")) })
@@ -49,7 +49,7 @@ func golden(t *testing.T, path string) {
 				t.Fatalf("%s:%d: %v", path, i+1, err)
 			}
 			if got != want {
-				t.Errorf("%s:%d: the package answers\n\t%s\nthe contract\n\t%s", path, i+1, got, want)
+				t.Errorf("%s:%d: the package returns\n\t%s\nthe contract\n\t%s", path, i+1, got, want)
 			}
 			if recorded != want && !*update {
 				t.Errorf("%s:%d: the file has\n\t%s\nthe contract\n\t%s", path, i+1, recorded, want)
@@ -140,10 +140,10 @@ func parseParams(row string) (p Params, t0 int64, err error) {
 	return p, t0, nil
 }
 
-// row answers one row with the package and with the model, and returns the answer
-// that the file has.
+// row evaluates one row with the package and with the model, and also returns the result that the
+// file records.
 func (s *section) row(row string) (got, want, recorded string, err error) {
-	op, answer, _ := strings.Cut(row, "=")
+	op, result, _ := strings.Cut(row, "=")
 	f := strings.Fields(op)
 	if len(f) < 2 || f[0] != "peek" && len(f) < 3 {
 		return "", "", "", fmt.Errorf("row %q: want check, peek or forecast, an instant, and a cost", row)
@@ -170,7 +170,7 @@ func (s *section) row(row string) (got, want, recorded string, err error) {
 	default:
 		err = fmt.Errorf("unknown operation %q", f[0])
 	}
-	words := strings.Join(strings.Fields(answer), " ")
+	words := strings.Join(strings.Fields(result), " ")
 	if recorded = head + words; strings.Join(strings.Fields(want), " ") == words {
 		recorded = head + want
 	}

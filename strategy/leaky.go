@@ -6,25 +6,27 @@ import (
 	"math"
 )
 
-// A LeakyBucket shapes traffic instead of refusing it: every unit leaves
-// 1000/rate ms after the one before, and a request is told how long to wait for
-// its turn. Policies have it as the strategy Leaky.
+// A LeakyBucket shapes traffic instead of denying it: each unit leaves the queue 1000/rate ms after
+// the previous one, and a request learns how long it must wait. Policies use it through the
+// strategy Leaky.
 //
-// A clock that runs back finds the queue longer, so it admits less.
+// If the clock goes backwards, the queue appears longer, so fewer requests are admitted.
 type LeakyBucket struct {
 	t, maxQueue float64
 }
 
-// A Shape is the answer to one request to a LeakyBucket.
+// A LeakyResult is the outcome of one request to a LeakyBucket.
 type Shape struct {
-	Admitted   bool
-	Delay      int64 // ms to wait before going ahead, if admitted
-	RetryAfter int64 // ms after which the queue is short enough, if not
+	Admitted bool
+	// Delay is how many ms an admitted request must wait before it proceeds.
+	Delay int64
+	// RetryAfter is how many ms a denied request must wait until the queue is short enough.
+	RetryAfter int64
 }
 
-// NewLeakyBucket returns a bucket that lets ratePerSec units through in a
-// second, and admits a request if it has to wait for at most maxQueueMs.
-// ratePerSec is in (0, MaxNumber], maxQueueMs in [0, MaxNumber].
+// NewLeakyBucket returns a bucket that passes ratePerSec units per second, and admits a request if
+// it would wait at most maxQueueMs. ratePerSec must be in (0, MaxNumber] and maxQueueMs in [0,
+// MaxNumber].
 func NewLeakyBucket(ratePerSec, maxQueueMs float64) (*LeakyBucket, error) {
 	var errs []error
 	l := &LeakyBucket{t: 1000 / ratePerSec, maxQueue: maxQueueMs}
@@ -40,16 +42,15 @@ func NewLeakyBucket(ratePerSec, maxQueueMs float64) (*LeakyBucket, error) {
 	return l, nil
 }
 
-// Check puts a request of a cost into the queue, or says that the queue is too
-// long and changes nothing. A cost outside of (0, MaxCost] is not admitted,
-// with a RetryAfter of 0.
+// Check queues a request with the given cost. If the queue is too long, Check denies the request
+// and changes nothing. A cost outside (0, MaxCost] is denied with a RetryAfter of 0.
 func (l *LeakyBucket) Check(s *State, now int64, cost float64) Shape {
-	if !costs(cost) {
+	if !validCost(cost) {
 		return Shape{}
 	}
-	now = instant(now)
+	now = clampInstant(now)
 	t, empty := float64(now), float64(now)
-	if s.live(kindLeaky, now) {
+	if s.isLive(kindLeaky, now) {
 		empty = max(s.a, t)
 	}
 	delay := empty - t
@@ -57,9 +58,9 @@ func (l *LeakyBucket) Check(s *State, now int64, cost float64) Shape {
 		return Shape{RetryAfter: ceil(delay - l.maxQueue)}
 	}
 	next := empty + float64(l.t*cost)
-	if next == empty { // as gcra: nothing is free
+	if next == empty { // As in gcra, a cost must not be lost to rounding.
 		next = math.Nextafter(empty, math.Inf(1))
 	}
-	*s = State{kind: kindLeaky, a: next, exp: max(now+1, ceil(next))}
+	*s = State{kind: kindLeaky, a: next, expiresAt: max(now+1, ceil(next))}
 	return Shape{Admitted: true, Delay: ceil(delay)}
 }

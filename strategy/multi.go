@@ -9,24 +9,28 @@ import (
 type Need uint8
 
 const (
-	All Need = iota + 1 // every one; if one denies, none is charged
-	Any                 // at least one; only those that admit are charged
+	// All requires every dimension to admit the request. If one denies it, none is charged.
+	All Need = iota + 1
+	// Any requires at least one dimension to admit the request. Only the dimensions that admit it
+	// are charged.
+	Any
 )
 
 // A Dimension is one of several limits on the same request.
 type Dimension struct {
-	Name     string // part of the key of its state
+	// Name becomes part of the key under which the dimension's state is stored.
+	Name     string
 	Strategy Strategy
-	// Weight is what one unit of cost costs here, above 0 and at most MaxCost.
+	// Weight multiplies a request's cost in this dimension. It is in (0, MaxCost].
 	Weight float64
 }
 
 // MaxDimensions bounds the dimensions of a Multi.
 const MaxDimensions = 64
 
-// A Multi decides on several dimensions at once. It holds no state and may be
-// used by many goroutines. It is for programs that use this package. A cluster
-// decides a request with several parts by the same rules, see StackDecision.
+// A Multi checks a request against several dimensions at once. It holds no state and is safe for
+// concurrent use. It is meant for programs that use this package directly. A cluster decides
+// requests with several parts by the same rules; see StackDecision.
 type Multi struct {
 	need Need
 	dims []Dimension
@@ -50,7 +54,7 @@ func NewMulti(need Need, dims ...Dimension) (*Multi, error) {
 		if d.Strategy == nil {
 			errs = append(errs, fmt.Errorf("dimension %q: has no strategy", d.Name))
 		}
-		if !costs(d.Weight) {
+		if !validCost(d.Weight) {
 			errs = append(errs, fmt.Errorf("dimension %q: weight %v: must be above 0 and at most %d", d.Name, d.Weight, int64(MaxCost)))
 		}
 	}
@@ -69,26 +73,27 @@ func (m *Multi) Key(dim int, prefix, key string) string {
 	return prefix + ":" + name
 }
 
-// Check decides for all dimensions at one instant. states has one State for
-// each dimension, in the order of NewMulti; it panics if there are fewer. A
-// denial changes nothing.
+// Check decides a request for all dimensions at one instant. states must hold one State per
+// dimension, in the order given to NewMulti; Check panics if there are fewer. A denial changes
+// nothing.
 //
-// It returns the decision of one dimension. For a request that is admitted,
-// that is the admitting dimension with the least left (All) or the most left
-// (Any). For one that is denied, it is the denying dimension with the longest
-// wait (All) or the shortest (Any). Of equal ones it is the first.
+// Check returns the decision of the binding dimension. For an admitted request, that is the
+// admitting dimension with the fewest units left (All) or the most (Any). For a denied request, it
+// is the denying dimension with the longest wait (All) or the shortest (Any). Ties go to the first
+// dimension.
 func (m *Multi) Check(states []*State, now int64, cost float64) Decision {
 	var binding Decision
 	for i, d := range m.dims {
-		if answer := d.Strategy.Test(states[i], now, float64(d.Weight*cost)); i == 0 || m.need.binds(&answer, &binding) {
-			binding = answer
+		if result := d.Strategy.Test(states[i], now, float64(d.Weight*cost)); i == 0 || m.need.binds(&result, &binding) {
+			binding = result
 		}
 	}
 	if !binding.Allowed {
 		return binding
 	}
 	for i, d := range m.dims {
-		charged := d.Strategy.Check(states[i], now, float64(d.Weight*cost)) // those that deny charge nothing
+		// a dimension that denies is not charged
+		charged := d.Strategy.Check(states[i], now, float64(d.Weight*cost))
 		binding.Delay = max(binding.Delay, charged.Delay)
 	}
 	return binding

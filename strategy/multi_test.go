@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// TestMulti: a minute of 10, and an hour of 15 in which a unit costs double.
+// TestMulti uses a limit of 10 per minute, and a limit of 15 per hour in which each unit costs
+// double.
 func TestMulti(t *testing.T) {
 	const t0 = 1_700_002_800_000 // a boundary of an hour
 	dims := []Dimension{
@@ -23,19 +24,19 @@ func TestMulti(t *testing.T) {
 		steps []step
 	}{
 		{All, []step{
-			{0, 3, "allow, rem 7, reset 60000", [2]int64{7, 9}}, // the first one has least
-			{0, 2, "allow, rem 5, reset 60000", [2]int64{5, 5}}, // of equal ones the first
+			{0, 3, "allow, rem 7, reset 60000", [2]int64{7, 9}}, // the first has the fewest left
+			{0, 2, "allow, rem 5, reset 60000", [2]int64{5, 5}}, // a tie goes to the first
 			{0, 1, "allow, rem 3, reset 3600000", [2]int64{4, 3}},
 			{0, 2, "deny, rem 3, reset 3600000, retry 3600000", [2]int64{4, 3}},  // nothing is charged
 			{0, 11, "deny, rem 3, reset 3600000, retry 3600000", [2]int64{4, 3}}, // both deny: the longest wait
 			{60_000, 1, "allow, rem 1, reset 3600000", [2]int64{9, 1}},
 		}},
 		{Any, []step{
-			{0, 2, "allow, rem 11, reset 3600000", [2]int64{8, 11}},           // most is left
+			{0, 2, "allow, rem 11, reset 3600000", [2]int64{8, 11}},           // the one with the most left
 			{0, 4, "allow, rem 4, reset 60000", [2]int64{4, 3}},               // hour had 3 left
 			{0, 2, "allow, rem 2, reset 60000", [2]int64{2, 3}},               // hour denies and is not charged
 			{0, 3, "deny, rem 2, reset 60000, retry 60000", [2]int64{2, 3}},   // the shortest wait
-			{59_000, 1, "allow, rem 1, reset 60000", [2]int64{1, 1}},          // the first of equal ones
+			{59_000, 1, "allow, rem 1, reset 60000", [2]int64{1, 1}},          // a tie goes to the first
 			{3_600_000, 7, "allow, rem 3, reset 3660000", [2]int64{3, 1 + 0}}, // 14 of 15
 		}},
 	} {

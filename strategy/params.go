@@ -1,9 +1,10 @@
-// Package strategy holds the rate strategies of the ThrottleKit contract. Given
-// what a key used so far, the time and a cost, they decide whether a request is
-// admitted.
+// Package strategy implements the rate-limiting algorithms of the ThrottleKit contract. Given a
+// key's usage so far, the time and a cost, a strategy decides whether a request is admitted.
 //
-// The package is pure: no clock, no goroutine, no I/O. The arithmetic is that of
-// IEEE doubles in the order of the contract, so replicas agree bit for bit.
+// The package is pure: it reads no clock, starts no goroutine and does no I/O. Its arithmetic uses
+// IEEE doubles in the order that the contract specifies, so replicas agree bit for bit.
+//
+// This package is not a stable API.
 package strategy
 
 import (
@@ -14,7 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Name names a strategy as policy files do.
+// Name is the name of a strategy in policy files.
 type Name string
 
 const (
@@ -29,16 +30,16 @@ const (
 
 // Limits on parameters.
 const (
-	// MaxNumber bounds limits, bursts, capacities, periods and what is derived
-	// from them: 2^53-1. Above it doubles do not hold every integer.
+	// MaxNumber bounds limits, bursts, capacities, periods and the values derived from them. It is
+	// 2^53-1, above which a float64 cannot represent every integer.
 	MaxNumber = 1<<53 - 1
-	// MinSpan is the length in ms of the shortest window or bucket. Up to
-	// clock.MaxInstant doubles can tell two instants apart that differ by as much.
+	// MinSpan is the minimum length of a window or bucket, in ms. Up to clock.MaxInstant, a float64
+	// can distinguish two instants that are this far apart.
 	MinSpan = 1.0 / 32
 	// MaxBuckets bounds Buckets.
 	MaxBuckets = 100_000
-	// MaxStamps bounds how many instants the log of one key may hold, at 16 bytes
-	// each: one for each unit of the limit, or for each ms of the period.
+	// MaxLogEntries bounds the number of entries in one key's SlidingWindowLog, at 16 bytes each. A
+	// log has at most one entry per unit of the limit, and at most one per ms of the period.
 	MaxStamps = 1 << 20
 )
 
@@ -46,32 +47,33 @@ const (
 // mean the same strategy. Fields that the strategy does not use are zero.
 type Params struct {
 	Name Name
-	// Limit per Period, above 0, of all but TokenBucket and Leaky.
+	// Limit is the number of units allowed per period. It must be positive. TokenBucket and Leaky
+	// do not use it.
 	Limit float64
-	// Period is the length of a window in ms, above 0: of GCRA, of the windows,
-	// and of a rolling Quota. That of other quotas is in Cadence. Of Leaky it is
-	// maxQueueMs, the longest wait, in [0, MaxQueue].
+	// Period is the positive window length in ms for GCRA, the three window strategies and a
+	// rolling Quota. Other quotas use Cadence instead. For Leaky, Period is maxQueueMs, the longest
+	// allowed wait, in [0, MaxQueue].
 	Period float64
-	// Burst of GCRA is how many units may pass at once, at least 1.
+	// Burst is how many units GCRA admits at once. It is at least 1.
 	Burst float64
-	// Capacity and RefillPerSec of TokenBucket, in tokens, above 0. RefillPerSec of Leaky
-	// is ratePerSec, in [MinLeakRate, MaxLeakRate].
+	// Capacity and RefillPerSec are the size and the refill rate of a TokenBucket, in tokens. Both
+	// must be positive. For Leaky, RefillPerSec is ratePerSec, in [MinLeakRate, MaxLeakRate].
 	Capacity, RefillPerSec float64
-	// Buckets of SlidingWindow and a rolling Quota, in [1, 100000].
+	// Buckets is the number of buckets of a SlidingWindow or a rolling Quota, in [1, MaxBuckets].
 	Buckets int
-	// Cadence of a Quota that is not rolling.
+	// Cadence defines the windows of a Quota that is not rolling.
 	Cadence escrow.Cadence
 	// Rolling makes a Quota count as a SlidingWindow does.
 	Rolling bool
 }
 
-// Validate reports every parameter that is out of range, by its name in a
-// policy file, with its value and what is allowed.
+// Validate returns an error that lists every parameter that is out of range, with its name in a
+// policy file, its value and the allowed range.
 func (p Params) Validate() error {
 	if p.Name == Leaky {
 		return p.validateLeaky()
 	}
-	used, errs := p.uses()
+	used, errs := p.usedParams()
 	if used == nil {
 		return fmt.Errorf("strategy %q: must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota or leakyBucket", string(p.Name))
 	}
@@ -102,12 +104,12 @@ func (p Params) Validate() error {
 		errs = append(errs, fmt.Errorf("buckets %d: must be in [1, %d]", p.Buckets, MaxBuckets))
 	}
 	if len(errs) == 0 {
-		errs = append(errs, p.derived())
+		errs = append(errs, p.checkDerived())
 	}
 	return errors.Join(errs...)
 }
 
-// label names the strategy in an error.
+// label returns the strategy's name for use in error messages.
 func (p Params) label() string {
 	if p.Name == Quota && p.Rolling {
 		return "a rolling quota"
@@ -115,9 +117,9 @@ func (p Params) label() string {
 	return string(p.Name)
 }
 
-// uses returns the numbers that the strategy needs, nil if there is no such
-// strategy, and what is wrong with the parameters that are no numbers.
-func (p Params) uses() (used map[string]bool, errs []error) {
+// usedParams returns the set of numeric parameters that the strategy uses, or nil if the strategy
+// is unknown. It also returns the errors in the non-numeric parameters.
+func (p Params) usedParams() (used map[string]bool, errs []error) {
 	if p.Rolling && p.Name != Quota {
 		errs = append(errs, fmt.Errorf("resetCadence rolling: only a quota has one, not %s", p.Name))
 	}
@@ -142,7 +144,7 @@ func (p Params) uses() (used map[string]bool, errs []error) {
 	return used, errs
 }
 
-// checkCadence is escrow.Cadence.Validate in the words of a policy file.
+// checkCadence is like escrow.Cadence.Validate, but its errors use the key names of a policy file.
 func checkCadence(c escrow.Cadence) (errs []error) {
 	within := func(name string, v, lowest, highest int64) {
 		if v < lowest || v > highest {
@@ -165,9 +167,9 @@ func checkCadence(c escrow.Cadence) (errs []error) {
 	return errs
 }
 
-// derived reports parameters that are in range one by one, but from which a
-// strategy would compute a number that is not.
-func (p Params) derived() error {
+// checkDerived returns an error if the parameters are individually in range, but a value that the
+// strategy derives from them is not.
+func (p Params) checkDerived() error {
 	switch {
 	case p.Name == GCRA:
 		if t := p.Period / p.Limit; t == 0 || t > MaxNumber {
@@ -184,7 +186,7 @@ func (p Params) derived() error {
 			return fmt.Errorf("buckets %d: period/buckets is %v ms, must be at least %v", p.Buckets, w, MinSpan)
 		}
 	case p.Name == SlidingWindowLog && min(p.Limit, p.Period) > MaxStamps:
-		return fmt.Errorf("limit %v: the smaller one of limit and period in ms is what a log may hold, must be at most %d", p.Limit, MaxStamps)
+		return fmt.Errorf("limit %v: the number of log entries, the smaller of limit and period in ms, must be at most %d", p.Limit, MaxStamps)
 	}
 	return nil
 }

@@ -17,7 +17,7 @@ func TestValidate(t *testing.T) {
 	day := quotaOf(10, escrow.Cadence{Kind: escrow.CalendarDay})
 	for _, tt := range []struct {
 		params Params
-		want   string // "" is none
+		want   string // "" if valid
 	}{
 		{g, ""}, {b, ""}, {f, ""}, {s, ""}, {l, ""}, {day, ""}, {rollingOf(10, 1000, 10), ""},
 		{gcraOf(MaxNumber, 1e-3, 1), ""},
@@ -49,7 +49,7 @@ func TestValidate(t *testing.T) {
 		{bucketOf(MaxNumber, 999), "refillPerSec 999: a capacity of 9.007199254740991e+15 fills in"},
 		{bucketOf(1, 5e-324), "refillPerSec 5e-324: a capacity of 1 fills in +Inf ms"},
 		{slidingOf(1, 1, 100), "buckets 100: period/buckets is 0.01 ms, must be at least 0.03125"},
-		{logOf(MaxStamps+1, MaxStamps+1), "limit 1.048577e+06: the smaller one of limit and period in ms is what a log may hold, must be at most 1048576"},
+		{logOf(MaxStamps+1, MaxStamps+1), "limit 1.048577e+06: the number of log entries, the smaller of limit and period in ms, must be at most 1048576"},
 
 		{with(f, func(p *Params) { p.Burst = 3 }), "burst 3: fixedWindow has none"},
 		{with(b, func(p *Params) { p.Limit = 3 }), "limit 3: tokenBucket has none"},
@@ -77,7 +77,7 @@ func TestValidate(t *testing.T) {
 	}
 }
 
-// TestValidateAll: all that is wrong is reported at once.
+// Validate reports all errors at once.
 func TestValidateAll(t *testing.T) {
 	err := Params{Name: SlidingWindow, Limit: -1, Burst: 2, Rolling: true}.Validate()
 	if got, want := strings.Count(err.Error(), "\n"), 4; got != want {
@@ -106,9 +106,8 @@ func TestDescription(t *testing.T) {
 	}
 }
 
-// TestWhole: doubles that do not fit become the nearest integer that does, on every
-// machine.
-func TestWhole(t *testing.T) {
+// Doubles outside the range of int64 are clamped, on every machine.
+func TestToInt64(t *testing.T) {
 	for _, tt := range []struct {
 		x    float64
 		want int64
@@ -117,7 +116,7 @@ func TestWhole(t *testing.T) {
 		{1 << 63, math.MaxInt64}, {-1 << 63, math.MinInt64}, {-math.MaxFloat64, math.MinInt64}, {math.NaN(), 0},
 		{math.Nextafter(1<<63, 0), 1<<63 - 1024},
 	} {
-		if got := whole(tt.x); got != tt.want {
+		if got := toInt64(tt.x); got != tt.want {
 			t.Errorf("whole(%v) = %d, want %d", tt.x, got, tt.want)
 		}
 	}

@@ -11,9 +11,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-// drawParams draws parameters of any strategy; whole ones have whole numbers only,
-// and with GCRA a whole period/limit, so that all arithmetic but that of
-// TokenBucket and buckets is exact.
+// drawParams draws parameters for any strategy. If whole is true, all numbers are integers, as is
+// period/limit for GCRA, so that all arithmetic is exact except for TokenBucket and bucketed
+// windows.
 func drawParams(t *rapid.T, whole bool) Params {
 	name := rapid.SampledFrom([]Name{GCRA, TokenBucket, FixedWindow, SlidingWindow, SlidingWindowLog, Quota}).Draw(t, "name")
 	number := func(label string, highest int) float64 {
@@ -68,7 +68,7 @@ func drawQuota(t *rapid.T, p *Params, number func(string, int) float64) {
 // A traffic draws instants and costs that keep a key near its limit.
 type traffic struct {
 	now   int64
-	reach int64 // the usual distance of two instants is up to this
+	reach int64 // the usual maximum time between two requests
 	whole bool
 }
 
@@ -81,7 +81,7 @@ func drawTraffic(t *rapid.T, p Params, whole bool) *traffic {
 	return &traffic{now: start, reach: reach, whole: whole}
 }
 
-// maxInstant is where instants end.
+// maxInstant is the latest valid instant.
 const maxInstant = int64(clock.MaxInstant)
 
 func (f *traffic) step(t *rapid.T) (now int64, cost float64) {
@@ -98,8 +98,8 @@ func (f *traffic) cost(t *rapid.T) float64 {
 	return c
 }
 
-// TestModel: every answer is that of the contract, in every field, while time does
-// not run back; also of a state that was written and read in between.
+// While time does not go backwards, every field of every decision matches the contract's model,
+// even if the state is encoded and decoded in between.
 func TestModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		p := drawParams(t, false)
@@ -142,17 +142,17 @@ func TestModel(t *testing.T) {
 	})
 }
 
-// checkLeft: an admission at now leaves a state that has not expired, with a past
-// that is no longer than it must be.
+// checkLeft checks that an admission at now leaves an unexpired state whose history is no longer
+// than necessary.
 func checkLeft(t *rapid.T, p Params, s *State, now int64) {
 	t.Helper()
 	if s.Expires() <= now {
 		t.Fatalf("an admission at %d leaves a state that expires at %d", now, s.Expires())
 	}
-	if s.past == nil {
+	if s.history == nil {
 		return
 	}
-	all := s.past.items()
+	all := s.history.items()
 	switch oldest := all[0].at; {
 	case p.Buckets > 0 && len(all) > p.Buckets+1:
 		t.Fatalf("%d buckets of %d are kept", len(all), p.Buckets)
@@ -161,9 +161,9 @@ func checkLeft(t *rapid.T, p Params, s *State, now int64) {
 	}
 }
 
-// TestAnyTime: whatever the clock does, nothing is negative, a denial changes no
-// bit, no more is admitted than at the last admission, states survive Append and
-// Decode, and one that has expired answers like a cold one.
+// Whatever the clock does, no result is negative, a denial leaves the state unchanged, no more is
+// admitted than at the time of the last admission, states survive Append and Decode, and an expired
+// state behaves like a cold one.
 func TestAnyTime(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		p := drawParams(t, false)
@@ -198,7 +198,7 @@ func TestAnyTime(t *testing.T) {
 	})
 }
 
-// checkAnswers: Check, Peek and Forecast give numbers that make sense together.
+// checkAnswers checks that the results of Check, Peek and Forecast are consistent with each other.
 func checkAnswers(t *rapid.T, st Strategy, s *State, now int64, cost float64) {
 	t.Helper()
 	d, p, f := st.Test(s, now, cost), st.Peek(s, now), st.Forecast(s, now, cost)
@@ -225,7 +225,7 @@ func checkCodec(t *rapid.T, s *State) {
 	if !bytes.Equal(again.Append(nil), b) || again.Expires() != s.Expires() {
 		t.Fatalf("%+v was written as %x and read as %+v", s, b, again)
 	}
-	*s = again // what is read goes on
+	*s = again // continue with the decoded state
 }
 
 func checkSame(t *rapid.T, st Strategy, a, b *State, now int64, cost float64) {
@@ -242,8 +242,8 @@ func checkSame(t *rapid.T, st Strategy, a, b *State, now int64, cost float64) {
 	}
 }
 
-// TestForecastHolds: what is spendable passes back to back, and not one more. Where
-// doubles round, one request more or less is what may be off.
+// Exactly SpendableNow requests are admitted back to back. Floating-point rounding may change the
+// number by one.
 func TestForecastHolds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		p := drawParams(t, true)
@@ -271,8 +271,8 @@ func TestForecastHolds(t *testing.T) {
 	})
 }
 
-// TestAdmittedIsBounded: the units admitted in any stretch of time are bounded as
-// each strategy promises. Whole numbers, so the bounds are exact.
+// The units admitted in any interval stay within the bound that each strategy promises. The
+// parameters are integers, so the bounds are exact.
 func TestAdmittedIsBounded(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		p := drawParams(t, true)
@@ -292,7 +292,7 @@ func TestAdmittedIsBounded(t *testing.T) {
 				all = append(all, admission{now, cost})
 			}
 			sum := 0.0
-			for i := len(all) - 1; i >= 0; i-- { // every stretch that ends now
+			for i := len(all) - 1; i >= 0; i-- { // every interval that ends now
 				sum += all[i].units
 				if most, ok := bound(p, all[i].at, now); ok && sum > most {
 					t.Fatalf("%v units were admitted in [%d, %d], at most %v may be", sum, all[i].at, now, most)
@@ -302,8 +302,8 @@ func TestAdmittedIsBounded(t *testing.T) {
 	})
 }
 
-// bound is how much may be admitted from one instant to another, both included;
-// not ok if there is no bound but the limit of every window.
+// bound returns how many units may be admitted in [from, to]. ok is false if the only bound is the
+// limit of each window.
 func bound(p Params, from, to int64) (units float64, ok bool) {
 	length := float64(to - from)
 	window := func(t int64) float64 { return math.Floor(float64(t) / p.Period) }
@@ -323,9 +323,8 @@ func bound(p Params, from, to int64) (units float64, ok bool) {
 	return p.Limit, p.Cadence.At(escrow.Millis(from)) == p.Cadence.At(escrow.Millis(to))
 }
 
-// TestOtherParameters: a state that other parameters of the same kind left is
-// carried over and forgets no unit: what was just used cannot be used again. Buckets
-// of equal length stay what they are.
+// A state written with different parameters of the same kind is carried over without losing usage:
+// units that were just used cannot be used again. Buckets of the same length are kept as they are.
 func TestOtherParameters(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		old := Params{Name: SlidingWindow, Limit: 10, Period: float64(rapid.IntRange(100, 1000).Draw(t, "period")), Buckets: rapid.IntRange(1, 12).Draw(t, "buckets")}
@@ -362,7 +361,8 @@ func TestOtherParameters(t *testing.T) {
 	})
 }
 
-// TestOtherBuckets: units of other buckets leave with the one they were put into.
+// After a change of the bucket length, the merged units leave the window together with the bucket
+// that they were merged into.
 func TestOtherBuckets(t *testing.T) {
 	const t0 = 1_700_000_000_000
 	before, after, s := must(t, slidingOf(10, 100, 10)), must(t, slidingOf(10, 100, 1)), State{}
@@ -375,7 +375,7 @@ func TestOtherBuckets(t *testing.T) {
 	}
 }
 
-// TestOtherKind: a state of another kind is a cold key.
+// A state of a different kind is treated as cold.
 func TestOtherKind(t *testing.T) {
 	const now = 1_700_000_000_000
 	all := []Params{gcraOf(5, 1000, 5), bucketOf(5, 1), fixedOf(5, 1000), slidingOf(5, 1000, 10), logOf(5, 1000)}
@@ -393,9 +393,8 @@ func TestOtherKind(t *testing.T) {
 	}
 }
 
-// TestNoCost: what is no cost is denied and changes nothing, and what is not spent
-// on is not spendable.
-func TestNoCost(t *testing.T) {
+// An invalid cost is denied and changes nothing, and Forecast reports nothing spendable for it.
+func TestInvalidCost(t *testing.T) {
 	for _, p := range []Params{gcraOf(5, 1000, 5), bucketOf(5, 1), fixedOf(5, 1000), slidingOf(5, 1000, 10), logOf(5, 1000)} {
 		st := must(t, p)
 		for _, cost := range []float64{0, -1, math.Copysign(0, -1), math.NaN(), math.Inf(1), math.Inf(-1), MaxCost + 1, math.MaxFloat64} {
@@ -419,7 +418,7 @@ func TestNoCost(t *testing.T) {
 	}
 }
 
-// TestInstants: instants outside of [0, MaxInstant] are the nearest one inside.
+// Instants outside [0, MaxInstant] are clamped.
 func TestInstants(t *testing.T) {
 	for _, p := range []Params{gcraOf(5, 1000, 5), bucketOf(5, 1), fixedOf(5, 1000), slidingOf(5, 1000, 10), logOf(5, 1000), quotaOf(5, escrow.Cadence{Kind: escrow.CalendarMonth})} {
 		st := must(t, p)
@@ -439,8 +438,7 @@ func TestInstants(t *testing.T) {
 	}
 }
 
-// TestNothingIsFree: a cost that the doubles of gcra's instants would swallow is
-// charged all the same.
+// A cost that is too small to change gcra's float64 arrival time is still charged.
 func TestNothingIsFree(t *testing.T) {
 	const now = 1_700_000_000_000
 	g, s, passed := must(t, gcraOf(1e6, 1000, 1)), State{}, 0

@@ -41,8 +41,7 @@ func quotaOf(limit float64, c escrow.Cadence) Params {
 	return Params{Name: Quota, Limit: limit, Cadence: c}
 }
 
-// TestPublished holds the tables that the ThrottleKit contract publishes, as they
-// stand there.
+// TestPublished checks the tables that the ThrottleKit contract publishes, verbatim.
 func TestPublished(t *testing.T) {
 	for _, tt := range []struct {
 		params Params
@@ -164,8 +163,8 @@ func TestPublishedWindows(t *testing.T) {
 	}
 }
 
-// TestClockBack: where the reference admits again what was used, here the newest
-// window stays. The clock of a cluster never does that.
+// When the clock goes backwards, the reference implementation admits used units again, whereas this
+// package keeps the latest window. The cluster clock never goes backwards.
 func TestClockBack(t *testing.T) {
 	const t0 = 1700000040000 // a boundary of every window below
 	for _, tt := range []struct {
@@ -195,8 +194,7 @@ func TestClockBack(t *testing.T) {
 	}
 }
 
-// TestBucketRefillsOnce: an admission after the clock ran back must not make the
-// interval count again.
+// An admission after the clock went backwards must not cause the interval to be refilled twice.
 func TestBucketRefillsOnce(t *testing.T) {
 	b, s := must(t, bucketOf(4, 1)), State{}
 	b.Check(&s, 10_000, 2)

@@ -2,17 +2,16 @@ package strategy
 
 import "math"
 
-// ring approximates a sliding window. It counts in S buckets of w = period/S
-// ms. Of the oldest bucket, which is leaving the window, it counts the part
-// that is still inside. Only buckets that are not empty are kept; the others
-// would add nothing to the sum. While all costs are whole numbers it also keeps
-// their sum, which is the same in every order. With fractions each call adds up
-// all buckets.
+// ring approximates a sliding window with S buckets of w = period/S ms each. The oldest bucket,
+// which is leaving the window, counts in proportion to the part of it that is still inside. Only
+// non-empty buckets are stored. As long as all costs are integers, their sum does not depend on the
+// order of addition, so ring keeps a running sum. With fractional costs every call adds up all
+// buckets.
 //
-// A clock that runs back finds the window where the last admission left it, at
-// that instant. (The reference looks at the earlier window and misses what came
-// after.) A state that was left with other buckets is read as one bucket, the
-// newest one.
+// If the clock goes backwards, the window stays at the instant of the latest admission.
+// (ThrottleKit's reference implementation evaluates the earlier window and misses later
+// admissions.) A state that was written with a different bucket length is treated as if all of its
+// units were in its newest bucket.
 type ring struct {
 	name             Name
 	limit, period, w float64
@@ -29,18 +28,21 @@ func (r *ring) Name() Name      { return r.name }
 func (r *ring) Limit() float64  { return r.limit }
 func (r *ring) Window() float64 { return r.period }
 
-// A gauge is what a ring shows at one instant.
-type gauge struct {
-	at        float64 // now, or the last admission if the clock ran back
-	c         float64 // tick of the newest bucket
-	full, old float64 // units in the buckets c-S+1 to c, and in c-S
-	weight    float64 // part of the old bucket that is still in the window
-	est       float64
+// A ringView is the usage of a ring at one instant.
+type ringView struct {
+	at float64 // now, or the last admission if the clock ran back
+	c  float64 // tick of the newest bucket
+	// full is the number of units in buckets c-S+1 to c, and old is the number in bucket c-S.
+	full, old float64
+	// weight is the fraction of bucket c-S that is still in the window.
+	weight float64
+	// est is the estimated usage of the window: full + old·weight.
+	est float64
 }
 
-func (r *ring) read(s *State, now int64) gauge {
-	v := gauge{at: float64(now)}
-	live := s.live(kindRing, now)
+func (r *ring) read(s *State, now int64) ringView {
+	v := ringView{at: float64(now)}
+	live := s.isLive(kindRing, now)
 	if live {
 		v.at = max(v.at, s.a)
 	}
@@ -50,9 +52,9 @@ func (r *ring) read(s *State, now int64) gauge {
 	oldest := v.c - r.s
 	switch {
 	case live && s.b == r.w:
-		v.full, v.old = split(s.past, oldest)
+		v.full, v.old = split(s.history, oldest)
 	case live:
-		if tick, n := math.Floor(s.a/r.w), total(s.past); tick > oldest {
+		if tick, n := math.Floor(s.a/r.w), total(s.history); tick > oldest {
 			v.full = n
 		} else if tick == oldest {
 			v.old = n
@@ -62,36 +64,34 @@ func (r *ring) read(s *State, now int64) gauge {
 	return v
 }
 
-// split returns the units in the oldest bucket (old) and in all later ones
-// (full). Those are added in the order of their ticks, unless every order gives
-// the same sum.
-func split(p *past, oldest float64) (full, old float64) {
-	all, gone, out := p.items(), 0, 0.0
-	for gone < len(all) && float64(all[gone].at) <= oldest {
-		n := math.Float64frombits(all[gone].n)
-		if float64(all[gone].at) == oldest {
+// split returns the units in the bucket with the tick oldest (old), and in all later buckets
+// (full). It adds the later buckets in tick order, unless the running sum is exact.
+func split(p *history, oldest float64) (full, old float64) {
+	all, expired, out := p.items(), 0, 0.0
+	for expired < len(all) && float64(all[expired].at) <= oldest {
+		n := math.Float64frombits(all[expired].n)
+		if float64(all[expired].at) == oldest {
 			old = n
 		}
-		gone++
+		expired++
 		out += n
 	}
-	if !p.tally.broken {
+	if !p.tally.inexact {
 		return p.tally.sum - out, old
 	}
-	for _, e := range all[gone:] {
+	for _, e := range all[expired:] {
 		full += math.Float64frombits(e.n)
 	}
 	return full, old
 }
 
-// maxUnits bounds what a bucket counts. With one set of parameters that is
-// below MaxNumber. But when the parameters change, all buckets become one,
-// which may hold the units of two limits; and so on with each change within a
-// window.
+// maxUnits bounds the count of one bucket. With fixed parameters a count stays below MaxNumber. But
+// a change of parameters merges all buckets into one, which may then hold twice the limit, and each
+// further change within the window can add more.
 const maxUnits = 1 << 55
 
 // total sums all buckets.
-func total(p *past) float64 {
+func total(p *history) float64 {
 	full, _ := split(p, -1)
 	return min(full, maxUnits)
 }
@@ -105,25 +105,25 @@ func (r *ring) Test(s *State, now int64, cost float64) Decision {
 }
 
 func (r *ring) decide(s *State, now int64, cost float64, take bool) Decision {
-	if !costs(cost) {
-		return Decision{Limit: whole(r.limit)}
+	if !validCost(cost) {
+		return Decision{Limit: toInt64(r.limit)}
 	}
-	now = instant(now)
+	now = clampInstant(now)
 	v := r.read(s, now)
-	d := r.answer(&v, now, cost)
+	d := r.evaluate(&v, now, cost)
 	if d.Allowed {
-		d.Remaining = units(r.limit - (v.est + cost))
+		d.Remaining = wholeUnits(r.limit - (v.est + cost))
 		if take {
-			r.take(s, &v, s.live(kindRing, now), cost)
+			r.take(s, &v, s.isLive(kindRing, now), cost)
 		}
 	}
 	return d
 }
 
-// answer says whether a cost would pass; Remaining is what is left before it.
-func (r *ring) answer(v *gauge, now int64, cost float64) Decision {
+// evaluate decides whether cost would be admitted. Remaining in the result does not deduct cost.
+func (r *ring) evaluate(v *ringView, now int64, cost float64) Decision {
 	p, end := v.est+cost, float64((v.c+1)*r.w)
-	d := Decision{Allowed: p <= r.limit, Limit: whole(r.limit), Remaining: units(r.limit - v.est), ResetAt: ceil(end + r.period)}
+	d := Decision{Allowed: p <= r.limit, Limit: toInt64(r.limit), Remaining: wholeUnits(r.limit - v.est), ResetAt: ceil(end + r.period)}
 	if d.Allowed {
 		return d
 	}
@@ -135,31 +135,32 @@ func (r *ring) answer(v *gauge, now int64, cost float64) Decision {
 	return d
 }
 
-// take counts a cost in the newest bucket and forgets those that have left.
-func (r *ring) take(s *State, v *gauge, live bool, cost float64) {
-	p := s.history(live)
+// take adds cost to the newest bucket, and drops the buckets that have left the window.
+func (r *ring) take(s *State, v *ringView, live bool, cost float64) {
+	p := s.historyForUpdate(live)
 	if live && s.b != r.w {
 		tick, n := math.Floor(s.a/r.w), total(p)
 		p.clear()
 		p.put(tick, n)
 	}
-	gone := 0
+	expired := 0
 	for _, e := range p.items() {
 		if float64(e.at) >= v.c-r.s {
 			break
 		}
 		p.tally.add(-math.Float64frombits(e.n))
-		gone++
+		expired++
 	}
-	if p.forget(gone); len(p.items()) == 0 {
+	if p.dropFront(expired); len(p.items()) == 0 {
 		p.tally = tally{}
 	}
 	p.put(v.c, cost)
-	*s = State{kind: kindRing, a: v.at, b: r.w, past: p, exp: int64(v.at) + r.ttl}
+	*s = State{kind: kindRing, a: v.at, b: r.w, history: p, expiresAt: int64(v.at) + r.ttl}
 }
 
-// put counts units in the bucket of a tick, which is the newest one.
-func (p *past) put(tick, n float64) {
+// put adds n units to the bucket with the given tick, which must not be older than any stored
+// bucket.
+func (p *history) put(tick, n float64) {
 	p.tally.add(n)
 	if all := p.items(); len(all) > 0 && float64(all[len(all)-1].at) == tick {
 		last := &all[len(all)-1]
@@ -170,17 +171,17 @@ func (p *past) put(tick, n float64) {
 }
 
 func (r *ring) Peek(s *State, now int64) Decision {
-	now = instant(now)
+	now = clampInstant(now)
 	v := r.read(s, now)
-	return r.answer(&v, now, 1)
+	return r.evaluate(&v, now, 1)
 }
 
 func (r *ring) Forecast(s *State, now int64, cost float64) Forecast {
-	v := r.read(s, instant(now))
+	v := r.read(s, clampInstant(now))
 	end := float64((v.c + 1) * r.w)
 	f := Forecast{NextReplenishAt: ceil(end), FullAt: ceil(end + r.period)}
-	if costs(cost) {
-		f.SpendableNow = units(max(0, math.Floor(r.limit-v.est)) / cost)
+	if validCost(cost) {
+		f.SpendableNow = wholeUnits(max(0, math.Floor(r.limit-v.est)) / cost)
 	}
 	return f
 }

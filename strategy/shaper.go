@@ -10,7 +10,9 @@ import (
 const (
 	MaxQueue    = 3_600_000 // ms
 	MinLeakRate = 1e-6      // units per second
-	MaxLeakRate = 1e6       // doubles cannot space more units evenly at the instants of this century
+	// MaxLeakRate is the highest rate, in units per second, that float64 instants of this century
+	// can space evenly.
+	MaxLeakRate = 1e6
 )
 
 func (p Params) validateLeaky() error {
@@ -27,8 +29,9 @@ func (p Params) validateLeaky() error {
 	return errors.Join(errs...)
 }
 
-// A shaper is a LeakyBucket as a Strategy. Its limit is how many units an empty queue takes at one instant.
-// Unlike the bucket it refuses a cost above that, so one request cannot close a key for years.
+// A shaper adapts a LeakyBucket to the Strategy interface. Its limit is the number of units that an
+// empty queue accepts at one instant. Unlike a LeakyBucket it denies a cost above that limit, so
+// that a single request cannot block a key for years.
 type shaper struct{ bucket LeakyBucket }
 
 func newShaper(p Params) *shaper {
@@ -36,25 +39,26 @@ func newShaper(p Params) *shaper {
 }
 
 func (l *shaper) Name() Name      { return Leaky }
-func (l *shaper) Limit() float64  { return l.room(0, 1) }
+func (l *shaper) Limit() float64  { return l.fits(0, 1) }
 func (l *shaper) Window() float64 { return float64(l.Limit() * l.bucket.t) }
 
-// room returns how many requests of a cost fit behind a queue of so many ms.
-func (l *shaper) room(queue, cost float64) float64 {
+// fits returns how many requests of the given cost would be admitted when the queue takes queue ms
+// to drain.
+func (l *shaper) fits(queue, cost float64) float64 {
 	return max(0, math.Floor((l.bucket.maxQueue-queue)/float64(l.bucket.t*cost))+1)
 }
 
-// queue returns the ms until the queue is empty.
-func (l *shaper) queue(s *State, now int64) float64 {
-	if !s.live(kindLeaky, now) {
+// queueDelay returns the number of ms until the queue is empty.
+func (l *shaper) queueDelay(s *State, now int64) float64 {
+	if !s.isLive(kindLeaky, now) {
 		return 0
 	}
 	return max(0, s.a-float64(now))
 }
 
 func (l *shaper) Check(s *State, now int64, cost float64) Decision {
-	if !costs(cost) {
-		return Decision{Limit: whole(l.Limit())}
+	if !validCost(cost) {
+		return Decision{Limit: toInt64(l.Limit())}
 	}
 	shape := Shape{RetryAfter: ceil(l.Window())}
 	if cost <= l.Limit() {
@@ -66,33 +70,35 @@ func (l *shaper) Check(s *State, now int64, cost float64) Decision {
 }
 
 func (l *shaper) Test(s *State, now int64, cost float64) Decision {
-	scratch := *s // Check replaces it, and changes nothing to which it points
+	// A shallow copy is enough: Check overwrites the State but modifies nothing that it points to.
+	scratch := *s
 	return l.Check(&scratch, now, cost)
 }
 
 func (l *shaper) Peek(s *State, now int64) Decision {
-	now = instant(now)
-	q := l.queue(s, now)
+	now = clampInstant(now)
+	q := l.queueDelay(s, now)
 	return Decision{
-		Allowed: q <= l.bucket.maxQueue, Limit: whole(l.Limit()), Remaining: whole(l.room(q, 1)),
+		Allowed: q <= l.bucket.maxQueue, Limit: toInt64(l.Limit()), Remaining: toInt64(l.fits(q, 1)),
 		ResetAt: now + ceil(q), RetryAfter: max(0, ceil(q-l.bucket.maxQueue)),
 	}
 }
 
 func (l *shaper) Forecast(s *State, now int64, cost float64) Forecast {
-	now = instant(now)
-	q := l.queue(s, now)
-	next := q - l.bucket.maxQueue + float64(l.room(q, 1)*l.bucket.t)
+	now = clampInstant(now)
+	q := l.queueDelay(s, now)
+	next := q - l.bucket.maxQueue + float64(l.fits(q, 1)*l.bucket.t)
 	f := Forecast{NextReplenishAt: now + ceil(min(q, next)), FullAt: now + ceil(q)}
-	if costs(cost) && cost <= l.Limit() {
-		f.SpendableNow = whole(l.room(q, cost))
+	if validCost(cost) && cost <= l.Limit() {
+		f.SpendableNow = toInt64(l.fits(q, cost))
 	}
 	return f
 }
 
-// UsedUp returns the state of a key that has used as much as it can at an instant.
+// ExhaustedState returns the state of a key that has used as much as the strategy allows at now.
 func UsedUp(by Strategy, now int64) (s State) {
-	if l, ok := by.(*shaper); ok { // the largest request may be the last in a full queue
+	if l, ok := by.(*shaper); ok {
+		// In the worst case, a request of the maximum cost is at the end of a full queue.
 		now += ceil(l.bucket.maxQueue)
 	}
 	by.Check(&s, now, by.Limit())

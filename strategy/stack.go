@@ -1,15 +1,18 @@
 package strategy
 
-// A StackDecision is the answer to one request under several limits, its parts.
+// A StackDecision is the outcome of one request that is subject to several limits, called its
+// parts.
 type StackDecision struct {
-	// Parts has a decision for each. Allowed says whether that part had enough. Remaining is what it has left
-	// afterwards, so of a part that was not charged it is what was left before.
+	// Parts holds one decision per part. Allowed says whether that part alone would admit the
+	// request. Remaining is what the part has left after the request, so it is unchanged for a part
+	// that was not charged.
 	Parts []Decision
-	// Binding is the index of the part that decided, as Multi.Check chooses it.
+	// Binding is the index of the part that determines the overall decision, chosen as in
+	// Multi.Check.
 	Binding int
 }
 
-// Judge returns the decision on one or more parts.
+// Combine builds a StackDecision from the decisions of one or more parts.
 func Judge(need Need, parts []Decision) StackDecision {
 	v := StackDecision{Parts: parts}
 	for i := range parts {
@@ -20,7 +23,8 @@ func Judge(need Need, parts []Decision) StackDecision {
 	return v
 }
 
-// Decision returns the decision on the whole request: that of the binding part, with the longest Delay of all.
+// Decision returns the decision for the whole request: that of the binding part, with the longest
+// Delay of any part.
 func (v StackDecision) Decision() Decision {
 	d := v.Parts[v.Binding]
 	for i := range v.Parts {
@@ -29,7 +33,8 @@ func (v StackDecision) Decision() Decision {
 	return d
 }
 
-// binds reports whether d decides rather than an earlier part: for All the worse one does, for Any the better one.
+// binds reports whether d takes precedence over the decision of an earlier part. Under All the more
+// restrictive decision does, and under Any the less restrictive one.
 func (n Need) binds(d, earlier *Decision) bool {
 	if n == Any {
 		d, earlier = earlier, d

@@ -1,54 +1,56 @@
 package strategy
 
-// kind says which strategies can read a state.
+// kind identifies the layout of a State, and thus the strategies that can read it.
 type kind uint8
 
-// The kinds, with what they keep in a State. They are written to snapshots:
-// never renumber.
+// The comment on each kind says how it uses the fields of a State. The values are stored in
+// snapshots: never renumber them.
 const (
-	kindCold   kind = 0 // no strategy: as if never used
+	kindCold   kind = 0 // an unused key
 	kindGCRA   kind = 1 // a: theoretical arrival time
-	kindBucket kind = 2 // a: tokens, negative in debt, b: instant of the last admission
-	kindWindow kind = 3 // a: start of the window, b: units admitted in it
-	kindRing   kind = 4 // a: instant of the last admission, b: length of a bucket; past: buckets by tick
-	kindLog    kind = 5 // past: admissions by instant
+	kindBucket kind = 2 // a: tokens (negative in debt); b: time of the last admission
+	kindWindow kind = 3 // a: start of the window; b: units admitted in it
+	kindRing   kind = 4 // a: time of the last admission; b: bucket length; history: buckets
+	kindLog    kind = 5 // history: admissions by instant
 	kindLeaky  kind = 6 // a: instant at which the queue is empty
 )
 
-// A State is what one key has used under one strategy. The zero State is a cold
-// key. It takes 40 bytes; with a SlidingWindow or SlidingWindowLog about 100,
-// and 16 to 64 more for each bucket in use, or for each ms in which something
-// was admitted. Do not copy a State by assignment: use Clone.
+// A State is one key's usage under one strategy. The zero State is cold: it belongs to a key that
+// was never used. A State takes 40 bytes. With SlidingWindow or SlidingWindowLog it takes about
+// 100, plus 16 to 64 for each non-empty bucket or each ms with an admission. Copy a State with
+// Clone, not by assignment.
 type State struct {
-	exp  int64 // first instant at which it is as good as cold; 0: it is cold
-	a, b float64
-	past *past // nil unless the kind has one
-	kind kind
+	// expiresAt is the instant from which the state is equivalent to a cold one, or 0 if it is
+	// cold.
+	expiresAt int64
+	a, b      float64
+	history   *history // nil unless kind is kindRing or kindLog
+	kind      kind
 }
 
 // Expires returns the first instant, in Unix ms, at which the state has the
 // same effect as a cold one. It is 0 if the state is cold.
-func (s *State) Expires() int64 { return s.exp }
+func (s *State) Expires() int64 { return s.expiresAt }
 
-// live reports whether the state is one of a kind and has not expired.
-func (s *State) live(k kind, now int64) bool { return s.kind == k && now < s.exp }
+// isLive reports whether the state is of kind k and has not expired at now.
+func (s *State) isLive(k kind, now int64) bool { return s.kind == k && now < s.expiresAt }
 
-// Clone returns a copy that shares nothing.
+// Clone returns a deep copy of s.
 func (s *State) Clone() State {
 	c := *s
-	if s.past != nil {
-		c.past = s.past.clone()
+	if s.history != nil {
+		c.history = s.history.clone()
 	}
 	return c
 }
 
-// history returns the past of the state for a change: an empty one if the state
-// is not live.
-func (s *State) history(live bool) *past {
-	if s.past == nil {
-		s.past = &past{}
+// historyForUpdate returns the state's history for modification. It allocates one if necessary, and
+// clears it if live is false.
+func (s *State) historyForUpdate(live bool) *history {
+	if s.history == nil {
+		s.history = &history{}
 	} else if !live {
-		s.past.clear()
+		s.history.clear()
 	}
-	return s.past
+	return s.history
 }

@@ -6,18 +6,17 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// window counts in windows that follow each other without a gap: those of
-// FixedWindow, which are aligned on the epoch, and those of a Quota's cadence. Up
-// to twice the limit may pass around a boundary, by design.
+// window counts usage in consecutive windows: epoch-aligned ones for FixedWindow, or those of a
+// Quota's cadence. By design, up to twice the limit may be admitted around a window boundary.
 //
-// A clock that runs back does not open an earlier window: the newest one stays
-// open, so a ResetAt may be more than one window ahead. (The reference would open
-// the earlier one empty, and admit the limit again.)
+// If the clock goes backwards, the latest window stays open, so ResetAt may be more than one window
+// ahead. (ThrottleKit's reference implementation would reopen the earlier window with a count of
+// zero, and admit the limit again.)
 type window struct {
 	name    Name
 	limit   float64
-	period  float64        // 0 by the calendar
-	cadence escrow.Cadence // of a quota
+	period  float64        // 0 for a calendar quota
+	cadence escrow.Cadence // set only for a quota
 }
 
 func newWindow(p Params) *window {
@@ -32,7 +31,7 @@ func (w *window) Name() Name      { return w.name }
 func (w *window) Limit() float64  { return w.limit }
 func (w *window) Window() float64 { return w.period }
 
-// bounds returns the window of an instant.
+// bounds returns the start and the end of the window that contains t.
 func (w *window) bounds(t float64) (start, end float64) {
 	if w.name == FixedWindow {
 		start = float64(math.Floor(t/w.period) * w.period)
@@ -42,10 +41,10 @@ func (w *window) bounds(t float64) (start, end float64) {
 	return float64(at.Start), float64(at.End)
 }
 
-// read returns the window that is open and what was admitted in it.
+// read returns the bounds of the current window and the number of units admitted in it.
 func (w *window) read(s *State, now int64) (start, end, count float64) {
 	start, end = w.bounds(float64(now))
-	if !s.live(kindWindow, now) || s.a < start {
+	if !s.isLive(kindWindow, now) || s.a < start {
 		return start, end, 0
 	}
 	if s.a > start { // the clock ran back
@@ -59,36 +58,36 @@ func (w *window) read(s *State, now int64) (start, end, count float64) {
 }
 
 func (w *window) Check(s *State, now int64, cost float64) Decision {
-	d := Decision{Limit: whole(w.limit)}
-	if !costs(cost) {
+	d := Decision{Limit: toInt64(w.limit)}
+	if !validCost(cost) {
 		return d
 	}
-	now = instant(now)
+	now = clampInstant(now)
 	start, end, count := w.read(s, now)
-	d = w.answer(now, end, count, cost)
+	d = w.evaluate(now, end, count, cost)
 	if d.Allowed {
-		d.Remaining = units(w.limit - (count + cost))
-		*s = State{kind: kindWindow, a: start, b: count + cost, exp: max(now+1, ceil(end))}
+		d.Remaining = wholeUnits(w.limit - (count + cost))
+		*s = State{kind: kindWindow, a: start, b: count + cost, expiresAt: max(now+1, ceil(end))}
 	}
 	return d
 }
 
 func (w *window) Test(s *State, now int64, cost float64) Decision {
-	c := *s // a window has no past to share
+	c := *s // a shallow copy is enough, because this kind has no history
 	return w.Check(&c, now, cost)
 }
 
 func (w *window) Peek(s *State, now int64) Decision {
-	now = instant(now)
+	now = clampInstant(now)
 	_, end, count := w.read(s, now)
-	return w.answer(now, end, count, 1)
+	return w.evaluate(now, end, count, 1)
 }
 
-// answer says whether a cost would pass; Remaining is what is left before it.
-func (w *window) answer(now int64, end, count, cost float64) Decision {
+// evaluate decides whether cost would be admitted. Remaining in the result does not deduct cost.
+func (w *window) evaluate(now int64, end, count, cost float64) Decision {
 	d := Decision{
-		Allowed: count+cost <= w.limit, Limit: whole(w.limit),
-		Remaining: units(w.limit - count), ResetAt: ceil(end),
+		Allowed: count+cost <= w.limit, Limit: toInt64(w.limit),
+		Remaining: wholeUnits(w.limit - count), ResetAt: ceil(end),
 	}
 	if !d.Allowed {
 		d.RetryAfter = ceil(end - float64(now))
@@ -97,10 +96,10 @@ func (w *window) answer(now int64, end, count, cost float64) Decision {
 }
 
 func (w *window) Forecast(s *State, now int64, cost float64) Forecast {
-	_, end, count := w.read(s, instant(now))
+	_, end, count := w.read(s, clampInstant(now))
 	f := Forecast{NextReplenishAt: ceil(end), FullAt: ceil(end)}
-	if costs(cost) {
-		f.SpendableNow = units(max(0, w.limit-count) / cost)
+	if validCost(cost) {
+		f.SpendableNow = wholeUnits(max(0, w.limit-count) / cost)
 	}
 	return f
 }

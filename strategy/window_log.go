@@ -2,55 +2,54 @@ package strategy
 
 import "math"
 
-// stamps keeps the instant of every unit that was admitted in the last period,
-// and so knows exactly what is left. Units of one instant are one item, and
-// each item holds the sum of all units up to it, so a binary search finds every
-// answer. A cost with a fraction is rounded up.
+// windowLog implements SlidingWindowLog. It records when each unit of the last period was admitted,
+// so its count is exact. Units admitted at the same instant share one item, and each item stores a
+// running total, so every query is a binary search. A fractional cost is rounded up.
 //
-// A clock that runs back finds the window where the last admission left it, and
-// what it then admits counts as admitted at that instant. (The reference stamps
-// the earlier instant, before or behind the later ones, as its stores differ in.)
-type stamps struct {
+// If the clock goes backwards, the window stays at the instant of the latest admission, and new
+// admissions are recorded at that instant. (ThrottleKit's reference implementation records the
+// earlier instant, and its stores differ in whether that goes before or after the later entries.)
+type windowLog struct {
 	limit, period float64
 }
 
-func newStamps(p Params) *stamps { return &stamps{limit: p.Limit, period: p.Period} }
+func newWindowLog(p Params) *windowLog { return &windowLog{limit: p.Limit, period: p.Period} }
 
-func (l *stamps) Name() Name      { return SlidingWindowLog }
-func (l *stamps) Limit() float64  { return l.limit }
-func (l *stamps) Window() float64 { return l.period }
+func (l *windowLog) Name() Name      { return SlidingWindowLog }
+func (l *windowLog) Limit() float64  { return l.limit }
+func (l *windowLog) Window() float64 { return l.period }
 
-// A span is the part of a log that is inside the window at one instant.
-type span struct {
-	at     int64 // now, or the last admission if the clock ran back
-	gone   int   // items that have left the window
-	before uint64
-	kept   []item
-	n      float64 // units in kept
+// A logView is the part of a log that is inside the window at one instant.
+type logView struct {
+	at      int64 // now, or the last admission if the clock ran back
+	expired int   // the number of items that have left the window
+	// expiredTotal is the running total of the units that have left the window.
+	expiredTotal uint64
+	items        []item
+	n            float64 // the number of units in items
 }
 
-func (l *stamps) read(s *State, now int64) span {
-	v := span{at: now}
-	if !s.live(kindLog, now) {
+func (l *windowLog) read(s *State, now int64) logView {
+	v := logView{at: now}
+	if !s.isLive(kindLog, now) {
 		return v
 	}
-	all := s.past.items()
+	all := s.history.items()
 	v.at = max(now, all[len(all)-1].at)
 	dead := float64(v.at) - l.period
-	v.gone = search(all, func(e item) bool { return float64(e.at) > dead })
-	v.kept, v.before = all[v.gone:], s.past.before
-	if v.gone > 0 {
-		v.before = all[v.gone-1].n
+	v.expired = search(all, func(e item) bool { return float64(e.at) > dead })
+	v.items, v.expiredTotal = all[v.expired:], s.history.droppedTotal
+	if v.expired > 0 {
+		v.expiredTotal = all[v.expired-1].n
 	}
-	if len(v.kept) > 0 {
-		v.n = float64(v.kept[len(v.kept)-1].n - v.before)
+	if len(v.items) > 0 {
+		v.n = float64(v.items[len(v.items)-1].n - v.expiredTotal)
 	}
 	return v
 }
 
-// search returns the index of the first item for which a condition holds. The
-// condition must hold for all items after it too. Mostly it is the first item,
-// so that is tried first.
+// search returns the index of the first item for which holds is true. holds must also be true for
+// all later items. The result is usually 0, so the first item is tried first.
 func search(all []item, holds func(item) bool) int {
 	if len(all) > 0 && holds(all[0]) {
 		return 0
@@ -66,100 +65,100 @@ func search(all []item, holds func(item) bool) int {
 	return low
 }
 
-// first returns the oldest instant that counts, now if there is none.
-func (v *span) first(now int64) float64 {
-	if len(v.kept) > 0 {
-		return float64(v.kept[0].at)
+// oldestAt returns the instant of the oldest item in the window, or now if the window is empty.
+func (v *logView) oldestAt(now int64) float64 {
+	if len(v.items) > 0 {
+		return float64(v.items[0].at)
 	}
 	return float64(now)
 }
 
-// unit returns the instant of the k-th unit that counts, k in [1, n].
-func (v *span) unit(k float64) float64 {
-	i := search(v.kept, func(e item) bool { return float64(e.n-v.before) >= k })
-	return float64(v.kept[i].at)
+// unitAt returns when the k-th oldest unit in the window was admitted, for k in [1, v.n].
+func (v *logView) unitAt(k float64) float64 {
+	i := search(v.items, func(e item) bool { return float64(e.n-v.expiredTotal) >= k })
+	return float64(v.items[i].at)
 }
 
-func (l *stamps) Check(s *State, now int64, cost float64) (d Decision) {
+func (l *windowLog) Check(s *State, now int64, cost float64) (d Decision) {
 	l.decide(&d, s, now, cost, true)
 	return d
 }
 
-func (l *stamps) Test(s *State, now int64, cost float64) (d Decision) {
+func (l *windowLog) Test(s *State, now int64, cost float64) (d Decision) {
 	l.decide(&d, s, now, cost, false)
 	return d
 }
 
-func (l *stamps) decide(d *Decision, s *State, now int64, cost float64, take bool) {
-	if !costs(cost) {
-		d.Limit = whole(l.limit)
+func (l *windowLog) decide(d *Decision, s *State, now int64, cost float64, take bool) {
+	if !validCost(cost) {
+		d.Limit = toInt64(l.limit)
 		return
 	}
-	now = instant(now)
+	now = clampInstant(now)
 	v := l.read(s, now)
 	wants := math.Ceil(cost)
-	*d = l.answer(&v, now, wants)
+	*d = l.evaluate(&v, now, wants)
 	if d.Allowed {
-		d.Remaining = units(l.limit - (v.n + wants))
-		d.ResetAt = ceil(v.first(v.at) + l.period)
+		d.Remaining = wholeUnits(l.limit - (v.n + wants))
+		d.ResetAt = ceil(v.oldestAt(v.at) + l.period)
 		if take {
-			l.take(s, &v, s.live(kindLog, now), uint64(wants))
+			l.take(s, &v, s.isLive(kindLog, now), uint64(wants))
 		}
 	}
 }
 
-// answer says whether some units would pass; Remaining is what is left before
+// evaluate decides whether wants units would be admitted. Remaining in the result does not deduct
 // them.
-func (l *stamps) answer(v *span, now int64, wants float64) Decision {
+func (l *windowLog) evaluate(v *logView, now int64, wants float64) Decision {
 	d := Decision{
-		Allowed: v.n+wants <= l.limit, Limit: whole(l.limit),
-		Remaining: units(l.limit - v.n), ResetAt: ceil(v.first(now) + l.period),
+		Allowed: v.n+wants <= l.limit, Limit: toInt64(l.limit),
+		Remaining: wholeUnits(l.limit - v.n), ResetAt: ceil(v.oldestAt(now) + l.period),
 	}
 	switch {
 	case d.Allowed:
 	case v.n == 0:
-		d.RetryAfter = whole(l.period)
+		d.RetryAfter = toInt64(l.period)
 	default:
 		k := min(max(math.Ceil(v.n+wants-l.limit), 1), v.n)
-		d.RetryAfter = max(1, ceil(v.unit(k)+l.period-float64(now)))
+		d.RetryAfter = max(1, ceil(v.unitAt(k)+l.period-float64(now)))
 	}
 	return d
 }
 
-// take adds units to the log and forgets those that have left.
-func (l *stamps) take(s *State, v *span, live bool, wants uint64) {
-	p := s.history(live)
-	p.forget(v.gone)
-	sum := p.before + wants
+// take adds wants units to the log, and drops the items that have left the window.
+func (l *windowLog) take(s *State, v *logView, live bool, wants uint64) {
+	p := s.historyForUpdate(live)
+	p.dropFront(v.expired)
+	sum := p.droppedTotal + wants
 	if kept := p.items(); len(kept) > 0 {
 		last := &kept[len(kept)-1]
 		sum = last.n + wants
 		if last.at == v.at {
 			last.n = sum
-			*s = State{kind: kindLog, past: p, exp: s.exp}
+			*s = State{kind: kindLog, history: p, expiresAt: s.expiresAt}
 			return
 		}
 	}
 	p.add(item{v.at, sum})
-	*s = State{kind: kindLog, past: p, exp: ceil(float64(v.at) + l.period)}
+	*s = State{kind: kindLog, history: p, expiresAt: ceil(float64(v.at) + l.period)}
 }
 
-func (l *stamps) Peek(s *State, now int64) Decision {
-	now = instant(now)
+func (l *windowLog) Peek(s *State, now int64) Decision {
+	now = clampInstant(now)
 	v := l.read(s, now)
-	return l.answer(&v, now, 1)
+	return l.evaluate(&v, now, 1)
 }
 
-func (l *stamps) Forecast(s *State, now int64, cost float64) Forecast {
-	now = instant(now)
+func (l *windowLog) Forecast(s *State, now int64, cost float64) Forecast {
+	now = clampInstant(now)
 	v := l.read(s, now)
 	f := Forecast{NextReplenishAt: now, FullAt: now}
-	if len(v.kept) > 0 {
-		f.NextReplenishAt = ceil(v.first(now) + l.period)
-		f.FullAt = ceil(float64(v.kept[len(v.kept)-1].at) + l.period)
+	if len(v.items) > 0 {
+		f.NextReplenishAt = ceil(v.oldestAt(now) + l.period)
+		f.FullAt = ceil(float64(v.items[len(v.items)-1].at) + l.period)
 	}
-	if costs(cost) {
-		f.SpendableNow = units(max(0, l.limit-v.n) / cost)
+	if validCost(cost) {
+		f.SpendableNow = wholeUnits(max(0, l.limit-v.n) / cost)
 	}
 	return f
 }
