@@ -5,30 +5,32 @@ import (
 	"slices"
 )
 
-// A block is the part of a policy file that makes a policy one of a Kind, such
-// as twoTier. To add a kind, write its block in a file of its own, add it to
-// kinds, and its operations to Serves.
+// A block describes the section of a policy, such as twoTier, that selects the policy's Kind. To
+// add a kind, define its block in a new file, add the block to kinds, and add the kind's operations
+// to Policy.Serves.
 type block struct {
-	names []string // its keys in a file
-	// read reads the block of a policy that has it under name. It returns what it read,
-	// for errors.
+	names []string // the keys that introduce the block in a policy file
+	// read parses the block, which the policy declares under the key name, into p. It returns a
+	// description of the policy for use in error messages.
 	read  func(m section, p *Policy, name string) (what string)
 	write func(w *writer, p *Policy)
-	// strategy reports one that a policy of this kind cannot have.
-	strategy func(p *Policy) error
-	// limit reports a wrong Limit or Cadence. nil: they follow from the strategy.
-	limit func(p *Policy) error
-	// stray reports fields of the block in a policy of another kind. wrong reports what is
-	// out of range in a policy of this kind.
-	stray func(p *Policy) error
-	wrong func(p *Policy) error
+	// checkStrategy returns an error if p has a strategy that this kind does not allow.
+	checkStrategy func(p *Policy) error
+	// checkLimit returns an error if Limit or Cadence is invalid. If checkLimit is nil, the
+	// strategy determines how they are checked.
+	checkLimit func(p *Policy) error
+	// checkUnset is called for policies of other kinds, and returns an error if any of this block's
+	// fields are set. checkFields is called for policies of this kind, and returns an error if any
+	// of the fields are out of range.
+	checkUnset  func(p *Policy) error
+	checkFields func(p *Policy) error
 }
 
-// kinds has the block of each Kind. A file has none for Plain.
-var kinds = [...]block{Plain: {strategy: anyStrategy}, TwoTier: tierBlock, Federated: federatedBlock, Meter: meterBlock, Guarded: guardBlock, Fair: fairBlock, Domain: domainBlock}
+// kinds holds the block of each Kind. A Plain policy has no block in its file.
+var kinds = [...]block{Plain: {checkStrategy: checkKnownStrategy}, TwoTier: tierBlock, Federated: federatedBlock, Meter: meterBlock, Guarded: guardBlock, Fair: fairBlock, Domain: domainBlock}
 
-// declares returns the block that has a name in a file.
-func declares(name string) (block, bool) {
+// blockNamed returns the block that the given key introduces in a policy file.
+func blockNamed(name string) (block, bool) {
 	for _, b := range kinds {
 		if slices.Contains(b.names, name) {
 			return b, true
@@ -45,9 +47,9 @@ func (p *Policy) checkBlocks() error {
 		switch {
 		case Kind(k) == Plain:
 		case Kind(k) == p.Kind:
-			errs = append(errs, b.wrong(p))
+			errs = append(errs, b.checkFields(p))
 		default:
-			errs = append(errs, b.stray(p))
+			errs = append(errs, b.checkUnset(p))
 		}
 	}
 	return errors.Join(errs...)

@@ -13,31 +13,31 @@ var ruleKeys = []string{"policy", "deny", "unlimited", "shadow", "shared", "prep
 var domainBlock = block{
 	names: []string{"descriptors"},
 	read: func(m section, p *Policy, name string) string {
-		m.block(name).descriptors(p)
+		m.block(name).readDescriptors(p)
 		return "a policy with descriptors"
 	},
 	write: func(w *writer, p *Policy) {
 		w.block = "descriptors"
 		if p.Rules == "" {
-			w.word("", "", "") // so that the block is written
+			w.word("", "", "") // a placeholder, so that the empty block is still written
 		}
 		for _, r := range p.Rules.All() {
 			w.word(formatKey(r.Descriptor.String()), r.format(), "")
 		}
 	},
-	strategy: func(p *Policy) error {
+	checkStrategy: func(p *Policy) error {
 		if p.Strategy != "" {
 			return fmt.Errorf("a domain has no strategy, this one has %.40q", string(p.Strategy))
 		}
 		return nil
 	},
-	stray: func(p *Policy) error {
+	checkUnset: func(p *Policy) error {
 		if p.Rules != "" {
 			return fmt.Errorf("a %v policy has no descriptors", p.Kind)
 		}
 		return nil
 	},
-	wrong: (*Policy).checkDomain,
+	checkFields: (*Policy).checkDomain,
 }
 
 func (p *Policy) checkDomain() error {
@@ -47,8 +47,8 @@ func (p *Policy) checkDomain() error {
 	return p.Rules.check()
 }
 
-// descriptors reads the block of that name.
-func (b section) descriptors(p *Policy) {
+// readDescriptors reads a descriptors block into p.
+func (b section) readDescriptors(p *Policy) {
 	p.Kind = Domain
 	if !b.isMap("expected an object: a map from descriptors to rules") {
 		return
@@ -57,34 +57,34 @@ func (b section) descriptors(p *Policy) {
 	seen := map[string]bool{}
 	for i := range b.node.fields {
 		e := &b.node.fields[i]
-		m := newSection(b.tree, &e.node, b.at.to(e.key), e.line)
+		m := newSection(b.fileParser, &e.node, b.at.to(e.key), e.line)
 		if !m.isMap("expected an object, such as {policy: NAME}") {
 			continue
 		}
-		r := m.rule(e.key)
+		r := m.readRule(e.key)
 		if err := r.check(seen); err != nil {
-			m.refuse(m.line, m.at, "%v", err)
+			m.reject(m.line, m.at, "%v", err)
 			continue
 		}
 		all = append(all, r)
 	}
 	p.Rules = RulesOf(all)
 	if err := p.checkDomain(); err != nil {
-		b.refuse(b.line, b.at, "%v", err)
+		b.reject(b.line, b.at, "%v", err)
 	}
 }
 
-func (m section) rule(descriptor string) Rule {
+func (m section) readRule(descriptor string) Rule {
 	r := Rule{
 		Descriptor: ParseDescriptor(descriptor), Policy: m.text("policy"), Name: m.text("name"),
 		Unlimited: m.boolean("unlimited"), Shadow: m.boolean("shadow"), Shared: m.boolean("shared"), Prepaid: m.boolean("prepaid"),
 	}
 	if e := m.find("deny"); e != nil {
-		decimal, unit, _ := parts(e.node.value)
-		if ms, ok := wholeOf(decimal, unit); ok {
+		decimal, unit, _ := splitDuration(e.node.value)
+		if ms, ok := exactMillis(decimal, unit); ok {
 			r.Deny = ms
 		} else {
-			m.refuse(e.node.line, m.at.to("deny"), "got %v: must be the period that clients are told, from 1ms to %s", &e.node, formatSpan(escrow.MaxPeriod))
+			m.reject(e.node.line, m.at.to("deny"), "got %v: must be the period that is reported to clients, from 1ms to %s", &e.node, formatDuration(escrow.MaxPeriod))
 		}
 	}
 	if names := m.text("replaces"); names != "" {
@@ -92,23 +92,23 @@ func (m section) rule(descriptor string) Rule {
 			r.Replaces = append(r.Replaces, unescape(strings.Trim(name, " ")))
 		}
 	}
-	m.rest("", ruleKeys)
+	m.reportUnread("", ruleKeys)
 	return r
 }
 
-// text returns a string, "" if the key is absent.
+// text returns the string value of key, or "" if the key is absent.
 func (m section) text(key string) string {
 	e := m.find(key)
 	if e == nil {
 		return ""
 	}
 	if e.node.kind != text {
-		m.refuse(e.node.line, m.at.to(key), "got %v: must be a string", &e.node)
+		m.reject(e.node.line, m.at.to(key), "got %v: must be a string", &e.node)
 	}
 	return e.node.value
 }
 
-// format writes a rule without its descriptor, as a file has it.
+// format returns the rule, without its descriptor, in the syntax of a policy file.
 func (r *Rule) format() string {
 	var all, replaces []string
 	add := func(when bool, s string) {
@@ -120,7 +120,7 @@ func (r *Rule) format() string {
 		replaces = append(replaces, Escape(name, ", "))
 	}
 	add(r.Policy != "", "policy: "+strconv.Quote(r.Policy))
-	add(r.Deny != 0, "deny: "+formatSpan(r.Deny))
+	add(r.Deny != 0, "deny: "+formatDuration(r.Deny))
 	add(r.Unlimited, "unlimited: true")
 	add(r.Shadow, "shadow: true")
 	add(r.Shared, "shared: true")

@@ -8,25 +8,25 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
 )
 
-// Ways in which tenants share a budget.
+// These are the values of the mode key of a fairEscrow block.
 const (
 	guaranteed = "guaranteed"
 	reference  = "reference"
 )
 
-// A Sharing holds the keys of the block fairEscrow beside the limit.
+// A Sharing holds the settings of a fairEscrow block that control how tenants share the budget.
 type Sharing struct {
-	// Reference: the tenants share as in the ThrottleKit contract, see fair.Reference, and not
-	// as in a fair.Pot.
+	// Reference is true if tenants share the budget as the ThrottleKit contract specifies
+	// (fair.Reference), and false if a fair.Allocator divides it.
 	Reference bool
 	Weights   Weights
 }
 
-// fairBlock is for budgets that tenants share by weights.
+// fairBlock describes policies whose budget is shared among tenants by weight.
 var fairBlock = block{
 	names: []string{"fairEscrow", "federatedFairEscrow"},
 	read: func(m section, p *Policy, name string) string {
-		m.block(name).fair(p, name)
+		m.block(name).readFair(p, name)
 		return "a policy with " + name
 	},
 	write: func(w *writer, p *Policy) {
@@ -41,54 +41,54 @@ var fairBlock = block{
 		w.word("mode", mode, guaranteed)
 		w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
 	},
-	strategy: func(p *Policy) error {
+	checkStrategy: func(p *Policy) error {
 		if p.Strategy != FixedWindow {
 			return fmt.Errorf("a fair policy counts by %s, not by %.40q", FixedWindow, string(p.Strategy))
 		}
 		return nil
 	},
-	stray: func(p *Policy) error {
+	checkUnset: func(p *Policy) error {
 		if p.Sharing != (Sharing{}) {
 			return fmt.Errorf("a %v policy has no tenants that share its budget", p.Kind)
 		}
 		return nil
 	},
-	wrong: func(p *Policy) error { return p.Sharing.Weights.validate() },
+	checkFields: func(p *Policy) error { return p.Sharing.Weights.validate() },
 }
 
-// fair reads fairEscrow or federatedFairEscrow.
-func (b section) fair(p *Policy, name string) {
+// readFair reads a fairEscrow or federatedFairEscrow block into p.
+func (b section) readFair(p *Policy, name string) {
 	p.Kind, p.Strategy = Fair, FixedWindow
 	if !b.isMap("expected an object: a map with limit and windowMs") {
 		return
 	}
 	p.Limit = b.credits("limit")
 	if b.find("windowMs") == nil {
-		b.missing("windowMs", "a number of ms")
+		b.reportMissing("windowMs", "a number of ms")
 	} else {
 		p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.Millis(b.whole("windowMs", 1, int64(escrow.MaxPeriod), 0))}
 	}
 	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, int64(p.MaxKeys)))
 	mode, _ := b.choice("mode", guaranteed, "got", []string{guaranteed, reference})
-	p.Sharing = Sharing{Reference: mode == reference, Weights: b.weights()}
+	p.Sharing = Sharing{Reference: mode == reference, Weights: b.readWeights()}
 	without := []string{"costRoom", "costRoomMaxKeys", "costRoomRingSize", "unit"}
 	if name == "federatedFairEscrow" {
-		b.pool(p.Name)
+		b.checkSharedPool(p.Name)
 		without = append(without, "region", "key", "prefix")
 	}
 	for _, key := range without {
 		b.find(key)
 	}
-	b.rest(name, append(without, "limit", "windowMs", "maxKeys", "weights", "mode"))
+	b.reportUnread(name, append(without, "limit", "windowMs", "maxKeys", "weights", "mode"))
 }
 
-// weights reads the key of that name: a map from tenants and patterns to numbers.
-func (b section) weights() Weights {
+// readWeights reads the weights key, which maps tenant names and patterns to numbers.
+func (b section) readWeights() Weights {
 	e := b.find("weights")
 	if e == nil {
 		return ""
 	}
-	w := newSection(b.tree, &e.node, b.at.to(e.key), e.line)
+	w := newSection(b.fileParser, &e.node, b.at.to(e.key), e.line)
 	if !w.isMap("expected an object: a map from tenants to their weights") {
 		return ""
 	}
@@ -96,31 +96,32 @@ func (b section) weights() Weights {
 	for i := range e.node.fields {
 		f := &e.node.fields[i]
 		if err := checkTenant(f.key); err != nil {
-			w.refuse(f.line, w.at, "%v", err)
+			w.reject(f.line, w.at, "%v", err)
 			continue
 		}
-		most := float64(fair.MaxWeight / fair.One)
+		maxWeight := float64(fair.MaxWeight / fair.One)
 		x, ok := w.numberOf(f)
-		if !ok || x < 1/float64(fair.One) || x > most {
-			w.refuse(f.node.line, w.at.to(f.key), "got %v: weight must be a positive number, from 0.001 to %v", &f.node, most)
+		if !ok || x < 1/float64(fair.One) || x > maxWeight {
+			w.reject(f.node.line, w.at.to(f.key), "got %v: weight must be a positive number, from 0.001 to %v", &f.node, maxWeight)
 			continue
 		}
 		n := fair.Weight(math.Round(x * float64(fair.One)))
 		if counts := float64(n) / float64(fair.One); counts != x {
-			w.remark(f.node.line, w.at.to(f.key), "got %v: counts as %v", &f.node, counts)
+			w.warnOrReject(f.node.line, w.at.to(f.key), "got %v: counts as %v", &f.node, counts)
 		}
 		by[f.key] = n
 	}
 	all := WeightsOf(by)
 	if err := all.validate(); err != nil {
-		w.refuse(e.line, w.at, "%v", err)
+		w.reject(e.line, w.at, "%v", err)
 	}
 	return all
 }
 
-// pool refuses a policy that shares its budget with an earlier one of the file. Each would
-// have a budget of its own here, and both together would admit more than one.
-func (b section) pool(policy string) {
+// checkSharedPool rejects a policy that, in the ThrottleKit contract, would share its budget with
+// an earlier policy. In tkcoord each would have its own budget, so together they would admit more
+// than intended.
+func (b section) checkSharedPool(policy string) {
 	id := [2]string{"", policy}
 	for i, key := range []string{"prefix", "key"} {
 		if e := b.find(key); e != nil {
@@ -128,7 +129,7 @@ func (b section) pool(policy string) {
 		}
 	}
 	if other, ok := b.pools[id]; ok && other != policy {
-		b.refuse(b.line, b.at, "shares the budget of %q in the ThrottleKit contract, which is not served here: write one policy for both", other)
+		b.reject(b.line, b.at, "shares the budget of %q in the ThrottleKit contract, which tkcoord does not support: write one policy for both", other)
 		return
 	}
 	b.pools[id] = policy

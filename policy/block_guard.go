@@ -19,9 +19,9 @@ var guardBlock = block{
 	read: func(m section, p *Policy, name string) string {
 		what := "concurrency without a strategy"
 		if m.find("strategy") != nil {
-			what = m.rate(p)
+			what = m.readRate(p)
 		}
-		m.block(name).guard(p, name)
+		m.block(name).readGuard(p, name)
 		return what
 	},
 	write: func(w *writer, p *Policy) {
@@ -54,19 +54,19 @@ var guardBlock = block{
 			w.word("onCoordinatorOutage", outage, failClosed)
 		}
 	},
-	strategy: func(p *Policy) error {
+	checkStrategy: func(p *Policy) error {
 		if p.Strategy == "" {
 			return nil
 		}
-		return anyStrategy(p)
+		return checkKnownStrategy(p)
 	},
-	stray: func(p *Policy) error {
+	checkUnset: func(p *Policy) error {
 		if p.Guard != (concurrency.Config{}) {
 			return fmt.Errorf("a %v policy does not limit concurrency", p.Kind)
 		}
 		return nil
 	},
-	wrong: func(p *Policy) error {
+	checkFields: func(p *Policy) error {
 		if err := p.Guard.Validate(); err != nil {
 			return fmt.Errorf("concurrency: %w", err)
 		}
@@ -79,8 +79,8 @@ var guardKeys = []string{
 	"heartbeatMs", "probeEveryMs", "probeLimit", "probeSamples",
 }
 
-// guard reads concurrency or distributedConcurrency.
-func (b section) guard(p *Policy, name string) {
+// readGuard reads a concurrency or distributedConcurrency block into p.
+func (b section) readGuard(p *Policy, name string) {
 	p.Kind = Guarded
 	if !b.isMap("expected an object: a map with minLimit and maxLimit") {
 		return
@@ -92,9 +92,9 @@ func (b section) guard(p *Policy, name string) {
 	algorithm, _ := b.choice("algorithm", string(c.Algorithm), "got", []string{string(concurrency.Gradient2), string(concurrency.AIMD)})
 	c.Algorithm = concurrency.Algorithm(algorithm)
 	c.RTTWindow = int(b.floor("rttWindow", 1, concurrency.MaxRTTWindow, int64(c.RTTWindow)))
-	c.Smoothing = b.number("smoothing", aboveZero1, c.Smoothing)
+	c.Smoothing = b.number("smoothing", aboveZeroToOne, c.Smoothing)
 	c.Tolerance = b.number("tolerance", oneOrMore, c.Tolerance)
-	c.BackoffRatio = b.number("backoffRatio", halfToBelow, c.BackoffRatio)
+	c.BackoffRatio = b.number("backoffRatio", halfToBelowOne, c.BackoffRatio)
 	c.PerKey = b.boolean("perKey")
 	c.Heartbeat = b.heartbeat(c.Heartbeat)
 	if every := b.whole("probeEveryMs", 0, int64(concurrency.MaxProbeEvery), 0); every > 0 {
@@ -106,29 +106,32 @@ func (b section) guard(p *Policy, name string) {
 	}
 	switch {
 	case c.MaxLimit < c.MinLimit:
-		b.refuse(b.line, b.at, "maxLimit: got %d: must be at least minLimit, which is %d", c.MaxLimit, c.MinLimit)
+		b.reject(b.line, b.at, "maxLimit: got %d: must be at least minLimit, which is %d", c.MaxLimit, c.MinLimit)
 	case c.InitialLimit < c.MinLimit || c.InitialLimit > c.MaxLimit:
-		b.refuse(b.line, b.at, "initialLimit: got %d: must be from minLimit (%d) to maxLimit (%d)", c.InitialLimit, c.MinLimit, c.MaxLimit)
+		b.reject(b.line, b.at, "initialLimit: got %d: must be from minLimit (%d) to maxLimit (%d)", c.InitialLimit, c.MinLimit, c.MaxLimit)
 	case c.PerKey && c.MinLimit != c.MaxLimit:
-		b.refuse(b.line, b.at, "perKey: minLimit (%d) and maxLimit (%d) must be equal: the limit of a key is fixed", c.MinLimit, c.MaxLimit)
+		b.reject(b.line, b.at, "perKey: minLimit (%d) and maxLimit (%d) must be equal: the limit of a key is fixed", c.MinLimit, c.MaxLimit)
 	case c.Recalibration.Every > 0 && !c.Adaptive():
-		b.refuse(b.line, b.at, "probeEveryMs: minLimit and maxLimit are both %d: a fixed limit measures nothing", c.MinLimit)
+		b.reject(b.line, b.at, "probeEveryMs: minLimit and maxLimit are both %d: a fixed limit does not use probes", c.MinLimit)
 	}
 	known := guardKeys
 	if name == distributed {
 		aggregate, _ := b.choice("aggregate", string(concurrency.Median), "got", []string{string(concurrency.Median), string(concurrency.Minimum)})
 		outage, _ := b.choice("onCoordinatorOutage", failClosed, "got", []string{failClosed, localOnly})
 		c.Aggregate, c.LocalOnly = concurrency.Aggregate(aggregate), outage == localOnly
-		b.find("prefix") // of the keys in a store; each policy has its own limit under any
+		// Accept and ignore prefix. In ThrottleKit it prefixes the keys in a store, but here each
+		// policy has its own limit regardless.
+		b.find("prefix")
 		known = append([]string{"aggregate", "onCoordinatorOutage", "prefix"}, guardKeys...)
 	}
 	p.Guard = c
-	b.rest(name, known)
+	b.reportUnread(name, known)
 }
 
-// heartbeat reads heartbeatMs. The contract takes any, so one that is out of range only gives a warning.
-func (b section) heartbeat(otherwise concurrency.Millis) concurrency.Millis {
-	given := concurrency.Millis(b.whole("heartbeatMs", 1, math.MaxInt32, int64(otherwise)))
+// heartbeat reads heartbeatMs. The ThrottleKit contract accepts any interval, so a value outside
+// the supported range is clamped with a warning.
+func (b section) heartbeat(def concurrency.Millis) concurrency.Millis {
+	given := concurrency.Millis(b.whole("heartbeatMs", 1, math.MaxInt32, int64(def)))
 	taken := min(max(given, concurrency.MinHeartbeat), concurrency.MaxHeartbeat)
 	if taken != given {
 		b.warnings.add(b.file, b.line, b.at, "heartbeatMs: got %d, which is read as %d: edges report every %d to %d ms", given, taken, concurrency.MinHeartbeat, concurrency.MaxHeartbeat)

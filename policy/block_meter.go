@@ -11,7 +11,7 @@ import (
 var meterBlock = block{
 	names: []string{string(TokenBudget), string(FleetBudget)},
 	read: func(m section, p *Policy, name string) string {
-		m.meter(p, MeterName(name))
+		m.readMeter(p, MeterName(name))
 		return "a policy with " + name
 	},
 	write: func(w *writer, p *Policy) {
@@ -23,23 +23,23 @@ var meterBlock = block{
 			w.word("prefix", strconv.Quote(p.Pool), strconv.Quote(p.Name))
 		}
 	},
-	strategy: func(p *Policy) error {
+	checkStrategy: func(p *Policy) error {
 		if p.Strategy != "" {
 			return fmt.Errorf("a meter has no strategy, this one has %.40q", string(p.Strategy))
 		}
 		return nil
 	},
-	limit: (*Policy).checkWindows,
-	stray: func(p *Policy) error {
+	checkLimit: (*Policy).checkWindows,
+	checkUnset: func(p *Policy) error {
 		if p.Meter != "" {
-			return fmt.Errorf("a %v policy is no meter (%.40q)", p.Kind, string(p.Meter))
+			return fmt.Errorf("a %v policy is not a meter (%.40q)", p.Kind, string(p.Meter))
 		}
 		if p.Pool != "" {
 			return fmt.Errorf("a %v policy has no pool (%.40q)", p.Kind, p.Pool)
 		}
 		return nil
 	},
-	wrong: func(p *Policy) error {
+	checkFields: func(p *Policy) error {
 		if p.Meter != TokenBudget && p.Meter != FleetBudget {
 			return fmt.Errorf("meter %.40q is neither %s nor %s", string(p.Meter), TokenBudget, FleetBudget)
 		}
@@ -50,15 +50,15 @@ var meterBlock = block{
 	},
 }
 
-// meter reads tokenBudget or fleetBudget.
-func (m section) meter(p *Policy, name MeterName) {
+// readMeter reads a tokenBudget or fleetBudget block into p.
+func (m section) readMeter(p *Policy, name MeterName) {
 	b := m.block(string(name))
 	p.Kind, p.Meter = Meter, name
 	if !b.isMap("expected an object: a map with budget and windowMs") {
 		return
 	}
 	if b.find("budget") == nil || b.find("windowMs") == nil {
-		m.refuse(b.line, b.at, "both `budget` and `windowMs` are required: numbers of at least 1")
+		m.reject(b.line, b.at, "both `budget` and `windowMs` are required: numbers of at least 1")
 	} else {
 		p.Limit = b.credits("budget")
 		p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.Millis(b.whole("windowMs", 1, int64(escrow.MaxPeriod), 0))}
@@ -69,5 +69,5 @@ func (m section) meter(p *Policy, name MeterName) {
 		b.prefix()
 		known = append(known, "prefix")
 	}
-	b.rest(string(name), known)
+	b.reportUnread(string(name), known)
 }

@@ -12,8 +12,8 @@ import (
 var tierBlock = block{
 	names: []string{"twoTier"},
 	read: func(m section, p *Policy, name string) string {
-		what := m.rate(p)
-		m.block(name).tier(p)
+		what := m.readRate(p)
+		m.block(name).readTier(p)
 		return what
 	},
 	write: func(w *writer, p *Policy) {
@@ -31,14 +31,14 @@ var tierBlock = block{
 			w.numberOr("strandPenalty", p.Tier.StrandPenalty, DefaultStrandPenalty)
 		}
 	},
-	strategy: anyStrategy,
-	stray: func(p *Policy) error {
+	checkStrategy: checkKnownStrategy,
+	checkUnset: func(p *Policy) error {
 		if p.Tier != (Tier{}) {
 			return fmt.Errorf("a %v policy has no tier", p.Kind)
 		}
 		return nil
 	},
-	wrong: func(p *Policy) error {
+	checkFields: func(p *Policy) error {
 		err := p.Tier.validate()
 		if p.Tier.Sizing != FixedSizes && !p.Ledger() {
 			err = errors.Join(err, fmt.Errorf("sizing %.40q: %s", string(p.Tier.Sizing), needsWindows))
@@ -49,19 +49,20 @@ var tierBlock = block{
 
 var tierKeys = []string{"mode", "batch", "lowWater", "windowCoupled", "returnIdleAfterMs", "sizing", "orderCost", "strandPenalty"}
 
-// Prices of a Tier whose file has none: those with which the contract was evaluated.
+// These are the defaults of Tier.OrderCost and Tier.StrandPenalty. They are the values with which
+// the ThrottleKit contract was evaluated.
 const (
 	DefaultOrderCost     = 20
 	DefaultStrandPenalty = 1
 )
 
 const (
-	fixedSizes   = "fixed" // FixedSizes in a file
+	fixedSizes   = "fixed" // how a policy file spells FixedSizes
 	needsWindows = "a size is learned from the demand of windows, which only fixedWindow and a quota that is not rolling have"
 )
 
-// tier reads the block twoTier.
-func (b section) tier(p *Policy) {
+// readTier reads a twoTier block into p.
+func (b section) readTier(p *Policy) {
 	p.Kind = TwoTier
 	if !b.isMap("expected an object: a map with mode and batch") {
 		return
@@ -72,33 +73,35 @@ func (b section) tier(p *Policy) {
 		return
 	}
 	if p.Tier.Mode == Leased {
-		if fixed := b.sizing(p); fixed && b.find("batch") == nil {
-			b.missing("batch", "leased mode requires lease.batch, a number of at least 1")
+		if fixed := b.readSizing(p); fixed && b.find("batch") == nil {
+			b.reportMissing("batch", "leased mode requires lease.batch, a number of at least 1")
 		}
 		p.Tier.Batch = int(b.floor("batch", 1, int64(escrow.MaxCredits), 1))
-		p.Tier.LowWater = b.number("lowWater", aCount, 0)
+		p.Tier.LowWater = b.number("lowWater", countRange, 0)
 		p.Tier.WindowCoupled = b.boolean("windowCoupled")
-		p.Tier.ReturnIdleAfter = escrow.Millis(math.Ceil(b.number("returnIdleAfterMs", idleTime, 0)))
+		p.Tier.ReturnIdleAfter = escrow.Millis(math.Ceil(b.number("returnIdleAfterMs", idleTimeRange, 0)))
 	}
 	what := "mode " + mode
-	if p.Tier.Mode == Leased { // which uses all but the prices
+	if p.Tier.Mode == Leased {
+		// In leased mode the only keys that can be unused are the two costs, under fixed sizing.
 		what = "sizing " + fixedSizes
 	}
-	b.rest(what, tierKeys)
+	b.reportUnread(what, tierKeys)
 }
 
-// sizing reads how large batches are. It reports whether all have one size, which must be there then.
-func (b section) sizing(p *Policy) (fixed bool) {
+// readSizing reads how the batch size is chosen. It reports whether the size is fixed, in which
+// case the batch key is required.
+func (b section) readSizing(p *Policy) (fixed bool) {
 	word, ok := b.choice("sizing", fixedSizes, "got", []string{fixedSizes, string(EOQ), string(PredictiveEOQ)})
 	if !ok || word == fixedSizes {
 		return ok
 	}
 	if e := b.find("sizing"); p.Strategy != "" && !p.Ledger() {
-		b.refuse(e.node.line, b.at.to("sizing"), "got %v: %s", &e.node, needsWindows)
+		b.reject(e.node.line, b.at.to("sizing"), "got %v: %s", &e.node, needsWindows)
 	}
 	p.Tier.Sizing = Sizing(word)
-	p.Tier.OrderCost = b.number("orderCost", aPrice, DefaultOrderCost)
-	p.Tier.StrandPenalty = b.number("strandPenalty", aPrice, DefaultStrandPenalty)
+	p.Tier.OrderCost = b.number("orderCost", priceRange, DefaultOrderCost)
+	p.Tier.StrandPenalty = b.number("strandPenalty", priceRange, DefaultStrandPenalty)
 	return false
 }
 
@@ -116,7 +119,7 @@ func (t Tier) validate() error {
 	if t.Batch < 1 || t.Batch > int(escrow.MaxCredits) {
 		errs = append(errs, fmt.Errorf("batch %d is outside [1, %d]", t.Batch, escrow.MaxCredits))
 	}
-	if !aCount.ok(t.LowWater) {
+	if !countRange.ok(t.LowWater) {
 		errs = append(errs, fmt.Errorf("lowWater %v is outside [0, %d]", t.LowWater, escrow.MaxCredits))
 	}
 	if t.ReturnIdleAfter < 0 || t.ReturnIdleAfter > escrow.MaxPeriod {
@@ -133,7 +136,7 @@ func (t Tier) validateSizing() error {
 		}
 		return nil
 	case EOQ, PredictiveEOQ:
-		if !aPrice.ok(t.OrderCost) || !aPrice.ok(t.StrandPenalty) {
+		if !priceRange.ok(t.OrderCost) || !priceRange.ok(t.StrandPenalty) {
 			return fmt.Errorf("orderCost %v or strandPenalty %v is outside (0, 1e9]", t.OrderCost, t.StrandPenalty)
 		}
 		return nil

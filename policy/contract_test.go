@@ -8,8 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// TestContractTexts: problems say what the ThrottleKit contract says, in its words,
-// and then more.
+// Error messages contain the wording of the ThrottleKit contract, followed by more detail.
 func TestContractTexts(t *testing.T) {
 	for _, tc := range []struct{ text, want string }{
 		{"", "config: missing `limiters` map"},
@@ -39,7 +38,7 @@ func TestContractTexts(t *testing.T) {
 	}
 }
 
-// TestLedger: what counts on a ledger, and by which parameters.
+// TestLedger checks which policies use a ledger, and with which parameters.
 func TestLedger(t *testing.T) {
 	hour := escrow.Cadence{Kind: escrow.Fixed, Period: 3_600_000}
 	day := escrow.Cadence{Kind: escrow.CalendarDay}

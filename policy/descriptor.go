@@ -10,11 +10,11 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// An Entry is one part of a descriptor, by which Envoy describes a request. In a Rule an
-// empty Value stands for every value, and * for any text.
+// An Entry is one key-value pair of a descriptor, which is how Envoy describes a request. In a
+// Rule, an empty Value matches every value, and * matches any text.
 type Entry struct{ Key, Value string }
 
-// Joined returns the text by which envoyproxy/ratelimit compares entries.
+// Joined returns the string by which envoyproxy/ratelimit compares entries.
 func (e Entry) Joined() string {
 	if e.Value == "" {
 		return e.Key
@@ -22,13 +22,14 @@ func (e Entry) Joined() string {
 	return e.Key + "_" + e.Value
 }
 
-// Pattern reports whether the entry of a rule has a *.
+// IsPattern reports whether the entry's key or value contains a *.
 func (e Entry) Pattern() bool { return strings.Contains(e.Key, "*") || strings.Contains(e.Value, "*") }
 
 // A Descriptor is a list of entries.
 type Descriptor []Entry
 
-// String writes it as "plan=free,user". Characters that would be misread are written as in a URL: %2C.
+// String formats the descriptor like "plan=free,user". Ambiguous characters are percent-encoded as
+// in a URL, for example a comma as %2C.
 func (d Descriptor) String() string {
 	all := make([]string, len(d))
 	for i, e := range d {
@@ -37,7 +38,7 @@ func (d Descriptor) String() string {
 		}
 	}
 	s := strings.Join(all, ",")
-	if forbidden(s) {
+	if isReservedKey(s) {
 		return Escape(s, s[:1])
 	}
 	return s
@@ -52,8 +53,8 @@ func ParseDescriptor(s string) (d Descriptor) {
 	return d
 }
 
-// Escape writes some bytes of s as %XX: %, control characters, what is not UTF-8, and the characters in also.
-// Different texts stay different.
+// Escape percent-encodes the following in s: %, control characters, invalid UTF-8, and the
+// characters in also. Distinct inputs give distinct results.
 func Escape(s, also string) string {
 	odd := func(r rune) bool {
 		return r == '%' || r == utf8.RuneError || unicode.IsControl(r) || strings.ContainsRune(also, r)
@@ -76,7 +77,7 @@ func Escape(s, also string) string {
 	return string(b)
 }
 
-// unescape undoes Escape. A % without two hexadecimal digits stays.
+// unescape reverses Escape. A % that is not followed by two hexadecimal digits is left as it is.
 func unescape(s string) string {
 	b := make([]byte, 0, len(s))
 	for i := 0; i < len(s); i++ {
@@ -91,22 +92,23 @@ func unescape(s string) string {
 	return string(b)
 }
 
-// DomainName returns the name of the Domain policy that has the rules for a domain of Envoy: "edge/" for "edge".
+// DomainName returns the name of the Domain policy that holds the rules for an Envoy rate limit
+// domain, for example "edge/" for "edge".
 func DomainName(domain string) string { return Escape(domain, "/") + "/" }
 
-// OverrideName returns the name of the policy that counts those requests of a domain that bring
-// their own limit for a period: "edge/~1m".
+// OverrideName returns the name of the policy that counts a domain's requests that carry their own
+// limit override with the given period, for example "edge/~1m".
 func OverrideName(domain string, period escrow.Millis) string {
-	return DomainName(domain) + "~" + formatSpan(period)
+	return DomainName(domain) + "~" + formatDuration(period)
 }
 
-// Overrides reports whether the policy has an OverrideName.
+// IsOverride reports whether p is a policy for limit overrides; see OverrideName.
 func (p *Policy) Overrides() bool {
 	_, rest, _ := strings.Cut(p.Name, "/")
-	return p.Kind == Plain && p.Cadence.Period > 0 && rest == "~"+formatSpan(p.Cadence.Period)
+	return p.Kind == Plain && p.Cadence.Period > 0 && rest == "~"+formatDuration(p.Cadence.Period)
 }
 
-// A Unit is a period that Envoy has a name for.
+// A Unit is one of Envoy's named rate limit periods.
 type Unit struct {
 	Name   string
 	Period escrow.Millis
@@ -114,7 +116,7 @@ type Unit struct {
 
 const oneDay escrow.Millis = 86_400_000
 
-// Units are all of them, in the order of their numbers in Envoy's protocol, which begin with 1.
+// Units lists all units in the order of their enum values in Envoy's protocol, which start at 1.
 var Units = [...]Unit{
 	{"second", 1000}, {"minute", 60_000}, {"hour", 3_600_000}, {"day", oneDay}, {"month", 30 * oneDay}, {"year", 365 * oneDay}, {"week", 7 * oneDay},
 }

@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// TestDocs: every example of docs/policies.md is a file without problems and
-// warnings, and together they have every kind, strategy and key.
+// Every example in docs/policies.md parses without problems or warnings, and together the examples
+// cover every kind, strategy and key.
 func TestDocs(t *testing.T) {
 	page := string(read(t, "../docs/policies.md"))
 	used := map[string]bool{}
@@ -20,7 +20,8 @@ func TestDocs(t *testing.T) {
 		text, after, _ := strings.Cut(after, "```")
 		rest = after
 		f, err := ParseStrict("example", []byte(text))
-		if strings.HasPrefix(text, "version: 1\n") { // as files of version 1 are, with a prefix that is shared, and shares
+		if strings.HasPrefix(text, "version: 1\n") {
+			// the version 1 example shows a shared prefix, which produces a warning
 			f, err = Parse("example", []byte(text))
 		} else if len(f.Warnings.List) > 0 {
 			t.Errorf("%s\n%v", text, &f.Warnings)
@@ -41,7 +42,8 @@ func TestDocs(t *testing.T) {
 		t.Errorf("found %d examples", examples)
 	}
 	for _, word := range slices.Concat([]string{"plain", "twoTier", "federated", "meter", "guarded", "fair"}, strategies, policyKeys, blocks, tierKeys, guardKeys) {
-		other := slices.Contains([]string{"windowMs", "periodMs", "prefix", "federatedFairEscrow"}, word) // Format writes the others of these
+		// Format writes these keys under other names
+		other := slices.Contains([]string{"windowMs", "periodMs", "prefix", "federatedFairEscrow"}, word)
 		if !used[word] && !other {
 			t.Errorf("no example has %s", word)
 		}

@@ -5,45 +5,46 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Notes on what a change does. The state machine does it, see fsm/policy_change.go.
+// These notes explain the effects of a policy change to the operator. The state machine implements
+// the effects; see fsm/policy_change.go.
 const (
-	noteKind      = "it becomes another kind of policy: requests that the new kind does not serve are refused at once"
-	noteRaise     = "the higher limit holds at once, also in the current windows"
-	noteLower     = "the lower limit holds at once, also in the current windows: what was used in them still counts"
-	noteLease     = "edges that lose the cluster go on with the credits that they hold, for up to "
-	noteRecall    = "the lower limit holds at once, also in the current windows: edges give back what is above it, and those that cannot be reached stop within "
-	noteCalledIn  = "the current windows end as soon as nobody holds credits of them, at the latest after "
-	noteStrategy  = "the strategy has another name and the same windows: nothing else changes"
-	noteAfresh    = "every key starts anew: what was used before does not count, so up to one limit more may be admitted"
-	noteCounts    = "the new parameters hold at once, and what keys have used still counts"
-	noteTier      = "nodes use the new tier from their next request on; credits that they hold may be spent until their leases end"
-	noteBatch     = "nodes ask for batches of the new size from now on"
-	noteReserve   = "each region has the new reserve from its next window on, once it has heard of it; until then the root holds the larger one back"
-	noteMeter     = "the block has another name and the same meaning: nothing else changes"
-	noteGuard     = "the new bounds hold at once: nobody loses a slot, and the estimate moves into the bounds"
-	noteUnguarded = "slots that are held end within two seconds, permits and shares within thirty, since they cannot be renewed any more"
-	noteNoRate    = "from now on only concurrency is limited"
-	noteRate      = "until now only concurrency was limited: every key begins with nothing used"
-	noteWeights   = "new weights hold from the next request of each tenant on; what it has used still counts"
-	noteRules     = "the new rules hold at once, in their new order"
-	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
-	noteMoreKeys  = "more keys are accepted at once"
-	noteLessKeys  = "keys that are in use stay; new ones are refused until there are fewer than the new bound"
-	noteDelete    = "requests for it are refused at once; credits that edges hold may be spent until their leases end"
-	noteKept      = "not in the file: kept"
+	noteKind          = "the policy changes its kind: requests that the new kind does not serve are refused immediately"
+	noteRaise         = "the higher limit applies immediately, including to the current windows"
+	noteLower         = "the lower limit applies immediately, including to the current windows: usage so far still counts"
+	noteLease         = "edges that cannot reach the cluster keep spending their leased credits for up to "
+	noteRecall        = "the lower limit applies immediately, including to the current windows: edges return their excess credits, and unreachable edges stop within "
+	noteRevoke        = "the current windows end as soon as none of their credits are leased, at the latest after "
+	noteStrategy      = "the strategy's name changes, but its windows and behavior stay the same"
+	noteReset         = "every key is reset: earlier usage no longer counts, so up to one additional limit may be admitted"
+	noteCounts        = "the new parameters apply immediately, and usage so far still counts"
+	noteTier          = "nodes use the new tier from their next request on; credits that they hold may be spent until their leases end"
+	noteBatch         = "nodes request batches of the new size from now on"
+	noteRegionMinimum = "each region uses the new guaranteed minimum from the first window after it receives the update; until then the root withholds the larger of the old and new minimum"
+	noteMeter         = "the block's name changes, but its meaning stays the same"
+	noteGuard         = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
+	noteUnguarded     = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
+	noteNoRate        = "from now on only concurrency is limited"
+	noteRate          = "until now only concurrency was limited: every key starts with no usage"
+	noteWeights       = "the new weights apply from each tenant's next request; usage so far still counts"
+	noteRules         = "the new rules apply immediately, in their new order"
+	noteNoRules       = "requests that Envoy sends for this domain are no longer limited"
+	noteMoreKeys      = "more keys are accepted immediately"
+	noteFewerKeys     = "keys that are in use stay; new ones are refused until there are fewer than the new bound"
+	noteDelete        = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
+	noteKept          = "not in the file: kept"
 )
 
-// Ways in which the keys of a policy are counted. When it changes, the counts
-// are lost.
+// These are the methods by which a policy's keys can be counted. When a policy's method changes,
+// its counts are lost.
 const (
 	inWindows = "windows of a ledger"
 	asTokens  = "tokens of a meter"
 	inShares  = "shares of a budget"
 )
 
-// counting says how the keys are counted: inWindows, asTokens, inShares, by the
-// strategy of that name, or "" if they are not.
-func counting(p *Policy) string {
+// countingMethod returns how the keys of p are counted: inWindows, asTokens, inShares, the name of
+// a rate strategy, or "" if they are not counted.
+func countingMethod(p *Policy) string {
 	switch {
 	case p.Kind == Meter:
 		return asTokens
@@ -55,37 +56,37 @@ func counting(p *Policy) string {
 	return string(p.Rate.Name)
 }
 
-// lends reports whether edges may hold credits of a policy.
-func lends(p *Policy) bool {
-	return counting(p) == inWindows || counting(p) == inShares && !p.Sharing.Reference
+// isLeasable reports whether edges can lease credits of p's windows or tenant shares.
+func isLeasable(p *Policy) bool {
+	return countingMethod(p) == inWindows || countingMethod(p) == inShares && !p.Sharing.Reference
 }
 
-// leaseOf returns the longest lease of a policy whose keys count in windows,
-// such as "30s". The cluster may have a lower bound (--max-lease-ttl).
-func leaseOf(p *Policy) string {
-	return formatSpan(p.Cadence.LongestLease(escrow.MaxPeriod))
+// maxLeaseTTLText formats the maximum lease TTL of a policy that counts in windows, for example
+// "30s". The cluster's --max-lease-ttl may be lower.
+func maxLeaseTTLText(p *Policy) string {
+	return formatDuration(p.Cadence.LongestLease(escrow.MaxPeriod))
 }
 
-// effectsOfAdding explains what a new policy does.
+// effectsOfAdding returns the notes for adding p.
 func effectsOfAdding(p Policy) []string {
-	if !lends(&p) {
+	if !isLeasable(&p) {
 		return nil
 	}
-	return []string{noteLease + leaseOf(&p)}
+	return []string{noteLease + maxLeaseTTLText(&p)}
 }
 
-// effectsOfDeleting explains what becomes of requests and credits.
+// effectsOfDeleting returns the notes for deleting p.
 func effectsOfDeleting(p Policy) []string {
 	if p.Kind == Domain {
 		return []string{noteNoRules}
 	}
-	if !lends(&p) {
+	if !isLeasable(&p) {
 		return []string{noteDelete}
 	}
-	return []string{noteDelete + ", for " + leaseOf(&p) + " at most"}
+	return []string{noteDelete + ", for " + maxLeaseTTLText(&p) + " at most"}
 }
 
-// effects explains an update.
+// effects returns the notes for updating a policy from o to n.
 func effects(o, n Policy) []string {
 	var notes []string
 	note := func(when bool, s string) {
@@ -94,32 +95,32 @@ func effects(o, n Policy) []string {
 		}
 	}
 	sameKind := o.Kind == n.Kind
-	before, after := counting(&o), counting(&n)
+	before, after := countingMethod(&o), countingMethod(&n)
 	note(!sameKind, noteKind)
 	note(before == "" && after != "", noteRate)
 	note(before != "" && after == "", noteNoRate)
-	note(before != after && before != "" && after != "", noteAfresh)
+	note(before != after && before != "" && after != "", noteReset)
 	if before == after {
 		note(n.Limit > o.Limit, noteRaise)
-		leased := lends(&n)
-		note(n.Limit < o.Limit && leased, noteRecall+leaseOf(&o))
+		leased := isLeasable(&n)
+		note(n.Limit < o.Limit && leased, noteRecall+maxLeaseTTLText(&o))
 		note(n.Limit < o.Limit && !leased, noteLower)
 		restarts := n.Cadence != o.Cadence || n.Sharing.Reference != o.Sharing.Reference
-		note(restarts && after == inWindows, noteCalledIn+leaseOf(&o))
-		note(restarts && leased, noteLease+leaseOf(&n))
-		note(restarts && after != inWindows, noteAfresh)
+		note(restarts && after == inWindows, noteRevoke+maxLeaseTTLText(&o))
+		note(restarts && leased, noteLease+maxLeaseTTLText(&n))
+		note(restarts && after != inWindows, noteReset)
 		note(n.Strategy != o.Strategy && n.Cadence == o.Cadence && n.Rate == o.Rate, noteStrategy)
 		note(n.Rate != o.Rate, noteCounts)
 	}
 	note(sameKind && n.Tier != o.Tier, noteTier)
 	note(sameKind && n.Batch != o.Batch, noteBatch)
-	note(n.Reserve != o.Reserve, noteReserve)
+	note(n.Reserve != o.Reserve, noteRegionMinimum)
 	note(sameKind && n.Meter != o.Meter, noteMeter)
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)
 	note(sameKind && n.Sharing.Weights != o.Sharing.Weights, noteWeights)
 	note(sameKind && n.Rules != o.Rules, noteRules)
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
-	note(n.MaxKeys < o.MaxKeys, noteLessKeys)
+	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	return notes
 }

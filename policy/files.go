@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// A Source is the text of one policy file, with the name by which problems refer to the file.
+// A Source is the content of one policy file. Name identifies the file in error messages.
 type Source struct {
 	Name string
 	Data []byte
@@ -22,16 +22,16 @@ type Source struct {
 func ParseAll(sources []Source, strict bool) (File, error) {
 	var all File
 	var problems Problems
-	first := map[string]*tree{} // the file that defines each policy
+	first := map[string]*fileParser{} // the file that defines each policy
 	pools := map[[2]string]string{}
 	for _, source := range sources {
-		t := &tree{file: source.Name, lines: map[string]int{}, domainOf: map[string]string{}, pools: pools}
+		t := &fileParser{file: source.Name, lines: map[string]int{}, domainOf: map[string]string{}, pools: pools}
 		policies := t.parse(source.Data, strict)
-		t.refuseRedefined(policies, first)
+		t.rejectRedefined(policies, first)
 		before := len(all.Policies)
 		all.Policies = append(all.Policies, policies...)
 		if before > 0 && before <= MaxPolicies && len(all.Policies) > MaxPolicies {
-			t.refuse(0, nil, "got %d policies together with the files before this one: at most %d are allowed",
+			t.reject(0, nil, "got %d policies together with the files before this one: at most %d are allowed",
 				len(all.Policies), MaxPolicies)
 		}
 		t.problems.sort()
@@ -46,9 +46,9 @@ func ParseAll(sources []Source, strict bool) (File, error) {
 	return all, nil
 }
 
-// refuseRedefined reports the policies of this file that an earlier file defines, and adds the others to first. A domain that two
+// rejectRedefined reports the policies of this file that an earlier file defines, and adds the others to first. A domain that two
 // files define is reported once, not once for each policy that is derived from it.
-func (t *tree) refuseRedefined(policies []Policy, first map[string]*tree) {
+func (t *fileParser) rejectRedefined(policies []Policy, first map[string]*fileParser) {
 	for _, p := range policies {
 		other := first[p.Name]
 		if other == nil || other == t {
@@ -61,10 +61,10 @@ func (t *tree) refuseRedefined(policies []Policy, first map[string]*tree) {
 		}
 		switch {
 		case p.Kind == Domain:
-			t.refuse(t.lines[p.Name], nil, "domain %q is already defined at %s:%d: define each domain in one file",
+			t.reject(t.lines[p.Name], nil, "domain %q is already defined at %s:%d: define each domain in one file",
 				unescape(strings.TrimSuffix(p.Name, "/")), other.file, other.lines[p.Name])
 		case !derived || t.lines[domain] == 0 || other.lines[domain] == 0:
-			t.refuse(t.lines[p.Name], nil, "policy %q is already defined at %s:%d: define each policy in one file",
+			t.reject(t.lines[p.Name], nil, "policy %q is already defined at %s:%d: define each policy in one file",
 				p.Name, other.file, other.lines[p.Name])
 		}
 	}

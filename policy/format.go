@@ -8,9 +8,9 @@ import (
 	"strings"
 )
 
-// Format writes valid policies as a YAML file of version 2, sorted by name and
-// without the keys that have their default. Parse gives the same policies back,
-// without warnings, and equal sets of policies give equal bytes.
+// Format encodes valid policies as a version 2 YAML file. It sorts them by name and omits keys that
+// have their default value. Parse returns the same policies from the result, without warnings, and
+// equal sets of policies give equal bytes.
 func Format(policies []Policy) []byte {
 	sorted := slices.SortedFunc(slices.Values(policies), func(a, b Policy) int { return strings.Compare(a.Name, b.Name) })
 	var b bytes.Buffer
@@ -26,9 +26,8 @@ func Format(policies []Policy) []byte {
 	return b.Bytes()
 }
 
-// formatSettings writes the keys of one policy. Those of its block come last.
-// The block is written even if all of its keys have their defaults, since it
-// says of which kind the policy is.
+// formatSettings writes the keys of one policy, with those of its block last. The block is written
+// even if all of its keys have default values, because it determines the policy's kind.
 func formatSettings(b *bytes.Buffer, list []setting) {
 	for i := 0; i < len(list); {
 		block := list[i].block
@@ -51,8 +50,8 @@ func formatSettings(b *bytes.Buffer, list []setting) {
 	}
 }
 
-// formatKey writes a name without quotes if it needs none. The others are
-// quoted as in Go, whose escapes are some of those of YAML.
+// formatKey returns name as a YAML key, quoted only if necessary. It uses Go's quoting, whose
+// escapes are a subset of YAML's.
 func formatKey(name string) string {
 	if plainKey.MatchString(name) {
 		return name

@@ -6,41 +6,41 @@ import (
 	"errors"
 )
 
-// json reads a JSON text.
-func (t *tree) json(data []byte) (node, bool) {
+// parseJSON parses a JSON document into a node.
+func (t *fileParser) parseJSON(data []byte) (node, bool) {
 	var whole json.RawMessage
 	if err := json.Unmarshal(data, &whole); err != nil {
 		line := 0
 		if at, ok := errors.AsType[*json.SyntaxError](err); ok {
 			line = 1 + bytes.Count(data[:min(at.Offset, int64(len(data)))], []byte("\n"))
 		}
-		t.refuse(line, nil, "not JSON: %v", err)
+		t.reject(line, nil, "not JSON: %v", err)
 		return node{}, false
 	}
-	j := jsonTree{tree: t, data: data, dec: json.NewDecoder(bytes.NewReader(data)), line: 1}
+	j := jsonParser{fileParser: t, data: data, dec: json.NewDecoder(bytes.NewReader(data)), line: 1}
 	j.dec.UseNumber()
 	return j.value(1, config), true
 }
 
-// A jsonTree walks over the tokens of a text that is known to be JSON.
-type jsonTree struct {
-	*tree
+// A jsonParser builds nodes from the tokens of a document that is known to be valid JSON.
+type jsonParser struct {
+	*fileParser
 	data []byte
 	dec  *json.Decoder
-	seen int // bytes before which lines were counted
+	seen int // the offset up to which lines have been counted
 	line int // line of the byte at seen
 }
 
-// next returns the next token and its line. No token of JSON spans lines.
-func (j *jsonTree) next() (json.Token, int) {
-	tok, _ := j.dec.Token() // NB: cannot fail, since the whole text was found to be JSON
+// next returns the next token and its line. A JSON token never spans lines.
+func (j *jsonParser) next() (json.Token, int) {
+	tok, _ := j.dec.Token() // NB: Token cannot fail, because parseJSON has validated the whole document.
 	end := int(j.dec.InputOffset())
 	j.line += bytes.Count(j.data[j.seen:end], []byte("\n"))
 	j.seen = end
 	return tok, j.line
 }
 
-func (j *jsonTree) value(depth int, at *path) node {
+func (j *jsonParser) value(depth int, at *path) node {
 	tok, line := j.next()
 	switch v := tok.(type) {
 	case json.Delim:
@@ -62,10 +62,10 @@ func (j *jsonTree) value(depth int, at *path) node {
 	return node{kind: null, line: line}
 }
 
-func (j *jsonTree) object(depth, line int, at *path) node {
+func (j *jsonParser) object(depth, line int, at *path) node {
 	if j.tooDeep(depth, line, at) {
 		j.skip()
-		return node{kind: refused, line: line}
+		return node{kind: invalid, line: line}
 	}
 	n := node{kind: mapping, line: line}
 	seen := map[string]int{}
@@ -79,8 +79,8 @@ func (j *jsonTree) object(depth, line int, at *path) node {
 	return n
 }
 
-// skip reads up to the end of the list or object whose start was read.
-func (j *jsonTree) skip() {
+// skip consumes tokens up to the end of the list or object whose opening delimiter was just read.
+func (j *jsonParser) skip() {
 	for open := 1; open > 0; {
 		switch tok, _ := j.next(); tok {
 		case json.Delim('{'), json.Delim('['):

@@ -2,19 +2,28 @@ package policy
 
 import "fmt"
 
-// An Operation is what callers may ask of a policy.
+// An Operation is a kind of request that a policy may serve.
 type Operation uint8
 
 const (
-	Check    Operation = iota // spend a cost on each of some keys, where it is allowed
-	Peek                      // would a cost of 1 be allowed? Spends nothing
-	Forecast                  // how much would be allowed, and when? Spends nothing
-	Lease                     // lend credits to an edge
-	Reserve                   // give credits away for the rest of a window
-	Debit                     // count tokens that were spent already
-	Admit                     // take a slot, which Heartbeat keeps and Release gives back
-	Acquire                   // wait for permits and hold them, or hold a share of the limit
-	Consume                   // count a cost that may already be spent, even beyond the limit
+	// Check spends a cost on each of one or more keys, if the limit allows it.
+	Check Operation = iota
+	// Peek reports whether a cost of 1 would be allowed, without spending anything.
+	Peek
+	// Forecast reports how much would be allowed and when, without spending anything.
+	Forecast
+	// Lease grants credits to an edge.
+	Lease
+	// Reserve grants a Fleet lease: credits for the rest of a window, whose use is never reported.
+	Reserve
+	// Debit counts tokens that were already spent.
+	Debit
+	// Admit takes a slot, which Heartbeat renews and Release frees.
+	Admit
+	// Acquire waits for permits and holds them, or holds a share of the concurrency limit.
+	Acquire
+	// Consume counts a cost that may already be spent, even beyond the limit.
+	Consume
 )
 
 var operationNames = [...]string{
@@ -29,8 +38,8 @@ func (op Operation) String() string {
 	return fmt.Sprintf("Operation(%d)", uint8(op))
 }
 
-// Serves reports whether callers may ask this of the policy. It is the only
-// place that decides it: all other packages ask here.
+// Serves reports whether the policy supports op. It is the single source of truth for this; other
+// packages must not decide it themselves.
 func (p *Policy) Serves(op Operation) bool {
 	switch op {
 	case Check:
@@ -53,20 +62,20 @@ func (p *Policy) Serves(op Operation) bool {
 	return false
 }
 
-// DecidedByNodes reports whether each node may decide checks by itself. Otherwise
-// every check is a command in the log.
+// DecidedByNodes reports whether each node may decide checks locally. Otherwise every check is a
+// command in the Raft log.
 func (p *Policy) DecidedByNodes() bool {
 	return p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode != Strict
 }
 
-// HeldByNodes reports whether nodes decide checks from credits that they hold. It
-// implies DecidedByNodes.
+// LeasedByNodes reports whether nodes decide checks from credits that they have leased. It implies
+// DecidedByNodes.
 func (p *Policy) HeldByNodes() bool {
 	return p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode == Leased
 }
 
-// FromEscrow reports whether a region answers this by itself, from credits that the root has
-// granted to it. It forwards all other calls about the root's policies.
+// ServedFromEscrow reports whether a region serves op itself, from credits that the root has
+// granted to the region. A region forwards all other operations on the root's policies.
 func (p *Policy) FromEscrow(op Operation) bool {
 	return p.Serves(Lease) && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 )
 
-// TestServes holds the whole table: a new kind or operation shows here.
+// TestServes lists every combination, so that a new kind or operation must be added here.
 func TestServes(t *testing.T) {
 	window, rate := Policy{Strategy: FixedWindow}, Policy{Strategy: GCRA}
 	rate.Rate.Name = GCRA

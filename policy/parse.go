@@ -6,103 +6,100 @@ import (
 	"unicode/utf8"
 )
 
-// A File is what a policy file says, or several files together.
+// A File is the parsed content of one policy file, or of several files together.
 type File struct {
-	Policies []Policy // by name, each name once
-	// Warnings are about keys that have no effect, or not the expected one, in the
-	// order of lines.
+	Policies []Policy // sorted by name, without duplicates
+	// Warnings report keys that have no effect or an unexpected one, in line order.
 	Warnings Problems
 }
 
-// Parse reads a policy file: .throttlekit.yaml, or .throttlekit.json if its
-// first character is { or [. name is only used as the file's name in problems.
-// The error is a *Problems with everything that is wrong.
+// Parse parses a policy file. The file is JSON (.throttlekit.json) if its first character is { or
+// [, and otherwise YAML (.throttlekit.yaml). name is used only in error messages. The error is a
+// *Problems that lists everything that is wrong.
 //
-// Files of version 1, or without a version, are files of the ThrottleKit
-// contract and mean the same as there. They are in the contract's subset of
-// YAML, see subset. A key that is unknown or has no effect gives a warning. If
-// a key appears twice, the last one counts.
+// A file of version 1, or without a version, follows the ThrottleKit contract and has the meaning
+// defined there. It uses the contract's subset of YAML; see parseSubset. A key that is unknown or
+// has no effect produces a warning. If a key appears twice, the last occurrence wins.
 //
-// Files of version 2 have the same keys and are strict: what gives a warning in
-// version 1 is a problem, since a key without effect is most often a limit that
-// somebody relies on. They are full YAML of one document, without aliases,
-// anchors and tags. JSON files may have either version.
+// A file of version 2 has the same keys but is strict: the warnings of version 1 are errors,
+// because a key without effect is usually a limit that somebody relies on. It is a single full YAML
+// document, without aliases, anchors or tags. A JSON file may have either version.
 //
-// A file with the key domain and without limiters is one of envoyproxy/ratelimit, see docs/envoy.md.
+// A file with a domain key and no limiters key is an envoyproxy/ratelimit configuration; see
+// docs/envoy.md.
 //
-// These are the differences to the contract:
+// tkcoord differs from the ThrottleKit contract as follows:
 //
-//   - Each policy counts its keys alone, except that fleetBudgets of one prefix share
-//     their budgets. In the contract all policies of one prefix share the counters of
-//     equal keys. Those that do not share them here give a warning.
-//   - Policies that count in windows of a ledger (see Policy.Ledger) and meters
-//     count whole credits in whole ms. Their limit is rounded down, which gives
-//     the same answers. A limit below 1 is refused, and so is a window with a
-//     fraction of a ms.
-//   - Batches and the bounds of concurrency are rounded down, too.
-//   - A sliding window or rolling quota that is federated counts in fixed windows
-//     aligned on the epoch, and an anchor has no effect, as in the contract; such a
-//     quota is read as a fixed one.
-//   - anchor is taken modulo the period, which gives the same windows.
-//   - maxKeys bounds the keys of every policy, not only of meters, and refuses keys
-//     beyond it instead of forgetting others. Its default is DefaultMaxKeys.
-//   - capture and replay have no effect, and give a warning in both versions.
+//   - Each policy counts its keys separately, except that fleetBudget policies with the same prefix
+//     share their budgets. In the contract, all policies with the same prefix share the counters of
+//     equal keys. Parse warns about policies that would share counters there but do not here.
+//   - Meters and policies that use a ledger (see Policy.UsesLedger) count whole credits and whole
+//     milliseconds. Their limit is rounded down, which does not change any decision. A limit below
+//     1 is rejected, and so is a window with a fractional number of ms.
+//   - Batch sizes and concurrency bounds are also rounded down.
+//   - As in the contract, a federated sliding window or rolling quota counts in fixed,
+//     epoch-aligned windows, and an anchor has no effect. Such a quota is parsed as a fixed quota.
+//   - anchor is reduced modulo the period, which gives the same windows.
+//   - maxKeys bounds the keys of every policy, not only of meters. Keys beyond the bound are
+//     refused; no key is evicted. The default is DefaultMaxKeys.
+//   - capture and replay have no effect, and produce a warning in both versions.
 func Parse(name string, data []byte) (File, error) { return ParseAll([]Source{{name, data}}, false) }
 
-// ParseStrict is Parse, but what gives a warning in version 1 is a problem
-// there too. So it accepts fewer files than Parse, and gives the same policies.
+// ParseStrict is like Parse, but applies the strictness of version 2 to version 1 files too. It
+// accepts fewer files than Parse, and returns the same policies for those that it accepts.
 func ParseStrict(name string, data []byte) (File, error) {
 	return ParseAll([]Source{{name, data}}, true)
 }
 
 // parse returns the policies of one file, and records its problems and warnings in t.
-func (t *tree) parse(data []byte, strict bool) []Policy {
+func (t *fileParser) parse(data []byte, strict bool) []Policy {
 	var f File
 	if isRatelimit(data) {
-		f = t.ratelimit(data)
+		f = t.parseRatelimit(data)
 	} else if top, ok := t.read(data); ok {
-		f = t.top(&top)
+		f = t.readTopLevel(&top)
 	}
 	if strict || t.strict {
-		t.problems.merge(&t.remarks)
+		t.problems.merge(&t.strictProblems)
 	} else {
-		t.warnings.merge(&t.remarks)
+		t.warnings.merge(&t.strictProblems)
 	}
 	return f.Policies
 }
 
-// versionTwo finds a line "version: 2" at the left margin. It is needed before
-// the file is read, since the version says how to read it.
+// versionTwo matches an unindented "version: 2" line. The version must be known before the file is
+// parsed, because it selects the YAML parser.
 var versionTwo = regexp.MustCompile(`(?m)^["']?version["']?[ \t]*:[ \t]*["']?2(?:\.0*)?["']?[ \t\r]*(?:#.*)?$`)
 
-// read turns the bytes of a file into values, if they can be read at all.
-func (t *tree) read(data []byte) (node, bool) {
+// read parses data as JSON, YAML or the contract's YAML subset. It returns false if data cannot be
+// parsed at all.
+func (t *fileParser) read(data []byte) (node, bool) {
 	if len(data) > MaxFileSize {
-		t.refuse(0, nil, "got %d bytes: at most %d are allowed", len(data), MaxFileSize)
+		t.reject(0, nil, "got %d bytes: at most %d are allowed", len(data), MaxFileSize)
 		return node{}, false
 	}
 	data = bytes.TrimPrefix(data, []byte("\ufeff"))
 	if !utf8.Valid(data) {
-		t.refuse(0, nil, "got bytes that are not UTF-8: write the file in UTF-8")
+		t.reject(0, nil, "got bytes that are not UTF-8: write the file in UTF-8")
 		return node{}, false
 	}
 	if s := bytes.TrimSpace(data); len(s) > 0 && (s[0] == '{' || s[0] == '[') {
-		return t.json(data)
+		return t.parseJSON(data)
 	}
 	if versionTwo.Match(data) {
-		return t.yaml(data)
+		return t.parseYAML(data)
 	}
-	return t.subset(data)
+	return t.parseSubset(data)
 }
 
-// top reads the top level of a file.
-func (t *tree) top(n *node) File {
+// readTopLevel reads the top-level map of a file.
+func (t *fileParser) readTopLevel(n *node) File {
 	m := newSection(t, n, config, n.line)
 	if !m.isMap("expected an object at the top level") {
 		return File{}
 	}
-	m.version()
-	prefix := t.defaults(m.find("defaults"))
+	m.readVersion()
+	prefix := t.readDefaults(m.find("defaults"))
 	for _, block := range []string{"capture", "replay"} {
 		if e := m.find(block); e != nil {
 			t.warnings.add(t.file, e.line, config.to(block), "has no effect here")
@@ -110,16 +107,17 @@ func (t *tree) top(n *node) File {
 	}
 	limiters := m.find("limiters")
 	if limiters == nil {
-		t.refuse(n.line, config, "missing `limiters` map: a map from names to policies is required")
+		t.reject(n.line, config, "missing `limiters` map: a map from names to policies is required")
 		return File{}
 	}
-	f := t.limiters(limiters, prefix)
-	m.rest("", []string{"version", "defaults", "limiters", "capture", "replay"})
+	f := t.readLimiters(limiters, prefix)
+	m.reportUnread("", []string{"version", "defaults", "limiters", "capture", "replay"})
 	return f
 }
 
-// version reads which version a file has. The contract does not check it.
-func (m section) version() {
+// readVersion reads and validates the file's version. The ThrottleKit contract does not validate
+// it.
+func (m section) readVersion() {
 	e := m.find("version")
 	if e == nil {
 		return
@@ -127,14 +125,15 @@ func (m section) version() {
 	v, ok := plainNumber(e.node.value)
 	switch {
 	case e.node.kind != number && e.node.kind != text || !ok || v != 1 && v != 2:
-		m.refuse(e.node.line, m.at.to("version"), "got %v: must be 1 or 2", &e.node)
+		m.reject(e.node.line, m.at.to("version"), "got %v: must be 1 or 2", &e.node)
 	case v == 2:
-		m.tree.strict = true
+		m.fileParser.strict = true
 	}
 }
 
-// defaults reads the prefix of policies that have none of their own.
-func (t *tree) defaults(e *field) *field {
+// readDefaults reads the defaults map, and returns the prefix for policies that do not set their
+// own, or nil.
+func (t *fileParser) readDefaults(e *field) *field {
 	if e == nil {
 		return nil
 	}
@@ -143,23 +142,23 @@ func (t *tree) defaults(e *field) *field {
 		return nil
 	}
 	prefix := m.prefix()
-	m.rest("", []string{"prefix"})
+	m.reportUnread("", []string{"prefix"})
 	return prefix
 }
 
-// limiters reads the policies.
-func (t *tree) limiters(e *field, prefix *field) File {
+// readLimiters reads the limiters map, which holds the policies.
+func (t *fileParser) readLimiters(e *field, prefix *field) File {
 	m := newSection(t, &e.node, config.to("limiters"), e.line)
 	if !m.isMap("expected an object: a map from names to policies") {
 		return File{}
 	}
 	if n := len(e.node.fields); n > MaxPolicies {
-		t.refuse(e.line, m.at, "got %d policies: at most %d are allowed", n, MaxPolicies)
+		t.reject(e.line, m.at, "got %d policies: at most %d are allowed", n, MaxPolicies)
 		return File{}
 	}
 	var f File
 	for i := range e.node.fields {
-		p := t.policy(&e.node.fields[i], m.at)
+		p := t.readPolicy(&e.node.fields[i], m.at)
 		f.Policies = append(f.Policies, p)
 		t.lines[p.Name] = e.node.fields[i].line
 	}

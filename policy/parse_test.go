@@ -15,10 +15,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-var update = flag.Bool("update", false, "write the golden files anew")
+var update = flag.Bool("update", false, "rewrite the golden files")
 
-// TestParseGood compares what good files say, in the canonical form of it, and
-// what is remarked about them.
+// TestParseGood compares the canonical form and the warnings of valid files with golden files.
 func TestParseGood(t *testing.T) {
 	for _, name := range inputs(t, "good") {
 		t.Run(filepath.Base(name), func(t *testing.T) {
@@ -41,9 +40,8 @@ func TestParseGood(t *testing.T) {
 	}
 }
 
-// TestParseBad compares every message about bad files. Those that only a strict
-// reading gives are marked, and if it gives no others, what the file means
-// otherwise follows.
+// TestParseBad compares all errors for invalid files with golden files. Errors that only strict
+// parsing reports are marked. If a file has no other errors, its non-strict result follows.
 func TestParseBad(t *testing.T) {
 	for _, name := range inputs(t, "bad") {
 		t.Run(filepath.Base(name), func(t *testing.T) {
@@ -77,8 +75,8 @@ func TestParseBad(t *testing.T) {
 	}
 }
 
-// checkStrictness: a strict reading gives the same policies or problems, and at
-// least those that are problems anyway. What it adds are the warnings.
+// checkStrictness checks that strict parsing returns the same policies or at least the same errors
+// as non-strict parsing, and that its additional errors are the non-strict warnings.
 func checkStrictness(t testing.TB, data []byte) {
 	t.Helper()
 	f, err := Parse("f", data)
@@ -208,8 +206,8 @@ func TestParseValues(t *testing.T) {
 	}
 }
 
-// blockStyle puts the last map in braces on a line of its own, as the contract's
-// subset of YAML wants it if it is nested.
+// blockStyle moves the last flow map to a line of its own, because the contract's YAML subset does
+// not allow nested flow maps.
 func blockStyle(file string) string {
 	outer, inner, nested := strings.Cut(file, ": {")
 	if !nested || !strings.Contains(inner, ": {") {
@@ -221,7 +219,7 @@ func blockStyle(file string) string {
 	return outer + ":\n    " + strings.Join(keys, "\n    ") + ": {" + block + "\n"
 }
 
-// TestParseLimits: what is too large is refused as a whole, with one problem.
+// A file that is too large is rejected as a whole, with a single problem.
 func TestParseLimits(t *testing.T) {
 	many := "limiters:\n"
 	for i := range MaxPolicies + 1 {
@@ -241,7 +239,7 @@ func TestParseLimits(t *testing.T) {
 	}
 }
 
-// TestParseManyKeys: a file full of nonsense takes no longer than one of policies.
+// A file full of unknown keys takes no longer to parse than a file of policies.
 func TestParseManyKeys(t *testing.T) {
 	var b strings.Builder
 	b.WriteString("limiters:\n  a:\n    strategy: gcra\n    limit: 5\n    period: 1s\n")
@@ -254,8 +252,8 @@ func TestParseManyKeys(t *testing.T) {
 	}
 }
 
-// FuzzParse: whatever the bytes, the answer is problems with their places, or
-// valid policies that survive being written and read again.
+// For any input, Parse returns either problems with their positions, or valid policies that survive
+// a round trip through Format.
 func FuzzParse(f *testing.F) {
 	for _, dir := range []string{"good", "bad"} {
 		for _, name := range inputs(f, dir) {

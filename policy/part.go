@@ -1,17 +1,20 @@
 package policy
 
-// A Part is what a request costs under one of several policies.
+// A Part is the cost of a request under one of the several policies that limit it.
 type Part struct {
 	Policy *Policy
 	Key    string // as escrow.KeyOf returns it
-	Cost   int64  // in [1, strategy.MaxCost]; for the operation Consume it may be 0
-	// Limit lowers that of a Plain policy on a ledger for this request; 0 leaves it. Only the log can decide that.
+	// Cost is in [1, strategy.MaxCost]. For the operation Consume it may also be 0.
+	Cost int64
+	// Limit, if nonzero, lowers the limit of a Plain policy that uses a ledger, for this request
+	// only. Such a part is always decided through the Raft log.
 	Limit int64
-	// Local lets a node decide from its own credits also under a Plain policy, if that counts on a ledger.
+	// Local lets a node decide the part from its own leased credits even under a Plain policy, if
+	// that policy uses a ledger.
 	Local bool
 }
 
-// FromCredits reports whether a node decides the part from credits that it has leased.
+// UsesLeasedCredits reports whether a node decides the part from credits that it has leased.
 func (p *Part) FromCredits() bool {
 	return p.Limit == 0 && p.Policy.Ledger() && (p.Policy.HeldByNodes() || p.Local && p.Policy.Kind == Plain)
 }

@@ -17,15 +17,17 @@ const (
 	Unchanged ChangeKind = "unchanged"
 )
 
-// A Change is what happens to the policy of one name.
+// A Change describes what applying a set of policies does to one policy.
 type Change struct {
-	Kind   ChangeKind    `json:"kind"`
-	Name   string        `json:"name"`
-	Fields []FieldChange `json:"fields,omitempty"` // what differs, in the order of a file
-	Notes  []string      `json:"notes,omitempty"`  // what it does to requests, one note each
+	Kind ChangeKind `json:"kind"`
+	Name string     `json:"name"`
+	// Fields lists the keys that differ, in the order of a policy file.
+	Fields []FieldChange `json:"fields,omitempty"`
+	// Notes explain the effects of the change on requests.
+	Notes []string `json:"notes,omitempty"`
 
-	Old Policy `json:"-"` // of Update, Delete and Unchanged
-	New Policy `json:"-"` // of Add, Update and Unchanged
+	Old Policy `json:"-"` // set for Update, Delete and Unchanged
+	New Policy `json:"-"` // set for Add, Update and Unchanged
 }
 
 // A FieldChange is a key of a policy file whose value differs, such as limit or
@@ -36,10 +38,10 @@ type FieldChange struct {
 	New string `json:"new,omitempty"`
 }
 
-// Plan returns the changes that lead from the current policies to the wanted
-// ones, sorted by name, one for each name in either. Both lists hold valid
-// policies, each name once. A current policy that is not wanted is deleted if
-// prune is set, or if it was made for a rule that its domain no longer has; otherwise it stays as it is.
+// Plan returns the changes that turn the current policies into the wanted ones. There is one change
+// for each name in either list, sorted by name. Both lists must hold valid policies with unique
+// names. A current policy that is not in wanted is deleted if prune is set, or if it was generated
+// for a rule that its domain no longer has. Otherwise it is left unchanged.
 func Plan(current, wanted []Policy, prune bool) []Change {
 	old, want := byName(current), byName(wanted)
 	var changes []Change
@@ -47,11 +49,11 @@ func Plan(current, wanted []Policy, prune bool) []Change {
 		o, exists := old[name]
 		switch {
 		case !exists:
-			changes = append(changes, Change{Kind: Add, Name: name, New: n, Fields: differ(Policy{}, n), Notes: effectsOfAdding(n)})
+			changes = append(changes, Change{Kind: Add, Name: name, New: n, Fields: diffFields(Policy{}, n), Notes: effectsOfAdding(n)})
 		case o == n:
 			changes = append(changes, Change{Kind: Unchanged, Name: name, Old: o, New: n})
 		default:
-			changes = append(changes, Change{Kind: Update, Name: name, Old: o, New: n, Fields: differ(o, n), Notes: effects(o, n)})
+			changes = append(changes, Change{Kind: Update, Name: name, Old: o, New: n, Fields: diffFields(o, n), Notes: effects(o, n)})
 		}
 	}
 	orphan := orphans(old, want)
@@ -60,7 +62,7 @@ func Plan(current, wanted []Policy, prune bool) []Change {
 			continue
 		}
 		if prune || orphan[name] {
-			changes = append(changes, Change{Kind: Delete, Name: name, Old: o, Fields: differ(o, Policy{}), Notes: effectsOfDeleting(o)})
+			changes = append(changes, Change{Kind: Delete, Name: name, Old: o, Fields: diffFields(o, Policy{}), Notes: effectsOfDeleting(o)})
 		} else {
 			changes = append(changes, Change{Kind: Unchanged, Name: name, Old: o, New: o, Notes: []string{noteKept}})
 		}
@@ -77,10 +79,9 @@ func byName(policies []Policy) map[string]Policy {
 	return m
 }
 
-// differ returns the keys in which two policies differ, in the order in which
-// the new one has them, and then those that only the old one has. The zero
-// Policy has no keys.
-func differ(o, n Policy) []FieldChange {
+// diffFields returns the keys in which two policies differ: first those of n, in order, and then
+// those that only o has. The zero Policy has no keys.
+func diffFields(o, n Policy) []FieldChange {
 	var fields []FieldChange
 	olds, news := keysOf(o), keysOf(n)
 	for _, s := range news {
@@ -103,7 +104,7 @@ func keysOf(p Policy) []setting {
 	return settings(p)
 }
 
-// valueOf returns the value of a key, "" if it is not there.
+// valueOf returns the value of the named key in list, or "" if it is absent.
 func valueOf(list []setting, name string) string {
 	for _, s := range list {
 		if s.name() == name {
@@ -115,8 +116,8 @@ func valueOf(list []setting, name string) string {
 
 var marks = map[ChangeKind]string{Add: "+", Update: "~", Delete: "-", Unchanged: "="}
 
-// String shows the change in lines: a mark and the name, then each field of an
-// update as "key: old -> new", of the other kinds as "key: value", and each note
+// String formats the change as several lines. The first has a mark, the kind and the name. Each
+// field follows as "key: old -> new" for an update, or "key: value" otherwise, and then each note
 // after a #.
 func (c Change) String() string {
 	var b strings.Builder

@@ -13,7 +13,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// apply does what the changes say, without looking at anything else.
+// apply applies changes to current, using only the information in the changes.
 func apply(current []Policy, changes []Change) []Policy {
 	set := byName(current)
 	for _, c := range changes {
@@ -32,14 +32,13 @@ func apply(current []Policy, changes []Change) []Policy {
 	return out
 }
 
-// TestPlanLeadsToWanted: applying the changes to current gives wanted, and
-// without prune also what only current has. Each change tells the truth about
-// itself.
+// Applying the planned changes to current gives wanted, plus, without prune, the policies that only
+// current has. Each change describes itself accurately.
 func TestPlanLeadsToWanted(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		current := drawPolicies(t, "current", shortName)
 		wanted := drawPolicies(t, "wanted", shortName)
-		for i := range wanted { // unrelated policies are never nearly equal
+		for i := range wanted { // make some policies similar, which random ones never are
 			if j := slices.IndexFunc(current, func(p Policy) bool { return p.Name == wanted[i].Name }); j >= 0 && rapid.Bool().Draw(t, "near") {
 				limit := wanted[i].Limit
 				wanted[i] = current[j]

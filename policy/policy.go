@@ -1,7 +1,9 @@
-// Package policy holds the limits that a cluster enforces: what a policy is,
-// how a file of them is read, and what a change would do.
+// Package policy defines the limits that a cluster enforces. It parses, validates and formats
+// policy files, and computes the effects of changing them.
 //
-// The package is pure: no clock, no goroutine, no I/O.
+// The package is pure: it reads no clock, starts no goroutine and does no I/O.
+//
+// This package is not a stable API.
 package policy
 
 import (
@@ -14,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Strategy names how a policy counts, as written in its file.
+// Strategy is the name of a policy's rate-limiting algorithm, as written in its file.
 type Strategy = strategy.Name
 
 // The strategies that a policy may have.
@@ -22,34 +24,44 @@ const (
 	GCRA             = strategy.GCRA             // evenly spaced, with a burst
 	TokenBucket      = strategy.TokenBucket      // a bucket that refills
 	FixedWindow      = strategy.FixedWindow      // windows of one length, aligned on the epoch
-	SlidingWindow    = strategy.SlidingWindow    // the last Period, by buckets
+	SlidingWindow    = strategy.SlidingWindow    // the last Period, approximated with buckets
 	SlidingWindowLog = strategy.SlidingWindowLog // the last Period, exactly
-	Quota            = strategy.Quota            // calendar windows, fixed ones with an anchor, or a sliding one
+	Quota            = strategy.Quota            // calendar, anchored or rolling windows
 	LeakyBucket      = strategy.Leaky            // evenly spaced: requests wait for their turn
 )
 
-// Limits on policies. A file beyond them is refused.
+// These constants bound policies. A file that exceeds them is rejected.
 const (
 	MaxPolicies = 10_000
 	MaxNameLen  = 256     // bytes
 	MaxFileSize = 4 << 20 // bytes
-	// DefaultMaxKeys is Policy.MaxKeys of a policy whose file does not have it.
+	// DefaultMaxKeys is the default of Policy.MaxKeys.
 	DefaultMaxKeys = 1_000_000
 	MaxMaxKeys     = 100_000_000
 )
 
-// Kind says which operations a policy serves, see Serves. It follows from the
-// blocks that its file has.
+// Kind determines which operations a policy serves; see Policy.Serves. It follows from the block
+// that the policy declares in its file.
 type Kind uint8
 
 const (
-	Plain     Kind = iota // a strategy and no block: Check, Peek, Forecast
-	TwoTier               // a strategy and twoTier: Check, and Peek and Forecast in mode strict
-	Federated             // a strategy and federated: Check and Reserve
-	Meter                 // tokenBudget or fleetBudget: Debit
-	Guarded               // concurrency, with or without a strategy: Admit, Release, Heartbeat
-	Fair                  // fairEscrow: Check, and the keys are tenants that share one budget
-	Domain                // descriptors: none; it says which policies limit the requests that Envoy describes
+	// Plain has a strategy and no block. It serves Check, Peek and Forecast.
+	Plain Kind = iota
+	// TwoTier has a strategy and a twoTier block. It serves Check, and in strict mode also Peek and
+	// Forecast.
+	TwoTier
+	// Federated has a strategy and a federated block. It serves Check and Reserve.
+	Federated
+	// Meter has a tokenBudget or fleetBudget block. It serves Debit.
+	Meter
+	// Guarded has a concurrency block, with or without a strategy. It serves Admit, Release and
+	// Heartbeat.
+	Guarded
+	// Fair has a fairEscrow block. It serves Check, and its keys are tenants that share one budget.
+	Fair
+	// Domain has a descriptors block, and serves no operation. It maps Envoy's descriptors to the
+	// policies that limit them.
+	Domain
 )
 
 var kindNames = [...]string{Plain: "plain", TwoTier: "twoTier", Federated: "federated", Meter: "meter", Guarded: "guarded", Fair: "fair", Domain: "domain"}
@@ -61,10 +73,10 @@ func (k Kind) String() string {
 	return fmt.Sprintf("Kind(%d)", uint8(k))
 }
 
-// Known reports whether this version has the kind.
+// Known reports whether this version of tkcoord supports the kind.
 func (k Kind) Known() bool { return int(k) < len(kindNames) }
 
-// ParseKind returns the kind that String calls by a name.
+// ParseKind is the inverse of Kind.String.
 func ParseKind(name string) (Kind, error) {
 	if i := slices.Index(kindNames[:], name); i >= 0 {
 		return Kind(i), nil
@@ -72,52 +84,59 @@ func ParseKind(name string) (Kind, error) {
 	return 0, fmt.Errorf("kind: got %.40q, want one of %s", name, strings.Join(kindNames[:], ", "))
 }
 
-// Mode says how a TwoTier policy decides.
+// Mode selects how a TwoTier policy decides checks.
 type Mode string
 
 const (
-	Strict     Mode = "strict"      // every check is a command
-	CachedDeny Mode = "cached-deny" // every check is a command, but a node repeats a denial by itself until its RetryAfter is over
-	Leased     Mode = "leased"      // a node spends credits that it holds, and asks for Batch more when they run low
+	// Strict decides every check with a command in the Raft log.
+	Strict Mode = "strict"
+	// CachedDeny is like Strict, except that a node repeats a denial locally until its RetryAfter
+	// has passed.
+	CachedDeny Mode = "cached-deny"
+	// Leased lets a node spend leased credits, and request Batch more when they run low.
+	Leased Mode = "leased"
 )
 
-// Sizing says how large the batches of a Leased tier are.
+// Sizing selects how the batch size of a Leased tier is chosen.
 type Sizing string
 
 const (
-	FixedSizes    Sizing = ""              // always Batch; "fixed" in a file
-	EOQ           Sizing = "eoq"           // each key learns its economic order quantity from its demand
-	PredictiveEOQ Sizing = "eoq-predicted" // the same, and it also goes by the demand that is expected
+	// FixedSizes always uses Batch. A policy file spells it "fixed".
+	FixedSizes Sizing = ""
+	// EOQ learns the economic order quantity of each key from its demand.
+	EOQ Sizing = "eoq"
+	// PredictiveEOQ is like EOQ, but also uses a prediction of the demand.
+	PredictiveEOQ Sizing = "eoq-predicted"
 )
 
-// A Tier holds the keys of the block twoTier. All but Mode have an effect only
-// in mode Leased.
+// A Tier holds the settings of a twoTier block. All fields but Mode apply only in mode Leased.
 type Tier struct {
 	Mode Mode
-	// Batch is how many credits a node asks for at once, in [1,
-	// escrow.MaxCredits]. In the other modes it may be 0. Credits that a node
-	// still holds at the end of a window are lost, so a large batch can waste
-	// much. With a Sizing it is what each key begins with.
+	// Batch is how many credits a node requests at once, in [1, escrow.MaxCredits]. In other modes
+	// it is 0. Credits that a node still holds when a window ends are lost, so a large batch can
+	// waste much of the limit. With a learned Sizing, Batch is each key's initial size.
 	Batch int
-	// LowWater: with so many credits left, or fewer, a node asks for more in
-	// advance. It is in [0, escrow.MaxCredits]; with 0 a node asks only when it
-	// has none.
+	// LowWater is the number of remaining credits at or below which a node requests more in
+	// advance. It is in [0, escrow.MaxCredits]. With 0, a node requests credits only when it has
+	// none.
 	LowWater float64
-	// WindowCoupled: credits are lost once the ResetAt of the newest reply has
-	// passed. Those of a Ledger are always lost when their window ends.
+	// WindowCoupled makes a node discard its credits once the ResetAt of the latest reply has
+	// passed. Credits from a ledger always expire with their window.
 	WindowCoupled bool
-	// ReturnIdleAfter is after how many ms without a request for a key a node
-	// gives its credits up, in [0, escrow.MaxPeriod]; 0 is never.
+	// ReturnIdleAfter is how many ms without a request for a key a node waits before it gives up
+	// the key's credits. It is in [0, escrow.MaxPeriod], and 0 means never.
 	ReturnIdleAfter escrow.Millis
-	// Sizing other than FixedSizes is for policies with a Ledger, and what nodes and edges go by.
+	// Sizing selects how nodes and edges size their batches. Values other than FixedSizes require a
+	// policy that uses a ledger.
 	Sizing Sizing
-	// OrderCost is the price of a batch and StrandPenalty that of a credit that nobody uses, above 0 and at
-	// most 1e9. The higher the former, the larger and fewer batches are. Both are 0 for FixedSizes.
+	// OrderCost is the cost of requesting one batch, and StrandPenalty is the cost of one unused
+	// credit. Both are in (0, 1e9], or 0 for FixedSizes. A higher OrderCost gives larger and fewer
+	// batches.
 	OrderCost, StrandPenalty float64
 }
 
-// MeterName is the block by which a file declares a meter. Both mean the same
-// here, but only a FleetBudget has a Pool.
+// MeterName is the name of the block that declares a meter. The two blocks mean the same in
+// tkcoord, except that only a FleetBudget has a Pool.
 type MeterName string
 
 const (
@@ -125,56 +144,58 @@ const (
 	FleetBudget MeterName = "fleetBudget"
 )
 
-// A Policy is one named limit. Each of its keys is counted alone, unless it is Fair, and
-// apart from equal keys of other policies. Equal values mean the same policy. Fields
-// that its kind does not use are zero.
+// A Policy is one named limit. Each key is counted separately (except in a Fair policy), and
+// separately from the same key in other policies. Policies can be compared with ==. Fields that the
+// policy's kind does not use are zero.
 type Policy struct {
 	Name string // 1 to MaxNameLen bytes, no control characters
 	Kind Kind
-	// Strategy is "" for a Meter, a Domain and a Guarded policy that limits nothing but
+	// Strategy is empty for a Meter, for a Domain, and for a Guarded policy that limits only
 	// concurrency.
 	Strategy Strategy
-	// Limit is how many credits each window of Cadence has, in [1,
-	// escrow.MaxCredits]. Only policies with a Ledger and meters have it; for the
-	// others it is 0 and their limit is in Rate. A limit with a fraction is
-	// rounded down, which gives the same answers since costs are whole.
-	Limit   escrow.Credits
-	Cadence escrow.Cadence // windows of the policies that have a Limit
-	// MaxKeys bounds how many keys may be in use at once, in [1, MaxMaxKeys]: keys
-	// for which something is counted that still matters. A new key beyond it is
-	// refused with an error. No other key is forgotten to make room, since that
-	// would break its limit.
+	// Limit is the number of credits in each window of Cadence, in [1, escrow.MaxCredits]. It is
+	// set only for meters and for policies that use a ledger. For other policies it is 0, and their
+	// limit is in Rate. A fractional limit in a file is rounded down, which changes no decision
+	// because costs are integers.
+	Limit escrow.Credits
+	// Cadence defines the windows of a policy that has a Limit.
+	Cadence escrow.Cadence
+	// MaxKeys bounds the number of keys that are in use at once, in [1, MaxMaxKeys]. A key is in
+	// use while its recorded usage can still affect a decision. A new key beyond the bound is
+	// refused with an error. No other key is evicted, because that key could then exceed its limit.
 	MaxKeys int
-	// Rate holds the parameters of a strategy that has a state for each key: gcra,
-	// tokenBucket, slidingWindow, slidingWindowLog and a rolling quota. It is zero
-	// for policies with a Ledger and for those without a strategy. The method
-	// Params returns the parameters of all.
-	Rate  strategy.Params
-	Tier  Tier // of a TwoTier policy
-	Batch int  // of a Federated policy: credits that a node asks for, in [1, escrow.MaxCredits]
-	// Reserve of a Federated policy is the part of the limit that each region owns, and may use while
-	// it is cut off. With 0 such a region denies.
+	// Rate holds the parameters of a strategy that keeps a strategy.State per key: gcra,
+	// tokenBucket, leakyBucket, slidingWindow, slidingWindowLog or a rolling quota. It is zero for
+	// policies that use a ledger or have no strategy. Params returns the parameters of any
+	// strategy.
+	Rate strategy.Params
+	Tier Tier // set for a TwoTier policy
+	// Batch is how many credits a node requests at once under a Federated policy, in [1,
+	// escrow.MaxCredits].
+	Batch int
+	// RegionMinimum is the fraction of a Federated policy's limit that is guaranteed to each
+	// region, and that the region may use while its parent is unreachable. With 0, a region that is
+	// cut off denies requests.
 	Reserve Fraction
-	Meter   MeterName // of a Meter
-	// Pool is the prefix of a fleetBudget, 1 to MaxNameLen bytes. Policies with one Pool and
-	// windows of one length share a budget for each key: what one counts, all count. Each
-	// compares it with its own Limit. "" for all others.
+	Meter   MeterName // set for a Meter policy
+	// Pool is the prefix of a fleetBudget policy, 1 to MaxNameLen bytes, and is empty for other
+	// policies. Policies with the same Pool and window length share one counter per key, and each
+	// compares that counter with its own Limit.
 	Pool    string
-	Guard   concurrency.Config // of a Guarded policy
-	Sharing Sharing            // of a Fair policy
-	Rules   Rules              // of a Domain
+	Guard   concurrency.Config // set for a Guarded policy
+	Sharing Sharing            // set for a Fair policy
+	Rules   Rules              // set for a Domain policy
 }
 
-// Ledger reports whether the policy counts in windows on an escrow.Ledger. That
-// is so for fixedWindow, a quota that is not rolling, and everything federated.
-// Each window of Cadence has Limit credits.
+// UsesLedger reports whether the policy counts in windows on an escrow.Ledger, with Limit credits
+// in each window of Cadence. That is true for fixedWindow, for a quota that is not rolling, and for
+// all federated policies.
 func (p *Policy) Ledger() bool {
 	return p.Strategy != "" && p.Rate == strategy.Params{}
 }
 
-// Params returns the parameters of the policy's strategy, also if it counts on
-// a ledger. Without a strategy they are zero. Federated policies count as
-// fixedWindow.
+// Params returns the parameters of the policy's strategy, even if the policy uses a ledger. They
+// are zero if the policy has no strategy. A federated policy is described as fixedWindow.
 func (p *Policy) Params() strategy.Params {
 	switch {
 	case !p.Ledger():

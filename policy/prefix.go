@@ -5,24 +5,27 @@ import (
 	"strings"
 )
 
-// A keySpace is where policies of one prefix count in the contract.
+// A keySpace is a group of policies that have the same prefix, and would therefore share counters
+// in the ThrottleKit contract.
 type keySpace struct {
 	policies []string
-	node     *node // the prefix as written, nil while it is a policy's name only
-	at       *path
+	// node is the prefix as written in the file, or nil if the prefix is only implied by a policy's
+	// name.
+	node *node
+	at   *path
 }
 
-// setPools gives each fleetBudget its Pool, and warns about other policies that share a key
-// space in the contract.
+// setPools sets the Pool of each fleetBudget policy, and warns about other policies that would
+// share counters in the ThrottleKit contract.
 //
-// There a policy counts under prefix:key in a store. The prefix is its own,
-// else the default one, else its name. So policies of one prefix mix their
-// counters, and a default prefix makes all of them do so. For fleetBudgets that is meant:
-// they share their budget, here too. Of the others each has counters of its own here,
-// and prefixes have no effect. So together they admit more here than there.
+// In the contract, a policy stores its counters under prefix:key. The prefix is the policy's own,
+// or else the file's default, or else the policy's name. Policies with the same prefix thus share
+// counters, and a default prefix makes all policies share them. That is intended for fleetBudget
+// policies, which share their budget in tkcoord too. Every other policy has its own counters in
+// tkcoord and ignores its prefix, so such policies together admit more than in the contract.
 //
-// policies are those of limiters, in the same order.
-func (t *tree) setPools(policies []Policy, limiters *node, byDefault *field) {
+// policies must correspond to the fields of limiters, in the same order.
+func (t *fileParser) setPools(policies []Policy, limiters *node, byDefault *field) {
 	spaces := map[string]*keySpace{}
 	var inOrder []*keySpace
 	lengths := map[string]*Policy{} // the first fleetBudget of each pool
@@ -31,14 +34,14 @@ func (t *tree) setPools(policies []Policy, limiters *node, byDefault *field) {
 		prefix, written, at := e.key, (*node)(nil), (*path)(nil)
 		own, place := e.node.find("prefix"), config.to("limiters").to(e.key)
 		fleet := e.node.find(string(FleetBudget))
-		if fleet != nil { // it has its own in the block
+		if fleet != nil { // a fleetBudget's prefix is inside its block
 			own, place = fleet.node.find("prefix"), place.to(fleet.key)
 		}
 		if own != nil {
 			if own.node.kind == text {
 				prefix, written, at = own.node.value, &own.node, place.to("prefix")
 			} else if fleet == nil {
-				continue // remarked on already, or null
+				continue // the prefix is null, or was already reported as not a string
 			}
 		} else if byDefault != nil {
 			prefix, written, at = byDefault.node.value, &byDefault.node, config.to("defaults").to("prefix")
@@ -59,21 +62,22 @@ func (t *tree) setPools(policies []Policy, limiters *node, byDefault *field) {
 		}
 	}
 	for _, s := range inOrder {
-		if len(s.policies) > 1 { // names differ, so the prefix is written somewhere
-			t.remark(s.node.line, s.at, "got %v: policies of one prefix (%s) share their counters in the ThrottleKit contract; "+
-				"here each policy has its own: remove the prefix", s.node, sample(s.policies))
+		if len(s.policies) > 1 {
+			// Policy names are unique, so a shared prefix is written in the file and s.node is set.
+			t.warnOrReject(s.node.line, s.at, "got %v: policies of one prefix (%s) share their counters in the ThrottleKit contract; "+
+				"here each policy has its own: remove the prefix", s.node, summarizeNames(s.policies))
 		}
 	}
 }
 
-// setPool gives a fleetBudget its pool. written is the prefix in the file, nil if it is the
-// policy's name.
-func (t *tree) setPool(p *Policy, prefix string, written *node, at *path, first map[string]*Policy) {
+// setPool sets the Pool of a fleetBudget policy. written is the prefix as it appears in the file,
+// or nil if the prefix is the policy's name.
+func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, first map[string]*Policy) {
 	if p.Kind != Meter || p.Meter != FleetBudget {
-		return // it has two blocks, which is a problem
+		return // the policy declares two blocks, which was already reported
 	}
 	if prefix == "" || len(prefix) > MaxNameLen {
-		t.remark(written.line, at, "got %d bytes: a prefix has 1 to %d bytes here, so the budget belongs to this policy alone", len(prefix), MaxNameLen)
+		t.warnOrReject(written.line, at, "got %d bytes: a prefix has 1 to %d bytes here, so the budget belongs to this policy alone", len(prefix), MaxNameLen)
 		prefix = p.Name
 	}
 	p.Pool = prefix
@@ -84,15 +88,17 @@ func (t *tree) setPool(p *Policy, prefix string, written *node, at *path, first 
 	}
 	if o.Cadence != p.Cadence && o.Cadence.Period > 0 && p.Cadence.Period > 0 {
 		if written == nil {
-			return // the other one has it in writing, and is named in its own warning if it comes later
+			// This policy's prefix is its name, so the file has no prefix here for a warning to
+			// point at.
+			return
 		}
 		t.warnings.add(t.file, written.line, at, "got %v, the prefix of %s too, whose windows have another length: in the ThrottleKit contract they reset each other's budget; "+
-			"here they share none", written, sample([]string{o.Name}))
+			"here they share none", written, summarizeNames([]string{o.Name}))
 	}
 }
 
-// sample names the first few.
-func sample(names []string) string {
+// summarizeNames lists the first three names, and says how many more there are.
+func summarizeNames(names []string) string {
 	const few = 3
 	shown := make([]string, 0, few)
 	for _, n := range names[:min(few, len(names))] {

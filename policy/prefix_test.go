@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// TestPoolsOfOtherLengths: fleetBudgets of one prefix whose windows differ in length share
-// nothing, which is said in files of both versions.
+// fleetBudget policies with the same prefix but different window lengths share no budget, and both
+// file versions warn about that.
 func TestPoolsOfOtherLengths(t *testing.T) {
 	for _, version := range []string{"1", "2"} {
 		f, err := Parse("f", []byte(`{"version": `+version+`, "limiters": {

@@ -7,15 +7,17 @@ import (
 	"strings"
 )
 
-// MaxProblems is how many problems are kept. Further ones are only
-// counted.
+// MaxProblems is the number of problems that are listed. Further problems are only counted.
 const MaxProblems = 50
 
-// A Problem is one thing that is wrong with a policy file.
+// A Problem is one error or warning in a policy file.
 type Problem struct {
-	File    string `json:"file"`
-	Line    int    `json:"line,omitempty"` // from 1; 0: the file as a whole
-	Key     string `json:"key,omitempty"`  // such as config.limiters[api].limit; empty: the file as a whole
+	File string `json:"file"`
+	// Line starts at 1. It is 0 if the problem concerns the whole file.
+	Line int `json:"line,omitempty"`
+	// Key is the path of the value, such as config.limiters[api].limit. It is empty if the problem
+	// concerns the whole file.
+	Key     string `json:"key,omitempty"`
 	Message string `json:"message"`
 }
 
@@ -36,7 +38,7 @@ func (p Problem) String() string {
 // Problems are the problems of one or more files, ordered by file and line.
 type Problems struct {
 	List []Problem // the first MaxProblems that were found
-	More int       // how many others there are
+	More int       // the number of further problems
 }
 
 // Error returns one line for each problem.
@@ -51,7 +53,7 @@ func (p *Problems) Error() string {
 	return strings.Join(lines, "\n")
 }
 
-// add records a problem. Once the list is full it formats nothing.
+// add records a problem. Once the list is full, add only counts the problem and does not format it.
 func (p *Problems) add(file string, line int, at *path, format string, args ...any) {
 	if len(p.List) == MaxProblems {
 		p.More++
@@ -60,7 +62,7 @@ func (p *Problems) add(file string, line int, at *path, format string, args ...a
 	p.List = append(p.List, Problem{File: file, Line: line, Key: at.String(), Message: fmt.Sprintf(format, args...)})
 }
 
-// merge adds what others were found.
+// merge adds the problems in other to p.
 func (p *Problems) merge(other *Problems) {
 	kept := min(len(other.List), MaxProblems-len(p.List))
 	p.List = append(p.List, other.List[:kept]...)

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// TestPure: the package is given bytes and gives back values.
+// The package imports nothing that does I/O or reads a clock.
 func TestPure(t *testing.T) {
 	impure := []string{"context", "log", "log/slog", "math/rand", "math/rand/v2", "net", "os", "sync", "time"}
 	names, err := filepath.Glob("*.go")

@@ -16,8 +16,9 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// A file of envoyproxy/ratelimit becomes a Domain policy with its rules, a policy for each limit, and one for each
-// unit in which a request can bring its own limit. See docs/envoy.md.
+// An envoyproxy/ratelimit configuration is translated into several policies: a Domain policy with
+// the rules, one policy for each limit, and one policy for each unit in which a request can
+// override its limit. See docs/envoy.md.
 
 var (
 	domainLine   = regexp.MustCompile(`(?m)^\x{feff}?["']?(?:domain|descriptors)["']?[ \t]*:`)
@@ -28,7 +29,8 @@ func isRatelimit(data []byte) bool {
 	return len(data) <= MaxFileSize && domainLine.Match(data) && !limitersLine.Match(data)
 }
 
-// The keys of such a file. strategy, burst, prepaid and unit_multiplier are additions.
+// These are the keys of an envoyproxy/ratelimit configuration. strategy, burst, prepaid and
+// unit_multiplier are tkcoord's extensions.
 var (
 	ratelimitTop   = []string{"domain", "descriptors"}
 	ratelimitEntry = []string{"key", "value", "rate_limit", "descriptors", "shadow_mode", "share_threshold", "detailed_metric", "value_to_metric", "quota_mode", "metadata"}
@@ -40,10 +42,12 @@ var (
 	ratelimitStrategies = []string{string(FixedWindow), string(GCRA), string(SlidingWindow), string(SlidingWindowLog)}
 )
 
-// maxDomainBytes leaves room in the names of a domain's policies.
+// maxDomainBytes bounds the name of a domain, so that the names of the policies derived from it fit
+// in MaxNameLen.
 const maxDomainBytes = 200
 
-// A ratelimitDomain is a domain that is being read. Several documents may add to it.
+// A ratelimitDomain accumulates the rules and policies of one domain during parsing. Several YAML
+// documents may contribute to it.
 type ratelimitDomain struct {
 	domain   string
 	line     int
@@ -52,10 +56,10 @@ type ratelimitDomain struct {
 	policies []Policy
 }
 
-// ratelimit reads such a file.
-func (t *tree) ratelimit(data []byte) (f File) {
+// parseRatelimit parses an envoyproxy/ratelimit configuration.
+func (t *fileParser) parseRatelimit(data []byte) (f File) {
 	lines := lineReader{rest: data}
-	dec, room := yaml.NewDecoder(&lines), maxExpanded
+	dec, budget := yaml.NewDecoder(&lines), maxExpanded
 	byName := map[string]*ratelimitDomain{}
 	var domains []*ratelimitDomain
 	for len(domains) <= MaxPolicies {
@@ -63,73 +67,74 @@ func (t *tree) ratelimit(data []byte) (f File) {
 		if err := dec.Decode(&doc); errors.Is(err, io.EOF) {
 			break
 		} else if err != nil {
-			t.badYAML(data, lines.read, err)
+			t.reportYAMLError(data, lines.read, err)
 			return f
 		}
 		if resolved(doc.Content[0]) == nil {
 			continue
 		}
-		top := yamlMap{tree: t, room: &room}.enter(doc.Content[0], config, ratelimitTop)
+		top := yamlMap{fileParser: t, budget: &budget}.enter(doc.Content[0], config, ratelimitTop)
 		name := top.text("domain")
 		if name == "" || len(DomainName(name)) > maxDomainBytes {
-			top.wrong("domain", "must be a name of 1 to %d bytes", maxDomainBytes-1)
+			top.rejectValue("domain", "must be a name of 1 to %d bytes", maxDomainBytes-1)
 			name = ""
 		}
 		if byName[name] == nil {
 			byName[name] = &ratelimitDomain{domain: name, line: top.line, seen: map[string]bool{}}
 			domains = append(domains, byName[name])
 		}
-		byName[name].entries(top, nil)
+		byName[name].readEntries(top, nil)
 	}
 	for _, d := range domains {
 		f.Policies = append(f.Policies, d.finish(t)...)
 	}
 	if len(f.Policies) > MaxPolicies {
-		t.refuse(0, nil, "got more than %d policies", MaxPolicies)
+		t.reject(0, nil, "got more than %d policies", MaxPolicies)
 	}
 	return f
 }
 
-// entries reads the descriptors of a map, which continue the descriptor above.
-func (d *ratelimitDomain) entries(parent yamlMap, above Descriptor) {
+// readEntries reads the descriptors list of parent, recursively. Each entry in the list extends the
+// descriptor above.
+func (d *ratelimitDomain) readEntries(parent yamlMap, above Descriptor) {
 	for _, m := range parent.list("descriptors", ratelimitEntry) {
 		r := Rule{
 			Descriptor: append(slices.Clip(above), Entry{m.text("key"), m.text("value")}),
 			Shadow:     m.boolean("shadow_mode"), Shared: m.boolean("share_threshold"),
 		}
-		m.unsupported()
+		m.reportUnsupported()
 		if y := m.fields["rate_limit"]; y != nil {
-			d.limit(m.enter(y, m.at.to("rate_limit"), ratelimitLimit), &r)
+			d.readLimit(m.enter(y, m.at.to("rate_limit"), ratelimitLimit), &r)
 		}
 		if err := r.check(d.seen); err != nil {
-			m.refuse(m.line, m.at, "%v", err)
+			m.reject(m.line, m.at, "%v", err)
 			continue
 		}
 		if !m.spend(len(r.Descriptor.String())) {
 			return
 		}
 		d.rules = append(d.rules, r)
-		d.entries(m, r.Descriptor)
+		d.readEntries(m, r.Descriptor)
 	}
 }
 
-// unsupported reports the keys of an entry that do not work here.
-func (m yamlMap) unsupported() {
+// reportUnsupported reports the keys of a descriptor entry that tkcoord does not support.
+func (m yamlMap) reportUnsupported() {
 	for _, key := range []string{"detailed_metric", "value_to_metric"} {
 		if m.boolean(key) {
 			m.warnings.add(m.file, m.fields[key].Line, m.at.to(key), "has no effect here: metrics have no series for each value, and tkcoord top shows the busiest keys")
 		}
 	}
 	if m.boolean("quota_mode") {
-		m.wrong("quota_mode", "tkcoord does not have this mode")
+		m.rejectValue("quota_mode", "tkcoord does not have this mode")
 	}
 	if m.fields["metadata"] != nil {
-		m.wrong("metadata", "tkcoord sends no metadata")
+		m.rejectValue("metadata", "tkcoord sends no metadata")
 	}
 }
 
-// limit reads the rate_limit of a rule.
-func (d *ratelimitDomain) limit(m yamlMap, r *Rule) {
+// readLimit reads a rate_limit map into r, and generates a policy for the limit if it needs one.
+func (d *ratelimitDomain) readLimit(m yamlMap, r *Rule) {
 	r.Name, r.Unlimited, r.Prepaid = m.text("name"), m.boolean("unlimited"), m.boolean("prepaid")
 	for _, o := range m.list("replaces", []string{"name"}) {
 		r.Replaces = append(r.Replaces, o.text("name"))
@@ -145,12 +150,12 @@ func (d *ratelimitDomain) limit(m yamlMap, r *Rule) {
 	n, times := m.count("requests_per_unit", 0), escrow.Millis(m.count("unit_multiplier", 1))
 	switch {
 	case r.Unlimited && period != 0:
-		m.wrong("unit", "what is unlimited has no unit")
+		m.rejectValue("unit", "an unlimited rate_limit must not have a unit")
 	case r.Unlimited:
 	case period == 0:
-		m.wrong("unit", "%v", suggestion{unit, names})
+		m.rejectValue("unit", "%v", suggestion{unit, names})
 	case times < 1 || times > escrow.MaxPeriod/period:
-		m.wrong("unit_multiplier", "must be from 1 to %d", escrow.MaxPeriod/period)
+		m.rejectValue("unit_multiplier", "must be from 1 to %d", escrow.MaxPeriod/period)
 	case n == 0:
 		r.Deny = times * period
 	default:
@@ -160,11 +165,12 @@ func (d *ratelimitDomain) limit(m yamlMap, r *Rule) {
 	}
 }
 
-// policy returns the policy for n requests in a period, by the strategy that a rate_limit names.
+// policy returns a policy that allows n requests per period, with the strategy that the rate_limit
+// map names.
 func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
 	s := cmp.Or(Strategy(m.text("strategy")), FixedWindow)
 	if s != GCRA && m.fields["burst"] != nil {
-		m.wrong("burst", "only the strategy gcra has a burst")
+		m.rejectValue("burst", "only the strategy gcra has a burst")
 	}
 	p := Policy{Name: name, Strategy: s, MaxKeys: DefaultMaxKeys, Rate: strategy.Params{Name: s, Limit: float64(n), Period: float64(period)}}
 	switch s {
@@ -176,11 +182,11 @@ func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
 		p.Rate.Buckets = defaultBuckets
 	case SlidingWindowLog:
 	default:
-		m.wrong("strategy", "%v", suggestion{string(s), ratelimitStrategies})
+		m.rejectValue("strategy", "%v", suggestion{string(s), ratelimitStrategies})
 		return p
 	}
 	if err := p.Rate.Validate(); err != nil {
-		m.refuse(m.line, m.at, "%v", err)
+		m.reject(m.line, m.at, "%v", err)
 	}
 	return p
 }
@@ -189,7 +195,8 @@ func inFixedWindows(name string, n uint32, period escrow.Millis) Policy {
 	return Policy{Name: name, Strategy: FixedWindow, Limit: escrow.Credits(n), Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period}, MaxKeys: DefaultMaxKeys}
 }
 
-// ruleName returns the name of the policy for a rule of a Domain policy. One that would be too long ends with a hash.
+// ruleName returns the name of the policy that is generated for a rule of a Domain policy. A name
+// that would be too long is truncated and ends with a hash.
 func ruleName(domain string, d Descriptor) string {
 	name := domain + d.String()
 	if len(name) <= MaxNameLen {
@@ -200,13 +207,13 @@ func ruleName(domain string, d Descriptor) string {
 }
 
 // finish returns all policies of the domain.
-func (d *ratelimitDomain) finish(t *tree) []Policy {
+func (d *ratelimitDomain) finish(t *fileParser) []Policy {
 	p := Policy{Name: DomainName(d.domain), Kind: Domain, MaxKeys: DefaultMaxKeys, Rules: RulesOf(d.rules)}
 	if err := p.Rules.check(); err != nil {
-		t.refuse(d.line, config.to("descriptors"), "%v", err)
+		t.reject(d.line, config.to("descriptors"), "%v", err)
 	}
 	for _, u := range Units {
-		if u.Name != "week" { // no request can name it
+		if u.Name != "week" { // a limit override cannot have the unit week
 			d.policies = append(d.policies, inFixedWindows(OverrideName(d.domain, u.Period), math.MaxUint32, u.Period))
 		}
 	}

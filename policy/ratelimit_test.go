@@ -86,7 +86,7 @@ func TestRatelimitProblems(t *testing.T) {
 	}
 }
 
-// The policy of a rule goes with the rule, without --prune. Nothing else does.
+// Removing a rule deletes its generated policy, even without --prune, and deletes nothing else.
 func TestRemovedRule(t *testing.T) {
 	parse := func(text string) []Policy {
 		f, err := Parse("f", []byte(text))
@@ -105,7 +105,7 @@ func TestRemovedRule(t *testing.T) {
 	}
 }
 
-// What is read is valid, and the same after it was written as a file of ours.
+// Parsed policies are valid, and survive a round trip through Format.
 func FuzzRatelimit(f *testing.F) {
 	f.Add(ratelimitFile)
 	f.Add("domain: d")

@@ -7,20 +7,22 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// maxExpanded bounds the bytes of a file of envoyproxy/ratelimit when its aliases are written out, about.
+// maxExpanded bounds the approximate size, in bytes, of an envoyproxy/ratelimit configuration after
+// its aliases are expanded.
 const maxExpanded = 2 * MaxFileSize
 
-// A yamlMap is a map in a file of envoyproxy/ratelimit. Unlike our own files these have lists, aliases and merges. As
-// with a section, its methods report what is wrong and go on.
+// A yamlMap is a map in an envoyproxy/ratelimit configuration. Unlike policy files, those
+// configurations can contain lists, aliases and merge keys. Like the methods of a section, the
+// methods of a yamlMap record problems and continue.
 type yamlMap struct {
-	*tree
-	room   *int // what is left of maxExpanded
+	*fileParser
+	budget *int // the bytes that remain of maxExpanded
 	at     *path
 	line   int
 	fields map[string]*yaml.Node // nil for a key without a value
 }
 
-// resolved returns what an alias stands for, and nil for null.
+// resolved follows y if it is an alias. It returns nil if the value is null.
 func resolved(y *yaml.Node) *yaml.Node {
 	if y.Kind == yaml.AliasNode {
 		y = y.Alias
@@ -31,38 +33,40 @@ func resolved(y *yaml.Node) *yaml.Node {
 	return y
 }
 
-// spend counts bytes that were read, and reports whether reading may go on.
+// spend deducts bytes, plus a fixed overhead, from the budget, and reports whether parsing may
+// continue.
 func (m yamlMap) spend(bytes int) bool {
 	const overhead = 16
-	if *m.room < 0 {
+	if *m.budget < 0 {
 		return false
 	}
-	if *m.room -= overhead + bytes; *m.room < 0 {
-		m.refuse(m.line, nil, "got more than %d bytes when the rules and aliases are written out", maxExpanded)
+	if *m.budget -= overhead + bytes; *m.budget < 0 {
+		m.reject(m.line, nil, "got more than %d bytes when the rules and aliases are written out", maxExpanded)
 	}
-	return *m.room >= 0
+	return *m.budget >= 0
 }
 
-// enter reads another map of the same file, which may have these keys.
+// enter returns the yamlMap for y, a node of the same file. keys lists the keys that the map may
+// have.
 func (m yamlMap) enter(y *yaml.Node, at *path, keys []string) yamlMap {
 	m.at, m.line, m.fields = at, y.Line, map[string]*yaml.Node{}
 	m.merge(y, keys, 1)
 	return m
 }
 
-// merge adds the fields of y. Of equal keys the later one counts.
+// merge adds the fields of y to m. If a key occurs twice, the later value wins.
 func (m yamlMap) merge(y *yaml.Node, keys []string, depth int) {
 	if !m.spend(0) || m.tooDeep(depth, y.Line, m.at) {
 		return
 	}
 	if y = resolved(y); y == nil || y.Kind != yaml.MappingNode {
-		m.refuse(m.line, m.at, "expected a map")
+		m.reject(m.line, m.at, "expected a map")
 		return
 	}
 	for i := 0; i+1 < len(y.Content) && m.spend(0); i += 2 {
 		switch key, value := y.Content[i], y.Content[i+1]; {
 		case key.Tag == "!!merge" && value.Kind == yaml.SequenceNode:
-			for j := len(value.Content) - 1; j >= 0 && *m.room >= 0; j-- {
+			for j := len(value.Content) - 1; j >= 0 && *m.budget >= 0; j-- {
 				m.merge(value.Content[j], keys, depth+1)
 			}
 		case key.Tag == "!!merge":
@@ -70,44 +74,46 @@ func (m yamlMap) merge(y *yaml.Node, keys []string, depth int) {
 		case slices.Contains(keys, key.Value):
 			m.fields[key.Value] = resolved(value)
 		case slices.Contains(ratelimitKeys, key.Value):
-			m.remark(key.Line, m.at.to(key.Value), "has no effect at this place, nor has it in envoyproxy/ratelimit")
+			m.warnOrReject(key.Line, m.at.to(key.Value), "has no effect at this position, in tkcoord or in envoyproxy/ratelimit")
 		default:
-			m.refuse(key.Line, m.at.to(key.Value), "got an unknown key: %v", suggestion{key.Value, keys})
+			m.reject(key.Line, m.at.to(key.Value), "got an unknown key: %v", suggestion{key.Value, keys})
 		}
 	}
 }
 
-// wrong reports the value of a key.
-func (m yamlMap) wrong(key, format string, args ...any) {
+// rejectValue records a problem with the value of key.
+func (m yamlMap) rejectValue(key, format string, args ...any) {
 	line, got := m.line, "nothing"
 	if y := m.fields[key]; y != nil && y.Kind == yaml.ScalarNode {
 		line, got = y.Line, fmt.Sprintf("%q", clip(y.Value))
 	} else if y != nil {
 		line, got = y.Line, "a map or a list"
 	}
-	m.refuse(line, m.at.to(key), "got %s: "+format, append([]any{got}, args...)...)
+	m.reject(line, m.at.to(key), "got %s: "+format, append([]any{got}, args...)...)
 }
 
-// list returns the maps in the list of a key.
+// list returns the maps in the list that is the value of key. keys lists the keys that those maps
+// may have.
 func (m yamlMap) list(key string, keys []string) (all []yamlMap) {
 	y := m.fields[key]
 	if y == nil {
 		return nil
 	}
 	if y.Kind != yaml.SequenceNode {
-		m.wrong(key, "must be a list")
+		m.rejectValue(key, "must be a list")
 		return nil
 	}
-	for i := 0; i < len(y.Content) && *m.room >= 0; i++ {
+	for i := 0; i < len(y.Content) && *m.budget >= 0; i++ {
 		all = append(all, m.enter(y.Content[i], m.at.to(key), keys))
 	}
 	return all
 }
 
-// scalar stores the value of a key, unless it has none.
+// scalar decodes the value of key into to. It does nothing if the key has no value. want describes
+// the expected type in error messages.
 func (m yamlMap) scalar(key string, to any, want string) {
 	if y := m.fields[key]; y != nil && m.spend(len(y.Value)) && (y.Kind != yaml.ScalarNode || y.Decode(to) != nil) {
-		m.wrong(key, "must be %s", want)
+		m.rejectValue(key, "must be %s", want)
 	}
 }
 
@@ -121,12 +127,12 @@ func (m yamlMap) boolean(key string) (b bool) {
 	return b
 }
 
-func (m yamlMap) count(key string, otherwise uint32) uint32 {
+func (m yamlMap) count(key string, def uint32) uint32 {
 	const want = "a whole number from 0 to 4294967295"
 	if y := m.fields[key]; y != nil && y.Tag != "!!int" {
-		m.wrong(key, "must be %s", want)
+		m.rejectValue(key, "must be %s", want)
 	} else {
-		m.scalar(key, &otherwise, want)
+		m.scalar(key, &def, want)
 	}
-	return otherwise
+	return def
 }

@@ -11,31 +11,43 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Bounds of the rules of one domain.
+// These constants bound the rules of one domain.
 const (
-	MaxRuleBytes       = 256 << 10 // of Rules
-	maxDescriptorBytes = 1000      // with quotes: YAML has no longer keys
+	MaxRuleBytes = 256 << 10 // the maximum length of a Rules value
+	// maxDescriptorBytes bounds a quoted descriptor, because YAML limits the length of keys.
+	maxDescriptorBytes = 1000
 )
 
-// A Rule says what limits the requests with a descriptor. It has at most one of Policy, Deny and Unlimited. With none of
-// them these requests are not limited, also if a less exact rule would fit.
+// A Rule says how requests that match a descriptor are limited. At most one of Policy, Deny and
+// Unlimited is set. If none is, matching requests are not limited, even if a less specific rule
+// also matches.
 type Rule struct {
 	Descriptor Descriptor
-	Policy     string        // that counts them; the key is made of the values that Descriptor leaves open
-	Deny       escrow.Millis // if not 0, the limit is 0 requests in this period
-	Unlimited  bool
-	Shadow     bool     // requests over the limit are counted as denied, and pass
-	Shared     bool     // all values that fit the pattern of the last entry count as one, also in longer rules
-	Prepaid    bool     // costs are asked for in advance, so a denied request is not charged
-	Name       string   // is told to Envoy
-	Replaces   []string // names of rules that do not limit a request to which this one applies
+	// Policy names the policy that counts matching requests. The key is built from the request's
+	// values for the entries that Descriptor does not fix.
+	Policy string
+	// Deny, if nonzero, denies all matching requests. Clients see a limit of 0 requests per this
+	// period.
+	Deny      escrow.Millis
+	Unlimited bool
+	// Shadow lets requests over the limit pass, while counting them as denied.
+	Shadow bool
+	// Shared makes all values that match the pattern of the last entry share one counter. It also
+	// applies to longer rules that extend this one.
+	Shared bool
+	// Prepaid means that costs are requested in advance, so a denied request is not charged.
+	Prepaid bool
+	// Name is the limit's name in responses to Envoy.
+	Name string
+	// Replaces lists the names of rules that do not apply to a request that matches this rule.
+	Replaces []string
 }
 
-// Rules are a list of Rule as one comparable value: a line for each, with tabs between its fields. Of two
-// patterns that fit, the earlier one counts.
+// Rules is a list of Rule encoded as one comparable string, with one line per rule and tabs between
+// the fields. If two patterns match a request, the earlier one wins.
 type Rules string
 
-// RulesOf returns the value for a list.
+// RulesOf encodes a list of rules.
 func RulesOf(all []Rule) Rules {
 	var b []byte
 	flag := map[bool]string{true: "1"}
@@ -50,14 +62,14 @@ func RulesOf(all []Rule) Rules {
 	return Rules(b)
 }
 
-// All returns the list. Of a value that RulesOf did not make, it may leave something out.
+// All decodes the list of rules. If s was not produced by RulesOf, malformed parts may be skipped.
 func (s Rules) All() (all []Rule) {
 	for line := range strings.SplitSeq(string(s), "\n") {
 		f := strings.Split(line, "\t")
 		if len(f) < 8 {
 			continue
 		}
-		deny, _ := strconv.ParseInt(f[2], 10, 64) // check finds what is no number
+		deny, _ := strconv.ParseInt(f[2], 10, 64) // Rules.check detects a malformed number
 		r := Rule{
 			Descriptor: ParseDescriptor(f[0]), Policy: unescape(f[1]), Deny: escrow.Millis(deny),
 			Unlimited: f[3] != "", Shadow: f[4] != "", Shared: f[5] != "", Prepaid: f[6] != "", Name: unescape(f[7]),
@@ -70,7 +82,7 @@ func (s Rules) All() (all []Rule) {
 	return all
 }
 
-// check reports the first rule that is not valid.
+// check returns an error if s is too long or malformed, or for its first invalid rule.
 func (s Rules) check() error {
 	if len(s) > MaxRuleBytes {
 		return fmt.Errorf("the rules take %d bytes: at most %d are allowed in one domain", len(s), MaxRuleBytes)
@@ -87,7 +99,8 @@ func (s Rules) check() error {
 	return nil
 }
 
-// check reports what is wrong with a rule. seen has the descriptors of the earlier ones, and gets this one.
+// check returns an error if the rule is invalid. seen holds the descriptors of the earlier rules,
+// and check adds this rule's descriptor to it.
 func (r *Rule) check(seen map[string]bool) error {
 	if n := len(strconv.Quote(r.Descriptor.String())); n > maxDescriptorBytes {
 		return fmt.Errorf("the descriptor has %d bytes: at most %d are allowed", n, maxDescriptorBytes)
@@ -122,7 +135,8 @@ func (r *Rule) check(seen map[string]bool) error {
 	return nil
 }
 
-// orphans returns the names of the policies that were made for rules which the wanted domains no longer have.
+// orphans returns the names of the policies that were generated for rules that the wanted domains
+// no longer have, and that no other rule uses.
 func orphans(current, wanted map[string]Policy) map[string]bool {
 	gone := map[string]bool{}
 	for name := range wanted {

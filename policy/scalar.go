@@ -9,31 +9,33 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// maxNumeral bounds the decimals that are read exactly, in bytes.
+// maxNumeral is the maximum length, in bytes, of a decimal number that exactMillis accepts.
 const maxNumeral = 40
 
 var (
-	numeral  = regexp.MustCompile(`^-?\d+(\.\d+)?([eE][+-]?\d+)?$`)
-	spanText = regexp.MustCompile(`^\s*(\d+(?:\.\d+)?)\s*(ms|s|m|h|d)?\s*$`)
-	hugeExp  = regexp.MustCompile(`[eE][+-]?\d{4,}$`)
-	oddZero  = regexp.MustCompile(`^-?0\d`)
+	numeral      = regexp.MustCompile(`^-?\d+(\.\d+)?([eE][+-]?\d+)?$`)
+	durationText = regexp.MustCompile(`^\s*(\d+(?:\.\d+)?)\s*(ms|s|m|h|d)?\s*$`)
+	hugeExp      = regexp.MustCompile(`[eE][+-]?\d{4,}$`)
+	leadingZero  = regexp.MustCompile(`^-?0\d`)
 )
 
-// units of a duration from the longest to the shortest.
+// units lists the units of a duration, from the longest to the shortest.
 var units = []struct {
 	name string
 	ms   escrow.Millis
 }{{"d", 86_400_000}, {"h", 3_600_000}, {"m", 60_000}, {"s", 1000}, {"ms", 1}}
 
-// plainNumber returns the double nearest to a decimal, if it is finite.
+// plainNumber parses a decimal number to the nearest float64. It returns false if s is malformed or
+// the result is not finite.
 func plainNumber(s string) (float64, bool) {
 	x, err := strconv.ParseFloat(s, 64)
 	return x, err == nil && numeral.MatchString(s) && !math.IsInf(x, 0)
 }
 
-// parts splits a duration text into a decimal and the ms of its unit.
-func parts(s string) (decimal string, unit escrow.Millis, ok bool) {
-	m := spanText.FindStringSubmatch(s)
+// splitDuration splits a duration such as "1.5m" into its decimal number and the length of its unit
+// in ms.
+func splitDuration(s string) (decimal string, unit escrow.Millis, ok bool) {
+	m := durationText.FindStringSubmatch(s)
 	if m == nil {
 		return "", 0, false
 	}
@@ -45,10 +47,9 @@ func parts(s string) (decimal string, unit escrow.Millis, ok bool) {
 	return m[1], 1, true
 }
 
-// wholeOf returns the product of a decimal and a unit if it has no fraction and
-// lies in [1, escrow.MaxPeriod]. It computes exactly: 0.07s is 70 ms, although no
-// double is 0.07.
-func wholeOf(decimal string, unit escrow.Millis) (escrow.Millis, bool) {
+// exactMillis returns decimal times unit, and reports whether the product is an integer in [1,
+// escrow.MaxPeriod]. It uses exact arithmetic: 0.07s is 70 ms, although no float64 equals 0.07.
+func exactMillis(decimal string, unit escrow.Millis) (escrow.Millis, bool) {
 	if len(decimal) > maxNumeral || hugeExp.MatchString(decimal) {
 		return 0, false
 	}
@@ -64,8 +65,8 @@ func wholeOf(decimal string, unit escrow.Millis) (escrow.Millis, bool) {
 	return v, v >= 1 && v <= escrow.MaxPeriod
 }
 
-// formatSpan writes ms in the longest unit that divides it, as it is read.
-func formatSpan(ms escrow.Millis) string {
+// formatDuration formats ms for a policy file, in the longest unit that divides it.
+func formatDuration(ms escrow.Millis) string {
 	for _, u := range units {
 		if ms%u.ms == 0 {
 			return strconv.FormatInt(int64(ms/u.ms), 10) + u.name
@@ -74,15 +75,15 @@ func formatSpan(ms escrow.Millis) string {
 	return "" // unreachable: 1 divides everything
 }
 
-// formatPeriod writes a length in ms so that the same double is read.
+// formatPeriod formats a duration in ms so that parsing it gives the same float64.
 func formatPeriod(ms float64) string {
 	if ms == math.Floor(ms) && ms > 0 && ms <= float64(escrow.MaxCredits) {
-		return formatSpan(escrow.Millis(ms))
+		return formatDuration(escrow.Millis(ms))
 	}
 	return formatNumber(ms)
 }
 
-// formatNumber writes the shortest decimal that is read as the same double.
+// formatNumber returns the shortest decimal that parses to x.
 func formatNumber(x float64) string {
 	if abs := math.Abs(x); abs >= 1e-6 && abs < 1e21 || abs == 0 {
 		return strconv.FormatFloat(x, 'f', -1, 64)

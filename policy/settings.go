@@ -6,14 +6,14 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A setting is one key of a policy file, with its value as a file has it.
+// A setting is one key of a policy file, with its formatted value.
 type setting struct {
 	block, key string // block is "" for the keys of the policy itself
 	value      string
-	byDefault  bool // the value is what the key means when it is absent
+	byDefault  bool // true if value is the key's default
 }
 
-// name is the key with its block.
+// name returns the key qualified with its block, such as twoTier.batch.
 func (s setting) name() string {
 	if s.block == "" {
 		return s.key
@@ -27,27 +27,27 @@ type writer struct {
 	list  []setting
 }
 
-func (w *writer) word(key, value, otherwise string) {
-	w.list = append(w.list, setting{w.block, key, value, value == otherwise})
+func (w *writer) word(key, value, def string) {
+	w.list = append(w.list, setting{w.block, key, value, value == def})
 }
 
 func (w *writer) number(key string, x float64) { w.word(key, formatNumber(x), "") }
 
-func (w *writer) numberOr(key string, x, otherwise float64) {
-	w.word(key, formatNumber(x), formatNumber(otherwise))
+func (w *writer) numberOr(key string, x, def float64) {
+	w.word(key, formatNumber(x), formatNumber(def))
 }
 
 func (w *writer) int(key string, n int64) { w.word(key, strconv.FormatInt(n, 10), "") }
 
-func (w *writer) intOr(key string, n, otherwise int64) {
-	w.word(key, strconv.FormatInt(n, 10), strconv.FormatInt(otherwise, 10))
+func (w *writer) intOr(key string, n, def int64) {
+	w.word(key, strconv.FormatInt(n, 10), strconv.FormatInt(def, 10))
 }
 
 // settings returns the keys that a valid policy has in a file, in the order in
 // which Format writes them.
 func settings(p Policy) []setting {
 	var w writer
-	if p.Kind == Meter || p.Kind == Fair { // all of it is in the block
+	if p.Kind == Meter || p.Kind == Fair { // all settings of these kinds are inside the block
 		kinds[p.Kind].write(&w, &p)
 		return w.list
 	}
@@ -97,7 +97,7 @@ func (w *writer) ledger(p *Policy) {
 		w.word("resetCadence", c.Kind.String(), "")
 	}
 	if c.Kind == escrow.Fixed {
-		w.word("period", formatSpan(c.Period), "")
+		w.word("period", formatDuration(c.Period), "")
 	}
 	switch {
 	case p.Strategy != Quota || p.Kind == Federated:

@@ -5,26 +5,25 @@ import (
 	"strings"
 )
 
-// blocks are the keys that say of which kind a policy is, in the order of the
-// contract.
+// blocks lists the keys that select a policy's kind, in the order of the ThrottleKit contract.
 var blocks = []string{
 	"tokenBudget", "fleetBudget", "fairEscrow", "federatedFairEscrow", "concurrency", "distributedConcurrency", "twoTier", "federated",
-	"descriptors", // not of the contract
+	"descriptors", // a tkcoord extension
 }
 
-// policyKeys are all keys of a policy beside blocks.
+// policyKeys lists the keys of a policy other than blocks.
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
 	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "prefix",
 }
 
-const defaultBuckets = 10 // of the contract
+const defaultBuckets = 10 // the ThrottleKit contract's default
 
-// policy reads one policy. It is valid if no problem was reported.
-func (t *tree) policy(e *field, limiters *path) Policy {
+// readPolicy reads one policy. The result is valid if no problem was recorded.
+func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 	m := newSection(t, &e.node, limiters.to(e.key), e.line)
 	if err := checkName(e.key); err != nil {
-		t.refuse(e.line, m.at, "%v", err)
+		t.reject(e.line, m.at, "%v", err)
 	}
 	if !m.isMap("expected an object: a map with strategy and its parameters") {
 		return Policy{}
@@ -36,24 +35,24 @@ func (t *tree) policy(e *field, limiters *path) Policy {
 		return p
 	}
 	var what string
-	if b, ok := declares(name); ok {
+	if b, ok := blockNamed(name); ok {
 		what = b.read(m, &p, name)
 		if p.Rate.Name == LeakyBucket {
-			m.refuse(m.line, m.at.to(name), "%v", errLeakyBlock)
+			m.reject(m.line, m.at.to(name), "%v", errLeakyBlock)
 		}
 	} else {
-		what = m.rate(&p)
+		what = m.readRate(&p)
 	}
-	m.rest(what, slices.Concat(policyKeys, blocks))
+	m.reportUnread(what, slices.Concat(policyKeys, blocks))
 	return p
 }
 
-// onlyBlock returns the block that a policy declares, "" for none. It reports
-// false, and a problem, if there are several.
+// onlyBlock returns the name of the block that the policy declares, or "" if it has none. If it
+// declares several, onlyBlock records a problem and returns false.
 func (m section) onlyBlock() (string, bool) {
 	var declared []string
 	for _, b := range blocks {
-		if e := m.node.find(b); e != nil && e.node.kind != refused {
+		if e := m.node.find(b); e != nil && e.node.kind != invalid {
 			declared = append(declared, b)
 		}
 	}
@@ -61,7 +60,7 @@ func (m section) onlyBlock() (string, bool) {
 	case len(declared) == 0:
 		return "", true
 	case len(declared) > 1:
-		m.refuse(m.line, m.at, "a policy may declare at most one of %s: got %s", strings.Join(blocks, " / "), strings.Join(declared, " and "))
+		m.reject(m.line, m.at, "a policy may declare at most one of %s: got %s", strings.Join(blocks, " / "), strings.Join(declared, " and "))
 		return "", false
 	}
 	return declared[0], true

@@ -5,22 +5,21 @@ import (
 	"strings"
 )
 
-// subset reads the YAML of the ThrottleKit contract. It has fewer features than
-// YAML, and some work in another way:
+// parseSubset parses the YAML subset of the ThrottleKit contract, which lacks some features of YAML
+// and treats others differently:
 //
-//   - Maps are written by indentation with blanks or tabs, the top level in the
-//     first column, or on one line in braces. In braces every comma separates.
-//   - The key is all text before the first colon of a line, quotes included.
-//   - # begins a comment at the start of a line, or after a blank outside quotes.
-//   - An absent value, ~ and null are null. true, false and decimal numbers are
-//     what they look like. A string is in double quotes with the escapes of
-//     JSON, or in single quotes, where two of them mean one. Any other text is
-//     a string too.
+//   - A map is either indented with spaces or tabs, with the top level in the first column, or
+//     written on one line in braces. Within braces, every comma is a separator.
+//   - The key is all text before the first colon of a line, including any quotes.
+//   - # starts a comment at the start of a line, or after whitespace outside quotes.
+//   - An absent value, ~ and null are null. true and false are booleans, and decimal numbers are
+//     numbers. A string is in double quotes with JSON escapes, or in single quotes, where a doubled
+//     quote stands for one. Any other text is also a string.
 //
-// There are no lists, anchors, tags, strings of several lines, and no second
-// document: what looks like one is an error or a string.
-func (t *tree) subset(data []byte) (node, bool) {
-	s := subsetReader{tree: t}
+// The subset has no lists, anchors, tags, multi-line strings or multiple documents. Text that looks
+// like one of these is an error or a string.
+func (t *fileParser) parseSubset(data []byte) (node, bool) {
+	s := subsetReader{fileParser: t}
 	number := 0
 	for line := range strings.SplitSeq(string(data), "\n") {
 		number++
@@ -33,14 +32,13 @@ func (t *tree) subset(data []byte) (node, bool) {
 	return top, !s.failed
 }
 
-// commentStart returns where the comment of a line begins, its length if it has
-// none.
+// commentStart returns the offset at which the line's comment starts, or len(line) if it has none.
 func commentStart(line string) int {
 	var quote byte
 	for i := 0; i < len(line); i++ {
 		switch c := line[i]; {
 		case quote == '"' && c == '\\':
-			i++ // whatever it escapes ends no string
+			i++ // skip the escaped character, which cannot end the string
 		case quote != 0:
 			if c == quote {
 				quote = 0
@@ -56,25 +54,25 @@ func commentStart(line string) int {
 
 type subsetLine struct {
 	number, indent int
-	text           string // without indentation, comment and blanks at its end
+	text           string // without indentation, comment and trailing whitespace
 }
 
-// A subsetReader reads lines until the first one that is wrong.
+// A subsetReader parses lines, and stops at the first syntax error.
 type subsetReader struct {
-	*tree
-	lines  []subsetLine // the rest
+	*fileParser
+	lines  []subsetLine // the lines that are not parsed yet
 	failed bool
 }
 
-// fail reports the error that ends the reading.
+// fail records a syntax error and stops the parser.
 func (s *subsetReader) fail(line int, format string, args ...any) {
 	if !s.failed {
-		s.refuse(line, nil, "YAML parse error at line %d: "+format, append([]any{line}, args...)...)
+		s.reject(line, nil, "YAML parse error at line %d: "+format, append([]any{line}, args...)...)
 	}
 	s.failed, s.lines = true, nil
 }
 
-// block reads the lines of one map. They begin at column indent.
+// block parses the lines of one map, whose keys start at column indent.
 func (s *subsetReader) block(indent, depth, line int, at *path) node {
 	n := node{kind: mapping, line: line}
 	if s.tooDeep(depth, line) {
@@ -104,7 +102,7 @@ func (s *subsetReader) block(indent, depth, line int, at *path) node {
 	return n
 }
 
-// tooDeep fails at a map that is nested deeper than maxDepth.
+// tooDeep reports whether depth exceeds maxDepth, and if so stops the parser with an error.
 func (s *subsetReader) tooDeep(depth, line int) bool {
 	if depth > maxDepth {
 		s.fail(line, "more than %d levels of maps", maxDepth)
@@ -123,7 +121,7 @@ func (s *subsetReader) pair(line int, text string) (key, value string, ok bool) 
 	return key, strings.TrimSpace(value), true
 }
 
-// value reads what stands behind a colon.
+// value parses the text after a key's colon.
 func (s *subsetReader) value(text string, depth, line int, at *path) node {
 	if text[0] == '{' {
 		return s.flow(text, depth, line, at)
@@ -166,7 +164,7 @@ func (s *subsetReader) scalar(raw string, line int) node {
 		case '"':
 			n := node{kind: text, line: line}
 			if err := json.Unmarshal([]byte(raw), &n.value); err != nil {
-				s.fail(line, "got %s, which is no string of JSON: %v", clip(raw), err)
+				s.fail(line, "got %s, which is not a valid JSON string: %v", clip(raw), err)
 			}
 			return n
 		case '\'':

@@ -18,8 +18,7 @@ func show(n *node) string {
 	return fmt.Sprintf("{%s}:%d", strings.Join(parts, " "), n.line)
 }
 
-// TestSubset: what the contract's subset of YAML reads, or the error that ends
-// the reading.
+// TestSubset checks the result or the syntax error for inputs in the contract's YAML subset.
 func TestSubset(t *testing.T) {
 	deep := ""
 	for i := range maxDepth {
@@ -53,13 +52,13 @@ func TestSubset(t *testing.T) {
 		{"nested braces", "a: { b: { c: 1 } }", "nested flow maps are not supported: write the inner one on lines of its own, or say version: 2 at the top"},
 		{"commas in braces", `a: { b: "x, y" }`, `expected a key and a colon, got "y\""`},
 		{"open braces", "a: { b: 1,\n  c: 2 }", `a map in braces must end on its line, got "{ b: 1,"`},
-		{"escapes that are none", `a: "\x41"`, `got "\x41", which is no string of JSON: invalid character 'x' in string escape code`},
+		{"escapes that are none", `a: "\x41"`, `got "\x41", which is not a valid JSON string: invalid character 'x' in string escape code`},
 		{"65 levels", deep + strings.Repeat(" ", 64) + "k: 1", "more than 64 levels of maps"},
 		{"65 levels with braces", deep[:len(deep)-1] + " {}", "more than 64 levels of maps"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			tr := tree{file: "f"}
-			n, ok := tr.subset([]byte(tc.text))
+			tr := fileParser{file: "f"}
+			n, ok := tr.parseSubset([]byte(tc.text))
 			got := show(&n)
 			if !ok {
 				// The number of the line is in front of the text, as in the contract.
@@ -76,8 +75,7 @@ func TestSubset(t *testing.T) {
 	}
 }
 
-// TestForbiddenKeys: the contract refuses some keys at every level, also where
-// nothing has an effect.
+// The ThrottleKit contract rejects some keys at every level, even in sections that have no effect.
 func TestForbiddenKeys(t *testing.T) {
 	for _, text := range []string{"limiters: {}\n__proto__: 1\n", "limiters: {}\nx:\n  y: { constructor: 1 }\n", `{"limiters": {}, "x": {"prototype": {}}}`} {
 		if _, err := Parse("f", []byte(text)); err == nil || !strings.Contains(err.Error(), "reserved key") {

@@ -7,9 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/spelling"
 )
 
-// A suggestion names the allowed word that was probably meant. If there is
-// none, it lists all allowed words. It is computed only when its problem is
-// printed.
+// A suggestion formats as the allowed word that the user probably meant, or as the list of all
+// allowed words if none is close. The search runs only when the message is formatted.
 type suggestion struct {
 	got     string
 	allowed []string

@@ -12,7 +12,9 @@ const maxDepth = 64
 type kind uint8
 
 const (
-	refused kind = iota // a problem was reported; who reads it reports no other
+	// invalid marks a value for which a problem was already recorded. Code that reads the value
+	// must not record another one.
+	invalid kind = iota
 	null
 	boolean
 	number
@@ -23,11 +25,14 @@ const (
 
 // A node is one value of a policy file, in YAML or JSON.
 type node struct {
-	kind   kind
-	line   int
-	value  string  // of a scalar: strings without quotes and escapes, the others as written
-	fields []field // of a mapping, in the order of the file, each key once
-	// Items of a list are not kept: no key takes a list.
+	kind kind
+	line int
+	// value is the text of a scalar. Strings are unquoted and unescaped; other scalars are as
+	// written.
+	value string
+	// fields holds the entries of a mapping, in file order and without duplicate keys.
+	fields []field
+	// The items of a list are not stored, because no key accepts a list.
 }
 
 type field struct {
@@ -46,7 +51,7 @@ func (n *node) find(key string) *field {
 	return nil
 }
 
-// String shows the value as a problem quotes it.
+// String formats the value for an error message.
 func (n *node) String() string {
 	switch n.kind {
 	case mapping:
@@ -61,19 +66,19 @@ func (n *node) String() string {
 	return clip(n.value)
 }
 
-// A path is the way from the top of a file to a value. It is spelled out only
-// when a problem needs it. nil is the file as a whole.
+// A path is the sequence of keys from the top of a file to a value. It is formatted only when a
+// problem is recorded. A nil path refers to the whole file.
 type path struct {
 	up  *path
 	key string
 }
 
-// config is the top of every file.
+// config is the root path of every file.
 var config = &path{key: "config"}
 
 func (p *path) to(key string) *path { return &path{p, key} }
 
-// String spells the path as the ThrottleKit contract does in its errors:
+// String formats the path as the ThrottleKit contract does in its errors, for example
 // config.limiters[NAME].twoTier.batch.
 func (p *path) String() string {
 	if p == nil {
@@ -95,47 +100,52 @@ func (p *path) String() string {
 // plainKey matches the keys that are written without quotes.
 var plainKey = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9_-]{0,63}$`)
 
-// clip keeps what a problem quotes short.
+// clip truncates s to a length that is suitable for quoting in an error message.
 func clip(s string) string {
-	const longest = 64 // bytes
-	if len(s) <= longest {
+	const maxLen = 64 // bytes
+	if len(s) <= maxLen {
 		return s
 	}
-	end := longest
+	end := maxLen
 	for end > 0 && !utf8.RuneStart(s[end]) {
 		end--
 	}
 	return s[:end] + "..."
 }
 
-// A tree reads one file, whatever its notation, and collects its problems.
-type tree struct {
-	file     string
-	strict   bool     // the file is of version 2
-	problems Problems // what the file is refused for
-	remarks  Problems // these are problems if the file is read strictly, else warnings
-	warnings Problems
+// A fileParser reads one file, in any supported format, and collects its problems.
+type fileParser struct {
+	file   string
+	strict bool // the file is of version 2
+	// problems are errors, which cause the file to be rejected.
+	problems Problems
+	// strictProblems are errors if the file is parsed strictly, and warnings otherwise.
+	strictProblems Problems
+	warnings       Problems
 
 	lines    map[string]int    // the line at which each policy is defined
 	domainOf map[string]string // for each policy that is derived from a ratelimit domain, the name of the Domain policy
 
-	pools map[[2]string]string // policies of federatedFairEscrow by prefix and key, in all files that are read together
+	// pools maps the prefix and key of each federatedFairEscrow policy to the policy's name. It is
+	// shared by all files that are parsed together.
+	pools map[[2]string]string
 }
 
-func (t *tree) refuse(line int, at *path, format string, args ...any) {
+func (t *fileParser) reject(line int, at *path, format string, args ...any) {
 	t.problems.add(t.file, line, at, format, args...)
 }
 
-// remark reports what the contract accepts, though it is probably a mistake.
-func (t *tree) remark(line int, at *path, format string, args ...any) {
-	t.remarks.add(t.file, line, at, format, args...)
+// warnOrReject records something that the ThrottleKit contract accepts but that is probably a
+// mistake. It becomes an error if the file is parsed strictly, and a warning otherwise.
+func (t *fileParser) warnOrReject(line int, at *path, format string, args ...any) {
+	t.strictProblems.add(t.file, line, at, format, args...)
 }
 
-// put adds a field to a mapping that has the keys in seen, each with its place
-// among the fields. The later one of a key takes the place of the earlier one.
-func (t *tree) put(n *node, seen map[string]int, key string, line int, value node, at *path) {
-	if forbidden(key) {
-		t.refuse(line, at.to(key), "got a reserved key: the ThrottleKit contract refuses it at every level")
+// put adds a field to the mapping n. seen maps each key of n to its index in n.fields. A duplicate
+// key replaces the earlier field.
+func (t *fileParser) put(n *node, seen map[string]int, key string, line int, value node, at *path) {
+	if isReservedKey(key) {
+		t.reject(line, at.to(key), "got a reserved key: the ThrottleKit contract refuses it at every level")
 		return
 	}
 	i, again := seen[key]
@@ -144,15 +154,15 @@ func (t *tree) put(n *node, seen map[string]int, key string, line int, value nod
 		n.fields = append(n.fields, field{key, line, value})
 		return
 	}
-	t.remark(line, at.to(key), "got it a second time: it is on line %d too, and the last one counts", n.fields[i].line)
+	t.warnOrReject(line, at.to(key), "got a duplicate key: it is on line %d too, and the last one counts", n.fields[i].line)
 	n.fields[i] = field{key, line, value}
 }
 
-// tooDeep reports a mapping that is nested deeper than maxDepth.
-func (t *tree) tooDeep(depth, line int, at *path) bool {
+// tooDeep reports whether depth exceeds maxDepth, and if so records a problem.
+func (t *fileParser) tooDeep(depth, line int, at *path) bool {
 	if depth <= maxDepth {
 		return false
 	}
-	t.refuse(line, at, "got a value on level %d: at most %d levels are allowed", depth, maxDepth)
+	t.reject(line, at, "got a value on level %d: at most %d levels are allowed", depth, maxDepth)
 	return true
 }

@@ -12,10 +12,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Validate reports everything about p that is out of range, one error each.
-// Fields that the kind, the strategy or the cadence does not use must be zero,
-// and an anchor must lie in [0, Period). So a policy that is written to a file
-// and read again is an equal value.
+// Validate returns an error that lists everything that is invalid in p. Fields that the kind, the
+// strategy or the cadence does not use must be zero, and an anchor must lie in [0, Period). A valid
+// policy therefore stays equal when it is formatted and parsed again.
 func (p Policy) Validate() error {
 	errs := []error{checkName(p.Name), p.checkCount(), p.checkBlocks()}
 	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
@@ -24,21 +23,21 @@ func (p Policy) Validate() error {
 	return errors.Join(errs...)
 }
 
-// checkCount reports a strategy that the kind does not allow, and a wrong limit
-// or cadence.
+// checkCount returns an error if the kind does not allow the strategy, or if the limit, the cadence
+// or the rate parameters are invalid.
 func (p *Policy) checkCount() error {
 	if !p.Kind.Known() {
 		return fmt.Errorf("unknown kind %d", p.Kind)
 	}
 	b := &kinds[p.Kind]
-	errs := []error{b.strategy(p)}
-	if errs[0] != nil && anyStrategy(p) != nil {
-		return errs[0] // nothing else can be said of it
+	errs := []error{b.checkStrategy(p)}
+	if errs[0] != nil && checkKnownStrategy(p) != nil {
+		return errs[0] // the remaining checks need a known strategy
 	}
 	switch {
-	case b.limit != nil:
-		errs = append(errs, b.limit(p))
-	case p.counts():
+	case b.checkLimit != nil:
+		errs = append(errs, b.checkLimit(p))
+	case p.needsLedger():
 		errs = append(errs, p.checkWindows())
 	case p.Limit != 0 || p.Cadence != (escrow.Cadence{}):
 		errs = append(errs, fmt.Errorf("limit %d and cadence %v are those of a ledger or a meter, which this policy is not", p.Limit, p.Cadence.Kind))
@@ -46,15 +45,15 @@ func (p *Policy) checkCount() error {
 	return errors.Join(append(errs, p.checkRate())...)
 }
 
-// anyStrategy reports a strategy that there is not.
-func anyStrategy(p *Policy) error {
+// checkKnownStrategy returns an error if the policy's strategy is unknown.
+func checkKnownStrategy(p *Policy) error {
 	if !slices.Contains(strategies, string(p.Strategy)) {
 		return fmt.Errorf("strategy %.40q is none of %s", string(p.Strategy), strings.Join(strategies, ", "))
 	}
 	return nil
 }
 
-// checkWindows reports a limit or a cadence that is out of range.
+// checkWindows returns an error if Limit or Cadence is out of range.
 func (p *Policy) checkWindows() error {
 	err := p.checkCadence()
 	if p.Limit < 1 || p.Limit > escrow.MaxCredits {
@@ -63,16 +62,17 @@ func (p *Policy) checkWindows() error {
 	return err
 }
 
-// counts reports whether the policy must count on a ledger.
-func (p *Policy) counts() bool {
+// needsLedger reports whether the policy's kind and strategy require a ledger.
+func (p *Policy) needsLedger() bool {
 	rolling := p.Strategy == Quota && p.Rate != (strategy.Params{})
 	return p.Kind == Federated || p.Strategy == FixedWindow || p.Strategy == Quota && !rolling
 }
 
-// checkRate reports the parameters of a strategy with a state for each key.
+// checkRate validates Rate. It must hold the parameters of the policy's strategy if that strategy
+// keeps a state per key, and must be zero otherwise.
 func (p *Policy) checkRate() error {
 	r := p.Rate
-	if p.Strategy == "" || p.counts() {
+	if p.Strategy == "" || p.needsLedger() {
 		if r != (strategy.Params{}) {
 			return fmt.Errorf("rate has parameters of %q, which this policy does not use", r.Name)
 		}
@@ -87,10 +87,9 @@ func (p *Policy) checkRate() error {
 	return r.Validate()
 }
 
-var errLeakyBlock = errors.New("not with strategy leakyBucket: only a plain check can tell a request its turn")
+var errLeakyBlock = errors.New("not with strategy leakyBucket: only a plain check can return the delay for which a request must wait")
 
-// checkCadence reports a cadence that is out of range, or that the strategy
-// does not allow.
+// checkCadence returns an error if the cadence is out of range or the strategy does not allow it.
 func (p *Policy) checkCadence() error {
 	c := p.Cadence
 	errs := []error{c.Validate()}
@@ -117,14 +116,14 @@ func (p *Policy) checkCadence() error {
 	return errors.Join(errs...)
 }
 
-// checkName reports a name that no policy may have.
+// checkName returns an error if name is not a valid policy name.
 func checkName(name string) error {
 	switch {
 	case name == "" || len(name) > MaxNameLen:
 		return fmt.Errorf("a name must have 1 to %d bytes, this one has %d", MaxNameLen, len(name))
 	case !utf8.ValidString(name):
 		return fmt.Errorf("name %q is not valid UTF-8", name)
-	case forbidden(name):
+	case isReservedKey(name):
 		return fmt.Errorf("name %q is reserved in the ThrottleKit contract", name)
 	}
 	for _, r := range name {
@@ -135,7 +134,7 @@ func checkName(name string) error {
 	return nil
 }
 
-// forbidden reports the keys that the contract refuses at every level.
-func forbidden(key string) bool {
+// isReservedKey reports whether the ThrottleKit contract rejects key at every level of a file.
+func isReservedKey(key string) bool {
 	return key == "__proto__" || key == "constructor" || key == "prototype"
 }

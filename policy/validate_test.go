@@ -53,7 +53,7 @@ maxKeys 0 is outside [1, 100000000]`},
 			p.Tier.Mode, p.Batch, p.Meter, p.Guard.MinLimit = Strict, 1, TokenBudget, 1
 		}, `a plain policy has no tier
 a plain policy has no batch outside of its tier (1)
-a plain policy is no meter ("tokenBudget")
+a plain policy is not a meter ("tokenBudget")
 a plain policy does not limit concurrency`},
 		{"tier", func(p *Policy) {
 			p.Kind, p.Tier = TwoTier, Tier{Mode: "fast", LowWater: math.NaN(), ReturnIdleAfter: -1}

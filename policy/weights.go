@@ -15,16 +15,17 @@ import (
 
 // Bounds of Weights.
 const (
-	MaxWeights     = 1000     // tenants and patterns
-	MaxWeightBytes = 64 << 10 // of the text
+	MaxWeights     = 1000     // the number of tenant names and patterns
+	MaxWeightBytes = 64 << 10 // the length of a Weights value
 )
 
-// Weights are those of a Fair policy's tenants, as text, so that policies can be compared:
-// for each a line with its weight in thousandths, a space and its name. They are sorted by name, and
-// each is there once. A name that ends with * is a pattern, for all tenants whose names begin with what is before it.
+// Weights holds the weights of a Fair policy's tenants, encoded as a string so that policies are
+// comparable. Each line has a weight in thousandths, a space and a name. The lines are sorted by
+// name, without duplicates. A name that ends in * is a pattern that matches every tenant with that
+// prefix.
 type Weights string
 
-// WeightsOf returns the weights of names and patterns.
+// WeightsOf encodes a map from tenant names and patterns to weights.
 func WeightsOf(by map[string]fair.Weight) Weights {
 	names := make([]string, 0, len(by))
 	for name := range by {
@@ -38,8 +39,7 @@ func WeightsOf(by map[string]fair.Weight) Weights {
 	return Weights(b.String())
 }
 
-// All yields each name or pattern with its weight, in order. A line that cannot be read has
-// the weight 0.
+// All yields each name or pattern with its weight, in order. A malformed line yields the weight 0.
 func (w Weights) All() iter.Seq2[string, fair.Weight] {
 	return func(yield func(string, fair.Weight) bool) {
 		for line := range strings.Lines(string(w)) {
@@ -78,18 +78,18 @@ func (w Weights) validate() error {
 	return nil
 }
 
-// checkTenant reports a name that cannot have a weight.
+// checkTenant returns an error if name is not a valid tenant name or pattern.
 func checkTenant(name string) error {
 	switch {
 	case name == "" || len(name) > escrow.MaxKeyLen || !utf8.ValidString(name) || strings.ContainsFunc(name, unicode.IsControl):
 		return fmt.Errorf("weight of %.40q: a tenant or pattern has 1 to %d bytes of UTF-8 without control characters", name, escrow.MaxKeyLen)
-	case forbidden(name):
+	case isReservedKey(name):
 		return fmt.Errorf("weight of %q: the name is reserved in the ThrottleKit contract", name)
 	}
 	return nil
 }
 
-// String writes the weights as a file has them: {gold: 3, "eu-*": 0.5}.
+// String formats the weights as in a policy file, for example {gold: 3, "eu-*": 0.5}.
 func (w Weights) String() string {
 	var b strings.Builder
 	for name, x := range w.All() {
@@ -101,18 +101,18 @@ func (w Weights) String() string {
 	return "{" + b.String() + "}"
 }
 
-// IsPattern reports whether a name stands for all tenants whose names begin with what is before
-// its star.
+// IsPattern reports whether name ends in *, and so matches every tenant with that prefix.
 func IsPattern(name string) bool { return strings.HasSuffix(name, "*") }
 
-// A Scale finds the weights of tenants. nil is one without names: all weigh 1.
+// A WeightTable looks up the weights of tenants. In a nil WeightTable every tenant has the weight
+// fair.One.
 type Scale struct {
 	names    map[string]fair.Weight
-	patterns map[string]fair.Weight // without the star
-	lengths  []int                  // of patterns, the longest first, each once
+	patterns map[string]fair.Weight // keyed by the prefix, without the *
+	lengths  []int                  // the distinct lengths of the prefixes, longest first
 }
 
-// Scale returns the Scale of valid weights.
+// Table builds the WeightTable for w, which must be valid.
 func (w Weights) Scale() *Scale {
 	if w == "" {
 		return nil
@@ -135,8 +135,8 @@ func (w Weights) Scale() *Scale {
 	return s
 }
 
-// Of returns the weight of a tenant: that of its name, else of the longest pattern that
-// fits, else 1.
+// Lookup returns a tenant's weight: the one for its exact name, or else for the longest matching
+// pattern, or else fair.One.
 func (s *Scale) Of(tenant []byte) fair.Weight {
 	if s == nil {
 		return fair.One

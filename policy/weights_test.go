@@ -6,8 +6,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
 )
 
-// TestScale: a name counts before all patterns, and a longer pattern before a shorter one.
-func TestScale(t *testing.T) {
+// An exact name takes precedence over all patterns, and a longer pattern over a shorter one.
+func TestWeightTable(t *testing.T) {
 	s := WeightsOf(map[string]fair.Weight{"gold": 3000, "gold*": 2000, "eu-*": 500, "eu-gold-*": 4000, "*": 7}).Scale()
 	for tenant, want := range map[string]fair.Weight{"gold": 3000, "golden": 2000, "eu-": 500, "eu-gold-1": 4000, "eu-gold": 500, "us": 7, "": 7} {
 		if got := s.Of([]byte(tenant)); got != want {

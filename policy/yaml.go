@@ -7,10 +7,9 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// yaml reads a YAML document, of a file of version 2. Scalars mean what they mean
-// in the contract's subset: only null, true, false and decimal numbers are no
-// strings.
-func (t *tree) yaml(data []byte) (node, bool) {
+// parseYAML parses a version 2 YAML document. Scalars have the same meaning as in the ThrottleKit
+// contract's subset: everything but null, true, false and decimal numbers is a string.
+func (t *fileParser) parseYAML(data []byte) (node, bool) {
 	lines := lineReader{rest: data}
 	dec := yaml.NewDecoder(&lines)
 	var doc, second yaml.Node
@@ -19,22 +18,22 @@ func (t *tree) yaml(data []byte) (node, bool) {
 		return node{kind: mapping, line: 1}, true // an empty file is an empty map
 	}
 	if err != nil {
-		t.badYAML(data, lines.read, err)
+		t.reportYAMLError(data, lines.read, err)
 		return node{}, false
 	}
 	err = dec.Decode(&second)
 	switch {
 	case err == nil:
-		t.refuse(second.Line, nil, "got another document: a file is one document")
+		t.reject(second.Line, nil, "got another document: a file is one document")
 	case !errors.Is(err, io.EOF):
-		t.badYAML(data, lines.read, err)
+		t.reportYAMLError(data, lines.read, err)
 	}
 	return t.fromYAML(doc.Content[0], 1, config), true
 }
 
-func (t *tree) fromYAML(y *yaml.Node, depth int, at *path) node {
-	if t.decorated(y, at) {
-		return node{kind: refused, line: y.Line}
+func (t *fileParser) fromYAML(y *yaml.Node, depth int, at *path) node {
+	if t.rejectAliasOrTag(y, at) {
+		return node{kind: invalid, line: y.Line}
 	}
 	switch y.Kind {
 	case yaml.MappingNode:
@@ -49,35 +48,35 @@ func (t *tree) fromYAML(y *yaml.Node, depth int, at *path) node {
 	return n
 }
 
-// decorated reports what makes one value depend on another place in the file or
-// on another schema.
-func (t *tree) decorated(y *yaml.Node, at *path) bool {
+// rejectAliasOrTag reports whether y has an alias, an anchor or a tag, and if so records a problem.
+// These features make a value depend on another part of the file or on another schema.
+func (t *fileParser) rejectAliasOrTag(y *yaml.Node, at *path) bool {
 	switch {
 	case y.Kind == yaml.AliasNode:
-		t.refuse(y.Line, at, "got alias *%s: aliases and anchors are not allowed, write the value out", clip(y.Value))
+		t.reject(y.Line, at, "got alias *%s: aliases and anchors are not allowed, write the value out", clip(y.Value))
 	case y.Anchor != "":
-		t.refuse(y.Line, at, "got anchor &%s: aliases and anchors are not allowed, write the value out", clip(y.Anchor))
+		t.reject(y.Line, at, "got anchor &%s: aliases and anchors are not allowed, write the value out", clip(y.Anchor))
 	case y.Style&yaml.TaggedStyle != 0:
-		t.refuse(y.Line, at, "got tag %s: tags are not allowed", clip(y.Tag))
+		t.reject(y.Line, at, "got tag %s: tags are not allowed", clip(y.Tag))
 	default:
 		return false
 	}
 	return true
 }
 
-func (t *tree) yamlMapping(y *yaml.Node, depth int, at *path) node {
+func (t *fileParser) yamlMapping(y *yaml.Node, depth int, at *path) node {
 	if t.tooDeep(depth, y.Line, at) {
-		return node{kind: refused, line: y.Line}
+		return node{kind: invalid, line: y.Line}
 	}
 	n := node{kind: mapping, line: y.Line}
 	seen := map[string]int{}
 	for i := 0; i+1 < len(y.Content); i += 2 {
 		key, value := y.Content[i], y.Content[i+1]
-		if t.decorated(key, at) {
+		if t.rejectAliasOrTag(key, at) {
 			continue
 		}
 		if key.Kind != yaml.ScalarNode {
-			t.refuse(key.Line, at, "got a map or list as a key: a key is a word or a string")
+			t.reject(key.Line, at, "got a map or list as a key: a key is a word or a string")
 			continue
 		}
 		t.put(&n, seen, key.Value, key.Line, t.fromYAML(value, depth+1, at.to(key.Value)), at)
@@ -85,7 +84,7 @@ func (t *tree) yamlMapping(y *yaml.Node, depth int, at *path) node {
 	return n
 }
 
-// plainKind returns what a scalar without quotes is.
+// plainKind returns the kind of an unquoted scalar.
 func plainKind(s string) kind {
 	switch s {
 	case "", "~", "null":

@@ -10,33 +10,35 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// badYAML reports that data is not YAML. The library found that after it had
-// read so many lines, but its error often names the line where the surrounding
-// map begins, or none. So badYAML looks for the longest beginning of the file
-// that is YAML, and reports the line after it. If that is far back, as for a
-// quote that is never closed, it reports the library's line.
-func (t *tree) badYAML(data []byte, read int, err error) {
+// reportYAMLError records that data is not valid YAML. read is the number of lines that the YAML
+// library had consumed when it failed with err.
+//
+// The library's error often names the line at which the enclosing map starts, or no line at all.
+// reportYAMLError therefore finds the longest prefix of the file that is valid YAML, and reports
+// the following line. If that prefix is too far back, as with an unclosed quote, it reports the
+// library's line.
+func (t *fileParser) reportYAMLError(data []byte, read int, err error) {
 	const tries = 16
 	line, message := 0, err.Error()
 	if m := yamlError.FindStringSubmatch(message); m != nil {
-		line, _ = strconv.Atoi(m[1]) // 0 if it names none
+		line, _ = strconv.Atoi(m[1]) // 0 if the error names no line
 		message = m[2]
 	}
 	for l := read; l > max(0, read-tries); l-- {
-		if readable(data, l-1) {
+		if isValidYAML(data, l-1) {
 			line = l
 			break
 		}
 	}
-	t.refuse(line, nil, "not YAML: %s", message)
+	t.reject(line, nil, "not YAML: %s", message)
 }
 
-// yamlError takes the line out of the library's errors, which have no field
-// for it.
+// yamlError extracts the line number from the text of the YAML library's errors, which have no
+// field for it.
 var yamlError = regexp.MustCompile(`^yaml: (?:line (\d+): )?((?s:.*))$`)
 
-// readable reports whether the first n lines of data are YAML.
-func readable(data []byte, n int) bool {
+// isValidYAML reports whether the first n lines of data are valid YAML.
+func isValidYAML(data []byte, n int) bool {
 	end := 0
 	for range n {
 		end += bytes.IndexByte(data[end:], '\n') + 1
@@ -50,12 +52,12 @@ func readable(data []byte, n int) bool {
 	}
 }
 
-// A lineReader hands out one line at a time and so knows how far its reader
-// got.
+// A lineReader returns at most one line per Read, so that it can tell how far the YAML library has
+// read.
 type lineReader struct {
 	rest []byte
-	read int  // lines of which something was handed out
-	open bool // the last of them was not handed out to its end
+	read int  // the number of lines that were returned in full or in part
+	open bool // true if the last of those lines was returned only in part
 }
 
 func (r *lineReader) Read(p []byte) (int, error) {
