@@ -14,24 +14,26 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// Callers gives roles to those whose certificates name none, and to those who show a
-// token. It follows a file that is a list in YAML:
+// Callers assigns roles to callers that present a bearer token, or a certificate that names no
+// role. It reads them from a YAML file, which it reloads when the file changes:
 //
-//	# who shows this token, where TLS ends before the node
+//	# A caller with this token, for example behind a proxy that terminates TLS.
 //	- {name: checkout, role: edge, token: 5f0c..., policies: [orders, login-*]}
-//	# whose certificate has this common name, DNS name or URI
+//	# A caller whose certificate has this common name, DNS name or URI.
 //	- {certificate: "spiffe://example.org/shop", role: client}
-//	# what nodes show each other without TLS; the first one is shown, all are accepted
+//	# The token between nodes without TLS. A node sends the first and accepts all.
 //	- {name: nodes, role: node, token: 9a41...}
 //
-// Safe for concurrent use.
-type Callers struct{ file *secretfile.File[*list] }
+// Callers is safe for concurrent use.
+type Callers struct {
+	file *secretfile.File[*callerTable]
+}
 
-// MinToken is the least length of a token, in bytes.
+// MinTokenLen is the minimum length of a token, in bytes.
 const MinToken = 16
 
-// A listed is one caller, as the file lists it.
-type listed struct {
+// A callerEntry is one entry of the callers file.
+type callerEntry struct {
 	Name        string   `yaml:"name"`
 	Role        string   `yaml:"role"`
 	Token       string   `yaml:"token"`
@@ -39,15 +41,16 @@ type listed struct {
 	Policies    []string `yaml:"policies"`
 }
 
-type list struct {
+type callerTable struct {
 	tokens       map[[sha256.Size]byte]Identity
 	certificates map[string]Identity
-	node         string   // token that this node shows
+	nodeToken    string   // the token that this node sends to other nodes
 	nodeSecrets  [][]byte // see NodeSecrets
 }
 
-// OpenCallers reads a file, and reports all that is wrong with it. Later changes count within
-// a second; while the file is wrong, the log says so and nothing changes.
+// OpenCallers reads a callers file. The error lists everything that is wrong with the file. Later
+// changes to the file take effect within a second. While the file is invalid, its last valid
+// content stays in effect and a warning is logged.
 func OpenCallers(path string, log *slog.Logger) (*Callers, error) {
 	f, err := secretfile.Open(path, log, parseCallers)
 	if err != nil {
@@ -56,33 +59,37 @@ func OpenCallers(path string, log *slog.Logger) (*Callers, error) {
 	return &Callers{f}, nil
 }
 
-// OfToken returns who shows a token.
+// LookupToken returns the identity that the file assigns to token.
 func (c *Callers) OfToken(token string) (id Identity, ok bool) {
-	// NB: a lookup by the digest takes a time that tells nothing about the tokens.
+	// NB: Looking up the token's digest keeps the timing from revealing anything about the valid
+	// tokens.
 	id, ok = c.file.Now().tokens[sha256.Sum256([]byte(token))]
 	return id, ok
 }
 
-// OfCertificate returns the role of a certificate that names none.
+// LookupCertificate returns the identity that the file assigns to a certificate with the given
+// name. It is for certificates that name no role themselves.
 func (c *Callers) OfCertificate(name string) (id Identity, ok bool) {
 	id, ok = c.file.Now().certificates[name]
 	return id, ok
 }
 
-// NodeToken returns what this node shows to others, "" if there is none.
-func (c *Callers) NodeToken() string { return c.file.Now().node }
+// NodeToken returns the token that this node sends to other nodes, or "" if there is none.
+func (c *Callers) NodeToken() string { return c.file.Now().nodeToken }
 
-// NodeSecrets returns a secret for each token of the role node, in the order of the file. The caller must not change them.
+// NodeSecrets returns a secret derived from each token of the role node, in file order. The caller
+// must not modify the result.
 func (c *Callers) NodeSecrets() [][]byte { return c.file.Now().nodeSecrets }
 
-func parseCallers(text []byte) (*list, error) {
-	var all []listed
+func parseCallers(text []byte) (*callerTable, error) {
+	var all []callerEntry
 	d := yaml.NewDecoder(bytes.NewReader(text))
 	d.KnownFields(true)
 	if err := d.Decode(&all); err != nil && !errors.Is(err, io.EOF) {
-		return nil, errors.New("want a list of callers, each with role and token or certificate, and perhaps name and policies") // NB: err quotes tokens
+		// NB: Do not wrap err, which may quote tokens.
+		return nil, errors.New("want a list of callers, each with role and token or certificate, and perhaps name and policies")
 	}
-	l := &list{tokens: make(map[[sha256.Size]byte]Identity), certificates: make(map[string]Identity)}
+	l := &callerTable{tokens: make(map[[sha256.Size]byte]Identity), certificates: make(map[string]Identity)}
 	var errs []error
 	for i, e := range all {
 		if err := l.add(e); err != nil {
@@ -92,9 +99,11 @@ func parseCallers(text []byte) (*list, error) {
 	return l, errors.Join(errs...)
 }
 
-func (l *list) add(e listed) error {
+func (l *callerTable) add(e callerEntry) error {
 	id := Identity{Name: cmp.Or(e.Name, e.Certificate), Role: Role(e.Role), Policies: e.Policies}
-	if id.Role != Node && id.Role != Region || e.Certificate != "" { // the certificates of nodes have their DNS name
+	if id.Role != Node && id.Role != Region || e.Certificate != "" {
+		// Only tokens can be listed with the roles node and region. A certificate gets those roles
+		// from its DNS name.
 		var err error
 		if id.Role, err = ParseRole(e.Role); err != nil {
 			return err
@@ -108,31 +117,31 @@ func (l *list) add(e listed) error {
 	case len(e.Policies) > 0 && id.Role != Client && id.Role != Edge:
 		return fmt.Errorf("policies are for clients and edges, not for the role %s", id.Role)
 	case e.Certificate != "":
-		if _, twice := l.certificates[e.Certificate]; twice {
-			return errors.New("the certificate is there already")
+		if _, duplicate := l.certificates[e.Certificate]; duplicate {
+			return errors.New("the certificate is listed twice")
 		}
 		l.certificates[e.Certificate] = id
 		return nil
 	case e.Name == "":
-		return errors.New("a token needs a name, by which logs call it")
+		return errors.New("a token needs a name, which identifies it in logs")
 	case len(e.Token) < MinToken || !Showable(e.Token):
-		return fmt.Errorf("want a token of %d to %d printable ASCII characters without spaces, as from: openssl rand -hex 32", MinToken, maxToken)
+		return fmt.Errorf("want a token of %d to %d printable ASCII characters without spaces, as from: openssl rand -hex 32", MinToken, maxTokenLen)
 	}
 	sum := sha256.Sum256([]byte(e.Token))
-	if _, twice := l.tokens[sum]; twice {
-		return errors.New("the token is there already")
+	if _, duplicate := l.tokens[sum]; duplicate {
+		return errors.New("the token is listed twice")
 	}
 	l.tokens[sum] = id
 	if id.Role == Node {
-		l.node = cmp.Or(l.node, e.Token)
+		l.nodeToken = cmp.Or(l.nodeToken, e.Token)
 		l.nodeSecrets = append(l.nodeSecrets, sum[:])
 	}
 	return nil
 }
 
-const maxToken = 1024
+const maxTokenLen = 1024
 
-// Showable reports whether a token can be sent in request metadata.
+// IsSendable reports whether a token can be sent in request metadata.
 func Showable(token string) bool {
-	return len(token) <= maxToken && !slices.ContainsFunc([]byte(token), func(b byte) bool { return b <= ' ' || b > '~' })
+	return len(token) <= maxTokenLen && !slices.ContainsFunc([]byte(token), func(b byte) bool { return b <= ' ' || b > '~' })
 }

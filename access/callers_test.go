@@ -51,7 +51,7 @@ func TestCallers(t *testing.T) {
 	}
 }
 
-// A wrong file is refused as a whole, and what it says of it has no token.
+// An invalid file is rejected as a whole, and the error contains no token.
 func TestCallersRefused(t *testing.T) {
 	for text, want := range map[string]string{
 		"- {name: a, role: king, token: " + secret + "}":                                                 `caller 1 (a): role "king": want reader`,
@@ -62,7 +62,7 @@ func TestCallersRefused(t *testing.T) {
 		"- {name: a, role: edge, token: 0123 56789 abcdef01}":                                            "without spaces",
 		"- {certificate: a, role: node}":                                                                 `role "node": want reader`,
 		"- {name: a, role: operator, token: " + secret + ", policies: [x]}":                              "policies are for clients and edges",
-		"- {name: a, role: edge, token: " + secret + "}\n- {name: b, role: edge, token: " + secret + "}": "caller 2 (b): the token is there already",
+		"- {name: a, role: edge, token: " + secret + "}\n- {name: b, role: edge, token: " + secret + "}": "caller 2 (b): the token is listed twice",
 		"- {name: a, role: edge, tokn: " + secret + "}":                                                  "want a list of callers",
 		"a: " + secret: "want a list of callers",
 	} {
@@ -72,7 +72,7 @@ func TestCallersRefused(t *testing.T) {
 	}
 }
 
-func TestGivenSince(t *testing.T) {
+func TestSnapshotDiff(t *testing.T) {
 	given := func(text string) Given {
 		t.Helper()
 		c, err := callersOf(t, text)

@@ -9,17 +9,18 @@ import (
 	"strings"
 )
 
-// A certificate says its role in a URI among its subject alternative names:
+// scheme is the scheme of the URIs, among a certificate's subject alternative names, that state its
+// role:
 //
 //	tkcoord://CLUSTER/ROLE
-//	tkcoord://CLUSTER/ROLE/POLICY     only for this policy; one URI for each
+//	tkcoord://CLUSTER/ROLE/POLICY   limits the role to a policy; one URI per policy
 //
-// A node has the DNS name NODE.CLUSTER.tkcoord instead. To another cluster that name makes it
-// the region CLUSTER.
+// A node's certificate has the DNS name NODE.CLUSTER.tkcoord instead. In any other cluster, that
+// name identifies the caller as the region CLUSTER.
 const scheme = "tkcoord"
 
-// URI returns the name that gives a certificate a role in a cluster. policy is "" for all
-// policies.
+// URI returns the subject alternative name that gives a certificate a role in a cluster. An empty
+// policy allows all policies.
 func URI(cluster string, r Role, policy string) *url.URL {
 	u := &url.URL{Scheme: scheme, Host: cluster, Path: "/" + string(r)}
 	if policy != "" {
@@ -29,7 +30,8 @@ func URI(cluster string, r Role, policy string) *url.URL {
 	return u
 }
 
-// URIs returns all names of a certificate that may use these policies; none are all.
+// URIs returns the subject alternative names for a certificate that may use the given policies. An
+// empty list allows all policies.
 func URIs(cluster string, r Role, policies []string) []*url.URL {
 	if len(policies) == 0 {
 		return []*url.URL{URI(cluster, r, "")}
@@ -41,8 +43,8 @@ func URIs(cluster string, r Role, policies []string) []*url.URL {
 	return all
 }
 
-// NodeName is the DNS name that the certificate of a node must have. Peers check it,
-// whatever address they dialled.
+// NodeName returns the DNS name that a node's certificate must have. Peers verify this name,
+// regardless of the address that they dialed.
 func NodeName(node, cluster string) string { return node + "." + cluster + ".tkcoord" }
 
 // CheckLabel returns an error unless s can be one label of a DNS name: lower-case letters, digits
@@ -59,12 +61,12 @@ func CheckLabel(what, s string) error {
 	return nil
 }
 
-// ErrNoRole says that a certificate is good, and has no role in this cluster.
+// ErrNoRole means that a certificate is valid but has no role in this cluster.
 var ErrNoRole = errors.New("no role in this cluster")
 
-// OfCertificate returns who a certificate is for. If it has no role in this cluster, the
-// error wraps ErrNoRole, says what the certificate should have, and the identity has the name
-// only. The caller has verified the certificate.
+// IdentifyCertificate returns the identity that a certificate states. The caller must already have
+// verified the certificate. If the certificate has no role in this cluster, only the identity's
+// Name is set, and the error wraps ErrNoRole and says what the certificate lacks.
 func OfCertificate(c *x509.Certificate, cluster string) (Identity, error) {
 	for _, dns := range c.DNSNames {
 		if node, _, _ := strings.Cut(dns, "."); node != "" && dns == NodeName(node, cluster) {
@@ -72,13 +74,13 @@ func OfCertificate(c *x509.Certificate, cluster string) (Identity, error) {
 		}
 	}
 	id := Identity{Name: nameOf(c)}
-	all, others := false, ""
+	all, otherCluster := false, ""
 	for _, u := range c.URIs {
 		if u.Scheme != scheme {
 			continue
 		}
 		if u.Host != cluster {
-			others = u.Host
+			otherCluster = u.Host
 			continue
 		}
 		text, policy, _ := strings.Cut(strings.TrimPrefix(u.Path, "/"), "/")
@@ -105,13 +107,13 @@ func OfCertificate(c *x509.Certificate, cluster string) (Identity, error) {
 			return Identity{Name: labels[1], Role: Region}, nil
 		}
 	}
-	if others != "" {
-		return id, fmt.Errorf("%w: the certificate of %s is for cluster %s, this is %s", ErrNoRole, id.Name, others, cluster)
+	if otherCluster != "" {
+		return id, fmt.Errorf("%w: the certificate of %s is for cluster %s, this is %s", ErrNoRole, id.Name, otherCluster, cluster)
 	}
 	return id, fmt.Errorf("%w: the certificate of %s names none: issue it with the URI %s", ErrNoRole, id.Name, URI(cluster, "ROLE", ""))
 }
 
-// nameOf returns what people call the holder of a certificate.
+// nameOf returns a human-readable name for the subject of a certificate.
 func nameOf(c *x509.Certificate) string {
 	name := c.Subject.CommonName
 	if name == "" && len(c.DNSNames) > 0 {
@@ -119,7 +121,7 @@ func nameOf(c *x509.Certificate) string {
 	}
 	for _, u := range c.URIs {
 		if u.Scheme != scheme {
-			name = cmp.Or(name, u.String()) // of SPIFFE, for example
+			name = cmp.Or(name, u.String()) // for example a SPIFFE ID
 		}
 	}
 	if name == "" && len(c.EmailAddresses) > 0 {

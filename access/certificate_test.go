@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-func TestOfCertificate(t *testing.T) {
+func TestIdentifyCertificate(t *testing.T) {
 	for _, tt := range []struct {
 		name      string
 		cn        string
@@ -49,7 +49,7 @@ func TestOfCertificate(t *testing.T) {
 	}
 }
 
-// What is issued is read back.
+// The role and the policy that URI encodes can be parsed back from a certificate.
 func TestURI(t *testing.T) {
 	for _, policy := range []string{"orders", "a/b c", "100%", "login-*", "ä?#"} {
 		u, err := url.Parse(URI("prod", Edge, policy).String())

@@ -1,5 +1,7 @@
-// Package access says who a caller is, by its certificate or its token, and what
-// that caller may do. docs/security.md has the model.
+// Package access identifies callers by their certificate or bearer token, and defines their roles.
+// docs/security.md describes the security model.
+//
+// This package is not a stable API.
 package access
 
 import (
@@ -8,25 +10,32 @@ import (
 	"strings"
 )
 
-// A Role is what a caller is for. server/rpc/permission.go says which calls it may make.
+// A Role determines which RPCs a caller may make. server/rpc/permission.go has the mapping.
 type Role string
 
-// The roles. None is that of a caller who has not shown any.
+// These are the roles. None is the role of a caller that has not proved any other.
 const (
-	None     Role = ""
-	Reader   Role = "reader"   // sees policies, status and what is decided, and changes nothing
-	Client   Role = "client"   // uses the public contract
-	Edge     Role = "edge"     // draws credits for an edge of its own
-	Operator Role = "operator" // changes policies and members, and may do all that the others before may
-	Region   Role = "region"   // is a node of a cluster whose parent this one is; its name is that of its cluster
-	Node     Role = "node"     // is a node of this cluster: speaks for its callers, and uses the doors between nodes
+	None Role = ""
+	// Reader may view policies, status and decisions, but may change nothing.
+	Reader Role = "reader"
+	// Client may use the public ThrottleKit API.
+	Client Role = "client"
+	// Edge may lease credits for an edge that it runs.
+	Edge Role = "edge"
+	// Operator may change policies and membership, and may do everything that the roles above may.
+	Operator Role = "operator"
+	// Region is a node of a child cluster. Its identity has the name of that cluster.
+	Region Role = "region"
+	// Node is a node of this cluster. It may forward requests on behalf of its callers, and use the
+	// services between nodes.
+	Node Role = "node"
 )
 
-// Roles are all of them, in the order in which people are told.
+// Roles lists all roles but None, in the order in which they are shown to users.
 var Roles = []Role{Reader, Client, Edge, Operator, Region, Node}
 
-// ParseRole reads the name of a role that people may be given: all but Node and Region, which are
-// for the certificates and tokens of nodes only.
+// ParseRole parses the name of a role that can be assigned to a user. That excludes Node and
+// Region, which only the certificates and tokens of nodes can have.
 func ParseRole(s string) (Role, error) {
 	if r := Role(s); r != Node && r != Region && slices.Contains(Roles, r) {
 		return r, nil
@@ -34,16 +43,19 @@ func ParseRole(s string) (Role, error) {
 	return None, fmt.Errorf("role %q: want reader, client, edge or operator", s)
 }
 
-// An Identity is who somebody is to a cluster.
+// An Identity is a caller's name and permissions in a cluster.
 type Identity struct {
-	Name string // of the certificate or token; "" if it has none
+	// Name is the name of the caller's certificate or token, or "" if it has none.
+	Name string
 	Role Role
-	// Policies are those that it may use, by name; a name that ends in * stands for all
-	// that begin so. Empty is all. They are for the roles Client and Edge.
+	// Policies lists the policies that the caller may use. A name that ends in * matches every
+	// policy with that prefix. An empty list allows all policies. The list applies to the roles
+	// Client and Edge.
 	Policies []string
 }
 
-// unnamedPrefix begins the Name of a certificate that has only a role. Its serial number follows.
+// unnamedPrefix is the prefix of the Name of a certificate that has a role but no name. The
+// certificate's serial number follows it.
 const unnamedPrefix = "serial "
 
 // Principal returns a string that identifies the caller and stays the same when its certificate is renewed or its token
@@ -61,7 +73,7 @@ func (id *Identity) MayUse(policy string) bool {
 		return true
 	}
 	return slices.ContainsFunc(id.Policies, func(p string) bool {
-		start, open := strings.CutSuffix(p, "*")
-		return p == policy || open && strings.HasPrefix(policy, start)
+		prefix, wildcard := strings.CutSuffix(p, "*")
+		return p == policy || wildcard && strings.HasPrefix(policy, prefix)
 	})
 }

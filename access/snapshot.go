@@ -6,32 +6,32 @@ import (
 	"strings"
 )
 
-// Given is what the file of callers gave to whom at one time.
-type Given struct{ list *list }
+// A Snapshot is the content of the callers file at one point in time.
+type Given struct{ list *callerTable }
 
-// Given returns what the file gives now, at most a second old.
+// Snapshot returns the current content of the callers file, which is at most a second old.
 func (c *Callers) Given() Given { return Given{c.file.Now()} }
 
-// Since says what the file took away and what it gives since before: a text for each line of
-// the file, such as "shop: edge by token, for orders", sorted. A new token shows as a line that
-// is gone and one that is new. The texts have no tokens.
-func (g Given) Since(before Given) (gone, given []string) {
+// Diff returns the entries that were removed from and added to the callers file since before, as
+// sorted descriptions such as "shop: edge by token, for orders". A replaced token appears as one
+// removed and one added entry. The descriptions never contain tokens.
+func (g Given) Since(before Given) (removed, added []string) {
 	if g.list == before.list {
 		return nil, nil
 	}
-	return g.list.without(before.list), before.list.without(g.list)
+	return g.list.missingFrom(before.list), before.list.missingFrom(g.list)
 }
 
-// without returns the lines of other that l does not have.
-func (l *list) without(other *list) (lines []string) {
+// missingFrom returns descriptions of the entries of other that are missing from l or differ in l.
+func (l *callerTable) missingFrom(other *callerTable) (lines []string) {
 	for token, id := range other.tokens {
 		if now, ok := l.tokens[token]; !ok || !now.Equal(&id) {
-			lines = append(lines, id.given("token"))
+			lines = append(lines, id.describe("token"))
 		}
 	}
 	for name, id := range other.certificates {
 		if now, ok := l.certificates[name]; !ok || !now.Equal(&id) {
-			lines = append(lines, id.given("certificate"))
+			lines = append(lines, id.describe("certificate"))
 		}
 	}
 	slices.Sort(lines)
@@ -43,8 +43,9 @@ func (id *Identity) Equal(other *Identity) bool {
 	return id.Name == other.Name && id.Role == other.Role && slices.Equal(id.Policies, other.Policies)
 }
 
-// given says what somebody may do who shows a token or a certificate.
-func (id *Identity) given(by string) string {
+// describe returns the identity's name, role and policies for Diff. by is the kind of credential:
+// "token" or "certificate".
+func (id *Identity) describe(by string) string {
 	text := fmt.Sprintf("%s: %s by %s", id.Name, id.Role, by)
 	if len(id.Policies) > 0 {
 		text += ", for " + strings.Join(id.Policies, " ")

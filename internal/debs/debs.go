@@ -1,5 +1,5 @@
-// Package debs gets programs that tests need out of packages of Debian, without
-// installing them: nothing on the machine changes, and nobody has to be root.
+// Package debs extracts programs that tests need from Debian packages. It does not install the
+// packages, so it changes nothing outside the user's cache and does not need root.
 package debs
 
 import (
@@ -24,10 +24,10 @@ var pinned = map[string]string{
 	"wrk":          "4.1.0",
 }
 
-// Get returns a directory with the files of some packages, without what they depend on. It
-// is in the user's cache, and filled the first time. If the machine's package lists are missing
-// or too old, Get downloads its own. It fails without apt, or if the machine's distribution does
-// not have the pinned version of a program.
+// Get returns a directory with the files of the given packages, without their dependencies. The
+// directory is in the user's cache, and is filled on first use. If the machine's package lists are
+// missing or too old, Get downloads private copies. It fails if apt is not available, or if the
+// machine's distribution does not have the pinned version of a program.
 func Get(ctx context.Context, packages ...string) (dir string, err error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
@@ -45,15 +45,16 @@ func Get(ctx context.Context, packages ...string) (dir string, err error) {
 	if err := os.MkdirAll(cache, 0o755); err != nil {
 		return "", err
 	}
-	made, err := os.MkdirTemp(cache, "new-")
+	tmp, err := os.MkdirTemp(cache, "new-")
 	if err != nil {
 		return "", err
 	}
-	defer os.RemoveAll(made)
-	if err := unpack(ctx, made, packages); err != nil {
+	defer os.RemoveAll(tmp)
+	if err := unpack(ctx, tmp, packages); err != nil {
 		return "", err
 	}
-	if err := os.Rename(made, dir); err != nil && !errors.Is(err, os.ErrExist) { // somebody else was faster
+	if err := os.Rename(tmp, dir); err != nil && !errors.Is(err, os.ErrExist) {
+		// ErrExist means that another process filled the cache first.
 		return "", err
 	}
 	return dir, nil
@@ -102,7 +103,8 @@ func unpack(ctx context.Context, dir string, packages []string) error {
 	return nil
 }
 
-// Libraries returns the directory of shared libraries below a directory of Get, for LD_LIBRARY_PATH.
+// Libraries returns the directory of shared libraries under a directory that Get returned, for
+// LD_LIBRARY_PATH.
 func Libraries(dir string) (string, error) {
 	all, err := filepath.Glob(filepath.Join(dir, "usr", "lib", "*-linux-gnu"))
 	if err != nil || len(all) != 1 {

@@ -8,17 +8,18 @@ import (
 	"time"
 )
 
-// checkNode reports why a node of this name could not work with its files: others
-// would refuse it, and say so in their logs, not in its own.
+// checkNode returns an error if a node with the given DNS name could not work with this
+// certificate. Without the check, its peers would reject the node, and the reason would appear only
+// in their logs.
 func (id *identity) checkNode(f Files, name string, now time.Time) error {
 	leaf := id.cert.Leaf
 	switch {
 	case !slices.Contains(leaf.DNSNames, name):
 		return fmt.Errorf("certificate %s is for %s, and this node needs one for %s: name the file of this node, or issue one", f.Cert, names(leaf), name)
 	case now.After(leaf.NotAfter):
-		return fmt.Errorf("certificate %s ended at %s: issue a new one", f.Cert, moment(leaf.NotAfter))
+		return fmt.Errorf("certificate %s expired at %s: issue a new one", f.Cert, formatTime(leaf.NotAfter))
 	case now.Before(leaf.NotBefore):
-		return fmt.Errorf("certificate %s begins at %s, and this machine's clock shows %s: set the clock, or issue one that is valid now", f.Cert, moment(leaf.NotBefore), moment(now))
+		return fmt.Errorf("certificate %s is not valid until %s, and this machine's clock shows %s: set the clock, or issue one that is valid now", f.Cert, formatTime(leaf.NotBefore), formatTime(now))
 	}
 	if _, err := id.chains(now, x509.ExtKeyUsageAny); err != nil {
 		return fmt.Errorf("certificate %s was not issued by an authority in %s: put that authority there, or issue the certificate by one that is (%w)", f.Cert, f.CA, err)
@@ -31,7 +32,7 @@ func (id *identity) checkNode(f Files, name string, now time.Time) error {
 	return nil
 }
 
-// chains returns the ways from the certificate to the authorities.
+// chains returns the verified chains from the certificate to the trusted certificate authorities.
 func (id *identity) chains(now time.Time, usage x509.ExtKeyUsage) ([][]*x509.Certificate, error) {
 	opts := x509.VerifyOptions{Roots: id.ca, Intermediates: x509.NewCertPool(), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{usage}}
 	for _, der := range id.cert.Certificate[1:] {
@@ -49,4 +50,4 @@ func names(c *x509.Certificate) string {
 	return strings.Join(c.DNSNames, ", ")
 }
 
-func moment(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }

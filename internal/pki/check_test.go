@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// lines is a log that one reads while others write.
+// lines is a log buffer that is safe for concurrent reads and writes.
 type lines struct {
 	mu   sync.Mutex
 	text strings.Builder
@@ -26,7 +26,7 @@ func (l *lines) Write(b []byte) (int, error) {
 	return l.text.Write(b)
 }
 
-// take returns what came since the call before.
+// take returns the output since the previous call.
 func (l *lines) take() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -36,10 +36,10 @@ func (l *lines) take() string {
 
 const n1 = "n1.test.tkcoord"
 
-// What could not work is refused before others refuse it, by a line that says
-// what to do.
+// An unusable certificate is rejected before peers reject it, with an error that says how to fix
+// it.
 func TestValidateNode(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // for time to pass
+	synctest.Test(t, func(t *testing.T) { // for a fake clock
 		dir := t.TempDir()
 		good, other := issueNode(t, dir, "n1"), issueNode(t, t.TempDir(), "n1")
 		client := issueClient(t, dir, "n1")
@@ -57,7 +57,7 @@ func TestValidateNode(t *testing.T) {
 			{"of another authority", pki.Files{Cert: good.Cert, Key: good.Key, CA: other.CA}, n1, 0, "was not issued by an authority in " + other.CA},
 			{"with the key of another", pki.Files{Cert: good.Cert, Key: other.Key, CA: good.CA}, n1, 0, "with key " + other.Key + ": tls: private key does not match"},
 			{"about to end", good, n1, 99 * time.Hour, ""},
-			{"ended", good, n1, 101 * time.Hour, "ended at 2000-01-05T04:00:00Z: issue a new one"},
+			{"ended", good, n1, 101 * time.Hour, "expired at 2000-01-05T04:00:00Z: issue a new one"},
 		}
 		began := time.Now()
 		for _, tt := range tests {
@@ -70,8 +70,8 @@ func TestValidateNode(t *testing.T) {
 	})
 }
 
-// A node keeps its certificate when a wrong one takes the file's place, says so
-// once, and takes the next right one.
+// A node keeps its certificate when the file is replaced with an invalid one, logs that once, and
+// loads the next valid one.
 func TestWrongCertificateIsNotTaken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
@@ -103,9 +103,9 @@ func TestWrongCertificateIsNotTaken(t *testing.T) {
 	})
 }
 
-// Before a certificate ends the log says so, a few times a day, and stops when
-// there is a new one.
-func TestEndIsAnnounced(t *testing.T) {
+// The log warns a few times a day before a certificate expires, and stops once the certificate is
+// replaced.
+func TestExpiryIsLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		var log lines
@@ -113,7 +113,9 @@ func TestEndIsAnnounced(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(68 * time.Hour) // it is valid from a day ago for 124 hours: the last 31 are soon
+		// The certificate is valid for 124 hours, starting a day ago. Warnings cover its last 31
+		// hours.
+		time.Sleep(68 * time.Hour)
 		follow := func() (stop func()) {
 			ctx, cancel := context.WithCancel(t.Context())
 			ended := make(chan error)
@@ -130,7 +132,7 @@ func TestEndIsAnnounced(t *testing.T) {
 		if text := said(30 * time.Minute); text != "" {
 			t.Errorf("early: %s", text)
 		}
-		if text := said(7 * time.Hour); strings.Count(text, "level=WARN") != 2 || strings.Count(text, "ends soon") != 2 {
+		if text := said(7 * time.Hour); strings.Count(text, "level=WARN") != 2 || strings.Count(text, "expires soon") != 2 {
 			t.Errorf("in the last days:\n%s\nwant a warning each 6 hours", text)
 		}
 		stop()
@@ -139,11 +141,11 @@ func TestEndIsAnnounced(t *testing.T) {
 			t.Errorf("Ends = %v, want its own in half an hour and the authority's 900 hours later", ends)
 		}
 		defer follow()()
-		if text := said(time.Hour); strings.Count(text, "level=ERROR") != 1 || !strings.Contains(text, "has ended") {
+		if text := said(time.Hour); strings.Count(text, "level=ERROR") != 1 || !strings.Contains(text, "has expired") {
 			t.Errorf("after the end:\n%s\nwant an error", text)
 		}
 		issueNode(t, dir, "n1")
-		if text := said(time.Hour); strings.Count(text, "\n") != 1 || !strings.Contains(text, "read again") {
+		if text := said(time.Hour); strings.Count(text, "\n") != 1 || !strings.Contains(text, "reloaded") {
 			t.Errorf("with a new one:\n%s\nwant that it was read", text)
 		}
 	})

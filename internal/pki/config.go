@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// ServerConfig returns a configuration for a listener. It asks for a client
-// certificate from one of the authorities. Sessions are not resumed, so that
-// each handshake checks the certificate against the present authorities.
+// ServerConfig returns a configuration for a listener. It requires a client certificate from a
+// trusted CA. Session resumption is disabled, so that every handshake verifies the certificate
+// against the current CAs.
 func (t *TLS) ServerConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13,
@@ -30,18 +30,17 @@ func (t *TLS) ServerConfig() *tls.Config {
 	}
 }
 
-// ClientConfig returns a configuration for dialling by DNS name. ServerName
-// must be a DNS name: with an IP address every server is refused, because
-// crypto/tls does not tell VerifyConnection what was dialled. gRPC clients use
-// Credentials, which works with both.
+// ClientConfig returns a configuration for dialing by DNS name. ServerName must be a DNS name. With
+// an IP address every server is rejected, because crypto/tls does not pass the dialed address to
+// VerifyConnection. gRPC clients use Credentials, which supports both.
 func (t *TLS) ClientConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return &t.identity().cert, nil
 		},
-		// NB: the check of crypto/tls is off because it knows only the authorities
-		// from when the configuration was made. verifyServer makes the same check.
+		// NB: The built-in verification is disabled because it would only know the CAs from when
+		// the configuration was created. verifyServer performs the same check with the current CAs.
 		InsecureSkipVerify: true,
 		VerifyConnection:   t.verifyServer,
 	}
@@ -68,8 +67,8 @@ func (t *TLS) Credentials() credentials.TransportCredentials {
 	return &grpcCredentials{credentials.NewTLS(t.ServerConfig()), t}
 }
 
-// grpcCredentials make each client handshake with the files' present content,
-// with all the checks that credentials.NewTLS has.
+// grpcCredentials performs each client handshake with the current content of the files, and with
+// all the checks of credentials.NewTLS.
 type grpcCredentials struct {
 	credentials.TransportCredentials // for servers
 	tls                              *TLS

@@ -96,24 +96,24 @@ func ParseDenyList(text []byte) ([]DenyEntry, error) {
 	return entries, nil
 }
 
-// A DenyList holds the revoked certificates that a file lists, and reads the file again at most once
-// in Recheck. A nil *DenyList is empty. Safe for concurrent use.
+// A DenyList holds the revoked certificates that a file lists, and rereads the file at most once
+// per RecheckInterval. A nil *DenyList is empty. A DenyList is safe for concurrent use.
 //
-// An entry is dropped only after the file was found well-formed and unchanged twice in a row. So a
-// file that is malformed, deleted, unreadable or half written never undoes a revocation. The
-// well-formed lines of a malformed file take effect.
+// An entry is dropped only after the file was found well-formed and unchanged twice in a row. A
+// file that is malformed, deleted, unreadable or half written therefore never undoes a revocation.
+// The well-formed lines of a malformed file take effect.
 type DenyList struct {
 	path string
 	log  *slog.Logger
 
-	mu       sync.Mutex // guards the rest
+	mu       sync.Mutex // guards the fields below
 	required bool       // the file must exist, because the operator named it or it has existed
 	denied   *denySet
-	text     []byte // of the last read
-	settled  bool   // denied holds exactly the entries of text
-	err      error  // of the last read
+	text     []byte // the file's content at the last read
+	settled  bool   // true if denied holds exactly the entries of text
+	err      error  // the error of the last read
 	checked  time.Time
-	reported complaint
+	errorLog logThrottle
 }
 
 // A denySet is immutable. A new pointer tells its users that they must check their certificates again.
@@ -154,10 +154,10 @@ func (l *DenyList) current() *denySet {
 	before, failed := l.denied, l.err != nil
 	l.read()
 	switch {
-	case l.err != nil && l.reported.news(l.err.Error(), l.checked):
+	case l.err != nil && l.errorLog.shouldLog(l.err.Error(), l.checked):
 		l.log.Error("the deny list is invalid; its earlier entries and its valid lines stay in force", "err", l.err)
 	case l.err == nil && (failed || l.denied != before):
-		l.reported = complaint{}
+		l.errorLog = logThrottle{}
 		l.log.Info("deny list reloaded", "file", l.path, "entries", len(l.denied.entries))
 	}
 	return l.denied

@@ -5,42 +5,44 @@ import (
 	"time"
 )
 
-// A certificate is about to end when this much is left, or a quarter of its
-// lifetime if that is less.
-const endsSoon = 30 * 24 * time.Hour
+// expiryWarningLead is how long before a certificate expires the warnings start. For a short-lived
+// certificate they start when a quarter of its lifetime is left, if that is later.
+const expiryWarningLead = 30 * 24 * time.Hour
 
-// remindEvery is how often the same warning about certificates is repeated.
-const remindEvery = 6 * time.Hour
+// repeatWarningInterval is how often the same warning about certificates is repeated.
+const repeatWarningInterval = 6 * time.Hour
 
-// An End is when a certificate ends.
+// An Expiry says when a certificate expires.
 type End struct {
-	Certificate string // "own", or "authority" for the one that issued it
+	// Certificate is "own" for the process's certificate, or "authority" for the CA that issued it.
+	Certificate string
 	At          time.Time
-	Soon        time.Time // when to begin to warn
+	Soon        time.Time // when the warnings start
 }
 
-// Ends returns when the process's certificate ends and when its authority does.
-// The latter is missing if the authority is not among those in the CA file, as
-// is possible at a client.
+// Expiries returns when the process's certificate expires and when its CA does. The CA's entry is
+// missing if that CA is not in the CA file, which is possible on a client.
 func (t *TLS) Ends() []End {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.now.ends
+	return t.current.expiries
 }
 
-// endings finds out what Ends tells.
-func (id *identity) endings(now time.Time) []End {
+// findExpiries computes the result of TLS.Expiries.
+func (id *identity) findExpiries(now time.Time) []End {
 	leaf := id.cert.Leaf
-	all := []End{endOf("own", leaf)}
+	all := []End{expiryOf("own", leaf)}
 	chains, err := id.chains(now, x509.ExtKeyUsageAny)
-	if err != nil { // perhaps only because something has ended
+	if err != nil {
+		// Verification may have failed only because a certificate has expired, so retry at an
+		// earlier time.
 		chains, _ = id.chains(leaf.NotBefore.Add(time.Second), x509.ExtKeyUsageAny)
 	}
-	var best End // of several ways to an authority the one that lasts
+	var best End // A chain expires with its first CA to expire. Use the chain that lasts longest.
 	for _, chain := range chains {
 		var worst End
 		for _, c := range chain[1:] {
-			if e := endOf("authority", c); worst.At.IsZero() || e.At.Before(worst.At) {
+			if e := expiryOf("authority", c); worst.At.IsZero() || e.At.Before(worst.At) {
 				worst = e
 			}
 		}
@@ -54,12 +56,12 @@ func (id *identity) endings(now time.Time) []End {
 	return all
 }
 
-func endOf(what string, c *x509.Certificate) End {
-	return End{what, c.NotAfter, c.NotAfter.Add(-min(endsSoon, c.NotAfter.Sub(c.NotBefore)/4))}
+func expiryOf(what string, c *x509.Certificate) End {
+	return End{what, c.NotAfter, c.NotAfter.Add(-min(expiryWarningLead, c.NotAfter.Sub(c.NotBefore)/4))}
 }
 
-// warn says that a certificate ends soon, or has ended.
-func (t *TLS) warn() {
+// warnExpiry logs a message if a certificate expires soon or has expired.
+func (t *TLS) warnExpiry() {
 	now := time.Now()
 	for _, e := range t.Ends() {
 		if now.Before(e.Soon) {
@@ -69,32 +71,34 @@ func (t *TLS) warn() {
 		if e.Certificate != "own" {
 			file = t.files.CA
 		}
-		left, text := e.At.Sub(now), "certificate ends soon: replace its file, which is read without a restart"
+		left, text := e.At.Sub(now), "certificate expires soon: replace its file, which is read without a restart"
 		if left <= 0 {
-			text = "certificate has ended, new connections fail: replace its file, which is read without a restart"
+			text = "certificate has expired, new connections fail: replace its file, which is read without a restart"
 		}
 		t.mu.Lock()
-		news := t.ending.news(file+text, now)
+		shouldLog := t.expiryLog.shouldLog(file+text, now)
 		t.mu.Unlock()
-		if news && left > 0 {
-			t.log.Warn(text, "file", file, "ends", moment(e.At), "left", left.Round(time.Minute).String())
-		} else if news {
-			t.log.Error(text, "file", file, "ended", moment(e.At))
+		if shouldLog && left > 0 {
+			t.log.Warn(text, "file", file, "expires", formatTime(e.At), "left", left.Round(time.Minute).String())
+		} else if shouldLog {
+			t.log.Error(text, "file", file, "expired", formatTime(e.At))
 		}
-		return // its own first: a new one tells about the authority
+		// Warn about one certificate at a time, the process's own first. Once that is replaced, the
+		// CA is checked.
+		return
 	}
 }
 
-// A complaint is the last warning, and when it was logged.
-type complaint struct {
+// A logThrottle remembers the latest warning and when it was logged, to suppress repetitions.
+type logThrottle struct {
 	text string
 	at   time.Time
 }
 
-// news reports whether a warning should be logged: it is a new one, or it is
-// time to repeat it.
-func (c *complaint) news(text string, now time.Time) bool {
-	if text == c.text && now.Sub(c.at) < remindEvery {
+// shouldLog reports whether a warning should be logged, and if so records it. A warning is logged
+// if it differs from the previous one, or if repeatWarningInterval has passed.
+func (c *logThrottle) shouldLog(text string, now time.Time) bool {
+	if text == c.text && now.Sub(c.at) < repeatWarningInterval {
 		return false
 	}
 	c.text, c.at = text, now

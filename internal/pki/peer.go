@@ -26,14 +26,14 @@ func (t *TLS) UseDenyList(l *DenyList) error {
 func (t *TLS) warnRevoked() {
 	_, err := t.denyList.current().filter([][]*x509.Certificate{{t.identity().cert.Leaf}})
 	t.mu.Lock()
-	news := err != nil && t.revoked.news(err.Error(), time.Now())
+	shouldLog := err != nil && t.revokedLog.shouldLog(err.Error(), time.Now())
 	t.mu.Unlock()
-	if news {
+	if shouldLog {
 		t.log.Error("the certificate of this node is revoked, so other nodes refuse it: replace its file", "file", t.files.Cert, "err", err)
 	}
 }
 
-// DenyList returns the list of UseDenyList, or nil.
+// DenyList returns the list that was passed to UseDenyList, or nil.
 func (t *TLS) DenyList() *DenyList { return t.denyList }
 
 // refuseRevoked is a tls.Config.VerifyConnection for handshakes in which crypto/tls has verified the peer.
@@ -43,13 +43,13 @@ func (t *TLS) refuseRevoked(c tls.ConnectionState) error {
 }
 
 // A Peer is the certificate that the other end of an open connection has presented. TLS verifies a
-// certificate only during the handshake, so the owner of the connection must call Watch, and end
-// the connection when Watch returns an error. Safe for concurrent use.
+// certificate only during the handshake, so the owner of the connection must call Watch, and close
+// the connection when Watch returns an error. A Peer is safe for concurrent use.
 type Peer struct {
-	tls     *TLS
-	certs   []*x509.Certificate
-	guests  func() []*x509.Certificate
-	verdict atomic.Pointer[verdict]
+	tls      *TLS
+	certs    []*x509.Certificate
+	extraCAs func() []*x509.Certificate
+	verdict  atomic.Pointer[verdict]
 }
 
 // A verdict is the result of verifying a peer against one version of the files.
@@ -60,10 +60,11 @@ type verdict struct {
 	err      error
 }
 
-// NewPeer verifies the certificates that a peer has presented in a successful handshake. guests
-// returns the authorities that are trusted for this peer in addition to those of the CA file; it may be nil.
-func (t *TLS) NewPeer(certs []*x509.Certificate, guests func() []*x509.Certificate) (*Peer, error) {
-	p := &Peer{tls: t, certs: certs, guests: guests}
+// NewPeer verifies the certificates that a peer has presented in a successful handshake. extraCAs,
+// which may be nil, returns the CAs that are trusted for this peer in addition to those in the CA
+// file.
+func (t *TLS) NewPeer(certs []*x509.Certificate, extraCAs func() []*x509.Certificate) (*Peer, error) {
+	p := &Peer{tls: t, certs: certs, extraCAs: extraCAs}
 	p.verdict.Store(&verdict{})
 	if err := p.Verify(); err != nil {
 		return nil, err
@@ -82,7 +83,7 @@ func (p *Peer) Expires() time.Time { return p.verdict.Load().expires }
 func (p *Peer) Err() error {
 	v := p.verdict.Load()
 	if v.err == nil && time.Now().After(v.expires) {
-		return fmt.Errorf("the certificate or its authority expired at %s", moment(v.expires))
+		return fmt.Errorf("the certificate or its authority expired at %s", formatTime(v.expires))
 	}
 	return v.err
 }
@@ -95,7 +96,7 @@ func (p *Peer) Verify() error {
 		return last.err
 	}
 	next := &verdict{identity: p.tls.identity(), denied: p.tls.denyList.current(), expires: last.expires}
-	if next.identity == last.identity && next.denied == last.denied && p.guests == nil {
+	if next.identity == last.identity && next.denied == last.denied && p.extraCAs == nil {
 		next.err = p.Err()
 	} else {
 		next.expires, next.err = p.verifyChains(next.identity.ca, next.denied)
@@ -104,9 +105,9 @@ func (p *Peer) Verify() error {
 	return next.err
 }
 
-// Watch calls Verify once in Recheck, and also just after the certificate expires. It returns the
-// first error of Verify, or nil when closed is closed. Unless onValid is nil, Watch calls it after
-// each successful verification.
+// Watch calls Verify once per RecheckInterval, and also just after the certificate expires. It
+// returns the first error of Verify, or nil when closed is closed. Unless onValid is nil, Watch
+// calls it after each successful verification.
 func (p *Peer) Watch(closed <-chan struct{}, onValid func()) error {
 	return repeatCheck(closed, func() time.Duration { return verifyDelay(p.Expires()) }, func() error {
 		err := p.Verify()
@@ -117,8 +118,8 @@ func (p *Peer) Watch(closed <-chan struct{}, onValid func()) error {
 	})
 }
 
-// verifyDelay returns how long to wait before a certificate is verified again: Recheck, or until
-// just after the certificate expires if that is sooner.
+// verifyDelay returns how long to wait before a certificate is verified again: RecheckInterval, or
+// until just after the certificate expires if that is sooner.
 func verifyDelay(expires time.Time) time.Duration {
 	// NB: time.Until saturates at 292 years, so adding to its result would overflow.
 	return min(Recheck, time.Until(expires.Add(time.Millisecond)))
@@ -140,9 +141,9 @@ func repeatCheck(closed <-chan struct{}, delay func() time.Duration, check func(
 }
 
 func (p *Peer) verifyChains(roots *x509.CertPool, denied *denySet) (expires time.Time, err error) {
-	if p.guests != nil {
+	if p.extraCAs != nil {
 		roots = roots.Clone()
-		for _, c := range p.guests() {
+		for _, c := range p.extraCAs() {
 			roots.AddCert(c)
 		}
 	}

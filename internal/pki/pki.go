@@ -1,5 +1,5 @@
-// Package pki holds the certificates of one process. It reads them from files,
-// reads them again when the files change, and reports early what will not work.
+// Package pki manages the TLS certificates of one process. It loads them from files, reloads them
+// when the files change, and reports unusable certificates before a connection fails.
 package pki
 
 import (
@@ -13,9 +13,8 @@ import (
 	"time"
 )
 
-// Files names the PEM files of one process: its certificate with any
-// intermediate ones after it, the key of the certificate, and the authorities
-// that it trusts.
+// Files names the PEM files of one process: its certificate followed by any intermediates, the
+// certificate's private key, and the certificate authorities (CAs) that it trusts.
 type Files struct{ Cert, Key, CA string }
 
 // Validate reads the files and reports all problems at once.
@@ -24,8 +23,8 @@ func (f Files) Validate() error {
 	return err
 }
 
-// ValidateNode does the same for a node. Its certificate must be valid now, for
-// servers and clients, and for this DNS name.
+// ValidateNode is like Validate, for a node. In addition, the certificate must be valid now, must
+// allow both server and client authentication, and must have the given DNS name.
 func (f Files) ValidateNode(name string) error {
 	id, err := f.read()
 	if err != nil {
@@ -34,12 +33,12 @@ func (f Files) ValidateNode(name string) error {
 	return id.checkNode(f, name, time.Now())
 }
 
-// Open reads the files. Configurations and credentials made from the result use
-// new files as they change.
+// Open loads the files. Configurations and credentials created from the result pick up later
+// changes to the files.
 func (f Files) Open(log *slog.Logger) (*TLS, error) { return f.open("", log) }
 
-// OpenNode does the same for a node, see ValidateNode. If new files would not
-// work for the node, it keeps the old certificates and logs why.
+// OpenNode is like Open, but applies the checks of ValidateNode. If changed files fail those
+// checks, the node keeps its old certificates and logs the reason.
 func (f Files) OpenNode(name string, log *slog.Logger) (*TLS, error) { return f.open(name, log) }
 
 func (f Files) open(name string, log *slog.Logger) (*TLS, error) {
@@ -52,9 +51,9 @@ func (f Files) open(name string, log *slog.Logger) (*TLS, error) {
 
 // identity is the content of the files.
 type identity struct {
-	cert tls.Certificate
-	ca   *x509.CertPool
-	ends []End
+	cert     tls.Certificate
+	ca       *x509.CertPool
+	expiries []End
 }
 
 func (f Files) read() (*identity, error) {
@@ -71,11 +70,11 @@ func (f Files) read() (*identity, error) {
 	if err := errors.Join(errs[:]...); err != nil {
 		return nil, err
 	}
-	id.ends = id.endings(time.Now())
+	id.expiries = id.findExpiries(time.Now())
 	return &id, nil
 }
 
-// ReadPool reads the authorities in a file.
+// ReadPool reads a PEM file of CA certificates.
 func ReadPool(path string) (*x509.CertPool, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
@@ -88,10 +87,10 @@ func ReadPool(path string) (*x509.CertPool, error) {
 	return pool, nil
 }
 
-// stamps tell whether the files changed since they were read.
-type stamps [3]os.FileInfo
+// fileInfos holds the metadata of the three files, to detect changes since they were read.
+type fileInfos [3]os.FileInfo
 
-func (f Files) stat() (s stamps, err error) {
+func (f Files) stat() (s fileInfos, err error) {
 	for i, path := range []string{f.Cert, f.Key, f.CA} {
 		var e error
 		s[i], e = os.Stat(path)
@@ -100,9 +99,10 @@ func (f Files) stat() (s stamps, err error) {
 	return s, err
 }
 
-// same compares more than the time: files may be replaced by ones of the same
-// age, and twice within the resolution of the clock.
-func (s stamps) same(o stamps) bool {
+// same reports whether the files are unchanged. It compares file identity and size as well as the
+// modification time, because a file may be replaced by one with the same timestamp, or twice within
+// the timestamp's resolution.
+func (s fileInfos) same(o fileInfos) bool {
 	for i := range s {
 		if o[i] == nil || !os.SameFile(s[i], o[i]) || !s[i].ModTime().Equal(o[i].ModTime()) || s[i].Size() != o[i].Size() {
 			return false

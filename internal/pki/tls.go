@@ -7,38 +7,38 @@ import (
 	"time"
 )
 
-// A TLS holds the certificates that a process uses on the network. At a
-// handshake it looks for changed files, at most once a second. While files are
-// missing, do not fit together or would not work for a node, it keeps the old
-// certificates and logs why. Safe for concurrent use.
+// A TLS holds the certificates that a process uses on the network. During handshakes it checks the
+// files for changes, at most once per RecheckInterval. While the files are missing, inconsistent or
+// unusable for a node, it keeps the old certificates and logs the reason. A TLS is safe for
+// concurrent use.
 //
-// New files are used for new connections. The node closes the lasting
-// connections of raft, which are then opened again.
+// Reloaded certificates apply only to new connections. After a change, the node closes its
+// long-lived Raft connections, so that they are reopened.
 type TLS struct {
 	files Files
-	name  string // that a node's certificate must carry; "" for clients
+	name  string // the DNS name that a node's certificate must have; "" for clients
 	log   *slog.Logger
 	// denyList holds the revoked certificates; nil if there is none. It is set before t is used.
 	denyList *DenyList
 
-	mu      sync.Mutex // guards the rest
-	now     *identity
-	reads   uint64 // how often the files were read with success
-	seen    stamps
-	checked time.Time
-	refused complaint
-	ending  complaint
-	revoked complaint
+	mu         sync.Mutex // guards the fields below
+	current    *identity
+	reads      uint64 // the number of successful loads
+	seen       fileInfos
+	checked    time.Time
+	reloadLog  logThrottle
+	expiryLog  logThrottle
+	revokedLog logThrottle
 }
 
-// Recheck is how often handshakes may look at the files.
+// RecheckInterval is the minimum time between two checks of the files for changes.
 const Recheck = time.Second
 
-// Serial returns the number of the certificate in use.
+// Serial returns the serial number of the certificate in use, in decimal.
 func (t *TLS) Serial() string { return t.identity().cert.Leaf.SerialNumber.String() }
 
-// Reload reads the files now if they changed, and reports whether they did.
-// After an error the old certificates stay in use.
+// Reload reloads the files immediately if they have changed, and reports whether they had. After an
+// error the old certificates stay in use.
 func (t *TLS) Reload() (changed bool, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -52,20 +52,20 @@ func (t *TLS) Reload() (changed bool, err error) {
 		err = id.checkNode(t.files, t.name, t.checked)
 	}
 	if err != nil {
-		return false, err // seen is not kept: try again next time
+		return false, err // t.seen is not updated, so the next call tries again
 	}
-	t.now, t.seen, t.refused = id, seen, complaint{}
+	t.current, t.seen, t.reloadLog = id, seen, logThrottle{}
 	t.reads++
 	return true, nil
 }
 
-// Follow calls changed after each change of the files, until ctx ends. It also
-// logs a warning before a certificate ends. changed may be nil.
+// Watch calls changed, which may be nil, after each reload of the files, until ctx is done. It also
+// logs a warning before a certificate expires.
 func (t *TLS) Follow(ctx context.Context, changed func()) error {
 	tick := time.NewTicker(Recheck)
 	defer tick.Stop()
 	for before := t.refresh(); ; {
-		t.warn()
+		t.warnExpiry()
 		t.warnRevoked()
 		select {
 		case <-ctx.Done():
@@ -81,8 +81,8 @@ func (t *TLS) Follow(ctx context.Context, changed func()) error {
 	}
 }
 
-// refresh looks for changed files, at most once in Recheck, and returns how
-// often there were new ones so far.
+// refresh reloads the files if a check is due and they have changed. It returns the number of
+// successful loads so far.
 func (t *TLS) refresh() uint64 {
 	t.identity()
 	t.mu.Lock()
@@ -97,16 +97,16 @@ func (t *TLS) identity() *identity {
 	if due {
 		changed, err := t.Reload()
 		t.mu.Lock()
-		news := err != nil && t.refused.news(err.Error(), time.Now())
+		shouldLog := err != nil && t.reloadLog.shouldLog(err.Error(), time.Now())
 		t.mu.Unlock()
 		switch {
-		case news:
+		case shouldLog:
 			t.log.Warn("keeping the TLS certificates in use", "err", err)
 		case changed:
-			t.log.Info("TLS certificates read again", "cert", t.files.Cert)
+			t.log.Info("TLS certificates reloaded", "cert", t.files.Cert)
 		}
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.now
+	return t.current
 }

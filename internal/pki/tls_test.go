@@ -153,7 +153,7 @@ func TestTLSCredentials(t *testing.T) {
 
 // New certificates and new authorities take effect within a second or so, on
 // both ends, without a restart.
-func TestTLSFollowsFiles(t *testing.T) {
+func TestTLSReloadsFiles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		files := issueNode(t, dir, "n1")
@@ -177,7 +177,7 @@ func TestTLSFollowsFiles(t *testing.T) {
 			t.Errorf("after a second: certificates %s and %s, want the same new one", s, c)
 		}
 
-		// The authority is replaced, and nobody is certified by the new one.
+		// Replace the CA with one that has issued none of the certificates.
 		fresh := t.TempDir()
 		issueNode(t, fresh, "x")
 		text, err := os.ReadFile(fresh + "/ca.pem")
@@ -187,18 +187,18 @@ func TestTLSFollowsFiles(t *testing.T) {
 		time.Sleep(pki.Recheck)
 		_, errs := handshake(asClient(client, "n2.test.tkcoord"), asServer(n2.ServerConfig()))
 		if errs[0] == nil {
-			t.Error("the client believes the old authority")
+			t.Error("the client trusts the old authority")
 		}
-		believing := n2.ClientConfig() // leave the check to the server
-		believing.VerifyConnection = nil
-		if _, errs := handshake(asClient(believing, "n1.test.tkcoord"), asServer(server)); errs[1] == nil {
-			t.Error("the server believes the old authority")
+		noVerify := n2.ClientConfig() // leave the check to the server
+		noVerify.VerifyConnection = nil
+		if _, errs := handshake(asClient(noVerify, "n1.test.tkcoord"), asServer(server)); errs[1] == nil {
+			t.Error("the server trusts the old authority")
 		}
 	})
 }
 
-// pki.Files that do not fit together, as while they are being replaced, change
-// nothing, and are looked at again although they do not change any more.
+// Files that do not match each other, as during a replacement, are not loaded, and are retried even
+// if they do not change again.
 func TestTLSHalfReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()

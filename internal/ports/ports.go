@@ -1,6 +1,6 @@
-// Package ports finds ports on the loopback interface for nodes that are stopped and started again,
-// in tests and measurements. A port that the system chose, with port 0, does not do for that: while
-// the node is down, the system may give it to another listener or connection.
+// Package ports reserves loopback ports for nodes that tests and benchmarks stop and restart.
+// Listening on port 0 is not enough for that: while the node is down, the operating system may
+// assign its port to another listener or connection.
 package ports
 
 import (
@@ -10,43 +10,44 @@ import (
 	"sync"
 )
 
-// No common system chooses these ports by itself. They are divided into blocks. A process has a block
-// for as long as it listens on its first port.
+// The ports lie outside the ephemeral range of all common operating systems, and are divided into
+// blocks. A process owns a block for as long as it listens on the block's first port.
 const first, blocks, blockSize = 12_000, 300, 64
 
-var own struct {
+var state struct {
 	sync.Mutex
-	locks     []net.Listener // kept, so that they stay open
+	locks     []net.Listener // referenced here so that they stay open
 	next, end int
 }
 
-// Row returns the first of n ports in a row, at most 63, at which nobody listens. No other call returns
-// them, in any process, until this process ends. It fails if there are none. Safe for concurrent use.
+// ReserveRange reserves n consecutive free ports, at most 63, and returns the first. No other call
+// in any process returns these ports until this process exits. ReserveRange returns an error if it
+// finds no such range. It is safe for concurrent use.
 func Row(n int) (int, error) {
-	own.Lock()
-	defer own.Unlock()
+	state.Lock()
+	defer state.Unlock()
 	for range 10 * blocks {
-		if port := own.next; port+n <= own.end {
-			if own.next += n; free(port, n) {
+		if port := state.next; port+n <= state.end {
+			if state.next += n; areFree(port, n) {
 				return port, nil
 			}
 			continue
 		}
 		port := first + rand.IntN(blocks)*blockSize
 		if l, err := net.Listen("tcp", address(port)); err == nil {
-			own.locks, own.next, own.end = append(own.locks, l), port+1, port+blockSize
+			state.locks, state.next, state.end = append(state.locks, l), port+1, port+blockSize
 		}
 	}
-	return 0, fmt.Errorf("no %d ports of 127.0.0.1 in a row are free", n)
+	return 0, fmt.Errorf("found no %d consecutive free ports on 127.0.0.1", n)
 }
 
-// Reserve returns an address with a port of Row.
+// Reserve reserves one port and returns its loopback address.
 func Reserve() (string, error) {
 	port, err := Row(1)
 	return address(port), err
 }
 
-// Must is Reserve for a test.
+// Must is like Reserve, but fails the test on error.
 func Must(t interface{ Fatal(...any) }) string {
 	at, err := Reserve()
 	if err != nil {
@@ -57,9 +58,10 @@ func Must(t interface{ Fatal(...any) }) string {
 
 func address(port int) string { return fmt.Sprintf("127.0.0.1:%d", port) }
 
-// free reports whether nobody listens at n ports. It does not listen itself to find out: a child process
-// that is started at that moment would keep the port for a while.
-func free(port, n int) bool {
+// areFree reports whether nothing listens on the n ports starting at port. It dials them instead of
+// listening, because a child process that is forked at that moment would inherit the listener and
+// hold the port for a while.
+func areFree(port, n int) bool {
 	for i := range n {
 		if conn, err := net.Dial("tcp", address(port+i)); err == nil {
 			conn.Close()

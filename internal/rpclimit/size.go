@@ -58,7 +58,7 @@ type layout struct {
 
 type field struct {
 	name    string
-	size    int     // of each occurrence, without its content
+	size    int     // the size of each occurrence, without its content
 	message *layout // nil unless the field is a message or a map of messages
 	isMap   bool
 	packed  bool // the field is a list of numbers, which may be encoded in one byte each

@@ -1,5 +1,5 @@
-// Package secretfile reads a small file again when it changes. Secrets are in such files, so
-// neither their content nor what is wrong with it is ever logged.
+// Package secretfile reads a small file, and rereads it when it changes. The files hold secrets, so
+// their content is never logged, not even as part of a parse error.
 package secretfile
 
 import (
@@ -12,27 +12,27 @@ import (
 	"time"
 )
 
-// recheck is how often a file is read, at most.
-const recheck = time.Second
+// recheckInterval is the minimum time between two reads of a file.
+const recheckInterval = time.Second
 
-// maxSize bounds a file, in bytes.
+// maxSize is the maximum size of a file, in bytes.
 const maxSize = 1 << 20
 
-// A File has what was last read from a file. Safe for concurrent use.
+// A File holds the parsed content of a file. It is safe for concurrent use.
 type File[T any] struct {
 	path  string
 	parse func([]byte) (T, error)
 	log   *slog.Logger
 
-	mu     sync.Mutex // guards the rest
-	raw    []byte
-	value  T
-	looked time.Time
-	failed bool // and the log says so
+	mu        sync.Mutex // guards the fields below
+	raw       []byte
+	value     T
+	checkedAt time.Time
+	failed    bool // true if the last read failed, which has been logged
 }
 
-// Open reads a file. The error names it, and is that of parse, which must not quote
-// secrets.
+// Open reads and parses a file. Errors from parse are returned with the file's name and may be
+// logged, so they must not quote secrets.
 func Open[T any](path string, log *slog.Logger, parse func([]byte) (T, error)) (*File[T], error) {
 	f := &File[T]{path: path, parse: parse, log: log}
 	if err := f.read(); err != nil {
@@ -41,28 +41,29 @@ func Open[T any](path string, log *slog.Logger, parse func([]byte) (T, error)) (
 	return f, nil
 }
 
-// Now returns the content, at most a second old. While the file is missing or wrong, that is
-// the last good one.
+// Current returns the file's content, which is at most a second old. While the file is missing or
+// invalid, Current returns the last valid content.
 func (f *File[T]) Now() T {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if time.Since(f.looked) < recheck {
+	if time.Since(f.checkedAt) < recheckInterval {
 		return f.value
 	}
 	switch err := f.read(); {
 	case err != nil && !f.failed:
 		f.failed = true
-		f.log.Warn("keeping what the file had before", "file", f.path, "err", err)
+		f.log.Warn("cannot reload the file; keeping its previous content", "file", f.path, "err", err)
 	case err == nil && f.failed:
 		f.failed = false
-		f.log.Info("file is good again", "file", f.path)
+		f.log.Info("file is valid again", "file", f.path)
 	}
 	return f.value
 }
 
-// read is called with mu held, or before others know f.
+// read reads the file and parses it if it has changed. The caller holds mu, or is the only user of
+// f.
 func (f *File[T]) read() error {
-	f.looked = time.Now()
+	f.checkedAt = time.Now()
 	in, err := os.Open(f.path)
 	if err != nil {
 		return err

@@ -14,10 +14,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 )
 
-// A file that changes is read again. One that is wrong or missing changes nothing, and the
-// log says so once, without what is in it.
-func TestFileIsFollowed(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // for time to pass
+// A changed file is reloaded. An invalid or missing file changes nothing, and is logged once
+// without its content.
+func TestFileIsReloaded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // for a fake clock
 		path := filepath.Join(t.TempDir(), "secret")
 		write := func(text string) {
 			t.Helper()
@@ -63,7 +63,7 @@ func TestFileIsFollowed(t *testing.T) {
 		}
 		write("two") // as before
 		is("two")
-		if text := log.String(); !strings.Contains(text, "file is good again") {
+		if text := log.String(); !strings.Contains(text, "file is valid again") {
 			t.Errorf("the log says:\n%s", text)
 		}
 	})

@@ -7,9 +7,9 @@ import (
 	"strings"
 )
 
-// A Token is what a program shows to say who it is. It implements
-// credentials.PerRPCCredentials of gRPC.
-type Token struct{ now func() string }
+// A Token is a bearer token with which a program authenticates. It implements gRPC's
+// credentials.PerRPCCredentials.
+type Token struct{ current func() string }
 
 // FixedToken returns a token that never changes.
 func FixedToken(text string) Token { return Token{func() string { return text }} }
@@ -29,10 +29,11 @@ func OpenToken(path string, log *slog.Logger) (Token, error) {
 	return Token{f.Now}, nil
 }
 
-// GetRequestMetadata shows the token as a bearer token.
+// GetRequestMetadata returns the authorization header that carries the token.
 func (t Token) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	return map[string]string{"authorization": "Bearer " + t.now()}, nil
+	return map[string]string{"authorization": "Bearer " + t.current()}, nil
 }
 
-// RequireTransportSecurity is false: within a mesh the program speaks plaintext.
+// RequireTransportSecurity returns false, because a program in a service mesh sends plaintext to
+// its proxy.
 func (Token) RequireTransportSecurity() bool { return false }

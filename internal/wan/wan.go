@@ -1,5 +1,5 @@
-// Package wan makes connections within one machine as slow as those between regions, for
-// the demo and for tests.
+// Package wan simulates the latency and the outages of a link between regions on a single machine,
+// for the demo and for tests.
 package wan
 
 import (
@@ -11,12 +11,13 @@ import (
 	"time"
 )
 
-// A Link dials connections that have a round trip, and can be cut. Safe for concurrent use.
+// A Link dials connections with an added round-trip time, and can be cut. It is safe for concurrent
+// use.
 type Link struct {
-	delay time.Duration // of one way
+	delay time.Duration // the one-way delay
 
-	mu  sync.Mutex      // guards the rest
-	up  context.Context // ends when the link is cut
+	mu  sync.Mutex      // guards the fields below
+	up  context.Context // cancelled when the link is cut
 	cut context.CancelFunc
 }
 
@@ -27,7 +28,7 @@ func New(roundTrip time.Duration) *Link {
 	return l
 }
 
-// Cut breaks all connections and refuses new ones, or with false allows them again.
+// Cut(true) closes all connections and makes Dial fail. Cut(false) restores the link.
 func (l *Link) Cut(cut bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -52,28 +53,30 @@ func (l *Link) Dial(ctx context.Context, address string) (net.Conn, error) {
 	}
 	near, inner := net.Pipe()
 	open, end := context.WithCancel(up)
-	context.AfterFunc(open, func() { _, _ = far.Close(), inner.Close() }) // nobody could act on an error
-	go l.carry(far, inner, end)
-	go l.carry(inner, far, end)
+	// there is no caller to report an error to
+	context.AfterFunc(open, func() { _, _ = far.Close(), inner.Close() })
+	go l.forward(far, inner, end)
+	go l.forward(inner, far, end)
 	return near, nil
 }
 
-// carry writes what it reads a delay later, until reading fails. It calls end when either does.
-func (l *Link) carry(to, from net.Conn, end func()) {
+// forward copies data from one connection to the other with the link's delay, until a read fails.
+// It calls end when a read or a write fails.
+func (l *Link) forward(to, from net.Conn, end func()) {
 	type piece struct {
 		data []byte
 		due  time.Time
 	}
-	underWay := make(chan piece, 1024)
+	inFlight := make(chan piece, 1024)
 	go func() {
-		defer close(underWay)
+		defer close(inFlight)
 		buf := make([]byte, 32<<10)
 		for n, err := from.Read(buf); err == nil; n, err = from.Read(buf) {
-			underWay <- piece{slices.Clone(buf[:n]), time.Now().Add(l.delay)}
+			inFlight <- piece{slices.Clone(buf[:n]), time.Now().Add(l.delay)}
 		}
 	}()
 	defer end()
-	for p := range underWay {
+	for p := range inFlight {
 		time.Sleep(time.Until(p.due))
 		if _, err := to.Write(p.data); err != nil {
 			end()
