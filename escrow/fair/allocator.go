@@ -41,7 +41,7 @@ import (
 // The zero Allocator has seen no requests. Its entire state can be rebuilt from the accounts. It is
 // not safe for concurrent use.
 //
-// Invariants: granted is the sum of Account.Granted over the accounts of this window, and levels
+// Invariants: granted is the sum of Account.Credits over the accounts of this window, and levels
 // contains exactly those accounts. pastWeights[i] is the total weight of the accounts whose latest
 // request was i+1 windows ago. demand is the sum of Account.Demand over the accounts of this
 // window, and lastDemand is the sum over those of the previous window.

@@ -29,11 +29,11 @@ type Account struct {
 	Window int64
 	// Weight is the tenant's weight at its latest request, or 0 if it has never made one.
 	Weight Weight
-	Out    escrow.Credits // Granted is the number of credits that the tenant received in Window.
+	Out    escrow.Credits // Credits is the number of credits that the tenant received in Window.
 	// Share is the tenant's guaranteed part of the limit in Window, by weight; see Allocator.
 	Share escrow.Credits
 	// Debt is carried over from earlier windows, and counts towards the tenant's level like
-	// Granted. NextDebt is the Debt with which the tenant's next window begins. A Reference uses
+	// Credits. NextDebt is the Debt with which the tenant's next window begins. A Reference uses
 	// neither.
 	Debt, Owed escrow.Credits
 

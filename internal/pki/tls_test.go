@@ -17,8 +17,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// request asks for a certificate of a cluster named test, whose authority it makes
-// if need be.
+// request returns a certificate request for the cluster "test", and creates the cluster's CA if
+// necessary.
 func request(t testing.TB, dir, name string) ca.Request {
 	t.Helper()
 	if err := ca.Create(dir, 1000*time.Hour); err != nil && !errors.Is(err, os.ErrExist) {
