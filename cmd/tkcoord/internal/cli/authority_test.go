@@ -84,7 +84,7 @@ func TestChangeOfAuthority(t *testing.T) {
 		}
 		change()
 		for i, n := range c.nodes {
-			within(t, name+": node "+n.name+" reads its files", func() bool { return strings.Contains(n.out.String()[said[i]:], "TLS certificates read again") })
+			within(t, name+": node "+n.name+" reads its files", func() bool { return strings.Contains(n.out.String()[said[i]:], "TLS certificates reloaded") })
 		}
 		c.waitReady(t)
 		command.Close()
@@ -122,7 +122,7 @@ func TestChangeOfAuthority(t *testing.T) {
 	if err := asks(stranger); err == nil {
 		t.Error("a certificate of the old authority is still good")
 	}
-	if !strings.Contains(log.String(), "TLS certificates read again") {
+	if !strings.Contains(log.String(), "TLS certificates reloaded") {
 		t.Errorf("the edge did not connect with new certificates:\n%s", log)
 	}
 }

@@ -50,7 +50,7 @@ func TestEdgeFollowsCertificates(t *testing.T) {
 		d, _ := e.Limiter("p").Check(t.Context(), "k", 1)
 		return d.Allowed
 	})
-	if !strings.Contains(log.String(), "TLS certificates read again") {
+	if !strings.Contains(log.String(), "TLS certificates reloaded") {
 		t.Errorf("the edge did not say that it read them:\n%s", log)
 	}
 	cfg.TLSFiles.Cert = filepath.Join(dir, "none.pem")

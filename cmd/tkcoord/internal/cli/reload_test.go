@@ -51,10 +51,10 @@ func TestHangup(t *testing.T) {
 		t.Fatal(err)
 	}
 	within(t, "the right one is read", func() bool {
-		return strings.Contains(n.out.String(), "TLS certificates read again") || strings.Contains(n.out.String(), "certificates=new")
+		return strings.Contains(n.out.String(), "TLS certificates reloaded") || strings.Contains(n.out.String(), "certificates=new")
 	})
-	within(t, "it says that its certificate ends soon", func() bool { // within the hour
-		return strings.Contains(n.out.String(), "certificate ends soon")
+	within(t, "it says that its certificate expires soon", func() bool { // within the hour
+		return strings.Contains(n.out.String(), "certificate expires soon")
 	})
 	c.waitReady(t)
 }
