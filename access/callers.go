@@ -30,7 +30,7 @@ type Callers struct {
 }
 
 // MinTokenLen is the minimum length of a token, in bytes.
-const MinToken = 16
+const MinTokenLen = 16
 
 // A callerEntry is one entry of the callers file.
 type callerEntry struct {
@@ -60,26 +60,26 @@ func OpenCallers(path string, log *slog.Logger) (*Callers, error) {
 }
 
 // LookupToken returns the identity that the file assigns to token.
-func (c *Callers) OfToken(token string) (id Identity, ok bool) {
+func (c *Callers) LookupToken(token string) (id Identity, ok bool) {
 	// NB: Looking up the token's digest keeps the timing from revealing anything about the valid
 	// tokens.
-	id, ok = c.file.Now().tokens[sha256.Sum256([]byte(token))]
+	id, ok = c.file.Current().tokens[sha256.Sum256([]byte(token))]
 	return id, ok
 }
 
 // LookupCertificate returns the identity that the file assigns to a certificate with the given
 // name. It is for certificates that name no role themselves.
-func (c *Callers) OfCertificate(name string) (id Identity, ok bool) {
-	id, ok = c.file.Now().certificates[name]
+func (c *Callers) LookupCertificate(name string) (id Identity, ok bool) {
+	id, ok = c.file.Current().certificates[name]
 	return id, ok
 }
 
 // NodeToken returns the token that this node sends to other nodes, or "" if there is none.
-func (c *Callers) NodeToken() string { return c.file.Now().nodeToken }
+func (c *Callers) NodeToken() string { return c.file.Current().nodeToken }
 
 // NodeSecrets returns a secret derived from each token of the role node, in file order. The caller
 // must not modify the result.
-func (c *Callers) NodeSecrets() [][]byte { return c.file.Now().nodeSecrets }
+func (c *Callers) NodeSecrets() [][]byte { return c.file.Current().nodeSecrets }
 
 func parseCallers(text []byte) (*callerTable, error) {
 	var all []callerEntry
@@ -124,8 +124,8 @@ func (l *callerTable) add(e callerEntry) error {
 		return nil
 	case e.Name == "":
 		return errors.New("a token needs a name, which identifies it in logs")
-	case len(e.Token) < MinToken || !Showable(e.Token):
-		return fmt.Errorf("want a token of %d to %d printable ASCII characters without spaces, as from: openssl rand -hex 32", MinToken, maxTokenLen)
+	case len(e.Token) < MinTokenLen || !IsSendable(e.Token):
+		return fmt.Errorf("want a token of %d to %d printable ASCII characters without spaces, as from: openssl rand -hex 32", MinTokenLen, maxTokenLen)
 	}
 	sum := sha256.Sum256([]byte(e.Token))
 	if _, duplicate := l.tokens[sum]; duplicate {
@@ -142,6 +142,6 @@ func (l *callerTable) add(e callerEntry) error {
 const maxTokenLen = 1024
 
 // IsSendable reports whether a token can be sent in request metadata.
-func Showable(token string) bool {
+func IsSendable(token string) bool {
 	return len(token) <= maxTokenLen && !slices.ContainsFunc([]byte(token), func(b byte) bool { return b <= ' ' || b > '~' })
 }

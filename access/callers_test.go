@@ -33,17 +33,17 @@ func TestCallers(t *testing.T) {
 	for token, want := range map[string]Identity{
 		secret + "1": {Name: "shop", Role: Edge, Policies: []string{"orders"}}, secret + "2": {Name: "nodes", Role: Node}, secret + "3": {Name: "new nodes", Role: Node},
 	} {
-		if id, ok := c.OfToken(token); !ok || !reflect.DeepEqual(id, want) {
+		if id, ok := c.LookupToken(token); !ok || !reflect.DeepEqual(id, want) {
 			t.Errorf("a token is of %+v, %v; want %+v", id, ok, want)
 		}
 	}
-	if id, ok := c.OfToken(secret); ok {
+	if id, ok := c.LookupToken(secret); ok {
 		t.Errorf("the beginning of a token is of %+v", id)
 	}
-	if id, ok := c.OfToken(""); ok {
+	if id, ok := c.LookupToken(""); ok {
 		t.Errorf("no token is of %+v", id)
 	}
-	if id, ok := c.OfCertificate("spiffe://example.org/shop"); !ok || id.Role != Client {
+	if id, ok := c.LookupCertificate("spiffe://example.org/shop"); !ok || id.Role != Client {
 		t.Errorf("the certificate is of %+v, %v", id, ok)
 	}
 	if c.NodeToken() != secret+"2" {
@@ -73,13 +73,13 @@ func TestCallersRefused(t *testing.T) {
 }
 
 func TestSnapshotDiff(t *testing.T) {
-	given := func(text string) Given {
+	given := func(text string) Snapshot {
 		t.Helper()
 		c, err := callersOf(t, text)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return c.Given()
+		return c.Snapshot()
 	}
 	const ann, board = "- {name: ann, role: reader, token: " + secret + "1}\n", "- {certificate: board, role: reader}\n"
 	before := given(ann + board)
@@ -91,7 +91,7 @@ func TestSnapshotDiff(t *testing.T) {
 		{strings.Replace(ann, "1}", "2}", 1) + board, "ann: reader by token", "ann: reader by token"},
 		{ann + "- {certificate: board, role: edge, policies: [a, b-*]}", "board: reader by certificate", "board: edge by certificate, for a b-*"},
 	} {
-		gone, added := given(tt.now).Since(before)
+		gone, added := given(tt.now).Diff(before)
 		if g, n := strings.Join(gone, "; "), strings.Join(added, "; "); g != tt.gone || n != tt.given {
 			t.Errorf("with\n%sit says that %q is gone and %q is new, want %q and %q", tt.now, g, n, tt.gone, tt.given)
 		}

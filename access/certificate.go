@@ -67,7 +67,7 @@ var ErrNoRole = errors.New("no role in this cluster")
 // IdentifyCertificate returns the identity that a certificate states. The caller must already have
 // verified the certificate. If the certificate has no role in this cluster, only the identity's
 // Name is set, and the error wraps ErrNoRole and says what the certificate lacks.
-func OfCertificate(c *x509.Certificate, cluster string) (Identity, error) {
+func IdentifyCertificate(c *x509.Certificate, cluster string) (Identity, error) {
 	for _, dns := range c.DNSNames {
 		if node, _, _ := strings.Cut(dns, "."); node != "" && dns == NodeName(node, cluster) {
 			return Identity{Name: node, Role: Node}, nil

@@ -42,7 +42,7 @@ func TestIdentifyCertificate(t *testing.T) {
 			}
 			c.URIs = append(c.URIs, u)
 		}
-		got, err := OfCertificate(c, "prod")
+		got, err := IdentifyCertificate(c, "prod")
 		if !reflect.DeepEqual(got, tt.want) || (err == nil) != (tt.wantErr == "") || err != nil && (!errors.Is(err, ErrNoRole) || !strings.Contains(err.Error(), tt.wantErr)) {
 			t.Errorf("%s: %+v, %v; want %+v and %q", tt.name, got, err, tt.want, tt.wantErr)
 		}
@@ -56,7 +56,7 @@ func TestURI(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		id, err := OfCertificate(&x509.Certificate{URIs: []*url.URL{u}, SerialNumber: big.NewInt(1)}, "prod")
+		id, err := IdentifyCertificate(&x509.Certificate{URIs: []*url.URL{u}, SerialNumber: big.NewInt(1)}, "prod")
 		if err != nil || len(id.Policies) != 1 || id.Policies[0] != policy {
 			t.Errorf("%s is read as %+v, %v; want %q", u, id, err, policy)
 		}

@@ -7,15 +7,15 @@ import (
 )
 
 // A Snapshot is the content of the callers file at one point in time.
-type Given struct{ list *callerTable }
+type Snapshot struct{ list *callerTable }
 
 // Snapshot returns the current content of the callers file, which is at most a second old.
-func (c *Callers) Given() Given { return Given{c.file.Now()} }
+func (c *Callers) Snapshot() Snapshot { return Snapshot{c.file.Current()} }
 
 // Diff returns the entries that were removed from and added to the callers file since before, as
 // sorted descriptions such as "shop: edge by token, for orders". A replaced token appears as one
 // removed and one added entry. The descriptions never contain tokens.
-func (g Given) Since(before Given) (removed, added []string) {
+func (g Snapshot) Diff(before Snapshot) (removed, added []string) {
 	if g.list == before.list {
 		return nil, nil
 	}

@@ -30,7 +30,7 @@ type Source struct {
 // and at is the monotonic clock, read afterwards. A leader keeps running from its base sample,
 // because its own entries are applied some time after they were stamped. Only a clock step moves
 // the base forward.
-func (s *Source) Note(now Millis, at Nanos) {
+func (s *Source) RecordApplied(now Millis, at Nanos) {
 	s.newest = sample{now, at}
 	if s.leading && now > s.At(at) {
 		s.base = s.newest
@@ -39,10 +39,10 @@ func (s *Source) Note(now Millis, at Nanos) {
 
 // BecomeLeader makes the clock continue from the newest sample. Call it after the new term's
 // barrier entry has been applied; until then the log may hold a newer stamp.
-func (s *Source) Lead() { s.base, s.leading, s.slew = s.newest, true, 0 }
+func (s *Source) BecomeLeader() { s.base, s.leading, s.slew = s.newest, true, 0 }
 
 // BecomeFollower ends leadership. Afterwards At extrapolates from the newest sample.
-func (s *Source) Follow() { s.leading, s.slew = false, 0 }
+func (s *Source) BecomeFollower() { s.leading, s.slew = false, 0 }
 
 // Steer sets the slew of a leader's clock. lag is how far the cluster clock is behind the voters'
 // median wall clock, and is negative if it is ahead. The slew is one ppm per millisecond of lag,

@@ -9,7 +9,7 @@ import "math/bits"
 //
 // The bound does not include steps of the other clock. span must be at most MaxInstant; a negative
 // span counts as 0.
-func (r Rates) Most(span Millis) Millis {
+func (r Rates) MaxElapsed(span Millis) Millis {
 	fast, slow := r.rateBounds()
 	hi, lo := bits.Mul64(uint64(max(0, span)+Resolution), fast)
 	q, rest := bits.Div64(hi, lo, slow) // at most 3.5 times the span
@@ -19,7 +19,7 @@ func (r Rates) Most(span Millis) Millis {
 // MinElapsed returns a lower bound on how far another cluster's clock advances between two local
 // stamps that are span apart. The bound does not hold if the other cluster lost time in an election
 // or was down. span has the same range as in MaxElapsed.
-func (r Rates) Least(span Millis) Millis {
+func (r Rates) MinElapsed(span Millis) Millis {
 	fast, slow := r.rateBounds()
 	hi, lo := bits.Mul64(uint64(max(0, span-Resolution)), slow)
 	q, _ := bits.Div64(hi, lo, fast)

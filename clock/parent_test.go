@@ -12,8 +12,8 @@ func TestBoundsOfAnotherClock(t *testing.T) {
 	for _, r := range []Rates{{}, DefaultRates(), {Drift: 100_000}, {Slew: 100_000}, {MaxRate, MaxRate}} {
 		leader := func(sign PPM) func(real Nanos) Millis {
 			var s Source
-			s.Note(1_000_000, 0)
-			s.Lead()
+			s.RecordApplied(1_000_000, 0)
+			s.BecomeLeader()
 			s.Steer(Millis(sign*MaxRate), r.Slew, 0)
 			phase := Nanos(rnd.Int64N(NanosPerMilli))
 			return func(real Nanos) Millis { return s.At(phase + real*Nanos(million+sign*r.Drift)/million) }
@@ -24,13 +24,13 @@ func TestBoundsOfAnotherClock(t *testing.T) {
 			from := Nanos(rnd.Int64N(1e9))
 			to := from + Nanos(rnd.Int64N(1<<rnd.IntN(40)))
 			long, short := fast(to)-fast(from), slow(to)-slow(from)
-			above, below = min(above, r.Most(short)-long), min(below, short-r.Least(long))
+			above, below = min(above, r.MaxElapsed(short)-long), min(below, short-r.MinElapsed(long))
 		}
 		if above < 0 || above > 1 || below != 0 {
 			t.Errorf("%+v: Most is at least %d ms above the other clock, Least %d below; want 0 or 1, and 0", r, above, below)
 		}
-		if r.Most(MaxInstant) < MaxInstant || r.Least(-5) != 0 {
-			t.Errorf("%+v: the ends of the range are %d and %d", r, r.Most(MaxInstant), r.Least(-5))
+		if r.MaxElapsed(MaxInstant) < MaxInstant || r.MinElapsed(-5) != 0 {
+			t.Errorf("%+v: the ends of the range are %d and %d", r, r.MaxElapsed(MaxInstant), r.MinElapsed(-5))
 		}
 	}
 }

@@ -17,26 +17,26 @@ func TestSourceRuns(t *testing.T) {
 		}
 	}
 	check("nothing seen", 500*ms, 0)
-	s.Lead()
+	s.BecomeLeader()
 	check("leading, nothing seen", 500*ms, 0)
-	s.Follow()
-	s.Note(1000, 500*ms)
+	s.BecomeFollower()
+	s.RecordApplied(1000, 500*ms)
 	check("a follower runs on", 507*ms, 1007)
 	check("rounded down", 508*ms-1, 1007)
 	check("a reading from before the pair", 400*ms, 1000)
-	s.Note(1002, 510*ms)
+	s.RecordApplied(1002, 510*ms)
 	check("the newest pair, though it shows less", 510*ms, 1002)
-	s.Lead()
-	s.Note(1003, 520*ms)
+	s.BecomeLeader()
+	s.RecordApplied(1003, 520*ms)
 	check("a leader's own entries come back late", 520*ms, 1012)
-	s.Note(9000, 530*ms)
+	s.RecordApplied(9000, 530*ms)
 	check("a step carries it forward", 531*ms, 9001)
 	s.Steer(1_000_000, 500, 1530*ms)
 	check("steered fast, at first", 1530*ms, 10_000)
 	check("steered fast", 1_001_530*ms, 1_010_500)
 	s.Steer(-1_000_000, 500, 1_001_530*ms)
 	check("steered slow", 2_001_530*ms, 2_010_000)
-	s.Follow()
+	s.BecomeFollower()
 	check("a follower is not steered", 2_001_530*ms, 9000+2_001_000)
 	s.Steer(100, 500, 2_001_530*ms)
 	check("and cannot be", 2_001_530*ms, 9000+2_001_000)
@@ -48,8 +48,8 @@ func TestSourceSteersSmoothly(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var s Source
 		at := Nanos(rapid.Int64Range(0, 1e15).Draw(t, "first"))
-		s.Note(Millis(rapid.Int64Range(1, int64(MaxInstant)/2).Draw(t, "now")), at)
-		s.Lead()
+		s.RecordApplied(Millis(rapid.Int64Range(1, int64(MaxInstant)/2).Draw(t, "now")), at)
+		s.BecomeLeader()
 		span := rapid.OneOf(rapid.Int64Range(0, 3*NanosPerMilli), rapid.Int64Range(0, 1e15))
 		for range rapid.IntRange(1, 20).Draw(t, "steers") {
 			at += Nanos(span.Draw(t, "span"))
@@ -69,8 +69,8 @@ func TestSourceSteersSmoothly(t *testing.T) {
 // would then run ahead.
 func TestSourceIgnoresOldReadings(t *testing.T) {
 	var s Source
-	s.Note(1000, 0)
-	s.Lead()
+	s.RecordApplied(1000, 0)
+	s.BecomeLeader()
 	s.Steer(100, 100, 50*NanosPerMilli)
 	s.Steer(0, 100, 10*NanosPerMilli)
 	if got := s.At(60 * NanosPerMilli); got != 1060 {
@@ -82,8 +82,8 @@ func TestSourceIgnoresOldReadings(t *testing.T) {
 func TestSourceRunsForCenturies(t *testing.T) {
 	for _, slew := range []Millis{math.MinInt64, math.MaxInt64} {
 		var s Source
-		s.Note(0, 1)
-		s.Lead()
+		s.RecordApplied(0, 1)
+		s.BecomeLeader()
 		s.Steer(slew, MaxRate, 1)
 		const year = 365 * 86_400_000
 		got := s.At(math.MaxInt64/2 + 1)

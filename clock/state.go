@@ -3,14 +3,14 @@ package clock
 // A State is the content of a Source as plain values, which the model checker compares, stores and
 // restores. SourceOf(s.State()) behaves like s.
 type State struct {
-	Newest, Base Pair
+	Newest, Base Sample
 	Leading      bool
 	Slew         PPM
 }
 
 // A Sample relates the cluster clock to a process's monotonic clock: the state machine's clock
 // showed Now when the monotonic clock showed At.
-type Pair struct {
+type Sample struct {
 	Now Millis
 	At  Nanos
 }
@@ -18,7 +18,7 @@ type Pair struct {
 // State returns the current content of s.
 func (s *Source) State() State {
 	return State{
-		Newest: Pair{s.newest.now, s.newest.at}, Base: Pair{s.base.now, s.base.at},
+		Newest: Sample{s.newest.now, s.newest.at}, Base: Sample{s.base.now, s.base.at},
 		Leading: s.leading, Slew: s.slew,
 	}
 }

@@ -171,19 +171,19 @@ func (w *world) apply(i, n int) {
 		if w.rules.noteBeforeStamp {
 			at = p.at(max(0, e.t-50e6))
 		}
-		p.source.Note(e.now, at)
+		p.source.RecordApplied(e.now, at)
 	}
 }
 
 // elect makes node i the leader. The previous leader's pending entries are lost.
 func (w *world) elect(i int) {
 	w.pending = nil
-	w.nodes[w.leader].source.Follow()
+	w.nodes[w.leader].source.BecomeFollower()
 	w.leader, w.term = i, w.term+1
 	if !w.rules.noBarrier {
 		w.apply(i, len(w.log))
 	}
-	w.nodes[i].source.Lead()
+	w.nodes[i].source.BecomeLeader()
 }
 
 // ask simulates a lease request: the holder reads its clock, the request travels to the leader, and

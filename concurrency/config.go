@@ -89,7 +89,7 @@ func (c *Config) ShareTTL() Millis { return heartbeatsPerTTL * c.Heartbeat }
 // multiplies Heartbeat by 1 + ⌊edges/400⌋, up to MaxHeartbeat. Heartbeats are most of the load that
 // a large fleet puts on the cluster, and in a large fleet it matters less if a dead edge's share is
 // freed late.
-func (c Config) Among(edges int) Config {
+func (c Config) ForEdges(edges int) Config {
 	c.Heartbeat = min(c.Heartbeat*Millis(1+edges/400), MaxHeartbeat)
 	return c
 }

@@ -33,7 +33,7 @@ func New(cfg Config) Limiter { return Limiter{cfg: cfg, estimate: float64(cfg.In
 func (l *Limiter) Estimate() int64 { return int64(l.estimate) }
 
 // Limit returns how many requests may be in flight: the Estimate, or fewer during a probe.
-func (l *Limiter) Ceiling() int64 {
+func (l *Limiter) Limit() int64 {
 	if l.Probing() {
 		return min(l.Estimate(), int64(l.cfg.Recalibration.Limit))
 	}

@@ -14,8 +14,8 @@ import (
 // publishes.
 func TestPublishedVector(t *testing.T) {
 	l := New(DefaultConfig())
-	if l.Ceiling() != 4 || l.LastRTT() != 0 {
-		t.Fatalf("a new limiter has limit %d, last rtt %d; want 4, 0", l.Ceiling(), l.LastRTT())
+	if l.Limit() != 4 || l.LastRTT() != 0 {
+		t.Fatalf("a new limiter has limit %d, last rtt %d; want 4, 0", l.Limit(), l.LastRTT())
 	}
 	for i, s := range []struct {
 		rtt       Millis
@@ -71,8 +71,8 @@ func TestLaws(t *testing.T) {
 			l := New(c)
 			l.minRTT.push(10, c.RTTWindow)
 			l.Observe(1, tc.rtt, tc.atAcquire, tc.dropped)
-			if l.estimate != tc.want || l.Ceiling() != int64(tc.want) {
-				t.Errorf("estimate %v, limit %d; want %v", l.estimate, l.Ceiling(), tc.want)
+			if l.estimate != tc.want || l.Limit() != int64(tc.want) {
+				t.Errorf("estimate %v, limit %d; want %v", l.estimate, l.Limit(), tc.want)
 			}
 		})
 	}
@@ -148,7 +148,7 @@ func TestLimiter(t *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"observe": func(t *rapid.T) {
 				rtt := Millis(rapid.IntRange(0, 30).Draw(t, "rtt"))
-				at := rapid.Int64Range(1, 2*l.Ceiling()).Draw(t, "atAcquire")
+				at := rapid.Int64Range(1, 2*l.Limit()).Draw(t, "atAcquire")
 				dropped := rapid.IntRange(0, 4).Draw(t, "dropped") == 0
 				l.Observe(1, rtt, at, dropped)
 				d.observe(rtt, at, dropped)
@@ -179,7 +179,7 @@ func TestLimiter(t *testing.T) {
 				l = back
 			},
 			"": func(t *rapid.T) {
-				if math.Float64bits(l.estimate) != math.Float64bits(d.est) || l.Ceiling() != int64(math.Floor(d.est)) {
+				if math.Float64bits(l.estimate) != math.Float64bits(d.est) || l.Limit() != int64(math.Floor(d.est)) {
 					t.Fatalf("estimate %v, want %v", l.estimate, d.est)
 				}
 			},
@@ -269,7 +269,7 @@ func FuzzDecode(f *testing.F) {
 		for i := range 10 {
 			l.Observe(1, Millis(i), int64(i), i%3 == 0)
 		}
-		if c := l.Ceiling(); c < 4 || c > 512 {
+		if c := l.Limit(); c < 4 || c > 512 {
 			t.Errorf("limit %d", c)
 		}
 	})
@@ -288,7 +288,7 @@ func BenchmarkObserve(b *testing.B) {
 			b.ReportAllocs()
 			i := Millis(0)
 			for b.Loop() {
-				l.Observe(1, i%97+3, l.Ceiling(), i%31 == 0)
+				l.Observe(1, i%97+3, l.Limit(), i%31 == 0)
 				i++
 			}
 		})

@@ -22,15 +22,15 @@ func TestRecalibration(t *testing.T) {
 		l.Observe(s.now, s.rtt, s.inFlight, s.dropped)
 		var err error
 		l, _, err = Decode(cfg, l.Append(nil))
-		if lowest, _ := l.LowestRTT(); err != nil || l.Ceiling() != s.ceiling || lowest != s.lowest || l.Estimate() != 40 {
-			t.Fatalf("after sample %d: limit %d, lowest %d, estimate %d, %v", i, l.Ceiling(), lowest, l.Estimate(), err)
+		if lowest, _ := l.LowestRTT(); err != nil || l.Limit() != s.ceiling || lowest != s.lowest || l.Estimate() != 40 {
+			t.Fatalf("after sample %d: limit %d, lowest %d, estimate %d, %v", i, l.Limit(), lowest, l.Estimate(), err)
 		}
 	}
 	l.Observe(2006, 7, 1, false)
 	cfg.Recalibration = Recalibration{}
 	l.Reconfigure(cfg)
-	if l, _, err := Decode(cfg, l.Append(nil)); err != nil || l.Ceiling() != 40 {
-		t.Errorf("switched off in a probe: limit %d, %v", l.Ceiling(), err)
+	if l, _, err := Decode(cfg, l.Append(nil)); err != nil || l.Limit() != 40 {
+		t.Errorf("switched off in a probe: limit %d, %v", l.Limit(), err)
 	}
 }
 

@@ -117,7 +117,7 @@ func (g *Guard) decision(key string, allowed bool) Decision {
 	d := Decision{Allowed: allowed, Source: FromCredits, ResetAt: time.Now()}
 	if o := g.find(g.edge.keyOf(key)); o != nil {
 		f := o.fleet.Load()
-		d.Limit, d.Remaining = f.Ceiling, max(0, f.Ceiling-f.Others-o.count().InUse())
+		d.Limit, d.Remaining = f.Limit, max(0, f.Limit-f.Others-o.count().InUse())
 	}
 	if !allowed {
 		d.Remaining, d.RetryAfter, d.Source = 0, fullFor, FromRefusal

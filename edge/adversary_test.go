@@ -193,7 +193,7 @@ func fight(t *testing.T, seed uint64) {
 			a.pause(20 * time.Millisecond)
 		}
 		g.active.Store(false)
-		time.Sleep(2 * time.Duration(escrow.TakeBackPause))
+		time.Sleep(2 * time.Duration(escrow.ReclaimInterval))
 		for i, e := range edges {
 			if d, err := e.Limiter("day").Check(t.Context(), fmt.Sprint("new", i), 1); err != nil || !d.Allowed || e.Stats().Away {
 				t.Errorf("seed %d: edge %d without its adversary: %+v, %v", seed, i, d, err)

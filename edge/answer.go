@@ -39,7 +39,7 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 	if e.holder.Owner == "" {
 		e.log.Debug("this edge belongs to the cluster that answered first", "cluster", res.ClusterId)
 	}
-	if err := e.holder.Hear(named(res)); err != nil {
+	if err := e.holder.Apply(named(res)); err != nil {
 		return err
 	}
 	e.rates = rates
@@ -60,8 +60,8 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 			}
 			continue
 		}
-		a := readAnswer(new(escrow.Answer), res.Answers[i], res)
-		if l := k.lease.Load(); a.Granted < l.Totals().Granted && l.Holding().Disagrees(*a) {
+		a := readAnswer(new(escrow.LeaseResponse), res.Answers[i], res)
+		if l := k.lease.Load(); a.Granted < l.Totals().Granted && l.Holding().ConflictsWith(*a) {
 			disagreement = fmt.Errorf("policy %q: %d granted in %v, and %d before", k.limiter.policy, a.Granted, l.Window(), l.Totals().Granted)
 			e.requeue(k)
 			continue
@@ -76,9 +76,9 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 }
 
 // answered handles the answer about one key. wire is the same answer, with the
-// fields that escrow.Answer does not have.
-func (e *Edge) answered(k *Key, a *escrow.Answer, wire *tkcoordv1.Answer, sent, now clock.Nanos) {
-	l := k.lease.Load().Hear(*a, sent, e.rates)
+// fields that escrow.LeaseResponse does not have.
+func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.Answer, sent, now clock.Nanos) {
+	l := k.lease.Load().Apply(*a, sent, e.rates)
 	if l == nil {
 		e.land(k, k.wake(nil, 0)) // about an earlier window
 		return
@@ -135,7 +135,7 @@ func (e *Edge) answered(k *Key, a *escrow.Answer, wire *tkcoordv1.Answer, sent, 
 	k.capped = a.Renewable()
 	e.renewals(k, l, sent, k.capped)
 	back := false
-	if a.Recalls() {
+	if a.IsRecall() {
 		back = l.Stop() > 0 // then the cluster may grant them again
 		k.renewAt = never
 	}

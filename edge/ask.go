@@ -166,7 +166,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
 		return false
 	}
 	e.learn(k, now)
-	if k.forecast.Note(max(largest, missed)); need > 0 {
+	if k.forecast.ObserveRequest(max(largest, missed)); need > 0 {
 		e.emptied(k, now)
 	}
 	batch := e.batch(k, now)
@@ -189,9 +189,9 @@ func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
 	default:
 		wish += stock
 	}
-	q := escrow.Holding{Window: l.Window(), Allotment: h}.Ask(need, wish)
+	q := escrow.Holding{Window: l.Window(), Allotment: h}.Request(need, wish)
 	q.Used = used
-	expect := int64(k.forecast.Window(k.length))
+	expect := int64(k.forecast.PerWindow(k.length))
 	if k.burst.pause > 0 && k.retire && need == 0 && h.Unspent() == 0 {
 		k.burst, expect = burst{}, 0 // so the region gives back its credits, too
 	}
@@ -218,7 +218,7 @@ func (k *Key) rest(now clock.Nanos) clock.Nanos {
 func (e *Edge) land(k *Key, requeue bool) {
 	k.report, k.retire = false, false
 	at := held
-	if k.lease.Load().Totals().Forgettable() {
+	if k.lease.Load().Totals().CanForget() {
 		at = clean
 	}
 	if !requeue && k.state.CompareAndSwap(flying, at) {

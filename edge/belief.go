@@ -36,24 +36,24 @@ func believing(ask exchangeFunc) exchangeFunc {
 // credible returns an error if res cannot be the answer to req.
 func credible(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) error {
 	asked := named(req)
-	switch err := asked.Hear(named(res)); {
+	switch err := asked.Apply(named(res)); {
 	case errors.Is(err, escrow.ErrOtherOwner):
 		return &strangeCluster{res.ClusterId}
 	case err != nil:
 		return err
 	case len(res.Answers) != len(req.Asks):
-		return fmt.Errorf("%w: %d answers to %d asks", escrow.ErrNotAnswer, len(res.Answers), len(req.Asks))
+		return fmt.Errorf("%w: %d answers to %d asks", escrow.ErrUnexpectedResponse, len(res.Answers), len(req.Asks))
 	case len(res.Shares) != len(req.Uses):
-		return fmt.Errorf("%w: %d shares for %d uses", escrow.ErrNotAnswer, len(res.Shares), len(req.Uses))
+		return fmt.Errorf("%w: %d shares for %d uses", escrow.ErrUnexpectedResponse, len(res.Shares), len(req.Uses))
 	}
 	for i, s := range res.Shares {
 		if !possibleShare(req.Uses[i], s, res.Session) {
-			return fmt.Errorf("%w: %v is impossible for a share", escrow.ErrNotAnswer, s)
+			return fmt.Errorf("%w: %v is impossible for a share", escrow.ErrUnexpectedResponse, s)
 		}
 	}
 	for i, a := range res.Answers {
-		if a.GetProblem() == nil && !readAnswer(new(escrow.Answer), a, res).Possible(reportIn(req.Asks[i])) {
-			return fmt.Errorf("%w: %v is impossible for a budget at %d", escrow.ErrNotAnswer, a, res.ClockMs)
+		if a.GetProblem() == nil && !readAnswer(new(escrow.LeaseResponse), a, res).ValidFor(reportIn(req.Asks[i])) {
+			return fmt.Errorf("%w: %v is impossible for a budget at %d", escrow.ErrUnexpectedResponse, a, res.ClockMs)
 		}
 	}
 	return nil
@@ -75,7 +75,7 @@ func reportIn(a *tkcoordv1.Ask) escrow.Report {
 }
 
 // readAnswer fills in an answer from its form on the wire.
-func readAnswer(to *escrow.Answer, a *tkcoordv1.Answer, res *tkcoordv1.ExchangeResponse) *escrow.Answer {
+func readAnswer(to *escrow.LeaseResponse, a *tkcoordv1.Answer, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
 	to.Window = escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}
 	if to.Now = clock.Millis(a.GetClockMs()); to.Now == 0 {
 		to.Now = clock.Millis(res.ClockMs)

@@ -122,7 +122,7 @@ func (e *Edge) retireAll() int {
 			e.tally(k)
 		}
 		k.state.Store(held)
-		if k.unsure || now < k.rollAt && l.Holding().News(k.told) {
+		if k.unsure || now < k.rollAt && l.Holding().HasUnreported(k.told) {
 			e.askAbout(k, true)
 		} else if l == nil {
 			k.state.Store(clean)

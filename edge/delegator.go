@@ -122,13 +122,13 @@ func (e *Edge) lend(k *Key, n escrow.Credits, err error) edgehook.Grant {
 }
 
 // askToLend returns the ask of a delegator, and what it expects.
-func (k *Key) askToLend(l *escrow.Lease, now clock.Nanos) (escrow.Ask, int64) {
+func (k *Key) askToLend(l *escrow.Lease, now clock.Nanos) (escrow.LeaseRequest, int64) {
 	h, need := l.Holding(), min(k.lent.ordered, escrow.MaxCredits)
 	if need > 0 && now < k.rollAt { // NB: a new window would grant what was lent of the old one on top
 		need = min(need+l.Taken()-h.Used, escrow.MaxCredits)
 	}
 	k.lent.told = k.lent.expect
-	return h.Ask(need, need), k.lent.told
+	return h.Request(need, need), k.lent.told
 }
 
 // delegatorKeep is how long a delegator keeps credits that nobody has taken.

@@ -42,7 +42,7 @@ func (e *Edge) stay(k *Key, now clock.Nanos) clock.Nanos {
 	}
 	if idle := k.retire && now-k.activeAt >= k.limiter.idleAfter(); !idle {
 		e.learn(k, now)
-		if l.Deadline()-now < 2*longestStay || l.Left() <= k.forecast.Reorder(longestStay+e.rtt, 3) {
+		if l.Deadline()-now < 2*longestStay || l.Left() <= k.forecast.ReorderPoint(longestStay+e.rtt, 3) {
 			return 0
 		}
 	}

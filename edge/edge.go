@@ -151,7 +151,7 @@ func (e *Edge) start() {
 	if e.nodes != nil {
 		e.work.Go(func() { e.watch(ctx) })
 		if e.nodes.files != nil {
-			e.work.Go(func() { _ = e.nodes.files.Follow(ctx, nil) }) // it only ends with ctx
+			e.work.Go(func() { _ = e.nodes.files.Watch(ctx, nil) }) // it only ends with ctx
 		}
 	}
 }

@@ -52,13 +52,13 @@ func (e *Edge) batch(k *Key, now clock.Nanos) *Batch {
 	s := k.sizer
 	if s == nil || s.of != *b {
 		cfg := forecast.DefaultLearner(b.EOQ.OrderCost, b.EOQ.StrandPenalty)
-		cfg.First = float64(b.Size)
+		cfg.InitialSize = float64(b.Size)
 		s = &sizer{of: *b, batch: *b, by: forecast.Predictor{Learner: forecast.NewLearner(cfg)}, before: e.demanded(k)}
 		s.batch.Size = int64(s.by.Learner.Size())
 		k.sizer = s
 	}
 	if s.endAt != 0 && now >= s.endAt {
-		s.observe(e.demanded(k), float64(k.forecast.Window(k.length)))
+		s.observe(e.demanded(k), float64(k.forecast.PerWindow(k.length)))
 	}
 	return &s.batch
 }

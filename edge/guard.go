@@ -238,10 +238,10 @@ func (g *Guard) Stats() GuardStats {
 	now := g.edge.now()
 	g.each(func(o *occupancy) {
 		s.Keys++
-		s.Ceiling = max(s.Ceiling, o.fleet.Load().Ceiling)
+		s.Ceiling = max(s.Ceiling, o.fleet.Load().Limit)
 		s.InUse += o.count().InUse() + o.permits
 		s.Waiting += int64(o.line.Len() + o.tickets)
-		if now < o.holding.Until {
+		if now < o.holding.Deadline {
 			s.Share += o.count().Share()
 		}
 	})

@@ -128,7 +128,7 @@ func (e *Edge) believe(answers, key string) error {
 	i := strings.LastIndexByte(answers, ' ')
 	switch {
 	case i < 0 || answers[i+1:] != key:
-		return fmt.Errorf("%w: it says %q", escrow.ErrNotAnswer, shown(answers))
+		return fmt.Errorf("%w: it says %q", escrow.ErrUnexpectedResponse, shown(answers))
 	case own != "" && answers[:i] != own:
 		return &strangeCluster{answers[:i]}
 	}
@@ -140,7 +140,7 @@ func insistError(err error) (final error, again bool) {
 	switch {
 	case errors.Is(err, ErrClosed):
 		return err, false
-	case errors.Is(err, escrow.ErrNotAnswer), errors.Is(err, ErrOtherCluster):
+	case errors.Is(err, escrow.ErrUnexpectedResponse), errors.Is(err, ErrOtherCluster):
 		return fmt.Errorf("%w: %w", ErrUnavailable, err), true
 	}
 	for _, c := range []struct {

@@ -103,7 +103,7 @@ func (l *Limiter) returnCredits(key string) {
 		return
 	}
 	lease.Return(lease.Left())
-	if !lease.Holding().News(k.told) {
+	if !lease.Holding().HasUnreported(k.told) {
 		return
 	}
 	if k.rests() || k.state.Load() == queued {

@@ -80,7 +80,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 		}
 		o.ObserveInt64(away, gone)
 		if e.nodes != nil && e.nodes.files != nil {
-			for _, c := range e.nodes.files.Ends() {
+			for _, c := range e.nodes.files.Expiries() {
 				o.ObserveInt64(left, int64(time.Until(c.At).Seconds()), metric.WithAttributes(attribute.String("certificate", c.Certificate)))
 			}
 		}

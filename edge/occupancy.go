@@ -172,7 +172,7 @@ func (o *occupancy) review(now clock.Nanos) {
 func (o *occupancy) announce() {
 	waits := o.line.Len() > 0
 	setFlag(&o.detour, waits || o.queuesAt != 0)
-	setFlag(&o.awaited, waits || o.holding.Told.InUse > o.count().Share())
+	setFlag(&o.awaited, waits || o.holding.LastReport.InUse > o.count().Share())
 }
 
 // setFlag writes only a change, since a write takes the line from the caches of other processors.
@@ -191,29 +191,29 @@ func (o *occupancy) load() *share.Holding {
 // publish lets requests see a change of the holding.
 func (o *occupancy) publish() {
 	h := &o.holding
-	if until := &o.era.Load().until; int64(h.Until) < until.Load() {
-		until.Store(int64(h.Until))
+	if until := &o.era.Load().until; int64(h.Deadline) < until.Load() {
+		until.Store(int64(h.Deadline))
 	}
 	if h.Applied != 0 { // a request that was just counted may still need the token of before
 		o.token.Store(uint64(h.Applied))
 	}
-	for w := o.count(); !o.word.CompareAndSwap(uint64(w), uint64(w.Become(h.Word.Share()))); {
+	for w := o.count(); !o.word.CompareAndSwap(uint64(w), uint64(w.WithShare(h.Word.Share()))); {
 		w = o.count()
 	}
-	if bug.Planted(bug.NoFence) && h.Until > 0 {
-		h.Until = never
+	if bug.Planted(bug.NoFence) && h.Deadline > 0 {
+		h.Deadline = never
 	}
-	o.era.Load().until.Store(int64(h.Until)) // NB: after the share
+	o.era.Load().until.Store(int64(h.Deadline)) // NB: after the share
 }
 
 // fence ends the era if its share was not renewed in time. The share stays as it is, and can be
 // used again after the next answer.
 func (o *occupancy) fence(now clock.Nanos) {
 	h, g := &o.holding, o.guard
-	if h.Until <= 0 || now < h.Until || o.localLimit() > 0 && o.problem == nil {
+	if h.Deadline <= 0 || now < h.Deadline || o.localLimit() > 0 && o.problem == nil {
 		return
 	}
-	h.Until = 0
+	h.Deadline = 0
 	era := o.era.Swap(o.newEra())
 	era.end(fmt.Errorf("%w: the share of %q was not renewed in time", ErrLost, g.policy))
 	g.fenced.Add(1)
@@ -237,7 +237,7 @@ func (o *occupancy) localLimit() int64 {
 
 // alone reports whether there is neither a share nor a coordinator.
 func (o *occupancy) alone(now clock.Nanos) bool {
-	return (now >= o.holding.Until || o.queuesAt != 0) && (o.edge.away.Load() || o.cutOff)
+	return (now >= o.holding.Deadline || o.queuesAt != 0) && (o.edge.away.Load() || o.cutOff)
 }
 
 // takeAny is take that also knows the local limit. Requests that this admits are counted, too: the

@@ -149,7 +149,7 @@ func (o *occupancy) obstacle(n int64, now clock.Nanos) error {
 		return errParentAway
 	case o.alone(now) && o.localLimit() == 0:
 		return *o.edge.absence.Load()
-	case now >= o.holding.Until:
+	case now >= o.holding.Deadline:
 		return o.edge.stopped()
 	}
 	return nil
@@ -161,10 +161,10 @@ func (o *occupancy) prospect(now clock.Nanos) int64 {
 	switch f := o.fleet.Load(); {
 	case o.alone(now):
 		return o.localLimit()
-	case now >= o.holding.Until:
+	case now >= o.holding.Deadline:
 		return concurrency.MaxMaxLimit // the next answer tells
 	default:
-		return min(max(o.count().Share(), f.Ceiling-f.Others, f.Ceiling/max(1, f.Holders)), o.own.Load())
+		return min(max(o.count().Share(), f.Limit-f.Others, f.Limit/max(1, f.Holders)), o.own.Load())
 	}
 }
 
@@ -193,7 +193,7 @@ func (o *occupancy) sift(now clock.Nanos) {
 			return errQueue
 		}
 		f := o.fleet.Load()
-		if hopeless := passedOver && c.n > 1 && c.n*f.Holders > f.Ceiling; hopeless || room < c.n && seats <= 0 {
+		if hopeless := passedOver && c.n > 1 && c.n*f.Holders > f.Limit; hopeless || room < c.n && seats <= 0 {
 			o.refused += c.n
 			return ErrFull
 		}
@@ -229,7 +229,7 @@ func (o *occupancy) answer(c *caller, err error) {
 // chooseMode decides whether all requests take permits, see GuardMode.
 func (o *occupancy) chooseMode(now clock.Nanos) {
 	f, mode := o.fleet.Load(), o.guard.o.Mode
-	few := f.Holders > 0 && f.Ceiling < 2*max(f.Holders, 2)
+	few := f.Holders > 0 && f.Limit < 2*max(f.Holders, 2)
 	switch queues := mode == Permits || mode == Auto && few && !o.tried; {
 	case !queues:
 		o.queuesAt = 0
@@ -239,14 +239,14 @@ func (o *occupancy) chooseMode(now clock.Nanos) {
 }
 
 func (o *occupancy) mayQueue(now clock.Nanos) bool {
-	return o.guard.o.Mode != Shares && now < o.holding.Until && !o.edge.away.Load()
+	return o.guard.o.Mode != Shares && now < o.holding.Deadline && !o.edge.away.Load()
 }
 
 // mustQueue reports whether n requests take permits. Two edges that each wait for a share of more than
 // half the limit would both get half.
 func (o *occupancy) mustQueue(n int64, now clock.Nanos) bool {
 	f := o.fleet.Load()
-	return o.mayQueue(now) && (o.queuesAt != 0 || n > o.count().Share() && n*f.Holders > f.Ceiling)
+	return o.mayQueue(now) && (o.queuesAt != 0 || n > o.count().Share() && n*f.Holders > f.Limit)
 }
 
 // queue gets permits of the cluster for a caller.
@@ -256,7 +256,7 @@ func (o *occupancy) queue(ctx context.Context, c *caller) (Slot, error) {
 	sem := Semaphore{edge: e, policy: o.guard.policy, o: SemaphoreOptions{TTL: time.Duration(o.terms.ShareTTL()) * time.Millisecond, Waiting: func(Queue) {}}}
 	// Shares that nobody uses may be in the way, or permits that were just released. They come back for one who waits.
 	f := o.fleet.Load()
-	recalls := o.leaving > 0 || f.Others+c.n <= f.Ceiling && (o.queuesAt == 0 || e.now()-o.queuesAt < 2*o.heartbeat())
+	recalls := o.leaving > 0 || f.Others+c.n <= f.Limit && (o.queuesAt == 0 || e.now()-o.queuesAt < 2*o.heartbeat())
 	o.mu.Unlock()
 	if !c.patient && recalls {
 		var cancel func()

@@ -47,8 +47,8 @@ func (o *occupancy) beat(now clock.Nanos) {
 	if peak+busy+o.permits > 0 || o.tickets > 0 {
 		o.usedAt = now
 	}
-	o.demand.Saw(peak)
-	o.demand.Next(busy)
+	o.demand.Observe(peak)
+	o.demand.Rotate(busy)
 	o.renew, o.beatAt = true, o.nextBeat(now)
 }
 
@@ -57,7 +57,7 @@ func (o *occupancy) want() int64 {
 	if o.queuesAt != 0 {
 		return 0
 	}
-	o.demand.Saw(max(o.peak.Load(), o.count().InUse()+o.wanted+o.refused))
+	o.demand.Observe(max(o.peak.Load(), o.count().InUse()+o.wanted+o.refused))
 	return min(o.demand.Want(), o.own.Load(), concurrency.MaxMaxLimit)
 }
 
@@ -66,12 +66,12 @@ func (o *occupancy) urgentAt(now clock.Nanos) clock.Nanos {
 	h, want, holders := o.load(), o.want(), o.fleet.Load().Holders
 	switch {
 	case o.problem != nil, o.cutOff:
-	case now >= h.Until:
+	case now >= h.Deadline:
 		return o.sentAt + min(o.sentAt, samplePause)
-	case h.Owes(), h.Told.Queues != (o.queuesAt != 0):
+	case h.OwesReport(), h.LastReport.UsesSlots != (o.queuesAt != 0):
 		return now
-	case h.Lacks(want) && h.Told.Want < o.prospect(now): // else it has asked for all that it can get
-		return o.sentAt + h.Pause(want, holders)
+	case h.WantsMore(want) && h.LastReport.Want < o.prospect(now): // else it has asked for all that it can get
+		return o.sentAt + h.ReportDelay(want, holders)
 	case want > h.Word.Share() && o.samples.fresh.Load():
 		return o.sentAt + clock.Nanos(holders)*samplePause
 	}
@@ -90,7 +90,7 @@ func (o *occupancy) plan(now clock.Nanos) {
 	default:
 		next = min(next, at)
 	}
-	if until := o.holding.Until; until > now {
+	if until := o.holding.Deadline; until > now {
 		next = min(next, until)
 	}
 	switch {
@@ -123,8 +123,8 @@ func (o *occupancy) report(as *escrow.Holder, now clock.Nanos) (u *tkcoordv1.Use
 	want, h := o.want(), o.load()
 	h.Holder = as.Session // 0 in its first exchange
 	told := h.Report(as.Seq, want)
-	h.Told.Queues = o.queuesAt != 0
-	u.Applied, u.InUse, u.Want, u.Queues, u.Waiting = uint64(told.Applied), told.InUse, told.Want, h.Told.Queues, min(o.wanted, share.MaxShare)
+	h.LastReport.UsesSlots = o.queuesAt != 0
+	u.Applied, u.InUse, u.Want, u.Queues, u.Waiting = uint64(told.Applied), told.InUse, told.Want, h.LastReport.UsesSlots, min(o.wanted, share.MaxShare)
 	o.samples.report(u)
 	o.renew, o.refused, o.sentAt = false, 0, now
 	return u, urgent
@@ -161,7 +161,7 @@ func (o *occupancy) answered(wire *tkcoordv1.Share, as *escrow.Holder, rates clo
 		}
 		s, h := shareOf(wire), o.load()
 		h.Holder = as.Session
-		h.Answer(s, as.Seq, sent, share.Terms{Rates: rates, Abort: clock.Nanos(s.TTL) * clock.NanosPerMilli / abortShare})
+		h.ApplyResponse(s, as.Seq, sent, share.Margins{Rates: rates, AbortTime: clock.Nanos(s.TTL) * clock.NanosPerMilli / abortShare})
 		o.publish()
 		o.fleet.Store(&s)
 	})
@@ -170,7 +170,7 @@ func (o *occupancy) answered(wire *tkcoordv1.Share, as *escrow.Holder, rates clo
 // pushed handles a share that the cluster sent by itself.
 func (o *occupancy) pushed(s share.Share) {
 	o.hear(func(clock.Nanos) {
-		if s.Holder != 0 && o.load().Push(s) {
+		if s.Holder != 0 && o.load().ApplyPush(s) {
 			o.publish()
 			o.fleet.Store(&s)
 		}
@@ -196,7 +196,7 @@ func (o *occupancy) hear(news func(now clock.Nanos)) {
 func shareOf(s *tkcoordv1.Share) share.Share {
 	return share.Share{
 		Holder: escrow.HolderID(s.GetSession()), Generation: share.Generation(s.GetGeneration()), Share: s.GetShare(), Recalls: s.GetRecalls(),
-		TTL: clock.Millis(s.GetTtlMs()), Ceiling: s.GetCeiling(), Holders: s.GetHolders(), Others: s.GetOthers(),
+		TTL: clock.Millis(s.GetTtlMs()), Limit: s.GetCeiling(), Holders: s.GetHolders(), Others: s.GetOthers(),
 	}
 }
 

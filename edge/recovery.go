@@ -29,7 +29,7 @@ func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
 		return true
 	}
 	was := e.holder
-	if err != nil || !e.holder.Recovered(generation) {
+	if err != nil || !e.holder.AdvanceGeneration(generation) {
 		return false
 	}
 	e.log.Warn("the cluster was recovered from an older state: starting over as a new holder", "generation", generation, "before", was.Generation)

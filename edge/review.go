@@ -78,7 +78,7 @@ func (e *Edge) enter(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if k.backAt != 0 {
 		due = min(due, k.backAt)
 	}
-	if h.Forgettable() || due == never {
+	if h.CanForget() || due == never {
 		e.due.drop(k)
 		return
 	}
@@ -142,7 +142,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 			e.giveBack(k, l, extra, now)
 			return
 		}
-		if l.Holding().News(k.told) {
+		if l.Holding().HasUnreported(k.told) {
 			e.askAbout(k, !k.keeps(batch))
 			return
 		}
@@ -172,7 +172,7 @@ func (e *Edge) surplus(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Credits 
 		}
 		return max(0, left-keep)
 	}
-	keep := max(k.forecast.Keep(k.keepFactor(batch), k.rest(now), e.memory(k)), e.reserve(k, now), k.trifle)
+	keep := max(k.forecast.MaxStock(k.keepFactor(batch), k.rest(now), e.memory(k)), e.reserve(k, now), k.trifle)
 	if !k.spares(batch) || left-keep <= left/4 {
 		return 0
 	}

@@ -39,7 +39,7 @@ func (s *samples) follow(o *occupancy, terms concurrency.Config) {
 		fallthrough
 	default:
 		s.limiter.Reconfigure(terms)
-		own = s.limiter.Ceiling()
+		own = s.limiter.Limit()
 	}
 	if terms.Adaptive() && s.newest == nil {
 		s.newest = make([]clock.Millis, keptSamples)
@@ -72,7 +72,7 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 		inFlight += c.of.fleet.Load().Others
 	}
 	s.limiter.Observe(1+clock.Millis(now/clock.NanosPerMilli), rtt, inFlight, dropped)
-	if own := s.limiter.Ceiling(); own != c.of.own.Load() {
+	if own := s.limiter.Limit(); own != c.of.own.Load() {
 		c.of.own.Store(own)
 	}
 }

@@ -217,7 +217,7 @@ func (t *ticket) ask(ctx context.Context, wait time.Duration) (*tkcoordv1.Acquir
 		return nil, err
 	case res.Seq != t.req.Seq || res.ClusterId == "":
 		t.s.edge.nodes.skip()
-		return nil, fmt.Errorf("%w: it is of question %d, and %d was asked", escrow.ErrNotAnswer, res.Seq, t.req.Seq)
+		return nil, fmt.Errorf("%w: it is of question %d, and %d was asked", escrow.ErrUnexpectedResponse, res.Seq, t.req.Seq)
 	case t.req.ClusterId != "" && res.ClusterId != t.req.ClusterId:
 		t.s.edge.nodes.skip()
 		return nil, &strangeCluster{res.ClusterId}

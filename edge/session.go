@@ -33,7 +33,7 @@ func (e *Edge) sessionOver(err error, now clock.Nanos) bool {
 // replaced handles an error that says that another process has this edge's
 // name. It logs whether the edge takes the name back.
 func (e *Edge) replaced(err error, now clock.Nanos) {
-	from := e.holder.Replaced(now)
+	from := e.holder.NextReclaimAt(now)
 	switch {
 	case e.retiring:
 		e.startOver() // what it held stays counted until the windows end
@@ -51,7 +51,7 @@ func (e *Edge) replaced(err error, now clock.Nanos) {
 // takeBack makes the edge a new holder with its old name.
 func (e *Edge) takeBack(now clock.Nanos) {
 	e.outcast.Store(0)
-	e.holder.TookBack = now
+	e.holder.ReclaimedAt = now
 	e.startOver()
 }
 

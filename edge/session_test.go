@@ -184,7 +184,7 @@ func TestDisagreement(t *testing.T) {
 		b.check(l, "k", 4)
 		k, _ := l.Key("k")
 		e.mu.Lock()
-		k.lease.Load().Hear(escrow.Answer{Window: k.lease.Load().Window(), Granted: 1000, TTL: 1000}, e.now(), e.cfg.Rates) // as if a grant had been made up
+		k.lease.Load().Apply(escrow.LeaseResponse{Window: k.lease.Load().Window(), Granted: 1000, TTL: 1000}, e.now(), e.cfg.Rates) // as if a grant had been made up
 		e.mu.Unlock()
 		for range 500 {
 			l.TryAllow("k", 1)

@@ -349,7 +349,7 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 				w.sweep()
 			},
 			"minute": func(*rapid.T) { // an edge without its name takes it back
-				w.pass(time.Duration(escrow.TakeBackPause))
+				w.pass(time.Duration(escrow.ReclaimInterval))
 			},
 			"failover": func(t *rapid.T) { // the new leader applied the newest entry some time after it was stamped
 				at := clock.Nanos(rapid.Int64Range(int64(w.entry), int64(w.real)).Draw(t, "applied"))

@@ -43,7 +43,7 @@ func (e *Edge) memory(k *Key) clock.Nanos { return min(k.length, clock.Nanos(e.c
 func (e *Edge) learn(k *Key, now clock.Nanos) {
 	e.tally(k)
 	if k.length > 0 {
-		k.forecast.Learn(now, k.taken+k.refused.Load(), e.memory(k))
+		k.forecast.Observe(now, k.taken+k.refused.Load(), e.memory(k))
 	}
 }
 
@@ -58,7 +58,7 @@ func (e *Edge) stock(k *Key, now clock.Nanos) escrow.Credits {
 		n = min(n, limit/limitShare)
 	}
 	// Nobody misses so few, so they may be for a whole lease.
-	n = max(n, min(escrow.Credits(k.forecast.In(k.ttl)), k.trifle/2))
+	n = max(n, min(escrow.Credits(k.forecast.ExpectedIn(k.ttl)), k.trifle/2))
 	return max(n, e.reserve(k, now))
 }
 
@@ -80,7 +80,7 @@ func (e *Edge) reserve(k *Key, now clock.Nanos) escrow.Credits {
 	if k.factor > forecast.Scarce {
 		return 1
 	}
-	if mean, _ := k.forecast.Ahead(k.rest(now), e.memory(k)); mean < 0.5 {
+	if mean, _ := k.forecast.Forecast(k.rest(now), e.memory(k)); mean < 0.5 {
 		return 0
 	}
 	return 1
@@ -107,7 +107,7 @@ func (e *Edge) patience(k *Key, held escrow.Credits, now clock.Nanos) clock.Nano
 	if k.urgent || held == 0 || e.retiring {
 		return 0
 	}
-	return min(k.forecast.Lasts(held, 2*longestPatience)/2, k.rest(now)/quietShare)
+	return min(k.forecast.TimeToSpend(held, 2*longestPatience)/2, k.rest(now)/quietShare)
 }
 
 // outlasts reports whether windows of a key are long enough to hold credits for an election.
@@ -124,9 +124,9 @@ func (e *Edge) lowWater(k *Key, left, elsewhere escrow.Credits) int64 {
 	if k.local.Load() {
 		deviations = 2
 	}
-	low := min(k.forecast.Reorder(e.rtt, deviations), left/2)
+	low := min(k.forecast.ReorderPoint(e.rtt, deviations), left/2)
 	if k.factor > 0 && e.outlasts(k) {
-		low = max(low, min(k.forecast.Reorder(clock.Nanos(e.cfg.Patience), 0), left/4))
+		low = max(low, min(k.forecast.ReorderPoint(clock.Nanos(e.cfg.Patience), 0), left/4))
 	}
 	if low == 0 && !k.local.Load() {
 		return -1 // a request that finds nothing waits

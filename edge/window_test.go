@@ -140,11 +140,11 @@ func TestOldNewsIsIgnored(t *testing.T) {
 		k, _ := l.Key("k")
 		e.mu.Lock()
 		defer e.mu.Unlock()
-		old := escrow.Answer{Window: k.lease.Load().Window(), Granted: 10, TTL: 1000, Limit: 10}
+		old := escrow.LeaseResponse{Window: k.lease.Load().Window(), Granted: 10, TTL: 1000, Limit: 10}
 		now := e.now()
 		next := escrow.Window{Start: k.lease.Load().Window().End, End: k.lease.Load().Window().End + 60_000}
 		k.state.Store(flying)
-		e.answered(k, &escrow.Answer{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.Answer{}, now, now)
+		e.answered(k, &escrow.LeaseResponse{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.Answer{}, now, now)
 		k.state.Store(flying)
 		e.answered(k, &old, &tkcoordv1.Answer{}, now, now)
 		if lease := k.lease.Load(); lease.Window() != next || lease.Left() != 2 {

@@ -145,7 +145,7 @@ func firstOfMonth(year, month Millis) Millis {
 // prevEnd. It is At(t), except that it starts no earlier than prevEnd. The windows of one budget
 // therefore never overlap, even if the cadence changed or a clock step extended the previous
 // window.
-func (c Cadence) Following(prevEnd, t Millis) Window {
+func (c Cadence) WindowAfter(prevEnd, t Millis) Window {
 	w := c.At(min(t, clock.MaxInstant))
 	w.Start = max(w.Start, prevEnd)
 	return w
@@ -167,7 +167,7 @@ const MaxLease Millis = 600_000
 // An edge that loses contact with the cluster can keep spending its credits for at least half of
 // this time. After the full time no edge is still spending under an older response, even an edge
 // that is unreachable.
-func (c Cadence) LongestLease(limit Millis) Millis {
+func (c Cadence) MaxLeaseTTL(limit Millis) Millis {
 	length := c.Period
 	if c.Kind != Fixed {
 		length = day // Every calendar window lasts at least a day, which already reaches MaxLease.

@@ -29,14 +29,14 @@ type Holder struct {
 	Seq uint64
 	// ReclaimedAt is the monotonic time at which the holder last reclaimed its name, or 0 if it
 	// never did. See NextReclaimAt.
-	TookBack Nanos
+	ReclaimedAt Nanos
 }
 
 var (
 	// ErrUnexpectedResponse means that a message is not the response to the holder's latest
 	// request. The holder should retry: the next request includes everything that the last one
 	// reported.
-	ErrNotAnswer = errors.New("not a response to the latest request")
+	ErrUnexpectedResponse = errors.New("not a response to the latest request")
 	// ErrOtherOwner means that the response came from a different cluster, which does not know this
 	// holder's credits. To switch to that cluster, call StartOver.
 	ErrOtherOwner = errors.New("the response is from a cluster that does not own these credits")
@@ -48,18 +48,18 @@ var (
 //
 // NB: Validate the budgets in the response with LeaseResponse.ValidFor before calling Apply,
 // because a forged response may carry a wrong session.
-func (h *Holder) Hear(resp Holder) error {
+func (h *Holder) Apply(resp Holder) error {
 	switch {
 	case resp.Owner == "":
-		return fmt.Errorf("%w: it names no cluster", ErrNotAnswer)
+		return fmt.Errorf("%w: it names no cluster", ErrUnexpectedResponse)
 	case h.Owner != "" && resp.Owner != h.Owner:
 		return fmt.Errorf("%w: cluster %q, not %q", ErrOtherOwner, resp.Owner, h.Owner)
 	case h.Generation != 0 && resp.Generation != h.Generation:
-		return fmt.Errorf("%w: the cluster has generation %d, want %d", ErrNotAnswer, resp.Generation, h.Generation)
+		return fmt.Errorf("%w: the cluster has generation %d, want %d", ErrUnexpectedResponse, resp.Generation, h.Generation)
 	case resp.Incarnation != h.Incarnation || resp.Seq != h.Seq:
-		return fmt.Errorf("%w: it responds to exchange %d of incarnation %016x, want %d of %016x", ErrNotAnswer, resp.Seq, resp.Incarnation, h.Seq, h.Incarnation)
+		return fmt.Errorf("%w: it responds to exchange %d of incarnation %016x, want %d of %016x", ErrUnexpectedResponse, resp.Seq, resp.Incarnation, h.Seq, h.Incarnation)
 	case resp.Session == 0 || h.Session != 0 && resp.Session != h.Session:
-		return fmt.Errorf("%w: it is for session %d, not %d", ErrNotAnswer, resp.Session, h.Session)
+		return fmt.Errorf("%w: it is for session %d, not %d", ErrUnexpectedResponse, resp.Session, h.Session)
 	}
 	h.Owner, h.Session, h.Generation = resp.Owner, resp.Session, resp.Generation
 	return nil
@@ -77,7 +77,7 @@ func (h *Holder) StartOver(incarnation uint64) { h.Incarnation, h.Session = inca
 //
 // A lower generation comes from nodes that should no longer be running. Nothing changes, and the
 // holder should try other nodes.
-func (h *Holder) Recovered(generation uint64) bool {
+func (h *Holder) AdvanceGeneration(generation uint64) bool {
 	if generation <= h.Generation {
 		return false
 	}
@@ -87,15 +87,15 @@ func (h *Holder) Recovered(generation uint64) bool {
 
 // ReclaimInterval is the minimum time between two occasions on which a holder reclaims its name
 // from another holder. See NextReclaimAt.
-const TakeBackPause Nanos = 60_000 * clock.NanosPerMilli
+const ReclaimInterval Nanos = 60_000 * clock.NanosPerMilli
 
 // NextReclaimAt returns the monotonic time from which a holder that was replaced by another holder
 // of the same name may reclaim the name by calling StartOver. The first time it may do so at once,
 // because the cause may be a delayed message from a process that has exited. If two live processes
 // use the same name, each reclaims it at most once per ReclaimInterval.
-func (h *Holder) Replaced(now Nanos) Nanos {
-	if h.TookBack == 0 {
+func (h *Holder) NextReclaimAt(now Nanos) Nanos {
+	if h.ReclaimedAt == 0 {
 		return now
 	}
-	return max(now, h.TookBack+TakeBackPause)
+	return max(now, h.ReclaimedAt+ReclaimInterval)
 }

@@ -21,7 +21,7 @@ func (r Report) In(w Window) Report {
 }
 
 // A LeaseRequest reports a holder's totals for one budget and requests credits.
-type Ask struct {
+type LeaseRequest struct {
 	Report
 	// Need is the smallest grant that is useful to the holder, and Want is the grant that it would
 	// like. Both are totals for the window; 0 requests nothing.
@@ -29,7 +29,7 @@ type Ask struct {
 }
 
 // A LeaseResponse is the owner's response to a LeaseRequest.
-type Answer struct {
+type LeaseResponse struct {
 	Window Window
 	// Now is the time of the response on the owner's clock.
 	Now Millis
@@ -44,7 +44,7 @@ type Answer struct {
 // ValidFor reports whether a ledger could have produced this response to a request that carried r.
 // The window must contain Now and be no older than the reported one, the TTL must end within the
 // window, and the grant must cover the reported totals.
-func (a *Answer) Possible(r Report) bool {
+func (a *LeaseResponse) ValidFor(r Report) bool {
 	inRange := func(c Credits) bool { return c >= 0 && c <= MaxCredits }
 	return a.Window.Contains(a.Now) && a.Window.Start >= r.Window && a.TTL >= 0 && a.TTL <= a.Window.End-a.Now &&
 		inRange(a.Granted) && inRange(a.Limit) && inRange(a.Left) &&
@@ -52,12 +52,12 @@ func (a *Answer) Possible(r Report) bool {
 }
 
 // Renewable reports whether the window outlasts the TTL, so that the lease can be renewed.
-func (a *Answer) Renewable() bool { return a.TTL < a.Window.End-a.Now-clock.Resolution }
+func (a *LeaseResponse) Renewable() bool { return a.TTL < a.Window.End-a.Now-clock.Resolution }
 
 // IsRecall reports whether the owner wants unspent credits back, which it signals with a TTL of 0
 // in a window that has not ended. That happens when a limit was lowered or a window is being
 // revoked.
-func (a *Answer) Recalls() bool { return a.TTL == 0 && a.Renewable() }
+func (a *LeaseResponse) IsRecall() bool { return a.TTL == 0 && a.Renewable() }
 
 // A Holding is one holder's totals for one budget, in the latest window that the holder knows. It
 // has no deadline for spending the credits; an edge uses a Lease for that. A holder that grants its
@@ -70,7 +70,7 @@ type Holding struct {
 // Apply returns the holding updated with a response. If resp refers to a later window, the totals
 // restart from zero. If it refers to an earlier window, ok is false and h is returned unchanged.
 // Delayed and duplicate responses are harmless, because totals only grow.
-func (h Holding) Hear(resp Answer) (after Holding, ok bool) {
+func (h Holding) Apply(resp LeaseResponse) (after Holding, ok bool) {
 	switch {
 	case resp.Window.Start < h.Window.Start:
 		return h, false
@@ -84,7 +84,7 @@ func (h Holding) Hear(resp Answer) (after Holding, ok bool) {
 
 // ConflictsWith reports whether resp, the response to the latest request, shows that the owner has
 // lost a grant. If so, the holder must call Holder.StartOver.
-func (h Holding) Disagrees(resp Answer) bool {
+func (h Holding) ConflictsWith(resp LeaseResponse) bool {
 	return resp.Window.Start == h.Window.Start && resp.Granted < h.Granted
 }
 
@@ -94,11 +94,11 @@ func (h Holding) Disagrees(resp Answer) bool {
 //
 // Credits that h counts as returned must no longer be spendable, because the owner may grant them
 // again as soon as it receives the request.
-func (h Holding) Ask(need, want Credits) Ask {
+func (h Holding) Request(need, want Credits) LeaseRequest {
 	if bug.Planted(bug.ReturnEarly) {
 		h.Returned += h.Unspent() / 2
 	}
-	q := Ask{Report: Report{h.Window.Start, h.Used, h.Returned}}
+	q := LeaseRequest{Report: Report{h.Window.Start, h.Used, h.Returned}}
 	consumed := h.Used + h.Returned
 	if need > 0 {
 		q.Need = min(consumed+need, MaxCredits)
@@ -111,7 +111,7 @@ func (h Holding) Ask(need, want Credits) Ask {
 
 // HasUnreported reports whether the owner has yet to learn the current totals. acked is the latest
 // report to which the owner responded.
-func (h Holding) News(acked Report) bool { return h.Differs(acked.In(h.Window)) }
+func (h Holding) HasUnreported(acked Report) bool { return h.Differs(acked.In(h.Window)) }
 
 // Differs reports whether r, a report for the same window, has different totals from a.
 func (a Allotment) Differs(r Report) bool { return a.Used != r.Used || a.Returned != r.Returned }
@@ -120,4 +120,4 @@ func (a Allotment) Differs(r Report) bool { return a.Used != r.Used || a.Returne
 // After any grant the holder must keep that state until a response refers to a later window, even
 // if it returned every credit. Otherwise it would mistake the owner's unchanged total for a new
 // grant.
-func (a Allotment) Forgettable() bool { return a.Granted == 0 }
+func (a Allotment) CanForget() bool { return a.Granted == 0 }

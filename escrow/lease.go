@@ -112,9 +112,9 @@ func (l *Lease) Deadline() Nanos { return Nanos(l.deadline.Load()) }
 // The deadline of every response is safe on its own, so the lease keeps the latest one. The
 // exception is a response whose credits have all been returned in the meantime: its deadline is
 // ignored.
-func (l *Lease) Hear(resp Answer, sentAt Nanos, rates clock.Rates) *Lease {
+func (l *Lease) Apply(resp LeaseResponse, sentAt Nanos, rates clock.Rates) *Lease {
 	if l == nil || resp.Window.Start != l.window.Start {
-		h, ok := l.Holding().Hear(resp)
+		h, ok := l.Holding().Apply(resp)
 		if !ok {
 			return nil
 		}

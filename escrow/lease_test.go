@@ -24,7 +24,7 @@ func TestLeaseSpendsWithinTotals(t *testing.T) {
 			"response": func(t *rapid.T) { // possibly an old one
 				g, ttl := Credits(small.Draw(t, "granted")), Millis(small.Draw(t, "ttl"))
 				sent := now - min(now, Nanos(small.Draw(t, "ago")*clock.NanosPerMilli))
-				l.Hear(Answer{Granted: g, TTL: ttl}, sent, rates)
+				l.Apply(LeaseResponse{Granted: g, TTL: ttl}, sent, rates)
 				granted = max(granted, g)
 				if g > returned {
 					deadline = max(deadline, sent+rates.Usable(ttl))
@@ -63,7 +63,7 @@ func TestLeaseSpendsWithinTotals(t *testing.T) {
 // TestLeaseConcurrentSpends: spenders and a returner race for the same credits.
 func TestLeaseConcurrentSpends(t *testing.T) {
 	l := NewLease(Holding{}, expiredDeadline)
-	l.Hear(Answer{Granted: 10_000, TTL: 500}, 0, clock.DefaultRates())
+	l.Apply(LeaseResponse{Granted: 10_000, TTL: 500}, 0, clock.DefaultRates())
 	spent := make([]Credits, 8)
 	var wg sync.WaitGroup
 	for i := range spent {
@@ -95,11 +95,11 @@ func TestLeaseKeepsNoDeadlineWithoutCredits(t *testing.T) {
 	const ms = clock.NanosPerMilli
 	for _, before := range []Credits{0, 5} {
 		l := NewLease(Holding{}, expiredDeadline)
-		l.Hear(Answer{Granted: before, TTL: 9_000}, 0, rates)
+		l.Apply(LeaseResponse{Granted: before, TTL: 9_000}, 0, rates)
 		l.Return(before)
-		l.Hear(Answer{Granted: before, TTL: 8_990}, 1*ms, rates) // a response that grants nothing new
-		l.Hear(Answer{Granted: before + 3, TTL: 100}, 2000*ms, rates)
-		l.Hear(Answer{Granted: before, TTL: 8_990}, 1*ms, rates) // a delayed duplicate
+		l.Apply(LeaseResponse{Granted: before, TTL: 8_990}, 1*ms, rates) // a response that grants nothing new
+		l.Apply(LeaseResponse{Granted: before + 3, TTL: 100}, 2000*ms, rates)
+		l.Apply(LeaseResponse{Granted: before, TTL: 8_990}, 1*ms, rates) // a delayed duplicate
 		if l.Spend(2200*ms, 1) {
 			t.Errorf("after %d credits came and went, one of a lease of 100 ms was spent after 200 ms", before)
 		}
@@ -114,14 +114,14 @@ func TestLeaseKeepsNoDeadlineWithoutCredits(t *testing.T) {
 func TestLeaseLateResponseRestoresNoDeadline(t *testing.T) {
 	const second = Nanos(1000 * clock.NanosPerMilli)
 	l := NewLease(Holding{}, expiredDeadline)
-	l.Hear(Answer{Granted: 10, TTL: 30_000}, 1*second, clock.Rates{})
+	l.Apply(LeaseResponse{Granted: 10, TTL: 30_000}, 1*second, clock.Rates{})
 	l.Return(10)
-	l.Hear(Answer{Granted: 15, TTL: 100}, 2*second, clock.Rates{}) // after a step little of the window is left
+	l.Apply(LeaseResponse{Granted: 15, TTL: 100}, 2*second, clock.Rates{}) // after a step little of the window is left
 	want := 2*second + second/10
 	if got := l.Deadline(); got != want {
 		t.Fatalf("deadline %d after new credits, want %d", got, want)
 	}
-	l.Hear(Answer{Granted: 10, TTL: 30_000}, 1*second, clock.Rates{})
+	l.Apply(LeaseResponse{Granted: 10, TTL: 30_000}, 1*second, clock.Rates{})
 	if got := l.Deadline(); got != want {
 		t.Fatalf("deadline %d after a late response, want %d still", got, want)
 	}
@@ -135,12 +135,12 @@ func TestLeaseWithNegativeClock(t *testing.T) {
 		if !l.Expired(origin) {
 			t.Errorf("at %d a lease without credits is live", origin)
 		}
-		l.Hear(Answer{Granted: 10, TTL: 1000}, origin, clock.DefaultRates())
+		l.Apply(LeaseResponse{Granted: 10, TTL: 1000}, origin, clock.DefaultRates())
 		if !l.Spend(origin+s/2, 1) || l.Spend(origin+s, 1) {
 			t.Errorf("from %d on a lease of a second is not spent for a second", origin)
 		}
 		l.Return(l.Left())
-		l.Hear(Answer{Granted: 10, TTL: 1000}, origin, clock.DefaultRates())
+		l.Apply(LeaseResponse{Granted: 10, TTL: 1000}, origin, clock.DefaultRates())
 		if l.Return(1); !l.Expired(origin) && l.Left() == 0 && l.Holding().Used == 0 {
 			t.Errorf("from %d on a lease that was given back is live", origin)
 		}

@@ -15,7 +15,7 @@ var (
 	// ledger is unchanged.
 	ErrBackwards = errors.New("a total for the window runs backwards")
 	// ErrTooManyHolders means that the ledger has reached its maximum number of holders.
-	ErrHolders = errors.New("too many holders of this budget in this window")
+	ErrTooManyHolders = errors.New("too many holders of this budget in this window")
 )
 
 // An Allotment is one holder's totals for one budget in one window. All three only grow. In a
@@ -76,7 +76,7 @@ func (l *Ledger) Peak() Credits { return l.peak }
 
 // Outstanding returns the number of credits that were granted and not returned, whether spent or
 // not. It includes credits without a holder.
-func (l *Ledger) Out() Credits { return l.outstanding }
+func (l *Ledger) Outstanding() Credits { return l.outstanding }
 
 // Used returns the credits that are known to be spent.
 func (l *Ledger) Used() Credits { return l.used }
@@ -98,7 +98,7 @@ func (l *Ledger) Holders() int {
 }
 
 // AllotmentOf returns the totals of h, and whether the ledger has an account for h.
-func (l *Ledger) Of(h HolderID) (Allotment, bool) {
+func (l *Ledger) AllotmentOf(h HolderID) (Allotment, bool) {
 	if a := l.find(h); a != nil {
 		return a.Allotment, true
 	}
@@ -106,7 +106,7 @@ func (l *Ledger) Of(h HolderID) (Allotment, bool) {
 }
 
 // HasHolder reports whether h has requested or been granted credits.
-func (l *Ledger) Knows(h HolderID) bool { return l.find(h) != nil }
+func (l *Ledger) HasHolder(h HolderID) bool { return l.find(h) != nil }
 
 // SetCapacity changes the capacity for the rest of the window. If more than c credits are
 // outstanding, the ledger takes none back, and grants no more until enough have been returned.
@@ -171,7 +171,7 @@ const maxUsed Credits = 1 << 62
 // reduce what other holders can be granted, but it shows in Used: if Used exceeds Peak, the limit
 // was exceeded. Report rejects this holder's later reports in this window. An unknown holder is
 // ignored.
-func (l *Ledger) Overspent(h HolderID, used Credits) {
+func (l *Ledger) RecordOverspend(h HolderID, used Credits) {
 	a := l.find(h)
 	if a == nil || used <= a.Used {
 		return
@@ -194,7 +194,7 @@ func (l *Ledger) Take(n Credits) bool {
 // GrantUntracked grants up to n > 0 credits for the rest of the window to a client that will never
 // report whether it spent them. It returns how many it granted, which is fewer than n if fewer are
 // left.
-func (l *Ledger) Give(n Credits) Credits {
+func (l *Ledger) GrantUntracked(n Credits) Credits {
 	n = min(n, l.Left())
 	l.outstanding += n
 	l.untracked += n
@@ -202,11 +202,11 @@ func (l *Ledger) Give(n Credits) Credits {
 }
 
 // Untracked returns the total granted by GrantUntracked, in constant time.
-func (l *Ledger) Given() Credits { return l.untracked }
+func (l *Ledger) Untracked() Credits { return l.untracked }
 
 // WithoutHolder returns the totals of the credits spent by Take and granted by GrantUntracked. It
 // takes time linear in the number of holders.
-func (l *Ledger) Unheld() (taken, untracked Credits) {
+func (l *Ledger) WithoutHolder() (taken, untracked Credits) {
 	taken, untracked = l.used, l.outstanding-l.used
 	l.Each(func(_ HolderID, a Allotment) {
 		taken -= a.Used
@@ -217,11 +217,11 @@ func (l *Ledger) Unheld() (taken, untracked Credits) {
 
 // HasLeased reports whether any credits, spent or not, are outstanding with a holder or an
 // untracked client. It may take time linear in the number of holders.
-func (l *Ledger) Lent() bool {
+func (l *Ledger) HasLeased() bool {
 	if l.first == 0 || l.outstanding == 0 {
 		return l.outstanding > l.used // true if there are untracked credits
 	}
-	taken, _ := l.Unheld()
+	taken, _ := l.WithoutHolder()
 	return l.outstanding > taken
 }
 
@@ -230,11 +230,11 @@ func (l *Ledger) Lent() bool {
 //
 // A holder that has spent its whole grant counts for HasLeased but not for HasUnspent. If such a
 // holder is granted more, it may spend the new credits until the deadline of its earlier lease.
-func (l *Ledger) Spendable() bool {
+func (l *Ledger) HasUnspent() bool {
 	if l.outstanding > l.used {
 		return true
 	}
-	_, untracked := l.Unheld()
+	_, untracked := l.WithoutHolder()
 	some := untracked > 0
 	l.Each(func(_ HolderID, a Allotment) { some = some || a.Unspent() > 0 })
 	return some
@@ -304,7 +304,7 @@ func (l *Ledger) Check() error {
 	if expect != l.outlook.expected {
 		err = errors.Join(err, fmt.Errorf("holders expect %d, and %d in sum", expect, l.outlook.expected))
 	}
-	if taken, untracked := l.Unheld(); taken < 0 || untracked < 0 || untracked != l.untracked {
+	if taken, untracked := l.WithoutHolder(); taken < 0 || untracked < 0 || untracked != l.untracked {
 		err = errors.Join(err, fmt.Errorf("sums over holders are outstanding %d, used %d; the ledger has %d, %d, which implies %d taken and %d untracked", out, used, l.outstanding, l.used, taken, untracked))
 	}
 	if l.outstanding > l.peak || l.capacity > l.peak {
@@ -331,7 +331,7 @@ func (l *Ledger) Load(h HolderID, a Allotment) error {
 
 // LoadWithoutHolder restores the totals that WithoutHolder returned. It returns an error if an
 // invariant would be violated.
-func (l *Ledger) LoadUnheld(taken, untracked Credits) error {
+func (l *Ledger) LoadWithoutHolder(taken, untracked Credits) error {
 	if taken < 0 || untracked < 0 || taken > l.peak-l.outstanding || untracked > l.peak-l.outstanding-taken {
 		return fmt.Errorf("%d taken and %d untracked credits do not fit into %d of %d", taken, untracked, l.peak-l.outstanding, l.peak)
 	}

@@ -28,9 +28,9 @@ func TestLedgerConserves(t *testing.T) {
 			},
 			"report": func(t *rapid.T) { // possibly more than was granted, which must be rejected
 				h, r, u := holder.Draw(t, "h"), total.Draw(t, "returned"), total.Draw(t, "used")
-				before, _ := l.Of(h)
+				before, _ := l.AllotmentOf(h)
 				err := l.Report(h, r, u)
-				after, _ := l.Of(h)
+				after, _ := l.AllotmentOf(h)
 				fits := max(r, before.Returned)+max(u, before.Used) <= before.Granted
 				if fits != (err == nil) {
 					t.Fatalf("Report(%d, %d, %d) on %+v: %v", h, r, u, before, err)
@@ -45,12 +45,12 @@ func TestLedgerConserves(t *testing.T) {
 			},
 			"overspend": func(t *rapid.T) {
 				h, u := holder.Draw(t, "h"), total.Draw(t, "used")
-				before, known := l.Of(h)
-				out, all := l.Out(), l.Used()
-				l.Overspent(h, u)
-				after, _ := l.Of(h)
+				before, known := l.AllotmentOf(h)
+				out, all := l.Outstanding(), l.Used()
+				l.RecordOverspend(h, u)
+				after, _ := l.AllotmentOf(h)
 				rise := after.Used - before.Used
-				if known && after.Used != max(before.Used, u) || !known && rise != 0 || l.Used() != all+rise || l.Out() != out {
+				if known && after.Used != max(before.Used, u) || !known && rise != 0 || l.Used() != all+rise || l.Outstanding() != out {
 					t.Fatalf("Overspent(%d, %d) made %+v of %+v", h, u, after, before)
 				}
 				used[h] = after.Used
@@ -65,7 +65,7 @@ func TestLedgerConserves(t *testing.T) {
 			},
 			"give": func(t *rapid.T) {
 				n, left := 1+total.Draw(t, "n"), l.Left()
-				got := l.Give(n)
+				got := l.GrantUntracked(n)
 				if got != min(n, left) {
 					t.Fatalf("Give(%d) = %d with %d left", n, got, left)
 				}
@@ -77,22 +77,22 @@ func TestLedgerConserves(t *testing.T) {
 					if err := c.Load(h, a); err != nil {
 						t.Fatal(err)
 					}
-					c.Expect(h, l.Expected(h))
+					c.SetExpected(h, l.Expected(h))
 				})
-				if err := c.LoadPast(l.Past()); err != nil || c.Outlook() != l.Outlook() {
+				if err := c.LoadHistory(l.History()); err != nil || c.Outlook() != l.Outlook() {
 					t.Fatalf("%+v was loaded from %+v: %v", c.Outlook(), l.Outlook(), err)
 				}
-				if err := c.LoadUnheld(l.Unheld()); err != nil {
+				if err := c.LoadWithoutHolder(l.WithoutHolder()); err != nil {
 					t.Fatal(err)
 				}
-				if c.Out() != l.Out() || c.Used() != l.Used() || c.LoadUnheld(0, c.Peak()-c.Out()+1) == nil || c.LoadUnheld(-1, 0) == nil {
+				if c.Outstanding() != l.Outstanding() || c.Used() != l.Used() || c.LoadWithoutHolder(0, c.Peak()-c.Outstanding()+1) == nil || c.LoadWithoutHolder(-1, 0) == nil {
 					t.Fatalf("%+v was loaded from %+v", c, l)
 				}
 				c.SetCapacity(l.Capacity())
 				l = c
 			},
 			"expect": func(t *rapid.T) {
-				l.Expect(holder.Draw(t, "h"), Credits(rapid.Int64Range(0, int64(MaxCredits)).Draw(t, "expect")))
+				l.SetExpected(holder.Draw(t, "h"), Credits(rapid.Int64Range(0, int64(MaxCredits)).Draw(t, "expect")))
 			},
 			"next": func(t *rapid.T) { // the immediately following window
 				o, w := l.Outlook(), l.Window()
@@ -105,10 +105,10 @@ func TestLedgerConserves(t *testing.T) {
 				taken, untracked = 0, 0
 			},
 			"capacity": func(t *rapid.T) {
-				before := l.Out()
+				before := l.Outstanding()
 				l.SetCapacity(total.Draw(t, "capacity"))
-				if l.Out() != before {
-					t.Fatalf("changing the capacity changed what is out from %d to %d", before, l.Out())
+				if l.Outstanding() != before {
+					t.Fatalf("changing the capacity changed what is out from %d to %d", before, l.Outstanding())
 				}
 			},
 			"clone": func(t *rapid.T) {
@@ -120,12 +120,12 @@ func TestLedgerConserves(t *testing.T) {
 				if err := l.Check(); err != nil {
 					t.Fatal(err)
 				}
-				if a, b := l.Unheld(); a != taken || b != untracked {
+				if a, b := l.WithoutHolder(); a != taken || b != untracked {
 					t.Fatalf("taken %d, given %d; want %d, %d", a, b, taken, untracked)
 				}
 				lent := untracked > 0
 				l.Each(func(_ HolderID, a Allotment) { lent = lent || a.Granted > a.Returned })
-				if l.Lent() != lent {
+				if l.HasLeased() != lent {
 					t.Fatalf("HasLeased() = %v of %+v", !lent, l)
 				}
 			},

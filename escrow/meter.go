@@ -15,7 +15,7 @@ type Meter struct {
 	Served Credits
 	// Leased is the part of Served that was granted to holders and not returned, whether spent or
 	// not.
-	Lent Credits
+	Leased Credits
 }
 
 // Debit counts tokens, from 1 to MaxCredits, and returns true if Served was below budget. Otherwise
@@ -30,9 +30,9 @@ func (m *Meter) Debit(budget, tokens Credits) bool {
 
 // AddLeased counts n tokens that were granted to holders. A negative n records that holders
 // returned -n tokens, which must have been leased in this window.
-func (m *Meter) Lend(n Credits) {
+func (m *Meter) AddLeased(n Credits) {
 	m.Served += n
-	m.Lent += n
+	m.Leased += n
 }
 
 // Consume counts tokens even if the budget is used up. Served stops rising at MaxCredits,

@@ -2,11 +2,11 @@ package escrow
 
 // CopySpent returns a new ledger for w with the given capacity. It carries over the credits of l
 // that were used or granted untracked, and drops the holders' unspent grants.
-func (l *Ledger) Spent(w Window, capacity Credits) Ledger {
+func (l *Ledger) CopySpent(w Window, capacity Credits) Ledger {
 	s := Open(w, max(capacity, l.peak))
-	taken, untracked := l.Unheld()
+	taken, untracked := l.WithoutHolder()
 	s.outstanding, s.used, s.untracked = taken+untracked, taken, untracked
-	l.Each(func(h HolderID, a Allotment) { s.Learn(h, a.Used) })
+	l.Each(func(h HolderID, a Allotment) { s.RecordUsed(h, a.Used) })
 	s.capacity = capacity
 	return s
 }
@@ -14,7 +14,7 @@ func (l *Ledger) Spent(w Window, capacity Credits) Ledger {
 // RecordUsed records that h has used credits whose grant this ledger has no record of. used is a
 // total for the window. The part that exceeds the capacity is recorded as by RecordOverspend. A
 // total below the known one changes nothing.
-func (l *Ledger) Learn(h HolderID, used Credits) {
+func (l *Ledger) RecordUsed(h HolderID, used Credits) {
 	a := l.findOrAdd(h)
 	more := min(used-a.Used, l.Left())
 	if more > 0 && a.Unspent() == 0 {
@@ -23,5 +23,5 @@ func (l *Ledger) Learn(h HolderID, used Credits) {
 		l.outstanding += more
 		l.used += more
 	}
-	l.Overspent(h, used)
+	l.RecordOverspend(h, used)
 }

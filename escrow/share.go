@@ -36,7 +36,7 @@ const maxExpected Credits = 1 << 62
 
 // SetExpected records that h expects to need n >= 0 credits in the whole window, including those
 // already spent. Zero means that h gives no estimate. n is capped at the capacity.
-func (l *Ledger) Expect(h HolderID, n Credits) {
+func (l *Ledger) SetExpected(h HolderID, n Credits) {
 	a := l.findOrAdd(h)
 	others := l.outlook.expected - a.expected
 	a.expected = min(n, l.capacity, maxExpected-others)
@@ -52,21 +52,21 @@ func (l *Ledger) Expected(h HolderID) Credits {
 }
 
 // TotalExpected returns the sum of the demand that the holders expect in this window.
-func (l *Ledger) Expecting() Credits { return l.outlook.expected }
+func (l *Ledger) TotalExpected() Credits { return l.outlook.expected }
 
 // RecordRefusal counts a lease request that was granted less than its Need.
-func (l *Ledger) Refuse() { l.outlook.refusals = max(l.outlook.refusals, l.outlook.refusals+1) }
+func (l *Ledger) RecordRefusal() { l.outlook.refusals = max(l.outlook.refusals, l.outlook.refusals+1) }
 
 // History returns the part of the outlook that cannot be derived from the holders' accounts: the
 // demand and the number of holders of the previous window, and the refusals of this one.
-func (l *Ledger) Past() Outlook {
+func (l *Ledger) History() Outlook {
 	o := &l.outlook
 	return Outlook{o.lastExpected, int64(o.lastHolders), int64(o.refusals)}
 }
 
 // LoadHistory restores a value that History returned. It returns an error if a field is out of
 // range.
-func (l *Ledger) LoadPast(p Outlook) error {
+func (l *Ledger) LoadHistory(p Outlook) error {
 	if p.Demand < 0 || p.Demand > maxExpected || p.Holders < 0 || p.Holders > math.MaxInt32 || p.Refusals < 0 || p.Refusals > math.MaxInt32 {
 		return fmt.Errorf("outlook %+v is out of range", p)
 	}

@@ -28,10 +28,10 @@ func TestTarget(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			l := Open(Window{0, 1000}, tc.capacity)
 			for i, o := range tc.others {
-				l.Expect(HolderID(i+2), o.expect)
+				l.SetExpected(HolderID(i+2), o.expect)
 				l.Grant(HolderID(i+2), o.granted)
 			}
-			l.Expect(1, tc.expect)
+			l.SetExpected(1, tc.expect)
 			if got := l.Target(1, tc.need, tc.want); got != tc.target {
 				t.Fatalf("Target(1, %d, %d) = %d, want %d", tc.need, tc.want, got, tc.target)
 			}
@@ -48,12 +48,12 @@ func TestTargetsOfAll(t *testing.T) {
 		})
 		l := Open(Window{0, 1000}, credits.Draw(t, "capacity"))
 		if rapid.Bool().Draw(t, "after another window") {
-			l.Expect(1, credits.Draw(t, "expected before"))
+			l.SetExpected(1, credits.Draw(t, "expected before"))
 			l = l.Next(Window{1000, 2000}, l.Capacity())
 		}
 		n := rapid.IntRange(1, 5).Draw(t, "holders")
 		for h := range n {
-			l.Expect(HolderID(h+1), max(1, credits.Draw(t, "expect")))
+			l.SetExpected(HolderID(h+1), max(1, credits.Draw(t, "expect")))
 		}
 		for h := range n {
 			id := HolderID(h + 1)

@@ -32,7 +32,7 @@ func TestContractVectors(t *testing.T) {
 						credits += int64(l.Holding().Granted)
 					}
 					sent := Nanos(at-40_000) * clock.NanosPerMilli
-					l = l.Hear(Answer{Window: w, Granted: Credits(credits), TTL: 40_000}, sent, clock.Rates{})
+					l = l.Apply(LeaseResponse{Window: w, Granted: Credits(credits), TTL: 40_000}, sent, clock.Rates{})
 					continue
 				}
 				if _, err := fmt.Sscanf(step, "S%d/%d=%s", &at, &n, &want); err != nil {

@@ -171,7 +171,7 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Question, due []*budget) {
 // clocks drift.
 func (l *Leader) rootClockMargin(m *fsm.Machine, now clock.Millis) clock.Millis {
 	age := min(now-m.Parent().SentAt, maxHeartbeat)
-	return min(l.lastRTT-l.minRTT, l.minRTT/2) + m.Rates().Most(age) - age + clock.Resolution
+	return min(l.lastRTT-l.minRTT, l.minRTT/2) + m.Rates().MaxElapsed(age) - age + clock.Resolution
 }
 
 // scheduleReview schedules the next review of a budget, or forgets the budget if it is idle.

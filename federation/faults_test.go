@@ -27,7 +27,7 @@ type guard struct {
 func (g *guard) inFlight() int64 {
 	for g.Word.InUse() < g.want && g.Take(nanos(g.at.now), 1) {
 	}
-	if nanos(g.at.now) >= g.Until {
+	if nanos(g.at.now) >= g.Deadline {
 		g.Word = g.Word.Free(g.Word.InUse())
 	}
 	return g.Word.InUse()
@@ -37,12 +37,12 @@ func (g *guard) inFlight() int64 {
 func (g *guard) report() {
 	g.Word = g.Word.Free(min(1, g.inFlight()))
 	g.seq++
-	r := g.at.do(&fsm.Exchange{EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq, Uses: []fsm.Use{{Policy: "db", Use: g.Report(g.seq, g.want)}}})
+	r := g.at.do(&fsm.Exchange{EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq, Uses: []fsm.Use{{Policy: "db", Report: g.Report(g.seq, g.want)}}})
 	if g.Holder = r.Session; r.Err != nil {
 		g.incarnation++
 		g.StartOver(0)
 	} else if r.Shares[0].Err == nil {
-		g.Answer(r.Shares[0].Share, g.seq, nanos(g.at.now), share.Terms{Rates: clock.DefaultRates()})
+		g.ApplyResponse(r.Shares[0].Share, g.seq, nanos(g.at.now), share.Margins{Rates: clock.DefaultRates()})
 	}
 }
 
@@ -73,7 +73,7 @@ func TestShares(t *testing.T) {
 	root.want("when it is cut off", work(8000, a, b), []int{0, 20})
 	us.cut = false
 	for range 2 { // what others say of themselves cannot cut a region off
-		root.do(&fsm.Exchange{EdgeID: fmt.Sprint(root.Machine().Index()), Incarnation: 1, Seq: 1, Uses: []fsm.Use{{Policy: "db", Use: share.Use{InUse: share.MaxShare}}}})
+		root.do(&fsm.Exchange{EdgeID: fmt.Sprint(root.Machine().Index()), Incarnation: 1, Seq: 1, Uses: []fsm.Use{{Policy: "db", Report: share.Report{InUse: share.MaxShare}}}})
 	}
 	work(1000, a, b)
 	root.must(us.problem)

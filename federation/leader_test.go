@@ -298,11 +298,11 @@ func TestInvalidRepliesAreRefused(t *testing.T) {
 	} {
 		to, r := root.answer(q)
 		forge(&to, r)
-		root.want(name, us.leader.Heard(q, to, r), escrow.ErrNotAnswer)
+		root.want(name, us.leader.Heard(q, to, r), escrow.ErrUnexpectedResponse)
 	}
 	to, r := root.answer(q)
 	root.must(us.leader.Heard(q, to, r))
-	root.want("the same again", us.leader.Heard(q, to, r), escrow.ErrNotAnswer)
+	root.want("the same again", us.leader.Heard(q, to, r), escrow.ErrUnexpectedResponse)
 }
 
 // Regions that have a burst, one right after the other, leave each other the budget.

@@ -43,15 +43,15 @@ var ErrDisagree = errors.New("the parent's totals differ from those of this regi
 
 // Link validates the reply r to this request, and returns the command that applies it to the
 // region's state. The argument to is the holder that the reply is addressed to. Errors wrap
-// ErrDisagree, escrow.ErrOtherOwner or escrow.ErrNotAnswer.
+// ErrDisagree, escrow.ErrOtherOwner or escrow.ErrUnexpectedResponse.
 func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 	asked := escrow.Holder{Owner: q.Parent, Generation: q.Generation, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq}
-	if err := asked.Hear(to); err != nil {
+	if err := asked.Apply(to); err != nil {
 		return nil, err
 	}
 	root := &r.News.Root
 	if len(r.Answers) != len(q.Asks) || len(r.Shares) != len(q.Uses) || root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {
-		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v", escrow.ErrNotAnswer, len(r.Answers), len(r.Shares), *root)
+		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v", escrow.ErrUnexpectedResponse, len(r.Answers), len(r.Shares), *root)
 	}
 	reply := &fsm.Link{Term: q.Term, SentAt: q.SentAt, To: to, News: *r.News}
 	if root.Latest != 0 {
@@ -60,7 +60,7 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 		}
 	}
 	if err := reply.Validate(); err != nil {
-		return nil, fmt.Errorf("%w: %w", escrow.ErrNotAnswer, err)
+		return nil, fmt.Errorf("%w: %w", escrow.ErrUnexpectedResponse, err)
 	}
 	return reply, nil
 }
@@ -70,14 +70,14 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 func (q *Question) addGrants(reply *fsm.Link, answers []fsm.Answer) error {
 	for i := range answers {
 		ask, a := &q.Asks[i], &answers[i]
-		response := escrow.Answer{Window: a.Window, Now: max(reply.Root.Latest, a.Clock), Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+		response := escrow.LeaseResponse{Window: a.Window, Now: max(reply.Root.Latest, a.Clock), Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
 		switch {
 		case errors.Is(a.Err, escrow.ErrOverspent), errors.Is(a.Err, escrow.ErrBackwards), errors.Is(a.Err, fsm.ErrFutureWindow):
 			return fmt.Errorf("%w: policy %q: %w", ErrDisagree, ask.Policy, a.Err)
 		case a.Err != nil:
 			continue
-		case !response.Possible(escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}):
-			return fmt.Errorf("%w: %+v is impossible for a budget", escrow.ErrNotAnswer, response)
+		case !response.ValidFor(escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}):
+			return fmt.Errorf("%w: %+v is impossible for a budget", escrow.ErrUnexpectedResponse, response)
 		}
 		g := region.Grant{
 			Policy: ask.Policy, Key: ask.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
@@ -98,7 +98,7 @@ func (q *Question) addShares(reply *fsm.Link, shares []fsm.UseAnswer) error {
 		switch u, s := &q.Uses[i], &shares[i]; {
 		case s.Err != nil || u.Leave:
 		case s.Holder != reply.To.Session || s.Generation < max(1, u.Applied) || s.Share.Share > concurrency.MaxMaxLimit:
-			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrNotAnswer, s.Share)
+			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrUnexpectedResponse, s.Share)
 		default:
 			p := fsm.Portion{Policy: u.Policy, Key: u.Key, Share: s.Share}
 			// These sums come from the reports of other holders, which must not invalidate the

@@ -14,7 +14,7 @@ import (
 type sharedLimit struct {
 	limitID
 	// lastReport is the newest report to the parent.
-	lastReport share.Use
+	lastReport share.Report
 	// sentAt is when that report was sent.
 	sentAt clock.Millis
 	// due is when to check whether the report has changed. renewAt is when to send it even if it
@@ -98,12 +98,12 @@ func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Question) {
 // parent waits for it, the region needs a larger share, or a heartbeat is due.
 func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Millis) (u fsm.Use, ok bool) {
 	x, held := m.Portion(c.policy, c.key)
-	u = fsm.Use{Policy: c.policy, Key: c.key, Use: x.Use, RTT: c.rttSum / max(1, c.rttCount), Dropped: c.dropped}
+	u = fsm.Use{Policy: c.policy, Key: c.key, Report: x.Use, RTT: c.rttSum / max(1, c.rttCount), Dropped: c.dropped}
 	if u.Leave = !held; u.Leave {
 		delete(l.sharedLimits, c.limitID) // If this report is lost, the share expires at the parent.
 		return u, true
 	}
-	owes := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share || u.Queues != c.lastReport.Queues
+	owes := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share || u.UsesSlots != c.lastReport.UsesSlots
 	lacks := u.Want > x.Share && (u.Want > c.lastReport.Want || c.rttCount > 0)
 	if ok = now >= c.renewAt || owes || lacks; ok {
 		every := max(x.Heartbeat, reportPause)

@@ -62,9 +62,9 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 		return v
 	}
 	if b.directCost > 0 {
-		b.direct.Learn(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(v.length, memory)))
+		b.direct.Observe(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(v.length, memory)))
 	}
-	v.expect = min(max(v.expect, b.direct.Window(nanos(v.length))), escrow.MaxCredits)
+	v.expect = min(max(v.expect, b.direct.PerWindow(nanos(v.length))), escrow.MaxCredits)
 	rate := float64(v.expect) / float64(v.length)
 	// Edges come back when they have spent what they hold. If none does, the demand is gone.
 	if silence := now - b.lastDemandAt - v.grace(); float64(silence)*rate <= float64(e.Unspent)+2 && silence < horizon {
@@ -86,7 +86,7 @@ func (v *view) ahead() (mean, deviation, factor float64) {
 		SafetyFactor(nanos(v.rest), nanos(v.length), nanos(horizon))
 	// Edges hold about half of what they have not reported. But if each sees only few requests, they hold
 	// nothing, and all of these come here.
-	direct := min(all, v.direct.In(nanos(min(v.rest, horizon))))
+	direct := min(all, v.direct.ExpectedIn(nanos(min(v.rest, horizon))))
 	return max(direct, all-float64(v.Unspent)/2), math.Sqrt(all), factor
 }
 
@@ -217,7 +217,7 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 		// A parent that is short grants little beyond the need. So it includes who comes during the trip.
 		need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.trip), float64(v.Limit))), want)
 	}
-	q := v.Holding.Ask(need, want)
+	q := v.Holding.Request(need, want)
 	a.Need, a.Want = q.Need, q.Want
 	return a, true
 }

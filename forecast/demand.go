@@ -66,7 +66,7 @@ const (
 //
 // If the demand in the latest eighth of memory differs from the long-term rate by more than chance
 // explains, the older observations are discarded.
-func (d *Demand) Learn(now clock.Nanos, total int64, memory clock.Nanos) {
+func (d *Demand) Observe(now clock.Nanos, total int64, memory clock.Nanos) {
 	m := float64(memory)
 	if d.past.span == 0 {
 		d.at = now - memory // assume no requests before the first observation
@@ -110,21 +110,21 @@ func (d *Demand) rate() float64 {
 }
 
 // ExpectedIn returns the expected demand, in credits, over the given duration at the current rate.
-func (d *Demand) In(span clock.Nanos) float64 { return d.rate() * float64(max(0, span)) }
+func (d *Demand) ExpectedIn(span clock.Nanos) float64 { return d.rate() * float64(max(0, span)) }
 
 // PerWindow returns the expected demand over a whole window of the given length. It is at least 1
 // if any credits were requested. It is 0 if none were, or if length is 0, which means unknown.
-func (d *Demand) Window(length clock.Nanos) escrow.Credits {
+func (d *Demand) PerWindow(length clock.Nanos) escrow.Credits {
 	if d.past.credits == 0 || length <= 0 {
 		return 0
 	}
-	return max(1, credits(d.In(length)+0.5))
+	return max(1, credits(d.ExpectedIn(length)+0.5))
 }
 
 // Forecast returns the mean and the standard deviation of the demand, in credits, over rest, the
 // remaining time of the window. It looks ahead by at most memory. After a recent change, the new
 // demand is assumed to last only as long as it has lasted so far.
-func (d *Demand) Ahead(rest, memory clock.Nanos) (mean, deviation float64) {
+func (d *Demand) Forecast(rest, memory clock.Nanos) (mean, deviation float64) {
 	span := min(float64(max(0, rest)), float64(memory))
 	if d.past.span < settledFraction*float64(memory) {
 		span = min(span, d.past.span)
@@ -138,7 +138,9 @@ func (d *Demand) Ahead(rest, memory clock.Nanos) (mean, deviation float64) {
 
 // ObserveRequest records a single request for n credits. It is enough to record the requests for
 // which the holder had too few credits.
-func (d *Demand) Note(n escrow.Credits) { d.largestRequest = max(d.largestRequest, float64(n)) }
+func (d *Demand) ObserveRequest(n escrow.Credits) {
+	d.largestRequest = max(d.largestRequest, float64(n))
+}
 
 // credits converts n to Credits, clamped to [0, escrow.MaxCredits].
 func credits(n float64) escrow.Credits {

@@ -27,9 +27,9 @@ type Learner struct {
 type LearnerConfig struct {
 	// OrderCost is the cost of one lease, and StrandCost is the cost of one credit that is left
 	// unspent. Both are in (0, MaxPrice].
-	Order, Strand float64
-	Least, Most   float64 // MinSize and MaxSize bound the lease size. 1 <= MinSize <= MaxSize.
-	First         float64 // InitialSize is the first lease size. It is clamped to the bounds.
+	OrderCost, StrandCost float64
+	MinSize, MaxSize      float64 // MinSize and MaxSize bound the lease size. 1 <= MinSize <= MaxSize.
+	InitialSize           float64 // InitialSize is the first lease size. It is clamped to the bounds.
 	// Step is the learning rate: the first step changes the size by a factor of e^Step. It must be
 	// positive.
 	Step float64
@@ -42,7 +42,7 @@ const MaxPrice = 1e9
 
 // DefaultLearner returns the contract's default parameters with the given OrderCost and StrandCost.
 func DefaultLearner(order, strand float64) LearnerConfig {
-	return LearnerConfig{Order: order, Strand: strand, Least: 1, Most: 1_000_000, First: 1, Step: 1, Epsilon: 1e-8}
+	return LearnerConfig{OrderCost: order, StrandCost: strand, MinSize: 1, MaxSize: 1_000_000, InitialSize: 1, Step: 1, Epsilon: 1e-8}
 }
 
 // Validate returns an error that lists every field that is out of range.
@@ -53,8 +53,8 @@ func (c LearnerConfig) Validate() error {
 		v    float64
 		ok   bool
 	}{
-		{"order", c.Order, c.Order > 0 && c.Order <= MaxPrice}, {"strand", c.Strand, c.Strand > 0 && c.Strand <= MaxPrice},
-		{"least", c.Least, c.Least >= 1}, {"most", c.Most, c.Most >= c.Least}, {"first", c.First, true},
+		{"order", c.OrderCost, c.OrderCost > 0 && c.OrderCost <= MaxPrice}, {"strand", c.StrandCost, c.StrandCost > 0 && c.StrandCost <= MaxPrice},
+		{"least", c.MinSize, c.MinSize >= 1}, {"most", c.MaxSize, c.MaxSize >= c.MinSize}, {"first", c.InitialSize, true},
 		{"step", c.Step, c.Step > 0}, {"epsilon", c.Epsilon, c.Epsilon > 0},
 	} {
 		if !f.ok || math.IsNaN(f.v) || math.IsInf(f.v, 0) {
@@ -66,7 +66,7 @@ func (c LearnerConfig) Validate() error {
 
 // NewLearner returns a learner without observations. cfg must be valid.
 func NewLearner(cfg LearnerConfig) *Learner {
-	return &Learner{cfg: cfg, logSize: log(min(max(cfg.First, cfg.Least), cfg.Most))}
+	return &Learner{cfg: cfg, logSize: log(min(max(cfg.InitialSize, cfg.MinSize), cfg.MaxSize))}
 }
 
 // Size returns how many credits the next lease should have.
@@ -77,17 +77,17 @@ func (l *Learner) Exact() float64 { return exp(l.logSize) }
 
 // round clamps a size to the configured bounds and rounds it to the nearest integer.
 func (l *Learner) round(b float64) float64 {
-	return math.Floor(min(max(b, l.cfg.Least), l.cfg.Most) + 0.5)
+	return math.Floor(min(max(b, l.cfg.MinSize), l.cfg.MaxSize) + 0.5)
 }
 
 // Observe updates the lease size from the demand of one window, which must not be negative.
 func (l *Learner) Observe(demand float64) {
 	c, b := &l.cfg, l.Exact()
 	// NB: The float64 conversions prevent the compiler from using fused multiply-add.
-	g := float64(-c.Order*demand/b) + float64(c.Strand/2*b)
+	g := float64(-c.OrderCost*demand/b) + float64(c.StrandCost/2*b)
 	l.sumSquares += float64(g * g)
 	step := float64(c.Step / math.Sqrt(c.Epsilon+l.sumSquares) * g)
-	l.logSize = min(max(l.logSize-step, log(c.Least)), log(c.Most))
+	l.logSize = min(max(l.logSize-step, log(c.MinSize)), log(c.MaxSize))
 }
 
 // cost returns f(b) as defined at Learner, or 0 if there is no demand.
@@ -95,7 +95,7 @@ func (l *Learner) cost(demand, b float64) float64 {
 	if demand <= 0 {
 		return 0
 	}
-	return float64(l.cfg.Order*demand/b) + float64(l.cfg.Strand*b/2)
+	return float64(l.cfg.OrderCost*demand/b) + float64(l.cfg.StrandCost*b/2)
 }
 
 // A Predictor combines a Learner with an external prediction of the demand, and learns how far to
@@ -117,9 +117,9 @@ const mixingRate = 0.01
 // Size returns the size for a window with a predicted demand. Call Observe after the window.
 func (p *Predictor) Size(predicted float64) float64 {
 	l := p.Learner
-	follow := l.cfg.Least
+	follow := l.cfg.MinSize
 	if predicted > 0 {
-		follow = l.round(math.Sqrt(2 * l.cfg.Order * predicted / l.cfg.Strand))
+		follow = l.round(math.Sqrt(2 * l.cfg.OrderCost * predicted / l.cfg.StrandCost))
 	}
 	p.candidates = [2]float64{follow, l.Size()}
 	least := min(p.followCost, p.learnerCost)

@@ -18,7 +18,7 @@ func TestLearnerVectors(t *testing.T) {
 	}
 	for step, want := range map[float64]float64{1: 62.128827, log(1000): 62.595687} {
 		cfg := DefaultLearner(20, 1)
-		cfg.Most, cfg.Step = 1000, step
+		cfg.MaxSize, cfg.Step = 1000, step
 		l := NewLearner(cfg)
 		random, bits := mulberry(7), crc32.NewIEEE()
 		for i := range 6400 {
@@ -62,7 +62,7 @@ func TestFdlibm(t *testing.T) {
 // With accurate predictions, a Predictor soon follows them.
 func TestPredictorVectors(t *testing.T) {
 	cfg := DefaultLearner(20, 1)
-	cfg.Most = 1000
+	cfg.MaxSize = 1000
 	p := &Predictor{Learner: NewLearner(cfg)}
 	for i, step := range []struct{ demand, want float64 }{{100, 32}, {100, 63}, {100, 63}, {100, 63}, {400, 126}, {400, 126}} {
 		if got := p.Size(step.demand); got != step.want {
@@ -96,8 +96,8 @@ func TestLearnerConfig(t *testing.T) {
 		t.Error(err)
 	}
 	for name, bad := range map[string]func(*LearnerConfig){
-		"order": func(c *LearnerConfig) { c.Order = 0 }, "strand": func(c *LearnerConfig) { c.Strand = math.NaN() }, "least": func(c *LearnerConfig) { c.Least = 0.5 },
-		"most": func(c *LearnerConfig) { c.Most = 0 }, "first": func(c *LearnerConfig) { c.First = math.Inf(1) }, "step": func(c *LearnerConfig) { c.Step = -1 },
+		"order": func(c *LearnerConfig) { c.OrderCost = 0 }, "strand": func(c *LearnerConfig) { c.StrandCost = math.NaN() }, "least": func(c *LearnerConfig) { c.MinSize = 0.5 },
+		"most": func(c *LearnerConfig) { c.MaxSize = 0 }, "first": func(c *LearnerConfig) { c.InitialSize = math.Inf(1) }, "step": func(c *LearnerConfig) { c.Step = -1 },
 	} {
 		cfg := DefaultLearner(20, 1)
 		if bad(&cfg); cfg.Validate() == nil {

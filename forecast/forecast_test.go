@@ -36,13 +36,13 @@ func TestLearnsTheRate(t *testing.T) {
 			total, every := int64(0), 1+run%7
 			arrivals(r, 1, 20*second, rate, func(at clock.Nanos) {
 				if total++; total%int64(every) == 0 {
-					d.Learn(at, total, 2*second)
+					d.Observe(at, total, 2*second)
 				}
 			})
-			d.Learn(20*second, total, 2*second)
-			mean, deviation := d.Ahead(second, 2*second)
+			d.Observe(20*second, total, 2*second)
+			mean, deviation := d.Forecast(second, 2*second)
 			// in seconds; less than one after an apparent change in demand
-			ahead := min(1, mean/max(d.In(second), 1e-9))
+			ahead := min(1, mean/max(d.ExpectedIn(second), 1e-9))
 			if math.Abs(mean-rate*ahead) > 3*deviation+1 {
 				far++
 			}
@@ -62,22 +62,22 @@ func TestFollowsAChange(t *testing.T) {
 	total := int64(0)
 	one := func(at clock.Nanos) {
 		total++
-		d.Learn(at, total, memory)
+		d.Observe(at, total, memory)
 	}
 	arrivals(r, 1, 60*second, 100, one)
 	arrivals(r, 60*second, 61*second, 1000, one)
-	if got := d.In(second); got < 400 || got > 1200 {
+	if got := d.ExpectedIn(second); got < 400 || got > 1200 {
 		t.Errorf("a second after the demand rose from 100 to 1000 a second, %.0f are expected", got)
 	}
-	if mean, _ := d.Ahead(memory, memory); mean > 3000 {
+	if mean, _ := d.Forecast(memory, memory); mean > 3000 {
 		t.Errorf("%.0f are expected for ten seconds, after one at this rate", mean)
 	}
 	arrivals(r, 61*second, 80*second, 1000, one)
-	if mean, _ := d.Ahead(memory, memory); mean < 9000 || mean > 11_000 {
+	if mean, _ := d.Forecast(memory, memory); mean < 9000 || mean > 11_000 {
 		t.Errorf("%.0f are expected for ten seconds, after twenty at this rate", mean)
 	}
-	d.Learn(83*second, total, memory)
-	if got := d.In(second); got > 100 {
+	d.Observe(83*second, total, memory)
+	if got := d.ExpectedIn(second); got > 100 {
 		t.Errorf("after three seconds without a request %.0f a second are expected", got)
 	}
 }
@@ -86,14 +86,14 @@ func TestFollowsAChange(t *testing.T) {
 // arrived.
 func TestFirstRequest(t *testing.T) {
 	var d Demand
-	if d.Window(second) != 0 || d.Stock(Plenty, second, second) != 0 {
+	if d.PerWindow(second) != 0 || d.Stock(Plenty, second, second) != 0 {
 		t.Error("a Demand that knows nothing expects something")
 	}
-	d.Learn(5, 1, second)
-	if got := d.Window(second); got != 1 {
+	d.Observe(5, 1, second)
+	if got := d.PerWindow(second); got != 1 {
 		t.Errorf("after one request %d are expected in a window, want 1", got)
 	}
-	if got := d.Window(second / 1000); got != 1 {
+	if got := d.PerWindow(second / 1000); got != 1 {
 		t.Errorf("a demand below 1 is reported as %d, which would say that it is not known", got)
 	}
 }
@@ -142,10 +142,10 @@ func TestAnyNumbers(t *testing.T) {
 			now += span.Draw(t, "pass") / 8
 			total += rapid.Int64Range(-1, int64(escrow.MaxCredits)).Draw(t, "more")
 			memory, rest := 1+span.Draw(t, "memory"), span.Draw(t, "rest")
-			d.Learn(now, total, memory)
+			d.Observe(now, total, memory)
 			low, high := d.Stock(Scarce, rest, memory), d.Stock(Plenty, rest, memory)
-			keep := min(d.Keep(Scarce, rest, memory), d.Keep(Plenty, rest, memory))
-			for _, n := range []escrow.Credits{low, high, keep, d.Window(rest), d.Reorder(rest, 2)} {
+			keep := min(d.MaxStock(Scarce, rest, memory), d.MaxStock(Plenty, rest, memory))
+			for _, n := range []escrow.Credits{low, high, keep, d.PerWindow(rest), d.ReorderPoint(rest, 2)} {
 				if n < 0 || n > escrow.MaxCredits {
 					t.Fatalf("%+v: %d credits", d, n)
 				}
@@ -161,11 +161,11 @@ func TestAnyNumbers(t *testing.T) {
 // they are scarce.
 func TestLargeRequests(t *testing.T) {
 	var one, many Demand
-	one.Note(800)
-	one.Learn(second, 0, 10*second)
-	one.Learn(second+second/50, 800, 10*second)
-	many.Learn(second, 0, 10*second)
-	many.Learn(second+second/50, 800, 10*second)
+	one.ObserveRequest(800)
+	one.Observe(second, 0, 10*second)
+	one.Observe(second+second/50, 800, 10*second)
+	many.Observe(second, 0, 10*second)
+	many.Observe(second+second/50, 800, 10*second)
 	if a, b := one.Stock(Scarce, 50*second, 10*second), many.Stock(Scarce, 50*second, 10*second); a != 0 || b < 400 {
 		t.Errorf("after one request for 800 credits %d are held, after 800 requests %d", a, b)
 	}

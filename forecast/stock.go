@@ -49,14 +49,14 @@ func (b Budget) SafetyFactor(rest, length, memory clock.Nanos) float64 {
 // Stock returns how many credits the holder should hold: the forecast demand plus factor standard
 // deviations.
 func (d *Demand) Stock(factor float64, rest, memory clock.Nanos) escrow.Credits {
-	mean, deviation := d.Ahead(rest, memory)
+	mean, deviation := d.Forecast(rest, memory)
 	return credits(mean + factor*deviation)
 }
 
 // MaxStock returns how many credits a holder may keep before it returns a surplus. It is higher
 // than Stock, so that credits are not repeatedly returned and requested again.
-func (d *Demand) Keep(factor float64, rest, memory clock.Nanos) escrow.Credits {
-	mean, deviation := d.Ahead(rest, memory)
+func (d *Demand) MaxStock(factor float64, rest, memory clock.Nanos) escrow.Credits {
+	mean, deviation := d.Forecast(rest, memory)
 	if factor > 0 {
 		return credits(2 * (mean + 3*deviation + 1))
 	}
@@ -64,8 +64,8 @@ func (d *Demand) Keep(factor float64, rest, memory clock.Nanos) escrow.Credits {
 }
 
 // TimeToSpend returns how long n credits last at the current rate, capped at limit.
-func (d *Demand) Lasts(n escrow.Credits, limit clock.Nanos) clock.Nanos {
-	if float64(n) >= d.In(limit) {
+func (d *Demand) TimeToSpend(n escrow.Credits, limit clock.Nanos) clock.Nanos {
+	if float64(n) >= d.ExpectedIn(limit) {
 		return limit
 	}
 	return clock.Nanos(float64(max(0, n)) / d.rate())
@@ -74,7 +74,7 @@ func (d *Demand) Lasts(n escrow.Credits, limit clock.Nanos) clock.Nanos {
 // ReorderPoint returns the number of remaining credits at which a holder should request more. lead
 // is the time that the response takes to arrive. The result is the expected demand in that time,
 // plus the given number of standard deviations.
-func (d *Demand) Reorder(lead clock.Nanos, deviations float64) escrow.Credits {
-	mean := d.In(lead)
+func (d *Demand) ReorderPoint(lead clock.Nanos, deviations float64) escrow.Credits {
+	mean := d.ExpectedIn(lead)
 	return credits(mean + deviations*math.Sqrt(mean))
 }

@@ -32,7 +32,7 @@ type concurrencyEngine struct {
 
 	// Scratch memory.
 	key       []byte // a key of slots or ceilings
-	turn      share.Turn
+	turn      share.Env
 	estimates []int64
 }
 

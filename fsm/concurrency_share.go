@@ -17,7 +17,7 @@ import (
 // while some do. Slots and permits are counted by their own engines, which ask the ceiling
 // before they give any out, see freePermits.
 type ceiling struct {
-	share.Ceiling
+	share.Pool
 	guard    uint32 // id
 	key      string
 	estimate int64   // the aggregate of the edges' own estimates, 0 without any
@@ -30,7 +30,7 @@ type ceiling struct {
 var ceilingTable = tableSpec[ceiling]{
 	name: "ceiling", record: recordCeiling, shards: edgeShards,
 	table:  func(s *state) **cow.Table[ceiling] { return &s.concurrency.ceilings },
-	part:   func(c *ceiling) { c.Ceiling = c.Clone() },
+	part:   func(c *ceiling) { c.Pool = c.Clone() },
 	append: appendCeiling,
 	read:   (*loader).ceiling,
 	valid:  func(m *Machine, key string, c *ceiling) error { return m.concurrency.checkCeiling(key, c) },
@@ -64,7 +64,7 @@ func (e *concurrencyEngine) editCeiling(p *policyState, key string) *ceiling {
 	if bug.Planted(bug.SharesApart) {
 		slots = 0
 	}
-	e.changeCeiling(c, func(t *share.Turn) {
+	e.changeCeiling(c, func(t *share.Env) {
 		// NB: each call may give shares out. So what leaves less room comes first.
 		c.SetSlots(t, max(c.Slots, slots))
 		c.SetLimit(t, limit)
@@ -92,13 +92,13 @@ func (p *policyState) concurrencyLimit(c *ceiling, now clock.Millis) int64 {
 	case c != nil && c.estimate > 0 && p.Guard.Aggregate != "":
 		return min(max(c.estimate, int64(p.Guard.MinLimit)), int64(p.Guard.MaxLimit))
 	}
-	return g.limiter.Ceiling()
+	return g.limiter.Limit()
 }
 
 // changeCeiling lets change call the methods of a ceiling, and adds the shares that it changed to the
 // outcome. Generations are fencing tokens, too: they come from the same counter as those of
 // permits.
-func (e *concurrencyEngine) changeCeiling(c *ceiling, change func(*share.Turn)) {
+func (e *concurrencyEngine) changeCeiling(c *ceiling, change func(*share.Env)) {
 	t, before := &e.turn, share.Generation(max(e.m.token, uint64(e.m.now)*1000))
 	t.Now, t.Newest, t.Pushes = e.m.now, before, t.Pushes[:0]
 	if change(t); t.Newest > before {
@@ -122,7 +122,7 @@ type Push struct {
 func (e *concurrencyEngine) refuseSlots(p *policyState, key string, n int64) {
 	p.Counters.refused++
 	if c := e.editCeiling(p, key); c != nil {
-		e.changeCeiling(c, func(t *share.Turn) { c.Refuse(t, n) })
+		e.changeCeiling(c, func(t *share.Env) { c.RecordRefusal(t, n) })
 	}
 }
 
@@ -167,8 +167,8 @@ func (e *concurrencyEngine) checkCeiling(_ string, c *ceiling) error {
 		return fmt.Errorf("ceiling %q has no edges", c.key)
 	}
 	for _, x := range c.Members() {
-		if x.End <= e.m.now || x.End > e.m.now+concurrency.MaxShareTTL {
-			return fmt.Errorf("ceiling %q: the share of %q until %d is over or lasts too long at %d", c.key, x.Name, x.End, e.m.now)
+		if x.ExpiresAt <= e.m.now || x.ExpiresAt > e.m.now+concurrency.MaxShareTTL {
+			return fmt.Errorf("ceiling %q: the share of %q until %d is over or lasts too long at %d", c.key, x.Name, x.ExpiresAt, e.m.now)
 		}
 	}
 	if err := c.Check(share.Generation(e.m.token)); err != nil {
@@ -179,14 +179,14 @@ func (e *concurrencyEngine) checkCeiling(_ string, c *ceiling) error {
 
 func appendCeiling(b []byte, _ string, c *ceiling) []byte {
 	b = appendString(appendNumbers(b, c.guard), c.key)
-	b = appendNumbers(b, c.estimate, c.Limit, c.Slots, c.Asked, c.Kept, c.Lack, c.Events, c.First, c.Queued)
-	b = appendNumbers(b, c.Opens, c.AskedAt, c.SlotsSince, c.FirstSince)
-	b = appendNumbers(b, uint64(c.Next), uint64(len(c.Members())))
+	b = appendNumbers(b, c.estimate, c.Limit, c.Slots, c.RefusedSlots, c.KeptForSlots, c.Shortfall, c.Events, c.HeadSlots, c.QueuedSlots)
+	b = appendNumbers(b, c.OpensAt, c.RefusedAt, c.SlotsSince, c.HeadSince)
+	b = appendNumbers(b, uint64(c.NextToLower), uint64(len(c.Members())))
 	for _, x := range c.Members() {
 		b = appendNumbers(b, uint64(x.Holder), uint64(x.Generation), x.Seq)
 		b = appendNumbers(b, x.Share, x.High, x.InUse, x.Want, x.Estimate, x.Waiting)
-		b = appendNumbers(b, x.End, x.Since, x.Over)
-		b = appendString(appendBool(b, x.Queues), x.Name)
+		b = appendNumbers(b, x.ExpiresAt, x.TurnSince, x.OverSince)
+		b = appendString(appendBool(b, x.UsesSlots), x.Name)
 	}
 	return c.portion.append(b)
 }
@@ -195,20 +195,20 @@ func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
 	sum := func() int64 { return int64(r.count(math.MaxInt64 / 4)) }
 	c := &ceiling{guard: r.id(), key: r.string(MaxKeyLen), estimate: r.requests()}
 	s := share.State{
-		Limit: r.requests(), Slots: sum(), Asked: sum(), Kept: sum(), Lack: sum(), Events: sum(), First: sum(), Queued: sum(),
-		Opens: r.millis(), AskedAt: r.millis(), SlotsSince: r.millis(), FirstSince: r.millis(), Next: escrow.HolderID(r.uvarint()),
+		Limit: r.requests(), Slots: sum(), RefusedSlots: sum(), KeptForSlots: sum(), Shortfall: sum(), Events: sum(), HeadSlots: sum(), QueuedSlots: sum(),
+		OpensAt: r.millis(), RefusedAt: r.millis(), SlotsSince: r.millis(), HeadSince: r.millis(), NextToLower: escrow.HolderID(r.uvarint()),
 	}
 	var members []share.Member
 	for n := r.count(maxSharers); n > 0 && r.err == nil; n-- {
 		members = append(members, share.Member{
 			Holder: escrow.HolderID(r.uvarint()), Generation: share.Generation(r.uvarint()), Seq: r.uvarint(),
 			Share: r.requests(), High: r.requests(), InUse: r.requests(), Want: r.requests(), Estimate: r.requests(), Waiting: r.requests(),
-			End: clock.Millis(sum()), Since: r.millis(), Over: r.millis(), Queues: r.bool(), Name: r.string(MaxEdgeIDLen),
+			ExpiresAt: clock.Millis(sum()), TurnSince: r.millis(), OverSince: r.millis(), UsesSlots: r.bool(), Name: r.string(MaxEdgeIDLen),
 		})
 	}
 	c.portion = r.ownPortion()
 	var err error
-	if c.Ceiling, err = share.Load(s, members, share.Generation(l.m.token)); err != nil {
+	if c.Pool, err = share.Load(s, members, share.Generation(l.m.token)); err != nil {
 		r.fail(err.Error())
 	}
 	return l.m.concurrency.ceilingKey(c.guard, c.key), c

@@ -32,7 +32,7 @@ func (e *concurrencyEngine) expireShares() {
 			continue
 		}
 		c.lookAt = 0
-		if end := c.FirstEnd(); end > e.m.now {
+		if end := c.NextExpiry(); end > e.m.now {
 			e.scheduleShareExpiry(c, end)
 		} else {
 			due = append(due, id)
@@ -46,7 +46,7 @@ func (e *concurrencyEngine) expireShares() {
 		e.changeCeiling(c, c.Expire)
 		p.guard.reclaimed += int64(before - len(c.Members()))
 		if len(c.Members()) > 0 {
-			e.scheduleShareExpiry(c, c.FirstEnd())
+			e.scheduleShareExpiry(c, c.NextExpiry())
 		}
 		e.applyMemberChange(p, c)
 	}
@@ -60,6 +60,6 @@ func (e *concurrencyEngine) rebuildShareExpiry() {
 	}
 	e.ceilings.EditAll(func(c *ceiling) {
 		c.lookAt = 0
-		e.scheduleShareExpiry(c, c.FirstEnd())
+		e.scheduleShareExpiry(c, c.NextExpiry())
 	})
 }

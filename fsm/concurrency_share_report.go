@@ -23,7 +23,7 @@ const (
 // same as in Use of tkcoord.v1. Seq, Name and Lends are those of the exchange, and are ignored here.
 type Use struct {
 	Policy, Key string
-	share.Use
+	share.Report
 	RTT     clock.Millis // of the requests since the last report, 0 for none
 	Dropped bool         // one of them failed
 }
@@ -65,7 +65,7 @@ var usesCommand = command{
 		name := string(x.edgeID)
 		for i := range uses {
 			uses[i].Seq, uses[i].Name = x.seq, name
-			_, uses[i].Lends = RegionOf(name)
+			_, uses[i].IsRegion = RegionOf(name)
 			if a := m.concurrency.applyReport(res.Session, &uses[i]); m.wanted {
 				res.Shares = append(res.Shares, a)
 			}
@@ -93,12 +93,12 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
 	} else if c, err = e.roomForSharer(p, u.Key, c); err != nil {
 		return UseAnswer{Err: err}
 	}
-	terms := p.Guard.Among(len(c.Members()))
+	terms := p.Guard.ForEdges(len(c.Members()))
 	ttl := terms.ShareTTL()
 	if bug.Planted(bug.UseUnseen) {
 		u.InUse = 0
 	}
-	e.changeCeiling(c, func(t *share.Turn) { c.Report(t, h, u.Use, ttl) })
+	e.changeCeiling(c, func(t *share.Env) { c.ApplyReport(t, h, u.Report, ttl) })
 	e.scheduleShareExpiry(c, e.m.now+ttl)
 	if p.inherited {
 		e.m.regions.reportDemand(p, []byte(u.Key), Draw{Holder: h, Use: u})
@@ -111,7 +111,7 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
 	c = e.editCeiling(p, u.Key)
 	others := slices.DeleteFunc(e.m.out.Pushes[pushes:], func(s Push) bool { return s.Holder == h }) // the answer says it
 	e.m.out.Pushes = e.m.out.Pushes[:pushes+len(others)]
-	a := UseAnswer{Share: c.Told(c.Member(h), ttl-clock.Resolution), Config: terms}
+	a := UseAnswer{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: terms}
 	if p.inherited {
 		return e.m.regions.limitShare(c, a)
 	}
@@ -143,7 +143,7 @@ func appendUses(b []byte, uses []Use) []byte {
 		u := &uses[i]
 		b = appendNumbers(appendString(appendString(b, u.Policy), u.Key), u.Applied)
 		b = appendNumbers(b, u.InUse, u.Want, u.Waiting, u.Estimate, int64(u.RTT))
-		b = appendBool(appendBool(appendBool(b, u.Queues), u.Leave), u.Dropped)
+		b = appendBool(appendBool(appendBool(b, u.UsesSlots), u.Leave), u.Dropped)
 	}
 	return b
 }
@@ -153,7 +153,7 @@ func (r *reader) uses() (all []Use) {
 		u := Use{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen)}
 		u.Applied = share.Generation(r.uvarint())
 		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requests(), r.requests(), r.requests(), r.requests(), clock.Millis(r.requests())
-		u.Queues, u.Leave, u.Dropped = r.bool(), r.bool(), r.bool()
+		u.UsesSlots, u.Leave, u.Dropped = r.bool(), r.bool(), r.bool()
 		all = append(all, u)
 	}
 	if len(all) == 0 {

@@ -37,8 +37,8 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			case i == 0:
 				c = Genesis{ClusterID: "c", Settings: DefaultSettings(), Policies: draw()}
 			case kind < 7:
-				c = &Exchange{EdgeID: fmt.Sprint("e", n(3)), Incarnation: 1, Seq: uint64(i + n(3)), Uses: []Use{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Use: share.Use{
-					Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)), Leave: n(9) == 8, Queues: n(9) == 8,
+				c = &Exchange{EdgeID: fmt.Sprint("e", n(3)), Incarnation: 1, Seq: uint64(i + n(3)), Uses: []Use{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Report: share.Report{
+					Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)), Leave: n(9) == 8, UsesSlots: n(9) == 8,
 				}}}}
 			case kind < 9:
 				c = &Admit{Policy: "p"}
@@ -107,7 +107,7 @@ func givenOut(m *Machine, key string) (n, limit int64) {
 func TestLateReportAfterLeave(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 9, false))
 	for _, seq := range []uint64{1, 3, 2} {
-		j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Uses: []Use{{Policy: "p", Use: share.Use{Want: 9, Leave: seq == 3}}}})
+		j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Uses: []Use{{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}}}})
 	}
 	if !j.m.Idle() {
 		t.Error("the edge has a share")
@@ -122,7 +122,7 @@ func BenchmarkApplyUse(b *testing.B) {
 			i := 0
 			report := func() {
 				i++
-				j.apply(&Exchange{EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), Uses: []Use{{Policy: "p", Use: share.Use{Applied: 1 << 62, Want: int64(i % 19)}}}})
+				j.apply(&Exchange{EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), Uses: []Use{{Policy: "p", Report: share.Report{Applied: 1 << 62, Want: int64(i % 19)}}}})
 			}
 			for range edges {
 				report()

@@ -158,7 +158,7 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		return Result{Err: err}
 	}
 	g := p.guard
-	ceiling, beside := g.limiter.Ceiling(), int64(0)
+	ceiling, beside := g.limiter.Limit(), int64(0)
 	if shared := e.editCeiling(p, ""); shared != nil {
 		ceiling, beside = shared.Limit, shared.Busy()-shared.Slots
 	}

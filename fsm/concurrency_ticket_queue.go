@@ -112,7 +112,7 @@ func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
 	if c == nil {
 		return p.concurrencyLimit(nil, e.m.now) - e.heldPermits(p, key)
 	}
-	e.changeCeiling(c, func(t *share.Turn) { n = c.Room(t) })
+	e.changeCeiling(c, func(t *share.Env) { n = c.AvailableSlots(t) })
 	return n
 }
 

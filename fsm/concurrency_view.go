@@ -47,7 +47,7 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	c := v.concurrency.ceilingAt(p.guard, key)
 	o := Occupancy{Config: p.Guard, Limit: p.concurrencyLimit(c, v.now), Slots: p.guard.inflight, Reclaimed: p.guard.reclaimed}
 	if c != nil {
-		o.Shares, o.Config = slices.Clone(c.Members()), p.Guard.Among(len(c.Members()))
+		o.Shares, o.Config = slices.Clone(c.Members()), p.Guard.ForEdges(len(c.Members()))
 		slices.SortFunc(o.Shares, func(a, b share.Member) int {
 			return cmp.Or(cmp.Compare(b.Hold(), a.Hold()), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Holder, b.Holder))
 		})
@@ -75,7 +75,7 @@ func (e *concurrencyEngine) allCeilings() iter.Seq2[string, *ceiling] { return e
 func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	g := p.guard
 	s := GuardStatus{
-		Limit: g.limiter.Ceiling(), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed,
+		Limit: g.limiter.Limit(), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed,
 	}
 	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
 	_, s.Waiting = e.queues.line(g.id, "").waiting()

@@ -42,7 +42,7 @@ type counters struct {
 func (c *counters) add(l *escrow.Ledger) {
 	c.keys++
 	c.capacity.add(l.Capacity())
-	c.out.add(l.Out())
+	c.out.add(l.Outstanding())
 	c.used.add(l.Used())
 }
 
@@ -51,7 +51,7 @@ func (c *counters) add(l *escrow.Ledger) {
 func (c *counters) remove(l *escrow.Ledger) {
 	c.keys--
 	c.capacity.sub(l.Capacity())
-	c.out.sub(l.Out())
+	c.out.sub(l.Outstanding())
 	c.used.sub(l.Used())
 }
 

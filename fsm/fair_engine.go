@@ -26,7 +26,7 @@ type fairEngine struct {
 
 	pots map[uint32]pot // derived from accounts, by the id of the policy's states
 
-	ask fair.Ask // scratch memory; a local variable would be allocated for each check
+	ask fair.Request // scratch memory; a local variable would be allocated for each check
 }
 
 func newFairEngine(m *Machine) fairEngine { return fairEngine{m: m, pots: make(map[uint32]pot)} }
@@ -39,15 +39,15 @@ type account struct {
 }
 
 // A pot shares the budget of one Fair policy among its accounts, from which it is made: a
-// fair.Pot or a fair.Reference.
+// fair.Allocator or a fair.Reference.
 type pot interface {
-	Take(*fair.Account, *fair.Ask) fair.Answer
-	Overdraw(*fair.Account, *fair.Ask)
-	Until(*fair.Account) int64
+	Take(*fair.Account, *fair.Request) fair.Result
+	Overdraw(*fair.Account, *fair.Request)
+	ExpiryWindow(*fair.Account) int64
 	Load(*fair.Account)
-	Leave(*fair.Account)
-	Out(window int64) escrow.Credits
-	HeldBack(*fair.Ask) escrow.Credits
+	Remove(*fair.Account)
+	Granted(window int64) escrow.Credits
+	HeldBack(*fair.Request) escrow.Credits
 	Check(iter.Seq[*fair.Account]) error
 }
 
@@ -58,8 +58,8 @@ var accountTable = statesOf(tableSpec[account]{
 	append: func(b []byte, key string, a *account) []byte {
 		b = appendString(b, key)
 		for _, n := range [...]int64{
-			a.Window, int64(a.Weight), int64(a.Out), int64(a.Share), int64(a.Debt),
-			int64(a.Owed), int64(a.Refused), int64(a.Spent), int64(a.Expect), int64(a.Edges),
+			a.Window, int64(a.Weight), int64(a.Credits), int64(a.Share), int64(a.Debt),
+			int64(a.NextDebt), int64(a.Refused), int64(a.Exhausted), int64(a.Expect), int64(a.Edges),
 		} {
 			b = binary.AppendUvarint(b, uint64(n))
 		}
@@ -69,16 +69,16 @@ var accountTable = statesOf(tableSpec[account]{
 		key, id := l.idKey(r)
 		return key, &account{policy: id, Account: fair.Account{
 			Window: int64(r.millis()), Weight: fair.Weight(r.count(uint64(fair.MaxWeight))),
-			Out: r.credits(), Share: r.credits(), Debt: r.credits(), Owed: r.credits(),
-			Refused: uint32(r.count(math.MaxUint32)), Spent: uint32(r.count(math.MaxUint32)),
-			Demand: fair.Demand{Expect: escrow.Credits(r.count(uint64(fair.MostExpected))), Edges: int32(r.count(math.MaxInt32))},
+			Credits: r.credits(), Share: r.credits(), Debt: r.credits(), NextDebt: r.credits(),
+			Refused: uint32(r.count(math.MaxUint32)), Exhausted: uint32(r.count(math.MaxUint32)),
+			Demand: fair.Demand{Expect: escrow.Credits(r.count(uint64(fair.MaxExpected))), Edges: int32(r.count(math.MaxInt32))},
 		}}
 	},
 	valid: func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
 	owner: func(a *account) uint32 { return a.policy },
 	gone: func(m *Machine, a *account) {
 		if x := m.fair.pots[a.policy]; x != nil {
-			x.Leave(&a.Account)
+			x.Remove(&a.Account)
 		}
 	},
 	image: images[account](func(img *Image) []AccountImage { return img.Accounts }),
@@ -97,7 +97,7 @@ func (*fairEngine) preparePolicy(p *policyState) error {
 	if p.Kind != policy.Fair {
 		return nil
 	}
-	p.scale = p.Sharing.Weights.Scale()
+	p.scale = p.Sharing.Weights.Table()
 	return p.checkWindows()
 }
 
@@ -119,7 +119,7 @@ func (e *fairEngine) finder() finder { return e.accounts }
 func (e *fairEngine) potOf(p *policyState) pot {
 	x := e.pots[p.states]
 	if x == nil {
-		if x = new(fair.Pot); p.Sharing.Reference {
+		if x = new(fair.Allocator); p.Sharing.Reference {
 			x = new(fair.Reference)
 		}
 		e.pots[p.states] = x
@@ -137,12 +137,12 @@ func (e *fairEngine) rebuildPots() {
 		if p := e.m.owner(a.policy); p != nil {
 			x := e.potOf(p)
 			x.Load(&a.Account)
-			a.until = p.startOf(x.Until(&a.Account))
+			a.until = p.startOf(x.ExpiryWindow(&a.Account))
 		}
 	})
 }
 
-// windowNumber returns the number of the window that ends at an instant, as fair.Ask has it.
+// windowNumber returns the number of the window that ends at an instant, as fair.Request has it.
 func (p *policyState) windowNumber(end clock.Millis) int64 { return int64(end / p.Cadence.Period) }
 
 // startOf returns when the window with a number begins.
@@ -162,31 +162,31 @@ func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dry b
 	x := e.potOf(p)
 	q := &e.ask
 	*q = p.ask(k.key, cost, e.m.now)
-	q.Dry = dry
+	q.DryRun = dry
 	r := x.Take(&a.Account, q)
 	e.updateExpiry(p, k.at, a, x)
 	switch {
 	case dry:
 	case r.Allowed:
 		p.Counters.spent(cost, 0)
-	case !r.Spent:
+	case !r.Exhausted:
 		p.Counters.forOthers++
 	}
 	return strategy.Decision{
-		Allowed: r.Allowed, Limit: int64(r.Ceiling), Remaining: int64(r.Left),
-		ResetAt: int64(e.m.now + q.Length - q.Passed), RetryAfter: int64(r.Retry),
+		Allowed: r.Allowed, Limit: int64(r.Allowance), Remaining: int64(r.Left),
+		ResetAt: int64(e.m.now + q.Length - q.Elapsed), RetryAfter: int64(r.RetryAfter),
 	}, nil
 }
 
 // ask returns what a tenant asks for now.
-func (p *policyState) ask(tenant []byte, cost escrow.Credits, now clock.Millis) fair.Ask {
+func (p *policyState) ask(tenant []byte, cost escrow.Credits, now clock.Millis) fair.Request {
 	w := p.Cadence.At(now)
-	return fair.Ask{Window: p.windowNumber(w.End), Passed: now - w.Start, Length: w.End - w.Start, Limit: p.Limit, Weight: p.scale.Of(tenant), Cost: cost}
+	return fair.Request{Window: p.windowNumber(w.End), Elapsed: now - w.Start, Length: w.End - w.Start, Limit: p.Limit, Weight: p.scale.Lookup(tenant), Cost: cost}
 }
 
 // updateExpiry notes when an account may be forgotten.
 func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x pot) {
-	a.until = p.startOf(x.Until(&a.Account))
+	a.until = p.startOf(x.ExpiryWindow(&a.Account))
 	if bug.Planted(bug.TenantSwept) {
 		a.until = p.startOf(a.Window + 1)
 	}
@@ -222,7 +222,7 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 		if err != nil {
 			return
 		}
-		x := e.potOf(p).(*fair.Pot)
+		x := e.potOf(p).(*fair.Allocator)
 		x.Expect(&a.Account, p.windowNumber(p.Cadence.At(e.m.now).End), weight)
 		e.updateExpiry(p, k.at, a, x)
 	}
@@ -262,8 +262,8 @@ func (e *fairEngine) checkPots() error {
 		if p == nil || p.deleted || p.Kind != policy.Fair || b.longest == 0 || e.m.now >= b.Window().End || p.left(b, e.m.now) {
 			continue
 		}
-		if a := e.accounts.Get(e.m.budgetKey(p.states, []byte(key[4:]))); a == nil || a.Out < b.Out() {
-			errs = append(errs, fmt.Errorf("tenant %q has lent %d and its account is %+v", key[4:], b.Out(), a))
+		if a := e.accounts.Get(e.m.budgetKey(p.states, []byte(key[4:]))); a == nil || a.Credits < b.Outstanding() {
+			errs = append(errs, fmt.Errorf("tenant %q has lent %d and its account is %+v", key[4:], b.Outstanding(), a))
 		}
 	}
 	for id, x := range e.pots { // any order: it is an error for each

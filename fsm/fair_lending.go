@@ -15,8 +15,8 @@ import (
 type borrower struct {
 	*account
 	at   cow.Location
-	pot  *fair.Pot
-	ask  fair.Ask
+	pot  *fair.Allocator
+	ask  fair.Request
 	room escrow.Credits // how much more the tenant may have; negative if the limit was lowered
 }
 
@@ -27,8 +27,8 @@ func (e *fairEngine) newBorrower(p *policyState, tenant []byte, need escrow.Cred
 	if err != nil {
 		return nil, err
 	}
-	t := &borrower{account: a, at: k.at, pot: e.potOf(p).(*fair.Pot), ask: p.ask(tenant, max(1, need), e.m.now)}
-	t.room = t.pot.Room(&a.Account, &t.ask)
+	t := &borrower{account: a, at: k.at, pot: e.potOf(p).(*fair.Allocator), ask: p.ask(tenant, max(1, need), e.m.now)}
+	t.room = t.pot.Available(&a.Account, &t.ask)
 	return t, nil
 }
 
@@ -54,19 +54,19 @@ func (e *fairEngine) lend(a *askAt, b *budget, ans *Answer) {
 		return
 	}
 	b = e.m.ledgers.currentBudget(a, b)
-	before := b.Out()
+	before := b.Outstanding()
 	a.from.capacity = before + max(0, t.room)
 	granted, retry := e.m.ledgers.raiseGrant(a, b), clock.Millis(0)
-	moved := b.Out() - before
+	moved := b.Outstanding() - before
 	if bug.Planted(bug.ReturnTwice) {
-		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Out)
+		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Credits)
 	}
-	t.pot.Move(&t.Account, moved)
+	t.pot.Adjust(&t.Account, moved)
 	o := b.Outlook()
-	t.pot.Foresee(&t.Account, fair.Demand{Expect: o.Demand, Edges: int32(o.Holders)})
+	t.pot.SetDemand(&t.Account, fair.Demand{Expect: o.Demand, Edges: int32(o.Holders)})
 	if granted < a.need {
 		r := t.pot.Refuse(&t.Account, &t.ask)
-		if retry = r.Retry; !r.Spent {
+		if retry = r.RetryAfter; !r.Exhausted {
 			a.under.Counters.forOthers++
 		}
 	}
@@ -82,20 +82,20 @@ func (e *fairEngine) countOverspent(a *askAt, b *budget) { e.m.ledgers.countOver
 // of it is nothing to a tenant that may not have more now.
 func (t *borrower) tell(ans *Answer) {
 	if ans.Left > 0 {
-		ans.Left = max(0, t.ask.Limit-t.pot.Out(t.ask.Window))
+		ans.Left = max(0, t.ask.Limit-t.pot.Granted(t.ask.Window))
 	}
 	if t.room < 0 { // the limit was lowered
 		ans.TTL = 0
 	}
 	d := t.pot.Outlook()
 	ans.Outlook.Demand, ans.Outlook.Holders = d.Expect, int64(d.Edges)
-	ans.Part = max(1, t.Out, t.Share)
-	ans.Headroom = min(ans.Part-t.Out, ans.Left)
+	ans.Part = max(1, t.Credits, t.Share)
+	ans.Headroom = min(ans.Part-t.Credits, ans.Left)
 }
 
 // left reports whether the pot has left the window of a tenant's ledger behind: the clock has
 // stepped, or the policy was of another kind and gave credits away in it. What was lent or given
 // of it may still be used, and no more is lent.
 func (p *policyState) left(b *budget, now clock.Millis) bool {
-	return p.Kind == policy.Fair && (b.Given() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
+	return p.Kind == policy.Fair && (b.Untracked() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
 }

@@ -22,7 +22,7 @@ type Shares struct {
 	List     []Share        // those that used most, then by name
 
 	now int64
-	sum fair.Sum
+	sum fair.WeightSum
 }
 
 // A Share is what one tenant has.
@@ -67,7 +67,7 @@ func (v *View) AllShares(most int) []*Shares {
 func (v *View) shares(p *policyState) *Shares {
 	w := p.Cadence.At(v.now)
 	now := p.windowNumber(w.End)
-	return &Shares{Policy: p.Name, Window: w, Limit: p.Limit, now: now, sum: fair.Sum{Window: now, Reference: p.Sharing.Reference}}
+	return &Shares{Policy: p.Name, Window: w, Limit: p.Limit, now: now, sum: fair.WeightSum{Window: now, Reference: p.Sharing.Reference}}
 }
 
 // collect adds the tenants to the shares of policies, which are given by the ids of their
@@ -82,25 +82,25 @@ func (v *View) collect(of map[uint32]*Shares, most int) {
 		}
 	}
 	for key, a := range v.fair.accounts.Sorted() {
-		if s := of[a.policy]; s != nil && s.sum.Counts(&a.Account) {
-			s.add(key[4:], a.Plain(), most)
+		if s := of[a.policy]; s != nil && s.sum.Includes(&a.Account) {
+			s.add(key[4:], a.Normalized(), most)
 		}
 	}
 	for _, s := range of { // any order: each is by itself
 		s.List = first(s.List, most)
-		s.HeldBack = max(0, min(s.Limit-s.Used, s.sum.HeldBack(&fair.Ask{Passed: v.now - s.Window.Start, Length: s.Window.End - s.Window.Start, Limit: s.Limit})))
+		s.HeldBack = max(0, min(s.Limit-s.Used, s.sum.HeldBack(&fair.Request{Elapsed: v.now - s.Window.Start, Length: s.Window.End - s.Window.Start, Limit: s.Limit})))
 	}
 }
 
 func (s *Shares) add(tenant string, a fair.Account, most int) {
 	x := Share{Tenant: tenant, Account: a, Expected: a.Window != s.now}
-	x.Share = s.sum.Part(&a, s.Limit)
+	x.Share = s.sum.ShareOf(&a, s.Limit)
 	if x.Expected {
 		s.Expected++
-		x.Out, x.Refused, x.Spent, x.Debt = 0, 0, 0, a.Owed
+		x.Credits, x.Refused, x.Exhausted, x.Debt = 0, 0, 0, a.NextDebt
 	} else {
 		s.Tenants++
-		s.Used += x.Out
+		s.Used += x.Credits
 	}
 	if s.List = append(s.List, x); len(s.List) >= 2*most+1000 {
 		s.List = first(s.List, most)
@@ -109,7 +109,9 @@ func (s *Shares) add(tenant string, a fair.Account, most int) {
 
 // first returns the shares of those that used most.
 func first(list []Share, most int) []Share {
-	slices.SortFunc(list, func(a, b Share) int { return cmp.Or(cmp.Compare(b.Out, a.Out), cmp.Compare(a.Tenant, b.Tenant)) })
+	slices.SortFunc(list, func(a, b Share) int {
+		return cmp.Or(cmp.Compare(b.Credits, a.Credits), cmp.Compare(a.Tenant, b.Tenant))
+	})
 	return list[:min(len(list), most)]
 }
 
@@ -120,7 +122,7 @@ func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c.LiveKeys, c.LiveCapacity, c.LiveOut = p.Counters.states, 0, 0
 	if x := e.pots[p.states]; x != nil {
 		q := p.ask(nil, 1, e.m.now)
-		c.LiveCapacity, c.LiveOut, s.HeldBack = p.Limit, x.Out(q.Window), x.HeldBack(&q)
+		c.LiveCapacity, c.LiveOut, s.HeldBack = p.Limit, x.Granted(q.Window), x.HeldBack(&q)
 	}
 	c.LiveUsed = max(0, c.LiveOut-unspent)
 }
@@ -136,7 +138,7 @@ type TenantState struct {
 func (v *View) Tenants(f func(TenantState) bool) {
 	names := v.policyNames()
 	for k, a := range v.fair.accounts.Sorted() {
-		if !f(TenantState{names[a.policy], k[4:], a.Plain()}) {
+		if !f(TenantState{names[a.policy], k[4:], a.Normalized()}) {
 			return
 		}
 	}

@@ -32,7 +32,7 @@ func TestEncodings(t *testing.T) {
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}, &Release{LeaseID: "5-00", Dropped: true}, &Heartbeat{LeaseIDs: []string{"a", "b"}},
 		&Once{ID: OnceID{1}, Do: &Debit{Policy: "p", Key: "k", Tokens: 2}}, Raise{}, Recover{Generation: 1 << 40, To: 3000, Learn: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"}, GiveUp{TicketID{2}},
-		&Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []Use{{Policy: "p", Key: "k", RTT: 6, Dropped: true, Use: share.Use{Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, Queues: true}}}},
+		&Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []Use{{Policy: "p", Key: "k", RTT: 6, Dropped: true, Report: share.Report{Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, UsesSlots: true}}}},
 		Policies{Put: []policy.Policy{{Name: "d/", Kind: policy.Domain, MaxKeys: 1, Rules: policy.RulesOf([]policy.Rule{
 			{Descriptor: policy.ParseDescriptor("a,b=c*"), Policy: "p", Shared: true, Name: "n", Replaces: []string{"m"}},
 			{Descriptor: policy.ParseDescriptor("a"), Deny: 1000, Shadow: true}, {Descriptor: policy.ParseDescriptor("b"), Unlimited: true},
@@ -57,7 +57,7 @@ func TestEncodings(t *testing.T) {
 	}
 	show("snapshot", snapshot.Bytes())
 
-	pol.Kind, pol.Batch, pol.Reserve = policy.Federated, 1, 500_000
+	pol.Kind, pol.Batch, pol.RegionMinimum = policy.Federated, 1, 500_000
 	local := &LocalReport{[]LocalPolicy{{"f", "l"}}, 1}
 	root := region.RootClock{ID: "r", RootStamp: 900, Latest: 901, SteppedAt: 800, PolicyVersion: 2, Rates: clock.DefaultRates()}
 	minimum := region.MinimumUpdate{Policy: "p", MinimumSize: region.MinimumSize{Generation: 1, Credits: 3, From: 1000}}
@@ -73,7 +73,7 @@ func TestEncodings(t *testing.T) {
 			Term: 3, SentAt: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
 			News:     News{Root: root, Policies: 2, Handovers: []region.MinimumUpdate{minimum}},
 			Grants:   []region.Grant{grant},
-			Portions: []Portion{{"q", "k", share.Share{Generation: 1, Share: 2, Ceiling: 3, Holders: 4, Others: 5, TTL: 6}}},
+			Portions: []Portion{{"q", "k", share.Share{Generation: 1, Share: 2, Limit: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
 		GiveBack{[]Keep{{"p", "k", 1, 3}}}, ChangeRegion{AddRegion, "e", "pem"},
 		&RegionExchange{*exchange, "d", 1, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},

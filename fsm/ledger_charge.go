@@ -68,7 +68,7 @@ func (e *ledgerEngine) reserve(c amountView) Result {
 		p.Counters.refused++
 		return Result{Own: Own{Reserved: res}}
 	}
-	res.Granted = b.Give(escrow.Credits(c.n))
+	res.Granted = b.GrantUntracked(escrow.Credits(c.n))
 	res.Left -= res.Granted
 	p.Counters.out.add(res.Granted)
 	p.Counters.spent(0, res.Granted)
@@ -152,8 +152,8 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 	}
 	balance := Balance{Net: p.unreserved(from.Window) - (p.Limit - limit)}
 	if from.live {
-		balance.Net -= b.Out() + b.debt
-		balance.Leased = max(0, b.Out()-b.Used()-b.Given())
+		balance.Net -= b.Outstanding() + b.debt
+		balance.Leased = max(0, b.Outstanding()-b.Used()-b.Untracked())
 	}
 	if balance.Net > 0 || balance.Net == 0 && cost > 0 {
 		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(balance.Net), ResetAt: int64(from.End)}, balance, nil

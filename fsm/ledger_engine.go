@@ -50,7 +50,7 @@ var budgetTable = tableSpec[budget]{
 	append: func(b []byte, key string, x *budget) []byte {
 		return appendDebt(appendBudget(appendString(b, key), x), x.debt)
 	},
-	touch: func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.Past().Holders) },
+	touch: func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
 	read:  (*loader).budget,
 	valid: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
 	owner: func(b *budget) uint32 { return b.policy },
@@ -58,7 +58,7 @@ var budgetTable = tableSpec[budget]{
 	end:   func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
 	gone:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	step: func(b *budget, before, now clock.Millis) {
-		if b.Lent() && !bug.Planted(bug.NoStretch) {
+		if b.HasLeased() && !bug.Planted(bug.NoStretch) {
 			b.stretch(before, now)
 		}
 	},
@@ -115,9 +115,9 @@ func (s *supply) of(p *policyState, b *budget, now clock.Millis) {
 		s.Start, s.End, s.capacity, s.sealed = p.closed, p.since, p.Limit, true
 		return
 	case b == nil:
-		s.Window = p.Cadence.Following(p.since, now)
+		s.Window = p.Cadence.WindowAfter(p.since, now)
 	case now >= b.Window().End:
-		s.Window = p.Cadence.Following(max(p.since, b.Window().End), now)
+		s.Window = p.Cadence.WindowAfter(max(p.since, b.Window().End), now)
 	default:
 		s.Window, s.live, s.calledIn = b.Window(), true, b.longest == 0
 	}
@@ -136,10 +136,10 @@ func (s *supply) left(b *budget) escrow.Credits {
 		return s.capacity
 	}
 	if bug.Planted(bug.StrictApart) {
-		taken, _ := b.Unheld()
+		taken, _ := b.WithoutHolder()
 		return max(0, s.capacity-taken)
 	}
-	return max(0, s.capacity-b.Out())
+	return max(0, s.capacity-b.Outstanding())
 }
 
 // openWindow begins a window of a key. b is its ledger, nil if it has none yet.
@@ -173,7 +173,7 @@ func (e *ledgerEngine) roomForHolder(p *policyState, b *budget, live bool) error
 func (e *ledgerEngine) checkHolderLimit(l *escrow.Ledger) error {
 	if l.Holders() >= e.m.settings.MaxHolders {
 		return fmt.Errorf("key: %d edges have asked for it in window %v, the maximum: %w: %w",
-			l.Holders(), l.Window(), escrow.ErrHolders, ErrExhausted)
+			l.Holders(), l.Window(), escrow.ErrTooManyHolders, ErrExhausted)
 	}
 	return nil
 }
@@ -194,10 +194,10 @@ func appendBudget(b []byte, x *budget) []byte {
 	b = binary.AppendUvarint(b, uint64(x.Capacity()))
 	b = binary.AppendUvarint(b, uint64(x.Peak()))
 	b = binary.AppendUvarint(b, uint64(x.longest))
-	taken, given := x.Unheld()
+	taken, given := x.WithoutHolder()
 	b = binary.AppendUvarint(b, uint64(taken))
 	b = binary.AppendUvarint(b, uint64(given))
-	past := x.Past()
+	past := x.History()
 	b = binary.AppendUvarint(b, uint64(past.Demand))
 	b = binary.AppendUvarint(b, uint64(past.Holders))
 	b = binary.AppendUvarint(b, uint64(past.Refusals))
@@ -243,18 +243,18 @@ func (r *reader) budget(id uint32) *budget {
 		return nil
 	}
 	b := &budget{Ledger: escrow.Open(w, peak), policy: id, longest: longest}
-	r.accept(b.LoadPast(past))
+	r.accept(b.LoadHistory(past))
 	for n := r.count(1 << 32); n > 0 && r.err == nil; n-- {
 		h := escrow.HolderID(r.uvarint())
 		a, expect := escrow.Allotment{Granted: r.credits(), Returned: r.credits(), Used: r.credits()}, r.credits()
 		if r.err == nil {
 			r.accept(b.Load(h, a))
-			b.Expect(h, expect)
+			b.SetExpected(h, expect)
 		}
 	}
 	b.SetCapacity(capacity)
 	if r.err == nil {
-		r.accept(b.LoadUnheld(taken, given))
+		r.accept(b.LoadWithoutHolder(taken, given))
 	}
 	return b
 }

@@ -47,20 +47,20 @@ type party struct {
 type question struct {
 	from *party
 	escrow.Holder
-	escrow.Ask
+	escrow.LeaseRequest
 }
 
 type answer struct {
 	to *party
 	escrow.Holder
-	escrow.Answer
+	escrow.LeaseResponse
 	ended bool // the session ended, or another incarnation has the name
 }
 
 // A purse is a holding with a way to spend it.
 type purse interface {
 	Holding() escrow.Holding
-	hear(a escrow.Answer, sent escrow.Nanos)
+	hear(a escrow.LeaseResponse, sent escrow.Nanos)
 	spend(now escrow.Nanos, n escrow.Credits) bool
 	giveBack(n escrow.Credits)
 }
@@ -68,8 +68,8 @@ type purse interface {
 // A spender is an edge.
 type spender struct{ *escrow.Lease }
 
-func (s *spender) hear(a escrow.Answer, sent escrow.Nanos) {
-	if l := s.Hear(a, sent, clock.Rates{}); l != nil {
+func (s *spender) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
+	if l := s.Apply(a, sent, clock.Rates{}); l != nil {
 		s.Lease = l
 	}
 }
@@ -94,8 +94,8 @@ type lender struct {
 
 func (l *lender) Holding() escrow.Holding { return l.has }
 
-func (l *lender) hear(a escrow.Answer, sent escrow.Nanos) {
-	h, ok := l.has.Hear(a)
+func (l *lender) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
+	h, ok := l.has.Apply(a)
 	if ok && h.Window.Start != l.has.Window.Start {
 		l.ledger = escrow.Open(h.Window, 0)
 	}
@@ -173,7 +173,7 @@ func (w *world) startOver(p *party) {
 // put has a party ask its owner.
 func (w *world) put(p *party, need, more escrow.Credits) {
 	p.Seq++
-	q := p.held.Holding().Ask(need, need+more)
+	q := p.held.Holding().Request(need, need+more)
 	p.told, p.sent = q.Report, w.now
 	w.questions = append(w.questions, question{p, p.Holder, q})
 }
@@ -187,10 +187,10 @@ func (w *world) arrive(q question) {
 	if !a.ended {
 		has := res.Answers[0]
 		if has.Err != nil {
-			w.t.Fatalf("%s asked %+v: %v", q.from.name, q.Ask, has.Err)
+			w.t.Fatalf("%s asked %+v: %v", q.from.name, q.LeaseRequest, has.Err)
 		}
 		a.Owner, a.Session = w.machine.ClusterID(), res.Session
-		a.Answer = escrow.Answer{Window: has.Window, Now: w.machine.Now(), Granted: has.Granted, TTL: has.TTL, Limit: has.Limit, Left: has.Left}
+		a.LeaseResponse = escrow.LeaseResponse{Window: has.Window, Now: w.machine.Now(), Granted: has.Granted, TTL: has.TTL, Limit: has.Limit, Left: has.Left}
 	}
 	w.answers = append(w.answers, a)
 }
@@ -204,14 +204,14 @@ func (w *world) hear(a answer) {
 		}
 		return
 	}
-	if !a.Possible(p.told) || p.Hear(a.Holder) != nil {
+	if !a.ValidFor(p.told) || p.Apply(a.Holder) != nil {
 		return
 	}
-	if h := p.held.Holding(); h.Disagrees(a.Answer) {
-		w.t.Fatalf("%s: %+v is less than %+v", p.name, a.Answer, h)
+	if h := p.held.Holding(); h.ConflictsWith(a.LeaseResponse) {
+		w.t.Fatalf("%s: %+v is less than %+v", p.name, a.LeaseResponse, h)
 	}
-	p.held.hear(a.Answer, p.sent)
-	if a.Recalls() {
+	p.held.hear(a.LeaseResponse, p.sent)
+	if a.IsRecall() {
 		p.held.giveBack(most)
 	}
 }
@@ -220,7 +220,7 @@ func (w *world) hear(a answer) {
 // for one thing.
 func (w *world) forge(p *party, flaw int) answer {
 	start := w.clock() - w.clock()%1000
-	a := answer{to: p, Holder: p.Holder, Answer: escrow.Answer{Window: escrow.Window{Start: start, End: start + 1000}, Now: w.clock(), Granted: 1000}}
+	a := answer{to: p, Holder: p.Holder, LeaseResponse: escrow.LeaseResponse{Window: escrow.Window{Start: start, End: start + 1000}, Now: w.clock(), Granted: 1000}}
 	a.TTL, a.Session = a.Window.End-a.Now, max(p.Session, 1)
 	switch flaw {
 	case 0:
@@ -281,7 +281,7 @@ func (w *world) round() {
 			}
 		}
 	case 4: // a budget is forgotten to make room
-		if id := p.Holder; p.held.Holding().Forgettable() {
+		if id := p.Holder; p.held.Holding().CanForget() {
 			w.startOver(p)
 			p.Holder = id
 		}
@@ -351,8 +351,8 @@ func TestHoldersKeepTheLimit(t *testing.T) {
 // neither does a lower grant. Holders with several questions under way hear such.
 func TestHoldingHearsInAnyOrder(t *testing.T) {
 	h := escrow.Holding{Window: escrow.Window{Start: 2000, End: 3000}, Allotment: escrow.Allotment{Granted: 5, Used: 1}}
-	for _, a := range []escrow.Answer{{Window: escrow.Window{Start: 1000, End: 2000}, Granted: 9}, {Window: h.Window, Granted: 4}} {
-		if after, _ := h.Hear(a); after != h {
+	for _, a := range []escrow.LeaseResponse{{Window: escrow.Window{Start: 1000, End: 2000}, Granted: 9}, {Window: h.Window, Granted: 4}} {
+		if after, _ := h.Apply(a); after != h {
 			t.Errorf("%+v after %+v, want %+v", after, a, h)
 		}
 	}

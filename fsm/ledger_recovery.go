@@ -30,13 +30,13 @@ func (e *ledgerEngine) learnUsage(x *exchangeView, a *askAt) {
 	c := &p.Counters
 	c.remove(&b.Ledger)
 	before := b.Used()
-	if have, known := b.Of(x.session); known || b.Holders() < e.m.settings.MaxHolders {
-		if all := b.Out() + a.used - have.Used; e.m.now < p.since && all > p.Limit {
+	if have, known := b.AllotmentOf(x.session); known || b.Holders() < e.m.settings.MaxHolders {
+		if all := b.Outstanding() + a.used - have.Used; e.m.now < p.since && all > p.Limit {
 			// The lost cluster granted all of it, so it had a higher limit than this state knows.
 			// That is no overshoot, and it must count in full if the limit is raised again.
 			b.SetCapacity(min(all, escrow.MaxCredits))
 		}
-		b.Learn(x.session, a.used)
+		b.RecordUsed(x.session, a.used)
 		b.SetCapacity(p.Limit)
 	} else if left := b.Left(); left > 0 {
 		b.Take(left) // nobody could tell how much of it this holder has used
@@ -77,7 +77,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 		if w, open := e.m.learning(p); open && p.ledger && b.Window().End > e.m.now { // meters have counted theirs
 			kept := e.budgets.Put([]byte(key), &budget{
-				Ledger: b.Spent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(e.m.settings)),
+				Ledger: b.CopySpent(w, p.Limit), policy: p.id, longest: uint32(p.longestLease(e.m.settings)),
 			})
 			kept.debt = b.debt
 			p.Counters.add(&kept.Ledger)

@@ -9,7 +9,7 @@ import (
 // longestLease returns the longest lease of the windows that the policy opens. It
 // fits in 32 bits.
 func (p *policyState) longestLease(s Settings) clock.Millis {
-	return p.Cadence.LongestLease(s.LongestLease)
+	return p.Cadence.MaxLeaseTTL(s.LongestLease)
 }
 
 // ttl returns for how long holders may spend what they have of the budget. It is 0
@@ -17,7 +17,7 @@ func (p *policyState) longestLease(s Settings) clock.Millis {
 // Then holders return what they did not spend, and those that cannot be reached stop
 // when their leases end.
 func (b *budget) ttl(now clock.Millis) clock.Millis {
-	if b.Out() > b.Capacity() {
+	if b.Outstanding() > b.Capacity() {
 		return 0
 	}
 	return b.Window().TTL(now, clock.Millis(b.longest))
@@ -33,7 +33,7 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	}
 	concerned := func(b *budget) bool { return ids[b.policy] && b.longest > 0 && e.m.now < b.Window().End }
 	e.budgets.EditIf(concerned, func(b *budget) {
-		if b.Given() == 0 {
+		if b.Untracked() == 0 {
 			b.Shorten(e.revokedWindowEnd(b))
 		} else if e.m.owner(b.policy).Kind != policy.Meter {
 			return // NB: those who reserved credits were told when the window ends
@@ -46,7 +46,7 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 // revokedWindowEnd returns when a window that is called in ends. That is now if nobody
 // holds credits of it.
 func (e *ledgerEngine) revokedWindowEnd(b *budget) clock.Millis {
-	if !b.Spendable() {
+	if !b.HasUnspent() {
 		return e.m.now
 	}
 	return e.m.now + clock.Millis(b.longest) + clock.Resolution

@@ -159,7 +159,7 @@ func (e *ledgerEngine) settleAsk(a *askAt, ans *Answer) {
 		a.need, a.want = 2*a.need, 2*a.want
 	}
 	if b != nil && a.from.live {
-		a.have, a.known = b.Of(a.holder)
+		a.have, a.known = b.AllotmentOf(a.holder)
 	}
 	if err := a.acceptable(a.have, w, a.newest && a.window == w.Start); err != nil {
 		if ans.Err = err; a.known {
@@ -204,7 +204,7 @@ func (e *ledgerEngine) countOverspent(a *askAt, b *budget) {
 	c := &a.under.Counters
 	c.remove(&b.Ledger)
 	before := b.Used()
-	b.Overspent(a.holder, a.used)
+	b.RecordOverspend(a.holder, a.used)
 	c.add(&b.Ledger)
 	c.usedTotal = saturated(c.usedTotal, b.Used()-before)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
@@ -222,7 +222,7 @@ func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *askAt) {
 	if b == nil || b.Window().Start != a.window || e.m.now >= b.Window().End {
 		return
 	}
-	if have, known := b.Of(h); known && a.used > have.Granted-have.Returned {
+	if have, known := b.AllotmentOf(h); known && a.used > have.Granted-have.Returned {
 		p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-have.Used+a.used-b.Peak())
 	}
 }
@@ -233,7 +233,7 @@ func (e *ledgerEngine) raiseGrant(a *askAt, b *budget) escrow.Credits {
 	c, h, have, capacity := &a.under.Counters, a.holder, a.have, a.from.capacity
 	c.capacity.move(capacity - b.Capacity())
 	b.SetCapacity(capacity)
-	out, used := b.Out(), b.Used()
+	out, used := b.Outstanding(), b.Used()
 	now := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
 	if now != have {
 		if err := b.Report(h, a.returned, a.used); err != nil {
@@ -241,12 +241,12 @@ func (e *ledgerEngine) raiseGrant(a *askAt, b *budget) escrow.Credits {
 		}
 	}
 	if a.newest && (a.want > 0 || a.known) {
-		b.Expect(h, a.expect)
+		b.SetExpected(h, a.expect)
 	}
 	if a.want > have.Granted {
 		now.Granted = b.Grant(h, b.Target(h, a.need, a.want))
 	}
-	c.out.move(b.Out() - out)
+	c.out.move(b.Outstanding() - out)
 	c.used.move(b.Used() - used)
 	c.moved(have, now)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())

@@ -61,7 +61,7 @@ func (e *ledgerEngine) settleRevoked(a *askAt, b *budget, ans *Answer) {
 	want := a.want
 	a.want = 0
 	granted := e.raiseGrant(a, b)
-	if b.Spendable() || a.from.Start >= e.m.now {
+	if b.HasUnspent() || a.from.Start >= e.m.now {
 		e.answerGrant(a, b, granted, a.from.End-e.m.now, ans)
 		return
 	}
@@ -86,7 +86,7 @@ func (e *ledgerEngine) answerGrant(a *askAt, b *budget, granted escrow.Credits, 
 	ans.Granted, ans.TTL = granted, b.ttl(e.m.now)
 	if granted < a.need {
 		a.under.Counters.refused++
-		b.Refuse()
+		b.RecordRefusal()
 		ans.Retry = max(1, retry)
 	}
 	ans.Outlook = b.Outlook()

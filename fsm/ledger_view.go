@@ -17,7 +17,7 @@ type BudgetState struct {
 	// given away for the rest of the window. Holders have the rest.
 	Taken, Given escrow.Credits
 	Debt         escrow.Credits // counted by Consume beyond the capacity; not part of Out
-	Past         escrow.Outlook // see escrow.Ledger.Past
+	Past         escrow.Outlook // see escrow.Ledger.History
 	Holders      []HolderState
 }
 
@@ -30,9 +30,9 @@ type HolderState struct {
 
 func (s *BudgetState) fill(policy string, b *budget) {
 	s.Policy, s.Window, s.Longest = policy, b.Window(), clock.Millis(b.longest)
-	s.Capacity, s.Peak, s.Out, s.Used = b.Capacity(), b.Peak(), b.Out(), b.Used()
-	s.Taken, s.Given = b.Unheld()
-	s.Past, s.Debt = b.Past(), b.debt
+	s.Capacity, s.Peak, s.Out, s.Used = b.Capacity(), b.Peak(), b.Outstanding(), b.Used()
+	s.Taken, s.Given = b.WithoutHolder()
+	s.Past, s.Debt = b.History(), b.debt
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h)})
 	})

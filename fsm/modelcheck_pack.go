@@ -78,7 +78,7 @@ func (e *sessionEngine) resetForPack() {
 
 func (e *ledgerEngine) resetForPack() {
 	for _, b := range e.budgets.Sorted() {
-		_ = b.LoadPast(escrow.Outlook{}) // which is in range
+		_ = b.LoadHistory(escrow.Outlook{}) // which is in range
 	}
 }
 
@@ -89,7 +89,7 @@ func (e *regionEngine) resetForPack() {
 		r.Seen, r.Exchanges, r.Refused = 0, 0, 0
 	}
 	for _, s := range e.escrows.Sorted() {
-		_, s.Others = s.LoadPast(escrow.Outlook{}), escrow.Outlook{}
+		_, s.Others = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
 	}
 }
 

@@ -122,13 +122,13 @@ func (img *BudgetImage) load(m *Machine, b *budget) error {
 		if err := b.Ledger.Load(h.Holder, h.Allotment); err != nil {
 			return err
 		}
-		b.Expect(h.Holder, h.Expect)
+		b.SetExpected(h.Holder, h.Expect)
 	}
 	b.SetCapacity(img.Capacity) // NB: what holders expect may be more than a lowered one
-	if err := b.LoadPast(img.Past); err != nil {
+	if err := b.LoadHistory(img.Past); err != nil {
 		return err
 	}
-	if err := b.LoadUnheld(img.Taken, img.Given); err != nil {
+	if err := b.LoadWithoutHolder(img.Taken, img.Given); err != nil {
 		return err
 	}
 	p := m.policies.Edit([]byte(m.names[img.PolicyID]))
@@ -257,7 +257,7 @@ func (img *AccountImage) load(_ *Machine, a *account) error {
 
 func (img *AccountImage) save(_ *Machine, a *account) error {
 	if img.Exists, img.Account = a != nil, (fair.Account{}); a != nil {
-		img.Account = a.Plain()
+		img.Account = a.Normalized()
 	}
 	return nil
 }

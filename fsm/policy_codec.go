@@ -33,7 +33,7 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	if p.Sharing.Reference {
 		flags |= hasReference
 	}
-	if p.Reserve != 0 {
+	if p.RegionMinimum != 0 {
 		flags |= hasReserve
 	}
 	if p.Rules != "" {
@@ -41,7 +41,7 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	}
 	b = appendString(append(b, flags), string(p.Sharing.Weights))
 	if flags&hasReserve != 0 {
-		b = appendNumbers(b, p.Reserve)
+		b = appendNumbers(b, p.RegionMinimum)
 	}
 	if flags&hasRules != 0 {
 		b = appendString(b, string(p.Rules))
@@ -89,7 +89,7 @@ func (r *reader) policy() policy.Policy {
 	flags := r.u8()
 	p.Sharing = policy.Sharing{Reference: flags&hasReference != 0, Weights: policy.Weights(r.string(policy.MaxWeightBytes))}
 	if flags&hasReserve != 0 {
-		p.Reserve = policy.Fraction(r.count(uint64(policy.Whole)))
+		p.RegionMinimum = policy.Fraction(r.count(uint64(policy.Whole)))
 	}
 	if flags&hasRules != 0 {
 		p.Rules = policy.Rules(r.string(policy.MaxRuleBytes))

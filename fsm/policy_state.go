@@ -29,12 +29,12 @@ type policyState struct {
 	policyFamily
 
 	// Made from the Policy.
-	ledger bool              // Policy.Ledger, and each key has one
-	leased bool              // Serves(policy.Lease)
-	sized  *policy.Tier      // see Answer.Tier; never changed, since answers share it
-	rate   strategy.Strategy // of cells, nil without
-	worn   strategy.State    // of a key without a cell, see wear
-	scale  *policy.Scale     // of the tenants of a Fair policy
+	ledger bool                // Policy.UsesLedger, and each key has one
+	leased bool                // Serves(policy.Lease)
+	sized  *policy.Tier        // see Answer.Tier; never changed, since answers share it
+	rate   strategy.Strategy   // of cells, nil without
+	worn   strategy.State      // of a key without a cell, see wear
+	scale  *policy.WeightTable // of the tenants of a Fair policy
 }
 
 // policyTable keeps the policies, by name.
@@ -51,7 +51,7 @@ var policyTable = tableSpec[policyState]{
 // prepare computes the fields that are made from the policy. It fails only for
 // a policy that is not valid.
 func (m *Machine) prepare(p *policyState) error {
-	p.ledger, p.leased, p.sized = p.Ledger() && p.Kind != policy.Fair, p.Serves(policy.Lease), nil
+	p.ledger, p.leased, p.sized = p.UsesLedger() && p.Kind != policy.Fair, p.Serves(policy.Lease), nil
 	if p.Tier.Sizing != policy.FixedSizes {
 		p.sized = new(p.Tier)
 	}

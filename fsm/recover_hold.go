@@ -86,7 +86,7 @@ func (m *Machine) unused(p *policyState, longest clock.Millis) clock.Millis {
 func (m *Machine) wear(p *policyState) {
 	p.worn = strategy.State{}
 	if p.rate != nil && m.recovery.At > 0 {
-		p.worn = strategy.UsedUp(p.rate, int64(m.recovery.At))
+		p.worn = strategy.ExhaustedState(p.rate, int64(m.recovery.At))
 	}
 }
 

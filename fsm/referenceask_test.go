@@ -64,7 +64,7 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 	if !live {
 		before := l
 		l = &refLedger{
-			window: w, longest: p.Cadence.LongestLease(r.settings.LongestLease),
+			window: w, longest: p.Cadence.MaxLeaseTTL(r.settings.LongestLease),
 			holders: map[escrow.HolderID]*escrow.Allotment{}, expect: map[escrow.HolderID]escrow.Credits{},
 		}
 		if before != nil && before.window.End == w.Start &&
@@ -163,7 +163,7 @@ func (l *refLedger) target(h escrow.HolderID, need, want escrow.Credits) escrow.
 
 func (r *reference) answer(p *refPolicy, w escrow.Window, granted, left, need escrow.Credits) Answer {
 	ans := Answer{Window: w, Granted: granted, Left: left, Limit: p.Limit}
-	ans.TTL = min(w.End-r.now-clock.Resolution, p.Cadence.LongestLease(r.settings.LongestLease))
+	ans.TTL = min(w.End-r.now-clock.Resolution, p.Cadence.MaxLeaseTTL(r.settings.LongestLease))
 	if p.Cadence.Kind == escrow.Fixed {
 		ans.Length = p.Cadence.Period
 	}

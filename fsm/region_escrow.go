@@ -76,7 +76,7 @@ func (e *regionEngine) newEscrow(p *policyState) *regionEscrow {
 // regionPolicy returns the part of a policy that package region depends on.
 func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 	return region.Policy{
-		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.Reserve.Of(p.Limit), LongestLease: p.longestLease(e.m.settings),
+		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.RegionMinimum.Of(p.Limit), LongestLease: p.longestLease(e.m.settings),
 	}
 }
 
@@ -141,14 +141,14 @@ func (e *regionEngine) returnCredits(c GiveBack) Result {
 func (s *regionEscrow) count() {
 	s.sums.keys++
 	s.sums.held.add(s.Held())
-	s.sums.out.add(s.Out())
+	s.sums.out.add(s.Outstanding())
 	s.sums.used.add(s.Used())
 }
 
 func (s *regionEscrow) uncount() {
 	s.sums.keys--
 	s.sums.held.sub(s.Held())
-	s.sums.out.sub(s.Out())
+	s.sums.out.sub(s.Outstanding())
 	s.sums.used.sub(s.Used())
 }
 

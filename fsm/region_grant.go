@@ -71,8 +71,8 @@ func (e *regionEngine) findSupply(a *askAt) (*budget, error) {
 		return nil, err
 	}
 	e.offer = o
-	a.from = supply{Window: o.Window(), capacity: o.Out() + o.Free(), live: true, calledIn: o.TTL == 0}
-	a.have, a.known = o.Of(a.holder)
+	a.from = supply{Window: o.Window(), capacity: o.Outstanding() + o.Free(), live: true, calledIn: o.TTL == 0}
+	a.have, a.known = o.AllotmentOf(a.holder)
 	return nil, nil
 }
 
@@ -98,7 +98,7 @@ func (e *regionEngine) lend(a *askAt, _ *budget, ans *Answer) {
 	if lack > 0 {
 		if ans.Rest = o.Undecided(1); ans.Rest == nil {
 			p.Counters.refused++
-			o.Refuse()
+			o.RecordRefusal()
 			ans.Retry = w.End - o.RootNow
 		}
 	}
@@ -123,10 +123,10 @@ func (e *regionEngine) raiseGrant(o *offer, a *askAt) (escrow.Credits, error) {
 		panic(fmt.Sprintf("fsm: acceptable totals of holder %d were refused: %v", h, err))
 	}
 	if a.newest {
-		o.Expect(h, min(a.expect, p.Limit))
+		o.SetExpected(h, min(a.expect, p.Limit))
 	}
 	o.Lease(h, a.need, a.want)
-	now, _ := o.Of(h)
+	now, _ := o.AllotmentOf(h)
 	p.Counters.moved(have, now)
 	return now.Granted, nil
 }
@@ -138,7 +138,7 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 	for range c.keys {
 		keys = append(keys, r.key())
 	}
-	if r.err != nil || !p.FromEscrow(policy.Check) {
+	if r.err != nil || !p.ServedFromEscrow(policy.Check) {
 		return Result{Err: p.forward()}, r.err
 	}
 	cost, costs := escrow.Credits(c.cost), make(map[string]escrow.Credits, 1)
@@ -258,7 +258,7 @@ func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) 
 		}
 	}
 	if s := e.editEscrow(p.Name, key); s != nil {
-		if s.Out() > s.Used() {
+		if s.Outstanding() > s.Used() {
 			e.m.out.Recalls = append(e.m.out.Recalls, Recall{p.Name, string(key)})
 		}
 		s.giveBack(0)

@@ -78,7 +78,7 @@ func (e *regionEngine) policiesWithMinimums() []string {
 	if e.withMinimumsAt != e.m.version {
 		e.withMinimums, e.withMinimumsAt = nil, e.m.version
 		for _, p := range e.m.policies.Sorted() {
-			if p.Reserve > 0 || len(p.minimums) > 0 {
+			if p.RegionMinimum > 0 || len(p.minimums) > 0 {
 				e.withMinimums = append(e.withMinimums, p.Name)
 			}
 		}

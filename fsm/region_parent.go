@@ -16,7 +16,7 @@ func (s *state) Parent() region.ParentState { return s.regions.parent }
 func (m *Machine) Rates() clock.Rates { return m.settings.Rates.Widest(m.regions.parent.Root.Rates) }
 
 // Link puts an answer of the parent into the log of a region. It is refused with
-// escrow.ErrNotAnswer if it is older than another one, or for another holder or leader.
+// escrow.ErrUnexpectedResponse if it is older than another one, or for another holder or leader.
 type Link struct {
 	// Term and Mine are the term and the cluster clock of the leader. NB: both are read before the
 	// question is sent.
@@ -63,14 +63,14 @@ func (r *reader) rootClock() region.RootClock {
 func (e *regionEngine) applyReply(c *Link) Result {
 	p := &e.parent
 	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
-		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrNotAnswer, c.To.Seq, c.Term)}
+		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrUnexpectedResponse, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && e.hasDependents() {
 		return Result{Err: fmt.Errorf("%w: this cluster is the root of other regions: take --parent away from it, or remove them first", ErrRegion)}
 	}
 	h := p.Holder
 	h.Seq = c.To.Seq
-	if err := h.Hear(c.To); err != nil {
+	if err := h.Apply(c.To); err != nil {
 		return Result{Err: err}
 	}
 	if p.Owner == "" {

@@ -35,23 +35,23 @@ func (e *regionEngine) applyShare(x *Portion) {
 	if c == nil || x.Generation < c.portion.applied {
 		return
 	}
-	c.portion = portion{x.Generation, x.Share.Share, x.Ceiling, x.Holders, x.Others, e.m.term, e.parent.SentAt, x.TTL}
+	c.portion = portion{x.Generation, x.Share.Share, x.Limit, x.Holders, x.Others, e.m.term, e.parent.SentAt, x.TTL}
 	// NB: shares are lowered in this entry. The parent may have taken the region's share back after
 	// a silence. Then no edge may be told its old share with a new ttl.
-	e.m.concurrency.changeCeiling(c, func(t *share.Turn) { c.Resize(t, p.concurrencyLimit(c, e.m.now)) })
+	e.m.concurrency.changeCeiling(c, func(t *share.Env) { c.Resize(t, p.concurrencyLimit(c, e.m.now)) })
 }
 
 // widen makes a share tell of the whole tree.
 func (x *portion) widen(s *share.Share) {
 	if x.applied != 0 {
-		s.Ceiling, s.Holders, s.Others = x.ceiling, s.Holders*max(1, x.holders), s.Others+x.others
+		s.Limit, s.Holders, s.Others = x.ceiling, s.Holders*max(1, x.holders), s.Others+x.others
 	}
 }
 
 // limitShare makes the answer to a use end before the region's own share.
 func (e *regionEngine) limitShare(c *ceiling, a UseAnswer) UseAnswer {
 	x := &c.portion
-	if a.TTL = min(a.TTL, x.ttl-e.m.Rates().Most(e.m.now-x.mine)); a.TTL <= 0 || x.term != e.m.term {
+	if a.TTL = min(a.TTL, x.ttl-e.m.Rates().MaxElapsed(e.m.now-x.mine)); a.TTL <= 0 || x.term != e.m.term {
 		return UseAnswer{Err: e.parent.Undecided()}
 	}
 	x.widen(&a.Share)
@@ -60,7 +60,7 @@ func (e *regionEngine) limitShare(c *ceiling, a UseAnswer) UseAnswer {
 
 // A PortionState is what a region has of one concurrency limit of the root.
 type PortionState struct {
-	Use       share.Use // to report to the parent
+	Use       share.Report // to report to the parent
 	Share     int64
 	Heartbeat clock.Millis
 }
@@ -75,10 +75,10 @@ func (m *Machine) Portion(name, key string) (x PortionState, ok bool) {
 	if c == nil {
 		return x, false
 	}
-	u := share.Use{Applied: c.portion.applied, InUse: min(c.Out(), share.MaxShare), Estimate: c.estimate, Queues: true, Lends: true}
+	u := share.Report{Applied: c.portion.applied, InUse: min(c.Outstanding(), share.MaxShare), Estimate: c.estimate, UsesSlots: true, IsRegion: true}
 	for _, e := range c.Members() {
-		u.Queues, u.Waiting = u.Queues && e.Queues, min(u.Waiting+e.Waiting, share.MaxShare)
-		if !e.Queues {
+		u.UsesSlots, u.Waiting = u.UsesSlots && e.UsesSlots, min(u.Waiting+e.Waiting, share.MaxShare)
+		if !e.UsesSlots {
 			u.Want = min(u.Want+e.Want, share.MaxShare)
 		}
 	}
@@ -87,12 +87,12 @@ func (m *Machine) Portion(name, key string) (x PortionState, ok bool) {
 
 func appendPortion(b []byte, x *Portion) []byte {
 	b = appendNumbers(appendString(appendString(b, x.Policy), x.Key), x.Generation)
-	return appendNumbers(b, x.Share.Share, x.Ceiling, x.Holders, x.Others, int64(x.TTL))
+	return appendNumbers(b, x.Share.Share, x.Limit, x.Holders, x.Others, int64(x.TTL))
 }
 
 func (r *reader) portion() Portion {
 	return Portion{r.policyName(), r.string(MaxKeyLen), share.Share{
-		Generation: share.Generation(r.uvarint()), Share: r.requests(), Ceiling: r.requests(), Holders: r.requests(), Others: r.requests(),
+		Generation: share.Generation(r.uvarint()), Share: r.requests(), Limit: r.requests(), Holders: r.requests(), Others: r.requests(),
 		TTL: clock.Millis(r.count(uint64(concurrency.MaxShareTTL))),
 	}}
 }

@@ -66,8 +66,8 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 		return e
 	}
 	e.Holding = s.Holding()
-	e.Upstream, e.Own, e.Out, e.Unspent = s.Upstream, s.Minimum, s.Out(), s.Out()-s.Used()
-	e.Expect, e.Expected = s.Expecting(), s.Past().Demand
+	e.Upstream, e.Own, e.Out, e.Unspent = s.Upstream, s.Minimum, s.Outstanding(), s.Outstanding()-s.Used()
+	e.Expect, e.Expected = s.TotalExpected(), s.History().Demand
 	e.HeardAt = s.LastReplyAt
 	e.Current = s.PolicyVersion == st.regions.parent.Root.PolicyVersion
 	e.Recalled = e.Current && s.LeaseLength == 0

@@ -318,7 +318,7 @@ func TestSlots(outer *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"admit": func(t *rapid.T) {
 				a := apply(&Admit{Policy: "p", Key: "ignored", Nonce: [16]byte{rapid.Byte().Draw(t, "nonce")}}).Admission
-				ceiling, held := g.limiter.Ceiling(), int64(len(g.slots))
+				ceiling, held := g.limiter.Limit(), int64(len(g.slots))
 				if held >= ceiling {
 					want := strategy.Decision{Limit: ceiling, ResetAt: int64(now), RetryAfter: max(1, int64(g.limiter.LastRTT()))}
 					if *a != (Admission{Decision: want, Axis: AxisConcurrency}) {
@@ -391,8 +391,8 @@ func TestSlots(outer *testing.T) {
 				}
 				_, all := m.Policies()
 				s := all[0].Guard
-				if m.now == now && (s.Limit != g.limiter.Ceiling() || s.InFlight != int64(len(g.slots)) || s.LastRTT != g.limiter.LastRTT()) {
-					t.Fatalf("at %d: %+v, want %d of %d slots held", now, s, len(g.slots), g.limiter.Ceiling())
+				if m.now == now && (s.Limit != g.limiter.Limit() || s.InFlight != int64(len(g.slots)) || s.LastRTT != g.limiter.LastRTT()) {
+					t.Fatalf("at %d: %+v, want %d of %d slots held", now, s, len(g.slots), g.limiter.Limit())
 				}
 			},
 		})

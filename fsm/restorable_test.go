@@ -144,7 +144,7 @@ func (s *extremeStory) changePolicies(n int) Command {
 			p = policy.Policy{Name: p.Name, Kind: policy.Guarded, MaxKeys: 9, Guard: concurrency.DefaultConfig()}
 		case 4:
 			p = fixed(p.Name, 1000, 100)
-			p.Kind, p.Batch, p.Reserve = policy.Federated, 16, pick(s.story, "reserve", policy.Whole/4, 0)
+			p.Kind, p.Batch, p.RegionMinimum = policy.Federated, 16, pick(s.story, "reserve", policy.Whole/4, 0)
 		}
 		if q := s.stretch(p); q.Validate() == nil {
 			p = q
@@ -187,8 +187,8 @@ func (s *extremeStory) credits(label string) escrow.Credits {
 
 func (s *extremeStory) use(name string) Use {
 	requests := func(label string) int64 { return pick[int64](s.story, label, 1, 0, share.MaxShare) }
-	return Use{Policy: name, RTT: clock.Millis(requests("rtt")), Dropped: s.one("dropped", 2) == 1, Use: share.Use{
-		Applied: pick[share.Generation](s.story, "applied", 0, math.MaxUint64), Queues: s.one("queues", 2) == 1,
+	return Use{Policy: name, RTT: clock.Millis(requests("rtt")), Dropped: s.one("dropped", 2) == 1, Report: share.Report{
+		Applied: pick[share.Generation](s.story, "applied", 0, math.MaxUint64), UsesSlots: s.one("queues", 2) == 1,
 		InUse: requests("inUse"), Want: requests("want"), Waiting: requests("waiting"), Estimate: requests("estimate"),
 	}}
 }

@@ -12,7 +12,7 @@ import (
 type Settings struct {
 	Rates clock.Rates
 	// LongestLease is an upper bound for the ttl of every lease, which otherwise
-	// depends on the length of the window, see escrow.Cadence.LongestLease. With a
+	// depends on the length of the window, see escrow.Cadence.MaxLeaseTTL. With a
 	// short one edges renew more often (every ttl/2) and can serve for less time
 	// without a coordinator, but those that cannot be reached follow a correction
 	// sooner.

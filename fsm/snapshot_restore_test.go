@@ -119,7 +119,7 @@ func TestRestoreChecksContent(t *testing.T) {
 			m.fair.accounts.Put(m.budgetKey(p.states, []byte("x")), &account{Account: fair.Account{Window: 1, Weight: 1}, policy: p.states})
 		}, "account \"x\" of policy \"tokens\""},
 		{"a meter that lent more than it served", func(m *Machine) {
-			m.tokens.meters.Edit(m.budgetKey(policyOf(m, "tokens").states, []byte("k"))).Lent = 100
+			m.tokens.meters.Edit(m.budgetKey(policyOf(m, "tokens").states, []byte("k"))).Leased = 100
 		}, "of which 100 are lent"},
 		{"a slot that has ended", func(m *Machine) { slotOf(m).end = m.now }, "is over"},
 		{"a slot that lasts too long", func(m *Machine) { slotOf(m).end = m.now + SlotTTL + 1 }, "lasts too long"},

@@ -112,7 +112,7 @@ func (s *story) ask(h escrow.HolderID) Ask {
 	if p := s.m.policies.Get([]byte(a.Policy)); p != nil {
 		if b := s.m.ledgers.budgets.Get(s.m.budgetKey(p.id, []byte(a.Key))); b != nil {
 			a.Window = b.Window().Start
-			have, _ = b.Of(h)
+			have, _ = b.AllotmentOf(h)
 		}
 	}
 	near := func(label string, n escrow.Credits) escrow.Credits {

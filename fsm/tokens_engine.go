@@ -45,8 +45,8 @@ var meterTable = statesOf(tableSpec[meter]{
 		return key, &meter{r.meter(), id}
 	},
 	valid: func(_ *Machine, key string, x *meter) error {
-		if x.Lent < 0 || x.Lent > x.Served {
-			return fmt.Errorf("meter %q has served %d, of which %d are lent", key[4:], x.Served, x.Lent)
+		if x.Leased < 0 || x.Leased > x.Served {
+			return fmt.Errorf("meter %q has served %d, of which %d are lent", key[4:], x.Served, x.Leased)
 		}
 		return nil
 	},
@@ -73,12 +73,12 @@ func (*tokenEngine) preparePolicy(p *policyState) error {
 func appendMeter(b []byte, x *escrow.Meter) []byte {
 	b = binary.AppendVarint(b, int64(x.End))
 	b = binary.AppendUvarint(b, uint64(x.Served))
-	return binary.AppendUvarint(b, uint64(x.Lent))
+	return binary.AppendUvarint(b, uint64(x.Leased))
 }
 
 func (r *reader) meter() escrow.Meter {
 	most := 2 * uint64(escrow.MaxCredits)
-	return escrow.Meter{End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(most)), Lent: escrow.Credits(r.count(most))}
+	return escrow.Meter{End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(most)), Leased: escrow.Credits(r.count(most))}
 }
 
 // editMeter returns the meter of a key in a pool, or in none if that is "", for writing, in the
@@ -111,7 +111,7 @@ func (e *tokenEngine) recoverFrom(old *tokenEngine) {
 		p := e.m.owner(x.policy)
 		if w, open := e.m.learning(p); open && x.End > e.m.now {
 			x := *x
-			x.End, x.Lent = w.End, 0 // it stays served: nobody can return it any more
+			x.End, x.Leased = w.End, 0 // it stays served: nobody can return it any more
 			e.meters.Put([]byte(key), &x)
 			e.m.policies.Edit([]byte(p.Name)).Counters.states++
 		}
@@ -136,4 +136,4 @@ func (v *View) Meters(f func(MeterState) bool) {
 }
 
 // forgetDebits plants bug.DebitForgotten in a machine that was just restored.
-func (e *tokenEngine) forgetDebits() { e.meters.EditAll(func(x *meter) { x.Served = x.Lent }) }
+func (e *tokenEngine) forgetDebits() { e.meters.EditAll(func(x *meter) { x.Served = x.Leased }) }

@@ -38,9 +38,9 @@ func (e *tokenEngine) lend(a *askAt, b *budget, ans *Answer) {
 		return
 	}
 	b = e.m.ledgers.currentBudget(a, b)
-	before := b.Out()
+	before := b.Outstanding()
 	granted := e.m.ledgers.raiseGrant(a, b)
-	e.countLent(a.under, a.key, b.Out()-before)
+	e.countLent(a.under, a.key, b.Outstanding()-before)
 	e.m.ledgers.answerGrant(a, b, granted, a.from.End-e.m.now, ans)
 }
 
@@ -95,7 +95,7 @@ func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 	case s.sealed, s.calledIn: // nothing is lent
 		return
 	case s.live:
-		others -= b.Out()
+		others -= b.Outstanding()
 	default:
 		s.End = x.End
 	}
@@ -119,16 +119,16 @@ func (e *tokenEngine) countLentIn(p *policyState, pool string, key []byte, n esc
 	if err != nil {
 		panic(fmt.Sprintf("fsm: a ledger of policy %q lends without a meter: %v", p.Name, err))
 	}
-	x.Lend(n)
+	x.AddLeased(n)
 }
 
 // longestLease is that of any window.
-var longestLease = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.MaxPeriod}.LongestLease(escrow.MaxPeriod)
+var longestLease = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.MaxPeriod}.MaxLeaseTTL(escrow.MaxPeriod)
 
 // stretchLent keeps the window of a meter for as long as those of the ledgers that draw on it, when
 // the clock steps. Without tokens lent a step is time that has passed.
 func stretchLent(x *escrow.Meter, before, now clock.Millis) {
-	if x.Lent > 0 {
+	if x.Leased > 0 {
 		x.End = clock.Stretch(x.End, before, now, longestLease+clock.Resolution)
 	}
 }
@@ -140,7 +140,7 @@ func (e *tokenEngine) checkLent() error {
 	var errs []error
 	for id, b := range e.m.ledgers.all() {
 		p := e.m.owner(b.policy)
-		if p == nil || p.Kind != policy.Meter || b.longest == 0 || e.m.now >= b.Window().End || b.Out() == 0 {
+		if p == nil || p.Kind != policy.Meter || b.longest == 0 || e.m.now >= b.Window().End || b.Outstanding() == 0 {
 			continue
 		}
 		key := []byte(id[4:])
@@ -153,8 +153,8 @@ func (e *tokenEngine) checkLent() error {
 			if pool == "" {
 				at.key = string(e.m.budgetKey(p.states, key))
 			}
-			if lent[at] += b.Out(); lent[at] > x.Lent || b.Window().End > x.End {
-				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are lent until %d, and its meter has %d until %d", key, p.Name, lent[at], b.Window().End, x.Lent, x.End))
+			if lent[at] += b.Outstanding(); lent[at] > x.Leased || b.Window().End > x.End {
+				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are lent until %d, and its meter has %d until %d", key, p.Name, lent[at], b.Window().End, x.Leased, x.End))
 			}
 		}
 	}

@@ -74,7 +74,7 @@ func TestLentTokensAreCounted(t *testing.T) {
 				}
 				h.Used += escrow.Credits(rapid.Int64Range(0, int64(h.Unspent())).Draw(t, "used"))
 				h.Returned += escrow.Credits(rapid.Int64Range(0, int64(h.Unspent())).Draw(t, "returned"))
-				q := h.Ask(0, escrow.Credits(rapid.Int64Range(0, 30).Draw(t, "want")))
+				q := h.Request(0, escrow.Credits(rapid.Int64Range(0, 30).Draw(t, "want")))
 				seq++
 				res := one(t, m, now, &Exchange{EdgeID: at.edge, Incarnation: 1, Seq: seq, Asks: []Ask{{
 					Policy: at.policy, Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Want, Want: q.Want,
@@ -209,7 +209,7 @@ func TestLentTokensOutliveChanges(t *testing.T) {
 				}
 				h.Used += escrow.Credits(rapid.Int64Range(0, int64(h.Unspent())).Draw(t, "used"))
 				h.Returned += escrow.Credits(rapid.Int64Range(0, int64(h.Unspent())).Draw(t, "returned"))
-				q := h.Ask(0, escrow.Credits(rapid.Int64Range(0, 12).Draw(t, "want")))
+				q := h.Request(0, escrow.Credits(rapid.Int64Range(0, 12).Draw(t, "want")))
 				seq++
 				a := one(t, m, now, &Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Asks: []Ask{{
 					Policy: p, Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Want, Want: q.Want,

@@ -46,8 +46,8 @@ var poolTable = tableSpec[poolMeter]{
 		return key, x
 	},
 	valid: func(_ *Machine, key string, x *poolMeter) error {
-		if id, ok := poolIn([]byte(key)); !ok || string(id) != x.pool.id || x.Lent < 0 || x.Lent > x.Served {
-			return fmt.Errorf("shared meter %q of pool %q has served %d, of which %d are lent", key, x.pool.id, x.Served, x.Lent)
+		if id, ok := poolIn([]byte(key)); !ok || string(id) != x.pool.id || x.Leased < 0 || x.Leased > x.Served {
+			return fmt.Errorf("shared meter %q of pool %q has served %d, of which %d are lent", key, x.pool.id, x.Served, x.Leased)
 		}
 		return nil
 	},
@@ -158,7 +158,7 @@ func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
 	if p.deleted && bug.Planted(bug.PoolDropped) {
 		e.poolMeters.EditAll(func(x *poolMeter) {
 			if x.pool.id == string(poolID(nil, p.Pool, p.Cadence.Period)) {
-				x.Served = x.Lent
+				x.Served = x.Leased
 			}
 		})
 	}

@@ -75,7 +75,7 @@ func describeShareAnswer(a UseAnswer) string {
 }
 
 func describeShare(x share.Share) string {
-	s := fmt.Sprintf("share %d of %d, generation %d, holders %d, others %d", x.Share, x.Ceiling, x.Generation, x.Holders, x.Others)
+	s := fmt.Sprintf("share %d of %d, generation %d, holders %d, others %d", x.Share, x.Limit, x.Generation, x.Holders, x.Others)
 	if x.TTL != 0 {
 		s += fmt.Sprintf(", ttl %d", x.TTL)
 	}
@@ -95,7 +95,7 @@ func describeOccupancy(m *Machine, target string) []string {
 	lines := []string{fmt.Sprintf("limit %d, slots %d, expired shares %d", o.Limit, o.Slots, o.Reclaimed)}
 	for _, x := range o.Shares {
 		lines = append(lines, fmt.Sprintf("%s: share %d, counted as %d, in flight %d, wants %d, expires at %d",
-			holderName(x.Name), x.Share, x.Hold(), x.InUse, x.Want, x.End))
+			holderName(x.Name), x.Share, x.Hold(), x.InUse, x.Want, x.ExpiresAt))
 	}
 	for _, x := range o.Tickets {
 		if x.Token == 0 {

@@ -112,7 +112,7 @@ func (p *words) minimumUpdate() region.MinimumUpdate {
 func (p *words) regionShare() Portion {
 	name, key, _ := strings.Cut(p.next(), "/")
 	return Portion{Policy: name, Key: key, Share: share.Share{
-		Share: p.number(), Ceiling: p.labeled("of"), Generation: share.Generation(p.labeled("generation")),
+		Share: p.number(), Limit: p.labeled("of"), Generation: share.Generation(p.labeled("generation")),
 		Holders: p.labeled("holders"), Others: p.labeled("others"), TTL: p.millis("ttl"),
 	}}
 }

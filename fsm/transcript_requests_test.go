@@ -31,7 +31,7 @@ func (p *words) policy() policy.Policy {
 		case "federated":
 			q.Kind, q.Batch = policy.Federated, 16
 		case "minimum":
-			q.Reserve = policy.Whole / 100 * policy.Fraction(p.number())
+			q.RegionMinimum = policy.Whole / 100 * policy.Fraction(p.number())
 		case "per-key":
 			q.Guard.PerKey = true
 		case "fair", "reference":
@@ -263,18 +263,18 @@ func describeStates(m *Machine) (lines []string) {
 	}
 	for x := range v.Meters {
 		lent := ""
-		if x.Lent > 0 {
-			lent = fmt.Sprintf(", %d lent,", x.Lent)
+		if x.Leased > 0 {
+			lent = fmt.Sprintf(", %d lent,", x.Leased)
 		}
 		add("%s/%s served %d%s until %d", x.Policy, x.Key, x.Served, lent, x.End)
 	}
 	for x := range v.Tenants {
-		s := fmt.Sprintf("%s/%s has %d in window %d, its part is %d by weight %d", x.Policy, x.Tenant, x.Out, x.Window, x.Share, x.Weight)
-		if x.Debt > 0 || x.Owed > 0 {
-			s += fmt.Sprintf(", debt %d, then %d", x.Debt, x.Owed)
+		s := fmt.Sprintf("%s/%s has %d in window %d, its part is %d by weight %d", x.Policy, x.Tenant, x.Credits, x.Window, x.Share, x.Weight)
+		if x.Debt > 0 || x.NextDebt > 0 {
+			s += fmt.Sprintf(", debt %d, then %d", x.Debt, x.NextDebt)
 		}
 		if x.Refused > 0 {
-			s += fmt.Sprintf(", refused %d, %d at the end of the budget", x.Refused, x.Spent)
+			s += fmt.Sprintf(", refused %d, %d at the end of the budget", x.Refused, x.Exhausted)
 		}
 		lines = append(lines, s)
 	}

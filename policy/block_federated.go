@@ -19,8 +19,8 @@ var federatedBlock = block{
 	write: func(w *writer, p *Policy) {
 		w.block = "federated"
 		w.intOr("batch", int64(p.Batch), defaultFederatedBatch)
-		if p.Reserve > 0 {
-			w.number("reserve", float64(p.Reserve)/float64(Whole))
+		if p.RegionMinimum > 0 {
+			w.number("reserve", float64(p.RegionMinimum)/float64(Whole))
 		}
 	},
 	checkStrategy: func(p *Policy) error {
@@ -33,7 +33,7 @@ var federatedBlock = block{
 		if p.Batch != 0 {
 			return fmt.Errorf("a %v policy has no batch outside of its tier (%d)", p.Kind, p.Batch)
 		}
-		if p.Reserve != 0 {
+		if p.RegionMinimum != 0 {
 			return fmt.Errorf("a %v policy has no guaranteed minimum for regions", p.Kind)
 		}
 		return nil
@@ -42,8 +42,8 @@ var federatedBlock = block{
 		if p.Batch < 1 || p.Batch > int(escrow.MaxCredits) {
 			return fmt.Errorf("batch %d is outside [1, %d]", p.Batch, escrow.MaxCredits)
 		}
-		if p.Reserve > Whole {
-			return fmt.Errorf("a guaranteed minimum of %d millionths exceeds the limit", p.Reserve)
+		if p.RegionMinimum > Whole {
+			return fmt.Errorf("a guaranteed minimum of %d millionths exceeds the limit", p.RegionMinimum)
 		}
 		return nil
 	},
@@ -64,7 +64,7 @@ func (b section) readFederated(p *Policy) {
 		if x, ok := b.numberOf(e); !ok || !(x >= 0 && x <= 1) {
 			b.reject(e.node.line, b.at.to("reserve"), "got %v: must be a fraction of the limit, from 0 to 1", &e.node)
 		} else {
-			p.Reserve = Fraction(math.Round(x * float64(Whole)))
+			p.RegionMinimum = Fraction(math.Round(x * float64(Whole)))
 		}
 	}
 	b.reportUnread("federated", []string{"region", "batch", "prefix", "reserve"})

@@ -40,7 +40,7 @@ var tierBlock = block{
 	},
 	checkFields: func(p *Policy) error {
 		err := p.Tier.validate()
-		if p.Tier.Sizing != FixedSizes && !p.Ledger() {
+		if p.Tier.Sizing != FixedSizes && !p.UsesLedger() {
 			err = errors.Join(err, fmt.Errorf("sizing %.40q: %s", string(p.Tier.Sizing), needsWindows))
 		}
 		return err
@@ -96,7 +96,7 @@ func (b section) readSizing(p *Policy) (fixed bool) {
 	if !ok || word == fixedSizes {
 		return ok
 	}
-	if e := b.find("sizing"); p.Strategy != "" && !p.Ledger() {
+	if e := b.find("sizing"); p.Strategy != "" && !p.UsesLedger() {
 		b.reject(e.node.line, b.at.to("sizing"), "got %v: %s", &e.node, needsWindows)
 	}
 	p.Tier.Sizing = Sizing(word)

@@ -66,8 +66,8 @@ func TestLedger(t *testing.T) {
 			continue
 		}
 		p := &f.Policies[0]
-		if p.Ledger() != tc.ledger || p.Params() != tc.want {
-			t.Errorf("%s: ledger %v, params %+v, want %v, %+v", tc.name, p.Ledger(), p.Params(), tc.ledger, tc.want)
+		if p.UsesLedger() != tc.ledger || p.Params() != tc.want {
+			t.Errorf("%s: ledger %v, params %+v, want %v, %+v", tc.name, p.UsesLedger(), p.Params(), tc.ledger, tc.want)
 		}
 		if tc.want != (strategy.Params{}) && tc.want.Validate() != nil {
 			t.Errorf("%s: %v", tc.name, tc.want.Validate())

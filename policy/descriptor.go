@@ -23,7 +23,9 @@ func (e Entry) Joined() string {
 }
 
 // IsPattern reports whether the entry's key or value contains a *.
-func (e Entry) Pattern() bool { return strings.Contains(e.Key, "*") || strings.Contains(e.Value, "*") }
+func (e Entry) IsPattern() bool {
+	return strings.Contains(e.Key, "*") || strings.Contains(e.Value, "*")
+}
 
 // A Descriptor is a list of entries.
 type Descriptor []Entry
@@ -103,7 +105,7 @@ func OverrideName(domain string, period escrow.Millis) string {
 }
 
 // IsOverride reports whether p is a policy for limit overrides; see OverrideName.
-func (p *Policy) Overrides() bool {
+func (p *Policy) IsOverride() bool {
 	_, rest, _ := strings.Cut(p.Name, "/")
 	return p.Kind == Plain && p.Cadence.Period > 0 && rest == "~"+formatDuration(p.Cadence.Period)
 }

@@ -50,7 +50,7 @@ func countingMethod(p *Policy) string {
 		return asTokens
 	case p.Kind == Fair:
 		return inShares
-	case p.Ledger():
+	case p.UsesLedger():
 		return inWindows
 	}
 	return string(p.Rate.Name)
@@ -64,7 +64,7 @@ func isLeasable(p *Policy) bool {
 // maxLeaseTTLText formats the maximum lease TTL of a policy that counts in windows, for example
 // "30s". The cluster's --max-lease-ttl may be lower.
 func maxLeaseTTLText(p *Policy) string {
-	return formatDuration(p.Cadence.LongestLease(escrow.MaxPeriod))
+	return formatDuration(p.Cadence.MaxLeaseTTL(escrow.MaxPeriod))
 }
 
 // effectsOfAdding returns the notes for adding p.
@@ -114,7 +114,7 @@ func effects(o, n Policy) []string {
 	}
 	note(sameKind && n.Tier != o.Tier, noteTier)
 	note(sameKind && n.Batch != o.Batch, noteBatch)
-	note(n.Reserve != o.Reserve, noteRegionMinimum)
+	note(n.RegionMinimum != o.RegionMinimum, noteRegionMinimum)
 	note(sameKind && n.Meter != o.Meter, noteMeter)
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)

@@ -48,7 +48,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 				drawStrategy(t, &p)
 			}
 		case TwoTier:
-			p.Tier = drawTier(t, p.Ledger())
+			p.Tier = drawTier(t, p.UsesLedger())
 			drawStrategy(t, &p)
 		default:
 			drawStrategy(t, &p)

@@ -47,7 +47,7 @@ func (p *Policy) Serves(op Operation) bool {
 	case Peek, Forecast:
 		return p.Serves(Check) && !p.DecidedByNodes() && p.Kind != Fair
 	case Lease:
-		return p.Ledger() && p.Kind != Guarded && !p.Sharing.Reference || p.Kind == Meter
+		return p.UsesLedger() && p.Kind != Guarded && !p.Sharing.Reference || p.Kind == Meter
 	case Reserve:
 		return p.Kind == Federated
 	case Debit:
@@ -70,12 +70,12 @@ func (p *Policy) DecidedByNodes() bool {
 
 // LeasedByNodes reports whether nodes decide checks from credits that they have leased. It implies
 // DecidedByNodes.
-func (p *Policy) HeldByNodes() bool {
+func (p *Policy) LeasedByNodes() bool {
 	return p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode == Leased
 }
 
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has
 // granted to the region. A region forwards all other operations on the root's policies.
-func (p *Policy) FromEscrow(op Operation) bool {
+func (p *Policy) ServedFromEscrow(op Operation) bool {
 	return p.Serves(Lease) && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
 }

@@ -15,6 +15,6 @@ type Part struct {
 }
 
 // UsesLeasedCredits reports whether a node decides the part from credits that it has leased.
-func (p *Part) FromCredits() bool {
-	return p.Limit == 0 && p.Policy.Ledger() && (p.Policy.HeldByNodes() || p.Local && p.Policy.Kind == Plain)
+func (p *Part) UsesLeasedCredits() bool {
+	return p.Limit == 0 && p.Policy.UsesLedger() && (p.Policy.LeasedByNodes() || p.Local && p.Policy.Kind == Plain)
 }

@@ -176,8 +176,8 @@ type Policy struct {
 	// RegionMinimum is the fraction of a Federated policy's limit that is guaranteed to each
 	// region, and that the region may use while its parent is unreachable. With 0, a region that is
 	// cut off denies requests.
-	Reserve Fraction
-	Meter   MeterName // set for a Meter policy
+	RegionMinimum Fraction
+	Meter         MeterName // set for a Meter policy
 	// Pool is the prefix of a fleetBudget policy, 1 to MaxNameLen bytes, and is empty for other
 	// policies. Policies with the same Pool and window length share one counter per key, and each
 	// compares that counter with its own Limit.
@@ -190,7 +190,7 @@ type Policy struct {
 // UsesLedger reports whether the policy counts in windows on an escrow.Ledger, with Limit credits
 // in each window of Cadence. That is true for fixedWindow, for a quota that is not rolling, and for
 // all federated policies.
-func (p *Policy) Ledger() bool {
+func (p *Policy) UsesLedger() bool {
 	return p.Strategy != "" && p.Rate == strategy.Params{}
 }
 
@@ -198,7 +198,7 @@ func (p *Policy) Ledger() bool {
 // are zero if the policy has no strategy. A federated policy is described as fixedWindow.
 func (p *Policy) Params() strategy.Params {
 	switch {
-	case !p.Ledger():
+	case !p.UsesLedger():
 		return p.Rate
 	case p.Strategy == Quota && p.Kind != Federated:
 		return strategy.Params{Name: Quota, Limit: float64(p.Limit), Cadence: p.Cadence}

@@ -52,7 +52,7 @@ limiters:
     limit: 60
     period: 1m
 `
-	own := slices.DeleteFunc(slices.Clone(f.Policies), func(p Policy) bool { return p.Overrides() })
+	own := slices.DeleteFunc(slices.Clone(f.Policies), func(p Policy) bool { return p.IsOverride() })
 	if got := string(Format(own)); got != want || len(f.Policies) != 3+6 {
 		t.Errorf("%d policies:\n%s", len(f.Policies), got)
 	}

@@ -121,7 +121,7 @@ func (r *Rule) check(seen map[string]bool) error {
 		return errors.New("a rule has at most one of policy, deny and unlimited")
 	case r.Deny < 0 || r.Deny > escrow.MaxPeriod:
 		return fmt.Errorf("the period of %d ms is outside [1, %d]", r.Deny, escrow.MaxPeriod)
-	case r.Shared && !r.Descriptor[len(r.Descriptor)-1].Pattern():
+	case r.Shared && !r.Descriptor[len(r.Descriptor)-1].IsPattern():
 		return errors.New("only values with a * can share a limit")
 	case !utf8.ValidString(r.Name + " " + strings.Join(r.Replaces, " ")):
 		return errors.New("a name is not valid UTF-8")

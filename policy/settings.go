@@ -66,7 +66,7 @@ func settings(p Policy) []setting {
 func (w *writer) strategy(p *Policy) {
 	r := p.Rate
 	switch {
-	case p.Ledger():
+	case p.UsesLedger():
 		w.ledger(p)
 	case r.Name == LeakyBucket:
 		w.number("ratePerSec", r.RefillPerSec)

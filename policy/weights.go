@@ -106,18 +106,18 @@ func IsPattern(name string) bool { return strings.HasSuffix(name, "*") }
 
 // A WeightTable looks up the weights of tenants. In a nil WeightTable every tenant has the weight
 // fair.One.
-type Scale struct {
+type WeightTable struct {
 	names    map[string]fair.Weight
 	patterns map[string]fair.Weight // keyed by the prefix, without the *
 	lengths  []int                  // the distinct lengths of the prefixes, longest first
 }
 
 // Table builds the WeightTable for w, which must be valid.
-func (w Weights) Scale() *Scale {
+func (w Weights) Table() *WeightTable {
 	if w == "" {
 		return nil
 	}
-	s := &Scale{names: map[string]fair.Weight{}, patterns: map[string]fair.Weight{}}
+	s := &WeightTable{names: map[string]fair.Weight{}, patterns: map[string]fair.Weight{}}
 	for name, x := range w.All() {
 		before, pattern := strings.CutSuffix(name, "*")
 		if !pattern {
@@ -137,7 +137,7 @@ func (w Weights) Scale() *Scale {
 
 // Lookup returns a tenant's weight: the one for its exact name, or else for the longest matching
 // pattern, or else fair.One.
-func (s *Scale) Of(tenant []byte) fair.Weight {
+func (s *WeightTable) Lookup(tenant []byte) fair.Weight {
 	if s == nil {
 		return fair.One
 	}

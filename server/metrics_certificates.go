@@ -28,7 +28,7 @@ func watchCertificates(meter metric.Meter, t *pki.TLS) error {
 		} else {
 			o.ObserveInt64(invalid, 0)
 		}
-		for _, e := range t.Ends() {
+		for _, e := range t.Expiries() {
 			o.ObserveInt64(left, int64(time.Until(e.At).Seconds()), metric.WithAttributes(attribute.String("certificate", e.Certificate)))
 		}
 		return nil

@@ -63,7 +63,7 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 			}
 			_, all := m.Policies()
 			for _, x := range all[:min(len(all), maxPolicySeries)] {
-				if x.Inherited && x.Reserve > 0 {
+				if x.Inherited && x.RegionMinimum > 0 {
 					o.ObserveInt64(reserve, int64(x.OwnReserve), metric.WithAttributes(attribute.String("policy", x.Name)))
 				}
 			}

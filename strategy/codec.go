@@ -134,7 +134,7 @@ func (d *decoder) ring(newest float64) *history {
 }
 
 func (d *decoder) log() *history {
-	p := &history{all: make([]item, 0, d.count(2, MaxStamps+1))}
+	p := &history{all: make([]item, 0, d.count(2, MaxLogEntries+1))}
 	at, n := uint64(0), uint64(0)
 	for i := range cap(p.all) {
 		at += d.delta(i, at)

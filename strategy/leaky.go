@@ -16,7 +16,7 @@ type LeakyBucket struct {
 }
 
 // A LeakyResult is the outcome of one request to a LeakyBucket.
-type Shape struct {
+type LeakyResult struct {
 	Admitted bool
 	// Delay is how many ms an admitted request must wait before it proceeds.
 	Delay int64
@@ -44,9 +44,9 @@ func NewLeakyBucket(ratePerSec, maxQueueMs float64) (*LeakyBucket, error) {
 
 // Check queues a request with the given cost. If the queue is too long, Check denies the request
 // and changes nothing. A cost outside (0, MaxCost] is denied with a RetryAfter of 0.
-func (l *LeakyBucket) Check(s *State, now int64, cost float64) Shape {
+func (l *LeakyBucket) Check(s *State, now int64, cost float64) LeakyResult {
 	if !validCost(cost) {
-		return Shape{}
+		return LeakyResult{}
 	}
 	now = clampInstant(now)
 	t, empty := float64(now), float64(now)
@@ -55,12 +55,12 @@ func (l *LeakyBucket) Check(s *State, now int64, cost float64) Shape {
 	}
 	delay := empty - t
 	if delay > l.maxQueue {
-		return Shape{RetryAfter: ceil(delay - l.maxQueue)}
+		return LeakyResult{RetryAfter: ceil(delay - l.maxQueue)}
 	}
 	next := empty + float64(l.t*cost)
 	if next == empty { // As in gcra, a cost must not be lost to rounding.
 		next = math.Nextafter(empty, math.Inf(1))
 	}
 	*s = State{kind: kindLeaky, a: next, expiresAt: max(now+1, ceil(next))}
-	return Shape{Admitted: true, Delay: ceil(delay)}
+	return LeakyResult{Admitted: true, Delay: ceil(delay)}
 }

@@ -40,7 +40,7 @@ const (
 	MaxBuckets = 100_000
 	// MaxLogEntries bounds the number of entries in one key's SlidingWindowLog, at 16 bytes each. A
 	// log has at most one entry per unit of the limit, and at most one per ms of the period.
-	MaxStamps = 1 << 20
+	MaxLogEntries = 1 << 20
 )
 
 // Params are the parameters of one strategy. They are comparable: equal values
@@ -185,8 +185,8 @@ func (p Params) checkDerived() error {
 		if w := p.Period / float64(p.Buckets); w < MinSpan {
 			return fmt.Errorf("buckets %d: period/buckets is %v ms, must be at least %v", p.Buckets, w, MinSpan)
 		}
-	case p.Name == SlidingWindowLog && min(p.Limit, p.Period) > MaxStamps:
-		return fmt.Errorf("limit %v: the number of log entries, the smaller of limit and period in ms, must be at most %d", p.Limit, MaxStamps)
+	case p.Name == SlidingWindowLog && min(p.Limit, p.Period) > MaxLogEntries:
+		return fmt.Errorf("limit %v: the number of log entries, the smaller of limit and period in ms, must be at most %d", p.Limit, MaxLogEntries)
 	}
 	return nil
 }

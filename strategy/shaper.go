@@ -60,7 +60,7 @@ func (l *shaper) Check(s *State, now int64, cost float64) Decision {
 	if !validCost(cost) {
 		return Decision{Limit: toInt64(l.Limit())}
 	}
-	shape := Shape{RetryAfter: ceil(l.Window())}
+	shape := LeakyResult{RetryAfter: ceil(l.Window())}
 	if cost <= l.Limit() {
 		shape = l.bucket.Check(s, now, cost)
 	}
@@ -96,7 +96,7 @@ func (l *shaper) Forecast(s *State, now int64, cost float64) Forecast {
 }
 
 // ExhaustedState returns the state of a key that has used as much as the strategy allows at now.
-func UsedUp(by Strategy, now int64) (s State) {
+func ExhaustedState(by Strategy, now int64) (s State) {
 	if l, ok := by.(*shaper); ok {
 		// In the worst case, a request of the maximum cost is at the end of a full queue.
 		now += ceil(l.bucket.maxQueue)

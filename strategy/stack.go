@@ -13,7 +13,7 @@ type StackDecision struct {
 }
 
 // Combine builds a StackDecision from the decisions of one or more parts.
-func Judge(need Need, parts []Decision) StackDecision {
+func Combine(need Need, parts []Decision) StackDecision {
 	v := StackDecision{Parts: parts}
 	for i := range parts {
 		if need.binds(&parts[i], &parts[v.Binding]) {

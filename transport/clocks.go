@@ -57,7 +57,7 @@ func (c *ClusterClock) Note(now clock.Millis) {
 	at := c.clocks.Monotonic() // NB: after the entry was applied, so after it was stamped
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.source.Note(now, at)
+	c.source.RecordApplied(now, at)
 }
 
 // Lead continues the clock from the newest applied entry. The barrier of the new
@@ -66,9 +66,9 @@ func (c *ClusterClock) Lead() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if bug.Planted(bug.WallClock) {
-		c.source.Note(c.clocks.Wall(), c.clocks.Monotonic())
+		c.source.RecordApplied(c.clocks.Wall(), c.clocks.Monotonic())
 	}
-	c.source.Lead()
+	c.source.BecomeLeader()
 	// NB: stamps of an earlier leadership may not have been committed. A clock
 	// that continues from them could be ahead of those of the leaders since then,
 	// and so run faster than it may.
@@ -79,7 +79,7 @@ func (c *ClusterClock) Lead() {
 func (c *ClusterClock) Follow() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.source.Follow()
+	c.source.BecomeFollower()
 }
 
 // Stamp reads the clock for a batch that has just been sealed.

@@ -353,7 +353,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
 	if n.cfg.TLS != nil {
 		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
-		g.Go(func() error { return n.cfg.TLS.Follow(gctx, n.trans.CloseStreams) })
+		g.Go(func() error { return n.cfg.TLS.Watch(gctx, n.trans.CloseStreams) })
 	}
 	err := g.Wait()
 	if errors.Is(err, context.Canceled) {

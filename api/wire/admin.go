@@ -28,8 +28,8 @@ func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1
 	for i := range s.List {
 		x := &s.List[i]
 		res.Shares = append(res.Shares, &tkcoordv1.TenantShare{
-			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Used: int64(x.Out), Owed: int64(x.Debt),
-			Refused: int64(x.Refused), RefusedAtEnd: int64(x.Spent), Expected: x.Expected,
+			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Used: int64(x.Credits), Owed: int64(x.Debt),
+			Refused: int64(x.Refused), RefusedAtEnd: int64(x.Exhausted), Expected: x.Expected,
 		})
 	}
 	return res, nil
@@ -52,7 +52,7 @@ func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkc
 		if i < most {
 			res.Shares = append(res.Shares, &tkcoordv1.EdgeShare{
 				Edge: holderName(x.Name), Share: x.Share, InUse: x.InUse, Want: x.Want, Recalled: x.Hold() - x.Share, Waiting: x.Waiting,
-				Estimate: x.Estimate, Queues: x.Queues, SilentMs: int64(max(0, v.Now()+o.Config.ShareTTL()-x.End)),
+				Estimate: x.Estimate, Queues: x.UsesSlots, SilentMs: int64(max(0, v.Now()+o.Config.ShareTTL()-x.ExpiresAt)),
 			})
 		}
 	}
@@ -94,9 +94,9 @@ func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 	c := &x.Counters
 	e := &tkcoordv1.EscrowStatus{
 		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Lent: int64(c.LiveOut), Reserve: int64(x.OwnReserve), Refused: c.Refused,
-		Forwarded: !x.FromEscrow(policy.Check) && !x.FromEscrow(policy.Debit) && !x.HeldByNodes(),
+		Forwarded: !x.ServedFromEscrow(policy.Check) && !x.ServedFromEscrow(policy.Debit) && !x.LeasedByNodes(),
 	}
-	if x.Reserve > 0 {
+	if x.RegionMinimum > 0 {
 		e.Outage = "reserve"
 	}
 	if x.Guard.Shared > 0 {

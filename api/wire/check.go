@@ -60,7 +60,7 @@ func CheckResponse(req *throttlekitv1.CheckRequest, r *fsm.Result) (*throttlekit
 		if req.AnyOf {
 			need = strategy.Any
 		}
-		return StackDecisionToProto(req, strategy.Judge(need, r.Decisions)), nil
+		return StackDecisionToProto(req, strategy.Combine(need, r.Decisions)), nil
 	case len(r.KeyErrs) > 0:
 		return nil, r.KeyErrs[0]
 	}

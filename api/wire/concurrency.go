@@ -19,9 +19,9 @@ func usesFromProto(uses []*tkcoordv1.Use) (valid []fsm.Use) {
 }
 
 func useFromProto(u *tkcoordv1.Use) fsm.Use {
-	return fsm.Use{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()), Dropped: u.GetDropped(), Use: share.Use{
+	return fsm.Use{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()), Dropped: u.GetDropped(), Report: share.Report{
 		Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),
-		Leave: u.GetLeave(), Queues: u.GetQueues(), Estimate: u.GetEstimate(),
+		Leave: u.GetLeave(), UsesSlots: u.GetQueues(), Estimate: u.GetEstimate(),
 	}}
 }
 
@@ -57,7 +57,7 @@ func PushesToProto(pushes []fsm.Push) (all []*tkcoordv1.Share) {
 func shareToProto(s *share.Share) *tkcoordv1.Share {
 	return &tkcoordv1.Share{
 		Session: uint64(s.Holder), Generation: uint64(s.Generation), Share: s.Share, Recalls: s.Recalls, TtlMs: int64(s.TTL),
-		Ceiling: s.Ceiling, Holders: s.Holders, Others: s.Others,
+		Ceiling: s.Limit, Holders: s.Holders, Others: s.Others,
 	}
 }
 

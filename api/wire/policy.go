@@ -16,7 +16,7 @@ import (
 func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 	w := &tkcoordv1.Policy{
 		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
-		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, ReservePpm: uint32(p.Reserve),
+		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, ReservePpm: uint32(p.RegionMinimum),
 	}
 	if c := p.Cadence; c != (escrow.Cadence{}) {
 		w.Cadence = &tkcoordv1.Cadence{
@@ -62,7 +62,7 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 	q := policy.Policy{
 		Name: p.GetName(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()), MaxKeys: int(p.GetMaxKeys()),
-		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), Reserve: policy.Fraction(p.GetReservePpm()),
+		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetReservePpm()),
 	}
 	var err error
 	if p.GetKind() != "" { // who knows no kinds has none but Plain

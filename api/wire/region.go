@@ -28,7 +28,7 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 	for _, u := range x.Uses {
 		w.Uses = append(w.Uses, &tkcoordv1.Use{
 			Policy: u.Policy, Key: u.Key, Applied: uint64(u.Applied), InUse: u.InUse, Want: u.Want, Waiting: u.Waiting,
-			Leave: u.Leave, Queues: u.Queues, Estimate: u.Estimate, RttMs: int64(u.RTT), Dropped: u.Dropped,
+			Leave: u.Leave, Queues: u.UsesSlots, Estimate: u.Estimate, RttMs: int64(u.RTT), Dropped: u.Dropped,
 		})
 	}
 	req := &tkcoordv1.RegionExchangeRequest{
@@ -120,7 +120,7 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 	for _, s := range x.GetShares() {
 		r.Shares = append(r.Shares, fsm.UseAnswer{Err: problemFromProto(s.Problem), Share: share.Share{
 			Holder: escrow.HolderID(s.Session), Generation: share.Generation(s.Generation), Share: s.Share, Recalls: s.Recalls,
-			TTL: clock.Millis(s.TtlMs), Ceiling: s.Ceiling, Holders: s.Holders, Others: s.Others,
+			TTL: clock.Millis(s.TtlMs), Limit: s.Ceiling, Holders: s.Holders, Others: s.Others,
 		}})
 	}
 	return escrow.Holder{Owner: x.GetClusterId(), Generation: x.GetGeneration(), Incarnation: x.GetIncarnation(), Session: escrow.HolderID(x.GetSession()), Seq: x.GetSeq()}, r

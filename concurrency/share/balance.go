@@ -22,10 +22,10 @@ const settleTime clock.Millis = 1000
 //
 // A share is lowered only if another holder needs the capacity, or if the shares together exceed
 // the limit. Nothing changes while every holder has enough.
-func (c *Ceiling) balance(t *Turn) {
+func (c *Pool) balance(t *Env) {
 	c.Events = 0
-	if c.Asked > 0 && t.Now-c.AskedAt > settleTime {
-		c.Asked = 0
+	if c.RefusedSlots > 0 && t.Now-c.RefusedAt > settleTime {
+		c.RefusedSlots = 0
 	}
 	c.computeTargets(t)
 	c.lowerShares(t)
@@ -33,7 +33,7 @@ func (c *Ceiling) balance(t *Turn) {
 }
 
 // computeTargets sets t.targets, the target share of each member, and KeptForSlots.
-func (c *Ceiling) computeTargets(t *Turn) {
+func (c *Pool) computeTargets(t *Env) {
 	// A stuck holder has long-running requests beyond its share, and that capacity is not available
 	// to others. If it were divided as well, the first holder to be raised would take all the
 	// capacity that is really free.
@@ -48,7 +48,7 @@ func (c *Ceiling) computeTargets(t *Turn) {
 		}
 		t.claims = append(t.claims, p)
 	}
-	slots := claim{c.Slots + overdue, c.Slots + c.Asked + c.Queued}
+	slots := claim{c.Slots + overdue, c.Slots + c.RefusedSlots + c.QueuedSlots}
 	t.claims = append(t.claims, slots)
 	level, rest := waterFill(max(0, capacity), t.claims)
 
@@ -74,15 +74,15 @@ func (c *Ceiling) computeTargets(t *Turn) {
 	t.targets = t.targets[:0]
 	for i := range c.members {
 		target := int64(0)
-		if m := &c.members[i]; !m.Queues {
+		if m := &c.members[i]; !m.UsesSlots {
 			target = min(level, m.Want) + spare
 		}
 		t.targets = append(t.targets, target)
 	}
-	c.Kept = overdue + slots.at(level)
+	c.KeptForSlots = overdue + slots.at(level)
 	for _, i := range wanting[:min(rest, int64(len(wanting)))] {
 		if i == len(c.members) {
-			c.Kept++
+			c.KeptForSlots++
 		} else {
 			t.targets[i]++
 		}
@@ -91,16 +91,16 @@ func (c *Ceiling) computeTargets(t *Turn) {
 
 // allocationOf returns the current allocation of claim i and when its turn began. The allocation is
 // a member's share or, for the last claim, the number of slots held.
-func (c *Ceiling) allocationOf(i int) (n int64, since clock.Millis) {
+func (c *Pool) allocationOf(i int) (n int64, since clock.Millis) {
 	if i == len(c.members) {
 		return c.Slots, c.SlotsSince
 	}
-	return c.members[i].Share, c.members[i].Since
+	return c.members[i].Share, c.members[i].TurnSince
 }
 
 // preferIncumbents moves the claims that already have more than level to the front of wanting, so
 // that the remainder from rounding stays where it is.
-func (c *Ceiling) preferIncumbents(wanting []int, level int64) {
+func (c *Pool) preferIncumbents(wanting []int, level int64) {
 	first := 0
 	for k, i := range wanting {
 		if n, _ := c.allocationOf(i); n > level {
@@ -113,7 +113,7 @@ func (c *Ceiling) preferIncumbents(wanting []int, level int64) {
 // orderByTurn sorts t.wanting when the limit is too low to give each claim one unit. Claims that
 // received a unit less than settleTime ago come first and keep it. Next come the claims without a
 // unit, longest wait first.
-func (c *Ceiling) orderByTurn(t *Turn) {
+func (c *Pool) orderByTurn(t *Env) {
 	rank := func(i int) (class int, since clock.Millis) {
 		switch n, since := c.allocationOf(i); {
 		case n == 0:
@@ -132,7 +132,9 @@ func (c *Ceiling) orderByTurn(t *Turn) {
 }
 
 // isStuck reports whether the holder has held more than its share for at least settleTime.
-func (m *Member) isStuck(now clock.Millis) bool { return m.Over > 0 && now-m.Over >= settleTime }
+func (m *Member) isStuck(now clock.Millis) bool {
+	return m.OverSince > 0 && now-m.OverSince >= settleTime
+}
 
 // needsRaise reports whether the holder's share should be raised towards target. A nonzero share
 // that covers the holder's demand is not raised merely because capacity is free.

@@ -8,10 +8,10 @@ type Demand struct{ now, before int64 }
 
 // Observe records that n requests are in flight, are waiting, or were refused since the last
 // report.
-func (d *Demand) Saw(n int64) { d.now = max(d.now, n) }
+func (d *Demand) Observe(n int64) { d.now = max(d.now, n) }
 
 // Rotate starts a new second, in which n requests are already in flight or waiting.
-func (d *Demand) Next(n int64) { d.now, d.before = n, d.now }
+func (d *Demand) Rotate(n int64) { d.now, d.before = n, d.now }
 
 // Want returns the demand, for Holding.Report.
 func (d *Demand) Want() int64 { return max(d.now, d.before) }

@@ -43,7 +43,7 @@ func (f *fleet) join(load float64, work clock.Nanos, maxWaiting int) *edge {
 
 func (e *edge) tick() {
 	e.f.after(second, func() {
-		e.demand.Next(e.busy())
+		e.demand.Rotate(e.busy())
 		e.report()
 		e.tick()
 	})
@@ -68,7 +68,7 @@ func (e *edge) offer() {
 	} else if !e.start() {
 		e.refused++
 	}
-	e.demand.Saw(e.busy())
+	e.demand.Observe(e.busy())
 	e.next()
 }
 
@@ -90,7 +90,7 @@ func (e *edge) start() bool {
 
 // fence cancels what is in flight if the deadline has passed.
 func (e *edge) fence() {
-	if n := e.h.Word.InUse(); n > 0 && e.f.now >= e.h.Until {
+	if n := e.h.Word.InUse(); n > 0 && e.f.now >= e.h.Deadline {
 		e.h.Word = e.h.Word.Free(n)
 		e.f.use -= int(n)
 		e.fences++
@@ -103,11 +103,11 @@ func (e *edge) next() {
 		e.waiting--
 	}
 	want := e.demand.Want()
-	wait := e.sent + e.h.Pause(want, int64(len(e.f.edges))) - e.f.now
+	wait := e.sent + e.h.ReportDelay(want, int64(len(e.f.edges))) - e.f.now
 	switch {
-	case e.h.Owes(), e.h.Lacks(want) && wait <= 0:
+	case e.h.OwesReport(), e.h.WantsMore(want) && wait <= 0:
 		e.report()
-	case e.h.Lacks(want) && !e.planned:
+	case e.h.WantsMore(want) && !e.planned:
 		e.planned = true
 		e.f.after(wait, func() { e.planned = false; e.next() })
 	}
@@ -137,10 +137,10 @@ func (e *edge) report() {
 	f.after(second, over)
 	f.message(f.trip+f.commit, func() {
 		var s share.Share
-		f.entry(func(t *share.Turn) { s = f.ceiling.Report(t, e.h.Holder, use, ttl) })
+		f.entry(func(t *share.Env) { s = f.ceiling.ApplyReport(t, e.h.Holder, use, ttl) })
 		f.message(f.trip, func() {
-			e.h.Answer(s, seq, sent, terms)
-			f.after(e.h.Until-f.now, e.fence)
+			e.h.ApplyResponse(s, seq, sent, terms)
+			f.after(e.h.Deadline-f.now, e.fence)
 			over()
 		})
 	})

@@ -14,7 +14,7 @@ const (
 	ttl    = clock.Millis(4000)
 )
 
-var terms = share.Terms{Rates: clock.DefaultRates(), Abort: 500 * milli}
+var terms = share.Margins{Rates: clock.DefaultRates(), AbortTime: 500 * milli}
 
 // A fleet simulates one owner and its edges in virtual time. Messages are delayed and may be lost,
 // and pushes and responses may overtake each other.
@@ -22,8 +22,8 @@ type fleet struct {
 	rnd     *rand.Rand
 	now     clock.Nanos
 	events  deadline.Heap[clock.Nanos, func()]
-	turn    share.Turn
-	ceiling share.Ceiling
+	turn    share.Env
+	ceiling share.Pool
 	edges   []*edge
 	trip    clock.Nanos // the one-way delay between an edge and the owner
 	commit  clock.Nanos // the time that the owner takes to commit a decision
@@ -35,7 +35,7 @@ type fleet struct {
 
 func newFleet(seed uint64, limit int64) *fleet {
 	f := &fleet{rnd: rand.New(rand.NewPCG(seed, 1)), trip: milli / 2, commit: 2 * milli}
-	f.entry(func(t *share.Turn) { f.ceiling.SetLimit(t, limit) })
+	f.entry(func(t *share.Env) { f.ceiling.SetLimit(t, limit) })
 	return f
 }
 
@@ -67,7 +67,7 @@ func (f *fleet) about(d clock.Nanos) clock.Nanos {
 }
 
 // entry runs a command at the owner, and delivers the resulting pushes.
-func (f *fleet) entry(do func(*share.Turn)) {
+func (f *fleet) entry(do func(*share.Env)) {
 	f.turn.Now = 1 + clock.Millis(f.now/milli)
 	f.turn.Pushes = f.turn.Pushes[:0]
 	do(&f.turn)
@@ -78,7 +78,7 @@ func (f *fleet) entry(do func(*share.Turn)) {
 		f.pushes++
 		e := f.edges[s.Holder-1]
 		f.message(f.trip, func() {
-			e.h.Push(s)
+			e.h.ApplyPush(s)
 			e.next()
 		})
 	}
@@ -100,7 +100,7 @@ func (f *fleet) end() {
 // the acquired slots in got.
 func (f *fleet) client(work clock.Nanos, got *int) {
 	ok := false
-	if f.entry(func(t *share.Turn) { ok = f.ceiling.Admit(t) }); !ok {
+	if f.entry(func(t *share.Env) { ok = f.ceiling.Admit(t) }); !ok {
 		f.after(50*milli, func() { f.client(work, got) })
 		return
 	}

@@ -32,71 +32,71 @@ type Holding struct {
 	// Deadline is the time, on the holder's monotonic clock, from which no request may start and
 	// requests in flight are cancelled. The next response extends it. Reaching the deadline does
 	// not change the share.
-	Until clock.Nanos
+	Deadline clock.Nanos
 	// FirstSeq is the lowest sequence number of a report whose response is still accepted; see
 	// Leave.
-	First uint64
+	FirstSeq uint64
 	// LastReport is the latest report that was made. Recalls is true if the owner is waiting for
 	// another one; see Share.Recalls.
-	Told    Use
-	Recalls bool
+	LastReport Report
+	Recalls    bool
 }
 
 // Margins are the parameters by which a holder shortens a share's TTL, so that it stops in time.
-type Terms struct {
+type Margins struct {
 	Rates clock.Rates
 	// AbortTime is how long a request may keep using the resource after it was cancelled.
-	Abort clock.Nanos
+	AbortTime clock.Nanos
 }
 
 // Report returns the next report to send. seq must be higher than that of every earlier report, and
 // want is how many requests the holder would like to have in flight. The in-flight count is read
 // after the reported generation was applied, so it bounds the requests that remain from older
 // shares.
-func (h *Holding) Report(seq uint64, want int64) Use {
-	h.Told = Use{Seq: seq, Applied: h.Applied, InUse: h.Word.InUse(), Want: max(want, h.Word.InUse())}
-	return h.Told
+func (h *Holding) Report(seq uint64, want int64) Report {
+	h.LastReport = Report{Seq: seq, Applied: h.Applied, InUse: h.Word.InUse(), Want: max(want, h.Word.InUse())}
+	return h.LastReport
 }
 
 // ApplyPush applies a share that the owner sent unprompted, and reports whether it changed
 // anything. It ignores a share for another holder, and one that is not newer than the applied
 // generation. A push never extends the deadline, because it may have been delayed for any length of
 // time.
-func (h *Holding) Push(s Share) bool { return !h.hasInheritedDeadline() && h.apply(s) }
+func (h *Holding) ApplyPush(s Share) bool { return !h.hasInheritedDeadline() && h.apply(s) }
 
 // hasInheritedDeadline reports whether Deadline still dates from before StartOver. If the TTL was
 // shortened since, that deadline may be later than the expiry of any share of the new holder.
-func (h *Holding) hasInheritedDeadline() bool { return h.Applied == 0 && h.Until > 0 }
+func (h *Holding) hasInheritedDeadline() bool { return h.Applied == 0 && h.Deadline > 0 }
 
 func (h *Holding) apply(s Share) bool {
 	if s.Holder != h.Holder || s.Generation <= h.Applied || s.Share < 0 || s.Share > MaxShare {
 		return false
 	}
-	h.Word, h.Applied, h.Recalls = h.Word.Become(s.Share), s.Generation, s.Recalls
+	h.Word, h.Applied, h.Recalls = h.Word.WithShare(s.Share), s.Generation, s.Recalls
 	return true
 }
 
 // ApplyResponse applies the response to report seq. sentAt is the holder's monotonic clock, read
 // before that report was sent. Responses may arrive late and in any order, because the deadline of
 // each is safe on its own.
-func (h *Holding) Answer(s Share, seq uint64, sentAt clock.Nanos, margins Terms) {
-	if s.Holder != h.Holder || seq < h.First {
+func (h *Holding) ApplyResponse(s Share, seq uint64, sentAt clock.Nanos, margins Margins) {
+	if s.Holder != h.Holder || seq < h.FirstSeq {
 		return
 	}
 	if h.hasInheritedDeadline() {
-		h.Until = math.MinInt64
+		h.Deadline = math.MinInt64
 	}
 	if h.apply(s); s.Generation == h.Applied {
 		h.Recalls = s.Recalls
 	}
-	h.Until = max(h.Until, sentAt+margins.Rates.Usable(s.TTL)-margins.Abort)
+	h.Deadline = max(h.Deadline, sentAt+margins.Rates.Usable(s.TTL)-margins.AbortTime)
 }
 
 // Take starts n requests if they fit within the share and the monotonic reading at is before the
 // deadline. It is for a holder that runs in a single goroutine.
 func (h *Holding) Take(at clock.Nanos, n int64) bool {
 	w, ok := h.Word.Take(n)
-	if !ok || at >= h.Until {
+	if !ok || at >= h.Deadline {
 		return false
 	}
 	h.Word = w
@@ -106,22 +106,24 @@ func (h *Holding) Take(at clock.Nanos, n int64) bool {
 // OwesReport reports whether the owner is waiting for something that the holder can now confirm:
 // that it has applied a lowered share, or that its in-flight count is within its share again. The
 // holder should then report immediately, because other holders are waiting for the capacity.
-func (h *Holding) Owes() bool {
+func (h *Holding) OwesReport() bool {
 	share := h.Word.Share()
-	return h.Recalls && h.Told.Applied < h.Applied || h.Told.InUse > share && h.Word.InUse() <= share
+	return h.Recalls && h.LastReport.Applied < h.Applied || h.LastReport.InUse > share && h.Word.InUse() <= share
 }
 
 // WantsMore reports whether want exceeds both the holder's share and the demand that it last
 // reported. Only then is an early report useful. ReportDelay says how early it may be sent.
-func (h *Holding) Lacks(want int64) bool { return want > h.Word.Share() && want > h.Told.Want }
+func (h *Holding) WantsMore(want int64) bool {
+	return want > h.Word.Share() && want > h.LastReport.Want
+}
 
 // ReportDelay returns how long after its latest report a holder should wait before it reports only
 // a higher demand. holders is the number of holders of the limit. The delay limits such reports to
 // 2,000 per second in total and 20 per second per holder. There is no delay if the demand has at
 // least doubled, so that a new holder reaches its fair share within a few reports.
-func (h *Holding) Pause(want, holders int64) clock.Nanos {
+func (h *Holding) ReportDelay(want, holders int64) clock.Nanos {
 	const second = 1000 * clock.NanosPerMilli
-	if want >= 2*h.Told.Want {
+	if want >= 2*h.LastReport.Want {
 		return 0
 	}
 	return max(second/20, clock.Nanos(holders)*(second/2000))
@@ -134,14 +136,14 @@ func (h *Holding) Pause(want, holders int64) clock.Nanos {
 // Responses to earlier reports are ignored from now on, because the owner may have granted the
 // capacity to others. Leave expires the deadline but keeps the share's value: if the final report
 // is lost, the owner will not send that share under a new generation.
-func (h *Holding) Leave(seq uint64) Use {
-	h.First, h.Until, h.Recalls = seq+1, math.MinInt64, false
-	h.Told = Use{Seq: seq, Applied: h.Applied, Leave: true}
-	return h.Told
+func (h *Holding) Leave(seq uint64) Report {
+	h.FirstSeq, h.Deadline, h.Recalls = seq+1, math.MinInt64, false
+	h.LastReport = Report{Seq: seq, Applied: h.Applied, Leave: true}
+	return h.LastReport
 }
 
 // StartOver gives h a new holder ID and no share. Requests in flight keep their deadline until the
 // first response to the new holder replaces it.
 func (h *Holding) StartOver(as escrow.HolderID) {
-	*h = Holding{Holder: as, Word: h.Word.Become(0), Until: h.Until}
+	*h = Holding{Holder: as, Word: h.Word.WithShare(0), Deadline: h.Deadline}
 }

@@ -21,18 +21,18 @@ type Member struct {
 	// Want is the demand in the holder's latest report.
 	Want int64
 	// Seq is the sequence number of the holder's latest report.
-	Seq uint64
-	End clock.Millis
+	Seq       uint64
+	ExpiresAt clock.Millis
 	// TurnSince is when Share last changed from or to zero. It decides whose turn it is when the
 	// limit is too low to give each holder one unit.
-	Since clock.Millis
+	TurnSince clock.Millis
 	// OverSince is when Hold began to exceed Share, or 0 if it does not exceed it.
-	Over clock.Millis
+	OverSince clock.Millis
 
 	// The remaining fields are copied from the holder's latest Report.
 	Name              string
 	Estimate, Waiting int64
-	Queues            bool
+	UsesSlots         bool
 }
 
 // Hold returns how many requests the holder may have in flight until it reports again.
@@ -43,16 +43,16 @@ func (m *Member) busy() int64 { return min(m.Want, m.Hold()) }
 
 // wants returns how large a share the holder would like.
 func (m *Member) wants() int64 {
-	if m.Queues {
+	if m.UsesSlots {
 		return 0
 	}
 	return m.Want
 }
 
 // ShareOf returns the message that sends member m its share. ttl is 0 for a push.
-func (c *Ceiling) Told(m *Member, ttl clock.Millis) Share {
+func (c *Pool) ShareOf(m *Member, ttl clock.Millis) Share {
 	return Share{
 		Holder: m.Holder, Generation: m.Generation, Share: m.Share, Recalls: m.Hold() > m.Share, TTL: ttl,
-		Ceiling: c.Limit, Holders: int64(len(c.members)), Others: c.Busy() - m.busy(),
+		Limit: c.Limit, Holders: int64(len(c.members)), Others: c.Busy() - m.busy(),
 	}
 }

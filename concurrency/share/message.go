@@ -10,7 +10,7 @@ import (
 type Generation uint64
 
 // A Report is a holder's message to the owner about one concurrency limit.
-type Use struct {
+type Report struct {
 	// Seq orders a holder's reports. It starts at 1, and later reports have higher numbers.
 	Seq uint64
 	// Applied is the newest generation that the holder had applied when it read InUse.
@@ -25,10 +25,10 @@ type Use struct {
 	Leave bool
 	// UsesSlots is true if the holder acquires a slot for each request and wants no share. It still
 	// counts as a holder.
-	Queues bool
+	UsesSlots bool
 	// IsRegion is true if the holder is a region. A region's InUse is the capacity that it has
 	// granted, whether needed or not, so its Want may be lower than its InUse.
-	Lends bool
+	IsRegion bool
 
 	// The pool stores the following fields for its owner and does not interpret them.
 	Name     string // the holder's name
@@ -49,7 +49,7 @@ type Share struct {
 	TTL clock.Millis
 	// Limit is the whole concurrency limit, and Holders is the number of holders that share it.
 	// Both are informational.
-	Ceiling, Holders int64
+	Limit, Holders int64
 	// Others estimates the requests in flight at all other holders and under slots; see Pool.Busy.
 	Others int64
 }

@@ -3,11 +3,11 @@ package share
 // lowerShares lowers shares that are above their target, until enough capacity is being freed to
 // cover the shortfall of other holders and any excess over the limit. It resumes where the previous
 // call stopped, so that the same holders do not always lose their spare capacity.
-func (c *Ceiling) lowerShares(t *Turn) {
-	shortfall, coming, shares := c.Kept, max(0, c.free(t)), int64(0)
+func (c *Pool) lowerShares(t *Env) {
+	shortfall, coming, shares := c.KeptForSlots, max(0, c.free(t)), int64(0)
 	for i := range c.members {
 		m := &c.members[i]
-		if m.Queues {
+		if m.UsesSlots {
 			c.setShare(t, m, 0)
 		}
 		shares += m.Share
@@ -18,21 +18,21 @@ func (c *Ceiling) lowerShares(t *Turn) {
 		}
 	}
 	need := max(shortfall-coming, c.Slots+shares-c.Limit)
-	first, _ := c.find(c.Next)
+	first, _ := c.find(c.NextToLower)
 	for k := 0; k < len(c.members) && need > 0; k++ {
 		i := (first + k) % len(c.members)
 		m := &c.members[i]
 		if target := t.targets[i]; m.Share > target {
 			need -= m.Share - target
 			c.setShare(t, m, target)
-			c.Next = m.Holder + 1
+			c.NextToLower = m.Holder + 1
 		}
 	}
 }
 
 // raiseShares grants free capacity to the holders that need a larger share. If there is not enough
 // for all, the holders with the least are raised first.
-func (c *Ceiling) raiseShares(t *Turn) {
+func (c *Pool) raiseShares(t *Env) {
 	free := c.free(t)
 	t.claims, t.wanting = t.claims[:0], t.wanting[:0]
 	for i := range c.members {
@@ -41,8 +41,8 @@ func (c *Ceiling) raiseShares(t *Turn) {
 			t.wanting = append(t.wanting, i)
 		}
 	}
-	level, rest := waterFill(max(0, free-c.Kept), t.claims)
-	c.Lack = 0
+	level, rest := waterFill(max(0, free-c.KeptForSlots), t.claims)
+	c.Shortfall = 0
 	for k, i := range t.wanting {
 		m, p := &c.members[i], t.claims[k]
 		share := min(p.want, max(p.base, level))
@@ -53,9 +53,9 @@ func (c *Ceiling) raiseShares(t *Turn) {
 		// NB: Raising a share up to the holder's in-flight count takes no free capacity. It is
 		// still not allowed while more than the limit is outstanding, because the excess would then
 		// remain after those requests have ended.
-		if share > m.Share && free >= 0 && t.Now >= c.Opens {
+		if share > m.Share && free >= 0 && t.Now >= c.OpensAt {
 			c.setShare(t, m, share)
 		}
-		c.Lack += max(0, t.targets[i]-m.Share)
+		c.Shortfall += max(0, t.targets[i]-m.Share)
 	}
 }

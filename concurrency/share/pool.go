@@ -14,7 +14,7 @@ import (
 // produce equal pools. The zero Pool admits nothing. A Pool is not safe for concurrent use.
 //
 // Invariant: a slot or a larger share is granted only if Slots + held <= Limit afterwards.
-type Ceiling struct {
+type Pool struct {
 	State
 	members []Member // sorted by holder ID
 	held    int64    // the sum of Member.Hold
@@ -31,29 +31,29 @@ type State struct {
 	// Slots is the number of slots that are held.
 	Slots int64
 	// OpensAt is the instant before which nothing is granted; see Reset.
-	Opens clock.Millis
+	OpensAt clock.Millis
 	// RefusedSlots is the number of slots that were refused recently, and RefusedAt is the time of
 	// the latest refusal.
-	Asked   int64
-	AskedAt clock.Millis
+	RefusedSlots int64
+	RefusedAt    clock.Millis
 	// SlotsSince is when Slots last changed from or to zero.
 	SlotsSince clock.Millis
 	// HeadSlots is the number of slots that the caller at the head of the queue waits for, and
 	// QueuedSlots is the total for all waiting callers. HeadSince is when the queue last advanced.
-	First, Queued int64
-	FirstSince    clock.Millis
+	HeadSlots, QueuedSlots int64
+	HeadSince              clock.Millis
 	// KeptForSlots is the capacity that is set aside for new slots and not granted as shares.
-	Kept int64
+	KeptForSlots int64
 	// Shortfall is the total by which shares fell short of their targets after the latest balance.
-	Lack int64
+	Shortfall int64
 	// Events counts the reports, released slots and refused slots since the latest balance.
 	Events int64
 	// NextToLower is the holder at which the next balance starts lowering shares.
-	Next escrow.HolderID
+	NextToLower escrow.HolderID
 }
 
 // An Env is the environment that a state machine passes to its pools while it executes a command.
-type Turn struct {
+type Env struct {
 	// Now is the owner's clock, which never goes backwards.
 	Now clock.Millis
 	// Newest is the highest generation that any of the owner's pools has used. Pool methods
@@ -75,7 +75,7 @@ type Turn struct {
 // never be reused.
 //
 // A delayed or duplicate report extends the holder's lifetime, but its content is ignored.
-func (c *Ceiling) Report(t *Turn, h escrow.HolderID, u Use, ttl clock.Millis) Share {
+func (c *Pool) ApplyReport(t *Env, h escrow.HolderID, u Report, ttl clock.Millis) Share {
 	c.Expire(t)
 	i, known := c.find(h)
 	switch {
@@ -84,36 +84,36 @@ func (c *Ceiling) Report(t *Turn, h escrow.HolderID, u Use, ttl clock.Millis) Sh
 			c.remove(i)
 			c.countEvent(t)
 		}
-		return Share{Holder: h, Ceiling: c.Limit, Holders: int64(len(c.members))}
+		return Share{Holder: h, Limit: c.Limit, Holders: int64(len(c.members))}
 	case !known:
 		// NB: A new member gets a fresh generation even before it has a share. Otherwise the holder
 		// could still apply a delayed share from before it expired.
 		t.Newest++
-		c.members = slices.Insert(c.members, i, Member{Holder: h, Name: u.Name, Generation: t.Newest, Since: t.Now})
+		c.members = slices.Insert(c.members, i, Member{Holder: h, Name: u.Name, Generation: t.Newest, TurnSince: t.Now})
 	}
 	m := &c.members[i]
 	// A shorter TTL must not cut short a lifetime that an earlier response promised.
-	m.End = max(m.End, t.Now+ttl)
-	c.earliestExpiry = min(c.earliestExpiry, m.End)
+	m.ExpiresAt = max(m.ExpiresAt, t.Now+ttl)
+	c.earliestExpiry = min(c.earliestExpiry, m.ExpiresAt)
 	if u.Seq > m.Seq {
 		c.updateMember(t, m, func() {
 			m.Seq, m.InUse = u.Seq, min(max(0, u.InUse), MaxShare)
-			if m.Want = min(max(0, u.Want), MaxShare); !u.Lends {
+			if m.Want = min(max(0, u.Want), MaxShare); !u.IsRegion {
 				m.Want = max(m.Want, m.InUse)
 			}
-			m.Estimate, m.Waiting, m.Queues = u.Estimate, u.Waiting, u.Queues
+			m.Estimate, m.Waiting, m.UsesSlots = u.Estimate, u.Waiting, u.UsesSlots
 			if u.Applied >= m.Generation {
 				m.High = m.Share
 			}
 		})
 	}
 	c.countEvent(t)
-	return c.Told(m, ttl-clock.Resolution)
+	return c.ShareOf(m, ttl-clock.Resolution)
 }
 
 // SetLimit changes the limit to n, from 0 to MaxShare. If n is below Outstanding, nothing is
 // granted until enough capacity has been released, and the next balance lowers shares.
-func (c *Ceiling) SetLimit(t *Turn, n int64) {
+func (c *Pool) SetLimit(t *Env, n int64) {
 	if n != c.Limit {
 		c.Limit = n
 		c.countEvent(t)
@@ -121,25 +121,25 @@ func (c *Ceiling) SetLimit(t *Turn, n int64) {
 }
 
 // Resize is like SetLimit but rebalances the shares immediately.
-func (c *Ceiling) Resize(t *Turn, n int64) {
+func (c *Pool) Resize(t *Env, n int64) {
 	c.Limit = n
 	c.balance(t)
 }
 
 // Expire removes the holders that have not reported in time. ApplyReport and Admit call it; the
 // state machine must call it for pools that have no traffic.
-func (c *Ceiling) Expire(t *Turn) {
+func (c *Pool) Expire(t *Env) {
 	if t.Now < c.earliestExpiry {
 		return // the common case, which avoids scanning all members
 	}
 	n := len(c.members)
 	c.earliestExpiry = clock.MaxInstant
 	c.members = slices.DeleteFunc(c.members, func(m Member) bool {
-		if m.End <= t.Now {
+		if m.ExpiresAt <= t.Now {
 			c.addToSums(&m, -1)
 			return true
 		}
-		c.earliestExpiry = min(c.earliestExpiry, m.End)
+		c.earliestExpiry = min(c.earliestExpiry, m.ExpiresAt)
 		return false
 	})
 	if len(c.members) < n {
@@ -149,108 +149,108 @@ func (c *Ceiling) Expire(t *Turn) {
 
 // NextExpiry returns when the first holder expires unless it reports again. It takes time linear in
 // the number of members.
-func (c *Ceiling) FirstEnd() clock.Millis {
+func (c *Pool) NextExpiry() clock.Millis {
 	end := clock.Millis(math.MaxInt64)
 	for i := range c.members {
-		end = min(end, c.members[i].End)
+		end = min(end, c.members[i].ExpiresAt)
 	}
 	return end
 }
 
 // Step shifts all instants in the pool when the owner's clock steps forward by the given duration,
 // so that each holder keeps its remaining lifetime.
-func (c *Ceiling) Step(by clock.Millis) {
+func (c *Pool) Step(by clock.Millis) {
 	for i := range c.members {
 		m := &c.members[i]
-		m.End, m.Since = m.End+by, m.Since+by
-		if m.Over > 0 {
-			m.Over += by
+		m.ExpiresAt, m.TurnSince = m.ExpiresAt+by, m.TurnSince+by
+		if m.OverSince > 0 {
+			m.OverSince += by
 		}
 	}
-	c.earliestExpiry, c.FirstSince = c.earliestExpiry+by, c.FirstSince+by
-	c.Opens, c.AskedAt, c.SlotsSince = c.Opens+by, c.AskedAt+by, c.SlotsSince+by
+	c.earliestExpiry, c.HeadSince = c.earliestExpiry+by, c.HeadSince+by
+	c.OpensAt, c.RefusedAt, c.SlotsSince = c.OpensAt+by, c.RefusedAt+by, c.SlotsSince+by
 }
 
 // Reset removes all holders and slots, and grants nothing before opens. It is for an owner that was
 // recovered from an older state and cannot know what is in flight. All earlier holders must have
 // stopped by opens, so the caller must allow for the longest TTL that any of them may have
 // received. Those holders must get new IDs afterwards, and their slots must not be released.
-func (c *Ceiling) Void(opens clock.Millis) {
-	*c = Ceiling{State: State{Limit: c.Limit, Opens: max(c.Opens, opens)}}
+func (c *Pool) Reset(opens clock.Millis) {
+	*c = Pool{State: State{Limit: c.Limit, OpensAt: max(c.OpensAt, opens)}}
 }
 
 // Idle reports whether the pool has no slots or members and is not waiting for OpensAt, so that it
 // can be deleted. The pool of a deleted policy must be kept until then, with a limit of 0: if the
 // policy is recreated, the pool must still know which holders have requests in flight.
-func (c *Ceiling) Idle(now clock.Millis) bool {
-	return c.Slots == 0 && len(c.members) == 0 && c.Opens <= now
+func (c *Pool) Idle(now clock.Millis) bool {
+	return c.Slots == 0 && len(c.members) == 0 && c.OpensAt <= now
 }
 
 // Outstanding returns an upper bound on the requests in flight, including slots. A region that has
 // a share of its parent's limit reports this value as its InUse.
-func (c *Ceiling) Out() int64 { return c.Slots + c.held }
+func (c *Pool) Outstanding() int64 { return c.Slots + c.held }
 
 // Busy estimates the recent peak number of requests in flight, including slots.
-func (c *Ceiling) Busy() int64 { return c.Slots + c.busy }
+func (c *Pool) Busy() int64 { return c.Slots + c.busy }
 
 // free returns the capacity that can be granted as slots or shares. It is negative if more than the
 // limit is outstanding.
-func (c *Ceiling) free(t *Turn) int64 {
-	if t.Now < c.Opens {
+func (c *Pool) free(t *Env) int64 {
+	if t.Now < c.OpensAt {
 		return 0
 	}
-	return c.Limit - c.Out()
+	return c.Limit - c.Outstanding()
 }
 
 // countEvent counts an event that may change the targets, and rebalances once the count reaches a
 // 64th of the number of members. This amortizes the scan of all members, so that an event costs the
 // same with a thousand holders as with 64.
-func (c *Ceiling) countEvent(t *Turn) {
+func (c *Pool) countEvent(t *Env) {
 	if c.Events++; c.Events*64 >= int64(len(c.members)) {
 		c.balance(t)
 	}
 }
 
-func (c *Ceiling) find(h escrow.HolderID) (int, bool) {
+func (c *Pool) find(h escrow.HolderID) (int, bool) {
 	return slices.BinarySearchFunc(c.members, h, func(m Member, h escrow.HolderID) int { return cmp.Compare(m.Holder, h) })
 }
 
-func (c *Ceiling) remove(i int) {
+func (c *Pool) remove(i int) {
 	c.addToSums(&c.members[i], -1)
 	c.members = slices.Delete(c.members, i, i+1)
 }
 
 // addToSums adds a member to held and busy if sign is 1, and subtracts it if sign is -1.
-func (c *Ceiling) addToSums(m *Member, sign int64) {
+func (c *Pool) addToSums(m *Member, sign int64) {
 	c.held += sign * m.Hold()
 	c.busy += sign * m.busy()
 }
 
 // updateMember calls change, which modifies m, and updates the pool's sums and m.OverSince to
 // match.
-func (c *Ceiling) updateMember(t *Turn, m *Member, change func()) {
+func (c *Pool) updateMember(t *Env, m *Member, change func()) {
 	c.addToSums(m, -1)
 	change()
 	c.addToSums(m, 1)
 	switch over := m.Hold() > m.Share; {
 	case !over:
-		m.Over = 0
-	case m.Over == 0:
-		m.Over = t.Now
+		m.OverSince = 0
+	case m.OverSince == 0:
+		m.OverSince = t.Now
 	}
 }
 
 // setShare changes a member's share under a new generation, and queues a push to its holder.
-func (c *Ceiling) setShare(t *Turn, m *Member, share int64) {
+func (c *Pool) setShare(t *Env, m *Member, share int64) {
 	if share == m.Share {
 		return
 	}
 	if share == 0 || m.Share == 0 {
-		m.Since = t.Now
+		m.TurnSince = t.Now
 	}
 	c.updateMember(t, m, func() {
 		t.Newest++
 		m.Share, m.Generation, m.High = share, t.Newest, max(m.High, share)
 	})
-	t.Pushes = append(t.Pushes, c.Told(m, 0))
+	t.Pushes = append(t.Pushes, c.ShareOf(m, 0))
 }

@@ -15,13 +15,13 @@ import (
 // TestHandover follows capacity from one holder to another: the first holder's share is lowered and
 // acknowledged, and only then is the capacity granted.
 func TestHandover(t *testing.T) {
-	var c share.Ceiling
-	turn := share.Turn{Now: 1000}
+	var c share.Pool
+	turn := share.Env{Now: 1000}
 	c.SetLimit(&turn, 10)
-	report := func(h escrow.HolderID, u share.Use) string {
+	report := func(h escrow.HolderID, u share.Report) string {
 		turn.Now += 10
 		turn.Pushes = nil
-		s := c.Report(&turn, h, u, ttl)
+		s := c.ApplyReport(&turn, h, u, ttl)
 		text := fmt.Sprintf("%d by %d", s.Share, s.Generation)
 		for _, p := range turn.Pushes {
 			text += fmt.Sprintf(", push %d to %d by %d", p.Share, p.Holder, p.Generation)
@@ -33,20 +33,20 @@ func TestHandover(t *testing.T) {
 	}
 	for i, step := range []struct {
 		holder escrow.HolderID
-		use    share.Use
+		use    share.Report
 		want   string
 	}{
-		{1, share.Use{Seq: 1, Want: 50}, "10 by 2, push 10 to 1 by 2"},
-		{1, share.Use{Seq: 2, Applied: 2, InUse: 10, Want: 50}, "10 by 2"},
-		{2, share.Use{Seq: 1, Want: 50}, "0 by 3, push 5 to 1 by 4"},
-		{1, share.Use{Seq: 2, Applied: 2, InUse: 10, Want: 50}, "5 by 4"},                  // a duplicate
-		{1, share.Use{Seq: 3, Applied: 2, InUse: 0, Want: 50}, "5 by 4"},                   // may still start 10
-		{1, share.Use{Seq: 4, Applied: 4, InUse: 8, Want: 50}, "5 by 4, push 2 to 2 by 5"}, // 2 of 10 have ended
-		{1, share.Use{Seq: 3, Applied: 4, InUse: 0, Want: 50}, "5 by 4"},                   // reordered
-		{1, share.Use{Seq: 5, Applied: 4, InUse: 5, Want: 50}, "5 by 4, push 5 to 2 by 6"},
-		{2, share.Use{Seq: 2, Applied: 6, InUse: 0, Want: 50}, "5 by 6"},
-		{2, share.Use{Seq: 3, Applied: 6, Leave: true}, "0 by 0, push 10 to 1 by 7"},
-		{2, share.Use{Seq: 3, Applied: 6, Leave: true}, "0 by 0"},
+		{1, share.Report{Seq: 1, Want: 50}, "10 by 2, push 10 to 1 by 2"},
+		{1, share.Report{Seq: 2, Applied: 2, InUse: 10, Want: 50}, "10 by 2"},
+		{2, share.Report{Seq: 1, Want: 50}, "0 by 3, push 5 to 1 by 4"},
+		{1, share.Report{Seq: 2, Applied: 2, InUse: 10, Want: 50}, "5 by 4"},                  // a duplicate
+		{1, share.Report{Seq: 3, Applied: 2, InUse: 0, Want: 50}, "5 by 4"},                   // may still start 10
+		{1, share.Report{Seq: 4, Applied: 4, InUse: 8, Want: 50}, "5 by 4, push 2 to 2 by 5"}, // 2 of 10 have ended
+		{1, share.Report{Seq: 3, Applied: 4, InUse: 0, Want: 50}, "5 by 4"},                   // reordered
+		{1, share.Report{Seq: 5, Applied: 4, InUse: 5, Want: 50}, "5 by 4, push 5 to 2 by 6"},
+		{2, share.Report{Seq: 2, Applied: 6, InUse: 0, Want: 50}, "5 by 6"},
+		{2, share.Report{Seq: 3, Applied: 6, Leave: true}, "0 by 0, push 10 to 1 by 7"},
+		{2, share.Report{Seq: 3, Applied: 6, Leave: true}, "0 by 0"},
 	} {
 		if got := report(step.holder, step.use); got != step.want {
 			t.Errorf("step %d: %s, want %s", i, got, step.want)
@@ -57,11 +57,11 @@ func TestHandover(t *testing.T) {
 // A silent holder expires after its TTL and no earlier, even if the TTL is shortened or the clock
 // steps.
 func TestHolderExpires(t *testing.T) {
-	var c share.Ceiling
-	turn := share.Turn{Now: 1000}
+	var c share.Pool
+	turn := share.Env{Now: 1000}
 	c.SetLimit(&turn, 1)
-	c.Report(&turn, 1, share.Use{Seq: 1, Want: 1}, 4000)
-	c.Report(&turn, 1, share.Use{Seq: 2, Want: 1}, 100)
+	c.ApplyReport(&turn, 1, share.Report{Seq: 1, Want: 1}, 4000)
+	c.ApplyReport(&turn, 1, share.Report{Seq: 2, Want: 1}, 100)
 	if turn.Now = 4999; c.Admit(&turn) {
 		t.Error("a slot was granted beside a share that may be in use")
 	}
@@ -77,11 +77,11 @@ func TestHolderExpires(t *testing.T) {
 		t.Errorf("not idle: %+v", c)
 	}
 
-	c.Void(9000)
-	if s := c.Report(&turn, 2, share.Use{Seq: 1, InUse: 1, Want: 1}, ttl); s.Share != 0 {
+	c.Reset(9000)
+	if s := c.ApplyReport(&turn, 2, share.Report{Seq: 1, InUse: 1, Want: 1}, ttl); s.Share != 0 {
 		t.Errorf("a share of %d is granted before OpensAt", s.Share)
 	}
-	if c.Report(&turn, 2, share.Use{Seq: 2, Leave: true}, ttl); c.Idle(8999) || c.Admit(&turn) {
+	if c.ApplyReport(&turn, 2, share.Report{Seq: 2, Leave: true}, ttl); c.Idle(8999) || c.Admit(&turn) {
 		t.Error("a slot is granted before OpensAt")
 	}
 	if turn.Now = 9000; !c.Admit(&turn) {
@@ -91,15 +91,15 @@ func TestHolderExpires(t *testing.T) {
 
 // A holder that claims to want or use the whole limit gets no more than the others.
 func TestGreed(t *testing.T) {
-	var c share.Ceiling
-	turn := share.Turn{Now: 1000}
+	var c share.Pool
+	turn := share.Env{Now: 1000}
 	c.SetLimit(&turn, 9)
 	for h := escrow.HolderID(1); h <= 3; h++ {
-		c.Report(&turn, h, share.Use{Seq: 1, Want: math.MaxInt64}, ttl)
+		c.ApplyReport(&turn, h, share.Report{Seq: 1, Want: math.MaxInt64}, ttl)
 	}
 	for seq := uint64(2); seq < 4; seq++ {
 		for h := escrow.HolderID(1); h <= 3; h++ {
-			c.Report(&turn, h, share.Use{Seq: seq, Applied: turn.Newest, Want: math.MaxInt64}, ttl)
+			c.ApplyReport(&turn, h, share.Report{Seq: seq, Applied: turn.Newest, Want: math.MaxInt64}, ttl)
 		}
 	}
 	for _, m := range c.Members() {
@@ -107,8 +107,8 @@ func TestGreed(t *testing.T) {
 			t.Errorf("holder %d has %d of 9", m.Holder, m.Share)
 		}
 	}
-	if c.Report(&turn, 1, share.Use{Seq: 9, InUse: math.MaxInt64}, ttl); c.Out() < 9 || c.Admit(&turn) {
-		t.Errorf("%d are out, and another one can be", c.Out())
+	if c.ApplyReport(&turn, 1, share.Report{Seq: 9, InUse: math.MaxInt64}, ttl); c.Outstanding() < 9 || c.Admit(&turn) {
+		t.Errorf("%d are out, and another one can be", c.Outstanding())
 	}
 }
 
@@ -116,11 +116,11 @@ func TestGreed(t *testing.T) {
 // times.
 func TestReplicas(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		var c, d share.Ceiling
-		x, y := share.Turn{Now: 5000}, share.Turn{Now: 5000}
-		both := func(do func(*share.Ceiling, *share.Turn)) {
+		var c, d share.Pool
+		x, y := share.Env{Now: 5000}, share.Env{Now: 5000}
+		both := func(do func(*share.Pool, *share.Env)) {
 			x.Pushes, y.Pushes = x.Pushes[:0], nil
-			before := c.Out()
+			before := c.Outstanding()
 			do(&c, &x)
 			do(&d, &y)
 			if !slices.Equal(x.Pushes, y.Pushes) || c.State != d.State || !slices.Equal(c.Members(), d.Members()) || x.Newest != y.Newest {
@@ -129,34 +129,34 @@ func TestReplicas(t *testing.T) {
 			if err := c.Check(x.Newest); err != nil {
 				t.Fatal(err)
 			}
-			if raised := slices.ContainsFunc(x.Pushes, func(s share.Share) bool { return !s.Recalls }); raised && c.Out() > max(before, c.Limit) {
-				t.Fatalf("%d are out, of %d", c.Out(), c.Limit)
+			if raised := slices.ContainsFunc(x.Pushes, func(s share.Share) bool { return !s.Recalls }); raised && c.Outstanding() > max(before, c.Limit) {
+				t.Fatalf("%d are out, of %d", c.Outstanding(), c.Limit)
 			}
 		}
 		seq := uint64(0)
 		t.Repeat(map[string]func(*rapid.T){
 			"report": func(t *rapid.T) {
 				seq++
-				u := share.Use{
+				u := share.Report{
 					Seq: seq - rapid.Uint64Range(0, min(3, seq-1)).Draw(t, "late"), Applied: share.Generation(rapid.Uint64Range(0, uint64(x.Newest)).Draw(t, "applied")),
 					InUse: rapid.Int64Range(0, 9).Draw(t, "in use"), Want: rapid.Int64Range(0, 30).Draw(t, "want"), Leave: rapid.IntRange(0, 9).Draw(t, "leave") == 0,
 				}
 				h := escrow.HolderID(rapid.IntRange(1, 150).Draw(t, "holder"))
 				// A report's InUse was already outstanding. Expire holders first, so that the
 				// shares raised by an expiry are checked separately.
-				both((*share.Ceiling).Expire)
-				both(func(c *share.Ceiling, turn *share.Turn) { c.Report(turn, h, u, ttl) })
+				both((*share.Pool).Expire)
+				both(func(c *share.Pool, turn *share.Env) { c.ApplyReport(turn, h, u, ttl) })
 			},
-			"admit": func(*rapid.T) { both(func(c *share.Ceiling, turn *share.Turn) { c.Admit(turn) }) },
+			"admit": func(*rapid.T) { both(func(c *share.Pool, turn *share.Env) { c.Admit(turn) }) },
 			"release": func(t *rapid.T) {
 				if c.Slots == 0 {
 					t.Skip()
 				}
-				both((*share.Ceiling).Release)
+				both((*share.Pool).Release)
 			},
 			"limit": func(t *rapid.T) {
 				n := rapid.Int64Range(0, 50).Draw(t, "limit")
-				both(func(c *share.Ceiling, turn *share.Turn) { c.SetLimit(turn, n) })
+				both(func(c *share.Pool, turn *share.Env) { c.SetLimit(turn, n) })
 			},
 			"time": func(t *rapid.T) {
 				by := clock.Millis(rapid.IntRange(0, 2000).Draw(t, "time"))
@@ -164,7 +164,7 @@ func TestReplicas(t *testing.T) {
 			},
 			"step": func(*rapid.T) {
 				x.Now, y.Now = x.Now+500, y.Now+500
-				both(func(c *share.Ceiling, _ *share.Turn) { c.Step(500) })
+				both(func(c *share.Pool, _ *share.Env) { c.Step(500) })
 			},
 			"load": func(t *rapid.T) {
 				var err error
@@ -178,7 +178,7 @@ func TestReplicas(t *testing.T) {
 
 // Load rejects invalid states.
 func TestCheck(t *testing.T) {
-	good := share.Member{Holder: 2, Generation: 3, Share: 1, High: 2, Over: 5}
+	good := share.Member{Holder: 2, Generation: 3, Share: 1, High: 2, OverSince: 5}
 	for name, members := range map[string][]share.Member{
 		"order":      {good, good},
 		"generation": {{Holder: 1, Generation: 4}},
@@ -201,14 +201,14 @@ func TestCheck(t *testing.T) {
 func BenchmarkReport(b *testing.B) {
 	for _, n := range []int{1, 64, 5000} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
-			var c share.Ceiling
-			turn := share.Turn{Now: 1000}
+			var c share.Pool
+			turn := share.Env{Now: 1000}
 			c.SetLimit(&turn, int64(10*n))
 			seq := uint64(0)
 			for b.Loop() {
 				seq++
 				turn.Pushes = turn.Pushes[:0]
-				c.Report(&turn, escrow.HolderID(1+seq%uint64(n)), share.Use{Seq: seq, Applied: turn.Newest, InUse: int64(seq % 17), Want: int64(seq % 23)}, ttl)
+				c.ApplyReport(&turn, escrow.HolderID(1+seq%uint64(n)), share.Report{Seq: seq, Applied: turn.Newest, InUse: int64(seq % 17), Want: int64(seq % 23)}, ttl)
 			}
 		})
 	}

@@ -6,15 +6,15 @@ package share
 
 // AvailableSlots returns how many slots may be granted now. It excludes free capacity that is
 // needed by holders whose shares are below their targets.
-func (c *Ceiling) Room(t *Turn) int64 {
-	if c.Lack > 0 {
-		return max(0, min(c.free(t), c.Kept))
+func (c *Pool) AvailableSlots(t *Env) int64 {
+	if c.Shortfall > 0 {
+		return max(0, min(c.free(t), c.KeptForSlots))
 	}
 	return max(0, c.free(t))
 }
 
 // SetSlots records that n slots are held now.
-func (c *Ceiling) SetSlots(t *Turn, n int64) {
+func (c *Pool) SetSlots(t *Env, n int64) {
 	more := n - c.Slots
 	if (n == 0) != (c.Slots == 0) {
 		c.SlotsSince = t.Now
@@ -22,9 +22,9 @@ func (c *Ceiling) SetSlots(t *Turn, n int64) {
 	c.Slots = n
 	switch {
 	case more > 0:
-		c.Asked, c.Kept = max(0, c.Asked-more), max(0, c.Kept-more)
-		if c.First > 0 {
-			c.FirstSince = t.Now // the queue has advanced
+		c.RefusedSlots, c.KeptForSlots = max(0, c.RefusedSlots-more), max(0, c.KeptForSlots-more)
+		if c.HeadSlots > 0 {
+			c.HeadSince = t.Now // the queue has advanced
 		}
 	case more < 0:
 		c.countEvent(t)
@@ -33,11 +33,11 @@ func (c *Ceiling) SetSlots(t *Turn, n int64) {
 
 // RecordRefusal records that n slots were refused, so that shares are lowered to free capacity for
 // a retry.
-func (c *Ceiling) Refuse(t *Turn, n int64) {
-	if t.Now-c.AskedAt > settleTime {
-		c.Asked = 0
+func (c *Pool) RecordRefusal(t *Env, n int64) {
+	if t.Now-c.RefusedAt > settleTime {
+		c.RefusedSlots = 0
 	}
-	c.Asked, c.AskedAt = min(c.Asked+n, c.Limit), t.Now
+	c.RefusedSlots, c.RefusedAt = min(c.RefusedSlots+n, c.Limit), t.Now
 	c.countEvent(t)
 }
 
@@ -45,20 +45,20 @@ func (c *Ceiling) Refuse(t *Turn, n int64) {
 // many all callers wait for (all). Both are 0 if the queue is empty. Once the queue has not
 // advanced for settleTime, shares are lowered to fit the head's request, however large, unless
 // slots already have an equal part of the limit.
-func (c *Ceiling) SetQueue(t *Turn, first, all int64) {
-	if first == c.First && all == c.Queued {
+func (c *Pool) SetQueue(t *Env, first, all int64) {
+	if first == c.HeadSlots && all == c.QueuedSlots {
 		return
 	}
-	if c.First == 0 {
-		c.FirstSince = t.Now
+	if c.HeadSlots == 0 {
+		c.HeadSince = t.Now
 	}
-	c.First, c.Queued = first, all
+	c.HeadSlots, c.QueuedSlots = first, all
 	c.countEvent(t)
 }
 
 // overdueSlots returns how many slots take priority over all shares; see SetQueue.
-func (c *Ceiling) overdueSlots(t *Turn) int64 {
-	if c.First == 0 || c.First > c.Limit || t.Now-c.FirstSince < settleTime {
+func (c *Pool) overdueSlots(t *Env) int64 {
+	if c.HeadSlots == 0 || c.HeadSlots > c.Limit || t.Now-c.HeadSince < settleTime {
 		return 0
 	}
 	parts := int64(1)
@@ -68,14 +68,14 @@ func (c *Ceiling) overdueSlots(t *Turn) int64 {
 	if c.Slots*parts >= c.Limit {
 		return 0
 	}
-	return c.First
+	return c.HeadSlots
 }
 
 // Admit grants one slot if one is available, and otherwise records a refusal. It is for an owner
 // that does not count slots itself.
-func (c *Ceiling) Admit(t *Turn) bool {
-	if c.Expire(t); c.Room(t) == 0 {
-		c.Refuse(t, 1)
+func (c *Pool) Admit(t *Env) bool {
+	if c.Expire(t); c.AvailableSlots(t) == 0 {
+		c.RecordRefusal(t, 1)
 		return false
 	}
 	c.SetSlots(t, c.Slots+1)
@@ -83,4 +83,4 @@ func (c *Ceiling) Admit(t *Turn) bool {
 }
 
 // Release releases a slot that Admit granted.
-func (c *Ceiling) Release(t *Turn) { c.SetSlots(t, c.Slots-1) }
+func (c *Pool) Release(t *Env) { c.SetSlots(t, c.Slots-1) }

@@ -29,4 +29,4 @@ func (w Word) Take(n int64) (Word, bool) {
 func (w Word) Free(n int64) Word { return w - Word(n) }
 
 // WithShare returns w with the given share, at most MaxShare, and the same in-flight count.
-func (w Word) Become(share int64) Word { return Word(share)<<32 | Word(uint32(w)) }
+func (w Word) WithShare(share int64) Word { return Word(share)<<32 | Word(uint32(w)) }

@@ -45,7 +45,7 @@ import (
 // contains exactly those accounts. pastWeights[i] is the total weight of the accounts whose latest
 // request was i+1 windows ago. demand is the sum of Account.Demand over the accounts of this
 // window, and lastDemand is the sum over those of the previous window.
-type Pot struct {
+type Allocator struct {
 	window             int64
 	granted            escrow.Credits
 	pastWeights        [expectedWindows]uint64
@@ -63,11 +63,11 @@ const (
 
 // Take allows a request and spends its cost, or denies it. Even a denied request makes the tenant
 // active, so that it has a share of the current window.
-func (p *Pot) Take(a *Account, q *Ask) Answer {
+func (p *Allocator) Take(a *Account, q *Request) Result {
 	p.advanceWindow(q.Window)
 	p.activate(a, q)
 	if bug.Planted(bug.TenantEvicted) && q.Cost > q.Limit-p.granted {
-		p.Leave(a)
+		p.Remove(a)
 		*a = Account{}
 		p.activate(a, q)
 	}
@@ -76,53 +76,53 @@ func (p *Pot) Take(a *Account, q *Ask) Answer {
 	if may {
 		may, byException = p.mayRise(a, q, q.Cost, true)
 	}
-	var r Answer
+	var r Result
 	switch {
-	case q.Dry:
+	case q.DryRun:
 		r.Allowed = may
 	case may:
-		if had := a.Out + a.Debt + q.Cost; byException && had > a.Share {
-			a.Owed = min(had-a.Share, escrow.MaxCredits)
+		if had := a.Credits + a.Debt + q.Cost; byException && had > a.Share {
+			a.NextDebt = min(had-a.Share, escrow.MaxCredits)
 		}
-		p.Move(a, q.Cost)
+		p.Adjust(a, q.Cost)
 		left -= q.Cost
 		r.Allowed = true
 	default:
 		r = p.Refuse(a, q)
 	}
-	r.Ceiling = max(a.Out, a.Share)
-	r.Left = max(0, min(r.Ceiling-a.Out, left))
+	r.Allowance = max(a.Credits, a.Share)
+	r.Left = max(0, min(r.Allowance-a.Credits, left))
 	return r
 }
 
 // Refuse counts a denied request. It sets only Exhausted and RetryAfter in the result.
-func (p *Pot) Refuse(a *Account, q *Ask) (r Answer) {
+func (p *Allocator) Refuse(a *Account, q *Request) (r Result) {
 	if q.Cost > q.Limit-p.granted {
-		r.refuse(a, true, q.Length-q.Passed)
+		r.refuse(a, true, q.Length-q.Elapsed)
 	} else {
 		// Held-back credits are released as the window passes, so an early retry may succeed.
-		r.refuse(a, false, max(1, min((q.Length-q.Passed)/8, 1000)))
+		r.refuse(a, false, max(1, min((q.Length-q.Elapsed)/8, 1000)))
 	}
 	return r
 }
 
 // HeldBack returns the number of credits held back for expected tenants. It does not modify p, so
 // several goroutines may call it concurrently.
-func (p *Pot) HeldBack(q *Ask) escrow.Credits {
+func (p *Allocator) HeldBack(q *Request) escrow.Credits {
 	now := *p
 	now.advanceWindow(q.Window)
 	e := now.expectedWeight()
 	return max(0, min(q.Limit-now.granted, heldBack(e, now.levels.total().weight+e, q)))
 }
 
-func heldBack(expected, all uint64, q *Ask) escrow.Credits {
-	return escrow.Credits(mulDiv(uint64(q.Limit), expected*ticksLeft(q.Passed, q.Length), max(1, all)*ticksPerWindow))
+func heldBack(expected, all uint64, q *Request) escrow.Credits {
+	return escrow.Credits(mulDiv(uint64(q.Limit), expected*ticksLeft(q.Elapsed, q.Length), max(1, all)*ticksPerWindow))
 }
 
 // Available makes the tenant active and returns the largest number of additional credits that it
 // may take. The result is negative if more than the limit has been granted. The caller records what
 // the tenant actually takes with Adjust.
-func (p *Pot) Room(a *Account, q *Ask) escrow.Credits {
+func (p *Allocator) Available(a *Account, q *Request) escrow.Credits {
 	p.advanceWindow(q.Window)
 	p.activate(a, q)
 	left := q.Limit - p.granted
@@ -137,25 +137,25 @@ func (p *Pot) Room(a *Account, q *Ask) escrow.Credits {
 
 // Adjust adds by credits to the tenant's total for the window of its latest request. A negative
 // value records returned credits.
-func (p *Pot) Move(a *Account, by escrow.Credits) {
-	a.Out += by
+func (p *Allocator) Adjust(a *Account, by escrow.Credits) {
+	a.Credits += by
 	p.granted += by
 	p.levels.move(a.node, a.charged(), uint64(a.Weight))
 }
 
 // charged returns the credits that count towards the tenant's level. The level is this value
 // divided by the weight.
-func (a *Account) charged() uint64 { return uint64(a.Out + a.Debt) }
+func (a *Account) charged() uint64 { return uint64(a.Credits + a.Debt) }
 
 // ExpiryWindow returns the number of the first window in which the account no longer affects any
 // decision. From then on the caller may call Remove and delete the account.
-func (*Pot) Until(a *Account) int64 {
-	return a.Window + 1 + max(expectedWindows, min(maxDebtWindows, int64(a.Owed/max(1, a.Share))+1))
+func (*Allocator) ExpiryWindow(a *Account) int64 {
+	return a.Window + 1 + max(expectedWindows, min(maxDebtWindows, int64(a.NextDebt/max(1, a.Share))+1))
 }
 
 // advanceWindow starts the given window if it is later than the current one. It takes constant
 // time.
-func (p *Pot) advanceWindow(window int64) {
+func (p *Allocator) advanceWindow(window int64) {
 	n := window - p.window
 	if n <= 0 {
 		return
@@ -174,19 +174,19 @@ func (p *Pot) advanceWindow(window int64) {
 }
 
 // activate adds the tenant to the current window if necessary, and updates its weight and share.
-func (p *Pot) activate(a *Account, q *Ask) {
+func (p *Allocator) activate(a *Account, q *Request) {
 	switch {
 	case a.Weight == 0 || a.Window != p.window:
-		p.Leave(a)
+		p.Remove(a)
 		a.Debt = 0
-		if n, part := p.window-a.Window-1, max(1, a.Share); a.Owed > 0 && n <= int64(a.Owed/part) {
-			a.Debt = a.Owed - escrow.Credits(n)*part
+		if n, part := p.window-a.Window-1, max(1, a.Share); a.NextDebt > 0 && n <= int64(a.NextDebt/part) {
+			a.Debt = a.NextDebt - escrow.Credits(n)*part
 		}
-		a.Window, a.Weight, a.Out, a.Refused, a.Spent = p.window, q.Weight, 0, 0, 0
+		a.Window, a.Weight, a.Credits, a.Refused, a.Exhausted = p.window, q.Weight, 0, 0, 0
 		a.Demand = Demand{}
 		a.node = p.levels.insert(a.charged(), uint64(a.Weight))
 		a.Share = p.shareOf(a, q.Limit)
-		a.Owed = max(0, a.Debt-max(1, a.Share))
+		a.NextDebt = max(0, a.Debt-max(1, a.Share))
 	case a.Weight != q.Weight:
 		a.Weight = q.Weight
 		p.levels.move(a.node, a.charged(), uint64(a.Weight))
@@ -198,11 +198,11 @@ func (p *Pot) activate(a *Account, q *Ask) {
 
 // shareOf returns the tenant's part of limit, in proportion to its weight among the active and
 // expected tenants.
-func (p *Pot) shareOf(a *Account, limit escrow.Credits) escrow.Credits {
+func (p *Allocator) shareOf(a *Account, limit escrow.Credits) escrow.Credits {
 	return escrow.Credits(mulDiv(uint64(limit), uint64(a.Weight), p.levels.total().weight+p.expectedWeight()))
 }
 
-func (p *Pot) expectedWeight() uint64 { return expectedWeight(&p.pastWeights) }
+func (p *Allocator) expectedWeight() uint64 { return expectedWeight(&p.pastWeights) }
 
 // expectedWeight returns the total weight of the expected tenants, halved for each window of
 // absence; see Allocator.
@@ -228,7 +228,7 @@ func ticksLeft(passed, length escrow.Millis) uint64 {
 // credits. The caller has checked that the budget has that many left. indivisible means that the
 // request cannot be granted in part. byException is true if the request is allowed only because no
 // tenant has a lower level.
-func (p *Pot) mayRise(a *Account, q *Ask, more escrow.Credits, indivisible bool) (may, byException bool) {
+func (p *Allocator) mayRise(a *Account, q *Request, more escrow.Credits, indivisible bool) (may, byException bool) {
 	had, weight := a.charged(), uint64(a.Weight)
 	own := sums{weight, had}
 	to := had + uint64(more) // z = to/weight
@@ -242,7 +242,7 @@ func (p *Pot) mayRise(a *Account, q *Ask, more escrow.Credits, indivisible bool)
 			return true, true
 		}
 	}
-	rest := ticksLeft(q.Passed, q.Length)
+	rest := ticksLeft(q.Elapsed, q.Length)
 	passed := ticksPerWindow - rest
 	all := p.levels.total().weight + expected
 
@@ -269,7 +269,7 @@ func (p *Pot) mayRise(a *Account, q *Ask, more escrow.Credits, indivisible bool)
 
 // Granted returns the total credits that tenants have in the given window, or 0 if it is not the
 // current window.
-func (p *Pot) Out(window int64) escrow.Credits {
+func (p *Allocator) Granted(window int64) escrow.Credits {
 	if window != p.window {
 		return 0
 	}
@@ -277,12 +277,12 @@ func (p *Pot) Out(window int64) escrow.Credits {
 }
 
 // Remove subtracts an account from the allocator's sums. Call it before deleting the account.
-func (p *Pot) Leave(a *Account) {
+func (p *Allocator) Remove(a *Account) {
 	switch ago := p.window - a.Window; {
 	case a.Weight == 0:
 	case ago == 0:
 		p.levels.remove(a.node)
-		p.granted -= a.Out
+		p.granted -= a.Credits
 		p.demand.add(a.Demand, -1)
 	case ago <= expectedWindows:
 		p.pastWeights[ago-1] -= uint64(a.Weight)
@@ -294,12 +294,12 @@ func (p *Pot) Leave(a *Account) {
 
 // Load adds a stored account, for example from a snapshot. Accounts may be loaded in any order,
 // each once, before the first Take.
-func (p *Pot) Load(a *Account) {
+func (p *Allocator) Load(a *Account) {
 	p.advanceWindow(a.Window)
 	switch ago := p.window - a.Window; {
 	case ago == 0:
 		a.node = p.levels.insert(a.charged(), uint64(a.Weight))
-		p.granted += a.Out
+		p.granted += a.Credits
 		p.demand.add(a.Demand, 1)
 	case ago <= expectedWindows:
 		p.pastWeights[ago-1] += uint64(a.Weight)
@@ -311,15 +311,15 @@ func (p *Pot) Load(a *Account) {
 
 // Expect initializes the account of a tenant that has never made a request. The tenant is expected
 // in the given window as if it had made a request in the previous one.
-func (p *Pot) Expect(a *Account, window int64, weight Weight) {
+func (p *Allocator) Expect(a *Account, window int64, weight Weight) {
 	p.advanceWindow(window)
 	*a = Account{Window: window - 1, Weight: weight}
 	p.Load(a)
 }
 
 // Check rebuilds the allocator's sums from all accounts and returns an error if they differ.
-func (p *Pot) Check(all iter.Seq[*Account]) error {
-	var rebuilt Pot
+func (p *Allocator) Check(all iter.Seq[*Account]) error {
+	var rebuilt Allocator
 	for a := range all {
 		a := *a
 		rebuilt.Load(&a)

@@ -13,11 +13,11 @@ import (
 
 // A harness is an allocator together with the accounts that its caller stores.
 type harness struct {
-	alloc    Pot
+	alloc    Allocator
 	accounts map[int]*Account
 }
 
-func (s *harness) take(tenant int, q Ask) Answer {
+func (s *harness) take(tenant int, q Request) Result {
 	a := s.accounts[tenant]
 	if a == nil {
 		a = &Account{}
@@ -29,8 +29,8 @@ func (s *harness) take(tenant int, q Ask) Answer {
 // forget deletes the accounts that have expired.
 func (s *harness) forget(window int64) {
 	for tenant, a := range s.accounts {
-		if s.alloc.Until(a) <= window {
-			s.alloc.Leave(a)
+		if s.alloc.ExpiryWindow(a) <= window {
+			s.alloc.Remove(a)
 			delete(s.accounts, tenant)
 		}
 	}
@@ -38,7 +38,7 @@ func (s *harness) forget(window int64) {
 
 // restore rebuilds the allocator from copies of the accounts.
 func (s *harness) restore() {
-	s.alloc = Pot{}
+	s.alloc = Allocator{}
 	for tenant, a := range s.accounts { // in any order
 		b := *a
 		b.node = 0
@@ -53,7 +53,7 @@ func (s *harness) restore() {
 func TestAllocatorRebuildsFromAccounts(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		one, two := harness{accounts: map[int]*Account{}}, harness{accounts: map[int]*Account{}}
-		q := Ask{Window: 1, Length: 100, Limit: 30}
+		q := Request{Window: 1, Length: 100, Limit: 30}
 		t.Repeat(map[string]func(*rapid.T){
 			"take": func(t *rapid.T) {
 				tenant := rapid.IntRange(0, 5).Draw(t, "tenant")
@@ -68,10 +68,10 @@ func TestAllocatorRebuildsFromAccounts(t *testing.T) {
 				}
 			},
 			"wait": func(t *rapid.T) {
-				q.Passed = min(q.Length-1, q.Passed+escrow.Millis(rapid.IntRange(1, 40).Draw(t, "ms")))
+				q.Elapsed = min(q.Length-1, q.Elapsed+escrow.Millis(rapid.IntRange(1, 40).Draw(t, "ms")))
 			},
 			"window": func(t *rapid.T) {
-				q.Window, q.Passed = q.Window+rapid.SampledFrom([]int64{1, 1, 2, 6}).Draw(t, "windows"), 0
+				q.Window, q.Elapsed = q.Window+rapid.SampledFrom([]int64{1, 1, 2, 6}).Draw(t, "windows"), 0
 			},
 			"limit":   func(t *rapid.T) { q.Limit = escrow.Credits(rapid.IntRange(10, 40).Draw(t, "limit")) },
 			"forget":  func(*rapid.T) { two.forget(q.Window) },
@@ -151,7 +151,7 @@ func (s *scenario) play() (used, part float64) {
 				n := math.Floor(s.demand(i, window, float64(ms)/length)*limit/length + r.Float64())
 				waits[i] += n
 				x.wants[i] += int64(n)
-				q := Ask{Window: int64(window + 1), Passed: escrow.Millis(ms), Length: length, Limit: limit, Weight: One, Cost: 1}
+				q := Request{Window: int64(window + 1), Elapsed: escrow.Millis(ms), Length: length, Limit: limit, Weight: One, Cost: 1}
 				for ; waits[i] >= 1 && shop.take(i, q).Allowed; waits[i]-- {
 					has[i]++
 				}
@@ -178,14 +178,14 @@ func (s *scenario) play() (used, part float64) {
 func TestLateJoiner(t *testing.T) {
 	for passed := escrow.Millis(0); passed < 100; passed += 9 {
 		s := harness{accounts: map[int]*Account{}}
-		q := Ask{Window: 1, Length: 100, Limit: 1000, Weight: One, Cost: 1}
+		q := Request{Window: 1, Length: 100, Limit: 1000, Weight: One, Cost: 1}
 		for range 2 {
 			for tenant := range 5 {
 				s.take(tenant, q)
 			}
 			q.Window++
 		}
-		for ; q.Passed < passed; q.Passed++ {
+		for ; q.Elapsed < passed; q.Elapsed++ {
 			for s.take(0, q).Allowed {
 			}
 		}
@@ -213,7 +213,7 @@ func TestNearlyEverything(t *testing.T) {
 				for window := range windows {
 					for ms := range 100 {
 						for _, i := range r.Perm(10) {
-							q := Ask{Window: int64(window + 1), Passed: escrow.Millis(ms), Length: 100, Limit: 1000, Weight: One, Cost: 1}
+							q := Request{Window: int64(window + 1), Elapsed: escrow.Millis(ms), Length: 100, Limit: 1000, Weight: One, Cost: 1}
 							if i == 0 {
 								q.Cost = cost
 							}
@@ -242,7 +242,7 @@ func TestOccasional(t *testing.T) {
 		for window := range 60 {
 			when := r.IntN(100)
 			for ms := range 100 {
-				q := Ask{Window: int64(window + 1), Passed: escrow.Millis(ms), Length: 100, Limit: 1000, Weight: One, Cost: 1}
+				q := Request{Window: int64(window + 1), Elapsed: escrow.Millis(ms), Length: 100, Limit: 1000, Weight: One, Cost: 1}
 				for s.take(0, q).Allowed {
 				}
 				if ms == when && window >= gap {
@@ -262,7 +262,7 @@ func TestOccasional(t *testing.T) {
 // A new weight applies from the tenant's next request.
 func TestWeightChange(t *testing.T) {
 	s := harness{accounts: map[int]*Account{}}
-	q := Ask{Window: 1, Length: 100, Limit: 90, Weight: One, Cost: 1}
+	q := Request{Window: 1, Length: 100, Limit: 90, Weight: One, Cost: 1}
 	has := map[int]int{}
 	for rebuilt := true; rebuilt; {
 		rebuilt = false
@@ -287,9 +287,9 @@ func BenchmarkTake(b *testing.B) {
 	for _, tenants := range []int{10, 10_000, 1_000_000} {
 		b.Run(fmt.Sprintf("tenants=%d", tenants), func(b *testing.B) {
 			r := rand.New(rand.NewPCG(1, 1))
-			var p Pot
+			var p Allocator
 			accounts := make([]Account, tenants)
-			q := Ask{Window: 1, Passed: 300, Length: 1000, Limit: 1 << 40, Weight: One, Cost: 1}
+			q := Request{Window: 1, Elapsed: 300, Length: 1000, Limit: 1 << 40, Weight: One, Cost: 1}
 			for i := range accounts {
 				p.Take(&accounts[i], &q)
 			}

@@ -12,7 +12,7 @@ type Demand struct {
 
 // MaxExpected caps the demand that is counted for one tenant, so that the sum over the largest
 // possible number of tenants fits in 63 bits.
-const MostExpected escrow.Credits = 1 << 35
+const MaxExpected escrow.Credits = 1 << 35
 
 func (d *Demand) add(x Demand, times int32) {
 	d.Expect += escrow.Credits(times) * x.Expect
@@ -20,16 +20,16 @@ func (d *Demand) add(x Demand, times int32) {
 }
 
 // SetDemand records a tenant's demand for the window of its latest request.
-func (p *Pot) Foresee(a *Account, d Demand) {
+func (p *Allocator) SetDemand(a *Account, d Demand) {
 	p.demand.add(a.Demand, -1)
-	d.Expect = min(d.Expect, MostExpected)
+	d.Expect = min(d.Expect, MaxExpected)
 	a.Demand = d
 	p.demand.add(d, 1)
 }
 
 // Outlook returns the demand for the whole budget. A tenant that has made no request in this window
 // yet contributes its demand from the previous window.
-func (p *Pot) Outlook() Demand {
+func (p *Allocator) Outlook() Demand {
 	all := p.demand
 	all.add(p.lastDemand, 1)
 	return all

@@ -28,19 +28,19 @@ type Account struct {
 	// Window is the number of the window of the tenant's latest request; see Request.Window.
 	Window int64
 	// Weight is the tenant's weight at its latest request, or 0 if it has never made one.
-	Weight Weight
-	Out    escrow.Credits // Credits is the number of credits that the tenant received in Window.
+	Weight  Weight
+	Credits escrow.Credits // Credits is the number of credits that the tenant received in Window.
 	// Share is the tenant's guaranteed part of the limit in Window, by weight; see Allocator.
 	Share escrow.Credits
 	// Debt is carried over from earlier windows, and counts towards the tenant's level like
 	// Credits. NextDebt is the Debt with which the tenant's next window begins. A Reference uses
 	// neither.
-	Debt, Owed escrow.Credits
+	Debt, NextDebt escrow.Credits
 
 	// Refused counts the tenant's denied requests in Window. Exhausted counts those among them that
 	// were denied because the whole budget was used up; the rest were denied to leave credits for
 	// other tenants. Both counters saturate.
-	Refused, Spent uint32
+	Refused, Exhausted uint32
 
 	// Demand is the demand of the edges that hold credits for the tenant. It is zero in a
 	// Reference.
@@ -52,19 +52,19 @@ type Account struct {
 
 // Normalized returns the account without the allocator's internal node ID, so that equivalent
 // accounts compare equal.
-func (a Account) Plain() Account {
+func (a Account) Normalized() Account {
 	a.node = 0
 	return a
 }
 
 // A Request is one tenant's request for credits. Its cost is granted in full or not at all.
-type Ask struct {
+type Request struct {
 	// Window is the number of the current window. It is positive, and consecutive windows have
 	// consecutive numbers.
 	Window int64
 	// Elapsed is how much of the window has passed, and Length is the window's length. 0 <= Elapsed
 	// < Length.
-	Passed, Length escrow.Millis
+	Elapsed, Length escrow.Millis
 	// Limit is the budget of all tenants together, in [1, escrow.MaxCredits].
 	Limit escrow.Credits
 	// Weight is the tenant's weight, in [1, MaxWeight].
@@ -73,30 +73,30 @@ type Ask struct {
 	Cost escrow.Credits
 	// DryRun makes Take report whether the request would be allowed, without spending credits or
 	// counting a denial.
-	Dry bool
+	DryRun bool
 }
 
 // A Result is the decision on a Request, with the tenant's state after it.
-type Answer struct {
-	Allowed bool
-	Ceiling escrow.Credits // Allowance is how many credits the tenant may have in this window.
+type Result struct {
+	Allowed   bool
+	Allowance escrow.Credits // Allowance is how many credits the tenant may have in this window.
 	// Left is the unused part of Allowance. It can be positive even after a denial.
 	Left escrow.Credits
 	// RetryAfter is how long to wait before a retry is worthwhile. It is 0 if the request was
 	// allowed.
-	Retry escrow.Millis
+	RetryAfter escrow.Millis
 	// Exhausted is true if the request was denied because the whole budget is used up, rather than
 	// to leave credits for other tenants.
-	Spent bool
+	Exhausted bool
 }
 
 // refuse counts a denial in the account, and records its cause and the retry delay in r.
-func (r *Answer) refuse(a *Account, exhausted bool, retry escrow.Millis) {
-	r.Spent, r.Retry = exhausted, retry
+func (r *Result) refuse(a *Account, exhausted bool, retry escrow.Millis) {
+	r.Exhausted, r.RetryAfter = exhausted, retry
 	if a.Refused < math.MaxUint32 {
 		a.Refused++
 		if exhausted {
-			a.Spent++
+			a.Exhausted++
 		}
 	}
 }

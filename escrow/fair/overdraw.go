@@ -5,25 +5,25 @@ import "github.com/tkcoord/tkcoord/escrow"
 // Overdraw counts a cost that was already spent, although Take has just denied it. The cost
 // reduces the budget of all tenants. The part of the cost above the tenant's share is also a
 // debt of that tenant in the following windows.
-func (p *Pot) Overdraw(a *Account, q *Ask) {
+func (p *Allocator) Overdraw(a *Account, q *Request) {
 	cost := overdraft(q, p.granted)
-	p.Move(a, cost)
-	if excess := a.Out + a.Debt - a.Share; excess > a.Owed {
-		a.Owed = min(a.Owed+cost, excess, escrow.MaxCredits)
+	p.Adjust(a, cost)
+	if excess := a.Credits + a.Debt - a.Share; excess > a.NextDebt {
+		a.NextDebt = min(a.NextDebt+cost, excess, escrow.MaxCredits)
 	}
 }
 
 // Overdraw counts a cost that was already spent, although Take has just denied it.
-func (p *Reference) Overdraw(a *Account, q *Ask) {
+func (p *Reference) Overdraw(a *Account, q *Request) {
 	cost := overdraft(q, p.used)
-	a.Out += cost
+	a.Credits += cost
 	p.used += cost
-	p.classOf(a.Weight).move(a.node, uint64(a.Out), 1)
+	p.classOf(a.Weight).move(a.node, uint64(a.Credits), 1)
 }
 
 // overdraft returns how much of q.Cost is counted. credits is the number of credits that the window
 // has counted so far. A window counts up to twice its limit, which bounds the debt from an absurdly
 // large cost.
-func overdraft(q *Ask, credits escrow.Credits) escrow.Credits {
+func overdraft(q *Request, credits escrow.Credits) escrow.Credits {
 	return max(0, min(q.Cost, min(2*q.Limit, escrow.MaxCredits)-credits))
 }

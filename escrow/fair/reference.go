@@ -31,7 +31,7 @@ type class struct {
 }
 
 // Take allows a request and spends its cost, or denies it.
-func (p *Reference) Take(a *Account, q *Ask) Answer {
+func (p *Reference) Take(a *Account, q *Request) Result {
 	p.advanceWindow(q.Window)
 	p.activate(a, q.Weight)
 	a.Share = p.guarantee(a.Weight, q.Limit)
@@ -39,22 +39,22 @@ func (p *Reference) Take(a *Account, q *Ask) Answer {
 	ceiling := a.Share
 	switch {
 	case q.Cost > left:
-		ceiling = max(a.Share, a.Out)
-	case a.Out+q.Cost > a.Share:
+		ceiling = max(a.Share, a.Credits)
+	case a.Credits+q.Cost > a.Share:
 		free := left - p.reserved(a, q.Limit)
-		ceiling += max(0, min(a.Out+q.Cost-a.Share, q.Cost, free))
+		ceiling += max(0, min(a.Credits+q.Cost-a.Share, q.Cost, free))
 	}
-	r := Answer{Allowed: q.Cost <= left && a.Out+q.Cost <= ceiling, Ceiling: ceiling}
+	r := Result{Allowed: q.Cost <= left && a.Credits+q.Cost <= ceiling, Allowance: ceiling}
 	switch {
-	case q.Dry:
+	case q.DryRun:
 	case r.Allowed:
-		a.Out += q.Cost
+		a.Credits += q.Cost
 		p.used += q.Cost
-		p.classOf(a.Weight).move(a.node, uint64(a.Out), 1)
+		p.classOf(a.Weight).move(a.node, uint64(a.Credits), 1)
 	default:
-		r.refuse(a, q.Cost > left, q.Length-q.Passed)
+		r.refuse(a, q.Cost > left, q.Length-q.Elapsed)
 	}
-	r.Left = max(0, ceiling-a.Out)
+	r.Left = max(0, ceiling-a.Credits)
 	return r
 }
 
@@ -64,7 +64,7 @@ func (p *Reference) guarantee(w Weight, limit escrow.Credits) escrow.Credits {
 
 // reserved returns the sum of the unused guarantees of all tenants other than a.
 func (p *Reference) reserved(a *Account, limit escrow.Credits) escrow.Credits {
-	sum := -max(0, a.Share-a.Out)
+	sum := -max(0, a.Share-a.Credits)
 	for i := range p.classes {
 		g := p.guarantee(p.classes[i].weight, limit)
 		below := p.classes[i].levels.below(uint64(g), 1)
@@ -86,11 +86,11 @@ func (p *Reference) activate(a *Account, w Weight) {
 	case a.Weight == w:
 		return
 	default:
-		p.Leave(a)
-		p.used += a.Out
+		p.Remove(a)
+		p.used += a.Credits
 	}
 	a.Weight = w
-	a.node = p.classOf(w).insert(uint64(a.Out), 1)
+	a.node = p.classOf(w).insert(uint64(a.Credits), 1)
 	p.weight += uint64(w)
 }
 
@@ -106,14 +106,14 @@ func (p *Reference) classOf(w Weight) *levels {
 
 // ExpiryWindow returns the number of the first window in which the account no longer affects any
 // decision.
-func (*Reference) Until(a *Account) int64 { return a.Window + 1 }
+func (*Reference) ExpiryWindow(a *Account) int64 { return a.Window + 1 }
 
 // HeldBack returns 0, because a Reference holds nothing back for absent tenants.
-func (*Reference) HeldBack(*Ask) escrow.Credits { return 0 }
+func (*Reference) HeldBack(*Request) escrow.Credits { return 0 }
 
 // Granted returns the total credits that tenants have in the given window, or 0 if it is not the
 // current window.
-func (p *Reference) Out(window int64) escrow.Credits {
+func (p *Reference) Granted(window int64) escrow.Credits {
 	if window != p.window {
 		return 0
 	}
@@ -121,11 +121,11 @@ func (p *Reference) Out(window int64) escrow.Credits {
 }
 
 // Remove subtracts an account from the sums. Call it before deleting the account.
-func (p *Reference) Leave(a *Account) {
+func (p *Reference) Remove(a *Account) {
 	if a.Window == p.window {
 		p.classOf(a.Weight).remove(a.node)
 		p.weight -= uint64(a.Weight)
-		p.used -= a.Out
+		p.used -= a.Credits
 	}
 }
 
@@ -135,9 +135,9 @@ func (p *Reference) Load(a *Account) {
 	if a.Window < p.window {
 		return
 	}
-	a.node = p.classOf(a.Weight).insert(uint64(a.Out), 1)
+	a.node = p.classOf(a.Weight).insert(uint64(a.Credits), 1)
 	p.weight += uint64(a.Weight)
-	p.used += a.Out
+	p.used += a.Credits
 }
 
 // Check rebuilds the sums from all accounts and returns an error if they differ.

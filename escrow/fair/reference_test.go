@@ -52,12 +52,12 @@ func TestReferenceTranscripts(t *testing.T) {
 			if accounts[tenant] == nil {
 				accounts[tenant] = &Account{}
 			}
-			r := p.Take(accounts[tenant], &Ask{Window: 1, Passed: at, Length: tt.length, Limit: 10, Weight: max(1, tt.weights[tenant]) * One, Cost: cost})
+			r := p.Take(accounts[tenant], &Request{Window: 1, Elapsed: at, Length: tt.length, Limit: 10, Weight: max(1, tt.weights[tenant]) * One, Cost: cost})
 			allowed := 0
 			if r.Allowed {
 				allowed = 1
 			}
-			if got := fmt.Sprint(allowed, r.Ceiling, r.Left, r.Retry); got != want {
+			if got := fmt.Sprint(allowed, r.Allowance, r.Left, r.RetryAfter); got != want {
 				t.Errorf("%s: got %s", strings.TrimSpace(line), got)
 			}
 		}
@@ -73,12 +73,12 @@ func TestReferenceIsTheRule(t *testing.T) {
 		limit := escrow.Credits(1 + r.Int64N(60))
 		for step := range 60 {
 			a := &accounts[r.IntN(len(accounts))]
-			q := Ask{Window: 1 + int64(step/30), Length: 10, Limit: limit, Weight: One / 2 * Weight(1+r.IntN(3)), Cost: 1 + escrow.Credits(r.IntN(4))}
+			q := Request{Window: 1 + int64(step/30), Length: 10, Limit: limit, Weight: One / 2 * Weight(1+r.IntN(3)), Cost: 1 + escrow.Credits(r.IntN(4))}
 			if a.Weight != 0 && r.IntN(5) > 0 {
 				q.Weight = a.Weight
 			}
 			want := naiveTake(accounts, a, &q)
-			if got := p.Take(a, &q); got.Allowed != want.Allowed || got.Ceiling != want.Ceiling || got.Left != want.Left {
+			if got := p.Take(a, &q); got.Allowed != want.Allowed || got.Allowance != want.Allowance || got.Left != want.Left {
 				t.Fatalf("step %d of %+v: got %+v, want %+v", step, q, got, want)
 			}
 		}
@@ -86,12 +86,12 @@ func TestReferenceIsTheRule(t *testing.T) {
 }
 
 // naiveTake is a literal transcription of the contract's rule.
-func naiveTake(all []Account, a *Account, q *Ask) Answer {
+func naiveTake(all []Account, a *Account, q *Request) Result {
 	weight, used := escrow.Credits(0), escrow.Credits(0)
 	here := func(o *Account) (w, credits escrow.Credits) {
 		switch {
 		case o.Window == q.Window && o.Weight > 0:
-			w, credits = escrow.Credits(o.Weight), o.Out
+			w, credits = escrow.Credits(o.Weight), o.Credits
 		case o != a:
 			return 0, 0
 		}
@@ -113,14 +113,14 @@ func naiveTake(all []Account, a *Account, q *Ask) Answer {
 	w, credits := here(a)
 	g, rest := w*q.Limit/weight, q.Limit-used
 	if q.Cost > rest {
-		return Answer{Ceiling: max(g, credits), Left: max(0, g-credits)}
+		return Result{Allowance: max(g, credits), Left: max(0, g-credits)}
 	}
 	if credits+q.Cost <= g {
-		return Answer{Allowed: true, Ceiling: g, Left: g - credits - q.Cost}
+		return Result{Allowed: true, Allowance: g, Left: g - credits - q.Cost}
 	}
 	ceiling := g + min(credits+q.Cost-g, q.Cost, max(0, rest-reserve), rest)
 	if credits+q.Cost <= ceiling {
-		return Answer{Allowed: true, Ceiling: ceiling, Left: ceiling - credits - q.Cost}
+		return Result{Allowed: true, Allowance: ceiling, Left: ceiling - credits - q.Cost}
 	}
-	return Answer{Ceiling: ceiling, Left: max(0, ceiling-credits)}
+	return Result{Allowance: ceiling, Left: max(0, ceiling-credits)}
 }

@@ -4,7 +4,7 @@ import "github.com/tkcoord/tkcoord/escrow"
 
 // A WeightSum adds up the weights of accounts, so that a report can show shares without building an
 // Allocator.
-type Sum struct {
+type WeightSum struct {
 	Window int64 // the number of the current window
 	// Reference selects the rules of a Reference, under which absent tenants do not count.
 	Reference bool
@@ -15,15 +15,15 @@ type Sum struct {
 
 // Includes reports whether the tenant has made a request in the current window or is expected in
 // it.
-func (s *Sum) Counts(a *Account) bool {
+func (s *WeightSum) Includes(a *Account) bool {
 	ago := s.Window - a.Window
 	return ago == 0 || ago <= expectedWindows && !s.Reference
 }
 
 // Add adds the account's weight if Includes(a) is true.
-func (s *Sum) Add(a *Account) {
+func (s *WeightSum) Add(a *Account) {
 	switch ago := s.Window - a.Window; {
-	case !s.Counts(a):
+	case !s.Includes(a):
 	case ago == 0:
 		s.active += uint64(a.Weight)
 	default:
@@ -32,12 +32,12 @@ func (s *Sum) Add(a *Account) {
 }
 
 // ShareOf returns the part of limit that the account's weight guarantees it.
-func (s *Sum) Part(a *Account, limit escrow.Credits) escrow.Credits {
+func (s *WeightSum) ShareOf(a *Account, limit escrow.Credits) escrow.Credits {
 	return escrow.Credits(mulDiv(uint64(limit), uint64(a.Weight), max(1, s.active+expectedWeight(&s.pastWeights))))
 }
 
 // HeldBack returns the number of credits held back for expected tenants.
-func (s *Sum) HeldBack(q *Ask) escrow.Credits {
+func (s *WeightSum) HeldBack(q *Request) escrow.Credits {
 	e := expectedWeight(&s.pastWeights)
 	return heldBack(e, s.active+e, q)
 }

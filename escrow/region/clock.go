@@ -60,7 +60,7 @@ func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, ok
 	if p.Root.Latest == 0 || p.Term != term {
 		return 0, false
 	}
-	return min(p.Root.Latest+p.Root.Rates.Most(now-p.SentAt), clock.MaxInstant), true
+	return min(p.Root.Latest+p.Root.Rates.MaxElapsed(now-p.SentAt), clock.MaxInstant), true
 }
 
 // Earliest returns a lower bound on the root's clock when the region's clock shows now, or 0 before
@@ -70,7 +70,7 @@ func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
 	if p.LastReplyAt == 0 {
 		return 0
 	}
-	return min(p.EarliestAtReply+p.Root.Rates.Least(now-p.LastReplyAt), clock.MaxInstant)
+	return min(p.EarliestAtReply+p.Root.Rates.MinElapsed(now-p.LastReplyAt), clock.MaxInstant)
 }
 
 // IsStale reports whether a reply must be refused because the region has already applied a newer

@@ -98,7 +98,7 @@ type Retention struct {
 func (e *Escrow) Held() escrow.Credits { return e.Minimum + e.Granted - e.Returned }
 
 // Free returns the credits that the region has neither spent nor leased.
-func (e *Escrow) Free() escrow.Credits { return min(e.Held(), escrow.MaxCredits) - e.Out() }
+func (e *Escrow) Free() escrow.Credits { return min(e.Held(), escrow.MaxCredits) - e.Outstanding() }
 
 // Holding returns the totals that the region reports to its parent. Granted credits count as used
 // before those of the guaranteed minimum do.
@@ -112,7 +112,7 @@ func (e *Escrow) Holding() escrow.Holding {
 // Check returns an error if the invariant is broken or the window is empty.
 func (e *Escrow) Check() error {
 	if w := e.Window(); e.Free() < 0 || e.Returned > e.Granted || w.Start >= w.End {
-		return fmt.Errorf("in %v: %d are out of %d + %d − %d", w, e.Out(), e.Minimum, e.Granted, e.Returned)
+		return fmt.Errorf("in %v: %d are out of %d + %d − %d", w, e.Outstanding(), e.Minimum, e.Granted, e.Returned)
 	}
 	return nil
 }
@@ -178,7 +178,7 @@ func (p *Policy) windowEnd(at clock.Millis) clock.Millis {
 // may report the new total to its parent only after the return is in its log. Otherwise its next
 // leader could spend the credits again.
 func (e *Escrow) Return(keep escrow.Credits) {
-	n := max(0, e.Granted-e.Returned-e.Out()-keep)
+	n := max(0, e.Granted-e.Returned-e.Outstanding()-keep)
 	e.Returned += n
 	e.ParentLeft = min(e.ParentLeft+n, escrow.MaxCredits)
 }

@@ -144,7 +144,7 @@ func (o *Offer) Lease(h escrow.HolderID, need, want escrow.Credits) {
 		return
 	}
 	e := o.escrow
-	have, _ := e.Of(h)
+	have, _ := e.AllotmentOf(h)
 	target := max(need, min(want, max(need, have.Granted)+e.ration(h)))
 	e.Grant(h, min(target, have.Granted+e.Free()))
 	o.Available = e.Free()

@@ -146,10 +146,10 @@ func TestLease(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			f := newFixture()
 			o := f.mustOffer(t, tt.ttl, 0)
-			f.Expect(1, tt.expected)
-			f.Expect(2, 70)
+			f.SetExpected(1, tt.expected)
+			f.SetExpected(2, 70)
 			o.Lease(1, tt.need, tt.want)
-			if got, _ := f.Of(1); got.Granted != tt.granted {
+			if got, _ := f.AllotmentOf(1); got.Granted != tt.granted {
 				t.Errorf("Lease(1, %d, %d) granted %d, want %d", tt.need, tt.want, got.Granted, tt.granted)
 			}
 			if err := f.Check(); err != nil {
@@ -162,8 +162,8 @@ func TestLease(t *testing.T) {
 func TestTreeOutlook(t *testing.T) {
 	f := newFixture()
 	f.grant(100_000, 40, 5000)
-	f.Expect(1, 10)
-	f.Expect(2, 20)
+	f.SetExpected(1, 10)
+	f.SetExpected(2, 20)
 	f.Others = escrow.Outlook{Demand: 90, Holders: 3}
 	if got, want := f.TreeOutlook(), (escrow.Outlook{Demand: 90, Holders: 6}); got != want {
 		t.Errorf("TreeOutlook() = %+v, want %+v", got, want)

@@ -87,7 +87,7 @@ func TestWrongCertificateIsNotTaken(t *testing.T) {
 			t.Fatal(err)
 		}
 		for range 60 {
-			time.Sleep(pki.Recheck)
+			time.Sleep(pki.RecheckInterval)
 			if id.Serial() != before {
 				t.Fatal("it took a certificate of another cluster")
 			}
@@ -96,7 +96,7 @@ func TestWrongCertificateIsNotTaken(t *testing.T) {
 			t.Errorf("within a minute it said:\n%s\nwant one line that says why", text)
 		}
 		issueNode(t, dir, "n1")
-		time.Sleep(pki.Recheck)
+		time.Sleep(pki.RecheckInterval)
 		if id.Serial() == before {
 			t.Error("it did not take the right one")
 		}
@@ -119,7 +119,7 @@ func TestExpiryIsLogged(t *testing.T) {
 		follow := func() (stop func()) {
 			ctx, cancel := context.WithCancel(t.Context())
 			ended := make(chan error)
-			go func() { ended <- id.Follow(ctx, nil) }()
+			go func() { ended <- id.Watch(ctx, nil) }()
 			return func() { cancel(); <-ended }
 		}
 		stop := follow()
@@ -137,7 +137,7 @@ func TestExpiryIsLogged(t *testing.T) {
 		}
 		stop()
 		time.Sleep(24 * time.Hour)
-		if ends := id.Ends(); len(ends) != 2 || time.Until(ends[0].At) != 30*time.Minute || time.Until(ends[1].At) != 900*time.Hour+30*time.Minute {
+		if ends := id.Expiries(); len(ends) != 2 || time.Until(ends[0].At) != 30*time.Minute || time.Until(ends[1].At) != 900*time.Hour+30*time.Minute {
 			t.Errorf("Ends = %v, want its own in half an hour and the authority's 900 hours later", ends)
 		}
 		defer follow()()

@@ -148,7 +148,7 @@ func (l *DenyList) current() *denySet {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if time.Since(l.checked) < Recheck {
+	if time.Since(l.checked) < RecheckInterval {
 		return l.denied
 	}
 	before, failed := l.denied, l.err != nil

@@ -44,7 +44,7 @@ func withDenyList(t *testing.T, f pki.Files) (*pki.TLS, func(text string)) {
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(pki.Recheck)
+		time.Sleep(pki.RecheckInterval)
 	}
 }
 
@@ -180,12 +180,12 @@ func TestDenyListNeverFailsOpen(t *testing.T) {
 			t.Fatal(err)
 		}
 		for range 3 {
-			time.Sleep(pki.Recheck)
+			time.Sleep(pki.RecheckInterval)
 			expect("deleted", "ann bob", true)
 		}
 		write("name bob")
 		expect("repaired", "ann bob", false)
-		time.Sleep(pki.Recheck)
+		time.Sleep(pki.RecheckInterval)
 		expect("repaired and unchanged", "bob", false)
 	})
 }

@@ -13,34 +13,34 @@ const expiryWarningLead = 30 * 24 * time.Hour
 const repeatWarningInterval = 6 * time.Hour
 
 // An Expiry says when a certificate expires.
-type End struct {
+type Expiry struct {
 	// Certificate is "own" for the process's certificate, or "authority" for the CA that issued it.
 	Certificate string
 	At          time.Time
-	Soon        time.Time // when the warnings start
+	WarnAt      time.Time // when the warnings start
 }
 
 // Expiries returns when the process's certificate expires and when its CA does. The CA's entry is
 // missing if that CA is not in the CA file, which is possible on a client.
-func (t *TLS) Ends() []End {
+func (t *TLS) Expiries() []Expiry {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.current.expiries
 }
 
 // findExpiries computes the result of TLS.Expiries.
-func (id *identity) findExpiries(now time.Time) []End {
+func (id *identity) findExpiries(now time.Time) []Expiry {
 	leaf := id.cert.Leaf
-	all := []End{expiryOf("own", leaf)}
+	all := []Expiry{expiryOf("own", leaf)}
 	chains, err := id.chains(now, x509.ExtKeyUsageAny)
 	if err != nil {
 		// Verification may have failed only because a certificate has expired, so retry at an
 		// earlier time.
 		chains, _ = id.chains(leaf.NotBefore.Add(time.Second), x509.ExtKeyUsageAny)
 	}
-	var best End // A chain expires with its first CA to expire. Use the chain that lasts longest.
+	var best Expiry // A chain expires with its first CA to expire. Use the chain that lasts longest.
 	for _, chain := range chains {
-		var worst End
+		var worst Expiry
 		for _, c := range chain[1:] {
 			if e := expiryOf("authority", c); worst.At.IsZero() || e.At.Before(worst.At) {
 				worst = e
@@ -56,15 +56,15 @@ func (id *identity) findExpiries(now time.Time) []End {
 	return all
 }
 
-func expiryOf(what string, c *x509.Certificate) End {
-	return End{what, c.NotAfter, c.NotAfter.Add(-min(expiryWarningLead, c.NotAfter.Sub(c.NotBefore)/4))}
+func expiryOf(what string, c *x509.Certificate) Expiry {
+	return Expiry{what, c.NotAfter, c.NotAfter.Add(-min(expiryWarningLead, c.NotAfter.Sub(c.NotBefore)/4))}
 }
 
 // warnExpiry logs a message if a certificate expires soon or has expired.
 func (t *TLS) warnExpiry() {
 	now := time.Now()
-	for _, e := range t.Ends() {
-		if now.Before(e.Soon) {
+	for _, e := range t.Expiries() {
+		if now.Before(e.WarnAt) {
 			continue
 		}
 		file := t.files.Cert

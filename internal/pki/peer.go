@@ -122,7 +122,7 @@ func (p *Peer) Watch(closed <-chan struct{}, onValid func()) error {
 // until just after the certificate expires if that is sooner.
 func verifyDelay(expires time.Time) time.Duration {
 	// NB: time.Until saturates at 292 years, so adding to its result would overflow.
-	return min(Recheck, time.Until(expires.Add(time.Millisecond)))
+	return min(RecheckInterval, time.Until(expires.Add(time.Millisecond)))
 }
 
 // repeatCheck waits for delay and calls check, again and again. It returns the first error of
@@ -171,7 +171,7 @@ func (p *Peer) verifyChains(roots *x509.CertPool, denied *denySet) (expires time
 func (t *TLS) closeWhenRevoked(conn, raw net.Conn, chains [][]*x509.Certificate) net.Conn {
 	closed := make(chan struct{})
 	go func() { // ends with the connection
-		err := repeatCheck(closed, func() time.Duration { return Recheck }, func() error {
+		err := repeatCheck(closed, func() time.Duration { return RecheckInterval }, func() error {
 			_, err := t.denyList.current().filter(chains)
 			return err
 		})

@@ -53,7 +53,7 @@ func (f Files) open(name string, log *slog.Logger) (*TLS, error) {
 type identity struct {
 	cert     tls.Certificate
 	ca       *x509.CertPool
-	expiries []End
+	expiries []Expiry
 }
 
 func (f Files) read() (*identity, error) {

@@ -32,7 +32,7 @@ type TLS struct {
 }
 
 // RecheckInterval is the minimum time between two checks of the files for changes.
-const Recheck = time.Second
+const RecheckInterval = time.Second
 
 // Serial returns the serial number of the certificate in use, in decimal.
 func (t *TLS) Serial() string { return t.identity().cert.Leaf.SerialNumber.String() }
@@ -61,8 +61,8 @@ func (t *TLS) Reload() (changed bool, err error) {
 
 // Watch calls changed, which may be nil, after each reload of the files, until ctx is done. It also
 // logs a warning before a certificate expires.
-func (t *TLS) Follow(ctx context.Context, changed func()) error {
-	tick := time.NewTicker(Recheck)
+func (t *TLS) Watch(ctx context.Context, changed func()) error {
+	tick := time.NewTicker(RecheckInterval)
 	defer tick.Stop()
 	for before := t.refresh(); ; {
 		t.warnExpiry()
@@ -92,7 +92,7 @@ func (t *TLS) refresh() uint64 {
 
 func (t *TLS) identity() *identity {
 	t.mu.Lock()
-	due := time.Since(t.checked) >= Recheck
+	due := time.Since(t.checked) >= RecheckInterval
 	t.mu.Unlock()
 	if due {
 		changed, err := t.Reload()

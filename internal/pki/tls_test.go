@@ -172,7 +172,7 @@ func TestTLSReloadsFiles(t *testing.T) {
 		if s, c := serials(); s != first || c != first {
 			t.Errorf("within a second: new certificates already")
 		}
-		time.Sleep(pki.Recheck)
+		time.Sleep(pki.RecheckInterval)
 		if s, c := serials(); s == first || s != c {
 			t.Errorf("after a second: certificates %s and %s, want the same new one", s, c)
 		}
@@ -184,7 +184,7 @@ func TestTLSReloadsFiles(t *testing.T) {
 		if err := errors.Join(err, os.WriteFile(files.CA, text, 0o600)); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(pki.Recheck)
+		time.Sleep(pki.RecheckInterval)
 		_, errs := handshake(asClient(client, "n2.test.tkcoord"), asServer(n2.ServerConfig()))
 		if errs[0] == nil {
 			t.Error("the client trusts the old authority")
@@ -215,7 +215,7 @@ func TestTLSHalfReplaced(t *testing.T) {
 			t.Fatal(err)
 		}
 		for range 3 {
-			time.Sleep(pki.Recheck)
+			time.Sleep(pki.RecheckInterval)
 			if got := id.Serial(); got != before {
 				t.Fatalf("certificate %s with the key of another, want %s still", got, before)
 			}
@@ -235,7 +235,7 @@ func TestTLSHalfReplaced(t *testing.T) {
 		if err := os.Remove(files.Cert); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(pki.Recheck)
+		time.Sleep(pki.RecheckInterval)
 		if id.Serial() == "" {
 			t.Error("no identity once the file is gone")
 		}

@@ -23,7 +23,7 @@ var state struct {
 // ReserveRange reserves n consecutive free ports, at most 63, and returns the first. No other call
 // in any process returns these ports until this process exits. ReserveRange returns an error if it
 // finds no such range. It is safe for concurrent use.
-func Row(n int) (int, error) {
+func ReserveRange(n int) (int, error) {
 	state.Lock()
 	defer state.Unlock()
 	for range 10 * blocks {
@@ -43,7 +43,7 @@ func Row(n int) (int, error) {
 
 // Reserve reserves one port and returns its loopback address.
 func Reserve() (string, error) {
-	port, err := Row(1)
+	port, err := ReserveRange(1)
 	return address(port), err
 }
 

@@ -43,7 +43,7 @@ func Open[T any](path string, log *slog.Logger, parse func([]byte) (T, error)) (
 
 // Current returns the file's content, which is at most a second old. While the file is missing or
 // invalid, Current returns the last valid content.
-func (f *File[T]) Now() T {
+func (f *File[T]) Current() T {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if time.Since(f.checkedAt) < recheckInterval {

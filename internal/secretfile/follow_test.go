@@ -44,7 +44,7 @@ func TestFileIsReloaded(t *testing.T) {
 			t.Helper()
 			for range 3 {
 				time.Sleep(time.Second)
-				if got := f.Now(); got != want {
+				if got := f.Current(); got != want {
 					t.Errorf("it is %q, want %q", got, want)
 				}
 			}

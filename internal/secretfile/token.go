@@ -26,7 +26,7 @@ func OpenToken(path string, log *slog.Logger) (Token, error) {
 	if err != nil {
 		return Token{}, err
 	}
-	return Token{f.Now}, nil
+	return Token{f.Current}, nil
 }
 
 // GetRequestMetadata returns the authorization header that carries the token.

@@ -223,7 +223,7 @@ func someEntries(r *rand.Rand, depth int) string {
 		if strings.HasSuffix(e.Key, "*") {
 			e.Value = ""
 		}
-		s := fmt.Sprintf("{key: %q, value: %q, shadow_mode: %v, share_threshold: %v", e.Key, e.Value, r.IntN(4) == 0, e.Pattern() && r.IntN(2) == 0 || r.IntN(200) == 0)
+		s := fmt.Sprintf("{key: %q, value: %q, shadow_mode: %v, share_threshold: %v", e.Key, e.Value, r.IntN(4) == 0, e.IsPattern() && r.IntN(2) == 0 || r.IntN(200) == 0)
 		switch r.IntN(6) {
 		case 0:
 		case 1:

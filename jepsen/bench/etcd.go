@@ -17,7 +17,7 @@ import (
 type etcdCluster struct{ yardstick }
 
 func startEtcd(ctx context.Context, c *Config) (_ *etcdCluster, err error) {
-	firstPort, err := ports.Row(2 * c.Nodes)
+	firstPort, err := ports.ReserveRange(2 * c.Nodes)
 	if err != nil {
 		return nil, err
 	}

@@ -16,7 +16,7 @@ type gubernator struct{ yardstick }
 // startGubernator starts the processes with their default settings. They tell each other apart by IP
 // address, so each has one of its own on loopback.
 func startGubernator(ctx context.Context, c *Config) (*gubernator, error) {
-	firstPort, err := ports.Row(3)
+	firstPort, err := ports.ReserveRange(3)
 	if err != nil {
 		return nil, err
 	}

@@ -164,7 +164,7 @@ func (b *books) settle(e *effect, a *fsm.Ask, ans *fsm.Answer, repeated bool) {
 // reserves returns the most that the root holds back of each key of a policy.
 func (b *books) reserves(name string) escrow.Credits {
 	p := b.policy[name]
-	return escrow.Credits(b.regions) * p.Reserve.Of(p.Limit)
+	return escrow.Credits(b.regions) * p.RegionMinimum.Of(p.Limit)
 }
 
 func aRepeat(repeated bool) string {
@@ -201,7 +201,7 @@ func (b *books) begin(budget history.Budget, before *Window, ans *fsm.Answer, e 
 
 func (b *books) enter(w *Window) {
 	if p, known := b.policy[w.Policy]; known && !w.calledIn && w.longest == 0 {
-		w.longest = p.Cadence.LongestLease(b.longest)
+		w.longest = p.Cadence.MaxLeaseTTL(b.longest)
 	}
 	b.follow(w)
 	b.open[w.Budget] = w

@@ -73,7 +73,7 @@ func (b *guardBook) reported(e *effect) {
 
 // told notes when a joiner has what it wants, or an equal part beside the others and the slots.
 func (b *guardBook) told(id sharerID, x ceiling.Share, at history.Time) {
-	part := x.Ceiling / (x.Holders + 1)
+	part := x.Limit / (x.Holders + 1)
 	if s := b.sharers[id]; s != nil && s.joined != 0 && part > 1 && x.Share >= min(max(1, s.want), part) {
 		b.ramps, s.joined = append(b.ramps, at.Sub(s.joined)), 0
 	}

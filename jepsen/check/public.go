@@ -225,7 +225,7 @@ func (x *Case) resolvePublic() publicCalls {
 // they debit by checks of their own.
 func (x *Case) byCredits(name string) bool {
 	p := x.Story.Policies[name]
-	return p.HeldByNodes() && !p.Ledger()
+	return p.LeasedByNodes() && !p.UsesLedger()
 }
 
 // decided checks I3 for the public contract.

@@ -22,7 +22,7 @@ func (b *books) public(e *publicEffect, at Problem) {
 		case known && p.Kind == policy.Fair:
 			b.share(&p, c, e, at)
 			return
-		case !known || !p.Ledger():
+		case !known || !p.UsesLedger():
 			return // porcupine checks it
 		}
 		e.windows = make([]*Window, len(c.Keys))

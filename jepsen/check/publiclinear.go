@@ -39,7 +39,7 @@ type strictKey struct {
 // first returns the state with which a key begins. After a recovery, a strategy without windows
 // begins as if all of it had just been used.
 func (x *Case) first(k strictKey, s strategy.Strategy) (from strictState) {
-	if of := x.Story.Policies[k.Policy]; k.life > 0 && !of.Ledger() {
+	if of := x.Story.Policies[k.Policy]; k.life > 0 && !of.UsesLedger() {
 		from.now = x.Story.Recoveries[k.life-1].Clock
 		s.Check(&from.State, int64(from.now), s.Limit())
 	}

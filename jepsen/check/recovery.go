@@ -151,11 +151,11 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 // recovery at an instant.
 func (b *books) sealedUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 	until := at
-	if p.Ledger() || p.Kind == policy.Meter {
+	if p.UsesLedger() || p.Kind == policy.Meter {
 		until = p.Cadence.At(at).End
 	}
 	if p.Serves(policy.Lease) {
-		longest := p.Cadence.LongestLease(b.longest)
+		longest := p.Cadence.MaxLeaseTTL(b.longest)
 		if p.Cadence.Kind == escrow.Fixed {
 			longest = min(longest, p.Cadence.Period)
 		}

@@ -103,7 +103,7 @@ func regionEscrows(x *Case, p *problems) {
 		for _, u := range r.uses() {
 			sums[u.WindowID] += u.units
 			w := x.Story.Windows[x.windowOf(&history.Admission{Budget: u.Budget, Admitted: history.Admitted{Window: u.Start, First: u.at}})]
-			if w == nil || w.Ended == history.Never || u.at == 0 || x.Story.Policies[u.Policy].Reserve > 0 {
+			if w == nil || w.Ended == history.Never || u.at == 0 || x.Story.Policies[u.Policy].RegionMinimum > 0 {
 				continue
 			}
 			late := u.at.Sub(w.Ended)
@@ -117,7 +117,7 @@ func regionEscrows(x *Case, p *problems) {
 			if id.Start < 0 || len(x.Story.Bridged)+len(x.Story.Missing) > 0 {
 				continue
 			}
-			if own := of.Reserve.Of(of.Limit); sums[id] > kept[id]+own {
+			if own := of.RegionMinimum.Of(of.Limit); sums[id] > kept[id]+own {
 				p.add(Problem{Budget: id.String()}, "%s admitted %d units in window %d; it was granted %d more than it returned, and its reserve is %d", r.Name, sums[id], id.Start, kept[id], own)
 			} else if kept[id] == 0 {
 				alone++

@@ -121,11 +121,11 @@ func (w *sharedWindow) deny(tenant string, cost, now int64, of *policy.Policy, a
 	if of.Sharing.Reference || w.lent {
 		return
 	}
-	scale := of.Sharing.Weights.Scale()
-	weight := int64(scale.Of([]byte(tenant)))
+	scale := of.Sharing.Weights.Table()
+	weight := int64(scale.Lookup([]byte(tenant)))
 	all, least := int64(0), weight
 	for t := range w.known { // some may be expected that were not there in the window before
-		other := int64(scale.Of([]byte(t)))
+		other := int64(scale.Lookup([]byte(t)))
 		all, least = all+other, min(least, other)
 	}
 	for t, other := range of.Sharing.Weights.All() {

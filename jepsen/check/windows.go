@@ -55,7 +55,7 @@ func (w *Window) lent() (out escrow.Credits) {
 }
 
 // longestLease is that of any window.
-var longestLease = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.MaxPeriod}.LongestLease(escrow.MaxPeriod)
+var longestLease = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.MaxPeriod}.MaxLeaseTTL(escrow.MaxPeriod)
 
 // spendable reports whether somebody has credits that he did not spend.
 func (w *Window) spendable() bool {

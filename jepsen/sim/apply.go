@@ -49,7 +49,7 @@ func (n *node) apply(index uint64, e *entry) {
 		w.fail("node %d: %v", n.id, err)
 		return
 	}
-	n.source.Note(out.Now, w.reading(&n.mono)) // NB: read after the entry was applied
+	n.source.RecordApplied(out.Now, w.reading(&n.mono)) // NB: read after the entry was applied
 	if out.Now < before {
 		w.fail("node %d: the clock ran back from %d to %d", n.id, before, out.Now)
 	}

@@ -36,7 +36,7 @@ type edge struct {
 	quietUntil  time.Duration // No requests arrive before quietUntil.
 	answered    time.Duration // answered is when an exchange last succeeded.
 	// replacedUntil is when the SDK resumes its exchanges after it lost its name twice to delayed
-	// requests of earlier incarnations. See escrow.Holder.Replaced.
+	// requests of earlier incarnations. See escrow.Holder.NextReclaimAt.
 	replacedUntil time.Duration
 }
 

@@ -85,7 +85,7 @@ func (e *edge) receive(x *exchange, o *outcome, hint int) {
 		w.note("session", e.id, int64(x.req.Session), int64(o.index), int64(x.req.Generation))
 		_ = e.steps.Complete(x.sentAt, nil, wire.MachineErrors.Status(o.Err, ""))
 		if errors.Is(e.sdk.Err(), sdk.ErrReplaced) {
-			e.replacedUntil = e.mono.when(e.steps.Holder().TookBack + escrow.TakeBackPause)
+			e.replacedUntil = e.mono.when(e.steps.Holder().ReclaimedAt + escrow.ReclaimInterval)
 		}
 	case o.Err != nil:
 		w.fail("edge %d: an honest exchange was refused: %v", e.id, o.Err)

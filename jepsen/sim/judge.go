@@ -40,11 +40,11 @@ func (w *world) checkAnswers(e *edge, x *exchange, o *outcome) (possible bool) {
 			continue
 		}
 		ask := x.req.Asks[i]
-		answer := escrow.Answer{Window: a.Window, Now: o.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+		answer := escrow.LeaseResponse{Window: a.Window, Now: o.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
 		report := escrow.Report{Window: millis(ask.WindowStartMs), Used: escrow.Credits(ask.Used), Returned: escrow.Credits(ask.Returned)}
-		if !answer.Possible(report) {
+		if !answer.ValidFor(report) {
 			possible = false
-		} else if h, _ := e.steps.Lease(ask.Policy, ask.Key); h.Disagrees(answer) {
+		} else if h, _ := e.steps.Lease(ask.Policy, ask.Key); h.ConflictsWith(answer) {
 			w.fail("edge %d, budget %d: entry %d answers %+v, it has %+v (G2)", e.id, x.accounts[i].id, o.index, answer, h)
 		}
 	}

@@ -85,7 +85,7 @@ func (n *node) restore(s snapshot) {
 		n.w.fail("node %d: snapshot of entry %d says %d", n.id, s.index, m.Index())
 	}
 	n.machine, n.applied = m, s.index
-	n.source.Note(m.Now(), n.w.reading(&n.mono))
+	n.source.RecordApplied(m.Now(), n.w.reading(&n.mono))
 	n.w.res.Restores++
 	n.w.note("restore", n.id, int64(s.index), int64(m.Now()), 0)
 }

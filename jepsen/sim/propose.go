@@ -46,7 +46,7 @@ const maxQueue = 16_384
 // lead begins a leader's work: the clock goes on from the newest applied entry.
 func (n *node) lead() {
 	w := n.w
-	n.source.Lead()
+	n.source.BecomeLeader()
 	n.leads, n.stamps, n.spoke = true, 0, w.now
 	n.heard, n.late = [replicas]bool{}, nil
 	n.early = n.clock()
@@ -70,7 +70,7 @@ func (n *node) found() {
 // abandon ends it. What was not proposed is refused; what is in flight may still
 // be committed by the next leader.
 func (n *node) abandon() {
-	n.source.Follow()
+	n.source.BecomeFollower()
 	queue, flying := n.queue, n.flying
 	n.leads, n.queue, n.flying = false, nil, nil
 	for _, c := range queue {

@@ -34,7 +34,7 @@ func (n *node) watchWalls(term uint64) {
 		case len(n.late) < stepRounds:
 			n.source.Steer(lag, n.w.cfg.Rates.Slew, at)
 		case n.w.opt.Broken.NoStretch:
-			n.source.Note(now+lag, at)
+			n.source.RecordApplied(now+lag, at)
 		default:
 			to := min(now+slices.Min(n.late), clock.MaxInstant)
 			n.w.note("step", n.id, int64(now), int64(to), int64(lag))

@@ -53,7 +53,7 @@ func newRule(r policy.Rule, p *policy.Policy) rule {
 	switch {
 	case p.Rate.Period > 0:
 		n, period = int64(min(p.Rate.Limit, math.MaxUint32)), escrow.Millis(p.Rate.Period)
-	case !p.Ledger() && p.Kind != policy.Meter:
+	case !p.UsesLedger() && p.Kind != policy.Meter:
 		n = int64(min(p.Rate.Capacity, math.MaxUint32))
 	case p.Cadence.Kind != escrow.Fixed:
 		period = policy.Units[calendarUnits[p.Cadence.Kind]-1].Period
@@ -114,7 +114,7 @@ func (d *domain) override(name string, o *envoyv1.Override) (*rule, error) {
 	} else {
 		r.Policy = policy.OverrideName(name, period)
 	}
-	if p := d.policies[r.Policy]; p != nil && p.Overrides() {
+	if p := d.policies[r.Policy]; p != nil && p.IsOverride() {
 		r.under, r.own = p, min(r.own, int64(p.Limit))
 	}
 	r.limit = wireLimit("", r.own, period)

@@ -235,7 +235,7 @@ func (s *Server) preview(ctx context.Context, it *item) {
 	var err error
 	defer func() { it.known = err == nil }()
 	p := it.part(1)
-	if p.FromCredits() {
+	if p.UsesLeasedCredits() {
 		it.Decision, err = s.cfg.Tier.Look(ctx, p)
 		if !errors.Is(err, edge.ErrTooManyKeys) {
 			return

@@ -53,7 +53,7 @@ type consumeBatch struct {
 func (b *consumeBatch) sendToRoot(ctx context.Context, d *door, indexes []int) {
 	var reserved, forwarded []int
 	for _, i := range indexes {
-		if b.parts[i].Policy.Reserve > 0 {
+		if b.parts[i].Policy.RegionMinimum > 0 {
 			reserved = append(reserved, i)
 		} else {
 			forwarded = append(forwarded, i)

@@ -51,7 +51,7 @@ func (k knowing) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, 
 	conn, info, err := k.TransportCredentials.ServerHandshake(raw)
 	if revoked, ok := errors.AsType[*pki.RevokedError](err); ok {
 		caller.Via = ByCertificate
-		caller.Identity, _ = access.OfCertificate(revoked.Certificate, s.node.Cluster()) // without a role it still has a name
+		caller.Identity, _ = access.IdentifyCertificate(revoked.Certificate, s.node.Cluster()) // without a role it still has a name
 		s.refusals.note(caller, handshakeMethod, revoked.Error(), true)
 	}
 	if err != nil {
@@ -63,7 +63,7 @@ func (k knowing) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, 
 		return conn, id, nil
 	}
 	caller.Via = ByCertificate
-	caller.Identity, id.why = access.OfCertificate(t.State.PeerCertificates[0], s.node.Cluster())
+	caller.Identity, id.why = access.IdentifyCertificate(t.State.PeerCertificates[0], s.node.Cluster())
 	// The handshake accepts the authorities of all regions, but each may certify only its own region.
 	var guests func() []*x509.Certificate
 	if caller.Role == access.Region {
@@ -109,7 +109,7 @@ func (s *Server) identify(ctx context.Context) (c *Caller, vouched bool, why err
 		c = &Caller{Address: c.Address}
 		c.Via, c.Identity, why = s.ofToken(ctx)
 	case c.Role == access.None:
-		if id, ok := s.cfg.Callers.OfCertificate(c.Name); ok {
+		if id, ok := s.cfg.Callers.LookupCertificate(c.Name); ok {
 			c, why = &Caller{Identity: id, Via: c.Via, Address: c.Address}, nil
 		}
 	}
@@ -145,7 +145,7 @@ func (s *Server) ofToken(ctx context.Context) (via string, id access.Identity, w
 	if m == nil {
 		return "", id, errNoToken
 	}
-	id, ok := s.cfg.Callers.OfToken(m[1])
+	id, ok := s.cfg.Callers.LookupToken(m[1])
 	if !ok {
 		return "", id, errWrongToken
 	}

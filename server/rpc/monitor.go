@@ -109,8 +109,8 @@ func (c *configuration) shares(r *transport.Replica) (all []monitor.Stat) {
 		for i := range s.List {
 			x := &s.List[i]
 			v.Tenants = append(v.Tenants, monitor.TenantShare{
-				Tenant: x.Tenant, Weight: float64(x.Weight) / float64(fair.One), Used: int64(x.Out), Guaranteed: int64(x.Share),
-				Borrowed: int64(max(0, x.Out-x.Share)), Refused: int64(x.Refused), RefusedForOthers: int64(x.Refused - x.Spent),
+				Tenant: x.Tenant, Weight: float64(x.Weight) / float64(fair.One), Used: int64(x.Credits), Guaranteed: int64(x.Share),
+				Borrowed: int64(max(0, x.Credits-x.Share)), Refused: int64(x.Refused), RefusedForOthers: int64(x.Refused - x.Exhausted),
 			})
 		}
 		all = append(all, monitor.Stat{Name: s.Policy, Kind: "wfe", Value: v})

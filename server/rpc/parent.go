@@ -89,7 +89,7 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
 		return d.forward(ctx, c)
 	}
-	if e := d.catalog.find(c.policy()); e != nil && e.inherited && e.Serves(c.needs) && (!e.FromEscrow(c.needs) || len(also(c.req)) > 0) {
+	if e := d.catalog.find(c.policy()); e != nil && e.inherited && e.Serves(c.needs) && (!e.ServedFromEscrow(c.needs) || len(also(c.req)) > 0) {
 		return d.forward(ctx, c)
 	}
 	waiting, cancel, _ := patience(ctx)

@@ -24,7 +24,7 @@ func TestRecorder(t *testing.T) {
 	r.Decision(ctx, "p", strategy.GCRA, "secret-key", 1, strategy.Decision{Allowed: true, Remaining: 3}, 5*time.Millisecond)
 	// Of a denied request only the part that refused counts.
 	parts := []policy.Part{{Policy: &policy.Policy{Strategy: strategy.Quota}}, {Policy: &policy.Policy{Strategy: strategy.GCRA}}}
-	r.StackDecision(ctx, parts, strategy.Judge(strategy.All, []strategy.Decision{{Allowed: true}, {Remaining: 3}}), 5*time.Millisecond)
+	r.StackDecision(ctx, parts, strategy.Combine(strategy.All, []strategy.Decision{{Allowed: true}, {Remaining: 3}}), 5*time.Millisecond)
 	r.Decision(ctx, "p", "unheard-of", "secret-key", 1, strategy.Decision{}, 0)
 	for _, l := range []monitor.Lane{monitor.Rate, monitor.Concurrency, monitor.Cost, monitor.Policy} {
 		r.Admission(ctx, monitor.Admission{Lane: l})

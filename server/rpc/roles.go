@@ -17,7 +17,7 @@ const rolesEvery = time.Second
 // followRoles keeps an audit record of each change of the roles in the file of this node since
 // before, until ctx ends. Who edited the file is not known. If no record can be kept, it tries
 // again: one record then has all that changed meanwhile.
-func (a *Auditor) followRoles(ctx context.Context, callers *access.Callers, before access.Given) {
+func (a *Auditor) followRoles(ctx context.Context, callers *access.Callers, before access.Snapshot) {
 	if callers == nil {
 		return
 	}
@@ -29,8 +29,8 @@ func (a *Auditor) followRoles(ctx context.Context, callers *access.Callers, befo
 			return
 		case <-tick.C:
 		}
-		now := callers.Given()
-		gone, given := now.Since(before)
+		now := callers.Snapshot()
+		gone, given := now.Diff(before)
 		if len(gone)+len(given) > 0 && !a.keptRoles(ctx, strings.Join(gone, "; "), strings.Join(given, "; ")) {
 			continue
 		}

@@ -100,7 +100,7 @@ type Server struct {
 
 	checks *RateLimiter
 	audit  *Auditor
-	roles  access.Given // of Config.Callers, when the server was made
+	roles  access.Snapshot // of Config.Callers, when the server was made
 	edges  *Edge
 
 	fleet, monitor secretGate
@@ -131,7 +131,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	s.forward.traces = s.traces
 	s.audit = newAuditor(node, s.forward, cfg.Log)
 	if cfg.Callers != nil {
-		s.roles = cfg.Callers.Given()
+		s.roles = cfg.Callers.Snapshot()
 	}
 	s.relay = newRelay(s.forward, cfg.Log)
 	s.grpc.owner = s

@@ -73,7 +73,7 @@ func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
 // under its idempotency key, or charge some of its parts.
 func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) (*throttlekitv1.CheckResponse, error) {
 	if r.tier != nil && c.once == "" && !cmd.Any && r.door.node.Serving() == nil {
-		if parts := r.door.catalog.parts(cmd); slices.ContainsFunc(parts, func(p policy.Part) bool { return p.FromCredits() }) {
+		if parts := r.door.catalog.parts(cmd); slices.ContainsFunc(parts, func(p policy.Part) bool { return p.UsesLeasedCredits() }) {
 			ctx, cancel, _ := patience(ctx)
 			defer cancel()
 			v, err := r.tier.CheckAll(ctx, parts)

@@ -74,7 +74,7 @@ func (t *Tier) openLedger(p *policy.Policy) (*ledger, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !p.HeldByNodes() {
+	if !p.LeasedByNodes() {
 		return &ledger{e.Limiter(p.Name)}, nil // sizes follow demand
 	}
 	b := edge.Batch{

@@ -30,7 +30,7 @@ func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.StackDecisi
 		if p.Cost < 1 || p.Cost > strategy.MaxCost {
 			return strategy.StackDecision{}, fmt.Errorf("cost: got %d, want 1 to %d", p.Cost, int64(strategy.MaxCost))
 		}
-		if !p.FromCredits() {
+		if !p.UsesLeasedCredits() {
 			rest = append(rest, p)
 		} else if l, err := t.ledgers.of(p.Policy, t.openLedger); err == nil {
 			held = append(held, edge.Part{Limiter: l.Limiter, Key: p.Key, Cost: p.Cost})
@@ -66,7 +66,7 @@ func (t *Tier) fromLedgers(ctx context.Context, parts []Part, held []edge.Part, 
 	all := make([]strategy.Decision, len(parts))
 	for i, p := range parts {
 		switch {
-		case p.FromCredits():
+		case p.UsesLeasedCredits():
 			d := &v.Parts[0]
 			all[i], v.Parts = partReply(&p, d), v.Parts[1:]
 			if d.Source == edge.FromFail && p.Policy.Kind == policy.Federated {
@@ -80,7 +80,7 @@ func (t *Tier) fromLedgers(ctx context.Context, parts []Part, held []edge.Part, 
 	}
 	switch {
 	case err == nil, cutOff && errors.Is(err, edge.ErrUnavailable):
-		return strategy.Judge(strategy.All, all), nil
+		return strategy.Combine(strategy.All, all), nil
 	case asked || ctx.Err() != nil:
 		return strategy.StackDecision{}, err
 	}

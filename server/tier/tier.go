@@ -144,14 +144,14 @@ func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int
 	if cost < 1 || cost > strategy.MaxCost {
 		return strategy.Decision{}, fmt.Errorf("cost: got %d, want 1 to %d", cost, int64(strategy.MaxCost))
 	}
-	if p.DecidedByNodes() && !p.HeldByNodes() {
+	if p.DecidedByNodes() && !p.LeasedByNodes() {
 		return t.unlessDenied(ctx, p, key, cost)
 	}
-	if !p.HeldByNodes() {
+	if !p.LeasedByNodes() {
 		return t.strict(ctx, p, key, cost)
 	}
 	spend := t.fromCredits
-	if p.Ledger() {
+	if p.UsesLedger() {
 		spend = t.fromLedger
 	}
 	d, err := spend(ctx, p, key, cost)

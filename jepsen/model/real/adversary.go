@@ -13,7 +13,7 @@ import (
 // to another one, with what another cluster says, or with an error that a cluster
 // once made. The question may reach the cluster all the same.
 //
-// The edge believes what escrow.Holder and escrow.Answer let it believe, as the SDK
+// The edge believes what escrow.Holder and escrow.LeaseResponse let it believe, as the SDK
 // does, and starts over when it is told that its session has ended.
 
 // Places of lies besides the answers to edges, which have those of the edges.
@@ -46,7 +46,7 @@ func (r *leases) hearLie(i, what int) error {
 	asked.Owner = "world"
 	from := asked
 	from.Session = max(1, asked.Session)
-	a := escrow.Answer{Window: r.window, Now: r.window.Start} // nothing was left longer to spend
+	a := escrow.LeaseResponse{Window: r.window, Now: r.window.Start} // nothing was left longer to spend
 	switch what {
 	case oldError:
 		r.startOver(e)
@@ -63,9 +63,9 @@ func (r *leases) hearLie(i, what int) error {
 		a.Granted = r.edges[what].allotment.Granted
 	}
 	a.TTL = a.Window.TTL(a.Now, r.w.Longest)
-	if r.w.Rule != Credulous && (asked.Hear(from) != nil || !a.Possible(q.Report)) {
+	if r.w.Rule != Credulous && (asked.Apply(from) != nil || !a.ValidFor(q.Report)) {
 		return nil
 	}
-	e.reply(answer{session: from.Session, window: a.Window.Start, granted: a.Granted, until: r.until(i, q.sent, a.TTL), ttl: a.TTL, back: a.Recalls()}, choice{})
+	e.reply(answer{session: from.Session, window: a.Window.Start, granted: a.Granted, until: r.until(i, q.sent, a.TTL), ttl: a.TTL, back: a.IsRecall()}, choice{})
 	return r.hear(i, choice{place: len(e.answers) - 1})
 }

@@ -50,7 +50,7 @@ func (r *blocks) form(f *form) {
 	r.leases.form(f)
 	f.bits(&r.exists)
 	f.instant(&r.meter.End)
-	nums(f, &r.meter.Served, &r.meter.Lent)
+	nums(f, &r.meter.Served, &r.meter.Leased)
 	nums(f, &r.used, &r.largest, &r.most)
 	f.instant(&r.end)
 }
@@ -117,7 +117,7 @@ func (r *blocks) account(tokens int) error {
 func (r *blocks) applied(e *entry) error {
 	switch {
 	case r.w.Rule == LendUncounted:
-		r.meter.Served, r.meter.Lent = r.meter.Served-r.meter.Lent, 0
+		r.meter.Served, r.meter.Leased = r.meter.Served-r.meter.Leased, 0
 	case r.w.Rule == LendNoStretch && e.what == aStep && r.exists:
 		r.meter.End = r.before
 	}
@@ -133,8 +133,8 @@ func (r *blocks) applied(e *entry) error {
 // check: what edges were lent is counted for as long as they may use it.
 func (r *blocks) check() error {
 	if r.w.Rule == Intact && r.open && !r.called && r.now < r.window.End && r.out() > 0 &&
-		(!r.exists || r.meter.End < r.window.End || r.meter.Lent < r.out() || r.meter.Served < r.meter.Lent) {
-		return fmt.Errorf("Blocks: %d are lent in %s, the meter has %d of %d before %d", r.out(), r.span(r.window), r.meter.Lent, r.meter.Served, r.rel(r.meter.End))
+		(!r.exists || r.meter.End < r.window.End || r.meter.Leased < r.out() || r.meter.Served < r.meter.Leased) {
+		return fmt.Errorf("Blocks: %d are lent in %s, the meter has %d of %d before %d", r.out(), r.span(r.window), r.meter.Leased, r.meter.Served, r.rel(r.meter.End))
 	}
 	return r.leases.check()
 }
@@ -171,7 +171,7 @@ func (r *blocks) normalise() {
 func (r *blocks) describe(b *strings.Builder) {
 	r.leases.describe(b)
 	if r.exists {
-		fmt.Fprintf(b, " served %d, lent %d, before %d", r.meter.Served, r.meter.Lent, r.rel(r.meter.End))
+		fmt.Fprintf(b, " served %d, lent %d, before %d", r.meter.Served, r.meter.Leased, r.rel(r.meter.End))
 	}
 	if r.used > 0 {
 		fmt.Fprintf(b, " used=%d", r.used)

@@ -67,7 +67,7 @@ func (c *cluster) leading() clock.Millis { return c.shown(&c.nodes[c.leader]) }
 // pairs, of which only the newest is ever used.
 func (c *cluster) note(n *node, now clock.Millis) {
 	src := clock.SourceOf(n.source)
-	src.Note(now, c.at(n))
+	src.RecordApplied(now, c.at(n))
 	n.source, n.fresh = src.State(), true
 }
 
@@ -86,9 +86,9 @@ func (c *cluster) elect(p int, ahead clock.Millis) {
 	n := &c.nodes[p]
 	src := clock.SourceOf(n.source)
 	if ahead != 0 {
-		src.Note(src.At(c.at(n))+ahead, c.at(n))
+		src.RecordApplied(src.At(c.at(n))+ahead, c.at(n))
 	}
-	src.Lead()
+	src.BecomeLeader()
 	n.source = src.State()
 	c.leader = p
 }
@@ -100,7 +100,7 @@ func (c *cluster) follow() {
 	}
 	n := &c.nodes[c.leader]
 	src := clock.SourceOf(n.source)
-	src.Follow()
+	src.BecomeFollower()
 	n.source = src.State()
 	c.leader = -1
 }
@@ -136,10 +136,10 @@ func (c *cluster) normaliseNodes(now clock.Millis, elections, stale bool) {
 			c.forget(i, now)
 		}
 		if !n.fresh && !stale {
-			n.source.Newest = clock.Pair{}
+			n.source.Newest = clock.Sample{}
 		}
 		if c.leader != i {
-			n.source.Base = clock.Pair{}
+			n.source.Base = clock.Sample{}
 		}
 		if n.source.Slew == 0 {
 			n.source.Base = advance(n.source.Base, at)
@@ -157,18 +157,18 @@ func (c *cluster) forget(i int, now clock.Millis) {
 	case c.leader != i:
 		*n = node{fast: n.fast, fresh: true}
 	case now <= c.leading():
-		n.fresh, n.source.Newest = true, clock.Pair{}
+		n.fresh, n.source.Newest = true, clock.Sample{}
 	}
 }
 
 // advance moves a pair along its clock to the newest whole millisecond before
 // at.
-func advance(p clock.Pair, at clock.Nanos) clock.Pair {
-	if p == (clock.Pair{}) {
+func advance(p clock.Sample, at clock.Nanos) clock.Sample {
+	if p == (clock.Sample{}) {
 		return p
 	}
 	d := at - p.At
-	return clock.Pair{Now: p.Now + clock.Millis(d/clock.NanosPerMilli), At: at - d%clock.NanosPerMilli}
+	return clock.Sample{Now: p.Now + clock.Millis(d/clock.NanosPerMilli), At: at - d%clock.NanosPerMilli}
 }
 
 // formNode writes or reads the i-th node. The leader must be none before the first is

@@ -36,7 +36,7 @@ type lease struct {
 // A request is an exchange about the one budget.
 type request struct {
 	escrow.Holder
-	escrow.Ask
+	escrow.LeaseRequest
 	sent int            // tick
 	more escrow.Credits // Increments: by how much the grant is to grow
 }
@@ -79,7 +79,7 @@ func (r *leases) ask(i int, c choice) {
 	e, unspent := &r.edges[i], escrow.Credits(r.w.Wants[c.place])
 	h := e.lease.Holding
 	h.Returned += e.promised
-	q := request{Holder: e.Holder, Ask: h.Ask(min(1, unspent), unspent), sent: r.tick}
+	q := request{Holder: e.Holder, LeaseRequest: h.Request(min(1, unspent), unspent), sent: r.tick}
 	q.Seq = r.nextSeq(i)
 	if r.w.Rule == Increments {
 		q.more = max(0, q.Want-h.Granted)
@@ -109,7 +109,7 @@ func (r *leases) hear(i int, c choice) error {
 		r.startOver(e)
 		return nil
 	}
-	if e.Hear(escrow.Holder{Owner: "world", Incarnation: e.Incarnation, Session: a.session}) != nil {
+	if e.Apply(escrow.Holder{Owner: "world", Incarnation: e.Incarnation, Session: a.session}) != nil {
 		return nil
 	}
 	held, granted, until := r.wake(i), a.granted, a.until
@@ -121,7 +121,7 @@ func (r *leases) hear(i int, c choice) error {
 	case r.w.Rule == RollBack && !same:
 		held = nil
 	}
-	l := held.Hear(escrow.Answer{Window: escrow.Window{Start: a.window}, Granted: granted}, r.w.reading(r.fast[i], until), r.w.rates())
+	l := held.Apply(escrow.LeaseResponse{Window: escrow.Window{Start: a.window}, Granted: granted}, r.w.reading(r.fast[i], until), r.w.rates())
 	if l == nil {
 		return nil
 	}

@@ -83,7 +83,7 @@ func (f *form) instant(t *clock.Millis) {
 }
 
 // pair is what a clock.Source noted, by how long it is ago.
-func (f *form) pair(p *clock.Pair, at clock.Nanos) {
+func (f *form) pair(p *clock.Sample, at clock.Nanos) {
 	if f.instant(&p.Now); p.Now == 0 {
 		p.At = 0
 		return

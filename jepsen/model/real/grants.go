@@ -63,11 +63,11 @@ func (r *leases) commit(e *entry, c choice) error {
 	if r.w.Rule == Increments {
 		granted -= knew.Granted
 	}
-	heard := escrow.Answer{Window: a.Window, Now: r.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
-	if r.w.Rule == Intact && !heard.Possible(q.Report) {
-		return fmt.Errorf("an edge does not believe %+v, the answer to %+v", heard, q.Ask)
+	heard := escrow.LeaseResponse{Window: a.Window, Now: r.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+	if r.w.Rule == Intact && !heard.ValidFor(q.Report) {
+		return fmt.Errorf("an edge does not believe %+v, the answer to %+v", heard, q.LeaseRequest)
 	}
-	back := heard.Recalls()
+	back := heard.IsRecall()
 	if back && r.w.Rule == Prolong {
 		back, ttl = false, a.Window.TTL(r.now, r.w.Longest)
 	}

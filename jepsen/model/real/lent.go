@@ -73,7 +73,7 @@ func (r *lent) formKept(f *form, i int) {
 	f.bits(&t.exists, &t.open, &t.known)
 	num(f, &t.Window)
 	num(f, &t.Weight)
-	nums(f, &t.Out, &t.Share, &t.Debt, &t.Owed, &t.Granted, &t.Returned)
+	nums(f, &t.Credits, &t.Share, &t.Debt, &t.NextDebt, &t.Granted, &t.Returned)
 	length := t.window.End - t.window.Start
 	f.instant(&t.window.Start)
 	num(f, &length)
@@ -140,8 +140,8 @@ func (r *lent) do(kind uint8, c choice) error {
 		a.Returned = 0
 	}
 	t.has, t.of = int(ans.Granted-a.Returned), r.endOf(ans.Window.Start)
-	if r.w.Rule == ReturnsTwice && kind == returnOf && t.Out > 0 {
-		t.Out--
+	if r.w.Rule == ReturnsTwice && kind == returnOf && t.Credits > 0 {
+		t.Credits--
 	}
 	return r.within()
 }
@@ -210,7 +210,7 @@ func (r *lent) show(img *fsm.Image) {
 		}
 		out := t.Granted - t.Returned // the capacity is made anew with each ask
 		b.Exists, b.Policy, b.Window, b.Capacity, b.Peak = true, policyName, t.window, out, out
-		b.Longest = escrow.Cadence{Kind: escrow.Fixed, Period: r.state.policy.length}.LongestLease(r.w.Longest)
+		b.Longest = escrow.Cadence{Kind: escrow.Fixed, Period: r.state.policy.length}.MaxLeaseTTL(r.w.Longest)
 		if t.known {
 			b.Holders = append(b.Holders, fsm.HolderState{Holder: 1, Allotment: t.Allotment})
 		}
@@ -241,10 +241,10 @@ func (r *lent) normalise() {
 	}
 	for i := range r.tenants {
 		t := &r.tenants[i]
-		t.Refused, t.Spent, t.Demand = 0, 0, fair.Demand{}
+		t.Refused, t.Exhausted, t.Demand = 0, 0, fair.Demand{}
 		if clock.Millis(t.Account.Window)*r.w.Length <= r.now {
-			t.Out, t.Debt = 0, 0
-			if t.Owed == 0 {
+			t.Credits, t.Debt = 0, 0
+			if t.NextDebt == 0 {
 				t.Share = 0
 			}
 		}
@@ -262,7 +262,7 @@ func (r *lent) describe(b *strings.Builder) {
 
 func (r *lent) describeClient(b *strings.Builder, i int) {
 	if t := &r.tenants[i]; t.exists {
-		fmt.Fprintf(b, " %d in window %d", t.Out, t.Account.Window)
+		fmt.Fprintf(b, " %d in window %d", t.Credits, t.Account.Window)
 		if t.open {
 			fmt.Fprintf(b, ", the edge %d-%d of %s", t.Granted, t.Returned, r.span(t.window))
 		}

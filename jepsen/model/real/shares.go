@@ -63,7 +63,7 @@ func (r *shares) formKept(f *form, i int) {
 	f.bits(&t.exists)
 	num(f, &t.Window)
 	num(f, &t.Weight)
-	nums(f, &t.Out, &t.Share, &t.Debt, &t.Owed)
+	nums(f, &t.Credits, &t.Share, &t.Debt, &t.NextDebt)
 }
 
 func (r *shares) formClient(f *form, i int) {
@@ -147,7 +147,7 @@ func (r *shares) counts() counts {
 	for i := range r.tenants {
 		if t := &r.tenants[i]; t.exists {
 			n.holders++
-			n.out = max(n.out, int(t.Out))
+			n.out = max(n.out, int(t.Credits))
 		}
 	}
 	return n
@@ -164,7 +164,7 @@ func (r *shares) show(img *fsm.Image) {
 		case ForgetTenants:
 			exists = exists && t.Window == number
 		case EvictTenants:
-			exists = exists && t.Window == number && t.Out < 2
+			exists = exists && t.Window == number && t.Credits < 2
 		}
 		img.Accounts[i] = fsm.AccountImage{States: partID, Key: tenantKeys[i], Exists: exists, Account: t.Account}
 	}
@@ -187,10 +187,10 @@ func (r *shares) normalise() {
 	}
 	for i := range r.tenants {
 		t := &r.tenants[i]
-		t.Refused, t.Spent = 0, 0
+		t.Refused, t.Exhausted = 0, 0
 		if clock.Millis(t.Window)*r.w.Length <= r.now {
-			t.Out, t.Debt = 0, 0
-			if t.Owed == 0 {
+			t.Credits, t.Debt = 0, 0
+			if t.NextDebt == 0 {
 				t.Share = 0
 			}
 		}
@@ -211,9 +211,9 @@ func (r *shares) describe(b *strings.Builder) {
 
 func (r *shares) describeClient(b *strings.Builder, i int) {
 	if t := &r.tenants[i]; t.exists {
-		fmt.Fprintf(b, " %d in window %d", t.Out, t.Window)
-		if t.Debt+t.Owed > escrow.Credits(0) {
-			fmt.Fprintf(b, ", owes %d, then %d", t.Debt, t.Owed)
+		fmt.Fprintf(b, " %d in window %d", t.Credits, t.Window)
+		if t.Debt+t.NextDebt > escrow.Credits(0) {
+			fmt.Fprintf(b, ", owes %d, then %d", t.Debt, t.NextDebt)
 		}
 	}
 }

@@ -48,7 +48,7 @@ func (s *state) describeNode(b *strings.Builder, i int) {
 	switch {
 	case s.leader == i:
 		fmt.Fprintf(b, "%d!", s.rel(s.leading()))
-	case n.source.Newest != (clock.Pair{}) && n.fresh:
+	case n.source.Newest != (clock.Sample{}) && n.fresh:
 		fmt.Fprint(b, s.rel(s.shown(n)))
 	default:
 		b.WriteByte('?')

@@ -37,14 +37,14 @@ func (h *identity) become(x escrow.Holder) {
 // A request is an exchange about the budget.
 type request struct {
 	identity
-	escrow.Ask
+	escrow.LeaseRequest
 	Sent int64
 }
 
 // An answer is what came of a request.
 type answer struct {
 	identity
-	escrow.Answer
+	escrow.LeaseResponse
 	Report escrow.Report // that it answers
 	Sent   int64
 	Ended  bool  // the session did
@@ -72,11 +72,11 @@ func (e *edge) wants(s *state) bool {
 func (e *edge) ask(s *state) {
 	if e.Last.Incarnation != 0 {
 		e.Last.Seq++
-		e.Request = request{e.Last, escrow.Ask{Report: escrow.Report{Window: clock.Millis(e.Window), Used: escrow.Credits(e.Used)}}, s.real()}
+		e.Request = request{e.Last, escrow.LeaseRequest{Report: escrow.Report{Window: clock.Millis(e.Window), Used: escrow.Credits(e.Used)}}, s.real()}
 		return
 	}
 	e.Seq++
-	e.Request = request{e.identity, e.Held.Ask(1, 1), s.real()}
+	e.Request = request{e.identity, e.Held.Request(1, 1), s.real()}
 }
 
 // serve has a cluster serve the request of an edge, which may arrive again.
@@ -85,7 +85,7 @@ func (s *state) serve(i int, by *owner) error {
 	q := &e.Request
 	res, err := s.w.apply(by, s.clock(), &fsm.Exchange{
 		EdgeID: names[i], Incarnation: uint64(q.Incarnation), Session: escrow.HolderID(q.Session), Seq: uint64(q.identity.Seq), Generation: uint64(q.Generation),
-		Asks: []fsm.Ask{{Policy: policyName, Key: budgetKey, Window: q.Ask.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want}},
+		Asks: []fsm.Ask{{Policy: policyName, Key: budgetKey, Window: q.LeaseRequest.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want}},
 	})
 	if err != nil {
 		return err
@@ -102,7 +102,7 @@ func (s *state) serve(i int, by *owner) error {
 		return fmt.Errorf("an honest ask: %w", has.Err)
 	} else {
 		a.Generation, a.Session = int64(by.Recovery.Generation), int64(res.Session)
-		a.Answer = escrow.Answer{Window: has.Window, Now: clock.Millis(by.Now), Granted: has.Granted, TTL: has.TTL, Limit: has.Limit, Left: has.Left}
+		a.LeaseResponse = escrow.LeaseResponse{Window: has.Window, Now: clock.Millis(by.Now), Granted: has.Granted, TTL: has.TTL, Limit: has.Limit, Left: has.Left}
 	}
 	e.Request, e.Answer = request{}, a
 	return nil
@@ -121,9 +121,9 @@ func (s *state) hear(i int) {
 	case a.Incarnation != e.Incarnation:
 	case a.Ended:
 		e.startOver(h)
-	case h.Hear(a.holder()) == nil && a.Possible(a.Report):
+	case h.Apply(a.holder()) == nil && a.ValidFor(a.Report):
 		e.become(h)
-		l := e.lease().Hear(a.Answer, clock.Nanos(a.Sent)*clock.NanosPerMilli, clock.Rates{})
+		l := e.lease().Apply(a.LeaseResponse, clock.Nanos(a.Sent)*clock.NanosPerMilli, clock.Rates{})
 		if l == nil {
 			return
 		}
@@ -145,7 +145,7 @@ func (s *state) news(i int, a *answer) {
 	}
 	if s.w.Rule == AnyGeneration && a.Incarnation == e.Incarnation && a.Other != e.Generation {
 		h.Generation = uint64(a.Other)
-	} else if !h.Recovered(uint64(a.Other)) {
+	} else if !h.AdvanceGeneration(uint64(a.Other)) {
 		return
 	}
 	if e.Last = (identity{}); a.Learns && s.w.Learn { // else nothing depends on it

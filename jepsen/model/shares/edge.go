@@ -41,7 +41,7 @@ func (e *edge) leave(w *World, tick int8) {
 	e.Seq++
 	u := h.Leave(uint64(e.Seq))
 	if w.Rule == AnswerAfterLeave {
-		h.First = 0
+		h.FirstSeq = 0
 	}
 	e.hold(h)
 	send(w, &e.Reports, report{Holder: e.Holder, Seq: e.Seq, Applied: int8(u.Applied), Sent: tick, Leave: true})
@@ -62,12 +62,12 @@ func (e *edge) hear(w *World, tick int8, m told) error {
 		sent = tick
 	}
 	if m.Seq > 0 {
-		h.Answer(x, uint64(m.Seq), clock.Nanos(sent)*tickNanos, share.Terms{Abort: clock.Nanos(w.Abort) * tickNanos})
-	} else if h.Push(x) && w.Rule == PushProlongs {
-		h.Until = max(h.Until, clock.Nanos(tick+w.TTL)*tickNanos)
+		h.ApplyResponse(x, uint64(m.Seq), clock.Nanos(sent)*tickNanos, share.Margins{AbortTime: clock.Nanos(w.Abort) * tickNanos})
+	} else if h.ApplyPush(x) && w.Rule == PushProlongs {
+		h.Deadline = max(h.Deadline, clock.Nanos(tick+w.TTL)*tickNanos)
 	}
 	if w.Rule == OldDeadline {
-		h.Until = max(h.Until, e.holding().Until)
+		h.Deadline = max(h.Deadline, e.holding().Deadline)
 	}
 	e.hold(h)
 	if x.Holder == h.Holder && m.Seq > 0 && m.Seq >= first && x.Generation == h.Applied && x.Share != h.Word.Share() {

@@ -8,12 +8,12 @@ import (
 
 // decide has an owner execute something, and sends what it pushes to the edges that have, or
 // had, these numbers.
-func (o *owner) decide(w *World, now clock.Millis, to []edge, do func(*share.Ceiling, *share.Turn)) error {
+func (o *owner) decide(w *World, now clock.Millis, to []edge, do func(*share.Pool, *share.Env)) error {
 	c, err := o.ceiling()
 	if err != nil && w.Rule == Intact {
 		return err
 	}
-	t := share.Turn{Now: now, Newest: share.Generation(o.Newest)}
+	t := share.Env{Now: now, Newest: share.Generation(o.Newest)}
 	slots, limit := c.Slots, c.Limit
 	switch w.Rule {
 	case SlotsApart:
@@ -42,7 +42,7 @@ func (o *owner) decide(w *World, now clock.Millis, to []edge, do func(*share.Cei
 
 // serve has an owner serve a report of edge i. The edge may go on for ttl ticks.
 func (o *owner) serve(w *World, now clock.Millis, to []edge, i int, r report, ttl int8) error {
-	u := share.Use{Seq: uint64(r.Seq), Applied: share.Generation(r.Applied), InUse: int64(r.InUse), Want: int64(r.Want), Leave: r.Leave}
+	u := share.Report{Seq: uint64(r.Seq), Applied: share.Generation(r.Applied), InUse: int64(r.InUse), Want: int64(r.Want), Leave: r.Leave}
 	h := escrow.HolderID(r.Holder)
 	var known *member
 	for k := range o.Members {
@@ -57,15 +57,15 @@ func (o *owner) serve(w *World, now clock.Millis, to []edge, i int, r report, tt
 		u.Applied = share.Generation(o.Newest)
 	}
 	var a share.Share
-	err := o.decide(w, now, to, func(c *share.Ceiling, t *share.Turn) {
-		a = c.Report(t, h, u, clock.Millis(ttl)*beat)
+	err := o.decide(w, now, to, func(c *share.Pool, t *share.Env) {
+		a = c.ApplyReport(t, h, u, clock.Millis(ttl)*beat)
 		for k := range c.Members() {
 			m := &c.Members()[k]
 			if m.Holder != h {
 				continue
 			}
 			if w.Rule == EndShortened {
-				m.End = t.Now + clock.Millis(ttl)*beat
+				m.ExpiresAt = t.Now + clock.Millis(ttl)*beat
 			}
 			if w.Rule == QuietBirth && known == nil && m.Share == 0 {
 				m.Generation, a.Generation = 0, 0
@@ -79,14 +79,14 @@ func (o *owner) serve(w *World, now clock.Millis, to []edge, i int, r report, tt
 }
 
 // forgetful returns a ceiling that does not know which shares may still arrive.
-func forgetful(w *World, c *share.Ceiling, t *share.Turn) share.Ceiling {
+func forgetful(w *World, c *share.Pool, t *share.Env) share.Pool {
 	all := c.Members()
 	for k := range all {
 		if all[k].High = all[k].Share; w.Rule == ShareOnly {
 			all[k].InUse = 0
 		}
 		if all[k].InUse <= all[k].Share {
-			all[k].Over = 0
+			all[k].OverSince = 0
 		}
 	}
 	d, _ := share.Load(c.State, all, t.Newest)
@@ -94,21 +94,21 @@ func forgetful(w *World, c *share.Ceiling, t *share.Turn) share.Ceiling {
 }
 
 // decide has the one owner of the world execute something.
-func (s *state) decide(do func(*share.Ceiling, *share.Turn)) error {
+func (s *state) decide(do func(*share.Pool, *share.Env)) error {
 	return s.Owner.decide(s.w, s.now(), s.Edges[:], do)
 }
 
 // admit has a client ask for a slot. It uses it if it gets one.
 func (s *state) admit() error {
-	return s.decide(func(c *share.Ceiling, t *share.Turn) { c.Admit(t) })
+	return s.decide(func(c *share.Pool, t *share.Env) { c.Admit(t) })
 }
 
 // remake deletes the policy and makes it again.
 func (s *state) remake() error {
-	return s.decide(func(c *share.Ceiling, t *share.Turn) {
+	return s.decide(func(c *share.Pool, t *share.Env) {
 		limit := c.Limit
 		if s.w.Rule == Forgotten {
-			*c = share.Ceiling{State: share.State{Slots: c.Slots}}
+			*c = share.Pool{State: share.State{Slots: c.Slots}}
 		}
 		c.SetLimit(t, 0)
 		c.SetLimit(t, limit)
@@ -118,12 +118,12 @@ func (s *state) remake() error {
 // restore makes the owner anew from an older state. Holders of before are not known any more,
 // unless that rule is broken.
 func (s *state) restore() error {
-	return s.decide(func(c *share.Ceiling, t *share.Turn) {
+	return s.decide(func(c *share.Pool, t *share.Env) {
 		opens := instant(s.Clock + s.w.TTL)
 		if s.w.Rule == OpensAtOnce {
 			opens = 0
 		}
-		c.Void(opens)
+		c.Reset(opens)
 		if t.Newest = 0; s.w.Rule != SameNumbers {
 			s.Owner.First += edges
 		}

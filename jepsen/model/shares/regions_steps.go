@@ -6,17 +6,17 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 )
 
-func (s *nested) root(do func(*share.Ceiling, *share.Turn)) error {
+func (s *nested) root(do func(*share.Pool, *share.Env)) error {
 	return s.Root.decide(&s.links, instant(s.Tick+1), s.Region[:], do)
 }
 
-func (s *nested) below(do func(*share.Ceiling, *share.Turn)) error {
+func (s *nested) below(do func(*share.Pool, *share.Env)) error {
 	return s.Below.decide(&s.links, instant(s.Clock), s.Edge[:], do)
 }
 
 func (s *nested) release() error {
 	s.Slot = 0
-	return s.below((*share.Ceiling).Release)
+	return s.below((*share.Pool).Release)
 }
 
 func (s *nested) do(kind uint8) error {
@@ -62,11 +62,11 @@ func (s *nested) do(kind uint8) error {
 	case edgeEnd:
 		e.InUse--
 	case rootAdmit:
-		return s.root(func(c *share.Ceiling, t *share.Turn) { c.Admit(t) })
+		return s.root(func(c *share.Pool, t *share.Env) { c.Admit(t) })
 	case rootRelease:
-		return s.root((*share.Ceiling).Release)
+		return s.root((*share.Pool).Release)
 	case regionAdmit:
-		return s.below(func(c *share.Ceiling, t *share.Turn) {
+		return s.below(func(c *share.Pool, t *share.Env) {
 			if !c.Admit(t) {
 				return
 			}
@@ -87,5 +87,5 @@ func (s *nested) regionHears(m told) error {
 	if err := r.hear(&s.links, s.Tick, m); err != nil {
 		return err
 	}
-	return s.below(func(c *share.Ceiling, t *share.Turn) { c.SetLimit(t, int64(r.Share)) })
+	return s.below(func(c *share.Pool, t *share.Env) { c.SetLimit(t, int64(r.Share)) })
 }

@@ -35,7 +35,7 @@ type facts struct {
 // budgets say what may still happen.
 type budgets struct{ Lags, Steps, Sessions, Restores, Remakes, Shortens, Lowers int8 }
 
-// An owner is a share.Ceiling with the counter of generations, and the holders that it knows.
+// An owner is a share.Pool with the counter of generations, and the holders that it knows.
 type owner struct {
 	Newest                                       int8 // generation
 	First                                        int8 // number of the first holder that it knows
@@ -79,7 +79,7 @@ func instant(tick int8) clock.Millis { return 1 + clock.Millis(tick)*beat }
 func tickOf(at clock.Millis) int8    { return int8((at - 1) / beat) }
 
 // ceiling returns the real thing.
-func (o *owner) ceiling() (share.Ceiling, error) {
+func (o *owner) ceiling() (share.Pool, error) {
 	all := make([]share.Member, 0, members)
 	for _, m := range o.Members {
 		if m.Holder == 0 {
@@ -87,30 +87,30 @@ func (o *owner) ceiling() (share.Ceiling, error) {
 		}
 		x := share.Member{
 			Holder: escrow.HolderID(m.Holder), Generation: share.Generation(m.Generation), Share: int64(m.Share), High: int64(m.High),
-			InUse: int64(m.InUse), Want: int64(m.Want), Seq: uint64(m.Seq), End: instant(m.End), Since: clock.Millis(m.Since),
+			InUse: int64(m.InUse), Want: int64(m.Want), Seq: uint64(m.Seq), ExpiresAt: instant(m.End), TurnSince: clock.Millis(m.Since),
 		}
 		if m.Over {
-			x.Over = 1
+			x.OverSince = 1
 		}
 		all = append(all, x)
 	}
 	return share.Load(share.State{
-		Limit: int64(o.Limit), Slots: int64(o.Slots), Opens: instant(o.Opens), Asked: int64(o.Asked), Kept: int64(o.Kept),
-		Lack: int64(o.Lack), Next: escrow.HolderID(o.Next), SlotsSince: clock.Millis(o.SlotsSince),
+		Limit: int64(o.Limit), Slots: int64(o.Slots), OpensAt: instant(o.Opens), RefusedSlots: int64(o.Asked), KeptForSlots: int64(o.Kept),
+		Shortfall: int64(o.Lack), NextToLower: escrow.HolderID(o.Next), SlotsSince: clock.Millis(o.SlotsSince),
 	}, all, share.Generation(o.Newest))
 }
 
 // take keeps what became of it.
-func (o *owner) take(c *share.Ceiling, newest share.Generation) error {
-	o.Newest, o.Limit, o.Slots, o.Opens = int8(newest), int8(c.Limit), int8(c.Slots), tickOf(c.Opens)
-	o.Asked, o.Kept, o.Lack, o.Next, o.SlotsSince = int8(c.Asked), int8(c.Kept), int8(c.Lack), int8(c.Next), int8(c.SlotsSince)
+func (o *owner) take(c *share.Pool, newest share.Generation) error {
+	o.Newest, o.Limit, o.Slots, o.Opens = int8(newest), int8(c.Limit), int8(c.Slots), tickOf(c.OpensAt)
+	o.Asked, o.Kept, o.Lack, o.Next, o.SlotsSince = int8(c.RefusedSlots), int8(c.KeptForSlots), int8(c.Shortfall), int8(c.NextToLower), int8(c.SlotsSince)
 	o.Members = [members]member{}
 	if len(c.Members()) > members {
 		return fmt.Errorf("%d members", len(c.Members()))
 	}
 	for i, m := range c.Members() {
 		o.Members[i] = member{
-			int8(m.Holder), int8(m.Generation), int8(m.Share), int8(m.High), int8(m.InUse), int8(m.Want), int8(m.Seq), tickOf(m.End), int8(m.Since), m.Over != 0,
+			int8(m.Holder), int8(m.Generation), int8(m.Share), int8(m.High), int8(m.InUse), int8(m.Want), int8(m.Seq), tickOf(m.ExpiresAt), int8(m.TurnSince), m.OverSince != 0,
 		}
 	}
 	return nil
@@ -118,14 +118,14 @@ func (o *owner) take(c *share.Ceiling, newest share.Generation) error {
 
 // holding returns the real thing.
 func (e *edge) holding() share.Holding {
-	w := share.Word(0).Become(int64(e.Share)) + share.Word(e.InUse)
-	return share.Holding{Holder: escrow.HolderID(e.Holder), Applied: share.Generation(e.Applied), Word: w, Until: clock.Nanos(e.Until) * tickNanos, First: uint64(e.First)}
+	w := share.Word(0).WithShare(int64(e.Share)) + share.Word(e.InUse)
+	return share.Holding{Holder: escrow.HolderID(e.Holder), Applied: share.Generation(e.Applied), Word: w, Deadline: clock.Nanos(e.Until) * tickNanos, FirstSeq: uint64(e.First)}
 }
 
 // hold keeps what became of it. A deadline between two ticks is the later one.
 func (e *edge) hold(h share.Holding) {
 	e.Holder, e.Applied, e.Share, e.InUse = int8(h.Holder), int8(h.Applied), int8(h.Word.Share()), int8(h.Word.InUse())
-	e.Until, e.First = int8(max(0, h.Until+tickNanos-1)/tickNanos), int8(h.First)
+	e.Until, e.First = int8(max(0, h.Deadline+tickNanos-1)/tickNanos), int8(h.FirstSeq)
 }
 
 // send puts a message under way. If there are as many already as may be, the oldest is lost.

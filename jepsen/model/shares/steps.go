@@ -70,7 +70,7 @@ func (s *state) do(a model.Action) error {
 	case admit:
 		return s.admit()
 	case release:
-		return s.decide((*share.Ceiling).Release)
+		return s.decide((*share.Pool).Release)
 	case session:
 		s.session(e)
 	case restore:
@@ -89,7 +89,7 @@ func (s *state) do(a model.Action) error {
 			s.Owner.Limit--
 			return nil
 		}
-		return s.decide(func(c *share.Ceiling, t *share.Turn) { c.SetLimit(t, c.Limit-1) })
+		return s.decide(func(c *share.Pool, t *share.Env) { c.SetLimit(t, c.Limit-1) })
 	}
 	return nil
 }
@@ -97,7 +97,7 @@ func (s *state) do(a model.Action) error {
 // step has the owner's clock step forward, which keeps holders for as long as before.
 func (s *state) step() error {
 	s.Clock += 2
-	return s.decide(func(c *share.Ceiling, _ *share.Turn) {
+	return s.decide(func(c *share.Pool, _ *share.Env) {
 		if s.w.Rule != NoStretch {
 			c.Step(2 * beat)
 		}

@@ -56,7 +56,7 @@ var kinds = []kind{
 		s.change(func(p *policy.Policy) { p.Cadence.Period = p.Cadence.Period%(2*tick) + tick })
 	}},
 	{"resize", "the reserve is changed", func(b *Budget, _ int) *int8 { return &b.Resizes }, atRoot, func(s *State, _ int) {
-		s.change(func(p *policy.Policy) { p.Reserve = (1 - min(p.Reserve, 1)) * s.w.fraction(1) })
+		s.change(func(p *policy.Policy) { p.RegionMinimum = (1 - min(p.RegionMinimum, 1)) * s.w.fraction(1) })
 	}},
 	{"away", "X takes its parent for away", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion, func(s *State, i int) { s.commit(i, fsm.Unlink{Lost: fsm.LostContact}) }},
 	{"save", "a backup of X is taken", nil, func(s *State, i int) bool { return *restores(&s.Left, i) > 0 && s.Clusters[i].Backup == 0 }, func(s *State, i int) {
@@ -93,7 +93,7 @@ func (s *State) found() {
 	}
 	must(s.commit(root, fsm.Policies{Put: []policy.Policy{{
 		Name: thePolicy, Kind: policy.Federated, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 1, Batch: 1,
-		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, Reserve: w.fraction(w.Reserve),
+		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, RegionMinimum: w.fraction(w.Reserve),
 	}}}).Err)
 	for round := range 4 {
 		if round == 3 {
@@ -202,7 +202,7 @@ func (s *State) serve(i, slot int) {
 	a := answer{err: r.Err}
 	if a.err == nil {
 		a.link, a.err = q.Link(escrow.Holder{Owner: names[parent], Generation: s.at(parent).question.OwnGeneration, Incarnation: q.Incarnation, Session: r.Session, Seq: q.Seq}, r)
-		if errors.Is(a.err, escrow.ErrNotAnswer) && s.w.Rule == Intact && slot == 0 {
+		if errors.Is(a.err, escrow.ErrUnexpectedResponse) && s.w.Rule == Intact && slot == 0 {
 			panic(fmt.Sprintf("a true answer is not believed: %v", a.err))
 		}
 	}
@@ -289,20 +289,20 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 		s.spend(e)
 	}
 	l := e.load()
-	q := l.Holding().Ask(need, need)
+	q := l.Holding().Request(need, need)
 	r := s.commit(i, &fsm.Exchange{EdgeID: "edge", Incarnation: uint64(e.Incarnation), Session: escrow.HolderID(e.Session), Seq: 1, Asks: []fsm.Ask{
 		{Policy: thePolicy, Key: theKey, Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want},
 	}})
 	if e.Session = int16(r.Session); r.Err == nil {
 		a := &r.Answers[0]
-		told := escrow.Answer{Window: a.Window, Now: cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)), Granted: a.Granted, TTL: a.TTL}
+		told := escrow.LeaseResponse{Window: a.Window, Now: cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)), Granted: a.Granted, TTL: a.TTL}
 		switch {
 		case errors.Is(a.Err, region.ErrPending), errors.Is(a.Err, region.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
 			return
-		case a.Err == nil && !told.Possible(q.Report) && s.w.Rule == Intact && i != root:
+		case a.Err == nil && !told.ValidFor(q.Report) && s.w.Rule == Intact && i != root:
 			panic(fmt.Sprintf("a true answer is not believed: %+v to %+v", told, q))
-		case a.Err == nil && !l.Holding().Disagrees(told):
-			e.store(cmp.Or(l.Hear(told, clock.Nanos(s.Now)*clock.NanosPerMilli, clock.Rates{}), l))
+		case a.Err == nil && !l.Holding().ConflictsWith(told):
+			e.store(cmp.Or(l.Apply(told, clock.Nanos(s.Now)*clock.NanosPerMilli, clock.Rates{}), l))
 			return
 		}
 	}

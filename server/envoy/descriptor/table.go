@@ -45,7 +45,7 @@ func (s *step) add(e policy.Entry) *step {
 	}
 	n := &step{Entry: e, rule: -1}
 	s.next[e.Joined()] = n
-	if e.Pattern() {
+	if e.IsPattern() {
 		n.pieces = strings.Split(e.Joined(), "*")
 		s.patterns = append(s.patterns, n)
 	}

@@ -39,7 +39,7 @@ func unfit(p *policy.Policy) error {
 	switch {
 	case p == nil:
 		return errors.New("its entry policy names none that exists")
-	case !p.Ledger() || !p.Serves(policy.Lease):
+	case !p.UsesLedger() || !p.Serves(policy.Lease):
 		return errors.New("the policy has no credits to lease: take fixedWindow or quota, or RLS")
 	case windowOf(p) < 2*time.Second:
 		return errors.New("the policy's windows are shorter than 2 s: take RLS")

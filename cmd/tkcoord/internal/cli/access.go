@@ -106,7 +106,7 @@ func openGossipKeys(setting, path string, log *slog.Logger) (func() [][]byte, er
 		if err != nil {
 			return nil, err
 		}
-		return f.Now, nil
+		return f.Current, nil
 	}
 	if setting == "" {
 		return nil, nil
@@ -145,5 +145,5 @@ func openSecrets(setting, path string, log *slog.Logger) (func() []string, error
 	if err != nil {
 		return nil, err
 	}
-	return f.Now, nil
+	return f.Current, nil
 }

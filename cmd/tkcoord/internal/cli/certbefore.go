@@ -46,7 +46,7 @@ func certified(dir, name string, node bool) (was ca.Request, err error) {
 		was.Cluster, was.Hosts = nodeNames(c, name)
 	} else if len(c.URIs) > 0 {
 		was.Cluster = c.URIs[0].Host
-		id, _ := access.OfCertificate(c, was.Cluster) // without a role it has no policies either
+		id, _ := access.IdentifyCertificate(c, was.Cluster) // without a role it has no policies either
 		was.Role, was.Policies = id.Role, id.Policies
 	}
 	return was, nil

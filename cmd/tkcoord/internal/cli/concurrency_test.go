@@ -23,18 +23,18 @@ func (n *testNode) GetOccupancy(_ context.Context, req *tkcoordv1.GetOccupancyRe
 
 func TestConcurrency(t *testing.T) {
 	c := startCluster(t, 2).withPolicies("version: 2\nlimiters:\n  db: { concurrency: { minLimit: 40, maxLimit: 40 } }\n")
-	report := func(edge string, seq uint64, u share.Use) {
-		c.must(&fsm.Exchange{EdgeID: edge, Incarnation: 1, Seq: seq, Uses: []fsm.Use{{Policy: "db", Use: u}}})
+	report := func(edge string, seq uint64, u share.Report) {
+		c.must(&fsm.Exchange{EdgeID: edge, Incarnation: 1, Seq: seq, Uses: []fsm.Use{{Policy: "db", Report: u}}})
 	}
 	const web = "web-7d9f8b6c5d-x2k4q-1-a1b2c3d4e5f6"
-	report("dead", 1, share.Use{Want: 1})
+	report("dead", 1, share.Report{Want: 1})
 	c.set(func() { c.now += 7000 })
 	c.must(fsm.Acquire{Policy: "db", Ticket: fsm.TicketID{1}, N: 2, TTL: 9000, Holder: "backup"})
-	report(web, 1, share.Use{Want: 30})
-	report(web, 2, share.Use{Applied: 1 << 62, InUse: 28, Want: 30})
+	report(web, 1, share.Report{Want: 30})
+	report(web, 2, share.Report{Applied: 1 << 62, InUse: 28, Want: 30})
 	c.set(func() { c.now += 2500 })
 	c.must(&fsm.Admit{Policy: "db"})
-	report("joiner", 1, share.Use{Want: 25, Waiting: 25})
+	report("joiner", 1, share.Report{Want: 25, Waiting: 25})
 	c.must(fsm.Acquire{Policy: "db", Ticket: fsm.TicketID{2}, N: 5, TTL: 9000, Wait: true, Holder: "report"})
 	c.golden(c.on("concurrency", "db"), "concurrency")
 	c.golden(c.on("concurrency", "db", "--most", "1", "-o", "json"), "concurrency.json")

@@ -159,7 +159,7 @@ func (p *plan) write(w io.Writer) error {
 	var err error
 	for _, c := range p.Changes {
 		switch {
-		case c.Kind == policy.Add && c.New.Overrides() && c.New.Limit == math.MaxUint32: // each domain has six
+		case c.Kind == policy.Add && c.New.IsOverride() && c.New.Limit == math.MaxUint32: // each domain has six
 			_, err = io.WriteString(w, fold("", fmt.Sprintf("+ add %q, for requests that bring their own limit", c.Name)))
 		case c.Kind != policy.Unchanged:
 			_, err = io.WriteString(w, changeText("", c))

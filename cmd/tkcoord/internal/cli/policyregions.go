@@ -116,14 +116,14 @@ func (p *plan) noteEscrows(regions []*tkcoordv1.RegionStatus) {
 	for i := range p.Changes {
 		c := &p.Changes[i]
 		q := &c.New
-		if !putsPolicy(*c) || !q.FromEscrow(policy.Check) && !q.FromEscrow(policy.Debit) {
+		if !putsPolicy(*c) || !q.ServedFromEscrow(policy.Check) && !q.ServedFromEscrow(policy.Debit) {
 			continue
 		}
 		if length := int64(q.Cadence.Period); length > 0 && length < slowTrips*far.RoundTripMs {
 			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: "+
 				"use windows of %s or more", far.Name, span(far.RoundTripMs), span(length), span(slowTrips*far.RoundTripMs)))
 		}
-		if int(q.Reserve)*len(regions) > int(policy.Whole) {
+		if int(q.RegionMinimum)*len(regions) > int(policy.Whole) {
 			c.Notes = append(c.Notes,
 				fmt.Sprintf("warning: the reserves of %d regions are more than the limit: those that ask last get less", len(regions)))
 		}

@@ -75,7 +75,7 @@ func describePolicy(p *policy.Policy) string {
 	switch {
 	case p.Kind == policy.Domain:
 		b.WriteString(limitText(p) + " for descriptors of Envoy")
-	case p.Overrides():
+	case p.IsOverride():
 		b.WriteString("the limit per " + windowText(p) + " that its request brings")
 	case p.Kind == policy.Meter:
 		fmt.Fprintf(&b, "%d tokens per %s", p.Limit, windowText(p))

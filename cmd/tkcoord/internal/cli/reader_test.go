@@ -131,7 +131,7 @@ func (r *reader) haltNodes(b *block) error {
 // connections are given.
 func freePorts(t *testing.T) int {
 	t.Helper()
-	base, err := ports.Row(60)
+	base, err := ports.ReserveRange(60)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -167,7 +167,7 @@ func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, a
 	for _, p := range policies {
 		limit, reserve := int64(p.Limit), heldBack[p.Name]
 		if atRoot && !region.Removed { // its reserve may begin with a later window
-			reserve = max(reserve, int64(p.Reserve.Of(p.Limit)))
+			reserve = max(reserve, int64(p.RegionMinimum.Of(p.Limit)))
 		}
 		if reserve > 0 {
 			risks.WriteString(fold("  ", fmt.Sprintf("%q: up to %d admitted under a limit of %d", p.Name, limit+reserve, limit)))

@@ -57,7 +57,7 @@ func (r *renewal) apply(m *fsm.Machine, last uint64, what, node string) error {
 	}
 	r.now, r.reopenings = m.Now(), m.Reopens()
 	_, all := m.Policies()
-	r.reserves = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool { return p.Reserve > 0 && !p.Inherited })
+	r.reserves = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool { return p.RegionMinimum > 0 && !p.Inherited })
 	return nil
 }
 

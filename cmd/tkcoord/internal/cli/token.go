@@ -28,7 +28,7 @@ func (o *options) token() (credentials.PerRPCCredentials, error) {
 	if text == "" {
 		return nil, nil
 	}
-	if !access.Showable(text) {
+	if !access.IsSendable(text) {
 		return nil, fmt.Errorf("%s: want printable ASCII characters without spaces", tokenVariable)
 	}
 	return secretfile.FixedToken(text), nil
