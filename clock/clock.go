@@ -14,7 +14,7 @@ package clock
 import (
 	"fmt"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Millis is either an instant on the cluster clock, in Unix milliseconds, or a duration in
@@ -86,7 +86,7 @@ func (r Rates) Usable(ttl Millis) Nanos {
 		return 0
 	}
 	ttl = min(ttl, maxUsable)
-	if bug.Planted(bug.NoMargin) {
+	if mutant.Active(mutant.NoMargin) {
 		return Nanos(ttl) * NanosPerMilli
 	}
 	// The full numerator, up to 1e9 ms · 1e6 ns · (1e6)², would overflow. Apply the two factors one

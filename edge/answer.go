@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/forecast"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 const (
@@ -84,7 +84,7 @@ func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.Answer,
 		return
 	}
 	k.told, k.unsure = k.asked, false
-	if bug.Planted(bug.ReturnEarly) && k.told.Window == l.Window().Start {
+	if mutant.Active(mutant.ReturnEarly) && k.told.Window == l.Window().Start {
 		l.Return(k.told.Returned - l.Holding().Returned)
 	}
 	e.replace(k, l) // NB: after Hear, so that nobody sees the new lease without its credits

@@ -13,7 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // An Edge holds the credits of this process. Safe for concurrent use.
@@ -158,7 +158,7 @@ func (e *Edge) start() {
 
 // newIncarnation draws the number of a holder, not 0.
 func (e *Edge) newIncarnation() uint64 {
-	if bug.Planted(bug.SameHolder) {
+	if mutant.Active(mutant.SameHolder) {
 		return 1
 	}
 	return max(1, e.randomBits())

@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Pauses between attempts that fail: full jitter below 10 ms, doubled each time,
@@ -79,7 +79,7 @@ func (e *Edge) beginAttempt() *batch {
 // was sent. givenUp is true if the attempt was canceled because the edge is closing.
 func (e *Edge) endAttempt(b *batch, res *tkcoordv1.ExchangeResponse, err error, sent clock.Nanos, givenUp bool) error {
 	now := e.now()
-	if bug.Planted(bug.ReadLate) {
+	if mutant.Active(mutant.ReadLate) {
 		sent = now
 	}
 

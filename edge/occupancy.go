@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // An occupancy counts the requests that this edge has in flight under one key of a guard. It is
@@ -200,7 +200,7 @@ func (o *occupancy) publish() {
 	for w := o.count(); !o.word.CompareAndSwap(uint64(w), uint64(w.WithShare(h.Word.Share()))); {
 		w = o.count()
 	}
-	if bug.Planted(bug.NoFence) && h.Deadline > 0 {
+	if mutant.Active(mutant.NoFence) && h.Deadline > 0 {
 		h.Deadline = never
 	}
 	o.era.Load().until.Store(int64(h.Deadline)) // NB: after the share

@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -105,7 +105,7 @@ func (p *Permit) keep(sent clock.Nanos) {
 			next = e.now() + clock.Nanos(mathrand.N(askPause))
 			continue
 		}
-		if bug.Planted(bug.ReadLate) {
+		if mutant.Active(mutant.ReadLate) {
 			now = e.now()
 		}
 		p.until.Store(max(int64(until), int64(p.ticket.deadline(res, now))))

@@ -15,7 +15,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Millis is an instant or a duration in milliseconds; see clock.Millis.
@@ -45,7 +45,7 @@ func (w Window) Contains(t Millis) bool { return w.Start <= t && t < w.End }
 // TTL returns how long a grant made at now may be spent, on the cluster clock: the rest of the
 // window minus clock.Resolution, and at most maxTTL. It returns 0 if no time is left.
 func (w Window) TTL(now, maxTTL Millis) Millis {
-	if bug.Planted(bug.TTLToEnd) {
+	if mutant.Active(mutant.TTLToEnd) {
 		return max(0, min(w.End-now, maxTTL))
 	}
 	return max(0, min(w.End-now-clock.Resolution, maxTTL))

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 var (
@@ -130,7 +130,7 @@ func (l *Ledger) Stretch(end Millis) { l.window.End = max(l.window.End, end) }
 // returns the same total unless credits were granted or returned in between. want is capped at
 // MaxCredits.
 func (l *Ledger) Grant(h HolderID, want Credits) Credits {
-	if bug.Planted(bug.ForgetUsed) && l.Left() == 0 {
+	if mutant.Active(mutant.ForgetUsed) && l.Left() == 0 {
 		*l = Open(l.window, l.capacity)
 	}
 	a := l.findOrAdd(h)

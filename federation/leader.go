@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/internal/deadline"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A Log gives a Leader access to the replicated state of its own region.
@@ -172,7 +172,7 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	if err != nil {
 		return err
 	}
-	if bug.Planted(bug.AnchorLate) {
+	if mutant.Active(mutant.AnchorLate) {
 		reply.SentAt = l.log.Now()
 	}
 	l.deferDenials(reply)

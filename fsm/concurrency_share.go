@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A ceiling says which edges have shares of the concurrency limit of one key. It exists only
@@ -61,7 +61,7 @@ func (e *concurrencyEngine) editCeiling(p *policyState, key string) *ceiling {
 	}
 	limit, slots := p.concurrencyLimit(c, e.m.now), e.heldPermits(p, key)
 	first, all := e.queues.line(p.guard.id, key).waiting()
-	if bug.Planted(bug.SharesApart) {
+	if mutant.Active(mutant.SharesApart) {
 		slots = 0
 	}
 	e.changeCeiling(c, func(t *share.Env) {

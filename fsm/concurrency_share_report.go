@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -95,7 +95,7 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
 	}
 	terms := p.Guard.ForEdges(len(c.Members()))
 	ttl := terms.ShareTTL()
-	if bug.Planted(bug.UseUnseen) {
+	if mutant.Active(mutant.UseUnseen) {
 		u.InUse = 0
 	}
 	e.changeCeiling(c, func(t *share.Env) { c.ApplyReport(t, h, u.Report, ttl) })

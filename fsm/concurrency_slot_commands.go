@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -216,7 +216,7 @@ func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 		id := r.leaseID()
 		fence, s := e.findSlot(id)
 		live := s != nil && !e.guardOf(s).retired
-		if live && !bug.Planted(bug.SlotNotKept) && s.end != e.m.now+SlotTTL {
+		if live && !mutant.Active(mutant.SlotNotKept) && s.end != e.m.now+SlotTTL {
 			s.end = e.m.now + SlotTTL
 			e.slotEnds.push(ending{s.end, fence}, e.slots)
 		}

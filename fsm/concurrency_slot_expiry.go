@@ -9,7 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // expireSlots ends the slots that were not renewed, as dropped requests. It runs
@@ -19,7 +19,7 @@ import (
 func (e *concurrencyEngine) expireSlots() {
 	for _, entry := range e.slotEnds.due(e.m.now) {
 		if s := e.slots.Edit(e.slotKey(entry.fence)); s != nil && s.end == entry.at {
-			if bug.Planted(bug.SlotRevived) {
+			if mutant.Active(mutant.SlotRevived) {
 				e.guardOf(s).inflight--
 				continue
 			}
@@ -118,7 +118,7 @@ func (e *concurrencyEngine) checkSlotExpiry() error {
 	return errors.Join(errs...)
 }
 
-// forgetSlots plants bug.SlotForgotten in a machine that was just restored.
+// forgetSlots plants mutant.SlotForgotten in a machine that was just restored.
 func (e *concurrencyEngine) forgetSlots() {
 	e.slots.EditAll(func(s *heldSlot) { s.end = 0 })
 	e.rebuildSlotExpiry()

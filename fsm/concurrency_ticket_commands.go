@@ -5,7 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -121,7 +121,7 @@ func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 	a := &Permit{}
 	if t != nil && t.token == c.Token && !e.m.owner(t.guard).guard.retired {
 		end := max(t.end, e.m.now+c.TTL)
-		if !bug.Planted(bug.PermitNotKept) {
+		if !mutant.Active(mutant.PermitNotKept) {
 			t.end = end
 		}
 		a.Token, a.TTL = t.token, end-e.m.now-clock.Resolution

@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -187,7 +187,7 @@ func (p *policyState) ask(tenant []byte, cost escrow.Credits, now clock.Millis) 
 // updateExpiry notes when an account may be forgotten.
 func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x pot) {
 	a.until = p.startOf(x.ExpiryWindow(&a.Account))
-	if bug.Planted(bug.TenantSwept) {
+	if mutant.Active(mutant.TenantSwept) {
 		a.until = p.startOf(a.Window + 1)
 	}
 	e.accounts.NoteExpiry(at, a.until)

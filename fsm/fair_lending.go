@@ -5,7 +5,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -58,7 +58,7 @@ func (e *fairEngine) lend(a *askAt, b *budget, ans *Answer) {
 	a.from.capacity = before + max(0, t.room)
 	granted, retry := e.m.ledgers.raiseGrant(a, b), clock.Millis(0)
 	moved := b.Outstanding() - before
-	if bug.Planted(bug.ReturnTwice) {
+	if mutant.Active(mutant.ReturnTwice) {
 		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Credits)
 	}
 	t.pot.Adjust(&t.Account, moved)

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -58,7 +58,7 @@ var budgetTable = tableSpec[budget]{
 	end:   func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
 	gone:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	step: func(b *budget, before, now clock.Millis) {
-		if b.HasLeased() && !bug.Planted(bug.NoStretch) {
+		if b.HasLeased() && !mutant.Active(mutant.NoStretch) {
 			b.stretch(before, now)
 		}
 	},
@@ -135,7 +135,7 @@ func (s *supply) left(b *budget) escrow.Credits {
 	if !s.live {
 		return s.capacity
 	}
-	if bug.Planted(bug.StrictApart) {
+	if mutant.Active(mutant.StrictApart) {
 		taken, _ := b.WithoutHolder()
 		return max(0, s.capacity-taken)
 	}

@@ -6,7 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // runExchange settles the asks of one edge. It reads all of them, also if the
@@ -155,7 +155,7 @@ func (e *ledgerEngine) settleAsk(a *askAt, ans *Answer) {
 		return
 	}
 	a.trim(a.window == w.Start)
-	if bug.Planted(bug.GrantTwice) && a.again {
+	if mutant.Active(mutant.GrantTwice) && a.again {
 		a.need, a.want = 2*a.need, 2*a.want
 	}
 	if b != nil && a.from.live {

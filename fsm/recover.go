@@ -7,7 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Recover makes a new cluster from an older state of a lost cluster. That state comes from a backup or
@@ -144,7 +144,7 @@ func (m *Machine) recover(c Recover) Result {
 	m.token = max(m.token, uint64(before)*1000) + tokensLost
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
 	m.recovery = Recovery{Generation: c.Generation, Learn: c.Learn, At: c.To, Began: c.To, Holders: m.nextHolder}
-	if bug.Planted(bug.SealAged) {
+	if mutant.Active(mutant.SealAged) {
 		m.recovery.At, m.recovery.Began = before, before
 	}
 	m.version += recoveredVersions

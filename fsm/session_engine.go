@@ -62,7 +62,7 @@ var sessionTable = tableSpec[session]{
 type caller struct {
 	holder escrow.HolderID
 	newest bool // this exchange is the newest from it, or that one again
-	again  bool // not the first of its number; see bug.GrantTwice
+	again  bool // not the first of its number; see mutant.GrantTwice
 }
 
 // openSession finds or opens the session of an edge. The rules:

@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A loader fills a machine with the records of a snapshot. They come in the
@@ -43,7 +43,7 @@ func (l *loader) record(kind byte, r *reader) error {
 		}
 		return l.m.checkHead()
 	}
-	if kind == recordEdge && bug.Planted(bug.DropSessions) {
+	if kind == recordEdge && mutant.Active(mutant.DropSessions) {
 		r.buf = nil
 		return nil
 	}

@@ -11,7 +11,7 @@ import (
 	"io"
 	"math"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Restore reads a snapshot and returns a machine with the same state as the one
@@ -46,9 +46,9 @@ func Restore(r io.Reader) (*Machine, error) {
 		return nil, fmt.Errorf("%w: %w", ErrSnapshot, err)
 	}
 	switch {
-	case bug.Planted(bug.DebitForgotten):
+	case mutant.Active(mutant.DebitForgotten):
 		l.m.tokens.forgetDebits()
-	case bug.Planted(bug.SlotForgotten):
+	case mutant.Active(mutant.SlotForgotten):
 		l.m.concurrency.forgetSlots()
 	}
 	return l.m, nil

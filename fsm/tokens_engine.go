@@ -135,5 +135,5 @@ func (v *View) Meters(f func(MeterState) bool) {
 	}
 }
 
-// forgetDebits plants bug.DebitForgotten in a machine that was just restored.
+// forgetDebits plants mutant.DebitForgotten in a machine that was just restored.
 func (e *tokenEngine) forgetDebits() { e.meters.EditAll(func(x *meter) { x.Served = x.Leased }) }

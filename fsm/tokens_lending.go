@@ -6,7 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -104,7 +104,7 @@ func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 
 // countLent counts tokens that the ledger of a key has given to holders, or got back if n < 0.
 func (e *tokenEngine) countLent(p *policyState, key []byte, n escrow.Credits) {
-	if n == 0 || bug.Planted(bug.LentFree) {
+	if n == 0 || mutant.Active(mutant.LentFree) {
 		return
 	}
 	if past, moved := p.alsoIn(e.m.now); moved {

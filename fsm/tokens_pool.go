@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -155,7 +155,7 @@ func (p *policyState) alsoIn(now clock.Millis) (name string, ok bool) {
 // the pool in which the policy began it: that one has all that it used. A deleted policy is
 // kept until then, in case it is made again.
 func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
-	if p.deleted && bug.Planted(bug.PoolDropped) {
+	if p.deleted && mutant.Active(mutant.PoolDropped) {
 		e.poolMeters.EditAll(func(x *poolMeter) {
 			if x.pool.id == string(poolID(nil, p.Pool, p.Cadence.Period)) {
 				x.Served = x.Leased

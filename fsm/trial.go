@@ -1,6 +1,6 @@
 package fsm
 
-import "github.com/tkcoord/tkcoord/internal/bug"
+import "github.com/tkcoord/tkcoord/internal/mutant"
 
 // A next format for tests of the change from one format to the next. It has a new
 // command, a new field in the state and a changed rule. It is always one above
@@ -27,11 +27,11 @@ func (Trial) Validate() error { return nil }
 
 // RuleEverywhere is a deliberate bug for tests of the trial format: it also applies the changed rule to
 // entries of older formats.
-const RuleEverywhere bug.Name = "rule-everywhere"
+const RuleEverywhere mutant.Name = "rule-everywhere"
 
 // sparing is the changed rule: a grant is one credit smaller than the wish, if that
 // meets the need. Replicas that do not begin with it at the same entry have different
 // states.
 func (f Format) sparing() bool {
-	return HasTrial && (f >= trialFormat || bug.Planted(RuleEverywhere))
+	return HasTrial && (f >= trialFormat || mutant.Active(RuleEverywhere))
 }

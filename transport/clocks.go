@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Clocks are the two clocks of this process on which the guarantees depend.
@@ -65,7 +65,7 @@ func (c *ClusterClock) Note(now clock.Millis) {
 func (c *ClusterClock) Lead() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if bug.Planted(bug.WallClock) {
+	if mutant.Active(mutant.WallClock) {
 		c.source.RecordApplied(c.clocks.Wall(), c.clocks.Monotonic())
 	}
 	c.source.BecomeLeader()

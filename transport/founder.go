@@ -13,7 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 	"github.com/tkcoord/tkcoord/transport/membership"
@@ -330,7 +330,7 @@ func (r *founder) time() clock.Millis {
 		p := r.pledges[a]
 		walls = append(walls, p.Wall+clock.Millis((now-p.at)/clock.NanosPerMilli))
 	}
-	if bug.Planted(bug.FounderTime) {
+	if mutant.Active(mutant.FounderTime) {
 		return r.n.cfg.Clocks.Wall()
 	}
 	return max(0, min(median(walls), clock.MaxInstant))

@@ -11,7 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -80,7 +80,7 @@ func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nod
 		id := nodeIdentity{server: raft.ServerID(name + "/" + randomHex(4))}
 		return id, id.keep(dir, stable)
 	case inFile.server == "" && !hasState: // the first start was interrupted between the two
-	case inStore.server == "" && bug.Planted(bug.VoteForgotten):
+	case inStore.server == "" && mutant.Active(mutant.VoteForgotten):
 		return inFile, inFile.keep(dir, stable)
 	case inStore.server == "":
 		return incomplete("it was in use, and the log is gone: is %s mounted?", filepath.Join(dir, "raft"))

@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Further errors of Propose. Nothing was proposed, so it is safe to try again.
@@ -121,7 +121,7 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 		}
 		idle.Reset(tick)
 		stamp := p.stamp
-		if bug.Planted(bug.StampEarly) {
+		if mutant.Active(mutant.StampEarly) {
 			early := p.stamp()
 			stamp = func() clock.Millis { return early }
 		}
@@ -141,7 +141,7 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 		// than the sending of everything in it.
 		entry := batch.Seal(stamp(), p.id)
 		taken := len(calls) > 0
-		if bug.Planted(bug.AckEarly) {
+		if mutant.Active(mutant.AckEarly) {
 			calls = p.ackEarly(entry, calls)
 		}
 		sealed := sealing{commands: len(calls), bytes: len(entry)}

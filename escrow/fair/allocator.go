@@ -7,7 +7,7 @@ import (
 	"sort"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // An Allocator divides the budget of each window among tenants. Tenants that want more than their
@@ -66,7 +66,7 @@ const (
 func (p *Allocator) Take(a *Account, q *Request) Result {
 	p.advanceWindow(q.Window)
 	p.activate(a, q)
-	if bug.Planted(bug.TenantEvicted) && q.Cost > q.Limit-p.granted {
+	if mutant.Active(mutant.TenantEvicted) && q.Cost > q.Limit-p.granted {
 		p.Remove(a)
 		*a = Account{}
 		p.activate(a, q)
@@ -210,7 +210,7 @@ func expectedWeight(past *[expectedWindows]uint64) (weight uint64) {
 	for i, w := range past {
 		weight += w >> i
 	}
-	if bug.Planted(bug.TenantUnexpected) {
+	if mutant.Active(mutant.TenantUnexpected) {
 		return 0
 	}
 	return weight

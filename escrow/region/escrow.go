@@ -5,7 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A Policy is the part of one of the root's policies that the rules depend on.
@@ -190,7 +190,7 @@ func (e *Escrow) Return(keep escrow.Credits) {
 // it for new credits. A step of the root's clock may have extended such a window by StepMargin.
 // Likewise, the region must be unable to open a window of its guaranteed minimum a second time.
 func (e *Escrow) Expired(parent *ParentState, now clock.Millis) bool {
-	if bug.Planted(bug.OwnSweep) {
+	if mutant.Active(mutant.OwnSweep) {
 		return now >= e.Window().End
 	}
 	r, root := &e.Retention, &parent.Root

@@ -5,7 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // RootInputs are the state of the root, apart from the WithheldMinimums, when it applies one
@@ -70,7 +70,7 @@ type WithheldMinimums []WithheldMinimum
 
 // Capacity returns how much of limit the root may spend or grant in the window that starts at start.
 func (ms WithheldMinimums) Capacity(limit escrow.Credits, start clock.Millis) escrow.Credits {
-	if bug.Planted(bug.ReserveFree) {
+	if mutant.Active(mutant.ReserveFree) {
 		return limit
 	}
 	for i := range ms {

@@ -1,4 +1,4 @@
-//go:build bugs
+//go:build mutants
 
 package bubble
 
@@ -10,7 +10,7 @@ const patient = 60
 // TestPlanted requires that the planted bug of this build is found. Without one it
 // fails, as it should:
 //
-//	go test -tags bugs -ldflags "-X github.com/tkcoord/tkcoord/internal/bug.planted=ack-early" ./jepsen/bubble -run Planted -v
+//	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=ack-early" ./jepsen/bubble -run Planted -v
 func TestPlanted(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+patient; seed++ {
 		if c := inBubble(t, seed, (*cluster).run); len(c.violations) > 0 {

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host/standin"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
@@ -157,7 +157,7 @@ func TestClusterTellsFlowsApart(t *testing.T) {
 func TestNodeFollowsItsFaultFile(t *testing.T) {
 	c := startCluster(t, standIns(t, Loopback))
 	n1, n2 := c.Nodes()[0], c.Nodes()[1]
-	if err := n2.Seam.Change(func(f *seam.Faults) { f.WallOffsetMS = -1_000_000 }); err != nil {
+	if err := n2.Seam.Change(func(f *faulthook.Faults) { f.WallOffsetMS = -1_000_000 }); err != nil {
 		t.Fatal(err)
 	}
 	off := func(n *Node) string {

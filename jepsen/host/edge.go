@@ -5,15 +5,15 @@ import (
 	"path/filepath"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 )
 
 // An Edge is a host that runs a client of the cluster. What it runs is set with
 // Run, before it is started.
 type Edge struct {
 	*Process
-	Seam *seam.File // its clocks, if its program follows it
-	Dir  string     // its own
+	Seam *faulthook.File // its clocks, if its program follows it
+	Dir  string          // its own
 
 	mu   sync.Mutex // guards argv
 	argv func(life int) []string
@@ -29,7 +29,7 @@ func (c *Cluster) openEdge(i int) (*Edge, error) {
 	if err != nil {
 		return nil, err
 	}
-	e := &Edge{Seam: seam.NewFile(filepath.Join(dir, "faults.json")), Dir: dir}
+	e := &Edge{Seam: faulthook.NewFile(filepath.Join(dir, "faults.json")), Dir: dir}
 	e.argv = func(int) []string { return []string{"nothing to run was set for " + name} }
 	e.Process, err = c.process(name, dir, p, e.command, nil)
 	return e, err

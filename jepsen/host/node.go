@@ -9,7 +9,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"google.golang.org/grpc"
 )
 
@@ -20,7 +20,7 @@ const clusterName = "tkjepsen"
 // A Node is a host that runs tkcoord.
 type Node struct {
 	*Process
-	Seam *seam.File // its clocks and its log store
+	Seam *faulthook.File // its clocks and its log store
 
 	// Calls is the gRPC address that edges and other nodes use, through whatever
 	// faults there are.
@@ -54,7 +54,7 @@ func (c *Cluster) openNode(i int) (*Node, error) {
 		return nil, err
 	}
 	n := &Node{
-		Seam:    seam.NewFile(filepath.Join(dir, "faults.json")),
+		Seam:    faulthook.NewFile(filepath.Join(dir, "faults.json")),
 		Calls:   at(p.public, portCalls),
 		Data:    filepath.Join(dir, "data"),
 		Direct:  at(p.listen, portCalls),

@@ -5,7 +5,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 )
 
 // portsOfTwin is how far the ports of a twin are from those of its node.
@@ -23,7 +23,7 @@ func (n *Node) Twin() (twin *Node, remove func() error, err error) {
 	}
 	port := func(of int) string { return at(p.listen, of+portsOfTwin) }
 	t := &Node{
-		Seam: seam.NewFile(filepath.Join(dir, "faults.json")), Data: filepath.Join(dir, "data"),
+		Seam: faulthook.NewFile(filepath.Join(dir, "faults.json")), Data: filepath.Join(dir, "data"),
 		Calls: port(portCalls), Direct: port(portCalls), HTTP: port(portHTTP), gossip: port(portGossip),
 		cluster: c, place: p, tls: n.tls,
 	}

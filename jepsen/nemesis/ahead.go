@@ -7,7 +7,7 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -20,7 +20,7 @@ func startAhead(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, er
 	}
 	const day = 24 * time.Hour
 	by := between(rng, 30*day, 3650*day) // NB: further than the run lasts, so that no window comes twice
-	f, err := mislead(c, rng, clockedNodes(nodes), func(f *seam.Faults) string {
+	f, err := mislead(c, rng, clockedNodes(nodes), func(f *faulthook.Faults) string {
 		f.WallOffsetMS = by.Milliseconds()
 		return fmt.Sprintf("%+d days", by/day)
 	})

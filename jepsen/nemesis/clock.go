@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -17,26 +17,26 @@ import (
 // says what was drawn; the zero value of those fields takes it back.
 type lie struct {
 	name, about string
-	tell        func(c *host.Cluster, rng *rand.Rand, f *seam.Faults) string
+	tell        func(c *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string
 	excuses     []string
 }
 
 func lies() []lie {
 	return []lie{
-		{"bump", "let wall clocks jump, by milliseconds or by minutes", func(_ *host.Cluster, rng *rand.Rand, f *seam.Faults) string {
+		{"bump", "let wall clocks jump, by milliseconds or by minutes", func(_ *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.WallOffsetMS = jump(rng)
 			return fmt.Sprintf("%+d ms", f.WallOffsetMS)
 		}, []string{clockAhead}},
-		{"strobe", "let wall clocks jump to and fro", func(_ *host.Cluster, rng *rand.Rand, f *seam.Faults) string {
+		{"strobe", "let wall clocks jump to and fro", func(_ *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.WallStrobeMS, f.WallStrobePeriodMS = jump(rng), 1+rng.Int64N(1000)
 			return fmt.Sprintf("%+d ms each %d ms", f.WallStrobeMS, f.WallStrobePeriodMS)
 		}, []string{clockAhead}},
-		{"drift", "let both clocks run fast or slow, as far as the cluster was formed to bear", func(c *host.Cluster, rng *rand.Rand, f *seam.Faults) string {
+		{"drift", "let both clocks run fast or slow, as far as the cluster was formed to bear", func(c *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.MonotonicRatePPM = rateWithin(rng, c.Config().DriftPPM)
 			f.WallRatePPM = f.MonotonicRatePPM
 			return fmt.Sprintf("%+d ppm", f.MonotonicRatePPM)
 		}, nil},
-		{"backwards", "let wall clocks run backwards", func(_ *host.Cluster, rng *rand.Rand, f *seam.Faults) string {
+		{"backwards", "let wall clocks run backwards", func(_ *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.WallRatePPM = -1_000_000 - 1_000 - rng.Int64N(5_000_000)
 			return fmt.Sprintf("%.1f times as fast backwards", float64(-1_000_000-f.WallRatePPM)/1_000_000)
 		}, []string{clockAhead}},
@@ -106,7 +106,7 @@ func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 		return most
 	}
 	by := ahead(ctx) + 2000 + rng.Int64N(58_000)
-	f, err := mislead(c, rng, clockedNodes(nodes), func(f *seam.Faults) string {
+	f, err := mislead(c, rng, clockedNodes(nodes), func(f *faulthook.Faults) string {
 		f.WallOffsetMS = by
 		return fmt.Sprintf("%+d ms", by)
 	})
@@ -124,7 +124,7 @@ func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 // A clocked host has a seam.
 type clocked struct {
 	name string
-	seam *seam.File
+	seam *faulthook.File
 }
 
 // deceive lies to some nodes and some edges, to each in its own way.
@@ -139,7 +139,7 @@ func deceive(ctx context.Context, c *host.Cluster, rng *rand.Rand, l lie) (Fault
 			victims = append(victims, clocked{e.Name(), e.Seam})
 		}
 	}
-	return mislead(c, rng, victims, func(f *seam.Faults) string { return l.tell(c, rng, f) })
+	return mislead(c, rng, victims, func(f *faulthook.Faults) string { return l.tell(c, rng, f) })
 }
 
 func clockedNodes(nodes []*host.Node) []clocked {
@@ -152,7 +152,7 @@ func clockedNodes(nodes []*host.Node) []clocked {
 
 // mislead sets the clocks of the victims wrong by tell, which says how, for a
 // time in which leases end.
-func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, tell func(*seam.Faults) string) (Fault, error) {
+func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, tell func(*faulthook.Faults) string) (Fault, error) {
 	f := Fault{Hold: between(rng, c.Config().MaxLease, c.Config().MaxLease*3+time.Second)}
 	f.Stop = func(context.Context) error {
 		var errs []error
@@ -163,7 +163,7 @@ func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, tell func(*seam
 	}
 	var details []string
 	for _, v := range victims {
-		if err := v.seam.Change(func(s *seam.Faults) { details = append(details, v.name+" "+tell(s)) }); err != nil {
+		if err := v.seam.Change(func(s *faulthook.Faults) { details = append(details, v.name+" "+tell(s)) }); err != nil {
 			return Fault{}, errors.Join(err, f.Stop(context.Background()))
 		}
 		f.Targets = append(f.Targets, v.name)
@@ -173,6 +173,6 @@ func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, tell func(*seam
 }
 
 // tellTruth takes back every lie about clocks, and nothing else.
-func tellTruth(f *seam.Faults) {
+func tellTruth(f *faulthook.Faults) {
 	f.WallOffsetMS, f.WallRatePPM, f.WallStrobeMS, f.WallStrobePeriodMS, f.MonotonicRatePPM = 0, 0, 0, 0, 0
 }

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
@@ -177,7 +177,7 @@ func (s *Session) Heal(ctx context.Context) error {
 
 func healHosts(c *host.Cluster) error {
 	var errs []error
-	healthy := func(f *seam.Faults) { *f = seam.Faults{} }
+	healthy := func(f *faulthook.Faults) { *f = faulthook.Faults{} }
 	for _, n := range c.Nodes() {
 		n.SetFlags()
 		errs = append(errs, n.Seam.Change(healthy))

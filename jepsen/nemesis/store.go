@@ -7,7 +7,7 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -27,7 +27,7 @@ func stores() []Nemesis {
 				return hinder(ctx, nodes, Fault{
 					Detail: fmt.Sprintf("%v per write", delay.Round(time.Millisecond)),
 					Hold:   between(rng, elections(c, 2), elections(c, 2)+4*time.Second),
-				}, func(f *seam.Faults) { f.StoreDelayMS = delay.Milliseconds() })
+				}, func(f *faulthook.Faults) { f.StoreDelayMS = delay.Milliseconds() })
 			},
 		})
 	}
@@ -43,7 +43,7 @@ func stores() []Nemesis {
 					return Fault{}, err
 				}
 				return hinder(ctx, nodes, Fault{Hold: between(rng, time.Second, writeDeadline*3/2)},
-					func(f *seam.Faults) { f.StoreHang = true })
+					func(f *faulthook.Faults) { f.StoreHang = true })
 			},
 		})
 	}
@@ -59,7 +59,7 @@ func stores() []Nemesis {
 					return Fault{}, err
 				}
 				return hinder(ctx, nodes, Fault{Hold: between(rng, elections(c, 1), elections(c, 4))},
-					func(f *seam.Faults) { f.StoreFull = true })
+					func(f *faulthook.Faults) { f.StoreFull = true })
 			},
 		})
 	}
@@ -72,7 +72,7 @@ const writeDeadline = 5 * time.Second
 
 // hinder changes the fault files of nodes. While it lasts, a node may end by
 // itself. Stop takes it back and starts those that did.
-func hinder(ctx context.Context, nodes []*host.Node, f Fault, edit func(*seam.Faults)) (Fault, error) {
+func hinder(ctx context.Context, nodes []*host.Node, f Fault, edit func(*faulthook.Faults)) (Fault, error) {
 	var withdraw []func()
 	for _, n := range nodes {
 		if w, err := n.Excuse(); err == nil {
@@ -83,7 +83,7 @@ func hinder(ctx context.Context, nodes []*host.Node, f Fault, edit func(*seam.Fa
 	f.Stop = func(ctx context.Context) error {
 		var errs []error
 		for _, n := range nodes {
-			errs = append(errs, n.Seam.Change(func(f *seam.Faults) { f.StoreDelayMS, f.StoreHang, f.StoreFull = 0, false, false }))
+			errs = append(errs, n.Seam.Change(func(f *faulthook.Faults) { f.StoreDelayMS, f.StoreHang, f.StoreFull = 0, false, false }))
 		}
 		for _, n := range nodes {
 			errs = append(errs, revive(ctx, n))

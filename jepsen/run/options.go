@@ -8,7 +8,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -33,12 +33,12 @@ const clientProgram = "github.com/tkcoord/tkcoord/jepsen/cmd/tkjepsen"
 
 // BuildPlanted builds the programs of a run with a bug into a directory. Nodes,
 // clients and checkers have it alike, as they would if nobody had noticed.
-func BuildPlanted(ctx context.Context, dir string, name bug.Name) (Programs, error) {
+func BuildPlanted(ctx context.Context, dir string, name mutant.Name) (Programs, error) {
 	p := Programs{Node: filepath.Join(dir, "tkcoord"), Client: filepath.Join(dir, "tkjepsen")}
 	for _, b := range []struct{ pkg, out string }{{host.Program, p.Node}, {clientProgram, p.Client}} {
 		err := host.Build(ctx, host.BuildOptions{
-			Package: b.pkg, Tags: []string{"bugs"}, Out: b.out,
-			LDFlags: "-X github.com/tkcoord/tkcoord/internal/bug.planted=" + string(name),
+			Package: b.pkg, Tags: []string{"mutants"}, Out: b.out,
+			LDFlags: "-X github.com/tkcoord/tkcoord/internal/mutant.active=" + string(name),
 		})
 		if err != nil {
 			return p, err

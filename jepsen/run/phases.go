@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
@@ -60,7 +60,7 @@ func (r *runner) traffic(ctx context.Context) error {
 	bctx, cancel := context.WithTimeout(ctx, bootTime)
 	defer cancel()
 	founder := r.cluster.Nodes()[0].Seam
-	if err := founder.Change(func(f *seam.Faults) { f.WallOffsetMS = r.s.FounderClock.Milliseconds() }); err != nil {
+	if err := founder.Change(func(f *faulthook.Faults) { f.WallOffsetMS = r.s.FounderClock.Milliseconds() }); err != nil {
 		return err
 	}
 	if err := r.cluster.Start(bctx); err != nil {
@@ -73,7 +73,7 @@ func (r *runner) traffic(ctx context.Context) error {
 	if err := r.warm(ctx); err != nil {
 		return err
 	}
-	if err := founder.Change(func(f *seam.Faults) { f.WallOffsetMS = 0 }); err != nil {
+	if err := founder.Change(func(f *faulthook.Faults) { f.WallOffsetMS = 0 }); err != nil {
 		return err
 	}
 	ph.Faults = history.Now()

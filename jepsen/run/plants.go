@@ -4,14 +4,14 @@ import (
 	"slices"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 )
 
 // A Plant is a bug that builds are given on purpose, the scenario that must turn
 // red with it, and the verdicts of which one must.
 type Plant struct {
-	Bug      bug.Name
+	Bug      mutant.Name
 	About    string
 	Scenario Scenario
 	Verdicts []string
@@ -27,7 +27,7 @@ func (p Plant) Caught(r report.Result) bool {
 // with the nodes, as they would if nobody knew of them; what finds these does not
 // rest on the replay being right.
 func Plants() []Plant {
-	plant := func(name bug.Name, about, verdict, workload string, edit func(*Scenario), nemeses ...string) Plant {
+	plant := func(name mutant.Name, about, verdict, workload string, edit func(*Scenario), nemeses ...string) Plant {
 		s := DefaultScenario()
 		s.Name, s.Workload, s.Nemeses, s.Time = string(name), workload, nemeses, 12*time.Second
 		if edit != nil {
@@ -37,44 +37,44 @@ func Plants() []Plant {
 	}
 	far := func(s *Scenario) { s.Edges = 2 }
 	return []Plant{
-		plant(bug.ForgetUsed, "a budget that is granted in full is forgotten, and granted again", "I1 limit", "hot", nil),
-		plant(bug.GrantTwice, "a repeated exchange is granted twice what it asks for", "I4 repeats", "hot", nil),
-		plant(bug.TTLToEnd, "a ttl reaches the end of its window, less nothing for rounding", "I7 clock", "boundaries", nil),
-		plant(bug.DropSessions, "a restored replica has lost the sessions", "I9 replicas", "hot", func(s *Scenario) { s.Compact = true }, "kill-minority"),
-		plant(bug.StampEarly, "the stamp is read before the batch is sealed", "I7 clock", "hot", nil),
-		plant(bug.AckEarly, "an exchange is answered before its entry is committed", "I3 acknowledged", "hot", nil, "partition-leader"),
-		plant(bug.WallClock, "a new leader continues from its wall clock", "I7 clock", "hot", nil, "clock-bump+leader-transfer"),
-		plant(bug.ReadLate, "an edge reads its clock after the reply instead of before sending", "I1 owner", "boundaries", nil, "link-delay"),
-		plant(bug.NoMargin, "an edge spends for the whole ttl by its own clock", "I1 owner", "zipf", func(s *Scenario) { s.DriftPPM = 100_000 }, "clock-drift"),
-		plant(bug.NoStretch, "a step of the clock ends windows with credits out", "I1 owner", "returns", nil, "clock-step"),
-		plant(bug.SameHolder, "an edge that starts again is the holder that it was", "I1 limit", "returns", nil, "edge-crash"),
-		plant(bug.ReturnEarly, "an edge reports credits as returned before it takes them away", "I1 limit", "hot", nil, "link-delay"),
-		plant(bug.LocalRead, "a peek is answered by any node from what it has applied", "P3 order", "strict", nil),
-		plant(bug.CheckTwice, "a call that was passed on and takes long is passed on again", "P1 decided", "strict", nil),
-		plant(bug.KeyIgnored, "a call that is repeated under its idempotency key counts again", "P1 decided", "debits", nil),
-		plant(bug.StrictApart, "strict checks do not see what edges have been granted", "P2 limits", "mixed", nil),
-		plant(bug.SlotNotKept, "a heartbeat is answered and keeps no slot", "P5 slots", "slots", nil),
-		plant(bug.SlotRevived, "a heartbeat brings a slot back that had ended", "P5 slots", "slots", nil),
-		plant(bug.SlotForgotten, "a restored replica has lost the slots", "I9 replicas", "slots", func(s *Scenario) { s.Compact = true }, "kill-minority"),
-		plant(bug.PermitNotKept, "a renewal of permits is answered and keeps none", "P5 slots", "slots", nil),
-		plant(bug.SharesApart, "shares of a concurrency limit do not see slots and permits", "P5 slots", "guards", nil),
-		plant(bug.UseUnseen, "what an edge has in flight beyond its share is given to others", "P5 slots", "guards", nil),
-		plant(bug.NoFence, "an edge that hears nothing goes on with its share", "P5 slots", "guards", nil, "edge-pause-long"),
-		plant(bug.DebitForgotten, "a restored replica has lost what meters counted", "I9 replicas", "debits", func(s *Scenario) { s.Compact = true }, "kill-minority"),
-		plant(bug.PoolDropped, "a policy that is deleted takes along what was debited of a shared budget", "P4 debits", "debits", nil),
-		plant(bug.TenantEvicted, "a tenant is forgotten with what it used, to make room for others", "P6 shares", "shares", nil),
-		plant(bug.TenantUnexpected, "who was there in the window before is not expected", "P6 shares", "shares", func(s *Scenario) { s.Time = 20 * time.Second }),
-		plant(bug.TenantSwept, "a tenant is forgotten when its window ends, and not when it is no longer expected", "P6 shares", "shares", func(s *Scenario) { s.Time = 20 * time.Second }),
-		plant(bug.ReturnTwice, "what an edge returns of a tenant's share comes back twice", "P6 shares", "shares", nil),
-		plant(bug.LentFree, "tokens that edges are lent do not count for others", "P4 debits", "debits", nil),
-		plant(bug.OwnSweep, "a region forgets an escrow when its own clock says that the window is over", "F2 escrow", "regions", far, "region-clock-step"),
-		plant(bug.AnchorLate, "a region reads its clock when the root's answer comes, instead of before it asks", "F2 escrow", "regions", far, "wan-late"),
-		plant(bug.ReserveFree, "the root grants what regions have as their reserves", "F1 regions", "regions", far, "wan-cut"),
-		plant(bug.VoteForgotten, "a node that has lost its log comes back as who it was", "identity", "hot", nil, "disk-lose-log"),
-		plant(bug.RecordUnchecked, "the log store does not verify the checksums of entries", "identity", "hot", nil, "disk-flip-record"),
-		plant(bug.TwinJoins, "a node is added beside one of the same name that runs", "identity", "hot", nil, "twin-init"),
-		plant(bug.FounderTime, "a cluster begins with the time of the node that founds it", "cluster time", "hot", func(s *Scenario) { s.FounderClock = 10 * year }),
-		plant(bug.SealAged, "a recovery waits for leases that are as old as the backup, and not for newer ones", "I1 limit", "long", nil, "recover-backup"),
-		plant(bug.NoSync, "the log store answers before the disk has what it wrote", "I3 acknowledged", "hot", nil, "power-cut-all"),
+		plant(mutant.ForgetUsed, "a budget that is granted in full is forgotten, and granted again", "I1 limit", "hot", nil),
+		plant(mutant.GrantTwice, "a repeated exchange is granted twice what it asks for", "I4 repeats", "hot", nil),
+		plant(mutant.TTLToEnd, "a ttl reaches the end of its window, less nothing for rounding", "I7 clock", "boundaries", nil),
+		plant(mutant.DropSessions, "a restored replica has lost the sessions", "I9 replicas", "hot", func(s *Scenario) { s.Compact = true }, "kill-minority"),
+		plant(mutant.StampEarly, "the stamp is read before the batch is sealed", "I7 clock", "hot", nil),
+		plant(mutant.AckEarly, "an exchange is answered before its entry is committed", "I3 acknowledged", "hot", nil, "partition-leader"),
+		plant(mutant.WallClock, "a new leader continues from its wall clock", "I7 clock", "hot", nil, "clock-bump+leader-transfer"),
+		plant(mutant.ReadLate, "an edge reads its clock after the reply instead of before sending", "I1 owner", "boundaries", nil, "link-delay"),
+		plant(mutant.NoMargin, "an edge spends for the whole ttl by its own clock", "I1 owner", "zipf", func(s *Scenario) { s.DriftPPM = 100_000 }, "clock-drift"),
+		plant(mutant.NoStretch, "a step of the clock ends windows with credits out", "I1 owner", "returns", nil, "clock-step"),
+		plant(mutant.SameHolder, "an edge that starts again is the holder that it was", "I1 limit", "returns", nil, "edge-crash"),
+		plant(mutant.ReturnEarly, "an edge reports credits as returned before it takes them away", "I1 limit", "hot", nil, "link-delay"),
+		plant(mutant.LocalRead, "a peek is answered by any node from what it has applied", "P3 order", "strict", nil),
+		plant(mutant.CheckTwice, "a call that was passed on and takes long is passed on again", "P1 decided", "strict", nil),
+		plant(mutant.KeyIgnored, "a call that is repeated under its idempotency key counts again", "P1 decided", "debits", nil),
+		plant(mutant.StrictApart, "strict checks do not see what edges have been granted", "P2 limits", "mixed", nil),
+		plant(mutant.SlotNotKept, "a heartbeat is answered and keeps no slot", "P5 slots", "slots", nil),
+		plant(mutant.SlotRevived, "a heartbeat brings a slot back that had ended", "P5 slots", "slots", nil),
+		plant(mutant.SlotForgotten, "a restored replica has lost the slots", "I9 replicas", "slots", func(s *Scenario) { s.Compact = true }, "kill-minority"),
+		plant(mutant.PermitNotKept, "a renewal of permits is answered and keeps none", "P5 slots", "slots", nil),
+		plant(mutant.SharesApart, "shares of a concurrency limit do not see slots and permits", "P5 slots", "guards", nil),
+		plant(mutant.UseUnseen, "what an edge has in flight beyond its share is given to others", "P5 slots", "guards", nil),
+		plant(mutant.NoFence, "an edge that hears nothing goes on with its share", "P5 slots", "guards", nil, "edge-pause-long"),
+		plant(mutant.DebitForgotten, "a restored replica has lost what meters counted", "I9 replicas", "debits", func(s *Scenario) { s.Compact = true }, "kill-minority"),
+		plant(mutant.PoolDropped, "a policy that is deleted takes along what was debited of a shared budget", "P4 debits", "debits", nil),
+		plant(mutant.TenantEvicted, "a tenant is forgotten with what it used, to make room for others", "P6 shares", "shares", nil),
+		plant(mutant.TenantUnexpected, "who was there in the window before is not expected", "P6 shares", "shares", func(s *Scenario) { s.Time = 20 * time.Second }),
+		plant(mutant.TenantSwept, "a tenant is forgotten when its window ends, and not when it is no longer expected", "P6 shares", "shares", func(s *Scenario) { s.Time = 20 * time.Second }),
+		plant(mutant.ReturnTwice, "what an edge returns of a tenant's share comes back twice", "P6 shares", "shares", nil),
+		plant(mutant.LentFree, "tokens that edges are lent do not count for others", "P4 debits", "debits", nil),
+		plant(mutant.OwnSweep, "a region forgets an escrow when its own clock says that the window is over", "F2 escrow", "regions", far, "region-clock-step"),
+		plant(mutant.AnchorLate, "a region reads its clock when the root's answer comes, instead of before it asks", "F2 escrow", "regions", far, "wan-late"),
+		plant(mutant.ReserveFree, "the root grants what regions have as their reserves", "F1 regions", "regions", far, "wan-cut"),
+		plant(mutant.VoteForgotten, "a node that has lost its log comes back as who it was", "identity", "hot", nil, "disk-lose-log"),
+		plant(mutant.RecordUnchecked, "the log store does not verify the checksums of entries", "identity", "hot", nil, "disk-flip-record"),
+		plant(mutant.TwinJoins, "a node is added beside one of the same name that runs", "identity", "hot", nil, "twin-init"),
+		plant(mutant.FounderTime, "a cluster begins with the time of the node that founds it", "cluster time", "hot", func(s *Scenario) { s.FounderClock = 10 * year }),
+		plant(mutant.SealAged, "a recovery waits for leases that are as old as the backup, and not for newer ones", "I1 limit", "long", nil, "recover-backup"),
+		plant(mutant.NoSync, "the log store answers before the disk has what it wrote", "I3 acknowledged", "hot", nil, "power-cut-all"),
 	}
 }

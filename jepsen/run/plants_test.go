@@ -19,18 +19,18 @@ var (
 	asks     = regexp.MustCompile(`bug\.Planted\(bug\.(\w+)\)`)
 )
 
-// TestPlants: every bug that internal/bug names is asked about in the program, so
+// TestPlants: every bug that internal/mutant names is asked about in the program, so
 // that it is not lost when its place is rewritten, and has a run that must find
 // it.
 func TestPlants(t *testing.T) {
-	src, err := os.ReadFile("../../internal/bug/bug.go")
+	src, err := os.ReadFile("../../internal/mutant/bug.go")
 	if err != nil {
 		t.Fatal(err)
 	}
 	asked := askedAbout(t)
 	declared := declares.FindAllStringSubmatch(string(src), -1)
 	if len(declared) != len(Plants()) {
-		t.Errorf("internal/bug names %d bugs, %d have a run", len(declared), len(Plants()))
+		t.Errorf("internal/mutant names %d bugs, %d have a run", len(declared), len(Plants()))
 	}
 	for _, m := range declared {
 		constant, name := m[1], m[2]

@@ -21,8 +21,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/internal/pki"
-	"github.com/tkcoord/tkcoord/internal/seam"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
@@ -173,7 +173,7 @@ func openClocks(file string) (_ *clocks, stop func(), err error) {
 	if file == "" {
 		return c, func() {}, nil
 	}
-	s, err := seam.Open(file)
+	s, err := faulthook.Open(file)
 	if err != nil {
 		return nil, nil, err
 	}

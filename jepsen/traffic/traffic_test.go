@@ -11,7 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"google.golang.org/grpc/codes"
@@ -26,8 +26,8 @@ func TestWorkloads(t *testing.T) {
 			t.Parallel()
 			node := startLossyNode(t, w.Policies)
 			dir := t.TempDir()
-			bend := seam.NewFile(filepath.Join(dir, "faults.json"))
-			if err := bend.Change(func(f *seam.Faults) { f.MonotonicRatePPM = -450 }); err != nil {
+			bend := faulthook.NewFile(filepath.Join(dir, "faults.json"))
+			if err := bend.Change(func(f *faulthook.Faults) { f.MonotonicRatePPM = -450 }); err != nil {
 				t.Fatal(err)
 			}
 			specs := w.Specs(2, Spec{Seed: 3, Addresses: []string{node.address}, Records: dir, FaultFile: bend.Path(), Rates: clock.DefaultRates()})

@@ -10,7 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport"
@@ -91,7 +91,7 @@ func tell(ctx context.Context, c *call) {
 // try answers a call at the node that leads now. moved is closed when the
 // leader changes.
 func (d *door) try(ctx context.Context, c *call, moved <-chan struct{}) error {
-	if c.needs == policy.Peek && bug.Planted(bug.LocalRead) {
+	if c.needs == policy.Peek && mutant.Active(mutant.LocalRead) {
 		return d.readNow(c)
 	}
 	l, ok := d.node.Leader()
@@ -99,7 +99,7 @@ func (d *door) try(ctx context.Context, c *call, moved <-chan struct{}) error {
 	case ok && l.ID == d.node.ID():
 		d.answer(ctx, c.patient(), c)
 		return c.err
-	case ok && l.Address != "" && bug.Planted(bug.CheckTwice):
+	case ok && l.Address != "" && mutant.Active(mutant.CheckTwice):
 		return d.impatient(ctx, l.Address, c, moved)
 	case ok && l.Address != "":
 		return d.passOn(ctx, l.Address, c, moved)
@@ -133,7 +133,7 @@ func (d *door) passOn(ctx context.Context, address string, c *call, moved <-chan
 }
 
 // impatient asks the leader again when it does not answer at once. It is a mistake,
-// see bug.CheckTwice.
+// see mutant.CheckTwice.
 func (d *door) impatient(ctx context.Context, address string, c *call, moved <-chan struct{}) error {
 	short, cancel := context.WithTimeout(ctx, 2*soon)
 	defer cancel()

@@ -7,7 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -55,7 +55,7 @@ func badKey(value, want string) error {
 // onceOnly puts a command into a Once if its call has an idempotency key. The key is scoped to the
 // method, the caller and the policy. Only a hash of the four enters the log.
 func (c *call) onceOnly(cmd fsm.Command) fsm.Command {
-	if c.once == "" || bug.Planted(bug.KeyIgnored) {
+	if c.once == "" || mutant.Active(mutant.KeyIgnored) {
 		return cmd
 	}
 	return &fsm.Once{ID: hashParts(c.rpc, string(c.scope), c.policy(), c.once), Do: cmd}

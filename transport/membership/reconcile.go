@@ -5,7 +5,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport/gossip"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
@@ -110,7 +110,7 @@ func (v clusterView) mayJoin(p gossip.Peer) bool {
 func (v clusterView) joins(p gossip.Peer) (serverChange, string) {
 	s := raft.Server{Suffrage: raft.Nonvoter, ID: raft.ServerID(p.ID), Address: raft.ServerAddress(p.RaftAddress)}
 	other, taken := v.at(s.Address)
-	if twin, ok := v.twin(p); ok && !bug.Planted(bug.TwinJoins) {
+	if twin, ok := v.twin(p); ok && !mutant.Active(mutant.TwinJoins) {
 		return serverChange{}, fmt.Sprintf("node %s is not added: %s is in the cluster and runs at %s: give one of them another --node-id", s.ID, twin.ID, twin.Address)
 	}
 	switch {

@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 
 	"github.com/hashicorp/raft"
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -97,7 +97,7 @@ func (s checksummedLog) GetLog(index uint64, out *raft.Log) error {
 	if len(extensions) > 0 {
 		l.Extensions = extensions
 	}
-	if intact := ok && l.Index == index && sum == entryChecksum(&l); !intact && !bug.Planted(bug.RecordUnchecked) {
+	if intact := ok && l.Index == index && sum == entryChecksum(&l); !intact && !mutant.Active(mutant.RecordUnchecked) {
 		return &DamagedEntryError{index, errChecksum}
 	}
 	*out = l

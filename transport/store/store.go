@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
@@ -232,7 +232,7 @@ func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
 			FreelistType:   bbolt.FreelistMapType,
 			Timeout:        openTimeout,
 		},
-		NoSync:                  bug.Planted(bug.NoSync),
+		NoSync:                  mutant.Active(mutant.NoSync),
 		MsgpackUseNewTimeFormat: true, // both formats are read, this one is smaller
 	})
 }

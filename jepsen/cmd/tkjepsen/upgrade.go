@@ -52,8 +52,8 @@ func runUpgrade(cmd *cobra.Command, dir, this, next string, planted bool) error 
 	}
 	build := host.BuildOptions{Package: host.Program, Tags: []string{"nextformat"}, Out: o.Next}
 	if planted {
-		build.Tags = append(build.Tags, "bugs")
-		build.LDFlags = "-X github.com/tkcoord/tkcoord/internal/bug.planted=" + string(fsm.RuleEverywhere)
+		build.Tags = append(build.Tags, "mutants")
+		build.LDFlags = "-X github.com/tkcoord/tkcoord/internal/mutant.active=" + string(fsm.RuleEverywhere)
 	}
 	if this != "" {
 		o.This = this

@@ -23,7 +23,7 @@ import (
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -106,7 +106,7 @@ func serve(args []string) error {
 	if err != nil {
 		return err
 	}
-	faults, err := seam.Open(o.faults)
+	faults, err := faulthook.Open(o.faults)
 	if err != nil {
 		return err
 	}

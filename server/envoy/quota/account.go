@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 const (
@@ -24,7 +24,7 @@ const (
 func ttlOf(until, now instant, handover time.Duration, drift clock.PPM) time.Duration {
 	ttl := min(until-now-handover, 2*longestTTL)
 	ttl -= ttl * time.Duration(drift) / 1_000_000
-	if bug.Planted(bug.TTLRoundedUp) {
+	if mutant.Active(mutant.TTLRoundedUp) {
 		ttl += time.Second - 1
 	}
 	return max(0, min(ttl, longestTTL).Truncate(time.Second))
@@ -66,7 +66,7 @@ func (a *account) report(allowed int64, arrived instant) (without int64) {
 		without -= x.tokens
 		if arrived > x.sent {
 			x.reported = min(x.reported, arrived)
-			if arrived-x.reported >= reportGap || bug.Planted(bug.SettleEarly) {
+			if arrived-x.reported >= reportGap || mutant.Active(mutant.SettleEarly) {
 				applied = i
 			}
 		}

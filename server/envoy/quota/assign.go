@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/bug"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 const (
@@ -205,7 +205,7 @@ func (st *stream) send(res *envoyv1.QuotaResponse, steps []step) error {
 		s := &steps[i]
 		if s.ttl > 0 {
 			res.BucketAction = appendAssignment(res.BucketAction, s.id, s.tokens, s.ttl)
-		} else if bug.Planted(bug.BucketResent) && s.size > 0 {
+		} else if mutant.Active(mutant.BucketResent) && s.size > 0 {
 			res.BucketAction = append(res.BucketAction, appendAssignment(nil, s.id, int64(s.size), time.Second)[1])
 		}
 	}

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/bug"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
@@ -77,9 +77,9 @@ func TestPlanted(t *testing.T) {
 	if !*long {
 		t.Skip("builds this package three times; run it with -long")
 	}
-	for name, verdict := range map[bug.Name]string{bug.BucketResent: "G7 volume", bug.SettleEarly: "G7 volume", bug.TTLRoundedUp: "G7 time"} {
-		out, _ := exec.CommandContext(t.Context(), "go", "test", "-tags", "bugs", "-vet=off", "-run", "TestFaults", "-seeds", "90",
-			"-ldflags", "-X github.com/tkcoord/tkcoord/internal/bug.planted="+string(name)).CombinedOutput()
+	for name, verdict := range map[mutant.Name]string{mutant.BucketResent: "G7 volume", mutant.SettleEarly: "G7 volume", mutant.TTLRoundedUp: "G7 time"} {
+		out, _ := exec.CommandContext(t.Context(), "go", "test", "-tags", "mutants", "-vet=off", "-run", "TestFaults", "-seeds", "90",
+			"-ldflags", "-X github.com/tkcoord/tkcoord/internal/mutant.active="+string(name)).CombinedOutput()
 		n := strings.Count(string(out), verdict)
 		t.Logf("%s: %s fails in %d windows", name, verdict, n)
 		if n == 0 {

@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/spf13/pflag"
 
-	"github.com/tkcoord/tkcoord/internal/seam"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -68,7 +68,7 @@ func injectFaults(o *serveOptions, n *transport.NodeConfig) error {
 	if o.faults == "" {
 		return nil
 	}
-	s, err := seam.Open(o.faults)
+	s, err := faulthook.Open(o.faults)
 	if err != nil {
 		return fmt.Errorf("--fault-file: %w", err)
 	}

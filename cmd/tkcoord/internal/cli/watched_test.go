@@ -26,8 +26,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/internal/pki"
-	"github.com/tkcoord/tkcoord/internal/seam"
 )
 
 const watchedPolicies = `version: 2
@@ -47,10 +47,10 @@ func TestWatched(t *testing.T) {
 	}
 	root := installPrometheus(t)
 	c := startChildren(t, []string{"a", "b", "c"}, watchedPolicies, "--max-lease-ttl", "2m")
-	faults := make(map[*child]*seam.File)
+	faults := make(map[*child]*faulthook.File)
 	var at []string
 	for _, n := range c.nodes {
-		faults[n] = seam.NewFile(filepath.Join(c.dir, n.name+".faults"))
+		faults[n] = faulthook.NewFile(filepath.Join(c.dir, n.name+".faults"))
 		n.args = append(n.args, "--fault-file", faults[n].Path()) // from the restart on
 		at = append(at, n.at["http"])
 	}
@@ -79,8 +79,8 @@ func TestWatched(t *testing.T) {
 
 	a, b := c.nodes[0], c.nodes[1]
 	// Two of three clocks are late: then so is their median.
-	change(t, faults[a], func(f *seam.Faults) { f.WallOffsetMS = -10_000 })
-	change(t, faults[b], func(f *seam.Faults) { f.WallOffsetMS, f.StoreDelayMS = -10_000, 150 })
+	change(t, faults[a], func(f *faulthook.Faults) { f.WallOffsetMS = -10_000 })
+	change(t, faults[b], func(f *faulthook.Faults) { f.WallOffsetMS, f.StoreDelayMS = -10_000, 150 })
 	r := ca.Request{Dir: c.dir, Cluster: "e2e", Name: "c", Validity: time.Hour}
 	if _, err := ca.IssueNode(r); err != nil {
 		t.Fatal(err)
@@ -94,7 +94,7 @@ func TestWatched(t *testing.T) {
 		"TkcoordDenyListInvalid")
 	replaceFile(t, denyList) // empty, so that nodes can start again
 	for _, f := range faults {
-		change(t, f, func(f *seam.Faults) { *f = seam.Faults{} })
+		change(t, f, func(f *faulthook.Faults) { *f = faulthook.Faults{} })
 	}
 
 	var dead *child
@@ -150,7 +150,7 @@ func (w *watcher) expect(names ...string) {
 	w.before = w.fired()
 }
 
-func change(t testing.TB, f *seam.File, edit func(*seam.Faults)) {
+func change(t testing.TB, f *faulthook.File, edit func(*faulthook.Faults)) {
 	t.Helper()
 	if err := f.Change(edit); err != nil {
 		t.Fatal(err)

@@ -1,11 +1,11 @@
-// Package seam lets the fault suite put faults into a process that it runs. A
+// Package faulthook lets the fault suite put faults into a process that it runs. A
 // file says how wrong the clocks of the process are and how slow its disk is,
 // and a Source in the process does it. Other processes are not affected, so
 // clocks can differ between processes on one machine.
 //
 // A tkcoord built with the faults tag has a Source behind --fault-file; the
 // suite's edges have one as well.
-package seam
+package faulthook
 
 import (
 	"bytes"

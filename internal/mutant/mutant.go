@@ -1,11 +1,11 @@
-// Package bug names mistakes that a build can be given on purpose, one at a
-// time, to show that the fault suite finds them. In an ordinary build Planted is
+// Package mutant names mistakes that a build can be given on purpose, one at a
+// time, to show that the fault suite finds them. In an ordinary build Active is
 // constant false, and what depends on it is not part of the program.
 //
 // A build with the tag bugs has the mistake that the linker sets:
 //
-//	go build -tags bugs -ldflags "-X github.com/tkcoord/tkcoord/internal/bug.planted=no-margin"
-package bug
+//	go build -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=no-margin"
+package mutant
 
 // A Name is a mistake.
 type Name string
