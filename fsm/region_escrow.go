@@ -81,8 +81,8 @@ func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 }
 
 // regionInputs returns the inputs for the escrows of an inherited policy.
-func (e *regionEngine) regionInputs(p *policyState) *region.Inputs {
-	return &region.Inputs{Policy: e.regionPolicy(p), Minimum: &p.minimum, Parent: &e.parent, Term: e.m.term, Now: e.m.now}
+func (e *regionEngine) regionInputs(p *policyState) region.Inputs {
+	return region.Inputs{Policy: e.regionPolicy(p), Minimum: &p.minimum, Parent: &e.parent, Term: e.m.term, Now: e.m.now}
 }
 
 // applyGrant records a grant of the parent. The clock sample of its reply must have been applied.
@@ -97,7 +97,8 @@ func (e *regionEngine) applyGrant(g *region.Grant) {
 		s = e.newEscrow(p)
 	}
 	s.uncount()
-	s.ApplyGrant(e.regionInputs(p), g)
+	in := e.regionInputs(p)
+	s.ApplyGrant(&in, g)
 	s.count()
 }
 

@@ -48,7 +48,7 @@ func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 		s = e.newEscrow(p)
 	}
 	s.uncount()
-	o, err := s.Offer(in)
+	o, err := s.Offer(&in)
 	s.count()
 	return offer{s, o}, err
 }

@@ -122,14 +122,11 @@ func (e *tokenEngine) countLentIn(p *policyState, pool string, key []byte, n esc
 	x.AddLeased(n)
 }
 
-// longestLease is that of any window.
-var longestLease = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.MaxPeriod}.MaxLeaseTTL(escrow.MaxPeriod)
-
 // stretchLent keeps the window of a meter for as long as those of the ledgers that draw on it, when
 // the clock steps. Without tokens lent a step is time that has passed.
 func stretchLent(x *escrow.Meter, before, now clock.Millis) {
 	if x.Leased > 0 {
-		x.End = clock.Stretch(x.End, before, now, longestLease+clock.Resolution)
+		x.End = clock.Stretch(x.End, before, now, escrow.MaxLease+clock.Resolution)
 	}
 }
 
