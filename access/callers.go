@@ -105,7 +105,8 @@ func (l *callerTable) add(e callerEntry) error {
 		// Only tokens can be listed with the roles node and region. A certificate gets those roles
 		// from its DNS name.
 		var err error
-		if id.Role, err = ParseRole(e.Role); err != nil {
+		id.Role, err = ParseRole(e.Role)
+		if err != nil {
 			return err
 		}
 	}

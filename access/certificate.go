@@ -92,7 +92,8 @@ func IdentifyCertificate(c *x509.Certificate, cluster string) (Identity, error) 
 			return Identity{Name: id.Name}, fmt.Errorf("%w: the certificate of %s names two roles, %s and %s: issue one for each", ErrNoRole, id.Name, id.Role, r)
 		}
 		id.Role = r
-		if all = all || policy == ""; !all {
+		all = all || policy == ""
+		if !all {
 			id.Policies = append(id.Policies, policy)
 		}
 	}

@@ -10,7 +10,8 @@ import (
 func search(rates Rates, r rules, seeds uint64, events int) string {
 	for seed := range seeds {
 		w := newWorld(seed, rates, r)
-		if w.run(events); w.broken != "" {
+		w.run(events)
+		if w.broken != "" {
 			return fmt.Sprintf("seed %d, rates %+v: %s", seed, rates, w.broken)
 		}
 	}

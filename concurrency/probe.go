@@ -50,7 +50,8 @@ func (l *Limiter) observeProbe(now, rtt Millis, atAcquire int64, dropped bool) {
 	if p.left == r.Samples || rtt < p.lowest {
 		p.lowest = rtt
 	}
-	if p.left--; p.left == 0 {
+	p.left--
+	if p.left == 0 {
 		l.minRTT.push(p.lowest, 1) // a window of 1 discards all other samples
 		*p = probe{last: now}
 	}

@@ -75,8 +75,10 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 		if err != nil || x.Rate == nil && x.Cost == nil {
 			a.Decision = g.decision(r.GuardKey, err == nil)
 		}
-		if a.Shadow = err == nil && a.cell == nil; err != nil {
-			if a.Binding = ConcurrencyAxis; errors.Is(err, ErrFull) {
+		a.Shadow = err == nil && a.cell == nil
+		if err != nil {
+			a.Binding = ConcurrencyAxis
+			if errors.Is(err, ErrFull) {
 				err = nil
 			}
 			return a, err

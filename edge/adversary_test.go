@@ -48,7 +48,8 @@ const remembers = 200 // messages, the newest ones
 func keep[T any](g *gossip, to *[]T, m T) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if *to = append(*to, m); len(*to) > remembers {
+	*to = append(*to, m)
+	if len(*to) > remembers {
 		*to = (*to)[1:]
 	}
 }
@@ -178,7 +179,8 @@ func fight(t *testing.T, seed uint64) {
 			cfg.EdgeID, cfg.ClusterID, cfg.IdleAfter = fmt.Sprint("edge-", i), "test", 500*time.Millisecond
 			cfg.OnAdmit = func(policy, key string, n int64, w escrow.Window, _ clock.Nanos) {
 				id := fmt.Sprint(policy, " ", key, " ", w)
-				if admitted[id] += n; admitted[id] > limit {
+				admitted[id] += n
+				if admitted[id] > limit {
 					t.Errorf("seed %d: %d of %d admitted of %s", seed, admitted[id], limit, id)
 				}
 				if !w.Contains(now()) {

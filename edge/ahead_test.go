@@ -53,7 +53,8 @@ func TestTryAllowHoldsAhead(t *testing.T) {
 			ok := s.TryAllow(1)
 			if s.last >= w-1 && w > 1 { // used in this window or the one before
 				asked[s.name]++
-				if total++; !ok {
+				total++
+				if !ok {
 					denied[s.name]++
 					no++
 				}

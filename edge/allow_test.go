@@ -37,7 +37,8 @@ func TestAllowWaitsBounded(t *testing.T) {
 						t.Errorf("request %d: Allow = %v after %v, want the fail policy after at most %v", i+1, got, took, most)
 					}
 				}
-				if cancel(); !l.Allow(ctx, "held", 1) {
+				cancel()
+				if !l.Allow(ctx, "held", 1) {
 					t.Error("with credits in hand no context is needed")
 				}
 			}, perWindow("p", 100, time.Minute))

@@ -99,7 +99,8 @@ func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.Answer,
 	}
 	k.left.Store(int64(left))
 	k.newest.Store(k.limiter.shared(short, limit, a.Window.End, length, k.rollAt, now))
-	if k.length = clock.Nanos(length) * clock.NanosPerMilli; length == 0 {
+	k.length = clock.Nanos(length) * clock.NanosPerMilli
+	if length == 0 {
 		k.length = clock.Nanos(a.Window.End-a.Window.Start) * clock.NanosPerMilli
 	}
 	if x := k.lent; x != nil {
@@ -111,7 +112,8 @@ func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.Answer,
 	}.SafetyFactor(k.rest(now), k.length, e.memory(k))
 	k.rivals, k.limiter.regional = wire.Holders > 1, wire.ClockMs != 0
 	k.ttl = clock.Nanos(a.TTL) * clock.NanosPerMilli
-	if k.trifle = 0; k.factor > 0 && !short && k.limiter.batch.Load() == nil {
+	k.trifle = 0
+	if k.factor > 0 && !short && k.limiter.batch.Load() == nil {
 		k.trifle = a.Left / escrow.Credits(trifleShare*max(wire.Holders, 1))
 	}
 	e.quieten(k, short, wire.Refusals, now)

@@ -130,7 +130,8 @@ func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
 			if b.waits > 0 {
 				b.waits = min(b.waits, e.patience(k, k.carried(l, l.Totals(), now), now))
 			}
-			if b.keys = append(b.keys, k); l == nil {
+			b.keys = append(b.keys, k)
+			if l == nil {
 				b.fresh++
 			}
 			continue
@@ -166,7 +167,8 @@ func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
 		return false
 	}
 	e.learn(k, now)
-	if k.forecast.ObserveRequest(max(largest, missed)); need > 0 {
+	k.forecast.ObserveRequest(max(largest, missed))
+	if need > 0 {
 		e.emptied(k, now)
 	}
 	batch := e.batch(k, now)

@@ -314,7 +314,8 @@ func TestSparingBatch(t *testing.T) {
 				admitted = 0
 				for i := range 150 {
 					l := hot
-					if time.Sleep(60 * time.Millisecond); i == 50 {
+					time.Sleep(60 * time.Millisecond)
+					if i == 50 {
 						l = cold
 					}
 					if b.check(l, "k", 1).Allowed {

@@ -77,7 +77,8 @@ func reportIn(a *tkcoordv1.Ask) escrow.Report {
 // readAnswer fills in an answer from its form on the wire.
 func readAnswer(to *escrow.LeaseResponse, a *tkcoordv1.Answer, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
 	to.Window = escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}
-	if to.Now = clock.Millis(a.GetClockMs()); to.Now == 0 {
+	to.Now = clock.Millis(a.GetClockMs())
+	if to.Now == 0 {
 		to.Now = clock.Millis(res.ClockMs)
 	}
 	to.Granted, to.TTL = escrow.Credits(a.GetGranted()), clock.Millis(a.GetTtlMs())

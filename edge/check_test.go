@@ -27,7 +27,8 @@ func TestCheckAnswers(t *testing.T) {
 			Allowed: true, Limit: 100, Remaining: 99, Held: 0, Left: 99, ResetAt: start.Truncate(time.Minute).Add(time.Minute),
 			ResetAfter: d.ResetAfter, Window: time.Minute, Source: FromExchange,
 		}
-		if d.ResetAt = d.ResetAt.In(want.ResetAt.Location()); d != want {
+		d.ResetAt = d.ResetAt.In(want.ResetAt.Location())
+		if d != want {
 			t.Errorf("first check:\n %+v, want\n %+v", d, want)
 		}
 		if left := time.Until(want.ResetAt) - d.ResetAfter; left < -b.rtt || left > b.rtt {
@@ -88,7 +89,8 @@ func TestCheckRemembersRefusal(t *testing.T) {
 		asked, answers := 0, 0
 		for time.Since(start) < 20*time.Second {
 			d := b.check(l, "k", 1)
-			if answers++; d.Allowed {
+			answers++
+			if d.Allowed {
 				t.Fatalf("%+v, want a denial", d)
 			}
 			if d.Source == FromExchange {

@@ -28,7 +28,8 @@ func TestCrowd(t *testing.T) {
 			mu.Lock()
 			defer mu.Unlock()
 			id := fmt.Sprint(key, w)
-			if spent[id] += n; spent[id] > limit {
+			spent[id] += n
+			if spent[id] > limit {
 				t.Errorf("%d of %q admitted in %v", spent[id], key, w)
 			}
 		}

@@ -49,7 +49,8 @@ func (m *Meter) unanswered(k *metered, q *question, n int64, err error) (Decisio
 	if d.Allowed && k.lost != q { // otherwise they are not part of it
 		q.pending += n
 	}
-	if k.lost = nil; q.taken && q.pending > 0 {
+	k.lost = nil
+	if q.taken && q.pending > 0 {
 		k.lost = q
 	}
 	return d, failed

@@ -51,7 +51,8 @@ func TestDebitsCountOnce(t *testing.T) {
 					if !d.Allowed {
 						t.Fatalf("%+v, %v", d, err)
 					}
-					if passed += n; err != nil {
+					passed += n
+					if err != nil {
 						failed++
 					}
 					time.Sleep(time.Duration(r.IntN(100)) * time.Millisecond)

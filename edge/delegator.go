@@ -113,7 +113,8 @@ func (e *Edge) lend(k *Key, n escrow.Credits, err error) edgehook.Grant {
 		Window: escrow.Window{Start: l.Window().Start, End: a.end}, Ends: a.rollAt + e.origin,
 		Limit: int64(a.limit), Left: k.left.Load(), Others: k.lent.others, Holders: k.lent.holders,
 	}
-	if n = min(n, l.Left()); n > 0 {
+	n = min(n, l.Left())
+	if n > 0 {
 		if _, ok := l.Hold(now, n); ok {
 			grant.Credits, grant.Until = int64(n), l.Deadline()+e.origin
 		}

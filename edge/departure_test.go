@@ -45,7 +45,8 @@ func TestDeparture(t *testing.T) {
 				t.Fatal(err)
 			}
 			start := time.Now()
-			if b.check(l, name, int64(k.lease.Load().Left())+1); time.Since(start) != b.rtt {
+			b.check(l, name, int64(k.lease.Load().Left())+1)
+			if time.Since(start) != b.rtt {
 				t.Fatalf("a request waits for %v, want %v", time.Since(start), b.rtt)
 			}
 		}

@@ -110,7 +110,8 @@ func Open(ctx context.Context, cfg Config) (*Edge, error) {
 	e := newEdge(cfg)
 	if e.exchange == nil {
 		var err error
-		if e.nodes, err = newNodes(cfg); err != nil {
+		e.nodes, err = newNodes(cfg)
+		if err != nil {
 			return nil, fmt.Errorf("open edge: %w", err)
 		}
 		e.exchange, e.call = e.nodes.exchange, e.nodes.call

@@ -123,7 +123,8 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 		o, err := g.occupancy(key)
 		var s Slot
 		if err == nil {
-			if s = o.takeInTurn(n); s.cell == nil {
+			s = o.takeInTurn(n)
+			if s.cell == nil {
 				s, err = o.acquire(ctx, n)
 			}
 		}
@@ -194,7 +195,8 @@ func (g *Guard) add(key string) (*occupancy, error) {
 	}
 	o := newOccupancy(g, key)
 	g.keys.Store(key, o)
-	if e.guarded++; key == "" {
+	e.guarded++
+	if key == "" {
 		g.unkeyed.Store(o)
 	}
 	return o, nil

@@ -107,7 +107,8 @@ func TestGuardLine(t *testing.T) {
 			t.Errorf("beyond MaxWaiting: %v", err)
 		}
 		held.Release(OK)
-		if synctest.Wait(); len(order) > 0 {
+		synctest.Wait()
+		if len(order) > 0 {
 			t.Error("the large one was overtaken")
 		}
 		if got := []int64{<-order, <-order}; !slices.Equal(got, []int64{3, 2}) {
@@ -160,10 +161,12 @@ func TestGuardIsFenced(t *testing.T) {
 		if _, err := g.Acquire(w.ctx, 1); !errors.Is(err, ErrUnavailable) || !errors.Is(context.Cause(s.Context()), ErrLost) {
 			t.Errorf("fenced with %v, and Acquire says %v", context.Cause(s.Context()), err)
 		}
-		if time.Sleep(750 * time.Millisecond); len(w.occupancy("").Shares) != 1 {
+		time.Sleep(750 * time.Millisecond)
+		if len(w.occupancy("").Shares) != 1 {
 			t.Error("the share was taken back before the work had to stop")
 		}
-		if time.Sleep(50 * time.Millisecond); w.occupancy("").Reclaimed != 1 {
+		time.Sleep(50 * time.Millisecond)
+		if w.occupancy("").Reclaimed != 1 {
 			t.Error("the share was not taken back")
 		}
 		g.cut.Store(false)
@@ -223,7 +226,8 @@ func TestGuardWithoutCoordinator(t *testing.T) {
 				t.Errorf("%s: %+v, %v; want %d in use", tt.name, got, s.Context().Err(), tt.want)
 			}
 			g.cut.Store(false)
-			if time.Sleep(time.Second); w.occupancy("").Shares[0].InUse != tt.want {
+			time.Sleep(time.Second)
+			if w.occupancy("").Shares[0].InUse != tt.want {
 				t.Errorf("%s: the cluster knows %+v", tt.name, w.occupancy(""))
 			}
 		})
@@ -381,7 +385,8 @@ func TestGuardCountsFromItsReport(t *testing.T) {
 		}
 		g.cut.Store(true)
 		<-s.Context().Done()
-		if time.Sleep(750 * time.Millisecond); len(w.occupancy("").Shares) != 1 {
+		time.Sleep(750 * time.Millisecond)
+		if len(w.occupancy("").Shares) != 1 {
 			t.Error("the share was taken back before the work had to stop")
 		}
 	})
@@ -424,7 +429,8 @@ func TestNewHolderWithAShorterTTL(t *testing.T) {
 		g.edge.mu.Unlock()
 		s := w.must(g, 1)
 		g.cut.Store(true)
-		if time.Sleep(1200 * time.Millisecond); s.Held() {
+		time.Sleep(1200 * time.Millisecond)
+		if s.Held() {
 			t.Error("the slot outlives its share")
 		}
 	})

@@ -150,7 +150,8 @@ func TestFleetSharesTheCeiling(t *testing.T) {
 		w.apply(t, fsm.Policies{Put: []policy.Policy{semaphore("db", 12)}})
 		time.Sleep(time.Second + 2*work)
 		w.peak()
-		if time.Sleep(time.Second); w.peak() != 12 {
+		time.Sleep(time.Second)
+		if w.peak() != 12 {
 			t.Error("the lower limit is not what is in flight")
 		}
 	})

@@ -108,7 +108,8 @@ func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
 		}
 	})
 	var err error
-	if e.nodes, err = newNodes(cfg); err == nil {
+	e.nodes, err = newNodes(cfg)
+	if err == nil {
 		g.Guard, err = e.Guard("db", o)
 	}
 	if err != nil {

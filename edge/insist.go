@@ -48,7 +48,8 @@ func (e *Edge) insist(ctx context.Context, streak *failureStreak, req counted, r
 		answers, err := e.call(actx, req, res)
 		cancel()
 		if err == nil {
-			if err = e.believe(answers, req.GetIdempotencyKey()); err == nil {
+			err = e.believe(answers, req.GetIdempotencyKey())
+			if err == nil {
 				streak.reset()
 				return false, nil
 			}

@@ -114,7 +114,8 @@ func (k *Key) spend(at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
 	if l == nil {
 		return 0, false
 	}
-	if left, ok = l.Take(at, escrow.Credits(n)); !ok {
+	left, ok = l.Take(at, escrow.Credits(n))
+	if !ok {
 		return 0, false
 	}
 	if int64(left) <= k.rides.Load() {

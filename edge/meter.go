@@ -185,7 +185,8 @@ func (m *Meter) key(name string) (*metered, error) {
 				delete(m.keys, old)
 				break
 			}
-			if looked++; looked >= maxEvict {
+			looked++
+			if looked >= maxEvict {
 				break
 			}
 		}
@@ -276,7 +277,8 @@ func (m *Meter) without(k *metered, n int64, err error) (Decision, error) {
 	if errors.Is(err, ErrUnavailable) {
 		d.Source, d.Allowed = FromFail, m.edge.cfg.Fail == FailOpen
 	}
-	if d = m.shadow(d); d.Allowed && k != nil {
+	d = m.shadow(d)
+	if d.Allowed && k != nil {
 		k.pending = min(k.pending+n, int64(escrow.MaxCredits))
 	}
 	return d, fmt.Errorf("debit under policy %q: %w", shown(m.policy), err)
@@ -299,7 +301,8 @@ func (m *Meter) Remaining(key string) (left int64, known bool) {
 	if !time.Now().Before(k.resetAt) {
 		counted = k.limit
 	}
-	if counted -= k.pending; !known || counted < left {
+	counted -= k.pending
+	if !known || counted < left {
 		left = counted
 	}
 	return max(0, left), true

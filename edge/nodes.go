@@ -57,7 +57,8 @@ func newNodes(cfg Config) (*nodes, error) {
 		creds = credentials.NewTLS(cfg.TLS)
 	case cfg.TLSFiles != TLSFiles{}:
 		var err error
-		if files, err = pki.Files(cfg.TLSFiles).Open(cfg.Logger); err != nil {
+		files, err = pki.Files(cfg.TLSFiles).Open(cfg.Logger)
+		if err != nil {
 			return nil, fmt.Errorf("TLSFiles: %w", err)
 		}
 		creds = files.Credentials()

@@ -109,7 +109,8 @@ func (o *occupancy) take(n int64) Slot {
 	var w share.Word
 	for {
 		before, ok := o.count(), false
-		if w, ok = before.Take(n); !ok || w.InUse() > own {
+		w, ok = before.Take(n)
+		if !ok || w.InUse() > own {
 			return Slot{}
 		}
 		if o.word.CompareAndSwap(uint64(before), uint64(w)) {

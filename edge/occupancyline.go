@@ -106,7 +106,8 @@ func (o *occupancy) enter(n int64) (*caller, error) {
 	}
 	c := &caller{n: n, since: now, done: make(chan error, 1)}
 	c.place = o.line.PushBack(c)
-	if o.wanted += n; queues {
+	o.wanted += n
+	if queues {
 		o.answer(c, errQueue)
 	}
 	return c, nil
@@ -128,7 +129,8 @@ func (o *occupancy) full(n int64, now clock.Nanos) bool {
 		return false
 	}
 	for at := o.line.Front(); at != nil && o.seats() > 0 && seated >= o.seats(); at = at.Next() {
-		if room -= at.Value.(*caller).n; room < 0 {
+		room -= at.Value.(*caller).n
+		if room < 0 {
 			break
 		}
 		seated--
@@ -175,7 +177,8 @@ func (o *occupancy) serve(now clock.Nanos) {
 		c := o.line.Front().Value.(*caller)
 		err := o.obstacle(c.n, now)
 		if err == nil {
-			if c.slot = o.takeAny(c.n, now); c.slot.cell == nil {
+			c.slot = o.takeAny(c.n, now)
+			if c.slot.cell == nil {
 				return
 			}
 		}
@@ -197,7 +200,8 @@ func (o *occupancy) sift(now clock.Nanos) {
 			o.refused += c.n
 			return ErrFull
 		}
-		if room -= c.n; room < 0 {
+		room -= c.n
+		if room < 0 {
 			seats--
 		}
 		return nil

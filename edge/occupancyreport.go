@@ -115,7 +115,8 @@ func (o *occupancy) report(as *escrow.Holder, now clock.Nanos) (u *tkcoordv1.Use
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	u = &tkcoordv1.Use{Policy: o.guard.policy, Key: o.key}
-	if o.leave(now); o.over != nil {
+	o.leave(now)
+	if o.over != nil {
 		u.Leave = true
 		return u, errors.Is(o.over, ErrClosed)
 	}
@@ -147,7 +148,8 @@ func (o *occupancy) answered(wire *tkcoordv1.Share, as *escrow.Holder, rates clo
 	o.hear(func(now clock.Nanos) {
 		o.listed, o.problem = false, nil
 		reason := wire.Problem.GetReason()
-		if o.cutOff = reason == tkcoordv1.Reason_REASON_PARENT_AWAY; o.cutOff || reason == tkcoordv1.Reason_REASON_PENDING {
+		o.cutOff = reason == tkcoordv1.Reason_REASON_PARENT_AWAY
+		if o.cutOff || reason == tkcoordv1.Reason_REASON_PENDING {
 			return // the share is not renewed
 		}
 		if p := wire.Problem; p != nil {

@@ -26,7 +26,8 @@ type parking struct {
 
 // park ends the part of a key in an exchange, and has it ask again later.
 func (e *Edge) park(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
-	if k.unsure = false; e.retiring {
+	k.unsure = false
+	if e.retiring {
 		e.land(k, false)
 		return
 	}

@@ -32,7 +32,8 @@ func (s stack) ask(ctx context.Context, e *Edge) (ok bool) {
 		if !c.open() {
 			continue
 		}
-		if open = append(open, i); len(open) == 1 {
+		open = append(open, i)
+		if len(open) == 1 {
 			req.Policy, req.Key, req.Cost = c.Limiter.policy, c.key.name, c.Cost
 		} else {
 			req.Also = append(req.Also, &throttlekitv1.Part{Policy: c.Limiter.policy, Key: c.key.name, Cost: c.Cost})

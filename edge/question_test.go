@@ -59,7 +59,8 @@ func TestEveryPolicyIsServed(t *testing.T) {
 		if !l.Allow(t.Context(), "k", 1) {
 			t.Error("1 is left, and denied since 2 were too many")
 		}
-		if time.Sleep(2 * time.Second); !l.Allow(t.Context(), "k", 2) {
+		time.Sleep(2 * time.Second)
+		if !l.Allow(t.Context(), "k", 2) {
 			t.Error("denied after the time to wait")
 		}
 		if l.TryAllow("k", 1) {

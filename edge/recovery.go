@@ -64,7 +64,8 @@ func (f *farewell) next(edgeID string) *tkcoordv1.ExchangeRequest {
 	bytes := 0
 	for f.sent = 0; f.sent < min(len(f.asks), maxAsks); f.sent++ {
 		a := f.asks[f.sent]
-		if bytes += len(a.GetPolicy()) + len(a.GetKey()) + askOverhead; bytes > maxAskBytes && f.sent > 0 {
+		bytes += len(a.GetPolicy()) + len(a.GetKey()) + askOverhead
+		if bytes > maxAskBytes && f.sent > 0 {
 			break
 		}
 	}

@@ -91,7 +91,8 @@ func TestFarewellInParts(t *testing.T) {
 	if req := f.next("e"); len(req.Asks) != 1 || req.Seq != 2 {
 		t.Errorf("the second has %d asks", len(req.Asks))
 	}
-	if f.asks = f.asks[f.sent:]; f.next("e") != nil {
+	f.asks = f.asks[f.sent:]
+	if f.next("e") != nil {
 		t.Error("there is a third")
 	}
 }

@@ -55,7 +55,8 @@ func (e *Edge) addUses(b *batch, now clock.Nanos) {
 	b.uses = e.reports.take()
 	for _, o := range b.uses {
 		u, urgent := o.report(&e.holder, now)
-		if b.req.Uses = append(b.req.Uses, u); urgent {
+		b.req.Uses = append(b.req.Uses, u)
+		if urgent {
 			b.waits = min(b.waits, clock.Nanos(o.fleet.Load().Holders)*patiencePerHolder)
 		}
 	}

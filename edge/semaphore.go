@@ -193,7 +193,8 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 			}
 			t.tell(res)
 			again := res.Turn || poll == 0 || now-sent > clock.Nanos(askPause)
-			if poll = t.s.o.TTL / 4; again {
+			poll = t.s.o.TTL / 4
+			if again {
 				continue
 			}
 		}

@@ -217,7 +217,8 @@ func TestStrangersEndNoSession(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		n := 0
 		e := connect(t, quietConfig(), func(ctx context.Context, r *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-			if n++; n%3 == 0 {
+			n++
+			if n%3 == 0 {
 				return nil, answers[n/3%len(answers)]
 			}
 			return b.exchange(ctx, r)

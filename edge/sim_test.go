@@ -190,7 +190,8 @@ func (w *world) send(s *simEdge) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.flight = s.build(s.now()); s.flight != nil {
+	s.flight = s.build(s.now())
+	if s.flight != nil {
 		s.sent = s.now()
 	}
 }

@@ -42,7 +42,8 @@ func (e *Edge) emptied(k *Key, now clock.Nanos) {
 	}
 	n := k.taken - b.taken
 	each := (now - b.filledAt) / clock.Nanos(max(n, burstSample))
-	switch b.filledAt = 0; {
+	b.filledAt = 0
+	switch {
 	case float64(each)*burstRate*float64(k.limiter.limit.Load()) > float64(k.length):
 		b.pause = 0
 	case n >= burstSample:

@@ -92,7 +92,8 @@ type hold struct {
 func (h *hold) take(k *Key, at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
 	h.key = k
 	if l := k.lease.Load(); l != nil {
-		if left, ok = l.Hold(at, escrow.Credits(n)); ok {
+		left, ok = l.Hold(at, escrow.Credits(n))
+		if ok {
 			h.lease = l
 		}
 	}
@@ -165,7 +166,8 @@ func (s stack) begin(e *Edge, at clock.Nanos) (possible bool) {
 		c := &s[i]
 		c.Cost = max(c.Cost, 1)
 		k, err := c.Limiter.Key(c.Key)
-		switch c.key = k; {
+		c.key = k
+		switch {
 		case err != nil:
 			c.settle(Decision{Allowed: c.Limiter.deny(), Shadow: e.cfg.Shadow}, err)
 		case k.edge != e:
@@ -189,7 +191,8 @@ const holdRounds = 8
 func (s stack) admit(ctx context.Context, e *Edge, at clock.Nanos, agrees func() bool) bool {
 	for round := 0; ; round, at = round+1, e.now() {
 		var ok bool
-		if at, ok = s.hold(ctx, at, round >= holdRounds); !ok {
+		at, ok = s.hold(ctx, at, round >= holdRounds)
+		if !ok {
 			return false
 		}
 		expired, open := s.review(at)
@@ -223,7 +226,8 @@ func (s stack) hold(ctx context.Context, at clock.Nanos, giveUp bool) (clock.Nan
 			c.Decision = c.key.decision(at, true, FromCredits, left)
 		} else {
 			s[i+1:].order(at)
-			if c.Decision, c.err = c.key.check(ctx, at, c.Cost, &c.hold); c.err != nil || !c.Allowed || c.Shadow {
+			c.Decision, c.err = c.key.check(ctx, at, c.Cost, &c.hold)
+			if c.err != nil || !c.Allowed || c.Shadow {
 				c.decided = true
 			}
 			at = c.key.edge.now()

@@ -35,7 +35,8 @@ func TestStackFromCredits(t *testing.T) {
 		}
 		b.stacked(true, 1, Part{team, "red", 1}, Part{user, "ann", 1})
 		before := time.Now()
-		if b.stacked(true, 1, Part{team, "red", 3}, Part{user, "ann", 3}); time.Since(before) > 0 {
+		b.stacked(true, 1, Part{team, "red", 3}, Part{user, "ann", 3})
+		if time.Since(before) > 0 {
 			t.Error("it waited with credits in hand")
 		}
 		if v := b.stacked(false, 1, Part{team, "red", 2}, Part{user, "ann", 2}); !v.Parts[0].Allowed || v.Parts[0].Remaining != 4 {
@@ -124,7 +125,8 @@ func TestHoldOverARecall(t *testing.T) {
 			time.Sleep(time.Second)
 			return false
 		}, Part{l, "k", 60})
-		if time.Sleep(time.Second); err != nil || b.budget("p", "k").Out > 10 {
+		time.Sleep(time.Second)
+		if err != nil || b.budget("p", "k").Out > 10 {
 			t.Errorf("%v, %+v; want at most the new limit out", err, b.budget("p", "k"))
 		}
 	}, perWindow("p", 100, time.Hour))

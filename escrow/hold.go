@@ -21,7 +21,8 @@ func (l *Lease) Hold(at Nanos, n Credits) (left Credits, ok bool) {
 	// NB: Count the hold before taking the credits. Otherwise Used could briefly count them as
 	// used.
 	h.begun.Add(uint64(n))
-	if left, ok = l.Take(at, n); !ok {
+	left, ok = l.Take(at, n)
+	if !ok {
 		h.ended.Add(uint64(n))
 	}
 	return left, ok

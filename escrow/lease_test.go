@@ -141,7 +141,8 @@ func TestLeaseWithNegativeClock(t *testing.T) {
 		}
 		l.Return(l.Left())
 		l.Apply(LeaseResponse{Granted: 10, TTL: 1000}, origin, clock.DefaultRates())
-		if l.Return(1); !l.Expired(origin) && l.Left() == 0 && l.Holding().Used == 0 {
+		l.Return(1)
+		if !l.Expired(origin) && l.Left() == 0 && l.Holding().Used == 0 {
 			t.Errorf("from %d on a lease that was given back is live", origin)
 		}
 	}

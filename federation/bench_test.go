@@ -33,7 +33,8 @@ func BenchmarkKeys(b *testing.B) {
 		size := 0
 		ask := func() {
 			for q, due, err := l.Next(); due <= start; q, due, err = l.Next() {
-				if must(err); q != nil {
+				must(err)
+				if q != nil {
 					req, begin := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent), time.Now()
 					res, err := root.RegionExchange(b.Context(), req)
 					must(err)

@@ -157,7 +157,8 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Question, due []*budget) {
 			continue
 		}
 		a, asks := v.ask()
-		if b.lack, b.waiting = 0, false; asks {
+		b.lack, b.waiting = 0, false
+		if asks {
 			q.Asks, b.grantedBefore = append(q.Asks, a), v.Granted
 			b.askedAt, b.mayRetry = now, v.Federated && b.fromHolder && a.Want > 0
 		} else {
@@ -176,7 +177,8 @@ func (l *Leader) rootClockMargin(m *fsm.Machine, now clock.Millis) clock.Millis 
 
 // scheduleReview schedules the next review of a budget, or forgets the budget if it is idle.
 func (l *Leader) scheduleReview(v *view) {
-	switch v.busy = v.rate > 0; {
+	v.busy = v.rate > 0
+	switch {
 	case v.ended && v.rate >= hotRate && v.Out > 0:
 		l.scheduleBy(v.budget, max(v.quietUntil, v.now+v.grace()))
 	case !v.ended && v.retryAt != 0:
@@ -195,7 +197,8 @@ func (l *Leader) scheduleReview(v *view) {
 func (l *Leader) recordLeaseResponse(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock.Millis) {
 	b := l.budgetOf(limitID{ask.Policy, ask.Key}, now)
 	if a.Err != nil {
-		if b.quietUntil = now + refusalTTL; errors.Is(a.Err, region.ErrPending) {
+		b.quietUntil = now + refusalTTL
+		if errors.Is(a.Err, region.ErrPending) {
 			// The parent is a region that is waiting for its own parent.
 			b.quietUntil = now + minHeartbeat
 		}
@@ -204,14 +207,16 @@ func (l *Leader) recordLeaseResponse(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer
 		return
 	}
 	l.scheduleBy(b, now)
-	if b.lastReport = (escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}); a.Window.Start != ask.Window {
+	b.lastReport = (escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned})
+	if a.Window.Start != ask.Window {
 		b.grantedBefore = 0
 	}
 	if a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution {
 		l.heartbeat = max(min(l.heartbeat, a.TTL/3), minHeartbeat)
 	}
 	v, ok := l.viewOf(m, b, now)
-	if b.quietUntil = 0; a.Granted > b.grantedBefore {
+	b.quietUntil = 0
+	if a.Granted > b.grantedBefore {
 		b.grantedAt = now
 	}
 	switch {

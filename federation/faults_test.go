@@ -38,7 +38,8 @@ func (g *guard) report() {
 	g.Word = g.Word.Free(min(1, g.inFlight()))
 	g.seq++
 	r := g.at.do(&fsm.Exchange{EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq, Uses: []fsm.Use{{Policy: "db", Report: g.Report(g.seq, g.want)}}})
-	if g.Holder = r.Session; r.Err != nil {
+	g.Holder = r.Session
+	if r.Err != nil {
 		g.incarnation++
 		g.StartOver(0)
 	} else if r.Shares[0].Err == nil {
@@ -108,7 +109,8 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		}
 		if r := c.do(cmd); len(r.Decisions) > 0 && r.Decisions[0].Allowed {
 			window := fmt.Sprint(name, " until ", r.Decisions[0].ResetAt)
-			if admitted[window] += cost; admitted[window] > most || name != "api" && r.Decisions[0].ResetAt <= int64(root.Now()) {
+			admitted[window] += cost
+			if admitted[window] > most || name != "api" && r.Decisions[0].ResetAt <= int64(root.Now()) {
 				t.Fatalf("%s: %d are admitted, the last in %s at %d", window, admitted[window], c.name, root.Now())
 			}
 		}

@@ -135,7 +135,8 @@ func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 		return nil, now, l.startNewSession(0)
 	}
 	budgets := l.dueBudgets(now)
-	if l.log.Query(func(m *fsm.Machine) { back = l.surplusToReturn(m, budgets, now) }); len(back.Keeps) > 0 {
+	l.log.Query(func(m *fsm.Machine) { back = l.surplusToReturn(m, budgets, now) })
+	if len(back.Keeps) > 0 {
 		err = l.log.Commit(back) // If the commit fails, the request does not report the return.
 	}
 	// NB: the clock is read before the request is sent. A later reading would extend the region's
@@ -193,13 +194,15 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	})
 	for i, u := range q.Uses {
 		if c := l.sharedLimits[limitID{u.Policy, u.Key}]; c != nil {
-			if l.markDue(c); errors.Is(r.Shares[i].Err, region.ErrPending) {
+			l.markDue(c)
+			if errors.Is(r.Shares[i].Err, region.ErrPending) {
 				c.renewAt = 0
 			}
 			l.recordRefusal(c.limitID, r.Shares[i].Err, now)
 		}
 	}
-	if l.heartbeatAt = q.SentAt + l.heartbeat; len(reply.Handovers) > 0 || reply.Root.Latest == 0 && !reply.Removed {
+	l.heartbeatAt = q.SentAt + l.heartbeat
+	if len(reply.Handovers) > 0 || reply.Root.Latest == 0 && !reply.Removed {
 		l.heartbeatAt = now + minHeartbeat
 	}
 	for _, h := range reply.Handovers {
@@ -212,7 +215,8 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 func (l *Leader) recordRoundTrip(trip clock.Millis) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if trip = min(max(trip, 1), unreachableAfter); l.avgRTT == 0 || trip < l.avgRTT/2 {
+	trip = min(max(trip, 1), unreachableAfter)
+	if l.avgRTT == 0 || trip < l.avgRTT/2 {
 		// A much faster trip resets the average, because the first requests also open connections.
 		l.avgRTT, l.minRTT = trip, trip
 	}
@@ -252,7 +256,8 @@ func (l *Leader) Failed(q *Question, cause error) error {
 		return l.startNewSession(0)
 	}
 	var p region.ParentState
-	if l.log.Query(func(m *fsm.Machine) { p = m.Parent() }); now-l.failingSince < unreachableAfter || p.Unreachable || p.Owner == "" {
+	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
+	if now-l.failingSince < unreachableAfter || p.Unreachable || p.Owner == "" {
 		return nil
 	}
 	return l.log.Commit(fsm.Unlink{Lost: fsm.LostContact})

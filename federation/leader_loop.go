@@ -65,7 +65,8 @@ func (a *Agent) Lead(ctx context.Context, term uint64) {
 		}
 	}
 	a.loop.Store(nil)
-	if helpers.Wait(); l.leader.lastReplyAt == 0 {
+	helpers.Wait()
+	if l.leader.lastReplyAt == 0 {
 		a.termsWithoutReply.Add(1)
 	}
 }
@@ -118,7 +119,8 @@ func (l *leaderLoop) exchange(q *Question) error {
 		l.refusal = ""
 		l.cfg.Log.Info("the parent has accepted this cluster as a region")
 	}
-	if l.lastError.Store(l.mirrorError); l.warnedUnreachable {
+	l.lastError.Store(l.mirrorError)
+	if l.warnedUnreachable {
 		l.warnedUnreachable = false
 		l.cfg.Log.Info("the parent answers again")
 	}
@@ -131,7 +133,8 @@ func (l *leaderLoop) exchange(q *Question) error {
 // recordMirrorResult records the outcome of an attempt to copy the policies. After a failure it
 // backs off, while other requests continue.
 func (l *leaderLoop) recordMirrorResult(err error) {
-	if l.leader.Prompt(); err == nil {
+	l.leader.Prompt()
+	if err == nil {
 		l.mirrorError, l.mirrorPause = nil, 0
 		return
 	}
@@ -264,7 +267,8 @@ func (l *leaderLoop) mirrorPolicies(to *peer) error {
 	var all []policy.Policy
 	for _, w := range res.GetPolicies() {
 		p, invalid := wire.PolicyFromProto(w)
-		if invalid = cmp.Or(invalid, p.Validate()); invalid != nil {
+		invalid = cmp.Or(invalid, p.Validate())
+		if invalid != nil {
 			l.cfg.Log.Error("this version cannot read a policy of the root, so it is unknown here: upgrade this region", "policy", w.GetName(), "err", invalid)
 			continue
 		}

@@ -313,12 +313,14 @@ func TestBurstsInTurn(t *testing.T) {
 		admitted := 0
 		for _, r := range regions {
 			for range 25 {
-				if root.pass(10); r.call(check("api", 4, "k")).Decisions[0].Allowed {
+				root.pass(10)
+				if r.call(check("api", 4, "k")).Decisions[0].Allowed {
 					admitted += 4
 				}
 			}
 		}
-		if root.nextWindow(minute); admitted < 288 {
+		root.nextWindow(minute)
+		if admitted < 288 {
 			t.Errorf("%d of 300 were admitted", admitted)
 		}
 	}

@@ -49,7 +49,8 @@ func (l *Leader) deferDenials(reply *fsm.Link) {
 		if b == nil {
 			continue
 		}
-		switch b.retryAt = 0; {
+		b.retryAt = 0
+		switch {
 		case !b.mayRetry, g.ParentLeft > 0, g.Others.Holders < 2:
 		case refusals > maxRetries, max(1, refusals)*trip > maxRetryTime:
 		case now-b.busySince < 2*graceOf(g.Window.End-g.Window.Start, l.avgRTT):

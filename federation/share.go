@@ -99,13 +99,15 @@ func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Question) {
 func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Millis) (u fsm.Use, ok bool) {
 	x, held := m.Portion(c.policy, c.key)
 	u = fsm.Use{Policy: c.policy, Key: c.key, Report: x.Use, RTT: c.rttSum / max(1, c.rttCount), Dropped: c.dropped}
-	if u.Leave = !held; u.Leave {
+	u.Leave = !held
+	if u.Leave {
 		delete(l.sharedLimits, c.limitID) // If this report is lost, the share expires at the parent.
 		return u, true
 	}
 	owes := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share || u.UsesSlots != c.lastReport.UsesSlots
 	lacks := u.Want > x.Share && (u.Want > c.lastReport.Want || c.rttCount > 0)
-	if ok = now >= c.renewAt || owes || lacks; ok {
+	ok = now >= c.renewAt || owes || lacks
+	if ok {
 		every := max(x.Heartbeat, reportPause)
 		// Heartbeats are aligned, so that all limits are renewed by one request.
 		*c = sharedLimit{limitID: c.limitID, lastReport: x.Use, sentAt: now, renewAt: now - now%every + every}

@@ -58,7 +58,8 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	}
 	// NB: nobody misses credits that were given back. If that ended done, the region would ask for them again.
 	idle := b.reportOnly && b.lack == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Out > 0
-	if b.demandEnded = idle && (b.demandEnded || v.ended || v.missed()); b.demandEnded {
+	b.demandEnded = idle && (b.demandEnded || v.ended || v.missed())
+	if b.demandEnded {
 		return v
 	}
 	if b.directCost > 0 {
@@ -111,7 +112,8 @@ func (v *view) hold() escrow.Credits {
 		if v.Expect > 0 { // holders have credits of their own, and nodes say when a burst ends
 			most = max(most, float64(v.Out))
 		}
-		if n = min(n, most); v.lack == 0 && most < firstMost {
+		n = min(n, most)
+		if v.lack == 0 && most < firstMost {
 			return 0 // not worth a trip of its own
 		}
 	}
@@ -193,12 +195,14 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 			return a, false
 		}
 	case v.Recalled || v.now < v.quietUntil:
-		if more = false; a.Returned == told.Returned && !(v.retryAt != 0 && v.stale()) {
+		more = false
+		if a.Returned == told.Returned && !(v.retryAt != 0 && v.stale()) {
 			return a, false
 		}
 	case need > 0, v.rate > 0 && (!v.Current || more && v.low(stock, hold)):
 	default:
-		if more = false; a.Returned == told.Returned && !v.stale() && (v.rate > 0 || v.spare > 0 || a.Used == told.Used) {
+		more = false
+		if a.Returned == told.Returned && !v.stale() && (v.rate > 0 || v.spare > 0 || a.Used == told.Used) {
 			return a, false
 		}
 	}

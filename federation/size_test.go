@@ -16,7 +16,8 @@ func shared() view {
 func TestNoTripToReturnATrifle(t *testing.T) {
 	for spare, returns := range map[escrow.Credits]bool{12: false, 20: true} {
 		v := shared()
-		if v.spare = spare; v.keep() < spare != returns {
+		v.spare = spare
+		if v.keep() < spare != returns {
 			t.Errorf("keeps %d of %d, and a trifle is %d", v.keep(), spare, v.trifle())
 		}
 	}

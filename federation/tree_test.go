@@ -91,7 +91,8 @@ func (c *cluster) applicant(name string) *cluster {
 }
 
 func (tr *tree) must(err error) {
-	if tr.t.Helper(); err != nil {
+	tr.t.Helper()
+	if err != nil {
 		tr.t.Fatal(err)
 	}
 }
@@ -196,13 +197,15 @@ func (tr *tree) pass(d clock.Millis) {
 // ask makes the next exchange of a region, if there is one.
 func (c *cluster) ask() bool {
 	q, _, err := c.leader.Next()
-	if c.must(err); q == nil {
+	c.must(err)
+	if q == nil {
 		return false
 	}
 	c.asked, c.problem = append(c.asked, q), errors.New("lost")
 	if !c.cut {
 		if to, r := c.parent.answer(q); !c.deaf {
-			if c.problem = r.Err; r.Err == nil {
+			c.problem = r.Err
+			if r.Err == nil {
 				c.problem = c.leader.Heard(q, to, r)
 			}
 		}

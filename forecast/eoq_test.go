@@ -100,7 +100,8 @@ func TestLearnerConfig(t *testing.T) {
 		"most": func(c *LearnerConfig) { c.MaxSize = 0 }, "first": func(c *LearnerConfig) { c.InitialSize = math.Inf(1) }, "step": func(c *LearnerConfig) { c.Step = -1 },
 	} {
 		cfg := DefaultLearner(20, 1)
-		if bad(&cfg); cfg.Validate() == nil {
+		bad(&cfg)
+		if cfg.Validate() == nil {
 			t.Errorf("a config with a bad %s is valid", name)
 		}
 	}

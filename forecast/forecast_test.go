@@ -35,7 +35,8 @@ func TestLearnsTheRate(t *testing.T) {
 			var d Demand
 			total, every := int64(0), 1+run%7
 			arrivals(r, 1, 20*second, rate, func(at clock.Nanos) {
-				if total++; total%int64(every) == 0 {
+				total++
+				if total%int64(every) == 0 {
 					d.Observe(at, total, 2*second)
 				}
 			})

@@ -241,7 +241,8 @@ func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int)
 		if change.Before == nil && after == nil {
 			return // it will be refused
 		}
-		if size += len(appendChange(nil, &change)); size > maxEditBytes || more > 0 {
+		size += len(appendChange(nil, &change))
+		if size > maxEditBytes || more > 0 {
 			more++
 			return
 		}

@@ -120,7 +120,8 @@ func TestAuditRings(t *testing.T) {
 				t.Fatal(err)
 			}
 			var err error
-			if m, err = Restore(&file); err != nil {
+			m, err = Restore(&file)
+			if err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -72,7 +72,8 @@ func (f Format) Encode(c Command) []byte {
 
 func (r *reader) mustRead(f Format, c Command, encoded []byte) {
 	*r = reader{buf: encoded, format: f, commands: &commands}
-	if r.skip(); r.err != nil || len(r.buf) > 0 {
+	r.skip()
+	if r.err != nil || len(r.buf) > 0 {
 		panic(fmt.Sprintf("fsm: invalid %T was not validated: %v", c, r.err))
 	}
 }
@@ -192,7 +193,8 @@ func Proposer(entry []byte) uint64 {
 // decodes is Validate for a command whose reader checks all ranges.
 func decodes[C Command](c C, read func(*reader) C) error {
 	r := reader{buf: c.append(nil), format: NewestFormat}
-	if read(&r); r.err != nil {
+	read(&r)
+	if r.err != nil {
 		return &FieldError{Field: "request", Value: r.err.Error(), Want: "numbers and names in range"}
 	}
 	return nil

@@ -103,12 +103,14 @@ func (e *concurrencyEngine) guardOf(s *heldSlot) *guard {
 }
 
 func appendGuardState(b []byte, g *guard) []byte {
-	if b = appendBool(b, g != nil); g == nil {
+	b = appendBool(b, g != nil)
+	if g == nil {
 		return b
 	}
 	b = binary.AppendUvarint(b, uint64(g.id))
 	b = appendNumbers(b, g.inflight, g.tickets, g.ceilings, g.reclaimed)
-	if b = appendBool(b, g.retired); g.retired {
+	b = appendBool(b, g.retired)
+	if g.retired {
 		return b
 	}
 	return g.limiter.Append(b)
@@ -126,7 +128,8 @@ func (r *reader) guardState(c concurrency.Config) *guard {
 		return g
 	}
 	var err error
-	if g.limiter, r.buf, err = concurrency.Decode(c, r.buf); err != nil {
+	g.limiter, r.buf, err = concurrency.Decode(c, r.buf)
+	if err != nil {
 		r.fail(err.Error())
 	}
 	return g

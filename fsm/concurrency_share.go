@@ -101,7 +101,8 @@ func (p *policyState) concurrencyLimit(c *ceiling, now clock.Millis) int64 {
 func (e *concurrencyEngine) changeCeiling(c *ceiling, change func(*share.Env)) {
 	t, before := &e.turn, share.Generation(max(e.m.token, uint64(e.m.now)*1000))
 	t.Now, t.Newest, t.Pushes = e.m.now, before, t.Pushes[:0]
-	if change(t); t.Newest > before {
+	change(t)
+	if t.Newest > before {
 		e.m.token = uint64(t.Newest)
 	}
 	for _, s := range t.Pushes {
@@ -133,7 +134,8 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *ceiling) {
 	switch {
 	case len(c.Members()) == 0:
 		e.ceilings.Delete(e.ceilingKey(id, key))
-		if p.guard.ceilings--; p.guard.retired && p.guard.unused() {
+		p.guard.ceilings--
+		if p.guard.retired && p.guard.unused() {
 			e.dropGuard(p)
 		}
 	case p.Guard.Aggregate != "" && c.Events == 0: // as seldom as the ceiling is divided anew
@@ -208,7 +210,8 @@ func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
 	}
 	c.portion = r.ownPortion()
 	var err error
-	if c.Pool, err = share.Load(s, members, share.Generation(l.m.token)); err != nil {
+	c.Pool, err = share.Load(s, members, share.Generation(l.m.token))
+	if err != nil {
 		r.fail(err.Error())
 	}
 	return l.m.concurrency.ceilingKey(c.guard, c.key), c

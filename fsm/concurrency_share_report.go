@@ -90,8 +90,11 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
 		fresh = u.Seq > c.Member(h).Seq
 	} else if s, _ := e.m.sessions.lookUp(u.Name); u.Leave || u.Seq < s.seq { // the edge may have left since
 		return none
-	} else if c, err = e.roomForSharer(p, u.Key, c); err != nil {
-		return UseAnswer{Err: err}
+	} else {
+		c, err = e.roomForSharer(p, u.Key, c)
+		if err != nil {
+			return UseAnswer{Err: err}
+		}
 	}
 	terms := p.Guard.ForEdges(len(c.Members()))
 	ttl := terms.ShareTTL()
@@ -105,7 +108,8 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
 	} else if fresh && u.RTT > 0 && p.Guard.Aggregate == "" {
 		p.guard.limiter.Observe(e.m.now, u.RTT, c.Busy(), u.Dropped)
 	}
-	if e.applyMemberChange(p, c); u.Leave {
+	e.applyMemberChange(p, c)
+	if u.Leave {
 		return none
 	}
 	c = e.editCeiling(p, u.Key)

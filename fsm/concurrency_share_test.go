@@ -52,7 +52,8 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			if other := applyOne(t, twin, now, c); !reflect.DeepEqual(res.Shares, other.Shares) {
 				t.Fatalf("a replica answers %+v, and another one %+v", res.Shares, other.Shares)
 			}
-			if now = m.now; res.Admission != nil {
+			now = m.now
+			if res.Admission != nil {
 				lease = res.Admission.LeaseID
 			}
 			_, changed := c.(Policies) // then other keys may count
@@ -63,7 +64,8 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 				var b bytes.Buffer
 				_, _ = m.Freeze().WriteTo(&b)
 				var err error
-				if twin, err = Restore(&b); err != nil {
+				twin, err = Restore(&b)
+				if err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -71,7 +73,8 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 		if err := m.Check(); err != nil || m.Freeze().Digest() != twin.Freeze().Digest() {
 			t.Fatalf("the replicas differ, or: %v", err)
 		}
-		if one(t, m, now+concurrency.MaxShareTTL, Digest{}); !m.Idle() {
+		one(t, m, now+concurrency.MaxShareTTL, Digest{})
+		if !m.Idle() {
 			t.Fatal("something is left")
 		}
 	})

@@ -184,7 +184,8 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		if err != nil {
 			return Result{Err: err}
 		}
-		if a.Decision = combine(a.Decision, d); !d.Allowed {
+		a.Decision = combine(a.Decision, d)
+		if !d.Allowed {
 			a.Axis = AxisRate
 			return Result{Own: Own{Admission: a}}
 		}

@@ -98,7 +98,8 @@ func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	p := e.m.policies.Edit([]byte(e.m.names[t.guard]))
 	e.queues.leave(id, t)
 	e.tickets.Delete(id[:])
-	if p.guard.tickets--; p.guard.retired && p.guard.unused() {
+	p.guard.tickets--
+	if p.guard.retired && p.guard.unused() {
 		e.dropGuard(p)
 	}
 }

@@ -58,7 +58,8 @@ func (c GiveUp) append(b []byte) []byte { return append(b, c.Ticket[:]...) }
 
 func (r *reader) acquire() Acquire {
 	c := Acquire{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen), N: r.permits(), Ticket: r.nonce(), Token: r.uvarint()}
-	if c.TTL = clock.Millis(r.count(uint64(MaxTicketTTL))); c.TTL < MinTicketTTL {
+	c.TTL = clock.Millis(r.count(uint64(MaxTicketTTL)))
+	if c.TTL < MinTicketTTL {
 		r.fail("a ticket is too short")
 	}
 	c.Wait, c.Holder = r.bool(), r.string(MaxEdgeIDLen)

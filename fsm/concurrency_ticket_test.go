@@ -144,7 +144,8 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 			if tokens[id] != 0 && got.Token != tokens[id] && have.held && renews {
 				t.Fatalf("the token changed from %d to %d", tokens[id], got.Token)
 			}
-			if tokens[id] = got.Token; got.Token != 0 {
+			tokens[id] = got.Token
+			if got.Token != 0 {
 				newest = max(newest, got.Token)
 			}
 			if err := m.Consistent(); err != nil {

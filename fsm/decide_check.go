@@ -150,7 +150,8 @@ func (m *Machine) spotOf(p *policyState, key []byte) cow.Location {
 func (m *Machine) find(p *policyState, keys []keyAt) {
 	t, id := m.finderOf(p)
 	for i := range keys {
-		if keys[i].at = t.Locate(m.budgetKey(id, keys[i].key)); len(keys) > 1 {
+		keys[i].at = t.Locate(m.budgetKey(id, keys[i].key))
+		if len(keys) > 1 {
 			t.Expect(keys[i].at)
 		}
 	}

@@ -145,7 +145,8 @@ func (m *Machine) stack(parts []partAt, anyOf bool) Result {
 func (m *Machine) findParts(parts []partAt) (err error) {
 	for i := range parts {
 		x := &parts[i]
-		if x.under, err = m.operand(x.policy, policy.Check); err != nil {
+		x.under, err = m.operand(x.policy, policy.Check)
+		if err != nil {
 			return err
 		}
 		if err := x.under.checkPartLimit(x.limit); err != nil {
@@ -198,7 +199,8 @@ func (m *Machine) roomForParts(parts []partAt) error {
 	all := 0
 	for i := range parts {
 		x := &parts[i]
-		if x.fresh = x.fresh && x.Allowed; !x.fresh {
+		x.fresh = x.fresh && x.Allowed
+		if !x.fresh {
 			continue
 		}
 		own := 0

@@ -42,7 +42,8 @@ func TestStackIsItsChecks(outer *testing.T) {
 			}
 			if !charged {
 				var err error
-				if single.m, err = Restore(bytes.NewReader(before)); err != nil {
+				single.m, err = Restore(bytes.NewReader(before))
+				if err != nil {
 					t.Fatal(err)
 				}
 				single.apply(denied...)

@@ -119,7 +119,8 @@ func (e *fairEngine) finder() finder { return e.accounts }
 func (e *fairEngine) potOf(p *policyState) pot {
 	x := e.pots[p.states]
 	if x == nil {
-		if x = new(fair.Allocator); p.Sharing.Reference {
+		x = new(fair.Allocator)
+		if p.Sharing.Reference {
 			x = new(fair.Reference)
 		}
 		e.pots[p.states] = x

@@ -50,7 +50,8 @@ func (e *fairEngine) lend(a *askAt, b *budget, ans *Answer) {
 		return
 	}
 	t, err := e.newBorrower(a.under, a.key, a.need-a.have.Granted)
-	if ans.Err = err; err != nil {
+	ans.Err = err
+	if err != nil {
 		return
 	}
 	b = e.m.ledgers.currentBudget(a, b)
@@ -66,7 +67,8 @@ func (e *fairEngine) lend(a *askAt, b *budget, ans *Answer) {
 	t.pot.SetDemand(&t.Account, fair.Demand{Expect: o.Demand, Edges: int32(o.Holders)})
 	if granted < a.need {
 		r := t.pot.Refuse(&t.Account, &t.ask)
-		if retry = r.RetryAfter; !r.Exhausted {
+		retry = r.RetryAfter
+		if !r.Exhausted {
 			a.under.Counters.forOthers++
 		}
 	}

@@ -102,7 +102,8 @@ func (s *Shares) add(tenant string, a fair.Account, most int) {
 		s.Tenants++
 		s.Used += x.Credits
 	}
-	if s.List = append(s.List, x); len(s.List) >= 2*most+1000 {
+	s.List = append(s.List, x)
+	if len(s.List) >= 2*most+1000 {
 		s.List = first(s.List, most)
 	}
 }

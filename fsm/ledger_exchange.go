@@ -194,7 +194,8 @@ func (a *askView) readUsual(b []byte) int {
 		}
 		v, size := uint64(b[at]), 1
 		if v >= 0x80 {
-			if v, size = binary.Uvarint(b[at:]); size <= 0 || v > most {
+			v, size = binary.Uvarint(b[at:])
+			if size <= 0 || v > most {
 				return 0
 			}
 		}

@@ -162,7 +162,8 @@ func (e *ledgerEngine) settleAsk(a *askAt, ans *Answer) {
 		a.have, a.known = b.AllotmentOf(a.holder)
 	}
 	if err := a.acceptable(a.have, w, a.newest && a.window == w.Start); err != nil {
-		if ans.Err = err; a.known {
+		ans.Err = err
+		if a.known {
 			src.countOverspent(a, b)
 		}
 		return

@@ -38,7 +38,8 @@ func (e *ledgerEngine) lend(a *askAt, b *budget, ans *Answer) {
 // mayLend reports whether an ask may get credits. If not, it has settled the ask and filled in the answer.
 func (e *ledgerEngine) mayLend(a *askAt, b *budget, ans *Answer) bool {
 	if !a.known && a.want > 0 {
-		if ans.Err = e.roomForHolder(a.under, b, a.from.live); ans.Err != nil {
+		ans.Err = e.roomForHolder(a.under, b, a.from.live)
+		if ans.Err != nil {
 			return false
 		}
 	}

@@ -44,7 +44,8 @@ func (v *View) Budgets(f func(BudgetState) bool) {
 	names := v.policyNames()
 	for k, b := range v.ledgers.budgets.Sorted() {
 		s := BudgetState{Key: k[4:]}
-		if s.fill(names[b.policy], b); !f(s) {
+		s.fill(names[b.policy], b)
+		if !f(s) {
 			return
 		}
 	}

@@ -100,7 +100,8 @@ func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 			break
 		}
 		key := x.key(m)
-		if t.Delete(key); !x.exists() {
+		t.Delete(key)
+		if !x.exists() {
 			continue
 		}
 		var v V

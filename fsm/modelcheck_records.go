@@ -169,7 +169,8 @@ func (img *CellImage) load(m *Machine, c *cell) error {
 }
 
 func (img *CellImage) save(_ *Machine, c *cell) error {
-	if img.Exists, img.State = c != nil, img.State[:0]; c != nil {
+	img.Exists, img.State = c != nil, img.State[:0]
+	if c != nil {
 		img.State = c.Append(img.State)
 	}
 	return nil
@@ -194,7 +195,8 @@ func (img *MeterImage) load(m *Machine, x *meter) error {
 }
 
 func (img *MeterImage) save(_ *Machine, x *meter) error {
-	if img.Exists, img.Meter = x != nil, (escrow.Meter{}); x != nil {
+	img.Exists, img.Meter = x != nil, (escrow.Meter{})
+	if x != nil {
 		img.Meter = x.Meter
 	}
 	return nil
@@ -228,7 +230,8 @@ func (img *PoolImage) load(m *Machine, x *poolMeter) error {
 }
 
 func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
-	if img.Exists, img.Meter = x != nil, (escrow.Meter{}); x != nil {
+	img.Exists, img.Meter = x != nil, (escrow.Meter{})
+	if x != nil {
 		img.Meter = x.Meter
 	}
 	return nil
@@ -256,7 +259,8 @@ func (img *AccountImage) load(_ *Machine, a *account) error {
 }
 
 func (img *AccountImage) save(_ *Machine, a *account) error {
-	if img.Exists, img.Account = a != nil, (fair.Account{}); a != nil {
+	img.Exists, img.Account = a != nil, (fair.Account{})
+	if a != nil {
 		img.Account = a.Normalized()
 	}
 	return nil

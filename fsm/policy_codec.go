@@ -174,7 +174,8 @@ func appendGuard(b []byte, c *concurrency.Config) []byte {
 	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(c.Smoothing))
 	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(c.Tolerance))
 	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(c.BackoffRatio))
-	if b = appendBool(b, c.PerKey); c.MaxLimit == 0 {
+	b = appendBool(b, c.PerKey)
+	if c.MaxLimit == 0 {
 		return b // the policy does not limit concurrency
 	}
 	b = appendNumbers(b, c.Heartbeat, c.Recalibration.Every)

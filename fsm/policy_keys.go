@@ -96,7 +96,8 @@ func (m *Machine) forgetState(id uint32) {
 		m.policies.Edit([]byte(name)).Counters.states--
 		return
 	}
-	if m.orphans[id]--; m.orphans[id] <= 0 {
+	m.orphans[id]--
+	if m.orphans[id] <= 0 {
 		delete(m.orphans, id)
 	}
 }
@@ -197,7 +198,8 @@ func (m *Machine) roomAfter(p *policyState, own, all int) error {
 	case p.Kind == policy.Fair || p.Kind == policy.Meter:
 		keys = p.Counters.states // tenants or meters, some of which have a ledger besides
 	}
-	if keys += int64(own); keys >= int64(p.MaxKeys) {
+	keys += int64(own)
+	if keys >= int64(p.MaxKeys) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
 	}
 	return m.roomBeside(m.records() + all)

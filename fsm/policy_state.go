@@ -171,7 +171,8 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		r.fail(fmt.Sprintf("policy %q: %v", p.Name, err))
 	}
 	p.guard = r.guardState(p.Guard)
-	if p.policyFamily = r.policyFamily(); r.err != nil {
+	p.policyFamily = r.policyFamily()
+	if r.err != nil {
 		return nil, nil
 	}
 	for _, id := range p.ids() {

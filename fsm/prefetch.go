@@ -11,7 +11,8 @@ func (m *Machine) readAhead(left int) (commands int) {
 	r := &m.work.ahead
 	*r = m.commands
 	for commands < min(left, cow.PrefetchBatch) {
-		if commands++; !m.expectCommand(r) {
+		commands++
+		if !m.expectCommand(r) {
 			break
 		}
 	}

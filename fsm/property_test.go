@@ -73,7 +73,8 @@ func sameResult(got, want Result) error {
 		if !sameError(g.Err, w.Err) {
 			return fmt.Errorf("answer %d: got %v, want %v", i, g.Err, w.Err)
 		}
-		if g.Err, w.Err = nil, nil; g != w {
+		g.Err, w.Err = nil, nil
+		if g != w {
 			return fmt.Errorf("answer %d: got %+v, want %+v", i, g, w)
 		}
 	}

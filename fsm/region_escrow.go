@@ -40,7 +40,8 @@ var escrowTable = tableSpec[regionEscrow]{
 	},
 	over: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
 	gone: func(m *Machine, s *regionEscrow) {
-		if s.uncount(); s.sums.keys == 0 {
+		s.uncount()
+		if s.sums.keys == 0 {
 			delete(m.regions.sums, s.sums.policy)
 		}
 	},

@@ -91,7 +91,8 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	e.m.wanted = true // followers count refusals, too
 	var res Result
 	err = run(e.m, &reader{buf: x.Exchange.append(nil), format: e.m.format}, &res)
-	if e.m.wanted = wanted; err != nil {
+	e.m.wanted = wanted
+	if err != nil {
 		panic(fmt.Sprintf("fsm: the exchange of region %q was read before: %v", r.Name, err))
 	}
 	if res.Err != nil {

@@ -86,7 +86,8 @@ func (e *regionEngine) countOverspent(a *askAt, _ *budget) {
 func (e *regionEngine) lend(a *askAt, _ *budget, ans *Answer) {
 	p, o := a.under, e.offer
 	granted, err := e.raiseGrant(&o, a)
-	if ans.Err = err; err != nil {
+	ans.Err = err
+	if err != nil {
 		return
 	}
 	w, lack := o.Window(), max(0, a.need-granted)
@@ -96,7 +97,8 @@ func (e *regionEngine) lend(a *askAt, _ *budget, ans *Answer) {
 		ans.Part, ans.Headroom = o.Part, min(o.Headroom+o.Available, o.Part)
 	}
 	if lack > 0 {
-		if ans.Rest = o.Undecided(1); ans.Rest == nil {
+		ans.Rest = o.Undecided(1)
+		if ans.Rest == nil {
 			p.Counters.refused++
 			o.RecordRefusal()
 			ans.Retry = w.End - o.RootNow
@@ -147,7 +149,8 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 	}
 	for _, key := range keys {
 		all := costs[string(key)]
-		if delete(costs, string(key)); all == 0 {
+		delete(costs, string(key))
+		if all == 0 {
 			continue // it is listed more than once
 		}
 		o, err := e.offerOf(p, key)
@@ -197,7 +200,8 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 		d.RetryAfter = d.ResetAt - int64(o.RootNow)
 		e.reportDemand(p, key, Draw{Cost: cost, Lack: cost})
 	}
-	if d.Remaining = int64(min(o.Remaining(), p.Limit)); o.Part > 0 {
+	d.Remaining = int64(min(o.Remaining(), p.Limit))
+	if o.Part > 0 {
 		d.Limit, d.Remaining = int64(o.Part), int64(min(o.Headroom+o.Available, o.Part))
 	}
 	return d

@@ -46,7 +46,8 @@ func (f *family) findRegion(name string) (int, bool) {
 
 func (f *family) putRegion(r RegionState) {
 	i, known := f.findRegion(r.Name)
-	if f.regions = slices.Clone(f.regions); known {
+	f.regions = slices.Clone(f.regions)
+	if known {
 		f.regions[i] = r
 	} else {
 		f.regions = slices.Insert(f.regions, i, r)

@@ -51,7 +51,8 @@ func (x *portion) widen(s *share.Share) {
 // limitShare makes the answer to a use end before the region's own share.
 func (e *regionEngine) limitShare(c *ceiling, a UseAnswer) UseAnswer {
 	x := &c.portion
-	if a.TTL = min(a.TTL, x.ttl-e.m.Rates().MaxElapsed(e.m.now-x.mine)); a.TTL <= 0 || x.term != e.m.term {
+	a.TTL = min(a.TTL, x.ttl-e.m.Rates().MaxElapsed(e.m.now-x.mine))
+	if a.TTL <= 0 || x.term != e.m.term {
 		return UseAnswer{Err: e.parent.Undecided()}
 	}
 	x.widen(&a.Share)

@@ -139,7 +139,8 @@ func TestViewsStandStill(t *testing.T) {
 		writers.Wait()
 		again := New()
 		for i, n := 0, 0; i < len(log); i++ {
-			if replay(t, again, log, i, i+1, false); i%5 != 0 {
+			replay(t, again, log, i, i+1, false)
+			if i%5 != 0 {
 				continue
 			}
 			want := bytesOf(t, again.Freeze())
@@ -273,7 +274,8 @@ func outOf(m *Machine) map[string]escrow.Credits {
 type failAfter struct{ n int }
 
 func (f *failAfter) Write(b []byte) (int, error) {
-	if f.n -= len(b); f.n < 0 {
+	f.n -= len(b)
+	if f.n < 0 {
 		return 0, io.ErrShortWrite
 	}
 	return len(b), nil

@@ -108,7 +108,8 @@ func (in *recordReader) next() (kind byte, body []byte, err error) {
 		if err != nil {
 			return 0, nil, early(err)
 		}
-		if head = append(head, b); len(head) == cap(head) && b >= 0x80 {
+		head = append(head, b)
+		if len(head) == cap(head) && b >= 0x80 {
 			return 0, nil, fmt.Errorf("%w: record length is not a number", ErrSnapshot)
 		}
 	}

@@ -20,7 +20,8 @@ func (s *story) widen(p *policy.Policy) {
 		p.Rate = s.rate()
 		p.Strategy, p.Limit, p.Cadence = p.Rate.Name, 0, escrow.Cadence{}
 	}
-	switch p.Kind = kind; kind {
+	p.Kind = kind
+	switch kind {
 	case policy.TwoTier:
 		p.Tier = policy.Tier{Mode: pick(s, "mode", policy.Strict, policy.CachedDeny, policy.Leased), Batch: 10}
 	case policy.Federated:

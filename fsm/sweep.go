@@ -42,7 +42,8 @@ func (m *Machine) sweep() {
 				m.policies.DeleteIf(i, m.policyOver, m.forgetPolicy)
 				next = m.policies.NextShard(i+1, next)
 			}
-			if i++; visited < most {
+			i++
+			if visited < most {
 				i = next
 			}
 		}

@@ -11,14 +11,16 @@ func TestSweepStopsAfterAFullShard(t *testing.T) {
 	m, c := requestMachine(t), &Check{Policy: "window", Cost: 1}
 	p := m.policies.Get([]byte(c.Policy))
 	for i, key := int64(0), []byte(nil); len(c.Keys) < sweepRecords; i++ {
-		if key = strconv.AppendInt(key[:0], i, 36); m.spotOf(p, key).Shard() == full {
+		key = strconv.AppendInt(key[:0], i, 36)
+		if m.spotOf(p, key).Shard() == full {
 			c.Keys = append(c.Keys, string(key))
 		}
 	}
 	refuseNone(t, apply(t, m, 0, c))
 	m.cursor = full - 3
 	for _, want := range []uint32{full + 1, full + 1 + sweepShards} {
-		if apply(t, m, 0); m.cursor != want {
+		apply(t, m, 0)
+		if m.cursor != want {
 			t.Errorf("the cursor is at %d, want %d", m.cursor, want)
 		}
 	}

@@ -133,12 +133,14 @@ func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 	}
 	t := e.of(&l.m.state)
 	before := t.Len()
-	if t.Put(key, v); t.Len() == before {
+	t.Put(key, v)
+	if t.Len() == before {
 		return fmt.Errorf("%s %q is there twice", e.name, key)
 	}
 	if e.owner != nil {
 		id := e.owner(v)
-		if l.records[id]++; e.states != nil && l.m.names[id] == "" {
+		l.records[id]++
+		if e.states != nil && l.m.names[id] == "" {
 			l.m.orphans[id]++
 		}
 	}

@@ -81,7 +81,8 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 		return err
 	}
 	d.Limit, d.ResetAt = int64(p.Limit), int64(x.End)
-	if d.Allowed = left > 0 && x.Debit(p.Limit, tokens); d.Allowed {
+	d.Allowed = left > 0 && x.Debit(p.Limit, tokens)
+	if d.Allowed {
 		left -= tokens
 		p.Counters.spent(tokens, 0)
 	} else {

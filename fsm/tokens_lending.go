@@ -30,7 +30,8 @@ func (e *tokenEngine) findSupply(a *askAt) (*budget, error) {
 // lend implements source.
 func (e *tokenEngine) lend(a *askAt, b *budget, ans *Answer) {
 	if a.want > 0 {
-		if ans.Err = e.ensureMeters(a.under, a.key); ans.Err != nil {
+		ans.Err = e.ensureMeters(a.under, a.key)
+		if ans.Err != nil {
 			return
 		}
 	}
@@ -150,7 +151,8 @@ func (e *tokenEngine) checkLent() error {
 			if pool == "" {
 				at.key = string(e.m.budgetKey(p.states, key))
 			}
-			if lent[at] += b.Outstanding(); lent[at] > x.Leased || b.Window().End > x.End {
+			lent[at] += b.Outstanding()
+			if lent[at] > x.Leased || b.Window().End > x.End {
 				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are lent until %d, and its meter has %d until %d", key, p.Name, lent[at], b.Window().End, x.Leased, x.End))
 			}
 		}

@@ -61,7 +61,8 @@ func TestLentTokensAreCounted(t *testing.T) {
 				roll()
 				n, left := lent(), end-now
 				one(t, m, now, Step{To: now + clock.Millis(rapid.IntRange(1, 250).Draw(t, "by"))})
-				if now = m.Now(); n > 0 && left > 0 {
+				now = m.Now()
+				if n > 0 && left > 0 {
 					end = max(end, now+left) // edges may still use what they have
 				}
 			},
@@ -89,7 +90,8 @@ func TestLentTokensAreCounted(t *testing.T) {
 					q.Want = max(0, q.Want-q.Used-q.Returned)
 				}
 				h.Window, h.told = a.Window, h.Returned
-				if held[at] = h; now >= end {
+				held[at] = h
+				if now >= end {
 					end = a.Window.End
 				}
 				free := max(0, budget-lent()-debited)
@@ -121,7 +123,8 @@ func TestLentTokensAreCounted(t *testing.T) {
 					t.Fatal(err)
 				}
 				var err error
-				if m, err = Restore(&file); err != nil {
+				m, err = Restore(&file)
+				if err != nil {
 					t.Fatal(err)
 				}
 			},

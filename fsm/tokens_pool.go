@@ -97,7 +97,8 @@ func (e *tokenEngine) poolOf(id []byte) *pool {
 
 // leavePool counts a meter that is gone.
 func (e *tokenEngine) leavePool(x *poolMeter) {
-	if x.pool.keys--; x.pool.keys == 0 {
+	x.pool.keys--
+	if x.pool.keys == 0 {
 		delete(e.pools, x.pool.id)
 	}
 }

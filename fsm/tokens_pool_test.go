@@ -39,7 +39,8 @@ func TestPoolIsOneBudget(t *testing.T) {
 		name := rapid.SampledFrom([]string{"a", "b", "c"})
 		t.Repeat(map[string]func(*rapid.T){
 			"wait": func(t *rapid.T) {
-				if now += clock.Millis(rapid.IntRange(1, 60).Draw(t, "ms")); now/100 != window {
+				now += clock.Millis(rapid.IntRange(1, 60).Draw(t, "ms"))
+				if now/100 != window {
 					window = now / 100
 					clear(served)
 					clear(gone)
@@ -98,7 +99,8 @@ func TestPoolIsOneBudget(t *testing.T) {
 					t.Fatal(err)
 				}
 				var err error
-				if m, err = Restore(&file); err != nil {
+				m, err = Restore(&file)
+				if err != nil {
 					t.Fatal(err)
 				}
 			},

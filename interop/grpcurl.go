@@ -305,7 +305,8 @@ func (g *curl) pass(ctx context.Context, tc *testCase, number int) {
 				ids = append(ids, r.Lease)
 			}
 		}
-		if ids = append(ids, s.IDs...); s.Op == "release" && len(ids) == 0 {
+		ids = append(ids, s.IDs...)
+		if s.Op == "release" && len(ids) == 0 {
 			continue // there was no slot to be had
 		}
 		c := &call{Case: tc.Name, Step: s.Index, Pass: number, Op: s.Op, Policy: s.Policy, Amount: max(s.Cost, s.Wants)}

@@ -46,7 +46,8 @@ func (r *round) besideGuards(ctx context.Context) error {
 					mu.Lock()
 					flights = append(flights, flight{first, history.Now()})
 					mu.Unlock()
-					if s.Release(sdk.OK); ctx.Err() != nil {
+					s.Release(sdk.OK)
+					if ctx.Err() != nil {
 						return
 					}
 				}
@@ -55,7 +56,8 @@ func (r *round) besideGuards(ctx context.Context) error {
 	}
 	out, err := output(command(ctx, "interop/python", r.tools.python, "holders.py", r.cluster.Nodes[0].GRPC, guardedPolicy, "4"))
 	stop()
-	if callers.Wait(); err != nil {
+	callers.Wait()
+	if err != nil {
 		return fmt.Errorf("holders.py: %w", err)
 	}
 	guarded := len(flights)
@@ -67,7 +69,8 @@ func (r *round) besideGuards(ctx context.Context) error {
 	}
 	most := mostAtOnce(flights)
 	said := fmt.Sprintf("%d slots of throttlekit-py beside %d requests of Go guards: at most %d at once of %d", len(flights)-guarded, guarded, most, guardedLimit)
-	if r.note("%s", said); most != guardedLimit || guarded == 0 || len(flights) == guarded {
+	r.note("%s", said)
+	if most != guardedLimit || guarded == 0 || len(flights) == guarded {
 		r.problems = append(r.problems, said)
 	}
 	return nil

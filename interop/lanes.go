@@ -233,7 +233,8 @@ func (t *tally) slots(calls []*call) {
 	slices.SortFunc(edges, func(a, b edge) int { return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.delta, b.delta)) })
 	held := 0
 	for _, e := range edges {
-		if held += e.delta; int64(held) > t.limit {
+		held += e.delta
+		if int64(held) > t.limit {
 			t.fail("%d slots are held at once, want at most %d", held, t.limit)
 		}
 	}

@@ -81,7 +81,8 @@ func run(ctx context.Context, o *options) (err error) {
 	if o.cache == "" {
 		o.cache = filepath.Join(dir, "cache")
 	}
-	if o.cache, err = filepath.Abs(o.cache); err != nil {
+	o.cache, err = filepath.Abs(o.cache)
+	if err != nil {
 		return err
 	}
 

@@ -106,7 +106,8 @@ func (r *reference) compare(t *rapid.T, w twin) (asked, admitted int) {
 	states := make(map[string]*strategy.State)
 	var told strings.Builder
 	for _, a := range w.asks(t) {
-		if now += a.After; now >= int64(clock.MaxInstant) {
+		now += a.After
+		if now >= int64(clock.MaxInstant) {
 			break
 		}
 		if states[a.Key] == nil {

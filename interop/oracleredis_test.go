@@ -38,7 +38,8 @@ func startReference(t *testing.T, root, python string) *reference {
 	dir := t.TempDir()
 	r := &reference{scripts: readScripts(t, python)}
 	var err error
-	if r.clock, err = os.Create(filepath.Join(dir, "clock")); err != nil {
+	r.clock, err = os.Create(filepath.Join(dir, "clock"))
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { r.clock.Close() })
@@ -97,7 +98,8 @@ func readScripts(t *testing.T, python string) map[string]script {
 		}
 	}
 	text, err := os.ReadFile(all[0])
-	if err = errors.Join(err, json.Unmarshal(text, &manifest)); err != nil {
+	err = errors.Join(err, json.Unmarshal(text, &manifest))
+	if err != nil {
 		t.Fatal(err)
 	}
 	scripts := make(map[string]script)

@@ -131,7 +131,8 @@ func (r *round) failover(ctx context.Context) error {
 	suites := make([]*suite, len(r.clients))
 	errs := make([]error, len(r.clients))
 	for i := range r.clients {
-		if suites[i], err = r.suite(i, failover, leader, stop); err != nil {
+		suites[i], err = r.suite(i, failover, leader, stop)
+		if err != nil {
 			return err
 		}
 	}
@@ -139,7 +140,8 @@ func (r *round) failover(ctx context.Context) error {
 	ended := make(chan struct{})
 	for i, s := range suites {
 		all.Go(func() {
-			if errs[i] = s.client.run(ctx, s); errs[i] != nil {
+			errs[i] = s.client.run(ctx, s)
+			if errs[i] != nil {
 				cancel(fmt.Errorf("%s: %w", s.client.title, errs[i])) // the others cannot make up for it
 			}
 		})

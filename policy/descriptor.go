@@ -35,7 +35,8 @@ type Descriptor []Entry
 func (d Descriptor) String() string {
 	all := make([]string, len(d))
 	for i, e := range d {
-		if all[i] = Escape(e.Key, ",=~"); e.Value != "" {
+		all[i] = Escape(e.Key, ",=~")
+		if e.Value != "" {
 			all[i] += "=" + Escape(e.Value, ",")
 		}
 	}

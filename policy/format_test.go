@@ -24,7 +24,8 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 		}
 		switch p.Kind {
 		case Meter:
-			if p.Meter = rapid.SampledFrom([]MeterName{TokenBudget, FleetBudget}).Draw(t, "meter"); p.Meter == FleetBudget {
+			p.Meter = rapid.SampledFrom([]MeterName{TokenBudget, FleetBudget}).Draw(t, "meter")
+			if p.Meter == FleetBudget {
 				p.Pool = rapid.SampledFrom([]string{p.Name, p.Name + ": \"b\"", "tk:" + p.Name}).Draw(t, "pool")
 			}
 			drawLedger(t, &p, FixedWindow)

@@ -148,7 +148,8 @@ func (m section) readFederatedRate(p *Policy) string {
 			return ""
 		}
 		other, what = "periodMs", "resetCadence "+name+" with federated"
-		if refused = string(Quota) + " " + name; name == rolling || name == escrow.Fixed.String() {
+		refused = string(Quota) + " " + name
+		if name == rolling || name == escrow.Fixed.String() {
 			refused = ""
 		}
 	case FixedWindow, SlidingWindow:
@@ -200,8 +201,10 @@ func (m section) wholePeriod(others ...string) escrow.Millis {
 // periodField returns the field that gives the window length, and its value in ms if ok is true. If
 // there is no such field, periodField reports a problem and returns nil.
 func (m section) periodField(others []string) (e *field, ms float64, ok bool) {
-	if e = m.find("period"); e != nil {
-		if ms, ok = duration(&e.node); !ok {
+	e = m.find("period")
+	if e != nil {
+		ms, ok = duration(&e.node)
+		if !ok {
 			m.reject(e.node.line, m.at.to("period"), "cannot parse %v (use e.g. \"30s\", \"1m\", \"1h\", or a number of ms)", &e.node)
 		}
 	}
@@ -211,7 +214,8 @@ func (m section) periodField(others []string) (e *field, ms float64, ok bool) {
 		case o == nil:
 		case e == nil:
 			e = o
-			if ms, ok = m.numberOf(o); !ok {
+			ms, ok = m.numberOf(o)
+			if !ok {
 				m.reject(o.node.line, m.at.to(key), "got %v: must be a number of ms", &o.node)
 			}
 		default:

@@ -143,7 +143,8 @@ func (d *ratelimitDomain) readLimit(m yamlMap, r *Rule) {
 	var names []string
 	unit := strings.ToLower(m.text("unit"))
 	for _, u := range Units {
-		if names = append(names, u.Name); u.Name == unit {
+		names = append(names, u.Name)
+		if u.Name == unit {
 			period = u.Period
 		}
 	}

@@ -40,7 +40,8 @@ func (m yamlMap) spend(bytes int) bool {
 	if *m.budget < 0 {
 		return false
 	}
-	if *m.budget -= overhead + bytes; *m.budget < 0 {
+	*m.budget -= overhead + bytes
+	if *m.budget < 0 {
 		m.reject(m.line, nil, "got more than %d bytes when the rules and aliases are written out", maxExpanded)
 	}
 	return *m.budget >= 0
@@ -59,7 +60,8 @@ func (m yamlMap) merge(y *yaml.Node, keys []string, depth int) {
 	if !m.spend(0) || m.tooDeep(depth, y.Line, m.at) {
 		return
 	}
-	if y = resolved(y); y == nil || y.Kind != yaml.MappingNode {
+	y = resolved(y)
+	if y == nil || y.Kind != yaml.MappingNode {
 		m.reject(m.line, m.at, "expected a map")
 		return
 	}

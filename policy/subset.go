@@ -142,7 +142,8 @@ func (s *subsetReader) flow(text string, depth, line int, at *path) node {
 	}
 	seen := map[string]int{}
 	for item := range strings.SplitSeq(inner, ",") {
-		if item = strings.TrimSpace(item); item == "" {
+		item = strings.TrimSpace(item)
+		if item == "" {
 			continue
 		}
 		key, text, ok := s.pair(line, item)

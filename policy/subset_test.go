@@ -64,7 +64,8 @@ func TestSubset(t *testing.T) {
 				// The number of the line is in front of the text, as in the contract.
 				p := tr.problems.List[0]
 				var found bool
-				if got, found = strings.CutPrefix(p.Message, fmt.Sprintf("YAML parse error at line %d: ", p.Line)); !found || len(tr.problems.List) > 1 {
+				got, found = strings.CutPrefix(p.Message, fmt.Sprintf("YAML parse error at line %d: ", p.Line))
+				if !found || len(tr.problems.List) > 1 {
 					t.Errorf("problems %v", &tr.problems)
 				}
 			}

@@ -43,11 +43,13 @@ func newMetrics(t *telemetry) (*metrics, error) {
 	m := &metrics{registry: prometheus.NewRegistry()}
 	m.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	var err error
-	if m.own, err = newMeters(m.registry, t); err != nil {
+	m.own, err = newMeters(m.registry, t)
+	if err != nil {
 		return nil, err
 	}
 	//nolint:staticcheck // The contract's names end in _total and have no units, and no translation strategy gives that.
-	if m.contract, err = newMeters(m.registry, t, otelprom.WithoutUnits()); err != nil {
+	m.contract, err = newMeters(m.registry, t, otelprom.WithoutUnits())
+	if err != nil {
 		return nil, err
 	}
 	if err := m.instrument(m.meter()); err != nil {
@@ -81,9 +83,10 @@ func (m *metrics) Close() error {
 
 // instrument makes what measurements are recorded with.
 func (m *metrics) instrument(meter metric.Meter) (err error) {
-	if m.store, err = meter.Float64Histogram("tkcoord.log_store.write",
+	m.store, err = meter.Float64Histogram("tkcoord.log_store.write",
 		metric.WithUnit("s"), metric.WithDescription("Time of one write to the log store, with its sync."),
-		metric.WithExplicitBucketBoundaries(.0001, .0002, .0005, .001, .002, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5)); err != nil {
+		metric.WithExplicitBucketBoundaries(.0001, .0002, .0005, .001, .002, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5))
+	if err != nil {
 		return err
 	}
 	m.calls, err = meter.Float64Histogram("tkcoord.rpc.server",

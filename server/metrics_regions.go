@@ -58,7 +58,8 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 			if p.Owner == "" && agent == nil {
 				return
 			}
-			if o.ObserveInt64(away, flag(p.Unreachable || p.Owner == "")); p.SentAt != 0 {
+			o.ObserveInt64(away, flag(p.Unreachable || p.Owner == ""))
+			if p.SentAt != 0 {
 				o.ObserveInt64(age, int64(m.Now()-p.SentAt))
 			}
 			_, all := m.Policies()

@@ -36,24 +36,29 @@ func (l *listeners) open(cfg *Config) error {
 		listen = cfg.Network.Listen
 	}
 	var err error
-	if l.grpc, err = listen(cfg.GRPCAddress); err != nil {
+	l.grpc, err = listen(cfg.GRPCAddress)
+	if err != nil {
 		return fmt.Errorf("listen for gRPC: %w", err)
 	}
 	if cfg.HTTPAddress != "" {
-		if l.http, err = listen(cfg.HTTPAddress); err != nil {
+		l.http, err = listen(cfg.HTTPAddress)
+		if err != nil {
 			return fmt.Errorf("listen for HTTP: %w", err)
 		}
 	}
-	if l.raft, err = listen(cfg.RaftAddress); err != nil {
+	l.raft, err = listen(cfg.RaftAddress)
+	if err != nil {
 		return fmt.Errorf("listen for raft: %w", err)
 	}
 	if cfg.Envoy.Address != "" {
-		if l.envoy, err = listen(cfg.Envoy.Address); err != nil {
+		l.envoy, err = listen(cfg.Envoy.Address)
+		if err != nil {
 			return fmt.Errorf("listen for Envoys: %w", err)
 		}
 	}
 	if cfg.Network != nil {
-		if l.gossip, err = cfg.Network.ListenGossip(cfg.Node.Gossip.Bind); err != nil {
+		l.gossip, err = cfg.Network.ListenGossip(cfg.Node.Gossip.Bind)
+		if err != nil {
 			return fmt.Errorf("listen for gossip: %w", err)
 		}
 	}

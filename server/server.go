@@ -80,7 +80,8 @@ func (s *Server) listen() error {
 
 func (s *Server) openMetrics() (err error) {
 	n := &s.cfg.Node
-	if s.telemetry, err = openTelemetry(context.Background(), s.cfg.OTLP, n.ID, n.Cluster, n.Region, n.Version); err != nil {
+	s.telemetry, err = openTelemetry(context.Background(), s.cfg.OTLP, n.ID, n.Cluster, n.Region, n.Version)
+	if err != nil {
 		return err
 	}
 	s.metrics, err = newMetrics(s.telemetry)
@@ -118,7 +119,8 @@ func (s *Server) openRPC() (err error) {
 		Now:        func() int64 { return int64(s.node.ClusterTime()) },
 		Configured: func() []string { return s.rpc.PolicyNames() },
 	})
-	if s.recorder, err = rpc.NewRecorder(s.hub, s.metrics.contractMeter()); err != nil {
+	s.recorder, err = rpc.NewRecorder(s.hub, s.metrics.contractMeter())
+	if err != nil {
 		return err
 	}
 	cfg := rpc.Config{

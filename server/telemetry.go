@@ -46,7 +46,8 @@ func openTelemetry(ctx context.Context, c OTLPConfig, node, cluster, region, ver
 		if c.Endpoint != "" {
 			o = append(o, otlpmetricgrpc.WithEndpointURL(c.Endpoint))
 		}
-		if t.metrics, err = otlpmetricgrpc.New(ctx, o...); err != nil {
+		t.metrics, err = otlpmetricgrpc.New(ctx, o...)
+		if err != nil {
 			return nil, fmt.Errorf("OTLP metrics: %w", err)
 		}
 	}

@@ -17,7 +17,8 @@ func (s *Server) openTier() (err error) {
 	cfg.Exchange = s.rpc.Exchange
 	cfg.Edge.Monotonic = s.cfg.Node.Clocks.Monotonic
 	cfg.Edge.Logger = s.log
-	if s.tier, err = tier.New(cfg); err != nil {
+	s.tier, err = tier.New(cfg)
+	if err != nil {
 		return err
 	}
 	s.rpc.UseTier(s.tier)

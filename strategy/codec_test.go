@@ -179,7 +179,8 @@ func TestHistoryReusesCapacity(t *testing.T) {
 	for i := range int64(1000) {
 		p.add(item{at: at + i})
 	}
-	if p.clear(); cap(p.all) != 0 {
+	p.clear()
+	if cap(p.all) != 0 {
 		t.Errorf("room for %d items and none left", cap(p.all))
 	}
 }

@@ -74,7 +74,8 @@ func (g *gcra) Peek(s *State, now int64) Decision {
 	now = clampInstant(now)
 	t, tat := float64(now), g.arrival(s, now)
 	d := Decision{Limit: toInt64(g.burst), Remaining: wholeUnits(g.left(tat - t)), ResetAt: ceil(tat)}
-	if d.Allowed = d.Remaining >= 1; !d.Allowed {
+	d.Allowed = d.Remaining >= 1
+	if !d.Allowed {
 		d.RetryAfter = ceil(tat + g.t - g.tau - t)
 	}
 	return d

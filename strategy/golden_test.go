@@ -38,7 +38,8 @@ func golden(t *testing.T, path string) {
 		case strings.TrimSpace(row) == "":
 			fmt.Fprintln(&out, line)
 		case strings.Contains(row, "t0="):
-			if sect, err = openSection(row); err != nil {
+			sect, err = openSection(row)
+			if err != nil {
 				t.Fatalf("%s:%d: %v", path, i+1, err)
 			}
 			fmt.Fprintln(&out, line)
@@ -154,7 +155,8 @@ func (s *section) row(row string) (got, want, recorded string, err error) {
 	}
 	cost := 1.0
 	if len(f) > 2 {
-		if cost, err = strconv.ParseFloat(f[2], 64); err != nil {
+		cost, err = strconv.ParseFloat(f[2], 64)
+		if err != nil {
 			return "", "", "", err
 		}
 	}
@@ -171,7 +173,8 @@ func (s *section) row(row string) (got, want, recorded string, err error) {
 		err = fmt.Errorf("unknown operation %q", f[0])
 	}
 	words := strings.Join(strings.Fields(result), " ")
-	if recorded = head + words; strings.Join(strings.Fields(want), " ") == words {
+	recorded = head + words
+	if strings.Join(strings.Fields(want), " ") == words {
 		recorded = head + want
 	}
 	return head + got, head + want, recorded, err

@@ -386,7 +386,8 @@ func TestOtherKind(t *testing.T) {
 			if got, want := st.Peek(&s, now).Allowed, i != j; got != want {
 				t.Errorf("%s after all of %s was used: allowed %t, want %t", q.Name, p.Name, got, want)
 			}
-			if st.Check(&s, now, 5); st.Peek(&s, now).Allowed {
+			st.Check(&s, now, 5)
+			if st.Peek(&s, now).Allowed {
 				t.Errorf("%s after %s: all was used, and more is there", q.Name, p.Name)
 			}
 		}

@@ -151,7 +151,8 @@ func (r *ring) take(s *State, v *ringView, live bool, cost float64) {
 		p.tally.add(-math.Float64frombits(e.n))
 		expired++
 	}
-	if p.dropFront(expired); len(p.items()) == 0 {
+	p.dropFront(expired)
+	if len(p.items()) == 0 {
 		p.tally = tally{}
 	}
 	p.put(v.c, cost)

@@ -29,7 +29,8 @@ func TestShaper(t *testing.T) {
 		t.Errorf("Forecast = %+v, want %+v", got, want)
 	}
 	for _, p := range []Params{{}, {RefillPerSec: 2e6}, {RefillPerSec: 1, Period: MaxQueue + 1}, {RefillPerSec: 1, Burst: 1}} {
-		if p.Name = Leaky; p.Validate() == nil {
+		p.Name = Leaky
+		if p.Validate() == nil {
 			t.Errorf("%+v is valid", p)
 		}
 	}

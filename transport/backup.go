@@ -87,7 +87,8 @@ func (b *Backup) WriteTo(w io.Writer) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
-	if _, err = out.Write(append(head, '\n')); err == nil {
+	_, err = out.Write(append(head, '\n'))
+	if err == nil {
 		_, err = b.view.stream(out)
 	}
 	if err != nil {

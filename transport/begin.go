@@ -28,7 +28,8 @@ func (n *Node) begin(ctx context.Context) error {
 		return errors.New("this node does not have what the cluster begins with: one of the others that were named to found it does")
 	}
 	applied, err := n.proposer.proposeIn(ctx, format, g)
-	if err = errors.Join(err, applied.Err); err != nil && !errors.Is(err, fsm.ErrBorn) {
+	err = errors.Join(err, applied.Err)
+	if err != nil && !errors.Is(err, fsm.ErrBorn) {
 		return fmt.Errorf("first entry: %w", err)
 	}
 	n.log.Info("cluster begun", "cluster", n.cfg.Cluster, "cluster_id", g.ClusterID, "clock", int64(n.replica.Clock()), "policies", len(g.Policies))

@@ -136,7 +136,8 @@ func (r *founder) gather(ctx context.Context) (Founded, error) {
 		if err := r.refused(); err != nil {
 			return Founded{}, err
 		}
-		if waits = silent; waits == nil {
+		waits = silent
+		if waits == nil {
 			waits = r.strangers()
 		}
 		if waits == nil {

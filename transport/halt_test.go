@@ -104,7 +104,8 @@ func TestDamagedEntryIsNotVoid(t *testing.T) {
 	entry := (&fsm.Batch{Term: 2}).Seal(1, 1)
 	entry[1] ^= 1
 	r, _ := newTestReplica()
-	if r.Apply(&raft.Log{Index: 1, Term: 2, Data: entry}); !errors.Is(r.Halted(), fsm.ErrHalt) {
+	r.Apply(&raft.Log{Index: 1, Term: 2, Data: entry})
+	if !errors.Is(r.Halted(), fsm.ErrHalt) {
 		t.Errorf("Halted = %v, want ErrHalt", r.Halted())
 	}
 }

@@ -121,7 +121,8 @@ func TestLeadershipGainedAndLost(t *testing.T) {
 				t.Fatalf("gained %d times: %d calls", round, len(calls))
 			}
 			lt.announce(t, false)
-			if lt.seen(); !errors.Is(context.Cause(calls[round-1].ctx), errLeadershipLost) {
+			lt.seen()
+			if !errors.Is(context.Cause(calls[round-1].ctx), errLeadershipLost) {
 				t.Errorf("lost: the context ended with %v", context.Cause(calls[round-1].ctx))
 			}
 		}

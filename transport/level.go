@@ -98,18 +98,21 @@ func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.Note) (Leve
 	var r LevelReport
 	// NB: no server may get a vote between the question and the answer of the log.
 	err := n.members.WithoutChanges(ctx, func() (err error) {
-		if r, err = n.Level(ctx); err != nil {
+		r, err = n.Level(ctx)
+		if err != nil {
 			return err
 		}
 		if to == 0 {
-			if to, err = r.Common(); err != nil {
+			to, err = r.Common()
+			if err != nil {
 				return err
 			}
 		}
 		if to <= r.Level {
 			return nil
 		}
-		if err = r.reads(to); err != nil {
+		err = r.reads(to)
+		if err != nil {
 			return err
 		}
 		raise := fsm.Command(fsm.Raise{})
@@ -118,7 +121,8 @@ func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.Note) (Leve
 			raise = &fsm.Audited{Do: raise, Note: by}
 		}
 		applied, err := n.proposer.proposeIn(ctx, to, raise)
-		if err = errors.Join(err, applied.Err); err != nil {
+		err = errors.Join(err, applied.Err)
+		if err != nil {
 			return fmt.Errorf("raise the level to %d: %w", to, err)
 		}
 		n.log.Info("level raised", "from", r.Level, "to", to)

@@ -50,7 +50,8 @@ func (n *Node) Members() []MemberStatus {
 		if p, ok := n.gossip.Load().Peer(string(s.ID)); ok {
 			m.Gossip, m.Healthy = p.State.String(), p.State == gossip.Alive && m.GRPCAddress != ""
 		}
-		if _, m.Replaced = ident.Replacement(s); m.Replaced { // NB: its addresses are its heir's now
+		_, m.Replaced = ident.Replacement(s)
+		if m.Replaced { // NB: its addresses are its heir's now
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress, m.Healthy = "", "", "", false
 		}
 		if st, ok := heard[string(s.ID)]; ok {
@@ -159,7 +160,8 @@ func (n *Node) Transfer(ctx context.Context, name string) error {
 	var id raft.ServerID
 	if name != "" {
 		var err error
-		if id, err = n.server(name, false); err != nil {
+		id, err = n.server(name, false)
+		if err != nil {
 			return err
 		}
 	}

@@ -195,7 +195,8 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	mc := membership.DefaultConfig()
 	mc.ID, mc.DeadAfter, mc.StableFor, mc.Stats = n.id, cfg.DeadAfter, cfg.stableFor, n.peerLog
 	mc.Elect, mc.Pause, mc.Told, mc.Removed = n.elect, n.holdUp, n.keepRemoved, n.removedServers
-	if n.members, err = membership.New(mc, n.raft, n.directory, n.log); err != nil {
+	n.members, err = membership.New(mc, n.raft, n.directory, n.log)
+	if err != nil {
 		return n, fmt.Errorf("membership: %w", err)
 	}
 	n.reads = NewReadIndexer(ReadConfig{
@@ -211,7 +212,8 @@ func (n *Node) openRaft() (err error) {
 	}
 	sc := store.DefaultConfig(filepath.Join(c.DataDir, raftDirectory), c.Heartbeat)
 	sc.Fatal, sc.Observe, sc.Delay, sc.Open, sc.Log = c.Fatal, c.Observe, c.Delay, c.OpenDisk, n.log
-	if n.stores, err = store.Open(sc); err != nil {
+	n.stores, err = store.Open(sc)
+	if err != nil {
 		return fmt.Errorf("open stores: %w", err)
 	}
 	if err := n.recognise(); err != nil {
@@ -222,7 +224,8 @@ func (n *Node) openRaft() (err error) {
 		return err
 	}
 	n.directory = newDirectory(n.id, gc.NodeInfo(), n.gossip.Load, n.log)
-	if n.stream, err = stream.NewLayer(n.streamConfig()); err != nil {
+	n.stream, err = stream.NewLayer(n.streamConfig())
+	if err != nil {
 		return fmt.Errorf("raft listener: %w", err)
 	}
 	n.directory.stream = n.stream
@@ -231,7 +234,8 @@ func (n *Node) openRaft() (err error) {
 	n.loop = NewLeadershipLoop(n.log)
 	n.loop.Configure(rc)
 	n.snapshots = &verifiedSnapshots{SnapshotStore: n.stores.Snapshots, log: n.log}
-	if n.raft, err = raft.NewRaft(rc, n.replica, n.stores.Log, n.stores.Stable, n.snapshots, n.trans); err != nil {
+	n.raft, err = raft.NewRaft(rc, n.replica, n.stores.Log, n.stores.Stable, n.snapshots, n.trans)
+	if err != nil {
 		if strings.Contains(err.Error(), "failed to load any existing snapshots") { // raft wraps nothing
 			err = fmt.Errorf("%w: no snapshot in it can be read; %s", store.ErrIncomplete, store.ResetAdvice)
 		}
@@ -250,7 +254,8 @@ func (n *Node) openRaft() (err error) {
 // recognise finds out who this node is and whether what it has is whole.
 func (n *Node) recognise() (err error) {
 	s := n.stores
-	if n.hadState, err = raft.HasExistingState(s.Log, s.Stable, s.Snapshots); err != nil {
+	n.hadState, err = raft.HasExistingState(s.Log, s.Stable, s.Snapshots)
+	if err != nil {
 		return fmt.Errorf("look at the log: %w", err)
 	}
 	who, err := openIdentity(n.cfg.DataDir, n.cfg.ID, s.Stable, n.hadState)

@@ -16,7 +16,8 @@ func TestNodeFollowsCertificates(t *testing.T) {
 	dir := t.TempDir()
 	c := newTestNodes(t, 2, func(cfg *NodeConfig) {
 		var err error
-		if cfg.TLS, err = catest.Node(t, dir, cfg.ID).Open(slog.New(slog.DiscardHandler)); err != nil {
+		cfg.TLS, err = catest.Node(t, dir, cfg.ID).Open(slog.New(slog.DiscardHandler))
+		if err != nil {
 			t.Fatal(err)
 		}
 	})

@@ -50,7 +50,8 @@ func (p *Proposer) isPaused() bool {
 func (p *Proposer) land() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.flying--; p.flying == 0 && p.landed != nil {
+	p.flying--
+	if p.flying == 0 && p.landed != nil {
 		close(p.landed)
 		p.landed = nil
 	}

@@ -42,7 +42,8 @@ func (n *Node) Pledge(req PledgeRequest) Pledge {
 		return Pledge{}
 	}
 	a := n.introduceSelf()
-	if a.Refusal = n.unfit(req); a.Refusal != "" {
+	a.Refusal = n.unfit(req)
+	if a.Refusal != "" {
 		return a
 	}
 	n.gossip.Load().Meet(req.Meet)

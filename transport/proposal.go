@@ -106,7 +106,8 @@ func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, cmds []fsm.Comm
 		c := &all.calls[i]
 		c.of, c.format, c.first = all, f, startsEntry(cmd)
 		var err error
-		if c.encoded, err = p.encode(f, cmd); err != nil {
+		c.encoded, err = p.encode(f, cmd)
+		if err != nil {
 			c.answer(Reply{Err: err})
 			continue
 		}

@@ -131,7 +131,8 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 		}
 		batch.Reset()
 		batch.Term = p.term
-		if batch.Format = p.level(); len(calls) > 0 {
+		batch.Format = p.level()
+		if len(calls) > 0 {
 			batch.Format = calls[0].format
 		}
 		for _, c := range calls {
@@ -217,7 +218,8 @@ func (p *Proposer) take(anyway bool) (calls []*call, rest time.Duration) {
 		return nil, 0
 	}
 	if !p.due.IsZero() && !anyway {
-		if rest = time.Until(p.due); rest > 0 {
+		rest = time.Until(p.due)
+		if rest > 0 {
 			return nil, rest
 		}
 	}
@@ -236,7 +238,8 @@ func (p *Proposer) take(anyway bool) (calls []*call, rest time.Duration) {
 			}
 		}
 	}
-	if p.queue = p.queue[n:]; len(p.queue) > 0 {
+	p.queue = p.queue[n:]
+	if len(p.queue) > 0 {
 		p.due = time.Time{}
 		p.signal()
 	} else {

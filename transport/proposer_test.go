@@ -61,7 +61,8 @@ func newProposing(t testing.TB, n int, setup func(*rafttest.Node, *ProposerConfi
 	for i, p := range nodes {
 		mem.Connect(i)
 		var err error
-		if p.Raft, err = raft.NewRaft(&p.Config, p.replica, p.Logs, p.Stable, p.Snapshots, p.Transport); err != nil {
+		p.Raft, err = raft.NewRaft(&p.Config, p.replica, p.Logs, p.Stable, p.Snapshots, p.Transport)
+		if err != nil {
 			t.Fatal(err)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
@@ -99,7 +100,8 @@ func cutOff(nodes []*proposing, i int) { memOf(nodes).Cut(i) }
 func (p *proposing) must(t testing.TB, c fsm.Command) Applied {
 	t.Helper()
 	a, err := p.Propose(t.Context(), c)
-	if err = errors.Join(err, a.Err); err != nil {
+	err = errors.Join(err, a.Err)
+	if err != nil {
 		t.Fatal(err)
 	}
 	return a
@@ -448,7 +450,8 @@ func TestBatches(t *testing.T) {
 				for i := range callers {
 					wait.Go(func() {
 						var err error
-						if got[i], err = p.Propose(t.Context(), session(fmt.Sprintf("e%03d", i))); err != nil {
+						got[i], err = p.Propose(t.Context(), session(fmt.Sprintf("e%03d", i)))
+						if err != nil {
 							t.Error(err)
 						}
 					})
@@ -484,7 +487,8 @@ func TestStampIsReadAfterSealing(t *testing.T) {
 	var late func() // runs while the clock is read for the second entry
 	stamps := clock.Millis(0)
 	stamp := func() clock.Millis {
-		if stamps++; stamps == 2 {
+		stamps++
+		if stamps == 2 {
 			late()
 		}
 		return stamps

@@ -53,7 +53,8 @@ func (b *Mailbox) Close() {
 	b.all.mu.Lock()
 	defer b.all.mu.Unlock()
 	others := slices.DeleteFunc(b.all.of[b.edge], func(x *Mailbox) bool { return x == b })
-	if b.all.of[b.edge] = others; len(others) == 0 {
+	b.all.of[b.edge] = others
+	if len(others) == 0 {
 		delete(b.all.of, b.edge)
 	}
 }

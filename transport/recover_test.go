@@ -130,7 +130,8 @@ func (d *dyingStore) Create(v raft.SnapshotVersion, index, term uint64, c raft.C
 }
 
 func (s dyingSink) Write(b []byte) (int, error) {
-	if s.of.writes--; s.of.writes < 0 {
+	s.of.writes--
+	if s.of.writes < 0 {
 		return 0, errPower
 	}
 	return s.SnapshotSink.Write(b)

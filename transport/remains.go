@@ -184,7 +184,8 @@ func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayed, error) 
 			continue
 		}
 		state, err := readState(in)
-		if err = errors.Join(err, in.Close()); err == nil {
+		err = errors.Join(err, in.Close())
+		if err == nil {
 			return &replayed{m.Index, m.Term, state, m.Configuration}, nil
 		}
 		errs = append(errs, fmt.Errorf("snapshot %s: %w", m.ID, err))

@@ -29,7 +29,8 @@ func (n *Node) TakeDown(ctx context.Context, name string) error {
 	id := n.id
 	if name != "" {
 		var err error
-		if id, err = n.server(name, false); err != nil {
+		id, err = n.server(name, false)
+		if err != nil {
 			return err
 		}
 	}

@@ -66,14 +66,17 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 	}
 	var err error
 	if p.GetKind() != "" { // who knows no kinds has none but Plain
-		if q.Kind, err = policy.ParseKind(p.GetKind()); err != nil {
+		q.Kind, err = policy.ParseKind(p.GetKind())
+		if err != nil {
 			return q, err
 		}
 	}
-	if q.Cadence, err = cadenceFromProto(p.GetCadence()); err != nil {
+	q.Cadence, err = cadenceFromProto(p.GetCadence())
+	if err != nil {
 		return q, err
 	}
-	if q.Pool = p.GetPool(); q.Meter == policy.FleetBudget && q.Pool == "" { // an older client
+	q.Pool = p.GetPool()
+	if q.Meter == policy.FleetBudget && q.Pool == "" { // an older client
 		q.Pool = q.Name
 	}
 	if r := p.GetRate(); r != nil {

@@ -128,7 +128,8 @@ func (e *edge) report() {
 	f.reports++
 	over := func() {
 		if e.reportInFlight && e.seq == seq {
-			if e.reportInFlight = false; e.again {
+			e.reportInFlight = false
+			if e.again {
 				e.report()
 			}
 			e.next()

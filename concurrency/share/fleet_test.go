@@ -100,7 +100,8 @@ func (f *fleet) end() {
 // the acquired slots in got.
 func (f *fleet) client(work clock.Nanos, got *int) {
 	ok := false
-	if f.entry(func(t *share.Env) { ok = f.ceiling.Admit(t) }); !ok {
+	f.entry(func(t *share.Env) { ok = f.ceiling.Admit(t) })
+	if !ok {
 		f.after(50*milli, func() { f.client(work, got) })
 		return
 	}

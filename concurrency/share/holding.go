@@ -86,7 +86,8 @@ func (h *Holding) ApplyResponse(s Share, seq uint64, sentAt clock.Nanos, margins
 	if h.hasInheritedDeadline() {
 		h.Deadline = math.MinInt64
 	}
-	if h.apply(s); s.Generation == h.Applied {
+	h.apply(s)
+	if s.Generation == h.Applied {
 		h.Recalls = s.Recalls
 	}
 	h.Deadline = max(h.Deadline, sentAt+margins.Rates.Usable(s.TTL)-margins.AbortTime)

@@ -36,10 +36,12 @@ func TestHolding(t *testing.T) {
 
 	// The share is lowered below what is in use.
 	h.Word, _ = h.Word.Take(2)
-	if h.ApplyPush(share.Share{Holder: 7, Generation: 6, Share: 1, Recalls: true}); !h.OwesReport() {
+	h.ApplyPush(share.Share{Holder: 7, Generation: 6, Share: 1, Recalls: true})
+	if !h.OwesReport() {
 		t.Error("owes no acknowledgement of a lower share")
 	}
-	if h.Report(3, 3); h.OwesReport() {
+	h.Report(3, 3)
+	if h.OwesReport() {
 		t.Error("owes a report just after it")
 	}
 	h.Word = h.Word.Free(1)
@@ -50,7 +52,8 @@ func TestHolding(t *testing.T) {
 	if !h.OwesReport() {
 		t.Error("owes no report when only the share is in use")
 	}
-	if h.Report(4, 3); h.WantsMore(3) || !h.WantsMore(4) {
+	h.Report(4, 3)
+	if h.WantsMore(3) || !h.WantsMore(4) {
 		t.Error("WantsMore must be true only for a demand above the reported one")
 	}
 	if h.ReportDelay(4, 10) != 50*milli || h.ReportDelay(4, 1000) != 500*milli || h.ReportDelay(6, 1000) != 0 {
@@ -61,16 +64,19 @@ func TestHolding(t *testing.T) {
 	if use := h.Leave(5); !use.Leave || h.Take(0, 1) {
 		t.Errorf("after it left with %+v a holder starts requests", use)
 	}
-	if h.ApplyResponse(share.Share{Holder: 7, Generation: 6, Share: 1, TTL: 4000}, 4, 100*milli, terms); h.Take(0, 1) {
+	h.ApplyResponse(share.Share{Holder: 7, Generation: 6, Share: 1, TTL: 4000}, 4, 100*milli, terms)
+	if h.Take(0, 1) {
 		t.Error("a response from before it left counts")
 	}
 	h.Report(6, 1)
-	if h.ApplyResponse(share.Share{Holder: 7, Generation: 6, Share: 1, TTL: 4000}, 6, 100*milli, terms); !h.Take(0, 1) {
+	h.ApplyResponse(share.Share{Holder: 7, Generation: 6, Share: 1, TTL: 4000}, 6, 100*milli, terms)
+	if !h.Take(0, 1) {
 		t.Error("a holder whose final report was lost cannot rejoin")
 	}
 
 	until := h.Deadline
-	if h.StartOver(9); h.Holder != 9 || h.Applied != 0 || h.Word.Share() != 0 || h.Word.InUse() != 1 || h.Deadline != until {
+	h.StartOver(9)
+	if h.Holder != 9 || h.Applied != 0 || h.Word.Share() != 0 || h.Word.InUse() != 1 || h.Deadline != until {
 		t.Errorf("another holder begins with %+v", h)
 	}
 }
@@ -84,7 +90,8 @@ func TestWord(t *testing.T) {
 	if _, more := w.Take(1); !ok || more || w.InUse() != share.MaxShare || w.Share() != share.MaxShare {
 		t.Errorf("%d of %d in use", w.InUse(), w.Share())
 	}
-	if w = w.WithShare(2); w.Share() != 2 || w.InUse() != share.MaxShare {
+	w = w.WithShare(2)
+	if w.Share() != 2 || w.InUse() != share.MaxShare {
 		t.Errorf("%d of %d in use", w.InUse(), w.Share())
 	}
 	if _, ok := w.Free(share.MaxShare - 1).Take(2); ok {
@@ -100,7 +107,8 @@ func TestDemand(t *testing.T) {
 	if d.Want() != 5 {
 		t.Errorf("wants %d, want the 5 of a moment ago", d.Want())
 	}
-	if d.Rotate(0); d.Want() != 1 {
+	d.Rotate(0)
+	if d.Want() != 1 {
 		t.Errorf("wants %d, want the 1 of the second before", d.Want())
 	}
 }

@@ -98,7 +98,8 @@ func (c *Pool) ApplyReport(t *Env, h escrow.HolderID, u Report, ttl clock.Millis
 	if u.Seq > m.Seq {
 		c.updateMember(t, m, func() {
 			m.Seq, m.InUse = u.Seq, min(max(0, u.InUse), MaxShare)
-			if m.Want = min(max(0, u.Want), MaxShare); !u.IsRegion {
+			m.Want = min(max(0, u.Want), MaxShare)
+			if !u.IsRegion {
 				m.Want = max(m.Want, m.InUse)
 			}
 			m.Estimate, m.Waiting, m.UsesSlots = u.Estimate, u.Waiting, u.UsesSlots
@@ -206,7 +207,8 @@ func (c *Pool) free(t *Env) int64 {
 // 64th of the number of members. This amortizes the scan of all members, so that an event costs the
 // same with a thousand holders as with 64.
 func (c *Pool) countEvent(t *Env) {
-	if c.Events++; c.Events*64 >= int64(len(c.members)) {
+	c.Events++
+	if c.Events*64 >= int64(len(c.members)) {
 		c.balance(t)
 	}
 }

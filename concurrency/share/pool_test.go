@@ -62,14 +62,17 @@ func TestHolderExpires(t *testing.T) {
 	c.SetLimit(&turn, 1)
 	c.ApplyReport(&turn, 1, share.Report{Seq: 1, Want: 1}, 4000)
 	c.ApplyReport(&turn, 1, share.Report{Seq: 2, Want: 1}, 100)
-	if turn.Now = 4999; c.Admit(&turn) {
+	turn.Now = 4999
+	if c.Admit(&turn) {
 		t.Error("a slot was granted beside a share that may be in use")
 	}
 	c.Step(3000)
-	if turn.Now = 7999; c.Admit(&turn) {
+	turn.Now = 7999
+	if c.Admit(&turn) {
 		t.Error("a step of the clock took a share away")
 	}
-	if turn.Now = 8000; !c.Admit(&turn) {
+	turn.Now = 8000
+	if !c.Admit(&turn) {
 		t.Error("what a silent holder had is not granted")
 	}
 	c.Release(&turn)
@@ -81,10 +84,12 @@ func TestHolderExpires(t *testing.T) {
 	if s := c.ApplyReport(&turn, 2, share.Report{Seq: 1, InUse: 1, Want: 1}, ttl); s.Share != 0 {
 		t.Errorf("a share of %d is granted before OpensAt", s.Share)
 	}
-	if c.ApplyReport(&turn, 2, share.Report{Seq: 2, Leave: true}, ttl); c.Idle(8999) || c.Admit(&turn) {
+	c.ApplyReport(&turn, 2, share.Report{Seq: 2, Leave: true}, ttl)
+	if c.Idle(8999) || c.Admit(&turn) {
 		t.Error("a slot is granted before OpensAt")
 	}
-	if turn.Now = 9000; !c.Admit(&turn) {
+	turn.Now = 9000
+	if !c.Admit(&turn) {
 		t.Error("nothing is granted after OpensAt")
 	}
 }
@@ -107,7 +112,8 @@ func TestGreed(t *testing.T) {
 			t.Errorf("holder %d has %d of 9", m.Holder, m.Share)
 		}
 	}
-	if c.ApplyReport(&turn, 1, share.Report{Seq: 9, InUse: math.MaxInt64}, ttl); c.Outstanding() < 9 || c.Admit(&turn) {
+	c.ApplyReport(&turn, 1, share.Report{Seq: 9, InUse: math.MaxInt64}, ttl)
+	if c.Outstanding() < 9 || c.Admit(&turn) {
 		t.Errorf("%d are out, and another one can be", c.Outstanding())
 	}
 }
@@ -168,7 +174,8 @@ func TestReplicas(t *testing.T) {
 			},
 			"load": func(t *rapid.T) {
 				var err error
-				if d, err = share.Load(c.State, slices.Clone(c.Members()), x.Newest); err != nil {
+				d, err = share.Load(c.State, slices.Clone(c.Members()), x.Newest)
+				if err != nil {
 					t.Fatal(err)
 				}
 			},

@@ -74,7 +74,8 @@ func (c *Pool) overdueSlots(t *Env) int64 {
 // Admit grants one slot if one is available, and otherwise records a refusal. It is for an owner
 // that does not count slots itself.
 func (c *Pool) Admit(t *Env) bool {
-	if c.Expire(t); c.AvailableSlots(t) == 0 {
+	c.Expire(t)
+	if c.AvailableSlots(t) == 0 {
 		c.RecordRefusal(t, 1)
 		return false
 	}

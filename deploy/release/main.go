@@ -42,7 +42,8 @@ func release(root, out string, platforms []string) error {
 	for _, platform := range platforms {
 		b := own
 		if platform != own.platform() {
-			if b, err = build(root, platform); err != nil {
+			b, err = build(root, platform)
+			if err != nil {
 				return err
 			}
 		}

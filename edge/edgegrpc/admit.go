@@ -93,11 +93,13 @@ func (a *Admitter) run(ctx context.Context, method string, setHeader func(metada
 	}
 	admission, err := a.axes.Admit(ctx, req)
 	defer admission.Release(edge.Ignored) // if a hook panics
-	if err = a.o.decided(ctx, method, setHeader, admission.Decision, err); err != nil {
+	err = a.o.decided(ctx, method, setHeader, admission.Decision, err)
+	if err != nil {
 		return err
 	}
 	admission.Do(ctx, func(ctx context.Context) edge.Outcome {
-		if err = handler(ctx); err != nil && admission.Context().Err() != nil {
+		err = handler(ctx)
+		if err != nil && admission.Context().Err() != nil {
 			err = errUnavailable
 		}
 		switch status.Code(err) {

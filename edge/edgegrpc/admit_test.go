@@ -60,7 +60,8 @@ func TestAdmitStreams(t *testing.T) {
 		}
 		first := make(chan codes.Code)
 		go func() { first <- open() }()
-		if synctest.Wait(); open() != codes.ResourceExhausted {
+		synctest.Wait()
+		if open() != codes.ResourceExhausted {
 			t.Error("a second stream was not refused")
 		}
 		g.CutOff()

@@ -253,7 +253,8 @@ func (p *Allocator) mayRise(a *Account, q *Request, more escrow.Credits, indivis
 	scale := uint64(1) << min(40, 61+bits.Len64(weight)-bits.Len64(to))
 	if z, part := mulDiv(to, scale, weight), mulDiv(uint64(q.Limit)*rest, scale, all*ticksPerWindow); z > part && passed > 0 {
 		level := mulDiv(z-part, passed, ticksPerWindow+rest)
-		if slow = p.levels.below(level, scale); less(had, weight, level, scale) {
+		slow = p.levels.below(level, scale)
+		if less(had, weight, level, scale) {
 			slow = slow.minus(own)
 		}
 	}

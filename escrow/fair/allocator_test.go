@@ -224,7 +224,8 @@ func TestNearlyEverything(t *testing.T) {
 					}
 				}
 				for i, n := range has {
-					if n /= 100 * windows; i == 0 && n > 1.1 || i > 0 && n < 0.89 || i > 0 && greedy > 1 && n < 0.98 {
+					n /= 100 * windows
+					if i == 0 && n > 1.1 || i > 0 && n < 0.89 || i > 0 && greedy > 1 && n < 0.98 {
 						t.Errorf("tenant %d has %.2f of its part", i, n)
 					}
 				}

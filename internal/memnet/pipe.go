@@ -66,7 +66,8 @@ func (p *pipe) set(d *deadline, at time.Time) {
 		d.timer.Stop()
 		d.timer = nil
 	}
-	if d.at = at; !at.IsZero() {
+	d.at = at
+	if !at.IsZero() {
 		d.timer = time.AfterFunc(time.Until(at), p.wake)
 	}
 	p.change.Broadcast()
@@ -106,7 +107,8 @@ func (p *pipe) take(b []byte) (n int) {
 		s := &p.segments[0]
 		k := copy(b[n:], s.data)
 		n += k
-		if s.data = s.data[k:]; len(s.data) == 0 {
+		s.data = s.data[k:]
+		if len(s.data) == 0 {
 			p.segments = p.segments[1:]
 		}
 	}

@@ -61,10 +61,14 @@ func (f Files) read() (*identity, error) {
 	var errs [2]error
 	if f.Cert == "" || f.Key == "" {
 		errs[0] = errors.New("TLS needs a certificate and its key")
-	} else if id.cert, errs[0] = tls.LoadX509KeyPair(f.Cert, f.Key); errs[0] != nil {
-		errs[0] = fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, errs[0])
+	} else {
+		id.cert, errs[0] = tls.LoadX509KeyPair(f.Cert, f.Key)
+		if errs[0] != nil {
+			errs[0] = fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, errs[0])
+		}
 	}
-	if id.ca, errs[1] = ReadPool(f.CA); errs[1] != nil {
+	id.ca, errs[1] = ReadPool(f.CA)
+	if errs[1] != nil {
 		errs[1] = fmt.Errorf("authority %q: %w", f.CA, errs[1])
 	}
 	if err := errors.Join(errs[:]...); err != nil {

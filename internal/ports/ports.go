@@ -28,7 +28,8 @@ func ReserveRange(n int) (int, error) {
 	defer state.Unlock()
 	for range 10 * blocks {
 		if port := state.next; port+n <= state.end {
-			if state.next += n; areFree(port, n) {
+			state.next += n
+			if areFree(port, n) {
 				return port, nil
 			}
 			continue

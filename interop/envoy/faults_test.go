@@ -145,7 +145,8 @@ func (c *cluster) play(fleets []*fleet, phases ...phase) {
 	for i, p := range append(phases, phase{}) {
 		turn := first.Add(time.Duration(i) * window)
 		time.Sleep(time.Until(turn.Add(time.Second)))
-		if turns = append(turns, turn.Add(c.lag())); p.fault != nil {
+		turns = append(turns, turn.Add(c.lag()))
+		if p.fault != nil {
 			p.fault()
 		}
 	}
@@ -157,7 +158,8 @@ func (c *cluster) play(fleets []*fleet, phases ...phase) {
 			if p.late && f.name == "rlqs" {
 				most += limit - before
 			}
-			if before = x.inside; x.inside > most {
+			before = x.inside
+			if x.inside > most {
 				t.Errorf("%s, %s: the limit was exceeded", f.name, p.name)
 			}
 			if *quiet && (100*x.arrived < p.least*limit || 100*x.calm[200] < p.calm*x.asked) {

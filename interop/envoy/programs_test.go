@@ -34,7 +34,8 @@ var scratch string
 
 func TestMain(m *testing.M) {
 	var err error
-	if scratch, err = os.MkdirTemp("", "tkcoord-envoy-"); err != nil {
+	scratch, err = os.MkdirTemp("", "tkcoord-envoy-")
+	if err != nil {
 		panic(err)
 	}
 	defer os.RemoveAll(scratch)
@@ -262,7 +263,8 @@ func merged(t *testing.T, files []string) string {
 func (c *cluster) find(name string) (found *node) {
 	await(c.t, "a node has "+name, func() bool {
 		for i := range c.nodes {
-			if found = &c.nodes[i]; found.metric(name) > 0 {
+			found = &c.nodes[i]
+			if found.metric(name) > 0 {
 				return true
 			}
 		}

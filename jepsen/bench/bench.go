@@ -142,10 +142,13 @@ func (c *Config) throughput(ctx context.Context, r *Report) error {
 	if c.wants("etcd") {
 		if c.Etcd == "" {
 			r.Skipped = append(r.Skipped, "etcd: no etcd program found (Debian's package is etcd-server)")
-		} else if etcd, err = startEtcd(ctx, c); err != nil {
-			return err
 		} else {
-			defer etcd.stop()
+			etcd, err = startEtcd(ctx, c)
+			if err != nil {
+				return err
+			} else {
+				defer etcd.stop()
+			}
 		}
 	}
 	var grants, singles, puts []sample

@@ -50,7 +50,8 @@ func (c *Config) busy(ctx context.Context, r *Report) error {
 	}
 	before := make([]int, len(ours))
 	for i, count := range ours {
-		if before[i], err = patiently(ctx, count); err != nil {
+		before[i], err = patiently(ctx, count)
+		if err != nil {
 			return fmt.Errorf("%s: %w", names[i], err)
 		}
 	}
@@ -94,7 +95,8 @@ func patiently(ctx context.Context, count counter) (n int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
-		if n, err = count(ctx); err == nil || ctx.Err() != nil {
+		n, err = count(ctx)
+		if err == nil || ctx.Err() != nil {
 			return n, err
 		}
 		time.Sleep(50 * time.Millisecond)

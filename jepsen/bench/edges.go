@@ -60,10 +60,13 @@ func (c *Config) edges(ctx context.Context, r *Report) error {
 	var g *gubernator
 	if c.Gubernator == "" {
 		r.Skipped = append(r.Skipped, "Gubernator: no gubernator program found")
-	} else if g, err = startGubernator(ctx, c); err != nil {
-		return err
 	} else {
-		defer g.stop()
+		g, err = startGubernator(ctx, c)
+		if err != nil {
+			return err
+		} else {
+			defer g.stop()
+		}
 	}
 	ours, theirs := make([][]sample, len(demands)), make([][]sample, len(demands))
 	for round := range c.Rounds {
@@ -77,7 +80,8 @@ func (c *Config) edges(ctx context.Context, r *Report) error {
 			if g == nil {
 				continue
 			}
-			if s, err = g.requests(ctx, d, c.Duration); err != nil {
+			s, err = g.requests(ctx, d, c.Duration)
+			if err != nil {
 				return fmt.Errorf("%s: %w", d.name, err)
 			}
 			theirs[i] = append(theirs[i], s)

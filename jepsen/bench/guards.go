@@ -78,7 +78,8 @@ func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *lo
 				float64(f.exchanges()-reports)/took, 100*used/largeLimit, time.Duration(f.longestWait.Load()).Seconds()),
 		})
 		end()
-		if offering.Wait(); err != nil {
+		offering.Wait()
+		if err != nil {
 			return err
 		}
 	}
@@ -102,7 +103,8 @@ func (c *Config) movingGuards(ctx context.Context, r *Report, f *fleet, leader *
 			})
 		}
 		took, err := timeUntil(ctx, func() bool { return g.Stats().Share >= smallLimit/(n+1) })
-		if ramps = append(ramps, took); err != nil {
+		ramps = append(ramps, took)
+		if err != nil {
 			return fmt.Errorf("joiner %d: %w", n+1, err)
 		}
 		_ = pause(ctx, 300*time.Millisecond)

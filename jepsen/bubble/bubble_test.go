@@ -106,7 +106,8 @@ func (c *cluster) remains(name string, why any) {
 		head, stack, _ := strings.Cut(g, "\n")
 		known := slices.ContainsFunc(forgotten, func(f string) bool { return strings.Contains(stack, f) })
 		if strings.Contains(head, name+"]") || strings.Contains(head, name+",") {
-			if c.stats.Unanswered++; !known {
+			c.stats.Unanswered++
+			if !known {
 				c.violations = append(c.violations, fmt.Sprintf("%v: %s", why, g))
 			}
 		}

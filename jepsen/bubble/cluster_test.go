@@ -297,7 +297,8 @@ func (c *cluster) calm(clients []*client) {
 		for _, m := range c.members {
 			m.start() // one that was being stopped
 		}
-		if why = c.unwell(since, clients); why == "" {
+		why = c.unwell(since, clients)
+		if why == "" {
 			c.mu.Lock()
 			c.stats.Longest = max(c.stats.Longest, time.Since(since))
 			c.mu.Unlock()
@@ -325,7 +326,8 @@ func (c *cluster) unwell(since time.Time, clients []*client) string {
 		if s.Leading {
 			leaders++
 		}
-		if high = max(high, s.AppliedIndex); i == 0 || s.AppliedIndex < low {
+		high = max(high, s.AppliedIndex)
+		if i == 0 || s.AppliedIndex < low {
 			low = s.AppliedIndex
 		}
 	}

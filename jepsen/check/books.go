@@ -44,7 +44,8 @@ func newBooks() *books {
 
 // seal notes from when each policy gives something out.
 func (b *books) seal(m *fsm.Machine) {
-	if b.reopens = nil; m.Generation() > 1 {
+	b.reopens = nil
+	if m.Generation() > 1 {
 		b.reopens = make(map[string]clock.Millis)
 		for _, r := range m.Reopens() {
 			b.reopens[r.Policy] = r.At

@@ -118,7 +118,8 @@ func (c Checker) judgeFamily(x *Case, all *problems) {
 		var p problems
 		c.check(cluster, &p)
 		for k := range p.list {
-			if p.list[k].Text = cluster.Name + ": " + p.list[k].Text; i > 0 {
+			p.list[k].Text = cluster.Name + ": " + p.list[k].Text
+			if i > 0 {
 				p.list[k].Index = 0 // a report shows entries of the root
 			}
 		}

@@ -55,7 +55,8 @@ func (b *guardBook) share(policy string) {
 func (b *guardBook) reported(e *effect) {
 	for i, u := range e.cmd.Uses {
 		id, a := sharerID{u.Policy, u.Key, e.result.Session}, &e.result.Shares[i]
-		if b.share(u.Policy); a.Err != nil {
+		b.share(u.Policy)
+		if a.Err != nil {
 			continue
 		}
 		if a.Generation == 0 { // it has left
@@ -131,7 +132,8 @@ func guards(x *Case, p *problems) {
 	p.stat("writes that the resource took, and refused as too late", "%d, %d", len(wrote), refused)
 	p.stat("shares leaked", "%d", b.leaked)
 	spread := func(name string, all []time.Duration) {
-		if slices.Sort(all); len(all) > 0 {
+		slices.Sort(all)
+		if len(all) > 0 {
 			p.stat(name, "%d times, median %v, longest %v", len(all), all[len(all)/2].Round(time.Millisecond), all[len(all)-1].Round(time.Millisecond))
 		}
 	}

@@ -66,7 +66,8 @@ func (x *Case) following(p *problems) {
 			case o.At < x.Phases.Faults:
 				before = before || o.Outcome == history.OK
 			case o.At >= x.Phases.Healed.Add(settleTime):
-				if asked++; o.Outcome == history.OK {
+				asked++
+				if o.Outcome == history.OK {
 					answered++
 				}
 			}

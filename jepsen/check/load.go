@@ -79,7 +79,8 @@ func scanLogs(dir string) ([]LogLine, error) {
 			return nil, err
 		}
 		lines, err := ScanLog(filepath.Base(filepath.Dir(name)), f)
-		if err = errors.Join(err, f.Close()); err != nil {
+		err = errors.Join(err, f.Close())
+		if err != nil {
 			return nil, err
 		}
 		all = append(all, lines...)

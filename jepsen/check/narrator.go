@@ -130,7 +130,8 @@ func (n *narrator) entry(e *raftlog.Entry) bool {
 		at.place = i
 		n.command(c, out.Results[i], at)
 	}
-	if s.Jump = n.machine.Now() - s.Now; s.Jump != 0 {
+	s.Jump = n.machine.Now() - s.Now
+	if s.Jump != 0 {
 		n.now = n.machine.Now()
 		n.books.end(n.now, e.Index, s.At)
 	}
@@ -225,7 +226,8 @@ func (n *narrator) exchange(e *effect) {
 	}
 	for i := range e.cmd.Asks {
 		a, ans := &e.cmd.Asks[i], &e.result.Answers[i]
-		if n.named(a.Policy, a.Key, ans.Window); !n.machine.Inherits(a.Policy) {
+		n.named(a.Policy, a.Key, ans.Window)
+		if !n.machine.Inherits(a.Policy) {
 			n.books.settle(e, a, ans, repeated)
 		}
 	}

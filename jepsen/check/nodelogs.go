@@ -37,7 +37,8 @@ func ScanLog(node string, r io.Reader) ([]LogLine, error) {
 			found, follows = append(found, LogLine{Node: node, N: n, Text: text}), true
 			continue
 		}
-		if follows = follows && !strings.Contains(text, "level="); follows {
+		follows = follows && !strings.Contains(text, "level=")
+		if follows {
 			if l := &found[len(found)-1]; len(l.More) < moreLines {
 				l.More = append(l.More, text)
 			}

@@ -554,7 +554,8 @@ func (x *Case) credits(p *problems) {
 			continue
 		}
 		b := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}
-		if spare[b] -= o.Public.Amount; spare[b] < 0 && spare[b]+o.Public.Amount >= 0 {
+		spare[b] -= o.Public.Amount
+		if spare[b] < 0 && spare[b]+o.Public.Amount >= 0 {
 			at := place(o)
 			at.Budget = b.String()
 			p.add(at, "nodes admitted more of %s than they debited", b)

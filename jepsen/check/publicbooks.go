@@ -439,7 +439,8 @@ func together(all []*history.Held) (most int, at history.Time) {
 			n--
 			continue
 		}
-		if n++; n > most {
+		n++
+		if n > most {
 			most, at = n, e.at
 		}
 	}

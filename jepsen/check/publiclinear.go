@@ -134,7 +134,8 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 					continue
 				}
 				op := porcupine.Operation{ClientId: len(keys[k]), Input: strictOp{k.Budget, e.now, o.Public.Amount, false}, Call: int64(o.At), Return: int64(known(e.index))}
-				if op.Output = e.result.Decisions[i]; o.Outcome == history.OK {
+				op.Output = e.result.Decisions[i]
+				if o.Outcome == history.OK {
 					op.Output, op.Return = o.Answer.Decisions[i], int64(o.Ended)
 				}
 				keys[k] = append(keys[k], op)

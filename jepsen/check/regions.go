@@ -35,7 +35,8 @@ func (x *Case) uses() (all []use) {
 		}
 		add := func(key string, end clock.Millis, units escrow.Credits) {
 			id := WindowID{Budget: history.Budget{Policy: o.Public.Policy, Key: key}}
-			if id.Start = x.Story.starts[ending{id.Budget, end}]; id.Start == 0 {
+			id.Start = x.Story.starts[ending{id.Budget, end}]
+			if id.Start == 0 {
 				id.Start = -end
 			}
 			all = append(all, use{id, units, o.At, o.Client, o.Public.Method == history.Debit})
@@ -71,7 +72,8 @@ func regionLimits(x *Case, p *problems) {
 			}
 			s := sums[u.WindowID]
 			s.units, s.last = s.units+u.units, max(s.last, u.at)
-			if s.by[c.Name] += u.units; u.debit && c == x.clusters[0] {
+			s.by[c.Name] += u.units
+			if u.debit && c == x.clusters[0] {
 				s.crossing = max(s.crossing, u.units-1)
 			}
 		}
@@ -107,7 +109,8 @@ func regionEscrows(x *Case, p *problems) {
 				continue
 			}
 			late := u.at.Sub(w.Ended)
-			if closest = min(closest, -late); late > placeWithin+x.Wall.Bend() {
+			closest = min(closest, -late)
+			if late > placeWithin+x.Wall.Bend() {
 				p.add(Problem{At: u.at, Client: u.client, Budget: u.String(), Index: w.EndedAt}, "%s admitted %v after window [%d, %d) had ended at the root", r.Name, late, w.Start, w.End)
 			}
 		}
@@ -132,7 +135,8 @@ func (x *Case) keptBy(edge string) map[WindowID]escrow.Credits {
 	kept := make(map[WindowID]escrow.Credits)
 	for id, w := range x.Story.Windows {
 		for h, a := range w.Holders {
-			if id.Life = 0; x.Story.EdgeOf[h] == edge {
+			id.Life = 0
+			if x.Story.EdgeOf[h] == edge {
 				kept[id] += a.Granted - a.Returned
 			}
 		}
@@ -171,7 +175,8 @@ func regionService(x *Case, p *problems) {
 		}
 		last := x.Phases.Healed
 		for _, what := range sortedKeys(before) {
-			if last = max(last, again[what]); again[what] == 0 {
+			last = max(last, again[what])
+			if again[what] == 0 {
 				p.add(Problem{At: x.Phases.Healed}, "%s had %s before the faults, and none after them", r.Name, what)
 			}
 		}

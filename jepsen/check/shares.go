@@ -19,7 +19,8 @@ type sharedWindow struct {
 
 // next begins the window until end.
 func (w *sharedWindow) next(end, length int64) {
-	if w.before = w.has; end != w.end+length {
+	w.before = w.has
+	if end != w.end+length {
 		w.before = nil
 	}
 	w.end, w.admitted, w.has = end, 0, make(map[string]int64)
@@ -74,7 +75,8 @@ func publicShares(x *Case, p *problems) {
 			}
 			w.has[tenant] += c.Cost
 			admitted[sharedID{c.Policy, d.ResetAt}] += c.Cost
-			if w.admitted += c.Cost; w.admitted > int64(of.Limit) {
+			w.admitted += c.Cost
+			if w.admitted > int64(of.Limit) {
 				p.add(at, "%d units were admitted for all tenants of %s until %d, the limit is %d", w.admitted, c.Policy, w.end, of.Limit)
 			} else if w.admitted == int64(of.Limit) {
 				full++
@@ -106,7 +108,8 @@ func (x *Case) lentShares(admitted map[sharedID]int64, p *problems) {
 		}
 		window, n := sharedID{id.Policy, int64(of.Cadence.At(id.Start).End)}, int64(all[id].units)
 		units += n
-		if admitted[window] += n; admitted[window] > int64(of.Limit) && admitted[window]-n <= int64(of.Limit) {
+		admitted[window] += n
+		if admitted[window] > int64(of.Limit) && admitted[window]-n <= int64(of.Limit) {
 			p.add(Problem{At: all[id].last, Budget: id.Policy}, "checks and edges admitted more than %d for all tenants of %s until %d", of.Limit, id.Policy, window.end)
 		}
 	}

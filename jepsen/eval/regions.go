@@ -130,7 +130,8 @@ func (c *country) wake(r *region, d clock.Nanos) {
 
 func (c *country) lead(r *region) {
 	q, due, err := r.leader.Next()
-	if must(err); q == nil {
+	must(err)
+	if q == nil {
 		c.wake(r, clock.Nanos(max(0, due-r.Now()))*clock.NanosPerMilli)
 		return
 	}
@@ -150,7 +151,8 @@ func (c *country) lead(r *region) {
 func (c *country) serve(r *region, q *federation.Question) (hear func()) {
 	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
 	res, err := c.owner.RegionExchange(context.Background(), req)
-	if must(err); c.counts() {
+	must(err)
+	if c.counts() {
 		c.trips, c.asks, c.bytes = c.trips+1, c.asks+len(q.Asks), c.bytes+proto.Size(req)+proto.Size(res)
 	}
 	return func() {

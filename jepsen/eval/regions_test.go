@@ -103,7 +103,8 @@ func TestNewKey(t *testing.T) {
 			s.Edges, s.Load, s.Trip, s.Far = 9, driver.load, 3*time.Millisecond, 4*time.Millisecond
 			for s.Seed = range seeds {
 				r := newKey(t, s, driver.rule, driver.drive)
-				if used, trips = used+r.Used/seeds, trips+r.Trips/seeds; r.Over > 0 {
+				used, trips = used+r.Used/seeds, trips+r.Trips/seeds
+				if r.Over > 0 {
 					t.Fatalf("%+v: %+v", s, r)
 				}
 			}
@@ -127,7 +128,8 @@ func TestRetriesEnd(t *testing.T) {
 			c.after(3000*clock.NanosPerMilli, func() {
 				came := c.now
 				c.request(1, func() {
-					if denied++; time.Duration(c.now-came) > longest*time.Millisecond {
+					denied++
+					if time.Duration(c.now-came) > longest*time.Millisecond {
 						t.Errorf("%v from the root: a denial took %v", s.Far, time.Duration(c.now-came))
 					}
 				})

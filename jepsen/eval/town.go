@@ -157,11 +157,13 @@ func (t *town) present() *window { return &t.windows[t.now/clock.Nanos(t.Window)
 // request has an edge decide one request, and then calls decided.
 func (t *town) request(i int, decided func()) {
 	e, w, came := t.edges[i], t.present(), t.now
-	if w.offered++; w.offered <= t.Limit {
+	w.offered++
+	if w.offered <= t.Limit {
 		w.askers[i] = true
 	}
 	e.Check(onePolicy, oneKey, 1, func(allowed bool, err error) {
-		if must(err); t.counts() && t.now-came >= t.slow {
+		must(err)
+		if t.counts() && t.now-came >= t.slow {
 			t.waited++
 		}
 		if allowed {

@@ -87,7 +87,8 @@ func ReadDir(dir string) (History, error) {
 			return nil, err
 		}
 		c, err := Read(f)
-		if err = errors.Join(err, f.Close()); err != nil {
+		err = errors.Join(err, f.Close())
+		if err != nil {
 			return nil, fmt.Errorf("%s: %w", file, err)
 		}
 		all = append(all, c)

@@ -45,7 +45,8 @@ func Open(cfg Config) (_ *Cluster, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("cluster: %w", err)
 	}
-	if cfg.Dir, err = filepath.Abs(cfg.Dir); err != nil {
+	cfg.Dir, err = filepath.Abs(cfg.Dir)
+	if err != nil {
 		return nil, err
 	}
 	c := &Cluster{Net: netfault.NewTable(), cfg: cfg}
@@ -59,7 +60,8 @@ func Open(cfg Config) (_ *Cluster, err error) {
 	} else {
 		cfg.Log.Info("processors are taken away with signals instead of quotas", "reason", err)
 	}
-	if c.net, err = cfg.network(c.Net); err != nil {
+	c.net, err = cfg.network(c.Net)
+	if err != nil {
 		return c, err
 	}
 	if err := c.openHosts(); err != nil {

@@ -75,7 +75,8 @@ func TestClusterLives(t *testing.T) {
 		if err := c.TransferLeadership(ctx, c.Node("n3")); err != nil {
 			t.Fatal(err)
 		}
-		if leader, err = c.Leader(ctx); err != nil || leader.Name() != "n3" {
+		leader, err = c.Leader(ctx)
+		if err != nil || leader.Name() != "n3" {
 			t.Errorf("Leader = %v, %v after a transfer to n3", leader, err)
 		}
 		if err := leader.Kill(); err != nil {

@@ -94,7 +94,8 @@ func (d *disk) close() error {
 func unmount(what string) error {
 	var err error
 	for range 100 {
-		if err = system("umount", what); err == nil {
+		err = system("umount", what)
+		if err == nil {
 			return nil
 		}
 		time.Sleep(10 * time.Millisecond)

@@ -62,14 +62,17 @@ func (c *Cluster) openNode(i int) (*Node, error) {
 		cluster: c, place: p, gossip: at(p.public, portGossip),
 	}
 	if c.cfg.TLS {
-		if n.tls, err = c.certify(name, p); err != nil {
+		n.tls, err = c.certify(name, p)
+		if err != nil {
 			return nil, err
 		}
 	}
-	if n.Process, err = c.process(name, dir, p, n.argv, c.cfg.Env); err != nil || !c.cfg.Disks {
+	n.Process, err = c.process(name, dir, p, n.argv, c.cfg.Env)
+	if err != nil || !c.cfg.Disks {
 		return n, err
 	}
-	if n.disk, err = openDisk(c.cfg.RunID, name, dir); err != nil {
+	n.disk, err = openDisk(c.cfg.RunID, name, dir)
+	if err != nil {
 		return n, errors.Join(err, n.Close())
 	}
 	n.Data = filepath.Join(n.disk.dir, "data")

@@ -234,7 +234,8 @@ func TestStarve(t *testing.T) {
 			var q *Quota
 			if kind == "quota" {
 				var err error
-				if q, err = OpenQuota(NewRunID()); err != nil {
+				q, err = OpenQuota(NewRunID())
+				if err != nil {
 					testenv.SkipMissing(t, string(CanQuota), err)
 				}
 				t.Cleanup(func() {

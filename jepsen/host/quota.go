@@ -165,7 +165,8 @@ func (q *Quota) Close() error {
 func removeGroup(dir string) error {
 	var err error
 	for range 100 {
-		if err = os.Remove(dir); !errors.Is(err, syscall.EBUSY) {
+		err = os.Remove(dir)
+		if !errors.Is(err, syscall.EBUSY) {
 			break
 		}
 		time.Sleep(10 * time.Millisecond)

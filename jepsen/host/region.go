@@ -60,7 +60,8 @@ func (c *Cluster) DialNear(ctx context.Context, address string) (conn net.Conn, 
 // SetRoundTrip delays all that travels between nodes of different clusters, by half of d each
 // way. It takes all faults of the network away. Call it on the root.
 func (c *Cluster) SetRoundTrip(d time.Duration) {
-	if c.Net.Heal(); d == 0 {
+	c.Net.Heal()
+	if d == 0 {
 		return
 	}
 	of := make(map[string]*Cluster)

@@ -28,7 +28,8 @@ func (n *Node) Twin() (twin *Node, remove func() error, err error) {
 		cluster: c, place: p, tls: n.tls,
 	}
 	t.SetFlags("--node-id="+n.Name(), "--grpc="+t.Calls, "--raft="+port(portRaft), "--gossip="+t.gossip, "--http="+t.HTTP, "--advertise="+p.listen.String())
-	if t.Process, err = c.process(n.Name()+"-twin", dir, p, t.argv, c.cfg.Env); err != nil {
+	t.Process, err = c.process(n.Name()+"-twin", dir, p, t.argv, c.cfg.Env)
+	if err != nil {
 		return nil, nil, err
 	}
 	return t, func() error { return errors.Join(t.close(), os.RemoveAll(t.Data)) }, nil

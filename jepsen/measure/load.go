@@ -145,7 +145,8 @@ func (d *load) took(percent int) float64 {
 			all = append(all, r.took)
 		}
 	}
-	if slices.Sort(all); len(all) == 0 {
+	slices.Sort(all)
+	if len(all) == 0 {
 		return math.NaN()
 	}
 	return float64(all[(len(all)-1)*percent/100]) / float64(ms)

@@ -89,7 +89,8 @@ func Run(ctx context.Context, o Options) (missed bool, err error) {
 			return false, fmt.Errorf("%s: %w", e.name, err)
 		}
 		fmt.Fprint(o.Out, t)
-		if missed = missed || len(t.missed) > 0; o.Docs != "" {
+		missed = missed || len(t.missed) > 0
+		if o.Docs != "" {
 			if err := t.write(o.Docs); err != nil {
 				return false, err
 			}
@@ -128,7 +129,8 @@ func (t *table) point(x float64, ys ...float64) {
 // String returns Markdown.
 func (t *table) String() (text string) {
 	for i, row := range t.rows {
-		if text += "| " + row + " |\n"; i == 0 {
+		text += "| " + row + " |\n"
+		if i == 0 {
 			text += strings.Repeat("|--:", strings.Count(row, "|")+1) + "|\n"
 		}
 	}

@@ -76,7 +76,8 @@ func (s *hashSet) find(d digest) (slot int, found bool) {
 		case digest{}:
 			return i, false
 		}
-		if i++; i == len(s.slots) {
+		i++
+		if i == len(s.slots) {
 			i = 0
 		}
 	}

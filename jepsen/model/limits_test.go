@@ -55,7 +55,8 @@ func TestContextAndProgress(t *testing.T) {
 			t.Errorf("progress %+v after %+v", p, last)
 		}
 		last = p
-		if calls++; calls == 10 {
+		calls++
+		if calls == 10 {
 			cancel()
 		}
 	}

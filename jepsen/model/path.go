@@ -47,7 +47,8 @@ func ParsePath(text string) (Path, error) {
 	}
 	var p Path
 	var err error
-	if p.Init, err = strconv.Atoi(init); err != nil || p.Init < 0 {
+	p.Init, err = strconv.Atoi(init)
+	if err != nil || p.Init < 0 {
 		return Path{}, fmt.Errorf("path %q: %q is not the number of an initial state", text, init)
 	}
 	if rest == "" {

@@ -12,7 +12,8 @@ func (e *explorer[S]) trace(r rules[S]) (*Trace, error) {
 	p := e.path(e.first)
 	if r.canonicalise != nil {
 		var err error
-		if p, err = lift(e.m, r.canonicalise, p); err != nil {
+		p, err = lift(e.m, r.canonicalise, p)
+		if err != nil {
 			return nil, fmt.Errorf("violation %q: %w", e.first.err, err)
 		}
 	}
@@ -55,7 +56,8 @@ func lift[S fmt.Stringer](m Model[S], canonicalise func(S), p Path) (Path, error
 	for _, a := range p.Actions {
 		var want []byte // stays nil for a step that must not happen
 		if guard(func() error { return m.Apply(rep, a) }) == nil {
-			if want, err = represent(m, canonicalise, rep); err != nil {
+			want, err = represent(m, canonicalise, rep)
+			if err != nil {
 				return p, err
 			}
 		}

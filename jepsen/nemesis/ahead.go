@@ -30,7 +30,8 @@ func startAhead(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, er
 	truth := f.Stop
 	f.Hold, f.Stop = 0, func(ctx context.Context) error {
 		err := awaitClock(ctx, c, time.Now().Add(by/2))
-		if err = errors.Join(err, truth(ctx)); err != nil {
+		err = errors.Join(err, truth(ctx))
+		if err != nil {
 			return err
 		}
 		return recoverLast(ctx, c, rng)

@@ -40,10 +40,12 @@ func OpenNamespace(address netip.Prefix) (_ *Namespace, err error) {
 			return fmt.Errorf("new network namespace: %w", err)
 		}
 		var err error
-		if n.net, err = os.Open("/proc/thread-self/ns/net"); err != nil {
+		n.net, err = os.Open("/proc/thread-self/ns/net")
+		if err != nil {
 			return err
 		}
-		if n.Device, err = openTUN(deviceName); err != nil {
+		n.Device, err = openTUN(deviceName)
+		if err != nil {
 			return err
 		}
 		return configure(address)

@@ -59,7 +59,8 @@ func startHosts(t *testing.T) *twoHosts {
 	h.a, h.b = open("a", addrA), open("b", addrB)
 	background(t, s.Run)
 	var err error
-	if h.tcp, err = h.b.Listen("tcp", addrB+":7000"); err != nil {
+	h.tcp, err = h.b.Listen("tcp", addrB+":7000")
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { h.tcp.Close() })
@@ -211,7 +212,8 @@ func TestNamespaceLeavesNothing(t *testing.T) {
 	child := exec.Command("sleep", "1000")
 	child.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	err = n.Do(func() (err error) {
-		if inside, err = os.Readlink("/proc/thread-self/ns/net"); err != nil {
+		inside, err = os.Readlink("/proc/thread-self/ns/net")
+		if err != nil {
 			return err
 		}
 		return child.Start()

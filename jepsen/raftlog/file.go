@@ -98,7 +98,8 @@ func decode(r *bufio.Reader) (*Log, error) {
 			return l, nil
 		}
 		e := Entry{Index: d.uvarint(), Term: d.uvarint(), Type: raft.LogType(d.uvarint()), Wall: d.varint()}
-		if e.Data = d.bytes(); d.err == nil {
+		e.Data = d.bytes()
+		if d.err == nil {
 			l.Entries = append(l.Entries, e)
 		}
 	}

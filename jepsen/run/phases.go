@@ -178,7 +178,8 @@ func (r *runner) committed(ctx context.Context) (uint64, error) {
 		leader, err := r.cluster.Leader(ctx)
 		if err == nil {
 			var s *tkcoordv1.StatusResponse
-			if s, err = leader.Status(ctx); err == nil {
+			s, err = leader.Status(ctx)
+			if err == nil {
 				return s.CommitIndex, nil
 			}
 		}

@@ -56,7 +56,8 @@ func Run(ctx context.Context, s Scenario, o Options) (_ report.Result, err error
 		return report.Result{}, errors.Join(err, r.close())
 	}
 	err = r.phases(ctx)
-	if err = errors.Join(err, r.close()); err != nil {
+	err = errors.Join(err, r.close())
+	if err != nil {
 		return report.Result{}, fmt.Errorf("run %s: %w; see %s", s.Name, err, r.Dir)
 	}
 	if err := errors.Join(r.each((*runner).collect), r.describe()); err != nil {
@@ -84,7 +85,8 @@ func Check(dir string) (report.Result, error) {
 
 // open makes everything but starts nothing.
 func (r *runner) open() (err error) {
-	if r.workload, err = traffic.Find(r.s.Workload); err != nil {
+	r.workload, err = traffic.Find(r.s.Workload)
+	if err != nil {
 		return err
 	}
 	r.meta = check.Meta{
@@ -102,7 +104,8 @@ func (r *runner) open() (err error) {
 	if err := os.WriteFile(policies, policy.Format(r.workload.Policies), 0o644); err != nil {
 		return err
 	}
-	if r.timeline, err = nemesis.CreateTimeline(r.path(check.EventsFile)); err != nil {
+	r.timeline, err = nemesis.CreateTimeline(r.path(check.EventsFile))
+	if err != nil {
 		return err
 	}
 	if err := r.openCluster(policies); err != nil {
@@ -120,7 +123,8 @@ func (r *runner) openRecords() (err error) {
 			n.SetFlags("--snapshot-threshold=200", "--trailing-logs=50", "--snapshot-interval=500ms")
 		}
 	}
-	if r.archive, err = raftlog.NewArchive(r.path(r.cluster.Prefix() + check.SnapshotsDir)); err != nil {
+	r.archive, err = raftlog.NewArchive(r.path(r.cluster.Prefix() + check.SnapshotsDir))
+	if err != nil {
 		return err
 	}
 	name := r.cluster.Prefix() + "final"
@@ -139,7 +143,8 @@ func (r *runner) openCluster(policies string) (err error) {
 	// Long pauses last up to three leases. They must stay below the 5 s after which
 	// a node gives up a write to its log: it counts the time that it was paused.
 	cfg.MaxLease = 1500 * time.Millisecond
-	if cfg.Regions = r.workload.Regions; len(cfg.Regions) > 0 {
+	cfg.Regions = r.workload.Regions
+	if len(cfg.Regions) > 0 {
 		cfg.RoundTrip, cfg.RegionPolicies = roundTrip, r.path("region-policies.yaml")
 		cfg.RegionEdges = len(r.workload.InRegion().Specs(r.s.Edges, traffic.Spec{}))
 		r.meta.Setup["regions"] = fmt.Sprintf("%v, round trip %v", cfg.Regions, roundTrip)
@@ -160,7 +165,8 @@ func (r *runner) openCluster(policies string) (err error) {
 		return err
 	}
 	cfg.Log = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	if r.cluster, err = host.Open(cfg); err != nil {
+	r.cluster, err = host.Open(cfg)
+	if err != nil {
 		return err
 	}
 	r.meta.Heartbeat = cfg.Heartbeat

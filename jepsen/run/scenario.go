@@ -182,7 +182,8 @@ func Mix(seed uint64) Scenario {
 	s.Name, s.Seed = fmt.Sprintf("mix-%d", seed), seed
 	all := traffic.Workloads()
 	w, from := all[rng.IntN(len(all))], loopbackNemeses()
-	if s.Workload = w.Name; len(w.Regions) > 0 {
+	s.Workload = w.Name
+	if len(w.Regions) > 0 {
 		s.Edges, from = 2, nemesis.OverRegions()
 	}
 	for _, n := range nemesis.Draw(seed, from, 3, 2) {

@@ -97,7 +97,8 @@ func (n *node) elected(term uint64) {
 	if n.role != candidate || n.term != term {
 		return
 	}
-	if n.votes++; n.votes < majority {
+	n.votes++
+	if n.votes < majority {
 		return
 	}
 	n.role, n.leader = leader, n.id

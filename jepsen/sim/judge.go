@@ -65,7 +65,8 @@ func (b *books) digest(n *node, index uint64) {
 		return
 	}
 	b.digests[index] = d
-	if b.digestIdx = append(b.digestIdx, index); len(b.digestIdx) > 256 {
+	b.digestIdx = append(b.digestIdx, index)
+	if len(b.digestIdx) > 256 {
 		delete(b.digests, b.digestIdx[0])
 		b.digestIdx = b.digestIdx[1:]
 	}

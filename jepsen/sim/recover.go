@@ -33,7 +33,8 @@ func (n *node) remains() *fsm.Machine {
 	m := fsm.New()
 	if s.data != nil {
 		var err error
-		if m, err = fsm.Restore(bytes.NewReader(s.data)); err != nil {
+		m, err = fsm.Restore(bytes.NewReader(s.data))
+		if err != nil {
 			n.w.fail("what is left of node %d: %v", n.id, err)
 			return nil
 		}
@@ -61,7 +62,8 @@ func (w *world) renew(m *fsm.Machine, last uint64) {
 	if !w.opt.Broken.NoRecovery {
 		index, entry := m.RecoveryEntry(c)
 		out, err := m.Apply(max(index, last+1), entry, true)
-		if err = errors.Join(err, firstError(out)); err != nil {
+		err = errors.Join(err, firstError(out))
+		if err != nil {
 			w.fail("recovery: %v", err)
 			return
 		}

@@ -110,7 +110,8 @@ func heldFor(ctx context.Context, policy string, token uint64, held func() bool,
 		if h.First == 0 {
 			h.First = at
 		}
-		if h.Last = at; time.Now().After(until) {
+		h.Last = at
+		if time.Now().After(until) {
 			break
 		}
 	}

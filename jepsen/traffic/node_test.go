@@ -57,7 +57,8 @@ func startLossyNode(t *testing.T, policies []policy.Policy) *lossyNode {
 		return store.Disk{Log: n.log, Snapshots: raft.NewInmemSnapshotStore()}, nil
 	}
 	cfg.Node.Fatal = func(err error) { t.Errorf("the node failed: %v", err) }
-	if n.server, err = server.Open(cfg); err != nil {
+	n.server, err = server.Open(cfg)
+	if err != nil {
 		t.Fatal(err)
 	}
 	n.conn, err = grpc.NewClient("passthrough:///"+n.address,

@@ -116,7 +116,8 @@ func (c *caller) work(ctx context.Context) {
 		what := c.Public.Calls[c.random.IntN(len(c.Public.Calls))]
 		call := history.Public{Method: what.Method, Policy: what.Policy, Amount: 1 + c.random.Int64N(what.Most)}
 		for n := 1; n > 0; n-- {
-			if call.Keys = append(call.Keys, keyName(c.random.IntN(c.Public.Keys))); len(call.Keys) == 1 && what.Method == history.CheckMany {
+			call.Keys = append(call.Keys, keyName(c.random.IntN(c.Public.Keys)))
+			if len(call.Keys) == 1 && what.Method == history.CheckMany {
 				n += c.random.IntN(3)
 			}
 		}

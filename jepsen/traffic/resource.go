@@ -68,7 +68,8 @@ func runResource(ctx context.Context, r *running) error {
 	r.started()
 	for err == nil {
 		var conn net.Conn
-		if conn, err = lis.Accept(); err == nil {
+		conn, err = lis.Accept()
+		if err == nil {
 			err = state.answer(conn, file)
 		}
 	}
@@ -87,7 +88,8 @@ func (s *resourceState) answer(conn net.Conn, file string) error {
 	}
 	accepted := q.Token >= s.Token
 	if accepted {
-		if s.Token = q.Token; q.Count != 0 {
+		s.Token = q.Token
+		if q.Count != 0 {
 			s.Count = q.Count
 		}
 		data, _ := json.Marshal(s) // of numbers

@@ -158,7 +158,8 @@ func (r *run) admin(ctx context.Context, f func(context.Context, tkcoordv1.Admin
 		if err != nil {
 			return err
 		}
-		if err = f(ctx, tkcoordv1.NewAdminClient(conn)); err == nil {
+		err = f(ctx, tkcoordv1.NewAdminClient(conn))
+		if err == nil {
 			return nil
 		}
 		select {

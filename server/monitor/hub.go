@@ -159,7 +159,8 @@ func (r *ring) add(d Denial) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.at[r.n%Recent] = d
-	if r.n++; r.n == 2*Recent {
+	r.n++
+	if r.n == 2*Recent {
 		r.n = Recent
 	}
 }

@@ -13,7 +13,8 @@ type latencies struct {
 
 func (l *latencies) add(ms float64) {
 	l.at[l.n%Samples] = ms
-	if l.n++; l.n == 2*Samples {
+	l.n++
+	if l.n == 2*Samples {
 		l.n = Samples
 	}
 }

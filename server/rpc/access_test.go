@@ -45,7 +45,8 @@ func startSecure(t *testing.T, certs certificates, n int, policies string, setup
 	i := 0
 	return startNodes(t, n, policies, func(c *Config) {
 		i++
-		if c.TLS = certs.of(fmt.Sprintf("n%d", i), access.Node); setup != nil {
+		c.TLS = certs.of(fmt.Sprintf("n%d", i), access.Node)
+		if setup != nil {
 			setup(c)
 		}
 	})
@@ -56,7 +57,8 @@ func patient(t *testing.T, c tkcoordv1.EdgeClient, req *tkcoordv1.ExchangeReques
 	t.Helper()
 	within(t, "an exchange is answered", func() bool {
 		var err error
-		if res, err = c.Exchange(t.Context(), req); err != nil && status.Code(err) != codes.Unavailable {
+		res, err = c.Exchange(t.Context(), req)
+		if err != nil && status.Code(err) != codes.Unavailable {
 			t.Fatal(err)
 		}
 		return err == nil

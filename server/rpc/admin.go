@@ -93,7 +93,8 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 func (a *Admin) FoundCluster(ctx context.Context, req *tkcoordv1.FoundClusterRequest) (*tkcoordv1.FoundClusterResponse, error) {
 	f := transport.Founding{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: wire.SettingsFromProto(req.Settings)}
 	var err error
-	if f.Policies, err = wire.PoliciesFromProto("policies", req.Policies); err != nil {
+	f.Policies, err = wire.PoliciesFromProto("policies", req.Policies)
+	if err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
 	f.By = a.audit.note(ctx, Change{What: changeFound, After: strings.Join(req.Nodes, ", ")})
@@ -137,7 +138,8 @@ func (a *Admin) getPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1.GetPoliciesResponse, err error) {
 	serr := a.node.Stale(func(m *fsm.Machine) {
 		version, all := m.Policies()
-		if res, err = wire.GetPoliciesResponse(req, version, all); err == nil {
+		res, err = wire.GetPoliciesResponse(req, version, all)
+		if err == nil {
 			res.Stale = &tkcoordv1.Staleness{NodeId: a.node.ID(), Index: m.Index(), ClockMs: int64(m.Now())}
 		}
 	})

@@ -92,7 +92,8 @@ func (a *Auditor) log(ctx context.Context) {
 				"taken_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "what", r.What, "on", r.On, "before", r.Before, "after", r.After,
 				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "ends", r.Ends, "changes", changesText(r))
 		}
-		if seen = res.Seen; seen < res.Last {
+		seen = res.Seen
+		if seen < res.Last {
 			continue
 		}
 		select {

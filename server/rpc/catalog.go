@@ -73,7 +73,8 @@ func (c *catalog) refresh() {
 	var version uint64
 	var all []fsm.PolicyStatus
 	c.replica.Query(func(m *fsm.Machine) {
-		if version = m.PolicyVersion(); version != c.now.Load().version {
+		version = m.PolicyVersion()
+		if version != c.now.Load().version {
 			version, all = m.Policies()
 		}
 	})

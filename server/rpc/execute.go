@@ -30,7 +30,8 @@ func (d *door) answer(ctx context.Context, patience time.Duration, calls ...*cal
 			continue
 		}
 		cmd, err := d.translate(c)
-		if c.err = err; cmd != nil {
+		c.err = err
+		if cmd != nil {
 			cmds, of = append(cmds, cmd), append(of, c)
 		}
 	}
@@ -42,13 +43,15 @@ func (d *door) answer(ctx context.Context, patience time.Duration, calls ...*cal
 	for i, r := range d.node.ProposeAll(ctx, cmds, patience) {
 		c, a := of[i], &r.Applied
 		d.traces.proposal(d.asker(ctx, c), begun, a, r.Err)
-		if c.err = r.Err; c.err == nil {
+		c.err = r.Err
+		if c.err == nil {
 			c.err = d.refused(c, d.putOff(a))
 		}
 		if c.err != nil {
 			continue
 		}
-		if c.index, c.clock = a.Index, a.Now; a.First != nil {
+		c.index, c.clock = a.Index, a.Now
+		if a.First != nil {
 			c.index, c.clock = a.First.Index, a.First.Now
 		}
 		c.res, c.err = c.respond(d, c.req, a)
@@ -92,7 +95,8 @@ func (d *door) readAll(ctx context.Context, calls []*call) {
 	d.catalog.refresh()
 	now := d.catalog.now.Load()
 	for _, c := range calls {
-		if c.err = err; err == nil {
+		c.err = err
+		if err == nil {
 			c.err = now.require(c)
 		}
 		switch {

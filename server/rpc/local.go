@@ -69,7 +69,8 @@ func together(ctx context.Context, keys []string, from int, check func(ctx conte
 				if err := check(ending, i); err != nil {
 					return err
 				}
-				if i = again[i]; i == 0 {
+				i = again[i]
+				if i == 0 {
 					return nil
 				}
 			}

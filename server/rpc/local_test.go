@@ -82,7 +82,8 @@ func TestBatchOfNewKeysIsQuick(t *testing.T) {
 		}
 		seen := map[string]int64{}
 		for i, key := range keys {
-			if seen[key] += 2; all[i] == nil || all[i].Remaining != 100-seen[key] {
+			seen[key] += 2
+			if all[i] == nil || all[i].Remaining != 100-seen[key] {
 				t.Errorf("keys[%d], %q: %v, want %d left", i, key, all[i], 100-seen[key])
 			}
 		}

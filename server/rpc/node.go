@@ -155,7 +155,8 @@ func (p Peers) Entrust(ctx context.Context, address string, entry []byte) error 
 	if err != nil {
 		return err
 	}
-	if _, err = tkcoordv1.NewNodeClient(conn).Entrust(ctx, &tkcoordv1.EntrustRequest{Entry: entry}); err != nil {
+	_, err = tkcoordv1.NewNodeClient(conn).Entrust(ctx, &tkcoordv1.EntrustRequest{Entry: entry})
+	if err != nil {
 		return errors.New(status.Convert(err).Message())
 	}
 	return nil

@@ -43,7 +43,8 @@ func TestOperations(t *testing.T) {
 			}
 		}
 	}
-	if found++; numberOf["tkcoord.v1.RegionExchangeRequest"] != 13 {
+	found++
+	if numberOf["tkcoord.v1.RegionExchangeRequest"] != 13 {
 		t.Error("the exchange of a region has lost its number")
 	}
 	found++

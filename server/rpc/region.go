@@ -116,7 +116,8 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 		return nil, err
 	}
 	var c call
-	if c.receive(req.Call); c.err == nil && c.needs == policy.Reserve && len(r.fleet.secrets()) > 0 {
+	c.receive(req.Call)
+	if c.err == nil && c.needs == policy.Reserve && len(r.fleet.secrets()) > 0 {
 		c.err = r.fleet.judge(c.shown) // the region may have no secret
 	}
 	if c.err == nil {

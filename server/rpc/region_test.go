@@ -28,7 +28,8 @@ func askAs(t *testing.T, conn *grpc.ClientConn, region string) error {
 }
 
 func expectCode(t *testing.T, what string, err error, want codes.Code) {
-	if t.Helper(); status.Code(err) != want {
+	t.Helper()
+	if status.Code(err) != want {
 		t.Errorf("%s: %v, want %v", what, err, want)
 	}
 }

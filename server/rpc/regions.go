@@ -129,7 +129,8 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 func authoritiesIn(text string) (all []*x509.Certificate, err error) {
 	for rest := []byte(text); strings.TrimSpace(string(rest)) != ""; {
 		var block *pem.Block
-		if block, rest = pem.Decode(rest); block == nil || block.Type != "CERTIFICATE" {
+		block, rest = pem.Decode(rest)
+		if block == nil || block.Type != "CERTIFICATE" {
 			return nil, fmt.Errorf("something else after %d certificates", len(all))
 		}
 		c, err := x509.ParseCertificate(block.Bytes)

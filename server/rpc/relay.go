@@ -46,7 +46,8 @@ func (r *relay) close() {
 func (r *relay) do(ctx context.Context, address string, c *tkcoordv1.Call, repeatable bool, moved <-chan struct{}) (*tkcoordv1.Reply, error) {
 	w := &waiter{call: c, caller: callerIn(ctx), done: make(chan passed, 1)}
 	var ok bool
-	if w.until, ok = ctx.Deadline(); !ok {
+	w.until, ok = ctx.Deadline()
+	if !ok {
 		w.until = time.Now().Add(longestRelayed)
 	}
 	l, err := r.line(address)

@@ -96,7 +96,8 @@ func runScript(t *testing.T, n *testNode, update bool) {
 			continue // a reply
 		}
 		got.WriteString(line)
-		if line = strings.TrimSpace(line); line != "" && line[0] != '#' {
+		line = strings.TrimSpace(line)
+		if line != "" && line[0] != '#' {
 			got.WriteString(p.play(t, line))
 		}
 	}

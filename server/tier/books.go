@@ -40,7 +40,8 @@ func (b *books[B]) of(p *policy.Policy, open func(p *policy.Policy) (B, error)) 
 	}
 	g = &page[B]{policy: *p}
 	var err error
-	if g.book, err = open(&g.policy); err != nil {
+	g.book, err = open(&g.policy)
+	if err != nil {
 		return g.book, err
 	}
 	if b.by == nil || len(b.by) >= maxBooks {

@@ -131,7 +131,8 @@ func (t *Tier) fetch(s *shard, e *holding, amount int64, background bool) *fetch
 		now := t.now()
 		s.mu.Lock()
 		e.fetch = nil
-		if l.reply, l.err = d, err; err == nil {
+		l.reply, l.err = d, err
+		if err == nil {
 			s.take(e, &d, amount, sent+spanUntil(d.ResetAt, at), now, background)
 		}
 		s.mu.Unlock()

@@ -100,16 +100,19 @@ func (c Config) NodeInfo() NodeInfo {
 func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	mc := g.cfg.Timing()
 	var err error
-	if mc.BindAddr, mc.BindPort, err = ipPort(g.cfg.Bind); err != nil {
+	mc.BindAddr, mc.BindPort, err = ipPort(g.cfg.Bind)
+	if err != nil {
 		return nil, fmt.Errorf("gossip bind address: %w", err)
 	}
 	if g.cfg.Advertise != "" {
-		if mc.AdvertiseAddr, mc.AdvertisePort, err = ipPort(g.cfg.Advertise); err != nil {
+		mc.AdvertiseAddr, mc.AdvertisePort, err = ipPort(g.cfg.Advertise)
+		if err != nil {
 			return nil, fmt.Errorf("gossip advertise address: %w", err)
 		}
 	}
 	mc.Name, mc.Label = g.cfg.NodeID, g.cfg.Cluster
-	if g.ring, err = newKeyring(g.cfg.keys()); err != nil {
+	g.ring, err = newKeyring(g.cfg.keys())
+	if err != nil {
 		return nil, err
 	}
 	mc.Keyring = g.ring

@@ -159,7 +159,8 @@ func (d delegate) forget() {
 		if r.Present() {
 			continue
 		}
-		if gone++; oldest == nil || r.Since.Before(oldest.Since) {
+		gone++
+		if oldest == nil || r.Since.Before(oldest.Since) {
 			oldest = r
 		}
 	}

@@ -112,7 +112,8 @@ func Open(cfg Config, log *slog.Logger) (*Gossip, error) {
 		return nil, err
 	}
 	g.probe = mc.ProbeInterval
-	if g.list, err = memberlist.Create(mc); err != nil {
+	g.list, err = memberlist.Create(mc)
+	if err != nil {
 		return nil, fmt.Errorf("listen for gossip on %s: %w", cfg.Bind, err)
 	}
 	g.address = g.list.LocalNode().Address()

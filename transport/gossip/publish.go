@@ -36,7 +36,8 @@ func (g *Gossip) edit(change func(*NodeInfo)) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	before := g.info
-	if change(&g.info); g.info != before {
+	change(&g.info)
+	if g.info != before {
 		g.publishSoon()
 		g.notify()
 	}

@@ -123,7 +123,8 @@ func (c *club) run(n *clubNode, address string) *clubNode {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if n.node, err = raft.NewRaft(&n.config, &raft.MockFSM{}, n.store, n.store, n.snaps, clubTransport{n.trans, c}); err != nil {
+	n.node, err = raft.NewRaft(&n.config, &raft.MockFSM{}, n.store, n.store, n.snaps, clubTransport{n.trans, c})
+	if err != nil {
 		t.Fatal(err)
 	}
 	var seeds []string
@@ -143,13 +144,15 @@ func (c *club) run(n *clubNode, address string) *clubNode {
 			t.Logf("log of %s:\n%s", n.id(), out)
 		}
 	})
-	if n.gossip, err = gossip.Open(gc, out.Logger()); err != nil {
+	n.gossip, err = gossip.Open(gc, out.Logger())
+	if err != nil {
 		t.Fatal(err)
 	}
 	mc := quickMembership()
 	mc.ID, mc.Stats = n.id(), c.stats
 	mc.Elect, mc.Pause = n.elect, n.pause
-	if n.Controller, err = New(mc, n.node, clubGossip{n.gossip, c, n}, out.Logger()); err != nil {
+	n.Controller, err = New(mc, n.node, clubGossip{n.gossip, c, n}, out.Logger())
+	if err != nil {
 		t.Fatal(err)
 	}
 	c.mu.Lock()

@@ -288,7 +288,8 @@ func TestMembershipTransfer(t *testing.T) {
 		l = n
 		closed := 0 // idle connections that the other has closed
 		ask := func(s raft.Server) error {
-			if closed++; closed <= stream.MaxIdleConns {
+			closed++
+			if closed <= stream.MaxIdleConns {
 				return fmt.Errorf("read: %w", io.EOF)
 			}
 			return n.trans.TimeoutNow(s.ID, s.Address, &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}, &raft.TimeoutNowResponse{})
@@ -417,7 +418,8 @@ func TestMembershipStandIn(t *testing.T) {
 			continue
 		}
 		conf := raft.DecodeConfiguration(l.Data)
-		if all = append(all, fmt.Sprint(rafttest.FormatConfiguration(conf))); len(hraft.Voters(conf)) < 3 {
+		all = append(all, fmt.Sprint(rafttest.FormatConfiguration(conf)))
+		if len(hraft.Voters(conf)) < 3 {
 			t.Errorf("only %d voters in %q", len(hraft.Voters(conf)), all)
 		}
 	}

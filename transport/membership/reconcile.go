@@ -57,8 +57,11 @@ func (v clusterView) next() (c serverChange, obstacles []string) {
 		var obstacle string
 		if s, ok := hraft.FindServer(v.conf, raft.ServerID(p.ID)); ok {
 			c, obstacle = v.moved(s, p)
-		} else if obstacle = v.unplaced(p); obstacle == "" && v.mayJoin(p) {
-			c, obstacle = v.joins(p)
+		} else {
+			obstacle = v.unplaced(p)
+			if obstacle == "" && v.mayJoin(p) {
+				c, obstacle = v.joins(p)
+			}
 		}
 		if c.kind != noChange {
 			return c, obstacles

@@ -205,7 +205,8 @@ type boundarySink struct {
 func (s *boundarySink) Close() error {
 	if !s.ended {
 		s.ended = true
-		if s.err = s.SnapshotSink.Close(); s.err == nil {
+		s.err = s.SnapshotSink.Close()
+		if s.err == nil {
 			s.err = s.b.advance(s.last)
 		}
 	}

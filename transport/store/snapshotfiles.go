@@ -130,7 +130,8 @@ type snapshotFile struct {
 
 func (s *snapshotFile) Write(b []byte) (int, error) {
 	n, err := s.SnapshotSink.Write(b)
-	if s.unsynced += n; err == nil && s.unsynced >= syncPiece {
+	s.unsynced += n
+	if err == nil && s.unsynced >= syncPiece {
 		s.unsynced = 0
 		err = s.file.Sync()
 	}

@@ -28,7 +28,8 @@ func (s *Layer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ net.Conn
 	if s.cfg.OwnInfo != nil {
 		mine.info = string(s.cfg.OwnInfo())
 	}
-	if mine.clusterID, err = s.add(c); err != nil {
+	mine.clusterID, err = s.add(c)
+	if err != nil {
 		return nil, theirs, errors.Join(err, raw.Close())
 	}
 	defer func() {

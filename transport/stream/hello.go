@@ -99,7 +99,8 @@ func readHello(r io.Reader) (hello, error) {
 	var text [5]string
 	for i := range text {
 		var err error
-		if text[i], err = readText(r); err != nil {
+		text[i], err = readText(r)
+		if err != nil {
 			return hello{}, err
 		}
 	}

@@ -38,7 +38,8 @@ func testStreamConfig(t testing.TB, id raft.ServerID, files pki.Files, log io.Wr
 	t.Helper()
 	c := DefaultConfig()
 	var err error
-	if c.Listener, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
+	c.Listener, err = net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
 		t.Fatal(err)
 	}
 	c.ID, c.Cluster, c.Log = id, "test", slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
@@ -57,7 +58,8 @@ func newTestStream(t testing.TB, id raft.ServerID, files pki.Files, setup func(*
 		setup(&c)
 	}
 	var err error
-	if ts.Layer, err = NewLayer(c); err != nil {
+	ts.Layer, err = NewLayer(c)
+	if err != nil {
 		t.Fatal(err)
 	}
 	done := make(chan struct{})

@@ -210,7 +210,8 @@ func TestRaftTransportTrimsCommitIndex(t *testing.T) {
 		for range tt.entries {
 			req.Entries = append(req.Entries, &raft.Log{})
 		}
-		if trim(req); req.LeaderCommitIndex != tt.want || uint64(len(req.Entries)) != tt.entries {
+		trim(req)
+		if req.LeaderCommitIndex != tt.want || uint64(len(req.Entries)) != tt.entries {
 			t.Errorf("%s: commit index %d with %d entries, want %d with %d", tt.name, req.LeaderCommitIndex, len(req.Entries), tt.want, tt.entries)
 		}
 	}
@@ -220,7 +221,8 @@ func TestRaftTransportTrimsCommitIndex(t *testing.T) {
 // requests that it can store in time, and gets them all.
 func TestRaftTransportTrimsRequests(t *testing.T) {
 	one := &raft.AppendEntriesRequest{Entries: []*raft.Log{{Data: make([]byte, 2*maxAppendBytes)}, {}}}
-	if trim(one); len(one.Entries) != 1 {
+	trim(one)
+	if len(one.Entries) != 1 {
 		t.Errorf("%d entries left, want the first one, however large", len(one.Entries))
 	}
 

@@ -30,7 +30,8 @@ func (c *copier[V]) open(values int) {
 
 // close notes that a view is not read any more.
 func (c *copier[V]) close() {
-	if c.views--; c.views == 0 {
+	c.views--
+	if c.views == 0 {
 		c.shared, c.spare = 0, append(c.spare, c.retired...)
 		clear(c.retired)
 		c.retired = c.retired[:0]

@@ -57,7 +57,8 @@ func (t *Table[V]) Prefetch() {
 		if n < 0 {
 			n = int(s.len) // a new key would go there
 		}
-		if numbers[i] = uint(n) % pageSlots; n < pageSlots*len(s.pages) {
+		numbers[i] = uint(n) % pageSlots
+		if n < pageSlots*len(s.pages) {
 			pages[i] = s.pages[uint(n)/pageSlots]
 		}
 	}

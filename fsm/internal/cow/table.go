@@ -88,7 +88,8 @@ func (t *Table[V]) Edit(key []byte) *V {
 	if n >= int(s.len) || s.key(n) != string(key) {
 		at := t.Locate(key)
 		s = &t.shards[at.shard]
-		if n = s.find(key, at.tag); n < 0 {
+		n = s.find(key, at.tag)
+		if n < 0 {
 			return nil
 		}
 		t.last.shard, t.last.slot = at.shard, n

@@ -47,13 +47,16 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 			}
 			r := &eval.Report{}
 			var err error
-			if r.Grid, err = eval.Compare(cmd.Context(), cases, []int64{20, 100}, done); err != nil {
+			r.Grid, err = eval.Compare(cmd.Context(), cases, []int64{20, 100}, done)
+			if err != nil {
 				return err
 			}
-			if r.Distant, err = eval.Compare(cmd.Context(), distant, nil, done); err != nil {
+			r.Distant, err = eval.Compare(cmd.Context(), distant, nil, done)
+			if err != nil {
 				return err
 			}
-			if r.Published, err = eval.Compare(cmd.Context(), published, []int64{20}, done); err != nil {
+			r.Published, err = eval.Compare(cmd.Context(), published, []int64{20}, done)
+			if err != nil {
 				return err
 			}
 			fmt.Fprintf(cmd.ErrOrStderr(), "took %v\n", time.Since(begun).Round(time.Second))

@@ -94,13 +94,16 @@ func (o *runOptions) validate() error {
 }
 
 func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err error) {
-	if o.cfg.Etcd, err = findProgram("etcd", o.etcd); err != nil {
+	o.cfg.Etcd, err = findProgram("etcd", o.etcd)
+	if err != nil {
 		return err
 	}
-	if o.cfg.Gubernator, err = findProgram("gubernator", o.gubernator); err != nil {
+	o.cfg.Gubernator, err = findProgram("gubernator", o.gubernator)
+	if err != nil {
 		return err
 	}
-	if o.cfg.Dir, err = os.MkdirTemp("", "tkbench-"); err != nil {
+	o.cfg.Dir, err = os.MkdirTemp("", "tkbench-")
+	if err != nil {
 		return err
 	}
 	defer func() {

@@ -70,7 +70,8 @@ const plantedRuns = 3
 
 func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plant) (err error) {
 	if f.out == "" {
-		if f.out, err = os.MkdirTemp("", "tkjepsen-planted-"); err != nil {
+		f.out, err = os.MkdirTemp("", "tkjepsen-planted-")
+		if err != nil {
 			return err
 		}
 	}

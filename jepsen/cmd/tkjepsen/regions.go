@@ -31,7 +31,8 @@ Exit status: 0 if all targets are met, 1 if one is missed or a limit is exceeded
 			if err := o.Validate(); err != nil {
 				return err
 			}
-			if f.out, err = os.MkdirTemp("", "tkjepsen-regions-"); err != nil {
+			f.out, err = os.MkdirTemp("", "tkjepsen-regions-")
+			if err != nil {
 				return err
 			}
 			programs, err := f.programs(cmd.Context(), cmd.OutOrStdout())

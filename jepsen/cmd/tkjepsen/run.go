@@ -90,7 +90,8 @@ func (f *runFlags) run(cmd *cobra.Command) error {
 	}
 	out := cmd.OutOrStdout()
 	if f.out == "" {
-		if f.out, err = os.MkdirTemp("", "tkjepsen-"); err != nil {
+		f.out, err = os.MkdirTemp("", "tkjepsen-")
+		if err != nil {
 			return err
 		}
 	}

@@ -116,7 +116,8 @@ func (j *job) measured(out io.Writer, o sim.Options) (sim.Result, error) {
 	start := cpuTime()
 	minutes := 0
 	o.Progress = func(r sim.Result) {
-		if minutes++; minutes%10 == 0 {
+		minutes++
+		if minutes%10 == 0 {
 			fmt.Fprintln(out, line(r, cpuTime()-start))
 		}
 	}

@@ -152,7 +152,8 @@ func (p presets) define(c *cobra.Command) func() (model.Runner, error) {
 		}
 		given := pflag.NewFlagSet("", pflag.ContinueOnError) // the same once more, for that world
 		for _, f := range worldFlags {
-			if f.define(given, &w); c.Flags().Changed(f.name) {
+			f.define(given, &w)
+			if c.Flags().Changed(f.name) {
 				text := valueOf(c.Flags().Lookup(f.name))
 				if err := given.Set(f.name, text); err != nil {
 					return nil, err

@@ -84,11 +84,13 @@ type refuted struct {
 func (r refutation) refute(ctx context.Context, opt model.Options) (refuted, error) {
 	row := refuted{Rule: r.rule}
 	var err error
-	if row.Broken, err = r.broken.Explore(ctx, opt); err != nil {
+	row.Broken, err = r.broken.Explore(ctx, opt)
+	if err != nil {
 		return row, fmt.Errorf("without %s: %w", r.rule, err)
 	}
 	row.Trace = row.Broken.Violation
-	if row.Intact, err = r.intact.Explore(ctx, opt); err != nil {
+	row.Intact, err = r.intact.Explore(ctx, opt)
+	if err != nil {
 		return row, fmt.Errorf("with %s: %w", r.rule, err)
 	}
 	return row, nil

@@ -107,7 +107,8 @@ func (r *blocks) account(tokens int) error {
 	if r.now >= r.end {
 		return fmt.Errorf("Blocks: used at %d, when their window had ended", r.rel(r.now))
 	}
-	if r.used += tokens; r.used > r.most+r.largest-1 {
+	r.used += tokens
+	if r.used > r.most+r.largest-1 {
 		return fmt.Errorf("Blocks: %d used before %d with budget %d and debits of up to %d", r.used, r.rel(r.end), r.most, r.largest)
 	}
 	return nil

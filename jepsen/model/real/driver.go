@@ -63,7 +63,8 @@ func (s *state) load() (*driver, error) {
 	q := &img.Policies[0]
 	limiter := q.Guard.Limiter[:0]
 	*q = fsm.PolicyImage{Exists: p.exists, ID: policyID, Since: p.since, Deleted: p.deleted, Guard: fsm.GuardImage{Limiter: limiter}}
-	if q.Name = policyName; p.exists {
+	q.Name = policyName
+	if p.exists {
 		q.Policy, img.NextPolicy = s.room.policy(p.limit, p.length), partID+1
 	}
 	s.room.show(img)
@@ -87,7 +88,8 @@ func (s *state) take(m *fsm.Machine) error {
 	s.now, p.forgotten = img.Now, img.Forgotten
 	p.exists, p.deleted, p.since = q.Exists, q.Deleted, q.Since
 	if q.Exists && q.Limit > 0 {
-		if p.limit = int(q.Limit); q.Cadence.Period > 0 { // a room may count without windows
+		p.limit = int(q.Limit)
+		if q.Cadence.Period > 0 { // a room may count without windows
 			p.length = q.Cadence.Period
 		}
 	}

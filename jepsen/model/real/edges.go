@@ -192,7 +192,8 @@ func (r *leases) giveBack(i int) {
 	l := r.wake(i)
 	l.Return(1)
 	before := e.lease.until
-	if r.store(i, l); r.w.Rule == KeptDeadline {
+	r.store(i, l)
+	if r.w.Rule == KeptDeadline {
 		e.lease.until = before
 	}
 }

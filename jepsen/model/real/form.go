@@ -74,7 +74,8 @@ func (f *form) instant(t *clock.Millis) {
 	case !f.reading:
 		f.put(int64(*t - f.base))
 	default:
-		if *t = clock.Millis(f.next()); *t > 0 {
+		*t = clock.Millis(f.next())
+		if *t > 0 {
 			*t += f.base - 1
 		} else if *t < 0 {
 			*t += f.base
@@ -84,7 +85,8 @@ func (f *form) instant(t *clock.Millis) {
 
 // pair is what a clock.Source noted, by how long it is ago.
 func (f *form) pair(p *clock.Sample, at clock.Nanos) {
-	if f.instant(&p.Now); p.Now == 0 {
+	f.instant(&p.Now)
+	if p.Now == 0 {
 		p.At = 0
 		return
 	}

@@ -114,7 +114,8 @@ func (r *leases) formClient(f *form, i int) {
 	l := &e.lease
 	identity(f, &e.Holder)
 	num(f, &e.promised)
-	if f.instant(&l.Window.Start); l.Window.Start != 0 {
+	f.instant(&l.Window.Start)
+	if l.Window.Start != 0 {
 		num(f, &l.until)
 		allotment(&l.Allotment, f)
 	} else if f.reading {
@@ -124,7 +125,8 @@ func (r *leases) formClient(f *form, i int) {
 	list(f, &e.answers, (*answer).form)
 	for k := range r.pending {
 		mine := r.pending[k].what == aCall && r.sealed[k].edge == i
-		if f.bits(&mine); mine {
+		f.bits(&mine)
+		if mine {
 			r.sealed[k].edge = i
 			r.sealed[k].form(f)
 		}

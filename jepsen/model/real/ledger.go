@@ -67,7 +67,8 @@ func (l *ledger) show(s *state, img *fsm.Image) *fsm.BudgetImage {
 
 func (l *ledger) take(b *fsm.BudgetImage) {
 	l.called = false
-	if l.open = b.Exists; b.Exists {
+	l.open = b.Exists
+	if b.Exists {
 		l.called = b.Longest == 0
 		l.window, l.capacity, l.peak = b.Window, b.Capacity, b.Peak
 	}
@@ -116,7 +117,8 @@ func (l *ledger) admit(s *state, start clock.Millis) error {
 			return fmt.Errorf("G1: admitted in %s when the leader's clock showed %d", s.span(l.window), s.rel(at))
 		}
 	}
-	if l.admitted++; l.admitted > l.most {
+	l.admitted++
+	if l.admitted > l.most {
 		return fmt.Errorf("G1: %d admitted in %s with limit %d", l.admitted, s.span(l.window), l.most)
 	}
 	return nil

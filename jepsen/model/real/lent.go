@@ -110,7 +110,8 @@ func (r *lent) do(kind uint8, c choice) error {
 		if err != nil {
 			return fmt.Errorf("Check: %w", err)
 		}
-		if r.roll(); res.Decisions[0].Allowed {
+		r.roll()
+		if res.Decisions[0].Allowed {
 			r.checked++
 		}
 		return r.within()
@@ -223,7 +224,8 @@ func (r *lent) take(img *fsm.Image) error {
 		t, a, b := &r.tenants[i], &img.Accounts[i], &img.Budgets[i]
 		t.exists, t.Account = a.Exists, a.Account
 		t.open, t.known, t.Allotment = b.Exists, b.Exists && len(b.Holders) > 0, escrow.Allotment{}
-		if t.window = (escrow.Window{}); t.open {
+		t.window = (escrow.Window{})
+		if t.open {
 			t.window = b.Window
 		}
 		if t.known {

@@ -301,7 +301,8 @@ func (r *pools) show(img *fsm.Image) {
 		p, q := &r.beside[i], &img.Policies[1+i]
 		p.was = p.has()
 		*q = fsm.PolicyImage{Exists: p.exists, ID: firstBeside + uint32(i), Deleted: p.deleted, PastPeriod: r.w.Length, PastEnd: p.until}
-		if q.Name = besideNames[i]; p.exists {
+		q.Name = besideNames[i]
+		if p.exists {
 			q.Policy = r.besideOf(i, p.prefix)
 		}
 		if p.past != 0 {

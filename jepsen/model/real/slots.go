@@ -314,7 +314,8 @@ func (r *slots) applied(e *entry) error {
 	}
 	if e.what == aStep && r.w.Rule == StepReclaims {
 		for _, end := range r.ends {
-			if *end -= r.now - stamped; *end <= r.now {
+			*end -= r.now - stamped
+			if *end <= r.now {
 				*end = 0
 			}
 		}
@@ -401,7 +402,8 @@ func (r *slots) show(img *fsm.Image) {
 	img.Slots = sized(img.Slots, maxSlots)
 	for i := range img.Slots {
 		x := &img.Slots[i]
-		if *x = (fsm.SlotImage{Fence: fence(i)}); i < len(r.ends) {
+		*x = (fsm.SlotImage{Fence: fence(i)})
+		if i < len(r.ends) {
 			x.Exists, x.Guard, x.AtAcquire, x.Start, x.End = true, partID, 1, r.now, r.planned[i]
 		}
 	}
@@ -419,7 +421,8 @@ func (r *slots) show(img *fsm.Image) {
 // take: a slot that was taken is added to the orphans, as the last one.
 func (r *slots) take(img *fsm.Image) error {
 	p := &img.Policies[0]
-	if r.state.policy.since = 0; p.Policy.Guard.MaxLimit > 0 { // there are no windows
+	r.state.policy.since = 0
+	if p.Policy.Guard.MaxLimit > 0 { // there are no windows
 		r.state.policy.limit = p.Policy.Guard.MaxLimit
 	}
 	n := len(r.ends)
@@ -427,7 +430,8 @@ func (r *slots) take(img *fsm.Image) error {
 		return errors.New("the state machine has more slots than the world has room for")
 	}
 	for i, end := range r.ends {
-		if *end = img.Slots[i].End; img.Slots[i].Guard != p.Guard.ID {
+		*end = img.Slots[i].End
+		if img.Slots[i].Guard != p.Guard.ID {
 			*end = 0 // it is no more, or of no guard
 		}
 	}

@@ -45,7 +45,8 @@ func (r *stacks) form(f *form) {
 }
 
 func (r *stacks) actions(dst []model.Action) []model.Action {
-	if dst = r.units.actions(dst); r.sealing() {
+	dst = r.units.actions(dst)
+	if r.sealing() {
 		dst = append(dst, by(checkSecond, 0), by(checkBoth, 0))
 	}
 	return dst
@@ -62,7 +63,8 @@ func (r *stacks) do(kind uint8, ch choice) error {
 	}
 	before := [...]escrow.Credits{r.charged, r.out()}
 	res, err := r.propose(cmd)
-	if err = errors.Join(err, res.Err); err != nil {
+	err = errors.Join(err, res.Err)
+	if err != nil {
 		return fmt.Errorf("Stack: %w", err)
 	}
 	after, allowed := [...]escrow.Credits{r.charged, r.out()}, true

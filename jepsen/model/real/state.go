@@ -122,7 +122,8 @@ func (w *World) Encode(dst []byte, s *state) []byte {
 func (w *World) Decode(s *state, data []byte) error {
 	f := w.writing(data)
 	f.reading = true
-	if s.form(&f); f.bad || len(f.buf) > 0 {
+	s.form(&f)
+	if f.bad || len(f.buf) > 0 {
 		return errCorrupt
 	}
 	return nil
@@ -130,7 +131,8 @@ func (w *World) Decode(s *state, data []byte) error {
 
 func (s *state) form(f *form) {
 	traffic := s.traffic
-	if num(f, &traffic); f.reading {
+	num(f, &traffic)
+	if f.reading {
 		if traffic < 0 || traffic >= len(engines) {
 			f.bad = true
 			return

@@ -148,7 +148,8 @@ func (s *state) news(i int, a *answer) {
 	} else if !h.AdvanceGeneration(uint64(a.Other)) {
 		return
 	}
-	if e.Last = (identity{}); a.Learns && s.w.Learn { // else nothing depends on it
+	e.Last = (identity{})
+	if a.Learns && s.w.Learn { // else nothing depends on it
 		e.Last, e.Used, e.Window = e.identity, int64(e.Held.Used), int64(e.Held.Window.Start)
 	}
 	if s.w.Rule == LateStop && a.Learns {

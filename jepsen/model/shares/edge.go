@@ -118,7 +118,8 @@ func (s *state) look(i int) {
 		e.Start.Step = read
 		return
 	}
-	if e.Start = (start{}); s.Tick < e.Until {
+	e.Start = (start{})
+	if s.Tick < e.Until {
 		e.InUse++
 	}
 }

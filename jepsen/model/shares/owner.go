@@ -82,7 +82,8 @@ func (o *owner) serve(w *World, now clock.Millis, to []edge, i int, r report, tt
 func forgetful(w *World, c *share.Pool, t *share.Env) share.Pool {
 	all := c.Members()
 	for k := range all {
-		if all[k].High = all[k].Share; w.Rule == ShareOnly {
+		all[k].High = all[k].Share
+		if w.Rule == ShareOnly {
 			all[k].InUse = 0
 		}
 		if all[k].InUse <= all[k].Share {
@@ -124,7 +125,8 @@ func (s *state) restore() error {
 			opens = 0
 		}
 		c.Reset(opens)
-		if t.Newest = 0; s.w.Rule != SameNumbers {
+		t.Newest = 0
+		if s.w.Rule != SameNumbers {
 			s.Owner.First += edges
 		}
 	})

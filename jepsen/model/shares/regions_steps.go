@@ -56,7 +56,8 @@ func (s *nested) do(kind uint8) error {
 	case edgeHear:
 		return e.hear(&s.links, s.Tick, e.Shares[0])
 	case edgeBegin:
-		if e.InUse++; e.InUse > e.Share {
+		e.InUse++
+		if e.InUse > e.Share {
 			return errors.New("a share with room admits nothing")
 		}
 	case edgeEnd:
@@ -70,7 +71,8 @@ func (s *nested) do(kind uint8) error {
 			if !c.Admit(t) {
 				return
 			}
-			if s.Slot = min(s.Tick+w.Below, r.Until); w.Rule == LongerSlot {
+			s.Slot = min(s.Tick+w.Below, r.Until)
+			if w.Rule == LongerSlot {
 				s.Slot = s.Tick + w.Below
 			}
 		})

@@ -111,7 +111,8 @@ func (s *state) session(e *edge) {
 	}
 	h := e.holding()
 	w := h.Word
-	if h.StartOver(escrow.HolderID(e.Holder + edges)); s.w.Rule == OldShare {
+	h.StartOver(escrow.HolderID(e.Holder + edges))
+	if s.w.Rule == OldShare {
 		h.Word = w
 	}
 	e.hold(h)

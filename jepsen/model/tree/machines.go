@@ -61,7 +61,8 @@ func (ms *machines) change(p fsm.Packed, f func(*fsm.Machine)) ref {
 func (ms *machines) save(m *fsm.Machine) ref {
 	x := &machine{packed: m.Pack(), now: m.Now(), escrow: m.Escrow(thePolicy, theKey), ack: m.Ack(thePolicy), question: *federation.NewQuestion(m.ClusterID(), m, 0, 0, 0)}
 	var all []fsm.PolicyStatus
-	if x.version, all = m.Policies(); len(all) > 0 {
+	x.version, all = m.Policies()
+	if len(all) > 0 {
 		x.policy = all[0].Policy
 	}
 	return ms.keep(fmt.Append(nil, x.packed), x)

@@ -116,7 +116,8 @@ func (s *State) tick(int) {
 
 func (s *State) elect(i int) {
 	c := &s.Clusters[i]
-	if c.Clock = int16(s.at(i).now); s.w.Rule != KeepsAnchor && i != root {
+	c.Clock = int16(s.at(i).now)
+	if s.w.Rule != KeepsAnchor && i != root {
 		c.Term++
 	}
 }
@@ -148,7 +149,8 @@ func (s *State) sweep(i int) {
 
 func (s *State) restore(i int) {
 	c, generation := &s.Clusters[i], s.at(i).question.OwnGeneration
-	if c.Machine, c.Backup = c.Backup, 0; s.w.Rule != SameHolder {
+	c.Machine, c.Backup = c.Backup, 0
+	if s.w.Rule != SameHolder {
 		now := c.Clock
 		c.Clock = 0 // see RecoveryEntry
 		must(s.commit(i, fsm.Recover{Generation: generation + 1, To: clock.Millis(now)}).Err)
@@ -216,7 +218,8 @@ func (s *State) serve(i, slot int) {
 func (s *State) hear(i, slot int) {
 	mail := &s.Clusters[i].Mail[slot]
 	a, q := get[answer](&s.w.machines, mail.Answer), get[*federation.Question](&s.w.machines, mail.Question)
-	if mail.Answer = 0; a.err != nil {
+	mail.Answer = 0
+	if a.err != nil {
 		if g, ok := errors.AsType[*fsm.GenerationError](a.err); q.Incarnation != s.at(i).question.Incarnation {
 			return
 		} else if ok {
@@ -293,7 +296,8 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 	r := s.commit(i, &fsm.Exchange{EdgeID: "edge", Incarnation: uint64(e.Incarnation), Session: escrow.HolderID(e.Session), Seq: 1, Asks: []fsm.Ask{
 		{Policy: thePolicy, Key: theKey, Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want},
 	}})
-	if e.Session = int16(r.Session); r.Err == nil {
+	e.Session = int16(r.Session)
+	if r.Err == nil {
 		a := &r.Answers[0]
 		told := escrow.LeaseResponse{Window: a.Window, Now: cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)), Granted: a.Granted, TTL: a.TTL}
 		switch {

@@ -62,7 +62,8 @@ const NoKey = "%"
 func (t *Table) Find(d policy.Descriptor) (rule int, key string) {
 	s, open := &t.root, make([]string, 0, 4)
 	for i, e := range d {
-		if s = s.follow(e); s == nil {
+		s = s.follow(e)
+		if s == nil {
 			return -1, ""
 		}
 		if s.shared {

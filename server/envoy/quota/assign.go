@@ -38,7 +38,8 @@ func (st *stream) plan(b *bucket, now instant) {
 		o := st.outlook(b, now)
 		o.ends = b.ends
 		b.sendAt = b.next(&o, now)
-		if b.drawAt = b.sendAt; b.sendAt < b.ends {
+		b.drawAt = b.sendAt
+		if b.sendAt < b.ends {
 			b.drawAt -= lead + st.slowness
 		}
 	}
@@ -133,7 +134,8 @@ func (st *stream) draw(ctx context.Context, buckets []*bucket, sendAt instant, s
 	}
 	begin := st.now()
 	for i, l := range st.delegator.RequestGrants(ctx, requests) {
-		if steps[i].grant = l; l.Err == nil {
+		steps[i].grant = l
+		if l.Err == nil {
 			st.heard(buckets[i], &l)
 			sendAt = st.onTime(&l, sendAt)
 		}

@@ -78,7 +78,8 @@ func (s *Service) leave(b *bucket) {
 	defer s.mu.Unlock()
 	s.Counts.Buckets.Add(-1)
 	b.shared.demand -= b.told
-	if b.shared.buckets--; b.shared.buckets == 0 {
+	b.shared.buckets--
+	if b.shared.buckets == 0 {
 		delete(s.budgets, b.budgetID)
 	}
 }

@@ -57,7 +57,8 @@ func (e *fakeEnvoy) advance() {
 		case assigned && e.tokens > 0:
 			e.tokens--
 			from := e.windowAt(e.sent)
-			if from.spent++; from != w && !e.late {
+			from.spent++
+			if from != w && !e.late {
 				from.outlived++
 			}
 		case assigned || !e.open:

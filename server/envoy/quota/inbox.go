@@ -48,7 +48,8 @@ func (in *inbox) put(m message, err error) (open bool) {
 	bytes := proto.Size(m.UsageReports) + usageBytes*(1+len(m.GetBucketQuotaUsages()))
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if in.err = err; in.bytes > maxInbox {
+	in.err = err
+	if in.bytes > maxInbox {
 		in.err = errFlooded
 	}
 	in.messages, in.bytes = append(in.messages, m), in.bytes+bytes

@@ -180,7 +180,8 @@ func (f *forecast) next(o *outlook, now instant) instant {
 	if f.size > 0 && f.expires < o.last(now)-2*lead { // they do not reach the end of the window
 		at = min(at, o.beat(f.expires))
 	}
-	if at = max(at, now); at > final+early {
+	at = max(at, now)
+	if at > final+early {
 		return o.ends
 	}
 	return at

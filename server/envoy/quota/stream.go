@@ -108,7 +108,8 @@ func (st *stream) run(ctx context.Context, in *inbox) (err error) {
 		case <-in.filled:
 			err = st.read(in)
 		case <-timer.C:
-			if err = st.read(in); err == nil {
+			err = st.read(in)
+			if err == nil {
 				err = st.act(ctx)
 			}
 		case <-st.known.replaced:
@@ -181,7 +182,8 @@ func (st *stream) hear(u *envoyv1.Usage, now instant) (kept bool) {
 		b.outdated = b.size == 0
 	}
 	st.tell(b)
-	if b.reported = now; allowed+denied > 0 {
+	b.reported = now
+	if allowed+denied > 0 {
 		b.active = now
 	}
 	st.plan(b, now)
@@ -238,7 +240,8 @@ func (st *stream) lookUp(b *bucket) {
 		p = nil
 	}
 	same := p == b.under || p != nil && b.under != nil && *p == *b.under
-	if b.under = p; !same {
+	b.under = p
+	if !same {
 		b.outdated, b.paused = true, longAgo
 		st.plan(b, st.now())
 	}

@@ -74,11 +74,13 @@ func (o *accessOptions) validate(tls bool) error {
 func (o *accessOptions) configure(c *server.Config, d *doorOptions, log *slog.Logger) (err error) {
 	c.Lenient = o.roles == warn
 	if o.callers != "" {
-		if c.Callers, err = access.OpenCallers(o.callers, log); err != nil {
+		c.Callers, err = access.OpenCallers(o.callers, log)
+		if err != nil {
 			return err
 		}
 	}
-	if c.FleetSecrets, err = openSecrets(d.fleetSecret, o.fleetSecretFile, log); err != nil {
+	c.FleetSecrets, err = openSecrets(d.fleetSecret, o.fleetSecretFile, log)
+	if err != nil {
 		return err
 	}
 	c.MonitorSecrets, err = openSecrets(d.monitorSecret, o.monitorSecretFile, log)

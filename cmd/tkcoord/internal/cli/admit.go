@@ -77,7 +77,8 @@ func (a *cli) admit(ctx context.Context, c *client, args []string, f admitFlags)
 	if err != nil {
 		return err
 	}
-	if r.decisionReport, err = newDecisionReport(res.Decision); err != nil {
+	r.decisionReport, err = newDecisionReport(res.Decision)
+	if err != nil {
 		return err
 	}
 	r.LeaseID, r.ExpiresAt, r.Axis = res.LeaseId, res.LeaseExpiresAt, res.BindingAxis

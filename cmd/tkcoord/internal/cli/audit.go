@@ -41,7 +41,8 @@ repeats none, also if nodes fail. With --output json it then writes a record a l
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
-			if req.SinceMs, err = sinceWhen(since, time.Now()); err != nil {
+			req.SinceMs, err = sinceWhen(since, time.Now())
+			if err != nil {
 				return usageError{err}
 			}
 			c, err := a.connect(cmd)
@@ -128,7 +129,8 @@ func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditReque
 				return err
 			}
 		}
-		if req.After = res.Seen; req.After >= res.Last {
+		req.After = res.Seen
+		if req.After >= res.Last {
 			break
 		}
 	}

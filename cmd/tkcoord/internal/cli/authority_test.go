@@ -114,7 +114,8 @@ func TestChangeOfAuthority(t *testing.T) {
 	r := tkcoord(t, "member", "transfer", "--addr", strings.Join(c.addresses(), ","), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key, "--timeout", patience.String())
 	r.wants(t, exitDone, "")
 	before.CA = c.tls.CA // it trusts the nodes
-	if creds, err = (tlsFlags{ca: before.CA, cert: before.Cert, key: before.Key}).credentials(); err != nil {
+	creds, err = (tlsFlags{ca: before.CA, cert: before.Cert, key: before.Key}).credentials()
+	if err != nil {
 		t.Fatal(err)
 	}
 	stranger := &client{addrs: c.addresses(), timeout: patience, creds: creds, links: map[string]*link{}}

@@ -50,7 +50,8 @@ then.`,
 			if err != nil {
 				return err
 			}
-			if r.Any = anyOf; anyOf && local {
+			r.Any = anyOf
+			if anyOf && local {
 				return usagef("--any: not with --local, only the cluster decides that")
 			}
 			if repeat < 1 || repeat > maxRepeat {

@@ -69,7 +69,8 @@ func (c *client) link(ctx context.Context, addr string) (*link, error) {
 	l := c.links[addr]
 	if l == nil {
 		var err error
-		if l, err = newLink(addr, c.creds, c.token); err != nil {
+		l, err = newLink(addr, c.creds, c.token)
+		if err != nil {
 			c.mu.Unlock()
 			return nil, err
 		}

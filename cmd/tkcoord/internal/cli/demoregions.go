@@ -149,7 +149,8 @@ func (t *tour) look() (screen, line string) {
 		var e fsm.EscrowState
 		parent := "answers"
 		s.query(func(m *fsm.Machine) {
-			if e = m.Escrow(t.policy.Name, tourKey); m.Parent().Unreachable {
+			e = m.Escrow(t.policy.Name, tourKey)
+			if m.Parent().Unreachable {
 				parent = "away"
 			}
 		})

@@ -130,7 +130,8 @@ func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout
 		return err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
-	if err = c.waitReady(ctx, devPatience); err == nil {
+	err = c.waitReady(ctx, devPatience)
+	if err == nil {
 		err = c.openRegions(ctx, o, dir, log)
 	}
 	if err != nil {

@@ -58,7 +58,8 @@ func openDevCluster(ctx context.Context, o *devOptions, dir string, policies []p
 	if err != nil {
 		return nil, err
 	}
-	if err = c.found(ctx, policies); err != nil {
+	err = c.found(ctx, policies)
+	if err != nil {
 		return nil, errors.Join(err, c.close())
 	}
 	return c, nil
@@ -118,7 +119,8 @@ func (p *devPlace) config(o *devOptions, i int, id, dir string, files pki.Files,
 	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http, &s.envoy.address} {
 		if *at == "127.0.0.1:0" { // a node that is killed needs its port again
 			var err error
-			if *at, err = ports.Reserve(); err != nil {
+			*at, err = ports.Reserve()
+			if err != nil {
 				return server.Config{}, err
 			}
 		}

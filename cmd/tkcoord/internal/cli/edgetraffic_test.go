@@ -82,7 +82,8 @@ func TestExceededLimitShows(t *testing.T) {
 		}
 		req.Session, req.Seq = res.Session, 2
 		req.Asks[0] = &tkcoordv1.Ask{Policy: "p", Key: "k", WindowStartMs: res.Answers[0].WindowStartMs, Used: 700}
-		if res, err = c.edge(0).Exchange(t.Context(), req); err != nil || res.Answers[0].Problem.GetReason() != tkcoordv1.Reason_REASON_OVERSPENT {
+		res, err = c.edge(0).Exchange(t.Context(), req)
+		if err != nil || res.Answers[0].Problem.GetReason() != tkcoordv1.Reason_REASON_OVERSPENT {
 			t.Fatalf("%v, %v", res, err)
 		}
 	}

@@ -44,7 +44,8 @@ func newNode(t testing.TB, id, cluster string, join ...*realNode) *realNode {
 	}
 	n := &realNode{t: t, log: &output{}}
 	var err error
-	if n.cfg, err = o.serverConfig(textLog(n.log)); err != nil {
+	n.cfg, err = o.serverConfig(textLog(n.log))
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
@@ -59,7 +60,8 @@ func newNode(t testing.TB, id, cluster string, join ...*realNode) *realNode {
 func (n *realNode) start() *realNode {
 	n.t.Helper()
 	var err error
-	if n.Server, err = server.Open(n.cfg); err != nil {
+	n.Server, err = server.Open(n.cfg)
+	if err != nil {
 		n.t.Fatal(err)
 	}
 	at := n.Node().Addresses()

@@ -20,7 +20,8 @@ func TestVersion(t *testing.T) {
 		t.Errorf("got %d, %q, %q", r.code, r.stdout, r.stderr)
 	}
 	var report versionReport
-	if tkcoord(t, "version", "-o", "json").json(t, &report); report.Version != buildVersion() || report.OldestFormat == 0 || report.NewestFormat < report.OldestFormat {
+	tkcoord(t, "version", "-o", "json").json(t, &report)
+	if report.Version != buildVersion() || report.OldestFormat == 0 || report.NewestFormat < report.OldestFormat {
 		t.Errorf("got %+v", report)
 	}
 }

@@ -285,7 +285,8 @@ func TestQueueOutlivesLeader(t *testing.T) {
 	if err := c.kill(c.leader()); err != nil {
 		t.Fatal(err)
 	}
-	if held.Release(); !errors.Is(context.Cause(held.Context()), edge.ErrReleased) {
+	held.Release()
+	if !errors.Is(context.Cause(held.Context()), edge.ErrReleased) {
 		t.Errorf("the permit ended with %v", context.Cause(held.Context()))
 	}
 	for i := range waiters {

@@ -252,7 +252,8 @@ func startChildren(t testing.TB, names []string, policies string, args ...string
 	c := &children{dir: dir}
 	var err error
 	req := ca.Request{Dir: dir, Cluster: "e2e", Name: "edge", Role: access.Operator, Validity: validity}
-	if c.tls, err = ca.IssueClient(req); err != nil {
+	c.tls, err = ca.IssueClient(req)
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {

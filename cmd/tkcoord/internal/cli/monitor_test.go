@@ -145,7 +145,8 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 			t.Error(err)
 		}
 	}()
-	if res, err = c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{}, grpc.Header(&header)); err != nil {
+	res, err = c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{}, grpc.Header(&header))
+	if err != nil {
 		t.Fatal(err)
 	}
 	if err := json.Unmarshal([]byte(res.Snapshot.RawJson), &raw); err != nil {
@@ -195,7 +196,8 @@ func TestWatchShowsTheCluster(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if res, err = one.Recv(); err != nil {
+	res, err = one.Recv()
+	if err != nil {
 		t.Fatal(err)
 	}
 	if d := res.Denial; d.Policy != "jobs" || d.Key != "cem" || d.Axis != "concurrency" {

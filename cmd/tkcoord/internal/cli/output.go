@@ -34,7 +34,8 @@ const facts = 11
 func (t *table) row(cells ...any) {
 	row := make([]string, len(cells))
 	for i, c := range cells {
-		if row[i] = oneLine(fmt.Sprint(c)); row[i] == "" {
+		row[i] = oneLine(fmt.Sprint(c))
+		if row[i] == "" {
 			row[i] = "-"
 		}
 	}

@@ -84,7 +84,8 @@ func blocksOf(t *testing.T, page string) (all []block) {
 // read takes over the words of the comment.
 func (b *block) read(t *testing.T, comment string) {
 	var skip bool
-	if b.notRun, skip = strings.CutPrefix(comment, "not run: "); skip || comment == "" {
+	b.notRun, skip = strings.CutPrefix(comment, "not run: ")
+	if skip || comment == "" {
 		return
 	}
 	b.notRun = ""

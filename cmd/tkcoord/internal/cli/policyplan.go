@@ -177,7 +177,8 @@ func (p *plan) write(w io.Writer) error {
 	if kept > 0 {
 		text += fmt.Sprintf(", %d of them not in the file (--prune deletes them)", kept)
 	}
-	if _, err = io.WriteString(w, fold("", fmt.Sprintf("policies at version %d: %s", p.Version, text))); err != nil {
+	_, err = io.WriteString(w, fold("", fmt.Sprintf("policies at version %d: %s", p.Version, text)))
+	if err != nil {
 		return fmt.Errorf("write the plan: %w", err)
 	}
 	return nil

@@ -222,7 +222,8 @@ func (r *reader) shell(b *block, text, dir string) error {
 	}
 	if !stays {
 		err := cmd.Wait()
-		if r.said = out.String(); err != nil {
+		r.said = out.String()
+		if err != nil {
 			return fmt.Errorf("%s: %w\n%s\nit said:\n%s", b, err, text, out)
 		}
 		return nil

@@ -34,7 +34,8 @@ func startReal(t testing.TB, nodes int, policies string) *realCluster {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	c := &realCluster{t: t, log: &output{}, dir: t.TempDir()}
-	if c.devCluster, err = openDevCluster(ctx, &devOptions{nodes: nodes}, c.dir, f.Policies, textLog(c.log)); err != nil {
+	c.devCluster, err = openDevCluster(ctx, &devOptions{nodes: nodes}, c.dir, f.Policies, textLog(c.log))
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {

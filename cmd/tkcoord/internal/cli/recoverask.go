@@ -107,7 +107,8 @@ func objections(left *transport.Remains, generation uint64, others []other) (why
 		ours := r == nil || r.ClusterId == left.Machine.ClusterID() // and not one with a new disk
 		if o.voter {
 			later := r != nil && r.Generation > generation // it would refuse this node
-			if voters++; o.runs && ours && !later {
+			voters++
+			if o.runs && ours && !later {
 				running = append(running, o.name)
 			}
 		}

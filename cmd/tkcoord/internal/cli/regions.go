@@ -85,7 +85,8 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		regions.row(r.Name, regionState(r), span(r.RoundTripMs), r.Exchanges, r.Refused)
 		for _, h := range r.Holdings {
 			reserve := fmt.Sprint(h.Reserve)
-			if rows++; h.Unacknowledged {
+			rows++
+			if h.Unacknowledged {
 				reserve += ", changing"
 			}
 			holdings.row(r.Name, shortEdge(h.Policy), h.Keys, h.Held, h.Used, reserve)

@@ -289,7 +289,8 @@ func TestRegions(t *testing.T) {
 		root.on("region", "leave", "--yes").wants(t, exitFailed, `(?s).*not a region.*`)
 		root.on("region", "remove", "eu", "--yes").wants(t, exitDone, "")
 		var r regionsReport
-		if root.on("regions", "-o", "json").json(t, &r); r.Parent != nil || !r.Regions[0].Removed || r.Regions[0].Holdings[0].Held < 60 {
+		root.on("regions", "-o", "json").json(t, &r)
+		if r.Parent != nil || !r.Regions[0].Removed || r.Regions[0].Holdings[0].Held < 60 {
 			t.Errorf("the root says %+v", r)
 		}
 		for line := range strings.Lines(eu.on("regions").stdout) {

@@ -215,10 +215,12 @@ that was a member rejoins from its --data directory, whatever the flags say.`,
 			if err := resolve(cmd.LocalFlags(), file, os.Getenv); err != nil {
 				return usageError{err}
 			}
-			if o.alias, err = o.contract.over(cmd.LocalFlags(), &o.grpc); err != nil {
+			o.alias, err = o.contract.over(cmd.LocalFlags(), &o.grpc)
+			if err != nil {
 				return usageError{err}
 			}
-			if o.strays, err = strayVariables(cmd.LocalFlags(), os.Environ()); err != nil {
+			o.strays, err = strayVariables(cmd.LocalFlags(), os.Environ())
+			if err != nil {
 				return usageError{err}
 			}
 			if err := errors.Join(typed, o.validate()); err != nil {
@@ -242,7 +244,8 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	if err != nil {
 		return err
 	}
-	if c.OTLP, err = newOTLPConfig(o.otlp, os.Getenv); err != nil {
+	c.OTLP, err = newOTLPConfig(o.otlp, os.Getenv)
+	if err != nil {
 		return err
 	}
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("telemetry not sent", "err", err) })) // the exporters know no other way
@@ -306,7 +309,8 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		n.Gossip.Advertise = net.JoinHostPort(o.advertise, port)
 	}
 	var err error
-	if n.Gossip.SecretKeys, err = openGossipKeys(o.gossipKey, o.access.gossipKeyFile, log); err != nil {
+	n.Gossip.SecretKeys, err = openGossipKeys(o.gossipKey, o.access.gossipKeyFile, log)
+	if err != nil {
 		return server.Config{}, fmt.Errorf("--gossip-key: %w", err)
 	}
 	if o.access.callers != "" && (o.tls == pki.Files{}) {
@@ -335,7 +339,8 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 	}
 	var denied *pki.DenyList
 	if (o.tls != pki.Files{}) {
-		if c.Node.TLS, err = o.tls.OpenNode(access.NodeName(o.nodeID, o.cluster), log); err != nil {
+		c.Node.TLS, err = o.tls.OpenNode(access.NodeName(o.nodeID, o.cluster), log)
+		if err != nil {
 			return server.Config{}, err
 		}
 		denied, err = o.openDenyList(log)

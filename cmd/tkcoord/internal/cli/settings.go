@@ -25,7 +25,8 @@ func resolve(flags *pflag.FlagSet, file string, getenv func(string) string) erro
 	}
 	if file != "" {
 		var err error
-		if given, err = readSettings(flags, file); err != nil {
+		given, err = readSettings(flags, file)
+		if err != nil {
 			errs = append(errs, err)
 		}
 	}

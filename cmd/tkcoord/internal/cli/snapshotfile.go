@@ -49,7 +49,8 @@ func download(ctx context.Context, c *client, path string) (_ *savedFile, err er
 			s.discard()
 		}
 	}()
-	if s.size, err = receive(ctx, c, f); err != nil {
+	s.size, err = receive(ctx, c, f)
+	if err != nil {
 		return nil, err
 	}
 	if err := seekStart(f); err != nil {
@@ -94,7 +95,8 @@ func receive(ctx context.Context, c *client, f *os.File) (size int64, err error)
 			}
 			stalled.Reset(patience)
 			w, err := f.Write(piece.Data)
-			if n += int64(w); err != nil {
+			n += int64(w)
+			if err != nil {
 				return n, err
 			}
 		}

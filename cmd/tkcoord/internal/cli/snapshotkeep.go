@@ -89,7 +89,8 @@ func prune(dir, clusterID string, keep int) error {
 		if k.head.ClusterID != clusterID {
 			continue
 		}
-		if keep--; keep < 0 {
+		keep--
+		if keep < 0 {
 			errs = append(errs, os.Remove(k.path))
 		}
 	}

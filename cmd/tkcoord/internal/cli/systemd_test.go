@@ -75,7 +75,8 @@ func TestSystemdEnvironment(t *testing.T) {
 	// The addresses are given as flags, since tests share this machine.
 	c := &child{t: t, name: "a"}
 	for line := range strings.Lines(settings) {
-		if line = strings.TrimSpace(line); line != "" && !strings.HasPrefix(line, "#") {
+		line = strings.TrimSpace(line)
+		if line != "" && !strings.HasPrefix(line, "#") {
 			c.env = append(c.env, line)
 		}
 	}

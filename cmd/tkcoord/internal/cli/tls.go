@@ -52,7 +52,8 @@ func (t tlsFlags) files() (pki.Files, error) {
 	}
 	if f.Cert == "" {
 		var err error
-		if f.Cert, err = clientCert(t.dir); err != nil {
+		f.Cert, err = clientCert(t.dir)
+		if err != nil {
 			return f, err
 		}
 	}

@@ -100,7 +100,8 @@ func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
 			return nil
 		case <-t.C:
 		}
-		if raw, err = snapshot(cmd.Context(), c, secret); err == nil {
+		raw, err = snapshot(cmd.Context(), c, secret)
+		if err == nil {
 			v, err = newTopView(raw, screenOf(a.stdout))
 		}
 		if err != nil && cmd.Context().Err() == nil { // the last view stays, below the reason

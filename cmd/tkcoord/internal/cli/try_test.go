@@ -62,7 +62,8 @@ func TestTry(t *testing.T) {
 		r = c.on("check", "api", "b", "--repeat", "5", "-o", "json")
 		r.wants(t, exitNo, "")
 		var got checkReport
-		if r.json(t, &got); got.Allowed != 3 || got.Denied != 2 || len(got.Decisions) != 5 || got.Decisions[4].RetryAfterMs <= 0 || got.Decisions[0].ResetAtMs < time.Now().UnixMilli() {
+		r.json(t, &got)
+		if got.Allowed != 3 || got.Denied != 2 || len(got.Decisions) != 5 || got.Decisions[4].RetryAfterMs <= 0 || got.Decisions[0].ResetAtMs < time.Now().UnixMilli() {
 			t.Errorf("got %+v", got)
 		}
 		if r := c.on("check", "api", "part", "api", "b"); !strings.Contains(r.stdout, "BOUND BY") || !strings.HasSuffix(r.stdout, "api b\n") {
@@ -84,7 +85,8 @@ func TestTry(t *testing.T) {
 	t.Run("peek and forecast", func(t *testing.T) {
 		c.on("peek", "api", "b").wants(t, exitNo, "")
 		var d decisionReport
-		if c.on("peek", "api", "new", "-o", "json").json(t, &d); !d.Allowed || d.Remaining != 3 {
+		c.on("peek", "api", "new", "-o", "json").json(t, &d)
+		if !d.Allowed || d.Remaining != 3 {
 			t.Errorf("got %+v", d)
 		}
 		r := c.on("forecast", "api", "new", "-n", "2")
@@ -93,14 +95,16 @@ func TestTry(t *testing.T) {
 			t.Errorf("got %s", r.stdout)
 		}
 		var f forecastReport
-		if c.on("forecast", "api", "b", "-o", "json").json(t, &f); f.SpendableNow != 0 || f.FullAtMs < time.Now().UnixMilli() {
+		c.on("forecast", "api", "b", "-o", "json").json(t, &f)
+		if f.SpendableNow != 0 || f.FullAtMs < time.Now().UnixMilli() {
 			t.Errorf("got %+v", f)
 		}
 		c.on("forecast", "global", "b").wants(t, exitFailed, `tkcoord: forecast: policy "global" does not support forecast\n`)
 	})
 	t.Run("debit", func(t *testing.T) {
 		var d decisionReport
-		if c.on("debit", "tokens", "a", "-n", "150", "-o", "json").json(t, &d); !d.Allowed || d.Remaining != 0 || d.Limit != 100 {
+		c.on("debit", "tokens", "a", "-n", "150", "-o", "json").json(t, &d)
+		if !d.Allowed || d.Remaining != 0 || d.Limit != 100 {
 			t.Errorf("got %+v", d)
 		}
 		c.on("debit", "tokens", "a").wants(t, exitNo, "")
@@ -108,7 +112,8 @@ func TestTry(t *testing.T) {
 	})
 	t.Run("reserve", func(t *testing.T) {
 		var l reserveReport
-		if c.on("reserve", "global", "--want", "8", "-o", "json").json(t, &l); l.Capacity != 8 || l.Limit != 10 || l.ExpiryMs < time.Now().UnixMilli() {
+		c.on("reserve", "global", "--want", "8", "-o", "json").json(t, &l)
+		if l.Capacity != 8 || l.Limit != 10 || l.ExpiryMs < time.Now().UnixMilli() {
 			t.Errorf("got %+v", l)
 		}
 		r := c.on("reserve", "global", "--want", "8")
@@ -145,7 +150,8 @@ func TestAdmit(t *testing.T) {
 	r := <-held
 	r.wants(t, exitDone, "")
 	var a admitReport
-	if r.json(t, &a); a.LeaseID == "" || a.Beats < 2 || !a.Released {
+	r.json(t, &a)
+	if a.LeaseID == "" || a.Beats < 2 || !a.Released {
 		t.Errorf("got %+v", a)
 	}
 	r = c.on("admit", "slots", "k", "--dropped")
