@@ -19,10 +19,11 @@ const module = "github.com/tkcoord/tkcoord"
 // imports point down. What is not listed here may be imported by nobody but
 // itself.
 var mayImport = map[string][]string{
-	"access":               {"internal/secretfile"},
-	"api":                  {},
-	"api/reason":           {},
-	"api/wire":             {"api/reason", "api/tkcoordv1", "api/throttlekitv1", "fsm", "clock", "escrow", "strategy", "concurrency", "policy"},
+	"access":     {"internal/secretfile"},
+	"api":        {},
+	"api/reason": {},
+	"api/wire": {"api/reason", "api/tkcoordv1", "api/throttlekitv1", "fsm", "clock", "escrow", "strategy",
+		"concurrency", "policy"},
 	"internal/secretfile":  {},
 	"internal/mutant":      {},
 	"internal/memnet":      {},
@@ -46,26 +47,36 @@ var mayImport = map[string][]string{
 	"strategy":             {"escrow", "clock"},
 	"concurrency":          {"escrow", "clock"},
 	"policy":               {"escrow", "strategy", "concurrency", "clock", "internal/spelling"},
-	"server":               {"server/envoy", "server/monitor", "server/rpc", "server/tier", "federation", "transport", "access", "fsm", "escrow", "policy", "internal/pki"},
-	"server/servertest":    {"server", "internal/memnet", "edge", "transport", "fsm", "escrow/region", "policy"},
-	"server/monitor":       {"strategy"},
-	"fsm":                  {"clock", "escrow", "strategy", "concurrency", "policy", "internal/mutant", "internal/deadline"},
-	"edge":                 {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/reason", "api/tkcoordv1", "api/throttlekitv1", "internal/mutant", "internal/pki", "internal/edgehook", "internal/deadline"},
-	"server/tier":          {"edge", "escrow", "clock", "policy", "strategy", "internal/edgehook", "internal/private"},
-	"server/envoy":         {"server/envoy", "access", "internal/rpclimit", "api/envoyv1", "edge", "server/tier", "clock", "escrow", "strategy", "policy", "internal/mutant", "internal/edgehook", "internal/private", "internal/deadline"},
+	"server": {"server/envoy", "server/monitor", "server/rpc", "server/tier", "federation", "transport",
+		"access", "fsm", "escrow", "policy", "internal/pki"},
+	"server/servertest": {"server", "internal/memnet", "edge", "transport", "fsm", "escrow/region", "policy"},
+	"server/monitor":    {"strategy"},
+	"fsm":               {"clock", "escrow", "strategy", "concurrency", "policy", "internal/mutant", "internal/deadline"},
+	"edge": {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/reason",
+		"api/tkcoordv1", "api/throttlekitv1", "internal/mutant", "internal/pki", "internal/edgehook", "internal/deadline"},
+	"server/tier": {"edge", "escrow", "clock", "policy", "strategy", "internal/edgehook", "internal/private"},
+	"server/envoy": {"server/envoy", "access", "internal/rpclimit", "api/envoyv1", "edge", "server/tier",
+		"clock", "escrow", "strategy", "policy", "internal/mutant", "internal/edgehook", "internal/private", "internal/deadline"},
 	"transport":            {"transport", "access", "fsm", "clock", "escrow", "policy", "internal/mutant", "internal/pki"},
 	"transport/internal":   {},
 	"transport/store":      {"transport/internal", "fsm", "internal/mutant"},
 	"transport/gossip":     {"transport/internal"},
 	"transport/stream":     {"transport/internal", "transport/store", "access", "fsm", "internal/pki"},
 	"transport/membership": {"transport/internal", "transport/gossip", "transport/stream", "internal/mutant"},
-	"server/rpc":           {"api", "access", "internal/rpclimit", "internal/pki", "transport", "server/monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/mutant"},
-	"federation":           {"api", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/mutant", "internal/deadline"},
-	"cmd":                  {"cmd", "server", "federation", "internal/wan", "internal/ports", "internal/secretfile", "internal/pki", "access", "api", "server/rpc", "server/tier", "transport", "edge", "server/monitor", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/faulthook", "internal/ca", "internal/spelling"},
-	"jepsen":               {"jepsen", "internal/fakecluster", "internal/ports", "internal/testenv", "federation", "access", "cmd", "api", "server/rpc", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/mutant", "internal/faulthook", "internal/edgehook", "internal/private", "internal/deadline", "internal/ca", "internal/pki"},
-	"deploy":               {},
-	"examples":             {"edge"},
-	"interop":              {"edge", "internal/ports", "internal/debs", "internal/testenv", "jepsen/host", "jepsen/history"},
+	"server/rpc": {"api", "access", "internal/rpclimit", "internal/pki", "transport", "server/monitor",
+		"fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/mutant"},
+	"federation": {"api", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/mutant",
+		"internal/deadline"},
+	"cmd": {"cmd", "server", "federation", "internal/wan", "internal/ports", "internal/secretfile",
+		"internal/pki", "access", "api", "server/rpc", "server/tier", "transport", "edge", "server/monitor", "fsm",
+		"clock", "escrow", "strategy", "concurrency", "policy", "internal/faulthook", "internal/ca", "internal/spelling"},
+	"jepsen": {"jepsen", "internal/fakecluster", "internal/ports", "internal/testenv", "federation",
+		"access", "cmd", "api", "server/rpc", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency",
+		"policy", "internal/mutant", "internal/faulthook", "internal/edgehook", "internal/private", "internal/deadline",
+		"internal/ca", "internal/pki"},
+	"deploy":   {},
+	"examples": {"edge"},
+	"interop":  {"edge", "internal/ports", "internal/debs", "internal/testenv", "jepsen/host", "jepsen/history"},
 }
 
 // pure are the packages that are values in, values out.
@@ -141,7 +152,8 @@ func checkFile(t *testing.T, path string) {
 		if ours, ok := strings.CutPrefix(name, module+"/"); ok && !allowed(p, dir, ours) {
 			t.Errorf("%s imports %s: %s may import %v", path, ours, p, mayImport[p])
 		}
-		if core && (slices.Contains(impure, name) || strings.HasPrefix(name, "google.golang.org/")) && !(p == "escrow" && name == "sync/atomic") {
+		if core && (slices.Contains(impure, name) || strings.HasPrefix(name, "google.golang.org/")) &&
+			!(p == "escrow" && name == "sync/atomic") {
 			t.Errorf("%s imports %q: the core is values in, values out", path, name)
 		}
 	}

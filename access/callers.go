@@ -126,7 +126,8 @@ func (l *callerTable) add(e callerEntry) error {
 	case e.Name == "":
 		return errors.New("a token needs a name, which identifies it in logs")
 	case len(e.Token) < MinTokenLen || !IsSendable(e.Token):
-		return fmt.Errorf("want a token of %d to %d printable ASCII characters without spaces, as from: openssl rand -hex 32", MinTokenLen, maxTokenLen)
+		return fmt.Errorf("want a token of %d to %d printable ASCII characters without spaces, as from: openssl rand -hex 32",
+			MinTokenLen, maxTokenLen)
 	}
 	sum := sha256.Sum256([]byte(e.Token))
 	if _, duplicate := l.tokens[sum]; duplicate {

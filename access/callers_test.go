@@ -31,7 +31,8 @@ func TestCallers(t *testing.T) {
 		t.Fatal(err)
 	}
 	for token, want := range map[string]Identity{
-		secret + "1": {Name: "shop", Role: Edge, Policies: []string{"orders"}}, secret + "2": {Name: "nodes", Role: Node}, secret + "3": {Name: "new nodes", Role: Node},
+		secret + "1": {Name: "shop", Role: Edge, Policies: []string{"orders"}}, secret + "2": {Name: "nodes", Role: Node},
+		secret + "3": {Name: "new nodes", Role: Node},
 	} {
 		if id, ok := c.LookupToken(token); !ok || !reflect.DeepEqual(id, want) {
 			t.Errorf("a token is of %+v, %v; want %+v", id, ok, want)
@@ -54,16 +55,19 @@ func TestCallers(t *testing.T) {
 // An invalid file is rejected as a whole, and the error contains no token.
 func TestCallersRefused(t *testing.T) {
 	for text, want := range map[string]string{
-		"- {name: a, role: king, token: " + secret + "}":                                                 `caller 1 (a): role "king": want reader`,
-		"- {name: a, role: edge}":                                                                        "want a token or a certificate",
-		"- {name: a, role: edge, token: " + secret + ", certificate: b}":                                 "and not both",
-		"- {role: edge, token: " + secret + "}":                                                          "a token needs a name",
-		"- {name: a, role: edge, token: 0123456789abcde}":                                                "want a token of 16 to",
-		"- {name: a, role: edge, token: 0123 56789 abcdef01}":                                            "without spaces",
-		"- {certificate: a, role: node}":                                                                 `role "node": want reader`,
-		"- {name: a, role: operator, token: " + secret + ", policies: [x]}":                              "policies are for clients and edges",
-		"- {name: a, role: edge, token: " + secret + "}\n- {name: b, role: edge, token: " + secret + "}": "caller 2 (b): the token is listed twice",
-		"- {name: a, role: edge, tokn: " + secret + "}":                                                  "want a list of callers",
+		"- {name: a, role: king, token: " + secret +
+			"}": `caller 1 (a): role "king": want reader`,
+		"- {name: a, role: edge}": "want a token or a certificate",
+		"- {name: a, role: edge, token: " + secret + ", certificate: b}": "and not both",
+		"- {role: edge, token: " + secret + "}":                          "a token needs a name",
+		"- {name: a, role: edge, token: 0123456789abcde}":                "want a token of 16 to",
+		"- {name: a, role: edge, token: 0123 56789 abcdef01}":            "without spaces",
+		"- {certificate: a, role: node}":                                 `role "node": want reader`,
+		"- {name: a, role: operator, token: " + secret +
+			", policies: [x]}": "policies are for clients and edges",
+		"- {name: a, role: edge, token: " + secret + "}\n- {name: b, role: edge, token: " + secret +
+			"}": "caller 2 (b): the token is listed twice",
+		"- {name: a, role: edge, tokn: " + secret + "}": "want a list of callers",
 		"a: " + secret: "want a list of callers",
 	} {
 		if _, err := callersOf(t, text); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "0123") {
@@ -89,7 +93,8 @@ func TestSnapshotDiff(t *testing.T) {
 		{board, "ann: reader by token", ""},
 		{strings.Replace(ann, "reader", "operator", 1) + board, "ann: reader by token", "ann: operator by token"},
 		{strings.Replace(ann, "1}", "2}", 1) + board, "ann: reader by token", "ann: reader by token"},
-		{ann + "- {certificate: board, role: edge, policies: [a, b-*]}", "board: reader by certificate", "board: edge by certificate, for a b-*"},
+		{ann + "- {certificate: board, role: edge, policies: [a, b-*]}", "board: reader by certificate",
+			"board: edge by certificate, for a b-*"},
 	} {
 		gone, added := given(tt.now).Diff(before)
 		if g, n := strings.Join(gone, "; "), strings.Join(added, "; "); g != tt.gone || n != tt.given {

@@ -89,7 +89,8 @@ func IdentifyCertificate(c *x509.Certificate, cluster string) (Identity, error) 
 		case err != nil:
 			return Identity{Name: id.Name}, fmt.Errorf("%w: the certificate of %s has the name %s: %w", ErrNoRole, id.Name, u, err)
 		case id.Role != None && id.Role != r:
-			return Identity{Name: id.Name}, fmt.Errorf("%w: the certificate of %s names two roles, %s and %s: issue one for each", ErrNoRole, id.Name, id.Role, r)
+			return Identity{Name: id.Name},
+				fmt.Errorf("%w: the certificate of %s names two roles, %s and %s: issue one for each", ErrNoRole, id.Name, id.Role, r)
 		}
 		id.Role = r
 		all = all || policy == ""
@@ -104,7 +105,8 @@ func IdentifyCertificate(c *x509.Certificate, cluster string) (Identity, error) 
 		return id, nil
 	}
 	for _, dns := range c.DNSNames {
-		if labels := strings.Split(dns, "."); len(labels) == 3 && labels[0] != "" && labels[1] != "" && dns == NodeName(labels[0], labels[1]) {
+		if labels := strings.Split(dns, "."); len(labels) == 3 && labels[0] != "" && labels[1] != "" && dns == NodeName(labels[0],
+			labels[1]) {
 			return Identity{Name: labels[1], Role: Region}, nil
 		}
 	}

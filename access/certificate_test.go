@@ -24,12 +24,17 @@ func TestIdentifyCertificate(t *testing.T) {
 		{"no node at all", "x", ".prod.tkcoord a.b.prod.tkcoord", "", Identity{Name: "x"}, "names none"},
 		{"an operator", "ann", "", "tkcoord://prod/operator", Identity{Name: "ann", Role: Operator}, ""},
 		{"a reader without a name", "", "", "tkcoord://prod/reader", Identity{Name: "serial 7", Role: Reader}, ""},
-		{"an edge with policies", "shop", "", "tkcoord://prod/edge/orders tkcoord://prod/edge/login-*", Identity{Name: "shop", Role: Edge, Policies: []string{"orders", "login-*"}}, ""},
-		{"a policy with a slash and a space", "shop", "", "tkcoord://prod/edge/a%2Fb%20c", Identity{Name: "shop", Role: Edge, Policies: []string{"a/b c"}}, ""},
-		{"one for all policies and one for some", "shop", "", "tkcoord://prod/edge/orders tkcoord://prod/edge", Identity{Name: "shop", Role: Edge}, ""},
+		{"an edge with policies", "shop", "", "tkcoord://prod/edge/orders tkcoord://prod/edge/login-*", Identity{
+			Name: "shop", Role: Edge, Policies: []string{"orders", "login-*"},
+		}, ""},
+		{"a policy with a slash and a space", "shop", "", "tkcoord://prod/edge/a%2Fb%20c",
+			Identity{Name: "shop", Role: Edge, Policies: []string{"a/b c"}}, ""},
+		{"one for all policies and one for some", "shop", "", "tkcoord://prod/edge/orders tkcoord://prod/edge",
+			Identity{Name: "shop", Role: Edge}, ""},
 		{"of several clusters", "shop", "", "tkcoord://test/operator tkcoord://prod/edge", Identity{Name: "shop", Role: Edge}, ""},
 		{"of another cluster", "ann", "", "tkcoord://test/operator", Identity{Name: "ann"}, "is for cluster test, this is prod"},
-		{"two roles", "ann", "", "tkcoord://prod/operator tkcoord://prod/edge", Identity{Name: "ann"}, "names two roles, operator and edge"},
+		{"two roles", "ann", "", "tkcoord://prod/operator tkcoord://prod/edge", Identity{Name: "ann"},
+			"names two roles, operator and edge"},
 		{"node by URI", "ann", "", "tkcoord://prod/node", Identity{Name: "ann"}, `role "node": want reader`},
 		{"misspelt", "ann", "", "tkcoord://prod/Operator", Identity{Name: "ann"}, `role "Operator": want reader`},
 		{"SPIFFE", "", "", "spiffe://example.org/shop", Identity{Name: "spiffe://example.org/shop"}, "names none"},
@@ -43,7 +48,8 @@ func TestIdentifyCertificate(t *testing.T) {
 			c.URIs = append(c.URIs, u)
 		}
 		got, err := IdentifyCertificate(c, "prod")
-		if !reflect.DeepEqual(got, tt.want) || (err == nil) != (tt.wantErr == "") || err != nil && (!errors.Is(err, ErrNoRole) || !strings.Contains(err.Error(), tt.wantErr)) {
+		if !reflect.DeepEqual(got, tt.want) || (err == nil) != (tt.wantErr == "") ||
+			err != nil && (!errors.Is(err, ErrNoRole) || !strings.Contains(err.Error(), tt.wantErr)) {
 			t.Errorf("%s: %+v, %v; want %+v and %q", tt.name, got, err, tt.want, tt.wantErr)
 		}
 	}

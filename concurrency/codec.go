@@ -59,7 +59,8 @@ func Decode(cfg Config, b []byte) (Limiter, []byte, error) {
 		d.fail("an impossible probe")
 	case !(l.estimate >= float64(cfg.MinLimit) && l.estimate <= float64(cfg.MaxLimit)):
 		d.fail(fmt.Sprintf("estimate %v is outside [%d, %d]", l.estimate, cfg.MinLimit, cfg.MaxLimit))
-	case l.minRTT.seq > 0 && (l.minRTT.n == 0 || l.minRTT.at(l.minRTT.n-1).seq != l.minRTT.seq || !probes && l.minRTT.at(l.minRTT.n-1).rtt != l.lastRTT):
+	case l.minRTT.seq > 0 && (l.minRTT.n == 0 || l.minRTT.at(l.minRTT.n-1).seq != l.minRTT.seq ||
+		!probes && l.minRTT.at(l.minRTT.n-1).rtt != l.lastRTT):
 		d.fail("the newest sample is not the last")
 	case l.minRTT.seq == 0 && l.lastRTT != 0:
 		d.fail("a round trip without a sample")

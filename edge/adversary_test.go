@@ -141,7 +141,9 @@ func (a *adversary) refusal() error {
 		return draw(a, &[]error{errors.New("<html>502 Bad Gateway</html>"), context.DeadlineExceeded, errors.New("unexpected EOF")})
 	}
 	s := status.New(codes.Code(1+a.rnd.IntN(16)), "fault filter abort")
-	info := &errdetails.ErrorInfo{Reason: draw(a, &[]string{reason.SessionEnded, reason.EdgeReplaced, reason.OtherCluster}), Domain: "mesh.example"}
+	info := &errdetails.ErrorInfo{
+		Reason: draw(a, &[]string{reason.SessionEnded, reason.EdgeReplaced, reason.OtherCluster}), Domain: "mesh.example",
+	}
 	if a.rnd.IntN(2) == 0 {
 		return s.Err()
 	}

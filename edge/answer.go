@@ -62,7 +62,8 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 		}
 		a := readAnswer(new(escrow.LeaseResponse), res.Answers[i], res)
 		if l := k.lease.Load(); a.Granted < l.Totals().Granted && l.Holding().ConflictsWith(*a) {
-			disagreement = fmt.Errorf("policy %q: %d granted in %v, and %d before", k.limiter.policy, a.Granted, l.Window(), l.Totals().Granted)
+			disagreement = fmt.Errorf("policy %q: %d granted in %v, and %d before",
+				k.limiter.policy, a.Granted, l.Window(), l.Totals().Granted)
 			e.requeue(k)
 			continue
 		}
@@ -212,7 +213,8 @@ func (e *Edge) refused(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreem
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		if e.call != nil {
 			if !k.limiter.asked.Swap(true) {
-				e.log.Info("this policy has no credits that an edge could hold: the cluster is asked about each request", "policy", k.limiter.policy)
+				e.log.Info("this policy has no credits that an edge could hold: the cluster is asked about each request",
+					"policy", k.limiter.policy)
 			}
 			k.unsure = false
 			k.newest.Store(nil)

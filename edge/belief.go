@@ -67,7 +67,13 @@ func named(m interface {
 	GetSeq() uint64
 	GetGeneration() uint64
 }) escrow.Holder {
-	return escrow.Holder{Owner: m.GetClusterId(), Generation: m.GetGeneration(), Incarnation: m.GetIncarnation(), Session: escrow.HolderID(m.GetSession()), Seq: m.GetSeq()}
+	return escrow.Holder{
+		Owner:       m.GetClusterId(),
+		Generation:  m.GetGeneration(),
+		Incarnation: m.GetIncarnation(),
+		Session:     escrow.HolderID(m.GetSession()),
+		Seq:         m.GetSeq(),
+	}
 }
 
 func reportIn(a *tkcoordv1.Ask) escrow.Report {
@@ -117,7 +123,8 @@ func (e *Edge) met(s *strangeCluster) bool {
 	}
 	if e.stranger != s.id {
 		e.stranger = s.id
-		e.log.Error("another cluster answers at the addresses of this edge: it is not believed. If the old one is gone for good, give this edge the new one's id or let it accept a new cluster",
+		e.log.Error("another cluster answers at the addresses of this edge: it is not believed. If the old one is gone for good, "+
+			"give this edge the new one's id or let it accept a new cluster",
 			"cluster", s.id, "want", e.holder.Owner)
 	}
 	return false

@@ -114,7 +114,9 @@ func quietConfig() Config {
 }
 
 // connect opens an edge on an exchange function and closes it with the test.
-func connect(tb testing.TB, cfg Config, exchange func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error)) *Edge {
+func connect(
+	tb testing.TB, cfg Config, exchange func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error),
+) *Edge {
 	tb.Helper()
 	cfg.Addresses, cfg.exchange = nil, exchange
 	e, err := Open(tb.Context(), cfg)

@@ -186,8 +186,10 @@ func (c *Config) Validate() error {
 	for i, a := range c.Addresses {
 		check(a != "" && strings.TrimSpace(a) == a, "Addresses[%d]: %q is not an address", i, a)
 	}
-	check(c.EdgeID != "" && len(c.EdgeID) <= maxEdgeID && printable(c.EdgeID), "EdgeID: %q is not 1 to %d bytes of UTF-8 without control characters", c.EdgeID, maxEdgeID)
-	check(len(c.ClusterID) <= maxClusterID && printable(c.ClusterID), "ClusterID: %q is not up to %d bytes of UTF-8 without control characters", c.ClusterID, maxClusterID)
+	check(c.EdgeID != "" && len(c.EdgeID) <= maxEdgeID && printable(c.EdgeID),
+		"EdgeID: %q is not 1 to %d bytes of UTF-8 without control characters", c.EdgeID, maxEdgeID)
+	check(len(c.ClusterID) <= maxClusterID && printable(c.ClusterID),
+		"ClusterID: %q is not up to %d bytes of UTF-8 without control characters", c.ClusterID, maxClusterID)
 	check(c.ClusterID == "" || !c.AcceptNewCluster, "AcceptNewCluster: set beside ClusterID, want one of the two")
 	check(c.Fail <= FailOpen, "Fail: %d is neither FailClosed nor FailOpen", c.Fail)
 	check(c.MaxKeys >= 1 && c.MaxKeys <= 1<<24, "MaxKeys: %d is outside [1, %d]", c.MaxKeys, 1<<24)

@@ -98,7 +98,8 @@ func TestCorrectedPeriod(t *testing.T) {
 			time.Sleep(2 * time.Second)
 			for _, e := range s.edges {
 				time.Sleep(time.Second) // the first one takes all of a window: it does not know yet how small the limit is
-				if d := b.check(e.Limiter("p"), "k", 1); !d.Allowed || d.Window != time.Duration(put.Put[0].Cadence.Period)*time.Millisecond {
+				if d := b.check(e.Limiter("p"), "k", 1); !d.Allowed ||
+					d.Window != time.Duration(put.Put[0].Cadence.Period)*time.Millisecond {
 					t.Errorf("deleted %v: ten minutes later edge %s gets %+v", deleted, e.cfg.EdgeID, d)
 				}
 			}

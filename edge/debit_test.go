@@ -97,7 +97,9 @@ func (d *debitDoor) Debit(ctx context.Context, r *throttlekitv1.DebitRequest) (*
 		d.die()
 	}
 	_ = grpc.SetHeader(ctx, metadata.Pairs(reason.AnswersHeader, "test "+r.IdempotencyKey))
-	return &throttlekitv1.DebitResponse{Decision: &throttlekitv1.Decision{Allowed: true, Limit: 1000, Remaining: 900, ResetAt: time.Now().Add(time.Hour).UnixMilli()}}, nil
+	return &throttlekitv1.DebitResponse{
+		Decision: &throttlekitv1.Decision{Allowed: true, Limit: 1000, Remaining: 900, ResetAt: time.Now().Add(time.Hour).UnixMilli()},
+	}, nil
 }
 
 // TestDebitOutlivesItsNode: a node that dies after it counted a debit, as kill -9 has

@@ -75,7 +75,8 @@ type answer struct {
 // shared returns an answer with these fields. In one exchange most keys of a policy get equal
 // answers, so one serves them all. Call it with Edge.mu held.
 func (l *Limiter) shared(spent bool, limit escrow.Credits, end, length clock.Millis, rollAt, at clock.Nanos) *answer {
-	if a := l.answer; a == nil || a.spent != spent || a.limit != limit || a.end != end || a.length != length || a.rollAt != rollAt || a.at != at {
+	if a := l.answer; a == nil || a.spent != spent || a.limit != limit || a.end != end || a.length != length || a.rollAt != rollAt ||
+		a.at != at {
 		l.answer = &answer{spent: spent, limit: limit, end: end, length: length, rollAt: rollAt, retryAt: rollAt, at: at}
 	}
 	return l.answer

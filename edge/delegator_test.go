@@ -19,7 +19,9 @@ func TestDelegatorWaitsForTheRest(t *testing.T) {
 			if req.Seq == 1 {
 				a.Granted, a.Rest = 3, &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_PENDING, MoreMs: 80}
 			}
-			return &tkcoordv1.ExchangeResponse{Session: 1, ClockMs: 10_000, ClusterId: "c", Incarnation: req.Incarnation, Seq: req.Seq, Answers: []*tkcoordv1.Answer{a}}, nil
+			return &tkcoordv1.ExchangeResponse{
+				Session: 1, ClockMs: 10_000, ClusterId: "c", Incarnation: req.Incarnation, Seq: req.Seq, Answers: []*tkcoordv1.Answer{a},
+			}, nil
 		}
 		l, err := newDelegator(cfg)
 		if err != nil {

@@ -25,7 +25,8 @@ type EOQ struct {
 func (q EOQ) validate() error {
 	inRange := func(price float64) bool { return price > 0 && price <= forecast.MaxPrice }
 	if q != (EOQ{}) && (!inRange(q.OrderCost) || !inRange(q.StrandPenalty)) {
-		return fmt.Errorf("eoq: got the prices %v and %v, want above 0 to %.0f: %w", q.OrderCost, q.StrandPenalty, forecast.MaxPrice, ErrInvalid)
+		return fmt.Errorf("eoq: got the prices %v and %v, want above 0 to %.0f: %w",
+			q.OrderCost, q.StrandPenalty, forecast.MaxPrice, ErrInvalid)
 	}
 	return nil
 }
@@ -102,8 +103,9 @@ func (l *Limiter) follow(w *tkcoordv1.Batch) {
 		return
 	}
 	b := Batch{
-		Size: w.Size, LowWater: w.LowWater, ReturnIdle: time.Duration(min(max(0, w.ReturnIdleMs), maxReturnIdle.Milliseconds())) * time.Millisecond,
-		EOQ: EOQ{w.OrderCost, w.StrandPenalty, w.Predicted}, told: true,
+		Size: w.Size, LowWater: w.LowWater,
+		ReturnIdle: time.Duration(min(max(0, w.ReturnIdleMs), maxReturnIdle.Milliseconds())) * time.Millisecond,
+		EOQ:        EOQ{w.OrderCost, w.StrandPenalty, w.Predicted}, told: true,
 	}
 	if old != nil && *old == b || b.Validate() != nil { // not valid: the cluster is newer, and says what this edge cannot do
 		return

@@ -70,7 +70,9 @@ func TestEOQPredicted(t *testing.T) {
 func learned(limit escrow.Credits, length time.Duration, sizing policy.Sizing) policy.Policy {
 	p := perWindow("p", limit, length)
 	p.Kind = policy.TwoTier
-	p.Tier = policy.Tier{Mode: policy.Leased, Batch: 1, Sizing: sizing, OrderCost: policy.DefaultOrderCost, StrandPenalty: policy.DefaultStrandPenalty}
+	p.Tier = policy.Tier{
+		Mode: policy.Leased, Batch: 1, Sizing: sizing, OrderCost: policy.DefaultOrderCost, StrandPenalty: policy.DefaultStrandPenalty,
+	}
 	return p
 }
 

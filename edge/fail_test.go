@@ -27,11 +27,13 @@ func TestFailPolicy(t *testing.T) {
 				b.SetFailure(errDown)
 				start := time.Now()
 				d, err := l.Check(t.Context(), "new", 1)
-				if took := time.Since(start); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) || d.Source != FromFail || took < e.cfg.Patience || took > 2*e.cfg.Patience {
+				if took := time.Since(start); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) || d.Source != FromFail ||
+					took < e.cfg.Patience || took > 2*e.cfg.Patience {
 					t.Errorf("Check = %+v, %v after %v", d, err, took)
 				}
 				start = time.Now()
-				if d, err := l.Check(t.Context(), "new", 1); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) || time.Since(start) != 0 {
+				if d, err := l.Check(t.Context(), "new", 1); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) ||
+					time.Since(start) != 0 {
 					t.Errorf("while away: %+v, %v after %v, want no waiting", d, err, time.Since(start))
 				}
 				if got := l.TryAllow("new", 1); got != (fail == FailOpen) {

@@ -453,16 +453,18 @@ func TestAnswerToAnotherTicket(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
 		var first proto.Message
 		g := w.join(GuardOptions{Mode: Permits}, func(c *Config) {
-			c.DialOptions = append(c.DialOptions, grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, res any, cc *grpc.ClientConn, call grpc.UnaryInvoker, _ ...grpc.CallOption) error {
-				if first != nil && strings.HasSuffix(method, "/Acquire") {
-					proto.Merge(res.(proto.Message), first)
-					return nil
-				}
-				if first == nil {
-					first = res.(proto.Message)
-				}
-				return call(ctx, method, req, res, cc)
-			}))
+			c.DialOptions = append(c.DialOptions,
+				grpc.WithUnaryInterceptor(
+					func(ctx context.Context, method string, req, res any, cc *grpc.ClientConn, call grpc.UnaryInvoker, _ ...grpc.CallOption) error {
+						if first != nil && strings.HasSuffix(method, "/Acquire") {
+							proto.Merge(res.(proto.Message), first)
+							return nil
+						}
+						if first == nil {
+							first = res.(proto.Message)
+						}
+						return call(ctx, method, req, res, cc)
+					}))
 		})
 		w.must(g, 1)
 		if _, err := g.Acquire(w.ctx, 1); err == nil {

@@ -44,7 +44,8 @@ func (e *Edge) check() error {
 			if s == gone || s == clean && (granted || k.heapHandle.Queued()) || (s == held || s == riding) && !granted {
 				fail("%q in state %d, granted %v, scheduled %v", k.name, s, granted, k.heapHandle.Queued())
 			}
-			if (s == held || s == riding) && !k.heapHandle.Queued() && !waits[k] && e.outcast.Load() == 0 && !l.batch.Load().keeps() && k.lease.Load().Left() > 0 && e.now() < min(k.rollAt, k.lease.Load().Deadline()) {
+			if (s == held || s == riding) && !k.heapHandle.Queued() && !waits[k] && e.outcast.Load() == 0 && !l.batch.Load().keeps() &&
+				k.lease.Load().Left() > 0 && e.now() < min(k.rollAt, k.lease.Load().Deadline()) {
 				fail("%q holds %d and will not be looked at", k.name, k.lease.Load().Left())
 			}
 			if k.counted > len(k.waiters) || s != flying && s != again && k.counted > 0 && s != queued {

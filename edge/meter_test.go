@@ -227,7 +227,8 @@ func TestMeterOvershoot(t *testing.T) {
 				full := 0
 				for at, n := range admitted {
 					if n > 200+largest-1 {
-						t.Errorf("%d processes, blocks of %d, debits to %d: %d admitted of 200 in second %d", processes, size, largest, n, at)
+						t.Errorf("%d processes, blocks of %d, debits to %d: %d admitted of 200 in second %d",
+							processes, size, largest, n, at)
 					}
 					if n >= 150 {
 						full++

@@ -36,13 +36,15 @@ func (e *Edge) instrument(m metric.Meter) error {
 	keys := gauge("tkcoord.edge.keys", "{key}", "Keys in the table.")
 	away := gauge("tkcoord.edge.away", "1", "1 while the coordinator is away.")
 	crowded := counter("tkcoord.edge.too_many_keys", "{request}", "Requests for whose key there was no room.")
-	left := gauge("tkcoord.edge.certificate.left", "s", "Time until a certificate of this edge ends: its own, or that of the authority that issued it. Below 0 it has ended.")
+	left := gauge("tkcoord.edge.certificate.left", "s",
+		"Time until a certificate of this edge ends: its own, or that of the authority that issued it. Below 0 it has ended.")
 	share := gauge("tkcoord.edge.guard.share", "{request}", "Requests that may be in flight at this edge, by policy.")
 	inUse := gauge("tkcoord.edge.guard.in_use", "{request}", "Requests in flight, by policy.")
 	waiting := gauge("tkcoord.edge.guard.waiting", "{request}", "Requests that wait for room, by policy.")
 	refused := counter("tkcoord.edge.guard.refused", "{request}", "Requests that got no slot, by policy.")
 	fenced := counter("tkcoord.edge.guard.fenced", "{share}", "Shares that ended because they were not renewed, by policy.")
-	unguarded := counter("tkcoord.edge.guard.unguarded", "{request}", "Requests admitted without a share while the coordinator was away, by policy.")
+	unguarded := counter("tkcoord.edge.guard.unguarded", "{request}",
+		"Requests admitted without a share while the coordinator was away, by policy.")
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("make instruments: %w", err)
 	}
@@ -81,7 +83,8 @@ func (e *Edge) instrument(m metric.Meter) error {
 		o.ObserveInt64(away, gone)
 		if e.nodes != nil && e.nodes.files != nil {
 			for _, c := range e.nodes.files.Expiries() {
-				o.ObserveInt64(left, int64(time.Until(c.At).Seconds()), metric.WithAttributes(attribute.String("certificate", c.Certificate)))
+				o.ObserveInt64(left, int64(time.Until(c.At).Seconds()),
+					metric.WithAttributes(attribute.String("certificate", c.Certificate)))
 			}
 		}
 		return nil

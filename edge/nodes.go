@@ -126,7 +126,9 @@ func (n *nodes) giveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) error 
 	return err
 }
 
-func askNode[Q, R any](ctx context.Context, n *nodes, req Q, call func(tkcoordv1.EdgeClient, context.Context, Q, ...grpc.CallOption) (R, error)) (R, error) {
+func askNode[Q, R any](
+	ctx context.Context, n *nodes, req Q, call func(tkcoordv1.EdgeClient, context.Context, Q, ...grpc.CallOption) (R, error),
+) (R, error) {
 	address, conn, err := n.pick()
 	if err != nil {
 		return *new(R), err

@@ -257,7 +257,11 @@ func (o *occupancy) mustQueue(n int64, now clock.Nanos) bool {
 func (o *occupancy) queue(ctx context.Context, c *caller) (Slot, error) {
 	e := o.edge
 	o.mu.Lock()
-	sem := Semaphore{edge: e, policy: o.guard.policy, o: SemaphoreOptions{TTL: time.Duration(o.terms.ShareTTL()) * time.Millisecond, Waiting: func(Queue) {}}}
+	sem := Semaphore{
+		edge:   e,
+		policy: o.guard.policy,
+		o:      SemaphoreOptions{TTL: time.Duration(o.terms.ShareTTL()) * time.Millisecond, Waiting: func(Queue) {}},
+	}
 	// Shares that nobody uses may be in the way, or permits that were just released. They come back for one who waits.
 	f := o.fleet.Load()
 	recalls := o.leaving > 0 || f.Others+c.n <= f.Limit && (o.queuesAt == 0 || e.now()-o.queuesAt < 2*o.heartbeat())

@@ -125,7 +125,8 @@ func (o *occupancy) report(as *escrow.Holder, now clock.Nanos) (u *tkcoordv1.Use
 	h.Holder = as.Session // 0 in its first exchange
 	told := h.Report(as.Seq, want)
 	h.LastReport.UsesSlots = o.queuesAt != 0
-	u.Applied, u.InUse, u.Want, u.Queues, u.Waiting = uint64(told.Applied), told.InUse, told.Want, h.LastReport.UsesSlots, min(o.wanted, share.MaxShare)
+	u.Applied, u.InUse, u.Want, u.Queues, u.Waiting = uint64(told.Applied), told.InUse, told.Want, h.LastReport.UsesSlots,
+		min(o.wanted, share.MaxShare)
 	o.samples.report(u)
 	o.renew, o.refused, o.sentAt = false, 0, now
 	return u, urgent
@@ -197,19 +198,25 @@ func (o *occupancy) hear(news func(now clock.Nanos)) {
 
 func shareOf(s *tkcoordv1.Share) share.Share {
 	return share.Share{
-		Holder: escrow.HolderID(s.GetSession()), Generation: share.Generation(s.GetGeneration()), Share: s.GetShare(), Recalls: s.GetRecalls(),
-		TTL: clock.Millis(s.GetTtlMs()), Limit: s.GetCeiling(), Holders: s.GetHolders(), Others: s.GetOthers(),
+		Holder: escrow.HolderID(s.GetSession()), Generation: share.Generation(s.GetGeneration()), Share: s.GetShare(),
+		Recalls: s.GetRecalls(),
+		TTL:     clock.Millis(s.GetTtlMs()), Limit: s.GetCeiling(), Holders: s.GetHolders(), Others: s.GetOthers(),
 	}
 }
 
 // termsOf has the defaults for what an edge is not told.
 func termsOf(t *tkcoordv1.ShareTerms) concurrency.Config {
 	c := concurrency.DefaultConfig()
-	c.Heartbeat, c.MinLimit, c.InitialLimit, c.MaxLimit = clock.Millis(t.GetHeartbeatMs()), int(t.GetMinLimit()), int(t.GetMinLimit()), int(t.GetMaxLimit())
+	c.Heartbeat, c.MinLimit, c.InitialLimit, c.MaxLimit = clock.Millis(t.GetHeartbeatMs()), int(t.GetMinLimit()),
+		int(t.GetMinLimit()), int(t.GetMaxLimit())
 	if x := t.GetEstimator(); x != nil {
 		c.InitialLimit, c.Algorithm, c.RTTWindow = int(x.InitialLimit), concurrency.Algorithm(x.Algorithm), int(x.RttWindow)
 		c.Smoothing, c.Tolerance, c.BackoffRatio = x.Smoothing, x.Tolerance, x.BackoffRatio
-		c.Recalibration = concurrency.Recalibration{Every: clock.Millis(x.ProbeEveryMs), Limit: int(x.ProbeLimit), Samples: int(x.ProbeSamples)}
+		c.Recalibration = concurrency.Recalibration{
+			Every:   clock.Millis(x.ProbeEveryMs),
+			Limit:   int(x.ProbeLimit),
+			Samples: int(x.ProbeSamples),
+		}
 		c.Aggregate, c.LocalOnly = concurrency.Aggregate(x.Aggregate), x.LocalOnly
 	}
 	return c

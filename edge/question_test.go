@@ -104,7 +104,8 @@ func TestNobodyToAsk(t *testing.T) {
 					}
 					start := time.Now()
 					d, err := l.Check(t.Context(), "k", 1)
-					if took := time.Since(start); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) || d.Source != FromFail || took > most {
+					if took := time.Since(start); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) ||
+						d.Source != FromFail || took > most {
 						t.Errorf("request %d: %+v, %v after %v, want at most %v", i+1, d, err, took, most)
 					}
 				}

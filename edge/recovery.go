@@ -32,7 +32,8 @@ func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
 	if err != nil || !e.holder.AdvanceGeneration(generation) {
 		return false
 	}
-	e.log.Warn("the cluster was recovered from an older state: starting over as a new holder", "generation", generation, "before", was.Generation)
+	e.log.Warn("the cluster was recovered from an older state: starting over as a new holder", "generation", generation,
+		"before", was.Generation)
 	e.farewell = farewell{}
 	if info.Metadata[reason.LearnsKey] == "true" {
 		e.farewell = farewell{Holder: was, asks: e.lastTotals()}
@@ -53,7 +54,12 @@ func (e *Edge) lastTotals() (asks []*tkcoordv1.Ask) {
 		l.Stop() // NB: before the totals are read
 		h := l.Holding()
 		if used := h.Granted - h.Returned; used > 0 { // what is on hold may be spent in this moment
-			asks = append(asks, &tkcoordv1.Ask{Policy: k.limiter.policy, Key: k.name, WindowStartMs: int64(l.Window().Start), Used: int64(used)})
+			asks = append(asks, &tkcoordv1.Ask{
+				Policy:        k.limiter.policy,
+				Key:           k.name,
+				WindowStartMs: int64(l.Window().Start),
+				Used:          int64(used),
+			})
 		}
 	})
 	return asks
@@ -74,6 +80,7 @@ func (f *farewell) next(edgeID string) *tkcoordv1.ExchangeRequest {
 	}
 	f.Seq++
 	return &tkcoordv1.ExchangeRequest{
-		EdgeId: edgeID, Incarnation: f.Incarnation, Session: uint64(f.Session), Seq: f.Seq, Asks: f.asks[:f.sent], ClusterId: f.Owner, Generation: f.Generation,
+		EdgeId: edgeID, Incarnation: f.Incarnation, Session: uint64(f.Session), Seq: f.Seq, Asks: f.asks[:f.sent],
+		ClusterId: f.Owner, Generation: f.Generation,
 	}
 }

@@ -161,7 +161,8 @@ func TestPermitIsLostInTime(t *testing.T) {
 		f.lone.Store(&e.cfg.EdgeID)
 		from := time.Now()
 		<-p.Context().Done()
-		if took := time.Since(from); took > 7*time.Second || took < 4*time.Second || p.Held() || !errors.Is(context.Cause(p.Context()), ErrLost) {
+		if took := time.Since(from); took > 7*time.Second || took < 4*time.Second || p.Held() ||
+			!errors.Is(context.Cause(p.Context()), ErrLost) {
 			t.Errorf("lost after %v: %v", took, context.Cause(p.Context()))
 		}
 		f.lone.Store(nil)

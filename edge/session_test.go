@@ -184,7 +184,8 @@ func TestDisagreement(t *testing.T) {
 		b.check(l, "k", 4)
 		k, _ := l.Key("k")
 		e.mu.Lock()
-		k.lease.Load().Apply(escrow.LeaseResponse{Window: k.lease.Load().Window(), Granted: 1000, TTL: 1000}, e.now(), e.cfg.Rates) // as if a grant had been made up
+		// as if a grant had been made up
+		k.lease.Load().Apply(escrow.LeaseResponse{Window: k.lease.Load().Window(), Granted: 1000, TTL: 1000}, e.now(), e.cfg.Rates)
 		e.mu.Unlock()
 		for range 500 {
 			l.TryAllow("k", 1)
@@ -206,7 +207,8 @@ func TestDisagreement(t *testing.T) {
 // answers with, the edge keeps its totals. The session ends when the cluster says
 // so, and then the edge is a new holder.
 func TestStrangersEndNoSession(t *testing.T) {
-	foreign, err := status.New(codes.Aborted, "no healthy upstream").WithDetails(&errdetails.ErrorInfo{Reason: reason.SessionEnded, Domain: "mesh.example"})
+	foreign, err := status.New(codes.Aborted, "no healthy upstream").
+		WithDetails(&errdetails.ErrorInfo{Reason: reason.SessionEnded, Domain: "mesh.example"})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -84,7 +84,10 @@ func (w *world) stamp() clock.Millis {
 func atRate(d clock.Nanos, ppm int64) clock.Nanos { return d + d*clock.Nanos(ppm)/1_000_000 }
 
 func newWorld(t *rapid.T) *world {
-	w := &world{t: t, rates: clock.Rates{Drift: 50_000, Slew: 20_000}, spent: map[string]escrow.Credits{}, peak: map[string]escrow.Credits{}, budgets: map[string]fsm.BudgetState{}}
+	w := &world{
+		t: t, rates: clock.Rates{Drift: 50_000, Slew: 20_000}, spent: map[string]escrow.Credits{}, peak: map[string]escrow.Credits{},
+		budgets: map[string]fsm.BudgetState{},
+	}
 	w.lead = leader{now: 1_000_000, ppm: w.ownerRate()}
 	settings := fsm.DefaultSettings()
 	settings.Rates = w.rates // edges learn them

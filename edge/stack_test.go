@@ -45,7 +45,10 @@ func TestStackFromCredits(t *testing.T) {
 		b.stacked(false, 1, Part{team, "red", 3}, Part{team, "red", 2})
 		b.stacked(true, 0, Part{team, "red", 4}, Part{user, "bob", 4})
 		b.stacked(false, 1, Part{user, "ann", 2}, Part{team, "red", 1}) // both refuse, the team for longer
-		for _, parts := range [][]Part{nil, {{}}, {{user, "", 1}}, {{user, "ann", 1 << 60}}, {{user, "ann", 1}, {b.edge(func(c *Config) { c.EdgeID = "2" }).Limiter("team"), "k", 1}}} {
+		for _, parts := range [][]Part{
+			nil, {{}}, {{user, "", 1}}, {{user, "ann", 1 << 60}},
+			{{user, "ann", 1}, {b.edge(func(c *Config) { c.EdgeID = "2" }).Limiter("team"), "k", 1}},
+		} {
 			if v, err := CheckAll(t.Context(), parts...); v.Allowed || !errors.Is(err, ErrInvalid) {
 				t.Errorf("%v: %+v, %v", parts, v, err)
 			}
@@ -66,7 +69,8 @@ func TestStacksRace(t *testing.T) {
 					callers.Go(func() {
 						for range 60 {
 							u := max(0, n-4) // user 0 wants much more than its limit
-							v, err := CheckAll(t.Context(), Part{e.Limiter("team"), "k", 1}, Part{e.Limiter("org"), "k", 1}, Part{e.Limiter("user"), fmt.Sprint(u), 1})
+							v, err := CheckAll(t.Context(), Part{e.Limiter("team"), "k", 1}, Part{e.Limiter("org"), "k", 1},
+								Part{e.Limiter("user"), fmt.Sprint(u), 1})
 							if err != nil {
 								t.Error(err)
 							} else if v.Allowed {
@@ -141,7 +145,10 @@ func TestHoldExpires(t *testing.T) {
 		}).Limiter("p")
 		for _, others := range []int64{1, 2} {
 			time.Sleep(time.Second)
-			v, err := CheckAllIf(t.Context(), func() bool { time.Sleep(time.Second); return b.check(l, "k", others).Allowed }, Part{l, "k", 1})
+			v, err := CheckAllIf(t.Context(), func() bool {
+				time.Sleep(time.Second)
+				return b.check(l, "k", others).Allowed
+			}, Part{l, "k", 1})
 			if err != nil || v.Allowed != (others == 1) || !in.Contains(b.Now()) {
 				t.Errorf("others took %d of 2: %+v, %v, in window %v", others, v, err, in)
 			}
@@ -230,7 +237,9 @@ func TestLeakyBucketWaits(t *testing.T) {
 
 // One iteration is a request under three limits, from credits in hand.
 func BenchmarkCheckAll(b *testing.B) {
-	c := newCluster(b, func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, fsm.DefaultSettings(), perWindow("p", 1<<50, time.Hour))
+	c := newCluster(b, func() clock.Millis {
+		return clock.Millis(time.Now().UnixMilli())
+	}, fsm.DefaultSettings(), perWindow("p", 1<<50, time.Hour))
 	l := connect(b, quietConfig(), c.exchange).Limiter("p")
 	b.ReportAllocs()
 	for b.Loop() {

@@ -9,7 +9,8 @@ import (
 
 func TestTenantIsToldItsPart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		file, err := policy.Parse("test", []byte("version: 2\nlimiters:\n  api: { fairEscrow: { limit: 1000, windowMs: 60000, weights: { gold: 3, tin: 1 } } }\n"))
+		file, err := policy.Parse("test", []byte("version: 2\nlimiters:\n  api: { fairEscrow: { limit: 1000, windowMs: 60000, "+
+			"weights: { gold: 3, tin: 1 } } }\n"))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -69,7 +69,8 @@ func TestTrafficIsToldOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		if admitted, denied := admitted.Load(), denied.Load(); admitted != wantAdmitted || denied != wantDenied || wantDenied < 100 || wantAdmitted < 100 {
+		if admitted, denied := admitted.Load(), denied.Load(); admitted != wantAdmitted || denied != wantDenied || wantDenied < 100 ||
+			wantAdmitted < 100 {
 			t.Errorf("the cluster heard of %d admitted and %d denied, want %d and %d", admitted, denied, wantAdmitted, wantDenied)
 		}
 	}, perWindow("p", 40, 3*time.Second))

@@ -209,7 +209,8 @@ func TestEdgeTakesTheWiderRates(t *testing.T) {
 			e.mu.Lock()
 			defer e.mu.Unlock()
 			res := &tkcoordv1.ExchangeResponse{
-				ClusterId: "c", Incarnation: e.holder.Incarnation, Session: 1, ClockMs: 1000, DriftPpm: uint32(tc.other.Drift), SlewPpm: uint32(tc.other.Slew),
+				ClusterId: "c", Incarnation: e.holder.Incarnation, Session: 1, ClockMs: 1000, DriftPpm: uint32(tc.other.Drift),
+				SlewPpm: uint32(tc.other.Slew),
 				Answers: []*tkcoordv1.Answer{{WindowStartMs: 1, WindowEndMs: 60_001, Granted: 10, TtlMs: 30_000, Limit: 10}},
 			}
 			if err := e.settle(&batch{keys: []*Key{k}}, res, 5, 6); err != nil {

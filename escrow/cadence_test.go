@@ -25,9 +25,12 @@ func TestCadencePublished(t *testing.T) {
 		{"calendar-week, weekStartsOn 0", Cadence{Kind: CalendarWeek}, now, Window{1_708_819_200_000, 1_709_424_000_000}},
 		{"calendar-day, offset -300", Cadence{Kind: CalendarDay, OffsetMinutes: -300}, now, Window{1_709_182_800_000, 1_709_269_200_000}},
 		{"calendar-day, offset +330", Cadence{Kind: CalendarDay, OffsetMinutes: 330}, now, Window{1_709_231_400_000, 1_709_317_800_000}},
-		{"fixed, period 7000, anchor 500", Cadence{Kind: Fixed, Period: 7000, Anchor: 500}, 1_700_000_000_000, Window{1_699_999_994_500, 1_700_000_001_500}},
-		{"fixedWindow 60000", Cadence{Kind: Fixed, Period: 60_000}, 1_700_000_040_000 + 59_999, Window{1_700_000_040_000, 1_700_000_100_000}},
-		{"fixedWindow 60000 at its end", Cadence{Kind: Fixed, Period: 60_000}, 1_700_000_100_000, Window{1_700_000_100_000, 1_700_000_160_000}},
+		{"fixed, period 7000, anchor 500", Cadence{Kind: Fixed, Period: 7000, Anchor: 500}, 1_700_000_000_000,
+			Window{1_699_999_994_500, 1_700_000_001_500}},
+		{"fixedWindow 60000", Cadence{Kind: Fixed, Period: 60_000}, 1_700_000_040_000 + 59_999,
+			Window{1_700_000_040_000, 1_700_000_100_000}},
+		{"fixedWindow 60000 at its end", Cadence{Kind: Fixed, Period: 60_000}, 1_700_000_100_000,
+			Window{1_700_000_100_000, 1_700_000_160_000}},
 		{"before an anchor to come", Cadence{Kind: Fixed, Period: 7000, Anchor: 500}, 499, Window{-6500, 500}},
 		{"the first instant, east", Cadence{Kind: CalendarMonth, OffsetMinutes: 840}, 0, Window{-50_400_000, 2_628_000_000}},
 		{"the first instant, west", Cadence{Kind: CalendarMonth, OffsetMinutes: -840}, 0, Window{-2_628_000_000, 50_400_000}},
@@ -184,7 +187,8 @@ func TestCadenceValidate(t *testing.T) {
 		{"eighth day", Cadence{Kind: CalendarWeek, WeekStart: 7}, "first day of the week 7"},
 		{"day before the first", Cadence{Kind: CalendarWeek, WeekStart: -1}, "first day of the week -1"},
 		{"no kind", Cadence{}, "unknown cadence kind 0"},
-		{"several", Cadence{Kind: CalendarWeek, OffsetMinutes: 900, WeekStart: 9}, "offset 900 minutes is outside [-840, 840]\nfirst day of the week 9"},
+		{"several", Cadence{Kind: CalendarWeek, OffsetMinutes: 900, WeekStart: 9},
+			"offset 900 minutes is outside [-840, 840]\nfirst day of the week 9"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			err := tc.c.Validate()

@@ -57,7 +57,8 @@ func (h *Holder) Apply(resp Holder) error {
 	case h.Generation != 0 && resp.Generation != h.Generation:
 		return fmt.Errorf("%w: the cluster has generation %d, want %d", ErrUnexpectedResponse, resp.Generation, h.Generation)
 	case resp.Incarnation != h.Incarnation || resp.Seq != h.Seq:
-		return fmt.Errorf("%w: it responds to exchange %d of incarnation %016x, want %d of %016x", ErrUnexpectedResponse, resp.Seq, resp.Incarnation, h.Seq, h.Incarnation)
+		return fmt.Errorf("%w: it responds to exchange %d of incarnation %016x, want %d of %016x",
+			ErrUnexpectedResponse, resp.Seq, resp.Incarnation, h.Seq, h.Incarnation)
 	case resp.Session == 0 || h.Session != 0 && resp.Session != h.Session:
 		return fmt.Errorf("%w: it is for session %d, not %d", ErrUnexpectedResponse, resp.Session, h.Session)
 	}

@@ -34,7 +34,8 @@ func TestLeaseSpendsWithinTotals(t *testing.T) {
 				n := Credits(small.Draw(t, "n") + 1)
 				want := now < deadline && spent+n <= granted-returned
 				if got := l.Spend(now, n); got != want {
-					t.Fatalf("Spend(%d, %d) = %v with spent %d, granted %d, returned %d, deadline %d", now, n, got, spent, granted, returned, deadline)
+					t.Fatalf("Spend(%d, %d) = %v with spent %d, granted %d, returned %d, deadline %d",
+						now, n, got, spent, granted, returned, deadline)
 				}
 				if want {
 					spent += n

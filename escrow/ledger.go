@@ -305,7 +305,8 @@ func (l *Ledger) Check() error {
 		err = errors.Join(err, fmt.Errorf("holders expect %d, and %d in sum", expect, l.outlook.expected))
 	}
 	if taken, untracked := l.WithoutHolder(); taken < 0 || untracked < 0 || untracked != l.untracked {
-		err = errors.Join(err, fmt.Errorf("sums over holders are outstanding %d, used %d; the ledger has %d, %d, which implies %d taken and %d untracked", out, used, l.outstanding, l.used, taken, untracked))
+		err = errors.Join(err, fmt.Errorf("sums over holders are outstanding %d, used %d; the ledger has %d, %d, "+
+			"which implies %d taken and %d untracked", out, used, l.outstanding, l.used, taken, untracked))
 	}
 	if l.outstanding > l.peak || l.capacity > l.peak {
 		err = errors.Join(err, fmt.Errorf("outstanding %d and capacity %d must not exceed peak %d", l.outstanding, l.capacity, l.peak))

@@ -85,7 +85,8 @@ func TestLedgerConserves(t *testing.T) {
 				if err := c.LoadWithoutHolder(l.WithoutHolder()); err != nil {
 					t.Fatal(err)
 				}
-				if c.Outstanding() != l.Outstanding() || c.Used() != l.Used() || c.LoadWithoutHolder(0, c.Peak()-c.Outstanding()+1) == nil || c.LoadWithoutHolder(-1, 0) == nil {
+				if c.Outstanding() != l.Outstanding() || c.Used() != l.Used() ||
+					c.LoadWithoutHolder(0, c.Peak()-c.Outstanding()+1) == nil || c.LoadWithoutHolder(-1, 0) == nil {
 					t.Fatalf("%+v was loaded from %+v", c, l)
 				}
 				c.SetCapacity(l.Capacity())

@@ -67,7 +67,8 @@ func (l *Ledger) History() Outlook {
 // LoadHistory restores a value that History returned. It returns an error if a field is out of
 // range.
 func (l *Ledger) LoadHistory(p Outlook) error {
-	if p.Demand < 0 || p.Demand > maxExpected || p.Holders < 0 || p.Holders > math.MaxInt32 || p.Refusals < 0 || p.Refusals > math.MaxInt32 {
+	if p.Demand < 0 || p.Demand > maxExpected || p.Holders < 0 || p.Holders > math.MaxInt32 || p.Refusals < 0 ||
+		p.Refusals > math.MaxInt32 {
 		return fmt.Errorf("outlook %+v is out of range", p)
 	}
 	l.outlook.lastExpected, l.outlook.lastHolders, l.outlook.refusals = p.Demand, int32(p.Holders), int32(p.Refusals)

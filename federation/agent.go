@@ -95,7 +95,12 @@ const retryPause = 20 * time.Millisecond
 func (a *Agent) identity() (w *tkcoordv1.Who, unreachable bool) {
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		p := m.Parent()
-		w, unreachable = &tkcoordv1.Who{Region: a.node.Cluster(), ClusterId: m.ClusterID(), Generation: m.Generation(), ParentId: p.Owner}, p.Unreachable
+		w, unreachable = &tkcoordv1.Who{
+			Region:     a.node.Cluster(),
+			ClusterId:  m.ClusterID(),
+			Generation: m.Generation(),
+			ParentId:   p.Owner,
+		}, p.Unreachable
 	})
 	return w, unreachable
 }

@@ -37,7 +37,10 @@ func (g *guard) inFlight() int64 {
 func (g *guard) report() {
 	g.Word = g.Word.Free(min(1, g.inFlight()))
 	g.seq++
-	r := g.at.do(&fsm.Exchange{EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq, Uses: []fsm.Use{{Policy: "db", Report: g.Report(g.seq, g.want)}}})
+	r := g.at.do(&fsm.Exchange{
+		EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq,
+		Uses: []fsm.Use{{Policy: "db", Report: g.Report(g.seq, g.want)}},
+	})
 	g.Holder = r.Session
 	if r.Err != nil {
 		g.incarnation++
@@ -74,7 +77,10 @@ func TestShares(t *testing.T) {
 	root.want("when it is cut off", work(8000, a, b), []int{0, 20})
 	us.cut = false
 	for range 2 { // what others say of themselves cannot cut a region off
-		root.do(&fsm.Exchange{EdgeID: fmt.Sprint(root.Machine().Index()), Incarnation: 1, Seq: 1, Uses: []fsm.Use{{Policy: "db", Report: share.Report{InUse: share.MaxShare}}}})
+		root.do(&fsm.Exchange{
+			EdgeID: fmt.Sprint(root.Machine().Index()), Incarnation: 1, Seq: 1,
+			Uses: []fsm.Use{{Policy: "db", Report: share.Report{InUse: share.MaxShare}}},
+		})
 	}
 	work(1000, a, b)
 	root.must(us.problem)
@@ -91,7 +97,8 @@ func TestFaults(t *testing.T) {
 
 func faults(t *testing.T, rnd *rand.Rand) {
 	const limit, largest = 40, 9
-	root := newRoot(t, federated(limit, "5s", 0.2)+", "+db+", llm: {fleetBudget: {budget: 40, windowMs: 5000}}, fair: {fairEscrow: {limit: 40, windowMs: 5000}}")
+	root := newRoot(t, federated(limit, "5s", 0.2)+", "+db+", llm: {fleetBudget: {budget: 40, windowMs: 5000}}, fair: {fairEscrow: "+
+		"{limit: 40, windowMs: 5000}}")
 	root.region("us")
 	root.region("eu").region("paris")
 	var guards []*guard

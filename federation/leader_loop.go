@@ -269,7 +269,8 @@ func (l *leaderLoop) mirrorPolicies(to *peer) error {
 		p, invalid := wire.PolicyFromProto(w)
 		invalid = cmp.Or(invalid, p.Validate())
 		if invalid != nil {
-			l.cfg.Log.Error("this version cannot read a policy of the root, so it is unknown here: upgrade this region", "policy", w.GetName(), "err", invalid)
+			l.cfg.Log.Error("this version cannot read a policy of the root, so it is unknown here: upgrade this region",
+				"policy", w.GetName(), "err", invalid)
 			continue
 		}
 		all = append(all, p)

@@ -40,11 +40,13 @@ func TestOneLimit(t *testing.T) {
 
 // Nothing of the root is counted in a region alone.
 func TestWhatIsForwarded(t *testing.T) {
-	root := newRoot(t, federated(9, "1m", 0)+`, plain: {strategy: fixedWindow, limit: 9, period: 1m}, rate: {strategy: gcra, limit: 9, period: 1m},
+	root := newRoot(t, federated(9, "1m", 0)+
+		`, plain: {strategy: fixedWindow, limit: 9, period: 1m}, rate: {strategy: gcra, limit: 9, period: 1m},
   db: {concurrency: {}}, old: {fairEscrow: {limit: 9, windowMs: 1000, mode: reference}}`)
 	us := root.region("us")
 	for _, cmd := range []fsm.Command{
-		check("plain", 1, "k"), check("rate", 1, "k"), check("old", 1, "k"), &fsm.Admit{Policy: "db"}, &fsm.Reserve{Policy: "api", Wants: 1},
+		check("plain", 1, "k"), check("rate", 1, "k"), check("old", 1, "k"), &fsm.Admit{Policy: "db"},
+		&fsm.Reserve{Policy: "api", Wants: 1},
 		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Cost: 1}}},
 	} {
 		root.want(fmt.Sprintf("%T %[1]v", cmd), us.Commit(cmd), fsm.ErrForward)
@@ -247,7 +249,9 @@ func TestRightToCross(t *testing.T) {
 	debit := func(c *cluster, id byte, n int64) bool {
 		return c.call(&fsm.Once{ID: fsm.OnceID{id}, Do: &fsm.Debit{Policy: "llm", Key: "k", Tokens: n}}).Decisions[0].Allowed
 	}
-	root.want("allowed", []bool{debit(us, 1, 600), debit(eu, 2, 600), debit(us, 3, 600), debit(eu, 4, 600)}, []bool{true, true, false, false})
+	root.want("allowed", []bool{
+		debit(us, 1, 600), debit(eu, 2, 600), debit(us, 3, 600), debit(eu, 4, 600),
+	}, []bool{true, true, false, false})
 	root.nextWindow(minute - 1000)
 	root.want("the repeat", debit(eu, 2, 600), true)
 	root.want("what it took of the next window", eu.Machine().Escrow("llm", "k").Out, 0)
@@ -329,7 +333,9 @@ func TestBurstsInTurn(t *testing.T) {
 // lend has an edge of the cluster ask until it has an answer.
 func (c *cluster) lend(name string, need escrow.Credits) fsm.Answer {
 	for range 400 {
-		a := c.do(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: name, Key: "k", Need: need, Want: need}}}).Answers[0]
+		a := c.do(&fsm.Exchange{
+			EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: name, Key: "k", Need: need, Want: need}},
+		}).Answers[0]
 		if a.Err != region.ErrPending && a.Rest != region.ErrPending {
 			return a
 		}

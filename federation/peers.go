@@ -47,9 +47,15 @@ func newPeers(addresses []string, options []grpc.DialOption) (*peers, error) {
 	p := &peers{configured: len(addresses), next: rand.N(len(addresses)), options: append([]grpc.DialOption{
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second, PermitWithoutStream: true}),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff: backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second}, MinConnectTimeout: 3 * time.Second,
+			Backoff: backoff.Config{
+				BaseDelay:  50 * time.Millisecond,
+				Multiplier: 1.6,
+				Jitter:     0.2,
+				MaxDelay:   time.Second,
+			}, MinConnectTimeout: 3 * time.Second,
 		}),
-		grpc.WithStaticStreamWindowSize(4 << 20), grpc.WithStaticConnWindowSize(8 << 20), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxPolicyBytes)),
+		grpc.WithStaticStreamWindowSize(4 << 20), grpc.WithStaticConnWindowSize(8 << 20),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxPolicyBytes)),
 		grpc.WithDisableRetry(), grpc.WithIdleTimeout(0), grpc.WithDisableServiceConfig(), grpc.WithNoProxy(),
 	}, options...)}
 	for _, a := range addresses {

@@ -33,7 +33,13 @@ func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Mill
 	p := m.Parent()
 	return &Question{Parent: p.Owner, Term: term, SentAt: now, RegionExchange: fsm.RegionExchange{
 		ClusterID: m.ClusterID(), OwnGeneration: m.Generation(),
-		Exchange: fsm.Exchange{EdgeID: name, Incarnation: p.Incarnation, Session: p.Session, Generation: p.Generation, Seq: max(after, p.Seq, term<<(64-termBits)) + 1},
+		Exchange: fsm.Exchange{
+			EdgeID:      name,
+			Incarnation: p.Incarnation,
+			Session:     p.Session,
+			Generation:  p.Generation,
+			Seq:         max(after, p.Seq, term<<(64-termBits)) + 1,
+		},
 	}}
 }
 
@@ -50,8 +56,10 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 		return nil, err
 	}
 	root := &r.News.Root
-	if len(r.Answers) != len(q.Asks) || len(r.Shares) != len(q.Uses) || root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {
-		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v", escrow.ErrUnexpectedResponse, len(r.Answers), len(r.Shares), *root)
+	if len(r.Answers) != len(q.Asks) || len(r.Shares) != len(q.Uses) ||
+		root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {
+		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v",
+			escrow.ErrUnexpectedResponse, len(r.Answers), len(r.Shares), *root)
 	}
 	reply := &fsm.Link{Term: q.Term, SentAt: q.SentAt, To: to, News: *r.News}
 	if root.Latest != 0 {
@@ -70,7 +78,14 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 func (q *Question) addGrants(reply *fsm.Link, answers []fsm.Answer) error {
 	for i := range answers {
 		ask, a := &q.Asks[i], &answers[i]
-		response := escrow.LeaseResponse{Window: a.Window, Now: max(reply.Root.Latest, a.Clock), Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+		response := escrow.LeaseResponse{
+			Window:  a.Window,
+			Now:     max(reply.Root.Latest, a.Clock),
+			Granted: a.Granted,
+			TTL:     a.TTL,
+			Limit:   a.Limit,
+			Left:    a.Left,
+		}
 		switch {
 		case errors.Is(a.Err, escrow.ErrOverspent), errors.Is(a.Err, escrow.ErrBackwards), errors.Is(a.Err, fsm.ErrFutureWindow):
 			return fmt.Errorf("%w: policy %q: %w", ErrDisagree, ask.Policy, a.Err)

@@ -104,7 +104,8 @@ func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Mil
 		delete(l.sharedLimits, c.limitID) // If this report is lost, the share expires at the parent.
 		return u, true
 	}
-	owes := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share || u.UsesSlots != c.lastReport.UsesSlots
+	owes := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share ||
+		u.UsesSlots != c.lastReport.UsesSlots
 	lacks := u.Want > x.Share && (u.Want > c.lastReport.Want || c.rttCount > 0)
 	ok = now >= c.renewAt || owes || lacks
 	if ok {

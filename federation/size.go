@@ -152,7 +152,8 @@ func (v *view) stale() bool {
 	if v.retryAt != 0 {
 		return v.now-v.askedAt >= maxRetryTime
 	}
-	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.HeardAt, v.askedAt) > max(min(v.length, horizon)/4, v.grace())
+	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.HeardAt,
+		v.askedAt) > max(min(v.length, horizon)/4, v.grace())
 }
 
 // keep returns how many credits the region keeps. That is more than hold, so that credits do not go

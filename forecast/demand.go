@@ -87,7 +87,8 @@ func (d *Demand) Observe(now clock.Nanos, total int64, memory clock.Nanos) {
 	d.recent.add(n/dt, lost, m/recentDivisor)
 	d.at, d.total = now, total
 	usual := d.rate() * d.recent.span
-	if d.past.span > 1.5*d.recent.span && math.Abs(d.recent.credits-usual) > changeThreshold*math.Sqrt(max(1, d.largestRequest/2)*(usual/2+1)) {
+	if d.past.span > 1.5*d.recent.span &&
+		math.Abs(d.recent.credits-usual) > changeThreshold*math.Sqrt(max(1, d.largestRequest/2)*(usual/2+1)) {
 		d.past = d.recent
 	}
 }

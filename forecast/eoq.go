@@ -53,7 +53,8 @@ func (c LearnerConfig) Validate() error {
 		v    float64
 		ok   bool
 	}{
-		{"order", c.OrderCost, c.OrderCost > 0 && c.OrderCost <= MaxPrice}, {"strand", c.StrandCost, c.StrandCost > 0 && c.StrandCost <= MaxPrice},
+		{"order", c.OrderCost, c.OrderCost > 0 && c.OrderCost <= MaxPrice},
+		{"strand", c.StrandCost, c.StrandCost > 0 && c.StrandCost <= MaxPrice},
 		{"least", c.MinSize, c.MinSize >= 1}, {"most", c.MaxSize, c.MaxSize >= c.MinSize}, {"first", c.InitialSize, true},
 		{"step", c.Step, c.Step > 0}, {"epsilon", c.Epsilon, c.Epsilon > 0},
 	} {

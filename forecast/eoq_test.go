@@ -10,7 +10,9 @@ import (
 // The lease sizes match those of the ThrottleKit contract's learner.
 func TestLearnerVectors(t *testing.T) {
 	l := NewLearner(DefaultLearner(20, 1))
-	for i, want := range []float64{2.718282, 3.837311, 4.862812, 5.841199, 6.789753, 7.716939, 8.627528, 9.524445, 10.409584, 11.284218, 12.149218, 13.005188} {
+	for i, want := range []float64{
+		2.718282, 3.837311, 4.862812, 5.841199, 6.789753, 7.716939, 8.627528, 9.524445, 10.409584, 11.284218, 12.149218, 13.005188,
+	} {
 		l.Observe(100)
 		if math.Abs(l.Exact()-want) > 5e-7 || l.Size() != math.Round(want) {
 			t.Errorf("after %d windows with a demand of 100: %.6f and %v, want %.6f", i+1, l.Exact(), l.Size(), want)
@@ -96,8 +98,10 @@ func TestLearnerConfig(t *testing.T) {
 		t.Error(err)
 	}
 	for name, bad := range map[string]func(*LearnerConfig){
-		"order": func(c *LearnerConfig) { c.OrderCost = 0 }, "strand": func(c *LearnerConfig) { c.StrandCost = math.NaN() }, "least": func(c *LearnerConfig) { c.MinSize = 0.5 },
-		"most": func(c *LearnerConfig) { c.MaxSize = 0 }, "first": func(c *LearnerConfig) { c.InitialSize = math.Inf(1) }, "step": func(c *LearnerConfig) { c.Step = -1 },
+		"order": func(c *LearnerConfig) { c.OrderCost = 0 }, "strand": func(c *LearnerConfig) { c.StrandCost = math.NaN() },
+		"least": func(c *LearnerConfig) { c.MinSize = 0.5 },
+		"most":  func(c *LearnerConfig) { c.MaxSize = 0 }, "first": func(c *LearnerConfig) { c.InitialSize = math.Inf(1) },
+		"step": func(c *LearnerConfig) { c.Step = -1 },
 	} {
 		cfg := DefaultLearner(20, 1)
 		bad(&cfg)

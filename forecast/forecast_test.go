@@ -103,12 +103,16 @@ func TestFirstRequest(t *testing.T) {
 func TestSafetyFactor(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		credits := rapid.Custom(func(t *rapid.T) escrow.Credits {
-			return escrow.Credits(rapid.Int64Range(0, int64(escrow.MaxCredits)).Draw(t, "credits") >> rapid.IntRange(0, 52).Draw(t, "shift"))
+			return escrow.Credits(
+				rapid.Int64Range(0, int64(escrow.MaxCredits)).Draw(t, "credits") >> rapid.IntRange(0, 52).Draw(t, "shift"))
 		})
 		span := rapid.Custom(func(t *rapid.T) clock.Nanos {
 			return clock.Nanos(rapid.Int64Range(0, int64(1000*second)).Draw(t, "span"))
 		})
-		b := Budget{Limit: credits.Draw(t, "limit"), Left: credits.Draw(t, "left"), Demand: credits.Draw(t, "demand"), Holders: rapid.Int64Range(0, 1000).Draw(t, "holders")}
+		b := Budget{
+			Limit: credits.Draw(t, "limit"), Left: credits.Draw(t, "left"), Demand: credits.Draw(t, "demand"),
+			Holders: rapid.Int64Range(0, 1000).Draw(t, "holders"),
+		}
 		rest, length, memory := span.Draw(t, "rest"), 1+span.Draw(t, "length"), 1+span.Draw(t, "memory")
 		was := b.SafetyFactor(rest, length, memory)
 		if !(was >= Scarce && was <= Plenty) {

@@ -82,7 +82,15 @@ func appendRecord(b []byte, a *AuditRecord) []byte {
 
 func (r *reader) auditRecord() *AuditRecord {
 	size := len(r.buf)
-	a := &AuditRecord{Number: r.uvarint(), Index: r.uvarint(), At: r.millis(), nth: r.uvarint(), More: r.int(), refusal: r.u8(), Note: r.note()}
+	a := &AuditRecord{
+		Number:  r.uvarint(),
+		Index:   r.uvarint(),
+		At:      r.millis(),
+		nth:     r.uvarint(),
+		More:    r.int(),
+		refusal: r.u8(),
+		Note:    r.note(),
+	}
 	for n := int(r.count(maxPolicyBatch)); n > 0 && r.err == nil; n-- {
 		a.Changes = append(a.Changes, r.change())
 	}

@@ -26,7 +26,9 @@ func TestAuditOfPolicies(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), fixed("q", 1, 1000))
 	j.now = 50
 	higher, fresh := fixed("p", 20, 1000), fixed("r", 5, 1000)
-	if res := j.apply(&Audited{Do: Policies{Put: []policy.Policy{higher, fresh}, Delete: []string{"q"}}, Note: ann}).Results[0]; res.Err != nil || res.Audit != 1 || res.Version != 2 {
+	if res := j.apply(&Audited{
+		Do: Policies{Put: []policy.Policy{higher, fresh}, Delete: []string{"q"}}, Note: ann,
+	}).Results[0]; res.Err != nil || res.Audit != 1 || res.Version != 2 {
 		t.Fatalf("got %+v", res)
 	}
 	all, _ := j.audits(0)
@@ -38,11 +40,13 @@ func TestAuditOfPolicies(t *testing.T) {
 		t.Errorf("what changes nothing has record %d", res.Audit)
 	}
 	lower := fixed("p", 1, 1000)
-	if res := j.apply(&Audited{Do: Policies{Put: []policy.Policy{lower}, Expect: 1}, Note: ann}).Results[0]; res.Err == nil || res.Audit != 2 {
+	if res := j.apply(&Audited{Do: Policies{Put: []policy.Policy{lower}, Expect: 1}, Note: ann}).Results[0]; res.Err == nil ||
+		res.Audit != 2 {
 		t.Fatalf("got %+v", res)
 	}
 	all, _ = j.audits(1)
-	if a := auditTail(all); len(all) != 1 || a.Outcome != AuditRefused || a.Why() != ErrVersion.Error() || *a.Changes[0].Before != higher || *a.Changes[0].After != lower {
+	if a := auditTail(all); len(all) != 1 || a.Outcome != AuditRefused || a.Why() != ErrVersion.Error() || *a.Changes[0].Before != higher ||
+		*a.Changes[0].After != lower {
 		t.Errorf("got %+v: %s", all, all[0].Why())
 	}
 	if res := j.apply(&Audited{Do: Policies{Delete: []string{"nobody's"}}, Note: ann}).Results[0]; res.Err == nil || res.Audit != 3 {
@@ -75,7 +79,10 @@ func TestAuditRings(t *testing.T) {
 		one(t, m, 0, Genesis{ClusterID: "c", Settings: s})
 		var granted, denied []uint64 // all numbers that ever were
 		for i := range rapid.IntRange(1, 60).Draw(t, "requests") {
-			n := Note{What: "member remove", On: string(make([]byte, rapid.IntRange(0, 100).Draw(t, "length"))), Denied: rapid.IntRange(0, 3).Draw(t, "denied") > 0}
+			n := Note{
+				What: "member remove", On: string(make([]byte, rapid.IntRange(0, 100).Draw(t, "length"))),
+				Denied: rapid.IntRange(0, 3).Draw(t, "denied") > 0,
+			}
 			if number := one(t, m, 0, &Audited{Note: n}).Audit; number != uint64(i+1) {
 				t.Fatalf("record %d has number %d", i+1, number)
 			} else if n.Denied {

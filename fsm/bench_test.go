@@ -107,7 +107,12 @@ func BenchmarkHolders(b *testing.B) {
 					for i := range 100 {
 						batch.Add(&Exchange{
 							EdgeID: fmt.Sprintf("edge-%06d", at+i), Incarnation: 1, Seq: 1,
-							Asks: []Ask{{Policy: "requests-per-second", Key: fmt.Sprint("tenant-", (at+i)%(edges/holders)), Need: 1 + want, Want: 1 + want}},
+							Asks: []Ask{
+								{
+									Policy: "requests-per-second", Key: fmt.Sprint("tenant-", (at+i)%(edges/holders)),
+									Need: 1 + want, Want: 1 + want,
+								},
+							},
 						})
 					}
 					entries = append(entries, batch.Seal(0, 1))

@@ -17,7 +17,8 @@ import (
 // benchmark exhausts.
 func requestMachine(b testing.TB) *Machine {
 	m := New()
-	meter, guard := fixed("meter", escrow.MaxCredits, 3_600_000), policy.Policy{Name: "guard", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
+	meter, guard := fixed("meter", escrow.MaxCredits, 3_600_000),
+		policy.Policy{Name: "guard", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
 	meter.Kind, meter.Strategy, meter.Meter = policy.Meter, "", policy.TokenBudget
 	guard.Guard.MinLimit, guard.Guard.InitialLimit = 512, 512
 	both := rated("both", strategy.Params{Name: strategy.GCRA, Limit: 1e9, Period: 1000, Burst: 1e9})

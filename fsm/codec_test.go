@@ -77,7 +77,8 @@ func drawCommand() *rapid.Generator[Command] {
 	ask := rapid.Custom(func(t *rapid.T) Ask {
 		return Ask{
 			Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Window: millis.Draw(t, "window"),
-			Used: credits.Draw(t, "used"), Returned: credits.Draw(t, "returned"), Need: credits.Draw(t, "need"), Want: credits.Draw(t, "want"), Expect: credits.Draw(t, "expect"),
+			Used: credits.Draw(t, "used"), Returned: credits.Draw(t, "returned"), Need: credits.Draw(t, "need"),
+			Want: credits.Draw(t, "want"), Expect: credits.Draw(t, "expect"),
 		}
 	})
 	cadence := rapid.Custom(func(t *rapid.T) escrow.Cadence {
@@ -104,7 +105,8 @@ func drawCommand() *rapid.Generator[Command] {
 	})
 	guard := rapid.Custom(func(t *rapid.T) concurrency.Config {
 		return concurrency.Config{
-			MinLimit: bound.Draw(t, "min"), MaxLimit: bound.Draw(t, "max"), InitialLimit: bound.Draw(t, "initial"), RTTWindow: bound.Draw(t, "window"),
+			MinLimit: bound.Draw(t, "min"), MaxLimit: bound.Draw(t, "max"), InitialLimit: bound.Draw(t, "initial"),
+			RTTWindow: bound.Draw(t, "window"),
 			Algorithm: concurrency.Algorithm(text.Draw(t, "algorithm")), Smoothing: double.Draw(t, "smoothing"),
 			Tolerance: double.Draw(t, "tolerance"), BackoffRatio: double.Draw(t, "backoff"), PerKey: rapid.Bool().Draw(t, "perKey"),
 		}
@@ -114,7 +116,8 @@ func drawCommand() *rapid.Generator[Command] {
 			Name: text.Draw(t, "name"), Kind: policy.Kind(rapid.Byte().Draw(t, "kind")),
 			Strategy: policy.Strategy(text.Draw(t, "strategy")), Limit: credits.Draw(t, "limit"), Cadence: cadence.Draw(t, "cadence"),
 			MaxKeys: bound.Draw(t, "maxKeys"), Rate: params.Draw(t, "rate"), Tier: tier.Draw(t, "tier"),
-			Batch: bound.Draw(t, "batch"), Meter: policy.MeterName(text.Draw(t, "meter")), Pool: text.Draw(t, "pool"), Guard: guard.Draw(t, "guard"),
+			Batch: bound.Draw(t, "batch"), Meter: policy.MeterName(text.Draw(t, "meter")), Pool: text.Draw(t, "pool"),
+			Guard:   guard.Draw(t, "guard"),
 			Sharing: policy.Sharing{Reference: rapid.Bool().Draw(t, "reference"), Weights: policy.Weights(text.Draw(t, "weights"))},
 		}
 	})
@@ -150,9 +153,14 @@ func drawCommand() *rapid.Generator[Command] {
 				Delete: some(rapid.SliceOfN(text, 0, 3).Draw(t, "delete")), Expect: rapid.Uint64().Draw(t, "expect"),
 			}
 		case KindAlarm:
-			return Alarm{Kind: text.Draw(t, "kind"), Node: text.Draw(t, "node"), Detail: text.Draw(t, "detail"), Clear: rapid.Bool().Draw(t, "clear")}
+			return Alarm{
+				Kind: text.Draw(t, "kind"), Node: text.Draw(t, "node"), Detail: text.Draw(t, "detail"),
+				Clear: rapid.Bool().Draw(t, "clear"),
+			}
 		case KindCheck:
-			return &Check{Policy: text.Draw(t, "policy"), Keys: some(rapid.SliceOfN(text, 0, 3).Draw(t, "keys")), Cost: cost.Draw(t, "cost")}
+			return &Check{
+				Policy: text.Draw(t, "policy"), Keys: some(rapid.SliceOfN(text, 0, 3).Draw(t, "keys")), Cost: cost.Draw(t, "cost"),
+			}
 		case KindReserve:
 			return &Reserve{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Wants: cost.Draw(t, "wants")}
 		case KindDebit:
@@ -165,8 +173,11 @@ func drawCommand() *rapid.Generator[Command] {
 			return &Release{LeaseID: text.Draw(t, "lease"), Dropped: rapid.Bool().Draw(t, "dropped")}
 		case KindAcquire:
 			return Acquire{
-				Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Ticket: TicketID{rapid.Byte().Draw(t, "ticket")}, N: int64(rapid.IntRange(1, concurrency.MaxMaxLimit).Draw(t, "n")),
-				Token: rapid.Uint64().Draw(t, "token"), TTL: clock.Millis(rapid.Int64Range(int64(MinTicketTTL), int64(MaxTicketTTL)).Draw(t, "ttl")), Wait: rapid.Bool().Draw(t, "wait"), Holder: "e",
+				Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Ticket: TicketID{rapid.Byte().Draw(t, "ticket")},
+				N:     int64(rapid.IntRange(1, concurrency.MaxMaxLimit).Draw(t, "n")),
+				Token: rapid.Uint64().Draw(t, "token"),
+				TTL:   clock.Millis(rapid.Int64Range(int64(MinTicketTTL), int64(MaxTicketTTL)).Draw(t, "ttl")),
+				Wait:  rapid.Bool().Draw(t, "wait"), Holder: "e",
 			}
 		case KindGiveUp:
 			return GiveUp{TicketID{rapid.Byte().Draw(t, "ticket")}}

@@ -120,7 +120,14 @@ func (r *reader) guardState(c concurrency.Config) *guard {
 	if !r.bool() {
 		return nil
 	}
-	g := &guard{id: r.id(), inflight: int64(r.count(maxSlots)), tickets: int64(r.count(maxTickets)), ceilings: int64(r.id()), reclaimed: int64(r.int()), retired: r.bool()}
+	g := &guard{
+		id:        r.id(),
+		inflight:  int64(r.count(maxSlots)),
+		tickets:   int64(r.count(maxTickets)),
+		ceilings:  int64(r.id()),
+		reclaimed: int64(r.int()),
+		retired:   r.bool(),
+	}
 	if r.err != nil {
 		return nil
 	}

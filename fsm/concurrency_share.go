@@ -197,8 +197,10 @@ func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
 	sum := func() int64 { return int64(r.count(math.MaxInt64 / 4)) }
 	c := &ceiling{guard: r.id(), key: r.string(MaxKeyLen), estimate: r.requests()}
 	s := share.State{
-		Limit: r.requests(), Slots: sum(), RefusedSlots: sum(), KeptForSlots: sum(), Shortfall: sum(), Events: sum(), HeadSlots: sum(), QueuedSlots: sum(),
-		OpensAt: r.millis(), RefusedAt: r.millis(), SlotsSince: r.millis(), HeadSince: r.millis(), NextToLower: escrow.HolderID(r.uvarint()),
+		Limit: r.requests(), Slots: sum(), RefusedSlots: sum(), KeptForSlots: sum(), Shortfall: sum(), Events: sum(),
+		HeadSlots: sum(), QueuedSlots: sum(),
+		OpensAt: r.millis(), RefusedAt: r.millis(), SlotsSince: r.millis(), HeadSince: r.millis(),
+		NextToLower: escrow.HolderID(r.uvarint()),
 	}
 	var members []share.Member
 	for n := r.count(maxSharers); n > 0 && r.err == nil; n-- {

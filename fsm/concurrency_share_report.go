@@ -131,7 +131,8 @@ func (e *concurrencyEngine) roomForSharer(p *policyState, key string, c *ceiling
 	case c != nil:
 		return c, nil
 	case p.guard.ceilings >= int64(p.MaxKeys):
-		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w", p.guard.ceilings, p.Name, ErrExhausted)
+		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
+			p.guard.ceilings, p.Name, ErrExhausted)
 	}
 	if err := e.m.roomForRecord(); err != nil {
 		return nil, err

@@ -37,15 +37,20 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			case i == 0:
 				c = Genesis{ClusterID: "c", Settings: DefaultSettings(), Policies: draw()}
 			case kind < 7:
-				c = &Exchange{EdgeID: fmt.Sprint("e", n(3)), Incarnation: 1, Seq: uint64(i + n(3)), Uses: []Use{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Report: share.Report{
-					Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)), Leave: n(9) == 8, UsesSlots: n(9) == 8,
-				}}}}
+				c = &Exchange{EdgeID: fmt.Sprint("e", n(3)), Incarnation: 1, Seq: uint64(i + n(3)),
+					Uses: []Use{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Report: share.Report{
+						Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)),
+						Leave: n(9) == 8, UsesSlots: n(9) == 8,
+					}}}}
 			case kind < 9:
 				c = &Admit{Policy: "p"}
 			case kind < 11:
 				c = Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(n(4))}, N: int64(1 + n(2)), TTL: 3000, Wait: n(2) == 0}
 			default:
-				c = []Command{&Release{LeaseID: lease}, GiveUp{TicketID{byte(n(4))}}, Policies{Put: draw()}, Policies{Delete: []string{"p"}}, Step{To: now + 9000}}[kind-11]
+				c = []Command{
+					&Release{LeaseID: lease}, GiveUp{TicketID{byte(n(4))}}, Policies{Put: draw()}, Policies{Delete: []string{"p"}},
+					Step{To: now + 9000},
+				}[kind-11]
 			}
 			before, _ := givenOut(m, key)
 			res := applyOne(t, m, now, c)
@@ -110,7 +115,9 @@ func givenOut(m *Machine, key string) (n, limit int64) {
 func TestLateReportAfterLeave(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 9, false))
 	for _, seq := range []uint64{1, 3, 2} {
-		j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Uses: []Use{{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}}}})
+		j.apply(&Exchange{
+			EdgeID: "e", Incarnation: 1, Seq: seq, Uses: []Use{{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}}},
+		})
 	}
 	if !j.m.Idle() {
 		t.Error("the edge has a share")
@@ -125,7 +132,11 @@ func BenchmarkApplyUse(b *testing.B) {
 			i := 0
 			report := func() {
 				i++
-				j.apply(&Exchange{EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), Uses: []Use{{Policy: "p", Report: share.Report{Applied: 1 << 62, Want: int64(i % 19)}}}})
+				j.apply(&Exchange{
+					EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), Uses: []Use{
+						{Policy: "p", Report: share.Report{Applied: 1 << 62, Want: int64(i % 19)}},
+					},
+				})
 			}
 			for range edges {
 				report()

@@ -137,7 +137,13 @@ var admissionReply = replyForm{
 	},
 	read: func(r *reader, res *Result) {
 		d, _ := r.decision()
-		res.Admission = &Admission{Decision: d, LeaseID: r.string(MaxLeaseIDLen), Fence: r.uvarint(), ExpiresAt: clock.Millis(r.uvarint()), Axis: r.string(len(AxisConcurrency))}
+		res.Admission = &Admission{
+			Decision:  d,
+			LeaseID:   r.string(MaxLeaseIDLen),
+			Fence:     r.uvarint(),
+			ExpiresAt: clock.Millis(r.uvarint()),
+			Axis:      r.string(len(AxisConcurrency)),
+		}
 	},
 }
 

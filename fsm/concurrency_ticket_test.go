@@ -112,7 +112,10 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 				delete(tokens, id)
 				continue
 			}
-			c := Acquire{Policy: "p", Ticket: id, TTL: rapid.SampledFrom([]clock.Millis{1000, 3000}).Draw(t, "ttl"), Wait: rapid.IntRange(0, 3).Draw(t, "wait") > 0}
+			c := Acquire{
+				Policy: "p", Ticket: id, TTL: rapid.SampledFrom([]clock.Millis{1000, 3000}).Draw(t, "ttl"),
+				Wait: rapid.IntRange(0, 3).Draw(t, "wait") > 0,
+			}
 			c.Key, c.N = rapid.SampledFrom(keys).Draw(t, "key"), rapid.Int64Range(1, want.limit).Draw(t, "n")
 			renews := tokens[id] != 0 && rapid.Bool().Draw(t, "renew")
 			switch {
@@ -139,7 +142,8 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 				continue
 			}
 			if (got.Token != 0) != have.held || got.TTL != have.end-now-1 || !have.held && got.Ahead != want.ahead(have) {
-				t.Fatalf("%+v at %d is answered %+v; held should be %v, until %d, behind %d", c, now, got, have.held, have.end, want.ahead(have))
+				t.Fatalf("%+v at %d is answered %+v; held should be %v, until %d, behind %d",
+					c, now, got, have.held, have.end, want.ahead(have))
 			}
 			if tokens[id] != 0 && got.Token != tokens[id] && have.held && renews {
 				t.Fatalf("the token changed from %d to %d", tokens[id], got.Token)

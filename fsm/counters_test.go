@@ -51,7 +51,8 @@ func TestSumIsExact(t *testing.T) {
 		if got.Cmp(want) != 0 {
 			t.Fatalf("sum is %v, want %v", got, want)
 		}
-		if shown := big.NewInt(int64(s.credits())); want.IsInt64() && shown.Cmp(want) != 0 || !want.IsInt64() && s.credits() != math.MaxInt64 {
+		if shown := big.NewInt(int64(s.credits())); want.IsInt64() && shown.Cmp(want) != 0 ||
+			!want.IsInt64() && s.credits() != math.MaxInt64 {
 			t.Fatalf("credits() = %v of %v", shown, want)
 		}
 	})

@@ -80,7 +80,9 @@ func TestStackThatFailsChargesNothing(t *testing.T) {
 // Costs of one key add up, credits of edges count, and a repeat gets the same answer with its delay.
 func TestStackBesideOthers(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), rated("leaky", leaking))
-	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 3, Want: 3}}}, &Check{"leaky", []string{"k"}, 1})
+	j.apply(&Exchange{
+		EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 3, Want: 3}},
+	}, &Check{"leaky", []string{"k"}, 1})
 	c := &Stack{Parts: []Part{{"p", "k", 2, 0}, {"leaky", "k", 1, 0}, {"p", "k", 2, 0}}}
 	res := j.apply(&Once{OnceID{1}, c}, &Once{OnceID{1}, c}, c).Results
 	if d := res[0].Decisions; d[0].Remaining != 3 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {

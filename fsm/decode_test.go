@@ -17,7 +17,11 @@ func TestDecodeReversesSeal(t *testing.T) {
 		&Exchange{EdgeID: "e", Incarnation: 1 << 60, Session: 3, Seq: 9, Asks: []Ask{
 			{Policy: "p", Key: "k", Window: 10, Used: 1, Returned: 2, Need: 3, Want: 4}, {Policy: "q", Key: "l"},
 		}},
-		Policies{Put: []policy.Policy{{Name: "p", Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 2}}, Delete: []string{"q"}, Expect: 1},
+		Policies{
+			Put: []policy.Policy{
+				{Name: "p", Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 2},
+			}, Delete: []string{"q"}, Expect: 1,
+		},
 		Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
 		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},

@@ -182,7 +182,14 @@ func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dry b
 // ask returns what a tenant asks for now.
 func (p *policyState) ask(tenant []byte, cost escrow.Credits, now clock.Millis) fair.Request {
 	w := p.Cadence.At(now)
-	return fair.Request{Window: p.windowNumber(w.End), Elapsed: now - w.Start, Length: w.End - w.Start, Limit: p.Limit, Weight: p.scale.Lookup(tenant), Cost: cost}
+	return fair.Request{
+		Window:  p.windowNumber(w.End),
+		Elapsed: now - w.Start,
+		Length:  w.End - w.Start,
+		Limit:   p.Limit,
+		Weight:  p.scale.Lookup(tenant),
+		Cost:    cost,
+	}
 }
 
 // updateExpiry notes when an account may be forgotten.

@@ -79,7 +79,8 @@ func TestLentSharesHold(outer *testing.T) {
 		limit := func() { largest[end(now)] = max(largest[end(now)], p.Limit) }
 		t.Repeat(map[string]func(*rapid.T){
 			"edge": func(t *rapid.T) {
-				edge, tenant := rapid.SampledFrom([]string{"e0", "e1"}).Draw(t, "edge"), rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "tenant")
+				edge, tenant := rapid.SampledFrom([]string{"e0", "e1"}).Draw(t, "edge"),
+					rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "tenant")
 				a := Ask{Policy: "p", Key: tenant}
 				var h holding
 				for x := range lent {
@@ -107,7 +108,11 @@ func TestLentSharesHold(outer *testing.T) {
 				lent[holding{edge, tenant, ans.Window.Start}] = x
 			},
 			"check": func(t *rapid.T) {
-				c := &Check{Policy: "p", Cost: rapid.SampledFrom([]int64{1, 1, 3, 18}).Draw(t, "cost"), Keys: []string{rapid.SampledFrom([]string{"a", "b", "d"}).Draw(t, "tenant")}}
+				c := &Check{
+					Policy: "p", Cost: rapid.SampledFrom([]int64{1, 1, 3, 18}).Draw(t, "cost"), Keys: []string{
+						rapid.SampledFrom([]string{"a", "b", "d"}).Draw(t, "tenant"),
+					},
+				}
 				limit()
 				if d := one(t, m, now, c).Decisions[0]; d.Allowed {
 					taken[clock.Millis(d.ResetAt)] += escrow.Credits(c.Cost)
@@ -227,7 +232,8 @@ func TestSharingBeginsAfterReservations(t *testing.T) {
 	p := fixed("p", 10, 200)
 	p.Kind, p.Batch = policy.Federated, 1
 	m := New()
-	apply(t, m, 1000, Genesis{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}}, &Reserve{Policy: "p", Key: "a", Wants: 1})
+	apply(t, m, 1000, Genesis{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}},
+		&Reserve{Policy: "p", Key: "a", Wants: 1})
 	p = fixed("p", 10, 100)
 	p.Kind = policy.Fair
 	apply(t, m, 1010, Policies{Put: []policy.Policy{p}})

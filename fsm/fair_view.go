@@ -88,7 +88,11 @@ func (v *View) collect(of map[uint32]*Shares, most int) {
 	}
 	for _, s := range of { // any order: each is by itself
 		s.List = first(s.List, most)
-		s.HeldBack = max(0, min(s.Limit-s.Used, s.sum.HeldBack(&fair.Request{Elapsed: v.now - s.Window.Start, Length: s.Window.End - s.Window.Start, Limit: s.Limit})))
+		s.HeldBack = max(0, min(s.Limit-s.Used, s.sum.HeldBack(&fair.Request{
+			Elapsed: v.now - s.Window.Start,
+			Length:  s.Window.End - s.Window.Start,
+			Limit:   s.Limit,
+		})))
 	}
 }
 

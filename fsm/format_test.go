@@ -39,7 +39,8 @@ func TestOtherFormats(t *testing.T) {
 		}
 		b := bytes.Clone(snapshot.Bytes())
 		binary.LittleEndian.PutUint16(b[4:], uint16(tc.format))
-		if _, err := Restore(bytes.NewReader(b)); !errors.Is(err, tc.reason) || !errors.Is(err, ErrSnapshot) || !strings.Contains(err.Error(), tc.says) {
+		if _, err := Restore(bytes.NewReader(b)); !errors.Is(err, tc.reason) || !errors.Is(err, ErrSnapshot) ||
+			!strings.Contains(err.Error(), tc.says) {
 			t.Errorf("Restore of format %d: %v, want it to say %q", tc.format, err, tc.says)
 		}
 	}

@@ -55,7 +55,10 @@ func populated(t testing.TB) *Machine {
 		{Name: "month", Strategy: policy.Quota, Limit: 7, MaxKeys: 2, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}},
 		rated("rate", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1000, Burst: 3}),
 		rated("past", strategy.Params{Name: strategy.SlidingWindow, Limit: 9, Period: 1000, Buckets: 4}),
-		{Name: "tokens", Kind: policy.Meter, Meter: policy.TokenBudget, Limit: 9, MaxKeys: 9, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 5000}},
+		{
+			Name: "tokens", Kind: policy.Meter, Meter: policy.TokenBudget, Limit: 9, MaxKeys: 9,
+			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 5000},
+		},
 		{Name: "guard", Kind: policy.Guarded, MaxKeys: 9, Guard: concurrency.DefaultConfig()},
 	}})
 	shared := fixed("shared", 9, 5000)
@@ -69,13 +72,16 @@ func populated(t testing.TB) *Machine {
 	for e := range 3 {
 		j.now += 20
 		j.apply(&Exchange{EdgeID: fmt.Sprint("e", e), Incarnation: 1, Seq: 1, Asks: []Ask{
-			{Policy: "api", Key: "k", Need: 5, Want: 20}, {Policy: "month", Key: fmt.Sprint(e), Need: 1, Want: 1}, {Policy: "gone", Key: "k", Need: 1, Want: 1},
+			{Policy: "api", Key: "k", Need: 5, Want: 20}, {Policy: "month", Key: fmt.Sprint(e), Need: 1, Want: 1},
+			{Policy: "gone", Key: "k", Need: 1, Want: 1},
 		}})
 	}
 	j.apply(&Reserve{Policy: "fed", Key: "k", Wants: 2}, &Check{Policy: "fed", Keys: []string{"k"}, Cost: 3},
-		&Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}, &Check{Policy: "past", Keys: []string{"k"}, Cost: 2}, &Debit{Policy: "tokens", Key: "k", Tokens: 5},
+		&Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}, &Check{Policy: "past", Keys: []string{"k"}, Cost: 2},
+		&Debit{Policy: "tokens", Key: "k", Tokens: 5},
 		&Check{Policy: "orphan", Keys: []string{"k"}, Cost: 1}, Policies{Delete: []string{"orphan"}})
-	j.apply(&Check{Policy: "shared", Keys: []string{"k", "l", "k"}, Cost: 4}, &Check{Policy: "contract", Keys: []string{"k", "l", "k"}, Cost: 4})
+	j.apply(&Check{Policy: "shared", Keys: []string{"k", "l", "k"}, Cost: 4},
+		&Check{Policy: "contract", Keys: []string{"k", "l", "k"}, Cost: 4})
 	for n := range 3 {
 		a := j.apply(&Admit{Policy: "guard", Key: "k", Nonce: [16]byte{byte(n)}}).Results[0].Admission
 		j.now += 5
@@ -83,7 +89,9 @@ func populated(t testing.TB) *Machine {
 			j.apply(&Release{LeaseID: a.LeaseID})
 		}
 	}
-	j.apply(&Once{ID: OnceID{1}, Do: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}}, &Once{ID: OnceID{2}, Do: &Reserve{Policy: "fed", Key: "k", Wants: 1}},
+	j.apply(&Once{
+		ID: OnceID{1}, Do: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1},
+	}, &Once{ID: OnceID{2}, Do: &Reserve{Policy: "fed", Key: "k", Wants: 1}},
 		&Once{ID: OnceID{3}, Do: &Admit{Policy: "guard", Key: "k", Nonce: [16]byte{9}}})
 	j.apply(Policies{Delete: []string{"gone"}}, Alarm{Kind: "clock", Node: "n1", Detail: "d"}, Step{To: 1500})
 	return j.m
@@ -183,7 +191,8 @@ func goOn(t *testing.T, m *Machine) {
 	x := &Exchange{EdgeID: "e0", Incarnation: 77, Seq: 1}
 	for b := range m.Freeze().Budgets {
 		if len(x.Asks) < 100 {
-			x.Asks = append(x.Asks, Ask{Policy: b.Policy, Key: b.Key, Window: 1, Need: 1, Want: 10}, Ask{Policy: b.Policy, Key: "new", Want: 1})
+			x.Asks = append(x.Asks, Ask{Policy: b.Policy, Key: b.Key, Window: 1, Need: 1, Want: 10},
+				Ask{Policy: b.Policy, Key: "new", Want: 1})
 		}
 	}
 	_, policies := m.Policies()
@@ -192,7 +201,8 @@ func goOn(t *testing.T, m *Machine) {
 		x.Asks = append(x.Asks, Ask{Policy: p.Name, Key: "k", Need: 1, Want: 1})
 		for _, key := range []string{"k", "new"} {
 			requests = append(requests, &Stack{Parts: []Part{{p.Name, key, 1, 0}, {"rate", key, 1, 0}}})
-			requests = append(requests, &Check{Policy: p.Name, Keys: []string{key, key}, Cost: 2}, &Reserve{Policy: p.Name, Key: key, Wants: 2},
+			requests = append(requests, &Check{Policy: p.Name, Keys: []string{key, key}, Cost: 2},
+				&Reserve{Policy: p.Name, Key: key, Wants: 2},
 				&Debit{Policy: p.Name, Key: key, Tokens: 2}, &Admit{Policy: p.Name, Key: key})
 			_, _ = m.Peek(p.Name, key, m.now) // it must not panic
 			_, _ = m.Forecast(p.Name, key, 2, m.now)

@@ -19,7 +19,8 @@ func TestGenesisIsWhole(t *testing.T) {
 	if _, all := j.m.Policies(); j.m.ClusterID() != "c" || j.m.Now() != at || len(all) != 1 {
 		t.Errorf("after the first entry: cluster %q at %d with %d policies", j.m.ClusterID(), j.m.Now(), len(all))
 	}
-	if res := j.apply(Genesis{ClusterID: "d", Settings: DefaultSettings()}).Results[0]; !errors.Is(res.Err, ErrBorn) || j.m.ClusterID() != "c" {
+	if res := j.apply(Genesis{ClusterID: "d", Settings: DefaultSettings()}).Results[0]; !errors.Is(res.Err, ErrBorn) ||
+		j.m.ClusterID() != "c" {
 		t.Errorf("a second Genesis: %v, cluster %q; want ErrBorn and c", res.Err, j.m.ClusterID())
 	}
 }
@@ -31,6 +32,7 @@ func TestGenesisRefusedWhole(t *testing.T) {
 	j := &journal{t: t, m: New()}
 	res := j.apply(Genesis{ClusterID: "c", Settings: DefaultSettings(), At: 5, Policies: []policy.Policy{p, p}}).Results[0]
 	if res.Err == nil || j.m.ClusterID() != "" || j.m.Now() != 0 || j.m.PolicyVersion() != 0 {
-		t.Errorf("two policies of one name: %v, cluster %q at %d, version %d; want an error and nothing else", res.Err, j.m.ClusterID(), j.m.Now(), j.m.PolicyVersion())
+		t.Errorf("two policies of one name: %v, cluster %q at %d, version %d; want an error and nothing else",
+			res.Err, j.m.ClusterID(), j.m.Now(), j.m.PolicyVersion())
 	}
 }

@@ -21,25 +21,42 @@ import (
 func TestEncodings(t *testing.T) {
 	var out bytes.Buffer
 	show := func(name string, b []byte) { fmt.Fprintf(&out, "%s\n%s", name, hex.Dump(b)) }
-	pol := policy.Policy{Name: "p", Strategy: policy.FixedWindow, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 2}
+	pol := policy.Policy{
+		Name: "p", Strategy: policy.FixedWindow, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 2,
+	}
 	genesis := Genesis{ClusterID: "c", Settings: DefaultSettings(), At: 1000, Policies: []policy.Policy{pol}}
 	exchange := &Exchange{EdgeID: "e", Incarnation: 1 << 60, Seq: 9, Asks: []Ask{{Policy: "p", Key: "k", Need: 1, Want: 4}}}
 	batch := Batch{Format: OldestFormat, Term: 3}
 	for _, c := range []Command{
 		genesis, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, Expect: 1}, Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
-		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5}, &Reserve{Policy: "p", Key: "k", Wants: 1 << 50}, &Debit{Policy: "p", Tokens: 3},
-		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}, &Release{LeaseID: "5-00", Dropped: true}, &Heartbeat{LeaseIDs: []string{"a", "b"}},
+		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5}, &Reserve{Policy: "p", Key: "k", Wants: 1 << 50},
+		&Debit{Policy: "p", Tokens: 3},
+		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}, &Release{LeaseID: "5-00", Dropped: true},
+		&Heartbeat{LeaseIDs: []string{"a", "b"}},
 		&Once{ID: OnceID{1}, Do: &Debit{Policy: "p", Key: "k", Tokens: 2}}, Raise{}, Recover{Generation: 1 << 40, To: 3000, Learn: true},
-		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"}, GiveUp{TicketID{2}},
-		&Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []Use{{Policy: "p", Key: "k", RTT: 6, Dropped: true, Report: share.Report{Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, UsesSlots: true}}}},
+		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"},
+		GiveUp{TicketID{2}},
+		&Exchange{
+			EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []Use{
+				{
+					Policy: "p", Key: "k", RTT: 6, Dropped: true, Report: share.Report{
+						Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, UsesSlots: true,
+					},
+				},
+			},
+		},
 		Policies{Put: []policy.Policy{{Name: "d/", Kind: policy.Domain, MaxKeys: 1, Rules: policy.RulesOf([]policy.Rule{
 			{Descriptor: policy.ParseDescriptor("a,b=c*"), Policy: "p", Shared: true, Name: "n", Replaces: []string{"m"}},
 			{Descriptor: policy.ParseDescriptor("a"), Deny: 1000, Shadow: true}, {Descriptor: policy.ParseDescriptor("b"), Unlimited: true},
 		})}}},
 		Policies{Put: []policy.Policy{lockPolicy("p", 3, true)}},
 		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},
-		&Audited{Do: Policies{Delete: []string{"p"}}, Note: Note{Who: "ann", Role: "operator", From: "10.0.0.1:5", Node: "n1", Wall: 7, What: "policies"}},
+		&Audited{
+			Do: Policies{Delete: []string{"p"}}, Note: Note{
+				Who: "ann", Role: "operator", From: "10.0.0.1:5", Node: "n1", Wall: 7, What: "policies",
+			},
+		},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 	}

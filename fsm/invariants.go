@@ -35,7 +35,8 @@ func (m *Machine) Consistent() error {
 		}
 	}
 	if len(m.names) != ids || len(sums) != ids {
-		errs = append(errs, fmt.Errorf("%d policies have %d ids of %d things, and %d names", m.policies.Len(), len(sums), ids, len(m.names)))
+		errs = append(errs,
+			fmt.Errorf("%d policies have %d ids of %d things, and %d names", m.policies.Len(), len(sums), ids, len(m.names)))
 	}
 	for _, t := range tables {
 		errs = append(errs, t.checkAll(m, sums))
@@ -53,7 +54,8 @@ func (m *Machine) Consistent() error {
 			errs = append(errs, fmt.Errorf("policy %q counts %d states and has %+v", name, c.states, sums[p.states]))
 		}
 		if p.guard != nil && p.guard.records() != sums[p.guard.id].states {
-			errs = append(errs, fmt.Errorf("policy %q counts %d slots, tickets and ceilings, and has %d", name, p.guard.records(), sums[p.guard.id].states))
+			errs = append(errs,
+				fmt.Errorf("policy %q counts %d slots, tickets and ceilings, and has %d", name, p.guard.records(), sums[p.guard.id].states))
 		}
 	}
 	return errors.Join(errs...)

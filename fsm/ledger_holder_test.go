@@ -190,7 +190,9 @@ func (w *world) arrive(q question) {
 			w.t.Fatalf("%s asked %+v: %v", q.from.name, q.LeaseRequest, has.Err)
 		}
 		a.Owner, a.Session = w.machine.ClusterID(), res.Session
-		a.LeaseResponse = escrow.LeaseResponse{Window: has.Window, Now: w.machine.Now(), Granted: has.Granted, TTL: has.TTL, Limit: has.Limit, Left: has.Left}
+		a.LeaseResponse = escrow.LeaseResponse{
+			Window: has.Window, Now: w.machine.Now(), Granted: has.Granted, TTL: has.TTL, Limit: has.Limit, Left: has.Left,
+		}
 	}
 	w.answers = append(w.answers, a)
 }
@@ -220,7 +222,11 @@ func (w *world) hear(a answer) {
 // for one thing.
 func (w *world) forge(p *party, flaw int) answer {
 	start := w.clock() - w.clock()%1000
-	a := answer{to: p, Holder: p.Holder, LeaseResponse: escrow.LeaseResponse{Window: escrow.Window{Start: start, End: start + 1000}, Now: w.clock(), Granted: 1000}}
+	a := answer{
+		to: p, Holder: p.Holder, LeaseResponse: escrow.LeaseResponse{
+			Window: escrow.Window{Start: start, End: start + 1000}, Now: w.clock(), Granted: 1000,
+		},
+	}
 	a.TTL, a.Session = a.Window.End-a.Now, max(p.Session, 1)
 	switch flaw {
 	case 0:

@@ -188,10 +188,12 @@ func (a *askAt) trim(current bool) {
 // what the ledger says that the holder has in w.
 func (a *askView) acceptable(have escrow.Allotment, w escrow.Window, newest bool) error {
 	if max(a.used, have.Used)+max(a.returned, have.Returned) > have.Granted {
-		return fmt.Errorf("used: %d + returned: %d > granted: %d in window %v: %w", a.used, a.returned, have.Granted, w, escrow.ErrOverspent)
+		return fmt.Errorf("used: %d + returned: %d > granted: %d in window %v: %w",
+			a.used, a.returned, have.Granted, w, escrow.ErrOverspent)
 	}
 	if newest && (a.used < have.Used || a.returned < have.Returned) {
-		return fmt.Errorf("used: %d after %d, returned: %d after %d in window %v: %w", a.used, have.Used, a.returned, have.Returned, w, escrow.ErrBackwards)
+		return fmt.Errorf("used: %d after %d, returned: %d after %d in window %v: %w",
+			a.used, have.Used, a.returned, have.Returned, w, escrow.ErrBackwards)
 	}
 	return nil
 }

@@ -40,7 +40,15 @@ func (img *PolicyImage) key(*Machine) []byte { return []byte(img.Name) }
 func (img *PolicyImage) exists() bool { return img.Exists }
 
 func (img *PolicyImage) load(m *Machine, p *policyState) error {
-	*p = policyState{Policy: img.Policy, id: img.ID, since: img.Since, closed: img.Closed, deleted: img.Deleted, states: img.States, past: pastPool{img.PastPool, img.PastPeriod, img.PastEnd}}
+	*p = policyState{
+		Policy:  img.Policy,
+		id:      img.ID,
+		since:   img.Since,
+		closed:  img.Closed,
+		deleted: img.Deleted,
+		states:  img.States,
+		past:    pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
+	}
 	if err := m.prepare(p); err != nil {
 		return err
 	}
@@ -65,7 +73,18 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		*img = PolicyImage{Policy: policy.Policy{Name: img.Name}}
 		return nil
 	}
-	*img = PolicyImage{Policy: p.Policy, Exists: true, ID: p.id, Since: p.since, Closed: p.closed, Deleted: p.deleted, States: p.states, PastPool: p.past.name, PastPeriod: p.past.period, PastEnd: p.past.end}
+	*img = PolicyImage{
+		Policy:     p.Policy,
+		Exists:     true,
+		ID:         p.id,
+		Since:      p.since,
+		Closed:     p.closed,
+		Deleted:    p.deleted,
+		States:     p.states,
+		PastPool:   p.past.name,
+		PastPeriod: p.past.period,
+		PastEnd:    p.past.end,
+	}
 	switch {
 	case p.guard == nil:
 	case p.guard.retired:

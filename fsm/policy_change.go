@@ -152,7 +152,8 @@ func (m *Machine) checkPolicies(c Policies) error {
 
 // restarts reports whether a change of a policy begins new windows at once.
 func restarts(before, after *policy.Policy) bool {
-	return before.Cadence != after.Cadence || (before.Kind == policy.Fair) != (after.Kind == policy.Fair) || before.Sharing.Reference != after.Sharing.Reference
+	return before.Cadence != after.Cadence || (before.Kind == policy.Fair) != (after.Kind == policy.Fair) ||
+		before.Sharing.Reference != after.Sharing.Reference
 }
 
 // callsIn reports whether a change of a policy ends its current windows early: new ones begin at

@@ -58,7 +58,8 @@ func (m *Machine) prepare(p *policyState) error {
 	if !p.Kind.Known() {
 		return fmt.Errorf("kind %d is unknown", p.Kind)
 	}
-	if states := m.stateRuleOf(&p.Policy) != nil || p.Pool != ""; !states && !p.ledger && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
+	if states := m.stateRuleOf(&p.Policy) != nil ||
+		p.Pool != ""; !states && !p.ledger && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
 		return fmt.Errorf("a policy of kind %v needs a strategy with parameters, and has %q", p.Kind, p.Strategy)
 	}
 	if err := m.prepareEngines(p); err != nil {
@@ -166,7 +167,16 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
-	p := &policyState{Policy: r.policy(), id: r.id(), states: r.id(), since: r.millis(), closed: r.millis(), past: pastPool{r.string(policy.MaxNameLen), r.millis(), r.millis()}, deleted: r.bool(), Counters: r.counters()}
+	p := &policyState{
+		Policy:   r.policy(),
+		id:       r.id(),
+		states:   r.id(),
+		since:    r.millis(),
+		closed:   r.millis(),
+		past:     pastPool{r.string(policy.MaxNameLen), r.millis(), r.millis()},
+		deleted:  r.bool(),
+		Counters: r.counters(),
+	}
 	if err := l.m.prepare(p); r.err == nil && err != nil {
 		r.fail(fmt.Sprintf("policy %q: %v", p.Name, err))
 	}
@@ -203,7 +213,8 @@ func (m *Machine) checkPolicy(name string, p *policyState) error {
 	if g := p.guard; g != nil && g.retired && g.unused() {
 		return fmt.Errorf("policy %q keeps a guard without slots and tickets", name)
 	}
-	if g := p.guard; g != nil && !g.retired && (g.limiter.Estimate() < int64(p.Guard.MinLimit) || g.limiter.Estimate() > int64(p.Guard.MaxLimit)) {
+	if g := p.guard; g != nil && !g.retired && (g.limiter.Estimate() < int64(p.Guard.MinLimit) ||
+		g.limiter.Estimate() > int64(p.Guard.MaxLimit)) {
 		return fmt.Errorf("policy %q: limit %d is outside [%d, %d]", name, g.limiter.Estimate(), p.Guard.MinLimit, p.Guard.MaxLimit)
 	}
 	if err := m.prepare(&policyState{Policy: p.Policy}); err != nil {

@@ -65,7 +65,8 @@ func one(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 
 // sameResult compares errors by their kind.
 func sameResult(got, want Result) error {
-	if !sameError(got.Err, want.Err) || got.Session != want.Session || got.Version != want.Version || len(got.Answers) != len(want.Answers) {
+	if !sameError(got.Err, want.Err) || got.Session != want.Session || got.Version != want.Version ||
+		len(got.Answers) != len(want.Answers) {
 		return fmt.Errorf("got %+v, want %+v", got, want)
 	}
 	for i := range got.Answers {

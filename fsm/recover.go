@@ -130,7 +130,13 @@ func (s *state) appendRecovery(b []byte) []byte {
 }
 
 func (r *reader) recovery() Recovery {
-	return Recovery{Generation: r.count(MaxGeneration), Learn: r.bool(), At: r.millis(), Began: r.millis(), Holders: escrow.HolderID(r.uvarint())}
+	return Recovery{
+		Generation: r.count(MaxGeneration),
+		Learn:      r.bool(),
+		At:         r.millis(),
+		Began:      r.millis(),
+		Holders:    escrow.HolderID(r.uvarint()),
+	}
 }
 
 // recover begins a new generation. All that belongs to edges, requests and slots of the

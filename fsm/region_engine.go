@@ -158,7 +158,13 @@ func appendHolder(b []byte, h *escrow.Holder) []byte {
 }
 
 func (r *reader) holder() escrow.Holder {
-	return escrow.Holder{Owner: r.string(maxClusterID), Incarnation: r.u64(), Generation: r.uvarint(), Session: escrow.HolderID(r.uvarint()), Seq: r.uvarint()}
+	return escrow.Holder{
+		Owner:       r.string(maxClusterID),
+		Incarnation: r.u64(),
+		Generation:  r.uvarint(),
+		Session:     escrow.HolderID(r.uvarint()),
+		Seq:         r.uvarint(),
+	}
 }
 
 // policyFamily is what a policy has in a tree of clusters.
@@ -198,7 +204,9 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 	}
 	for i := range c.Put {
 		q := &c.Put[i]
-		if err := check(q.Name, func(p *policyState) bool { return p.Policy == *q }, func(p *policyState) bool { return p.Kind == q.Kind && p.Cadence == q.Cadence }); err != nil {
+		if err := check(q.Name, func(p *policyState) bool { return p.Policy == *q }, func(p *policyState) bool {
+			return p.Kind == q.Kind && p.Cadence == q.Cadence
+		}); err != nil {
 			return err
 		}
 	}

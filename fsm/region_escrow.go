@@ -127,7 +127,9 @@ func (c GiveBack) append(b []byte) []byte {
 }
 
 func (r *reader) giveBack() GiveBack {
-	return GiveBack{readList(r, MaxAsks, func(r *reader) Keep { return Keep{r.policyName(), r.string(MaxKeyLen), r.millis(), r.credits()} })}
+	return GiveBack{readList(r, MaxAsks, func(r *reader) Keep {
+		return Keep{r.policyName(), r.string(MaxKeyLen), r.millis(), r.credits()}
+	})}
 }
 
 func (e *regionEngine) returnCredits(c GiveBack) Result {

@@ -58,7 +58,12 @@ func (x *RegionExchange) append(b []byte) []byte {
 }
 
 func (r *reader) regionExchange() *RegionExchange {
-	x := &RegionExchange{ClusterID: r.string(maxClusterID), OwnGeneration: r.uvarint(), RoundTrip: r.millis(), Acks: readList(r, MaxHandovers, (*reader).ack)}
+	x := &RegionExchange{
+		ClusterID:     r.string(maxClusterID),
+		OwnGeneration: r.uvarint(),
+		RoundTrip:     r.millis(),
+		Acks:          readList(r, MaxHandovers, (*reader).ack),
+	}
 	if r.bool() {
 		x.Local = new(r.localReport())
 	}

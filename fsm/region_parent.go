@@ -42,7 +42,13 @@ func (c *Link) append(b []byte) []byte {
 func (r *reader) link() *Link {
 	return &Link{
 		Term: r.uvarint(), SentAt: r.millis(), To: r.holder(),
-		News:   News{Root: r.rootClock(), Policies: r.uvarint(), Removed: r.bool(), Away: r.bool(), Handovers: readList(r, MaxHandovers, (*reader).minimumUpdate)},
+		News: News{
+			Root:      r.rootClock(),
+			Policies:  r.uvarint(),
+			Removed:   r.bool(),
+			Away:      r.bool(),
+			Handovers: readList(r, MaxHandovers, (*reader).minimumUpdate),
+		},
 		Grants: readList(r, MaxAsks, (*reader).grant), Portions: readList(r, MaxUses, (*reader).portion),
 	}
 }
@@ -66,7 +72,9 @@ func (e *regionEngine) applyReply(c *Link) Result {
 		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrUnexpectedResponse, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && e.hasDependents() {
-		return Result{Err: fmt.Errorf("%w: this cluster is the root of other regions: take --parent away from it, or remove them first", ErrRegion)}
+		return Result{
+			Err: fmt.Errorf("%w: this cluster is the root of other regions: take --parent away from it, or remove them first", ErrRegion),
+		}
 	}
 	h := p.Holder
 	h.Seq = c.To.Seq

@@ -76,7 +76,13 @@ func (m *Machine) Portion(name, key string) (x PortionState, ok bool) {
 	if c == nil {
 		return x, false
 	}
-	u := share.Report{Applied: c.portion.applied, InUse: min(c.Outstanding(), share.MaxShare), Estimate: c.estimate, UsesSlots: true, IsRegion: true}
+	u := share.Report{
+		Applied:   c.portion.applied,
+		InUse:     min(c.Outstanding(), share.MaxShare),
+		Estimate:  c.estimate,
+		UsesSlots: true,
+		IsRegion:  true,
+	}
 	for _, e := range c.Members() {
 		u.UsesSlots, u.Waiting = u.UsesSlots && e.UsesSlots, min(u.Waiting+e.Waiting, share.MaxShare)
 		if !e.UsesSlots {
@@ -111,5 +117,7 @@ func (r *reader) ownPortion() portion {
 	if len(r.buf) == 0 {
 		return portion{}
 	}
-	return portion{share.Generation(r.uvarint()), r.requests(), r.requests(), r.requests(), r.requests(), r.uvarint(), r.millis(), r.millis()}
+	return portion{
+		share.Generation(r.uvarint()), r.requests(), r.requests(), r.requests(), r.requests(), r.uvarint(), r.millis(), r.millis(),
+	}
 }

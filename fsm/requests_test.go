@@ -217,7 +217,10 @@ func TestLimitHoldsForAll(t *testing.T) {
 func TestMeters(outer *testing.T) {
 	rapid.Check(outer, func(t *rapid.T) {
 		m := New()
-		p := policy.Policy{Name: "p", Kind: policy.Meter, Meter: policy.TokenBudget, Limit: 10, MaxKeys: 100, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 100}}
+		p := policy.Policy{
+			Name: "p", Kind: policy.Meter, Meter: policy.TokenBudget, Limit: 10, MaxKeys: 100,
+			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 100},
+		}
 		p.Limit = escrow.Credits(rapid.Int64Range(1, 20).Draw(t, "budget"))
 		one(t, m, 0, Genesis{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, 0, Policies{Put: []policy.Policy{p}})

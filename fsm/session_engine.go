@@ -86,11 +86,13 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {
 			if old == incarnation {
-				return caller{}, fmt.Errorf("incarnation: %016x of edge_id %q was replaced by %016x: %w", incarnation, id, s.incarnation, ErrReplaced)
+				return caller{}, fmt.Errorf("incarnation: %016x of edge_id %q was replaced by %016x: %w",
+					incarnation, id, s.incarnation, ErrReplaced)
 			}
 		}
 		if claimed != 0 {
-			return caller{}, fmt.Errorf("session: %d was not given to incarnation %016x of edge_id %q: %w", claimed, incarnation, id, ErrSession)
+			return caller{}, fmt.Errorf("session: %d was not given to incarnation %016x of edge_id %q: %w",
+				claimed, incarnation, id, ErrSession)
 		}
 		copy(s.replaced[1:], s.replaced[:])
 		s.replaced[0], s.previous = s.incarnation, s.holder

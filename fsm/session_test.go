@@ -6,7 +6,9 @@ import "testing"
 func TestReportUnderForeignSession(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000))
 	j.now = 1000
-	victim := j.apply(&Exchange{EdgeID: "victim", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 1, Want: 1}}}).Results[0]
+	victim := j.apply(&Exchange{
+		EdgeID: "victim", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 1, Want: 1}},
+	}).Results[0]
 	j.apply(&Exchange{EdgeID: "forger", Incarnation: 1, Seq: 1}, &Exchange{EdgeID: "forger", Incarnation: 2, Seq: 1})
 	report := []Ask{{Policy: "p", Key: "k", Window: victim.Answers[0].Window.Start, Used: 1 << 50}}
 	for _, x := range []*Exchange{

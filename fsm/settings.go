@@ -63,7 +63,14 @@ func (s Settings) Validate() error {
 	for _, f := range []struct {
 		field string
 		bound int
-	}{{"max_budgets", s.MaxBudgets}, {"max_edges", s.MaxEdges}, {"max_holders", s.MaxHolders}, {"max_answers", s.MaxAnswers}, {"audit_records", s.MaxAudits}, {"audit_bytes", s.MaxAuditBytes}} {
+	}{
+		{"max_budgets", s.MaxBudgets},
+		{"max_edges", s.MaxEdges},
+		{"max_holders", s.MaxHolders},
+		{"max_answers", s.MaxAnswers},
+		{"audit_records", s.MaxAudits},
+		{"audit_bytes", s.MaxAuditBytes},
+	} {
 		if f.bound < 1 {
 			return fieldError(f.field, f.bound, "at least 1")
 		}

@@ -90,10 +90,14 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").states = 0 }, "has states 0"},
 		{"a guard that is missing", func(m *Machine) { policyOf(m, "guard").guard = nil }, "guard <nil>"},
 		{"a kind of the future", func(m *Machine) { policyOf(m, "rate").Kind = 99 }, "kind 99"},
-		{"a policy without a strategy", func(m *Machine) { policyOf(m, "rate").Rate, policyOf(m, "rate").Strategy = strategy.Params{}, "" }, "needs a strategy"},
+		{"a policy without a strategy", func(m *Machine) {
+			policyOf(m, "rate").Rate, policyOf(m, "rate").Strategy = strategy.Params{}, ""
+		}, "needs a strategy"},
 		{"impossible parameters", func(m *Machine) { policyOf(m, "rate").Rate.Limit = -1 }, "policy \"rate\""},
 		{"an impossible guard", func(m *Machine) { policyOf(m, "guard").Guard.MinLimit = 0 }, "minLimit"},
-		{"an estimate out of range", func(m *Machine) { policyOf(m, "guard").Guard.MinLimit, policyOf(m, "guard").Guard.InitialLimit = 9, 9 }, "is outside"},
+		{"an estimate out of range", func(m *Machine) {
+			policyOf(m, "guard").Guard.MinLimit, policyOf(m, "guard").Guard.InitialLimit = 9, 9
+		}, "is outside"},
 		{"states miscounted", func(m *Machine) { policyOf(m, "rate").Counters.states = 9 }, "counts 9 states and has 2"},
 		{"slots miscounted", func(m *Machine) { policyOf(m, "guard").guard.inflight-- }, "counts 2 slots, tickets and ceilings, and has 3"},
 		{"a cell of a meter", func(m *Machine) {

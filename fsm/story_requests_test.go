@@ -35,7 +35,10 @@ func (s *story) widen(p *policy.Policy) {
 			*p = fixed(p.Name, p.Limit, 100)
 			p.Kind, p.MaxKeys = policy.Fair, 3
 		}
-		p.Sharing = policy.Sharing{Reference: s.one("reference", 3) == 2, Weights: pick(s, "weights", "", policy.WeightsOf(map[string]fair.Weight{"k0": 500, "k*": 3000}))}
+		p.Sharing = policy.Sharing{
+			Reference: s.one("reference", 3) == 2,
+			Weights:   pick(s, "weights", "", policy.WeightsOf(map[string]fair.Weight{"k0": 500, "k*": 3000})),
+		}
 	case policy.Meter:
 		p.Strategy, p.Meter = "", policy.TokenBudget
 		if s.one("shared", 2) == 1 {
@@ -89,7 +92,9 @@ func (s *story) request() Command {
 	}
 	kind := s.one("request", kinds)
 	if p := s.m.policies.Get([]byte(name)); p != nil && s.one("fitting", 4) > 0 {
-		kind = map[policy.Kind]int{policy.Federated: s.one("reserve", 2), policy.Meter: 2, policy.Guarded: 3 + s.one("slot", kinds-3)}[p.Kind]
+		kind = map[policy.Kind]int{
+			policy.Federated: s.one("reserve", 2), policy.Meter: 2, policy.Guarded: 3 + s.one("slot", kinds-3),
+		}[p.Kind]
 	}
 	key := func() string { return pick(s, "key", "k0", "k0", "k1", "k2") }
 	amount := func() int64 { return pick[int64](s, "amount", 1, 1, 2, 5, 60, strategy.MaxCost) }
@@ -122,7 +127,9 @@ func (s *story) request() Command {
 		}
 		return c
 	case 6:
-		c := Acquire{Policy: name, Key: pick(s, "lock", "", "", "k0"), Ticket: TicketID{byte(s.one("ticket", 9))}, N: int64(1 + s.one("permits", 3))}
+		c := Acquire{
+			Policy: name, Key: pick(s, "lock", "", "", "k0"), Ticket: TicketID{byte(s.one("ticket", 9))}, N: int64(1 + s.one("permits", 3)),
+		}
 		c.TTL, c.Wait = pick(s, "ttl", MinTicketTTL, 5000), s.one("wait", 4) > 0
 		if t := s.m.concurrency.tickets.Get(c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
 			c.Policy, c.Key, c.N, c.Token = s.m.names[t.guard], t.key, t.n, t.token

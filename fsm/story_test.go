@@ -107,7 +107,9 @@ func (s *story) exchange() *Exchange {
 }
 
 func (s *story) ask(h escrow.HolderID) Ask {
-	a := Ask{Policy: pick(s, "policy", "p0", "p0", "p0", "p0", "p1", "p1", "p2", "nobody"), Key: pick(s, "key", "k0", "k0", "k0", "k1", "k2")}
+	a := Ask{
+		Policy: pick(s, "policy", "p0", "p0", "p0", "p0", "p1", "p1", "p2", "nobody"), Key: pick(s, "key", "k0", "k0", "k0", "k1", "k2"),
+	}
 	var have escrow.Allotment
 	if p := s.m.policies.Get([]byte(a.Policy)); p != nil {
 		if b := s.m.ledgers.budgets.Get(s.m.budgetKey(p.id, []byte(a.Key))); b != nil {

@@ -153,7 +153,8 @@ func (e *tokenEngine) checkLent() error {
 			}
 			lent[at] += b.Outstanding()
 			if lent[at] > x.Leased || b.Window().End > x.End {
-				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are lent until %d, and its meter has %d until %d", key, p.Name, lent[at], b.Window().End, x.Leased, x.End))
+				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are lent until %d, and its meter has %d until %d",
+					key, p.Name, lent[at], b.Window().End, x.Leased, x.End))
 			}
 		}
 	}

@@ -248,7 +248,9 @@ func TestReservationsOutliveATokenBudget(t *testing.T) {
 	}
 	first := reserve()
 	j.apply(Policies{Put: []policy.Policy{budget}})
-	a := j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 1, Want: 1}}}).Results[0].Answers[0]
+	a := j.apply(&Exchange{
+		EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 1, Want: 1}},
+	}).Results[0].Answers[0]
 	j.apply(Policies{Put: []policy.Policy{p}})
 	j.now = hour / 2
 	if second := reserve(); first != 7 || a.Granted != 0 || second != 3 {

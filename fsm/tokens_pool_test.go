@@ -73,7 +73,8 @@ func TestPoolIsOneBudget(t *testing.T) {
 				}
 			},
 			"debit": func(t *rapid.T) {
-				n, key, tokens := name.Draw(t, "name"), rapid.SampledFrom([]string{"", "k"}).Draw(t, "key"), rapid.Int64Range(1, 4).Draw(t, "tokens")
+				n, key, tokens := name.Draw(t, "name"), rapid.SampledFrom([]string{"", "k"}).Draw(t, "key"),
+					rapid.Int64Range(1, 4).Draw(t, "tokens")
 				in, exists := at[n]
 				res := one(t, m, now, &Debit{Policy: n, Key: key, Tokens: tokens})
 				if !exists {

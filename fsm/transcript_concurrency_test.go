@@ -105,7 +105,8 @@ func describeOccupancy(m *Machine, target string) []string {
 		}
 	}
 	if x, ok := m.Portion(name, key); ok {
-		lines = append(lines, fmt.Sprintf("report to the parent: in flight %d, want %d, applied %d", x.Use.InUse, x.Use.Want, x.Use.Applied))
+		lines = append(lines,
+			fmt.Sprintf("report to the parent: in flight %d, want %d, applied %d", x.Use.InUse, x.Use.Want, x.Use.Applied))
 	}
 	return lines
 }

@@ -269,7 +269,8 @@ func describeStates(m *Machine) (lines []string) {
 		add("%s/%s served %d%s until %d", x.Policy, x.Key, x.Served, lent, x.End)
 	}
 	for x := range v.Tenants {
-		s := fmt.Sprintf("%s/%s has %d in window %d, its part is %d by weight %d", x.Policy, x.Tenant, x.Credits, x.Window, x.Share, x.Weight)
+		s := fmt.Sprintf("%s/%s has %d in window %d, its part is %d by weight %d",
+			x.Policy, x.Tenant, x.Credits, x.Window, x.Share, x.Weight)
 		if x.Debt > 0 || x.NextDebt > 0 {
 			s += fmt.Sprintf(", debt %d, then %d", x.Debt, x.NextDebt)
 		}

@@ -212,7 +212,8 @@ func (s *suite) read(out io.Reader) error {
 func runPython(kind string) func(context.Context, *suite) error {
 	return func(ctx context.Context, s *suite) error {
 		// Without byte code nothing is written beside the sources.
-		return s.script(ctx, []string{"PYTHONDONTWRITEBYTECODE=1", "PYTHONUNBUFFERED=1"}, s.tools.python, filepath.Join("interop", "python", "suite.py"), kind)
+		return s.script(ctx, []string{"PYTHONDONTWRITEBYTECODE=1", "PYTHONUNBUFFERED=1"}, s.tools.python,
+			filepath.Join("interop", "python", "suite.py"), kind)
 	}
 }
 

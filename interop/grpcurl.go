@@ -129,7 +129,13 @@ func (m message) messages(name string) (all []message) {
 
 func (m message) decision() *decision {
 	allowed, _ := m["allowed"].(bool)
-	return &decision{Allowed: allowed, Limit: m.integer("limit"), Left: m.integer("remaining"), Reset: m.integer("resetAt"), Retry: m.integer("retryAfterMs")}
+	return &decision{
+		Allowed: allowed,
+		Limit:   m.integer("limit"),
+		Left:    m.integer("remaining"),
+		Reset:   m.integer("resetAt"),
+		Retry:   m.integer("retryAfterMs"),
+	}
 }
 
 // ask calls a method and returns its reply or its error.
@@ -253,7 +259,12 @@ func (g *curl) reply(s *step, m message) *reply {
 		f := m.message("forecast")
 		return &reply{Forecast: &forecast{f.integer("spendableNow"), f.integer("nextReplenishAt"), f.integer("fullAt")}}
 	case "admit":
-		return &reply{Decision: m.message("decision").decision(), Lease: m.text("leaseId"), Expires: m.integer("leaseExpiresAt"), Axis: m.text("bindingAxis")}
+		return &reply{
+			Decision: m.message("decision").decision(),
+			Lease:    m.text("leaseId"),
+			Expires:  m.integer("leaseExpiresAt"),
+			Axis:     m.text("bindingAxis"),
+		}
 	case "release":
 		return &reply{}
 	case "heartbeat":
@@ -272,7 +283,12 @@ func (g *curl) reply(s *step, m message) *reply {
 
 func (g *curl) snapshot(s *step, m message) *snapshot {
 	meta := m.message("meta")
-	out := &snapshot{Generated: meta.integer("generatedAt"), Window: meta.integer("windowMs"), Mode: meta.text("mode"), Raw: json.RawMessage(m.text("rawJson"))}
+	out := &snapshot{
+		Generated: meta.integer("generatedAt"),
+		Window:    meta.integer("windowMs"),
+		Mode:      meta.text("mode"),
+		Raw:       json.RawMessage(m.text("rawJson")),
+	}
 	for _, p := range m.messages("policies") {
 		if p.text("name") == s.Policy {
 			out.Policy = &summary{p.text("kind"), p.text("strategy"), p.integer("limit"), p.integer("allowed"), p.integer("denied")}
@@ -357,14 +373,26 @@ func (g *curl) features() []feature {
 			"Check", "CheckMany", "Peek", "Forecast", "Debit", "Admit", "Release", "Heartbeat",
 		}},
 		{name: "reflection describes messages", args: []string{"describe", "throttlekit.v1.Decision"}, want: []string{
-			"bool allowed = 1;", "int64 limit = 2;", "int64 remaining = 3;", "int64 reset_at = 4;", "int64 retry_after_ms = 5;", "reserved 6 to 15;",
+			"bool allowed = 1;", "int64 limit = 2;", "int64 remaining = 3;", "int64 reset_at = 4;", "int64 retry_after_ms = 5;",
+			"reserved 6 to 15;",
 		}},
 		{name: "reflection describes streams", args: []string{"describe", "throttlekit.v1.Monitor.Watch"}, want: []string{
 			"( .throttlekit.v1.WatchRequest ) returns ( stream .throttlekit.v1.WatchResponse )",
 		}},
 		{name: "health of the server", args: []string{"grpc.health.v1.Health/Check"}, want: []string{`"SERVING"`}},
-		{name: "health of a service", args: []string{"grpc.health.v1.Health/Check"}, data: `{"service": "throttlekit.v1.Fleet"}`, want: []string{`"SERVING"`}},
-		{name: "health of nothing", args: []string{"grpc.health.v1.Health/Check"}, data: `{"service": "nothing"}`, want: []string{`unknown service "nothing"`}, exit: codes.NotFound},
+		{
+			name: "health of a service",
+			args: []string{"grpc.health.v1.Health/Check"},
+			data: `{"service": "throttlekit.v1.Fleet"}`,
+			want: []string{`"SERVING"`},
+		},
+		{
+			name: "health of nothing",
+			args: []string{"grpc.health.v1.Health/Check"},
+			data: `{"service": "nothing"}`,
+			want: []string{`unknown service "nothing"`},
+			exit: codes.NotFound,
+		},
 	}
 }
 

@@ -68,7 +68,8 @@ func (r *round) besideGuards(ctx context.Context) error {
 		}
 	}
 	most := mostAtOnce(flights)
-	said := fmt.Sprintf("%d slots of throttlekit-py beside %d requests of Go guards: at most %d at once of %d", len(flights)-guarded, guarded, most, guardedLimit)
+	said := fmt.Sprintf("%d slots of throttlekit-py beside %d requests of Go guards: at most %d at once of %d",
+		len(flights)-guarded, guarded, most, guardedLimit)
 	r.note("%s", said)
 	if most != guardedLimit || guarded == 0 || len(flights) == guarded {
 		r.problems = append(r.problems, said)

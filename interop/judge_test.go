@@ -86,7 +86,9 @@ func said(client string, begin, end int64, allowed bool, left int64) *call {
 }
 
 func lost(begin, end int64) *call {
-	return &call{client: "x", Lane: "l", Op: "check", Policy: "shared-window", Amount: 1, Begin: begin, End: end, Error: &failure{Code: unavailable}}
+	return &call{
+		client: "x", Lane: "l", Op: "check", Policy: "shared-window", Amount: 1, Begin: begin, End: end, Error: &failure{Code: unavailable},
+	}
 }
 
 // TestBudget judges calls on one shared budget of 3.
@@ -98,17 +100,23 @@ func TestBudget(t *testing.T) {
 		calls []*call
 		want  string // in what is wrong; empty: nothing is
 	}{
-		{"counted down", []*call{said("a", 1, 2, true, 2), said("b", 3, 4, true, 1), said("a", 5, 6, true, 0), said("b", 7, 8, false, 0)}, ""},
+		{"counted down", []*call{
+			said("a", 1, 2, true, 2), said("b", 3, 4, true, 1), said("a", 5, 6, true, 0), said("b", 7, 8, false, 0),
+		}, ""},
 		{"at the same time, in any order", []*call{said("a", 1, 9, true, 0), said("b", 2, 8, true, 1), said("c", 3, 7, true, 2)}, ""},
 		{"one unknown", []*call{said("a", 1, 2, true, 2), lost(3, 4), said("a", 5, 6, true, 0), said("b", 7, 8, false, 0)}, ""},
-		{"too many", []*call{said("a", 1, 2, true, 2), said("a", 3, 4, true, 1), said("a", 5, 6, true, 0), said("a", 7, 8, true, -1)}, "1 more than the limit"},
+		{"too many", []*call{
+			said("a", 1, 2, true, 2), said("a", 3, 4, true, 1), said("a", 5, 6, true, 0), said("a", 7, 8, true, -1),
+		}, "1 more than the limit"},
 		{"the same unit twice", []*call{said("a", 1, 9, true, 2), said("b", 2, 8, true, 2)}, "both told that 2"},
 		{"forgotten after a failover", []*call{said("a", 1, 2, true, 1), said("b", 3, 4, true, 2)}, "consumption was forgotten"},
 		{"forgotten, seen in a denial", []*call{said("a", 1, 2, true, 0), said("b", 3, 4, false, 2)}, "consumption was forgotten"},
 		{"denied with some left", []*call{said("a", 1, 2, false, 2), said("b", 1, 2, true, 2)}, "denied 1 with 2 left"},
 		{"denied too early", []*call{said("a", 1, 2, true, 2), said("b", 3, 4, false, 0)}, "acknowledged capacity was lost"},
 		{"two windows", []*call{said("a", 1, 2, true, 2), other}, "2 windows"},
-		{"an error that is none of the cluster's", []*call{{client: "a", Policy: "shared-window", Error: &failure{Code: "INTERNAL", Text: "oh"}}}, "INTERNAL: oh"},
+		{"an error that is none of the cluster's", []*call{
+			{client: "a", Policy: "shared-window", Error: &failure{Code: "INTERNAL", Text: "oh"}},
+		}, "INTERNAL: oh"},
 	} {
 		y := &tally{policy: "shared-window", limit: 3}
 		y.budget(tc.calls, true)
@@ -146,7 +154,9 @@ func TestSlots(t *testing.T) {
 		{"two at once", []*call{held(1, 2, "1-a"), held(3, 4, "2-b"), freed(5, "1-a")}, "2 slots are held"},
 		{"two at once, never released", []*call{held(1, 2, "1-a"), held(1800*ms, 1801*ms, "2-b")}, "2 slots are held"},
 		{"the token went back", []*call{held(1, 2, "2-a"), freed(3, "2-a"), held(4, 5, "1-b"), freed(6, "1-b")}, "fencing token 1 after 2"},
-		{"the token came twice", []*call{held(1, 2, "a-a"), freed(3, "a-a"), held(4, 5, "a-b"), freed(6, "a-b")}, "fencing token a after a"},
+		{"the token came twice", []*call{
+			held(1, 2, "a-a"), freed(3, "a-a"), held(4, 5, "a-b"), freed(6, "a-b"),
+		}, "fencing token a after a"},
 		{"no token", []*call{held(1, 2, "17"), freed(3, "17"), held(4, 5, "zz"), freed(6, "zz")}, "fencing token 0"},
 	} {
 		y := &tally{policy: "shared-slots", limit: 1}
@@ -187,7 +197,9 @@ func TestPass(t *testing.T) {
 		{name: "reset of the other step", change: func(c []*call) { c[1].Reply.Decision.Reset-- }, want: "step 1"},
 		{name: "retry", change: func(c []*call) { c[1].Reply.Decision.Retry = 60_000 }, want: "retry = 60000"},
 		{name: "retry of an admission", change: func(c []*call) { c[0].Reply.Decision.Retry = 1 }, want: "retry = 1, want 0"},
-		{name: "an error", change: func(c []*call) { c[0].Reply, c[0].Error = nil, &failure{"NOT_FOUND", "who?"} }, want: "NOT_FOUND: who?"},
+		{name: "an error", change: func(c []*call) {
+			c[0].Reply, c[0].Error = nil, &failure{"NOT_FOUND", "who?"}
+		}, want: "NOT_FOUND: who?"},
 		{name: "no answer", change: func(c []*call) { c[0].Reply, c[0].Error = nil, &failure{unavailable, ""} }, is: errInterrupted},
 		{name: "a made-up denial", change: func(c []*call) { c[0].Reply.Decision = &decision{Limit: 5} }, is: errInterrupted},
 		{name: "too slow", change: func(c []*call) { c[1].End = 2_000_000_000 }, is: errUnsettled},
@@ -216,7 +228,9 @@ func TestPass(t *testing.T) {
 func TestSlowMachine(t *testing.T) {
 	for _, slow := range []bool{true, false} {
 		s := &suite{
-			client: &client{slow: slow}, cases: []testCase{{Name: "x", Slots: true, Within: 1000, Steps: []step{{Op: "admit", Want: &want{}}}}},
+			client: &client{slow: slow}, cases: []testCase{
+				{Name: "x", Slots: true, Within: 1000, Steps: []step{{Op: "admit", Want: &want{}}}},
+			},
 			calls: []*call{{Case: "x", End: 2_000_000_000, Reply: &reply{}}},
 		}
 		v := s.judge(nil, nil)
@@ -235,7 +249,9 @@ func TestHourFor(t *testing.T) {
 		}
 		return d
 	}
-	for now, want := range map[string]string{"10:00:00": "10:00:00", "10:56:59": "10:56:59", "10:57:01": "11:00:01", "23:59:59": "00:00:01"} {
+	for now, want := range map[string]string{
+		"10:00:00": "10:00:00", "10:56:59": "10:56:59", "10:57:01": "11:00:01", "23:59:59": "00:00:01",
+	} {
 		got := hourFor(at(now), 3*time.Minute)
 		if got.Format(time.TimeOnly) != want || got.Sub(at(now)) > 4*time.Minute {
 			t.Errorf("at %s: %v, want %s", now, got, want)

@@ -35,7 +35,8 @@ type options struct {
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	o := options{}
-	flag.StringVar(&o.cache, "cache", defaultCache(), "`directory` that clients are installed into, and found in the next time; empty for a temporary one")
+	flag.StringVar(&o.cache, "cache", defaultCache(),
+		"`directory` that clients are installed into, and found in the next time; empty for a temporary one")
 	flag.StringVar(&o.only, "only", "", "short `names` of the clients to run, with commas: sync, async, web, node, grpcurl")
 	flag.IntVar(&o.kills, "kills", 2, "how `often` the leader is killed")
 	flag.DurationVar(&o.limit, "limit", 4*time.Minute, "most `time` for the tests, after the clients are installed")

@@ -98,7 +98,11 @@ func sliding(t *rapid.T, name strategy.Name) twin {
 // each of its windows is one of a fixed window.
 func calendar(t *rapid.T) twin {
 	limit := number(t, "limit", 1, 50)
-	c := escrow.Cadence{Kind: rapid.SampledFrom([]escrow.Kind{escrow.Fixed, escrow.CalendarDay, escrow.CalendarWeek, escrow.CalendarMonth}).Draw(t, "cadence")}
+	c := escrow.Cadence{
+		Kind: rapid.SampledFrom([]escrow.Kind{
+			escrow.Fixed, escrow.CalendarDay, escrow.CalendarWeek, escrow.CalendarMonth,
+		}).Draw(t, "cadence"),
+	}
 	const day = 86_400_000
 	w := twin{script: "fixedWindow", args: map[string]float64{"limit": limit}, edges: []float64{day, 7 * day, 28 * day, 31 * day}}
 	if c.Kind == escrow.Fixed {

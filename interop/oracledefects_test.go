@@ -19,33 +19,48 @@ var defects = []struct {
 }{
 	{
 		name: "units due less than half a step of the clock apart are free", page: "gcra above 4,096 units per ms",
-		params: params{strategy.Params{Name: strategy.GCRA, Limit: 10_000, Period: 1, Burst: 5}, map[string]float64{"limit": 10_000, "periodMs": 1, "burst": 5}},
-		asks:   slices.Repeat([]ask{{Cost: 1}}, 8), theirs: 8, ours: 5,
+		params: params{
+			strategy.Params{Name: strategy.GCRA, Limit: 10_000, Period: 1, Burst: 5},
+			map[string]float64{"limit": 10_000, "periodMs": 1, "burst": 5},
+		},
+		asks: slices.Repeat([]ask{{Cost: 1}}, 8), theirs: 8, ours: 5,
 	},
 	{
 		name: "a full bucket lacks a part of a token", page: "a token bucket in the ms in which it is full again",
-		params: params{strategy.Params{Name: strategy.TokenBucket, Capacity: 29, RefillPerSec: 1160}, map[string]float64{"capacity": 29, "refillPerSec": 1160}},
-		asks:   []ask{{Cost: 29}, {After: 25, Cost: 29}}, theirs: 29, ours: 58,
+		params: params{
+			strategy.Params{Name: strategy.TokenBucket, Capacity: 29, RefillPerSec: 1160},
+			map[string]float64{"capacity": 29, "refillPerSec": 1160},
+		},
+		asks: []ask{{Cost: 29}, {After: 25, Cost: 29}}, theirs: 29, ours: 58,
 	},
 	{
 		name: "an earlier window opens again", page: "It never runs back",
-		params: params{strategy.Params{Name: strategy.FixedWindow, Limit: 1, Period: 1000}, map[string]float64{"limit": 1, "windowMs": 1000}},
-		asks:   []ask{{Cost: 1}, {After: -1, Cost: 1}, {After: 1, Cost: 1}}, theirs: 3, ours: 1,
+		params: params{
+			strategy.Params{Name: strategy.FixedWindow, Limit: 1, Period: 1000}, map[string]float64{"limit": 1, "windowMs": 1000},
+		},
+		asks: []ask{{Cost: 1}, {After: -1, Cost: 1}, {After: 1, Cost: 1}}, theirs: 3, ours: 1,
 	},
 	{
 		name: "an earlier window misses what came after", page: "It never runs back",
-		params: params{strategy.Params{Name: strategy.SlidingWindow, Limit: 1, Period: 1000, Buckets: 10}, map[string]float64{"limit": 1, "windowMs": 1000, "buckets": 10}},
-		asks:   []ask{{Cost: 1}, {After: -100, Cost: 1}}, theirs: 2, ours: 1,
+		params: params{
+			strategy.Params{Name: strategy.SlidingWindow, Limit: 1, Period: 1000, Buckets: 10},
+			map[string]float64{"limit": 1, "windowMs": 1000, "buckets": 10},
+		},
+		asks: []ask{{Cost: 1}, {After: -100, Cost: 1}}, theirs: 2, ours: 1,
 	},
 	{
 		name: "an admission counts from an earlier instant", page: "It never runs back",
-		params: params{strategy.Params{Name: strategy.SlidingWindowLog, Limit: 2, Period: 1000}, map[string]float64{"limit": 2, "windowMs": 1000}},
-		asks:   []ask{{Cost: 1}, {After: -500, Cost: 1}, {After: 1000, Cost: 1}}, theirs: 3, ours: 2,
+		params: params{
+			strategy.Params{Name: strategy.SlidingWindowLog, Limit: 2, Period: 1000}, map[string]float64{"limit": 2, "windowMs": 1000},
+		},
+		asks: []ask{{Cost: 1}, {After: -500, Cost: 1}, {After: 1000, Cost: 1}}, theirs: 3, ours: 2,
 	},
 	{
 		name: "the same time refills a bucket twice", page: "It never runs back",
-		params: params{strategy.Params{Name: strategy.TokenBucket, Capacity: 2, RefillPerSec: 1}, map[string]float64{"capacity": 2, "refillPerSec": 1}},
-		asks:   []ask{{Cost: 1}, {After: -1000, Cost: 1}, {After: 1000, Cost: 1}}, theirs: 3, ours: 2,
+		params: params{
+			strategy.Params{Name: strategy.TokenBucket, Capacity: 2, RefillPerSec: 1}, map[string]float64{"capacity": 2, "refillPerSec": 1},
+		},
+		asks: []ask{{Cost: 1}, {After: -1000, Cost: 1}, {After: 1000, Cost: 1}}, theirs: 3, ours: 2,
 	},
 }
 

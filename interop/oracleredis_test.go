@@ -87,7 +87,8 @@ func startReference(t *testing.T, root, python string) *reference {
 // readScripts reads what the package calls its manifest, and the scripts that check.
 func readScripts(t *testing.T, python string) map[string]script {
 	t.Helper()
-	all, err := filepath.Glob(filepath.Join(filepath.Dir(python), "..", "lib", "python*", "site-packages", "throttlekit", "_scripts", "manifest.json"))
+	all, err := filepath.Glob(
+		filepath.Join(filepath.Dir(python), "..", "lib", "python*", "site-packages", "throttlekit", "_scripts", "manifest.json"))
 	if err != nil || len(all) != 1 {
 		t.Fatalf("scripts of throttlekit-py: %v, %v", all, err)
 	}

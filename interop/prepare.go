@@ -82,7 +82,8 @@ func kept(ctx context.Context, cache, name string, files []string, make func(dir
 
 func (t *tools) installPython(ctx context.Context, cache string) {
 	pip := func(dir, file string) error {
-		_, err := output(command(ctx, "interop/python", filepath.Join(dir, "bin", "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-r", file))
+		_, err := output(command(ctx, "interop/python", filepath.Join(dir, "bin", "python"), "-m", "pip", "install",
+			"--quiet", "--disable-pip-version-check", "-r", file))
 		return err
 	}
 	dir, err := kept(ctx, cache, "python", []string{"python/requirements.txt"}, func(dir string) error {
@@ -132,7 +133,8 @@ func (t *tools) installNode(ctx context.Context, cache string) {
 
 func (t *tools) installGrpcurl(ctx context.Context, cache string) {
 	dir, err := kept(ctx, cache, "grpcurl", []string{"grpcurl/go.mod", "grpcurl/go.sum"}, func(dir string) error {
-		build := command(ctx, "interop/grpcurl", "go", "build", "-o", filepath.Join(dir, "grpcurl"), "github.com/fullstorydev/grpcurl/cmd/grpcurl")
+		build := command(ctx, "interop/grpcurl", "go", "build", "-o", filepath.Join(dir, "grpcurl"),
+			"github.com/fullstorydev/grpcurl/cmd/grpcurl")
 		build.Env = append(build.Environ(), "GOWORK=off") // its module is not of the workspace
 		_, err := output(build)
 		return err

@@ -20,7 +20,8 @@ func (r *round) print(w io.Writer) {
 		if v.mode == failover {
 			how = "leader killed"
 		}
-		fmt.Fprintf(t, "%s\t%s\t%s\t%d of %d\t%d\t%d\t%d\t%s\t%s\t%s\n", v.client, v.version, how, v.passed, v.cases, v.passes, v.calls, v.interrupted, short(v.longest), short(v.outage), word(v.problems))
+		fmt.Fprintf(t, "%s\t%s\t%s\t%d of %d\t%d\t%d\t%d\t%s\t%s\t%s\n", v.client, v.version, how, v.passed, v.cases,
+			v.passes, v.calls, v.interrupted, short(v.longest), short(v.outage), word(v.problems))
 	}
 	for _, s := range r.skipped {
 		fmt.Fprintf(t, "skipped: %s\n", s)

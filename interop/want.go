@@ -343,7 +343,8 @@ func (j *judge) admission(c *call, w *want) error {
 	if w.Lease == nil {
 		return nil
 	}
-	return first(same("holds a slot", c.Reply.Lease != "", w.Lease), same("axis", c.Reply.Axis, w.Axis), j.instant("expires", c.Reply.Expires, w.Expires, c))
+	return first(same("holds a slot", c.Reply.Lease != "", w.Lease), same("axis", c.Reply.Axis, w.Axis),
+		j.instant("expires", c.Reply.Expires, w.Expires, c))
 }
 
 func (j *judge) reserved(c *call, w *want) error {
@@ -397,7 +398,8 @@ func (j *judge) snapshot(c *call, w *wantSnapshot) error {
 	}
 	p := s.Policy
 	err := first(
-		same("mode", s.Mode, &w.Mode), same("window_ms", s.Window, &w.Window), same("kind", p.Kind, &w.Kind), same("strategy", p.Strategy, &w.Strategy),
+		same("mode", s.Mode, &w.Mode), same("window_ms", s.Window, &w.Window), same("kind", p.Kind, &w.Kind),
+		same("strategy", p.Strategy, &w.Strategy),
 		j.instant("generated_at", s.Generated, &instant{In: new(int64)}, c),
 	)
 	if err != nil || w.Allowed+w.Denied == 0 {
@@ -408,7 +410,8 @@ func (j *judge) snapshot(c *call, w *wantSnapshot) error {
 		return errUnsettled
 	}
 	if p.Allowed < w.Allowed || p.Denied < w.Denied || p.Limit != w.Limit {
-		return fmt.Errorf("allowed, denied, limit = %d, %d, %d, want at least %d, %d, and %d", p.Allowed, p.Denied, p.Limit, w.Allowed, w.Denied, w.Limit)
+		return fmt.Errorf("allowed, denied, limit = %d, %d, %d, want at least %d, %d, and %d",
+			p.Allowed, p.Denied, p.Limit, w.Allowed, w.Denied, w.Limit)
 	}
 	return nil
 }
@@ -419,7 +422,8 @@ func (j *judge) event(c *call, w *wantEvent) error {
 		return fmt.Errorf("no event")
 	}
 	return first(
-		same("policy", e.Policy, &w.Policy), same("axis", e.Axis, &w.Axis), same("limit", e.Limit, &w.Limit), same("remaining", e.Left, &w.Left),
+		same("policy", e.Policy, &w.Policy), same("axis", e.Axis, &w.Axis), same("limit", e.Limit, &w.Limit),
+		same("remaining", e.Left, &w.Left),
 		same("key", e.Key, &c.Key), j.instant("at", e.At, w.At, c), j.span("retry", e.Retry, w.Retry, c),
 	)
 }

@@ -27,7 +27,15 @@ type block struct {
 }
 
 // kinds holds the block of each Kind. A Plain policy has no block in its file.
-var kinds = [...]block{Plain: {checkStrategy: checkKnownStrategy}, TwoTier: tierBlock, Federated: federatedBlock, Meter: meterBlock, Guarded: guardBlock, Fair: fairBlock, Domain: domainBlock}
+var kinds = [...]block{
+	Plain:     {checkStrategy: checkKnownStrategy},
+	TwoTier:   tierBlock,
+	Federated: federatedBlock,
+	Meter:     meterBlock,
+	Guarded:   guardBlock,
+	Fair:      fairBlock,
+	Domain:    domainBlock,
+}
 
 // blockNamed returns the block that the given key introduces in a policy file.
 func blockNamed(name string) (block, bool) {

@@ -84,7 +84,8 @@ func (m section) readRule(descriptor string) Rule {
 		if ms, ok := exactMillis(decimal, unit); ok {
 			r.Deny = ms
 		} else {
-			m.reject(e.node.line, m.at.to("deny"), "got %v: must be the period that is reported to clients, from 1ms to %s", &e.node, formatDuration(escrow.MaxPeriod))
+			m.reject(e.node.line, m.at.to("deny"), "got %v: must be the period that is reported to clients, from 1ms to %s",
+				&e.node, formatDuration(escrow.MaxPeriod))
 		}
 	}
 	if names := m.text("replaces"); names != "" {

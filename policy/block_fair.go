@@ -129,7 +129,8 @@ func (b section) checkSharedPool(policy string) {
 		}
 	}
 	if other, ok := b.pools[id]; ok && other != policy {
-		b.reject(b.line, b.at, "shares the budget of %q in the ThrottleKit contract, which tkcoord does not support: write one policy for both", other)
+		b.reject(b.line, b.at,
+			"shares the budget of %q in the ThrottleKit contract, which tkcoord does not support: write one policy for both", other)
 		return
 	}
 	b.pools[id] = policy

@@ -25,7 +25,8 @@ var federatedBlock = block{
 	},
 	checkStrategy: func(p *Policy) error {
 		if p.Strategy != FixedWindow && p.Strategy != SlidingWindow && p.Strategy != Quota {
-			return fmt.Errorf("strategy %.40q cannot be federated: it is none of %s, %s, %s", string(p.Strategy), FixedWindow, SlidingWindow, Quota)
+			return fmt.Errorf("strategy %.40q cannot be federated: it is none of %s, %s, %s",
+				string(p.Strategy), FixedWindow, SlidingWindow, Quota)
 		}
 		return nil
 	},

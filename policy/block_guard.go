@@ -116,7 +116,8 @@ func (b section) readGuard(p *Policy, name string) {
 	}
 	known := guardKeys
 	if name == distributed {
-		aggregate, _ := b.choice("aggregate", string(concurrency.Median), "got", []string{string(concurrency.Median), string(concurrency.Minimum)})
+		aggregate, _ := b.choice("aggregate", string(concurrency.Median), "got",
+			[]string{string(concurrency.Median), string(concurrency.Minimum)})
 		outage, _ := b.choice("onCoordinatorOutage", failClosed, "got", []string{failClosed, localOnly})
 		c.Aggregate, c.LocalOnly = concurrency.Aggregate(aggregate), outage == localOnly
 		// Accept and ignore prefix. In ThrottleKit it prefixes the keys in a store, but here each
@@ -134,7 +135,8 @@ func (b section) heartbeat(def concurrency.Millis) concurrency.Millis {
 	given := concurrency.Millis(b.whole("heartbeatMs", 1, math.MaxInt32, int64(def)))
 	taken := min(max(given, concurrency.MinHeartbeat), concurrency.MaxHeartbeat)
 	if taken != given {
-		b.warnings.add(b.file, b.line, b.at, "heartbeatMs: got %d, which is read as %d: edges report every %d to %d ms", given, taken, concurrency.MinHeartbeat, concurrency.MaxHeartbeat)
+		b.warnings.add(b.file, b.line, b.at, "heartbeatMs: got %d, which is read as %d: edges report every %d to %d ms",
+			given, taken, concurrency.MinHeartbeat, concurrency.MaxHeartbeat)
 	}
 	return taken
 }

@@ -44,7 +44,8 @@ var meterBlock = block{
 			return fmt.Errorf("meter %.40q is neither %s nor %s", string(p.Meter), TokenBudget, FleetBudget)
 		}
 		if fleet := p.Meter == FleetBudget; fleet != (p.Pool != "") || len(p.Pool) > MaxNameLen || !utf8.ValidString(p.Pool) {
-			return fmt.Errorf("a %s has the pool %.40q: want 1 to %d bytes of UTF-8 for a %s, none for a %s", p.Meter, p.Pool, MaxNameLen, FleetBudget, TokenBudget)
+			return fmt.Errorf("a %s has the pool %.40q: want 1 to %d bytes of UTF-8 for a %s, none for a %s",
+				p.Meter, p.Pool, MaxNameLen, FleetBudget, TokenBudget)
 		}
 		return nil
 	},

@@ -132,7 +132,8 @@ func (t Tier) validateSizing() error {
 	switch t.Sizing {
 	case FixedSizes:
 		if t.OrderCost != 0 || t.StrandPenalty != 0 {
-			return fmt.Errorf("orderCost %v and strandPenalty %v are for sizing %s and %s", t.OrderCost, t.StrandPenalty, EOQ, PredictiveEOQ)
+			return fmt.Errorf("orderCost %v and strandPenalty %v are for sizing %s and %s",
+				t.OrderCost, t.StrandPenalty, EOQ, PredictiveEOQ)
 		}
 		return nil
 	case EOQ, PredictiveEOQ:

@@ -22,9 +22,11 @@ func TestContractTexts(t *testing.T) {
 		{"limiters:\n  a: { strategy: tokenBucket, capacity: 1 }\n", "config.limiters[a].refillPerSec: required"},
 		{"limiters:\n  a: { strategy: leaky }\n", `config.limiters[a].strategy: unknown strategy "leaky"`},
 		{"limiters:\n  a: { strategy: quota, limit: 5 }\n", "config.limiters[a].resetCadence: required for quota"},
-		{"limiters:\n  a: { strategy: gcra, limit: 5, period: 1 week }\n", `period: cannot parse "1 week" (use e.g. "30s", "1m", "1h", or a number of ms)`},
-		{"limiters:\n  a:\n    twoTier:\n    concurrency:\n", "config.limiters[a]: a policy may declare at most one of tokenBudget / fleetBudget / fairEscrow / " +
-			"federatedFairEscrow / concurrency / distributedConcurrency / twoTier / federated"},
+		{"limiters:\n  a: { strategy: gcra, limit: 5, period: 1 week }\n",
+			`period: cannot parse "1 week" (use e.g. "30s", "1m", "1h", or a number of ms)`},
+		{"limiters:\n  a:\n    twoTier:\n    concurrency:\n",
+			"config.limiters[a]: a policy may declare at most one of tokenBudget / fleetBudget / fairEscrow / " +
+				"federatedFairEscrow / concurrency / distributedConcurrency / twoTier / federated"},
 		{"limiters:\n  a:\n    tokenBudget: { budget: 5 }\n", "config.limiters[a].tokenBudget: both `budget` and `windowMs` are required"},
 		{"limiters:\n  a:\n    strategy: gcra\n    federated:\n", "config.limiters[a].federated: requires a window-coupled strategy"},
 		{"limiters:\n  a:\n    strategy: slidingWindowLog\n    federated: {}\n", `"slidingWindowLog" cannot be federated`},
@@ -50,10 +52,13 @@ func TestLedger(t *testing.T) {
 	}{
 		{"fixedWindow", "strategy: fixedWindow, limit: 5, period: 1h", true, windows},
 		{"quota", "strategy: quota, limit: 5, resetCadence: calendar-day", true, strategy.Params{Name: Quota, Limit: 5, Cadence: day}},
-		{"fixed quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h", true, strategy.Params{Name: Quota, Limit: 5, Cadence: hour}},
+		{"fixed quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h", true,
+			strategy.Params{Name: Quota, Limit: 5, Cadence: hour}},
 		{"rolling quota", "strategy: quota, limit: 5, resetCadence: rolling, period: 1h", false,
 			strategy.Params{Name: Quota, Rolling: true, Limit: 5, Period: 3_600_000, Buckets: 10}},
-		{"sliding window", "strategy: slidingWindow, limit: 5, period: 1h", false, strategy.Params{Name: SlidingWindow, Limit: 5, Period: 3_600_000, Buckets: 10}},
+		{"sliding window", "strategy: slidingWindow, limit: 5, period: 1h", false, strategy.Params{
+			Name: SlidingWindow, Limit: 5, Period: 3_600_000, Buckets: 10,
+		}},
 		{"federated sliding window", "strategy: slidingWindow, limit: 5, period: 1h, federated: {}", true, windows},
 		{"federated quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h, federated: {}", true, windows},
 		{"guarded window", "strategy: fixedWindow, limit: 5, period: 1h, concurrency: {}", true, windows},

@@ -121,5 +121,6 @@ const oneDay escrow.Millis = 86_400_000
 
 // Units lists all units in the order of their enum values in Envoy's protocol, which start at 1.
 var Units = [...]Unit{
-	{"second", 1000}, {"minute", 60_000}, {"hour", 3_600_000}, {"day", oneDay}, {"month", 30 * oneDay}, {"year", 365 * oneDay}, {"week", 7 * oneDay},
+	{"second", 1000}, {"minute", 60_000}, {"hour", 3_600_000}, {"day", oneDay}, {"month", 30 * oneDay}, {"year", 365 * oneDay},
+	{"week", 7 * oneDay},
 }

@@ -41,7 +41,8 @@ func TestDocs(t *testing.T) {
 	if examples < 10 {
 		t.Errorf("found %d examples", examples)
 	}
-	for _, word := range slices.Concat([]string{"plain", "twoTier", "federated", "meter", "guarded", "fair"}, strategies, policyKeys, blocks, tierKeys, guardKeys) {
+	for _, word := range slices.Concat([]string{"plain", "twoTier", "federated", "meter", "guarded", "fair"}, strategies,
+		policyKeys, blocks, tierKeys, guardKeys) {
 		// Format writes these keys under other names
 		other := slices.Contains([]string{"windowMs", "periodMs", "prefix", "federatedFairEscrow"}, word)
 		if !used[word] && !other {

@@ -70,7 +70,8 @@ func drawStrategy(t *rapid.T, p *Policy) {
 		return
 	}
 	p.Strategy = name
-	positive := rapid.OneOf(rapid.Float64Range(1e-3, 1e6), rapid.Map(rapid.IntRange(1, 1_000_000), func(n int) float64 { return float64(n) }))
+	positive := rapid.OneOf(rapid.Float64Range(1e-3, 1e6),
+		rapid.Map(rapid.IntRange(1, 1_000_000), func(n int) float64 { return float64(n) }))
 	r := strategy.Params{Name: name, Rolling: rolling}
 	if name == TokenBucket {
 		r.Capacity, r.RefillPerSec = positive.Draw(t, "capacity"), positive.Draw(t, "refill")
@@ -95,7 +96,9 @@ func drawLedger(t *rapid.T, p *Policy, name Strategy) {
 	c := &p.Cadence
 	c.Kind = escrow.Fixed
 	if name == Quota {
-		c.Kind = rapid.SampledFrom([]escrow.Kind{escrow.Fixed, escrow.CalendarDay, escrow.CalendarWeek, escrow.CalendarMonth}).Draw(t, "kind")
+		c.Kind = rapid.SampledFrom([]escrow.Kind{
+			escrow.Fixed, escrow.CalendarDay, escrow.CalendarWeek, escrow.CalendarMonth,
+		}).Draw(t, "kind")
 	}
 	if c.Kind != escrow.Fixed {
 		c.OffsetMinutes = rapid.Int32Range(-840, 840).Draw(t, "offset")
@@ -150,7 +153,10 @@ func drawGuard(t *rapid.T) concurrency.Config {
 // anyName draws any name that is allowed, shortName one of a few.
 var (
 	anyName = rapid.OneOf(
-		rapid.SampledFrom([]string{"null", "true", "~", "1", "<<", "a: b", "#", "- x", "*a", "&a", "!t", "'", `"`, `\`, " ", "é", "\u2028", "\ufeff", "\uffff", "\U0010ffff"}),
+		rapid.SampledFrom([]string{
+			"null", "true", "~", "1", "<<", "a: b", "#", "- x", "*a", "&a", "!t", "'", `"`, `\`, " ", "é", "\u2028",
+			"\ufeff", "\uffff", "\U0010ffff",
+		}),
 		rapid.StringN(1, 256, MaxNameLen),
 	).Filter(func(s string) bool { return checkName(s) == nil })
 	shortName = rapid.SampledFrom([]string{"a", "b", "c", "d", "e"})
@@ -171,7 +177,8 @@ func checkRoundTrip(t rapid.TB, policies []Policy) {
 	text := Format(policies)
 	again, err := Parse("again", text)
 	if err != nil || !slices.Equal(again.Policies, policies) || len(again.Warnings.List) > 0 {
-		t.Fatalf("policies %+v\nwritten as\n%s\nread as %+v, %v, with warnings %v", policies, text, again.Policies, err, again.Warnings.List)
+		t.Fatalf("policies %+v\nwritten as\n%s\nread as %+v, %v, with warnings %v",
+			policies, text, again.Policies, err, again.Warnings.List)
 	}
 	backwards := slices.Clone(policies)
 	slices.Reverse(backwards)

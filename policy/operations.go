@@ -27,7 +27,8 @@ const (
 )
 
 var operationNames = [...]string{
-	Check: "check", Peek: "peek", Forecast: "forecast", Lease: "lease", Reserve: "reserve", Debit: "debit", Admit: "admit", Acquire: "acquire",
+	Check: "check", Peek: "peek", Forecast: "forecast", Lease: "lease", Reserve: "reserve", Debit: "debit", Admit: "admit",
+	Acquire: "acquire",
 	Consume: "consume",
 }
 

@@ -140,7 +140,10 @@ func golden(t *testing.T, name, got string) {
 
 func TestParseValues(t *testing.T) {
 	window := func(period escrow.Millis) Policy {
-		return Policy{Name: "a", Strategy: FixedWindow, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period}, MaxKeys: DefaultMaxKeys}
+		return Policy{
+			Name: "a", Strategy: FixedWindow, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period},
+			MaxKeys: DefaultMaxKeys,
+		}
 	}
 	quota := func(c escrow.Cadence) Policy {
 		return Policy{Name: "a", Strategy: Quota, Limit: 5, Cadence: c, MaxKeys: DefaultMaxKeys}
@@ -170,32 +173,53 @@ func TestParseValues(t *testing.T) {
 		{"exponent", `strategy: fixedWindow, limit: 0.5e1, windowMs: 6E+4`, window(60_000)},
 		{"period wins", `strategy: fixedWindow, limit: 5, period: 1s, windowMs: 5`, window(1000)},
 		{"the floor of a limit", `strategy: fixedWindow, limit: 5.999, period: 1s`, window(1000)},
-		{"anchor beyond the period", fixed + `period: 7s, anchor: 7500`, quota(escrow.Cadence{Kind: escrow.Fixed, Period: 7000, Anchor: 500})},
-		{"anchor before 1970", fixed + `periodMs: 7000, anchor: -6500`, quota(escrow.Cadence{Kind: escrow.Fixed, Period: 7000, Anchor: 500})},
+		{"anchor beyond the period", fixed + `period: 7s, anchor: 7500`,
+			quota(escrow.Cadence{Kind: escrow.Fixed, Period: 7000, Anchor: 500})},
+		{"anchor before 1970", fixed + `periodMs: 7000, anchor: -6500`,
+			quota(escrow.Cadence{Kind: escrow.Fixed, Period: 7000, Anchor: 500})},
 		{"week starts on Monday", calendar + `week`, quota(escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 1})},
 		{"or on Sunday", calendar + `week, weekStartsOn: 0`, quota(escrow.Cadence{Kind: escrow.CalendarWeek})},
 		{"offset", calendar + `day, offsetMinutes: -840`, quota(escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: -840})},
 		{"a rate has the period of doubles", `strategy: gcra, limit: 0.5, burst: 1, period: 1.005s`,
 			rate(strategy.Params{Name: GCRA, Limit: 0.5, Period: 1004.9999999999999, Burst: 1})},
-		{"the burst is the limit", `strategy: gcra, limit: 5, periodMs: 7, windowMs: 8`, rate(strategy.Params{Name: GCRA, Limit: 5, Period: 7, Burst: 5})},
-		{"windowMs is the last choice", `strategy: gcra, limit: 5, windowMs: 8`, rate(strategy.Params{Name: GCRA, Limit: 5, Period: 8, Burst: 5})},
-		{"ten buckets", `strategy: slidingWindow, limit: 5, windowMs: 8`, rate(strategy.Params{Name: SlidingWindow, Limit: 5, Period: 8, Buckets: 10})},
-		{"rolling", `strategy: quota, limit: 5, resetCadence: rolling, period: 8`, rate(strategy.Params{Name: Quota, Rolling: true, Limit: 5, Period: 8, Buckets: 10})},
-		{"modes without batches have none", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {mode: cached-deny, batch: 5, lowWater: 1}`, leased(Tier{Mode: CachedDeny})},
-		{"leased is the default", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5.5, windowCoupled: true}`, leased(Tier{Mode: Leased, Batch: 5, WindowCoupled: true})},
-		{"nearly never is not never", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5, returnIdleAfterMs: 0.5}`, leased(Tier{Mode: Leased, Batch: 5, ReturnIdleAfter: 1})},
-		{"fixed is the default", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5, sizing: fixed}`, leased(Tier{Mode: Leased, Batch: 5})},
+		{"the burst is the limit", `strategy: gcra, limit: 5, periodMs: 7, windowMs: 8`,
+			rate(strategy.Params{Name: GCRA, Limit: 5, Period: 7, Burst: 5})},
+		{"windowMs is the last choice", `strategy: gcra, limit: 5, windowMs: 8`,
+			rate(strategy.Params{Name: GCRA, Limit: 5, Period: 8, Burst: 5})},
+		{"ten buckets", `strategy: slidingWindow, limit: 5, windowMs: 8`,
+			rate(strategy.Params{Name: SlidingWindow, Limit: 5, Period: 8, Buckets: 10})},
+		{"rolling", `strategy: quota, limit: 5, resetCadence: rolling, period: 8`,
+			rate(strategy.Params{Name: Quota, Rolling: true, Limit: 5, Period: 8, Buckets: 10})},
+		{"modes without batches have none",
+			`strategy: fixedWindow, limit: 5, period: 1s, twoTier: {mode: cached-deny, batch: 5, lowWater: 1}`,
+			leased(Tier{Mode: CachedDeny})},
+		{"leased is the default", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5.5, windowCoupled: true}`,
+			leased(Tier{Mode: Leased, Batch: 5, WindowCoupled: true})},
+		{"nearly never is not never", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5, returnIdleAfterMs: 0.5}`,
+			leased(Tier{Mode: Leased, Batch: 5, ReturnIdleAfter: 1})},
+		{"fixed is the default", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5, sizing: fixed}`,
+			leased(Tier{Mode: Leased, Batch: 5})},
 		{"who learns needs no batch", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {sizing: eoq}`,
 			leased(Tier{Mode: Leased, Batch: 1, Sizing: EOQ, OrderCost: 20, StrandPenalty: 1})},
 		{"a federated sliding window counts in fixed ones", `strategy: slidingWindow, limit: 5, period: 1s, buckets: 5, federated: {}`,
-			Policy{Name: "a", Kind: Federated, Strategy: SlidingWindow, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, Batch: 16, MaxKeys: DefaultMaxKeys}},
+			Policy{
+				Name: "a", Kind: Federated, Strategy: SlidingWindow, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000},
+				Batch: 16, MaxKeys: DefaultMaxKeys,
+			}},
 		{"a federated quota has no anchor", fixed + `period: 1s, anchor: 500, federated: {batch: 5}`,
-			Policy{Name: "a", Kind: Federated, Strategy: Quota, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, Batch: 5, MaxKeys: DefaultMaxKeys}},
+			Policy{
+				Name: "a", Kind: Federated, Strategy: Quota, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000},
+				Batch: 5, MaxKeys: DefaultMaxKeys,
+			}},
 		{"the keys of a meter", `maxKeys: 5, tokenBudget: {budget: 7.5, windowMs: 1000, maxKeys: 9}`,
-			Policy{Name: "a", Kind: Meter, Meter: TokenBudget, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 9}},
-		{"the estimate starts at minLimit", `concurrency: {minLimit: 7}`, Policy{Name: "a", Kind: Guarded, MaxKeys: DefaultMaxKeys, Guard: concurrency.Config{
-			MinLimit: 7, MaxLimit: 512, InitialLimit: 7, Algorithm: concurrency.Gradient2, RTTWindow: 100, Smoothing: 0.2, Tolerance: 2, BackoffRatio: 0.9, Heartbeat: 1000,
-		}}},
+			Policy{
+				Name: "a", Kind: Meter, Meter: TokenBudget, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 9,
+			}},
+		{"the estimate starts at minLimit", `concurrency: {minLimit: 7}`,
+			Policy{Name: "a", Kind: Guarded, MaxKeys: DefaultMaxKeys, Guard: concurrency.Config{
+				MinLimit: 7, MaxLimit: 512, InitialLimit: 7, Algorithm: concurrency.Gradient2, RTTWindow: 100, Smoothing: 0.2,
+				Tolerance: 2, BackoffRatio: 0.9, Heartbeat: 1000,
+			}}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			f, err := Parse("f", []byte(blockStyle("limiters:\n  a: {"+tc.spec+"}\n")))

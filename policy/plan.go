@@ -62,7 +62,13 @@ func Plan(current, wanted []Policy, prune bool) []Change {
 			continue
 		}
 		if prune || orphan[name] {
-			changes = append(changes, Change{Kind: Delete, Name: name, Old: o, Fields: diffFields(o, Policy{}), Notes: effectsOfDeleting(o)})
+			changes = append(changes, Change{
+				Kind:   Delete,
+				Name:   name,
+				Old:    o,
+				Fields: diffFields(o, Policy{}),
+				Notes:  effectsOfDeleting(o),
+			})
 		} else {
 			changes = append(changes, Change{Kind: Unchanged, Name: name, Old: o, New: o, Notes: []string{noteKept}})
 		}

@@ -39,7 +39,8 @@ func TestPlanLeadsToWanted(t *testing.T) {
 		current := drawPolicies(t, "current", shortName)
 		wanted := drawPolicies(t, "wanted", shortName)
 		for i := range wanted { // make some policies similar, which random ones never are
-			if j := slices.IndexFunc(current, func(p Policy) bool { return p.Name == wanted[i].Name }); j >= 0 && rapid.Bool().Draw(t, "near") {
+			if j := slices.IndexFunc(current, func(p Policy) bool { return p.Name == wanted[i].Name }); j >= 0 &&
+				rapid.Bool().Draw(t, "near") {
 				limit := wanted[i].Limit
 				wanted[i] = current[j]
 				if limit > 0 && current[j].Limit > 0 && rapid.Bool().Draw(t, "other limit") {
@@ -106,13 +107,22 @@ func TestPlanReads(t *testing.T) {
 	wanted := []Policy{
 		{Name: "cadence", Strategy: Quota, Limit: 10, Cadence: monthly, MaxKeys: DefaultMaxKeys},
 		{Name: "lower", Strategy: FixedWindow, Limit: 5, Cadence: minute, MaxKeys: 10},
-		{Name: "new: one", Strategy: Quota, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 1}, MaxKeys: DefaultMaxKeys},
+		{
+			Name: "new: one", Strategy: Quota, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 1},
+			MaxKeys: DefaultMaxKeys,
+		},
 		{Name: "raise", Strategy: FixedWindow, Limit: 20, Cadence: minute, MaxKeys: 1000},
 		{Name: "same", Strategy: FixedWindow, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
 		{Name: "strategy", Strategy: Quota, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
-		{Name: "to-bucket", Strategy: TokenBucket, Rate: strategy.Params{Name: TokenBucket, Capacity: 10, RefillPerSec: 0.5}, MaxKeys: DefaultMaxKeys},
+		{
+			Name: "to-bucket", Strategy: TokenBucket, Rate: strategy.Params{Name: TokenBucket, Capacity: 10, RefillPerSec: 0.5},
+			MaxKeys: DefaultMaxKeys,
+		},
 		{Name: "to-guard", Kind: Guarded, MaxKeys: DefaultMaxKeys, Guard: concurrency.DefaultConfig()},
-		{Name: "to-lease", Kind: TwoTier, Strategy: GCRA, Rate: faster, MaxKeys: DefaultMaxKeys, Tier: Tier{Mode: Leased, Batch: 5, WindowCoupled: true}},
+		{
+			Name: "to-lease", Kind: TwoTier, Strategy: GCRA, Rate: faster, MaxKeys: DefaultMaxKeys,
+			Tier: Tier{Mode: Leased, Batch: 5, WindowCoupled: true},
+		},
 		{Name: "to-meter", Kind: Meter, Meter: TokenBudget, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
 	}
 	var b strings.Builder

@@ -64,7 +64,15 @@ const (
 	Domain
 )
 
-var kindNames = [...]string{Plain: "plain", TwoTier: "twoTier", Federated: "federated", Meter: "meter", Guarded: "guarded", Fair: "fair", Domain: "domain"}
+var kindNames = [...]string{
+	Plain:     "plain",
+	TwoTier:   "twoTier",
+	Federated: "federated",
+	Meter:     "meter",
+	Guarded:   "guarded",
+	Fair:      "fair",
+	Domain:    "domain",
+}
 
 func (k Kind) String() string {
 	if k.Known() {

@@ -77,7 +77,8 @@ func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, 
 		return // the policy declares two blocks, which was already reported
 	}
 	if prefix == "" || len(prefix) > MaxNameLen {
-		t.warnOrReject(written.line, at, "got %d bytes: a prefix has 1 to %d bytes here, so the budget belongs to this policy alone", len(prefix), MaxNameLen)
+		t.warnOrReject(written.line, at, "got %d bytes: a prefix has 1 to %d bytes here, so the budget belongs to this policy alone",
+			len(prefix), MaxNameLen)
 		prefix = p.Name
 	}
 	p.Pool = prefix
@@ -92,8 +93,9 @@ func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, 
 			// point at.
 			return
 		}
-		t.warnings.add(t.file, written.line, at, "got %v, the prefix of %s too, whose windows have another length: in the ThrottleKit contract they reset each other's budget; "+
-			"here they share none", written, summarizeNames([]string{o.Name}))
+		t.warnings.add(t.file, written.line, at,
+			"got %v, the prefix of %s too, whose windows have another length: in the ThrottleKit contract they reset each other's budget; "+
+				"here they share none", written, summarizeNames([]string{o.Name}))
 	}
 }
 

@@ -10,7 +10,8 @@ import (
 
 var (
 	strategies = []string{
-		string(GCRA), string(TokenBucket), string(FixedWindow), string(SlidingWindow), string(SlidingWindowLog), string(Quota), string(LeakyBucket),
+		string(GCRA), string(TokenBucket), string(FixedWindow), string(SlidingWindow), string(SlidingWindowLog), string(Quota),
+		string(LeakyBucket),
 	}
 	cadences = []string{
 		escrow.CalendarMonth.String(), escrow.CalendarWeek.String(), escrow.CalendarDay.String(), escrow.Fixed.String(), rolling,
@@ -103,7 +104,11 @@ func (m section) readQuota(p *Policy) string {
 	case escrow.CalendarDay.String():
 		p.Cadence = escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: m.offset()}
 	case escrow.CalendarWeek.String():
-		p.Cadence = escrow.Cadence{Kind: escrow.CalendarWeek, OffsetMinutes: m.offset(), WeekStart: int32(m.whole("weekStartsOn", 0, 6, monday))}
+		p.Cadence = escrow.Cadence{
+			Kind:          escrow.CalendarWeek,
+			OffsetMinutes: m.offset(),
+			WeekStart:     int32(m.whole("weekStartsOn", 0, 6, monday)),
+		}
 	case escrow.CalendarMonth.String():
 		p.Cadence = escrow.Cadence{Kind: escrow.CalendarMonth, OffsetMinutes: m.offset()}
 	}
@@ -156,8 +161,9 @@ func (m section) readFederatedRate(p *Policy) string {
 		refused = ""
 	}
 	if refused != "" {
-		m.reject(m.line, m.at.to("federated"), "requires a window-coupled strategy (fixedWindow, slidingWindow, or quota with resetCadence fixed or rolling); "+
-			"%q cannot be federated, since it has no window of one length", refused)
+		m.reject(m.line, m.at.to("federated"),
+			"requires a window-coupled strategy (fixedWindow, slidingWindow, or quota with resetCadence fixed or rolling); "+
+				"%q cannot be federated, since it has no window of one length", refused)
 		return ""
 	}
 	p.Limit = m.credits("limit")
@@ -192,7 +198,8 @@ func (m section) wholePeriod(others ...string) escrow.Millis {
 	}
 	ms, ok := exactMillis(decimal, unit)
 	if !ok {
-		m.reject(e.node.line, m.at.to(e.key), "got %v: must be in whole ms from 1 to %d (%s)", &e.node, escrow.MaxPeriod, formatDuration(escrow.MaxPeriod))
+		m.reject(e.node.line, m.at.to(e.key), "got %v: must be in whole ms from 1 to %d (%s)",
+			&e.node, escrow.MaxPeriod, formatDuration(escrow.MaxPeriod))
 		return 0
 	}
 	return ms
@@ -220,7 +227,8 @@ func (m section) periodField(others []string) (e *field, ms float64, ok bool) {
 			}
 		default:
 			if also, _ := m.numberOf(o); ok && also != ms {
-				m.warnOrReject(o.node.line, m.at.to(key), "got %v: %s says %s ms and wins; keep one of the two", &o.node, e.key, formatNumber(ms))
+				m.warnOrReject(o.node.line, m.at.to(key), "got %v: %s says %s ms and wins; keep one of the two",
+					&o.node, e.key, formatNumber(ms))
 			}
 		}
 	}

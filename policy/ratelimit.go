@@ -33,7 +33,10 @@ func isRatelimit(data []byte) bool {
 // unit_multiplier are tkcoord's extensions.
 var (
 	ratelimitTop   = []string{"domain", "descriptors"}
-	ratelimitEntry = []string{"key", "value", "rate_limit", "descriptors", "shadow_mode", "share_threshold", "detailed_metric", "value_to_metric", "quota_mode", "metadata"}
+	ratelimitEntry = []string{
+		"key", "value", "rate_limit", "descriptors", "shadow_mode", "share_threshold", "detailed_metric", "value_to_metric",
+		"quota_mode", "metadata",
+	}
 	ratelimitLimit = []string{
 		"unit", "requests_per_unit", "unlimited", "name", "replaces", "unit_multiplier", "strategy", "burst", "prepaid",
 	}
@@ -122,7 +125,8 @@ func (d *ratelimitDomain) readEntries(parent yamlMap, above Descriptor) {
 func (m yamlMap) reportUnsupported() {
 	for _, key := range []string{"detailed_metric", "value_to_metric"} {
 		if m.boolean(key) {
-			m.warnings.add(m.file, m.fields[key].Line, m.at.to(key), "has no effect here: metrics have no series for each value, and tkcoord top shows the busiest keys")
+			m.warnings.add(m.file, m.fields[key].Line, m.at.to(key),
+				"has no effect here: metrics have no series for each value, and tkcoord top shows the busiest keys")
 		}
 	}
 	if m.boolean("quota_mode") {
@@ -173,7 +177,12 @@ func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
 	if s != GCRA && m.fields["burst"] != nil {
 		m.rejectValue("burst", "only the strategy gcra has a burst")
 	}
-	p := Policy{Name: name, Strategy: s, MaxKeys: DefaultMaxKeys, Rate: strategy.Params{Name: s, Limit: float64(n), Period: float64(period)}}
+	p := Policy{
+		Name:     name,
+		Strategy: s,
+		MaxKeys:  DefaultMaxKeys,
+		Rate:     strategy.Params{Name: s, Limit: float64(n), Period: float64(period)},
+	}
 	switch s {
 	case FixedWindow:
 		return inFixedWindows(name, n, period)
@@ -193,7 +202,13 @@ func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
 }
 
 func inFixedWindows(name string, n uint32, period escrow.Millis) Policy {
-	return Policy{Name: name, Strategy: FixedWindow, Limit: escrow.Credits(n), Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period}, MaxKeys: DefaultMaxKeys}
+	return Policy{
+		Name:     name,
+		Strategy: FixedWindow,
+		Limit:    escrow.Credits(n),
+		Cadence:  escrow.Cadence{Kind: escrow.Fixed, Period: period},
+		MaxKeys:  DefaultMaxKeys,
+	}
 }
 
 // ruleName returns the name of the policy that is generated for a rule of a Domain policy. A name

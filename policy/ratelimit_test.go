@@ -109,7 +109,8 @@ func TestRemovedRule(t *testing.T) {
 func FuzzRatelimit(f *testing.F) {
 	f.Add(ratelimitFile)
 	f.Add("domain: d")
-	f.Add("domain: d\ndescriptors: [{key: \"~1s\\t%41\", value: " + strings.Repeat("é", 200) + ", rate_limit: {unit: day, requests_per_unit: 1}}]")
+	f.Add("domain: d\ndescriptors: [{key: \"~1s\\t%41\", value: " + strings.Repeat("é", 200) + ", rate_limit: {unit: day, " +
+		"requests_per_unit: 1}}]")
 	f.Fuzz(func(t *testing.T, text string) {
 		file, err := Parse("f", []byte(text))
 		if err != nil || !isRatelimit([]byte(text)) {

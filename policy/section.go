@@ -92,10 +92,14 @@ type numberRule struct {
 }
 
 var (
-	aboveZero      = numberRule{"a number above 0", func(x float64) bool { return x > 0 }}
-	oneOrMore      = numberRule{"a number of at least 1", func(x float64) bool { return x >= 1 }}
-	countRange     = numberRule{"a number from 0 to 9007199254740991", func(x float64) bool { return x >= 0 && x <= float64(escrow.MaxCredits) }}
-	idleTimeRange  = numberRule{"a number of ms from 0 to 316224000000", func(x float64) bool { return x >= 0 && x <= float64(escrow.MaxPeriod) }}
+	aboveZero  = numberRule{"a number above 0", func(x float64) bool { return x > 0 }}
+	oneOrMore  = numberRule{"a number of at least 1", func(x float64) bool { return x >= 1 }}
+	countRange = numberRule{"a number from 0 to 9007199254740991", func(x float64) bool {
+		return x >= 0 && x <= float64(escrow.MaxCredits)
+	}}
+	idleTimeRange = numberRule{"a number of ms from 0 to 316224000000", func(x float64) bool {
+		return x >= 0 && x <= float64(escrow.MaxPeriod)
+	}}
 	priceRange     = numberRule{"a number above 0, at most 1000000000", func(x float64) bool { return x > 0 && x <= 1e9 }}
 	aboveZeroToOne = numberRule{"a number above 0, at most 1", func(x float64) bool { return x > 0 && x <= 1 }}
 	halfToBelowOne = numberRule{"a number from 0.5 to below 1", func(x float64) bool { return x >= 0.5 && x < 1 }}

@@ -60,7 +60,8 @@ func (m section) onlyBlock() (string, bool) {
 	case len(declared) == 0:
 		return "", true
 	case len(declared) > 1:
-		m.reject(m.line, m.at, "a policy may declare at most one of %s: got %s", strings.Join(blocks, " / "), strings.Join(declared, " and "))
+		m.reject(m.line, m.at, "a policy may declare at most one of %s: got %s",
+			strings.Join(blocks, " / "), strings.Join(declared, " and "))
 		return "", false
 	}
 	return declared[0], true

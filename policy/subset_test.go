@@ -49,7 +49,8 @@ func TestSubset(t *testing.T) {
 		{"no colon", "a: 1\n---\n", `expected a key and a colon, got "---"`},
 		{"no key", "a: 1\n : 2", `unexpected indentation at ": 2"`},
 		{"an empty key", ": 2", `expected a key and a colon, got ": 2"`},
-		{"nested braces", "a: { b: { c: 1 } }", "nested flow maps are not supported: write the inner one on lines of its own, or say version: 2 at the top"},
+		{"nested braces", "a: { b: { c: 1 } }",
+			"nested flow maps are not supported: write the inner one on lines of its own, or say version: 2 at the top"},
 		{"commas in braces", `a: { b: "x, y" }`, `expected a key and a colon, got "y\""`},
 		{"open braces", "a: { b: 1,\n  c: 2 }", `a map in braces must end on its line, got "{ b: 1,"`},
 		{"escapes that are none", `a: "\x41"`, `got "\x41", which is not a valid JSON string: invalid character 'x' in string escape code`},
@@ -78,7 +79,9 @@ func TestSubset(t *testing.T) {
 
 // The ThrottleKit contract rejects some keys at every level, even in sections that have no effect.
 func TestForbiddenKeys(t *testing.T) {
-	for _, text := range []string{"limiters: {}\n__proto__: 1\n", "limiters: {}\nx:\n  y: { constructor: 1 }\n", `{"limiters": {}, "x": {"prototype": {}}}`} {
+	for _, text := range []string{
+		"limiters: {}\n__proto__: 1\n", "limiters: {}\nx:\n  y: { constructor: 1 }\n", `{"limiters": {}, "x": {"prototype": {}}}`,
+	} {
 		if _, err := Parse("f", []byte(text)); err == nil || !strings.Contains(err.Error(), "reserved key") {
 			t.Errorf("Parse(%q): %v, want a reserved key", text, err)
 		}

@@ -40,7 +40,8 @@ func (p *Policy) checkCount() error {
 	case p.needsLedger():
 		errs = append(errs, p.checkWindows())
 	case p.Limit != 0 || p.Cadence != (escrow.Cadence{}):
-		errs = append(errs, fmt.Errorf("limit %d and cadence %v are those of a ledger or a meter, which this policy is not", p.Limit, p.Cadence.Kind))
+		errs = append(errs,
+			fmt.Errorf("limit %d and cadence %v are those of a ledger or a meter, which this policy is not", p.Limit, p.Cadence.Kind))
 	}
 	return errors.Join(append(errs, p.checkRate())...)
 }

@@ -35,19 +35,31 @@ maxKeys 0 is outside [1, 100000000]`},
 		{"window by the calendar", func(p *Policy) { p.Strategy, p.Cadence = FixedWindow, escrow.Cadence{Kind: escrow.CalendarDay} },
 			"strategy fixedWindow has windows of one length without an anchor, not calendar-day with anchor 0"},
 		{"kind", func(p *Policy) { p.Kind = 60 }, "unknown kind 60"},
-		{"strategy", func(p *Policy) { p.Strategy = "sketch" }, `strategy "sketch" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota, leakyBucket`},
-		{"rate without parameters", func(p *Policy) { *p = Policy{Name: "a", Strategy: GCRA, MaxKeys: 1} }, `rate has parameters of "", want those of strategy "gcra" alone`},
+		{"strategy", func(p *Policy) { p.Strategy = "sketch" },
+			`strategy "sketch" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota, leakyBucket`},
+		{"rate without parameters", func(p *Policy) {
+			*p = Policy{Name: "a", Strategy: GCRA, MaxKeys: 1}
+		}, `rate has parameters of "", want those of strategy "gcra" alone`},
 		{"parameters of another strategy", func(p *Policy) {
-			*p = Policy{Name: "a", Strategy: SlidingWindowLog, MaxKeys: 1, Rate: strategy.Params{Name: TokenBucket, Capacity: 1, RefillPerSec: 1}}
+			*p = Policy{
+				Name: "a", Strategy: SlidingWindowLog, MaxKeys: 1, Rate: strategy.Params{Name: TokenBucket, Capacity: 1, RefillPerSec: 1},
+			}
 		}, `rate has parameters of "tokenBucket", want those of strategy "slidingWindowLog" alone`},
 		{"parameters out of range", func(p *Policy) {
-			*p = Policy{Name: "a", Strategy: TokenBucket, MaxKeys: 1, Rate: strategy.Params{Name: TokenBucket, Capacity: math.NaN(), RefillPerSec: 1}}
+			*p = Policy{
+				Name: "a", Strategy: TokenBucket, MaxKeys: 1,
+				Rate: strategy.Params{Name: TokenBucket, Capacity: math.NaN(), RefillPerSec: 1},
+			}
 		}, "capacity NaN: must be above 0 and at most 9007199254740991"},
 		{"parameters beside a ledger", func(p *Policy) {
 			p.Strategy, p.Rate = FixedWindow, strategy.Params{Name: FixedWindow, Limit: 5, Period: 1000}
 		}, `rate has parameters of "fixedWindow", which this policy does not use`},
 		{"a quota that does not roll", func(p *Policy) {
-			*p = Policy{Name: "a", Strategy: Quota, MaxKeys: 1, Rate: strategy.Params{Name: Quota, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.CalendarDay}}}
+			*p = Policy{
+				Name: "a", Strategy: Quota, MaxKeys: 1, Rate: strategy.Params{
+					Name: Quota, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.CalendarDay},
+				},
+			}
 		}, `rate has parameters of "quota", want those of strategy "quota" alone`},
 		{"blocks of other kinds", func(p *Policy) {
 			p.Tier.Mode, p.Batch, p.Meter, p.Guard.MinLimit = Strict, 1, TokenBudget, 1
@@ -63,7 +75,10 @@ batch 0 is outside [1, 9007199254740991]
 lowWater NaN is outside [0, 9007199254740991]
 returnIdleAfterMs -1 is outside [0, 316224000000]`},
 		{"sizes without windows", func(p *Policy) {
-			*p = Policy{Name: "a", Kind: TwoTier, Strategy: TokenBucket, MaxKeys: 1, Rate: strategy.Params{Name: TokenBucket, Capacity: 1, RefillPerSec: 1}}
+			*p = Policy{
+				Name: "a", Kind: TwoTier, Strategy: TokenBucket, MaxKeys: 1,
+				Rate: strategy.Params{Name: TokenBucket, Capacity: 1, RefillPerSec: 1},
+			}
 			p.Tier = Tier{Mode: Leased, Batch: 1, Sizing: EOQ, OrderCost: 20, StrandPenalty: 1}
 		}, `sizing "eoq": a size is learned from the demand of windows, which only fixedWindow and a quota that is not rolling have`},
 		{"prices", func(p *Policy) {
@@ -73,7 +88,9 @@ returnIdleAfterMs -1 is outside [0, 316224000000]`},
 			"orderCost 1 and strandPenalty 0 are for sizing eoq and eoq-predicted"},
 		{"sizing", func(p *Policy) { p.Kind, p.Tier = TwoTier, Tier{Mode: Leased, Batch: 1, Sizing: "large"} },
 			`sizing "large" is none of fixed, eoq, eoq-predicted`},
-		{"batch of a strict tier", func(p *Policy) { p.Kind, p.Tier = TwoTier, Tier{Mode: Strict, Batch: 1} }, "a tier in mode strict has nothing but its mode"},
+		{"batch of a strict tier", func(p *Policy) {
+			p.Kind, p.Tier = TwoTier, Tier{Mode: Strict, Batch: 1}
+		}, "a tier in mode strict has nothing but its mode"},
 		{"federated", func(p *Policy) { p.Kind, p.Strategy, p.Cadence.Anchor = Federated, GCRA, 5 },
 			`strategy "gcra" cannot be federated: it is none of fixedWindow, slidingWindow, quota
 a federated policy has windows of one length without an anchor, not fixed with anchor 5

@@ -82,7 +82,8 @@ func (w Weights) validate() error {
 func checkTenant(name string) error {
 	switch {
 	case name == "" || len(name) > escrow.MaxKeyLen || !utf8.ValidString(name) || strings.ContainsFunc(name, unicode.IsControl):
-		return fmt.Errorf("weight of %.40q: a tenant or pattern has 1 to %d bytes of UTF-8 without control characters", name, escrow.MaxKeyLen)
+		return fmt.Errorf("weight of %.40q: a tenant or pattern has 1 to %d bytes of UTF-8 without control characters",
+			name, escrow.MaxKeyLen)
 	case isReservedKey(name):
 		return fmt.Errorf("weight of %q: the name is reserved in the ThrottleKit contract", name)
 	}

@@ -101,7 +101,8 @@ func (m *metrics) instrument(meter metric.Meter) (err error) {
 		return err
 	}
 	m.refused, err = meter.Int64Counter("tkcoord.refused",
-		metric.WithDescription("Calls that the role of their caller does not allow. enforced is false for those that were let through, since --roles is warn."))
+		metric.WithDescription("Calls that the role of their caller does not allow. "+
+			"enforced is false for those that were let through, since --roles is warn."))
 	if err != nil {
 		return err
 	}
@@ -162,11 +163,15 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	leads := r.gauge("tkcoord.raft.leading", "", "1 on the node that leads.")
 	elections := r.counter("tkcoord.raft.leader_changes", "", "Changes of leader that this node saw.")
 	serving := r.gauge("tkcoord.node.ready", "", "1 while the node should be sent traffic, as /readyz says.")
-	deciding := r.gauge("tkcoord.node.deciding", "", "1 while the node can have requests decided: it knows a leader and has caught up with it. 0 in each election, and without a majority.")
-	missing := r.gauge("tkcoord.voters.missing", "", "Voters that do not answer the leader, or are behind, or wait for the new server of their name to vote; leader only.")
+	deciding := r.gauge("tkcoord.node.deciding", "", "1 while the node can have requests decided: "+
+		"it knows a leader and has caught up with it. 0 in each election, and without a majority.")
+	missing := r.gauge("tkcoord.voters.missing", "",
+		"Voters that do not answer the leader, or are behind, or wait for the new server of their name to vote; leader only.")
 	behind := r.gauge("tkcoord.clock.lag", "ms", "How far the cluster clock is behind the voters' median wall clock; leader only.")
-	offset := r.gauge("tkcoord.clock.wall_offset", "ms", "This node's wall clock minus the cluster clock; missing while the node does not know the latter.")
-	saved := r.gauge("tkcoord.snapshot.saved", "s", "Unix time at which somebody saved a snapshot of this node last; missing if nobody did since it started.")
+	offset := r.gauge("tkcoord.clock.wall_offset", "ms",
+		"This node's wall clock minus the cluster clock; missing while the node does not know the latter.")
+	saved := r.gauge("tkcoord.snapshot.saved", "s",
+		"Unix time at which somebody saved a snapshot of this node last; missing if nobody did since it started.")
 	unrestorable := r.counter("tkcoord.snapshot.unrestorable", "", "Snapshots that this node discarded because it could not restore them.")
 	budgets := r.gauge("tkcoord.budgets", "", "Budgets that the cluster keeps a record of.")
 	edges := r.gauge("tkcoord.edges", "", "Sessions of edges.")
@@ -236,17 +241,22 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	keys := r.gauge("tkcoord.policy.keys", "", "Keys with a current window.")
 	most := r.gauge("tkcoord.policy.max_keys", "", "Keys that the policy may have at once (maxKeys).")
 	capacity := r.gauge("tkcoord.policy.capacity", "{credit}", "Sum of the limits of the current windows.")
-	out := r.gauge("tkcoord.policy.outstanding", "{credit}", "Granted minus returned in the current windows. No more than that can be admitted.")
+	out := r.gauge("tkcoord.policy.outstanding", "{credit}",
+		"Granted minus returned in the current windows. No more than that can be admitted.")
 	used := r.gauge("tkcoord.policy.used", "{credit}", "Reported as spent in the current windows.")
 	granted := r.counter("tkcoord.policy.granted", "{credit}", "Credits ever granted.")
 	returned := r.counter("tkcoord.policy.returned", "{credit}", "Credits ever returned.")
 	spent := r.counter("tkcoord.policy.spent", "{credit}", "Credits ever reported as spent.")
 	refused := r.counter("tkcoord.policy.refused", "", "Requests of edges for credits that were not granted what they needed.")
-	over := r.gauge("tkcoord.policy.worst_overshoot", "{credit}", "Largest use of a window minus its limit. Above 0 the limit was exceeded.")
-	back := r.gauge("tkcoord.policy.held_back", "{credit}", "Of the budget that tenants share: kept for those that were there in the last windows and may still come.")
-	others := r.counter("tkcoord.policy.refused_for_others", "", "Requests of tenants that were denied because others had less; the rest of those refused came when the budget was used up.")
+	over := r.gauge("tkcoord.policy.worst_overshoot", "{credit}",
+		"Largest use of a window minus its limit. Above 0 the limit was exceeded.")
+	back := r.gauge("tkcoord.policy.held_back", "{credit}",
+		"Of the budget that tenants share: kept for those that were there in the last windows and may still come.")
+	others := r.counter("tkcoord.policy.refused_for_others", "",
+		"Requests of tenants that were denied because others had less; the rest of those refused came when the budget was used up.")
 	slots := r.gauge("tkcoord.guard.limit", "{slot}", "Slots that may be held, by policy.")
-	held := r.gauge("tkcoord.guard.inflight", "{slot}", "Slots and permits that are held, and requests that edges last reported in flight, by policy.")
+	held := r.gauge("tkcoord.guard.inflight", "{slot}",
+		"Slots and permits that are held, and requests that edges last reported in flight, by policy.")
 	shared := r.gauge("tkcoord.guard.shared", "{slot}", "Requests that edges may have in flight under their shares, by policy.")
 	recalled := r.gauge("tkcoord.guard.recalled", "{slot}", "Of what is shared, what edges were asked to give back, by policy.")
 	waiting := r.gauge("tkcoord.guard.waiting", "{slot}", "Requests that wait for room, at edges and for permits, by policy.")
@@ -329,8 +339,10 @@ func watchGuards(contract metric.Meter, n *transport.Node) error {
 // watchHub registers what the hub counted, by policy.
 func watchHub(meter metric.Meter, h *monitor.Hub) error {
 	r := registrar{meter: meter}
-	decisions := r.counter("tkcoord.decisions", "", "Checks and admissions that this node decided, and those that edges reported, by policy and outcome.")
-	admitted := r.counter("tkcoord.admitted", "{credit}", "Cost of the requests that this node admitted, and of those that edges reported as admitted, by policy.")
+	decisions := r.counter("tkcoord.decisions", "",
+		"Checks and admissions that this node decided, and those that edges reported, by policy and outcome.")
+	admitted := r.counter("tkcoord.admitted", "{credit}",
+		"Cost of the requests that this node admitted, and of those that edges reported as admitted, by policy.")
 	if r.err != nil {
 		return r.err
 	}

@@ -14,7 +14,8 @@ import (
 // deny list. Without TLS these metrics have no values.
 func watchCertificates(meter metric.Meter, t *pki.TLS) error {
 	r := registrar{meter: meter}
-	left := r.gauge("tkcoord.certificate.left", "s", "Time until a certificate of this node ends: its own, or that of the authority that issued it. Below 0 it has ended.")
+	left := r.gauge("tkcoord.certificate.left", "s",
+		"Time until a certificate of this node ends: its own, or that of the authority that issued it. Below 0 it has ended.")
 	invalid := r.gauge("tkcoord.deny_list.invalid", "", "1 while the deny list is malformed, unreadable or missing, otherwise 0.")
 	if r.err != nil {
 		return r.err

@@ -304,7 +304,8 @@ func (r *instruments) table(t *testing.T, prefix string, seen map[string]shown) 
 		if s.name == "" {
 			t.Errorf("Prometheus shows nothing of %s", n)
 		}
-		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n", n, s.name, i.kind, cmp.Or(i.unit, "-"), cmp.Or(strings.Join(s.labels, ", "), "-"), i.text)
+		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",
+			n, s.name, i.kind, cmp.Or(i.unit, "-"), cmp.Or(strings.Join(s.labels, ", "), "-"), i.text)
 	}
 	return b.String()
 }

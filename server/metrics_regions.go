@@ -48,7 +48,8 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 	returns := r.counter("tkcoord.parent.returns", "", "How often this node gave credits of a key back to the parent.")
 	forwarded := r.counter("tkcoord.parent.forwarded", "", "Calls that this node forwarded to the parent.")
 	unanchored := r.counter("tkcoord.parent.terms_without_anchor", "", "Terms in which this node led and the parent never answered.")
-	reserve := r.gauge("tkcoord.policy.reserve", "{credit}", "What this region owns of each key in the present window, for policies with a reserve.")
+	reserve := r.gauge("tkcoord.policy.reserve", "{credit}",
+		"What this region owns of each key in the present window, for policies with a reserve.")
 	if r.err != nil {
 		return r.err
 	}

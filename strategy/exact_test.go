@@ -77,7 +77,9 @@ func (b *exactBucket) check(now int64, cost float64) Decision {
 	tok = ratPick(tok.Cmp(b.capacity) > 0, b.capacity, tok)
 	price := fraction(cost)
 	if tok.Cmp(price) < 0 {
-		return Decision{false, 0, floorOf(b.capacity), left(tok), now + ceilOf(over(minus(b.capacity, tok), b.r)), ceilOf(over(minus(price, tok), b.r))}
+		return Decision{
+			false, 0, floorOf(b.capacity), left(tok), now + ceilOf(over(minus(b.capacity, tok), b.r)), ceilOf(over(minus(price, tok), b.r)),
+		}
 	}
 	b.tokens, b.last = minus(tok, price), now
 	return Decision{true, 0, floorOf(b.capacity), left(b.tokens), now + ceilOf(over(minus(b.capacity, b.tokens), b.r)), 0}
@@ -222,10 +224,12 @@ func TestDrift(t *testing.T) {
 			d.run(must(t, p), unit, row.twin(p), r)
 		}
 		percent := func(n int) float64 { return 100 * float64(n) / float64(d.replies) }
-		fmt.Fprintf(&table, "%-36s %8d %6.2f %% %6.3f %%  %.2f %% (%d), %.2f %% (%d), %.2f %% (%d)\n", row.name, d.replies, percent(d.any), percent(d.allowed),
+		fmt.Fprintf(&table, "%-36s %8d %6.2f %% %6.3f %%  %.2f %% (%d), %.2f %% (%d), %.2f %% (%d)\n",
+			row.name, d.replies, percent(d.any), percent(d.allowed),
 			percent(d.remaining), d.mostLeft, percent(d.resetAt), d.mostAt, percent(d.retry), d.mostWait)
 		if percent(d.any) > row.any || percent(d.allowed) > row.allowed {
-			t.Errorf("%s: %.2f %% of the replies differ, %.3f %% in allowed; at most %v and %v may", row.name, percent(d.any), percent(d.allowed), row.any, row.allowed)
+			t.Errorf("%s: %.2f %% of the replies differ, %.3f %% in allowed; at most %v and %v may",
+				row.name, percent(d.any), percent(d.allowed), row.any, row.allowed)
 		}
 		if d.mostLeft > 1 || d.mostAt > 1 || d.mostWait > 1 {
 			t.Errorf("%s: fields are off by %d units, %d and %d ms", row.name, d.mostLeft, d.mostAt, d.mostWait)

@@ -40,7 +40,8 @@ func TestProductsAreRounded(t *testing.T) {
 	if rounded < 10 {
 		t.Errorf("only %d products were found", rounded)
 	}
-	f, err := parser.ParseFile(token.NewFileSet(), "p.go", "package p\nfunc f(x, y, z float64) float64 { x *= y; return x*y + float64(y*z) + float64(x*y+z) }", 0)
+	f, err := parser.ParseFile(token.NewFileSet(), "p.go",
+		"package p\nfunc f(x, y, z float64) float64 { x *= y; return x*y + float64(y*z) + float64(x*y+z) }", 0)
 	if err != nil {
 		t.Fatal(err)
 	}

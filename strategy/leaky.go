@@ -31,7 +31,8 @@ func NewLeakyBucket(ratePerSec, maxQueueMs float64) (*LeakyBucket, error) {
 	var errs []error
 	l := &LeakyBucket{t: 1000 / ratePerSec, maxQueue: maxQueueMs}
 	if !(ratePerSec > 0 && ratePerSec <= MaxNumber && l.t <= MaxNumber) {
-		errs = append(errs, fmt.Errorf("ratePerSec %v: must be above 0 and at most %d, and 1000/ratePerSec at most that", ratePerSec, int64(MaxNumber)))
+		errs = append(errs,
+			fmt.Errorf("ratePerSec %v: must be above 0 and at most %d, and 1000/ratePerSec at most that", ratePerSec, int64(MaxNumber)))
 	}
 	if !(maxQueueMs >= 0 && maxQueueMs <= MaxNumber) {
 		errs = append(errs, fmt.Errorf("maxQueueMs %v: must be in [0, %d]", maxQueueMs, int64(MaxNumber)))

@@ -75,7 +75,8 @@ func (p Params) Validate() error {
 	}
 	used, errs := p.usedParams()
 	if used == nil {
-		return fmt.Errorf("strategy %q: must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota or leakyBucket", string(p.Name))
+		return fmt.Errorf("strategy %q: must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota or leakyBucket",
+			string(p.Name))
 	}
 	positive := func(name string, v, lowest float64) {
 		ok := v >= lowest && v <= MaxNumber
@@ -179,14 +180,16 @@ func (p Params) checkDerived() error {
 		}
 	case p.Name == TokenBucket:
 		if r := p.RefillPerSec / 1000; r == 0 || math.Ceil(p.Capacity/r) > MaxNumber {
-			return fmt.Errorf("refillPerSec %v: a capacity of %v fills in %v ms, must be at most %d", p.RefillPerSec, p.Capacity, p.Capacity/r, int64(MaxNumber))
+			return fmt.Errorf("refillPerSec %v: a capacity of %v fills in %v ms, must be at most %d",
+				p.RefillPerSec, p.Capacity, p.Capacity/r, int64(MaxNumber))
 		}
 	case p.Buckets > 0:
 		if w := p.Period / float64(p.Buckets); w < MinSpan {
 			return fmt.Errorf("buckets %d: period/buckets is %v ms, must be at least %v", p.Buckets, w, MinSpan)
 		}
 	case p.Name == SlidingWindowLog && min(p.Limit, p.Period) > MaxLogEntries:
-		return fmt.Errorf("limit %v: the number of log entries, the smaller of limit and period in ms, must be at most %d", p.Limit, MaxLogEntries)
+		return fmt.Errorf("limit %v: the number of log entries, the smaller of limit and period in ms, must be at most %d",
+			p.Limit, MaxLogEntries)
 	}
 	return nil
 }

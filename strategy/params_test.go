@@ -49,7 +49,8 @@ func TestValidate(t *testing.T) {
 		{bucketOf(MaxNumber, 999), "refillPerSec 999: a capacity of 9.007199254740991e+15 fills in"},
 		{bucketOf(1, 5e-324), "refillPerSec 5e-324: a capacity of 1 fills in +Inf ms"},
 		{slidingOf(1, 1, 100), "buckets 100: period/buckets is 0.01 ms, must be at least 0.03125"},
-		{logOf(MaxLogEntries+1, MaxLogEntries+1), "limit 1.048577e+06: the number of log entries, the smaller of limit and period in ms, must be at most 1048576"},
+		{logOf(MaxLogEntries+1, MaxLogEntries+1),
+			"limit 1.048577e+06: the number of log entries, the smaller of limit and period in ms, must be at most 1048576"},
 
 		{with(f, func(p *Params) { p.Burst = 3 }), "burst 3: fixedWindow has none"},
 		{with(b, func(p *Params) { p.Limit = 3 }), "limit 3: tokenBucket has none"},

@@ -47,7 +47,9 @@ func drawParams(t *rapid.T, whole bool) Params {
 }
 
 func drawQuota(t *rapid.T, p *Params, number func(string, int) float64) {
-	kind := rapid.SampledFrom([]escrow.Kind{0, escrow.Fixed, escrow.CalendarDay, escrow.CalendarWeek, escrow.CalendarMonth}).Draw(t, "cadence")
+	kind := rapid.SampledFrom([]escrow.Kind{
+		0, escrow.Fixed, escrow.CalendarDay, escrow.CalendarWeek, escrow.CalendarMonth,
+	}).Draw(t, "cadence")
 	switch kind {
 	case 0:
 		p.Rolling, p.Buckets = true, rapid.IntRange(1, 12).Draw(t, "buckets")
@@ -327,7 +329,10 @@ func bound(p Params, from, to int64) (units float64, ok bool) {
 // units that were just used cannot be used again. Buckets of the same length are kept as they are.
 func TestOtherParameters(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		old := Params{Name: SlidingWindow, Limit: 10, Period: float64(rapid.IntRange(100, 1000).Draw(t, "period")), Buckets: rapid.IntRange(1, 12).Draw(t, "buckets")}
+		old := Params{
+			Name: SlidingWindow, Limit: 10, Period: float64(rapid.IntRange(100, 1000).Draw(t, "period")),
+			Buckets: rapid.IntRange(1, 12).Draw(t, "buckets"),
+		}
 		now := old
 		now.Period, now.Buckets = float64(rapid.IntRange(100, 1000).Draw(t, "period then")), rapid.IntRange(1, 12).Draw(t, "buckets then")
 		a, _ := New(old)
@@ -421,7 +426,10 @@ func TestInvalidCost(t *testing.T) {
 
 // Instants outside [0, MaxInstant] are clamped.
 func TestInstants(t *testing.T) {
-	for _, p := range []Params{gcraOf(5, 1000, 5), bucketOf(5, 1), fixedOf(5, 1000), slidingOf(5, 1000, 10), logOf(5, 1000), quotaOf(5, escrow.Cadence{Kind: escrow.CalendarMonth})} {
+	for _, p := range []Params{
+		gcraOf(5, 1000, 5), bucketOf(5, 1), fixedOf(5, 1000), slidingOf(5, 1000, 10), logOf(5, 1000),
+		quotaOf(5, escrow.Cadence{Kind: escrow.CalendarMonth}),
+	} {
 		st := must(t, p)
 		for _, now := range []int64{math.MinInt64, -1, maxInstant + 1, math.MaxInt64} {
 			in := min(max(now, 0), maxInstant)

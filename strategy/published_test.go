@@ -178,7 +178,8 @@ func TestClockBack(t *testing.T) {
 		{"tokenBucket", bucketOf(3, 0.1), 3, 30000, "deny, rem 0, reset 60000, retry 10000"},
 		{"fixedWindow", fixedOf(3, 60000), 3, 59000, "deny, rem 0, reset 120000, retry 61000"},
 		{"quota fixed", quotaOf(3, escrow.Cadence{Kind: escrow.Fixed, Period: 60000}), 3, 59000, "deny, rem 0, reset 120000, retry 61000"},
-		{"quota by the day", quotaOf(3, escrow.Cadence{Kind: escrow.CalendarDay}), 3, -86400000, "deny, rem 0, reset 6360000, retry 92760000"},
+		{"quota by the day", quotaOf(3, escrow.Cadence{Kind: escrow.CalendarDay}), 3, -86400000,
+			"deny, rem 0, reset 6360000, retry 92760000"},
 		{"slidingWindow", slidingOf(3, 60000, 6), 3, 49000, "deny, rem 0, reset 130000, retry 21000"},
 		{"slidingWindowLog", logOf(3, 60000), 3, 59000, "deny, rem 0, reset 120000, retry 61000"},
 	} {

@@ -33,7 +33,8 @@ func (n *Node) alarmClock(ctx context.Context, ahead clock.Millis) {
 	}
 	a := fsm.Alarm{Kind: AlarmClock, Clear: !raise}
 	if raise {
-		a.Detail = fmt.Sprintf("the cluster clock is %d ms ahead of the voters' median wall clock and is slowed down until they meet", ahead)
+		a.Detail = fmt.Sprintf("the cluster clock is %d ms ahead of the voters' median wall clock and is slowed down until they meet",
+			ahead)
 		n.log.Error("cluster clock is ahead", "ahead_ms", int64(ahead))
 	}
 	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {
@@ -55,7 +56,8 @@ func (n *Node) alarmNamesake(ctx context.Context) {
 	}
 	a := fsm.Alarm{Kind: AlarmNamesake, Clear: other == ""}
 	if other != "" {
-		a.Detail = fmt.Sprintf("there is another cluster named %s: %s. Both grant the same budgets: stop one of them, or give it another --cluster", n.cfg.Cluster, other)
+		a.Detail = fmt.Sprintf("there is another cluster named %s: %s. Both grant the same budgets: stop one of them, "+
+			"or give it another --cluster", n.cfg.Cluster, other)
 		n.log.Error("another cluster has the name of this one", "other", other)
 	}
 	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {

@@ -32,6 +32,7 @@ func (n *Node) begin(ctx context.Context) error {
 	if err != nil && !errors.Is(err, fsm.ErrBorn) {
 		return fmt.Errorf("first entry: %w", err)
 	}
-	n.log.Info("cluster begun", "cluster", n.cfg.Cluster, "cluster_id", g.ClusterID, "clock", int64(n.replica.Clock()), "policies", len(g.Policies))
+	n.log.Info("cluster begun", "cluster", n.cfg.Cluster, "cluster_id", g.ClusterID, "clock", int64(n.replica.Clock()),
+		"policies", len(g.Policies))
 	return nil
 }

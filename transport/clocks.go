@@ -119,7 +119,14 @@ const stepRounds = 5
 // small distances by slewing, larger lags by a step, which is tried again with
 // the next round if it fails. idle reports that the cluster holds nothing. A
 // cluster clock that is ahead is never stepped back; onAhead is told.
-func (c *ClusterClock) steer(ctx context.Context, every time.Duration, median func() (clock.Millis, bool), idle func() bool, step func(context.Context, clock.Millis), onAhead func(clock.Millis)) error {
+func (c *ClusterClock) steer(
+	ctx context.Context,
+	every time.Duration,
+	median func() (clock.Millis, bool),
+	idle func() bool,
+	step func(context.Context, clock.Millis),
+	onAhead func(clock.Millis),
+) error {
 	t := time.NewTicker(every)
 	defer t.Stop()
 	var late []clock.Millis // lags of the latest rounds, as long as all find the clock late

@@ -186,7 +186,8 @@ func TestSteerSlews(t *testing.T) {
 			moved := c.Stamp() - before - 100_000
 			most := clock.Millis(50) // 500 ppm of 100 s
 			if did.steps.Load() != 0 || moved*by < 0 || moved < -most || moved > most || moved == 0 {
-				t.Errorf("wall clock moved by %d ms: the clock gained %d ms with %d steps, want at most 50 in the same direction, slewed", by, moved, did.steps.Load())
+				t.Errorf("wall clock moved by %d ms: the clock gained %d ms with %d steps, want at most 50 in the same direction, slewed",
+					by, moved, did.steps.Load())
 			}
 			if ahead := did.ahead.Load(); by < 0 && ahead < int64(-by-50) {
 				t.Errorf("told that the clock is %d ms ahead, want %d", ahead, -by)

@@ -95,7 +95,9 @@ func TestForgedAddressesAreIgnored(t *testing.T) {
 		t.Helper()
 		for _, n := range c.nodes {
 			leader, _ := n.Leader()
-			used := []any{leader, n.Members(), n.members.Configuration(), n.introduceSelf(), readDoors(n.cfg.DataDir), n.directory.Members()}
+			used := []any{
+				leader, n.Members(), n.members.Configuration(), n.introduceSelf(), readDoors(n.cfg.DataDir), n.directory.Members(),
+			}
 			for _, o := range c.nodes {
 				address, _ := n.directory.ServerAddr(o.id)
 				used = append(used, address)

@@ -61,7 +61,8 @@ func (n *Node) Found(ctx context.Context, f Founding) (Founded, error) {
 		n.firstElection(ctx)
 	}
 	if err := n.awaitBirth(ctx); err != nil {
-		return Founded{}, fmt.Errorf("cluster %s was founded and has not begun yet: does a majority of %s run? %w", done.ClusterID, strings.Join(done.Nodes, ", "), err)
+		return Founded{}, fmt.Errorf("cluster %s was founded and has not begun yet: does a majority of %s run? %w",
+			done.ClusterID, strings.Join(done.Nodes, ", "), err)
 	}
 	return done, nil
 }
@@ -88,7 +89,8 @@ func (n *Node) check(f *Founding) error {
 		return err
 	}
 	if size := len(fsm.Encode(g)); size > n.cfg.Proposer.MaxBytes {
-		return fmt.Errorf("policies: %d of them take %d bytes, more than the %d of one log entry: begin with fewer and apply the rest later", len(f.Policies), size, n.cfg.Proposer.MaxBytes)
+		return fmt.Errorf("policies: %d of them take %d bytes, more than the %d of one log entry: "+
+			"begin with fewer and apply the rest later", len(f.Policies), size, n.cfg.Proposer.MaxBytes)
 	}
 	b := fsm.Batch{Format: fsm.NewestFormat}
 	b.Add(g)
@@ -189,7 +191,8 @@ func (r *founder) ask(ctx context.Context) error {
 			r.pledges[a.address] = a.pledged
 		} else {
 			delete(r.pledges, a.address)
-			silent = append(silent, fmt.Errorf("%s does not answer (%w): start the node there, or leave it out: later ones join by themselves", a.address, a.err))
+			silent = append(silent, fmt.Errorf("%s does not answer (%w): start the node there, or leave it out: "+
+				"later ones join by themselves", a.address, a.err))
 		}
 	}
 	return errors.Join(silent...)
@@ -246,9 +249,11 @@ func (r *founder) refused() error {
 		case p.Refusal != "":
 			errs = append(errs, fmt.Errorf("%s (node %s) refuses: %s", a, ident.NodeName(raft.ServerID(p.ServerID)), p.Refusal))
 		case p.Cluster != us.Cluster || p.Region != us.Region:
-			errs = append(errs, fmt.Errorf("%s is told --cluster %s and --region %s, and node %s %s and %s: they must be the same", a, p.Cluster, p.Region, us.ID, us.Cluster, us.Region))
+			errs = append(errs, fmt.Errorf("%s is told --cluster %s and --region %s, and node %s %s and %s: they must be the same",
+				a, p.Cluster, p.Region, us.ID, us.Cluster, us.Region))
 		case p.LogVersion < uint32(fsm.OldestFormat):
-			errs = append(errs, fmt.Errorf("%s reads log formats up to %d, and node %s needs %d or newer: upgrade it", a, p.LogVersion, us.ID, fsm.OldestFormat))
+			errs = append(errs, fmt.Errorf("%s reads log formats up to %d, and node %s needs %d or newer: upgrade it",
+				a, p.LogVersion, us.ID, fsm.OldestFormat))
 		}
 		if id := by["server"+p.ServerID]; id != "" {
 			errs = append(errs, fmt.Errorf("%s and %s are one node: name each once", id, a))
@@ -263,7 +268,8 @@ func (r *founder) refused() error {
 	}
 	for a, p := range r.pledges {
 		if !slices.Contains(r.named, a) && p.Refusal != "" {
-			errs = append(errs, fmt.Errorf("node %s (%s), which they see, refuses: %s", ident.NodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
+			errs = append(errs,
+				fmt.Errorf("node %s (%s), which they see, refuses: %s", ident.NodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
 		}
 	}
 	return errors.Join(errs...)
@@ -278,7 +284,8 @@ func (r *founder) checkPolicyScope(f *Founding) error {
 	for _, a := range r.named {
 		if r.pledges[a].HasParent {
 			return fmt.Errorf("%s was started with --parent, so these policies would count only the requests of this region, and each "+
-				"region would admit their whole limits: leave --policies out and apply them at the root, or add --local if that is meant", a)
+				"region would admit their whole limits: leave --policies out and apply them at the root, or add --local if that is meant",
+				a)
 		}
 	}
 	return nil
@@ -305,7 +312,8 @@ func (r *founder) strangers() error {
 		for _, b := range r.named {
 			o := r.pledges[b]
 			if a != b && !slices.ContainsFunc(p.Sees, func(s Sight) bool { return s.ServerID == o.ServerID }) {
-				return fmt.Errorf("%s does not find %s by gossip, at %s: do --gossip-key and --cluster agree, and does TCP and UDP get there?", a, b, o.GossipAddress)
+				return fmt.Errorf("%s does not find %s by gossip, at %s: do --gossip-key and --cluster agree, "+
+					"and does TCP and UDP get there?", a, b, o.GossipAddress)
 			}
 		}
 	}

@@ -65,7 +65,8 @@ func TestLogGoneIdentityKept(t *testing.T) {
 		cfg := n.cfg
 		cfg.RaftListener = listenAgain(t, cfg.RaftAddress)
 		node, err := OpenNode(cfg)
-		if !errors.Is(err, store.ErrIncomplete) || !strings.Contains(err.Error(), part.want) || !strings.Contains(err.Error(), "clear the data directory") {
+		if !errors.Is(err, store.ErrIncomplete) || !strings.Contains(err.Error(), part.want) ||
+			!strings.Contains(err.Error(), "clear the data directory") {
 			t.Errorf("without %s: OpenNode = %v; want a refusal with %q that says what to do", part.lose, err, part.want)
 		}
 		if err == nil {

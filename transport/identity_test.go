@@ -39,17 +39,19 @@ func TestIdentityIsLostAsAWhole(t *testing.T) {
 			os.Remove(filepath.Join(dir, identityFile))
 			return s
 		}},
-		{name: "the file and the log, not the snapshots", hasState: true, want: "the log is gone", lose: func(dir string, _ *raft.InmemStore) *raft.InmemStore {
-			os.Remove(filepath.Join(dir, identityFile))
-			return raft.NewInmemStore()
-		}},
-		{name: "the log, for that of another node", hasState: true, want: "the log that of a/", lose: func(string, *raft.InmemStore) *raft.InmemStore {
-			s := raft.NewInmemStore()
-			if _, err := openIdentity(t.TempDir(), "a", s, false); err != nil {
-				t.Fatal(err)
-			}
-			return s
-		}},
+		{name: "the file and the log, not the snapshots", hasState: true, want: "the log is gone",
+			lose: func(dir string, _ *raft.InmemStore) *raft.InmemStore {
+				os.Remove(filepath.Join(dir, identityFile))
+				return raft.NewInmemStore()
+			}},
+		{name: "the log, for that of another node", hasState: true, want: "the log that of a/",
+			lose: func(string, *raft.InmemStore) *raft.InmemStore {
+				s := raft.NewInmemStore()
+				if _, err := openIdentity(t.TempDir(), "a", s, false); err != nil {
+					t.Fatal(err)
+				}
+				return s
+			}},
 		{name: "its name", hasState: true, as: "b", want: `belongs to node "a"`},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -79,7 +79,8 @@ func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candida
 		return GoneAnswer{Gone: n.raft.State() != raft.Leader || n.raft.CurrentTerm() != term}
 	}
 	_, leader := n.raft.LeaderWithID()
-	if !n.running.Load() || n.raft.CurrentTerm() != term || leader != "" && leader != raft.ServerID(id) || !n.ended(ctx, raft.ServerID(id), term) {
+	if !n.running.Load() || n.raft.CurrentTerm() != term || leader != "" && leader != raft.ServerID(id) ||
+		!n.ended(ctx, raft.ServerID(id), term) {
 		return GoneAnswer{}
 	}
 	self := n.candidate()

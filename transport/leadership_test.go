@@ -51,7 +51,9 @@ type leadCall struct {
 // newLeadershipTest starts a loop whose lead returns what the test says, or,
 // with obey, when its context ends.
 func newLeadershipTest(t *testing.T, obey bool) *leadershipTest {
-	lt := &leadershipTest{fakeLeadership: &fakeLeadership{}, loop: NewLeadershipLoop(slog.New(slog.DiscardHandler)), ended: make(chan error, 1)}
+	lt := &leadershipTest{
+		fakeLeadership: &fakeLeadership{}, loop: NewLeadershipLoop(slog.New(slog.DiscardHandler)), ended: make(chan error, 1),
+	}
 	ctx, cancel := context.WithCancel(t.Context())
 	lt.cancel = cancel
 	var running atomic.Int64
@@ -319,7 +321,9 @@ func TestLeadershipCluster(t *testing.T) {
 		if err := c[lead].LeadershipTransfer().Error(); err != nil {
 			t.Logf("transfer: %v", err) // an election timeout is short here
 		}
-		rafttest.PollUntil(t, "the old leader's work ends", func() bool { return leading[lead].Load() == 0 || c[lead].State() == raft.Leader })
+		rafttest.PollUntil(t, "the old leader's work ends", func() bool {
+			return leading[lead].Load() == 0 || c[lead].State() == raft.Leader
+		})
 	}
 	lead := at()
 	c.Cut(lead)

@@ -163,7 +163,8 @@ func (n *Node) raiseInTime(ctx context.Context) error {
 			since = time.Time{}
 		case since.IsZero():
 			since = time.Now()
-			n.log.Info("all voters read a newer log format; the level will be raised by itself", "level", r.Level, "to", common, "after", wait)
+			n.log.Info("all voters read a newer log format; the level will be raised by itself", "level", r.Level,
+				"to", common, "after", wait)
 		case time.Since(since) >= wait:
 			if _, err := n.RaiseLevel(ctx, common, fsm.Note{}); err != nil && ctx.Err() == nil {
 				n.log.Warn("level not raised, will try again", "err", err)

@@ -25,7 +25,8 @@ func TestCommonFormat(t *testing.T) {
 		r := LevelReport{Voters: tc.voters}
 		common, _ := r.Common()
 		err := r.reads(newest)
-		if common != tc.common || (err == nil) != (tc.says == "") || err != nil && !(errors.Is(err, ErrOldVoter) && strings.Contains(err.Error(), tc.says)) {
+		if common != tc.common || (err == nil) != (tc.says == "") ||
+			err != nil && !(errors.Is(err, ErrOldVoter) && strings.Contains(err.Error(), tc.says)) {
 			t.Errorf("%s: common %d, %v; want %d and %q", tc.name, common, err, tc.common, tc.says)
 		}
 	}
@@ -37,7 +38,8 @@ func TestRaiseLevel(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
 	lead := c.ready()
-	if _, err := lead.RaiseLevel(t.Context(), fsm.NewestFormat+1, fsm.Note{}); !errors.Is(err, ErrOldVoter) || !strings.Contains(err.Error(), "upgrade it") {
+	if _, err := lead.RaiseLevel(t.Context(), fsm.NewestFormat+1, fsm.Note{}); !errors.Is(err, ErrOldVoter) ||
+		!strings.Contains(err.Error(), "upgrade it") {
 		t.Errorf("to a format that nobody reads: %v", err)
 	}
 	if r, err := lead.RaiseLevel(t.Context(), 0, fsm.Note{}); err != nil || r.Level != fsm.NewestFormat {
@@ -45,7 +47,8 @@ func TestRaiseLevel(t *testing.T) {
 	}
 	away := c.followers(lead)[0]
 	c.silence(away, true)
-	if _, err := lead.RaiseLevel(t.Context(), 0, fsm.Note{}); !errors.Is(err, ErrOldVoter) || !strings.Contains(err.Error(), away.cfg.ID+" does not answer") {
+	if _, err := lead.RaiseLevel(t.Context(), 0, fsm.Note{}); !errors.Is(err, ErrOldVoter) ||
+		!strings.Contains(err.Error(), away.cfg.ID+" does not answer") {
 		t.Errorf("while a voter does not answer: %v", err)
 	}
 	if _, err := away.RaiseLevel(t.Context(), 0, fsm.Note{}); !errors.Is(err, ErrNotLeader) {

@@ -106,7 +106,8 @@ func (n *Node) server(name string, replaced bool) (raft.ServerID, error) {
 	}
 	switch len(found) {
 	case 0:
-		return "", fmt.Errorf("node_id: %q: %w: the cluster has %s", name, membership.ErrUnknownMember, strings.Join(n.namesOf(n.members.Configuration()), ", "))
+		return "", fmt.Errorf("node_id: %q: %w: the cluster has %s",
+			name, membership.ErrUnknownMember, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	case 1:
 		return raft.ServerID(found[0].ServerID), nil
 	}
@@ -142,7 +143,9 @@ func (n *Node) Remove(ctx context.Context, name string) error {
 		return ErrNotLeader
 	}
 	id, err := n.server(name, true)
-	if errors.Is(err, membership.ErrUnknownMember) && slices.ContainsFunc(n.removedServers(), func(id raft.ServerID) bool { return string(id) == name || ident.NodeName(id) == name }) {
+	if errors.Is(err, membership.ErrUnknownMember) && slices.ContainsFunc(n.removedServers(), func(id raft.ServerID) bool {
+		return string(id) == name || ident.NodeName(id) == name
+	}) {
 		return nil
 	}
 	if err != nil {
@@ -175,7 +178,9 @@ func (n *Node) holdUp(ctx context.Context) (resume func(), err error) {
 
 // elect is membership.Config.Elect.
 func (n *Node) elect(s raft.Server) error {
-	req := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(n.id), Addr: []byte(n.cfg.RaftAddress)}}
+	req := &raft.TimeoutNowRequest{
+		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(n.id), Addr: []byte(n.cfg.RaftAddress)},
+	}
 	return n.trans.TimeoutNow(s.ID, s.Address, req, &raft.TimeoutNowResponse{})
 }
 

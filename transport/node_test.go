@@ -296,7 +296,8 @@ func TestNodeMembers(t *testing.T) {
 		for _, n := range c.nodes {
 			var ids []string
 			for _, m := range n.Members() {
-				if m.Voter && m.Gossip == "alive" && m.GRPCAddress == "grpc-"+m.ID && m.Leader == (m.ID == leader) && m.LogVersion == uint32(fsm.NewestFormat) {
+				if m.Voter && m.Gossip == "alive" && m.GRPCAddress == "grpc-"+m.ID && m.Leader == (m.ID == leader) &&
+					m.LogVersion == uint32(fsm.NewestFormat) {
 					ids = append(ids, m.ID)
 				}
 			}
@@ -364,7 +365,9 @@ func TestNodeRemovedForGood(t *testing.T) {
 	n := c.followers(leader)[0]
 	eventually(t, "it is removed", func() bool { return c.leader().Remove(t.Context(), n.cfg.ID) == nil })
 	told := func() bool { self, _ := n.gossip.Load().Peer(string(n.id)); return self.Removed }
-	eventually(t, "it knows, and no entry is on its way that says otherwise", func() bool { return told() && time.Since(n.raft.LastContact()) > time.Second })
+	eventually(t, "it knows, and no entry is on its way that says otherwise", func() bool {
+		return told() && time.Since(n.raft.LastContact()) > time.Second
+	})
 	n.halt()
 	n.start()
 	if !told() {

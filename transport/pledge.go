@@ -66,7 +66,8 @@ func (n *Node) Pledge(req PledgeRequest) Pledge {
 func (n *Node) introduceSelf() Pledge {
 	g := n.gossip.Load()
 	a := Pledge{
-		ServerID: string(n.id), Cluster: n.cfg.Cluster, Region: n.cfg.Region, Wall: n.cfg.Clocks.Wall(), LogVersion: uint32(fsm.NewestFormat),
+		ServerID: string(n.id), Cluster: n.cfg.Cluster, Region: n.cfg.Region, Wall: n.cfg.Clocks.Wall(),
+		LogVersion:  uint32(fsm.NewestFormat),
 		GRPCAddress: n.cfg.GRPCAddress, RaftAddress: n.cfg.RaftAddress, GossipAddress: g.Address(), ClusterID: n.clusterID(),
 		HasParent: n.replica.agent.Load() != nil,
 	}
@@ -94,7 +95,8 @@ func (n *Node) unfit(req PledgeRequest) string {
 	// NB: unauthenticated gossip is enough to refuse. A second cluster would grant the same budgets again.
 	for _, o := range n.gossip.Load().Members() {
 		if o.ID != string(n.id) && (o.HasState || o.ClusterID != "") {
-			return fmt.Sprintf("it sees node %s (%s, %s), which has a cluster already. That cluster adds new nodes by itself; if it is gone for good, restart this node so that it forgets it",
+			return fmt.Sprintf("it sees node %s (%s, %s), which has a cluster already. That cluster adds new nodes by itself; "+
+				"if it is gone for good, restart this node so that it forgets it",
 				ident.NodeName(raft.ServerID(o.ID)), o.Address, o.State)
 		}
 	}

@@ -225,7 +225,8 @@ func (p *Proposer) take(anyway bool) (calls []*call, rest time.Duration) {
 	}
 	size, n := 0, 0
 	for _, c := range p.queue {
-		if len(calls) == p.cfg.MaxCommands || size+len(c.encoded) > p.cfg.MaxBytes || len(calls) > 0 && (c.first || c.format != calls[0].format) {
+		if len(calls) == p.cfg.MaxCommands || size+len(c.encoded) > p.cfg.MaxBytes ||
+			len(calls) > 0 && (c.first || c.format != calls[0].format) {
 			break
 		}
 		n++

@@ -70,7 +70,8 @@ func (f fakeConfiguration) Configuration() raft.Configuration { return f.c }
 
 // acknowledge is a request to peer and its answer, both now.
 func (f *fakeReads) acknowledge(peer raft.ServerID) {
-	f.Note(peer, &raft.AppendEntriesRequest{Term: f.CurrentTerm()}, &raft.AppendEntriesResponse{Term: f.CurrentTerm()}, func() error { return nil })
+	f.Note(peer, &raft.AppendEntriesRequest{Term: f.CurrentTerm()}, &raft.AppendEntriesResponse{Term: f.CurrentTerm()},
+		func() error { return nil })
 }
 
 // asked returns how often VerifyLeader was called.
@@ -263,7 +264,9 @@ func TestReadsSkipRaftsOwnEntries(t *testing.T) {
 		{"a command", nil, 1, 20},
 		{"a no-op", map[uint64]raft.LogType{20: raft.LogNoop}, 1, 19},
 		{"several", map[uint64]raft.LogType{20: raft.LogBarrier, 19: raft.LogConfiguration, 18: raft.LogNoop}, 1, 17},
-		{"back to the last index", map[uint64]raft.LogType{20: raft.LogNoop, 19: raft.LogNoop, 18: raft.LogNoop, 17: raft.LogNoop, 16: raft.LogNoop}, 1, 14},
+		{"back to the last index", map[uint64]raft.LogType{
+			20: raft.LogNoop, 19: raft.LogNoop, 18: raft.LogNoop, 17: raft.LogNoop, 16: raft.LogNoop,
+		}, 1, 14},
 		{"back to the snapshot", map[uint64]raft.LogType{20: raft.LogNoop, 19: store.BoundaryEntry}, 19, 0},
 		{"all in the snapshot", nil, 21, 0},
 	} {

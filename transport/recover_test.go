@@ -124,7 +124,9 @@ type dyingSink struct {
 	of *dyingStore
 }
 
-func (d *dyingStore) Create(v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, t raft.Transport) (raft.SnapshotSink, error) {
+func (d *dyingStore) Create(
+	v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, t raft.Transport,
+) (raft.SnapshotSink, error) {
 	sink, err := d.SnapshotStore.Create(v, index, term, c, ci, t)
 	return dyingSink{sink, d}, err
 }

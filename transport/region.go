@@ -34,7 +34,8 @@ func (n *Node) speakForRegion(ctx context.Context, term uint64) error {
 	if !n.isRegion() {
 		return nil
 	}
-	n.log.Error("this cluster is a region, and its leader has no --parent: it is cut off from its parent. Start this node with --parent, or run tkcoord region leave")
+	n.log.Error("this cluster is a region, and its leader has no --parent: it is cut off from its parent. " +
+		"Start this node with --parent, or run tkcoord region leave")
 	_, err := n.Propose(ctx, fsm.Unlink{Lost: fsm.LostContact})
 	return err
 }

@@ -73,7 +73,8 @@ func TestLeaderFailsInARemoval(t *testing.T) {
 				return p.Removed
 			})
 			eventually(t, "the audit has its end", func() bool { return len(c.leader().openAudits()) == 0 })
-			if conf := c.leader().members.Configuration(); strings.Contains(rafttest.FormatConfiguration(conf), string(gone.id)) || len(hraft.Voters(conf)) != 3 {
+			if conf := c.leader().members.Configuration(); strings.Contains(rafttest.FormatConfiguration(conf), string(gone.id)) ||
+				len(hraft.Voters(conf)) != 3 {
 				t.Errorf("the cluster has %s", rafttest.FormatConfiguration(conf))
 			}
 			if err := c.leader().Remove(ctx, "stranger"); err == nil {

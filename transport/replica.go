@@ -83,7 +83,17 @@ const (
 // NewReplica returns an empty replica. fatal is called once if the log holds an
 // entry that this version cannot apply; the process must then end.
 func NewReplica(log *slog.Logger, c *ClusterClock, own uint64, fatal func(error)) *Replica {
-	r := &Replica{log: log, clock: c, own: own, fatal: fatal, machine: fsm.New(), changed: make(chan struct{}), served: make(chan struct{}), pausing: make(chan struct{}, 1), closing: make(chan struct{})}
+	r := &Replica{
+		log:     log,
+		clock:   c,
+		own:     own,
+		fatal:   fatal,
+		machine: fsm.New(),
+		changed: make(chan struct{}),
+		served:  make(chan struct{}),
+		pausing: make(chan struct{}, 1),
+		closing: make(chan struct{}),
+	}
 	r.recalls = make(chan fsm.Recall, maxQueuedRecalls)
 	r.wake()
 	return r
@@ -167,7 +177,13 @@ func (r *Replica) announce(out fsm.Outcome) {
 
 func (r *Replica) wake() {
 	m := r.machine
-	r.notice.Store(&Notice{ClusterID: m.ClusterID(), Recovery: m.Recovery(), PolicyVersion: m.PolicyVersion(), Rates: m.Rates(), Alarms: m.Alarms()})
+	r.notice.Store(&Notice{
+		ClusterID:     m.ClusterID(),
+		Recovery:      m.Recovery(),
+		PolicyVersion: m.PolicyVersion(),
+		Rates:         m.Rates(),
+		Alarms:        m.Alarms(),
+	})
 	close(r.changed)
 	r.changed = make(chan struct{})
 }
@@ -389,7 +405,8 @@ const compressAtOnce = 16 << 10
 
 // stream returns the size before compression.
 func (p *persister) stream(w io.Writer) (int64, error) {
-	z, err := zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1), zstd.WithWindowSize(compressAtOnce))
+	z, err := zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1),
+		zstd.WithWindowSize(compressAtOnce))
 	if err != nil {
 		return 0, err
 	}

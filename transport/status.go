@@ -135,11 +135,12 @@ type NodeStatus struct {
 	Timed                                bool         // Clock is that of the cluster, not of an old log or an empty one
 	MedianLag                            clock.Millis // leader only
 	Leading                              bool
-	Elections                            uint64       // leader changes seen since start
-	Namesake                             string       // see Gossip.Namesake
-	Saved                                clock.Millis // wall clock when somebody was sent a whole backup last; 0 if nobody was since the start
-	Unrestorable                         uint64       // snapshots that were discarded since the start because they could not be restored
-	NotServing                           error        // the error of Ready, or else of Deciding
+	Elections                            uint64 // leader changes seen since start
+	Namesake                             string // see Gossip.Namesake
+	// wall clock when somebody was sent a whole backup last; 0 if nobody was since the start
+	Saved        clock.Millis
+	Unrestorable uint64 // snapshots that were discarded since the start because they could not be restored
+	NotServing   error  // the error of Ready, or else of Deciding
 }
 
 // Status describes this node.
@@ -154,8 +155,10 @@ func (n *Node) Status() NodeStatus {
 		ID:        n.cfg.ID, Cluster: n.cfg.Cluster, Region: n.cfg.Region, Version: n.cfg.Version,
 		RaftState: n.raft.State().String(), Term: n.raft.CurrentTerm(), LastTerm: lastTerm,
 		LastIndex: n.raft.LastIndex(), CommitIndex: n.raft.CommitIndex(), AppliedIndex: n.raft.AppliedIndex(),
-		Clock: n.clock.Now(), Wall: n.cfg.Clocks.Wall(), Timed: born && n.current.Load(), MedianLag: clock.Millis(n.lag.Load()), Namesake: n.gossip.Load().Namesake(),
-		Leading: n.leading.Load(), Elections: n.elections.Load(), Saved: clock.Millis(n.saved.Load()), NotServing: cmp.Or(n.Ready(), n.Deciding()),
+		Clock: n.clock.Now(), Wall: n.cfg.Clocks.Wall(), Timed: born && n.current.Load(), MedianLag: clock.Millis(n.lag.Load()),
+		Namesake: n.gossip.Load().Namesake(),
+		Leading:  n.leading.Load(), Elections: n.elections.Load(), Saved: clock.Millis(n.saved.Load()),
+		NotServing:   cmp.Or(n.Ready(), n.Deciding()),
 		Unrestorable: n.snapshots.failures.Load(),
 	}
 }

@@ -255,7 +255,10 @@ func (c *testNodes) Stats(_ context.Context, address string) (PeerStats, error) 
 		return PeerStats{}, err
 	}
 	s := n.Status()
-	return PeerStats{ID: s.ID, LastTerm: s.LastTerm, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, Wall: s.Wall, Newest: fsm.NewestFormat, Namesake: s.Namesake}, nil
+	return PeerStats{
+		ID: s.ID, LastTerm: s.LastTerm, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, Wall: s.Wall, Newest: fsm.NewestFormat,
+		Namesake: s.Namesake,
+	}, nil
 }
 
 // LeaderGone implements Peers.

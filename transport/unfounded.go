@@ -28,12 +28,14 @@ func (n *Node) unfounded() error {
 		return fmt.Errorf("%w: a majority of %s must run", errNobody, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
 	if n.members.HasState() {
-		return fmt.Errorf("%w: its cluster has not begun: a majority of %s must run", errUnfounded, strings.Join(n.namesOf(n.members.Configuration()), ", "))
+		return fmt.Errorf("%w: its cluster has not begun: a majority of %s must run",
+			errUnfounded, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
 	empty, all := []string{n.cfg.GRPCAddress}, n.gossip.Load().Members()
 	for _, p := range all {
 		if self, _ := n.gossip.Load().Peer(string(n.id)); p.DuplicatesNameOf(self) {
-			return fmt.Errorf("%w: another node named %s runs at %s: start this one with another --node-id", errUnfounded, n.cfg.ID, p.Address)
+			return fmt.Errorf("%w: another node named %s runs at %s: start this one with another --node-id",
+				errUnfounded, n.cfg.ID, p.Address)
 		}
 	}
 	for _, p := range all {
@@ -49,7 +51,8 @@ func (n *Node) unfounded() error {
 	}
 	slices.Sort(empty)
 	empty = slices.Compact(empty) // one that lost its disk is seen twice for a while
-	return fmt.Errorf("%w: found one, once, with: tkcoord init %s; or start this node with --join and the gossip address of a node of the cluster to join", errUnfounded, strings.Join(empty, " "))
+	return fmt.Errorf("%w: found one, once, with: tkcoord init %s; "+
+		"or start this node with --join and the gossip address of a node of the cluster to join", errUnfounded, strings.Join(empty, " "))
 }
 
 func (n *Node) namesOf(conf raft.Configuration) (names []string) {

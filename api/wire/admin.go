@@ -93,7 +93,8 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 	c := &x.Counters
 	e := &tkcoordv1.EscrowStatus{
-		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Lent: int64(c.LiveOut), Reserve: int64(x.OwnReserve), Refused: c.Refused,
+		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Lent: int64(c.LiveOut),
+		Reserve: int64(x.OwnReserve), Refused: c.Refused,
 		Forwarded: !x.ServedFromEscrow(policy.Check) && !x.ServedFromEscrow(policy.Debit) && !x.LeasedByNodes(),
 	}
 	if x.RegionMinimum > 0 {

@@ -29,7 +29,8 @@ func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 // NoteToProto converts the part of an audit record that the node which took the request supplies.
 func NoteToProto(n *fsm.Note) *tkcoordv1.AuditRecord {
 	return &tkcoordv1.AuditRecord{
-		Who: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), What: n.What, On: n.On, Before: n.Before, After: n.After,
+		Who: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), What: n.What, On: n.On,
+		Before: n.Before, After: n.After,
 		Outcome: n.Outcome.String(), Reason: n.Reason, Denied: n.Denied, Skipped: n.Skipped, Ends: n.Ends,
 	}
 }
@@ -39,7 +40,8 @@ func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.Note {
 	clean := SanitizeNoteText
 	n := fsm.Note{
 		Who: clean(r.GetWho()), Role: clean(r.GetRole()), Auth: clean(r.GetAuth()), From: clean(r.GetFrom()), Node: clean(r.GetNode()),
-		Wall: clock.Millis(r.GetWallMs()), What: clean(r.GetWhat()), On: clean(r.GetOn()), Before: clean(r.GetBefore()), After: clean(r.GetAfter()),
+		Wall: clock.Millis(r.GetWallMs()), What: clean(r.GetWhat()), On: clean(r.GetOn()), Before: clean(r.GetBefore()),
+		After:   clean(r.GetAfter()),
 		Outcome: fsm.AuditUnknown, Reason: clean(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetEnds(),
 	}
 	for o := fsm.AuditDone; o < fsm.AuditUnknown; o++ {

@@ -77,7 +77,11 @@ func CheckManyCommand(req *throttlekitv1.CheckManyRequest) (*fsm.Check, error) {
 		bytes += len(key)
 	}
 	if bytes > fsm.MaxEntryBytes {
-		return nil, &fsm.FieldError{Field: "keys", Value: fmt.Sprintf("%d bytes in all", bytes), Want: fmt.Sprintf("at most %d", fsm.MaxEntryBytes)}
+		return nil, &fsm.FieldError{
+			Field: "keys",
+			Value: fmt.Sprintf("%d bytes in all", bytes),
+			Want:  fmt.Sprintf("at most %d", fsm.MaxEntryBytes),
+		}
 	}
 	return &fsm.Check{Policy: req.GetPolicy(), Keys: keys, Cost: Cost(req.GetCost())}, nil
 }
@@ -95,7 +99,12 @@ func DebitResponse(r *fsm.Result) *throttlekitv1.DebitResponse {
 // StackDecisionToProto returns the response to a request with several parts.
 func StackDecisionToProto(req *throttlekitv1.CheckRequest, v strategy.StackDecision) *throttlekitv1.CheckResponse {
 	d := v.Decision()
-	res := &throttlekitv1.CheckResponse{Decision: DecisionToProto(&d), Parts: DecisionsToProto(v.Parts), BindingPart: uint32(v.Binding), BindingPolicy: req.Policy}
+	res := &throttlekitv1.CheckResponse{
+		Decision:      DecisionToProto(&d),
+		Parts:         DecisionsToProto(v.Parts),
+		BindingPart:   uint32(v.Binding),
+		BindingPolicy: req.Policy,
+	}
 	if v.Binding > 0 {
 		res.BindingPolicy = req.Also[v.Binding-1].Policy
 	}
@@ -117,7 +126,14 @@ func StackDecisionFromProto(res *throttlekitv1.CheckResponse) strategy.StackDeci
 
 // DecisionToProto converts a decision.
 func DecisionToProto(d *strategy.Decision) *throttlekitv1.Decision {
-	return &throttlekitv1.Decision{Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt, RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay)}
+	return &throttlekitv1.Decision{
+		Allowed:      d.Allowed,
+		Limit:        d.Limit,
+		Remaining:    d.Remaining,
+		ResetAt:      d.ResetAt,
+		RetryAfterMs: d.RetryAfter,
+		DelayMs:      int64(d.Delay),
+	}
 }
 
 // DecisionsToProto converts a list of decisions.
@@ -135,7 +151,14 @@ func DecisionsToProto(all []strategy.Decision) []*throttlekitv1.Decision {
 
 // DecisionFromProto is the reverse of DecisionToProto.
 func DecisionFromProto(d *throttlekitv1.Decision) strategy.Decision {
-	return strategy.Decision{Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAt: d.GetResetAt(), RetryAfter: d.GetRetryAfterMs(), Delay: int32(d.GetDelayMs())}
+	return strategy.Decision{
+		Allowed:    d.GetAllowed(),
+		Limit:      d.GetLimit(),
+		Remaining:  d.GetRemaining(),
+		ResetAt:    d.GetResetAt(),
+		RetryAfter: d.GetRetryAfterMs(),
+		Delay:      int32(d.GetDelayMs()),
+	}
 }
 
 // ForecastToProto converts a forecast.

@@ -15,7 +15,8 @@ import (
 func TestBatchOnTheWire(t *testing.T) {
 	p := policy.Policy{
 		Name: "p", Kind: policy.TwoTier, Strategy: policy.FixedWindow, Limit: 10, MaxKeys: 1,
-		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, Tier: policy.Tier{Mode: policy.Leased, Batch: 2, LowWater: 1.5, ReturnIdleAfter: 4},
+		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000},
+		Tier:    policy.Tier{Mode: policy.Leased, Batch: 2, LowWater: 1.5, ReturnIdleAfter: 4},
 	}
 	learns := p
 	learns.Name, learns.Tier.Sizing, learns.Tier.OrderCost, learns.Tier.StrandPenalty = "learns", policy.PredictiveEOQ, 5, 6

@@ -40,7 +40,11 @@ func ticketFromProto(c Cluster, clusterID string, ticket []byte) (id fsm.TicketI
 		return id, err
 	}
 	if len(ticket) != len(id) {
-		return id, &fsm.FieldError{Field: "ticket", Value: fmt.Sprintf("%d bytes", len(ticket)), Want: fmt.Sprintf("%d random ones", len(id))}
+		return id, &fsm.FieldError{
+			Field: "ticket",
+			Value: fmt.Sprintf("%d bytes", len(ticket)),
+			Want:  fmt.Sprintf("%d random ones", len(id)),
+		}
 	}
 	return fsm.TicketID(ticket), nil
 }

@@ -20,18 +20,21 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 	}
 	if c := p.Cadence; c != (escrow.Cadence{}) {
 		w.Cadence = &tkcoordv1.Cadence{
-			Kind: c.Kind.String(), PeriodMs: int64(c.Period), AnchorMs: int64(c.Anchor), OffsetMinutes: c.OffsetMinutes, WeekStart: c.WeekStart,
+			Kind: c.Kind.String(), PeriodMs: int64(c.Period), AnchorMs: int64(c.Anchor), OffsetMinutes: c.OffsetMinutes,
+			WeekStart: c.WeekStart,
 		}
 	}
 	if r := p.Rate; r != (strategy.Params{}) {
 		w.Rate = &tkcoordv1.Rate{
-			Limit: r.Limit, PeriodMs: r.Period, Burst: r.Burst, Capacity: r.Capacity, RefillPerSec: r.RefillPerSec, Buckets: int64(r.Buckets),
+			Limit: r.Limit, PeriodMs: r.Period, Burst: r.Burst, Capacity: r.Capacity, RefillPerSec: r.RefillPerSec,
+			Buckets: int64(r.Buckets),
 		}
 	}
 	if t := p.Tier; t != (policy.Tier{}) {
 		w.Tier = &tkcoordv1.Tier{
-			Mode: string(t.Mode), Batch: int64(t.Batch), LowWater: t.LowWater, WindowCoupled: t.WindowCoupled, ReturnIdleAfterMs: int64(t.ReturnIdleAfter),
-			Sizing: string(t.Sizing), OrderCost: t.OrderCost, StrandPenalty: t.StrandPenalty,
+			Mode: string(t.Mode), Batch: int64(t.Batch), LowWater: t.LowWater, WindowCoupled: t.WindowCoupled,
+			ReturnIdleAfterMs: int64(t.ReturnIdleAfter),
+			Sizing:            string(t.Sizing), OrderCost: t.OrderCost, StrandPenalty: t.StrandPenalty,
 		}
 	}
 	if g := p.Guard; g != (concurrency.Config{}) {
@@ -39,7 +42,8 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 			MinLimit: int64(g.MinLimit), MaxLimit: int64(g.MaxLimit), InitialLimit: int64(g.InitialLimit), Algorithm: string(g.Algorithm),
 			RttWindow: int64(g.RTTWindow), Smoothing: g.Smoothing, Tolerance: g.Tolerance, BackoffRatio: g.BackoffRatio, PerKey: g.PerKey,
 			HeartbeatMs: int64(g.Heartbeat), Aggregate: string(g.Aggregate), LocalOnly: g.LocalOnly,
-			ProbeEveryMs: int64(g.Recalibration.Every), ProbeLimit: int64(g.Recalibration.Limit), ProbeSamples: int64(g.Recalibration.Samples),
+			ProbeEveryMs: int64(g.Recalibration.Every), ProbeLimit: int64(g.Recalibration.Limit),
+			ProbeSamples: int64(g.Recalibration.Samples),
 		}
 	}
 	if s := p.Sharing; s != (policy.Sharing{}) {
@@ -97,8 +101,13 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 			MinLimit: int(g.GetMinLimit()), MaxLimit: int(g.GetMaxLimit()), InitialLimit: int(g.GetInitialLimit()),
 			Algorithm: concurrency.Algorithm(g.GetAlgorithm()), RTTWindow: int(g.GetRttWindow()),
 			Smoothing: g.GetSmoothing(), Tolerance: g.GetTolerance(), BackoffRatio: g.GetBackoffRatio(), PerKey: g.GetPerKey(),
-			Heartbeat: concurrency.Millis(g.GetHeartbeatMs()), Aggregate: concurrency.Aggregate(g.GetAggregate()), LocalOnly: g.GetLocalOnly(),
-			Recalibration: concurrency.Recalibration{Every: concurrency.Millis(g.GetProbeEveryMs()), Limit: int(g.GetProbeLimit()), Samples: int(g.GetProbeSamples())},
+			Heartbeat: concurrency.Millis(g.GetHeartbeatMs()), Aggregate: concurrency.Aggregate(g.GetAggregate()),
+			LocalOnly: g.GetLocalOnly(),
+			Recalibration: concurrency.Recalibration{
+				Every:   concurrency.Millis(g.GetProbeEveryMs()),
+				Limit:   int(g.GetProbeLimit()),
+				Samples: int(g.GetProbeSamples()),
+			},
 		}
 	}
 	if s := p.GetSharing(); s != nil {
@@ -137,7 +146,8 @@ func cadenceFromProto(c *tkcoordv1.Cadence) (escrow.Cadence, error) {
 			}, nil
 		}
 	}
-	return escrow.Cadence{}, fmt.Errorf("cadence.kind: got %.40q, want one of fixed, calendar-day, calendar-week, calendar-month", c.GetKind())
+	return escrow.Cadence{},
+		fmt.Errorf("cadence.kind: got %.40q, want one of fixed, calendar-day, calendar-week, calendar-month", c.GetKind())
 }
 
 func policyStatusToProto(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {

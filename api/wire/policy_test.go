@@ -53,8 +53,12 @@ func TestPolicyFromProtoRefuses(t *testing.T) {
 		{"kind", &tkcoordv1.Policy{Kind: "Plain"}, `kind: got "Plain", want one of plain, twoTier, federated, meter, guarded, fair`},
 		{"cadence", &tkcoordv1.Policy{Cadence: &tkcoordv1.Cadence{Kind: "hourly"}}, `cadence.kind: got "hourly", want one of fixed, `},
 		{"no cadence", &tkcoordv1.Policy{Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1}, "unknown cadence kind 0"},
-		{"a rate beside a ledger", &tkcoordv1.Policy{Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed, Rate: &tkcoordv1.Rate{}}, "rate has parameters"},
-		{"negative batch", &tkcoordv1.Policy{Name: "p", Kind: "federated", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed, Batch: -1}, "batch -1 is outside"},
+		{"a rate beside a ledger", &tkcoordv1.Policy{
+			Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed, Rate: &tkcoordv1.Rate{},
+		}, "rate has parameters"},
+		{"negative batch", &tkcoordv1.Policy{
+			Name: "p", Kind: "federated", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed, Batch: -1,
+		}, "batch -1 is outside"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			p, err := PolicyFromProto(tc.w)

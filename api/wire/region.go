@@ -32,7 +32,8 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 		})
 	}
 	req := &tkcoordv1.RegionExchangeRequest{
-		Who: &tkcoordv1.Who{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent}, Exchange: w, RoundTripMs: int64(x.RoundTrip),
+		Who:      &tkcoordv1.Who{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent},
+		Exchange: w, RoundTripMs: int64(x.RoundTrip),
 	}
 	req.LocalPolicies = LocalReportToProto(x.Local)
 	for _, a := range x.Acks {
@@ -52,10 +53,19 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 	if err != nil {
 		return nil, err
 	}
-	cmd := &fsm.RegionExchange{Exchange: *x, ClusterID: req.Who.GetClusterId(), OwnGeneration: req.Who.GetGeneration(), RoundTrip: clock.Millis(req.RoundTripMs)}
+	cmd := &fsm.RegionExchange{
+		Exchange:      *x,
+		ClusterID:     req.Who.GetClusterId(),
+		OwnGeneration: req.Who.GetGeneration(),
+		RoundTrip:     clock.Millis(req.RoundTripMs),
+	}
 	cmd.EdgeID, cmd.Local = req.Who.GetRegion(), localReportFromProto(req.LocalPolicies)
 	for _, a := range req.Acks {
-		cmd.Acks = append(cmd.Acks, region.MinimumAck{Policy: a.GetPolicy(), Generation: a.GetGeneration(), Until: clock.Millis(a.GetUntilMs())})
+		cmd.Acks = append(cmd.Acks, region.MinimumAck{
+			Policy:     a.GetPolicy(),
+			Generation: a.GetGeneration(),
+			Until:      clock.Millis(a.GetUntilMs()),
+		})
 	}
 	return cmd, nil
 }
@@ -89,11 +99,22 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 	n, root := a.News, &a.News.Root
 	res := &tkcoordv1.RegionExchangeResponse{
 		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, Away: n.Away,
-		Root: &tkcoordv1.RootClock{ClusterId: root.ID, PassedMs: int64(root.RootStamp), LatestMs: int64(root.Latest), SteppedMs: int64(root.SteppedAt), PolicyVersion: root.PolicyVersion},
+		Root: &tkcoordv1.RootClock{
+			ClusterId:     root.ID,
+			PassedMs:      int64(root.RootStamp),
+			LatestMs:      int64(root.Latest),
+			SteppedMs:     int64(root.SteppedAt),
+			PolicyVersion: root.PolicyVersion,
+		},
 	}
 	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.Policies, uint32(root.Rates.Drift), uint32(root.Rates.Slew)
 	for _, h := range n.Handovers {
-		res.Handovers = append(res.Handovers, &tkcoordv1.Handover{Policy: h.Policy, Generation: h.Generation, Credits: int64(h.Credits), FromMs: int64(h.From)})
+		res.Handovers = append(res.Handovers, &tkcoordv1.Handover{
+			Policy:     h.Policy,
+			Generation: h.Generation,
+			Credits:    int64(h.Credits),
+			FromMs:     int64(h.From),
+		})
 	}
 	return res
 }
@@ -102,17 +123,26 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 // needs it. It checks nothing.
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
-	r := &fsm.Result{Own: fsm.Own{News: &fsm.News{Policies: x.GetPolicyVersion(), Removed: res.GetRemoved(), Away: res.GetAway(), Root: region.RootClock{
-		ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()), SteppedAt: clock.Millis(root.GetSteppedMs()),
-		PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
-	}}}}
+	r := &fsm.Result{Own: fsm.Own{News: &fsm.News{Policies: x.GetPolicyVersion(), Removed: res.GetRemoved(), Away: res.GetAway(),
+		Root: region.RootClock{
+			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()),
+			SteppedAt:     clock.Millis(root.GetSteppedMs()),
+			PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
+		}}}}
 	for _, h := range res.GetHandovers() {
-		r.News.Handovers = append(r.News.Handovers, region.MinimumUpdate{Policy: h.Policy, MinimumSize: region.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)}})
+		r.News.Handovers = append(r.News.Handovers, region.MinimumUpdate{
+			Policy:      h.Policy,
+			MinimumSize: region.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)},
+		})
 	}
 	for _, a := range x.GetAnswers() {
 		r.Answers = append(r.Answers, fsm.Answer{
-			Err: problemFromProto(a.Problem), Rest: problemFromProto(a.Rest), Window: escrow.Window{Start: clock.Millis(a.WindowStartMs), End: clock.Millis(a.WindowEndMs)},
-			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Left), Retry: clock.Millis(a.RetryAfterMs),
+			Err: problemFromProto(a.Problem), Rest: problemFromProto(a.Rest), Window: escrow.Window{
+				Start: clock.Millis(a.WindowStartMs),
+				End:   clock.Millis(a.WindowEndMs),
+			},
+			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Left),
+			Retry:   clock.Millis(a.RetryAfterMs),
 			Outlook: escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders, Refusals: a.Refusals},
 			Part:    escrow.Credits(a.Part), Headroom: escrow.Credits(a.Headroom), Clock: clock.Millis(a.ClockMs),
 		})
@@ -123,7 +153,13 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 			TTL: clock.Millis(s.TtlMs), Limit: s.Ceiling, Holders: s.Holders, Others: s.Others,
 		}})
 	}
-	return escrow.Holder{Owner: x.GetClusterId(), Generation: x.GetGeneration(), Incarnation: x.GetIncarnation(), Session: escrow.HolderID(x.GetSession()), Seq: x.GetSeq()}, r
+	return escrow.Holder{
+		Owner:       x.GetClusterId(),
+		Generation:  x.GetGeneration(),
+		Incarnation: x.GetIncarnation(),
+		Session:     escrow.HolderID(x.GetSession()),
+		Seq:         x.GetSeq(),
+	}, r
 }
 
 // problemFromProto is the reverse of problemToProto.

@@ -135,7 +135,8 @@ func TestReplicas(t *testing.T) {
 			if err := c.Check(x.Newest); err != nil {
 				t.Fatal(err)
 			}
-			if raised := slices.ContainsFunc(x.Pushes, func(s share.Share) bool { return !s.Recalls }); raised && c.Outstanding() > max(before, c.Limit) {
+			if raised := slices.ContainsFunc(x.Pushes, func(s share.Share) bool { return !s.Recalls }); raised &&
+				c.Outstanding() > max(before, c.Limit) {
 				t.Fatalf("%d are out, of %d", c.Outstanding(), c.Limit)
 			}
 		}
@@ -144,8 +145,10 @@ func TestReplicas(t *testing.T) {
 			"report": func(t *rapid.T) {
 				seq++
 				u := share.Report{
-					Seq: seq - rapid.Uint64Range(0, min(3, seq-1)).Draw(t, "late"), Applied: share.Generation(rapid.Uint64Range(0, uint64(x.Newest)).Draw(t, "applied")),
-					InUse: rapid.Int64Range(0, 9).Draw(t, "in use"), Want: rapid.Int64Range(0, 30).Draw(t, "want"), Leave: rapid.IntRange(0, 9).Draw(t, "leave") == 0,
+					Seq:     seq - rapid.Uint64Range(0, min(3, seq-1)).Draw(t, "late"),
+					Applied: share.Generation(rapid.Uint64Range(0, uint64(x.Newest)).Draw(t, "applied")),
+					InUse:   rapid.Int64Range(0, 9).Draw(t, "in use"), Want: rapid.Int64Range(0, 30).Draw(t, "want"),
+					Leave: rapid.IntRange(0, 9).Draw(t, "leave") == 0,
 				}
 				h := escrow.HolderID(rapid.IntRange(1, 150).Draw(t, "holder"))
 				// A report's InUse was already outstanding. Expire holders first, so that the
@@ -215,7 +218,9 @@ func BenchmarkReport(b *testing.B) {
 			for b.Loop() {
 				seq++
 				turn.Pushes = turn.Pushes[:0]
-				c.ApplyReport(&turn, escrow.HolderID(1+seq%uint64(n)), share.Report{Seq: seq, Applied: turn.Newest, InUse: int64(seq % 17), Want: int64(seq % 23)}, ttl)
+				c.ApplyReport(&turn, escrow.HolderID(1+seq%uint64(n)), share.Report{
+					Seq: seq, Applied: turn.Newest, InUse: int64(seq % 17), Want: int64(seq % 23),
+				}, ttl)
 			}
 		})
 	}

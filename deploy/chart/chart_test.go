@@ -108,11 +108,14 @@ func TestChart(t *testing.T) {
 	if strings.Contains(run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0"), "\nkind: Job\n") {
 		t.Error("a cluster is founded although nobody said so")
 	}
-	if !strings.Contains(installed, "\nkind: Job\n") || strings.Contains(upgraded, "\nkind: Job\n") || !strings.Contains(upgraded, "\nkind: StatefulSet\n") {
+	if !strings.Contains(installed, "\nkind: Job\n") || strings.Contains(upgraded, "\nkind: Job\n") ||
+		!strings.Contains(upgraded, "\nkind: StatefulSet\n") {
 		t.Error("a cluster must be founded by an install, and not by an upgrade")
 	}
-	checkWatched(t, env, run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "watch.enabled=true", "--set", "watch.labels.release=prometheus"))
-	if out, err := exec.CommandContext(t.Context(), helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "replicas=2").CombinedOutput(); err == nil {
+	checkWatched(t, env, run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "watch.enabled=true",
+		"--set", "watch.labels.release=prometheus"))
+	if out, err := exec.CommandContext(t.Context(), helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0",
+		"--set", "replicas=2").CombinedOutput(); err == nil {
 		t.Errorf("two replicas are accepted: if either is lost there is no majority\n%s", out)
 	}
 }

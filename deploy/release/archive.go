@@ -100,7 +100,14 @@ func tarred(files []file, at time.Time, owner int) ([]byte, error) {
 	var b bytes.Buffer
 	w := tar.NewWriter(&b)
 	for _, f := range files {
-		h := &tar.Header{Name: f.name, Mode: int64(f.mode.Perm()), Size: int64(len(f.data)), ModTime: at, Typeflag: tar.TypeReg, Format: tar.FormatPAX}
+		h := &tar.Header{
+			Name:     f.name,
+			Mode:     int64(f.mode.Perm()),
+			Size:     int64(len(f.data)),
+			ModTime:  at,
+			Typeflag: tar.TypeReg,
+			Format:   tar.FormatPAX,
+		}
 		if f.mode.IsDir() {
 			h.Typeflag, h.Uid, h.Gid = tar.TypeDir, owner, owner
 		}

@@ -55,7 +55,8 @@ func build(root, platform string) (*binary, error) {
 	}
 	b := newBinary(goos, arch, info, data)
 	if b.time.IsZero() {
-		return nil, errors.New("the build knows no commit: make releases in a clone of the repository, not in a git worktree or an unpacked archive")
+		return nil, errors.New("the build knows no commit: make releases in a clone of the repository, " +
+			"not in a git worktree or an unpacked archive")
 	}
 	return b, nil
 }
@@ -89,7 +90,9 @@ func (b *binary) extras(root string) ([]file, error) {
 		return cmd.Output()
 	}
 	var all []file
-	for _, c := range []struct{ shell, name string }{{"bash", "tkcoord.bash"}, {"zsh", "_tkcoord"}, {"fish", "tkcoord.fish"}, {"powershell", "tkcoord.ps1"}} {
+	for _, c := range []struct{ shell, name string }{
+		{"bash", "tkcoord.bash"}, {"zsh", "_tkcoord"}, {"fish", "tkcoord.fish"}, {"powershell", "tkcoord.ps1"},
+	} {
 		text, err := run("completion", c.shell)
 		if err != nil {
 			return nil, fmt.Errorf("completion for %s: %w", c.shell, err)

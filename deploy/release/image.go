@@ -75,7 +75,9 @@ func (b *binary) image() ([]byte, error) {
 		"io.containerd.image.name":          "docker.io/library/tkcoord:" + tag,
 	}
 	index, _ := json.Marshal(object{"schemaVersion": 2, "mediaType": typeIndex, "manifests": []descriptor{manifest}})
-	docker, _ := json.Marshal([]object{{"Config": blobPath(config), "RepoTags": []string{"tkcoord:" + tag}, "Layers": []string{blobPath(layers[0])}}})
+	docker, _ := json.Marshal([]object{
+		{"Config": blobPath(config), "RepoTags": []string{"tkcoord:" + tag}, "Layers": []string{blobPath(layers[0])}},
+	})
 	return tarred(append(all, file{"index.json", 0o644, index}, file{"manifest.json", 0o644, docker}), b.time, 0)
 }
 

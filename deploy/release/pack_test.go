@@ -22,8 +22,11 @@ func sample(os string) *binary {
 	return newBinary(os, "amd64", &debug.BuildInfo{
 		GoVersion: "go1.26.8",
 		Main:      debug.Module{Path: "github.com/tkcoord/tkcoord", Version: "v1.2.3+dirty"},
-		Deps:      []*debug.Module{{Path: "github.com/BurntSushi/toml", Version: "v1.0.0"}, {Path: "old", Version: "v1.0.0", Replace: &debug.Module{Path: "example.com/new", Version: "v2.0.0+incompatible"}}},
-		Settings:  []debug.BuildSetting{{Key: "vcs.time", Value: "2026-12-17T13:05:04Z"}},
+		Deps: []*debug.Module{
+			{Path: "github.com/BurntSushi/toml", Version: "v1.0.0"},
+			{Path: "old", Version: "v1.0.0", Replace: &debug.Module{Path: "example.com/new", Version: "v2.0.0+incompatible"}},
+		},
+		Settings: []debug.BuildSetting{{Key: "vcs.time", Value: "2026-12-17T13:05:04Z"}},
 	}, []byte("program for "+os))
 }
 
@@ -65,7 +68,9 @@ func TestArchives(t *testing.T) {
 	}
 	const dir = "tkcoord-1.2.3+dirty-linux-amd64"
 	texts, modes := untar(t, gunzip(t, linux[0].data))
-	if want := map[string]string{dir + "/tkcoord": "program for linux", dir + "/LICENSE": "free"}; !maps.Equal(texts, want) || linux[0].name != dir+".tar.gz" {
+	if want := map[string]string{
+		dir + "/tkcoord": "program for linux", dir + "/LICENSE": "free",
+	}; !maps.Equal(texts, want) || linux[0].name != dir+".tar.gz" {
 		t.Errorf("%s holds %v, want %v", linux[0].name, texts, want)
 	}
 	if got := modes[dir+"/tkcoord"]; got != "0:0 -rwxr-xr-x" {
@@ -101,7 +106,9 @@ func TestSBOM(t *testing.T) {
 	for _, c := range bom.Components {
 		got = append(got, c.PURL)
 	}
-	want := []string{"pkg:golang/std@1.26.8", "pkg:golang/github.com/burntsushi/toml@v1.0.0", "pkg:golang/example.com/new@v2.0.0%2Bincompatible"}
+	want := []string{
+		"pkg:golang/std@1.26.8", "pkg:golang/github.com/burntsushi/toml@v1.0.0", "pkg:golang/example.com/new@v2.0.0%2Bincompatible",
+	}
 	if !slices.Equal(got, want) {
 		t.Errorf("components %q, want %q", got, want)
 	}
@@ -162,7 +169,9 @@ func TestImage(t *testing.T) {
 	if got := texts["usr/bin/tkcoord"]; got != "program for linux" {
 		t.Errorf("the program is %q", got)
 	}
-	want := map[string]string{"usr/bin/tkcoord": "0:0 -rwxr-xr-x", "var/lib/tkcoord/": "65532:65532 -rwx------", "tmp/": "65532:65532 -rwx------"}
+	want := map[string]string{
+		"usr/bin/tkcoord": "0:0 -rwxr-xr-x", "var/lib/tkcoord/": "65532:65532 -rwx------", "tmp/": "65532:65532 -rwx------",
+	}
 	if !maps.Equal(modes, want) {
 		t.Errorf("files %v, want %v", modes, want)
 	}

@@ -120,7 +120,8 @@ func TestPricesKeepTheBudgets(t *testing.T) {
 			name                       string
 			price, budget, least, most float64
 		}{
-			{"rate", p.Rate, b.Rate, least.Rate, most.Rate}, {"cost", p.Cost, b.Cost, least.Cost, most.Cost}, {"slot", p.Slot, b.Slot, least.Slot, most.Slot},
+			{"rate", p.Rate, b.Rate, least.Rate, most.Rate}, {"cost", p.Cost, b.Cost, least.Cost, most.Cost},
+			{"slot", p.Slot, b.Slot, least.Slot, most.Slot},
 		} {
 			if x.least > x.budget+1e-6 || x.price > 1e-6 && x.most < x.budget-1e-6 {
 				t.Fatalf("%s: price %v, budget %v, between %v and %v are admitted", x.name, x.price, x.budget, x.least, x.most)
@@ -164,7 +165,9 @@ func TestValidate(t *testing.T) {
 	if err == nil {
 		t.Fatal("accepted")
 	}
-	for _, field := range []string{"types[0].Cost", "types[0].Value", "types[0].Weight", "types[0].Hold", "Budgets.Rate", "Budgets.Cost", "Budgets.Slot"} {
+	for _, field := range []string{
+		"types[0].Cost", "types[0].Value", "types[0].Weight", "types[0].Hold", "Budgets.Rate", "Budgets.Cost", "Budgets.Slot",
+	} {
 		if !strings.Contains(err.Error(), field) {
 			t.Errorf("no word about %s in: %v", field, err)
 		}

@@ -56,7 +56,8 @@ func TestKey(t *testing.T) {
 		// networks
 		{"an untrusted peer", networks("10.0.0.0/8"), 64, peer, "198.51.100.1", "192.0.2.9"},
 		{"behind one proxy", networks("192.0.2.0/24"), 64, peer, "198.51.100.1", "198.51.100.1"},
-		{"behind two, with a forged head", networks("192.0.2.0/24", "10.0.0.0/8"), 64, peer, "1.1.1.1, 198.51.100.1, 10.1.2.3", "198.51.100.1"},
+		{"behind two, with a forged head", networks("192.0.2.0/24", "10.0.0.0/8"), 64, peer, "1.1.1.1, 198.51.100.1, 10.1.2.3",
+			"198.51.100.1"},
 		{"all trusted: the leftmost", networks("0.0.0.0/0"), 64, peer, "1.1.1.1, 198.51.100.1", "1.1.1.1"},
 		{"a proxy with a port", networks("192.0.2.0/24"), 64, peer, "1.1.1.1, 198.51.100.1:1, 192.0.2.1:2", "198.51.100.1"},
 		{"an unreadable entry is not trusted", networks("192.0.2.0/24"), 64, peer, "1.1.1.1, unknown, 192.0.2.1", "anon"},

@@ -30,7 +30,9 @@ func TestAdmitOutcomes(t *testing.T) {
 	}{{codes.OK, true, false}, {codes.NotFound, true, false}, {codes.Internal, false, false}, {codes.Internal, true, true}} {
 		synctest.Test(t, func(t *testing.T) {
 			a, g := admitter(t, tt.on5xx)
-			res, err := a.Unary(t.Context(), 7, &grpc.UnaryServerInfo{}, func(_ context.Context, req any) (any, error) { return req, status.Error(tt.code, "") })
+			res, err := a.Unary(t.Context(), 7, &grpc.UnaryServerInfo{}, func(_ context.Context, req any) (any, error) {
+				return req, status.Error(tt.code, "")
+			})
 			if res != 7 || status.Code(err) != tt.code || g.Dropped() != tt.dropped || g.Stats().InUse != 0 {
 				t.Errorf("%+v: %v, %v, dropped %v, %+v", tt, res, err, g.Dropped(), g.Stats())
 			}

@@ -83,12 +83,24 @@ func TestOutcomes(t *testing.T) {
 		metadata string
 	}{
 		{name: "ok", d: allowed, metadata: "ratelimit-limit=10 ratelimit-remaining=9 ratelimit-reset=5"},
-		{name: "limited", d: denied, code: codes.ResourceExhausted, text: "rate limit exceeded; retry after 4321ms", metadata: "ratelimit-limit=10 ratelimit-remaining=0 ratelimit-reset=5 retry-after=5"},
+		{
+			name: "limited", d: denied, code: codes.ResourceExhausted, text: "rate limit exceeded; retry after 4321ms",
+			metadata: "ratelimit-limit=10 ratelimit-remaining=0 ratelimit-reset=5 retry-after=5",
+		},
 		{name: "error, fail open", d: edge.Decision{Allowed: true, Source: edge.FromFail}, err: edge.ErrUnavailable},
-		{name: "error, fail closed", d: edge.Decision{Source: edge.FromFail}, err: edge.ErrUnavailable, code: codes.Unavailable, text: "rate limiter unavailable"},
+		{
+			name: "error, fail closed", d: edge.Decision{Source: edge.FromFail}, err: edge.ErrUnavailable, code: codes.Unavailable,
+			text: "rate limiter unavailable",
+		},
 		{name: "too many keys", err: edge.ErrTooManyKeys, code: codes.Unavailable, text: "rate limiter unavailable"},
-		{name: "structured", d: allowed, change: func(o *Options) { o.Style = headers.Structured }, metadata: `ratelimit="api";r=9;t=5 ratelimit-policy="api";q=10;w=60`},
-		{name: "no headers", d: denied, change: func(o *Options) { o.Emit = false }, code: codes.ResourceExhausted, text: "rate limit exceeded; retry after 4321ms"},
+		{
+			name: "structured", d: allowed, change: func(o *Options) { o.Style = headers.Structured },
+			metadata: `ratelimit="api";r=9;t=5 ratelimit-policy="api";q=10;w=60`,
+		},
+		{
+			name: "no headers", d: denied, change: func(o *Options) { o.Emit = false }, code: codes.ResourceExhausted,
+			text: "rate limit exceeded; retry after 4321ms",
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			o := DefaultOptions()
@@ -129,7 +141,9 @@ func TestOutcomes(t *testing.T) {
 // limits renders the metadata about the limit.
 func limits(md metadata.MD) string {
 	var all []string
-	for _, name := range []string{"ratelimit", "ratelimit-policy", "ratelimit-limit", "ratelimit-remaining", "ratelimit-reset", "retry-after"} {
+	for _, name := range []string{
+		"ratelimit", "ratelimit-policy", "ratelimit-limit", "ratelimit-remaining", "ratelimit-reset", "retry-after",
+	} {
 		if v := md.Get(name); len(v) > 0 {
 			all = append(all, name+"="+v[0])
 		}

@@ -56,7 +56,8 @@ func TestAdmitShedsLoad(t *testing.T) {
 		}
 		get := func() *httptest.ResponseRecorder {
 			w := httptest.NewRecorder()
-			limit(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })).ServeHTTP(w, httptest.NewRequest("GET", "/", nil))
+			limit(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })).ServeHTTP(w,
+				httptest.NewRequest("GET", "/", nil))
 			return w
 		}
 		first := make(chan int)

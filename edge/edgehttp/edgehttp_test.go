@@ -32,9 +32,16 @@ func (v *fixedLimiter) Check(_ context.Context, key string, n int64) (edge.Decis
 }
 
 var (
-	allowed = edge.Decision{Allowed: true, Limit: 10, Remaining: 9, ResetAfter: 5 * time.Second, ResetAt: time.Unix(1_700_000_000, 0), Window: time.Minute}
-	denied  = edge.Decision{Limit: 10, ResetAfter: 5 * time.Second, RetryAfter: 4321 * time.Millisecond, ResetAt: time.Unix(1_700_000_000, 0), Window: time.Minute}
-	shadow  = edge.Decision{Allowed: true, Shadow: true, Limit: 10, ResetAfter: 5 * time.Second, RetryAfter: time.Second, ResetAt: time.Unix(1_700_000_000, 0)}
+	allowed = edge.Decision{
+		Allowed: true, Limit: 10, Remaining: 9, ResetAfter: 5 * time.Second, ResetAt: time.Unix(1_700_000_000, 0), Window: time.Minute,
+	}
+	denied = edge.Decision{
+		Limit: 10, ResetAfter: 5 * time.Second, RetryAfter: 4321 * time.Millisecond, ResetAt: time.Unix(1_700_000_000, 0),
+		Window: time.Minute,
+	}
+	shadow = edge.Decision{
+		Allowed: true, Shadow: true, Limit: 10, ResetAfter: 5 * time.Second, RetryAfter: time.Second, ResetAt: time.Unix(1_700_000_000, 0),
+	}
 )
 
 func TestOutcomes(t *testing.T) {
@@ -48,15 +55,36 @@ func TestOutcomes(t *testing.T) {
 		headers string // those about the limit, sorted by the table
 	}{
 		{name: "ok", d: allowed, status: 200, body: "served", headers: "RateLimit-Limit=10 RateLimit-Remaining=9 RateLimit-Reset=5"},
-		{name: "limited", d: denied, status: 429, body: `{"error":"Too Many Requests","retryAfterMs":4321}`, headers: "RateLimit-Limit=10 RateLimit-Remaining=0 RateLimit-Reset=5 Retry-After=5"},
-		{name: "error, fail open", d: edge.Decision{Allowed: true, Source: edge.FromFail}, err: edge.ErrUnavailable, status: 200, body: "served"},
-		{name: "error, fail closed", d: edge.Decision{Source: edge.FromFail}, err: edge.ErrUnavailable, status: 503, body: `{"error":"rate limiter unavailable"}`},
+		{
+			name: "limited", d: denied, status: 429, body: `{"error":"Too Many Requests","retryAfterMs":4321}`,
+			headers: "RateLimit-Limit=10 RateLimit-Remaining=0 RateLimit-Reset=5 Retry-After=5",
+		},
+		{
+			name: "error, fail open", d: edge.Decision{Allowed: true, Source: edge.FromFail}, err: edge.ErrUnavailable,
+			status: 200, body: "served",
+		},
+		{
+			name: "error, fail closed", d: edge.Decision{Source: edge.FromFail}, err: edge.ErrUnavailable, status: 503,
+			body: `{"error":"rate limiter unavailable"}`,
+		},
 		{name: "unknown policy", err: edge.ErrUnknownPolicy, status: 503, body: `{"error":"rate limiter unavailable"}`},
 		{name: "shadow", d: shadow, status: 200, body: "served", headers: "RateLimit-Limit=10 RateLimit-Remaining=0 RateLimit-Reset=5"},
-		{name: "structured", d: allowed, change: func(o *Options) { o.Style = headers.Structured }, status: 200, body: "served", headers: `RateLimit="api";r=9;t=5 RateLimit-Policy="api";q=10;w=60`},
-		{name: "structured with a name", d: allowed, change: func(o *Options) { o.Style, o.PolicyName = headers.Structured, "public" }, status: 200, body: "served", headers: `RateLimit="public";r=9;t=5 RateLimit-Policy="public";q=10;w=60`},
-		{name: "legacy", d: denied, change: func(o *Options) { o.Style = headers.Legacy }, status: 429, body: `{"error":"Too Many Requests","retryAfterMs":4321}`, headers: "X-RateLimit-Limit=10 X-RateLimit-Remaining=0 X-RateLimit-Reset=1700000000 Retry-After=5"},
-		{name: "no headers", d: denied, change: func(o *Options) { o.Emit = false }, status: 429, body: `{"error":"Too Many Requests","retryAfterMs":4321}`},
+		{
+			name: "structured", d: allowed, change: func(o *Options) { o.Style = headers.Structured }, status: 200,
+			body: "served", headers: `RateLimit="api";r=9;t=5 RateLimit-Policy="api";q=10;w=60`,
+		},
+		{name: "structured with a name", d: allowed, change: func(o *Options) {
+			o.Style, o.PolicyName = headers.Structured, "public"
+		}, status: 200, body: "served", headers: `RateLimit="public";r=9;t=5 RateLimit-Policy="public";q=10;w=60`},
+		{
+			name: "legacy", d: denied, change: func(o *Options) { o.Style = headers.Legacy }, status: 429,
+			body:    `{"error":"Too Many Requests","retryAfterMs":4321}`,
+			headers: "X-RateLimit-Limit=10 X-RateLimit-Remaining=0 X-RateLimit-Reset=1700000000 Retry-After=5",
+		},
+		{
+			name: "no headers", d: denied, change: func(o *Options) { o.Emit = false }, status: 429,
+			body: `{"error":"Too Many Requests","retryAfterMs":4321}`,
+		},
 		{name: "own answer", d: denied, change: func(o *Options) {
 			o.Limited = func(w http.ResponseWriter, _ *http.Request, d edge.Decision) { http.Error(w, "slow down", 420) }
 		}, status: 420, body: "slow down\n", headers: "RateLimit-Limit=10 RateLimit-Remaining=0 RateLimit-Reset=5 Retry-After=5"},
@@ -74,7 +102,8 @@ func TestOutcomes(t *testing.T) {
 				t.Fatal(err)
 			}
 			w := httptest.NewRecorder()
-			limit(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "served") })).ServeHTTP(w, httptest.NewRequest("GET", "/", nil))
+			limit(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "served") })).ServeHTTP(w,
+				httptest.NewRequest("GET", "/", nil))
 			if w.Code != tt.status || w.Body.String() != tt.body {
 				t.Errorf("answered %d %q, want %d %q", w.Code, w.Body, tt.status, tt.body)
 			}

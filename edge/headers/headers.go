@@ -52,10 +52,12 @@ func (s Style) Of(d edge.Decision, policy string) []Field {
 		if d.Window > 0 {
 			window = ";w=" + strconv.FormatInt(int64((d.Window+time.Second/2)/time.Second), 10)
 		}
-		fields = append(fields, Field{"RateLimit", name + ";r=" + remaining + ";t=" + delta}, Field{"RateLimit-Policy", name + ";q=" + limit + window})
+		fields = append(fields, Field{"RateLimit", name + ";r=" + remaining + ";t=" + delta},
+			Field{"RateLimit-Policy", name + ";q=" + limit + window})
 	case Legacy:
 		reset := strconv.FormatInt(ceil(time.Duration(d.ResetAt.UnixMilli())*time.Millisecond, time.Second), 10)
-		fields = append(fields, Field{"X-RateLimit-Limit", limit}, Field{"X-RateLimit-Remaining", remaining}, Field{"X-RateLimit-Reset", reset})
+		fields = append(fields, Field{"X-RateLimit-Limit", limit}, Field{"X-RateLimit-Remaining", remaining},
+			Field{"X-RateLimit-Reset", reset})
 	default:
 		fields = append(fields, Field{"RateLimit-Limit", limit}, Field{"RateLimit-Remaining", remaining}, Field{"RateLimit-Reset", delta})
 	}

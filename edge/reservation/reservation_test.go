@@ -130,7 +130,9 @@ func TestPredictiveOutcomes(t *testing.T) {
 // TestReservationsStayInBounds: whatever is fed.
 func TestReservationsStayInBounds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		c := DefaultConfig(Prices{Hold: rapid.Float64Range(1e-9, 1e9).Draw(t, "h"), Overrun: rapid.Float64Range(1e-9, 1e9).Draw(t, "p")}, 0, 1)
+		c := DefaultConfig(Prices{
+			Hold: rapid.Float64Range(1e-9, 1e9).Draw(t, "h"), Overrun: rapid.Float64Range(1e-9, 1e9).Draw(t, "p"),
+		}, 0, 1)
 		c.Min = rapid.Float64Range(0, 1e6).Draw(t, "min")
 		c.Max = rapid.Float64Range(max(c.Min, 1), MaxCost).Draw(t, "max")
 		c.Initial = rapid.Float64().Draw(t, "initial")

@@ -331,7 +331,8 @@ func (p *Allocator) Check(all iter.Seq[*Account]) error {
 			p.window, p.granted, p.levels.total(), p.pastWeights, rebuilt.granted, rebuilt.levels.total(), rebuilt.pastWeights)
 	}
 	if rebuilt.demand != p.demand || rebuilt.lastDemand != p.lastDemand {
-		return fmt.Errorf("window %d has the demand %+v, and before %+v; by the accounts it is %+v and %+v", p.window, p.demand, p.lastDemand, rebuilt.demand, rebuilt.lastDemand)
+		return fmt.Errorf("window %d has the demand %+v, and before %+v; by the accounts it is %+v and %+v",
+			p.window, p.demand, p.lastDemand, rebuilt.demand, rebuilt.lastDemand)
 	}
 	return nil
 }

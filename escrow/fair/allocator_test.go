@@ -124,8 +124,11 @@ func TestScenarios(t *testing.T) {
 		{"others come late", 10, hog(func(_, _ int, at float64) float64 { return if1(at >= 0.5, 1) }), 1, 0.48},
 		{"it leaves", 10, func(tenant, _ int, at float64) float64 { return if1((tenant == 0) == (at < 0.3), 3) }, 1, 0.68},
 		{"others flap", 11, hog(func(tenant, _ int, at float64) float64 { return if1((int(at*10)+tenant)%2 == 0, 0.25) }), 1, 0.95},
-		{"others come in every second window", 10, hog(func(_, window int, _ float64) float64 { return if1(window%2 == 0, 1) }), 0.98, 0.97},
-		{"others want more now and then", 10, hog(func(tenant, window int, _ float64) float64 { return 0.03 + if1((tenant+window)%4 == 0, 0.12) }), 0.98, 0.94},
+		{"others come in every second window", 10, hog(func(_, window int, _ float64) float64 { return if1(window%2 == 0, 1) }),
+			0.98, 0.97},
+		{"others want more now and then", 10, hog(func(tenant, window int, _ float64) float64 {
+			return 0.03 + if1((tenant+window)%4 == 0, 0.12)
+		}), 0.98, 0.94},
 	} {
 		t.Run(s.name, func(t *testing.T) {
 			used, part := s.play()
@@ -213,7 +216,9 @@ func TestNearlyEverything(t *testing.T) {
 				for window := range windows {
 					for ms := range 100 {
 						for _, i := range r.Perm(10) {
-							q := Request{Window: int64(window + 1), Elapsed: escrow.Millis(ms), Length: 100, Limit: 1000, Weight: One, Cost: 1}
+							q := Request{
+								Window: int64(window + 1), Elapsed: escrow.Millis(ms), Length: 100, Limit: 1000, Weight: One, Cost: 1,
+							}
 							if i == 0 {
 								q.Cost = cost
 							}

@@ -90,7 +90,9 @@ func (x *instance) play(r *rand.Rand) []int64 {
 	var p Allocator
 	a, accounts := make([]int64, len(x.wants)), make([]Account, len(x.wants))
 	ask := func(i int, passed escrow.Millis) bool {
-		return p.Take(&accounts[i], &Request{Window: 1, Elapsed: passed, Length: ticksPerWindow, Limit: escrow.Credits(x.limit), Weight: Weight(x.weights[i]) * One, Cost: 1}).Allowed
+		return p.Take(&accounts[i], &Request{
+			Window: 1, Elapsed: passed, Length: ticksPerWindow, Limit: escrow.Credits(x.limit), Weight: Weight(x.weights[i]) * One, Cost: 1,
+		}).Allowed
 	}
 	for _, i := range r.Perm(len(a)) { // every tenant is active before any has many credits
 		if x.wants[i] > 0 && ask(i, 0) {

@@ -149,7 +149,8 @@ func (p *Reference) Check(all iter.Seq[*Account]) error {
 	}
 	rebuilt.advanceWindow(p.window)
 	if rebuilt.used != p.used || rebuilt.weight != p.weight {
-		return fmt.Errorf("window %d has %d used and weight %d; by the accounts it has %d and %d", p.window, p.used, p.weight, rebuilt.used, rebuilt.weight)
+		return fmt.Errorf("window %d has %d used and weight %d; by the accounts it has %d and %d",
+			p.window, p.used, p.weight, rebuilt.used, rebuilt.weight)
 	}
 	return nil
 }

@@ -52,7 +52,9 @@ func TestReferenceTranscripts(t *testing.T) {
 			if accounts[tenant] == nil {
 				accounts[tenant] = &Account{}
 			}
-			r := p.Take(accounts[tenant], &Request{Window: 1, Elapsed: at, Length: tt.length, Limit: 10, Weight: max(1, tt.weights[tenant]) * One, Cost: cost})
+			r := p.Take(accounts[tenant], &Request{
+				Window: 1, Elapsed: at, Length: tt.length, Limit: 10, Weight: max(1, tt.weights[tenant]) * One, Cost: cost,
+			})
 			allowed := 0
 			if r.Allowed {
 				allowed = 1
@@ -73,7 +75,10 @@ func TestReferenceIsTheRule(t *testing.T) {
 		limit := escrow.Credits(1 + r.Int64N(60))
 		for step := range 60 {
 			a := &accounts[r.IntN(len(accounts))]
-			q := Request{Window: 1 + int64(step/30), Length: 10, Limit: limit, Weight: One / 2 * Weight(1+r.IntN(3)), Cost: 1 + escrow.Credits(r.IntN(4))}
+			q := Request{
+				Window: 1 + int64(step/30), Length: 10, Limit: limit, Weight: One / 2 * Weight(1+r.IntN(3)),
+				Cost: 1 + escrow.Credits(r.IntN(4)),
+			}
 			if a.Weight != 0 && r.IntN(5) > 0 {
 				q.Weight = a.Weight
 			}

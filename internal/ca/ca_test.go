@@ -51,7 +51,8 @@ func TestIssueClient(t *testing.T) {
 	catest.Node(t, dir, "n1")
 	cert, roots := leaf(t, catest.Client(t, dir, "n1"))
 	if cert.Subject.CommonName != "n1" || len(cert.DNSNames) > 0 || len(cert.IPAddresses) > 0 {
-		t.Errorf("client certificate for %q, DNS %v, IP %v; want a subject and nothing else", cert.Subject.CommonName, cert.DNSNames, cert.IPAddresses)
+		t.Errorf("client certificate for %q, DNS %v, IP %v; want a subject and nothing else",
+			cert.Subject.CommonName, cert.DNSNames, cert.IPAddresses)
 	}
 	if _, err := cert.Verify(x509.VerifyOptions{Roots: roots}); err == nil {
 		t.Error("a client certificate is good for a server")
@@ -81,7 +82,9 @@ func TestCertFiles(t *testing.T) {
 			t.Errorf("%s has mode %v, want 0600", e.Name(), info.Mode())
 		}
 	}
-	want := []string{"ca-key.pem", "ca.pem", "client-ca-key.pem", "client-ca.pem", "node-ca-key.pem", "node-ca.pem", "node-n1-key.pem", "node-n1.pem"}
+	want := []string{
+		"ca-key.pem", "ca.pem", "client-ca-key.pem", "client-ca.pem", "node-ca-key.pem", "node-ca.pem", "node-n1-key.pem", "node-n1.pem",
+	}
 	if !slices.Equal(names, want) {
 		t.Errorf("files %v, want %v", names, want)
 	}

@@ -51,11 +51,14 @@ func TestValidateNode(t *testing.T) {
 			want  string
 		}{
 			{"good", good, n1, 0, ""},
-			{"of another node", good, "n2.test.tkcoord", 0, "is for n1.test.tkcoord, localhost, and this node needs one for n2.test.tkcoord"},
+			{"of another node", good, "n2.test.tkcoord", 0, "is for n1.test.tkcoord, localhost, " +
+				"and this node needs one for n2.test.tkcoord"},
 			{"of another cluster", good, "n1.prod.tkcoord", 0, "this node needs one for n1.prod.tkcoord"},
 			{"of a client", client, n1, 0, "is for no DNS name, and this node needs one for " + n1},
-			{"of another authority", pki.Files{Cert: good.Cert, Key: good.Key, CA: other.CA}, n1, 0, "was not issued by an authority in " + other.CA},
-			{"with the key of another", pki.Files{Cert: good.Cert, Key: other.Key, CA: good.CA}, n1, 0, "with key " + other.Key + ": tls: private key does not match"},
+			{"of another authority", pki.Files{Cert: good.Cert, Key: good.Key, CA: other.CA}, n1, 0,
+				"was not issued by an authority in " + other.CA},
+			{"with the key of another", pki.Files{Cert: good.Cert, Key: other.Key, CA: good.CA}, n1, 0,
+				"with key " + other.Key + ": tls: private key does not match"},
 			{"about to end", good, n1, 99 * time.Hour, ""},
 			{"ended", good, n1, 101 * time.Hour, "expired at 2000-01-05T04:00:00Z: issue a new one"},
 		}
@@ -92,7 +95,8 @@ func TestWrongCertificateIsNotTaken(t *testing.T) {
 				t.Fatal("it took a certificate of another cluster")
 			}
 		}
-		if text := log.String(); strings.Count(text, "\n") != 1 || !strings.Contains(text, "keeping the TLS certificates in use") || !strings.Contains(text, "needs one for "+n1) {
+		if text := log.String(); strings.Count(text, "\n") != 1 || !strings.Contains(text, "keeping the TLS certificates in use") ||
+			!strings.Contains(text, "needs one for "+n1) {
 			t.Errorf("within a minute it said:\n%s\nwant one line that says why", text)
 		}
 		issueNode(t, dir, "n1")
@@ -137,7 +141,8 @@ func TestExpiryIsLogged(t *testing.T) {
 		}
 		stop()
 		time.Sleep(24 * time.Hour)
-		if ends := id.Expiries(); len(ends) != 2 || time.Until(ends[0].At) != 30*time.Minute || time.Until(ends[1].At) != 900*time.Hour+30*time.Minute {
+		if ends := id.Expiries(); len(ends) != 2 || time.Until(ends[0].At) != 30*time.Minute ||
+			time.Until(ends[1].At) != 900*time.Hour+30*time.Minute {
 			t.Errorf("Ends = %v, want its own in half an hour and the authority's 900 hours later", ends)
 		}
 		defer follow()()

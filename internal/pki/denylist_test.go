@@ -66,7 +66,8 @@ func chainThroughIntermediate(t *testing.T, dir string) []*x509.Certificate {
 	}, root.Leaf, &key.PublicKey, root.PrivateKey))))
 	leafKey := must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	leaf := must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, &x509.Certificate{
-		SerialNumber: big.NewInt(0x0abc_def0_1234_5678), Subject: pkix.Name{CommonName: "Ann Lee"}, NotAfter: time.Now().Add(10 * time.Hour),
+		SerialNumber: big.NewInt(0x0abc_def0_1234_5678), Subject: pkix.Name{CommonName: "Ann Lee"},
+		NotAfter: time.Now().Add(10 * time.Hour),
 		DNSNames: []string{"ann.example.org"},
 	}, intermediate, &leafKey.PublicKey, key))))
 	return []*x509.Certificate{leaf, intermediate}

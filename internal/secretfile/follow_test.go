@@ -58,7 +58,8 @@ func TestFileIsReloaded(t *testing.T) {
 			t.Fatal(err)
 		}
 		is("two")
-		if text := log.String(); strings.Count(text, "\n") != 1 || !strings.Contains(text, "it is bad") || strings.Contains(text, "hidden") {
+		if text := log.String(); strings.Count(text, "\n") != 1 || !strings.Contains(text, "it is bad") ||
+			strings.Contains(text, "hidden") {
 			t.Errorf("the log says:\n%s", text)
 		}
 		write("two") // as before

@@ -36,7 +36,8 @@ func (c *cluster) startEnvoy(config string, backend *httptest.Server) *proxy {
 		"7704", port(c.nodes[0].envoy), "7714", port(c.nodes[1].envoy), "7724", port(c.nodes[2].envoy),
 		route, route+`                request_headers_to_add: [ { header: { key: x-start, value: "%START_TIME(%s%3f)%" } } ]`+"\n",
 	).Replace(config) + fmt.Sprintf("admin: { address: { socket_address: { address: 127.0.0.1, port_value: %s } } }\n", port(p.admin))
-	p.Process = start(t, c.dir, nil, envoyProgram(t), "-c", write(t, t.TempDir(), "envoy.yaml", config), "--concurrency", "2", "--disable-hot-restart", "-l", "warning")
+	p.Process = start(t, c.dir, nil, envoyProgram(t), "-c", write(t, t.TempDir(), "envoy.yaml", config), "--concurrency",
+		"2", "--disable-hot-restart", "-l", "warning")
 	p.await(t)
 	return p
 }

@@ -154,7 +154,8 @@ func (c *cluster) play(fleets []*fleet, phases ...phase) {
 		before := 0
 		for i, p := range phases {
 			x, most := f.tally(turns[i], turns[i+1]), limit
-			t.Logf("%-4s %-25s %4d of %d (%4d surely); calm %v, slowest %v", f.name, p.name, x.arrived, limit, x.inside, x.calm, x.slowest.Round(time.Millisecond))
+			t.Logf("%-4s %-25s %4d of %d (%4d surely); calm %v, slowest %v",
+				f.name, p.name, x.arrived, limit, x.inside, x.calm, x.slowest.Round(time.Millisecond))
 			if p.late && f.name == "rlqs" {
 				most += limit - before
 			}
@@ -219,7 +220,9 @@ func TestFaults(t *testing.T) {
 				check(t, f.wrk[0].Start())
 			}
 		}},
-		phase{name: "Envoy stopped for 5.5 s", least: 20, fault: func() { stop(t, 5500*time.Millisecond, a.envoys[0].Process, b.envoys[0].Process) }},
+		phase{name: "Envoy stopped for 5.5 s", least: 20, fault: func() {
+			stop(t, 5500*time.Millisecond, a.envoys[0].Process, b.envoys[0].Process)
+		}},
 		phase{name: "Envoy stopped for 10 s", fault: func() { stop(t, window, a.envoys[0].Process, b.envoys[0].Process) }},
 		phase{name: "it wakes with old tokens", least: 20, late: true},
 		phase{name: "node restarted in order", least: 40, calm: 95, fault: func() {

@@ -43,7 +43,10 @@ type pair struct {
 
 // load returns nil if both refuse the files.
 func load(t *testing.T, files ...string) *pair {
-	p := &pair{t: t, text: strings.Join(files, "\n---\n"), policies: map[string]policy.Policy{}, ofTheirs: map[string]string{}, ofOurs: map[string]string{}}
+	p := &pair{
+		t: t, text: strings.Join(files, "\n---\n"), policies: map[string]policy.Policy{}, ofTheirs: map[string]string{},
+		ofOurs: map[string]string{},
+	}
 	refused := p.loadTheirs(files)
 	f, err := policy.Parse("file", []byte(p.text))
 	if (refused == nil) != (err == nil) {
@@ -67,7 +70,8 @@ func (p *pair) loadTheirs(files []string) (refused any) {
 		all = append(all, config.RateLimitConfigToLoad{ConfigYaml: config.ConfigFileContentToYaml("file", text)})
 	}
 	p.domain = all[0].ConfigYaml.Domain
-	p.theirs = config.NewRateLimitConfigImpl(all, stats.NewStatManager(gostats.NewStore(gostats.NewNullSink(), false), settings.Settings{}), true)
+	p.theirs = config.NewRateLimitConfigImpl(all,
+		stats.NewStatManager(gostats.NewStore(gostats.NewNullSink(), false), settings.Settings{}), true)
 	return nil
 }
 
@@ -223,13 +227,15 @@ func someEntries(r *rand.Rand, depth int) string {
 		if strings.HasSuffix(e.Key, "*") {
 			e.Value = ""
 		}
-		s := fmt.Sprintf("{key: %q, value: %q, shadow_mode: %v, share_threshold: %v", e.Key, e.Value, r.IntN(4) == 0, e.IsPattern() && r.IntN(2) == 0 || r.IntN(200) == 0)
+		s := fmt.Sprintf("{key: %q, value: %q, shadow_mode: %v, share_threshold: %v",
+			e.Key, e.Value, r.IntN(4) == 0, e.IsPattern() && r.IntN(2) == 0 || r.IntN(200) == 0)
 		switch r.IntN(6) {
 		case 0:
 		case 1:
 			s += ", rate_limit: {unlimited: true}"
 		default:
-			s += fmt.Sprintf(", rate_limit: {unit: %s, requests_per_unit: %d, name: n%d, replaces: [{name: n%d}]}", pick(r, policy.Units[:]).Name, r.IntN(9), r.IntN(99), r.IntN(99))
+			s += fmt.Sprintf(", rate_limit: {unit: %s, requests_per_unit: %d, name: n%d, replaces: [{name: n%d}]}",
+				pick(r, policy.Units[:]).Name, r.IntN(9), r.IntN(99), r.IntN(99))
 		}
 		if depth > 1 {
 			s += ", descriptors: " + someEntries(r, depth-1)

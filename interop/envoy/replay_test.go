@@ -41,7 +41,8 @@ func awaitListener(t *testing.T, at string) {
 	})
 }
 
-// startRatelimit starts envoyproxy/ratelimit, built with its own dependencies and without statistics, and a Redis that writes nothing to disk.
+// startRatelimit starts envoyproxy/ratelimit, built with its own dependencies and without
+// statistics, and a Redis that writes nothing to disk.
 func startRatelimit(t *testing.T, files []string, settings ...string) (at string, both []*host.Process) {
 	version := strings.TrimSpace(run(t, ".", "go", "list", "-m", "-f", "{{.Version}}", ratelimitModule))
 	program := installed(t, "ratelimit-"+version, func(dir string) []string {
@@ -55,8 +56,10 @@ func startRatelimit(t *testing.T, files []string, settings ...string) (at string
 		write(t, dir, fmt.Sprintf("ratelimit/config/%d.yaml", i), text)
 	}
 	return at, []*host.Process{redis, start(t, dir, append(settings,
-		"RUNTIME_ROOT="+dir, "RUNTIME_SUBDIRECTORY=ratelimit", "RUNTIME_WATCH_ROOT=false", "DISABLE_STATS=true", "REDIS_SOCKET_TYPE=tcp", "REDIS_URL="+store,
-		"HOST=127.0.0.1", "GRPC_HOST=127.0.0.1", "DEBUG_HOST=127.0.0.1", "GRPC_PORT="+port(at), "PORT="+port(address(t)), "DEBUG_PORT="+port(address(t)),
+		"RUNTIME_ROOT="+dir, "RUNTIME_SUBDIRECTORY=ratelimit", "RUNTIME_WATCH_ROOT=false", "DISABLE_STATS=true", "REDIS_SOCKET_TYPE=tcp",
+		"REDIS_URL="+store,
+		"HOST=127.0.0.1", "GRPC_HOST=127.0.0.1", "DEBUG_HOST=127.0.0.1", "GRPC_PORT="+port(at), "PORT="+port(address(t)),
+		"DEBUG_PORT="+port(address(t)),
 	), program)}
 }
 
@@ -140,7 +143,8 @@ func replay(t *testing.T, server rls.RateLimitServiceClient) {
 		expect(request("another", "key2=1"), "%s: %[1]s %d 20/MINUTE", code[i <= 20], max(0, 20-i))
 	}
 	for i := 1; i <= 15; i++ {
-		expect(request("another", "key2=2", "key3=2"), "%s: OK %d 20/MINUTE %[1]s %[3]d 10/HOUR", code[i <= 10], max(10, 20-i), max(0, 10-i))
+		expect(request("another", "key2=2", "key3=2"), "%s: OK %d 20/MINUTE %[1]s %[3]d 10/HOUR",
+			code[i <= 10], max(10, 20-i), max(0, 10-i))
 	}
 	// TestShareThreshold
 	for i := 1; i <= 11; i++ {
@@ -160,7 +164,8 @@ func replay(t *testing.T, server rls.RateLimitServiceClient) {
 	expect(request("service", "shadow=1", "real=1"), "OVER_LIMIT: OK 0 1/MINUTE OVER_LIMIT 0 1/MINUTEreal")
 	// TestConfigLimitOverride, and costs
 	req := request("service", "real=1,more=2")
-	req.HitsAddend, req.Descriptors[0].Limit = 3, &common.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 10, Unit: types.RateLimitUnit_DAY}
+	req.HitsAddend, req.Descriptors[0].Limit = 3,
+		&common.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 10, Unit: types.RateLimitUnit_DAY}
 	expect(req, "OK: OK 7 10/DAY")
 	req.Descriptors[0].Limit.RequestsPerUnit = 42
 	expect(req, "OK: OK 36 42/DAY")

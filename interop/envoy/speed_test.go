@@ -59,10 +59,12 @@ func TestSpeed(t *testing.T) {
 	if !*quiet {
 		t.Skip("measures; run it with -quiet")
 	}
-	const file = "domain: d\ndescriptors: [{key: user, rate_limit: &l {unit: hour, requests_per_unit: 1000000000}}, {key: service, rate_limit: *l}]"
+	const file = "domain: d\ndescriptors: [{key: user, rate_limit: &l {unit: hour, requests_per_unit: 1000000000}}, {key: service, " +
+		"rate_limit: *l}]"
 	c := startCluster(t, false, file)
 	at, both := startRatelimit(t, []string{file})
-	ours, theirs := &target{processes: []*host.Process{c.nodes[0].Process, c.nodes[1].Process, c.nodes[2].Process}}, &target{processes: both}
+	ours, theirs := &target{processes: []*host.Process{c.nodes[0].Process, c.nodes[1].Process, c.nodes[2].Process}},
+		&target{processes: both}
 	for range 4 {
 		ours.clients, theirs.clients = append(ours.clients, dial(t, c.nodes[1].envoy)), append(theirs.clients, dial(t, at))
 	}
@@ -80,7 +82,8 @@ func TestSpeed(t *testing.T) {
 		rounds = rounds[1:] // the first one warms up
 		slices.SortFunc(rounds, func(a, b [5]float64) int { return slices.Compare(a[:], b[:]) })
 		m := rounds[2]
-		t.Logf("%+v: tkcoord %.0f µs, %.0f/s; ratelimit %.0f µs, %.0f/s; ratio %.2f (%.2f to %.2f)", load, m[1], m[2], m[3], m[4], m[0], rounds[0][0], rounds[4][0])
+		t.Logf("%+v: tkcoord %.0f µs, %.0f/s; ratelimit %.0f µs, %.0f/s; ratio %.2f (%.2f to %.2f)",
+			load, m[1], m[2], m[3], m[4], m[0], rounds[0][0], rounds[4][0])
 		if held := load.keys <= 100; held && (m[0] < 2 || m[1] > 60) { // many keys often have to ask for credits
 			t.Error("want at most 60 µs from held credits, and half of ratelimit's time")
 		}

@@ -18,7 +18,8 @@ func TestSameWire(t *testing.T) {
 	sameMessage(t, of(&envoyv1.RateLimitResponse{}), of(&rls.RateLimitResponse{}), false)
 	sameMessage(t, of(&envoyv1.UsageReports{}), of(&rlqs.RateLimitQuotaUsageReports{}), true)
 	sameMessage(t, of(&envoyv1.QuotaResponse{}), of(&rlqs.RateLimitQuotaResponse{}), false)
-	if envoyv1.ShouldRateLimit != rls.RateLimitService_ShouldRateLimit_FullMethodName || envoyv1.StreamQuotas != rlqs.RateLimitQuotaService_StreamRateLimitQuotas_FullMethodName {
+	if envoyv1.ShouldRateLimit != rls.RateLimitService_ShouldRateLimit_FullMethodName ||
+		envoyv1.StreamQuotas != rlqs.RateLimitQuotaService_StreamRateLimitQuotas_FullMethodName {
 		t.Error("the methods have other names")
 	}
 }
@@ -51,7 +52,8 @@ func sameEnum(t *testing.T, ours, theirs protoreflect.EnumValueDescriptors, rece
 	}
 	for i := 1; i < sender.Len(); i++ { // 0 is not sent
 		v := sender.Get(i)
-		if a, b := ours.ByNumber(v.Number()), theirs.ByNumber(v.Number()); a == nil || b == nil || !strings.HasSuffix(string(a.Name()), "_"+string(b.Name())) {
+		if a, b := ours.ByNumber(v.Number()), theirs.ByNumber(v.Number()); a == nil || b == nil ||
+			!strings.HasSuffix(string(a.Name()), "_"+string(b.Name())) {
 			t.Errorf("%s is not understood", v.FullName())
 		}
 	}

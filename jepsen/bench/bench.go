@@ -60,7 +60,9 @@ type Report struct {
 }
 
 // Measurements in the order in which they run.
-var Measurements = []string{"grants", "exchanges", "checks", "checkmany", "leased", "etcd", "edges", "guards", "holders", "freeze", "failover", "busy"}
+var Measurements = []string{
+	"grants", "exchanges", "checks", "checkmany", "leased", "etcd", "edges", "guards", "holders", "freeze", "failover", "busy",
+}
 
 // Run makes the measurements. The report is complete as far as it got when an
 // error is returned.
@@ -127,8 +129,10 @@ var checkings = []struct {
 	row, unit, note string
 }{
 	{"checks", checking{strictPolicy, checkCallers, 1, strictKeys, 1}, "strict checks", "checks/s", "gcra, callers at all nodes"},
-	{"checkmany", checking{strictPolicy, batchCallers, keysPerBatch, strictKeys, 1}, "strict checks in batches", "keys/s", "gcra, CheckMany of 100 keys, callers at all nodes"},
-	{"leased", checking{leasedPolicy, checkCallers, 1, leasedKeys, leasedKeys}, "leased checks", "checks/s", "twoTier, 200 keys, batch 10000, callers at all nodes"},
+	{"checkmany", checking{strictPolicy, batchCallers, keysPerBatch, strictKeys, 1}, "strict checks in batches", "keys/s",
+		"gcra, CheckMany of 100 keys, callers at all nodes"},
+	{"leased", checking{leasedPolicy, checkCallers, 1, leasedKeys, leasedKeys}, "leased checks", "checks/s",
+		"twoTier, 200 keys, batch 10000, callers at all nodes"},
 }
 
 // throughput compares grants, exchanges and checks with etcd's puts, round by round.
@@ -206,7 +210,8 @@ func (c *Config) throughput(ctx context.Context, r *Report) error {
 	for i, m := range checkings {
 		if len(checked[i]) > 0 {
 			s := middle(checked[i])
-			r.Rows = append(r.Rows, s.row(m.row, m.unit, m.keys, fmt.Sprintf("%d callers, %s%s", m.callers, m.note, ratio(s.rate()*float64(m.keys), put))))
+			r.Rows = append(r.Rows,
+				s.row(m.row, m.unit, m.keys, fmt.Sprintf("%d callers, %s%s", m.callers, m.note, ratio(s.rate()*float64(m.keys), put))))
 		}
 	}
 	return nil

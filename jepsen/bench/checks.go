@@ -91,7 +91,9 @@ func (cl *cluster) checks(ctx context.Context, l checking, duration time.Duratio
 const connsPerNode = 2
 
 // drive has all callers call until more says that it is enough.
-func (l checking) drive(ctx context.Context, clients []throttlekitv1.RateLimiterClient, more func(caller int, took time.Duration) bool) error {
+func (l checking) drive(
+	ctx context.Context, clients []throttlekitv1.RateLimiterClient, more func(caller int, took time.Duration) bool,
+) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for i, c := range clients {
 		g.Go(func() error {

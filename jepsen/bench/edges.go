@@ -97,7 +97,8 @@ func (c *Config) edges(ctx context.Context, r *Report) error {
 		}
 		r.Rows = append(r.Rows, s.perCPU(d.name, note))
 		if other != nil {
-			r.Rows = append(r.Rows, other.perCPU(d.name+", Gubernator", fmt.Sprintf("%d callers, %.0f admissions/s", gubernatorCallers, other.rate())))
+			r.Rows = append(r.Rows,
+				other.perCPU(d.name+", Gubernator", fmt.Sprintf("%d callers, %.0f admissions/s", gubernatorCallers, other.rate())))
 		}
 	}
 	return nil

@@ -51,7 +51,8 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 			return err
 		}
 		if (kill+1)%10 == 0 {
-			c.say("killed the leader %d of %d times, slowest new grant after %v", kill+1, c.Kills, quantile(s.latencies, 1).Round(time.Millisecond))
+			c.say("killed the leader %d of %d times, slowest new grant after %v",
+				kill+1, c.Kills, quantile(s.latencies, 1).Round(time.Millisecond))
 		}
 	}
 	s.ops, s.took = len(s.latencies), time.Since(begin)
@@ -59,7 +60,8 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 	r.Rows = append(r.Rows, Row{
 		Name: "new grant after kill -9 of the leader", Value: ms(quantile(s.latencies, 0.99)), Unit: "ms (p99)",
 		P50: ms(quantile(s.latencies, 0.50)), P99: ms(quantile(s.latencies, 0.99)), Samples: s.ops,
-		Note: fmt.Sprintf("worst %.0f ms; an edge with credits admitted %d and denied %d meanwhile", ms(quantile(s.latencies, 1)), admitted, denied),
+		Note: fmt.Sprintf("worst %.0f ms; an edge with credits admitted %d and denied %d meanwhile",
+			ms(quantile(s.latencies, 1)), admitted, denied),
 	})
 	return nil
 }

@@ -78,7 +78,8 @@ func (c *Config) freeze(ctx context.Context, r *Report) error {
 		}
 	}
 	if len(quiet) == 0 || len(frozen) == 0 || len(hashed) == 0 {
-		return fmt.Errorf("%d exchanges beside snapshots, %d beside digests, %d beside neither: %w", len(frozen), len(hashed), len(quiet), errNoSamples)
+		return fmt.Errorf("%d exchanges beside snapshots, %d beside digests, %d beside neither: %w",
+			len(frozen), len(hashed), len(quiet), errNoSamples)
 	}
 	p99 := ms(quantile(quiet, 0.99))
 	row := func(name string, took []time.Duration, note string) {
@@ -93,7 +94,8 @@ func (c *Config) freeze(ctx context.Context, r *Report) error {
 		for _, s := range all {
 			each = append(each, s.end.Sub(s.begin))
 		}
-		row(name, took, fmt.Sprintf("%.2f times; %d %s of %.1f s", ms(quantile(took, 0.99))/p99, len(all), name, quantile(each, 0.5).Seconds()))
+		row(name, took, fmt.Sprintf("%.2f times; %d %s of %.1f s",
+			ms(quantile(took, 0.99))/p99, len(all), name, quantile(each, 0.5).Seconds()))
 	}
 	row("nothing else", quiet, fmt.Sprintf("%d budgets", frozenBudgets))
 	beside("snapshots", frozen, snapshots)

@@ -160,7 +160,9 @@ func newCallers(lead *local.Node, l load) ([]*caller, func(), error) {
 				c.edges = append(c.edges, newEdgeState(fmt.Sprintf("owner-%08d", at), benchPolicy, tenants(at, l.budgets)))
 			}
 		default:
-			c.edges = []*edgeState{newEdgeState(fmt.Sprintf("bench-%d-%d", i, rand.Uint32()), benchPolicy, tenants(i*keysPerCaller, l.budgets))}
+			c.edges = []*edgeState{
+				newEdgeState(fmt.Sprintf("bench-%d-%d", i, rand.Uint32()), benchPolicy, tenants(i*keysPerCaller, l.budgets)),
+			}
 		}
 		all = append(all, c)
 	}

@@ -80,7 +80,9 @@ func (y *yardstick) waitReady(ctx context.Context, call func(context.Context, *g
 
 // load has callers call as fast as they are answered, spread over all processes, which is faster than
 // asking one. call is given the number of the caller and of its call.
-func (y *yardstick) load(ctx context.Context, callers int, d time.Duration, call func(ctx context.Context, c *grpc.ClientConn, caller, n int) error) (sample, error) {
+func (y *yardstick) load(
+	ctx context.Context, callers int, d time.Duration, call func(ctx context.Context, c *grpc.ClientConn, caller, n int) error,
+) (sample, error) {
 	var s sample
 	var mu sync.Mutex
 	var conns []*grpc.ClientConn

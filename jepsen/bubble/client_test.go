@@ -45,7 +45,9 @@ func (k *client) once(ctx context.Context, life int) {
 		cfg.Addresses = append(cfg.Addresses, k.c.members[(i+k.i)%members].address(grpcPort))
 	}
 	r := &record{}
-	w, err := history.NewWriter(r, history.Head{Client: fmt.Sprintf("%s/%d", cfg.EdgeID, life), Role: history.RoleEdge, Edge: cfg.EdgeID}, k.c.time)
+	w, err := history.NewWriter(r, history.Head{
+		Client: fmt.Sprintf("%s/%d", cfg.EdgeID, life), Role: history.RoleEdge, Edge: cfg.EdgeID,
+	}, k.c.time)
 	if err != nil {
 		panic(err) // in memory
 	}
@@ -124,7 +126,9 @@ func (k *client) untilEnd(ctx context.Context, period clock.Millis) {
 }
 
 // heard notes what an edge was answered, and at times sends a message once more.
-func (k *client) heard(ctx context.Context, method string, req, res any, cc *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (k *client) heard(
+	ctx context.Context, method string, req, res any, cc *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
 	err := call(ctx, method, req, res, cc, opts...)
 	x, isExchange := res.(*tkcoordv1.ExchangeResponse)
 	if !isExchange {

@@ -96,9 +96,11 @@ func (s *stats) add(o stats) {
 }
 
 func (s stats) String() string {
-	return fmt.Sprintf("%d seeds, %v simulated: %d entries, %d exchanges (%d more failed) in %d windows; %d faults, %d crashes, %d edge crashes, %d fatal ends, %d leaders, %d restored, %d steps, %d digests compared, %d reads, %d calms, the longest %v",
+	return fmt.Sprintf("%d seeds, %v simulated: %d entries, %d exchanges (%d more failed) in %d windows; %d faults, %d crashes, "+
+		"%d edge crashes, %d fatal ends, %d leaders, %d restored, %d steps, %d digests compared, %d reads, %d calms, the longest %v",
 		s.Seeds, s.Simulated.Round(time.Second), s.Entries, s.Exchanges, s.Failed, s.Windows,
-		s.Faults, s.Crashes, s.EdgeCrashes, s.Fatal, s.Leaders, s.Restored, s.Steps, s.Digests, s.Reads, s.Calms, s.Longest.Round(time.Millisecond))
+		s.Faults, s.Crashes, s.EdgeCrashes, s.Fatal, s.Leaders, s.Restored, s.Steps, s.Digests, s.Reads, s.Calms,
+		s.Longest.Round(time.Millisecond))
 }
 
 func newCluster(dir string, seed uint64) *cluster {

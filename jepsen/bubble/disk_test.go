@@ -194,7 +194,9 @@ type snapshots struct{ d *disk }
 
 const retain = 3
 
-func (s snapshots) Create(v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, _ raft.Transport) (raft.SnapshotSink, error) {
+func (s snapshots) Create(
+	v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, _ raft.Transport,
+) (raft.SnapshotSink, error) {
 	s.d.mu.Lock()
 	defer s.d.mu.Unlock()
 	s.d.made++

@@ -52,7 +52,9 @@ func (c *cluster) judge() {
 	}
 	began := history.WallPair{Mono: 1, Wall: c.began.UnixNano()}
 	ended := history.WallPair{Mono: c.time(), Wall: began.Wall + int64(c.time()) - 1}
-	x := check.NewCase(check.Meta{Nodes: c.names(), Phases: c.phases, Wall: history.WallClock{began, ended}, Digests: c.compared}, all, log, nil, nil)
+	x := check.NewCase(check.Meta{
+		Nodes: c.names(), Phases: c.phases, Wall: history.WallClock{began, ended}, Digests: c.compared,
+	}, all, log, nil, nil)
 	for _, k := range check.Checkers() {
 		if slices.Contains(elsewhere, k.Name) {
 			continue

@@ -131,7 +131,8 @@ func (b *books) settle(e *effect, a *fsm.Ask, ans *fsm.Answer, repeated bool) {
 	}
 
 	if after.Used+after.Returned > before.Granted {
-		b.conserve.add(at, "holder %d reported used %d + returned %d of %d granted, and was not refused", h, after.Used, after.Returned, before.Granted)
+		b.conserve.add(at, "holder %d reported used %d + returned %d of %d granted, and was not refused",
+			h, after.Used, after.Returned, before.Granted)
 	}
 	switch more := after.Granted - before.Granted; {
 	case more < 0:
@@ -141,11 +142,13 @@ func (b *books) settle(e *effect, a *fsm.Ask, ans *fsm.Answer, repeated bool) {
 		if repeated {
 			where = &b.repeat
 		}
-		where.add(at, "holder %d wants a total of %d, had %d and was raised to %d%s", h, want, before.Granted, after.Granted, aRepeat(repeated))
+		where.add(at, "holder %d wants a total of %d, had %d and was raised to %d%s",
+			h, want, before.Granted, after.Granted, aRepeat(repeated))
 	case more > free:
 		b.conserve.add(at, "holder %d was given %d more while %d of %d were free", h, more, free, ans.Limit)
 	case !shared && after.Granted < min(need, before.Granted+free-b.reserves(a.Policy)): // tenants leave some to others
-		b.conserve.add(at, "holder %d needs a total of %d, had %d and got %d although %d were free", h, need, before.Granted, after.Granted, free)
+		b.conserve.add(at, "holder %d needs a total of %d, had %d and got %d although %d were free",
+			h, need, before.Granted, after.Granted, free)
 	}
 	if after != (escrow.Allotment{}) || want > 0 {
 		w.Holders[h] = after
@@ -233,7 +236,8 @@ func (b *books) audit(w *Window, ans *fsm.Answer, out, need escrow.Credits, at P
 // policies enters a change that took effect.
 func (b *books) policies(c *fsm.Policies, now clock.Millis) {
 	for i := range c.Put {
-		if old, known := b.policy[c.Put[i].Name]; known && (old.Cadence != c.Put[i].Cadence || old.Pool != c.Put[i].Pool || (old.Kind == policy.Meter) != (c.Put[i].Kind == policy.Meter)) {
+		if old, known := b.policy[c.Put[i].Name]; known && (old.Cadence != c.Put[i].Cadence || old.Pool != c.Put[i].Pool ||
+			(old.Kind == policy.Meter) != (c.Put[i].Kind == policy.Meter)) {
 			b.callIn(c.Put[i].Name, now)
 		}
 		b.limits[c.Put[i].Name] = c.Put[i].Limit

@@ -145,7 +145,8 @@ func TestBadRuns(t *testing.T) {
 		}, []string{"I12 logs"}, "goroutine 1"},
 		{"an error that no fault explains", func(p *play) {
 			p.meta.Excused = []string{"store failed"}
-			p.lines = append(p.lines, LogLine{Node: "n1", N: 3, Text: `level=ERROR msg="store failed"`}, LogLine{Node: "n1", N: 4, Text: "level=ERROR msg=other"})
+			p.lines = append(p.lines, LogLine{Node: "n1", N: 3, Text: `level=ERROR msg="store failed"`},
+				LogLine{Node: "n1", N: 4, Text: "level=ERROR msg=other"})
 		}, []string{"I12 logs"}, "n1:4"},
 		{"a node ended by itself", func(p *play) { p.meta.Died = []string{"n2 ended"} }, []string{"I12 logs"}, "n2 ended"},
 		{"no answer after the faults", func(p *play) {
@@ -180,7 +181,9 @@ func TestBadRuns(t *testing.T) {
 		{"the wall clock was set", func(p *play) {
 			p.meta.Wall = append(p.meta.Wall, history.WallPair{Mono: 3601_000 * ms, Wall: wallZero, Within: 1})
 		}, []string{"evidence"}, "wall clock was set"},
-		{"nodes disagree", func(p *play) { p.log.Conflicts = []string{"entry 3"} }, []string{"evidence"}, "disagree about the committed log"},
+		{"nodes disagree", func(p *play) {
+			p.log.Conflicts = []string{"entry 3"}
+		}, []string{"evidence"}, "disagree about the committed log"},
 		{"an entry that nobody has", func(p *play) {
 			p.log.Entries = slices.Delete(p.log.Entries, 5, 6)
 		}, nil, "on no node"},

@@ -41,7 +41,8 @@ func clocks(x *Case, p *problems) {
 			}
 			if over > slack {
 				p.add(Problem{At: s.At, Index: s.Index},
-					"the cluster clock moved from %d at entry %d, which was sent at %v, to %d at entry %d, which was appended %v later: %v more than Lemma 1 allows",
+					"the cluster clock moved from %d at entry %d, which was sent at %v, to %d at entry %d, "+
+						"which was appended %v later: %v more than Lemma 1 allows",
 					from.clock+jumped, from.index, from.sent, s.Now, s.Index, s.At.Sub(from.sent), time.Duration(over))
 			}
 		}
@@ -139,7 +140,8 @@ func (x *Case) clientClocks(p *problems) {
 			if o.Kind != history.KindExchange || o.Outcome != history.OK {
 				continue
 			}
-			if before := newest[o.Lane]; before != nil && (o.Reply.Clock < before.Reply.Clock && !x.Story.setBack(before.Reply.Index, o.Reply.Index) || o.Reply.Index <= before.Reply.Index) {
+			if before := newest[o.Lane]; before != nil && (o.Reply.Clock < before.Reply.Clock && !x.Story.setBack(before.Reply.Index,
+				o.Reply.Index) || o.Reply.Index <= before.Reply.Index) {
 				p.add(place(o), "the reply of operation %d has clock %d and index %d, the one before had %d and %d",
 					o.Op, o.Reply.Clock, o.Reply.Index, before.Reply.Clock, before.Reply.Index)
 			}

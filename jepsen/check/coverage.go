@@ -96,7 +96,8 @@ func faults(x *Case, p *problems) {
 			}
 		}
 		hit[f.Nemesis]++
-		p.stat(f.Nemesis, "%v to %v, %d operations under way, %d of them not acknowledged", f.From.Sub(x.Phases.Boot).Round(1e6), f.end(x).Sub(x.Phases.Boot).Round(1e6), n, disturbed)
+		p.stat(f.Nemesis, "%v to %v, %d operations under way, %d of them not acknowledged",
+			f.From.Sub(x.Phases.Boot).Round(1e6), f.end(x).Sub(x.Phases.Boot).Round(1e6), n, disturbed)
 		if n < x.Need.InFlight {
 			p.add(at, "%s of %v overlapped %d operations, want at least %d", f.Nemesis, f.Targets, n, x.Need.InFlight)
 		}

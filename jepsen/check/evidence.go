@@ -31,10 +31,12 @@ func evidence(x *Case, p *problems) {
 		p.add(Problem{}, "%.1f %% of the log was replayed, want %.1f %%", 100*covered, 100*x.Need.Covered)
 	}
 	if bend := x.Wall.Bend(); bend > mostBend || len(x.Wall) < 2 {
-		p.add(Problem{}, "the machine's wall clock was set by %v during the run, by %d readings: the dates of entries mean nothing", bend, len(x.Wall))
+		p.add(Problem{}, "the machine's wall clock was set by %v during the run, by %d readings: the dates of entries mean nothing",
+			bend, len(x.Wall))
 	}
 	ph := x.Phases
-	if !(0 < ph.Boot && ph.Boot <= ph.Warm && ph.Warm <= ph.Faults && ph.Faults <= ph.Healed && ph.Healed <= ph.Quiet && ph.Quiet <= ph.End) {
+	if !(0 < ph.Boot && ph.Boot <= ph.Warm && ph.Warm <= ph.Faults && ph.Faults <= ph.Healed && ph.Healed <= ph.Quiet &&
+		ph.Quiet <= ph.End) {
 		p.add(Problem{}, "the phases of the run are not in order: %+v", ph)
 	}
 	p.stat("clients", "%d", len(x.History))

@@ -66,7 +66,17 @@ func newFamily(m Meta, h history.History, logs []*raftlog.Log, f []Fault, lines 
 	for _, c := range clusters {
 		c.resolve()
 	}
-	return &Case{Meta: m, History: h, Story: root.Story, Faults: f, Lines: lines, ops: ops, effectOf: root.effectOf, public: root.public, clusters: clusters}
+	return &Case{
+		Meta:     m,
+		History:  h,
+		Story:    root.Story,
+		Faults:   f,
+		Lines:    lines,
+		ops:      ops,
+		effectOf: root.effectOf,
+		public:   root.public,
+		clusters: clusters,
+	}
 }
 
 // has reports whether a host or a client is of this region.

@@ -134,7 +134,8 @@ func guards(x *Case, p *problems) {
 	spread := func(name string, all []time.Duration) {
 		slices.Sort(all)
 		if len(all) > 0 {
-			p.stat(name, "%d times, median %v, longest %v", len(all), all[len(all)/2].Round(time.Millisecond), all[len(all)-1].Round(time.Millisecond))
+			p.stat(name, "%d times, median %v, longest %v",
+				len(all), all[len(all)/2].Round(time.Millisecond), all[len(all)-1].Round(time.Millisecond))
 		}
 	}
 	spread("from the last report until the share was back", b.reclaims)

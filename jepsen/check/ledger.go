@@ -22,7 +22,8 @@ func conservation(x *Case, p *problems) {
 // acknowledged checks I3.
 func acknowledged(x *Case, p *problems) {
 	for _, o := range x.lost {
-		p.add(place(o), "the exchange %v was acknowledged at index %d, where the log does not have it", requestOf(o.Exchange), o.Reply.Index)
+		p.add(place(o), "the exchange %v was acknowledged at index %d, where the log does not have it",
+			requestOf(o.Exchange), o.Reply.Index)
 	}
 	for _, e := range x.orphans {
 		p.add(Problem{At: e.at, Index: e.index, Client: e.cmd.EdgeID},
@@ -77,7 +78,16 @@ func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 	for i := range e.cmd.Asks {
 		sent := o.Exchange.Asks[i]
 		b := c.Budget(sent.Key)
-		want := fsm.Ask{Policy: b.Policy, Key: b.Key, Window: sent.Window, Used: sent.Used, Returned: sent.Returned, Need: sent.Need, Want: sent.Want, Expect: sent.Expect}
+		want := fsm.Ask{
+			Policy:   b.Policy,
+			Key:      b.Key,
+			Window:   sent.Window,
+			Used:     sent.Used,
+			Returned: sent.Returned,
+			Need:     sent.Need,
+			Want:     sent.Want,
+			Expect:   sent.Expect,
+		}
 		if e.cmd.Asks[i] != want {
 			p.add(at, "ask %d was sent as %+v, entry %d has %+v", i, want, e.index, e.cmd.Asks[i])
 		}

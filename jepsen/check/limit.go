@@ -64,7 +64,8 @@ func limits(x *Case, p *problems) {
 		if w == nil {
 			unknown++
 			if len(x.Story.Bridged)+len(x.Story.Missing) == 0 {
-				p.add(Problem{At: s.last, Client: s.edge, Budget: id.String()}, "%d units were admitted in window %d, which the log does not know", s.units, id.Start)
+				p.add(Problem{At: s.last, Client: s.edge, Budget: id.String()},
+					"%d units were admitted in window %d, which the log does not know", s.units, id.Start)
 			}
 			continue
 		}
@@ -74,7 +75,8 @@ func limits(x *Case, p *problems) {
 		}
 		if old := w.Continues; old != nil && all[old.WindowID] != nil {
 			if before := all[old.WindowID].units; before+s.units > max(old.Peak, w.Peak) {
-				p.add(at, "%d units were admitted in window [%d, %d) before a recovery, and %d after it from %d on: its limit was never above %d", before, old.Start, old.End, s.units, w.Start, max(old.Peak, w.Peak))
+				p.add(at, "%d units were admitted in window [%d, %d) before a recovery, and %d after it from %d on: "+
+					"its limit was never above %d", before, old.Start, old.End, s.units, w.Start, max(old.Peak, w.Peak))
 			}
 		}
 		most = max(most, s.units-w.Peak)
@@ -104,7 +106,8 @@ func holders(s *spent, w *Window, edgeOf map[escrow.HolderID]string, at Problem,
 	for _, edge := range slices.Sorted(maps.Keys(s.byEdge)) {
 		at.Client = edge
 		if n := s.byEdge[edge]; n > kept[edge] {
-			p.add(at, "%d units were admitted by %s in window %d, for which it was granted %d more than it returned", n, edge, w.Start, kept[edge])
+			p.add(at, "%d units were admitted by %s in window %d, for which it was granted %d more than it returned",
+				n, edge, w.Start, kept[edge])
 		}
 	}
 }
@@ -130,7 +133,8 @@ func claims(x *Case, all map[WindowID]*spent, edgeOf map[escrow.HolderID]string,
 				admitted = s.byEdge[edge]
 			}
 			if sdk[edge] && !incomplete[edge] && used[edge] > admitted {
-				p.add(Problem{Client: edge, Budget: id.String()}, "%s reported %d units as spent in window %d, and admitted %d", edge, used[edge], id.Start, admitted)
+				p.add(Problem{Client: edge, Budget: id.String()}, "%s reported %d units as spent in window %d, and admitted %d",
+					edge, used[edge], id.Start, admitted)
 			}
 		}
 	}
@@ -181,6 +185,7 @@ func owners(x *Case, p *problems) {
 
 func sortedWindows[V any](m map[WindowID]V) []WindowID {
 	return slices.SortedFunc(maps.Keys(m), func(a, b WindowID) int {
-		return cmp.Or(cmp.Compare(a.Life, b.Life), cmp.Compare(a.Start, b.Start), cmp.Compare(a.Policy, b.Policy), cmp.Compare(a.Key, b.Key))
+		return cmp.Or(cmp.Compare(a.Life, b.Life), cmp.Compare(a.Start, b.Start), cmp.Compare(a.Policy, b.Policy),
+			cmp.Compare(a.Key, b.Key))
 	})
 }

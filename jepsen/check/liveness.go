@@ -48,7 +48,8 @@ func liveness(x *Case, p *problems) {
 		p.add(Problem{At: x.Phases.Healed}, "no exchange was made after the faults")
 	}
 	if most := max(x.Need.SlowFloor, time.Duration(x.Need.SlowFactor*float64(p99))); then > most {
-		p.add(Problem{At: x.Phases.Healed}, "the p99 of exchanges is %v after the faults and was %v before: want at most %v", then, p99, most)
+		p.add(Problem{At: x.Phases.Healed}, "the p99 of exchanges is %v after the faults and was %v before: want at most %v",
+			then, p99, most)
 	}
 }
 
@@ -73,7 +74,8 @@ func (x *Case) following(p *problems) {
 			}
 		}
 		if before && asked >= asksEnough && answered == 0 {
-			p.add(Problem{At: x.Phases.Healed, Client: c.Client}, "%s asked %d times after the faults, and was never answered", c.Client, asked)
+			p.add(Problem{At: x.Phases.Healed, Client: c.Client}, "%s asked %d times after the faults, and was never answered",
+				c.Client, asked)
 		}
 	}
 }

@@ -74,7 +74,9 @@ func save(t testing.TB, p *play, dir string) {
 	write(MetaFile, x.Meta)
 	var events []any
 	for _, f := range p.faults {
-		events = append(events, Event{At: f.From, Nemesis: f.Nemesis, Phase: PhaseStart, Targets: f.Targets}, Event{At: f.To, Nemesis: f.Nemesis, Phase: PhaseStop})
+		events = append(events, Event{
+			At: f.From, Nemesis: f.Nemesis, Phase: PhaseStart, Targets: f.Targets,
+		}, Event{At: f.To, Nemesis: f.Nemesis, Phase: PhaseStop})
 	}
 	write(EventsFile, events...)
 	for _, c := range p.order {
@@ -83,7 +85,8 @@ func save(t testing.TB, p *play, dir string) {
 	if err := p.log.Save(filepath.Join(dir, LogFile)); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(dir, HostsDir, "n1", OutputFile), []byte("ready\nlevel=ERROR msg=\"by hand\"\n"), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, HostsDir, "n1", OutputFile), []byte("ready\nlevel=ERROR msg=\"by hand\"\n"),
+		0o644); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -216,7 +216,8 @@ func (n *narrator) exchange(e *effect) {
 	n.seqs[e.result.Session] = max(n.seqs[e.result.Session], e.cmd.Seq)
 	n.Effects[id] = append(n.Effects[id], e)
 	if other, known := n.EdgeOf[e.result.Session]; known && other != e.cmd.EdgeID {
-		n.books.conserve.add(Problem{At: e.at, Index: e.index, Client: e.cmd.EdgeID}, "holder %d was of edge %q before", e.result.Session, other)
+		n.books.conserve.add(Problem{At: e.at, Index: e.index, Client: e.cmd.EdgeID}, "holder %d was of edge %q before",
+			e.result.Session, other)
 	}
 	n.EdgeOf[e.result.Session] = e.cmd.EdgeID
 	n.books.guards.reported(e)
@@ -280,7 +281,8 @@ func (n *narrator) compareSnapshots(before uint64) {
 			digest = n.machine.Freeze().Digest()
 		}
 		if got := m.Freeze().Digest(); got != digest {
-			n.replica.add(Problem{Index: s.Index}, "the snapshot of %s at %d restores to a state with digest %.16s, the replay has %.16s", s.Node, s.Index, got, digest)
+			n.replica.add(Problem{Index: s.Index}, "the snapshot of %s at %d restores to a state with digest %.16s, the replay has %.16s",
+				s.Node, s.Index, got, digest)
 		}
 		if err := m.Check(); err != nil {
 			n.replica.add(Problem{Index: s.Index}, "the snapshot of %s at %d: %v", s.Node, s.Index, err)

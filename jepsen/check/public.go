@@ -297,7 +297,8 @@ func (x *Case) comparePeek(o *history.Op, p *problems) {
 	case r == nil && !x.Story.missing(o.Answer.Index):
 		p.add(place(o), "%s was answered after entry %d, which the log does not have", told(o.Public), o.Answer.Index)
 	case r != nil && (r.err != nil || r.Decision != o.Answer.Decisions[0]):
-		p.add(place(o), "%s was answered %+v, a replay up to entry %d gives %+v, %v", told(o.Public), o.Answer.Decisions[0], o.Answer.Index, r.Decision, r.err)
+		p.add(place(o), "%s was answered %+v, a replay up to entry %d gives %+v, %v",
+			told(o.Public), o.Answer.Decisions[0], o.Answer.Index, r.Decision, r.err)
 	}
 }
 
@@ -359,7 +360,8 @@ func (x *Case) byNodes(p *problems) map[*Window]escrow.Credits {
 	}
 	sums := make(map[*Window]escrow.Credits)
 	for _, o := range x.ops {
-		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.Answer.Local || !o.Answer.Decisions[0].Allowed || x.byCredits(o.Public.Policy) {
+		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.Answer.Local || !o.Answer.Decisions[0].Allowed ||
+			x.byCredits(o.Public.Policy) {
 			continue
 		}
 		b, end := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, clock.Millis(o.Answer.Decisions[0].ResetAt)
@@ -380,7 +382,8 @@ func (x *Case) byNodes(p *problems) map[*Window]escrow.Credits {
 		}
 		sums[w] += escrow.Credits(o.Public.Amount)
 		if w.Ended != history.Never && o.At > w.Ended.Add(placeWithin+x.Wall.Bend()) {
-			p.add(at, "%s was sent %v after window [%d, %d) had ended, and admitted in it", told(o.Public), o.At.Sub(w.Ended), w.Start, w.End)
+			p.add(at, "%s was sent %v after window [%d, %d) had ended, and admitted in it",
+				told(o.Public), o.At.Sub(w.Ended), w.Start, w.End)
 		}
 	}
 	edgeOf := x.edgeOf()
@@ -394,7 +397,9 @@ func (x *Case) byNodes(p *problems) map[*Window]escrow.Credits {
 			}
 		}
 		if !w.Partial && units > kept {
-			p.add(Problem{Budget: w.WindowID.String(), Index: w.OpenedAt}, "nodes admitted %d units in window [%d, %d), for which they were granted %d more than they returned", units, w.Start, w.End, kept)
+			p.add(Problem{Budget: w.WindowID.String(), Index: w.OpenedAt},
+				"nodes admitted %d units in window [%d, %d), for which they were granted %d more than they returned",
+				units, w.Start, w.End, kept)
 		}
 	}
 	return sums
@@ -448,11 +453,15 @@ func publicLimits(x *Case, p *problems) {
 				before += s.units
 			}
 			if before+units+of > max(old.Peak, w.Peak) {
-				p.add(Problem{Budget: w.WindowID.String(), Index: w.OpenedAt}, "%d units were admitted in window [%d, %d) before a recovery, and %d after it from %d on: its limit was never above %d", before, old.Start, old.End, units+of, w.Start, max(old.Peak, w.Peak))
+				p.add(Problem{Budget: w.WindowID.String(), Index: w.OpenedAt},
+					"%d units were admitted in window [%d, %d) before a recovery, and %d after it from %d on: its limit was never above %d",
+					before, old.Start, old.End, units+of, w.Start, max(old.Peak, w.Peak))
 			}
 		}
 		if units+of > w.Peak {
-			p.add(Problem{Budget: w.WindowID.String(), Index: w.OpenedAt}, "calls were admitted %d units and edges %d in window [%d, %d), its limit was never above %d", units, of, w.Start, w.End, w.Peak)
+			p.add(Problem{Budget: w.WindowID.String(), Index: w.OpenedAt},
+				"calls were admitted %d units and edges %d in window [%d, %d), its limit was never above %d",
+				units, of, w.Start, w.End, w.Peak)
 		}
 		if units+of == w.Peak {
 			full++
@@ -529,7 +538,8 @@ func (x *Case) span(b history.Budget, rate strategy.Params, list []admittance, p
 		return false
 	}
 	if over > 1e-6 {
-		p.add(Problem{Index: at.index, Budget: b.String()}, "%g units more were admitted until %d than %+v allows over some span", over, at.now, rate)
+		p.add(Problem{Index: at.index, Budget: b.String()}, "%g units more were admitted until %d than %+v allows over some span",
+			over, at.now, rate)
 	}
 	return true
 }
@@ -550,7 +560,8 @@ func (x *Case) credits(p *problems) {
 		}
 	}
 	for _, o := range x.ops {
-		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.Answer.Local || !o.Answer.Decisions[0].Allowed || !x.byCredits(o.Public.Policy) {
+		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.Answer.Local || !o.Answer.Decisions[0].Allowed ||
+			!x.byCredits(o.Public.Policy) {
 			continue
 		}
 		b := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}
@@ -634,7 +645,8 @@ func publicDebits(x *Case, p *problems) {
 			if most := max(0, d.Limit-before); d.Remaining > most {
 				at := place(o)
 				at.Budget = m.String()
-				p.add(at, "a debit is answered that %d remain, although debits of %d were acknowledged at earlier entries", d.Remaining, before)
+				p.add(at, "a debit is answered that %d remain, although debits of %d were acknowledged at earlier entries",
+					d.Remaining, before)
 			}
 			if d.Allowed {
 				served += o.Public.Amount
@@ -644,7 +656,8 @@ func publicDebits(x *Case, p *problems) {
 			if over := served + blocks[m] - limit; over > max(0, largest-1) || d.Allowed && before >= d.Limit {
 				at := place(o)
 				at.Budget = m.String()
-				p.add(at, "%d tokens were debited of %d until %d, and %d by edges from blocks; the largest debit was %d", served, d.Limit, m.end, blocks[m], largest)
+				p.add(at, "%d tokens were debited of %d until %d, and %d by edges from blocks; the largest debit was %d",
+					served, d.Limit, m.end, blocks[m], largest)
 			} else {
 				overdrawn = max(overdrawn, over)
 			}

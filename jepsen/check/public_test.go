@@ -51,7 +51,9 @@ func (s *stage) call(name string, m history.Method, policy string, amount int64,
 	s.Helper()
 	c := s.client(name, history.RolePublic)
 	call := &history.Public{Method: m, Policy: policy, Keys: keys, Amount: amount}
-	o := history.Op{Client: name, Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindPublic, Public: call}, Outcome: history.OK}
+	o := history.Op{
+		Client: name, Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindPublic, Public: call}, Outcome: history.OK,
+	}
 	s.at += ms
 	if m == history.Peek {
 		d, err := s.machine.Peek(policy, keys[0], s.clock())
@@ -80,9 +82,10 @@ func (s *stage) call(name string, m history.Method, policy string, amount int64,
 func (s *stage) insist(name, policy string, tokens int64) {
 	s.Helper()
 	c := s.client(name, history.RolePublic)
-	o := history.Op{Client: name, Outcome: history.OK, Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindPublic, Public: &history.Public{
-		Method: history.Debit, Policy: policy, Keys: []string{"a"}, Amount: tokens, Once: "x",
-	}}}
+	o := history.Op{Client: name, Outcome: history.OK,
+		Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindPublic, Public: &history.Public{
+			Method: history.Debit, Policy: policy, Keys: []string{"a"}, Amount: tokens, Once: "x",
+		}}}
 	s.at += ms
 	first := s.entry(&fsm.Once{ID: fsm.OnceID{1}, Do: commandOf(o.Public)})
 	s.at += ms
@@ -155,7 +158,9 @@ func newPublicPlay(t testing.TB) *publicPlay {
 
 	p.insist("insists", "other", 5)
 
-	out := p.entry(&fsm.Exchange{EdgeID: "node:n1", Incarnation: 7, Seq: 1, Asks: []fsm.Ask{{Policy: "leased", Key: "a", Need: 3, Want: 8}}})
+	out := p.entry(&fsm.Exchange{
+		EdgeID: "node:n1", Incarnation: 7, Seq: 1, Asks: []fsm.Ask{{Policy: "leased", Key: "a", Need: 3, Want: 8}},
+	})
 	p.end = int64(out.Results[0].Answers[0].Window.End)
 	p.entry(&fsm.Check{Policy: "paced", Keys: []string{"a"}, Cost: 4})
 	granted := int64(out.Results[0].Answers[0].Granted)
@@ -206,7 +211,9 @@ func TestNodesInAGap(t *testing.T) {
 			p := newPublicPlay(t)
 			var granted int64
 			for life := range uint64(2) {
-				out := p.entry(&fsm.Exchange{EdgeID: "node:n2", Incarnation: life + 1, Seq: 1, Asks: []fsm.Ask{{Policy: "leased", Key: "a", Need: 4, Want: 4}}})
+				out := p.entry(&fsm.Exchange{
+					EdgeID: "node:n2", Incarnation: life + 1, Seq: 1, Asks: []fsm.Ask{{Policy: "leased", Key: "a", Need: 4, Want: 4}},
+				})
 				a := &out.Results[0].Answers[0]
 				granted, p.end = granted+int64(a.Granted), int64(a.Window.End)
 			}
@@ -260,7 +267,11 @@ func TestBadPublicRuns(t *testing.T) {
 			c := p.client("late", history.RolePublic)
 			c.Began = p.at - 10*ms
 			c.Ops = append(c.Ops, history.Op{
-				Client: "late", Call: history.Call{Op: 1, At: p.at - 5*ms, Kind: history.KindPublic, Public: &history.Public{Method: history.Check, Policy: "even", Keys: []string{"z"}, Amount: 1}},
+				Client: "late", Call: history.Call{
+					Op: 1, At: p.at - 5*ms, Kind: history.KindPublic, Public: &history.Public{
+						Method: history.Check, Policy: "even", Keys: []string{"z"}, Amount: 1,
+					},
+				},
 				Ended: p.at, Outcome: history.Info,
 			})
 		}, []string{"P1 decided"}, "refused or never sent"},
@@ -277,7 +288,11 @@ func TestBadPublicRuns(t *testing.T) {
 			p.entry(&fsm.Debit{Policy: "meter", Key: "z", Tokens: 1})
 			c := p.client("late", history.RolePublic)
 			c.Ops = append(c.Ops, history.Op{
-				Client: "late", Call: history.Call{Op: 1, At: p.at + 5*ms, Kind: history.KindPublic, Public: &history.Public{Method: history.Debit, Policy: "meter", Keys: []string{"z"}, Amount: 1}},
+				Client: "late", Call: history.Call{
+					Op: 1, At: p.at + 5*ms, Kind: history.KindPublic, Public: &history.Public{
+						Method: history.Debit, Policy: "meter", Keys: []string{"z"}, Amount: 1,
+					},
+				},
 				Ended: p.at + 9*ms, Outcome: history.Info,
 			})
 		}, []string{"P1 decided"}, "refused or never sent"},
@@ -393,7 +408,9 @@ func TestSlotBook(t *testing.T) {
 	p := &policy.Policy{Name: "p", Kind: policy.Guarded}
 	p.Guard.MinLimit, p.Guard.MaxLimit = 1, 1
 	given := func(now clock.Millis, fence uint64, id string) fsm.Admission {
-		return fsm.Admission{Decision: strategy.Decision{Allowed: true, Limit: 1}, LeaseID: id + "-00", Fence: fence, ExpiresAt: now + fsm.SlotTTL}
+		return fsm.Admission{
+			Decision: strategy.Decision{Allowed: true, Limit: 1}, LeaseID: id + "-00", Fence: fence, ExpiresAt: now + fsm.SlotTTL,
+		}
 	}
 	type line struct {
 		now  clock.Millis
@@ -409,7 +426,8 @@ func TestSlotBook(t *testing.T) {
 		want  string
 	}{
 		{"given, kept, denied, ended, given", []line{
-			{now: 0, a: given(0, 1, "1")}, {now: 1900, beat: fsm.Beat{Live: []string{"1-00"}}}, {now: 3899, a: deny}, {now: 3900, a: given(3900, 2, "2")},
+			{now: 0, a: given(0, 1, "1")}, {now: 1900, beat: fsm.Beat{Live: []string{"1-00"}}}, {now: 3899, a: deny},
+			{now: 3900, a: given(3900, 2, "2")},
 		}, ""},
 		{"given back", []line{{a: given(0, 1, "1")}, {drop: "1-00"}, {a: given(0, 2, "2")}}, ""},
 		{"given above the ceiling", []line{{a: given(0, 1, "1")}, {now: 1, a: given(1, 2, "2")}}, "while 1 of 1 are held"},
@@ -420,7 +438,8 @@ func TestSlotBook(t *testing.T) {
 		{"revived", []line{{a: given(0, 1, "1")}, {now: 2000, beat: fsm.Beat{Live: []string{"1-00"}}}}, "is told to live at 2000"},
 		{"taken away", []line{{a: given(0, 1, "1")}, {now: 1999, beat: fsm.Beat{Reclaimed: []string{"1-00"}}}}, "it ends at 2000"},
 		{"a wrong end", []line{{now: 5, a: given(4, 1, "1")}}, "ends at 2004"},
-		{"kept by a clock that stands", []line{{a: given(0, 1, "1")}, {at: 3001 * ms, now: 1999, a: deny}}, "was kept 3.001s ago and is not free"},
+		{"kept by a clock that stands", []line{{a: given(0, 1, "1")}, {at: 3001 * ms, now: 1999, a: deny}},
+			"was kept 3.001s ago and is not free"},
 		{"another ceiling", []line{{a: fsm.Admission{Decision: strategy.Decision{Limit: 1}, Axis: fsm.AxisRate}}}, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -497,7 +516,8 @@ func TestStrictBooks(t *testing.T) {
 					e.cmd, e.result = &fsm.Reserve{Policy: "p", Key: "a", Wants: l.wants}, fsm.Result{Own: fsm.Own{Reserved: &l.r}}
 					b.public(e, Problem{})
 				default:
-					e.cmd, e.result = &fsm.Check{Policy: "p", Keys: []string{"a"}, Cost: int64(l.cost)}, fsm.Result{Decisions: []strategy.Decision{l.d}}
+					e.cmd, e.result = &fsm.Check{Policy: "p", Keys: []string{"a"}, Cost: int64(l.cost)},
+						fsm.Result{Decisions: []strategy.Decision{l.d}}
 					b.public(e, Problem{})
 				}
 			}
@@ -536,7 +556,9 @@ func TestLentTokensBook(t *testing.T) {
 		}
 		debit := func(tokens, remaining int64) {
 			d := strategy.Decision{Allowed: true, Limit: 10, Remaining: remaining, ResetAt: 1000}
-			b.public(&publicEffect{now: 100, cmd: &fsm.Debit{Policy: "p", Key: "a", Tokens: tokens}, result: fsm.Result{Decisions: []strategy.Decision{d}}}, Problem{})
+			b.public(&publicEffect{
+				now: 100, cmd: &fsm.Debit{Policy: "p", Key: "a", Tokens: tokens}, result: fsm.Result{Decisions: []strategy.Decision{d}},
+			}, Problem{})
 		}
 		lend(1, 4, 6)
 		debit(3, 3)
@@ -609,7 +631,9 @@ func TestStrictModel(t *testing.T) {
 		return all
 	}
 	op := func(call, ret int64, now clock.Millis, cost int64, d strategy.Decision) porcupine.Operation {
-		return porcupine.Operation{ClientId: int(call), Call: call, Return: ret, Input: strictOp{now: now, cost: max(1, cost), peek: cost == 0}, Output: d}
+		return porcupine.Operation{
+			ClientId: int(call), Call: call, Return: ret, Input: strictOp{now: now, cost: max(1, cost), peek: cost == 0}, Output: d,
+		}
 	}
 	d := answers(2, 1, 0, 1)
 	for _, tt := range []struct {
@@ -617,12 +641,19 @@ func TestStrictModel(t *testing.T) {
 		h    []porcupine.Operation
 		want porcupine.CheckResult
 	}{
-		{"one after the other", []porcupine.Operation{op(0, 9, 1000, 2, d[0]), op(10, 19, 1001, 1, d[1]), op(20, 29, 1002, 0, d[2]), op(30, 39, 1003, 1, d[3])}, porcupine.Ok},
+		{"one after the other", []porcupine.Operation{
+			op(0, 9, 1000, 2, d[0]), op(10, 19, 1001, 1, d[1]), op(20, 29, 1002, 0, d[2]), op(30, 39, 1003, 1, d[3]),
+		}, porcupine.Ok},
 		{"at once, and the stamps tell the order", []porcupine.Operation{op(0, 50, 1001, 1, d[1]), op(1, 50, 1000, 2, d[0])}, porcupine.Ok},
-		{"the times forbid the order of the stamps", []porcupine.Operation{op(0, 9, 1001, 1, d[1]), op(10, 19, 1000, 2, d[0])}, porcupine.Illegal},
-		{"an allowance that was not there", []porcupine.Operation{op(0, 9, 1000, 2, d[0]), op(10, 19, 1001, 1, d[1]), op(20, 29, 1003, 1, d[1])}, porcupine.Illegal},
+		{"the times forbid the order of the stamps", []porcupine.Operation{op(0, 9, 1001, 1, d[1]), op(10, 19, 1000, 2, d[0])},
+			porcupine.Illegal},
+		{"an allowance that was not there", []porcupine.Operation{
+			op(0, 9, 1000, 2, d[0]), op(10, 19, 1001, 1, d[1]), op(20, 29, 1003, 1, d[1]),
+		}, porcupine.Illegal},
 		{"a stale peek", []porcupine.Operation{op(0, 9, 1000, 2, d[0]), op(10, 19, 1002, 0, answers(0)[0])}, porcupine.Illegal},
-		{"a peek by a clock that lags", []porcupine.Operation{op(0, 9, 1000, 2, d[0]), op(10, 19, 1001, 1, d[1]), op(20, 29, 990, 0, s.Peek(stateAfter(s), 1001))}, porcupine.Ok},
+		{"a peek by a clock that lags", []porcupine.Operation{
+			op(0, 9, 1000, 2, d[0]), op(10, 19, 1001, 1, d[1]), op(20, 29, 990, 0, s.Peek(stateAfter(s), 1001)),
+		}, porcupine.Ok},
 	} {
 		if got := porcupine.CheckOperationsTimeout(strictModel(s, strictState{}), tt.h, linearTime); got != tt.want {
 			t.Errorf("%s: porcupine says %v, want %v", tt.name, got, tt.want)

@@ -40,7 +40,8 @@ func (b *books) public(e *publicEffect, at Problem) {
 		case !known || b.blind:
 		case e.now < b.reopens[c.Policy]:
 			if e.result.Decisions[0].Allowed {
-				b.debited.add(at, "a debit of %s is allowed before the policy serves again after a recovery, at %d", c.Policy, b.reopens[c.Policy])
+				b.debited.add(at, "a debit of %s is allowed before the policy serves again after a recovery, at %d",
+					c.Policy, b.reopens[c.Policy])
 			}
 		default:
 			b.meters.debit(&p, c, &e.result.Decisions[0], e.now, at, &b.debited)
@@ -50,7 +51,8 @@ func (b *books) public(e *publicEffect, at Problem) {
 		case !known || b.blind:
 		case e.now < b.reopens[c.Policy]:
 			if e.result.Admission.Allowed {
-				b.held.add(at, "a slot of %s is given before the policy serves again after a recovery, at %d", c.Policy, b.reopens[c.Policy])
+				b.held.add(at, "a slot of %s is given before the policy serves again after a recovery, at %d",
+					c.Policy, b.reopens[c.Policy])
 			}
 		case b.guards.shared[c.Policy] && !e.result.Admission.Allowed: // edges may have what slots have not
 		default:
@@ -377,7 +379,8 @@ func publicSlots(x *Case, p *problems) {
 		most, at := together(held[name])
 		ceiling := x.Story.Policies[name].Guard.MaxLimit
 		if most > ceiling {
-			p.add(Problem{At: at, Budget: name}, "%d slots of %s are held at once, as their holders see it, the ceiling is never above %d", most, name, ceiling)
+			p.add(Problem{At: at, Budget: name}, "%d slots of %s are held at once, as their holders see it, the ceiling is never above %d",
+				most, name, ceiling)
 		}
 		p.stat("slots of "+name, "%d held, at most %d at once of %d", len(held[name]), most, ceiling)
 	}
@@ -400,7 +403,8 @@ func (x *Case) comeBack(p *problems) {
 	for _, o := range beats {
 		for _, id := range o.Answer.Live {
 			if g := gone[id]; g != nil && g.Answer.Index < o.Answer.Index {
-				p.add(place(o), "slot %s is told to live at index %d, it was told to be reclaimed at index %d", id, o.Answer.Index, g.Answer.Index)
+				p.add(place(o), "slot %s is told to live at index %d, it was told to be reclaimed at index %d",
+					id, o.Answer.Index, g.Answer.Index)
 			}
 		}
 		for _, id := range o.Answer.Reclaimed {

@@ -123,7 +123,8 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 			k := strictKey{history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, x.Story.life(o.Answer.Index)}
 			if !x.sealed(k, o.Answer.Clock) {
 				keys[k] = append(keys[k], porcupine.Operation{
-					ClientId: len(keys[k]), Input: strictOp{k.Budget, o.Answer.Clock, 1, true}, Call: int64(o.At), Output: o.Answer.Decisions[0], Return: int64(o.Ended),
+					ClientId: len(keys[k]), Input: strictOp{k.Budget, o.Answer.Clock, 1, true}, Call: int64(o.At),
+					Output: o.Answer.Decisions[0], Return: int64(o.Ended),
 				})
 			}
 		case e == nil || o.Public.Method != history.Check && o.Public.Method != history.CheckMany:
@@ -133,7 +134,12 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 				if x.sealed(k, e.now) {
 					continue
 				}
-				op := porcupine.Operation{ClientId: len(keys[k]), Input: strictOp{k.Budget, e.now, o.Public.Amount, false}, Call: int64(o.At), Return: int64(known(e.index))}
+				op := porcupine.Operation{
+					ClientId: len(keys[k]),
+					Input:    strictOp{k.Budget, e.now, o.Public.Amount, false},
+					Call:     int64(o.At),
+					Return:   int64(known(e.index)),
+				}
 				op.Output = e.result.Decisions[i]
 				if o.Outcome == history.OK {
 					op.Output, op.Return = o.Answer.Decisions[i], int64(o.Ended)

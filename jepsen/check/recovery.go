@@ -52,7 +52,14 @@ func (n *narrator) recover(gap raftlog.Gap) bool {
 	if err != nil || m.Generation() <= n.machine.Generation() || m.Recovery().Learn {
 		return false // jump says what is wrong, or knows less of it
 	}
-	r := Recovery{Index: s.Index, Generation: m.Generation(), Clock: m.Now(), At: n.wall.At(int64(m.Now()) * clock.NanosPerMilli), Backup: n.backup != nil, Back: m.Now() < n.now}
+	r := Recovery{
+		Index:      s.Index,
+		Generation: m.Generation(),
+		Clock:      m.Now(),
+		At:         n.wall.At(int64(m.Now()) * clock.NanosPerMilli),
+		Backup:     n.backup != nil,
+		Back:       m.Now() < n.now,
+	}
 	from := n.machine
 	if r.Backup {
 		from = n.backup
@@ -61,7 +68,8 @@ func (n *narrator) recover(gap raftlog.Gap) bool {
 		return false // it is a later state
 	}
 	if got, want := m.Freeze().Digest(), from.Freeze().Digest(); got != want {
-		n.replica.add(Problem{At: r.At, Index: r.Index}, "generation %d begins with a state with digest %.16s, the state that it was made of has %.16s once it is recovered", r.Generation, got, want)
+		n.replica.add(Problem{At: r.At, Index: r.Index}, "generation %d begins with a state with digest %.16s, "+
+			"the state that it was made of has %.16s once it is recovered", r.Generation, got, want)
 	}
 	n.books.recover(m, n.now, &r)
 	n.LeftOut += s.Index - gap.From + 1
@@ -115,7 +123,13 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	lost, was := b.open, b.policy
 	b.open, b.limits, b.policy = make(map[history.Budget]*Window), make(map[string]escrow.Credits), make(map[string]policy.Policy)
 	b.before, b.life = make(map[history.Budget]*Window), b.life+1
-	b.slots, b.meters, b.blind = &slotBook{held: make(map[string]*heldSlot), fence: b.slots.fence, taken: b.slots.taken, ended: b.slots.ended, oldest: b.slots.oldest}, newMeterBook(), false
+	b.slots, b.meters, b.blind = &slotBook{
+		held:   make(map[string]*heldSlot),
+		fence:  b.slots.fence,
+		taken:  b.slots.taken,
+		ended:  b.slots.ended,
+		oldest: b.slots.oldest,
+	}, newMeterBook(), false
 	_, policies := m.Policies()
 	for i := range policies {
 		b.limits[policies[i].Name], b.policy[policies[i].Name] = policies[i].Limit, policies[i].Policy
@@ -124,7 +138,8 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	r.Reopens = b.reopens
 	for _, p := range b.policy {
 		if least := b.sealedUntil(&p, r.Clock); b.reopens[p.Name] < least && !m.Inherits(p.Name) {
-			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: p.Name}, "%s serves again at %d after the recovery at %d, and may not before %d", p.Name, b.reopens[p.Name], r.Clock, least)
+			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: p.Name},
+				"%s serves again at %d after the recovery at %d, and may not before %d", p.Name, b.reopens[p.Name], r.Clock, least)
 		}
 	}
 	for budget, w := range lost {
@@ -134,8 +149,11 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 			left = min(left, w.longest)
 		}
 		// A window that was called in has leases of an earlier period, as far as the older state knows.
-		if p, known := b.policy[budget.Policy]; known && !r.Backup && w.calledIn && w.spendable() && p.Serves(policy.Lease) && b.reopens[p.Name] < r.Clock+left {
-			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: budget.String()}, "%s serves again at %d after the recovery at %d, while a window that was called in lasts for %d ms more", p.Name, b.reopens[p.Name], r.Clock, left)
+		if p, known := b.policy[budget.Policy]; known && !r.Backup && w.calledIn && w.spendable() && p.Serves(policy.Lease) &&
+			b.reopens[p.Name] < r.Clock+left {
+			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: budget.String()},
+				"%s serves again at %d after the recovery at %d, while a window that was called in lasts for %d ms more",
+				p.Name, b.reopens[p.Name], r.Clock, left)
 		}
 		if w.lent() > 0 {
 			b.lost = append(b.lost, lostWindow{w, r.Clock + left + clock.Resolution})

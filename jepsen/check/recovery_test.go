@@ -32,7 +32,9 @@ func (s *stage) recover(from raftlog.Snapshot) {
 	}
 	began := s.at
 	s.pass(20 * time.Millisecond)
-	index, entry := m.RecoveryEntry(fsm.Recover{Generation: m.NextGeneration(s.clock()), To: s.clock(), Asked: fsm.Note{What: "snapshot restore"}})
+	index, entry := m.RecoveryEntry(fsm.Recover{
+		Generation: m.NextGeneration(s.clock()), To: s.clock(), Asked: fsm.Note{What: "snapshot restore"},
+	})
 	if _, err := m.Apply(max(index, s.index+1), entry, true); err != nil {
 		s.Fatal(err)
 	}
@@ -89,7 +91,8 @@ func TestRecovery(t *testing.T) {
 			tt.spoil(p)
 			x := p.finish()
 			names, text := failing(t, x)
-			if tt.want == "" && len(names) > 0 || tt.want != "" && !slices.Equal(names, []string{tt.want}) || !strings.Contains(text, tt.text) {
+			if tt.want == "" && len(names) > 0 || tt.want != "" && !slices.Equal(names, []string{tt.want}) ||
+				!strings.Contains(text, tt.text) {
 				t.Errorf("fails %q, want %q with %q:\n%s", names, tt.want, tt.text, text)
 			}
 			if len(x.Story.Recoveries) != 1 || len(x.Story.Bridged) != 0 {

@@ -82,7 +82,8 @@ func regionLimits(x *Case, p *problems) {
 	for _, id := range sortedWindows(sums) {
 		s, limit := sums[id], x.Story.Policies[id.Policy].Limit
 		if s.units > limit+s.crossing {
-			p.add(Problem{At: s.last, Budget: id.String()}, "%d units were admitted in window %d, its limit is %d: %v", s.units, id.Start, limit, s.by)
+			p.add(Problem{At: s.last, Budget: id.String()}, "%d units were admitted in window %d, its limit is %d: %v",
+				s.units, id.Start, limit, s.by)
 		}
 		if len(s.by) == len(x.clusters) {
 			shared++
@@ -111,7 +112,12 @@ func regionEscrows(x *Case, p *problems) {
 			late := u.at.Sub(w.Ended)
 			closest = min(closest, -late)
 			if late > placeWithin+x.Wall.Bend() {
-				p.add(Problem{At: u.at, Client: u.client, Budget: u.String(), Index: w.EndedAt}, "%s admitted %v after window [%d, %d) had ended at the root", r.Name, late, w.Start, w.End)
+				p.add(Problem{
+					At:     u.at,
+					Client: u.client,
+					Budget: u.String(),
+					Index:  w.EndedAt,
+				}, "%s admitted %v after window [%d, %d) had ended at the root", r.Name, late, w.Start, w.End)
 			}
 		}
 		kept := x.keptBy(regionEdge + r.Name)
@@ -121,12 +127,14 @@ func regionEscrows(x *Case, p *problems) {
 				continue
 			}
 			if own := of.RegionMinimum.Of(of.Limit); sums[id] > kept[id]+own {
-				p.add(Problem{Budget: id.String()}, "%s admitted %d units in window %d; it was granted %d more than it returned, and its reserve is %d", r.Name, sums[id], id.Start, kept[id], own)
+				p.add(Problem{Budget: id.String()}, "%s admitted %d units in window %d; it was granted %d more than it returned, "+
+					"and its reserve is %d", r.Name, sums[id], id.Start, kept[id], own)
 			} else if kept[id] == 0 {
 				alone++
 			}
 		}
-		p.stat(r.Name, "%d windows, %d of them from the reserve alone; closest to an end: %v before it", len(sums), alone, closest.Round(time.Microsecond))
+		p.stat(r.Name, "%d windows, %d of them from the reserve alone; closest to an end: %v before it",
+			len(sums), alone, closest.Round(time.Microsecond))
 	}
 }
 

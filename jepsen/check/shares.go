@@ -110,7 +110,8 @@ func (x *Case) lentShares(admitted map[sharedID]int64, p *problems) {
 		units += n
 		admitted[window] += n
 		if admitted[window] > int64(of.Limit) && admitted[window]-n <= int64(of.Limit) {
-			p.add(Problem{At: all[id].last, Budget: id.Policy}, "checks and edges admitted more than %d for all tenants of %s until %d", of.Limit, id.Policy, window.end)
+			p.add(Problem{At: all[id].last, Budget: id.Policy}, "checks and edges admitted more than %d for all tenants of %s until %d",
+				of.Limit, id.Policy, window.end)
 		}
 	}
 	if units > 0 {
@@ -142,7 +143,8 @@ func (w *sharedWindow) deny(tenant string, cost, now int64, of *policy.Policy, a
 		}
 	}
 	part := int64(of.Limit) * (w.end - now) * weight / (all * int64(of.Cadence.Period))
-	if has := w.has[tenant] + cost; has < part-w.largest*weight/least-2*w.known[tenant]-2 { // it may owe what large requests of its own took
+	if has := w.has[tenant] + cost; has < part-w.largest*weight/least-2*w.known[tenant]-2 {
+		// it may owe what large requests of its own took
 		p.add(at, "tenant %q is denied %d and has %d, its part for the rest of the window is %d", tenant, cost, has-cost, part)
 	}
 }

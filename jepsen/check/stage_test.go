@@ -44,7 +44,9 @@ func newStage(t testing.TB, policies ...policy.Policy) *stage {
 	}
 	s.meta = Meta{
 		Nodes: []string{"n1", "n2", "n3"}, Nemeses: []string{"pause"}, Linear: []string{"cell"}, Need: DefaultNeeds(),
-		Wall: history.WallClock{{Mono: 0, Wall: wallZero, Within: 1}, {Mono: 3600_000 * ms, Wall: wallZero + int64(3600_000*ms), Within: 1}},
+		Wall: history.WallClock{
+			{Mono: 0, Wall: wallZero, Within: 1}, {Mono: 3600_000 * ms, Wall: wallZero + int64(3600_000*ms), Within: 1},
+		},
 	}
 	n := &s.meta.Need
 	n.Exchanges, n.WarmRate, n.Admissions, n.Windows, n.Linear = 5, 1, 5, 1, 3
@@ -57,7 +59,9 @@ func newStage(t testing.TB, policies ...policy.Policy) *stage {
 }
 
 func limitPolicy(name string, limit escrow.Credits, period escrow.Millis) policy.Policy {
-	return policy.Policy{Name: name, Strategy: policy.FixedWindow, Limit: limit, MaxKeys: 100, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period}}
+	return policy.Policy{
+		Name: name, Strategy: policy.FixedWindow, Limit: limit, MaxKeys: 100, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period},
+	}
 }
 
 // clock is the cluster clock at the present real time.
@@ -78,14 +82,19 @@ func (s *stage) entry(cmds ...fsm.Command) fsm.Outcome {
 	if err != nil {
 		s.Fatal(err)
 	}
-	s.log.Entries = append(s.log.Entries, raftlog.Entry{Index: s.index, Term: 1, Type: raft.LogCommand, Wall: wallZero + int64(s.at), Data: data})
+	s.log.Entries = append(s.log.Entries, raftlog.Entry{
+		Index: s.index, Term: 1, Type: raft.LogCommand, Wall: wallZero + int64(s.at), Data: data,
+	})
 	return out
 }
 
 func (s *stage) client(name, role string) *history.Client {
 	c := s.clients[name]
 	if c == nil {
-		c = &history.Client{Head: history.Head{Version: 1, Client: name, Role: role, Edge: name, Began: s.at}, Complete: true, Names: make(map[int]history.Budget)}
+		c = &history.Client{
+			Head: history.Head{Version: 1, Client: name, Role: role, Edge: name, Began: s.at}, Complete: true,
+			Names: make(map[int]history.Budget),
+		}
 		s.clients[name] = c
 		s.order = append(s.order, c)
 	}
@@ -115,11 +124,19 @@ func (s *stage) send(name, role string, seq uint64, asks ...fsm.Ask) *history.Op
 	c := s.client(name, role)
 	req := &history.Exchange{Edge: name, Incarnation: 7, Session: s.session[name], Seq: seq}
 	for _, a := range asks {
-		req.Asks = append(req.Asks, history.Ask{Key: key(c, history.Budget{Policy: a.Policy, Key: a.Key}), Window: a.Window, Used: a.Used, Returned: a.Returned, Need: a.Need, Want: a.Want})
+		req.Asks = append(req.Asks, history.Ask{
+			Key: key(c, history.Budget{Policy: a.Policy, Key: a.Key}), Window: a.Window, Used: a.Used, Returned: a.Returned,
+			Need: a.Need, Want: a.Want,
+		})
 	}
-	o := history.Op{Client: name, Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindExchange, Exchange: req}, Outcome: history.OK}
+	o := history.Op{
+		Client: name, Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindExchange, Exchange: req},
+		Outcome: history.OK,
+	}
 	s.at += ms
-	out := s.entry(&fsm.Exchange{EdgeID: "certificate/" + name, Incarnation: 7, Session: escrow.HolderID(s.session[name]), Seq: seq, Asks: asks})
+	out := s.entry(&fsm.Exchange{
+		EdgeID: "certificate/" + name, Incarnation: 7, Session: escrow.HolderID(s.session[name]), Seq: seq, Asks: asks,
+	})
 	s.at += ms
 	res := out.Results[0]
 	if res.Err != nil {
@@ -146,7 +163,9 @@ func (s *stage) admit(name string, b history.Budget, window escrow.Millis, units
 
 func (s *stage) deny(name string, b history.Budget) {
 	c := s.client(name, history.RoleEdge)
-	c.Denied = append(c.Denied, history.Denial{Budget: b, Denied: history.Denied{Key: key(c, b), Why: "local", Units: 1, Times: 1, First: s.at, Last: s.at}})
+	c.Denied = append(c.Denied, history.Denial{
+		Budget: b, Denied: history.Denied{Key: key(c, b), Why: "local", Units: 1, Times: 1, First: s.at, Last: s.at},
+	})
 }
 
 // finish ends the run: last write, digests, phases.

@@ -93,7 +93,8 @@ func TestLemma(t *testing.T) {
 			tt.skew(p)
 			p.exchange("e2", history.RoleEdge)
 			names, text := failing(t, p.finish())
-			if tt.text == "" && len(names) > 0 || tt.text != "" && !slices.Equal(names, []string{"I7 clock"}) || !strings.Contains(text, tt.text) {
+			if tt.text == "" && len(names) > 0 || tt.text != "" && !slices.Equal(names, []string{"I7 clock"}) ||
+				!strings.Contains(text, tt.text) {
 				t.Errorf("fails %q, want %q:\n%s", names, tt.text, text)
 			}
 		})

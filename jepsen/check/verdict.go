@@ -101,30 +101,46 @@ func (c Checker) Judge(x *Case) Verdict {
 func Checkers() []Checker {
 	return []Checker{
 		{"evidence", "the records of the run are sound: the rest of the verdict means something", evidence, eachCluster},
-		{"I1 limit", "the units admitted at all edges in a window are at most its limit, and at each edge at most what it was granted and did not return", limits, theRoot},
+		{"I1 limit", "the units admitted at all edges in a window are at most its limit, " +
+			"and at each edge at most what it was granted and did not return", limits, theRoot},
 		{"I1 owner", "every unit was admitted before its window had ended on the owner's clock", owners, theRoot},
-		{"I2 conservation", "after every entry, what holders have been granted and did not return sums up to at most the capacity, and every answer says so", conservation, eachCluster},
-		{"I3 acknowledged", "every acknowledged exchange stands in the log where and as it was answered, and no refused one does", acknowledged, eachCluster},
-		{"I4 repeats", "however often and in whatever order a request is repeated, it never raises a grant beyond the total that it asks for", repeats, eachCluster},
-		{"I7 clock", "the cluster clock never runs back, and between any two stamps no faster than Lemma 1 allows; no ttl reaches the end of its window", clocks, eachCluster},
+		{"I2 conservation", "after every entry, what holders have been granted and did not return sums up to at most the capacity, " +
+			"and every answer says so", conservation, eachCluster},
+		{"I3 acknowledged", "every acknowledged exchange stands in the log where and as it was answered, and no refused one does",
+			acknowledged, eachCluster},
+		{"I4 repeats", "however often and in whatever order a request is repeated, " +
+			"it never raises a grant beyond the total that it asks for", repeats, eachCluster},
+		{"I7 clock", "the cluster clock never runs back, and between any two stamps no faster than Lemma 1 allows; " +
+			"no ttl reaches the end of its window", clocks, eachCluster},
 		{"cluster time", "the cluster clock shows the time of day, whatever the clock of one founder showed", timeOfDay, eachCluster},
-		{"I9 replicas", "all replicas have the same state at the same index, which is the state of a replay; so do snapshots", replicas, eachCluster},
+		{"I9 replicas", "all replicas have the same state at the same index, which is the state of a replay; so do snapshots",
+			replicas, eachCluster},
 		{"I10 liveness", "after the faults the cluster answers soon, as fast as before, and all nodes catch up", liveness, eachCluster},
 		{"I12 logs", "no node panicked, raced or reported an error that the faults do not explain", nodeLogs, theWhole},
-		{"linearizable", "takes, returns and reads of each budget have an order that the clients' times allow; so has the log", linearizable, eachCluster},
-		{"P1 decided", "every answer of the public contract stands in the log where it says and as a replay gives it, and no refused call does", decided, eachCluster},
-		{"P2 limits", "what checks, reservations and edges together were admitted is within every limit, in each window and over any span", publicLimits, theRoot},
-		{"P3 order", "a call that was sent after another was answered comes after it; calls on each key have an order in which the strategy gives their answers", publicOrder, theRoot},
+		{"linearizable", "takes, returns and reads of each budget have an order that the clients' times allow; so has the log",
+			linearizable, eachCluster},
+		{"P1 decided", "every answer of the public contract stands in the log where it says and as a replay gives it, " +
+			"and no refused call does", decided, eachCluster},
+		{"P2 limits", "what checks, reservations and edges together were admitted is within every limit, in each window and over any span",
+			publicLimits, theRoot},
+		{"P3 order", "a call that was sent after another was answered comes after it; " +
+			"calls on each key have an order in which the strategy gives their answers", publicOrder, theRoot},
 		{"P4 debits", "a meter is overdrawn by less than one debit, and no acknowledged one is forgotten", publicDebits, theRoot},
-		{"P5 slots", "never are more slots held than the ceiling, as their holders see it; fences grow; a slot that was given up is free in time, and none comes back", publicSlots, theWhole},
-		{"P6 shares", "tenants that share a budget are together admitted at most its limit; who was there in the window before is not denied its part of what is left of this one", publicShares, theRoot},
-		{"P7 guards", "the share of a silent edge is back in time; a resource that checks fencing tokens loses no write, and refuses nobody who holds the lock", guards, theWhole},
-		{"F1 regions", "the root and all regions together admit at most the limit in the window of each number; a meter is overdrawn by less than one debit", withRegions(regionLimits), theWhole},
-		{"F2 escrow", "a region admits at most its reserve and what it was granted and did not return; without a reserve, nothing after the window has ended at the root", withRegions(regionEscrows), theWhole},
+		{"P5 slots", "never are more slots held than the ceiling, as their holders see it; fences grow; " +
+			"a slot that was given up is free in time, and none comes back", publicSlots, theWhole},
+		{"P6 shares", "tenants that share a budget are together admitted at most its limit; " +
+			"who was there in the window before is not denied its part of what is left of this one", publicShares, theRoot},
+		{"P7 guards", "the share of a silent edge is back in time; a resource that checks fencing tokens loses no write, " +
+			"and refuses nobody who holds the lock", guards, theWhole},
+		{"F1 regions", "the root and all regions together admit at most the limit in the window of each number; " +
+			"a meter is overdrawn by less than one debit", withRegions(regionLimits), theWhole},
+		{"F2 escrow", "a region admits at most its reserve and what it was granted and did not return; without a reserve, " +
+			"nothing after the window has ended at the root", withRegions(regionEscrows), theWhole},
 		{"F3 service", "after the faults each region admits, has shares and forwards calls again", withRegions(regionService), theWhole},
 		{"traffic", "the run saw enough traffic to mean something", traffic, theWhole},
 		{"faults", "every fault really hit operations", faults, theWhole},
-		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is founded once", identity, theWhole},
+		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is founded once",
+			identity, theWhole},
 		{"last write", "a write at the end of the run succeeded", lastWrite, eachCluster},
 	}
 }

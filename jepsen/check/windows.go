@@ -173,7 +173,8 @@ func (b *books) load(m *fsm.Machine) {
 		}
 		w := &Window{
 			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.life}, End: s.Window.End,
-			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, longest: s.Longest, calledIn: s.Longest == 0, Taken: s.Taken, Given: s.Given, Holders: make(map[escrow.HolderID]escrow.Allotment),
+			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, longest: s.Longest, calledIn: s.Longest == 0,
+			Taken: s.Taken, Given: s.Given, Holders: make(map[escrow.HolderID]escrow.Allotment),
 		}
 		for _, h := range s.Holders {
 			w.Holders[h.Holder] = h.Allotment

@@ -35,7 +35,8 @@ func TestTable(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r.Used < enough || math.Abs(r.Exchanges-exchanges) > 0.1*exchanges || r.Over > 0 {
-			t.Errorf("%v: %.4f used with %.0f exchanges, %d over the limit; the table has %.4f and %.0f", c, r.Used, r.Exchanges, r.Over, used, exchanges)
+			t.Errorf("%v: %.4f used with %.0f exchanges, %d over the limit; the table has %.4f and %.0f",
+				c, r.Used, r.Exchanges, r.Over, used, exchanges)
 		}
 	}
 }
@@ -99,7 +100,8 @@ func TestBudgetIsUsed(t *testing.T) {
 		}
 		t.Logf("%v: %.4f used with %.0f exchanges in a window", c, r.Used, r.Exchanges)
 		if r.Used < enough || r.Exchanges > tt.exchanges {
-			t.Errorf("%v: %.4f used with %.0f exchanges in a window, want %v with at most %.0f", c, r.Used, r.Exchanges, enough, tt.exchanges)
+			t.Errorf("%v: %.4f used with %.0f exchanges in a window, want %v with at most %.0f",
+				c, r.Used, r.Exchanges, enough, tt.exchanges)
 		}
 	}
 }
@@ -113,7 +115,8 @@ func TestWriteKeepsRegions(t *testing.T) {
 	if err := new(Report).Write(dir); err != nil {
 		t.Fatal(err)
 	}
-	if text, err := os.ReadFile(dir + "/evaluation.md"); !strings.HasPrefix(string(text), "# Evaluation") || !strings.HasSuffix(string(text), part) {
+	if text, err := os.ReadFile(dir + "/evaluation.md"); !strings.HasPrefix(string(text), "# Evaluation") ||
+		!strings.HasSuffix(string(text), part) {
 		t.Errorf("the page is %q, %v", text, err)
 	}
 }

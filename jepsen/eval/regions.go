@@ -81,7 +81,9 @@ func (c *country) result() RootResult {
 	for _, w := range c.windows[warmUp:] {
 		offered += w.offered
 	}
-	return RootResult{c.town.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.asks) / n, float64(c.waited) / float64(offered)}
+	return RootResult{
+		c.town.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.asks) / n, float64(c.waited) / float64(offered),
+	}
 }
 
 // newRegion returns a region that has the root's policy. Its clock is ahead of the root's.
@@ -189,7 +191,20 @@ func (c *country) demand(edge int) (clock.Nanos, bool) {
 // spread returns a case of three regions with five edges each, 100 ms from the root, and a fifth more demand
 // than the limit.
 func spread(limit int, skew float64) Spread {
-	return Spread{Case: Case{Load: 1.2, Edges: 15, Limit: limit, Window: 10 * time.Second, Windows: warmUp + 20, Trip: 2 * time.Millisecond, Seed: 1}, Regions: 3, Far: 100 * time.Millisecond, Skew: skew}
+	return Spread{
+		Case: Case{
+			Load:    1.2,
+			Edges:   15,
+			Limit:   limit,
+			Window:  10 * time.Second,
+			Windows: warmUp + 20,
+			Trip:    2 * time.Millisecond,
+			Seed:    1,
+		},
+		Regions: 3,
+		Far:     100 * time.Millisecond,
+		Skew:    skew,
+	}
 }
 
 // fleet returns the case of ten regions with so many edges in all. The demand is always the same.
@@ -202,7 +217,8 @@ func fleet(edges int) Spread {
 // Scale plays ever larger fleets, and returns a table of what the root has to do.
 func Scale(ctx context.Context) (string, error) {
 	var b strings.Builder
-	b.WriteString("| edges | used | Δ | exchanges/s of edges | at the root | bytes/s there | asks of a region in a window |\n|--:|--:|--:|--:|--:|--:|--:|\n")
+	b.WriteString("| edges | used | Δ | exchanges/s of edges | at the root | bytes/s there | asks of a region in a window |\n" +
+		"|--:|--:|--:|--:|--:|--:|--:|\n")
 	for _, edges := range []int{100, 1000, 10_000, 100_000} {
 		if err := context.Cause(ctx); err != nil {
 			return "", err
@@ -213,7 +229,8 @@ func Scale(ctx context.Context) (string, error) {
 			return "", err
 		}
 		seconds := s.Window.Seconds()
-		fmt.Fprintf(&b, "| %d | %.3f | %d | %.0f | %.1f | %.0f | %.1f |\n", edges, r.Used, r.Over, r.Exchanges/seconds, r.Trips/seconds, r.Bytes/seconds, r.Asks/float64(s.Regions))
+		fmt.Fprintf(&b, "| %d | %.3f | %d | %.0f | %.1f | %.0f | %.1f |\n",
+			edges, r.Used, r.Over, r.Exchanges/seconds, r.Trips/seconds, r.Bytes/seconds, r.Asks/float64(s.Regions))
 	}
 	return b.String(), nil
 }

@@ -74,7 +74,8 @@ func newTown(c Case, r Rule) (*town, error) {
 	}
 	if r.Sizing != policy.FixedSizes {
 		p.Kind, p.Tier = policy.TwoTier, policy.Tier{
-			Mode: policy.Leased, Batch: c.learned(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost, StrandPenalty: policy.DefaultStrandPenalty,
+			Mode: policy.Leased, Batch: c.learned(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost,
+			StrandPenalty: policy.DefaultStrandPenalty,
 		}
 	}
 	if r.ShrinkWhenScarce {

@@ -155,7 +155,8 @@ func TestReadRefuses(t *testing.T) {
 		{"empty line", head + `{}` + "\n", "nothing that is known"},
 		{"return without a call", head + `{"ret":{"op":3,"at":5,"is":"ok"}}` + "\n", "was not called"},
 		{"called twice", head + strings.Repeat(`{"call":{"op":3,"at":5,"kind":"x"}}`+"\n", 2), "called twice"},
-		{"returns twice", head + `{"call":{"op":3,"at":5,"kind":"x"}}` + "\n" + strings.Repeat(`{"ret":{"op":3,"at":5,"is":"ok"}}`+"\n", 2), "returns twice"},
+		{"returns twice", head + `{"call":{"op":3,"at":5,"kind":"x"}}` + "\n" + strings.Repeat(`{"ret":{"op":3,"at":5,"is":"ok"}}`+"\n", 2),
+			"returns twice"},
 		{"key without a name", head + `{"adm":{"k":3,"w":1,"n":1,"c":1,"f":1,"l":1}}` + "\n", "no name"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -171,9 +172,11 @@ func TestReadRefuses(t *testing.T) {
 }
 
 func TestValidate(t *testing.T) {
-	ok := `{"call":{"op":1,"at":10,"kind":"exchange","exchange":{"edge":"e","inc":1,"seq":1}}}` + "\n" + `{"ret":{"op":1,"at":20,"is":"ok","reply":{"session":1,"index":1,"clock":1}}}` + "\n"
+	ok := `{"call":{"op":1,"at":10,"kind":"exchange","exchange":{"edge":"e","inc":1,"seq":1}}}` + "\n" +
+		`{"ret":{"op":1,"at":20,"is":"ok","reply":{"session":1,"index":1,"clock":1}}}` + "\n"
 	call := func(op, lane, at string) string {
-		return `{"call":{"op":` + op + `,"lane":` + lane + `,"at":` + at + `,"kind":"exchange","exchange":{"edge":"e","inc":1,"seq":2}}}` + "\n"
+		return `{"call":{"op":` + op + `,"lane":` + lane + `,"at":` + at +
+			`,"kind":"exchange","exchange":{"edge":"e","inc":1,"seq":2}}}` + "\n"
 	}
 	for _, tt := range []struct{ name, text, want string }{
 		{"good", ok, ""},
@@ -183,8 +186,11 @@ func TestValidate(t *testing.T) {
 		{"returns before it is called", call("2", "0", "30") + `{"ret":{"op":2,"at":29,"is":"fail"}}` + "\n", "from 30 to 29"},
 		{"ok without a reply", call("2", "0", "30") + `{"ret":{"op":2,"at":31,"is":"ok"}}` + "\n", "no reply"},
 		{"no such outcome", call("2", "0", "30") + `{"ret":{"op":2,"at":31,"is":"maybe"}}` + "\n", `outcome "maybe"`},
-		{"more answers than asks", call("2", "0", "30") + `{"ret":{"op":2,"at":31,"is":"ok","reply":{"session":1,"index":1,"clock":1,"answers":[{}]}}}` + "\n", "1 answers to 0 asks"},
-		{"sums below nothing", `{"key":{"k":1,"policy":"p","name":"a"}}` + "\n" + `{"adm":{"k":1,"w":1,"n":0,"c":1,"f":1,"l":1}}` + "\n", "admissions of p/a"},
+		{"more answers than asks",
+			call("2", "0", "30") + `{"ret":{"op":2,"at":31,"is":"ok","reply":{"session":1,"index":1,"clock":1,"answers":[{}]}}}` + "\n",
+			"1 answers to 0 asks"},
+		{"sums below nothing", `{"key":{"k":1,"policy":"p","name":"a"}}` + "\n" + `{"adm":{"k":1,"w":1,"n":0,"c":1,"f":1,"l":1}}` + "\n",
+			"admissions of p/a"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			c, err := Read(strings.NewReader(head + tt.text))

@@ -91,7 +91,8 @@ func (c Config) Validate() error {
 		{c.Mode != Loopback && c.Mode != Netns, fmt.Sprintf("mode %q, want %q or %q", c.Mode, Loopback, Netns)},
 		{c.Nodes < 1 || c.Nodes > maxNodes, fmt.Sprintf("%d nodes, want 1 to %d", c.Nodes, maxNodes)},
 		{c.Edges < 0 || c.Edges > maxEdges, fmt.Sprintf("%d edges, want 0 to %d", c.Edges, maxEdges)},
-		{c.Edges+c.RegionEdges*len(c.Regions) > maxEdges || len(c.Regions) > maxNodes, fmt.Sprintf("%d regions: there are too few addresses for their hosts", len(c.Regions))},
+		{c.Edges+c.RegionEdges*len(c.Regions) > maxEdges || len(c.Regions) > maxNodes,
+			fmt.Sprintf("%d regions: there are too few addresses for their hosts", len(c.Regions))},
 		{c.Log == nil, "no logger"},
 	} {
 		if p.wrong {

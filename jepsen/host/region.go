@@ -123,7 +123,8 @@ func (c *Cluster) linked(ctx context.Context) error {
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("region %s has no policies of the root: %s: %w", c.region, t.GetParent().GetProblem(), errors.Join(err, ctx.Err()))
+			return fmt.Errorf("region %s has no policies of the root: %s: %w",
+				c.region, t.GetParent().GetProblem(), errors.Join(err, ctx.Err()))
 		case <-time.After(foundAgain):
 		}
 	}

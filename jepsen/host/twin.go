@@ -27,7 +27,8 @@ func (n *Node) Twin() (twin *Node, remove func() error, err error) {
 		Calls: port(portCalls), Direct: port(portCalls), HTTP: port(portHTTP), gossip: port(portGossip),
 		cluster: c, place: p, tls: n.tls,
 	}
-	t.SetFlags("--node-id="+n.Name(), "--grpc="+t.Calls, "--raft="+port(portRaft), "--gossip="+t.gossip, "--http="+t.HTTP, "--advertise="+p.listen.String())
+	t.SetFlags("--node-id="+n.Name(), "--grpc="+t.Calls, "--raft="+port(portRaft), "--gossip="+t.gossip, "--http="+t.HTTP,
+		"--advertise="+p.listen.String())
 	t.Process, err = c.process(n.Name()+"-twin", dir, p, t.argv, c.cfg.Env)
 	if err != nil {
 		return nil, nil, err

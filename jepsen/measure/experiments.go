@@ -56,7 +56,14 @@ func skew(l *lab) {
 	}
 	l.work.Wait()
 	l.row("skew | published | %s", strings.Join(doors, " | "))
-	l.plot = &plot.Plot{Title: "Part of the limit that three regions use", XLabel: "skew", YLabel: "used", Low: 0.9, High: 1, Lines: append(lines(doors...), lines("published")...)}
+	l.plot = &plot.Plot{
+		Title:  "Part of the limit that three regions use",
+		XLabel: "skew",
+		YLabel: "used",
+		Low:    0.9,
+		High:   1,
+		Lines:  append(lines(doors...), lines("published")...),
+	}
 	for i, p := range published {
 		ours := l.loads[3*i:][:3]
 		l.row("%v | %.3f, %d | %v | %v | %v", p.skew, p.used, p.trips, ours[0], ours[1], ours[2])
@@ -70,7 +77,15 @@ func skew(l *lab) {
 
 func roundTrips(l *lab) {
 	l.row("round trip | published | p50, p95, p99 | Check | p50, p95, p99 | edges | p50, p95, p99")
-	l.plot = &plot.Plot{Title: "Time of an admitted request", XLabel: "round trip to the root, ms", YLabel: "ms", Low: 0.001, High: 1000, Log: true, Lines: lines("Check, p50", "edges, p50", "Check, p99", "edges, p99")}
+	l.plot = &plot.Plot{
+		Title:  "Time of an admitted request",
+		XLabel: "round trip to the root, ms",
+		YLabel: "ms",
+		Low:    0.001,
+		High:   1000,
+		Log:    true,
+		Lines:  lines("Check, p50", "edges, p50", "Check, p99", "edges, p99"),
+	}
 	edges := l.openEdges(3)
 	for _, p := range []struct {
 		trip      time.Duration
@@ -83,7 +98,8 @@ func roundTrips(l *lab) {
 		c := l.run(&load{door: l.checks(3), policy: "batch16", windows: 2, demand: skewed(offered, 1)})
 		e := l.run(&load{door: edges, policy: "batch16", windows: 2, demand: skewed(offered, 1)})
 		l.work.Wait()
-		l.row("%d ms | %s | %v | %.2f, %.1f, %.1f | %v | %.3f, %.1f, %.1f", p.trip/ms, p.published, c, c.took(50), c.took(95), c.took(99), e, e.took(50), e.took(95), e.took(99))
+		l.row("%d ms | %s | %v | %.2f, %.1f, %.1f | %v | %.3f, %.1f, %.1f",
+			p.trip/ms, p.published, c, c.took(50), c.took(95), c.took(99), e, e.took(50), e.took(95), e.took(99))
 		l.point(float64(p.trip/ms), c.took(50), e.took(50), c.took(99), e.took(99))
 		for k, d := range []*load{c, e} {
 			l.want(d.took(50) <= 2*l.loads[k].took(50), "an untouched p50 of %s at %v", doors[k], p.trip)
@@ -113,13 +129,21 @@ func cutOff(l *lab) {
 	}
 	l.until(begin.Add(window * 3 / 2))
 	heal := l.root.Net.Add(func(f netfault.Flow) netfault.Effect {
-		return netfault.Effect{Cut: strings.HasPrefix(f.From, us) && l.root.Node(f.To) != nil || strings.HasPrefix(f.To, us) && l.root.Node(f.From) != nil}
+		return netfault.Effect{
+			Cut: strings.HasPrefix(f.From, us) && l.root.Node(f.To) != nil || strings.HasPrefix(f.To, us) && l.root.Node(f.From) != nil,
+		}
 	})
 	l.until(begin.Add(window * 11 / 2))
 	heal()
 	l.work.Wait()
 	l.row("window | link of us | reserve: us | all regions | fail-closed: us | all regions")
-	l.plot = &plot.Plot{Title: "The region us is cut off from the middle of window 1 to that of window 5", XLabel: "window", YLabel: "admitted", High: limit, Lines: lines("reserve: us", "reserve: all", "fail-closed: us", "fail-closed: all")}
+	l.plot = &plot.Plot{
+		Title:  "The region us is cut off from the middle of window 1 to that of window 5",
+		XLabel: "window",
+		YLabel: "admitted",
+		High:   limit,
+		Lines:  lines("reserve: us", "reserve: all", "fail-closed: us", "fail-closed: all"),
+	}
 	with, without := l.loads[0], l.loads[1]
 	for w, state := range states {
 		a, b, c, d := with.in(w, 0), with.in(w, anyRegion), without.in(w, 0), without.in(w, anyRegion)

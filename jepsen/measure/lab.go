@@ -146,7 +146,9 @@ func (l *lab) openEdges(each int) door {
 	}
 }
 
-func (l *lab) count(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (l *lab) count(
+	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
 	if method == tkcoordv1.Edge_Exchange_FullMethodName {
 		l.exchanges.Add(1)
 	}

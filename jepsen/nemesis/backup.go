@@ -80,5 +80,6 @@ func restoreBackup(ctx context.Context, c *host.Cluster, rng *rand.Rand, backup 
 	}
 	first := shuffled(c, rng)[0]
 	// NB: with --force, as in recoverFrom.
-	return beginGeneration(ctx, c, first, "snapshot", "restore", backup, "--data", first.Data, "--node-id", first.Name(), "--yes", "--force")
+	return beginGeneration(ctx, c, first, "snapshot", "restore", backup, "--data", first.Data, "--node-id", first.Name(),
+		"--yes", "--force")
 }

@@ -31,11 +31,12 @@ func lies() []lie {
 			f.WallStrobeMS, f.WallStrobePeriodMS = jump(rng), 1+rng.Int64N(1000)
 			return fmt.Sprintf("%+d ms each %d ms", f.WallStrobeMS, f.WallStrobePeriodMS)
 		}, []string{clockAhead}},
-		{"drift", "let both clocks run fast or slow, as far as the cluster was formed to bear", func(c *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
-			f.MonotonicRatePPM = rateWithin(rng, c.Config().DriftPPM)
-			f.WallRatePPM = f.MonotonicRatePPM
-			return fmt.Sprintf("%+d ppm", f.MonotonicRatePPM)
-		}, nil},
+		{"drift", "let both clocks run fast or slow, as far as the cluster was formed to bear",
+			func(c *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
+				f.MonotonicRatePPM = rateWithin(rng, c.Config().DriftPPM)
+				f.WallRatePPM = f.MonotonicRatePPM
+				return fmt.Sprintf("%+d ppm", f.MonotonicRatePPM)
+			}, nil},
 		{"backwards", "let wall clocks run backwards", func(_ *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.WallRatePPM = -1_000_000 - 1_000 - rng.Int64N(5_000_000)
 			return fmt.Sprintf("%.1f times as fast backwards", float64(-1_000_000-f.WallRatePPM)/1_000_000)

@@ -32,7 +32,9 @@ func parts() []part {
 		{"snapshots", "the snapshots", "raft/snapshots", false, nil},
 		{"bit", "a bit of each snapshot", "raft/snapshots", false, flipBits},
 		{"head", "the first pages of the log", "raft/raft.db", true, clearHead},
-		{"tail", "the end of the log", "raft/raft.db", true, func(path string) error { return os.Truncate(path, int64(3*os.Getpagesize())) }},
+		{"tail", "the end of the log", "raft/raft.db", true, func(path string) error {
+			return os.Truncate(path, int64(3*os.Getpagesize()))
+		}},
 		{"all", "the whole data directory", "", false, nil},
 	}
 }

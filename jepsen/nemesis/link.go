@@ -26,7 +26,10 @@ func ailments() []ailment {
 			return netfault.Effect{Delay: between(rng, 10*time.Millisecond, 120*time.Millisecond)}
 		}},
 		{"jitter", "delay everything by different times", nil, func(rng *rand.Rand) netfault.Effect {
-			return netfault.Effect{Delay: between(rng, time.Millisecond, 20*time.Millisecond), Jitter: between(rng, 20*time.Millisecond, 200*time.Millisecond)}
+			return netfault.Effect{
+				Delay:  between(rng, time.Millisecond, 20*time.Millisecond),
+				Jitter: between(rng, 20*time.Millisecond, 200*time.Millisecond),
+			}
 		}},
 		{"slow", "carry few bytes per second", nil, func(rng *rand.Rand) netfault.Effect {
 			return netfault.Effect{BytesPerSecond: 4<<10 + rng.Int64N(60<<10)}

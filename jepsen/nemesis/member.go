@@ -16,8 +16,9 @@ func members() []Nemesis {
 	var all []Nemesis
 	for _, who := range []choice{oneNode(), theLeader()} {
 		all = append(all, Nemesis{
-			Name:   "member-remove-" + who.name,
-			About:  "remove " + who.about + ", which is healthy, from the cluster, start it again as it is, which does not help, and then with an empty disk",
+			Name: "member-remove-" + who.name,
+			About: "remove " + who.about + ", which is healthy, from the cluster, start it again as it is, which does not help, " +
+				"and then with an empty disk",
 			Breaks: who.breaks, Excuses: []string{"this node was removed from the cluster"},
 			Alone: true, // without another node there may be no majority
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {

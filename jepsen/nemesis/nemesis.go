@@ -70,7 +70,8 @@ type Fault struct {
 // family here.
 func All() []Nemesis {
 	return slices.Concat(
-		kills(), powers(), pauses(), restarts(), disks(), recoveries(), members(), twins(), partitions(), links(), clocks(), stores(), processors(), leaders(), snapshots(), edges(),
+		kills(), powers(), pauses(), restarts(), disks(), recoveries(), members(), twins(), partitions(), links(),
+		clocks(), stores(), processors(), leaders(), snapshots(), edges(),
 	)
 }
 

@@ -27,8 +27,9 @@ func recoveries() []Nemesis {
 		Alone: true, // as above
 		Start: startRestore,
 	}, {
-		Name:    "recover-clock",
-		About:   "let the wall clocks of a majority run years ahead and the cluster clock follow, put them right, stop all nodes, and make a cluster of the last one",
+		Name: "recover-clock",
+		About: "let the wall clocks of a majority run years ahead and the cluster clock follow, put them right, stop all nodes, " +
+			"and make a cluster of the last one",
 		Excuses: []string{clockAhead},
 		Alone:   true, // as above
 		Start:   startAhead,

@@ -15,7 +15,9 @@ import (
 // each of them with "region-" before its name, and then it hits one region.
 func OverRegions() []Nemesis {
 	all := wans()
-	for _, name := range []string{"kill-leader", "kill-all", "pause-leader-long", "partition-leader", "clock-step", "clock-drift", "recover-backup"} {
+	for _, name := range []string{
+		"kill-leader", "kill-all", "pause-leader-long", "partition-leader", "clock-step", "clock-drift", "recover-backup",
+	} {
 		n, _ := Find(name)
 		all = append(all, inRegion(n))
 	}
@@ -59,7 +61,10 @@ func wans() (all []Nemesis) {
 		{"deaf", "cut a region so that it does not hear the root", false, 0, 1, cut},
 		{"root", "cut the root from all regions", true, 1, 1, cut},
 		{"links", "cut some directed links between the root and all regions", true, 0.4, 0.4, cut},
-		{"late", "delay the root's answers to all regions by up to 0.4 s", true, 0, 1, netfault.Effect{Delay: 100 * time.Millisecond, Jitter: 300 * time.Millisecond}},
+		{"late", "delay the root's answers to all regions by up to 0.4 s", true, 0, 1, netfault.Effect{
+			Delay:  100 * time.Millisecond,
+			Jitter: 300 * time.Millisecond,
+		}},
 	} {
 		all = append(all, Nemesis{Name: "wan-" + w.name, About: w.about, Start: w.start})
 	}

@@ -133,7 +133,11 @@ func toll(before, after netfault.Counts) string {
 	for _, p := range []struct {
 		what  string
 		count int64
-	}{{"dropped", after.Dropped - before.Dropped}, {"duplicated", after.Duplicated - before.Duplicated}, {"delayed", after.Delayed - before.Delayed}} {
+	}{
+		{"dropped", after.Dropped - before.Dropped},
+		{"duplicated", after.Duplicated - before.Duplicated},
+		{"delayed", after.Delayed - before.Delayed},
+	} {
 		if p.count > 0 {
 			parts = append(parts, fmt.Sprintf("%d %s", p.count, p.what))
 		}

@@ -131,7 +131,8 @@ func TestEveryNemesis(t *testing.T) {
 			ran, skipped := 0, 0
 			for _, n := range All() {
 				a, err := s.Begin(t.Context(), n)
-				cannot := mode == host.Loopback && slices.Contains(n.Needs, host.CanPackets) || !disks && slices.Contains(n.Needs, host.CanCutPower)
+				cannot := mode == host.Loopback && slices.Contains(n.Needs, host.CanPackets) ||
+					!disks && slices.Contains(n.Needs, host.CanCutPower)
 				if errors.Is(err, ErrSkipped) && cannot {
 					skipped++
 					continue
@@ -179,7 +180,9 @@ func phases(events []check.Event, nemesis string) (out []string) {
 
 func TestSkipped(t *testing.T) {
 	s := newStage(t, host.Loopback, 1, 0)
-	for _, name := range []string{"link-loss", "partition-halves", "kill-minority", "edge-crash", "leader-transfer", "link-delay", "kill-one+edge-crash"} {
+	for _, name := range []string{
+		"link-loss", "partition-halves", "kill-minority", "edge-crash", "leader-transfer", "link-delay", "kill-one+edge-crash",
+	} {
 		n, _ := Find(name)
 		if err := s.Run(t.Context(), n); !errors.Is(err, ErrSkipped) {
 			t.Errorf("%s on one node and no edge: %v, want ErrSkipped", name, err)
@@ -301,7 +304,9 @@ func TestNoLeaderIsSkipped(t *testing.T) {
 func TestHeal(t *testing.T) {
 	s := newStage(t, host.Loopback, 3, 2)
 	ctx := t.Context()
-	for _, name := range []string{"partition-ring", "link-slow", "clock-bump", "store-hang-one", "cpu-one", "edge-pause-long", "pause-majority-long", "kill-one"} {
+	for _, name := range []string{
+		"partition-ring", "link-slow", "clock-bump", "store-hang-one", "cpu-one", "edge-pause-long", "pause-majority-long", "kill-one",
+	} {
 		n, _ := Find(name)
 		if _, err := s.Begin(ctx, n); err != nil {
 			t.Fatal(err)

@@ -17,8 +17,9 @@ var stormFlags = []string{"--snapshot-threshold=8", "--trailing-logs=4", "--snap
 // snapshots.
 func snapshots() []Nemesis {
 	return []Nemesis{{
-		Name:  "snapshot-storm",
-		About: "restart the nodes with tiny snapshot thresholds and crash one, which must then be sent a snapshot; restart with ordinary ones",
+		Name: "snapshot-storm",
+		About: "restart the nodes with tiny snapshot thresholds and crash one, which must then be sent a snapshot; " +
+			"restart with ordinary ones",
 		Start: startStorm,
 	}}
 }

@@ -40,13 +40,14 @@ func theLeader() choice {
 
 // minority picks as many nodes as a cluster must be able to do without.
 func minority() choice {
-	return choice{"minority", "as many nodes as the cluster can do without", false, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
-		n := (len(c.Nodes()) - 1) / 2
-		if n == 0 {
-			return nil, fmt.Errorf("%w: %d nodes have no minority", ErrSkipped, len(c.Nodes()))
-		}
-		return shuffled(c, rng)[:n], nil
-	}}
+	return choice{"minority", "as many nodes as the cluster can do without", false,
+		func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
+			n := (len(c.Nodes()) - 1) / 2
+			if n == 0 {
+				return nil, fmt.Errorf("%w: %d nodes have no minority", ErrSkipped, len(c.Nodes()))
+			}
+			return shuffled(c, rng)[:n], nil
+		}}
 }
 
 func majority() choice {

@@ -103,12 +103,14 @@ func foundsNothing(ctx context.Context, c *host.Cluster, twin *host.Node, id str
 	var errs []error
 	for _, nodes := range [][]*host.Node{{twin}, {twin, member}} {
 		if res, err := twin.Found(ctx, nodes...); err == nil {
-			errs = append(errs, fmt.Errorf("%w: asked to found a cluster of %v, %s says that they are %s", ErrBroken, names(nodes), twin.Name(), res.ClusterId))
+			errs = append(errs, fmt.Errorf("%w: asked to found a cluster of %v, %s says that they are %s",
+				ErrBroken, names(nodes), twin.Name(), res.ClusterId))
 		}
 	}
 	// NB: no answer proves nothing; that there is still one cluster, the log does.
 	if res, err := member.Found(ctx, c.Nodes()...); err == nil && (!res.FoundedBefore || res.ClusterId != id) {
-		errs = append(errs, fmt.Errorf("%w: asked again, %s founded %s, and the cluster is %s", ErrBroken, member.Name(), res.ClusterId, id))
+		errs = append(errs,
+			fmt.Errorf("%w: asked again, %s founded %s, and the cluster is %s", ErrBroken, member.Name(), res.ClusterId, id))
 	}
 	return errors.Join(errs...)
 }

@@ -40,12 +40,14 @@ var hues = []string{"#0072b2", "#d55e00", "#009e73", "#56b4e9", "#cc79a7", "#555
 // WriteTo implements io.WriterTo.
 func (p *Plot) WriteTo(w io.Writer) (int64, error) {
 	var b strings.Builder
-	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="12" role="img">`+"\n", plotWidth, plotHeight)
+	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="12" role="img">`+"\n",
+		plotWidth, plotHeight)
 	fmt.Fprintf(&b, `<title>%s</title><rect width="100%%" height="100%%" fill="white"/>`+"\n", p.Title)
 	fmt.Fprintf(&b, `<text x="%d" y="20" font-size="14">%s</text>`+"\n", plotLeft, p.Title)
 	for _, v := range p.ticks() {
 		y := p.y(v)
-		fmt.Fprintf(&b, `<path d="M%d %.1fH%d" stroke="#ddd"/><text x="%d" y="%.1f" text-anchor="end">%v</text>`+"\n", plotLeft, y, plotWidth-plotRight, plotLeft-6, y+4, v)
+		fmt.Fprintf(&b, `<path d="M%d %.1fH%d" stroke="#ddd"/><text x="%d" y="%.1f" text-anchor="end">%v</text>`+"\n",
+			plotLeft, y, plotWidth-plotRight, plotLeft-6, y+4, v)
 	}
 	for i, v := range p.X {
 		fmt.Fprintf(&b, `<text x="%.1f" y="%d" text-anchor="middle">%v</text>`+"\n", p.x(i), plotHeight-plotBottom+18, v)

@@ -85,8 +85,10 @@ func Merge(nodes []NodeLog, snapshots []Snapshot, committed uint64) *Log {
 				continue
 			}
 			if !same(first.entry, e) && len(l.Conflicts) < maxConflicts {
-				l.Conflicts = append(l.Conflicts, fmt.Sprintf("entry %d: %s holds %v of term %d (%d bytes), %s holds %v of term %d (%d bytes)",
-					e.Index, first.node, first.entry.Type, first.entry.Term, len(first.entry.Data), n.Node, e.Type, e.Term, len(e.Data)))
+				l.Conflicts = append(l.Conflicts,
+					fmt.Sprintf("entry %d: %s holds %v of term %d (%d bytes), %s holds %v of term %d (%d bytes)",
+						e.Index, first.node, first.entry.Type, first.entry.Term, len(first.entry.Data), n.Node, e.Type,
+						e.Term, len(e.Data)))
 			}
 		}
 	}

@@ -89,7 +89,11 @@ func TestReadNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	n, err := ReadNode("a", dir)
-	want := []Entry{{Index: 5, Term: 2, Wall: at.UnixNano(), Data: []byte("cmd")}, {Index: 6, Term: 2, Type: raft.LogConfiguration}, {Index: 7, Term: 3, Type: raft.LogNoop}}
+	want := []Entry{
+		{Index: 5, Term: 2, Wall: at.UnixNano(), Data: []byte("cmd")},
+		{Index: 6, Term: 2, Type: raft.LogConfiguration},
+		{Index: 7, Term: 3, Type: raft.LogNoop},
+	}
 	if err != nil || !reflect.DeepEqual(n.Entries, want) {
 		t.Errorf("ReadNode() = %+v, %v", n.Entries, err)
 	}
@@ -113,7 +117,11 @@ func TestReadNode(t *testing.T) {
 func TestSaveAndLoad(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "log.zst")
-	want := &Log{Committed: 9, Conflicts: []string{"entry 2"}, Entries: []Entry{entry(1, 1, "x"), entry(2, 1, ""), {Index: 3, Term: 1, Type: raft.LogNoop}}}
+	want := &Log{
+		Committed: 9, Conflicts: []string{"entry 2"}, Entries: []Entry{
+			entry(1, 1, "x"), entry(2, 1, ""), {Index: 3, Term: 1, Type: raft.LogNoop},
+		},
+	}
 	if err := want.Save(path); err != nil {
 		t.Fatal(err)
 	}
@@ -167,7 +175,8 @@ func TestArchiveOutlivesReaping(t *testing.T) {
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(snap, metaFile), []byte(`{"Version":1,"ID":"2-4-1000","Index":4,"Term":2,"CRC":"AAAA"}`), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(snap, metaFile), []byte(`{"Version":1,"ID":"2-4-1000","Index":4,"Term":2,"CRC":"AAAA"}`),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	a, err := NewArchive(into)

@@ -73,7 +73,8 @@ func (p *plot) terms(y float64) {
 		if i%2 == 1 {
 			class = "term odd"
 		}
-		p.bar(r.from, r.to, y, class, fmt.Sprint(r.term), fmt.Sprintf("term %d: entries for %v", r.term, r.to.Sub(r.from).Round(time.Millisecond)))
+		p.bar(r.from, r.to, y, class, fmt.Sprint(r.term),
+			fmt.Sprintf("term %d: entries for %v", r.term, r.to.Sub(r.from).Round(time.Millisecond)))
 	}
 }
 
@@ -85,6 +86,7 @@ func (p *plot) faultLane(x *check.Case, name string, y float64) {
 		}
 		to := min(f.To, x.Phases.End)
 		targets := strings.Join(f.Targets, " ")
-		p.bar(f.From, to, y, "hit", targets, fmt.Sprintf("%s %s for %v %s", name, targets, to.Sub(f.From).Round(time.Millisecond), f.Detail))
+		p.bar(f.From, to, y, "hit", targets,
+			fmt.Sprintf("%s %s for %v %s", name, targets, to.Sub(f.From).Round(time.Millisecond), f.Detail))
 	}
 }

@@ -60,7 +60,9 @@ type pageData struct {
 
 // Page returns the report as one HTML document.
 func Page(x *check.Case, r Result, v View) ([]byte, error) {
-	t, err := template.New("page").Funcs(template.FuncMap{"date": func(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05 UTC") }}).Parse(pageText)
+	t, err := template.New("page").Funcs(template.FuncMap{"date": func(t time.Time) string {
+		return t.UTC().Format("2006-01-02 15:04:05 UTC")
+	}}).Parse(pageText)
 	if err != nil {
 		return nil, err
 	}
@@ -96,10 +98,33 @@ func (s *series) charts(x *check.Case, marks []history.Time) []template.HTML {
 		faults = append(faults, span{f.From, min(f.To, x.Phases.End)})
 	}
 	all := []chart{
-		{title: "Edges", unit: "units, requests / s", curves: []curve{{name: "admitted", class: "c1", values: s.admitted}, {name: "denied", class: "c2", values: s.denied}}},
-		{title: "Exchanges", unit: "per second", curves: []curve{{name: "acknowledged", class: "c1", values: s.ok}, {name: "refused", class: "c3", values: s.fail}, {name: "unknown", class: "c2", values: s.info}}},
-		{title: "Latency", unit: "ms, of exchanges", log: true, curves: []curve{{name: "p99", class: "c2", values: s.p99}, {name: "median", class: "c1", values: s.p50}}},
-		{title: "Outstanding", unit: "credits, by the log", step: true, axis: true, curves: []curve{{name: "granted and not returned", class: "c1", values: s.outstanding, fill: true}}},
+		{
+			title:  "Edges",
+			unit:   "units, requests / s",
+			curves: []curve{{name: "admitted", class: "c1", values: s.admitted}, {name: "denied", class: "c2", values: s.denied}},
+		},
+		{
+			title: "Exchanges",
+			unit:  "per second",
+			curves: []curve{
+				{name: "acknowledged", class: "c1", values: s.ok},
+				{name: "refused", class: "c3", values: s.fail},
+				{name: "unknown", class: "c2", values: s.info},
+			},
+		},
+		{
+			title:  "Latency",
+			unit:   "ms, of exchanges",
+			log:    true,
+			curves: []curve{{name: "p99", class: "c2", values: s.p99}, {name: "median", class: "c1", values: s.p50}},
+		},
+		{
+			title:  "Outstanding",
+			unit:   "credits, by the log",
+			step:   true,
+			axis:   true,
+			curves: []curve{{name: "granted and not returned", class: "c1", values: s.outstanding, fill: true}},
+		},
 	}
 	var drawn []template.HTML
 	for _, c := range all {

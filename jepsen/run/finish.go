@@ -99,7 +99,11 @@ func (r *runner) exchange(ctx context.Context, n *host.Node, req *tkcoordv1.Exch
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	op := r.final.Call(history.Call{Kind: history.KindExchange, Target: n.Name(), Exchange: &history.Exchange{Edge: req.EdgeId, Incarnation: req.Incarnation, Session: req.Session, Seq: req.Seq}})
+	op := r.final.Call(history.Call{
+		Kind:     history.KindExchange,
+		Target:   n.Name(),
+		Exchange: &history.Exchange{Edge: req.EdgeId, Incarnation: req.Incarnation, Session: req.Session, Seq: req.Seq},
+	})
 	res, err := tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req)
 	ret := history.Return{Op: op, At: history.Now(), Outcome: history.OK}
 	if err != nil {

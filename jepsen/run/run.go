@@ -91,7 +91,8 @@ func (r *runner) open() (err error) {
 	}
 	r.meta = check.Meta{
 		Name: r.s.Name, Seed: r.s.Seed, Version: r.Version, Bug: r.Bug, Command: r.s.Command(), Started: time.Now().UTC(),
-		Workload: r.s.Workload, Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{traffic.CellPolicy}, Setup: map[string]string{},
+		Workload: r.s.Workload, Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{traffic.CellPolicy},
+		Setup: map[string]string{},
 	}
 	for _, name := range r.s.Nemeses {
 		n, _ := nemesis.Find(name) // Validate found it
@@ -128,7 +129,8 @@ func (r *runner) openRecords() (err error) {
 		return err
 	}
 	name := r.cluster.Prefix() + "final"
-	r.final, err = history.Create(filepath.Join(r.path(check.ClientsDir), history.FileName(name)), history.Head{Client: name, Role: history.RoleDirect, Edge: "final"})
+	r.final, err = history.Create(filepath.Join(r.path(check.ClientsDir), history.FileName(name)),
+		history.Head{Client: name, Role: history.RoleDirect, Edge: "final"})
 	return err
 }
 
@@ -172,7 +174,8 @@ func (r *runner) openCluster(policies string) (err error) {
 	r.meta.Heartbeat = cfg.Heartbeat
 	for k, v := range map[string]any{
 		"nodes": cfg.Nodes, "edges": r.s.Edges, "hosts": cfg.Mode, "tls": cfg.TLS, "heartbeat": cfg.Heartbeat, "tick": cfg.Tick,
-		"max-lease-ttl": cfg.MaxLease, "session-idle": cfg.SessionIdle, "clock-drift-ppm": cfg.DriftPPM, "founder-clock": r.s.FounderClock, "compact": r.s.Compact, "flags": cfg.Flags,
+		"max-lease-ttl": cfg.MaxLease, "session-idle": cfg.SessionIdle, "clock-drift-ppm": cfg.DriftPPM, "founder-clock": r.s.FounderClock,
+		"compact": r.s.Compact, "flags": cfg.Flags,
 	} {
 		r.meta.Setup[k] = fmt.Sprint(v)
 	}

@@ -158,7 +158,8 @@ func (b *books) close(o *window, made time.Duration) {
 	o.closed, o.closedAt = true, made
 	b.w.note("close", o.budget, int64(o.start), int64(o.admitted), int64(made))
 	if o.admitted > 0 && o.last >= made {
-		b.w.fail("budget %d: a credit of window [%d, %d) was admitted %v after the stamp that ended it (Lemma 2)", o.budget, o.start, o.end, o.last-made)
+		b.w.fail("budget %d: a credit of window [%d, %d) was admitted %v after the stamp that ended it (Lemma 2)",
+			o.budget, o.start, o.end, o.last-made)
 	}
 }
 

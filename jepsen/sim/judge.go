@@ -20,10 +20,12 @@ func (b *books) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) {
 	o.admitted += n
 	o.last = w.now
 	if o.admitted+o.told > o.peak {
-		w.fail("budget %d: %d admitted in window [%d, %d) after %d before a recovery, the limit is %d (G1)", a.id, o.admitted, o.start, o.end, o.told, o.peak)
+		w.fail("budget %d: %d admitted in window [%d, %d) after %d before a recovery, the limit is %d (G1)",
+			a.id, o.admitted, o.start, o.end, o.told, o.peak)
 	}
 	if o.closed {
-		w.fail("budget %d: edge %d admitted %d in window [%d, %d), %v after the stamp that ended it (Lemma 2)", a.id, e.id, n, o.start, o.end, w.now-o.closedAt)
+		w.fail("budget %d: edge %d admitted %d in window [%d, %d), %v after the stamp that ended it (Lemma 2)",
+			a.id, e.id, n, o.start, o.end, w.now-o.closedAt)
 	}
 }
 

@@ -63,7 +63,9 @@ func (n *node) lead() {
 // founders' clocks, which may have been any.
 func (n *node) found() {
 	if n.machine.ClusterID() == "" {
-		n.propose(&call{command: fsm.Encode(fsm.Genesis{ClusterID: "sim", Settings: n.w.cfg.Settings, At: n.wallClock(), Policies: n.w.cfg.policies})})
+		n.propose(&call{
+			command: fsm.Encode(fsm.Genesis{ClusterID: "sim", Settings: n.w.cfg.Settings, At: n.wallClock(), Policies: n.w.cfg.policies}),
+		})
 	}
 }
 

@@ -33,7 +33,8 @@ func TestPromisesHold(t *testing.T) {
 		sum.Leaders += r.Leaders
 		sum.Recoveries += r.Recoveries
 	}
-	if sum.Admissions == 0 || sum.Restores == 0 || sum.Steps == 0 || sum.Digests == 0 || sum.Calms == 0 || sum.Leaders < 24 || sum.Recoveries == 0 {
+	if sum.Admissions == 0 || sum.Restores == 0 || sum.Steps == 0 || sum.Digests == 0 || sum.Calms == 0 || sum.Leaders < 24 ||
+		sum.Recoveries == 0 {
 		t.Errorf("too little happened for the checks to mean anything: %+v", sum)
 	}
 }
@@ -53,7 +54,8 @@ func TestSameSeedSameTrace(t *testing.T) {
 	for _, processors := range []int{1, 2, 4} {
 		again, same := run(processors)
 		if again != first || !bytes.Equal(same, text) {
-			t.Errorf("with GOMAXPROCS=%d: %+v and %d bytes of trace, the first run had %+v and %d", processors, again, len(same), first, len(text))
+			t.Errorf("with GOMAXPROCS=%d: %+v and %d bytes of trace, the first run had %+v and %d",
+				processors, again, len(same), first, len(text))
 		}
 	}
 	if other := Run(Options{Seed: 8, Edges: 30, Span: 3 * time.Minute}); other.Hash == first.Hash {

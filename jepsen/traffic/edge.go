@@ -123,7 +123,9 @@ func (r *running) debit(ctx context.Context, m *edge.Meter, policy string, rando
 // Recorder records the exchanges of an edge, and the debits that it has nodes decide.
 func Recorder(w *history.Writer) grpc.UnaryClientInterceptor {
 	debits := edgeDebits{record: w, open: make(map[string]int64)}
-	return func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	return func(
+		ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
 		if d, ok := req.(*throttlekitv1.DebitRequest); ok {
 			return debits.call(ctx, d, conn.Target(), func(ctx context.Context, opt grpc.CallOption) (*throttlekitv1.Decision, error) {
 				err := invoke(ctx, method, req, reply, conn, append(opts, opt)...)
@@ -150,7 +152,12 @@ type edgeDebits struct {
 	open   map[string]int64 // operations by idempotency key
 }
 
-func (e *edgeDebits) call(ctx context.Context, d *throttlekitv1.DebitRequest, target string, send func(context.Context, grpc.CallOption) (*throttlekitv1.Decision, error)) error {
+func (e *edgeDebits) call(
+	ctx context.Context,
+	d *throttlekitv1.DebitRequest,
+	target string,
+	send func(context.Context, grpc.CallOption) (*throttlekitv1.Decision, error),
+) error {
 	e.mu.Lock()
 	op, again := e.open[d.IdempotencyKey]
 	if !again {

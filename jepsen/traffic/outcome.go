@@ -19,7 +19,12 @@ import (
 func quickConnect() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond},
+			Backoff: backoff.Config{
+				BaseDelay:  50 * time.Millisecond,
+				Multiplier: 1.6,
+				Jitter:     0.2,
+				MaxDelay:   500 * time.Millisecond,
+			},
 			MinConnectTimeout: time.Second,
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second, PermitWithoutStream: true}),
@@ -52,7 +57,8 @@ func exchangeCall(w *history.Writer, req *tkcoordv1.ExchangeRequest, target stri
 	for _, a := range req.Asks {
 		x.Asks = append(x.Asks, history.Ask{
 			Key: w.Key(a.Policy, a.Key), Window: escrow.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used),
-			Returned: escrow.Credits(a.Returned), Need: escrow.Credits(a.Need), Want: escrow.Credits(a.Want), Expect: escrow.Credits(a.Expect),
+			Returned: escrow.Credits(a.Returned), Need: escrow.Credits(a.Need), Want: escrow.Credits(a.Want),
+			Expect: escrow.Credits(a.Expect),
 		})
 	}
 	return history.Call{Kind: history.KindExchange, Target: target, Exchange: x}
@@ -72,7 +78,8 @@ func exchangeReturn(op int64, at history.Time, res *tkcoordv1.ExchangeResponse, 
 			continue
 		}
 		r.Reply.Answers = append(r.Reply.Answers, history.Answer{
-			Start: escrow.Millis(a.WindowStartMs), End: escrow.Millis(a.WindowEndMs), Granted: escrow.Credits(a.Granted), TTL: escrow.Millis(a.TtlMs),
+			Start: escrow.Millis(a.WindowStartMs), End: escrow.Millis(a.WindowEndMs), Granted: escrow.Credits(a.Granted),
+			TTL:   escrow.Millis(a.TtlMs),
 			Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Left), Retry: escrow.Millis(a.RetryAfterMs),
 		})
 	}

@@ -250,7 +250,11 @@ func (d *publicDoor) call(ctx context.Context, call *history.Public, opt grpc.Ca
 		res, err := d.limiter.Debit(ctx, &throttlekitv1.DebitRequest{Policy: call.Policy, Key: key, Tokens: call.Amount}, opt)
 		return withDecisions(r, res.GetDecision()), err
 	case history.Reserve:
-		res, err := d.fleet.Reserve(ctx, &throttlekitv1.ReserveRequest{Policy: call.Policy, Caller: &throttlekitv1.Caller{Domain: key}, Wants: call.Amount}, opt)
+		res, err := d.fleet.Reserve(ctx, &throttlekitv1.ReserveRequest{
+			Policy: call.Policy,
+			Caller: &throttlekitv1.Caller{Domain: key},
+			Wants:  call.Amount,
+		}, opt)
 		l := res.GetLease()
 		r.Granted, r.Limit, r.End = escrow.Credits(l.GetCapacity()), escrow.Credits(l.GetLimit()), escrow.Millis(l.GetExpiryMs())
 		return r, err
@@ -272,7 +276,8 @@ func (d *publicDoor) call(ctx context.Context, call *history.Public, opt grpc.Ca
 func withDecisions(r *history.PublicReply, all ...*throttlekitv1.Decision) *history.PublicReply {
 	for _, d := range all {
 		r.Decisions = append(r.Decisions, strategy.Decision{
-			Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAt: d.GetResetAt(), RetryAfter: d.GetRetryAfterMs(),
+			Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAt: d.GetResetAt(),
+			RetryAfter: d.GetRetryAfterMs(),
 		})
 	}
 	return r

@@ -19,7 +19,15 @@ func parsed(text string) []policy.Policy {
 
 // aside is what edges do beside the public clients where these matter.
 func aside() EdgeLoad {
-	return EdgeLoad{Policies: []string{"aside"}, Keys: 2, Rate: 400, Units: 3, Checks: 0.05, IdleAfter: 500 * time.Millisecond, Horizon: 300 * time.Millisecond}
+	return EdgeLoad{
+		Policies:  []string{"aside"},
+		Keys:      2,
+		Rate:      400,
+		Units:     3,
+		Checks:    0.05,
+		IdleAfter: 500 * time.Millisecond,
+		Horizon:   300 * time.Millisecond,
+	}
 }
 
 func publicNeeds(edit func(*check.Needs)) check.Needs {
@@ -46,7 +54,8 @@ limiters:
 	}
 	for _, name := range []string{"even", "bucket", "fixed", "sliding", "log"} {
 		w.Public.Calls = append(w.Public.Calls,
-			PublicCall{history.Check, name, 4}, PublicCall{history.Check, name, 4}, PublicCall{history.CheckMany, name, 2}, PublicCall{history.Peek, name, 1})
+			PublicCall{history.Check, name, 4}, PublicCall{history.Check, name, 4}, PublicCall{history.CheckMany, name, 2},
+			PublicCall{history.Peek, name, 1})
 	}
 	return w
 }
@@ -61,7 +70,8 @@ limiters:
 	edges := aside()
 	edges.Meters, edges.Block, edges.Debits, edges.Tokens = []string{"fleet", "part", "tokens"}, 12, 40, 5
 	return Workload{
-		Name: "debits", About: "clients and edges, which are lent blocks, debit tokens from meters that run dry in every window; two policies share one, and an operator deletes one of them and makes it anew",
+		Name: "debits", About: "clients and edges, which are lent blocks, debit tokens from meters that run dry in every window; " +
+			"two policies share one, and an operator deletes one of them and makes it anew",
 		Policies: append(policies, window("aside", 300, 1000)),
 		Edge:     edges,
 		Public: &PublicLoad{Clients: 8, Rate: 20, Keys: 2, Once: []string{"fleet"}, Calls: []PublicCall{
@@ -74,7 +84,8 @@ limiters:
 
 func slots() Workload {
 	return Workload{
-		Name: "slots", About: "holders take, keep, release and abandon slots: of a fixed ceiling, of one that adapts, and of one with a rate beside it; others queue for permits",
+		Name: "slots", About: "holders take, keep, release and abandon slots: of a fixed ceiling, of one that adapts, " +
+			"and of one with a rate beside it; others queue for permits",
 		Policies: append(parsed(`version: 2
 limiters:
   narrow: { concurrency: { initialLimit: 3, minLimit: 3, maxLimit: 3 } }
@@ -83,15 +94,23 @@ limiters:
   lock: { concurrency: { minLimit: 1, maxLimit: 1 } }
   few: { concurrency: { minLimit: 2, maxLimit: 2 } }
 `), window("aside", 300, 1000)),
-		Edge:   aside(),
-		Public: &PublicLoad{Holders: 20, Keys: 2, Guards: []string{"narrow", "adaptive", "both"}, Once: []string{"narrow", "both"}, Waiters: 8, Queues: []string{"lock", "few"}},
-		Needs:  publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Slots = 500, 50, 40 }),
+		Edge: aside(),
+		Public: &PublicLoad{
+			Holders: 20,
+			Keys:    2,
+			Guards:  []string{"narrow", "adaptive", "both"},
+			Once:    []string{"narrow", "both"},
+			Waiters: 8,
+			Queues:  []string{"lock", "few"},
+		},
+		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Slots = 500, 50, 40 }),
 	}
 }
 
 func shares() Workload {
 	return Workload{
-		Name: "shares", About: "tenants check for more than there is of budgets that they share; one of them wants all before the others come, and edges lease for them and return much",
+		Name: "shares", About: "tenants check for more than there is of budgets that they share; " +
+			"one of them wants all before the others come, and edges lease for them and return much",
 		Policies: append(parsed(`version: 2
 limiters:
   tenants: { fairEscrow: { limit: 80, windowMs: 1000 } }
@@ -100,9 +119,20 @@ limiters:
   lent: { fairEscrow: { limit: 300, windowMs: 1000 } }
   late: { fairEscrow: { limit: 300, windowMs: 4000 } }
 `), window("aside", 300, 1000)),
-		Edge: EdgeLoad{Policies: []string{"lent", "aside"}, Keys: 3, Rate: 600, Units: 3, Checks: 0.05, On: 200 * time.Millisecond, Off: 200 * time.Millisecond, IdleAfter: 60 * time.Millisecond, Horizon: 150 * time.Millisecond},
+		Edge: EdgeLoad{
+			Policies:  []string{"lent", "aside"},
+			Keys:      3,
+			Rate:      600,
+			Units:     3,
+			Checks:    0.05,
+			On:        200 * time.Millisecond,
+			Off:       200 * time.Millisecond,
+			IdleAfter: 60 * time.Millisecond,
+			Horizon:   150 * time.Millisecond,
+		},
 		Public: &PublicLoad{Clients: 10, Rate: 25, Keys: 4, Hog: "late", Once: []string{"weighted"}, Calls: []PublicCall{
-			{history.Check, "tenants", 2}, {history.Check, "tenants", 2}, {history.CheckMany, "tenants", 1}, {history.Check, "weighted", 3}, {history.Check, "contract", 3}, {history.Check, "lent", 8},
+			{history.Check, "tenants", 2}, {history.Check, "tenants", 2}, {history.CheckMany, "tenants", 1}, {history.Check, "weighted", 3},
+			{history.Check, "contract", 3}, {history.Check, "lent", 8},
 		}},
 		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied = 800, 50 }),
 	}
@@ -110,7 +140,8 @@ limiters:
 
 func mixed() Workload {
 	return Workload{
-		Name: "mixed", About: "edges, strict checks, nodes with leases of their own and reservations spend from the same budgets; debits and slots beside them",
+		Name: "mixed", About: "edges, strict checks, nodes with leases of their own and reservations spend from the same budgets; " +
+			"debits and slots beside them",
 		Policies: parsed(`version: 2
 limiters:
   shared: { strategy: fixedWindow, limit: 300, period: 1s }
@@ -121,12 +152,24 @@ limiters:
   part: { fleetBudget: { budget: 100, windowMs: 1000, prefix: meter } }
   narrow: { concurrency: { initialLimit: 3, minLimit: 3, maxLimit: 3 } }
 `),
-		Edge: EdgeLoad{Policies: []string{"shared", "fleet", "leased"}, Keys: 2, Rate: 600, Units: 3, Checks: 0.05, On: 300 * time.Millisecond, Off: 300 * time.Millisecond, IdleAfter: 80 * time.Millisecond, Horizon: 150 * time.Millisecond},
+		Edge: EdgeLoad{
+			Policies:  []string{"shared", "fleet", "leased"},
+			Keys:      2,
+			Rate:      600,
+			Units:     3,
+			Checks:    0.05,
+			On:        300 * time.Millisecond,
+			Off:       300 * time.Millisecond,
+			IdleAfter: 80 * time.Millisecond,
+			Horizon:   150 * time.Millisecond,
+		},
 		Public: &PublicLoad{
 			Clients: 8, Rate: 30, Keys: 2, Holders: 6, Guards: []string{"narrow"}, Once: []string{"shared", "meter"},
 			Calls: []PublicCall{
-				{history.Check, "shared", 25}, {history.Check, "shared", 25}, {history.CheckMany, "shared", 10}, {history.Peek, "shared", 1},
-				{history.Reserve, "fleet", 40}, {history.Check, "fleet", 12}, {history.Check, "fleet", 12}, {history.Check, "leased", 12}, {history.Check, "leased", 12},
+				{history.Check, "shared", 25}, {history.Check, "shared", 25}, {history.CheckMany, "shared", 10},
+				{history.Peek, "shared", 1},
+				{history.Reserve, "fleet", 40}, {history.Check, "fleet", 12}, {history.Check, "fleet", 12}, {history.Check, "leased", 12},
+				{history.Check, "leased", 12},
 				{history.Check, "paced", 4}, {history.Debit, "meter", 40}, {history.Debit, "part", 20},
 			},
 		},

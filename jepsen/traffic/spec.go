@@ -86,7 +86,8 @@ func Run(ctx context.Context, s Spec, log *slog.Logger, started func()) error {
 		return err
 	}
 	defer stop()
-	w, err := history.Create(filepath.Join(s.Records, history.FileName(s.Client)), history.Head{Client: s.Client, Role: role, Edge: s.Identity})
+	w, err := history.Create(filepath.Join(s.Records, history.FileName(s.Client)),
+		history.Head{Client: s.Client, Role: role, Edge: s.Identity})
 	if err != nil {
 		return err
 	}

@@ -30,7 +30,9 @@ func TestWorkloads(t *testing.T) {
 			if err := bend.Change(func(f *faulthook.Faults) { f.MonotonicRatePPM = -450 }); err != nil {
 				t.Fatal(err)
 			}
-			specs := w.Specs(2, Spec{Seed: 3, Addresses: []string{node.address}, Records: dir, FaultFile: bend.Path(), Rates: clock.DefaultRates()})
+			specs := w.Specs(2, Spec{
+				Seed: 3, Addresses: []string{node.address}, Records: dir, FaultFile: bend.Path(), Rates: clock.DefaultRates(),
+			})
 			meta := check.Meta{Linear: []string{CellPolicy}, Wall: history.WallClock{history.PairNow()}, Need: w.Needs}
 			meta.Phases.Boot, meta.Phases.Warm = history.Now(), history.Now()
 			ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
@@ -45,7 +47,8 @@ func TestWorkloads(t *testing.T) {
 			}
 			programs.Wait()
 			log := node.committedLog(t)
-			meta.Phases.Faults, meta.Phases.Healed, meta.Phases.Quiet, meta.Phases.End = history.Now(), history.Now(), history.Now(), history.Now()
+			meta.Phases.Faults, meta.Phases.Healed, meta.Phases.Quiet, meta.Phases.End = history.Now(), history.Now(),
+				history.Now(), history.Now()
 			meta.Wall = append(meta.Wall, history.PairNow())
 			h, err := history.ReadDir(dir)
 			if err != nil {

@@ -32,7 +32,10 @@ const CellPolicy = "cell"
 
 // Workloads lists all workloads.
 func Workloads() []Workload {
-	all := []Workload{hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), guards(), shares(), mixed(), regions(), regionsGuards()}
+	all := []Workload{
+		hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), guards(),
+		shares(), mixed(), regions(), regionsGuards(),
+	}
 	for i := range all {
 		w := &all[i]
 		w.Policies = append(w.Policies, window(CellPolicy, cellLimit, 1000))
@@ -100,8 +103,16 @@ func hot() Workload {
 	return Workload{
 		Name: "hot", About: "every edge spends from the same three budgets as fast as it can, far beyond their limits",
 		Policies: []policy.Policy{window("hot", 1000, 1000)},
-		Edge:     EdgeLoad{Policies: []string{"hot"}, Keys: 3, Rate: 3000, Units: 3, Checks: 0.05, IdleAfter: 500 * time.Millisecond, Horizon: 300 * time.Millisecond},
-		Needs:    needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
+		Edge: EdgeLoad{
+			Policies:  []string{"hot"},
+			Keys:      3,
+			Rate:      3000,
+			Units:     3,
+			Checks:    0.05,
+			IdleAfter: 500 * time.Millisecond,
+			Horizon:   300 * time.Millisecond,
+		},
+		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
 	}
 }
 
@@ -109,8 +120,17 @@ func zipf() Workload {
 	return Workload{
 		Name: "zipf", About: "many budgets, a few of them hot: some run dry, most are touched now and then",
 		Policies: []policy.Policy{window("zipf", 300, 1000)},
-		Edge:     EdgeLoad{Policies: []string{"zipf"}, Keys: 300, Zipf: 1.2, Rate: 1500, Units: 2, Checks: 0.1, IdleAfter: 500 * time.Millisecond, Horizon: 500 * time.Millisecond},
-		Needs:    needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 200, 5 }),
+		Edge: EdgeLoad{
+			Policies:  []string{"zipf"},
+			Keys:      300,
+			Zipf:      1.2,
+			Rate:      1500,
+			Units:     2,
+			Checks:    0.1,
+			IdleAfter: 500 * time.Millisecond,
+			Horizon:   500 * time.Millisecond,
+		},
+		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 200, 5 }),
 	}
 }
 
@@ -118,17 +138,27 @@ func boundaries() Workload {
 	return Workload{
 		Name: "boundaries", About: "windows of 200 ms: most of what can go wrong happens where one ends and the next begins",
 		Policies: []policy.Policy{window("short", 200, 200)},
-		Edge:     EdgeLoad{Policies: []string{"short"}, Keys: 4, Rate: 2500, Units: 1, Checks: 0.1, IdleAfter: 200 * time.Millisecond, Horizon: 100 * time.Millisecond},
-		Needs:    needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 100, 20 }),
+		Edge: EdgeLoad{
+			Policies:  []string{"short"},
+			Keys:      4,
+			Rate:      2500,
+			Units:     1,
+			Checks:    0.1,
+			IdleAfter: 200 * time.Millisecond,
+			Horizon:   100 * time.Millisecond,
+		},
+		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 100, 20 }),
 	}
 }
 
 func returns() Workload {
 	return Workload{
-		Name: "returns", About: "edges work in turns and give back what they did not spend, within windows long enough for others to spend it",
+		Name: "returns", About: "edges work in turns and give back what they did not spend, " +
+			"within windows long enough for others to spend it",
 		Policies: []policy.Policy{window("bursts", 2000, 3000)},
 		Edge: EdgeLoad{
-			Policies: []string{"bursts"}, Keys: 4, Rate: 2000, Units: 5, Checks: 0.1, On: 250 * time.Millisecond, Off: 350 * time.Millisecond,
+			Policies: []string{"bursts"}, Keys: 4, Rate: 2000, Units: 5, Checks: 0.1, On: 250 * time.Millisecond,
+			Off:       350 * time.Millisecond,
 			IdleAfter: 60 * time.Millisecond, Horizon: 400 * time.Millisecond,
 		},
 		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 8, 4 }),
@@ -139,8 +169,16 @@ func long() Workload {
 	return Workload{
 		Name: "long", About: "windows that last for longer than an outage, beside short ones: what is granted twice within one shows",
 		Policies: []policy.Policy{window("long", 1500, 6000), window("brief", 300, 500)},
-		Edge:     EdgeLoad{Policies: []string{"long", "brief"}, Keys: 3, Rate: 2000, Units: 3, Checks: 0.05, IdleAfter: 500 * time.Millisecond, Horizon: 300 * time.Millisecond},
-		Needs:    needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
+		Edge: EdgeLoad{
+			Policies:  []string{"long", "brief"},
+			Keys:      3,
+			Rate:      2000,
+			Units:     3,
+			Checks:    0.05,
+			IdleAfter: 500 * time.Millisecond,
+			Horizon:   300 * time.Millisecond,
+		},
+		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
 	}
 }
 
@@ -149,9 +187,17 @@ func limits() Workload {
 	return Workload{
 		Name: "limits", About: "an operator raises and lowers limits in the middle of windows that are being spent",
 		Policies: base,
-		Edge:     EdgeLoad{Policies: []string{"moving"}, Keys: 3, Rate: 2500, Units: 3, Checks: 0.05, IdleAfter: 300 * time.Millisecond, Horizon: 300 * time.Millisecond},
-		Admin:    &AdminLoad{Every: 300 * time.Millisecond, Policies: base},
-		Needs:    needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 8000, 500, 10, 5, 15 }),
+		Edge: EdgeLoad{
+			Policies:  []string{"moving"},
+			Keys:      3,
+			Rate:      2500,
+			Units:     3,
+			Checks:    0.05,
+			IdleAfter: 300 * time.Millisecond,
+			Horizon:   300 * time.Millisecond,
+		},
+		Admin: &AdminLoad{Every: 300 * time.Millisecond, Policies: base},
+		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 8000, 500, 10, 5, 15 }),
 	}
 }
 
@@ -160,8 +206,21 @@ func churn() Workload {
 	return Workload{
 		Name: "churn", About: "policies are deleted, made anew and given other windows while edges spend under them",
 		Policies: base,
-		Edge:     EdgeLoad{Policies: []string{"one", "two", "three"}, Keys: 3, Rate: 2000, Units: 2, Checks: 0.1, IdleAfter: 300 * time.Millisecond, Horizon: 200 * time.Millisecond},
-		Admin:    &AdminLoad{Every: 250 * time.Millisecond, Policies: base, Churn: true, Periods: []escrow.Millis{250, 500, 800, 1000, 2000}},
-		Needs:    needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 3000, 100, 30, 5, 20 }),
+		Edge: EdgeLoad{
+			Policies:  []string{"one", "two", "three"},
+			Keys:      3,
+			Rate:      2000,
+			Units:     2,
+			Checks:    0.1,
+			IdleAfter: 300 * time.Millisecond,
+			Horizon:   200 * time.Millisecond,
+		},
+		Admin: &AdminLoad{
+			Every:    250 * time.Millisecond,
+			Policies: base,
+			Churn:    true,
+			Periods:  []escrow.Millis{250, 500, 800, 1000, 2000},
+		},
+		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 3000, 100, 30, 5, 20 }),
 	}
 }

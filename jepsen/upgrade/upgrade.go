@@ -57,7 +57,10 @@ func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*ru
 	cfg.Log, cfg.Regions = slog.New(slog.DiscardHandler), regions
 	// Snapshots are taken all the time, so that each build starts from those of the
 	// other.
-	cfg.Flags = []string{"--snapshot-threshold=200", "--trailing-logs=100", "--snapshot-interval=1s", "--digest-every=0", "--raise-level-after=" + delay.String()}
+	cfg.Flags = []string{
+		"--snapshot-threshold=200", "--trailing-logs=100", "--snapshot-interval=1s", "--digest-every=0",
+		"--raise-level-after=" + delay.String(),
+	}
 	root, err := host.Open(cfg)
 	if err != nil {
 		return err

@@ -65,9 +65,15 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 		err = errors.Join(err, failed)
 	}
 	c, q := &s.counts, &s.quotas.Counts
-	counter("rls", "Calls of RLS, by their answer.", "code", series{"ok": &c.ok, "over_limit": &c.over, "unavailable": &c.unavailable, "invalid": &c.invalid})
+	counter("rls", "Calls of RLS, by their answer.", "code", series{
+		"ok":          &c.ok,
+		"over_limit":  &c.over,
+		"unavailable": &c.unavailable,
+		"invalid":     &c.invalid,
+	})
 	counter("rls_passed", "Descriptors that were let through without a limit, or over one in shadow mode.", "reason", series{
-		"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits], "shadow": &c.passed[inShadow],
+		"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits],
+		"shadow": &c.passed[inShadow],
 	})
 	counter("rls_lost_reports", "Descriptors whose reported cost could not be confirmed as charged.", "", series{"": &c.lostReports})
 	gauge("streams", "Streams of RLQS at this node.", &q.Streams)
@@ -77,6 +83,7 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 	counter("requests_reported", "Requests that Envoys say they decided.", "result", series{"allowed": &q.Allowed, "denied": &q.Denied})
 	counter("uncounted", "Requests that Envoys allowed without a token, and for which no credit was left.", "", series{"": &q.Uncounted})
 	counter("late", "Requests that Envoys allowed when all their tokens should have expired.", "", series{"": &q.Late})
-	counter("unassigned", "Reports about buckets that get nothing: the policy is unknown or does not fit, or there are too many.", "", series{"": &q.Unassigned})
+	counter("unassigned", "Reports about buckets that get nothing: the policy is unknown or does not fit, or there are too many.",
+		"", series{"": &q.Unassigned})
 	return err
 }

@@ -215,14 +215,16 @@ func TestWhatHeadersAreMadeOf(t *testing.T) {
 		n := startNode(t, fakecluster.FromFile(t, rules), "n")
 		n.play("20500ms\nsmooth=a +2 → OK 0/2")
 		for text, want := range map[string]string{
-			"user=a": "usual UNIT_MINUTE 0 40", "path=/a//b": " UNIT_SECOND 30 10", "user=banned": " UNIT_HOUR 0 3580", "smooth=a": " UNIT_MINUTE 0 30",
+			"user=a": "usual UNIT_MINUTE 0 40", "path=/a//b": " UNIT_SECOND 30 10", "user=banned": " UNIT_HOUR 0 3580",
+			"smooth=a": " UNIT_MINUTE 0 30",
 		} {
 			res, err := n.shouldRateLimit(t.Context(), request(text))
 			if err != nil {
 				t.Fatal(err)
 			}
 			l := res.Statuses[0].CurrentLimit
-			if got := fmt.Sprintf("%s %v %d %d", l.Name, l.Unit, l.UnitMultiplier.GetValue(), res.Statuses[0].DurationUntilReset.Seconds); got != want {
+			if got := fmt.Sprintf("%s %v %d %d",
+				l.Name, l.Unit, l.UnitMultiplier.GetValue(), res.Statuses[0].DurationUntilReset.Seconds); got != want {
 				t.Errorf("%s: %q, want %q", text, got, want)
 			}
 		}
@@ -300,7 +302,8 @@ func TestRulesChange(t *testing.T) {
 
 func TestLeakyBucketDelays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := startNode(t, fakecluster.FromFile(t, "version: 2\nlimiters:\n  d/: {descriptors: {a: {policy: p}}}\n  p: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 5000}"), "n")
+		n := startNode(t, fakecluster.FromFile(t, "version: 2\nlimiters:\n  d/: {descriptors: {a: {policy: p}}}\n  p: {strategy: "+
+			"leakyBucket, ratePerSec: 10, maxQueueMs: 5000}"), "n")
 		begin := time.Now()
 		got := n.ask("a")[:2] + n.ask("a +5")[:2] + n.ask("a")[:2]
 		if took := time.Since(begin); got != "OKOKOV" || took.Round(50*time.Millisecond) != 100*time.Millisecond {

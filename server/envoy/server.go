@@ -109,7 +109,9 @@ func NewServer(cfg Config) (*Server, error) {
 	}, nil)
 	s.grpc.RegisterService(&grpc.ServiceDesc{
 		ServiceName: envoyv1.QuotaService,
-		Streams:     []grpc.StreamDesc{{StreamName: path.Base(envoyv1.StreamQuotas), Handler: s.handleStream, ServerStreams: true, ClientStreams: true}},
+		Streams: []grpc.StreamDesc{
+			{StreamName: path.Base(envoyv1.StreamQuotas), Handler: s.handleStream, ServerStreams: true, ClientStreams: true},
+		},
 	}, nil)
 	grpc_health_v1.RegisterHealthServer(s.grpc, s.health)
 	s.setHealth(grpc_health_v1.HealthCheckResponse_NOT_SERVING)
@@ -278,7 +280,8 @@ func (s *Server) use(all []*policy.Policy) {
 }
 
 func (s *Server) setHealth(to grpc_health_v1.HealthCheckResponse_ServingStatus) {
-	for _, name := range []string{"", envoyv1.RateLimitService, envoyv1.QuotaService, "ratelimit"} { // the last one is that of envoyproxy/ratelimit
+	for _, name := range []string{"", envoyv1.RateLimitService, envoyv1.QuotaService, "ratelimit"} {
+		// the last one is that of envoyproxy/ratelimit
 		s.health.SetServingStatus(name, to)
 	}
 }

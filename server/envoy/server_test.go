@@ -78,7 +78,11 @@ func TestWithdrawnCaller(t *testing.T) {
 	defer conn.Close()
 	s, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, envoyv1.StreamQuotas)
 	must(err)
-	report := &envoyv1.UsageReports{BucketQuotaUsages: []*envoyv1.Usage{{BucketId: &envoyv1.BucketId{Bucket: map[string][]byte{"key": bytes.Repeat([]byte("a"), 3<<20)}}}}}
+	report := &envoyv1.UsageReports{
+		BucketQuotaUsages: []*envoyv1.Usage{
+			{BucketId: &envoyv1.BucketId{Bucket: map[string][]byte{"key": bytes.Repeat([]byte("a"), 3<<20)}}},
+		},
+	}
 	var res envoyv1.QuotaResponse
 	must(s.SendMsg(report))
 	must(s.RecvMsg(&res))

@@ -36,7 +36,8 @@ func TestWindow(t *testing.T) {
 	h := newHub(&now)
 	h.Decision("p", "gcra", "k", 3, allow, time.Millisecond)
 	h.Decision("p", "gcra", "k", 1, deny, 3*time.Millisecond)
-	if o := seen(t, h, "p"); o.Window != 10*Window || o.Allowed != 1 || o.Denied != 1 || o.TopDenied[0] != (Count{"k", 1}) || o.TopRequested[0] != (Count{"k", 2}) {
+	if o := seen(t, h, "p"); o.Window != 10*Window || o.Allowed != 1 || o.Denied != 1 || o.TopDenied[0] != (Count{"k", 1}) ||
+		o.TopRequested[0] != (Count{"k", 2}) {
 		t.Errorf("before the boundary: %+v", o)
 	}
 	now++
@@ -134,7 +135,8 @@ func TestManyPolicies(t *testing.T) {
 func TestShown(t *testing.T) {
 	long := strings.Repeat("a", MaxKey-1)
 	for _, c := range []struct{ key, want string }{
-		{"", ""}, {"k", "k"}, {long + "b", long + "b"}, {long + "bc", long + "b"}, {long + "ü", long}, {long[1:] + "ü" + "x", long[1:] + "ü"},
+		{"", ""}, {"k", "k"}, {long + "b", long + "b"}, {long + "bc", long + "b"}, {long + "ü", long},
+		{long[1:] + "ü" + "x", long[1:] + "ü"},
 		{strings.Repeat("\x80", 300), strings.Repeat("\x80", MaxKey-4)}, // no text at all
 	} {
 		if got := shown(c.key); got != c.want {
@@ -292,7 +294,13 @@ func BenchmarkDecision(b *testing.B) {
 		name string
 		d    strategy.Decision
 		keys int
-	}{{"allowed/keys=1", allow, 1}, {"allowed/keys=10", allow, 10}, {"allowed/keys=1000", allow, 1000}, {"denied/keys=10", deny, 10}, {"denied/keys=1000", deny, 1000}} {
+	}{
+		{"allowed/keys=1", allow, 1},
+		{"allowed/keys=10", allow, 10},
+		{"allowed/keys=1000", allow, 1000},
+		{"denied/keys=10", deny, 10},
+		{"denied/keys=1000", deny, 1000},
+	} {
 		b.Run(c.name, func(b *testing.B) {
 			b.ReportAllocs()
 			h := New(wall)

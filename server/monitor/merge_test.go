@@ -84,7 +84,9 @@ func TestRank(t *testing.T) {
 		}
 		return s
 	}
-	for _, c := range []struct{ n, p50, p99, max int }{{1, 1, 1, 1}, {2, 1, 2, 2}, {3, 2, 3, 3}, {100, 50, 99, 100}, {101, 51, 100, 101}, {256, 128, 254, 256}} {
+	for _, c := range []struct{ n, p50, p99, max int }{
+		{1, 1, 1, 1}, {2, 1, 2, 2}, {3, 2, 3, 3}, {100, 50, 99, 100}, {101, 51, 100, 101}, {256, 128, 254, 256},
+	} {
 		l := summarise(upTo(c.n))
 		if l.P50 != Number(c.p50) || l.P99 != Number(c.p99) || l.Max != Number(c.max) || l.Avg != Number(float64(c.n+1)/2) || l.N != c.n {
 			t.Errorf("1 to %d: %+v, want p50 %d, p99 %d, max %d", c.n, l, c.p50, c.p99, c.max)
@@ -113,19 +115,29 @@ func TestLatencies(t *testing.T) {
 func TestMerge(t *testing.T) {
 	a := Report{Node: "a", At: 5*Window + 10, Policies: []Observed{
 		{Name: "old", Window: 3 * Window, Allowed: 9, Denied: 9, TopDenied: []Count{{"x", 9}}, Limit: 4, LimitAt: 7, Latency: []float64{1}},
-		{Name: "p", Window: 5 * Window, Allowed: 1, Denied: 2, ByLane: [lanes]int64{1, 1, 0, 0}, TopRequested: []Count{{"k", 3}}, Limit: 10, LimitAt: 5*Window + 5, Latency: []float64{1, 2}},
+		{
+			Name: "p", Window: 5 * Window, Allowed: 1, Denied: 2, ByLane: [lanes]int64{1, 1, 0, 0}, TopRequested: []Count{{"k", 3}},
+			Limit: 10, LimitAt: 5*Window + 5, Latency: []float64{1, 2},
+		},
 	}, Denials: []Denial{{At: 1, Key: "1"}, {At: 4, Key: "4"}}}
 	b := Report{Node: "b", At: 5*Window - 3, Policies: []Observed{ // it has not begun the window
-		{Name: "p", Window: 4 * Window, Allowed: 100, Denied: 100, TopRequested: []Count{{"l", 200}}, Limit: 11, LimitAt: 5*Window - 5, Latency: []float64{9}},
+		{
+			Name: "p", Window: 4 * Window, Allowed: 100, Denied: 100, TopRequested: []Count{{"l", 200}}, Limit: 11,
+			LimitAt: 5*Window - 5, Latency: []float64{9},
+		},
 	}, Denials: []Denial{{At: 2, Key: "2"}}}
 	c := Report{Node: "c", At: 5*Window + 20, Policies: []Observed{
-		{Name: "p", Window: 5 * Window, Allowed: 10, Denied: 20, ByLane: [lanes]int64{0, 0, 0, 20}, TopRequested: []Count{{"l", 30}}, Limit: 12, LimitAt: 5*Window + 6},
+		{
+			Name: "p", Window: 5 * Window, Allowed: 10, Denied: 20, ByLane: [lanes]int64{0, 0, 0, 20}, TopRequested: []Count{{"l", 30}},
+			Limit: 12, LimitAt: 5*Window + 6,
+		},
 	}, Denials: []Denial{{At: 3, Key: "3"}}}
 	m := Merge(a, b, c)
 	if len(m.Policies) != 2 || m.At != c.At {
 		t.Fatalf("%+v", m)
 	}
-	if o := m.Policies[0]; o.Name != "old" || o.Window != 5*Window || o.Allowed+o.Denied != 0 || o.TopDenied != nil || o.Limit != 4 || len(o.Latency) != 1 {
+	if o := m.Policies[0]; o.Name != "old" || o.Window != 5*Window || o.Allowed+o.Denied != 0 || o.TopDenied != nil || o.Limit != 4 ||
+		len(o.Latency) != 1 {
 		t.Errorf("counts of a past window: %+v", o)
 	}
 	p := m.Policies[1]

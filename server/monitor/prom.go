@@ -19,9 +19,12 @@ type Series struct {
 
 // AllSeries are the series of the contract, in its order.
 var AllSeries = []Series{
-	{"throttlekit_allowed_total", "counter", []string{"policy"}, "Requests that this node admitted since it started, and credits that edges reported as admitted."},
-	{"throttlekit_denied_total", "counter", []string{"policy"}, "Requests that this node denied since it started, and those that edges reported as denied."},
-	{"throttlekit_denied_by_axis_total", "counter", []string{"policy", "axis"}, "Admissions that this node denied since it started, by the limit that denied them."},
+	{"throttlekit_allowed_total", "counter", []string{"policy"},
+		"Requests that this node admitted since it started, and credits that edges reported as admitted."},
+	{"throttlekit_denied_total", "counter", []string{"policy"},
+		"Requests that this node denied since it started, and those that edges reported as denied."},
+	{"throttlekit_denied_by_axis_total", "counter", []string{"policy", "axis"},
+		"Admissions that this node denied since it started, by the limit that denied them."},
 	{"throttlekit_limit", "gauge", []string{"policy"}, "Newest limit that this node saw."},
 	{"throttlekit_latency_p50_ms", "gauge", []string{"policy"}, "Median of the last 256 decisions of this node, in ms."},
 	{"throttlekit_latency_p99_ms", "gauge", []string{"policy"}, "99th percentile of the last 256 decisions of this node, in ms."},

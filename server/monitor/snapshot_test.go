@@ -38,7 +38,10 @@ func twoNodes() (a, b *Hub) {
 	a.Decision("api", "gcra", "bob", 1, strategy.Decision{Limit: 10, ResetAt: 120_900, RetryAfter: 400}, 4*time.Millisecond)
 	b.Decision("api", "gcra", "bob", 1, strategy.Decision{Limit: 10, ResetAt: 120_900, RetryAfter: 400}, 6*time.Millisecond)
 	b.Decision("deleted", "gcra", "zoe", 1, allow, 0)
-	b.Admission(Admission{Policy: "jobs", Key: "cem", Decision: strategy.Decision{Limit: 3, ResetAt: 120_500, RetryAfter: 1}, Lane: Concurrency, Took: time.Millisecond})
+	b.Admission(Admission{
+		Policy: "jobs", Key: "cem", Decision: strategy.Decision{Limit: 3, ResetAt: 120_500, RetryAfter: 1}, Lane: Concurrency,
+		Took: time.Millisecond,
+	})
 	return a, b
 }
 

@@ -69,18 +69,22 @@ func patient(t *testing.T, c tkcoordv1.EdgeClient, req *tkcoordv1.ExchangeReques
 func edgeOfACertificate(t *testing.T, certs certificates, n *testNode) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	shop, other := tkcoordv1.NewEdgeClient(n.as(certs.of("shop", access.Edge, "window"))), tkcoordv1.NewEdgeClient(n.as(certs.of("other", access.Edge)))
+	shop, other := tkcoordv1.NewEdgeClient(n.as(certs.of("shop", access.Edge, "window"))),
+		tkcoordv1.NewEdgeClient(n.as(certs.of("other", access.Edge)))
 	ask := func(incarnation, seq, session uint64) *tkcoordv1.ExchangeRequest {
-		return &tkcoordv1.ExchangeRequest{EdgeId: "pod-" + n.cfg.ID, Incarnation: incarnation, Session: session, Seq: seq, Asks: []*tkcoordv1.Ask{
-			{Policy: "global", Key: "k", Need: 1, Want: 1}, {Policy: "window", Key: "k", Need: 1, Want: 1}, {Policy: "nowhere", Key: "k", Need: 1, Want: 1},
-		}}
+		return &tkcoordv1.ExchangeRequest{EdgeId: "pod-" + n.cfg.ID, Incarnation: incarnation, Session: session, Seq: seq,
+			Asks: []*tkcoordv1.Ask{
+				{Policy: "global", Key: "k", Need: 1, Want: 1}, {Policy: "window", Key: "k", Need: 1, Want: 1},
+				{Policy: "nowhere", Key: "k", Need: 1, Want: 1},
+			}}
 	}
 	first := patient(t, shop, ask(1, 1, 0))
 	if len(first.Answers) != 3 || first.Answers[1].GetGranted() != 1 {
 		t.Fatalf("answers %v, want a grant of the second", first.Answers)
 	}
 	for _, i := range []int{0, 2} {
-		if p := first.Answers[i].GetProblem(); p.GetReason() != tkcoordv1.Reason_REASON_UNKNOWN_POLICY || !strings.Contains(p.Message, "shop may not use the policy") {
+		if p := first.Answers[i].GetProblem(); p.GetReason() != tkcoordv1.Reason_REASON_UNKNOWN_POLICY ||
+			!strings.Contains(p.Message, "shop may not use the policy") {
 			t.Errorf("answer %d is %v, want that it is not its policy", i, first.Answers[i])
 		}
 	}
@@ -105,7 +109,9 @@ func TestEdgeID(t *testing.T) {
 	}
 	long := strings.Repeat("x", 128)
 	seen := map[string]bool{"node:n1": true}
-	for _, all := range [][2]string{{"a", "b/c"}, {"a/b", "c"}, {"a%2Fb", "c"}, {"a", "node:n1"}, {"a", long}, {"b", long}, {"a", long[1:]}} {
+	for _, all := range [][2]string{
+		{"a", "b/c"}, {"a/b", "c"}, {"a%2Fb", "c"}, {"a", "node:n1"}, {"a", long}, {"b", long}, {"a", long[1:]},
+	} {
 		got := id(ByCertificate, all[0], all[1])
 		if seen[got] || len(got) > 128 {
 			t.Errorf("%q is %q, which is another's or too long", all, got)
@@ -142,7 +148,8 @@ func TestWhoIsBelieved(t *testing.T) {
 	}
 	// An open node knows nobody, and puts no names on record.
 	ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{AuthInfo: known{caller: &Caller{}}})
-	if c, _, _ := (&Server{}).identify(ctx); c.Name != "" || c.Role != access.None || c.Via != "" || c.Address != ann.Address || c.Node != "n9" {
+	if c, _, _ := (&Server{}).identify(ctx); c.Name != "" || c.Role != access.None || c.Via != "" || c.Address != ann.Address ||
+		c.Node != "n9" {
 		t.Errorf("an open node believes in %+v", c)
 	}
 }
@@ -295,7 +302,8 @@ func TestOnlyWarns(t *testing.T) {
 		t.Fatalf("%v, want two", res)
 	}
 	i := slices.IndexFunc(res.Refusals, func(r *tkcoordv1.Refusal) bool { return r.Method == tkcoordv1.Admin_ApplyPolicies_FullMethodName })
-	if r := res.Refusals[i]; r.Name != "old" || r.Calls != 2 || !strings.Contains(r.Reason, "ApplyPolicies needs the role operator") || !strings.Contains(r.Reason, "tkcoord://test/") {
+	if r := res.Refusals[i]; r.Name != "old" || r.Calls != 2 || !strings.Contains(r.Reason, "ApplyPolicies needs the role operator") ||
+		!strings.Contains(r.Reason, "tkcoord://test/") {
 		t.Errorf("%v", r)
 	}
 }

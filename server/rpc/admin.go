@@ -29,12 +29,25 @@ type Admin struct {
 }
 
 // passOn makes a call here and, if this node does not lead, at the leader.
-func passOn[Q, R any](ctx context.Context, a *Admin, req Q, there func(tkcoordv1.AdminClient, context.Context, Q, ...grpc.CallOption) (R, error), here func() (R, error)) (R, error) {
+func passOn[Q, R any](
+	ctx context.Context,
+	a *Admin,
+	req Q,
+	there func(tkcoordv1.AdminClient, context.Context, Q, ...grpc.CallOption) (R, error),
+	here func() (R, error),
+) (R, error) {
 	return passOnTo(ctx, a, req, tkcoordv1.NewAdminClient, there, here)
 }
 
 // passOnTo is passOn for any service.
-func passOnTo[C, Q, R any](ctx context.Context, a *Admin, req Q, client func(grpc.ClientConnInterface) C, there func(C, context.Context, Q, ...grpc.CallOption) (R, error), here func() (R, error)) (R, error) {
+func passOnTo[C, Q, R any](
+	ctx context.Context,
+	a *Admin,
+	req Q,
+	client func(grpc.ClientConnInterface) C,
+	there func(C, context.Context, Q, ...grpc.CallOption) (R, error),
+	here func() (R, error),
+) (R, error) {
 	res, err := here()
 	if !errors.Is(err, transport.ErrNotLeader) {
 		return res, toStatus(err, leaderAddress(a.node), a.log)
@@ -193,7 +206,9 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 }
 
 // TransferLeadership hands leadership to another voter.
-func (a *Admin) TransferLeadership(ctx context.Context, req *tkcoordv1.TransferLeadershipRequest) (*tkcoordv1.TransferLeadershipResponse, error) {
+func (a *Admin) TransferLeadership(
+	ctx context.Context, req *tkcoordv1.TransferLeadershipRequest,
+) (*tkcoordv1.TransferLeadershipResponse, error) {
 	return passOn(ctx, a, req, tkcoordv1.AdminClient.TransferLeadership, func() (*tkcoordv1.TransferLeadershipResponse, error) {
 		err := a.audit.runHere(ctx, Change{What: transport.AuditTransfer, On: req.NodeId, Before: a.node.ID()}, func() error {
 			return a.node.Transfer(ctx, req.NodeId)

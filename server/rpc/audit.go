@@ -122,7 +122,8 @@ func (a *Auditor) Record(ctx context.Context, c Change, err error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTimeout)
 	defer cancel()
 	if _, err := a.keep(ctx, note); err != nil {
-		a.out.Warn("audit record not kept", "what", note.What, "on", note.On, "who", note.Who, "from", note.From, "outcome", note.Outcome.String(), "err", err)
+		a.out.Warn("audit record not kept", "what", note.What, "on", note.On, "who", note.Who, "from", note.From,
+			"outcome", note.Outcome.String(), "err", err)
 	}
 }
 

@@ -56,7 +56,9 @@ func TestAuditSurvivesALeader(t *testing.T) {
 		}
 		seen = nil
 	}
-	b := &tkcoordv1.Policy{Name: "b", Strategy: "fixedWindow", Limit: 5, MaxKeys: 10, Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000}}
+	b := &tkcoordv1.Policy{
+		Name: "b", Strategy: "fixedWindow", Limit: 5, MaxKeys: 10, Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000},
+	}
 	if _, err := admin.ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{b}}); err != nil {
 		t.Fatal(err)
 	}
@@ -77,7 +79,8 @@ func TestAuditSurvivesALeader(t *testing.T) {
 
 	broken := errors.New("the disk is full")
 	run := withCaller(ctx, &Caller{Address: "here", Node: asked.cfg.ID, Wall: int64(noon)})
-	if err := asked.audit.Run(run, Change{What: "snapshot save", On: "a\x1bfile"}, func() error { return broken }); !errors.Is(err, broken) {
+	if err := asked.audit.Run(run, Change{What: "snapshot save", On: "a\x1bfile"},
+		func() error { return broken }); !errors.Is(err, broken) {
 		t.Errorf("got %v", err)
 	}
 	await("snapshot save a?file: begun", "snapshot save a?file: refused")
@@ -127,7 +130,8 @@ func TestRolesAreAudited(t *testing.T) {
 		})
 		return found != nil
 	})
-	if found.Before != "ann: reader by token" || found.After != "ann: operator by token" || found.Node != n.cfg.ID || found.Outcome != fsm.AuditDone {
+	if found.Before != "ann: reader by token" || found.After != "ann: operator by token" || found.Node != n.cfg.ID ||
+		found.Outcome != fsm.AuditDone {
 		t.Errorf("the record is %+v", found)
 	}
 }

@@ -74,7 +74,8 @@ func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditRespon
 }
 
 func wanted(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool {
-	return (strings.HasPrefix(r.What, req.What) || r.On == req.What) && (req.Who == "" || r.Who == req.Who) && r.At >= clock.Millis(req.SinceMs)
+	return (strings.HasPrefix(r.What, req.What) || r.On == req.What) && (req.Who == "" || r.Who == req.Who) &&
+		r.At >= clock.Millis(req.SinceMs)
 }
 
 // log writes each new audit record to the log of this node until ctx ends. After a restart
@@ -88,9 +89,12 @@ func (a *Auditor) log(ctx context.Context) {
 			a.out.Warn("audit records were dropped before this node had them", "records", res.Missed)
 		}
 		for _, r := range res.Records {
-			a.out.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "who", r.Who, "role", r.Role, "auth", r.Auth, "from", r.From,
-				"taken_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "what", r.What, "on", r.On, "before", r.Before, "after", r.After,
-				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "ends", r.Ends, "changes", changesText(r))
+			a.out.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "who", r.Who, "role", r.Role,
+				"auth", r.Auth, "from", r.From,
+				"taken_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "what", r.What, "on", r.On, "before",
+				r.Before, "after", r.After,
+				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "ends", r.Ends,
+				"changes", changesText(r))
 		}
 		seen = res.Seen
 		if seen < res.Last {

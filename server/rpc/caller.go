@@ -31,7 +31,8 @@ const (
 
 // LogValue implements slog.LogValuer.
 func (c Caller) LogValue() slog.Value {
-	return slog.GroupValue(slog.String("name", c.Name), slog.String("role", string(c.Role)), slog.String("via", c.Via), slog.String("address", c.Address))
+	return slog.GroupValue(slog.String("name", c.Name), slog.String("role", string(c.Role)), slog.String("via", c.Via),
+		slog.String("address", c.Address))
 }
 
 type callerKey struct{}

@@ -15,15 +15,18 @@ func TestCallerIsPassedOn(t *testing.T) {
 	sent, _ := metadata.FromOutgoingContext(out)
 	in := metadata.NewIncomingContext(context.Background(), sent)
 	got := spokenFor(in)
-	if got == nil || got.Name != want.Name || got.Role != want.Role || got.Via != want.Via || got.Address != want.Address || got.Node != "n2" || got.Wall != 77 {
+	if got == nil || got.Name != want.Name || got.Role != want.Role || got.Via != want.Via || got.Address != want.Address ||
+		got.Node != "n2" || got.Wall != 77 {
 		t.Errorf("%+v, want %+v", got, want)
 	}
-	if c := spokenFor(metadata.NewIncomingContext(context.Background(), metadata.Join(sent, sent))); c == nil || c.Role != access.None || c.Name != "" {
+	if c := spokenFor(metadata.NewIncomingContext(context.Background(), metadata.Join(sent, sent))); c == nil || c.Role != access.None ||
+		c.Name != "" {
 		t.Errorf("two callers are taken for %+v", c)
 	}
 	odd := &Caller{Identity: access.Identity{Name: "\xff", Role: access.Client, Policies: []string{"\xff*"}}}
 	sent, _ = metadata.FromOutgoingContext(speakFor(withCaller(t.Context(), odd), "n2", 77))
-	if c := spokenFor(metadata.NewIncomingContext(context.Background(), sent)); c == nil || c.Role != access.Client || len(c.Policies) != 1 {
+	if c := spokenFor(metadata.NewIncomingContext(context.Background(), sent)); c == nil || c.Role != access.Client ||
+		len(c.Policies) != 1 {
 		t.Errorf("a name that is no text becomes %+v", c)
 	}
 	if c := CallerOf(context.Background()); c.Via != "" || c.Name != "" {

@@ -124,7 +124,8 @@ func (c *connection) check() error {
 		return nil
 	}
 	if err := c.peer.Err(); err != nil {
-		return reconnectStatus(fmt.Sprintf("the connection of %s has ended: %v; connect again with a valid certificate", c.caller.Name, err))
+		return reconnectStatus(fmt.Sprintf("the connection of %s has ended: %v; connect again with a valid certificate",
+			c.caller.Name, err))
 	}
 	return nil
 }

@@ -17,7 +17,8 @@ import (
 func TestContract(t *testing.T) {
 	var got []string
 	for _, file := range []protoreflect.FileDescriptor{
-		throttlekitv1.File_throttlekit_v1_rate_limiter_proto, throttlekitv1.File_throttlekit_v1_fleet_proto, throttlekitv1.File_throttlekit_v1_monitor_proto,
+		throttlekitv1.File_throttlekit_v1_rate_limiter_proto, throttlekitv1.File_throttlekit_v1_fleet_proto,
+		throttlekitv1.File_throttlekit_v1_monitor_proto,
 	} {
 		if p := file.Package(); p != "throttlekit.v1" {
 			t.Errorf("%s is of package %s", file.Path(), p)

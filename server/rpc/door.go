@@ -123,7 +123,8 @@ func (d *door) passOn(ctx context.Context, address string, c *call, moved <-chan
 		}
 	}
 	if len(w.Request) > maxPassedOn {
-		return fmt.Errorf("request of %d bytes, at most %d are passed on to the leader: %w", len(w.Request), maxPassedOn, transport.ErrTooLarge)
+		return fmt.Errorf("request of %d bytes, at most %d are passed on to the leader: %w",
+			len(w.Request), maxPassedOn, transport.ErrTooLarge)
 	}
 	r, err := d.relay.do(ctx, address, w, c.repeatable(), moved)
 	if err != nil {

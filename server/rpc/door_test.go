@@ -232,7 +232,9 @@ func TestFailMode(t *testing.T) {
 	t.Run("a policy that came a moment ago", func(t *testing.T) {
 		late := &catalog{replica: alone.node.Replica()}
 		late.now.Store(newPage(0, nil))
-		r := &RateLimiter{door: &door{node: d.node, relay: d.relay, catalog: late, log: d.log}, fail: FailOpen, undecided: func(int) {}, log: d.log}
+		r := &RateLimiter{
+			door: &door{node: d.node, relay: d.relay, catalog: late, log: d.log}, fail: FailOpen, undecided: func(int) {}, log: d.log,
+		}
 		if res, err := r.Check(brief(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
 			t.Errorf("%v, %v, want what the fail mode says", res, err)
 		}
@@ -278,7 +280,9 @@ func TestBounds(t *testing.T) {
 	}
 	reserve := func(policy, domain string) func() error {
 		return func() error {
-			_, err := n.fleetClient().Reserve(t.Context(), &throttlekitv1.ReserveRequest{Policy: policy, Caller: &throttlekitv1.Caller{Domain: domain}})
+			_, err := n.fleetClient().Reserve(t.Context(), &throttlekitv1.ReserveRequest{
+				Policy: policy, Caller: &throttlekitv1.Caller{Domain: domain},
+			})
 			return err
 		}
 	}
@@ -294,7 +298,8 @@ func TestBounds(t *testing.T) {
 		{"too many keys, other kind", checkMany("slots", many...), codes.Unimplemented, `policy "slots" does not support checkMany`},
 		{"the longest domain", reserve("global", fits), codes.OK, ""},
 		{"no policy to reserve of", reserve("none", fits), codes.NotFound, `fleet: no leasable policy "none"`},
-		{"a name longer than any", check(strings.Repeat("p", 100_000), "k"), codes.NotFound, `unknown policy "` + strings.Repeat("p", policy.MaxNameLen) + `..."; `},
+		{"a name longer than any", check(strings.Repeat("p", 100_000), "k"), codes.NotFound,
+			`unknown policy "` + strings.Repeat("p", policy.MaxNameLen) + `..."; `},
 		{"too many heartbeats", func() error {
 			_, err := n.rate().Heartbeat(t.Context(), &throttlekitv1.HeartbeatRequest{LeaseIds: many})
 			return err
@@ -303,7 +308,8 @@ func TestBounds(t *testing.T) {
 			_, err := n.rate().Release(t.Context(), &throttlekitv1.ReleaseRequest{LeaseId: long})
 			return err
 		}, codes.OK, ""},
-		{"keys that fill more than an entry", checkMany("window", distinct(1000)...), codes.InvalidArgument, "keys: got 1024000 bytes in all, want at most 524288"},
+		{"keys that fill more than an entry", checkMany("window", distinct(1000)...), codes.InvalidArgument,
+			"keys: got 1024000 bytes in all, want at most 524288"},
 	} {
 		err := c.call()
 		if s := status.Convert(err); s.Code() != c.code || !strings.HasPrefix(s.Message(), c.text) {

@@ -96,7 +96,11 @@ const maxChanged = 1000
 
 // news returns what changed since the message told, nil if nothing did.
 func (e *Edge) news(told *tkcoordv1.WatchResponse, pushes []fsm.Push) *tkcoordv1.WatchResponse {
-	next := &tkcoordv1.WatchResponse{Leader: wireLeader(e.door.node), ClusterId: e.door.node.Replica().Notice().ClusterID, Shares: wire.PushesToProto(pushes)}
+	next := &tkcoordv1.WatchResponse{
+		Leader:    wireLeader(e.door.node),
+		ClusterId: e.door.node.Replica().Notice().ClusterID,
+		Shares:    wire.PushesToProto(pushes),
+	}
 	if told == nil {
 		next.PolicyVersion = e.door.node.Replica().Notice().PolicyVersion
 		return next
@@ -106,7 +110,8 @@ func (e *Edge) news(told *tkcoordv1.WatchResponse, pushes []fsm.Push) *tkcoordv1
 	if known && len(names) <= maxChanged {
 		next.ChangedPolicies = names
 	}
-	if len(pushes) == 0 && version == told.PolicyVersion && next.Leader.GetAddress() == told.Leader.GetAddress() && next.Leader.GetTerm() == told.Leader.GetTerm() {
+	if len(pushes) == 0 && version == told.PolicyVersion && next.Leader.GetAddress() == told.Leader.GetAddress() &&
+		next.Leader.GetTerm() == told.Leader.GetTerm() {
 		return nil
 	}
 	return next

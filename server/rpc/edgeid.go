@@ -34,7 +34,9 @@ func bar(c *Caller, req *tkcoordv1.ExchangeRequest) (refuse func(*tkcoordv1.Exch
 	asks, uses := req.Asks, req.Uses
 	req.Asks, req.Uses, req.Traffic = permitted(c, asks), permitted(c, uses), permitted(c, req.Traffic)
 	return func(res *tkcoordv1.ExchangeResponse) {
-		res.Answers = withRefusals(c, asks, res.Answers, func(p *tkcoordv1.Problem) *tkcoordv1.Answer { return &tkcoordv1.Answer{Problem: p} })
+		res.Answers = withRefusals(c, asks, res.Answers, func(p *tkcoordv1.Problem) *tkcoordv1.Answer {
+			return &tkcoordv1.Answer{Problem: p}
+		})
 		res.Shares = withRefusals(c, uses, res.Shares, func(p *tkcoordv1.Problem) *tkcoordv1.Share { return &tkcoordv1.Share{Problem: p} })
 	}
 }
@@ -51,7 +53,11 @@ func withRefusals[Q policied, A any](c *Caller, questions []Q, answers []A, refu
 		if c.MayUse(q.GetPolicy()) {
 			all[i], answers = answers[0], answers[1:]
 		} else {
-			all[i] = refusal(&tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_UNKNOWN_POLICY, Field: "policy", Message: notFor(c, q.GetPolicy())})
+			all[i] = refusal(&tkcoordv1.Problem{
+				Reason:  tkcoordv1.Reason_REASON_UNKNOWN_POLICY,
+				Field:   "policy",
+				Message: notFor(c, q.GetPolicy()),
+			})
 		}
 	}
 	return all

@@ -42,7 +42,9 @@ type Forwarder struct {
 }
 
 // NewForwarder returns a forwarder without connections. dial may be nil.
-func NewForwarder(node *transport.Node, creds credentials.TransportCredentials, dial func(ctx context.Context, hostport string) (net.Conn, error)) *Forwarder {
+func NewForwarder(
+	node *transport.Node, creds credentials.TransportCredentials, dial func(ctx context.Context, hostport string) (net.Conn, error),
+) *Forwarder {
 	return &Forwarder{node: node, creds: creds, dial: dial, conns: make(map[string]*grpc.ClientConn)}
 }
 

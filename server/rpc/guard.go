@@ -44,7 +44,8 @@ func (s *Server) judge(c *Caller, why error, method string, about policied) erro
 	if c.Role == access.None && why != nil {
 		denial += ": " + why.Error()
 	}
-	lenient := s.cfg.Lenient && len(permissions[method]) > 0 && permissions[method][0] != access.Node && permissions[method][0] != access.Region
+	lenient := s.cfg.Lenient && len(permissions[method]) > 0 && permissions[method][0] != access.Node &&
+		permissions[method][0] != access.Region
 	s.refusals.note(c, method, denial, !lenient)
 	if lenient {
 		return nil

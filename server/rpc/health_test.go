@@ -58,7 +58,8 @@ func TestHealth(t *testing.T) {
 	if s := <-watch; s != grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN {
 		t.Errorf("the first message about a service that is not served: %v", s)
 	}
-	version, err := n.adminClient().ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{wire.PolicyToProto(parseOne(t, `version: 1
+	version, err := n.adminClient().ApplyPolicies(t.Context(),
+		&tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{wire.PolicyToProto(parseOne(t, `version: 1
 limiters:
   later:
     strategy: fixedWindow
@@ -76,7 +77,8 @@ limiters:
 	if c := reserve(); c != codes.OK {
 		t.Errorf("Reserve with a federated policy: %v", c)
 	}
-	if _, err := n.adminClient().ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"later"}, ExpectVersion: version.Version}); err != nil {
+	if _, err := n.adminClient().ApplyPolicies(t.Context(),
+		&tkcoordv1.ApplyPoliciesRequest{Delete: []string{"later"}, ExpectVersion: version.Version}); err != nil {
 		t.Fatal(err)
 	}
 	if s := <-watch; s != grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN {
@@ -136,7 +138,9 @@ func TestReflection(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := stream.Send(&grpc_reflection_v1.ServerReflectionRequest{MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{}}); err != nil {
+	if err := stream.Send(&grpc_reflection_v1.ServerReflectionRequest{
+		MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	res, err := stream.Recv()

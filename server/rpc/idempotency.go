@@ -16,7 +16,8 @@ import (
 // sign sends AnswersHeader.
 func (d *door) sign(ctx context.Context, c *call) {
 	if c.once != "" {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.AnswersHeader, d.node.Replica().Notice().ClusterID+" "+c.once)) // fails only once the answer is on its way
+		// fails only once the answer is on its way
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.AnswersHeader, d.node.Replica().Notice().ClusterID+" "+c.once))
 	}
 }
 

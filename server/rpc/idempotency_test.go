@@ -32,7 +32,9 @@ func TestIdempotencyKeys(t *testing.T) {
 			return at.Check(ctx, &throttlekitv1.CheckRequest{Policy: "window", Key: "a", Cost: n, IdempotencyKey: once})
 		},
 		"CheckMany": func(ctx context.Context, at caller, once string, n int64) (proto.Message, error) {
-			return at.CheckMany(ctx, &throttlekitv1.CheckManyRequest{Policy: "window", Keys: []string{"b", "c"}, Cost: n, IdempotencyKey: once})
+			return at.CheckMany(ctx, &throttlekitv1.CheckManyRequest{
+				Policy: "window", Keys: []string{"b", "c"}, Cost: n, IdempotencyKey: once,
+			})
 		},
 		"Debit": func(ctx context.Context, at caller, once string, n int64) (proto.Message, error) {
 			return at.Debit(ctx, &throttlekitv1.DebitRequest{Policy: "tokens", Key: "a", Tokens: n, IdempotencyKey: once})
@@ -98,10 +100,12 @@ func TestAnswersAreSigned(t *testing.T) {
 			var err error
 			want := c.nodes[0].node.Replica().Notice().ClusterID + " " + once
 			if once == "" {
-				_, err = n.rate().Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: policy, Tokens: 1, IdempotencyKey: "d"}, grpc.Header(&md))
+				_, err = n.rate().Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: policy, Tokens: 1, IdempotencyKey: "d"},
+					grpc.Header(&md))
 				want += "d"
 			} else {
-				_, err = n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: policy, Key: "signed", IdempotencyKey: once}, grpc.Header(&md))
+				_, err = n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: policy, Key: "signed", IdempotencyKey: once},
+					grpc.Header(&md))
 			}
 			if got := md.Get(reason.AnswersHeader); err != nil || len(got) != 1 || got[0] != want {
 				t.Errorf("%s at node %d: %v, %q, want %q", policy, i, err, got, want)

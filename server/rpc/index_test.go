@@ -31,7 +31,8 @@ func TestIndexIsTold(t *testing.T) {
 		}
 		decided, read := indexIn(t, of), indexIn(t, after)
 		if len(none.Get(reason.IndexHeader)) > 0 || decided <= last || read < decided {
-			t.Errorf("%s: entry %d after %d decided, entry %d was read, and %v was told to one who did not ask", n.cfg.ID, decided, last, read, none)
+			t.Errorf("%s: entry %d after %d decided, entry %d was read, and %v was told to one who did not ask",
+				n.cfg.ID, decided, last, read, none)
 		}
 		if len(of.Get(reason.ClockHeader)) != 1 || of.Get(reason.ClockHeader)[0] != strconv.FormatInt(int64(noon), 10) {
 			t.Errorf("%s: the clock is told as %v, want %d", n.cfg.ID, of.Get(reason.ClockHeader), noon)
@@ -43,7 +44,8 @@ func TestIndexIsTold(t *testing.T) {
 // An ordinary call pays for the header that it does not want with a look at its
 // metadata.
 func BenchmarkIndexNotWanted(b *testing.B) {
-	md := metadata.Pairs(":authority", "127.0.0.1:7400", "content-type", "application/grpc", "user-agent", "grpc-go/1.80.0", "grpc-accept-encoding", "gzip")
+	md := metadata.Pairs(":authority", "127.0.0.1:7400", "content-type", "application/grpc", "user-agent", "grpc-go/1.80.0",
+		"grpc-accept-encoding", "gzip")
 	ctx := metadata.NewIncomingContext(b.Context(), md)
 	c := &call{index: 7}
 	b.ReportAllocs()

@@ -28,7 +28,9 @@ func TestLongKeys(t *testing.T) {
 		}
 	}
 	reserve := func(key string) bool {
-		r, err := n.fleetClient().Reserve(ctx, &throttlekitv1.ReserveRequest{Policy: "global", Wants: 20, Caller: &throttlekitv1.Caller{Domain: key}})
+		r, err := n.fleetClient().Reserve(ctx, &throttlekitv1.ReserveRequest{
+			Policy: "global", Wants: 20, Caller: &throttlekitv1.Caller{Domain: key},
+		})
 		if err != nil {
 			t.Error(err)
 		}

@@ -104,7 +104,8 @@ func (c *configuration) shares(r *transport.Replica) (all []monitor.Stat) {
 	for _, s := range shares[:min(len(shares), statPolicies)] {
 		v := monitor.Shares{
 			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit), Pool: int64(max(0, s.Limit-s.Used)),
-			TotalUsed: int64(s.Used), HeldBack: int64(s.HeldBack), Expected: int64(s.Expected), ActiveTenants: int64(s.Tenants), Tenants: []monitor.TenantShare{},
+			TotalUsed: int64(s.Used), HeldBack: int64(s.HeldBack), Expected: int64(s.Expected), ActiveTenants: int64(s.Tenants),
+			Tenants: []monitor.TenantShare{},
 		}
 		for i := range s.List {
 			x := &s.List[i]
@@ -162,7 +163,12 @@ func (m *Monitor) Watch(req *throttlekitv1.WatchRequest, stream grpc.ServerStrea
 }
 
 // send sends what its channels bring until ctx ends or the node does.
-func (m *Monitor) send(ctx context.Context, stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse], here, elsewhere <-chan monitor.Denial, heard <-chan struct{}) error {
+func (m *Monitor) send(
+	ctx context.Context,
+	stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse],
+	here, elsewhere <-chan monitor.Denial,
+	heard <-chan struct{},
+) error {
 	start := time.Now()
 	gate := monitor.NewGate(0)
 	for {

@@ -33,7 +33,8 @@ func wireSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 			return out, nil
 		}
 		s.Busiest(min(n*9/10, int(float64(n)*maxSnapshot/float64(size))))
-		s.Meta.Warnings = append(slices.Clip(warnings), fmt.Sprintf("%d policies are left out, the least busy first, for the answer to fit into a message", s.Meta.OmittedPolicies))
+		s.Meta.Warnings = append(slices.Clip(warnings),
+			fmt.Sprintf("%d policies are left out, the least busy first, for the answer to fit into a message", s.Meta.OmittedPolicies))
 	}
 }
 
@@ -44,7 +45,8 @@ func wireWhole(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	}
 	out := &throttlekitv1.Snapshot{
 		Meta: &throttlekitv1.MonitorMeta{
-			GeneratedAt: s.Meta.GeneratedAt, WindowMs: s.Meta.WindowMs, Mode: s.Meta.Mode, LensVersion: s.Meta.LensVersion, NodeId: s.Meta.NodeID,
+			GeneratedAt: s.Meta.GeneratedAt, WindowMs: s.Meta.WindowMs, Mode: s.Meta.Mode, LensVersion: s.Meta.LensVersion,
+			NodeId: s.Meta.NodeID,
 		},
 		RawJson: string(raw),
 	}
@@ -103,7 +105,8 @@ func wireReport(r *monitor.Report) *tkcoordv1.ReportResponse {
 	for i := range r.Policies {
 		p := &r.Policies[i]
 		o := &tkcoordv1.ObservedPolicy{
-			Name: p.Name, Admitter: p.Kind == monitor.Admitter, Strategy: p.Strategy, WindowStartMs: p.Window, Allowed: p.Allowed, Denied: p.Denied,
+			Name: p.Name, Admitter: p.Kind == monitor.Admitter, Strategy: p.Strategy, WindowStartMs: p.Window, Allowed: p.Allowed,
+			Denied:       p.Denied,
 			TopRequested: wireKeyCounts(p.TopRequested), TopDenied: wireKeyCounts(p.TopDenied),
 			Limit: p.Limit, LimitAtMs: p.LimitAt, LatenciesMs: p.Latency,
 		}
@@ -125,7 +128,8 @@ func wireDenial(d monitor.Denial) *tkcoordv1.ObservedDenial {
 	return &tkcoordv1.ObservedDenial{
 		AtMs: d.At, Policy: d.Policy, Key: d.Key, Lane: d.Lane.String(),
 		Decision: &throttlekitv1.Decision{
-			Allowed: d.Decision.Allowed, Limit: d.Decision.Limit, Remaining: d.Decision.Remaining, ResetAt: d.Decision.ResetAt, RetryAfterMs: d.Decision.RetryAfter,
+			Allowed: d.Decision.Allowed, Limit: d.Decision.Limit, Remaining: d.Decision.Remaining, ResetAt: d.Decision.ResetAt,
+			RetryAfterMs: d.Decision.RetryAfter,
 		},
 	}
 }
@@ -170,6 +174,12 @@ func denial(node string, d *tkcoordv1.ObservedDenial) monitor.Denial {
 	x := d.GetDecision()
 	return monitor.Denial{
 		At: d.GetAtMs(), Policy: d.GetPolicy(), Key: d.GetKey(), Lane: monitor.LaneOf(d.GetLane()), Node: node,
-		Decision: strategy.Decision{Allowed: x.GetAllowed(), Limit: x.GetLimit(), Remaining: x.GetRemaining(), ResetAt: x.GetResetAt(), RetryAfter: x.GetRetryAfterMs()},
+		Decision: strategy.Decision{
+			Allowed:    x.GetAllowed(),
+			Limit:      x.GetLimit(),
+			Remaining:  x.GetRemaining(),
+			ResetAt:    x.GetResetAt(),
+			RetryAfter: x.GetRetryAfterMs(),
+		},
 	}
 }

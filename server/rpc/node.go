@@ -26,7 +26,15 @@ type Node struct {
 // Stats returns the newest log entries of this node, and its wall clock.
 func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.StatsResponse, error) {
 	s := n.node.Status()
-	return &tkcoordv1.StatsResponse{NodeId: s.ID, Term: s.LastTerm, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, WallMs: int64(s.Wall), NewestFormat: uint32(fsm.NewestFormat), Namesake: s.Namesake}, nil
+	return &tkcoordv1.StatsResponse{
+		NodeId:       s.ID,
+		Term:         s.LastTerm,
+		LastIndex:    s.LastIndex,
+		AppliedIndex: s.AppliedIndex,
+		WallMs:       int64(s.Wall),
+		NewestFormat: uint32(fsm.NewestFormat),
+		Namesake:     s.Namesake,
+	}, nil
 }
 
 // StateDigest returns the digest of this node's state at an index.
@@ -40,7 +48,11 @@ func (n *Node) StateDigest(_ context.Context, req *tkcoordv1.StateDigestRequest)
 
 // LeaderGone tells whether this node finds that the process of a leader is gone.
 func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest) (*tkcoordv1.LeaderGoneResponse, error) {
-	b := n.node.LeaderGone(ctx, req.ServerId, req.Term, transport.Candidate{ID: req.Asker, LastTerm: req.LastTerm, LastIndex: req.LastIndex})
+	b := n.node.LeaderGone(ctx, req.ServerId, req.Term, transport.Candidate{
+		ID:        req.Asker,
+		LastTerm:  req.LastTerm,
+		LastIndex: req.LastIndex,
+	})
 	return &tkcoordv1.LeaderGoneResponse{Gone: b.Gone, First: b.First}, nil
 }
 
@@ -49,7 +61,8 @@ func (n *Node) Pledge(_ context.Context, req *tkcoordv1.PledgeRequest) (*tkcoord
 	p := n.node.Pledge(transport.PledgeRequest{ClusterID: req.ClusterId, Founder: req.Founder, Meet: req.Meet, Release: req.Release})
 	res := &tkcoordv1.PledgeResponse{
 		ServerId: p.ServerID, Cluster: p.Cluster, Region: p.Region, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
-		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID, Members: p.Members,
+		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID,
+		Members:   p.Members,
 		HasParent: p.HasParent,
 	}
 	for _, s := range p.Sees {
@@ -80,7 +93,15 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 	if err != nil {
 		return transport.PeerStats{}, fmt.Errorf("stats of %s: %w", address, err)
 	}
-	return transport.PeerStats{ID: s.NodeId, LastTerm: s.Term, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, Wall: clock.Millis(s.WallMs), Newest: fsm.Format(min(s.NewestFormat, math.MaxUint8)), Namesake: s.Namesake}, nil
+	return transport.PeerStats{
+		ID:           s.NodeId,
+		LastTerm:     s.Term,
+		LastIndex:    s.LastIndex,
+		AppliedIndex: s.AppliedIndex,
+		Wall:         clock.Millis(s.WallMs),
+		Newest:       fsm.Format(min(s.NewestFormat, math.MaxUint8)),
+		Namesake:     s.Namesake,
+	}, nil
 }
 
 // Digest implements transport.Peers. It reports "" while the peer has none.
@@ -105,7 +126,13 @@ func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, 
 	if err != nil {
 		return transport.GoneAnswer{}, err
 	}
-	b, err := tkcoordv1.NewNodeClient(conn).LeaderGone(ctx, &tkcoordv1.LeaderGoneRequest{ServerId: id, Term: term, Asker: c.ID, LastTerm: c.LastTerm, LastIndex: c.LastIndex})
+	b, err := tkcoordv1.NewNodeClient(conn).LeaderGone(ctx, &tkcoordv1.LeaderGoneRequest{
+		ServerId:  id,
+		Term:      term,
+		Asker:     c.ID,
+		LastTerm:  c.LastTerm,
+		LastIndex: c.LastIndex,
+	})
 	if err != nil {
 		return transport.GoneAnswer{}, fmt.Errorf("ask %s after the leader: %w", address, err)
 	}
@@ -134,13 +161,19 @@ func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeR
 	if err != nil {
 		return transport.Pledge{}, err
 	}
-	res, err := tkcoordv1.NewNodeClient(conn).Pledge(ctx, &tkcoordv1.PledgeRequest{ClusterId: req.ClusterID, Founder: req.Founder, Meet: req.Meet, Release: req.Release})
+	res, err := tkcoordv1.NewNodeClient(conn).Pledge(ctx, &tkcoordv1.PledgeRequest{
+		ClusterId: req.ClusterID,
+		Founder:   req.Founder,
+		Meet:      req.Meet,
+		Release:   req.Release,
+	})
 	if err != nil {
 		return transport.Pledge{}, unreached(err)
 	}
 	a := transport.Pledge{
 		ServerID: res.ServerId, Cluster: res.Cluster, Region: res.Region, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
-		GossipAddress: res.GossipAddress, Wall: clock.Millis(res.WallMs), LogVersion: res.LogVersion, Refusal: res.Refusal, ClusterID: res.ClusterId, Members: res.Members,
+		GossipAddress: res.GossipAddress, Wall: clock.Millis(res.WallMs), LogVersion: res.LogVersion, Refusal: res.Refusal,
+		ClusterID: res.ClusterId, Members: res.Members,
 		HasParent: res.HasParent,
 	}
 	for _, s := range res.Sees {

@@ -83,7 +83,8 @@ func TestCollect(t *testing.T) {
 		t.Errorf("heard %+v", reports)
 	}
 	want := map[string]string{
-		"mute": "", "down": "connection refused", "lost": "its address is not known", "renamed": `node "stranger" answers`, "other": "monitor: no secret",
+		"mute": "", "down": "connection refused", "lost": "its address is not known", "renamed": `node "stranger" answers`,
+		"other": "monitor: no secret",
 	}
 	for _, m := range missing {
 		if text, ok := want[m.Node]; !ok || m.Error == "" || !strings.Contains(m.Error, text) {
@@ -167,7 +168,8 @@ func TestWatchFollowsMembers(t *testing.T) {
 func TestReportWire(t *testing.T) {
 	h := monitor.New(monitor.Config{Now: func() int64 { return 60_500 }})
 	for i := range 30 {
-		h.Decision("p", "gcra", fmt.Sprint("k", i%12), 1, strategy.Decision{Allowed: i%2 == 0, Limit: 10, Remaining: int64(i)}, time.Duration(i)*time.Millisecond)
+		h.Decision("p", "gcra", fmt.Sprint("k", i%12), 1, strategy.Decision{Allowed: i%2 == 0, Limit: 10, Remaining: int64(i)},
+			time.Duration(i)*time.Millisecond)
 		h.Admission(monitor.Admission{Policy: "a", Key: "k", Lane: monitor.Lanes[i%4], Decision: denied, Strategy: "quota"})
 	}
 	want := h.Report("n")
@@ -184,7 +186,8 @@ func TestReportBounds(t *testing.T) {
 	in := &tkcoordv1.ReportResponse{Denials: make([]*tkcoordv1.ObservedDenial, 1000)}
 	for i := range 2000 {
 		in.Policies = append(in.Policies, &tkcoordv1.ObservedPolicy{
-			Name: fmt.Sprint(i), DeniedByLane: make([]int64, 9), TopDeniedByLane: make([]*tkcoordv1.KeyCounts, 9), LatenciesMs: make([]float64, 1000),
+			Name: fmt.Sprint(i), DeniedByLane: make([]int64, 9), TopDeniedByLane: make([]*tkcoordv1.KeyCounts, 9),
+			LatenciesMs: make([]float64, 1000),
 		})
 	}
 	in.Policies[0] = nil
@@ -211,7 +214,8 @@ func TestLargeSnapshot(t *testing.T) {
 		t.Fatal(err)
 	}
 	n := len(out.Policies)
-	if n < 1000 || n >= 10_000 || s.Meta.OmittedPolicies != 10_000-n || len(s.Meta.Warnings) != 1 || !strings.Contains(out.RawJson, fmt.Sprint(10_000-n, " policies are left out")) {
+	if n < 1000 || n >= 10_000 || s.Meta.OmittedPolicies != 10_000-n || len(s.Meta.Warnings) != 1 ||
+		!strings.Contains(out.RawJson, fmt.Sprint(10_000-n, " policies are left out")) {
 		t.Errorf("%d policies, %d left out, warnings %q", n, s.Meta.OmittedPolicies, s.Meta.Warnings)
 	}
 	if !slices.ContainsFunc(s.Policies, func(p monitor.PolicyView) bool { return p.Name == busy }) {

@@ -89,7 +89,8 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
 		return d.forward(ctx, c)
 	}
-	if e := d.catalog.find(c.policy()); e != nil && e.inherited && e.Serves(c.needs) && (!e.ServedFromEscrow(c.needs) || len(also(c.req)) > 0) {
+	if e := d.catalog.find(c.policy()); e != nil && e.inherited && e.Serves(c.needs) && (!e.ServedFromEscrow(c.needs) ||
+		len(also(c.req)) > 0) {
 		return d.forward(ctx, c)
 	}
 	waiting, cancel, _ := patience(ctx)
@@ -125,14 +126,19 @@ const parentSlot = "up."
 // forward has the parent answer a call.
 func (d *door) forward(ctx context.Context, c *call) error {
 	if inherited, own := d.owners(c); inherited != "" && own != "" {
-		return &fsm.FieldError{Field: "also", Value: fmt.Sprintf("%s of the root and %s of this region", quoted(inherited), quoted(own)), Want: "policies of one cluster, since one log decides all parts"}
+		return &fsm.FieldError{
+			Field: "also",
+			Value: fmt.Sprintf("%s of the root and %s of this region", quoted(inherited), quoted(own)),
+			Want:  "policies of one cluster, since one log decides all parts",
+		}
 	}
 	w, err := c.toWire(d.traces.parent(ctx))
 	if err != nil {
 		return err
 	}
 	if len(w.Request) > maxPassedOn {
-		return fmt.Errorf("request of %d bytes, at most %d are forwarded to the root: %w", len(w.Request), maxPassedOn, transport.ErrTooLarge)
+		return fmt.Errorf("request of %d bytes, at most %d are forwarded to the root: %w",
+			len(w.Request), maxPassedOn, transport.ErrTooLarge)
 	}
 	ctx, cancel, _ := patience(ctx)
 	defer cancel()

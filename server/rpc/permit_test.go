@@ -78,7 +78,8 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 	reservation := &throttlekitv1.ReserveRequest{Policy: "global"}
 	// The secret of a stream says nothing about its calls.
 	calls := []*tkcoordv1.Call{
-		passed(&throttlekitv1.CheckRequest{Policy: "window"}, nil), passed(reservation, nil), passed(reservation, digest("g")), passed(reservation, digest("f")),
+		passed(&throttlekitv1.CheckRequest{Policy: "window"}, nil), passed(reservation, nil), passed(reservation, digest("g")),
+		passed(reservation, digest("f")),
 		passed(reservation, []byte("f")), passed(&throttlekitv1.CheckRequest{Policy: "spaced"}, nil),
 	}
 	replies := passCalls(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), t, n, calls...)
@@ -93,7 +94,8 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 	if want := []codes.Code{codes.OK, no, no, codes.OK, no, codes.OK}; !slices.Equal(got, want) {
 		t.Fatalf("%v, want %v", got, want)
 	}
-	if first, last := all[0].(*throttlekitv1.CheckResponse), all[5].(*throttlekitv1.CheckResponse); first.Decision.Limit != 5 || last.Decision.Limit != 3 ||
+	if first, last := all[0].(*throttlekitv1.CheckResponse), all[5].(*throttlekitv1.CheckResponse); first.Decision.Limit != 5 ||
+		last.Decision.Limit != 3 ||
 		all[3].(*throttlekitv1.ReserveResponse).Lease.Capacity != 1 {
 		t.Errorf("answers are in another order than their calls: %v", all)
 	}
@@ -126,7 +128,8 @@ func TestFleetSecretOfSomeNodes(t *testing.T) {
 			return l.ID == lead.cfg.ID
 		})
 		within(t, asked.cfg.ID+" passes on a call to "+lead.cfg.ID, func() bool { // it may stop leading for a moment
-			_, err := asked.fleetClient().Reserve(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), &throttlekitv1.ReserveRequest{Policy: "global"})
+			_, err := asked.fleetClient().Reserve(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"),
+				&throttlekitv1.ReserveRequest{Policy: "global"})
 			if err != nil && status.Code(err) != codes.Unavailable {
 				t.Fatal(err)
 			}

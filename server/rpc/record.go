@@ -36,20 +36,32 @@ type recordedBy struct {
 // NewRecorder makes the metrics of the contract. Their names, units and
 // attributes must not change. They contain no keys.
 func NewRecorder(hub *monitor.Hub, m metric.Meter) (*Recorder, error) {
-	r := &Recorder{hub: hub, by: make(map[string]*recordedBy), other: newRecordedBy("other"), lanes: make(map[monitor.Lane][]metric.AddOption)}
-	for _, s := range []strategy.Name{strategy.GCRA, strategy.TokenBucket, strategy.FixedWindow, strategy.SlidingWindow, strategy.SlidingWindowLog, strategy.Quota, strategy.Leaky} {
+	r := &Recorder{
+		hub:   hub,
+		by:    make(map[string]*recordedBy),
+		other: newRecordedBy("other"),
+		lanes: make(map[monitor.Lane][]metric.AddOption),
+	}
+	for _, s := range []strategy.Name{
+		strategy.GCRA, strategy.TokenBucket, strategy.FixedWindow, strategy.SlidingWindow, strategy.SlidingWindowLog,
+		strategy.Quota, strategy.Leaky,
+	} {
 		r.by[string(s)] = newRecordedBy(string(s))
 	}
 	for _, l := range monitor.Lanes {
 		r.lanes[l] = []metric.AddOption{metric.WithAttributeSet(attribute.NewSet(attribute.String("lane", l.String())))}
 	}
 	var errs [4]error
-	r.checks, errs[0] = m.Int64Counter("throttlekit.checks", metric.WithUnit("1"), metric.WithDescription("Checks answered; each key of a batch counts."))
-	r.remaining, errs[1] = m.Int64Histogram("throttlekit.remaining", metric.WithUnit("1"), metric.WithDescription("What was left after a check."),
+	r.checks, errs[0] = m.Int64Counter("throttlekit.checks", metric.WithUnit("1"),
+		metric.WithDescription("Checks answered; each key of a batch counts."))
+	r.remaining, errs[1] = m.Int64Histogram("throttlekit.remaining", metric.WithUnit("1"),
+		metric.WithDescription("What was left after a check."),
 		metric.WithExplicitBucketBoundaries(0, 1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 100_000, 1_000_000))
-	r.latency, errs[2] = m.Float64Histogram("throttlekit.store.latency", metric.WithUnit("ms"), metric.WithDescription("Time of a check; each key of a batch has an equal share."),
+	r.latency, errs[2] = m.Float64Histogram("throttlekit.store.latency", metric.WithUnit("ms"),
+		metric.WithDescription("Time of a check; each key of a batch has an equal share."),
 		metric.WithExplicitBucketBoundaries(.01, .05, .1, .25, .5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000, 2500))
-	r.denies, errs[3] = m.Int64Counter("throttlekit.denies_by_axis", metric.WithUnit("1"), metric.WithDescription("Admissions denied, by the limit that denied them."))
+	r.denies, errs[3] = m.Int64Counter("throttlekit.denies_by_axis", metric.WithUnit("1"),
+		metric.WithDescription("Admissions denied, by the limit that denied them."))
 	if err := errors.Join(errs[:]...); err != nil {
 		return nil, fmt.Errorf("make instruments: %w", err)
 	}
@@ -68,7 +80,9 @@ func newRecordedBy(strategy string) *recordedBy {
 // Decision records the decision of one check, and how long it took. Of a batch
 // record each key, with an equal share of the time; the span then shows the
 // last one. cost is at least 1.
-func (r *Recorder) Decision(ctx context.Context, policy string, s strategy.Name, key string, cost int64, d strategy.Decision, took time.Duration) {
+func (r *Recorder) Decision(
+	ctx context.Context, policy string, s strategy.Name, key string, cost int64, d strategy.Decision, took time.Duration,
+) {
 	if r == nil {
 		return
 	}

@@ -59,7 +59,8 @@ func TestRecorder(t *testing.T) {
 	}
 	want := map[string]float64{
 		"throttlekit.checks allowed=true strategy=gcra": 1, "throttlekit.checks allowed=false strategy=gcra": 1,
-		"throttlekit.checks allowed=false strategy=other": 1, "throttlekit.remaining strategy=gcra": 6, "throttlekit.remaining strategy=other": 0,
+		"throttlekit.checks allowed=false strategy=other": 1, "throttlekit.remaining strategy=gcra": 6,
+		"throttlekit.remaining strategy=other":    0,
 		"throttlekit.store.latency strategy=gcra": 10, "throttlekit.store.latency strategy=other": 0,
 		"throttlekit.denies_by_axis lane=rate": 1, "throttlekit.denies_by_axis lane=concurrency": 1,
 		"throttlekit.denies_by_axis lane=cost": 1, "throttlekit.denies_by_axis lane=policy": 1,

@@ -70,7 +70,15 @@ func (r *refusals) list() (all []*tkcoordv1.Refusal) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, e := range r.all {
-		all = append(all, &tkcoordv1.Refusal{Name: e.Name, Role: e.Role, Address: e.Address, Method: e.Method, Reason: e.Reason, Calls: e.Calls, LastMs: e.LastMs})
+		all = append(all, &tkcoordv1.Refusal{
+			Name:    e.Name,
+			Role:    e.Role,
+			Address: e.Address,
+			Method:  e.Method,
+			Reason:  e.Reason,
+			Calls:   e.Calls,
+			LastMs:  e.LastMs,
+		})
 	}
 	slices.SortFunc(all, func(a, b *tkcoordv1.Refusal) int {
 		return cmp.Or(cmp.Compare(b.LastMs, a.LastMs), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Method, b.Method))

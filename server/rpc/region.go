@@ -47,7 +47,8 @@ func (r *Region) admitKnown(ctx context.Context, who *tkcoordv1.Who, alsoRemoved
 	known := false
 	r.edges.door.node.Replica().Query(func(m *fsm.Machine) {
 		known = slices.ContainsFunc(m.Regions(), func(x fsm.RegionState) bool {
-			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && x.Generation <= who.GetGeneration() && (alsoRemoved || !x.Removed)
+			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && x.Generation <= who.GetGeneration() &&
+				(alsoRemoved || !x.Removed)
 		})
 	})
 	if !known {

@@ -71,7 +71,8 @@ func TestWhoIsARegion(t *testing.T) {
 	forward := func(req proto.Message) error {
 		c, _ := newCall(t.Context(), req)
 		w, _ := c.toWire(nil)
-		res, err := tkcoordv1.NewRegionClient(us).Forward(t.Context(), &tkcoordv1.RegionForwardRequest{Who: &tkcoordv1.Who{Region: "us", ClusterId: "us"}, Call: w})
+		res, err := tkcoordv1.NewRegionClient(us).Forward(t.Context(),
+			&tkcoordv1.RegionForwardRequest{Who: &tkcoordv1.Who{Region: "us", ClusterId: "us"}, Call: w})
 		if err == nil {
 			err = toStatus(c.replied(res.Reply), "", n.cfg.Log)
 		}
@@ -79,8 +80,10 @@ func TestWhoIsARegion(t *testing.T) {
 	}
 	check := &throttlekitv1.CheckRequest{Policy: "window"}
 	expectCode(t, "a check", forward(check), codes.OK)
-	expectCode(t, "the exchange of an edge", forward(&tkcoordv1.ExchangeRequest{EdgeId: "node:n1", Incarnation: 1, Seq: 1}), codes.FailedPrecondition)
-	expectCode(t, "that of another region", forward(&tkcoordv1.RegionExchangeRequest{Who: &tkcoordv1.Who{Region: "eu"}}), codes.FailedPrecondition)
+	expectCode(t, "the exchange of an edge", forward(&tkcoordv1.ExchangeRequest{EdgeId: "node:n1", Incarnation: 1, Seq: 1}),
+		codes.FailedPrecondition)
+	expectCode(t, "that of another region", forward(&tkcoordv1.RegionExchangeRequest{Who: &tkcoordv1.Who{Region: "eu"}}),
+		codes.FailedPrecondition)
 	expectCode(t, "a reservation without the secret", forward(&throttlekitv1.ReserveRequest{Policy: "global"}), codes.Unauthenticated)
 	unconfirmed := &tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: "us"}
 	expectCode(t, "destroying it unconfirmed", change(unconfirmed), codes.InvalidArgument)
@@ -106,7 +109,8 @@ func TestAuthorityOfARegion(t *testing.T) {
 	trust := func(file string) error {
 		text, err := os.ReadFile(filepath.Join(theirs.dir, file))
 		if err == nil {
-			_, err = tkcoordv1.NewRegionsClient(n.as(ours.of("ann", access.Operator))).Change(t.Context(), &tkcoordv1.RegionsChangeRequest{Change: "add", Region: "eu", Authority: string(text)})
+			_, err = tkcoordv1.NewRegionsClient(n.as(ours.of("ann", access.Operator))).Change(t.Context(),
+				&tkcoordv1.RegionsChangeRequest{Change: "add", Region: "eu", Authority: string(text)})
 		}
 		return err
 	}
@@ -115,7 +119,9 @@ func TestAuthorityOfARegion(t *testing.T) {
 	expectCode(t, "trusting it", trust("ca.pem"), codes.OK)
 	expectCode(t, "its region", askAs(t, node("eu"), "eu"), codes.OK)
 	expectCode(t, "another region", askAs(t, node("us"), "us"), codes.Unavailable)
-	for name, conn := range map[string]*grpc.ClientConn{"a node of the parent": node("test"), "an operator": guest(ca.IssueClient, ca.Request{Name: "eu", Role: access.Operator})} {
+	for name, conn := range map[string]*grpc.ClientConn{
+		"a node of the parent": node("test"), "an operator": guest(ca.IssueClient, ca.Request{Name: "eu", Role: access.Operator}),
+	} {
 		_, err := tkcoordv1.NewAdminClient(conn).Status(t.Context(), &tkcoordv1.StatusRequest{})
 		expectCode(t, name, err, codes.Unavailable)
 	}

@@ -22,43 +22,44 @@ type Regions struct {
 
 // Get describes the parent and the regions of this cluster.
 func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*tkcoordv1.RegionsGetResponse, error) {
-	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Get, func() (*tkcoordv1.RegionsGetResponse, error) {
-		node := r.admin.node
-		if err := node.ReadBarrier(ctx); err != nil {
-			return nil, err
-		}
-		res := &tkcoordv1.RegionsGetResponse{Cluster: node.Cluster(), Parent: r.describeParent()}
-		var regions []fsm.RegionState
-		node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() })
-		var holdings []fsm.RegionHolding
-		if req.Holdings && len(regions) > 0 {
-			view := node.Replica().Freeze()
-			defer node.Replica().Release(view)
-			holdings = view.RegionHoldings()
-		}
-		now := node.ClusterTime()
-		node.Replica().Query(func(m *fsm.Machine) {
-			if res.Parent != nil {
-				res.Parent.LocalPolicies = wire.LocalReportToProto(m.LocalReport())
+	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Get,
+		func() (*tkcoordv1.RegionsGetResponse, error) {
+			node := r.admin.node
+			if err := node.ReadBarrier(ctx); err != nil {
+				return nil, err
 			}
-			for _, x := range m.Applicants() {
-				res.Applicants = append(res.Applicants, wire.RegionStatusToProto(&x, now))
+			res := &tkcoordv1.RegionsGetResponse{Cluster: node.Cluster(), Parent: r.describeParent()}
+			var regions []fsm.RegionState
+			node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() })
+			var holdings []fsm.RegionHolding
+			if req.Holdings && len(regions) > 0 {
+				view := node.Replica().Freeze()
+				defer node.Replica().Release(view)
+				holdings = view.RegionHoldings()
 			}
-			for _, x := range m.DestroyedRegions() {
-				res.Destroyed = append(res.Destroyed, wire.RegionStatusToProto(&x, now))
-			}
-		})
-		for _, x := range regions {
-			s := wire.RegionStatusToProto(&x, now)
-			for _, h := range holdings {
-				if h.Region == x.Name {
-					s.Holdings = append(s.Holdings, wire.RegionHoldingToProto(h))
+			now := node.ClusterTime()
+			node.Replica().Query(func(m *fsm.Machine) {
+				if res.Parent != nil {
+					res.Parent.LocalPolicies = wire.LocalReportToProto(m.LocalReport())
 				}
+				for _, x := range m.Applicants() {
+					res.Applicants = append(res.Applicants, wire.RegionStatusToProto(&x, now))
+				}
+				for _, x := range m.DestroyedRegions() {
+					res.Destroyed = append(res.Destroyed, wire.RegionStatusToProto(&x, now))
+				}
+			})
+			for _, x := range regions {
+				s := wire.RegionStatusToProto(&x, now)
+				for _, h := range holdings {
+					if h.Region == x.Name {
+						s.Holdings = append(s.Holdings, wire.RegionHoldingToProto(h))
+					}
+				}
+				res.Regions = append(res.Regions, s)
 			}
-			res.Regions = append(res.Regions, s)
-		}
-		return res, nil
-	})
+			return res, nil
+		})
 }
 
 // describeParent returns nil at a root.
@@ -100,29 +101,33 @@ var regionChanges = map[string]fsm.RegionChange{
 
 // Change adds or removes a region, or makes this one leave its parent.
 func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeRequest) (*tkcoordv1.RegionsChangeResponse, error) {
-	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change, func() (*tkcoordv1.RegionsChangeResponse, error) {
-		do, known := regionChanges[req.Change]
-		if !known {
-			return nil, &fsm.FieldError{Field: "change", Value: quoted(req.Change), Want: "add, remove, destroy, clear-alarm or leave"}
-		}
-		if do == fsm.DestroyRegion && !req.ConfirmDestroyed {
-			return nil, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
-				"of the region will run again: a region that is only cut off goes on spending its reserves, " +
-				"and limits are exceeded by that much"}
-		}
-		if _, err := authoritiesIn(req.Authority); err != nil {
-			return nil, &fsm.FieldError{Field: "authority", Value: err.Error(), Want: "certificates of authorities, as PEM"}
-		}
-		cmd := fsm.ChangeRegion{Do: do, Name: req.Region, Authority: req.Authority}
-		if err := cmd.Validate(); err != nil {
-			return nil, err
-		}
-		applied, err := r.admin.node.Propose(ctx, &fsm.Audited{Do: cmd, Note: r.admin.audit.note(ctx, Change{What: "region " + req.Change, On: req.Region})})
-		if err == nil {
-			err = applied.Err
-		}
-		return &tkcoordv1.RegionsChangeResponse{}, err
-	})
+	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change,
+		func() (*tkcoordv1.RegionsChangeResponse, error) {
+			do, known := regionChanges[req.Change]
+			if !known {
+				return nil, &fsm.FieldError{Field: "change", Value: quoted(req.Change), Want: "add, remove, destroy, clear-alarm or leave"}
+			}
+			if do == fsm.DestroyRegion && !req.ConfirmDestroyed {
+				return nil, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
+					"of the region will run again: a region that is only cut off goes on spending its reserves, " +
+					"and limits are exceeded by that much"}
+			}
+			if _, err := authoritiesIn(req.Authority); err != nil {
+				return nil, &fsm.FieldError{Field: "authority", Value: err.Error(), Want: "certificates of authorities, as PEM"}
+			}
+			cmd := fsm.ChangeRegion{Do: do, Name: req.Region, Authority: req.Authority}
+			if err := cmd.Validate(); err != nil {
+				return nil, err
+			}
+			applied, err := r.admin.node.Propose(ctx, &fsm.Audited{
+				Do:   cmd,
+				Note: r.admin.audit.note(ctx, Change{What: "region " + req.Change, On: req.Region}),
+			})
+			if err == nil {
+				err = applied.Err
+			}
+			return &tkcoordv1.RegionsChangeResponse{}, err
+		})
 }
 
 // authoritiesIn reads certificates of authorities. It refuses all else, so that no key gets into the log.

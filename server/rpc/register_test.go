@@ -116,7 +116,9 @@ func TestDecodedSizeIsBounded(t *testing.T) {
 func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 	key := strings.Repeat("k", 200)
 	exchange := &tkcoordv1.ExchangeRequest{
-		Asks:    slices.Repeat([]*tkcoordv1.Ask{{Policy: "p", Key: key, WindowStartMs: 1 << 41, Used: 1 << 50, Want: 1 << 50}}, fsm.MaxAsks),
+		Asks: slices.Repeat([]*tkcoordv1.Ask{
+			{Policy: "p", Key: key, WindowStartMs: 1 << 41, Used: 1 << 50, Want: 1 << 50},
+		}, fsm.MaxAsks),
 		Traffic: slices.Repeat([]*tkcoordv1.Traffic{{Policy: "p", Key: key, Admitted: 1 << 50}}, fsm.MaxAsks),
 		Uses:    slices.Repeat([]*tkcoordv1.Use{{Policy: "p", Key: key, InUse: 1}}, fsm.MaxUses),
 	}

@@ -43,7 +43,9 @@ func (r *relay) close() {
 // do passes a call on for the caller in ctx to the node with this address, and returns its reply. Its errors
 // are those of door.run for a call without an answer. moved is closed when the leader
 // changes: then do returns at once if the call was not sent yet or may be repeated.
-func (r *relay) do(ctx context.Context, address string, c *tkcoordv1.Call, repeatable bool, moved <-chan struct{}) (*tkcoordv1.Reply, error) {
+func (r *relay) do(
+	ctx context.Context, address string, c *tkcoordv1.Call, repeatable bool, moved <-chan struct{},
+) (*tkcoordv1.Reply, error) {
 	w := &waiter{call: c, caller: callerIn(ctx), done: make(chan passed, 1)}
 	var ok bool
 	w.until, ok = ctx.Deadline()

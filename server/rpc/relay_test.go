@@ -195,7 +195,8 @@ func TestRelayWithdraws(t *testing.T) {
 	moved := make(chan struct{})
 	short, cancel := context.WithCancel(t.Context())
 	ask := func(request string) (one, read, brief <-chan passed) {
-		return r.sent(t.Context(), at, request, false, moved), r.sent(t.Context(), at, request, true, moved), r.sent(short, at, request, false, nil)
+		return r.sent(t.Context(), at, request, false, moved), r.sent(t.Context(), at, request, true, moved),
+			r.sent(short, at, request, false, nil)
 	}
 	under, _ := fill(t, f, r, at)
 	sent, sentRead, sentBrief := ask("sent")

@@ -38,7 +38,8 @@ func (g *secretGate) permit(ctx context.Context) error {
 		if ok && p.Addr != nil && onThisMachine(p.Addr.Network(), p.Addr.String()) {
 			return nil
 		}
-		return status.Errorf(codes.Unauthenticated, "%s: no secret is set, so only callers on the node's own machine are served: call from there, or set --%s-secret at all nodes", g.name, g.name)
+		return status.Errorf(codes.Unauthenticated, "%s: no secret is set, so only callers on the node's own machine are served: "+
+			"call from there, or set --%s-secret at all nodes", g.name, g.name)
 	}
 	return g.judge(shown(ctx, g.header))
 }

@@ -68,7 +68,10 @@ func TestOnThisMachine(t *testing.T) {
 func TestSecretGate(t *testing.T) {
 	near, far := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 9}, &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 9}
 	open := &secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(nil)}
-	locked := &secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: func() []string { return []string{"pass word", "next"} }} // while one takes the place of the other
+	// while one takes the place of the other
+	locked := &secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: func() []string {
+		return []string{"pass word", "next"}
+	}}
 	for _, c := range []struct {
 		name string
 		gate *secretGate
@@ -106,7 +109,8 @@ func TestSecretGate(t *testing.T) {
 		if (err == nil) != c.want {
 			t.Errorf("%s: %v", c.name, err)
 		}
-		if err != nil && (status.Code(err) != codes.Unauthenticated || !strings.HasPrefix(status.Convert(err).Message(), "fleet: ") || strings.Contains(err.Error(), "pass word")) {
+		if err != nil && (status.Code(err) != codes.Unauthenticated || !strings.HasPrefix(status.Convert(err).Message(), "fleet: ") ||
+			strings.Contains(err.Error(), "pass word")) {
 			t.Errorf("%s: %v, want Unauthenticated, fleet: ..., and no secret", c.name, err)
 		}
 	}

@@ -38,7 +38,9 @@ func TestStackedCheck(t *testing.T) {
 		{"ann", "", true, "true true 2 slow [0 0 0]"},
 		{"ann", "x", false, "true true 0 user [0 1 2]"},
 	} {
-		res, err := n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "user", Key: c.user, Also: also, AnyOf: c.anyOf, IdempotencyKey: c.once})
+		res, err := n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{
+			Policy: "user", Key: c.user, Also: also, AnyOf: c.anyOf, IdempotencyKey: c.once,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -46,7 +48,8 @@ func TestStackedCheck(t *testing.T) {
 		for _, d := range res.Parts {
 			left = append(left, d.Remaining)
 		}
-		if got := fmt.Sprintf("%v %v %d %s %d", res.Decision.Allowed, res.Decision.DelayMs > 0, res.BindingPart, res.BindingPolicy, left); got != c.want {
+		if got := fmt.Sprintf("%v %v %d %s %d",
+			res.Decision.Allowed, res.Decision.DelayMs > 0, res.BindingPart, res.BindingPolicy, left); got != c.want {
 			t.Errorf("request %d: %s, want %s", i, got, c.want)
 		}
 	}

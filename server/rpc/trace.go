@@ -61,7 +61,8 @@ func (t *tracing) client() []grpc.DialOption {
 // tracedServices are the services for clients. Calls between nodes have no
 // spans of their own.
 var tracedServices = []string{
-	throttlekitv1.RateLimiter_ServiceDesc.ServiceName, throttlekitv1.Fleet_ServiceDesc.ServiceName, throttlekitv1.Monitor_ServiceDesc.ServiceName,
+	throttlekitv1.RateLimiter_ServiceDesc.ServiceName, throttlekitv1.Fleet_ServiceDesc.ServiceName,
+	throttlekitv1.Monitor_ServiceDesc.ServiceName,
 	tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName,
 }
 

@@ -49,7 +49,8 @@ func TestProposalSpan(t *testing.T) {
 		t.Fatalf("%d spans", len(all))
 	}
 	for _, s := range all {
-		if s.Name() != "tkcoord.propose" || s.Parent().SpanID() != call.SpanContext().SpanID() || s.SpanContext().TraceID() != call.SpanContext().TraceID() {
+		if s.Name() != "tkcoord.propose" || s.Parent().SpanID() != call.SpanContext().SpanID() ||
+			s.SpanContext().TraceID() != call.SpanContext().TraceID() {
 			t.Errorf("%s is not below the call", s.Name())
 		}
 	}
@@ -86,9 +87,11 @@ func TestCheckSpan(t *testing.T) {
 		d    strategy.Decision
 		want string
 	}{
-		{nil, strategy.Decision{Allowed: true, Limit: 10, Remaining: 9}, "throttlekit.strategy=gcra throttlekit.allowed=true throttlekit.limit=10 throttlekit.remaining=9 throttlekit.retry_after_ms=0"},
+		{nil, strategy.Decision{Allowed: true, Limit: 10, Remaining: 9},
+			"throttlekit.strategy=gcra throttlekit.allowed=true throttlekit.limit=10 throttlekit.remaining=9 throttlekit.retry_after_ms=0"},
 		{nil, denied, "throttlekit.strategy=gcra throttlekit.allowed=false" + numbers},
-		{&monitor.Admission{Lane: monitor.Concurrency}, denied, "throttlekit.strategy=gcra throttlekit.allowed=false" + numbers + " throttlekit.binding_axis=concurrency"},
+		{&monitor.Admission{Lane: monitor.Concurrency}, denied,
+			"throttlekit.strategy=gcra throttlekit.allowed=false" + numbers + " throttlekit.binding_axis=concurrency"},
 		{&monitor.Admission{Lane: monitor.Policy}, denied, "throttlekit.strategy=gcra throttlekit.allowed=false" + numbers},
 	} {
 		ctx, span := tr.tracer.Start(t.Context(), "call")
@@ -132,7 +135,8 @@ func TestNoTracing(t *testing.T) {
 func TestTracedCalls(t *testing.T) {
 	for method, want := range map[string]bool{
 		"/throttlekit.v1.RateLimiter/Check": true, "/tkcoord.v1.Edge/Exchange": true, "/throttlekit.v1.Monitor/Watch": false,
-		"/tkcoord.v1.Edge/Watch": false, "/tkcoord.v1.Node/Stats": false, "/tkcoord.v1.Observe/Report": false, "/grpc.health.v1.Health/Check": false,
+		"/tkcoord.v1.Edge/Watch": false, "/tkcoord.v1.Node/Stats": false, "/tkcoord.v1.Observe/Report": false,
+		"/grpc.health.v1.Health/Check": false,
 	} {
 		if got := tracedCall(&stats.RPCTagInfo{FullMethodName: method}); got != want {
 			t.Errorf("%s: %v", method, got)

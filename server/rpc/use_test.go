@@ -41,10 +41,12 @@ func TestSharesArePushed(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if s := m.Shares[0]; a.Share != 10 || b.Share != 0 || s.Policy != "db" || s.Session != a.Session || s.Share != 5 || !s.Recalls || s.TtlMs != 0 {
+	if s := m.Shares[0]; a.Share != 10 || b.Share != 0 || s.Policy != "db" || s.Session != a.Session || s.Share != 5 || !s.Recalls ||
+		s.TtlMs != 0 {
 		t.Errorf("a was told %v, b %v, and then a %v", a, b, s)
 	}
-	if _, err := n.adminClient().GetShares(ctx, &tkcoordv1.GetSharesRequest{Policy: "db"}); !strings.Contains(fmt.Sprint(err), "without tenants") {
+	if _, err := n.adminClient().GetShares(ctx, &tkcoordv1.GetSharesRequest{Policy: "db"}); !strings.Contains(fmt.Sprint(err),
+		"without tenants") {
 		t.Errorf("the tenants of a policy that has none: %v", err)
 	}
 }

@@ -45,7 +45,8 @@ func TestOneDebitPerKey(t *testing.T) {
 			}
 		}
 		all := []*sync.WaitGroup{
-			together(25, func(int) { check(p, "a") }), together(3, func(int) { check(p, "b") }), together(3, func(int) { check(other, "a") }),
+			together(25, func(int) { check(p, "a") }), together(3, func(int) { check(p, "b") }),
+			together(3, func(int) { check(other, "a") }),
 		}
 		under := 0
 		for i := range tier.shards {

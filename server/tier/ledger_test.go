@@ -288,7 +288,9 @@ func TestCutOff(t *testing.T) {
 		time.Sleep(time.Second)
 		d := c.decide(tier, fed, "k", 1)
 		now := time.Now()
-		if want := (strategy.Decision{Limit: 100, ResetAt: now.Truncate(time.Minute).Add(time.Minute).UnixMilli()}); d.RetryAfter != want.ResetAt-now.UnixMilli() || d.Allowed || d.ResetAt != want.ResetAt || d.Limit != 100 || d.Remaining != 0 {
+		if want := (strategy.Decision{
+			Limit: 100, ResetAt: now.Truncate(time.Minute).Add(time.Minute).UnixMilli(),
+		}); d.RetryAfter != want.ResetAt-now.UnixMilli() || d.Allowed || d.ResetAt != want.ResetAt || d.Limit != 100 || d.Remaining != 0 {
 			t.Errorf("federated, cut off: %+v, want %+v", d, want)
 		}
 		if d, err := tier.Check(t.Context(), &two, "k", 1); !errors.Is(err, errDown) {

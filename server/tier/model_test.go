@@ -173,7 +173,9 @@ func (m *slow) check(key string, cost float64) strategy.Decision {
 	for {
 		if k.credits >= cost {
 			k.credits -= cost
-			d := strategy.Decision{Allowed: true, Limit: k.last.Limit, Remaining: int64(max(0, math.Floor(k.credits))), ResetAt: k.last.ResetAt}
+			d := strategy.Decision{
+				Allowed: true, Limit: k.last.Limit, Remaining: int64(max(0, math.Floor(k.credits))), ResetAt: k.last.ResetAt,
+			}
 			if m.tier.LowWater > 0 && k.credits <= m.tier.LowWater {
 				before := *k
 				got := m.debit(k, key, float64(m.tier.Batch))
@@ -235,7 +237,8 @@ func TestSameAsTheContract(t *testing.T) {
 				t.Fatalf("%d questions to the log, want %d", a, b)
 			}
 			ms := clock.Millis(rapid.SampledFrom([]int{0, 0, 0, 1, 3, 50, 51, 1000, 70_000}).Draw(t, "pass"))
-			if rest := clock.Millis(got.ResetAt) - real.now; rest > 0 && rest < 100_000 && rapid.IntRange(0, 9).Draw(t, "until the reset") == 0 {
+			if rest := clock.Millis(got.ResetAt) - real.now; rest > 0 && rest < 100_000 && rapid.IntRange(0, 9).Draw(t,
+				"until the reset") == 0 {
 				ms = rest
 			}
 			real.pass(ms)

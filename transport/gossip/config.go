@@ -69,7 +69,8 @@ func (c Config) Validate() error {
 		}
 	}
 	need(c.NodeID != "", "no node id")
-	need(c.Cluster != "" && len(c.Cluster) <= memberlist.LabelMaxSize, "cluster name of %d bytes, want 1 to %d", len(c.Cluster), memberlist.LabelMaxSize)
+	need(c.Cluster != "" && len(c.Cluster) <= memberlist.LabelMaxSize, "cluster name of %d bytes, want 1 to %d",
+		len(c.Cluster), memberlist.LabelMaxSize)
 	need(c.RaftAddress != "", "no raft address to tell others")
 	for _, k := range c.keys() {
 		need(slices.Contains([]int{16, 24, 32}, len(k)), "secret key of %d bytes, want 16, 24 or 32", len(k))

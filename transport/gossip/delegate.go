@@ -67,7 +67,8 @@ func (d delegate) farewell(id string) {
 }
 
 func (d delegate) refuse(n *memberlist.Node, err error) {
-	d.quiet.Log(slog.LevelWarn, "refused "+n.Name+" "+err.Error(), "gossip: node refused", "peer", n.Name, "address", n.Address(), "err", err)
+	d.quiet.Log(slog.LevelWarn, "refused "+n.Name+" "+err.Error(), "gossip: node refused", "peer", n.Name, "address",
+		n.Address(), "err", err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	// NB: an older, acceptable message about it may still come by; only one that

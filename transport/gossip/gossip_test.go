@@ -86,7 +86,9 @@ func TestGossipFindsOthers(t *testing.T) {
 		rafttest.PollUntil(t, "all see all", func() bool { return g.sees("a", "b", "c") })
 	}
 	p, ok := c.Peer("a")
-	want := NodeInfo{Cluster: "test", Region: "here", RaftAddress: "raft-a", GRPCAddress: "grpc-a", HTTPAddress: "http-a", Version: "v1", LogVersion: 7}
+	want := NodeInfo{
+		Cluster: "test", Region: "here", RaftAddress: "raft-a", GRPCAddress: "grpc-a", HTTPAddress: "http-a", Version: "v1", LogVersion: 7,
+	}
 	if !ok || p.NodeInfo != want || p.Address != a.Address() {
 		t.Errorf("c knows of a: %+v", p)
 	}
@@ -304,7 +306,9 @@ func TestGossipConfigValidate(t *testing.T) {
 	}
 	bad := Config{SecretKeys: func() [][]byte { return [][]byte{[]byte("short")} }, ClusterID: strings.Repeat("i", 48)}
 	err := bad.Validate()
-	for _, want := range []string{"no node id", "cluster name of 0 bytes", "no raft address", "secret key of 5 bytes", "cluster id of 48", "join retry", "no timing"} {
+	for _, want := range []string{
+		"no node id", "cluster name of 0 bytes", "no raft address", "secret key of 5 bytes", "cluster id of 48", "join retry", "no timing",
+	} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("Validate() = %v, lacks %q", err, want)
 		}
@@ -352,7 +356,8 @@ func TestGossipLines(t *testing.T) {
 			t.Errorf("Write = %d, %v", n, err)
 		}
 	}
-	if all := out.Count(""); all != 2 || out.Count("level=WARN", "UDP probes failed") != 1 || out.Count("level=WARN", `text="Failed to receive: EOF from=127.0.0.1:1"`) != 1 {
+	if all := out.Count(""); all != 2 || out.Count("level=WARN", "UDP probes failed") != 1 ||
+		out.Count("level=WARN", `text="Failed to receive: EOF from=127.0.0.1:1"`) != 1 {
 		t.Errorf("logged:\n%s", out)
 	}
 }

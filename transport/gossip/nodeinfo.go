@@ -104,8 +104,10 @@ func (n *NodeInfo) fits() error {
 	if size <= memberlist.MetaMaxSize {
 		return nil
 	}
-	return fmt.Errorf("metadata needs %d bytes and %d fit: cluster has %d, region %d, raft address %d, grpc address %d, http address %d, version %d",
-		size, memberlist.MetaMaxSize, len(n.Cluster), len(n.Region), len(n.RaftAddress), len(n.GRPCAddress), len(n.HTTPAddress), len(n.Version))
+	return fmt.Errorf("metadata needs %d bytes and %d fit: cluster has %d, region %d, raft address %d, grpc address %d, "+
+		"http address %d, version %d",
+		size, memberlist.MetaMaxSize, len(n.Cluster), len(n.Region), len(n.RaftAddress), len(n.GRPCAddress), len(n.HTTPAddress),
+		len(n.Version))
 }
 
 // DecodeNodeInfo reads what Encode wrote, here or in another version.

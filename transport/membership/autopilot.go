@@ -146,7 +146,9 @@ func (d pilotDelegate) RemoveFailedServer(s *autopilot.Server) {
 
 // FetchServerStats implements autopilot.ApplicationIntegration. Autopilot would wait
 // for half of its interval; on a busy machine an answer may take longer.
-func (d pilotDelegate) FetchServerStats(_ context.Context, servers map[raft.ServerID]*autopilot.Server) map[raft.ServerID]*autopilot.ServerStats {
+func (d pilotDelegate) FetchServerStats(
+	_ context.Context, servers map[raft.ServerID]*autopilot.Server,
+) map[raft.ServerID]*autopilot.ServerStats {
 	stats := make(map[raft.ServerID]*autopilot.ServerStats, len(servers))
 	ctx, cancel := context.WithTimeout(d.ctx, d.m.cfg.MaxSilence/2)
 	defer cancel()

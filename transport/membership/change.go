@@ -196,7 +196,9 @@ func (m *Controller) drop(ctx context.Context, l *leadership, id raft.ServerID, 
 // given here. But a leader learns that index only from its own changes:
 // GetConfiguration leaves it 0. Its first change is therefore made without that
 // check.
-func (m *Controller) change(ctx context.Context, l *leadership, what string, s raft.Server, why string, request func(prev uint64) raft.IndexFuture) error {
+func (m *Controller) change(
+	ctx context.Context, l *leadership, what string, s raft.Server, why string, request func(prev uint64) raft.IndexFuture,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 	var future raft.IndexFuture

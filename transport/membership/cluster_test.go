@@ -104,7 +104,8 @@ func (c *club) start(id, address string) *clubNode {
 	n := &clubNode{config: *raft.DefaultConfig(), store: raft.NewInmemStore(), snaps: raft.NewInmemSnapshotStore()}
 	n.config.LocalID, n.config.ShutdownOnRemove = raft.ServerID(id), false
 	n.config.Logger = hraft.NewLogger(slog.New(slog.DiscardHandler))
-	n.config.HeartbeatTimeout, n.config.ElectionTimeout, n.config.LeaderLeaseTimeout = 250*time.Millisecond, 250*time.Millisecond, 200*time.Millisecond
+	n.config.HeartbeatTimeout, n.config.ElectionTimeout, n.config.LeaderLeaseTimeout = 250*time.Millisecond, 250*time.Millisecond,
+		200*time.Millisecond
 	n.config.CommitTimeout = 5 * time.Millisecond
 	return c.run(n, address)
 }
@@ -200,7 +201,9 @@ func (t clubTransport) check(id raft.ServerID, at raft.ServerAddress) error {
 	return nil
 }
 
-func (t clubTransport) AppendEntries(id raft.ServerID, at raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (t clubTransport) AppendEntries(
+	id raft.ServerID, at raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	if err := t.check(id, at); err != nil {
 		return err
 	}
@@ -211,14 +214,18 @@ func (t clubTransport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) 
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
-func (t clubTransport) RequestVote(id raft.ServerID, at raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+func (t clubTransport) RequestVote(
+	id raft.ServerID, at raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
+) error {
 	if err := t.check(id, at); err != nil {
 		return err
 	}
 	return t.InmemTransport.RequestVote(id, at, args, resp)
 }
 
-func (t clubTransport) RequestPreVote(id raft.ServerID, at raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
+func (t clubTransport) RequestPreVote(
+	id raft.ServerID, at raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse,
+) error {
 	if err := t.check(id, at); err != nil {
 		return err
 	}

@@ -73,8 +73,10 @@ func TestContactTells(t *testing.T) {
 			t.Errorf("after half a second: %s", log.String())
 		}
 		away(time.Hour)
-		if gone, back := strings.Count(log.String(), "does not answer"), strings.Count(log.String(), "answers again"); gone != 6 || back != 1 {
-			t.Errorf("after an hour it told %d times that a peer is away and %d times that it is back, want 6 and 1:\n%s", gone, back, log.String())
+		if gone, back := strings.Count(log.String(), "does not answer"),
+			strings.Count(log.String(), "answers again"); gone != 6 || back != 1 {
+			t.Errorf("after an hour it told %d times that a peer is away and %d times that it is back, want 6 and 1:\n%s",
+				gone, back, log.String())
 		}
 	})
 }

@@ -101,7 +101,8 @@ func TestMembershipMoves(t *testing.T) {
 		c.restart(n, id+"-elsewhere")
 		c.poll(id+" is found elsewhere", func() bool {
 			for _, n := range c.nodes {
-				if s, ok := hraft.FindServer(n.Configuration(), raft.ServerID(id)); !ok || s.Address != raft.ServerAddress(id+"-elsewhere") || s.Suffrage != raft.Voter {
+				if s, ok := hraft.FindServer(n.Configuration(), raft.ServerID(id)); !ok ||
+					s.Address != raft.ServerAddress(id+"-elsewhere") || s.Suffrage != raft.Voter {
 					return false
 				}
 			}
@@ -292,7 +293,9 @@ func TestMembershipTransfer(t *testing.T) {
 			if closed <= stream.MaxIdleConns {
 				return fmt.Errorf("read: %w", io.EOF)
 			}
-			return n.trans.TimeoutNow(s.ID, s.Address, &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}, &raft.TimeoutNowResponse{})
+			return n.trans.TimeoutNow(s.ID, s.Address, &raft.TimeoutNowRequest{
+				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
+			}, &raft.TimeoutNowResponse{})
 		}
 		n.electing.Store(&ask)
 		return n.Transfer(ctx, to.id())
@@ -349,7 +352,8 @@ func TestMembershipTransferToNobody(t *testing.T) {
 		t.Errorf("held up %d times, and released %d times", n&(1<<32-1), n>>32)
 	}
 	err := l.node.Barrier(time.Second).Error()
-	if lost := errors.Is(err, raft.ErrLeadershipLost) || errors.Is(err, raft.ErrNotLeader); err != nil && !lost { // a busy machine may elect another
+	if lost := errors.Is(err, raft.ErrLeadershipLost) || errors.Is(err, raft.ErrNotLeader); err != nil && !lost {
+		// a busy machine may elect another
 		t.Errorf("after %v the leader refuses: %v", time.Since(begin), err)
 	}
 }

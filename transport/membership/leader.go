@@ -106,7 +106,8 @@ func (m *Controller) reconcile(ctx context.Context, l *leadership) {
 		}
 		if err := m.step(ctx, l, v, c); err != nil {
 			if ctx.Err() == nil {
-				l.quiet.Log(slog.LevelWarn, string(c.server.ID)+err.Error(), "membership: step not taken", "step", c.kind.String(), "server", c.server.ID, "err", err)
+				l.quiet.Log(slog.LevelWarn, string(c.server.ID)+err.Error(), "membership: step not taken", "step",
+					c.kind.String(), "server", c.server.ID, "err", err)
 			}
 			return
 		}

@@ -53,7 +53,8 @@ func TestPromoterRemovesOne(t *testing.T) {
 		FailedNonVoters: []*autopilot.Server{c}, FailedVoters: []*autopilot.Server{a, b},
 	}
 	got := promoter{}.FilterFailedServerRemovals(nil, nil, f)
-	if !slices.Equal(got.FailedNonVoters, []*autopilot.Server{c}) || got.FailedVoters != nil || got.StaleVoters != nil || got.StaleNonVoters != nil {
+	if !slices.Equal(got.FailedNonVoters, []*autopilot.Server{c}) || got.FailedVoters != nil || got.StaleVoters != nil ||
+		got.StaleNonVoters != nil {
 		t.Errorf("removes %+v, want c", got)
 	}
 	f.FailedNonVoters = nil

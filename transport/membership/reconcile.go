@@ -94,7 +94,8 @@ func (v clusterView) moved(s raft.Server, p gossip.Peer) (serverChange, string) 
 // know: it holds state of some cluster, and cannot tell of which.
 func (v clusterView) unplaced(p gossip.Peer) string {
 	if p.HasState && p.ClusterID == "" && !p.Removed {
-		return fmt.Sprintf("node %s is not added: it holds raft state and does not know of which cluster; clear its data directory if it shall join", p.ID)
+		return fmt.Sprintf("node %s is not added: it holds raft state and does not know of which cluster; "+
+			"clear its data directory if it shall join", p.ID)
 	}
 	return ""
 }
@@ -114,13 +115,15 @@ func (v clusterView) joins(p gossip.Peer) (serverChange, string) {
 	s := raft.Server{Suffrage: raft.Nonvoter, ID: raft.ServerID(p.ID), Address: raft.ServerAddress(p.RaftAddress)}
 	other, taken := v.at(s.Address)
 	if twin, ok := v.twin(p); ok && !mutant.Active(mutant.TwinJoins) {
-		return serverChange{}, fmt.Sprintf("node %s is not added: %s is in the cluster and runs at %s: give one of them another --node-id", s.ID, twin.ID, twin.Address)
+		return serverChange{}, fmt.Sprintf("node %s is not added: %s is in the cluster and runs at %s: give one of them another --node-id",
+			s.ID, twin.ID, twin.Address)
 	}
 	switch {
 	case taken && v.present(other.ID):
 		return serverChange{}, fmt.Sprintf("node %s is not added: server %s has its raft address %s", s.ID, other.ID, s.Address)
 	case taken && !v.lost(other.ID):
-		return serverChange{}, fmt.Sprintf("node %s is not added: server %s still answers at its raft address %s", s.ID, other.ID, s.Address)
+		return serverChange{},
+			fmt.Sprintf("node %s is not added: server %s still answers at its raft address %s", s.ID, other.ID, s.Address)
 	case taken:
 		return replace(other, s.ID), ""
 	case len(v.conf.Servers) >= maxServers:

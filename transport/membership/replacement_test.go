@@ -93,7 +93,9 @@ func TestReplacedTakesItsPlace(t *testing.T) {
 		{"a/1@A b@B c@C d@D", "a/2 b c d"}, // founded with four
 		{"a/1@A b@B c@C d@D e@E (f@F) (g@G)", "a/2 b c d e (f) (g)"},
 	} {
-		v := clusterView{conf: rafttest.ParseConfiguration(tc.before), clusterID: "ours", expelled: func(raft.ServerID) bool { return false }}
+		v := clusterView{
+			conf: rafttest.ParseConfiguration(tc.before), clusterID: "ours", expelled: func(raft.ServerID) bool { return false },
+		}
 		v.lost = func(id raft.ServerID) bool { return !v.present(id) }
 		for _, s := range v.conf.Servers {
 			id := strings.Replace(string(s.ID), "a/1", "a/2", 1)

@@ -106,7 +106,8 @@ func (b *boundary) connect(e lastEntry) error {
 		return err
 	}
 	if found && last == e.index {
-		b.wedged(fmt.Errorf("the last entry of the log, %d of term %d, is not the one of term %d that the snapshot ends with: restart to forget it (hashicorp/raft#697)", e.index, at.Term, e.term))
+		b.wedged(fmt.Errorf("the last entry of the log, %d of term %d, is not the one of term %d that the snapshot ends with: "+
+			"restart to forget it (hashicorp/raft#697)", e.index, at.Term, e.term))
 	}
 	return nil
 }
@@ -160,7 +161,9 @@ type boundarySnapshots struct {
 }
 
 // Create implements raft.SnapshotStore.
-func (s boundarySnapshots) Create(v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, t raft.Transport) (raft.SnapshotSink, error) {
+func (s boundarySnapshots) Create(
+	v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, t raft.Transport,
+) (raft.SnapshotSink, error) {
 	sink, err := s.SnapshotStore.Create(v, index, term, c, ci, t)
 	if err != nil {
 		return nil, err

@@ -58,7 +58,9 @@ type countingSnapshots struct {
 	begun *atomic.Int64
 }
 
-func (s countingSnapshots) Create(v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, tr raft.Transport) (raft.SnapshotSink, error) {
+func (s countingSnapshots) Create(
+	v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, tr raft.Transport,
+) (raft.SnapshotSink, error) {
 	s.begun.Add(1)
 	return s.SnapshotStore.Create(v, index, term, c, ci, tr)
 }
@@ -307,7 +309,9 @@ func TestBoundarySinkClosesOnce(t *testing.T) {
 
 type brokenSnapshots struct{ raft.SnapshotStore }
 
-func (s brokenSnapshots) Create(v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, tr raft.Transport) (raft.SnapshotSink, error) {
+func (s brokenSnapshots) Create(
+	v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, tr raft.Transport,
+) (raft.SnapshotSink, error) {
 	sink, err := s.SnapshotStore.Create(v, index, term, c, ci, tr)
 	return &brokenSink{SnapshotSink: sink}, err
 }

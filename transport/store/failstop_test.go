@@ -150,7 +150,9 @@ func TestFailStopObserves(t *testing.T) {
 				t.Errorf("%s = %v", name, err)
 			}
 		}
-		for op, want := range map[string]time.Duration{OpStoreLogs: 6 * time.Second, OpDeleteRange: 4 * time.Second, OpSet: 2 * time.Second} {
+		for op, want := range map[string]time.Duration{
+			OpStoreLogs: 6 * time.Second, OpDeleteRange: 4 * time.Second, OpSet: 2 * time.Second,
+		} {
 			if took[op] != want {
 				t.Errorf("observed %v of %s, want %v", took[op], op, want)
 			}

@@ -92,7 +92,9 @@ func TestStoreConfigValidate(t *testing.T) {
 	if n := strings.Count(fmt.Sprint(err), "\n") + 1; n != 7 {
 		t.Errorf("empty config has %d problems, want 7:\n%v", n, err)
 	}
-	for election, want := range map[time.Duration]time.Duration{250 * time.Millisecond: 5 * time.Second, 10 * time.Second: 20 * time.Second} {
+	for election, want := range map[time.Duration]time.Duration{
+		250 * time.Millisecond: 5 * time.Second, 10 * time.Second: 20 * time.Second,
+	} {
 		if got := DefaultConfig("d", election).Deadline; got != want {
 			t.Errorf("deadline for an election timeout of %v = %v, want %v", election, got, want)
 		}

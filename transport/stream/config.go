@@ -78,7 +78,14 @@ type Config struct {
 
 // DefaultConfig returns a configuration without listener and identity.
 func DefaultConfig() Config {
-	return Config{Dial: DialTCP, Level: func() fsm.Format { return 0 }, HandshakeTimeout: 5 * time.Second, MaxHandshakes: 64, MaxStreams: 1024, Log: slog.New(slog.DiscardHandler)}
+	return Config{
+		Dial:             DialTCP,
+		Level:            func() fsm.Format { return 0 },
+		HandshakeTimeout: 5 * time.Second,
+		MaxHandshakes:    64,
+		MaxStreams:       1024,
+		Log:              slog.New(slog.DiscardHandler),
+	}
 }
 
 // Validate reports all problems at once.

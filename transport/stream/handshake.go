@@ -181,7 +181,8 @@ func judge(mine, theirs hello, cert *x509.Certificate) string {
 	case mine.newest < theirs.level:
 		return outdated(mine.from, mine.newest, theirs.level)
 	case !certified(theirs, cert):
-		return fmt.Sprintf("the certificate of %s is for %s, not for %s", theirs.from, strings.Join(cert.DNSNames, ", "), access.NodeName(ident.NodeName(theirs.from), theirs.cluster))
+		return fmt.Sprintf("the certificate of %s is for %s, not for %s",
+			theirs.from, strings.Join(cert.DNSNames, ", "), access.NodeName(ident.NodeName(theirs.from), theirs.cluster))
 	}
 	return ""
 }
@@ -205,5 +206,6 @@ func differ(mine, theirs hello) string {
 	case ident.Supersedes(theirs.clusterID, mine.clusterID):
 		return ident.SupersededMessage(mine.from, theirs.clusterID)
 	}
-	return fmt.Sprintf("%s is of cluster %s with id %s, %s of that with id %s", theirs.from, theirs.cluster, theirs.clusterID, mine.from, mine.clusterID)
+	return fmt.Sprintf("%s is of cluster %s with id %s, %s of that with id %s",
+		theirs.from, theirs.cluster, theirs.clusterID, mine.from, mine.clusterID)
 }

@@ -135,7 +135,8 @@ func TestStreamHandshake(t *testing.T) {
 		{"certificate of another node at the dialler", end{"n1", n3, nil}, end{"n2", n2, nil}, "n2",
 			"the certificate of n1 is for n3.test.tkcoord", "the certificate of n1 is for n3.test.tkcoord"},
 		{"certificate of another node at the acceptor", end{"n1", n1, nil}, end{"n2", n3, nil}, "n2", "n3.test.tkcoord", "bad certificate"},
-		{"certificate of a client", end{"n1", client, nil}, end{"n2", n2, nil}, "n2", "the certificate of n1 is for ", "the certificate of n1 is for "},
+		{"certificate of a client", end{"n1", client, nil}, end{"n2", n2, nil}, "n2", "the certificate of n1 is for ",
+			"the certificate of n1 is for "},
 		{"another authority", end{"n1", stranger, nil}, end{"n2", n2, nil}, "n2", "unknown authority", "bad certificate"},
 		{"no TLS at the dialler", end{id: "n1"}, end{"n2", n2, nil}, "n2", "", "first record does not look like a TLS handshake"},
 		{"no TLS at the acceptor", end{"n1", n1, nil}, end{id: "n2"}, "n2", "does not look like a TLS handshake", "not a tkcoord node"},
@@ -179,12 +180,14 @@ func TestStreamJudge(t *testing.T) {
 		{"acceptor, another was meant", n1, with(func(h *hello) { h.to = "n3" }), "this is n1, not n3"},
 		{"acceptor, nobody was meant", n1, with(func(h *hello) { h.to = "" }), "this is n1, not "},
 		{"dialler, all well", hello{cluster: "test", from: "n1", to: "n2"}, with(func(h *hello) { h.to = "" }), ""},
-		{"dialler, another answers", hello{cluster: "test", from: "n1", to: "n3"}, with(func(h *hello) { h.to = "" }), "this is n2, not n3"},
+		{"dialler, another answers", hello{cluster: "test", from: "n1", to: "n3"}, with(func(h *hello) { h.to = "" }),
+			"this is n2, not n3"},
 		{"too old for the level", hello{cluster: "test", from: "n1", newest: 3, level: 3}, with(func(h *hello) { h.newest = 2 }),
 			"n2 reads log formats up to 2, the cluster has level 3: upgrade it"},
 		{"this node is too old", hello{cluster: "test", from: "n1", newest: 2, level: 2}, with(func(h *hello) { h.newest, h.level = 3, 3 }),
 			"n1 reads log formats up to 2, the cluster has level 3: upgrade it"},
-		{"newer than the level", hello{cluster: "test", from: "n1", newest: 2, level: 2}, with(func(h *hello) { h.newest, h.level = 3, 2 }), ""},
+		{"newer than the level", hello{cluster: "test", from: "n1", newest: 2, level: 2},
+			with(func(h *hello) { h.newest, h.level = 3, 2 }), ""},
 		{"no name", n1, with(func(h *hello) { h.from = "" }), `node "": use`},
 		{"no proper name", n1, with(func(h *hello) { h.from = "n2.prod" }), `node "n2.prod": use`},
 	} {
@@ -274,7 +277,8 @@ func closedBy(t *testing.T, c net.Conn, within time.Duration) bool {
 // Whichever of two nodes learns first that it is of another cluster than the
 // other, the streams between them end, and stay away.
 func TestStreamClusterID(t *testing.T) {
-	n1, n2, n3 := newTestStream(t, "n1", pki.Files{}, nil), newTestStream(t, "n2", pki.Files{}, nil), newTestStream(t, "n3", pki.Files{}, nil)
+	n1, n2, n3 := newTestStream(t, "n1", pki.Files{}, nil), newTestStream(t, "n2", pki.Files{}, nil),
+		newTestStream(t, "n3", pki.Files{}, nil)
 	n3.SetClusterID("7f")
 	toN2, err := n1.dial(n2, "n2")
 	if err != nil {

@@ -212,7 +212,8 @@ func TestRaftTransportTrimsCommitIndex(t *testing.T) {
 		}
 		trim(req)
 		if req.LeaderCommitIndex != tt.want || uint64(len(req.Entries)) != tt.entries {
-			t.Errorf("%s: commit index %d with %d entries, want %d with %d", tt.name, req.LeaderCommitIndex, len(req.Entries), tt.want, tt.entries)
+			t.Errorf("%s: commit index %d with %d entries, want %d with %d",
+				tt.name, req.LeaderCommitIndex, len(req.Entries), tt.want, tt.entries)
 		}
 	}
 }

@@ -147,7 +147,8 @@ func TestTable(t *testing.T) {
 			"dropEnded": func(t *rapid.T) {
 				now += clock.Millis(rapid.IntRange(0, 40).Draw(t, "pass"))
 				for i := range tab.shards {
-					if n, has := tab.DeleteExpired(i, now, func(d *deadline) clock.Millis { return d.end }, drop), int(tab.shards[i].len); n < has {
+					if n, has := tab.DeleteExpired(i, now, func(d *deadline) clock.Millis { return d.end }, drop),
+						int(tab.shards[i].len); n < has {
 						t.Fatalf("shard %d had %d values, %d are left", i, n, has)
 					}
 				}

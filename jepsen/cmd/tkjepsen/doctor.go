@@ -116,7 +116,8 @@ func (d *diagnosis) print(w io.Writer, form string) error {
 		case len(names) == 0:
 			fmt.Fprintf(w, "\n%s mode: all %d nemeses\n", m.mode, len(nemesis.All()))
 		default:
-			fmt.Fprintf(w, "\n%s mode: %d of %d nemeses, without %s\n", m.mode, len(nemesis.All())-len(names), len(nemesis.All()), strings.Join(names, ", "))
+			fmt.Fprintf(w, "\n%s mode: %d of %d nemeses, without %s\n",
+				m.mode, len(nemesis.All())-len(names), len(nemesis.All()), strings.Join(names, ", "))
 		}
 	}
 	for _, r := range d.Removed {

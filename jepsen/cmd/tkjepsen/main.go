@@ -41,7 +41,10 @@ func exitCode(err error) int {
 
 // commands returns the root's commands. A new one is added here.
 func commands() []*cobra.Command {
-	return []*cobra.Command{newRunCommand(), newCheckCommand(), newPlantedCommand(), newUpgradeCommand(), newRegionsCommand(), newDoctorCommand(), newListCommand(), newEdgeCommand()}
+	return []*cobra.Command{
+		newRunCommand(), newCheckCommand(), newPlantedCommand(), newUpgradeCommand(), newRegionsCommand(), newDoctorCommand(),
+		newListCommand(), newEdgeCommand(),
+	}
 }
 
 func newRootCommand() *cobra.Command {

@@ -99,7 +99,8 @@ func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plan
 		took := time.Since(began).Seconds()
 		if !p.Caught(res) {
 			missed++
-			fmt.Fprintf(out, "%-14s NOT FOUND in %.0fs: %s, want %s to fail\n", p.Bug, took, verdictOf(res), strings.Join(p.Verdicts, " or "))
+			fmt.Fprintf(out, "%-14s NOT FOUND in %.0fs: %s, want %s to fail\n",
+				p.Bug, took, verdictOf(res), strings.Join(p.Verdicts, " or "))
 			continue
 		}
 		fmt.Fprintf(out, "%-14s found in %.0fs by %s\n", p.Bug, took, strings.Join(res.Failed(), ", "))

@@ -62,7 +62,8 @@ done.`,
 	c.Flags().IntVar(&s.Nodes, "nodes", s.Nodes, "`number` of nodes")
 	c.Flags().IntVar(&s.Edges, "edges", s.Edges, "`number` of edges with the SDK")
 	c.Flags().Int64Var(&s.DriftPPM, "drift-ppm", s.DriftPPM, "`rate` by which clocks may be off, in millionths")
-	c.Flags().DurationVar(&s.FounderClock, "founder-clock", 0, "`duration` by which the wall clock of the founding node is wrong, such as 87600h for ten years")
+	c.Flags().DurationVar(&s.FounderClock, "founder-clock", 0,
+		"`duration` by which the wall clock of the founding node is wrong, such as 87600h for ten years")
 	c.Flags().BoolVar(&s.Netns, "netns", false, "hosts are network namespaces: needs root, and packets can be mistreated")
 	c.Flags().BoolVar(&s.TLS, "tls", false, "secure all connections")
 	c.Flags().BoolVar(&s.Compact, "compact", false, "most nodes keep little log and take many snapshots")
@@ -165,7 +166,8 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 			keep func()
 		}{
 			{"time", func() { mix.Time = s.Time }}, {"nodes", func() { mix.Nodes = s.Nodes }}, {"edges", func() { mix.Edges = s.Edges }},
-			{"drift-ppm", func() { mix.DriftPPM = s.DriftPPM }}, {"tls", func() { mix.TLS = s.TLS }}, {"compact", func() { mix.Compact = s.Compact }},
+			{"drift-ppm", func() { mix.DriftPPM = s.DriftPPM }}, {"tls", func() { mix.TLS = s.TLS }},
+			{"compact", func() { mix.Compact = s.Compact }},
 			{"founder-clock", func() { mix.FounderClock = s.FounderClock }},
 		} {
 			if cmd.Flags().Changed(flag.name) {

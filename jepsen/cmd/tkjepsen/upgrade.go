@@ -36,7 +36,8 @@ and nothing forgotten. Then it upgrades a root, and after it a region.`,
 			return os.RemoveAll(dir)
 		},
 	}
-	c.Flags().BoolVar(&planted, "planted", false, "give the next build a bug that must be found: a changed rule holds for older entries, too")
+	c.Flags().BoolVar(&planted, "planted", false,
+		"give the next build a bug that must be found: a changed rule holds for older entries, too")
 	c.Flags().StringVar(&this, "this", "", "`program` to begin with, instead of one that is built; with the tag faults")
 	c.Flags().StringVar(&next, "next", "", "`program` to upgrade to, likewise; its newest log format must be one above")
 	return c

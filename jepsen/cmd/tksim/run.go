@@ -71,7 +71,8 @@ func (j *job) options() (sim.Options, error) {
 
 // replay is the command that does the same again.
 func (j *job) replay(seed uint64) string {
-	s := fmt.Sprintf("go run ./jepsen/cmd/tksim run --seed %d --hours %s --edges %d", seed, strconv.FormatFloat(j.hours, 'g', -1, 64), j.edges)
+	s := fmt.Sprintf("go run ./jepsen/cmd/tksim run --seed %d --hours %s --edges %d",
+		seed, strconv.FormatFloat(j.hours, 'g', -1, 64), j.edges)
 	if j.broken != "" {
 		s += " --break " + j.broken
 	}
@@ -127,8 +128,10 @@ func (j *job) measured(out io.Writer, o sim.Options) (sim.Result, error) {
 }
 
 func line(r sim.Result, cpu time.Duration) string {
-	return fmt.Sprintf("seed %d: %v, %d entries, %d exchanges, %d admissions, %d faults, %d leaders, %d restores, %d steps, %d recoveries, %d digests, %d calms; trace %016x; %.1f simulated seconds per CPU second",
-		r.Seed, r.Span.Round(time.Second), r.Entries, r.Exchanges, r.Admissions, r.Faults, r.Leaders, r.Restores, r.Steps, r.Recoveries, r.Digests, r.Calms, r.Hash, r.Span.Seconds()/max(cpu.Seconds(), 1e-9))
+	return fmt.Sprintf("seed %d: %v, %d entries, %d exchanges, %d admissions, %d faults, %d leaders, %d restores, %d steps, "+
+		"%d recoveries, %d digests, %d calms; trace %016x; %.1f simulated seconds per CPU second",
+		r.Seed, r.Span.Round(time.Second), r.Entries, r.Exchanges, r.Admissions, r.Faults, r.Leaders, r.Restores,
+		r.Steps, r.Recoveries, r.Digests, r.Calms, r.Hash, r.Span.Seconds()/max(cpu.Seconds(), 1e-9))
 }
 
 // judge prints a violation and how to see it again.

@@ -129,7 +129,8 @@ func serve(args []string) error {
 	s := grpc.NewServer()
 	hosts := filepath.Join(o.faults, "..", "..")
 	a := &admin{
-		name: o.name, leader: filepath.Join(hosts, "leader"), founded: filepath.Join(hosts, "founded"), wall: func() int64 { return int64(faults.Wall()) },
+		name: o.name, leader: filepath.Join(hosts, "leader"), founded: filepath.Join(hosts, "founded"),
+		wall: func() int64 { return int64(faults.Wall()) },
 		// All nodes have their data at the same place below their directories.
 		removed: func(name string) string {
 			return filepath.Join(strings.Replace(o.data, "/"+o.name+"/", "/"+name+"/", 1), "removed")
@@ -193,7 +194,8 @@ func openDirectory(data string) error {
 		}
 		return nil
 	case 0:
-		return errors.Join(os.MkdirAll(filepath.Join(data, "raft", "snapshots"), 0o755), os.WriteFile(parts[0], nil, 0o644), os.WriteFile(parts[1], nil, 0o644))
+		return errors.Join(os.MkdirAll(filepath.Join(data, "raft", "snapshots"), 0o755), os.WriteFile(parts[0], nil, 0o644),
+			os.WriteFile(parts[1], nil, 0o644))
 	default:
 		return fmt.Errorf("there is only %v: clear the data directory", there)
 	}
@@ -250,7 +252,9 @@ func (a *admin) RemoveMember(_ context.Context, r *tkcoordv1.RemoveMemberRequest
 	return &tkcoordv1.RemoveMemberResponse{}, os.WriteFile(a.removed(r.NodeId), nil, 0o644)
 }
 
-func (a *admin) TransferLeadership(_ context.Context, r *tkcoordv1.TransferLeadershipRequest) (*tkcoordv1.TransferLeadershipResponse, error) {
+func (a *admin) TransferLeadership(
+	_ context.Context, r *tkcoordv1.TransferLeadershipRequest,
+) (*tkcoordv1.TransferLeadershipResponse, error) {
 	if a.leads() != a.name {
 		return nil, status.Error(codes.Unavailable, "not the leader")
 	}

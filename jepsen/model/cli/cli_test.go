@@ -46,7 +46,9 @@ func TestCommands(t *testing.T) {
 		{"run real --rule none", 2, nil},
 		{"run real --ci --long", 2, nil},
 		{"run doors --traffic slots,tokens", 0, []string{"distinct      1287", "stopped       exhausted"}},
-		{"run doors --traffic slots --rule slot-no-margin", 1, []string{"Slots: 2 hold one, the ceiling is 1", "--traffic=slots --rule=slot-no-margin --path 0:"}},
+		{"run doors --traffic slots --rule slot-no-margin", 1, []string{
+			"Slots: 2 hold one, the ceiling is 1", "--traffic=slots --rule=slot-no-margin --path 0:",
+		}},
 		{"run doors --ci --max-depth 3", 3, []string{"stopped       depth"}},
 		{"run doors --pools --max-depth 3", 3, []string{"stopped       depth", "drop beside "}},
 		{"run doors --traffic cheese", 2, nil},

@@ -23,7 +23,10 @@ type system struct {
 }
 
 func systems() []system {
-	return []system{realSystem(), doorsSystem(), recoverySystem(), sharesSystem(), regionsSystem(), treeSystem(), leasing(), federated(), heartbeat(), handoff()}
+	return []system{
+		realSystem(), doorsSystem(), recoverySystem(), sharesSystem(), regionsSystem(), treeSystem(), leasing(), federated(),
+		heartbeat(), handoff(),
+	}
 }
 
 func leasing() system {

@@ -44,7 +44,8 @@ be refuted.`,
 			}
 		},
 		flags: []string{
-			"regions", "deep", "slow", "limit", "window", "longest", "reserve", "ticks", "questions", "returns", "elections", "root-elections",
+			"regions", "deep", "slow", "limit", "window", "longest", "reserve", "ticks", "questions", "returns", "elections",
+			"root-elections",
 			"steps", "root-steps", "corrections", "resizes", "outages", "restores", "root-restores", "rule",
 		},
 	}

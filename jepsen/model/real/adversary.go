@@ -66,6 +66,13 @@ func (r *leases) hearLie(i, what int) error {
 	if r.w.Rule != Credulous && (asked.Apply(from) != nil || !a.ValidFor(q.Report)) {
 		return nil
 	}
-	e.reply(answer{session: from.Session, window: a.Window.Start, granted: a.Granted, until: r.until(i, q.sent, a.TTL), ttl: a.TTL, back: a.IsRecall()}, choice{})
+	e.reply(answer{
+		session: from.Session,
+		window:  a.Window.Start,
+		granted: a.Granted,
+		until:   r.until(i, q.sent, a.TTL),
+		ttl:     a.TTL,
+		back:    a.IsRecall(),
+	}, choice{})
 	return r.hear(i, choice{place: len(e.answers) - 1})
 }

@@ -14,8 +14,12 @@ import (
 // Lending: edges that are lent tokens of a budget, as credits are in leases, and debits that draw
 // on the same budget at any time.
 var lending = engine{
-	name:  "blocks",
-	kinds: []kind{{"return a token", "% returns 1"}, {"lie about tokens", "the adversary answers % with lie #"}, {"debit beside blocks", "debit by choice #"}},
+	name: "blocks",
+	kinds: []kind{
+		{"return a token", "% returns 1"},
+		{"lie about tokens", "the adversary answers % with lie #"},
+		{"debit beside blocks", "debit by choice #"},
+	},
 	room: func(s *state) room {
 		return &blocks{leases: leases{plain: plain{s}, edges: make([]edge, s.w.Clients)}}
 	},
@@ -135,7 +139,8 @@ func (r *blocks) applied(e *entry) error {
 func (r *blocks) check() error {
 	if r.w.Rule == Intact && r.open && !r.called && r.now < r.window.End && r.out() > 0 &&
 		(!r.exists || r.meter.End < r.window.End || r.meter.Leased < r.out() || r.meter.Served < r.meter.Leased) {
-		return fmt.Errorf("Blocks: %d are lent in %s, the meter has %d of %d before %d", r.out(), r.span(r.window), r.meter.Leased, r.meter.Served, r.rel(r.meter.End))
+		return fmt.Errorf("Blocks: %d are lent in %s, the meter has %d of %d before %d",
+			r.out(), r.span(r.window), r.meter.Leased, r.meter.Served, r.rel(r.meter.End))
 	}
 	return r.leases.check()
 }
@@ -189,6 +194,8 @@ const (
 func lendingRules() []Refutation {
 	return []Refutation{
 		refuted("blocks", LendUncounted, 5, "Blocks: 2 used", func(w *World) { w.Clients = 1 }),
-		refuted("blocks", LendNoStretch, 5, "Blocks: used at 3000, when their window had ended", func(w *World) { w.Clients, w.Steps, w.Jumps = 1, 1, []int{3000} }),
+		refuted("blocks", LendNoStretch, 5, "Blocks: used at 3000, when their window had ended", func(w *World) {
+			w.Clients, w.Steps, w.Jumps = 1, 1, []int{3000}
+		}),
 	}
 }

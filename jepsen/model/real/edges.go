@@ -121,7 +121,8 @@ func (r *leases) hear(i int, c choice) error {
 	case r.w.Rule == RollBack && !same:
 		held = nil
 	}
-	l := held.Apply(escrow.LeaseResponse{Window: escrow.Window{Start: a.window}, Granted: granted}, r.w.reading(r.fast[i], until), r.w.rates())
+	l := held.Apply(escrow.LeaseResponse{Window: escrow.Window{Start: a.window}, Granted: granted}, r.w.reading(r.fast[i], until),
+		r.w.rates())
 	if l == nil {
 		return nil
 	}

@@ -72,7 +72,14 @@ func (r *leases) commit(e *entry, c choice) error {
 		back, ttl = false, a.Window.TTL(r.now, r.w.Longest)
 	}
 	if listens {
-		x.reply(answer{session: x.record.holder, window: a.Window.Start, granted: granted, until: r.until(ask.edge, q.sent, ttl), ttl: ttl, back: back}, c)
+		x.reply(answer{
+			session: x.record.holder,
+			window:  a.Window.Start,
+			granted: granted,
+			until:   r.until(ask.edge, q.sent, ttl),
+			ttl:     ttl,
+			back:    back,
+		}, c)
 	}
 	if r.w.Rule == ForgetUsed {
 		r.forgetUsed()

@@ -52,7 +52,8 @@ func (r *leases) dropDead(e *edge) {
 		case e.Session != 0 && a.session != e.Session:
 			return true
 		}
-		return a.window < l.Window.Start || a.window == l.Window.Start && a.granted <= l.Granted && (a.until == 0 || a.until <= l.until && r.returns == 0)
+		return a.window < l.Window.Start ||
+			a.window == l.Window.Start && a.granted <= l.Granted && (a.until == 0 || a.until <= l.until && r.returns == 0)
 	})
 }
 

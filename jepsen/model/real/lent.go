@@ -16,8 +16,12 @@ import (
 // client is a tenant. An exchange is answered at once: what may become of messages, and until when
 // credits may be spent, is the business of leases.
 var borrowing = engine{
-	name:  "lent",
-	kinds: []kind{{"check as a tenant", "% checks 1"}, {"lease for a tenant", "the edge leases 1 for %"}, {"return of a tenant", "the edge returns 1 of %"}},
+	name: "lent",
+	kinds: []kind{
+		{"check as a tenant", "% checks 1"},
+		{"lease for a tenant", "the edge leases 1 for %"},
+		{"return of a tenant", "the edge returns 1 of %"},
+	},
 	room:  func(s *state) room { return &lent{plain: plain{s}, tenants: make([]borrower, s.w.Clients)} },
 	rules: borrowingRules,
 }

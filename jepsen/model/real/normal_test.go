@@ -129,7 +129,8 @@ func TestNormalFormsBehaveAlike(t *testing.T) {
 		for range rapid.IntRange(1, 20).Draw(t, "steps") {
 			n := copyOf(&w, s)
 			n.normalise()
-			if c := copyOf(&w, n); c.String() != n.String() || !bytes.Equal(w.Encode(nil, c), w.Encode(nil, n)) || normalBytes(&w, c) != normalBytes(&w, n) {
+			if c := copyOf(&w, n); c.String() != n.String() || !bytes.Equal(w.Encode(nil, c), w.Encode(nil, n)) ||
+				normalBytes(&w, c) != normalBytes(&w, n) {
 				t.Fatalf("%v\nis decoded as\n%v", n, c)
 			}
 			goOnAlike(t, &raw, s, &w, n)

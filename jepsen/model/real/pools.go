@@ -227,7 +227,8 @@ func (r *pools) debit(name string, p *besidePolicy, tokens int) error {
 		most = max(most, m.debited)
 	}
 	if allowed != (most < limit) {
-		return fmt.Errorf("Pools: %d of %d were debited, and another debit is %s", most, limit, map[bool]string{true: "allowed", false: "denied"}[allowed])
+		return fmt.Errorf("Pools: %d of %d were debited, and another debit is %s",
+			most, limit, map[bool]string{true: "allowed", false: "denied"}[allowed])
 	}
 	if allowed {
 		for _, m := range meters {
@@ -266,7 +267,8 @@ func (r *pools) check() error {
 	for i := range r.meters {
 		m := &r.meters[i]
 		if m.debited > 0 && (!m.exists || m.End <= r.now || int(m.Served) < m.debited) {
-			return fmt.Errorf("Pools: %d were acknowledged with prefix %d in windows of %d, the meter has %d before %d", m.debited, m.prefix, m.period, m.Served, r.rel(m.End))
+			return fmt.Errorf("Pools: %d were acknowledged with prefix %d in windows of %d, the meter has %d before %d",
+				m.debited, m.prefix, m.period, m.Served, r.rel(m.End))
 		}
 	}
 	return nil

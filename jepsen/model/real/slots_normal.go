@@ -124,7 +124,8 @@ func (r *slots) describeClient(b *strings.Builder, i int) {
 		b.WriteString(" holds" + slot(c.holds) + r.before(c.until))
 	}
 	for _, q := range c.requests {
-		fmt.Fprintf(b, " ?(%s%s%s)", [...]string{"", "admit", "keep", "release"}[q.verb], slot(q.slot), map[bool]string{true: " void"}[q.void])
+		fmt.Fprintf(b, " ?(%s%s%s)",
+			[...]string{"", "admit", "keep", "release"}[q.verb], slot(q.slot), map[bool]string{true: " void"}[q.void])
 	}
 	for _, a := range c.answers {
 		fmt.Fprintf(b, " !(%s%s%s)", [...]string{"", "admitted", "live", "gone"}[a.outcome], slot(a.slot), r.before(a.until))

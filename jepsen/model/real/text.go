@@ -28,7 +28,8 @@ func (s *state) String() string {
 	}
 	for i := range s.pending {
 		e := &s.pending[i]
-		fmt.Fprintf(&b, " <%d: %s>", s.rel(e.stamp), [...]string{"nothing", "a call", fmt.Sprint("step to ", s.rel(e.to)), "a change"}[e.what])
+		fmt.Fprintf(&b, " <%d: %s>",
+			s.rel(e.stamp), [...]string{"nothing", "a call", fmt.Sprint("step to ", s.rel(e.to)), "a change"}[e.what])
 	}
 	if s.read != 0 {
 		fmt.Fprintf(&b, " read %d", s.rel(s.read))

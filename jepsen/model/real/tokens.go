@@ -157,7 +157,8 @@ func (r *tokens) check() error {
 		return nil
 	}
 	if !r.exists || r.meter.End != r.end || int(r.meter.Served) < r.served {
-		return fmt.Errorf("Debits: %d were acknowledged before %d, the meter has %d before %d", r.served, r.rel(r.end), r.meter.Served, r.rel(r.meter.End))
+		return fmt.Errorf("Debits: %d were acknowledged before %d, the meter has %d before %d",
+			r.served, r.rel(r.end), r.meter.Served, r.rel(r.meter.End))
 	}
 	return nil
 }

@@ -27,7 +27,13 @@ type edge struct {
 type identity struct{ Generation, Incarnation, Session, Seq int64 }
 
 func (h identity) holder() escrow.Holder {
-	return escrow.Holder{Owner: "c", Generation: uint64(h.Generation), Incarnation: uint64(h.Incarnation), Session: escrow.HolderID(h.Session), Seq: uint64(h.Seq)}
+	return escrow.Holder{
+		Owner:       "c",
+		Generation:  uint64(h.Generation),
+		Incarnation: uint64(h.Incarnation),
+		Session:     escrow.HolderID(h.Session),
+		Seq:         uint64(h.Seq),
+	}
 }
 
 func (h *identity) become(x escrow.Holder) {
@@ -72,7 +78,9 @@ func (e *edge) wants(s *state) bool {
 func (e *edge) ask(s *state) {
 	if e.Last.Incarnation != 0 {
 		e.Last.Seq++
-		e.Request = request{e.Last, escrow.LeaseRequest{Report: escrow.Report{Window: clock.Millis(e.Window), Used: escrow.Credits(e.Used)}}, s.real()}
+		e.Request = request{
+			e.Last, escrow.LeaseRequest{Report: escrow.Report{Window: clock.Millis(e.Window), Used: escrow.Credits(e.Used)}}, s.real(),
+		}
 		return
 	}
 	e.Seq++
@@ -84,8 +92,19 @@ func (s *state) serve(i int, by *owner) error {
 	e := &s.Edges[i]
 	q := &e.Request
 	res, err := s.w.apply(by, s.clock(), &fsm.Exchange{
-		EdgeID: names[i], Incarnation: uint64(q.Incarnation), Session: escrow.HolderID(q.Session), Seq: uint64(q.identity.Seq), Generation: uint64(q.Generation),
-		Asks: []fsm.Ask{{Policy: policyName, Key: budgetKey, Window: q.LeaseRequest.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want}},
+		EdgeID: names[i], Incarnation: uint64(q.Incarnation), Session: escrow.HolderID(q.Session), Seq: uint64(q.identity.Seq),
+		Generation: uint64(q.Generation),
+		Asks: []fsm.Ask{
+			{
+				Policy:   policyName,
+				Key:      budgetKey,
+				Window:   q.LeaseRequest.Window,
+				Used:     q.Used,
+				Returned: q.Returned,
+				Need:     q.Need,
+				Want:     q.Want,
+			},
+		},
 	})
 	if err != nil {
 		return err
@@ -102,7 +121,14 @@ func (s *state) serve(i int, by *owner) error {
 		return fmt.Errorf("an honest ask: %w", has.Err)
 	} else {
 		a.Generation, a.Session = int64(by.Recovery.Generation), int64(res.Session)
-		a.LeaseResponse = escrow.LeaseResponse{Window: has.Window, Now: clock.Millis(by.Now), Granted: has.Granted, TTL: has.TTL, Limit: has.Limit, Left: has.Left}
+		a.LeaseResponse = escrow.LeaseResponse{
+			Window:  has.Window,
+			Now:     clock.Millis(by.Now),
+			Granted: has.Granted,
+			TTL:     has.TTL,
+			Limit:   has.Limit,
+			Left:    has.Left,
+		}
 	}
 	e.Request, e.Answer = request{}, a
 	return nil

@@ -78,19 +78,37 @@ func (w *World) apply(o *owner, now clock.Millis, cmd fsm.Command) (fsm.Result, 
 // matters of an index is that it was not used before.
 func (w *World) show(o *owner, img *fsm.Image) {
 	*img = fsm.Image{
-		Index: o.Recovery.Generation, Now: clock.Millis(o.Now), NextHolder: escrow.HolderID(o.NextHolder), NextPolicy: policyID + 1, Recovery: o.Recovery,
-		Settings: fsm.Settings{LongestLease: w.Longest, SessionIdle: clock.MaxInstant, MaxBudgets: 10, MaxEdges: 10, MaxHolders: 2 * edges, MaxAnswers: 10},
-		Policies: []fsm.PolicyImage{{Exists: true, ID: policyID, Since: clock.Millis(o.Since), Closed: clock.Millis(o.Closed), Policy: policy.Policy{
-			Name: policyName, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: w.Length},
-		}}},
+		Index: o.Recovery.Generation, Now: clock.Millis(o.Now), NextHolder: escrow.HolderID(o.NextHolder), NextPolicy: policyID + 1,
+		Recovery: o.Recovery,
+		Settings: fsm.Settings{
+			LongestLease: w.Longest,
+			SessionIdle:  clock.MaxInstant,
+			MaxBudgets:   10,
+			MaxEdges:     10,
+			MaxHolders:   2 * edges,
+			MaxAnswers:   10,
+		},
+		Policies: []fsm.PolicyImage{{Exists: true, ID: policyID, Since: clock.Millis(o.Since), Closed: clock.Millis(o.Closed),
+			Policy: policy.Policy{
+				Name: policyName, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 10,
+				Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: w.Length},
+			}}},
 		Edges: make([]fsm.EdgeImage, edges),
 	}
 	for i, s := range o.Sessions {
-		img.Edges[i] = fsm.EdgeImage{ID: names[i], Exists: s.Exists, Incarnation: s.Incarnation, Holder: escrow.HolderID(s.Holder), Seq: s.Seq, Seen: img.Now}
+		img.Edges[i] = fsm.EdgeImage{
+			ID:          names[i],
+			Exists:      s.Exists,
+			Incarnation: s.Incarnation,
+			Holder:      escrow.HolderID(s.Holder),
+			Seq:         s.Seq,
+			Seen:        img.Now,
+		}
 	}
 	b := &o.Budget
 	shown := fsm.BudgetImage{Exists: b.Exists, PolicyID: policyID, BudgetState: fsm.BudgetState{
-		Policy: policyName, Key: budgetKey, Window: escrow.Window{Start: clock.Millis(b.Start), End: clock.Millis(b.End)}, Longest: clock.Millis(b.Longest),
+		Policy: policyName, Key: budgetKey, Window: escrow.Window{Start: clock.Millis(b.Start), End: clock.Millis(b.End)},
+		Longest:  clock.Millis(b.Longest),
 		Capacity: escrow.Credits(b.Capacity), Peak: escrow.Credits(b.Peak), Taken: escrow.Credits(b.Taken), Given: escrow.Credits(b.Given),
 	}}
 	for _, h := range b.Holders {
@@ -104,7 +122,13 @@ func (w *World) show(o *owner, img *fsm.Image) {
 // take makes an owner of an image.
 func (o *owner) take(img *fsm.Image) error {
 	p, b := &img.Policies[0], &img.Budgets[0]
-	*o = owner{Now: int64(img.Now), NextHolder: int64(img.NextHolder), Recovery: img.Recovery, Since: int64(p.Since), Closed: int64(p.Closed)}
+	*o = owner{
+		Now:        int64(img.Now),
+		NextHolder: int64(img.NextHolder),
+		Recovery:   img.Recovery,
+		Since:      int64(p.Since),
+		Closed:     int64(p.Closed),
+	}
 	for i, e := range img.Edges {
 		o.Sessions[i] = session{e.Exists, e.Incarnation, e.Seq, int64(e.Holder)}
 	}

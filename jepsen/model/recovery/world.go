@@ -65,7 +65,8 @@ const (
 )
 
 var kinds = [...]struct{ name, text string }{
-	tick: {"tick", "time passes"}, ask: {"ask", "%c asks for 1"}, serve: {"serve", "the cluster serves %c"}, hear: {"hear", "%c hears the answer"},
+	tick: {"tick", "time passes"}, ask: {"ask", "%c asks for 1"}, serve: {"serve", "the cluster serves %c"},
+	hear:  {"hear", "%c hears the answer"},
 	spend: {"spend", "%c spends 1"}, save: {"save", "the state is saved"}, recover: {"recover", "the cluster is lost, and recovered"},
 	stray: {"stray", "a node of the lost cluster serves %c"},
 }
@@ -244,7 +245,8 @@ func (s *state) spend(i int) error {
 		s.Unheard[i]++
 	}
 	if s.Lost && e.Lends != int64(s.Cluster.Recovery.Generation) && int64(s.clock()) >= s.Cluster.Since {
-		return fmt.Errorf("Apart: %c spends what the lost cluster granted, and the budget is open again since %d", 'a'+rune(i), s.rel(s.Cluster.Since))
+		return fmt.Errorf("Apart: %c spends what the lost cluster granted, and the budget is open again since %d",
+			'a'+rune(i), s.rel(s.Cluster.Since))
 	}
 	allowed := int64(s.w.Limit)
 	if s.Lost && s.w.Learn {
@@ -253,7 +255,8 @@ func (s *state) spend(i int) error {
 		}
 	}
 	if len(s.w.Jumps) == 1 && s.w.Jumps[0] == 0 && s.Admitted > allowed {
-		return fmt.Errorf("G1: %d admitted from %d on, with limit %d and %d that were not heard of", s.Admitted, s.rel(s.Start), s.w.Limit, allowed-int64(s.w.Limit))
+		return fmt.Errorf("G1: %d admitted from %d on, with limit %d and %d that were not heard of",
+			s.Admitted, s.rel(s.Start), s.w.Limit, allowed-int64(s.w.Limit))
 	}
 	return nil
 }

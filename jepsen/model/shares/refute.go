@@ -69,8 +69,10 @@ func Refutations() []Refutation {
 // Rules lists the rules that can be broken in a World.
 func Rules() []Rule {
 	return []Rule{
-		PushProlongs, Torn, AnyOrder, QuietBirth, AnyAcknowledged, SlotsApart, ShareOnly, ShareAndUse, LookFirst, ReadLate, FromAnswer, GoesOn, CancelLate,
-		FenceTakes, EndShortened, OldShare, AnyName, OldDeadline, OpensAtOnce, SameNumbers, Forgotten, AnswerAfterLeave, LowerIfAsked, NoStretch,
+		PushProlongs, Torn, AnyOrder, QuietBirth, AnyAcknowledged, SlotsApart, ShareOnly, ShareAndUse, LookFirst,
+		ReadLate, FromAnswer, GoesOn, CancelLate,
+		FenceTakes, EndShortened, OldShare, AnyName, OldDeadline, OpensAtOnce, SameNumbers, Forgotten, AnswerAfterLeave,
+		LowerIfAsked, NoStretch,
 	}
 }
 

@@ -103,14 +103,16 @@ func (o *owner) ceiling() (share.Pool, error) {
 // take keeps what became of it.
 func (o *owner) take(c *share.Pool, newest share.Generation) error {
 	o.Newest, o.Limit, o.Slots, o.Opens = int8(newest), int8(c.Limit), int8(c.Slots), tickOf(c.OpensAt)
-	o.Asked, o.Kept, o.Lack, o.Next, o.SlotsSince = int8(c.RefusedSlots), int8(c.KeptForSlots), int8(c.Shortfall), int8(c.NextToLower), int8(c.SlotsSince)
+	o.Asked, o.Kept, o.Lack, o.Next, o.SlotsSince = int8(c.RefusedSlots), int8(c.KeptForSlots), int8(c.Shortfall),
+		int8(c.NextToLower), int8(c.SlotsSince)
 	o.Members = [members]member{}
 	if len(c.Members()) > members {
 		return fmt.Errorf("%d members", len(c.Members()))
 	}
 	for i, m := range c.Members() {
 		o.Members[i] = member{
-			int8(m.Holder), int8(m.Generation), int8(m.Share), int8(m.High), int8(m.InUse), int8(m.Want), int8(m.Seq), tickOf(m.ExpiresAt), int8(m.TurnSince), m.OverSince != 0,
+			int8(m.Holder), int8(m.Generation), int8(m.Share), int8(m.High), int8(m.InUse), int8(m.Want), int8(m.Seq),
+			tickOf(m.ExpiresAt), int8(m.TurnSince), m.OverSince != 0,
 		}
 	}
 	return nil
@@ -119,7 +121,13 @@ func (o *owner) take(c *share.Pool, newest share.Generation) error {
 // holding returns the real thing.
 func (e *edge) holding() share.Holding {
 	w := share.Word(0).WithShare(int64(e.Share)) + share.Word(e.InUse)
-	return share.Holding{Holder: escrow.HolderID(e.Holder), Applied: share.Generation(e.Applied), Word: w, Deadline: clock.Nanos(e.Until) * tickNanos, FirstSeq: uint64(e.First)}
+	return share.Holding{
+		Holder:   escrow.HolderID(e.Holder),
+		Applied:  share.Generation(e.Applied),
+		Word:     w,
+		Deadline: clock.Nanos(e.Until) * tickNanos,
+		FirstSeq: uint64(e.First),
+	}
 }
 
 // hold keeps what became of it. A deadline between two ticks is the later one.

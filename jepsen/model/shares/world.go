@@ -74,12 +74,15 @@ const (
 )
 
 var kinds = [...]struct{ name, text string }{
-	tick: {"tick", "time passes"}, lag: {"lag", "time passes, but not on the owner's clock"}, jump: {"jump", "the owner's clock steps forward"},
-	ask: {"ask", "%c reports"}, want: {"want", "%c reports that it wants all"}, peek: {"peek", "%c reads what is in use"}, leave: {"leave", "%c leaves"},
+	tick: {"tick", "time passes"}, lag: {"lag", "time passes, but not on the owner's clock"},
+	jump: {"jump", "the owner's clock steps forward"},
+	ask:  {"ask", "%c reports"}, want: {"want", "%c reports that it wants all"}, peek: {"peek", "%c reads what is in use"},
+	leave: {"leave", "%c leaves"},
 	serve: {"serve", "the owner serves %c"}, hear: {"hear", "%c hears the owner"}, begin: {"begin", "%c starts a request"},
 	proceed: {"proceed", "%c takes a step to start a request"}, end: {"end", "a request of %c ends"},
 	admit: {"admit", "a client asks for a slot"}, release: {"release", "a slot comes back"},
-	session: {"session", "%c gets another number"}, restore: {"restore", "the owner is made anew"}, remake: {"remake", "the policy is deleted and made again"},
+	session: {"session", "%c gets another number"}, restore: {"restore", "the owner is made anew"},
+	remake:  {"remake", "the policy is deleted and made again"},
 	shorten: {"shorten", "the ttl gets shorter"}, lower: {"lower", "the ceiling comes down"},
 }
 

@@ -59,7 +59,13 @@ func (ms *machines) change(p fsm.Packed, f func(*fsm.Machine)) ref {
 }
 
 func (ms *machines) save(m *fsm.Machine) ref {
-	x := &machine{packed: m.Pack(), now: m.Now(), escrow: m.Escrow(thePolicy, theKey), ack: m.Ack(thePolicy), question: *federation.NewQuestion(m.ClusterID(), m, 0, 0, 0)}
+	x := &machine{
+		packed:   m.Pack(),
+		now:      m.Now(),
+		escrow:   m.Escrow(thePolicy, theKey),
+		ack:      m.Ack(thePolicy),
+		question: *federation.NewQuestion(m.ClusterID(), m, 0, 0, 0),
+	}
 	var all []fsm.PolicyStatus
 	x.version, all = m.Policies()
 	if len(all) > 0 {
@@ -127,6 +133,7 @@ func (s *State) tamper(i int, f func(*fsm.Packed)) {
 // rootAnswer returns what the root would say about the budget now.
 func (s *State) rootAnswer() *fsm.Answer {
 	c := &s.Clusters[root]
-	_, r := s.w.machines.apply(c.Machine, c.entry(&fsm.Exchange{EdgeID: "probe", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: thePolicy, Key: theKey}}}))
+	_, r := s.w.machines.apply(c.Machine,
+		c.entry(&fsm.Exchange{EdgeID: "probe", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: thePolicy, Key: theKey}}}))
 	return &r.Answers[0]
 }

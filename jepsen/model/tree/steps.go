@@ -42,15 +42,22 @@ var kinds = []kind{
 	{"renew", "the edge of X asks for more time", nil, (*State).holds, func(s *State, i int) { s.lease(i, false, 0) }},
 	{"return", "the edge of X returns what it has", returns, (*State).holds, (*State).edgeReturns},
 	{"ask", "X asks for a credit", questions, inRegion, func(s *State, i int) { s.ask(i, true, 1) }},
-	{"report", "X reports its totals", questions, func(s *State, i int) bool { return s.at(i).escrow.Granted > 0 }, func(s *State, i int) { s.ask(i, true, 0) }},
+	{"report", "X reports its totals", questions, func(s *State, i int) bool {
+		return s.at(i).escrow.Granted > 0
+	}, func(s *State, i int) { s.ask(i, true, 0) }},
 	{"anchor", "X asks about nothing", questions, inRegion, func(s *State, i int) { s.ask(i, false, 0) }},
 	mail("serve", "the parent answers the newest question of X", 0, false), mail("hear", "X hears that answer", 0, true),
-	mail("serve-old", "the parent answers an older question of X", 1, false), mail("hear-old", "X hears the answer to an older question", 1, true),
-	{"give-back", "X gives back what it has not lent", returns, func(s *State, i int) bool { return spare(s.at(i).escrow) > 0 }, func(s *State, i int) {
+	mail("serve-old", "the parent answers an older question of X", 1, false),
+	mail("hear-old", "X hears the answer to an older question", 1, true),
+	{"give-back", "X gives back what it has not lent", returns, func(s *State, i int) bool {
+		return spare(s.at(i).escrow) > 0
+	}, func(s *State, i int) {
 		s.commit(i, fsm.GiveBack{Keeps: []fsm.Keep{{Policy: thePolicy, Key: theKey, Window: s.at(i).escrow.Window.Start}}})
 	}},
 	{"sweep", "X forgets what it may", nil, anywhere, (*State).sweep},
-	{"elect", "X gets a new leader", func(b *Budget, i int) *int8 { return byPlace(i, &b.RootElections, &b.Elections) }, anywhere, (*State).elect},
+	{"elect", "X gets a new leader", func(b *Budget, i int) *int8 {
+		return byPlace(i, &b.RootElections, &b.Elections)
+	}, anywhere, (*State).elect},
 	{"step", "the clock of X steps", func(b *Budget, i int) *int8 { return byPlace(i, &b.RootSteps, &b.Steps) }, anywhere, (*State).step},
 	{"correct", "the period is corrected", func(b *Budget, _ int) *int8 { return &b.Corrections }, atRoot, func(s *State, _ int) {
 		s.change(func(p *policy.Policy) { p.Cadence.Period = p.Cadence.Period%(2*tick) + tick })
@@ -58,8 +65,12 @@ var kinds = []kind{
 	{"resize", "the reserve is changed", func(b *Budget, _ int) *int8 { return &b.Resizes }, atRoot, func(s *State, _ int) {
 		s.change(func(p *policy.Policy) { p.RegionMinimum = (1 - min(p.RegionMinimum, 1)) * s.w.fraction(1) })
 	}},
-	{"away", "X takes its parent for away", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion, func(s *State, i int) { s.commit(i, fsm.Unlink{Lost: fsm.LostContact}) }},
-	{"save", "a backup of X is taken", nil, func(s *State, i int) bool { return *restores(&s.Left, i) > 0 && s.Clusters[i].Backup == 0 }, func(s *State, i int) {
+	{"away", "X takes its parent for away", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion, func(s *State, i int) {
+		s.commit(i, fsm.Unlink{Lost: fsm.LostContact})
+	}},
+	{"save", "a backup of X is taken", nil, func(s *State, i int) bool {
+		return *restores(&s.Left, i) > 0 && s.Clusters[i].Backup == 0
+	}, func(s *State, i int) {
 		s.Clusters[i].Backup = s.Clusters[i].Machine
 	}},
 	{"restore", "X is restored", restores, func(s *State, i int) bool { return s.Clusters[i].Backup != 0 }, (*State).restore},
@@ -68,9 +79,13 @@ var kinds = []kind{
 // mail returns the kind that delivers a question or its answer. They stay under way, to come again.
 func mail(name, text string, slot int, answer bool) kind {
 	if answer {
-		return kind{name, text, nil, func(s *State, i int) bool { return s.Clusters[i].Mail[slot].Answer != 0 }, func(s *State, i int) { s.hear(i, slot) }}
+		return kind{name, text, nil, func(s *State, i int) bool {
+			return s.Clusters[i].Mail[slot].Answer != 0
+		}, func(s *State, i int) { s.hear(i, slot) }}
 	}
-	return kind{name, text, nil, func(s *State, i int) bool { return s.Clusters[i].Mail[slot].Question != 0 }, func(s *State, i int) { s.serve(i, slot) }}
+	return kind{name, text, nil, func(s *State, i int) bool {
+		return s.Clusters[i].Mail[slot].Question != 0
+	}, func(s *State, i int) { s.serve(i, slot) }}
 }
 
 func spare(e fsm.EscrowState) escrow.Credits { return max(0, e.Granted-e.Returned-e.Out) }
@@ -203,7 +218,13 @@ func (s *State) serve(i, slot int) {
 	r := s.commit(parent, &q.RegionExchange)
 	a := answer{err: r.Err}
 	if a.err == nil {
-		a.link, a.err = q.Link(escrow.Holder{Owner: names[parent], Generation: s.at(parent).question.OwnGeneration, Incarnation: q.Incarnation, Session: r.Session, Seq: q.Seq}, r)
+		a.link, a.err = q.Link(escrow.Holder{
+			Owner:       names[parent],
+			Generation:  s.at(parent).question.OwnGeneration,
+			Incarnation: q.Incarnation,
+			Session:     r.Session,
+			Seq:         q.Seq,
+		}, r)
 		if errors.Is(a.err, escrow.ErrUnexpectedResponse) && s.w.Rule == Intact && slot == 0 {
 			panic(fmt.Sprintf("a true answer is not believed: %v", a.err))
 		}
@@ -293,13 +314,19 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 	}
 	l := e.load()
 	q := l.Holding().Request(need, need)
-	r := s.commit(i, &fsm.Exchange{EdgeID: "edge", Incarnation: uint64(e.Incarnation), Session: escrow.HolderID(e.Session), Seq: 1, Asks: []fsm.Ask{
-		{Policy: thePolicy, Key: theKey, Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want},
-	}})
+	r := s.commit(i, &fsm.Exchange{EdgeID: "edge", Incarnation: uint64(e.Incarnation), Session: escrow.HolderID(e.Session),
+		Seq: 1, Asks: []fsm.Ask{
+			{Policy: thePolicy, Key: theKey, Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want},
+		}})
 	e.Session = int16(r.Session)
 	if r.Err == nil {
 		a := &r.Answers[0]
-		told := escrow.LeaseResponse{Window: a.Window, Now: cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)), Granted: a.Granted, TTL: a.TTL}
+		told := escrow.LeaseResponse{
+			Window:  a.Window,
+			Now:     cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)),
+			Granted: a.Granted,
+			TTL:     a.TTL,
+		}
 		switch {
 		case errors.Is(a.Err, region.ErrPending), errors.Is(a.Err, region.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
 			return

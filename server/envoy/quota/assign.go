@@ -237,12 +237,21 @@ func (st *stream) send(res *envoyv1.QuotaResponse, steps []step) error {
 // begins full: after another bucket it would be as empty as that was. Requests do not see the denial between them.
 func appendAssignment(all []*envoyv1.Action, id *envoyv1.BucketId, tokens int64, ttl time.Duration) []*envoyv1.Action {
 	add := func(s *envoyv1.Strategy) {
-		all = append(all, &envoyv1.Action{BucketId: id, QuotaAssignmentAction: &envoyv1.Assignment{AssignmentTimeToLive: durationpb.New(ttl), RateLimitStrategy: s}})
+		all = append(all, &envoyv1.Action{
+			BucketId:              id,
+			QuotaAssignmentAction: &envoyv1.Assignment{AssignmentTimeToLive: durationpb.New(ttl), RateLimitStrategy: s},
+		})
 	}
 	add(&envoyv1.Strategy{BlanketRule: envoyv1.BlanketRule_BLANKET_RULE_DENY_ALL})
 	if tokens > 0 {
 		const noRefill = 1_000_000 * time.Second // Envoy needs a rate
-		add(&envoyv1.Strategy{TokenBucket: &envoyv1.TokenBucket{MaxTokens: uint32(tokens), TokensPerFill: wrapperspb.UInt32(1), FillInterval: durationpb.New(noRefill)}})
+		add(&envoyv1.Strategy{
+			TokenBucket: &envoyv1.TokenBucket{
+				MaxTokens:     uint32(tokens),
+				TokensPerFill: wrapperspb.UInt32(1),
+				FillInterval:  durationpb.New(noRefill),
+			},
+		})
 	}
 	return all
 }

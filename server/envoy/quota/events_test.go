@@ -83,7 +83,8 @@ func TestPoliciesChange(t *testing.T) {
 
 func TestUnfitPolicies(t *testing.T) {
 	inWorld(t, 100, time.Second, func(t *testing.T, w *world) {
-		w.change("limiters:\n  smooth: { strategy: gcra, limit: 9, period: 1m }\n  forbidden: { strategy: fixedWindow, limit: 9, period: 1m }")
+		w.change("limiters:\n  smooth: { strategy: gcra, limit: 9, period: 1m }\n  forbidden: { strategy: fixedWindow, limit: 9, " +
+			"period: 1m }")
 		entries := w.cluster.Index()
 		for _, name := range []string{"p", "smooth", "forbidden", "unknown", ""} {
 			w.envoy(10, func(e *fakeEnvoy) { e.id, e.node = idOf("policy", name), 0 })
@@ -205,7 +206,9 @@ func TestManyBuckets(t *testing.T) {
 		c, m := &crowd{link{ctx: ctx, reports: make(chan *envoyv1.UsageReports, 1)}, map[string]uint32{}}, new(envoyv1.UsageReports)
 		m.BucketQuotaUsages = []*envoyv1.Usage{{}, {BucketId: idOf("policy", "p", "key", string(make([]byte, 1<<16)))}}
 		for i := range n + 10 {
-			m.BucketQuotaUsages = append(m.BucketQuotaUsages, &envoyv1.Usage{BucketId: idOf("policy", "p", "key", fmt.Sprint(i)), NumRequestsDenied: 1})
+			m.BucketQuotaUsages = append(m.BucketQuotaUsages, &envoyv1.Usage{
+				BucketId: idOf("policy", "p", "key", fmt.Sprint(i)), NumRequestsDenied: 1,
+			})
 		}
 		c.reports <- m
 		s := w.nodes[0]
@@ -228,7 +231,9 @@ func TestReportsNeverWait(t *testing.T) {
 		c := &crowd{link{ctx: ctx, reports: make(chan *envoyv1.UsageReports, 300)}, map[string]uint32{}}
 		go func() {
 			for i := range cap(c.reports) {
-				c.reports <- &envoyv1.UsageReports{BucketQuotaUsages: []*envoyv1.Usage{{BucketId: idOf("policy", "p", "key", fmt.Sprint(i))}}}
+				c.reports <- &envoyv1.UsageReports{
+					BucketQuotaUsages: []*envoyv1.Usage{{BucketId: idOf("policy", "p", "key", fmt.Sprint(i))}},
+				}
 				time.Sleep(10 * time.Millisecond)
 				between(t, "unread", len(c.reports), 0, 0)
 			}

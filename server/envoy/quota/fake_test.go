@@ -86,7 +86,8 @@ func (e *fakeEnvoy) report() {
 	m, l := &envoyv1.UsageReports{Domain: "edge"}, e.link
 	if e.exists {
 		m.BucketQuotaUsages = []*envoyv1.Usage{{
-			BucketId: e.id, TimeElapsed: durationpb.New(time.Since(e.reported).Truncate(time.Second)), NumRequestsAllowed: e.allowed, NumRequestsDenied: e.denied,
+			BucketId: e.id, TimeElapsed: durationpb.New(time.Since(e.reported).Truncate(time.Second)), NumRequestsAllowed: e.allowed,
+			NumRequestsDenied: e.denied,
 		}}
 	}
 	e.allowed, e.denied, e.reported = 0, 0, time.Now()

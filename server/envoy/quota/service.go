@@ -88,7 +88,12 @@ func New(cfg Config) (*Service, error) {
 		return nil, fmt.Errorf("handover: got %v, want 0 to %v", cfg.Handover, MaxHandover)
 	}
 	cfg.Edge = private.Edge.WithExchange(cfg.Edge, cfg.Exchange)
-	s := &Service{cfg: cfg, draining: make(chan struct{}), budgets: map[budgetID]*budget{}, complaint: rate.Sometimes{Interval: time.Minute}}
+	s := &Service{
+		cfg:       cfg,
+		draining:  make(chan struct{}),
+		budgets:   map[budgetID]*budget{},
+		complaint: rate.Sometimes{Interval: time.Minute},
+	}
 	s.catalog.Store(&catalog{replaced: make(chan struct{})})
 	return s, cfg.Edge.Validate()
 }

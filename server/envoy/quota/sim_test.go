@@ -77,7 +77,9 @@ func TestPlanted(t *testing.T) {
 	if !*long {
 		t.Skip("builds this package three times; run it with -long")
 	}
-	for name, verdict := range map[mutant.Name]string{mutant.BucketResent: "G7 volume", mutant.SettleEarly: "G7 volume", mutant.TTLRoundedUp: "G7 time"} {
+	for name, verdict := range map[mutant.Name]string{
+		mutant.BucketResent: "G7 volume", mutant.SettleEarly: "G7 volume", mutant.TTLRoundedUp: "G7 time",
+	} {
 		out, _ := exec.CommandContext(t.Context(), "go", "test", "-tags", "mutants", "-vet=off", "-run", "TestFaults", "-seeds", "90",
 			"-ldflags", "-X github.com/tkcoord/tkcoord/internal/mutant.active="+string(name)).CombinedOutput()
 		n := strings.Count(string(out), verdict)

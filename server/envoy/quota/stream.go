@@ -127,7 +127,8 @@ func (st *stream) run(ctx context.Context, in *inbox) (err error) {
 }
 
 // read handles the reports that have come. It abandons the buckets that it does not keep, or Envoy would report them for ever, in
-// a message that grows until the stream breaks. Small ones stay until they are reported again, so that not each of their requests makes them anew.
+// a message that grows until the stream breaks. Small ones stay until they are reported again, so
+// that not each of their requests makes them anew.
 func (st *stream) read(in *inbox) error {
 	messages, ended := in.take()
 	var refused []*envoyv1.Action

@@ -53,7 +53,10 @@ func fileOf(limit int, length time.Duration) string {
 // inWorld runs f, and then checks G7.
 func inWorld(t *testing.T, limit int, length time.Duration, f func(t *testing.T, w *world)) {
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{t: t, cluster: fakecluster.FromFile(t, fileOf(limit, length)), begin: time.Now(), limit: limit, length: length, windows: map[int]*tally{}}
+		w := &world{
+			t: t, cluster: fakecluster.FromFile(t, fileOf(limit, length)), begin: time.Now(), limit: limit, length: length,
+			windows: map[int]*tally{},
+		}
 		for i := range w.nodes {
 			w.start(i)
 		}
@@ -187,7 +190,10 @@ func idOf(entries ...string) *envoyv1.BucketId {
 func (w *world) envoy(rate float64, change ...func(*fakeEnvoy)) (e *fakeEnvoy) {
 	w.do(func() {
 		i := len(w.envoys)
-		e = &fakeEnvoy{world: w, node: i % len(w.nodes), id: idOf("policy", "p", "key", "k"), delay: 2 * time.Millisecond, random: rand.New(rand.NewPCG(w.seed, uint64(i)))}
+		e = &fakeEnvoy{
+			world: w, node: i % len(w.nodes), id: idOf("policy", "p", "key", "k"), delay: 2 * time.Millisecond,
+			random: rand.New(rand.NewPCG(w.seed, uint64(i))),
+		}
 		for _, f := range change {
 			f(e)
 		}

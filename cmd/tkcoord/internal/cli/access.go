@@ -31,14 +31,19 @@ const (
 )
 
 func (o *accessOptions) register(f *pflag.FlagSet) {
-	f.StringVar(&o.roles, "roles", o.roles, "`enforce or warn`: whether callers are refused what their certificate or token does not allow, or only counted, see tkcoord refused")
+	f.StringVar(&o.roles, "roles", o.roles, "`enforce or warn`: "+
+		"whether callers are refused what their certificate or token does not allow, or only counted, see tkcoord refused")
 	f.StringVar(&o.callers, "callers", "", "`file` that gives roles to tokens, and to certificates that name none; see docs/security.md")
-	f.BoolVar(&o.plainGRPC, "tls-ends-before", false, "a proxy or mesh ends TLS before --grpc, which is plaintext then; callers and nodes show tokens, see --callers")
+	f.BoolVar(&o.plainGRPC, "tls-ends-before", false,
+		"a proxy or mesh ends TLS before --grpc, which is plaintext then; callers and nodes show tokens, see --callers")
 	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the keys of gossip, each 16, 24 or 32 bytes in base64, "+
 		"one a line: the first encrypts, all are accepted. "+
 		"Required unless --gossip is a loopback address. "+envName("gossip-key")+" may have a key itself")
-	f.StringVar(&o.fleetSecretFile, "fleet-secret-file", "", "`file` with the secrets of Fleet, one a line: callers must show one of them. "+secretVariables("fleet-secret"))
-	f.StringVar(&o.monitorSecretFile, "monitor-secret-file", "", "`file` with the secrets of Monitor, one a line: callers must show one of them, and nodes show the first. "+secretVariables("monitor-secret"))
+	f.StringVar(&o.fleetSecretFile, "fleet-secret-file", "",
+		"`file` with the secrets of Fleet, one a line: callers must show one of them. "+secretVariables("fleet-secret"))
+	f.StringVar(&o.monitorSecretFile, "monitor-secret-file", "",
+		"`file` with the secrets of Monitor, one a line: callers must show one of them, and nodes show the first. "+
+			secretVariables("monitor-secret"))
 }
 
 // validate reports what does not fit together. tls is whether the node has certificates.
@@ -56,13 +61,16 @@ func (o *accessOptions) validate(tls bool) error {
 		if err != nil {
 			errs = append(errs, fmt.Errorf("--callers: %w", err))
 		} else if (o.plainGRPC || !tls) && c.NodeToken() == "" {
-			errs = append(errs, fmt.Errorf("--callers: %s has no token of the role node, which nodes show each other without TLS", o.callers))
+			errs = append(errs,
+				fmt.Errorf("--callers: %s has no token of the role node, which nodes show each other without TLS", o.callers))
 		}
 	}
 	if _, err := openGossipKeys("", o.gossipKeyFile, quiet); err != nil {
 		errs = append(errs, fmt.Errorf("--gossip-key-file: %w", err))
 	}
-	for _, s := range []struct{ flag, path string }{{"fleet-secret-file", o.fleetSecretFile}, {"monitor-secret-file", o.monitorSecretFile}} {
+	for _, s := range []struct{ flag, path string }{
+		{"fleet-secret-file", o.fleetSecretFile}, {"monitor-secret-file", o.monitorSecretFile},
+	} {
 		if _, err := openSecrets("", s.path, quiet); err != nil {
 			errs = append(errs, fmt.Errorf("--%s: %w", s.flag, err))
 		}
@@ -94,7 +102,8 @@ func openGossipKeys(setting, path string, log *slog.Logger) (func() [][]byte, er
 		for i, line := range strings.Fields(string(text)) {
 			key, err := base64.StdEncoding.DecodeString(line)
 			if err != nil || !slices.Contains([]int{16, 24, 32}, len(key)) {
-				return nil, fmt.Errorf("key %d: want 16, 24 or 32 bytes in base64, as from: head -c 32 /dev/urandom | base64", i+1) // NB: err quotes it
+				// NB: err quotes it
+				return nil, fmt.Errorf("key %d: want 16, 24 or 32 bytes in base64, as from: head -c 32 /dev/urandom | base64", i+1)
 			}
 			all = append(all, key)
 		}
@@ -139,7 +148,8 @@ func openSecrets(setting, path string, log *slog.Logger) (func() []string, error
 		}
 		for i, s := range all {
 			if !showable(s) {
-				return nil, fmt.Errorf("secret %d is one that no client could send, want at most %d printable ASCII characters", i+1, maxSecret)
+				return nil, fmt.Errorf("secret %d is one that no client could send, want at most %d printable ASCII characters",
+					i+1, maxSecret)
 			}
 		}
 		return append(all, own...), nil

@@ -116,9 +116,10 @@ func (r *admitReport) write(a *cli) error {
 // keep holds the slot for its time, or until ctx ends, and releases it.
 func (r *admitReport) keep(ctx context.Context, c *client, f admitFlags) error {
 	held := r.beat(ctx, c, f.hold)
-	_, err := ask(context.WithoutCancel(ctx), c, repeats, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.ReleaseResponse, error) {
-		return l.Release(ctx, &throttlekitv1.ReleaseRequest{LeaseId: r.LeaseID, Dropped: f.dropped})
-	})
+	_, err := ask(context.WithoutCancel(ctx), c, repeats,
+		func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.ReleaseResponse, error) {
+			return l.Release(ctx, &throttlekitv1.ReleaseRequest{LeaseId: r.LeaseID, Dropped: f.dropped})
+		})
 	if err != nil {
 		err = fmt.Errorf("release the slot, which is taken back within two seconds: %w", err)
 	}
@@ -142,9 +143,10 @@ func (r *admitReport) beat(ctx context.Context, c *client, d time.Duration) erro
 			return nil
 		case <-tick.C:
 		}
-		res, err := ask(ctx, c, repeats, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.HeartbeatResponse, error) {
-			return l.Heartbeat(ctx, &throttlekitv1.HeartbeatRequest{LeaseIds: []string{r.LeaseID}})
-		})
+		res, err := ask(ctx, c, repeats,
+			func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.HeartbeatResponse, error) {
+				return l.Heartbeat(ctx, &throttlekitv1.HeartbeatRequest{LeaseIds: []string{r.LeaseID}})
+			})
 		switch {
 		case ctx.Err() != nil:
 			return nil

@@ -23,7 +23,9 @@ func TestContractFlags(t *testing.T) {
 		if err := flags.Parse(strings.Fields(tt.args)); err != nil {
 			t.Fatal(err)
 		}
-		if err := resolve(flags, "", func(name string) string { return map[string]string{"TKCOORD_PORT": "tcp://10.0.0.1:7700"}[name] }); err != nil {
+		if err := resolve(flags, "", func(name string) string {
+			return map[string]string{"TKCOORD_PORT": "tcp://10.0.0.1:7700"}[name]
+		}); err != nil {
 			t.Fatal(err)
 		}
 		line, err := o.contract.over(flags, &o.grpc)
@@ -64,7 +66,8 @@ func TestPoliciesAreNoSettings(t *testing.T) {
 		o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
 		o.register(flags)
 		err := resolve(flags, file, func(string) string { return "" })
-		if err == nil || !strings.Contains(err.Error(), "tkcoord init --policies "+file) || !strings.Contains(err.Error(), "tkcoord policy apply -f "+file) {
+		if err == nil || !strings.Contains(err.Error(), "tkcoord init --policies "+file) ||
+			!strings.Contains(err.Error(), "tkcoord policy apply -f "+file) {
 			t.Errorf("%s: %v, want the commands that take policies", text, err)
 		}
 	}

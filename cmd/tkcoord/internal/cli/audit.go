@@ -54,7 +54,8 @@ repeats none, also if nodes fail. With --output json it then writes a record a l
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&req.What, "what", "", "only changes whose `name` begins so, such as policy or \"member remove\", or that are about this node")
+	f.StringVar(&req.What, "what", "",
+		"only changes whose `name` begins so, such as policy or \"member remove\", or that are about this node")
 	f.StringVar(&req.Who, "who", "", "only those of the caller with this `name`")
 	f.StringVar(&since, "since", "", "only those since this `time`: 2006-01-02T15:04:05Z, or how long ago, such as 24h")
 	f.BoolVar(&follow, "follow", false, "go on with new records until interrupted")
@@ -138,7 +139,8 @@ func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditReque
 		return writeJSON(a.stdout, report)
 	}
 	if report.Dropped+report.DroppedDenied > 0 { // NB: not among the records, which a program may read
-		fmt.Fprintf(a.stderr, "the cluster has dropped older records: %d, and %d of denied requests; the logs of its nodes have them\n", report.Dropped, report.DroppedDenied)
+		fmt.Fprintf(a.stderr, "the cluster has dropped older records: %d, and %d of denied requests; the logs of its nodes have them\n",
+			report.Dropped, report.DroppedDenied)
 	}
 	if !follow {
 		return nil

@@ -69,9 +69,10 @@ func TestChangeOfAuthority(t *testing.T) {
 	command := &client{addrs: c.addresses(), timeout: patience, creds: creds, links: map[string]*link{}}
 	defer command.Close()
 	asks := func(c *client) error {
-		_, err := do(t.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetPoliciesResponse, error) {
-			return tkcoordv1.NewAdminClient(conn).GetPolicies(ctx, &tkcoordv1.GetPoliciesRequest{})
-		})
+		_, err := do(t.Context(), c, repeats,
+			func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetPoliciesResponse, error) {
+				return tkcoordv1.NewAdminClient(conn).GetPolicies(ctx, &tkcoordv1.GetPoliciesRequest{})
+			})
 		return err
 	}
 
@@ -84,7 +85,9 @@ func TestChangeOfAuthority(t *testing.T) {
 		}
 		change()
 		for i, n := range c.nodes {
-			within(t, name+": node "+n.name+" reads its files", func() bool { return strings.Contains(n.out.String()[said[i]:], "TLS certificates reloaded") })
+			within(t, name+": node "+n.name+" reads its files", func() bool {
+				return strings.Contains(n.out.String()[said[i]:], "TLS certificates reloaded")
+			})
 		}
 		c.waitReady(t)
 		command.Close()
@@ -111,7 +114,8 @@ func TestChangeOfAuthority(t *testing.T) {
 	})
 	step("only the new authority", func() { replaceFile(t, c.tls.CA, filepath.Join(next, "ca.pem")) })
 
-	r := tkcoord(t, "member", "transfer", "--addr", strings.Join(c.addresses(), ","), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key, "--timeout", patience.String())
+	r := tkcoord(t, "member", "transfer", "--addr", strings.Join(c.addresses(), ","), "--tls-ca", c.tls.CA, "--tls-cert",
+		c.tls.Cert, "--tls-key", c.tls.Key, "--timeout", patience.String())
 	r.wants(t, exitDone, "")
 	before.CA = c.tls.CA // it trusts the nodes
 	creds, err = (tlsFlags{ca: before.CA, cert: before.Cert, key: before.Key}).credentials()

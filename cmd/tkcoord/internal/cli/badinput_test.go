@@ -72,7 +72,9 @@ func newBadInput(t *testing.T) *badInput {
 
 func (b *badInput) exchange(asks ...*tkcoordv1.Ask) (*tkcoordv1.ExchangeResponse, error) {
 	b.seq++
-	return b.edge.Exchange(b.t.Context(), &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Session: b.session, Seq: b.seq, Asks: asks})
+	return b.edge.Exchange(b.t.Context(), &tkcoordv1.ExchangeRequest{
+		EdgeId: "e", Incarnation: 1, Session: b.session, Seq: b.seq, Asks: asks,
+	})
 }
 
 func (b *badInput) must(ask *tkcoordv1.Ask) *tkcoordv1.Answer {
@@ -106,30 +108,49 @@ func TestBadAsks(t *testing.T) {
 		field  string
 		text   string
 	}{
-		{"unknown policy", &tkcoordv1.Ask{Policy: "apj", Key: "k", Want: 1}, tkcoordv1.Reason_REASON_UNKNOWN_POLICY, "policy", `policy: "apj": unknown policy`},
-		{"no policy", &tkcoordv1.Ask{Key: "k", Want: 1}, tkcoordv1.Reason_REASON_INVALID, "policy", `policy: got "", want the name of a policy, 1 to 256 bytes`},
-		{"long policy", &tkcoordv1.Ask{Policy: strings.Repeat("p", 257), Key: "k", Want: 1}, tkcoordv1.Reason_REASON_INVALID, "policy", "(257 bytes)"},
-		{"long key", &tkcoordv1.Ask{Policy: "api", Key: strings.Repeat("k", 1025), Want: 1}, tkcoordv1.Reason_REASON_INVALID, "key", "(1025 bytes)"},
-		{"key of 1 MB", &tkcoordv1.Ask{Policy: "api", Key: strings.Repeat("k", 1<<20), Want: 1}, tkcoordv1.Reason_REASON_INVALID, "key", "(1048576 bytes)"},
-		{"negative used", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: -1}, tkcoordv1.Reason_REASON_INVALID, "used", "used: got -1, want 0 to"},
-		{"absurd used", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID, "used", "used: got 9223372036854775807"},
-		{"negative returned", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: math.MinInt64}, tkcoordv1.Reason_REASON_INVALID, "returned", "returned: got -9223372036854775808"},
+		{"unknown policy", &tkcoordv1.Ask{Policy: "apj", Key: "k", Want: 1}, tkcoordv1.Reason_REASON_UNKNOWN_POLICY,
+			"policy", `policy: "apj": unknown policy`},
+		{"no policy", &tkcoordv1.Ask{Key: "k", Want: 1}, tkcoordv1.Reason_REASON_INVALID, "policy",
+			`policy: got "", want the name of a policy, 1 to 256 bytes`},
+		{"long policy", &tkcoordv1.Ask{Policy: strings.Repeat("p", 257), Key: "k", Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+			"policy", "(257 bytes)"},
+		{"long key", &tkcoordv1.Ask{Policy: "api", Key: strings.Repeat("k", 1025), Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+			"key", "(1025 bytes)"},
+		{"key of 1 MB", &tkcoordv1.Ask{Policy: "api", Key: strings.Repeat("k", 1<<20), Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+			"key", "(1048576 bytes)"},
+		{"negative used", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: -1}, tkcoordv1.Reason_REASON_INVALID,
+			"used", "used: got -1, want 0 to"},
+		{"absurd used", &tkcoordv1.Ask{
+			Policy: "api", Key: "k", WindowStartMs: b.window, Used: math.MaxInt64,
+		}, tkcoordv1.Reason_REASON_INVALID, "used", "used: got 9223372036854775807"},
+		{"negative returned", &tkcoordv1.Ask{
+			Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: math.MinInt64,
+		}, tkcoordv1.Reason_REASON_INVALID, "returned", "returned: got -9223372036854775808"},
 		{"negative want", &tkcoordv1.Ask{Policy: "api", Key: "k", Want: -5}, tkcoordv1.Reason_REASON_INVALID, "want", "want: got -5"},
-		{"absurd want", &tkcoordv1.Ask{Policy: "api", Key: "k", Want: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID, "want", "want: got 9223372036854775807"},
-		{"negative need", &tkcoordv1.Ask{Policy: "api", Key: "k", Need: -1, Want: 1}, tkcoordv1.Reason_REASON_INVALID, "need", "need: got -1, want 0 to want (1)"},
-		{"need above want", &tkcoordv1.Ask{Policy: "api", Key: "k", Need: 2, Want: 1}, tkcoordv1.Reason_REASON_INVALID, "need", "need: got 2, want 0 to want (1)"},
+		{"absurd want", &tkcoordv1.Ask{Policy: "api", Key: "k", Want: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID,
+			"want", "want: got 9223372036854775807"},
+		{"negative need", &tkcoordv1.Ask{Policy: "api", Key: "k", Need: -1, Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+			"need", "need: got -1, want 0 to want (1)"},
+		{"need above want", &tkcoordv1.Ask{Policy: "api", Key: "k", Need: 2, Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+			"need", "need: got 2, want 0 to want (1)"},
 		{"used of a stranger's key", &tkcoordv1.Ask{Policy: "api", Key: "other", WindowStartMs: b.window, Used: 1, Need: 5, Want: 5},
 			tkcoordv1.Reason_REASON_OVERSPENT, "used", "used: 1 + returned: 0 > granted: 0"},
 		{"used runs backwards", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 2, Returned: 2, Need: 50, Want: 50},
 			tkcoordv1.Reason_REASON_BACKWARDS, "used", "used: 2 after 3"},
-		{"returned runs backwards", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 1, Need: 50, Want: 50},
+		{"returned runs backwards", &tkcoordv1.Ask{
+			Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 1, Need: 50, Want: 50,
+		},
 			tkcoordv1.Reason_REASON_BACKWARDS, "used", "returned: 1 after 2"},
 		{"window of the future", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window + week, Need: 50, Want: 50},
 			tkcoordv1.Reason_REASON_FUTURE_WINDOW, "window_start_ms", fmt.Sprintf("window_start_ms: %d", b.window+week)},
-		{"window beyond time", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID, "window_start_ms", "window_start_ms: got 9223372036854775807"},
-		{"negative window", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: -1}, tkcoordv1.Reason_REASON_INVALID, "window_start_ms", "window_start_ms: got -1"},
-		{"totals without a window", &tkcoordv1.Ask{Policy: "api", Key: "k", Used: 1}, tkcoordv1.Reason_REASON_INVALID, "window_start_ms", "the window that used (1)"},
-		{"a key too many", &tkcoordv1.Ask{Policy: "few", Key: "two", Want: 1}, tkcoordv1.Reason_REASON_EXHAUSTED, "key", `key: policy "few" has 1 keys in use`},
+		{"window beyond time", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID,
+			"window_start_ms", "window_start_ms: got 9223372036854775807"},
+		{"negative window", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: -1}, tkcoordv1.Reason_REASON_INVALID,
+			"window_start_ms", "window_start_ms: got -1"},
+		{"totals without a window", &tkcoordv1.Ask{Policy: "api", Key: "k", Used: 1}, tkcoordv1.Reason_REASON_INVALID,
+			"window_start_ms", "the window that used (1)"},
+		{"a key too many", &tkcoordv1.Ask{Policy: "few", Key: "two", Want: 1}, tkcoordv1.Reason_REASON_EXHAUSTED,
+			"key", `key: policy "few" has 1 keys in use`},
 		{"nothing at all", nil, tkcoordv1.Reason_REASON_INVALID, "policy", "policy: got"},
 	}
 	for _, tt := range tests {
@@ -161,7 +182,8 @@ func TestBadAsks(t *testing.T) {
 			t.Fatal(err)
 		}
 		a := res.Answers[0]
-		if p := a.Problem; p.GetReason() != tkcoordv1.Reason_REASON_OVERSPENT || p.GetField() != "used" || !strings.Contains(p.GetMessage(), "used: 9 + returned: 2 > granted: 10") || a.Granted != 0 {
+		if p := a.Problem; p.GetReason() != tkcoordv1.Reason_REASON_OVERSPENT || p.GetField() != "used" ||
+			!strings.Contains(p.GetMessage(), "used: 9 + returned: 2 > granted: 10") || a.Granted != 0 {
 			t.Errorf("answer %v, want REASON_OVERSPENT of used, and nothing granted", a)
 		}
 	})
@@ -215,18 +237,29 @@ func TestBadExchanges(t *testing.T) {
 		field string
 		text  string
 	}{
-		{"no edge", &tkcoordv1.ExchangeRequest{Incarnation: 1, Seq: 1}, codes.InvalidArgument, "edge_id", `edge_id: got "", want 1 to 128 bytes`},
-		{"long edge", &tkcoordv1.ExchangeRequest{EdgeId: strings.Repeat("e", 129), Incarnation: 1, Seq: 1}, codes.InvalidArgument, "edge_id", "edge_id: got"},
-		{"control character", &tkcoordv1.ExchangeRequest{EdgeId: "e\n", Incarnation: 1, Seq: 1}, codes.InvalidArgument, "edge_id", `edge_id: got "e\n"`},
+		{"no edge", &tkcoordv1.ExchangeRequest{Incarnation: 1, Seq: 1}, codes.InvalidArgument, "edge_id",
+			`edge_id: got "", want 1 to 128 bytes`},
+		{"long edge", &tkcoordv1.ExchangeRequest{EdgeId: strings.Repeat("e", 129), Incarnation: 1, Seq: 1}, codes.InvalidArgument,
+			"edge_id", "edge_id: got"},
+		{"control character", &tkcoordv1.ExchangeRequest{EdgeId: "e\n", Incarnation: 1, Seq: 1}, codes.InvalidArgument,
+			"edge_id", `edge_id: got "e\n"`},
 		{"no incarnation", &tkcoordv1.ExchangeRequest{EdgeId: "x", Seq: 1}, codes.InvalidArgument, "incarnation", "incarnation: got 0"},
 		{"no seq", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1}, codes.InvalidArgument, "seq", "seq: got 0"},
-		{"session of nobody", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Session: 99, Seq: 1}, codes.Aborted, "", "session: 99"},
-		{"session of another", &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Session: b.session + 1, Seq: 1}, codes.Aborted, "", fmt.Sprintf("session: %d", b.session+1)},
-		{"other incarnation with its session", &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 2, Session: b.session, Seq: 1}, codes.Aborted, "", "was not given to incarnation"},
-		{"another cluster", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, ClusterId: "other"}, codes.FailedPrecondition, "", `cluster_id: got "other", this is cluster "`},
-		{"too many asks", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: many}, codes.InvalidArgument, "asks", "asks: got 4097 of them, want at most 4096"},
-		{"more than an entry holds", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: heavy}, codes.InvalidArgument, "", "asks: command of"},
-		{"more than a message", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}}},
+		{"session of nobody", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Session: 99, Seq: 1}, codes.Aborted,
+			"", "session: 99"},
+		{"session of another", &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Session: b.session + 1, Seq: 1},
+			codes.Aborted, "", fmt.Sprintf("session: %d", b.session+1)},
+		{"other incarnation with its session", &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 2, Session: b.session, Seq: 1},
+			codes.Aborted, "", "was not given to incarnation"},
+		{"another cluster", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, ClusterId: "other"}, codes.FailedPrecondition,
+			"", `cluster_id: got "other", this is cluster "`},
+		{"too many asks", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: many}, codes.InvalidArgument,
+			"asks", "asks: got 4097 of them, want at most 4096"},
+		{"more than an entry holds", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: heavy},
+			codes.InvalidArgument, "", "asks: command of"},
+		{"more than a message", &tkcoordv1.ExchangeRequest{
+			EdgeId: "x", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}},
+		},
 			codes.ResourceExhausted, "", "message larger than max"},
 	}
 	for _, tt := range tests {
@@ -264,7 +297,9 @@ func TestBadAdminCalls(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
 	good := func(change func(*tkcoordv1.Policy)) []*tkcoordv1.Policy {
-		p := &tkcoordv1.Policy{Name: "new", Strategy: "fixedWindow", Limit: 5, MaxKeys: 5, Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000}}
+		p := &tkcoordv1.Policy{
+			Name: "new", Strategy: "fixedWindow", Limit: 5, MaxKeys: 5, Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000},
+		}
 		ok := proto.Clone(p).(*tkcoordv1.Policy)
 		ok.Name = "fine"
 		change(p)
@@ -277,22 +312,42 @@ func TestBadAdminCalls(t *testing.T) {
 		field string
 		text  string
 	}{
-		{"no name", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Name = "" })}, codes.InvalidArgument, "put[1]", "a name must have 1 to 256 bytes"},
-		{"no limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = 0 })}, codes.InvalidArgument, "put[1]", "limit 0 is outside [1,"},
-		{"negative limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = -1 })}, codes.InvalidArgument, "put[1]", "limit -1"},
-		{"absurd limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = math.MaxInt64 })}, codes.InvalidArgument, "put[1]", "limit 9223372036854775807"},
-		{"absurd keys", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.MaxKeys = math.MaxInt64 })}, codes.InvalidArgument, "put[1]", "maxKeys 9223372036854775807"},
-		{"unknown strategy", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Strategy = "gcra" })}, codes.InvalidArgument, "put[1]", `strategy "gcra"`},
-		{"unknown cadence", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Cadence.Kind = "moon" })}, codes.InvalidArgument, "put[1]", "moon"},
-		{"no cadence", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Cadence = nil })}, codes.InvalidArgument, "put[1]", "put[1]:"},
-		{"negative period", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Cadence.PeriodMs = -1 })}, codes.InvalidArgument, "put[1]", "-1"},
+		{"no name", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Name = "" })}, codes.InvalidArgument,
+			"put[1]", "a name must have 1 to 256 bytes"},
+		{"no limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = 0 })}, codes.InvalidArgument,
+			"put[1]", "limit 0 is outside [1,"},
+		{"negative limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = -1 })},
+			codes.InvalidArgument, "put[1]", "limit -1"},
+		{"absurd limit", &tkcoordv1.ApplyPoliciesRequest{
+			Put: good(func(p *tkcoordv1.Policy) { p.Limit = math.MaxInt64 }),
+		}, codes.InvalidArgument, "put[1]", "limit 9223372036854775807"},
+		{"absurd keys", &tkcoordv1.ApplyPoliciesRequest{
+			Put: good(func(p *tkcoordv1.Policy) { p.MaxKeys = math.MaxInt64 }),
+		}, codes.InvalidArgument, "put[1]", "maxKeys 9223372036854775807"},
+		{"unknown strategy", &tkcoordv1.ApplyPoliciesRequest{
+			Put: good(func(p *tkcoordv1.Policy) { p.Strategy = "gcra" }),
+		}, codes.InvalidArgument, "put[1]", `strategy "gcra"`},
+		{"unknown cadence", &tkcoordv1.ApplyPoliciesRequest{
+			Put: good(func(p *tkcoordv1.Policy) { p.Cadence.Kind = "moon" }),
+		}, codes.InvalidArgument, "put[1]", "moon"},
+		{"no cadence", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Cadence = nil })},
+			codes.InvalidArgument, "put[1]", "put[1]:"},
+		{"negative period", &tkcoordv1.ApplyPoliciesRequest{
+			Put: good(func(p *tkcoordv1.Policy) { p.Cadence.PeriodMs = -1 }),
+		}, codes.InvalidArgument, "put[1]", "-1"},
 		{"a hole", &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{nil}}, codes.InvalidArgument, "put[0]", "put[0]:"},
-		{"one twice", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Name = "fine" })}, codes.InvalidArgument, "put", "each policy once"},
-		{"put and deleted", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(*tkcoordv1.Policy) {}), Delete: []string{"api", "new"}}, codes.NotFound, "", `delete: "new": unknown policy`},
-		{"unknown deleted", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api", "apj"}}, codes.NotFound, "", `delete: "apj": unknown policy`},
+		{"one twice", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Name = "fine" })}, codes.InvalidArgument,
+			"put", "each policy once"},
+		{"put and deleted", &tkcoordv1.ApplyPoliciesRequest{
+			Put: good(func(*tkcoordv1.Policy) {}), Delete: []string{"api", "new"},
+		}, codes.NotFound, "", `delete: "new": unknown policy`},
+		{"unknown deleted", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api", "apj"}}, codes.NotFound, "",
+			`delete: "apj": unknown policy`},
 		{"deleted without a name", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{""}}, codes.InvalidArgument, "delete[0]", "delete[0]"},
-		{"deleted with a long name", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{strings.Repeat("x", 1000)}}, codes.InvalidArgument, "delete[0]", "delete[0]"},
-		{"old plan", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(*tkcoordv1.Policy) {}), ExpectVersion: 99}, codes.FailedPrecondition, "", "expect_version: 99, it is 1 now"},
+		{"deleted with a long name", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{strings.Repeat("x", 1000)}},
+			codes.InvalidArgument, "delete[0]", "delete[0]"},
+		{"old plan", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(*tkcoordv1.Policy) {}), ExpectVersion: 99}, codes.FailedPrecondition,
+			"", "expect_version: 99, it is 1 now"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

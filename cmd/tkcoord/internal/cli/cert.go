@@ -94,7 +94,8 @@ func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobr
 	cmd.Example = fmt.Sprintf("  tkcoord cert %s ann --dir certs --cluster prod", r)
 	if r == access.Client || r == access.Edge {
 		cmd.Example += "\n  tkcoord cert " + string(r) + " shop --dir certs --cluster prod --policy 'orders,login-*'"
-		cmd.Flags().StringSliceVar(&f.policy, "policy", nil, "`names` of the policies that it may use, all that begin so for a name that ends in *; without any it may use all")
+		cmd.Flags().StringSliceVar(&f.policy, "policy", nil,
+			"`names` of the policies that it may use, all that begin so for a name that ends in *; without any it may use all")
 	}
 	return cmd
 }

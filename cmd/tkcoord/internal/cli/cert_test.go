@@ -22,7 +22,8 @@ func TestCert(t *testing.T) {
 	tkcoord(t, "cert", "node", "n1", "--dir", dir).wants(t, exitFailed,
 		`tkcoord: cert node: .*no such file or directory.* \(make an authority first: tkcoord cert ca --dir `+q+`\)\n`)
 	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitDone, "")
-	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitFailed, `tkcoord: cert ca: certificate authority in `+q+`: file already exists \(.*\)\n`)
+	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitFailed,
+		`tkcoord: cert ca: certificate authority in `+q+`: file already exists \(.*\)\n`)
 	r := tkcoord(t, "cert", "node", "n1", "--dir", dir, "--host", "127.0.0.9,db", "--cluster", "demo", "-o", "json")
 	r.wants(t, exitDone, "")
 	if want := "{\n  \"cert\": \"" + dir + "/node-n1.pem\",\n  \"key\": \"" + dir + "/node-n1-key.pem\"\n}\n"; r.stdout != want {
@@ -43,7 +44,8 @@ func TestCert(t *testing.T) {
 	c.on("check", "--local", "api", "a", "--tls-dir", dir).wants(t, exitDone, "")
 
 	tkcoord(t, "cert", "client", "dev", "--dir", dir).wants(t, exitDone, "")
-	c.on("status", "--tls-dir", dir).wants(t, exitFailed, `.* has several client certificates \(client-dev.pem, client-ops.pem\): choose with --tls-cert\n`)
+	c.on("status", "--tls-dir", dir).wants(t, exitFailed,
+		`.* has several client certificates \(client-dev.pem, client-ops.pem\): choose with --tls-cert\n`)
 	c.on("status", "--tls-dir", dir, "--tls-cert", dir+"/client-dev.pem").wants(t, exitDone, "")
 	for _, f := range []string{"", "-key"} {
 		if err := os.Rename(dir+"/client-dev"+f+".pem", dir+"/client"+f+".pem"); err != nil {
@@ -65,7 +67,8 @@ func TestEndedCertificate(t *testing.T) {
 	if _, err := ca.IssueClient(ca.Request{Dir: dir, Cluster: "dev", Name: "ops", Validity: -time.Hour}); err != nil {
 		t.Fatal(err)
 	}
-	tkcoord(t, "status", "--tls-dir", dir).wants(t, exitFailed, `tkcoord: status: certificate .*client-ops.pem ended at .*: issue a new one\)\n`)
+	tkcoord(t, "status", "--tls-dir", dir).wants(t, exitFailed,
+		`tkcoord: status: certificate .*client-ops.pem ended at .*: issue a new one\)\n`)
 }
 
 // Whoever renews a certificate with nothing but its name gets one for the same cluster, hosts and

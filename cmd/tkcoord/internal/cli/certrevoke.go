@@ -129,7 +129,8 @@ func (r *revokeFlags) entries(files []string) (entries []pki.DenyEntry, err erro
 			return nil, err
 		}
 		if c.IsCA {
-			return nil, hint(fmt.Errorf("%s is an authority", path), "to revoke all that it has issued, use --fingerprint %s", pki.Fingerprint(c))
+			return nil, hint(fmt.Errorf("%s is an authority", path), "to revoke all that it has issued, use --fingerprint %s",
+				pki.Fingerprint(c))
 		}
 		entries = append(entries, pki.DenyEntry{Kind: pki.ByFingerprint, Value: pki.Fingerprint(c)})
 	}

@@ -27,7 +27,8 @@ func TestCheckLocal(t *testing.T) {
 			t.Errorf("got %+v", got)
 		}
 		d := got.Decisions[4]
-		if d.Allowed || d.Limit != 3 || d.Remaining != 0 || d.RetryAfterMs <= 0 || d.ResetAtMs != int64(noon)+60_000 || d.WindowMs != 60_000 {
+		if d.Allowed || d.Limit != 3 || d.Remaining != 0 || d.RetryAfterMs <= 0 || d.ResetAtMs != int64(noon)+60_000 ||
+			d.WindowMs != 60_000 {
 			t.Errorf("the last: %+v", d)
 		}
 	})
@@ -48,5 +49,6 @@ func TestCheckLocalFails(t *testing.T) {
 	lost := refusing(t)
 	tkcoord(t, "check", "--local", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)
 	c.set(func() { c.leader = -1 })
-	c.on("check", "--local", "api", "a", "--timeout", "300ms").wants(t, exitFailed, `tkcoord: check: no answer in 300ms \(tkcoord status shows whether there is a leader\)\n`)
+	c.on("check", "--local", "api", "a", "--timeout", "300ms").wants(t, exitFailed,
+		`tkcoord: check: no answer in 300ms \(tkcoord status shows whether there is a leader\)\n`)
 }

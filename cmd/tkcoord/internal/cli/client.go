@@ -136,7 +136,9 @@ func do[R any](ctx context.Context, c *client, e effect, f func(context.Context,
 }
 
 // round tries each address once. It returns *nobody if none took the call.
-func round[R any](ctx context.Context, c *client, e effect, taken bool, f func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
+func round[R any](
+	ctx context.Context, c *client, e effect, taken bool, f func(context.Context, grpc.ClientConnInterface) (R, error),
+) (R, error) {
 	var none R
 	failed := nobody{taken: taken}
 	var tried []string

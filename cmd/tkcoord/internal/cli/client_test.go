@@ -67,7 +67,8 @@ func TestFailOver(t *testing.T) {
 		c.set(func() { c.leader = -1 })
 		defer c.set(func() { c.leader = 0 })
 		r := tkcoord(t, "policy", "get", "--timeout", "1s", "--addr", c.nodes[0].addr)
-		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(--stale shows what a node has without a leader\\)\n")
+		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(--stale shows what a node has without a "+
+			"leader\\)\n")
 		c.set(func() {
 			if c.nodes[0].calls < 2 {
 				t.Error("the node was not asked again")
@@ -102,15 +103,19 @@ func TestOutcomes(t *testing.T) {
 		{"unknown, changes", unknown, changes, "A: the outcome is not known: the change may have been made: leadership lost", true},
 		{"broken, counts", lost, counts, "", false},
 		{"unknown, counts", unknown, counts, "", false},
-		{"late, counts", status.Error(codes.DeadlineExceeded, "x"), counts, "A: the outcome is not known: the change may have been made: no answer in time", true},
+		{"late, counts", status.Error(codes.DeadlineExceeded, "x"), counts,
+			"A: the outcome is not known: the change may have been made: no answer in time", true},
 		{"does not serve, changes", serving, changes, "", false},
 		{"overloaded", overloaded, repeats, "queue is full (try again later)", false},
-		{"internal", status.Error(codes.Internal, "internal error, see the node's log"), changes, "internal error, see the node's log", false},
+		{"internal", status.Error(codes.Internal, "internal error, see the node's log"), changes,
+			"internal error, see the node's log", false},
 		{"empty", status.Error(codes.Aborted, ""), repeats, "Aborted", false},
 		{"not allowed", status.Error(codes.PermissionDenied, "nodes only"), repeats, "not allowed: nodes only", false},
-		{"too old", status.Error(codes.Unimplemented, "unknown method"), repeats, "A: the node does not know this call (is its version older than " + buildVersion() + "?)", false},
+		{"too old", status.Error(codes.Unimplemented, "unknown method"), repeats,
+			"A: the node does not know this call (is its version older than " + buildVersion() + "?)", false},
 		{"late, repeats", status.Error(codes.DeadlineExceeded, "x"), repeats, "A: no answer in 1s (try a longer --timeout)", false},
-		{"late, changes", status.Error(codes.DeadlineExceeded, "x"), changes, "A: the outcome is not known: the change may have been made: no answer in time", true},
+		{"late, changes", status.Error(codes.DeadlineExceeded, "x"), changes,
+			"A: the outcome is not known: the change may have been made: no answer in time", true},
 	}
 	c := startCluster(t, 2)
 	for _, tt := range tests {
@@ -180,10 +185,14 @@ func TestTLS(t *testing.T) {
 	}{
 		{"directory", secure, "--tls-dir " + dir, ""},
 		{"files", secure, "--tls-ca " + dir + "/ca.pem --tls-cert " + dir + "/client-ops.pem --tls-key " + dir + "/client-ops-key.pem", ""},
-		{"plaintext client", secure, "", `it does not speak plain gRPC \(use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS\)`},
+		{"plaintext client", secure, "",
+			`it does not speak plain gRPC \(use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS\)`},
 		{"plaintext node", plaintext, "--tls-dir " + dir, `the node does not use TLS \(leave out the --tls flags\)`},
-		{"other authority", secure, "--tls-dir " + stranger, `its certificate is of an authority that is not in --tls-ca \(take the ca.pem of this cluster\)`},
-		{"certificate refused", secure, "--tls-ca " + dir + "/ca.pem --tls-cert " + stranger + "/client-ops.pem --tls-key " + stranger + "/client-ops-key.pem", `it refuses the certificate: tls: unknown certificate authority \(--tls-cert and --tls-dir choose another one\)|it closed the connection.*`},
+		{"other authority", secure, "--tls-dir " + stranger,
+			`its certificate is of an authority that is not in --tls-ca \(take the ca.pem of this cluster\)`},
+		{"certificate refused", secure,
+			"--tls-ca " + dir + "/ca.pem --tls-cert " + stranger + "/client-ops.pem --tls-key " + stranger + "/client-ops-key.pem",
+			`it refuses the certificate: tls: unknown certificate authority \(--tls-cert and --tls-dir choose another one\)|it closed the connection.*`},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -206,9 +215,12 @@ func TestFault(t *testing.T) {
 		want   string
 	}{
 		{"address not listed", true, &tls.CertificateVerificationError{Err: x509.HostnameError{Certificate: cert, Host: "db"}},
-			"x509: certificate is valid for n1.demo.tkcoord, not db (the node's certificate has to list the address, see tkcoord cert node --host)"},
+			"x509: certificate is valid for n1.demo.tkcoord, not db (the node's certificate has to list the address, " +
+				"see tkcoord cert node --host)"},
 		{"closed", true, io.EOF, "it closed the connection (it is not a gRPC server, or refuses the certificate)"},
-		{"reset", false, &net.OpError{Op: "read", Err: os.NewSyscallError("read", syscall.ECONNRESET)}, "it does not speak plain gRPC (use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS)"},
+		{"reset", false, &net.OpError{
+			Op: "read", Err: os.NewSyscallError("read", syscall.ECONNRESET),
+		}, "it does not speak plain gRPC (use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS)"},
 		{"unreachable", false, &net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.EHOSTUNREACH)}, "no route to host"},
 		{"no such host", false, &net.OpError{Op: "dial", Err: &net.DNSError{Name: "db", Err: "no such host"}}, "no such host"},
 	}

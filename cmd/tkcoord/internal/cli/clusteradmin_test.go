@@ -45,13 +45,17 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 			lag = int64(i)
 		}
 		res.Members = append(res.Members, &tkcoordv1.Member{
-			NodeId: m.id, Region: "eu-1", RaftAddress: "10.0.0.1:7701", GrpcAddress: m.addr, HttpAddress: "10.0.0.1:7703", Version: "v0.1.0",
-			Voter: i < 3, Leader: i == c.leader, Gossip: "alive", Lag: lag, WallOffsetMs: 12, Healthy: true, LogVersion: uint32(fsm.NewestFormat),
-			ServerId: fmt.Sprintf("%s/%d", m.id, i+1),
+			NodeId: m.id, Region: "eu-1", RaftAddress: "10.0.0.1:7701", GrpcAddress: m.addr, HttpAddress: "10.0.0.1:7703",
+			Version: "v0.1.0",
+			Voter:   i < 3, Leader: i == c.leader, Gossip: "alive", Lag: lag, WallOffsetMs: 12, Healthy: true,
+			LogVersion: uint32(fsm.NewestFormat),
+			ServerId:   fmt.Sprintf("%s/%d", m.id, i+1),
 		})
 	}
 	if c.twice != "" { // its disk was replaced, and the new server does not vote yet
-		res.Members = append(res.Members, &tkcoordv1.Member{NodeId: c.twice, ServerId: c.twice + "/0", Region: "eu-1", Voter: true, Replaced: true, Gossip: "left", Lag: -1})
+		res.Members = append(res.Members, &tkcoordv1.Member{
+			NodeId: c.twice, ServerId: c.twice + "/0", Region: "eu-1", Voter: true, Replaced: true, Gossip: "left", Lag: -1,
+		})
 	}
 	return res, nil
 }
@@ -95,7 +99,9 @@ func (n *testNode) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPolicies
 	return &tkcoordv1.ApplyPoliciesResponse{Version: res.Version}, nil
 }
 
-func (n *testNode) TransferLeadership(_ context.Context, req *tkcoordv1.TransferLeadershipRequest) (*tkcoordv1.TransferLeadershipResponse, error) {
+func (n *testNode) TransferLeadership(
+	_ context.Context, req *tkcoordv1.TransferLeadershipRequest,
+) (*tkcoordv1.TransferLeadershipResponse, error) {
 	if err := n.take("TransferLeadership"); err != nil {
 		return nil, err
 	}
@@ -154,7 +160,9 @@ func (n *testNode) Digest(context.Context, *tkcoordv1.DigestRequest) (*tkcoordv1
 }
 
 func (n *testNode) GetLevel(context.Context, *tkcoordv1.GetLevelRequest) (*tkcoordv1.GetLevelResponse, error) {
-	return &tkcoordv1.GetLevelResponse{Level: 2, Possible: 3, Voters: []*tkcoordv1.VoterFormat{{NodeId: "n1", Newest: 3}, {NodeId: "n2", Newest: 3}}}, nil
+	return &tkcoordv1.GetLevelResponse{
+		Level: 2, Possible: 3, Voters: []*tkcoordv1.VoterFormat{{NodeId: "n1", Newest: 3}, {NodeId: "n2", Newest: 3}},
+	}, nil
 }
 
 func (n *testNode) RaiseLevel(_ context.Context, req *tkcoordv1.RaiseLevelRequest) (*tkcoordv1.RaiseLevelResponse, error) {

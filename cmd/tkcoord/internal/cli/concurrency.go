@@ -40,9 +40,10 @@ its share.`,
 			defer c.Close()
 			req.Policy, req.Key = args[0], strings.Join(args[1:], "")
 			return a.showEachSecond(cmd.Context(), watch, func() (string, any, error) {
-				res, err := do(cmd.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetOccupancyResponse, error) {
-					return tkcoordv1.NewAdminClient(conn).GetOccupancy(ctx, &req)
-				})
+				res, err := do(cmd.Context(), c, repeats,
+					func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetOccupancyResponse, error) {
+						return tkcoordv1.NewAdminClient(conn).GetOccupancy(ctx, &req)
+					})
 				if err != nil {
 					return "", nil, err
 				}
@@ -158,11 +159,15 @@ type ticketReport struct {
 
 func newOccupancyReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv1.GetOccupancyResponse) occupancyReport {
 	r := occupancyReport{
-		Policy: req.Policy, Key: req.Key, Ceiling: res.Ceiling, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared, InUse: res.InUse,
-		Recalled: res.Recalled, Waiting: res.Waiting, Fenced: res.Fenced, Edges: res.Edges, Shares: []edgeShareReport{}, Queue: []ticketReport{},
+		Policy: req.Policy, Key: req.Key, Ceiling: res.Ceiling, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared,
+		InUse:    res.InUse,
+		Recalled: res.Recalled, Waiting: res.Waiting, Fenced: res.Fenced, Edges: res.Edges, Shares: []edgeShareReport{},
+		Queue: []ticketReport{},
 	}
 	for _, s := range res.Shares {
-		r.Shares = append(r.Shares, edgeShareReport{s.Edge, s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, s.Estimate, s.SilentMs, s.Queues})
+		r.Shares = append(r.Shares, edgeShareReport{
+			s.Edge, s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, s.Estimate, s.SilentMs, s.Queues,
+		})
 	}
 	for _, t := range res.Queue {
 		r.Queue = append(r.Queue, ticketReport{t.Holder, t.N, t.Token})

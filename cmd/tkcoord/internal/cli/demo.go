@@ -125,7 +125,8 @@ func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 		requests := p.Serves(policy.Lease) && p.Kind != policy.Meter
 		switch {
 		case p.Name == name && !requests:
-			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease: fixedWindow or quota", name, describePolicy(&p))
+			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease: fixedWindow or quota",
+				name, describePolicy(&p))
 		case p.Name == name || name == "" && requests:
 			return p, nil
 		}

@@ -143,7 +143,8 @@ func (t *tour) look() (screen, line string) {
 	const width = 30
 	var b strings.Builder
 	text, limit := t.scene.Load().text, t.policy.Limit
-	fmt.Fprintf(&b, "policy %s: %d per %s, for %s together\nnow: %s\n\n", t.policy.Name, limit, windowText(&t.policy), count(len(t.stops), "region"), text)
+	fmt.Fprintf(&b, "policy %s: %d per %s, for %s together\nnow: %s\n\n",
+		t.policy.Name, limit, windowText(&t.policy), count(len(t.stops), "region"), text)
 	fmt.Fprintf(&b, "%-8s %-7s %10s %9s  %s\n", "REGION", "PARENT", "ADMITTED/S", "DENIED/S", "ESCROW: # lent, + at hand")
 	for _, s := range t.stops {
 		var e fsm.EscrowState
@@ -165,6 +166,7 @@ func (t *tour) look() (screen, line string) {
 	if _, keys := t.tally.fillings(1); len(keys) > 0 {
 		admitted = keys[0].admitted
 	}
-	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\nroot     leader killed %s\n\nCtrl-C stops it\n", admitted, limit, worst, count(t.kills.Load(), "time"))
+	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\nroot     leader killed %s\n\nCtrl-C stops it\n",
+		admitted, limit, worst, count(t.kills.Load(), "time"))
 	return b.String(), fmt.Sprintf("%sworst Δ %d  %s", line, worst, text)
 }

@@ -95,7 +95,8 @@ func (d *demo) line(w io.Writer, a, b frame, since time.Duration) {
 	adm, den, exch, per := rates(a, b)
 	leader, term := d.leads()
 	worst, full := d.tally.overshoot()
-	fmt.Fprintf(w, "%4.0fs  admitted %8.0f/s  denied %7.0f/s  exchanges %6.0f/s  admissions/exchange %7.1f  leader %-4s term %-4d kills %-3d limit reached %-4d worst Δ %d  denied without coordinator %d\n",
+	fmt.Fprintf(w, "%4.0fs  admitted %8.0f/s  denied %7.0f/s  exchanges %6.0f/s  admissions/exchange %7.1f  leader %-4s term %-4d "+
+		"kills %-3d limit reached %-4d worst Δ %d  denied without coordinator %d\n",
 		since.Seconds(), adm, den, exch, per, leader, term, d.kills.Load(), full, worst, d.tally.lost.Load())
 }
 
@@ -144,6 +145,7 @@ func (d *demo) sum(w io.Writer, took time.Duration) {
 		per = float64(f.admitted) / float64(f.exchanges)
 	}
 	worst, full := d.tally.overshoot()
-	fmt.Fprintf(w, "\nin %.0f s: admitted %d, denied %d (%d of them without a coordinator),\n%d exchanges with %.1f admissions each, leader killed %d times,\nlimit reached %d times, worst Δ %d\n",
+	fmt.Fprintf(w, "\nin %.0f s: admitted %d, denied %d (%d of them without a coordinator),\n%d exchanges with %.1f admissions each, "+
+		"leader killed %d times,\nlimit reached %d times, worst Δ %d\n",
 		took.Seconds(), f.admitted, f.denied, d.tally.lost.Load(), f.exchanges, per, d.kills.Load(), full, worst)
 }

@@ -198,7 +198,8 @@ func (c *devCluster) introduce(w io.Writer, policies []policy.Policy) {
 	_ = list.write(w)
 	try := suggestions(policies, programName(), c.addresses()[0])
 	if len(c.regions) > 0 {
-		try = suggestions(policies, programName(), c.regions[0].addresses()[0]) + fmt.Sprintf("  %s regions --addr %s\n", programName(), c.addresses()[0])
+		try = suggestions(policies, programName(), c.regions[0].addresses()[0]) + fmt.Sprintf("  %s regions --addr %s\n",
+			programName(), c.addresses()[0])
 	}
 	fmt.Fprintf(w, "try, in another terminal:\n%sready %s; Ctrl-C stops it\n", try, strings.Join(c.addresses(), ","))
 }

@@ -30,7 +30,8 @@ type devTree struct {
 const maxDevRegions = 8
 
 func (o *devTree) register(f *pflag.FlagSet) {
-	f.StringSliceVar(&o.names, "regions", nil, "`names` of regions with one node each, whose root the cluster is; eu/paris is a region of eu")
+	f.StringSliceVar(&o.names, "regions", nil,
+		"`names` of regions with one node each, whose root the cluster is; eu/paris is a region of eu")
 	f.DurationVar(&o.trip, "round-trip", 0, "with --regions: the time from a region to its parent and back")
 }
 
@@ -47,7 +48,8 @@ func (o *devTree) validate() error {
 	for _, full := range o.names {
 		parent, name := splitRegion(full)
 		if !validName(name) || slices.Contains(seen, name) || !slices.Contains(seen, parent) {
-			return fmt.Errorf("--regions: got %q, want a new name of lower-case letters, digits and hyphens, or PARENT/NAME after PARENT", full)
+			return fmt.Errorf("--regions: got %q, want a new name of lower-case letters, digits and hyphens, or PARENT/NAME after PARENT",
+				full)
 		}
 		seen = append(seen, name)
 	}

@@ -33,9 +33,10 @@ differ. A replica that differs from the majority then stops serving, with an ala
 			if !cmd.Flags().Changed("timeout") {
 				c.timeout = digestTime
 			}
-			res, err := do(cmd.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.DigestResponse, error) {
-				return tkcoordv1.NewAdminClient(conn).Digest(ctx, &tkcoordv1.DigestRequest{})
-			})
+			res, err := do(cmd.Context(), c, repeats,
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.DigestResponse, error) {
+					return tkcoordv1.NewAdminClient(conn).Digest(ctx, &tkcoordv1.DigestRequest{})
+				})
 			if err != nil {
 				return err
 			}

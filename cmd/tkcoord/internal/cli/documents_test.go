@@ -121,7 +121,8 @@ func (b *block) checkPolicies() error {
 	for _, p := range f.Policies {
 		for _, s := range samples.Policies {
 			if s.Name == p.Name && s != p {
-				errs = append(errs, fmt.Errorf("%s: policy %s is %s, and among the samples of dev %s", b, p.Name, describePolicy(&p), describePolicy(&s)))
+				errs = append(errs,
+					fmt.Errorf("%s: policy %s is %s, and among the samples of dev %s", b, p.Name, describePolicy(&p), describePolicy(&s)))
 			}
 		}
 	}

@@ -36,7 +36,8 @@ var contractEnv = map[string]string{
 }
 
 func (o *doorOptions) register(f *pflag.FlagSet) {
-	f.StringVar(&o.fail, "fail", o.fail, "`answer` of Check and CheckMany while the cluster cannot decide: closed denies, so that no limit is ever exceeded; open allows everything")
+	f.StringVar(&o.fail, "fail", o.fail, "`answer` of Check and CheckMany while the cluster cannot decide: closed denies, "+
+		"so that no limit is ever exceeded; open allows everything")
 	f.StringVar(&o.monitor, "monitor", o.monitor, "serve Monitor, which shows keys of requests: `on or off`")
 	f.StringVar(&o.monitorSecret, "monitor-secret", "", "`secret` that callers of Monitor must show")
 	f.StringVar(&o.fleetSecret, "fleet-secret", "", "`secret` that callers of Fleet must show")
@@ -69,7 +70,8 @@ func (o *doorOptions) validate() error {
 	}
 	for _, s := range []struct{ flag, secret string }{{"monitor-secret", o.monitorSecret}, {"fleet-secret", o.fleetSecret}} {
 		if !showable(s.secret) {
-			errs = append(errs, fmt.Errorf("--%s: got a secret that no client could send, want at most %d printable ASCII characters, the first and the last no space", s.flag, maxSecret))
+			errs = append(errs, fmt.Errorf("--%s: got a secret that no client could send, want at most %d printable ASCII characters, "+
+				"the first and the last no space", s.flag, maxSecret))
 		}
 	}
 	return errors.Join(errs...)

@@ -20,10 +20,18 @@ func TestDoorSettings(t *testing.T) {
 		want doorOptions
 	}{
 		{"defaults", nil, nil, doorOptions{fail: "closed", monitor: "on"}},
-		{"flags", []string{"--fail=open", "--monitor=off", "--fleet-secret=f", "--monitor-secret=m"}, nil, doorOptions{fail: "open", monitor: "off", fleetSecret: "f", monitorSecret: "m"}},
-		{"the contract's variables", nil, map[string]string{"THROTTLEKIT_FLEET_SECRET": "f", "THROTTLEKIT_MONITOR_SECRET": "m"}, doorOptions{fail: "closed", monitor: "on", fleetSecret: "f", monitorSecret: "m"}},
-		{"ours win over them", nil, map[string]string{"THROTTLEKIT_FLEET_SECRET": "x", "TKCOORD_FLEET_SECRET": "f", "TKCOORD_FAIL": "open"}, doorOptions{fail: "open", monitor: "on", fleetSecret: "f"}},
-		{"flags win over all", []string{"--fleet-secret=f"}, map[string]string{"THROTTLEKIT_FLEET_SECRET": "x", "TKCOORD_FLEET_SECRET": "y"}, doorOptions{fail: "closed", monitor: "on", fleetSecret: "f"}},
+		{"flags", []string{
+			"--fail=open", "--monitor=off", "--fleet-secret=f", "--monitor-secret=m",
+		}, nil, doorOptions{fail: "open", monitor: "off", fleetSecret: "f", monitorSecret: "m"}},
+		{"the contract's variables", nil, map[string]string{
+			"THROTTLEKIT_FLEET_SECRET": "f", "THROTTLEKIT_MONITOR_SECRET": "m",
+		}, doorOptions{fail: "closed", monitor: "on", fleetSecret: "f", monitorSecret: "m"}},
+		{"ours win over them", nil, map[string]string{
+			"THROTTLEKIT_FLEET_SECRET": "x", "TKCOORD_FLEET_SECRET": "f", "TKCOORD_FAIL": "open",
+		}, doorOptions{fail: "open", monitor: "on", fleetSecret: "f"}},
+		{"flags win over all", []string{"--fleet-secret=f"}, map[string]string{
+			"THROTTLEKIT_FLEET_SECRET": "x", "TKCOORD_FLEET_SECRET": "y",
+		}, doorOptions{fail: "closed", monitor: "on", fleetSecret: "f"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for k, v := range c.env {
@@ -75,7 +83,8 @@ func TestTypedSecrets(t *testing.T) {
 			t.Fatal(err)
 		}
 		advice, err := typedSecrets(f)
-		if len(advice) != want.advice || (err != nil) != want.wrong || strings.Contains(strings.Join(advice, "")+fmt.Sprint(err), "s3cret") {
+		if len(advice) != want.advice || (err != nil) != want.wrong ||
+			strings.Contains(strings.Join(advice, "")+fmt.Sprint(err), "s3cret") {
 			t.Errorf("%s: %q, %v", flag, advice, err)
 		}
 	}
@@ -83,7 +92,9 @@ func TestTypedSecrets(t *testing.T) {
 	f := pflag.NewFlagSet("test", pflag.ContinueOnError)
 	o.register(f)
 	key := "MDEyMzQ1Njc4OWFiY2RlZg=="
-	if err := resolve(f, "", func(name string) string { return map[string]string{"TKCOORD_GOSSIP_KEY": key}[name] }); err != nil || o.gossipKey != key {
+	if err := resolve(f, "", func(name string) string {
+		return map[string]string{"TKCOORD_GOSSIP_KEY": key}[name]
+	}); err != nil || o.gossipKey != key {
 		t.Errorf("the key in a variable: %v", err)
 	}
 }
@@ -113,7 +124,9 @@ func TestDoorWarnings(t *testing.T) {
 		{"TLS", doorOptions{fail: "closed", fleetSecret: "f"}, false, true, nil},
 		{"open", doorOptions{fail: "open"}, false, false, []string{"limits do not hold then"}},
 		{"beyond, plain", doorOptions{fail: "closed"}, true, true, []string{"other machines can connect without TLS"}},
-		{"beyond, plain, secret", doorOptions{fail: "closed", monitorSecret: "s3cret"}, true, true, []string{"other machines can connect without TLS", "secrets are sent without encryption"}},
+		{"beyond, plain, secret", doorOptions{fail: "closed", monitorSecret: "s3cret"}, true, true, []string{
+			"other machines can connect without TLS", "secrets are sent without encryption",
+		}},
 	} {
 		var out bytes.Buffer
 		c.o.warn(slog.New(slog.NewTextHandler(&out, nil)), c.plain, c.beyond)

@@ -75,7 +75,9 @@ func TestExceededLimitShows(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, onePerHour) // 1000 of each key
 	for i, id := range []string{"a", "b"} {
-		req := &tkcoordv1.ExchangeRequest{EdgeId: id, Incarnation: uint64(i + 1), Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Need: 500, Want: 500}}}
+		req := &tkcoordv1.ExchangeRequest{
+			EdgeId: id, Incarnation: uint64(i + 1), Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Need: 500, Want: 500}},
+		}
 		res, err := c.edge(0).Exchange(t.Context(), req)
 		if err != nil || res.Answers[0].Granted != 500 {
 			t.Fatalf("%v, %v", res, err)

@@ -22,7 +22,8 @@ type envoyOptions struct {
 func (o *envoyOptions) register(f *pflag.FlagSet, about string) {
 	f.StringVar(&o.address, "envoy", "", "`address` for Envoy's rate limit services, such as 127.0.0.1:7704; "+about)
 	f.BoolVar(&o.insecure, "envoy-insecure", false, "serve --envoy without TLS and roles: anyone who reaches it may use up budgets")
-	f.DurationVar(&o.handover, "envoy-handover", quota.DefaultConfig().Handover, "how long a quota assignment may take to reach an Envoy; one that takes longer can be spent after its window")
+	f.DurationVar(&o.handover, "envoy-handover", quota.DefaultConfig().Handover,
+		"how long a quota assignment may take to reach an Envoy; one that takes longer can be spent after its window")
 }
 
 // validate reports a setting that is out of range. exposed says that the node may listen beyond this machine.
@@ -38,7 +39,8 @@ func (o *envoyOptions) validate(exposed bool) error {
 	case err != nil:
 		return fmt.Errorf("--envoy: got %q, want HOST:PORT", o.address)
 	case host != "localhost" && !net.ParseIP(host).IsLoopback() && !exposed && !o.insecure:
-		return fmt.Errorf("--envoy: %q is reachable from other machines, and there is no TLS: add --envoy-insecure if everyone who reaches it may use up budgets", o.address)
+		return fmt.Errorf("--envoy: %q is reachable from other machines, and there is no TLS: "+
+			"add --envoy-insecure if everyone who reaches it may use up budgets", o.address)
 	case o.handover < 0 || o.handover > quota.MaxHandover:
 		return fmt.Errorf("--envoy-handover: got %v, want 0 to %v", o.handover, quota.MaxHandover)
 	}

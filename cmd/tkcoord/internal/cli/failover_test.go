@@ -296,7 +296,8 @@ func (c *children) dial(t testing.TB) (all []*grpc.ClientConn) {
 		t.Fatal(err)
 	}
 	for _, a := range c.addresses() {
-		conn, err := grpc.NewClient("passthrough:///"+a, grpc.WithTransportCredentials(files.Credentials()), grpc.WithConnectParams(quickReconnect))
+		conn, err := grpc.NewClient("passthrough:///"+a, grpc.WithTransportCredentials(files.Credentials()),
+			grpc.WithConnectParams(quickReconnect))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -403,7 +404,8 @@ func (a *admins) changePolicy(t testing.TB, not *child, limit int64) (version ui
 		for _, c := range a.others(not) {
 			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 			res, err := c.ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{{
-				Name: "later", Strategy: "fixedWindow", Limit: limit, MaxKeys: 7, Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000},
+				Name: "later", Strategy: "fixedWindow", Limit: limit, MaxKeys: 7,
+				Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000},
 			}}})
 			cancel()
 			if err == nil {
@@ -425,7 +427,8 @@ func (a *admins) readsAtLeast(t testing.TB, n *child, version uint64) {
 		defer cancel()
 		res, err := a.clients[n.name].GetPolicies(ctx, &tkcoordv1.GetPoliciesRequest{})
 		if err == nil && res.Version < version {
-			t.Errorf("node %s, which had been stopped, answered with version %d of the policies after %d was acknowledged", n.name, res.Version, version)
+			t.Errorf("node %s, which had been stopped, answered with version %d of the policies after %d was acknowledged",
+				n.name, res.Version, version)
 		}
 		return err == nil
 	})

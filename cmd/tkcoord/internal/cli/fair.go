@@ -76,7 +76,8 @@ func sharesText(res *tkcoordv1.GetSharesResponse) string {
 		if s.Expected {
 			state = "expected"
 		}
-		t.row(shortKey(s.Tenant), number(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Owed, s.Refused, s.Refused-s.RefusedAtEnd, state)
+		t.row(shortKey(s.Tenant), number(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed),
+			s.Owed, s.Refused, s.Refused-s.RefusedAtEnd, state)
 	}
 	b.WriteByte('\n')
 	_ = t.write(&b) // which does not fail
@@ -116,7 +117,8 @@ func newSharesReport(policy string, res *tkcoordv1.GetSharesResponse) sharesRepo
 	}
 	for _, s := range res.Shares {
 		r.Shares = append(r.Shares, shareReport{
-			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Owed, s.Refused, s.Refused - s.RefusedAtEnd, s.Expected,
+			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Owed, s.Refused,
+			s.Refused - s.RefusedAtEnd, s.Expected,
 		})
 	}
 	return r

@@ -167,9 +167,15 @@ func TestSixNodes(t *testing.T) {
 			return v == "n1 n2 n3 n4 n5" && o == "n6" && s.Leader.GetAddress() != ""
 		})
 	}
-	applied, err := tkcoordv1.NewAdminClient(dialPlain(t, nodes[5].cfg.GRPCAddress)).ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{
-		Put: []*tkcoordv1.Policy{{Name: "p", Strategy: "fixedWindow", Limit: 1000, MaxKeys: 10, Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 7 * 86_400_000}}},
-	})
+	applied, err := tkcoordv1.NewAdminClient(dialPlain(t, nodes[5].cfg.GRPCAddress)).ApplyPolicies(t.Context(),
+		&tkcoordv1.ApplyPoliciesRequest{
+			Put: []*tkcoordv1.Policy{
+				{
+					Name: "p", Strategy: "fixedWindow", Limit: 1000, MaxKeys: 10,
+					Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 7 * 86_400_000},
+				},
+			},
+		})
 	if err != nil {
 		t.Fatalf("apply policies at the sixth: %v", err)
 	}
@@ -203,7 +209,8 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 		within(t, n.cfg.Node.ID+" answers an edge and names the leader", func() bool {
 			var header metadata.MD
 			res, err := tkcoordv1.NewEdgeClient(conn).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
-				EdgeId: "e", Incarnation: 1, Seq: uint64(granted), Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Need: granted, Want: granted}},
+				EdgeId: "e", Incarnation: 1, Seq: uint64(granted),
+				Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Need: granted, Want: granted}},
 			}, grpc.Header(&header))
 			if err == nil && res.Answers[0].Granted != granted {
 				t.Fatalf("%v at %s, want %d granted", res, n.cfg.Node.ID, granted)

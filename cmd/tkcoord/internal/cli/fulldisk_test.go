@@ -104,7 +104,8 @@ func TestFullDiskAtStart(t *testing.T) {
 	if code := n.wait(); code != exitFailed {
 		t.Errorf("exit code %d, want %d", code, exitFailed)
 	}
-	if out := n.out.String(); strings.Count(out, "\n") != 1 || !strings.HasPrefix(out, "tkcoord: serve: ") || !strings.Contains(out, "file too large") {
+	if out := n.out.String(); strings.Count(out, "\n") != 1 || !strings.HasPrefix(out, "tkcoord: serve: ") ||
+		!strings.Contains(out, "file too large") {
 		t.Errorf("it said:\n%s\nwant one line that says why", out)
 	}
 }

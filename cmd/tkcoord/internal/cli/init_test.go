@@ -21,12 +21,16 @@ func TestInit(t *testing.T) {
 	}
 	limits := fileOf(t, "limits.yaml", "limiters:\n  api: {strategy: gcra, limit: 5, period: 1s, brust: 5}\n")
 	tkcoord(t, "init", at[0], at[1], at[0]).wants(t, exitUsage, `.*`+at[0]+` is named twice: name each node once.*\n`)
-	if r := tkcoord(t, "status", "--addr", at[0]); !strings.Contains(r.stdout, "! node a is not a member: it is in no cluster yet: found one, once, with: tkcoord init ") {
+	if r := tkcoord(t, "status", "--addr", at[0]); !strings.Contains(r.stdout,
+		"! node a is not a member: it is in no cluster yet: found one, once, with: tkcoord init ") {
 		t.Errorf("before init, status says\n%s", r.stdout)
 	}
-	tkcoord(t, "peek", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed, `tkcoord: peek: .*(it is in no cluster yet: found one|no answer in 3s).*\n`)
-	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed, `(?s).*did you mean burst\?.*`)
-	tkcoord(t, append([]string{"init", "--policies", manyPolicies(t)}, at...)...).wants(t, exitFailed, `tkcoord: init: .*3000 of them take \d+ bytes, more than the 524288 of one log entry.*\n`)
+	tkcoord(t, "peek", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
+		`tkcoord: peek: .*(it is in no cluster yet: found one|no answer in 3s).*\n`)
+	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
+		`(?s).*did you mean burst\?.*`)
+	tkcoord(t, append([]string{"init", "--policies", manyPolicies(t)}, at...)...).wants(t, exitFailed,
+		`tkcoord: init: .*3000 of them take \d+ bytes, more than the 524288 of one log entry.*\n`)
 	// A mistake is no cluster: the same nodes can be told rightly. They were not told
 	// of each other before.
 	first := tkcoord(t, append([]string{"init", "--policies", limits}, at...)...)
@@ -40,7 +44,8 @@ func TestInit(t *testing.T) {
 	// From its first answer on it serves its first policies.
 	for _, n := range nodes {
 		within(t, n.cfg.Node.ID+" answers", func() bool {
-			_, err := throttlekitv1.NewRateLimiterClient(dialPlain(t, n.cfg.GRPCAddress)).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "k"})
+			_, err := throttlekitv1.NewRateLimiterClient(dialPlain(t, n.cfg.GRPCAddress)).Check(t.Context(),
+				&throttlekitv1.CheckRequest{Policy: "api", Key: "k"})
 			if err != nil && status.Code(err) != codes.Unavailable {
 				t.Fatalf("%s: %v; want an answer, or Unavailable until there is one", n.cfg.Node.ID, err)
 			}
@@ -50,7 +55,8 @@ func TestInit(t *testing.T) {
 	for _, some := range [][]string{at, at[1:], at[2:]} {
 		again := tkcoord(t, append([]string{"init"}, some...)...)
 		again.wants(t, exitDone, "")
-		if id := strings.Fields(first.stdout)[2]; !strings.HasPrefix(again.stdout, "nothing to do: cluster "+id+" of ") || !strings.HasSuffix(again.stdout, " was founded before\n") {
+		if id := strings.Fields(first.stdout)[2]; !strings.HasPrefix(again.stdout, "nothing to do: cluster "+id+" of ") ||
+			!strings.HasSuffix(again.stdout, " was founded before\n") {
 			t.Errorf("init %v said %q", some, again.stdout)
 		}
 	}
@@ -60,7 +66,8 @@ func TestInit(t *testing.T) {
 	within(t, "the new node is added", func() bool { return d.Node().Ready() == nil })
 	alone := newNode(t, "e", "e2e").start()
 	nodes = append(nodes, alone)
-	tkcoord(t, "init", alone.cfg.GRPCAddress, at[0]).wants(t, exitFailed, `tkcoord: init: no cluster was founded: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
+	tkcoord(t, "init", alone.cfg.GRPCAddress, at[0]).wants(t, exitFailed,
+		`tkcoord: init: no cluster was founded: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
 }
 
 // A node that does not answer is waited for, then named. Those that would have been of
@@ -70,7 +77,8 @@ func TestInitWithoutOne(t *testing.T) {
 	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start()}
 	t.Cleanup(func() { stopAll(nodes) })
 	a, b := nodes[0].cfg.GRPCAddress, nodes[1].cfg.GRPCAddress
-	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s").wants(t, exitFailed, `tkcoord: init: no cluster was founded: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
+	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s").wants(t, exitFailed,
+		`tkcoord: init: no cluster was founded: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
 	tkcoord(t, "init", a, b).wants(t, exitDone, "")
 }
 

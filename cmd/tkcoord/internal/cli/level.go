@@ -28,9 +28,10 @@ back to the version before.`,
 				return err
 			}
 			defer c.Close()
-			res, err := do(cmd.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetLevelResponse, error) {
-				return tkcoordv1.NewAdminClient(conn).GetLevel(ctx, &tkcoordv1.GetLevelRequest{})
-			})
+			res, err := do(cmd.Context(), c, repeats,
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetLevelResponse, error) {
+					return tkcoordv1.NewAdminClient(conn).GetLevel(ctx, &tkcoordv1.GetLevelRequest{})
+				})
 			if err != nil {
 				return err
 			}
@@ -99,9 +100,10 @@ This cannot be undone, and nodes of an older version can take part no more.`,
 				return err
 			}
 			defer c.Close()
-			res, err := do(cmd.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RaiseLevelResponse, error) {
-				return tkcoordv1.NewAdminClient(conn).RaiseLevel(ctx, &tkcoordv1.RaiseLevelRequest{To: to})
-			})
+			res, err := do(cmd.Context(), c, repeats,
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RaiseLevelResponse, error) {
+					return tkcoordv1.NewAdminClient(conn).RaiseLevel(ctx, &tkcoordv1.RaiseLevelRequest{To: to})
+				})
 			if err != nil {
 				return err
 			}

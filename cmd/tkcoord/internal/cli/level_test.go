@@ -12,11 +12,13 @@ func TestLevel(t *testing.T) {
 	if r := c.on("level", "raise"); r.stdout != "level 3\n" {
 		t.Errorf("raise: %q, %q", r.stdout, r.stderr)
 	}
-	c.on("level", "raise", "--to", "4").wants(t, exitFailed, `tkcoord: level raise: .*the level stays as it is: n1 reads log formats up to 3: upgrade it\n`)
+	c.on("level", "raise", "--to", "4").wants(t, exitFailed,
+		`tkcoord: level raise: .*the level stays as it is: n1 reads log formats up to 3: upgrade it\n`)
 }
 
 func TestVersion(t *testing.T) {
-	if r := tkcoord(t, "version"); r.code != exitDone || !strings.Contains(r.stdout, "commit ") || !strings.Contains(r.stdout, "log formats ") {
+	if r := tkcoord(t, "version"); r.code != exitDone || !strings.Contains(r.stdout, "commit ") ||
+		!strings.Contains(r.stdout, "log formats ") {
 		t.Errorf("got %d, %q, %q", r.code, r.stdout, r.stderr)
 	}
 	var report versionReport

@@ -41,7 +41,8 @@ func newLink(addr string, creds credentials.TransportCredentials, token credenti
 		grpc.WithTransportCredentials(watchedCreds{creds, l}),
 		grpc.WithContextDialer(l.dial),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 5 * time.Second, Timeout: 2 * time.Second, PermitWithoutStream: true}),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: time.Minute}), // ready has the deadline
+		// ready has the deadline
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: time.Minute}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),

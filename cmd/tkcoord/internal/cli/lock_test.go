@@ -202,7 +202,8 @@ func TestFencing(t *testing.T) {
 	c := startReal(t, 1, lockPolicies)
 	dir := t.TempDir()
 	fenced, db, wait := filepath.Join(dir, "fenced"), filepath.Join(dir, "state.db"), filepath.Join(dir, "go-on")
-	if out, err := exec.Command("go", "build", "-ldflags=-s", "-buildvcs=false", "-o", fenced, "../../../../examples/fenced").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-ldflags=-s", "-buildvcs=false", "-o", fenced, "../../../../examples/fenced").
+		CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	paused := startLock(t, c, "deploy", "--ttl", "4s", "--", "sh", "-c",

@@ -291,7 +291,9 @@ func startChildren(t testing.TB, names []string, policies string, args ...string
 // found makes one cluster of the nodes.
 func (c *children) found(t testing.TB, args ...string) {
 	t.Helper()
-	args = append([]string{"init", "--timeout", patience.String(), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key}, args...)
+	args = append([]string{
+		"init", "--timeout", patience.String(), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key,
+	}, args...)
 	var out output
 	if code := run(t.Context(), append(args, c.addresses()...), nil, &out, &out); code != exitDone {
 		t.Fatalf("tkcoord init ended with %d: %s", code, &out)

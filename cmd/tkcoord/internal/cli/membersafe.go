@@ -29,9 +29,10 @@ node itself answers the same at /safez.`, exitNo),
 				return err
 			}
 			defer c.Close()
-			res, err := do(cmd.Context(), c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.TakeDownResponse, error) {
-				return tkcoordv1.NewAdminClient(conn).TakeDown(ctx, &tkcoordv1.TakeDownRequest{NodeId: args[0]})
-			})
+			res, err := do(cmd.Context(), c, repeats,
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.TakeDownResponse, error) {
+					return tkcoordv1.NewAdminClient(conn).TakeDown(ctx, &tkcoordv1.TakeDownRequest{NodeId: args[0]})
+				})
 			if err != nil {
 				return err
 			}

@@ -43,9 +43,10 @@ func transfer(ctx context.Context, c *client, to string) (*tkcoordv1.Leader, err
 	if err != nil {
 		return nil, err
 	}
-	res, err := do(ctx, c, changes, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.TransferLeadershipResponse, error) {
-		return tkcoordv1.NewAdminClient(conn).TransferLeadership(ctx, &tkcoordv1.TransferLeadershipRequest{NodeId: to})
-	})
+	res, err := do(ctx, c, changes,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.TransferLeadershipResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).TransferLeadership(ctx, &tkcoordv1.TransferLeadershipRequest{NodeId: to})
+		})
 	if err != nil {
 		return nil, err
 	}

@@ -68,7 +68,8 @@ func TestHealth(t *testing.T) {
 	if code, body := httpGet(t, alone, "/healthz"); code != http.StatusOK || body != "ok\n" {
 		t.Errorf("/healthz: %d, %q", code, body)
 	}
-	if code, body := httpGet(t, alone, "/readyz"); code != http.StatusServiceUnavailable || !strings.Contains(body, "tkcoord init 127.0.0.1:") {
+	if code, body := httpGet(t, alone, "/readyz"); code != http.StatusServiceUnavailable ||
+		!strings.Contains(body, "tkcoord init 127.0.0.1:") {
 		t.Errorf("/readyz: %d, %q", code, body)
 	}
 	c := startReal(t, 1, onePerHour)
@@ -93,7 +94,9 @@ func TestHealth(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := stream.Send(&grpc_reflection_v1.ServerReflectionRequest{MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{}}); err != nil {
+	if err := stream.Send(&grpc_reflection_v1.ServerReflectionRequest{
+		MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	res, err := stream.Recv()
@@ -104,7 +107,8 @@ func TestHealth(t *testing.T) {
 	for _, s := range res.GetListServicesResponse().GetService() {
 		services = append(services, s.Name)
 	}
-	if all := strings.Join(services, " "); !strings.Contains(all, "tkcoord.v1.Edge") || !strings.Contains(all, "tkcoord.v1.Admin") || !strings.Contains(all, "grpc.health.v1.Health") {
+	if all := strings.Join(services, " "); !strings.Contains(all, "tkcoord.v1.Edge") || !strings.Contains(all, "tkcoord.v1.Admin") ||
+		!strings.Contains(all, "grpc.health.v1.Health") {
 		t.Errorf("reflection lists %s", all)
 	}
 }

@@ -89,7 +89,8 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	s := res.Snapshot
-	if s.Meta.Mode != "cluster" || s.Meta.NodeId != c.members[2].id || s.Meta.WindowMs != monitor.Window || len(header.Get(reason.MissingHeader)) != 0 {
+	if s.Meta.Mode != "cluster" || s.Meta.NodeId != c.members[2].id || s.Meta.WindowMs != monitor.Window ||
+		len(header.Get(reason.MissingHeader)) != 0 {
 		t.Errorf("meta %v, missing %v", s.Meta, header.Get(reason.MissingHeader))
 	}
 	if len(s.Policies) != 2 || s.Policies[0].Name != "api" || s.Policies[1].Name != "jobs" {
@@ -99,7 +100,8 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	if p.Kind != "limiter" || p.Strategy != "fixedWindow" || p.Allowed != 5 || p.Denied != 2 || p.Limit != 4 || p.Latency.N != 7 {
 		t.Errorf("%v", p)
 	}
-	if got := fmt.Sprint(p.TopRequested[0].Key, p.TopRequested[0].Count, p.TopRequested[1].Key, p.TopDenied[0].Key, p.TopDenied[0].Count); got != "ann6bobann2" {
+	if got := fmt.Sprint(p.TopRequested[0].Key, p.TopRequested[0].Count, p.TopRequested[1].Key, p.TopDenied[0].Key,
+		p.TopDenied[0].Count); got != "ann6bobann2" {
 		t.Errorf("top keys %s", got)
 	}
 	if j := s.Policies[1]; j.Kind != "admitter" || j.Allowed != 1 || j.Denied != 1 {
@@ -127,7 +129,8 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	}
 	within(t, "Monitor shows the tenants", func() bool {
 		res, err := c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{})
-		return err == nil && strings.Contains(res.Snapshot.RawJson, `"kind":"wfe"`) && strings.Contains(res.Snapshot.RawJson, `"tenant":"fay"`)
+		return err == nil && strings.Contains(res.Snapshot.RawJson, `"kind":"wfe"`) && strings.Contains(res.Snapshot.RawJson,
+			`"tenant":"fay"`)
 	})
 	// The replica of the node that is asked may be behind, and the slot ends after two
 	// seconds: then the next one takes its place.
@@ -152,7 +155,8 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	if err := json.Unmarshal([]byte(res.Snapshot.RawJson), &raw); err != nil {
 		t.Fatal(err)
 	}
-	if len(raw.Meta.Missing) != 1 || raw.Meta.Missing[0].Node != c.members[0].id || len(raw.Meta.Warnings) != 1 || !slices.Equal(header.Get(reason.MissingHeader), []string{c.members[0].id}) {
+	if len(raw.Meta.Missing) != 1 || raw.Meta.Missing[0].Node != c.members[0].id || len(raw.Meta.Warnings) != 1 ||
+		!slices.Equal(header.Get(reason.MissingHeader), []string{c.members[0].id}) {
 		t.Errorf("missing %+v, warnings %q, header %v", raw.Meta.Missing, raw.Meta.Warnings, header)
 	}
 	if p := res.Snapshot.Policies[0]; p.Allowed+p.Denied != 5 {
@@ -188,7 +192,8 @@ func TestWatchShowsTheCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if d := res.Denial; d.Policy != "api" || d.Key != "ann" || d.Limit != 4 || d.Remaining != 0 || d.RetryAfterMs <= 0 || d.Axis != "" || d.At == 0 {
+	if d := res.Denial; d.Policy != "api" || d.Key != "ann" || d.Limit != 4 || d.Remaining != 0 || d.RetryAfterMs <= 0 ||
+		d.Axis != "" || d.At == 0 {
 		t.Errorf("%v", d)
 	}
 	for i := range 2 {
@@ -279,12 +284,15 @@ func TestContractMetrics(t *testing.T) {
 	}
 	for _, line := range []string{
 		`throttlekit_allowed_total{policy="api"} 4`, `throttlekit_denied_total{policy="api"} 1`, `throttlekit_limit{policy="api"} 4`,
-		`throttlekit_denied_by_axis_total{policy="jobs",axis="concurrency"} 1`, `throttlekit_denied_by_axis_total{policy="jobs",axis="policy"} 0`,
+		`throttlekit_denied_by_axis_total{policy="jobs",axis="concurrency"} 1`,
+		`throttlekit_denied_by_axis_total{policy="jobs",axis="policy"} 0`,
 		`throttlekit_guard_limit{guard="jobs"} 1`, `throttlekit_guard_inflight{guard="jobs"} 1`,
-		`throttlekit_checks_total{allowed="true",strategy="fixedWindow"} 4`, `throttlekit_checks_total{allowed="false",strategy="fixedWindow"} 1`,
+		`throttlekit_checks_total{allowed="true",strategy="fixedWindow"} 4`,
+		`throttlekit_checks_total{allowed="false",strategy="fixedWindow"} 1`,
 		`throttlekit_remaining_count{strategy="fixedWindow"} 5`, `throttlekit_store_latency_count{strategy="fixedWindow"} 5`,
 		`throttlekit_denies_by_axis_total{lane="concurrency"} 1`, `throttlekit_concurrency_limit 1`, `throttlekit_concurrency_inflight 1`,
-		`tkcoord_decisions_total{allowed="true",policy="api"} 4`, `tkcoord_admitted_total{policy="api"} 4`, `tkcoord_guard_limit{policy="jobs"} 1`,
+		`tkcoord_decisions_total{allowed="true",policy="api"} 4`, `tkcoord_admitted_total{policy="api"} 4`,
+		`tkcoord_guard_limit{policy="jobs"} 1`,
 	} {
 		if !strings.Contains(body, "\n"+line+"\n") {
 			t.Errorf("no line %s", line)

@@ -53,7 +53,8 @@ func (o *options) register(root *cobra.Command) {
 	f.StringVar(&o.tls.ca, "tls-ca", "", "use TLS; `file` with the certificates that nodes are checked against")
 	f.StringVar(&o.tls.cert, "tls-cert", "", "use TLS; `file` with the certificate to show")
 	f.StringVar(&o.tls.key, "tls-key", "", "use TLS; `file` with the key of the certificate to show")
-	f.StringVar(&o.tokenFile, "token-file", "", "`file` with the token to show, where TLS ends before the node; "+tokenVariable+" may have the token itself")
+	f.StringVar(&o.tokenFile, "token-file", "",
+		"`file` with the token to show, where TLS ends before the node; "+tokenVariable+" may have the token itself")
 	_ = root.MarkPersistentFlagFilename("token-file")
 	for _, name := range []string{"tls-ca", "tls-cert", "tls-key"} {
 		_ = root.MarkPersistentFlagFilename(name, "pem")

@@ -25,7 +25,8 @@ type parentOptions struct {
 func (o *parentOptions) register(f *pflag.FlagSet) {
 	f.StringSliceVar(&o.addresses, "parent", nil, "gRPC `addresses` of nodes of another cluster: this one is a region of it, "+
 		"under the name of --cluster, once 'tkcoord region add' was run there. Give it to all nodes; see docs/regions.md")
-	f.StringVar(&o.ca, "parent-ca", "", "`file` with the certificates that the parent is checked against, if they are not those of --tls-ca")
+	f.StringVar(&o.ca, "parent-ca", "",
+		"`file` with the certificates that the parent is checked against, if they are not those of --tls-ca")
 	f.StringVar(&o.tokenFile, "parent-token-file", "", "`file` with this region's token, for a parent that has no TLS of its own")
 }
 
@@ -41,7 +42,8 @@ func (o *serveOptions) validateParent() error {
 		case a == o.grpc:
 			errs = append(errs, fmt.Errorf("--parent: %s is this node itself", a))
 		case host != "localhost" && !net.ParseIP(host).IsLoopback() && !secure && !o.insecure:
-			errs = append(errs, fmt.Errorf("--parent: %s is on another machine: give --tls-cert, --tls-key and --tls-ca, or --insecure if everyone on the way may change limits", a))
+			errs = append(errs, fmt.Errorf("--parent: %s is on another machine: give --tls-cert, --tls-key and --tls-ca, "+
+				"or --insecure if everyone on the way may change limits", a))
 		}
 	}
 	switch {

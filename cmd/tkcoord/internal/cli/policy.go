@@ -45,7 +45,8 @@ func fromWire(res *tkcoordv1.GetPoliciesResponse) ([]policy.Policy, error) {
 			err = p.Validate()
 		}
 		if err != nil {
-			return nil, hint(fmt.Errorf("policy %q: %w", s.Policy.GetName(), err), "the cluster may be newer than this program, %s", buildVersion())
+			return nil, hint(fmt.Errorf("policy %q: %w", s.Policy.GetName(), err), "the cluster may be newer than this program, %s",
+				buildVersion())
 		}
 		all[i] = p
 	}

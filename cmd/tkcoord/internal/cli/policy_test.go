@@ -23,7 +23,8 @@ func TestPolicyGet(t *testing.T) {
 		}
 	})
 	t.Run("one", func(t *testing.T) {
-		if r := c.on("policy", "get", "exports", "-o", "yaml"); strings.Contains(r.stdout, "api") || !strings.Contains(r.stdout, "exports") {
+		if r := c.on("policy", "get", "exports", "-o", "yaml"); strings.Contains(r.stdout, "api") ||
+			!strings.Contains(r.stdout, "exports") {
 			t.Errorf("got %s", r.stdout)
 		}
 	})
@@ -37,7 +38,8 @@ func TestPolicyGet(t *testing.T) {
 	})
 	t.Run("json", func(t *testing.T) { c.golden(c.on("policy", "get", "-o", "json"), "policy-get.json") })
 	t.Run("unknown", func(t *testing.T) {
-		c.on("policy", "get", "nope").wants(t, exitFailed, `tkcoord: policy get: names: "nope": unknown policy \(tkcoord policy get --counters lists the policies\)\n`)
+		c.on("policy", "get", "nope").wants(t, exitFailed,
+			`tkcoord: policy get: names: "nope": unknown policy \(tkcoord policy get --counters lists the policies\)\n`)
 	})
 }
 
@@ -67,7 +69,8 @@ func TestPolicyPlan(t *testing.T) {
 			`(?:/.*/bad.yaml:\d+: config\.limiters\[.*\n){2,}tkcoord: policy plan: /.*/bad.yaml has \d+ problems\n`)
 	})
 	t.Run("a file of the contract", func(t *testing.T) {
-		file := fileOf(t, "contract.yaml", strings.ReplaceAll(onePolicy, "version: 2", "version: 1\ncapture: {enabled: true}")+"    brust: 5\n")
+		file := fileOf(t, "contract.yaml",
+			strings.ReplaceAll(onePolicy, "version: 2", "version: 1\ncapture: {enabled: true}")+"    brust: 5\n")
 		r := c.on("policy", "plan", "-f", file)
 		r.wants(t, exitDone, `warning: /.*/contract.yaml:2: config.capture: has no effect here\n`+
 			`warning: /.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\n`)
@@ -147,7 +150,8 @@ func TestPolicyApplyBroken(t *testing.T) {
 		}
 	}
 	r := c.on("policy", "apply", "-f", fileOf(t, "limits.yaml", onePolicy))
-	r.wants(t, exitFailed, `tkcoord: policy apply: .*: the outcome is not known: the change may have been made: .* \(run the command again: it applies what is missing\)\n`)
+	r.wants(t, exitFailed,
+		`tkcoord: policy apply: .*: the outcome is not known: the change may have been made: .* \(run the command again: it applies what is missing\)\n`)
 }
 
 // Policies of every kind go to a cluster and come back as they were, and each can
@@ -165,7 +169,8 @@ func TestPolicyEveryKind(t *testing.T) {
 		t.Errorf("policy get: got %s", r.stdout)
 	}
 	c.golden(c.on("policy", "get", "--counters"), "policy-counters-kinds")
-	c.golden(c.on("policy", "get", "bucket", "checkout", "global", "learned-2", "leased-2", "tokens", "-o", "json"), "policy-get-kinds.json")
+	c.golden(c.on("policy", "get", "bucket", "checkout", "global", "learned-2", "leased-2", "tokens", "-o", "json"),
+		"policy-get-kinds.json")
 }
 
 // The samples of dev have a policy for each command that it suggests, and one for
@@ -195,7 +200,8 @@ func TestSamplePolicies(t *testing.T) {
 
 func TestPolicyDelete(t *testing.T) {
 	c := startCluster(t, 1).withPolicies(twoPolicies)
-	c.on("policy", "delete", "api", "nope", "none").wants(t, exitFailed, `tkcoord: policy delete: no policy is named "nope" or "none" \(.*\)\n`)
+	c.on("policy", "delete", "api", "nope", "none").wants(t, exitFailed,
+		`tkcoord: policy delete: no policy is named "nope" or "none" \(.*\)\n`)
 	r := c.on("policy", "delete", "exports")
 	r.wants(t, exitDone, "")
 	c.golden(r, "policy-delete")

@@ -105,7 +105,8 @@ func (p *plan) send(ctx context.Context, c *client) error {
 	})
 	switch {
 	case errors.Is(err, errChanged):
-		return hint(fmt.Errorf("nothing was applied: %w", err), "the plan was made on version %d: run the command again for a new one", p.Version)
+		return hint(fmt.Errorf("nothing was applied: %w", err), "the plan was made on version %d: run the command again for a new one",
+			p.Version)
 	case errors.Is(err, errUnknownOutcome):
 		return hint(err, "run the command again: it applies what is missing")
 	case err != nil:

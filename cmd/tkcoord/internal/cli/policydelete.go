@@ -57,7 +57,8 @@ func planDelete(ctx context.Context, c *client, names []string) (*plan, error) {
 		return nil, err
 	}
 	if len(missing) > 0 {
-		return nil, hint(fmt.Errorf("no policy is named %s", strings.Join(quoted(missing), " or ")), "tkcoord policy get --counters lists the policies")
+		return nil, hint(fmt.Errorf("no policy is named %s", strings.Join(quoted(missing), " or ")),
+			"tkcoord policy get --counters lists the policies")
 	}
 	return p, nil
 }

@@ -77,7 +77,8 @@ esac
 esac
 exec %[2]q -C %[3]q "$@"
 `, r.dir, golang, repo),
-		"scp": "for to; do :; done\nmkdir -p \"" + r.dir + "/${to%:}\"\nwhile [ $# -gt 1 ]; do cp \"$1\" \"" + r.dir + "/${to%:}/\"; shift; done\n",
+		"scp": "for to; do :; done\nmkdir -p \"" + r.dir + "/${to%:}\"\nwhile [ $# -gt 1 ]; do cp \"$1\" \"" + r.dir +
+			"/${to%:}/\"; shift; done\n",
 	} {
 		r.write("bin/"+name, "#!/bin/sh\n"+text, 0o755)
 	}

@@ -111,12 +111,14 @@ func (a *cli) recover(ctx context.Context, c *client, r *renewal, stopBefore uin
 		return nil
 	case len(against) > 0 && !r.force:
 		return hint(errors.New(strings.Join(against, "; ")),
-			"nothing was changed. --force does it all the same: then two clusters may grant the same budgets, and what this node does not have is lost")
+			"nothing was changed. --force does it all the same: then two clusters may grant the same budgets, "+
+				"and what this node does not have is lost")
 	}
 	for _, o := range against {
 		fmt.Fprintf(a.stderr, "in spite of this: %s\n", o)
 	}
-	if err := a.confirmRenewal(ctx, r, fmt.Sprintf("Make node %s a cluster of its own? The old one must be gone for good.", left.Node)); err != nil {
+	if err := a.confirmRenewal(ctx, r,
+		fmt.Sprintf("Make node %s a cluster of its own? The old one must be gone for good.", left.Node)); err != nil {
 		return err
 	}
 	if err := left.Recover(); err != nil {
@@ -198,8 +200,9 @@ type recoverReport struct {
 
 func newRecoverReport(left *transport.Remains, r *renewal, against []string, done bool) recoverReport {
 	return recoverReport{
-		Node: left.Server, ClusterID: left.Machine.ClusterID(), Generation: r.generation, LastIndex: left.LastIndex, LastTerm: left.LastTerm,
-		ClockMs: int64(r.before), WallMs: int64(r.wall), Against: append([]string{}, against...), Done: done, Policies: r.report(),
+		Node: left.Server, ClusterID: left.Machine.ClusterID(), Generation: r.generation, LastIndex: left.LastIndex,
+		LastTerm: left.LastTerm,
+		ClockMs:  int64(r.before), WallMs: int64(r.wall), Against: append([]string{}, against...), Done: done, Policies: r.report(),
 		StopBefore: left.StopBefore,
 	}
 }

@@ -50,20 +50,25 @@ func TestObjections(t *testing.T) {
 			"b": status(func(s *tkcoordv1.StatusResponse) { s.LastIndex = 9 })}},
 		{name: "and it is newer", voters: "b c d e", want: "b has a newer log", others: map[string]*tkcoordv1.StatusResponse{
 			"b": status(func(s *tkcoordv1.StatusResponse) { s.LastIndex = 11 })}},
-		{name: "a shorter log of a later term is newer", voters: "b c d e", want: "b has a newer log", others: map[string]*tkcoordv1.StatusResponse{
-			"b": status(func(s *tkcoordv1.StatusResponse) { s.LastIndex, s.LastTerm = 9, 4 })}},
+		{name: "a shorter log of a later term is newer", voters: "b c d e", want: "b has a newer log",
+			others: map[string]*tkcoordv1.StatusResponse{
+				"b": status(func(s *tkcoordv1.StatusResponse) { s.LastIndex, s.LastTerm = 9, 4 })}},
 		{name: "there is a leader", voters: "b c d e", want: "has a leader, c", others: map[string]*tkcoordv1.StatusResponse{
 			"b": status(func(s *tkcoordv1.StatusResponse) { s.Leader = &tkcoordv1.Leader{NodeId: "c"} })}},
 		{name: "it was recovered without a", voters: "b c d e", want: "recovered already", others: map[string]*tkcoordv1.StatusResponse{
 			"b": status(func(s *tkcoordv1.StatusResponse) { s.Generation = 2 })}},
-		{name: "it was recovered without a, by one of three", voters: "b c", want: "recovered already", others: map[string]*tkcoordv1.StatusResponse{
-			"b": status(func(s *tkcoordv1.StatusResponse) { s.Generation = 2 })}},
+		{name: "it was recovered without a, by one of three", voters: "b c", want: "recovered already",
+			others: map[string]*tkcoordv1.StatusResponse{
+				"b": status(func(s *tkcoordv1.StatusResponse) { s.Generation = 2 })}},
 		{name: "with a there is a majority", voters: "b c", runs: "b", want: "start it, and they elect a leader"},
 		{name: "one that lost its disk waits to join", voters: "b c", others: map[string]*tkcoordv1.StatusResponse{"b": {}}},
 		{name: "another cluster has the address", voters: "b c", others: map[string]*tkcoordv1.StatusResponse{"b": {ClusterId: "d"}}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			left := &transport.Remains{Node: "a", Server: "a/1", LastIndex: 10, LastTerm: 3, Machine: m, Members: []transport.BackupMember{{ServerID: "a/1", Voter: true}}}
+			left := &transport.Remains{
+				Node: "a", Server: "a/1", LastIndex: 10, LastTerm: 3, Machine: m,
+				Members: []transport.BackupMember{{ServerID: "a/1", Voter: true}},
+			}
 			var others []other
 			for name := range strings.FieldsSeq(tt.voters) {
 				o := other{name: name, voter: true, res: tt.others[name]}

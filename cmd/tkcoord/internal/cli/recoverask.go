@@ -123,7 +123,8 @@ func objections(left *transport.Remains, generation uint64, others []other) (why
 		}
 	}
 	if len(running) > 0 && len(running)+1 > voters/2 {
-		object("with %s, which answers, this node is a majority of the %d voters: start it, and they elect a leader", strings.Join(running, " and "), voters)
+		object("with %s, which answers, this node is a majority of the %d voters: start it, and they elect a leader",
+			strings.Join(running, " and "), voters)
 	}
 	return why
 }

@@ -74,7 +74,9 @@ func (a *cli) refused(ctx context.Context, c *client) error {
 			return describe(err)
 		}
 		for _, x := range res.Refusals {
-			r.Refused = append(r.Refused, refusedCall{x.Name, x.Role, x.Address, x.Method, x.Reason, x.Calls, x.LastMs, res.NodeId, !res.Enforced})
+			r.Refused = append(r.Refused, refusedCall{
+				x.Name, x.Role, x.Address, x.Method, x.Reason, x.Calls, x.LastMs, res.NodeId, !res.Enforced,
+			})
 		}
 	}
 	slices.SortStableFunc(r.Refused, func(a, b refusedCall) int { return cmp.Compare(b.LastMs, a.LastMs) })

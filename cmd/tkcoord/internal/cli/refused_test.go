@@ -21,7 +21,8 @@ func (strict) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.Stat
 // Somebody whom a node refuses is told so, and not to look for a node that runs.
 func TestStatusNotAllowed(t *testing.T) {
 	at := serveAdmin(t, strict{})
-	tkcoord(t, "status", "--addr", refusing(t)+","+at).wants(t, exitFailed, `tkcoord: status: `+at+`: not allowed: Status needs the role reader\n`)
+	tkcoord(t, "status", "--addr", refusing(t)+","+at).wants(t, exitFailed,
+		`tkcoord: status: `+at+`: not allowed: Status needs the role reader\n`)
 }
 
 // A call that was refused takes two lines of 80 columns.
@@ -29,7 +30,10 @@ func TestShowRefused(t *testing.T) {
 	var out output
 	a := &cli{stdout: &out, opts: defaultOptions()}
 	r := refusedReport{Refused: []refusedCall{
-		{Name: "board", Role: "reader", Address: "10.0.0.1:52148", Reason: "ApplyPolicies needs the role operator", Calls: 2, LastMs: 1000, Node: "a"},
+		{
+			Name: "board", Role: "reader", Address: "10.0.0.1:52148", Reason: "ApplyPolicies needs the role operator",
+			Calls: 2, LastMs: 1000, Node: "a",
+		},
 		{Address: "10.0.0.1:52148", Reason: "show a token", Calls: 1, LastMs: 1000, Node: "a", Passed: true},
 	}}
 	if err := a.showRefused(&r); err != nil {

@@ -248,9 +248,10 @@ func (a *cli) changeRegion(cmd *cobra.Command, req *tkcoordv1.RegionsChangeReque
 			return err
 		}
 	}
-	_, err = do(cmd.Context(), c, changes, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsChangeResponse, error) {
-		return tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
-	})
+	_, err = do(cmd.Context(), c, changes,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsChangeResponse, error) {
+			return tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
+		})
 	switch {
 	case errors.Is(err, errUnknownOutcome):
 		return hint(err, "tkcoord regions shows whether it was done")

@@ -181,7 +181,8 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 	if p.AnchorAgeMs >= 0 {
 		anchor = "anchor " + span(p.AnchorAgeMs) + " old"
 	}
-	text := fold("", fmt.Sprintf("cluster %s is a region of %s", cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
+	text := fold("", fmt.Sprintf("cluster %s is a region of %s",
+		cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
 		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, span(p.RoundTripMs), anchor)
 	if p.Problem != "" {
 		text += fold("", "problem: "+p.Problem)
@@ -311,7 +312,9 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 			Escrows: []escrowReport{}, Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
 		}
 		for _, e := range p.Escrows {
-			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused})
+			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{
+				e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused,
+			})
 		}
 	}
 	for _, r := range res.Regions {

@@ -35,7 +35,8 @@ limiters:
 // withRegions starts regions below a cluster.
 func (c *realCluster) withRegions(names ...string) (all []*realCluster) {
 	c.t.Helper()
-	if err := c.openRegions(c.members[0].parent, &devOptions{tree: devTree{names, 4 * time.Millisecond}}, c.dir, textLog(c.log)); err != nil {
+	if err := c.openRegions(c.members[0].parent, &devOptions{tree: devTree{names, 4 * time.Millisecond}}, c.dir,
+		textLog(c.log)); err != nil {
 		c.t.Fatal(err)
 	}
 	for _, r := range c.regions {
@@ -250,7 +251,8 @@ func (c *realCluster) openEdge(t *testing.T, fail edge.Fail) *edge.Edge {
 }
 
 func (c *realCluster) applyText(t *testing.T, limiters string, flags ...string) result {
-	return tkcoordStdin(t, strings.NewReader("version: 2\nlimiters: {"+limiters+"}"), append([]string{"policy", "apply", "-f", "-", "--addr", c.addresses()}, flags...)...)
+	return tkcoordStdin(t, strings.NewReader("version: 2\nlimiters: {"+limiters+"}"),
+		append([]string{"policy", "apply", "-f", "-", "--addr", c.addresses()}, flags...)...)
 }
 
 // Clients and edges use a tree of three levels as they use one cluster.
@@ -272,11 +274,14 @@ func TestRegions(t *testing.T) {
 		const local = "own: {concurrency: {}}, rate: {strategy: gcra, limit: 9, period: 1h}"
 		paris.applyText(t, local, "--prune", "--local").wants(t, exitDone, "")
 		paris.applyText(t, "login: {concurrency: {}}").wants(t, exitFailed, `(?s).*"login" belongs to the root.*`)
-		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, federated: {}}"); !strings.Contains(r.stdout, "warning: region eu has no credits for") {
+		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, federated: {}}"); !strings.Contains(r.stdout,
+			"warning: region eu has no credits for") {
 			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)
 		}
 		within(t, "the new policy is two levels down", func() bool { return paris.linked() == nil })
-		_, err := paris.rateLimiter(0).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "rate", Also: []*throttlekitv1.Part{{Policy: "login"}}})
+		_, err := paris.rateLimiter(0).Check(t.Context(), &throttlekitv1.CheckRequest{
+			Policy: "rate", Also: []*throttlekitv1.Part{{Policy: "login"}},
+		})
 		if err == nil || !strings.Contains(err.Error(), "policies of one cluster") {
 			t.Errorf("a request under limits of two clusters: %v", err)
 		}
@@ -324,7 +329,8 @@ func slotsOverRegions(t *testing.T, eu, paris *realCluster) {
 		res, err := paris.rateLimiter(0).Heartbeat(t.Context(), &throttlekitv1.HeartbeatRequest{LeaseIds: append(ids, "up.none")})
 		return err == nil && slices.Equal(res.LiveIds, ids) && slices.Equal(res.ReclaimedIds, []string{"up.none"})
 	})
-	if _, err := paris.rateLimiter(0).Release(t.Context(), &throttlekitv1.ReleaseRequest{LeaseId: ids[1]}); err != nil || admit(eu, "one") == "" {
+	if _, err := paris.rateLimiter(0).Release(t.Context(), &throttlekitv1.ReleaseRequest{LeaseId: ids[1]}); err != nil ||
+		admit(eu, "one") == "" {
 		t.Errorf("the slot is not free after its release: %v", err)
 	}
 }

@@ -52,12 +52,19 @@ func (r *renewal) note(what, node string) fsm.Note {
 func (r *renewal) apply(m *fsm.Machine, last uint64, what, node string) error {
 	r.wall, r.before = clock.Millis(time.Now().UnixMilli()), m.Now()
 	r.generation = m.NextGeneration(r.wall)
-	if err := transport.Renew(m, last, fsm.Recover{Generation: r.generation, To: r.wall, Learn: r.learn, Asked: r.note(what, node)}); err != nil {
+	if err := transport.Renew(m, last, fsm.Recover{
+		Generation: r.generation,
+		To:         r.wall,
+		Learn:      r.learn,
+		Asked:      r.note(what, node),
+	}); err != nil {
 		return err
 	}
 	r.now, r.reopenings = m.Now(), m.Reopens()
 	_, all := m.Policies()
-	r.reserves = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool { return p.RegionMinimum > 0 && !p.Inherited })
+	r.reserves = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool {
+		return p.RegionMinimum > 0 && !p.Inherited
+	})
 	return nil
 }
 
@@ -66,7 +73,8 @@ func (r *renewal) clockText() string {
 	text := instant(int64(r.before))
 	ahead := time.Duration(r.before-r.wall) * time.Millisecond
 	if ahead > tolerableLag {
-		text += fmt.Sprintf(", which is %v ahead of this machine. It goes back to %s: is that the right time?", ahead.Round(time.Millisecond), instant(int64(r.wall)))
+		text += fmt.Sprintf(", which is %v ahead of this machine. It goes back to %s: is that the right time?",
+			ahead.Round(time.Millisecond), instant(int64(r.wall)))
 	}
 	return text
 }
@@ -98,7 +106,8 @@ func (r *renewal) regionsText() string {
 	if !r.reserves {
 		return ""
 	}
-	return fold("", "Regions must reach this cluster by then, or be stopped. One that is cut off may spend a reserve that this state does not know.")
+	return fold("", "Regions must reach this cluster by then, or be stopped. "+
+		"One that is cut off may spend a reserve that this state does not know.")
 }
 
 // A reopeningReport is the JSON form of a policy after a recovery.

@@ -18,14 +18,18 @@ func TestCommandLines(t *testing.T) {
 		want string // in the one line on stderr
 	}{
 		{"unknown command", "statsu", exitUsage, `tkcoord: unknown command "statsu": did you mean status? (see tkcoord --help)`},
-		{"unknown subcommand", "policy aply", exitUsage, `tkcoord: policy: unknown command "aply": did you mean apply? (see tkcoord policy --help)`},
+		{"unknown subcommand", "policy aply", exitUsage,
+			`tkcoord: policy: unknown command "aply": did you mean apply? (see tkcoord policy --help)`},
 		{"far from any", "policy xyzzy", exitUsage, `tkcoord: policy: unknown command "xyzzy" (see tkcoord policy --help)`},
 		{"unknown flag", "status --lag", exitUsage, `tkcoord: status: unknown flag: --lag (see tkcoord status --help)`},
-		{"flag with a slip", "dev --nodse 3", exitUsage, `tkcoord: dev: unknown flag: --nodse: did you mean --nodes? (see tkcoord dev --help)`},
-		{"global flag with a slip", "status --adr x", exitUsage, `tkcoord: status: unknown flag: --adr: did you mean --addr? (see tkcoord status --help)`},
+		{"flag with a slip", "dev --nodse 3", exitUsage,
+			`tkcoord: dev: unknown flag: --nodse: did you mean --nodes? (see tkcoord dev --help)`},
+		{"global flag with a slip", "status --adr x", exitUsage,
+			`tkcoord: status: unknown flag: --adr: did you mean --addr? (see tkcoord status --help)`},
 		{"bad duration", "status --timeout soon", exitUsage, `tkcoord: status: invalid argument "soon" for "--timeout" flag: `},
 		{"no arguments wanted", "status n1", exitUsage, `tkcoord: status: got "n1", want no arguments`},
-		{"file without its flag", "policy apply limits.yaml", exitUsage, `tkcoord: policy apply: got "limits.yaml", want the file as -f limits.yaml`},
+		{"file without its flag", "policy apply limits.yaml", exitUsage,
+			`tkcoord: policy apply: got "limits.yaml", want the file as -f limits.yaml`},
 		{"too few arguments", "lease api", exitUsage, `tkcoord: lease: want POLICY and KEY, got "api"`},
 		{"no argument", "member remove", exitUsage, `tkcoord: member remove: want one NODE, got no arguments`},
 		{"all options at once", "status -o xml --timeout 0s --addr a:b:c,h:99999,:1 --tls-ca x", exitUsage,
@@ -37,8 +41,10 @@ func TestCommandLines(t *testing.T) {
 		{"yaml is for policies", "status -o yaml", exitUsage, `--output: got "yaml", want table or json (see`},
 		{"lease without want", "lease api k", exitUsage, `tkcoord: lease: --want is missing: how many credits?`},
 		{"lease flags", "lease api k --want 5 --need 6 --hold -1s", exitUsage, `--need: got 6, want 0 to --want (5); --hold: got -1s,`},
-		{"a secret for all to read", "top --secret s3cret", exitUsage, `tkcoord: top: --secret: everybody on this machine can read command lines: put the secret into a file and give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
-		{"another one", "reserve p --fleet-secret=s3cret", exitUsage, `tkcoord: reserve: --fleet-secret: everybody on this machine can read command lines`},
+		{"a secret for all to read", "top --secret s3cret", exitUsage,
+			`tkcoord: top: --secret: everybody on this machine can read command lines: put the secret into a file and give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
+		{"another one", "reserve p --fleet-secret=s3cret", exitUsage,
+			`tkcoord: reserve: --fleet-secret: everybody on this machine can read command lines`},
 		{"files without their flag", "policy apply -f a b c", exitUsage, `got "b c", want the file as -f b -f c`},
 		{"short and long name", "status -o json --output=table", exitUsage, `tkcoord: status: --output is given more than once`},
 		{"before and after the command", "--timeout 1s status --timeout 2s", exitUsage, `--timeout is given more than once`},
@@ -46,7 +52,8 @@ func TestCommandLines(t *testing.T) {
 		{"flags of the locked command", "lock --ttl 0s p -- ls --ttl 1s --ttl 2s", exitUsage, `--ttl: got 0s`},
 		{"both names of a flag", "dev --port 1 --base-port 2", exitUsage, `--port is another name of --base-port`},
 		{"plan without file", "policy plan", exitUsage, `tkcoord: policy plan: --file is missing`},
-		{"no such file", "policy plan -f /none", exitFailed, `tkcoord: policy plan: read the policies: open /none: no such file or directory`},
+		{"no such file", "policy plan -f /none", exitFailed,
+			`tkcoord: policy plan: read the policies: open /none: no such file or directory`},
 		{"no such directory", "status --tls-dir /none", exitFailed, `tkcoord: status: --tls-dir: open /none: no such file or directory`},
 	}
 	for _, tt := range tests {
@@ -113,7 +120,8 @@ func TestEnvironment(t *testing.T) {
 func TestFullAddress(t *testing.T) {
 	for addr, want := range map[string]string{
 		"node1": "node1:7700", "node1:80": "node1:80", "10.0.0.1": "10.0.0.1:7700", " h:1 ": "h:1",
-		"::1": "[::1]:7700", "[::1]": "[::1]:7700", "[::1]:80": "[::1]:80", "": "", ":80": "", "h:": "", "h:0": "", "http://h": "", "h:x": "",
+		"::1": "[::1]:7700", "[::1]": "[::1]:7700", "[::1]:80": "[::1]:80", "": "", ":80": "", "h:": "", "h:0": "",
+		"http://h": "", "h:x": "",
 	} {
 		got, err := fullAddress(addr)
 		if (err != nil) != (want == "") || err == nil && got != want {

@@ -37,7 +37,8 @@ func typedSecrets(flags *pflag.FlagSet) (advice []string, err error) {
 
 // notOnALine says where a secret belongs.
 func notOnALine(setting string) error {
-	return fmt.Errorf("everybody on this machine can read command lines: put the secret into a file and give --%s-file, or set %s", setting, envName(setting))
+	return fmt.Errorf("everybody on this machine can read command lines: put the secret into a file and give --%s-file, or set %s",
+		setting, envName(setting))
 }
 
 // secretVariables says which variables may have a secret.

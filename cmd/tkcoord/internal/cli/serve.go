@@ -88,18 +88,23 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see typedSecrets
 	_ = f.MarkHidden("gossip-key")                  // it is defined
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
-	f.StringVar(&o.otlp, "otlp-endpoint", "", "`URL` to which metrics and traces are sent by OTLP over gRPC, such as http://127.0.0.1:4317; the standard variables OTEL_EXPORTER_OTLP_ENDPOINT and so on work, too")
+	f.StringVar(&o.otlp, "otlp-endpoint", "", "`URL` to which metrics and traces are sent by OTLP over gRPC, "+
+		"such as http://127.0.0.1:4317; the standard variables OTEL_EXPORTER_OTLP_ENDPOINT and so on work, too")
 	f.StringVar(&o.logLevel, "log-level", o.logLevel, "debug, info, warn or error")
 	f.StringVar(&o.logFormat, "log-format", o.logFormat, "text or json")
 	o.contract.register(f)
-	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat, "time without a leader's heartbeat after which nodes elect; a failover takes about twice this")
+	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat,
+		"time without a leader's heartbeat after which nodes elect; a failover takes about twice this")
 	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how long the leader waits without commands before it writes an empty log entry")
 	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "entries after which a snapshot is taken")
 	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "entries kept after a snapshot for nodes that are behind")
 	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval, "how often the threshold is checked")
 	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often all replicas are compared; 0 never")
-	f.DurationVar(&o.tuning.DeadAfter, "dead-after", o.tuning.DeadAfter, "how long a node must be gone before it is removed from the cluster")
-	f.DurationVar(&o.tuning.RaiseLevelAfter, "raise-level-after", o.tuning.RaiseLevelAfter, "once all voters have been able to read a newer log format for so long, the leader raises the level by itself, and older versions can take part no more; 0 leaves it to an operator")
+	f.DurationVar(&o.tuning.DeadAfter, "dead-after", o.tuning.DeadAfter,
+		"how long a node must be gone before it is removed from the cluster")
+	f.DurationVar(&o.tuning.RaiseLevelAfter, "raise-level-after", o.tuning.RaiseLevelAfter,
+		"once all voters have been able to read a newer log format for so long, the leader raises the level by itself, "+
+			"and older versions can take part no more; 0 leaves it to an operator")
 	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight, "log entries on their way at once")
 	f.IntVar(&o.tuning.Proposer.MaxCommands, "batch-commands", o.tuning.Proposer.MaxCommands, "most commands in one log entry")
 }
@@ -174,7 +179,8 @@ func (o *serveOptions) validateListener(flag, address string, secure bool) error
 	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http":
 		return fmt.Errorf("--%s: got %q, which listens everywhere: say with --advertise where others reach this node", flag, address)
 	case !isLoopbackHost(host) && !secure && !o.insecure && flag != "http":
-		return fmt.Errorf("--%s: %q is reachable from other machines: give --tls-cert, --tls-key and --tls-ca, or --insecure if everyone who reaches it may change limits", flag, address)
+		return fmt.Errorf("--%s: %q is reachable from other machines: give --tls-cert, --tls-key and --tls-ca, "+
+			"or --insecure if everyone who reaches it may change limits", flag, address)
 	}
 	return nil
 }
@@ -248,7 +254,8 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	if err != nil {
 		return err
 	}
-	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("telemetry not sent", "err", err) })) // the exporters know no other way
+	// the exporters know no other way
+	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("telemetry not sent", "err", err) }))
 	c.Node.Fatal = func(err error) {
 		attrs := []any{"err", explainStart(err)}
 		if halt, ok := errors.AsType[*transport.HaltError](err); ok && halt.Stack != "" {
@@ -275,10 +282,12 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
 	}
 	if o.access.roles == warn {
-		log.Warn("callers may do what their roles do not allow, which is only counted: tkcoord refused shows them", "setting", "--roles warn")
+		log.Warn("callers may do what their roles do not allow, which is only counted: tkcoord refused shows them",
+			"setting", "--roles warn")
 	}
 	at := s.Node().Addresses()
-	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s", o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + envoyAddress(" envoy=", s)
+	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s",
+		o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + envoyAddress(" envoy=", s)
 	fmt.Fprintln(stdout, "listening", where)
 	running, ended := context.WithCancel(ctx)
 	var saying sync.WaitGroup

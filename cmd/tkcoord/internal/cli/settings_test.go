@@ -36,8 +36,12 @@ func TestSettingsPrecedence(t *testing.T) {
 		{"variable", "", file, env, set{500 * time.Millisecond, "from-env", []string{"e1:1", "e2:2"}, true, 3}},
 		{"flag", "--heartbeat 600ms --node-id flag --join a:1 --join b:2 --insecure=false --batch-commands 1", file, env,
 			set{600 * time.Millisecond, "flag", []string{"a:1", "b:2"}, false, 1}},
-		{"flag with the default's value", "--heartbeat " + defaultServeOptions().tuning.Heartbeat.String(), file, env, set{defaultServeOptions().tuning.Heartbeat, "from-env", []string{"e1:1", "e2:2"}, true, 3}},
-		{"file named by a variable", "", "", map[string]string{"TKCOORD_CONFIG": file}, set{400 * time.Millisecond, "from-file", []string{"f1:1", "f2:2"}, true, 3}},
+		{"flag with the default's value", "--heartbeat " + defaultServeOptions().tuning.Heartbeat.String(), file, env, set{
+			defaultServeOptions().tuning.Heartbeat, "from-env", []string{"e1:1", "e2:2"}, true, 3,
+		}},
+		{"file named by a variable", "", "", map[string]string{"TKCOORD_CONFIG": file}, set{
+			400 * time.Millisecond, "from-file", []string{"f1:1", "f2:2"}, true, 3,
+		}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -51,7 +55,9 @@ func TestSettingsPrecedence(t *testing.T) {
 			if err := resolve(flags, tt.file, func(k string) string { return tt.env[k] }); err != nil {
 				t.Fatal(err)
 			}
-			if got := (set{o.tuning.Heartbeat, o.nodeID, o.join, o.insecure, o.tuning.Proposer.MaxCommands}); !reflect.DeepEqual(got, tt.want) {
+			if got := (set{
+				o.tuning.Heartbeat, o.nodeID, o.join, o.insecure, o.tuning.Proposer.MaxCommands,
+			}); !reflect.DeepEqual(got, tt.want) {
 				t.Errorf("got %+v, want %+v", got, tt.want)
 			}
 		})
@@ -76,10 +82,14 @@ func TestSettingsRefused(t *testing.T) {
 			"--batch-commands 0 --log-level loud --log-format xml --gossip-key nokey --digest-every 1ms --grpc nowhere", []string{
 			`--node-id: got "A", want 1 to 63`, `--cluster: got "x.y"`, `--region: got "_"`, `--data: got ""`,
 			`--heartbeat: got 1ms`, `--batch-commands: got 0`, `--log-level: got loud`,
-			`--log-format: got xml`, `--gossip-key: everybody on this machine can read command lines: put the secret into a file and give --gossip-key-file, or set TKCOORD_GOSSIP_KEY`,
-			`--gossip-key: got a secret, want 16, 24 or 32 bytes in base64`, `--digest-every: got 1ms`, `--grpc: got "nowhere", want HOST:PORT`}},
-		{"reachable without TLS", "--node-id a --grpc 10.0.0.1:7700 --raft node.example:7701 --gossip 0.0.0.0:7702 --advertise 10.0.0.1", []string{
-			`--grpc: "10.0.0.1:7700" is reachable from other machines: give --tls-cert`, `--raft: "node.example:7701" is reachable`, `--gossip: "0.0.0.0:7702" is reachable`}},
+			`--log-format: got xml`,
+			`--gossip-key: everybody on this machine can read command lines: put the secret into a file and give --gossip-key-file, or set TKCOORD_GOSSIP_KEY`,
+			`--gossip-key: got a secret, want 16, 24 or 32 bytes in base64`, `--digest-every: got 1ms`,
+			`--grpc: got "nowhere", want HOST:PORT`}},
+		{"reachable without TLS",
+			"--node-id a --grpc 10.0.0.1:7700 --raft node.example:7701 --gossip 0.0.0.0:7702 --advertise 10.0.0.1", []string{
+				`--grpc: "10.0.0.1:7700" is reachable from other machines: give --tls-cert`, `--raft: "node.example:7701" is reachable`,
+				`--gossip: "0.0.0.0:7702" is reachable`}},
 		{"everywhere without a name", "--node-id a --insecure --grpc :7700 --raft [::]:7701", []string{
 			`--grpc: got ":7700", which listens everywhere: say with --advertise`, `--raft: got "[::]:7701", which listens everywhere`}},
 		{"half of TLS", "--node-id a --tls-cert x.pem", []string{"TLS needs a certificate and its key"}},

@@ -143,7 +143,8 @@ func TestHalfSnapshot(t *testing.T) {
 			args = append(args, "--timeout", "200ms")
 		}
 		var out, errs output
-		if code := run(ctx, args, nil, &out, &errs); code != exitFailed || len(filesIn(t, dir)) > 0 || strings.Contains(errs.String(), "not allowed") {
+		if code := run(ctx, args, nil, &out, &errs); code != exitFailed || len(filesIn(t, dir)) > 0 ||
+			strings.Contains(errs.String(), "not allowed") {
 			t.Errorf("%s: exit code %d, %s and files %v; want 1 and none", how, code, &errs, filesIn(t, dir))
 		}
 		cancel()
@@ -155,7 +156,8 @@ func TestSnapshotWithoutLeader(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1)
 	c.set(func() { c.leader = -1 })
-	c.on("snapshot", "save", "--timeout", "3s", filepath.Join(t.TempDir(), "a.snap")).wants(t, exitFailed, `tkcoord: snapshot save: .*: not the leader\n`)
+	c.on("snapshot", "save", "--timeout", "3s", filepath.Join(t.TempDir(), "a.snap")).wants(t, exitFailed,
+		`tkcoord: snapshot save: .*: not the leader\n`)
 }
 
 // An unrestorable is a node that sends a snapshot with a right checksum and a state that cannot be

@@ -84,7 +84,8 @@ func (r *snapshotReport) hold(m *fsm.Machine) {
 func (r *snapshotReport) table(now time.Time) *table {
 	t := &table{least: facts}
 	t.row("cluster", fmt.Sprintf("%s (%s), generation %s", r.Cluster, r.ClusterID, generationText(r.Generation)))
-	t.row("saved", fmt.Sprintf("%s by node %s, %v ago", second(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
+	t.row("saved", fmt.Sprintf("%s by node %s, %v ago",
+		second(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
 	t.row("clock", instant(int64(r.Clock)))
 	t.row("entry", r.Index)
 	t.row("level", r.Level)

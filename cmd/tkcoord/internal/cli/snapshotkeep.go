@@ -39,7 +39,8 @@ func keptIn(dir string) ([]keptFile, error) {
 		}
 	}
 	slices.SortFunc(all, func(a, b keptFile) int {
-		return cmp.Or(cmp.Compare(b.head.Generation, a.head.Generation), cmp.Compare(b.head.Index, a.head.Index), cmp.Compare(b.path, a.path))
+		return cmp.Or(cmp.Compare(b.head.Generation, a.head.Generation), cmp.Compare(b.head.Index, a.head.Index),
+			cmp.Compare(b.path, a.path))
 	})
 	return all, nil
 }
@@ -140,7 +141,8 @@ func (a *cli) saveEvery(ctx context.Context, c *client, dir string, k keeping) e
 		begun := time.Now()
 		if err := a.saveInto(ctx, c, dir, k.keep); err != nil && ctx.Err() == nil {
 			wait = min(k.every, retrySave)
-			fmt.Fprintf(a.stderr, "tkcoord: snapshot save: %s: will try again in %v: %s\n", second(begun.UnixMilli()), wait, oneLine(err.Error()))
+			fmt.Fprintf(a.stderr, "tkcoord: snapshot save: %s: will try again in %v: %s\n",
+				second(begun.UnixMilli()), wait, oneLine(err.Error()))
 		}
 		wait = max(0, wait-time.Since(begun))
 	}

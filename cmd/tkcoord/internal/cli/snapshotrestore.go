@@ -86,7 +86,8 @@ func (a *cli) restore(ctx context.Context, path, node string, r *renewal) error 
 		return hint(fmt.Errorf("nodes of the old cluster run: %s", strings.Join(running, ", ")),
 			"nothing was changed. Stop them first. --force does it all the same: then two clusters may grant the same budgets")
 	}
-	if err := a.confirmRenewal(ctx, r, fmt.Sprintf("Make node %s in %s a cluster out of this? The old one must be gone for good.", node, r.data)); err != nil {
+	if err := a.confirmRenewal(ctx, r,
+		fmt.Sprintf("Make node %s in %s a cluster out of this? The old one must be gone for good.", node, r.data)); err != nil {
 		return err
 	}
 	if err := transport.RestoreBackup(r.data, node, m, slog.New(slog.DiscardHandler)); err != nil {

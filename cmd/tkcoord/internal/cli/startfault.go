@@ -17,7 +17,8 @@ var startFaults = []struct {
 	hint string
 }{
 	{syscall.EADDRINUSE, "", "another process has that port: end it, or choose another port"},
-	{syscall.EADDRNOTAVAIL, "", "this machine has no such address: listen on one that it has, and say with --advertise how others reach it"},
+	{syscall.EADDRNOTAVAIL, "",
+		"this machine has no such address: listen on one that it has, and say with --advertise how others reach it"},
 	{fs.ErrPermission, "listen", "ports below 1024 need more rights: choose another port"},
 	{fs.ErrPermission, "", "give the user that runs the node access to it, or choose another one"},
 	{syscall.EROFS, "", "the disk is read-only: mount it for writing, or name another directory with --data"},
@@ -29,7 +30,8 @@ var startFaults = []struct {
 }
 
 // damaged says what helps if a disk changed what was written to it.
-const damaged = "if the other nodes serve, clear the data directory: the node then joins as a new server. If not, see When nodes are lost in docs/operations.md first"
+const damaged = "if the other nodes serve, clear the data directory: the node then joins as a new server. If not, " +
+	"see When nodes are lost in docs/operations.md first"
 
 // explainStart adds to an error what may help. NB: it also looks at the text, since
 // raft's stores and memberlist do not wrap what went wrong below them.

@@ -52,7 +52,8 @@ func TestStartFaults(t *testing.T) {
 	taken := "address already in use (another process has that port: end it, or choose another port)"
 	denied := "permission denied (give the user that runs the node access to it, or choose another one)"
 	broken := t.TempDir()
-	if err := errors.Join(os.Mkdir(filepath.Join(broken, "raft"), 0o700), os.WriteFile(filepath.Join(broken, "raft", "raft.db"), make([]byte, 1<<16), 0o600)); err != nil {
+	if err := errors.Join(os.Mkdir(filepath.Join(broken, "raft"), 0o700),
+		os.WriteFile(filepath.Join(broken, "raft", "raft.db"), make([]byte, 1<<16), 0o600)); err != nil {
 		t.Fatal(err)
 	}
 	tests := []struct {
@@ -66,22 +67,29 @@ func TestStartFaults(t *testing.T) {
 		{"raft port in use", "--raft " + busy.Addr().String(), "", exitFailed, "listen for raft: .*" + taken},
 		{"gossip port in use", "--gossip " + busy.Addr().String(), "", exitFailed, "gossip.*" + taken},
 		{"HTTP port in use", "--http " + busy.Addr().String(), "", exitFailed, "listen for HTTP: .*" + taken},
-		{"address of nobody", "--insecure --grpc 192.0.2.1:7700", "", exitFailed, "cannot assign requested address (this machine has no such address"},
+		{"address of nobody", "--insecure --grpc 192.0.2.1:7700", "", exitFailed,
+			"cannot assign requested address (this machine has no such address"},
 		{"directory in use", "--data " + used.args[1], "", exitFailed, "another process runs on this --data directory"},
 		{"directory of another node", "--node-id b --data " + used.args[1], "", exitFailed, `belongs to node "a", not to "b"`},
 		{"directory is a file", "--data " + secret, "", exitFailed, "not a directory (--data must be a directory)"},
 		{"damaged log", "--data " + broken, "", exitFailed, "the log is damaged: .* (if the other nodes serve, clear the data directory"},
 		{"directory without rights", "--data " + filepath.Join(closed, "a"), asNobody + "=1", exitFailed, "data directory: .*" + denied},
 		{"settings without rights", "--config " + secret, asNobody + "=1", exitUsage, secret + ": permission denied"},
-		{"key without rights", "--tls-cert " + secret + " --tls-key " + secret + " --tls-ca " + secret, asNobody + "=1", exitUsage, "certificate " + secret + " with key .*permission denied"},
-		{"certificate of another node", tls("b", "tkcoord"), "", exitUsage, "is for b.tkcoord.tkcoord, localhost, and this node needs one for a.tkcoord.tkcoord"},
+		{"key without rights", "--tls-cert " + secret + " --tls-key " + secret + " --tls-ca " + secret, asNobody + "=1",
+			exitUsage, "certificate " + secret + " with key .*permission denied"},
+		{"certificate of another node", tls("b", "tkcoord"), "", exitUsage,
+			"is for b.tkcoord.tkcoord, localhost, and this node needs one for a.tkcoord.tkcoord"},
 		{"certificate of another cluster", tls("a", "prod"), "", exitUsage, "this node needs one for a.tkcoord.tkcoord"},
-		{"certificate of another authority", tls("a", "tkcoord") + " --tls-ca " + strangersCertificate(t).CA, "", exitUsage, "was not issued by an authority in"},
+		{"certificate of another authority", tls("a", "tkcoord") + " --tls-ca " + strangersCertificate(t).CA, "",
+			exitUsage, "was not issued by an authority in"},
 		{"misspelt variable", "", "TKCOORD_NOD_ID=b", exitUsage, "TKCOORD_NOD_ID is no setting: did you mean TKCOORD_NODE_ID?"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			n := &child{t: t, name: "a", args: append([]string{"--data", filepath.Join(t.TempDir(), "new")}, strings.Fields(tt.args)...), env: []string{tt.env}}
+			n := &child{
+				t: t, name: "a", args: append([]string{"--data", filepath.Join(t.TempDir(), "new")}, strings.Fields(tt.args)...),
+				env: []string{tt.env},
+			}
 			n.at = map[string]string{}
 			for _, door := range []string{"grpc", "raft", "gossip", "http"} {
 				if i := slices.Index(n.args, "--"+door); i >= 0 {

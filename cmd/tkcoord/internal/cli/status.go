@@ -103,7 +103,11 @@ func askOne(ctx context.Context, c *client, addr string) statusAnswer {
 	}
 	res, err := tkcoordv1.NewAdminClient(l.conn).Status(ctx, &tkcoordv1.StatusRequest{})
 	if err != nil {
-		return statusAnswer{addr: addr, err: describe(err), no: status.Code(err) == codes.PermissionDenied || status.Code(err) == codes.Unauthenticated}
+		return statusAnswer{
+			addr: addr,
+			err:  describe(err),
+			no:   status.Code(err) == codes.PermissionDenied || status.Code(err) == codes.Unauthenticated,
+		}
 	}
 	return statusAnswer{addr: addr, res: res}
 }

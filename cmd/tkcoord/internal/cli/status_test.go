@@ -61,7 +61,9 @@ func TestStatusInTrouble(t *testing.T) {
 		if err := json.Unmarshal([]byte(r.stdout), &got); err != nil {
 			t.Fatal(err)
 		}
-		for _, want := range []string{lost + " did not answer: connection refused", other.nodes[0].addr + " answers for another cluster, demo (other)"} {
+		for _, want := range []string{
+			lost + " did not answer: connection refused", other.nodes[0].addr + " answers for another cluster, demo (other)",
+		} {
 			if !strings.Contains(strings.Join(got.Problems, "\n"), want) {
 				t.Errorf("problems: %q, want among them %q", got.Problems, want)
 			}
@@ -73,7 +75,8 @@ func TestStatusInTrouble(t *testing.T) {
 func TestStatusOfNobody(t *testing.T) {
 	r := newStatusReport([]statusAnswer{
 		{addr: "a", res: &tkcoordv1.StatusResponse{NodeId: "a", ClusterId: "c0ffee", Leader: &tkcoordv1.Leader{NodeId: "a"}, Serving: true,
-			Members: []*tkcoordv1.Member{{NodeId: "a", Healthy: true}}, Alarms: []*tkcoordv1.Alarm{{Kind: "namesake", Detail: "another cluster"}}}},
+			Members: []*tkcoordv1.Member{{NodeId: "a", Healthy: true}},
+			Alarms:  []*tkcoordv1.Alarm{{Kind: "namesake", Detail: "another cluster"}}}},
 		{addr: "c", res: &tkcoordv1.StatusResponse{NodeId: "c", ClusterId: "c0ffee"}},
 	})
 	var out output

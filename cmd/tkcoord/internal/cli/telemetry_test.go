@@ -72,7 +72,9 @@ type metricCollector struct {
 }
 
 // Export implements colmetricpb.MetricsServiceServer.
-func (c metricCollector) Export(_ context.Context, req *colmetricpb.ExportMetricsServiceRequest) (*colmetricpb.ExportMetricsServiceResponse, error) {
+func (c metricCollector) Export(
+	_ context.Context, req *colmetricpb.ExportMetricsServiceRequest,
+) (*colmetricpb.ExportMetricsServiceResponse, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, r := range req.ResourceMetrics {
@@ -174,7 +176,8 @@ func TestOTLPSettings(t *testing.T) {
 		{"no traces", "https://h:4317", map[string]string{"OTEL_TRACES_EXPORTER": "none"}, true, false, ""},
 		{"disabled", "http://h:4317", map[string]string{"OTEL_SDK_DISABLED": "TRUE"}, false, false, ""},
 		{"no URL", "h:4317", nil, false, false, `--otlp-endpoint: got "h:4317"`},
-		{"protocol", "http://h:4317", map[string]string{"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}, false, false, `OTEL_EXPORTER_OTLP_PROTOCOL: got "http/protobuf", want grpc`},
+		{"protocol", "http://h:4317", map[string]string{"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}, false, false,
+			`OTEL_EXPORTER_OTLP_PROTOCOL: got "http/protobuf", want grpc`},
 		{"protocol of nothing", "", map[string]string{"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}, false, false, ""},
 		{"exporter", "", map[string]string{"OTEL_METRICS_EXPORTER": "console"}, false, false, `OTEL_METRICS_EXPORTER: got "console"`},
 	} {

@@ -106,7 +106,9 @@ func TestNodesDecide(t *testing.T) {
 	fleet := throttlekitv1.NewFleetClient(dialPlain(t, c.members[2].addresses().GRPC))
 	reserve := func(wants int64) int64 {
 		t.Helper()
-		res, err := fleet.Reserve(t.Context(), &throttlekitv1.ReserveRequest{Policy: "shared", Caller: &throttlekitv1.Caller{Domain: "d"}, Wants: wants})
+		res, err := fleet.Reserve(t.Context(), &throttlekitv1.ReserveRequest{
+			Policy: "shared", Caller: &throttlekitv1.Caller{Domain: "d"}, Wants: wants,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -188,7 +190,8 @@ func TestNodesDecideThroughFailover(t *testing.T) {
 		t.Fatal(d, err)
 	}
 	there := throttlekitv1.NewRateLimiterClient(dialPlain(t, lead.addresses().GRPC))
-	if res, err := there.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "leased", Key: "b", Cost: 150}); err != nil || !res.Decision.Allowed {
+	if res, err := there.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "leased", Key: "b", Cost: 150}); err != nil ||
+		!res.Decision.Allowed {
 		t.Fatal(res, err)
 	}
 	if err := c.kill(lead); err != nil {
@@ -212,7 +215,8 @@ func TestNodesDecideThroughFailover(t *testing.T) {
 // that cannot be leased.
 func TestMeterOverNodes(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 3, "version: 2\nlimiters:\n  tokens:\n    tokenBudget: {budget: 1000, windowMs: 31536000000}\n  smooth: {strategy: gcra, limit: 1, period: 24h, burst: 500}\n")
+	c := startReal(t, 3, "version: 2\nlimiters:\n  tokens:\n    tokenBudget: {budget: 1000, windowMs: 31536000000}\n  smooth: "+
+		"{strategy: gcra, limit: 1, period: 24h, burst: 500}\n")
 	var admitted, passed atomic.Int64
 	var work sync.WaitGroup
 	for i := range 2 {

@@ -107,7 +107,8 @@ func (t tlsFlags) credentials() (credentials.TransportCredentials, error) {
 		return nil, err
 	}
 	if own := open.Expiries()[0]; time.Now().After(own.At) {
-		return nil, hint(fmt.Errorf("certificate %s expired at %s", files.Cert, own.At.UTC().Format(time.RFC3339)), "nodes refuse it: issue a new one")
+		return nil, hint(fmt.Errorf("certificate %s expired at %s", files.Cert, own.At.UTC().Format(time.RFC3339)),
+			"nodes refuse it: issue a new one")
 	}
 	return open.Credentials(), nil
 }

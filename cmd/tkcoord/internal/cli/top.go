@@ -207,7 +207,8 @@ func policiesTable(s *monitor.Snapshot) *table {
 		if l := p.Latency; l != nil {
 			p50, p99 = milliseconds(l.P50), milliseconds(l.P99)
 		}
-		t.row(p.Name, cmp.Or(p.Strategy, p.Kind), p.Analytics.Allowed, p.Analytics.Denied, fmt.Sprintf("%.1f %%", 100*float64(p.Analytics.DenyRate)),
+		t.row(p.Name, cmp.Or(p.Strategy, p.Kind), p.Analytics.Allowed, p.Analytics.Denied,
+			fmt.Sprintf("%.1f %%", 100*float64(p.Analytics.DenyRate)),
 			limit, p50, p99, lanes(p.Analytics.DeniedByLane))
 	}
 	return t
@@ -266,7 +267,8 @@ func denialsTable(s *monitor.Snapshot) *table {
 	t := &table{}
 	t.row("NEWEST DENIALS", "POLICY", "KEY", "BY", "RETRY AFTER", "NODE")
 	for _, d := range slices.Backward(s.RecentDenials) {
-		t.row(time.UnixMilli(d.At).UTC().Format(time.TimeOnly), d.Policy, shortKey(d.Key), cmp.Or(d.Lane, "rate"), span(d.Decision.RetryAfterMs), d.Node)
+		t.row(time.UnixMilli(d.At).UTC().Format(time.TimeOnly), d.Policy, shortKey(d.Key), cmp.Or(d.Lane, "rate"),
+			span(d.Decision.RetryAfterMs), d.Node)
 	}
 	return t
 }

@@ -19,14 +19,19 @@ func TestTopView(t *testing.T) {
 		Meta: monitor.Meta{GeneratedAt: 90_500, NodeID: "a", Nodes: []string{"a", "b"}, Warnings: []string{"node c did not answer\x1b[2J"}},
 		Policies: []monitor.PolicyView{
 			{Name: "quiet", Kind: "limiter", Strategy: "gcra", Analytics: monitor.Analytics{WindowStartedAt: 60_000}},
-			{Name: "busy", Kind: "limiter", Strategy: "quota", Limit: &limit, Latency: &monitor.Latency{P50: 1.5, P99: 20}, Analytics: monitor.Analytics{
-				Allowed: 3, Denied: 1, Total: 4, DenyRate: .25, TopDenied: []monitor.KeyCount{{Key: "\x1b[31mann", Count: 1}},
-			}},
-			{Name: "jobs", Kind: "admitter", Analytics: monitor.Analytics{Denied: 2, Total: 2, DenyRate: 1, TopDenied: []monitor.KeyCount{{Key: "", Count: 2}},
-				DeniedByLane: map[string]int64{"rate": 0, "concurrency": 2}}},
+			{Name: "busy", Kind: "limiter", Strategy: "quota", Limit: &limit, Latency: &monitor.Latency{P50: 1.5, P99: 20},
+				Analytics: monitor.Analytics{
+					Allowed: 3, Denied: 1, Total: 4, DenyRate: .25, TopDenied: []monitor.KeyCount{{Key: "\x1b[31mann", Count: 1}},
+				}},
+			{Name: "jobs", Kind: "admitter",
+				Analytics: monitor.Analytics{Denied: 2, Total: 2, DenyRate: 1, TopDenied: []monitor.KeyCount{{Key: "", Count: 2}},
+					DeniedByLane: map[string]int64{"rate": 0, "concurrency": 2}}},
 		},
-		Guards:        []monitor.Guard{{Name: "jobs", Limit: 3, Inflight: 2}},
-		RecentDenials: []monitor.RecentDenial{{At: 80_000, Policy: "busy", Key: "old"}, {At: 90_000, Policy: "jobs", Key: strings.Repeat("k", 50), Lane: "concurrency", Node: "b"}},
+		Guards: []monitor.Guard{{Name: "jobs", Limit: 3, Inflight: 2}},
+		RecentDenials: []monitor.RecentDenial{
+			{At: 80_000, Policy: "busy", Key: "old"},
+			{At: 90_000, Policy: "jobs", Key: strings.Repeat("k", 50), Lane: "concurrency", Node: "b"},
+		},
 	}
 	raw, err := json.Marshal(s)
 	if err != nil {
@@ -67,7 +72,9 @@ func TestTopViewFits(t *testing.T) {
 	for i := range 40 {
 		name := fmt.Sprintf("policy-with-a-long-name-%d", i)
 		s.Policies = append(s.Policies, monitor.PolicyView{Name: name, Kind: "limiter", Strategy: "fixedWindow",
-			Analytics: monitor.Analytics{Allowed: 1e9, Denied: 1e9, TopDenied: []monitor.KeyCount{{Key: strings.Repeat("k", 99), Count: 1e9}}}})
+			Analytics: monitor.Analytics{
+				Allowed: 1e9, Denied: 1e9, TopDenied: []monitor.KeyCount{{Key: strings.Repeat("k", 99), Count: 1e9}},
+			}})
 		s.Guards = append(s.Guards, monitor.Guard{Name: name})
 		s.RecentDenials = append(s.RecentDenials, monitor.RecentDenial{Policy: name, Key: "some-key"})
 	}
@@ -122,7 +129,10 @@ func TestTop(t *testing.T) {
 func TestDemoScreenFits(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := startReal(t, 3, "version: 2\nlimiters:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")
-	d := demo{opts: &demoOptions{}, cluster: c.devCluster, policy: parse(t, "version: 2\nlimiters:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")[0]}
+	d := demo{
+		opts: &demoOptions{}, cluster: c.devCluster,
+		policy: parse(t, "version: 2\nlimiters:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")[0],
+	}
 	d.tally.start(1000)
 	for i := range 20 {
 		d.tally.admit(fmt.Sprintf("tenant-%d", i), int64(1000-50*i), escrow.Window{Start: 1, End: 2})

@@ -93,7 +93,9 @@ func ask[R any](ctx context.Context, c *client, e effect, f func(context.Context
 }
 
 // tryCommand makes a command that asks about one policy and key.
-func tryCommand(a *cli, use, short, long, example string, run func(ctx context.Context, c *client, policy, key string) error) *cobra.Command {
+func tryCommand(
+	a *cli, use, short, long, example string, run func(ctx context.Context, c *client, policy, key string) error,
+) *cobra.Command {
 	return &cobra.Command{
 		Use: use, GroupID: groupPolicies, Short: short, Long: long, Example: example,
 		Args:              wantArgs(2, 2, "POLICY and KEY"),
@@ -126,9 +128,10 @@ The exit code is 0 if it would be allowed and 3 if not.`,
 		`  tkcoord peek api user-17
   tkcoord peek api user-17 -o json`,
 		func(ctx context.Context, c *client, policy, key string) error {
-			res, err := ask(ctx, c, repeats, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.PeekResponse, error) {
-				return l.Peek(ctx, &throttlekitv1.PeekRequest{Policy: policy, Key: key})
-			})
+			res, err := ask(ctx, c, repeats,
+				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.PeekResponse, error) {
+					return l.Peek(ctx, &throttlekitv1.PeekRequest{Policy: policy, Key: key})
+				})
 			if err != nil {
 				return err
 			}
@@ -161,14 +164,22 @@ at least one unit more is there, and when all of it is.`,
 			if err := wantAmount("-n", n); err != nil {
 				return err
 			}
-			res, err := ask(ctx, c, repeats, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.ForecastResponse, error) {
-				return l.Forecast(ctx, &throttlekitv1.ForecastRequest{Policy: policy, Key: key, Cost: n})
-			})
+			res, err := ask(ctx, c, repeats,
+				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.ForecastResponse, error) {
+					return l.Forecast(ctx, &throttlekitv1.ForecastRequest{Policy: policy, Key: key, Cost: n})
+				})
 			if err != nil {
 				return err
 			}
 			f := res.GetForecast()
-			r := forecastReport{Policy: policy, Key: key, N: n, SpendableNow: f.GetSpendableNow(), NextReplenishAtMs: f.GetNextReplenishAt(), FullAtMs: f.GetFullAt()}
+			r := forecastReport{
+				Policy:            policy,
+				Key:               key,
+				N:                 n,
+				SpendableNow:      f.GetSpendableNow(),
+				NextReplenishAtMs: f.GetNextReplenishAt(),
+				FullAtMs:          f.GetFullAt(),
+			}
 			if a.opts.output == asJSON {
 				return writeJSON(a.stdout, r)
 			}
@@ -196,9 +207,10 @@ The exit code is 0 if it was counted and 3 if the budget was used up before.`,
 				return err
 			}
 			once := rand.Text()
-			res, err := ask(ctx, c, counts, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.DebitResponse, error) {
-				return l.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: n, IdempotencyKey: once})
-			})
+			res, err := ask(ctx, c, counts,
+				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.DebitResponse, error) {
+					return l.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: n, IdempotencyKey: once})
+				})
 			if err != nil {
 				return err
 			}

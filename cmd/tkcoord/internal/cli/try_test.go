@@ -56,17 +56,20 @@ func TestTry(t *testing.T) {
 	t.Run("check", func(t *testing.T) {
 		r := c.on("check", "api", "a")
 		r.wants(t, exitDone, "")
-		if l := r.lines(); len(l) != 2 || l[0][0] != "ALLOWED" || strings.Join(l[1][:3], " ") != "yes 3 2" || l[1][len(l[1])-1] != "cluster" {
+		if l := r.lines(); len(l) != 2 || l[0][0] != "ALLOWED" || strings.Join(l[1][:3], " ") != "yes 3 2" ||
+			l[1][len(l[1])-1] != "cluster" {
 			t.Errorf("got %s", r.stdout)
 		}
 		r = c.on("check", "api", "b", "--repeat", "5", "-o", "json")
 		r.wants(t, exitNo, "")
 		var got checkReport
 		r.json(t, &got)
-		if got.Allowed != 3 || got.Denied != 2 || len(got.Decisions) != 5 || got.Decisions[4].RetryAfterMs <= 0 || got.Decisions[0].ResetAtMs < time.Now().UnixMilli() {
+		if got.Allowed != 3 || got.Denied != 2 || len(got.Decisions) != 5 || got.Decisions[4].RetryAfterMs <= 0 ||
+			got.Decisions[0].ResetAtMs < time.Now().UnixMilli() {
 			t.Errorf("got %+v", got)
 		}
-		if r := c.on("check", "api", "part", "api", "b"); !strings.Contains(r.stdout, "BOUND BY") || !strings.HasSuffix(r.stdout, "api b\n") {
+		if r := c.on("check", "api", "part", "api", "b"); !strings.Contains(r.stdout, "BOUND BY") ||
+			!strings.HasSuffix(r.stdout, "api b\n") {
 			t.Errorf("the key that is used up is not named:\n%s", r.stdout)
 		}
 		c.on("check", "api", "part", "bucket", "part", "-n", "3,1", "--local").wants(t, exitDone, "")
@@ -74,7 +77,8 @@ func TestTry(t *testing.T) {
 		c.on("check", "api", "a", "-n", "1,2").wants(t, exitUsage, `tkcoord: check: -n: got 2 costs.*\n`)
 		c.on("check", "bucket", "a", "-n", "5").wants(t, exitNo, "")
 		c.on("check", "api", "", "-n", "3").wants(t, exitDone, "") // the empty key is one
-		c.on("check", "none", "a").wants(t, exitFailed, `tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" \(tkcoord policy get .*\)\n`)
+		c.on("check", "none", "a").wants(t, exitFailed,
+			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" \(tkcoord policy get .*\)\n`)
 		c.on("check", "tokens", "a").wants(t, exitFailed, `tkcoord: check: policy "tokens" does not support check\n`)
 		c.on("check", "api", strings.Repeat("k", 1025)).wants(t, exitDone, "") // counted by its hash
 		c.on("check", "api", "a", "-n", "0").wants(t, exitUsage, `tkcoord: check: -n: got 0, want 1 to 9007199254740991 \(.*\)\n`)
@@ -123,7 +127,8 @@ func TestTry(t *testing.T) {
 		}
 		c.on("reserve", "global").wants(t, exitNo, "")
 		c.on("reserve", "global", "--domain", "other").wants(t, exitDone, "")
-		c.on("reserve", "api").wants(t, exitFailed, `tkcoord: reserve: fleet: no leasable policy "api"; leasable policies: "global" \(.*\)\n`)
+		c.on("reserve", "api").wants(t, exitFailed,
+			`tkcoord: reserve: fleet: no leasable policy "api"; leasable policies: "global" \(.*\)\n`)
 		c.on("reserve", "global", "--want", "0").wants(t, exitUsage, `tkcoord: reserve: --want: got 0, .*\n`)
 	})
 }
@@ -197,8 +202,10 @@ func TestTryLeaderless(t *testing.T) {
 	at := alone.addresses().GRPC
 	tkcoord(t, "check", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: check: the cluster could not decide; the node denies then \(tkcoord status shows whether there is a leader\)\n`)
-	tkcoord(t, "peek", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed, `tkcoord: peek: .*(no leader is known|no answer in 1s).*\n`)
-	tkcoord(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed, `tkcoord: debit: .*(no leader is known|the outcome is not known|no answer in 1s).*\n`)
+	tkcoord(t, "peek", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
+		`tkcoord: peek: .*(no leader is known|no answer in 1s).*\n`)
+	tkcoord(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
+		`tkcoord: debit: .*(no leader is known|the outcome is not known|no answer in 1s).*\n`)
 	lost := refusing(t)
 	tkcoord(t, "check", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)
 }

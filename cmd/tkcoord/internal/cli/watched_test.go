@@ -90,7 +90,8 @@ func TestWatched(t *testing.T) {
 	overstep(t, c)
 	denyList := filepath.Join(c.dir, pki.DenyListFile)
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
-	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateEnds", "TkcoordLimitExceeded", "TkcoordBackupOld", "TkcoordRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
+	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateEnds", "TkcoordLimitExceeded",
+		"TkcoordBackupOld", "TkcoordRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
 		"TkcoordDenyListInvalid")
 	replaceFile(t, denyList) // empty, so that nodes can start again
 	for _, f := range faults {
