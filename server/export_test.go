@@ -19,10 +19,10 @@ func (s *Server) EnvoyReady(isRegion bool) error { return s.envoyReadiness(isReg
 
 // NewMeterProvider returns a provider that exports to reg under the same naming rules as a node.
 func NewMeterProvider(reg *prometheus.Registry) (*sdkmetric.MeterProvider, error) {
-	return newMeters(reg, &telemetry{})
+	return newMeterProvider(reg, &telemetry{})
 }
 
 // CreateInstruments creates all instruments of this package with meter, which must not collect.
 func CreateInstruments(meter metric.Meter) error {
-	return errors.Join(new(metrics).instrument(meter), new(Server).registerObservers(meter, meter))
+	return errors.Join(new(metrics).createInstruments(meter), new(Server).registerObservers(meter, meter))
 }

@@ -34,12 +34,12 @@ func httpHandler(n *transport.Node, metrics http.Handler, profiles bool) http.Ha
 		mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
 		mux.HandleFunc("GET /debug/pprof/trace", pprof.Trace)
 	}
-	alive := func(w http.ResponseWriter, _ *http.Request) { respond(w, n.Replica().Halted()) }
+	alive := func(w http.ResponseWriter, _ *http.Request) { respondProbe(w, n.Replica().Halted()) }
 	mux.Handle("GET /metrics", metrics)
 	mux.HandleFunc("GET /healthz", alive)
 	mux.HandleFunc("GET /health", alive)
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) { respond(w, n.Ready()) })
-	mux.HandleFunc("GET /safez", func(w http.ResponseWriter, r *http.Request) { respond(w, n.TakeDown(r.Context(), "")) })
+	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) { respondProbe(w, n.Ready()) })
+	mux.HandleFunc("GET /safez", func(w http.ResponseWriter, r *http.Request) { respondProbe(w, n.TakeDown(r.Context(), "")) })
 	mux.HandleFunc("/", func(w http.ResponseWriter, req *http.Request) {
 		if req.Method != http.MethodGet && req.Method != http.MethodHead {
 			plainText(w, http.StatusMethodNotAllowed, "method not allowed")
@@ -56,8 +56,8 @@ func plainText(w http.ResponseWriter, code int, text string) {
 	fmt.Fprintln(w, text)
 }
 
-// A scrape writes what a node shows to Prometheus.
-type scrape struct {
+// A metricsHandler writes what a node shows to Prometheus.
+type metricsHandler struct {
 	contract func(io.Writer) error // the contract's own series, which come first; may be nil
 	rest     prometheus.Gatherer
 	log      *slog.Logger
@@ -65,7 +65,7 @@ type scrape struct {
 
 // ServeHTTP implements http.Handler. The format is the text of version 0.0.4,
 // whatever the client would take.
-func (s *scrape) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
+func (s *metricsHandler) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	var b bytes.Buffer // so that a failure can still be told
 	if err := s.write(&b); err != nil {
 		s.log.Error("metrics not shown", "err", err)
@@ -76,7 +76,7 @@ func (s *scrape) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	_, _ = b.WriteTo(w) // a client that went away
 }
 
-func (s *scrape) write(w io.Writer) error {
+func (s *metricsHandler) write(w io.Writer) error {
 	if s.contract != nil {
 		if err := s.contract(w); err != nil {
 			return err
@@ -95,7 +95,7 @@ func (s *scrape) write(w io.Writer) error {
 	return nil
 }
 
-func respond(w http.ResponseWriter, err error) {
+func respondProbe(w http.ResponseWriter, err error) {
 	if err != nil {
 		plainText(w, http.StatusServiceUnavailable, err.Error())
 		return

@@ -25,14 +25,14 @@ import (
 // Metrics are the instruments of one node, collected through OpenTelemetry, shown
 // in Prometheus' format and sent by OTLP. No series carries a key.
 type metrics struct {
-	registry  *prometheus.Registry
-	own       *sdkmetric.MeterProvider // of tkcoord.*
-	contract  *sdkmetric.MeterProvider // of throttlekit.*, whose names in Prometheus have no units
-	store     metric.Float64Histogram
-	calls     metric.Float64Histogram
-	undecided metric.Int64Counter
-	refused   metric.Int64Counter
-	made      sync.Map // attributes by label values
+	registry   *prometheus.Registry
+	own        *sdkmetric.MeterProvider // of tkcoord.*
+	contract   *sdkmetric.MeterProvider // of throttlekit.*, whose names in Prometheus have no units
+	store      metric.Float64Histogram
+	calls      metric.Float64Histogram
+	undecided  metric.Int64Counter
+	refused    metric.Int64Counter
+	labelCache sync.Map // attributes by label values
 }
 
 // maxPolicySeries bounds the policies with series of their own. The rest is
@@ -43,23 +43,23 @@ func newMetrics(t *telemetry) (*metrics, error) {
 	m := &metrics{registry: prometheus.NewRegistry()}
 	m.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	var err error
-	m.own, err = newMeters(m.registry, t)
+	m.own, err = newMeterProvider(m.registry, t)
 	if err != nil {
 		return nil, err
 	}
 	//nolint:staticcheck // The contract's names end in _total and have no units, and no translation strategy gives that.
-	m.contract, err = newMeters(m.registry, t, otelprom.WithoutUnits())
+	m.contract, err = newMeterProvider(m.registry, t, otelprom.WithoutUnits())
 	if err != nil {
 		return nil, err
 	}
-	if err := m.instrument(m.meter()); err != nil {
+	if err := m.createInstruments(m.meter()); err != nil {
 		return nil, fmt.Errorf("make instruments: %w", err)
 	}
 	return m, nil
 }
 
-// newMeters returns a provider whose instruments Prometheus and OTLP see.
-func newMeters(reg *prometheus.Registry, t *telemetry, names ...otelprom.Option) (*sdkmetric.MeterProvider, error) {
+// newMeterProvider returns a provider whose instruments Prometheus and OTLP see.
+func newMeterProvider(reg *prometheus.Registry, t *telemetry, names ...otelprom.Option) (*sdkmetric.MeterProvider, error) {
 	exporter, err := otelprom.New(append(names, otelprom.WithRegisterer(reg), otelprom.WithoutScopeInfo(), otelprom.WithoutTargetInfo())...)
 	if err != nil {
 		return nil, fmt.Errorf("metrics: %w", err)
@@ -67,22 +67,22 @@ func newMeters(reg *prometheus.Registry, t *telemetry, names ...otelprom.Option)
 	return sdkmetric.NewMeterProvider(append(t.readers(), sdkmetric.WithReader(exporter))...), nil
 }
 
-// scope names what makes the measurements.
-const scope = "github.com/tkcoord/tkcoord"
+// meterScope names what makes the measurements.
+const meterScope = "github.com/tkcoord/tkcoord"
 
-func (m *metrics) meter() metric.Meter { return m.own.Meter(scope) }
+func (m *metrics) meter() metric.Meter { return m.own.Meter(meterScope) }
 
-func (m *metrics) contractMeter() metric.Meter { return m.contract.Meter(scope) }
+func (m *metrics) contractMeter() metric.Meter { return m.contract.Meter(meterScope) }
 
 // Close sends what OTLP was not sent yet.
 func (m *metrics) Close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), telemetryGrace)
+	ctx, cancel := context.WithTimeout(context.Background(), telemetryFlushTimeout)
 	defer cancel()
 	return errors.Join(m.own.Shutdown(ctx), m.contract.Shutdown(ctx))
 }
 
-// instrument makes what measurements are recorded with.
-func (m *metrics) instrument(meter metric.Meter) (err error) {
+// createInstruments makes what measurements are recorded with.
+func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	m.store, err = meter.Float64Histogram("tkcoord.log_store.write",
 		metric.WithUnit("s"), metric.WithDescription("Time of one write to the log store, with its sync."),
 		metric.WithExplicitBucketBoundaries(.0001, .0002, .0005, .001, .002, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5))
@@ -130,7 +130,7 @@ func (m *metrics) observeCall(method string, code codes.Code, took time.Duration
 // combination: there are few, and making them costs more than the measurement.
 func (m *metrics) labels(k1, v1, k2, v2 string) metric.MeasurementOption {
 	key := [4]string{k1, v1, k2, v2}
-	if o, ok := m.made.Load(key); ok {
+	if o, ok := m.labelCache.Load(key); ok {
 		return o.(metric.MeasurementOption)
 	}
 	attrs := []attribute.KeyValue{attribute.String(k1, v1)}
@@ -138,7 +138,7 @@ func (m *metrics) labels(k1, v1, k2, v2 string) metric.MeasurementOption {
 		attrs = append(attrs, attribute.String(k2, v2))
 	}
 	o := metric.WithAttributeSet(attribute.NewSet(attrs...))
-	m.made.Store(key, o)
+	m.labelCache.Store(key, o)
 	return o
 }
 
@@ -185,11 +185,11 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 			o.ObserveInt64(index, int64(v), metric.WithAttributes(attribute.String("which", name)))
 		}
 		o.ObserveInt64(term, int64(s.Term))
-		o.ObserveInt64(leads, flag(s.Leading))
+		o.ObserveInt64(leads, boolToInt(s.Leading))
 		o.ObserveInt64(elections, int64(s.Elections))
 		o.ObserveInt64(unrestorable, int64(s.Unrestorable))
-		o.ObserveInt64(serving, flag(n.Ready() == nil))
-		o.ObserveInt64(deciding, flag(s.NotServing == nil))
+		o.ObserveInt64(serving, boolToInt(n.Ready() == nil))
+		o.ObserveInt64(deciding, boolToInt(s.NotServing == nil))
 		if s.Timed {
 			o.ObserveInt64(offset, int64(s.Wall-s.Clock))
 		}
@@ -239,9 +239,9 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
 	limit := r.gauge("tkcoord.policy.limit", "{credit}", "Limit of one window of one key.")
 	keys := r.gauge("tkcoord.policy.keys", "", "Keys with a current window.")
-	most := r.gauge("tkcoord.policy.max_keys", "", "Keys that the policy may have at once (maxKeys).")
+	maxKeys := r.gauge("tkcoord.policy.max_keys", "", "Keys that the policy may have at once (maxKeys).")
 	capacity := r.gauge("tkcoord.policy.capacity", "{credit}", "Sum of the limits of the current windows.")
-	out := r.gauge("tkcoord.policy.outstanding", "{credit}",
+	outstanding := r.gauge("tkcoord.policy.outstanding", "{credit}",
 		"Granted minus returned in the current windows. No more than that can be admitted.")
 	used := r.gauge("tkcoord.policy.used", "{credit}", "Reported as spent in the current windows.")
 	granted := r.counter("tkcoord.policy.granted", "{credit}", "Credits ever granted.")
@@ -250,7 +250,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	refused := r.counter("tkcoord.policy.refused", "", "Requests of edges for credits that were not granted what they needed.")
 	over := r.gauge("tkcoord.policy.worst_overshoot", "{credit}",
 		"Largest use of a window minus its limit. Above 0 the limit was exceeded.")
-	back := r.gauge("tkcoord.policy.held_back", "{credit}",
+	heldBack := r.gauge("tkcoord.policy.held_back", "{credit}",
 		"Of the budget that tenants share: kept for those that were there in the last windows and may still come.")
 	others := r.counter("tkcoord.policy.refused_for_others", "",
 		"Requests of tenants that were denied because others had less; the rest of those refused came when the budget was used up.")
@@ -270,13 +270,13 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 		var rest fsm.PolicyStatus
 		for i, p := range all {
 			if i >= maxPolicySeries {
-				rest = sum(rest, p)
+				rest = addPolicyStatus(rest, p)
 				continue
 			}
-			report(o, p, limit, keys, most, capacity, out, used, granted, returned, spent, refused, over)
+			observePolicy(o, p, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over)
 			by := metric.WithAttributes(attribute.String("policy", p.Name))
 			if p.Kind == policy.Fair {
-				o.ObserveInt64(back, int64(p.HeldBack), by)
+				o.ObserveInt64(heldBack, int64(p.HeldBack), by)
 				o.ObserveInt64(others, p.Counters.RefusedForOthers, by)
 			}
 			if p.Serves(policy.Admit) {
@@ -290,7 +290,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 		}
 		if len(all) > maxPolicySeries {
 			rest.Name = "other"
-			report(o, rest, limit, keys, most, capacity, out, used, granted, returned, spent, refused, over)
+			observePolicy(o, rest, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over)
 		}
 		return nil
 	}, r.all...)
@@ -358,7 +358,7 @@ func watchHub(meter metric.Meter, h *monitor.Hub) error {
 	return err
 }
 
-func report(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Observable) {
+func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Observable) {
 	c := p.Counters
 	at := metric.WithAttributes(attribute.String("policy", p.Name))
 	for i, v := range []int64{
@@ -369,7 +369,7 @@ func report(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Observable)
 	}
 }
 
-func sum(a, b fsm.PolicyStatus) fsm.PolicyStatus {
+func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	x, y := &a.Counters, b.Counters
 	x.LiveKeys += y.LiveKeys
 	a.MaxKeys += b.MaxKeys
@@ -394,15 +394,15 @@ type registrar struct {
 
 func (r *registrar) gauge(name, unit, text string) metric.Int64Observable {
 	g, err := r.meter.Int64ObservableGauge(name, metric.WithUnit(unit), metric.WithDescription(text))
-	return r.keep(g, err)
+	return r.add(g, err)
 }
 
 func (r *registrar) counter(name, unit, text string) metric.Int64Observable {
 	c, err := r.meter.Int64ObservableCounter(name, metric.WithUnit(unit), metric.WithDescription(text))
-	return r.keep(c, err)
+	return r.add(c, err)
 }
 
-func (r *registrar) keep(i metric.Int64Observable, err error) metric.Int64Observable {
+func (r *registrar) add(i metric.Int64Observable, err error) metric.Int64Observable {
 	if r.err == nil {
 		r.err = err
 	}
@@ -410,7 +410,7 @@ func (r *registrar) keep(i metric.Int64Observable, err error) metric.Int64Observ
 	return i
 }
 
-func flag(b bool) int64 {
+func boolToInt(b bool) int64 {
 	if b {
 		return 1
 	}

@@ -76,7 +76,7 @@ func TestMetricsPage(t *testing.T) {
 	c := servertest.NewCluster(t, observedPolicies, servertest.WithServerConfig(func(cfg *server.Config) {
 		cfg.Node.TLS = nodeTLS(t, authority, cfg.Node.ID, cfg.Node.Cluster)
 	}))
-	busy(t, c, edges)
+	generateTraffic(t, c, edges)
 	certifiedEdge(t, authority, edges)
 	ofRegion := labelsOf(t, c.NewRegion("eu").Nodes[0].Server().Gatherer())
 	seen, seenByEdges := labelsOf(t, c.Nodes[0].Server().Gatherer()), labelsOf(t, reg)
@@ -113,8 +113,8 @@ func TestMetricsPage(t *testing.T) {
 	}
 }
 
-// busy makes a node and an edge do what each of their metrics counts.
-func busy(t *testing.T, c *servertest.Cluster, m metric.Meter) {
+// generateTraffic makes a node and an edge do what each of their metrics counts.
+func generateTraffic(t *testing.T, c *servertest.Cluster, m metric.Meter) {
 	t.Helper()
 	conn := c.Conn()
 	limiter := throttlekitv1.NewRateLimiterClient(conn)

@@ -40,15 +40,15 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 // watchParent registers what a region knows of its parent. agent is nil if the node has no --parent.
 func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent) error {
 	r := registrar{meter: meter}
-	away := r.gauge("tkcoord.parent.away", "", "1 while the parent of this region does not answer, has never answered, or has removed it.")
+	unreachable := r.gauge("tkcoord.parent.away", "", "1 while the parent of this region does not answer, has never answered, or has removed it.")
 	age := r.gauge("tkcoord.parent.anchor_age", "ms", "Age of the parent's newest answer, by which this region lends.")
 	trip := r.gauge("tkcoord.parent.round_trip", "ms", "From a question to the parent until its answer is in the log; leader only.")
 	exchanges := r.counter("tkcoord.parent.exchanges", "", "Exchanges of this node with the parent, by whether they were answered.")
 	waits := r.counter("tkcoord.parent.waits", "", "How often this node told an edge or a call to wait for the parent.")
 	returns := r.counter("tkcoord.parent.returns", "", "How often this node gave credits of a key back to the parent.")
 	forwarded := r.counter("tkcoord.parent.forwarded", "", "Calls that this node forwarded to the parent.")
-	unanchored := r.counter("tkcoord.parent.terms_without_anchor", "", "Terms in which this node led and the parent never answered.")
-	reserve := r.gauge("tkcoord.policy.reserve", "{credit}",
+	termsWithoutReply := r.counter("tkcoord.parent.terms_without_anchor", "", "Terms in which this node led and the parent never answered.")
+	minimum := r.gauge("tkcoord.policy.reserve", "{credit}",
 		"What this region owns of each key in the present window, for policies with a reserve.")
 	if r.err != nil {
 		return r.err
@@ -59,14 +59,14 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 			if p.Owner == "" && agent == nil {
 				return
 			}
-			o.ObserveInt64(away, flag(p.Unreachable || p.Owner == ""))
+			o.ObserveInt64(unreachable, boolToInt(p.Unreachable || p.Owner == ""))
 			if p.SentAt != 0 {
 				o.ObserveInt64(age, int64(m.Now()-p.SentAt))
 			}
 			_, all := m.Policies()
 			for _, x := range all[:min(len(all), maxPolicySeries)] {
 				if x.Inherited && x.RegionMinimum > 0 {
-					o.ObserveInt64(reserve, int64(x.OwnReserve), metric.WithAttributes(attribute.String("policy", x.Name)))
+					o.ObserveInt64(minimum, int64(x.OwnReserve), metric.WithAttributes(attribute.String("policy", x.Name)))
 				}
 			}
 		})
@@ -82,7 +82,7 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 		o.ObserveInt64(waits, int64(s.Waits))
 		o.ObserveInt64(returns, int64(s.Returned))
 		o.ObserveInt64(forwarded, int64(s.Forwarded))
-		o.ObserveInt64(unanchored, int64(s.Unanchored))
+		o.ObserveInt64(termsWithoutReply, int64(s.Unanchored))
 		return nil
 	}, r.all...)
 	return err

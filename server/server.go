@@ -95,7 +95,7 @@ func (s *Server) openNode() error {
 	cfg.GRPCAddress = advertisedAddress(s.listeners.grpc, s.cfg.AdvertiseHost)
 	cfg.HTTPAddress = advertisedAddress(s.listeners.http, s.cfg.AdvertiseHost)
 	cfg.Observe = s.metrics.observeStore
-	cfg.Timed = s.telemetry.tracer() != nil
+	cfg.Timed = s.telemetry.tracerProvider() != nil
 	node, err := transport.OpenNode(cfg)
 	if err != nil {
 		return err
@@ -137,7 +137,7 @@ func (s *Server) openRPC() (err error) {
 		Observe:        s.metrics.observeCall,
 		Undecided:      s.metrics.observeUndecided,
 		Refused:        s.metrics.observeRefused,
-		Traces:         s.telemetry.tracer(),
+		Traces:         s.telemetry.tracerProvider(),
 		Log:            s.log,
 	}
 	if s.cfg.Network != nil {
@@ -166,7 +166,7 @@ func (s *Server) Run(ctx context.Context) error {
 		g.Go(func() error { return s.envoy.Run(running, s.listeners.envoy) })
 	}
 	if s.listeners.http != nil {
-		metrics := &scrape{contract: s.rpc.WriteMetrics, rest: s.metrics.registry, log: s.log}
+		metrics := &metricsHandler{contract: s.rpc.WriteMetrics, rest: s.metrics.registry, log: s.log}
 		g.Go(func() error {
 			return serveHTTP(running, s.listeners.http, httpHandler(s.node, metrics, s.cfg.Profiles))
 		})

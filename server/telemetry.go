@@ -71,29 +71,29 @@ func (t *telemetry) readers() (options []sdkmetric.Option) {
 	if t.metrics == nil {
 		return nil
 	}
-	return []sdkmetric.Option{sdkmetric.WithResource(t.resource), sdkmetric.WithReader(sdkmetric.NewPeriodicReader(unclosed{t.metrics}))}
+	return []sdkmetric.Option{sdkmetric.WithResource(t.resource), sdkmetric.WithReader(sdkmetric.NewPeriodicReader(sharedExporter{t.metrics}))}
 }
 
-// unclosed is an exporter that outlives a reader.
-type unclosed struct{ sdkmetric.Exporter }
+// sharedExporter is an exporter that outlives a reader.
+type sharedExporter struct{ sdkmetric.Exporter }
 
 // Shutdown implements sdkmetric.Exporter.
-func (unclosed) Shutdown(context.Context) error { return nil }
+func (sharedExporter) Shutdown(context.Context) error { return nil }
 
-// tracer returns where spans go, nil for nowhere.
-func (t *telemetry) tracer() trace.TracerProvider {
+// tracerProvider returns where spans go, nil for nowhere.
+func (t *telemetry) tracerProvider() trace.TracerProvider {
 	if t.traces == nil {
 		return nil // NB: no interface that holds a nil pointer
 	}
 	return t.traces
 }
 
-// telemetryGrace bounds the sending of what is left at the end.
-const telemetryGrace = 2 * time.Second
+// telemetryFlushTimeout bounds the sending of what is left at the end.
+const telemetryFlushTimeout = 2 * time.Second
 
 // Close sends what is left. The meter providers must have been shut down.
 func (t *telemetry) Close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), telemetryGrace)
+	ctx, cancel := context.WithTimeout(context.Background(), telemetryFlushTimeout)
 	defer cancel()
 	var errs []error
 	if t.traces != nil {

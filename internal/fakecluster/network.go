@@ -38,8 +38,8 @@ func (c *Cluster) LoseLeader(d time.Duration) {
 	c.leaderlessUntil = time.Now().Add(d)
 }
 
-// travel waits for one message to arrive, and returns the cluster's condition at that time.
-func (c *Cluster) travel() (leaderless bool, failure error) {
+// delayMessage waits for one message to arrive, and returns the cluster's condition at that time.
+func (c *Cluster) delayMessage() (leaderless bool, failure error) {
 	c.mu.Lock()
 	latency := c.latency
 	c.mu.Unlock()
@@ -53,7 +53,7 @@ func (c *Cluster) travel() (leaderless bool, failure error) {
 // injected failures. It converts the error of handle to a status error.
 func roundTrip[Response any](ctx context.Context, c *Cluster, handle func() (Response, error)) (Response, error) {
 	var none Response
-	leaderless, failure := c.travel()
+	leaderless, failure := c.delayMessage()
 	switch {
 	case ctx.Err() != nil:
 		return none, status.FromContextError(ctx.Err()).Err()
@@ -63,7 +63,7 @@ func roundTrip[Response any](ctx context.Context, c *Cluster, handle func() (Res
 		return none, errNoLeader
 	}
 	res, err := handle()
-	if leaderless, _ := c.travel(); leaderless {
+	if leaderless, _ := c.delayMessage(); leaderless {
 		return none, errResponseLost
 	}
 	if err != nil {

@@ -16,26 +16,26 @@ type clocks struct {
 	// now is the machine's clock, with both readings.
 	now func() time.Time
 
-	mu     sync.Mutex // guards the rest. NB: held while now is read: a reading made before a change must not be put on the line after it
-	faults Faults
-	began  time.Time   // when faults took effect, by the machine
-	mono   clock.Nanos // reading of the bent monotonic clock at that time
-	gained clock.Nanos // by WallRatePPM before that time
+	mu        sync.Mutex // guards the rest. NB: held while now is read: a reading made before a change must not be put on the line after it
+	faults    Faults
+	changedAt time.Time   // when faults took effect, by the machine
+	mono      clock.Nanos // reading of the bent monotonic clock at that time
+	wallDrift clock.Nanos // by WallRatePPM before that time
 }
 
-func newClocks(now func() time.Time) *clocks { return &clocks{now: now, began: now()} }
+func newClocks(now func() time.Time) *clocks { return &clocks{now: now, changedAt: now()} }
 
-// follow puts faults into effect now.
-func (c *clocks) follow(f Faults) {
+// setFaults puts faults into effect now.
+func (c *clocks) setFaults(f Faults) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	since := c.sinceChange()
 	c.mono = c.monotonicAt(since)
-	c.gained += scale(since, c.faults.WallRatePPM)
+	c.wallDrift += scale(since, c.faults.WallRatePPM)
 	if f.WallRatePPM == 0 {
-		c.gained = 0
+		c.wallDrift = 0
 	}
-	c.began = c.began.Add(since)
+	c.changedAt = c.changedAt.Add(since)
 	c.faults = f
 }
 
@@ -51,9 +51,9 @@ func (c *clocks) Wall() clock.Millis {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := c.now()
-	since := now.Sub(c.began)
+	since := now.Sub(c.changedAt)
 	real := clock.Millis(now.UnixMilli())
-	drift := (c.gained + scale(since, c.faults.WallRatePPM)) / clock.NanosPerMilli
+	drift := (c.wallDrift + scale(since, c.faults.WallRatePPM)) / clock.NanosPerMilli
 	return max(0, real+clock.Millis(drift)+clock.Millis(c.faults.WallOffsetMS)+c.strobe(real))
 }
 
@@ -67,7 +67,7 @@ func (c *clocks) strobe(real clock.Millis) clock.Millis {
 	return clock.Millis(c.faults.WallStrobeMS)
 }
 
-func (c *clocks) sinceChange() time.Duration { return c.now().Sub(c.began) }
+func (c *clocks) sinceChange() time.Duration { return c.now().Sub(c.changedAt) }
 
 func (c *clocks) monotonicAt(since time.Duration) clock.Nanos {
 	return c.mono + clock.Nanos(since) + scale(since, c.faults.MonotonicRatePPM)

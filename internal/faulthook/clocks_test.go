@@ -32,8 +32,8 @@ func TestMonotonicIsContinuous(t *testing.T) {
 			},
 			"change": func(t *rapid.T) {
 				before := c.Monotonic()
-				rate = rapid.Int64Range(leastMonotonicRate, mostRate).Draw(t, "rate")
-				c.follow(Faults{MonotonicRatePPM: rate, WallOffsetMS: rapid.Int64Range(-1e9, 1e9).Draw(t, "offset")})
+				rate = rapid.Int64Range(minMonotonicRate, maxRate).Draw(t, "rate")
+				c.setFaults(Faults{MonotonicRatePPM: rate, WallOffsetMS: rapid.Int64Range(-1e9, 1e9).Draw(t, "offset")})
 				if got := c.Monotonic(); got != before {
 					t.Fatalf("a change of rate moved the clock from %d to %d", before, got)
 				}
@@ -47,12 +47,12 @@ func abs(x int64) int64 { return max(x, -x) }
 func TestMonotonicRate(t *testing.T) {
 	m := &machineClock{time.Unix(1_800_000_000, 0)}
 	c := newClocks(m.now)
-	c.follow(Faults{MonotonicRatePPM: 500})
+	c.setFaults(Faults{MonotonicRatePPM: 500})
 	m.at = m.at.Add(time.Hour)
 	if got, want := c.Monotonic(), clock.Nanos(time.Hour+1800*time.Millisecond); got != want {
 		t.Errorf("an hour at +500 ppm took %d ns, want %d", got, want)
 	}
-	c.follow(Faults{MonotonicRatePPM: -500})
+	c.setFaults(Faults{MonotonicRatePPM: -500})
 	m.at = m.at.Add(time.Hour)
 	if got, want := c.Monotonic(), clock.Nanos(2*time.Hour); got != want {
 		t.Errorf("an hour fast and an hour slow took %d ns, want %d", got, want)
@@ -80,7 +80,7 @@ func TestWall(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			m := &machineClock{time.UnixMilli(start)}
 			c := newClocks(m.now)
-			c.follow(tt.faults)
+			c.setFaults(tt.faults)
 			m.at = m.at.Add(tt.after)
 			if got := c.Wall() - start; got != tt.want {
 				t.Errorf("%v after the start the wall clock shows %d ms, want %d", tt.after, got, tt.want)
@@ -92,9 +92,9 @@ func TestWall(t *testing.T) {
 func TestWallDriftEndsWithItsRate(t *testing.T) {
 	m := &machineClock{time.UnixMilli(1_800_000_000_000)}
 	c := newClocks(m.now)
-	c.follow(Faults{WallRatePPM: 1_000_000})
+	c.setFaults(Faults{WallRatePPM: 1_000_000})
 	m.at = m.at.Add(time.Second)
-	c.follow(Faults{WallRatePPM: -500_000})
+	c.setFaults(Faults{WallRatePPM: -500_000})
 	if got := c.Wall() - clock.Millis(m.at.UnixMilli()); got != 1000 {
 		t.Errorf("another rate moved the clock: %d ms off, want 1000", got)
 	}
@@ -102,7 +102,7 @@ func TestWallDriftEndsWithItsRate(t *testing.T) {
 	if got := c.Wall() - clock.Millis(m.at.UnixMilli()); got != 500 {
 		t.Errorf("%d ms off, want 500", got)
 	}
-	c.follow(Faults{})
+	c.setFaults(Faults{})
 	if got := c.Wall() - clock.Millis(m.at.UnixMilli()); got != 0 {
 		t.Errorf("%d ms off after the fault, want 0", got)
 	}

@@ -49,25 +49,25 @@ type Faults struct {
 // Bounds of the rates. At the lower one a monotonic clock runs at a tenth of its
 // speed: it never stands still.
 const (
-	leastMonotonicRate = -900_000
-	mostRate           = 10_000_000
-	// mostOffset keeps sums in range: the wall clock stays before the year 10000.
-	mostOffset = int64(clock.MaxInstant) / 2
+	minMonotonicRate = -900_000
+	maxRate          = 10_000_000
+	// maxOffset keeps sums in range: the wall clock stays before the year 10000.
+	maxOffset = int64(clock.MaxInstant) / 2
 )
 
 // Validate reports all values that are out of range.
 func (f Faults) Validate() error {
 	var errs []error
-	within := func(name string, v, least, most int64) {
-		if v < least || v > most {
-			errs = append(errs, fmt.Errorf("%s: got %d, want %d to %d", name, v, least, most))
+	within := func(name string, v, lo, hi int64) {
+		if v < lo || v > hi {
+			errs = append(errs, fmt.Errorf("%s: got %d, want %d to %d", name, v, lo, hi))
 		}
 	}
-	within("wall_offset_ms", f.WallOffsetMS, -mostOffset, mostOffset)
-	within("wall_rate_ppm", f.WallRatePPM, -mostRate, mostRate)
-	within("wall_strobe_ms", f.WallStrobeMS, -mostOffset, mostOffset)
-	within("wall_strobe_period_ms", f.WallStrobePeriodMS, 0, mostOffset)
-	within("monotonic_rate_ppm", f.MonotonicRatePPM, leastMonotonicRate, mostRate)
+	within("wall_offset_ms", f.WallOffsetMS, -maxOffset, maxOffset)
+	within("wall_rate_ppm", f.WallRatePPM, -maxRate, maxRate)
+	within("wall_strobe_ms", f.WallStrobeMS, -maxOffset, maxOffset)
+	within("wall_strobe_period_ms", f.WallStrobePeriodMS, 0, maxOffset)
+	within("monotonic_rate_ppm", f.MonotonicRatePPM, minMonotonicRate, maxRate)
 	within("store_delay_ms", f.StoreDelayMS, 0, 60_000)
 	if f.WallStrobeMS != 0 && f.WallStrobePeriodMS == 0 {
 		errs = append(errs, errors.New("wall_strobe_ms without wall_strobe_period_ms"))
@@ -128,7 +128,7 @@ func (f *File) Change(edit func(*Faults)) error {
 	if err != nil {
 		return err
 	}
-	if err := replace(f.path, data); err != nil {
+	if err := replaceFile(f.path, data); err != nil {
 		return fmt.Errorf("fault file: %w", err)
 	}
 	f.faults = next
@@ -142,8 +142,8 @@ func (f *File) Faults() Faults {
 	return f.faults
 }
 
-// replace exchanges a file's content in one step.
-func replace(path string, data []byte) error {
+// replaceFile exchanges a file's content in one step.
+func replaceFile(path string, data []byte) error {
 	tmp, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-*")
 	if err != nil {
 		return err

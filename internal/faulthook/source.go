@@ -57,7 +57,7 @@ func (s *Source) poll() error {
 	if err != nil && !os.IsNotExist(err) {
 		return err
 	}
-	if same(s.seen, info) {
+	if sameVersion(s.seen, info) {
 		return nil
 	}
 	f, err := Read(s.path)
@@ -65,7 +65,7 @@ func (s *Source) poll() error {
 		return err
 	}
 	s.seen = info
-	s.follow(f)
+	s.setFaults(f)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.faults = f
@@ -74,7 +74,7 @@ func (s *Source) poll() error {
 	return nil
 }
 
-func same(a, b os.FileInfo) bool {
+func sameVersion(a, b os.FileInfo) bool {
 	if a == nil || b == nil {
 		return a == nil && b == nil
 	}

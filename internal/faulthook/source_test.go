@@ -127,7 +127,7 @@ func TestMonotonicUnderConcurrency(t *testing.T) {
 	done := make(chan struct{})
 	stop.Go(func() {
 		for i := range int64(2000) {
-			c.follow(Faults{MonotonicRatePPM: leastMonotonicRate * (i % 2)})
+			c.setFaults(Faults{MonotonicRatePPM: minMonotonicRate * (i % 2)})
 		}
 		close(done)
 	})

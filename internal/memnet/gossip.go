@@ -66,11 +66,11 @@ func (g *gossipTransport) WriteTo(b []byte, to string) (time.Time, error) {
 	if g.host.Killed() {
 		return time.Time{}, fmt.Errorf("send to %s: %w", to, syscall.ENETDOWN)
 	}
-	if n.lost(g.host.ip, ip) {
+	if n.dropsPacket(g.host.ip, ip) {
 		return now, nil
 	}
 	p := &memberlist.Packet{Buf: append([]byte(nil), b...), From: g.listen.Addr()}
-	other := n.at(ip)
+	other := n.hostAt(ip)
 	time.AfterFunc(n.delay(g.host.ip, ip), func() {
 		if other != nil && !g.host.Killed() {
 			other.receive(p)

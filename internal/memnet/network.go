@@ -26,28 +26,28 @@ type Config struct {
 
 // A Network connects hosts. It is safe for concurrent use.
 type Network struct {
-	mu     sync.Mutex // guards the rest; not held while a pipe's is taken
-	rnd    *rand.Rand
-	hosts  map[string]*Host
-	cut    map[link]bool // from, to
-	conns  map[*conn]struct{}
-	base   time.Duration // of a message, at least
-	jitter time.Duration // exponential, on top
-	slow   time.Duration // more of it, as a fault
-	loss   float64       // of packets; on connections it is a delay
-	storm  float64       // more of it, as a fault
+	mu          sync.Mutex // guards the rest; not held while a pipe's is taken
+	rnd         *rand.Rand
+	hosts       map[string]*Host
+	cut         map[link]bool // from, to
+	conns       map[*conn]struct{}
+	latency     time.Duration // of a message, at least
+	jitter      time.Duration // exponential, on top
+	extraJitter time.Duration // more of it, as a fault
+	loss        float64       // of packets; on connections it is a delay
+	extraLoss   float64       // more of it, as a fault
 }
 
 type link struct{ from, to string }
 
-// retransmit is what a lost segment of a connection costs.
-const retransmit = 200 * time.Millisecond
+// retransmitDelay is what a lost segment of a connection costs.
+const retransmitDelay = 200 * time.Millisecond
 
 // New returns a network without hosts.
 func New(cfg Config) *Network {
 	return &Network{
 		rnd: rand.New(rand.NewPCG(cfg.Seed, 2)), hosts: make(map[string]*Host), cut: make(map[link]bool), conns: make(map[*conn]struct{}),
-		base: cfg.Latency, jitter: cfg.Jitter, loss: cfg.Loss,
+		latency: cfg.Latency, jitter: cfg.Jitter, loss: cfg.Loss,
 	}
 }
 
@@ -72,7 +72,7 @@ func (n *Network) NewHost(ip string) *Host {
 	return h
 }
 
-func (n *Network) at(ip string) *Host {
+func (n *Network) hostAt(ip string) *Host {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.hosts[ip]
@@ -101,18 +101,18 @@ func (n *Network) SetCut(from, to string, cut bool) {
 func (n *Network) Heal() {
 	n.mu.Lock()
 	clear(n.cut)
-	n.slow, n.storm = 0, 0
+	n.extraJitter, n.extraLoss = 0, 0
 	n.mu.Unlock()
 	n.wakeAll()
 }
 
 func (n *Network) wakeAll() {
-	for _, c := range n.all() {
+	for _, c := range n.allConns() {
 		c.in.wake()
 	}
 }
 
-func (n *Network) all() []*conn {
+func (n *Network) allConns() []*conn {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	all := make([]*conn, 0, len(n.conns))
@@ -126,37 +126,37 @@ func (n *Network) all() []*conn {
 func (n *Network) Degrade(jitter time.Duration, loss float64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.slow, n.storm = jitter, loss
+	n.extraJitter, n.extraLoss = jitter, loss
 }
 
 // delay draws how long a segment travels.
 func (n *Network) delay(from, to string) time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	d := n.base + time.Duration(n.rnd.ExpFloat64()*float64(n.jitter+n.slow))
+	d := n.latency + time.Duration(n.rnd.ExpFloat64()*float64(n.jitter+n.extraJitter))
 	for range 5 {
-		if n.rnd.Float64() >= n.loss+n.storm {
+		if n.rnd.Float64() >= n.loss+n.extraLoss {
 			break
 		}
-		d += retransmit
+		d += retransmitDelay
 	}
 	return min(d, 3*time.Second)
 }
 
-// lost draws whether a packet is.
-func (n *Network) lost(from, to string) bool {
+// dropsPacket draws whether a packet is.
+func (n *Network) dropsPacket(from, to string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.cut[link{from, to}] || n.rnd.Float64() < n.loss+n.storm
+	return n.cut[link{from, to}] || n.rnd.Float64() < n.loss+n.extraLoss
 }
 
-func (n *Network) remember(c *conn) {
+func (n *Network) addConn(c *conn) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.conns[c] = struct{}{}
 }
 
-func (n *Network) forget(c *conn) {
+func (n *Network) removeConn(c *conn) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.conns, c)
@@ -168,7 +168,7 @@ func (h *Host) Kill() {
 	h.mu.Lock()
 	h.dead = true
 	h.mu.Unlock()
-	for _, c := range h.net.all() {
+	for _, c := range h.net.allConns() {
 		if c.in.from == h.ip || c.in.to == h.ip {
 			c.reset()
 		}
@@ -206,7 +206,7 @@ func (h *Host) Dial(ctx context.Context, to string) (net.Conn, error) {
 	if h.Killed() {
 		return fail(syscall.ENETDOWN)
 	}
-	other := h.net.at(ip)
+	other := h.net.hostAt(ip)
 	if other == nil || h.net.isCut(h.ip, ip) || h.net.isCut(ip, h.ip) {
 		<-ctx.Done()
 		return fail(os.ErrDeadlineExceeded)
@@ -215,19 +215,19 @@ func (h *Host) Dial(ctx context.Context, to string) (net.Conn, error) {
 	if l == nil {
 		return fail(syscall.ECONNREFUSED)
 	}
-	there, back := newPipes(h.net, h.ip, ip)
-	mine := &conn{in: back, out: there, local: address(net.JoinHostPort(h.ip, "0")), remote: address(to)}
-	theirs := &conn{in: there, out: back, local: mine.remote, remote: mine.local}
-	h.net.remember(mine)
-	h.net.remember(theirs)
+	forward, back := newPipes(h.net, h.ip, ip)
+	client := &conn{in: back, out: forward, local: address(net.JoinHostPort(h.ip, "0")), remote: address(to)}
+	server := &conn{in: forward, out: back, local: client.remote, remote: client.local}
+	h.net.addConn(client)
+	h.net.addConn(server)
 	select {
-	case l.backlog <- theirs:
-		return mine, nil
+	case l.backlog <- server:
+		return client, nil
 	case <-l.done:
 	default: // backlog is full
 	}
-	mine.reset()
-	theirs.reset()
+	client.reset()
+	server.reset()
 	return fail(syscall.ECONNREFUSED)
 }
 

@@ -18,16 +18,16 @@ type pipe struct {
 	net      *Network
 	from, to string // hosts
 
-	mu        sync.Mutex // guards the rest
-	change    *sync.Cond
-	segments  []segment
-	size      int
-	closed    bool // by the sender, after what is in segments
-	deaf      bool // closed by the receiver
-	gone      error
-	back      *pipe // the other direction
-	readUntil deadline
-	sendUntil deadline
+	mu            sync.Mutex // guards the rest
+	change        *sync.Cond
+	segments      []segment
+	size          int
+	writeClosed   bool // by the sender, after what is in segments
+	readClosed    bool // closed by the receiver
+	err           error
+	reverse       *pipe // the other direction
+	readDeadline  deadline
+	writeDeadline deadline
 }
 
 type segment struct {
@@ -41,15 +41,15 @@ type deadline struct {
 	timer *time.Timer
 }
 
-// window is how many bytes may be on their way.
-const window = 256 << 10
+// windowBytes is how many bytes may be on their way.
+const windowBytes = 256 << 10
 
 // newPipes returns the two directions of a connection.
-func newPipes(n *Network, from, to string) (there, back *pipe) {
-	there, back = &pipe{net: n, from: from, to: to}, &pipe{net: n, from: to, to: from}
-	there.change, back.change = sync.NewCond(&there.mu), sync.NewCond(&back.mu)
-	there.back, back.back = back, there
-	return there, back
+func newPipes(n *Network, from, to string) (forward, back *pipe) {
+	forward, back = &pipe{net: n, from: from, to: to}, &pipe{net: n, from: to, to: from}
+	forward.change, back.change = sync.NewCond(&forward.mu), sync.NewCond(&back.mu)
+	forward.reverse, back.reverse = back, forward
+	return forward, back
 }
 
 func (p *pipe) wake() {
@@ -58,8 +58,8 @@ func (p *pipe) wake() {
 	p.change.Broadcast()
 }
 
-// set changes a deadline of p.
-func (p *pipe) set(d *deadline, at time.Time) {
+// setDeadline changes a deadline of p.
+func (p *pipe) setDeadline(d *deadline, at time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if d.timer != nil {
@@ -73,24 +73,24 @@ func (p *pipe) set(d *deadline, at time.Time) {
 	p.change.Broadcast()
 }
 
-func (d *deadline) over() bool { return !d.at.IsZero() && !time.Now().Before(d.at) }
+func (d *deadline) expired() bool { return !d.at.IsZero() && !time.Now().Before(d.at) }
 
 func (p *pipe) read(b []byte) (int, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for {
 		switch {
-		case p.gone != nil:
-			return 0, p.gone
-		case p.deaf:
+		case p.err != nil:
+			return 0, p.err
+		case p.readClosed:
 			return 0, net.ErrClosed
-		case p.readUntil.over():
+		case p.readDeadline.expired():
 			return 0, os.ErrDeadlineExceeded
 		case len(b) == 0:
 			return 0, nil
 		case p.arrived():
 			return p.take(b), nil
-		case p.closed && len(p.segments) == 0:
+		case p.writeClosed && len(p.segments) == 0:
 			return 0, io.EOF
 		}
 		p.change.Wait()
@@ -122,13 +122,13 @@ func (p *pipe) write(b []byte) (int, error) {
 	defer p.mu.Unlock()
 	for {
 		switch {
-		case p.gone != nil:
-			return 0, p.gone
-		case p.closed:
+		case p.err != nil:
+			return 0, p.err
+		case p.writeClosed:
 			return 0, net.ErrClosed
-		case p.sendUntil.over():
+		case p.writeDeadline.expired():
 			return 0, os.ErrDeadlineExceeded
-		case p.size == 0 || p.size+len(b) <= window:
+		case p.size == 0 || p.size+len(b) <= windowBytes:
 			p.send(b)
 			return len(b), nil
 		}
@@ -139,8 +139,8 @@ func (p *pipe) write(b []byte) (int, error) {
 // send puts bytes on their way. mu is held.
 func (p *pipe) send(b []byte) {
 	at := time.Now().Add(p.net.delay(p.from, p.to))
-	if p.deaf { // the sender learns it when its segment has been there
-		time.AfterFunc(time.Until(at), p.refuse)
+	if p.readClosed { // the sender learns it when its segment has been there
+		time.AfterFunc(time.Until(at), p.resetIfReachable)
 		return
 	}
 	if n := len(p.segments); n > 0 && at.Before(p.segments[n-1].at) {
@@ -151,27 +151,27 @@ func (p *pipe) send(b []byte) {
 	time.AfterFunc(time.Until(at), p.wake)
 }
 
-// refuse tells the sender that nobody listens, if it can be told.
-func (p *pipe) refuse() {
+// resetIfReachable tells the sender that nobody listens, if it can be told.
+func (p *pipe) resetIfReachable() {
 	if !p.net.isCut(p.from, p.to) && !p.net.isCut(p.to, p.from) {
 		p.fail(syscall.ECONNRESET)
-		p.back.fail(syscall.ECONNRESET)
+		p.reverse.fail(syscall.ECONNRESET)
 	}
 }
 
-// leave closes the receiving side.
-func (p *pipe) leave() {
+// closeRead closes the receiving side.
+func (p *pipe) closeRead() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.deaf, p.segments, p.size = true, nil, 0
+	p.readClosed, p.segments, p.size = true, nil, 0
 	p.change.Broadcast()
 }
 
-// end closes the sending side.
-func (p *pipe) end() {
+// closeWrite closes the sending side.
+func (p *pipe) closeWrite() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.closed = true
+	p.writeClosed = true
 	p.change.Broadcast()
 }
 
@@ -179,8 +179,8 @@ func (p *pipe) end() {
 func (p *pipe) fail(err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.gone == nil {
-		p.gone = err
+	if p.err == nil {
+		p.err = err
 	}
 	p.segments = nil
 	p.change.Broadcast()
@@ -205,9 +205,9 @@ func (c *conn) Write(b []byte) (int, error) { return c.out.write(b) }
 // end writes from now on is answered by a reset.
 func (c *conn) Close() error {
 	c.once.Do(func() {
-		c.out.end()
-		c.in.leave()
-		c.in.net.forget(c)
+		c.out.closeWrite()
+		c.in.closeRead()
+		c.in.net.removeConn(c)
 	})
 	return nil
 }
@@ -216,24 +216,24 @@ func (c *conn) Close() error {
 func (c *conn) reset() {
 	c.in.fail(syscall.ECONNRESET)
 	c.out.fail(syscall.ECONNRESET)
-	c.in.net.forget(c)
+	c.in.net.removeConn(c)
 }
 
 func (c *conn) LocalAddr() net.Addr  { return c.local }
 func (c *conn) RemoteAddr() net.Addr { return c.remote }
 
 func (c *conn) SetDeadline(t time.Time) error {
-	c.in.set(&c.in.readUntil, t)
-	c.out.set(&c.out.sendUntil, t)
+	c.in.setDeadline(&c.in.readDeadline, t)
+	c.out.setDeadline(&c.out.writeDeadline, t)
 	return nil
 }
 
 func (c *conn) SetReadDeadline(t time.Time) error {
-	c.in.set(&c.in.readUntil, t)
+	c.in.setDeadline(&c.in.readDeadline, t)
 	return nil
 }
 
 func (c *conn) SetWriteDeadline(t time.Time) error {
-	c.out.set(&c.out.sendUntil, t)
+	c.out.setDeadline(&c.out.writeDeadline, t)
 	return nil
 }

@@ -52,8 +52,8 @@ func startSecure(t *testing.T, certs certificates, n int, policies string, setup
 	})
 }
 
-// patient answers exchanges once there is a leader.
-func patient(t *testing.T, c tkcoordv1.EdgeClient, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse) {
+// exchangeWithRetry answers exchanges once there is a leader.
+func exchangeWithRetry(t *testing.T, c tkcoordv1.EdgeClient, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse) {
 	t.Helper()
 	within(t, "an exchange is answered", func() bool {
 		var err error
@@ -78,7 +78,7 @@ func edgeOfACertificate(t *testing.T, certs certificates, n *testNode) {
 				{Policy: "nowhere", Key: "k", Need: 1, Want: 1},
 			}}
 	}
-	first := patient(t, shop, ask(1, 1, 0))
+	first := exchangeWithRetry(t, shop, ask(1, 1, 0))
 	if len(first.Answers) != 3 || first.Answers[1].GetGranted() != 1 {
 		t.Fatalf("answers %v, want a grant of the second", first.Answers)
 	}
@@ -88,8 +88,8 @@ func edgeOfACertificate(t *testing.T, certs certificates, n *testNode) {
 			t.Errorf("answer %d is %v, want that it is not its policy", i, first.Answers[i])
 		}
 	}
-	patient(t, other, ask(2, 1, 0))
-	patient(t, shop, ask(1, 2, first.Session)) // though somebody else came with its edge_id
+	exchangeWithRetry(t, other, ask(2, 1, 0))
+	exchangeWithRetry(t, shop, ask(1, 2, first.Session)) // though somebody else came with its edge_id
 
 	checks := throttlekitv1.NewRateLimiterClient(n.as(certs.of("shop", access.Client, "window")))
 	if _, err := checks.Check(ctx, &throttlekitv1.CheckRequest{Policy: "window", Key: "k"}); err != nil {
@@ -126,10 +126,10 @@ func TestEdgeID(t *testing.T) {
 }
 
 // Whoever says that it speaks for somebody is believed only if it is a node.
-func TestWhoIsBelieved(t *testing.T) {
+func TestOnlyNodesMayNameACaller(t *testing.T) {
 	certs := newCertificates(t)
 	ann := &Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:1"}
-	sent, _ := metadata.FromOutgoingContext(speakFor(withCaller(t.Context(), ann), "n9", 0))
+	sent, _ := metadata.FromOutgoingContext(withCallerHeader(withCaller(t.Context(), ann), "n9", 0))
 	n := startNodes(t, 1, failoverPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
 	for role, want := range map[access.Role]string{access.Node: "ann", access.Operator: "x1", access.Client: "x1", access.None: "x1"} {
 		serving, dialled := net.Pipe()
@@ -147,7 +147,7 @@ func TestWhoIsBelieved(t *testing.T) {
 		}
 	}
 	// An open node knows nobody, and puts no names on record.
-	ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{AuthInfo: known{caller: &Caller{}}})
+	ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{AuthInfo: peerAuthInfo{caller: &Caller{}}})
 	if c, _, _ := (&Server{}).identify(ctx); c.Name != "" || c.Role != access.None || c.Via != "" || c.Address != ann.Address ||
 		c.Node != "n9" {
 		t.Errorf("an open node believes in %+v", c)
@@ -157,7 +157,7 @@ func TestWhoIsBelieved(t *testing.T) {
 // A node that only warns is no way around the leader, which judges what is passed on as well. Its
 // audit records name who asked, from where and of whom, whichever node took the call. Nobody
 // else but a node may say for whom he calls.
-func TestLeaderJudges(t *testing.T) {
+func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
 	t.Parallel() // it mostly waits
 	certs := newCertificates(t)
 	warns := false
@@ -185,7 +185,7 @@ func TestLeaderJudges(t *testing.T) {
 			"another policy":         check(shop, "global"),
 			"a check by a reader":    check(throttlekitv1.NewRateLimiterClient(board), "window"),
 			"a change by a reader":   apply(ctx, board),
-			"a change in ann's name": apply(speakFor(withCaller(ctx, ann), "n2", 1), board),
+			"a change in ann's name": apply(withCallerHeader(withCaller(ctx, ann), "n2", 1), board),
 		} {
 			if status.Code(err) != codes.PermissionDenied {
 				t.Errorf("%s, asked of %s: %v", what, asked.cfg.ID, err)
@@ -310,9 +310,9 @@ func TestOnlyWarns(t *testing.T) {
 
 // What is remembered of refused callers is bounded.
 func TestRefusalsAreBounded(t *testing.T) {
-	r := &refusals{tell: func(string, bool) {}, log: slog.New(slog.DiscardHandler), all: map[refusedCaller]*tkcoordv1.Refusal{}}
+	r := &refusals{observe: func(string, bool) {}, log: slog.New(slog.DiscardHandler), all: map[refusedCaller]*tkcoordv1.Refusal{}}
 	for i := range maxRefusals + 10 {
-		r.note(&Caller{Identity: access.Identity{Name: strings.Repeat("x", i)}}, "m", "", true)
+		r.record(&Caller{Identity: access.Identity{Name: strings.Repeat("x", i)}}, "m", "", true)
 	}
 	if n := len(r.list()); n != maxRefusals {
 		t.Errorf("%d are remembered", n)

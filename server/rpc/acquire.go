@@ -19,14 +19,14 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 	caller := CallerOf(ctx)
 	req.EdgeId = edgeID(&caller, req.EdgeId) // NB: the key stays as it is, as in an exchange: shares of it draw on the same limit
 	req.Ticket = scopedTicket(callerScope(&caller), req.Ticket)
-	if p := e.door.catalog.find(req.Policy); p != nil && p.inherited && e.door.parent != nil {
+	if p := e.dispatcher.catalog.find(req.Policy); p != nil && p.inherited && e.dispatcher.parent != nil {
 		return e.acquireAtRoot(ctx, req)
 	}
-	answer, err := e.askLeader(ctx, req.ClusterId, req)
+	msg, err := e.callLeader(ctx, req.ClusterId, req)
 	if err != nil {
 		return nil, err
 	}
-	res := answer.(*tkcoordv1.AcquireResponse)
+	res := msg.(*tkcoordv1.AcquireResponse)
 	if res.Token == 0 && res.TtlMs > 0 && req.WaitMs > 0 {
 		res.Turn = e.awaitTurn(ctx, fsm.TicketID(req.Ticket), time.Duration(min(req.WaitMs, res.TtlMs/2))*time.Millisecond)
 	}
@@ -36,46 +36,46 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 // GiveUp ends a ticket.
 func (e *Edge) GiveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
 	req.Ticket = scopedTicket(callerScope(callerIn(ctx)), req.Ticket)
-	up := e.ticketOfRoot(req.Ticket)
-	answer, err := e.askLeader(ctx, req.ClusterId, req)
-	if err == nil && up {
-		_, err = forwarded[*tkcoordv1.GiveUpResponse](ctx, e.door, &tkcoordv1.GiveUpRequest{Ticket: req.Ticket})
+	atRoot := e.mayBeRootTicket(req.Ticket)
+	msg, err := e.callLeader(ctx, req.ClusterId, req)
+	if err == nil && atRoot {
+		_, err = forwardRequestToParent[*tkcoordv1.GiveUpResponse](ctx, e.dispatcher, &tkcoordv1.GiveUpRequest{Ticket: req.Ticket})
 		err = toStatus(err, "", e.log)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return answer.(*tkcoordv1.GiveUpResponse), nil
+	return msg.(*tkcoordv1.GiveUpResponse), nil
 }
 
-// askLeader has the leader answer a call, if one is known. If not, the edge asks another node.
-func (e *Edge) askLeader(ctx context.Context, cluster string, req proto.Message) (proto.Message, error) {
-	at := leaderAddress(e.door.node)
-	if err := e.door.node.Serving(); err != nil {
+// callLeader has the leader answer a call, if one is known. If not, the edge asks another node.
+func (e *Edge) callLeader(ctx context.Context, cluster string, req proto.Message) (proto.Message, error) {
+	at := leaderAddress(e.dispatcher.node)
+	if err := e.dispatcher.node.Serving(); err != nil {
 		return nil, toStatus(fmt.Errorf("%w: %w", errNotServing, err), at, e.log)
 	}
-	if err := e.door.concerns(cluster); err != nil {
+	if err := e.dispatcher.checkClusterID(cluster); err != nil {
 		return nil, err
 	}
 	c, err := newCall(ctx, req)
 	if err == nil {
-		err = e.door.try(ctx, c, e.door.node.LeaderChanged())
+		err = e.dispatcher.dispatchOnce(ctx, c, e.dispatcher.node.LeaderChanged())
 	}
 	if err != nil {
-		return nil, toStatus(err, leaderAddress(e.door.node), e.log)
+		return nil, toStatus(err, leaderAddress(e.dispatcher.node), e.log)
 	}
 	return c.res, nil
 }
 
 // awaitTurn waits until a ticket has its permits, and reports whether it has. The replica may be
 // behind and not know the ticket yet.
-func (e *Edge) awaitTurn(ctx context.Context, id fsm.TicketID, most time.Duration) bool {
-	end := time.NewTimer(most)
+func (e *Edge) awaitTurn(ctx context.Context, id fsm.TicketID, timeout time.Duration) bool {
+	end := time.NewTimer(timeout)
 	defer end.Stop()
 	for {
-		served := e.door.node.Replica().Served() // NB: before the ticket is looked at, so that no change falls between
+		served := e.dispatcher.node.Replica().Served() // NB: before the ticket is looked at, so that no change falls between
 		var token uint64
-		e.door.node.Replica().Query(func(m *fsm.Machine) { token, _ = m.TicketToken(id) })
+		e.dispatcher.node.Replica().Query(func(m *fsm.Machine) { token, _ = m.TicketToken(id) })
 		if token != 0 {
 			return true
 		}
@@ -91,18 +91,18 @@ func (e *Edge) awaitTurn(ctx context.Context, id fsm.TicketID, most time.Duratio
 	}
 }
 
-func acquire(d *door, req *tkcoordv1.AcquireRequest) (fsm.Command, error) {
+func acquireCommand(d *dispatcher, req *tkcoordv1.AcquireRequest) (fsm.Command, error) {
 	return wire.AcquireCommand(req, d.cluster())
 }
 
-func acquired(d *door, req *tkcoordv1.AcquireRequest, a *transport.Applied) (*tkcoordv1.AcquireResponse, error) {
+func acquireResponse(d *dispatcher, req *tkcoordv1.AcquireRequest, a *transport.Applied) (*tkcoordv1.AcquireResponse, error) {
 	return wire.AcquireResponse(req, &a.Result, d.cluster()), nil
 }
 
-func giveUp(d *door, req *tkcoordv1.GiveUpRequest) (fsm.Command, error) {
+func giveUpCommand(d *dispatcher, req *tkcoordv1.GiveUpRequest) (fsm.Command, error) {
 	return wire.GiveUpCommand(req, d.cluster())
 }
 
-func gaveUp(*door, *tkcoordv1.GiveUpRequest, *transport.Applied) (*tkcoordv1.GiveUpResponse, error) {
+func giveUpResponse(*dispatcher, *tkcoordv1.GiveUpRequest, *transport.Applied) (*tkcoordv1.GiveUpResponse, error) {
 	return &tkcoordv1.GiveUpResponse{}, nil
 }

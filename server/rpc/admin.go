@@ -19,45 +19,45 @@ import (
 // Admin serves tkcoord.v1.Admin.
 type Admin struct {
 	tkcoordv1.UnimplementedAdminServer
-	node    *transport.Node
-	parent  Parent // nil if the node was started without --parent
-	forward *Forwarder
-	saving  chan struct{} // holds a token while a snapshot is streamed
-	audit   *Auditor
-	drain   <-chan struct{}
-	log     *slog.Logger
+	node      *transport.Node
+	parent    Parent // nil if the node was started without --parent
+	forwarder *Forwarder
+	saving    chan struct{} // holds a token while a snapshot is streamed
+	audit     *Auditor
+	drain     <-chan struct{}
+	log       *slog.Logger
 }
 
-// passOn makes a call here and, if this node does not lead, at the leader.
-func passOn[Q, R any](
+// serveAtLeader makes a call here and, if this node does not lead, at the leader.
+func serveAtLeader[Q, R any](
 	ctx context.Context,
 	a *Admin,
 	req Q,
-	there func(tkcoordv1.AdminClient, context.Context, Q, ...grpc.CallOption) (R, error),
-	here func() (R, error),
+	remote func(tkcoordv1.AdminClient, context.Context, Q, ...grpc.CallOption) (R, error),
+	local func() (R, error),
 ) (R, error) {
-	return passOnTo(ctx, a, req, tkcoordv1.NewAdminClient, there, here)
+	return serveAtLeaderVia(ctx, a, req, tkcoordv1.NewAdminClient, remote, local)
 }
 
-// passOnTo is passOn for any service.
-func passOnTo[C, Q, R any](
+// serveAtLeaderVia is passOn for any service.
+func serveAtLeaderVia[C, Q, R any](
 	ctx context.Context,
 	a *Admin,
 	req Q,
 	client func(grpc.ClientConnInterface) C,
-	there func(C, context.Context, Q, ...grpc.CallOption) (R, error),
-	here func() (R, error),
+	remote func(C, context.Context, Q, ...grpc.CallOption) (R, error),
+	local func() (R, error),
 ) (R, error) {
-	res, err := here()
+	res, err := local()
 	if !errors.Is(err, transport.ErrNotLeader) {
 		return res, toStatus(err, leaderAddress(a.node), a.log)
 	}
-	fctx, conn, ferr := a.forward.Leader(ctx)
+	fctx, conn, ferr := a.forwarder.LeaderConn(ctx)
 	if ferr != nil {
 		return res, toStatus(err, leaderAddress(a.node), a.log)
 	}
-	res, err = there(client(conn), fctx, req)
-	return res, toStatus(passedOn(err), leaderAddress(a.node), a.log)
+	res, err = remote(client(conn), fctx, req)
+	return res, toStatus(forwardingError(err), leaderAddress(a.node), a.log)
 }
 
 // Status describes this node, and the cluster as it sees it.
@@ -110,7 +110,7 @@ func (a *Admin) FoundCluster(ctx context.Context, req *tkcoordv1.FoundClusterReq
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
-	f.By = a.audit.note(ctx, Change{What: changeFound, After: strings.Join(req.Nodes, ", ")})
+	f.By = a.audit.newNote(ctx, Change{What: changeBootstrap, After: strings.Join(req.Nodes, ", ")})
 	done, err := a.node.Found(ctx, f)
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
@@ -126,8 +126,8 @@ func (a *Admin) GetPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 	if req.Stale {
 		res, err = a.stalePolicies(req)
 	} else {
-		here := func() (*tkcoordv1.GetPoliciesResponse, error) { return a.getPolicies(ctx, req) }
-		res, err = passOn(ctx, a, req, tkcoordv1.AdminClient.GetPolicies, here)
+		local := func() (*tkcoordv1.GetPoliciesResponse, error) { return a.getPolicies(ctx, req) }
+		res, err = serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetPolicies, local)
 	}
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
@@ -161,9 +161,9 @@ func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1
 
 // ApplyPolicies changes policies, all or nothing.
 func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.ApplyPolicies, func() (*tkcoordv1.ApplyPoliciesResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.ApplyPolicies, func() (*tkcoordv1.ApplyPoliciesResponse, error) {
 		res, err := a.applyPolicies(ctx, req)
-		_, logged := errors.AsType[inTheLog](err)
+		_, logged := errors.AsType[auditedError](err)
 		if wrong, ok := errors.AsType[*fsm.FieldError](err); ok && !logged {
 			a.audit.Record(ctx, Change{What: changePolicies}, wrong)
 		}
@@ -191,9 +191,9 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 		a.audit.Record(ctx, Change{What: changePolicies}, err)
 		return nil, err
 	}
-	applied, err := a.node.Propose(ctx, &fsm.Audited{Do: cmd, Note: a.audit.note(ctx, Change{What: changePolicies})})
+	applied, err := a.node.Propose(ctx, &fsm.Audited{Do: cmd, Note: a.audit.newNote(ctx, Change{What: changePolicies})})
 	if err == nil && applied.Err != nil {
-		return nil, inTheLog{applied.Err}
+		return nil, auditedError{applied.Err}
 	}
 	if errors.Is(err, transport.ErrTooLarge) {
 		err = fmt.Errorf("put: %w", err)
@@ -209,8 +209,8 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 func (a *Admin) TransferLeadership(
 	ctx context.Context, req *tkcoordv1.TransferLeadershipRequest,
 ) (*tkcoordv1.TransferLeadershipResponse, error) {
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.TransferLeadership, func() (*tkcoordv1.TransferLeadershipResponse, error) {
-		err := a.audit.runHere(ctx, Change{What: transport.AuditTransfer, On: req.NodeId, Before: a.node.ID()}, func() error {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.TransferLeadership, func() (*tkcoordv1.TransferLeadershipResponse, error) {
+		err := a.audit.runAsLeader(ctx, Change{What: transport.AuditTransfer, On: req.NodeId, Before: a.node.ID()}, func() error {
 			return a.node.Transfer(ctx, req.NodeId)
 		})
 		if err != nil {
@@ -222,9 +222,9 @@ func (a *Admin) TransferLeadership(
 
 // RemoveMember takes a node out of the cluster for good.
 func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberRequest) (*tkcoordv1.RemoveMemberResponse, error) {
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.RemoveMember, func() (*tkcoordv1.RemoveMemberResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RemoveMember, func() (*tkcoordv1.RemoveMemberResponse, error) {
 		change := Change{What: transport.AuditRemove, On: req.NodeId, Before: a.node.ServerID(req.NodeId)} // NB: later leaders read it
-		return &tkcoordv1.RemoveMemberResponse{}, a.audit.runHere(ctx, change, func() error {
+		return &tkcoordv1.RemoveMemberResponse{}, a.audit.runAsLeader(ctx, change, func() error {
 			return a.node.Remove(ctx, req.NodeId)
 		})
 	})
@@ -241,7 +241,7 @@ func (a *Admin) TakeDown(ctx context.Context, req *tkcoordv1.TakeDownRequest) (*
 
 // Digest compares the digests of all replicas at one index.
 func (a *Admin) Digest(ctx context.Context, req *tkcoordv1.DigestRequest) (*tkcoordv1.DigestResponse, error) {
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.Digest, func() (*tkcoordv1.DigestResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.Digest, func() (*tkcoordv1.DigestResponse, error) {
 		report, err := a.node.CompareDigests(ctx)
 		if err != nil {
 			return nil, err

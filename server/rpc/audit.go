@@ -20,13 +20,13 @@ import (
 
 // An Auditor keeps audit records of what people ask of this node. Safe for concurrent use.
 type Auditor struct {
-	node    *transport.Node
-	forward *Forwarder
-	out     *slog.Logger
+	node      *transport.Node
+	forwarder *Forwarder
+	logger    *slog.Logger
 
 	// Requests of those who have no right to them must not fill the log.
-	denials *rate.Limiter
-	skipped atomic.Uint64
+	deniedLimiter *rate.Limiter
+	skipped       atomic.Uint64
 }
 
 // A Change is something that a person asks for. Texts may be of any length and content.
@@ -38,27 +38,27 @@ type Change struct {
 
 // Changes that are commands of the log. Others are named in transport.
 const (
-	changePolicies = "policy apply"
-	changeLevel    = "level raise"
-	changeFound    = "init"
-	changeSnapshot = "snapshot save"
+	changePolicies       = "policy apply"
+	changeClusterVersion = "level raise"
+	changeBootstrap      = "init"
+	changeSnapshot       = "snapshot save"
 )
 
-// deniedEvery and deniedBurst bound how many requests that were denied a node puts into
+// deniedInterval and deniedBurst bound how many requests that were denied a node puts into
 // the log. The record of the next one says how many there were between.
 const (
-	deniedEvery = 10 * time.Second
-	deniedBurst = 10
-	// keepTimeout bounds how long a record may take that nobody waits for any more.
-	keepTimeout = 5 * time.Second
+	deniedInterval = 10 * time.Second
+	deniedBurst    = 10
+	// auditCommitTimeout bounds how long a record may take that nobody waits for any more.
+	auditCommitTimeout = 5 * time.Second
 )
 
 func newAuditor(node *transport.Node, forward *Forwarder, log *slog.Logger) *Auditor {
-	return &Auditor{node: node, forward: forward, out: log, denials: rate.NewLimiter(rate.Every(deniedEvery), deniedBurst)}
+	return &Auditor{node: node, forwarder: forward, logger: log, deniedLimiter: rate.NewLimiter(rate.Every(deniedInterval), deniedBurst)}
 }
 
-// note says who asks for a change.
-func (a *Auditor) note(ctx context.Context, c Change) fsm.Note {
+// newNote says who asks for a change.
+func (a *Auditor) newNote(ctx context.Context, c Change) fsm.Note {
 	by := CallerOf(ctx)
 	if by.Node == "" {
 		by.Node, by.Wall = a.node.ID(), int64(a.node.Wall())
@@ -76,29 +76,29 @@ func (a *Auditor) note(ctx context.Context, c Change) fsm.Note {
 // one cannot be kept, nothing is done. Any node can call it. ctx is that of the call in which a
 // person asks for the change.
 func (a *Auditor) Run(ctx context.Context, c Change, do func() error) error {
-	return a.run(ctx, c, a.keep, do)
+	return a.run(ctx, c, a.commit, do)
 }
 
-// runHere is Run for what only the leader can do. If it loses leadership meanwhile, the next
+// runAsLeader is Run for what only the leader can do. If it loses leadership meanwhile, the next
 // leader keeps the second record, see transport.Node.settleAudits.
-func (a *Auditor) runHere(ctx context.Context, c Change, do func() error) error {
-	return a.run(ctx, c, a.keepHere, do)
+func (a *Auditor) runAsLeader(ctx context.Context, c Change, do func() error) error {
+	return a.run(ctx, c, a.commitAsLeader, do)
 }
 
-func (a *Auditor) run(ctx context.Context, c Change, keep func(context.Context, fsm.Note) (uint64, error), do func() error) error {
-	note := a.note(ctx, c)
+func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context, fsm.Note) (uint64, error), do func() error) error {
+	note := a.newNote(ctx, c)
 	note.Outcome = fsm.AuditBegun
-	number, err := keep(ctx, note)
+	number, err := commit(ctx, note)
 	if err != nil {
 		return err
 	}
 	err = do()
 	note.Ends = number
 	note.Outcome, note.Reason = outcomeOf(err)
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTimeout) // whoever asked may have left
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout) // whoever asked may have left
 	defer cancel()
-	if _, lost := keep(ctx, note); lost != nil && !errors.Is(lost, transport.ErrNotLeader) {
-		a.out.Warn("audit record not ended", "number", number, "outcome", note.Outcome.String(), "err", lost)
+	if _, endErr := commit(ctx, note); endErr != nil && !errors.Is(endErr, transport.ErrNotLeader) {
+		a.logger.Warn("audit record not ended", "number", number, "outcome", note.Outcome.String(), "err", endErr)
 	}
 	return err
 }
@@ -117,83 +117,83 @@ func outcomeOf(err error) (fsm.AuditOutcome, string) {
 // for what must work without a leader too. If the record cannot be kept, the log of this
 // node says so.
 func (a *Auditor) Record(ctx context.Context, c Change, err error) {
-	note := a.note(ctx, c)
+	note := a.newNote(ctx, c)
 	note.Outcome, note.Reason = outcomeOf(err)
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
 	defer cancel()
-	if _, err := a.keep(ctx, note); err != nil {
-		a.out.Warn("audit record not kept", "what", note.What, "on", note.On, "who", note.Who, "from", note.From,
+	if _, err := a.commit(ctx, note); err != nil {
+		a.logger.Warn("audit record not kept", "what", note.What, "on", note.On, "who", note.Who, "from", note.From,
 			"outcome", note.Outcome.String(), "err", err)
 	}
 }
 
-// inTheLog is an error that the state machine had, which has kept a record of it.
-type inTheLog struct{ error }
+// auditedError is an error that the state machine had, which has kept a record of it.
+type auditedError struct{ error }
 
-func (e inTheLog) Unwrap() error { return e.error }
+func (e auditedError) Unwrap() error { return e.error }
 
 // auditedMethods are the calls of Admin that change something, and what the audit calls them.
 var auditedMethods = map[string]string{
 	"ApplyPolicies": changePolicies, "RemoveMember": transport.AuditRemove, "TransferLeadership": transport.AuditTransfer,
-	"RaiseLevel": changeLevel, "FoundCluster": changeFound, "SaveSnapshot": changeSnapshot,
+	"RaiseLevel": changeClusterVersion, "FoundCluster": changeBootstrap, "SaveSnapshot": changeSnapshot,
 }
 
-// denied keeps the record of a call that the caller has no right to make, if it is one that
+// recordDenied keeps the record of a call that the caller has no right to make, if it is one that
 // changes something. It does not wait for that.
-func (a *Auditor) denied(ctx context.Context, method, why string) {
+func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 	what, changes := auditedMethods[path.Base(method)]
 	if !changes || !strings.HasPrefix(method, "/"+tkcoordv1.Admin_ServiceDesc.ServiceName+"/") {
 		return
 	}
-	note := a.note(ctx, Change{What: what})
+	note := a.newNote(ctx, Change{What: what})
 	note.Outcome, note.Reason, note.Denied = fsm.AuditRefused, wire.SanitizeNoteText(why), true
-	if !a.denials.Allow() {
+	if !a.deniedLimiter.Allow() {
 		a.skipped.Add(1)
 		return
 	}
 	note.Skipped = a.skipped.Swap(0)
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTimeout)
-	go func() { // ends with keepTimeout; there are few, see denials
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
+	go func() { // ends with auditCommitTimeout; there are few, see denials
 		defer cancel()
-		if _, err := a.keep(ctx, note); err != nil {
+		if _, err := a.commit(ctx, note); err != nil {
 			a.skipped.Add(1 + note.Skipped)
-			a.out.Warn("audit record of a denied request not kept", "what", what, "err", err)
+			a.logger.Warn("audit record of a denied request not kept", "what", what, "err", err)
 		}
 	}()
 }
 
-// keep puts a record into the log, here or at the leader.
-func (a *Auditor) keep(ctx context.Context, n fsm.Note) (uint64, error) {
-	number, err := a.keepHere(ctx, n)
+// commit puts a record into the log, here or at the leader.
+func (a *Auditor) commit(ctx context.Context, n fsm.Note) (uint64, error) {
+	number, err := a.commitAsLeader(ctx, n)
 	if !errors.Is(err, transport.ErrNotLeader) {
 		return number, err
 	}
-	l, ok := a.node.Leader() // NB: not Forwarder.Leader, which passes no call on twice
+	l, ok := a.node.Leader() // NB: not Forwarder.LeaderConn, which passes no call on twice
 	if !ok || l.Address == "" || l.ID == a.node.ID() {
 		return 0, err
 	}
-	conn, err := a.forward.To(l.Address)
+	conn, err := a.forwarder.ConnTo(l.Address)
 	if err != nil {
 		return 0, err
 	}
 	res, err := tkcoordv1.NewNodeClient(conn).KeepAudit(ctx, &tkcoordv1.KeepAuditRequest{Record: wire.NoteToProto(&n)})
 	if err != nil {
-		return 0, fmt.Errorf("audit record: %w", passedOn(err))
+		return 0, fmt.Errorf("audit record: %w", forwardingError(err))
 	}
 	return res.Number, nil
 }
 
-// keepHere puts a record into the log of which this node is the leader.
-func (a *Auditor) keepHere(ctx context.Context, n fsm.Note) (uint64, error) {
+// commitAsLeader puts a record into the log of which this node is the leader.
+func (a *Auditor) commitAsLeader(ctx context.Context, n fsm.Note) (uint64, error) {
 	applied, err := a.node.Propose(ctx, &fsm.Audited{Note: n})
 	return applied.Audit, err
 }
 
 // KeepAudit keeps the record that another node has made.
 func (n *Node) KeepAudit(ctx context.Context, req *tkcoordv1.KeepAuditRequest) (*tkcoordv1.KeepAuditResponse, error) {
-	number, err := n.audit.keepHere(ctx, wire.NoteFromProto(req.Record))
+	number, err := n.audit.commitAsLeader(ctx, wire.NoteFromProto(req.Record))
 	if err != nil {
-		return nil, toStatus(err, leaderAddress(n.node), n.audit.out)
+		return nil, toStatus(err, leaderAddress(n.node), n.audit.logger)
 	}
 	return &tkcoordv1.KeepAuditResponse{Number: number}, nil
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-func shortly(r *tkcoordv1.AuditRecord) string {
+func summarizeRecord(r *tkcoordv1.AuditRecord) string {
 	return strings.TrimSpace(r.What+" "+r.On) + ": " + r.Outcome
 }
 
@@ -47,7 +47,7 @@ func TestAuditSurvivesALeader(t *testing.T) {
 				if r.Node != asked.cfg.ID || r.WallMs != int64(noon) || r.From == "" {
 					t.Errorf("%v was taken by %s", r, asked.cfg.ID)
 				}
-				after, seen = r.Number, append(seen, shortly(r))
+				after, seen = r.Number, append(seen, summarizeRecord(r))
 			}
 			after = res.Seen
 		}
@@ -86,7 +86,7 @@ func TestAuditSurvivesALeader(t *testing.T) {
 	await("snapshot save a?file: begun", "snapshot save a?file: refused")
 
 	for range 3 * deniedBurst {
-		asked.audit.denied(run, tkcoordv1.Admin_RemoveMember_FullMethodName, "no")
+		asked.audit.recordDenied(run, tkcoordv1.Admin_RemoveMember_FullMethodName, "no")
 	}
 	within(t, "denied requests are in the log, a few", func() bool {
 		denied := 0

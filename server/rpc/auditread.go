@@ -13,21 +13,21 @@ import (
 )
 
 const (
-	longestAuditWait = 30 * time.Second
-	auditPage        = 1 << 20 // bytes of records in one answer, and one record more
+	maxAuditWait   = 30 * time.Second
+	auditPageBytes = 1 << 20 // bytes of records in one answer, and one record more
 )
 
 // GetAudit returns audit records.
 func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*tkcoordv1.GetAuditResponse, error) {
 	if req.WaitMs <= 0 {
-		return passOn(ctx, a, req, tkcoordv1.AdminClient.GetAudit, func() (*tkcoordv1.GetAuditResponse, error) {
+		return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetAudit, func() (*tkcoordv1.GetAuditResponse, error) {
 			if err := a.node.ReadBarrier(ctx); err != nil {
 				return nil, err
 			}
 			return a.audit.read(req), nil
 		})
 	}
-	late := time.NewTimer(min(time.Duration(min(req.WaitMs, longestAuditWait.Milliseconds()))*time.Millisecond, longestAuditWait))
+	late := time.NewTimer(min(time.Duration(min(req.WaitMs, maxAuditWait.Milliseconds()))*time.Millisecond, maxAuditWait))
 	defer late.Stop()
 	for {
 		changed := a.node.Replica().Changed() // NB: before the read, so that no record falls between
@@ -55,11 +55,11 @@ func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditRespon
 		all := true
 		size := 0
 		s := m.Audits(req.After, func(r *fsm.AuditRecord) bool {
-			if wanted(req, r) {
+			if matchesAuditFilter(req, r) {
 				found = append(found, *r)
 				size += r.Size()
 			}
-			res.Seen, all = r.Number, size < auditPage
+			res.Seen, all = r.Number, size < auditPageBytes
 			return all
 		})
 		if all {
@@ -73,23 +73,23 @@ func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditRespon
 	return res
 }
 
-func wanted(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool {
+func matchesAuditFilter(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool {
 	return (strings.HasPrefix(r.What, req.What) || r.On == req.What) && (req.Who == "" || r.Who == req.Who) &&
 		r.At >= clock.Millis(req.SinceMs)
 }
 
-// log writes each new audit record to the log of this node until ctx ends. After a restart
+// logRecords writes each new audit record to the log of this node until ctx ends. After a restart
 // it may repeat some; their numbers tell.
-func (a *Auditor) log(ctx context.Context) {
+func (a *Auditor) logRecords(ctx context.Context) {
 	seen := a.node.Replica().FirstAudit()
 	for {
 		changed := a.node.Replica().Changed()
 		res := a.read(&tkcoordv1.GetAuditRequest{After: seen})
 		if res.Missed > 0 {
-			a.out.Warn("audit records were dropped before this node had them", "records", res.Missed)
+			a.logger.Warn("audit records were dropped before this node had them", "records", res.Missed)
 		}
 		for _, r := range res.Records {
-			a.out.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "who", r.Who, "role", r.Role,
+			a.logger.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "who", r.Who, "role", r.Role,
 				"auth", r.Auth, "from", r.From,
 				"taken_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "what", r.What, "on", r.On, "before",
 				r.Before, "after", r.After,

@@ -62,8 +62,8 @@ func withCaller(ctx context.Context, c *Caller) context.Context {
 // Only nodes of this cluster are believed.
 const callerHeader = "tkcoord-caller-bin"
 
-// speakFor adds the caller to a call that a node passes on, whose wall clock shows wall.
-func speakFor(ctx context.Context, node string, wall int64) context.Context {
+// withCallerHeader adds the caller to a call that a node passes on, whose wall clock shows wall.
+func withCallerHeader(ctx context.Context, node string, wall int64) context.Context {
 	c := callerIn(ctx)
 	if c == nil {
 		return ctx // this node itself calls
@@ -77,8 +77,8 @@ func speakFor(ctx context.Context, node string, wall int64) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, callerHeader, string(text))
 }
 
-// spokenFor returns for whom another node passes a call on, nil if it says nothing.
-func spokenFor(ctx context.Context) *Caller {
+// callerFromHeader returns for whom another node passes a call on, nil if it says nothing.
+func callerFromHeader(ctx context.Context) *Caller {
 	all := metadata.ValueFromIncomingContext(ctx, callerHeader)
 	if len(all) == 0 {
 		return nil
@@ -92,16 +92,16 @@ func spokenFor(ctx context.Context) *Caller {
 
 // toWire returns what nodes tell each other of a caller.
 func (c *Caller) toWire() *tkcoordv1.Caller {
-	w := &tkcoordv1.Caller{Name: valid(c.Name), Role: string(c.Role), Via: c.Via, Address: c.Address, Node: c.Node, WallMs: c.Wall}
+	w := &tkcoordv1.Caller{Name: validUTF8(c.Name), Role: string(c.Role), Via: c.Via, Address: c.Address, Node: c.Node, WallMs: c.Wall}
 	for _, p := range c.Policies {
-		w.Policies = append(w.Policies, valid(p))
+		w.Policies = append(w.Policies, validUTF8(p))
 	}
 	return w
 }
 
-// valid returns a text out of a certificate as one that a message may have. No policy has
+// validUTF8 returns a text out of a certificate as one that a message may have. No policy has
 // a name with the replacement character.
-func valid(s string) string { return strings.ToValidUTF8(s, "\uFFFD") }
+func validUTF8(s string) string { return strings.ToValidUTF8(s, "\uFFFD") }
 
 func callerFromWire(w *tkcoordv1.Caller) *Caller {
 	return &Caller{

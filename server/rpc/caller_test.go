@@ -9,23 +9,23 @@ import (
 )
 
 // A node that passes a call on says who makes it, and not more than once.
-func TestCallerIsPassedOn(t *testing.T) {
+func TestCallerIsForwarded(t *testing.T) {
 	want := Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:4711"}
-	out := speakFor(withCaller(t.Context(), &want), "n2", 77)
+	out := withCallerHeader(withCaller(t.Context(), &want), "n2", 77)
 	sent, _ := metadata.FromOutgoingContext(out)
 	in := metadata.NewIncomingContext(context.Background(), sent)
-	got := spokenFor(in)
+	got := callerFromHeader(in)
 	if got == nil || got.Name != want.Name || got.Role != want.Role || got.Via != want.Via || got.Address != want.Address ||
 		got.Node != "n2" || got.Wall != 77 {
 		t.Errorf("%+v, want %+v", got, want)
 	}
-	if c := spokenFor(metadata.NewIncomingContext(context.Background(), metadata.Join(sent, sent))); c == nil || c.Role != access.None ||
+	if c := callerFromHeader(metadata.NewIncomingContext(context.Background(), metadata.Join(sent, sent))); c == nil || c.Role != access.None ||
 		c.Name != "" {
 		t.Errorf("two callers are taken for %+v", c)
 	}
 	odd := &Caller{Identity: access.Identity{Name: "\xff", Role: access.Client, Policies: []string{"\xff*"}}}
-	sent, _ = metadata.FromOutgoingContext(speakFor(withCaller(t.Context(), odd), "n2", 77))
-	if c := spokenFor(metadata.NewIncomingContext(context.Background(), sent)); c == nil || c.Role != access.Client ||
+	sent, _ = metadata.FromOutgoingContext(withCallerHeader(withCaller(t.Context(), odd), "n2", 77))
+	if c := callerFromHeader(metadata.NewIncomingContext(context.Background(), sent)); c == nil || c.Role != access.Client ||
 		len(c.Policies) != 1 {
 		t.Errorf("a name that is no text becomes %+v", c)
 	}

@@ -23,32 +23,32 @@ import (
 // concurrent use.
 type catalog struct {
 	replica *transport.Replica
-	now     atomic.Pointer[page]
+	current atomic.Pointer[catalogSnapshot]
 
 	mu sync.Mutex // makes refresh one at a time, so that no page replaces a newer one
 }
 
-// A page is the catalog at one version of the policies. It never changes.
-type page struct {
-	version uint64
-	all     []*listing // by name
-	by      map[string]*listing
-	leases  bool // whether some policy is federated
+// A catalogSnapshot is the catalog at one version of the policies. It never changes.
+type catalogSnapshot struct {
+	version     uint64
+	all         []*catalogEntry // by name
+	byName      map[string]*catalogEntry
+	servesFleet bool // whether some policy is federated
 
 	// What errors list, made when first needed.
-	configured, reservable, permitted func() string
+	checkNames, fleetNames, permitNames func() string
 }
 
-// A listing is one policy.
-type listing struct {
+// A catalogEntry is one policy.
+type catalogEntry struct {
 	policy.Policy
-	ceiling   int64 // what its decisions report as their limit
-	inherited bool  // it is the root's, and this cluster a region
+	reportedLimit int64 // what its decisions report as their limit
+	inherited     bool  // it is the root's, and this cluster a region
 }
 
 func newCatalog(r *transport.Replica) *catalog {
 	c := &catalog{replica: r}
-	c.now.Store(newPage(0, nil))
+	c.current.Store(newCatalogSnapshot(0, nil))
 	c.refresh()
 	return c
 }
@@ -74,30 +74,30 @@ func (c *catalog) refresh() {
 	var all []fsm.PolicyStatus
 	c.replica.Query(func(m *fsm.Machine) {
 		version = m.PolicyVersion()
-		if version != c.now.Load().version {
+		if version != c.current.Load().version {
 			version, all = m.Policies()
 		}
 	})
-	if version != c.now.Load().version {
-		c.now.Store(newPage(version, all))
+	if version != c.current.Load().version {
+		c.current.Store(newCatalogSnapshot(version, all))
 	}
 }
 
-func newPage(version uint64, all []fsm.PolicyStatus) *page {
-	p := &page{version: version, by: make(map[string]*listing, len(all))}
+func newCatalogSnapshot(version uint64, all []fsm.PolicyStatus) *catalogSnapshot {
+	p := &catalogSnapshot{version: version, byName: make(map[string]*catalogEntry, len(all))}
 	for i := range all {
-		e := &listing{Policy: all[i].Policy, ceiling: ceiling(&all[i].Policy), inherited: all[i].Inherited}
-		p.all, p.by[e.Name] = append(p.all, e), e
-		p.leases = p.leases || e.Serves(policy.Reserve)
+		e := &catalogEntry{Policy: all[i].Policy, reportedLimit: reportedLimit(&all[i].Policy), inherited: all[i].Inherited}
+		p.all, p.byName[e.Name] = append(p.all, e), e
+		p.servesFleet = p.servesFleet || e.Serves(policy.Reserve)
 	}
-	p.configured = sync.OnceValue(func() string { return p.list(policy.Check, policy.Debit, policy.Admit) })
-	p.reservable = sync.OnceValue(func() string { return p.list(policy.Reserve) })
-	p.permitted = sync.OnceValue(func() string { return p.list(policy.Acquire) })
+	p.checkNames = sync.OnceValue(func() string { return p.listNames(policy.Check, policy.Debit, policy.Admit) })
+	p.fleetNames = sync.OnceValue(func() string { return p.listNames(policy.Reserve) })
+	p.permitNames = sync.OnceValue(func() string { return p.listNames(policy.Acquire) })
 	return p
 }
 
-// ceiling is what the decisions of a policy report as their limit.
-func ceiling(p *policy.Policy) int64 {
+// reportedLimit is what the decisions of a policy report as their limit.
+func reportedLimit(p *policy.Policy) int64 {
 	if p.Strategy == "" {
 		return int64(p.Limit)
 	}
@@ -109,16 +109,16 @@ func ceiling(p *policy.Policy) int64 {
 }
 
 // find returns the listing of a policy, nil if there is none.
-func (c *catalog) find(name string) *listing { return c.now.Load().by[name] }
+func (c *catalog) find(name string) *catalogEntry { return c.current.Load().byName[name] }
 
 // require returns nil if the policies of a call exist and serve it, and otherwise the
 // status that the contract has for that.
-func (p *page) require(c *call) error {
+func (p *catalogSnapshot) require(c *call) error {
 	if c.needs == noPolicy {
 		return nil
 	}
 	err := p.requireOne(c, c.policy())
-	for _, part := range also(c.req) {
+	for _, part := range extraParts(c.req) {
 		if err == nil {
 			err = p.requireOne(c, part.GetPolicy())
 		}
@@ -126,43 +126,43 @@ func (p *page) require(c *call) error {
 	return err
 }
 
-func (p *page) requireOne(c *call, name string) error {
-	e := p.by[name]
+func (p *catalogSnapshot) requireOne(c *call, name string) error {
+	e := p.byName[name]
 	switch {
 	case e != nil && e.Serves(c.needs):
 		return nil
 	case c.needs == policy.Reserve:
-		return wire.Error(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.reservable(),
+		return wire.Error(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.fleetNames(),
 			reason.UnknownPolicy, nil)
 	case c.needs == policy.Acquire && e == nil:
-		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitted(),
+		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitNames(),
 			reason.UnknownPolicy, nil)
 	case c.needs == policy.Acquire:
-		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitted(),
+		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitNames(),
 			reason.Unsupported, nil)
 	case e == nil:
-		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.configured(),
+		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.checkNames(),
 			reason.UnknownPolicy, nil)
 	default:
-		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.method(),
+		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.contractName(),
 			reason.Unsupported, nil)
 	}
 }
 
-// maxListed bounds the names in an error, in bytes: clients refuse a status whose
+// maxListedBytes bounds the names in an error, in bytes: clients refuse a status whose
 // text is longer than a few KiB.
-const maxListed = 2048
+const maxListedBytes = 2048
 
-// list returns the names of the policies that serve one of these operations, for use in
+// listNames returns the names of the policies that serve one of these operations, for use in
 // an error. They are sorted by operation and then by name.
-func (p *page) list(operations ...policy.Operation) string {
+func (p *catalogSnapshot) listNames(operations ...policy.Operation) string {
 	var b strings.Builder
 	more := 0
 	for _, op := range operations {
 		for _, e := range p.all {
 			switch {
 			case !e.Serves(op):
-			case more > 0 || b.Len()+len(e.Name) > maxListed:
+			case more > 0 || b.Len()+len(e.Name) > maxListedBytes:
 				more++
 			case b.Len() > 0:
 				b.WriteString(", " + quoted(e.Name))

@@ -113,7 +113,7 @@ func connectionOf(ctx context.Context) *connection {
 	if p == nil {
 		return nil
 	}
-	k, _ := p.AuthInfo.(known)
+	k, _ := p.AuthInfo.(peerAuthInfo)
 	return k.conn
 }
 
@@ -133,7 +133,7 @@ func (c *connection) check() error {
 // reconnectStatus returns the status for a call whose credentials have changed since they were
 // presented. Its code is UNAVAILABLE, which clients retry, because the caller may have valid ones by now.
 func reconnectStatus(text string) error {
-	return wire.Error(codes.Unavailable, valid(text), reason.Reconnect, nil)
+	return wire.Error(codes.Unavailable, validUTF8(text), reason.Reconnect, nil)
 }
 
 // maxCertificatesListed bounds the response of Access.Certificates.
@@ -150,7 +150,7 @@ func (s *connectionSet) certificates() []*tkcoordv1.ConnectedCertificate {
 		fingerprint := pki.Fingerprint(cert)
 		if byFingerprint[fingerprint] == nil {
 			byFingerprint[fingerprint] = &tkcoordv1.ConnectedCertificate{
-				Name: valid(revocableName(c)), Role: string(c.caller.Role), Serial: cert.SerialNumber.Text(16), Fingerprint: fingerprint,
+				Name: validUTF8(revocableName(c)), Role: string(c.caller.Role), Serial: cert.SerialNumber.Text(16), Fingerprint: fingerprint,
 				ExpiresMs: c.peer.Expires().UnixMilli(), Address: c.caller.Address,
 			}
 		}
@@ -175,16 +175,16 @@ func revocableName(c *connection) string {
 }
 
 // Certificates lists the certificates of this node's clients, and the state of its deny list.
-func (a accessDoor) Certificates(context.Context, *tkcoordv1.CertificatesRequest) (*tkcoordv1.CertificatesResponse, error) {
+func (a accessService) Certificates(context.Context, *tkcoordv1.CertificatesRequest) (*tkcoordv1.CertificatesResponse, error) {
 	all := a.server.connections.certificates()
 	listed := min(len(all), maxCertificatesListed)
 	path, entries, err := a.server.cfg.DenyList.Status()
 	res := &tkcoordv1.CertificatesResponse{
 		NodeId: a.server.node.ID(), Certificates: all[:listed], Omitted: int64(len(all) - listed),
-		DenyListPath: valid(path), DenyListEntries: int64(entries),
+		DenyListPath: validUTF8(path), DenyListEntries: int64(entries),
 	}
 	if err != nil {
-		res.DenyListError = valid(err.Error())
+		res.DenyListError = validUTF8(err.Error())
 	}
 	return res, nil
 }

@@ -121,7 +121,7 @@ func startConnectionTest(t *testing.T, node *transport.Node) *connectionTest {
 	}
 	c.server = NewServer(cfg, node)
 	c.server.grpc.Stop()
-	options := append(rpclimit.ServerOptions(MaxMessage), grpc.Creds(knowing{cfg.TLS.Credentials(), c.server}))
+	options := append(rpclimit.ServerOptions(MaxMessage), grpc.Creds(identifyingCredentials{cfg.TLS.Credentials(), c.server}))
 	server := guardedServer{grpc.NewServer(options...), c.server}
 	tkcoordv1.RegisterEdgeServer(server, slowEdge{})
 	listener := bufconn.Listen(1 << 16)

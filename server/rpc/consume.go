@@ -23,7 +23,7 @@ import (
 // Consume waits for a leader until ctx ends, and charges each part at most once. A part
 // whose result has an error may or may not have been charged. It is safe for concurrent use.
 func (s *Server) Consume(ctx context.Context, parts []policy.Part) []strategy.Consumption {
-	d, ctx := s.checks.door, withCaller(ctx, nil)
+	d, ctx := s.limiter.dispatcher, withCaller(ctx, nil)
 	b := consumeBatch{parts: slices.Clone(parts), results: make([]strategy.Consumption, len(parts))}
 	var own, inherited []int
 	for i, p := range parts {
@@ -37,7 +37,7 @@ func (s *Server) Consume(ctx context.Context, parts []policy.Part) []strategy.Co
 	if len(inherited) > 0 {
 		atRoot.Go(func() { b.sendToRoot(ctx, d, inherited) })
 	}
-	b.send(ctx, d.runHere, own)
+	b.send(ctx, d.dispatchInCluster, own)
 	atRoot.Wait()
 	return b.results
 }
@@ -50,23 +50,23 @@ type consumeBatch struct {
 }
 
 // sendToRoot charges parts under policies of the root, at a node of a region.
-func (b *consumeBatch) sendToRoot(ctx context.Context, d *door, indexes []int) {
-	var reserved, forwarded []int
+func (b *consumeBatch) sendToRoot(ctx context.Context, d *dispatcher, indexes []int) {
+	var withMinimum, forwarded []int
 	for _, i := range indexes {
 		if b.parts[i].Policy.RegionMinimum > 0 {
-			reserved = append(reserved, i)
+			withMinimum = append(withMinimum, i)
 		} else {
 			forwarded = append(forwarded, i)
 		}
 	}
-	b.send(ctx, d.runHere, reserved)
-	for _, i := range reserved {
+	b.send(ctx, d.dispatchInCluster, withMinimum)
+	for _, i := range withMinimum {
 		if r := b.results[i]; r.Err == nil && !r.Allowed {
 			b.parts[i].Cost = -r.Balance // what the reserve did not cover
 			forwarded = append(forwarded, i)
 		}
 	}
-	b.send(ctx, d.run, forwarded)
+	b.send(ctx, d.dispatch, forwarded)
 
 	// The root's recall reaches only the root's nodes. A Consume without a cost in the
 	// region's own log recalls the credits that are held here.
@@ -77,9 +77,9 @@ func (b *consumeBatch) sendToRoot(ctx context.Context, d *door, indexes []int) {
 		}
 	}
 	if len(recalled) > 0 {
-		_, _ = runConsume(ctx, d.runHere, recalled) // If the recall fails, the credits return later.
+		_, _ = runConsume(ctx, d.dispatchInCluster, recalled) // If the recall fails, the credits return later.
 	}
-	for _, i := range reserved {
+	for _, i := range withMinimum {
 		// A Leased of 0 keeps the caller from polling for recalled credits. The region would answer
 		// such a poll from its reserve, which says nothing about the debt at the root.
 		b.results[i].Leased = 0
@@ -133,22 +133,22 @@ func runConsume(ctx context.Context, run func(context.Context, *call) error, par
 	return results, nil
 }
 
-func consume(_ *door, req *tkcoordv1.ConsumeRequest) (fsm.Command, error) {
+func consumeCommand(_ *dispatcher, req *tkcoordv1.ConsumeRequest) (fsm.Command, error) {
 	return wire.ConsumeCommand(req)
 }
 
-func consumed(_ *door, _ *tkcoordv1.ConsumeRequest, a *transport.Applied) (*tkcoordv1.ConsumeResponse, error) {
+func consumeResponse(_ *dispatcher, _ *tkcoordv1.ConsumeRequest, a *transport.Applied) (*tkcoordv1.ConsumeResponse, error) {
 	return wire.ConsumeResponse(&a.Result), nil
 }
 
 // followRecalls makes this node return the credits that the log recalls, until ctx ends.
 func (s *Server) followRecalls(ctx context.Context) {
-	for s.checks.tier != nil {
+	for s.limiter.tier != nil {
 		select {
 		case <-ctx.Done():
 			return
 		case r := <-s.node.Replica().Recalls():
-			s.checks.tier.Recall(r.Policy, r.Key)
+			s.limiter.tier.Recall(r.Policy, r.Key)
 		}
 	}
 }

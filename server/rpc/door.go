@@ -18,9 +18,9 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// A door answers calls of the public services: here if this node leads, and
+// A dispatcher answers calls of the public services: here if this node leads, and
 // otherwise by asking the leader. Safe for concurrent use.
-type door struct {
+type dispatcher struct {
 	node    *transport.Node
 	relay   *relay
 	catalog *catalog
@@ -34,13 +34,13 @@ type door struct {
 // errLeaderless: this node does not lead and knows no leader.
 var errLeaderless = fmt.Errorf("%w, and no leader is known", transport.ErrNotLeader)
 
-// An unfounded is errLeaderless at a node that is in no cluster yet. Its text says what
+// An notInitializedError is errLeaderless at a node that is in no cluster yet. Its text says what
 // the node waits for.
-type unfounded struct{ error }
+type notInitializedError struct{ error }
 
-func (unfounded) Unwrap() error { return errLeaderless }
+func (notInitializedError) Unwrap() error { return errLeaderless }
 
-// run answers a call. While there is no leader it waits for one, see patience.
+// dispatch answers a call. While there is no leader it waits for one, see patience.
 // Errors:
 //
 //   - one that wraps transport.ErrNotLeader or transport.ErrNotProposed: nothing
@@ -48,36 +48,36 @@ func (unfounded) Unwrap() error { return errLeaderless }
 //   - transport.ErrOutcomeUnknown: the call may still take effect. It is not
 //     repeated where that would count twice, see repeatable.
 //   - a status, from here or the leader: the call was refused.
-func (d *door) run(ctx context.Context, c *call) error {
+func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
 	if d.parent != nil {
-		return d.runInRegion(ctx, c)
+		return d.dispatchInRegion(ctx, c)
 	}
-	return d.runHere(ctx, c)
+	return d.dispatchInCluster(ctx, c)
 }
 
-// runHere is run within this cluster.
-func (d *door) runHere(ctx context.Context, c *call) error {
-	ctx, cancel, until := patience(ctx)
+// dispatchInCluster is run within this cluster.
+func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
+	ctx, cancel, retryUntil := withDispatchTimeout(ctx)
 	defer cancel()
-	doubt := false // an earlier try may have taken effect
+	outcomeUnknown := false // an earlier try may have taken effect
 	for {
-		moved := d.node.LeaderChanged() // NB: before the node is asked who leads
-		err := d.try(ctx, c, moved)
+		leaderChanged := d.node.LeaderChanged() // NB: before the node is asked who leads
+		err := d.dispatchOnce(ctx, c, leaderChanged)
 		if err == nil {
-			tell(ctx, c)
+			sendIndexHeaders(ctx, c)
 		}
-		if doubt {
-			err = doubted(err)
+		if outcomeUnknown {
+			err = keepOutcomeUnknown(err)
 		}
-		if err == nil || !again(c, err) || !pause(ctx, err, moved, until) {
+		if err == nil || !canRetry(c, err) || !waitBeforeRetry(ctx, err, leaderChanged, retryUntil) {
 			return err
 		}
-		doubt = errors.Is(err, transport.ErrOutcomeUnknown)
+		outcomeUnknown = errors.Is(err, transport.ErrOutcomeUnknown)
 	}
 }
 
-// tell sends IndexHeader and ClockHeader to callers that asked for them.
-func tell(ctx context.Context, c *call) {
+// sendIndexHeaders sends IndexHeader and ClockHeader to callers that asked for them.
+func sendIndexHeaders(ctx context.Context, c *call) {
 	if c.index == 0 || metadata.ValueFromIncomingContext(ctx, reason.IndexHeader) == nil {
 		return
 	}
@@ -88,113 +88,113 @@ func tell(ctx context.Context, c *call) {
 	))
 }
 
-// try answers a call at the node that leads now. moved is closed when the
+// dispatchOnce answers a call at the node that leads now. moved is closed when the
 // leader changes.
-func (d *door) try(ctx context.Context, c *call, moved <-chan struct{}) error {
+func (d *dispatcher) dispatchOnce(ctx context.Context, c *call, leaderChanged <-chan struct{}) error {
 	if c.needs == policy.Peek && mutant.Active(mutant.LocalRead) {
-		return d.readNow(c)
+		return d.readReplica(c)
 	}
 	l, ok := d.node.Leader()
 	switch {
 	case ok && l.ID == d.node.ID():
-		d.answer(ctx, c.patient(), c)
+		d.executeAsLeader(ctx, c.linger(), c)
 		return c.err
 	case ok && l.Address != "" && mutant.Active(mutant.CheckTwice):
-		return d.impatient(ctx, l.Address, c, moved)
+		return d.forwardTwice(ctx, l.Address, c, leaderChanged)
 	case ok && l.Address != "":
-		return d.passOn(ctx, l.Address, c, moved)
+		return d.forwardToLeader(ctx, l.Address, c, leaderChanged)
 	}
 	if why := d.node.Unfounded(); why != nil {
-		return unfounded{why}
+		return notInitializedError{why}
 	}
 	return errLeaderless
 }
 
-// passOn has the node with this address answer a call.
-func (d *door) passOn(ctx context.Context, address string, c *call, moved <-chan struct{}) error {
-	w, err := c.toWire(d.traces.parent(ctx))
+// forwardToLeader has the node with this address answer a call.
+func (d *dispatcher) forwardToLeader(ctx context.Context, address string, c *call, leaderChanged <-chan struct{}) error {
+	w, err := c.toWire(d.traces.encodeSpan(ctx))
 	if err != nil {
 		return err
 	}
-	if len(w.Request) > fsm.MaxEntryBytes && c.command != nil && d.catalog.now.Load().require(c) == nil {
+	if len(w.Request) > fsm.MaxEntryBytes && c.toCommand != nil && d.catalog.current.Load().require(c) == nil {
 		// NB: the leader would refuse most of these, and others would wait meanwhile.
-		if _, err := d.translate(c); err != nil {
+		if _, err := d.buildCommand(c); err != nil {
 			return err
 		}
 	}
-	if len(w.Request) > maxPassedOn {
+	if len(w.Request) > maxForwardedBytes {
 		return fmt.Errorf("request of %d bytes, at most %d are passed on to the leader: %w",
-			len(w.Request), maxPassedOn, transport.ErrTooLarge)
+			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	r, err := d.relay.do(ctx, address, w, c.repeatable(), moved)
+	r, err := d.relay.roundTrip(ctx, address, w, c.isRepeatable(), leaderChanged)
 	if err != nil {
 		return err
 	}
-	return c.replied(r)
+	return c.decodeReply(r)
 }
 
-// impatient asks the leader again when it does not answer at once. It is a mistake,
+// forwardTwice asks the leader again when it does not answer at once. It is a mistake,
 // see mutant.CheckTwice.
-func (d *door) impatient(ctx context.Context, address string, c *call, moved <-chan struct{}) error {
-	short, cancel := context.WithTimeout(ctx, 2*soon)
+func (d *dispatcher) forwardTwice(ctx context.Context, address string, c *call, leaderChanged <-chan struct{}) error {
+	short, cancel := context.WithTimeout(ctx, 2*retryDelay)
 	defer cancel()
-	err := d.passOn(short, address, c, moved)
+	err := d.forwardToLeader(short, address, c, leaderChanged)
 	if errors.Is(err, transport.ErrOutcomeUnknown) && ctx.Err() == nil {
-		return d.passOn(ctx, address, c, moved)
+		return d.forwardToLeader(ctx, address, c, leaderChanged)
 	}
 	return err
 }
 
-// again reports whether a call that failed may be tried again.
-func again(c *call, err error) bool {
+// canRetry reports whether a call that failed may be tried again.
+func canRetry(c *call, err error) bool {
 	if errors.Is(err, transport.ErrOutcomeUnknown) {
-		return c.repeatable()
+		return c.isRepeatable()
 	}
 	return errors.Is(err, transport.ErrNotLeader)
 }
 
 const (
-	// leaderPatience is how long a call without a deadline waits while there is no
+	// defaultLeaderWait is how long a call without a deadline waits while there is no
 	// leader. An election takes about half a second.
-	leaderPatience = 2 * time.Second
-	// answerPatience is how long it waits in all. That is needed only if the
+	defaultLeaderWait = 2 * time.Second
+	// defaultCallTimeout is how long it waits in all. That is needed only if the
 	// leader has the call and does not answer.
-	answerPatience = 4 * time.Second
+	defaultCallTimeout = 4 * time.Second
 	// A call with a deadline stops to wait shortly before it, so that the client
-	// still gets an answer: a tenth of its time before, and at most answerMargin.
-	answerMargin = 100 * time.Millisecond
+	// still gets an answer: a tenth of its time before, and at most responseMargin.
+	responseMargin = 100 * time.Millisecond
 )
 
-// patience bounds a call: its context ends when there is no more time for an
+// withDispatchTimeout bounds a call: its context ends when there is no more time for an
 // answer, until is when there is no more time for a leader to be found.
-func patience(ctx context.Context) (limited context.Context, cancel context.CancelFunc, until time.Time) {
+func withDispatchTimeout(ctx context.Context) (limited context.Context, cancel context.CancelFunc, retryUntil time.Time) {
 	now := time.Now()
 	end, ok := ctx.Deadline()
 	if !ok {
-		limited, cancel = context.WithDeadline(ctx, now.Add(answerPatience))
-		return limited, cancel, now.Add(leaderPatience)
+		limited, cancel = context.WithDeadline(ctx, now.Add(defaultCallTimeout))
+		return limited, cancel, now.Add(defaultLeaderWait)
 	}
-	end = end.Add(-min(answerMargin, end.Sub(now)/10))
+	end = end.Add(-min(responseMargin, end.Sub(now)/10))
 	limited, cancel = context.WithDeadline(ctx, end)
 	return limited, cancel, end
 }
 
 const (
-	// soon is the pause before a leader that refused is asked again: it has just
+	// retryDelay is the pause before a leader that refused is asked again: it has just
 	// been elected, or is no longer the leader.
-	soon = 10 * time.Millisecond
-	// later is the pause before a node without a known leader looks again. A new
+	retryDelay = 10 * time.Millisecond
+	// leaderlessRetryDelay is the pause before a node without a known leader looks again. A new
 	// leader ends the pause, but its address may be known only a little later.
-	later = 100 * time.Millisecond
+	leaderlessRetryDelay = 100 * time.Millisecond
 )
 
-// pause waits until trying again makes sense, and reports whether it does.
-func pause(ctx context.Context, err error, moved <-chan struct{}, until time.Time) bool {
-	wait := soon
+// waitBeforeRetry waits until trying again makes sense, and reports whether it does.
+func waitBeforeRetry(ctx context.Context, err error, leaderChanged <-chan struct{}, retryUntil time.Time) bool {
+	wait := retryDelay
 	if errors.Is(err, errLeaderless) {
-		wait = later
+		wait = leaderlessRetryDelay
 	}
-	left := time.Until(until)
+	left := time.Until(retryUntil)
 	if left <= 0 {
 		return false
 	}
@@ -203,8 +203,8 @@ func pause(ctx context.Context, err error, moved <-chan struct{}, until time.Tim
 	select {
 	case <-ctx.Done():
 		return false
-	case <-moved:
+	case <-leaderChanged:
 	case <-t.C:
 	}
-	return time.Now().Before(until)
+	return time.Now().Before(retryUntil)
 }

@@ -146,19 +146,19 @@ func TestFailMode(t *testing.T) {
 		}
 	}
 	within(t, "no leader is known", func() bool { _, ok := alone.node.Leader(); return !ok })
-	d := &door{node: alone.node, relay: alone.relay, catalog: alone.catalog, log: alone.cfg.Log}
+	d := &dispatcher{node: alone.node, relay: alone.relay, catalog: alone.catalog, log: alone.cfg.Log}
 	limit := map[string]int64{"window": 5, "spaced": 3, "bucket": 4, "global": 20, "leased": 50}
 	var asking sync.WaitGroup // all at once, since each call takes its time
 	var undecided atomic.Int64
 	for _, fail := range []FailMode{FailClosed, FailOpen} {
-		r := &RateLimiter{door: d, fail: fail, undecided: func(n int) { undecided.Add(int64(n)) }, log: alone.cfg.Log}
+		r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(n int) { undecided.Add(int64(n)) }, log: alone.cfg.Log}
 		for policy, limit := range limit {
 			want := &throttlekitv1.Decision{Limit: limit}
 			if fail == FailOpen && policy != "global" { // A federated policy never fails open.
 				want.Allowed, want.Remaining = true, limit
 			}
 			asking.Go(func() {
-				res, err := r.CheckMany(brief(t), &throttlekitv1.CheckManyRequest{Policy: policy, Keys: []string{"a", "b", "a"}})
+				res, err := r.CheckMany(shortContext(t), &throttlekitv1.CheckManyRequest{Policy: policy, Keys: []string{"a", "b", "a"}})
 				if err != nil || fmt.Sprint(res.Decisions) != fmt.Sprint([]*throttlekitv1.Decision{want, want, want}) {
 					t.Errorf("fail %s: CheckMany of %s: %v, %v, want 3 times %v", fail, policy, res, err, want)
 				}
@@ -168,7 +168,7 @@ func TestFailMode(t *testing.T) {
 				req.Also = []*throttlekitv1.Part{{Policy: "window"}}
 			}
 			asking.Go(func() {
-				one, err := r.Check(brief(t), req)
+				one, err := r.Check(shortContext(t), req)
 				if err != nil || one.Decision.String() != want.String() {
 					t.Errorf("fail %s: Check of %s: %v, %v, want %v", fail, policy, one, err, want)
 				}
@@ -176,8 +176,8 @@ func TestFailMode(t *testing.T) {
 		}
 		// Never an allow.
 		asking.Go(func() {
-			r := &RateLimiter{door: d, fail: fail, undecided: func(int) {}, log: alone.cfg.Log}
-			res, err := r.Check(brief(t), &throttlekitv1.CheckRequest{Policy: "spaced", Also: []*throttlekitv1.Part{{Policy: "global"}}})
+			r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(int) {}, log: alone.cfg.Log}
+			res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "spaced", Also: []*throttlekitv1.Part{{Policy: "global"}}})
 			if err != nil || res.Decision.Allowed {
 				t.Errorf("fail %s: with a federated part: %v, %v", fail, res, err)
 			}
@@ -186,7 +186,7 @@ func TestFailMode(t *testing.T) {
 		if err != nil || res.Decision.Allowed {
 			t.Errorf("fail %s: a cost that no policy can have: %v, %v", fail, res, err)
 		}
-		f := &Fleet{door: d}
+		f := &Fleet{dispatcher: d}
 		for name, call := range map[string]func(context.Context) (any, error){
 			"Check of a policy that is not here": func(ctx context.Context) (any, error) {
 				return r.Check(ctx, &throttlekitv1.CheckRequest{Policy: "none"})
@@ -218,7 +218,7 @@ func TestFailMode(t *testing.T) {
 			},
 		} {
 			asking.Go(func() {
-				ctx := brief(t)
+				ctx := shortContext(t)
 				if _, err := call(ctx); status.Code(err) != codes.Unavailable || ctx.Err() != nil {
 					t.Errorf("fail %s: %s: %v (context: %v), want Unavailable before the deadline", fail, name, err, ctx.Err())
 				}
@@ -231,28 +231,28 @@ func TestFailMode(t *testing.T) {
 	}
 	t.Run("a policy that came a moment ago", func(t *testing.T) {
 		late := &catalog{replica: alone.node.Replica()}
-		late.now.Store(newPage(0, nil))
+		late.current.Store(newCatalogSnapshot(0, nil))
 		r := &RateLimiter{
-			door: &door{node: d.node, relay: d.relay, catalog: late, log: d.log}, fail: FailOpen, undecided: func(int) {}, log: d.log,
+			dispatcher: &dispatcher{node: d.node, relay: d.relay, catalog: late, log: d.log}, failMode: FailOpen, countUndecided: func(int) {}, log: d.log,
 		}
-		if res, err := r.Check(brief(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
+		if res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
 			t.Errorf("%v, %v, want what the fail mode says", res, err)
 		}
 	})
 	t.Run("patience", func(t *testing.T) {
-		r := &RateLimiter{door: d, fail: FailClosed, undecided: func(int) {}, log: alone.cfg.Log}
+		r := &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: alone.cfg.Log}
 		begin := time.Now()
 		if _, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil {
 			t.Error(err)
 		}
-		if took := time.Since(begin); took < leaderPatience-50*time.Millisecond {
-			t.Errorf("a check without a deadline waited %v for a leader, want %v", took, leaderPatience)
+		if took := time.Since(begin); took < defaultLeaderWait-50*time.Millisecond {
+			t.Errorf("a check without a deadline waited %v for a leader, want %v", took, defaultLeaderWait)
 		}
 	})
 }
 
-// brief is the context of a client with little time.
-func brief(t *testing.T) context.Context {
+// shortContext is the context of a client with little time.
+func shortContext(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	t.Cleanup(cancel)
 	return ctx
@@ -332,11 +332,11 @@ func TestListIsBounded(t *testing.T) {
 	for i := range 200 {
 		all = append(all, fsm.PolicyStatus{Policy: policy.Policy{Name: fmt.Sprintf("policy-%04d", i), Kind: policy.Meter, Limit: 1}})
 	}
-	text := newPage(1, all).configured()
-	if len(text) > maxListed+100 || !strings.HasPrefix(text, `"policy-0000", "policy-0001", `) || !strings.HasSuffix(text, " more") {
+	text := newCatalogSnapshot(1, all).checkNames()
+	if len(text) > maxListedBytes+100 || !strings.HasPrefix(text, `"policy-0000", "policy-0001", `) || !strings.HasSuffix(text, " more") {
 		t.Errorf("%d bytes: %.100s ... %s", len(text), text, text[len(text)-50:])
 	}
-	if text := newPage(1, nil).configured(); text != "(none)" {
+	if text := newCatalogSnapshot(1, nil).checkNames(); text != "(none)" {
 		t.Errorf("of none: %s", text)
 	}
 }
@@ -347,9 +347,9 @@ func TestNewPolicyAtAFollower(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := startNodes(t, 3, contractPolicies, nil)
 	n := c.follower()
-	d := &door{node: n.node, relay: n.relay, catalog: &catalog{replica: n.node.Replica()}, log: slog.New(slog.DiscardHandler)}
-	d.catalog.now.Store(newPage(0, nil)) // it has heard of nothing
-	r := &RateLimiter{door: d, fail: FailClosed, undecided: func(int) {}, log: d.log}
+	d := &dispatcher{node: n.node, relay: n.relay, catalog: &catalog{replica: n.node.Replica()}, log: slog.New(slog.DiscardHandler)}
+	d.catalog.current.Store(newCatalogSnapshot(0, nil)) // it has heard of nothing
+	r := &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: d.log}
 	res, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window", Key: "k"})
 	if err != nil || !res.Decision.Allowed {
 		t.Errorf("check: %v, %v", res, err)

@@ -18,28 +18,28 @@ import (
 // Edge serves tkcoord.v1.Edge.
 type Edge struct {
 	tkcoordv1.UnimplementedEdgeServer
-	door  *door
-	log   *slog.Logger
-	drain <-chan struct{} // closed when the node begins to shut down
+	dispatcher *dispatcher
+	log        *slog.Logger
+	drain      <-chan struct{} // closed when the node begins to shut down
 }
 
 // Exchange settles many budgets of one edge, see edge.proto. It does not wait for a
 // leader: the edge asks another node.
 func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-	if err := e.door.node.Serving(); err != nil {
-		return nil, toStatus(fmt.Errorf("%w: %w", errNotServing, err), leaderAddress(e.door.node), e.log)
+	if err := e.dispatcher.node.Serving(); err != nil {
+		return nil, toStatus(fmt.Errorf("%w: %w", errNotServing, err), leaderAddress(e.dispatcher.node), e.log)
 	}
-	if err := e.door.concerns(req.ClusterId); err != nil {
+	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return nil, err
 	}
 	caller := CallerOf(ctx)
 	req.EdgeId = edgeID(&caller, req.EdgeId)
-	refuse := bar(&caller, req)
+	addRefusals := filterExchange(&caller, req)
 	c, err := newCall(ctx, req)
 	if err == nil {
-		err = e.door.try(ctx, c, e.door.node.LeaderChanged())
+		err = e.dispatcher.dispatchOnce(ctx, c, e.dispatcher.node.LeaderChanged())
 	}
-	at := leaderAddress(e.door.node)
+	at := leaderAddress(e.dispatcher.node)
 	if at != "" { // whom to ask next time, which saves a hop
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // only a hint
 	}
@@ -50,14 +50,14 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 		return nil, toStatus(err, at, e.log)
 	}
 	res := c.res.(*tkcoordv1.ExchangeResponse)
-	refuse(res)
+	addRefusals(res)
 	return res, nil
 }
 
 // Watch streams the address of the leader, the names of policies that changed, and shares
 // of the edge that did.
 func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
-	if err := e.door.concerns(req.ClusterId); err != nil {
+	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return err
 	}
 	caller := CallerOf(stream.Context())
@@ -66,18 +66,18 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 
 // watch sends news to a holder until ctx ends.
 func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.WatchResponse) error) error {
-	shares := e.door.node.Replica().OpenMailbox(holder)
+	shares := e.dispatcher.node.Replica().OpenMailbox(holder)
 	defer shares.Close()
-	var told *tkcoordv1.WatchResponse
+	var last *tkcoordv1.WatchResponse
 	for {
 		// NB: the channels are taken before the state is read, so that no change
 		// falls between.
-		policies, leader := e.door.node.Replica().Changed(), e.door.node.LeaderChanged()
-		if next := e.news(told, shares.Take()); next != nil {
+		policies, leader := e.dispatcher.node.Replica().Changed(), e.dispatcher.node.LeaderChanged()
+		if next := e.nextUpdate(last, shares.Take()); next != nil {
 			if err := send(next); err != nil {
 				return err
 			}
-			told = next
+			last = next
 		}
 		select {
 		case <-policies:
@@ -86,32 +86,32 @@ func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.Wa
 		case <-ctx.Done():
 			return nil
 		case <-e.drain:
-			return toStatus(fmt.Errorf("%w: it is shutting down", errNotServing), leaderAddress(e.door.node), e.log)
+			return toStatus(fmt.Errorf("%w: it is shutting down", errNotServing), leaderAddress(e.dispatcher.node), e.log)
 		}
 	}
 }
 
-// maxChanged bounds the names in one message; more become "all of them".
-const maxChanged = 1000
+// maxChangedPolicies bounds the names in one message; more become "all of them".
+const maxChangedPolicies = 1000
 
-// news returns what changed since the message told, nil if nothing did.
-func (e *Edge) news(told *tkcoordv1.WatchResponse, pushes []fsm.Push) *tkcoordv1.WatchResponse {
+// nextUpdate returns what changed since the message told, nil if nothing did.
+func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, pushes []fsm.Push) *tkcoordv1.WatchResponse {
 	next := &tkcoordv1.WatchResponse{
-		Leader:    wireLeader(e.door.node),
-		ClusterId: e.door.node.Replica().Notice().ClusterID,
+		Leader:    wireLeader(e.dispatcher.node),
+		ClusterId: e.dispatcher.node.Replica().Notice().ClusterID,
 		Shares:    wire.PushesToProto(pushes),
 	}
-	if told == nil {
-		next.PolicyVersion = e.door.node.Replica().Notice().PolicyVersion
+	if last == nil {
+		next.PolicyVersion = e.dispatcher.node.Replica().Notice().PolicyVersion
 		return next
 	}
-	version, names, known := e.door.node.Replica().ChangedSince(told.PolicyVersion)
+	version, names, known := e.dispatcher.node.Replica().ChangedSince(last.PolicyVersion)
 	next.PolicyVersion = version
-	if known && len(names) <= maxChanged {
+	if known && len(names) <= maxChangedPolicies {
 		next.ChangedPolicies = names
 	}
-	if len(pushes) == 0 && version == told.PolicyVersion && next.Leader.GetAddress() == told.Leader.GetAddress() &&
-		next.Leader.GetTerm() == told.Leader.GetTerm() {
+	if len(pushes) == 0 && version == last.PolicyVersion && next.Leader.GetAddress() == last.Leader.GetAddress() &&
+		next.Leader.GetTerm() == last.Leader.GetTerm() {
 		return nil
 	}
 	return next

@@ -25,38 +25,38 @@ func edgeID(c *Caller, id string) string {
 	return full
 }
 
-// bar takes what is about policies that a caller may not use out of an exchange. The result
+// filterExchange takes what is about policies that a caller may not use out of an exchange. The result
 // puts the refusals into the response.
-func bar(c *Caller, req *tkcoordv1.ExchangeRequest) (refuse func(*tkcoordv1.ExchangeResponse)) {
+func filterExchange(c *Caller, req *tkcoordv1.ExchangeRequest) (addRefusals func(*tkcoordv1.ExchangeResponse)) {
 	if len(c.Policies) == 0 {
 		return func(*tkcoordv1.ExchangeResponse) {}
 	}
-	asks, uses := req.Asks, req.Uses
-	req.Asks, req.Uses, req.Traffic = permitted(c, asks), permitted(c, uses), permitted(c, req.Traffic)
+	requests, reports := req.Asks, req.Uses
+	req.Asks, req.Uses, req.Traffic = permitted(c, requests), permitted(c, reports), permitted(c, req.Traffic)
 	return func(res *tkcoordv1.ExchangeResponse) {
-		res.Answers = withRefusals(c, asks, res.Answers, func(p *tkcoordv1.Problem) *tkcoordv1.Answer {
+		res.Answers = withRefusals(c, requests, res.Answers, func(p *tkcoordv1.Problem) *tkcoordv1.Answer {
 			return &tkcoordv1.Answer{Problem: p}
 		})
-		res.Shares = withRefusals(c, uses, res.Shares, func(p *tkcoordv1.Problem) *tkcoordv1.Share { return &tkcoordv1.Share{Problem: p} })
+		res.Shares = withRefusals(c, reports, res.Shares, func(p *tkcoordv1.Problem) *tkcoordv1.Share { return &tkcoordv1.Share{Problem: p} })
 	}
 }
 
 // permitted returns what is about policies that a caller may use.
-func permitted[Q policied](c *Caller, all []Q) []Q {
+func permitted[Q policyRequest](c *Caller, all []Q) []Q {
 	return slices.DeleteFunc(slices.Clone(all), func(q Q) bool { return !c.MayUse(q.GetPolicy()) })
 }
 
 // withRefusals returns an answer to each question. answers are to those that were permitted.
-func withRefusals[Q policied, A any](c *Caller, questions []Q, answers []A, refusal func(*tkcoordv1.Problem) A) []A {
-	all := make([]A, len(questions))
-	for i, q := range questions {
+func withRefusals[Q policyRequest, A any](c *Caller, requests []Q, responses []A, refusal func(*tkcoordv1.Problem) A) []A {
+	all := make([]A, len(requests))
+	for i, q := range requests {
 		if c.MayUse(q.GetPolicy()) {
-			all[i], answers = answers[0], answers[1:]
+			all[i], responses = responses[0], responses[1:]
 		} else {
 			all[i] = refusal(&tkcoordv1.Problem{
 				Reason:  tkcoordv1.Reason_REASON_UNKNOWN_POLICY,
 				Field:   "policy",
-				Message: notFor(c, q.GetPolicy()),
+				Message: policyDenialReason(c, q.GetPolicy()),
 			})
 		}
 	}

@@ -21,12 +21,12 @@ func (s *Server) Credentials() credentials.TransportCredentials {
 // Authorize returns who makes a call at such a listener, or the status that refuses it. policy is the one
 // that the call is about, "" if there is none yet. The identity must not be changed.
 func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.Identity, error) {
-	if s.open() {
-		return &anybody, nil
+	if s.authDisabled() {
+		return &anonymous, nil
 	}
-	ctx, confined, err := s.enter(ctx, method)
+	ctx, confined, err := s.authorize(ctx, method)
 	if err == nil && confined && policy != "" {
-		err = s.judge(callerIn(ctx), nil, method, aboutPolicy(policy))
+		err = s.checkPermission(callerIn(ctx), nil, method, namedPolicy(policy))
 	}
 	if err != nil {
 		return nil, err
@@ -34,18 +34,18 @@ func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.
 	return &callerIn(ctx).Identity, nil
 }
 
-var anybody access.Identity
+var anonymous access.Identity
 
-type aboutPolicy string
+type namedPolicy string
 
-func (a aboutPolicy) GetPolicy() string { return string(a) }
+func (a namedPolicy) GetPolicy() string { return string(a) }
 
 // Policies returns those of this node's replica, which must not be changed, and a channel that is closed when
 // there may be newer ones.
 func (s *Server) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 	changed = s.node.Replica().Changed() // NB: before the refresh, so that no change falls between
 	s.catalog.refresh()
-	for _, e := range s.catalog.now.Load().all {
+	for _, e := range s.catalog.current.Load().all {
 		all = append(all, &e.Policy)
 	}
 	return all, changed
@@ -55,7 +55,7 @@ func (s *Server) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 func (s *Server) Peek(ctx context.Context, policy, key string) (strategy.Decision, error) {
 	c, err := newCall(context.Background(), &throttlekitv1.PeekRequest{Policy: policy, Key: key})
 	if err == nil {
-		err = s.checks.door.run(withCaller(ctx, nil), c)
+		err = s.limiter.dispatcher.dispatch(withCaller(ctx, nil), c)
 	}
 	if err != nil {
 		return strategy.Decision{}, err

@@ -11,49 +11,49 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-func exchange(d *door, req *tkcoordv1.ExchangeRequest) (fsm.Command, error) {
+func exchangeCommand(d *dispatcher, req *tkcoordv1.ExchangeRequest) (fsm.Command, error) {
 	return wire.ExchangeCommand(req, d.cluster())
 }
 
-func exchanged(d *door, req *tkcoordv1.ExchangeRequest, a *transport.Applied) (*tkcoordv1.ExchangeResponse, error) {
-	d.observe(req.Traffic)
+func exchangeResponse(d *dispatcher, req *tkcoordv1.ExchangeRequest, a *transport.Applied) (*tkcoordv1.ExchangeResponse, error) {
+	d.recordTraffic(req.Traffic)
 	res := wire.ExchangeResponse(req, wireApplied(a), d.cluster())
 	wire.Postpone(d.parent, req, res)
 	return res, nil
 }
 
-// longestPatience is at most half the time between two entries of a log in which nothing
+// maxLinger is at most half the time between two entries of a log in which nothing
 // happens, so that a patient exchange costs no more delay than it saves work.
-const longestPatience = 250 * time.Millisecond
+const maxLinger = 250 * time.Millisecond
 
-// patient returns how long a call may wait for others.
-func (c *call) patient() time.Duration {
+// linger returns how long a call may wait for others.
+func (c *call) linger() time.Duration {
 	if r, ok := c.req.(*tkcoordv1.ExchangeRequest); ok {
-		return min(time.Duration(r.PatienceMs)*time.Millisecond, longestPatience)
+		return min(time.Duration(r.PatienceMs)*time.Millisecond, maxLinger)
 	}
 	return 0
 }
 
-// observe counts what an edge decided by itself. Only the leader does so, not the nodes
+// recordTraffic counts what an edge decided by itself. Only the leader does so, not the nodes
 // that passed the exchange on.
-func (d *door) observe(traffic []*tkcoordv1.Traffic) {
+func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 	for _, t := range traffic[:min(len(traffic), fsm.MaxAsks)] {
 		p := d.catalog.find(t.GetPolicy())
 		if p == nil || t.Admitted < 0 || t.Denied < 0 || t.Admitted > int64(escrow.MaxCredits) || t.Denied > int64(escrow.MaxCredits) {
 			continue
 		}
 		d.hub.Traffic(monitor.Traffic{
-			Policy: p.Name, Strategy: string(p.Strategy), Key: t.Key, Admitted: t.Admitted, Denied: t.Denied, Limit: p.ceiling,
+			Policy: p.Name, Strategy: string(p.Strategy), Key: t.Key, Admitted: t.Admitted, Denied: t.Denied, Limit: p.reportedLimit,
 		})
 	}
 }
 
-// concerns refuses a call that is meant for another cluster than this node's. A
+// checkClusterID refuses a call that is meant for another cluster than this node's. A
 // node that does not know its cluster yet leaves that to the leader.
-func (d *door) concerns(wanted string) error { return d.cluster().CheckID(wanted) }
+func (d *dispatcher) checkClusterID(wanted string) error { return d.cluster().CheckID(wanted) }
 
 // cluster returns what this node's replica knows about the cluster.
-func (d *door) cluster() wire.Cluster {
+func (d *dispatcher) cluster() wire.Cluster {
 	n := d.node.Replica().Notice()
 	return wire.Cluster{ID: n.ClusterID, Recovery: n.Recovery, PolicyVersion: n.PolicyVersion, Rates: n.Rates}
 }

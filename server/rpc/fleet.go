@@ -16,7 +16,7 @@ import (
 // may use it.
 type Fleet struct {
 	throttlekitv1.UnimplementedFleetServer
-	door *door
+	dispatcher *dispatcher
 }
 
 // Reserve gives up to wants units of a budget away for the rest of the window.
@@ -24,14 +24,14 @@ func (f *Fleet) Reserve(ctx context.Context, req *throttlekitv1.ReserveRequest) 
 	if c := req.GetCaller(); c != nil {
 		c.Domain = escrow.KeyOf(c.Domain)
 	}
-	return ask[*throttlekitv1.ReserveResponse](ctx, f.door, req)
+	return dispatchPublic[*throttlekitv1.ReserveResponse](ctx, f.dispatcher, req)
 }
 
-func reserve(_ *door, req *throttlekitv1.ReserveRequest) (fsm.Command, error) {
+func reserveCommand(_ *dispatcher, req *throttlekitv1.ReserveRequest) (fsm.Command, error) {
 	return wire.ReserveCommand(req)
 }
 
-func reserved(_ *door, _ *throttlekitv1.ReserveRequest, a *transport.Applied) (*throttlekitv1.ReserveResponse, error) {
+func reserveResponse(_ *dispatcher, _ *throttlekitv1.ReserveRequest, a *transport.Applied) (*throttlekitv1.ReserveResponse, error) {
 	return wire.ReserveResponse(wireApplied(a)), nil
 }
 

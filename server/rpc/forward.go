@@ -21,10 +21,10 @@ import (
 // errNoLeader: there is no leader to which this node may pass the call on.
 var errNoLeader = errors.New("no leader to forward to")
 
-// forwardedBy is in the request metadata of a call that another node passed on.
+// forwardedByHeader is in the request metadata of a call that another node passed on.
 // Such a call is not passed on again: the leader may have changed meanwhile,
 // and two nodes must not send a call back and forth.
-const forwardedBy = "tkcoord-forwarded-by"
+const forwardedByHeader = "tkcoord-forwarded-by"
 
 // A Forwarder passes calls on to the leader over connections that it keeps, one
 // per node. Safe for concurrent use.
@@ -48,26 +48,26 @@ func NewForwarder(
 	return &Forwarder{node: node, creds: creds, dial: dial, conns: make(map[string]*grpc.ClientConn)}
 }
 
-// Leader returns a connection to the leader and a context for a call over it.
+// LeaderConn returns a connection to the leader and a context for a call over it.
 // It fails with errNoLeader if none is known, if it is this node, or if the call
 // was forwarded already.
-func (f *Forwarder) Leader(ctx context.Context) (context.Context, *grpc.ClientConn, error) {
-	if len(metadata.ValueFromIncomingContext(ctx, forwardedBy)) > 0 {
+func (f *Forwarder) LeaderConn(ctx context.Context) (context.Context, *grpc.ClientConn, error) {
+	if len(metadata.ValueFromIncomingContext(ctx, forwardedByHeader)) > 0 {
 		return nil, nil, fmt.Errorf("%w: the call was forwarded already", errNoLeader)
 	}
 	l, ok := f.node.Leader()
 	if !ok || l.Address == "" || l.ID == f.node.ID() {
 		return nil, nil, errNoLeader
 	}
-	conn, err := f.To(l.Address)
+	conn, err := f.ConnTo(l.Address)
 	if err != nil {
 		return nil, nil, err
 	}
-	return speakFor(metadata.AppendToOutgoingContext(ctx, forwardedBy, f.node.ID()), f.node.ID(), int64(f.node.Wall())), conn, nil
+	return withCallerHeader(metadata.AppendToOutgoingContext(ctx, forwardedByHeader, f.node.ID()), f.node.ID(), int64(f.node.Wall())), conn, nil
 }
 
-// To returns the connection to a node.
-func (f *Forwarder) To(address string) (*grpc.ClientConn, error) {
+// ConnTo returns the connection to a node.
+func (f *Forwarder) ConnTo(address string) (*grpc.ClientConn, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.closed {
@@ -91,7 +91,7 @@ func (f *Forwarder) To(address string) (*grpc.ClientConn, error) {
 	if f.token != nil {
 		options = append(options, grpc.WithPerRPCCredentials(f.token))
 	}
-	options = append(options, f.traces.client()...)
+	options = append(options, f.traces.dialOptions()...)
 	c, err := grpc.NewClient("passthrough:///"+address, options...)
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", address, err)
@@ -100,10 +100,10 @@ func (f *Forwarder) To(address string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
-// passedOn translates the error of a forwarded call. A status of the leader is
+// forwardingError translates the error of a forwarded call. A status of the leader is
 // returned as it is. After a broken connection it is not known whether the
 // leader executed the call.
-func passedOn(err error) error {
+func forwardingError(err error) error {
 	if status.Code(err) != codes.Unavailable {
 		return err
 	}

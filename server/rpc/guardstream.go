@@ -10,15 +10,15 @@ import (
 	"google.golang.org/grpc"
 )
 
-// reauthorizeEvery is how often the caller of an open stream is authorised again.
-const reauthorizeEvery = time.Second
+// reauthorizeInterval is how often the caller of an open stream is authorised again.
+const reauthorizeInterval = time.Second
 
 // GuardStream authorises a streaming call and runs its handler. The call stays authorised only while
 // the caller's certificate, token, role, policies and secret stay as they are. After a change,
 // GuardStream cancels the context of the handler's stream, also if the stream is idle, and returns
 // a status that names the reason.
 func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error {
-	ctx, _, err := s.enter(stream.Context(), method)
+	ctx, _, err := s.authorize(stream.Context(), method)
 	if err != nil {
 		return err
 	}
@@ -45,7 +45,7 @@ func (s *Server) watchStream(g *guardedStream, method string) (err error) {
 		draining, invalid = conn.draining, conn.invalid
 	}
 	finish := sync.OnceFunc(func() { close(g.finish) })
-	tick := time.NewTicker(reauthorizeEvery)
+	tick := time.NewTicker(reauthorizeInterval)
 	defer tick.Stop()
 	for err == nil {
 		select {
@@ -75,15 +75,15 @@ func (s *Server) watchStream(g *guardedStream, method string) (err error) {
 func (s *Server) reauthorize(ctx context.Context, method string) error {
 	c, _, _ := s.identify(ctx)
 	if !isPublic(method) && !c.Equal(&callerIn(ctx).Identity) {
-		if _, _, err := s.enter(ctx, method); err != nil {
+		if _, _, err := s.authorize(ctx, method); err != nil {
 			return err
 		}
 		return reconnectStatus("the role or the policies of the caller have changed: open the stream again")
 	}
 	if strings.HasPrefix(method, "/"+tkcoordv1.Observe_ServiceDesc.ServiceName+"/") {
-		return s.permitObserver(ctx)
+		return s.authorizeObserver(ctx)
 	}
-	return s.contract(ctx, c, method)
+	return s.checkServiceSecret(ctx, c, method)
 }
 
 // A guardedStream is a stream whose context carries the caller and ends with the caller's authorisation.

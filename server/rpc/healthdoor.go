@@ -11,15 +11,15 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A healthDoor serves grpc.health.v1.Health with the texts of the contract.
-type healthDoor struct {
+// A healthService serves grpc.health.v1.Health with the texts of the contract.
+type healthService struct {
 	*health.Server
 	drain <-chan struct{} // closed when the node begins to shut down
 }
 
 // Check answers for the node as a whole (""), and for each service that is served
 // now.
-func (h *healthDoor) Check(ctx context.Context, req *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
+func (h *healthService) Check(ctx context.Context, req *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
 	res, err := h.Server.Check(ctx, req)
 	// A service that was served and no longer is has the status SERVICE_UNKNOWN.
 	if status.Code(err) == codes.NotFound || res.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN {
@@ -30,7 +30,7 @@ func (h *healthDoor) Check(ctx context.Context, req *grpc_health_v1.HealthCheckR
 
 // Watch streams the status of a service, also of one that is not served, until
 // the client or the node ends the stream.
-func (h *healthDoor) Watch(req *grpc_health_v1.HealthCheckRequest, stream grpc_health_v1.Health_WatchServer) error {
+func (h *healthService) Watch(req *grpc_health_v1.HealthCheckRequest, stream grpc_health_v1.Health_WatchServer) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 	watched := make(chan struct{})
@@ -42,17 +42,17 @@ func (h *healthDoor) Watch(req *grpc_health_v1.HealthCheckRequest, stream grpc_h
 		case <-watched:
 		}
 	}()
-	err := h.Server.Watch(req, endingStream{stream, ctx})
+	err := h.Server.Watch(req, streamWithContext{stream, ctx})
 	if stream.Context().Err() == nil && ctx.Err() != nil {
 		return status.Error(codes.Unavailable, errNotServing.Error()+": it is shutting down")
 	}
 	return err
 }
 
-// An endingStream ends with another context.
-type endingStream struct {
+// An streamWithContext ends with another context.
+type streamWithContext struct {
 	grpc.ServerStreamingServer[grpc_health_v1.HealthCheckResponse]
 	ctx context.Context
 }
 
-func (s endingStream) Context() context.Context { return s.ctx }
+func (s streamWithContext) Context() context.Context { return s.ctx }

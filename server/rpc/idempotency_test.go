@@ -91,7 +91,7 @@ func TestIdempotencyKeys(t *testing.T) {
 
 // The answer to a call with a key says whose it is and to what, and one that was made up
 // does not.
-func TestAnswersAreSigned(t *testing.T) {
+func TestAnswersHeader(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := startNodes(t, 3, contractPolicies, nil)
 	for i, n := range c.nodes {
@@ -115,13 +115,13 @@ func TestAnswersAreSigned(t *testing.T) {
 }
 
 // What nothing came of last says nothing about an earlier try.
-func TestDoubtStays(t *testing.T) {
+func TestUnknownOutcomeSurvivesRetries(t *testing.T) {
 	for _, err := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded} {
-		if got := doubted(fmt.Errorf("x: %w", err)); !errors.Is(got, transport.ErrOutcomeUnknown) {
+		if got := keepOutcomeUnknown(fmt.Errorf("x: %w", err)); !errors.Is(got, transport.ErrOutcomeUnknown) {
 			t.Errorf("%v became %v", err, got)
 		}
 	}
-	if doubted(nil) != nil || errors.Is(doubted(errNotServing), transport.ErrOutcomeUnknown) {
+	if keepOutcomeUnknown(nil) != nil || errors.Is(keepOutcomeUnknown(errNotServing), transport.ErrOutcomeUnknown) {
 		t.Error("an answer is in doubt")
 	}
 }

@@ -12,7 +12,7 @@ import (
 
 // Whoever asks for it is told which entry decided, by every node, and nobody else.
 // A read that comes after is told of no earlier entry.
-func TestIndexIsTold(t *testing.T) {
+func TestIndexHeaders(t *testing.T) {
 	t.Parallel() // it mostly waits
 	nodes := startNodes(t, 3, "version: 1\nlimiters:\n  p: { strategy: gcra, limit: 10, period: 1s }\n", nil)
 	var last uint64
@@ -50,7 +50,7 @@ func BenchmarkIndexNotWanted(b *testing.B) {
 	c := &call{index: 7}
 	b.ReportAllocs()
 	for b.Loop() {
-		tell(ctx, c)
+		sendIndexHeaders(ctx, c)
 	}
 }
 

@@ -10,7 +10,7 @@ import (
 
 // GetLevel tells the level of the cluster and what each voter reads.
 func (a *Admin) GetLevel(ctx context.Context, req *tkcoordv1.GetLevelRequest) (*tkcoordv1.GetLevelResponse, error) {
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.GetLevel, func() (*tkcoordv1.GetLevelResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetLevel, func() (*tkcoordv1.GetLevelResponse, error) {
 		r, err := a.node.Level(ctx)
 		if err != nil {
 			return nil, err
@@ -30,8 +30,8 @@ func (a *Admin) GetLevel(ctx context.Context, req *tkcoordv1.GetLevelRequest) (*
 
 // RaiseLevel raises the level of the cluster.
 func (a *Admin) RaiseLevel(ctx context.Context, req *tkcoordv1.RaiseLevelRequest) (*tkcoordv1.RaiseLevelResponse, error) {
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.RaiseLevel, func() (*tkcoordv1.RaiseLevelResponse, error) {
-		r, err := a.node.RaiseLevel(ctx, fsm.Format(min(req.To, math.MaxUint8)), a.audit.note(ctx, Change{What: changeLevel}))
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RaiseLevel, func() (*tkcoordv1.RaiseLevelResponse, error) {
+		r, err := a.node.RaiseLevel(ctx, fsm.Format(min(req.To, math.MaxUint8)), a.audit.newNote(ctx, Change{What: changeClusterVersion}))
 		if err != nil {
 			return nil, err
 		}

@@ -11,19 +11,19 @@ import (
 )
 
 const (
-	// inTurn is for how long the keys of a batch are checked one after the other. With
+	// sequentialCheckTime is for how long the keys of a batch are checked one after the other. With
 	// credits in hand that is enough for thousands. If it takes longer, some key had to
 	// wait for the log, and the other keys are checked at the same time.
-	inTurn = time.Millisecond
-	// atOnce bounds how many keys are checked at the same time. They share log
+	sequentialCheckTime = time.Millisecond
+	// maxConcurrentChecks bounds how many keys are checked at the same time. They share log
 	// entries, so 4096 keys without credits take the time of 16 entries, not of
 	// 4096.
-	atOnce = 256
+	maxConcurrentChecks = 256
 )
 
-// checkHere checks keys at this node. Equal keys are charged in their order. It
+// checkOnTier checks keys at this node. Equal keys are charged in their order. It
 // stops at the first error; keys that were charged before stay charged.
-func checkHere(ctx context.Context, tier localTier, p *policy.Policy, keys []string, cost int64) ([]*throttlekitv1.Decision, error) {
+func checkOnTier(ctx context.Context, tier localTier, p *policy.Policy, keys []string, cost int64) ([]*throttlekitv1.Decision, error) {
 	all := make([]*throttlekitv1.Decision, len(keys))
 	check := func(ctx context.Context, i int) error {
 		d, err := tier.Check(ctx, p, keys[i], cost)
@@ -34,8 +34,8 @@ func checkHere(ctx context.Context, tier localTier, p *policy.Policy, keys []str
 	}
 	begin := time.Now()
 	for i := range keys {
-		if i > 0 && time.Since(begin) > inTurn {
-			return all, together(ctx, keys, i, check)
+		if i > 0 && time.Since(begin) > sequentialCheckTime {
+			return all, checkConcurrently(ctx, keys, i, check)
 		}
 		if err := check(ctx, i); err != nil {
 			return nil, err
@@ -44,39 +44,39 @@ func checkHere(ctx context.Context, tier localTier, p *policy.Policy, keys []str
 	return all, nil
 }
 
-// together checks the keys from index from on, atOnce of them at a time. Equal
+// checkConcurrently checks the keys from index from on, maxConcurrentChecks of them at a time. Equal
 // keys are checked one after the other.
-func together(ctx context.Context, keys []string, from int, check func(ctx context.Context, i int) error) error {
-	again := make([]int, len(keys)) // the next place of the same key, 0 if there is none
+func checkConcurrently(ctx context.Context, keys []string, from int, check func(ctx context.Context, i int) error) error {
+	nextSame := make([]int, len(keys)) // the next place of the same key, 0 if there is none
 	last := make(map[string]int, len(keys)-from)
 	first := make([]int, 0, len(keys)-from)
 	for i := from; i < len(keys); i++ {
 		if before, ok := last[keys[i]]; ok {
-			again[before] = i
+			nextSame[before] = i
 		} else {
 			first = append(first, i)
 		}
 		last[keys[i]] = i
 	}
-	work, ending := errgroup.WithContext(ctx)
-	work.SetLimit(atOnce)
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentChecks)
 	for _, i := range first {
-		if ending.Err() != nil {
+		if groupCtx.Err() != nil {
 			break // there is an error, or nobody waits any more
 		}
-		work.Go(func() error {
+		group.Go(func() error {
 			for {
-				if err := check(ending, i); err != nil {
+				if err := check(groupCtx, i); err != nil {
 					return err
 				}
-				i = again[i]
+				i = nextSame[i]
 				if i == 0 {
 					return nil
 				}
 			}
 		})
 	}
-	if err := work.Wait(); err != nil {
+	if err := group.Wait(); err != nil {
 		return err
 	}
 	return context.Cause(ctx)

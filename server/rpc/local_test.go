@@ -76,9 +76,9 @@ func TestBatchOfNewKeysIsQuick(t *testing.T) {
 		s := &slowTier{wait: 5 * time.Millisecond, used: map[string]int64{}}
 		keys := append(numbered(4000), "0", "7", "again", "again", "again")
 		begin := time.Now()
-		all, err := checkHere(t.Context(), s, &policy.Policy{}, keys, 2)
-		if took := time.Since(begin); err != nil || took > 200*time.Millisecond || s.most > atOnce {
-			t.Errorf("%v after %v, with up to %d at once; want less than 200ms with at most %d", err, took, s.most, atOnce)
+		all, err := checkOnTier(t.Context(), s, &policy.Policy{}, keys, 2)
+		if took := time.Since(begin); err != nil || took > 200*time.Millisecond || s.most > maxConcurrentChecks {
+			t.Errorf("%v after %v, with up to %d at once; want less than 200ms with at most %d", err, took, s.most, maxConcurrentChecks)
 		}
 		seen := map[string]int64{}
 		for i, key := range keys {
@@ -107,7 +107,7 @@ func TestBatchEndsEarly(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), c.stop)
 				defer cancel()
 				s := &slowTier{wait: 5 * time.Millisecond, used: map[string]int64{}, bad: c.bad}
-				if _, err := checkHere(ctx, s, &policy.Policy{}, numbered(4000), 1); !errors.Is(err, c.want) {
+				if _, err := checkOnTier(ctx, s, &policy.Policy{}, numbered(4000), 1); !errors.Is(err, c.want) {
 					t.Errorf("%v, want %v", err, c.want)
 				}
 				if n := len(s.used); n > 1100 {

@@ -28,18 +28,18 @@ import (
 // contain keys.
 type Monitor struct {
 	throttlekitv1.UnimplementedMonitorServer
-	node   *transport.Node
-	hub    *monitor.Hub
-	others *siblings
-	fail   string // what the doors do when they cannot decide: open or closed
-	log    *slog.Logger
-	drain  <-chan struct{} // closed when the node begins to shut down
+	node     *transport.Node
+	hub      *monitor.Hub
+	peers    *clusterObserver
+	failMode string // what the doors do when they cannot decide: open or closed
+	log      *slog.Logger
+	drain    <-chan struct{} // closed when the node begins to shut down
 }
 
 // GetSnapshot returns what all nodes decided in the current window. Nodes that
 // do not answer within a second are named in raw_json and in MissingHeader.
 func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotRequest) (*throttlekitv1.GetSnapshotResponse, error) {
-	reports, missing := m.others.collect(ctx)
+	reports, missing := m.peers.collect(ctx)
 	reports = append(reports, m.hub.Report(m.node.ID()))
 	for _, x := range missing {
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.MissingHeader, x.Node)) // raw_json says so too
@@ -58,14 +58,14 @@ func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotR
 func (m *Monitor) view() monitor.View {
 	reachable := m.node.Ready() == nil
 	now := m.node.ClusterTime()
-	c := configured(m.node.Replica())
+	c := readMonitorConfig(m.node.Replica())
 	var slots int64
 	for _, g := range c.guards {
 		slots += g.Inflight
 	}
 	return monitor.View{
-		At: int64(now), Node: m.node.ID(), Policies: c.policies, Guards: c.guards, Stats: c.shares(m.node.Replica()),
-		Health:   &monitor.Health{Backend: "raft", FailMode: m.fail, Reachable: &reachable, LeaseTableSize: &slots},
+		At: int64(now), Node: m.node.ID(), Policies: c.policies, Guards: c.guards, Stats: c.fairStats(m.node.Replica()),
+		Health:   &monitor.Health{Backend: "raft", FailMode: m.failMode, Reachable: &reachable, LeaseTableSize: &slots},
 		Forecast: func(policy, key string) (strategy.Forecast, bool) { return m.forecast(policy, key, now) },
 	}
 }
@@ -80,28 +80,28 @@ func (m *Monitor) forecast(policy, key string, now clock.Millis) (f strategy.For
 	return f, ok
 }
 
-// configuration is what Monitor shows of the policies that there are.
-type configuration struct {
+// monitorConfig is what Monitor shows of the policies that there are.
+type monitorConfig struct {
 	policies []monitor.Configured // no meters: Monitor does not list them
 	guards   []monitor.Guard
-	fair     bool // some policy is
+	hasFair  bool // some policy is
 }
 
 // Bounds of what Monitor shows of Fair policies.
 const (
-	statPolicies = 20
-	statTenants  = 12 // of each, as in the contract
+	maxStatPolicies = 20
+	maxStatTenants  = 12 // of each, as in the contract
 )
 
-// shares returns how tenants share the budgets of Fair policies.
-func (c *configuration) shares(r *transport.Replica) (all []monitor.Stat) {
-	if !c.fair {
+// fairStats returns how tenants share the budgets of Fair policies.
+func (c *monitorConfig) fairStats(r *transport.Replica) (all []monitor.Stat) {
+	if !c.hasFair {
 		return nil
 	}
 	view := r.Freeze()
 	defer r.Release(view)
-	shares := view.AllShares(statTenants)
-	for _, s := range shares[:min(len(shares), statPolicies)] {
+	shares := view.AllShares(maxStatTenants)
+	for _, s := range shares[:min(len(shares), maxStatPolicies)] {
 		v := monitor.Shares{
 			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit), Pool: int64(max(0, s.Limit-s.Used)),
 			TotalUsed: int64(s.Used), HeldBack: int64(s.HeldBack), Expected: int64(s.Expected), ActiveTenants: int64(s.Tenants),
@@ -119,13 +119,13 @@ func (c *configuration) shares(r *transport.Replica) (all []monitor.Stat) {
 	return all
 }
 
-// configured reads what a replica has.
-func configured(r *transport.Replica) (c configuration) {
+// readMonitorConfig reads what a replica has.
+func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 	var all []fsm.PolicyStatus
 	r.Query(func(m *fsm.Machine) { _, all = m.Policies() })
 	for i := range all {
 		p := &all[i]
-		c.fair = c.fair || p.Kind == policy.Fair
+		c.hasFair = c.hasFair || p.Kind == policy.Fair
 		switch p.Kind {
 		case policy.Plain, policy.TwoTier, policy.Federated:
 			c.policies = append(c.policies, monitor.Configured{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Limiter})
@@ -153,35 +153,35 @@ func (m *Monitor) Watch(req *throttlekitv1.WatchRequest, stream grpc.ServerStrea
 	}
 	defer w.Close()
 	ctx, cancel := context.WithCancel(stream.Context())
-	elsewhere, heard, ended := make(chan monitor.Denial, 64), make(chan struct{}), make(chan struct{})
+	remote, listening, ended := make(chan monitor.Denial, 64), make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(ended)
-		m.others.watch(ctx, req.Policy, elsewhere, func() { close(heard) })
+		m.peers.watch(ctx, req.Policy, remote, func() { close(listening) })
 	}()
 	defer func() { cancel(); <-ended }()
-	return m.send(ctx, stream, w.C, elsewhere, heard)
+	return m.sendDenials(ctx, stream, w.C, remote, listening)
 }
 
-// send sends what its channels bring until ctx ends or the node does.
-func (m *Monitor) send(
+// sendDenials sends what its channels bring until ctx ends or the node does.
+func (m *Monitor) sendDenials(
 	ctx context.Context,
 	stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse],
-	here, elsewhere <-chan monitor.Denial,
-	heard <-chan struct{},
+	local, remote <-chan monitor.Denial,
+	listening <-chan struct{},
 ) error {
 	start := time.Now()
 	gate := monitor.NewGate(0)
 	for {
 		var d monitor.Denial
 		select {
-		case <-heard:
-			heard = nil
+		case <-listening:
+			listening = nil
 			if err := stream.SendHeader(nil); err != nil {
 				return err
 			}
 			continue
-		case d = <-here:
-		case d = <-elsewhere:
+		case d = <-local:
+		case d = <-remote:
 		case <-ctx.Done():
 			return nil
 		case <-m.drain:
@@ -190,9 +190,9 @@ func (m *Monitor) send(
 		if !gate.Pass(time.Since(start).Milliseconds()) {
 			continue
 		}
-		if heard != nil { // a message sends the header, too
-			<-heard
-			heard = nil
+		if listening != nil { // a message sends the header, too
+			<-listening
+			listening = nil
 		}
 		if err := stream.Send(&throttlekitv1.WatchResponse{Denial: denialEvent(d)}); err != nil {
 			return err
@@ -209,7 +209,7 @@ func denialEvent(d monitor.Denial) *throttlekitv1.DenialEvent {
 
 // PolicyNames returns the names of the policies that Monitor lists.
 func (s *Server) PolicyNames() (names []string) {
-	for _, c := range configured(s.node.Replica()).policies {
+	for _, c := range readMonitorConfig(s.node.Replica()).policies {
 		names = append(names, c.Name)
 	}
 	return names
@@ -221,6 +221,6 @@ func (s *Server) WriteMetrics(w io.Writer) error {
 	if s.cfg.Hub == nil {
 		return nil
 	}
-	c := configured(s.node.Replica())
+	c := readMonitorConfig(s.node.Replica())
 	return s.cfg.Hub.WriteProm(w, c.policies, c.guards)
 }

@@ -38,11 +38,11 @@ func TestWatchRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		drain := make(chan struct{})
 		m := &Monitor{drain: drain}
-		here, elsewhere, heard := make(chan monitor.Denial), make(chan monitor.Denial), make(chan struct{})
+		here, remote, listening := make(chan monitor.Denial), make(chan monitor.Denial), make(chan struct{})
 		w := &watching{}
 		ended := make(chan error)
-		go func() { ended <- m.send(t.Context(), w, here, elsewhere, heard) }()
-		close(heard)
+		go func() { ended <- m.sendDenials(t.Context(), w, here, remote, listening) }()
+		close(listening)
 		synctest.Wait()
 		if !w.header || len(w.sent) != 0 {
 			t.Errorf("header %v, %d sent", w.header, len(w.sent))
@@ -50,7 +50,7 @@ func TestWatchRate(t *testing.T) {
 		for second := range 3 {
 			for range 400 {
 				here <- monitor.Denial{}
-				elsewhere <- monitor.Denial{}
+				remote <- monitor.Denial{}
 			}
 			synctest.Wait()
 			if want := 500 * (second + 1); len(w.sent) != want {
@@ -64,7 +64,7 @@ func TestWatchRate(t *testing.T) {
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
-		if err := (&Monitor{}).send(ctx, w, nil, nil, nil); err != nil {
+		if err := (&Monitor{}).sendDenials(ctx, w, nil, nil, nil); err != nil {
 			t.Errorf("the client's end: %v", err)
 		}
 	})
@@ -82,7 +82,7 @@ func TestWatchBackPressure(t *testing.T) {
 		w := &watching{full: make(chan struct{})}
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error)
-		go func() { ended <- (&Monitor{}).send(ctx, w, watcher.C, nil, nil) }()
+		go func() { ended <- (&Monitor{}).sendDenials(ctx, w, watcher.C, nil, nil) }()
 		for range 10_000 {
 			hub.Decision("p", "gcra", "k", 1, denied, 0) // would block for ever
 		}

@@ -14,31 +14,31 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// maxSnapshot bounds an answer of GetSnapshot: clients take up to 4 MiB unless
+// maxSnapshotBytes bounds an answer of GetSnapshot: clients take up to 4 MiB unless
 // they are told otherwise.
-const maxSnapshot = 3 << 20
+const maxSnapshotBytes = 3 << 20
 
 // wireSnapshot translates a snapshot. If it is too large it leaves policies
 // out, the least busy first, and the snapshot says how many.
 func wireSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	warnings := s.Meta.Warnings
 	for {
-		out, err := wireWhole(s)
+		out, err := wireFullSnapshot(s)
 		if err != nil {
 			return nil, err
 		}
 		n := len(s.Policies)
 		size := proto.Size(out)
-		if size <= maxSnapshot || n == 0 {
+		if size <= maxSnapshotBytes || n == 0 {
 			return out, nil
 		}
-		s.Busiest(min(n*9/10, int(float64(n)*maxSnapshot/float64(size))))
+		s.Busiest(min(n*9/10, int(float64(n)*maxSnapshotBytes/float64(size))))
 		s.Meta.Warnings = append(slices.Clip(warnings),
 			fmt.Sprintf("%d policies are left out, the least busy first, for the answer to fit into a message", s.Meta.OmittedPolicies))
 	}
 }
 
-func wireWhole(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
+func wireFullSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	raw, err := json.Marshal(s)
 	if err != nil {
 		return nil, fmt.Errorf("write raw_json: %w", err)
@@ -54,7 +54,7 @@ func wireWhole(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 		out.Policies = append(out.Policies, wirePolicyView(&s.Policies[i]))
 	}
 	for _, g := range s.Guards {
-		out.Guards = append(out.Guards, &throttlekitv1.GuardSummary{Name: g.Name, Limit: truncated(float64(g.Limit)), Inflight: g.Inflight})
+		out.Guards = append(out.Guards, &throttlekitv1.GuardSummary{Name: g.Name, Limit: truncateToInt(float64(g.Limit)), Inflight: g.Inflight})
 	}
 	for _, d := range s.RecentDenials {
 		out.RecentDenials = append(out.RecentDenials, &throttlekitv1.DenialEvent{
@@ -65,8 +65,8 @@ func wireWhole(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	return out, nil
 }
 
-// truncated drops the fraction, of what is no number everything.
-func truncated(f float64) int64 {
+// truncateToInt drops the fraction, of what is no number everything.
+func truncateToInt(f float64) int64 {
 	if math.IsNaN(f) || math.Abs(f) >= 1<<63 {
 		return 0
 	}
@@ -134,14 +134,14 @@ func wireDenial(d monitor.Denial) *tkcoordv1.ObservedDenial {
 	}
 }
 
-// report translates what another node observed. Whatever it sent, the result is
+// reportFromWire translates what another node observed. Whatever it sent, the result is
 // within the bounds of a report.
-func report(node string, in *tkcoordv1.ReportResponse) monitor.Report {
+func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 	out := monitor.Report{Node: node, At: in.ClockMs}
 	for _, p := range head(in.Policies, monitor.MaxPolicies+1) {
 		o := monitor.Observed{
 			Name: p.GetName(), Strategy: p.GetStrategy(), Window: p.GetWindowStartMs(), Allowed: p.GetAllowed(), Denied: p.GetDenied(),
-			TopRequested: counts(p.GetTopRequested()), TopDenied: counts(p.GetTopDenied()),
+			TopRequested: countsFromWire(p.GetTopRequested()), TopDenied: countsFromWire(p.GetTopDenied()),
 			Limit: p.GetLimit(), LimitAt: p.GetLimitAtMs(), Latency: head(p.GetLatenciesMs(), monitor.Samples),
 		}
 		if p.GetAdmitter() {
@@ -149,19 +149,19 @@ func report(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 		}
 		copy(o.ByLane[:], p.GetDeniedByLane())
 		for i, l := range head(p.GetTopDeniedByLane(), len(o.TopByLane)) {
-			o.TopByLane[i] = counts(l.GetCounts())
+			o.TopByLane[i] = countsFromWire(l.GetCounts())
 		}
 		out.Policies = append(out.Policies, o)
 	}
 	for _, d := range head(in.Denials, monitor.Recent) {
-		out.Denials = append(out.Denials, denial(node, d))
+		out.Denials = append(out.Denials, denialFromWire(node, d))
 	}
 	return out
 }
 
 func head[T any](all []T, n int) []T { return all[:min(n, len(all))] }
 
-func counts(in []*throttlekitv1.KeyCount) []monitor.Count {
+func countsFromWire(in []*throttlekitv1.KeyCount) []monitor.Count {
 	var out []monitor.Count
 	for _, c := range in {
 		out = append(out, monitor.Count{Key: c.GetKey(), Count: c.GetCount()})
@@ -170,7 +170,7 @@ func counts(in []*throttlekitv1.KeyCount) []monitor.Count {
 	return head(out, monitor.Top)
 }
 
-func denial(node string, d *tkcoordv1.ObservedDenial) monitor.Denial {
+func denialFromWire(node string, d *tkcoordv1.ObservedDenial) monitor.Denial {
 	x := d.GetDecision()
 	return monitor.Denial{
 		At: d.GetAtMs(), Policy: d.GetPolicy(), Key: d.GetKey(), Lane: monitor.LaneOf(d.GetLane()), Node: node,

@@ -81,11 +81,11 @@ func (n *Node) Entrust(_ context.Context, req *tkcoordv1.EntrustRequest) (*tkcoo
 
 // Peers asks other nodes over the forwarder's connections. It implements
 // transport.Peers.
-type Peers struct{ Forward *Forwarder }
+type Peers struct{ Forwarder *Forwarder }
 
 // Stats implements transport.Peers.
 func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, error) {
-	conn, err := p.Forward.To(address)
+	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
 		return transport.PeerStats{}, err
 	}
@@ -106,7 +106,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 
 // Digest implements transport.Peers. It reports "" while the peer has none.
 func (p Peers) Digest(ctx context.Context, address string, index uint64) (string, error) {
-	conn, err := p.Forward.To(address)
+	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
 		return "", err
 	}
@@ -122,7 +122,7 @@ func (p Peers) Digest(ctx context.Context, address string, index uint64) (string
 
 // LeaderGone implements transport.Peers.
 func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, c transport.Candidate) (transport.GoneAnswer, error) {
-	conn, err := p.Forward.To(address)
+	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
 		return transport.GoneAnswer{}, err
 	}
@@ -139,9 +139,9 @@ func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, 
 	return transport.GoneAnswer{Gone: b.Gone, First: b.First}, nil
 }
 
-// unreached returns only the reason why a node did not answer, without gRPC's prefixes:
+// simplifyDialError returns only the reason why a node did not answer, without gRPC's prefixes:
 // "connection refused".
-func unreached(err error) error {
+func simplifyDialError(err error) error {
 	text := status.Convert(err).Message()
 	if _, dial, failed := strings.Cut(text, "Error while dialing: "); failed {
 		parts := strings.Split(strings.TrimSuffix(dial, `"`), ": ")
@@ -157,7 +157,7 @@ func unreached(err error) error {
 
 // Pledge implements transport.Peers.
 func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeRequest) (transport.Pledge, error) {
-	conn, err := p.Forward.To(address)
+	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
 		return transport.Pledge{}, err
 	}
@@ -168,7 +168,7 @@ func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeR
 		Release:   req.Release,
 	})
 	if err != nil {
-		return transport.Pledge{}, unreached(err)
+		return transport.Pledge{}, simplifyDialError(err)
 	}
 	a := transport.Pledge{
 		ServerID: res.ServerId, Cluster: res.Cluster, Region: res.Region, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
@@ -184,7 +184,7 @@ func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeR
 
 // Entrust implements transport.Peers.
 func (p Peers) Entrust(ctx context.Context, address string, entry []byte) error {
-	conn, err := p.Forward.To(address)
+	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
 		return err
 	}

@@ -48,7 +48,7 @@ type testNodes struct {
 	t       testing.TB
 	nodes   []*testNode
 	elapsed atomic.Int64 // ms since noon
-	said    saidLines
+	said    logBuffer
 }
 
 // WholeNode is the part of server.Server that these tests use.
@@ -73,19 +73,19 @@ type testNode struct {
 	halt func()
 }
 
-// saidLines collects the logs of nodes.
-type saidLines struct {
+// logBuffer collects the logs of nodes.
+type logBuffer struct {
 	mu  sync.Mutex // guards buf
 	buf bytes.Buffer
 }
 
-func (s *saidLines) Write(p []byte) (int, error) {
+func (s *logBuffer) Write(p []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.buf.Write(p)
 }
 
-func (s *saidLines) String() string {
+func (s *logBuffer) String() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.buf.String()
@@ -160,7 +160,7 @@ func (n *testNode) start(setup func(*Config)) {
 	n.UseTier(nil) // These tests cover the path through the leader, so it decides all checks.
 	// The test's hooks replace those through which package server feeds its metrics.
 	if cfg.Refused != nil {
-		n.refusals.tell = cfg.Refused
+		n.refusals.observe = cfg.Refused
 	}
 	if cfg.Observe != nil {
 		n.Server.cfg.Observe = cfg.Observe
@@ -229,8 +229,8 @@ func (c *testNodes) follower() *testNode {
 	return nil
 }
 
-// pass moves all clocks on, and waits until the log has noticed.
-func (c *testNodes) pass(d time.Duration) {
+// advanceClock moves all clocks on, and waits until the log has noticed.
+func (c *testNodes) advanceClock(d time.Duration) {
 	c.t.Helper()
 	to := noon + clock.Millis(c.elapsed.Add(d.Milliseconds()))
 	within(c.t, "an entry with the new time", func() bool {

@@ -23,15 +23,15 @@ import (
 // Observe serves tkcoord.v1.Observe, for Monitor at the other nodes.
 type Observe struct {
 	tkcoordv1.UnimplementedObserveServer
-	node   string
-	hub    *monitor.Hub
-	permit func(context.Context) error // whether a caller may see keys
-	drain  <-chan struct{}             // closed when the node begins to shut down
+	node      string
+	hub       *monitor.Hub
+	authorize func(context.Context) error // whether a caller may see keys
+	drain     <-chan struct{}             // closed when the node begins to shut down
 }
 
 // Report returns what this node has recorded.
 func (o *Observe) Report(ctx context.Context, _ *tkcoordv1.ReportRequest) (*tkcoordv1.ReportResponse, error) {
-	if err := o.permit(ctx); err != nil {
+	if err := o.authorize(ctx); err != nil {
 		return nil, err
 	}
 	r := o.hub.Report(o.node)
@@ -42,7 +42,7 @@ func (o *Observe) Report(ctx context.Context, _ *tkcoordv1.ReportRequest) (*tkco
 // is listening.
 func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStreamingServer[tkcoordv1.DenialsResponse]) error {
 	ctx := stream.Context()
-	if err := o.permit(ctx); err != nil {
+	if err := o.authorize(ctx); err != nil {
 		return err
 	}
 	w, err := o.hub.Watch(req.Policy)
@@ -72,42 +72,42 @@ func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStrea
 	}
 }
 
-// reportTime is how long the others have for their reports.
-const reportTime = time.Second
+// reportTimeout is how long the others have for their reports.
+const reportTimeout = time.Second
 
-// maxReport bounds a report of 501 policies with the longest keys.
-const maxReport = 16 << 20
+// maxReportBytes bounds a report of 501 policies with the longest keys.
+const maxReportBytes = 16 << 20
 
-// watchAgain is how long a node whose stream ended is left alone.
-const watchAgain = 500 * time.Millisecond
+// watchRetryDelay is how long a node whose stream ended is left alone.
+const watchRetryDelay = 500 * time.Millisecond
 
-// A sibling is another node of the cluster.
-type sibling struct{ name, address string } // address "" is not known
+// A observedNode is another node of the cluster.
+type observedNode struct{ name, address string } // address "" is not known
 
-// siblings are the other nodes of the cluster, to ask them what they recorded.
-type siblings struct {
-	node    *transport.Node
-	list    func() []sibling // nil: those that the node knows
-	forward *Forwarder
-	secrets func() []string // of Monitor, the one to show first
-	log     *slog.Logger
+// clusterObserver are the other nodes of the cluster, to ask them what they recorded.
+type clusterObserver struct {
+	node      *transport.Node
+	list      func() []observedNode // nil: those that the node knows
+	forwarder *Forwarder
+	secrets   func() []string // of Monitor, the one to show first
+	log       *slog.Logger
 
 	mu      sync.Mutex // guards missing
 	missing string     // that were logged last
 }
 
-// all returns those that raft knows beside this node, once for each name.
-func (s *siblings) all() []sibling {
+// nodes returns those that raft knows beside this node, once for each name.
+func (s *clusterObserver) nodes() []observedNode {
 	if s.list != nil {
 		return s.list()
 	}
-	var all []sibling
+	var all []observedNode
 	for _, m := range s.node.Members() {
-		i := slices.IndexFunc(all, func(x sibling) bool { return x.name == m.ID })
+		i := slices.IndexFunc(all, func(x observedNode) bool { return x.name == m.ID })
 		switch {
 		case m.ID == s.node.ID():
 		case i < 0:
-			all = append(all, sibling{m.ID, m.GRPCAddress})
+			all = append(all, observedNode{m.ID, m.GRPCAddress})
 		case all[i].address == "": // a node that lost its disk is there twice
 			all[i].address = m.GRPCAddress
 		}
@@ -117,11 +117,11 @@ func (s *siblings) all() []sibling {
 
 var errNoAddress = errors.New("its address is not known")
 
-func (s *siblings) client(ctx context.Context, to sibling) (context.Context, tkcoordv1.ObserveClient, error) {
+func (s *clusterObserver) client(ctx context.Context, to observedNode) (context.Context, tkcoordv1.ObserveClient, error) {
 	if to.address == "" {
 		return nil, nil, errNoAddress
 	}
-	conn, err := s.forward.To(to.address)
+	conn, err := s.forwarder.ConnTo(to.address)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -133,18 +133,18 @@ func (s *siblings) client(ctx context.Context, to sibling) (context.Context, tkc
 
 // collect returns the reports of those that answer in time, and the others with
 // their reason.
-func (s *siblings) collect(ctx context.Context) (reports []monitor.Report, missing []monitor.Missing) {
-	limit := reportTime
+func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report, missing []monitor.Missing) {
+	limit := reportTimeout
 	if d, ok := ctx.Deadline(); ok { // the asker wants to hear who is missing
 		limit = min(limit, time.Until(d)*3/4)
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	all := s.all()
+	all := s.nodes()
 	got, errs := make([]monitor.Report, len(all)), make([]error, len(all))
 	var asking sync.WaitGroup
 	for i, to := range all {
-		asking.Go(func() { got[i], errs[i] = s.ask(ctx, to) })
+		asking.Go(func() { got[i], errs[i] = s.fetchReport(ctx, to) })
 	}
 	asking.Wait()
 	for i, to := range all {
@@ -154,27 +154,27 @@ func (s *siblings) collect(ctx context.Context) (reports []monitor.Report, missi
 		}
 		reports = append(reports, got[i])
 	}
-	s.warn(missing)
+	s.logMissing(missing)
 	return reports, missing
 }
 
-func (s *siblings) ask(ctx context.Context, to sibling) (monitor.Report, error) {
+func (s *clusterObserver) fetchReport(ctx context.Context, to observedNode) (monitor.Report, error) {
 	ctx, c, err := s.client(ctx, to)
 	if err != nil {
 		return monitor.Report{}, err
 	}
-	res, err := c.Report(ctx, &tkcoordv1.ReportRequest{}, grpc.MaxCallRecvMsgSize(maxReport))
+	res, err := c.Report(ctx, &tkcoordv1.ReportRequest{}, grpc.MaxCallRecvMsgSize(maxReportBytes))
 	if err != nil {
 		return monitor.Report{}, errors.New(status.Convert(err).Message())
 	}
 	if res.NodeId != to.name {
 		return monitor.Report{}, fmt.Errorf("node %q answers at its address %s", res.NodeId, to.address)
 	}
-	return report(to.name, res), nil
+	return reportFromWire(to.name, res), nil
 }
 
-// warn logs who is missing when that changes.
-func (s *siblings) warn(missing []monitor.Missing) {
+// logMissing logs who is missing when that changes.
+func (s *clusterObserver) logMissing(missing []monitor.Missing) {
 	var names []string
 	for _, m := range missing {
 		names = append(names, m.Node)
@@ -198,15 +198,15 @@ func (s *siblings) warn(missing []monitor.Missing) {
 
 // watch passes on what the others deny until ctx ends, as far as out takes it. It
 // follows nodes that come and go. heard is called once, when each node that is
-// there has begun or has failed, but at most reportTime after the start.
-func (s *siblings) watch(ctx context.Context, policy string, out chan<- monitor.Denial, heard func()) {
-	following := make(map[sibling]context.CancelFunc)
+// there has begun or has failed, but at most reportTimeout after the start.
+func (s *clusterObserver) watch(ctx context.Context, policy string, out chan<- monitor.Denial, listening func()) {
+	following := make(map[observedNode]context.CancelFunc)
 	var running, begun sync.WaitGroup
 	defer running.Wait()
 	again := time.NewTicker(time.Second)
 	defer again.Stop()
 	for first := true; ; first = false {
-		all := s.all()
+		all := s.nodes()
 		for to, stop := range following {
 			if !slices.Contains(all, to) {
 				stop()
@@ -224,11 +224,11 @@ func (s *siblings) watch(ctx context.Context, policy string, out chan<- monitor.
 				begun.Add(1)
 				ready = sync.OnceFunc(begun.Done)
 			}
-			running.Go(func() { s.follow(fctx, to, policy, out, ready) })
+			running.Go(func() { s.followDenials(fctx, to, policy, out, ready) })
 		}
 		if first {
-			s.await(ctx, &begun)
-			heard()
+			s.awaitStreams(ctx, &begun)
+			listening()
 		}
 		select {
 		case <-ctx.Done():
@@ -241,8 +241,8 @@ func (s *siblings) watch(ctx context.Context, policy string, out chan<- monitor.
 	}
 }
 
-// await waits until all have begun, at most reportTime.
-func (s *siblings) await(ctx context.Context, begun *sync.WaitGroup) {
+// awaitStreams waits until all have begun, at most reportTimeout.
+func (s *clusterObserver) awaitStreams(ctx context.Context, begun *sync.WaitGroup) {
 	done := make(chan struct{})
 	go func() {
 		begun.Wait() // ends: each of them calls Done when it begins, fails, or is told to stop
@@ -251,18 +251,18 @@ func (s *siblings) await(ctx context.Context, begun *sync.WaitGroup) {
 	select {
 	case <-done:
 	case <-ctx.Done():
-	case <-time.After(reportTime):
+	case <-time.After(reportTimeout):
 	}
 }
 
-// follow passes on what one node denies, over as many streams as it takes.
-func (s *siblings) follow(ctx context.Context, to sibling, policy string, out chan<- monitor.Denial, ready func()) {
+// followDenials passes on what one node denies, over as many streams as it takes.
+func (s *clusterObserver) followDenials(ctx context.Context, to observedNode, policy string, out chan<- monitor.Denial, ready func()) {
 	if ready == nil {
 		ready = func() {}
 	}
 	lost := false
 	for {
-		err := s.stream(ctx, to, policy, out, func() { lost = false; ready() })
+		err := s.streamDenials(ctx, to, policy, out, func() { lost = false; ready() })
 		ready()
 		if ctx.Err() != nil {
 			return
@@ -274,12 +274,12 @@ func (s *siblings) follow(ctx context.Context, to sibling, policy string, out ch
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(watchAgain):
+		case <-time.After(watchRetryDelay):
 		}
 	}
 }
 
-func (s *siblings) stream(ctx context.Context, to sibling, policy string, out chan<- monitor.Denial, begun func()) error {
+func (s *clusterObserver) streamDenials(ctx context.Context, to observedNode, policy string, out chan<- monitor.Denial, begun func()) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	ctx, c, err := s.client(ctx, to)
@@ -301,7 +301,7 @@ func (s *siblings) stream(ctx context.Context, to sibling, policy string, out ch
 			return err
 		}
 		select {
-		case out <- denial(to.name, res.GetDenial()):
+		case out <- denialFromWire(to.name, res.GetDenial()):
 		default: // the asker does not keep up
 		}
 	}

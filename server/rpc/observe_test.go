@@ -27,7 +27,7 @@ var denied = strategy.Decision{Limit: 10, ResetAt: 99, RetryAfter: 7}
 
 // An observed is a node that serves Observe.
 type observed struct {
-	sibling
+	observedNode
 	hub *monitor.Hub
 }
 
@@ -40,7 +40,7 @@ func observe(t *testing.T, name, secret string) observed {
 	}
 	hub := monitor.New(monitor.Config{Now: func() int64 { return 60_500 }})
 	s := grpc.NewServer(grpc.WaitForHandlers(true))
-	tkcoordv1.RegisterObserveServer(s, &Observe{node: name, hub: hub, drain: make(chan struct{}), permit: func(ctx context.Context) error {
+	tkcoordv1.RegisterObserveServer(s, &Observe{node: name, hub: hub, drain: make(chan struct{}), authorize: func(ctx context.Context) error {
 		if got := metadata.ValueFromIncomingContext(ctx, reason.MonitorSecretHeader); !slices.Contains(got, secret) {
 			return status.Error(codes.Unauthenticated, "monitor: no secret")
 		}
@@ -48,13 +48,13 @@ func observe(t *testing.T, name, secret string) observed {
 	}})
 	go func() { _ = s.Serve(l) }() // until Stop
 	t.Cleanup(s.Stop)
-	return observed{sibling{name, l.Addr().String()}, hub}
+	return observed{observedNode{name, l.Addr().String()}, hub}
 }
 
-func newSiblings(t *testing.T, list ...sibling) *siblings {
+func newClusterObserver(t *testing.T, list ...observedNode) *clusterObserver {
 	f := NewForwarder(nil, insecure.NewCredentials(), nil)
 	t.Cleanup(func() { _ = f.Close() })
-	return &siblings{list: func() []sibling { return list }, forward: f, secrets: theSecret("s3cret"), log: slog.New(slog.DiscardHandler)}
+	return &clusterObserver{list: func() []observedNode { return list }, forwarder: f, secrets: theSecret("s3cret"), log: slog.New(slog.DiscardHandler)}
 }
 
 // Those that answer are heard; each other one is named, with the reason, in the
@@ -70,8 +70,8 @@ func TestCollect(t *testing.T) {
 	defer mute.Close()
 	a.hub.Decision("p", "gcra", "k", 1, denied, time.Millisecond)
 	b.hub.Decision("p", "gcra", "k", 1, denied, time.Millisecond)
-	s := newSiblings(t, a.sibling, b.sibling, sibling{"mute", mute.Addr().String()}, sibling{"down", "127.0.0.1:1"}, sibling{"lost", ""},
-		sibling{"renamed", stranger.address}, other.sibling)
+	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"mute", mute.Addr().String()}, observedNode{"down", "127.0.0.1:1"}, observedNode{"lost", ""},
+		observedNode{"renamed", stranger.address}, other.observedNode)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
 	reports, missing := s.collect(ctx)
@@ -99,17 +99,17 @@ func TestCollect(t *testing.T) {
 
 // What other nodes deny arrives, of the policy that is asked for and from the
 // beginning on; a node that comes back is heard again; all ends with the context.
-func TestWatchSiblings(t *testing.T) {
+func TestWatchOtherNodes(t *testing.T) {
 	a, b := observe(t, "a", "s3cret"), observe(t, "b", "s3cret")
-	s := newSiblings(t, a.sibling, b.sibling, sibling{"down", "127.0.0.1:1"})
+	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"down", "127.0.0.1:1"})
 	ctx, cancel := context.WithCancel(t.Context())
-	out, heard, ended := make(chan monitor.Denial, 10), make(chan struct{}), make(chan struct{})
+	out, listening, ended := make(chan monitor.Denial, 10), make(chan struct{}), make(chan struct{})
 	a.hub.Decision("p", "gcra", "before", 1, denied, 0)
 	go func() {
 		defer close(ended)
-		s.watch(ctx, "p", out, func() { close(heard) })
+		s.watch(ctx, "p", out, func() { close(listening) })
 	}()
-	<-heard
+	<-listening
 	a.hub.Decision("p", "gcra", "x", 1, denied, 0)
 	a.hub.Decision("q", "gcra", "y", 1, denied, 0)
 	b.hub.Admission(monitor.Admission{Policy: "p", Key: "z", Lane: monitor.Rate, Decision: denied})
@@ -135,10 +135,10 @@ func TestWatchSiblings(t *testing.T) {
 func TestWatchFollowsMembers(t *testing.T) {
 	t.Parallel() // it mostly waits
 	a, b := observe(t, "a", "s3cret"), observe(t, "b", "s3cret")
-	var now atomic.Pointer[[]sibling]
-	now.Store(&[]sibling{a.sibling})
-	s := newSiblings(t)
-	s.list = func() []sibling { return *now.Load() }
+	var now atomic.Pointer[[]observedNode]
+	now.Store(&[]observedNode{a.observedNode})
+	s := newClusterObserver(t)
+	s.list = func() []observedNode { return *now.Load() }
 	ctx, cancel := context.WithCancel(t.Context())
 	out, ended := make(chan monitor.Denial, 1), make(chan struct{})
 	go func() {
@@ -158,7 +158,7 @@ func TestWatchFollowsMembers(t *testing.T) {
 		}
 	}
 	from(a)
-	now.Store(&[]sibling{b.sibling})
+	now.Store(&[]observedNode{b.observedNode})
 	from(b)
 	cancel()
 	<-ended
@@ -176,7 +176,7 @@ func TestReportWire(t *testing.T) {
 	for i := range want.Denials {
 		want.Denials[i].Node = "n"
 	}
-	if got := report("n", wireReport(&want)); !reflect.DeepEqual(got, want) {
+	if got := reportFromWire("n", wireReport(&want)); !reflect.DeepEqual(got, want) {
 		t.Errorf("got  %+v\nwant %+v", got, want)
 	}
 }
@@ -191,7 +191,7 @@ func TestReportBounds(t *testing.T) {
 		})
 	}
 	in.Policies[0] = nil
-	got := report("n", in)
+	got := reportFromWire("n", in)
 	if len(got.Policies) != monitor.MaxPolicies+1 || len(got.Policies[1].Latency) != monitor.Samples || len(got.Denials) != monitor.Recent {
 		t.Errorf("%d policies, %d samples, %d denials", len(got.Policies), len(got.Policies[1].Latency), len(got.Denials))
 	}

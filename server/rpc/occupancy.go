@@ -9,7 +9,7 @@ import (
 
 // GetOccupancy says who has how much of a concurrency limit.
 func (a *Admin) GetOccupancy(ctx context.Context, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.GetOccupancyResponse, error) {
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.GetOccupancy, func() (*tkcoordv1.GetOccupancyResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetOccupancy, func() (*tkcoordv1.GetOccupancyResponse, error) {
 		if err := a.node.ReadBarrier(ctx); err != nil {
 			return nil, err
 		}

@@ -28,29 +28,29 @@ func TestOperations(t *testing.T) {
 				continue
 			}
 			found++
-			n := numberOf[m.Input().FullName()]
+			n := operationNumbers[m.Input().FullName()]
 			if n == 0 || n != numbers[m.Name()] {
 				t.Errorf("%s has number %d, want %d", m.FullName(), n, numbers[m.Name()])
 				continue
 			}
 			o := operations[n]
-			if want := fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()); o.rpc != want {
-				t.Errorf("%s is judged as %s", want, o.rpc)
+			if want := fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()); o.fullMethod != want {
+				t.Errorf("%s is judged as %s", want, o.fullMethod)
 			}
-			if got := typeName(o.response()); got != m.Output().FullName() {
+			if got := typeName(o.newResponse()); got != m.Output().FullName() {
 				t.Errorf("%s answers with a %s, want %s", m.FullName(), got, m.Output().FullName())
 			}
-			if (o.read == nil) == (o.command == nil) || (o.command == nil) != (o.respond == nil) {
+			if (o.read == nil) == (o.toCommand == nil) || (o.toCommand == nil) != (o.toResponse == nil) {
 				t.Errorf("%s has neither a read nor a command and a respond, or both", m.FullName())
 			}
 		}
 	}
 	found++
-	if numberOf["tkcoord.v1.RegionExchangeRequest"] != 13 {
+	if operationNumbers["tkcoord.v1.RegionExchangeRequest"] != 13 {
 		t.Error("the exchange of a region has lost its number")
 	}
 	found++
-	if numberOf["tkcoord.v1.ConsumeRequest"] != 14 {
+	if operationNumbers["tkcoord.v1.ConsumeRequest"] != 14 {
 		t.Error("ConsumeRequest has lost its number")
 	}
 	if found != len(operations)-1 {

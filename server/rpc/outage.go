@@ -23,8 +23,8 @@ const (
 	// probeInterval is the pause after a probe that succeeded.
 	probeInterval = 500 * time.Millisecond
 	// shortDeadline is the time below which a deadline counts as short. A request with more time waits for at least probeTimeout,
-	// even after each node on its way has subtracted answerMargin.
-	shortDeadline = probeTimeout + 5*answerMargin
+	// even after each node on its way has subtracted responseMargin.
+	shortDeadline = probeTimeout + 5*responseMargin
 )
 
 // hasShortDeadline reports whether a request that arrived at begin had less time than shortDeadline.
@@ -36,22 +36,22 @@ func hasShortDeadline(ctx context.Context, begin time.Time) bool {
 // isOutage reports whether err, the failure of a check that arrived at begin, is the cluster's fault and not possibly the result of
 // the caller's deadline.
 func (r *RateLimiter) isOutage(ctx context.Context, begin time.Time, err error) bool {
-	parentAway := errors.Is(err, region.ErrParentUnreachable) && !errors.Is(err, context.DeadlineExceeded)
-	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentAway || errors.Is(err, transport.ErrOverloaded)
+	parentUnreachable := errors.Is(err, region.ErrParentUnreachable) && !errors.Is(err, context.DeadlineExceeded)
+	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentUnreachable || errors.Is(err, transport.ErrOverloaded)
 }
 
 // watchLeader keeps leaderUnreachable up to date until ctx ends. During an outage a probe is nearly always in flight, so the end of
 // the outage is noticed at once.
 func (r *RateLimiter) watchLeader(ctx context.Context) {
 	for {
-		reachable := r.door.probeLeader(ctx)
+		reachable := r.dispatcher.probeLeader(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 		r.leaderUnreachable.Store(!reachable)
 		wait := probeInterval
 		if !reachable {
-			wait = soon
+			wait = retryDelay
 		}
 		select {
 		case <-ctx.Done():
@@ -63,26 +63,26 @@ func (r *RateLimiter) watchLeader(ctx context.Context) {
 
 // probeLeader reports whether a leader that still has its quorum responds within probeTimeout. The probe is a Peek without a policy.
 // It takes the same path as a check and writes nothing to the log, and the leader responds with NOT_FOUND after a read barrier.
-func (d *door) probeLeader(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout+answerMargin)
+func (d *dispatcher) probeLeader(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout+responseMargin)
 	defer cancel()
 	c, err := newCall(ctx, &throttlekitv1.PeekRequest{})
 	if err == nil {
-		err = d.runHere(ctx, c)
+		err = d.dispatchInCluster(ctx, c)
 	}
 	code := status.Code(publicStatus(err, d.log))
 	return code != codes.Unavailable && code != codes.DeadlineExceeded
 }
 
 // knowsLeader reports whether Raft currently knows a leader.
-func (d *door) knowsLeader() bool {
+func (d *dispatcher) knowsLeader() bool {
 	_, ok := d.node.Leader()
 	return ok
 }
 
 // callerStatus is publicStatus for a request that arrived at begin. Clients apply their own fail mode on UNAVAILABLE, so a request
 // that merely used up its short deadline while there is a leader gets DEADLINE_EXCEEDED instead, with the same details.
-func (d *door) callerStatus(ctx context.Context, begin time.Time, err error) error {
+func (d *dispatcher) callerStatus(ctx context.Context, begin time.Time, err error) error {
 	public := publicStatus(err, d.log)
 	if !errors.Is(err, context.DeadlineExceeded) || !hasShortDeadline(ctx, begin) || !d.knowsLeader() {
 		return public

@@ -21,7 +21,7 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 	c := startNodes(t, 3, contractPolicies, nil)
 	for _, n := range []*testNode{c.leader(), c.follower()} {
 		// This service runs no probes, which could time out on a slow machine.
-		r := &RateLimiter{door: n.checks.door, fail: FailOpen, undecided: func(int) {}, record: n.checks.record, log: n.cfg.Log}
+		r := &RateLimiter{dispatcher: n.limiter.dispatcher, failMode: FailOpen, countUndecided: func(int) {}, recorder: n.limiter.recorder, log: n.cfg.Log}
 		for timeout := time.Duration(0); timeout < 2*time.Millisecond; timeout += 100 * time.Microsecond {
 			for _, also := range [][]*throttlekitv1.Part{nil, {{Policy: "window"}}} {
 				ctx, cancel := context.WithTimeout(t.Context(), timeout)
@@ -35,7 +35,7 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 				}
 			}
 		}
-		within(t, "a probe reaches the leader", func() bool { return r.door.probeLeader(t.Context()) })
+		within(t, "a probe reaches the leader", func() bool { return r.dispatcher.probeLeader(t.Context()) })
 		within(t, "an expired Debit is not UNAVAILABLE", func() bool {
 			ctx, cancel := context.WithTimeout(t.Context(), 0)
 			defer cancel()
@@ -58,7 +58,7 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 	within(t, "a check with a short deadline is admitted", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()
-		res, err := alone.checks.Check(ctx, &throttlekitv1.CheckRequest{Policy: "spaced"})
+		res, err := alone.limiter.Check(ctx, &throttlekitv1.CheckRequest{Policy: "spaced"})
 		return err == nil && res.Decision.Allowed && res.Decision.ResetAt == 0
 	})
 }

@@ -33,13 +33,13 @@ type Parent interface {
 	Describe(*tkcoordv1.ParentStatus)
 }
 
-func (d *door) parentState() (p region.ParentState) {
+func (d *dispatcher) parentState() (p region.ParentState) {
 	d.node.Replica().Query(func(m *fsm.Machine) { p = m.Parent() })
 	return p
 }
 
-// putOff returns the error of a command at the leader of a region.
-func (d *door) putOff(a *transport.Applied) error {
+// checkPending returns the error of a command at the leader of a region.
+func (d *dispatcher) checkPending(a *transport.Applied) error {
 	pending, _ := errors.AsType[*fsm.PendingError](a.Err)
 	why := reason.Pending
 	switch {
@@ -59,11 +59,11 @@ func (d *door) putOff(a *transport.Applied) error {
 	return wire.Error(codes.Unavailable, pending.Err.Error(), why, map[string]string{reason.DelayKey: delay})
 }
 
-// owners returns the name of one policy of a call that is the root's, and of one that is this
+// policiesByOwner returns the name of one policy of a call that is the root's, and of one that is this
 // cluster's own; "" for none.
-func (d *door) owners(c *call) (inherited, own string) {
+func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
 	names := []string{c.policy()}
-	for _, p := range also(c.req) {
+	for _, p := range extraParts(c.req) {
 		names = append(names, p.GetPolicy())
 	}
 	for _, name := range names {
@@ -76,27 +76,27 @@ func (d *door) owners(c *call) (inherited, own string) {
 	return inherited, own
 }
 
-// runInRegion is run at a node that has a parent.
-func (d *door) runInRegion(ctx context.Context, c *call) error {
+// dispatchInRegion is run at a node that has a parent.
+func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	switch req := c.req.(type) {
 	case *throttlekitv1.ReleaseRequest:
-		if id, ok := strings.CutPrefix(req.LeaseId, parentSlot); ok {
+		if id, ok := strings.CutPrefix(req.LeaseId, parentSlotPrefix); ok {
 			req.LeaseId = id
-			return d.forward(ctx, c)
+			return d.forwardToParent(ctx, c)
 		}
 	case *throttlekitv1.HeartbeatRequest:
 		return d.heartbeatInRegion(ctx, c, req)
 	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
-		return d.forward(ctx, c)
+		return d.forwardToParent(ctx, c)
 	}
 	if e := d.catalog.find(c.policy()); e != nil && e.inherited && e.Serves(c.needs) && (!e.ServedFromEscrow(c.needs) ||
-		len(also(c.req)) > 0) {
-		return d.forward(ctx, c)
+		len(extraParts(c.req)) > 0) {
+		return d.forwardToParent(ctx, c)
 	}
-	waiting, cancel, _ := patience(ctx)
+	waiting, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
 	for {
-		err := d.runHere(ctx, c)
+		err := d.dispatchInCluster(ctx, c)
 		info := reason.Info(err)
 		why := info.GetReason()
 		if why == reason.Pending || why == reason.Crossing {
@@ -108,7 +108,7 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 			}
 		}
 		if why == reason.Crossing || errors.Is(err, fsm.ErrForward) {
-			return d.forward(ctx, c)
+			return d.forwardToParent(ctx, c)
 		}
 		if why == reason.UnknownPolicy && d.parentState().Owner == "" {
 			text := status.Convert(err).Message() + "; this cluster has not joined its parent: tkcoord regions says why"
@@ -120,47 +120,47 @@ func (d *door) runInRegion(ctx context.Context, c *call) error {
 	}
 }
 
-// parentSlot begins the lease id of a slot that the parent gave.
-const parentSlot = "up."
+// parentSlotPrefix begins the lease id of a slot that the parent gave.
+const parentSlotPrefix = "up."
 
-// forward has the parent answer a call.
-func (d *door) forward(ctx context.Context, c *call) error {
-	if inherited, own := d.owners(c); inherited != "" && own != "" {
+// forwardToParent has the parent answer a call.
+func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
+	if inherited, own := d.policiesByOwner(c); inherited != "" && own != "" {
 		return &fsm.FieldError{
 			Field: "also",
 			Value: fmt.Sprintf("%s of the root and %s of this region", quoted(inherited), quoted(own)),
 			Want:  "policies of one cluster, since one log decides all parts",
 		}
 	}
-	w, err := c.toWire(d.traces.parent(ctx))
+	w, err := c.toWire(d.traces.encodeSpan(ctx))
 	if err != nil {
 		return err
 	}
-	if len(w.Request) > maxPassedOn {
+	if len(w.Request) > maxForwardedBytes {
 		return fmt.Errorf("request of %d bytes, at most %d are forwarded to the root: %w",
-			len(w.Request), maxPassedOn, transport.ErrTooLarge)
+			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	ctx, cancel, _ := patience(ctx)
+	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
-	reply, err := d.parent.Forward(ctx, w, c.repeatable())
+	reply, err := d.parent.Forward(ctx, w, c.isRepeatable())
 	if err == nil {
-		err = c.replied(reply)
+		err = c.decodeReply(reply)
 	}
 	if err != nil {
 		return err
 	}
 	if a, ok := c.res.(*throttlekitv1.AdmitResponse); ok && a.LeaseId != "" {
-		a.LeaseId = parentSlot + a.LeaseId
+		a.LeaseId = parentSlotPrefix + a.LeaseId
 	}
-	tell(ctx, c)
+	sendIndexHeaders(ctx, c)
 	return nil
 }
 
-// forwarded has the parent answer a request.
-func forwarded[Response proto.Message](ctx context.Context, d *door, req proto.Message) (none Response, err error) {
+// forwardRequestToParent has the parent answer a request.
+func forwardRequestToParent[Response proto.Message](ctx context.Context, d *dispatcher, req proto.Message) (none Response, err error) {
 	c, err := newCall(ctx, req)
 	if err == nil {
-		err = d.forward(ctx, c)
+		err = d.forwardToParent(ctx, c)
 	}
 	if err != nil {
 		return none, err
@@ -170,53 +170,53 @@ func forwarded[Response proto.Message](ctx context.Context, d *door, req proto.M
 
 // heartbeatInRegion renews slots of this cluster and of its parent. If only the parent does not
 // answer, its slots are reported as reclaimed, so that the client can keep the others.
-func (d *door) heartbeatInRegion(ctx context.Context, c *call, req *throttlekitv1.HeartbeatRequest) error {
-	up := &throttlekitv1.HeartbeatRequest{}
+func (d *dispatcher) heartbeatInRegion(ctx context.Context, c *call, req *throttlekitv1.HeartbeatRequest) error {
+	parentReq := &throttlekitv1.HeartbeatRequest{}
 	for _, id := range req.LeaseIds {
-		if id, ok := strings.CutPrefix(id, parentSlot); ok {
-			up.LeaseIds = append(up.LeaseIds, id)
+		if id, ok := strings.CutPrefix(id, parentSlotPrefix); ok {
+			parentReq.LeaseIds = append(parentReq.LeaseIds, id)
 		}
 	}
 	res := &throttlekitv1.HeartbeatResponse{}
-	if len(up.LeaseIds) < len(req.LeaseIds) || len(up.LeaseIds) == 0 {
-		if err := d.runHere(ctx, c); err != nil || len(up.LeaseIds) == 0 {
+	if len(parentReq.LeaseIds) < len(req.LeaseIds) || len(parentReq.LeaseIds) == 0 {
+		if err := d.dispatchInCluster(ctx, c); err != nil || len(parentReq.LeaseIds) == 0 {
 			return err
 		}
 		res = c.res.(*throttlekitv1.HeartbeatResponse)
 	}
-	atParent := &call{operation: c.operation, number: c.number, req: up, policies: c.policies}
-	if err := d.forward(ctx, atParent); err != nil && len(res.LiveIds) == 0 {
+	atParent := &call{operation: c.operation, number: c.number, req: parentReq, policies: c.policies}
+	if err := d.forwardToParent(ctx, atParent); err != nil && len(res.LiveIds) == 0 {
 		return err
 	}
-	there, _ := atParent.res.(*throttlekitv1.HeartbeatResponse) // nil if the parent did not answer
-	for _, id := range there.GetLiveIds() {
-		res.LiveIds = append(res.LiveIds, parentSlot+id)
+	parentRes, _ := atParent.res.(*throttlekitv1.HeartbeatResponse) // nil if the parent did not answer
+	for _, id := range parentRes.GetLiveIds() {
+		res.LiveIds = append(res.LiveIds, parentSlotPrefix+id)
 	}
-	res.ReclaimedIds, res.NextDeadline = wire.ReclaimedIDs(req.LeaseIds, res.LiveIds), cmp.Or(res.NextDeadline, there.GetNextDeadline())
+	res.ReclaimedIds, res.NextDeadline = wire.ReclaimedIDs(req.LeaseIds, res.LiveIds), cmp.Or(res.NextDeadline, parentRes.GetNextDeadline())
 	c.res = res
 	return nil
 }
 
 // acquireAtRoot forwards a ticket. The edge believes only its own cluster.
 func (e *Edge) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
-	if err := e.door.concerns(req.ClusterId); err != nil {
+	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return nil, err
 	}
-	req.ClusterId, req.WaitMs = "", min(req.WaitMs, leaderPatience.Milliseconds())
-	res, err := forwarded[*tkcoordv1.AcquireResponse](ctx, e.door, req)
+	req.ClusterId, req.WaitMs = "", min(req.WaitMs, defaultLeaderWait.Milliseconds())
+	res, err := forwardRequestToParent[*tkcoordv1.AcquireResponse](ctx, e.dispatcher, req)
 	if err != nil {
 		return nil, toStatus(err, "", e.log)
 	}
-	res.ClusterId = e.door.node.Replica().Notice().ClusterID
+	res.ClusterId = e.dispatcher.node.Replica().Notice().ClusterID
 	return res, nil
 }
 
-// ticketOfRoot reports whether a ticket may be one that this region has forwarded.
-func (e *Edge) ticketOfRoot(ticket []byte) bool {
-	if e.door.parent == nil || len(ticket) != len(fsm.TicketID{}) {
+// mayBeRootTicket reports whether a ticket may be one that this region has forwarded.
+func (e *Edge) mayBeRootTicket(ticket []byte) bool {
+	if e.dispatcher.parent == nil || len(ticket) != len(fsm.TicketID{}) {
 		return false
 	}
 	here := false
-	e.door.node.Replica().Query(func(m *fsm.Machine) { _, here = m.TicketToken(fsm.TicketID(ticket)) })
+	e.dispatcher.node.Replica().Query(func(m *fsm.Machine) { _, here = m.TicketToken(fsm.TicketID(ticket)) })
 	return !here
 }

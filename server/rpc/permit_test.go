@@ -68,7 +68,7 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		c.shown = shown
+		c.secretDigest = shown
 		w, err := c.toWire(nil)
 		if err != nil {
 			t.Fatal(err)
@@ -78,17 +78,17 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 	reservation := &throttlekitv1.ReserveRequest{Policy: "global"}
 	// The secret of a stream says nothing about its calls.
 	calls := []*tkcoordv1.Call{
-		passed(&throttlekitv1.CheckRequest{Policy: "window"}, nil), passed(reservation, nil), passed(reservation, digest("g")),
-		passed(reservation, digest("f")),
+		passed(&throttlekitv1.CheckRequest{Policy: "window"}, nil), passed(reservation, nil), passed(reservation, digestOf("g")),
+		passed(reservation, digestOf("f")),
 		passed(reservation, []byte("f")), passed(&throttlekitv1.CheckRequest{Policy: "spaced"}, nil),
 	}
-	replies := passCalls(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), t, n, calls...)
+	replies := relayCalls(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), t, n, calls...)
 	var got []codes.Code
 	var all []proto.Message
 	for i, r := range replies {
 		var c call
-		c.receive(calls[i])
-		got, all = append(got, status.Code(c.replied(r))), append(all, c.res)
+		c.decodeCall(calls[i])
+		got, all = append(got, status.Code(c.decodeReply(r))), append(all, c.res)
 	}
 	no := codes.Unauthenticated
 	if want := []codes.Code{codes.OK, no, no, codes.OK, no, codes.OK}; !slices.Equal(got, want) {
@@ -103,11 +103,11 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 
 // Without TLS, tokens and a secret of Fleet, a reservation that is passed on has to come from
 // this machine, as one that is not.
-func TestReservationFromAfar(t *testing.T) {
-	s := &Server{fleet: secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(nil)}}
+func TestRemoteFleetLease(t *testing.T) {
+	s := &Server{fleetGate: secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(nil)}}
 	for ip, want := range map[string]codes.Code{"127.0.0.1": codes.OK, "10.0.0.9": codes.Unauthenticated} {
 		ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.ParseIP(ip)}})
-		if err := s.permitRelayed(ctx, nil, &call{operation: operations[8]}); status.Code(err) != want {
+		if err := s.authorizeRelayed(ctx, nil, &call{operation: operations[8]}); status.Code(err) != want {
 			t.Errorf("from %s: %v, want %v", ip, err, want)
 		}
 	}
@@ -138,8 +138,8 @@ func TestFleetSecretOfSomeNodes(t *testing.T) {
 	}
 }
 
-// passCalls passes calls on as a node does, in one batch.
-func passCalls(ctx context.Context, t *testing.T, to *testNode, calls ...*tkcoordv1.Call) []*tkcoordv1.Reply {
+// relayCalls passes calls on as a node does, in one batch.
+func relayCalls(ctx context.Context, t *testing.T, to *testNode, calls ...*tkcoordv1.Call) []*tkcoordv1.Reply {
 	t.Helper()
 	s, err := tkcoordv1.NewRelayClient(to.conn).Run(ctx)
 	if err != nil {

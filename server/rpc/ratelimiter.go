@@ -25,29 +25,29 @@ import (
 // RateLimiter serves throttlekit.v1.RateLimiter.
 type RateLimiter struct {
 	throttlekitv1.UnimplementedRateLimiterServer
-	door      *door
-	tier      localTier // nil: the leader decides all checks
-	fail      FailMode
-	undecided func(keys int) // is told how many keys the fail mode answered for
-	record    *Recorder
-	log       *slog.Logger
+	dispatcher     *dispatcher
+	tier           localTier // nil: the leader decides all checks
+	failMode       FailMode
+	countUndecided func(keys int) // is told how many keys the fail mode answered for
+	recorder       *Recorder
+	log            *slog.Logger
 
 	leaderUnreachable atomic.Bool // the latest probe failed, see watchLeader; always false under FailClosed
 }
 
-// ask answers a request of the public contract. Its errors are those of the
+// dispatchPublic answers a request of the public contract. Its errors are those of the
 // contract.
-func ask[Response proto.Message](ctx context.Context, d *door, req proto.Message) (none Response, err error) {
+func dispatchPublic[Response proto.Message](ctx context.Context, d *dispatcher, req proto.Message) (none Response, err error) {
 	begin := time.Now()
 	c, err := newCall(ctx, req)
 	if err == nil {
 		d.confine(c, callerIn(ctx))
-		err = d.run(ctx, c)
+		err = d.dispatch(ctx, c)
 	}
 	if err != nil {
 		return none, d.callerStatus(ctx, begin, err)
 	}
-	d.sign(ctx, c)
+	d.sendAnswersHeader(ctx, c)
 	return c.res.(Response), nil
 }
 
@@ -76,10 +76,10 @@ func publicStatus(err error, log *slog.Logger) error {
 // nothing.
 func (r *RateLimiter) Peek(ctx context.Context, req *throttlekitv1.PeekRequest) (*throttlekitv1.PeekResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
-	return ask[*throttlekitv1.PeekResponse](ctx, r.door, req)
+	return dispatchPublic[*throttlekitv1.PeekResponse](ctx, r.dispatcher, req)
 }
 
-func peek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) (*throttlekitv1.PeekResponse, error) {
+func readPeek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) (*throttlekitv1.PeekResponse, error) {
 	d, err := m.Peek(req.GetPolicy(), req.GetKey(), now)
 	return &throttlekitv1.PeekResponse{Decision: wire.DecisionToProto(&d)}, err
 }
@@ -87,10 +87,10 @@ func peek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) (*th
 // Forecast returns how much could be spent now, and when there will be more.
 func (r *RateLimiter) Forecast(ctx context.Context, req *throttlekitv1.ForecastRequest) (*throttlekitv1.ForecastResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
-	return ask[*throttlekitv1.ForecastResponse](ctx, r.door, req)
+	return dispatchPublic[*throttlekitv1.ForecastResponse](ctx, r.dispatcher, req)
 }
 
-func forecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.Millis) (*throttlekitv1.ForecastResponse, error) {
+func readForecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.Millis) (*throttlekitv1.ForecastResponse, error) {
 	cost := wire.Cost(req.GetCost())
 	if cost > strategy.MaxCost {
 		return nil, &fsm.FieldError{Field: "cost", Value: fmt.Sprint(cost), Want: fmt.Sprintf("1 to %d", int64(strategy.MaxCost))}
@@ -102,13 +102,13 @@ func forecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.Mill
 // Debit counts tokens that were spent already.
 func (r *RateLimiter) Debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
-	return ask[*throttlekitv1.DebitResponse](ctx, r.door, req)
+	return dispatchPublic[*throttlekitv1.DebitResponse](ctx, r.dispatcher, req)
 }
 
-func debit(_ *door, req *throttlekitv1.DebitRequest) (fsm.Command, error) {
+func debitCommand(_ *dispatcher, req *throttlekitv1.DebitRequest) (fsm.Command, error) {
 	return wire.DebitCommand(req), nil
 }
 
-func debited(_ *door, _ *throttlekitv1.DebitRequest, a *transport.Applied) (*throttlekitv1.DebitResponse, error) {
+func debitResponse(_ *dispatcher, _ *throttlekitv1.DebitRequest, a *transport.Applied) (*throttlekitv1.DebitResponse, error) {
 	return wire.DebitResponse(&a.Result), nil
 }

@@ -17,18 +17,18 @@ import (
 // the span of the call. It never fails, and takes constant time. A nil Recorder
 // records nothing. Safe for concurrent use.
 type Recorder struct {
-	hub       *monitor.Hub
-	checks    metric.Int64Counter
-	remaining metric.Int64Histogram
-	latency   metric.Float64Histogram
-	denies    metric.Int64Counter
-	by        map[string]*recordedBy // strategy; never changed
-	other     *recordedBy
-	lanes     map[monitor.Lane][]metric.AddOption // never changed
+	hub        *monitor.Hub
+	checks     metric.Int64Counter
+	remaining  metric.Int64Histogram
+	latency    metric.Float64Histogram
+	denies     metric.Int64Counter
+	byStrategy map[string]*strategyAttributes // strategy; never changed
+	other      *strategyAttributes
+	lanes      map[monitor.Lane][]metric.AddOption // never changed
 }
 
-// recordedBy are the attributes of what one strategy decided, made once.
-type recordedBy struct {
+// strategyAttributes are the attributes of what one strategy decided, made once.
+type strategyAttributes struct {
 	allowed, denied []metric.AddOption
 	strategy        []metric.RecordOption
 }
@@ -37,16 +37,16 @@ type recordedBy struct {
 // attributes must not change. They contain no keys.
 func NewRecorder(hub *monitor.Hub, m metric.Meter) (*Recorder, error) {
 	r := &Recorder{
-		hub:   hub,
-		by:    make(map[string]*recordedBy),
-		other: newRecordedBy("other"),
-		lanes: make(map[monitor.Lane][]metric.AddOption),
+		hub:        hub,
+		byStrategy: make(map[string]*strategyAttributes),
+		other:      newStrategyAttributes("other"),
+		lanes:      make(map[monitor.Lane][]metric.AddOption),
 	}
 	for _, s := range []strategy.Name{
 		strategy.GCRA, strategy.TokenBucket, strategy.FixedWindow, strategy.SlidingWindow, strategy.SlidingWindowLog,
 		strategy.Quota, strategy.Leaky,
 	} {
-		r.by[string(s)] = newRecordedBy(string(s))
+		r.byStrategy[string(s)] = newStrategyAttributes(string(s))
 	}
 	for _, l := range monitor.Lanes {
 		r.lanes[l] = []metric.AddOption{metric.WithAttributeSet(attribute.NewSet(attribute.String("lane", l.String())))}
@@ -68,9 +68,9 @@ func NewRecorder(hub *monitor.Hub, m metric.Meter) (*Recorder, error) {
 	return r, nil
 }
 
-func newRecordedBy(strategy string) *recordedBy {
+func newStrategyAttributes(strategy string) *strategyAttributes {
 	name := attribute.String("strategy", strategy)
-	return &recordedBy{
+	return &strategyAttributes{
 		allowed:  []metric.AddOption{metric.WithAttributeSet(attribute.NewSet(name, attribute.Bool("allowed", true)))},
 		denied:   []metric.AddOption{metric.WithAttributeSet(attribute.NewSet(name, attribute.Bool("allowed", false)))},
 		strategy: []metric.RecordOption{metric.WithAttributeSet(attribute.NewSet(name))},
@@ -87,7 +87,7 @@ func (r *Recorder) Decision(
 		return
 	}
 	r.hub.Decision(policy, string(s), key, cost, d, took)
-	by := r.by[string(s)]
+	by := r.byStrategy[string(s)]
 	if by == nil {
 		by = r.other
 	}

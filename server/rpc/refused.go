@@ -18,8 +18,8 @@ const maxRefusals = 1000
 
 // refusals remembers whom roles did not allow to make a call. Safe for concurrent use.
 type refusals struct {
-	tell func(method string, enforced bool) // for metrics
-	log  *slog.Logger
+	observe func(method string, enforced bool) // for metrics
+	log     *slog.Logger
 
 	mu  sync.Mutex // guards all
 	all map[refusedCaller]*tkcoordv1.Refusal
@@ -31,16 +31,16 @@ type refusedCaller struct {
 	role         access.Role
 }
 
-// note counts a call. The log has one line for each caller and method.
-func (r *refusals) note(c *Caller, method, reason string, enforced bool) {
-	r.tell(method, enforced)
+// record counts a call. The log has one line for each caller and method.
+func (r *refusals) record(c *Caller, method, reason string, enforced bool) {
+	r.observe(method, enforced)
 	key, now := refusedCaller{c.Name, method, c.Role}, time.Now().UnixMilli()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	e := r.all[key]
 	if e == nil {
 		if len(r.all) >= maxRefusals {
-			r.forget()
+			r.evictOldest()
 		}
 		e = &tkcoordv1.Refusal{Name: c.Name, Role: string(c.Role), Method: method}
 		r.all[key] = e
@@ -53,8 +53,8 @@ func (r *refusals) note(c *Caller, method, reason string, enforced bool) {
 	e.Calls, e.LastMs, e.Address, e.Reason = e.Calls+1, now, c.Address, reason
 }
 
-// forget removes the oldest. mu is held.
-func (r *refusals) forget() {
+// evictOldest removes the oldest. mu is held.
+func (r *refusals) evictOldest() {
 	var oldest refusedCaller
 	at := int64(-1)
 	for k, e := range r.all {
@@ -86,13 +86,13 @@ func (r *refusals) list() (all []*tkcoordv1.Refusal) {
 	return all
 }
 
-// accessDoor serves tkcoord.v1.Access.
-type accessDoor struct {
+// accessService serves tkcoord.v1.Access.
+type accessService struct {
 	tkcoordv1.UnimplementedAccessServer
 	server *Server
 }
 
 // Refused lists whom this node refused, or would have.
-func (a accessDoor) Refused(context.Context, *tkcoordv1.RefusedRequest) (*tkcoordv1.RefusedResponse, error) {
+func (a accessService) Refused(context.Context, *tkcoordv1.RefusedRequest) (*tkcoordv1.RefusedResponse, error) {
 	return &tkcoordv1.RefusedResponse{NodeId: a.server.node.ID(), Enforced: !a.server.cfg.Lenient, Refusals: a.server.refusals.list()}, nil
 }

@@ -19,13 +19,13 @@ import (
 // Region serves tkcoord.v1.Region: the clusters whose parent this one is.
 type Region struct {
 	tkcoordv1.UnimplementedRegionServer
-	edges *Edge
-	fleet *secretGate
+	edges     *Edge
+	fleetGate *secretGate
 }
 
-// admit returns nil if the caller may speak for the region that it names, and means this cluster.
-func (r *Region) admit(ctx context.Context, who *tkcoordv1.Who) error {
-	d := r.edges.door
+// authorize returns nil if the caller may speak for the region that it names, and means this cluster.
+func (r *Region) authorize(ctx context.Context, who *tkcoordv1.Who) error {
+	d := r.edges.dispatcher
 	if who == nil {
 		return toStatus(&fsm.FieldError{Field: "who", Value: "none", Want: "the region that calls"}, "", d.log)
 	}
@@ -36,16 +36,16 @@ func (r *Region) admit(ctx context.Context, who *tkcoordv1.Who) error {
 	if d.parent != nil && d.parentState().Owner == "" { // it would pass for a root
 		return toStatus(fmt.Errorf("%w: it has not heard from its own parent yet", errNotServing), "", d.log)
 	}
-	return d.concerns(who.GetParentId())
+	return d.checkClusterID(who.GetParentId())
 }
 
-// admitKnown is admit for a region that has made an exchange, and was not removed unless that is allowed.
-func (r *Region) admitKnown(ctx context.Context, who *tkcoordv1.Who, alsoRemoved bool) error {
-	if err := r.admit(ctx, who); err != nil {
+// authorizeJoined is admit for a region that has made an exchange, and was not removed unless that is allowed.
+func (r *Region) authorizeJoined(ctx context.Context, who *tkcoordv1.Who, alsoRemoved bool) error {
+	if err := r.authorize(ctx, who); err != nil {
 		return err
 	}
 	known := false
-	r.edges.door.node.Replica().Query(func(m *fsm.Machine) {
+	r.edges.dispatcher.node.Replica().Query(func(m *fsm.Machine) {
 		known = slices.ContainsFunc(m.Regions(), func(x fsm.RegionState) bool {
 			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && x.Generation <= who.GetGeneration() &&
 				(alsoRemoved || !x.Removed)
@@ -61,24 +61,24 @@ func (r *Region) admitKnown(ctx context.Context, who *tkcoordv1.Who, alsoRemoved
 
 // Exchange settles the budgets and shares of a region, see region.proto.
 func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequest) (*tkcoordv1.RegionExchangeResponse, error) {
-	if err := r.admit(ctx, req.Who); err != nil {
+	if err := r.authorize(ctx, req.Who); err != nil {
 		return nil, err
 	}
-	res, err := r.edges.askLeader(ctx, req.Who.GetParentId(), req)
+	res, err := r.edges.callLeader(ctx, req.Who.GetParentId(), req)
 	if err != nil {
 		return nil, err
 	}
-	if at := leaderAddress(r.edges.door.node); at != "" {
+	if at := leaderAddress(r.edges.dispatcher.node); at != "" {
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // only a hint
 	}
 	return res.(*tkcoordv1.RegionExchangeResponse), nil
 }
 
-func regionExchange(d *door, req *tkcoordv1.RegionExchangeRequest) (fsm.Command, error) {
+func regionExchangeCommand(d *dispatcher, req *tkcoordv1.RegionExchangeRequest) (fsm.Command, error) {
 	return wire.RegionExchangeCommand(req, d.cluster())
 }
 
-func regionExchanged(d *door, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied) (*tkcoordv1.RegionExchangeResponse, error) {
+func regionExchangeResponse(d *dispatcher, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied) (*tkcoordv1.RegionExchangeResponse, error) {
 	res := wire.RegionExchangeResponse(req, wireApplied(a), d.cluster())
 	wire.Postpone(d.parent, req.Exchange, res.Exchange)
 	return res, nil
@@ -86,14 +86,14 @@ func regionExchanged(d *door, req *tkcoordv1.RegionExchangeRequest, a *transport
 
 // Policies returns the policies of the root.
 func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequest) (*tkcoordv1.RegionPoliciesResponse, error) {
-	if err := r.admitKnown(ctx, req.Who, true); err != nil { // a removed region needs them to hand its reserves back
+	if err := r.authorizeJoined(ctx, req.Who, true); err != nil { // a removed region needs them to hand its reserves back
 		return nil, err
 	}
-	d := r.edges.door
+	d := r.edges.dispatcher
 	d.catalog.refresh()
-	now, root := d.catalog.now.Load(), d.parentState().Owner == ""
-	res := &tkcoordv1.RegionPoliciesResponse{ClusterId: d.node.Replica().Notice().ClusterID, Version: now.version}
-	for _, e := range now.all {
+	current, root := d.catalog.current.Load(), d.parentState().Owner == ""
+	res := &tkcoordv1.RegionPoliciesResponse{ClusterId: d.node.Replica().Notice().ClusterID, Version: current.version}
+	for _, e := range current.all {
 		if root || e.inherited {
 			res.Policies = append(res.Policies, wire.PolicyToProto(e.Policy))
 		}
@@ -103,35 +103,35 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 
 // Watch streams what Edge.Watch does, for a region.
 func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.RegionWatchResponse]) error {
-	if err := r.admitKnown(stream.Context(), req.Who, true); err != nil {
+	if err := r.authorizeJoined(stream.Context(), req.Who, true); err != nil {
 		return err
 	}
-	return r.edges.watch(stream.Context(), fsm.RegionEdge(req.Who.GetRegion()), func(news *tkcoordv1.WatchResponse) error {
-		return stream.Send(&tkcoordv1.RegionWatchResponse{News: news})
+	return r.edges.watch(stream.Context(), fsm.RegionEdge(req.Who.GetRegion()), func(update *tkcoordv1.WatchResponse) error {
+		return stream.Send(&tkcoordv1.RegionWatchResponse{News: update})
 	})
 }
 
 // Forward answers a call that a region does not decide. The region has checked the role of its client.
 func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardRequest) (*tkcoordv1.RegionForwardResponse, error) {
-	if err := r.admitKnown(ctx, req.Who, false); err != nil {
+	if err := r.authorizeJoined(ctx, req.Who, false); err != nil {
 		return nil, err
 	}
 	var c call
-	c.receive(req.Call)
-	if c.err == nil && c.needs == policy.Reserve && len(r.fleet.secrets()) > 0 {
-		c.err = r.fleet.judge(c.shown) // the region may have no secret
+	c.decodeCall(req.Call)
+	if c.err == nil && c.needs == policy.Reserve && len(r.fleetGate.secrets()) > 0 {
+		c.err = r.fleetGate.checkDigest(c.secretDigest) // the region may have no secret
 	}
 	if c.err == nil {
-		c.err = r.answer(withCaller(ctx, nil), req.Who.GetRegion(), &c)
+		c.err = r.serveForwarded(withCaller(ctx, nil), req.Who.GetRegion(), &c)
 	}
 	res := &tkcoordv1.RegionForwardResponse{Reply: &tkcoordv1.Reply{}, Nonce: req.Nonce}
-	c.reply(res.Reply, nil, r.edges.log)
+	c.encodeReply(res.Reply, nil, r.edges.log)
 	return res, nil
 }
 
-func (r *Region) answer(ctx context.Context, region string, c *call) (err error) {
-	d := r.edges.door
-	if _, own := d.owners(c); own != "" && d.parentState().Owner != "" {
+func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (err error) {
+	d := r.edges.dispatcher
+	if _, own := d.policiesByOwner(c); own != "" && d.parentState().Owner != "" {
 		return fmt.Errorf("policy: %s: %w", quoted(own), fsm.ErrUnknownPolicy)
 	}
 	c.scope = regionScope(region, c.scope)
@@ -148,7 +148,7 @@ func (r *Region) answer(ctx context.Context, region string, c *call) (err error)
 		req.Ticket = scopedTicket(c.scope, req.Ticket)
 		c.res, err = r.edges.GiveUp(ctx, req)
 	default:
-		err = d.run(ctx, c)
+		err = d.dispatch(ctx, c)
 	}
 	return err
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-func askAs(t *testing.T, conn *grpc.ClientConn, region string) error {
+func callAsRegion(t *testing.T, conn *grpc.ClientConn, region string) error {
 	_, err := tkcoordv1.NewRegionClient(conn).Exchange(t.Context(), &tkcoordv1.RegionExchangeRequest{
 		Who: &tkcoordv1.Who{Region: region, ClusterId: region}, Exchange: &tkcoordv1.ExchangeRequest{Incarnation: 1, Seq: 1},
 	})
@@ -38,7 +38,7 @@ func expectCode(t *testing.T, what string, err error, want codes.Code) {
 func expectRefusedAsRegion(t *testing.T, conn *grpc.ClientConn, region string) {
 	t.Helper()
 	client, who := tkcoordv1.NewRegionClient(conn), &tkcoordv1.Who{Region: region, ClusterId: region}
-	expectCode(t, "Exchange", askAs(t, conn, region), codes.FailedPrecondition)
+	expectCode(t, "Exchange", callAsRegion(t, conn, region), codes.FailedPrecondition)
 	_, err := client.Policies(t.Context(), &tkcoordv1.RegionPoliciesRequest{Who: who})
 	expectCode(t, "Policies", err, codes.FailedPrecondition)
 	_, err = client.Forward(t.Context(), &tkcoordv1.RegionForwardRequest{Who: who})
@@ -64,9 +64,9 @@ func TestWhoIsARegion(t *testing.T) {
 	}
 	expectRefusedAsRegion(t, us, "us")
 	expectCode(t, "adding it", change(&tkcoordv1.RegionsChangeRequest{Change: "add", Region: "us"}), codes.OK)
-	expectCode(t, "for itself", askAs(t, us, "us"), codes.OK)
-	expectCode(t, "for another", askAs(t, us, "eu"), codes.PermissionDenied)
-	expectCode(t, "an operator with its name", askAs(t, operator, "us"), codes.PermissionDenied)
+	expectCode(t, "for itself", callAsRegion(t, us, "us"), codes.OK)
+	expectCode(t, "for another", callAsRegion(t, us, "eu"), codes.PermissionDenied)
+	expectCode(t, "an operator with its name", callAsRegion(t, operator, "us"), codes.PermissionDenied)
 
 	forward := func(req proto.Message) error {
 		c, _ := newCall(t.Context(), req)
@@ -74,7 +74,7 @@ func TestWhoIsARegion(t *testing.T) {
 		res, err := tkcoordv1.NewRegionClient(us).Forward(t.Context(),
 			&tkcoordv1.RegionForwardRequest{Who: &tkcoordv1.Who{Region: "us", ClusterId: "us"}, Call: w})
 		if err == nil {
-			err = toStatus(c.replied(res.Reply), "", n.cfg.Log)
+			err = toStatus(c.decodeReply(res.Reply), "", n.cfg.Log)
 		}
 		return err
 	}
@@ -114,11 +114,11 @@ func TestAuthorityOfARegion(t *testing.T) {
 		}
 		return err
 	}
-	expectCode(t, "before it is trusted", askAs(t, node("eu"), "eu"), codes.Unavailable)
+	expectCode(t, "before it is trusted", callAsRegion(t, node("eu"), "eu"), codes.Unavailable)
 	expectCode(t, "trusting a key", trust("ca-key.pem"), codes.InvalidArgument)
 	expectCode(t, "trusting it", trust("ca.pem"), codes.OK)
-	expectCode(t, "its region", askAs(t, node("eu"), "eu"), codes.OK)
-	expectCode(t, "another region", askAs(t, node("us"), "us"), codes.Unavailable)
+	expectCode(t, "its region", callAsRegion(t, node("eu"), "eu"), codes.OK)
+	expectCode(t, "another region", callAsRegion(t, node("us"), "us"), codes.Unavailable)
 	for name, conn := range map[string]*grpc.ClientConn{
 		"a node of the parent": node("test"), "an operator": guest(ca.IssueClient, ca.Request{Name: "eu", Role: access.Operator}),
 	} {
@@ -135,10 +135,10 @@ func TestAuthorityOfARegion(t *testing.T) {
 	}
 	commit(fsm.Step{To: n.node.ClusterTime() + 11_000})
 	commit(fsm.ChangeRegion{Do: fsm.DestroyRegion, Name: "eu"})
-	if err := wire.RegionExchangeError(askAs(t, node("eu"), "eu")); !errors.Is(err, fsm.ErrDestroyed) {
+	if err := wire.RegionExchangeError(callAsRegion(t, node("eu"), "eu")); !errors.Is(err, fsm.ErrDestroyed) {
 		t.Errorf("a destroyed region that returns: %v, want %v", err, fsm.ErrDestroyed)
 	}
 	expectRefusedAsRegion(t, node("eu"), "eu")
 	commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "eu"})
-	expectCode(t, "after it was taken back", askAs(t, node("eu"), "eu"), codes.OK)
+	expectCode(t, "after it was taken back", callAsRegion(t, node("eu"), "eu"), codes.OK)
 }

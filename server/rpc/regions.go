@@ -22,7 +22,7 @@ type Regions struct {
 
 // Get describes the parent and the regions of this cluster.
 func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*tkcoordv1.RegionsGetResponse, error) {
-	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Get,
+	return serveAtLeaderVia(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Get,
 		func() (*tkcoordv1.RegionsGetResponse, error) {
 			node := r.admin.node
 			if err := node.ReadBarrier(ctx); err != nil {
@@ -101,7 +101,7 @@ var regionChanges = map[string]fsm.RegionChange{
 
 // Change adds or removes a region, or makes this one leave its parent.
 func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeRequest) (*tkcoordv1.RegionsChangeResponse, error) {
-	return passOnTo(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change,
+	return serveAtLeaderVia(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change,
 		func() (*tkcoordv1.RegionsChangeResponse, error) {
 			do, known := regionChanges[req.Change]
 			if !known {
@@ -112,7 +112,7 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 					"of the region will run again: a region that is only cut off goes on spending its reserves, " +
 					"and limits are exceeded by that much"}
 			}
-			if _, err := authoritiesIn(req.Authority); err != nil {
+			if _, err := parseAuthorities(req.Authority); err != nil {
 				return nil, &fsm.FieldError{Field: "authority", Value: err.Error(), Want: "certificates of authorities, as PEM"}
 			}
 			cmd := fsm.ChangeRegion{Do: do, Name: req.Region, Authority: req.Authority}
@@ -121,7 +121,7 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 			}
 			applied, err := r.admin.node.Propose(ctx, &fsm.Audited{
 				Do:   cmd,
-				Note: r.admin.audit.note(ctx, Change{What: "region " + req.Change, On: req.Region}),
+				Note: r.admin.audit.newNote(ctx, Change{What: "region " + req.Change, On: req.Region}),
 			})
 			if err == nil {
 				err = applied.Err
@@ -130,8 +130,8 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 		})
 }
 
-// authoritiesIn reads certificates of authorities. It refuses all else, so that no key gets into the log.
-func authoritiesIn(text string) (all []*x509.Certificate, err error) {
+// parseAuthorities reads certificates of authorities. It refuses all else, so that no key gets into the log.
+func parseAuthorities(text string) (all []*x509.Certificate, err error) {
 	for rest := []byte(text); strings.TrimSpace(string(rest)) != ""; {
 		var block *pem.Block
 		block, rest = pem.Decode(rest)
@@ -159,7 +159,7 @@ func (s *Server) regionAuthorities() map[string][]*x509.Certificate {
 	s.node.Replica().Query(func(m *fsm.Machine) { regions = slices.Concat(m.DestroyedRegions(), m.Regions()) })
 	by := make(map[string][]*x509.Certificate)
 	for _, r := range regions {
-		by[r.Name], _ = authoritiesIn(r.Authority) // Change has checked them
+		by[r.Name], _ = parseAuthorities(r.Authority) // Change has checked them
 	}
 	return by
 }

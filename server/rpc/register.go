@@ -73,7 +73,7 @@ func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodH
 			start := time.Now()
 			defer func() { s.cfg.Observe(method, status.Code(err), time.Since(start)) }()
 		}
-		ctx, confined, err := s.enter(ctx, method)
+		ctx, confined, err := s.authorize(ctx, method)
 		if err != nil {
 			return nil, err
 		}
@@ -81,8 +81,8 @@ func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodH
 			if err := rpclimit.Receive(decode, req, limit); err != nil || !confined {
 				return err
 			}
-			about, _ := req.(policied)
-			return s.judge(callerIn(ctx), nil, method, about)
+			about, _ := req.(policyRequest)
+			return s.checkPermission(callerIn(ctx), nil, method, about)
 		}, nil)
 	}
 }

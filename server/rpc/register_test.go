@@ -25,8 +25,8 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// emptyAsks returns an encoded ExchangeRequest with n asks of two bytes each.
-func emptyAsks(n int) []byte { return bytes.Repeat([]byte{5<<3 | 2, 0}, n) }
+// emptyLeaseRequests returns an encoded ExchangeRequest with n asks of two bytes each.
+func emptyLeaseRequests(n int) []byte { return bytes.Repeat([]byte{5<<3 | 2, 0}, n) }
 
 // A caller without the role is refused although it has not sent a request, so the node cannot have
 // decoded one. The refusal is counted, logged and reported to the metrics like any other.
@@ -72,7 +72,7 @@ func TestDecodedSizeIsBounded(t *testing.T) {
 		}
 	}
 	bomb := new(emptypb.Empty)
-	bomb.ProtoReflect().SetUnknown(emptyAsks(500_000))
+	bomb.ProtoReflect().SetUnknown(emptyLeaseRequests(500_000))
 	for name, options := range map[string][]grpc.CallOption{"plain": nil, "compressed": {grpc.UseCompressor(gzip.Name)}} {
 		err := n.conn.Invoke(ctx, tkcoordv1.Edge_Exchange_FullMethodName, bomb, new(emptypb.Empty), options...)
 		wantTooLarge(name+" exchange", err)
@@ -98,8 +98,8 @@ func TestDecodedSizeIsBounded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	exchange := numberOf[typeName(&tkcoordv1.ExchangeRequest{})]
-	calls := []*tkcoordv1.Call{{Operation: exchange, Request: emptyAsks(500_000)}, {Operation: exchange, Request: emptyAsks(1000)}}
+	exchange := operationNumbers[typeName(&tkcoordv1.ExchangeRequest{})]
+	calls := []*tkcoordv1.Call{{Operation: exchange, Request: emptyLeaseRequests(500_000)}, {Operation: exchange, Request: emptyLeaseRequests(1000)}}
 	if err := relay.Send(&tkcoordv1.RunRequest{Id: 1, TimeoutMs: 30_000, Calls: calls}); err != nil {
 		t.Fatal(err)
 	}
@@ -107,8 +107,8 @@ func TestDecodedSizeIsBounded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	wantTooLarge("relayed exchange", refusal(res.Replies[0].Status))
-	if err := refusal(res.Replies[1].Status); !strings.Contains(err.Error(), "a batch ends after") {
+	wantTooLarge("relayed exchange", decodeStatus(res.Replies[0].Status))
+	if err := decodeStatus(res.Replies[1].Status); !strings.Contains(err.Error(), "a batch ends after") {
 		t.Errorf("a call beyond the size of a batch: got %v, want that it is not decoded", err)
 	}
 }
@@ -129,10 +129,10 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 	apply := func(p *tkcoordv1.Policy, n int) proto.Message {
 		return &tkcoordv1.ApplyPoliciesRequest{Put: slices.Repeat([]*tkcoordv1.Policy{p}, n)}
 	}
-	caller := &tkcoordv1.Caller{Policies: slices.Repeat([]string{"p"}, maxBatchBytes/maxBatch/4)}
+	caller := &tkcoordv1.Caller{Policies: slices.Repeat([]string{"p"}, maxBatchBytes/maxBatchCalls/4)}
 	batch := &tkcoordv1.RunRequest{
-		Calls:   append(slices.Repeat([]*tkcoordv1.Call{{Operation: 1}}, maxBatch-1), &tkcoordv1.Call{Request: make([]byte, maxPassedOn)}),
-		Callers: slices.Repeat([]*tkcoordv1.Caller{caller}, maxBatch), AskedBy: make([]uint32, maxBatch),
+		Calls:   append(slices.Repeat([]*tkcoordv1.Call{{Operation: 1}}, maxBatchCalls-1), &tkcoordv1.Call{Request: make([]byte, maxForwardedBytes)}),
+		Callers: slices.Repeat([]*tkcoordv1.Caller{caller}, maxBatchCalls), AskedBy: make([]uint32, maxBatchCalls),
 	}
 	for method, requests := range map[string][]proto.Message{
 		tkcoordv1.Edge_Exchange_FullMethodName:   {exchange},

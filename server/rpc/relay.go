@@ -15,19 +15,19 @@ import (
 // batches are under way, new calls are collected for the next batch, so that a call
 // costs less when there are many. Safe for concurrent use.
 type relay struct {
-	forward *Forwarder
-	log     interface{ Debug(string, ...any) }
+	forwarder *Forwarder
+	log       interface{ Debug(string, ...any) }
 
-	mu    sync.Mutex // guards the rest
-	lines map[string]*line
-	ctx   context.Context // of the streams; ends with close
-	stop  context.CancelFunc
-	work  sync.WaitGroup
+	mu      sync.Mutex // guards the rest
+	streams map[string]*relayStream
+	ctx     context.Context // of the streams; ends with close
+	stop    context.CancelFunc
+	running sync.WaitGroup
 }
 
 // newRelay returns a relay without streams.
 func newRelay(f *Forwarder, log interface{ Debug(string, ...any) }) *relay {
-	r := &relay{forward: f, log: log, lines: make(map[string]*line)}
+	r := &relay{forwarder: f, log: log, streams: make(map[string]*relayStream)}
 	r.ctx, r.stop = context.WithCancel(context.Background())
 	return r
 }
@@ -37,42 +37,42 @@ func (r *relay) close() {
 	r.mu.Lock()
 	r.stop()
 	r.mu.Unlock()
-	r.work.Wait()
+	r.running.Wait()
 }
 
-// do passes a call on for the caller in ctx to the node with this address, and returns its reply. Its errors
-// are those of door.run for a call without an answer. moved is closed when the leader
+// roundTrip passes a call on for the caller in ctx to the node with this address, and returns its reply. Its errors
+// are those of door.dispatch for a call without an answer. moved is closed when the leader
 // changes: then do returns at once if the call was not sent yet or may be repeated.
-func (r *relay) do(
-	ctx context.Context, address string, c *tkcoordv1.Call, repeatable bool, moved <-chan struct{},
+func (r *relay) roundTrip(
+	ctx context.Context, address string, c *tkcoordv1.Call, repeatable bool, leaderChanged <-chan struct{},
 ) (*tkcoordv1.Reply, error) {
-	w := &waiter{call: c, caller: callerIn(ctx), done: make(chan passed, 1)}
+	w := &pendingCall{call: c, caller: callerIn(ctx), done: make(chan relayResult, 1)}
 	var ok bool
-	w.until, ok = ctx.Deadline()
+	w.deadline, ok = ctx.Deadline()
 	if !ok {
-		w.until = time.Now().Add(longestRelayed)
+		w.deadline = time.Now().Add(maxBatchTimeout)
 	}
-	l, err := r.line(address)
+	l, err := r.streamTo(address)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", transport.ErrNotLeader, err)
 	}
-	if !l.add(w) {
+	if !l.enqueue(w) {
 		return nil, fmt.Errorf("%w: the stream to %s ended", transport.ErrNotLeader, address)
 	}
 	for {
 		select {
 		case p := <-w.done:
 			return p.reply, p.err
-		case <-moved:
-			moved = nil
-			if w.taken.CompareAndSwap(false, true) { // it was not sent
+		case <-leaderChanged:
+			leaderChanged = nil
+			if w.claimed.CompareAndSwap(false, true) { // it was not sent
 				return nil, fmt.Errorf("%w: leadership moved", transport.ErrNotLeader)
 			}
 			if repeatable {
 				return nil, fmt.Errorf("%w: leadership moved", transport.ErrOutcomeUnknown)
 			}
 		case <-ctx.Done():
-			if w.taken.CompareAndSwap(false, true) { // it was not sent
+			if w.claimed.CompareAndSwap(false, true) { // it was not sent
 				return nil, fmt.Errorf("%w: %w", transport.ErrNotProposed, context.Cause(ctx))
 			}
 			return nil, fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.Cause(ctx))
@@ -80,28 +80,28 @@ func (r *relay) do(
 	}
 }
 
-// line returns the line to a node, a new one if there is none.
-func (r *relay) line(address string) (*line, error) {
+// streamTo returns the line to a node, a new one if there is none.
+func (r *relay) streamTo(address string) (*relayStream, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if l := r.lines[address]; l != nil {
+	if l := r.streams[address]; l != nil {
 		return l, nil
 	}
 	if r.ctx.Err() != nil {
 		return nil, errors.New("this node is shutting down")
 	}
-	conn, err := r.forward.To(address)
+	conn, err := r.forwarder.ConnTo(address)
 	if err != nil {
 		return nil, err
 	}
-	l := newLine()
-	r.lines[address] = l
-	r.work.Go(func() {
+	l := newRelayStream()
+	r.streams[address] = l
+	r.running.Go(func() {
 		err := l.run(r.ctx, tkcoordv1.NewRelayClient(conn))
 		r.mu.Lock()
-		delete(r.lines, address)
+		delete(r.streams, address)
 		r.mu.Unlock()
-		l.end(err)
+		l.failPending(err)
 		r.log.Debug("relay ended", "to", address, "err", err)
 	})
 	return l, nil

@@ -36,8 +36,8 @@ type batch struct {
 	stream tkcoordv1.Relay_RunServer
 }
 
-// answer answers every call with its request.
-func (b *batch) answer(t testing.TB) {
+// respond answers every call with its request.
+func (b *batch) respond(t testing.TB) {
 	res := &tkcoordv1.RunResponse{Id: b.Id}
 	for _, c := range b.Calls {
 		res.Replies = append(res.Replies, &tkcoordv1.Reply{Response: c.Request})
@@ -91,39 +91,39 @@ func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
 	return f, r, l.Addr().String()
 }
 
-// sent passes a call on and returns where what became of it will be.
-func (r *relay) sent(ctx context.Context, address, request string, repeatable bool, moved <-chan struct{}) <-chan passed {
-	done := make(chan passed, 1)
+// startCall passes a call on and returns where what became of it will be.
+func (r *relay) startCall(ctx context.Context, address, request string, repeatable bool, leaderChanged <-chan struct{}) <-chan relayResult {
+	done := make(chan relayResult, 1)
 	go func() {
-		reply, err := r.do(ctx, address, &tkcoordv1.Call{Request: []byte(request)}, repeatable, moved)
-		done <- passed{reply, err}
+		reply, err := r.roundTrip(ctx, address, &tkcoordv1.Call{Request: []byte(request)}, repeatable, leaderChanged)
+		done <- relayResult{reply, err}
 	}()
 	return done
 }
 
-func (p passed) wants(t *testing.T, what string, err error) {
+func (p relayResult) expect(t *testing.T, what string, err error) {
 	t.Helper()
 	if !errors.Is(p.err, err) {
 		t.Errorf("%s: %v, want %v", what, p.err, err)
 	}
 }
 
-// waits waits until n calls are queued.
-func (r *relay) waits(t *testing.T, address string, n int) {
+// awaitQueued waits until n calls are queued.
+func (r *relay) awaitQueued(t *testing.T, address string, n int) {
 	t.Helper()
 	within(t, fmt.Sprintf("%d calls wait", n), func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		l := r.lines[address]
-		return l != nil && len(l.waiting) == n
+		l := r.streams[address]
+		return l != nil && len(l.queue) == n
 	})
 }
 
 // fill has as many batches under way as may be.
-func fill(t *testing.T, f *fakeLeader, r *relay, address string) (under []*batch, done []<-chan passed) {
+func fill(t *testing.T, f *fakeLeader, r *relay, address string) (under []*batch, done []<-chan relayResult) {
 	t.Helper()
-	for range batchesAhead {
-		done = append(done, r.sent(t.Context(), address, "k", false, nil))
+	for range maxBatchesInFlight {
+		done = append(done, r.startCall(t.Context(), address, "k", false, nil))
 		under = append(under, <-f.batches)
 	}
 	return under, done
@@ -131,25 +131,25 @@ func fill(t *testing.T, f *fakeLeader, r *relay, address string) (under []*batch
 
 // While batches are under way what arrives collects for the next one, and every
 // answer reaches the one who asked.
-func TestRelayCollects(t *testing.T) {
+func TestRelayBatchesCalls(t *testing.T) {
 	f, r, at := relayTo(t)
 	under, first := fill(t, f, r, at)
-	var later []<-chan passed
+	var later []<-chan relayResult
 	requests := []string{"", "a", "bb", "ccc"}
 	for _, k := range requests {
-		later = append(later, r.sent(t.Context(), at, k, false, nil))
+		later = append(later, r.startCall(t.Context(), at, k, false, nil))
 	}
-	r.waits(t, at, len(requests))
+	r.awaitQueued(t, at, len(requests))
 	for _, a := range under {
-		a.answer(t)
+		a.respond(t)
 	}
 	next := <-f.batches
 	if len(next.Calls) != len(requests) {
 		t.Fatalf("%d calls in the next batch, want %d", len(next.Calls), len(requests))
 	}
-	next.answer(t)
+	next.respond(t)
 	for _, d := range first {
-		(<-d).wants(t, "the first", nil)
+		(<-d).expect(t, "the first", nil)
 	}
 	for i, d := range later {
 		if p := <-d; p.err != nil || string(p.reply.Response) != requests[i] {
@@ -163,28 +163,28 @@ func TestRelayCollects(t *testing.T) {
 func TestRelayBreaks(t *testing.T) {
 	f, r, at := relayTo(t)
 	_, sent := fill(t, f, r, at)
-	waits := r.sent(t.Context(), at, "w", false, nil)
-	r.waits(t, at, 1)
+	waits := r.startCall(t.Context(), at, "w", false, nil)
+	r.awaitQueued(t, at, 1)
 	f.hangUp <- status.Error(codes.Unavailable, "crashed")
 	for _, d := range sent {
-		(<-d).wants(t, "sent", transport.ErrOutcomeUnknown)
+		(<-d).expect(t, "sent", transport.ErrOutcomeUnknown)
 	}
-	(<-waits).wants(t, "waiting", transport.ErrNotLeader)
-	again := r.sent(t.Context(), at, "x", false, nil) // over a new stream
-	(<-f.batches).answer(t)
-	(<-again).wants(t, "after that", nil)
+	(<-waits).expect(t, "waiting", transport.ErrNotLeader)
+	again := r.startCall(t.Context(), at, "x", false, nil) // over a new stream
+	(<-f.batches).respond(t)
+	(<-again).expect(t, "after that", nil)
 }
 
 // A leader that shuts down answers what it has begun and then ends the stream in
 // good order. What it did not answer may be asked of another.
-func TestRelayEndsInGoodOrder(t *testing.T) {
+func TestRelayEndsGracefully(t *testing.T) {
 	f, r, at := relayTo(t)
 	under, sent := fill(t, f, r, at)
-	under[0].answer(t)
-	(<-sent[0]).wants(t, "answered", nil)
+	under[0].respond(t)
+	(<-sent[0]).expect(t, "answered", nil)
 	f.hangUp <- nil
 	for _, d := range sent[1:] {
-		(<-d).wants(t, "not answered", transport.ErrNotLeader)
+		(<-d).expect(t, "not answered", transport.ErrNotLeader)
 	}
 }
 
@@ -192,40 +192,40 @@ func TestRelayEndsInGoodOrder(t *testing.T) {
 // call may have been sent. Nobody else waits for that.
 func TestRelayWithdraws(t *testing.T) {
 	f, r, at := relayTo(t)
-	moved := make(chan struct{})
+	leaderChanged := make(chan struct{})
 	short, cancel := context.WithCancel(t.Context())
-	ask := func(request string) (one, read, brief <-chan passed) {
-		return r.sent(t.Context(), at, request, false, moved), r.sent(t.Context(), at, request, true, moved),
-			r.sent(short, at, request, false, nil)
+	ask := func(request string) (one, read, brief <-chan relayResult) {
+		return r.startCall(t.Context(), at, request, false, leaderChanged), r.startCall(t.Context(), at, request, true, leaderChanged),
+			r.startCall(short, at, request, false, nil)
 	}
 	under, _ := fill(t, f, r, at)
 	sent, sentRead, sentBrief := ask("sent")
-	r.waits(t, at, 3)
-	under[0].answer(t)
+	r.awaitQueued(t, at, 3)
+	under[0].respond(t)
 	last := <-f.batches
 	waiting, waitingRead, waitingBrief := ask("waiting")
-	other := r.sent(t.Context(), at, "other", false, nil)
-	r.waits(t, at, 4)
+	other := r.startCall(t.Context(), at, "other", false, nil)
+	r.awaitQueued(t, at, 4)
 	cancel()
-	(<-waitingBrief).wants(t, "gave up before it was sent", transport.ErrNotProposed)
-	(<-sentBrief).wants(t, "gave up after it was sent", transport.ErrOutcomeUnknown)
-	close(moved)
-	(<-waiting).wants(t, "leadership moved before it was sent", transport.ErrNotLeader)
-	(<-waitingRead).wants(t, "leadership moved before a read was sent", transport.ErrNotLeader)
-	(<-sentRead).wants(t, "leadership moved after a read was sent", transport.ErrOutcomeUnknown)
+	(<-waitingBrief).expect(t, "gave up before it was sent", transport.ErrNotProposed)
+	(<-sentBrief).expect(t, "gave up after it was sent", transport.ErrOutcomeUnknown)
+	close(leaderChanged)
+	(<-waiting).expect(t, "leadership moved before it was sent", transport.ErrNotLeader)
+	(<-waitingRead).expect(t, "leadership moved before a read was sent", transport.ErrNotLeader)
+	(<-sentRead).expect(t, "leadership moved after a read was sent", transport.ErrOutcomeUnknown)
 	select {
 	case p := <-sent:
 		t.Errorf("a check that was sent has an answer when leadership moves: %v", p.err)
 	default:
 	}
-	last.answer(t)
-	(<-sent).wants(t, "an answer after leadership moved", nil)
+	last.respond(t)
+	(<-sent).expect(t, "an answer after leadership moved", nil)
 	next := <-f.batches
 	if len(next.Calls) != 1 || string(next.Calls[0].Request) != "other" {
 		t.Errorf("%v was sent, want what nobody withdrew", next.Calls)
 	}
-	next.answer(t)
-	(<-other).wants(t, "another call", nil)
+	next.respond(t)
+	(<-other).expect(t, "another call", nil)
 }
 
 // An empty batch ends the stream. A call with an unknown operation, which a node of a newer version
@@ -242,9 +242,9 @@ func TestRelayInvalidRequests(t *testing.T) {
 	if res, err := stream.Recv(); !errors.Is(err, io.EOF) {
 		t.Errorf("an empty batch gets %v, %v, want the end of the stream", res, err)
 	}
-	unknown := passCalls(t.Context(), t, n, &tkcoordv1.Call{Operation: 99}, &tkcoordv1.Call{Operation: 1, Request: []byte("x")})
+	unknown := relayCalls(t.Context(), t, n, &tkcoordv1.Call{Operation: 99}, &tkcoordv1.Call{Operation: 1, Request: []byte("x")})
 	for i, want := range []error{transport.ErrNotLeader, nil} {
-		err := (&call{operation: operations[1]}).replied(unknown[i])
+		err := (&call{operation: operations[1]}).decodeReply(unknown[i])
 		if err == nil || want != nil && !errors.Is(err, want) {
 			t.Errorf("call %d that cannot be read: %v, want %v", i, err, want)
 		}
@@ -256,18 +256,18 @@ func TestRelayInvalidRequests(t *testing.T) {
 func TestLargestBatch(t *testing.T) {
 	f, r, at := relayTo(t)
 	under, _ := fill(t, f, r, at)
-	small := r.sent(t.Context(), at, strings.Repeat("k", maxBatchBytes-1), false, nil)
-	r.waits(t, at, 1)
-	large := r.sent(t.Context(), at, strings.Repeat("k", maxPassedOn), false, nil)
-	r.waits(t, at, 2)
-	under[0].answer(t)
+	small := r.startCall(t.Context(), at, strings.Repeat("k", maxBatchBytes-1), false, nil)
+	r.awaitQueued(t, at, 1)
+	large := r.startCall(t.Context(), at, strings.Repeat("k", maxForwardedBytes), false, nil)
+	r.awaitQueued(t, at, 2)
+	under[0].respond(t)
 	batch := <-f.batches
 	if len(batch.Calls) != 2 {
 		t.Errorf("%d calls, want both in one batch", len(batch.Calls))
 	}
-	batch.answer(t)
-	(<-small).wants(t, "the small one", nil)
-	(<-large).wants(t, "the large one", nil)
+	batch.respond(t)
+	(<-small).expect(t, "the small one", nil)
+	(<-large).expect(t, "the large one", nil)
 	if n := f.streams.Load(); n != 1 {
 		t.Errorf("%d streams were opened", n)
 	}
@@ -277,7 +277,7 @@ func TestLargestBatch(t *testing.T) {
 func TestLargestRequest(t *testing.T) {
 	t.Parallel() // it mostly waits
 	edge := tkcoordv1.NewEdgeClient(startNodes(t, 3, contractPolicies, nil).follower().conn)
-	for size, want := range map[int]codes.Code{maxPassedOn: codes.OK, maxPassedOn + 1: codes.InvalidArgument} {
+	for size, want := range map[int]codes.Code{maxForwardedBytes: codes.OK, maxForwardedBytes + 1: codes.InvalidArgument} {
 		req := &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, Asks: make([]*tkcoordv1.Ask, fsm.MaxAsks)}
 		for i := range req.Asks {
 			req.Asks[i] = &tkcoordv1.Ask{}
@@ -295,7 +295,7 @@ func TestLargestRequest(t *testing.T) {
 
 // What another node says of a call is what it would say to a client of its own: whether the
 // call was carried out, code, reason and details.
-func TestErrorsPassOn(t *testing.T) {
+func TestErrorsAreForwarded(t *testing.T) {
 	log := slog.New(slog.DiscardHandler)
 	for _, c := range []struct {
 		err  error
@@ -310,12 +310,12 @@ func TestErrorsPassOn(t *testing.T) {
 		{fsm.ErrSession, fsm.ErrSession, codes.Aborted},
 		{fsm.ErrExhausted, fsm.ErrExhausted, codes.ResourceExhausted},
 		{&fsm.FieldError{Field: "cost", Value: "-1", Want: "more"}, nil, codes.InvalidArgument},
-		{newPage(1, nil).require(&call{operation: operations[2], req: &throttlekitv1.PeekRequest{}}), nil, codes.NotFound},
+		{newCatalogSnapshot(1, nil).require(&call{operation: operations[2], req: &throttlekitv1.PeekRequest{}}), nil, codes.NotFound},
 		{errors.New("a bug, \xff"), nil, codes.Internal},
 	} {
 		var wire tkcoordv1.Reply
-		(&call{err: c.err}).reply(&wire, nil, log)
-		here, there := c.err, (&call{}).replied(&wire)
+		(&call{err: c.err}).encodeReply(&wire, nil, log)
+		here, there := c.err, (&call{}).decodeReply(&wire)
 		if c.want != nil && !errors.Is(there, c.want) {
 			t.Errorf("%v became %v", here, there)
 		}
@@ -331,30 +331,30 @@ func TestErrorsPassOn(t *testing.T) {
 }
 
 // Calls are sealed into batches by number and size.
-func TestLineSealsBatches(t *testing.T) {
+func TestRelayStreamBoundsBatches(t *testing.T) {
 	for _, c := range []struct {
 		name               string
 		many, bytes        int
 		wantFirst, wantAll int // calls in the first batch, batches
 	}{
 		{"few", 3, 1, 3, 1},
-		{"calls", maxBatch + 1, 1, maxBatch, 2},
+		{"calls", maxBatchCalls + 1, 1, maxBatchCalls, 2},
 		{"bytes", 5, maxBatchBytes / 2, 2, 3},
-		{"larger than a batch", 2, maxPassedOn, 1, 2},
+		{"larger than a batch", 2, maxForwardedBytes, 1, 2},
 		{"the last goes beyond", 2, maxBatchBytes - 1, 2, 1},
-		{"the largest", maxBatch - 1, maxBatchBytes / maxBatch, maxBatch - 1, 1},
+		{"the largest", maxBatchCalls - 1, maxBatchBytes / maxBatchCalls, maxBatchCalls - 1, 1},
 	} {
-		l := newLine()
+		l := newRelayStream()
 		for range c.many {
-			l.add(&waiter{call: &tkcoordv1.Call{
+			l.enqueue(&pendingCall{call: &tkcoordv1.Call{
 				Operation: 9, Request: make([]byte, c.bytes),
-				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, parentLen), Shown: digest(""),
+				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, encodedSpanLen), Shown: digestOf(""),
 			}})
 		}
 		var sizes []int // of the batches, in calls
 		for all := 0; all < c.many; all += sizes[len(sizes)-1] {
-			batch := l.next(t.Context())
-			if size := proto.Size(request(1, batch)); size > MaxMessage {
+			batch := l.nextBatch(t.Context())
+			if size := proto.Size(batchRequest(1, batch)); size > MaxMessage {
 				t.Errorf("%s: a batch of %d bytes", c.name, size)
 			}
 			sizes = append(sizes, len(batch))

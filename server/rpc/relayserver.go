@@ -22,18 +22,18 @@ import (
 // Relay serves tkcoord.v1.Relay: calls that other nodes pass on.
 type Relay struct {
 	tkcoordv1.UnimplementedRelayServer
-	door   *door
-	permit func(ctx context.Context, who *Caller, c *call) error // see Server.permitRelayed
-	log    *slog.Logger
-	drain  <-chan struct{} // closed when the node begins to shut down
+	dispatcher *dispatcher
+	authorize  func(ctx context.Context, who *Caller, c *call) error // see Server.authorizeRelayed
+	log        *slog.Logger
+	drain      <-chan struct{} // closed when the node begins to shut down
 }
 
 const (
-	// relayedAtOnce bounds the batches of one stream that are answered at the same
+	// maxConcurrentBatches bounds the batches of one stream that are answered at the same
 	// time. Other nodes send fewer.
-	relayedAtOnce = 16
-	// longestRelayed bounds how long a batch may take, whatever it asks for.
-	longestRelayed = time.Minute
+	maxConcurrentBatches = 16
+	// maxBatchTimeout bounds how long a batch may take, whatever it asks for.
+	maxBatchTimeout = time.Minute
 )
 
 // Run answers batches until the other node closes the stream, its credentials are about to end,
@@ -51,9 +51,9 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 		}
 	}()
 	var sending sync.Mutex
-	var answering errgroup.Group
-	answering.SetLimit(relayedAtOnce)
-	defer func() { _ = answering.Wait() }() // The goroutines return no errors.
+	var serving errgroup.Group
+	serving.SetLimit(maxConcurrentBatches)
+	defer func() { _ = serving.Wait() }() // The goroutines return no errors.
 	for {
 		select {
 		case <-r.drain:
@@ -64,8 +64,8 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 			if len(req.GetCalls()) == 0 {
 				return nil // The stream has ended, or the other node has sent an invalid, empty batch.
 			}
-			answering.Go(func() error {
-				res := r.answer(stream.Context(), req)
+			serving.Go(func() error {
+				res := r.serveBatch(stream.Context(), req)
 				sending.Lock()
 				defer sending.Unlock()
 				if err := stream.Send(res); err != nil {
@@ -77,9 +77,9 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 	}
 }
 
-// answer answers the calls of a batch.
-func (r *Relay) answer(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv1.RunResponse {
-	ctx, cancel := context.WithTimeout(ctx, min(time.Duration(req.TimeoutMs)*time.Millisecond, longestRelayed))
+// serveBatch answers the calls of a batch.
+func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv1.RunResponse {
+	ctx, cancel := context.WithTimeout(ctx, min(time.Duration(req.TimeoutMs)*time.Millisecond, maxBatchTimeout))
 	defer cancel()
 	all := make([]call, len(req.Calls))
 	readable := make([]*call, 0, len(all))         // and allowed
@@ -88,17 +88,17 @@ func (r *Relay) answer(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv
 		callers[1+i] = callerFromWire(w)
 	}
 	// Each call has its own limit on its decoded size. To bound their sum, only those calls are decoded
-	// that line.next could have put into one batch.
+	// that line.nextBatch could have put into one batch.
 	decodedBytes := 0
 	for i := range all {
 		c := &all[i]
 		switch {
-		case i >= maxBatch:
-			c.err = &fsm.FieldError{Field: "calls", Value: fmt.Sprintf("%d of them", len(all)), Want: fmt.Sprintf("at most %d", maxBatch)}
+		case i >= maxBatchCalls:
+			c.err = &fsm.FieldError{Field: "calls", Value: fmt.Sprintf("%d of them", len(all)), Want: fmt.Sprintf("at most %d", maxBatchCalls)}
 		case decodedBytes >= maxBatchBytes:
 			c.err = fmt.Errorf("calls: a batch ends after %d bytes of requests: %w", maxBatchBytes, transport.ErrTooLarge)
 		default:
-			c.receive(req.Calls[i])
+			c.decodeCall(req.Calls[i])
 			decodedBytes += len(req.Calls[i].GetRequest())
 		}
 		by := uint32(0)
@@ -109,34 +109,34 @@ func (r *Relay) answer(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv
 			c.err = &fsm.FieldError{Field: "asked_by", Value: fmt.Sprint(by), Want: fmt.Sprintf("at most %d", len(req.Callers))}
 		}
 		if c.err == nil {
-			c.err = r.permit(ctx, callers[by], c)
+			c.err = r.authorize(ctx, callers[by], c)
 		}
 		if c.err == nil {
-			r.door.confine(c, callers[by])
+			r.dispatcher.confine(c, callers[by])
 			readable = append(readable, c)
 		}
 	}
-	r.door.answer(ctx, 0, readable...) // NB: not patiently, since few batches of a node are under way at once
+	r.dispatcher.executeAsLeader(ctx, 0, readable...) // NB: not patiently, since few batches of a node are under way at once
 	res := &tkcoordv1.RunResponse{Id: req.Id, Replies: make([]*tkcoordv1.Reply, len(all))}
 	replies := make([]tkcoordv1.Reply, len(all)) // one allocation for all
 	var buffer []byte                            // of all responses
 	for i := range all {
-		buffer = all[i].reply(&replies[i], buffer, r.log)
+		buffer = all[i].encodeReply(&replies[i], buffer, r.log)
 		res.Replies[i] = &replies[i]
 	}
 	return res
 }
 
-// reply puts the answer to a call on the wire. It appends to buffer, and returns it.
-func (c *call) reply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byte {
+// encodeReply puts the answer to a call on the wire. It appends to buffer, and returns it.
+func (c *call) encodeReply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byte {
 	err := c.err
 	if err == nil {
-		longer, unfit := proto.MarshalOptions{}.MarshalAppend(buffer, c.res)
-		if unfit == nil {
+		longer, marshalErr := proto.MarshalOptions{}.MarshalAppend(buffer, c.res)
+		if marshalErr == nil {
 			to.Response, to.Index, to.ClockMs = longer[len(buffer):len(longer):len(longer)], c.index, int64(c.clock)
 			return longer
 		}
-		err = fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, unfit)
+		err = fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, marshalErr)
 	}
 	timedOut := errors.Is(err, context.DeadlineExceeded)
 	if errors.Is(err, transport.ErrNotProposed) { // NB: the batch was out of time, which need not be true of the caller

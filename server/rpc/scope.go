@@ -60,7 +60,7 @@ func scopedTicket(scope, ticket []byte) []byte {
 
 // confine restricts a Release or Heartbeat to the policies of its caller, which may be nil. These requests name slots
 // instead of policies, so only the leader can check them, in confineSlots.
-func (d *door) confine(c *call, caller *Caller) {
+func (d *dispatcher) confine(c *call, caller *Caller) {
 	if caller == nil || len(caller.Policies) == 0 || d.lenient {
 		return
 	}
@@ -72,7 +72,7 @@ func (d *door) confine(c *call, caller *Caller) {
 
 // confineSlots applies the policies of a confined call to its command. The Release of a slot under another policy is
 // refused. Such slots are removed from a Heartbeat and reported as reclaimed; its other slots are renewed.
-func (d *door) confineSlots(c *call, cmd fsm.Command) error {
+func (d *dispatcher) confineSlots(c *call, cmd fsm.Command) error {
 	if len(c.policies) == 0 {
 		return nil
 	}

@@ -39,7 +39,7 @@ func TestCallersAreIsolated(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		new(door).confine(sent, caller)
+		new(dispatcher).confine(sent, caller)
 		w, err := sent.toWire(nil)
 		if err != nil {
 			t.Fatal(err)
@@ -51,11 +51,11 @@ func TestCallersAreIsolated(t *testing.T) {
 		who := &tkcoordv1.Who{Region: region, ClusterId: region}
 		var res *tkcoordv1.RegionForwardResponse
 		within(t, "the follower knows the region", func() bool {
-			_ = askAs(t, conn, region) // Forward reports the same errors
+			_ = callAsRegion(t, conn, region) // Forward reports the same errors
 			res, err = tkcoordv1.NewRegionClient(conn).Forward(ctx, &tkcoordv1.RegionForwardRequest{Who: who, Call: w})
 			return err == nil
 		})
-		err = sent.replied(res.Reply)
+		err = sent.decodeReply(res.Reply)
 		return sent.res, err
 	}
 

@@ -31,27 +31,27 @@ func secretsOf(f func() []string) func() []string {
 	return f
 }
 
-// permit returns nil, or a status that says what is missing.
-func (g *secretGate) permit(ctx context.Context) error {
+// authorize returns nil, or a status that says what is missing.
+func (g *secretGate) authorize(ctx context.Context) error {
 	if len(g.secrets()) == 0 {
 		p, ok := peer.FromContext(ctx)
-		if ok && p.Addr != nil && onThisMachine(p.Addr.Network(), p.Addr.String()) {
+		if ok && p.Addr != nil && isLocalAddress(p.Addr.Network(), p.Addr.String()) {
 			return nil
 		}
 		return status.Errorf(codes.Unauthenticated, "%s: no secret is set, so only callers on the node's own machine are served: "+
 			"call from there, or set --%s-secret at all nodes", g.name, g.name)
 	}
-	return g.judge(shown(ctx, g.header))
+	return g.checkDigest(presentedDigest(ctx, g.header))
 }
 
-// judge is permit by what a caller showed, where a secret is set.
-func (g *secretGate) judge(shown []byte) error {
-	if len(shown) == 0 {
+// checkDigest is permit by what a caller showed, where a secret is set.
+func (g *secretGate) checkDigest(presented []byte) error {
+	if len(presented) == 0 {
 		return status.Errorf(codes.Unauthenticated, "%s: a secret is wanted, in %s or as a bearer token in authorization", g.name, g.header)
 	}
 	right := 0
 	for _, s := range g.secrets() {
-		right |= subtle.ConstantTimeCompare(shown, digest(s))
+		right |= subtle.ConstantTimeCompare(presented, digestOf(s))
 	}
 	if right != 1 {
 		return status.Errorf(codes.Unauthenticated, "%s: the secret is not the right one", g.name)
@@ -61,30 +61,30 @@ func (g *secretGate) judge(shown []byte) error {
 
 var bearer = regexp.MustCompile(`(?i)^bearer\s+(.+)$`)
 
-// shown returns the digest of the secret that a caller presents in a header or as a
+// presentedDigest returns the digest of the secret that a caller presents in a header or as a
 // bearer token, nil for none.
-func shown(ctx context.Context, header string) []byte {
+func presentedDigest(ctx context.Context, header string) []byte {
 	if all := metadata.ValueFromIncomingContext(ctx, header); len(all) > 0 && all[0] != "" {
-		return digest(all[0])
+		return digestOf(all[0])
 	}
 	if all := metadata.ValueFromIncomingContext(ctx, "authorization"); len(all) > 0 {
 		if m := bearer.FindStringSubmatch(all[0]); m != nil {
-			return digest(m[1])
+			return digestOf(m[1])
 		}
 	}
 	return nil
 }
 
-// digest makes all secrets equally long, so that a comparison always takes the
+// digestOf makes all secrets equally long, so that a comparison always takes the
 // same time.
-func digest(secret string) []byte {
+func digestOf(secret string) []byte {
 	sum := sha256.Sum256([]byte(secret))
 	return sum[:]
 }
 
-// onThisMachine reports whether a peer's address is one that only processes of
+// isLocalAddress reports whether a peer's address is one that only processes of
 // this machine have.
-func onThisMachine(network, address string) bool {
+func isLocalAddress(network, address string) bool {
 	if network == "unix" {
 		return true
 	}

@@ -56,11 +56,11 @@ func TestOnThisMachine(t *testing.T) {
 		"[::127.0.0.1]:80":           false,
 		"ipv6:[::ffff:127.0.0.1]:80": true,
 	} {
-		if got := onThisMachine("tcp", address); got != want {
+		if got := isLocalAddress("tcp", address); got != want {
 			t.Errorf("onThisMachine(tcp, %q) = %v", address, got)
 		}
 	}
-	if !onThisMachine("unix", "@") || !onThisMachine("unix", "") {
+	if !isLocalAddress("unix", "@") || !isLocalAddress("unix", "") {
 		t.Error("a unix socket without a name is not on this machine")
 	}
 }
@@ -105,7 +105,7 @@ func TestSecretGate(t *testing.T) {
 		if c.from != nil {
 			ctx = peer.NewContext(ctx, &peer.Peer{Addr: c.from})
 		}
-		err := c.gate.permit(ctx)
+		err := c.gate.authorize(ctx)
 		if (err == nil) != c.want {
 			t.Errorf("%s: %v", c.name, err)
 		}
@@ -118,7 +118,7 @@ func TestSecretGate(t *testing.T) {
 
 // Fleet and Monitor ask for their own secrets, in calls and in streams; the other
 // services ask for none.
-func TestDoorsAskForSecrets(t *testing.T) {
+func TestServicesRequireSecrets(t *testing.T) {
 	t.Parallel() // it mostly waits
 	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.FleetSecrets, c.MonitorSecrets = theSecret("f"), theSecret("m") }).nodes[0]
 	with := func(header, secret string) context.Context {

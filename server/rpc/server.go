@@ -88,24 +88,24 @@ type Config struct {
 
 // A Server is the gRPC server of a node, with all its services.
 type Server struct {
-	cfg     Config
-	grpc    guardedServer
-	health  *health.Server
-	forward *Forwarder
-	relay   *relay
-	catalog *catalog
-	node    *transport.Node
-	drain   chan struct{}
-	traces  *tracing
+	cfg       Config
+	grpc      guardedServer
+	health    *health.Server
+	forwarder *Forwarder
+	relay     *relay
+	catalog   *catalog
+	node      *transport.Node
+	drain     chan struct{}
+	traces    *tracing
 
-	checks *RateLimiter
-	audit  *Auditor
-	roles  access.Snapshot // of Config.Callers, when the server was made
-	edges  *Edge
+	limiter *RateLimiter
+	audit   *Auditor
+	roles   access.Snapshot // of Config.Callers, when the server was made
+	edges   *Edge
 
-	fleet, monitor secretGate
-	refusals       *refusals
-	connections    connectionSet
+	fleetGate, monitorGate secretGate
+	refusals               *refusals
+	connections            connectionSet
 }
 
 // NewServer returns a server. It serves while Run runs.
@@ -119,23 +119,23 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	}
 	s := &Server{
 		cfg: cfg, node: node, health: health.NewServer(), drain: make(chan struct{}),
-		forward: NewForwarder(node, creds, cfg.Dial), catalog: newCatalog(node.Replica()),
-		fleet:   secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(cfg.FleetSecrets)},
-		monitor: secretGate{name: "monitor", header: reason.MonitorSecretHeader, secrets: secretsOf(cfg.MonitorSecrets)},
+		forwarder: NewForwarder(node, creds, cfg.Dial), catalog: newCatalog(node.Replica()),
+		fleetGate:   secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(cfg.FleetSecrets)},
+		monitorGate: secretGate{name: "monitor", header: reason.MonitorSecretHeader, secrets: secretsOf(cfg.MonitorSecrets)},
 	}
-	s.refusals = &refusals{tell: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)}
+	s.refusals = &refusals{observe: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)}
 	if cfg.TLS == nil && cfg.Callers != nil {
-		s.forward.token = nodeToken{cfg.Callers}
+		s.forwarder.token = nodeToken{cfg.Callers}
 	}
 	s.traces = newTracing(cfg.Traces)
-	s.forward.traces = s.traces
-	s.audit = newAuditor(node, s.forward, cfg.Log)
+	s.forwarder.traces = s.traces
+	s.audit = newAuditor(node, s.forwarder, cfg.Log)
 	if cfg.Callers != nil {
 		s.roles = cfg.Callers.Snapshot()
 	}
-	s.relay = newRelay(s.forward, cfg.Log)
+	s.relay = newRelay(s.forwarder, cfg.Log)
 	s.grpc.owner = s
-	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.server(), rpclimit.ServerOptions(MaxMessage)),
+	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.serverOptions(), rpclimit.ServerOptions(MaxMessage)),
 		grpc.Creds(s.credentials()),
 		grpc.MaxConcurrentStreams(4096),
 		// Otherwise gRPC measures each connection with a ping after nearly each call of an edge.
@@ -146,17 +146,17 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		grpc.WaitForHandlers(true),
 	)...)
 	s.registerPublic()
-	s.edges = &Edge{door: s.checks.door, log: cfg.Log, drain: s.drain}
+	s.edges = &Edge{dispatcher: s.limiter.dispatcher, log: cfg.Log, drain: s.drain}
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
-		node: node, parent: cfg.Parent, forward: s.forward, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain, log: cfg.Log,
+		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain, log: cfg.Log,
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
-	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleet: &s.fleet})
+	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
-	tkcoordv1.RegisterAccessServer(s.grpc, accessDoor{server: s})
-	grpc_health_v1.RegisterHealthServer(s.grpc, &healthDoor{Server: s.health, drain: s.drain})
+	tkcoordv1.RegisterAccessServer(s.grpc, accessService{server: s})
+	grpc_health_v1.RegisterHealthServer(s.grpc, &healthService{Server: s.health, drain: s.drain})
 	reflection.Register(s.grpc)
 	return s
 }
@@ -164,7 +164,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 // registerPublic registers the services of the public contract, and those that
 // nodes need among themselves for it.
 func (s *Server) registerPublic() {
-	d := &door{node: s.node, relay: s.relay, catalog: s.catalog, parent: s.cfg.Parent, hub: s.cfg.Hub, traces: s.traces, log: s.cfg.Log}
+	d := &dispatcher{node: s.node, relay: s.relay, catalog: s.catalog, parent: s.cfg.Parent, hub: s.cfg.Hub, traces: s.traces, log: s.cfg.Log}
 	d.lenient = s.cfg.Lenient
 	fail := s.cfg.Fail
 	if fail == "" {
@@ -174,18 +174,18 @@ func (s *Server) registerPublic() {
 	if undecided == nil {
 		undecided = func(int) {}
 	}
-	s.checks = &RateLimiter{door: d, fail: fail, undecided: undecided, record: s.cfg.Record, log: s.cfg.Log}
-	throttlekitv1.RegisterRateLimiterServer(s.grpc, s.checks)
-	throttlekitv1.RegisterFleetServer(s.grpc, &Fleet{door: d})
-	tkcoordv1.RegisterRelayServer(s.grpc, &Relay{door: d, permit: s.permitRelayed, log: s.cfg.Log, drain: s.drain})
+	s.limiter = &RateLimiter{dispatcher: d, failMode: fail, countUndecided: undecided, recorder: s.cfg.Record, log: s.cfg.Log}
+	throttlekitv1.RegisterRateLimiterServer(s.grpc, s.limiter)
+	throttlekitv1.RegisterFleetServer(s.grpc, &Fleet{dispatcher: d})
+	tkcoordv1.RegisterRelayServer(s.grpc, &Relay{dispatcher: d, authorize: s.authorizeRelayed, log: s.cfg.Log, drain: s.drain})
 	// Without Monitor here, those of other nodes still want to know.
-	tkcoordv1.RegisterObserveServer(s.grpc, &Observe{node: s.node.ID(), hub: s.cfg.Hub, permit: s.permitObserver, drain: s.drain})
+	tkcoordv1.RegisterObserveServer(s.grpc, &Observe{node: s.node.ID(), hub: s.cfg.Hub, authorize: s.authorizeObserver, drain: s.drain})
 	if !s.cfg.Monitor {
 		return
 	}
 	throttlekitv1.RegisterMonitorServer(s.grpc, &Monitor{
-		node: s.node, hub: s.cfg.Hub, fail: string(fail), log: s.cfg.Log, drain: s.drain,
-		others: &siblings{node: s.node, forward: s.forward, secrets: s.monitor.secrets, log: s.cfg.Log},
+		node: s.node, hub: s.cfg.Hub, failMode: string(fail), log: s.cfg.Log, drain: s.drain,
+		peers: &clusterObserver{node: s.node, forwarder: s.forwarder, secrets: s.monitorGate.secrets, log: s.cfg.Log},
 	})
 }
 
@@ -194,7 +194,7 @@ func (s *Server) Configured(policy string) bool { return s.catalog.find(policy) 
 
 // Peers returns the connections through which the node talks to others, for
 // transport.Node.Run.
-func (s *Server) Peers() Peers { return Peers{s.forward} }
+func (s *Server) Peers() Peers { return Peers{s.forwarder} }
 
 // Run serves until ctx ends. Then it waits at most grace for calls that are
 // under way, ends those that are left, and returns.
@@ -208,11 +208,11 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	reports.Go(func() { s.reportHealth(reporting) })
 	reports.Go(func() { s.catalog.run(reporting) })
 	if s.cfg.Fail == FailOpen {
-		reports.Go(func() { s.checks.watchLeader(reporting) })
+		reports.Go(func() { s.limiter.watchLeader(reporting) })
 	}
 	reports.Go(func() { s.followRecalls(reporting) })
-	reports.Go(func() { s.audit.log(reporting) })
-	reports.Go(func() { s.audit.followRoles(reporting, s.cfg.Callers, s.roles) })
+	reports.Go(func() { s.audit.logRecords(reporting) })
+	reports.Go(func() { s.audit.watchRoles(reporting, s.cfg.Callers, s.roles) })
 	err := <-failed
 	done()
 	reports.Wait()
@@ -222,7 +222,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 		err = nil
 	}
 	s.relay.close()
-	if cerr := s.forward.Close(); err == nil {
+	if cerr := s.forwarder.Close(); err == nil {
 		err = cerr
 	}
 	if err != nil {
@@ -249,10 +249,10 @@ func (s *Server) reportHealth(ctx context.Context) {
 		if s.node.Ready() != nil {
 			st = grpc_health_v1.HealthCheckResponse_NOT_SERVING
 		}
-		for _, name := range s.served() {
+		for _, name := range s.servedServices() {
 			s.health.SetServingStatus(name, st)
 		}
-		if !s.catalog.now.Load().leases {
+		if !s.catalog.current.Load().servesFleet {
 			s.health.SetServingStatus(throttlekitv1.Fleet_ServiceDesc.ServiceName, grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN)
 		}
 		select {
@@ -263,8 +263,8 @@ func (s *Server) reportHealth(ctx context.Context) {
 	}
 }
 
-// served names the services that the health service knows at present.
-func (s *Server) served() []string {
+// servedServices names the services that the health service knows at present.
+func (s *Server) servedServices() []string {
 	all := []string{
 		"", tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName,
 		throttlekitv1.RateLimiter_ServiceDesc.ServiceName,
@@ -272,19 +272,19 @@ func (s *Server) served() []string {
 	if s.cfg.Monitor {
 		all = append(all, throttlekitv1.Monitor_ServiceDesc.ServiceName)
 	}
-	if s.catalog.now.Load().leases {
+	if s.catalog.current.Load().servesFleet {
 		all = append(all, throttlekitv1.Fleet_ServiceDesc.ServiceName)
 	}
 	return all
 }
 
-// withoutFleet reports whether no policy is federated, so that Fleet is not
+// fleetDisabled reports whether no policy is federated, so that Fleet is not
 // served. Only a node that is ready can tell. Before that its replica may be
 // behind, and the leader decides.
-func (s *Server) withoutFleet() bool {
-	if s.catalog.now.Load().leases || s.node.Ready() != nil {
+func (s *Server) fleetDisabled() bool {
+	if s.catalog.current.Load().servesFleet || s.node.Ready() != nil {
 		return false
 	}
 	s.catalog.refresh() // it may lag behind the replica
-	return !s.catalog.now.Load().leases
+	return !s.catalog.current.Load().servesFleet
 }

@@ -9,7 +9,7 @@ import (
 
 // GetShares says how the tenants of a fair policy share its budget.
 func (a *Admin) GetShares(ctx context.Context, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
-	return passOn(ctx, a, req, tkcoordv1.AdminClient.GetShares, func() (*tkcoordv1.GetSharesResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetShares, func() (*tkcoordv1.GetSharesResponse, error) {
 		if err := a.node.ReadBarrier(ctx); err != nil {
 			return nil, err
 		}

@@ -18,9 +18,9 @@ import (
 func (r *RateLimiter) Admit(ctx context.Context, req *throttlekitv1.AdmitRequest) (*throttlekitv1.AdmitResponse, error) {
 	begin := time.Now()
 	req.Key = escrow.KeyOf(req.Key)
-	res, err := ask[*throttlekitv1.AdmitResponse](ctx, r.door, req)
-	if e := r.door.catalog.find(req.GetPolicy()); e != nil && err == nil {
-		r.record.Admission(ctx, monitor.Admission{
+	res, err := dispatchPublic[*throttlekitv1.AdmitResponse](ctx, r.dispatcher, req)
+	if e := r.dispatcher.catalog.find(req.GetPolicy()); e != nil && err == nil {
+		r.recorder.Admission(ctx, monitor.Admission{
 			Policy: e.Name, Strategy: string(e.Strategy), Key: req.GetKey(), Cost: 1,
 			Decision: wire.DecisionFromProto(res.Decision), Lane: monitor.LaneOf(res.BindingAxis), Took: time.Since(begin),
 		})
@@ -28,13 +28,13 @@ func (r *RateLimiter) Admit(ctx context.Context, req *throttlekitv1.AdmitRequest
 	return res, err
 }
 
-func admit(_ *door, req *throttlekitv1.AdmitRequest) (fsm.Command, error) {
+func admitCommand(_ *dispatcher, req *throttlekitv1.AdmitRequest) (fsm.Command, error) {
 	cmd := wire.AdmitCommand(req)
 	_, _ = rand.Read(cmd.Nonce[:]) // never fails
 	return cmd, nil
 }
 
-func admitted(_ *door, _ *throttlekitv1.AdmitRequest, a *transport.Applied) (*throttlekitv1.AdmitResponse, error) {
+func admitResponse(_ *dispatcher, _ *throttlekitv1.AdmitRequest, a *transport.Applied) (*throttlekitv1.AdmitResponse, error) {
 	return wire.AdmitResponse(&a.Result), nil
 }
 
@@ -43,26 +43,26 @@ func (r *RateLimiter) Release(ctx context.Context, req *throttlekitv1.ReleaseReq
 	if !wire.ValidLeaseID(req.GetLeaseId()) {
 		return &throttlekitv1.ReleaseResponse{}, nil
 	}
-	return ask[*throttlekitv1.ReleaseResponse](ctx, r.door, req)
+	return dispatchPublic[*throttlekitv1.ReleaseResponse](ctx, r.dispatcher, req)
 }
 
-func release(_ *door, req *throttlekitv1.ReleaseRequest) (fsm.Command, error) {
+func releaseCommand(_ *dispatcher, req *throttlekitv1.ReleaseRequest) (fsm.Command, error) {
 	return wire.ReleaseCommand(req), nil
 }
 
-func released(*door, *throttlekitv1.ReleaseRequest, *transport.Applied) (*throttlekitv1.ReleaseResponse, error) {
+func releaseResponse(*dispatcher, *throttlekitv1.ReleaseRequest, *transport.Applied) (*throttlekitv1.ReleaseResponse, error) {
 	return &throttlekitv1.ReleaseResponse{}, nil
 }
 
 // Heartbeat renews slots for fsm.SlotTTL.
 func (r *RateLimiter) Heartbeat(ctx context.Context, req *throttlekitv1.HeartbeatRequest) (*throttlekitv1.HeartbeatResponse, error) {
-	return ask[*throttlekitv1.HeartbeatResponse](ctx, r.door, req)
+	return dispatchPublic[*throttlekitv1.HeartbeatResponse](ctx, r.dispatcher, req)
 }
 
-func heartbeat(_ *door, req *throttlekitv1.HeartbeatRequest) (fsm.Command, error) {
+func heartbeatCommand(_ *dispatcher, req *throttlekitv1.HeartbeatRequest) (fsm.Command, error) {
 	return wire.HeartbeatCommand(req)
 }
 
-func kept(_ *door, req *throttlekitv1.HeartbeatRequest, a *transport.Applied) (*throttlekitv1.HeartbeatResponse, error) {
+func heartbeatResponse(_ *dispatcher, req *throttlekitv1.HeartbeatRequest, a *transport.Applied) (*throttlekitv1.HeartbeatResponse, error) {
 	return wire.HeartbeatResponse(req, &a.Result), nil
 }

@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// snapshotPiece is how many bytes a message of SaveSnapshot has at most.
-const snapshotPiece = 64 << 10
+// snapshotChunkBytes is how many bytes a message of SaveSnapshot has at most.
+const snapshotChunkBytes = 64 << 10
 
 // SaveSnapshot streams the state of this node, once it has caught up with the leader. One
 // caller at a time is served: the state as it was is kept in memory for each.
@@ -25,7 +25,7 @@ func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 		return toStatus(err, leaderAddress(a.node), a.log)
 	}
 	defer b.Release()
-	out := bufio.NewWriterSize(pieces{stream}, snapshotPiece)
+	out := bufio.NewWriterSize(chunkWriter{stream}, snapshotChunkBytes)
 	n, err := b.WriteTo(out)
 	if err == nil {
 		err = out.Flush()
@@ -42,14 +42,14 @@ func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 	return nil
 }
 
-// pieces sends what is written to it, one message for each write.
-type pieces struct {
+// chunkWriter sends what is written to it, one message for each write.
+type chunkWriter struct {
 	stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]
 }
 
-func (p pieces) Write(b []byte) (int, error) {
+func (p chunkWriter) Write(b []byte) (int, error) {
 	for rest := b; len(rest) > 0; {
-		n := min(len(rest), snapshotPiece)
+		n := min(len(rest), snapshotChunkBytes)
 		if err := p.stream.Send(&tkcoordv1.SaveSnapshotResponse{Data: rest[:n]}); err != nil {
 			return len(b) - len(rest), err
 		}

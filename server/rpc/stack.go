@@ -29,31 +29,31 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		return nil, publicStatus(err, r.log)
 	}
 	res, err := r.decideStack(ctx, c, cmd)
-	parts := r.door.catalog.parts(cmd)
+	parts := r.dispatcher.catalog.resolveParts(cmd)
 	if parts == nil { // the catalog may be behind the replica
-		r.door.catalog.refresh()
-		parts = r.door.catalog.parts(cmd)
+		r.dispatcher.catalog.refresh()
+		parts = r.dispatcher.catalog.resolveParts(cmd)
 	}
 	if err != nil {
 		if parts == nil { // NB: the fail mode must not hide a misspelt policy
 			return nil, publicStatus(err, r.log)
 		}
-		all, err := r.failed(ctx, begin, nil, c, 1, err)
+		all, err := r.applyFailMode(ctx, begin, nil, c, 1, err)
 		if err != nil {
 			return nil, err
 		}
-		if neverOpen(parts, cmd.Any) {
-			all[0] = undecided(all[0].Limit, false)
+		if mustFailClosed(parts, cmd.Any) {
+			all[0] = fallbackDecision(all[0].Limit, false)
 		}
 		return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
 	}
-	r.door.sign(ctx, c)
-	r.record.StackDecision(ctx, parts, wire.StackDecisionFromProto(res), time.Since(begin))
+	r.dispatcher.sendAnswersHeader(ctx, c)
+	r.recorder.StackDecision(ctx, parts, wire.StackDecisionFromProto(res), time.Since(begin))
 	return res, nil
 }
 
-// neverOpen reports whether a request is denied whatever the fail mode is: a federated part refuses while nobody can decide.
-func neverOpen(parts []policy.Part, anyOf bool) bool {
+// mustFailClosed reports whether a request is denied whatever the fail mode is: a federated part refuses while nobody can decide.
+func mustFailClosed(parts []policy.Part, anyOf bool) bool {
 	if anyOf {
 		return !slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Policy.Kind != policy.Federated })
 	}
@@ -72,9 +72,9 @@ func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
 // decideStack takes credits of this node for the parts that have some. But only the log can decide a request once
 // under its idempotency key, or charge some of its parts.
 func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) (*throttlekitv1.CheckResponse, error) {
-	if r.tier != nil && c.once == "" && !cmd.Any && r.door.node.Serving() == nil {
-		if parts := r.door.catalog.parts(cmd); slices.ContainsFunc(parts, func(p policy.Part) bool { return p.UsesLeasedCredits() }) {
-			ctx, cancel, _ := patience(ctx)
+	if r.tier != nil && c.idempotencyKey == "" && !cmd.Any && r.dispatcher.node.Serving() == nil {
+		if parts := r.dispatcher.catalog.resolveParts(cmd); slices.ContainsFunc(parts, func(p policy.Part) bool { return p.UsesLeasedCredits() }) {
+			ctx, cancel, _ := withDispatchTimeout(ctx)
 			defer cancel()
 			v, err := r.tier.CheckAll(ctx, parts)
 			if err != nil {
@@ -83,7 +83,7 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 			return wire.StackDecisionToProto(c.req.(*throttlekitv1.CheckRequest), v), nil
 		}
 	}
-	if err := r.door.run(ctx, c); err != nil {
+	if err := r.dispatcher.dispatch(ctx, c); err != nil {
 		return nil, err
 	}
 	return stackResponse(c)
@@ -93,7 +93,7 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
 	c, err := newCall(context.Background(), wire.CheckRequest(parts)) // NB: the idempotency key in ctx is that of another call
 	if err == nil {
-		err = s.checks.door.run(withCaller(ctx, nil), c)
+		err = s.limiter.dispatcher.dispatch(withCaller(ctx, nil), c)
 	}
 	if err != nil {
 		return strategy.StackDecision{}, err
@@ -119,14 +119,14 @@ func (r *Recorder) StackDecision(ctx context.Context, parts []policy.Part, v str
 	}
 }
 
-// also returns the parts of a request after its first one. Only a Check can have some.
-func also(req any) []*throttlekitv1.Part {
+// extraParts returns the parts of a request after its first one. Only a Check can have some.
+func extraParts(req any) []*throttlekitv1.Part {
 	check, _ := req.(*throttlekitv1.CheckRequest)
 	return check.GetAlso()
 }
 
-// parts returns those of a command with their policies, nil unless all of these serve checks.
-func (c *catalog) parts(cmd *fsm.Stack) []policy.Part {
+// resolveParts returns those of a command with their policies, nil unless all of these serve checks.
+func (c *catalog) resolveParts(cmd *fsm.Stack) []policy.Part {
 	parts := make([]policy.Part, len(cmd.Parts))
 	for i, p := range cmd.Parts {
 		e := c.find(p.Policy)

@@ -90,7 +90,7 @@ func TestEachPartNeedsPermission(t *testing.T) {
 	c.Role, c.Policies = access.Client, []string{"user", "team"}
 	for name, may := range map[string]bool{"team": true, "org": false} {
 		req := &throttlekitv1.CheckRequest{Policy: "user", Also: []*throttlekitv1.Part{{Policy: name}}}
-		if why := forbids(&c, throttlekitv1.RateLimiter_Check_FullMethodName, req); may != (why == "") {
+		if why := denialReason(&c, throttlekitv1.RateLimiter_Check_FullMethodName, req); may != (why == "") {
 			t.Errorf("with %s: %q", name, why)
 		}
 	}

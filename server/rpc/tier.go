@@ -12,7 +12,7 @@ import (
 
 // UseTier makes t decide the checks that a node may decide by itself. Call it
 // before Run. Without it the leader decides all checks.
-func (s *Server) UseTier(t localTier) { s.checks.tier = t }
+func (s *Server) UseTier(t localTier) { s.limiter.tier = t }
 
 // Exchange settles the credits that this node holds. It does the same as the
 // call Edge/Exchange, without a connection: here if this node leads, and
@@ -29,7 +29,7 @@ func (s *Server) CheckStrict(ctx context.Context, policy, key string, cost int64
 	req := &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: cost}
 	c, err := newCall(context.Background(), req) // NB: the idempotency key in ctx is that of another call
 	if err == nil {
-		err = s.checks.door.run(withCaller(ctx, nil), c) // the credits are for all who ask this node
+		err = s.limiter.dispatcher.dispatch(withCaller(ctx, nil), c) // the credits are for all who ask this node
 	}
 	if err != nil {
 		return strategy.Decision{}, 0, err

@@ -38,20 +38,20 @@ func newTracing(p trace.TracerProvider) *tracing {
 func (t *tracing) options() []otelgrpc.Option {
 	return []otelgrpc.Option{
 		otelgrpc.WithTracerProvider(t.provider), otelgrpc.WithMeterProvider(noop.NewMeterProvider()),
-		otelgrpc.WithPropagators(propagation.TraceContext{}), otelgrpc.WithFilter(tracedCall),
+		otelgrpc.WithPropagators(propagation.TraceContext{}), otelgrpc.WithFilter(isTracedCall),
 	}
 }
 
-// server returns what makes spans of calls that come in.
-func (t *tracing) server() []grpc.ServerOption {
+// serverOptions returns what makes spans of calls that come in.
+func (t *tracing) serverOptions() []grpc.ServerOption {
 	if t == nil {
 		return nil
 	}
 	return []grpc.ServerOption{grpc.StatsHandler(otelgrpc.NewServerHandler(t.options()...))}
 }
 
-// client returns what makes spans of calls that are passed on.
-func (t *tracing) client() []grpc.DialOption {
+// dialOptions returns what makes spans of calls that are passed on.
+func (t *tracing) dialOptions() []grpc.DialOption {
 	if t == nil {
 		return nil
 	}
@@ -66,16 +66,16 @@ var tracedServices = []string{
 	tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName,
 }
 
-// tracedCall reports whether a call has a span. Streams have none: they last as
+// isTracedCall reports whether a call has a span. Streams have none: they last as
 // long as the client wants.
-func tracedCall(c *stats.RPCTagInfo) bool {
+func isTracedCall(c *stats.RPCTagInfo) bool {
 	service, method, _ := strings.Cut(strings.TrimPrefix(c.FullMethodName, "/"), "/")
 	return slices.Contains(tracedServices, service) && method != "Watch"
 }
 
-// proposal makes the span of a command that went through the log, or failed to, as
+// recordProposal makes the span of a command that went through the log, or failed to, as
 // a child of the one in ctx. begun is when it was proposed.
-func (t *tracing) proposal(ctx context.Context, begun time.Time, a *transport.Applied, err error) {
+func (t *tracing) recordProposal(ctx context.Context, begun time.Time, a *transport.Applied, err error) {
 	if t == nil || !trace.SpanContextFromContext(ctx).IsSampled() {
 		return
 	}
@@ -101,9 +101,9 @@ func (t *tracing) proposal(ctx context.Context, begun time.Time, a *transport.Ap
 	}
 }
 
-// parent returns the span in ctx for another node, nil if it is not traced:
+// encodeSpan returns the span in ctx for another node, nil if it is not traced:
 // trace id, span id and flags of the W3C trace context, in binary.
-func (t *tracing) parent(ctx context.Context) []byte {
+func (t *tracing) encodeSpan(ctx context.Context) []byte {
 	if t == nil {
 		return nil
 	}
@@ -112,15 +112,15 @@ func (t *tracing) parent(ctx context.Context) []byte {
 		return nil
 	}
 	id, span := c.TraceID(), c.SpanID()
-	return append(append(append(make([]byte, 0, parentLen), id[:]...), span[:]...), byte(c.TraceFlags()))
+	return append(append(append(make([]byte, 0, encodedSpanLen), id[:]...), span[:]...), byte(c.TraceFlags()))
 }
 
-const parentLen = 16 + 8 + 1
+const encodedSpanLen = 16 + 8 + 1
 
-// under returns ctx with the span that parent returned at another node, or
+// withRemoteSpan returns ctx with the span that parent returned at another node, or
 // without a span if that is nil.
-func (t *tracing) under(ctx context.Context, parent []byte) context.Context {
-	if t == nil || len(parent) != parentLen {
+func (t *tracing) withRemoteSpan(ctx context.Context, parent []byte) context.Context {
+	if t == nil || len(parent) != encodedSpanLen {
 		return trace.ContextWithSpanContext(ctx, trace.SpanContext{})
 	}
 	var c trace.SpanContextConfig

@@ -40,10 +40,10 @@ func TestProposalSpan(t *testing.T) {
 	ctx, call := tr.tracer.Start(t.Context(), "call")
 	at := time.Now()
 	timing := &transport.Timing{Queued: at, Sealed: at.Add(1), Committed: at.Add(2), Applied: at.Add(3), Commands: 7, Bytes: 99}
-	tr.proposal(ctx, at, &transport.Applied{Index: 5, Timing: timing}, nil)
-	elsewhere := tr.under(t.Context(), tr.parent(ctx))
-	tr.proposal(elsewhere, at, nil, errors.New("no leader"))
-	tr.proposal(tr.under(ctx, nil), at, nil, nil) // the relay's own span is not the call's
+	tr.recordProposal(ctx, at, &transport.Applied{Index: 5, Timing: timing}, nil)
+	remote := tr.withRemoteSpan(t.Context(), tr.encodeSpan(ctx))
+	tr.recordProposal(remote, at, nil, errors.New("no leader"))
+	tr.recordProposal(tr.withRemoteSpan(ctx, nil), at, nil, nil) // the relay's own span is not the call's
 	all := made.Ended()
 	if len(all) != 2 {
 		t.Fatalf("%d spans", len(all))
@@ -119,15 +119,15 @@ func TestNoTracing(t *testing.T) {
 	a := &transport.Applied{}
 	for name, tr := range map[string]*tracing{"none": none, "unsampled": unsampled} {
 		if n := testing.AllocsPerRun(100, func() {
-			tr.proposal(ctx, time.Time{}, a, nil)
-			if tr.parent(ctx) != nil {
+			tr.recordProposal(ctx, time.Time{}, a, nil)
+			if tr.encodeSpan(ctx) != nil {
 				t.Error("a parent")
 			}
 		}); n != 0 {
 			t.Errorf("%s: %v allocations", name, n)
 		}
 	}
-	if len(none.server())+len(none.client())+len(made.Ended()) != 0 {
+	if len(none.serverOptions())+len(none.dialOptions())+len(made.Ended()) != 0 {
 		t.Error("something was made")
 	}
 }
@@ -138,7 +138,7 @@ func TestTracedCalls(t *testing.T) {
 		"/tkcoord.v1.Edge/Watch": false, "/tkcoord.v1.Node/Stats": false, "/tkcoord.v1.Observe/Report": false,
 		"/grpc.health.v1.Health/Check": false,
 	} {
-		if got := tracedCall(&stats.RPCTagInfo{FullMethodName: method}); got != want {
+		if got := isTracedCall(&stats.RPCTagInfo{FullMethodName: method}); got != want {
 			t.Errorf("%s: %v", method, got)
 		}
 	}

@@ -151,7 +151,7 @@ func (p *player) play(t *testing.T, line string) string {
 		if err != nil {
 			t.Fatal(err)
 		}
-		p.node.of.pass(d)
+		p.node.of.advanceClock(d)
 		return ""
 	}
 	for id, name := range p.leases {
