@@ -49,7 +49,7 @@ func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWor
 		w.Subscribe(func(_ []byte, out *fsm.Outcome) {
 			for _, p := range out.Pushes {
 				if g, ok := w.edges.Load(p.Edge); ok {
-					w.send(g.(*guarded), func() { g.(*guarded).edge.pushed(wire.PushesToProto([]fsm.Push{p})) })
+					w.send(g.(*guarded), func() { g.(*guarded).edge.pushed(wire.PushesToProto([]fsm.SharePush{p})) })
 				}
 			}
 		})

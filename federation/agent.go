@@ -43,7 +43,7 @@ type Agent struct {
 	closeOnce sync.Once
 
 	// These counters are described in Stats.
-	answered, failed, waits, returned, termsWithoutReply, forwarded atomic.Uint64
+	succeeded, failed, waits, returned, termsWithoutReply, forwarded atomic.Uint64
 }
 
 // Open starts connecting to the parent and registers the Agent with the node. Call it before the
@@ -68,14 +68,14 @@ func (a *Agent) Close() (err error) {
 }
 
 // Drawn implements transport.Agent. It passes the demand in one log entry to the Leader.
-func (a *Agent) Drawn(now clock.Millis, draws []fsm.Draw) {
-	for i := range draws {
-		if draws[i].Waits {
+func (a *Agent) Drawn(now clock.Millis, demands []fsm.Demand) {
+	for i := range demands {
+		if demands[i].Waits {
 			a.waits.Add(1)
 		}
 	}
 	if l := a.loop.Load(); l != nil {
-		l.post(func() { l.leader.Drawn(now, draws) })
+		l.post(func() { l.leader.RecordDemand(now, demands) })
 	}
 }
 
@@ -159,14 +159,14 @@ func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 
 // Stats are counters of this node since it started, and the current round-trip time.
 type Stats struct {
-	// Answered and Failed count the requests to the parent that succeeded and failed.
-	Answered, Failed uint64
+	// Succeeded and Failed count the requests to the parent that succeeded and failed.
+	Succeeded, Failed uint64
 	// Waits counts how often a client or an edge was told to wait for the parent.
 	Waits uint64
 	// Returned counts how often the region returned credits of a key.
 	Returned uint64
-	// Unanchored counts the terms in which this node was the leader and never received a reply.
-	Unanchored uint64
+	// TermsWithoutReply counts the terms in which this node was the leader and never received a reply.
+	TermsWithoutReply uint64
 	// Forwarded counts the calls that this node tried to forward to the parent.
 	Forwarded uint64
 	// RoundTrip is the result of Leader.RoundTrip, or 0 while the node is not the leader.
@@ -175,7 +175,7 @@ type Stats struct {
 
 // Stats returns the current values of the counters.
 func (a *Agent) Stats() Stats {
-	s := Stats{a.answered.Load(), a.failed.Load(), a.waits.Load(), a.returned.Load(), a.termsWithoutReply.Load(), a.forwarded.Load(), 0}
+	s := Stats{a.succeeded.Load(), a.failed.Load(), a.waits.Load(), a.returned.Load(), a.termsWithoutReply.Load(), a.forwarded.Load(), 0}
 	if l := a.loop.Load(); l != nil {
 		s.RoundTrip = l.leader.RoundTrip()
 	}

@@ -27,7 +27,7 @@ func BenchmarkKeys(b *testing.B) {
 		must(err)
 		region, err := fakecluster.New(fakecluster.Config{ID: "us", Clock: now})
 		must(err)
-		must(root.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "us"}))
+		must(root.Commit(fsm.ChangeRegion{Action: fsm.AddRegion, Name: "us"}))
 		l := NewLeader("us", 0, region, func() uint64 { return 1 })
 		var atRoot time.Duration
 		size := 0
@@ -40,7 +40,7 @@ func BenchmarkKeys(b *testing.B) {
 					must(err)
 					atRoot, size = atRoot+time.Since(begin), size+proto.Size(req)+proto.Size(res)
 					to, result := wire.RegionExchangeResult(res)
-					must(l.Heard(q, to, result))
+					must(l.HandleReply(q, to, result))
 				}
 			}
 		}
@@ -48,7 +48,7 @@ func BenchmarkKeys(b *testing.B) {
 		must(l.Mirror(1, file.Policies))
 		begin := time.Now()
 		for i := range keys {
-			l.Drawn(start, []fsm.Draw{{Policy: "api", Key: fmt.Sprintf("%016d", i), Lack: 1, Waits: true}})
+			l.RecordDemand(start, []fsm.Demand{{Policy: "api", Key: fmt.Sprintf("%016d", i), Shortfall: 1, Waits: true}})
 		}
 		ask()
 		b.ReportMetric(float64(atRoot)/keys, "root-ns/ask")
@@ -73,8 +73,8 @@ func freed[T any](p **T) float64 {
 	return float64(before.HeapAlloc) - float64(after.HeapAlloc)
 }
 
-// BenchmarkRelend is one ask of an edge, at a root and in a region.
-func BenchmarkRelend(b *testing.B) {
+// BenchmarkRegionLease is one ask of an edge, at a root and in a region.
+func BenchmarkRegionLease(b *testing.B) {
 	root := newRoot(b, federated(1e15, "1m", 0.5))
 	us := root.region("us")
 	root.nextWindow(minute)

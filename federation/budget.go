@@ -34,7 +34,7 @@ type budget struct {
 	retryState
 
 	// direct forecasts the demand of the checks and debits that the region decides, and of the
-	// requests that waited at its holders; see fsm.Draw.Cost.
+	// requests that waited at its holders; see fsm.Demand.Cost.
 	direct forecast.Demand
 	// directCost is the total cost of those requests after trackedSince.
 	directCost escrow.Credits
@@ -56,9 +56,9 @@ const (
 	// maxBudgets bounds the number of keys that a leader tracks, at about 300 bytes each. Beyond
 	// the bound, it tracks only keys for which a request waits, up to twice as many.
 	maxBudgets = 1 << 20
-	// maxRequestBytes bounds the size of the lease requests in one request. askBytes is the size of
+	// maxRequestBytes bounds the size of the lease requests in one request. leaseRequestBytes is the size of
 	// one lease request without its policy name and key.
-	maxRequestBytes, askBytes = 384 << 10, 96
+	maxRequestBytes, leaseRequestBytes = 384 << 10, 96
 )
 
 // budgetOf returns the budget with the given id, and creates it if necessary.
@@ -72,7 +72,7 @@ func (l *Leader) budgetOf(x limitID, now clock.Millis) *budget {
 }
 
 // recordBudgetDemand records demand for a budget, and schedules the budget for review.
-func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Draw) {
+func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 	x := limitID{d.Policy, d.Key}
 	if len(l.budgets) >= maxBudgets && l.budgets[x] == nil && (!d.Waits || len(l.budgets) >= 2*maxBudgets) {
 		return
@@ -82,13 +82,13 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Draw) {
 		b.busy, b.busySince = true, now
 	}
 	b.fromHolder = d.Holder != 0
-	b.reportOnly = b.fromHolder && d.Lack == 0 && d.Cost == 0 && !d.Waits
+	b.reportOnly = b.fromHolder && d.Shortfall == 0 && d.Cost == 0 && !d.Waits
 	b.demandEnded = b.demandEnded && b.reportOnly
 	b.lastDemandAt, b.waiting = now, b.waiting || d.Waits
 	if now < b.retryAt { // Requests that wait are repeated until the retry, so only the largest need counts.
-		b.lack = max(0, b.lack-d.Lack)
+		b.lack = max(0, b.lack-d.Shortfall)
 	}
-	b.lack, b.directCost = min(b.lack+d.Lack, escrow.MaxCredits), min(b.directCost+d.Cost, 1<<62)
+	b.lack, b.directCost = min(b.lack+d.Shortfall, escrow.MaxCredits), min(b.directCost+d.Cost, 1<<62)
 	if b.waiting {
 		now = 0
 	}
@@ -99,7 +99,7 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Draw) {
 func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
 	for bytes := 0; l.schedule.Due(now) && len(due) < fsm.MaxAsks && bytes < maxRequestBytes; {
 		_, b := l.schedule.Pop()
-		due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+askBytes
+		due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+leaseRequestBytes
 	}
 	return due
 }
@@ -126,21 +126,21 @@ func (l *Leader) estimateRootClock(m *fsm.Machine, now clock.Millis) clock.Milli
 // surplusToReturn returns the command that gives up the credits that the region does not need.
 // Nothing is returned while the parent does not reply, because then no cluster could use those
 // credits.
-func (l *Leader) surplusToReturn(m *fsm.Machine, due []*budget, now clock.Millis) (back fsm.GiveBack) {
+func (l *Leader) surplusToReturn(m *fsm.Machine, due []*budget, now clock.Millis) (surplus fsm.ReturnCredits) {
 	if l.failingSince != 0 || l.lastReplyAt == 0 {
-		return back
+		return surplus
 	}
 	for _, b := range due {
 		if v, ok := l.viewOf(m, b, now); ok && !v.ended && (!b.waiting || v.Recalled) && v.spare > v.keep() {
-			back.Keeps = append(back.Keeps, fsm.Keep{Policy: b.policy, Key: b.key, Window: v.Window.Start, Credits: v.keep()})
+			surplus.Returns = append(surplus.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key, Window: v.Window.Start, Keep: v.keep()})
 		}
 	}
-	return back
+	return surplus
 }
 
 // addLeaseRequests reviews the due budgets. It adds a lease request to q for each budget that needs
 // one, and schedules the next review of the others.
-func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Question, due []*budget) {
+func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 	now := q.SentAt
 	for _, b := range due {
 		v, ok := l.viewOf(m, b, now)
@@ -179,7 +179,7 @@ func (l *Leader) rootClockMargin(m *fsm.Machine, now clock.Millis) clock.Millis 
 func (l *Leader) scheduleReview(v *view) {
 	v.busy = v.rate > 0
 	switch {
-	case v.ended && v.rate >= hotRate && v.Out > 0:
+	case v.ended && v.rate >= hotRate && v.Outstanding > 0:
 		l.scheduleBy(v.budget, max(v.quietUntil, v.now+v.grace()))
 	case !v.ended && v.retryAt != 0:
 		l.scheduleBy(v.budget, max(v.askedAt+maxRetryTime, v.now+returnTime))
@@ -194,8 +194,8 @@ func (l *Leader) scheduleReview(v *view) {
 
 // recordLeaseResponse updates a budget after the parent's response to its lease request has been
 // committed.
-func (l *Leader) recordLeaseResponse(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer, now clock.Millis) {
-	b := l.budgetOf(limitID{ask.Policy, ask.Key}, now)
+func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.Ask, a *fsm.Answer, now clock.Millis) {
+	b := l.budgetOf(limitID{req.Policy, req.Key}, now)
 	if a.Err != nil {
 		b.quietUntil = now + refusalTTL
 		if errors.Is(a.Err, region.ErrPending) {
@@ -207,8 +207,8 @@ func (l *Leader) recordLeaseResponse(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer
 		return
 	}
 	l.scheduleBy(b, now)
-	b.lastReport = (escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned})
-	if a.Window.Start != ask.Window {
+	b.lastReport = (escrow.Report{Window: req.Window, Used: req.Used, Returned: req.Returned})
+	if a.Window.Start != req.Window {
 		b.grantedBefore = 0
 	}
 	if a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution {
@@ -223,7 +223,7 @@ func (l *Leader) recordLeaseResponse(m *fsm.Machine, ask *fsm.Ask, a *fsm.Answer
 	case !ok:
 	case v.ended:
 		b.quietUntil = now + clock.Resolution
-	case a.Granted < ask.Want || !v.Current || v.Recalled:
+	case a.Granted < req.Want || !v.Current || v.Recalled:
 		b.quietUntil = now + v.quiet()
 	}
 }

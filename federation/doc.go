@@ -27,7 +27,7 @@
 //   - The leader reports only totals that are in the region's log. In particular, it commits a
 //     return of credits before it reports the return.
 //   - The leader commits a reply only if it matches the request and its numbers are possible
-//     ([Question.Link]).
+//     ([Request.ValidateReply]).
 //
 // Everything else in this package decides how much to ask for and when. That state is not
 // replicated: a new leader starts without it, and a mistake in it costs availability but cannot

@@ -39,7 +39,7 @@ func (g *guard) report() {
 	g.seq++
 	r := g.at.do(&fsm.Exchange{
 		EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq,
-		Uses: []fsm.Use{{Policy: "db", Report: g.Report(g.seq, g.want)}},
+		Uses: []fsm.ConcurrencyReport{{Policy: "db", Report: g.Report(g.seq, g.want)}},
 	})
 	g.Holder = r.Session
 	if r.Err != nil {
@@ -52,7 +52,7 @@ func (g *guard) report() {
 
 func work(d clock.Millis, all ...*guard) (inFlight []int64) {
 	for range d / 50 {
-		all[0].at.pass(50)
+		all[0].at.advance(50)
 		for _, g := range all {
 			g.report()
 		}
@@ -79,12 +79,12 @@ func TestShares(t *testing.T) {
 	for range 2 { // what others say of themselves cannot cut a region off
 		root.do(&fsm.Exchange{
 			EdgeID: fmt.Sprint(root.Machine().Index()), Incarnation: 1, Seq: 1,
-			Uses: []fsm.Use{{Policy: "db", Report: share.Report{InUse: share.MaxShare}}},
+			Uses: []fsm.ConcurrencyReport{{Policy: "db", Report: share.Report{InUse: share.MaxShare}}},
 		})
 	}
 	work(1000, a, b)
 	root.must(us.problem)
-	root.pass(20_000)
+	root.advance(20_000)
 }
 
 // All kinds of limits hold under random faults at three levels, replicas stay equal, and all serve again
@@ -130,13 +130,13 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		if sum > 20 {
 			t.Fatalf("%d requests are in flight after a report in %s", sum, g.at.name)
 		}
-		root.pass(clock.Millis(rnd.IntN(60)))
-		c.misfortune(rnd, backups[c])
+		root.advance(clock.Millis(rnd.IntN(60)))
+		c.injectFault(rnd, backups[c])
 	}
 	for _, c := range root.all {
 		c.cut, c.deaf = false, false
 	}
-	root.pass(minute)
+	root.advance(minute)
 	for i, c := range root.all {
 		root.want("at the end, in "+c.name, c.call(check("api", 1, c.name)).Decisions[0].Allowed, true)
 		guards[2*i].want, guards[2*i+1].want = 1, 1
@@ -144,8 +144,8 @@ func faults(t *testing.T, rnd *rand.Rand) {
 	root.want("in flight at the end", work(10_000, guards...), []int{1, 1, 1, 1, 1, 1, 1, 1})
 }
 
-// misfortune mostly does nothing.
-func (c *cluster) misfortune(rnd *rand.Rand, backup []byte) {
+// injectFault mostly does nothing.
+func (c *cluster) injectFault(rnd *rand.Rand, backup []byte) {
 	switch n := rnd.IntN(3000); {
 	case n < 30:
 		c.cut, c.deaf = rnd.IntN(4) == 0, rnd.IntN(4) == 0
@@ -161,6 +161,6 @@ func (c *cluster) misfortune(rnd *rand.Rand, backup []byte) {
 	case n < 82:
 		c.restore(backup)
 	case n < 150 && len(c.asked) > 0: // an old question arrives
-		c.parent.answer(c.asked[max(0, len(c.asked)-1-rnd.IntN(20))])
+		c.parent.reply(c.asked[max(0, len(c.asked)-1-rnd.IntN(20))])
 	}
 }

@@ -45,7 +45,7 @@ const (
 
 // A Leader decides what a region sends to its parent during one Raft term, and commits the replies.
 // It starts no goroutines and does no network I/O. Its owner calls Next, sends the request, and
-// calls either Leader.Heard or Leader.Failed before it calls Next again.
+// calls either Leader.HandleReply or Leader.HandleFailure before it calls Next again.
 //
 // Only Leader.Await and RoundTrip may be called concurrently with other methods. All instants are
 // on the region's clock.
@@ -106,10 +106,10 @@ func NewLeader(name string, term uint64, log Log, newIncarnation func() uint64) 
 	}
 }
 
-// Drawn records the demand in one log entry.
-func (l *Leader) Drawn(now clock.Millis, draws []fsm.Draw) {
-	for i := range draws {
-		if d := &draws[i]; d.Use != nil {
+// RecordDemand records the demand in one log entry.
+func (l *Leader) RecordDemand(now clock.Millis, demands []fsm.Demand) {
+	for i := range demands {
+		if d := &demands[i]; d.Report != nil {
 			l.recordConcurrencyReport(d)
 		} else {
 			l.recordBudgetDemand(now, d)
@@ -117,38 +117,38 @@ func (l *Leader) Drawn(now clock.Millis, draws []fsm.Draw) {
 	}
 }
 
-// Prompt makes the next heartbeat due immediately.
-func (l *Leader) Prompt() { l.heartbeatAt = 0 }
+// ForceHeartbeat makes the next heartbeat due immediately.
+func (l *Leader) ForceHeartbeat() { l.heartbeatAt = 0 }
 
 // Next returns the request to send now. If there is none, it returns the instant at which to call
 // Next again; new demand is a reason to call it earlier. Next may commit commands, and returns the
 // error of Log.Commit.
-func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
+func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 	now := l.log.Now()
 	if now < l.notBefore {
 		return nil, l.notBefore, nil
 	}
-	var back fsm.GiveBack
+	var surplus fsm.ReturnCredits
 	var p region.ParentState
 	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
 	if p.Incarnation == 0 {
 		return nil, now, l.startNewSession(0)
 	}
 	budgets := l.dueBudgets(now)
-	l.log.Query(func(m *fsm.Machine) { back = l.surplusToReturn(m, budgets, now) })
-	if len(back.Keeps) > 0 {
-		err = l.log.Commit(back) // If the commit fails, the request does not report the return.
+	l.log.Query(func(m *fsm.Machine) { surplus = l.surplusToReturn(m, budgets, now) })
+	if len(surplus.Returns) > 0 {
+		err = l.log.Commit(surplus) // If the commit fails, the request does not report the return.
 	}
 	// NB: the clock is read before the request is sent. A later reading would extend the region's
 	// leases by the duration of the round trip.
 	now = l.log.Now()
 	l.log.Query(func(m *fsm.Machine) {
-		q = NewQuestion(l.name, m, l.term, l.seq, now)
+		q = NewRequest(l.name, m, l.term, l.seq, now)
 		l.addLeaseRequests(m, q, budgets)
 		l.addConcurrencyReports(m, q)
 		q.Local = l.local.pending(m, now)
 		for _, name := range l.acks {
-			q.Acks = append(q.Acks, m.Ack(name))
+			q.Acks = append(q.Acks, m.MinimumAck(name))
 		}
 	})
 	if len(q.Asks)+len(q.Uses) == 0 && q.Local == nil && now < l.heartbeatAt {
@@ -166,10 +166,10 @@ func (l *Leader) Next() (q *Question, due clock.Millis, err error) {
 	return q, now, nil
 }
 
-// Heard validates the reply r to the request q and commits it. The argument to is the holder that
-// the reply is addressed to. After an error the caller must call Leader.Failed.
-func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
-	reply, err := q.Link(to, r)
+// HandleReply validates the reply r to the request q and commits it. The argument to is the holder that
+// the reply is addressed to. After an error the caller must call Leader.HandleFailure.
+func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error {
+	reply, err := q.ValidateReply(to, r)
 	if err != nil {
 		return err
 	}
@@ -183,7 +183,7 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 	now := l.log.Now()
 	l.recordRoundTrip(now - q.SentAt)
 	l.local.acknowledge(q.Local)
-	l.lastReplyAt, l.failingSince, l.parentVersion, l.acks = now, 0, reply.Policies, nil
+	l.lastReplyAt, l.failingSince, l.parentVersion, l.acks = now, 0, reply.PolicyVersion, nil
 	if reply.Root.Latest == 0 { // the parent grants nothing at present
 		l.notBefore = now + minHeartbeat
 	}
@@ -202,10 +202,10 @@ func (l *Leader) Heard(q *Question, to escrow.Holder, r *fsm.Result) error {
 		}
 	}
 	l.heartbeatAt = q.SentAt + l.heartbeat
-	if len(reply.Handovers) > 0 || reply.Root.Latest == 0 && !reply.Removed {
+	if len(reply.MinimumUpdates) > 0 || reply.Root.Latest == 0 && !reply.Removed {
 		l.heartbeatAt = now + minHeartbeat
 	}
-	for _, h := range reply.Handovers {
+	for _, h := range reply.MinimumUpdates {
 		l.acks = append(l.acks, h.Policy)
 	}
 	return nil
@@ -223,24 +223,24 @@ func (l *Leader) recordRoundTrip(trip clock.Millis) {
 	l.avgRTT, l.lastRTT, l.minRTT, l.sentAt = (3*l.avgRTT+min(trip, 2*l.avgRTT+2)+2)/4, trip, min(l.minRTT+1, trip), 0
 }
 
-// Failed handles a request that did not get a valid reply. Depending on the cause, which may be
+// HandleFailure handles a request that did not get a valid reply. Depending on the cause, which may be
 // an error of the parent's state machine, the region starts a new session or declares the parent
 // unreachable. The result is the error of Log.Commit.
-func (l *Leader) Failed(q *Question, cause error) error {
+func (l *Leader) HandleFailure(q *Request, cause error) error {
 	now := l.log.Now()
 	if l.failingSince == 0 {
 		l.failingSince = q.SentAt
 	}
-	longest := maxRetryPause
+	maxPause := maxRetryPause
 	if errors.Is(cause, fsm.ErrRegion) {
-		longest = maxRefusedPause
+		maxPause = maxRefusedPause
 	}
-	l.heartbeatAt, l.notBefore = 0, now+min(10+(now-l.failingSince)/16, longest)
+	l.heartbeatAt, l.notBefore = 0, now+min(10+(now-l.failingSince)/16, maxPause)
 	for _, a := range q.Asks {
 		l.scheduleBy(l.budgetOf(limitID{a.Policy, a.Key}, now), now)
 	}
 	for _, u := range q.Uses {
-		l.Pushed(u.Policy, u.Key)
+		l.HandleSharePush(u.Policy, u.Key)
 	}
 	if g, ok := errors.AsType[*fsm.GenerationError](cause); ok && g.Current > q.Generation && g.Current <= fsm.MaxGeneration {
 		return l.startNewSession(g.Current)
@@ -252,7 +252,7 @@ func (l *Leader) Failed(q *Question, cause error) error {
 	}
 	// A parent that refuses a region with a session no longer withholds that region's minimums.
 	replaced := errors.Is(cause, fsm.ErrRegion) && q.Session != 0
-	if replaced || errors.Is(cause, fsm.ErrSession) || errors.Is(cause, fsm.ErrReplaced) || errors.Is(cause, ErrDisagree) {
+	if replaced || errors.Is(cause, fsm.ErrSession) || errors.Is(cause, fsm.ErrReplaced) || errors.Is(cause, ErrTotalsMismatch) {
 		return l.startNewSession(0)
 	}
 	var p region.ParentState
@@ -260,7 +260,7 @@ func (l *Leader) Failed(q *Question, cause error) error {
 	if now-l.failingSince < unreachableAfter || p.Unreachable || p.Owner == "" {
 		return nil
 	}
-	return l.log.Commit(fsm.Unlink{Lost: fsm.LostContact})
+	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostContact})
 }
 
 // raiseDestroyedAlarm raises fsm.AlarmDestroyed unless it is in force.
@@ -280,7 +280,7 @@ func (l *Leader) startNewSession(generation uint64) error {
 	clear(l.budgets)
 	l.schedule.Clear()
 	l.acks, l.heartbeatAt, l.local = nil, 0, localReporter{}
-	return l.log.Commit(fsm.Unlink{Lost: fsm.LostSession, Incarnation: l.newIncarnation(), Generation: generation})
+	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostSession, Incarnation: l.newIncarnation(), Generation: generation})
 }
 
 // maxRefused bounds the number of refusals that a Leader remembers.

@@ -105,16 +105,16 @@ func (l *leaderLoop) step() error {
 
 // exchange sends q, passes the outcome to the Leader, and copies the parent's policies if they have
 // changed.
-func (l *leaderLoop) exchange(q *Question) error {
+func (l *leaderLoop) exchange(q *Request) error {
 	to, _ := l.peers.pick()
 	holder, result, err := l.send(to, q)
 	if err == nil {
-		err = l.leader.Heard(q, holder, result)
+		err = l.leader.HandleReply(q, holder, result)
 	}
 	if err != nil {
 		return l.handleFailure(to, q, err)
 	}
-	l.answered.Add(1)
+	l.succeeded.Add(1)
 	if l.refusal != "" {
 		l.refusal = ""
 		l.cfg.Log.Info("the parent has accepted this cluster as a region")
@@ -124,7 +124,7 @@ func (l *leaderLoop) exchange(q *Question) error {
 		l.warnedUnreachable = false
 		l.cfg.Log.Info("the parent answers again")
 	}
-	if l.Now() >= l.mirrorAt && l.leader.Outdated() {
+	if l.Now() >= l.mirrorAt && l.leader.HasStalePolicies() {
 		l.recordMirrorResult(l.mirrorPolicies(to))
 	}
 	return nil
@@ -133,7 +133,7 @@ func (l *leaderLoop) exchange(q *Question) error {
 // recordMirrorResult records the outcome of an attempt to copy the policies. After a failure it
 // backs off, while other requests continue.
 func (l *leaderLoop) recordMirrorResult(err error) {
-	l.leader.Prompt()
+	l.leader.ForceHeartbeat()
 	if err == nil {
 		l.mirrorError, l.mirrorPause = nil, 0
 		return
@@ -147,7 +147,7 @@ func (l *leaderLoop) recordMirrorResult(err error) {
 
 // send sends q to one node of the parent. It returns the reply and the holder that the reply is
 // addressed to.
-func (l *leaderLoop) send(to *peer, q *Question) (escrow.Holder, *fsm.Result, error) {
+func (l *leaderLoop) send(to *peer, q *Request) (escrow.Holder, *fsm.Result, error) {
 	timeout := 500*time.Millisecond + 3*cmp.Or(l.leader.RoundTrip(), 300*time.Millisecond) + time.Duration(len(q.Asks))*time.Millisecond
 	if l.warnedUnreachable { // The round trip may have become longer.
 		timeout = max(timeout, time.Duration(unreachableAfter)*time.Millisecond)
@@ -167,7 +167,7 @@ func (l *leaderLoop) send(to *peer, q *Question) (escrow.Holder, *fsm.Result, er
 }
 
 // handleFailure logs why q has failed, and passes the failure to the Leader.
-func (l *leaderLoop) handleFailure(to *peer, q *Question, err error) error {
+func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	if l.ctx.Err() != nil {
 		return nil
 	}
@@ -181,7 +181,7 @@ func (l *leaderLoop) handleFailure(to *peer, q *Question, err error) error {
 	if g, ok := errors.AsType[*fsm.GenerationError](err); ok && g.Learns {
 		l.cfg.Log.Warn("the parent was recovered: starting over as a new holder", "generation", g.Current)
 		l.sendFinalReport(to, q)
-	} else if errors.Is(err, fsm.ErrSession) || errors.Is(err, ErrDisagree) {
+	} else if errors.Is(err, fsm.ErrSession) || errors.Is(err, ErrTotalsMismatch) {
 		l.cfg.Log.Warn("starting over as a new holder of the parent", "err", err)
 	}
 	if errors.Is(err, fsm.ErrRegion) {
@@ -197,31 +197,31 @@ func (l *leaderLoop) handleFailure(to *peer, q *Question, err error) error {
 		l.warnedUnreachable = true
 		l.cfg.Log.Warn("the parent is away: this region lends what it holds, and then only reserves", "err", problem)
 	}
-	return l.leader.Failed(q, err)
+	return l.leader.HandleFailure(q, err)
 }
 
 // sendFinalReport reports to a recovered parent how many credits this region has spent or leased;
 // see fsm.Recover. The parent refuses each of these requests, but counts its totals.
-func (l *leaderLoop) sendFinalReport(to *peer, last *Question) {
-	if l.Commit(fsm.Unlink{Lost: fsm.LostAnchor}) != nil {
+func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
+	if l.Commit(fsm.ParentLost{Lost: fsm.LostClockSample}) != nil {
 		return
 	}
-	var asks []fsm.Ask
+	var reports []fsm.Ask
 	l.forEachEscrow(func(e *fsm.EscrowState) {
-		if a := e.Report(); e.Out > 0 && e.Granted > 0 {
+		if a := e.Report(); e.Outstanding > 0 && e.Granted > 0 {
 			// Edges may spend their leases before they learn of the recovery.
-			a.Used = min(e.Out, e.Granted-e.Returned)
-			asks = append(asks, a)
+			a.Used = min(e.Outstanding, e.Granted-e.Returned)
+			reports = append(reports, a)
 		}
 	})
-	for len(asks) > 0 {
+	for len(reports) > 0 {
 		q, n := *last, 0
-		for bytes := 0; n < min(len(asks), fsm.MaxAsks) && bytes < maxRequestBytes; n++ {
-			bytes += len(asks[n].Policy) + len(asks[n].Key) + askBytes
+		for bytes := 0; n < min(len(reports), fsm.MaxAsks) && bytes < maxRequestBytes; n++ {
+			bytes += len(reports[n].Policy) + len(reports[n].Key) + leaseRequestBytes
 		}
-		q.Asks, q.Uses, asks = asks[:n], nil, asks[n:]
+		q.Asks, q.Uses, reports = reports[:n], nil, reports[n:]
 		if _, _, err := l.send(to, &q); !errors.Is(err, fsm.ErrGeneration) {
-			l.cfg.Log.Warn("the parent was not told all that this region has used", "keys", n+len(asks), "err", err)
+			l.cfg.Log.Warn("the parent was not told all that this region has used", "keys", n+len(reports), "err", err)
 			return
 		}
 	}
@@ -241,10 +241,10 @@ func (l *leaderLoop) forEachEscrow(f func(*fsm.EscrowState)) {
 // adoptEscrows makes the Leader review the free credits that earlier leaders have left in escrow,
 // so that it returns those for which there is no demand.
 func (l *leaderLoop) adoptEscrows() {
-	var held []fsm.Draw
+	var held []fsm.Demand
 	l.forEachEscrow(func(e *fsm.EscrowState) {
-		if e.Granted > e.Out && len(held) < maxBudgets {
-			held = append(held, fsm.Draw{Policy: e.Policy, Key: e.Key})
+		if e.Granted > e.Outstanding && len(held) < maxBudgets {
+			held = append(held, fsm.Demand{Policy: e.Policy, Key: e.Key})
 		}
 	})
 	for some := range slices.Chunk(held, fsm.MaxAsks) {
@@ -300,10 +300,10 @@ func (l *leaderLoop) watchParent() {
 			res, err = stream.Recv()
 			l.post(func() {
 				if res.GetNews().GetPolicyVersion() > l.leader.parentVersion {
-					l.leader.Prompt()
+					l.leader.ForceHeartbeat()
 				}
 				for _, s := range res.GetNews().GetShares() {
-					l.leader.Pushed(s.Policy, s.Key)
+					l.leader.HandleSharePush(s.Policy, s.Key)
 				}
 			})
 		}
@@ -319,8 +319,8 @@ func (l *leaderLoop) Now() clock.Millis { return l.node.ClusterTime() }
 // Commit implements Log.
 func (l *leaderLoop) Commit(c fsm.Command) error {
 	applied, err := l.node.Propose(l.ctx, c)
-	if back, ok := c.(fsm.GiveBack); ok && err == nil {
-		l.returned.Add(uint64(len(back.Keeps)))
+	if back, ok := c.(fsm.ReturnCredits); ok && err == nil {
+		l.returned.Add(uint64(len(back.Returns)))
 	}
 	return cmp.Or(err, applied.Err)
 }

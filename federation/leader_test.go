@@ -15,8 +15,8 @@ import (
 
 const minute, hour clock.Millis = 60_000, 3_600_000
 
-func federated(limit int, period string, reserve float64) string {
-	return fmt.Sprintf("api: {strategy: fixedWindow, limit: %d, period: %s, federated: {reserve: %v}}", limit, period, reserve)
+func federated(limit int, period string, minimum float64) string {
+	return fmt.Sprintf("api: {strategy: fixedWindow, limit: %d, period: %s, federated: {reserve: %v}}", limit, period, minimum)
 }
 
 func TestOneLimit(t *testing.T) {
@@ -25,13 +25,13 @@ func TestOneLimit(t *testing.T) {
 	paris := eu.region("paris")
 	d := us.call(check("api", 30, "k")).Decisions[0]
 	root.want("the end of the window, by the root's clock", d.ResetAt, start+minute)
-	root.pass(20_000) // us gives back what it does not need
+	root.advance(20_000) // us gives back what it does not need
 	root.want("admitted two levels down", paris.drain("api"), 70)
 	root.want("admitted after that", us.drain("api")+eu.drain("api")+root.drain("api"), 0)
 	root.nextWindow(minute)
 	root.want("admitted in the next window", eu.drain("api"), 100)
 
-	root.pass(3 * minute)
+	root.advance(3 * minute)
 	for _, c := range root.all {
 		budgets, _ := c.Machine().Sizes()
 		root.want("what "+c.name+" remembers at the end", budgets+len(c.leader.budgets), 0)
@@ -61,10 +61,10 @@ func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
 	us.elect()
 	us.want("before the question", us.Commit(check("api", 1, "a")), region.ErrPending)
 	us.elect()
-	us.ask()
+	us.exchange()
 	us.want("asks in the question", len(us.asked[len(us.asked)-1].Asks), 0)
 	us.must(us.Commit(check("api", 1, "a", "b")))
-	us.must(us.Commit(fsm.Unlink{Lost: fsm.LostAnchor}))
+	us.must(us.Commit(fsm.ParentLost{Lost: fsm.LostClockSample}))
 	us.want("without the anchor", us.Commit(check("api", 1, "a")), region.ErrPending)
 }
 
@@ -73,7 +73,7 @@ func TestAllKeysOrNone(t *testing.T) {
 	us := newRoot(t, "api: {fairEscrow: {limit: 100, windowMs: 60000}}").region("us")
 	us.call(check("api", 1, "k"))
 	us.want("with a new key", us.Commit(check("api", 1, "k", "new")), region.ErrPending)
-	us.want("charged", us.Machine().Escrow("api", "k").Out, 1)
+	us.want("charged", us.Machine().Escrow("api", "k").Outstanding, 1)
 	us.want("the last of many", us.call(check("api", 1, strings.Split(strings.Repeat("k", 20), "")...)).Decisions[19].Allowed, true)
 }
 
@@ -82,24 +82,24 @@ func TestFailClosed(t *testing.T) {
 	us := root.region("us")
 	us.call(check("api", 1, "k"))
 	us.cut = true
-	root.pass(25_000)
+	root.advance(25_000)
 	root.want("within the longest lease", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
 	root.want("a new key", us.Commit(check("api", 1, "new")), region.ErrParentUnreachable)
-	root.pass(5000)
+	root.advance(5000)
 	root.want("after it", us.Commit(check("api", 1, "k")), region.ErrParentUnreachable)
 
 	session := us.Machine().Parent().Session
-	root.pass(hour)
+	root.advance(hour)
 	for range 100 { // a whole sweep
 		root.do(fsm.Digest{})
 	}
 	us.cut = false
-	root.pass(300)
+	root.advance(300)
 	root.must(us.call(check("api", 1, "k")).Err)
 	root.want("the session after a long silence", us.Machine().Parent().Session, session)
 }
 
-func TestReserve(t *testing.T) {
+func TestMinimum(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
 	us, eu := root.region("us"), root.region("eu")
 	root.want("in the window of the handover", us.drain("api"), 100)
@@ -117,30 +117,30 @@ func TestReserve(t *testing.T) {
 	root.want("while eu has not heard", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
 	root.want("deleting it", root.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
 	eu.cut = false
-	root.pass(3000)
+	root.advance(3000)
 	root.want("in the window in which it hears", us.drain("api"), 0)
 	root.nextWindow(minute)
 	root.want("after that", us.drain("api")+eu.drain("api"), 100)
 	root.must(root.put(federated(100, "1h", 0)))
 }
 
-func TestReservesStayWithinTheLimit(t *testing.T) {
+func TestMinimumsStayWithinTheLimit(t *testing.T) {
 	root := newRoot(t, federated(1000, "1m", 0.4))
 	all := []*cluster{root.region("a"), root.region("b"), root.region("c")}
 	root.must(root.put(federated(100, "1m", 0.4)))
-	root.pass(2 * minute)
+	root.advance(2 * minute)
 	root.want("admitted", all[0].drain("api")+all[1].drain("api")+all[2].drain("api"), 100)
 }
 
 // A reserve does not keep granted credits alive: the limit may have been lowered meanwhile.
-func TestGrantsEndBesideAReserve(t *testing.T) {
+func TestGrantsExpireDespiteMinimum(t *testing.T) {
 	root := newRoot(t, federated(10_000, "10m", 0.001))
 	us := root.region("us")
 	root.nextWindow(10 * minute)
 	us.call(check("api", 50, "k"))
 	us.deaf = true
 	us.leader.failingSince = us.Now() // so it gives nothing back
-	root.pass(minute)
+	root.advance(minute)
 	root.want("admitted", us.drain("api"), 10)
 }
 
@@ -149,9 +149,9 @@ func TestLoweredLimit(t *testing.T) {
 	us := root.region("us")
 	us.call(check("api", 10, "k"))
 	root.must(root.put(federated(15, "1h", 0)))
-	root.pass(5000)
+	root.advance(5000)
 	n := us.drain("api")
-	root.pass(3000)
+	root.advance(3000)
 	root.want("admitted", n+us.drain("api"), 5)
 }
 
@@ -159,12 +159,12 @@ func TestRemovedAndAdded(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
 	us := root.region("us")
 	root.nextWindow(minute)
-	root.must(root.Commit(fsm.ChangeRegion{Do: fsm.RemoveRegion, Name: "us"}))
-	root.pass(3000)
+	root.must(root.Commit(fsm.ChangeRegion{Action: fsm.RemoveRegion, Name: "us"}))
+	root.advance(3000)
 	root.want("once removed", []int{us.drain("api"), root.drain("api")}, []int{0, 80})
 	root.nextWindow(minute)
 	root.want("a window later", []int{us.drain("api"), root.drain("api")}, []int{0, 100})
-	root.must(root.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "us"}))
+	root.must(root.Commit(fsm.ChangeRegion{Action: fsm.AddRegion, Name: "us"}))
 	root.nextWindow(minute)
 	root.want("added again", us.drain("api"), 100)
 }
@@ -173,34 +173,34 @@ func TestTwoClustersWithOneName(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
 	old, twin := root.region("us"), root.region("us")
 	root.want("the second one", twin.problem, fsm.ErrRegion)
-	destroy := fsm.ChangeRegion{Do: fsm.DestroyRegion, Name: "us"}
+	destroy := fsm.ChangeRegion{Action: fsm.DestroyRegion, Name: "us"}
 	root.want("destroying one that runs", root.Commit(destroy), fsm.ErrRegion)
 	old.cut = true
-	root.pass(11_000)
+	root.advance(11_000)
 	root.must(root.Commit(destroy))
 	root.must(root.change(fsm.AddRegion, "us"))
-	root.pass(2000)
+	root.advance(2000)
 	old.cut = false // the operator was wrong
-	root.pass(2 * minute)
+	root.advance(2 * minute)
 	root.want("admitted", []int{old.drain("api"), twin.drain("api")}, []int{0, 100})
 }
 
 func TestWrongParent(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
-	other := root.found("other")
+	other := root.bootstrap("other")
 	root.must(errors.Join(other.change(fsm.AddRegion, "root"), other.change(fsm.AddRegion, "us")))
 	for _, root.parent = range []*cluster{root, us, us.region("ohio"), other} {
-		root.pass(1000)
+		root.advance(1000)
 		root.want("the root below "+root.parent.name, root.problem, fsm.ErrRegion)
 	}
 	root.parent, us.parent = nil, other
-	root.pass(5000)
+	root.advance(5000)
 	root.want("a region that is given another parent", us.problem, escrow.ErrOtherOwner)
-	root.must(us.Commit(fsm.ChangeRegion{Do: fsm.RemoveRegion, Name: "ohio"}))
-	root.must(us.Commit(fsm.ChangeRegion{Do: fsm.LeaveParent}))
+	root.must(us.Commit(fsm.ChangeRegion{Action: fsm.RemoveRegion, Name: "ohio"}))
+	root.must(us.Commit(fsm.ChangeRegion{Action: fsm.LeaveParent}))
 	root.must(other.put(federated(7, "1m", 0)))
-	root.pass(3000)
+	root.advance(3000)
 	root.want("admitted after it has left the first", us.drain("api"), 7)
 }
 
@@ -213,7 +213,7 @@ func TestRestored(t *testing.T) {
 	root.want("after the region was restored", us.drain("api"), 0)
 	root.want("another key, at once", us.call(check("api", 1, "other")).Decisions[0].Allowed, true)
 	root.restore(ofRoot)
-	root.pass(3000)
+	root.advance(3000)
 	root.want("after the root was", us.drain("api"), 0)
 	root.nextWindow(minute)
 	root.want("in the next window", us.drain("api"), 100)
@@ -231,7 +231,7 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 		root.must(root.Commit(fsm.Policies{Put: half}))
 	}
 	root.must(root.Commit(fsm.Policies{Delete: []string{"first"}}))
-	root.pass(3000)
+	root.advance(3000)
 	_, all := us.policies()
 	root.want("policies of the root", len(all), 1501)
 	root.want("the alarm", us.Machine().Alarms()[0].Kind, fsm.AlarmPolicy)
@@ -243,7 +243,7 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 }
 
 // One debit of all regions may cross the budget, and its repeat counts nothing.
-func TestRightToCross(t *testing.T) {
+func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
 	root := newRoot(t, "llm: {fleetBudget: {budget: 1000, windowMs: 60000}}")
 	us, eu := root.region("us"), root.region("eu")
 	debit := func(c *cluster, id byte, n int64) bool {
@@ -254,7 +254,7 @@ func TestRightToCross(t *testing.T) {
 	}, []bool{true, true, false, false})
 	root.nextWindow(minute - 1000)
 	root.want("the repeat", debit(eu, 2, 600), true)
-	root.want("what it took of the next window", eu.Machine().Escrow("llm", "k").Out, 0)
+	root.want("what it took of the next window", eu.Machine().Escrow("llm", "k").Outstanding, 0)
 }
 
 // Weights hold over regions, and a tenant has no more for being in two.
@@ -268,7 +268,7 @@ func TestTenantsOverRegions(t *testing.T) {
 				got[tenant]++
 			}
 		}
-		root.pass(20)
+		root.advance(20)
 	}
 	if got["gold"] < 290 || got["tin"] < 95 || got["gold"]+got["tin"] > 400 {
 		t.Errorf("admitted %v, want about 300 and 100", got)
@@ -279,7 +279,7 @@ func TestKeysThatTheRootRefuses(t *testing.T) {
 	us := newRoot(t, "api: {strategy: fixedWindow, limit: 9, period: 1m, maxKeys: 1, federated: {}}").region("us")
 	us.call(check("api", 1, "a"))
 	us.do(check("api", 1, "b"))
-	us.pass(10)
+	us.advance(10)
 	_, err := us.leader.Await("api", "b")
 	us.want("the second key", err, fsm.ErrExhausted)
 }
@@ -300,13 +300,13 @@ func TestInvalidRepliesAreRefused(t *testing.T) {
 		"a clock gone back": func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.RootStamp = start },
 		"wild rates":        func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Rates.Drift = 1_000_000 },
 	} {
-		to, r := root.answer(q)
+		to, r := root.reply(q)
 		forge(&to, r)
-		root.want(name, us.leader.Heard(q, to, r), escrow.ErrUnexpectedResponse)
+		root.want(name, us.leader.HandleReply(q, to, r), escrow.ErrUnexpectedResponse)
 	}
-	to, r := root.answer(q)
-	root.must(us.leader.Heard(q, to, r))
-	root.want("the same again", us.leader.Heard(q, to, r), escrow.ErrUnexpectedResponse)
+	to, r := root.reply(q)
+	root.must(us.leader.HandleReply(q, to, r))
+	root.want("the same again", us.leader.HandleReply(q, to, r), escrow.ErrUnexpectedResponse)
 }
 
 // Regions that have a burst, one right after the other, leave each other the budget.
@@ -317,7 +317,7 @@ func TestBurstsInTurn(t *testing.T) {
 		admitted := 0
 		for _, r := range regions {
 			for range 25 {
-				root.pass(10)
+				root.advance(10)
 				if r.call(check("api", 4, "k")).Decisions[0].Allowed {
 					admitted += 4
 				}
@@ -330,8 +330,8 @@ func TestBurstsInTurn(t *testing.T) {
 	}
 }
 
-// lend has an edge of the cluster ask until it has an answer.
-func (c *cluster) lend(name string, need escrow.Credits) fsm.Answer {
+// lease has an edge of the cluster ask until it has an answer.
+func (c *cluster) lease(name string, need escrow.Credits) fsm.Answer {
 	for range 400 {
 		a := c.do(&fsm.Exchange{
 			EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: name, Key: "k", Need: need, Want: need}},
@@ -339,22 +339,22 @@ func (c *cluster) lend(name string, need escrow.Credits) fsm.Answer {
 		if a.Err != region.ErrPending && a.Rest != region.ErrPending {
 			return a
 		}
-		c.pass(10)
+		c.advance(10)
 	}
 	c.t.Fatalf("an edge waits for ever in %s", c.name)
 	return fsm.Answer{}
 }
 
 // A region that got the last credits denies when it is cut off later. The fail policy could admit.
-func TestUsedUpBeforeACut(t *testing.T) {
+func TestExhaustedBeforePartition(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
-	root.lend("api", 90)
-	root.want("granted", us.lend("api", 10).Granted, 10)
-	root.pass(400)
+	root.lease("api", 90)
+	root.want("granted", us.lease("api", 10).Granted, 10)
+	root.advance(400)
 	us.cut = true
-	root.pass(4500)
-	a := us.lend("api", 11)
+	root.advance(4500)
+	a := us.lease("api", 11)
 	root.want("the errors, and whether it is denied", []any{a.Err, a.Rest, a.Retry > 0}, []any{nil, nil, true})
 }
 
@@ -362,32 +362,32 @@ func TestOnlyFederatedPoliciesRetry(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0)+", plain: {strategy: fixedWindow, limit: 100, period: 1m}")
 	us := root.region("us")
 	for name, trips := range map[string]int{"plain": 1, "api": 1 + maxRetries} {
-		root.lend(name, 100)
+		root.lease(name, 100)
 		us.asked = nil
-		us.lend(name, 1)
+		us.lease(name, 1)
 		root.want("trips before a denial of "+name, len(us.asked), trips)
 	}
 }
 
-func TestRecalledCreditsAreNotLent(t *testing.T) {
+func TestRecalledCreditsAreNotLeased(t *testing.T) {
 	root := newRoot(t, federated(10_000, "1h", 0))
 	us := root.region("us")
-	us.lend("api", 10)
+	us.lease("api", 10)
 	root.must(root.put(federated(5, "1h", 0)))
 	for n := 0; n < 1000 && !us.Machine().Escrow("api", "k").Recalled; n++ {
 		root.now += 10
-		us.ask() // only once: with its next question the region gives the credits back
+		us.exchange() // only once: with its next question the region gives the credits back
 	}
 	e := us.Machine().Escrow("api", "k")
-	root.want("it holds recalled credits", e.Recalled && e.Granted-e.Returned > e.Out, true)
-	a := us.lend("api", 11)
+	root.want("it holds recalled credits", e.Recalled && e.Granted-e.Returned > e.Outstanding, true)
+	a := us.lease("api", 11)
 	root.want("error, grant and ttl", []any{a.Err, a.Granted, a.TTL}, []any{nil, 10, 0})
 }
 
 func TestEdgeOverspendsInRegion(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
-	ask := fsm.Ask{Policy: "api", Key: "k", Window: us.lend("api", 100).Window.Start, Used: 107}
+	ask := fsm.Ask{Policy: "api", Key: "k", Window: us.lease("api", 100).Window.Start, Used: 107}
 	m := us.load(us.Snapshot()) // a copy, since any overshoot in the tree fails a test
 	b := fsm.Batch{Term: us.term}
 	b.Add(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Asks: []fsm.Ask{ask}})

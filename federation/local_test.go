@@ -21,7 +21,7 @@ func TestFileAppliedToRegionsFirst(t *testing.T) {
 		admitted += r.drain("api")
 	}
 	root.must(root.put(file))
-	root.pass(5000)
+	root.advance(5000)
 	for _, r := range regions {
 		root.want("the same file again in "+r.name, r.put(file), nil)
 		admitted += r.drain("api")
@@ -47,17 +47,17 @@ func TestRootTakesLocalName(t *testing.T) {
 	paris := eu.region("paris")
 	root.must(eu.putLocal("mine: {concurrency: {}}"))
 	root.must(paris.putLocal("mine: {concurrency: {}}, " + federated(20, "1d", 0)))
-	root.pass(3000)
+	root.advance(3000)
 	root.want("reported", root.reported(),
 		[]fsm.LocalPolicy{{Name: "mine"}, {Region: "paris", Name: "api"}, {Region: "paris", Name: "mine"}})
 	root.want("alarms about two local policies of one name", append(root.alarms(), eu.alarms()...), []string{})
 	root.restart()
 
 	root.must(root.put(federated(20, "1d", 0)))
-	root.pass(8000)
+	root.advance(8000)
 	root.want("alarms at the root and in the region", append(root.alarms(), paris.alarms()...), []string{fsm.AlarmPolicy, fsm.AlarmPolicy})
 	root.want("reported afterwards", root.reported(), []fsm.LocalPolicy{{Name: "mine"}, {Region: "paris", Name: "mine"}})
-	root.pass(hour)
+	root.advance(hour)
 	root.want("alarms at the root an hour later", root.alarms(), []string{})
 }
 
@@ -67,7 +67,7 @@ func TestClusterWithPoliciesJoins(t *testing.T) {
 	us := root.applicant("us")
 	root.must(us.put(federated(20, "1d", 0) + ", " + own))
 	root.must(root.change(fsm.AddRegion, "us"))
-	root.pass(3000)
+	root.advance(3000)
 	root.want("alarms at the root", root.alarms(), []string{fsm.AlarmPolicy})
 	root.want("alarms in the region", us.alarms(), []string{fsm.AlarmPolicy, fsm.AlarmUndeclared})
 	root.want("admitted under its own policy", us.drain("own"), 3)
@@ -77,11 +77,11 @@ func TestClusterWithPoliciesJoins(t *testing.T) {
 }
 
 func TestClusterWithPoliciesJoinsRootWithout(t *testing.T) {
-	root := (&tree{t: t, now: start}).found("root")
+	root := (&tree{t: t, now: start}).bootstrap("root")
 	us := root.applicant("us")
 	root.must(us.put(federated(20, "1d", 0)))
 	root.must(root.change(fsm.AddRegion, "us"))
-	root.pass(3000)
+	root.advance(3000)
 	root.want("alarms", us.alarms(), []string{fsm.AlarmUndeclared})
 	root.must(us.change(fsm.LeaveParent, ""))
 	root.want("alarms after it has left", us.alarms(), []string{})
@@ -93,22 +93,22 @@ func TestLocalReportSurvivesFaults(t *testing.T) {
 	ofRoot, ofRegion := root.Snapshot(), us.Snapshot()
 	us.cut = true
 	root.must(us.putLocal("a: {concurrency: {}}"))
-	root.pass(100)
+	root.advance(100)
 	delayed := us.asked[len(us.asked)-1]
 	root.must(us.putLocal("b: {concurrency: {}}"))
 	us.cut = false
-	root.pass(1000)
-	root.answer(delayed)
+	root.advance(1000)
+	root.reply(delayed)
 	both := []fsm.LocalPolicy{{Name: "a"}, {Name: "b"}}
 	root.want("after a delayed exchange", root.reported(), both)
 
 	root.restore(ofRoot)
-	root.pass(3000)
+	root.advance(3000)
 	root.want("after the root was restored", root.reported(), both)
 	us.elect()
-	root.pass(100)
+	root.advance(100)
 	us.restore(ofRegion)
-	root.pass(3000)
+	root.advance(3000)
 	root.want("after the region was restored", root.reported(), []fsm.LocalPolicy{})
 }
 
@@ -120,7 +120,7 @@ func TestLocalReportIsBounded(t *testing.T) {
 		many += fmt.Sprintf(", p%0255d: {concurrency: {}}", i)
 	}
 	root.must(us.putLocal(many))
-	root.pass(100)
+	root.advance(100)
 	report := root.Machine().Regions()[0].Local
 	root.want("reported and omitted", []int{len(report.Policies), int(report.Omitted)}, []int{64, 36})
 }

@@ -35,7 +35,7 @@ func TestApplicantsAreBounded(t *testing.T) {
 	root.want("applicants", len(root.Machine().Applicants()), 16)
 	root.restart()
 	root.want("admitted in a region", root.region("us").drain("api"), 100)
-	root.pass(minute + 3000)
+	root.advance(minute + 3000)
 	root.want("applicants a minute later", len(root.Machine().Applicants()), 0)
 }
 
@@ -45,7 +45,7 @@ func destroyedByMistake(t *testing.T) (root, us *cluster) {
 	us = root.region("us")
 	root.nextWindow(minute)
 	us.cut = true
-	root.pass(11_000)
+	root.advance(11_000)
 	root.must(root.change(fsm.DestroyRegion, "us"))
 	root.nextWindow(minute)
 	root.nextWindow(minute)
@@ -56,7 +56,7 @@ func destroyedByMistake(t *testing.T) (root, us *cluster) {
 func (c *cluster) reconnect() {
 	c.t.Helper()
 	c.cut = false
-	c.pass(3000)
+	c.advance(3000)
 	c.want("the parent's answer", c.problem, fsm.ErrDestroyed)
 	c.want("alarms at the parent", c.parent.alarms(), []string{fsm.AlarmReturned})
 	c.want("alarms in the region", c.alarms(), []string{fsm.AlarmDestroyed})
@@ -92,7 +92,7 @@ func TestDestroyedRegionReturnsAfterItsReplacement(t *testing.T) {
 	root.want("clearing the alarm while it runs", root.change(fsm.ClearRegionAlarm, "us"), fsm.ErrRegion)
 
 	old.cut = true
-	root.pass(11_000)
+	root.advance(11_000)
 	root.want("alarms after it was stopped", root.alarms(), []string{fsm.AlarmReturned})
 	root.want("clearing the alarm of another name", root.change(fsm.ClearRegionAlarm, "eu"), fsm.ErrRegion)
 	root.must(root.change(fsm.ClearRegionAlarm, "us"))
@@ -109,10 +109,10 @@ func TestDestroyedRegionIsRestored(t *testing.T) {
 	root, us := destroyedByMistake(t)
 	us.restore(us.Snapshot())
 	us.cut = false
-	root.pass(3000)
+	root.advance(3000)
 	root.want("applicants", len(root.Machine().Applicants()), 1)
 	root.must(root.change(fsm.AddRegion, "us"))
-	root.pass(3000)
+	root.advance(3000)
 	root.want("alarms", append(root.alarms(), us.alarms()...), []string{})
 	root.want("admitted", us.drain("api"), 20)
 }

@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Outdated reports whether the parent is replying and has newer policies than the region.
-func (l *Leader) Outdated() (outdated bool) {
+// HasStalePolicies reports whether the parent is replying and has newer policies than the region.
+func (l *Leader) HasStalePolicies() (outdated bool) {
 	l.log.Query(func(m *fsm.Machine) { outdated = l.failingSince == 0 && l.parentVersion > m.Parent().MirroredVersion })
 	return outdated
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A Question is one request of a region to its parent.
-type Question struct {
+// A Request is one request of a region to its parent.
+type Request struct {
 	fsm.RegionExchange
 	// Parent is the id of the parent cluster, or "" if the parent has never replied.
 	Parent string
@@ -27,11 +27,11 @@ type Question struct {
 // sequence numbers of a new leader larger than all that its predecessors used.
 const termBits = 24
 
-// NewQuestion returns an empty request from the region with the given name and state. Its sequence
+// NewRequest returns an empty request from the region with the given name and state. Its sequence
 // number is larger than after.
-func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Millis) *Question {
+func NewRequest(name string, m *fsm.Machine, term, after uint64, now clock.Millis) *Request {
 	p := m.Parent()
-	return &Question{Parent: p.Owner, Term: term, SentAt: now, RegionExchange: fsm.RegionExchange{
+	return &Request{Parent: p.Owner, Term: term, SentAt: now, RegionExchange: fsm.RegionExchange{
 		ClusterID: m.ClusterID(), OwnGeneration: m.Generation(),
 		Exchange: fsm.Exchange{
 			EdgeID:      name,
@@ -43,14 +43,14 @@ func NewQuestion(name string, m *fsm.Machine, term, after uint64, now clock.Mill
 	}}
 }
 
-// ErrDisagree means that the parent has other totals than the region. The region must become a new
+// ErrTotalsMismatch means that the parent has other totals than the region. The region must become a new
 // holder.
-var ErrDisagree = errors.New("the parent's totals differ from those of this region")
+var ErrTotalsMismatch = errors.New("the parent's totals differ from those of this region")
 
-// Link validates the reply r to this request, and returns the command that applies it to the
+// ValidateReply validates the reply r to this request, and returns the command that applies it to the
 // region's state. The argument to is the holder that the reply is addressed to. Errors wrap
-// ErrDisagree, escrow.ErrOtherOwner or escrow.ErrUnexpectedResponse.
-func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
+// ErrTotalsMismatch, escrow.ErrOtherOwner or escrow.ErrUnexpectedResponse.
+func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentReply, error) {
 	asked := escrow.Holder{Owner: q.Parent, Generation: q.Generation, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq}
 	if err := asked.Apply(to); err != nil {
 		return nil, err
@@ -61,7 +61,7 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v",
 			escrow.ErrUnexpectedResponse, len(r.Answers), len(r.Shares), *root)
 	}
-	reply := &fsm.Link{Term: q.Term, SentAt: q.SentAt, To: to, News: *r.News}
+	reply := &fsm.ParentReply{Term: q.Term, SentAt: q.SentAt, To: to, ParentStatus: *r.News}
 	if root.Latest != 0 {
 		if err := errors.Join(q.addGrants(reply, r.Answers), q.addShares(reply, r.Shares)); err != nil {
 			return nil, err
@@ -75,9 +75,9 @@ func (q *Question) Link(to escrow.Holder, r *fsm.Result) (*fsm.Link, error) {
 
 // addGrants validates the parent's responses to the lease requests, and adds them to the command as
 // grants.
-func (q *Question) addGrants(reply *fsm.Link, answers []fsm.Answer) error {
-	for i := range answers {
-		ask, a := &q.Asks[i], &answers[i]
+func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.Answer) error {
+	for i := range responses {
+		req, a := &q.Asks[i], &responses[i]
 		response := escrow.LeaseResponse{
 			Window:  a.Window,
 			Now:     max(reply.Root.Latest, a.Clock),
@@ -88,14 +88,14 @@ func (q *Question) addGrants(reply *fsm.Link, answers []fsm.Answer) error {
 		}
 		switch {
 		case errors.Is(a.Err, escrow.ErrOverspent), errors.Is(a.Err, escrow.ErrBackwards), errors.Is(a.Err, fsm.ErrFutureWindow):
-			return fmt.Errorf("%w: policy %q: %w", ErrDisagree, ask.Policy, a.Err)
+			return fmt.Errorf("%w: policy %q: %w", ErrTotalsMismatch, req.Policy, a.Err)
 		case a.Err != nil:
 			continue
-		case !response.ValidFor(escrow.Report{Window: ask.Window, Used: ask.Used, Returned: ask.Returned}):
+		case !response.ValidFor(escrow.Report{Window: req.Window, Used: req.Used, Returned: req.Returned}):
 			return fmt.Errorf("%w: %+v is impossible for a budget", escrow.ErrUnexpectedResponse, response)
 		}
 		g := region.Grant{
-			Policy: ask.Policy, Key: ask.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
+			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
 			Upstream: region.Upstream{ParentLeft: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
 		}
 		if a.Retry > 0 { // The need was not met, so any credits that are left are for other tenants.
@@ -108,18 +108,18 @@ func (q *Question) addGrants(reply *fsm.Link, answers []fsm.Answer) error {
 
 // addShares validates the parent's responses to the concurrency reports, and adds them to the
 // command as shares.
-func (q *Question) addShares(reply *fsm.Link, shares []fsm.UseAnswer) error {
+func (q *Request) addShares(reply *fsm.ParentReply, shares []fsm.ShareResponse) error {
 	for i := range shares {
 		switch u, s := &q.Uses[i], &shares[i]; {
 		case s.Err != nil || u.Leave:
 		case s.Holder != reply.To.Session || s.Generation < max(1, u.Applied) || s.Share.Share > concurrency.MaxMaxLimit:
 			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrUnexpectedResponse, s.Share)
 		default:
-			p := fsm.Portion{Policy: u.Policy, Key: u.Key, Share: s.Share}
+			p := fsm.ShareGrant{Policy: u.Policy, Key: u.Key, Share: s.Share}
 			// These sums come from the reports of other holders, which must not invalidate the
 			// reply.
 			p.Others, p.Holders = min(p.Others, share.MaxShare), min(p.Holders, share.MaxShare)
-			reply.Portions = append(reply.Portions, p)
+			reply.Shares = append(reply.Shares, p)
 		}
 	}
 	return nil

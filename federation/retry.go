@@ -40,7 +40,7 @@ type retryState struct {
 //
 // NB: the true number must follow soon; see view.stale. If the parent becomes unreachable before
 // that, the key is left to the fail policy instead of being denied.
-func (l *Leader) deferDenials(reply *fsm.Link) {
+func (l *Leader) deferDenials(reply *fsm.ParentReply) {
 	now := l.log.Now()
 	trip := now - reply.SentAt
 	for i := range reply.Grants {

@@ -36,14 +36,14 @@ const (
 )
 
 // recordConcurrencyReport records the concurrency report of an edge.
-func (l *Leader) recordConcurrencyReport(d *fsm.Draw) {
+func (l *Leader) recordConcurrencyReport(d *fsm.Demand) {
 	x := limitID{d.Policy, d.Key}
 	c := l.sharedLimits[x]
 	if c == nil {
 		c = &sharedLimit{limitID: x} // The state machine bounds the number of limits.
 		l.sharedLimits[x] = c
 	}
-	if u := d.Use; u.RTT > 0 {
+	if u := d.Report; u.RTT > 0 {
 		c.rttSum, c.rttCount, c.dropped = c.rttSum+u.RTT, c.rttCount+1, c.dropped || u.Dropped
 	}
 	l.markDue(c)
@@ -55,9 +55,9 @@ func (l *Leader) markDue(c *sharedLimit) {
 	l.reportsDue = min(l.reportsDue, c.due)
 }
 
-// Pushed makes the region report on a limit immediately, because the parent has changed the
+// HandleSharePush makes the region report on a limit immediately, because the parent has changed the
 // region's share of it.
-func (l *Leader) Pushed(policy, key string) {
+func (l *Leader) HandleSharePush(policy, key string) {
 	if c := l.sharedLimits[limitID{policy, key}]; c != nil {
 		c.renewAt = 0
 		l.markDue(c)
@@ -66,7 +66,7 @@ func (l *Leader) Pushed(policy, key string) {
 
 // addConcurrencyReports adds the concurrency reports that are due to q, beginning with the limits
 // that were reported longest ago.
-func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Question) {
+func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Request) {
 	now := q.SentAt
 	if now < l.reportsDue {
 		return
@@ -85,9 +85,9 @@ func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Question) {
 	})
 	bytes := 0
 	for _, c := range due {
-		if len(q.Uses) < fsm.MaxUses && bytes < maxReportBytes {
+		if len(q.Uses) < fsm.MaxConcurrencyReports && bytes < maxReportBytes {
 			if u, ok := l.concurrencyReport(m, c, now); ok {
-				q.Uses, bytes = append(q.Uses, u), bytes+len(u.Policy)+len(u.Key)+askBytes/2
+				q.Uses, bytes = append(q.Uses, u), bytes+len(u.Policy)+len(u.Key)+leaseRequestBytes/2
 			}
 		}
 		l.reportsDue = min(l.reportsDue, c.due)
@@ -96,9 +96,9 @@ func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Question) {
 
 // concurrencyReport returns the report on a limit. ok is true if the report must be sent: the
 // parent waits for it, the region needs a larger share, or a heartbeat is due.
-func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Millis) (u fsm.Use, ok bool) {
-	x, held := m.Portion(c.policy, c.key)
-	u = fsm.Use{Policy: c.policy, Key: c.key, Report: x.Use, RTT: c.rttSum / max(1, c.rttCount), Dropped: c.dropped}
+func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Millis) (u fsm.ConcurrencyReport, ok bool) {
+	x, held := m.RegionShare(c.policy, c.key)
+	u = fsm.ConcurrencyReport{Policy: c.policy, Key: c.key, Report: x.Report, RTT: c.rttSum / max(1, c.rttCount), Dropped: c.dropped}
 	u.Leave = !held
 	if u.Leave {
 		delete(l.sharedLimits, c.limitID) // If this report is lost, the share expires at the parent.
@@ -111,7 +111,7 @@ func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Mil
 	if ok {
 		every := max(x.Heartbeat, reportPause)
 		// Heartbeats are aligned, so that all limits are renewed by one request.
-		*c = sharedLimit{limitID: c.limitID, lastReport: x.Use, sentAt: now, renewAt: now - now%every + every}
+		*c = sharedLimit{limitID: c.limitID, lastReport: x.Report, sentAt: now, renewAt: now - now%every + every}
 	}
 	c.due = c.renewAt
 	return u, ok

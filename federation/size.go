@@ -50,14 +50,14 @@ func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPe
 func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	next := e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant))
 	v := view{budget: b, EscrowState: e, now: now, trip: trip, ended: root >= e.Window.End-clock.Resolution, length: next.End - next.Start}
-	v.rest, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Out, e.Expect
+	v.rest, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Outstanding, e.Expect
 	if v.ended {
 		v.rest, v.spare, v.Unspent, v.ParentLeft = min(next.End-root, v.length), 0, 0, e.Limit
 	} else if root-e.Window.Start < v.grace() { // most edges have not asked in this window yet
-		v.expect = max(e.Expect, e.Expected)
+		v.expect = max(e.Expect, e.PreviousExpect)
 	}
 	// NB: nobody misses credits that were given back. If that ended done, the region would ask for them again.
-	idle := b.reportOnly && b.lack == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Out > 0
+	idle := b.reportOnly && b.lack == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Outstanding > 0
 	b.demandEnded = idle && (b.demandEnded || v.ended || v.missed())
 	if b.demandEnded {
 		return v
@@ -97,7 +97,7 @@ func (v *view) usable() escrow.Credits {
 	if v.rest > horizon {
 		return 0
 	}
-	return v.Own
+	return v.Minimum
 }
 
 // hold returns how many credits the region should have beyond those that requests wait for.
@@ -110,7 +110,7 @@ func (v *view) hold() escrow.Credits {
 	if v.bursts() {
 		most := max(float64(v.Limit/burstShare), v.rate*float64(4*v.trip))
 		if v.Expect > 0 { // holders have credits of their own, and nodes say when a burst ends
-			most = max(most, float64(v.Out))
+			most = max(most, float64(v.Outstanding))
 		}
 		n = min(n, most)
 		if v.lack == 0 && most < firstMost {
@@ -132,7 +132,7 @@ func (v *view) bursts() bool {
 	if v.ended { // demand is back after a pause, and what edges expect is from before it
 		return v.grantedAt == 0 && v.expect >= v.Limit/2
 	}
-	return age < 4*v.grace() && float64(v.Out)*float64(v.length) > 2*float64(v.Limit)*float64(age)
+	return age < 4*v.grace() && float64(v.Outstanding)*float64(v.length) > 2*float64(v.Limit)*float64(age)
 }
 
 // trifle returns how many credits nobody misses.
@@ -152,7 +152,7 @@ func (v *view) stale() bool {
 	if v.retryAt != 0 {
 		return v.now-v.askedAt >= maxRetryTime
 	}
-	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.HeardAt,
+	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.LastReplyAt,
 		v.askedAt) > max(min(v.length, horizon)/4, v.grace())
 }
 
@@ -185,14 +185,14 @@ func (v *view) ask() (a fsm.Ask, ok bool) {
 	}
 	hold, need := v.hold(), min(v.lack, v.Limit)
 	if !v.ended {
-		need = max(0, need-v.spare-v.Own)
+		need = max(0, need-v.spare-v.Minimum)
 	}
 	stock := v.spare + v.usable()
 	more := need > 0 || v.lack+hold > stock
 	switch {
-	case v.waiting && (v.ended || v.HeardAt <= v.lastDemandAt || need > 0 && v.ParentLeft > 0):
+	case v.waiting && (v.ended || v.LastReplyAt <= v.lastDemandAt || need > 0 && v.ParentLeft > 0):
 	case v.ended:
-		if v.rate < hotRate || v.Out == 0 || v.now < v.quietUntil {
+		if v.rate < hotRate || v.Outstanding == 0 || v.now < v.quietUntil {
 			return a, false
 		}
 	case v.Recalled || v.now < v.quietUntil:

@@ -13,7 +13,7 @@ func shared() view {
 	return v
 }
 
-func TestNoTripToReturnATrifle(t *testing.T) {
+func TestNoTripToReturnNegligibleSurplus(t *testing.T) {
 	for spare, returns := range map[escrow.Credits]bool{12: false, 20: true} {
 		v := shared()
 		v.spare = spare
@@ -34,7 +34,7 @@ func TestNoTripForOneOrTwoCredits(t *testing.T) {
 func TestNoTripAfterAnUnusedWindow(t *testing.T) {
 	for out, asks := range map[escrow.Credits]bool{0: false, 1: true} {
 		v := shared()
-		v.ended, v.Out = true, out
+		v.ended, v.Outstanding = true, out
 		if _, ok := v.ask(); ok != asks {
 			t.Errorf("with %d out, asks for the next window: %t", out, ok)
 		}

@@ -35,14 +35,14 @@ type cluster struct {
 	parent    *cluster
 	leader    *Leader
 	cut, deaf bool // its questions are lost; the answers are
-	asked     []*Question
+	asked     []*Request
 	problem   error // of the newest question
 }
 
 const start clock.Millis = 86_400_000_000 // of a day
 
 func newRoot(t testing.TB, policies string) *cluster {
-	root := (&tree{t: t, now: start}).found("root")
+	root := (&tree{t: t, now: start}).bootstrap("root")
 	root.must(root.put(policies))
 	t.Cleanup(func() {
 		for _, c := range root.all {
@@ -52,7 +52,7 @@ func newRoot(t testing.TB, policies string) *cluster {
 	return root
 }
 
-func (tr *tree) found(name string) *cluster {
+func (tr *tree) bootstrap(name string) *cluster {
 	c := &cluster{tree: tr, name: name, ahead: 777_777 * clock.Millis(len(tr.all))}
 	tr.all = append(tr.all, c)
 	c.Cluster = fakecluster.Must(tr.t, fakecluster.Config{
@@ -71,7 +71,7 @@ func (c *cluster) region(name string) *cluster {
 }
 
 func (c *cluster) change(do fsm.RegionChange, name string) error {
-	return c.Commit(fsm.ChangeRegion{Do: do, Name: name})
+	return c.Commit(fsm.ChangeRegion{Action: do, Name: name})
 }
 
 // alarms returns the kinds of the alarms in force.
@@ -84,9 +84,9 @@ func (c *cluster) alarms() (kinds []string) {
 
 // applicant returns a new cluster that has c as its parent, without adding it there.
 func (c *cluster) applicant(name string) *cluster {
-	r := c.found(name)
+	r := c.bootstrap(name)
 	r.parent = c
-	c.pass(300)
+	c.advance(300)
 	return r
 }
 
@@ -139,11 +139,11 @@ func (c *cluster) do(cmd fsm.Command) fsm.Result {
 func (c *cluster) onEntry(entry []byte, out *fsm.Outcome) {
 	_, err := c.follower.Apply(out.Index, entry, false)
 	c.must(err)
-	c.leader.Drawn(out.Now, out.Draws)
+	c.leader.RecordDemand(out.Now, out.Draws)
 	for _, p := range out.Pushes {
 		for _, r := range c.all {
-			if r.parent == c && p.Edge == fsm.RegionEdge(r.name) && !r.deaf {
-				r.leader.Pushed(p.Policy, p.Key)
+			if r.parent == c && p.Edge == fsm.RegionEdgeID(r.name) && !r.deaf {
+				r.leader.HandleSharePush(p.Policy, p.Key)
 			}
 		}
 	}
@@ -180,12 +180,12 @@ func (c *cluster) step(by clock.Millis) {
 	c.ahead += by
 }
 
-// pass lets time pass, and regions ask.
-func (tr *tree) pass(d clock.Millis) {
+// advance lets time pass, and regions ask.
+func (tr *tree) advance(d clock.Millis) {
 	for end := tr.now + d; tr.now < end; {
 		tr.now += min(end-tr.now, max(10, d/200))
 		for _, c := range tr.all {
-			for n := 0; c.parent != nil && c.ask(); n++ {
+			for n := 0; c.parent != nil && c.exchange(); n++ {
 				if n > 10 {
 					tr.t.Fatalf("%s asks without a pause: %+v", c.name, c.asked[len(c.asked)-1])
 				}
@@ -194,8 +194,8 @@ func (tr *tree) pass(d clock.Millis) {
 	}
 }
 
-// ask makes the next exchange of a region, if there is one.
-func (c *cluster) ask() bool {
+// exchange makes the next exchange of a region, if there is one.
+func (c *cluster) exchange() bool {
 	q, _, err := c.leader.Next()
 	c.must(err)
 	if q == nil {
@@ -203,24 +203,24 @@ func (c *cluster) ask() bool {
 	}
 	c.asked, c.problem = append(c.asked, q), errors.New("lost")
 	if !c.cut {
-		if to, r := c.parent.answer(q); !c.deaf {
+		if to, r := c.parent.reply(q); !c.deaf {
 			c.problem = r.Err
 			if r.Err == nil {
-				c.problem = c.leader.Heard(q, to, r)
+				c.problem = c.leader.HandleReply(q, to, r)
 			}
 		}
 	}
 	if c.problem != nil {
-		c.must(c.leader.Failed(q, c.problem))
-	} else if c.leader.Outdated() {
+		c.must(c.leader.HandleFailure(q, c.problem))
+	} else if c.leader.HasStalePolicies() {
 		c.must(c.leader.Mirror(c.parent.policies()))
 	}
 	return true
 }
 
-// answer sends a region's request to c through the wire format. The request names no parent, so the
+// reply sends a region's request to c through the wire format. The request names no parent, so the
 // region itself must notice a response from the wrong cluster.
-func (c *cluster) answer(q *Question) (escrow.Holder, *fsm.Result) {
+func (c *cluster) reply(q *Request) (escrow.Holder, *fsm.Result) {
 	res, err := c.RegionExchange(context.Background(), wire.RegionExchangeRequest(&q.RegionExchange, ""))
 	if err != nil {
 		return escrow.Holder{}, &fsm.Result{Err: wire.RegionExchangeError(err)}
@@ -240,10 +240,10 @@ func (c *cluster) policies() (version uint64, all []policy.Policy) {
 
 // call does what the door does: it asks again while the region waits, and forwards.
 func (c *cluster) call(cmd fsm.Command) fsm.Result {
-	for end := c.now + 4000; c.now < end; c.pass(10) {
+	for end := c.now + 4000; c.now < end; c.advance(10) {
 		r := c.do(cmd)
 		if r.Crossing {
-			c.pass(10)
+			c.advance(10)
 			return c.parent.call(cmd)
 		}
 		if !errors.Is(r.Err, region.ErrPending) {
@@ -267,4 +267,4 @@ func (c *cluster) drain(name string) (n int) {
 }
 
 // nextWindow lets time pass until a second after the next multiple of a length.
-func (tr *tree) nextWindow(length clock.Millis) { tr.pass(length - tr.all[0].Now()%length + 1000) }
+func (tr *tree) nextWindow(length clock.Millis) { tr.advance(length - tr.all[0].Now()%length + 1000) }

@@ -13,13 +13,13 @@ import (
 // one command, so that neither is in the log without the other. A change of the policies
 // that changes nothing has no record.
 type Audited struct {
-	Do   Command // a Policies or a Raise; nil if the change itself is not in the log
-	Note Note
+	Command Command // a Policies or a Raise; nil if the change itself is not in the log
+	Note    AuditNote
 }
 
-// A Note is what a node says about a change that a person asked for. Texts have at most
+// A AuditNote is what a node says about a change that a person asked for. Texts have at most
 // MaxNoteLen bytes.
-type Note struct {
+type AuditNote struct {
 	Who  string // name that the caller has proved, "" if nobody asked for it
 	Role string
 	Auth string // how it has proved that
@@ -52,13 +52,13 @@ const (
 	AuditRefused              // nothing changed
 	AuditBegun                // a later record says how it ended
 	AuditUnknown              // nobody can tell whether it was done
-	auditOutcomes
+	numAuditOutcomes
 )
 
 var outcomeNames = [...]string{AuditDone: "done", AuditRefused: "refused", AuditBegun: "begun", AuditUnknown: "unknown"}
 
 func (o AuditOutcome) String() string {
-	if o < auditOutcomes {
+	if o < numAuditOutcomes {
 		return outcomeNames[o]
 	}
 	return fmt.Sprintf("AuditOutcome(%d)", uint8(o))
@@ -68,14 +68,14 @@ func (*Audited) kind() Kind { return KindAudited }
 
 // Validate reports the first field that is out of range.
 func (c *Audited) Validate() error {
-	if c.Do != nil {
-		if !commands[c.Do.kind()].audited {
-			return fieldError("do", fmt.Sprintf("%T", c.Do), "a change that a person asks for")
+	if c.Command != nil {
+		if !commands[c.Command.kind()].audited {
+			return fieldError("do", fmt.Sprintf("%T", c.Command), "a change that a person asks for")
 		}
 		if c.Note.Outcome != 0 || c.Note.Reason != "" {
 			return fieldError("outcome", c.Note.Outcome, "none: the command decides")
 		}
-		if err := c.Do.Validate(); err != nil {
+		if err := c.Command.Validate(); err != nil {
 			return err
 		}
 	}
@@ -83,12 +83,12 @@ func (c *Audited) Validate() error {
 }
 
 // texts are the fields of a Note in the order of the encoding.
-func (n *Note) texts() [10]*string {
+func (n *AuditNote) texts() [10]*string {
 	return [...]*string{&n.Who, &n.Role, &n.Auth, &n.From, &n.Node, &n.What, &n.On, &n.Before, &n.After, &n.Reason}
 }
 
 // Validate reports the first field that is out of range.
-func (n Note) Validate() error {
+func (n AuditNote) Validate() error {
 	for _, s := range n.texts() {
 		if len(*s) > MaxNoteLen {
 			return fieldError("note", shown(*s), "at most %d bytes", MaxNoteLen)
@@ -99,15 +99,15 @@ func (n Note) Validate() error {
 		return fieldError("what", n.What, "a name of the change")
 	case n.Wall < 0 || n.Wall > clock.MaxInstant:
 		return fieldError("wall", n.Wall, "0 to %d", clock.MaxInstant)
-	case n.Outcome >= auditOutcomes:
+	case n.Outcome >= numAuditOutcomes:
 		return fieldError("outcome", n.Outcome, "one that there is")
 	}
 	return nil
 }
 
-// validateAny is Validate for a Note that may be zero, which is none.
-func (n Note) validateAny() error {
-	if n == (Note{}) {
+// validateOptional is Validate for a Note that may be zero, which is none.
+func (n AuditNote) validateOptional() error {
+	if n == (AuditNote{}) {
 		return nil
 	}
 	return n.Validate()
@@ -116,15 +116,15 @@ func (n Note) validateAny() error {
 // append writes the command first: the first bytes of an entry tell whether it raises the
 // level, see accepts.
 func (c *Audited) append(b []byte) []byte {
-	if c.Do == nil {
+	if c.Command == nil {
 		b = append(b, 0)
 	} else {
-		b = appendCommand(b, c.Do)
+		b = appendCommand(b, c.Command)
 	}
-	return appendNote(b, &c.Note)
+	return appendAuditNote(b, &c.Note)
 }
 
-func appendNote(b []byte, n *Note) []byte {
+func appendAuditNote(b []byte, n *AuditNote) []byte {
 	for _, s := range n.texts() {
 		b = appendString(b, *s)
 	}
@@ -135,12 +135,12 @@ func appendNote(b []byte, n *Note) []byte {
 	return binary.AppendUvarint(b, n.Ends)
 }
 
-func (r *reader) note() (n Note) {
+func (r *reader) auditNote() (n AuditNote) {
 	for _, s := range n.texts() {
 		*s = r.string(MaxNoteLen)
 	}
 	n.Wall, n.Outcome, n.Denied, n.Skipped, n.Ends = r.millis(), AuditOutcome(r.u8()), r.bool(), r.uvarint(), r.uvarint()
-	if n.Outcome >= auditOutcomes {
+	if n.Outcome >= numAuditOutcomes {
 		r.fail(fmt.Sprintf("audit outcome %d", n.Outcome))
 	}
 	return n
@@ -162,9 +162,9 @@ func (r *reader) auditedCommand() *Audited {
 			r.fail("a command that has no audit record")
 			return c
 		}
-		c.Do = row.read(r)
+		c.Command = row.read(r)
 	}
-	c.Note = r.note()
+	c.Note = r.auditNote()
 	return c
 }
 
@@ -175,17 +175,17 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	if r.err != nil {
 		return r.err
 	}
-	a := AuditRecord{Note: c.Note}
-	if c.Do == nil && e.alreadyEnded(&a) {
+	a := AuditRecord{AuditNote: c.Note}
+	if c.Command == nil && e.alreadyEnded(&a) {
 		return nil
 	}
-	if c.Do == nil {
+	if c.Command == nil {
 		res.Audit = e.addRecord(&a)
 		return nil
 	}
-	change, isPolicies := c.Do.(Policies)
+	change, isPolicies := c.Command.(Policies)
 	if isPolicies {
-		a.Changes, a.More = e.describeChanges(change)
+		a.Changes, a.OmittedChanges = e.describeChanges(change)
 	}
 	version := e.m.version
 	err := do.command().run(e.m, &do, res)
@@ -221,9 +221,9 @@ func refusalOf(err error) uint8 {
 // was none, After if it was to be deleted.
 type PolicyChange struct{ Before, After *policy.Policy }
 
-// maxEditBytes bounds the Changes of one record. They take that much in a snapshot, and
+// maxChangeBytes bounds the Changes of one record. They take that much in a snapshot, and
 // some times more in memory.
-const maxEditBytes = 32 << 10
+const maxChangeBytes = 32 << 10
 
 // describeChanges returns what a change does to each policy, as far as there is room for it, and how
 // many are left out.
@@ -242,7 +242,7 @@ func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int)
 			return // it will be refused
 		}
 		size += len(appendChange(nil, &change))
-		if size > maxEditBytes || more > 0 {
+		if size > maxChangeBytes || more > 0 {
 			more++
 			return
 		}

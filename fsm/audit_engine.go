@@ -32,11 +32,11 @@ type AuditRecord struct {
 	Number uint64       // 1, 2, 3 ... over all records of the cluster
 	Index  uint64       // of the log entry
 	At     clock.Millis // on the cluster clock, which a recovery may have set back since
-	Note
-	Changes []PolicyChange // of policies
-	More    int            // changes that are left out, as there are too many
+	AuditNote
+	Changes        []PolicyChange // of policies
+	OmittedChanges int            // changes that are left out, as there are too many
 
-	nth     uint64 // in its ring, from 1 on
+	ringSeq uint64 // in its ring, from 1 on
 	refusal uint8  // see refusals
 	size    int    // bytes in a snapshot; made from the rest
 }
@@ -44,11 +44,11 @@ type AuditRecord struct {
 type auditRing struct {
 	numbers []uint64 // of its records, in their order
 	bytes   int
-	ever    uint64 // records that it ever had
+	total   uint64 // records that it ever had
 }
 
-// deniedShare is how much smaller the ring of those who were denied is.
-const deniedShare = 10
+// deniedRingDivisor is how much smaller the ring of those who were denied is.
+const deniedRingDivisor = 10
 
 var auditTable = tableSpec[AuditRecord]{
 	name: "audit record", record: recordAudit, shards: auditShards,
@@ -69,10 +69,10 @@ var auditTable = tableSpec[AuditRecord]{
 func numberKey(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }
 
 func appendRecord(b []byte, a *AuditRecord) []byte {
-	for _, n := range [...]uint64{a.Number, a.Index, uint64(a.At), a.nth, uint64(a.More)} {
+	for _, n := range [...]uint64{a.Number, a.Index, uint64(a.At), a.ringSeq, uint64(a.OmittedChanges)} {
 		b = binary.AppendUvarint(b, n)
 	}
-	b = appendNote(append(b, a.refusal), &a.Note)
+	b = appendAuditNote(append(b, a.refusal), &a.AuditNote)
 	b = binary.AppendUvarint(b, uint64(len(a.Changes)))
 	for i := range a.Changes {
 		b = appendChange(b, &a.Changes[i])
@@ -83,13 +83,13 @@ func appendRecord(b []byte, a *AuditRecord) []byte {
 func (r *reader) auditRecord() *AuditRecord {
 	size := len(r.buf)
 	a := &AuditRecord{
-		Number:  r.uvarint(),
-		Index:   r.uvarint(),
-		At:      r.millis(),
-		nth:     r.uvarint(),
-		More:    r.int(),
-		refusal: r.u8(),
-		Note:    r.note(),
+		Number:         r.uvarint(),
+		Index:          r.uvarint(),
+		At:             r.millis(),
+		ringSeq:        r.uvarint(),
+		OmittedChanges: r.int(),
+		refusal:        r.u8(),
+		AuditNote:      r.auditNote(),
 	}
 	for n := int(r.count(maxPolicyBatch)); n > 0 && r.err == nil; n-- {
 		a.Changes = append(a.Changes, r.change())
@@ -110,14 +110,14 @@ func (e *auditEngine) ringOf(a *AuditRecord) *auditRing {
 
 // alreadyEnded reports whether a record ends one that has an end already: a leader that lost
 // leadership and the next one may both say how a change ended.
-func (e *auditEngine) alreadyEnded(a *AuditRecord) (before bool) {
+func (e *auditEngine) alreadyEnded(a *AuditRecord) (found bool) {
 	if a.Ends != 0 {
 		e.listRecords(a.Ends, func(b *AuditRecord) bool {
-			before = b.Ends == a.Ends
-			return !before
+			found = b.Ends == a.Ends
+			return !found
 		})
 	}
-	return before
+	return found
 }
 
 // addRecord numbers a record, keeps it, and drops those for which there is no room any
@@ -125,16 +125,16 @@ func (e *auditEngine) alreadyEnded(a *AuditRecord) (before bool) {
 func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 	ring := e.ringOf(a)
 	e.last++
-	ring.ever++
-	a.Number, a.Index, a.At, a.nth = e.last, e.m.index, e.m.now, ring.ever
+	ring.total++
+	a.Number, a.Index, a.At, a.ringSeq = e.last, e.m.index, e.m.now, ring.total
 	a.size = len(appendRecord(nil, a))
 	e.records.Put(numberKey(a.Number), a)
 	ring.numbers, ring.bytes = append(ring.numbers, a.Number), ring.bytes+a.size
-	most, bytes := e.m.settings.MaxAudits, e.m.settings.MaxAuditBytes
+	maxRecords, bytes := e.m.settings.MaxAudits, e.m.settings.MaxAuditBytes
 	if a.Denied {
-		most, bytes = max(1, most/deniedShare), bytes/deniedShare
+		maxRecords, bytes = max(1, maxRecords/deniedRingDivisor), bytes/deniedRingDivisor
 	}
-	for len(ring.numbers) > 1 && (len(ring.numbers) > most || ring.bytes > bytes) {
+	for len(ring.numbers) > 1 && (len(ring.numbers) > maxRecords || ring.bytes > bytes) {
 		key := numberKey(ring.numbers[0])
 		ring.bytes -= e.records.Get(key).size
 		e.records.Delete(key)
@@ -152,7 +152,7 @@ func (e *auditEngine) rebuildRings() {
 	e.last, e.rings = 0, [2]auditRing{}
 	for _, a := range e.records.Sorted() {
 		ring := e.ringOf(a)
-		ring.numbers, ring.bytes, ring.ever = append(ring.numbers, a.Number), ring.bytes+a.size, max(ring.ever, a.nth)
+		ring.numbers, ring.bytes, ring.total = append(ring.numbers, a.Number), ring.bytes+a.size, max(ring.total, a.ringSeq)
 		e.last = max(e.last, a.Number)
 	}
 	for i := range e.rings {
@@ -161,8 +161,8 @@ func (e *auditEngine) rebuildRings() {
 }
 
 func (e *auditEngine) checkRecord(key string, a *AuditRecord) error {
-	if key != string(numberKey(a.Number)) || a.Number == 0 || a.nth == 0 || a.nth > a.Number || a.Index > e.m.index {
-		return fmt.Errorf("audit record %d, the %d. of its ring, of entry %d at %d, lies under %x", a.Number, a.nth, a.Index, a.At, key)
+	if key != string(numberKey(a.Number)) || a.Number == 0 || a.ringSeq == 0 || a.ringSeq > a.Number || a.Index > e.m.index {
+		return fmt.Errorf("audit record %d, the %d. of its ring, of entry %d at %d, lies under %x", a.Number, a.ringSeq, a.Index, a.At, key)
 	}
 	return nil
 }
@@ -176,7 +176,7 @@ func (e *auditEngine) checkRings() error {
 		kept += len(ring.numbers)
 		for j, n := range ring.numbers {
 			a := e.records.Get(numberKey(n))
-			if a == nil || a.nth != ring.ever-uint64(len(ring.numbers)-1-j) || a.Denied != (i == 1) || a.size != len(appendRecord(nil, a)) {
+			if a == nil || a.ringSeq != ring.total-uint64(len(ring.numbers)-1-j) || a.Denied != (i == 1) || a.size != len(appendRecord(nil, a)) {
 				return fmt.Errorf("audit record %d is not the one at place %d of ring %d", n, j, i)
 			}
 			bytes += a.size
@@ -185,14 +185,14 @@ func (e *auditEngine) checkRings() error {
 			errs = append(errs, fmt.Errorf("audit records of %d bytes are counted as %d", bytes, ring.bytes))
 		}
 	}
-	if kept != e.records.Len() || e.last != e.rings[0].ever+e.rings[1].ever {
+	if kept != e.records.Len() || e.last != e.rings[0].total+e.rings[1].total {
 		errs = append(errs, fmt.Errorf("%d audit records, the last is %d, and the rings have %d", e.records.Len(), e.last, kept))
 	}
 	return errors.Join(errs...)
 }
 
-// An AuditStock says which audit records there are.
-type AuditStock struct {
+// An AuditLogStats says which audit records there are.
+type AuditLogStats struct {
 	Last                   uint64 // number of the newest one, 0 if there was none
 	Dropped, DroppedDenied uint64 // older records that made room for newer ones
 	Missed                 uint64 // those of them whose number is above the one that was asked for
@@ -200,12 +200,12 @@ type AuditStock struct {
 
 // Audits calls f with the audit records whose number is above after, in their order, until
 // it returns false. The records are shared: do not change them.
-func (m *Machine) Audits(after uint64, f func(*AuditRecord) bool) AuditStock {
+func (m *Machine) Audits(after uint64, f func(*AuditRecord) bool) AuditLogStats {
 	return m.audit.listRecords(after, f)
 }
 
 // listRecords implements Machine.Audits.
-func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) AuditStock {
+func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) AuditLogStats {
 	var left [2][]uint64
 	for i := range e.rings {
 		numbers := e.rings[i].numbers
@@ -223,15 +223,15 @@ func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) Audit
 		}
 		left[i] = left[i][1:]
 	}
-	dropped := func(r *auditRing) uint64 { return r.ever - uint64(len(r.numbers)) }
-	return AuditStock{Last: e.last, Dropped: dropped(&e.rings[0]), DroppedDenied: dropped(&e.rings[1]), Missed: missed}
+	dropped := func(r *auditRing) uint64 { return r.total - uint64(len(r.numbers)) }
+	return AuditLogStats{Last: e.last, Dropped: dropped(&e.rings[0]), DroppedDenied: dropped(&e.rings[1]), Missed: missed}
 }
 
 // Size returns the bytes that a record takes in a snapshot.
 func (a *AuditRecord) Size() int { return a.size }
 
-// Why returns the reason of an outcome, "" if it has none.
-func (a *AuditRecord) Why() string {
+// OutcomeReason returns the reason of an outcome, "" if it has none.
+func (a *AuditRecord) OutcomeReason() string {
 	if err := refusals[a.refusal]; err != nil {
 		return err.Error()
 	}

@@ -10,14 +10,14 @@ import (
 	"pgregory.net/rapid"
 )
 
-func (j *journal) audits(after uint64) (all []AuditRecord, stock AuditStock) {
+func (j *journal) audits(after uint64) (all []AuditRecord, stock AuditLogStats) {
 	stock = j.m.Audits(after, func(a *AuditRecord) bool { all = append(all, *a); return true })
 	return all, stock
 }
 
 func auditTail(all []AuditRecord) *AuditRecord { return &all[len(all)-1] }
 
-var ann = Note{Who: "ann", Role: "operator", Auth: "certificate", From: "10.0.0.1:5", Node: "n1", Wall: 70, What: "policies"}
+var ann = AuditNote{Who: "ann", Role: "operator", Auth: "certificate", From: "10.0.0.1:5", Node: "n1", Wall: 70, What: "policies"}
 
 // TestAuditOfPolicies: a change and its record are one command. The record says what each
 // policy was before and after, also if the change was refused. What changes nothing has no
@@ -27,29 +27,29 @@ func TestAuditOfPolicies(t *testing.T) {
 	j.now = 50
 	higher, fresh := fixed("p", 20, 1000), fixed("r", 5, 1000)
 	if res := j.apply(&Audited{
-		Do: Policies{Put: []policy.Policy{higher, fresh}, Delete: []string{"q"}}, Note: ann,
+		Command: Policies{Put: []policy.Policy{higher, fresh}, Delete: []string{"q"}}, Note: ann,
 	}).Results[0]; res.Err != nil || res.Audit != 1 || res.Version != 2 {
 		t.Fatalf("got %+v", res)
 	}
 	all, _ := j.audits(0)
-	if a := all[0]; a.Note != ann || a.At != 50 || a.Index != j.index || len(a.Changes) != 3 ||
+	if a := all[0]; a.AuditNote != ann || a.At != 50 || a.Index != j.index || len(a.Changes) != 3 ||
 		a.Changes[0].Before.Limit != 10 || *a.Changes[0].After != higher || a.Changes[1].Before != nil || a.Changes[2].After != nil {
 		t.Errorf("got %+v", a)
 	}
-	if res := j.apply(&Audited{Do: Policies{Put: []policy.Policy{higher}}, Note: ann}).Results[0]; res.Audit != 0 {
+	if res := j.apply(&Audited{Command: Policies{Put: []policy.Policy{higher}}, Note: ann}).Results[0]; res.Audit != 0 {
 		t.Errorf("what changes nothing has record %d", res.Audit)
 	}
 	lower := fixed("p", 1, 1000)
-	if res := j.apply(&Audited{Do: Policies{Put: []policy.Policy{lower}, Expect: 1}, Note: ann}).Results[0]; res.Err == nil ||
+	if res := j.apply(&Audited{Command: Policies{Put: []policy.Policy{lower}, Expect: 1}, Note: ann}).Results[0]; res.Err == nil ||
 		res.Audit != 2 {
 		t.Fatalf("got %+v", res)
 	}
 	all, _ = j.audits(1)
-	if a := auditTail(all); len(all) != 1 || a.Outcome != AuditRefused || a.Why() != ErrVersion.Error() || *a.Changes[0].Before != higher ||
+	if a := auditTail(all); len(all) != 1 || a.Outcome != AuditRefused || a.OutcomeReason() != ErrVersion.Error() || *a.Changes[0].Before != higher ||
 		*a.Changes[0].After != lower {
-		t.Errorf("got %+v: %s", all, all[0].Why())
+		t.Errorf("got %+v: %s", all, all[0].OutcomeReason())
 	}
-	if res := j.apply(&Audited{Do: Policies{Delete: []string{"nobody's"}}, Note: ann}).Results[0]; res.Err == nil || res.Audit != 3 {
+	if res := j.apply(&Audited{Command: Policies{Delete: []string{"nobody's"}}, Note: ann}).Results[0]; res.Err == nil || res.Audit != 3 {
 		t.Fatalf("got %+v", res)
 	}
 }
@@ -62,10 +62,10 @@ func TestAuditOfManyPolicies(t *testing.T) {
 	for i := range 2000 {
 		many = append(many, fixed(fmt.Sprintf("p%d", i), 10, 1000))
 	}
-	j.apply(&Audited{Do: Policies{Put: many}, Note: ann})
+	j.apply(&Audited{Command: Policies{Put: many}, Note: ann})
 	all, _ := j.audits(0)
-	if a := all[0]; len(a.Changes) < 100 || len(a.Changes)+a.More != len(many) || a.size > maxEditBytes+1000 {
-		t.Errorf("%d changes and %d more in %d bytes", len(a.Changes), a.More, a.size)
+	if a := all[0]; len(a.Changes) < 100 || len(a.Changes)+a.OmittedChanges != len(many) || a.size > maxChangeBytes+1000 {
+		t.Errorf("%d changes and %d more in %d bytes", len(a.Changes), a.OmittedChanges, a.size)
 	}
 }
 
@@ -79,7 +79,7 @@ func TestAuditRings(t *testing.T) {
 		one(t, m, 0, Genesis{ClusterID: "c", Settings: s})
 		var granted, denied []uint64 // all numbers that ever were
 		for i := range rapid.IntRange(1, 60).Draw(t, "requests") {
-			n := Note{
+			n := AuditNote{
 				What: "member remove", On: string(make([]byte, rapid.IntRange(0, 100).Draw(t, "length"))),
 				Denied: rapid.IntRange(0, 3).Draw(t, "denied") > 0,
 			}
@@ -108,7 +108,7 @@ func TestAuditRings(t *testing.T) {
 			for i, all := range [][]uint64{granted, denied} {
 				most, room := s.MaxAudits, s.MaxAuditBytes
 				if i == 1 {
-					most, room = max(1, most/deniedShare), room/deniedShare
+					most, room = max(1, most/deniedRingDivisor), room/deniedRingDivisor
 				}
 				n := len(kept[i])
 				if !slices.Equal(kept[i], all[len(all)-n:]) || len(all) > 0 && n == 0 || n > most || n > 1 && bytesOf[i] > room {
@@ -116,7 +116,7 @@ func TestAuditRings(t *testing.T) {
 				}
 			}
 			dropped := [2]uint64{uint64(len(granted) - len(kept[0])), uint64(len(denied) - len(kept[1]))}
-			if want := (AuditStock{uint64(len(granted) + len(denied)), dropped[0], dropped[1], dropped[0] + dropped[1]}); stock != want {
+			if want := (AuditLogStats{uint64(len(granted) + len(denied)), dropped[0], dropped[1], dropped[0] + dropped[1]}); stock != want {
 				t.Fatalf("got %+v, want %+v", stock, want)
 			}
 			if err := m.Check(); err != nil {
@@ -145,7 +145,7 @@ func TestAuditedRaise(t *testing.T) {
 	}
 	m.level = 0 // older than the entry that follows
 	b.Reset()
-	b.Add(&Audited{Do: Raise{}, Note: ann})
+	b.Add(&Audited{Command: Raise{}, Note: ann})
 	if out, err := m.Apply(2, b.Seal(0, 1), true); err != nil || out.Results[0].Audit != 2 || m.Level() != OldestFormat {
 		t.Errorf("got %+v, %v, level %d", out, err, m.Level())
 	}

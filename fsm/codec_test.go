@@ -121,8 +121,8 @@ func drawCommand() *rapid.Generator[Command] {
 			Sharing: policy.Sharing{Reference: rapid.Bool().Draw(t, "reference"), Weights: policy.Weights(text.Draw(t, "weights"))},
 		}
 	})
-	note := rapid.Custom(func(t *rapid.T) Note {
-		n := Note{Wall: millis.Draw(t, "wall"), Outcome: AuditOutcome(rapid.IntRange(0, int(auditOutcomes)-1).Draw(t, "outcome")),
+	note := rapid.Custom(func(t *rapid.T) AuditNote {
+		n := AuditNote{Wall: millis.Draw(t, "wall"), Outcome: AuditOutcome(rapid.IntRange(0, int(numAuditOutcomes)-1).Draw(t, "outcome")),
 			Denied: rapid.Bool().Draw(t, "denied"), Skipped: rapid.Uint64().Draw(t, "skipped"), Ends: rapid.Uint64().Draw(t, "ends")}
 		for _, s := range n.texts() {
 			*s = text.Draw(t, "text")
@@ -180,7 +180,7 @@ func drawCommand() *rapid.Generator[Command] {
 				Wait:  rapid.Bool().Draw(t, "wait"), Holder: "e",
 			}
 		case KindGiveUp:
-			return GiveUp{TicketID{rapid.Byte().Draw(t, "ticket")}}
+			return ReleaseTicket{TicketID{rapid.Byte().Draw(t, "ticket")}}
 		case KindHeartbeat:
 			return &Heartbeat{LeaseIDs: some(rapid.SliceOfN(text, 0, 3).Draw(t, "leases"))}
 		case KindOnce:
@@ -195,7 +195,7 @@ func drawCommand() *rapid.Generator[Command] {
 		case KindAudited:
 			c := &Audited{Note: note.Draw(t, "note")}
 			if rapid.Bool().Draw(t, "do") {
-				c.Do = command(t, KindPolicies, KindPolicies)
+				c.Command = command(t, KindPolicies, KindPolicies)
 			}
 			return c
 		}

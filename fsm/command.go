@@ -71,7 +71,7 @@ type Genesis struct {
 	// clocks. With 0 it begins at the stamp of the entry.
 	At       clock.Millis
 	Policies []policy.Policy // the first policies; may be empty
-	Asked    Note            // who founds the cluster, for its first audit record; zero for none
+	Asked    AuditNote       // who founds the cluster, for its first audit record; zero for none
 	Local    bool            // see Policies.Local
 }
 
@@ -120,7 +120,7 @@ func (c Genesis) Validate() error {
 	if err := (Policies{Put: c.Policies}).Validate(); err != nil {
 		return err
 	}
-	if err := c.Asked.validateAny(); err != nil {
+	if err := c.Asked.validateOptional(); err != nil {
 		return err
 	}
 	return c.Settings.Validate()
@@ -144,13 +144,13 @@ func (c Genesis) append(b []byte) []byte {
 	b = appendString(b, c.ClusterID)
 	b = appendSettings(b, c.Settings)
 	b = binary.AppendUvarint(b, uint64(c.At))
-	return appendNote(appendBool(appendPolicies(b, c.Policies), c.Local), &c.Asked)
+	return appendAuditNote(appendBool(appendPolicies(b, c.Policies), c.Local), &c.Asked)
 }
 
 func (r *reader) genesis() Genesis {
 	return Genesis{
 		ClusterID: r.string(maxClusterID), Settings: r.settings(), At: r.millis(),
-		Policies: r.policyList(), Local: r.bool(), Asked: r.note(),
+		Policies: r.policyList(), Local: r.bool(), Asked: r.auditNote(),
 	}
 }
 
@@ -170,9 +170,9 @@ func (m *Machine) genesis(c Genesis) Result {
 	m.clusterID, m.settings, m.level = c.ClusterID, c.Settings, m.format
 	m.recovery.Generation = 1
 	m.advance(c.At)
-	if c.Asked != (Note{}) {
-		a := AuditRecord{Note: c.Asked}
-		a.Changes, a.More = m.audit.describeChanges(first)
+	if c.Asked != (AuditNote{}) {
+		a := AuditRecord{AuditNote: c.Asked}
+		a.Changes, a.OmittedChanges = m.audit.describeChanges(first)
 		m.audit.addRecord(&a)
 	}
 	return m.applyPolicies(first)

@@ -19,25 +19,25 @@ import (
 type concurrencyEngine struct {
 	m *Machine // nil in a View
 
-	slots      *cow.Table[heldSlot]  // by fencing token
-	tickets    *cow.Table[ticket]    // by TicketID
-	tombstones *cow.Table[tombstone] // by TicketID
-	ceilings   *cow.Table[ceiling]   // by the id of the guard and key
+	slots        *cow.Table[heldSlot]    // by fencing token
+	tickets      *cow.Table[ticket]      // by TicketID
+	tombstones   *cow.Table[tombstone]   // by TicketID
+	sharedLimits *cow.Table[sharedLimit] // by the id of the guard and key
 
 	// Derived from the tables.
-	slotEnds       endings                                // the slots, in the order in which they expire
-	queues         queues                                 // the tickets, in the order in which they are served
-	tombstoneOrder []TicketID                             // the tombstones, oldest first
-	shareEnds      deadline.Heap[clock.Millis, ceilingID] // the ceilings, in the order in which their shares may expire
+	slotExpiries   slotExpiryQueue                            // the slots, in the order in which they expire
+	queues         ticketQueues                               // the tickets, in the order in which they are served
+	tombstoneOrder []TicketID                                 // the tombstones, oldest first
+	shareExpiries  deadline.Heap[clock.Millis, sharedLimitID] // the ceilings, in the order in which their shares may expire
 
 	// Scratch memory.
 	key       []byte // a key of slots or ceilings
-	turn      share.Env
+	shareEnv  share.Env
 	estimates []int64
 }
 
 func newConcurrencyEngine(m *Machine) concurrencyEngine {
-	return concurrencyEngine{m: m, queues: queues{gates: make(map[uint32]*gate)}}
+	return concurrencyEngine{m: m, queues: ticketQueues{byGuard: make(map[uint32]*guardQueues)}}
 }
 
 // preparePolicy returns an error if the concurrency limit of a policy is not valid.

@@ -13,12 +13,12 @@ import (
 // is given out while slots, permits and shares together are at or above the limit. They may be
 // above it, since the limit can fall.
 type guard struct {
-	id        uint32 // of its slots
-	inflight  int64
-	tickets   int64 // that hold its permits, or wait for some
-	ceilings  int64 // keys of which edges have shares
-	reclaimed int64 // shares that ended because their edge was silent, a total
-	limiter   concurrency.Limiter
+	id           uint32 // of its slots
+	inflight     int64
+	tickets      int64 // that hold its permits, or wait for some
+	sharedLimits int64 // keys of which edges have shares
+	reclaimed    int64 // shares that ended because their edge was silent, a total
+	limiter      concurrency.Limiter
 	// retired: the policy was deleted or became one of another kind, and some slots have
 	// not ended yet. They still count if the policy is made again meanwhile. There is no
 	// limiter.
@@ -61,7 +61,7 @@ func (e *concurrencyEngine) retireGuard(p *policyState) {
 }
 
 // records returns how many slots, tickets and ceilings a guard has.
-func (g *guard) records() int64 { return g.inflight + g.tickets + g.ceilings }
+func (g *guard) records() int64 { return g.inflight + g.tickets + g.sharedLimits }
 
 func (g *guard) unused() bool { return g.records() == 0 }
 
@@ -75,7 +75,7 @@ func (e *concurrencyEngine) resetGuard(p *policyState) {
 	if p.guard == nil {
 		return
 	}
-	p.guard.inflight, p.guard.tickets, p.guard.ceilings = 0, 0, 0
+	p.guard.inflight, p.guard.tickets, p.guard.sharedLimits = 0, 0, 0
 	if p.guard.retired {
 		e.dropGuard(p)
 	}
@@ -87,12 +87,12 @@ func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool)
 	g := p.guard
 	g.inflight--
 	if !g.retired {
-		g.limiter.Observe(e.m.now, e.m.now-s.start, s.atAcquire, dropped)
+		g.limiter.Observe(e.m.now, e.m.now-s.start, s.inflightAtStart, dropped)
 	} else if g.unused() {
 		e.dropGuard(p)
 	}
 	e.slots.Delete(e.slotKey(fence))
-	if g.tickets+g.ceilings > 0 {
+	if g.tickets+g.sharedLimits > 0 {
 		e.serveNext(g.id, "")
 	}
 }
@@ -108,7 +108,7 @@ func appendGuardState(b []byte, g *guard) []byte {
 		return b
 	}
 	b = binary.AppendUvarint(b, uint64(g.id))
-	b = appendNumbers(b, g.inflight, g.tickets, g.ceilings, g.reclaimed)
+	b = appendNumbers(b, g.inflight, g.tickets, g.sharedLimits, g.reclaimed)
 	b = appendBool(b, g.retired)
 	if g.retired {
 		return b
@@ -121,12 +121,12 @@ func (r *reader) guardState(c concurrency.Config) *guard {
 		return nil
 	}
 	g := &guard{
-		id:        r.id(),
-		inflight:  int64(r.count(maxSlots)),
-		tickets:   int64(r.count(maxTickets)),
-		ceilings:  int64(r.id()),
-		reclaimed: int64(r.int()),
-		retired:   r.bool(),
+		id:           r.id(),
+		inflight:     int64(r.count(maxSlots)),
+		tickets:      int64(r.count(maxTickets)),
+		sharedLimits: int64(r.id()),
+		reclaimed:    int64(r.int()),
+		retired:      r.bool(),
 	}
 	if r.err != nil {
 		return nil

@@ -13,58 +13,58 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// A ceiling says which edges have shares of the concurrency limit of one key. It exists only
+// A sharedLimit says which edges have shares of the concurrency limit of one key. It exists only
 // while some do. Slots and permits are counted by their own engines, which ask the ceiling
 // before they give any out, see freePermits.
-type ceiling struct {
+type sharedLimit struct {
 	share.Pool
-	guard    uint32 // id
-	key      string
-	estimate int64   // the aggregate of the edges' own estimates, 0 without any
-	portion  portion // in a region, under a policy of the root
+	guard      uint32 // id
+	key        string
+	estimate   int64       // the aggregate of the edges' own estimates, 0 without any
+	fromParent regionShare // in a region, under a policy of the root
 
-	lookAt clock.Millis // its place in shareEnds, 0 for none; not part of the state
+	expiryCheckAt clock.Millis // its place in shareExpiries, 0 for none; not part of the state
 }
 
-// ceilingTable keeps the shares that edges have of concurrency limits.
-var ceilingTable = tableSpec[ceiling]{
+// sharedLimitTable keeps the shares that edges have of concurrency limits.
+var sharedLimitTable = tableSpec[sharedLimit]{
 	name: "ceiling", record: recordCeiling, shards: edgeShards,
-	table:  func(s *state) **cow.Table[ceiling] { return &s.concurrency.ceilings },
-	part:   func(c *ceiling) { c.Pool = c.Clone() },
-	append: appendCeiling,
-	read:   (*loader).ceiling,
-	valid:  func(m *Machine, key string, c *ceiling) error { return m.concurrency.checkCeiling(key, c) },
-	owner:  func(c *ceiling) uint32 { return c.guard },
-	tally:  func(c *counters, _ *ceiling) { c.states++ },
-	step:   func(c *ceiling, before, now clock.Millis) { c.Step(now - before) },
+	table:  func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
+	part:   func(c *sharedLimit) { c.Pool = c.Clone() },
+	append: appendSharedLimit,
+	read:   (*loader).sharedLimit,
+	valid:  func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
+	owner:  func(c *sharedLimit) uint32 { return c.guard },
+	tally:  func(c *counters, _ *sharedLimit) { c.states++ },
+	step:   func(c *sharedLimit, before, now clock.Millis) { c.Step(now - before) },
 	hooks: hooks{
 		keyed:  true,
 		remake: func(m *Machine) { m.concurrency.rebuildShareExpiry() },
 	},
 }
 
-// ceilingKey builds the key of a ceiling in the scratch buffer.
-func (e *concurrencyEngine) ceilingKey(guard uint32, key string) []byte {
+// sharedLimitKey builds the key of a ceiling in the scratch buffer.
+func (e *concurrencyEngine) sharedLimitKey(guard uint32, key string) []byte {
 	e.key = append(binary.BigEndian.AppendUint32(e.key[:0], guard), key...)
 	return e.key
 }
 
-// editCeiling returns the ceiling of a key for writing, nil if no edge has a share of it. The
+// editSharedLimit returns the ceiling of a key for writing, nil if no edge has a share of it. The
 // ceiling knows the present limit, slots and queue.
-func (e *concurrencyEngine) editCeiling(p *policyState, key string) *ceiling {
-	if p.guard.ceilings == 0 {
+func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedLimit {
+	if p.guard.sharedLimits == 0 {
 		return nil
 	}
-	c := e.ceilings.Edit(e.ceilingKey(p.guard.id, key))
+	c := e.sharedLimits.Edit(e.sharedLimitKey(p.guard.id, key))
 	if c == nil {
 		return nil
 	}
 	limit, slots := p.concurrencyLimit(c, e.m.now), e.heldPermits(p, key)
-	first, all := e.queues.line(p.guard.id, key).waiting()
+	first, all := e.queues.forKey(p.guard.id, key).waiting()
 	if mutant.Active(mutant.SharesApart) {
 		slots = 0
 	}
-	e.changeCeiling(c, func(t *share.Env) {
+	e.updateSharedLimit(c, func(t *share.Env) {
 		// NB: each call may give shares out. So what leaves less room comes first.
 		c.SetSlots(t, max(c.Slots, slots))
 		c.SetLimit(t, limit)
@@ -75,8 +75,8 @@ func (e *concurrencyEngine) editCeiling(p *policyState, key string) *ceiling {
 }
 
 // concurrencyLimit returns how many requests of a key may be in flight now. c is its ceiling, or nil.
-func (p *policyState) concurrencyLimit(c *ceiling, now clock.Millis) int64 {
-	g, others := p.guard, p.guard.ceilings
+func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
+	g, others := p.guard, p.guard.sharedLimits
 	if c != nil && c.key == "" {
 		others--
 	}
@@ -88,18 +88,18 @@ func (p *policyState) concurrencyLimit(c *ceiling, now clock.Millis) int64 {
 	case p.inherited && c == nil:
 		return 0
 	case p.inherited:
-		return c.portion.size
+		return c.fromParent.size
 	case c != nil && c.estimate > 0 && p.Guard.Aggregate != "":
 		return min(max(c.estimate, int64(p.Guard.MinLimit)), int64(p.Guard.MaxLimit))
 	}
 	return g.limiter.Limit()
 }
 
-// changeCeiling lets change call the methods of a ceiling, and adds the shares that it changed to the
+// updateSharedLimit lets change call the methods of a ceiling, and adds the shares that it changed to the
 // outcome. Generations are fencing tokens, too: they come from the same counter as those of
 // permits.
-func (e *concurrencyEngine) changeCeiling(c *ceiling, change func(*share.Env)) {
-	t, before := &e.turn, share.Generation(max(e.m.token, uint64(e.m.now)*1000))
+func (e *concurrencyEngine) updateSharedLimit(c *sharedLimit, change func(*share.Env)) {
+	t, before := &e.shareEnv, share.Generation(max(e.m.token, uint64(e.m.now)*1000))
 	t.Now, t.Newest, t.Pushes = e.m.now, before, t.Pushes[:0]
 	change(t)
 	if t.Newest > before {
@@ -107,34 +107,34 @@ func (e *concurrencyEngine) changeCeiling(c *ceiling, change func(*share.Env)) {
 	}
 	for _, s := range t.Pushes {
 		if to := c.Member(s.Holder); to != nil {
-			c.portion.widen(&s)
-			e.m.out.Pushes = append(e.m.out.Pushes, Push{Edge: to.Name, Policy: e.m.names[c.guard], Key: c.key, Share: s})
+			c.fromParent.addTreeTotals(&s)
+			e.m.out.Pushes = append(e.m.out.Pushes, SharePush{Edge: to.Name, Policy: e.m.names[c.guard], Key: c.key, Share: s})
 		}
 	}
 }
 
-// A Push is a share that has changed. Its edge should hear of it soon.
-type Push struct {
+// A SharePush is a share that has changed. Its edge should hear of it soon.
+type SharePush struct {
 	Edge, Policy, Key string
 	share.Share
 }
 
-// refuseSlots counts that n slots or permits were refused, and has edges make room for more.
-func (e *concurrencyEngine) refuseSlots(p *policyState, key string, n int64) {
+// recordRefusal counts that n slots or permits were refused, and has edges make room for more.
+func (e *concurrencyEngine) recordRefusal(p *policyState, key string, n int64) {
 	p.Counters.refused++
-	if c := e.editCeiling(p, key); c != nil {
-		e.changeCeiling(c, func(t *share.Env) { c.RecordRefusal(t, n) })
+	if c := e.editSharedLimit(p, key); c != nil {
+		e.updateSharedLimit(c, func(t *share.Env) { c.RecordRefusal(t, n) })
 	}
 }
 
 // applyMemberChange follows a change of the edges of a ceiling, or of what they report. It drops
 // a ceiling without edges, so c must not be used afterwards.
-func (e *concurrencyEngine) applyMemberChange(p *policyState, c *ceiling) {
+func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 	id, key := c.guard, c.key
 	switch {
 	case len(c.Members()) == 0:
-		e.ceilings.Delete(e.ceilingKey(id, key))
-		p.guard.ceilings--
+		e.sharedLimits.Delete(e.sharedLimitKey(id, key))
+		p.guard.sharedLimits--
 		if p.guard.retired && p.guard.unused() {
 			e.dropGuard(p)
 		}
@@ -153,15 +153,15 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *ceiling) {
 // expireRegionShares ends the shares that this region has from its parent. Their sizes stay in force,
 // but no share of an edge is renewed until the parent replies again.
 func (e *concurrencyEngine) expireRegionShares() {
-	e.ceilings.EditAll(func(c *ceiling) { c.portion.ttl = 0 })
+	e.sharedLimits.EditAll(func(c *sharedLimit) { c.fromParent.ttl = 0 })
 }
 
 // dropRegionShares forgets the shares that this region has from its parent.
 func (e *concurrencyEngine) dropRegionShares() {
-	e.ceilings.EditAll(func(c *ceiling) { c.portion = portion{} })
+	e.sharedLimits.EditAll(func(c *sharedLimit) { c.fromParent = regionShare{} })
 }
 
-func (e *concurrencyEngine) checkCeiling(_ string, c *ceiling) error {
+func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
 	if p := e.m.owner(c.guard); p == nil || p.guard == nil || p.guard.id != c.guard {
 		return fmt.Errorf("ceiling %q: id %d is not that of a guard", c.key, c.guard)
 	}
@@ -179,7 +179,7 @@ func (e *concurrencyEngine) checkCeiling(_ string, c *ceiling) error {
 	return nil
 }
 
-func appendCeiling(b []byte, _ string, c *ceiling) []byte {
+func appendSharedLimit(b []byte, _ string, c *sharedLimit) []byte {
 	b = appendString(appendNumbers(b, c.guard), c.key)
 	b = appendNumbers(b, c.estimate, c.Limit, c.Slots, c.RefusedSlots, c.KeptForSlots, c.Shortfall, c.Events, c.HeadSlots, c.QueuedSlots)
 	b = appendNumbers(b, c.OpensAt, c.RefusedAt, c.SlotsSince, c.HeadSince)
@@ -190,34 +190,34 @@ func appendCeiling(b []byte, _ string, c *ceiling) []byte {
 		b = appendNumbers(b, x.ExpiresAt, x.TurnSince, x.OverSince)
 		b = appendString(appendBool(b, x.UsesSlots), x.Name)
 	}
-	return c.portion.append(b)
+	return c.fromParent.append(b)
 }
 
-func (l *loader) ceiling(r *reader) ([]byte, *ceiling) {
+func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 	sum := func() int64 { return int64(r.count(math.MaxInt64 / 4)) }
-	c := &ceiling{guard: r.id(), key: r.string(MaxKeyLen), estimate: r.requests()}
+	c := &sharedLimit{guard: r.id(), key: r.string(MaxKeyLen), estimate: r.requestCount()}
 	s := share.State{
-		Limit: r.requests(), Slots: sum(), RefusedSlots: sum(), KeptForSlots: sum(), Shortfall: sum(), Events: sum(),
+		Limit: r.requestCount(), Slots: sum(), RefusedSlots: sum(), KeptForSlots: sum(), Shortfall: sum(), Events: sum(),
 		HeadSlots: sum(), QueuedSlots: sum(),
 		OpensAt: r.millis(), RefusedAt: r.millis(), SlotsSince: r.millis(), HeadSince: r.millis(),
 		NextToLower: escrow.HolderID(r.uvarint()),
 	}
 	var members []share.Member
-	for n := r.count(maxSharers); n > 0 && r.err == nil; n-- {
+	for n := r.count(maxShareHolders); n > 0 && r.err == nil; n-- {
 		members = append(members, share.Member{
 			Holder: escrow.HolderID(r.uvarint()), Generation: share.Generation(r.uvarint()), Seq: r.uvarint(),
-			Share: r.requests(), High: r.requests(), InUse: r.requests(), Want: r.requests(), Estimate: r.requests(), Waiting: r.requests(),
+			Share: r.requestCount(), High: r.requestCount(), InUse: r.requestCount(), Want: r.requestCount(), Estimate: r.requestCount(), Waiting: r.requestCount(),
 			ExpiresAt: clock.Millis(sum()), TurnSince: r.millis(), OverSince: r.millis(), UsesSlots: r.bool(), Name: r.string(MaxEdgeIDLen),
 		})
 	}
-	c.portion = r.ownPortion()
+	c.fromParent = r.regionShare()
 	var err error
 	c.Pool, err = share.Load(s, members, share.Generation(l.m.token))
 	if err != nil {
 		r.fail(err.Error())
 	}
-	return l.m.concurrency.ceilingKey(c.guard, c.key), c
+	return l.m.concurrency.sharedLimitKey(c.guard, c.key), c
 }
 
-// requests reads a number of requests in flight.
-func (r *reader) requests() int64 { return int64(r.count(share.MaxShare)) }
+// requestCount reads a number of requests in flight.
+func (r *reader) requestCount() int64 { return int64(r.count(share.MaxShare)) }

@@ -13,15 +13,15 @@ import (
 )
 
 const (
-	// MaxUses bounds the uses of one exchange.
-	MaxUses = 1024
-	// maxSharers bounds the edges that have a share of one ceiling. Each takes 128 bytes and its name.
-	maxSharers = 20_000
+	// MaxConcurrencyReports bounds the uses of one exchange.
+	MaxConcurrencyReports = 1024
+	// maxShareHolders bounds the edges that have a share of one ceiling. Each takes 128 bytes and its name.
+	maxShareHolders = 20_000
 )
 
-// A Use is what an edge reports about the concurrency limit of one key. The fields mean the
+// A ConcurrencyReport is what an edge reports about the concurrency limit of one key. The fields mean the
 // same as in Use of tkcoord.v1. Seq, Name and Lends are those of the exchange, and are ignored here.
-type Use struct {
+type ConcurrencyReport struct {
 	Policy, Key string
 	share.Report
 	RTT     clock.Millis // of the requests since the last report, 0 for none
@@ -29,7 +29,7 @@ type Use struct {
 }
 
 // Validate reports the first field that is out of range.
-func (u *Use) Validate() error {
+func (u *ConcurrencyReport) Validate() error {
 	for _, f := range [...]struct {
 		name string
 		n    int64
@@ -41,24 +41,24 @@ func (u *Use) Validate() error {
 	return checkRequest(u.Policy, u.Key, "cost", 1)
 }
 
-// A UseAnswer is the answer to one Use. If Err is not nil, the other fields are zero and
+// A ShareResponse is the answer to one Use. If Err is not nil, the other fields are zero and
 // nothing changed. After Leave, and for a first report that was overtaken, only Holder is set.
-type UseAnswer struct {
+type ShareResponse struct {
 	Err error
 	share.Share
 	Config concurrency.Config // of the policy, for as many edges as there are
 }
 
-// usesCommand is an Exchange with Uses. They follow its asks.
-var usesCommand = command{
+// exchangeWithReportsCommand is an Exchange with Uses. They follow its asks.
+var exchangeWithReportsCommand = command{
 	kind: KindUses,
-	read: func(r *reader) Command { return r.exchangeWithUses() },
-	skip: func(r *reader) { r.exchangeWithUses() },
+	read: func(r *reader) Command { return r.exchangeWithReports() },
+	skip: func(r *reader) { r.exchangeWithReports() },
 	run: func(m *Machine, r *reader, res *Result) error {
 		head := *r
 		x := head.exchangeHead()
 		_ = m.ledgers.runExchange(r, res) // its error is that of r
-		uses := r.uses()
+		uses := r.concurrencyReports()
 		if r.err != nil || res.Err != nil {
 			return r.err
 		}
@@ -75,36 +75,36 @@ var usesCommand = command{
 }
 
 // applyReport records one use of a holder.
-func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
+func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport) ShareResponse {
 	p, err := e.m.anyOperand([]byte(u.Policy), policy.Acquire)
 	if err == nil {
-		err = p.takesKey(u.Key)
+		err = p.checkConcurrencyKey(u.Key)
 	}
 	if err != nil {
-		return UseAnswer{Err: err}
+		return ShareResponse{Err: err}
 	}
-	pushes, none := len(e.m.out.Pushes), UseAnswer{Share: share.Share{Holder: h}}
-	c := e.editCeiling(p, u.Key)
+	pushes, none := len(e.m.out.Pushes), ShareResponse{Share: share.Share{Holder: h}}
+	c := e.editSharedLimit(p, u.Key)
 	fresh := true
 	if c != nil && c.Member(h) != nil {
 		fresh = u.Seq > c.Member(h).Seq
 	} else if s, _ := e.m.sessions.lookUp(u.Name); u.Leave || u.Seq < s.seq { // the edge may have left since
 		return none
 	} else {
-		c, err = e.roomForSharer(p, u.Key, c)
+		c, err = e.prepareForNewHolder(p, u.Key, c)
 		if err != nil {
-			return UseAnswer{Err: err}
+			return ShareResponse{Err: err}
 		}
 	}
-	terms := p.Guard.ForEdges(len(c.Members()))
-	ttl := terms.ShareTTL()
+	config := p.Guard.ForEdges(len(c.Members()))
+	ttl := config.ShareTTL()
 	if mutant.Active(mutant.UseUnseen) {
 		u.InUse = 0
 	}
-	e.changeCeiling(c, func(t *share.Env) { c.ApplyReport(t, h, u.Report, ttl) })
+	e.updateSharedLimit(c, func(t *share.Env) { c.ApplyReport(t, h, u.Report, ttl) })
 	e.scheduleShareExpiry(c, e.m.now+ttl)
 	if p.inherited {
-		e.m.regions.reportDemand(p, []byte(u.Key), Draw{Holder: h, Use: u})
+		e.m.regions.reportDemand(p, []byte(u.Key), Demand{Holder: h, Report: u})
 	} else if fresh && u.RTT > 0 && p.Guard.Aggregate == "" {
 		p.guard.limiter.Observe(e.m.now, u.RTT, c.Busy(), u.Dropped)
 	}
@@ -112,40 +112,40 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *Use) UseAnswer {
 	if u.Leave {
 		return none
 	}
-	c = e.editCeiling(p, u.Key)
-	others := slices.DeleteFunc(e.m.out.Pushes[pushes:], func(s Push) bool { return s.Holder == h }) // the answer says it
+	c = e.editSharedLimit(p, u.Key)
+	others := slices.DeleteFunc(e.m.out.Pushes[pushes:], func(s SharePush) bool { return s.Holder == h }) // the answer says it
 	e.m.out.Pushes = e.m.out.Pushes[:pushes+len(others)]
-	a := UseAnswer{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: terms}
+	a := ShareResponse{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: config}
 	if p.inherited {
-		return e.m.regions.limitShare(c, a)
+		return e.m.regions.capShareTTL(c, a)
 	}
 	return a
 }
 
-// roomForSharer returns the ceiling of a key if one more edge can have a share of it. c is
+// prepareForNewHolder returns the ceiling of a key if one more edge can have a share of it. c is
 // that ceiling, or nil if it must be made.
-func (e *concurrencyEngine) roomForSharer(p *policyState, key string, c *ceiling) (*ceiling, error) {
+func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *sharedLimit) (*sharedLimit, error) {
 	switch {
-	case c != nil && len(c.Members()) >= maxSharers:
-		return nil, fmt.Errorf("policy: %d edges have a share of %q, the maximum: %w", maxSharers, p.Name, ErrExhausted)
+	case c != nil && len(c.Members()) >= maxShareHolders:
+		return nil, fmt.Errorf("policy: %d edges have a share of %q, the maximum: %w", maxShareHolders, p.Name, ErrExhausted)
 	case c != nil:
 		return c, nil
-	case p.guard.ceilings >= int64(p.MaxKeys):
+	case p.guard.sharedLimits >= int64(p.MaxKeys):
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
-			p.guard.ceilings, p.Name, ErrExhausted)
+			p.guard.sharedLimits, p.Name, ErrExhausted)
 	}
 	if err := e.m.roomForRecord(); err != nil {
 		return nil, err
 	}
-	e.ceilings.Put(e.ceilingKey(p.guard.id, key), &ceiling{guard: p.guard.id, key: key})
-	p.guard.ceilings++
-	return e.editCeiling(p, key), nil
+	e.sharedLimits.Put(e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})
+	p.guard.sharedLimits++
+	return e.editSharedLimit(p, key), nil
 }
 
-func appendUses(b []byte, uses []Use) []byte {
-	b = appendNumbers(b, len(uses))
-	for i := range uses {
-		u := &uses[i]
+func appendConcurrencyReports(b []byte, reports []ConcurrencyReport) []byte {
+	b = appendNumbers(b, len(reports))
+	for i := range reports {
+		u := &reports[i]
 		b = appendNumbers(appendString(appendString(b, u.Policy), u.Key), u.Applied)
 		b = appendNumbers(b, u.InUse, u.Want, u.Waiting, u.Estimate, int64(u.RTT))
 		b = appendBool(appendBool(appendBool(b, u.UsesSlots), u.Leave), u.Dropped)
@@ -153,11 +153,11 @@ func appendUses(b []byte, uses []Use) []byte {
 	return b
 }
 
-func (r *reader) uses() (all []Use) {
-	for n := r.count(MaxUses); n > 0 && r.err == nil; n-- {
-		u := Use{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen)}
+func (r *reader) concurrencyReports() (all []ConcurrencyReport) {
+	for n := r.count(MaxConcurrencyReports); n > 0 && r.err == nil; n-- {
+		u := ConcurrencyReport{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen)}
 		u.Applied = share.Generation(r.uvarint())
-		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requests(), r.requests(), r.requests(), r.requests(), clock.Millis(r.requests())
+		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(), clock.Millis(r.requestCount())
 		u.UsesSlots, u.Leave, u.Dropped = r.bool(), r.bool(), r.bool()
 		all = append(all, u)
 	}
@@ -167,8 +167,8 @@ func (r *reader) uses() (all []Use) {
 	return all
 }
 
-func (r *reader) exchangeWithUses() *Exchange {
+func (r *reader) exchangeWithReports() *Exchange {
 	x := r.wholeExchange()
-	x.Uses = r.uses()
+	x.Uses = r.concurrencyReports()
 	return x
 }

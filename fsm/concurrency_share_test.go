@@ -38,7 +38,7 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 				c = Genesis{ClusterID: "c", Settings: DefaultSettings(), Policies: draw()}
 			case kind < 7:
 				c = &Exchange{EdgeID: fmt.Sprint("e", n(3)), Incarnation: 1, Seq: uint64(i + n(3)),
-					Uses: []Use{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Report: share.Report{
+					Uses: []ConcurrencyReport{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Report: share.Report{
 						Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)),
 						Leave: n(9) == 8, UsesSlots: n(9) == 8,
 					}}}}
@@ -48,11 +48,11 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 				c = Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(n(4))}, N: int64(1 + n(2)), TTL: 3000, Wait: n(2) == 0}
 			default:
 				c = []Command{
-					&Release{LeaseID: lease}, GiveUp{TicketID{byte(n(4))}}, Policies{Put: draw()}, Policies{Delete: []string{"p"}},
+					&Release{LeaseID: lease}, ReleaseTicket{TicketID{byte(n(4))}}, Policies{Put: draw()}, Policies{Delete: []string{"p"}},
 					Step{To: now + 9000},
 				}[kind-11]
 			}
-			before, _ := givenOut(m, key)
+			before, _ := totalInUse(m, key)
 			res := applyOne(t, m, now, c)
 			if other := applyOne(t, twin, now, c); !reflect.DeepEqual(res.Shares, other.Shares) {
 				t.Fatalf("a replica answers %+v, and another one %+v", res.Shares, other.Shares)
@@ -62,7 +62,7 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 				lease = res.Admission.LeaseID
 			}
 			_, changed := c.(Policies) // then other keys may count
-			if after, limit := givenOut(m, key); after > max(before, limit) && !changed {
+			if after, limit := totalInUse(m, key); after > max(before, limit) && !changed {
 				t.Fatalf("after %+v: %d are given out of %d", c, after, limit)
 			}
 			if i == 25 {
@@ -95,14 +95,14 @@ func applyOne(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 	return out.Results[0]
 }
 
-// givenOut returns the slots, permits and highest shares that count against the limit of a key of policy p.
-func givenOut(m *Machine, key string) (n, limit int64) {
+// totalInUse returns the slots, permits and highest shares that count against the limit of a key of policy p.
+func totalInUse(m *Machine, key string) (n, limit int64) {
 	p := m.policies.Get([]byte("p"))
 	if p == nil || p.guard == nil {
 		return 0, 0
 	}
 	for _, k := range []string{"", "k"} {
-		if c := m.concurrency.ceilingAt(p.guard, k); c != nil && (k == key || !p.Guard.PerKey) {
+		if c := m.concurrency.findSharedLimit(p.guard, k); c != nil && (k == key || !p.Guard.PerKey) {
 			for _, x := range c.Members() {
 				n += x.High
 			}
@@ -116,7 +116,7 @@ func TestLateReportAfterLeave(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 9, false))
 	for _, seq := range []uint64{1, 3, 2} {
 		j.apply(&Exchange{
-			EdgeID: "e", Incarnation: 1, Seq: seq, Uses: []Use{{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}}},
+			EdgeID: "e", Incarnation: 1, Seq: seq, Uses: []ConcurrencyReport{{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}}},
 		})
 	}
 	if !j.m.Idle() {
@@ -125,7 +125,7 @@ func TestLateReportAfterLeave(t *testing.T) {
 }
 
 // One iteration is an entry with one report.
-func BenchmarkApplyUse(b *testing.B) {
+func BenchmarkApplyConcurrencyReport(b *testing.B) {
 	for _, edges := range []int{64, 1000, 10_000} {
 		b.Run(fmt.Sprint("edges=", edges), func(b *testing.B) {
 			j := newJournal(b, DefaultSettings(), lockPolicy("p", 10*edges, false))
@@ -133,7 +133,7 @@ func BenchmarkApplyUse(b *testing.B) {
 			report := func() {
 				i++
 				j.apply(&Exchange{
-					EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), Uses: []Use{
+					EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), Uses: []ConcurrencyReport{
 						{Policy: "p", Report: share.Report{Applied: 1 << 62, Want: int64(i % 19)}},
 					},
 				})

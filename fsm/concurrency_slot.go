@@ -19,11 +19,11 @@ const maxSlots = 1_000_000
 
 // A heldSlot is the right of one client to have a request in flight. Its key is the fence.
 type heldSlot struct {
-	nonce     [16]byte     // random part of the lease id
-	guard     uint32       // id
-	atAcquire int64        // requests in flight when it was taken, itself included
-	start     clock.Millis // when it was taken
-	end       clock.Millis // when it is reclaimed
+	nonce           [16]byte     // random part of the lease id
+	guard           uint32       // id
+	inflightAtStart int64        // requests in flight when it was taken, itself included
+	start           clock.Millis // when it was taken
+	expiresAt       clock.Millis // when it is reclaimed
 }
 
 // slotTable counts requests in flight.
@@ -33,14 +33,16 @@ var slotTable = tableSpec[heldSlot]{
 	append: func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
 	read: func(_ *loader, r *reader) ([]byte, *heldSlot) {
 		return r.fixed(8), &heldSlot{
-			nonce: r.nonce(), guard: r.id(), atAcquire: int64(r.count(maxSlots)), start: r.millis(),
-			end: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))),
+			nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxSlots)), start: r.millis(),
+			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))),
 		}
 	},
 	valid: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
 	owner: func(s *heldSlot) uint32 { return s.guard },
 	tally: func(c *counters, _ *heldSlot) { c.states++ },
-	step:  func(s *heldSlot, before, now clock.Millis) { s.start, s.end = s.start+now-before, s.end+now-before },
+	step: func(s *heldSlot, before, now clock.Millis) {
+		s.start, s.expiresAt = s.start+now-before, s.expiresAt+now-before
+	},
 	image: images[heldSlot](func(img *Image) []SlotImage { return img.Slots }),
 	hooks: hooks{
 		remake: func(m *Machine) { m.concurrency.rebuildSlotExpiry() },
@@ -117,7 +119,7 @@ func unhex(c byte) byte {
 	return 255
 }
 
-func (e *concurrencyEngine) roomForSlot() error {
+func (e *concurrencyEngine) checkSlotCapacity() error {
 	if e.slots.Len() >= maxSlots {
 		return fmt.Errorf("slots: the cluster holds %d, the maximum: %w", e.slots.Len(), ErrExhausted)
 	}
@@ -128,16 +130,16 @@ func (e *concurrencyEngine) roomForSlot() error {
 func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 	fence := e.m.index<<positionBits | uint64(e.m.position)
 	e.slots.Put(e.slotKey(fence), s)
-	e.slotEnds.push(ending{s.end, fence}, e.slots)
+	e.slotExpiries.push(slotExpiry{s.expiresAt, fence}, e.slots)
 	return fence
 }
 
 func appendSlot(b []byte, s *heldSlot) []byte {
 	b = append(b, s.nonce[:]...)
 	b = binary.AppendUvarint(b, uint64(s.guard))
-	b = binary.AppendUvarint(b, uint64(s.atAcquire))
+	b = binary.AppendUvarint(b, uint64(s.inflightAtStart))
 	b = binary.AppendUvarint(b, uint64(s.start))
-	return binary.AppendUvarint(b, uint64(s.end))
+	return binary.AppendUvarint(b, uint64(s.expiresAt))
 }
 
 func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {
@@ -145,10 +147,10 @@ func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {
 	switch {
 	case fence>>positionBits == 0 || fence>>positionBits > e.m.index:
 		return fmt.Errorf("slot %x was taken by an entry to come, after %d", fence, e.m.index)
-	case s.start > e.m.now || s.end <= e.m.now || s.end > e.m.now+SlotTTL:
-		return fmt.Errorf("slot %x from %d to %d has not begun, is over or lasts too long at %d", fence, s.start, s.end, e.m.now)
-	case s.atAcquire < 1:
-		return fmt.Errorf("slot %x was one of %d", fence, s.atAcquire)
+	case s.start > e.m.now || s.expiresAt <= e.m.now || s.expiresAt > e.m.now+SlotTTL:
+		return fmt.Errorf("slot %x from %d to %d has not begun, is over or lasts too long at %d", fence, s.start, s.expiresAt, e.m.now)
+	case s.inflightAtStart < 1:
+		return fmt.Errorf("slot %x was one of %d", fence, s.inflightAtStart)
 	case s.guard == 0 || s.guard >= e.m.nextPolicy:
 		return fmt.Errorf("slot %x: id %d was never handed out", fence, s.guard)
 	}

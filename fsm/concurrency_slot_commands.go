@@ -117,9 +117,9 @@ const (
 	AxisRate        = "rate"
 )
 
-// A Beat is the answer to a Heartbeat. Each id that was sent is in one of the
+// A HeartbeatResult is the answer to a Heartbeat. Each id that was sent is in one of the
 // two lists, in the same order.
-type Beat struct {
+type HeartbeatResult struct {
 	Live         []string // these slots are held until NextDeadline
 	Reclaimed    []string // these slots have ended, or never existed
 	NextDeadline clock.Millis
@@ -164,12 +164,12 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		return Result{Err: err}
 	}
 	g := p.guard
-	ceiling, beside := g.limiter.Limit(), int64(0)
-	if shared := e.editCeiling(p, ""); shared != nil {
-		ceiling, beside = shared.Limit, shared.Busy()-shared.Slots
+	limit, inShares := g.limiter.Limit(), int64(0)
+	if shared := e.editSharedLimit(p, ""); shared != nil {
+		limit, inShares = shared.Limit, shared.Busy()-shared.Slots
 	}
 	a := &Admission{Decision: strategy.Decision{
-		Allowed: true, Limit: ceiling, Remaining: max(0, e.freePermits(p, "")-1), ResetAt: int64(e.m.now),
+		Allowed: true, Limit: limit, Remaining: max(0, e.freePermits(p, "")-1), ResetAt: int64(e.m.now),
 	}}
 	if p.sealed(nil, e.m.now) && !p.ledger { // with windows the charge denies it
 		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.since-e.m.now), AxisConcurrency
@@ -178,10 +178,10 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 	}
 	if !e.permitsAvailable(p, "", 1) {
 		a.Allowed, a.RetryAfter, a.Axis = false, max(1, int64(g.limiter.LastRTT())), AxisConcurrency
-		e.refuseSlots(p, "", 1)
+		e.recordRefusal(p, "", 1)
 		return Result{Own: Own{Admission: a}}
 	}
-	if err := e.roomForSlot(); err != nil {
+	if err := e.checkSlotCapacity(); err != nil {
 		return Result{Err: err}
 	}
 	if p.Strategy != "" {
@@ -197,8 +197,8 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		}
 	}
 	g.inflight++
-	s := heldSlot{nonce: c.nonce, guard: g.id, atAcquire: min(g.inflight+beside, maxSlots), start: e.m.now, end: e.m.now + SlotTTL}
-	a.Fence, a.ExpiresAt = e.addSlot(&s), s.end
+	s := heldSlot{nonce: c.nonce, guard: g.id, inflightAtStart: min(g.inflight+inShares, maxSlots), start: e.m.now, expiresAt: e.m.now + SlotTTL}
+	a.Fence, a.ExpiresAt = e.addSlot(&s), s.expiresAt
 	a.LeaseID = leaseID(a.Fence, c.nonce)
 	return Result{Own: Own{Admission: a}}
 }
@@ -218,14 +218,14 @@ func combine(a, b strategy.Decision) strategy.Decision {
 // runHeartbeat renews slots for SlotTTL from now, unless their policy is gone.
 func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 	n := int(r.count(MaxLeaseIDs))
-	var beat Beat
+	var beat HeartbeatResult
 	for ; n > 0 && r.err == nil; n-- {
 		id := r.leaseID()
 		fence, s := e.findSlot(id)
 		live := s != nil && !e.guardOf(s).retired
-		if live && !mutant.Active(mutant.SlotNotKept) && s.end != e.m.now+SlotTTL {
-			s.end = e.m.now + SlotTTL
-			e.slotEnds.push(ending{s.end, fence}, e.slots)
+		if live && !mutant.Active(mutant.SlotNotKept) && s.expiresAt != e.m.now+SlotTTL {
+			s.expiresAt = e.m.now + SlotTTL
+			e.slotExpiries.push(slotExpiry{s.expiresAt, fence}, e.slots)
 		}
 		switch {
 		case !e.m.wanted:

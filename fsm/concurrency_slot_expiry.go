@@ -17,8 +17,8 @@ import (
 // has ended. The order depends on the slots alone, so that the estimates are
 // the same on all replicas.
 func (e *concurrencyEngine) expireSlots() {
-	for _, entry := range e.slotEnds.due(e.m.now) {
-		if s := e.slots.Edit(e.slotKey(entry.fence)); s != nil && s.end == entry.at {
+	for _, entry := range e.slotExpiries.popDue(e.m.now) {
+		if s := e.slots.Edit(e.slotKey(entry.fence)); s != nil && s.expiresAt == entry.at {
 			if mutant.Active(mutant.SlotRevived) {
 				e.guardOf(s).inflight--
 				continue
@@ -28,31 +28,31 @@ func (e *concurrencyEngine) expireSlots() {
 	}
 }
 
-// An ending says when a slot ends. It is stale once the slot is gone or was
+// An slotExpiry says when a slot ends. It is stale once the slot is gone or was
 // renewed.
-type ending struct {
+type slotExpiry struct {
 	at    clock.Millis
 	fence uint64
 }
 
-// endings are a queue of slots in the order in which they end. That is the
+// slotExpiryQueue are a queue of slots in the order in which they end. That is the
 // order in which they were taken and renewed, since SlotTTL is the same for
 // all.
 //
 // Invariant: each slot has one ending that is not stale; at never descends.
-type endings struct {
-	list []ending
+type slotExpiryQueue struct {
+	list []slotExpiry
 	next int // list[:next] is done with
 }
 
 // push appends an ending. To make room it drops endings that have passed and,
 // if these are few, stale ones. So the queue is at most a few times as long as
 // the number of slots, however often they are renewed.
-func (q *endings) push(e ending, slots *cow.Table[heldSlot]) {
+func (q *slotExpiryQueue) push(e slotExpiry, slots *cow.Table[heldSlot]) {
 	if n := len(q.list); n == cap(q.list) && n > 0 {
 		keep := q.list[q.next:]
 		if len(keep) > 4*slots.Len()+64 {
-			keep = slices.DeleteFunc(keep, func(e ending) bool { return e.stale(slots) })
+			keep = slices.DeleteFunc(keep, func(e slotExpiry) bool { return e.isStale(slots) })
 		}
 		if 2*len(keep) <= n {
 			q.list, q.next = q.list[:copy(q.list, keep)], 0
@@ -61,49 +61,49 @@ func (q *endings) push(e ending, slots *cow.Table[heldSlot]) {
 	q.list = append(q.list, e)
 }
 
-func (e ending) stale(slots *cow.Table[heldSlot]) bool {
+func (e slotExpiry) isStale(slots *cow.Table[heldSlot]) bool {
 	var key [8]byte
 	binary.BigEndian.PutUint64(key[:], e.fence)
 	s := slots.Get(key[:])
-	return s == nil || s.end != e.at
+	return s == nil || s.expiresAt != e.at
 }
 
-// due takes the endings up to now, in the order of instants and fences.
-func (q *endings) due(now clock.Millis) []ending {
+// popDue takes the endings up to now, in the order of instants and fences.
+func (q *slotExpiryQueue) popDue(now clock.Millis) []slotExpiry {
 	from := q.next
 	for q.next < len(q.list) && q.list[q.next].at <= now {
 		q.next++
 	}
 	due := q.list[from:q.next]
-	slices.SortFunc(due, ending.compare)
+	slices.SortFunc(due, slotExpiry.compare)
 	if q.next == len(q.list) {
 		q.list, q.next = q.list[:0], 0 // nothing is pushed before due is read
 	}
 	return due
 }
 
-func (e ending) compare(f ending) int {
+func (e slotExpiry) compare(f slotExpiry) int {
 	return cmp.Or(cmp.Compare(e.at, f.at), cmp.Compare(e.fence, f.fence))
 }
 
 // rebuildSlotExpiry makes the queue of the slots that there are.
 func (e *concurrencyEngine) rebuildSlotExpiry() {
-	q := &e.slotEnds
+	q := &e.slotExpiries
 	if e.slots.Len() == 0 && len(q.list) == 0 {
 		return
 	}
-	q.list, q.next = make([]ending, 0, e.slots.Len()+e.slots.Len()/2), 0
+	q.list, q.next = make([]slotExpiry, 0, e.slots.Len()+e.slots.Len()/2), 0
 	for key, s := range e.slots.Sorted() {
-		q.list = append(q.list, ending{s.end, binary.BigEndian.Uint64([]byte(key))})
+		q.list = append(q.list, slotExpiry{s.expiresAt, binary.BigEndian.Uint64([]byte(key))})
 	}
-	slices.SortFunc(q.list, ending.compare)
+	slices.SortFunc(q.list, slotExpiry.compare)
 }
 
 // checkSlotExpiry checks the queue.
 func (e *concurrencyEngine) checkSlotExpiry() error {
 	var errs []error
-	q := &e.slotEnds
-	queued := make(map[ending]bool)
+	q := &e.slotExpiries
+	queued := make(map[slotExpiry]bool)
 	for i, entry := range q.list {
 		if i > q.next && entry.at < q.list[i-1].at {
 			errs = append(errs, fmt.Errorf("the slot that ends at %d comes after one that ends at %d", entry.at, q.list[i-1].at))
@@ -111,8 +111,8 @@ func (e *concurrencyEngine) checkSlotExpiry() error {
 		queued[entry] = i >= q.next
 	}
 	for key, s := range e.slots.Sorted() {
-		if fence := binary.BigEndian.Uint64([]byte(key)); !queued[ending{s.end, fence}] {
-			errs = append(errs, fmt.Errorf("slot %x ends at %d, which is not queued", fence, s.end))
+		if fence := binary.BigEndian.Uint64([]byte(key)); !queued[slotExpiry{s.expiresAt, fence}] {
+			errs = append(errs, fmt.Errorf("slot %x ends at %d, which is not queued", fence, s.expiresAt))
 		}
 	}
 	return errors.Join(errs...)
@@ -120,6 +120,6 @@ func (e *concurrencyEngine) checkSlotExpiry() error {
 
 // forgetSlots plants mutant.SlotForgotten in a machine that was just restored.
 func (e *concurrencyEngine) forgetSlots() {
-	e.slots.EditAll(func(s *heldSlot) { s.end = 0 })
+	e.slots.EditAll(func(s *heldSlot) { s.expiresAt = 0 })
 	e.rebuildSlotExpiry()
 }

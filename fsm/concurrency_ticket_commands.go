@@ -24,12 +24,12 @@ type Acquire struct {
 	Holder string       // who asks, for people; at most MaxEdgeIDLen bytes
 }
 
-// GiveUp gives permits back, or the place in the queue. An Acquire of the same ticket that is applied
+// ReleaseTicket gives permits back, or the place in the queue. An Acquire of the same ticket that is applied
 // later gets nothing; see tombstone.
-type GiveUp struct{ Ticket TicketID }
+type ReleaseTicket struct{ Ticket TicketID }
 
-func (Acquire) kind() Kind { return KindAcquire }
-func (GiveUp) kind() Kind  { return KindGiveUp }
+func (Acquire) kind() Kind       { return KindAcquire }
+func (ReleaseTicket) kind() Kind { return KindGiveUp }
 
 // Validate reports the first field that is out of range.
 func (c Acquire) Validate() error {
@@ -45,7 +45,7 @@ func (c Acquire) Validate() error {
 }
 
 // Validate has nothing to report.
-func (GiveUp) Validate() error { return nil }
+func (ReleaseTicket) Validate() error { return nil }
 
 func (c Acquire) append(b []byte) []byte {
 	b = append(appendAmount(b, c.Policy, c.Key, c.N), c.Ticket[:]...)
@@ -54,7 +54,7 @@ func (c Acquire) append(b []byte) []byte {
 	return appendString(appendBool(b, c.Wait), c.Holder)
 }
 
-func (c GiveUp) append(b []byte) []byte { return append(b, c.Ticket[:]...) }
+func (c ReleaseTicket) append(b []byte) []byte { return append(b, c.Ticket[:]...) }
 
 func (r *reader) acquire() Acquire {
 	c := Acquire{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen), N: r.permits(), Ticket: r.nonce(), Token: r.uvarint()}
@@ -66,7 +66,7 @@ func (r *reader) acquire() Acquire {
 	return c
 }
 
-func (r *reader) giveUp() GiveUp { return GiveUp{Ticket: r.nonce()} }
+func (r *reader) releaseTicket() ReleaseTicket { return ReleaseTicket{Ticket: r.nonce()} }
 
 func (r *reader) permits() int64 {
 	n := int64(r.count(concurrency.MaxMaxLimit))
@@ -79,8 +79,8 @@ func (r *reader) permits() int64 {
 var acquireCommand = commandOf(KindAcquire, (*reader).acquire, itself,
 	func(m *Machine, c Acquire) Result { return m.concurrency.acquire(c) })
 
-var giveUpCommand = commandOf(KindGiveUp, (*reader).giveUp, itself,
-	func(m *Machine, c GiveUp) Result { return m.concurrency.giveUp(c) })
+var releaseTicketCommand = commandOf(KindGiveUp, (*reader).releaseTicket, itself,
+	func(m *Machine, c ReleaseTicket) Result { return m.concurrency.releaseTicket(c) })
 
 // A Permit is the answer to an Acquire. With a Token the permits are held. Without one the
 // ticket waits if TTL is above 0. If that is 0, too, there is no such ticket: the permits that
@@ -102,14 +102,14 @@ type Permit struct {
 func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
 	a, t := &Permit{}, e.tickets.Get(c.Ticket[:])
 	if t != nil {
-		a.Token, a.TTL = t.token, t.end-e.m.now-clock.Resolution
+		a.Token, a.TTL = t.token, t.expiresAt-e.m.now-clock.Resolution
 	}
-	if l := e.queues.line(guard, c.Key); l != nil && a.Token == 0 {
-		a.Ahead = int64(l.queue.len)
+	if l := e.queues.forKey(guard, c.Key); l != nil && a.Token == 0 {
+		a.Ahead = int64(l.waiters.len)
 		if t != nil {
-			a.Ahead = int64(l.queue.ahead(t.turn(c.Ticket)))
+			a.Ahead = int64(l.waiters.ahead(t.waiter(c.Ticket)))
 		}
-		if by := e.tickets.Get(l.newest[:]); by != nil {
+		if by := e.tickets.Get(l.lastServed[:]); by != nil {
 			a.Holder = by.holder
 		}
 	}
@@ -121,9 +121,9 @@ func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
 func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 	a := &Permit{}
 	if t != nil && t.token == c.Token && !e.m.owner(t.guard).guard.retired {
-		end := max(t.end, e.m.now+c.TTL)
+		end := max(t.expiresAt, e.m.now+c.TTL)
 		if !mutant.Active(mutant.PermitNotKept) {
-			t.end = end
+			t.expiresAt = end
 		}
 		a.Token, a.TTL = t.token, end-e.m.now-clock.Resolution
 	}

@@ -12,107 +12,107 @@ import (
 	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
-// queues are made from the tickets: who is next, and which tickets end next.
-type queues struct {
-	gates map[uint32]*gate // by the id of the guard
-	// ends says when to check whether a ticket has expired. A renewal does not move its entry, so
+// ticketQueues are made from the tickets: who is next, and which tickets end next.
+type ticketQueues struct {
+	byGuard map[uint32]*guardQueues // by the id of the guard
+	// expiries says when to check whether a ticket has expired. A renewal does not move its entry, so
 	// the heap differs between replicas that restored different snapshots. Its order must therefore
 	// have no effect on the state.
-	ends deadline.Heap[clock.Millis, ticketEnd]
+	expiries deadline.Heap[clock.Millis, ticketRef]
 }
 
-// A gate has the tickets of one guard.
-type gate struct {
+// A guardQueues has the tickets of one guard.
+type guardQueues struct {
 	held  int64 // permits of all keys
-	lines map[string]*line
+	byKey map[string]*keyQueue
 }
 
-// A line has the tickets of one key.
-type line struct {
-	held   int64    // permits
-	newest TicketID // that got permits last
-	queue  waitList // tickets that wait
-	wanted int64    // permits for which they wait
+// A keyQueue has the tickets of one key.
+type keyQueue struct {
+	held       int64    // permits
+	lastServed TicketID // that got permits last
+	waiters    waitList // tickets that wait
+	wanted     int64    // permits for which they wait
 }
 
 // waiting returns for how many permits the next ticket waits, and all tickets do. l may be nil.
-func (l *line) waiting() (next, all int64) {
-	if l == nil || l.queue.len == 0 {
+func (l *keyQueue) waiting() (next, all int64) {
+	if l == nil || l.waiters.len == 0 {
 		return 0, 0
 	}
-	return l.queue.first().n, l.wanted
+	return l.waiters.first().permits, l.wanted
 }
 
-// turn returns the entry of a waiting ticket in its waitList.
-func (t *ticket) turn(id TicketID) turn { return turn{t.place, id, t.n} }
+// waiter returns the entry of a waiting ticket in its waitList.
+func (t *ticket) waiter(id TicketID) waiter { return waiter{t.order, id, t.permits} }
 
-// line returns the line of a key, nil if it has no tickets.
-func (q *queues) line(guard uint32, key string) *line {
-	if g := q.gates[guard]; g != nil {
-		return g.lines[key]
+// forKey returns the line of a key, nil if it has no tickets.
+func (q *ticketQueues) forKey(guard uint32, key string) *keyQueue {
+	if g := q.byGuard[guard]; g != nil {
+		return g.byKey[key]
 	}
 	return nil
 }
 
 // held returns the permits of all keys that tickets hold.
-func (q *queues) held(guard uint32) int64 {
-	if g := q.gates[guard]; g != nil {
+func (q *ticketQueues) held(guard uint32) int64 {
+	if g := q.byGuard[guard]; g != nil {
 		return g.held
 	}
 	return 0
 }
 
-// enter adds a ticket: to the end of its queue if it waits.
-func (q *queues) enter(id TicketID, t *ticket) {
-	g := q.gates[t.guard]
+// add adds a ticket: to the end of its queue if it waits.
+func (q *ticketQueues) add(id TicketID, t *ticket) {
+	g := q.byGuard[t.guard]
 	if g == nil {
-		g = &gate{lines: make(map[string]*line)}
-		q.gates[t.guard] = g
+		g = &guardQueues{byKey: make(map[string]*keyQueue)}
+		q.byGuard[t.guard] = g
 	}
-	l := g.lines[t.key]
+	l := g.byKey[t.key]
 	if l == nil {
-		l = &line{}
-		g.lines[t.key] = l
+		l = &keyQueue{}
+		g.byKey[t.key] = l
 	}
 	if t.token != 0 {
-		g.held, l.held, l.newest = g.held+t.n, l.held+t.n, id
+		g.held, l.held, l.lastServed = g.held+t.permits, l.held+t.permits, id
 		return
 	}
-	l.queue.push(t.turn(id))
-	l.wanted += t.n
+	l.waiters.push(t.waiter(id))
+	l.wanted += t.permits
 }
 
-// leave removes a ticket.
-func (q *queues) leave(id TicketID, t *ticket) {
-	g := q.gates[t.guard]
-	l := g.lines[t.key]
+// remove removes a ticket.
+func (q *ticketQueues) remove(id TicketID, t *ticket) {
+	g := q.byGuard[t.guard]
+	l := g.byKey[t.key]
 	if t.token != 0 {
-		g.held, l.held = g.held-t.n, l.held-t.n
+		g.held, l.held = g.held-t.permits, l.held-t.permits
 	} else {
-		l.queue.remove(t.turn(id))
-		l.wanted -= t.n
+		l.waiters.remove(t.waiter(id))
+		l.wanted -= t.permits
 	}
-	if l.held == 0 && l.queue.len == 0 {
-		delete(g.lines, t.key)
+	if l.held == 0 && l.waiters.len == 0 {
+		delete(g.byKey, t.key)
 	}
-	if len(g.lines) == 0 {
-		delete(q.gates, t.guard)
+	if len(g.byKey) == 0 {
+		delete(q.byGuard, t.guard)
 	}
 }
 
 // permitsAvailable reports whether n permits of a key can be had now. Nobody overtakes those who wait.
 func (e *concurrencyEngine) permitsAvailable(p *policyState, key string, n int64) bool {
-	l := e.queues.line(p.guard.id, key)
-	return (l == nil || l.queue.len == 0) && n <= e.freePermits(p, key)
+	l := e.queues.forKey(p.guard.id, key)
+	return (l == nil || l.waiters.len == 0) && n <= e.freePermits(p, key)
 }
 
 // freePermits returns how many permits of a key nobody has. Slots, tickets and shares draw on one limit.
 func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
-	c := e.editCeiling(p, key)
+	c := e.editSharedLimit(p, key)
 	if c == nil {
 		return p.concurrencyLimit(nil, e.m.now) - e.heldPermits(p, key)
 	}
-	e.changeCeiling(c, func(t *share.Env) { n = c.AvailableSlots(t) })
+	e.updateSharedLimit(c, func(t *share.Env) { n = c.AvailableSlots(t) })
 	return n
 }
 
@@ -121,7 +121,7 @@ func (e *concurrencyEngine) heldPermits(p *policyState, key string) int64 {
 	if !p.Guard.PerKey {
 		return p.guard.inflight + e.queues.held(p.guard.id)
 	}
-	if l := e.queues.line(p.guard.id, key); l != nil {
+	if l := e.queues.forKey(p.guard.id, key); l != nil {
 		return p.guard.inflight + l.held
 	}
 	return p.guard.inflight
@@ -130,19 +130,19 @@ func (e *concurrencyEngine) heldPermits(p *policyState, key string) int64 {
 // serveQueue gives permits to those who wait for a key, in their order. One for whom there are too
 // few holds up those behind, or it would wait for ever.
 func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
-	for l := e.queues.line(p.guard.id, key); l != nil && l.queue.len > 0 && !p.guard.retired; {
-		next := l.queue.first()
-		if next.n > e.freePermits(p, key) {
+	for l := e.queues.forKey(p.guard.id, key); l != nil && l.waiters.len > 0 && !p.guard.retired; {
+		next := l.waiters.first()
+		if next.permits > e.freePermits(p, key) {
 			return
 		}
 		t := e.tickets.Edit(next.id[:])
-		e.queues.leave(next.id, t)
+		e.queues.remove(next.id, t)
 		t.token = e.nextToken()
-		e.queues.enter(next.id, t)
-		l = e.queues.line(p.guard.id, key) // NB: it may be a new one
+		e.queues.add(next.id, t)
+		l = e.queues.forKey(p.guard.id, key) // NB: it may be a new one
 		e.m.out.Served = true
 	}
-	e.editCeiling(p, key) // which gives edges what is free now
+	e.editSharedLimit(p, key) // which gives edges what is free now
 }
 
 // serveNext is serveQueue after a ticket or a slot of a guard is gone, which may be gone, too.
@@ -159,8 +159,8 @@ func (e *concurrencyEngine) serveNext(guard uint32, key string) {
 
 // serveAllQueues serves all keys of a policy, after its ceiling may have grown.
 func (e *concurrencyEngine) serveAllQueues(p *policyState) {
-	if g := e.queues.gates[p.guard.id]; g != nil {
-		for _, key := range slices.Sorted(maps.Keys(g.lines)) {
+	if g := e.queues.byGuard[p.guard.id]; g != nil {
+		for _, key := range slices.Sorted(maps.Keys(g.byKey)) {
 			e.serveNext(p.guard.id, key)
 		}
 	}
@@ -168,25 +168,25 @@ func (e *concurrencyEngine) serveAllQueues(p *policyState) {
 
 // dropWaiters drops those who wait at a guard that is retired.
 func (e *concurrencyEngine) dropWaiters(guard uint32) {
-	g := e.queues.gates[guard]
+	g := e.queues.byGuard[guard]
 	if g == nil {
 		return
 	}
-	for _, key := range slices.Sorted(maps.Keys(g.lines)) {
-		for _, w := range slices.Collect(g.lines[key].queue.all()) {
+	for _, key := range slices.Sorted(maps.Keys(g.byKey)) {
+		for _, w := range slices.Collect(g.byKey[key].waiters.all()) {
 			e.removeTicket(w.id, e.tickets.Get(w.id[:]))
 		}
 	}
 }
 
-// A ticketEnd names a ticket in the heap of expiry times. Each ticket has one.
-type ticketEnd struct {
-	place uint64
+// A ticketRef names a ticket in the heap of expiry times. Each ticket has one.
+type ticketRef struct {
+	order uint64
 	id    TicketID
 }
 
-func (q *queues) endsAt(id TicketID, place uint64, at clock.Millis) {
-	q.ends.Push(at, ticketEnd{place, id})
+func (q *ticketQueues) scheduleExpiry(id TicketID, place uint64, at clock.Millis) {
+	q.expiries.Push(at, ticketRef{place, id})
 }
 
 // expireTickets drops the tickets that were not renewed. It runs before the commands of an entry,
@@ -195,21 +195,21 @@ func (e *concurrencyEngine) expireTickets() {
 	q := &e.queues
 	type expiry struct {
 		at   clock.Millis
-		what ticketEnd
+		what ticketRef
 	}
 	var due []expiry
-	for q.ends.Due(e.m.now) {
-		_, entry := q.ends.Pop()
+	for q.expiries.Due(e.m.now) {
+		_, entry := q.expiries.Pop()
 		switch t := e.tickets.Get(entry.id[:]); {
-		case t == nil || t.place != entry.place:
-		case t.end > e.m.now:
-			q.endsAt(entry.id, entry.place, t.end)
+		case t == nil || t.order != entry.order:
+		case t.expiresAt > e.m.now:
+			q.scheduleExpiry(entry.id, entry.order, t.expiresAt)
 		default:
-			due = append(due, expiry{t.end, entry})
+			due = append(due, expiry{t.expiresAt, entry})
 		}
 	}
 	slices.SortFunc(due, func(a, b expiry) int {
-		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.what.place, b.what.place))
+		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.what.order, b.what.order))
 	})
 	ended := make([]ticket, len(due))
 	for i, entry := range due {
@@ -223,22 +223,22 @@ func (e *concurrencyEngine) expireTickets() {
 
 // rebuildQueues makes the queues of the tickets that there are.
 func (e *concurrencyEngine) rebuildQueues() {
-	e.queues = queues{gates: make(map[uint32]*gate)}
-	var turns []turn
+	e.queues = ticketQueues{byGuard: make(map[uint32]*guardQueues)}
+	var waiters []waiter
 	for key, t := range e.tickets.Sorted() {
-		turns = append(turns, t.turn(TicketID([]byte(key))))
+		waiters = append(waiters, t.waiter(TicketID([]byte(key))))
 	}
-	slices.SortFunc(turns, turn.compare)
-	for _, next := range turns {
+	slices.SortFunc(waiters, waiter.compare)
+	for _, next := range waiters {
 		id, t, before := next.id, e.tickets.Get(next.id[:]), TicketID{}
-		if l := e.queues.line(t.guard, t.key); l != nil {
-			before = l.newest
+		if l := e.queues.forKey(t.guard, t.key); l != nil {
+			before = l.lastServed
 		}
-		e.queues.enter(id, t)
+		e.queues.add(id, t)
 		if by := e.tickets.Get(before[:]); by != nil && by.token > t.token {
-			e.queues.line(t.guard, t.key).newest = before
+			e.queues.forKey(t.guard, t.key).lastServed = before
 		}
-		e.queues.endsAt(id, t.place, t.end)
+		e.queues.scheduleExpiry(id, t.order, t.expiresAt)
 	}
 }
 
@@ -248,25 +248,25 @@ func (e *concurrencyEngine) checkQueues() error {
 	defer func() { e.queues = have }()
 	e.rebuildQueues()
 	var errs []error
-	if len(have.gates) != len(e.queues.gates) {
-		errs = append(errs, fmt.Errorf("%d guards have tickets, %d have queues", len(e.queues.gates), len(have.gates)))
+	if len(have.byGuard) != len(e.queues.byGuard) {
+		errs = append(errs, fmt.Errorf("%d guards have tickets, %d have queues", len(e.queues.byGuard), len(have.byGuard)))
 	}
-	for id, g := range e.queues.gates { // any order: it is an error for each
-		h := have.gates[id]
-		if h == nil || h.held != g.held || len(h.lines) != len(g.lines) {
+	for id, g := range e.queues.byGuard { // any order: it is an error for each
+		h := have.byGuard[id]
+		if h == nil || h.held != g.held || len(h.byKey) != len(g.byKey) {
 			errs = append(errs, fmt.Errorf("the queues of guard %d are %+v, its tickets make %+v", id, h, g))
 			continue
 		}
-		for key, l := range g.lines { // any order: likewise
-			x := h.lines[key]
+		for key, l := range g.byKey { // any order: likewise
+			x := h.byKey[key]
 			if x == nil || x.held != l.held || x.wanted != l.wanted ||
-				!slices.Equal(slices.Collect(x.queue.all()), slices.Collect(l.queue.all())) {
+				!slices.Equal(slices.Collect(x.waiters.all()), slices.Collect(l.waiters.all())) {
 				errs = append(errs, fmt.Errorf("the queue of %q is %+v, its tickets make %+v", key, x, l))
 			}
 		}
 	}
-	if have.ends.Len() < e.tickets.Len() {
-		errs = append(errs, fmt.Errorf("%d tickets have %d ends", e.tickets.Len(), have.ends.Len()))
+	if have.expiries.Len() < e.tickets.Len() {
+		errs = append(errs, fmt.Errorf("%d tickets have %d ends", e.tickets.Len(), have.expiries.Len()))
 	}
 	return errors.Join(errs...)
 }

@@ -51,7 +51,7 @@ func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 	acquire := func(id TicketID, key string) Command {
 		return Acquire{Policy: "p", Key: key, Ticket: id, N: 1, TTL: MaxTicketTTL, Wait: true}
 	}
-	giveUp := func(id TicketID, _ string) Command { return GiveUp{id} }
+	giveUp := func(id TicketID, _ string) Command { return ReleaseTicket{id} }
 	var snapshot bytes.Buffer
 	restore := func() {
 		m, err := Restore(bytes.NewReader(snapshot.Bytes()))

@@ -21,14 +21,14 @@ func lockPolicy(name string, permits int, perKey bool) policy.Policy {
 	return policy.Policy{Name: name, Kind: policy.Guarded, MaxKeys: 9, Guard: c}
 }
 
-// A plainQueue is what the tickets of one policy are to do, written as simply as possible: one list
+// A modelQueue is what the tickets of one policy are to do, written as simply as possible: one list
 // of all, in the order in which they came.
-type plainQueue struct {
+type modelQueue struct {
 	limit int64
-	all   []*plainTicket
+	all   []*modelTicket
 }
 
-type plainTicket struct {
+type modelTicket struct {
 	id   TicketID
 	key  string
 	n    int64
@@ -36,7 +36,7 @@ type plainTicket struct {
 	held bool
 }
 
-func (q *plainQueue) find(id TicketID) *plainTicket {
+func (q *modelQueue) find(id TicketID) *modelTicket {
 	for _, t := range q.all {
 		if t.id == id {
 			return t
@@ -45,10 +45,10 @@ func (q *plainQueue) find(id TicketID) *plainTicket {
 	return nil
 }
 
-func (q *plainQueue) drop(gone func(*plainTicket) bool) { q.all = slices.DeleteFunc(q.all, gone) }
+func (q *modelQueue) drop(gone func(*modelTicket) bool) { q.all = slices.DeleteFunc(q.all, gone) }
 
 // serve gives permits to the first who waits for each key, as long as there are enough.
-func (q *plainQueue) serve() {
+func (q *modelQueue) serve() {
 	taken, blocked := map[string]int64{}, map[string]bool{}
 	for _, t := range q.all {
 		if t.held {
@@ -69,7 +69,7 @@ func (q *plainQueue) serve() {
 }
 
 // ahead returns how many wait for the key before a ticket.
-func (q *plainQueue) ahead(t *plainTicket) (n int64) {
+func (q *modelQueue) ahead(t *modelTicket) (n int64) {
 	for _, other := range q.all {
 		if other == t {
 			break
@@ -90,7 +90,7 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 		if perKey {
 			keys = []string{"a", "b"}
 		}
-		want := &plainQueue{limit: rapid.Int64Range(1, 3).Draw(t, "limit")}
+		want := &modelQueue{limit: rapid.Int64Range(1, 3).Draw(t, "limit")}
 		m, now := New(), clock.Millis(5000)
 		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{lockPolicy("p", int(want.limit), perKey)}})
@@ -101,13 +101,13 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 			now += rapid.SampledFrom([]clock.Millis{0, 0, 1, 300, 999, 1000, 2500}).Draw(t, "pause")
 			caller := rapid.IntRange(1, 8).Draw(t, "caller")
 			id := TicketID{byte(caller), givenUp[caller]}
-			want.drop(func(x *plainTicket) bool { return x.end <= now })
+			want.drop(func(x *modelTicket) bool { return x.end <= now })
 			want.serve()
 			have := want.find(id)
 			if rapid.IntRange(0, 3).Draw(t, "giveUp") == 0 {
-				one(t, m, now, GiveUp{id})
+				one(t, m, now, ReleaseTicket{id})
 				givenUp[caller]++
-				want.drop(func(x *plainTicket) bool { return x == have })
+				want.drop(func(x *modelTicket) bool { return x == have })
 				want.serve()
 				delete(tokens, id)
 				continue
@@ -124,7 +124,7 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 			case have != nil:
 				c.Key, c.N = have.key, have.n
 			default:
-				have = &plainTicket{id: id, key: c.Key, n: c.N}
+				have = &modelTicket{id: id, key: c.Key, n: c.N}
 				want.all = append(want.all, have)
 			}
 			if renews && have == nil {
@@ -138,7 +138,7 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 			want.serve()
 			got := one(t, m, now, c).Permit
 			if !have.held && !c.Wait && got.TTL == 0 { // one who does not wait leaves nothing
-				want.drop(func(x *plainTicket) bool { return x == have })
+				want.drop(func(x *modelTicket) bool { return x == have })
 				continue
 			}
 			if (got.Token != 0) != have.held || got.TTL != have.end-now-1 || !have.held && got.Ahead != want.ahead(have) {
@@ -173,7 +173,7 @@ func (j *journal) acquire(name string, id byte, ttl clock.Millis) *Permit {
 }
 
 // Slots and permits draw on one ceiling, and no slot overtakes those who wait.
-func TestSlotsAndPermitsShareTheCeiling(t *testing.T) {
+func TestSlotsAndPermitsShareTheLimit(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 2, false))
 	j.now = 1000
 	admit := func() *Admission { return j.apply(&Admit{Policy: "p"}).Results[0].Admission }
@@ -191,12 +191,12 @@ func TestSlotsAndPermitsShareTheCeiling(t *testing.T) {
 	if p := j.acquire("p", 2, 5000); p.Token == 0 || !out.Served {
 		t.Errorf("the slot went back, and who waited has %+v, told: %v", p, out.Served)
 	}
-	j.apply(GiveUp{TicketID{1}})
+	j.apply(ReleaseTicket{TicketID{1}})
 	j.acquire("p", 3, 5000)
 	if p := j.acquire("p", 4, 5000); p.Token != 0 {
 		t.Error("there were 3 of 2")
 	}
-	j.apply(GiveUp{TicketID{3}})
+	j.apply(ReleaseTicket{TicketID{3}})
 	if a := admit(); a.Allowed {
 		t.Error("a slot overtook one who waits")
 	}
@@ -288,7 +288,7 @@ func TestRenewalNeedsTheCurrentToken(t *testing.T) {
 	j.acquire("p", 2, 1000)
 	j.acquire("p", 1, 1000)
 	renewOld("waits")
-	j.apply(GiveUp{TicketID{2}})
+	j.apply(ReleaseTicket{TicketID{2}})
 	renewOld("holds the lock again")
 	j.now += 1000
 	if p := j.acquire("p", 3, 1000); p.Token == 0 {
@@ -296,12 +296,12 @@ func TestRenewalNeedsTheCurrentToken(t *testing.T) {
 	}
 }
 
-func TestAcquireAfterGiveUpGetsNothing(t *testing.T) {
+func TestAcquireAfterReleaseGetsNothing(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 1, false))
 	j.now = 1000
 	j.acquire("p", 1, 5000)
 	j.acquire("p", 2, 5000)
-	j.apply(GiveUp{TicketID{3}}, GiveUp{TicketID{2}}, GiveUp{TicketID{1}}) // unknown, waiting, holding
+	j.apply(ReleaseTicket{TicketID{3}}, ReleaseTicket{TicketID{2}}, ReleaseTicket{TicketID{1}}) // unknown, waiting, holding
 	j.now += tombstoneTTL - 1
 	for id := byte(1); id <= 3; id++ {
 		if p := j.acquire("p", id, 5000); *p != (Permit{}) {
@@ -328,7 +328,7 @@ func TestTombstonesAreBounded(t *testing.T) {
 	giveUp := func(from, to int) {
 		var b Batch
 		for i := from; i < to; i++ {
-			b.Add(GiveUp{ticket(i)})
+			b.Add(ReleaseTicket{ticket(i)})
 		}
 		if _, err := m.Apply(m.Index()+1, b.Seal(1000, 1), false); err != nil {
 			t.Fatal(err)

@@ -11,18 +11,18 @@ import (
 )
 
 const (
-	// tombstoneTTL is how long after its GiveUp, on the cluster clock, a ticket cannot be created again.
+	// tombstoneTTL is how long after its ReleaseTicket, on the cluster clock, a ticket cannot be created again.
 	tombstoneTTL = MaxTicketTTL
 	// maxTombstones bounds the tombstones of all policies. At the bound, a new one replaces the oldest.
 	maxTombstones = 1 << 16
 )
 
 // A tombstone records that a ticket was given up. A caller that stops waiting cannot cancel an Acquire
-// that is still on its way, and its GiveUp may reach the log first. Without the tombstone, the late
+// that is still on its way, and its ReleaseTicket may reach the log first. Without the tombstone, the late
 // Acquire would take permits that nobody uses or releases until they expire.
 type tombstone struct {
-	end   clock.Millis // when it is dropped
-	place uint64       // the index of the GiveUp's entry and its position there, as in ticket.place
+	expiresAt clock.Millis // when it is dropped
+	order     uint64       // the index of the ReleaseTicket's entry and its position there, as in ticket.order
 }
 
 // tombstoneTable keeps the tombstones, by TicketID.
@@ -30,14 +30,14 @@ var tombstoneTable = tableSpec[tombstone]{
 	name: "tombstone", record: recordTombstone, shards: edgeShards,
 	table: func(s *state) **cow.Table[tombstone] { return &s.concurrency.tombstones },
 	append: func(b []byte, key string, t *tombstone) []byte {
-		return binary.AppendUvarint(binary.AppendUvarint(append(b, key...), uint64(t.end)), t.place)
+		return binary.AppendUvarint(binary.AppendUvarint(append(b, key...), uint64(t.expiresAt)), t.order)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *tombstone) {
 		id := r.fixed(len(TicketID{}))
-		return id, &tombstone{end: clock.Millis(r.count(uint64(clock.MaxInstant + tombstoneTTL))), place: r.uvarint()}
+		return id, &tombstone{expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + tombstoneTTL))), order: r.uvarint()}
 	},
 	valid: func(m *Machine, id string, t *tombstone) error { return m.concurrency.checkTombstone(id, t) },
-	step:  func(t *tombstone, before, now clock.Millis) { t.end += now - before },
+	step:  func(t *tombstone, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
 		unheld: true,
 		remake: func(m *Machine) { m.concurrency.orderTombstones() },
@@ -53,7 +53,7 @@ func (e *concurrencyEngine) addTombstone(id TicketID) {
 	if e.tombstones.Len() >= maxTombstones {
 		e.dropOldestTombstone()
 	}
-	e.tombstones.Put(id[:], &tombstone{end: e.m.now + tombstoneTTL, place: e.m.index<<positionBits | uint64(e.m.position)})
+	e.tombstones.Put(id[:], &tombstone{expiresAt: e.m.now + tombstoneTTL, order: e.m.index<<positionBits | uint64(e.m.position)})
 	e.tombstoneOrder = append(e.tombstoneOrder, id)
 }
 
@@ -63,7 +63,7 @@ func (e *concurrencyEngine) dropOldestTombstone() {
 }
 
 func (e *concurrencyEngine) expireTombstones() {
-	for len(e.tombstoneOrder) > 0 && e.tombstones.Get(e.tombstoneOrder[0][:]).end <= e.m.now {
+	for len(e.tombstoneOrder) > 0 && e.tombstones.Get(e.tombstoneOrder[0][:]).expiresAt <= e.m.now {
 		e.dropOldestTombstone()
 	}
 }
@@ -78,7 +78,7 @@ func (e *concurrencyEngine) tombstonesByAge() []TicketID {
 	}
 	slices.SortFunc(ids, func(a, b TicketID) int {
 		x, y := e.tombstones.Get(a[:]), e.tombstones.Get(b[:])
-		return cmp.Or(cmp.Compare(x.end, y.end), cmp.Compare(x.place, y.place))
+		return cmp.Or(cmp.Compare(x.expiresAt, y.expiresAt), cmp.Compare(x.order, y.order))
 	})
 	return ids
 }
@@ -93,9 +93,9 @@ func (e *concurrencyEngine) checkTombstoneOrder() error {
 
 func (e *concurrencyEngine) checkTombstone(id string, t *tombstone) error {
 	switch {
-	case t.end <= e.m.now || t.end > e.m.now+tombstoneTTL:
-		return fmt.Errorf("the tombstone of ticket %x, kept until %d, has expired or is kept too long at %d", id, t.end, e.m.now)
-	case t.place>>positionBits > e.m.index:
+	case t.expiresAt <= e.m.now || t.expiresAt > e.m.now+tombstoneTTL:
+		return fmt.Errorf("the tombstone of ticket %x, kept until %d, has expired or is kept too long at %d", id, t.expiresAt, e.m.now)
+	case t.order>>positionBits > e.m.index:
 		return fmt.Errorf("the tombstone of ticket %x is from an entry after the last one, %d", id, e.m.index)
 	}
 	return nil

@@ -27,7 +27,7 @@ type TicketState struct {
 	Holder string
 	N      int64
 	Token  uint64 // 0 while it waits
-	place  uint64
+	order  uint64
 }
 
 // OccupancyOf describes the concurrency limit of a key, which is "" unless the policy has a
@@ -41,10 +41,10 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	case p.Kind != policy.Guarded:
 		return Occupancy{}, fieldError("policy", name, "one with concurrency; this one is %v", p.Kind)
 	}
-	if err := p.takesKey(key); err != nil {
+	if err := p.checkConcurrencyKey(key); err != nil {
 		return Occupancy{}, err
 	}
-	c := v.concurrency.ceilingAt(p.guard, key)
+	c := v.concurrency.findSharedLimit(p.guard, key)
 	o := Occupancy{Config: p.Guard, Limit: p.concurrencyLimit(c, v.now), Slots: p.guard.inflight, Reclaimed: p.guard.reclaimed}
 	if c != nil {
 		o.Shares, o.Config = slices.Clone(c.Members()), p.Guard.ForEdges(len(c.Members()))
@@ -54,23 +54,25 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	}
 	for _, t := range v.concurrency.tickets.Sorted() {
 		if t.guard == p.guard.id && t.key == key {
-			o.Tickets = append(o.Tickets, TicketState{t.holder, t.n, t.token, t.place})
+			o.Tickets = append(o.Tickets, TicketState{t.holder, t.permits, t.token, t.order})
 		}
 	}
-	slices.SortFunc(o.Tickets, func(a, b TicketState) int { return cmp.Compare(a.place, b.place) })
+	slices.SortFunc(o.Tickets, func(a, b TicketState) int { return cmp.Compare(a.order, b.order) })
 	return o, nil
 }
 
-// ceilingAt returns the ceiling of a key for reading, or nil. Several goroutines may call it.
-func (e *concurrencyEngine) ceilingAt(g *guard, key string) *ceiling {
-	if g.ceilings == 0 {
+// findSharedLimit returns the ceiling of a key for reading, or nil. Several goroutines may call it.
+func (e *concurrencyEngine) findSharedLimit(g *guard, key string) *sharedLimit {
+	if g.sharedLimits == 0 {
 		return nil
 	}
-	return e.ceilings.Get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
+	return e.sharedLimits.Get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
 }
 
-// allCeilings yields every ceiling with its key in the table, for reading only.
-func (e *concurrencyEngine) allCeilings() iter.Seq2[string, *ceiling] { return e.ceilings.Sorted() }
+// allSharedLimits yields every ceiling with its key in the table, for reading only.
+func (e *concurrencyEngine) allSharedLimits() iter.Seq2[string, *sharedLimit] {
+	return e.sharedLimits.Sorted()
+}
 
 func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	g := p.guard
@@ -78,8 +80,8 @@ func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 		Limit: g.limiter.Limit(), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed,
 	}
 	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
-	_, s.Waiting = e.queues.line(g.id, "").waiting()
-	if c := e.ceilingAt(g, ""); c != nil {
+	_, s.Waiting = e.queues.forKey(g.id, "").waiting()
+	if c := e.findSharedLimit(g, ""); c != nil {
 		s.Limit = p.concurrencyLimit(c, e.m.now)
 		for _, x := range c.Members() {
 			s.InFlight += x.InUse
@@ -123,7 +125,7 @@ func (v *View) Slots(f func(SlotState) bool) {
 	names := v.policyNames()
 	for k, s := range v.concurrency.slots.Sorted() {
 		fence := binary.BigEndian.Uint64([]byte(k))
-		if !f(SlotState{names[s.guard], fence, leaseID(fence, s.nonce), s.atAcquire, s.start, s.end}) {
+		if !f(SlotState{names[s.guard], fence, leaseID(fence, s.nonce), s.inflightAtStart, s.start, s.expiresAt}) {
 			return
 		}
 	}

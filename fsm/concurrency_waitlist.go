@@ -7,16 +7,16 @@ import (
 	"slices"
 )
 
-// A turn is the entry of one waiting ticket in a waitList.
-type turn struct {
-	at uint64 // ticket.place
-	id TicketID
-	n  int64 // permits; 0 after the turn was removed
+// A waiter is the entry of one waiting ticket in a waitList.
+type waiter struct {
+	order   uint64 // ticket.order
+	id      TicketID
+	permits int64 // permits; 0 after the turn was removed
 }
 
-func (t turn) compare(u turn) int {
-	if t.at != u.at {
-		return cmp.Compare(t.at, u.at)
+func (t waiter) compare(u waiter) int {
+	if t.order != u.order {
+		return cmp.Compare(t.order, u.order)
 	}
 	return bytes.Compare(t.id[:], u.id[:])
 }
@@ -29,60 +29,60 @@ func (t turn) compare(u turn) int {
 //
 // Invariant: turns is sorted; turns[:head] are all removed, and turns[head] is not, if len > 0.
 type waitList struct {
-	turns []turn
-	head  int
-	len   int // turns that are not removed
+	entries []waiter
+	head    int
+	len     int // turns that are not removed
 	// removed is a Fenwick tree (Fenwick 1994): removed[i] counts the removed turns in turns[i&(i+1) : i+1].
 	removed []int32
 }
 
 // first returns the turn that is served next. The list must not be empty.
-func (w *waitList) first() turn { return w.turns[w.head] }
+func (w *waitList) first() waiter { return w.entries[w.head] }
 
 // push appends a turn, which must sort after all others.
-func (w *waitList) push(t turn) {
-	i := len(w.turns)
+func (w *waitList) push(t waiter) {
+	i := len(w.entries)
 	w.removed = append(w.removed, int32(w.removedBefore(i)-w.removedBefore(i&(i+1))))
-	w.turns = append(w.turns, t)
+	w.entries = append(w.entries, t)
 	w.len++
 }
 
 // remove removes a turn, which must be in the list.
-func (w *waitList) remove(t turn) {
+func (w *waitList) remove(t waiter) {
 	i := w.index(t)
-	w.turns[i].n = 0
+	w.entries[i].permits = 0
 	w.len--
-	if 2*w.len < len(w.turns) {
-		*w = waitList{turns: slices.Collect(w.all()), len: w.len, removed: make([]int32, w.len)}
+	if 2*w.len < len(w.entries) {
+		*w = waitList{entries: slices.Collect(w.all()), len: w.len, removed: make([]int32, w.len)}
 		return
 	}
 	for ; i < len(w.removed); i |= i + 1 {
 		w.removed[i]++
 	}
-	for w.turns[w.head].n == 0 {
+	for w.entries[w.head].permits == 0 {
 		w.head++
 	}
 }
 
 // ahead returns how many turns are served before t.
-func (w *waitList) ahead(t turn) int {
+func (w *waitList) ahead(t waiter) int {
 	i := w.index(t)
 	return i - w.removedBefore(i)
 }
 
 // all returns the turns in their order. The list must not change during the iteration.
-func (w *waitList) all() iter.Seq[turn] {
-	return func(yield func(turn) bool) {
-		for _, t := range w.turns[w.head:] {
-			if t.n != 0 && !yield(t) {
+func (w *waitList) all() iter.Seq[waiter] {
+	return func(yield func(waiter) bool) {
+		for _, t := range w.entries[w.head:] {
+			if t.permits != 0 && !yield(t) {
 				return
 			}
 		}
 	}
 }
 
-func (w *waitList) index(t turn) int {
-	i, _ := slices.BinarySearchFunc(w.turns, t, turn.compare)
+func (w *waitList) index(t waiter) int {
+	i, _ := slices.BinarySearchFunc(w.entries, t, waiter.compare)
 	return i
 }
 

@@ -10,10 +10,10 @@ import (
 func TestWaitListBehavesLikeASlice(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var got waitList
-		var want []turn
+		var want []waiter
 		for at := range uint64(rapid.IntRange(1, 200).Draw(t, "steps")) {
 			if len(want) == 0 || rapid.IntRange(0, 4).Draw(t, "action") < 3 {
-				want = append(want, turn{at: at, n: 1})
+				want = append(want, waiter{order: at, permits: 1})
 				got.push(want[len(want)-1])
 			} else {
 				i := rapid.IntRange(0, len(want)-1).Draw(t, "position")

@@ -105,8 +105,8 @@ func Since(c Command) Format {
 	if once, ok := c.(*Once); ok {
 		return max(commands[KindOnce].since, Since(once.Do))
 	}
-	if a, ok := c.(*Audited); ok && a.Do != nil {
-		return max(commands[KindAudited].since, Since(a.Do))
+	if a, ok := c.(*Audited); ok && a.Command != nil {
+		return max(commands[KindAudited].since, Since(a.Command))
 	}
 	return commands[c.kind()].since
 }

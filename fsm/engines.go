@@ -45,7 +45,7 @@ func newEngines(m *Machine) engines {
 // tables lists all tables, in the order of their records in a snapshot.
 var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &cellTable, &meterTable, &slotTable, &answerTable, &auditTable,
-	&poolTable, &accountTable, &ticketTable, &ceilingTable, &escrowTable, &tombstoneTable,
+	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable,
 }
 
 // commandList lists all commands.
@@ -54,7 +54,7 @@ var commandList = slices.Concat(
 	[]command{checkCommand, stackCommand, consumeCommand}, // the policy selects the engine
 	[]command{exchangeCommand, reserveCommand},
 	[]command{debitCommand},
-	[]command{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, giveUpCommand, usesCommand},
+	[]command{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, exchangeWithReportsCommand},
 	[]command{onceCommand},
 	[]command{auditedCommand},
 	regionCommands,

@@ -141,7 +141,7 @@ func (p *loadedPackage) fieldOwners(t *testing.T) map[types.Object]string {
 // A violation is a use of an engine's field outside of the engine.
 type violation struct {
 	at    token.Position
-	field string // such as "fairEngine.pots"
+	field string // such as "fairEngine.allocators"
 }
 
 func (p *loadedPackage) violations(t *testing.T) []violation {

@@ -24,23 +24,25 @@ type fairEngine struct {
 
 	accounts *cow.Table[account] // by the id of the policy's states and tenant
 
-	pots map[uint32]pot // derived from accounts, by the id of the policy's states
+	allocators map[uint32]allocator // derived from accounts, by the id of the policy's states
 
-	ask fair.Request // scratch memory; a local variable would be allocated for each check
+	request fair.Request // scratch memory; a local variable would be allocated for each check
 }
 
-func newFairEngine(m *Machine) fairEngine { return fairEngine{m: m, pots: make(map[uint32]pot)} }
+func newFairEngine(m *Machine) fairEngine {
+	return fairEngine{m: m, allocators: make(map[uint32]allocator)}
+}
 
 // An account is what one tenant has of the budget of a Fair policy.
 type account struct {
 	fair.Account
-	policy uint32       // id of the policy's states
-	until  clock.Millis // when it does not matter any more; made from the others
+	policy    uint32       // id of the policy's states
+	expiresAt clock.Millis // when it does not matter any more; made from the others
 }
 
-// A pot shares the budget of one Fair policy among its accounts, from which it is made: a
+// A allocator shares the budget of one Fair policy among its accounts, from which it is made: a
 // fair.Allocator or a fair.Reference.
-type pot interface {
+type allocator interface {
 	Take(*fair.Account, *fair.Request) fair.Result
 	Overdraw(*fair.Account, *fair.Request)
 	ExpiryWindow(*fair.Account) int64
@@ -77,19 +79,19 @@ var accountTable = statesOf(tableSpec[account]{
 	valid: func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
 	owner: func(a *account) uint32 { return a.policy },
 	gone: func(m *Machine, a *account) {
-		if x := m.fair.pots[a.policy]; x != nil {
+		if x := m.fair.allocators[a.policy]; x != nil {
 			x.Remove(&a.Account)
 		}
 	},
 	image: images[account](func(img *Image) []AccountImage { return img.Accounts }),
 	hooks: hooks{
-		remake: func(m *Machine) { m.fair.rebuildPots() },
-		check:  func(m *Machine) error { return m.fair.checkPots() },
+		remake: func(m *Machine) { m.fair.rebuildAllocators() },
+		check:  func(m *Machine) error { return m.fair.checkAllocators() },
 	},
 }, stateRule{
 	has:  func(p *policy.Policy) bool { return p.Kind == policy.Fair },
 	same: func(before, after *policy.Policy) bool { return !restarts(before, after) },
-}, func(a *account) clock.Millis { return a.until })
+}, func(a *account) clock.Millis { return a.expiresAt })
 
 // preparePolicy builds the weights of a Fair policy, and returns an error if it has no valid windows.
 func (*fairEngine) preparePolicy(p *policyState) error {
@@ -105,9 +107,9 @@ func (*fairEngine) preparePolicy(p *policyState) error {
 // and drops the pots that no longer belong to a policy.
 func (e *fairEngine) applyPolicy(p *policyState) {
 	e.expectNamedTenants(p)
-	for id := range e.pots { // any order: each is kept or not by itself
+	for id := range e.allocators { // any order: each is kept or not by itself
 		if e.m.names[id] == "" {
-			delete(e.pots, id)
+			delete(e.allocators, id)
 		}
 	}
 }
@@ -115,30 +117,30 @@ func (e *fairEngine) applyPolicy(p *policyState) {
 // finder returns the finder for the keys of accounts.
 func (e *fairEngine) finder() finder { return e.accounts }
 
-// potOf returns the pot of a Fair policy.
-func (e *fairEngine) potOf(p *policyState) pot {
-	x := e.pots[p.states]
+// allocatorOf returns the pot of a Fair policy.
+func (e *fairEngine) allocatorOf(p *policyState) allocator {
+	x := e.allocators[p.states]
 	if x == nil {
 		x = new(fair.Allocator)
 		if p.Sharing.Reference {
 			x = new(fair.Reference)
 		}
-		e.pots[p.states] = x
+		e.allocators[p.states] = x
 	}
 	return x
 }
 
-// rebuildPots makes all pots from their accounts.
-func (e *fairEngine) rebuildPots() {
-	clear(e.pots)
+// rebuildAllocators makes all pots from their accounts.
+func (e *fairEngine) rebuildAllocators() {
+	clear(e.allocators)
 	if e.accounts.Len() == 0 {
 		return
 	}
 	e.accounts.EditAll(func(a *account) {
 		if p := e.m.owner(a.policy); p != nil {
-			x := e.potOf(p)
+			x := e.allocatorOf(p)
 			x.Load(&a.Account)
-			a.until = p.startOf(x.ExpiryWindow(&a.Account))
+			a.expiresAt = p.windowStart(x.ExpiryWindow(&a.Account))
 		}
 	})
 }
@@ -146,13 +148,13 @@ func (e *fairEngine) rebuildPots() {
 // windowNumber returns the number of the window that ends at an instant, as fair.Request has it.
 func (p *policyState) windowNumber(end clock.Millis) int64 { return int64(end / p.Cadence.Period) }
 
-// startOf returns when the window with a number begins.
-func (p *policyState) startOf(number int64) clock.Millis {
+// windowStart returns when the window with a number begins.
+func (p *policyState) windowStart(number int64) clock.Millis {
 	return min(clock.MaxInstant, clock.Millis(number-1)*p.Cadence.Period)
 }
 
 // charge spends a cost on a tenant of a Fair policy. With dry it only says whether it could.
-func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dry bool) (strategy.Decision, error) {
+func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dryRun bool) (strategy.Decision, error) {
 	if p.sealed(nil, e.m.now) {
 		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - e.m.now)}, nil
 	}
@@ -160,14 +162,14 @@ func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dry b
 	if err != nil {
 		return strategy.Decision{}, err
 	}
-	x := e.potOf(p)
-	q := &e.ask
-	*q = p.ask(k.key, cost, e.m.now)
-	q.DryRun = dry
+	x := e.allocatorOf(p)
+	q := &e.request
+	*q = p.fairRequest(k.key, cost, e.m.now)
+	q.DryRun = dryRun
 	r := x.Take(&a.Account, q)
 	e.updateExpiry(p, k.at, a, x)
 	switch {
-	case dry:
+	case dryRun:
 	case r.Allowed:
 		p.Counters.spent(cost, 0)
 	case !r.Exhausted:
@@ -179,8 +181,8 @@ func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dry b
 	}, nil
 }
 
-// ask returns what a tenant asks for now.
-func (p *policyState) ask(tenant []byte, cost escrow.Credits, now clock.Millis) fair.Request {
+// fairRequest returns what a tenant asks for now.
+func (p *policyState) fairRequest(tenant []byte, cost escrow.Credits, now clock.Millis) fair.Request {
 	w := p.Cadence.At(now)
 	return fair.Request{
 		Window:  p.windowNumber(w.End),
@@ -193,12 +195,12 @@ func (p *policyState) ask(tenant []byte, cost escrow.Credits, now clock.Millis) 
 }
 
 // updateExpiry notes when an account may be forgotten.
-func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x pot) {
-	a.until = p.startOf(x.ExpiryWindow(&a.Account))
+func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x allocator) {
+	a.expiresAt = p.windowStart(x.ExpiryWindow(&a.Account))
 	if mutant.Active(mutant.TenantSwept) {
-		a.until = p.startOf(a.Window + 1)
+		a.expiresAt = p.windowStart(a.Window + 1)
 	}
-	e.accounts.NoteExpiry(at, a.until)
+	e.accounts.NoteExpiry(at, a.expiresAt)
 }
 
 // editAccount returns the account of a tenant, for writing, which may be new.
@@ -230,7 +232,7 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 		if err != nil {
 			return
 		}
-		x := e.potOf(p).(*fair.Allocator)
+		x := e.allocatorOf(p).(*fair.Allocator)
 		x.Expect(&a.Account, p.windowNumber(p.Cadence.At(e.m.now).End), weight)
 		e.updateExpiry(p, k.at, a, x)
 	}
@@ -241,16 +243,16 @@ func (e *fairEngine) checkAccount(key string, a *account) error {
 	switch {
 	case a.Weight < 1 || a.Window < 0:
 		return fmt.Errorf("account %q has weight %d in window %d", key[4:], a.Weight, a.Window)
-	case p != nil && p.startOf(a.Window) > e.m.now:
+	case p != nil && p.windowStart(a.Window) > e.m.now:
 		return fmt.Errorf("account %q: window %d has not begun", key[4:], a.Window)
 	}
 	return nil
 }
 
-// checkPots checks that each pot is what its accounts make, and that no tenant has lent more
+// checkAllocators checks that each pot is what its accounts make, and that no tenant has lent more
 // than it has.
-func (e *fairEngine) checkPots() error {
-	if e.accounts.Len()+len(e.pots) == 0 {
+func (e *fairEngine) checkAllocators() error {
+	if e.accounts.Len()+len(e.allocators) == 0 {
 		return nil
 	}
 	accounts := map[uint32][]*fair.Account{}
@@ -261,20 +263,20 @@ func (e *fairEngine) checkPots() error {
 	}
 	var errs []error
 	for id := range accounts { // any order: it is an error for each
-		if e.pots[id] == nil {
+		if e.allocators[id] == nil {
 			errs = append(errs, fmt.Errorf("policy %q has accounts and no pot", e.m.names[id]))
 		}
 	}
 	for key, b := range e.m.ledgers.all() {
 		p := e.m.owner(b.policy)
-		if p == nil || p.deleted || p.Kind != policy.Fair || b.longest == 0 || e.m.now >= b.Window().End || p.left(b, e.m.now) {
+		if p == nil || p.deleted || p.Kind != policy.Fair || b.longest == 0 || e.m.now >= b.Window().End || p.windowIsStale(b, e.m.now) {
 			continue
 		}
 		if a := e.accounts.Get(e.m.budgetKey(p.states, []byte(key[4:]))); a == nil || a.Credits < b.Outstanding() {
 			errs = append(errs, fmt.Errorf("tenant %q has lent %d and its account is %+v", key[4:], b.Outstanding(), a))
 		}
 	}
-	for id, x := range e.pots { // any order: it is an error for each
+	for id, x := range e.allocators { // any order: it is an error for each
 		if err := x.Check(slices.Values(accounts[id])); err != nil {
 			errs = append(errs, fmt.Errorf("policy %q: %w", e.m.names[id], err))
 		}
@@ -293,9 +295,9 @@ func (e *fairEngine) consume(p *policyState, tenant []byte, cost escrow.Credits)
 	if err != nil {
 		return strategy.Decision{}, err
 	}
-	pot, ask := e.potOf(p), p.ask(tenant, cost, e.m.now)
-	pot.Overdraw(&a.Account, &ask)
-	e.updateExpiry(p, k.at, a, pot)
+	alloc, req := e.allocatorOf(p), p.fairRequest(tenant, cost, e.m.now)
+	alloc.Overdraw(&a.Account, &req)
+	e.updateExpiry(p, k.at, a, alloc)
 	p.Counters.spent(cost, 0)
 	return d, nil
 }

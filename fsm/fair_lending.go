@@ -9,26 +9,26 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A borrower is a tenant of a Fair policy of which an edge asks for credits. Its ledger gives
+// A tenantLease is a tenant of a Fair policy of which an edge asks for credits. Its ledger gives
 // out what the tenant has of the pot, and what it may have more. So it has what it lent, and
 // the tenant's account that and what checks took.
-type borrower struct {
+type tenantLease struct {
 	*account
-	at   cow.Location
-	pot  *fair.Allocator
-	ask  fair.Request
-	room escrow.Credits // how much more the tenant may have; negative if the limit was lowered
+	at        cow.Location
+	allocator *fair.Allocator
+	request   fair.Request
+	available escrow.Credits // how much more the tenant may have; negative if the limit was lowered
 }
 
-// newBorrower has a tenant ask for credits to lend.
-func (e *fairEngine) newBorrower(p *policyState, tenant []byte, need escrow.Credits) (*borrower, error) {
+// newTenantLease has a tenant ask for credits to lend.
+func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.Credits) (*tenantLease, error) {
 	k := keyAt{key: tenant, at: e.accounts.Locate(e.m.budgetKey(p.states, tenant))}
 	a, err := e.editAccount(p, &k)
 	if err != nil {
 		return nil, err
 	}
-	t := &borrower{account: a, at: k.at, pot: e.potOf(p).(*fair.Allocator), ask: p.ask(tenant, max(1, need), e.m.now)}
-	t.room = t.pot.Available(&a.Account, &t.ask)
+	t := &tenantLease{account: a, at: k.at, allocator: e.allocatorOf(p).(*fair.Allocator), request: p.fairRequest(tenant, max(1, need), e.m.now)}
+	t.available = t.allocator.Available(&a.Account, &t.request)
 	return t, nil
 }
 
@@ -36,7 +36,7 @@ func (e *fairEngine) newBorrower(p *policyState, tenant []byte, need escrow.Cred
 // may make a tenant active.
 func (e *fairEngine) findSupply(a *askAt) (*budget, error) {
 	b, err := e.m.ledgers.findSupply(a)
-	a.from.calledIn = a.from.calledIn || a.from.live && a.under.left(b, e.m.now)
+	a.from.calledIn = a.from.calledIn || a.from.live && a.under.windowIsStale(b, e.m.now)
 	return b, err
 }
 
@@ -49,55 +49,55 @@ func (e *fairEngine) lend(a *askAt, b *budget, ans *Answer) {
 	if !e.m.ledgers.mayLend(a, b, ans) {
 		return
 	}
-	t, err := e.newBorrower(a.under, a.key, a.need-a.have.Granted)
+	t, err := e.newTenantLease(a.under, a.key, a.need-a.have.Granted)
 	ans.Err = err
 	if err != nil {
 		return
 	}
 	b = e.m.ledgers.currentBudget(a, b)
 	before := b.Outstanding()
-	a.from.capacity = before + max(0, t.room)
+	a.from.capacity = before + max(0, t.available)
 	granted, retry := e.m.ledgers.raiseGrant(a, b), clock.Millis(0)
 	moved := b.Outstanding() - before
 	if mutant.Active(mutant.ReturnTwice) {
 		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Credits)
 	}
-	t.pot.Adjust(&t.Account, moved)
+	t.allocator.Adjust(&t.Account, moved)
 	o := b.Outlook()
-	t.pot.SetDemand(&t.Account, fair.Demand{Expect: o.Demand, Edges: int32(o.Holders)})
+	t.allocator.SetDemand(&t.Account, fair.Demand{Expect: o.Demand, Edges: int32(o.Holders)})
 	if granted < a.need {
-		r := t.pot.Refuse(&t.Account, &t.ask)
+		r := t.allocator.Refuse(&t.Account, &t.request)
 		retry = r.RetryAfter
 		if !r.Exhausted {
 			a.under.Counters.forOthers++
 		}
 	}
-	e.updateExpiry(a.under, t.at, t.account, t.pot)
+	e.updateExpiry(a.under, t.at, t.account, t.allocator)
 	e.m.ledgers.answerGrant(a, b, granted, retry, ans)
-	t.tell(ans)
+	t.fillResponse(ans)
 }
 
 // countOverspent implements source.
 func (e *fairEngine) countOverspent(a *askAt, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
-// tell tells an edge about the whole budget: it is the one that is scarce or not. What is left
+// fillResponse tells an edge about the whole budget: it is the one that is scarce or not. What is left
 // of it is nothing to a tenant that may not have more now.
-func (t *borrower) tell(ans *Answer) {
+func (t *tenantLease) fillResponse(ans *Answer) {
 	if ans.Left > 0 {
-		ans.Left = max(0, t.ask.Limit-t.pot.Granted(t.ask.Window))
+		ans.Left = max(0, t.request.Limit-t.allocator.Granted(t.request.Window))
 	}
-	if t.room < 0 { // the limit was lowered
+	if t.available < 0 { // the limit was lowered
 		ans.TTL = 0
 	}
-	d := t.pot.Outlook()
+	d := t.allocator.Outlook()
 	ans.Outlook.Demand, ans.Outlook.Holders = d.Expect, int64(d.Edges)
 	ans.Part = max(1, t.Credits, t.Share)
 	ans.Headroom = min(ans.Part-t.Credits, ans.Left)
 }
 
-// left reports whether the pot has left the window of a tenant's ledger behind: the clock has
+// windowIsStale reports whether the pot has left the window of a tenant's ledger behind: the clock has
 // stepped, or the policy was of another kind and gave credits away in it. What was lent or given
 // of it may still be used, and no more is lent.
-func (p *policyState) left(b *budget, now clock.Millis) bool {
+func (p *policyState) windowIsStale(b *budget, now clock.Millis) bool {
 	return p.Kind == policy.Fair && (b.Untracked() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
 }

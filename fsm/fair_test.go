@@ -58,9 +58,9 @@ func TestSharedBudgetHolds(outer *testing.T) {
 	})
 }
 
-// TestLentSharesHold: what checks took of a shared budget and what edges hold for its tenants is
+// TestLeasedSharesHold: what checks took of a shared budget and what edges hold for its tenants is
 // in each window at most its largest limit, by the answers alone.
-func TestLentSharesHold(outer *testing.T) {
+func TestLeasedSharesHold(outer *testing.T) {
 	rapid.Check(outer, func(t *rapid.T) {
 		m, now := New(), clock.Millis(1000)
 		p := fixed("p", 30, 100)
@@ -178,9 +178,9 @@ func TestNamedTenantsAreExpected(t *testing.T) {
 	}
 }
 
-// TestEdgesHearOfAllTenants: an edge is told the demand for the whole budget, that of the last
+// TestEdgesLearnDemandOfAllTenants: an edge is told the demand for the whole budget, that of the last
 // window for tenants that have not asked yet.
-func TestEdgesHearOfAllTenants(t *testing.T) {
+func TestEdgesLearnDemandOfAllTenants(t *testing.T) {
 	p := fixed("p", 100, 1000)
 	p.Kind = policy.Fair
 	m := New()
@@ -226,9 +226,9 @@ func TestLoweredLimitEndsTenantLeases(t *testing.T) {
 	}
 }
 
-// TestSharingBeginsAfterReservations: what Fleet.Reserve gave away under the policy as it was before
+// TestSharingBeginsAfterFleetLeases: what Fleet.Reserve gave away under the policy as it was before
 // keeps its window, and nothing of the shared budget is lent in that.
-func TestSharingBeginsAfterReservations(t *testing.T) {
+func TestSharingBeginsAfterFleetLeases(t *testing.T) {
 	p := fixed("p", 10, 200)
 	p.Kind, p.Batch = policy.Federated, 1
 	m := New()

@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Shares is how the tenants of a Fair policy share its budget, in the window that runs now.
-type Shares struct {
+// TenantUsage is how the tenants of a Fair policy share its budget, in the window that runs now.
+type TenantUsage struct {
 	Policy   string
 	Window   escrow.Window
 	Limit    escrow.Credits
@@ -19,14 +19,14 @@ type Shares struct {
 	HeldBack escrow.Credits // for those who are expected
 	Tenants  int            // that have asked in the window
 	Expected int            // that may still come
-	List     []Share        // those that used most, then by name
+	List     []TenantShare  // those that used most, then by name
 
-	now int64
-	sum fair.WeightSum
+	windowNumber int64
+	sum          fair.WeightSum
 }
 
-// A Share is what one tenant has.
-type Share struct {
+// A TenantShare is what one tenant has.
+type TenantShare struct {
 	Tenant string
 	// Account is that of the window that runs. Its Share is what the tenant is guaranteed by
 	// its weight as things are now.
@@ -34,9 +34,9 @@ type Share struct {
 	Expected bool // it has not asked in the window yet
 }
 
-// SharesOf returns how a Fair policy is shared, with as many tenants as asked for. It
+// TenantUsageOf returns how a Fair policy is shared, with as many tenants as asked for. It
 // fails with ErrUnknownPolicy, and with ErrUnsupported for other policies.
-func (v *View) SharesOf(name string, most int) (*Shares, error) {
+func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) {
 	p := v.policies.Get([]byte(name))
 	switch {
 	case p == nil || p.deleted:
@@ -44,50 +44,50 @@ func (v *View) SharesOf(name string, most int) (*Shares, error) {
 	case p.Kind != policy.Fair:
 		return nil, fmt.Errorf("policy: %q is of kind %v, without tenants: %w", name, p.Kind, ErrUnsupported)
 	}
-	s := v.shares(p)
-	v.collect(map[uint32]*Shares{p.states: s}, most)
+	s := v.newTenantUsage(p)
+	v.collectTenants(map[uint32]*TenantUsage{p.states: s}, maxTenants)
 	return s, nil
 }
 
-// AllShares returns SharesOf for all Fair policies, by name.
-func (v *View) AllShares(most int) []*Shares {
-	by, all := map[uint32]*Shares{}, []*Shares(nil)
+// AllTenantUsage returns TenantUsageOf for all Fair policies, by name.
+func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
+	byID, all := map[uint32]*TenantUsage{}, []*TenantUsage(nil)
 	for _, p := range v.policies.Sorted() {
 		if p.Kind == policy.Fair && !p.deleted {
-			by[p.states] = v.shares(p)
-			all = append(all, by[p.states])
+			byID[p.states] = v.newTenantUsage(p)
+			all = append(all, byID[p.states])
 		}
 	}
-	v.collect(by, most)
-	slices.SortFunc(all, func(a, b *Shares) int { return cmp.Compare(a.Policy, b.Policy) })
+	v.collectTenants(byID, maxTenants)
+	slices.SortFunc(all, func(a, b *TenantUsage) int { return cmp.Compare(a.Policy, b.Policy) })
 	return all
 }
 
-// shares returns those of a policy without tenants.
-func (v *View) shares(p *policyState) *Shares {
+// newTenantUsage returns those of a policy without tenants.
+func (v *View) newTenantUsage(p *policyState) *TenantUsage {
 	w := p.Cadence.At(v.now)
 	now := p.windowNumber(w.End)
-	return &Shares{Policy: p.Name, Window: w, Limit: p.Limit, now: now, sum: fair.WeightSum{Window: now, Reference: p.Sharing.Reference}}
+	return &TenantUsage{Policy: p.Name, Window: w, Limit: p.Limit, windowNumber: now, sum: fair.WeightSum{Window: now, Reference: p.Sharing.Reference}}
 }
 
-// collect adds the tenants to the shares of policies, which are given by the ids of their
+// collectTenants adds the tenants to the shares of policies, which are given by the ids of their
 // states.
-func (v *View) collect(of map[uint32]*Shares, most int) {
-	if len(of) == 0 {
+func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
+	if len(byID) == 0 {
 		return
 	}
 	for _, a := range v.fair.accounts.Sorted() {
-		if s := of[a.policy]; s != nil {
+		if s := byID[a.policy]; s != nil {
 			s.sum.Add(&a.Account)
 		}
 	}
 	for key, a := range v.fair.accounts.Sorted() {
-		if s := of[a.policy]; s != nil && s.sum.Includes(&a.Account) {
-			s.add(key[4:], a.Normalized(), most)
+		if s := byID[a.policy]; s != nil && s.sum.Includes(&a.Account) {
+			s.add(key[4:], a.Normalized(), maxTenants)
 		}
 	}
-	for _, s := range of { // any order: each is by itself
-		s.List = first(s.List, most)
+	for _, s := range byID { // any order: each is by itself
+		s.List = topTenants(s.List, maxTenants)
 		s.HeldBack = max(0, min(s.Limit-s.Used, s.sum.HeldBack(&fair.Request{
 			Elapsed: v.now - s.Window.Start,
 			Length:  s.Window.End - s.Window.Start,
@@ -96,8 +96,8 @@ func (v *View) collect(of map[uint32]*Shares, most int) {
 	}
 }
 
-func (s *Shares) add(tenant string, a fair.Account, most int) {
-	x := Share{Tenant: tenant, Account: a, Expected: a.Window != s.now}
+func (s *TenantUsage) add(tenant string, a fair.Account, maxTenants int) {
+	x := TenantShare{Tenant: tenant, Account: a, Expected: a.Window != s.windowNumber}
 	x.Share = s.sum.ShareOf(&a, s.Limit)
 	if x.Expected {
 		s.Expected++
@@ -107,17 +107,17 @@ func (s *Shares) add(tenant string, a fair.Account, most int) {
 		s.Used += x.Credits
 	}
 	s.List = append(s.List, x)
-	if len(s.List) >= 2*most+1000 {
-		s.List = first(s.List, most)
+	if len(s.List) >= 2*maxTenants+1000 {
+		s.List = topTenants(s.List, maxTenants)
 	}
 }
 
-// first returns the shares of those that used most.
-func first(list []Share, most int) []Share {
-	slices.SortFunc(list, func(a, b Share) int {
+// topTenants returns the shares of those that used most.
+func topTenants(list []TenantShare, maxTenants int) []TenantShare {
+	slices.SortFunc(list, func(a, b TenantShare) int {
 		return cmp.Or(cmp.Compare(b.Credits, a.Credits), cmp.Compare(a.Tenant, b.Tenant))
 	})
-	return list[:min(len(list), most)]
+	return list[:min(len(list), maxTenants)]
 }
 
 // fillStatus shows the budget of a Fair policy as one.
@@ -125,8 +125,8 @@ func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
 	unspent := c.LiveOut - c.LiveUsed // what edges hold
 	c.LiveKeys, c.LiveCapacity, c.LiveOut = p.Counters.states, 0, 0
-	if x := e.pots[p.states]; x != nil {
-		q := p.ask(nil, 1, e.m.now)
+	if x := e.allocators[p.states]; x != nil {
+		q := p.fairRequest(nil, 1, e.m.now)
 		c.LiveCapacity, c.LiveOut, s.HeldBack = p.Limit, x.Granted(q.Window), x.HeldBack(&q)
 	}
 	c.LiveUsed = max(0, c.LiveOut-unspent)

@@ -36,9 +36,9 @@ func TestEncodings(t *testing.T) {
 		&Heartbeat{LeaseIDs: []string{"a", "b"}},
 		&Once{ID: OnceID{1}, Do: &Debit{Policy: "p", Key: "k", Tokens: 2}}, Raise{}, Recover{Generation: 1 << 40, To: 3000, Learn: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"},
-		GiveUp{TicketID{2}},
+		ReleaseTicket{TicketID{2}},
 		&Exchange{
-			EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []Use{
+			EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []ConcurrencyReport{
 				{
 					Policy: "p", Key: "k", RTT: 6, Dropped: true, Report: share.Report{
 						Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, UsesSlots: true,
@@ -53,7 +53,7 @@ func TestEncodings(t *testing.T) {
 		Policies{Put: []policy.Policy{lockPolicy("p", 3, true)}},
 		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},
 		&Audited{
-			Do: Policies{Delete: []string{"p"}}, Note: Note{
+			Command: Policies{Delete: []string{"p"}}, Note: AuditNote{
 				Who: "ann", Role: "operator", From: "10.0.0.1:5", Node: "n1", Wall: 7, What: "policies",
 			},
 		},
@@ -84,22 +84,22 @@ func TestEncodings(t *testing.T) {
 	}
 	batch.Reset()
 	for _, c := range []Command{
-		Unlink{LostSession, 1, 2}, &Link{Term: 3, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 5}},
+		ParentLost{LostSession, 1, 2}, &ParentReply{Term: 3, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 5}},
 		Mirror{Policies{Put: []policy.Policy{pol}}, 2},
-		&Link{
+		&ParentReply{
 			Term: 3, SentAt: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
-			News:     News{Root: root, Policies: 2, Handovers: []region.MinimumUpdate{minimum}},
-			Grants:   []region.Grant{grant},
-			Portions: []Portion{{"q", "k", share.Share{Generation: 1, Share: 2, Limit: 3, Holders: 4, Others: 5, TTL: 6}}},
+			ParentStatus: ParentStatus{Root: root, PolicyVersion: 2, MinimumUpdates: []region.MinimumUpdate{minimum}},
+			Grants:       []region.Grant{grant},
+			Shares:       []ShareGrant{{"q", "k", share.Share{Generation: 1, Share: 2, Limit: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
-		GiveBack{[]Keep{{"p", "k", 1, 3}}}, ChangeRegion{AddRegion, "e", "pem"},
+		ReturnCredits{[]CreditReturn{{"p", "k", 1, 3}}}, ChangeRegion{AddRegion, "e", "pem"},
 		&RegionExchange{*exchange, "d", 1, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 		batch.Add(c)
 	}
 	snapshot.Reset()
-	if _, err := m.Apply(6, batch.Seal(1234, 42), false); err != nil || m.Escrow("p", "k").Out != 3 {
+	if _, err := m.Apply(6, batch.Seal(1234, 42), false); err != nil || m.Escrow("p", "k").Outstanding != 3 {
 		t.Fatal(err, m.Escrow("p", "k"))
 	}
 	_, _ = m.Freeze().WriteTo(&snapshot) // a buffer takes everything

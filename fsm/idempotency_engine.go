@@ -57,7 +57,7 @@ var answerTable = tableSpec[answered]{
 	},
 	valid: func(m *Machine, id string, a *answered) error { return m.idempotency.checkAnswer(id, a) },
 	step:  func(a *answered, before, now clock.Millis) { a.end += now - before },
-	image: images[answered](func(img *Image) []AnswerImage { return img.Answers }),
+	image: images[answered](func(img *Image) []ReplyImage { return img.Replies }),
 	hooks: hooks{
 		unheld: true,
 		remake: func(m *Machine) { m.idempotency.rebuildQueue() },

@@ -150,7 +150,7 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 		p.Counters.add(&b.Ledger)
 		p.Counters.spent(cost, 0)
 	}
-	balance := Balance{Net: p.unreserved(from.Window) - (p.Limit - limit)}
+	balance := Balance{Net: p.rootCapacity(from.Window) - (p.Limit - limit)}
 	if from.live {
 		balance.Net -= b.Outstanding() + b.debt
 		balance.Leased = max(0, b.Outstanding()-b.Used()-b.Untracked())

@@ -121,7 +121,7 @@ func (s *supply) of(p *policyState, b *budget, now clock.Millis) {
 	default:
 		s.Window, s.live, s.calledIn = b.Window(), true, b.longest == 0
 	}
-	s.capacity = p.unreserved(s.Window)
+	s.capacity = p.rootCapacity(s.Window)
 	if s.live {
 		s.capacity = max(0, s.capacity-b.debt)
 	}

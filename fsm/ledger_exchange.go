@@ -21,7 +21,7 @@ type Exchange struct {
 	Seq         uint64
 	Generation  uint64 // of the cluster as the edge knows it, 0 if it does not
 	Asks        []Ask
-	Uses        []Use
+	Uses        []ConcurrencyReport
 }
 
 // Ask reports the totals of one budget, and asks for more credits of it.
@@ -55,8 +55,8 @@ func (x *Exchange) Validate() error {
 		return fieldError("seq", x.Seq, "a count that starts at 1")
 	case len(x.Asks) > MaxAsks:
 		return fieldError("asks", fmt.Sprintf("%d of them", len(x.Asks)), "at most %d", MaxAsks)
-	case len(x.Uses) > MaxUses:
-		return fieldError("uses", fmt.Sprintf("%d of them", len(x.Uses)), "at most %d", MaxUses)
+	case len(x.Uses) > MaxConcurrencyReports:
+		return fieldError("uses", fmt.Sprintf("%d of them", len(x.Uses)), "at most %d", MaxConcurrencyReports)
 	}
 	return nil
 }
@@ -119,7 +119,7 @@ func (x *Exchange) append(b []byte) []byte {
 		b = appendAsk(b, &x.Asks[i])
 	}
 	if len(x.Uses) > 0 {
-		b = appendUses(b, x.Uses)
+		b = appendConcurrencyReports(b, x.Uses)
 	}
 	return b
 }

@@ -66,7 +66,7 @@ type Images struct {
 	Cells    []CellImage
 	Meters   []MeterImage
 	Slots    []SlotImage
-	Answers  []AnswerImage
+	Replies  []ReplyImage
 	Accounts []AccountImage
 	Pools    []PoolImage
 }

@@ -8,8 +8,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// naming returns an image that names every record that a story may make.
-func naming(m *Machine) *Image {
+// imageListing returns an image that names every record that a story may make.
+func imageListing(m *Machine) *Image {
 	img := &Image{}
 	for i := range 3 {
 		p := PolicyImage{}
@@ -39,14 +39,14 @@ func naming(m *Machine) *Image {
 		img.Slots = append(img.Slots, SlotImage{Fence: fence})
 	}
 	for id := range m.idempotency.answers.Sorted() {
-		img.Answers = append(img.Answers, AnswerImage{ID: OnceID([]byte(id))})
+		img.Replies = append(img.Replies, ReplyImage{ID: OnceID([]byte(id))})
 	}
 	return img
 }
 
-// TestImageGoesOnAlike: a machine that loads an image, whatever it held before,
+// TestLoadedImageBehavesTheSame: a machine that loads an image, whatever it held before,
 // goes on like the one whose image it is.
-func TestImageGoesOnAlike(t *testing.T) {
+func TestLoadedImageBehavesTheSame(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, other := New(), New()
 		s := newStory(t, m)
@@ -55,7 +55,7 @@ func TestImageGoesOnAlike(t *testing.T) {
 		one(t, m, s.now, s.founding())
 		for range rapid.IntRange(1, 40).Draw(t, "entries") {
 			c, stamp := s.command(), s.stamp()
-			img := naming(m)
+			img := imageListing(m)
 			if err := m.Save(img); err != nil {
 				t.Fatal(err)
 			}
@@ -73,7 +73,7 @@ func TestImageGoesOnAlike(t *testing.T) {
 			if got, want := inFull(c, got), inFull(c, want); got != want {
 				t.Fatalf("%+v at %d: got %s, want %s", c, stamp, got, want)
 			}
-			a, b := naming(m), naming(m)
+			a, b := imageListing(m), imageListing(m)
 			if err := m.Save(a); err != nil {
 				t.Fatal(err)
 			}
@@ -94,7 +94,7 @@ func inFull(c Command, r Result) string {
 }
 
 // An image that does not name all records is of no use.
-func TestImageNamesAll(t *testing.T) {
+func TestImageMustListAllRecords(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 100))
 	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Want: 1}}})
 	img := &Image{Policies: make([]PolicyImage, 1), Edges: []EdgeImage{{ID: "e"}}}

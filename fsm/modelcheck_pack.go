@@ -86,7 +86,7 @@ func (e *regionEngine) resetForPack() {
 	e.regions = slices.Clone(e.regions)
 	for i := range e.regions {
 		r := &e.regions[i]
-		r.Seen, r.Exchanges, r.Refused = 0, 0, 0
+		r.LastSeen, r.Exchanges, r.Refused = 0, 0, 0
 	}
 	for _, s := range e.escrows.Sorted() {
 		_, s.Others = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
@@ -98,7 +98,7 @@ func (e *ledgerEngine) clearForUnpack() { e.budgets.Clear() }
 func (e *regionEngine) clearForUnpack() {
 	e.escrows.Clear()
 	clear(e.sums)
-	e.withMinimumsAt = 0
+	e.withMinimumsVersion = 0
 }
 
 func (e *regionEngine) unpackParent(p region.ParentState) { e.parent = p }

@@ -17,7 +17,7 @@ type PolicyImage struct {
 	Exists  bool
 	ID      uint32
 	Since   clock.Millis // windows opened from now on begin no earlier
-	Closed  clock.Millis // see Recover
+	HeldAt  clock.Millis // see Recover
 	Deleted bool         // it was deleted, and some of its budgets have not ended
 	States  uint32       // id of its cells or meters, 0 without
 	Guard   GuardImage
@@ -44,7 +44,7 @@ func (img *PolicyImage) load(m *Machine, p *policyState) error {
 		Policy:  img.Policy,
 		id:      img.ID,
 		since:   img.Since,
-		closed:  img.Closed,
+		closed:  img.HeldAt,
 		deleted: img.Deleted,
 		states:  img.States,
 		past:    pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
@@ -78,7 +78,7 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		Exists:     true,
 		ID:         p.id,
 		Since:      p.since,
-		Closed:     p.closed,
+		HeldAt:     p.closed,
 		Deleted:    p.deleted,
 		States:     p.states,
 		PastPool:   p.past.name,
@@ -314,34 +314,34 @@ func (s *SlotImage) load(m *Machine, v *heldSlot) error {
 func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
 	*s = SlotImage{Fence: s.Fence}
 	if v != nil {
-		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.atAcquire, v.start, v.end}
+		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.inflightAtStart, v.start, v.expiresAt}
 	}
 	return nil
 }
 
-// An AnswerImage is what is remembered of the Once with an ID.
-type AnswerImage struct {
-	ID     OnceID
-	Exists bool
-	Asked  uint64 // hash of its command
-	End    clock.Millis
-	Reply  string // as the snapshot has it
+// An ReplyImage is what is remembered of the Once with an ID.
+type ReplyImage struct {
+	ID          OnceID
+	Exists      bool
+	CommandHash uint64 // hash of its command
+	End         clock.Millis
+	Reply       string // as the snapshot has it
 }
 
-func (img *AnswerImage) key(*Machine) []byte { return img.ID[:] }
+func (img *ReplyImage) key(*Machine) []byte { return img.ID[:] }
 
-func (img *AnswerImage) exists() bool { return img.Exists }
+func (img *ReplyImage) exists() bool { return img.Exists }
 
-func (img *AnswerImage) load(m *Machine, a *answered) error {
-	*a = answered{asked: img.Asked, end: img.End, reply: img.Reply}
+func (img *ReplyImage) load(m *Machine, a *answered) error {
+	*a = answered{asked: img.CommandHash, end: img.End, reply: img.Reply}
 	m.idempotency.weighAnswer(a)
 	return nil
 }
 
-func (img *AnswerImage) save(_ *Machine, a *answered) error {
-	*img = AnswerImage{ID: img.ID}
+func (img *ReplyImage) save(_ *Machine, a *answered) error {
+	*img = ReplyImage{ID: img.ID}
 	if a != nil {
-		*img = AnswerImage{img.ID, true, a.asked, a.end, a.reply}
+		*img = ReplyImage{img.ID, true, a.asked, a.end, a.reply}
 	}
 	return nil
 }

@@ -26,7 +26,7 @@ type policyState struct {
 	deleted  bool   // kept because windows with credits out are still running
 	guard    *guard // nil unless Guarded
 	Counters counters
-	policyFamily
+	policyTopology
 
 	// Made from the Policy.
 	ledger bool                // Policy.UsesLedger, and each key has one
@@ -163,7 +163,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = binary.AppendUvarint(b, uint64(p.past.end))
 	b = appendBool(b, p.deleted)
 	b = appendCounters(b, &p.Counters)
-	return appendPolicyFamily(appendGuardState(b, p.guard), &p.policyFamily)
+	return appendPolicyTopology(appendGuardState(b, p.guard), &p.policyTopology)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -181,7 +181,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		r.fail(fmt.Sprintf("policy %q: %v", p.Name, err))
 	}
 	p.guard = r.guardState(p.Guard)
-	p.policyFamily = r.policyFamily()
+	p.policyTopology = r.policyTopology()
 	if r.err != nil {
 		return nil, nil
 	}

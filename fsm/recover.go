@@ -37,7 +37,7 @@ type Recover struct {
 	// edges report by then counts as used, and what the old state knew. The rest of a
 	// limit may have been used by edges that were not heard, see Reopening.Unheard.
 	Learn bool
-	Asked Note // who recovers it, for the audit record; zero for none
+	Asked AuditNote // who recovers it, for the audit record; zero for none
 }
 
 // MaxGeneration bounds generations, which are Unix ms: it is in the year 3084.
@@ -57,17 +57,17 @@ func (c Recover) Validate() error {
 	case c.To < 0 || c.To > clock.MaxInstant:
 		return fieldError("to", c.To, "0 to %d", clock.MaxInstant)
 	}
-	return c.Asked.validateAny()
+	return c.Asked.validateOptional()
 }
 
 var recoverCommand = commandOf(KindRecover, func(r *reader) Recover {
-	return Recover{Generation: r.count(MaxGeneration), To: r.millis(), Learn: r.bool(), Asked: r.note()}
+	return Recover{Generation: r.count(MaxGeneration), To: r.millis(), Learn: r.bool(), Asked: r.auditNote()}
 }, itself, (*Machine).recover)
 
 func (c Recover) append(b []byte) []byte {
 	b = binary.AppendUvarint(b, c.Generation)
 	b = binary.AppendUvarint(b, uint64(c.To))
-	return appendNote(appendBool(b, c.Learn), &c.Asked)
+	return appendAuditNote(appendBool(b, c.Learn), &c.Asked)
 }
 
 // Generation returns a number that grows with each recovery. It is 0 before Genesis, and 1 until the
@@ -147,7 +147,7 @@ func (m *Machine) recover(c Recover) Result {
 	}
 	old, before := m.engines, m.now
 	m.now, m.forgotten = c.To, 0
-	m.token = max(m.token, uint64(before)*1000) + tokensLost
+	m.token = max(m.token, uint64(before)*1000) + recoveryTokenGap
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
 	m.recovery = Recovery{Generation: c.Generation, Learn: c.Learn, At: c.To, Began: c.To, Holders: m.nextHolder}
 	if mutant.Active(mutant.SealAged) {
@@ -173,8 +173,8 @@ func (m *Machine) recover(c Recover) Result {
 	m.policies.EditAll(m.reseal)
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.tokens.recoverFrom(&old.tokens)
-	if c.Asked != (Note{}) {
-		m.audit.addRecord(&AuditRecord{Note: c.Asked})
+	if c.Asked != (AuditNote{}) {
+		m.audit.addRecord(&AuditRecord{AuditNote: c.Asked})
 	}
 	return Result{}
 }

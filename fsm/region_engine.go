@@ -38,13 +38,13 @@ import (
 type regionEngine struct {
 	m *Machine // nil in a View
 
-	family
+	topology
 	escrows *cow.Table[regionEscrow] // see escrowKey
 
 	// Derived from the escrows and the policies.
-	sums           map[string]*escrowSums // by name of the policy
-	withMinimums   []string               // the cached result of policiesWithMinimums
-	withMinimumsAt uint64                 // the version of the policies for which it was computed
+	sums                map[string]*escrowSums // by name of the policy
+	withMinimums        []string               // the cached result of policiesWithMinimums
+	withMinimumsVersion uint64                 // the version of the policies for which it was computed
 
 	// Scratch memory.
 	key   []byte // a key of escrows
@@ -56,16 +56,16 @@ func newRegionEngine(m *Machine) regionEngine {
 }
 
 // forView returns the part of the engine's replicated state that is not in a table.
-func (e *regionEngine) forView() regionEngine { return regionEngine{family: e.family} }
+func (e *regionEngine) forView() regionEngine { return regionEngine{topology: e.topology} }
 
-// A family is what a cluster knows of its parent and its regions.
-type family struct {
+// A topology is what a cluster knows of its parent and its regions.
+type topology struct {
 	parent  region.ParentState
 	regions []RegionState // by name; replaced and never changed, since views share it
 	// applicants and destroyed are the clusters that this parent refuses. They are shared like regions.
 	applicants, destroyed []RegionState
-	stepped               clock.Millis // the clock after its last step while there were regions, or 0
-	handovers             uint64       // the newest generation of a reserve
+	steppedAt             clock.Millis // the clock after its last step while there were regions, or 0
+	minimumGeneration     uint64       // the newest generation of a reserve
 }
 
 // Errors about regions. Nothing was counted.
@@ -82,21 +82,21 @@ var regionCommands = []command{
 		func(m *Machine, c *RegionExchange) Result { return m.regions.runExchange(c) }),
 	byHand(commandOf(KindChangeRegion, (*reader).changeRegion, itself,
 		func(m *Machine, c ChangeRegion) Result { return m.regions.changeRegion(c) })),
-	commandOf(KindLink, (*reader).link, itself,
-		func(m *Machine, c *Link) Result { return m.regions.applyReply(c) }),
-	commandOf(KindUnlink, (*reader).unlink, itself,
-		func(m *Machine, c Unlink) Result { return m.regions.applyParentLost(c) }),
+	commandOf(KindLink, (*reader).parentReply, itself,
+		func(m *Machine, c *ParentReply) Result { return m.regions.applyReply(c) }),
+	commandOf(KindUnlink, (*reader).parentLost, itself,
+		func(m *Machine, c ParentLost) Result { return m.regions.applyParentLost(c) }),
 	commandOf(KindMirror, (*reader).mirror, itself,
 		func(m *Machine, c Mirror) Result { return m.regions.mirrorPolicies(c) }),
-	commandOf(KindGiveBack, (*reader).giveBack, itself,
-		func(m *Machine, c GiveBack) Result { return m.regions.returnCredits(c) }),
+	commandOf(KindGiveBack, (*reader).returnCredits, itself,
+		func(m *Machine, c ReturnCredits) Result { return m.regions.returnCredits(c) }),
 }
 
 // applyClockStep follows a step of this cluster's clock. The anchor stays as it is: a step only makes
 // the bound of the root's clock later, which is safe.
 func (e *regionEngine) applyClockStep(before clock.Millis) {
 	if len(e.regions) > 0 {
-		e.stepped = e.m.now
+		e.steppedAt = e.m.now
 	}
 	e.parent.Step(e.m.now - before)
 }
@@ -108,43 +108,43 @@ func (e *regionEngine) applyRecovery() {
 		Holder: escrow.Holder{Owner: e.parent.Owner, Generation: e.parent.Generation},
 		Root:   region.RootClock{Rates: e.parent.Root.Rates},
 	}
-	e.stepped, e.regions = 0, slices.Clone(e.regions)
+	e.steppedAt, e.regions = 0, slices.Clone(e.regions)
 	for i := range e.regions {
-		e.regions[i].Seen = 0
+		e.regions[i].LastSeen = 0
 	}
 	e.applicants, e.destroyed = nil, slices.Clone(e.destroyed)
 	for i := range e.destroyed { // a recovery ends all alarms; a region that still runs raises its alarm again
-		e.destroyed[i].Seen = 0
+		e.destroyed[i].LastSeen = 0
 	}
 	e.m.policies.EditAll(func(p *policyState) {
 		p.minimum, p.minimums = region.Minimum{}, p.minimums.AfterRecovery(e.rootInputs(p))
 	})
 }
 
-// appendFamily appends nothing for a cluster that never had a parent or a region.
-func (f *family) appendFamily(b []byte) []byte {
+// appendTopology appends nothing for a cluster that never had a parent or a region.
+func (f *topology) appendTopology(b []byte) []byte {
 	p := &f.parent
-	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.stepped == 0 && f.handovers == 0 {
+	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 && f.minimumGeneration == 0 {
 		return b
 	}
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
-	b = appendNumbers(b, p.Term, p.MirroredVersion, f.handovers)
-	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, f.stepped)
+	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration)
+	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, f.steppedAt)
 	b = appendList(appendBool(appendBool(b, p.Unreachable), p.Removed), f.regions, appendRegion)
 	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
 
-// loadFamily reads what appendFamily has written.
-func (e *regionEngine) loadFamily(r *reader) { e.family = r.family() }
+// loadTopology reads what appendTopology has written.
+func (e *regionEngine) loadTopology(r *reader) { e.topology = r.topology() }
 
-func (r *reader) family() (f family) {
+func (r *reader) topology() (f topology) {
 	if len(r.buf) == 0 {
 		return f
 	}
 	p := &f.parent
 	p.Holder, p.Root = r.holder(), r.rootClock()
-	p.Term, p.MirroredVersion, f.handovers = r.uvarint(), r.uvarint(), r.uvarint()
-	p.SentAt, p.LastReplyAt, p.EarliestAtReply, f.stepped = r.millis(), r.millis(), r.millis(), r.millis()
+	p.Term, p.MirroredVersion, f.minimumGeneration = r.uvarint(), r.uvarint(), r.uvarint()
+	p.SentAt, p.LastReplyAt, p.EarliestAtReply, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis()
 	p.Unreachable, p.Removed = r.bool(), r.bool()
 	f.regions = readList(r, MaxRegions, (*reader).region)
 	f.applicants = readList(r, maxApplicants, (*reader).region)
@@ -167,27 +167,27 @@ func (r *reader) holder() escrow.Holder {
 	}
 }
 
-// policyFamily is what a policy has in a tree of clusters.
-type policyFamily struct {
+// policyTopology is what a policy has in a tree of clusters.
+type policyTopology struct {
 	inherited bool                    // it is the root's, and this cluster is a region
 	local     bool                    // an operator has declared that it is meant for this cluster alone, see Policies.Local
 	minimum   region.Minimum          // in a region
 	minimums  region.WithheldMinimums // at the root; replaced and never changed, since views share it
 }
 
-// appendPolicyFamily appends nothing for the zero value.
-func appendPolicyFamily(b []byte, f *policyFamily) []byte {
+// appendPolicyTopology appends nothing for the zero value.
+func appendPolicyTopology(b []byte, f *policyTopology) []byte {
 	if !f.inherited && !f.local && len(f.minimums) == 0 {
 		return b
 	}
 	return appendList(appendMinimum(appendBool(appendBool(b, f.inherited), f.local), &f.minimum), f.minimums, appendWithheldMinimum)
 }
 
-func (r *reader) policyFamily() policyFamily {
+func (r *reader) policyTopology() policyTopology {
 	if len(r.buf) == 0 {
-		return policyFamily{}
+		return policyTopology{}
 	}
-	return policyFamily{r.bool(), r.bool(), r.minimum(), readList(r, MaxRegions, (*reader).withheldMinimum)}
+	return policyTopology{r.bool(), r.bool(), r.minimum(), readList(r, MaxRegions, (*reader).withheldMinimum)}
 }
 
 // checkPolicyChange returns an error if a change of the policies does not fit the tree.
@@ -198,7 +198,7 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 		case p.inherited:
 			return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)
 		case !sameWindows(p):
-			return p.checkHandedBack()
+			return p.checkNoActiveMinimum()
 		}
 		return nil
 	}

@@ -22,9 +22,9 @@ type regionEscrow struct {
 
 // escrowSums are sums over the escrows of one policy that have a record.
 type escrowSums struct {
-	policy          string
-	keys            int64
-	held, out, used sum
+	policy                  string
+	keys                    int64
+	held, outstanding, used sum
 }
 
 var escrowTable = tableSpec[regionEscrow]{
@@ -40,7 +40,7 @@ var escrowTable = tableSpec[regionEscrow]{
 	},
 	over: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
 	gone: func(m *Machine, s *regionEscrow) {
-		s.uncount()
+		s.removeFromSums()
 		if s.sums.keys == 0 {
 			delete(m.regions.sums, s.sums.policy)
 		}
@@ -59,18 +59,18 @@ func (e *regionEngine) editEscrow(name string, key []byte) *regionEscrow {
 	return e.escrows.Edit(e.key)
 }
 
-// giveBack is region.Escrow.Return for an escrow that is counted in its sums.
-func (s *regionEscrow) giveBack(keep escrow.Credits) {
-	s.uncount()
+// returnAllBut is region.Escrow.Return for an escrow that is counted in its sums.
+func (s *regionEscrow) returnAllBut(keep escrow.Credits) {
+	s.removeFromSums()
 	s.Return(keep)
-	s.count()
+	s.addToSums()
 }
 
 // newEscrow creates the record for a key. Call it directly after editEscrow has returned nil for that
 // key. The escrow has no window, so the caller must apply a grant or open a minimum window.
 func (e *regionEngine) newEscrow(p *policyState) *regionEscrow {
 	s := e.escrows.Put(e.key, &regionEscrow{sums: e.sumsOf(p.Name)})
-	s.count()
+	s.addToSums()
 	return s
 }
 
@@ -97,62 +97,62 @@ func (e *regionEngine) applyGrant(g *region.Grant) {
 	if s == nil {
 		s = e.newEscrow(p)
 	}
-	s.uncount()
+	s.removeFromSums()
 	in := e.regionInputs(p)
 	s.ApplyGrant(&in, g)
-	s.count()
+	s.addToSums()
 }
 
-// GiveBack takes credits out of a region's escrows. NB: the region reports them as returned only
+// ReturnCredits takes credits out of a region's escrows. NB: the region reports them as returned only
 // after this is in its log. Otherwise its next leader could lend them again.
-type GiveBack struct{ Keeps []Keep }
+type ReturnCredits struct{ Returns []CreditReturn }
 
-// A Keep says how many credits the region keeps for one window, in addition to those that it has given
+// A CreditReturn says how many credits the region keeps for one window, in addition to those that it has given
 // out.
-type Keep struct {
+type CreditReturn struct {
 	Policy, Key string
 	Window      clock.Millis // its start
-	Credits     escrow.Credits
+	Keep        escrow.Credits
 }
 
-func (GiveBack) kind() Kind { return KindGiveBack }
+func (ReturnCredits) kind() Kind { return KindGiveBack }
 
 // Validate reports a field that is out of range.
-func (c GiveBack) Validate() error { return decodes(c, (*reader).giveBack) }
+func (c ReturnCredits) Validate() error { return decodes(c, (*reader).returnCredits) }
 
-func (c GiveBack) append(b []byte) []byte {
-	return appendList(b, c.Keeps, func(b []byte, k *Keep) []byte {
-		return appendNumbers(appendAmount(b, k.Policy, k.Key, int64(k.Window)), k.Credits)
+func (c ReturnCredits) append(b []byte) []byte {
+	return appendList(b, c.Returns, func(b []byte, k *CreditReturn) []byte {
+		return appendNumbers(appendAmount(b, k.Policy, k.Key, int64(k.Window)), k.Keep)
 	})
 }
 
-func (r *reader) giveBack() GiveBack {
-	return GiveBack{readList(r, MaxAsks, func(r *reader) Keep {
-		return Keep{r.policyName(), r.string(MaxKeyLen), r.millis(), r.credits()}
+func (r *reader) returnCredits() ReturnCredits {
+	return ReturnCredits{readList(r, MaxAsks, func(r *reader) CreditReturn {
+		return CreditReturn{r.policyName(), r.string(MaxKeyLen), r.millis(), r.credits()}
 	})}
 }
 
-func (e *regionEngine) returnCredits(c GiveBack) Result {
-	for _, k := range c.Keeps {
+func (e *regionEngine) returnCredits(c ReturnCredits) Result {
+	for _, k := range c.Returns {
 		if s := e.editEscrow(k.Policy, []byte(k.Key)); s != nil && s.Window().Start == k.Window {
-			s.giveBack(k.Credits)
+			s.returnAllBut(k.Keep)
 		}
 	}
 	return Result{}
 }
 
-// count adds an escrow to the sums of its policy, and uncount takes it out again.
-func (s *regionEscrow) count() {
+// addToSums adds an escrow to the sums of its policy, and uncount takes it out again.
+func (s *regionEscrow) addToSums() {
 	s.sums.keys++
 	s.sums.held.add(s.Held())
-	s.sums.out.add(s.Outstanding())
+	s.sums.outstanding.add(s.Outstanding())
 	s.sums.used.add(s.Used())
 }
 
-func (s *regionEscrow) uncount() {
+func (s *regionEscrow) removeFromSums() {
 	s.sums.keys--
 	s.sums.held.sub(s.Held())
-	s.sums.out.sub(s.Outstanding())
+	s.sums.outstanding.sub(s.Outstanding())
 	s.sums.used.sub(s.Used())
 }
 
@@ -219,6 +219,6 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis(), MinimumEnd: r.millis()},
 		Upstream:  r.upstream(),
 	}}
-	s.count()
+	s.addToSums()
 	return key, s
 }

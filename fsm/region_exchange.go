@@ -9,14 +9,14 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
-// regionMark begins the edge id of a region. That of an edge is printable.
-const regionMark = "\x00"
+// regionIDPrefix begins the edge id of a region. That of an edge is printable.
+const regionIDPrefix = "\x00"
 
-// RegionEdge returns the edge id of a region's session, shares and pushes.
-func RegionEdge(name string) string { return regionMark + name }
+// RegionEdgeID returns the edge id of a region's session, shares and pushes.
+func RegionEdgeID(name string) string { return regionIDPrefix + name }
 
-// RegionOf is the reverse of RegionEdge. ok is false for the id of an edge.
-func RegionOf(edge string) (name string, ok bool) { return strings.CutPrefix(edge, regionMark) }
+// RegionOf is the reverse of RegionEdgeID. ok is false for the id of an edge.
+func RegionOf(edge string) (name string, ok bool) { return strings.CutPrefix(edge, regionIDPrefix) }
 
 // RegionExchange is the Exchange of a region, whose name is EdgeID. It is refused with
 // ErrRegion unless an operator has added the region. Its session does not end by silence.
@@ -29,13 +29,13 @@ type RegionExchange struct {
 	Local         *LocalReport // nil if it has not changed since the last exchange that was answered
 }
 
-// News is what a parent tells a region beside the answers to its asks.
-type News struct {
-	Root      region.RootClock
-	Policies  uint64 // version of the parent's policies
-	Removed   bool
-	Away      bool                   // the parent is a region that is cut off
-	Handovers []region.MinimumUpdate // that are not acknowledged
+// ParentStatus is what a parent tells a region beside the answers to its asks.
+type ParentStatus struct {
+	Root           region.RootClock
+	PolicyVersion  uint64 // version of the parent's policies
+	Removed        bool
+	Unreachable    bool                   // the parent is a region that is cut off
+	MinimumUpdates []region.MinimumUpdate // that are not acknowledged
 }
 
 func (*RegionExchange) kind() Kind { return KindRegionExchange }
@@ -50,7 +50,7 @@ func (x *RegionExchange) Validate() error {
 
 func (x *RegionExchange) append(b []byte) []byte {
 	b = appendNumbers(appendString(b, x.ClusterID), x.OwnGeneration, uint64(x.RoundTrip))
-	b = appendBool(appendList(b, x.Acks, appendAck), x.Local != nil)
+	b = appendBool(appendList(b, x.Acks, appendMinimumAck), x.Local != nil)
 	if x.Local != nil {
 		b = appendLocalReport(b, x.Local)
 	}
@@ -62,13 +62,13 @@ func (r *reader) regionExchange() *RegionExchange {
 		ClusterID:     r.string(maxClusterID),
 		OwnGeneration: r.uvarint(),
 		RoundTrip:     r.millis(),
-		Acks:          readList(r, MaxHandovers, (*reader).ack),
+		Acks:          readList(r, MaxMinimumUpdates, (*reader).minimumAck),
 	}
 	if r.bool() {
 		x.Local = new(r.localReport())
 	}
 	if r.bool() {
-		x.Exchange = *r.exchangeWithUses()
+		x.Exchange = *r.exchangeWithReports()
 	} else {
 		x.Exchange = *r.wholeExchange()
 	}
@@ -82,15 +82,15 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
-	news := &News{Root: e.rootClock(), Policies: e.m.version, Removed: r.Removed, Away: e.parent.Unreachable}
-	if news.Removed || news.Away {
-		news.Root.Latest = 0
+	status := &ParentStatus{Root: e.rootClock(), PolicyVersion: e.m.version, Removed: r.Removed, Unreachable: e.parent.Unreachable}
+	if status.Removed || status.Unreachable {
+		status.Root.Latest = 0
 	}
-	e.restrictExchange(x, news.Root.Latest != 0)
-	x.EdgeID = RegionEdge(x.EdgeID)
+	e.restrictExchange(x, status.Root.Latest != 0)
+	x.EdgeID = RegionEdgeID(x.EdgeID)
 	run := exchangeCommand.run
 	if len(x.Uses) > 0 {
-		run = usesCommand.run
+		run = exchangeWithReportsCommand.run
 	}
 	wanted := e.m.wanted
 	e.m.wanted = true // followers count refusals, too
@@ -103,19 +103,19 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	if res.Err != nil {
 		return res
 	}
-	r.Seen, r.RoundTrip = e.m.now, x.RoundTrip
+	r.LastSeen, r.RoundTrip = e.m.now, x.RoundTrip
 	r.Exchanges++
 	for i := range res.Answers {
 		r.Refused += uint64(min(res.Answers[i].Retry, 1))
 	}
-	e.endPolicyAlarm()
+	e.expirePolicyAlarm()
 	if x.Local != nil && x.Seq >= r.localSeq {
 		r.Local, r.localSeq = *x.Local, x.Seq
 		e.raiseReplacedAlarm(r)
 	}
 	e.putRegion(r)
 	req := &region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed, Acks: x.Acks}
-	news.Handovers, res.News = e.reconcileMinimums(req), news
+	status.MinimumUpdates, res.News = e.reconcileMinimums(req), status
 	return res
 }
 
@@ -148,19 +148,19 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 
 // restrictExchange takes out of an exchange what a region may not ask for: policies that are not the
 // root's and, unless it may lend, more credits and shares.
-func (e *regionEngine) restrictExchange(x *RegionExchange, lends bool) {
+func (e *regionEngine) restrictExchange(x *RegionExchange, canGrant bool) {
 	hidden := func(name string) bool { return e.parent.Owner != "" && !e.m.Inherits(name) }
 	for i := range x.Asks {
 		a := &x.Asks[i]
 		if hidden(a.Policy) {
 			a.Policy = ""
 		}
-		if !lends {
+		if !canGrant {
 			a.Need, a.Want = 0, 0
 		}
 	}
 	for i := range x.Uses {
-		if u := &x.Uses[i]; hidden(u.Policy) || !lends && !u.Leave {
+		if u := &x.Uses[i]; hidden(u.Policy) || !canGrant && !u.Leave {
 			u.Policy = ""
 		}
 	}
@@ -170,7 +170,7 @@ func (e *regionEngine) restrictExchange(x *RegionExchange, lends bool) {
 func (e *regionEngine) rootClock() region.RootClock {
 	if e.parent.Owner == "" {
 		return region.RootClock{
-			ID: e.m.clusterID, RootStamp: e.m.now, Latest: e.m.now, SteppedAt: e.stepped,
+			ID: e.m.clusterID, RootStamp: e.m.now, Latest: e.m.now, SteppedAt: e.steppedAt,
 			PolicyVersion: e.m.version, Rates: e.m.settings.Rates,
 		}
 	}

@@ -10,18 +10,18 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A Draw tells the leader of a region that somebody has asked for a budget or a concurrency limit of
+// A Demand tells the leader of a region that somebody has asked for a budget or a concurrency limit of
 // the root. From these it learns what to ask its parent for.
-type Draw struct {
+type Demand struct {
 	Policy, Key string
-	Holder      escrow.HolderID // 0 for a check or a debit
-	Lack        escrow.Credits  // that were needed and not given
-	Waits       bool            // it was told to ask again soon
-	Cost        escrow.Credits  // of a check or a debit that was decided, or granted to requests that waited at a holder
-	Use         *Use            // not nil for a concurrency limit
+	Holder      escrow.HolderID    // 0 for a check or a debit
+	Shortfall   escrow.Credits     // that were needed and not given
+	Waits       bool               // it was told to ask again soon
+	Cost        escrow.Credits     // of a check or a debit that was decided, or granted to requests that waited at a holder
+	Report      *ConcurrencyReport // not nil for a concurrency limit
 }
 
-func (e *regionEngine) reportDemand(p *policyState, key []byte, d Draw) {
+func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
 	if e.m.wanted {
 		d.Policy, d.Key = p.Name, string(key)
 		e.m.out.Draws = append(e.m.out.Draws, d)
@@ -39,7 +39,7 @@ type offer struct {
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 	in, s := e.regionInputs(p), e.editEscrow(p.Name, key)
 	if s == nil {
-		if err := e.roomForEscrow(p); err != nil {
+		if err := e.checkEscrowCapacity(p); err != nil {
 			return offer{}, err
 		}
 		if _, ok := in.MinimumWindow(); !ok {
@@ -47,13 +47,13 @@ func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 		}
 		s = e.newEscrow(p)
 	}
-	s.uncount()
+	s.removeFromSums()
 	o, err := s.Offer(&in)
-	s.count()
+	s.addToSums()
 	return offer{s, o}, err
 }
 
-func (e *regionEngine) roomForEscrow(p *policyState) error {
+func (e *regionEngine) checkEscrowCapacity(p *policyState) error {
 	e.m.newKeys++
 	// The root enforces maxKeys. A region forgets keys later than the root does, so it needs more room.
 	if s := e.sums[p.Name]; s != nil && s.keys >= 2*int64(p.MaxKeys) {
@@ -67,7 +67,7 @@ func (e *regionEngine) findSupply(a *askAt) (*budget, error) {
 	o, err := e.offerOf(a.under, a.key)
 	if err != nil {
 		a.trim(false)
-		e.reportDemand(a.under, a.key, Draw{Holder: a.holder, Lack: a.need, Waits: errors.Is(err, region.ErrPending)})
+		e.reportDemand(a.under, a.key, Demand{Holder: a.holder, Shortfall: a.need, Waits: errors.Is(err, region.ErrPending)})
 		return nil, err
 	}
 	e.offer = o
@@ -90,13 +90,13 @@ func (e *regionEngine) lend(a *askAt, _ *budget, ans *Answer) {
 	if err != nil {
 		return
 	}
-	w, lack := o.Window(), max(0, a.need-granted)
+	w, shortfall := o.Window(), max(0, a.need-granted)
 	*ans = Answer{Clock: o.RootNow, Granted: granted, TTL: o.TTL, Outlook: o.TreeOutlook()}
 	ans.describe(p, w, min(o.Remaining(), p.Limit))
 	if o.Part > 0 {
 		ans.Part, ans.Headroom = o.Part, min(o.Headroom+o.Available, o.Part)
 	}
-	if lack > 0 {
+	if shortfall > 0 {
 		ans.Rest = o.Undecided(1)
 		if ans.Rest == nil {
 			p.Counters.refused++
@@ -105,7 +105,7 @@ func (e *regionEngine) lend(a *askAt, _ *budget, ans *Answer) {
 		}
 	}
 	cost := max(0, min(a.need, granted)-a.have.Granted)
-	e.reportDemand(p, a.key, Draw{Holder: a.holder, Lack: lack, Waits: errors.Is(ans.Rest, region.ErrPending), Cost: cost})
+	e.reportDemand(p, a.key, Demand{Holder: a.holder, Shortfall: shortfall, Waits: errors.Is(ans.Rest, region.ErrPending), Cost: cost})
 }
 
 // raiseGrant records the totals of an ask, raises the grant of the caller, and returns it.
@@ -119,8 +119,8 @@ func (e *regionEngine) raiseGrant(o *offer, a *askAt) (escrow.Credits, error) {
 			return 0, err
 		}
 	}
-	o.uncount()
-	defer o.count()
+	o.removeFromSums()
+	defer o.addToSums()
 	if err := o.Report(h, a.returned, a.used); err != nil {
 		panic(fmt.Sprintf("fsm: acceptable totals of holder %d were refused: %v", h, err))
 	}
@@ -148,17 +148,17 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 		costs[string(key)] = min(costs[string(key)]+cost, escrow.MaxCredits)
 	}
 	for _, key := range keys {
-		all := costs[string(key)]
+		total := costs[string(key)]
 		delete(costs, string(key))
-		if all == 0 {
+		if total == 0 {
 			continue // it is listed more than once
 		}
 		o, err := e.offerOf(p, key)
-		if err == nil && all > o.Available {
+		if err == nil && total > o.Available {
 			err = o.Undecided(cost - o.Available%cost) // what it lacks for one more
 		}
 		if errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable) {
-			e.reportDemand(p, key, Draw{Lack: all, Waits: errors.Is(err, region.ErrPending)})
+			e.reportDemand(p, key, Demand{Shortfall: total, Waits: errors.Is(err, region.ErrPending)})
 			res.Err = &PendingError{p.Name, string(key), err}
 		}
 	}
@@ -189,16 +189,16 @@ func (e *PendingError) Unwrap() error { return e.Err }
 // charge spends a cost from an escrow, or denies it.
 func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.Credits) strategy.Decision {
 	d := strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(o.Window().End)}
-	o.uncount()
+	o.removeFromSums()
 	d.Allowed = o.Spend(cost)
-	o.count()
+	o.addToSums()
 	if d.Allowed {
 		p.Counters.spent(cost, 0)
-		e.reportDemand(p, key, Draw{Cost: cost})
+		e.reportDemand(p, key, Demand{Cost: cost})
 	} else {
 		p.Counters.refused++
 		d.RetryAfter = d.ResetAt - int64(o.RootNow)
-		e.reportDemand(p, key, Draw{Cost: cost, Lack: cost})
+		e.reportDemand(p, key, Demand{Cost: cost, Shortfall: cost})
 	}
 	d.Remaining = int64(min(o.Remaining(), p.Limit))
 	if o.Part > 0 {
@@ -222,13 +222,13 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	}
 	switch {
 	case errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable):
-		e.reportDemand(p, c.key, Draw{Lack: n, Waits: errors.Is(err, region.ErrPending)})
+		e.reportDemand(p, c.key, Demand{Shortfall: n, Waits: errors.Is(err, region.ErrPending)})
 		return Result{Err: &PendingError{p.Name, string(c.key), err}}
 	case err != nil:
 		return Result{Err: err}
 	case crosses:
-		o.giveBack(0)
-		e.reportDemand(p, c.key, Draw{Waits: true})
+		o.returnAllBut(0)
+		e.reportDemand(p, c.key, Demand{Waits: true})
 		return Result{Own: Own{Crossing: true}}
 	}
 	list := e.m.room(1)
@@ -258,15 +258,15 @@ func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) 
 			e.charge(p, key, &o, o.Available)
 		}
 		if errors.Is(err, region.ErrPending) {
-			e.reportDemand(p, key, Draw{Waits: true})
+			e.reportDemand(p, key, Demand{Waits: true})
 		}
 	}
 	if s := e.editEscrow(p.Name, key); s != nil {
 		if s.Outstanding() > s.Used() {
 			e.m.out.Recalls = append(e.m.out.Recalls, Recall{p.Name, string(key)})
 		}
-		s.giveBack(0)
-		e.reportDemand(p, key, Draw{Waits: true})
+		s.returnAllBut(0)
+		e.reportDemand(p, key, Demand{Waits: true})
 	}
 	return strategy.Decision{}, Balance{Net: -cost}
 }

@@ -25,7 +25,7 @@ type RegionState struct {
 	Generation uint64
 	Removed    bool
 	Authority  string       // PEM of certificates that are trusted for this region alone, or ""
-	Seen       clock.Millis // its last exchange, 0 for none
+	LastSeen   clock.Millis // its last exchange, 0 for none
 	RoundTrip  clock.Millis // as it reported then
 	Exchanges  uint64       // a total
 	Refused    uint64       // asks that were granted less than their need, a total
@@ -40,11 +40,11 @@ func checkRegionName(name string) error {
 	return nil
 }
 
-func (f *family) findRegion(name string) (int, bool) {
+func (f *topology) findRegion(name string) (int, bool) {
 	return slices.BinarySearchFunc(f.regions, name, func(r RegionState, name string) int { return cmp.Compare(r.Name, name) })
 }
 
-func (f *family) putRegion(r RegionState) {
+func (f *topology) putRegion(r RegionState) {
 	i, known := f.findRegion(r.Name)
 	f.regions = slices.Clone(f.regions)
 	if known {
@@ -60,7 +60,7 @@ func (s *state) Regions() []RegionState { return s.regions.regions }
 // ChangeRegion is an operator's command. It adds, removes or destroys a region, or makes this region
 // leave its parent.
 type ChangeRegion struct {
-	Do        RegionChange
+	Action    RegionChange
 	Name      string // of a region; not for LeaveParent
 	Authority string // for AddRegion, see RegionState; "" keeps what the region has
 }
@@ -88,25 +88,25 @@ func (ChangeRegion) kind() Kind { return KindChangeRegion }
 
 // Validate reports the first field that is out of range.
 func (c ChangeRegion) Validate() error {
-	if err := checkRegionName(c.Name); err != nil && c.Do != LeaveParent {
+	if err := checkRegionName(c.Name); err != nil && c.Action != LeaveParent {
 		return err
 	}
 	return decodes(c, (*reader).changeRegion)
 }
 
 func (c ChangeRegion) append(b []byte) []byte {
-	return appendString(appendString(append(b, byte(c.Do)), c.Name), c.Authority)
+	return appendString(appendString(append(b, byte(c.Action)), c.Name), c.Authority)
 }
 
 func (r *reader) changeRegion() ChangeRegion {
 	return ChangeRegion{RegionChange(r.count(uint64(ClearRegionAlarm))), r.string(maxRegionName), r.string(maxAuthority)}
 }
 
-// stillAlive is longer than a running region is silent.
-const stillAlive clock.Millis = 10_000
+// livenessTimeout is longer than a running region is silent.
+const livenessTimeout clock.Millis = 10_000
 
 func (e *regionEngine) changeRegion(c ChangeRegion) Result {
-	switch c.Do {
+	switch c.Action {
 	case AddRegion:
 		return e.addRegion(c.Name, c.Authority)
 	case LeaveParent:
@@ -114,7 +114,7 @@ func (e *regionEngine) changeRegion(c ChangeRegion) Result {
 	case ClearRegionAlarm:
 		return e.clearRegionAlarm(c.Name)
 	default:
-		return e.removeRegion(c.Name, c.Do == DestroyRegion)
+		return e.removeRegion(c.Name, c.Action == DestroyRegion)
 	}
 }
 
@@ -145,33 +145,33 @@ func (e *regionEngine) removeRegion(name string, destroyed bool) Result {
 		e.putRegion(r)
 		return Result{}
 	}
-	if r.Seen != 0 && e.m.now-r.Seen < stillAlive {
-		return Result{Err: e.stillRunning(&r)}
+	if r.LastSeen != 0 && e.m.now-r.LastSeen < livenessTimeout {
+		return Result{Err: e.stillRunningError(&r)}
 	}
 	e.regions = slices.Delete(slices.Clone(e.regions), i, i+1)
-	e.m.sessions.end(RegionEdge(name))
+	e.m.sessions.end(RegionEdgeID(name))
 	e.revokeMinimums(name)
 	e.rememberDestroyed(r)
 	return Result{}
 }
 
-// stillRunning returns the error for a command that requires the nodes of a region to be stopped.
-func (e *regionEngine) stillRunning(r *RegionState) error {
+// stillRunningError returns the error for a command that requires the nodes of a region to be stopped.
+func (e *regionEngine) stillRunningError(r *RegionState) error {
 	return fmt.Errorf("%w: region %q asked %d ms ago, so it still runs: stop its nodes, and try again %d s later",
-		ErrRegion, r.Name, e.m.now-r.Seen, stillAlive/1000)
+		ErrRegion, r.Name, e.m.now-r.LastSeen, livenessTimeout/1000)
 }
 
 func appendRegion(b []byte, r *RegionState) []byte {
 	b = appendString(appendString(appendString(b, r.Name), r.ClusterID), r.Authority)
 	b = appendNumbers(b, r.Generation, r.Exchanges, r.Refused)
-	b = appendBool(appendNumbers(b, r.Seen, r.RoundTrip), r.Removed)
+	b = appendBool(appendNumbers(b, r.LastSeen, r.RoundTrip), r.Removed)
 	return appendNumbers(appendLocalReport(b, &r.Local), r.localSeq)
 }
 
 func (r *reader) region() RegionState {
 	return RegionState{
 		Name: r.string(maxRegionName), ClusterID: r.string(maxClusterID), Authority: r.string(maxAuthority),
-		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), Seen: r.millis(), RoundTrip: r.millis(), Removed: r.bool(),
+		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), LastSeen: r.millis(), RoundTrip: r.millis(), Removed: r.bool(),
 		Local: r.localReport(), localSeq: r.uvarint(),
 	}
 }

@@ -10,21 +10,21 @@ import (
 // This file stores and encodes guaranteed minimums, at the root and in a region. Package region
 // explains them and has their rules.
 
-// MaxHandovers bounds the handovers in one answer. Others follow in the next.
-const MaxHandovers = 128
+// MaxMinimumUpdates bounds the handovers in one answer. Others follow in the next.
+const MaxMinimumUpdates = 128
 
-// unreserved returns how much of the limit the root may spend or grant in a window.
-func (p *policyState) unreserved(w escrow.Window) escrow.Credits {
+// rootCapacity returns how much of the limit the root may spend or grant in a window.
+func (p *policyState) rootCapacity(w escrow.Window) escrow.Credits {
 	return p.minimums.Capacity(p.Limit, w.Start)
 }
 
 // rootInputs returns the inputs for the minimums that the root withholds under a policy.
 func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
-	return &region.RootInputs{Policy: e.regionPolicy(p), Now: e.m.now, SteppedAt: e.stepped}
+	return &region.RootInputs{Policy: e.regionPolicy(p), Now: e.m.now, SteppedAt: e.steppedAt}
 }
 
-// checkHandedBack returns an error while a region may open more windows by itself.
-func (p *policyState) checkHandedBack() error {
+// checkNoActiveMinimum returns an error while a region may open more windows by itself.
+func (p *policyState) checkNoActiveMinimum() error {
 	if name, ok := p.minimums.Active(); ok {
 		return fmt.Errorf("%w: region %q has a reserve of policy %q, so its kind and its windows must stay: "+
 			"apply it without reserve first, and try again when the region has heard of that", ErrRegion, name, p.Name)
@@ -48,13 +48,13 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 			continue
 		}
 		in := e.rootInputs(p)
-		minimum, changed := p.minimums.Reconcile(in, req, e.handovers+1)
+		minimum, changed := p.minimums.Reconcile(in, req, e.minimumGeneration+1)
 		if changed {
-			e.handovers = max(e.handovers, minimum.Generation)
+			e.minimumGeneration = max(e.minimumGeneration, minimum.Generation)
 			p = e.m.policies.Edit([]byte(name))
 			p.minimums = p.minimums.Put(in, minimum)
 		}
-		if !minimum.Acknowledged() && len(pending) < MaxHandovers {
+		if !minimum.Acknowledged() && len(pending) < MaxMinimumUpdates {
 			pending = append(pending, region.MinimumUpdate{Policy: name, MinimumSize: minimum.MinimumSize})
 		}
 	}
@@ -75,8 +75,8 @@ func (e *regionEngine) revokeMinimums(regionName string) {
 
 // policiesWithMinimums returns the names of the policies that have reserves or should, and perhaps others.
 func (e *regionEngine) policiesWithMinimums() []string {
-	if e.withMinimumsAt != e.m.version {
-		e.withMinimums, e.withMinimumsAt = nil, e.m.version
+	if e.withMinimumsVersion != e.m.version {
+		e.withMinimums, e.withMinimumsVersion = nil, e.m.version
 		for _, p := range e.m.policies.Sorted() {
 			if p.RegionMinimum > 0 || len(p.minimums) > 0 {
 				e.withMinimums = append(e.withMinimums, p.Name)
@@ -93,9 +93,9 @@ func (e *regionEngine) applyMinimumUpdate(u *region.MinimumUpdate) {
 	}
 }
 
-// Ack returns the acknowledgement of the newest handover of a policy. Its Generation is 0 if there
+// MinimumAck returns the acknowledgement of the newest handover of a policy. Its Generation is 0 if there
 // was none.
-func (m *Machine) Ack(name string) region.MinimumAck {
+func (m *Machine) MinimumAck(name string) region.MinimumAck {
 	if p := m.policies.Get([]byte(name)); p != nil {
 		return region.MinimumAck{Policy: name, Generation: p.minimum.Generation, Until: p.minimum.Until}
 	}
@@ -118,11 +118,11 @@ func (r *reader) minimumUpdate() region.MinimumUpdate {
 	return region.MinimumUpdate{Policy: r.policyName(), MinimumSize: r.minimumSize()}
 }
 
-func appendAck(b []byte, a *region.MinimumAck) []byte {
+func appendMinimumAck(b []byte, a *region.MinimumAck) []byte {
 	return appendNumbers(appendString(b, a.Policy), a.Generation, uint64(a.Until))
 }
 
-func (r *reader) ack() region.MinimumAck {
+func (r *reader) minimumAck() region.MinimumAck {
 	return region.MinimumAck{Policy: r.policyName(), Generation: r.uvarint(), Until: r.millis()}
 }
 

@@ -17,13 +17,13 @@ type Mirror struct {
 }
 
 // AlarmPolicy is the kind of the alarm that a policy of the root has replaced one of a region. It is
-// raised on both sides, and ends with the next change of the cluster's own policies, or after policyAlarmLasts.
+// raised on both sides, and ends with the next change of the cluster's own policies, or after policyAlarmTTL.
 const AlarmPolicy = "policy"
 
-const policyAlarmLasts clock.Millis = 3_600_000
+const policyAlarmTTL clock.Millis = 3_600_000
 
-func (e *regionEngine) endPolicyAlarm() {
-	if slices.ContainsFunc(e.m.alarms, func(a RaisedAlarm) bool { return a.Kind == AlarmPolicy && e.m.now-a.At >= policyAlarmLasts }) {
+func (e *regionEngine) expirePolicyAlarm() {
+	if slices.ContainsFunc(e.m.alarms, func(a RaisedAlarm) bool { return a.Kind == AlarmPolicy && e.m.now-a.At >= policyAlarmTTL }) {
 		e.m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
 	}
 }
@@ -45,7 +45,7 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 	if err := e.m.checkPolicies(c.Change); err != nil {
 		return Result{Err: err}
 	}
-	var taken []string
+	var replaced []string
 	for i := range c.Change.Put {
 		q := &c.Change.Put[i]
 		switch p := e.m.policies.Edit([]byte(q.Name)); {
@@ -53,16 +53,16 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 		case !p.inherited:
 			e.m.sessions.endAll() // edges have totals of the region's own ledgers
 			if !p.deleted {
-				taken = append(taken, q.Name)
+				replaced = append(replaced, q.Name)
 			}
 		case p.Kind != q.Kind || p.Cadence != q.Cadence:
 			p.minimum = region.Minimum{}
 		}
 	}
 	e.m.changePolicies(c.Change, true)
-	if len(taken) > 0 {
+	if len(replaced) > 0 {
 		e.m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
-			taken[0], andMore(len(taken)-1), replacedRisk)})
+			replaced[0], andMore(len(replaced)-1), replacedRisk)})
 	}
 	if c.Version != 0 { // otherwise more policies of the root follow
 		e.updateUndeclaredAlarm()

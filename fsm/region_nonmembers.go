@@ -38,7 +38,7 @@ var ErrDestroyed = fmt.Errorf("%w: this region was declared destroyed", ErrRegio
 // Applicants returns the clusters that were refused within the last minute because no operator has
 // added them, in the order of their last requests.
 func (m *Machine) Applicants() []RegionState {
-	return slices.DeleteFunc(slices.Clone(m.regions.applicants), func(r RegionState) bool { return m.now-r.Seen >= applicantTTL })
+	return slices.DeleteFunc(slices.Clone(m.regions.applicants), func(r RegionState) bool { return m.now-r.LastSeen >= applicantTTL })
 }
 
 // DestroyedRegions returns the regions that were declared destroyed, oldest first. Seen is 0 unless
@@ -48,7 +48,7 @@ func (s *state) DestroyedRegions() []RegionState { return s.regions.destroyed }
 // refuseApplicant records the sender of x as an applicant, and returns the error for it.
 func (e *regionEngine) refuseApplicant(x *RegionExchange) error {
 	others := slices.DeleteFunc(e.m.Applicants(), func(r RegionState) bool { return r.Name == x.EdgeID && r.ClusterID == x.ClusterID })
-	applicant := RegionState{Name: x.EdgeID, ClusterID: x.ClusterID, Seen: e.m.now}
+	applicant := RegionState{Name: x.EdgeID, ClusterID: x.ClusterID, LastSeen: e.m.now}
 	if x.Local != nil {
 		applicant.Local = *x.Local
 	}
@@ -66,9 +66,9 @@ func (e *regionEngine) refuseDestroyed(x *RegionExchange) error {
 	if i < 0 {
 		return nil
 	}
-	first := e.destroyed[i].Seen == 0
+	first := e.destroyed[i].LastSeen == 0
 	e.destroyed = slices.Clone(e.destroyed)
-	e.destroyed[i].Seen = e.m.now
+	e.destroyed[i].LastSeen = e.m.now
 	if first {
 		e.updateReturnedAlarm()
 	}
@@ -96,7 +96,7 @@ func (e *regionEngine) rememberDestroyed(r RegionState) {
 func (e *regionEngine) readmitRegion(name string) (authority string) {
 	e.applicants = slices.DeleteFunc(e.m.Applicants(), func(r RegionState) bool { return r.Name == name })
 	e.destroyed = slices.DeleteFunc(slices.Clone(e.destroyed), func(r RegionState) bool {
-		returned := r.Name == name && r.Seen != 0
+		returned := r.Name == name && r.LastSeen != 0
 		if returned {
 			authority = r.Authority
 		}
@@ -112,13 +112,13 @@ func (e *regionEngine) clearRegionAlarm(name string) Result {
 	all, found := slices.Clone(e.destroyed), false
 	for i := range all {
 		r := &all[i]
-		if r.Name != name || r.Seen == 0 {
+		if r.Name != name || r.LastSeen == 0 {
 			continue
 		}
-		if e.m.now-r.Seen < stillAlive {
-			return Result{Err: e.stillRunning(r)}
+		if e.m.now-r.LastSeen < livenessTimeout {
+			return Result{Err: e.stillRunningError(r)}
 		}
-		r.Seen, found = 0, true
+		r.LastSeen, found = 0, true
 	}
 	if !found {
 		return Result{Err: fmt.Errorf("%w: no destroyed region %q has returned; tkcoord status shows the alarms", ErrRegion, name)}
@@ -132,7 +132,7 @@ func (e *regionEngine) clearRegionAlarm(name string) Result {
 func (e *regionEngine) updateReturnedAlarm() {
 	var names []string
 	for _, r := range e.destroyed {
-		if r.Seen != 0 && !slices.Contains(names, r.Name) {
+		if r.LastSeen != 0 && !slices.Contains(names, r.Name) {
 			names = append(names, r.Name)
 		}
 	}

@@ -15,41 +15,41 @@ func (s *state) Parent() region.ParentState { return s.regions.parent }
 // Rates returns the clock rates that holders of this cluster must assume.
 func (m *Machine) Rates() clock.Rates { return m.settings.Rates.Widest(m.regions.parent.Root.Rates) }
 
-// Link puts an answer of the parent into the log of a region. It is refused with
+// ParentReply puts an answer of the parent into the log of a region. It is refused with
 // escrow.ErrUnexpectedResponse if it is older than another one, or for another holder or leader.
-type Link struct {
+type ParentReply struct {
 	// Term and Mine are the term and the cluster clock of the leader. NB: both are read before the
 	// question is sent.
 	Term   uint64
 	SentAt clock.Millis
 	To     escrow.Holder // as the answer names it
-	News
-	Grants   []region.Grant
-	Portions []Portion
+	ParentStatus
+	Grants []region.Grant
+	Shares []ShareGrant
 }
 
-func (*Link) kind() Kind { return KindLink }
+func (*ParentReply) kind() Kind { return KindLink }
 
 // Validate reports a field that is out of range.
-func (c *Link) Validate() error { return decodes(c, (*reader).link) }
+func (c *ParentReply) Validate() error { return decodes(c, (*reader).parentReply) }
 
-func (c *Link) append(b []byte) []byte {
+func (c *ParentReply) append(b []byte) []byte {
 	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
-	b = appendList(appendBool(appendBool(appendNumbers(b, c.Policies), c.Removed), c.Away), c.Handovers, appendMinimumUpdate)
-	return appendList(appendList(b, c.Grants, appendGrant), c.Portions, appendPortion)
+	b = appendList(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Unreachable), c.MinimumUpdates, appendMinimumUpdate)
+	return appendList(appendList(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
 }
 
-func (r *reader) link() *Link {
-	return &Link{
+func (r *reader) parentReply() *ParentReply {
+	return &ParentReply{
 		Term: r.uvarint(), SentAt: r.millis(), To: r.holder(),
-		News: News{
-			Root:      r.rootClock(),
-			Policies:  r.uvarint(),
-			Removed:   r.bool(),
-			Away:      r.bool(),
-			Handovers: readList(r, MaxHandovers, (*reader).minimumUpdate),
+		ParentStatus: ParentStatus{
+			Root:           r.rootClock(),
+			PolicyVersion:  r.uvarint(),
+			Removed:        r.bool(),
+			Unreachable:    r.bool(),
+			MinimumUpdates: readList(r, MaxMinimumUpdates, (*reader).minimumUpdate),
 		},
-		Grants: readList(r, MaxAsks, (*reader).grant), Portions: readList(r, MaxUses, (*reader).portion),
+		Grants: readList(r, MaxAsks, (*reader).grant), Shares: readList(r, MaxConcurrencyReports, (*reader).shareGrant),
 	}
 }
 
@@ -66,7 +66,7 @@ func (r *reader) rootClock() region.RootClock {
 	}
 }
 
-func (e *regionEngine) applyReply(c *Link) Result {
+func (e *regionEngine) applyReply(c *ParentReply) Result {
 	p := &e.parent
 	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
 		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrUnexpectedResponse, c.To.Seq, c.Term)}
@@ -85,8 +85,8 @@ func (e *regionEngine) applyReply(c *Link) Result {
 		e.m.sessions.endAll() // regions of its own must forget its clock
 	}
 	newSession := p.Session == 0
-	p.Holder, p.Unreachable, p.Removed = h, c.Away || c.Removed, c.Removed
-	if newSession && c.Policies == 0 { // the parent has never had a policy, so no Mirror follows
+	p.Holder, p.Unreachable, p.Removed = h, c.Unreachable || c.Removed, c.Removed
+	if newSession && c.PolicyVersion == 0 { // the parent has never had a policy, so no Mirror follows
 		e.updateUndeclaredAlarm()
 	}
 	switch {
@@ -97,17 +97,17 @@ func (e *regionEngine) applyReply(c *Link) Result {
 		for i := range c.Grants {
 			e.applyGrant(&c.Grants[i])
 		}
-		for i := range c.Portions {
-			e.applyShare(&c.Portions[i])
+		for i := range c.Shares {
+			e.applyShare(&c.Shares[i])
 		}
 	case c.Removed:
 		e.dropClockSample()
 	}
-	e.endPolicyAlarm()
+	e.expirePolicyAlarm()
 	e.m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
-	if c.Policies == p.MirroredVersion { // else the region may not know their windows
-		for i := range c.Handovers {
-			e.applyMinimumUpdate(&c.Handovers[i])
+	if c.PolicyVersion == p.MirroredVersion { // else the region may not know their windows
+		for i := range c.MinimumUpdates {
+			e.applyMinimumUpdate(&c.MinimumUpdates[i])
 		}
 	}
 	return Result{}
@@ -116,15 +116,15 @@ func (e *regionEngine) applyReply(c *Link) Result {
 // hasDependents reports whether regions depend on this cluster.
 func (e *regionEngine) hasDependents() bool {
 	for _, name := range e.policiesWithMinimums() {
-		if p := e.m.policies.Get([]byte(name)); p != nil && p.checkHandedBack() != nil {
+		if p := e.m.policies.Get([]byte(name)); p != nil && p.checkNoActiveMinimum() != nil {
 			return true
 		}
 	}
 	return slices.ContainsFunc(e.regions, func(r RegionState) bool { return !r.Removed && r.ClusterID != "" })
 }
 
-// Unlink records that a region has lost contact with its parent, its anchor, or its session. See Loss.
-type Unlink struct {
+// ParentLost records that a region has lost contact with its parent, its anchor, or its session. See Loss.
+type ParentLost struct {
 	Lost Loss
 	// For LostSession: the region's new incarnation, a random number other than 0, and the generation of
 	// the parent if that was recovered.
@@ -137,30 +137,30 @@ type Loss uint8
 const (
 	// LostContact: the parent does not answer. Nobody waits for it until it does again.
 	LostContact Loss = iota
-	// LostAnchor: the leader's clock may have fallen behind, although the term is the same.
-	LostAnchor
+	// LostClockSample: the leader's clock may have fallen behind, although the term is the same.
+	LostClockSample
 	// LostSession: the region becomes a new holder, which holds nothing. So do its own holders.
 	LostSession
 )
 
-func (Unlink) kind() Kind { return KindUnlink }
+func (ParentLost) kind() Kind { return KindUnlink }
 
 // Validate reports a field that is out of range.
-func (c Unlink) Validate() error { return decodes(c, (*reader).unlink) }
+func (c ParentLost) Validate() error { return decodes(c, (*reader).parentLost) }
 
-func (c Unlink) append(b []byte) []byte {
+func (c ParentLost) append(b []byte) []byte {
 	return appendNumbers(b, uint64(c.Lost), c.Incarnation, c.Generation)
 }
 
-func (r *reader) unlink() Unlink {
-	return Unlink{Loss(r.count(uint64(LostSession))), r.uvarint(), r.count(MaxGeneration)}
+func (r *reader) parentLost() ParentLost {
+	return ParentLost{Loss(r.count(uint64(LostSession))), r.uvarint(), r.count(MaxGeneration)}
 }
 
-func (e *regionEngine) applyParentLost(c Unlink) Result {
+func (e *regionEngine) applyParentLost(c ParentLost) Result {
 	switch p := &e.parent; c.Lost {
 	case LostContact:
 		p.Unreachable = p.Owner != ""
-	case LostAnchor:
+	case LostClockSample:
 		e.dropClockSample()
 	case LostSession:
 		e.resetHolder(escrow.Holder{Owner: p.Owner, Generation: max(p.Generation, c.Generation), Incarnation: c.Incarnation})

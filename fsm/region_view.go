@@ -18,14 +18,14 @@ type EscrowState struct {
 	// the reserve do.
 	escrow.Holding
 	region.Upstream
-	Own, Out escrow.Credits // the reserve in this window, and what was given out of all
-	Unspent  escrow.Credits // what holders have not reported as used
+	Minimum, Outstanding escrow.Credits // the reserve in this window, and what was given out of all
+	Unspent              escrow.Credits // what holders have not reported as used
 	// Expect is what the holders of this window expect to need in a whole one, and Expected what
 	// those of the window before did.
-	Expect, Expected escrow.Credits
-	HeardAt          clock.Millis // of the newest answer about this window, on the region's clock; 0 for none
-	Current          bool         // the parent has answered about it since the root's policies last changed
-	Recalled         bool         // the parent wants unspent credits back
+	Expect, PreviousExpect escrow.Credits
+	LastReplyAt            clock.Millis // of the newest answer about this window, on the region's clock; 0 for none
+	Current                bool         // the parent has answered about it since the root's policies last changed
+	Recalled               bool         // the parent wants unspent credits back
 
 	// Of the policy; zero if the region does not have it.
 	Limit     escrow.Credits
@@ -66,9 +66,9 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 		return e
 	}
 	e.Holding = s.Holding()
-	e.Upstream, e.Own, e.Out, e.Unspent = s.Upstream, s.Minimum, s.Outstanding(), s.Outstanding()-s.Used()
-	e.Expect, e.Expected = s.TotalExpected(), s.History().Demand
-	e.HeardAt = s.LastReplyAt
+	e.Upstream, e.Minimum, e.Outstanding, e.Unspent = s.Upstream, s.Minimum, s.Outstanding(), s.Outstanding()-s.Used()
+	e.Expect, e.PreviousExpect = s.TotalExpected(), s.History().Demand
+	e.LastReplyAt = s.LastReplyAt
 	e.Current = s.PolicyVersion == st.regions.parent.Root.PolicyVersion
 	e.Recalled = e.Current && s.LeaseLength == 0
 	return e
@@ -80,10 +80,10 @@ func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	s.Inherited, s.HeldBack = true, 0
 	c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = 0, 0, 0, 0
 	if x := e.sums[p.Name]; x != nil {
-		c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = x.keys, x.held.credits(), x.out.credits(), x.used.credits()
+		c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = x.keys, x.held.credits(), x.outstanding.credits(), x.used.credits()
 	}
-	if reached := e.parent.Earliest(e.m.now); p.minimum.Credits > 0 {
-		s.OwnReserve = p.minimum.In(p.Cadence, p.Cadence.At(reached).Start, reached)
+	if rootNow := e.parent.Earliest(e.m.now); p.minimum.Credits > 0 {
+		s.OwnReserve = p.minimum.In(p.Cadence, p.Cadence.At(rootNow).Start, rootNow)
 	}
 }
 
@@ -92,7 +92,7 @@ type RegionHolding struct {
 	Region, Policy string
 	Keys           int64
 	Held, Used     escrow.Credits // in the current windows; of a concurrency limit its share, and what it wants of that
-	Reserve        escrow.Credits // that is held back of each key now
+	Minimum        escrow.Credits // that is held back of each key now
 	Unacknowledged bool           // the region has not said that it knows its newest reserve
 }
 
@@ -103,7 +103,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	}
 	holders, places, names := make(map[escrow.HolderID]string), make(map[[2]string]int), v.policyNames()
 	for _, r := range v.regions.regions {
-		if s, ok := v.sessions.lookUp(RegionEdge(r.Name)); ok {
+		if s, ok := v.sessions.lookUp(RegionEdgeID(r.Name)); ok {
 			holders[s.holder] = r.Name
 		}
 	}
@@ -133,7 +133,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 		name, _, _ := strings.Cut(key, "\x00")
 		ledger(name, &s.Ledger, v.regions.parent.Earliest(v.now))
 	}
-	for _, c := range v.concurrency.allCeilings() {
+	for _, c := range v.concurrency.allSharedLimits() {
 		for _, x := range c.Members() {
 			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())))
 		}
@@ -142,7 +142,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 		for _, r := range p.minimums {
 			if n := r.In(v.now); !p.deleted && (n > 0 || !r.Acknowledged()) {
 				x := of(r.Region, p.Name)
-				x.Reserve, x.Unacknowledged = n, !r.Acknowledged()
+				x.Minimum, x.Unacknowledged = n, !r.Acknowledged()
 			}
 		}
 	}

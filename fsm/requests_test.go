@@ -439,7 +439,7 @@ func TestEndingsStayShort(t *testing.T) {
 			t.Fatalf("at %d only %d slots live", j.now, len(live))
 		}
 	}
-	if n := cap(j.m.concurrency.slotEnds.list); n > 1000 {
+	if n := cap(j.m.concurrency.slotExpiries.list); n > 1000 {
 		t.Errorf("the queue of 20 slots has room for %d", n)
 	}
 	j.now += SlotTTL

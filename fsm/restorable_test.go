@@ -24,7 +24,7 @@ func TestEveryStateRestores(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		root, region := newExtremeStory(t, "root"), newExtremeStory(t, "region")
 		root.run(root.changePolicies(3))
-		root.run(ChangeRegion{Do: AddRegion, Name: "eu"})
+		root.run(ChangeRegion{Action: AddRegion, Name: "eu"})
 		linked := rapid.Bool().Draw(t, "linked")
 		for range rapid.IntRange(4, 16).Draw(t, "steps") {
 			if linked && root.one("inRegion", 2) == 1 {
@@ -116,14 +116,14 @@ func (s *extremeStory) step() {
 		s.run(Step{To: s.now + pick[clock.Millis](s.story, "to", 50, 20_000, 400*86_400_000)})
 	case 7:
 		to := s.now + pick[clock.Millis](s.story, "to", 0, 5000, -5000, -86_400_000)
-		c := Recover{Generation: s.m.NextGeneration(to), To: to, Learn: s.one("learn", 2) == 1, Asked: Note{What: "recover"}}
+		c := Recover{Generation: s.m.NextGeneration(to), To: to, Learn: s.one("learn", 2) == 1, Asked: AuditNote{What: "recover"}}
 		index, entry := s.m.RecoveryEntry(c)
 		if _, err := s.m.Apply(index, entry, false); err != nil {
 			s.t.Fatal(err)
 		}
 		s.now = to
 	case 8:
-		s.run(ChangeRegion{Do: pick(s.story, "change", AddRegion, AddRegion, RemoveRegion, DestroyRegion, LeaveParent), Name: "eu"})
+		s.run(ChangeRegion{Action: pick(s.story, "change", AddRegion, AddRegion, RemoveRegion, DestroyRegion, LeaveParent), Name: "eu"})
 	default:
 		for range 6 {
 			if c := s.command(); c != nil {
@@ -151,7 +151,7 @@ func (s *extremeStory) changePolicies(n int) Command {
 		}
 		c.Put = append(c.Put, p)
 	}
-	return &Audited{Do: c, Note: Note{What: "policies"}}
+	return &Audited{Command: c, Note: AuditNote{What: "policies"}}
 }
 
 // stretch moves some parameters of a policy. The result may not be valid.
@@ -185,9 +185,9 @@ func (s *extremeStory) credits(label string) escrow.Credits {
 	return pick(s.story, label, 1, escrow.MaxCredits, 0, 17, escrow.MaxCredits/crowdSize)
 }
 
-func (s *extremeStory) use(name string) Use {
+func (s *extremeStory) use(name string) ConcurrencyReport {
 	requests := func(label string) int64 { return pick[int64](s.story, label, 1, 0, share.MaxShare) }
-	return Use{Policy: name, RTT: clock.Millis(requests("rtt")), Dropped: s.one("dropped", 2) == 1, Report: share.Report{
+	return ConcurrencyReport{Policy: name, RTT: clock.Millis(requests("rtt")), Dropped: s.one("dropped", 2) == 1, Report: share.Report{
 		Applied: pick[share.Generation](s.story, "applied", 0, math.MaxUint64), UsesSlots: s.one("queues", 2) == 1,
 		InUse: requests("inUse"), Want: requests("want"), Waiting: requests("waiting"), Estimate: requests("estimate"),
 	}}
@@ -211,7 +211,7 @@ func (s *extremeStory) crowd() {
 			if claim := claims[i/(size-2)]; round == 1 {
 				a.Window, a.Used, a.Returned = window, claim.Used, claim.Returned
 			}
-			x := &Exchange{EdgeID: fmt.Sprint("crowd", i), Incarnation: 1, Seq: s.seq, Asks: []Ask{a}, Uses: []Use{use}}
+			x := &Exchange{EdgeID: fmt.Sprint("crowd", i), Incarnation: 1, Seq: s.seq, Asks: []Ask{a}, Uses: []ConcurrencyReport{use}}
 			if generation != 0 {
 				x.Generation, x.Session = generation, escrow.HolderID(i+1)
 			}
@@ -229,7 +229,7 @@ func (s *extremeStory) crowd() {
 func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	s.seq++
 	if s.m.regions.parent.Incarnation == 0 || s.one("lost", 10) == 9 {
-		s.run(Unlink{Lost: pick(s.story, "loss", LostSession, LostContact, LostAnchor), Incarnation: s.seq})
+		s.run(ParentLost{Lost: pick(s.story, "loss", LostSession, LostContact, LostClockSample), Incarnation: s.seq})
 	}
 	self := s.m.regions.parent.Holder
 	x := &RegionExchange{ClusterID: s.m.clusterID, OwnGeneration: s.m.Generation()}
@@ -239,19 +239,19 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	want, use := s.credits("want"), s.use("")
 	for _, name := range []string{"p0", "p1", "p2"} {
 		held := s.m.Escrow(name, "k0").Holding
-		s.run(GiveBack{[]Keep{{Policy: name, Key: "k0", Window: held.Window.Start, Credits: want}}})
+		s.run(ReturnCredits{[]CreditReturn{{Policy: name, Key: "k0", Window: held.Window.Start, Keep: want}}})
 		x.Asks = append(x.Asks, Ask{
 			Policy: name, Key: "k0", Window: held.Window.Start, Used: held.Used, Returned: held.Returned, Want: want, Expect: want,
 		})
 		use.Policy = name
-		x.Uses, x.Acks = append(x.Uses, use), append(x.Acks, s.m.Ack(name))
+		x.Uses, x.Acks = append(x.Uses, use), append(x.Acks, s.m.MinimumAck(name))
 	}
 	res := parent.run(x).Results[0]
 	if res.Err != nil {
-		s.run(Unlink{Lost: LostSession, Incarnation: s.seq, Generation: parent.m.Generation()})
+		s.run(ParentLost{Lost: LostSession, Incarnation: s.seq, Generation: parent.m.Generation()})
 		return
 	}
-	link := &Link{SentAt: s.m.now, News: *res.News, To: escrow.Holder{
+	link := &ParentReply{SentAt: s.m.now, ParentStatus: *res.News, To: escrow.Holder{
 		Owner: parent.m.clusterID, Generation: parent.m.Generation(), Incarnation: x.Incarnation, Session: res.Session, Seq: x.Seq,
 	}}
 	for i, a := range res.Answers {
@@ -265,7 +265,7 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	for i, a := range res.Shares {
 		if a.Err == nil {
 			a.Others = min(a.Others, share.MaxShare)
-			link.Portions = append(link.Portions, Portion{Policy: x.Uses[i].Policy, Share: a.Share})
+			link.Shares = append(link.Shares, ShareGrant{Policy: x.Uses[i].Policy, Share: a.Share})
 		}
 	}
 	mirror := Mirror{Version: parent.m.version}

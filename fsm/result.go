@@ -41,7 +41,7 @@ type Result struct {
 	Err     error           // why the whole command was refused
 	Session escrow.HolderID // Exchange
 	Answers []Answer        // Exchange: one for each ask
-	Shares  []UseAnswer     // Exchange: one for each use
+	Shares  []ShareResponse // Exchange: one for each use
 	Version uint64          // Policies: the version now in force
 
 	Decisions []strategy.Decision // Check: one for each key. Stack: for each part. Debit: one
@@ -89,24 +89,24 @@ type Outcome struct {
 	Stepped         bool
 	DigestDue       bool
 	AlarmsChanged   bool
-	Audited         bool     // there is a new audit record
-	Served          bool     // a ticket got its permits
-	Pushes          []Push   // shares that changed, oldest first
-	Recalls         []Recall // budgets whose leased credits the nodes should return
-	Draws           []Draw   // in a region, if results were asked for
+	Audited         bool        // there is a new audit record
+	Served          bool        // a ticket got its permits
+	Pushes          []SharePush // shares that changed, oldest first
+	Recalls         []Recall    // budgets whose leased credits the nodes should return
+	Draws           []Demand    // in a region, if results were asked for
 }
 
 // Own holds the parts of a Result that only one kind of command has. They are
 // zero for all others.
 type Own struct {
-	Reserved  *Reserved  // Reserve
-	Admission *Admission // Admit
-	Beat      *Beat      // Heartbeat
-	Permit    *Permit    // Acquire
-	Consumed  *Consumed  // Consume
-	Audit     uint64     // Audited: the number of its record, 0 if it has none
-	News      *News      // RegionExchange
-	Crossing  bool       // Debit in a region: nothing was counted, and the root must decide it
+	Reserved  *Reserved        // Reserve
+	Admission *Admission       // Admit
+	Beat      *HeartbeatResult // Heartbeat
+	Permit    *Permit          // Acquire
+	Consumed  *Consumed        // Consume
+	Audit     uint64           // Audited: the number of its record, 0 if it has none
+	News      *ParentStatus    // RegionExchange
+	Crossing  bool             // Debit in a region: nothing was counted, and the root must decide it
 }
 
 // record stores the decision or the error of the i-th key.

@@ -39,7 +39,7 @@ var sessionTable = tableSpec[session]{
 	append: func(b []byte, id string, s *session) []byte { return appendSession(appendString(b, id), s) },
 	read: func(_ *loader, r *reader) ([]byte, *session) {
 		id, s := r.bytes(MaxEdgeIDLen), r.session()
-		s.lasting = bytes.HasPrefix(id, []byte(regionMark))
+		s.lasting = bytes.HasPrefix(id, []byte(regionIDPrefix))
 		return id, s
 	},
 	valid: func(m *Machine, id string, s *session) error { return m.sessions.checkSession(id, s) },
@@ -81,7 +81,7 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		if e.edges.Len() >= e.m.settings.MaxEdges {
 			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", e.edges.Len(), ErrExhausted)
 		}
-		s = e.edges.Put(id, &session{incarnation: incarnation, holder: e.newHolder(), lasting: bytes.HasPrefix(id, []byte(regionMark))})
+		s = e.edges.Put(id, &session{incarnation: incarnation, holder: e.newHolder(), lasting: bytes.HasPrefix(id, []byte(regionIDPrefix))})
 	}
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {

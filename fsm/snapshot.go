@@ -133,5 +133,5 @@ func (s *state) appendHead(b []byte) []byte {
 		b = appendString(b, a.Detail)
 		b = binary.AppendUvarint(b, uint64(a.At))
 	}
-	return s.regions.appendFamily(b)
+	return s.regions.appendTopology(b)
 }

@@ -102,5 +102,5 @@ func (m *Machine) loadHead(r *reader) {
 			Kind: r.string(maxAlarmKind), Node: r.string(maxNodeIDLen), Detail: r.string(maxDetailLen), At: r.millis(),
 		})
 	}
-	m.regions.loadFamily(r)
+	m.regions.loadTopology(r)
 }

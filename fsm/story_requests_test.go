@@ -132,11 +132,11 @@ func (s *story) request() Command {
 		}
 		c.TTL, c.Wait = pick(s, "ttl", MinTicketTTL, 5000), s.one("wait", 4) > 0
 		if t := s.m.concurrency.tickets.Get(c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
-			c.Policy, c.Key, c.N, c.Token = s.m.names[t.guard], t.key, t.n, t.token
+			c.Policy, c.Key, c.N, c.Token = s.m.names[t.guard], t.key, t.permits, t.token
 		}
 		return c
 	case 7:
-		return GiveUp{TicketID{byte(s.one("ticket", 9))}}
+		return ReleaseTicket{TicketID{byte(s.one("ticket", 9))}}
 	}
 }
 

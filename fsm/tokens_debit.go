@@ -68,7 +68,7 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 // countTokens counts tokens of a key, also in the pool that the policy had before. It fills in d, which is zero.
 func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Credits, d *strategy.Decision) error {
 	left := p.Limit
-	past, moved := p.alsoIn(e.m.now)
+	past, moved := p.previousPool(e.m.now)
 	if moved {
 		x, err := e.editPoolMeter(p, past, key)
 		if err != nil {
@@ -107,7 +107,7 @@ func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (
 	before := e.servedTokens(p, key)
 	if cost > 0 {
 		pools := []string{p.Pool}
-		if past, moved := p.alsoIn(e.m.now); moved {
+		if past, moved := p.previousPool(e.m.now); moved {
 			pools = append(pools, past)
 		}
 		if err := e.ensureMeters(p, key); err != nil { // It creates all meters first, so that all or none are charged.

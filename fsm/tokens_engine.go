@@ -51,9 +51,9 @@ var meterTable = statesOf(tableSpec[meter]{
 		return nil
 	},
 	owner: func(x *meter) uint32 { return x.policy },
-	step:  func(x *meter, before, now clock.Millis) { stretchLent(&x.Meter, before, now) },
+	step:  func(x *meter, before, now clock.Millis) { extendLeasedWindow(&x.Meter, before, now) },
 	image: images[meter](func(img *Image) []MeterImage { return img.Meters }),
-	hooks: hooks{check: func(m *Machine) error { return m.tokens.checkLent() }},
+	hooks: hooks{check: func(m *Machine) error { return m.tokens.checkLeased() }},
 }, stateRule{
 	has:  func(p *policy.Policy) bool { return p.Kind == policy.Meter && p.Pool == "" },
 	same: func(before, after *policy.Policy) bool { return before.Cadence == after.Cadence },
@@ -77,8 +77,8 @@ func appendMeter(b []byte, x *escrow.Meter) []byte {
 }
 
 func (r *reader) meter() escrow.Meter {
-	most := 2 * uint64(escrow.MaxCredits)
-	return escrow.Meter{End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(most)), Leased: escrow.Credits(r.count(most))}
+	limit := 2 * uint64(escrow.MaxCredits)
+	return escrow.Meter{End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(limit)), Leased: escrow.Credits(r.count(limit))}
 }
 
 // editMeter returns the meter of a key in a pool, or in none if that is "", for writing, in the

@@ -41,7 +41,7 @@ func (e *tokenEngine) lend(a *askAt, b *budget, ans *Answer) {
 	b = e.m.ledgers.currentBudget(a, b)
 	before := b.Outstanding()
 	granted := e.m.ledgers.raiseGrant(a, b)
-	e.countLent(a.under, a.key, b.Outstanding()-before)
+	e.countLeased(a.under, a.key, b.Outstanding()-before)
 	e.m.ledgers.answerGrant(a, b, granted, a.from.End-e.m.now, ans)
 }
 
@@ -52,7 +52,7 @@ func (e *tokenEngine) countOverspent(a *askAt, b *budget) { e.m.ledgers.countOve
 // is the earlier one, so that no window of the ledger outlasts a meter. It changes nothing.
 func (e *tokenEngine) servedTokens(p *policyState, key []byte) escrow.Meter {
 	x := e.currentMeter(p, p.Pool, key)
-	if past, moved := p.alsoIn(e.m.now); moved {
+	if past, moved := p.previousPool(e.m.now); moved {
 		y := e.currentMeter(p, past, key)
 		x.Served, x.End = max(x.Served, y.Served), min(x.End, y.End)
 	}
@@ -79,7 +79,7 @@ func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escr
 
 // ensureMeters gives a key the meters that count what is lent, unless it has them.
 func (e *tokenEngine) ensureMeters(p *policyState, key []byte) error {
-	if past, moved := p.alsoIn(e.m.now); moved {
+	if past, moved := p.previousPool(e.m.now); moved {
 		if _, err := e.editMeter(p, past, key); err != nil {
 			return err
 		}
@@ -103,19 +103,19 @@ func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 	s.capacity = max(0, s.capacity-others)
 }
 
-// countLent counts tokens that the ledger of a key has given to holders, or got back if n < 0.
-func (e *tokenEngine) countLent(p *policyState, key []byte, n escrow.Credits) {
+// countLeased counts tokens that the ledger of a key has given to holders, or got back if n < 0.
+func (e *tokenEngine) countLeased(p *policyState, key []byte, n escrow.Credits) {
 	if n == 0 || mutant.Active(mutant.LentFree) {
 		return
 	}
-	if past, moved := p.alsoIn(e.m.now); moved {
-		e.countLentIn(p, past, key, n)
+	if past, moved := p.previousPool(e.m.now); moved {
+		e.countLeasedIn(p, past, key, n)
 	}
-	e.countLentIn(p, p.Pool, key, n)
+	e.countLeasedIn(p, p.Pool, key, n)
 }
 
-// countLentIn is countLent for one pool, or none. The key has a meter there, see ensureMeters.
-func (e *tokenEngine) countLentIn(p *policyState, pool string, key []byte, n escrow.Credits) {
+// countLeasedIn is countLeased for one pool, or none. The key has a meter there, see ensureMeters.
+func (e *tokenEngine) countLeasedIn(p *policyState, pool string, key []byte, n escrow.Credits) {
 	x, err := e.editMeter(p, pool, key)
 	if err != nil {
 		panic(fmt.Sprintf("fsm: a ledger of policy %q lends without a meter: %v", p.Name, err))
@@ -123,18 +123,18 @@ func (e *tokenEngine) countLentIn(p *policyState, pool string, key []byte, n esc
 	x.AddLeased(n)
 }
 
-// stretchLent keeps the window of a meter for as long as those of the ledgers that draw on it, when
+// extendLeasedWindow keeps the window of a meter for as long as those of the ledgers that draw on it, when
 // the clock steps. Without tokens lent a step is time that has passed.
-func stretchLent(x *escrow.Meter, before, now clock.Millis) {
+func extendLeasedWindow(x *escrow.Meter, before, now clock.Millis) {
 	if x.Leased > 0 {
 		x.End = clock.Stretch(x.End, before, now, escrow.MaxLease+clock.Resolution)
 	}
 }
 
-// checkLent checks that what a ledger has lent is counted in its meters for as long as it may be used.
-func (e *tokenEngine) checkLent() error {
+// checkLeased checks that what a ledger has lent is counted in its meters for as long as it may be used.
+func (e *tokenEngine) checkLeased() error {
 	type place struct{ pool, key string }
-	lent := make(map[place]escrow.Credits)
+	leased := make(map[place]escrow.Credits)
 	var errs []error
 	for id, b := range e.m.ledgers.all() {
 		p := e.m.owner(b.policy)
@@ -143,7 +143,7 @@ func (e *tokenEngine) checkLent() error {
 		}
 		key := []byte(id[4:])
 		pools := []string{p.Pool}
-		if past, moved := p.alsoIn(e.m.now); moved {
+		if past, moved := p.previousPool(e.m.now); moved {
 			pools = append(pools, past)
 		}
 		for _, pool := range pools {
@@ -151,10 +151,10 @@ func (e *tokenEngine) checkLent() error {
 			if pool == "" {
 				at.key = string(e.m.budgetKey(p.states, key))
 			}
-			lent[at] += b.Outstanding()
-			if lent[at] > x.Leased || b.Window().End > x.End {
+			leased[at] += b.Outstanding()
+			if leased[at] > x.Leased || b.Window().End > x.End {
 				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are lent until %d, and its meter has %d until %d",
-					key, p.Name, lent[at], b.Window().End, x.Leased, x.End))
+					key, p.Name, leased[at], b.Window().End, x.Leased, x.End))
 			}
 		}
 	}

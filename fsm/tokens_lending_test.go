@@ -18,10 +18,10 @@ func tokens(name string, budget escrow.Credits) policy.Policy {
 	return p
 }
 
-// TestLentTokensAreCounted: edges and debits share the budget of a key, under all policies of a pool.
+// TestLeasedTokensAreCounted: edges and debits share the budget of a key, under all policies of a pool.
 // Edges are lent what is left and no more, a debit is allowed as long as anything is left, and what
 // comes back can be had by all. So a window is overshot by less than its largest debit.
-func TestLentTokensAreCounted(t *testing.T) {
+func TestLeasedTokensAreCounted(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const budget = 20
 		m, now, seq := New(), clock.Millis(0), uint64(0)
@@ -140,9 +140,9 @@ func TestLentTokensAreCounted(t *testing.T) {
 	})
 }
 
-// TestLentTokensAndChanges: a policy that gets another pool or another kind, or is deleted and made again,
+// TestLeasedTokensAndChanges: a policy that gets another pool or another kind, or is deleted and made again,
 // lends nothing of its old window any more, and what comes back of that opens no budget.
-func TestLentTokensAndChanges(t *testing.T) {
+func TestLeasedTokensAndChanges(t *testing.T) {
 	for name, change := range map[string][]Command{
 		"pool":    {Policies{Put: []policy.Policy{fleet("p", "y", 10)}}},
 		"kind":    {Policies{Put: []policy.Policy{fixed("p", 10, 100)}}, Policies{Put: []policy.Policy{fleet("p", "x", 10)}}},
@@ -175,9 +175,9 @@ func TestLentTokensAndChanges(t *testing.T) {
 	}
 }
 
-// TestLentTokensOutliveChanges: whatever becomes of a policy while edges hold tokens of it, its meters
-// count them until nobody can use them any more. Check knows that rule, see checkLent.
-func TestLentTokensOutliveChanges(t *testing.T) {
+// TestLeasedTokensOutliveChanges: whatever becomes of a policy while edges hold tokens of it, its meters
+// count them until nobody can use them any more. Check knows that rule, see checkLeased.
+func TestLeasedTokensOutliveChanges(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, now, seq := New(), clock.Millis(0), uint64(0)
 		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
@@ -234,9 +234,9 @@ func TestLentTokensOutliveChanges(t *testing.T) {
 	})
 }
 
-// TestReservationsOutliveATokenBudget: whoever reserved credits was told when their window ends. It
+// TestFleetLeasesOutliveATokenBudget: whoever reserved credits was told when their window ends. It
 // lasts until then, also if the policy was a token budget for a while.
-func TestReservationsOutliveATokenBudget(t *testing.T) {
+func TestFleetLeasesOutliveATokenBudget(t *testing.T) {
 	const hour = 3_600_000
 	p := fixed("p", 10, hour)
 	p.Kind, p.Batch = policy.Federated, 5
@@ -258,8 +258,8 @@ func TestReservationsOutliveATokenBudget(t *testing.T) {
 	}
 }
 
-// TestLendingHasRoom: a key of which tokens are lent counts once.
-func TestLendingHasRoom(t *testing.T) {
+// TestTokenLeasingIsBounded: a key of which tokens are lent counts once.
+func TestTokenLeasingIsBounded(t *testing.T) {
 	p := tokens("p", 10)
 	p.MaxKeys = 2
 	j := newJournal(t, DefaultSettings(), p)

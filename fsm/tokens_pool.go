@@ -34,9 +34,9 @@ var poolTable = tableSpec[poolMeter]{
 		return appendMeter(b, &x.Meter)
 	},
 	read: func(l *loader, r *reader) ([]byte, *poolMeter) {
-		key := r.bytes(poolHead + policy.MaxNameLen + MaxKeyLen)
+		key := r.bytes(poolHeaderLen + policy.MaxNameLen + MaxKeyLen)
 		x := &poolMeter{Meter: r.meter()}
-		id, ok := poolIn(key)
+		id, ok := poolIDOf(key)
 		if !ok {
 			r.fail("a shared meter without a pool")
 			return nil, nil
@@ -46,14 +46,14 @@ var poolTable = tableSpec[poolMeter]{
 		return key, x
 	},
 	valid: func(_ *Machine, key string, x *poolMeter) error {
-		if id, ok := poolIn([]byte(key)); !ok || string(id) != x.pool.id || x.Leased < 0 || x.Leased > x.Served {
+		if id, ok := poolIDOf([]byte(key)); !ok || string(id) != x.pool.id || x.Leased < 0 || x.Leased > x.Served {
 			return fmt.Errorf("shared meter %q of pool %q has served %d, of which %d are lent", key, x.pool.id, x.Served, x.Leased)
 		}
 		return nil
 	},
 	end:   func(_ *Machine, x *poolMeter) clock.Millis { return x.End },
-	gone:  func(m *Machine, x *poolMeter) { m.tokens.leavePool(x) },
-	step:  func(x *poolMeter, before, now clock.Millis) { stretchLent(&x.Meter, before, now) },
+	gone:  func(m *Machine, x *poolMeter) { m.tokens.removeFromPool(x) },
+	step:  func(x *poolMeter, before, now clock.Millis) { extendLeasedWindow(&x.Meter, before, now) },
 	image: images[poolMeter](func(img *Image) []PoolImage { return img.Pools }),
 	hooks: hooks{
 		keyed:  true,
@@ -62,9 +62,9 @@ var poolTable = tableSpec[poolMeter]{
 	},
 }
 
-// poolHead is what precedes the name of a pool in a key: the length of its windows in ms,
+// poolHeaderLen is what precedes the name of a pool in a key: the length of its windows in ms,
 // and that of the name.
-const poolHead = 8 + 2
+const poolHeaderLen = 8 + 2
 
 // poolID is the start of the keys of a pool. Policies whose windows differ share nothing.
 func poolID(b []byte, name string, period clock.Millis) []byte {
@@ -73,12 +73,12 @@ func poolID(b []byte, name string, period clock.Millis) []byte {
 	return append(b, name...)
 }
 
-// poolIn returns the poolID in a key.
-func poolIn(key []byte) (id []byte, ok bool) {
-	if len(key) < poolHead {
+// poolIDOf returns the poolID in a key.
+func poolIDOf(key []byte) (id []byte, ok bool) {
+	if len(key) < poolHeaderLen {
 		return nil, false
 	}
-	n := poolHead + int(binary.BigEndian.Uint16(key[poolHead-2:]))
+	n := poolHeaderLen + int(binary.BigEndian.Uint16(key[poolHeaderLen-2:]))
 	if len(key) < n {
 		return nil, false
 	}
@@ -95,8 +95,8 @@ func (e *tokenEngine) poolOf(id []byte) *pool {
 	return p
 }
 
-// leavePool counts a meter that is gone.
-func (e *tokenEngine) leavePool(x *poolMeter) {
+// removeFromPool counts a meter that is gone.
+func (e *tokenEngine) removeFromPool(x *poolMeter) {
 	x.pool.keys--
 	if x.pool.keys == 0 {
 		delete(e.pools, x.pool.id)
@@ -147,8 +147,8 @@ type pastPool struct {
 	end    clock.Millis
 }
 
-// alsoIn returns the pool in which a policy counts beside its own, if there is one.
-func (p *policyState) alsoIn(now clock.Millis) (name string, ok bool) {
+// previousPool returns the pool in which a policy counts beside its own, if there is one.
+func (p *policyState) previousPool(now clock.Millis) (name string, ok bool) {
 	return p.past.name, now < p.past.end && p.past.name != p.Pool && p.past.period == p.Cadence.Period
 }
 

@@ -114,8 +114,8 @@ func TestPoolIsOneBudget(t *testing.T) {
 	})
 }
 
-// TestPoolHasRoom: maxKeys bounds the keys of a pool, and they make room when their window ends.
-func TestPoolHasRoom(t *testing.T) {
+// TestPoolIsBounded: maxKeys bounds the keys of a pool, and they make room when their window ends.
+func TestPoolIsBounded(t *testing.T) {
 	p, q := fleet("p", "x", 10), fleet("q", "x", 10)
 	p.MaxKeys, q.MaxKeys = 1, 2
 	j := newJournal(t, DefaultSettings(), p, q)
@@ -132,10 +132,10 @@ func TestPoolHasRoom(t *testing.T) {
 	}
 }
 
-// TestPoolIsNotLearnt: after a recovery nobody reports what policies have counted together. So
+// TestPoolIsNotRebuiltAfterRecovery: after a recovery nobody reports what policies have counted together. So
 // they serve again with their next window, also if edges report what they used, and never
 // exceed their limit. Tokens may be lent for as long as a window lasts.
-func TestPoolIsNotLearnt(t *testing.T) {
+func TestPoolIsNotRebuiltAfterRecovery(t *testing.T) {
 	alone := fleet("alone", "", 10)
 	alone.Meter = policy.TokenBudget
 	j := newJournal(t, DefaultSettings(), alone, fleet("p", "x", 10))

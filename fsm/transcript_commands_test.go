@@ -70,7 +70,7 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 		case "acquire":
 			cmds = append(cmds, p.acquire())
 		case "give-up":
-			cmds = append(cmds, GiveUp{Ticket: p.ticket()})
+			cmds = append(cmds, ReleaseTicket{Ticket: p.ticket()})
 		case "region":
 			cmds = append(cmds, p.changeRegion())
 		case "request":

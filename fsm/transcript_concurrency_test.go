@@ -36,8 +36,8 @@ func (p *words) acquire() Acquire {
 	return c
 }
 
-func (p *words) concurrencyReport() Use {
-	var u Use
+func (p *words) concurrencyReport() ConcurrencyReport {
+	var u ConcurrencyReport
 	u.Policy, u.Key, _ = strings.Cut(p.next(), "/")
 	u.InUse = p.labeled("in-flight")
 	u.Want = p.labeled("want")
@@ -64,7 +64,7 @@ func describePermit(p *Permit) string {
 	return s
 }
 
-func describeShareAnswer(a UseAnswer) string {
+func describeShareAnswer(a ShareResponse) string {
 	switch {
 	case a.Err != nil:
 		return "refused: " + a.Err.Error()
@@ -104,9 +104,9 @@ func describeOccupancy(m *Machine, target string) []string {
 			lines = append(lines, fmt.Sprintf("%s: holds %d with token %d", x.Holder, x.N, x.Token))
 		}
 	}
-	if x, ok := m.Portion(name, key); ok {
+	if x, ok := m.RegionShare(name, key); ok {
 		lines = append(lines,
-			fmt.Sprintf("report to the parent: in flight %d, want %d, applied %d", x.Use.InUse, x.Use.Want, x.Use.Applied))
+			fmt.Sprintf("report to the parent: in flight %d, want %d, applied %d", x.Report.InUse, x.Report.Want, x.Report.Applied))
 	}
 	return lines
 }

@@ -38,7 +38,7 @@ func (p *words) changeRegion() ChangeRegion {
 	if !ok {
 		p.t.Fatalf("%q: unknown change of a region", p.line)
 	}
-	return ChangeRegion{Do: do, Name: p.next()}
+	return ChangeRegion{Action: do, Name: p.next()}
 }
 
 func parseRegionRequest(t testing.TB, line string) *RegionExchange {
@@ -58,17 +58,17 @@ func parseRegionRequest(t testing.TB, line string) *RegionExchange {
 
 func (p *words) millis(label string) clock.Millis { return clock.Millis(p.labeled(label)) }
 
-func parseParentReply(t testing.TB, line string) *Link {
+func parseParentReply(t testing.TB, line string) *ParentReply {
 	p, rest := clauses(t, line)
-	c := &Link{To: escrow.Holder{Owner: "root", Generation: 1}}
+	c := &ParentReply{To: escrow.Holder{Owner: "root", Generation: 1}}
 	c.To.Incarnation = uint64(p.labeled("to"))
 	c.To.Session = escrow.HolderID(p.labeled("session"))
 	c.To.Seq = uint64(p.labeled("seq"))
 	c.Term = uint64(p.labeled("term"))
 	c.SentAt = p.millis("sent-at")
 	stamp := p.millis("stamp")
-	c.Policies = uint64(p.labeled("version"))
-	c.Root = region.RootClock{ID: "root", RootStamp: stamp, Latest: stamp, PolicyVersion: c.Policies, Rates: clock.DefaultRates()}
+	c.PolicyVersion = uint64(p.labeled("version"))
+	c.Root = region.RootClock{ID: "root", RootStamp: stamp, Latest: stamp, PolicyVersion: c.PolicyVersion, Rates: clock.DefaultRates()}
 	if p.accept("removed") {
 		c.Removed, c.Root.Latest = true, 0
 	}
@@ -78,9 +78,9 @@ func parseParentReply(t testing.TB, line string) *Link {
 		case "grant":
 			c.Grants = append(c.Grants, p.grant())
 		case "minimum":
-			c.Handovers = append(c.Handovers, p.minimumUpdate())
+			c.MinimumUpdates = append(c.MinimumUpdates, p.minimumUpdate())
 		case "share":
-			c.Portions = append(c.Portions, p.regionShare())
+			c.Shares = append(c.Shares, p.regionShare())
 		default:
 			t.Fatalf("%q: unknown word %q", line, w)
 		}
@@ -109,27 +109,27 @@ func (p *words) minimumUpdate() region.MinimumUpdate {
 	return u
 }
 
-func (p *words) regionShare() Portion {
+func (p *words) regionShare() ShareGrant {
 	name, key, _ := strings.Cut(p.next(), "/")
-	return Portion{Policy: name, Key: key, Share: share.Share{
+	return ShareGrant{Policy: name, Key: key, Share: share.Share{
 		Share: p.number(), Limit: p.labeled("of"), Generation: share.Generation(p.labeled("generation")),
 		Holders: p.labeled("holders"), Others: p.labeled("others"), TTL: p.millis("ttl"),
 	}}
 }
 
-func (p *words) parentLost() Unlink {
+func (p *words) parentLost() ParentLost {
 	switch {
 	case p.accept("contact"):
-		return Unlink{Lost: LostContact}
+		return ParentLost{Lost: LostContact}
 	case p.accept("clock-sample"):
-		return Unlink{Lost: LostAnchor}
+		return ParentLost{Lost: LostClockSample}
 	}
-	return Unlink{Lost: LostSession, Incarnation: uint64(p.labeled("session"))}
+	return ParentLost{Lost: LostSession, Incarnation: uint64(p.labeled("session"))}
 }
 
-func (p *words) giveBack() GiveBack {
+func (p *words) giveBack() ReturnCredits {
 	name, key, _ := strings.Cut(p.next(), "/")
-	return GiveBack{Keeps: []Keep{{Policy: name, Key: key, Window: p.millis("in"), Credits: escrow.Credits(p.labeled("keep"))}}}
+	return ReturnCredits{Returns: []CreditReturn{{Policy: name, Key: key, Window: p.millis("in"), Keep: escrow.Credits(p.labeled("keep"))}}}
 }
 
 // holderName returns a printable name for the edge id of an edge or a region.
@@ -140,24 +140,24 @@ func holderName(id string) string {
 	return id
 }
 
-func describeParentStatus(n *News) []string {
-	s := fmt.Sprintf("stamp %d, version %d", n.Root.RootStamp, n.Policies)
+func describeParentStatus(n *ParentStatus) []string {
+	s := fmt.Sprintf("stamp %d, version %d", n.Root.RootStamp, n.PolicyVersion)
 	if n.Removed {
 		s += ", removed"
 	}
 	lines := []string{s}
-	for _, u := range n.Handovers {
+	for _, u := range n.MinimumUpdates {
 		lines = append(lines, fmt.Sprintf("minimum %s %d, generation %d, from %d", u.Policy, u.Credits, u.Generation, u.From))
 	}
 	return lines
 }
 
-func describeDemand(d Draw) string {
+func describeDemand(d Demand) string {
 	s := fmt.Sprintf("demand for %s/%s: ", d.Policy, d.Key)
-	if d.Use != nil {
-		return s + fmt.Sprintf("want %d", d.Use.Want)
+	if d.Report != nil {
+		return s + fmt.Sprintf("want %d", d.Report.Want)
 	}
-	s += fmt.Sprintf("cost %d, lacking %d", d.Cost, d.Lack)
+	s += fmt.Sprintf("cost %d, lacking %d", d.Cost, d.Shortfall)
 	if d.Waits {
 		s += ", waiting"
 	}
@@ -168,14 +168,14 @@ func describeDemand(d Draw) string {
 func describeRegions(m *Machine) (lines []string) {
 	v := m.Freeze()
 	for _, r := range v.Regions() {
-		s := fmt.Sprintf("region %s: last seen %d, requests %d, refused asks %d", r.Name, r.Seen, r.Exchanges, r.Refused)
+		s := fmt.Sprintf("region %s: last seen %d, requests %d, refused asks %d", r.Name, r.LastSeen, r.Exchanges, r.Refused)
 		if r.Removed {
 			s += ", removed"
 		}
 		lines = append(lines, s)
 	}
 	for _, h := range v.RegionHoldings() {
-		s := fmt.Sprintf("region %s, policy %s: holds %d, used %d, minimum withheld %d", h.Region, h.Policy, h.Held, h.Used, h.Reserve)
+		s := fmt.Sprintf("region %s, policy %s: holds %d, used %d, minimum withheld %d", h.Region, h.Policy, h.Held, h.Used, h.Minimum)
 		if h.Unacknowledged {
 			s += ", not acknowledged"
 		}
@@ -199,7 +199,7 @@ func describeParent(m *Machine) (lines []string) {
 	}
 	_, policies := m.Policies()
 	for _, q := range policies {
-		if a := m.Ack(q.Name); a.Generation != 0 {
+		if a := m.MinimumAck(q.Name); a.Generation != 0 {
 			add("minimum %s: %d in this window, ack generation %d until %d", q.Name, q.OwnReserve, a.Generation, a.Until)
 		}
 	}
@@ -209,7 +209,7 @@ func describeParent(m *Machine) (lines []string) {
 			note = ", recalled"
 		}
 		add("escrow %s/%s %v: granted %d, returned %d, minimum %d, out %d, unspent %d, parent has %d left%s",
-			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Own, e.Out, e.Unspent, e.ParentLeft, note)
+			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Minimum, e.Outstanding, e.Unspent, e.ParentLeft, note)
 	}
 	return lines
 }

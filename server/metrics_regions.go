@@ -25,8 +25,8 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 			o.ObserveInt64(applicants, int64(len(m.Applicants())))
 			for _, x := range m.Regions() {
 				by := metric.WithAttributes(attribute.String("region", x.Name))
-				if x.Seen != 0 && !x.Removed {
-					o.ObserveInt64(silence, int64(m.Now()-x.Seen), by)
+				if x.LastSeen != 0 && !x.Removed {
+					o.ObserveInt64(silence, int64(m.Now()-x.LastSeen), by)
 				}
 				o.ObserveInt64(exchanges, int64(x.Exchanges), by)
 				o.ObserveInt64(refused, int64(x.Refused), by)
@@ -77,12 +77,12 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 		if s.RoundTrip > 0 {
 			o.ObserveInt64(trip, s.RoundTrip.Milliseconds())
 		}
-		o.ObserveInt64(exchanges, int64(s.Answered), metric.WithAttributes(attribute.Bool("answered", true)))
+		o.ObserveInt64(exchanges, int64(s.Succeeded), metric.WithAttributes(attribute.Bool("answered", true)))
 		o.ObserveInt64(exchanges, int64(s.Failed), metric.WithAttributes(attribute.Bool("answered", false)))
 		o.ObserveInt64(waits, int64(s.Waits))
 		o.ObserveInt64(returns, int64(s.Returned))
 		o.ObserveInt64(forwarded, int64(s.Forwarded))
-		o.ObserveInt64(termsWithoutReply, int64(s.Unanchored))
+		o.ObserveInt64(termsWithoutReply, int64(s.TermsWithoutReply))
 		return nil
 	}, r.all...)
 	return err

@@ -24,12 +24,12 @@ const (
 
 // settleAudits ends the records of changes that an earlier leader began.
 func (n *Node) settleAudits(ctx context.Context) error {
-	open := map[uint64]fsm.Note{}
+	open := map[uint64]fsm.AuditNote{}
 	n.replica.Query(func(m *fsm.Machine) {
 		m.Audits(0, func(a *fsm.AuditRecord) bool {
 			delete(open, a.Ends)
 			if a.Outcome == fsm.AuditBegun && (a.What == AuditRemove || a.What == AuditTransfer) {
-				open[a.Number] = a.Note
+				open[a.Number] = a.AuditNote
 			}
 			return true
 		})
@@ -46,7 +46,7 @@ func (n *Node) settleAudits(ctx context.Context) error {
 
 // outcomeOf says what became of a change that an earlier leader began. All that it did is
 // in the log by now, or never will be.
-func (n *Node) outcomeOf(note *fsm.Note) {
+func (n *Node) outcomeOf(note *fsm.AuditNote) {
 	note.Outcome = fsm.AuditDone
 	if note.What == AuditTransfer {
 		note.After = n.cfg.ID

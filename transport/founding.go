@@ -54,7 +54,7 @@ type Founding struct {
 	Policies []policy.Policy
 	// Local declares Policies local, see fsm.Policies. Without it, nodes that have a parent refuse them.
 	Local bool
-	By    fsm.Note // who founds it, for the first audit record; zero for nobody
+	By    fsm.AuditNote // who founds it, for the first audit record; zero for nobody
 }
 
 // A Founded is the result of a founding.

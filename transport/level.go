@@ -91,7 +91,7 @@ func (n *Node) askLevel(ctx context.Context) LevelReport {
 // does not lead. If the cluster has the level already, nothing changes.
 //
 // by is who asks for it, for the audit record; zero for nobody.
-func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.Note) (LevelReport, error) {
+func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.AuditNote) (LevelReport, error) {
 	if !n.leading.Load() {
 		return LevelReport{}, ErrNotLeader
 	}
@@ -116,9 +116,9 @@ func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.Note) (Leve
 			return err
 		}
 		raise := fsm.Command(fsm.Raise{})
-		if by != (fsm.Note{}) {
+		if by != (fsm.AuditNote{}) {
 			by.Before, by.After = fmt.Sprint(r.Level), fmt.Sprint(to)
-			raise = &fsm.Audited{Do: raise, Note: by}
+			raise = &fsm.Audited{Command: raise, Note: by}
 		}
 		applied, err := n.proposer.proposeIn(ctx, to, raise)
 		err = errors.Join(err, applied.Err)
@@ -166,7 +166,7 @@ func (n *Node) raiseInTime(ctx context.Context) error {
 			n.log.Info("all voters read a newer log format; the level will be raised by itself", "level", r.Level,
 				"to", common, "after", wait)
 		case time.Since(since) >= wait:
-			if _, err := n.RaiseLevel(ctx, common, fsm.Note{}); err != nil && ctx.Err() == nil {
+			if _, err := n.RaiseLevel(ctx, common, fsm.AuditNote{}); err != nil && ctx.Err() == nil {
 				n.log.Warn("level not raised, will try again", "err", err)
 			}
 		}

@@ -38,20 +38,20 @@ func TestRaiseLevel(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
 	lead := c.ready()
-	if _, err := lead.RaiseLevel(t.Context(), fsm.NewestFormat+1, fsm.Note{}); !errors.Is(err, ErrOldVoter) ||
+	if _, err := lead.RaiseLevel(t.Context(), fsm.NewestFormat+1, fsm.AuditNote{}); !errors.Is(err, ErrOldVoter) ||
 		!strings.Contains(err.Error(), "upgrade it") {
 		t.Errorf("to a format that nobody reads: %v", err)
 	}
-	if r, err := lead.RaiseLevel(t.Context(), 0, fsm.Note{}); err != nil || r.Level != fsm.NewestFormat {
+	if r, err := lead.RaiseLevel(t.Context(), 0, fsm.AuditNote{}); err != nil || r.Level != fsm.NewestFormat {
 		t.Errorf("to the newest that all read: level %d, %v; want %d, as founded", r.Level, err, fsm.NewestFormat)
 	}
 	away := c.followers(lead)[0]
 	c.silence(away, true)
-	if _, err := lead.RaiseLevel(t.Context(), 0, fsm.Note{}); !errors.Is(err, ErrOldVoter) ||
+	if _, err := lead.RaiseLevel(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrOldVoter) ||
 		!strings.Contains(err.Error(), away.cfg.ID+" does not answer") {
 		t.Errorf("while a voter does not answer: %v", err)
 	}
-	if _, err := away.RaiseLevel(t.Context(), 0, fsm.Note{}); !errors.Is(err, ErrNotLeader) {
+	if _, err := away.RaiseLevel(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrNotLeader) {
 		t.Errorf("at a follower: %v, want ErrNotLeader", err)
 	}
 }

@@ -9,13 +9,13 @@ import (
 )
 
 // A Mailbox collects the shares of one edge that change, until they are taken. It keeps only
-// the newest one of each limit, for at most fsm.MaxUses limits, so a slow reader never holds
+// the newest one of each limit, for at most fsm.MaxConcurrencyReports limits, so a slow reader never holds
 // up the log. The edge hears what is missing with its next answer. Safe for concurrent use.
 type Mailbox struct {
 	all    *mailboxes
 	edge   string
-	filled chan struct{}          // holds one signal
-	newest map[[2]string]fsm.Push // by policy and key; guarded by all.mu
+	filled chan struct{}               // holds one signal
+	newest map[[2]string]fsm.SharePush // by policy and key; guarded by all.mu
 }
 
 // mailboxes are those of the edges that watch this node.
@@ -27,7 +27,7 @@ type mailboxes struct {
 // OpenMailbox returns a mailbox for what entries change from now on. Call Close at the end.
 func (r *Replica) OpenMailbox(edge string) *Mailbox {
 	all := &r.mailboxes
-	b := &Mailbox{all: all, edge: edge, filled: make(chan struct{}, 1), newest: make(map[[2]string]fsm.Push)}
+	b := &Mailbox{all: all, edge: edge, filled: make(chan struct{}, 1), newest: make(map[[2]string]fsm.SharePush)}
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	if all.of == nil {
@@ -41,7 +41,7 @@ func (r *Replica) OpenMailbox(edge string) *Mailbox {
 func (b *Mailbox) Filled() <-chan struct{} { return b.filled }
 
 // Take empties the mailbox.
-func (b *Mailbox) Take() []fsm.Push {
+func (b *Mailbox) Take() []fsm.SharePush {
 	b.all.mu.Lock()
 	defer b.all.mu.Unlock()
 	defer clear(b.newest)
@@ -59,13 +59,13 @@ func (b *Mailbox) Close() {
 	}
 }
 
-func (all *mailboxes) deliver(pushes []fsm.Push) {
+func (all *mailboxes) deliver(pushes []fsm.SharePush) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	for _, p := range pushes {
 		for _, b := range all.of[p.Edge] {
 			limit := [2]string{p.Policy, p.Key}
-			if _, has := b.newest[limit]; has || len(b.newest) < fsm.MaxUses {
+			if _, has := b.newest[limit]; has || len(b.newest) < fsm.MaxConcurrencyReports {
 				b.newest[limit] = p
 			}
 			select {

@@ -14,7 +14,7 @@ type Agent interface {
 	// Lead works while this node leads in a term. It returns when ctx ends.
 	Lead(ctx context.Context, term uint64)
 	// Drawn is told the draws of each entry that this node has proposed. It must not wait.
-	Drawn(now clock.Millis, draws []fsm.Draw)
+	Drawn(now clock.Millis, draws []fsm.Demand)
 }
 
 // UseAgent makes the cluster a region whenever this node leads. Call it before Run.
@@ -36,7 +36,7 @@ func (n *Node) speakForRegion(ctx context.Context, term uint64) error {
 	}
 	n.log.Error("this cluster is a region, and its leader has no --parent: it is cut off from its parent. " +
 		"Start this node with --parent, or run tkcoord region leave")
-	_, err := n.Propose(ctx, fsm.Unlink{Lost: fsm.LostContact})
+	_, err := n.Propose(ctx, fsm.ParentLost{Lost: fsm.LostContact})
 	return err
 }
 
@@ -49,7 +49,7 @@ func (n *Node) dropOwnAnchor(ctx context.Context, term uint64) error {
 		return nil
 	}
 	b := fsm.Batch{Format: n.replica.Level(), Term: term}
-	b.Add(fsm.Unlink{Lost: fsm.LostAnchor})
+	b.Add(fsm.ParentLost{Lost: fsm.LostClockSample})
 	if err := hraft.Await(ctx, n.raft.Apply(b.Seal(n.replica.Clock(), n.proposer.id), barrierTimeout)); err != nil {
 		return fmt.Errorf("drop the anchor of term %d: %w", term, err)
 	}

@@ -15,10 +15,10 @@ func TestSecondLeadOfATermDropsItsAnchor(t *testing.T) {
 	c := newTestNodes(t, 1, nil)
 	n := c.ready()
 	term := n.raft.CurrentTerm()
-	c.must(fsm.Unlink{Lost: fsm.LostSession, Incarnation: 1})
-	c.must(&fsm.Link{
+	c.must(fsm.ParentLost{Lost: fsm.LostSession, Incarnation: 1})
+	c.must(&fsm.ParentReply{
 		Term: term, To: escrow.Holder{Owner: "root", Generation: 1, Incarnation: 1, Session: 1, Seq: 1},
-		News: fsm.News{Root: region.RootClock{ID: "root", RootStamp: 1000, Latest: 1000, Rates: clock.DefaultRates()}},
+		ParentStatus: fsm.ParentStatus{Root: region.RootClock{ID: "root", RootStamp: 1000, Latest: 1000, Rates: clock.DefaultRates()}},
 	})
 	for _, leads := range []uint64{term + 1, term} {
 		if err := n.dropOwnAnchor(t.Context(), leads); err != nil {

@@ -12,7 +12,7 @@ import (
 )
 
 // audited keeps a record of a change as the leader does.
-func (n *testNode) audited(note fsm.Note) (number uint64, err error) {
+func (n *testNode) audited(note fsm.AuditNote) (number uint64, err error) {
 	a, err := n.Propose(n.cluster.t.Context(), &fsm.Audited{Note: note})
 	return a.Audit, err
 }
@@ -43,7 +43,7 @@ func TestLeaderFailsInARemoval(t *testing.T) {
 			c := newTestNodes(t, 4, nil)
 			lead := c.ready()
 			gone := c.followers(lead)[0]
-			begun := fsm.Note{What: AuditRemove, On: gone.cfg.ID, Before: string(gone.id), Outcome: fsm.AuditBegun}
+			begun := fsm.AuditNote{What: AuditRemove, On: gone.cfg.ID, Before: string(gone.id), Outcome: fsm.AuditBegun}
 			var number uint64
 			for i, step := range []func() error{
 				func() (err error) { number, err = lead.audited(begun); return err },
@@ -91,7 +91,7 @@ func TestLeaderFailsInATransfer(t *testing.T) {
 	c := newTestNodes(t, 3, nil)
 	lead := c.ready()
 	to := c.followers(lead)[0]
-	if _, err := lead.audited(fsm.Note{What: AuditTransfer, On: to.cfg.ID, Before: lead.cfg.ID, Outcome: fsm.AuditBegun}); err != nil {
+	if _, err := lead.audited(fsm.AuditNote{What: AuditTransfer, On: to.cfg.ID, Before: lead.cfg.ID, Outcome: fsm.AuditBegun}); err != nil {
 		t.Fatal(err)
 	}
 	lead.halt()

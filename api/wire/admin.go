@@ -17,7 +17,7 @@ const (
 
 // GetSharesResponse answers GetShares from a view.
 func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
-	s, err := v.SharesOf(req.Policy, int(min(mostShares, max(0, cmp.Or(req.Most, defaultShares)))))
+	s, err := v.TenantUsageOf(req.Policy, int(min(mostShares, max(0, cmp.Or(req.Most, defaultShares)))))
 	if err != nil {
 		return nil, err
 	}
@@ -83,8 +83,8 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
 		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "", LocalPolicies: LocalReportToProto(&x.Local),
 	}
-	if x.Seen != 0 {
-		s.SilentMs = int64(max(0, now-x.Seen))
+	if x.LastSeen != 0 {
+		s.SilentMs = int64(max(0, now-x.LastSeen))
 	}
 	return s
 }
@@ -109,7 +109,7 @@ func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 // RegionHoldingToProto converts what a region holds under one policy.
 func RegionHoldingToProto(h fsm.RegionHolding) *tkcoordv1.RegionHolding {
 	return &tkcoordv1.RegionHolding{
-		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Reserve: int64(h.Reserve),
+		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Reserve: int64(h.Minimum),
 		Unacknowledged: h.Unacknowledged,
 	}
 }

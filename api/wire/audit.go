@@ -11,8 +11,8 @@ import (
 
 // AuditRecordToProto translates an audit record for the Admin door.
 func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
-	w := NoteToProto(&r.Note)
-	w.Number, w.Index, w.AtMs, w.Reason, w.More = r.Number, r.Index, int64(r.At), r.Why(), int64(r.More)
+	w := NoteToProto(&r.AuditNote)
+	w.Number, w.Index, w.AtMs, w.Reason, w.More = r.Number, r.Index, int64(r.At), r.OutcomeReason(), int64(r.OmittedChanges)
 	for _, c := range r.Changes {
 		e := &tkcoordv1.PolicyChange{}
 		if c.Before != nil {
@@ -27,7 +27,7 @@ func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 }
 
 // NoteToProto converts the part of an audit record that the node which took the request supplies.
-func NoteToProto(n *fsm.Note) *tkcoordv1.AuditRecord {
+func NoteToProto(n *fsm.AuditNote) *tkcoordv1.AuditRecord {
 	return &tkcoordv1.AuditRecord{
 		Who: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), What: n.What, On: n.On,
 		Before: n.Before, After: n.After,
@@ -36,9 +36,9 @@ func NoteToProto(n *fsm.Note) *tkcoordv1.AuditRecord {
 }
 
 // NoteFromProto is the reverse of NoteToProto. It sanitizes all texts.
-func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.Note {
+func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.AuditNote {
 	clean := SanitizeNoteText
-	n := fsm.Note{
+	n := fsm.AuditNote{
 		Who: clean(r.GetWho()), Role: clean(r.GetRole()), Auth: clean(r.GetAuth()), From: clean(r.GetFrom()), Node: clean(r.GetNode()),
 		Wall: clock.Millis(r.GetWallMs()), What: clean(r.GetWhat()), On: clean(r.GetOn()), Before: clean(r.GetBefore()),
 		After:   clean(r.GetAfter()),
@@ -52,7 +52,7 @@ func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.Note {
 	return n
 }
 
-// SanitizeNoteText prepares a text, which may come from a caller, for an [fsm.Note]. It replaces
+// SanitizeNoteText prepares a text, which may come from a caller, for an [fsm.AuditNote]. It replaces
 // unprintable characters and truncates the text to [fsm.MaxNoteLen] bytes.
 func SanitizeNoteText(s string) string {
 	s = strings.Map(func(r rune) rune {

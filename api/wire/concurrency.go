@@ -9,7 +9,7 @@ import (
 )
 
 // usesFromProto leaves out uses that are out of range.
-func usesFromProto(uses []*tkcoordv1.Use) (valid []fsm.Use) {
+func usesFromProto(uses []*tkcoordv1.Use) (valid []fsm.ConcurrencyReport) {
 	for _, u := range uses {
 		if use := useFromProto(u); use.Validate() == nil {
 			valid = append(valid, use)
@@ -18,18 +18,18 @@ func usesFromProto(uses []*tkcoordv1.Use) (valid []fsm.Use) {
 	return valid
 }
 
-func useFromProto(u *tkcoordv1.Use) fsm.Use {
-	return fsm.Use{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()), Dropped: u.GetDropped(), Report: share.Report{
+func useFromProto(u *tkcoordv1.Use) fsm.ConcurrencyReport {
+	return fsm.ConcurrencyReport{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()), Dropped: u.GetDropped(), Report: share.Report{
 		Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),
 		Leave: u.GetLeave(), UsesSlots: u.GetQueues(), Estimate: u.GetEstimate(),
 	}}
 }
 
 // sharesFor returns a share for each use. answers are to those that usesFromProto kept.
-func sharesFor(uses []*tkcoordv1.Use, answers []fsm.UseAnswer) (all []*tkcoordv1.Share) {
+func sharesFor(uses []*tkcoordv1.Use, answers []fsm.ShareResponse) (all []*tkcoordv1.Share) {
 	for _, u := range uses {
 		use := useFromProto(u)
-		a := fsm.UseAnswer{Err: use.Validate()}
+		a := fsm.ShareResponse{Err: use.Validate()}
 		if a.Err == nil {
 			a, answers = answers[0], answers[1:]
 		}
@@ -45,7 +45,7 @@ func sharesFor(uses []*tkcoordv1.Use, answers []fsm.UseAnswer) (all []*tkcoordv1
 }
 
 // PushesToProto translates shares that changed, for a WatchResponse.
-func PushesToProto(pushes []fsm.Push) (all []*tkcoordv1.Share) {
+func PushesToProto(pushes []fsm.SharePush) (all []*tkcoordv1.Share) {
 	for _, p := range pushes {
 		s := shareToProto(&p.Share)
 		s.Policy, s.Key = p.Policy, p.Key

@@ -25,8 +25,8 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 	if len(req.Asks) > fsm.MaxAsks {
 		return nil, tooMany("asks", len(req.Asks), fsm.MaxAsks)
 	}
-	if len(req.Uses) > fsm.MaxUses {
-		return nil, tooMany("uses", len(req.Uses), fsm.MaxUses)
+	if len(req.Uses) > fsm.MaxConcurrencyReports {
+		return nil, tooMany("uses", len(req.Uses), fsm.MaxConcurrencyReports)
 	}
 	cmd := &fsm.Exchange{
 		EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq,

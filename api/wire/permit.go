@@ -30,9 +30,9 @@ func AcquireResponse(req *tkcoordv1.AcquireRequest, r *fsm.Result, c Cluster) *t
 }
 
 // GiveUpCommand converts a request of Edge.GiveUp to cluster c.
-func GiveUpCommand(req *tkcoordv1.GiveUpRequest, c Cluster) (fsm.GiveUp, error) {
+func GiveUpCommand(req *tkcoordv1.GiveUpRequest, c Cluster) (fsm.ReleaseTicket, error) {
 	id, err := ticketFromProto(c, req.ClusterId, req.Ticket)
-	return fsm.GiveUp{Ticket: id}, err
+	return fsm.ReleaseTicket{Ticket: id}, err
 }
 
 func ticketFromProto(c Cluster, clusterID string, ticket []byte) (id fsm.TicketID, err error) {

@@ -98,7 +98,7 @@ func localReportFromProto(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
 func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c Cluster) *tkcoordv1.RegionExchangeResponse {
 	n, root := a.News, &a.News.Root
 	res := &tkcoordv1.RegionExchangeResponse{
-		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, Away: n.Away,
+		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, Away: n.Unreachable,
 		Root: &tkcoordv1.RootClock{
 			ClusterId:     root.ID,
 			PassedMs:      int64(root.RootStamp),
@@ -107,8 +107,8 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 			PolicyVersion: root.PolicyVersion,
 		},
 	}
-	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.Policies, uint32(root.Rates.Drift), uint32(root.Rates.Slew)
-	for _, h := range n.Handovers {
+	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.PolicyVersion, uint32(root.Rates.Drift), uint32(root.Rates.Slew)
+	for _, h := range n.MinimumUpdates {
 		res.Handovers = append(res.Handovers, &tkcoordv1.Handover{
 			Policy:     h.Policy,
 			Generation: h.Generation,
@@ -123,14 +123,14 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 // needs it. It checks nothing.
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
-	r := &fsm.Result{Own: fsm.Own{News: &fsm.News{Policies: x.GetPolicyVersion(), Removed: res.GetRemoved(), Away: res.GetAway(),
+	r := &fsm.Result{Own: fsm.Own{News: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(), Removed: res.GetRemoved(), Unreachable: res.GetAway(),
 		Root: region.RootClock{
 			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()),
 			SteppedAt:     clock.Millis(root.GetSteppedMs()),
 			PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
 		}}}}
 	for _, h := range res.GetHandovers() {
-		r.News.Handovers = append(r.News.Handovers, region.MinimumUpdate{
+		r.News.MinimumUpdates = append(r.News.MinimumUpdates, region.MinimumUpdate{
 			Policy:      h.Policy,
 			MinimumSize: region.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)},
 		})
@@ -148,7 +148,7 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 		})
 	}
 	for _, s := range x.GetShares() {
-		r.Shares = append(r.Shares, fsm.UseAnswer{Err: problemFromProto(s.Problem), Share: share.Share{
+		r.Shares = append(r.Shares, fsm.ShareResponse{Err: problemFromProto(s.Problem), Share: share.Share{
 			Holder: escrow.HolderID(s.Session), Generation: share.Generation(s.Generation), Share: s.Share, Recalls: s.Recalls,
 			TTL: clock.Millis(s.TtlMs), Limit: s.Ceiling, Holders: s.Holders, Others: s.Others,
 		}})

@@ -178,7 +178,7 @@ func (c *cluster) startRegion(name string) *cluster {
 	for i := range members {
 		region.members = append(region.members, region.newMember(i))
 	}
-	applied, err := c.leader().running().node.Propose(context.Background(), fsm.ChangeRegion{Do: fsm.AddRegion, Name: name})
+	applied, err := c.leader().running().node.Propose(context.Background(), fsm.ChangeRegion{Action: fsm.AddRegion, Name: name})
 	if err := errors.Join(err, applied.Err); err != nil {
 		c.violated("add region %s: %v", name, err)
 	}

@@ -176,11 +176,11 @@ func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
 	case *fsm.RegionExchange:
 		c.EdgeID, n.books.regions = regionEdge+c.EdgeID, len(n.machine.Regions())
 		n.command(&c.Exchange, res, at)
-	case *fsm.Link:
+	case *fsm.ParentReply:
 		for _, g := range c.Grants {
 			n.named(g.Policy, g.Key, g.Window)
 		}
-	case fsm.Unlink, fsm.Mirror, fsm.GiveBack: // judged by what the region admits, see regionEscrows
+	case fsm.ParentLost, fsm.Mirror, fsm.ReturnCredits: // judged by what the region admits, see regionEscrows
 	case fsm.Policies:
 		if res.Err == nil {
 			n.books.policies(&c, n.now)
@@ -194,12 +194,12 @@ func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
 			n.Alarms = append(n.Alarms, fsm.RaisedAlarm{Kind: c.Kind, Node: c.Node, Detail: c.Detail, At: n.now})
 		}
 	case *fsm.Audited:
-		if c.Do != nil {
-			n.command(c.Do, res, at)
+		if c.Command != nil {
+			n.command(c.Command, res, at)
 		}
 	case fsm.ChangeRegion: // the harness only adds regions, which changes no budget
 	case fsm.Raise: // changes no budget
-	case fsm.Acquire, fsm.GiveUp: // judged by what holders say, see publicSlots
+	case fsm.Acquire, fsm.ReleaseTicket: // judged by what holders say, see publicSlots
 	case *fsm.Once:
 		if res.First == nil { // else it was done before
 			n.command(c.Do, res, at)

@@ -415,7 +415,7 @@ func TestSlotBook(t *testing.T) {
 	type line struct {
 		now  clock.Millis
 		a    fsm.Admission
-		beat fsm.Beat
+		beat fsm.HeartbeatResult
 		drop string
 		at   history.Time
 	}
@@ -426,7 +426,7 @@ func TestSlotBook(t *testing.T) {
 		want  string
 	}{
 		{"given, kept, denied, ended, given", []line{
-			{now: 0, a: given(0, 1, "1")}, {now: 1900, beat: fsm.Beat{Live: []string{"1-00"}}}, {now: 3899, a: deny},
+			{now: 0, a: given(0, 1, "1")}, {now: 1900, beat: fsm.HeartbeatResult{Live: []string{"1-00"}}}, {now: 3899, a: deny},
 			{now: 3900, a: given(3900, 2, "2")},
 		}, ""},
 		{"given back", []line{{a: given(0, 1, "1")}, {drop: "1-00"}, {a: given(0, 2, "2")}}, ""},
@@ -435,8 +435,8 @@ func TestSlotBook(t *testing.T) {
 		{"not free in time", []line{{a: given(0, 1, "1")}, {now: 2000, a: deny}}, "is denied at 2000, while 0 of 1"},
 		{"a fence that does not grow", []line{{a: given(0, 2, "2")}, {drop: "2-00"}, {a: given(0, 1, "1")}}, "after one with fence 2"},
 		{"a fence that is another's", []line{{a: given(0, 2, "3")}}, "has fence 2"},
-		{"revived", []line{{a: given(0, 1, "1")}, {now: 2000, beat: fsm.Beat{Live: []string{"1-00"}}}}, "is told to live at 2000"},
-		{"taken away", []line{{a: given(0, 1, "1")}, {now: 1999, beat: fsm.Beat{Reclaimed: []string{"1-00"}}}}, "it ends at 2000"},
+		{"revived", []line{{a: given(0, 1, "1")}, {now: 2000, beat: fsm.HeartbeatResult{Live: []string{"1-00"}}}}, "is told to live at 2000"},
+		{"taken away", []line{{a: given(0, 1, "1")}, {now: 1999, beat: fsm.HeartbeatResult{Reclaimed: []string{"1-00"}}}}, "it ends at 2000"},
 		{"a wrong end", []line{{now: 5, a: given(4, 1, "1")}}, "ends at 2004"},
 		{"kept by a clock that stands", []line{{a: given(0, 1, "1")}, {at: 3001 * ms, now: 1999, a: deny}},
 			"was kept 3.001s ago and is not free"},

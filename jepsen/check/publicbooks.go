@@ -344,7 +344,7 @@ func (b *slotBook) age(policy string, at Problem, bad *problems) {
 	}
 }
 
-func (b *slotBook) beat(r *fsm.Beat, now clock.Millis, at Problem, bad *problems) {
+func (b *slotBook) beat(r *fsm.HeartbeatResult, now clock.Millis, at Problem, bad *problems) {
 	for _, id := range r.Live {
 		s := b.held[id]
 		if s == nil {

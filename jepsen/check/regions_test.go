@@ -35,7 +35,7 @@ func TestRegionVerdicts(t *testing.T) {
 				t.Fatal(err)
 			}
 			s := newStage(t, f.Policies...)
-			s.entry(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "us"})
+			s.entry(fsm.ChangeRegion{Action: fsm.AddRegion, Name: "us"})
 			grant := func() escrow.Millis {
 				x := fsm.Exchange{EdgeID: "us", Incarnation: 7, Seq: s.index, Asks: []fsm.Ask{ask(hot, 0, 0, 0, 30, 30)}}
 				return s.entry(&fsm.RegionExchange{Exchange: x, ClusterID: "u", OwnGeneration: 1}).Results[0].Answers[0].Window.Start

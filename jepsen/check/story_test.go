@@ -127,8 +127,8 @@ func TestLimitChange(t *testing.T) {
 	p := newPlay(t)
 	b := history.Budget{Policy: "hot", Key: "c"}
 	o := p.exchange("e1", history.RoleEdge, ask(b, 0, 0, 0, 100, 100))
-	note := fsm.Note{What: "policies"}
-	p.entry(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limitPolicy("hot", 40, 1000)}}, Note: note}, &fsm.Audited{Note: note})
+	note := fsm.AuditNote{What: "policies"}
+	p.entry(&fsm.Audited{Command: fsm.Policies{Put: []policy.Policy{limitPolicy("hot", 40, 1000)}}, Note: note}, &fsm.Audited{Note: note})
 	p.exchange("e2", history.RoleEdge, ask(b, 0, 0, 0, 1, 1))
 	p.admit("e1", b, o.Reply.Answers[0].Start, o.Reply.Answers[0].Granted)
 	if names, text := failing(t, p.finish()); len(names) > 0 {

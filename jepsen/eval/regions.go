@@ -94,18 +94,18 @@ func (c *country) newRegion(i int) (*region, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := c.owner.Commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: name}); err != nil {
+	if err := c.owner.Commit(fsm.ChangeRegion{Action: fsm.AddRegion, Name: name}); err != nil {
 		return nil, err
 	}
 	r := &region{Cluster: o, leader: federation.NewLeader(name, 0, o, func() uint64 { return c.roads.Uint64() | 1 })}
 	o.SetParent(r.leader)
 	o.Subscribe(func(_ []byte, out *fsm.Outcome) {
 		if len(out.Draws) > 0 {
-			r.leader.Drawn(out.Now, out.Draws)
+			r.leader.RecordDemand(out.Now, out.Draws)
 			c.wake(r, 0)
 		}
 	})
-	for !r.leader.Outdated() {
+	for !r.leader.HasStalePolicies() {
 		if q, _, err := r.leader.Next(); err != nil {
 			return nil, err
 		} else if q != nil {
@@ -150,7 +150,7 @@ func (c *country) lead(r *region) {
 }
 
 // serve has the root answer a question. The result makes the region hear that.
-func (c *country) serve(r *region, q *federation.Question) (hear func()) {
+func (c *country) serve(r *region, q *federation.Request) (hear func()) {
 	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
 	res, err := c.owner.RegionExchange(context.Background(), req)
 	must(err)
@@ -159,7 +159,7 @@ func (c *country) serve(r *region, q *federation.Question) (hear func()) {
 	}
 	return func() {
 		to, result := wire.RegionExchangeResult(res)
-		must(r.leader.Heard(q, to, result))
+		must(r.leader.HandleReply(q, to, result))
 	}
 }
 

@@ -191,7 +191,7 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 		a.audit.Record(ctx, Change{What: changePolicies}, err)
 		return nil, err
 	}
-	applied, err := a.node.Propose(ctx, &fsm.Audited{Do: cmd, Note: a.audit.newNote(ctx, Change{What: changePolicies})})
+	applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, Change{What: changePolicies})})
 	if err == nil && applied.Err != nil {
 		return nil, auditedError{applied.Err}
 	}

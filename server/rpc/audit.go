@@ -58,13 +58,13 @@ func newAuditor(node *transport.Node, forward *Forwarder, log *slog.Logger) *Aud
 }
 
 // newNote says who asks for a change.
-func (a *Auditor) newNote(ctx context.Context, c Change) fsm.Note {
+func (a *Auditor) newNote(ctx context.Context, c Change) fsm.AuditNote {
 	by := CallerOf(ctx)
 	if by.Node == "" {
 		by.Node, by.Wall = a.node.ID(), int64(a.node.Wall())
 	}
 	clean := wire.SanitizeNoteText
-	return fsm.Note{
+	return fsm.AuditNote{
 		Who: clean(by.Name), Role: clean(string(by.Role)), Auth: clean(by.Via), From: clean(by.Address), Node: clean(by.Node),
 		Wall: max(0, min(clock.Millis(by.Wall), clock.MaxInstant)),
 		What: clean(c.What), On: clean(c.On), Before: clean(c.Before), After: clean(c.After),
@@ -85,7 +85,7 @@ func (a *Auditor) runAsLeader(ctx context.Context, c Change, do func() error) er
 	return a.run(ctx, c, a.commitAsLeader, do)
 }
 
-func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context, fsm.Note) (uint64, error), do func() error) error {
+func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context, fsm.AuditNote) (uint64, error), do func() error) error {
 	note := a.newNote(ctx, c)
 	note.Outcome = fsm.AuditBegun
 	number, err := commit(ctx, note)
@@ -163,7 +163,7 @@ func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 }
 
 // commit puts a record into the log, here or at the leader.
-func (a *Auditor) commit(ctx context.Context, n fsm.Note) (uint64, error) {
+func (a *Auditor) commit(ctx context.Context, n fsm.AuditNote) (uint64, error) {
 	number, err := a.commitAsLeader(ctx, n)
 	if !errors.Is(err, transport.ErrNotLeader) {
 		return number, err
@@ -184,7 +184,7 @@ func (a *Auditor) commit(ctx context.Context, n fsm.Note) (uint64, error) {
 }
 
 // commitAsLeader puts a record into the log of which this node is the leader.
-func (a *Auditor) commitAsLeader(ctx context.Context, n fsm.Note) (uint64, error) {
+func (a *Auditor) commitAsLeader(ctx context.Context, n fsm.AuditNote) (uint64, error) {
 	applied, err := a.node.Propose(ctx, &fsm.Audited{Note: n})
 	return applied.Audit, err
 }

@@ -95,7 +95,7 @@ func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.Wa
 const maxChangedPolicies = 1000
 
 // nextUpdate returns what changed since the message told, nil if nothing did.
-func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, pushes []fsm.Push) *tkcoordv1.WatchResponse {
+func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, pushes []fsm.SharePush) *tkcoordv1.WatchResponse {
 	next := &tkcoordv1.WatchResponse{
 		Leader:    wireLeader(e.dispatcher.node),
 		ClusterId: e.dispatcher.node.Replica().Notice().ClusterID,

@@ -100,7 +100,7 @@ func (c *monitorConfig) fairStats(r *transport.Replica) (all []monitor.Stat) {
 	}
 	view := r.Freeze()
 	defer r.Release(view)
-	shares := view.AllShares(maxStatTenants)
+	shares := view.AllTenantUsage(maxStatTenants)
 	for _, s := range shares[:min(len(shares), maxStatPolicies)] {
 		v := monitor.Shares{
 			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit), Pool: int64(max(0, s.Limit-s.Used)),

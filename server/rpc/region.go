@@ -106,7 +106,7 @@ func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStre
 	if err := r.authorizeJoined(stream.Context(), req.Who, true); err != nil {
 		return err
 	}
-	return r.edges.watch(stream.Context(), fsm.RegionEdge(req.Who.GetRegion()), func(update *tkcoordv1.WatchResponse) error {
+	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Who.GetRegion()), func(update *tkcoordv1.WatchResponse) error {
 		return stream.Send(&tkcoordv1.RegionWatchResponse{News: update})
 	})
 }

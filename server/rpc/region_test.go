@@ -134,11 +134,11 @@ func TestAuthorityOfARegion(t *testing.T) {
 		}
 	}
 	commit(fsm.Step{To: n.node.ClusterTime() + 11_000})
-	commit(fsm.ChangeRegion{Do: fsm.DestroyRegion, Name: "eu"})
+	commit(fsm.ChangeRegion{Action: fsm.DestroyRegion, Name: "eu"})
 	if err := wire.RegionExchangeError(callAsRegion(t, node("eu"), "eu")); !errors.Is(err, fsm.ErrDestroyed) {
 		t.Errorf("a destroyed region that returns: %v, want %v", err, fsm.ErrDestroyed)
 	}
 	expectRefusedAsRegion(t, node("eu"), "eu")
-	commit(fsm.ChangeRegion{Do: fsm.AddRegion, Name: "eu"})
+	commit(fsm.ChangeRegion{Action: fsm.AddRegion, Name: "eu"})
 	expectCode(t, "after it was taken back", callAsRegion(t, node("eu"), "eu"), codes.OK)
 }

@@ -115,13 +115,13 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 			if _, err := parseAuthorities(req.Authority); err != nil {
 				return nil, &fsm.FieldError{Field: "authority", Value: err.Error(), Want: "certificates of authorities, as PEM"}
 			}
-			cmd := fsm.ChangeRegion{Do: do, Name: req.Region, Authority: req.Authority}
+			cmd := fsm.ChangeRegion{Action: do, Name: req.Region, Authority: req.Authority}
 			if err := cmd.Validate(); err != nil {
 				return nil, err
 			}
 			applied, err := r.admin.node.Propose(ctx, &fsm.Audited{
-				Do:   cmd,
-				Note: r.admin.audit.newNote(ctx, Change{What: "region " + req.Change, On: req.Region}),
+				Command: cmd,
+				Note:    r.admin.audit.newNote(ctx, Change{What: "region " + req.Change, On: req.Region}),
 			})
 			if err == nil {
 				err = applied.Err

@@ -120,7 +120,7 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 			{Policy: "p", Key: key, WindowStartMs: 1 << 41, Used: 1 << 50, Want: 1 << 50},
 		}, fsm.MaxAsks),
 		Traffic: slices.Repeat([]*tkcoordv1.Traffic{{Policy: "p", Key: key, Admitted: 1 << 50}}, fsm.MaxAsks),
-		Uses:    slices.Repeat([]*tkcoordv1.Use{{Policy: "p", Key: key, InUse: 1}}, fsm.MaxUses),
+		Uses:    slices.Repeat([]*tkcoordv1.Use{{Policy: "p", Key: key, InUse: 1}}, fsm.MaxConcurrencyReports),
 	}
 	weights := make(map[string]uint32)
 	for i := range policy.MaxWeights {

@@ -86,7 +86,7 @@ func NewCluster(t testing.TB, policies string, opts ...Option) *Cluster {
 // options of c.
 func (c *Cluster) NewRegion(name string, opts ...Option) *Cluster {
 	c.t.Helper()
-	c.propose("add region "+name, fsm.ChangeRegion{Do: fsm.AddRegion, Name: name})
+	c.propose("add region "+name, fsm.ChangeRegion{Action: fsm.AddRegion, Name: name})
 	region := &Cluster{t: c.t, name: name, network: c.network, parent: c}
 	region.start(nil, opts)
 	return region

@@ -41,7 +41,7 @@ type tokens struct {
 	most            int // highest limit under which something was asked for
 	end             clock.Millis
 
-	answer fsm.AnswerImage // what is remembered, once it is. No part of the state
+	answer fsm.ReplyImage // what is remembered, once it is. No part of the state
 }
 
 var debitID = fsm.OnceID{1}
@@ -180,14 +180,14 @@ func (r *tokens) show(img *fsm.Image) {
 	img.Policies[0].States = partID
 	img.Meters = sized(img.Meters, 1)
 	img.Meters[0] = fsm.MeterImage{States: partID, Key: budgetKey, Exists: r.exists, Meter: r.meter}
-	img.Answers = sized(img.Answers, 1)
-	img.Answers[0] = fsm.AnswerImage{ID: debitID}
+	img.Replies = sized(img.Replies, 1)
+	img.Replies[0] = fsm.ReplyImage{ID: debitID}
 	if r.remembered {
 		if !r.answer.Exists {
 			r.answer = r.w.firstAnswer()
 		}
-		img.Answers[0] = r.answer
-		img.Answers[0].End = r.now + fsm.OnceTTL
+		img.Replies[0] = r.answer
+		img.Replies[0].End = r.now + fsm.OnceTTL
 		img.Index = 1
 	}
 }
@@ -195,17 +195,17 @@ func (r *tokens) show(img *fsm.Image) {
 // firstAnswer is what the state machine remembers of the debit with a key if that is
 // the first of all. Which answer it was does not matter to how a state goes on, so
 // all have this one.
-func (w *World) firstAnswer() fsm.AnswerImage {
+func (w *World) firstAnswer() fsm.ReplyImage {
 	s := w.begin("tokens", func(int) bool { return false })
 	if err := s.room.do(insist, choice{}); err != nil {
 		panic(err) // NB: no world can do without
 	}
-	return s.driver().img.Answers[0]
+	return s.driver().img.Replies[0]
 }
 
 func (r *tokens) take(img *fsm.Image) error {
 	r.exists, r.meter = img.Meters[0].Exists, img.Meters[0].Meter
-	r.remembered = img.Answers[0].Exists
+	r.remembered = img.Replies[0].Exists
 	return nil
 }
 

@@ -88,7 +88,7 @@ func (w *World) show(o *owner, img *fsm.Image) {
 			MaxHolders:   2 * edges,
 			MaxAnswers:   10,
 		},
-		Policies: []fsm.PolicyImage{{Exists: true, ID: policyID, Since: clock.Millis(o.Since), Closed: clock.Millis(o.Closed),
+		Policies: []fsm.PolicyImage{{Exists: true, ID: policyID, Since: clock.Millis(o.Since), HeldAt: clock.Millis(o.Closed),
 			Policy: policy.Policy{
 				Name: policyName, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 10,
 				Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: w.Length},
@@ -127,7 +127,7 @@ func (o *owner) take(img *fsm.Image) error {
 		NextHolder: int64(img.NextHolder),
 		Recovery:   img.Recovery,
 		Since:      int64(p.Since),
-		Closed:     int64(p.Closed),
+		Closed:     int64(p.HeldAt),
 	}
 	for i, e := range img.Edges {
 		o.Sessions[i] = session{e.Exists, e.Incarnation, e.Seq, int64(e.Holder)}

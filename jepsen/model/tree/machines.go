@@ -29,7 +29,7 @@ type machine struct {
 	version  uint64
 	escrow   fsm.EscrowState
 	ack      region.MinimumAck
-	question federation.Question // without asks, of term 0
+	question federation.Request // without asks, of term 0
 }
 
 const thePolicy, theKey = "p", "k"
@@ -63,8 +63,8 @@ func (ms *machines) save(m *fsm.Machine) ref {
 		packed:   m.Pack(),
 		now:      m.Now(),
 		escrow:   m.Escrow(thePolicy, theKey),
-		ack:      m.Ack(thePolicy),
-		question: *federation.NewQuestion(m.ClusterID(), m, 0, 0, 0),
+		ack:      m.MinimumAck(thePolicy),
+		question: *federation.NewRequest(m.ClusterID(), m, 0, 0, 0),
 	}
 	var all []fsm.PolicyStatus
 	x.version, all = m.Policies()

@@ -34,7 +34,7 @@ const (
 	AnyVersion      Rule = "any-version"      // an anchor renews escrows although the root's policies have changed
 )
 
-func (r Rule) breakQuestion(q *federation.Question, m *machine) {
+func (r Rule) breakQuestion(q *federation.Request, m *machine) {
 	switch r {
 	case ReportsFirst:
 		if len(q.Asks) > 0 && q.Asks[0].Need == 0 {
@@ -45,9 +45,9 @@ func (r Rule) breakQuestion(q *federation.Question, m *machine) {
 	}
 }
 
-func (s *State) breakLink(i int, l *fsm.Link) {
+func (s *State) breakLink(i int, l *fsm.ParentReply) {
 	c, p := &s.Clusters[i], s.at(i).packed.Parent
-	l.Grants, l.Handovers = slices.Clone(l.Grants), slices.Clone(l.Handovers)
+	l.Grants, l.MinimumUpdates = slices.Clone(l.Grants), slices.Clone(l.MinimumUpdates)
 	longer := clock.Millis(0)
 	switch s.w.Rule {
 	case HeardSweep:
@@ -63,8 +63,8 @@ func (s *State) breakLink(i int, l *fsm.Link) {
 	case NoLongest:
 		longer = begin
 	case ReserveAtOnce:
-		for k := range l.Handovers {
-			l.Handovers[k].From = 0
+		for k := range l.MinimumUpdates {
+			l.MinimumUpdates[k].From = 0
 		}
 	case ReserveAgain:
 		s.tamper(i, func(p *fsm.Packed) { p.Parent.LastReplyAt = 0 })
@@ -127,7 +127,7 @@ func Rules() (all []Rule) {
 // assumeHeard tells the root that the first region has acknowledged a change, which it has not heard of.
 func (s *State) assumeHeard() {
 	q := s.at(1).question
-	for _, h := range s.commit(root, &q.RegionExchange).News.Handovers {
+	for _, h := range s.commit(root, &q.RegionExchange).News.MinimumUpdates {
 		q.Acks = append(q.Acks, region.MinimumAck{Policy: h.Policy, Generation: h.Generation})
 	}
 	s.commit(root, &q.RegionExchange)

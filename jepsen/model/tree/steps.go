@@ -52,7 +52,7 @@ var kinds = []kind{
 	{"give-back", "X gives back what it has not lent", returns, func(s *State, i int) bool {
 		return spare(s.at(i).escrow) > 0
 	}, func(s *State, i int) {
-		s.commit(i, fsm.GiveBack{Keeps: []fsm.Keep{{Policy: thePolicy, Key: theKey, Window: s.at(i).escrow.Window.Start}}})
+		s.commit(i, fsm.ReturnCredits{Returns: []fsm.CreditReturn{{Policy: thePolicy, Key: theKey, Window: s.at(i).escrow.Window.Start}}})
 	}},
 	{"sweep", "X forgets what it may", nil, anywhere, (*State).sweep},
 	{"elect", "X gets a new leader", func(b *Budget, i int) *int8 {
@@ -66,7 +66,7 @@ var kinds = []kind{
 		s.change(func(p *policy.Policy) { p.RegionMinimum = (1 - min(p.RegionMinimum, 1)) * s.w.fraction(1) })
 	}},
 	{"away", "X takes its parent for away", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion, func(s *State, i int) {
-		s.commit(i, fsm.Unlink{Lost: fsm.LostContact})
+		s.commit(i, fsm.ParentLost{Lost: fsm.LostContact})
 	}},
 	{"save", "a backup of X is taken", nil, func(s *State, i int) bool {
 		return *restores(&s.Left, i) > 0 && s.Clusters[i].Backup == 0
@@ -88,7 +88,7 @@ func mail(name, text string, slot int, answer bool) kind {
 	}, func(s *State, i int) { s.serve(i, slot) }}
 }
 
-func spare(e fsm.EscrowState) escrow.Credits { return max(0, e.Granted-e.Returned-e.Out) }
+func spare(e fsm.EscrowState) escrow.Credits { return max(0, e.Granted-e.Returned-e.Outstanding) }
 
 func (w *World) fraction(credits int8) policy.Fraction {
 	return policy.Whole / policy.Fraction(w.Limit) * policy.Fraction(credits)
@@ -102,7 +102,7 @@ func (s *State) found() {
 		s.Clusters[i] = cluster{Machine: w.machines.save(fsm.New()), Clock: int16(begin - tick), Term: 1, Edge: edge{Incarnation: 1}}
 		must(s.commit(i, fsm.Genesis{ClusterID: names[i], Settings: settings}).Err)
 		if i != root {
-			must(s.commit(w.parentOf(i), fsm.ChangeRegion{Do: fsm.AddRegion, Name: names[i]}).Err)
+			must(s.commit(w.parentOf(i), fsm.ChangeRegion{Action: fsm.AddRegion, Name: names[i]}).Err)
 		}
 		s.lease(i, false, 0)
 	}
@@ -182,7 +182,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 	q := m.question
 	q.Term, q.SentAt, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []region.MinimumAck{m.ack}
 	if last := c.Mail[0].Question; last != 0 {
-		q.Seq = max(q.Seq, get[*federation.Question](&s.w.machines, last).Seq+1)
+		q.Seq = max(q.Seq, get[*federation.Request](&s.w.machines, last).Seq+1)
 	}
 	if a := m.escrow.Report(); about {
 		a.Need = need * (m.escrow.Granted + 1)
@@ -208,17 +208,17 @@ func (s *State) deliver(i int) {
 
 // An answer is a Link, or why there is none.
 type answer struct {
-	link *fsm.Link
+	link *fsm.ParentReply
 	err  error
 }
 
 func (s *State) serve(i, slot int) {
 	ms, mail, parent := &s.w.machines, &s.Clusters[i].Mail[slot], s.w.parentOf(i)
-	q := get[*federation.Question](ms, mail.Question)
+	q := get[*federation.Request](ms, mail.Question)
 	r := s.commit(parent, &q.RegionExchange)
 	a := answer{err: r.Err}
 	if a.err == nil {
-		a.link, a.err = q.Link(escrow.Holder{
+		a.link, a.err = q.ValidateReply(escrow.Holder{
 			Owner:       names[parent],
 			Generation:  s.at(parent).question.OwnGeneration,
 			Incarnation: q.Incarnation,
@@ -238,7 +238,7 @@ func (s *State) serve(i, slot int) {
 
 func (s *State) hear(i, slot int) {
 	mail := &s.Clusters[i].Mail[slot]
-	a, q := get[answer](&s.w.machines, mail.Answer), get[*federation.Question](&s.w.machines, mail.Question)
+	a, q := get[answer](&s.w.machines, mail.Answer), get[*federation.Request](&s.w.machines, mail.Question)
 	mail.Answer = 0
 	if a.err != nil {
 		if g, ok := errors.AsType[*fsm.GenerationError](a.err); q.Incarnation != s.at(i).question.Incarnation {
@@ -252,7 +252,7 @@ func (s *State) hear(i, slot int) {
 	}
 	link := *a.link
 	s.breakLink(i, &link)
-	if parent := s.at(s.w.parentOf(i)); s.commit(i, &link).Err == nil && link.Policies > s.at(i).packed.Parent.MirroredVersion {
+	if parent := s.at(s.w.parentOf(i)); s.commit(i, &link).Err == nil && link.PolicyVersion > s.at(i).packed.Parent.MirroredVersion {
 		must(s.commit(i, fsm.Mirror{Change: fsm.Policies{Put: []policy.Policy{parent.policy}}, Version: parent.version}).Err)
 	}
 }
@@ -260,7 +260,7 @@ func (s *State) hear(i, slot int) {
 // startOver makes a region a holder that it never was.
 func (s *State) startOver(i int, generation uint64) {
 	q := &s.at(i).question
-	s.commit(i, fsm.Unlink{Lost: fsm.LostSession, Incarnation: max(q.Incarnation, q.OwnGeneration<<16) + 1, Generation: generation})
+	s.commit(i, fsm.ParentLost{Lost: fsm.LostSession, Incarnation: max(q.Incarnation, q.OwnGeneration<<16) + 1, Generation: generation})
 }
 
 func (s *State) holds(i int) bool {

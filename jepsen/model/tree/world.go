@@ -195,7 +195,7 @@ func (s *State) String() string {
 	for i, c := range s.Clusters[:s.w.Regions+1] {
 		text += fmt.Sprintf("; %s at %d", names[i], c.Clock)
 		if e := s.at(i).escrow; e.Window.End != 0 {
-			text += fmt.Sprintf(" has %d+%d−%d of %v", e.Own, e.Granted, e.Returned, e.Window)
+			text += fmt.Sprintf(" has %d+%d−%d of %v", e.Minimum, e.Granted, e.Returned, e.Window)
 		}
 		if e := c.Edge; e.Granted > 0 {
 			text += fmt.Sprintf(", its edge %d−%d of %d until %d", e.Granted, e.Returned, e.Start, e.Until)

@@ -33,8 +33,8 @@ func (n *testNode) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest)
 	return res, nil
 }
 
-func noteOf(who string) fsm.Note {
-	return fsm.Note{Who: who, Role: "operator", Auth: "certificate", From: "10.0.0.7:5", Node: "n2", Wall: noon, What: "policy apply"}
+func noteOf(who string) fsm.AuditNote {
+	return fsm.AuditNote{Who: who, Role: "operator", Auth: "certificate", From: "10.0.0.7:5", Node: "n2", Wall: noon, What: "policy apply"}
 }
 
 func TestAudit(t *testing.T) {
@@ -46,15 +46,15 @@ func TestAudit(t *testing.T) {
 		}
 		return f.Policies[0]
 	}
-	c.must(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limit(100)}}, Note: noteOf("ann")})
-	c.must(&fsm.Audited{Do: fsm.Policies{Put: []policy.Policy{limit(50)}}, Note: noteOf("bob")})
+	c.must(&fsm.Audited{Command: fsm.Policies{Put: []policy.Policy{limit(100)}}, Note: noteOf("ann")})
+	c.must(&fsm.Audited{Command: fsm.Policies{Put: []policy.Policy{limit(50)}}, Note: noteOf("bob")})
 	// The command is refused, which the audit log records.
-	_, _ = c.apply(&fsm.Audited{Do: fsm.Policies{Delete: []string{"other"}}, Note: noteOf("bob")})
+	_, _ = c.apply(&fsm.Audited{Command: fsm.Policies{Delete: []string{"other"}}, Note: noteOf("bob")})
 	far := noteOf("spiffe://example.org/ns/payments/sa/limits")
 	far.From, far.What, far.On, far.Before = "[2001:db8:85a3::8a2e:370:7334]:52148", "member remove", "c", "c/1f2e3d4c"
 	far.Reason = "c is one of two voters that are left, and the other one has not caught up"
 	c.must(&fsm.Audited{Note: far})
-	c.must(&fsm.Audited{Note: fsm.Note{Who: "root", From: "vm", Wall: noon, What: "recover", On: "a"}}) // no node was asked
+	c.must(&fsm.Audited{Note: fsm.AuditNote{Who: "root", From: "vm", Wall: noon, What: "recover", On: "a"}}) // no node was asked
 	r := c.on("audit")
 	r.wants(t, exitDone, "")
 	c.golden(r, "audit")

@@ -155,8 +155,8 @@ func (t *tour) look() (screen, line string) {
 				parent = "away"
 			}
 		})
-		admitted, held := s.admitted.Swap(0), e.Own+e.Granted-e.Returned
-		lent, has := int(min(e.Out, limit)*width/limit), int(min(held, limit)*width/limit)
+		admitted, held := s.admitted.Swap(0), e.Minimum+e.Granted-e.Returned
+		lent, has := int(min(e.Outstanding, limit)*width/limit), int(min(held, limit)*width/limit)
 		bar := strings.Repeat("#", lent) + strings.Repeat("+", has-lent) + strings.Repeat(".", width-has)
 		fmt.Fprintf(&b, "%-8.8s %-7s %10d %9d  %s %d\n", s.name, parent, admitted, s.denied.Swap(0), bar, held)
 		line += fmt.Sprintf("%s %4d/s escrow %-5d ", s.name, admitted, held)

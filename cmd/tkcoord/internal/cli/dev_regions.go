@@ -134,7 +134,7 @@ func (m *devMember) addRegion(ctx context.Context, name string) error {
 	if known {
 		return nil
 	}
-	applied, err := node.Propose(ctx, fsm.ChangeRegion{Do: fsm.AddRegion, Name: name})
+	applied, err := node.Propose(ctx, fsm.ChangeRegion{Action: fsm.AddRegion, Name: name})
 	if err != nil {
 		return err
 	}

@@ -391,7 +391,7 @@ func TestNewLeaderOfRegionGivesBack(t *testing.T) {
 	spare := func() (n escrow.Credits) {
 		eu.query(func(m *fsm.Machine) {
 			e := m.Escrow("tokens", key)
-			n = e.Granted - e.Returned - e.Out
+			n = e.Granted - e.Returned - e.Outstanding
 		})
 		return n
 	}

@@ -38,8 +38,8 @@ func (r *renewal) register(f *pflag.FlagSet) {
 }
 
 // note is for the audit record: the person at this machine does what.
-func (r *renewal) note(what, node string) fsm.Note {
-	n := fsm.Note{What: what, On: node, Wall: r.wall, Auth: "shell"}
+func (r *renewal) note(what, node string) fsm.AuditNote {
+	n := fsm.AuditNote{What: what, On: node, Wall: r.wall, Auth: "shell"}
 	if u, err := user.Current(); err == nil {
 		n.Who = u.Username
 	}
