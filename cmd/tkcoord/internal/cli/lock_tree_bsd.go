@@ -7,7 +7,7 @@ import (
 	"syscall"
 )
 
-// These are the counterparts of locktree_linux.go for systems that lack its features.
+// These are the counterparts of lock_tree_linux.go for systems that lack its features.
 
 func adoptOrphans() bool { return false }
 
