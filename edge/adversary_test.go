@@ -113,8 +113,8 @@ func (a *adversary) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest
 		return a.ask(ctx, a.b.cluster, forged)
 	case 9: // cut short
 		res, err := a.ask(ctx, a.b.cluster, req)
-		if err == nil && len(res.Answers) > 0 {
-			res.Answers = res.Answers[:a.rnd.IntN(len(res.Answers))]
+		if err == nil && len(res.LeaseResponses) > 0 {
+			res.LeaseResponses = res.LeaseResponses[:a.rnd.IntN(len(res.LeaseResponses))]
 		}
 		return res, err
 	}

@@ -54,20 +54,20 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 	}
 	var disagreement error
 	for i, k := range b.keys {
-		if p := res.Answers[i].GetProblem(); p != nil {
+		if p := res.LeaseResponses[i].GetProblem(); p != nil {
 			if err := e.refused(k, p, now); err != nil {
 				disagreement = err
 			}
 			continue
 		}
-		a := readAnswer(new(escrow.LeaseResponse), res.Answers[i], res)
+		a := readAnswer(new(escrow.LeaseResponse), res.LeaseResponses[i], res)
 		if l := k.lease.Load(); a.Granted < l.Totals().Granted && l.Holding().ConflictsWith(*a) {
 			disagreement = fmt.Errorf("policy %q: %d granted in %v, and %d before",
 				k.limiter.policy, a.Granted, l.Window(), l.Totals().Granted)
 			e.requeue(k)
 			continue
 		}
-		e.answered(k, a, res.Answers[i], sent, now)
+		e.answered(k, a, res.LeaseResponses[i], sent, now)
 	}
 	if disagreement != nil {
 		e.log.Error("the cluster's totals differ from this edge's: starting over as a new holder", "err", disagreement)
@@ -78,7 +78,7 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 
 // answered handles the answer about one key. wire is the same answer, with the
 // fields that escrow.LeaseResponse does not have.
-func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.Answer, sent, now clock.Nanos) {
+func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
 	l := k.lease.Load().Apply(*a, sent, e.rates)
 	if l == nil {
 		e.land(k, k.wake(nil, 0)) // about an earlier window
@@ -95,8 +95,8 @@ func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.Answer,
 	short, length := wire.RetryAfterMs > 0, clock.Millis(wire.WindowMs)
 	update(&k.limiter.limit, int64(a.Limit))
 	limit, left := a.Limit, a.Left
-	if wire.Part > 0 { // a tenant is told its own part, and nothing of the others
-		limit, left = escrow.Credits(wire.Part), escrow.Credits(wire.Headroom)
+	if wire.TenantShare > 0 { // a tenant is told its own part, and nothing of the others
+		limit, left = escrow.Credits(wire.TenantShare), escrow.Credits(wire.TenantAvailable)
 	}
 	k.left.Store(int64(left))
 	k.newest.Store(k.limiter.shared(short, limit, a.Window.End, length, k.rollAt, now))
@@ -150,15 +150,15 @@ func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.Answer,
 	if l.Expired(now) { // the window ended meanwhile; waiting requests ask again
 		ready = 0
 	}
-	if rest := wire.Rest; rest != nil && rest.Reason != tkcoordv1.Reason_REASON_PENDING {
+	if rest := wire.Shortfall; rest != nil && rest.Reason != tkcoordv1.Reason_REASON_PENDING {
 		k.refuse(rest, now)
 	}
-	pending := wire.Rest.GetReason() == tkcoordv1.Reason_REASON_PENDING
+	pending := wire.Shortfall.GetReason() == tkcoordv1.Reason_REASON_PENDING
 	others := e.lends && pending || k.wake(nil, ready) // the orders of a delegator wait for the rest
 	e.plan(k, l, now)
 	if pending {
 		k.report, k.retire = false, false
-		e.park(k, wire.Rest, now)
+		e.park(k, wire.Shortfall, now)
 		return
 	}
 	e.land(k, others || back)
@@ -255,7 +255,7 @@ func errorOf(r tkcoordv1.Reason) error {
 		return ErrExhausted
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		return ErrUnsupported
-	case tkcoordv1.Reason_REASON_PARENT_AWAY:
+	case tkcoordv1.Reason_REASON_PARENT_UNREACHABLE:
 		return errParentAway
 	}
 	return ErrRefused

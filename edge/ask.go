@@ -105,7 +105,7 @@ func (e *Edge) build(now clock.Nanos) *batch {
 	}
 	e.addUses(b, now)
 	if !e.hello && e.fails == 0 {
-		b.req.PatienceMs = uint32(b.waits / clock.NanosPerMilli)
+		b.req.LingerMs = uint32(b.waits / clock.NanosPerMilli)
 	}
 	e.tell(b, now)
 	return b
@@ -113,8 +113,8 @@ func (e *Edge) build(now clock.Nanos) *batch {
 
 // take puts the asks about keys into a batch until it is full, and returns the keys that are left.
 func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
-	asks := make([]tkcoordv1.Ask, min(len(keys), maxAsks-len(b.keys))) // one allocation for all
-	b.req.Asks, b.keys = slices.Grow(b.req.Asks, len(asks)), slices.Grow(b.keys, len(asks))
+	asks := make([]tkcoordv1.LeaseRequest, min(len(keys), maxAsks-len(b.keys))) // one allocation for all
+	b.req.LeaseRequests, b.keys = slices.Grow(b.req.LeaseRequests, len(asks)), slices.Grow(b.keys, len(asks))
 	for i, k := range keys {
 		bytes := len(k.limiter.policy) + len(k.name) + askOverhead
 		if len(b.keys) >= maxAsks || b.bytes+bytes > maxAskBytes && len(b.keys) > 0 {
@@ -125,7 +125,7 @@ func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
 		// finds the key flying and queues it again, so no demand is lost.
 		k.state.Store(flying)
 		if e.ask(k, now, &asks[0]) {
-			b.req.Asks, asks = append(b.req.Asks, &asks[0]), asks[1:]
+			b.req.LeaseRequests, asks = append(b.req.LeaseRequests, &asks[0]), asks[1:]
 			l := k.lease.Load()
 			if b.waits > 0 {
 				b.waits = min(b.waits, e.patience(k, k.carried(l, l.Totals(), now), now))
@@ -145,7 +145,7 @@ func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
 }
 
 // ask fills in the ask of one key. It reports false if there is nothing to say.
-func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
+func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.LeaseRequest) bool {
 	limit := escrow.Credits(k.limiter.limit.Load())
 	waits, largest, question := k.waiting(limit)
 	missed := escrow.Credits(k.missed.Load())
@@ -202,7 +202,7 @@ func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.Ask) bool {
 	}
 	k.asked = q.Report
 	a.Policy, a.Key, a.WindowStartMs = k.limiter.policy, k.name, int64(q.Window)
-	a.Used, a.Returned, a.Need, a.Want, a.Expect = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want), expect
+	a.Used, a.Returned, a.Need, a.Want, a.ExpectedDemand = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want), expect
 	return true
 }
 

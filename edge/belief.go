@@ -41,18 +41,18 @@ func credible(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) e
 		return &strangeCluster{res.ClusterId}
 	case err != nil:
 		return err
-	case len(res.Answers) != len(req.Asks):
-		return fmt.Errorf("%w: %d answers to %d asks", escrow.ErrUnexpectedResponse, len(res.Answers), len(req.Asks))
-	case len(res.Shares) != len(req.Uses):
-		return fmt.Errorf("%w: %d shares for %d uses", escrow.ErrUnexpectedResponse, len(res.Shares), len(req.Uses))
+	case len(res.LeaseResponses) != len(req.LeaseRequests):
+		return fmt.Errorf("%w: %d answers to %d asks", escrow.ErrUnexpectedResponse, len(res.LeaseResponses), len(req.LeaseRequests))
+	case len(res.Shares) != len(req.ConcurrencyReports):
+		return fmt.Errorf("%w: %d shares for %d uses", escrow.ErrUnexpectedResponse, len(res.Shares), len(req.ConcurrencyReports))
 	}
 	for i, s := range res.Shares {
-		if !possibleShare(req.Uses[i], s, res.Session) {
+		if !possibleShare(req.ConcurrencyReports[i], s, res.Session) {
 			return fmt.Errorf("%w: %v is impossible for a share", escrow.ErrUnexpectedResponse, s)
 		}
 	}
-	for i, a := range res.Answers {
-		if a.GetProblem() == nil && !readAnswer(new(escrow.LeaseResponse), a, res).ValidFor(reportIn(req.Asks[i])) {
+	for i, a := range res.LeaseResponses {
+		if a.GetProblem() == nil && !readAnswer(new(escrow.LeaseResponse), a, res).ValidFor(reportIn(req.LeaseRequests[i])) {
 			return fmt.Errorf("%w: %v is impossible for a budget at %d", escrow.ErrUnexpectedResponse, a, res.ClockMs)
 		}
 	}
@@ -76,19 +76,19 @@ func named(m interface {
 	}
 }
 
-func reportIn(a *tkcoordv1.Ask) escrow.Report {
+func reportIn(a *tkcoordv1.LeaseRequest) escrow.Report {
 	return escrow.Report{Window: clock.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used), Returned: escrow.Credits(a.Returned)}
 }
 
 // readAnswer fills in an answer from its form on the wire.
-func readAnswer(to *escrow.LeaseResponse, a *tkcoordv1.Answer, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
+func readAnswer(to *escrow.LeaseResponse, a *tkcoordv1.LeaseResponse, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
 	to.Window = escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}
 	to.Now = clock.Millis(a.GetClockMs())
 	if to.Now == 0 {
 		to.Now = clock.Millis(res.ClockMs)
 	}
 	to.Granted, to.TTL = escrow.Credits(a.GetGranted()), clock.Millis(a.GetTtlMs())
-	to.Limit, to.Left = escrow.Credits(a.GetLimit()), escrow.Credits(a.GetLeft())
+	to.Limit, to.Left = escrow.Credits(a.GetLimit()), escrow.Credits(a.GetAvailable())
 	return to
 }
 

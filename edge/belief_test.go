@@ -90,11 +90,11 @@ func TestAcceptNewCluster(t *testing.T) {
 func TestCredible(t *testing.T) {
 	req := &tkcoordv1.ExchangeRequest{
 		Incarnation: 7, Session: 3, Seq: 5, ClusterId: "c",
-		Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", WindowStartMs: 1000, Used: 4, Returned: 2, Want: 20}},
+		LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", WindowStartMs: 1000, Used: 4, Returned: 2, Want: 20}},
 	}
 	good := &tkcoordv1.ExchangeResponse{
 		Incarnation: 7, Session: 3, Seq: 5, ClusterId: "c", ClockMs: 1500,
-		Answers: []*tkcoordv1.Answer{{WindowStartMs: 1000, WindowEndMs: 2000, Granted: 20, TtlMs: 499, Limit: 50}},
+		LeaseResponses: []*tkcoordv1.LeaseResponse{{WindowStartMs: 1000, WindowEndMs: 2000, Granted: 20, TtlMs: 499, Limit: 50}},
 	}
 	if err := credible(req, good); err != nil {
 		t.Fatal(err)
@@ -105,18 +105,18 @@ func TestCredible(t *testing.T) {
 		"another incarnation":    func(r *tkcoordv1.ExchangeResponse) { r.Incarnation++ },
 		"another exchange":       func(r *tkcoordv1.ExchangeResponse) { r.Seq-- },
 		"another session":        func(r *tkcoordv1.ExchangeResponse) { r.Session++ },
-		"no answer":              func(r *tkcoordv1.ExchangeResponse) { r.Answers = nil },
-		"an empty answer":        func(r *tkcoordv1.ExchangeResponse) { r.Answers[0] = nil },
-		"an earlier window":      func(r *tkcoordv1.ExchangeResponse) { r.Answers[0].WindowStartMs = 999 },
+		"no answer":              func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses = nil },
+		"an empty answer":        func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0] = nil },
+		"an earlier window":      func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].WindowStartMs = 999 },
 		"a window that is over":  func(r *tkcoordv1.ExchangeResponse) { r.ClockMs = 2000 },
 		"a window to come":       func(r *tkcoordv1.ExchangeResponse) { r.ClockMs = 999 },
-		"a ttl beyond its end":   func(r *tkcoordv1.ExchangeResponse) { r.Answers[0].TtlMs = 501 },
-		"a ttl below zero":       func(r *tkcoordv1.ExchangeResponse) { r.Answers[0].TtlMs = -1 },
-		"less than was spent":    func(r *tkcoordv1.ExchangeResponse) { r.Answers[0].Granted = 5 },
-		"more than is possible":  func(r *tkcoordv1.ExchangeResponse) { r.Answers[0].Granted = 1 << 53 },
-		"a limit below zero":     func(r *tkcoordv1.ExchangeResponse) { r.Answers[0].Limit = -1 },
-		"leftovers without end":  func(r *tkcoordv1.ExchangeResponse) { r.Answers[0].Left = 1 << 60 },
-		"an answer to many asks": func(r *tkcoordv1.ExchangeResponse) { r.Answers = append(r.Answers, r.Answers[0]) },
+		"a ttl beyond its end":   func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].TtlMs = 501 },
+		"a ttl below zero":       func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].TtlMs = -1 },
+		"less than was spent":    func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Granted = 5 },
+		"more than is possible":  func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Granted = 1 << 53 },
+		"a limit below zero":     func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Limit = -1 },
+		"leftovers without end":  func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Available = 1 << 60 },
+		"an answer to many asks": func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses = append(r.LeaseResponses, r.LeaseResponses[0]) },
 	} {
 		bad := proto.CloneOf(good)
 		spoil(bad)

@@ -250,9 +250,9 @@ func BenchmarkExchange(b *testing.B) {
 // answerAll grants what is wanted.
 func answerAll(b *batch, now clock.Millis) *tkcoordv1.ExchangeResponse {
 	res := &tkcoordv1.ExchangeResponse{ClusterId: "c", Incarnation: b.req.Incarnation, Session: 1, Seq: b.req.Seq, ClockMs: int64(now)}
-	for _, a := range b.req.Asks {
-		res.Answers = append(res.Answers, &tkcoordv1.Answer{
-			WindowStartMs: 1, WindowEndMs: int64(now) + 10_000, Granted: a.Used + 1, TtlMs: 9999, Limit: 1 << 30, Left: 1 << 20,
+	for _, a := range b.req.LeaseRequests {
+		res.LeaseResponses = append(res.LeaseResponses, &tkcoordv1.LeaseResponse{
+			WindowStartMs: 1, WindowEndMs: int64(now) + 10_000, Granted: a.Used + 1, TtlMs: 9999, Limit: 1 << 30, Available: 1 << 20,
 		})
 	}
 	return res

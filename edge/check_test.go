@@ -240,8 +240,8 @@ func TestKeysOfOneExchange(t *testing.T) {
 	at := e.now()
 	batch := e.build(at)
 	res := answerAll(batch, 1)
-	for i, a := range res.Answers {
-		a.Limit, a.Left, a.Headroom, a.WindowEndMs, a.Part = 100, keys[i].left, keys[i].left, keys[i].end, keys[i].part
+	for i, a := range res.LeaseResponses {
+		a.Limit, a.Available, a.TenantAvailable, a.WindowEndMs, a.TenantShare = 100, keys[i].left, keys[i].left, keys[i].end, keys[i].part
 	}
 	if err := e.settle(batch, res, at, at); err != nil {
 		t.Fatal(err)

@@ -96,7 +96,7 @@ func (d *debitDoor) Debit(ctx context.Context, r *throttlekitv1.DebitRequest) (*
 	if d.die != nil {
 		d.die()
 	}
-	_ = grpc.SetHeader(ctx, metadata.Pairs(reason.AnswersHeader, "test "+r.IdempotencyKey))
+	_ = grpc.SetHeader(ctx, metadata.Pairs(reason.ResponseToHeader, "test "+r.IdempotencyKey))
 	return &throttlekitv1.DebitResponse{
 		Decision: &throttlekitv1.Decision{Allowed: true, Limit: 1000, Remaining: 900, ResetAt: time.Now().Add(time.Hour).UnixMilli()},
 	}, nil

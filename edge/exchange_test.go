@@ -28,7 +28,7 @@ func TestExchangesAreBounded(t *testing.T) {
 				if underWay > 1 {
 					t.Error("two exchanges under way")
 				}
-				most, largest = max(most, len(req.Asks)), max(largest, proto.Size(req))
+				most, largest = max(most, len(req.LeaseRequests)), max(largest, proto.Size(req))
 				mu.Unlock()
 				res, err := b.exchange(ctx, req)
 				mu.Lock()
@@ -89,7 +89,7 @@ func TestPatience(t *testing.T) {
 		var patient, urgent atomic.Int64
 		var waiting atomic.Bool
 		e := connect(t, quietConfig(), func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-			d := time.Duration(req.PatienceMs) * time.Millisecond
+			d := time.Duration(req.LingerMs) * time.Millisecond
 			if d > 0 {
 				patient.Add(1)
 			} else {
@@ -100,7 +100,7 @@ func TestPatience(t *testing.T) {
 			}
 			time.Sleep(d)
 			res, err := b.exchange(ctx, req)
-			res.WaitedMs = req.PatienceMs
+			res.WaitedMs = req.LingerMs
 			return res, err
 		})
 		l := e.Limiter("p")

@@ -18,7 +18,7 @@ import (
 )
 
 // A callFunc makes one call of throttlekit.v1 at one node. It returns what the response
-// metadata reason.AnswersHeader says.
+// metadata reason.ResponseToHeader says.
 type callFunc = func(ctx context.Context, req, res proto.Message) (answers string, err error)
 
 // A counted request has an idempotency key.

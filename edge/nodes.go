@@ -121,8 +121,8 @@ func (n *nodes) acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tk
 }
 
 // giveUp tells one node that a ticket is not needed any more.
-func (n *nodes) giveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) error {
-	_, err := askNode(ctx, n, req, tkcoordv1.EdgeClient.GiveUp)
+func (n *nodes) giveUp(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) error {
+	_, err := askNode(ctx, n, req, tkcoordv1.EdgeClient.ReleaseTicket)
 	return err
 }
 
@@ -155,7 +155,7 @@ func (n *nodes) call(ctx context.Context, req, res proto.Message) (answers strin
 	if isNodeFailure(ctx, err) {
 		n.failed(address, err)
 	}
-	return strings.Join(header.Get(reason.AnswersHeader), ","), err
+	return strings.Join(header.Get(reason.ResponseToHeader), ","), err
 }
 
 // errAttemptTimeout is the cause of a context from attemptContext whose own timeout has expired.

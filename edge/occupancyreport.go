@@ -111,10 +111,10 @@ func (o *occupancy) ring() {
 }
 
 // report returns the use for an exchange of a holder, and whether somebody waits for the answer.
-func (o *occupancy) report(as *escrow.Holder, now clock.Nanos) (u *tkcoordv1.Use, urgent bool) {
+func (o *occupancy) report(as *escrow.Holder, now clock.Nanos) (u *tkcoordv1.ConcurrencyReport, urgent bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	u = &tkcoordv1.Use{Policy: o.guard.policy, Key: o.key}
+	u = &tkcoordv1.ConcurrencyReport{Policy: o.guard.policy, Key: o.key}
 	o.leave(now)
 	if o.over != nil {
 		u.Leave = true
@@ -125,7 +125,7 @@ func (o *occupancy) report(as *escrow.Holder, now clock.Nanos) (u *tkcoordv1.Use
 	h.Holder = as.Session // 0 in its first exchange
 	told := h.Report(as.Seq, want)
 	h.LastReport.UsesSlots = o.queuesAt != 0
-	u.Applied, u.InUse, u.Want, u.Queues, u.Waiting = uint64(told.Applied), told.InUse, told.Want, h.LastReport.UsesSlots,
+	u.Applied, u.InUse, u.Want, u.UsesPermits, u.Waiting = uint64(told.Applied), told.InUse, told.Want, h.LastReport.UsesSlots,
 		min(o.wanted, share.MaxShare)
 	o.samples.report(u)
 	o.renew, o.refused, o.sentAt = false, 0, now
@@ -149,7 +149,7 @@ func (o *occupancy) answered(wire *tkcoordv1.Share, as *escrow.Holder, rates clo
 	o.hear(func(now clock.Nanos) {
 		o.listed, o.problem = false, nil
 		reason := wire.Problem.GetReason()
-		o.cutOff = reason == tkcoordv1.Reason_REASON_PARENT_AWAY
+		o.cutOff = reason == tkcoordv1.Reason_REASON_PARENT_UNREACHABLE
 		if o.cutOff || reason == tkcoordv1.Reason_REASON_PENDING {
 			return // the share is not renewed
 		}
@@ -200,7 +200,7 @@ func shareOf(s *tkcoordv1.Share) share.Share {
 	return share.Share{
 		Holder: escrow.HolderID(s.GetSession()), Generation: share.Generation(s.GetGeneration()), Share: s.GetShare(),
 		Recalls: s.GetRecalls(),
-		TTL:     clock.Millis(s.GetTtlMs()), Limit: s.GetCeiling(), Holders: s.GetHolders(), Others: s.GetOthers(),
+		TTL:     clock.Millis(s.GetTtlMs()), Limit: s.GetLimit(), Holders: s.GetHolders(), Others: s.GetOthersInUse(),
 	}
 }
 
@@ -223,7 +223,7 @@ func termsOf(t *tkcoordv1.ShareTerms) concurrency.Config {
 }
 
 // possibleShare reports whether s can be the answer to a use of that session.
-func possibleShare(u *tkcoordv1.Use, s *tkcoordv1.Share, session uint64) bool {
+func possibleShare(u *tkcoordv1.ConcurrencyReport, s *tkcoordv1.Share, session uint64) bool {
 	if s.GetProblem() != nil || u.Leave {
 		return true
 	}

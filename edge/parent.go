@@ -31,7 +31,7 @@ func (e *Edge) park(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
 		e.land(k, false)
 		return
 	}
-	at := now + clock.Nanos(min(max(1, p.MoreMs), longestPark))*clock.Nanos(time.Millisecond)
+	at := now + clock.Nanos(min(max(1, p.RetryAfterMs), longestPark))*clock.Nanos(time.Millisecond)
 	if len(e.parked.keys) == 0 || at < e.parked.until {
 		e.parked.until = at
 	}

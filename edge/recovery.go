@@ -16,8 +16,8 @@ import (
 // A farewell has the last totals of a holder that gave up what it had.
 type farewell struct {
 	escrow.Holder
-	asks []*tkcoordv1.Ask // not answered yet
-	sent int              // of them, in the exchange under way
+	asks []*tkcoordv1.LeaseRequest // not answered yet
+	sent int                       // of them, in the exchange under way
 }
 
 // clusterRecovered handles the news that the cluster has another generation. It reports whether
@@ -35,7 +35,7 @@ func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
 	e.log.Warn("the cluster was recovered from an older state: starting over as a new holder", "generation", generation,
 		"before", was.Generation)
 	e.farewell = farewell{}
-	if info.Metadata[reason.LearnsKey] == "true" {
+	if info.Metadata[reason.AcceptsReportsKey] == "true" {
 		e.farewell = farewell{Holder: was, asks: e.lastTotals()}
 	}
 	e.policies, e.watched = 0, 0
@@ -45,7 +45,7 @@ func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
 }
 
 // lastTotals ends all leases and returns what was used of them.
-func (e *Edge) lastTotals() (asks []*tkcoordv1.Ask) {
+func (e *Edge) lastTotals() (asks []*tkcoordv1.LeaseRequest) {
 	e.everyKey(func(k *Key) {
 		l := k.lease.Load()
 		if l == nil {
@@ -54,7 +54,7 @@ func (e *Edge) lastTotals() (asks []*tkcoordv1.Ask) {
 		l.Stop() // NB: before the totals are read
 		h := l.Holding()
 		if used := h.Granted - h.Returned; used > 0 { // what is on hold may be spent in this moment
-			asks = append(asks, &tkcoordv1.Ask{
+			asks = append(asks, &tkcoordv1.LeaseRequest{
 				Policy:        k.limiter.policy,
 				Key:           k.name,
 				WindowStartMs: int64(l.Window().Start),
@@ -80,7 +80,7 @@ func (f *farewell) next(edgeID string) *tkcoordv1.ExchangeRequest {
 	}
 	f.Seq++
 	return &tkcoordv1.ExchangeRequest{
-		EdgeId: edgeID, Incarnation: f.Incarnation, Session: uint64(f.Session), Seq: f.Seq, Asks: f.asks[:f.sent],
+		EdgeId: edgeID, Incarnation: f.Incarnation, Session: uint64(f.Session), Seq: f.Seq, LeaseRequests: f.asks[:f.sent],
 		ClusterId: f.Owner, Generation: f.Generation,
 	}
 }

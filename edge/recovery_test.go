@@ -83,13 +83,13 @@ func TestRecoveryLearns(t *testing.T) {
 
 // TestFarewellInParts: the last totals of many keys take several exchanges.
 func TestFarewellInParts(t *testing.T) {
-	f := farewell{asks: make([]*tkcoordv1.Ask, maxAsks+1)}
-	if req := f.next("e"); len(req.Asks) != maxAsks || req.Seq != 1 {
-		t.Errorf("the first has %d asks", len(req.Asks))
+	f := farewell{asks: make([]*tkcoordv1.LeaseRequest, maxAsks+1)}
+	if req := f.next("e"); len(req.LeaseRequests) != maxAsks || req.Seq != 1 {
+		t.Errorf("the first has %d asks", len(req.LeaseRequests))
 	}
 	f.asks = f.asks[f.sent:]
-	if req := f.next("e"); len(req.Asks) != 1 || req.Seq != 2 {
-		t.Errorf("the second has %d asks", len(req.Asks))
+	if req := f.next("e"); len(req.LeaseRequests) != 1 || req.Seq != 2 {
+		t.Errorf("the second has %d asks", len(req.LeaseRequests))
 	}
 	f.asks = f.asks[f.sent:]
 	if f.next("e") != nil {

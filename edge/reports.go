@@ -55,7 +55,7 @@ func (e *Edge) addUses(b *batch, now clock.Nanos) {
 	b.uses = e.reports.take()
 	for _, o := range b.uses {
 		u, urgent := o.report(&e.holder, now)
-		b.req.Uses = append(b.req.Uses, u)
+		b.req.ConcurrencyReports = append(b.req.ConcurrencyReports, u)
 		if urgent {
 			b.waits = min(b.waits, clock.Nanos(o.fleet.Load().Holders)*patiencePerHolder)
 		}
@@ -67,7 +67,7 @@ func (e *Edge) putBackUses(b *batch) {
 	for i, o := range b.uses {
 		// NB: a key that has left may be in use again by now, and a later leave would end its
 		// new share. The old one ends by itself.
-		if !b.req.Uses[i].Leave || e.retiring {
+		if !b.req.ConcurrencyReports[i].Leave || e.retiring {
 			e.reports.add(o)
 		}
 	}

@@ -78,7 +78,7 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 }
 
 // report adds to a use what the cluster needs.
-func (s *samples) report(u *tkcoordv1.Use) {
+func (s *samples) report(u *tkcoordv1.ConcurrencyReport) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.limiter != nil {

@@ -192,7 +192,7 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 				return nil, ErrFull
 			}
 			t.tell(res)
-			again := res.Turn || poll == 0 || now-sent > clock.Nanos(askPause)
+			again := res.RetryNow || poll == 0 || now-sent > clock.Nanos(askPause)
 			poll = t.s.o.TTL / 4
 			if again {
 				continue
@@ -229,7 +229,7 @@ func (t *ticket) ask(ctx context.Context, wait time.Duration) (*tkcoordv1.Acquir
 
 // tell tells the caller what it waits for, if that is new.
 func (t *ticket) tell(res *tkcoordv1.AcquireResponse) {
-	if q := (Queue{Key: t.req.Key, Ahead: res.Ahead, Holder: res.Holder}); !res.Turn && q != t.told {
+	if q := (Queue{Key: t.req.Key, Ahead: res.Ahead, Holder: res.Holder}); !res.RetryNow && q != t.told {
 		t.told = q
 		t.s.o.Waiting(q)
 	}
@@ -250,7 +250,7 @@ func (t *ticket) giveUp() {
 	defer cancel()
 	for {
 		actx, done := attemptContext(ctx, e.cfg.AttemptTimeout)
-		err := e.nodes.giveUp(actx, &tkcoordv1.GiveUpRequest{Ticket: t.req.Ticket, ClusterId: t.req.ClusterId})
+		err := e.nodes.giveUp(actx, &tkcoordv1.ReleaseTicketRequest{Ticket: t.req.Ticket, ClusterId: t.req.ClusterId})
 		done()
 		if _, again := insistError(err); err == nil || !again || errors.Is(err, ErrClosed) {
 			return

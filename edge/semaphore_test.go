@@ -43,7 +43,7 @@ func (n *node) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 	return out, nil
 }
 
-func (n *node) GiveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
+func (n *node) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
 	time.Sleep(n.f.giveUpDelay())
 	return n.f.GiveUp(context.WithoutCancel(ctx), req)
 }

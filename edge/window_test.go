@@ -144,9 +144,9 @@ func TestOldNewsIsIgnored(t *testing.T) {
 		now := e.now()
 		next := escrow.Window{Start: k.lease.Load().Window().End, End: k.lease.Load().Window().End + 60_000}
 		k.state.Store(flying)
-		e.answered(k, &escrow.LeaseResponse{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.Answer{}, now, now)
+		e.answered(k, &escrow.LeaseResponse{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.LeaseResponse{}, now, now)
 		k.state.Store(flying)
-		e.answered(k, &old, &tkcoordv1.Answer{}, now, now)
+		e.answered(k, &old, &tkcoordv1.LeaseResponse{}, now, now)
 		if lease := k.lease.Load(); lease.Window() != next || lease.Left() != 2 {
 			t.Errorf("after old news the lease is for %v with %d left, want %v with 2", lease.Window(), lease.Left(), next)
 		}
@@ -210,8 +210,8 @@ func TestEdgeTakesTheWiderRates(t *testing.T) {
 			defer e.mu.Unlock()
 			res := &tkcoordv1.ExchangeResponse{
 				ClusterId: "c", Incarnation: e.holder.Incarnation, Session: 1, ClockMs: 1000, DriftPpm: uint32(tc.other.Drift),
-				SlewPpm: uint32(tc.other.Slew),
-				Answers: []*tkcoordv1.Answer{{WindowStartMs: 1, WindowEndMs: 60_001, Granted: 10, TtlMs: 30_000, Limit: 10}},
+				SlewPpm:        uint32(tc.other.Slew),
+				LeaseResponses: []*tkcoordv1.LeaseResponse{{WindowStartMs: 1, WindowEndMs: 60_001, Granted: 10, TtlMs: 30_000, Limit: 10}},
 			}
 			if err := e.settle(&batch{keys: []*Key{k}}, res, 5, 6); err != nil {
 				t.Fatal(err)

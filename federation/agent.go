@@ -79,7 +79,7 @@ func (a *Agent) Drawn(now clock.Millis, demands []fsm.Demand) {
 	}
 }
 
-// Await implements wire.Asker; see Leader.Await.
+// Await implements wire.ParentWaiter; see Leader.Await.
 func (a *Agent) Await(policy, key string) (time.Duration, error) {
 	if l := a.loop.Load(); l != nil {
 		return l.leader.Await(policy, key)
@@ -92,10 +92,10 @@ const retryPause = 20 * time.Millisecond
 
 // identity returns the identity that the region sends to its parent, and whether the parent is
 // unreachable.
-func (a *Agent) identity() (w *tkcoordv1.Who, unreachable bool) {
+func (a *Agent) identity() (w *tkcoordv1.RegionIdentity, unreachable bool) {
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		p := m.Parent()
-		w, unreachable = &tkcoordv1.Who{
+		w, unreachable = &tkcoordv1.RegionIdentity{
 			Region:     a.node.Cluster(),
 			ClusterId:  m.ClusterID(),
 			Generation: m.Generation(),
@@ -116,7 +116,7 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 			return nil, last
 		}
 		if to, ready := a.peers.pick(); ready {
-			req := &tkcoordv1.RegionForwardRequest{Who: who, Call: c, Nonce: rand.Uint64()}
+			req := &tkcoordv1.RegionForwardRequest{Identity: who, Call: c, Nonce: rand.Uint64()}
 			res, err := to.Forward(ctx, req)
 			if err == nil && res.Nonce == req.Nonce && res.Reply != nil {
 				if len(res.Reply.Status) > 0 {

@@ -300,7 +300,7 @@ func (l *Leader) recordRefusal(x limitID, err error, now clock.Millis) {
 	l.refused[x] = refusal{fmt.Errorf("at the parent: %w", err), now + refusalTTL}
 }
 
-// Await implements wire.Asker. It returns how long a request that waits for the parent should pause
+// Await implements wire.ParentWaiter. It returns how long a request that waits for the parent should pause
 // before it is retried, or the error with which the parent has recently refused the key.
 func (l *Leader) Await(policy, key string) (time.Duration, error) {
 	now := l.log.Now()

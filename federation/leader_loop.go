@@ -260,7 +260,7 @@ func (l *leaderLoop) mirrorPolicies(to *peer) error {
 	ctx, cancel := context.WithTimeout(l.ctx, 10*time.Second)
 	defer cancel()
 	who, _ := l.identity()
-	res, err := to.Policies(ctx, &tkcoordv1.RegionPoliciesRequest{Who: who})
+	res, err := to.Policies(ctx, &tkcoordv1.RegionPoliciesRequest{Identity: who})
 	if err == nil && res.ClusterId != who.ParentId {
 		err = escrow.ErrOtherOwner
 	}
@@ -294,15 +294,15 @@ func (l *leaderLoop) watchParent() {
 		if !ready || who.ParentId == "" {
 			continue
 		}
-		stream, err := to.Watch(l.ctx, &tkcoordv1.RegionWatchRequest{Who: who})
+		stream, err := to.Watch(l.ctx, &tkcoordv1.RegionWatchRequest{Identity: who})
 		for err == nil {
 			var res *tkcoordv1.RegionWatchResponse
 			res, err = stream.Recv()
 			l.post(func() {
-				if res.GetNews().GetPolicyVersion() > l.leader.parentVersion {
+				if res.GetUpdate().GetPolicyVersion() > l.leader.parentVersion {
 					l.leader.ForceHeartbeat()
 				}
-				for _, s := range res.GetNews().GetShares() {
+				for _, s := range res.GetUpdate().GetShares() {
 					l.leader.HandleSharePush(s.Policy, s.Key)
 				}
 			})

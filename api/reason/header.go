@@ -15,13 +15,13 @@ const (
 const (
 	// LeaderHeader carries the leader's gRPC address.
 	LeaderHeader = "tkcoord-leader"
-	// AnswersHeader identifies the responding cluster and the request. Its value is the cluster ID,
+	// ResponseToHeader identifies the responding cluster and the request. Its value is the cluster ID,
 	// a space and the request's idempotency key. It is absent if the request has no such key, or if
 	// the node answered according to its fail mode.
-	AnswersHeader = "tkcoord-answers"
-	// MissingHeader lists the nodes that did not contribute to a response of Monitor.GetSnapshot,
+	ResponseToHeader = "tkcoord-answers"
+	// MissingNodesHeader lists the nodes that did not contribute to a response of Monitor.GetSnapshot,
 	// with one value for each node.
-	MissingHeader = "tkcoord-missing"
+	MissingNodesHeader = "tkcoord-missing"
 )
 
 // If a request to a throttlekit.v1 service carries IndexHeader with any value, the response carries

@@ -29,8 +29,8 @@ const (
 	Unsupported = "UNSUPPORTED"
 	// Exhausted means that a table of the cluster is full, such as the keys of a policy.
 	Exhausted = "EXHAUSTED"
-	// OtherRequest means that the idempotency key was already used for a different request.
-	OtherRequest = "OTHER_REQUEST"
+	// IdempotencyKeyReused means that the idempotency key was already used for a different request.
+	IdempotencyKeyReused = "OTHER_REQUEST"
 	// OtherCluster means that the request is addressed to a different cluster. See ClusterIDKey.
 	OtherCluster = "OTHER_CLUSTER"
 	// Forbidden means that the caller's role does not allow the request.
@@ -60,7 +60,7 @@ const (
 	// EdgeReplaced means that another process has opened a session under the same edge ID.
 	EdgeReplaced = "EDGE_REPLACED"
 	// ClusterRecovered means that the cluster was recovered or restored from a backup after the
-	// session began. See GenerationKey and LearnsKey.
+	// session began. See GenerationKey and AcceptsReportsKey.
 	ClusterRecovered = "CLUSTER_RECOVERED"
 )
 
@@ -70,8 +70,8 @@ const (
 	PolicyVersion = "POLICY_VERSION"
 	// ClusterVersion means that the cluster version, or a voter's version, does not allow the request.
 	ClusterVersion = "LEVEL"
-	// NotHandedOver means that a leadership transfer did not complete.
-	NotHandedOver = "NOT_HANDED_OVER"
+	// TransferFailed means that a leadership transfer did not complete.
+	TransferFailed = "NOT_HANDED_OVER"
 	// Transferring means that another leadership transfer is in progress.
 	Transferring = "TRANSFERRING"
 	// Ambiguous means that the node name in the request matches several members.
@@ -93,9 +93,9 @@ const (
 	// Pending tells the node that received a request to retry it at the region's leader, which is
 	// waiting for its parent. See DelayKey. Nodes send this reason only to each other.
 	Pending = "PENDING"
-	// Crossing tells the node that received a request to forward it to the parent, once the region
+	// ForwardToParent tells the node that received a request to forward it to the parent, once the region
 	// has returned its credits. See DelayKey. Nodes send this reason only to each other.
-	Crossing = "CROSSING"
+	ForwardToParent = "CROSSING"
 )
 
 // These are the keys in the metadata of an ErrorInfo detail.
@@ -106,9 +106,9 @@ const (
 	ClusterIDKey = "cluster_id"
 	// GenerationKey holds the cluster's current generation, in decimal.
 	GenerationKey = "generation"
-	// LearnsKey holds "true" if the recovered cluster still counts the usage that holders of the
+	// AcceptsReportsKey holds "true" if the recovered cluster still counts the usage that holders of the
 	// previous generation report, and "false" otherwise.
-	LearnsKey = "learns"
+	AcceptsReportsKey = "learns"
 	// DelayKey holds the number of milliseconds to wait before the next attempt, in decimal.
 	DelayKey = "more_ms"
 )

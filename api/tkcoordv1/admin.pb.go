@@ -21,7 +21,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type FoundClusterRequest struct {
+type BootstrapRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Nodes    []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`       // gRPC addresses, one to five
 	Settings *ClusterSettings       `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"` // absent: the defaults
@@ -32,20 +32,20 @@ type FoundClusterRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FoundClusterRequest) Reset() {
-	*x = FoundClusterRequest{}
+func (x *BootstrapRequest) Reset() {
+	*x = BootstrapRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FoundClusterRequest) String() string {
+func (x *BootstrapRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FoundClusterRequest) ProtoMessage() {}
+func (*BootstrapRequest) ProtoMessage() {}
 
-func (x *FoundClusterRequest) ProtoReflect() protoreflect.Message {
+func (x *BootstrapRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -58,32 +58,32 @@ func (x *FoundClusterRequest) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use FoundClusterRequest.ProtoReflect.Descriptor instead.
-func (*FoundClusterRequest) Descriptor() ([]byte, []int) {
+func (*BootstrapRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *FoundClusterRequest) GetNodes() []string {
+func (x *BootstrapRequest) GetNodes() []string {
 	if x != nil {
 		return x.Nodes
 	}
 	return nil
 }
 
-func (x *FoundClusterRequest) GetSettings() *ClusterSettings {
+func (x *BootstrapRequest) GetSettings() *ClusterSettings {
 	if x != nil {
 		return x.Settings
 	}
 	return nil
 }
 
-func (x *FoundClusterRequest) GetPolicies() []*Policy {
+func (x *BootstrapRequest) GetPolicies() []*Policy {
 	if x != nil {
 		return x.Policies
 	}
 	return nil
 }
 
-func (x *FoundClusterRequest) GetLocalPolicies() bool {
+func (x *BootstrapRequest) GetLocalPolicies() bool {
 	if x != nil {
 		return x.LocalPolicies
 	}
@@ -93,15 +93,15 @@ func (x *FoundClusterRequest) GetLocalPolicies() bool {
 // What is fixed when a cluster is founded, since all nodes and edges must use
 // the same values.
 type ClusterSettings struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	LongestLeaseMs int64                  `protobuf:"varint,1,opt,name=longest_lease_ms,json=longestLeaseMs,proto3" json:"longest_lease_ms,omitempty"` // longest time an edge may spend a grant without renewing it
-	SessionIdleMs  int64                  `protobuf:"varint,2,opt,name=session_idle_ms,json=sessionIdleMs,proto3" json:"session_idle_ms,omitempty"`    // how long an edge may be silent before its session ends
-	ClockDriftPpm  int64                  `protobuf:"varint,3,opt,name=clock_drift_ppm,json=clockDriftPpm,proto3" json:"clock_drift_ppm,omitempty"`    // how far the rate of any machine's clock may be off
-	ClockSlewPpm   int64                  `protobuf:"varint,4,opt,name=clock_slew_ppm,json=clockSlewPpm,proto3" json:"clock_slew_ppm,omitempty"`       // how fast the cluster clock follows the wall clocks
-	AuditRecords   int64                  `protobuf:"varint,5,opt,name=audit_records,json=auditRecords,proto3" json:"audit_records,omitempty"`         // most audit records that are kept; 0: the default
-	AuditBytes     int64                  `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`               // most bytes of them; 0: the default
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	MaxLeaseTtlMs int64                  `protobuf:"varint,1,opt,name=longest_lease_ms,json=longestLeaseMs,proto3" json:"longest_lease_ms,omitempty"` // longest time an edge may spend a grant without renewing it
+	SessionIdleMs int64                  `protobuf:"varint,2,opt,name=session_idle_ms,json=sessionIdleMs,proto3" json:"session_idle_ms,omitempty"`    // how long an edge may be silent before its session ends
+	ClockDriftPpm int64                  `protobuf:"varint,3,opt,name=clock_drift_ppm,json=clockDriftPpm,proto3" json:"clock_drift_ppm,omitempty"`    // how far the rate of any machine's clock may be off
+	ClockSlewPpm  int64                  `protobuf:"varint,4,opt,name=clock_slew_ppm,json=clockSlewPpm,proto3" json:"clock_slew_ppm,omitempty"`       // how fast the cluster clock follows the wall clocks
+	AuditRecords  int64                  `protobuf:"varint,5,opt,name=audit_records,json=auditRecords,proto3" json:"audit_records,omitempty"`         // most audit records that are kept; 0: the default
+	AuditBytes    int64                  `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`               // most bytes of them; 0: the default
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterSettings) Reset() {
@@ -134,9 +134,9 @@ func (*ClusterSettings) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *ClusterSettings) GetLongestLeaseMs() int64 {
+func (x *ClusterSettings) GetMaxLeaseTtlMs() int64 {
 	if x != nil {
-		return x.LongestLeaseMs
+		return x.MaxLeaseTtlMs
 	}
 	return 0
 }
@@ -176,29 +176,29 @@ func (x *ClusterSettings) GetAuditBytes() int64 {
 	return 0
 }
 
-type FoundClusterResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	NodeIds       []string               `protobuf:"bytes,2,rep,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`                    // of the voters
-	FoundedBefore bool                   `protobuf:"varint,3,opt,name=founded_before,json=foundedBefore,proto3" json:"founded_before,omitempty"` // by an earlier call
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+type BootstrapResponse struct {
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId           string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	NodeIds             []string               `protobuf:"bytes,2,rep,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`                    // of the voters
+	AlreadyBootstrapped bool                   `protobuf:"varint,3,opt,name=founded_before,json=foundedBefore,proto3" json:"founded_before,omitempty"` // by an earlier call
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
-func (x *FoundClusterResponse) Reset() {
-	*x = FoundClusterResponse{}
+func (x *BootstrapResponse) Reset() {
+	*x = BootstrapResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FoundClusterResponse) String() string {
+func (x *BootstrapResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FoundClusterResponse) ProtoMessage() {}
+func (*BootstrapResponse) ProtoMessage() {}
 
-func (x *FoundClusterResponse) ProtoReflect() protoreflect.Message {
+func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -211,55 +211,55 @@ func (x *FoundClusterResponse) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use FoundClusterResponse.ProtoReflect.Descriptor instead.
-func (*FoundClusterResponse) Descriptor() ([]byte, []int) {
+func (*BootstrapResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *FoundClusterResponse) GetClusterId() string {
+func (x *BootstrapResponse) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
 }
 
-func (x *FoundClusterResponse) GetNodeIds() []string {
+func (x *BootstrapResponse) GetNodeIds() []string {
 	if x != nil {
 		return x.NodeIds
 	}
 	return nil
 }
 
-func (x *FoundClusterResponse) GetFoundedBefore() bool {
+func (x *BootstrapResponse) GetAlreadyBootstrapped() bool {
 	if x != nil {
-		return x.FoundedBefore
+		return x.AlreadyBootstrapped
 	}
 	return false
 }
 
-type PledgeRequest struct {
+type PrepareBootstrapRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // of the new cluster
-	Founder       string                 `protobuf:"bytes,2,opt,name=founder,proto3" json:"founder,omitempty"`                      // server id of the node that asks
-	Meet          []string               `protobuf:"bytes,3,rep,name=meet,proto3" json:"meet,omitempty"`                            // gossip addresses of the others
+	Initiator     string                 `protobuf:"bytes,2,opt,name=founder,proto3" json:"founder,omitempty"`                      // server id of the node that asks
+	JoinAddresses []string               `protobuf:"bytes,3,rep,name=meet,proto3" json:"meet,omitempty"`                            // gossip addresses of the others
 	Release       bool                   `protobuf:"varint,4,opt,name=release,proto3" json:"release,omitempty"`                     // the founder gave up: the pledge ends
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PledgeRequest) Reset() {
-	*x = PledgeRequest{}
+func (x *PrepareBootstrapRequest) Reset() {
+	*x = PrepareBootstrapRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PledgeRequest) String() string {
+func (x *PrepareBootstrapRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PledgeRequest) ProtoMessage() {}
+func (*PrepareBootstrapRequest) ProtoMessage() {}
 
-func (x *PledgeRequest) ProtoReflect() protoreflect.Message {
+func (x *PrepareBootstrapRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -272,39 +272,39 @@ func (x *PledgeRequest) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use PledgeRequest.ProtoReflect.Descriptor instead.
-func (*PledgeRequest) Descriptor() ([]byte, []int) {
+func (*PrepareBootstrapRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *PledgeRequest) GetClusterId() string {
+func (x *PrepareBootstrapRequest) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
 }
 
-func (x *PledgeRequest) GetFounder() string {
+func (x *PrepareBootstrapRequest) GetInitiator() string {
 	if x != nil {
-		return x.Founder
+		return x.Initiator
 	}
 	return ""
 }
 
-func (x *PledgeRequest) GetMeet() []string {
+func (x *PrepareBootstrapRequest) GetJoinAddresses() []string {
 	if x != nil {
-		return x.Meet
+		return x.JoinAddresses
 	}
 	return nil
 }
 
-func (x *PledgeRequest) GetRelease() bool {
+func (x *PrepareBootstrapRequest) GetRelease() bool {
 	if x != nil {
 		return x.Release
 	}
 	return false
 }
 
-type PledgeResponse struct {
+type PrepareBootstrapResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ServerId      string                 `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // name/incarnation
 	Cluster       string                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
@@ -317,26 +317,26 @@ type PledgeResponse struct {
 	Refusal       string                 `protobuf:"bytes,9,opt,name=refusal,proto3" json:"refusal,omitempty"`                       // why the node takes no part; empty if it does
 	ClusterId     string                 `protobuf:"bytes,10,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // of the cluster to which it belongs already
 	Members       []string               `protobuf:"bytes,11,rep,name=members,proto3" json:"members,omitempty"`                      // server ids of that cluster
-	Sees          []*SeenNode            `protobuf:"bytes,12,rep,name=sees,proto3" json:"sees,omitempty"`
+	GossipPeers   []*GossipPeer          `protobuf:"bytes,12,rep,name=sees,proto3" json:"sees,omitempty"`
 	HasParent     bool                   `protobuf:"varint,13,opt,name=has_parent,json=hasParent,proto3" json:"has_parent,omitempty"` // the node was started with --parent
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PledgeResponse) Reset() {
-	*x = PledgeResponse{}
+func (x *PrepareBootstrapResponse) Reset() {
+	*x = PrepareBootstrapResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PledgeResponse) String() string {
+func (x *PrepareBootstrapResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PledgeResponse) ProtoMessage() {}
+func (*PrepareBootstrapResponse) ProtoMessage() {}
 
-func (x *PledgeResponse) ProtoReflect() protoreflect.Message {
+func (x *PrepareBootstrapResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -349,95 +349,95 @@ func (x *PledgeResponse) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use PledgeResponse.ProtoReflect.Descriptor instead.
-func (*PledgeResponse) Descriptor() ([]byte, []int) {
+func (*PrepareBootstrapResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *PledgeResponse) GetServerId() string {
+func (x *PrepareBootstrapResponse) GetServerId() string {
 	if x != nil {
 		return x.ServerId
 	}
 	return ""
 }
 
-func (x *PledgeResponse) GetCluster() string {
+func (x *PrepareBootstrapResponse) GetCluster() string {
 	if x != nil {
 		return x.Cluster
 	}
 	return ""
 }
 
-func (x *PledgeResponse) GetRegion() string {
+func (x *PrepareBootstrapResponse) GetRegion() string {
 	if x != nil {
 		return x.Region
 	}
 	return ""
 }
 
-func (x *PledgeResponse) GetGrpcAddress() string {
+func (x *PrepareBootstrapResponse) GetGrpcAddress() string {
 	if x != nil {
 		return x.GrpcAddress
 	}
 	return ""
 }
 
-func (x *PledgeResponse) GetRaftAddress() string {
+func (x *PrepareBootstrapResponse) GetRaftAddress() string {
 	if x != nil {
 		return x.RaftAddress
 	}
 	return ""
 }
 
-func (x *PledgeResponse) GetGossipAddress() string {
+func (x *PrepareBootstrapResponse) GetGossipAddress() string {
 	if x != nil {
 		return x.GossipAddress
 	}
 	return ""
 }
 
-func (x *PledgeResponse) GetWallMs() int64 {
+func (x *PrepareBootstrapResponse) GetWallMs() int64 {
 	if x != nil {
 		return x.WallMs
 	}
 	return 0
 }
 
-func (x *PledgeResponse) GetLogVersion() uint32 {
+func (x *PrepareBootstrapResponse) GetLogVersion() uint32 {
 	if x != nil {
 		return x.LogVersion
 	}
 	return 0
 }
 
-func (x *PledgeResponse) GetRefusal() string {
+func (x *PrepareBootstrapResponse) GetRefusal() string {
 	if x != nil {
 		return x.Refusal
 	}
 	return ""
 }
 
-func (x *PledgeResponse) GetClusterId() string {
+func (x *PrepareBootstrapResponse) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
 }
 
-func (x *PledgeResponse) GetMembers() []string {
+func (x *PrepareBootstrapResponse) GetMembers() []string {
 	if x != nil {
 		return x.Members
 	}
 	return nil
 }
 
-func (x *PledgeResponse) GetSees() []*SeenNode {
+func (x *PrepareBootstrapResponse) GetGossipPeers() []*GossipPeer {
 	if x != nil {
-		return x.Sees
+		return x.GossipPeers
 	}
 	return nil
 }
 
-func (x *PledgeResponse) GetHasParent() bool {
+func (x *PrepareBootstrapResponse) GetHasParent() bool {
 	if x != nil {
 		return x.HasParent
 	}
@@ -445,7 +445,7 @@ func (x *PledgeResponse) GetHasParent() bool {
 }
 
 // A node that another one sees by gossip.
-type SeenNode struct {
+type GossipPeer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ServerId      string                 `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
 	GrpcAddress   string                 `protobuf:"bytes,2,opt,name=grpc_address,json=grpcAddress,proto3" json:"grpc_address,omitempty"`
@@ -453,20 +453,20 @@ type SeenNode struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *SeenNode) Reset() {
-	*x = SeenNode{}
+func (x *GossipPeer) Reset() {
+	*x = GossipPeer{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SeenNode) String() string {
+func (x *GossipPeer) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SeenNode) ProtoMessage() {}
+func (*GossipPeer) ProtoMessage() {}
 
-func (x *SeenNode) ProtoReflect() protoreflect.Message {
+func (x *GossipPeer) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -479,45 +479,45 @@ func (x *SeenNode) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use SeenNode.ProtoReflect.Descriptor instead.
-func (*SeenNode) Descriptor() ([]byte, []int) {
+func (*GossipPeer) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *SeenNode) GetServerId() string {
+func (x *GossipPeer) GetServerId() string {
 	if x != nil {
 		return x.ServerId
 	}
 	return ""
 }
 
-func (x *SeenNode) GetGrpcAddress() string {
+func (x *GossipPeer) GetGrpcAddress() string {
 	if x != nil {
 		return x.GrpcAddress
 	}
 	return ""
 }
 
-type EntrustRequest struct {
+type StageBootstrapRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Entry         []byte                 `protobuf:"bytes,1,opt,name=entry,proto3" json:"entry,omitempty"` // the first entry of the log, as the log has it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *EntrustRequest) Reset() {
-	*x = EntrustRequest{}
+func (x *StageBootstrapRequest) Reset() {
+	*x = StageBootstrapRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *EntrustRequest) String() string {
+func (x *StageBootstrapRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*EntrustRequest) ProtoMessage() {}
+func (*StageBootstrapRequest) ProtoMessage() {}
 
-func (x *EntrustRequest) ProtoReflect() protoreflect.Message {
+func (x *StageBootstrapRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -530,37 +530,37 @@ func (x *EntrustRequest) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use EntrustRequest.ProtoReflect.Descriptor instead.
-func (*EntrustRequest) Descriptor() ([]byte, []int) {
+func (*StageBootstrapRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *EntrustRequest) GetEntry() []byte {
+func (x *StageBootstrapRequest) GetEntry() []byte {
 	if x != nil {
 		return x.Entry
 	}
 	return nil
 }
 
-type EntrustResponse struct {
+type StageBootstrapResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *EntrustResponse) Reset() {
-	*x = EntrustResponse{}
+func (x *StageBootstrapResponse) Reset() {
+	*x = StageBootstrapResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *EntrustResponse) String() string {
+func (x *StageBootstrapResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*EntrustResponse) ProtoMessage() {}
+func (*StageBootstrapResponse) ProtoMessage() {}
 
-func (x *EntrustResponse) ProtoReflect() protoreflect.Message {
+func (x *StageBootstrapResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -573,7 +573,7 @@ func (x *EntrustResponse) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use EntrustResponse.ProtoReflect.Descriptor instead.
-func (*EntrustResponse) Descriptor() ([]byte, []int) {
+func (*StageBootstrapResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
@@ -639,7 +639,7 @@ type StatusResponse struct {
 	Serving          bool      `protobuf:"varint,21,opt,name=serving,proto3" json:"serving,omitempty"`
 	NotServingReason string    `protobuf:"bytes,22,opt,name=not_serving_reason,json=notServingReason,proto3" json:"not_serving_reason,omitempty"`
 	// The level of the cluster as far as this node knows it, 0 before there is one.
-	Level uint32 `protobuf:"varint,23,opt,name=level,proto3" json:"level,omitempty"`
+	ClusterVersion uint32 `protobuf:"varint,23,opt,name=level,proto3" json:"level,omitempty"`
 	// The term of the entry last_index.
 	LastTerm uint64 `protobuf:"varint,24,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	// How often the cluster was recovered.
@@ -647,7 +647,7 @@ type StatusResponse struct {
 	// The node knows no leader: what it says of the cluster may be old.
 	Stale bool `protobuf:"varint,26,opt,name=stale,proto3" json:"stale,omitempty"`
 	// The cluster is a region, and its parent does not answer or has removed it.
-	ParentAway bool `protobuf:"varint,27,opt,name=parent_away,json=parentAway,proto3" json:"parent_away,omitempty"`
+	ParentUnreachable bool `protobuf:"varint,27,opt,name=parent_away,json=parentAway,proto3" json:"parent_away,omitempty"`
 	// Why this cluster has not joined the parent that --parent names. Only the leader sets it.
 	ParentJoinProblem string `protobuf:"bytes,28,opt,name=parent_join_problem,json=parentJoinProblem,proto3" json:"parent_join_problem,omitempty"`
 	// The names of the clusters that ask to be regions of this one and have not been added.
@@ -840,9 +840,9 @@ func (x *StatusResponse) GetNotServingReason() string {
 	return ""
 }
 
-func (x *StatusResponse) GetLevel() uint32 {
+func (x *StatusResponse) GetClusterVersion() uint32 {
 	if x != nil {
-		return x.Level
+		return x.ClusterVersion
 	}
 	return 0
 }
@@ -868,9 +868,9 @@ func (x *StatusResponse) GetStale() bool {
 	return false
 }
 
-func (x *StatusResponse) GetParentAway() bool {
+func (x *StatusResponse) GetParentUnreachable() bool {
 	if x != nil {
-		return x.ParentAway
+		return x.ParentUnreachable
 	}
 	return false
 }
@@ -1256,21 +1256,21 @@ type Policy struct {
 	Strategy string `protobuf:"bytes,2,opt,name=strategy,proto3" json:"strategy,omitempty"`
 	// Credits in each window of cadence, or the budget of a meter. 0 for strategies
 	// that do not count in windows.
-	Limit         int64    `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	Cadence       *Cadence `protobuf:"bytes,4,opt,name=cadence,proto3" json:"cadence,omitempty"`
-	MaxKeys       int64    `protobuf:"varint,5,opt,name=max_keys,json=maxKeys,proto3" json:"max_keys,omitempty"`
-	Kind          string   `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"` // plain, twoTier, federated, meter, guarded, fair, domain; empty is plain
-	Rate          *Rate    `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
-	Tier          *Tier    `protobuf:"bytes,8,opt,name=tier,proto3" json:"tier,omitempty"`
-	Batch         int64    `protobuf:"varint,9,opt,name=batch,proto3" json:"batch,omitempty"` // of a federated policy: credits that a node asks for
-	Meter         string   `protobuf:"bytes,10,opt,name=meter,proto3" json:"meter,omitempty"` // tokenBudget, fleetBudget
-	Guard         *Guard   `protobuf:"bytes,11,opt,name=guard,proto3" json:"guard,omitempty"`
-	Pool          string   `protobuf:"bytes,12,opt,name=pool,proto3" json:"pool,omitempty"`                                // prefix of a fleetBudget: those with one share their budgets
-	Sharing       *Sharing `protobuf:"bytes,13,opt,name=sharing,proto3" json:"sharing,omitempty"`                          // of a fair policy; absent is one without weights
-	ReservePpm    uint32   `protobuf:"varint,14,opt,name=reserve_ppm,json=reservePpm,proto3" json:"reserve_ppm,omitempty"` // of a federated policy: what each region owns, in millionths of the limit
-	Rules         []*Rule  `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`                              // of a domain, in their order
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Limit            int64    `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	Cadence          *Cadence `protobuf:"bytes,4,opt,name=cadence,proto3" json:"cadence,omitempty"`
+	MaxKeys          int64    `protobuf:"varint,5,opt,name=max_keys,json=maxKeys,proto3" json:"max_keys,omitempty"`
+	Kind             string   `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"` // plain, twoTier, federated, meter, guarded, fair, domain; empty is plain
+	Rate             *Rate    `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
+	Tier             *Tier    `protobuf:"bytes,8,opt,name=tier,proto3" json:"tier,omitempty"`
+	Batch            int64    `protobuf:"varint,9,opt,name=batch,proto3" json:"batch,omitempty"` // of a federated policy: credits that a node asks for
+	Meter            string   `protobuf:"bytes,10,opt,name=meter,proto3" json:"meter,omitempty"` // tokenBudget, fleetBudget
+	Guard            *Guard   `protobuf:"bytes,11,opt,name=guard,proto3" json:"guard,omitempty"`
+	Pool             string   `protobuf:"bytes,12,opt,name=pool,proto3" json:"pool,omitempty"`                                // prefix of a fleetBudget: those with one share their budgets
+	Sharing          *Sharing `protobuf:"bytes,13,opt,name=sharing,proto3" json:"sharing,omitempty"`                          // of a fair policy; absent is one without weights
+	RegionMinimumPpm uint32   `protobuf:"varint,14,opt,name=reserve_ppm,json=reservePpm,proto3" json:"reserve_ppm,omitempty"` // of a federated policy: what each region owns, in millionths of the limit
+	Rules            []*Rule  `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`                              // of a domain, in their order
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Policy) Reset() {
@@ -1394,9 +1394,9 @@ func (x *Policy) GetSharing() *Sharing {
 	return nil
 }
 
-func (x *Policy) GetReservePpm() uint32 {
+func (x *Policy) GetRegionMinimumPpm() uint32 {
 	if x != nil {
-		return x.ReservePpm
+		return x.RegionMinimumPpm
 	}
 	return 0
 }
@@ -2068,10 +2068,10 @@ func (x *PolicyStatus) GetLocal() bool {
 type PolicyCounters struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Over the windows that have a record now.
-	LiveKeys     int64 `protobuf:"varint,1,opt,name=live_keys,json=liveKeys,proto3" json:"live_keys,omitempty"`
-	LiveCapacity int64 `protobuf:"varint,2,opt,name=live_capacity,json=liveCapacity,proto3" json:"live_capacity,omitempty"`
-	LiveOut      int64 `protobuf:"varint,3,opt,name=live_out,json=liveOut,proto3" json:"live_out,omitempty"`    // granted minus returned
-	LiveUsed     int64 `protobuf:"varint,4,opt,name=live_used,json=liveUsed,proto3" json:"live_used,omitempty"` // reported
+	LiveKeys        int64 `protobuf:"varint,1,opt,name=live_keys,json=liveKeys,proto3" json:"live_keys,omitempty"`
+	LiveCapacity    int64 `protobuf:"varint,2,opt,name=live_capacity,json=liveCapacity,proto3" json:"live_capacity,omitempty"`
+	LiveOutstanding int64 `protobuf:"varint,3,opt,name=live_out,json=liveOut,proto3" json:"live_out,omitempty"`    // granted minus returned
+	LiveUsed        int64 `protobuf:"varint,4,opt,name=live_used,json=liveUsed,proto3" json:"live_used,omitempty"` // reported
 	// Since the policy was made.
 	GrantedTotal  int64 `protobuf:"varint,5,opt,name=granted_total,json=grantedTotal,proto3" json:"granted_total,omitempty"`
 	ReturnedTotal int64 `protobuf:"varint,6,opt,name=returned_total,json=returnedTotal,proto3" json:"returned_total,omitempty"`
@@ -2128,9 +2128,9 @@ func (x *PolicyCounters) GetLiveCapacity() int64 {
 	return 0
 }
 
-func (x *PolicyCounters) GetLiveOut() int64 {
+func (x *PolicyCounters) GetLiveOutstanding() int64 {
 	if x != nil {
-		return x.LiveOut
+		return x.LiveOutstanding
 	}
 	return 0
 }
@@ -2242,7 +2242,7 @@ type GetOccupancyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`    // empty unless the policy has a limit for each key
-	Most          int32                  `protobuf:"varint,3,opt,name=most,proto3" json:"most,omitempty"` // edges in the answer, and tickets; 0: 100, at most 10000
+	MaxResults    int32                  `protobuf:"varint,3,opt,name=most,proto3" json:"most,omitempty"` // edges in the answer, and tickets; 0: 100, at most 10000
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2291,9 +2291,9 @@ func (x *GetOccupancyRequest) GetKey() string {
 	return ""
 }
 
-func (x *GetOccupancyRequest) GetMost() int32 {
+func (x *GetOccupancyRequest) GetMaxResults() int32 {
 	if x != nil {
-		return x.Most
+		return x.MaxResults
 	}
 	return 0
 }
@@ -2301,7 +2301,7 @@ func (x *GetOccupancyRequest) GetMost() int32 {
 // Amounts are requests in flight.
 type GetOccupancyResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ceiling       int64                  `protobuf:"varint,1,opt,name=ceiling,proto3" json:"ceiling,omitempty"` // the limit in force
+	Limit         int64                  `protobuf:"varint,1,opt,name=ceiling,proto3" json:"ceiling,omitempty"` // the limit in force
 	Terms         *ShareTerms            `protobuf:"bytes,2,opt,name=terms,proto3" json:"terms,omitempty"`
 	PerKey        bool                   `protobuf:"varint,3,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"`
 	Slots         int64                  `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`              // of Admit
@@ -2349,9 +2349,9 @@ func (*GetOccupancyResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
-func (x *GetOccupancyResponse) GetCeiling() int64 {
+func (x *GetOccupancyResponse) GetLimit() int64 {
 	if x != nil {
-		return x.Ceiling
+		return x.Limit
 	}
 	return 0
 }
@@ -2457,7 +2457,7 @@ type EdgeShare struct {
 	Recalled      int64                  `protobuf:"varint,5,opt,name=recalled,proto3" json:"recalled,omitempty"`
 	Waiting       int64                  `protobuf:"varint,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	Estimate      int64                  `protobuf:"varint,7,opt,name=estimate,proto3" json:"estimate,omitempty"`
-	Queues        bool                   `protobuf:"varint,8,opt,name=queues,proto3" json:"queues,omitempty"`
+	UsesPermits   bool                   `protobuf:"varint,8,opt,name=queues,proto3" json:"queues,omitempty"`
 	SilentMs      int64                  `protobuf:"varint,9,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"` // since its last report
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2542,9 +2542,9 @@ func (x *EdgeShare) GetEstimate() int64 {
 	return 0
 }
 
-func (x *EdgeShare) GetQueues() bool {
+func (x *EdgeShare) GetUsesPermits() bool {
 	if x != nil {
-		return x.Queues
+		return x.UsesPermits
 	}
 	return false
 }
@@ -2619,7 +2619,7 @@ func (x *Ticket) GetToken() uint64 {
 type GetSharesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Most          int32                  `protobuf:"varint,2,opt,name=most,proto3" json:"most,omitempty"` // tenants in the answer, those that used most; 0: 100, at most 10000
+	MaxResults    int32                  `protobuf:"varint,2,opt,name=most,proto3" json:"most,omitempty"` // tenants in the answer, those that used most; 0: 100, at most 10000
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2661,9 +2661,9 @@ func (x *GetSharesRequest) GetPolicy() string {
 	return ""
 }
 
-func (x *GetSharesRequest) GetMost() int32 {
+func (x *GetSharesRequest) GetMaxResults() int32 {
 	if x != nil {
-		return x.Most
+		return x.MaxResults
 	}
 	return 0
 }
@@ -2783,14 +2783,14 @@ type TenantShare struct {
 	Weight     uint32                 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`         // in thousandths
 	Guaranteed int64                  `protobuf:"varint,3,opt,name=guaranteed,proto3" json:"guaranteed,omitempty"` // its part by weight
 	Used       int64                  `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`             // what is above guaranteed is borrowed
-	Owed       int64                  `protobuf:"varint,5,opt,name=owed,proto3" json:"owed,omitempty"`             // from earlier windows: counts as if it were used
+	Debt       int64                  `protobuf:"varint,5,opt,name=owed,proto3" json:"owed,omitempty"`             // from earlier windows: counts as if it were used
 	// Requests that were denied, and how many of these because the budget was used up. The
 	// others were denied for tenants that have less.
-	Refused       int64 `protobuf:"varint,6,opt,name=refused,proto3" json:"refused,omitempty"`
-	RefusedAtEnd  int64 `protobuf:"varint,7,opt,name=refused_at_end,json=refusedAtEnd,proto3" json:"refused_at_end,omitempty"`
-	Expected      bool  `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"` // has not asked in the window yet
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Refused          int64 `protobuf:"varint,6,opt,name=refused,proto3" json:"refused,omitempty"`
+	RefusedExhausted int64 `protobuf:"varint,7,opt,name=refused_at_end,json=refusedAtEnd,proto3" json:"refused_at_end,omitempty"`
+	Expected         bool  `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"` // has not asked in the window yet
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *TenantShare) Reset() {
@@ -2851,9 +2851,9 @@ func (x *TenantShare) GetUsed() int64 {
 	return 0
 }
 
-func (x *TenantShare) GetOwed() int64 {
+func (x *TenantShare) GetDebt() int64 {
 	if x != nil {
-		return x.Owed
+		return x.Debt
 	}
 	return 0
 }
@@ -2865,9 +2865,9 @@ func (x *TenantShare) GetRefused() int64 {
 	return 0
 }
 
-func (x *TenantShare) GetRefusedAtEnd() int64 {
+func (x *TenantShare) GetRefusedExhausted() int64 {
 	if x != nil {
-		return x.RefusedAtEnd
+		return x.RefusedExhausted
 	}
 	return 0
 }
@@ -3243,26 +3243,26 @@ func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
-type GetLevelRequest struct {
+type GetClusterVersionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *GetLevelRequest) Reset() {
-	*x = GetLevelRequest{}
+func (x *GetClusterVersionRequest) Reset() {
+	*x = GetClusterVersionRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *GetLevelRequest) String() string {
+func (x *GetClusterVersionRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*GetLevelRequest) ProtoMessage() {}
+func (*GetClusterVersionRequest) ProtoMessage() {}
 
-func (x *GetLevelRequest) ProtoReflect() protoreflect.Message {
+func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3275,34 +3275,34 @@ func (x *GetLevelRequest) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use GetLevelRequest.ProtoReflect.Descriptor instead.
-func (*GetLevelRequest) Descriptor() ([]byte, []int) {
+func (*GetClusterVersionRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
-type GetLevelResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Level uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+type GetClusterVersionResponse struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	ClusterVersion uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
 	// The level that the cluster can be raised to; 0 while a voter does not answer.
-	Possible      uint32         `protobuf:"varint,2,opt,name=possible,proto3" json:"possible,omitempty"`
-	Voters        []*VoterFormat `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MaxClusterVersion uint32         `protobuf:"varint,2,opt,name=possible,proto3" json:"possible,omitempty"`
+	Voters            []*VoterFormat `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
-func (x *GetLevelResponse) Reset() {
-	*x = GetLevelResponse{}
+func (x *GetClusterVersionResponse) Reset() {
+	*x = GetClusterVersionResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *GetLevelResponse) String() string {
+func (x *GetClusterVersionResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*GetLevelResponse) ProtoMessage() {}
+func (*GetClusterVersionResponse) ProtoMessage() {}
 
-func (x *GetLevelResponse) ProtoReflect() protoreflect.Message {
+func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3315,25 +3315,25 @@ func (x *GetLevelResponse) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use GetLevelResponse.ProtoReflect.Descriptor instead.
-func (*GetLevelResponse) Descriptor() ([]byte, []int) {
+func (*GetClusterVersionResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
-func (x *GetLevelResponse) GetLevel() uint32 {
+func (x *GetClusterVersionResponse) GetClusterVersion() uint32 {
 	if x != nil {
-		return x.Level
+		return x.ClusterVersion
 	}
 	return 0
 }
 
-func (x *GetLevelResponse) GetPossible() uint32 {
+func (x *GetClusterVersionResponse) GetMaxClusterVersion() uint32 {
 	if x != nil {
-		return x.Possible
+		return x.MaxClusterVersion
 	}
 	return 0
 }
 
-func (x *GetLevelResponse) GetVoters() []*VoterFormat {
+func (x *GetClusterVersionResponse) GetVoters() []*VoterFormat {
 	if x != nil {
 		return x.Voters
 	}
@@ -3344,7 +3344,7 @@ type VoterFormat struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The newest log format that it reads.
-	Newest        uint32 `protobuf:"varint,2,opt,name=newest,proto3" json:"newest,omitempty"`
+	NewestFormat  uint32 `protobuf:"varint,2,opt,name=newest,proto3" json:"newest,omitempty"`
 	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"` // why it did not answer
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3387,9 +3387,9 @@ func (x *VoterFormat) GetNodeId() string {
 	return ""
 }
 
-func (x *VoterFormat) GetNewest() uint32 {
+func (x *VoterFormat) GetNewestFormat() uint32 {
 	if x != nil {
-		return x.Newest
+		return x.NewestFormat
 	}
 	return 0
 }
@@ -3401,7 +3401,7 @@ func (x *VoterFormat) GetError() string {
 	return ""
 }
 
-type RaiseLevelRequest struct {
+type RaiseClusterVersionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 0 is the newest format that every voter reads.
 	To            uint32 `protobuf:"varint,1,opt,name=to,proto3" json:"to,omitempty"`
@@ -3409,20 +3409,20 @@ type RaiseLevelRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RaiseLevelRequest) Reset() {
-	*x = RaiseLevelRequest{}
+func (x *RaiseClusterVersionRequest) Reset() {
+	*x = RaiseClusterVersionRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RaiseLevelRequest) String() string {
+func (x *RaiseClusterVersionRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RaiseLevelRequest) ProtoMessage() {}
+func (*RaiseClusterVersionRequest) ProtoMessage() {}
 
-func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
+func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3435,38 +3435,38 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
-func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
+func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
-func (x *RaiseLevelRequest) GetTo() uint32 {
+func (x *RaiseClusterVersionRequest) GetTo() uint32 {
 	if x != nil {
 		return x.To
 	}
 	return 0
 }
 
-type RaiseLevelResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Level         uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+type RaiseClusterVersionResponse struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	ClusterVersion uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *RaiseLevelResponse) Reset() {
-	*x = RaiseLevelResponse{}
+func (x *RaiseClusterVersionResponse) Reset() {
+	*x = RaiseClusterVersionResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RaiseLevelResponse) String() string {
+func (x *RaiseClusterVersionResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RaiseLevelResponse) ProtoMessage() {}
+func (*RaiseClusterVersionResponse) ProtoMessage() {}
 
-func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
+func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3479,13 +3479,13 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
-func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
+func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
-func (x *RaiseLevelResponse) GetLevel() uint32 {
+func (x *RaiseClusterVersionResponse) GetClusterVersion() uint32 {
 	if x != nil {
-		return x.Level
+		return x.ClusterVersion
 	}
 	return 0
 }
@@ -3693,7 +3693,7 @@ type StatsResponse struct {
 	// The newest log format that the node reads.
 	NewestFormat uint32 `protobuf:"varint,6,opt,name=newest_format,json=newestFormat,proto3" json:"newest_format,omitempty"`
 	// Another cluster with the name of this one that the node has met; empty if none.
-	Namesake      string `protobuf:"bytes,7,opt,name=namesake,proto3" json:"namesake,omitempty"`
+	NameConflict  string `protobuf:"bytes,7,opt,name=namesake,proto3" json:"namesake,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3770,9 +3770,9 @@ func (x *StatsResponse) GetNewestFormat() uint32 {
 	return 0
 }
 
-func (x *StatsResponse) GetNamesake() string {
+func (x *StatsResponse) GetNameConflict() string {
 	if x != nil {
-		return x.Namesake
+		return x.NameConflict
 	}
 	return ""
 }
@@ -3865,7 +3865,7 @@ func (x *StateDigestResponse) GetDigest() string {
 	return ""
 }
 
-type TakeDownRequest struct {
+type CheckSafeToStopRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Empty: the node that is asked.
 	NodeId        string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -3873,20 +3873,20 @@ type TakeDownRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TakeDownRequest) Reset() {
-	*x = TakeDownRequest{}
+func (x *CheckSafeToStopRequest) Reset() {
+	*x = CheckSafeToStopRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TakeDownRequest) String() string {
+func (x *CheckSafeToStopRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TakeDownRequest) ProtoMessage() {}
+func (*CheckSafeToStopRequest) ProtoMessage() {}
 
-func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
+func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3899,18 +3899,18 @@ func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use TakeDownRequest.ProtoReflect.Descriptor instead.
-func (*TakeDownRequest) Descriptor() ([]byte, []int) {
+func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
-func (x *TakeDownRequest) GetNodeId() string {
+func (x *CheckSafeToStopRequest) GetNodeId() string {
 	if x != nil {
 		return x.NodeId
 	}
 	return ""
 }
 
-type TakeDownResponse struct {
+type CheckSafeToStopResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Safe  bool                   `protobuf:"varint,1,opt,name=safe,proto3" json:"safe,omitempty"`
 	// Why not; empty if it is safe.
@@ -3919,20 +3919,20 @@ type TakeDownResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TakeDownResponse) Reset() {
-	*x = TakeDownResponse{}
+func (x *CheckSafeToStopResponse) Reset() {
+	*x = CheckSafeToStopResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TakeDownResponse) String() string {
+func (x *CheckSafeToStopResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TakeDownResponse) ProtoMessage() {}
+func (*CheckSafeToStopResponse) ProtoMessage() {}
 
-func (x *TakeDownResponse) ProtoReflect() protoreflect.Message {
+func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3945,18 +3945,18 @@ func (x *TakeDownResponse) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use TakeDownResponse.ProtoReflect.Descriptor instead.
-func (*TakeDownResponse) Descriptor() ([]byte, []int) {
+func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
-func (x *TakeDownResponse) GetSafe() bool {
+func (x *CheckSafeToStopResponse) GetSafe() bool {
 	if x != nil {
 		return x.Safe
 	}
 	return false
 }
 
-func (x *TakeDownResponse) GetReason() string {
+func (x *CheckSafeToStopResponse) GetReason() string {
 	if x != nil {
 		return x.Reason
 	}
@@ -3969,7 +3969,7 @@ type LeaderGoneRequest struct {
 	Term     uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"` // in which it led
 	// The server that asks, because it wants to call an election, and the newest
 	// entry of its log.
-	Asker         string `protobuf:"bytes,3,opt,name=asker,proto3" json:"asker,omitempty"`
+	Candidate     string `protobuf:"bytes,3,opt,name=asker,proto3" json:"asker,omitempty"`
 	LastTerm      uint64 `protobuf:"varint,4,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	LastIndex     uint64 `protobuf:"varint,5,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4020,9 +4020,9 @@ func (x *LeaderGoneRequest) GetTerm() uint64 {
 	return 0
 }
 
-func (x *LeaderGoneRequest) GetAsker() string {
+func (x *LeaderGoneRequest) GetCandidate() string {
 	if x != nil {
-		return x.Asker
+		return x.Candidate
 	}
 	return ""
 }
@@ -4046,9 +4046,9 @@ type LeaderGoneResponse struct {
 	// The leader has no connection to this node, and its port refuses new ones.
 	Gone bool `protobuf:"varint,1,opt,name=gone,proto3" json:"gone,omitempty"`
 	// The server that asks should call the election; this node waits.
-	First         bool `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CandidateGoesFirst bool `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *LeaderGoneResponse) Reset() {
@@ -4088,9 +4088,9 @@ func (x *LeaderGoneResponse) GetGone() bool {
 	return false
 }
 
-func (x *LeaderGoneResponse) GetFirst() bool {
+func (x *LeaderGoneResponse) GetCandidateGoesFirst() bool {
 	if x != nil {
-		return x.First
+		return x.CandidateGoesFirst
 	}
 	return false
 }
@@ -4098,8 +4098,8 @@ func (x *LeaderGoneResponse) GetFirst() bool {
 type GetAuditRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	After   uint64                 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`                    // only records with a larger number
-	What    string                 `protobuf:"bytes,2,opt,name=what,proto3" json:"what,omitempty"`                       // only those whose what or on begins so; empty: all
-	Who     string                 `protobuf:"bytes,3,opt,name=who,proto3" json:"who,omitempty"`                         // only those of this name; empty: all
+	Action  string                 `protobuf:"bytes,2,opt,name=what,proto3" json:"what,omitempty"`                       // only those whose what or on begins so; empty: all
+	Caller  string                 `protobuf:"bytes,3,opt,name=who,proto3" json:"who,omitempty"`                         // only those of this name; empty: all
 	SinceMs int64                  `protobuf:"varint,4,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"` // only from this instant of the cluster clock on
 	// How long to wait for a record if there is none, at most 30 s. Then the node that is
 	// called answers from its own replica, which may be a little behind. With 0 the read is
@@ -4146,16 +4146,16 @@ func (x *GetAuditRequest) GetAfter() uint64 {
 	return 0
 }
 
-func (x *GetAuditRequest) GetWhat() string {
+func (x *GetAuditRequest) GetAction() string {
 	if x != nil {
-		return x.What
+		return x.Action
 	}
 	return ""
 }
 
-func (x *GetAuditRequest) GetWho() string {
+func (x *GetAuditRequest) GetCaller() string {
 	if x != nil {
-		return x.Who
+		return x.Caller
 	}
 	return ""
 }
@@ -4177,7 +4177,7 @@ func (x *GetAuditRequest) GetWaitMs() int64 {
 type GetAuditResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Records       []*AuditRecord         `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`                                   // oldest first; not all, if they are many
-	Seen          uint64                 `protobuf:"varint,2,opt,name=seen,proto3" json:"seen,omitempty"`                                        // number up to which this answer has all that were asked for: the next after
+	NextAfter     uint64                 `protobuf:"varint,2,opt,name=seen,proto3" json:"seen,omitempty"`                                        // number up to which this answer has all that were asked for: the next after
 	Last          uint64                 `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`                                        // number of the newest record that there is
 	Dropped       uint64                 `protobuf:"varint,4,opt,name=dropped,proto3" json:"dropped,omitempty"`                                  // older records that made room for newer ones
 	DroppedDenied uint64                 `protobuf:"varint,5,opt,name=dropped_denied,json=droppedDenied,proto3" json:"dropped_denied,omitempty"` // likewise, of requests that were denied, which have room of their own
@@ -4224,9 +4224,9 @@ func (x *GetAuditResponse) GetRecords() []*AuditRecord {
 	return nil
 }
 
-func (x *GetAuditResponse) GetSeen() uint64 {
+func (x *GetAuditResponse) GetNextAfter() uint64 {
 	if x != nil {
-		return x.Seen
+		return x.NextAfter
 	}
 	return 0
 }
@@ -4268,29 +4268,29 @@ func (x *GetAuditResponse) GetMissed() uint64 {
 
 // What the cluster keeps of a change that a person asked for.
 type AuditRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`         // 1, 2, 3 ... in the cluster
-	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`           // of the log entry
-	AtMs          int64                  `protobuf:"varint,3,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"` // on the cluster clock
-	Who           string                 `protobuf:"bytes,4,opt,name=who,proto3" json:"who,omitempty"`                // name in the certificate or token; empty if none was asked for
-	Role          string                 `protobuf:"bytes,5,opt,name=role,proto3" json:"role,omitempty"`
-	Auth          string                 `protobuf:"bytes,6,opt,name=auth,proto3" json:"auth,omitempty"`                    // certificate or token
-	From          string                 `protobuf:"bytes,7,opt,name=from,proto3" json:"from,omitempty"`                    // address
-	Node          string                 `protobuf:"bytes,8,opt,name=node,proto3" json:"node,omitempty"`                    // that took the request
-	WallMs        int64                  `protobuf:"varint,9,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"` // wall clock of that node
-	What          string                 `protobuf:"bytes,10,opt,name=what,proto3" json:"what,omitempty"`
-	On            string                 `protobuf:"bytes,11,opt,name=on,proto3" json:"on,omitempty"` // what it is done to, such as a node
-	Before        string                 `protobuf:"bytes,12,opt,name=before,proto3" json:"before,omitempty"`
-	After         string                 `protobuf:"bytes,13,opt,name=after,proto3" json:"after,omitempty"`
-	Outcome       string                 `protobuf:"bytes,14,opt,name=outcome,proto3" json:"outcome,omitempty"` // done, refused, begun (a later record ends it), unknown
-	Reason        string                 `protobuf:"bytes,15,opt,name=reason,proto3" json:"reason,omitempty"`
-	Denied        bool                   `protobuf:"varint,16,opt,name=denied,proto3" json:"denied,omitempty"`   // the caller had no right to ask
-	Skipped       uint64                 `protobuf:"varint,17,opt,name=skipped,proto3" json:"skipped,omitempty"` // denied requests before this one that have no record, as they were too many
-	Ends          uint64                 `protobuf:"varint,18,opt,name=ends,proto3" json:"ends,omitempty"`       // number of the record with the beginning of this
-	Changes       []*PolicyChange        `protobuf:"bytes,19,rep,name=changes,proto3" json:"changes,omitempty"`
-	More          int64                  `protobuf:"varint,20,opt,name=more,proto3" json:"more,omitempty"` // changes of policies that are left out
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Number         uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`         // 1, 2, 3 ... in the cluster
+	Index          uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`           // of the log entry
+	AtMs           int64                  `protobuf:"varint,3,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"` // on the cluster clock
+	Caller         string                 `protobuf:"bytes,4,opt,name=who,proto3" json:"who,omitempty"`                // name in the certificate or token; empty if none was asked for
+	Role           string                 `protobuf:"bytes,5,opt,name=role,proto3" json:"role,omitempty"`
+	Auth           string                 `protobuf:"bytes,6,opt,name=auth,proto3" json:"auth,omitempty"`                    // certificate or token
+	From           string                 `protobuf:"bytes,7,opt,name=from,proto3" json:"from,omitempty"`                    // address
+	Node           string                 `protobuf:"bytes,8,opt,name=node,proto3" json:"node,omitempty"`                    // that took the request
+	WallMs         int64                  `protobuf:"varint,9,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"` // wall clock of that node
+	Action         string                 `protobuf:"bytes,10,opt,name=what,proto3" json:"what,omitempty"`
+	Target         string                 `protobuf:"bytes,11,opt,name=on,proto3" json:"on,omitempty"` // what it is done to, such as a node
+	Before         string                 `protobuf:"bytes,12,opt,name=before,proto3" json:"before,omitempty"`
+	After          string                 `protobuf:"bytes,13,opt,name=after,proto3" json:"after,omitempty"`
+	Outcome        string                 `protobuf:"bytes,14,opt,name=outcome,proto3" json:"outcome,omitempty"` // done, refused, begun (a later record ends it), unknown
+	Reason         string                 `protobuf:"bytes,15,opt,name=reason,proto3" json:"reason,omitempty"`
+	Denied         bool                   `protobuf:"varint,16,opt,name=denied,proto3" json:"denied,omitempty"`   // the caller had no right to ask
+	Skipped        uint64                 `protobuf:"varint,17,opt,name=skipped,proto3" json:"skipped,omitempty"` // denied requests before this one that have no record, as they were too many
+	BeginNumber    uint64                 `protobuf:"varint,18,opt,name=ends,proto3" json:"ends,omitempty"`       // number of the record with the beginning of this
+	Changes        []*PolicyChange        `protobuf:"bytes,19,rep,name=changes,proto3" json:"changes,omitempty"`
+	OmittedChanges int64                  `protobuf:"varint,20,opt,name=more,proto3" json:"more,omitempty"` // changes of policies that are left out
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *AuditRecord) Reset() {
@@ -4344,9 +4344,9 @@ func (x *AuditRecord) GetAtMs() int64 {
 	return 0
 }
 
-func (x *AuditRecord) GetWho() string {
+func (x *AuditRecord) GetCaller() string {
 	if x != nil {
-		return x.Who
+		return x.Caller
 	}
 	return ""
 }
@@ -4386,16 +4386,16 @@ func (x *AuditRecord) GetWallMs() int64 {
 	return 0
 }
 
-func (x *AuditRecord) GetWhat() string {
+func (x *AuditRecord) GetAction() string {
 	if x != nil {
-		return x.What
+		return x.Action
 	}
 	return ""
 }
 
-func (x *AuditRecord) GetOn() string {
+func (x *AuditRecord) GetTarget() string {
 	if x != nil {
-		return x.On
+		return x.Target
 	}
 	return ""
 }
@@ -4442,9 +4442,9 @@ func (x *AuditRecord) GetSkipped() uint64 {
 	return 0
 }
 
-func (x *AuditRecord) GetEnds() uint64 {
+func (x *AuditRecord) GetBeginNumber() uint64 {
 	if x != nil {
-		return x.Ends
+		return x.BeginNumber
 	}
 	return 0
 }
@@ -4456,9 +4456,9 @@ func (x *AuditRecord) GetChanges() []*PolicyChange {
 	return nil
 }
 
-func (x *AuditRecord) GetMore() int64 {
+func (x *AuditRecord) GetOmittedChanges() int64 {
 	if x != nil {
-		return x.More
+		return x.OmittedChanges
 	}
 	return 0
 }
@@ -4515,27 +4515,27 @@ func (x *PolicyChange) GetAfter() *Policy {
 	return nil
 }
 
-type KeepAuditRequest struct {
+type AppendAuditRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Record        *AuditRecord           `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"` // without what the log gives it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *KeepAuditRequest) Reset() {
-	*x = KeepAuditRequest{}
+func (x *AppendAuditRequest) Reset() {
+	*x = AppendAuditRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *KeepAuditRequest) String() string {
+func (x *AppendAuditRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*KeepAuditRequest) ProtoMessage() {}
+func (*AppendAuditRequest) ProtoMessage() {}
 
-func (x *KeepAuditRequest) ProtoReflect() protoreflect.Message {
+func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4548,38 +4548,38 @@ func (x *KeepAuditRequest) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use KeepAuditRequest.ProtoReflect.Descriptor instead.
-func (*KeepAuditRequest) Descriptor() ([]byte, []int) {
+func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
-func (x *KeepAuditRequest) GetRecord() *AuditRecord {
+func (x *AppendAuditRequest) GetRecord() *AuditRecord {
 	if x != nil {
 		return x.Record
 	}
 	return nil
 }
 
-type KeepAuditResponse struct {
+type AppendAuditResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *KeepAuditResponse) Reset() {
-	*x = KeepAuditResponse{}
+func (x *AppendAuditResponse) Reset() {
+	*x = AppendAuditResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *KeepAuditResponse) String() string {
+func (x *AppendAuditResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*KeepAuditResponse) ProtoMessage() {}
+func (*AppendAuditResponse) ProtoMessage() {}
 
-func (x *KeepAuditResponse) ProtoReflect() protoreflect.Message {
+func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4592,11 +4592,11 @@ func (x *KeepAuditResponse) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use KeepAuditResponse.ProtoReflect.Descriptor instead.
-func (*KeepAuditResponse) Descriptor() ([]byte, []int) {
+func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
-func (x *KeepAuditResponse) GetNumber() uint64 {
+func (x *AppendAuditResponse) GetNumber() uint64 {
 	if x != nil {
 		return x.Number
 	}
@@ -5035,70 +5035,70 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 
 var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
-	(*FoundClusterRequest)(nil),        // 0: tkcoord.v1.FoundClusterRequest
-	(*ClusterSettings)(nil),            // 1: tkcoord.v1.ClusterSettings
-	(*FoundClusterResponse)(nil),       // 2: tkcoord.v1.FoundClusterResponse
-	(*PledgeRequest)(nil),              // 3: tkcoord.v1.PledgeRequest
-	(*PledgeResponse)(nil),             // 4: tkcoord.v1.PledgeResponse
-	(*SeenNode)(nil),                   // 5: tkcoord.v1.SeenNode
-	(*EntrustRequest)(nil),             // 6: tkcoord.v1.EntrustRequest
-	(*EntrustResponse)(nil),            // 7: tkcoord.v1.EntrustResponse
-	(*StatusRequest)(nil),              // 8: tkcoord.v1.StatusRequest
-	(*StatusResponse)(nil),             // 9: tkcoord.v1.StatusResponse
-	(*Member)(nil),                     // 10: tkcoord.v1.Member
-	(*Alarm)(nil),                      // 11: tkcoord.v1.Alarm
-	(*GetPoliciesRequest)(nil),         // 12: tkcoord.v1.GetPoliciesRequest
-	(*GetPoliciesResponse)(nil),        // 13: tkcoord.v1.GetPoliciesResponse
-	(*Policy)(nil),                     // 14: tkcoord.v1.Policy
-	(*Rule)(nil),                       // 15: tkcoord.v1.Rule
-	(*Sharing)(nil),                    // 16: tkcoord.v1.Sharing
-	(*Rate)(nil),                       // 17: tkcoord.v1.Rate
-	(*Tier)(nil),                       // 18: tkcoord.v1.Tier
-	(*Guard)(nil),                      // 19: tkcoord.v1.Guard
-	(*Cadence)(nil),                    // 20: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),               // 21: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),             // 22: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                  // 23: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),        // 24: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),       // 25: tkcoord.v1.GetOccupancyResponse
-	(*EdgeShare)(nil),                  // 26: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                     // 27: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),           // 28: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),          // 29: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                // 30: tkcoord.v1.TenantShare
-	(*SaveSnapshotRequest)(nil),        // 31: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),       // 32: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),       // 33: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),      // 34: tkcoord.v1.ApplyPoliciesResponse
-	(*TransferLeadershipRequest)(nil),  // 35: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil), // 36: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),        // 37: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),       // 38: tkcoord.v1.RemoveMemberResponse
-	(*GetLevelRequest)(nil),            // 39: tkcoord.v1.GetLevelRequest
-	(*GetLevelResponse)(nil),           // 40: tkcoord.v1.GetLevelResponse
-	(*VoterFormat)(nil),                // 41: tkcoord.v1.VoterFormat
-	(*RaiseLevelRequest)(nil),          // 42: tkcoord.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),         // 43: tkcoord.v1.RaiseLevelResponse
-	(*DigestRequest)(nil),              // 44: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),             // 45: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                 // 46: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),               // 47: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),              // 48: tkcoord.v1.StatsResponse
-	(*StateDigestRequest)(nil),         // 49: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),        // 50: tkcoord.v1.StateDigestResponse
-	(*TakeDownRequest)(nil),            // 51: tkcoord.v1.TakeDownRequest
-	(*TakeDownResponse)(nil),           // 52: tkcoord.v1.TakeDownResponse
-	(*LeaderGoneRequest)(nil),          // 53: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),         // 54: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),            // 55: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),           // 56: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                // 57: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),               // 58: tkcoord.v1.PolicyChange
-	(*KeepAuditRequest)(nil),           // 59: tkcoord.v1.KeepAuditRequest
-	(*KeepAuditResponse)(nil),          // 60: tkcoord.v1.KeepAuditResponse
-	nil,                                // 61: tkcoord.v1.Sharing.WeightsEntry
-	(*Leader)(nil),                     // 62: tkcoord.v1.Leader
-	(*ShareTerms)(nil),                 // 63: tkcoord.v1.ShareTerms
+	(*BootstrapRequest)(nil),            // 0: tkcoord.v1.FoundClusterRequest
+	(*ClusterSettings)(nil),             // 1: tkcoord.v1.ClusterSettings
+	(*BootstrapResponse)(nil),           // 2: tkcoord.v1.FoundClusterResponse
+	(*PrepareBootstrapRequest)(nil),     // 3: tkcoord.v1.PledgeRequest
+	(*PrepareBootstrapResponse)(nil),    // 4: tkcoord.v1.PledgeResponse
+	(*GossipPeer)(nil),                  // 5: tkcoord.v1.SeenNode
+	(*StageBootstrapRequest)(nil),       // 6: tkcoord.v1.EntrustRequest
+	(*StageBootstrapResponse)(nil),      // 7: tkcoord.v1.EntrustResponse
+	(*StatusRequest)(nil),               // 8: tkcoord.v1.StatusRequest
+	(*StatusResponse)(nil),              // 9: tkcoord.v1.StatusResponse
+	(*Member)(nil),                      // 10: tkcoord.v1.Member
+	(*Alarm)(nil),                       // 11: tkcoord.v1.Alarm
+	(*GetPoliciesRequest)(nil),          // 12: tkcoord.v1.GetPoliciesRequest
+	(*GetPoliciesResponse)(nil),         // 13: tkcoord.v1.GetPoliciesResponse
+	(*Policy)(nil),                      // 14: tkcoord.v1.Policy
+	(*Rule)(nil),                        // 15: tkcoord.v1.Rule
+	(*Sharing)(nil),                     // 16: tkcoord.v1.Sharing
+	(*Rate)(nil),                        // 17: tkcoord.v1.Rate
+	(*Tier)(nil),                        // 18: tkcoord.v1.Tier
+	(*Guard)(nil),                       // 19: tkcoord.v1.Guard
+	(*Cadence)(nil),                     // 20: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),                // 21: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),              // 22: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                   // 23: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),         // 24: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),        // 25: tkcoord.v1.GetOccupancyResponse
+	(*EdgeShare)(nil),                   // 26: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                      // 27: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),            // 28: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),           // 29: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                 // 30: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),         // 31: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),        // 32: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),        // 33: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),       // 34: tkcoord.v1.ApplyPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 35: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 36: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 37: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 38: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 39: tkcoord.v1.GetLevelRequest
+	(*GetClusterVersionResponse)(nil),   // 40: tkcoord.v1.GetLevelResponse
+	(*VoterFormat)(nil),                 // 41: tkcoord.v1.VoterFormat
+	(*RaiseClusterVersionRequest)(nil),  // 42: tkcoord.v1.RaiseLevelRequest
+	(*RaiseClusterVersionResponse)(nil), // 43: tkcoord.v1.RaiseLevelResponse
+	(*DigestRequest)(nil),               // 44: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 45: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 46: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 47: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 48: tkcoord.v1.StatsResponse
+	(*StateDigestRequest)(nil),          // 49: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 50: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 51: tkcoord.v1.TakeDownRequest
+	(*CheckSafeToStopResponse)(nil),     // 52: tkcoord.v1.TakeDownResponse
+	(*LeaderGoneRequest)(nil),           // 53: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 54: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 55: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 56: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 57: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),                // 58: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 59: tkcoord.v1.KeepAuditRequest
+	(*AppendAuditResponse)(nil),         // 60: tkcoord.v1.KeepAuditResponse
+	nil,                                 // 61: tkcoord.v1.Sharing.WeightsEntry
+	(*Leader)(nil),                      // 62: tkcoord.v1.Leader
+	(*ShareTerms)(nil),                  // 63: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	1,  // 0: tkcoord.v1.FoundClusterRequest.settings:type_name -> tkcoord.v1.ClusterSettings

@@ -19,20 +19,20 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Admin_Status_FullMethodName             = "/tkcoord.v1.Admin/Status"
-	Admin_FoundCluster_FullMethodName       = "/tkcoord.v1.Admin/FoundCluster"
-	Admin_GetPolicies_FullMethodName        = "/tkcoord.v1.Admin/GetPolicies"
-	Admin_ApplyPolicies_FullMethodName      = "/tkcoord.v1.Admin/ApplyPolicies"
-	Admin_GetShares_FullMethodName          = "/tkcoord.v1.Admin/GetShares"
-	Admin_GetOccupancy_FullMethodName       = "/tkcoord.v1.Admin/GetOccupancy"
-	Admin_SaveSnapshot_FullMethodName       = "/tkcoord.v1.Admin/SaveSnapshot"
-	Admin_TransferLeadership_FullMethodName = "/tkcoord.v1.Admin/TransferLeadership"
-	Admin_RemoveMember_FullMethodName       = "/tkcoord.v1.Admin/RemoveMember"
-	Admin_TakeDown_FullMethodName           = "/tkcoord.v1.Admin/TakeDown"
-	Admin_GetLevel_FullMethodName           = "/tkcoord.v1.Admin/GetLevel"
-	Admin_RaiseLevel_FullMethodName         = "/tkcoord.v1.Admin/RaiseLevel"
-	Admin_GetAudit_FullMethodName           = "/tkcoord.v1.Admin/GetAudit"
-	Admin_Digest_FullMethodName             = "/tkcoord.v1.Admin/Digest"
+	Admin_Status_FullMethodName              = "/tkcoord.v1.Admin/Status"
+	Admin_Bootstrap_FullMethodName           = "/tkcoord.v1.Admin/FoundCluster"
+	Admin_GetPolicies_FullMethodName         = "/tkcoord.v1.Admin/GetPolicies"
+	Admin_ApplyPolicies_FullMethodName       = "/tkcoord.v1.Admin/ApplyPolicies"
+	Admin_GetShares_FullMethodName           = "/tkcoord.v1.Admin/GetShares"
+	Admin_GetOccupancy_FullMethodName        = "/tkcoord.v1.Admin/GetOccupancy"
+	Admin_SaveSnapshot_FullMethodName        = "/tkcoord.v1.Admin/SaveSnapshot"
+	Admin_TransferLeadership_FullMethodName  = "/tkcoord.v1.Admin/TransferLeadership"
+	Admin_RemoveMember_FullMethodName        = "/tkcoord.v1.Admin/RemoveMember"
+	Admin_CheckSafeToStop_FullMethodName     = "/tkcoord.v1.Admin/TakeDown"
+	Admin_GetClusterVersion_FullMethodName   = "/tkcoord.v1.Admin/GetLevel"
+	Admin_RaiseClusterVersion_FullMethodName = "/tkcoord.v1.Admin/RaiseLevel"
+	Admin_GetAudit_FullMethodName            = "/tkcoord.v1.Admin/GetAudit"
+	Admin_Digest_FullMethodName              = "/tkcoord.v1.Admin/Digest"
 )
 
 // AdminClient is the client API for Admin service.
@@ -49,7 +49,7 @@ type AdminClient interface {
 	// must be among them. If they are one cluster already, it changes nothing and
 	// returns that one, so it may be repeated. FAILED_PRECONDITION: nothing was
 	// changed; the text says which node prevents it and what to do.
-	FoundCluster(ctx context.Context, in *FoundClusterRequest, opts ...grpc.CallOption) (*FoundClusterResponse, error)
+	Bootstrap(ctx context.Context, in *BootstrapRequest, opts ...grpc.CallOption) (*BootstrapResponse, error)
 	// GetPolicies returns policies with their counters. The read is linearizable,
 	// unless the request allows a stale one.
 	GetPolicies(ctx context.Context, in *GetPoliciesRequest, opts ...grpc.CallOption) (*GetPoliciesResponse, error)
@@ -74,13 +74,13 @@ type AdminClient interface {
 	// TakeDown says whether a node may be taken down now, to restart it or to
 	// give it a new disk. It may be if the other voters are a majority and no
 	// change of the members is under way.
-	TakeDown(ctx context.Context, in *TakeDownRequest, opts ...grpc.CallOption) (*TakeDownResponse, error)
+	CheckSafeToStop(ctx context.Context, in *CheckSafeToStopRequest, opts ...grpc.CallOption) (*CheckSafeToStopResponse, error)
 	// GetLevel returns the level of the cluster, which is the newest log format in use,
 	// and the newest format that each voter reads.
-	GetLevel(ctx context.Context, in *GetLevelRequest, opts ...grpc.CallOption) (*GetLevelResponse, error)
+	GetClusterVersion(ctx context.Context, in *GetClusterVersionRequest, opts ...grpc.CallOption) (*GetClusterVersionResponse, error)
 	// RaiseLevel raises the level once every voter reads the format. This cannot
 	// be undone. FAILED_PRECONDITION: a voter is too old, or did not answer.
-	RaiseLevel(ctx context.Context, in *RaiseLevelRequest, opts ...grpc.CallOption) (*RaiseLevelResponse, error)
+	RaiseClusterVersion(ctx context.Context, in *RaiseClusterVersionRequest, opts ...grpc.CallOption) (*RaiseClusterVersionResponse, error)
 	// GetAudit returns audit records: who changed policies, members, the level and so on,
 	// or tried to.
 	GetAudit(ctx context.Context, in *GetAuditRequest, opts ...grpc.CallOption) (*GetAuditResponse, error)
@@ -108,10 +108,10 @@ func (c *adminClient) Status(ctx context.Context, in *StatusRequest, opts ...grp
 	return out, nil
 }
 
-func (c *adminClient) FoundCluster(ctx context.Context, in *FoundClusterRequest, opts ...grpc.CallOption) (*FoundClusterResponse, error) {
+func (c *adminClient) Bootstrap(ctx context.Context, in *BootstrapRequest, opts ...grpc.CallOption) (*BootstrapResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(FoundClusterResponse)
-	err := c.cc.Invoke(ctx, Admin_FoundCluster_FullMethodName, in, out, cOpts...)
+	out := new(BootstrapResponse)
+	err := c.cc.Invoke(ctx, Admin_Bootstrap_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -197,30 +197,30 @@ func (c *adminClient) RemoveMember(ctx context.Context, in *RemoveMemberRequest,
 	return out, nil
 }
 
-func (c *adminClient) TakeDown(ctx context.Context, in *TakeDownRequest, opts ...grpc.CallOption) (*TakeDownResponse, error) {
+func (c *adminClient) CheckSafeToStop(ctx context.Context, in *CheckSafeToStopRequest, opts ...grpc.CallOption) (*CheckSafeToStopResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(TakeDownResponse)
-	err := c.cc.Invoke(ctx, Admin_TakeDown_FullMethodName, in, out, cOpts...)
+	out := new(CheckSafeToStopResponse)
+	err := c.cc.Invoke(ctx, Admin_CheckSafeToStop_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	return out, nil
 }
 
-func (c *adminClient) GetLevel(ctx context.Context, in *GetLevelRequest, opts ...grpc.CallOption) (*GetLevelResponse, error) {
+func (c *adminClient) GetClusterVersion(ctx context.Context, in *GetClusterVersionRequest, opts ...grpc.CallOption) (*GetClusterVersionResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(GetLevelResponse)
-	err := c.cc.Invoke(ctx, Admin_GetLevel_FullMethodName, in, out, cOpts...)
+	out := new(GetClusterVersionResponse)
+	err := c.cc.Invoke(ctx, Admin_GetClusterVersion_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	return out, nil
 }
 
-func (c *adminClient) RaiseLevel(ctx context.Context, in *RaiseLevelRequest, opts ...grpc.CallOption) (*RaiseLevelResponse, error) {
+func (c *adminClient) RaiseClusterVersion(ctx context.Context, in *RaiseClusterVersionRequest, opts ...grpc.CallOption) (*RaiseClusterVersionResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RaiseLevelResponse)
-	err := c.cc.Invoke(ctx, Admin_RaiseLevel_FullMethodName, in, out, cOpts...)
+	out := new(RaiseClusterVersionResponse)
+	err := c.cc.Invoke(ctx, Admin_RaiseClusterVersion_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -261,7 +261,7 @@ type AdminServer interface {
 	// must be among them. If they are one cluster already, it changes nothing and
 	// returns that one, so it may be repeated. FAILED_PRECONDITION: nothing was
 	// changed; the text says which node prevents it and what to do.
-	FoundCluster(context.Context, *FoundClusterRequest) (*FoundClusterResponse, error)
+	Bootstrap(context.Context, *BootstrapRequest) (*BootstrapResponse, error)
 	// GetPolicies returns policies with their counters. The read is linearizable,
 	// unless the request allows a stale one.
 	GetPolicies(context.Context, *GetPoliciesRequest) (*GetPoliciesResponse, error)
@@ -286,13 +286,13 @@ type AdminServer interface {
 	// TakeDown says whether a node may be taken down now, to restart it or to
 	// give it a new disk. It may be if the other voters are a majority and no
 	// change of the members is under way.
-	TakeDown(context.Context, *TakeDownRequest) (*TakeDownResponse, error)
+	CheckSafeToStop(context.Context, *CheckSafeToStopRequest) (*CheckSafeToStopResponse, error)
 	// GetLevel returns the level of the cluster, which is the newest log format in use,
 	// and the newest format that each voter reads.
-	GetLevel(context.Context, *GetLevelRequest) (*GetLevelResponse, error)
+	GetClusterVersion(context.Context, *GetClusterVersionRequest) (*GetClusterVersionResponse, error)
 	// RaiseLevel raises the level once every voter reads the format. This cannot
 	// be undone. FAILED_PRECONDITION: a voter is too old, or did not answer.
-	RaiseLevel(context.Context, *RaiseLevelRequest) (*RaiseLevelResponse, error)
+	RaiseClusterVersion(context.Context, *RaiseClusterVersionRequest) (*RaiseClusterVersionResponse, error)
 	// GetAudit returns audit records: who changed policies, members, the level and so on,
 	// or tried to.
 	GetAudit(context.Context, *GetAuditRequest) (*GetAuditResponse, error)
@@ -313,7 +313,7 @@ type UnimplementedAdminServer struct{}
 func (UnimplementedAdminServer) Status(context.Context, *StatusRequest) (*StatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
 }
-func (UnimplementedAdminServer) FoundCluster(context.Context, *FoundClusterRequest) (*FoundClusterResponse, error) {
+func (UnimplementedAdminServer) Bootstrap(context.Context, *BootstrapRequest) (*BootstrapResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FoundCluster not implemented")
 }
 func (UnimplementedAdminServer) GetPolicies(context.Context, *GetPoliciesRequest) (*GetPoliciesResponse, error) {
@@ -337,13 +337,13 @@ func (UnimplementedAdminServer) TransferLeadership(context.Context, *TransferLea
 func (UnimplementedAdminServer) RemoveMember(context.Context, *RemoveMemberRequest) (*RemoveMemberResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveMember not implemented")
 }
-func (UnimplementedAdminServer) TakeDown(context.Context, *TakeDownRequest) (*TakeDownResponse, error) {
+func (UnimplementedAdminServer) CheckSafeToStop(context.Context, *CheckSafeToStopRequest) (*CheckSafeToStopResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TakeDown not implemented")
 }
-func (UnimplementedAdminServer) GetLevel(context.Context, *GetLevelRequest) (*GetLevelResponse, error) {
+func (UnimplementedAdminServer) GetClusterVersion(context.Context, *GetClusterVersionRequest) (*GetClusterVersionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetLevel not implemented")
 }
-func (UnimplementedAdminServer) RaiseLevel(context.Context, *RaiseLevelRequest) (*RaiseLevelResponse, error) {
+func (UnimplementedAdminServer) RaiseClusterVersion(context.Context, *RaiseClusterVersionRequest) (*RaiseClusterVersionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RaiseLevel not implemented")
 }
 func (UnimplementedAdminServer) GetAudit(context.Context, *GetAuditRequest) (*GetAuditResponse, error) {
@@ -392,19 +392,19 @@ func _Admin_Status_Handler(srv interface{}, ctx context.Context, dec func(interf
 }
 
 func _Admin_FoundCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(FoundClusterRequest)
+	in := new(BootstrapRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).FoundCluster(ctx, in)
+		return srv.(AdminServer).Bootstrap(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_FoundCluster_FullMethodName,
+		FullMethod: Admin_Bootstrap_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).FoundCluster(ctx, req.(*FoundClusterRequest))
+		return srv.(AdminServer).Bootstrap(ctx, req.(*BootstrapRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -529,55 +529,55 @@ func _Admin_RemoveMember_Handler(srv interface{}, ctx context.Context, dec func(
 }
 
 func _Admin_TakeDown_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(TakeDownRequest)
+	in := new(CheckSafeToStopRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).TakeDown(ctx, in)
+		return srv.(AdminServer).CheckSafeToStop(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_TakeDown_FullMethodName,
+		FullMethod: Admin_CheckSafeToStop_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).TakeDown(ctx, req.(*TakeDownRequest))
+		return srv.(AdminServer).CheckSafeToStop(ctx, req.(*CheckSafeToStopRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
 
 func _Admin_GetLevel_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(GetLevelRequest)
+	in := new(GetClusterVersionRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).GetLevel(ctx, in)
+		return srv.(AdminServer).GetClusterVersion(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_GetLevel_FullMethodName,
+		FullMethod: Admin_GetClusterVersion_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).GetLevel(ctx, req.(*GetLevelRequest))
+		return srv.(AdminServer).GetClusterVersion(ctx, req.(*GetClusterVersionRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
 
 func _Admin_RaiseLevel_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RaiseLevelRequest)
+	in := new(RaiseClusterVersionRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).RaiseLevel(ctx, in)
+		return srv.(AdminServer).RaiseClusterVersion(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_RaiseLevel_FullMethodName,
+		FullMethod: Admin_RaiseClusterVersion_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).RaiseLevel(ctx, req.(*RaiseLevelRequest))
+		return srv.(AdminServer).RaiseClusterVersion(ctx, req.(*RaiseClusterVersionRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -689,12 +689,12 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	Node_Stats_FullMethodName       = "/tkcoord.v1.Node/Stats"
-	Node_StateDigest_FullMethodName = "/tkcoord.v1.Node/StateDigest"
-	Node_LeaderGone_FullMethodName  = "/tkcoord.v1.Node/LeaderGone"
-	Node_Pledge_FullMethodName      = "/tkcoord.v1.Node/Pledge"
-	Node_Entrust_FullMethodName     = "/tkcoord.v1.Node/Entrust"
-	Node_KeepAudit_FullMethodName   = "/tkcoord.v1.Node/KeepAudit"
+	Node_Stats_FullMethodName            = "/tkcoord.v1.Node/Stats"
+	Node_StateDigest_FullMethodName      = "/tkcoord.v1.Node/StateDigest"
+	Node_LeaderGone_FullMethodName       = "/tkcoord.v1.Node/LeaderGone"
+	Node_PrepareBootstrap_FullMethodName = "/tkcoord.v1.Node/Pledge"
+	Node_StageBootstrap_FullMethodName   = "/tkcoord.v1.Node/Entrust"
+	Node_AppendAudit_FullMethodName      = "/tkcoord.v1.Node/KeepAudit"
 )
 
 // NodeClient is the client API for Node service.
@@ -713,12 +713,12 @@ type NodeClient interface {
 	LeaderGone(ctx context.Context, in *LeaderGoneRequest, opts ...grpc.CallOption) (*LeaderGoneResponse, error)
 	// Pledge asks this node to take part in the founding of a cluster, and in no
 	// other one for half a minute. It may be repeated.
-	Pledge(ctx context.Context, in *PledgeRequest, opts ...grpc.CallOption) (*PledgeResponse, error)
+	PrepareBootstrap(ctx context.Context, in *PrepareBootstrapRequest, opts ...grpc.CallOption) (*PrepareBootstrapResponse, error)
 	// Entrust gives a node that has pledged the first entry of the cluster.
-	Entrust(ctx context.Context, in *EntrustRequest, opts ...grpc.CallOption) (*EntrustResponse, error)
+	StageBootstrap(ctx context.Context, in *StageBootstrapRequest, opts ...grpc.CallOption) (*StageBootstrapResponse, error)
 	// KeepAudit puts the audit record of something that is not in the log itself into the log.
 	// Only the leader can.
-	KeepAudit(ctx context.Context, in *KeepAuditRequest, opts ...grpc.CallOption) (*KeepAuditResponse, error)
+	AppendAudit(ctx context.Context, in *AppendAuditRequest, opts ...grpc.CallOption) (*AppendAuditResponse, error)
 }
 
 type nodeClient struct {
@@ -759,30 +759,30 @@ func (c *nodeClient) LeaderGone(ctx context.Context, in *LeaderGoneRequest, opts
 	return out, nil
 }
 
-func (c *nodeClient) Pledge(ctx context.Context, in *PledgeRequest, opts ...grpc.CallOption) (*PledgeResponse, error) {
+func (c *nodeClient) PrepareBootstrap(ctx context.Context, in *PrepareBootstrapRequest, opts ...grpc.CallOption) (*PrepareBootstrapResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PledgeResponse)
-	err := c.cc.Invoke(ctx, Node_Pledge_FullMethodName, in, out, cOpts...)
+	out := new(PrepareBootstrapResponse)
+	err := c.cc.Invoke(ctx, Node_PrepareBootstrap_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	return out, nil
 }
 
-func (c *nodeClient) Entrust(ctx context.Context, in *EntrustRequest, opts ...grpc.CallOption) (*EntrustResponse, error) {
+func (c *nodeClient) StageBootstrap(ctx context.Context, in *StageBootstrapRequest, opts ...grpc.CallOption) (*StageBootstrapResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(EntrustResponse)
-	err := c.cc.Invoke(ctx, Node_Entrust_FullMethodName, in, out, cOpts...)
+	out := new(StageBootstrapResponse)
+	err := c.cc.Invoke(ctx, Node_StageBootstrap_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	return out, nil
 }
 
-func (c *nodeClient) KeepAudit(ctx context.Context, in *KeepAuditRequest, opts ...grpc.CallOption) (*KeepAuditResponse, error) {
+func (c *nodeClient) AppendAudit(ctx context.Context, in *AppendAuditRequest, opts ...grpc.CallOption) (*AppendAuditResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(KeepAuditResponse)
-	err := c.cc.Invoke(ctx, Node_KeepAudit_FullMethodName, in, out, cOpts...)
+	out := new(AppendAuditResponse)
+	err := c.cc.Invoke(ctx, Node_AppendAudit_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -805,12 +805,12 @@ type NodeServer interface {
 	LeaderGone(context.Context, *LeaderGoneRequest) (*LeaderGoneResponse, error)
 	// Pledge asks this node to take part in the founding of a cluster, and in no
 	// other one for half a minute. It may be repeated.
-	Pledge(context.Context, *PledgeRequest) (*PledgeResponse, error)
+	PrepareBootstrap(context.Context, *PrepareBootstrapRequest) (*PrepareBootstrapResponse, error)
 	// Entrust gives a node that has pledged the first entry of the cluster.
-	Entrust(context.Context, *EntrustRequest) (*EntrustResponse, error)
+	StageBootstrap(context.Context, *StageBootstrapRequest) (*StageBootstrapResponse, error)
 	// KeepAudit puts the audit record of something that is not in the log itself into the log.
 	// Only the leader can.
-	KeepAudit(context.Context, *KeepAuditRequest) (*KeepAuditResponse, error)
+	AppendAudit(context.Context, *AppendAuditRequest) (*AppendAuditResponse, error)
 	mustEmbedUnimplementedNodeServer()
 }
 
@@ -830,13 +830,13 @@ func (UnimplementedNodeServer) StateDigest(context.Context, *StateDigestRequest)
 func (UnimplementedNodeServer) LeaderGone(context.Context, *LeaderGoneRequest) (*LeaderGoneResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LeaderGone not implemented")
 }
-func (UnimplementedNodeServer) Pledge(context.Context, *PledgeRequest) (*PledgeResponse, error) {
+func (UnimplementedNodeServer) PrepareBootstrap(context.Context, *PrepareBootstrapRequest) (*PrepareBootstrapResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Pledge not implemented")
 }
-func (UnimplementedNodeServer) Entrust(context.Context, *EntrustRequest) (*EntrustResponse, error) {
+func (UnimplementedNodeServer) StageBootstrap(context.Context, *StageBootstrapRequest) (*StageBootstrapResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Entrust not implemented")
 }
-func (UnimplementedNodeServer) KeepAudit(context.Context, *KeepAuditRequest) (*KeepAuditResponse, error) {
+func (UnimplementedNodeServer) AppendAudit(context.Context, *AppendAuditRequest) (*AppendAuditResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method KeepAudit not implemented")
 }
 func (UnimplementedNodeServer) mustEmbedUnimplementedNodeServer() {}
@@ -915,55 +915,55 @@ func _Node_LeaderGone_Handler(srv interface{}, ctx context.Context, dec func(int
 }
 
 func _Node_Pledge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PledgeRequest)
+	in := new(PrepareBootstrapRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(NodeServer).Pledge(ctx, in)
+		return srv.(NodeServer).PrepareBootstrap(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Node_Pledge_FullMethodName,
+		FullMethod: Node_PrepareBootstrap_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(NodeServer).Pledge(ctx, req.(*PledgeRequest))
+		return srv.(NodeServer).PrepareBootstrap(ctx, req.(*PrepareBootstrapRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
 
 func _Node_Entrust_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(EntrustRequest)
+	in := new(StageBootstrapRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(NodeServer).Entrust(ctx, in)
+		return srv.(NodeServer).StageBootstrap(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Node_Entrust_FullMethodName,
+		FullMethod: Node_StageBootstrap_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(NodeServer).Entrust(ctx, req.(*EntrustRequest))
+		return srv.(NodeServer).StageBootstrap(ctx, req.(*StageBootstrapRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
 
 func _Node_KeepAudit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(KeepAuditRequest)
+	in := new(AppendAuditRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(NodeServer).KeepAudit(ctx, in)
+		return srv.(NodeServer).AppendAudit(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Node_KeepAudit_FullMethodName,
+		FullMethod: Node_AppendAudit_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(NodeServer).KeepAudit(ctx, req.(*KeepAuditRequest))
+		return srv.(NodeServer).AppendAudit(ctx, req.(*AppendAuditRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -24,16 +24,16 @@ const (
 type Reason int32
 
 const (
-	Reason_REASON_UNSPECIFIED    Reason = 0
-	Reason_REASON_UNKNOWN_POLICY Reason = 1
-	Reason_REASON_INVALID        Reason = 2 // a field is out of range
-	Reason_REASON_OVERSPENT      Reason = 3 // used + returned exceed granted
-	Reason_REASON_BACKWARDS      Reason = 4 // a total is lower than in an earlier exchange
-	Reason_REASON_FUTURE_WINDOW  Reason = 5
-	Reason_REASON_EXHAUSTED      Reason = 6 // a bound is reached: keys of the policy, holders of the budget
-	Reason_REASON_UNSUPPORTED    Reason = 7 // the policy has no credits to lease
-	Reason_REASON_PENDING        Reason = 8 // the region is asking its parent
-	Reason_REASON_PARENT_AWAY    Reason = 9 // the region cannot decide, since its parent does not answer
+	Reason_REASON_UNSPECIFIED        Reason = 0
+	Reason_REASON_UNKNOWN_POLICY     Reason = 1
+	Reason_REASON_INVALID            Reason = 2 // a field is out of range
+	Reason_REASON_OVERSPENT          Reason = 3 // used + returned exceed granted
+	Reason_REASON_BACKWARDS          Reason = 4 // a total is lower than in an earlier exchange
+	Reason_REASON_FUTURE_WINDOW      Reason = 5
+	Reason_REASON_EXHAUSTED          Reason = 6 // a bound is reached: keys of the policy, holders of the budget
+	Reason_REASON_UNSUPPORTED        Reason = 7 // the policy has no credits to lease
+	Reason_REASON_PENDING            Reason = 8 // the region is asking its parent
+	Reason_REASON_PARENT_UNREACHABLE Reason = 9 // the region cannot decide, since its parent does not answer
 )
 
 // Enum value maps for Reason.
@@ -237,7 +237,7 @@ type AcquireResponse struct {
 	// is no such ticket. Permits that were held have ended, then, and others may have them.
 	TtlMs int64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// It is the ticket's turn, since the request was answered at first: ask again at once.
-	Turn bool `protobuf:"varint,3,opt,name=turn,proto3" json:"turn,omitempty"`
+	RetryNow bool `protobuf:"varint,3,opt,name=turn,proto3" json:"turn,omitempty"`
 	// How many tickets are served before this one.
 	Ahead int64 `protobuf:"varint,4,opt,name=ahead,proto3" json:"ahead,omitempty"`
 	// One of those who hold permits now, as far as that is known.
@@ -295,9 +295,9 @@ func (x *AcquireResponse) GetTtlMs() int64 {
 	return 0
 }
 
-func (x *AcquireResponse) GetTurn() bool {
+func (x *AcquireResponse) GetRetryNow() bool {
 	if x != nil {
-		return x.Turn
+		return x.RetryNow
 	}
 	return false
 }
@@ -344,7 +344,7 @@ func (x *AcquireResponse) GetSlewPpm() uint32 {
 	return 0
 }
 
-type GiveUpRequest struct {
+type ReleaseTicketRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ticket        []byte                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	ClusterId     string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -352,20 +352,20 @@ type GiveUpRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *GiveUpRequest) Reset() {
-	*x = GiveUpRequest{}
+func (x *ReleaseTicketRequest) Reset() {
+	*x = ReleaseTicketRequest{}
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *GiveUpRequest) String() string {
+func (x *ReleaseTicketRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*GiveUpRequest) ProtoMessage() {}
+func (*ReleaseTicketRequest) ProtoMessage() {}
 
-func (x *GiveUpRequest) ProtoReflect() protoreflect.Message {
+func (x *ReleaseTicketRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -378,44 +378,44 @@ func (x *GiveUpRequest) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use GiveUpRequest.ProtoReflect.Descriptor instead.
-func (*GiveUpRequest) Descriptor() ([]byte, []int) {
+func (*ReleaseTicketRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *GiveUpRequest) GetTicket() []byte {
+func (x *ReleaseTicketRequest) GetTicket() []byte {
 	if x != nil {
 		return x.Ticket
 	}
 	return nil
 }
 
-func (x *GiveUpRequest) GetClusterId() string {
+func (x *ReleaseTicketRequest) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
 }
 
-type GiveUpResponse struct {
+type ReleaseTicketResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *GiveUpResponse) Reset() {
-	*x = GiveUpResponse{}
+func (x *ReleaseTicketResponse) Reset() {
+	*x = ReleaseTicketResponse{}
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *GiveUpResponse) String() string {
+func (x *ReleaseTicketResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*GiveUpResponse) ProtoMessage() {}
+func (*ReleaseTicketResponse) ProtoMessage() {}
 
-func (x *GiveUpResponse) ProtoReflect() protoreflect.Message {
+func (x *ReleaseTicketResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -428,7 +428,7 @@ func (x *GiveUpResponse) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use GiveUpResponse.ProtoReflect.Descriptor instead.
-func (*GiveUpResponse) Descriptor() ([]byte, []int) {
+func (*ReleaseTicketResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{3}
 }
 
@@ -448,7 +448,7 @@ type ExchangeRequest struct {
 	// number.
 	Seq uint64 `protobuf:"varint,4,opt,name=seq,proto3" json:"seq,omitempty"`
 	// At most 4096 budgets, each at most once.
-	Asks []*Ask `protobuf:"bytes,5,rep,name=asks,proto3" json:"asks,omitempty"`
+	LeaseRequests []*LeaseRequest `protobuf:"bytes,5,rep,name=asks,proto3" json:"asks,omitempty"`
 	// The cluster to which the edge belongs, from its settings or its first
 	// answer. Another cluster refuses the exchange. Empty while the edge does not
 	// know it.
@@ -467,11 +467,11 @@ type ExchangeRequest struct {
 	// shares an entry of the log. An entry costs the cluster many times as much as an
 	// exchange in it. So an edge should say how long it can do with what it has. 0: it
 	// needs the answer now. The cluster waits for at most 250 ms.
-	PatienceMs uint32 `protobuf:"varint,9,opt,name=patience_ms,json=patienceMs,proto3" json:"patience_ms,omitempty"`
+	LingerMs uint32 `protobuf:"varint,9,opt,name=patience_ms,json=patienceMs,proto3" json:"patience_ms,omitempty"`
 	// At most 1024 concurrency limits of which the edge has a share, each at most once.
-	Uses          []*Use `protobuf:"bytes,10,rep,name=uses,proto3" json:"uses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ConcurrencyReports []*ConcurrencyReport `protobuf:"bytes,10,rep,name=uses,proto3" json:"uses,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ExchangeRequest) Reset() {
@@ -532,9 +532,9 @@ func (x *ExchangeRequest) GetSeq() uint64 {
 	return 0
 }
 
-func (x *ExchangeRequest) GetAsks() []*Ask {
+func (x *ExchangeRequest) GetLeaseRequests() []*LeaseRequest {
 	if x != nil {
-		return x.Asks
+		return x.LeaseRequests
 	}
 	return nil
 }
@@ -560,16 +560,16 @@ func (x *ExchangeRequest) GetGeneration() uint64 {
 	return 0
 }
 
-func (x *ExchangeRequest) GetPatienceMs() uint32 {
+func (x *ExchangeRequest) GetLingerMs() uint32 {
 	if x != nil {
-		return x.PatienceMs
+		return x.LingerMs
 	}
 	return 0
 }
 
-func (x *ExchangeRequest) GetUses() []*Use {
+func (x *ExchangeRequest) GetConcurrencyReports() []*ConcurrencyReport {
 	if x != nil {
-		return x.Uses
+		return x.ConcurrencyReports
 	}
 	return nil
 }
@@ -577,7 +577,7 @@ func (x *ExchangeRequest) GetUses() []*Use {
 // Use reports the requests that an edge has in flight under one concurrency limit, and renews
 // its share of it. The policy must have concurrency and no strategy. Numbers are from 0 to
 // 2^32-1. An exchange whose uses have changed needs a new seq.
-type Use struct {
+type ConcurrencyReport struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// At most 1024 bytes. Empty unless the policy has a limit for each key (perKey).
@@ -593,7 +593,7 @@ type Use struct {
 	// The edge gives its share back. It has nothing in flight, and starts nothing any more.
 	Leave bool `protobuf:"varint,7,opt,name=leave,proto3" json:"leave,omitempty"`
 	// The edge calls Acquire for its requests, and wants no share.
-	Queues bool `protobuf:"varint,8,opt,name=queues,proto3" json:"queues,omitempty"`
+	UsesPermits bool `protobuf:"varint,8,opt,name=queues,proto3" json:"queues,omitempty"`
 	// The edge's own estimate of the limit, see ShareTerms.estimator; 0 for none.
 	Estimate int64 `protobuf:"varint,9,opt,name=estimate,proto3" json:"estimate,omitempty"`
 	// The median time of the requests that ended since the last report, rounded up; 0 for none.
@@ -605,20 +605,20 @@ type Use struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Use) Reset() {
-	*x = Use{}
+func (x *ConcurrencyReport) Reset() {
+	*x = ConcurrencyReport{}
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Use) String() string {
+func (x *ConcurrencyReport) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Use) ProtoMessage() {}
+func (*ConcurrencyReport) ProtoMessage() {}
 
-func (x *Use) ProtoReflect() protoreflect.Message {
+func (x *ConcurrencyReport) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -631,81 +631,81 @@ func (x *Use) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use Use.ProtoReflect.Descriptor instead.
-func (*Use) Descriptor() ([]byte, []int) {
+func (*ConcurrencyReport) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *Use) GetPolicy() string {
+func (x *ConcurrencyReport) GetPolicy() string {
 	if x != nil {
 		return x.Policy
 	}
 	return ""
 }
 
-func (x *Use) GetKey() string {
+func (x *ConcurrencyReport) GetKey() string {
 	if x != nil {
 		return x.Key
 	}
 	return ""
 }
 
-func (x *Use) GetApplied() uint64 {
+func (x *ConcurrencyReport) GetApplied() uint64 {
 	if x != nil {
 		return x.Applied
 	}
 	return 0
 }
 
-func (x *Use) GetInUse() int64 {
+func (x *ConcurrencyReport) GetInUse() int64 {
 	if x != nil {
 		return x.InUse
 	}
 	return 0
 }
 
-func (x *Use) GetWant() int64 {
+func (x *ConcurrencyReport) GetWant() int64 {
 	if x != nil {
 		return x.Want
 	}
 	return 0
 }
 
-func (x *Use) GetWaiting() int64 {
+func (x *ConcurrencyReport) GetWaiting() int64 {
 	if x != nil {
 		return x.Waiting
 	}
 	return 0
 }
 
-func (x *Use) GetLeave() bool {
+func (x *ConcurrencyReport) GetLeave() bool {
 	if x != nil {
 		return x.Leave
 	}
 	return false
 }
 
-func (x *Use) GetQueues() bool {
+func (x *ConcurrencyReport) GetUsesPermits() bool {
 	if x != nil {
-		return x.Queues
+		return x.UsesPermits
 	}
 	return false
 }
 
-func (x *Use) GetEstimate() int64 {
+func (x *ConcurrencyReport) GetEstimate() int64 {
 	if x != nil {
 		return x.Estimate
 	}
 	return 0
 }
 
-func (x *Use) GetRttMs() int64 {
+func (x *ConcurrencyReport) GetRttMs() int64 {
 	if x != nil {
 		return x.RttMs
 	}
 	return 0
 }
 
-func (x *Use) GetDropped() bool {
+func (x *ConcurrencyReport) GetDropped() bool {
 	if x != nil {
 		return x.Dropped
 	}
@@ -733,9 +733,9 @@ type Share struct {
 	TtlMs int64 `protobuf:"varint,8,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// The limit in force, how many edges share it, and about how many requests all others have in
 	// flight.
-	Ceiling int64 `protobuf:"varint,9,opt,name=ceiling,proto3" json:"ceiling,omitempty"`
-	Holders int64 `protobuf:"varint,10,opt,name=holders,proto3" json:"holders,omitempty"`
-	Others  int64 `protobuf:"varint,11,opt,name=others,proto3" json:"others,omitempty"`
+	Limit       int64 `protobuf:"varint,9,opt,name=ceiling,proto3" json:"ceiling,omitempty"`
+	Holders     int64 `protobuf:"varint,10,opt,name=holders,proto3" json:"holders,omitempty"`
+	OthersInUse int64 `protobuf:"varint,11,opt,name=others,proto3" json:"others,omitempty"`
 	// Only in an answer.
 	Terms         *ShareTerms `protobuf:"bytes,12,opt,name=terms,proto3" json:"terms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -828,9 +828,9 @@ func (x *Share) GetTtlMs() int64 {
 	return 0
 }
 
-func (x *Share) GetCeiling() int64 {
+func (x *Share) GetLimit() int64 {
 	if x != nil {
-		return x.Ceiling
+		return x.Limit
 	}
 	return 0
 }
@@ -842,9 +842,9 @@ func (x *Share) GetHolders() int64 {
 	return 0
 }
 
-func (x *Share) GetOthers() int64 {
+func (x *Share) GetOthersInUse() int64 {
 	if x != nil {
-		return x.Others
+		return x.OthersInUse
 	}
 	return 0
 }
@@ -1128,7 +1128,7 @@ func (x *Traffic) GetDenied() int64 {
 
 // Ask reports the totals of one budget, and asks for more credits of it. The
 // unit of all totals is credits.
-type Ask struct {
+type LeaseRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// At most 1024 bytes. May be empty.
@@ -1150,25 +1150,25 @@ type Ask struct {
 	// How many credits the edge expects to need in a whole window, those that it has
 	// spent included; 0 if it does not know. While a budget is scarce, what an edge may
 	// hold beyond its need is in proportion to that. It has no effect on the limit.
-	Expect        int64 `protobuf:"varint,8,opt,name=expect,proto3" json:"expect,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ExpectedDemand int64 `protobuf:"varint,8,opt,name=expect,proto3" json:"expect,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *Ask) Reset() {
-	*x = Ask{}
+func (x *LeaseRequest) Reset() {
+	*x = LeaseRequest{}
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Ask) String() string {
+func (x *LeaseRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Ask) ProtoMessage() {}
+func (*LeaseRequest) ProtoMessage() {}
 
-func (x *Ask) ProtoReflect() protoreflect.Message {
+func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1181,62 +1181,62 @@ func (x *Ask) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use Ask.ProtoReflect.Descriptor instead.
-func (*Ask) Descriptor() ([]byte, []int) {
+func (*LeaseRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *Ask) GetPolicy() string {
+func (x *LeaseRequest) GetPolicy() string {
 	if x != nil {
 		return x.Policy
 	}
 	return ""
 }
 
-func (x *Ask) GetKey() string {
+func (x *LeaseRequest) GetKey() string {
 	if x != nil {
 		return x.Key
 	}
 	return ""
 }
 
-func (x *Ask) GetWindowStartMs() int64 {
+func (x *LeaseRequest) GetWindowStartMs() int64 {
 	if x != nil {
 		return x.WindowStartMs
 	}
 	return 0
 }
 
-func (x *Ask) GetUsed() int64 {
+func (x *LeaseRequest) GetUsed() int64 {
 	if x != nil {
 		return x.Used
 	}
 	return 0
 }
 
-func (x *Ask) GetReturned() int64 {
+func (x *LeaseRequest) GetReturned() int64 {
 	if x != nil {
 		return x.Returned
 	}
 	return 0
 }
 
-func (x *Ask) GetNeed() int64 {
+func (x *LeaseRequest) GetNeed() int64 {
 	if x != nil {
 		return x.Need
 	}
 	return 0
 }
 
-func (x *Ask) GetWant() int64 {
+func (x *LeaseRequest) GetWant() int64 {
 	if x != nil {
 		return x.Want
 	}
 	return 0
 }
 
-func (x *Ask) GetExpect() int64 {
+func (x *LeaseRequest) GetExpectedDemand() int64 {
 	if x != nil {
-		return x.Expect
+		return x.ExpectedDemand
 	}
 	return 0
 }
@@ -1246,7 +1246,7 @@ type ExchangeResponse struct {
 	// The edge sends it with the next exchange.
 	Session uint64 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
 	// One for each ask, in the same order.
-	Answers []*Answer `protobuf:"bytes,2,rep,name=answers,proto3" json:"answers,omitempty"`
+	LeaseResponses []*LeaseResponse `protobuf:"bytes,2,rep,name=answers,proto3" json:"answers,omitempty"`
 	// The cluster clock at which the exchange took effect, Unix ms.
 	ClockMs int64 `protobuf:"varint,3,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// The log index at which it took effect.
@@ -1310,9 +1310,9 @@ func (x *ExchangeResponse) GetSession() uint64 {
 	return 0
 }
 
-func (x *ExchangeResponse) GetAnswers() []*Answer {
+func (x *ExchangeResponse) GetLeaseResponses() []*LeaseResponse {
 	if x != nil {
-		return x.Answers
+		return x.LeaseResponses
 	}
 	return nil
 }
@@ -1394,7 +1394,7 @@ func (x *ExchangeResponse) GetShares() []*Share {
 	return nil
 }
 
-type Answer struct {
+type LeaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Set if this ask was refused. Then the numbers are 0, and nothing changed.
 	Problem *Problem `protobuf:"bytes,1,opt,name=problem,proto3" json:"problem,omitempty"`
@@ -1410,7 +1410,7 @@ type Answer struct {
 	// The policy's limit for a window.
 	Limit int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	// What can still be granted, to anybody.
-	Left int64 `protobuf:"varint,7,opt,name=left,proto3" json:"left,omitempty"`
+	Available int64 `protobuf:"varint,7,opt,name=left,proto3" json:"left,omitempty"`
 	// 0 if the grant reached need. Otherwise the time until the next window:
 	// before it there is more only if others return credits.
 	RetryAfterMs int64 `protobuf:"varint,8,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
@@ -1428,32 +1428,32 @@ type Answer struct {
 	Batch *Batch `protobuf:"bytes,13,opt,name=batch,proto3" json:"batch,omitempty"`
 	// For a tenant of a shared budget: its part by weight, or what it has if that is more, and
 	// what can still be granted of that. Else 0. They are what the tenant should be told.
-	Part     int64 `protobuf:"varint,14,opt,name=part,proto3" json:"part,omitempty"`
-	Headroom int64 `protobuf:"varint,15,opt,name=headroom,proto3" json:"headroom,omitempty"`
+	TenantShare     int64 `protobuf:"varint,14,opt,name=part,proto3" json:"part,omitempty"`
+	TenantAvailable int64 `protobuf:"varint,15,opt,name=headroom,proto3" json:"headroom,omitempty"`
 	// In a region, about a budget of the root: the root's clock, by which the window is counted. It takes
 	// the place of ExchangeResponse.clock_ms. Else 0.
 	ClockMs int64 `protobuf:"varint,16,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// In a region: the grant did not reach need, and that is no refusal. It says why the rest is
 	// missing, mostly REASON_PENDING. retry_after_ms is 0 then.
-	Rest          *Problem `protobuf:"bytes,17,opt,name=rest,proto3" json:"rest,omitempty"`
+	Shortfall     *Problem `protobuf:"bytes,17,opt,name=rest,proto3" json:"rest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Answer) Reset() {
-	*x = Answer{}
+func (x *LeaseResponse) Reset() {
+	*x = LeaseResponse{}
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Answer) String() string {
+func (x *LeaseResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Answer) ProtoMessage() {}
+func (*LeaseResponse) ProtoMessage() {}
 
-func (x *Answer) ProtoReflect() protoreflect.Message {
+func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1466,125 +1466,125 @@ func (x *Answer) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use Answer.ProtoReflect.Descriptor instead.
-func (*Answer) Descriptor() ([]byte, []int) {
+func (*LeaseResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *Answer) GetProblem() *Problem {
+func (x *LeaseResponse) GetProblem() *Problem {
 	if x != nil {
 		return x.Problem
 	}
 	return nil
 }
 
-func (x *Answer) GetWindowStartMs() int64 {
+func (x *LeaseResponse) GetWindowStartMs() int64 {
 	if x != nil {
 		return x.WindowStartMs
 	}
 	return 0
 }
 
-func (x *Answer) GetWindowEndMs() int64 {
+func (x *LeaseResponse) GetWindowEndMs() int64 {
 	if x != nil {
 		return x.WindowEndMs
 	}
 	return 0
 }
 
-func (x *Answer) GetGranted() int64 {
+func (x *LeaseResponse) GetGranted() int64 {
 	if x != nil {
 		return x.Granted
 	}
 	return 0
 }
 
-func (x *Answer) GetTtlMs() int64 {
+func (x *LeaseResponse) GetTtlMs() int64 {
 	if x != nil {
 		return x.TtlMs
 	}
 	return 0
 }
 
-func (x *Answer) GetLimit() int64 {
+func (x *LeaseResponse) GetLimit() int64 {
 	if x != nil {
 		return x.Limit
 	}
 	return 0
 }
 
-func (x *Answer) GetLeft() int64 {
+func (x *LeaseResponse) GetAvailable() int64 {
 	if x != nil {
-		return x.Left
+		return x.Available
 	}
 	return 0
 }
 
-func (x *Answer) GetRetryAfterMs() int64 {
+func (x *LeaseResponse) GetRetryAfterMs() int64 {
 	if x != nil {
 		return x.RetryAfterMs
 	}
 	return 0
 }
 
-func (x *Answer) GetWindowMs() int64 {
+func (x *LeaseResponse) GetWindowMs() int64 {
 	if x != nil {
 		return x.WindowMs
 	}
 	return 0
 }
 
-func (x *Answer) GetDemand() int64 {
+func (x *LeaseResponse) GetDemand() int64 {
 	if x != nil {
 		return x.Demand
 	}
 	return 0
 }
 
-func (x *Answer) GetHolders() int64 {
+func (x *LeaseResponse) GetHolders() int64 {
 	if x != nil {
 		return x.Holders
 	}
 	return 0
 }
 
-func (x *Answer) GetRefusals() int64 {
+func (x *LeaseResponse) GetRefusals() int64 {
 	if x != nil {
 		return x.Refusals
 	}
 	return 0
 }
 
-func (x *Answer) GetBatch() *Batch {
+func (x *LeaseResponse) GetBatch() *Batch {
 	if x != nil {
 		return x.Batch
 	}
 	return nil
 }
 
-func (x *Answer) GetPart() int64 {
+func (x *LeaseResponse) GetTenantShare() int64 {
 	if x != nil {
-		return x.Part
+		return x.TenantShare
 	}
 	return 0
 }
 
-func (x *Answer) GetHeadroom() int64 {
+func (x *LeaseResponse) GetTenantAvailable() int64 {
 	if x != nil {
-		return x.Headroom
+		return x.TenantAvailable
 	}
 	return 0
 }
 
-func (x *Answer) GetClockMs() int64 {
+func (x *LeaseResponse) GetClockMs() int64 {
 	if x != nil {
 		return x.ClockMs
 	}
 	return 0
 }
 
-func (x *Answer) GetRest() *Problem {
+func (x *LeaseResponse) GetShortfall() *Problem {
 	if x != nil {
-		return x.Rest
+		return x.Shortfall
 	}
 	return nil
 }
@@ -1686,7 +1686,7 @@ type Problem struct {
 	Field   string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`
 	Message string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
 	// With REASON_PENDING: when to ask again. Requests should wait meanwhile.
-	MoreMs        int64 `protobuf:"varint,4,opt,name=more_ms,json=moreMs,proto3" json:"more_ms,omitempty"`
+	RetryAfterMs  int64 `protobuf:"varint,4,opt,name=more_ms,json=moreMs,proto3" json:"more_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1742,9 +1742,9 @@ func (x *Problem) GetMessage() string {
 	return ""
 }
 
-func (x *Problem) GetMoreMs() int64 {
+func (x *Problem) GetRetryAfterMs() int64 {
 	if x != nil {
-		return x.MoreMs
+		return x.RetryAfterMs
 	}
 	return 0
 }
@@ -2159,25 +2159,25 @@ func file_tkcoord_v1_edge_proto_rawDescGZIP() []byte {
 var file_tkcoord_v1_edge_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_tkcoord_v1_edge_proto_goTypes = []any{
-	(Reason)(0),              // 0: tkcoord.v1.Reason
-	(*AcquireRequest)(nil),   // 1: tkcoord.v1.AcquireRequest
-	(*AcquireResponse)(nil),  // 2: tkcoord.v1.AcquireResponse
-	(*GiveUpRequest)(nil),    // 3: tkcoord.v1.GiveUpRequest
-	(*GiveUpResponse)(nil),   // 4: tkcoord.v1.GiveUpResponse
-	(*ExchangeRequest)(nil),  // 5: tkcoord.v1.ExchangeRequest
-	(*Use)(nil),              // 6: tkcoord.v1.Use
-	(*Share)(nil),            // 7: tkcoord.v1.Share
-	(*ShareTerms)(nil),       // 8: tkcoord.v1.ShareTerms
-	(*Estimator)(nil),        // 9: tkcoord.v1.Estimator
-	(*Traffic)(nil),          // 10: tkcoord.v1.Traffic
-	(*Ask)(nil),              // 11: tkcoord.v1.Ask
-	(*ExchangeResponse)(nil), // 12: tkcoord.v1.ExchangeResponse
-	(*Answer)(nil),           // 13: tkcoord.v1.Answer
-	(*Batch)(nil),            // 14: tkcoord.v1.Batch
-	(*Problem)(nil),          // 15: tkcoord.v1.Problem
-	(*WatchRequest)(nil),     // 16: tkcoord.v1.WatchRequest
-	(*WatchResponse)(nil),    // 17: tkcoord.v1.WatchResponse
-	(*Leader)(nil),           // 18: tkcoord.v1.Leader
+	(Reason)(0),                   // 0: tkcoord.v1.Reason
+	(*AcquireRequest)(nil),        // 1: tkcoord.v1.AcquireRequest
+	(*AcquireResponse)(nil),       // 2: tkcoord.v1.AcquireResponse
+	(*ReleaseTicketRequest)(nil),  // 3: tkcoord.v1.GiveUpRequest
+	(*ReleaseTicketResponse)(nil), // 4: tkcoord.v1.GiveUpResponse
+	(*ExchangeRequest)(nil),       // 5: tkcoord.v1.ExchangeRequest
+	(*ConcurrencyReport)(nil),     // 6: tkcoord.v1.Use
+	(*Share)(nil),                 // 7: tkcoord.v1.Share
+	(*ShareTerms)(nil),            // 8: tkcoord.v1.ShareTerms
+	(*Estimator)(nil),             // 9: tkcoord.v1.Estimator
+	(*Traffic)(nil),               // 10: tkcoord.v1.Traffic
+	(*LeaseRequest)(nil),          // 11: tkcoord.v1.Ask
+	(*ExchangeResponse)(nil),      // 12: tkcoord.v1.ExchangeResponse
+	(*LeaseResponse)(nil),         // 13: tkcoord.v1.Answer
+	(*Batch)(nil),                 // 14: tkcoord.v1.Batch
+	(*Problem)(nil),               // 15: tkcoord.v1.Problem
+	(*WatchRequest)(nil),          // 16: tkcoord.v1.WatchRequest
+	(*WatchResponse)(nil),         // 17: tkcoord.v1.WatchResponse
+	(*Leader)(nil),                // 18: tkcoord.v1.Leader
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	11, // 0: tkcoord.v1.ExchangeRequest.asks:type_name -> tkcoord.v1.Ask

@@ -19,10 +19,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Edge_Exchange_FullMethodName = "/tkcoord.v1.Edge/Exchange"
-	Edge_Watch_FullMethodName    = "/tkcoord.v1.Edge/Watch"
-	Edge_Acquire_FullMethodName  = "/tkcoord.v1.Edge/Acquire"
-	Edge_GiveUp_FullMethodName   = "/tkcoord.v1.Edge/GiveUp"
+	Edge_Exchange_FullMethodName      = "/tkcoord.v1.Edge/Exchange"
+	Edge_Watch_FullMethodName         = "/tkcoord.v1.Edge/Watch"
+	Edge_Acquire_FullMethodName       = "/tkcoord.v1.Edge/Acquire"
+	Edge_ReleaseTicket_FullMethodName = "/tkcoord.v1.Edge/GiveUp"
 )
 
 // EdgeClient is the client API for Edge service.
@@ -66,7 +66,7 @@ type EdgeClient interface {
 	// GiveUp gives permits back, or the place in the queue. A ticket that does not exist is no
 	// error. For the next 30 s an Acquire with this ticket gets nothing, so a GiveUp may overtake its
 	// Acquire.
-	GiveUp(ctx context.Context, in *GiveUpRequest, opts ...grpc.CallOption) (*GiveUpResponse, error)
+	ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest, opts ...grpc.CallOption) (*ReleaseTicketResponse, error)
 }
 
 type edgeClient struct {
@@ -116,10 +116,10 @@ func (c *edgeClient) Acquire(ctx context.Context, in *AcquireRequest, opts ...gr
 	return out, nil
 }
 
-func (c *edgeClient) GiveUp(ctx context.Context, in *GiveUpRequest, opts ...grpc.CallOption) (*GiveUpResponse, error) {
+func (c *edgeClient) ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest, opts ...grpc.CallOption) (*ReleaseTicketResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(GiveUpResponse)
-	err := c.cc.Invoke(ctx, Edge_GiveUp_FullMethodName, in, out, cOpts...)
+	out := new(ReleaseTicketResponse)
+	err := c.cc.Invoke(ctx, Edge_ReleaseTicket_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -167,7 +167,7 @@ type EdgeServer interface {
 	// GiveUp gives permits back, or the place in the queue. A ticket that does not exist is no
 	// error. For the next 30 s an Acquire with this ticket gets nothing, so a GiveUp may overtake its
 	// Acquire.
-	GiveUp(context.Context, *GiveUpRequest) (*GiveUpResponse, error)
+	ReleaseTicket(context.Context, *ReleaseTicketRequest) (*ReleaseTicketResponse, error)
 	mustEmbedUnimplementedEdgeServer()
 }
 
@@ -187,7 +187,7 @@ func (UnimplementedEdgeServer) Watch(*WatchRequest, grpc.ServerStreamingServer[W
 func (UnimplementedEdgeServer) Acquire(context.Context, *AcquireRequest) (*AcquireResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Acquire not implemented")
 }
-func (UnimplementedEdgeServer) GiveUp(context.Context, *GiveUpRequest) (*GiveUpResponse, error) {
+func (UnimplementedEdgeServer) ReleaseTicket(context.Context, *ReleaseTicketRequest) (*ReleaseTicketResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GiveUp not implemented")
 }
 func (UnimplementedEdgeServer) mustEmbedUnimplementedEdgeServer() {}
@@ -259,19 +259,19 @@ func _Edge_Acquire_Handler(srv interface{}, ctx context.Context, dec func(interf
 }
 
 func _Edge_GiveUp_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(GiveUpRequest)
+	in := new(ReleaseTicketRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(EdgeServer).GiveUp(ctx, in)
+		return srv.(EdgeServer).ReleaseTicket(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Edge_GiveUp_FullMethodName,
+		FullMethod: Edge_ReleaseTicket_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(EdgeServer).GiveUp(ctx, req.(*GiveUpRequest))
+		return srv.(EdgeServer).ReleaseTicket(ctx, req.(*ReleaseTicketRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -22,7 +22,7 @@ const (
 )
 
 // Who names the two clusters of a call.
-type Who struct {
+type RegionIdentity struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Region string                 `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
 	// The id of the region's cluster, and its generation.
@@ -34,20 +34,20 @@ type Who struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Who) Reset() {
-	*x = Who{}
+func (x *RegionIdentity) Reset() {
+	*x = RegionIdentity{}
 	mi := &file_tkcoord_v1_region_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Who) String() string {
+func (x *RegionIdentity) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Who) ProtoMessage() {}
+func (*RegionIdentity) ProtoMessage() {}
 
-func (x *Who) ProtoReflect() protoreflect.Message {
+func (x *RegionIdentity) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_region_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -60,32 +60,32 @@ func (x *Who) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use Who.ProtoReflect.Descriptor instead.
-func (*Who) Descriptor() ([]byte, []int) {
+func (*RegionIdentity) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *Who) GetRegion() string {
+func (x *RegionIdentity) GetRegion() string {
 	if x != nil {
 		return x.Region
 	}
 	return ""
 }
 
-func (x *Who) GetClusterId() string {
+func (x *RegionIdentity) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
 }
 
-func (x *Who) GetGeneration() uint64 {
+func (x *RegionIdentity) GetGeneration() uint64 {
 	if x != nil {
 		return x.Generation
 	}
 	return 0
 }
 
-func (x *Who) GetParentId() string {
+func (x *RegionIdentity) GetParentId() string {
 	if x != nil {
 		return x.ParentId
 	}
@@ -93,12 +93,12 @@ func (x *Who) GetParentId() string {
 }
 
 type RegionExchangeRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Who   *Who                   `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
 	// Its edge_id, cluster_id, traffic and patience_ms are ignored.
 	Exchange *ExchangeRequest `protobuf:"bytes,2,opt,name=exchange,proto3" json:"exchange,omitempty"`
 	// At most 128.
-	Acks []*HandoverAck `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
+	Acks []*MinimumAck `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
 	// How long exchanges take. It is only shown to people.
 	RoundTripMs int64 `protobuf:"varint,4,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
 	// Absent if they have not changed since the last exchange that was answered.
@@ -137,9 +137,9 @@ func (*RegionExchangeRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *RegionExchangeRequest) GetWho() *Who {
+func (x *RegionExchangeRequest) GetIdentity() *RegionIdentity {
 	if x != nil {
-		return x.Who
+		return x.Identity
 	}
 	return nil
 }
@@ -151,7 +151,7 @@ func (x *RegionExchangeRequest) GetExchange() *ExchangeRequest {
 	return nil
 }
 
-func (x *RegionExchangeRequest) GetAcks() []*HandoverAck {
+func (x *RegionExchangeRequest) GetAcks() []*MinimumAck {
 	if x != nil {
 		return x.Acks
 	}
@@ -288,11 +288,11 @@ type RegionExchangeResponse struct {
 	// The region was removed, and is granted nothing.
 	Removed bool `protobuf:"varint,3,opt,name=removed,proto3" json:"removed,omitempty"`
 	// This cluster is a region itself, and its parent does not answer.
-	Away bool `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`
+	ParentUnreachable bool `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`
 	// Those that are not acknowledged, at most 128.
-	Handovers     []*Handover `protobuf:"bytes,5,rep,name=handovers,proto3" json:"handovers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MinimumUpdates []*MinimumUpdate `protobuf:"bytes,5,rep,name=handovers,proto3" json:"handovers,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RegionExchangeResponse) Reset() {
@@ -346,16 +346,16 @@ func (x *RegionExchangeResponse) GetRemoved() bool {
 	return false
 }
 
-func (x *RegionExchangeResponse) GetAway() bool {
+func (x *RegionExchangeResponse) GetParentUnreachable() bool {
 	if x != nil {
-		return x.Away
+		return x.ParentUnreachable
 	}
 	return false
 }
 
-func (x *RegionExchangeResponse) GetHandovers() []*Handover {
+func (x *RegionExchangeResponse) GetMinimumUpdates() []*MinimumUpdate {
 	if x != nil {
-		return x.Handovers
+		return x.MinimumUpdates
 	}
 	return nil
 }
@@ -366,11 +366,11 @@ type RootClock struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The clock has certainly reached this.
-	PassedMs int64 `protobuf:"varint,2,opt,name=passed_ms,json=passedMs,proto3" json:"passed_ms,omitempty"`
+	RootStampMs int64 `protobuf:"varint,2,opt,name=passed_ms,json=passedMs,proto3" json:"passed_ms,omitempty"`
 	// The most that it can show, without steps since passed_ms. 0: the region must not lend by this answer.
 	LatestMs int64 `protobuf:"varint,3,opt,name=latest_ms,json=latestMs,proto3" json:"latest_ms,omitempty"`
 	// What it showed after its last step until passed_ms, or 0.
-	SteppedMs int64 `protobuf:"varint,4,opt,name=stepped_ms,json=steppedMs,proto3" json:"stepped_ms,omitempty"`
+	SteppedAtMs int64 `protobuf:"varint,4,opt,name=stepped_ms,json=steppedMs,proto3" json:"stepped_ms,omitempty"`
 	// Of the root, at passed_ms.
 	PolicyVersion uint64 `protobuf:"varint,5,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -414,9 +414,9 @@ func (x *RootClock) GetClusterId() string {
 	return ""
 }
 
-func (x *RootClock) GetPassedMs() int64 {
+func (x *RootClock) GetRootStampMs() int64 {
 	if x != nil {
-		return x.PassedMs
+		return x.RootStampMs
 	}
 	return 0
 }
@@ -428,9 +428,9 @@ func (x *RootClock) GetLatestMs() int64 {
 	return 0
 }
 
-func (x *RootClock) GetSteppedMs() int64 {
+func (x *RootClock) GetSteppedAtMs() int64 {
 	if x != nil {
-		return x.SteppedMs
+		return x.SteppedAtMs
 	}
 	return 0
 }
@@ -444,7 +444,7 @@ func (x *RootClock) GetPolicyVersion() uint64 {
 
 // Handover tells a region how many credits it owns of each key of a policy, in each window that starts at
 // from_ms or later.
-type Handover struct {
+type MinimumUpdate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
@@ -454,20 +454,20 @@ type Handover struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Handover) Reset() {
-	*x = Handover{}
+func (x *MinimumUpdate) Reset() {
+	*x = MinimumUpdate{}
 	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Handover) String() string {
+func (x *MinimumUpdate) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Handover) ProtoMessage() {}
+func (*MinimumUpdate) ProtoMessage() {}
 
-func (x *Handover) ProtoReflect() protoreflect.Message {
+func (x *MinimumUpdate) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -480,32 +480,32 @@ func (x *Handover) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use Handover.ProtoReflect.Descriptor instead.
-func (*Handover) Descriptor() ([]byte, []int) {
+func (*MinimumUpdate) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *Handover) GetPolicy() string {
+func (x *MinimumUpdate) GetPolicy() string {
 	if x != nil {
 		return x.Policy
 	}
 	return ""
 }
 
-func (x *Handover) GetGeneration() uint64 {
+func (x *MinimumUpdate) GetGeneration() uint64 {
 	if x != nil {
 		return x.Generation
 	}
 	return 0
 }
 
-func (x *Handover) GetCredits() int64 {
+func (x *MinimumUpdate) GetCredits() int64 {
 	if x != nil {
 		return x.Credits
 	}
 	return 0
 }
 
-func (x *Handover) GetFromMs() int64 {
+func (x *MinimumUpdate) GetFromMs() int64 {
 	if x != nil {
 		return x.FromMs
 	}
@@ -513,7 +513,7 @@ func (x *Handover) GetFromMs() int64 {
 }
 
 // HandoverAck says that the region uses no older reserve in a window that starts at until_ms or later.
-type HandoverAck struct {
+type MinimumAck struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
@@ -522,20 +522,20 @@ type HandoverAck struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HandoverAck) Reset() {
-	*x = HandoverAck{}
+func (x *MinimumAck) Reset() {
+	*x = MinimumAck{}
 	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandoverAck) String() string {
+func (x *MinimumAck) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandoverAck) ProtoMessage() {}
+func (*MinimumAck) ProtoMessage() {}
 
-func (x *HandoverAck) ProtoReflect() protoreflect.Message {
+func (x *MinimumAck) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -548,25 +548,25 @@ func (x *HandoverAck) ProtoReflect() protoreflect.Message {
 }
 
 // Deprecated: Use HandoverAck.ProtoReflect.Descriptor instead.
-func (*HandoverAck) Descriptor() ([]byte, []int) {
+func (*MinimumAck) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *HandoverAck) GetPolicy() string {
+func (x *MinimumAck) GetPolicy() string {
 	if x != nil {
 		return x.Policy
 	}
 	return ""
 }
 
-func (x *HandoverAck) GetGeneration() uint64 {
+func (x *MinimumAck) GetGeneration() uint64 {
 	if x != nil {
 		return x.Generation
 	}
 	return 0
 }
 
-func (x *HandoverAck) GetUntilMs() int64 {
+func (x *MinimumAck) GetUntilMs() int64 {
 	if x != nil {
 		return x.UntilMs
 	}
@@ -575,7 +575,7 @@ func (x *HandoverAck) GetUntilMs() int64 {
 
 type RegionPoliciesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Who           *Who                   `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
+	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -610,9 +610,9 @@ func (*RegionPoliciesRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *RegionPoliciesRequest) GetWho() *Who {
+func (x *RegionPoliciesRequest) GetIdentity() *RegionIdentity {
 	if x != nil {
-		return x.Who
+		return x.Identity
 	}
 	return nil
 }
@@ -679,7 +679,7 @@ func (x *RegionPoliciesResponse) GetPolicies() []*Policy {
 
 type RegionWatchRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Who           *Who                   `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
+	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -714,16 +714,16 @@ func (*RegionWatchRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *RegionWatchRequest) GetWho() *Who {
+func (x *RegionWatchRequest) GetIdentity() *RegionIdentity {
 	if x != nil {
-		return x.Who
+		return x.Identity
 	}
 	return nil
 }
 
 type RegionWatchResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	News          *WatchResponse         `protobuf:"bytes,1,opt,name=news,proto3" json:"news,omitempty"`
+	Update        *WatchResponse         `protobuf:"bytes,1,opt,name=news,proto3" json:"news,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -758,17 +758,17 @@ func (*RegionWatchResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *RegionWatchResponse) GetNews() *WatchResponse {
+func (x *RegionWatchResponse) GetUpdate() *WatchResponse {
 	if x != nil {
-		return x.News
+		return x.Update
 	}
 	return nil
 }
 
 type RegionForwardRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Who   *Who                   `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
-	Call  *Call                  `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
+	Call     *Call                  `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"`
 	// A random number that is in the answer. A proxy may mix answers up.
 	Nonce         uint64 `protobuf:"fixed64,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -805,9 +805,9 @@ func (*RegionForwardRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *RegionForwardRequest) GetWho() *Who {
+func (x *RegionForwardRequest) GetIdentity() *RegionIdentity {
 	if x != nil {
-		return x.Who
+		return x.Identity
 	}
 	return nil
 }
@@ -1011,9 +1011,9 @@ type ParentStatus struct {
 	RootId      string `protobuf:"bytes,3,opt,name=root_id,json=rootId,proto3" json:"root_id,omitempty"`
 	RoundTripMs int64  `protobuf:"varint,4,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
 	// The age of the newest answer by which the region lends; -1 if its leader has none.
-	AnchorAgeMs int64 `protobuf:"varint,5,opt,name=anchor_age_ms,json=anchorAgeMs,proto3" json:"anchor_age_ms,omitempty"`
-	Away        bool  `protobuf:"varint,6,opt,name=away,proto3" json:"away,omitempty"`
-	Removed     bool  `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`
+	ClockSampleAgeMs int64 `protobuf:"varint,5,opt,name=anchor_age_ms,json=anchorAgeMs,proto3" json:"anchor_age_ms,omitempty"`
+	Unreachable      bool  `protobuf:"varint,6,opt,name=away,proto3" json:"away,omitempty"`
+	Removed          bool  `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Why the last exchange failed; empty if it did not.
 	Problem string `protobuf:"bytes,8,opt,name=problem,proto3" json:"problem,omitempty"`
 	// One for each policy of the root.
@@ -1084,16 +1084,16 @@ func (x *ParentStatus) GetRoundTripMs() int64 {
 	return 0
 }
 
-func (x *ParentStatus) GetAnchorAgeMs() int64 {
+func (x *ParentStatus) GetClockSampleAgeMs() int64 {
 	if x != nil {
-		return x.AnchorAgeMs
+		return x.ClockSampleAgeMs
 	}
 	return 0
 }
 
-func (x *ParentStatus) GetAway() bool {
+func (x *ParentStatus) GetUnreachable() bool {
 	if x != nil {
-		return x.Away
+		return x.Unreachable
 	}
 	return false
 }
@@ -1142,10 +1142,10 @@ type EscrowStatus struct {
 	Keys   int64  `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
 	// Credits that it was granted or owns, and those that it has given out. Of a concurrency limit: its
 	// share, and those of its edges.
-	Held int64 `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
-	Lent int64 `protobuf:"varint,5,opt,name=lent,proto3" json:"lent,omitempty"`
+	Held        int64 `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
+	Outstanding int64 `protobuf:"varint,5,opt,name=lent,proto3" json:"lent,omitempty"`
 	// Of each key, in the present window.
-	Reserve int64 `protobuf:"varint,6,opt,name=reserve,proto3" json:"reserve,omitempty"`
+	Minimum int64 `protobuf:"varint,6,opt,name=reserve,proto3" json:"reserve,omitempty"`
 	// Denials, and asks that were granted less than their need: a total.
 	Refused int64 `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`
 	// Calls of the public contract go to the root.
@@ -1212,16 +1212,16 @@ func (x *EscrowStatus) GetHeld() int64 {
 	return 0
 }
 
-func (x *EscrowStatus) GetLent() int64 {
+func (x *EscrowStatus) GetOutstanding() int64 {
 	if x != nil {
-		return x.Lent
+		return x.Outstanding
 	}
 	return 0
 }
 
-func (x *EscrowStatus) GetReserve() int64 {
+func (x *EscrowStatus) GetMinimum() int64 {
 	if x != nil {
-		return x.Reserve
+		return x.Minimum
 	}
 	return 0
 }
@@ -1370,7 +1370,7 @@ type RegionHolding struct {
 	// As it last reported.
 	Used int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
 	// What is held back of each key, and whether the region has yet to hear of a change.
-	Reserve        int64 `protobuf:"varint,5,opt,name=reserve,proto3" json:"reserve,omitempty"`
+	Minimum        int64 `protobuf:"varint,5,opt,name=reserve,proto3" json:"reserve,omitempty"`
 	Unacknowledged bool  `protobuf:"varint,6,opt,name=unacknowledged,proto3" json:"unacknowledged,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1434,9 +1434,9 @@ func (x *RegionHolding) GetUsed() int64 {
 	return 0
 }
 
-func (x *RegionHolding) GetReserve() int64 {
+func (x *RegionHolding) GetMinimum() int64 {
 	if x != nil {
-		return x.Reserve
+		return x.Minimum
 	}
 	return 0
 }
@@ -1710,14 +1710,14 @@ func file_tkcoord_v1_region_proto_rawDescGZIP() []byte {
 
 var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_tkcoord_v1_region_proto_goTypes = []any{
-	(*Who)(nil),                    // 0: tkcoord.v1.Who
+	(*RegionIdentity)(nil),         // 0: tkcoord.v1.Who
 	(*RegionExchangeRequest)(nil),  // 1: tkcoord.v1.RegionExchangeRequest
 	(*LocalPolicies)(nil),          // 2: tkcoord.v1.LocalPolicies
 	(*LocalPolicy)(nil),            // 3: tkcoord.v1.LocalPolicy
 	(*RegionExchangeResponse)(nil), // 4: tkcoord.v1.RegionExchangeResponse
 	(*RootClock)(nil),              // 5: tkcoord.v1.RootClock
-	(*Handover)(nil),               // 6: tkcoord.v1.Handover
-	(*HandoverAck)(nil),            // 7: tkcoord.v1.HandoverAck
+	(*MinimumUpdate)(nil),          // 6: tkcoord.v1.Handover
+	(*MinimumAck)(nil),             // 7: tkcoord.v1.HandoverAck
 	(*RegionPoliciesRequest)(nil),  // 8: tkcoord.v1.RegionPoliciesRequest
 	(*RegionPoliciesResponse)(nil), // 9: tkcoord.v1.RegionPoliciesResponse
 	(*RegionWatchRequest)(nil),     // 10: tkcoord.v1.RegionWatchRequest

@@ -36,7 +36,7 @@ type RunRequest struct {
 	Callers []*Caller `protobuf:"bytes,5,rep,name=callers,proto3" json:"callers,omitempty"`
 	// For each call the place of its caller in callers, counted from 1. 0, or nothing, is
 	// the node that sends the batch.
-	AskedBy       []uint32 `protobuf:"varint,6,rep,packed,name=asked_by,json=askedBy,proto3" json:"asked_by,omitempty"`
+	CallerIndexes []uint32 `protobuf:"varint,6,rep,packed,name=asked_by,json=askedBy,proto3" json:"asked_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -99,9 +99,9 @@ func (x *RunRequest) GetCallers() []*Caller {
 	return nil
 }
 
-func (x *RunRequest) GetAskedBy() []uint32 {
+func (x *RunRequest) GetCallerIndexes() []uint32 {
 	if x != nil {
-		return x.AskedBy
+		return x.CallerIndexes
 	}
 	return nil
 }
@@ -222,7 +222,7 @@ type Call struct {
 	Trace []byte `protobuf:"bytes,4,opt,name=trace,proto3" json:"trace,omitempty"`
 	// For calls of Fleet: SHA-256 of the secret that the caller showed, empty if
 	// it showed none. Without TLS the leader compares it with its own secret.
-	Shown []byte `protobuf:"bytes,5,opt,name=shown,proto3" json:"shown,omitempty"`
+	SecretHash []byte `protobuf:"bytes,5,opt,name=shown,proto3" json:"shown,omitempty"`
 	// For calls with an idempotency key: a hash that stands for the caller, 16 bytes. Keys of
 	// different scopes never match. It is empty if the caller is not authenticated.
 	Scope []byte `protobuf:"bytes,6,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -291,9 +291,9 @@ func (x *Call) GetTrace() []byte {
 	return nil
 }
 
-func (x *Call) GetShown() []byte {
+func (x *Call) GetSecretHash() []byte {
 	if x != nil {
-		return x.Shown
+		return x.SecretHash
 	}
 	return nil
 }

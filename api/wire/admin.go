@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	defaultShares = 100
-	mostShares    = 10_000
+	defaultMaxResults = 100
+	maxResultsLimit   = 10_000
 )
 
 // GetSharesResponse answers GetShares from a view.
 func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
-	s, err := v.TenantUsageOf(req.Policy, int(min(mostShares, max(0, cmp.Or(req.Most, defaultShares)))))
+	s, err := v.TenantUsageOf(req.Policy, int(min(maxResultsLimit, max(0, cmp.Or(req.MaxResults, defaultMaxResults)))))
 	if err != nil {
 		return nil, err
 	}
@@ -28,8 +28,8 @@ func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1
 	for i := range s.List {
 		x := &s.List[i]
 		res.Shares = append(res.Shares, &tkcoordv1.TenantShare{
-			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Used: int64(x.Credits), Owed: int64(x.Debt),
-			Refused: int64(x.Refused), RefusedAtEnd: int64(x.Exhausted), Expected: x.Expected,
+			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Used: int64(x.Credits), Debt: int64(x.Debt),
+			Refused: int64(x.Refused), RefusedExhausted: int64(x.Exhausted), Expected: x.Expected,
 		})
 	}
 	return res, nil
@@ -41,18 +41,18 @@ func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkc
 	if err != nil {
 		return nil, err
 	}
-	most := int(min(mostShares, cmp.Or(req.Most, defaultShares)))
+	limit := int(min(maxResultsLimit, cmp.Or(req.MaxResults, defaultMaxResults)))
 	res := &tkcoordv1.GetOccupancyResponse{
-		Ceiling: o.Limit, Terms: termsToProto(&o.Config), PerKey: o.Config.PerKey, Slots: o.Slots, Fenced: o.Reclaimed,
+		Limit: o.Limit, Terms: termsToProto(&o.Config), PerKey: o.Config.PerKey, Slots: o.Slots, Fenced: o.Reclaimed,
 		Edges: int64(len(o.Shares)), Tickets: int64(len(o.Tickets)),
 	}
 	for i, x := range o.Shares {
 		res.Shared, res.InUse = res.Shared+x.Hold(), res.InUse+x.InUse
 		res.Recalled, res.Waiting = res.Recalled+x.Hold()-x.Share, res.Waiting+x.Waiting
-		if i < most {
+		if i < limit {
 			res.Shares = append(res.Shares, &tkcoordv1.EdgeShare{
 				Edge: holderName(x.Name), Share: x.Share, InUse: x.InUse, Want: x.Want, Recalled: x.Hold() - x.Share, Waiting: x.Waiting,
-				Estimate: x.Estimate, Queues: x.UsesSlots, SilentMs: int64(max(0, v.Now()+o.Config.ShareTTL()-x.ExpiresAt)),
+				Estimate: x.Estimate, UsesPermits: x.UsesSlots, SilentMs: int64(max(0, v.Now()+o.Config.ShareTTL()-x.ExpiresAt)),
 			})
 		}
 	}
@@ -62,7 +62,7 @@ func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkc
 		} else {
 			res.Waiting += t.N
 		}
-		if i < most {
+		if i < limit {
 			res.Queue = append(res.Queue, &tkcoordv1.Ticket{Holder: t.Holder, N: t.N, Token: t.Token})
 		}
 	}
@@ -93,15 +93,15 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 	c := &x.Counters
 	e := &tkcoordv1.EscrowStatus{
-		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Lent: int64(c.LiveOut),
-		Reserve: int64(x.OwnReserve), Refused: c.Refused,
+		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOut),
+		Minimum: int64(x.OwnReserve), Refused: c.Refused,
 		Forwarded: !x.ServedFromEscrow(policy.Check) && !x.ServedFromEscrow(policy.Debit) && !x.LeasedByNodes(),
 	}
 	if x.RegionMinimum > 0 {
 		e.Outage = "reserve"
 	}
 	if x.Guard.Shared > 0 {
-		e.Held, e.Lent = x.Guard.Limit, x.Guard.Shared
+		e.Held, e.Outstanding = x.Guard.Limit, x.Guard.Shared
 	}
 	return e
 }
@@ -109,7 +109,7 @@ func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 // RegionHoldingToProto converts what a region holds under one policy.
 func RegionHoldingToProto(h fsm.RegionHolding) *tkcoordv1.RegionHolding {
 	return &tkcoordv1.RegionHolding{
-		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Reserve: int64(h.Minimum),
+		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Minimum: int64(h.Minimum),
 		Unacknowledged: h.Unacknowledged,
 	}
 }
@@ -125,7 +125,7 @@ func SettingsFromProto(s *tkcoordv1.ClusterSettings) fsm.Settings {
 	if s == nil {
 		return settings
 	}
-	settings.LongestLease, settings.SessionIdle = clock.Millis(s.LongestLeaseMs), clock.Millis(s.SessionIdleMs)
+	settings.LongestLease, settings.SessionIdle = clock.Millis(s.MaxLeaseTtlMs), clock.Millis(s.SessionIdleMs)
 	settings.Rates = clock.Rates{Drift: clock.PPM(s.ClockDriftPpm), Slew: clock.PPM(s.ClockSlewPpm)}
 	settings.MaxAudits = int(cmp.Or(s.AuditRecords, int64(settings.MaxAudits)))
 	settings.MaxAuditBytes = int(cmp.Or(s.AuditBytes, int64(settings.MaxAuditBytes)))

@@ -12,7 +12,7 @@ import (
 // AuditRecordToProto translates an audit record for the Admin door.
 func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 	w := NoteToProto(&r.AuditNote)
-	w.Number, w.Index, w.AtMs, w.Reason, w.More = r.Number, r.Index, int64(r.At), r.OutcomeReason(), int64(r.OmittedChanges)
+	w.Number, w.Index, w.AtMs, w.Reason, w.OmittedChanges = r.Number, r.Index, int64(r.At), r.OutcomeReason(), int64(r.OmittedChanges)
 	for _, c := range r.Changes {
 		e := &tkcoordv1.PolicyChange{}
 		if c.Before != nil {
@@ -29,9 +29,9 @@ func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 // NoteToProto converts the part of an audit record that the node which took the request supplies.
 func NoteToProto(n *fsm.AuditNote) *tkcoordv1.AuditRecord {
 	return &tkcoordv1.AuditRecord{
-		Who: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), What: n.What, On: n.On,
+		Caller: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), Action: n.What, Target: n.On,
 		Before: n.Before, After: n.After,
-		Outcome: n.Outcome.String(), Reason: n.Reason, Denied: n.Denied, Skipped: n.Skipped, Ends: n.Ends,
+		Outcome: n.Outcome.String(), Reason: n.Reason, Denied: n.Denied, Skipped: n.Skipped, BeginNumber: n.Ends,
 	}
 }
 
@@ -39,10 +39,10 @@ func NoteToProto(n *fsm.AuditNote) *tkcoordv1.AuditRecord {
 func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.AuditNote {
 	clean := SanitizeNoteText
 	n := fsm.AuditNote{
-		Who: clean(r.GetWho()), Role: clean(r.GetRole()), Auth: clean(r.GetAuth()), From: clean(r.GetFrom()), Node: clean(r.GetNode()),
-		Wall: clock.Millis(r.GetWallMs()), What: clean(r.GetWhat()), On: clean(r.GetOn()), Before: clean(r.GetBefore()),
+		Who: clean(r.GetCaller()), Role: clean(r.GetRole()), Auth: clean(r.GetAuth()), From: clean(r.GetFrom()), Node: clean(r.GetNode()),
+		Wall: clock.Millis(r.GetWallMs()), What: clean(r.GetAction()), On: clean(r.GetTarget()), Before: clean(r.GetBefore()),
 		After:   clean(r.GetAfter()),
-		Outcome: fsm.AuditUnknown, Reason: clean(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetEnds(),
+		Outcome: fsm.AuditUnknown, Reason: clean(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetBeginNumber(),
 	}
 	for o := fsm.AuditDone; o < fsm.AuditUnknown; o++ {
 		if o.String() == r.GetOutcome() {

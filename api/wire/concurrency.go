@@ -8,30 +8,30 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// usesFromProto leaves out uses that are out of range.
-func usesFromProto(uses []*tkcoordv1.Use) (valid []fsm.ConcurrencyReport) {
-	for _, u := range uses {
-		if use := useFromProto(u); use.Validate() == nil {
-			valid = append(valid, use)
+// validConcurrencyReports leaves out uses that are out of range.
+func validConcurrencyReports(reports []*tkcoordv1.ConcurrencyReport) (valid []fsm.ConcurrencyReport) {
+	for _, u := range reports {
+		if report := concurrencyReportFromProto(u); report.Validate() == nil {
+			valid = append(valid, report)
 		}
 	}
 	return valid
 }
 
-func useFromProto(u *tkcoordv1.Use) fsm.ConcurrencyReport {
+func concurrencyReportFromProto(u *tkcoordv1.ConcurrencyReport) fsm.ConcurrencyReport {
 	return fsm.ConcurrencyReport{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()), Dropped: u.GetDropped(), Report: share.Report{
 		Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),
-		Leave: u.GetLeave(), UsesSlots: u.GetQueues(), Estimate: u.GetEstimate(),
+		Leave: u.GetLeave(), UsesSlots: u.GetUsesPermits(), Estimate: u.GetEstimate(),
 	}}
 }
 
-// sharesFor returns a share for each use. answers are to those that usesFromProto kept.
-func sharesFor(uses []*tkcoordv1.Use, answers []fsm.ShareResponse) (all []*tkcoordv1.Share) {
-	for _, u := range uses {
-		use := useFromProto(u)
-		a := fsm.ShareResponse{Err: use.Validate()}
+// sharesFor returns a share for each use. answers are to those that validConcurrencyReports kept.
+func sharesFor(reports []*tkcoordv1.ConcurrencyReport, results []fsm.ShareResponse) (all []*tkcoordv1.Share) {
+	for _, u := range reports {
+		report := concurrencyReportFromProto(u)
+		a := fsm.ShareResponse{Err: report.Validate()}
 		if a.Err == nil {
-			a, answers = answers[0], answers[1:]
+			a, results = results[0], results[1:]
 		}
 		if a.Err != nil {
 			all = append(all, &tkcoordv1.Share{Problem: problemToProto(a.Err)})
@@ -57,7 +57,7 @@ func PushesToProto(pushes []fsm.SharePush) (all []*tkcoordv1.Share) {
 func shareToProto(s *share.Share) *tkcoordv1.Share {
 	return &tkcoordv1.Share{
 		Session: uint64(s.Holder), Generation: uint64(s.Generation), Share: s.Share, Recalls: s.Recalls, TtlMs: int64(s.TTL),
-		Ceiling: s.Limit, Holders: s.Holders, Others: s.Others,
+		Limit: s.Limit, Holders: s.Holders, OthersInUse: s.Others,
 	}
 }
 

@@ -32,7 +32,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrSession, Code: codes.Aborted, Reason: reason.SessionEnded},
 	{Err: fsm.ErrExhausted, Code: codes.ResourceExhausted, Reason: reason.Exhausted},
 	{Err: fsm.ErrVersion, Code: codes.FailedPrecondition, Reason: reason.PolicyVersion},
-	{Err: fsm.ErrOtherRequest, Code: codes.InvalidArgument, Reason: reason.OtherRequest},
+	{Err: fsm.ErrOtherRequest, Code: codes.InvalidArgument, Reason: reason.IdempotencyKeyReused},
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
 	{Err: region.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},
@@ -56,7 +56,7 @@ func (t ErrorTable) Status(err error, leader string) error {
 	}
 	if g, ok := errors.AsType[*fsm.GenerationError](err); ok {
 		return Error(codes.Aborted, err.Error(), reason.ClusterRecovered, map[string]string{
-			reason.GenerationKey: strconv.FormatUint(g.Current, 10), reason.LearnsKey: strconv.FormatBool(g.Learns),
+			reason.GenerationKey: strconv.FormatUint(g.Current, 10), reason.AcceptsReportsKey: strconv.FormatBool(g.Learns),
 		})
 	}
 	for _, row := range t {

@@ -22,30 +22,30 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 	if err := c.Recovery.Current(req.Generation); err != nil && !err.Learns {
 		return nil, err // The state machine would not count the usage that the request reports.
 	}
-	if len(req.Asks) > fsm.MaxAsks {
-		return nil, tooMany("asks", len(req.Asks), fsm.MaxAsks)
+	if len(req.LeaseRequests) > fsm.MaxAsks {
+		return nil, tooMany("asks", len(req.LeaseRequests), fsm.MaxAsks)
 	}
-	if len(req.Uses) > fsm.MaxConcurrencyReports {
-		return nil, tooMany("uses", len(req.Uses), fsm.MaxConcurrencyReports)
+	if len(req.ConcurrencyReports) > fsm.MaxConcurrencyReports {
+		return nil, tooMany("uses", len(req.ConcurrencyReports), fsm.MaxConcurrencyReports)
 	}
 	cmd := &fsm.Exchange{
 		EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq,
-		Generation: req.Generation, Asks: make([]fsm.Ask, 0, len(req.Asks)), Uses: usesFromProto(req.Uses),
+		Generation: req.Generation, Asks: make([]fsm.Ask, 0, len(req.LeaseRequests)), Uses: validConcurrencyReports(req.ConcurrencyReports),
 	}
-	for _, a := range req.Asks {
-		if ask := askFromProto(a); ask.Validate() == nil {
-			cmd.Asks = append(cmd.Asks, ask)
+	for _, a := range req.LeaseRequests {
+		if request := leaseRequestFromProto(a); request.Validate() == nil {
+			cmd.Asks = append(cmd.Asks, request)
 		}
 	}
 	return cmd, nil
 }
 
-func askFromProto(a *tkcoordv1.Ask) fsm.Ask {
+func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.Ask {
 	return fsm.Ask{
 		Policy: a.GetPolicy(), Key: a.GetKey(), Window: clock.Millis(a.GetWindowStartMs()),
 		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
 		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
-		Expect: min(max(0, escrow.Credits(a.GetExpect())), escrow.MaxCredits), // a wrong forecast is no reason to refuse
+		Expect: min(max(0, escrow.Credits(a.GetExpectedDemand())), escrow.MaxCredits), // a wrong forecast is no reason to refuse
 	}
 }
 
@@ -53,34 +53,34 @@ func askFromProto(a *tkcoordv1.Ask) fsm.Ask {
 // with the asks and uses that were left out.
 func ExchangeResponse(req *tkcoordv1.ExchangeRequest, a Applied, c Cluster) *tkcoordv1.ExchangeResponse {
 	res := &tkcoordv1.ExchangeResponse{
-		Session: uint64(a.Session), Answers: make([]*tkcoordv1.Answer, len(req.Asks)), ClockMs: int64(a.Now), Index: a.Index,
+		Session: uint64(a.Session), LeaseResponses: make([]*tkcoordv1.LeaseResponse, len(req.LeaseRequests)), ClockMs: int64(a.Now), Index: a.Index,
 		ClusterId: c.ID, Incarnation: req.Incarnation, Seq: req.Seq,
 		Generation: c.Recovery.Generation, PolicyVersion: c.PolicyVersion, DriftPpm: uint32(c.Rates.Drift), SlewPpm: uint32(c.Rates.Slew),
-		WaitedMs: uint32(a.Waited.Milliseconds()), Shares: sharesFor(req.Uses, a.Shares),
+		WaitedMs: uint32(a.Waited.Milliseconds()), Shares: sharesFor(req.ConcurrencyReports, a.Shares),
 	}
-	answers, complete := a.Answers, len(a.Answers) == len(req.Asks)
-	for i, ask := range req.Asks {
+	results, complete := a.Answers, len(a.Answers) == len(req.LeaseRequests)
+	for i, request := range req.LeaseRequests {
 		if !complete {
-			ask := askFromProto(ask)
-			if err := ask.Validate(); err != nil {
-				res.Answers[i] = &tkcoordv1.Answer{Problem: problemToProto(err)}
+			request := leaseRequestFromProto(request)
+			if err := request.Validate(); err != nil {
+				res.LeaseResponses[i] = &tkcoordv1.LeaseResponse{Problem: problemToProto(err)}
 				continue
 			}
 		}
-		res.Answers[i], answers = answerToProto(&answers[0]), answers[1:]
+		res.LeaseResponses[i], results = leaseResponseToProto(&results[0]), results[1:]
 	}
 	return res
 }
 
-func answerToProto(a *fsm.Answer) *tkcoordv1.Answer {
+func leaseResponseToProto(a *fsm.Answer) *tkcoordv1.LeaseResponse {
 	if a.Err != nil {
-		return &tkcoordv1.Answer{Problem: problemToProto(a.Err)}
+		return &tkcoordv1.LeaseResponse{Problem: problemToProto(a.Err)}
 	}
-	return &tkcoordv1.Answer{
+	return &tkcoordv1.LeaseResponse{
 		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted),
-		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Left: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
+		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Available: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: batchToProto(a.Tier),
-		Part: int64(a.Part), Headroom: int64(a.Headroom), ClockMs: int64(a.Clock), Rest: problemToProto(a.Rest),
+		TenantShare: int64(a.Part), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.Clock), Shortfall: problemToProto(a.Rest),
 	}
 }
 
@@ -95,9 +95,9 @@ func batchToProto(t *policy.Tier) *tkcoordv1.Batch {
 	}
 }
 
-// problemOf maps the refusals of a single ask. A field is named where the error
+// problemTable maps the refusals of a single ask. A field is named where the error
 // is not one that names its own.
-var problemOf = []struct {
+var problemTable = []struct {
 	err    error
 	reason tkcoordv1.Reason
 	field  string
@@ -109,7 +109,7 @@ var problemOf = []struct {
 	{fsm.ErrExhausted, tkcoordv1.Reason_REASON_EXHAUSTED, "key"},
 	{fsm.ErrUnsupported, tkcoordv1.Reason_REASON_UNSUPPORTED, "policy"},
 	{region.ErrPending, tkcoordv1.Reason_REASON_PENDING, ""},
-	{region.ErrParentUnreachable, tkcoordv1.Reason_REASON_PARENT_AWAY, ""},
+	{region.ErrParentUnreachable, tkcoordv1.Reason_REASON_PARENT_UNREACHABLE, ""},
 }
 
 func problemToProto(err error) *tkcoordv1.Problem {
@@ -119,7 +119,7 @@ func problemToProto(err error) *tkcoordv1.Problem {
 	if field, ok := errors.AsType[*fsm.FieldError](err); ok {
 		return &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_INVALID, Field: field.Field, Message: err.Error()}
 	}
-	for _, p := range problemOf {
+	for _, p := range problemTable {
 		if errors.Is(err, p.err) {
 			return &tkcoordv1.Problem{Reason: p.reason, Field: p.field, Message: err.Error()}
 		}
@@ -127,34 +127,34 @@ func problemToProto(err error) *tkcoordv1.Problem {
 	return &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_UNSPECIFIED, Message: err.Error()}
 }
 
-// An Asker asks the parent for what its region lacks.
-type Asker interface {
+// An ParentWaiter asks the parent for what its region lacks.
+type ParentWaiter interface {
 	// Await returns when the parent's next answer is expected, at least 1 ms from now. If the parent
 	// has just refused this key, it returns that error.
 	Await(policy, key string) (time.Duration, error)
 }
 
-// Postpone tells an edge when to ask again about all that is pending. Without an asker it does nothing.
-func Postpone(asker Asker, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
-	if asker == nil {
+// SetRetryDelays tells an edge when to ask again about all that is pending. Without an asker it does nothing.
+func SetRetryDelays(parent ParentWaiter, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
+	if parent == nil {
 		return
 	}
-	postponed := func(p *tkcoordv1.Problem, policy, key string) *tkcoordv1.Problem {
+	withDelay := func(p *tkcoordv1.Problem, policy, key string) *tkcoordv1.Problem {
 		if p.GetReason() != tkcoordv1.Reason_REASON_PENDING {
 			return p
 		}
-		wait, err := asker.Await(policy, key)
+		wait, err := parent.Await(policy, key)
 		if err != nil {
 			return problemToProto(err)
 		}
-		p.MoreMs = wait.Milliseconds()
+		p.RetryAfterMs = wait.Milliseconds()
 		return p
 	}
-	for i, a := range res.Answers {
-		q := req.Asks[i]
-		a.Problem, a.Rest = postponed(a.Problem, q.GetPolicy(), q.GetKey()), postponed(a.Rest, q.GetPolicy(), q.GetKey())
+	for i, a := range res.LeaseResponses {
+		q := req.LeaseRequests[i]
+		a.Problem, a.Shortfall = withDelay(a.Problem, q.GetPolicy(), q.GetKey()), withDelay(a.Shortfall, q.GetPolicy(), q.GetKey())
 	}
 	for i, s := range res.Shares {
-		s.Problem = postponed(s.Problem, req.Uses[i].GetPolicy(), req.Uses[i].GetKey())
+		s.Problem = withDelay(s.Problem, req.ConcurrencyReports[i].GetPolicy(), req.ConcurrencyReports[i].GetKey())
 	}
 }

@@ -23,14 +23,14 @@ func TestBatchOnTheWire(t *testing.T) {
 	c := fakecluster.Must(t, fakecluster.Config{
 		ID: "test", Policies: []policy.Policy{p, learns}, Clock: func() clock.Millis { return 1_000_000 },
 	})
-	res, err := c.Exchange(t.Context(), &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{
+	res, err := c.Exchange(t.Context(), &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{
 		{Policy: "p", Key: "k", Want: 1}, {Policy: "learns", Key: "k", Want: 1},
 	}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	want := &tkcoordv1.Batch{Size: 2, LowWater: 1, ReturnIdleMs: 4, OrderCost: 5, StrandPenalty: 6, Predicted: true}
-	if a := res.Answers; a[0].Batch != nil || !proto.Equal(a[1].Batch, want) {
+	if a := res.LeaseResponses; a[0].Batch != nil || !proto.Equal(a[1].Batch, want) {
 		t.Errorf("batches %v and %v, want none and %v", a[0].Batch, a[1].Batch, want)
 	}
 }

@@ -29,8 +29,8 @@ func AcquireResponse(req *tkcoordv1.AcquireRequest, r *fsm.Result, c Cluster) *t
 	}
 }
 
-// GiveUpCommand converts a request of Edge.GiveUp to cluster c.
-func GiveUpCommand(req *tkcoordv1.GiveUpRequest, c Cluster) (fsm.ReleaseTicket, error) {
+// ReleaseTicketCommand converts a request of Edge.GiveUp to cluster c.
+func ReleaseTicketCommand(req *tkcoordv1.ReleaseTicketRequest, c Cluster) (fsm.ReleaseTicket, error) {
 	id, err := ticketFromProto(c, req.ClusterId, req.Ticket)
 	return fsm.ReleaseTicket{Ticket: id}, err
 }

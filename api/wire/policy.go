@@ -16,7 +16,7 @@ import (
 func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 	w := &tkcoordv1.Policy{
 		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
-		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, ReservePpm: uint32(p.RegionMinimum),
+		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, RegionMinimumPpm: uint32(p.RegionMinimum),
 	}
 	if c := p.Cadence; c != (escrow.Cadence{}) {
 		w.Cadence = &tkcoordv1.Cadence{
@@ -66,7 +66,7 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 	q := policy.Policy{
 		Name: p.GetName(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()), MaxKeys: int(p.GetMaxKeys()),
-		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetReservePpm()),
+		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
 	}
 	var err error
 	if p.GetKind() != "" { // who knows no kinds has none but Plain
@@ -155,7 +155,7 @@ func policyStatusToProto(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {
 	return &tkcoordv1.PolicyStatus{
 		Policy: PolicyToProto(p.Policy), Inherited: p.Inherited, Local: p.Local,
 		Counters: &tkcoordv1.PolicyCounters{
-			LiveKeys: c.LiveKeys, LiveCapacity: int64(c.LiveCapacity), LiveOut: int64(c.LiveOut), LiveUsed: int64(c.LiveUsed),
+			LiveKeys: c.LiveKeys, LiveCapacity: int64(c.LiveCapacity), LiveOutstanding: int64(c.LiveOut), LiveUsed: int64(c.LiveUsed),
 			GrantedTotal: int64(c.GrantedTotal), ReturnedTotal: int64(c.ReturnedTotal), UsedTotal: int64(c.Used),
 			RefusedTotal: c.Refused, WorstOvershoot: int64(c.WorstOvershoot),
 		},

@@ -20,24 +20,24 @@ import (
 func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchangeRequest {
 	w := &tkcoordv1.ExchangeRequest{Incarnation: x.Incarnation, Session: uint64(x.Session), Seq: x.Seq, Generation: x.Generation}
 	for _, a := range x.Asks {
-		w.Asks = append(w.Asks, &tkcoordv1.Ask{
+		w.LeaseRequests = append(w.LeaseRequests, &tkcoordv1.LeaseRequest{
 			Policy: a.Policy, Key: a.Key, WindowStartMs: int64(a.Window), Used: int64(a.Used), Returned: int64(a.Returned),
-			Need: int64(a.Need), Want: int64(a.Want), Expect: int64(a.Expect),
+			Need: int64(a.Need), Want: int64(a.Want), ExpectedDemand: int64(a.Expect),
 		})
 	}
 	for _, u := range x.Uses {
-		w.Uses = append(w.Uses, &tkcoordv1.Use{
+		w.ConcurrencyReports = append(w.ConcurrencyReports, &tkcoordv1.ConcurrencyReport{
 			Policy: u.Policy, Key: u.Key, Applied: uint64(u.Applied), InUse: u.InUse, Want: u.Want, Waiting: u.Waiting,
-			Leave: u.Leave, Queues: u.UsesSlots, Estimate: u.Estimate, RttMs: int64(u.RTT), Dropped: u.Dropped,
+			Leave: u.Leave, UsesPermits: u.UsesSlots, Estimate: u.Estimate, RttMs: int64(u.RTT), Dropped: u.Dropped,
 		})
 	}
 	req := &tkcoordv1.RegionExchangeRequest{
-		Who:      &tkcoordv1.Who{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent},
+		Identity: &tkcoordv1.RegionIdentity{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent},
 		Exchange: w, RoundTripMs: int64(x.RoundTrip),
 	}
 	req.LocalPolicies = LocalReportToProto(x.Local)
 	for _, a := range x.Acks {
-		req.Acks = append(req.Acks, &tkcoordv1.HandoverAck{Policy: a.Policy, Generation: a.Generation, UntilMs: int64(a.Until)})
+		req.Acks = append(req.Acks, &tkcoordv1.MinimumAck{Policy: a.Policy, Generation: a.Generation, UntilMs: int64(a.Until)})
 	}
 	return req
 }
@@ -48,18 +48,18 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 	if req.Exchange == nil {
 		return nil, &fsm.FieldError{Field: "exchange", Value: "none", Want: "one"}
 	}
-	req.Exchange.ClusterId = req.Who.GetParentId()
+	req.Exchange.ClusterId = req.Identity.GetParentId()
 	x, err := ExchangeCommand(req.Exchange, c)
 	if err != nil {
 		return nil, err
 	}
 	cmd := &fsm.RegionExchange{
 		Exchange:      *x,
-		ClusterID:     req.Who.GetClusterId(),
-		OwnGeneration: req.Who.GetGeneration(),
+		ClusterID:     req.Identity.GetClusterId(),
+		OwnGeneration: req.Identity.GetGeneration(),
 		RoundTrip:     clock.Millis(req.RoundTripMs),
 	}
-	cmd.EdgeID, cmd.Local = req.Who.GetRegion(), localReportFromProto(req.LocalPolicies)
+	cmd.EdgeID, cmd.Local = req.Identity.GetRegion(), localReportFromProto(req.LocalPolicies)
 	for _, a := range req.Acks {
 		cmd.Acks = append(cmd.Acks, region.MinimumAck{
 			Policy:     a.GetPolicy(),
@@ -98,18 +98,18 @@ func localReportFromProto(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
 func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c Cluster) *tkcoordv1.RegionExchangeResponse {
 	n, root := a.News, &a.News.Root
 	res := &tkcoordv1.RegionExchangeResponse{
-		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, Away: n.Unreachable,
+		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, ParentUnreachable: n.Unreachable,
 		Root: &tkcoordv1.RootClock{
 			ClusterId:     root.ID,
-			PassedMs:      int64(root.RootStamp),
+			RootStampMs:   int64(root.RootStamp),
 			LatestMs:      int64(root.Latest),
-			SteppedMs:     int64(root.SteppedAt),
+			SteppedAtMs:   int64(root.SteppedAt),
 			PolicyVersion: root.PolicyVersion,
 		},
 	}
 	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.PolicyVersion, uint32(root.Rates.Drift), uint32(root.Rates.Slew)
 	for _, h := range n.MinimumUpdates {
-		res.Handovers = append(res.Handovers, &tkcoordv1.Handover{
+		res.MinimumUpdates = append(res.MinimumUpdates, &tkcoordv1.MinimumUpdate{
 			Policy:     h.Policy,
 			Generation: h.Generation,
 			Credits:    int64(h.Credits),
@@ -123,34 +123,34 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 // needs it. It checks nothing.
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
-	r := &fsm.Result{Own: fsm.Own{News: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(), Removed: res.GetRemoved(), Unreachable: res.GetAway(),
+	r := &fsm.Result{Own: fsm.Own{News: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(), Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(),
 		Root: region.RootClock{
-			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetPassedMs()), Latest: clock.Millis(root.GetLatestMs()),
-			SteppedAt:     clock.Millis(root.GetSteppedMs()),
+			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetRootStampMs()), Latest: clock.Millis(root.GetLatestMs()),
+			SteppedAt:     clock.Millis(root.GetSteppedAtMs()),
 			PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
 		}}}}
-	for _, h := range res.GetHandovers() {
+	for _, h := range res.GetMinimumUpdates() {
 		r.News.MinimumUpdates = append(r.News.MinimumUpdates, region.MinimumUpdate{
 			Policy:      h.Policy,
 			MinimumSize: region.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)},
 		})
 	}
-	for _, a := range x.GetAnswers() {
+	for _, a := range x.GetLeaseResponses() {
 		r.Answers = append(r.Answers, fsm.Answer{
-			Err: problemFromProto(a.Problem), Rest: problemFromProto(a.Rest), Window: escrow.Window{
+			Err: problemFromProto(a.Problem), Rest: problemFromProto(a.Shortfall), Window: escrow.Window{
 				Start: clock.Millis(a.WindowStartMs),
 				End:   clock.Millis(a.WindowEndMs),
 			},
-			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Left),
+			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Available),
 			Retry:   clock.Millis(a.RetryAfterMs),
 			Outlook: escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders, Refusals: a.Refusals},
-			Part:    escrow.Credits(a.Part), Headroom: escrow.Credits(a.Headroom), Clock: clock.Millis(a.ClockMs),
+			Part:    escrow.Credits(a.TenantShare), Headroom: escrow.Credits(a.TenantAvailable), Clock: clock.Millis(a.ClockMs),
 		})
 	}
 	for _, s := range x.GetShares() {
 		r.Shares = append(r.Shares, fsm.ShareResponse{Err: problemFromProto(s.Problem), Share: share.Share{
 			Holder: escrow.HolderID(s.Session), Generation: share.Generation(s.Generation), Share: s.Share, Recalls: s.Recalls,
-			TTL: clock.Millis(s.TtlMs), Limit: s.Ceiling, Holders: s.Holders, Others: s.Others,
+			TTL: clock.Millis(s.TtlMs), Limit: s.Limit, Holders: s.Holders, Others: s.OthersInUse,
 		}})
 	}
 	return escrow.Holder{
@@ -167,7 +167,7 @@ func problemFromProto(p *tkcoordv1.Problem) error {
 	if p == nil {
 		return nil
 	}
-	for _, known := range problemOf {
+	for _, known := range problemTable {
 		if known.reason == p.Reason {
 			return WithMessage(known.err, p.Message)
 		}
@@ -187,7 +187,7 @@ func RegionExchangeError(err error) error {
 	case reason.Region:
 		return WithMessage(fsm.ErrRegion, status.Convert(err).Message())
 	case reason.ClusterRecovered:
-		g := &fsm.GenerationError{Learns: info.Metadata[reason.LearnsKey] == "true"}
+		g := &fsm.GenerationError{Learns: info.Metadata[reason.AcceptsReportsKey] == "true"}
 		if _, bad := fmt.Sscan(info.Metadata[reason.GenerationKey], &g.Current); bad == nil {
 			return g
 		}

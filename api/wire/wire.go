@@ -45,6 +45,6 @@ func (c Cluster) CheckID(wanted string) error {
 		reason.OtherCluster, map[string]string{reason.ClusterIDKey: c.ID})
 }
 
-func tooMany(field string, n, most int) error {
-	return &fsm.FieldError{Field: field, Value: fmt.Sprintf("%d of them", n), Want: fmt.Sprintf("at most %d", most)}
+func tooMany(field string, n, limit int) error {
+	return &fsm.FieldError{Field: field, Value: fmt.Sprintf("%d of them", n), Want: fmt.Sprintf("at most %d", limit)}
 }

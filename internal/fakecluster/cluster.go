@@ -41,7 +41,7 @@ type Cluster struct {
 	mu              sync.Mutex // guards the fields below
 	machine         *fsm.Machine
 	term            uint64
-	parent          wire.Asker
+	parent          wire.ParentWaiter
 	subscribers     []func(entry []byte, out *fsm.Outcome)
 	policiesChanged chan struct{} // closed and replaced when the policies change
 	latency         time.Duration

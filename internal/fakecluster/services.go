@@ -17,7 +17,7 @@ import (
 
 // SetParent makes the cluster a region whose leader is parent. Responses then tell a holder whose
 // request is pending when to retry.
-func (c *Cluster) SetParent(parent wire.Asker) {
+func (c *Cluster) SetParent(parent wire.ParentWaiter) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.parent = parent
@@ -34,7 +34,7 @@ func (c *Cluster) postpone(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.Exchan
 	c.mu.Lock()
 	parent := c.parent
 	c.mu.Unlock()
-	wire.Postpone(parent, req, res)
+	wire.SetRetryDelays(parent, req, res)
 }
 
 // Exchange serves Edge.Exchange.
@@ -88,13 +88,13 @@ func (c *Cluster) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*
 }
 
 // GiveUp serves Edge.GiveUp.
-func (c *Cluster) GiveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
-	return roundTrip(ctx, c, func() (*tkcoordv1.GiveUpResponse, error) {
-		cmd, err := wire.GiveUpCommand(req, c.state())
+func (c *Cluster) GiveUp(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
+	return roundTrip(ctx, c, func() (*tkcoordv1.ReleaseTicketResponse, error) {
+		cmd, err := wire.ReleaseTicketCommand(req, c.state())
 		if err != nil {
 			return nil, err
 		}
-		return &tkcoordv1.GiveUpResponse{}, c.Commit(cmd)
+		return &tkcoordv1.ReleaseTicketResponse{}, c.Commit(cmd)
 	})
 }
 

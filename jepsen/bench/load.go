@@ -44,7 +44,7 @@ type edgeState struct {
 func newEdgeState(id string, policy string, keys []string) *edgeState {
 	e := &edgeState{req: &tkcoordv1.ExchangeRequest{EdgeId: id, Incarnation: rand.Uint64() | 1}}
 	for _, k := range keys {
-		e.req.Asks = append(e.req.Asks, &tkcoordv1.Ask{Policy: policy, Key: k, Need: grantSize, Want: grantSize})
+		e.req.LeaseRequests = append(e.req.LeaseRequests, &tkcoordv1.LeaseRequest{Policy: policy, Key: k, Need: grantSize, Want: grantSize})
 	}
 	return e
 }
@@ -57,11 +57,11 @@ func (e *edgeState) exchange(ctx context.Context, c tkcoordv1.EdgeClient) error 
 		return err
 	}
 	e.req.Session = res.Session
-	for i, a := range res.Answers {
+	for i, a := range res.LeaseResponses {
 		if a.Problem != nil {
 			return fmt.Errorf("ask %d: %s", i, a.Problem.Message)
 		}
-		ask := e.req.Asks[i]
+		ask := e.req.LeaseRequests[i]
 		if a.Granted < ask.Need {
 			return fmt.Errorf("ask %d: granted %d of %d", i, a.Granted, ask.Need)
 		}

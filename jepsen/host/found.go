@@ -42,7 +42,7 @@ func (c *Cluster) found(ctx context.Context) error {
 
 // Found asks this node to found one cluster of some nodes, as `tkcoord init` does. The
 // cluster has been founded when it started: this is for those who do it again.
-func (n *Node) Found(ctx context.Context, nodes ...*Node) (*tkcoordv1.FoundClusterResponse, error) {
+func (n *Node) Found(ctx context.Context, nodes ...*Node) (*tkcoordv1.BootstrapResponse, error) {
 	req, err := n.cluster.founding()
 	if err != nil {
 		return nil, err
@@ -54,18 +54,18 @@ func (n *Node) Found(ctx context.Context, nodes ...*Node) (*tkcoordv1.FoundClust
 	return n.found(ctx, req)
 }
 
-func (n *Node) found(ctx context.Context, req *tkcoordv1.FoundClusterRequest) (*tkcoordv1.FoundClusterResponse, error) {
+func (n *Node) found(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
 	conn, err := n.Conn()
 	if err != nil {
 		return nil, err
 	}
-	return tkcoordv1.NewAdminClient(conn).FoundCluster(ctx, req)
+	return tkcoordv1.NewAdminClient(conn).Bootstrap(ctx, req)
 }
 
 // founding is what the configuration says of the cluster as a whole.
-func (c *Cluster) founding() (*tkcoordv1.FoundClusterRequest, error) {
-	req := &tkcoordv1.FoundClusterRequest{Settings: &tkcoordv1.ClusterSettings{
-		LongestLeaseMs: c.cfg.MaxLease.Milliseconds(), SessionIdleMs: c.cfg.SessionIdle.Milliseconds(),
+func (c *Cluster) founding() (*tkcoordv1.BootstrapRequest, error) {
+	req := &tkcoordv1.BootstrapRequest{Settings: &tkcoordv1.ClusterSettings{
+		MaxLeaseTtlMs: c.cfg.MaxLease.Milliseconds(), SessionIdleMs: c.cfg.SessionIdle.Milliseconds(),
 		ClockDriftPpm: c.cfg.DriftPPM, ClockSlewPpm: c.cfg.SlewPPM,
 	}}
 	req.LocalPolicies = c.root != nil

@@ -108,7 +108,7 @@ func foundsNothing(ctx context.Context, c *host.Cluster, twin *host.Node, id str
 		}
 	}
 	// NB: no answer proves nothing; that there is still one cluster, the log does.
-	if res, err := member.Found(ctx, c.Nodes()...); err == nil && (!res.FoundedBefore || res.ClusterId != id) {
+	if res, err := member.Found(ctx, c.Nodes()...); err == nil && (!res.AlreadyBootstrapped || res.ClusterId != id) {
 		errs = append(errs,
 			fmt.Errorf("%w: asked again, %s founded %s, and the cluster is %s", ErrBroken, member.Name(), res.ClusterId, id))
 	}

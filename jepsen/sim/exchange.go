@@ -26,7 +26,7 @@ func (e *edge) send(req *tkcoordv1.ExchangeRequest) {
 	w, life, to := e.w, e.life, e.w.nodes[e.target]
 	bit := uint8(1) << to.id
 	x, c := &exchange{req: req, sentAt: w.reading(&e.mono)}, &call{}
-	for _, ask := range req.Asks {
+	for _, ask := range req.LeaseRequests {
 		a := e.account(ask.Policy, ask.Key)
 		x.accounts, c.asks = append(x.accounts, a), append(c.asks, a.id)
 	}
@@ -50,8 +50,8 @@ func (n *node) serveExchange(req *tkcoordv1.ExchangeRequest, c *call) {
 	switch {
 	case err != nil:
 		c.answer(n, outcome{Result: fsm.Result{Err: err}})
-	case len(cmd.Asks) != len(req.Asks):
-		n.w.fail("%s asks for something that is out of range: %v", req.EdgeId, req.Asks)
+	case len(cmd.Asks) != len(req.LeaseRequests):
+		n.w.fail("%s asks for something that is out of range: %v", req.EdgeId, req.LeaseRequests)
 	default:
 		c.command = fsm.Encode(cmd)
 		n.propose(c)

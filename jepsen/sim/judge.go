@@ -41,7 +41,7 @@ func (w *world) checkAnswers(e *edge, x *exchange, o *outcome) (possible bool) {
 			}
 			continue
 		}
-		ask := x.req.Asks[i]
+		ask := x.req.LeaseRequests[i]
 		answer := escrow.LeaseResponse{Window: a.Window, Now: o.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
 		report := escrow.Report{Window: millis(ask.WindowStartMs), Used: escrow.Credits(ask.Used), Returned: escrow.Credits(ask.Returned)}
 		if !answer.ValidFor(report) {

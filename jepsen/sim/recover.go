@@ -97,7 +97,7 @@ func firstError(out fsm.Outcome) error {
 // A farewell has the last totals of a holder whose cluster was recovered.
 type farewell struct {
 	incarnation uint64
-	asks        []*tkcoordv1.Ask
+	asks        []*tkcoordv1.LeaseRequest
 	ids         []int // of the budgets
 	counted     bool  // by the books
 }
@@ -109,7 +109,7 @@ func (e *edge) farewellIn(req *tkcoordv1.ExchangeRequest, ids []int) *farewell {
 		return nil
 	}
 	if e.bye == nil || e.bye.incarnation != req.Incarnation {
-		e.bye = &farewell{incarnation: req.Incarnation, asks: req.Asks, ids: ids}
+		e.bye = &farewell{incarnation: req.Incarnation, asks: req.LeaseRequests, ids: ids}
 	}
 	return e.bye
 }

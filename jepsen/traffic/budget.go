@@ -19,9 +19,9 @@ func (b *budget) unspent() int64 { return b.granted - b.returned - b.used }
 // next changes the holder's totals in some way that is allowed, and makes the
 // ask that says so. Totals only grow, and credits are taken away before they are
 // reported as returned.
-func (b *budget) next(random *rand.Rand, limit int64) *tkcoordv1.Ask {
+func (b *budget) next(random *rand.Rand, limit int64) *tkcoordv1.LeaseRequest {
 	gone := b.used + b.returned
-	a := &tkcoordv1.Ask{WindowStartMs: b.window}
+	a := &tkcoordv1.LeaseRequest{WindowStartMs: b.window}
 	some := func(most int64) int64 { return 1 + random.Int64N(max(1, most)) }
 	switch what := random.IntN(10); {
 	case what < 4: // take: all or what there is
@@ -40,7 +40,7 @@ func (b *budget) next(random *rand.Rand, limit int64) *tkcoordv1.Ask {
 }
 
 // learn takes over an answer, which may be older than what is known.
-func (b *budget) learn(a *tkcoordv1.Answer) {
+func (b *budget) learn(a *tkcoordv1.LeaseResponse) {
 	switch {
 	case a.WindowStartMs > b.window:
 		*b = budget{window: a.WindowStartMs, granted: a.Granted}
@@ -62,8 +62,8 @@ func (h *holder) learn(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeRe
 		return
 	}
 	h.session = res.Session
-	for i, a := range res.Answers {
-		if b := h.budgets[req.Asks[i].Key]; b != nil && a.Problem == nil {
+	for i, a := range res.LeaseResponses {
+		if b := h.budgets[req.LeaseRequests[i].Key]; b != nil && a.Problem == nil {
 			b.learn(a)
 		}
 	}

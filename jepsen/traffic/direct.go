@@ -135,11 +135,11 @@ func (h *holder) next() *tkcoordv1.ExchangeRequest {
 	ask := b.next(h.random, h.Direct.Limit)
 	ask.Policy, ask.Key = h.Direct.Policy, key
 	return &tkcoordv1.ExchangeRequest{
-		EdgeId:      h.edge,
-		Incarnation: h.incarnation,
-		Session:     h.session,
-		Seq:         h.seq,
-		Asks:        []*tkcoordv1.Ask{ask},
+		EdgeId:        h.edge,
+		Incarnation:   h.incarnation,
+		Session:       h.session,
+		Seq:           h.seq,
+		LeaseRequests: []*tkcoordv1.LeaseRequest{ask},
 	}
 }
 

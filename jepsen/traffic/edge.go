@@ -176,7 +176,7 @@ func (e *edgeDebits) call(
 	}
 	reply := withDecisions(&history.PublicReply{}, decision)
 	// A node that has just started passes answers on before it knows the id of its cluster.
-	nameless := slices.Contains(header.Get(reason.AnswersHeader), " "+d.IdempotencyKey)
+	nameless := slices.Contains(header.Get(reason.ResponseToHeader), " "+d.IdempotencyKey)
 	if !decided(header, reply) || reply.Local || nameless {
 		return nil // the edge does not believe it either
 	}

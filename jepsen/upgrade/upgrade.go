@@ -86,7 +86,7 @@ func (r *run) way(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.level = status.Level
+	r.level = status.ClusterVersion
 	for _, step := range []struct{ says, binary string }{{"forward", r.Next}, {"back", r.This}, {"forward again", r.Next}} {
 		if err := r.replaceAll(ctx, step.says, step.binary); err != nil {
 			return fmt.Errorf("%s: %w", step.says, err)
@@ -114,8 +114,8 @@ func (r *run) unattended(ctx context.Context) error {
 	}
 	if err := r.admin(ctx, func(ctx context.Context, c tkcoordv1.AdminClient) error {
 		now, err := c.Status(ctx, &tkcoordv1.StatusRequest{})
-		if err == nil && now.Level != before.Level+1 {
-			err = fmt.Errorf("the level is %d, and was to rise by itself", now.Level)
+		if err == nil && now.ClusterVersion != before.ClusterVersion+1 {
+			err = fmt.Errorf("the level is %d, and was to rise by itself", now.ClusterVersion)
 		}
 		return err
 	}); err != nil {
@@ -196,8 +196,8 @@ func (r *run) equal(ctx context.Context) error {
 func (r *run) raise(ctx context.Context) error {
 	var level uint32
 	err := r.admin(ctx, func(ctx context.Context, c tkcoordv1.AdminClient) error {
-		res, err := c.RaiseLevel(ctx, &tkcoordv1.RaiseLevelRequest{})
-		level = res.GetLevel()
+		res, err := c.RaiseClusterVersion(ctx, &tkcoordv1.RaiseClusterVersionRequest{})
+		level = res.GetClusterVersion()
 		return err
 	})
 	if err == nil && level != r.level+1 {

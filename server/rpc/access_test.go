@@ -73,19 +73,19 @@ func edgeOfACertificate(t *testing.T, certs certificates, n *testNode) {
 		tkcoordv1.NewEdgeClient(n.as(certs.of("other", access.Edge)))
 	ask := func(incarnation, seq, session uint64) *tkcoordv1.ExchangeRequest {
 		return &tkcoordv1.ExchangeRequest{EdgeId: "pod-" + n.cfg.ID, Incarnation: incarnation, Session: session, Seq: seq,
-			Asks: []*tkcoordv1.Ask{
+			LeaseRequests: []*tkcoordv1.LeaseRequest{
 				{Policy: "global", Key: "k", Need: 1, Want: 1}, {Policy: "window", Key: "k", Need: 1, Want: 1},
 				{Policy: "nowhere", Key: "k", Need: 1, Want: 1},
 			}}
 	}
 	first := exchangeWithRetry(t, shop, ask(1, 1, 0))
-	if len(first.Answers) != 3 || first.Answers[1].GetGranted() != 1 {
-		t.Fatalf("answers %v, want a grant of the second", first.Answers)
+	if len(first.LeaseResponses) != 3 || first.LeaseResponses[1].GetGranted() != 1 {
+		t.Fatalf("answers %v, want a grant of the second", first.LeaseResponses)
 	}
 	for _, i := range []int{0, 2} {
-		if p := first.Answers[i].GetProblem(); p.GetReason() != tkcoordv1.Reason_REASON_UNKNOWN_POLICY ||
+		if p := first.LeaseResponses[i].GetProblem(); p.GetReason() != tkcoordv1.Reason_REASON_UNKNOWN_POLICY ||
 			!strings.Contains(p.Message, "shop may not use the policy") {
-			t.Errorf("answer %d is %v, want that it is not its policy", i, first.Answers[i])
+			t.Errorf("answer %d is %v, want that it is not its policy", i, first.LeaseResponses[i])
 		}
 	}
 	exchangeWithRetry(t, other, ask(2, 1, 0))

@@ -28,24 +28,24 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 	}
 	res := msg.(*tkcoordv1.AcquireResponse)
 	if res.Token == 0 && res.TtlMs > 0 && req.WaitMs > 0 {
-		res.Turn = e.awaitTurn(ctx, fsm.TicketID(req.Ticket), time.Duration(min(req.WaitMs, res.TtlMs/2))*time.Millisecond)
+		res.RetryNow = e.awaitTurn(ctx, fsm.TicketID(req.Ticket), time.Duration(min(req.WaitMs, res.TtlMs/2))*time.Millisecond)
 	}
 	return res, nil
 }
 
-// GiveUp ends a ticket.
-func (e *Edge) GiveUp(ctx context.Context, req *tkcoordv1.GiveUpRequest) (*tkcoordv1.GiveUpResponse, error) {
+// ReleaseTicket ends a ticket.
+func (e *Edge) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
 	req.Ticket = scopedTicket(callerScope(callerIn(ctx)), req.Ticket)
 	atRoot := e.mayBeRootTicket(req.Ticket)
 	msg, err := e.callLeader(ctx, req.ClusterId, req)
 	if err == nil && atRoot {
-		_, err = forwardRequestToParent[*tkcoordv1.GiveUpResponse](ctx, e.dispatcher, &tkcoordv1.GiveUpRequest{Ticket: req.Ticket})
+		_, err = forwardRequestToParent[*tkcoordv1.ReleaseTicketResponse](ctx, e.dispatcher, &tkcoordv1.ReleaseTicketRequest{Ticket: req.Ticket})
 		err = toStatus(err, "", e.log)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return msg.(*tkcoordv1.GiveUpResponse), nil
+	return msg.(*tkcoordv1.ReleaseTicketResponse), nil
 }
 
 // callLeader has the leader answer a call, if one is known. If not, the edge asks another node.
@@ -99,10 +99,10 @@ func acquireResponse(d *dispatcher, req *tkcoordv1.AcquireRequest, a *transport.
 	return wire.AcquireResponse(req, &a.Result, d.cluster()), nil
 }
 
-func giveUpCommand(d *dispatcher, req *tkcoordv1.GiveUpRequest) (fsm.Command, error) {
-	return wire.GiveUpCommand(req, d.cluster())
+func giveUpCommand(d *dispatcher, req *tkcoordv1.ReleaseTicketRequest) (fsm.Command, error) {
+	return wire.ReleaseTicketCommand(req, d.cluster())
 }
 
-func giveUpResponse(*dispatcher, *tkcoordv1.GiveUpRequest, *transport.Applied) (*tkcoordv1.GiveUpResponse, error) {
-	return &tkcoordv1.GiveUpResponse{}, nil
+func giveUpResponse(*dispatcher, *tkcoordv1.ReleaseTicketRequest, *transport.Applied) (*tkcoordv1.ReleaseTicketResponse, error) {
+	return &tkcoordv1.ReleaseTicketResponse{}, nil
 }

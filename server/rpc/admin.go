@@ -68,7 +68,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		Leader: wireLeader(a.node), Term: s.Term, RaftState: s.RaftState,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
 		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
-		Elections: s.Elections, Serving: s.NotServing == nil, Level: uint32(a.node.Replica().Level()), LastTerm: s.LastTerm,
+		Elections: s.Elections, Serving: s.NotServing == nil, ClusterVersion: uint32(a.node.Replica().Level()), LastTerm: s.LastTerm,
 	}
 	res.Stale = res.Leader == nil
 	if s.NotServing != nil {
@@ -77,7 +77,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	joined := false
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		res.ClusterId, res.Generation, res.PolicyVersion = cmp.Or(m.ClusterID(), s.ClusterID), m.Generation(), m.PolicyVersion()
-		res.ParentAway, joined = m.Parent().Unreachable, m.Parent().Owner != ""
+		res.ParentUnreachable, joined = m.Parent().Unreachable, m.Parent().Owner != ""
 		for _, r := range m.Applicants() {
 			res.RegionApplicants = append(res.RegionApplicants, r.Name)
 		}
@@ -102,8 +102,8 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	return res, nil
 }
 
-// FoundCluster founds a cluster, see transport.Node.Found.
-func (a *Admin) FoundCluster(ctx context.Context, req *tkcoordv1.FoundClusterRequest) (*tkcoordv1.FoundClusterResponse, error) {
+// Bootstrap founds a cluster, see transport.Node.Found.
+func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
 	f := transport.Founding{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: wire.SettingsFromProto(req.Settings)}
 	var err error
 	f.Policies, err = wire.PoliciesFromProto("policies", req.Policies)
@@ -115,7 +115,7 @@ func (a *Admin) FoundCluster(ctx context.Context, req *tkcoordv1.FoundClusterReq
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
-	return &tkcoordv1.FoundClusterResponse{ClusterId: done.ClusterID, NodeIds: done.Nodes, FoundedBefore: done.Before}, nil
+	return &tkcoordv1.BootstrapResponse{ClusterId: done.ClusterID, NodeIds: done.Nodes, AlreadyBootstrapped: done.Before}, nil
 }
 
 // GetPolicies returns policies with their counters. The read is linearizable, unless a
@@ -230,13 +230,13 @@ func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberReq
 	})
 }
 
-// TakeDown tells whether a node may be taken down now, as this node sees it.
-func (a *Admin) TakeDown(ctx context.Context, req *tkcoordv1.TakeDownRequest) (*tkcoordv1.TakeDownResponse, error) {
+// CheckSafeToStop tells whether a node may be taken down now, as this node sees it.
+func (a *Admin) CheckSafeToStop(ctx context.Context, req *tkcoordv1.CheckSafeToStopRequest) (*tkcoordv1.CheckSafeToStopResponse, error) {
 	reason, err := transport.Safe(a.node.TakeDown(ctx, req.NodeId))
 	if err != nil {
 		return nil, toStatus(err, leaderAddress(a.node), a.log)
 	}
-	return &tkcoordv1.TakeDownResponse{Safe: reason == "", Reason: reason}, nil
+	return &tkcoordv1.CheckSafeToStopResponse{Safe: reason == "", Reason: reason}, nil
 }
 
 // Digest compares the digests of all replicas at one index.

@@ -176,7 +176,7 @@ func (a *Auditor) commit(ctx context.Context, n fsm.AuditNote) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	res, err := tkcoordv1.NewNodeClient(conn).KeepAudit(ctx, &tkcoordv1.KeepAuditRequest{Record: wire.NoteToProto(&n)})
+	res, err := tkcoordv1.NewNodeClient(conn).AppendAudit(ctx, &tkcoordv1.AppendAuditRequest{Record: wire.NoteToProto(&n)})
 	if err != nil {
 		return 0, fmt.Errorf("audit record: %w", forwardingError(err))
 	}
@@ -189,11 +189,11 @@ func (a *Auditor) commitAsLeader(ctx context.Context, n fsm.AuditNote) (uint64, 
 	return applied.Audit, err
 }
 
-// KeepAudit keeps the record that another node has made.
-func (n *Node) KeepAudit(ctx context.Context, req *tkcoordv1.KeepAuditRequest) (*tkcoordv1.KeepAuditResponse, error) {
+// AppendAudit keeps the record that another node has made.
+func (n *Node) AppendAudit(ctx context.Context, req *tkcoordv1.AppendAuditRequest) (*tkcoordv1.AppendAuditResponse, error) {
 	number, err := n.audit.commitAsLeader(ctx, wire.NoteFromProto(req.Record))
 	if err != nil {
 		return nil, toStatus(err, leaderAddress(n.node), n.audit.logger)
 	}
-	return &tkcoordv1.KeepAuditResponse{Number: number}, nil
+	return &tkcoordv1.AppendAuditResponse{Number: number}, nil
 }

@@ -17,7 +17,7 @@ import (
 )
 
 func summarizeRecord(r *tkcoordv1.AuditRecord) string {
-	return strings.TrimSpace(r.What+" "+r.On) + ": " + r.Outcome
+	return strings.TrimSpace(r.Action+" "+r.Target) + ": " + r.Outcome
 }
 
 // TestAuditSurvivesALeader: changes are asked of a follower. Their records say who took them
@@ -49,7 +49,7 @@ func TestAuditSurvivesALeader(t *testing.T) {
 				}
 				after, seen = r.Number, append(seen, summarizeRecord(r))
 			}
-			after = res.Seen
+			after = res.NextAfter
 		}
 		if !slices.Equal(seen, want) {
 			t.Fatalf("got %q, want %q", seen, want)

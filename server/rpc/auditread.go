@@ -49,7 +49,7 @@ func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*
 
 // read returns what this node's replica has.
 func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditResponse {
-	res := &tkcoordv1.GetAuditResponse{Seen: req.After}
+	res := &tkcoordv1.GetAuditResponse{NextAfter: req.After}
 	var found []fsm.AuditRecord // NB: translated later, so that nothing waits to be applied
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		all := true
@@ -59,11 +59,11 @@ func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditRespon
 				found = append(found, *r)
 				size += r.Size()
 			}
-			res.Seen, all = r.Number, size < auditPageBytes
+			res.NextAfter, all = r.Number, size < auditPageBytes
 			return all
 		})
 		if all {
-			res.Seen = max(req.After, s.Last)
+			res.NextAfter = max(req.After, s.Last)
 		}
 		res.ClusterId, res.Last, res.Dropped, res.DroppedDenied, res.Missed = m.ClusterID(), s.Last, s.Dropped, s.DroppedDenied, s.Missed
 	})
@@ -74,7 +74,7 @@ func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditRespon
 }
 
 func matchesAuditFilter(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool {
-	return (strings.HasPrefix(r.What, req.What) || r.On == req.What) && (req.Who == "" || r.Who == req.Who) &&
+	return (strings.HasPrefix(r.What, req.Action) || r.On == req.Action) && (req.Caller == "" || r.Who == req.Caller) &&
 		r.At >= clock.Millis(req.SinceMs)
 }
 
@@ -89,14 +89,14 @@ func (a *Auditor) logRecords(ctx context.Context) {
 			a.logger.Warn("audit records were dropped before this node had them", "records", res.Missed)
 		}
 		for _, r := range res.Records {
-			a.logger.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "who", r.Who, "role", r.Role,
+			a.logger.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "who", r.Caller, "role", r.Role,
 				"auth", r.Auth, "from", r.From,
-				"taken_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "what", r.What, "on", r.On, "before",
+				"taken_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "what", r.Action, "on", r.Target, "before",
 				r.Before, "after", r.After,
-				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "ends", r.Ends,
+				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "ends", r.BeginNumber,
 				"changes", changesText(r))
 		}
-		seen = res.Seen
+		seen = res.NextAfter
 		if seen < res.Last {
 			continue
 		}
@@ -113,7 +113,7 @@ func changesText(r *tkcoordv1.AuditRecord) string {
 	if len(r.Changes) == 0 {
 		return ""
 	}
-	text, err := protojson.Marshal(&tkcoordv1.AuditRecord{Changes: r.Changes, More: r.More})
+	text, err := protojson.Marshal(&tkcoordv1.AuditRecord{Changes: r.Changes, OmittedChanges: r.OmittedChanges})
 	if err != nil {
 		return err.Error()
 	}

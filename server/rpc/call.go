@@ -85,14 +85,14 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 		return nil, err
 	}
 	c.wire = &tkcoordv1.Call{
-		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, Shown: c.secretDigest, Scope: c.scope, Policies: c.policies,
+		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest, Scope: c.scope, Policies: c.policies,
 	}
 	return c.wire, nil
 }
 
 // decodeCall reads a call that another node passed on. If it cannot be read, its err is set.
 func (c *call) decodeCall(w *tkcoordv1.Call) {
-	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetShown()
+	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies = w.GetScope(), w.GetPolicies()
 	if int(c.number) >= len(operations) || operations[c.number] == nil {
 		c.err = fmt.Errorf("%w: it is of another version and has no operation %d", transport.ErrNotLeader, c.number)

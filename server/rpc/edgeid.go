@@ -31,11 +31,11 @@ func filterExchange(c *Caller, req *tkcoordv1.ExchangeRequest) (addRefusals func
 	if len(c.Policies) == 0 {
 		return func(*tkcoordv1.ExchangeResponse) {}
 	}
-	requests, reports := req.Asks, req.Uses
-	req.Asks, req.Uses, req.Traffic = permitted(c, requests), permitted(c, reports), permitted(c, req.Traffic)
+	requests, reports := req.LeaseRequests, req.ConcurrencyReports
+	req.LeaseRequests, req.ConcurrencyReports, req.Traffic = permitted(c, requests), permitted(c, reports), permitted(c, req.Traffic)
 	return func(res *tkcoordv1.ExchangeResponse) {
-		res.Answers = withRefusals(c, requests, res.Answers, func(p *tkcoordv1.Problem) *tkcoordv1.Answer {
-			return &tkcoordv1.Answer{Problem: p}
+		res.LeaseResponses = withRefusals(c, requests, res.LeaseResponses, func(p *tkcoordv1.Problem) *tkcoordv1.LeaseResponse {
+			return &tkcoordv1.LeaseResponse{Problem: p}
 		})
 		res.Shares = withRefusals(c, reports, res.Shares, func(p *tkcoordv1.Problem) *tkcoordv1.Share { return &tkcoordv1.Share{Problem: p} })
 	}

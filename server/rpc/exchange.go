@@ -18,7 +18,7 @@ func exchangeCommand(d *dispatcher, req *tkcoordv1.ExchangeRequest) (fsm.Command
 func exchangeResponse(d *dispatcher, req *tkcoordv1.ExchangeRequest, a *transport.Applied) (*tkcoordv1.ExchangeResponse, error) {
 	d.recordTraffic(req.Traffic)
 	res := wire.ExchangeResponse(req, wireApplied(a), d.cluster())
-	wire.Postpone(d.parent, req, res)
+	wire.SetRetryDelays(d.parent, req, res)
 	return res, nil
 }
 
@@ -29,7 +29,7 @@ const maxLinger = 250 * time.Millisecond
 // linger returns how long a call may wait for others.
 func (c *call) linger() time.Duration {
 	if r, ok := c.req.(*tkcoordv1.ExchangeRequest); ok {
-		return min(time.Duration(r.PatienceMs)*time.Millisecond, maxLinger)
+		return min(time.Duration(r.LingerMs)*time.Millisecond, maxLinger)
 	}
 	return 0
 }

@@ -13,11 +13,11 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// sendAnswersHeader sends AnswersHeader.
+// sendAnswersHeader sends ResponseToHeader.
 func (d *dispatcher) sendAnswersHeader(ctx context.Context, c *call) {
 	if c.idempotencyKey != "" {
 		// fails only once the answer is on its way
-		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.AnswersHeader, d.node.Replica().Notice().ClusterID+" "+c.idempotencyKey))
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.ResponseToHeader, d.node.Replica().Notice().ClusterID+" "+c.idempotencyKey))
 	}
 }
 

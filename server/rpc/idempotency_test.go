@@ -107,7 +107,7 @@ func TestAnswersHeader(t *testing.T) {
 				_, err = n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: policy, Key: "signed", IdempotencyKey: once},
 					grpc.Header(&md))
 			}
-			if got := md.Get(reason.AnswersHeader); err != nil || len(got) != 1 || got[0] != want {
+			if got := md.Get(reason.ResponseToHeader); err != nil || len(got) != 1 || got[0] != want {
 				t.Errorf("%s at node %d: %v, %q, want %q", policy, i, err, got, want)
 			}
 		}

@@ -8,17 +8,17 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// GetLevel tells the level of the cluster and what each voter reads.
-func (a *Admin) GetLevel(ctx context.Context, req *tkcoordv1.GetLevelRequest) (*tkcoordv1.GetLevelResponse, error) {
-	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetLevel, func() (*tkcoordv1.GetLevelResponse, error) {
+// GetClusterVersion tells the level of the cluster and what each voter reads.
+func (a *Admin) GetClusterVersion(ctx context.Context, req *tkcoordv1.GetClusterVersionRequest) (*tkcoordv1.GetClusterVersionResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetClusterVersion, func() (*tkcoordv1.GetClusterVersionResponse, error) {
 		r, err := a.node.Level(ctx)
 		if err != nil {
 			return nil, err
 		}
 		possible, _ := r.Common() // 0 while a voter does not answer
-		res := &tkcoordv1.GetLevelResponse{Level: uint32(r.Level), Possible: uint32(possible)}
+		res := &tkcoordv1.GetClusterVersionResponse{ClusterVersion: uint32(r.Level), MaxClusterVersion: uint32(possible)}
 		for _, v := range r.Voters {
-			w := &tkcoordv1.VoterFormat{NodeId: v.ID, Newest: uint32(v.Newest)}
+			w := &tkcoordv1.VoterFormat{NodeId: v.ID, NewestFormat: uint32(v.Newest)}
 			if v.Err != nil {
 				w.Error = v.Err.Error()
 			}
@@ -28,13 +28,13 @@ func (a *Admin) GetLevel(ctx context.Context, req *tkcoordv1.GetLevelRequest) (*
 	})
 }
 
-// RaiseLevel raises the level of the cluster.
-func (a *Admin) RaiseLevel(ctx context.Context, req *tkcoordv1.RaiseLevelRequest) (*tkcoordv1.RaiseLevelResponse, error) {
-	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RaiseLevel, func() (*tkcoordv1.RaiseLevelResponse, error) {
+// RaiseClusterVersion raises the level of the cluster.
+func (a *Admin) RaiseClusterVersion(ctx context.Context, req *tkcoordv1.RaiseClusterVersionRequest) (*tkcoordv1.RaiseClusterVersionResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RaiseClusterVersion, func() (*tkcoordv1.RaiseClusterVersionResponse, error) {
 		r, err := a.node.RaiseLevel(ctx, fsm.Format(min(req.To, math.MaxUint8)), a.audit.newNote(ctx, Change{What: changeClusterVersion}))
 		if err != nil {
 			return nil, err
 		}
-		return &tkcoordv1.RaiseLevelResponse{Level: uint32(r.Level)}, nil
+		return &tkcoordv1.RaiseClusterVersionResponse{ClusterVersion: uint32(r.Level)}, nil
 	})
 }

@@ -147,7 +147,7 @@ func (l *relayStream) nextBatch(ctx context.Context) (batch []*pendingCall) {
 }
 
 func batchRequest(id uint64, batch []*pendingCall) *tkcoordv1.RunRequest {
-	req := &tkcoordv1.RunRequest{Id: id, Calls: make([]*tkcoordv1.Call, len(batch)), AskedBy: make([]uint32, len(batch))}
+	req := &tkcoordv1.RunRequest{Id: id, Calls: make([]*tkcoordv1.Call, len(batch)), CallerIndexes: make([]uint32, len(batch))}
 	place := map[*Caller]uint32{nil: 0} // NB: who has a certificate is one Caller for all calls of a connection
 	var latest time.Time
 	for i, w := range batch {
@@ -158,7 +158,7 @@ func batchRequest(id uint64, batch []*pendingCall) *tkcoordv1.RunRequest {
 			by = uint32(len(req.Callers))
 			place[w.caller] = by
 		}
-		req.AskedBy[i] = by
+		req.CallerIndexes[i] = by
 		if w.deadline.After(latest) {
 			latest = w.deadline
 		}

@@ -37,12 +37,12 @@ type Monitor struct {
 }
 
 // GetSnapshot returns what all nodes decided in the current window. Nodes that
-// do not answer within a second are named in raw_json and in MissingHeader.
+// do not answer within a second are named in raw_json and in MissingNodesHeader.
 func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotRequest) (*throttlekitv1.GetSnapshotResponse, error) {
 	reports, missing := m.peers.collect(ctx)
 	reports = append(reports, m.hub.Report(m.node.ID()))
 	for _, x := range missing {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.MissingHeader, x.Node)) // raw_json says so too
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.MissingNodesHeader, x.Node)) // raw_json says so too
 	}
 	v := m.view()
 	v.Missing = missing

@@ -33,7 +33,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		AppliedIndex: s.AppliedIndex,
 		WallMs:       int64(s.Wall),
 		NewestFormat: uint32(fsm.NewestFormat),
-		Namesake:     s.Namesake,
+		NameConflict: s.Namesake,
 	}, nil
 }
 
@@ -49,34 +49,34 @@ func (n *Node) StateDigest(_ context.Context, req *tkcoordv1.StateDigestRequest)
 // LeaderGone tells whether this node finds that the process of a leader is gone.
 func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest) (*tkcoordv1.LeaderGoneResponse, error) {
 	b := n.node.LeaderGone(ctx, req.ServerId, req.Term, transport.Candidate{
-		ID:        req.Asker,
+		ID:        req.Candidate,
 		LastTerm:  req.LastTerm,
 		LastIndex: req.LastIndex,
 	})
-	return &tkcoordv1.LeaderGoneResponse{Gone: b.Gone, First: b.First}, nil
+	return &tkcoordv1.LeaderGoneResponse{Gone: b.Gone, CandidateGoesFirst: b.First}, nil
 }
 
-// Pledge answers the founder of a cluster.
-func (n *Node) Pledge(_ context.Context, req *tkcoordv1.PledgeRequest) (*tkcoordv1.PledgeResponse, error) {
-	p := n.node.Pledge(transport.PledgeRequest{ClusterID: req.ClusterId, Founder: req.Founder, Meet: req.Meet, Release: req.Release})
-	res := &tkcoordv1.PledgeResponse{
+// PrepareBootstrap answers the founder of a cluster.
+func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstrapRequest) (*tkcoordv1.PrepareBootstrapResponse, error) {
+	p := n.node.Pledge(transport.PledgeRequest{ClusterID: req.ClusterId, Founder: req.Initiator, Meet: req.JoinAddresses, Release: req.Release})
+	res := &tkcoordv1.PrepareBootstrapResponse{
 		ServerId: p.ServerID, Cluster: p.Cluster, Region: p.Region, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
 		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID,
 		Members:   p.Members,
 		HasParent: p.HasParent,
 	}
 	for _, s := range p.Sees {
-		res.Sees = append(res.Sees, &tkcoordv1.SeenNode{ServerId: s.ServerID, GrpcAddress: s.GRPCAddress})
+		res.GossipPeers = append(res.GossipPeers, &tkcoordv1.GossipPeer{ServerId: s.ServerID, GrpcAddress: s.GRPCAddress})
 	}
 	return res, nil
 }
 
-// Entrust accepts the first entry of a new cluster.
-func (n *Node) Entrust(_ context.Context, req *tkcoordv1.EntrustRequest) (*tkcoordv1.EntrustResponse, error) {
+// StageBootstrap accepts the first entry of a new cluster.
+func (n *Node) StageBootstrap(_ context.Context, req *tkcoordv1.StageBootstrapRequest) (*tkcoordv1.StageBootstrapResponse, error) {
 	if err := n.node.Entrust(req.Entry); err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
-	return &tkcoordv1.EntrustResponse{}, nil
+	return &tkcoordv1.StageBootstrapResponse{}, nil
 }
 
 // Peers asks other nodes over the forwarder's connections. It implements
@@ -100,7 +100,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 		AppliedIndex: s.AppliedIndex,
 		Wall:         clock.Millis(s.WallMs),
 		Newest:       fsm.Format(min(s.NewestFormat, math.MaxUint8)),
-		Namesake:     s.Namesake,
+		Namesake:     s.NameConflict,
 	}, nil
 }
 
@@ -129,14 +129,14 @@ func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, 
 	b, err := tkcoordv1.NewNodeClient(conn).LeaderGone(ctx, &tkcoordv1.LeaderGoneRequest{
 		ServerId:  id,
 		Term:      term,
-		Asker:     c.ID,
+		Candidate: c.ID,
 		LastTerm:  c.LastTerm,
 		LastIndex: c.LastIndex,
 	})
 	if err != nil {
 		return transport.GoneAnswer{}, fmt.Errorf("ask %s after the leader: %w", address, err)
 	}
-	return transport.GoneAnswer{Gone: b.Gone, First: b.First}, nil
+	return transport.GoneAnswer{Gone: b.Gone, First: b.CandidateGoesFirst}, nil
 }
 
 // simplifyDialError returns only the reason why a node did not answer, without gRPC's prefixes:
@@ -161,11 +161,11 @@ func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeR
 	if err != nil {
 		return transport.Pledge{}, err
 	}
-	res, err := tkcoordv1.NewNodeClient(conn).Pledge(ctx, &tkcoordv1.PledgeRequest{
-		ClusterId: req.ClusterID,
-		Founder:   req.Founder,
-		Meet:      req.Meet,
-		Release:   req.Release,
+	res, err := tkcoordv1.NewNodeClient(conn).PrepareBootstrap(ctx, &tkcoordv1.PrepareBootstrapRequest{
+		ClusterId:     req.ClusterID,
+		Initiator:     req.Founder,
+		JoinAddresses: req.Meet,
+		Release:       req.Release,
 	})
 	if err != nil {
 		return transport.Pledge{}, simplifyDialError(err)
@@ -176,7 +176,7 @@ func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeR
 		ClusterID: res.ClusterId, Members: res.Members,
 		HasParent: res.HasParent,
 	}
-	for _, s := range res.Sees {
+	for _, s := range res.GossipPeers {
 		a.Sees = append(a.Sees, transport.Sight{ServerID: s.ServerId, GRPCAddress: s.GrpcAddress})
 	}
 	return a, nil
@@ -188,7 +188,7 @@ func (p Peers) Entrust(ctx context.Context, address string, entry []byte) error 
 	if err != nil {
 		return err
 	}
-	_, err = tkcoordv1.NewNodeClient(conn).Entrust(ctx, &tkcoordv1.EntrustRequest{Entry: entry})
+	_, err = tkcoordv1.NewNodeClient(conn).StageBootstrap(ctx, &tkcoordv1.StageBootstrapRequest{Entry: entry})
 	if err != nil {
 		return errors.New(status.Convert(err).Message())
 	}

@@ -24,7 +24,7 @@ import (
 
 // A Parent is the link of a region's node to the parent cluster. Safe for concurrent use.
 type Parent interface {
-	wire.Asker
+	wire.ParentWaiter
 	// Forward has the parent answer a call. It sends it twice only if it is repeatable. Errors wrap
 	// region.ErrParentUnreachable if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
 	// they also wrap its error.
@@ -44,7 +44,7 @@ func (d *dispatcher) checkPending(a *transport.Applied) error {
 	why := reason.Pending
 	switch {
 	case a.Crossing:
-		pending, why = &fsm.PendingError{Err: fsm.ErrForward}, reason.Crossing
+		pending, why = &fsm.PendingError{Err: fsm.ErrForward}, reason.ForwardToParent
 	case pending == nil || !errors.Is(pending.Err, region.ErrPending):
 		return a.Err
 	}
@@ -99,7 +99,7 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 		err := d.dispatchInCluster(ctx, c)
 		info := reason.Info(err)
 		why := info.GetReason()
-		if why == reason.Pending || why == reason.Crossing {
+		if why == reason.Pending || why == reason.ForwardToParent {
 			ms, _ := strconv.Atoi(info.GetMetadata()[reason.DelayKey])
 			select {
 			case <-time.After(time.Duration(max(1, ms)) * time.Millisecond):
@@ -107,7 +107,7 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 				return fmt.Errorf("%w in time: %w", region.ErrParentUnreachable, waiting.Err())
 			}
 		}
-		if why == reason.Crossing || errors.Is(err, fsm.ErrForward) {
+		if why == reason.ForwardToParent || errors.Is(err, fsm.ErrForward) {
 			return d.forwardToParent(ctx, c)
 		}
 		if why == reason.UnknownPolicy && d.parentState().Owner == "" {

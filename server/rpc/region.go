@@ -24,7 +24,7 @@ type Region struct {
 }
 
 // authorize returns nil if the caller may speak for the region that it names, and means this cluster.
-func (r *Region) authorize(ctx context.Context, who *tkcoordv1.Who) error {
+func (r *Region) authorize(ctx context.Context, who *tkcoordv1.RegionIdentity) error {
 	d := r.edges.dispatcher
 	if who == nil {
 		return toStatus(&fsm.FieldError{Field: "who", Value: "none", Want: "the region that calls"}, "", d.log)
@@ -40,7 +40,7 @@ func (r *Region) authorize(ctx context.Context, who *tkcoordv1.Who) error {
 }
 
 // authorizeJoined is admit for a region that has made an exchange, and was not removed unless that is allowed.
-func (r *Region) authorizeJoined(ctx context.Context, who *tkcoordv1.Who, alsoRemoved bool) error {
+func (r *Region) authorizeJoined(ctx context.Context, who *tkcoordv1.RegionIdentity, alsoRemoved bool) error {
 	if err := r.authorize(ctx, who); err != nil {
 		return err
 	}
@@ -61,10 +61,10 @@ func (r *Region) authorizeJoined(ctx context.Context, who *tkcoordv1.Who, alsoRe
 
 // Exchange settles the budgets and shares of a region, see region.proto.
 func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequest) (*tkcoordv1.RegionExchangeResponse, error) {
-	if err := r.authorize(ctx, req.Who); err != nil {
+	if err := r.authorize(ctx, req.Identity); err != nil {
 		return nil, err
 	}
-	res, err := r.edges.callLeader(ctx, req.Who.GetParentId(), req)
+	res, err := r.edges.callLeader(ctx, req.Identity.GetParentId(), req)
 	if err != nil {
 		return nil, err
 	}
@@ -80,13 +80,13 @@ func regionExchangeCommand(d *dispatcher, req *tkcoordv1.RegionExchangeRequest) 
 
 func regionExchangeResponse(d *dispatcher, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied) (*tkcoordv1.RegionExchangeResponse, error) {
 	res := wire.RegionExchangeResponse(req, wireApplied(a), d.cluster())
-	wire.Postpone(d.parent, req.Exchange, res.Exchange)
+	wire.SetRetryDelays(d.parent, req.Exchange, res.Exchange)
 	return res, nil
 }
 
 // Policies returns the policies of the root.
 func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequest) (*tkcoordv1.RegionPoliciesResponse, error) {
-	if err := r.authorizeJoined(ctx, req.Who, true); err != nil { // a removed region needs them to hand its reserves back
+	if err := r.authorizeJoined(ctx, req.Identity, true); err != nil { // a removed region needs them to hand its reserves back
 		return nil, err
 	}
 	d := r.edges.dispatcher
@@ -103,17 +103,17 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 
 // Watch streams what Edge.Watch does, for a region.
 func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.RegionWatchResponse]) error {
-	if err := r.authorizeJoined(stream.Context(), req.Who, true); err != nil {
+	if err := r.authorizeJoined(stream.Context(), req.Identity, true); err != nil {
 		return err
 	}
-	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Who.GetRegion()), func(update *tkcoordv1.WatchResponse) error {
-		return stream.Send(&tkcoordv1.RegionWatchResponse{News: update})
+	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Identity.GetRegion()), func(update *tkcoordv1.WatchResponse) error {
+		return stream.Send(&tkcoordv1.RegionWatchResponse{Update: update})
 	})
 }
 
 // Forward answers a call that a region does not decide. The region has checked the role of its client.
 func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardRequest) (*tkcoordv1.RegionForwardResponse, error) {
-	if err := r.authorizeJoined(ctx, req.Who, false); err != nil {
+	if err := r.authorizeJoined(ctx, req.Identity, false); err != nil {
 		return nil, err
 	}
 	var c call
@@ -122,7 +122,7 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 		c.err = r.fleetGate.checkDigest(c.secretDigest) // the region may have no secret
 	}
 	if c.err == nil {
-		c.err = r.serveForwarded(withCaller(ctx, nil), req.Who.GetRegion(), &c)
+		c.err = r.serveForwarded(withCaller(ctx, nil), req.Identity.GetRegion(), &c)
 	}
 	res := &tkcoordv1.RegionForwardResponse{Reply: &tkcoordv1.Reply{}, Nonce: req.Nonce}
 	c.encodeReply(res.Reply, nil, r.edges.log)
@@ -144,9 +144,9 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 		}
 		req.Ticket = scopedTicket(c.scope, req.Ticket)
 		c.res, err = r.edges.Acquire(ctx, req)
-	case *tkcoordv1.GiveUpRequest:
+	case *tkcoordv1.ReleaseTicketRequest:
 		req.Ticket = scopedTicket(c.scope, req.Ticket)
-		c.res, err = r.edges.GiveUp(ctx, req)
+		c.res, err = r.edges.ReleaseTicket(ctx, req)
 	default:
 		err = d.dispatch(ctx, c)
 	}

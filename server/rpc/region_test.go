@@ -22,7 +22,7 @@ import (
 
 func callAsRegion(t *testing.T, conn *grpc.ClientConn, region string) error {
 	_, err := tkcoordv1.NewRegionClient(conn).Exchange(t.Context(), &tkcoordv1.RegionExchangeRequest{
-		Who: &tkcoordv1.Who{Region: region, ClusterId: region}, Exchange: &tkcoordv1.ExchangeRequest{Incarnation: 1, Seq: 1},
+		Identity: &tkcoordv1.RegionIdentity{Region: region, ClusterId: region}, Exchange: &tkcoordv1.ExchangeRequest{Incarnation: 1, Seq: 1},
 	})
 	return err
 }
@@ -37,13 +37,13 @@ func expectCode(t *testing.T, what string, err error, want codes.Code) {
 // expectRefusedAsRegion checks that every method of the Region service refuses a caller.
 func expectRefusedAsRegion(t *testing.T, conn *grpc.ClientConn, region string) {
 	t.Helper()
-	client, who := tkcoordv1.NewRegionClient(conn), &tkcoordv1.Who{Region: region, ClusterId: region}
+	client, who := tkcoordv1.NewRegionClient(conn), &tkcoordv1.RegionIdentity{Region: region, ClusterId: region}
 	expectCode(t, "Exchange", callAsRegion(t, conn, region), codes.FailedPrecondition)
-	_, err := client.Policies(t.Context(), &tkcoordv1.RegionPoliciesRequest{Who: who})
+	_, err := client.Policies(t.Context(), &tkcoordv1.RegionPoliciesRequest{Identity: who})
 	expectCode(t, "Policies", err, codes.FailedPrecondition)
-	_, err = client.Forward(t.Context(), &tkcoordv1.RegionForwardRequest{Who: who})
+	_, err = client.Forward(t.Context(), &tkcoordv1.RegionForwardRequest{Identity: who})
 	expectCode(t, "Forward", err, codes.FailedPrecondition)
-	stream, err := client.Watch(t.Context(), &tkcoordv1.RegionWatchRequest{Who: who})
+	stream, err := client.Watch(t.Context(), &tkcoordv1.RegionWatchRequest{Identity: who})
 	if err == nil {
 		_, err = stream.Recv()
 	}
@@ -72,7 +72,7 @@ func TestWhoIsARegion(t *testing.T) {
 		c, _ := newCall(t.Context(), req)
 		w, _ := c.toWire(nil)
 		res, err := tkcoordv1.NewRegionClient(us).Forward(t.Context(),
-			&tkcoordv1.RegionForwardRequest{Who: &tkcoordv1.Who{Region: "us", ClusterId: "us"}, Call: w})
+			&tkcoordv1.RegionForwardRequest{Identity: &tkcoordv1.RegionIdentity{Region: "us", ClusterId: "us"}, Call: w})
 		if err == nil {
 			err = toStatus(c.decodeReply(res.Reply), "", n.cfg.Log)
 		}
@@ -82,7 +82,7 @@ func TestWhoIsARegion(t *testing.T) {
 	expectCode(t, "a check", forward(check), codes.OK)
 	expectCode(t, "the exchange of an edge", forward(&tkcoordv1.ExchangeRequest{EdgeId: "node:n1", Incarnation: 1, Seq: 1}),
 		codes.FailedPrecondition)
-	expectCode(t, "that of another region", forward(&tkcoordv1.RegionExchangeRequest{Who: &tkcoordv1.Who{Region: "eu"}}),
+	expectCode(t, "that of another region", forward(&tkcoordv1.RegionExchangeRequest{Identity: &tkcoordv1.RegionIdentity{Region: "eu"}}),
 		codes.FailedPrecondition)
 	expectCode(t, "a reservation without the secret", forward(&throttlekitv1.ReserveRequest{Policy: "global"}), codes.Unauthenticated)
 	unconfirmed := &tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: "us"}

@@ -73,7 +73,7 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 		_, all = m.Policies()
 	})
 	s := &tkcoordv1.ParentStatus{
-		ClusterId: p.Owner, RootId: p.Root.ID, AnchorAgeMs: -1, Away: p.Unreachable, Removed: p.Removed, Destroyed: destroyed,
+		ClusterId: p.Owner, RootId: p.Root.ID, ClockSampleAgeMs: -1, Unreachable: p.Unreachable, Removed: p.Removed, Destroyed: destroyed,
 	}
 	switch {
 	case r.admin.parent != nil:
@@ -84,7 +84,7 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 		s.Problem = fmt.Sprintf("node %s leads, and was started without --parent", node.ID())
 	}
 	if _, anchored := p.Latest(node.Status().Term, p.SentAt); anchored {
-		s.AnchorAgeMs = int64(max(0, node.ClusterTime()-p.SentAt))
+		s.ClockSampleAgeMs = int64(max(0, node.ClusterTime()-p.SentAt))
 	}
 	for i := range all {
 		if x := &all[i]; x.Inherited {

@@ -28,7 +28,7 @@ func decodeLimit(method string, serverStream bool) rpclimit.Limit {
 	switch {
 	case isPublic(method), serverStream: // a stream keeps its request in memory for as long as it is open
 		return rpclimit.Small
-	case method == tkcoordv1.Admin_ApplyPolicies_FullMethodName, method == tkcoordv1.Admin_FoundCluster_FullMethodName:
+	case method == tkcoordv1.Admin_ApplyPolicies_FullMethodName, method == tkcoordv1.Admin_Bootstrap_FullMethodName:
 		return rpclimit.Fixed(maxDecodedPolicies)
 	}
 	return rpclimit.Fixed(maxDecoded)

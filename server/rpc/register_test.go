@@ -116,11 +116,11 @@ func TestDecodedSizeIsBounded(t *testing.T) {
 func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 	key := strings.Repeat("k", 200)
 	exchange := &tkcoordv1.ExchangeRequest{
-		Asks: slices.Repeat([]*tkcoordv1.Ask{
+		LeaseRequests: slices.Repeat([]*tkcoordv1.LeaseRequest{
 			{Policy: "p", Key: key, WindowStartMs: 1 << 41, Used: 1 << 50, Want: 1 << 50},
 		}, fsm.MaxAsks),
-		Traffic: slices.Repeat([]*tkcoordv1.Traffic{{Policy: "p", Key: key, Admitted: 1 << 50}}, fsm.MaxAsks),
-		Uses:    slices.Repeat([]*tkcoordv1.Use{{Policy: "p", Key: key, InUse: 1}}, fsm.MaxConcurrencyReports),
+		Traffic:            slices.Repeat([]*tkcoordv1.Traffic{{Policy: "p", Key: key, Admitted: 1 << 50}}, fsm.MaxAsks),
+		ConcurrencyReports: slices.Repeat([]*tkcoordv1.ConcurrencyReport{{Policy: "p", Key: key, InUse: 1}}, fsm.MaxConcurrencyReports),
 	}
 	weights := make(map[string]uint32)
 	for i := range policy.MaxWeights {
@@ -132,7 +132,7 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 	caller := &tkcoordv1.Caller{Policies: slices.Repeat([]string{"p"}, maxBatchBytes/maxBatchCalls/4)}
 	batch := &tkcoordv1.RunRequest{
 		Calls:   append(slices.Repeat([]*tkcoordv1.Call{{Operation: 1}}, maxBatchCalls-1), &tkcoordv1.Call{Request: make([]byte, maxForwardedBytes)}),
-		Callers: slices.Repeat([]*tkcoordv1.Caller{caller}, maxBatchCalls), AskedBy: make([]uint32, maxBatchCalls),
+		Callers: slices.Repeat([]*tkcoordv1.Caller{caller}, maxBatchCalls), CallerIndexes: make([]uint32, maxBatchCalls),
 	}
 	for method, requests := range map[string][]proto.Message{
 		tkcoordv1.Edge_Exchange_FullMethodName:   {exchange},

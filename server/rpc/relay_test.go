@@ -278,9 +278,9 @@ func TestLargestRequest(t *testing.T) {
 	t.Parallel() // it mostly waits
 	edge := tkcoordv1.NewEdgeClient(startNodes(t, 3, contractPolicies, nil).follower().conn)
 	for size, want := range map[int]codes.Code{maxForwardedBytes: codes.OK, maxForwardedBytes + 1: codes.InvalidArgument} {
-		req := &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, Asks: make([]*tkcoordv1.Ask, fsm.MaxAsks)}
-		for i := range req.Asks {
-			req.Asks[i] = &tkcoordv1.Ask{}
+		req := &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: make([]*tkcoordv1.LeaseRequest, fsm.MaxAsks)}
+		for i := range req.LeaseRequests {
+			req.LeaseRequests[i] = &tkcoordv1.LeaseRequest{}
 		}
 		req.Traffic = []*tkcoordv1.Traffic{{Key: strings.Repeat("k", size-proto.Size(req)-8)}} // 8 bytes around it
 		if got := proto.Size(req); got != size {
@@ -288,7 +288,7 @@ func TestLargestRequest(t *testing.T) {
 		}
 		within(t, fmt.Sprintf("%v for %d bytes", want, size), func() bool { // there may be no leader for a moment
 			res, err := edge.Exchange(t.Context(), req)
-			return status.Code(err) == want && (err != nil || len(res.Answers) == fsm.MaxAsks)
+			return status.Code(err) == want && (err != nil || len(res.LeaseResponses) == fsm.MaxAsks)
 		})
 	}
 }
@@ -348,7 +348,7 @@ func TestRelayStreamBoundsBatches(t *testing.T) {
 		for range c.many {
 			l.enqueue(&pendingCall{call: &tkcoordv1.Call{
 				Operation: 9, Request: make([]byte, c.bytes),
-				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, encodedSpanLen), Shown: digestOf(""),
+				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, encodedSpanLen), SecretHash: digestOf(""),
 			}})
 		}
 		var sizes []int // of the batches, in calls

@@ -102,8 +102,8 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 			decodedBytes += len(req.Calls[i].GetRequest())
 		}
 		by := uint32(0)
-		if i < len(req.AskedBy) {
-			by = req.AskedBy[i]
+		if i < len(req.CallerIndexes) {
+			by = req.CallerIndexes[i]
 		}
 		if c.err == nil && int(by) >= len(callers) {
 			c.err = &fsm.FieldError{Field: "asked_by", Value: fmt.Sprint(by), Want: fmt.Sprintf("at most %d", len(req.Callers))}

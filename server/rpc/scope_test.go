@@ -48,11 +48,11 @@ func TestCallersAreIsolated(t *testing.T) {
 		operator := tkcoordv1.NewRegionsClient(c.leader().as(certs.of("root", access.Operator)))
 		_, err = operator.Change(ctx, &tkcoordv1.RegionsChangeRequest{Change: "add", Region: region})
 		expectCode(t, "adding the region", err, codes.OK)
-		who := &tkcoordv1.Who{Region: region, ClusterId: region}
+		who := &tkcoordv1.RegionIdentity{Region: region, ClusterId: region}
 		var res *tkcoordv1.RegionForwardResponse
 		within(t, "the follower knows the region", func() bool {
 			_ = callAsRegion(t, conn, region) // Forward reports the same errors
-			res, err = tkcoordv1.NewRegionClient(conn).Forward(ctx, &tkcoordv1.RegionForwardRequest{Who: who, Call: w})
+			res, err = tkcoordv1.NewRegionClient(conn).Forward(ctx, &tkcoordv1.RegionForwardRequest{Identity: who, Call: w})
 			return err == nil
 		})
 		err = sent.decodeReply(res.Reply)
@@ -75,7 +75,7 @@ func TestCallersAreIsolated(t *testing.T) {
 		}
 		giveUp := func(name string) {
 			t.Helper()
-			_, err := edge(c.follower(), name).GiveUp(ctx, &tkcoordv1.GiveUpRequest{Ticket: ticket})
+			_, err := edge(c.follower(), name).ReleaseTicket(ctx, &tkcoordv1.ReleaseTicketRequest{Ticket: ticket})
 			expectCode(t, "GiveUp by "+name, err, codes.OK)
 		}
 		token := acquire(c.leader(), "ann", 0)

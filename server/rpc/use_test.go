@@ -19,7 +19,7 @@ func TestSharesArePushed(t *testing.T) {
 	client := tkcoordv1.NewEdgeClient(n.conn)
 	report := func(edge string) (res *tkcoordv1.ExchangeResponse) {
 		within(t, "an answer", func() bool {
-			res, _ = client.Exchange(ctx, &tkcoordv1.ExchangeRequest{EdgeId: edge, Incarnation: 1, Seq: 1, Uses: []*tkcoordv1.Use{
+			res, _ = client.Exchange(ctx, &tkcoordv1.ExchangeRequest{EdgeId: edge, Incarnation: 1, Seq: 1, ConcurrencyReports: []*tkcoordv1.ConcurrencyReport{
 				{Policy: "db", InUse: -1}, {Policy: "db", Want: 10}, {Policy: "db", Key: "k"},
 			}})
 			return res != nil

@@ -16,9 +16,9 @@ import (
 // generous grants what is wanted, in a window without an end.
 func generous(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	res := &tkcoordv1.ExchangeResponse{Session: 1, ClockMs: 2, ClusterId: "test", Incarnation: req.Incarnation, Seq: req.Seq}
-	for _, a := range req.Asks {
-		res.Answers = append(res.Answers, &tkcoordv1.Answer{
-			WindowStartMs: 1, WindowEndMs: 1 << 40, Granted: a.Want, TtlMs: 1<<40 - 3, Limit: int64(escrow.MaxCredits), Left: 1 << 40,
+	for _, a := range req.LeaseRequests {
+		res.LeaseResponses = append(res.LeaseResponses, &tkcoordv1.LeaseResponse{
+			WindowStartMs: 1, WindowEndMs: 1 << 40, Granted: a.Want, TtlMs: 1<<40 - 3, Limit: int64(escrow.MaxCredits), Available: 1 << 40,
 		})
 	}
 	return res, nil

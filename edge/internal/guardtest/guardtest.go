@@ -55,7 +55,7 @@ func (g *Guard) exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tk
 	}
 	g.turn.Now = clock.Millis(time.Now().UnixMilli())
 	res := &tkcoordv1.ExchangeResponse{ClusterId: "test", Session: 1, Incarnation: req.Incarnation, Seq: req.Seq}
-	for _, u := range req.Uses {
+	for _, u := range req.ConcurrencyReports {
 		g.dropped.CompareAndSwap(false, u.Dropped)
 		s := g.ceiling.ApplyReport(&g.turn, 1, share.Report{
 			Seq:     req.Seq,
@@ -64,7 +64,7 @@ func (g *Guard) exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tk
 			Want:    u.Want,
 		}, 6000)
 		res.Shares = append(res.Shares, &tkcoordv1.Share{
-			Session: 1, Generation: uint64(s.Generation), Share: s.Share, TtlMs: int64(s.TTL), Ceiling: s.Limit, Holders: s.Holders,
+			Session: 1, Generation: uint64(s.Generation), Share: s.Share, TtlMs: int64(s.TTL), Limit: s.Limit, Holders: s.Holders,
 			Terms: &tkcoordv1.ShareTerms{HeartbeatMs: 1000, MinLimit: 1, MaxLimit: 2},
 		})
 	}

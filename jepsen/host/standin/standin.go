@@ -235,17 +235,17 @@ func (a *admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	return r, nil
 }
 
-func (a *admin) FoundCluster(_ context.Context, r *tkcoordv1.FoundClusterRequest) (*tkcoordv1.FoundClusterResponse, error) {
+func (a *admin) Bootstrap(_ context.Context, r *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
 	m := a.members()
 	if m == nil {
-		return &tkcoordv1.FoundClusterResponse{ClusterId: "c"}, os.WriteFile(a.founded, []byte(strings.Join(r.Nodes, "\n")), 0o644)
+		return &tkcoordv1.BootstrapResponse{ClusterId: "c"}, os.WriteFile(a.founded, []byte(strings.Join(r.Nodes, "\n")), 0o644)
 	}
 	for _, n := range r.Nodes {
 		if !slices.Contains(m, n) {
 			return nil, status.Errorf(codes.FailedPrecondition, "%s sees a cluster", n)
 		}
 	}
-	return &tkcoordv1.FoundClusterResponse{ClusterId: "c", FoundedBefore: true}, nil
+	return &tkcoordv1.BootstrapResponse{ClusterId: "c", AlreadyBootstrapped: true}, nil
 }
 
 func (a *admin) RemoveMember(_ context.Context, r *tkcoordv1.RemoveMemberRequest) (*tkcoordv1.RemoveMemberResponse, error) {

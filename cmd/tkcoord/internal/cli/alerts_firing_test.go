@@ -247,9 +247,9 @@ func overstep(t *testing.T, c *children) {
 func lie(t testing.TB, c *children) {
 	t.Helper()
 	client := tkcoordv1.NewEdgeClient(c.dial(t)[2])
-	req := &tkcoordv1.ExchangeRequest{EdgeId: "liar", Incarnation: 1, Asks: []*tkcoordv1.Ask{{Policy: "api", Key: "lie", Need: 1, Want: 1}}}
+	req := &tkcoordv1.ExchangeRequest{EdgeId: "liar", Incarnation: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: "lie", Need: 1, Want: 1}}}
 	for i := range 4 {
-		req.Asks = append(req.Asks, &tkcoordv1.Ask{Policy: "few", Key: fmt.Sprint(i), Need: 100, Want: 100})
+		req.LeaseRequests = append(req.LeaseRequests, &tkcoordv1.LeaseRequest{Policy: "few", Key: fmt.Sprint(i), Need: 100, Want: 100})
 	}
 	for req.Seq = 1; req.Seq <= 2; req.Seq++ {
 		within(t, "an edge is answered", func() bool {
@@ -258,10 +258,10 @@ func lie(t testing.TB, c *children) {
 				return false
 			}
 			req.Session = res.Session
-			for i, a := range res.Answers {
-				req.Asks[i].WindowStartMs = a.WindowStartMs
+			for i, a := range res.LeaseResponses {
+				req.LeaseRequests[i].WindowStartMs = a.WindowStartMs
 			}
-			req.Asks[0].Used = 200_000_000
+			req.LeaseRequests[0].Used = 200_000_000
 			return true
 		})
 	}

@@ -54,9 +54,9 @@ repeats none, also if nodes fail. With --output json it then writes a record a l
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&req.What, "what", "",
+	f.StringVar(&req.Action, "what", "",
 		"only changes whose `name` begins so, such as policy or \"member remove\", or that are about this node")
-	f.StringVar(&req.Who, "who", "", "only those of the caller with this `name`")
+	f.StringVar(&req.Caller, "who", "", "only those of the caller with this `name`")
 	f.StringVar(&since, "since", "", "only those since this `time`: 2006-01-02T15:04:05Z, or how long ago, such as 24h")
 	f.BoolVar(&follow, "follow", false, "go on with new records until interrupted")
 	return cmd
@@ -130,7 +130,7 @@ func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditReque
 				return err
 			}
 		}
-		req.After = res.Seen
+		req.After = res.NextAfter
 		if req.After >= res.Last {
 			break
 		}
@@ -192,7 +192,7 @@ func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAudi
 				return err
 			}
 		}
-		req.After = max(req.After, res.Seen)
+		req.After = max(req.After, res.NextAfter)
 	}
 	return nil
 }
@@ -206,9 +206,9 @@ func passing(err error) bool {
 
 func readAudit(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 	r := auditRecord{
-		Number: w.Number, At: instant(w.AtMs), Who: w.Who, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node, Wall: instant(w.WallMs),
-		What: w.What, On: w.On, Before: w.Before, After: w.After, Outcome: w.Outcome, Reason: w.Reason,
-		Denied: w.Denied, Skipped: w.Skipped, Ends: w.Ends, Changes: []policy.Change{}, More: w.More, at: w.AtMs,
+		Number: w.Number, At: instant(w.AtMs), Who: w.Caller, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node, Wall: instant(w.WallMs),
+		What: w.Action, On: w.Target, Before: w.Before, After: w.After, Outcome: w.Outcome, Reason: w.Reason,
+		Denied: w.Denied, Skipped: w.Skipped, Ends: w.BeginNumber, Changes: []policy.Change{}, More: w.OmittedChanges, at: w.AtMs,
 	}
 	for _, c := range w.Changes {
 		var sides [2][]policy.Policy

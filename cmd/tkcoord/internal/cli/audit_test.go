@@ -24,9 +24,9 @@ func (n *testNode) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest)
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	res := &tkcoordv1.GetAuditResponse{ClusterId: c.fake.Machine().ClusterID(), Seen: req.After}
+	res := &tkcoordv1.GetAuditResponse{ClusterId: c.fake.Machine().ClusterID(), NextAfter: req.After}
 	s := c.fake.Machine().Audits(req.After, func(r *fsm.AuditRecord) bool {
-		res.Records, res.Seen = append(res.Records, wire.AuditRecordToProto(r)), r.Number
+		res.Records, res.NextAfter = append(res.Records, wire.AuditRecordToProto(r)), r.Number
 		return len(res.Records) < 2 // there are several pages
 	})
 	res.Last, res.Dropped, res.Missed = s.Last, s.Dropped, s.Missed

@@ -62,29 +62,29 @@ type badInput struct {
 func newBadInput(t *testing.T) *badInput {
 	c := startReal(t, 1, badInputPolicies)
 	b := &badInput{t: t, cluster: c, edge: c.edge(0), admin: c.admin(0)}
-	a := b.must(&tkcoordv1.Ask{Policy: "api", Key: "k", Need: 10, Want: 10})
+	a := b.must(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Need: 10, Want: 10})
 	b.window = a.WindowStartMs
-	b.must(&tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 2})
-	b.must(&tkcoordv1.Ask{Policy: "few", Key: "one", Want: 1})
+	b.must(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 2})
+	b.must(&tkcoordv1.LeaseRequest{Policy: "few", Key: "one", Want: 1})
 	b.before = booksOf(c.members[0].server.Node().Replica())
 	return b
 }
 
-func (b *badInput) exchange(asks ...*tkcoordv1.Ask) (*tkcoordv1.ExchangeResponse, error) {
+func (b *badInput) exchange(asks ...*tkcoordv1.LeaseRequest) (*tkcoordv1.ExchangeResponse, error) {
 	b.seq++
 	return b.edge.Exchange(b.t.Context(), &tkcoordv1.ExchangeRequest{
-		EdgeId: "e", Incarnation: 1, Session: b.session, Seq: b.seq, Asks: asks,
+		EdgeId: "e", Incarnation: 1, Session: b.session, Seq: b.seq, LeaseRequests: asks,
 	})
 }
 
-func (b *badInput) must(ask *tkcoordv1.Ask) *tkcoordv1.Answer {
+func (b *badInput) must(ask *tkcoordv1.LeaseRequest) *tkcoordv1.LeaseResponse {
 	b.t.Helper()
 	res, err := b.exchange(ask)
-	if err != nil || res.Answers[0].Problem != nil {
+	if err != nil || res.LeaseResponses[0].Problem != nil {
 		b.t.Fatalf("exchange %v: %v, %v", ask, res, err)
 	}
 	b.session = res.Session
-	return res.Answers[0]
+	return res.LeaseResponses[0]
 }
 
 // changedNothing compares the books with those at the beginning.
@@ -103,69 +103,69 @@ func TestBadAsks(t *testing.T) {
 	week := int64(7 * 86_400_000)
 	tests := []struct {
 		name   string
-		ask    *tkcoordv1.Ask
+		ask    *tkcoordv1.LeaseRequest
 		reason tkcoordv1.Reason
 		field  string
 		text   string
 	}{
-		{"unknown policy", &tkcoordv1.Ask{Policy: "apj", Key: "k", Want: 1}, tkcoordv1.Reason_REASON_UNKNOWN_POLICY,
+		{"unknown policy", &tkcoordv1.LeaseRequest{Policy: "apj", Key: "k", Want: 1}, tkcoordv1.Reason_REASON_UNKNOWN_POLICY,
 			"policy", `policy: "apj": unknown policy`},
-		{"no policy", &tkcoordv1.Ask{Key: "k", Want: 1}, tkcoordv1.Reason_REASON_INVALID, "policy",
+		{"no policy", &tkcoordv1.LeaseRequest{Key: "k", Want: 1}, tkcoordv1.Reason_REASON_INVALID, "policy",
 			`policy: got "", want the name of a policy, 1 to 256 bytes`},
-		{"long policy", &tkcoordv1.Ask{Policy: strings.Repeat("p", 257), Key: "k", Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+		{"long policy", &tkcoordv1.LeaseRequest{Policy: strings.Repeat("p", 257), Key: "k", Want: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"policy", "(257 bytes)"},
-		{"long key", &tkcoordv1.Ask{Policy: "api", Key: strings.Repeat("k", 1025), Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+		{"long key", &tkcoordv1.LeaseRequest{Policy: "api", Key: strings.Repeat("k", 1025), Want: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"key", "(1025 bytes)"},
-		{"key of 1 MB", &tkcoordv1.Ask{Policy: "api", Key: strings.Repeat("k", 1<<20), Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+		{"key of 1 MB", &tkcoordv1.LeaseRequest{Policy: "api", Key: strings.Repeat("k", 1<<20), Want: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"key", "(1048576 bytes)"},
-		{"negative used", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: -1}, tkcoordv1.Reason_REASON_INVALID,
+		{"negative used", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: -1}, tkcoordv1.Reason_REASON_INVALID,
 			"used", "used: got -1, want 0 to"},
-		{"absurd used", &tkcoordv1.Ask{
+		{"absurd used", &tkcoordv1.LeaseRequest{
 			Policy: "api", Key: "k", WindowStartMs: b.window, Used: math.MaxInt64,
 		}, tkcoordv1.Reason_REASON_INVALID, "used", "used: got 9223372036854775807"},
-		{"negative returned", &tkcoordv1.Ask{
+		{"negative returned", &tkcoordv1.LeaseRequest{
 			Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: math.MinInt64,
 		}, tkcoordv1.Reason_REASON_INVALID, "returned", "returned: got -9223372036854775808"},
-		{"negative want", &tkcoordv1.Ask{Policy: "api", Key: "k", Want: -5}, tkcoordv1.Reason_REASON_INVALID, "want", "want: got -5"},
-		{"absurd want", &tkcoordv1.Ask{Policy: "api", Key: "k", Want: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID,
+		{"negative want", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Want: -5}, tkcoordv1.Reason_REASON_INVALID, "want", "want: got -5"},
+		{"absurd want", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Want: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID,
 			"want", "want: got 9223372036854775807"},
-		{"negative need", &tkcoordv1.Ask{Policy: "api", Key: "k", Need: -1, Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+		{"negative need", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Need: -1, Want: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"need", "need: got -1, want 0 to want (1)"},
-		{"need above want", &tkcoordv1.Ask{Policy: "api", Key: "k", Need: 2, Want: 1}, tkcoordv1.Reason_REASON_INVALID,
+		{"need above want", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Need: 2, Want: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"need", "need: got 2, want 0 to want (1)"},
-		{"used of a stranger's key", &tkcoordv1.Ask{Policy: "api", Key: "other", WindowStartMs: b.window, Used: 1, Need: 5, Want: 5},
+		{"used of a stranger's key", &tkcoordv1.LeaseRequest{Policy: "api", Key: "other", WindowStartMs: b.window, Used: 1, Need: 5, Want: 5},
 			tkcoordv1.Reason_REASON_OVERSPENT, "used", "used: 1 + returned: 0 > granted: 0"},
-		{"used runs backwards", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 2, Returned: 2, Need: 50, Want: 50},
+		{"used runs backwards", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 2, Returned: 2, Need: 50, Want: 50},
 			tkcoordv1.Reason_REASON_BACKWARDS, "used", "used: 2 after 3"},
-		{"returned runs backwards", &tkcoordv1.Ask{
+		{"returned runs backwards", &tkcoordv1.LeaseRequest{
 			Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 1, Need: 50, Want: 50,
 		},
 			tkcoordv1.Reason_REASON_BACKWARDS, "used", "returned: 1 after 2"},
-		{"window of the future", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window + week, Need: 50, Want: 50},
+		{"window of the future", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window + week, Need: 50, Want: 50},
 			tkcoordv1.Reason_REASON_FUTURE_WINDOW, "window_start_ms", fmt.Sprintf("window_start_ms: %d", b.window+week)},
-		{"window beyond time", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID,
+		{"window beyond time", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID,
 			"window_start_ms", "window_start_ms: got 9223372036854775807"},
-		{"negative window", &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: -1}, tkcoordv1.Reason_REASON_INVALID,
+		{"negative window", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: -1}, tkcoordv1.Reason_REASON_INVALID,
 			"window_start_ms", "window_start_ms: got -1"},
-		{"totals without a window", &tkcoordv1.Ask{Policy: "api", Key: "k", Used: 1}, tkcoordv1.Reason_REASON_INVALID,
+		{"totals without a window", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Used: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"window_start_ms", "the window that used (1)"},
-		{"a key too many", &tkcoordv1.Ask{Policy: "few", Key: "two", Want: 1}, tkcoordv1.Reason_REASON_EXHAUSTED,
+		{"a key too many", &tkcoordv1.LeaseRequest{Policy: "few", Key: "two", Want: 1}, tkcoordv1.Reason_REASON_EXHAUSTED,
 			"key", `key: policy "few" has 1 keys in use`},
 		{"nothing at all", nil, tkcoordv1.Reason_REASON_INVALID, "policy", "policy: got"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			good := &tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 2}
+			good := &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 2}
 			res, err := b.exchange(good, tt.ask, good)
 			if err != nil {
 				t.Fatal(err)
 			}
 			for _, i := range []int{0, 2} {
-				if a := res.Answers[i]; a.Problem != nil || a.Granted != 10 {
+				if a := res.LeaseResponses[i]; a.Problem != nil || a.Granted != 10 {
 					t.Errorf("the good ask beside it: %v", a)
 				}
 			}
-			a := res.Answers[1]
+			a := res.LeaseResponses[1]
 			p := a.GetProblem()
 			if p.GetReason() != tt.reason || p.GetField() != tt.field || !strings.Contains(p.GetMessage(), tt.text) {
 				t.Errorf("problem %v, want %v of %s with %q", p, tt.reason, tt.field, tt.text)
@@ -177,11 +177,11 @@ func TestBadAsks(t *testing.T) {
 		})
 	}
 	t.Run("used beyond what is held", func(t *testing.T) { // NB: last, since it is taken down and ends this holder's part in the window
-		res, err := b.exchange(&tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 9, Returned: 2, Need: 50, Want: 50})
+		res, err := b.exchange(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 9, Returned: 2, Need: 50, Want: 50})
 		if err != nil {
 			t.Fatal(err)
 		}
-		a := res.Answers[0]
+		a := res.LeaseResponses[0]
 		if p := a.Problem; p.GetReason() != tkcoordv1.Reason_REASON_OVERSPENT || p.GetField() != "used" ||
 			!strings.Contains(p.GetMessage(), "used: 9 + returned: 2 > granted: 10") || a.Granted != 0 {
 			t.Errorf("answer %v, want REASON_OVERSPENT of used, and nothing granted", a)
@@ -195,8 +195,8 @@ func TestPastWindow(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
 	for _, past := range []int64{1, b.window - 1} {
-		res, err := b.exchange(&tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: past, Used: 1 << 40, Returned: 5})
-		if err != nil || res.Answers[0].Problem != nil || res.Answers[0].WindowStartMs != b.window || res.Answers[0].Granted != 10 {
+		res, err := b.exchange(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: past, Used: 1 << 40, Returned: 5})
+		if err != nil || res.LeaseResponses[0].Problem != nil || res.LeaseResponses[0].WindowStartMs != b.window || res.LeaseResponses[0].Granted != 10 {
 			t.Errorf("window %d: %v, %v; want the present window", past, res, err)
 		}
 		b.changedNothing(t)
@@ -222,13 +222,13 @@ func wantsField(t *testing.T, err error, code codes.Code, field, text string) {
 func TestBadExchanges(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
-	many := make([]*tkcoordv1.Ask, fsm.MaxAsks+1)
+	many := make([]*tkcoordv1.LeaseRequest, fsm.MaxAsks+1)
 	for i := range many {
-		many[i] = &tkcoordv1.Ask{Policy: "api", Key: fmt.Sprint(i), Want: 1}
+		many[i] = &tkcoordv1.LeaseRequest{Policy: "api", Key: fmt.Sprint(i), Want: 1}
 	}
-	heavy := make([]*tkcoordv1.Ask, 600)
+	heavy := make([]*tkcoordv1.LeaseRequest, 600)
 	for i := range heavy {
-		heavy[i] = &tkcoordv1.Ask{Policy: "api", Key: fmt.Sprintf("%01000d", i), Want: 1}
+		heavy[i] = &tkcoordv1.LeaseRequest{Policy: "api", Key: fmt.Sprintf("%01000d", i), Want: 1}
 	}
 	tests := []struct {
 		name  string
@@ -253,12 +253,12 @@ func TestBadExchanges(t *testing.T) {
 			codes.Aborted, "", "was not given to incarnation"},
 		{"another cluster", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, ClusterId: "other"}, codes.FailedPrecondition,
 			"", `cluster_id: got "other", this is cluster "`},
-		{"too many asks", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: many}, codes.InvalidArgument,
+		{"too many asks", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, LeaseRequests: many}, codes.InvalidArgument,
 			"asks", "asks: got 4097 of them, want at most 4096"},
-		{"more than an entry holds", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, Asks: heavy},
+		{"more than an entry holds", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, LeaseRequests: heavy},
 			codes.InvalidArgument, "", "asks: command of"},
 		{"more than a message", &tkcoordv1.ExchangeRequest{
-			EdgeId: "x", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}},
+			EdgeId: "x", Incarnation: 1, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}},
 		},
 			codes.ResourceExhausted, "", "message larger than max"},
 	}
@@ -277,14 +277,14 @@ func TestDuplicateEdge(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
 	second, err := b.edge.Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
-		EdgeId: "e", Incarnation: 2, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "api", Key: "k", Need: 100, Want: 100}},
+		EdgeId: "e", Incarnation: 2, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: "k", Need: 100, Want: 100}},
 	})
-	if err != nil || second.Session == b.session || second.Answers[0].Granted != 92 {
+	if err != nil || second.Session == b.session || second.LeaseResponses[0].Granted != 92 {
 		t.Fatalf("the second: %v, %v; want a session of its own and the 92 credits that the first has not", second, err)
 	}
 	b.before = booksOf(b.cluster.members[0].server.Node().Replica())
 	for range 2 {
-		_, err := b.exchange(&tkcoordv1.Ask{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 7})
+		_, err := b.exchange(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 7})
 		wantsField(t, err, codes.Aborted, "", "incarnation: 0000000000000001")
 		if got := reason.Of(err); got != reason.EdgeReplaced {
 			t.Errorf("reason %q, want %q", got, reason.EdgeReplaced)

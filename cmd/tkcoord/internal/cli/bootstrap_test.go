@@ -210,9 +210,9 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 			var header metadata.MD
 			res, err := tkcoordv1.NewEdgeClient(conn).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
 				EdgeId: "e", Incarnation: 1, Seq: uint64(granted),
-				Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Need: granted, Want: granted}},
+				LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: granted, Want: granted}},
 			}, grpc.Header(&header))
-			if err == nil && res.Answers[0].Granted != granted {
+			if err == nil && res.LeaseResponses[0].Granted != granted {
 				t.Fatalf("%v at %s, want %d granted", res, n.cfg.Node.ID, granted)
 			}
 			leader := slices.IndexFunc(nodes, (*realNode).leads)

@@ -27,7 +27,7 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 		LastIndex: state.Index(), CommitIndex: state.Index(), AppliedIndex: state.Index(),
 		ClockMs: int64(state.Now()), WallMs: int64(c.now) + 12,
 		PolicyVersion: state.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets),
-		Serving: true, Level: uint32(state.Level()),
+		Serving: true, ClusterVersion: uint32(state.Level()),
 	}
 	res.Generation, res.Stale = state.Generation(), c.leader < 0
 	if c.leader >= 0 {
@@ -60,14 +60,14 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 	return res, nil
 }
 
-func (n *testNode) TakeDown(_ context.Context, req *tkcoordv1.TakeDownRequest) (*tkcoordv1.TakeDownResponse, error) {
+func (n *testNode) CheckSafeToStop(_ context.Context, req *tkcoordv1.CheckSafeToStopRequest) (*tkcoordv1.CheckSafeToStopResponse, error) {
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.twice != "" {
-		return &tkcoordv1.TakeDownResponse{Reason: "not now: " + c.twice + " does not vote yet"}, nil
+		return &tkcoordv1.CheckSafeToStopResponse{Reason: "not now: " + c.twice + " does not vote yet"}, nil
 	}
-	return &tkcoordv1.TakeDownResponse{Safe: true}, nil
+	return &tkcoordv1.CheckSafeToStopResponse{Safe: true}, nil
 }
 
 func (n *testNode) GetPolicies(_ context.Context, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
@@ -159,13 +159,13 @@ func (n *testNode) Digest(context.Context, *tkcoordv1.DigestRequest) (*tkcoordv1
 	return res, nil
 }
 
-func (n *testNode) GetLevel(context.Context, *tkcoordv1.GetLevelRequest) (*tkcoordv1.GetLevelResponse, error) {
-	return &tkcoordv1.GetLevelResponse{
-		Level: 2, Possible: 3, Voters: []*tkcoordv1.VoterFormat{{NodeId: "n1", Newest: 3}, {NodeId: "n2", Newest: 3}},
+func (n *testNode) GetClusterVersion(context.Context, *tkcoordv1.GetClusterVersionRequest) (*tkcoordv1.GetClusterVersionResponse, error) {
+	return &tkcoordv1.GetClusterVersionResponse{
+		ClusterVersion: 2, MaxClusterVersion: 3, Voters: []*tkcoordv1.VoterFormat{{NodeId: "n1", NewestFormat: 3}, {NodeId: "n2", NewestFormat: 3}},
 	}, nil
 }
 
-func (n *testNode) RaiseLevel(_ context.Context, req *tkcoordv1.RaiseLevelRequest) (*tkcoordv1.RaiseLevelResponse, error) {
+func (n *testNode) RaiseClusterVersion(_ context.Context, req *tkcoordv1.RaiseClusterVersionRequest) (*tkcoordv1.RaiseClusterVersionResponse, error) {
 	if err := n.take("RaiseLevel"); err != nil {
 		return nil, err
 	}
@@ -173,7 +173,7 @@ func (n *testNode) RaiseLevel(_ context.Context, req *tkcoordv1.RaiseLevelReques
 		err := fmt.Errorf("%w: n1 reads log formats up to 3: upgrade it", transport.ErrOldVoter)
 		return nil, wire.Error(codes.FailedPrecondition, err.Error(), reason.ClusterVersion, nil)
 	}
-	return &tkcoordv1.RaiseLevelResponse{Level: 3}, nil
+	return &tkcoordv1.RaiseClusterVersionResponse{ClusterVersion: 3}, nil
 }
 
 func (n *testNode) SaveSnapshot(*tkcoordv1.SaveSnapshotRequest, grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {

@@ -29,8 +29,8 @@ back to the version before.`,
 			}
 			defer c.Close()
 			res, err := do(cmd.Context(), c, repeats,
-				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetLevelResponse, error) {
-					return tkcoordv1.NewAdminClient(conn).GetLevel(ctx, &tkcoordv1.GetLevelRequest{})
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetClusterVersionResponse, error) {
+					return tkcoordv1.NewAdminClient(conn).GetClusterVersion(ctx, &tkcoordv1.GetClusterVersionRequest{})
 				})
 			if err != nil {
 				return err
@@ -55,30 +55,30 @@ type voterFormat struct {
 	Error  string `json:"error"`
 }
 
-func (a *cli) showLevel(res *tkcoordv1.GetLevelResponse) error {
-	r := levelReport{Level: res.Level, Possible: res.Possible, Voters: []voterFormat{}}
+func (a *cli) showLevel(res *tkcoordv1.GetClusterVersionResponse) error {
+	r := levelReport{Level: res.ClusterVersion, Possible: res.MaxClusterVersion, Voters: []voterFormat{}}
 	var t table
 	t.row("VOTER", "READS UP TO")
 	for _, v := range res.Voters {
-		r.Voters = append(r.Voters, voterFormat{v.NodeId, v.Newest, v.Error})
-		t.row(v.NodeId, cmp.Or(v.Error, fmt.Sprint(v.Newest)))
+		r.Voters = append(r.Voters, voterFormat{v.NodeId, v.NewestFormat, v.Error})
+		t.row(v.NodeId, cmp.Or(v.Error, fmt.Sprint(v.NewestFormat)))
 	}
 	if a.opts.output == asJSON {
 		return writeJSON(a.stdout, r)
 	}
-	if err := a.print("level %d: %s\n", res.Level, outlook(res)); err != nil {
+	if err := a.print("level %d: %s\n", res.ClusterVersion, outlook(res)); err != nil {
 		return err
 	}
 	return t.write(a.stdout)
 }
 
 // outlook says whether the level can be raised.
-func outlook(res *tkcoordv1.GetLevelResponse) string {
+func outlook(res *tkcoordv1.GetClusterVersionResponse) string {
 	switch {
-	case res.Possible == 0:
+	case res.MaxClusterVersion == 0:
 		return "it cannot be raised while a voter does not answer"
-	case res.Possible > res.Level:
-		return fmt.Sprintf("tkcoord level raise raises it to %d", res.Possible)
+	case res.MaxClusterVersion > res.ClusterVersion:
+		return fmt.Sprintf("tkcoord level raise raises it to %d", res.MaxClusterVersion)
 	}
 	return "the newest that all voters read"
 }
@@ -101,8 +101,8 @@ This cannot be undone, and nodes of an older version can take part no more.`,
 			}
 			defer c.Close()
 			res, err := do(cmd.Context(), c, repeats,
-				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RaiseLevelResponse, error) {
-					return tkcoordv1.NewAdminClient(conn).RaiseLevel(ctx, &tkcoordv1.RaiseLevelRequest{To: to})
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RaiseClusterVersionResponse, error) {
+					return tkcoordv1.NewAdminClient(conn).RaiseClusterVersion(ctx, &tkcoordv1.RaiseClusterVersionRequest{To: to})
 				})
 			if err != nil {
 				return err
@@ -110,9 +110,9 @@ This cannot be undone, and nodes of an older version can take part no more.`,
 			if a.opts.output == asJSON {
 				return writeJSON(a.stdout, struct {
 					Level uint32 `json:"level"`
-				}{res.Level})
+				}{res.ClusterVersion})
 			}
-			return a.print("level %d\n", res.Level)
+			return a.print("level %d\n", res.ClusterVersion)
 		},
 	}
 	cmd.Flags().Uint32Var(&to, "to", 0, "`level` to raise to; 0 is the newest that every voter reads")

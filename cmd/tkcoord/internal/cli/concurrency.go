@@ -11,7 +11,7 @@ import (
 )
 
 func newConcurrencyCommand(a *cli) *cobra.Command {
-	req := tkcoordv1.GetOccupancyRequest{Most: 15}
+	req := tkcoordv1.GetOccupancyRequest{MaxResults: 15}
 	watch := false
 	cmd := &cobra.Command{
 		Use:     "concurrency POLICY [KEY]",
@@ -30,8 +30,8 @@ its share.`,
 		Args:              wantArgs(1, 2, "POLICY [KEY]"),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if req.Most < 1 || req.Most > 10_000 {
-				return usagef("--most: got %d, want 1 to 10000", req.Most)
+			if req.MaxResults < 1 || req.MaxResults > 10_000 {
+				return usagef("--most: got %d, want 1 to 10000", req.MaxResults)
 			}
 			c, err := a.connect(cmd)
 			if err != nil {
@@ -51,16 +51,16 @@ its share.`,
 			})
 		},
 	}
-	cmd.Flags().Int32Var(&req.Most, "most", req.Most, "`number` of edges to show, those that have most; at most 10000")
+	cmd.Flags().Int32Var(&req.MaxResults, "most", req.MaxResults, "`number` of edges to show, those that have most; at most 10000")
 	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
 	return cmd
 }
 
 func occupancyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "ceiling %d, %s\n", res.Ceiling, ceilingKind(key, res))
+	fmt.Fprintf(&b, "ceiling %d, %s\n", res.Limit, ceilingKind(key, res))
 	fmt.Fprintf(&b, "slots %d, permits %d, shares %d (%d in use, %d recalled), free %d\n",
-		res.Slots, res.Permits, res.Shared, res.InUse, res.Recalled, max(0, res.Ceiling-res.Slots-res.Permits-res.Shared))
+		res.Slots, res.Permits, res.Shared, res.InUse, res.Recalled, max(0, res.Limit-res.Slots-res.Permits-res.Shared))
 	fmt.Fprintf(&b, "%d waiting, %s, %d fenced so far\n", res.Waiting, count(res.Edges, "edge"), res.Fenced)
 	write := func(t *table, shown int, all int64) {
 		if shown > 0 {
@@ -106,7 +106,7 @@ func shareState(s *tkcoordv1.EdgeShare, terms *tkcoordv1.ShareTerms) string {
 	switch {
 	case s.SilentMs > 2*terms.GetHeartbeatMs():
 		return fmt.Sprintf("silent %.1fs", float64(s.SilentMs)/1000)
-	case s.Queues:
+	case s.UsesPermits:
 		return "queues"
 	case s.Estimate > 0:
 		return fmt.Sprint("estimate ", s.Estimate)
@@ -159,14 +159,14 @@ type ticketReport struct {
 
 func newOccupancyReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv1.GetOccupancyResponse) occupancyReport {
 	r := occupancyReport{
-		Policy: req.Policy, Key: req.Key, Ceiling: res.Ceiling, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared,
+		Policy: req.Policy, Key: req.Key, Ceiling: res.Limit, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared,
 		InUse:    res.InUse,
 		Recalled: res.Recalled, Waiting: res.Waiting, Fenced: res.Fenced, Edges: res.Edges, Shares: []edgeShareReport{},
 		Queue: []ticketReport{},
 	}
 	for _, s := range res.Shares {
 		r.Shares = append(r.Shares, edgeShareReport{
-			s.Edge, s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, s.Estimate, s.SilentMs, s.Queues,
+			s.Edge, s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, s.Estimate, s.SilentMs, s.UsesPermits,
 		})
 	}
 	for _, t := range res.Queue {

@@ -76,16 +76,16 @@ func TestExceededLimitShows(t *testing.T) {
 	c := startReal(t, 1, onePerHour) // 1000 of each key
 	for i, id := range []string{"a", "b"} {
 		req := &tkcoordv1.ExchangeRequest{
-			EdgeId: id, Incarnation: uint64(i + 1), Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "p", Key: "k", Need: 500, Want: 500}},
+			EdgeId: id, Incarnation: uint64(i + 1), Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: 500, Want: 500}},
 		}
 		res, err := c.edge(0).Exchange(t.Context(), req)
-		if err != nil || res.Answers[0].Granted != 500 {
+		if err != nil || res.LeaseResponses[0].Granted != 500 {
 			t.Fatalf("%v, %v", res, err)
 		}
 		req.Session, req.Seq = res.Session, 2
-		req.Asks[0] = &tkcoordv1.Ask{Policy: "p", Key: "k", WindowStartMs: res.Answers[0].WindowStartMs, Used: 700}
+		req.LeaseRequests[0] = &tkcoordv1.LeaseRequest{Policy: "p", Key: "k", WindowStartMs: res.LeaseResponses[0].WindowStartMs, Used: 700}
 		res, err = c.edge(0).Exchange(t.Context(), req)
-		if err != nil || res.Answers[0].Problem.GetReason() != tkcoordv1.Reason_REASON_OVERSPENT {
+		if err != nil || res.LeaseResponses[0].Problem.GetReason() != tkcoordv1.Reason_REASON_OVERSPENT {
 			t.Fatalf("%v, %v", res, err)
 		}
 	}

@@ -319,7 +319,7 @@ func (w *witness) ask(ctx context.Context) {
 		call, cancel := context.WithTimeout(ctx, time.Second)
 		res, err := w.clients[turn].Exchange(call, &tkcoordv1.ExchangeRequest{
 			EdgeId: "witness", Incarnation: 1, Session: w.session, Seq: seq,
-			Asks: []*tkcoordv1.Ask{{Policy: "long", Key: "witness", WindowStartMs: w.window, Need: have + 1, Want: have + 1}},
+			LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "long", Key: "witness", WindowStartMs: w.window, Need: have + 1, Want: have + 1}},
 		})
 		cancel()
 		if err != nil {
@@ -333,7 +333,7 @@ func (w *witness) ask(ctx context.Context) {
 			time.Sleep(10 * time.Millisecond)
 			continue
 		}
-		a := res.Answers[0]
+		a := res.LeaseResponses[0]
 		if a.Problem != nil || a.Granted < have || w.window != 0 && (a.WindowStartMs != w.window || res.Session != w.session) {
 			w.t.Errorf("%d granted in window %d of session %d, then %+v in session %d", have, w.window, w.session, a, res.Session)
 			return

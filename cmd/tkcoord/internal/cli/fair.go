@@ -11,7 +11,7 @@ import (
 )
 
 func newFairCommand(a *cli) *cobra.Command {
-	req := tkcoordv1.GetSharesRequest{Most: 20}
+	req := tkcoordv1.GetSharesRequest{MaxResults: 20}
 	watch := false
 	cmd := &cobra.Command{
 		Use:     "fair POLICY",
@@ -41,14 +41,14 @@ held back for it, less with each moment.`,
 			return a.fair(cmd.Context(), c, &req, watch)
 		},
 	}
-	cmd.Flags().Int32Var(&req.Most, "most", req.Most, "`number` of tenants to show, those that used most; at most 10000")
+	cmd.Flags().Int32Var(&req.MaxResults, "most", req.MaxResults, "`number` of tenants to show, those that used most; at most 10000")
 	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
 	return cmd
 }
 
 func (a *cli) fair(ctx context.Context, c *client, req *tkcoordv1.GetSharesRequest, watch bool) error {
-	if req.Most < 1 || req.Most > 10_000 {
-		return usagef("--most: got %d, want 1 to 10000", req.Most)
+	if req.MaxResults < 1 || req.MaxResults > 10_000 {
+		return usagef("--most: got %d, want 1 to 10000", req.MaxResults)
 	}
 	return a.showEachSecond(ctx, watch, func() (string, any, error) {
 		res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
@@ -77,7 +77,7 @@ func sharesText(res *tkcoordv1.GetSharesResponse) string {
 			state = "expected"
 		}
 		t.row(shortKey(s.Tenant), number(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed),
-			s.Owed, s.Refused, s.Refused-s.RefusedAtEnd, state)
+			s.Debt, s.Refused, s.Refused-s.RefusedExhausted, state)
 	}
 	b.WriteByte('\n')
 	_ = t.write(&b) // which does not fail
@@ -117,8 +117,8 @@ func newSharesReport(policy string, res *tkcoordv1.GetSharesResponse) sharesRepo
 	}
 	for _, s := range res.Shares {
 		r.Shares = append(r.Shares, shareReport{
-			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Owed, s.Refused,
-			s.Refused - s.RefusedAtEnd, s.Expected,
+			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Debt, s.Refused,
+			s.Refused - s.RefusedExhausted, s.Expected,
 		})
 	}
 	return r

@@ -61,7 +61,7 @@ func (o *clusterOptions) validate() error {
 
 func (o *clusterOptions) wire() *tkcoordv1.ClusterSettings {
 	return &tkcoordv1.ClusterSettings{
-		LongestLeaseMs: o.maxLease.Milliseconds(), SessionIdleMs: o.sessionIdle.Milliseconds(),
+		MaxLeaseTtlMs: o.maxLease.Milliseconds(), SessionIdleMs: o.sessionIdle.Milliseconds(),
 		ClockDriftPpm: o.drift, ClockSlewPpm: o.slew,
 		AuditRecords: o.audits, AuditBytes: o.auditBytes,
 	}
@@ -97,7 +97,7 @@ The settings below are for the whole cluster and cannot be changed later.
 			if err := o.validate(); err != nil {
 				return usageError{err}
 			}
-			req := &tkcoordv1.FoundClusterRequest{Settings: o.wire(), LocalPolicies: local}
+			req := &tkcoordv1.BootstrapRequest{Settings: o.wire(), LocalPolicies: local}
 			for _, arg := range args {
 				at, err := fullAddress(arg)
 				if err != nil {
@@ -136,16 +136,16 @@ The settings below are for the whole cluster and cannot be changed later.
 	return cmd
 }
 
-func (a *cli) found(ctx context.Context, c *client, req *tkcoordv1.FoundClusterRequest) error {
+func (a *cli) found(ctx context.Context, c *client, req *tkcoordv1.BootstrapRequest) error {
 	told := a.tellIfSlow("waiting until all %d nodes answer and see each other ...", len(req.Nodes))
-	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.FoundClusterResponse, error) {
-		return tkcoordv1.NewAdminClient(conn).FoundCluster(ctx, req)
+	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.BootstrapResponse, error) {
+		return tkcoordv1.NewAdminClient(conn).Bootstrap(ctx, req)
 	})
 	told()
 	if err != nil {
 		return err
 	}
-	if !res.FoundedBefore {
+	if !res.AlreadyBootstrapped {
 		awaitServing(ctx, c)
 	}
 	if a.opts.output == asJSON {
@@ -153,10 +153,10 @@ func (a *cli) found(ctx context.Context, c *client, req *tkcoordv1.FoundClusterR
 			ClusterID string   `json:"cluster_id"`
 			Nodes     []string `json:"nodes"`
 			Before    bool     `json:"founded_before"`
-		}{res.ClusterId, res.NodeIds, res.FoundedBefore})
+		}{res.ClusterId, res.NodeIds, res.AlreadyBootstrapped})
 	}
 	nodes := strings.Join(res.NodeIds, ", ")
-	if res.FoundedBefore {
+	if res.AlreadyBootstrapped {
 		return a.print("nothing to do: cluster %s of %s was founded before\n", res.ClusterId, nodes)
 	}
 	advice := ""

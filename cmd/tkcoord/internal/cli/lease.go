@@ -92,23 +92,23 @@ func newThrowaway() *throwaway {
 }
 
 // exchange settles one budget.
-func (t *throwaway) exchange(ctx context.Context, c *client, ask *tkcoordv1.Ask) (*tkcoordv1.ExchangeResponse, *tkcoordv1.Answer, error) {
+func (t *throwaway) exchange(ctx context.Context, c *client, ask *tkcoordv1.LeaseRequest) (*tkcoordv1.ExchangeResponse, *tkcoordv1.LeaseResponse, error) {
 	t.seq++
-	req := &tkcoordv1.ExchangeRequest{EdgeId: t.id, Incarnation: t.incarnation, Session: t.session, Seq: t.seq, Asks: []*tkcoordv1.Ask{ask}}
+	req := &tkcoordv1.ExchangeRequest{EdgeId: t.id, Incarnation: t.incarnation, Session: t.session, Seq: t.seq, LeaseRequests: []*tkcoordv1.LeaseRequest{ask}}
 	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ExchangeResponse, error) {
 		return tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req)
 	})
 	if err != nil {
 		return nil, nil, err
 	}
-	if n := len(res.Answers); n != 1 {
+	if n := len(res.LeaseResponses); n != 1 {
 		return nil, nil, fmt.Errorf("the node gave %d answers to one question", n)
 	}
 	t.session = res.Session
-	if p := res.Answers[0].Problem; p != nil {
+	if p := res.LeaseResponses[0].Problem; p != nil {
 		return nil, nil, refusal(p)
 	}
-	return res, res.Answers[0], nil
+	return res, res.LeaseResponses[0], nil
 }
 
 // refusal turns the refusal of an ask into an error.
@@ -123,7 +123,7 @@ func refusal(p *tkcoordv1.Problem) error {
 // lease takes a lease, shows it and gives it back if asked to.
 func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseFlags) error {
 	edge := newThrowaway()
-	res, ans, err := edge.exchange(ctx, c, &tkcoordv1.Ask{Policy: policy, Key: key, Need: f.need, Want: f.want})
+	res, ans, err := edge.exchange(ctx, c, &tkcoordv1.LeaseRequest{Policy: policy, Key: key, Need: f.need, Want: f.want})
 	if err != nil {
 		return err
 	}
@@ -140,7 +140,7 @@ func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseF
 		if err != nil {
 			return fmt.Errorf("give back %d credits: %w", r.Granted, err)
 		}
-		r.Returned, r.LeftAfter = r.Granted, &after.Left
+		r.Returned, r.LeftAfter = r.Granted, &after.Available
 		if after.WindowStartMs != r.WindowStartMs {
 			r.Returned = 0 // the window ended: there is nothing to give back to
 		}
@@ -160,14 +160,14 @@ func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseF
 }
 
 // hold waits and gives everything back, at once when ctx ends.
-func hold(ctx context.Context, c *client, edge *throwaway, r *leaseReport, d time.Duration) (*tkcoordv1.Answer, error) {
+func hold(ctx context.Context, c *client, edge *throwaway, r *leaseReport, d time.Duration) (*tkcoordv1.LeaseResponse, error) {
 	if d > 0 {
 		select {
 		case <-ctx.Done():
 		case <-time.After(d):
 		}
 	}
-	_, ans, err := edge.exchange(context.WithoutCancel(ctx), c, &tkcoordv1.Ask{
+	_, ans, err := edge.exchange(context.WithoutCancel(ctx), c, &tkcoordv1.LeaseRequest{
 		Policy: r.Policy, Key: r.Key, WindowStartMs: r.WindowStartMs, Returned: r.Granted,
 	})
 	return ans, err

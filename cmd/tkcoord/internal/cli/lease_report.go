@@ -31,10 +31,10 @@ type leaseReport struct {
 	PolicyVersion uint64 `json:"policy_version"`
 }
 
-func newLeaseReport(edge *throwaway, res *tkcoordv1.ExchangeResponse, ans *tkcoordv1.Answer) *leaseReport {
+func newLeaseReport(edge *throwaway, res *tkcoordv1.ExchangeResponse, ans *tkcoordv1.LeaseResponse) *leaseReport {
 	return &leaseReport{
 		Granted: ans.Granted, WindowStartMs: ans.WindowStartMs, WindowEndMs: ans.WindowEndMs, TTLMs: ans.TtlMs,
-		Limit: ans.Limit, Left: ans.Left, RetryAfterMs: ans.RetryAfterMs,
+		Limit: ans.Limit, Left: ans.Available, RetryAfterMs: ans.RetryAfterMs,
 		EdgeID: edge.id, Incarnation: fmt.Sprintf("%016x", edge.incarnation), Session: res.Session,
 		ClockMs: res.ClockMs, Index: res.Index, PolicyVersion: res.PolicyVersion,
 	}

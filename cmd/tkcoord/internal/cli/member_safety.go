@@ -30,8 +30,8 @@ node itself answers the same at /safez.`, exitNo),
 			}
 			defer c.Close()
 			res, err := do(cmd.Context(), c, repeats,
-				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.TakeDownResponse, error) {
-					return tkcoordv1.NewAdminClient(conn).TakeDown(ctx, &tkcoordv1.TakeDownRequest{NodeId: args[0]})
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.CheckSafeToStopResponse, error) {
+					return tkcoordv1.NewAdminClient(conn).CheckSafeToStop(ctx, &tkcoordv1.CheckSafeToStopRequest{NodeId: args[0]})
 				})
 			if err != nil {
 				return err
@@ -41,7 +41,7 @@ node itself answers the same at /safez.`, exitNo),
 	}
 }
 
-func (a *cli) showSafe(node string, res *tkcoordv1.TakeDownResponse) error {
+func (a *cli) showSafe(node string, res *tkcoordv1.CheckSafeToStopResponse) error {
 	var err error
 	switch {
 	case a.opts.output == asJSON:

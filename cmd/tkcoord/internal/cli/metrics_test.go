@@ -19,7 +19,7 @@ func TestDocumentedMetrics(t *testing.T) {
 	c := startReal(t, 1, onePerHour)
 	const key = "customer-4711"
 	if _, err := c.edge(0).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
-		EdgeId: "edge-4712", Incarnation: 1, Seq: 1, Asks: []*tkcoordv1.Ask{{Policy: "p", Key: key, Need: 5, Want: 5}},
+		EdgeId: "edge-4712", Incarnation: 1, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: key, Need: 5, Want: 5}},
 	}); err != nil {
 		t.Fatal(err)
 	}

@@ -90,8 +90,8 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	}
 	s := res.Snapshot
 	if s.Meta.Mode != "cluster" || s.Meta.NodeId != c.members[2].id || s.Meta.WindowMs != monitor.Window ||
-		len(header.Get(reason.MissingHeader)) != 0 {
-		t.Errorf("meta %v, missing %v", s.Meta, header.Get(reason.MissingHeader))
+		len(header.Get(reason.MissingNodesHeader)) != 0 {
+		t.Errorf("meta %v, missing %v", s.Meta, header.Get(reason.MissingNodesHeader))
 	}
 	if len(s.Policies) != 2 || s.Policies[0].Name != "api" || s.Policies[1].Name != "jobs" {
 		t.Fatalf("policies %v", s.Policies)
@@ -156,7 +156,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	if len(raw.Meta.Missing) != 1 || raw.Meta.Missing[0].Node != c.members[0].id || len(raw.Meta.Warnings) != 1 ||
-		!slices.Equal(header.Get(reason.MissingHeader), []string{c.members[0].id}) {
+		!slices.Equal(header.Get(reason.MissingNodesHeader), []string{c.members[0].id}) {
 		t.Errorf("missing %+v, warnings %q, header %v", raw.Meta.Missing, raw.Meta.Warnings, header)
 	}
 	if p := res.Snapshot.Policies[0]; p.Allowed+p.Denied != 5 {

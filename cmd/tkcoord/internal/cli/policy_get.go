@@ -89,7 +89,7 @@ func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *tab
 	t.row("NAME", "LIMIT", "WINDOW", "KEYS", "OUT", "USED", "USED TOTAL", "REFUSED", "WORST") // 80 columns
 	for i, p := range all {
 		c := res.Policies[i].GetCounters()
-		t.row(p.Name, limitText(&p), windowText(&p), c.GetLiveKeys(), c.GetLiveOut(), c.GetLiveUsed(),
+		t.row(p.Name, limitText(&p), windowText(&p), c.GetLiveKeys(), c.GetLiveOutstanding(), c.GetLiveUsed(),
 			c.GetUsedTotal(), c.GetRefusedTotal(), c.GetWorstOvershoot())
 	}
 	return &t
@@ -187,7 +187,7 @@ func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
 		p := newPolicyReport(s.GetPolicy())
 		c := s.GetCounters()
 		p.Counters = countersReport{
-			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOut: c.GetLiveOut(), LiveUsed: c.GetLiveUsed(),
+			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOut: c.GetLiveOutstanding(), LiveUsed: c.GetLiveUsed(),
 			GrantedTotal: c.GetGrantedTotal(), ReturnedTotal: c.GetReturnedTotal(), UsedTotal: c.GetUsedTotal(),
 			RefusedTotal: c.GetRefusedTotal(), WorstOvershoot: c.GetWorstOvershoot(),
 		}

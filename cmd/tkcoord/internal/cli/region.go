@@ -161,7 +161,7 @@ func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, a
 		region.Name, heard))
 	heldBack := make(map[string]int64)
 	for _, h := range region.Holdings {
-		heldBack[h.Policy] = h.Reserve
+		heldBack[h.Policy] = h.Minimum
 	}
 	var risks strings.Builder
 	for _, p := range policies {

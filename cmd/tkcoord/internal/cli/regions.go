@@ -74,7 +74,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 			if e.Forwarded {
 				calls = "root"
 			}
-			escrows.row(shortEdge(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused)
+			escrows.row(shortEdge(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused)
 		}
 		write(&escrows, len(p.Escrows))
 	}
@@ -84,7 +84,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	for _, r := range res.Regions {
 		regions.row(r.Name, regionState(r), span(r.RoundTripMs), r.Exchanges, r.Refused)
 		for _, h := range r.Holdings {
-			reserve := fmt.Sprint(h.Reserve)
+			reserve := fmt.Sprint(h.Minimum)
 			rows++
 			if h.Unacknowledged {
 				reserve += ", changing"
@@ -175,11 +175,11 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 		state = "has declared it destroyed"
 	case p.Removed:
 		state = "has removed it"
-	case p.Away:
+	case p.Unreachable:
 		state = "is away"
 	}
-	if p.AnchorAgeMs >= 0 {
-		anchor = "anchor " + span(p.AnchorAgeMs) + " old"
+	if p.ClockSampleAgeMs >= 0 {
+		anchor = "anchor " + span(p.ClockSampleAgeMs) + " old"
 	}
 	text := fold("", fmt.Sprintf("cluster %s is a region of %s",
 		cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
@@ -308,12 +308,12 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 	if p := res.Parent; p != nil {
 		all.Parent = &parentReport{
 			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
-			AnchorAgeMs: p.AnchorAgeMs, Away: p.Away, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem,
+			AnchorAgeMs: p.ClockSampleAgeMs, Away: p.Unreachable, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem,
 			Escrows: []escrowReport{}, Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
 		}
 		for _, e := range p.Escrows {
 			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{
-				e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Lent, e.Reserve, e.Refused,
+				e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused,
 			})
 		}
 	}
@@ -323,7 +323,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 			newLocalPoliciesReport(r.Name, r.LocalPolicies),
 		}
 		for _, h := range r.Holdings {
-			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used, h.Reserve, h.Unacknowledged})
+			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used, h.Minimum, h.Unacknowledged})
 		}
 		all.Regions = append(all.Regions, x)
 	}

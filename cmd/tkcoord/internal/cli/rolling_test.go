@@ -70,7 +70,7 @@ func TestRollingChanges(t *testing.T) {
 		}
 		for range 2 {
 			_, err := admin.clients[leader.name].TransferLeadership(t.Context(), &tkcoordv1.TransferLeadershipRequest{NodeId: other.name})
-			if status.Code(err) != codes.FailedPrecondition || reason.Of(err) != reason.NotHandedOver {
+			if status.Code(err) != codes.FailedPrecondition || reason.Of(err) != reason.TransferFailed {
 				t.Errorf("transfer to a node that %s: %v", how, err)
 			}
 		}

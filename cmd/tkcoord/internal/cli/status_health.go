@@ -19,7 +19,7 @@ func (r *statusReport) judge(answers []statusAnswer) {
 	if r.Leader == nil && len(r.Members) > 0 {
 		problem("no leader is known: nothing new is granted, and what is shown may be old")
 	}
-	if slices.ContainsFunc(answers, func(a statusAnswer) bool { return a.res.GetParentAway() && !a.res.Stale && r.isMember(a) }) {
+	if slices.ContainsFunc(answers, func(a statusAnswer) bool { return a.res.GetParentUnreachable() && !a.res.Stale && r.isMember(a) }) {
 		problem("this region is cut off from its parent: tkcoord regions says why")
 	}
 	if s := best(answers); !s.Stale {

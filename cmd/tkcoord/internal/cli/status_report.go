@@ -86,7 +86,7 @@ func newStatusReport(answers []statusAnswer) *statusReport {
 	r := &statusReport{
 		Cluster: s.Cluster, ClusterID: s.ClusterId, Generation: s.Generation, Stale: s.Stale, Source: s.NodeId, Term: s.Term,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
-		Level: s.Level, ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Edges: s.Edges, Budgets: s.Budgets,
+		Level: s.ClusterVersion, ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Edges: s.Edges, Budgets: s.Budgets,
 		Members: []memberReport{}, Alarms: []alarmReport{}, Problems: []string{},
 	}
 	if s.Leader != nil {
