@@ -78,6 +78,6 @@ func DefaultConfig() Config {
 		Node:    transport.DefaultNodeConfig(),
 		Fail:    rpc.FailClosed,
 		Monitor: true,
-		Envoy:   EnvoyConfig{Handover: quota.DefaultConfig().Handover},
+		Envoy:   EnvoyConfig{Handover: quota.DefaultConfig().DeliveryDelay},
 	}
 }

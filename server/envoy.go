@@ -17,13 +17,13 @@ func (s *Server) openEnvoy() (err error) {
 		return nil
 	}
 	quotas := quota.DefaultConfig()
-	quotas.Handover = s.cfg.Envoy.Handover
+	quotas.DeliveryDelay = s.cfg.Envoy.Handover
 	quotas.Edge.EdgeID = nodeEdgePrefix + s.node.ID() + ":envoy"
 	quotas.Exchange = s.rpc.Exchange
 	quotas.Edge.Monotonic = s.cfg.Node.Clocks.Monotonic
 	quotas.Edge.Logger = s.log
 	quotas.Reported = func(p *policy.Policy, key string, allowed, denied int64) {
-		s.hub.Traffic(monitor.Traffic{
+		s.hub.RecordTraffic(monitor.Traffic{
 			Policy: p.Name, Strategy: string(p.Strategy), Key: key, Admitted: allowed, Denied: denied, Limit: int64(p.Limit),
 		})
 	}

@@ -23,7 +23,7 @@ type file struct {
 
 // readFiles reads the files that match, and puts a directory before their names.
 // None is an error.
-func readFiles(pattern, under string) (all []file, err error) {
+func readFiles(pattern, prefix string) (all []file, err error) {
 	paths, err := filepath.Glob(pattern) // sorted
 	if err != nil || len(paths) == 0 {
 		return nil, fmt.Errorf("no files at %s: %w", pattern, err)
@@ -33,7 +33,7 @@ func readFiles(pattern, under string) (all []file, err error) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, file{under + filepath.Base(p), 0o644, data})
+		all = append(all, file{prefix + filepath.Base(p), 0o644, data})
 	}
 	return all, nil
 }
@@ -63,9 +63,9 @@ func checksums(files []file) file {
 // Windows, a tar.gz for the others.
 func (b *binary) archive(dir string, extras []file) (file, error) {
 	program := file{"tkcoord", 0o755, b.data}
-	pack, suffix := tarGzip, ".tar.gz"
+	pack, suffix := makeTarGzip, ".tar.gz"
 	if b.os == "windows" {
-		program.name, pack, suffix = "tkcoord.exe", zipped, ".zip"
+		program.name, pack, suffix = "tkcoord.exe", makeZip, ".zip"
 	}
 	var all []file
 	for _, f := range append([]file{program}, extras...) {
@@ -76,15 +76,15 @@ func (b *binary) archive(dir string, extras []file) (file, error) {
 	return file{dir + suffix, 0o644, data}, err
 }
 
-func tarGzip(files []file, at time.Time) ([]byte, error) {
-	plain, err := tarred(files, at, 0)
+func makeTarGzip(files []file, at time.Time) ([]byte, error) {
+	plain, err := makeTar(files, at, 0)
 	if err != nil {
 		return nil, err
 	}
-	return gzipped(plain)
+	return compressGzip(plain)
 }
 
-func gzipped(data []byte) ([]byte, error) {
+func compressGzip(data []byte) ([]byte, error) {
 	var b bytes.Buffer
 	w := gzip.NewWriter(&b) // without a name or a time in its header
 	if _, err := w.Write(data); err != nil {
@@ -94,9 +94,9 @@ func gzipped(data []byte) ([]byte, error) {
 	return b.Bytes(), err
 }
 
-// tarred returns the files with one time. Directories belong to owner, both user and
+// makeTar returns the files with one time. Directories belong to owner, both user and
 // group, and the rest to root.
-func tarred(files []file, at time.Time, owner int) ([]byte, error) {
+func makeTar(files []file, at time.Time, owner int) ([]byte, error) {
 	var b bytes.Buffer
 	w := tar.NewWriter(&b)
 	for _, f := range files {
@@ -122,7 +122,7 @@ func tarred(files []file, at time.Time, owner int) ([]byte, error) {
 	return b.Bytes(), err
 }
 
-func zipped(files []file, at time.Time) ([]byte, error) {
+func makeZip(files []file, at time.Time) ([]byte, error) {
 	var b bytes.Buffer
 	w := zip.NewWriter(&b)
 	for _, f := range files {

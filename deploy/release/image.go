@@ -33,7 +33,7 @@ func digest(data []byte) string { return fmt.Sprintf("sha256:%x", sha256.Sum256(
 // `docker load` reads. The image holds the program, a directory for its data and
 // one for temporary files, and nothing else.
 func (b *binary) image() ([]byte, error) {
-	layer, err := tarred([]file{
+	layer, err := makeTar([]file{
 		{"usr/bin/tkcoord", 0o755, b.data},
 		{"var/lib/tkcoord/", fs.ModeDir | 0o700, nil},
 		{"tmp/", fs.ModeDir | 0o700, nil},
@@ -41,7 +41,7 @@ func (b *binary) image() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	packed, err := gzipped(layer)
+	packed, err := compressGzip(layer)
 	if err != nil {
 		return nil, err
 	}
@@ -78,7 +78,7 @@ func (b *binary) image() ([]byte, error) {
 	docker, _ := json.Marshal([]object{
 		{"Config": blobPath(config), "RepoTags": []string{"tkcoord:" + tag}, "Layers": []string{blobPath(layers[0])}},
 	})
-	return tarred(append(all, file{"index.json", 0o644, index}, file{"manifest.json", 0o644, docker}), b.time, 0)
+	return makeTar(append(all, file{"index.json", 0o644, index}, file{"manifest.json", 0o644, docker}), b.time, 0)
 }
 
 func blobPath(d descriptor) string { return "blobs/sha256/" + strings.TrimPrefix(d.Digest, "sha256:") }

@@ -30,18 +30,18 @@ func main() {
 // directory out: an archive and an SBOM for each platform, an image for each that
 // is Linux, and SHA256SUMS over all of them.
 func release(root, out string, platforms []string) error {
-	own, err := build(root, runtime.GOOS+"/"+runtime.GOARCH)
+	native, err := build(root, runtime.GOOS+"/"+runtime.GOARCH)
 	if err != nil {
 		return err
 	}
-	extras, err := own.extras(root)
+	extras, err := native.extras(root)
 	if err != nil {
 		return err
 	}
 	var made []file
 	for _, platform := range platforms {
-		b := own
-		if platform != own.platform() {
+		b := native
+		if platform != native.platform() {
 			b, err = build(root, platform)
 			if err != nil {
 				return err

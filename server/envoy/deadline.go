@@ -7,10 +7,10 @@ import (
 )
 
 // A call stops to wait before Envoy does, so that Envoy gets the reason: a fifth of its time before, and at most
-// mostMargin. One without a deadline has longestWait.
+// maxMargin. One without a deadline has defaultTimeout.
 const (
-	mostMargin  = 100 * time.Millisecond
-	longestWait = 4 * time.Second
+	maxMargin      = 100 * time.Millisecond
+	defaultTimeout = 4 * time.Second
 )
 
 // A lazyDeadline is context.WithDeadline that starts its timer only if somebody waits. Calls that are decided
@@ -24,13 +24,13 @@ type lazyDeadline struct {
 	cancel context.CancelFunc
 }
 
-// inTime returns the context in which a call is decided. Call release at the end.
-func inTime(ctx context.Context) *lazyDeadline {
+// withEarlyDeadline returns the context in which a call is decided. Call release at the end.
+func withEarlyDeadline(ctx context.Context) *lazyDeadline {
 	end, ok := ctx.Deadline()
 	if !ok {
-		end = time.Now().Add(longestWait)
+		end = time.Now().Add(defaultTimeout)
 	}
-	return &lazyDeadline{Context: ctx, end: end.Add(-min(mostMargin, time.Until(end)/5))}
+	return &lazyDeadline{Context: ctx, end: end.Add(-min(maxMargin, time.Until(end)/5))}
 }
 
 func (c *lazyDeadline) start() context.Context {

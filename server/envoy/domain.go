@@ -24,9 +24,9 @@ type domain struct {
 // A rule is a policy.Rule with what its answers need.
 type rule struct {
 	policy.Rule
-	under *policy.Policy // nil if Policy names none that serves policy.Consume
-	limit *envoyv1.Limit // shared by all answers
-	own   int64          // the limit that a request has brought, or 0
+	policy        *policy.Policy // nil if Policy names none that serves policy.Consume
+	limit         *envoyv1.Limit // shared by all answers
+	overrideLimit int64          // the limit that a request has brought, or 0
 }
 
 func newDomains(policies map[string]*policy.Policy) *domains {
@@ -58,7 +58,7 @@ func newRule(r policy.Rule, p *policy.Policy) rule {
 	case p.Cadence.Kind != escrow.Fixed:
 		period = policy.Units[calendarUnits[p.Cadence.Kind]-1].Period
 	}
-	return rule{Rule: r, under: p, limit: wireLimit(r.Name, n, period)}
+	return rule{Rule: r, policy: p, limit: wireLimit(r.Name, n, period)}
 }
 
 var calendarUnits = map[escrow.Kind]envoyv1.Unit{
@@ -108,15 +108,15 @@ func (d *domain) override(name string, o *envoyv1.Override) (*rule, error) {
 	if times > escrow.MaxPeriod/unit {
 		return nil, status.Errorf(codes.InvalidArgument, "limit.unit_multiplier: got %d, want at most %d", times, escrow.MaxPeriod/unit)
 	}
-	r, period := &rule{own: int64(o.RequestsPerUnit)}, times*unit
-	if r.own == 0 {
+	r, period := &rule{overrideLimit: int64(o.RequestsPerUnit)}, times*unit
+	if r.overrideLimit == 0 {
 		r.Deny = period
 	} else {
 		r.Policy = policy.OverrideName(name, period)
 	}
 	if p := d.policies[r.Policy]; p != nil && p.IsOverride() {
-		r.under, r.own = p, min(r.own, int64(p.Limit))
+		r.policy, r.overrideLimit = p, min(r.overrideLimit, int64(p.Limit))
 	}
-	r.limit = wireLimit("", r.own, period)
+	r.limit = wireLimit("", r.overrideLimit, period)
 	return r, nil
 }

@@ -18,17 +18,17 @@ const (
 	noRule
 	negativeHits
 	inShadow
-	reasons
+	numPassReasons
 )
 
 // counts are those of RLS, since the start.
 type counts struct {
 	ok, over, unavailable, invalid atomic.Int64 // calls
-	passed                         [reasons]atomic.Int64
+	passed                         [numPassReasons]atomic.Int64
 	lostReports                    atomic.Int64 // descriptors
 }
 
-func (c *counts) call(res *envoyv1.RateLimitResponse, err error) {
+func (c *counts) recordCall(res *envoyv1.RateLimitResponse, err error) {
 	switch {
 	case res.GetOverallCode() == envoyv1.Code_CODE_OK:
 		c.ok.Add(1)

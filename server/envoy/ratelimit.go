@@ -29,17 +29,17 @@ type item struct {
 	// reported is true if hits may be a cost that was already spent, see markReported.
 	reported bool
 	strategy.Decision
-	known bool // whether Decision was made; if not, the item refuses nothing
+	decided bool // whether Decision was made; if not, the item refuses nothing
 
 	status envoyv1.Status // here, to save allocations
 	reset  durationpb.Duration
 }
 
-func (it *item) over() bool     { return it.known && !it.Allowed }
-func (it *item) enforced() bool { return it.rule != nil && !it.rule.Unlimited && !it.rule.Shadow }
+func (it *item) isOverLimit() bool { return it.decided && !it.Allowed }
+func (it *item) isEnforced() bool  { return it.rule != nil && !it.rule.Unlimited && !it.rule.Shadow }
 
 func (it *item) part(cost int64) policy.Part {
-	return policy.Part{Policy: it.rule.under, Key: it.key, Cost: cost, Local: true, Limit: it.rule.own}
+	return policy.Part{Policy: it.rule.policy, Key: it.key, Cost: cost, Local: true, Limit: it.rule.overrideLimit}
 }
 
 // shouldRateLimit decides a request. Its errors are statuses, and mean that there is no decision.
@@ -48,14 +48,14 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	if err != nil {
 		return nil, err
 	}
-	soon := inTime(ctx)
-	defer soon.release()
-	if err := complete(items); err != nil {
-		s.chargeReported(soon, items)
+	callCtx := withEarlyDeadline(ctx)
+	defer callCtx.release()
+	if err := checkPolicies(items); err != nil {
+		s.chargeReported(callCtx, items)
 		return nil, err
 	}
-	allowed, err := s.decide(soon, items)
-	s.shadow(soon, items, allowed, err == nil)
+	allowed, err := s.decide(callCtx, items)
+	s.decideShadow(callCtx, items, allowed, err == nil)
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, "no decision: "+status.Convert(err).Message())
 	}
@@ -65,7 +65,7 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	}
 	now := s.cfg.Clock()
 	for i := range items {
-		res.Statuses[i] = items[i].answer(now)
+		res.Statuses[i] = items[i].buildStatus(now)
 	}
 	return res, nil
 }
@@ -87,7 +87,7 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 	d := (*all)[policy.DomainName(req.Domain)]
 	if d == nil {
 		s.counts.passed[unknownDomain].Add(int64(len(items)))
-		s.unknown.Do(func() {
+		s.unknownDomainLog.Do(func() {
 			s.cfg.Log.Warn("requests pass: their domain has no rules", "domain", req.Domain[:min(len(req.Domain), 100)])
 		})
 		return items, nil
@@ -109,13 +109,13 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 			it.reported = it.hits > 1
 		}
 	}
-	replace(items)
+	dropReplacedRules(items)
 	markReported(items)
 	return items, nil
 }
 
-// replace takes the rules away that others replace.
-func replace(items []item) {
+// dropReplacedRules takes the rules away that others replace.
+func dropReplacedRules(items []item) {
 	var names [][]string
 	for i := range items {
 		if r := items[i].rule; r != nil && r.Replaces != nil {
@@ -131,13 +131,13 @@ func replace(items []item) {
 	}
 }
 
-// complete reports rules that cannot be enforced.
-func complete(items []item) error {
+// checkPolicies reports rules that cannot be enforced.
+func checkPolicies(items []item) error {
 	counted := 0
 	for i := range items {
 		switch r := items[i].rule; {
 		case r == nil || r.Policy == "":
-		case r.under != nil:
+		case r.policy != nil:
 			counted++
 		case r.Shadow:
 			items[i].rule = nil
@@ -159,13 +159,13 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 	allowed = true
 	for i := range items {
 		switch it := &items[i]; {
-		case !it.enforced():
+		case !it.isEnforced():
 		case it.rule.Deny != 0:
 			s.deny(it)
 			allowed = false
 		case it.reported || it.hits == 0:
 			consumed = append(consumed, it)
-		case it.rule.under.Kind == policy.Meter:
+		case it.rule.policy.Kind == policy.Meter:
 			// A token budget cannot be part of a stack. It is checked now and charged last.
 			consumed, meters = append(consumed, it), append(meters, it)
 		default:
@@ -173,7 +173,7 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 		}
 	}
 	err = s.consume(ctx, consumed, (*item).reportedCost)
-	if !allowed || slices.ContainsFunc(consumed, (*item).over) {
+	if !allowed || slices.ContainsFunc(consumed, (*item).isOverLimit) {
 		return false, nil
 	}
 	if err != nil {
@@ -184,16 +184,16 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 			return false, err
 		}
 	}
-	if err := s.consume(ctx, meters, (*item).fullCost); err != nil || slices.ContainsFunc(meters, (*item).over) {
+	if err := s.consume(ctx, meters, (*item).fullCost); err != nil || slices.ContainsFunc(meters, (*item).isOverLimit) {
 		return false, err
 	}
-	return awaitTurn(ctx, append(charged, consumed...)), nil
+	return awaitLeakyDelay(ctx, append(charged, consumed...)), nil
 }
 
-// shadow decides the items in shadow mode, each by itself. Their reported costs are charged
+// decideShadow decides the items in shadow mode, each by itself. Their reported costs are charged
 // in any case, and their other costs if the request is allowed. decided is false if the
 // enforced items have no decision. Errors do not matter in shadow mode.
-func (s *Server) shadow(ctx context.Context, items []item, allowed, decided bool) {
+func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decided bool) {
 	for len(items) > 0 && (items[0].rule == nil || !items[0].rule.Shadow) {
 		items = items[1:]
 	}
@@ -206,18 +206,18 @@ func (s *Server) shadow(ctx context.Context, items []item, allowed, decided bool
 	for i := range items {
 		it := &items[i]
 		switch {
-		case it.rule == nil || it.rule.Unlimited || it.enforced() || !decided && !it.reported:
+		case it.rule == nil || it.rule.Unlimited || it.isEnforced() || !decided && !it.reported:
 			continue
 		case it.rule.Deny != 0:
 			s.deny(it)
-		case it.reported || it.hits == 0 || allowed && it.rule.under.Kind == policy.Meter:
+		case it.reported || it.hits == 0 || allowed && it.rule.policy.Kind == policy.Meter:
 			_ = s.consume(ctx, []*item{it}, (*item).fullCost)
 		case allowed:
 			_, _ = s.charge(ctx, it)
 		default:
 			s.preview(ctx, it)
 		}
-		if allowed && it.over() {
+		if allowed && it.isOverLimit() {
 			s.counts.passed[inShadow].Add(1)
 		}
 	}
@@ -226,17 +226,17 @@ func (s *Server) shadow(ctx context.Context, items []item, allowed, decided bool
 // deny decides an item whose rule has a limit of 0.
 func (s *Server) deny(it *item) {
 	period := it.rule.Deny
-	it.ResetAt, it.known = int64((s.cfg.Clock()/period+1)*period), true
+	it.ResetAt, it.decided = int64((s.cfg.Clock()/period+1)*period), true
 }
 
 // preview fills in the status of a shadow item of a denied request, without a charge. It
 // prefers the node's credits, so that a flood of denied requests does not reach the log.
 func (s *Server) preview(ctx context.Context, it *item) {
 	var err error
-	defer func() { it.known = err == nil }()
+	defer func() { it.decided = err == nil }()
 	p := it.part(1)
 	if p.UsesLeasedCredits() {
-		it.Decision, err = s.cfg.Tier.Look(ctx, p)
+		it.Decision, err = s.cfg.Tier.Preview(ctx, p)
 		if !errors.Is(err, edge.ErrTooManyKeys) {
 			return
 		}
@@ -262,13 +262,13 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 	s.cfg.Record(ctx, parts, v, time.Since(begin))
 	for i, it := range items {
 		it.Decision = v.Parts[i]
-		it.known = !it.Allowed || it.ResetAt != 0 // after one has refused, others may not be asked
+		it.decided = !it.Allowed || it.ResetAt != 0 // after one has refused, others may not be asked
 	}
 	return v.Decision().Allowed, nil
 }
 
-// awaitTurn waits as long as leaky buckets say, and reports false if Envoy would not wait that long.
-func awaitTurn(ctx context.Context, items []*item) bool {
+// awaitLeakyDelay waits as long as leaky buckets say, and reports false if Envoy would not wait that long.
+func awaitLeakyDelay(ctx context.Context, items []*item) bool {
 	if len(items) == 0 {
 		return true
 	}
@@ -288,14 +288,14 @@ func awaitTurn(ctx context.Context, items []*item) bool {
 	return false
 }
 
-// answer returns the status of an item.
-func (it *item) answer(now clock.Millis) *envoyv1.Status {
+// buildStatus returns the status of an item.
+func (it *item) buildStatus(now clock.Millis) *envoyv1.Status {
 	st := &it.status
 	st.Code = envoyv1.Code_CODE_OK
 	if it.rule != nil && it.rule.Unlimited {
 		st.LimitRemaining = math.MaxUint32
 	}
-	if !it.known {
+	if !it.decided {
 		return st
 	}
 	ms := it.ResetAt - int64(now)
@@ -304,7 +304,7 @@ func (it *item) answer(now clock.Millis) *envoyv1.Status {
 	} else if it.RetryAfter > 0 {
 		ms = it.RetryAfter
 	}
-	if !it.Allowed && it.enforced() {
+	if !it.Allowed && it.isEnforced() {
 		st.Code = envoyv1.Code_CODE_OVER_LIMIT
 	}
 	it.reset.Seconds = max(1, (ms+999)/1000) // Envoy would round down

@@ -64,8 +64,8 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	}
 	c.OnRecall(credits.Recall)
 	all, _ := c.Policies()
-	n.use(all)
-	go n.follow(t.Context())
+	n.applyPolicies(all)
+	go n.watchPolicies(t.Context())
 	t.Cleanup(func() {
 		credits.Abandon()
 		n.grpc.Stop()

@@ -39,7 +39,7 @@ func markReported(items []item) {
 	isReport := false
 	for i := range items {
 		it := &items[i]
-		isReport = isReport || it.reported && it.enforced() && !it.rule.Prepaid
+		isReport = isReport || it.reported && it.isEnforced() && !it.rule.Prepaid
 	}
 	for i := range items {
 		it := &items[i]
@@ -63,7 +63,7 @@ func (it *item) reportedCost() int64 {
 func (s *Server) chargeReported(ctx context.Context, items []item) {
 	var reported []*item
 	for i := range items {
-		if it := &items[i]; it.reported && it.rule != nil && it.rule.under != nil {
+		if it := &items[i]; it.reported && it.rule != nil && it.rule.policy != nil {
 			reported = append(reported, it)
 		}
 	}
@@ -93,7 +93,7 @@ func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) in
 		if r.Allowed && r.Leased > 0 { // As for other costs, the credits of this node count as remaining.
 			r.Remaining += min(r.Leased, s.cfg.Tier.Held(parts[i].Policy.Name, parts[i].Key))
 		}
-		items[i].Decision, items[i].known = r.Decision, r.Err == nil
+		items[i].Decision, items[i].decided = r.Decision, r.Err == nil
 		err = cmp.Or(err, r.Err)
 		if r.Err == nil && parts[i].Cost > 0 {
 			s.cfg.Record(ctx, parts[i:i+1], strategy.StackDecision{Parts: []strategy.Decision{r.Decision}}, time.Since(begin))

@@ -68,13 +68,13 @@ func reportLimit(encodedBytes int) int { return min(4<<20+22*encodedBytes, 384<<
 
 // A Server answers Envoys while Run runs.
 type Server struct {
-	cfg                Config
-	grpc               *grpc.Server
-	health             *health.Server
-	quotas             *quota.Service
-	domains            atomic.Pointer[domains] // nil while the node is not ready
-	counts             counts
-	complaint, unknown rate.Sometimes // of the log
+	cfg                            Config
+	grpc                           *grpc.Server
+	health                         *health.Server
+	quotas                         *quota.Service
+	domains                        atomic.Pointer[domains] // nil while the node is not ready
+	counts                         counts
+	undecidedLog, unknownDomainLog rate.Sometimes // of the log
 
 	reports       errgroup.Group  // reported costs that are on their way to the log
 	reporting     context.Context // the context of those reports; it ends when the server stops
@@ -88,11 +88,11 @@ func NewServer(cfg Config) (*Server, error) {
 		return nil, err
 	}
 	if cfg.Authorize == nil {
-		anybody := new(access.Identity)
-		cfg.Authorize = func(context.Context, string, string) (*access.Identity, error) { return anybody, nil }
+		anonymous := new(access.Identity)
+		cfg.Authorize = func(context.Context, string, string) (*access.Identity, error) { return anonymous, nil }
 	}
 	s := &Server{cfg: cfg, health: health.NewServer(), quotas: quotas}
-	s.complaint.Interval, s.unknown.Interval = 10*time.Second, time.Minute
+	s.undecidedLog.Interval, s.unknownDomainLog.Interval = 10*time.Second, time.Minute
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
@@ -119,7 +119,7 @@ func NewServer(cfg Config) (*Server, error) {
 }
 
 func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-	who, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, "")
+	identity, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, "")
 	if err != nil {
 		return nil, err
 	}
@@ -127,15 +127,15 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	if err := rpclimit.Receive(read, req, requestLimit); err != nil {
 		return nil, err
 	}
-	if len(who.Policies) > 0 {
+	if len(identity.Policies) > 0 {
 		if _, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, policy.DomainName(req.Domain)); err != nil {
 			return nil, err
 		}
 	}
 	res, err := s.shouldRateLimit(ctx, req)
-	s.counts.call(res, err)
+	s.counts.recordCall(res, err)
 	if err != nil {
-		s.complaint.Do(func() {
+		s.undecidedLog.Do(func() {
 			s.cfg.Log.Warn("requests of Envoy are not decided, and left to its failure_mode_deny", "err", err)
 		})
 	}
@@ -150,14 +150,14 @@ func (s *Server) handleStream(_ any, stream grpc.ServerStream) error {
 }
 
 func (s *Server) serveQuotas(stream grpc.ServerStream) error {
-	who, err := s.cfg.Authorize(stream.Context(), envoyv1.StreamQuotas, "")
+	identity, err := s.cfg.Authorize(stream.Context(), envoyv1.StreamQuotas, "")
 	if err != nil {
 		return err
 	}
 	if s.domains.Load() == nil {
 		return errNotReady
 	}
-	err = s.quotas.Serve(stream.Context(), quotaConn{stream}, who.MayUse)
+	err = s.quotas.Serve(stream.Context(), quotaConn{stream}, identity.MayUse)
 	if _, ok := status.FromError(err); !ok {
 		return status.Error(codes.Unavailable, err.Error())
 	}
@@ -182,15 +182,15 @@ var errNotReady = status.Error(codes.Unavailable, "this node is not ready")
 // Run serves until ctx ends or Drain is called, and closes the listener.
 func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
-	var following sync.WaitGroup
-	following.Go(func() {
-		s.follow(ctx)
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		s.watchPolicies(ctx)
 		s.grpc.Stop()
 		s.finishReports()
 	})
-	err := s.grpc.Serve(whenReady{l, s})
+	err := s.grpc.Serve(readyListener{l, s})
 	cancel()
-	following.Wait()
+	watcher.Wait()
 	s.quotas.Close()
 	if err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 		return fmt.Errorf("serve Envoys on %s: %w", l.Addr(), err)
@@ -198,14 +198,14 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	return nil
 }
 
-// whenReady closes new connections while the node is not ready. Envoy can then try another node, while an error would
+// readyListener closes new connections while the node is not ready. Envoy can then try another node, while an error would
 // be its answer. It may not have noticed that this one has restarted.
-type whenReady struct {
+type readyListener struct {
 	net.Listener
 	server *Server
 }
 
-func (l whenReady) Accept() (net.Conn, error) {
+func (l readyListener) Accept() (net.Conn, error) {
 	for {
 		conn, err := l.Listener.Accept()
 		if err != nil || l.server.domains.Load() != nil {
@@ -228,16 +228,16 @@ func (s *Server) Drain() {
 	s.finishReports()
 }
 
-// follow keeps rules and health up to date until ctx ends. A node that is not ready has no rules: it may not know
+// watchPolicies keeps rules and health up to date until ctx ends. A node that is not ready has no rules: it may not know
 // a domain yet, and would let all its requests pass.
-func (s *Server) follow(ctx context.Context) {
+func (s *Server) watchPolicies(ctx context.Context) {
 	for {
 		var changed <-chan struct{}
 		ready := s.cfg.Ready() == nil
 		if ready {
 			var all []*policy.Policy
 			all, changed = s.cfg.Policies()
-			s.use(all)
+			s.applyPolicies(all)
 			s.setHealth(grpc_health_v1.HealthCheckResponse_SERVING)
 		} else {
 			s.domains.Store(nil)
@@ -269,7 +269,7 @@ func (s *Server) awaitChange(ctx context.Context, ready bool, changed <-chan str
 	return true
 }
 
-func (s *Server) use(all []*policy.Policy) {
+func (s *Server) applyPolicies(all []*policy.Policy) {
 	byName := make(map[string]*policy.Policy, len(all))
 	for _, p := range all {
 		byName[p.Name] = p

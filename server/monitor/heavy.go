@@ -13,44 +13,44 @@ type Count struct {
 	Count int64
 }
 
-// heavy finds the keys that are seen most, by Space-Saving (Metwally, Agrawal, El Abbadi
+// heavyHitters finds the keys that are seen most, by Space-Saving (Metwally, Agrawal, El Abbadi
 // 2005): a new key replaces the one with the smallest count m of a full list, and begins
 // at m plus its own count. So no count is too small, and a key that is missing was seen
 // at most as often as the smallest count.
 //
 // The zero value is empty.
-type heavy struct {
-	n  int
-	at [Top]Count // the first n, in no order
+type heavyHitters struct {
+	n      int
+	counts [MaxTopKeys]Count // the first n, in no order
 }
 
 // add counts that a key was seen n times.
-func (h *heavy) add(key string, n int64) {
+func (h *heavyHitters) add(key string, n int64) {
 	least := 0
-	for i := range h.at[:h.n] {
-		c := &h.at[i]
+	for i := range h.counts[:h.n] {
+		c := &h.counts[i]
 		if c.Key == key {
-			c.Count = saturated(c.Count, n)
+			c.Count = saturatingAdd(c.Count, n)
 			return
 		}
-		if c.Count < h.at[least].Count {
+		if c.Count < h.counts[least].Count {
 			least = i
 		}
 	}
-	if h.n < Top {
-		h.at[h.n] = Count{key, n}
+	if h.n < MaxTopKeys {
+		h.counts[h.n] = Count{key, n}
 		h.n++
 		return
 	}
-	h.at[least] = Count{key, saturated(h.at[least].Count, n)}
+	h.counts[least] = Count{key, saturatingAdd(h.counts[least].Count, n)}
 }
 
 // top returns the counts, largest first, nil if there are none.
-func (h *heavy) top() []Count {
+func (h *heavyHitters) top() []Count {
 	if h.n == 0 {
 		return nil
 	}
-	all := slices.Clone(h.at[:h.n])
+	all := slices.Clone(h.counts[:h.n])
 	sortCounts(all)
 	return all
 }
@@ -70,7 +70,7 @@ func mergeCounts(lists ...[]Count) []Count {
 	var unseen int64 // the largest possible count of a key that no list has
 	for _, l := range lists {
 		var least int64
-		if len(l) >= Top {
+		if len(l) >= MaxTopKeys {
 			least = l[len(l)-1].Count
 		}
 		unseen += least
@@ -86,5 +86,5 @@ func mergeCounts(lists ...[]Count) []Count {
 		all = append(all, Count{k, n + unseen})
 	}
 	sortCounts(all)
-	return all[:min(Top, len(all))]
+	return all[:min(MaxTopKeys, len(all))]
 }

@@ -25,26 +25,26 @@ type Config struct {
 // policy and its most frequent keys are known, allocates nothing. A nil Hub records
 // nothing. Safe for concurrent use.
 type Hub struct {
-	cfg   Config
-	taps  atomic.Pointer[map[string]*tap] // replaced, never changed
-	ring  ring
-	watch watchers
+	cfg       Config
+	recorders atomic.Pointer[map[string]*policyRecorder] // replaced, never changed
+	denials   denialRing
+	watchers  watchers
 
-	mu    sync.Mutex // guards the making of taps
-	swept int64      // the window in which there was last room made
+	mu          sync.Mutex // guards the making of taps
+	sweptWindow int64      // the window in which there was last room made
 }
 
 // New returns a Hub that has seen nothing.
 func New(cfg Config) *Hub {
 	h := &Hub{cfg: cfg}
-	h.taps.Store(&map[string]*tap{})
+	h.recorders.Store(&map[string]*policyRecorder{})
 	return h
 }
 
-// Decision records the decision of one check, and how long it took. Of a check
+// RecordDecision records the decision of one check, and how long it took. Of a check
 // of several keys record each, with an equal share of the time. cost is at
 // least 1.
-func (h *Hub) Decision(policy, strategy, key string, cost int64, d strategy.Decision, took time.Duration) {
+func (h *Hub) RecordDecision(policy, strategy, key string, cost int64, d strategy.Decision, took time.Duration) {
 	if h == nil {
 		return
 	}
@@ -62,8 +62,8 @@ type Admission struct {
 	Took     time.Duration
 }
 
-// Admission records the decision of one request for a slot.
-func (h *Hub) Admission(a Admission) {
+// RecordAdmission records the decision of one request for a slot.
+func (h *Hub) RecordAdmission(a Admission) {
 	if h == nil {
 		return
 	}
@@ -80,97 +80,97 @@ type Traffic struct {
 	Limit                 int64
 }
 
-// Traffic adds what an edge decided to the counts of this node. Latencies and the newest
+// RecordTraffic adds what an edge decided to the counts of this node. Latencies and the newest
 // denials do not include it, since an edge does not report these.
-func (h *Hub) Traffic(t Traffic) {
+func (h *Hub) RecordTraffic(t Traffic) {
 	if h == nil {
 		return
 	}
-	h.tap(t.Policy).add(h.cfg.Now(), shown(t.Key), &t)
+	h.recorderFor(t.Policy).addTraffic(h.cfg.Now(), truncateKey(t.Key), &t)
 }
 
 func millis(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
 
 func (h *Hub) record(policy string, e event) {
 	e.now = h.cfg.Now()
-	e.key = shown(e.key)
+	e.key = truncateKey(e.key)
 	if e.d.Allowed {
 		e.lane = None
 	}
 	if int(e.lane) > lanes {
 		e.lane = Policy
 	}
-	h.tap(policy).record(&e)
+	h.recorderFor(policy).record(&e)
 	if e.d.Allowed {
 		return
 	}
 	d := Denial{At: e.now, Policy: policy, Key: e.key, Lane: e.lane, Decision: e.d}
-	h.ring.add(d)
-	h.watch.tell(d)
+	h.denials.add(d)
+	h.watchers.publish(d)
 }
 
-// tap returns the tap of a policy, or that of Other.
-func (h *Hub) tap(policy string) *tap {
-	if t := (*h.taps.Load())[policy]; t != nil {
+// recorderFor returns the tap of a policy, or that of Other.
+func (h *Hub) recorderFor(policy string) *policyRecorder {
+	if t := (*h.recorders.Load())[policy]; t != nil {
 		return t
 	}
-	return h.add(policy)
+	return h.addRecorder(policy)
 }
 
-// add makes the tap of a policy. If there are MaxPolicies, it first drops those
+// addRecorder makes the tap of a policy. If there are MaxPolicies, it first drops those
 // that are no longer configured, at most once in a window.
-func (h *Hub) add(policy string) *tap {
+func (h *Hub) addRecorder(policy string) *policyRecorder {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	old := *h.taps.Load()
+	old := *h.recorders.Load()
 	if t := old[policy]; t != nil {
 		return t
 	}
 	next := maps.Clone(old)
-	if w := windowOf(h.cfg.Now()); len(next) >= MaxPolicies && h.cfg.Configured != nil && w > h.swept {
-		h.swept = w
+	if w := windowOf(h.cfg.Now()); len(next) >= MaxPolicies && h.cfg.Configured != nil && w > h.sweptWindow {
+		h.sweptWindow = w
 		names := h.cfg.Configured()
 		slices.Sort(names)
-		maps.DeleteFunc(next, func(name string, _ *tap) bool {
+		maps.DeleteFunc(next, func(name string, _ *policyRecorder) bool {
 			_, found := slices.BinarySearch(names, name)
-			return !found && name != Other
+			return !found && name != OtherPolicies
 		})
 	}
 	if len(next) >= MaxPolicies {
-		if t := next[Other]; t != nil {
+		if t := next[OtherPolicies]; t != nil {
 			return t
 		}
-		policy = Other
+		policy = OtherPolicies
 	}
-	t := &tap{name: policy}
+	t := &policyRecorder{name: policy}
 	next[policy] = t
-	h.taps.Store(&next)
+	h.recorders.Store(&next)
 	return t
 }
 
-// A ring holds the newest denials.
-type ring struct {
-	mu sync.Mutex // guards the rest
-	n  int        // recorded so far, at most 2*Recent: then it falls back by Recent
-	at [Recent]Denial
+// A denialRing holds the newest denials.
+type denialRing struct {
+	mu  sync.Mutex // guards the rest
+	n   int        // recorded so far, at most 2*Recent: then it falls back by Recent
+	buf [MaxRecentDenials]Denial
 }
 
-func (r *ring) add(d Denial) {
+func (r *denialRing) add(d Denial) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.at[r.n%Recent] = d
+	r.buf[r.n%MaxRecentDenials] = d
 	r.n++
-	if r.n == 2*Recent {
-		r.n = Recent
+	if r.n == 2*MaxRecentDenials {
+		r.n = MaxRecentDenials
 	}
 }
 
 // all returns the denials, oldest first.
-func (r *ring) all() []Denial {
+func (r *denialRing) all() []Denial {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.n < Recent {
-		return append([]Denial(nil), r.at[:r.n]...)
+	if r.n < MaxRecentDenials {
+		return append([]Denial(nil), r.buf[:r.n]...)
 	}
-	return append(append(make([]Denial, 0, Recent), r.at[r.n%Recent:]...), r.at[:r.n%Recent]...)
+	return append(append(make([]Denial, 0, MaxRecentDenials), r.buf[r.n%MaxRecentDenials:]...), r.buf[:r.n%MaxRecentDenials]...)
 }

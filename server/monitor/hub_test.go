@@ -18,7 +18,7 @@ var (
 // newHub returns a hub whose clock is at *now.
 func newHub(now *int64) *Hub { return New(Config{Now: func() int64 { return *now }}) }
 
-func seen(t *testing.T, h *Hub, policy string) Observed {
+func seen(t *testing.T, h *Hub, policy string) PolicyReport {
 	t.Helper()
 	for _, o := range h.Report("n").Policies {
 		if o.Name == policy {
@@ -26,35 +26,35 @@ func seen(t *testing.T, h *Hub, policy string) Observed {
 		}
 	}
 	t.Fatalf("nothing was seen of %s", policy)
-	return Observed{}
+	return PolicyReport{}
 }
 
 // Counts are of one window, which begins at a multiple of its length; latencies,
 // the limit and the totals outlive it.
 func TestWindow(t *testing.T) {
-	now := int64(10*Window + 59_999)
+	now := int64(10*WindowMs + 59_999)
 	h := newHub(&now)
-	h.Decision("p", "gcra", "k", 3, allow, time.Millisecond)
-	h.Decision("p", "gcra", "k", 1, deny, 3*time.Millisecond)
-	if o := seen(t, h, "p"); o.Window != 10*Window || o.Allowed != 1 || o.Denied != 1 || o.TopDenied[0] != (Count{"k", 1}) ||
+	h.RecordDecision("p", "gcra", "k", 3, allow, time.Millisecond)
+	h.RecordDecision("p", "gcra", "k", 1, deny, 3*time.Millisecond)
+	if o := seen(t, h, "p"); o.Window != 10*WindowMs || o.Allowed != 1 || o.Denied != 1 || o.TopDenied[0] != (Count{"k", 1}) ||
 		o.TopRequested[0] != (Count{"k", 2}) {
 		t.Errorf("before the boundary: %+v", o)
 	}
 	now++
-	h.Decision("p", "gcra", "l", 5, allow, 0)
+	h.RecordDecision("p", "gcra", "l", 5, allow, 0)
 	o := seen(t, h, "p")
-	if o.Window != 11*Window || o.Allowed != 1 || o.Denied != 0 || len(o.TopDenied) != 0 || len(o.TopRequested) != 1 {
+	if o.Window != 11*WindowMs || o.Allowed != 1 || o.Denied != 0 || len(o.TopDenied) != 0 || len(o.TopRequested) != 1 {
 		t.Errorf("after it: %+v", o)
 	}
 	if len(o.Latency) != 3 || o.Limit != 10 {
 		t.Errorf("latencies %v, limit %d: they do not end with a window", o.Latency, o.Limit)
 	}
 	now -= 5 // another node's clock lags
-	h.Decision("p", "gcra", "l", 1, allow, 0)
-	if o := seen(t, h, "p"); o.Window != 11*Window || o.Allowed != 2 {
+	h.RecordDecision("p", "gcra", "l", 1, allow, 0)
+	if o := seen(t, h, "p"); o.Window != 11*WindowMs || o.Allowed != 2 {
 		t.Errorf("a clock that lags: %+v", o)
 	}
-	if got := h.counted([]Configured{{Name: "p"}})[0].totals; got.Allowed != 3 || got.Denied != 1 || got.Units != 9 {
+	if got := h.promPolicies([]ConfiguredPolicy{{Name: "p"}})[0].totals; got.Allowed != 3 || got.Denied != 1 || got.Units != 9 {
 		t.Errorf("totals %+v", got)
 	}
 }
@@ -63,9 +63,9 @@ func TestAdmissions(t *testing.T) {
 	now := int64(1)
 	h := newHub(&now)
 	for _, l := range []Lane{Rate, Concurrency, Concurrency, Policy, Lane(77)} {
-		h.Admission(Admission{Policy: "a", Key: "k", Decision: deny, Lane: l})
+		h.RecordAdmission(Admission{Policy: "a", Key: "k", Decision: deny, Lane: l})
 	}
-	h.Admission(Admission{Policy: "a", Key: "k", Decision: allow, Lane: Cost}) // an admission has no lane
+	h.RecordAdmission(Admission{Policy: "a", Key: "k", Decision: allow, Lane: Cost}) // an admission has no lane
 	o := seen(t, h, "a")
 	if o.Kind != Admitter || o.ByLane != [lanes]int64{1, 2, 0, 2} || o.Denied != 5 || o.Allowed != 1 {
 		t.Errorf("%+v", o)
@@ -80,16 +80,16 @@ func TestAdmissions(t *testing.T) {
 
 // The newest denials are kept, oldest first, whatever their number.
 func TestRecent(t *testing.T) {
-	for _, n := range []int{0, 1, Recent - 1, Recent, Recent + 1, 2*Recent - 1, 2 * Recent, 3*Recent + 7} {
+	for _, n := range []int{0, 1, MaxRecentDenials - 1, MaxRecentDenials, MaxRecentDenials + 1, 2*MaxRecentDenials - 1, 2 * MaxRecentDenials, 3*MaxRecentDenials + 7} {
 		now := int64(0)
 		h := newHub(&now)
 		for i := range n {
 			now = int64(i)
-			h.Decision("p", "gcra", "k", 1, deny, 0)
-			h.Decision("p", "gcra", "k", 1, allow, 0)
+			h.RecordDecision("p", "gcra", "k", 1, deny, 0)
+			h.RecordDecision("p", "gcra", "k", 1, allow, 0)
 		}
 		all := h.Report("").Denials
-		if len(all) != min(n, Recent) {
+		if len(all) != min(n, MaxRecentDenials) {
 			t.Fatalf("%d of %d denials", len(all), n)
 		}
 		for i, d := range all {
@@ -104,7 +104,7 @@ func TestRecent(t *testing.T) {
 // configured make room, at most once in a window.
 func TestManyPolicies(t *testing.T) {
 	name := func(i int) string { return fmt.Sprintf("p%03d", i) }
-	now, first := int64(Window), 0
+	now, first := int64(WindowMs), 0
 	h := New(Config{Now: func() int64 { return now }, Configured: func() (all []string) {
 		for i := 999; i >= first; i-- {
 			all = append(all, name(i))
@@ -112,34 +112,34 @@ func TestManyPolicies(t *testing.T) {
 		return all
 	}})
 	for i := range MaxPolicies + 20 {
-		h.Decision(name(i), "gcra", "k", 1, allow, 0)
+		h.RecordDecision(name(i), "gcra", "k", 1, allow, 0)
 	}
-	if n := len(*h.taps.Load()); n > MaxPolicies+1 {
+	if n := len(*h.recorders.Load()); n > MaxPolicies+1 {
 		t.Errorf("%d taps", n)
 	}
-	if o := seen(t, h, Other); o.Allowed != 20 {
+	if o := seen(t, h, OtherPolicies); o.Allowed != 20 {
 		t.Errorf("%d summed up, want 20", o.Allowed)
 	}
 	first = 100 // the ones before it are deleted
-	now += Window
-	h.Decision("p900", "gcra", "k", 1, allow, 0)
+	now += WindowMs
+	h.RecordDecision("p900", "gcra", "k", 1, allow, 0)
 	if o := seen(t, h, "p900"); o.Allowed != 1 {
 		t.Errorf("%+v", o)
 	}
-	if n := len(*h.taps.Load()); n != MaxPolicies+1-100+1 {
+	if n := len(*h.recorders.Load()); n != MaxPolicies+1-100+1 {
 		t.Errorf("%d taps after room was made", n)
 	}
 }
 
 // Keys are cut where they are long, never within a character.
 func TestShown(t *testing.T) {
-	long := strings.Repeat("a", MaxKey-1)
+	long := strings.Repeat("a", MaxKeyLen-1)
 	for _, c := range []struct{ key, want string }{
 		{"", ""}, {"k", "k"}, {long + "b", long + "b"}, {long + "bc", long + "b"}, {long + "ü", long},
 		{long[1:] + "ü" + "x", long[1:] + "ü"},
-		{strings.Repeat("\x80", 300), strings.Repeat("\x80", MaxKey-4)}, // no text at all
+		{strings.Repeat("\x80", 300), strings.Repeat("\x80", MaxKeyLen-4)}, // no text at all
 	} {
-		if got := shown(c.key); got != c.want {
+		if got := truncateKey(c.key); got != c.want {
 			t.Errorf("shown(%d bytes) has %d, want %d", len(c.key), len(got), len(c.want))
 		}
 	}
@@ -159,7 +159,7 @@ func TestConcurrent(t *testing.T) {
 	for g := range 4 {
 		wg.Go(func() {
 			for i := range each {
-				h.Decision(fmt.Sprintf("p%d", i%3), "gcra", fmt.Sprintf("k%d", i%20), 1, deny, time.Microsecond)
+				h.RecordDecision(fmt.Sprintf("p%d", i%3), "gcra", fmt.Sprintf("k%d", i%20), 1, deny, time.Microsecond)
 				if i%100 == g {
 					h.Report("")
 				}
@@ -175,8 +175,8 @@ func TestConcurrent(t *testing.T) {
 		t.Errorf("%d denials were counted, want %d", denied, 4*each)
 	}
 	var none *Hub
-	none.Decision("p", "gcra", "k", 1, deny, 0)
-	none.Admission(Admission{})
+	none.RecordDecision("p", "gcra", "k", 1, deny, 0)
+	none.RecordAdmission(Admission{})
 	if r := none.Report("n"); r.Node != "n" || r.Policies != nil {
 		t.Errorf("no hub has seen %+v", r)
 	}
@@ -190,7 +190,7 @@ func TestConcurrent(t *testing.T) {
 func TestWatch(t *testing.T) {
 	now := int64(1)
 	h := newHub(&now)
-	h.Decision("p", "gcra", "before", 1, deny, 0)
+	h.RecordDecision("p", "gcra", "before", 1, deny, 0)
 	all, err := h.Watch("")
 	if err != nil {
 		t.Fatal(err)
@@ -199,9 +199,9 @@ func TestWatch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	h.Decision("p", "gcra", "a", 1, deny, 0)
-	h.Decision("pp", "gcra", "b", 1, deny, 0)
-	h.Decision("p", "gcra", "c", 1, allow, 0)
+	h.RecordDecision("p", "gcra", "a", 1, deny, 0)
+	h.RecordDecision("pp", "gcra", "b", 1, deny, 0)
+	h.RecordDecision("p", "gcra", "c", 1, allow, 0)
 	if got := drain(all); got != "a b" {
 		t.Errorf("all: %q", got)
 	}
@@ -210,11 +210,11 @@ func TestWatch(t *testing.T) {
 	}
 	one.Close()
 	one.Close()
-	for range unread + 10 {
-		h.Decision("p", "gcra", "d", 1, deny, 0)
+	for range watcherBuffer + 10 {
+		h.RecordDecision("p", "gcra", "d", 1, deny, 0)
 	}
-	if n := len(strings.Fields(drain(all))); n != unread {
-		t.Errorf("%d wait for one that does not read, want %d", n, unread)
+	if n := len(strings.Fields(drain(all))); n != watcherBuffer {
+		t.Errorf("%d wait for one that does not read, want %d", n, watcherBuffer)
 	}
 	if got := drain(one); got != "" {
 		t.Errorf("closed: %q", got)
@@ -246,7 +246,7 @@ func TestGate(t *testing.T) {
 	g := NewGate(300)
 	pass := func(at int64, n int) (passed int) {
 		for range n {
-			if g.Pass(at) {
+			if g.Allow(at) {
 				passed++
 			}
 		}
@@ -272,9 +272,9 @@ func TestRecordAllocates(t *testing.T) {
 	}
 	defer w.Close()
 	record := func() {
-		h.Decision("p", "gcra", "k", 1, allow, time.Microsecond)
-		h.Decision("p", "gcra", "k", 1, deny, time.Microsecond)
-		h.Admission(Admission{Policy: "a", Key: "k", Decision: deny, Lane: Rate})
+		h.RecordDecision("p", "gcra", "k", 1, allow, time.Microsecond)
+		h.RecordDecision("p", "gcra", "k", 1, deny, time.Microsecond)
+		h.RecordAdmission(Admission{Policy: "a", Key: "k", Decision: deny, Lane: Rate})
 	}
 	record()
 	if n := testing.AllocsPerRun(100, record); n != 0 {
@@ -306,7 +306,7 @@ func BenchmarkDecision(b *testing.B) {
 			h := New(wall)
 			i := 0
 			for b.Loop() {
-				h.Decision("policy", "gcra", keys[i%c.keys], 1, c.d, 80*time.Microsecond)
+				h.RecordDecision("policy", "gcra", keys[i%c.keys], 1, c.d, 80*time.Microsecond)
 				i++
 			}
 		})
@@ -316,7 +316,7 @@ func BenchmarkDecision(b *testing.B) {
 		h := New(wall)
 		b.RunParallel(func(pb *testing.PB) {
 			for i := 0; pb.Next(); i++ {
-				h.Decision("policy", "gcra", keys[i%10], 1, allow, 80*time.Microsecond)
+				h.RecordDecision("policy", "gcra", keys[i%10], 1, allow, 80*time.Microsecond)
 			}
 		})
 	})

@@ -7,15 +7,15 @@ import (
 
 // latencies are the newest samples, in ms.
 type latencies struct {
-	n  int // recorded so far, at most 2*Samples: then it falls back by Samples
-	at [Samples]float64
+	n   int // recorded so far, at most 2*Samples: then it falls back by Samples
+	buf [MaxLatencySamples]float64
 }
 
 func (l *latencies) add(ms float64) {
-	l.at[l.n%Samples] = ms
+	l.buf[l.n%MaxLatencySamples] = ms
 	l.n++
-	if l.n == 2*Samples {
-		l.n = Samples
+	if l.n == 2*MaxLatencySamples {
+		l.n = MaxLatencySamples
 	}
 }
 
@@ -24,7 +24,7 @@ func (l *latencies) all() []float64 {
 	if l.n == 0 {
 		return nil
 	}
-	return slices.Clone(l.at[:min(l.n, Samples)])
+	return slices.Clone(l.buf[:min(l.n, MaxLatencySamples)])
 }
 
 // A Latency summarises samples, in ms.
@@ -36,9 +36,9 @@ type Latency struct {
 	N   int    `json:"n"`
 }
 
-// summarise sorts the samples. Percentiles are by nearest rank. Without samples
+// summarize sorts the samples. Percentiles are by nearest rank. Without samples
 // all is 0.
-func summarise(samples []float64) Latency {
+func summarize(samples []float64) Latency {
 	n := len(samples)
 	if n == 0 {
 		return Latency{}
@@ -49,12 +49,12 @@ func summarise(samples []float64) Latency {
 		sum += s
 	}
 	return Latency{
-		Avg: Number(sum / float64(n)), P50: Number(rank(samples, 50)), P99: Number(rank(samples, 99)),
+		Avg: Number(sum / float64(n)), P50: Number(percentile(samples, 50)), P99: Number(percentile(samples, 99)),
 		Max: Number(samples[n-1]), N: n,
 	}
 }
 
-// rank returns the percentile p, above 0 and at most 100, of sorted samples.
-func rank(sorted []float64, p float64) float64 {
+// percentile returns the percentile p, above 0 and at most 100, of sorted samples.
+func percentile(sorted []float64, p float64) float64 {
 	return sorted[int(math.Ceil(p*float64(len(sorted))/100))-1]
 }

@@ -15,7 +15,7 @@ func TestHeavyHitters(t *testing.T) {
 		all := map[string]int64{}
 		var lists [][]Count
 		for _, stream := range rapid.SliceOfN(rapid.SliceOfN(key, 0, 60), 1, 4).Draw(t, "nodes") {
-			var h heavy
+			var h heavyHitters
 			exact := map[string]int64{}
 			for _, k := range stream {
 				h.add(k, 1)
@@ -31,7 +31,7 @@ func TestHeavyHitters(t *testing.T) {
 
 func checkHeavy(t *rapid.T, got []Count, exact map[string]int64) {
 	t.Helper()
-	if len(got) != min(len(exact), Top) {
+	if len(got) != min(len(exact), MaxTopKeys) {
 		t.Fatalf("%d keys of %d", len(got), len(exact))
 	}
 	if !slices.IsSortedFunc(got, func(a, b Count) int {
@@ -50,7 +50,7 @@ func checkHeavy(t *rapid.T, got []Count, exact map[string]int64) {
 		if c.Count < exact[c.Key] {
 			t.Fatalf("%s was seen %d times, the list says %d", c.Key, exact[c.Key], c.Count)
 		}
-		if len(exact) <= Top && c.Count != exact[c.Key] {
+		if len(exact) <= MaxTopKeys && c.Count != exact[c.Key] {
 			t.Fatalf("%s was seen %d times, a list with room says %d", c.Key, exact[c.Key], c.Count)
 		}
 		delete(missing, c.Key)
@@ -64,8 +64,8 @@ func checkHeavy(t *rapid.T, got []Count, exact map[string]int64) {
 
 // A new key takes the place of the smallest count m, and starts at m+1.
 func TestReplacesSmallest(t *testing.T) {
-	var h heavy
-	for i := range Top {
+	var h heavyHitters
+	for i := range MaxTopKeys {
 		for range 10 - i {
 			h.add(string(rune('a'+i)), 1)
 		}
@@ -87,56 +87,56 @@ func TestRank(t *testing.T) {
 	for _, c := range []struct{ n, p50, p99, max int }{
 		{1, 1, 1, 1}, {2, 1, 2, 2}, {3, 2, 3, 3}, {100, 50, 99, 100}, {101, 51, 100, 101}, {256, 128, 254, 256},
 	} {
-		l := summarise(upTo(c.n))
+		l := summarize(upTo(c.n))
 		if l.P50 != Number(c.p50) || l.P99 != Number(c.p99) || l.Max != Number(c.max) || l.Avg != Number(float64(c.n+1)/2) || l.N != c.n {
 			t.Errorf("1 to %d: %+v, want p50 %d, p99 %d, max %d", c.n, l, c.p50, c.p99, c.max)
 		}
 	}
-	if l := summarise(nil); l != (Latency{}) {
+	if l := summarize(nil); l != (Latency{}) {
 		t.Errorf("of nothing: %+v", l)
 	}
 }
 
 // The newest samples are kept.
 func TestLatencies(t *testing.T) {
-	for _, n := range []int{0, 1, Samples - 1, Samples, Samples + 1, 2 * Samples, 3*Samples + 5} {
+	for _, n := range []int{0, 1, MaxLatencySamples - 1, MaxLatencySamples, MaxLatencySamples + 1, 2 * MaxLatencySamples, 3*MaxLatencySamples + 5} {
 		var l latencies
 		for i := range n {
 			l.add(float64(i))
 		}
 		got := l.all()
 		slices.Sort(got)
-		if len(got) != min(n, Samples) || n > 0 && (got[0] != float64(n-len(got)) || got[len(got)-1] != float64(n-1)) {
+		if len(got) != min(n, MaxLatencySamples) || n > 0 && (got[0] != float64(n-len(got)) || got[len(got)-1] != float64(n-1)) {
 			t.Errorf("of %d: %v", n, got)
 		}
 	}
 }
 
 func TestMerge(t *testing.T) {
-	a := Report{Node: "a", At: 5*Window + 10, Policies: []Observed{
-		{Name: "old", Window: 3 * Window, Allowed: 9, Denied: 9, TopDenied: []Count{{"x", 9}}, Limit: 4, LimitAt: 7, Latency: []float64{1}},
+	a := Report{Node: "a", At: 5*WindowMs + 10, Policies: []PolicyReport{
+		{Name: "old", Window: 3 * WindowMs, Allowed: 9, Denied: 9, TopDenied: []Count{{"x", 9}}, Limit: 4, LimitAt: 7, Latency: []float64{1}},
 		{
-			Name: "p", Window: 5 * Window, Allowed: 1, Denied: 2, ByLane: [lanes]int64{1, 1, 0, 0}, TopRequested: []Count{{"k", 3}},
-			Limit: 10, LimitAt: 5*Window + 5, Latency: []float64{1, 2},
+			Name: "p", Window: 5 * WindowMs, Allowed: 1, Denied: 2, ByLane: [lanes]int64{1, 1, 0, 0}, TopRequested: []Count{{"k", 3}},
+			Limit: 10, LimitAt: 5*WindowMs + 5, Latency: []float64{1, 2},
 		},
 	}, Denials: []Denial{{At: 1, Key: "1"}, {At: 4, Key: "4"}}}
-	b := Report{Node: "b", At: 5*Window - 3, Policies: []Observed{ // it has not begun the window
+	b := Report{Node: "b", At: 5*WindowMs - 3, Policies: []PolicyReport{ // it has not begun the window
 		{
-			Name: "p", Window: 4 * Window, Allowed: 100, Denied: 100, TopRequested: []Count{{"l", 200}}, Limit: 11,
-			LimitAt: 5*Window - 5, Latency: []float64{9},
+			Name: "p", Window: 4 * WindowMs, Allowed: 100, Denied: 100, TopRequested: []Count{{"l", 200}}, Limit: 11,
+			LimitAt: 5*WindowMs - 5, Latency: []float64{9},
 		},
 	}, Denials: []Denial{{At: 2, Key: "2"}}}
-	c := Report{Node: "c", At: 5*Window + 20, Policies: []Observed{
+	c := Report{Node: "c", At: 5*WindowMs + 20, Policies: []PolicyReport{
 		{
-			Name: "p", Window: 5 * Window, Allowed: 10, Denied: 20, ByLane: [lanes]int64{0, 0, 0, 20}, TopRequested: []Count{{"l", 30}},
-			Limit: 12, LimitAt: 5*Window + 6,
+			Name: "p", Window: 5 * WindowMs, Allowed: 10, Denied: 20, ByLane: [lanes]int64{0, 0, 0, 20}, TopRequested: []Count{{"l", 30}},
+			Limit: 12, LimitAt: 5*WindowMs + 6,
 		},
 	}, Denials: []Denial{{At: 3, Key: "3"}}}
 	m := Merge(a, b, c)
 	if len(m.Policies) != 2 || m.At != c.At {
 		t.Fatalf("%+v", m)
 	}
-	if o := m.Policies[0]; o.Name != "old" || o.Window != 5*Window || o.Allowed+o.Denied != 0 || o.TopDenied != nil || o.Limit != 4 ||
+	if o := m.Policies[0]; o.Name != "old" || o.Window != 5*WindowMs || o.Allowed+o.Denied != 0 || o.TopDenied != nil || o.Limit != 4 ||
 		len(o.Latency) != 1 {
 		t.Errorf("counts of a past window: %+v", o)
 	}
@@ -166,11 +166,11 @@ func TestMerge(t *testing.T) {
 // Denials of all nodes are the newest of all.
 func TestMergeBounds(t *testing.T) {
 	many := Report{Node: "a"}
-	for i := range Recent {
+	for i := range MaxRecentDenials {
 		many.Denials = append(many.Denials, Denial{At: int64(i)})
 	}
 	m := Merge(many, Report{Node: "b", Denials: []Denial{{At: 0}, {At: 1000}}})
-	if len(m.Denials) != Recent || m.Denials[Recent-1].Node != "b" || m.Denials[0].At != 1 {
+	if len(m.Denials) != MaxRecentDenials || m.Denials[MaxRecentDenials-1].Node != "b" || m.Denials[0].At != 1 {
 		t.Errorf("%d denials, from %+v to %+v", len(m.Denials), m.Denials[0], m.Denials[len(m.Denials)-1])
 	}
 }

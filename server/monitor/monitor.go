@@ -19,10 +19,10 @@ import (
 
 // Constants of the contract.
 const (
-	Window  = 60_000 // length in ms of the windows that are counted; they begin at multiples of it
-	Top     = 10     // keys in a list of the most frequent ones
-	Recent  = 200    // denials that are kept
-	Samples = 256    // latencies that are kept for each policy
+	WindowMs          = 60_000 // length in ms of the windows that are counted; they begin at multiples of it
+	MaxTopKeys        = 10     // keys in a list of the most frequent ones
+	MaxRecentDenials  = 200    // denials that are kept
+	MaxLatencySamples = 256    // latencies that are kept for each policy
 )
 
 // Bounds of a Hub.
@@ -30,16 +30,16 @@ const (
 	// MaxPolicies bounds the policies that have counts of their own. Others are
 	// counted together under the name Other.
 	MaxPolicies = 500
-	// MaxKey is how many bytes of a key are kept. Longer keys that begin with the same
+	// MaxKeyLen is how many bytes of a key are kept. Longer keys that begin with the same
 	// bytes are counted as one.
-	MaxKey = 256
+	MaxKeyLen = 256
 	// MaxWatchers bounds how many may watch a Hub at once.
 	MaxWatchers = 256
 )
 
-// Other is the name under which policies beyond MaxPolicies are counted
+// OtherPolicies is the name under which policies beyond MaxPolicies are counted
 // together.
-const Other = "other"
+const OtherPolicies = "other"
 
 // Kind says by which call the requests of a policy are decided.
 type Kind uint8
@@ -96,20 +96,20 @@ func LaneOf(name string) Lane {
 type Denial struct {
 	At       int64 // cluster clock, Unix ms
 	Policy   string
-	Key      string // at most MaxKey bytes of it
+	Key      string // at most MaxKeyLen bytes of it
 	Lane     Lane
 	Decision strategy.Decision
 	Node     string // the node that decided; "" is this one
 }
 
-// shown returns a copy of the first MaxKey bytes of a key. It never ends within
+// truncateKey returns a copy of the first MaxKeyLen bytes of a key. It never ends within
 // a character.
-func shown(key string) string {
-	if len(key) <= MaxKey {
+func truncateKey(key string) string {
+	if len(key) <= MaxKeyLen {
 		return key
 	}
-	n := MaxKey
-	for n > MaxKey-utf8.UTFMax && !utf8.RuneStart(key[n]) {
+	n := MaxKeyLen
+	for n > MaxKeyLen-utf8.UTFMax && !utf8.RuneStart(key[n]) {
 		n--
 	}
 	return strings.Clone(key[:n])

@@ -33,54 +33,54 @@ var AllSeries = []Series{
 	{"throttlekit_guard_fenced", "gauge", []string{"guard"}, "1 while the guard refuses because of a stale epoch, else 0."},
 }
 
-// A counted is what one policy adds to the series.
-type counted struct {
-	name    string
-	kind    Kind
-	totals  totals
-	limit   int64
-	limited bool
-	latency Latency
+// A promPolicy is what one policy adds to the series.
+type promPolicy struct {
+	name     string
+	kind     Kind
+	totals   totals
+	limit    int64
+	hasLimit bool
+	latency  Latency
 }
 
 // WriteProm writes this node's series in Prometheus' text format, version 0.0.4. It writes
 // no keys. HELP and TYPE are written for each series, also without samples. Series that
 // end in _total never fall while the process runs. Configured policies without requests
 // have zeros, if there are at most MaxPolicies.
-func (h *Hub) WriteProm(w io.Writer, configured []Configured, guards []Guard) error {
+func (h *Hub) WriteProm(w io.Writer, configured []ConfiguredPolicy, guards []Guard) error {
 	b := bufio.NewWriter(w)
-	p := promWriter{b, h.counted(configured), guards}
+	p := promWriter{b, h.promPolicies(configured), guards}
 	for _, s := range AllSeries {
 		fmt.Fprintf(b, "# HELP %s %s\n# TYPE %s %s\n", s.Name, s.Help, s.Name, s.Type)
-		p.samples(s.Name)
+		p.writeSeries(s.Name)
 	}
 	return b.Flush()
 }
 
-// counted returns what was seen of the configured policies, by name, and of Other.
-func (h *Hub) counted(configured []Configured) []counted {
-	taps := *h.taps.Load()
-	var all []counted
+// promPolicies returns what was seen of the configured policies, by name, and of Other.
+func (h *Hub) promPolicies(configured []ConfiguredPolicy) []promPolicy {
+	recorders := *h.recorders.Load()
+	var all []promPolicy
 	for _, c := range configured {
-		if t := taps[c.Name]; t != nil {
-			all = append(all, t.counted(c.Kind))
+		if t := recorders[c.Name]; t != nil {
+			all = append(all, t.promPolicy(c.Kind))
 		} else if len(configured) <= MaxPolicies {
-			all = append(all, counted{name: c.Name, kind: c.Kind})
+			all = append(all, promPolicy{name: c.Name, kind: c.Kind})
 		}
 	}
-	if t := taps[Other]; t != nil && !slices.ContainsFunc(all, func(c counted) bool { return c.name == Other }) {
-		all = append(all, t.counted(Admitter))
+	if t := recorders[OtherPolicies]; t != nil && !slices.ContainsFunc(all, func(c promPolicy) bool { return c.name == OtherPolicies }) {
+		all = append(all, t.promPolicy(Admitter))
 	}
-	slices.SortFunc(all, func(a, b counted) int { return cmp.Compare(a.name, b.name) })
+	slices.SortFunc(all, func(a, b promPolicy) int { return cmp.Compare(a.name, b.name) })
 	return all
 }
 
-func (t *tap) counted(k Kind) counted {
+func (t *policyRecorder) promPolicy(k Kind) promPolicy {
 	t.mu.Lock()
-	c := counted{name: t.name, kind: k, totals: t.totals, limit: t.limit, limited: t.limitAt != 0}
+	c := promPolicy{name: t.name, kind: k, totals: t.totals, limit: t.limit, hasLimit: t.limitAt != 0}
 	samples := t.latency.all()
 	t.mu.Unlock()
-	c.latency = summarise(samples)
+	c.latency = summarize(samples)
 	return c
 }
 
@@ -97,7 +97,7 @@ func (h *Hub) Totals() (all []Totals) {
 	if h == nil {
 		return nil
 	}
-	for _, t := range *h.taps.Load() {
+	for _, t := range *h.recorders.Load() {
 		t.mu.Lock()
 		all = append(all, Totals{Policy: t.name, Allowed: t.totals.Allowed, Denied: t.totals.Denied, Units: t.totals.Units})
 		t.mu.Unlock()
@@ -108,59 +108,59 @@ func (h *Hub) Totals() (all []Totals) {
 
 type promWriter struct {
 	w        *bufio.Writer
-	policies []counted
+	policies []promPolicy
 	guards   []Guard
 }
 
-// samples writes those of one series.
-func (p *promWriter) samples(series string) {
+// writeSeries writes those of one series.
+func (p *promWriter) writeSeries(series string) {
 	for i := range p.policies {
-		p.policy(series, &p.policies[i])
+		p.writePolicy(series, &p.policies[i])
 	}
 	for _, g := range p.guards {
 		switch series {
 		case "throttlekit_guard_inflight":
-			p.line(series, float64(g.Inflight), "guard", g.Name)
+			p.writeSample(series, float64(g.Inflight), "guard", g.Name)
 		case "throttlekit_guard_limit":
-			p.line(series, float64(g.Limit), "guard", g.Name)
+			p.writeSample(series, float64(g.Limit), "guard", g.Name)
 		case "throttlekit_guard_fenced":
-			p.line(series, 0, "guard", g.Name) // always 0: these guards have no epoch
+			p.writeSample(series, 0, "guard", g.Name) // always 0: these guards have no epoch
 		}
 	}
 }
 
-func (p *promWriter) policy(series string, c *counted) {
+func (p *promWriter) writePolicy(series string, c *promPolicy) {
 	switch series {
 	case "throttlekit_allowed_total":
-		p.line(series, float64(c.totals.Allowed), "policy", c.name)
+		p.writeSample(series, float64(c.totals.Allowed), "policy", c.name)
 	case "throttlekit_denied_total":
-		p.line(series, float64(c.totals.Denied), "policy", c.name)
+		p.writeSample(series, float64(c.totals.Denied), "policy", c.name)
 	case "throttlekit_denied_by_axis_total":
 		if c.kind != Admitter {
 			return
 		}
 		for i, l := range Lanes {
-			p.line(series, float64(c.totals.ByLane[i]), "policy", c.name, "axis", l.String())
+			p.writeSample(series, float64(c.totals.ByLane[i]), "policy", c.name, "axis", l.String())
 		}
 	case "throttlekit_limit":
-		if c.limited {
-			p.line(series, float64(c.limit), "policy", c.name)
+		if c.hasLimit {
+			p.writeSample(series, float64(c.limit), "policy", c.name)
 		}
 	case "throttlekit_latency_p50_ms":
 		if c.latency.N > 0 {
-			p.line(series, float64(c.latency.P50), "policy", c.name)
+			p.writeSample(series, float64(c.latency.P50), "policy", c.name)
 		}
 	case "throttlekit_latency_p99_ms":
 		if c.latency.N > 0 {
-			p.line(series, float64(c.latency.P99), "policy", c.name)
+			p.writeSample(series, float64(c.latency.P99), "policy", c.name)
 		}
 	}
 }
 
 var escapes = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)
 
-// line writes one sample with labels by name and value.
-func (p *promWriter) line(series string, v float64, labels ...string) {
+// writeSample writes one sample with labels by name and value.
+func (p *promWriter) writeSample(series string, v float64, labels ...string) {
 	p.w.WriteString(series)
 	sep := "{"
 	for i := 0; i < len(labels); i += 2 {

@@ -9,13 +9,13 @@ import (
 // summaries, so that reports of several nodes can be merged.
 type Report struct {
 	Node     string
-	At       int64      // cluster clock of the node, Unix ms
-	Policies []Observed // by name
-	Denials  []Denial   // at most Recent, oldest first
+	At       int64          // cluster clock of the node, Unix ms
+	Policies []PolicyReport // by name
+	Denials  []Denial       // at most Recent, oldest first
 }
 
-// Observed is what was recorded for one policy.
-type Observed struct {
+// PolicyReport is what was recorded for one policy.
+type PolicyReport struct {
 	Name            string
 	Kind            Kind
 	Strategy        string
@@ -36,11 +36,11 @@ func (h *Hub) Report(node string) Report {
 	if h == nil {
 		return Report{Node: node}
 	}
-	r := Report{Node: node, At: h.cfg.Now(), Denials: h.ring.all()}
-	for _, t := range *h.taps.Load() {
-		r.Policies = append(r.Policies, t.observed())
+	r := Report{Node: node, At: h.cfg.Now(), Denials: h.denials.all()}
+	for _, t := range *h.recorders.Load() {
+		r.Policies = append(r.Policies, t.report())
 	}
-	slices.SortFunc(r.Policies, func(a, b Observed) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(r.Policies, func(a, b PolicyReport) int { return cmp.Compare(a.Name, b.Name) })
 	return r
 }
 
@@ -57,10 +57,10 @@ func Merge(reports ...Report) Report {
 			window = max(window, p.Window)
 		}
 	}
-	parts := make(map[string][]Observed)
+	parts := make(map[string][]PolicyReport)
 	for _, r := range reports {
 		for _, p := range r.Policies {
-			p.refer(window)
+			p.advanceWindow(window)
 			parts[p.Name] = append(parts[p.Name], p)
 		}
 		for _, d := range r.Denials {
@@ -69,26 +69,26 @@ func Merge(reports ...Report) Report {
 		}
 	}
 	for _, p := range parts {
-		out.Policies = append(out.Policies, mergeObserved(p))
+		out.Policies = append(out.Policies, mergePolicyReports(p))
 	}
-	slices.SortFunc(out.Policies, func(a, b Observed) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(out.Policies, func(a, b PolicyReport) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortStableFunc(out.Denials, func(a, b Denial) int { return cmp.Compare(a.At, b.At) })
-	out.Denials = out.Denials[max(0, len(out.Denials)-Recent):]
+	out.Denials = out.Denials[max(0, len(out.Denials)-MaxRecentDenials):]
 	return out
 }
 
-// refer clears the counts if they are of an earlier window than this one.
-func (o *Observed) refer(window int64) {
+// advanceWindow clears the counts if they are of an earlier window than this one.
+func (o *PolicyReport) advanceWindow(window int64) {
 	if o.Window >= window {
 		return
 	}
-	*o = Observed{
+	*o = PolicyReport{
 		Name: o.Name, Kind: o.Kind, Strategy: o.Strategy, Window: window, Limit: o.Limit, LimitAt: o.LimitAt, Latency: o.Latency,
 	}
 }
 
-func mergeObserved(parts []Observed) Observed {
-	out := Observed{Name: parts[0].Name}
+func mergePolicyReports(parts []PolicyReport) PolicyReport {
+	out := PolicyReport{Name: parts[0].Name}
 	var requested, denied [][]Count
 	var byLane [lanes][][]Count
 	for _, p := range parts {

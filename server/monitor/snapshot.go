@@ -38,16 +38,16 @@ type Meta struct {
 	LensVersion string `json:"lensVersion"`
 	NodeID      string `json:"nodeId,omitempty"` // the node that was asked
 	// Nodes have answered. Missing have not, so their decisions are not included.
-	Nodes    []string  `json:"nodes"`
-	Missing  []Missing `json:"missing,omitempty"`
-	Warnings []string  `json:"warnings,omitempty"`
+	Nodes    []string      `json:"nodes"`
+	Missing  []MissingNode `json:"missing,omitempty"`
+	Warnings []string      `json:"warnings,omitempty"`
 	// OmittedPolicies is how many policies were left out, the least busy first, so that
 	// the snapshot fits into one message.
 	OmittedPolicies int `json:"omittedPolicies,omitempty"`
 }
 
-// Missing is a node that did not answer, and why.
-type Missing struct {
+// MissingNode is a node that did not answer, and why.
+type MissingNode struct {
 	Node  string `json:"node"`
 	Error string `json:"error"`
 }
@@ -110,9 +110,9 @@ type Stat struct {
 	Value any    `json:"value"`
 }
 
-// Shares is how tenants share a budget in the window that runs. heldBack, expected and what a
+// TenantUsage is how tenants share a budget in the window that runs. heldBack, expected and what a
 // tenant has beside its weight and use are not in the contract.
-type Shares struct {
+type TenantUsage struct {
 	WindowStart    int64         `json:"windowStart"`
 	Limit          int64         `json:"limit"`
 	EffectiveLimit int64         `json:"effectiveLimit"` // the limit
@@ -182,8 +182,8 @@ func (n Number) MarshalJSON() ([]byte, error) {
 	return json.Marshal(float64(n))
 }
 
-// Configured is a policy that a snapshot lists, also without requests.
-type Configured struct {
+// ConfiguredPolicy is a policy that a snapshot lists, also without requests.
+type ConfiguredPolicy struct {
 	Name, Strategy string
 	Kind           Kind
 }
@@ -192,8 +192,8 @@ type Configured struct {
 type View struct {
 	At       int64  // cluster clock, Unix ms
 	Node     string // the node that was asked
-	Missing  []Missing
-	Policies []Configured
+	Missing  []MissingNode
+	Policies []ConfiguredPolicy
 	Guards   []Guard
 	Stats    []Stat
 	Health   *Health
@@ -208,7 +208,7 @@ func NewSnapshot(v View, reports []Report) Snapshot {
 	all := Merge(append([]Report{{At: v.At}}, reports...)...)
 	s := Snapshot{
 		Meta: Meta{
-			GeneratedAt: v.At, WindowMs: Window, Mode: ModeCluster, LensVersion: LensVersion, NodeID: v.Node,
+			GeneratedAt: v.At, WindowMs: WindowMs, Mode: ModeCluster, LensVersion: LensVersion, NodeID: v.Node,
 			Nodes: []string{}, Missing: v.Missing,
 		},
 		Guards: append([]Guard{}, v.Guards...), Stats: append([]Stat{}, v.Stats...), RecentFences: []Fence{}, Health: v.Health,
@@ -221,40 +221,40 @@ func NewSnapshot(v View, reports []Report) Snapshot {
 		s.Meta.Warnings = append(s.Meta.Warnings, fmt.Sprintf("node %s did not answer, so what it decided is missing: %s", m.Node, m.Error))
 	}
 	s.Policies = v.policies(windowOf(all.At), all.Policies)
-	s.RecentDenials = recent(all.Denials)
+	s.RecentDenials = recentDenials(all.Denials)
 	return s
 }
 
 // policies shows the configured ones.
-func (v *View) policies(window int64, seen []Observed) []PolicyView {
-	byName := make(map[string]*Observed, len(seen))
+func (v *View) policies(window int64, seen []PolicyReport) []PolicyView {
+	byName := make(map[string]*PolicyReport, len(seen))
 	for i := range seen {
 		byName[seen[i].Name] = &seen[i]
 		window = max(window, seen[i].Window)
 	}
 	configured := slices.Clone(v.Policies)
-	slices.SortFunc(configured, func(a, b Configured) int {
+	slices.SortFunc(configured, func(a, b ConfiguredPolicy) int {
 		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name))
 	})
 	views := make([]PolicyView, 0, len(configured))
 	for _, c := range configured {
 		o := byName[c.Name]
 		if o == nil {
-			o = &Observed{Window: window}
+			o = &PolicyReport{Window: window}
 		}
 		views = append(views, v.policy(c, o))
 	}
-	if o := byName[Other]; o != nil && !slices.ContainsFunc(configured, func(c Configured) bool { return c.Name == Other }) {
-		views = append(views, v.policy(Configured{Name: Other, Kind: o.Kind}, o))
+	if o := byName[OtherPolicies]; o != nil && !slices.ContainsFunc(configured, func(c ConfiguredPolicy) bool { return c.Name == OtherPolicies }) {
+		views = append(views, v.policy(ConfiguredPolicy{Name: OtherPolicies, Kind: o.Kind}, o))
 	}
 	return views
 }
 
-func (v *View) policy(c Configured, o *Observed) PolicyView {
+func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 	p := PolicyView{
 		Name: c.Name, Kind: c.Kind.String(), Strategy: c.Strategy,
 		Analytics: Analytics{
-			WindowStartedAt: o.Window, WindowMs: Window, Allowed: o.Allowed, Denied: o.Denied, Total: o.Allowed + o.Denied,
+			WindowStartedAt: o.Window, WindowMs: WindowMs, Allowed: o.Allowed, Denied: o.Denied, Total: o.Allowed + o.Denied,
 			TopRequested: keyCounts(o.TopRequested), TopDenied: keyCounts(o.TopDenied),
 		},
 	}
@@ -265,7 +265,7 @@ func (v *View) policy(c Configured, o *Observed) PolicyView {
 		p.Limit = &o.Limit
 	}
 	if len(o.Latency) > 0 {
-		l := summarise(o.Latency)
+		l := summarize(o.Latency)
 		p.Latency = &l
 	}
 	if c.Kind == Admitter {
@@ -281,7 +281,7 @@ func (v *View) policy(c Configured, o *Observed) PolicyView {
 }
 
 // forecast returns that of the hottest key, or why there is none.
-func (v *View) forecast(c Configured, o *Observed) (*Forecast, string) {
+func (v *View) forecast(c ConfiguredPolicy, o *PolicyReport) (*Forecast, string) {
 	hottest := slices.Concat(o.TopDenied, o.TopRequested)
 	switch {
 	case c.Kind == Admitter || v.Forecast == nil:
@@ -304,7 +304,7 @@ func keyCounts(counts []Count) []KeyCount {
 	return out
 }
 
-func recent(denials []Denial) []RecentDenial {
+func recentDenials(denials []Denial) []RecentDenial {
 	out := make([]RecentDenial, len(denials))
 	for i, d := range denials {
 		out[i] = RecentDenial{
@@ -315,9 +315,9 @@ func recent(denials []Denial) []RecentDenial {
 	return out
 }
 
-// Busiest keeps the n policies with the most requests, in their order, and adds
+// KeepBusiest keeps the n policies with the most requests, in their order, and adds
 // the number of the others to OmittedPolicies.
-func (s *Snapshot) Busiest(n int) {
+func (s *Snapshot) KeepBusiest(n int) {
 	if len(s.Policies) <= n {
 		return
 	}
@@ -327,17 +327,17 @@ func (s *Snapshot) Busiest(n int) {
 	}
 	slices.SortFunc(totals, func(a, b int64) int { return cmp.Compare(b, a) })
 	least := totals[n-1]
-	room := 0 // for those with just that many
+	ties := 0 // for those with just that many
 	for _, t := range totals[:n] {
 		if t == least {
-			room++
+			ties++
 		}
 	}
 	s.Meta.OmittedPolicies += len(s.Policies) - n
 	s.Policies = slices.DeleteFunc(s.Policies, func(p PolicyView) bool {
 		if p.Analytics.Total == least {
-			room--
-			return room < 0
+			ties--
+			return ties < 0
 		}
 		return p.Analytics.Total < least
 	})

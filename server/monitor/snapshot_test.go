@@ -32,13 +32,13 @@ func golden(t *testing.T, file string, got []byte) {
 
 // twoNodes returns what two nodes saw.
 func twoNodes() (a, b *Hub) {
-	now := int64(2*Window + 500)
+	now := int64(2*WindowMs + 500)
 	a, b = newHub(&now), newHub(&now)
-	a.Decision("api", "gcra", "ann", 1, strategy.Decision{Allowed: true, Limit: 10, Remaining: 9}, 2*time.Millisecond)
-	a.Decision("api", "gcra", "bob", 1, strategy.Decision{Limit: 10, ResetAt: 120_900, RetryAfter: 400}, 4*time.Millisecond)
-	b.Decision("api", "gcra", "bob", 1, strategy.Decision{Limit: 10, ResetAt: 120_900, RetryAfter: 400}, 6*time.Millisecond)
-	b.Decision("deleted", "gcra", "zoe", 1, allow, 0)
-	b.Admission(Admission{
+	a.RecordDecision("api", "gcra", "ann", 1, strategy.Decision{Allowed: true, Limit: 10, Remaining: 9}, 2*time.Millisecond)
+	a.RecordDecision("api", "gcra", "bob", 1, strategy.Decision{Limit: 10, ResetAt: 120_900, RetryAfter: 400}, 4*time.Millisecond)
+	b.RecordDecision("api", "gcra", "bob", 1, strategy.Decision{Limit: 10, ResetAt: 120_900, RetryAfter: 400}, 6*time.Millisecond)
+	b.RecordDecision("deleted", "gcra", "zoe", 1, allow, 0)
+	b.RecordAdmission(Admission{
 		Policy: "jobs", Key: "cem", Decision: strategy.Decision{Limit: 3, ResetAt: 120_500, RetryAfter: 1}, Lane: Concurrency,
 		Took: time.Millisecond,
 	})
@@ -48,8 +48,8 @@ func twoNodes() (a, b *Hub) {
 func twoNodesView() View {
 	reachable := true
 	return View{
-		At: 2*Window + 600, Node: "a", Missing: []Missing{{"c", "deadline exceeded"}},
-		Policies: []Configured{{"jobs", "gcra", Admitter}, {"api", "gcra", Limiter}, {"idle", "quota", Limiter}},
+		At: 2*WindowMs + 600, Node: "a", Missing: []MissingNode{{"c", "deadline exceeded"}},
+		Policies: []ConfiguredPolicy{{"jobs", "gcra", Admitter}, {"api", "gcra", Limiter}, {"idle", "quota", Limiter}},
 		Guards:   []Guard{{Name: "jobs", Limit: 3, Inflight: 3, RTTNoload: Number(math.Inf(1)), LastRTT: Number(math.NaN())}},
 		Health:   &Health{Backend: "raft", FailMode: "closed", Reachable: &reachable},
 		Forecast: func(policy, key string) (strategy.Forecast, bool) {
@@ -79,7 +79,7 @@ func TestBusiest(t *testing.T) {
 		for i, total := range []int64{5, 1, 1, 7} {
 			s.Policies = append(s.Policies, PolicyView{Name: string(rune('a' + i)), Analytics: Analytics{Total: total}})
 		}
-		s.Busiest(c.n)
+		s.KeepBusiest(c.n)
 		got := ""
 		for _, p := range s.Policies {
 			got += p.Name
@@ -92,15 +92,15 @@ func TestBusiest(t *testing.T) {
 
 // Counters for Prometheus go on where a window ends, and no key is among them.
 func TestProm(t *testing.T) {
-	now := int64(Window)
+	now := int64(WindowMs)
 	h := newHub(&now)
 	guards := []Guard{{Name: "jobs", Limit: 2.5, Inflight: 2}}
-	configured := []Configured{{"jobs", "", Admitter}, {`a"\` + "\n", "gcra", Limiter}, {"idle", "quota", Limiter}}
-	h.Decision(`a"\`+"\n", "gcra", "secret-key", 1, allow, 1500*time.Microsecond)
-	h.Admission(Admission{Policy: "jobs", Key: "secret-key", Decision: deny, Lane: Concurrency, Took: time.Millisecond})
-	h.Decision("deleted", "gcra", "secret-key", 1, allow, 0)
-	now += Window
-	h.Decision(`a"\`+"\n", "gcra", "secret-key", 1, deny, 2500*time.Microsecond)
+	configured := []ConfiguredPolicy{{"jobs", "", Admitter}, {`a"\` + "\n", "gcra", Limiter}, {"idle", "quota", Limiter}}
+	h.RecordDecision(`a"\`+"\n", "gcra", "secret-key", 1, allow, 1500*time.Microsecond)
+	h.RecordAdmission(Admission{Policy: "jobs", Key: "secret-key", Decision: deny, Lane: Concurrency, Took: time.Millisecond})
+	h.RecordDecision("deleted", "gcra", "secret-key", 1, allow, 0)
+	now += WindowMs
+	h.RecordDecision(`a"\`+"\n", "gcra", "secret-key", 1, deny, 2500*time.Microsecond)
 	var b strings.Builder
 	if err := h.WriteProm(&b, configured, guards); err != nil {
 		t.Fatal(err)

@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A tap counts what is decided under one policy.
-type tap struct {
+// A policyRecorder counts what is decided under one policy.
+type policyRecorder struct {
 	name string
 
 	mu       sync.Mutex // guards the rest
@@ -24,11 +24,11 @@ type tap struct {
 
 // analytics are counts of one window.
 type analytics struct {
-	allowed, denied int64
-	byLane          [lanes]int64
-	requested       heavy
-	refused         heavy
-	refusedByLane   [lanes]heavy
+	allowed, denied  int64
+	byLane           [lanes]int64
+	requestedKeys    heavyHitters
+	deniedKeys       heavyHitters
+	deniedKeysByLane [lanes]heavyHitters
 }
 
 // totals never fall. They begin with the process.
@@ -51,73 +51,73 @@ type event struct {
 }
 
 // record counts an event, in constant time.
-func (t *tap) record(e *event) {
+func (t *policyRecorder) record(e *event) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.roll(e.now)
+	t.advanceWindow(e.now)
 	t.kind, t.strategy = e.kind, e.strategy
-	t.requested.add(e.key, 1)
+	t.requestedKeys.add(e.key, 1)
 	if e.d.Allowed {
 		t.allowed++
 		t.totals.Allowed++
-		t.totals.Units = saturated(t.totals.Units, e.cost)
+		t.totals.Units = saturatingAdd(t.totals.Units, e.cost)
 	} else {
 		t.denied++
 		t.totals.Denied++
-		t.refused.add(e.key, 1)
+		t.deniedKeys.add(e.key, 1)
 		if e.lane != None {
 			t.byLane[e.lane-1]++
 			t.totals.ByLane[e.lane-1]++
-			t.refusedByLane[e.lane-1].add(e.key, 1)
+			t.deniedKeysByLane[e.lane-1].add(e.key, 1)
 		}
 	}
 	t.limit, t.limitAt = e.d.Limit, e.now
 	t.latency.add(e.ms)
 }
 
-// add counts what an edge decided.
-func (t *tap) add(now int64, key string, x *Traffic) {
+// addTraffic counts what an edge decided.
+func (t *policyRecorder) addTraffic(now int64, key string, x *Traffic) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.roll(now)
+	t.advanceWindow(now)
 	t.strategy = x.Strategy
-	t.requested.add(key, x.Admitted+x.Denied)
-	t.allowed = saturated(t.allowed, x.Admitted)
-	t.totals.Allowed = saturated(t.totals.Allowed, x.Admitted)
-	t.totals.Units = saturated(t.totals.Units, x.Admitted)
+	t.requestedKeys.add(key, x.Admitted+x.Denied)
+	t.allowed = saturatingAdd(t.allowed, x.Admitted)
+	t.totals.Allowed = saturatingAdd(t.totals.Allowed, x.Admitted)
+	t.totals.Units = saturatingAdd(t.totals.Units, x.Admitted)
 	if x.Denied > 0 {
-		t.denied = saturated(t.denied, x.Denied)
-		t.totals.Denied = saturated(t.totals.Denied, x.Denied)
-		t.refused.add(key, x.Denied)
+		t.denied = saturatingAdd(t.denied, x.Denied)
+		t.totals.Denied = saturatingAdd(t.totals.Denied, x.Denied)
+		t.deniedKeys.add(key, x.Denied)
 	}
 	t.limit, t.limitAt = x.Limit, now
 }
 
-// saturated is a + b for numbers that are not negative, at most the largest.
-func saturated(a, b int64) int64 { return a + min(b, math.MaxInt64-a) }
+// saturatingAdd is a + b for numbers that are not negative, at most the largest.
+func saturatingAdd(a, b int64) int64 { return a + min(b, math.MaxInt64-a) }
 
-// roll drops the counts of an earlier window. If the clock lags, the event
+// advanceWindow drops the counts of an earlier window. If the clock lags, the event
 // counts in the newest window.
-func (t *tap) roll(now int64) {
+func (t *policyRecorder) advanceWindow(now int64) {
 	if w := windowOf(now); w > t.window {
 		t.window, t.analytics = w, analytics{}
 	}
 }
 
-func windowOf(now int64) int64 { return now - now%Window }
+func windowOf(now int64) int64 { return now - now%WindowMs }
 
-// observed returns what the tap counted.
-func (t *tap) observed() Observed {
+// report returns what the tap counted.
+func (t *policyRecorder) report() PolicyReport {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	o := Observed{
+	o := PolicyReport{
 		Name: t.name, Kind: t.kind, Strategy: t.strategy, Window: t.window,
 		Allowed: t.allowed, Denied: t.denied, ByLane: t.byLane,
-		TopRequested: t.requested.top(), TopDenied: t.refused.top(),
+		TopRequested: t.requestedKeys.top(), TopDenied: t.deniedKeys.top(),
 		Limit: t.limit, LimitAt: t.limitAt, Latency: t.latency.all(),
 	}
-	for i := range t.refusedByLane {
-		o.TopByLane[i] = t.refusedByLane[i].top()
+	for i := range t.deniedKeysByLane {
+		o.TopByLane[i] = t.deniedKeysByLane[i].top()
 	}
 	return o
 }

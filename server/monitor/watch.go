@@ -10,8 +10,8 @@ import (
 // ErrTooManyWatchers: MaxWatchers watch the Hub already.
 var ErrTooManyWatchers = errors.New("too many watchers")
 
-// unread is how many denials may wait for a watcher. Further ones are dropped.
-const unread = 64
+// watcherBuffer is how many denials may wait for a watcher. Further ones are dropped.
+const watcherBuffer = 64
 
 // A Watcher receives the denials that happen while it watches. If it reads too
 // slowly, it misses some.
@@ -29,9 +29,9 @@ func (h *Hub) Watch(policy string) (*Watcher, error) {
 	if h == nil {
 		h = new(Hub) // which nothing is told
 	}
-	w := &Watcher{c: make(chan Denial, unread), policy: policy, hub: h}
+	w := &Watcher{c: make(chan Denial, watcherBuffer), policy: policy, hub: h}
 	w.C = w.c
-	if !h.watch.add(w) {
+	if !h.watchers.add(w) {
 		return nil, ErrTooManyWatchers
 	}
 	return w, nil
@@ -39,7 +39,7 @@ func (h *Hub) Watch(policy string) (*Watcher, error) {
 
 // Close stops the watcher. Denials that wait can still be read from C, which is
 // not closed.
-func (w *Watcher) Close() { w.hub.watch.remove(w) }
+func (w *Watcher) Close() { w.hub.watchers.remove(w) }
 
 // watchers are those of a Hub.
 type watchers struct {
@@ -47,8 +47,8 @@ type watchers struct {
 	all atomic.Pointer[[]*Watcher]
 }
 
-// tell offers a denial to those who watch its policy.
-func (s *watchers) tell(d Denial) {
+// publish offers a denial to those who watch its policy.
+func (s *watchers) publish(d Denial) {
 	all := s.all.Load()
 	if all == nil {
 		return
@@ -108,8 +108,8 @@ type Gate struct {
 // NewGate returns a gate that is opened now, in ms on any clock.
 func NewGate(now int64) *Gate { return &Gate{opened: now} }
 
-// Pass reports whether an event may pass now, in ms on the same clock.
-func (g *Gate) Pass(now int64) bool {
+// Allow reports whether an event may pass now, in ms on the same clock.
+func (g *Gate) Allow(now int64) bool {
 	if s := (now - g.opened) / 1000; s != g.second {
 		g.second, g.passed = s, 0
 	}

@@ -42,7 +42,7 @@ func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 		if p == nil || t.Admitted < 0 || t.Denied < 0 || t.Admitted > int64(escrow.MaxCredits) || t.Denied > int64(escrow.MaxCredits) {
 			continue
 		}
-		d.hub.Traffic(monitor.Traffic{
+		d.hub.RecordTraffic(monitor.Traffic{
 			Policy: p.Name, Strategy: string(p.Strategy), Key: t.Key, Admitted: t.Admitted, Denied: t.Denied, Limit: p.reportedLimit,
 		})
 	}

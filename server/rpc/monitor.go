@@ -82,7 +82,7 @@ func (m *Monitor) forecast(policy, key string, now clock.Millis) (f strategy.For
 
 // monitorConfig is what Monitor shows of the policies that there are.
 type monitorConfig struct {
-	policies []monitor.Configured // no meters: Monitor does not list them
+	policies []monitor.ConfiguredPolicy // no meters: Monitor does not list them
 	guards   []monitor.Guard
 	hasFair  bool // some policy is
 }
@@ -102,7 +102,7 @@ func (c *monitorConfig) fairStats(r *transport.Replica) (all []monitor.Stat) {
 	defer r.Release(view)
 	shares := view.AllTenantUsage(maxStatTenants)
 	for _, s := range shares[:min(len(shares), maxStatPolicies)] {
-		v := monitor.Shares{
+		v := monitor.TenantUsage{
 			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit), Pool: int64(max(0, s.Limit-s.Used)),
 			TotalUsed: int64(s.Used), HeldBack: int64(s.HeldBack), Expected: int64(s.Expected), ActiveTenants: int64(s.Tenants),
 			Tenants: []monitor.TenantShare{},
@@ -128,9 +128,9 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 		c.hasFair = c.hasFair || p.Kind == policy.Fair
 		switch p.Kind {
 		case policy.Plain, policy.TwoTier, policy.Federated:
-			c.policies = append(c.policies, monitor.Configured{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Limiter})
+			c.policies = append(c.policies, monitor.ConfiguredPolicy{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Limiter})
 		case policy.Guarded:
-			c.policies = append(c.policies, monitor.Configured{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Admitter})
+			c.policies = append(c.policies, monitor.ConfiguredPolicy{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Admitter})
 			g := monitor.Guard{
 				Name: p.Name, Limit: monitor.Number(p.Guard.Limit), Inflight: p.Guard.InFlight,
 				RTTNoload: monitor.Number(math.Inf(1)), LastRTT: monitor.Number(p.Guard.LastRTT),
@@ -187,7 +187,7 @@ func (m *Monitor) sendDenials(
 		case <-m.drain:
 			return status.Error(codes.Unavailable, errNotServing.Error())
 		}
-		if !gate.Pass(time.Since(start).Milliseconds()) {
+		if !gate.Allow(time.Since(start).Milliseconds()) {
 			continue
 		}
 		if listening != nil { // a message sends the header, too

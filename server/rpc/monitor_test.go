@@ -84,14 +84,14 @@ func TestWatchBackPressure(t *testing.T) {
 		ended := make(chan error)
 		go func() { ended <- (&Monitor{}).sendDenials(ctx, w, watcher.C, nil, nil) }()
 		for range 10_000 {
-			hub.Decision("p", "gcra", "k", 1, denied, 0) // would block for ever
+			hub.RecordDecision("p", "gcra", "k", 1, denied, 0) // would block for ever
 		}
 		close(w.full)
 		synctest.Wait()
 		if n := len(w.sent); n == 0 || n > 100 {
 			t.Errorf("%d of 10000 were kept for a client that took none", n)
 		}
-		hub.Decision("p", "gcra", "later", 1, denied, 0)
+		hub.RecordDecision("p", "gcra", "later", 1, denied, 0)
 		synctest.Wait()
 		if last := w.sent[len(w.sent)-1]; last.Key != "later" {
 			t.Errorf("last is %v", last)

@@ -32,7 +32,7 @@ func wireSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 		if size <= maxSnapshotBytes || n == 0 {
 			return out, nil
 		}
-		s.Busiest(min(n*9/10, int(float64(n)*maxSnapshotBytes/float64(size))))
+		s.KeepBusiest(min(n*9/10, int(float64(n)*maxSnapshotBytes/float64(size))))
 		s.Meta.Warnings = append(slices.Clip(warnings),
 			fmt.Sprintf("%d policies are left out, the least busy first, for the answer to fit into a message", s.Meta.OmittedPolicies))
 	}
@@ -139,10 +139,10 @@ func wireDenial(d monitor.Denial) *tkcoordv1.ObservedDenial {
 func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 	out := monitor.Report{Node: node, At: in.ClockMs}
 	for _, p := range head(in.Policies, monitor.MaxPolicies+1) {
-		o := monitor.Observed{
+		o := monitor.PolicyReport{
 			Name: p.GetName(), Strategy: p.GetStrategy(), Window: p.GetWindowStartMs(), Allowed: p.GetAllowed(), Denied: p.GetDenied(),
 			TopRequested: countsFromWire(p.GetTopRequested()), TopDenied: countsFromWire(p.GetTopDenied()),
-			Limit: p.GetLimit(), LimitAt: p.GetLimitAtMs(), Latency: head(p.GetLatenciesMs(), monitor.Samples),
+			Limit: p.GetLimit(), LimitAt: p.GetLimitAtMs(), Latency: head(p.GetLatenciesMs(), monitor.MaxLatencySamples),
 		}
 		if p.GetAdmitter() {
 			o.Kind = monitor.Admitter
@@ -153,7 +153,7 @@ func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 		}
 		out.Policies = append(out.Policies, o)
 	}
-	for _, d := range head(in.Denials, monitor.Recent) {
+	for _, d := range head(in.Denials, monitor.MaxRecentDenials) {
 		out.Denials = append(out.Denials, denialFromWire(node, d))
 	}
 	return out
@@ -167,7 +167,7 @@ func countsFromWire(in []*throttlekitv1.KeyCount) []monitor.Count {
 		out = append(out, monitor.Count{Key: c.GetKey(), Count: c.GetCount()})
 	}
 	slices.SortFunc(out, func(a, b monitor.Count) int { return cmp.Compare(b.Count, a.Count) })
-	return head(out, monitor.Top)
+	return head(out, monitor.MaxTopKeys)
 }
 
 func denialFromWire(node string, d *tkcoordv1.ObservedDenial) monitor.Denial {

@@ -58,7 +58,7 @@ func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStrea
 	for {
 		select {
 		case d := <-w.C:
-			if !gate.Pass(time.Since(start).Milliseconds()) {
+			if !gate.Allow(time.Since(start).Milliseconds()) {
 				continue
 			}
 			if err := stream.Send(&tkcoordv1.DenialsResponse{Denial: wireDenial(d)}); err != nil {
@@ -133,7 +133,7 @@ func (s *clusterObserver) client(ctx context.Context, to observedNode) (context.
 
 // collect returns the reports of those that answer in time, and the others with
 // their reason.
-func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report, missing []monitor.Missing) {
+func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report, missing []monitor.MissingNode) {
 	limit := reportTimeout
 	if d, ok := ctx.Deadline(); ok { // the asker wants to hear who is missing
 		limit = min(limit, time.Until(d)*3/4)
@@ -149,7 +149,7 @@ func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report
 	asking.Wait()
 	for i, to := range all {
 		if errs[i] != nil {
-			missing = append(missing, monitor.Missing{Node: to.name, Error: errs[i].Error()})
+			missing = append(missing, monitor.MissingNode{Node: to.name, Error: errs[i].Error()})
 			continue
 		}
 		reports = append(reports, got[i])
@@ -174,7 +174,7 @@ func (s *clusterObserver) fetchReport(ctx context.Context, to observedNode) (mon
 }
 
 // logMissing logs who is missing when that changes.
-func (s *clusterObserver) logMissing(missing []monitor.Missing) {
+func (s *clusterObserver) logMissing(missing []monitor.MissingNode) {
 	var names []string
 	for _, m := range missing {
 		names = append(names, m.Node)

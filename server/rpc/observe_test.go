@@ -68,8 +68,8 @@ func TestCollect(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer mute.Close()
-	a.hub.Decision("p", "gcra", "k", 1, denied, time.Millisecond)
-	b.hub.Decision("p", "gcra", "k", 1, denied, time.Millisecond)
+	a.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
+	b.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
 	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"mute", mute.Addr().String()}, observedNode{"down", "127.0.0.1:1"}, observedNode{"lost", ""},
 		observedNode{"renamed", stranger.address}, other.observedNode)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
@@ -104,15 +104,15 @@ func TestWatchOtherNodes(t *testing.T) {
 	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"down", "127.0.0.1:1"})
 	ctx, cancel := context.WithCancel(t.Context())
 	out, listening, ended := make(chan monitor.Denial, 10), make(chan struct{}), make(chan struct{})
-	a.hub.Decision("p", "gcra", "before", 1, denied, 0)
+	a.hub.RecordDecision("p", "gcra", "before", 1, denied, 0)
 	go func() {
 		defer close(ended)
 		s.watch(ctx, "p", out, func() { close(listening) })
 	}()
 	<-listening
-	a.hub.Decision("p", "gcra", "x", 1, denied, 0)
-	a.hub.Decision("q", "gcra", "y", 1, denied, 0)
-	b.hub.Admission(monitor.Admission{Policy: "p", Key: "z", Lane: monitor.Rate, Decision: denied})
+	a.hub.RecordDecision("p", "gcra", "x", 1, denied, 0)
+	a.hub.RecordDecision("q", "gcra", "y", 1, denied, 0)
+	b.hub.RecordAdmission(monitor.Admission{Policy: "p", Key: "z", Lane: monitor.Rate, Decision: denied})
 	got := map[string]monitor.Denial{}
 	for range 2 {
 		d := <-out
@@ -147,7 +147,7 @@ func TestWatchFollowsMembers(t *testing.T) {
 	}()
 	from := func(o observed) {
 		for {
-			o.hub.Decision("p", "gcra", "k", 1, denied, 0)
+			o.hub.RecordDecision("p", "gcra", "k", 1, denied, 0)
 			select {
 			case d := <-out:
 				if d.Node == o.name {
@@ -168,9 +168,9 @@ func TestWatchFollowsMembers(t *testing.T) {
 func TestReportWire(t *testing.T) {
 	h := monitor.New(monitor.Config{Now: func() int64 { return 60_500 }})
 	for i := range 30 {
-		h.Decision("p", "gcra", fmt.Sprint("k", i%12), 1, strategy.Decision{Allowed: i%2 == 0, Limit: 10, Remaining: int64(i)},
+		h.RecordDecision("p", "gcra", fmt.Sprint("k", i%12), 1, strategy.Decision{Allowed: i%2 == 0, Limit: 10, Remaining: int64(i)},
 			time.Duration(i)*time.Millisecond)
-		h.Admission(monitor.Admission{Policy: "a", Key: "k", Lane: monitor.Lanes[i%4], Decision: denied, Strategy: "quota"})
+		h.RecordAdmission(monitor.Admission{Policy: "a", Key: "k", Lane: monitor.Lanes[i%4], Decision: denied, Strategy: "quota"})
 	}
 	want := h.Report("n")
 	for i := range want.Denials {
@@ -192,7 +192,7 @@ func TestReportBounds(t *testing.T) {
 	}
 	in.Policies[0] = nil
 	got := reportFromWire("n", in)
-	if len(got.Policies) != monitor.MaxPolicies+1 || len(got.Policies[1].Latency) != monitor.Samples || len(got.Denials) != monitor.Recent {
+	if len(got.Policies) != monitor.MaxPolicies+1 || len(got.Policies[1].Latency) != monitor.MaxLatencySamples || len(got.Denials) != monitor.MaxRecentDenials {
 		t.Errorf("%d policies, %d samples, %d denials", len(got.Policies), len(got.Policies[1].Latency), len(got.Denials))
 	}
 }
@@ -203,11 +203,11 @@ func TestLargeSnapshot(t *testing.T) {
 	t.Parallel() // it mostly waits
 	v := monitor.View{Node: "n"}
 	for i := range 10_000 {
-		v.Policies = append(v.Policies, monitor.Configured{Name: fmt.Sprintf("%s%05d", strings.Repeat("x", 200), i)})
+		v.Policies = append(v.Policies, monitor.ConfiguredPolicy{Name: fmt.Sprintf("%s%05d", strings.Repeat("x", 200), i)})
 	}
 	busy := v.Policies[7777].Name
 	h := monitor.New(monitor.Config{Now: func() int64 { return 5 }})
-	h.Decision(busy, "gcra", "k", 1, denied, 0)
+	h.RecordDecision(busy, "gcra", "k", 1, denied, 0)
 	s := monitor.NewSnapshot(v, []monitor.Report{h.Report("n")})
 	out, err := wireSnapshot(&s)
 	if err != nil {

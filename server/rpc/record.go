@@ -86,7 +86,7 @@ func (r *Recorder) Decision(
 	if r == nil {
 		return
 	}
-	r.hub.Decision(policy, string(s), key, cost, d, took)
+	r.hub.RecordDecision(policy, string(s), key, cost, d, took)
 	by := r.byStrategy[string(s)]
 	if by == nil {
 		by = r.other
@@ -108,7 +108,7 @@ func (r *Recorder) Admission(ctx context.Context, a monitor.Admission) {
 	if r == nil {
 		return
 	}
-	r.hub.Admission(a)
+	r.hub.RecordAdmission(a)
 	if !a.Decision.Allowed {
 		r.denies.Add(ctx, 1, r.lanes[a.Lane]...)
 	}

@@ -7,59 +7,59 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// books keep a book for each policy, with what a node needs to serve it. After
+// policyCache keep a book for each policy, with what a node needs to serve it. After
 // any change of the policy it gets a new book, so that credits of the old one
 // are not spent under the new one.
-type books[B any] struct {
-	mu sync.RWMutex // guards by
-	by map[string]*page[B]
+type policyCache[B any] struct {
+	mu     sync.RWMutex // guards by
+	byName map[string]*cacheEntry[B]
 }
 
-type page[B any] struct {
-	policy policy.Policy
-	seen   atomic.Pointer[policy.Policy] // the policy that was last compared and found equal
-	book   B
+type cacheEntry[B any] struct {
+	policy    policy.Policy
+	lastEqual atomic.Pointer[policy.Policy] // the policy that was last compared and found equal
+	value     B
 }
 
-// maxBooks bounds the books. Those of deleted policies are dropped when the
+// maxCachedPolicies bounds the books. Those of deleted policies are dropped when the
 // bound is reached.
-const maxBooks = 2 * policy.MaxPolicies
+const maxCachedPolicies = 2 * policy.MaxPolicies
 
-// of returns the book of a policy, made by open if there is none.
-func (b *books[B]) of(p *policy.Policy, open func(p *policy.Policy) (B, error)) (B, error) {
+// get returns the book of a policy, made by open if there is none.
+func (b *policyCache[B]) get(p *policy.Policy, open func(p *policy.Policy) (B, error)) (B, error) {
 	b.mu.RLock()
-	g := b.by[p.Name]
+	g := b.byName[p.Name]
 	b.mu.RUnlock()
-	if g != nil && g.is(p) {
-		return g.book, nil
+	if g != nil && g.matches(p) {
+		return g.value, nil
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if g := b.by[p.Name]; g != nil && g.is(p) {
-		return g.book, nil
+	if g := b.byName[p.Name]; g != nil && g.matches(p) {
+		return g.value, nil
 	}
-	g = &page[B]{policy: *p}
+	g = &cacheEntry[B]{policy: *p}
 	var err error
-	g.book, err = open(&g.policy)
+	g.value, err = open(&g.policy)
 	if err != nil {
-		return g.book, err
+		return g.value, err
 	}
-	if b.by == nil || len(b.by) >= maxBooks {
-		b.by = make(map[string]*page[B])
+	if b.byName == nil || len(b.byName) >= maxCachedPolicies {
+		b.byName = make(map[string]*cacheEntry[B])
 	}
-	b.by[p.Name] = g
-	return g.book, nil
+	b.byName[p.Name] = g
+	return g.value, nil
 }
 
-// is reports whether the page is about this policy. Callers mostly pass the
+// matches reports whether the page is about this policy. Callers mostly pass the
 // same pointer again, so that is compared first.
-func (g *page[B]) is(p *policy.Policy) bool {
-	if g.seen.Load() == p {
+func (g *cacheEntry[B]) matches(p *policy.Policy) bool {
+	if g.lastEqual.Load() == p {
 		return true
 	}
 	if g.policy != *p {
 		return false
 	}
-	g.seen.Store(p)
+	g.lastEqual.Store(p)
 	return true
 }

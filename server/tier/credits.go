@@ -10,9 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A book is what this node needs to serve a policy that does not count on a
+// A batchPolicy is what this node needs to serve a policy that does not count on a
 // ledger.
-type book struct {
+type batchPolicy struct {
 	id      uint64 // differs between books, also for equal keys
 	name    string
 	batch   int64
@@ -25,17 +25,17 @@ type book struct {
 // spend.
 const maxRounds = 1024
 
-// fromCredits spends credits that the node holds for the key, and takes a batch
+// checkFromBatch spends credits that the node holds for the key, and takes a batch
 // when they do not suffice. This is the leased check of the contract: at most
 // one batch per key is under way, and all checks that need credits wait for it.
-func (t *Tier) fromCredits(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
-	b, err := t.rates.of(p, t.openBook)
+func (t *Tier) checkFromBatch(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
+	b, err := t.batchPolicies.get(p, t.newBatchPolicy)
 	if err != nil {
 		return strategy.Decision{}, err
 	}
 	s := t.shard(b, key)
 	s.mu.Lock()
-	e := s.enter(b, key, t.now())
+	e := s.findOrAdd(b, key, t.now())
 	if e == nil {
 		s.mu.Unlock()
 		return strategy.Decision{}, errUndecided // this node shuts down, or the table is full of keys with a batch under way
@@ -65,8 +65,8 @@ func (t *Tier) fromCredits(ctx context.Context, p *policy.Policy, key string, co
 			return strategy.Decision{}, l.err
 		}
 		s.mu.Lock()
-		if e.gone { // made room between the reply and now
-			e = s.enter(b, key, t.now())
+		if e.removed { // made room between the reply and now
+			e = s.findOrAdd(b, key, t.now())
 			if e == nil {
 				s.mu.Unlock()
 				return strategy.Decision{}, errUndecided
@@ -82,10 +82,10 @@ func (t *Tier) fromCredits(ctx context.Context, p *policy.Policy, key string, co
 	return strategy.Decision{}, errUndecided
 }
 
-// openBook returns the book of a policy.
-func (t *Tier) openBook(p *policy.Policy) (*book, error) {
-	b := &book{
-		id: bookID.Add(1), name: p.Name, batch: max(1, int64(p.Tier.Batch)), low: -1,
+// newBatchPolicy returns the book of a policy.
+func (t *Tier) newBatchPolicy(p *policy.Policy) (*batchPolicy, error) {
+	b := &batchPolicy{
+		id: batchPolicyID.Add(1), name: p.Name, batch: max(1, int64(p.Tier.Batch)), low: -1,
 		idle: clock.Nanos(p.Tier.ReturnIdleAfter) * clock.NanosPerMilli, coupled: p.Tier.WindowCoupled,
 	}
 	if p.Tier.LowWater > 0 {
@@ -105,12 +105,12 @@ type fetch struct {
 // refill takes a batch in the background if the credits of the key run low.
 // Call it with the shard locked.
 func (t *Tier) refill(s *shard, e *holding) {
-	if e.credits > e.book.low || e.fetch != nil {
+	if e.credits > e.policy.low || e.fetch != nil {
 		return
 	}
 	select {
 	case t.refills <- struct{}{}:
-		t.fetch(s, e, e.book.batch, true)
+		t.fetch(s, e, e.policy.batch, true)
 	default:
 	}
 }
@@ -121,19 +121,19 @@ func (t *Tier) refill(s *shard, e *holding) {
 func (t *Tier) fetch(s *shard, e *holding, amount int64, background bool) *fetch {
 	l := &fetch{amount: amount, done: make(chan struct{})}
 	e.fetch = l
-	t.work.Go(func() {
+	t.fetches.Go(func() {
 		ctx, cancel := context.WithTimeout(t.ctx, t.cfg.BatchTimeout)
 		defer cancel()
 		// NB: this reading precedes the sending, so that the key's window ends here no
 		// later than there.
 		sent := t.now()
-		d, at, err := t.authority(ctx, e.book.name, e.key, amount)
+		d, at, err := t.authority(ctx, e.policy.name, e.key, amount)
 		now := t.now()
 		s.mu.Lock()
 		e.fetch = nil
 		l.reply, l.err = d, err
 		if err == nil {
-			s.take(e, &d, amount, sent+spanUntil(d.ResetAt, at), now, background)
+			s.applyBatch(e, &d, amount, sent+spanUntil(d.ResetAt, at), now, background)
 		}
 		s.mu.Unlock()
 		if background {
@@ -144,28 +144,28 @@ func (t *Tier) fetch(s *shard, e *holding, amount int64, background bool) *fetch
 	return l
 }
 
-// take adds the credits of a batch, after the reply d. rollAt is the reading at
+// applyBatch adds the credits of a batch, after the reply d. rollAt is the reading at
 // which the window of the reply ends. If credits are coupled to windows and
 // that has passed, a batch in the background is dropped, but not one that a
 // check waits for.
-func (s *shard) take(e *holding, d *strategy.Decision, amount int64, rollAt, now clock.Nanos, background bool) {
+func (s *shard) applyBatch(e *holding, d *strategy.Decision, amount int64, rollAt, now clock.Nanos, background bool) {
 	if d.Allowed {
 		s.batches++
 	} else {
 		s.refused++
 	}
-	if background && e.book.coupled && now >= rollAt {
+	if background && e.policy.coupled && now >= rollAt {
 		return
 	}
-	e.last, e.rollAt = *d, rollAt
+	e.last, e.windowEndsAt = *d, rollAt
 	if d.Allowed {
 		e.credits += amount
 	}
 }
 
-// longestSpan bounds spans, so that adding them to a reading does not overflow:
+// maxSpan bounds spans, so that adding them to a reading does not overflow:
 // ten years.
-const longestSpan = clock.Nanos(10*366*24) * clock.Nanos(time.Hour)
+const maxSpan = clock.Nanos(10*366*24) * clock.Nanos(time.Hour)
 
 // spanUntil returns how far an instant is away from another, at least 0.
 func spanUntil(instant int64, from clock.Millis) clock.Nanos {
@@ -173,13 +173,13 @@ func spanUntil(instant int64, from clock.Millis) clock.Nanos {
 }
 
 func nanos(ms int64) clock.Nanos {
-	return clock.Nanos(min(max(ms, 0), int64(longestSpan/clock.NanosPerMilli))) * clock.NanosPerMilli
+	return clock.Nanos(min(max(ms, 0), int64(maxSpan/clock.NanosPerMilli))) * clock.NanosPerMilli
 }
 
-// unlessDenied lets the log decide. But after a denial with a RetryAfter it
+// checkCachingDenials lets the log decide. But after a denial with a RetryAfter it
 // repeats that denial until then.
-func (t *Tier) unlessDenied(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
-	b, err := t.rates.of(p, t.openBook)
+func (t *Tier) checkCachingDenials(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
+	b, err := t.batchPolicies.get(p, t.newBatchPolicy)
 	if err != nil {
 		return strategy.Decision{}, err
 	}
@@ -196,7 +196,7 @@ func (t *Tier) unlessDenied(ctx context.Context, p *policy.Policy, key string, c
 }
 
 // denial returns the remembered denial of a key, if there is one.
-func (s *shard) denial(b *book, key string, now clock.Nanos) (strategy.Decision, bool) {
+func (s *shard) denial(b *batchPolicy, key string, now clock.Nanos) (strategy.Decision, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	e := s.find(b, key, now)
@@ -208,10 +208,10 @@ func (s *shard) denial(b *book, key string, now clock.Nanos) (strategy.Decision,
 }
 
 // deny remembers a denial whose question was sent at the reading sent.
-func (s *shard) deny(b *book, key string, d *strategy.Decision, sent clock.Nanos) {
+func (s *shard) deny(b *batchPolicy, key string, d *strategy.Decision, sent clock.Nanos) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if e := s.enter(b, key, sent); e != nil {
+	if e := s.findOrAdd(b, key, sent); e != nil {
 		e.last, e.deniedUntil = *d, sent+nanos(d.RetryAfter)
 	}
 }

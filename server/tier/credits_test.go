@@ -50,7 +50,7 @@ func TestOneDebitPerKey(t *testing.T) {
 		}
 		under := 0
 		for i := range tier.shards {
-			for _, e := range tier.shards[i].by {
+			for _, e := range tier.shards[i].holdings {
 				if e.fetch != nil {
 					under++
 				}
@@ -186,7 +186,7 @@ func TestLateRefill(t *testing.T) {
 			defer tier.Close()
 			p := leasedBy(params, policy.Tier{Batch: 10, LowWater: 9, WindowCoupled: coupled})
 			got, err := tier.Check(t.Context(), &p, "a", 1)
-			tier.work.Wait()
+			tier.fetches.Wait()
 			want := int64(19)
 			if coupled {
 				want = 9
@@ -229,7 +229,7 @@ func TestRoomForKeys(t *testing.T) {
 
 		release := d.block()
 		all := together(3, func(i int) { check(fmt.Sprint("new", i)) })
-		decided := tier.Stats().Decided
+		decided := tier.Stats().Fallbacks
 		last := together(1, func(int) {
 			if got := check("one too many"); !got.Allowed || got.Remaining != 99 {
 				t.Errorf("%+v, want a decision of the log", got)
@@ -238,7 +238,7 @@ func TestRoomForKeys(t *testing.T) {
 		release()
 		all.Wait()
 		last.Wait()
-		if s := tier.Stats(); s.Keys != 3 || s.Decided != decided+1 {
+		if s := tier.Stats(); s.Keys != 3 || s.Fallbacks != decided+1 {
 			t.Errorf("%+v", s)
 		}
 	})

@@ -13,27 +13,27 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A ledger is what this node needs to serve a policy that counts on a ledger.
-type ledger struct {
+// A ledgerLimiter is what this node needs to serve a policy that counts on a ledger.
+type ledgerLimiter struct {
 	*edge.Limiter
 }
 
-// fromLedger decides from the credits of the node's edge. If the edge cannot
+// checkFromLease decides from the credits of the node's edge. If the edge cannot
 // decide it returns errUndecided, and the log decides, on the same ledger.
-func (t *Tier) fromLedger(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
+func (t *Tier) checkFromLease(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
 	if cost > int64(p.Limit) { // no grant can be that large
 		return strategy.Decision{}, errUndecided
 	}
-	l, err := t.ledgers.of(p, t.openLedger)
+	l, err := t.limiters.get(p, t.newLedgerLimiter)
 	if err != nil {
 		return strategy.Decision{}, fmt.Errorf("%w: %w", errUndecided, err)
 	}
 	d, err := l.Check(ctx, key, cost)
 	switch {
 	case err == nil && (d.Allowed || d.Left == 0):
-		return reply(p, &d), nil
+		return convertDecision(p, &d), nil
 	case errors.Is(err, edge.ErrUnavailable) && p.Kind == policy.Federated:
-		return t.cutOff(p, &d), nil
+		return t.unavailableDenial(p, &d), nil
 	case err != nil && ctx.Err() != nil:
 		return strategy.Decision{}, err
 	}
@@ -42,9 +42,9 @@ func (t *Tier) fromLedger(ctx context.Context, p *policy.Policy, key string, cos
 	return strategy.Decision{}, errUndecided
 }
 
-// reply translates a decision of the edge. Remaining is what this node holds,
+// convertDecision translates a decision of the edge. Remaining is what this node holds,
 // as in the contract.
-func reply(p *policy.Policy, d *edge.Decision) strategy.Decision {
+func convertDecision(p *policy.Policy, d *edge.Decision) strategy.Decision {
 	r := strategy.Decision{Allowed: d.Allowed, Limit: int64(p.Limit), Remaining: d.Held, ResetAt: d.ResetAt.UnixMilli()}
 	if d.Allowed {
 		return r
@@ -56,9 +56,9 @@ func reply(p *policy.Policy, d *edge.Decision) strategy.Decision {
 	return r
 }
 
-// cutOff is the decision for a federated policy while no coordinator answers.
+// unavailableDenial is the decision for a federated policy while no coordinator answers.
 // In the contract that is a denial and not an error.
-func (t *Tier) cutOff(p *policy.Policy, d *edge.Decision) strategy.Decision {
+func (t *Tier) unavailableDenial(p *policy.Policy, d *edge.Decision) strategy.Decision {
 	now := t.cfg.Clock()
 	end := p.Cadence.At(now).End
 	return strategy.Decision{Limit: int64(p.Limit), Remaining: d.Held, ResetAt: int64(end), RetryAfter: max(1, int64(end-now))}
@@ -68,14 +68,14 @@ func ceilMillis(d time.Duration) int64 {
 	return int64(math.Ceil(float64(d) / float64(time.Millisecond)))
 }
 
-// openLedger returns the limiter of a policy with its batch.
-func (t *Tier) openLedger(p *policy.Policy) (*ledger, error) {
+// newLedgerLimiter returns the limiter of a policy with its batch.
+func (t *Tier) newLedgerLimiter(p *policy.Policy) (*ledgerLimiter, error) {
 	e, err := t.openEdge()
 	if err != nil {
 		return nil, err
 	}
 	if !p.LeasedByNodes() {
-		return &ledger{e.Limiter(p.Name)}, nil // sizes follow demand
+		return &ledgerLimiter{e.Limiter(p.Name)}, nil // sizes follow demand
 	}
 	b := edge.Batch{
 		Size: int64(p.Tier.Batch), LowWater: int64(min(p.Tier.LowWater, strategy.MaxCost)),
@@ -88,7 +88,7 @@ func (t *Tier) openLedger(p *policy.Policy) (*ledger, error) {
 		b = private.Edge.ShrinkWhenScarce(edge.Batch{Size: int64(p.Batch)})
 	}
 	l := e.Limiter(p.Name)
-	return &ledger{l}, l.SetBatch(b)
+	return &ledgerLimiter{l}, l.SetBatch(b)
 }
 
 // openEdge returns the node's edge. It opens it at the first call.
@@ -96,8 +96,8 @@ func (t *Tier) openEdge() (*edge.Edge, error) {
 	if e := t.edge.Load(); e != nil {
 		return e, nil
 	}
-	t.opening.Lock()
-	defer t.opening.Unlock()
+	t.edgeMu.Lock()
+	defer t.edgeMu.Unlock()
 	if t.closed {
 		return nil, edge.ErrClosed
 	}

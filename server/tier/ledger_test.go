@@ -119,8 +119,8 @@ func TestLedgerSameAsTheContract(t *testing.T) {
 					}
 					time.Sleep(time.Duration(passes[r.IntN(len(passes))]) * time.Millisecond)
 				}
-				if s := tier.Stats(); s.Decided != oversize {
-					t.Errorf("%d checks decided by the log, want the %d above the limit", s.Decided, oversize)
+				if s := tier.Stats(); s.Fallbacks != oversize {
+					t.Errorf("%d checks decided by the log, want the %d above the limit", s.Fallbacks, oversize)
 				}
 			}, p)
 		})
@@ -248,7 +248,7 @@ func TestWhatTheEdgeCannotTake(t *testing.T) {
 				t.Errorf("%s: %+v with %d strict checks, want remaining %d with %d", tt.name, d, after-before, tt.remaining, tt.strict)
 			}
 		}
-		if s := tier.Stats(); s.Decided != 3 || s.Edge.Keys != 2 {
+		if s := tier.Stats(); s.Fallbacks != 3 || s.Edge.Keys != 2 {
 			t.Errorf("%+v, want 3 decided by the log", s)
 		}
 	}, p)

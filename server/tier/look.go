@@ -8,14 +8,14 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Look returns the decision that CheckAll would make for one part that is FromCredits, and charges nothing.
-func (t *Tier) Look(ctx context.Context, p Part) (strategy.Decision, error) {
-	l, err := t.ledgers.of(p.Policy, t.openLedger)
+// Preview returns the decision that CheckAll would make for one part that is FromCredits, and charges nothing.
+func (t *Tier) Preview(ctx context.Context, p Part) (strategy.Decision, error) {
+	l, err := t.limiters.get(p.Policy, t.newLedgerLimiter)
 	if err != nil {
 		return strategy.Decision{}, err
 	}
 	v, err := edge.CheckAllIf(ctx, func() bool { return false }, edge.Part{Limiter: l.Limiter, Key: p.Key, Cost: p.Cost})
-	return partReply(&p, &v.Parts[0]), err
+	return convertPartDecision(&p, &v.Parts[0]), err
 }
 
 // Held returns how many credits of a key this node can spend now.

@@ -232,7 +232,7 @@ func TestSameAsTheContract(t *testing.T) {
 			if want := model.check(key, float64(cost)); got != want {
 				t.Fatalf("at %d: Check(%q, %d) =\n %+v, want\n %+v", real.now-epoch, key, cost, got, want)
 			}
-			tier.work.Wait() // the refill, if there is one
+			tier.fetches.Wait() // the refill, if there is one
 			if a, b := real.questions(), twin.questions(); a != b {
 				t.Fatalf("%d questions to the log, want %d", a, b)
 			}

@@ -25,72 +25,72 @@ func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.StackDecisi
 	if len(parts) < 1 || len(parts) > edge.MaxParts {
 		return strategy.StackDecision{}, fmt.Errorf("parts: got %d, want 1 to %d", len(parts), edge.MaxParts)
 	}
-	held, rest := make([]edge.Part, 0, 4), []Part(nil)
+	leased, strict := make([]edge.Part, 0, 4), []Part(nil)
 	for _, p := range parts {
 		if p.Cost < 1 || p.Cost > strategy.MaxCost {
 			return strategy.StackDecision{}, fmt.Errorf("cost: got %d, want 1 to %d", p.Cost, int64(strategy.MaxCost))
 		}
 		if !p.UsesLeasedCredits() {
-			rest = append(rest, p)
-		} else if l, err := t.ledgers.of(p.Policy, t.openLedger); err == nil {
-			held = append(held, edge.Part{Limiter: l.Limiter, Key: p.Key, Cost: p.Cost})
+			strict = append(strict, p)
+		} else if l, err := t.limiters.get(p.Policy, t.newLedgerLimiter); err == nil {
+			leased = append(leased, edge.Part{Limiter: l.Limiter, Key: p.Key, Cost: p.Cost})
 		}
 	}
-	if len(held) > 0 && len(held)+len(rest) == len(parts) {
-		if v, err := t.fromLedgers(ctx, parts, held, rest); !errors.Is(err, errUndecided) {
+	if len(leased) > 0 && len(leased)+len(strict) == len(parts) {
+		if v, err := t.checkAllFromLeases(ctx, parts, leased, strict); !errors.Is(err, errUndecided) {
 			return v, err
 		}
-		t.decided.Add(1)
+		t.fallbacks.Add(1)
 	}
 	return t.cfg.Stack(ctx, parts)
 }
 
-// fromLedgers is fromLedger for parts, which are divided into held and rest.
-func (t *Tier) fromLedgers(ctx context.Context, parts []Part, held []edge.Part, rest []Part) (strategy.StackDecision, error) {
+// checkAllFromLeases is checkFromLease for parts, which are divided into held and rest.
+func (t *Tier) checkAllFromLeases(ctx context.Context, parts []Part, leased []edge.Part, strict []Part) (strategy.StackDecision, error) {
 	var (
-		logged strategy.StackDecision
-		failed error
-		agrees func() bool
+		logged           strategy.StackDecision
+		strictErr        error
+		checkStrictParts func() bool
 	)
-	if len(rest) > 0 {
-		agrees = func() bool {
-			logged, failed = t.cfg.Stack(ctx, rest)
-			return failed == nil && logged.Decision().Allowed
+	if len(strict) > 0 {
+		checkStrictParts = func() bool {
+			logged, strictErr = t.cfg.Stack(ctx, strict)
+			return strictErr == nil && logged.Decision().Allowed
 		}
 	}
-	v, err := edge.CheckAllIf(ctx, agrees, held...)
-	if failed != nil {
-		return strategy.StackDecision{}, failed
+	v, err := edge.CheckAllIf(ctx, checkStrictParts, leased...)
+	if strictErr != nil {
+		return strategy.StackDecision{}, strictErr
 	}
-	asked, cutOff := logged.Parts != nil, false
+	strictDecided, unavailable := logged.Parts != nil, false
 	all := make([]strategy.Decision, len(parts))
 	for i, p := range parts {
 		switch {
 		case p.UsesLeasedCredits():
 			d := &v.Parts[0]
-			all[i], v.Parts = partReply(&p, d), v.Parts[1:]
+			all[i], v.Parts = convertPartDecision(&p, d), v.Parts[1:]
 			if d.Source == edge.FromFail && p.Policy.Kind == policy.Federated {
-				all[i], cutOff = t.cutOff(p.Policy, d), true
+				all[i], unavailable = t.unavailableDenial(p.Policy, d), true
 			}
-		case asked:
+		case strictDecided:
 			all[i], logged.Parts = logged.Parts[0], logged.Parts[1:]
 		default:
 			all[i].Allowed = true
 		}
 	}
 	switch {
-	case err == nil, cutOff && errors.Is(err, edge.ErrUnavailable):
+	case err == nil, unavailable && errors.Is(err, edge.ErrUnavailable):
 		return strategy.Combine(strategy.All, all), nil
-	case asked || ctx.Err() != nil:
+	case strictDecided || ctx.Err() != nil:
 		return strategy.StackDecision{}, err
 	}
 	return strategy.StackDecision{}, errUndecided
 }
 
-// partReply translates the decision of the edge on a part. Remaining is that of the whole budget, so that parts
+// convertPartDecision translates the decision of the edge on a part. Remaining is that of the whole budget, so that parts
 // can be compared.
-func partReply(p *Part, d *edge.Decision) strategy.Decision {
-	r := reply(p.Policy, d)
+func convertPartDecision(p *Part, d *edge.Decision) strategy.Decision {
+	r := convertDecision(p.Policy, d)
 	r.Remaining, r.ResetAt = d.Remaining, max(0, r.ResetAt)
 	return r
 }

@@ -9,20 +9,20 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// bookID numbers books.
-var bookID atomic.Uint64
+// batchPolicyID numbers books.
+var batchPolicyID atomic.Uint64
 
 // maxShards is how many parts the table of keys has, each with a lock of its own.
 const (
-	maxShards    = 64
-	keysPerShard = 64 // at least, or there are fewer shards
+	maxShards       = 64
+	minKeysPerShard = 64 // at least, or there are fewer shards
 )
 
 // A shard holds a part of the keys.
 type shard struct {
-	mu   sync.Mutex // guards the rest, and the holdings
-	by   map[id]*holding
-	most int
+	mu       sync.Mutex // guards the rest, and the holdings
+	holdings map[holdingKey]*holding
+	maxKeys  int
 
 	// The holdings in the order of their last use, the newest first.
 	newest, oldest *holding
@@ -32,56 +32,56 @@ type shard struct {
 	closed bool // no holding is added and no batch begins any more
 }
 
-type id struct {
-	book *book
-	key  string
+type holdingKey struct {
+	policy *batchPolicy
+	key    string
 }
 
 // A holding is what the node holds and knows of one key.
 type holding struct {
-	id
-	credits     int64
-	last        strategy.Decision // newest reply of the log; zero while there is none
-	rollAt      clock.Nanos       // reading from which last.ResetAt is past
-	deniedUntil clock.Nanos       // reading until which last is repeated
-	usedAt      clock.Nanos
-	fetch       *fetch // the batch under way, nil for none
-	gone        bool   // no longer in the table
+	holdingKey
+	credits      int64
+	last         strategy.Decision // newest reply of the log; zero while there is none
+	windowEndsAt clock.Nanos       // reading from which last.ResetAt is past
+	deniedUntil  clock.Nanos       // reading until which last is repeated
+	usedAt       clock.Nanos
+	fetch        *fetch // the batch under way, nil for none
+	removed      bool   // no longer in the table
 
 	newer, older *holding
 }
 
 func newShards(maxKeys int) []shard {
 	n := 1
-	for n < maxShards && maxKeys/(2*n) >= keysPerShard {
+	for n < maxShards && maxKeys/(2*n) >= minKeysPerShard {
 		n *= 2
 	}
 	all := make([]shard, n)
 	for i := range all {
-		all[i].by = make(map[id]*holding)
-		all[i].most = maxKeys / n
+		all[i].holdings = make(map[holdingKey]*holding)
+		all[i].maxKeys = maxKeys / n
 	}
 	return all
 }
 
 // shard returns the shard of a key.
-func (t *Tier) shard(b *book, key string) *shard {
+func (t *Tier) shard(b *batchPolicy, key string) *shard {
 	h := maphash.String(t.seed, key) + b.id*0x9E3779B97F4A7C15
 	return &t.shards[h>>32&uint64(len(t.shards)-1)]
 }
 
 // find returns the holding of a key, nil if there is none. It notes the use,
 // and first removes credits that have ended.
-func (s *shard) find(b *book, key string, now clock.Nanos) *holding {
-	e := s.by[id{b, key}]
+func (s *shard) find(b *batchPolicy, key string, now clock.Nanos) *holding {
+	e := s.holdings[holdingKey{b, key}]
 	if e == nil {
 		return nil
 	}
 	if b.idle > 0 && now-e.usedAt > b.idle && e.fetch == nil {
-		e.credits, e.last, e.rollAt = 0, strategy.Decision{}, 0
+		e.credits, e.last, e.windowEndsAt = 0, strategy.Decision{}, 0
 	}
 	e.usedAt = max(e.usedAt, now)
-	if b.coupled && e.credits > 0 && now >= e.rollAt {
+	if b.coupled && e.credits > 0 && now >= e.windowEndsAt {
 		e.credits = 0
 	}
 	if s.newest != e {
@@ -91,17 +91,17 @@ func (s *shard) find(b *book, key string, now clock.Nanos) *holding {
 	return e
 }
 
-// enter is find, but it adds a holding if there is none. It returns nil if
+// findOrAdd is find, but it adds a holding if there is none. It returns nil if
 // there is no room for it.
-func (s *shard) enter(b *book, key string, now clock.Nanos) *holding {
+func (s *shard) findOrAdd(b *batchPolicy, key string, now clock.Nanos) *holding {
 	if e := s.find(b, key, now); e != nil {
 		return e
 	}
-	if s.closed || len(s.by) >= s.most && !s.evict() {
+	if s.closed || len(s.holdings) >= s.maxKeys && !s.evict() {
 		return nil
 	}
-	e := &holding{id: id{b, key}, usedAt: now}
-	s.by[e.id] = e
+	e := &holding{holdingKey: holdingKey{b, key}, usedAt: now}
+	s.holdings[e.holdingKey] = e
 	s.link(e)
 	return e
 }
@@ -119,8 +119,8 @@ func (s *shard) evict() bool {
 		}
 		if e.fetch == nil {
 			s.unlink(e)
-			delete(s.by, e.id)
-			e.gone = true
+			delete(s.holdings, e.holdingKey)
+			e.removed = true
 			s.evicted++
 			return true
 		}
@@ -134,10 +134,10 @@ func (s *shard) close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.closed = true
-	for _, e := range s.by {
-		e.gone = true
+	for _, e := range s.holdings {
+		e.removed = true
 	}
-	s.by, s.newest, s.oldest = nil, nil, nil
+	s.holdings, s.newest, s.oldest = nil, nil, nil
 }
 
 func (s *shard) link(e *holding) {
@@ -164,10 +164,10 @@ func (s *shard) unlink(e *holding) {
 	e.newer, e.older = nil, nil
 }
 
-func (s *shard) count(st *Stats) {
+func (s *shard) addStats(st *Stats) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	st.Keys += len(s.by)
+	st.Keys += len(s.holdings)
 	st.Evicted += s.evicted
 	st.Batches += s.batches
 	st.Refused += s.refused

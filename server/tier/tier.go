@@ -103,20 +103,20 @@ type Tier struct {
 	log       *slog.Logger
 	seed      maphash.Seed
 
-	ctx  context.Context // of batches under way; ends with Close
-	stop context.CancelFunc
-	work sync.WaitGroup
-	ends sync.Once
+	ctx       context.Context // of batches under way; ends with Close
+	stop      context.CancelFunc
+	fetches   sync.WaitGroup
+	closeOnce sync.Once
 
-	edge    atomic.Pointer[edge.Edge] // nil until a ledger is needed
-	opening sync.Mutex                // one at a time opens or closes it
-	closed  bool                      // guarded by opening
+	edge   atomic.Pointer[edge.Edge] // nil until a ledger is needed
+	edgeMu sync.Mutex                // one at a time opens or closes it
+	closed bool                      // guarded by opening
 
-	ledgers books[*ledger]
-	rates   books[*book]
-	decided atomic.Uint64 // checks that the log decided since credits could not
-	shards  []shard
-	refills chan struct{} // one token for each refill in the background
+	limiters      policyCache[*ledgerLimiter]
+	batchPolicies policyCache[*batchPolicy]
+	fallbacks     atomic.Uint64 // checks that the log decided since credits could not
+	shards        []shard
+	refills       chan struct{} // one token for each refill in the background
 }
 
 // maxRefills bounds the refills in the background. Beyond it a key tries again
@@ -145,19 +145,19 @@ func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int
 		return strategy.Decision{}, fmt.Errorf("cost: got %d, want 1 to %d", cost, int64(strategy.MaxCost))
 	}
 	if p.DecidedByNodes() && !p.LeasedByNodes() {
-		return t.unlessDenied(ctx, p, key, cost)
+		return t.checkCachingDenials(ctx, p, key, cost)
 	}
 	if !p.LeasedByNodes() {
-		return t.strict(ctx, p, key, cost)
+		return t.checkStrict(ctx, p, key, cost)
 	}
-	spend := t.fromCredits
+	spend := t.checkFromBatch
 	if p.UsesLedger() {
-		spend = t.fromLedger
+		spend = t.checkFromLease
 	}
 	d, err := spend(ctx, p, key, cost)
 	if errors.Is(err, errUndecided) {
-		t.decided.Add(1)
-		return t.strict(ctx, p, key, cost)
+		t.fallbacks.Add(1)
+		return t.checkStrict(ctx, p, key, cost)
 	}
 	return d, err
 }
@@ -166,8 +166,8 @@ func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int
 // it.
 var errUndecided = errors.New("not decided by credits")
 
-// strict lets the log decide.
-func (t *Tier) strict(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
+// checkStrict lets the log decide.
+func (t *Tier) checkStrict(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
 	d, _, err := t.authority(ctx, p.Name, key, cost)
 	return d, err
 }
@@ -176,48 +176,48 @@ func (t *Tier) strict(ctx context.Context, p *policy.Policy, key string, cost in
 // takes at most the edge's CloseTimeout and BatchTimeout. The log decides later
 // checks. A second call does nothing.
 func (t *Tier) Close() (err error) {
-	t.end(func(e *edge.Edge) { err = e.Close() })
+	t.shutDown(func(e *edge.Edge) { err = e.Close() })
 	return err
 }
 
 // Abandon is Close without giving anything back, as in a crash.
-func (t *Tier) Abandon() { t.end((*edge.Edge).Abandon) }
+func (t *Tier) Abandon() { t.shutDown((*edge.Edge).Abandon) }
 
-func (t *Tier) end(leave func(*edge.Edge)) {
-	t.ends.Do(func() {
-		t.opening.Lock()
+func (t *Tier) shutDown(closeEdge func(*edge.Edge)) {
+	t.closeOnce.Do(func() {
+		t.edgeMu.Lock()
 		t.closed = true
-		t.opening.Unlock()
+		t.edgeMu.Unlock()
 		if e := t.edge.Load(); e != nil {
-			leave(e)
+			closeEdge(e)
 		}
 		for i := range t.shards { // NB: no debit begins after this, so that Wait sees all
 			t.shards[i].close()
 		}
 		t.stop()
-		t.work.Wait()
+		t.fetches.Wait()
 	})
 }
 
 // Stats are counters since New, and what the tier holds now.
 type Stats struct {
-	Edge    edge.Stats // zero before the first check that counts on a ledger
-	Keys    int        // that do not count on a ledger
-	Credits int64      // held for them
-	Evicted uint64     // keys that made room for others
-	Batches uint64     // batches that the node got
-	Refused uint64     // batches that were denied
-	Decided uint64     // checks that the log decided since credits could not, for lack of room or time
+	Edge      edge.Stats // zero before the first check that counts on a ledger
+	Keys      int        // that do not count on a ledger
+	Credits   int64      // held for them
+	Evicted   uint64     // keys that made room for others
+	Batches   uint64     // batches that the node got
+	Refused   uint64     // batches that were denied
+	Fallbacks uint64     // checks that the log decided since credits could not, for lack of room or time
 }
 
 // Stats counts over all keys.
 func (t *Tier) Stats() Stats {
-	s := Stats{Decided: t.decided.Load()}
+	s := Stats{Fallbacks: t.fallbacks.Load()}
 	if e := t.edge.Load(); e != nil {
 		s.Edge = e.Stats()
 	}
 	for i := range t.shards {
-		t.shards[i].count(&s)
+		t.shards[i].addStats(&s)
 	}
 	return s
 }

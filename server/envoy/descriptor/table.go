@@ -11,21 +11,21 @@ import (
 )
 
 // A Table has the rules of one domain. It never changes, and is safe for concurrent use.
-type Table struct{ root step }
+type Table struct{ root node }
 
-// A step is one entry of the rules that begin alike.
-type step struct {
+// A node is one entry of the rules that begin alike.
+type node struct {
 	policy.Entry
 	rule     int      // that ends here; -1 for none
 	shared   bool     // see policy.Rule
 	pieces   []string // of a pattern, between its stars
-	next     map[string]*step
-	patterns []*step // among next, in the order of the rules
+	next     map[string]*node
+	patterns []*node // among next, in the order of the rules
 }
 
 // NewTable returns the table of valid rules.
 func NewTable(rules []policy.Rule) *Table {
-	t := &Table{root: step{rule: -1}}
+	t := &Table{root: node{rule: -1}}
 	for i, r := range rules {
 		s := &t.root
 		for _, e := range r.Descriptor {
@@ -36,14 +36,14 @@ func NewTable(rules []policy.Rule) *Table {
 	return t
 }
 
-func (s *step) add(e policy.Entry) *step {
+func (s *node) add(e policy.Entry) *node {
 	if known := s.next[e.Joined()]; known != nil {
 		return known
 	}
 	if s.next == nil {
-		s.next = map[string]*step{}
+		s.next = map[string]*node{}
 	}
-	n := &step{Entry: e, rule: -1}
+	n := &node{Entry: e, rule: -1}
 	s.next[e.Joined()] = n
 	if e.IsPattern() {
 		n.pieces = strings.Split(e.Joined(), "*")
@@ -62,7 +62,7 @@ const NoKey = "%"
 func (t *Table) Find(d policy.Descriptor) (rule int, key string) {
 	s, open := &t.root, make([]string, 0, 4)
 	for i, e := range d {
-		s = s.follow(e)
+		s = s.match(e)
 		if s == nil {
 			return -1, ""
 		}
@@ -89,21 +89,21 @@ func keyOf(s string) string {
 	return escrow.KeyOf(s)
 }
 
-func (s *step) follow(e policy.Entry) *step {
+func (s *node) match(e policy.Entry) *node {
 	joined := e.Key + "_" + e.Value
 	if n := s.next[joined]; n != nil {
 		return n
 	}
 	for _, n := range s.patterns {
-		if fits(n.pieces, joined) {
+		if matchesPattern(n.pieces, joined) {
 			return n
 		}
 	}
 	return s.next[e.Key]
 }
 
-// fits reports whether s consists of two or more pieces, with any text between them.
-func fits(pieces []string, s string) bool {
+// matchesPattern reports whether s consists of two or more pieces, with any text between them.
+func matchesPattern(pieces []string, s string) bool {
 	last := len(pieces) - 1
 	s, ok := strings.CutPrefix(s, pieces[0])
 	for i := 1; ok && i < last; i++ {

@@ -17,37 +17,37 @@ import (
 )
 
 const (
-	// perMessage bounds the buckets of one message, so that Envoy applies it within the handover.
-	perMessage = 512
-	// breather is the shortest time between two requests for a bucket.
-	breather = 50 * time.Millisecond
-	// mostSlowness bounds how much earlier credits are drawn because that takes long, as in a region.
-	mostSlowness = 400 * time.Millisecond
+	// maxBucketsPerMessage bounds the buckets of one message, so that Envoy applies it within the handover.
+	maxBucketsPerMessage = 512
+	// minRequestInterval is the shortest time between two requests for a bucket.
+	minRequestInterval = 50 * time.Millisecond
+	// maxGrantLatency bounds how much earlier credits are drawn because that takes long, as in a region.
+	maxGrantLatency = 400 * time.Millisecond
 	// denyTTL is that of a denial. After it an Envoy that hears nothing does what its configuration says.
 	denyTTL = 10 * time.Second
 )
 
-// plan sets when a bucket is looked at next.
-func (st *stream) plan(b *bucket, now instant) {
-	b.drawAt, b.sendAt = never, never
+// reschedule sets when a bucket is looked at next.
+func (st *stream) reschedule(b *bucket, now instant) {
+	b.requestAt, b.sendAt = never, never
 	switch {
-	case b.under == nil, now-b.reported > silentAfter:
-	case b.outdated || now >= b.ends:
-		b.drawAt, b.sendAt = now, now
+	case b.resolved == nil, now-b.reportedAt > silentAfter:
+	case b.outdated || now >= b.windowEnd:
+		b.requestAt, b.sendAt = now, now
 	default:
 		o := st.outlook(b, now)
-		o.ends = b.ends
-		b.sendAt = b.next(&o, now)
-		b.drawAt = b.sendAt
-		if b.sendAt < b.ends {
-			b.drawAt -= lead + st.slowness
+		o.windowEnd = b.windowEnd
+		b.sendAt = b.replaceAt(&o, now)
+		b.requestAt = b.sendAt
+		if b.sendAt < b.windowEnd {
+			b.requestAt -= requestLead + st.grantLatency
 		}
 	}
-	b.drawAt = max(b.drawAt, min(b.paused, max(b.ends, b.tried+breather)))
-	st.wakeAt(b, min(b.drawAt, b.closesAt(), b.active+idleAfter))
+	b.requestAt = max(b.requestAt, min(b.pausedUntil, max(b.windowEnd, b.requestedAt+minRequestInterval)))
+	st.wakeAt(b, min(b.requestAt, b.closesAt(), b.activeAt+idleAfter))
 }
 
-func (st *stream) wakeAt(b *bucket, at instant) { st.agenda.Set(&b.heapHandle, at, b) }
+func (st *stream) wakeAt(b *bucket, at instant) { st.schedule.Set(&b.heapHandle, at, b) }
 
 // closesAt returns when the tokens of a bucket are to be replaced by a denial. That ends them also if they came late, and
 // lets them be settled.
@@ -55,8 +55,8 @@ func (b *bucket) closesAt() instant {
 	switch {
 	case b.size == 0:
 		return never
-	case b.under == nil:
-		return longAgo
+	case b.resolved == nil:
+		return distantPast
 	}
 	return b.expires
 }
@@ -64,96 +64,96 @@ func (b *bucket) closesAt() instant {
 // A step is what is done about a bucket in one message.
 type step struct {
 	*bucket
-	wish
+	target
 	grant  edgehook.Grant
 	tokens int64
 	ttl    time.Duration // 0 if nothing is sent
 }
 
-// act handles buckets that are due.
-func (st *stream) act(ctx context.Context) error {
+// handleDue handles buckets that are due.
+func (st *stream) handleDue(ctx context.Context) error {
 	var res envoyv1.QuotaResponse
-	var drawing []*bucket
+	var requesting []*bucket
 	var closing []step
 	now, sendAt := st.now(), never
-	for n := 0; n < perMessage && st.agenda.Due(now); n++ {
-		switch _, b := st.agenda.Peek(); {
-		case now >= b.active+idleAfter:
+	for n := 0; n < maxBucketsPerMessage && st.schedule.Due(now); n++ {
+		switch _, b := st.schedule.Peek(); {
+		case now >= b.activeAt+idleAfter:
 			res.BucketAction = append(res.BucketAction, &envoyv1.Action{BucketId: b.id, AbandonAction: &envoyv1.Abandon{}})
-			st.forget(b)
+			st.removeBucket(b)
 		case now >= b.closesAt():
 			closing = append(closing, step{bucket: b, ttl: denyTTL})
 			st.wakeAt(b, never)
-		case now-b.reported > silentAfter:
-			st.plan(b, now)
+		case now-b.reportedAt > silentAfter:
+			st.reschedule(b, now)
 		default:
-			drawing, sendAt = append(drawing, b), min(sendAt, b.sendAt)
+			requesting, sendAt = append(requesting, b), min(sendAt, b.sendAt)
 			st.wakeAt(b, never)
 		}
 	}
-	if err := st.send(&res, closing); err != nil || len(drawing) == 0 {
+	if err := st.send(&res, closing); err != nil || len(requesting) == 0 {
 		return err
 	}
-	return st.draw(ctx, drawing, max(now, sendAt), horizon)
+	return st.requestAndAssign(ctx, requesting, max(now, sendAt), horizon)
 }
 
-// part gives each bucket what it needs until its Envoy connects again, which it does with its next report. More would be
+// assignBeforeDrain gives each bucket what it needs until its Envoy connects again, which it does with its next report. More would be
 // lost, since the next node replaces it.
-func (st *stream) part(ctx context.Context) error {
+func (st *stream) assignBeforeDrain(ctx context.Context) error {
 	now := st.now()
-	back := now
+	reconnectAt := now
 	var all []*bucket
-	for _, b := range st.agenda.All() {
+	for _, b := range st.schedule.All() {
 		all = append(all, b)
-		back = max(back, b.reported+reportEvery+lead)
+		reconnectAt = max(reconnectAt, b.reportedAt+reportInterval+requestLead)
 	}
 	needy := slices.DeleteFunc(all, func(b *bucket) bool {
-		return b.sendAt >= min(back, b.ends) || b.scarce && b.remaining(now) > 0
+		return b.sendAt >= min(reconnectAt, b.windowEnd) || b.scarce && b.remaining(now) > 0
 	})
-	for some := range slices.Chunk(needy, perMessage) {
-		if err := st.draw(ctx, some, st.now(), back-now+time.Second); err != nil {
+	for some := range slices.Chunk(needy, maxBucketsPerMessage) {
+		if err := st.requestAndAssign(ctx, some, st.now(), reconnectAt-now+time.Second); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// draw gets credits for some buckets and a span, and sends them at an instant that is soon.
-func (st *stream) draw(ctx context.Context, buckets []*bucket, sendAt instant, span time.Duration) error {
+// requestAndAssign gets credits for some buckets and a span, and sends them at an instant that is soon.
+func (st *stream) requestAndAssign(ctx context.Context, buckets []*bucket, sendAt instant, span time.Duration) error {
 	steps, requests := make([]step, len(buckets)), make([]edgehook.GrantRequest, len(buckets))
 	for i, b := range buckets {
 		o := st.outlook(b, sendAt)
-		w := b.wish(&o, sendAt, span)
-		if sendAt-b.active > idleAfter-2*longestTTL {
+		w := b.nextTarget(&o, sendAt, span)
+		if sendAt-b.activeAt > idleAfter-2*maxTTL {
 			w.tokens = 1 // what it has when it is abandoned cannot be settled
 		}
-		steps[i] = step{bucket: b, wish: w}
+		steps[i] = step{bucket: b, target: w}
 		requests[i] = edgehook.GrantRequest{
-			Policy: b.policy, Key: b.key, Want: w.tokens + b.debt, Expect: int64(min(o.here, float64(escrow.MaxCredits))),
+			Policy: b.policy, Key: b.key, Want: w.tokens + b.debt, Expect: int64(min(o.localDemand, float64(escrow.MaxCredits))),
 		}
 	}
 	begin := st.now()
 	for i, l := range st.delegator.RequestGrants(ctx, requests) {
 		steps[i].grant = l
 		if l.Err == nil {
-			st.heard(buckets[i], &l)
-			sendAt = st.onTime(&l, sendAt)
+			st.recordGrant(buckets[i], &l)
+			sendAt = st.adjustSendTime(&l, sendAt)
 		}
 	}
-	st.slowness = min(max(st.now()-begin, st.slowness*7/8), mostSlowness)
+	st.grantLatency = min(max(st.now()-begin, st.grantLatency*7/8), maxGrantLatency)
 	time.Sleep(sendAt - st.now())
 	now := st.now()
 	for i := range steps {
-		st.decide(&steps[i], now)
+		st.applyGrant(&steps[i], now)
 	}
 	return st.send(new(envoyv1.QuotaResponse), steps)
 }
 
-// onTime returns an instant a little before a planned one, if the ttl of a grant is a second longer then. A
+// adjustSendTime returns an instant a little before a planned one, if the ttl of a grant is a second longer then. A
 // slow exchange makes a lease shorter than was planned.
-func (st *stream) onTime(l *edgehook.Grant, planned instant) instant {
-	best := st.ttl(l, planned-lead)
-	for st.ttl(l, planned+early) < best {
+func (st *stream) adjustSendTime(l *edgehook.Grant, planned instant) instant {
+	best := st.ttl(l, planned-requestLead)
+	for st.ttl(l, planned+timerSlack) < best {
 		planned -= time.Millisecond
 	}
 	return planned
@@ -163,17 +163,17 @@ func (st *stream) ttl(l *edgehook.Grant, now instant) time.Duration {
 	if l.Credits == 0 {
 		return 0
 	}
-	return ttlOf(instant(l.Until), now, st.cfg.Handover, l.Drift)
+	return assignmentTTL(instant(l.Until), now, st.cfg.DeliveryDelay, l.Drift)
 }
 
-// decide says what is sent of a grant, and gives the rest back.
-func (st *stream) decide(s *step, now instant) {
+// applyGrant says what is sent of a grant, and gives the rest back.
+func (st *stream) applyGrant(s *step, now instant) {
 	b, l := s.bucket, &s.grant
-	b.tried, b.paused = now, now+breather
+	b.requestedAt, b.pausedUntil = now, now+minRequestInterval
 	if l.Err != nil {
 		if !errors.Is(l.Err, edge.ErrUnavailable) && !errors.Is(l.Err, context.Canceled) {
-			st.complain(b.policy, l.Err)
-			b.tried, b.paused = now+time.Second, now+time.Second
+			st.warnUnassigned(b.policy, l.Err)
+			b.requestedAt, b.pausedUntil = now+time.Second, now+time.Second
 		}
 		return
 	}
@@ -182,20 +182,20 @@ func (st *stream) decide(s *step, now instant) {
 	st.Counts.Uncounted.Add(b.debt - paid)
 	b.debt = 0
 	tokens, ttl, outdated := l.Credits-paid, st.ttl(l, now), b.outdated
-	b.ends, b.outdated = instant(l.Ends), false
+	b.windowEnd, b.outdated = instant(l.Ends), false
 	if m := time.Duration(l.Ends - l.Until); l.Credits > 0 && m < time.Second {
-		b.margin = max(0, m-(b.ends-now)*3/2000)
+		b.margin = max(0, m-(b.windowEnd-now)*3/2000)
 	}
-	if len(b.alive) == 0 {
-		b.expires = min(b.expires, b.ends-st.cfg.Handover-2*early) // for tokens of another stream
+	if len(b.live) == 0 {
+		b.expires = min(b.expires, b.windowEnd-st.cfg.DeliveryDelay-2*timerSlack) // for tokens of another stream
 	}
 	if worth := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated || float64(tokens) >= worth) {
 		s.tokens, s.ttl = tokens, ttl
 		return
 	}
 	l.Handle.Return(tokens)
-	b.paused = now + min(max((b.ends-now)/10, time.Second-2*lead), reportEvery) // others may give something back
-	empty := b.size > 0 && b.tokens == 0 && windowOf(b.under) >= settledFrom    // a denial lets it be settled
+	b.pausedUntil = now + min(max((b.windowEnd-now)/10, time.Second-2*requestLead), reportInterval) // others may give something back
+	empty := b.size > 0 && b.tokens == 0 && windowLength(b.resolved) >= minSettledWindow            // a denial lets it be settled
 	if outdated || empty || b.size == 0 && b.expires-now < denyTTL-2*time.Second {
 		s.ttl = denyTTL
 	}
@@ -221,14 +221,14 @@ func (st *stream) send(res *envoyv1.QuotaResponse, steps []step) error {
 	for i := range steps {
 		s := &steps[i]
 		if s.ttl > 0 {
-			s.assign(s.grant.Handle, s.tokens, now)
-			s.assigned(s.tokens, s.wish.due, before, s.ttl)
+			s.recordAssignment(s.grant.Handle, s.tokens, now)
+			s.resetTokens(s.tokens, s.target.due, before, s.ttl)
 		}
 		if s.tokens > 0 {
 			s.tokensEnd = s.expires
 			st.Counts.Assigned.Add(s.tokens)
 		}
-		st.plan(s.bucket, now)
+		st.reschedule(s.bucket, now)
 	}
 	return nil
 }

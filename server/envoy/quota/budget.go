@@ -34,35 +34,35 @@ func budgetOf(id *envoyv1.BucketId) budgetID {
 	return budgetID{name, descriptor.Key(slices.DeleteFunc(entriesOf(id), func(e policy.Entry) bool { return e.Key == "policy" }))}
 }
 
-// unfit says why Envoys cannot be assigned credits of a policy, nil if they can.
-func unfit(p *policy.Policy) error {
+// checkAssignable says why Envoys cannot be assigned credits of a policy, nil if they can.
+func checkAssignable(p *policy.Policy) error {
 	switch {
 	case p == nil:
 		return errors.New("its entry policy names none that exists")
 	case !p.UsesLedger() || !p.Serves(policy.Lease):
 		return errors.New("the policy has no credits to lease: take fixedWindow or quota, or RLS")
-	case windowOf(p) < 2*time.Second:
+	case windowLength(p) < 2*time.Second:
 		return errors.New("the policy's windows are shorter than 2 s: take RLS")
 	}
 	return nil
 }
 
-// windowOf returns the length of a policy's windows, about.
-func windowOf(p *policy.Policy) time.Duration {
+// windowLength returns the length of a policy's windows, about.
+func windowLength(p *policy.Policy) time.Duration {
 	w := p.Cadence.At(1 << 40)
 	return time.Duration(w.End-w.Start) * time.Millisecond
 }
 
 // A budget is what the buckets of one key know together, over all streams of the node. Service.mu guards it.
 type budget struct {
-	buckets int
-	demand  float64        // of all of them, in requests a second
-	newest  edgehook.Grant // zero before the first one
-	// The others of the window before. Who asks first in a window may not be told of them.
-	others, holders int64
+	buckets   int
+	demand    float64        // of all of them, in requests a second
+	lastGrant edgehook.Grant // zero before the first one
+	// The prevOthers of the window before. Who asks first in a window may not be told of them.
+	prevOthers, prevHolders int64
 }
 
-func (s *Service) join(id budgetID) *budget {
+func (s *Service) joinBudget(id budgetID) *budget {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.budgets[id] == nil {
@@ -73,35 +73,35 @@ func (s *Service) join(id budgetID) *budget {
 	return s.budgets[id]
 }
 
-func (s *Service) leave(b *bucket) {
+func (s *Service) leaveBudget(b *bucket) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.Counts.Buckets.Add(-1)
-	b.shared.demand -= b.told
+	b.shared.demand -= b.sharedDemand
 	b.shared.buckets--
 	if b.shared.buckets == 0 {
 		delete(s.budgets, b.budgetID)
 	}
 }
 
-// tell adds the demand of a bucket to that of its budget.
-func (s *Service) tell(b *bucket) {
+// updateDemand adds the demand of a bucket to that of its budget.
+func (s *Service) updateDemand(b *bucket) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	b.shared.demand += b.demand - b.told
-	b.told = b.demand
+	b.shared.demand += b.demand - b.sharedDemand
+	b.sharedDemand = b.demand
 }
 
-// heard notes what a grant says about the budget of a bucket.
-func (s *Service) heard(b *bucket, l *edgehook.Grant) {
+// recordGrant notes what a grant says about the budget of a bucket.
+func (s *Service) recordGrant(b *bucket, l *edgehook.Grant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	g := b.shared
-	if l.Window.Start > g.newest.Window.Start {
-		g.others, g.holders = g.newest.Others, g.newest.Holders
+	if l.Window.Start > g.lastGrant.Window.Start {
+		g.prevOthers, g.prevHolders = g.lastGrant.Others, g.lastGrant.Holders
 	}
-	if l.Window.Start >= g.newest.Window.Start {
-		g.newest = *l
+	if l.Window.Start >= g.lastGrant.Window.Start {
+		g.lastGrant = *l
 	}
 }
 
@@ -109,26 +109,26 @@ func (s *Service) heard(b *bucket, l *edgehook.Grant) {
 func (s *Service) outlook(b *bucket, now instant) outlook {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	g, l := b.shared, &b.shared.newest
-	o := outlook{length: windowOf(b.under), limit: float64(b.under.Limit), margin: s.cfg.Handover + b.margin}
-	o.here = max(g.demand, b.demand) * o.length.Seconds()
-	o.others, o.sharers = float64(max(l.Others, g.others)), float64(g.buckets)*float64(max(1, l.Holders, g.holders))
-	if b.under.Kind == policy.Fair && l.Limit > 0 {
+	g, l := b.shared, &b.shared.lastGrant
+	o := outlook{length: windowLength(b.resolved), limit: float64(b.resolved.Limit), margin: s.cfg.DeliveryDelay + b.margin}
+	o.localDemand = max(g.demand, b.demand) * o.length.Seconds()
+	o.otherDemand, o.buckets = float64(max(l.Others, g.prevOthers)), float64(g.buckets)*float64(max(1, l.Holders, g.prevHolders))
+	if b.resolved.Kind == policy.Fair && l.Limit > 0 {
 		o.limit = float64(l.Limit) // the part of the tenant
 	}
 	switch ends := instant(l.Ends); {
 	case l.Limit == 0:
-		o.left, o.ends = o.limit, now+o.length
-	case now >= ends-turning:
-		o.left, o.ends = o.limit, ends+(1+max(0, now-ends)/o.length)*o.length
+		o.left, o.windowEnd = o.limit, now+o.length
+	case now >= ends-windowEndTolerance:
+		o.left, o.windowEnd = o.limit, ends+(1+max(0, now-ends)/o.length)*o.length
 	default:
-		o.left, o.ends = max(0, float64(l.Left-l.Limit)+o.limit), ends // the limit may be new
+		o.left, o.windowEnd = max(0, float64(l.Left-l.Limit)+o.limit), ends // the limit may be new
 		if b.handle == l.Handle {
-			o.had = float64(b.lent)
+			o.granted = float64(b.granted)
 		}
 	}
 	return o
 }
 
-// turning is by how much two answers may differ about the end of a window.
-const turning = 100 * time.Millisecond
+// windowEndTolerance is by how much two answers may differ about the end of a window.
+const windowEndTolerance = 100 * time.Millisecond

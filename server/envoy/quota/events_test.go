@@ -131,7 +131,7 @@ func TestDrainLastsUntilTheNextReport(t *testing.T) {
 
 // Nothing is settled in short windows, so both nodes together must not assign much more than is needed.
 func TestDrainInAShortWindow(t *testing.T) {
-	for phase := 300 * time.Millisecond; phase < reportEvery; phase += 500 * time.Millisecond {
+	for phase := 300 * time.Millisecond; phase < reportInterval; phase += 500 * time.Millisecond {
 		inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
 			w.run(phase)
 			e := w.envoy(100)
@@ -169,14 +169,14 @@ func TestFarCluster(t *testing.T) {
 
 // Reports that were held up and come together say nothing about an assignment that was sent just before.
 func TestBurstOfReportsProvesNothing(t *testing.T) {
-	a := account{alive: []assignment{{tokens: 10, reported: never}}}
-	a.assign(nil, 0, 20*time.Second)
+	a := account{live: []assignment{{tokens: 10, firstReportAt: never}}}
+	a.recordAssignment(nil, 0, 20*time.Second)
 	for _, at := range []instant{15_000, 20_001, 20_002, 20_003} {
-		a.report(0, at*time.Millisecond)
+		a.applyReport(0, at*time.Millisecond)
 	}
-	between(t, "alive", len(a.alive), 2, 2)
-	a.report(0, 25*time.Second)
-	between(t, "alive", len(a.alive), 1, 1)
+	between(t, "alive", len(a.live), 2, 2)
+	a.applyReport(0, 25*time.Second)
+	between(t, "alive", len(a.live), 1, 1)
 }
 
 // A crowd is an Envoy that reports many buckets once.
@@ -217,7 +217,7 @@ func TestManyBuckets(t *testing.T) {
 		between(t, "buckets with an assignment", len(c.tokens), n, n)
 		between(t, "tokens of the last one", int(c.tokens[fmt.Sprint(n-1)]), 10, 10)
 		between(t, "unassigned", s.Counts.Unassigned.Load(), 12, 12)
-		between(t, "entries", int(w.cluster.Index()), 1, 5+n/perMessage)
+		between(t, "entries", int(w.cluster.Index()), 1, 5+n/maxBucketsPerMessage)
 		between(t, "buckets at the end", s.Counts.Buckets.Load(), 0, 0)
 	})
 }

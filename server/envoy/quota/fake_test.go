@@ -118,7 +118,7 @@ func (e *fakeEnvoy) apply(a *envoyv1.Action, sent time.Time) {
 	}
 	const slowSecond = time.Second + 500*time.Microsecond
 	e.size, e.expires = b.GetMaxTokens(), time.Now().Add(time.Duration(q.AssignmentTimeToLive.GetSeconds())*slowSecond)
-	e.sent, e.late = sent, time.Since(sent) > DefaultConfig().Handover
+	e.sent, e.late = sent, time.Since(sent) > DefaultConfig().DeliveryDelay
 }
 
 // A link is a stream. It keeps the order of messages, and loses those that are under way when it is cut.

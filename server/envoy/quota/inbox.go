@@ -30,7 +30,7 @@ const (
 	usageBytes = 512
 )
 
-var errFlooded = errors.New("reports come faster than this node can handle them")
+var errInboxFull = errors.New("reports come faster than this node can handle them")
 
 // receive fills the inbox until the stream ends.
 func (in *inbox) receive(conn Conn, now func() instant) {
@@ -50,7 +50,7 @@ func (in *inbox) put(m message, err error) (open bool) {
 	defer in.mu.Unlock()
 	in.err = err
 	if in.bytes > maxInbox {
-		in.err = errFlooded
+		in.err = errInboxFull
 	}
 	in.messages, in.bytes = append(in.messages, m), in.bytes+bytes
 	return in.err == nil

@@ -27,21 +27,21 @@ type Config struct {
 	// Edge describes the edge through which credits are drawn. Set EdgeID, Logger and Monotonic. Its MaxKeys also
 	// bounds the buckets of all streams, and half of it those of one: further ones get nothing.
 	Edge edge.Config
-	// Handover is how long an assignment may take until it has effect at an Envoy, in [0, MaxHandover]. Tokens that take longer
+	// DeliveryDelay is how long an assignment may take until it has effect at an Envoy, in [0, MaxDeliveryDelay]. Tokens that take longer
 	// can be spent after their window. For about that long at the end of each window Envoys have none.
-	Handover time.Duration
+	DeliveryDelay time.Duration
 	// Reported is told what an Envoy says it has decided. May be nil.
 	Reported func(p *policy.Policy, key string, allowed, denied int64)
 }
 
-// MaxHandover bounds Config.Handover.
-const MaxHandover = 500 * time.Millisecond
+// MaxDeliveryDelay bounds Config.DeliveryDelay.
+const MaxDeliveryDelay = 500 * time.Millisecond
 
 // DefaultConfig returns a configuration that lacks Exchange and what the node knows of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
 	e.MaxKeys = 1 << 18
-	return Config{Edge: e, Handover: 20 * time.Millisecond}
+	return Config{Edge: e, DeliveryDelay: 20 * time.Millisecond}
 }
 
 // Counts are for metrics, see docs/metrics.md.
@@ -56,11 +56,11 @@ type Counts struct {
 type Service struct {
 	Counts Counts
 
-	cfg       Config
-	catalog   atomic.Pointer[catalog]
-	draining  chan struct{}
-	drains    sync.Once
-	complaint rate.Sometimes
+	cfg           Config
+	catalog       atomic.Pointer[catalog]
+	draining      chan struct{}
+	drainOnce     sync.Once
+	unassignedLog rate.Sometimes
 
 	mu        sync.Mutex         // guards the rest, and what is in each budget
 	delegator edgehook.Delegator // nil before the first stream
@@ -75,24 +75,24 @@ type catalog struct {
 
 // Why a stream ends.
 var (
-	errDraining = errors.New("this node is shutting down")
-	errNotReady = errors.New("this node is not ready")
-	errCrowded  = fmt.Errorf("this node has %d streams, the maximum", maxStreams)
+	errDraining       = errors.New("this node is shutting down")
+	errNotReady       = errors.New("this node is not ready")
+	errTooManyStreams = fmt.Errorf("this node has %d streams, the maximum", maxStreams)
 )
 
 const maxStreams = 16_384
 
 // New returns a service that knows no policies yet. Call Close at the end.
 func New(cfg Config) (*Service, error) {
-	if cfg.Handover < 0 || cfg.Handover > MaxHandover {
-		return nil, fmt.Errorf("handover: got %v, want 0 to %v", cfg.Handover, MaxHandover)
+	if cfg.DeliveryDelay < 0 || cfg.DeliveryDelay > MaxDeliveryDelay {
+		return nil, fmt.Errorf("handover: got %v, want 0 to %v", cfg.DeliveryDelay, MaxDeliveryDelay)
 	}
 	cfg.Edge = private.Edge.WithExchange(cfg.Edge, cfg.Exchange)
 	s := &Service{
-		cfg:       cfg,
-		draining:  make(chan struct{}),
-		budgets:   map[budgetID]*budget{},
-		complaint: rate.Sometimes{Interval: time.Minute},
+		cfg:           cfg,
+		draining:      make(chan struct{}),
+		budgets:       map[budgetID]*budget{},
+		unassignedLog: rate.Sometimes{Interval: time.Minute},
 	}
 	s.catalog.Store(&catalog{replaced: make(chan struct{})})
 	return s, cfg.Edge.Validate()
@@ -105,7 +105,7 @@ func (s *Service) SetPolicies(all map[string]*policy.Policy) {
 }
 
 // Drain ends all streams, each after its Envoy has got tokens for the time until it connects again. It does not wait.
-func (s *Service) Drain() { s.drains.Do(func() { close(s.draining) }) }
+func (s *Service) Drain() { s.drainOnce.Do(func() { close(s.draining) }) }
 
 // Close ends the service. Each Serve must have returned.
 func (s *Service) Close() {
@@ -130,8 +130,8 @@ type instant = time.Duration
 
 // The instants before and after all readings. Differences to them do not overflow.
 const (
-	longAgo instant = -1 << 62
-	never   instant = 1 << 62
+	distantPast instant = -1 << 62
+	never       instant = 1 << 62
 )
 
 func (s *Service) now() instant { return instant(s.cfg.Edge.Monotonic()) }

@@ -56,7 +56,7 @@ func (w *world) fault(r *rand.Rand, kind int) {
 	case 1:
 		w.do(func() { e.delay = time.Duration(r.Int64N(int64(longest))) })
 	case 2, 3:
-		w.do(func() { e.delay = DefaultConfig().Handover })
+		w.do(func() { e.delay = DefaultConfig().DeliveryDelay })
 	case 4:
 		w.do(func() { e.link.cut(); e.node = r.IntN(len(w.nodes)) })
 	case 5:

@@ -22,7 +22,7 @@ type envoyOptions struct {
 func (o *envoyOptions) register(f *pflag.FlagSet, about string) {
 	f.StringVar(&o.address, "envoy", "", "`address` for Envoy's rate limit services, such as 127.0.0.1:7704; "+about)
 	f.BoolVar(&o.insecure, "envoy-insecure", false, "serve --envoy without TLS and roles: anyone who reaches it may use up budgets")
-	f.DurationVar(&o.handover, "envoy-handover", quota.DefaultConfig().Handover,
+	f.DurationVar(&o.handover, "envoy-handover", quota.DefaultConfig().DeliveryDelay,
 		"how long a quota assignment may take to reach an Envoy; one that takes longer can be spent after its window")
 }
 
@@ -41,8 +41,8 @@ func (o *envoyOptions) validate(exposed bool) error {
 	case host != "localhost" && !net.ParseIP(host).IsLoopback() && !exposed && !o.insecure:
 		return fmt.Errorf("--envoy: %q is reachable from other machines, and there is no TLS: "+
 			"add --envoy-insecure if everyone who reaches it may use up budgets", o.address)
-	case o.handover < 0 || o.handover > quota.MaxHandover:
-		return fmt.Errorf("--envoy-handover: got %v, want 0 to %v", o.handover, quota.MaxHandover)
+	case o.handover < 0 || o.handover > quota.MaxDeliveryDelay:
+		return fmt.Errorf("--envoy-handover: got %v, want 0 to %v", o.handover, quota.MaxDeliveryDelay)
 	}
 	return nil
 }

@@ -51,7 +51,7 @@ func startObserved(t *testing.T, nodes int) *realCluster {
 		})
 	}
 	// The counts are of one minute: what a test does must be in the same one.
-	within(t, "a minute has at least 20 s left", func() bool { return time.Now().UnixMilli()%monitor.Window < 40_000 })
+	within(t, "a minute has at least 20 s left", func() bool { return time.Now().UnixMilli()%monitor.WindowMs < 40_000 })
 	return c
 }
 
@@ -89,7 +89,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	s := res.Snapshot
-	if s.Meta.Mode != "cluster" || s.Meta.NodeId != c.members[2].id || s.Meta.WindowMs != monitor.Window ||
+	if s.Meta.Mode != "cluster" || s.Meta.NodeId != c.members[2].id || s.Meta.WindowMs != monitor.WindowMs ||
 		len(header.Get(reason.MissingNodesHeader)) != 0 {
 		t.Errorf("meta %v, missing %v", s.Meta, header.Get(reason.MissingNodesHeader))
 	}
