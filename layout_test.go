@@ -6,6 +6,7 @@ import (
 	"go/token"
 	"io/fs"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -15,182 +16,191 @@ import (
 
 const module = "github.com/tkcoord/tkcoord"
 
-// mayImport says which of our packages each directory may import, by prefix:
-// imports point down. What is not listed here may be imported by nobody but
-// itself.
-var mayImport = map[string][]string{
-	"access":     {"internal/secretfile"},
-	"api":        {},
-	"api/reason": {},
-	"api/wire": {"api/reason", "api/tkcoordv1", "api/throttlekitv1", "fsm", "clock", "escrow", "strategy",
-		"concurrency", "policy"},
-	"internal/secretfile":  {},
-	"internal/mutant":      {},
-	"internal/memnet":      {},
-	"internal/spelling":    {},
-	"internal/wan":         {},
-	"internal/debs":        {},
-	"internal/ports":       {},
-	"internal/testenv":     {},
-	"internal/pki":         {},
-	"internal/ca":          {"access", "internal/pki"},
-	"internal/rpclimit":    {},
-	"internal/edgehook":    {"api/tkcoordv1", "clock", "escrow"},
-	"internal/private":     {"edge", "internal/edgehook"},
-	"edge/internal":        {"edge", "api/tkcoordv1", "clock", "concurrency", "internal/private", "server/servertest"},
-	"internal/deadline":    {},
-	"internal/faulthook":   {"clock"},
-	"internal/fakecluster": {"api", "fsm", "clock", "policy", "strategy"},
-	"clock":                {"internal/mutant"},
-	"escrow":               {"clock", "internal/mutant"},
-	"forecast":             {"escrow", "clock"},
-	"strategy":             {"escrow", "clock"},
-	"concurrency":          {"escrow", "clock"},
-	"policy":               {"escrow", "strategy", "concurrency", "clock", "internal/spelling"},
-	"server": {"server/envoy", "server/monitor", "server/rpc", "server/tier", "federation", "transport",
-		"access", "fsm", "escrow", "policy", "internal/pki"},
-	"server/servertest": {"server", "internal/memnet", "edge", "transport", "fsm", "escrow/region", "policy"},
-	"server/monitor":    {"strategy"},
-	"fsm":               {"clock", "escrow", "strategy", "concurrency", "policy", "internal/mutant", "internal/deadline"},
-	"edge": {"edge", "internal/secretfile", "escrow", "forecast", "concurrency", "clock", "api/reason",
-		"api/tkcoordv1", "api/throttlekitv1", "internal/mutant", "internal/pki", "internal/edgehook", "internal/deadline"},
-	"server/tier": {"edge", "escrow", "clock", "policy", "strategy", "internal/edgehook", "internal/private"},
-	"server/envoy": {"server/envoy", "access", "internal/rpclimit", "api/envoyv1", "edge", "server/tier",
-		"clock", "escrow", "strategy", "policy", "internal/mutant", "internal/edgehook", "internal/private", "internal/deadline"},
-	"transport":            {"transport", "access", "fsm", "clock", "escrow", "policy", "internal/mutant", "internal/pki"},
-	"transport/internal":   {},
-	"transport/store":      {"transport/internal", "fsm", "internal/mutant"},
-	"transport/gossip":     {"transport/internal"},
-	"transport/stream":     {"transport/internal", "transport/store", "access", "fsm", "internal/pki"},
-	"transport/membership": {"transport/internal", "transport/gossip", "transport/stream", "internal/mutant"},
-	"server/rpc": {"api", "access", "internal/rpclimit", "internal/pki", "transport", "server/monitor",
-		"fsm", "clock", "escrow", "strategy", "concurrency", "policy", "internal/mutant"},
-	"federation": {"api", "transport", "fsm", "forecast", "clock", "escrow", "concurrency", "policy", "internal/mutant",
-		"internal/deadline"},
-	"cmd": {"cmd", "server", "federation", "internal/wan", "internal/ports", "internal/secretfile",
-		"internal/pki", "access", "api", "server/rpc", "server/tier", "transport", "edge", "server/monitor", "fsm",
-		"clock", "escrow", "strategy", "concurrency", "policy", "internal/faulthook", "internal/ca", "internal/spelling"},
-	"jepsen": {"jepsen", "internal/fakecluster", "internal/ports", "internal/testenv", "federation",
-		"access", "cmd", "api", "server/rpc", "transport", "edge", "fsm", "clock", "escrow", "strategy", "concurrency",
-		"policy", "internal/mutant", "internal/faulthook", "internal/edgehook", "internal/private", "internal/deadline",
-		"internal/ca", "internal/pki"},
-	"deploy":   {},
-	"examples": {"edge"},
-	"interop":  {"edge", "internal/ports", "internal/debs", "internal/testenv", "jepsen/host", "jepsen/history"},
+// domain lists the packages that define limits and their arithmetic.
+const domain = "clock escrow strategy concurrency policy"
+
+// mayImport maps a directory to the project's packages that its non-test files may import, separated
+// by spaces. A key or a package stands for its whole directory tree, and the longest matching key
+// applies. A directory may always import the packages under its own key, and internal/mutant.
+var mayImport = map[string]string{
+	// The deterministic core.
+	"clock":       "",
+	"escrow":      "clock",
+	"forecast":    "clock escrow",
+	"strategy":    "clock escrow",
+	"concurrency": "clock escrow",
+	"policy":      domain + " internal/spelling",
+	"fsm":         domain + " internal/deadline",
+
+	// The contract.
+	"api":      "",
+	"api/wire": domain + " api fsm",
+
+	// The SDK.
+	"edge": "clock escrow forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
+		"internal/deadline internal/edgehook internal/pki internal/secretfile",
+	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server/servertest",
+
+	// The Raft node.
+	"transport":            "clock escrow policy access fsm transport internal/pki",
+	"transport/internal":   "",
+	"transport/store":      "fsm transport/internal",
+	"transport/gossip":     "transport/internal",
+	"transport/stream":     "access fsm transport/internal transport/store internal/pki",
+	"transport/membership": "transport/internal transport/gossip transport/stream",
+
+	// The server and its command line.
+	"access":         "internal/secretfile",
+	"federation":     domain + " api forecast fsm transport internal/deadline",
+	"server/monitor": "strategy",
+	"server/tier":    domain + " edge internal/edgehook internal/private",
+	"server/rpc":     domain + " access api fsm transport server/monitor internal/pki internal/rpclimit",
+	"server/envoy": domain + " access api/envoyv1 edge server/tier " +
+		"internal/deadline internal/edgehook internal/private internal/rpclimit",
+	"server":            domain + " access federation fsm transport server/envoy server/monitor server/rpc server/tier internal/pki",
+	"server/servertest": domain + " edge fsm server transport internal/memnet",
+	"cmd": domain + " access api edge federation fsm server transport internal/ca internal/faulthook " +
+		"internal/pki internal/ports internal/secretfile internal/spelling internal/wan",
+
+	// Internal packages. Those that are not listed import nothing of the project.
+	"internal/ca":          "access internal/pki",
+	"internal/edgehook":    "clock escrow api/tkcoordv1",
+	"internal/fakecluster": domain + " api fsm",
+	"internal/faulthook":   "clock",
+	"internal/private":     "edge internal/edgehook",
+
+	// Programs that use the product from the outside.
+	"examples": "edge",
+	"interop":  "edge jepsen/history jepsen/host internal/debs internal/ports internal/testenv",
+	"jepsen":   domain + " access api edge federation fsm server transport internal",
 }
 
-// pure are the packages that are values in, values out.
-var pure = []string{"clock", "escrow", "forecast", "strategy", "concurrency", "policy", "fsm", "internal/deadline"}
+// corePackages must be deterministic: they use no clock, I/O, randomness or concurrency.
+var corePackages = strings.Fields(domain + " forecast fsm internal/deadline")
 
-// doubles are those of them that compute in IEEE doubles, as the ThrottleKit
-// contract does, in an order that is the same on every architecture. policy
-// only holds such numbers, and what forecast computes is nobody's replicated state.
-var doubles = []string{"forecast", "strategy", "concurrency", "policy"}
+// floatPackages are the core packages that may use float64. The ThrottleKit contract defines the
+// strategies and the adaptive limit in IEEE doubles, with a fixed order of operations. Package policy
+// only stores such numbers, and the results of package forecast are not replicated.
+var floatPackages = []string{"forecast", "strategy", "concurrency", "policy"}
 
-// impure is what they must not know. escrow's leases use sync/atomic: they are
-// spent by many goroutines of an edge.
-var impure = []string{
+// impureImports are forbidden in the core. The one exception is sync/atomic in package escrow, because
+// many goroutines of an edge spend from one lease.
+var impureImports = []string{
 	"time", "os", "net", "net/http", "math/rand", "math/rand/v2", "crypto/rand", "sync", "sync/atomic",
 	"log", "log/slog", "context", "runtime", "unsafe",
 }
 
-// place returns the entry of mayImport that a directory belongs to, the longest
-// one that fits.
-func place(dir string) string {
-	best := ""
-	for p := range mayImport {
-		if (dir == p || strings.HasPrefix(dir, p+"/")) && len(p) > len(best) {
-			best = p
-		}
-	}
-	return best
+// A sourceFile is a parsed Go file of the repository.
+type sourceFile struct {
+	*ast.File
+	path string // relative to the repository's root, with slashes
+	text string
+	fset *token.FileSet
 }
 
-// TestLayout reads the imports of every file and holds them against the rules.
-func TestLayout(t *testing.T) {
-	files := 0
-	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
+func parseSource(t *testing.T, path, text string) sourceFile {
+	t.Helper()
+	fset := token.NewFileSet()
+	file, err := parser.ParseFile(fset, path, text, parser.ParseComments|parser.SkipObjectResolution)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return sourceFile{File: file, path: path, text: text, fset: fset}
+}
+
+// sourceFiles returns the Go files of all modules in the repository, whatever their build tags.
+func sourceFiles(t *testing.T) []sourceFile {
+	t.Helper()
+	var files []sourceFile
+	err := filepath.WalkDir(".", func(name string, entry fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
-		if d.IsDir() && (strings.HasPrefix(d.Name(), ".") && path != "." || d.Name() == "testdata" || path == "tools") {
+		hidden := name != "." && strings.HasPrefix(entry.Name(), ".")
+		if entry.IsDir() && (hidden || entry.Name() == "testdata" || name == "tools") {
 			return fs.SkipDir
 		}
-		if d.IsDir() || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
+		if entry.IsDir() || !strings.HasSuffix(name, ".go") {
 			return nil
 		}
-		files++
-		checkFile(t, filepath.ToSlash(path))
+		text, err := os.ReadFile(name)
+		if err != nil {
+			return err
+		}
+		files = append(files, parseSource(t, filepath.ToSlash(name), string(text)))
 		return nil
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if files < 50 {
-		t.Fatalf("only %d files were read", files)
+	if len(files) < 50 {
+		t.Fatalf("found only %d Go files", len(files))
+	}
+	return files
+}
+
+// TestLayout checks the imports of all non-test files against mayImport, and that the core is
+// deterministic.
+func TestLayout(t *testing.T) {
+	for _, file := range sourceFiles(t) {
+		if strings.HasSuffix(file.path, "_test.go") {
+			continue
+		}
+		layer := layerOf(path.Dir(file.path))
+		isCore := slices.Contains(corePackages, layer)
+		for _, spec := range file.Imports {
+			name, _ := strconv.Unquote(spec.Path.Value)
+			if dir, ours := strings.CutPrefix(name, module+"/"); ours && !importAllowed(layer, dir) {
+				t.Errorf("%s imports %s, but mayImport allows %s only %q", file.path, dir, layer, mayImport[layer])
+			}
+			impure := slices.Contains(impureImports, name) || strings.HasPrefix(name, "google.golang.org/")
+			if isCore && impure && !(layer == "escrow" && name == "sync/atomic") {
+				t.Errorf("%s imports %q, but the core must be deterministic", file.path, name)
+			}
+		}
+		if isCore {
+			checkDeterministic(t, file, slices.Contains(floatPackages, layer))
+		}
 	}
 }
 
-func checkFile(t *testing.T, path string) {
-	src, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	f, err := parser.ParseFile(token.NewFileSet(), path, src, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	dir := filepath.ToSlash(filepath.Dir(path))
-	p := place(dir)
-	if p == "" {
-		t.Errorf("%s lies in no place of the layout: say in mayImport what it may know", path)
-		return
-	}
-	core := slices.Contains(pure, p)
-	for _, spec := range f.Imports {
-		name, _ := strconv.Unquote(spec.Path.Value)
-		if ours, ok := strings.CutPrefix(name, module+"/"); ok && !allowed(p, dir, ours) {
-			t.Errorf("%s imports %s: %s may import %v", path, ours, p, mayImport[p])
-		}
-		if core && (slices.Contains(impure, name) || strings.HasPrefix(name, "google.golang.org/")) &&
-			!(p == "escrow" && name == "sync/atomic") {
-			t.Errorf("%s imports %q: the core is values in, values out", path, name)
+// inTree reports whether dir is the directory root or lies below it.
+func inTree(dir, root string) bool { return dir == root || strings.HasPrefix(dir, root+"/") }
+
+// layerOf returns the longest key of mayImport whose tree contains dir, or dir itself if there is none.
+func layerOf(dir string) string {
+	for layer := dir; layer != "."; layer = path.Dir(layer) {
+		if _, ok := mayImport[layer]; ok {
+			return layer
 		}
 	}
-	if core {
-		checkCore(t, path, f, slices.Contains(doubles, p))
-	}
+	return dir
 }
 
-func allowed(p, dir, ours string) bool {
-	if ours == dir || place(ours) == p {
+// importAllowed reports whether the files of a layer may import the package in dir.
+func importAllowed(layer, dir string) bool {
+	if layerOf(dir) == layer || dir == "internal/mutant" {
 		return true
 	}
-	for _, m := range mayImport[p] {
-		if ours == m || strings.HasPrefix(ours, m+"/") {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(strings.Fields(mayImport[layer]), func(root string) bool { return inTree(dir, root) })
 }
 
-// checkCore refuses goroutines and channels in the core, and floating point
-// unless it is allowed there: replicas must agree bit for bit, on every
-// architecture.
-func checkCore(t *testing.T, path string, f *ast.File, doubles bool) {
-	ast.Inspect(f, func(n ast.Node) bool {
-		switch n := n.(type) {
+// checkDeterministic reports goroutines, channels and floating point in a file of the core. Replicas
+// must agree bit for bit on every architecture.
+func checkDeterministic(t *testing.T, file sourceFile, allowFloat64 bool) {
+	ast.Inspect(file.File, func(node ast.Node) bool {
+		switch node := node.(type) {
 		case *ast.GoStmt:
-			t.Errorf("%s starts a goroutine", path)
+			t.Errorf("%s starts a goroutine", file.path)
 		case *ast.ChanType, *ast.SelectStmt:
-			t.Errorf("%s uses channels", path)
+			t.Errorf("%s uses channels", file.path)
 		case *ast.Ident:
-			if n.Name == "float64" && !doubles || n.Name == "float32" {
-				t.Errorf("%s uses %s: the ledger's arithmetic is integral", path, n.Name)
+			if node.Name == "float64" && !allowFloat64 || node.Name == "float32" {
+				t.Errorf("%s uses %s, but its package must compute with integers", file.path, node.Name)
 			}
 		case *ast.BasicLit:
-			if n.Kind == token.FLOAT && !doubles {
-				t.Errorf("%s has the floating-point number %s", path, n.Value)
+			if node.Kind == token.FLOAT && !allowFloat64 {
+				t.Errorf("%s has the floating-point literal %s", file.path, node.Value)
 			}
 		}
 		return true
