@@ -18,7 +18,7 @@ import (
 // accessOptions say who may do what at a node.
 type accessOptions struct {
 	roles                              string
-	callers                            string // file
+	callersFile                        string // file
 	fleetSecretFile, monitorSecretFile string
 	gossipKeyFile                      string
 	plainGRPC                          bool
@@ -26,43 +26,43 @@ type accessOptions struct {
 
 // Forms of --roles.
 const (
-	enforce = "enforce"
-	warn    = "warn"
+	rolesEnforce = "enforce"
+	rolesWarn    = "warn"
 )
 
 func (o *accessOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.roles, "roles", o.roles, "`enforce or warn`: "+
 		"whether callers are refused what their certificate or token does not allow, or only counted, see tkcoord refused")
-	f.StringVar(&o.callers, "callers", "", "`file` that gives roles to tokens, and to certificates that name none; see docs/security.md")
+	f.StringVar(&o.callersFile, "callers", "", "`file` that gives roles to tokens, and to certificates that name none; see docs/security.md")
 	f.BoolVar(&o.plainGRPC, "tls-ends-before", false,
 		"a proxy or mesh ends TLS before --grpc, which is plaintext then; callers and nodes show tokens, see --callers")
 	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the keys of gossip, each 16, 24 or 32 bytes in base64, "+
 		"one a line: the first encrypts, all are accepted. "+
 		"Required unless --gossip is a loopback address. "+envName("gossip-key")+" may have a key itself")
 	f.StringVar(&o.fleetSecretFile, "fleet-secret-file", "",
-		"`file` with the secrets of Fleet, one a line: callers must show one of them. "+secretVariables("fleet-secret"))
+		"`file` with the secrets of Fleet, one a line: callers must show one of them. "+secretEnvHelp("fleet-secret"))
 	f.StringVar(&o.monitorSecretFile, "monitor-secret-file", "",
 		"`file` with the secrets of Monitor, one a line: callers must show one of them, and nodes show the first. "+
-			secretVariables("monitor-secret"))
+			secretEnvHelp("monitor-secret"))
 }
 
 // validate reports what does not fit together. tls is whether the node has certificates.
-func (o *accessOptions) validate(tls bool) error {
+func (o *accessOptions) validate(hasTLS bool) error {
 	var errs []error
-	if o.roles != enforce && o.roles != warn {
+	if o.roles != rolesEnforce && o.roles != rolesWarn {
 		errs = append(errs, fmt.Errorf("--roles: got %q, want enforce or warn", o.roles))
 	}
-	if o.plainGRPC && o.callers == "" {
+	if o.plainGRPC && o.callersFile == "" {
 		errs = append(errs, errors.New("--tls-ends-before: without certificates callers need tokens: give --callers"))
 	}
 	quiet := slog.New(slog.DiscardHandler)
-	if o.callers != "" {
-		c, err := access.OpenCallers(o.callers, quiet)
+	if o.callersFile != "" {
+		c, err := access.OpenCallers(o.callersFile, quiet)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("--callers: %w", err))
-		} else if (o.plainGRPC || !tls) && c.NodeToken() == "" {
+		} else if (o.plainGRPC || !hasTLS) && c.NodeToken() == "" {
 			errs = append(errs,
-				fmt.Errorf("--callers: %s has no token of the role node, which nodes show each other without TLS", o.callers))
+				fmt.Errorf("--callers: %s has no token of the role node, which nodes show each other without TLS", o.callersFile))
 		}
 	}
 	if _, err := openGossipKeys("", o.gossipKeyFile, quiet); err != nil {
@@ -79,10 +79,10 @@ func (o *accessOptions) validate(tls bool) error {
 }
 
 // configure sets what a server needs to know.
-func (o *accessOptions) configure(c *server.Config, d *doorOptions, log *slog.Logger) (err error) {
-	c.Lenient = o.roles == warn
-	if o.callers != "" {
-		c.Callers, err = access.OpenCallers(o.callers, log)
+func (o *accessOptions) configure(c *server.Config, d *serviceOptions, log *slog.Logger) (err error) {
+	c.Lenient = o.roles == rolesWarn
+	if o.callersFile != "" {
+		c.Callers, err = access.OpenCallers(o.callersFile, log)
 		if err != nil {
 			return err
 		}
@@ -147,9 +147,9 @@ func openSecrets(setting, path string, log *slog.Logger) (func() []string, error
 			return nil, errors.New("no secret in it")
 		}
 		for i, s := range all {
-			if !showable(s) {
+			if !isSendableSecret(s) {
 				return nil, fmt.Errorf("secret %d is one that no client could send, want at most %d printable ASCII characters",
-					i+1, maxSecret)
+					i+1, maxSecretLength)
 			}
 		}
 		return append(all, own...), nil

@@ -11,9 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 )
 
-// beatEvery is how often a heartbeat renews the slot. Without one it ends after
+// heartbeatInterval is how often a heartbeat renews the slot. Without one it ends after
 // two seconds.
-const beatEvery = time.Second
+const heartbeatInterval = time.Second
 
 // admitFlags are those of admit.
 type admitFlags struct {
@@ -24,13 +24,13 @@ type admitFlags struct {
 // An admitReport is the JSON form of admit.
 type admitReport struct {
 	decisionReport
-	Policy    string `json:"policy"`
-	Key       string `json:"key"`
-	LeaseID   string `json:"lease_id"` // "" if not admitted
-	ExpiresAt int64  `json:"lease_expires_at_ms"`
-	Axis      string `json:"binding_axis"` // the limit that denied it
-	Beats     int    `json:"heartbeats"`
-	Released  bool   `json:"released"`
+	Policy      string `json:"policy"`
+	Key         string `json:"key"`
+	LeaseID     string `json:"lease_id"` // "" if not admitted
+	ExpiresAt   int64  `json:"lease_expires_at_ms"`
+	BindingAxis string `json:"binding_axis"` // the limit that denied it
+	Heartbeats  int    `json:"heartbeats"`
+	Released    bool   `json:"released"`
 }
 
 func newAdmitCommand(a *cli) *cobra.Command {
@@ -70,9 +70,9 @@ seconds. The exit code is 3 if the request was denied.`,
 // admit takes a slot, shows it, keeps it and gives it back.
 func (a *cli) admit(ctx context.Context, c *client, args []string, f admitFlags) error {
 	r := &admitReport{Policy: args[0], Key: args[1]}
-	once := rand.Text()
-	res, err := ask(ctx, c, counts, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.AdmitResponse, error) {
-		return l.Admit(ctx, &throttlekitv1.AdmitRequest{Policy: r.Policy, Key: r.Key, IdempotencyKey: once})
+	idempotencyKey := rand.Text()
+	res, err := callLimiter(ctx, c, retryDeduplicated, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.AdmitResponse, error) {
+		return l.Admit(ctx, &throttlekitv1.AdmitRequest{Policy: r.Policy, Key: r.Key, IdempotencyKey: idempotencyKey})
 	})
 	if err != nil {
 		return err
@@ -81,17 +81,17 @@ func (a *cli) admit(ctx context.Context, c *client, args []string, f admitFlags)
 	if err != nil {
 		return err
 	}
-	r.LeaseID, r.ExpiresAt, r.Axis = res.LeaseId, res.LeaseExpiresAt, res.BindingAxis
-	if a.opts.output != asJSON {
+	r.LeaseID, r.ExpiresAt, r.BindingAxis = res.LeaseId, res.LeaseExpiresAt, res.BindingAxis
+	if a.opts.output != formatJSON {
 		if err := r.write(a); err != nil {
 			return err
 		}
 	}
 	if r.LeaseID != "" {
-		err = r.keep(ctx, c, f)
+		err = r.holdAndRelease(ctx, c, f)
 	}
 	switch {
-	case a.opts.output == asJSON:
+	case a.opts.output == formatJSON:
 		err = errors.Join(err, writeJSON(a.stdout, r))
 	case r.Released:
 		err = errors.Join(err, a.print("released\n"))
@@ -107,33 +107,33 @@ func (r *admitReport) write(a *cli) error {
 	t.row("ADMITTED", "LIMIT", "REMAINING", "RETRY IN", "DENIED BY", "LEASE", "EXPIRES")
 	retry := ""
 	if !r.Allowed {
-		retry = span(r.RetryAfterMs)
+		retry = formatDuration(r.RetryAfterMs)
 	}
-	t.row(yesNo(r.Allowed), r.Limit, r.Remaining, retry, r.Axis, r.LeaseID, instant(r.ExpiresAt))
+	t.row(yesNo(r.Allowed), r.Limit, r.Remaining, retry, r.BindingAxis, r.LeaseID, formatMillis(r.ExpiresAt))
 	return t.write(a.stdout)
 }
 
-// keep holds the slot for its time, or until ctx ends, and releases it.
-func (r *admitReport) keep(ctx context.Context, c *client, f admitFlags) error {
-	held := r.beat(ctx, c, f.hold)
-	_, err := ask(context.WithoutCancel(ctx), c, repeats,
+// holdAndRelease holds the slot for its time, or until ctx ends, and releases it.
+func (r *admitReport) holdAndRelease(ctx context.Context, c *client, f admitFlags) error {
+	holdErr := r.sendHeartbeats(ctx, c, f.hold)
+	_, err := callLimiter(context.WithoutCancel(ctx), c, retrySafe,
 		func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.ReleaseResponse, error) {
 			return l.Release(ctx, &throttlekitv1.ReleaseRequest{LeaseId: r.LeaseID, Dropped: f.dropped})
 		})
 	if err != nil {
 		err = fmt.Errorf("release the slot, which is taken back within two seconds: %w", err)
 	}
-	r.Released = err == nil && held == nil
-	return errors.Join(held, err)
+	r.Released = err == nil && holdErr == nil
+	return errors.Join(holdErr, err)
 }
 
 var errReclaimed = errors.New("the slot was taken back: no heartbeat arrived for two seconds")
 
-// beat keeps the slot with a heartbeat each second.
-func (r *admitReport) beat(ctx context.Context, c *client, d time.Duration) error {
+// sendHeartbeats keeps the slot with a heartbeat each second.
+func (r *admitReport) sendHeartbeats(ctx context.Context, c *client, d time.Duration) error {
 	end := time.NewTimer(d)
 	defer end.Stop()
-	tick := time.NewTicker(beatEvery)
+	tick := time.NewTicker(heartbeatInterval)
 	defer tick.Stop()
 	for {
 		select {
@@ -143,7 +143,7 @@ func (r *admitReport) beat(ctx context.Context, c *client, d time.Duration) erro
 			return nil
 		case <-tick.C:
 		}
-		res, err := ask(ctx, c, repeats,
+		res, err := callLimiter(ctx, c, retrySafe,
 			func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.HeartbeatResponse, error) {
 				return l.Heartbeat(ctx, &throttlekitv1.HeartbeatRequest{LeaseIds: []string{r.LeaseID}})
 			})
@@ -155,7 +155,7 @@ func (r *admitReport) beat(ctx context.Context, c *client, d time.Duration) erro
 		case len(res.LiveIds) == 0:
 			return errReclaimed
 		}
-		r.Beats++
+		r.Heartbeats++
 		r.ExpiresAt = res.NextDeadline
 	}
 }

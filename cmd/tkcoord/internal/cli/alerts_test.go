@@ -120,7 +120,7 @@ func TestNoFalseAlerts(t *testing.T) {
 	n := newNode(t, "n1", "e2e")
 	for range 2 { // the second time it has a cluster already
 		n.start()
-		found(t, nil, n)
+		bootstrapNodes(t, nil, n)
 		within(t, "no alert fires, and the node tells how far its wall clock is off", func() bool {
 			_, body := httpGet(t, n.cfg.HTTPAddress, "/metrics")
 			return len(firing(n.cfg.HTTPAddress)) == 0 && strings.Contains(body, "\ntkcoord_clock_wall_offset_milliseconds ")

@@ -30,9 +30,9 @@ func (c *contractAddress) register(f *pflag.FlagSet) {
 	_ = errors.Join(f.MarkHidden("host"), f.MarkHidden("port")) // they are defined
 }
 
-// over puts the address in the place of grpc if one of its flags is given, and returns a
+// overrideGRPC puts the address in the place of grpc if one of its flags is given, and returns a
 // line that says so, "" if not.
-func (c *contractAddress) over(flags *pflag.FlagSet, grpc *string) (line string, err error) {
+func (c *contractAddress) overrideGRPC(flags *pflag.FlagSet, grpc *string) (line string, err error) {
 	if !flags.Changed("host") && !flags.Changed("port") {
 		return "", nil
 	}
@@ -46,8 +46,8 @@ func (c *contractAddress) over(flags *pflag.FlagSet, grpc *string) (line string,
 	return "--host and --port are read as --grpc " + *grpc, nil
 }
 
-// registerContract defines what --port and --config mean to a development cluster.
-func (o *devOptions) registerContract(f *pflag.FlagSet) {
+// registerContractFlags defines what --port and --config mean to a development cluster.
+func (o *devOptions) registerContractFlags(f *pflag.FlagSet) {
 	f.IntVarP(&o.basePort, "port", "p", o.basePort, "another name of --base-port")
 	f.StringArrayVarP(&o.policies, "config", "c", o.policies, "another name of --policies, with port 50051 unless one is given")
 	_ = errors.Join(f.MarkHidden("port"), f.MarkHidden("config")) // they are defined
@@ -63,9 +63,9 @@ func refuseBothNames(flags *pflag.FlagSet) error {
 	return nil
 }
 
-// contractLine completes the options if --port or --config is given, and returns a line that
+// applyContractFlags completes the options if --port or --config is given, and returns a line that
 // says what they mean, "" if neither is.
-func (o *devOptions) contractLine(flags *pflag.FlagSet) string {
+func (o *devOptions) applyContractFlags(flags *pflag.FlagSet) string {
 	config, port := flags.Changed("config"), flags.Changed("port")
 	if config && !port && !flags.Changed("base-port") {
 		o.basePort, port = contractPort, true
@@ -79,12 +79,12 @@ func (o *devOptions) contractLine(flags *pflag.FlagSet) string {
 	return ""
 }
 
-// ofPolicies finds the key that every policy file has and no file of settings.
-var ofPolicies = regexp.MustCompile(`\blimiters["']?\s*:`)
+// policyFilePattern finds the key that every policy file has and no file of settings.
+var policyFilePattern = regexp.MustCompile(`\blimiters["']?\s*:`)
 
-// errPolicies says what to do with policies that are given to a node, as to the contract's
+// errPoliciesAsSettings says what to do with policies that are given to a node, as to the contract's
 // server.
-func errPolicies(file string) error {
+func errPoliciesAsSettings(file string) error {
 	return fmt.Errorf("--config: %s has policies, and this is for settings of a node. Policies belong to the cluster: "+
 		"give them to tkcoord init --policies %[1]s, or to tkcoord policy apply -f %[1]s once there is one", file)
 }

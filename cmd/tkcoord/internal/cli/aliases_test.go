@@ -23,12 +23,12 @@ func TestContractFlags(t *testing.T) {
 		if err := flags.Parse(strings.Fields(tt.args)); err != nil {
 			t.Fatal(err)
 		}
-		if err := resolve(flags, "", func(name string) string {
+		if err := resolveSettings(flags, "", func(name string) string {
 			return map[string]string{"TKCOORD_PORT": "tcp://10.0.0.1:7700"}[name]
 		}); err != nil {
 			t.Fatal(err)
 		}
-		line, err := o.contract.over(flags, &o.grpc)
+		line, err := o.contract.overrideGRPC(flags, &o.grpc)
 		if err != nil {
 			line, o.grpc = err.Error(), ""
 		}
@@ -49,11 +49,11 @@ func TestContractFlags(t *testing.T) {
 	} {
 		o, flags := devOptions{basePort: 7700}, pflag.NewFlagSet("dev", pflag.ContinueOnError)
 		flags.IntVar(&o.basePort, "base-port", o.basePort, "")
-		o.registerContract(flags)
+		o.registerContractFlags(flags)
 		if err := flags.Parse(strings.Fields(tt.args)); err != nil {
 			t.Fatal(err)
 		}
-		if line := o.contractLine(flags); line != tt.line || strings.Join(o.policies, " ") != tt.policies || o.basePort != tt.port {
+		if line := o.applyContractFlags(flags); line != tt.line || strings.Join(o.policies, " ") != tt.policies || o.basePort != tt.port {
 			t.Errorf("dev %s: %q, policies %q, port %d, want %+v", tt.args, line, o.policies, o.basePort, tt)
 		}
 	}
@@ -65,7 +65,7 @@ func TestPoliciesAreNoSettings(t *testing.T) {
 		file := fileOf(t, "limits.yaml", text)
 		o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
 		o.register(flags)
-		err := resolve(flags, file, func(string) string { return "" })
+		err := resolveSettings(flags, file, func(string) string { return "" })
 		if err == nil || !strings.Contains(err.Error(), "tkcoord init --policies "+file) ||
 			!strings.Contains(err.Error(), "tkcoord policy apply -f "+file) {
 			t.Errorf("%s: %v, want the commands that take policies", text, err)

@@ -41,7 +41,7 @@ repeats none, also if nodes fail. With --output json it then writes a record a l
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
-			req.SinceMs, err = sinceWhen(since, time.Now())
+			req.SinceMs, err = parseSince(since, time.Now())
 			if err != nil {
 				return usageError{err}
 			}
@@ -62,8 +62,8 @@ repeats none, also if nodes fail. With --output json it then writes a record a l
 	return cmd
 }
 
-// sinceWhen reads an instant, or how long before now it was, as Unix ms. "" is 0.
-func sinceWhen(s string, now time.Time) (int64, error) {
+// parseSince reads an instant, or how long before now it was, as Unix ms. "" is 0.
+func parseSince(s string, now time.Time) (int64, error) {
 	if s == "" {
 		return 0, nil
 	}
@@ -105,7 +105,7 @@ type auditRecord struct {
 	Changes []policy.Change `json:"changes"`
 	More    int64           `json:"more"`
 
-	at int64 // as At, in Unix ms
+	atMs int64 // as At, in Unix ms
 }
 
 func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest, follow bool) error {
@@ -120,11 +120,11 @@ func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditReque
 			report.Dropped, report.DroppedDenied, cluster = res.Dropped, res.DroppedDenied, res.ClusterId
 		}
 		for _, w := range res.Records {
-			r, err := readAudit(w)
+			r, err := auditRecordFromProto(w)
 			if err != nil {
 				return err
 			}
-			if a.opts.output == asJSON && !follow {
+			if a.opts.output == formatJSON && !follow {
 				report.Records = append(report.Records, r)
 			} else if err := a.showAudit(&r); err != nil {
 				return err
@@ -135,7 +135,7 @@ func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditReque
 			break
 		}
 	}
-	if a.opts.output == asJSON && !follow {
+	if a.opts.output == formatJSON && !follow {
 		return writeJSON(a.stdout, report)
 	}
 	if report.Dropped+report.DroppedDenied > 0 { // NB: not among the records, which a program may read
@@ -149,7 +149,7 @@ func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditReque
 }
 
 func getAudit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest) (*tkcoordv1.GetAuditResponse, error) {
-	return do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetAuditResponse, error) {
+	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetAuditResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).GetAudit(ctx, req)
 	})
 }
@@ -158,19 +158,19 @@ func getAudit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest) (*
 // behind, it waits until it has what comes after the last one that was shown.
 func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest, cluster string) error {
 	req.WaitMs = max(1, c.timeout.Milliseconds()/2)
-	troubled := false
+	warned := false
 	for ctx.Err() == nil {
 		res, err := getAudit(ctx, c, req)
 		switch {
 		case ctx.Err() != nil:
 			return nil
-		case err != nil && !passing(err):
+		case err != nil && !isTransient(err):
 			return err
 		case err != nil:
-			if !troubled {
+			if !warned {
 				fmt.Fprintf(a.stderr, "no answer, will go on when there is one: %s\n", oneLine(err.Error()))
 			}
-			troubled = true
+			warned = true
 			select {
 			case <-ctx.Done():
 			case <-time.After(time.Second):
@@ -179,12 +179,12 @@ func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAudi
 		case res.ClusterId != "" && res.ClusterId != cluster:
 			return fmt.Errorf("another cluster answers now: %s, it was %s", res.ClusterId, cluster)
 		}
-		troubled = false
+		warned = false
 		if res.Missed > 0 {
-			fmt.Fprintf(a.stderr, "%s dropped before they could be shown: the logs of the nodes have them\n", count(res.Missed, "record"))
+			fmt.Fprintf(a.stderr, "%s dropped before they could be shown: the logs of the nodes have them\n", pluralize(res.Missed, "record"))
 		}
 		for _, w := range res.Records {
-			r, err := readAudit(w)
+			r, err := auditRecordFromProto(w)
 			if err != nil {
 				return err
 			}
@@ -197,18 +197,18 @@ func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAudi
 	return nil
 }
 
-// passing reports whether an error may go away by itself.
-func passing(err error) bool {
-	_, none := errors.AsType[*nobody](err)
+// isTransient reports whether an error may go away by itself.
+func isTransient(err error) bool {
+	_, unavailable := errors.AsType[*unavailableError](err)
 	code := status.Code(err)
-	return none || errors.Is(err, context.DeadlineExceeded) || code == codes.Unavailable || code == codes.DeadlineExceeded
+	return unavailable || errors.Is(err, context.DeadlineExceeded) || code == codes.Unavailable || code == codes.DeadlineExceeded
 }
 
-func readAudit(w *tkcoordv1.AuditRecord) (auditRecord, error) {
+func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 	r := auditRecord{
-		Number: w.Number, At: instant(w.AtMs), Who: w.Caller, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node, Wall: instant(w.WallMs),
+		Number: w.Number, At: formatMillis(w.AtMs), Who: w.Caller, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node, Wall: formatMillis(w.WallMs),
 		What: w.Action, On: w.Target, Before: w.Before, After: w.After, Outcome: w.Outcome, Reason: w.Reason,
-		Denied: w.Denied, Skipped: w.Skipped, Ends: w.BeginNumber, Changes: []policy.Change{}, More: w.OmittedChanges, at: w.AtMs,
+		Denied: w.Denied, Skipped: w.Skipped, Ends: w.BeginNumber, Changes: []policy.Change{}, More: w.OmittedChanges, atMs: w.AtMs,
 	}
 	for _, c := range w.Changes {
 		var sides [2][]policy.Policy
@@ -233,7 +233,7 @@ func readAudit(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 // showAudit writes one record: what happened, who asked for it, and a line for each thing
 // that changed.
 func (a *cli) showAudit(r *auditRecord) error {
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		line, err := json.Marshal(r)
 		if err != nil {
 			return fmt.Errorf("audit record %d: %w", r.Number, err)
@@ -248,8 +248,8 @@ func (a *cli) showAudit(r *auditRecord) error {
 	case r.Before+r.After != "":
 		what += fmt.Sprintf(" (%s)", r.Before+r.After)
 	}
-	b.WriteString(fold("", fmt.Sprintf("%d  %s  %s  %s", r.Number, second(r.at), r.Outcome, what)))
-	by := "by " + r.caller()
+	b.WriteString(wrapText("", fmt.Sprintf("%d  %s  %s  %s", r.Number, formatSeconds(r.atMs), r.Outcome, what)))
+	by := "by " + r.callerText()
 	if r.From != "" {
 		by += " from " + r.From
 	}
@@ -262,7 +262,7 @@ func (a *cli) showAudit(r *auditRecord) error {
 	if r.Reason != "" {
 		by += ": " + r.Reason
 	}
-	b.WriteString(fold("    ", by))
+	b.WriteString(wrapText("    ", by))
 	if r.Skipped > 0 {
 		fmt.Fprintf(&b, "    %d denied requests before this one have no record\n", r.Skipped)
 	}
@@ -275,8 +275,8 @@ func (a *cli) showAudit(r *auditRecord) error {
 	return a.print("%s", b.String())
 }
 
-// caller is who asked, with the role.
-func (r *auditRecord) caller() string {
+// callerText is who asked, with the role.
+func (r *auditRecord) callerText() string {
 	who := cmp.Or(r.Who, "somebody")
 	if r.Role != "" {
 		who += " (" + r.Role + ")"

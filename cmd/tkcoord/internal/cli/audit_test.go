@@ -62,7 +62,7 @@ func TestAudit(t *testing.T) {
 	r.wants(t, exitDone, "")
 	c.golden(r, "audit-json")
 	for line := range strings.Lines(c.on("audit").stdout) {
-		if n := utf8.RuneCountInString(strings.TrimSpace(line)); n > columns {
+		if n := utf8.RuneCountInString(strings.TrimSpace(line)); n > terminalWidth {
 			t.Errorf("%d columns: %s", n, line)
 		}
 	}

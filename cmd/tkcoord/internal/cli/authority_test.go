@@ -66,10 +66,10 @@ func TestChangeOfAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	command := &client{addrs: c.addresses(), timeout: patience, creds: creds, links: map[string]*link{}}
+	command := &client{addrs: c.addresses(), timeout: patience, creds: creds, conns: map[string]*nodeConn{}}
 	defer command.Close()
 	asks := func(c *client) error {
-		_, err := do(t.Context(), c, repeats,
+		_, err := callCluster(t.Context(), c, retrySafe,
 			func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetPoliciesResponse, error) {
 				return tkcoordv1.NewAdminClient(conn).GetPolicies(ctx, &tkcoordv1.GetPoliciesRequest{})
 			})
@@ -122,7 +122,7 @@ func TestChangeOfAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	stranger := &client{addrs: c.addresses(), timeout: patience, creds: creds, links: map[string]*link{}}
+	stranger := &client{addrs: c.addresses(), timeout: patience, creds: creds, conns: map[string]*nodeConn{}}
 	defer stranger.Close()
 	if err := asks(stranger); err == nil {
 		t.Error("a certificate of the old authority is still good")

@@ -97,7 +97,7 @@ func (b *badInput) changedNothing(t *testing.T) {
 
 // A bad ask is answered with what is wrong about which field. It changes nothing,
 // and the other asks of the exchange are answered as if it were not there.
-func TestBadAsks(t *testing.T) {
+func TestBadLeaseRequests(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
 	week := int64(7 * 86_400_000)
@@ -384,7 +384,7 @@ func TestBadAdminCalls(t *testing.T) {
 
 // With TLS only who shows a certificate of the cluster's authority is heard, and
 // only nodes may use what is between nodes.
-func TestStrangersAtTheDoor(t *testing.T) {
+func TestUnauthenticatedConnections(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("starts a process")

@@ -86,8 +86,8 @@ func (n *realNode) start() *realNode {
 	return n
 }
 
-// found makes one cluster of nodes, with some policies.
-func found(t testing.TB, policies []policy.Policy, nodes ...*realNode) {
+// bootstrapNodes makes one cluster of nodes, with some policies.
+func bootstrapNodes(t testing.TB, policies []policy.Policy, nodes ...*realNode) {
 	t.Helper()
 	f := transport.Founding{Settings: fsm.DefaultSettings(), Policies: policies}
 	for _, n := range nodes {
@@ -152,7 +152,7 @@ func TestSixNodes(t *testing.T) {
 			within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
 		}
 	}
-	found(t, nil, nodes...)
+	bootstrapNodes(t, nil, nodes...)
 	ready()
 	id := nodes[0].status().ClusterId
 	nodes = append(nodes, newNode(t, "n6", "e2e", nodes[3]).start())
@@ -233,7 +233,7 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 func TestStrangersStayOut(t *testing.T) {
 	t.Parallel()
 	ours := newNode(t, "n1", "ours").start()
-	found(t, nil, ours)
+	bootstrapNodes(t, nil, ours)
 	within(t, "it is ready", func() bool { return ours.Node().Ready() == nil })
 	t.Run("name", func(t *testing.T) {
 		theirs := newNode(t, "n2", "theirs", ours).start()
@@ -246,7 +246,7 @@ func TestStrangersStayOut(t *testing.T) {
 	})
 	t.Run("identity", func(t *testing.T) {
 		theirs := newNode(t, "n3", "ours").start() // a cluster of the same name
-		found(t, nil, theirs)
+		bootstrapNodes(t, nil, theirs)
 		within(t, "it is ready", func() bool { return theirs.Node().Ready() == nil })
 		theirs.stop()
 		theirs.cfg.Node.Gossip.Join = []string{ours.Node().Addresses().Gossip}

@@ -63,7 +63,7 @@ func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := f.settle(a, cmd); err != nil {
+			if err := f.resolve(a, cmd); err != nil {
 				return err
 			}
 			err := ca.Create(f.dir, f.validity())
@@ -107,11 +107,11 @@ func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(ca.Requ
 		Args:              wantArgs(1, 1, "one NAME"),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := f.settle(a, cmd); err != nil {
+			if err := f.resolve(a, cmd); err != nil {
 				return err
 			}
 			req := ca.Request{Dir: f.dir, Cluster: f.cluster, Name: args[0], Hosts: f.hosts, Policies: f.policy, Validity: f.validity()}
-			asBefore(cmd, &req, access.Role(use))
+			inheritFromExisting(cmd, &req, access.Role(use))
 			files, err := issue(req)
 			if errors.Is(err, os.ErrNotExist) {
 				return hint(err, "make an authority first: tkcoord cert ca --dir %s", f.dir)
@@ -124,8 +124,8 @@ func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(ca.Requ
 	}
 }
 
-func (f *certFlags) settle(a *cli, cmd *cobra.Command) error {
-	if err := a.opts.settle(cmd); err != nil {
+func (f *certFlags) resolve(a *cli, cmd *cobra.Command) error {
+	if err := a.opts.resolve(cmd); err != nil {
 		return err
 	}
 	if f.days < 1 || f.days > 36_500 {
@@ -138,7 +138,7 @@ func (f *certFlags) validity() time.Duration { return time.Duration(f.days) * 24
 
 // showFiles says what was written.
 func (a *cli) showFiles(cert, key string) error {
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
 			Cert string `json:"cert"`
 			Key  string `json:"key"`

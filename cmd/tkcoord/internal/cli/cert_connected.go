@@ -29,7 +29,7 @@ The exit code is 3 if a node does not answer or its deny list is invalid.`,
 				return err
 			}
 			defer c.Close()
-			r, err := askCertificates(cmd.Context(), c)
+			r, err := fetchCertificates(cmd.Context(), c)
 			if err != nil {
 				return err
 			}
@@ -69,8 +69,8 @@ type nodeDenyList struct {
 	Omitted int64  `json:"omitted_certificates"`
 }
 
-func askCertificates(ctx context.Context, c *client) (*connectedReport, error) {
-	answers, err := askAll(ctx, c)
+func fetchCertificates(ctx context.Context, c *client) (*connectedReport, error) {
+	results, err := statusOfAll(ctx, c)
 	if err != nil {
 		return nil, err
 	}
@@ -78,7 +78,7 @@ func askCertificates(ctx context.Context, c *client) (*connectedReport, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	index := make(map[string]int) // of r.Certificates, by fingerprint
-	for _, s := range answers {
+	for _, s := range results {
 		if s.res == nil {
 			r.Missing = append(r.Missing, s.addr)
 			continue
@@ -86,14 +86,14 @@ func askCertificates(ctx context.Context, c *client) (*connectedReport, error) {
 		if slices.ContainsFunc(r.Nodes, func(n nodeDenyList) bool { return n.Node == s.res.NodeId }) {
 			continue // the same node under another address
 		}
-		l, err := c.link(ctx, s.addr)
+		l, err := c.connection(ctx, s.addr)
 		if err != nil {
 			r.Missing = append(r.Missing, s.addr)
 			continue
 		}
 		res, err := tkcoordv1.NewAccessClient(l.conn).Certificates(ctx, &tkcoordv1.CertificatesRequest{})
 		if err != nil {
-			return nil, describe(err)
+			return nil, describeRPCError(err)
 		}
 		r.Nodes = append(r.Nodes, nodeDenyList{res.NodeId, res.DenyListPath, res.DenyListEntries, res.DenyListError, res.Omitted})
 		for _, x := range res.Certificates {
@@ -114,7 +114,7 @@ func askCertificates(ctx context.Context, c *client) (*connectedReport, error) {
 }
 
 func (a *cli) showConnected(r *connectedReport) error {
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, r)
 	}
 	var b strings.Builder
@@ -126,15 +126,15 @@ func (a *cli) showConnected(r *connectedReport) error {
 	for _, n := range r.Nodes {
 		nodes.row(n.Node, n.Path, n.Entries)
 		if n.Error != "" {
-			b.WriteString(fold("", oneLine("! "+n.Node+": "+n.Error)))
+			b.WriteString(wrapText("", oneLine("! "+n.Node+": "+n.Error)))
 		}
 		if n.Omitted > 0 {
-			fmt.Fprintf(&b, "! %s has %s that it does not list\n", n.Node, count(n.Omitted, "certificate"))
+			fmt.Fprintf(&b, "! %s has %s that it does not list\n", n.Node, pluralize(n.Omitted, "certificate"))
 		}
 	}
 	certificates.row("NAME", "ROLE", "SERIAL", "EXPIRES", "CONNS")
 	for _, x := range r.Certificates {
-		certificates.row(x.Name, x.Role, x.Serial, second(x.ExpiresMs), x.Connections)
+		certificates.row(x.Name, x.Role, x.Serial, formatSeconds(x.ExpiresMs), x.Connections)
 	}
 	if err := nodes.write(&b); err != nil {
 		return err

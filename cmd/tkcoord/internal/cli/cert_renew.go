@@ -12,44 +12,44 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
-// asBefore takes what no flag says from the certificate that is replaced, if there is one: whoever
+// inheritFromExisting takes what no flag says from the certificate that is replaced, if there is one: whoever
 // renews it needs to say nothing again, and cannot give it to another cluster by an omission.
-func asBefore(cmd *cobra.Command, req *ca.Request, role access.Role) {
-	was, err := certified(req.Dir, req.Name, role == access.Node)
+func inheritFromExisting(cmd *cobra.Command, req *ca.Request, role access.Role) {
+	existing, err := requestFromExisting(req.Dir, req.Name, role == access.Node)
 	if err != nil {
 		return // it is the first one, or nothing that could be renewed
 	}
-	if !cmd.Flags().Changed("cluster") && was.Cluster != "" {
-		req.Cluster = was.Cluster
+	if !cmd.Flags().Changed("cluster") && existing.Cluster != "" {
+		req.Cluster = existing.Cluster
 	}
 	if !cmd.Flags().Changed("host") {
-		req.Hosts = was.Hosts
+		req.Hosts = existing.Hosts
 	}
-	if !cmd.Flags().Changed("policy") && was.Role == role {
-		req.Policies = was.Policies
+	if !cmd.Flags().Changed("policy") && existing.Role == role {
+		req.Policies = existing.Policies
 	}
 }
 
-// certified returns the request that would make the certificate of a node or a client again that
+// requestFromExisting returns the request that would make the certificate of a node or a client again that
 // lies in a directory.
-func certified(dir, name string, node bool) (was ca.Request, err error) {
+func requestFromExisting(dir, name string, node bool) (req ca.Request, err error) {
 	kind := "client-"
 	if node {
 		kind = "node-"
 	}
 	c, err := readCertificate(filepath.Join(dir, kind+name+".pem"))
 	if err != nil {
-		return was, err
+		return req, err
 	}
-	was = ca.Request{Dir: dir, Name: name}
+	req = ca.Request{Dir: dir, Name: name}
 	if node {
-		was.Cluster, was.Hosts = nodeNames(c, name)
+		req.Cluster, req.Hosts = nodeNames(c, name)
 	} else if len(c.URIs) > 0 {
-		was.Cluster = c.URIs[0].Host
-		id, _ := access.IdentifyCertificate(c, was.Cluster) // without a role it has no policies either
-		was.Role, was.Policies = id.Role, id.Policies
+		req.Cluster = c.URIs[0].Host
+		id, _ := access.IdentifyCertificate(c, req.Cluster) // without a role it has no policies either
+		req.Role, req.Policies = id.Role, id.Policies
 	}
-	return was, nil
+	return req, nil
 }
 
 // nodeNames returns the cluster of a node's certificate, and the hosts that not each node has.

@@ -39,7 +39,7 @@ numbers that are in use, and which nodes have read the list.`,
   tkcoord cert revoke --serial 3f:a2:09:c4 --dir certs
   tkcoord cert revoke --name n3.prod.tkcoord --dir certs`,
 		RunE: func(cmd *cobra.Command, files []string) error {
-			if err := f.settle(a, cmd); err != nil {
+			if err := f.resolve(a, cmd); err != nil {
 				return err
 			}
 			return a.revoke(r, f.dir, files)
@@ -141,7 +141,7 @@ func (r *revokeFlags) entries(files []string) (entries []pki.DenyEntry, err erro
 }
 
 func (a *cli) showRevocations(path, dir string, report []revocation) error {
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
 			DenyList string       `json:"deny_list"`
 			Entries  []revocation `json:"entries"`

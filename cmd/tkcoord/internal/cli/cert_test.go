@@ -59,7 +59,7 @@ func TestCert(t *testing.T) {
 }
 
 // A command does not try with a certificate that has ended, and says which.
-func TestEndedCertificate(t *testing.T) {
+func TestExpiredCertificate(t *testing.T) {
 	dir := t.TempDir()
 	if err := ca.Create(dir, time.Hour); err != nil {
 		t.Fatal(err)
@@ -82,7 +82,7 @@ func TestRenewedCertificate(t *testing.T) {
 	is := func(name string, node bool, want ca.Request) {
 		t.Helper()
 		want.Dir, want.Name = dir, name
-		if got, err := certified(dir, name, node); err != nil || !reflect.DeepEqual(got, want) {
+		if got, err := requestFromExisting(dir, name, node); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("it is for %+v, %v; want %+v", got, err, want)
 		}
 	}

@@ -65,7 +65,7 @@ then.`,
 			if local {
 				return a.checkLocal(cmd.Context(), c, r, repeat)
 			}
-			return a.showChecks(r, r.ask(cmd.Context(), c, repeat))
+			return a.showChecks(r, r.checkAtCluster(cmd.Context(), c, repeat))
 		},
 	}
 	cmd.Flags().Int64SliceVarP(&costs, "cost", "n", costs, "`units` that a request costs, or a list by policy")
@@ -105,21 +105,21 @@ func newCheckReport(args []string, costs []int64) (*checkReport, error) {
 	}
 	for i := range parts {
 		parts[i] = partReport{args[2*i], args[2*i+1], costs[i%len(costs)]}
-		if err := wantAmount("-n", parts[i].N); err != nil {
+		if err := validateAmount("-n", parts[i].N); err != nil {
 			return nil, err
 		}
 	}
 	return &checkReport{Policy: args[0], Key: args[1], N: costs[0], Also: parts[1:], Decisions: []decisionReport{}}, nil
 }
 
-// ask makes repeat checks, one after the other, and stops at the first error.
-func (r *checkReport) ask(ctx context.Context, c *client, repeat int) error {
+// checkAtCluster makes repeat checks, one after the other, and stops at the first error.
+func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int) error {
 	for range repeat {
 		req := &throttlekitv1.CheckRequest{Policy: r.Policy, Key: r.Key, Cost: r.N, AnyOf: r.Any, IdempotencyKey: rand.Text()}
 		for _, p := range r.Also {
 			req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Cost: p.N})
 		}
-		res, err := ask(ctx, c, counts, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.CheckResponse, error) {
+		res, err := callLimiter(ctx, c, retryDeduplicated, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.CheckResponse, error) {
 			return l.Check(ctx, req)
 		})
 		if err != nil {
@@ -150,30 +150,30 @@ func (a *cli) showChecks(r *checkReport, failed error) error {
 // checkLocal opens an edge for one command and shows its decisions.
 func (a *cli) checkLocal(ctx context.Context, c *client, r *checkReport, repeat int) (err error) {
 	// NB: an edge works without a cluster for a while; a person wants to know.
-	if err := c.reach(ctx); err != nil {
+	if err := c.checkReachable(ctx); err != nil {
 		return err
 	}
 	e, err := edge.Open(ctx, c.edgeConfig())
 	if err != nil {
 		return err
 	}
-	failed := r.decide(ctx, e, c.timeout, repeat)
+	failed := r.checkAtEdge(ctx, e, c.timeout, repeat)
 	if err := e.Close(); err != nil && failed == nil {
 		failed = fmt.Errorf("end the edge: %w", err)
 	}
 	return a.showChecks(r, failed)
 }
 
-// reach connects to the first address that lets it.
-func (c *client) reach(ctx context.Context) error {
-	_, err := do(ctx, c, repeats, func(context.Context, grpc.ClientConnInterface) (struct{}, error) { return struct{}{}, nil })
+// checkReachable connects to the first address that lets it.
+func (c *client) checkReachable(ctx context.Context) error {
+	_, err := callCluster(ctx, c, retrySafe, func(context.Context, grpc.ClientConnInterface) (struct{}, error) { return struct{}{}, nil })
 	return err
 }
 
 // edgeConfig describes an edge that lives for one command: it fails closed.
 func (c *client) edgeConfig() edge.Config {
 	cfg := edge.DefaultConfig()
-	cfg.EdgeID = newThrowaway().id
+	cfg.EdgeID = newTempEdge().id
 	cfg.Addresses = c.addrs
 	cfg.DialOptions = []grpc.DialOption{grpc.WithTransportCredentials(c.creds)}
 	if c.token != nil {
@@ -185,9 +185,9 @@ func (c *client) edgeConfig() edge.Config {
 	return cfg
 }
 
-// decide makes repeat checks, one after the other, and stops at the first
+// checkAtEdge makes repeat checks, one after the other, and stops at the first
 // error.
-func (r *checkReport) decide(ctx context.Context, e *edge.Edge, timeout time.Duration, repeat int) error {
+func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout time.Duration, repeat int) error {
 	parts := []edge.Part{{Limiter: e.Limiter(r.Policy), Key: r.Key, Cost: r.N}}
 	for _, p := range r.Also {
 		parts = append(parts, edge.Part{Limiter: e.Limiter(p.Policy), Key: p.Key, Cost: p.N})
@@ -237,8 +237,8 @@ func edgeDecision(d edge.Decision) decisionReport {
 	return one
 }
 
-func (r *checkReport) write(w io.Writer, form string) error {
-	if form == asJSON {
+func (r *checkReport) write(w io.Writer, format string) error {
+	if format == formatJSON {
 		return writeJSON(w, r)
 	}
 	var t table
@@ -261,9 +261,9 @@ func (r *checkReport) write(w io.Writer, form string) error {
 			head, bound = "BOUND BY", d.BoundBy.Policy+" "+d.BoundBy.Key
 		}
 		if i == 0 {
-			row(decisionHead, "WAIT", head)
+			row(decisionHeader, "WAIT", head)
 		}
-		row(d.row(), span(d.DelayMs), bound)
+		row(d.row(), formatDuration(d.DelayMs), bound)
 	}
 	return t.write(w)
 }

@@ -25,13 +25,13 @@ type client struct {
 	token   credentials.PerRPCCredentials // nil: none
 
 	mu    sync.Mutex // guards links
-	links map[string]*link
+	conns map[string]*nodeConn
 }
 
 // connect reads the options of a command and returns a client for them. It
 // connects at the first call.
-func (a *cli) connect(cmd *cobra.Command, forms ...string) (*client, error) {
-	if err := a.opts.settle(cmd, forms...); err != nil {
+func (a *cli) connect(cmd *cobra.Command, formats ...string) (*client, error) {
+	if err := a.opts.resolve(cmd, formats...); err != nil {
 		return nil, err
 	}
 	creds, err := a.opts.tls.credentials()
@@ -42,7 +42,7 @@ func (a *cli) connect(cmd *cobra.Command, forms ...string) (*client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &client{addrs: a.opts.addrs, timeout: a.opts.timeout, creds: creds, token: token, links: make(map[string]*link)}, nil
+	return &client{addrs: a.opts.addrs, timeout: a.opts.timeout, creds: creds, token: token, conns: make(map[string]*nodeConn)}, nil
 }
 
 // Close closes all connections.
@@ -50,36 +50,36 @@ func (c *client) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var errs []error
-	for addr, l := range c.links {
+	for addr, l := range c.conns {
 		errs = append(errs, l.conn.Close())
-		delete(c.links, addr)
+		delete(c.conns, addr)
 	}
 	return errors.Join(errs...)
 }
 
-// patience is how long one address may take to connect while there are others:
+// connectTimeout is how long one address may take to connect while there are others:
 // at most two seconds, and short enough to try all of them within the timeout.
-func (c *client) patience() time.Duration {
+func (c *client) connectTimeout() time.Duration {
 	return min(2*time.Second, c.timeout/time.Duration(max(2, len(c.addrs))))
 }
 
-// link returns the connected link to an address.
-func (c *client) link(ctx context.Context, addr string) (*link, error) {
+// connection returns the connected link to an address.
+func (c *client) connection(ctx context.Context, addr string) (*nodeConn, error) {
 	c.mu.Lock()
-	l := c.links[addr]
+	l := c.conns[addr]
 	if l == nil {
 		var err error
-		l, err = newLink(addr, c.creds, c.token)
+		l, err = newNodeConn(addr, c.creds, c.token)
 		if err != nil {
 			c.mu.Unlock()
 			return nil, err
 		}
-		c.links[addr] = l
+		c.conns[addr] = l
 	}
 	c.mu.Unlock()
-	if err := l.ready(ctx, c.patience()); err != nil {
+	if err := l.waitReady(ctx, c.connectTimeout()); err != nil {
 		c.mu.Lock()
-		delete(c.links, addr)
+		delete(c.conns, addr)
 		c.mu.Unlock()
 		_ = l.conn.Close() // it never was one
 		return nil, err
@@ -87,20 +87,20 @@ func (c *client) link(ctx context.Context, addr string) (*link, error) {
 	return l, nil
 }
 
-// An effect says what happens if a call is made twice.
-type effect int
+// An retrySafety says what happens if a call is made twice.
+type retrySafety int
 
 const (
-	repeats effect = iota // nothing: it only reads, or carries totals
-	changes               // it may fail the second time because the first worked
-	counts                // nothing: it has an idempotency key, or is found done
+	retrySafe         retrySafety = iota // nothing: it only reads, or carries totals
+	retryUnsafe                          // it may fail the second time because the first worked
+	retryDeduplicated                    // nothing: it has an idempotency key, or is found done
 )
 
-// roundPause is how long a client waits for an election before it asks all
+// retryInterval is how long a client waits for an election before it asks all
 // addresses again.
-const roundPause = 100 * time.Millisecond
+const retryInterval = 100 * time.Millisecond
 
-// do makes one call with the client's timeout. Addresses that do not connect,
+// callCluster makes one call with the client's timeout. Addresses that do not connect,
 // or whose node says that it cannot serve, are passed over for the next one, and
 // a leader that a node names is asked next. While nodes answer but none leads,
 // all are asked again until the timeout.
@@ -109,38 +109,38 @@ const roundPause = 100 * time.Millisecond
 // a call that repeats or counts is then made at another node, and one that
 // changes something fails with errUnknownOutcome. So does one that counts if no
 // node answers.
-func do[R any](ctx context.Context, c *client, e effect, f func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
+func callCluster[R any](ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	var before error // of the last full round
-	taken := false   // perhaps, in one of them
+	var lastRoundErr error // of the last full round
+	maybeApplied := false  // perhaps, in one of them
 	for {
-		res, err := round(ctx, c, e, taken, f)
-		failed, none := errors.AsType[*nobody](err)
-		if err != nil && (none || e == repeats) && ctx.Err() != nil && before != nil {
-			return res, before // it says more than "timeout"
+		res, err := tryEachNode(ctx, c, e, maybeApplied, f)
+		failed, unavailable := errors.AsType[*unavailableError](err)
+		if err != nil && (unavailable || e == retrySafe) && ctx.Err() != nil && lastRoundErr != nil {
+			return res, lastRoundErr // it says more than "timeout"
 		}
-		if !none || !failed.alive {
+		if !unavailable || !failed.nodeResponded {
 			return res, err
 		}
-		before, taken = err, failed.taken
+		lastRoundErr, maybeApplied = err, failed.maybeApplied
 		select {
 		case <-ctx.Done():
 			if errors.Is(context.Cause(ctx), context.Canceled) {
 				err = errInterrupted
 			}
 			return res, err
-		case <-time.After(roundPause):
+		case <-time.After(retryInterval):
 		}
 	}
 }
 
-// round tries each address once. It returns *nobody if none took the call.
-func round[R any](
-	ctx context.Context, c *client, e effect, taken bool, f func(context.Context, grpc.ClientConnInterface) (R, error),
+// tryEachNode tries each address once. It returns *nobody if none took the call.
+func tryEachNode[R any](
+	ctx context.Context, c *client, e retrySafety, maybeApplied bool, f func(context.Context, grpc.ClientConnInterface) (R, error),
 ) (R, error) {
-	var none R
-	failed := nobody{taken: taken}
+	var zero R
+	failed := unavailableError{maybeApplied: maybeApplied}
 	var tried []string
 	for queue := slices.Clone(c.addrs); len(queue) > 0; {
 		addr := queue[0]
@@ -149,9 +149,9 @@ func round[R any](
 			continue
 		}
 		tried = append(tried, addr)
-		l, err := c.link(ctx, addr)
+		l, err := c.connection(ctx, addr)
 		if errors.Is(err, errInterrupted) {
-			return none, err
+			return zero, err
 		}
 		if err != nil {
 			failed.add(addr, err)
@@ -162,36 +162,36 @@ func round[R any](
 			return res, nil
 		}
 		why, leader := reason.Of(err), reason.Leader(err)
-		took := why == "" || why == reason.OutcomeUnknown // perhaps
+		outcomeUnknown := why == "" || why == reason.OutcomeUnknown // perhaps
 		code := status.Code(err)
-		elsewhere := code == codes.Unavailable || code == codes.Unknown
-		if !elsewhere || took && e == changes {
-			return none, explain(ctx, addr, c.timeout, e, err)
+		retryable := code == codes.Unavailable || code == codes.Unknown
+		if !retryable || outcomeUnknown && e == retryUnsafe {
+			return zero, explainRPCError(ctx, addr, c.timeout, e, err)
 		}
-		failed.alive = failed.alive || why != ""
-		failed.taken = failed.taken || took && e == counts
-		failed.add(addr, describe(err))
+		failed.nodeResponded = failed.nodeResponded || why != ""
+		failed.maybeApplied = failed.maybeApplied || outcomeUnknown && e == retryDeduplicated
+		failed.add(addr, describeRPCError(err))
 		if leader != "" {
 			queue = slices.Insert(queue, 0, leader)
 		}
 	}
-	return none, &failed
+	return zero, &failed
 }
 
-// nobody is the error of a call that no node answered. Nothing was changed,
+// unavailableError is the error of a call that no node answered. Nothing was changed,
 // unless taken says that a call may have been counted.
-type nobody struct {
-	alive  bool // some node answered, and can do no more for now
-	taken  bool // a call that counts may have been counted
-	addrs  []string
-	errors []error
+type unavailableError struct {
+	nodeResponded bool // some node answered, and can do no more for now
+	maybeApplied  bool // a call that counts may have been counted
+	addrs         []string
+	errors        []error
 }
 
-func (n *nobody) add(addr string, err error) {
+func (n *unavailableError) add(addr string, err error) {
 	n.addrs, n.errors = append(n.addrs, addr), append(n.errors, err)
 }
 
-func (n *nobody) Error() string {
+func (n *unavailableError) Error() string {
 	var parts []string
 	for i, err := range n.errors { // if several say the same, show it once
 		if slices.ContainsFunc(n.errors[:i], func(e error) bool { return e.Error() == err.Error() }) {
@@ -207,25 +207,25 @@ func (n *nobody) Error() string {
 	}
 	text := strings.Join(parts, "; ")
 	switch {
-	case len(n.addrs) > 1 && n.alive:
+	case len(n.addrs) > 1 && n.nodeResponded:
 		text = "no node can do it now: " + text
 	case len(n.addrs) > 1:
 		text = "no node answered: " + text
 	}
-	if n.taken {
+	if n.maybeApplied {
 		return errUnknownOutcome.Error() + ": " + text
 	}
-	if _, hinted := errors.AsType[hinted](errors.Join(n.errors...)); !n.alive && !hinted {
+	if _, hinted := errors.AsType[hintedError](errors.Join(n.errors...)); !n.nodeResponded && !hinted {
 		return text + " (is a node running there? --addr names others)"
 	}
-	if n.alive && len(n.addrs) > 1 {
+	if n.nodeResponded && len(n.addrs) > 1 {
 		return text + " (tkcoord status shows more)"
 	}
 	return text
 }
 
-func (n *nobody) Unwrap() []error {
-	if n.taken {
+func (n *unavailableError) Unwrap() []error {
+	if n.maybeApplied {
 		return append([]error{errUnknownOutcome}, n.errors...)
 	}
 	return n.errors

@@ -93,28 +93,28 @@ func TestOutcomes(t *testing.T) {
 	tests := []struct {
 		name    string
 		err     error
-		effect  effect
+		effect  retrySafety
 		want    string // of the error; empty: the second node served it
 		unknown bool
 	}{
-		{"broken, repeats", lost, repeats, "", false},
-		{"broken, changes", lost, changes, "A: the outcome is not known: the change may have been made: connection reset", true},
-		{"unknown, repeats", unknown, repeats, "", false},
-		{"unknown, changes", unknown, changes, "A: the outcome is not known: the change may have been made: leadership lost", true},
-		{"broken, counts", lost, counts, "", false},
-		{"unknown, counts", unknown, counts, "", false},
-		{"late, counts", status.Error(codes.DeadlineExceeded, "x"), counts,
+		{"broken, repeats", lost, retrySafe, "", false},
+		{"broken, changes", lost, retryUnsafe, "A: the outcome is not known: the change may have been made: connection reset", true},
+		{"unknown, repeats", unknown, retrySafe, "", false},
+		{"unknown, changes", unknown, retryUnsafe, "A: the outcome is not known: the change may have been made: leadership lost", true},
+		{"broken, counts", lost, retryDeduplicated, "", false},
+		{"unknown, counts", unknown, retryDeduplicated, "", false},
+		{"late, counts", status.Error(codes.DeadlineExceeded, "x"), retryDeduplicated,
 			"A: the outcome is not known: the change may have been made: no answer in time", true},
-		{"does not serve, changes", serving, changes, "", false},
-		{"overloaded", overloaded, repeats, "queue is full (try again later)", false},
-		{"internal", status.Error(codes.Internal, "internal error, see the node's log"), changes,
+		{"does not serve, changes", serving, retryUnsafe, "", false},
+		{"overloaded", overloaded, retrySafe, "queue is full (try again later)", false},
+		{"internal", status.Error(codes.Internal, "internal error, see the node's log"), retryUnsafe,
 			"internal error, see the node's log", false},
-		{"empty", status.Error(codes.Aborted, ""), repeats, "Aborted", false},
-		{"not allowed", status.Error(codes.PermissionDenied, "nodes only"), repeats, "not allowed: nodes only", false},
-		{"too old", status.Error(codes.Unimplemented, "unknown method"), repeats,
+		{"empty", status.Error(codes.Aborted, ""), retrySafe, "Aborted", false},
+		{"not allowed", status.Error(codes.PermissionDenied, "nodes only"), retrySafe, "not allowed: nodes only", false},
+		{"too old", status.Error(codes.Unimplemented, "unknown method"), retrySafe,
 			"A: the node does not know this call (is its version older than " + buildVersion() + "?)", false},
-		{"late, repeats", status.Error(codes.DeadlineExceeded, "x"), repeats, "A: no answer in 1s (try a longer --timeout)", false},
-		{"late, changes", status.Error(codes.DeadlineExceeded, "x"), changes,
+		{"late, repeats", status.Error(codes.DeadlineExceeded, "x"), retrySafe, "A: no answer in 1s (try a longer --timeout)", false},
+		{"late, changes", status.Error(codes.DeadlineExceeded, "x"), retryUnsafe,
 			"A: the outcome is not known: the change may have been made: no answer in time", true},
 	}
 	c := startCluster(t, 2)
@@ -122,7 +122,7 @@ func TestOutcomes(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			cl := newTestClient(t, time.Second, c.addrs()...)
 			first := true
-			_, err := do(t.Context(), cl, tt.effect, func(context.Context, grpc.ClientConnInterface) (int, error) {
+			_, err := callCluster(t.Context(), cl, tt.effect, func(context.Context, grpc.ClientConnInterface) (int, error) {
 				if first {
 					first = false
 					return 0, tt.err
@@ -145,7 +145,7 @@ func newTestClient(t testing.TB, timeout time.Duration, addrs ...string) *client
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &client{addrs: addrs, timeout: timeout, creds: creds, links: make(map[string]*link)}
+	c := &client{addrs: addrs, timeout: timeout, creds: creds, conns: make(map[string]*nodeConn)}
 	t.Cleanup(func() { c.Close() })
 	return c
 }
@@ -206,7 +206,7 @@ func TestTLS(t *testing.T) {
 	}
 }
 
-func TestFault(t *testing.T) {
+func TestConnectErrors(t *testing.T) {
 	cert := &x509.Certificate{DNSNames: []string{"n1.demo.tkcoord"}}
 	tests := []struct {
 		name   string
@@ -225,7 +225,7 @@ func TestFault(t *testing.T) {
 		{"no such host", false, &net.OpError{Op: "dial", Err: &net.DNSError{Name: "db", Err: "no such host"}}, "no such host"},
 	}
 	for _, tt := range tests {
-		if got := (&link{secure: tt.secure, trouble: tt.err}).fault(); got.Error() != tt.want {
+		if got := (&nodeConn{secure: tt.secure, lastErr: tt.err}).connectError(); got.Error() != tt.want {
 			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
 		}
 	}

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-func newLevelCommand(a *cli) *cobra.Command {
+func newClusterVersionCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "level",
 		GroupID: groupCluster,
@@ -28,22 +28,22 @@ back to the version before.`,
 				return err
 			}
 			defer c.Close()
-			res, err := do(cmd.Context(), c, repeats,
+			res, err := callCluster(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetClusterVersionResponse, error) {
 					return tkcoordv1.NewAdminClient(conn).GetClusterVersion(ctx, &tkcoordv1.GetClusterVersionRequest{})
 				})
 			if err != nil {
 				return err
 			}
-			return a.showLevel(res)
+			return a.showClusterVersion(res)
 		},
 	}
-	cmd.AddCommand(newLevelRaiseCommand(a))
+	cmd.AddCommand(newClusterVersionRaiseCommand(a))
 	return cmd
 }
 
-// A levelReport is the JSON form of level.
-type levelReport struct {
+// A clusterVersionReport is the JSON form of level.
+type clusterVersionReport struct {
 	Level    uint32        `json:"level"`
 	Possible uint32        `json:"possible"` // 0 while a voter does not answer
 	Voters   []voterFormat `json:"voters"`
@@ -55,25 +55,25 @@ type voterFormat struct {
 	Error  string `json:"error"`
 }
 
-func (a *cli) showLevel(res *tkcoordv1.GetClusterVersionResponse) error {
-	r := levelReport{Level: res.ClusterVersion, Possible: res.MaxClusterVersion, Voters: []voterFormat{}}
+func (a *cli) showClusterVersion(res *tkcoordv1.GetClusterVersionResponse) error {
+	r := clusterVersionReport{Level: res.ClusterVersion, Possible: res.MaxClusterVersion, Voters: []voterFormat{}}
 	var t table
 	t.row("VOTER", "READS UP TO")
 	for _, v := range res.Voters {
 		r.Voters = append(r.Voters, voterFormat{v.NodeId, v.NewestFormat, v.Error})
 		t.row(v.NodeId, cmp.Or(v.Error, fmt.Sprint(v.NewestFormat)))
 	}
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, r)
 	}
-	if err := a.print("level %d: %s\n", res.ClusterVersion, outlook(res)); err != nil {
+	if err := a.print("level %d: %s\n", res.ClusterVersion, raiseAdvice(res)); err != nil {
 		return err
 	}
 	return t.write(a.stdout)
 }
 
-// outlook says whether the level can be raised.
-func outlook(res *tkcoordv1.GetClusterVersionResponse) string {
+// raiseAdvice says whether the level can be raised.
+func raiseAdvice(res *tkcoordv1.GetClusterVersionResponse) string {
 	switch {
 	case res.MaxClusterVersion == 0:
 		return "it cannot be raised while a voter does not answer"
@@ -83,7 +83,7 @@ func outlook(res *tkcoordv1.GetClusterVersionResponse) string {
 	return "the newest that all voters read"
 }
 
-func newLevelRaiseCommand(a *cli) *cobra.Command {
+func newClusterVersionRaiseCommand(a *cli) *cobra.Command {
 	var to uint32
 	cmd := &cobra.Command{
 		Use:   "raise",
@@ -100,14 +100,14 @@ This cannot be undone, and nodes of an older version can take part no more.`,
 				return err
 			}
 			defer c.Close()
-			res, err := do(cmd.Context(), c, repeats,
+			res, err := callCluster(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RaiseClusterVersionResponse, error) {
 					return tkcoordv1.NewAdminClient(conn).RaiseClusterVersion(ctx, &tkcoordv1.RaiseClusterVersionRequest{To: to})
 				})
 			if err != nil {
 				return err
 			}
-			if a.opts.output == asJSON {
+			if a.opts.output == formatJSON {
 				return writeJSON(a.stdout, struct {
 					Level uint32 `json:"level"`
 				}{res.ClusterVersion})

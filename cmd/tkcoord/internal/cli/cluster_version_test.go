@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestLevel(t *testing.T) {
+func TestClusterVersion(t *testing.T) {
 	c := startCluster(t, 2)
 	c.golden(c.on("level"), "level")
 	c.golden(c.on("level", "-o", "json"), "level.json")

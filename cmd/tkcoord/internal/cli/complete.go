@@ -9,13 +9,13 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// completionTime is how long a shell waits for names at most. Without an answer there are none.
-const completionTime = time.Second
+// completionTimeout is how long a shell waits for names at most. Without an answer there are none.
+const completionTimeout = time.Second
 
 // completePolicies offers the names of policies for the first arguments; most 0 is all.
-func (a *cli) completePolicies(most int) cobra.CompletionFunc {
-	return a.completeNames(most, func(ctx context.Context, c *client) (all []string) {
-		res, err := askPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Stale: true}) // it needs no leader
+func (a *cli) completePolicies(maxArgs int) cobra.CompletionFunc {
+	return a.completeNames(maxArgs, func(ctx context.Context, c *client) (all []string) {
+		res, err := fetchPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Stale: true}) // it needs no leader
 		if err != nil {
 			return nil
 		}
@@ -29,16 +29,16 @@ func (a *cli) completePolicies(most int) cobra.CompletionFunc {
 // completeNode offers the names of the members for the first argument.
 func (a *cli) completeNode() cobra.CompletionFunc {
 	return a.completeNames(1, func(ctx context.Context, c *client) (all []string) {
-		for _, m := range formed(askStatus(ctx, c, c.addrs)).GetMembers() {
+		for _, m := range firstStatus(statusOfEach(ctx, c, c.addrs)).GetMembers() {
 			all = append(all, m.NodeId)
 		}
 		return all
 	})
 }
 
-func (a *cli) completeNames(most int, ask func(context.Context, *client) []string) cobra.CompletionFunc {
+func (a *cli) completeNames(maxArgs int, fetch func(context.Context, *client) []string) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, args []string, _ string) ([]cobra.Completion, cobra.ShellCompDirective) {
-		if most > 0 && len(args) >= most {
+		if maxArgs > 0 && len(args) >= maxArgs {
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
 		c, err := a.connect(cmd)
@@ -46,8 +46,8 @@ func (a *cli) completeNames(most int, ask func(context.Context, *client) []strin
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
 		defer c.Close()
-		c.timeout = min(c.timeout, completionTime)
-		names := slices.DeleteFunc(ask(cmd.Context(), c), func(name string) bool { return slices.Contains(args, name) })
+		c.timeout = min(c.timeout, completionTimeout)
+		names := slices.DeleteFunc(fetch(cmd.Context(), c), func(name string) bool { return slices.Contains(args, name) })
 		return names, cobra.ShellCompDirectiveNoFileComp
 	}
 }

@@ -40,14 +40,14 @@ its share.`,
 			defer c.Close()
 			req.Policy, req.Key = args[0], strings.Join(args[1:], "")
 			return a.showEachSecond(cmd.Context(), watch, func() (string, any, error) {
-				res, err := do(cmd.Context(), c, repeats,
+				res, err := callCluster(cmd.Context(), c, retrySafe,
 					func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetOccupancyResponse, error) {
 						return tkcoordv1.NewAdminClient(conn).GetOccupancy(ctx, &req)
 					})
 				if err != nil {
 					return "", nil, err
 				}
-				return occupancyText(req.Key, res), newOccupancyReport(&req, res), nil
+				return concurrencyText(req.Key, res), newConcurrencyUsageReport(&req, res), nil
 			})
 		},
 	}
@@ -56,12 +56,12 @@ its share.`,
 	return cmd
 }
 
-func occupancyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
+func concurrencyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "ceiling %d, %s\n", res.Limit, ceilingKind(key, res))
+	fmt.Fprintf(&b, "ceiling %d, %s\n", res.Limit, limitKindText(key, res))
 	fmt.Fprintf(&b, "slots %d, permits %d, shares %d (%d in use, %d recalled), free %d\n",
 		res.Slots, res.Permits, res.Shared, res.InUse, res.Recalled, max(0, res.Limit-res.Slots-res.Permits-res.Shared))
-	fmt.Fprintf(&b, "%d waiting, %s, %d fenced so far\n", res.Waiting, count(res.Edges, "edge"), res.Fenced)
+	fmt.Fprintf(&b, "%d waiting, %s, %d fenced so far\n", res.Waiting, pluralize(res.Edges, "edge"), res.Fenced)
 	write := func(t *table, shown int, all int64) {
 		if shown > 0 {
 			b.WriteByte('\n')
@@ -74,7 +74,7 @@ func occupancyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 	var shares, queue table
 	shares.row("EDGE", "SHARE", "IN USE", "WANTS", "RECALLED", "WAITING", "STATE")
 	for _, s := range res.Shares {
-		shares.row(shortEdge(s.Edge), s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, shareState(s, res.Terms))
+		shares.row(shortName(s.Edge), s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, shareState(s, res.Terms))
 	}
 	write(&shares, len(res.Shares), res.Edges)
 	queue.row("CALLER", "PERMITS", "STATE")
@@ -83,13 +83,13 @@ func occupancyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 		if t.Token != 0 {
 			state = fmt.Sprint("holds, token ", t.Token)
 		}
-		queue.row(shortEdge(t.Holder), t.N, state)
+		queue.row(shortName(t.Holder), t.N, state)
 	}
 	write(&queue, len(res.Queue), res.Tickets)
 	return b.String()
 }
 
-func ceilingKind(key string, res *tkcoordv1.GetOccupancyResponse) string {
+func limitKindText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 	switch t := res.GetTerms(); {
 	case res.PerKey && key == "":
 		return "for each key: name one after the policy"
@@ -114,16 +114,16 @@ func shareState(s *tkcoordv1.EdgeShare, terms *tkcoordv1.ShareTerms) string {
 	return "ok"
 }
 
-// shortEdge cuts a name to 22 characters. It keeps both ends, since names of edges often differ only in one of them.
-func shortEdge(name string) string {
+// shortName cuts a name to 22 characters. It keeps both ends, since names of edges often differ only in one of them.
+func shortName(name string) string {
 	if r := []rune(name); len(r) > 22 {
 		return string(r[:15]) + "…" + string(r[len(r)-6:])
 	}
 	return name
 }
 
-// An occupancyReport is the JSON form of concurrency.
-type occupancyReport struct {
+// An concurrencyUsageReport is the JSON form of concurrency.
+type concurrencyUsageReport struct {
 	Policy   string            `json:"policy"`
 	Key      string            `json:"key"`
 	Ceiling  int64             `json:"ceiling"`
@@ -157,8 +157,8 @@ type ticketReport struct {
 	Token  uint64 `json:"token"`
 }
 
-func newOccupancyReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv1.GetOccupancyResponse) occupancyReport {
-	r := occupancyReport{
+func newConcurrencyUsageReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv1.GetOccupancyResponse) concurrencyUsageReport {
+	r := concurrencyUsageReport{
 		Policy: req.Policy, Key: req.Key, Ceiling: res.Limit, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared,
 		InUse:    res.InUse,
 		Recalled: res.Recalled, Waiting: res.Waiting, Fenced: res.Fenced, Edges: res.Edges, Shares: []edgeShareReport{},

@@ -14,9 +14,9 @@ import (
 // errNotConfirmed: a person was asked and did not say yes.
 var errNotConfirmed = errors.New("not confirmed: nothing was changed")
 
-// interactive reports whether a person can answer on stdin. The null device is
+// isInteractive reports whether a person can answer on stdin. The null device is
 // a character device too, and the stdin of many services.
-func (a *cli) interactive() bool {
+func (a *cli) isInteractive() bool {
 	f, ok := a.stdin.(interface{ Stat() (fs.FileInfo, error) })
 	if !ok {
 		return false
@@ -34,7 +34,7 @@ func (a *cli) interactive() bool {
 // errNotConfirmed.
 func (a *cli) confirm(ctx context.Context, format string, args ...any) error {
 	fmt.Fprintf(a.stderr, format+" [y/N] ", args...)
-	line, err := await(ctx, func() (string, error) { return bufio.NewReader(a.stdin).ReadString('\n') })
+	line, err := runInterruptible(ctx, func() (string, error) { return bufio.NewReader(a.stdin).ReadString('\n') })
 	if errors.Is(err, errInterrupted) {
 		fmt.Fprintln(a.stderr)
 		return err
@@ -52,9 +52,9 @@ func (a *cli) confirm(ctx context.Context, format string, args ...any) error {
 	return errNotConfirmed
 }
 
-// await reads from stdin and returns early if ctx ends. The read itself cannot
+// runInterruptible reads from stdin and returns early if ctx ends. The read itself cannot
 // be stopped, and goes on until the process ends.
-func await[R any](ctx context.Context, read func() (R, error)) (R, error) {
+func runInterruptible[R any](ctx context.Context, read func() (R, error)) (R, error) {
 	type outcome struct {
 		res R
 		err error

@@ -20,30 +20,30 @@ import (
 	"google.golang.org/grpc/keepalive"
 )
 
-// maxAnswer bounds an answer: ten thousand policies with long names are 5 MB.
-const maxAnswer = 64 << 20
+// maxResponseSize bounds an answer: ten thousand policies with long names are 5 MB.
+const maxResponseSize = 64 << 20
 
-// A link is the connection to one address. gRPC says only in the text of an
+// A nodeConn is the connection to one address. gRPC says only in the text of an
 // error why a connection failed, so the link keeps the error itself.
-type link struct {
+type nodeConn struct {
 	addr   string
 	secure bool
 	conn   *grpc.ClientConn
 
 	mu      sync.Mutex // guards trouble
-	trouble error      // the newest
+	lastErr error      // the newest
 }
 
-// newLink returns a link that is not connected yet.
-func newLink(addr string, creds credentials.TransportCredentials, token credentials.PerRPCCredentials) (*link, error) {
-	l := &link{addr: addr, secure: creds.Info().SecurityProtocol == "tls"}
+// newNodeConn returns a link that is not connected yet.
+func newNodeConn(addr string, creds credentials.TransportCredentials, token credentials.PerRPCCredentials) (*nodeConn, error) {
+	l := &nodeConn{addr: addr, secure: creds.Info().SecurityProtocol == "tls"}
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(watchedCreds{creds, l}),
+		grpc.WithTransportCredentials(recordingCreds{creds, l}),
 		grpc.WithContextDialer(l.dial),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 5 * time.Second, Timeout: 2 * time.Second, PermitWithoutStream: true}),
 		// ready has the deadline
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: time.Minute}),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseSize)),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
 	}
@@ -58,9 +58,9 @@ func newLink(addr string, creds credentials.TransportCredentials, token credenti
 	return l, nil
 }
 
-// ready waits until the link is connected, for at most d. A node whose process
+// waitReady waits until the link is connected, for at most d. A node whose process
 // is stopped accepts connections and never gets ready.
-func (l *link) ready(ctx context.Context, d time.Duration) error {
+func (l *nodeConn) waitReady(ctx context.Context, d time.Duration) error {
 	limited, cancel := context.WithTimeout(ctx, d)
 	defer cancel()
 	l.conn.Connect()
@@ -69,7 +69,7 @@ func (l *link) ready(ctx context.Context, d time.Duration) error {
 		case connectivity.Ready:
 			return nil
 		case connectivity.TransientFailure:
-			return l.fault()
+			return l.connectError()
 		default:
 			switch {
 			case l.conn.WaitForStateChange(limited, s):
@@ -82,45 +82,45 @@ func (l *link) ready(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// usualPort is the hint for those who dialled another port of a node.
-const usualPort = "use the port of the node's --grpc, usually 7700"
+// wrongPortHint is the hint for those who dialled another port of a node.
+const wrongPortHint = "use the port of the node's --grpc, usually 7700"
 
-// fault explains a connection that did not come up.
-func (l *link) fault() error {
+// connectError explains a connection that did not come up.
+func (l *nodeConn) connectError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if _, ok := errors.AsType[tls.RecordHeaderError](l.trouble); ok {
+	if _, ok := errors.AsType[tls.RecordHeaderError](l.lastErr); ok {
 		return hint(errors.New("the node does not use TLS"), "leave out the --tls flags")
 	}
-	if _, ok := errors.AsType[x509.HostnameError](l.trouble); ok {
-		return hint(plain(l.trouble), "the node's certificate has to list the address, see tkcoord cert node --host")
+	if _, ok := errors.AsType[x509.HostnameError](l.lastErr); ok {
+		return hint(rootCause(l.lastErr), "the node's certificate has to list the address, see tkcoord cert node --host")
 	}
-	if _, ok := errors.AsType[x509.UnknownAuthorityError](l.trouble); ok {
+	if _, ok := errors.AsType[x509.UnknownAuthorityError](l.lastErr); ok {
 		return hint(errors.New("its certificate is of an authority that is not in --tls-ca"), "take the ca.pem of this cluster")
 	}
-	if op, ok := errors.AsType[*net.OpError](l.trouble); ok && op.Op == "remote error" { // an alert of TLS
-		return hint(fmt.Errorf("it refuses the certificate: %w", plain(op)), "--tls-cert and --tls-dir choose another one")
+	if op, ok := errors.AsType[*net.OpError](l.lastErr); ok && op.Op == "remote error" { // an alert of TLS
+		return hint(fmt.Errorf("it refuses the certificate: %w", rootCause(op)), "--tls-cert and --tls-dir choose another one")
 	}
-	if l.trouble != nil && strings.Contains(l.trouble.Error(), "ALPN") { // TLS, for something else
-		return hint(errors.New("it is not a gRPC server"), usualPort)
+	if l.lastErr != nil && strings.Contains(l.lastErr.Error(), "ALPN") { // TLS, for something else
+		return hint(errors.New("it is not a gRPC server"), wrongPortHint)
 	}
 	// If only one end uses TLS, the node closes the connection. The client sees
 	// the end of the stream, or a reset.
-	closed := l.trouble == nil || errors.Is(l.trouble, io.EOF) || errors.Is(l.trouble, syscall.ECONNRESET)
+	closed := l.lastErr == nil || errors.Is(l.lastErr, io.EOF) || errors.Is(l.lastErr, syscall.ECONNRESET)
 	switch {
 	case closed && l.secure:
 		return hint(errors.New("it closed the connection"), "it is not a gRPC server, or refuses the certificate")
 	case closed:
-		return hint(errors.New("it does not speak plain gRPC"), usualPort+", and --tls-dir if the node has TLS")
+		return hint(errors.New("it does not speak plain gRPC"), wrongPortHint+", and --tls-dir if the node has TLS")
 	}
-	return plain(l.trouble)
+	return rootCause(l.lastErr)
 }
 
-// plain shortens a network error: "dial tcp 127.0.0.1:7700: connect: connection
+// rootCause shortens a network error: "dial tcp 127.0.0.1:7700: connect: connection
 // refused" becomes "connection refused".
-func plain(err error) error {
+func rootCause(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
-		return plain(op.Err)
+		return rootCause(op.Err)
 	}
 	if dns, ok := errors.AsType[*net.DNSError](err); ok {
 		return errors.New(dns.Err)
@@ -134,50 +134,50 @@ func plain(err error) error {
 	}
 }
 
-func (l *link) note(err error) {
+func (l *nodeConn) recordError(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.trouble = err
+	l.lastErr = err
 }
 
-func (l *link) dial(ctx context.Context, addr string) (net.Conn, error) {
+func (l *nodeConn) dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", addr)
 	if err != nil {
-		l.note(err)
+		l.recordError(err)
 	}
 	return conn, err
 }
 
-// watchedCreds notes why a handshake fails.
-type watchedCreds struct {
+// recordingCreds notes why a handshake fails.
+type recordingCreds struct {
 	credentials.TransportCredentials
-	link *link
+	owner *nodeConn
 }
 
-func (w watchedCreds) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (w recordingCreds) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c, info, err := w.TransportCredentials.ClientHandshake(ctx, authority, conn)
 	if err != nil {
-		w.link.note(err)
+		w.owner.recordError(err)
 		return c, info, err
 	}
-	return watchedConn{c, w.link}, info, nil
+	return recordingConn{c, w.owner}, info, nil
 }
 
-func (w watchedCreds) Clone() credentials.TransportCredentials {
-	return watchedCreds{w.TransportCredentials.Clone(), w.link}
+func (w recordingCreds) Clone() credentials.TransportCredentials {
+	return recordingCreds{w.TransportCredentials.Clone(), w.owner}
 }
 
-// watchedConn notes why reading fails. With TLS 1.3 that is where a client
+// recordingConn notes why reading fails. With TLS 1.3 that is where a client
 // learns that its certificate was refused.
-type watchedConn struct {
+type recordingConn struct {
 	net.Conn
-	link *link
+	owner *nodeConn
 }
 
-func (w watchedConn) Read(p []byte) (int, error) {
+func (w recordingConn) Read(p []byte) (int, error) {
 	n, err := w.Conn.Read(p)
 	if err != nil && !errors.Is(err, net.ErrClosed) { // that is gRPC giving up after another one
-		w.link.note(err)
+		w.owner.recordError(err)
 	}
 	return n, err
 }

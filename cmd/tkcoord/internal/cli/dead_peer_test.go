@@ -9,14 +9,14 @@ import (
 
 // A node that is gone is told once, and once more when it is back. It was ten lines
 // a second.
-func TestDeadPeerIsToldOnce(t *testing.T) {
+func TestDeadPeerIsLoggedOnce(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var nodes []*realNode
 	for _, id := range []string{"n1", "n2", "n3"} {
 		nodes = append(nodes, newNode(t, id, "e2e", nodes...).start())
 	}
 	t.Cleanup(func() { stopAll(nodes) })
-	found(t, nil, nodes...)
+	bootstrapNodes(t, nil, nodes...)
 	ready := func() {
 		for _, n := range nodes {
 			within(t, "all are ready", func() bool { return n.Node().Ready() == nil })

@@ -57,25 +57,25 @@ func newDecisionReport(d *throttlekitv1.Decision) (decisionReport, error) {
 
 var errUndecided = errors.New("the cluster could not decide")
 
-// decisionHead and row show a decision in a table.
-var decisionHead = []any{"ALLOWED", "LIMIT", "REMAINING", "RESET", "RESETS IN", "RETRY IN", "SOURCE"}
+// decisionHeader and row show a decision in a table.
+var decisionHeader = []any{"ALLOWED", "LIMIT", "REMAINING", "RESET", "RESETS IN", "RETRY IN", "SOURCE"}
 
 func (d *decisionReport) row() []any {
 	retry := ""
 	if !d.Allowed {
-		retry = span(d.RetryAfterMs)
+		retry = formatDuration(d.RetryAfterMs)
 	}
-	return []any{yesNo(d.Allowed), d.Limit, d.Remaining, second(d.ResetAtMs), span(d.ResetAfterMs), retry, d.Source}
+	return []any{yesNo(d.Allowed), d.Limit, d.Remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry, d.Source}
 }
 
 // showDecision shows one decision, and returns errNo for a denial.
 func (a *cli) showDecision(d decisionReport) error {
 	var err error
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		err = writeJSON(a.stdout, d)
 	} else {
 		var t table
-		t.row(decisionHead...)
+		t.row(decisionHeader...)
 		t.row(d.row()...)
 		err = t.write(a.stdout)
 	}
@@ -85,15 +85,15 @@ func (a *cli) showDecision(d decisionReport) error {
 	return err
 }
 
-// ask makes a call of the public door.
-func ask[R any](ctx context.Context, c *client, e effect, f func(context.Context, throttlekitv1.RateLimiterClient) (R, error)) (R, error) {
-	return do(ctx, c, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
+// callLimiter makes a call of the public door.
+func callLimiter[R any](ctx context.Context, c *client, e retrySafety, f func(context.Context, throttlekitv1.RateLimiterClient) (R, error)) (R, error) {
+	return callCluster(ctx, c, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
 		return f(ctx, throttlekitv1.NewRateLimiterClient(conn))
 	})
 }
 
-// tryCommand makes a command that asks about one policy and key.
-func tryCommand(
+// newPolicyKeyCommand makes a command that asks about one policy and key.
+func newPolicyKeyCommand(
 	a *cli, use, short, long, example string, run func(ctx context.Context, c *client, policy, key string) error,
 ) *cobra.Command {
 	return &cobra.Command{
@@ -111,8 +111,8 @@ func tryCommand(
 	}
 }
 
-// wantAmount checks how much is asked for.
-func wantAmount(flag string, n int64) error {
+// validateAmount checks how much is asked for.
+func validateAmount(flag string, n int64) error {
 	if n < 1 || n > int64(escrow.MaxCredits) {
 		return usagef("%s: got %d, want 1 to %d", flag, n, escrow.MaxCredits)
 	}
@@ -120,7 +120,7 @@ func wantAmount(flag string, n int64) error {
 }
 
 func newPeekCommand(a *cli) *cobra.Command {
-	return tryCommand(a, "peek POLICY KEY", "Show what is left for a key, and take nothing",
+	return newPolicyKeyCommand(a, "peek POLICY KEY", "Show what is left for a key, and take nothing",
 		`Show whether a request for one unit would be allowed now, and how many units are
 left, without taking any.
 
@@ -128,7 +128,7 @@ The exit code is 0 if it would be allowed and 3 if not.`,
 		`  tkcoord peek api user-17
   tkcoord peek api user-17 -o json`,
 		func(ctx context.Context, c *client, policy, key string) error {
-			res, err := ask(ctx, c, repeats,
+			res, err := callLimiter(ctx, c, retrySafe,
 				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.PeekResponse, error) {
 					return l.Peek(ctx, &throttlekitv1.PeekRequest{Policy: policy, Key: key})
 				})
@@ -155,16 +155,16 @@ type forecastReport struct {
 
 func newForecastCommand(a *cli) *cobra.Command {
 	n := int64(1)
-	cmd := tryCommand(a, "forecast POLICY KEY", "Show when there will be more for a key",
+	cmd := newPolicyKeyCommand(a, "forecast POLICY KEY", "Show when there will be more for a key",
 		`Show how many requests of a cost would be allowed now, one after the other, when
 at least one unit more is there, and when all of it is.`,
 		`  tkcoord forecast api user-17
   tkcoord forecast api user-17 -n 5`,
 		func(ctx context.Context, c *client, policy, key string) error {
-			if err := wantAmount("-n", n); err != nil {
+			if err := validateAmount("-n", n); err != nil {
 				return err
 			}
-			res, err := ask(ctx, c, repeats,
+			res, err := callLimiter(ctx, c, retrySafe,
 				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.ForecastResponse, error) {
 					return l.Forecast(ctx, &throttlekitv1.ForecastRequest{Policy: policy, Key: key, Cost: n})
 				})
@@ -180,12 +180,12 @@ at least one unit more is there, and when all of it is.`,
 				NextReplenishAtMs: f.GetNextReplenishAt(),
 				FullAtMs:          f.GetFullAt(),
 			}
-			if a.opts.output == asJSON {
+			if a.opts.output == formatJSON {
 				return writeJSON(a.stdout, r)
 			}
 			var t table
 			t.row("SPENDABLE NOW", "MORE AT", "FULL AT")
-			t.row(r.SpendableNow, instant(r.NextReplenishAtMs), instant(r.FullAtMs))
+			t.row(r.SpendableNow, formatMillis(r.NextReplenishAtMs), formatMillis(r.FullAtMs))
 			return t.write(a.stdout)
 		})
 	cmd.Flags().Int64VarP(&n, "cost", "n", n, "units that a request costs")
@@ -194,7 +194,7 @@ at least one unit more is there, and when all of it is.`,
 
 func newDebitCommand(a *cli) *cobra.Command {
 	n := int64(1)
-	cmd := tryCommand(a, "debit POLICY KEY", "Count tokens that were used against a budget",
+	cmd := newPolicyKeyCommand(a, "debit POLICY KEY", "Count tokens that were used against a budget",
 		`Count tokens that were used against the budget of a policy with tokenBudget or
 fleetBudget. A debit is allowed while any budget is left, and the one that
 crosses the limit is counted in full.
@@ -203,13 +203,13 @@ The exit code is 0 if it was counted and 3 if the budget was used up before.`,
 		`  tkcoord debit tokens tenant-3 -n 1500
   tkcoord debit tokens tenant-3 -n 1500 >/dev/null || echo "budget is used up"`,
 		func(ctx context.Context, c *client, policy, key string) error {
-			if err := wantAmount("-n", n); err != nil {
+			if err := validateAmount("-n", n); err != nil {
 				return err
 			}
-			once := rand.Text()
-			res, err := ask(ctx, c, counts,
+			idempotencyKey := rand.Text()
+			res, err := callLimiter(ctx, c, retryDeduplicated,
 				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.DebitResponse, error) {
-					return l.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: n, IdempotencyKey: once})
+					return l.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: n, IdempotencyKey: idempotencyKey})
 				})
 			if err != nil {
 				return err
@@ -224,7 +224,7 @@ The exit code is 0 if it was counted and 3 if the budget was used up before.`,
 	return cmd
 }
 
-// notThere reports whether an answer means that a service is not served.
-func notThere(err error) bool {
+// isServiceMissing reports whether an answer means that a service is not served.
+func isServiceMissing(err error) bool {
 	return status.Code(err) == codes.Unimplemented && reason.Of(err) == ""
 }

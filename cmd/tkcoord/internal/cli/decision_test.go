@@ -150,13 +150,13 @@ func TestAdmit(t *testing.T) {
 		r := c.on("admit", "slots", "-o", "json")
 		var a admitReport
 		r.json(t, &a)
-		return r.code == exitNo && a.Axis == "concurrency" && a.LeaseID == "" && a.RetryAfterMs > 0
+		return r.code == exitNo && a.BindingAxis == "concurrency" && a.LeaseID == "" && a.RetryAfterMs > 0
 	})
 	r := <-held
 	r.wants(t, exitDone, "")
 	var a admitReport
 	r.json(t, &a)
-	if a.LeaseID == "" || a.Beats < 2 || !a.Released {
+	if a.LeaseID == "" || a.Heartbeats < 2 || !a.Released {
 		t.Errorf("got %+v", a)
 	}
 	r = c.on("admit", "slots", "k", "--dropped")

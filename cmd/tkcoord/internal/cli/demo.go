@@ -85,7 +85,7 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 		return err
 	}
 	d := &demo{opts: o, cluster: c, policy: p}
-	d.tally.start(int64(p.Limit))
+	d.tally.init(int64(p.Limit))
 	defer func() {
 		for _, e := range d.edges {
 			if errors.Is(ctx.Err(), context.Canceled) { // the nodes stop, too
@@ -95,10 +95,10 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 		}
 	}()
 	if len(c.regions) > 0 {
-		return d.runTour(ctx, out)
+		return d.runRegionDemo(ctx, out)
 	}
 	for i := range o.edges {
-		e, err := d.open(ctx, i)
+		e, err := d.openEdge(ctx, i)
 		if err != nil {
 			return err
 		}
@@ -107,7 +107,7 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 	work, stop := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	for _, e := range d.edges {
-		running.Go(func() { d.drive(work, e) })
+		running.Go(func() { d.sendTraffic(work, e) })
 	}
 	if o.killLeader > 0 {
 		running.Go(func() { d.killLeaders(work) })
@@ -137,15 +137,15 @@ func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 	return policy.Policy{}, fmt.Errorf("--demo-policy: no policy %q", name)
 }
 
-// demoPatience is how long a request waits for credits before the fail policy
+// demoUnavailableAfter is how long a request waits for credits before the fail policy
 // denies it. It is longer than an election on a busy machine.
-const demoPatience = 10 * time.Second
+const demoUnavailableAfter = 10 * time.Second
 
-func (d *demo) open(ctx context.Context, i int) (*edge.Edge, error) {
+func (d *demo) openEdge(ctx context.Context, i int) (*edge.Edge, error) {
 	cfg := edge.DefaultConfig()
 	cfg.EdgeID = fmt.Sprintf("demo-%03d-%d", i, os.Getpid())
 	cfg.Addresses = d.cluster.addresses()
-	cfg.Patience = demoPatience
+	cfg.Patience = demoUnavailableAfter
 	cfg.Logger = slog.New(slog.DiscardHandler) // the view says it all
 	cfg.OnAdmit = func(_, key string, n int64, w escrow.Window, _ clock.Nanos) {
 		d.tally.admit(key, n, w)
@@ -153,31 +153,31 @@ func (d *demo) open(ctx context.Context, i int) (*edge.Edge, error) {
 	return edge.Open(ctx, cfg)
 }
 
-// drive sends one edge's requests at the configured rate.
-func (d *demo) drive(ctx context.Context, e *edge.Edge) {
+// sendTraffic sends one edge's requests at the configured rate.
+func (d *demo) sendTraffic(ctx context.Context, e *edge.Edge) {
 	l := e.Limiter(d.policy.Name)
 	rng := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
 	zipf := rand.NewZipf(rng, d.opts.skew, 1, uint64(d.opts.keys-1))
 	const slice = 5 * time.Millisecond
 	t := time.NewTicker(slice)
 	defer t.Stop()
-	owed := 0.0
+	due := 0.0
 	for last := time.Now(); ; {
 		select {
 		case <-ctx.Done():
 			return
 		case now := <-t.C:
-			owed = min(owed+now.Sub(last).Seconds()*float64(d.opts.rate), float64(d.opts.rate))
+			due = min(due+now.Sub(last).Seconds()*float64(d.opts.rate), float64(d.opts.rate))
 			last = now
 		}
-		for ; owed >= 1; owed-- {
+		for ; due >= 1; due-- {
 			key := fmt.Sprintf("tenant-%d", zipf.Uint64())
 			dec, _ := l.Check(ctx, key, 1)
 			if ctx.Err() != nil {
 				return
 			}
 			if dec.Source == edge.FromFail {
-				d.tally.lost.Add(1)
+				d.tally.deniedUnavailable.Add(1)
 			}
 			if !dec.Allowed {
 				d.tally.denied.Add(1)

@@ -18,62 +18,62 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A tour is the demo of regions. All ask for one key, a fifth more than its limit. Most of the demand moves
+// A regionDemo is the demo of regions. All ask for one key, a fifth more than its limit. Most of the demand moves
 // from region to region, and then a region is cut off and comes back.
-type tour struct {
+type regionDemo struct {
 	*demo
-	stops []*tourStop
-	scene atomic.Pointer[scene]
+	regions []*demoRegion
+	phase   atomic.Pointer[demoPhase]
 }
 
-// A tourStop is one region of a tour.
-type tourStop struct {
+// A demoRegion is one region of a tour.
+type demoRegion struct {
 	*devCluster
 	admitted, denied atomic.Int64 // since they were last shown
 }
 
-// A scene lasts for sceneTime.
-type scene struct {
-	hot  int // the region with most of the demand
-	cut  bool
-	text string
+// A demoPhase lasts for phaseDuration.
+type demoPhase struct {
+	busyRegion  int // the region with most of the demand
+	partitioned bool
+	text        string
 }
 
 const (
-	sceneTime = 7 * time.Second // so that scenes change within windows
-	tourKey   = "all"
-	tourLoad  = 1.2
-	tourSkew  = 0.7 // the part of the demand that is not spread evenly
+	phaseDuration  = 7 * time.Second // so that scenes change within windows
+	regionDemoKey  = "all"
+	regionDemoLoad = 1.2
+	regionDemoSkew = 0.7 // the part of the demand that is not spread evenly
 )
 
-func (t *tour) sceneAt(n int) *scene {
-	hot := (n/4 + min(n%4, 1)) % len(t.stops)
+func (t *regionDemo) phaseAt(n int) *demoPhase {
+	hot := (n/4 + min(n%4, 1)) % len(t.regions)
 	text := [...]string{"most of the demand is in %s", "the demand has moved to %s", "%s is cut off from its parent", "%s is back"}[n%4]
-	return &scene{hot, n%4 == 2, fmt.Sprintf(text, t.stops[hot].name)}
+	return &demoPhase{hot, n%4 == 2, fmt.Sprintf(text, t.regions[hot].name)}
 }
 
-// runTour sends traffic until ctx ends, and shows it.
-func (d *demo) runTour(ctx context.Context, out io.Writer) error {
-	t := &tour{demo: d}
+// runRegionDemo sends traffic until ctx ends, and shows it.
+func (d *demo) runRegionDemo(ctx context.Context, out io.Writer) error {
+	t := &regionDemo{demo: d}
 	for _, r := range d.cluster.regions {
-		t.stops = append(t.stops, &tourStop{devCluster: r})
+		t.regions = append(t.regions, &demoRegion{devCluster: r})
 	}
-	t.scene.Store(t.sceneAt(0))
+	t.phase.Store(t.phaseAt(0))
 	ctx, stop := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
-	each := max(1, d.opts.edges/len(t.stops))
-	for i := range each * len(t.stops) {
+	each := max(1, d.opts.edges/len(t.regions))
+	for i := range each * len(t.regions) {
 		cfg := edge.DefaultConfig()
-		cfg.EdgeID, cfg.Addresses, cfg.Logger = fmt.Sprintf("demo-%03d", i), t.stops[i/each].addresses(), slog.New(slog.DiscardHandler)
+		cfg.EdgeID, cfg.Addresses, cfg.Logger = fmt.Sprintf("demo-%03d", i), t.regions[i/each].addresses(), slog.New(slog.DiscardHandler)
 		cfg.OnAdmit = func(_, key string, n int64, w escrow.Window, _ clock.Nanos) { d.tally.admit(key, n, w) }
 		e, err := edge.Open(ctx, cfg)
 		if err != nil {
 			return err
 		}
 		d.edges = append(d.edges, e)
-		running.Go(func() { t.drive(ctx, e.Limiter(d.policy.Name), i/each, each) })
+		running.Go(func() { t.sendTraffic(ctx, e.Limiter(d.policy.Name), i/each, each) })
 	}
 	if d.opts.killLeader > 0 {
 		running.Go(func() { d.killLeaders(ctx) })
@@ -82,37 +82,37 @@ func (d *demo) runTour(ctx context.Context, out io.Writer) error {
 	return nil
 }
 
-// drive sends the requests of one of the edges of a region.
-func (t *tour) drive(ctx context.Context, l *edge.Limiter, region, edges int) {
+// sendTraffic sends the requests of one of the edges of a region.
+func (t *regionDemo) sendTraffic(ctx context.Context, l *edge.Limiter, region, edges int) {
 	w := t.policy.Cadence.At(0)
-	all := tourLoad * float64(t.policy.Limit) / float64(w.End-w.Start) * 1000 // per second
-	for s, next := t.stops[region], time.Now(); ; {
-		part := (1 - tourSkew) / float64(len(t.stops))
-		if t.scene.Load().hot == region {
-			part += tourSkew
+	totalRate := regionDemoLoad * float64(t.policy.Limit) / float64(w.End-w.Start) * 1000 // per second
+	for s, next := t.regions[region], time.Now(); ; {
+		fraction := (1 - regionDemoSkew) / float64(len(t.regions))
+		if t.phase.Load().busyRegion == region {
+			fraction += regionDemoSkew
 		}
-		rate := min(max(all*part/float64(edges), 1), float64(t.opts.rate))
+		rate := min(max(totalRate*fraction/float64(edges), 1), float64(t.opts.rate))
 		next = next.Add(time.Duration(rand.ExpFloat64() / rate * float64(time.Second)))
 		select {
 		case <-ctx.Done():
 			return
 		case <-time.After(time.Until(next)):
 		}
-		switch d, err := l.Check(ctx, tourKey, 1); {
+		switch d, err := l.Check(ctx, regionDemoKey, 1); {
 		case d.Allowed:
 			s.admitted.Add(1)
 		case ctx.Err() == nil:
 			s.denied.Add(1)
 			t.tally.denied.Add(1)
 			if errors.Is(err, edge.ErrUnavailable) {
-				t.tally.lost.Add(1)
+				t.tally.deniedUnavailable.Add(1)
 			}
 		}
 	}
 }
 
 // show changes the scenes and shows each second: as a screen on a terminal, and else as a line.
-func (t *tour) show(ctx context.Context, out io.Writer) {
+func (t *regionDemo) show(ctx context.Context, out io.Writer) {
 	live, tick := isTerminal(out), time.NewTicker(time.Second)
 	defer tick.Stop()
 	if live {
@@ -121,52 +121,52 @@ func (t *tour) show(ctx context.Context, out io.Writer) {
 	for begin := time.Now(); ; {
 		select {
 		case <-ctx.Done():
-			t.sum(out, time.Since(begin))
+			t.printSummary(out, time.Since(begin))
 			return
 		case <-tick.C:
 		}
-		if screen, line := t.look(); live {
+		if screen, line := t.render(); live {
 			fmt.Fprint(out, redraw(screen))
 		} else {
 			fmt.Fprintf(out, "%4.0fs  %s\n", time.Since(begin).Seconds(), line)
 		}
-		now := t.sceneAt(int(time.Since(begin).Round(time.Second) / sceneTime))
-		t.scene.Store(now)
-		for i, s := range t.stops {
-			s.link.Cut(now.cut && now.hot == i)
+		now := t.phaseAt(int(time.Since(begin).Round(time.Second) / phaseDuration))
+		t.phase.Store(now)
+		for i, s := range t.regions {
+			s.link.Cut(now.partitioned && now.busyRegion == i)
 		}
 	}
 }
 
-// look describes the last second.
-func (t *tour) look() (screen, line string) {
+// render describes the last second.
+func (t *regionDemo) render() (screen, line string) {
 	const width = 30
 	var b strings.Builder
-	text, limit := t.scene.Load().text, t.policy.Limit
+	text, limit := t.phase.Load().text, t.policy.Limit
 	fmt.Fprintf(&b, "policy %s: %d per %s, for %s together\nnow: %s\n\n",
-		t.policy.Name, limit, windowText(&t.policy), count(len(t.stops), "region"), text)
+		t.policy.Name, limit, windowText(&t.policy), pluralize(len(t.regions), "region"), text)
 	fmt.Fprintf(&b, "%-8s %-7s %10s %9s  %s\n", "REGION", "PARENT", "ADMITTED/S", "DENIED/S", "ESCROW: # lent, + at hand")
-	for _, s := range t.stops {
+	for _, s := range t.regions {
 		var e fsm.EscrowState
 		parent := "answers"
 		s.query(func(m *fsm.Machine) {
-			e = m.Escrow(t.policy.Name, tourKey)
+			e = m.Escrow(t.policy.Name, regionDemoKey)
 			if m.Parent().Unreachable {
 				parent = "away"
 			}
 		})
 		admitted, held := s.admitted.Swap(0), e.Minimum+e.Granted-e.Returned
-		lent, has := int(min(e.Outstanding, limit)*width/limit), int(min(held, limit)*width/limit)
-		bar := strings.Repeat("#", lent) + strings.Repeat("+", has-lent) + strings.Repeat(".", width-has)
+		leased, has := int(min(e.Outstanding, limit)*width/limit), int(min(held, limit)*width/limit)
+		bar := strings.Repeat("#", leased) + strings.Repeat("+", has-leased) + strings.Repeat(".", width-has)
 		fmt.Fprintf(&b, "%-8.8s %-7s %10d %9d  %s %d\n", s.name, parent, admitted, s.denied.Swap(0), bar, held)
 		line += fmt.Sprintf("%s %4d/s escrow %-5d ", s.name, admitted, held)
 	}
 	worst, _ := t.tally.overshoot()
 	var admitted int64
-	if _, keys := t.tally.fillings(1); len(keys) > 0 {
+	if _, keys := t.tally.topKeys(1); len(keys) > 0 {
 		admitted = keys[0].admitted
 	}
 	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\nroot     leader killed %s\n\nCtrl-C stops it\n",
-		admitted, limit, worst, count(t.kills.Load(), "time"))
+		admitted, limit, worst, pluralize(t.kills.Load(), "time"))
 	return b.String(), fmt.Sprintf("%sworst Δ %d  %s", line, worst, text)
 }

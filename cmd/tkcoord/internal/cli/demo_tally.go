@@ -12,23 +12,23 @@ import (
 // A tally counts every admission by window, independently of the counters of
 // edges and cluster, to check that no limit is exceeded.
 type tally struct {
-	admitted, denied, lost atomic.Int64 // lost: denied for lack of a coordinator
-	limit                  int64
+	admitted, denied, deniedUnavailable atomic.Int64 // lost: denied for lack of a coordinator
+	limit                               int64
 
-	mu     sync.Mutex // guards the rest
-	byKey  map[tallied]int64
-	newest escrow.Window
-	full   int64 // windows of a key that were admitted to the limit
-	worst  int64 // largest admitted − limit
+	mu           sync.Mutex // guards the rest
+	byKey        map[keyWindow]int64
+	newest       escrow.Window
+	fullWindows  int64 // windows of a key that were admitted to the limit
+	maxOvershoot int64 // largest admitted − limit
 }
 
-type tallied struct {
+type keyWindow struct {
 	key   string
 	start escrow.Millis
 }
 
-func (t *tally) start(limit int64) {
-	t.limit, t.byKey, t.worst = limit, make(map[tallied]int64), -limit
+func (t *tally) init(limit int64) {
+	t.limit, t.byKey, t.maxOvershoot = limit, make(map[keyWindow]int64), -limit
 }
 
 func (t *tally) admit(key string, n int64, w escrow.Window) {
@@ -36,20 +36,20 @@ func (t *tally) admit(key string, n int64, w escrow.Window) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if w.Start > t.newest.Start {
-		t.forget(t.newest.Start) // NB: the window before may still be spent from
+		t.dropBefore(t.newest.Start) // NB: the window before may still be spent from
 		t.newest = w
 	}
-	at := tallied{key, w.Start}
+	at := keyWindow{key, w.Start}
 	before := t.byKey[at]
 	t.byKey[at] = before + n
 	if before < t.limit && before+n >= t.limit {
-		t.full++
+		t.fullWindows++
 	}
-	t.worst = max(t.worst, before+n-t.limit)
+	t.maxOvershoot = max(t.maxOvershoot, before+n-t.limit)
 }
 
-// forget drops the windows that began before start. mu is held.
-func (t *tally) forget(start escrow.Millis) {
+// dropBefore drops the windows that began before start. mu is held.
+func (t *tally) dropBefore(start escrow.Millis) {
 	for at := range t.byKey {
 		if at.start < start {
 			delete(t.byKey, at)
@@ -62,28 +62,28 @@ func (t *tally) forget(start escrow.Millis) {
 func (t *tally) overshoot() (worst, full int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return max(0, t.worst), t.full
+	return max(0, t.maxOvershoot), t.fullWindows
 }
 
-// A filling is what was admitted of one key in the newest window.
-type filling struct {
+// A keyUsage is what was admitted of one key in the newest window.
+type keyUsage struct {
 	key      string
 	admitted int64
 }
 
-// fillings returns the keys with the most admissions in the newest window.
-func (t *tally) fillings(most int) (escrow.Window, []filling) {
+// topKeys returns the keys with the most admissions in the newest window.
+func (t *tally) topKeys(maxKeys int) (escrow.Window, []keyUsage) {
 	t.mu.Lock()
 	w := t.newest
-	var all []filling
+	var all []keyUsage
 	for at, n := range t.byKey {
 		if at.start == w.Start {
-			all = append(all, filling{at.key, n})
+			all = append(all, keyUsage{at.key, n})
 		}
 	}
 	t.mu.Unlock()
-	slices.SortFunc(all, func(a, b filling) int {
+	slices.SortFunc(all, func(a, b keyUsage) int {
 		return cmp.Or(cmp.Compare(b.admitted, a.admitted), cmp.Compare(len(a.key), len(b.key)), cmp.Compare(a.key, b.key))
 	})
-	return w, all[:min(most, len(all))]
+	return w, all[:min(maxKeys, len(all))]
 }

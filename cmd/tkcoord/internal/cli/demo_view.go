@@ -30,7 +30,7 @@ func (d *demo) show(ctx context.Context, out io.Writer) {
 	for {
 		select {
 		case <-ctx.Done():
-			d.sum(out, time.Since(begin))
+			d.printSummary(out, time.Since(begin))
 			return
 		case <-t.C:
 		}
@@ -38,7 +38,7 @@ func (d *demo) show(ctx context.Context, out io.Writer) {
 		if live {
 			fmt.Fprint(out, redraw(d.screen(last, now)))
 		} else {
-			d.line(out, last, now, time.Since(begin))
+			d.printLine(out, last, now, time.Since(begin))
 		}
 		last = now
 	}
@@ -69,17 +69,17 @@ func (d *demo) frame() frame {
 	return f
 }
 
-func (d *demo) leads() (id string, elections uint64) {
+func (d *demo) leaderAndTerm() (id string, term uint64) {
 	id = "none"
 	if m := d.cluster.leader(); m != nil {
 		id = m.id
 	}
 	for _, m := range d.cluster.members {
 		m.mu.Lock()
-		elections = max(elections, m.server.Node().Status().Term)
+		term = max(term, m.server.Node().Status().Term)
 		m.mu.Unlock()
 	}
-	return id, elections
+	return id, term
 }
 
 func rates(a, b frame) (admitted, denied, exchanges, perExchange float64) {
@@ -91,19 +91,19 @@ func rates(a, b frame) (admitted, denied, exchanges, perExchange float64) {
 	return admitted, denied, exchanges, perExchange
 }
 
-func (d *demo) line(w io.Writer, a, b frame, since time.Duration) {
+func (d *demo) printLine(w io.Writer, a, b frame, since time.Duration) {
 	adm, den, exch, per := rates(a, b)
-	leader, term := d.leads()
+	leader, term := d.leaderAndTerm()
 	worst, full := d.tally.overshoot()
 	fmt.Fprintf(w, "%4.0fs  admitted %8.0f/s  denied %7.0f/s  exchanges %6.0f/s  admissions/exchange %7.1f  leader %-4s term %-4d "+
 		"kills %-3d limit reached %-4d worst Δ %d  denied without coordinator %d\n",
-		since.Seconds(), adm, den, exch, per, leader, term, d.kills.Load(), full, worst, d.tally.lost.Load())
+		since.Seconds(), adm, den, exch, per, leader, term, d.kills.Load(), full, worst, d.tally.deniedUnavailable.Load())
 }
 
 // Size of the screen: what every terminal has.
 const (
-	demoKeys  = 10
-	demoWidth = 46 // of a full bar
+	demoKeys     = 10
+	demoBarWidth = 46 // of a full bar
 )
 
 // screen shows the demo in 21 lines of at most 79 columns.
@@ -111,34 +111,34 @@ func (d *demo) screen(a, b frame) string {
 	var s strings.Builder
 	row := func(format string, args ...any) { fmt.Fprintf(&s, format+"\n", args...) }
 	adm, den, exch, per := rates(a, b)
-	row("%s at %s, policy %s: %d per %s and key", count(len(d.edges), "edge"), count(len(d.cluster.members), "node"),
+	row("%s at %s, policy %s: %d per %s and key", pluralize(len(d.edges), "edge"), pluralize(len(d.cluster.members), "node"),
 		d.policy.Name, d.policy.Limit, windowText(&d.policy))
 	row("")
 	row("%-12s admitted in this window, a full bar is the limit", "KEY")
-	_, keys := d.tally.fillings(demoKeys)
+	_, keys := d.tally.topKeys(demoKeys)
 	for i := range demoKeys {
 		if i >= len(keys) {
 			row("")
 			continue
 		}
 		k := keys[i]
-		bar := int(min(demoWidth, k.admitted*demoWidth/d.tally.limit))
-		row("%-12s %s%s %d", k.key, strings.Repeat("#", bar), strings.Repeat(".", demoWidth-bar), k.admitted)
+		bar := int(min(demoBarWidth, k.admitted*demoBarWidth/d.tally.limit))
+		row("%-12s %s%s %d", k.key, strings.Repeat("#", bar), strings.Repeat(".", demoBarWidth-bar), k.admitted)
 	}
 	row("")
-	leader, term := d.leads()
+	leader, term := d.leaderAndTerm()
 	worst, full := d.tally.overshoot()
 	row("requests/s   %-9.0f admitted %-9.0f denied %.0f", adm+den, adm, den)
 	row("exchanges/s  %-9.0f with %.0f admissions each", exch, per)
 	row("leader       %-9s killed %-11d term %d (one per election)", leader, d.kills.Load(), term)
-	row("limit        reached %s by a key in a window; exceeded by Δ = %d", count(full, "time"), worst)
-	row("no leader    %d denied because nobody could be asked", d.tally.lost.Load())
+	row("limit        reached %s by a key in a window; exceeded by Δ = %d", pluralize(full, "time"), worst)
+	row("no leader    %d denied because nobody could be asked", d.tally.deniedUnavailable.Load())
 	row("")
 	row("Ctrl-C stops it")
 	return s.String()
 }
 
-func (d *demo) sum(w io.Writer, took time.Duration) {
+func (d *demo) printSummary(w io.Writer, took time.Duration) {
 	f := d.frame()
 	per := 0.0
 	if f.exchanges > 0 {
@@ -147,5 +147,5 @@ func (d *demo) sum(w io.Writer, took time.Duration) {
 	worst, full := d.tally.overshoot()
 	fmt.Fprintf(w, "\nin %.0f s: admitted %d, denied %d (%d of them without a coordinator),\n%d exchanges with %.1f admissions each, "+
 		"leader killed %d times,\nlimit reached %d times, worst Δ %d\n",
-		took.Seconds(), f.admitted, f.denied, d.tally.lost.Load(), f.exchanges, per, d.kills.Load(), full, worst)
+		took.Seconds(), f.admitted, f.denied, d.tally.deniedUnavailable.Load(), f.exchanges, per, d.kills.Load(), full, worst)
 }

@@ -29,14 +29,14 @@ type devOptions struct {
 	policies []string
 	strict   bool
 	verbose  bool
-	doors    doorOptions
-	tree     devTree
+	services serviceOptions
+	regions  devRegionOptions
 	envoy    envoyOptions
 	demo     demoOptions
 }
 
 func newDevCommand(a *cli) *cobra.Command {
-	o := devOptions{nodes: 3, basePort: 7700, doors: defaultDoorOptions(), demo: defaultDemoOptions()}
+	o := devOptions{nodes: 3, basePort: 7700, services: defaultServiceOptions(), demo: defaultDemoOptions()}
 	cmd := &cobra.Command{
 		Use:     "dev",
 		Short:   "Run a whole cluster in one process, with sample policies",
@@ -58,17 +58,17 @@ demo shows how escrow follows demand, and a region that is cut off and is back.`
   tkcoord dev --demo --edges 20 --rate 5000 --kill-leader 5s
   tkcoord dev --regions us,eu,ap --round-trip 80ms --demo`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			advice, err := typedSecrets(cmd.LocalFlags())
+			advice, err := checkSecretFlags(cmd.LocalFlags())
 			if err != nil {
 				return usageError{err}
 			}
-			if err := o.doors.resolveDoors(cmd.LocalFlags()); err != nil {
+			if err := o.services.resolveFromEnv(cmd.LocalFlags()); err != nil {
 				return usageError{err}
 			}
 			if err := refuseBothNames(cmd.LocalFlags()); err != nil {
 				return usageError{err}
 			}
-			alias := o.contractLine(cmd.LocalFlags())
+			alias := o.applyContractFlags(cmd.LocalFlags())
 			if err := o.validate(); err != nil {
 				return usageError{err}
 			}
@@ -80,7 +80,7 @@ demo shows how escrow follows demand, and a region that is cut off and is back.`
 			}
 			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // the terminal was closed: leave nothing behind
 			defer stop()
-			policies, err := o.firstPolicies(ctx, a)
+			policies, err := o.initialPolicies(ctx, a)
 			if err != nil {
 				return err
 			}
@@ -92,11 +92,11 @@ demo shows how escrow follows demand, and a region that is cut off and is back.`
 	f.StringVar(&o.data, "data", "", "`directory` of the nodes' data, kept; the default is a temporary one")
 	f.IntVar(&o.basePort, "base-port", o.basePort, "first `port`: node i uses four ports from base + 10·i; 0 picks free ones")
 	f.StringArrayVar(&o.policies, "policies", nil, "`file` or directory of policies instead of the samples; may be repeated")
-	o.registerContract(f)
+	o.registerContractFlags(f)
 	registerStrict(f, "strict-policies", &o.strict)
 	f.BoolVar(&o.verbose, "verbose", false, "show the nodes' logs")
-	o.doors.register(f)
-	o.tree.register(f)
+	o.services.register(f)
+	o.regions.register(f)
 	o.envoy.register(f, "node i adds 10·i to the port")
 	o.demo.register(f)
 	return cmd
@@ -110,7 +110,7 @@ func (o *devOptions) validate() error {
 	if o.basePort != 0 && (o.basePort < 1024 || o.basePort > 65_000) {
 		errs = append(errs, fmt.Errorf("--base-port: got %d, want 0 or 1024 to 65000", o.basePort))
 	}
-	return errors.Join(append(errs, o.doors.validate(), o.tree.validate(), o.envoy.validate(false), o.demo.validate(o.nodes))...)
+	return errors.Join(append(errs, o.services.validate(), o.regions.validate(), o.envoy.validate(false), o.demo.validate(o.nodes))...)
 }
 
 // runDev runs the cluster until ctx ends.
@@ -124,13 +124,13 @@ func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout
 	if o.verbose {
 		log = slog.New(slog.NewTextHandler(stderr, nil))
 	}
-	fmt.Fprintf(stdout, "starting %s, data in %s\n", count(o.nodes+len(o.tree.names), "node"), dir)
+	fmt.Fprintf(stdout, "starting %s, data in %s\n", pluralize(o.nodes+len(o.regions.names), "node"), dir)
 	c, err := openDevCluster(ctx, o, dir, policies, log)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
-	err = c.waitReady(ctx, devPatience)
+	err = c.waitReady(ctx, devStartTimeout)
 	if err == nil {
 		err = c.openRegions(ctx, o, dir, log)
 	}
@@ -140,7 +140,7 @@ func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout
 		}
 		return err
 	}
-	c.introduce(stdout, policies)
+	c.printOverview(stdout, policies)
 	if o.demo.on {
 		err = runDemo(ctx, &o.demo, c, policies, stdout)
 	} else {
@@ -162,12 +162,12 @@ func devDirectory(dir string) (string, func() error, error) {
 	return dir, func() error { return os.RemoveAll(dir) }, err
 }
 
-func (o *devOptions) firstPolicies(ctx context.Context, a *cli) ([]policy.Policy, error) {
+func (o *devOptions) initialPolicies(ctx context.Context, a *cli) ([]policy.Policy, error) {
 	if len(o.policies) > 0 {
 		return a.readPolicies(ctx, o.policies, o.strict)
 	}
 	samples := samplePolicies
-	if len(o.tree.names) > 0 {
+	if len(o.regions.names) > 0 {
 		samples = regionSamples
 	}
 	f, err := policy.Parse("samples.throttlekit.yaml", samples)
@@ -177,9 +177,9 @@ func (o *devOptions) firstPolicies(ctx context.Context, a *cli) ([]policy.Policy
 	return f.Policies, nil
 }
 
-// introduce says what runs where and what to try next. With the samples it fits into
+// printOverview says what runs where and what to try next. With the samples it fits into
 // 24 lines of 80 columns.
-func (c *devCluster) introduce(w io.Writer, policies []policy.Policy) {
+func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 	nodes := &table{}
 	nodes.row("NODE", "GRPC", "RAFT (MTLS)", "GOSSIP", "HTTP")
 	for _, x := range append([]*devCluster{c}, c.regions...) {
@@ -239,10 +239,10 @@ func suggestions(policies []policy.Policy, program, addr string) string {
 }
 
 // address returns that of a door of node i.
-func (o *devOptions) address(i, door int) string {
+func (o *devOptions) address(i, portOffset int) string {
 	port := 0
 	if o.basePort != 0 {
-		port = o.basePort + 10*i + door
+		port = o.basePort + 10*i + portOffset
 	}
 	return net.JoinHostPort("127.0.0.1", fmt.Sprint(port))
 }

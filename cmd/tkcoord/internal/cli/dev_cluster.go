@@ -26,7 +26,7 @@ import (
 
 // A devCluster is a cluster whose nodes run in this process.
 type devCluster struct {
-	devPlace
+	devPosition
 	regions []*devCluster // of a root: all that are below it
 	members []*devMember
 	failed  chan error // the first node that ended by itself
@@ -35,9 +35,9 @@ type devCluster struct {
 
 // A devMember is one node of it, which can be killed and started again.
 type devMember struct {
-	id     string
-	cfg    server.Config
-	parent context.Context
+	id        string
+	cfg       server.Config
+	parentCtx context.Context
 
 	mu     sync.Mutex // guards the rest
 	server *server.Server
@@ -47,18 +47,18 @@ type devMember struct {
 
 const (
 	devClusterName  = "dev"
-	devPatience     = 30 * time.Second // for a start
+	devStartTimeout = 30 * time.Second // for a start
 	devCertValidity = 365 * 24 * time.Hour
 )
 
 // openDevCluster starts all nodes and, if they are new, founds their cluster. close
 // stops them.
 func openDevCluster(ctx context.Context, o *devOptions, dir string, policies []policy.Policy, log *slog.Logger) (*devCluster, error) {
-	c, err := startDevCluster(ctx, o, devPlace{name: devClusterName, nodes: o.nodes}, dir, log)
+	c, err := startDevCluster(ctx, o, devPosition{name: devClusterName, nodes: o.nodes}, dir, log)
 	if err != nil {
 		return nil, err
 	}
-	err = c.found(ctx, policies)
+	err = c.bootstrap(ctx, policies)
 	if err != nil {
 		return nil, errors.Join(err, c.close())
 	}
@@ -66,8 +66,8 @@ func openDevCluster(ctx context.Context, o *devOptions, dir string, policies []p
 }
 
 // startDevCluster starts the nodes of one cluster.
-func startDevCluster(ctx context.Context, o *devOptions, place devPlace, dir string, log *slog.Logger) (*devCluster, error) {
-	c := &devCluster{devPlace: place, failed: make(chan error, 1)}
+func startDevCluster(ctx context.Context, o *devOptions, place devPosition, dir string, log *slog.Logger) (*devCluster, error) {
+	c := &devCluster{devPosition: place, failed: make(chan error, 1)}
 	if c.parent != nil {
 		c.failed = c.parent.failed
 	}
@@ -85,8 +85,8 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPlace, dir str
 		if err != nil {
 			return nil, errors.Join(fmt.Errorf("certificate of %s: %w", id, err), c.close())
 		}
-		m := &devMember{id: id, parent: ctx}
-		m.cfg, err = c.config(o, c.first+i, id, dir, files, log.With("node", id))
+		m := &devMember{id: id, parentCtx: ctx}
+		m.cfg, err = c.config(o, c.firstNode+i, id, dir, files, log.With("node", id))
 		if err != nil {
 			return nil, errors.Join(err, c.close())
 		}
@@ -101,9 +101,9 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPlace, dir str
 	return c, nil
 }
 
-// found does what tkcoord init does.
-func (c *devCluster) found(ctx context.Context, policies []policy.Policy) error {
-	ctx, cancel := context.WithTimeout(ctx, foundingTime)
+// bootstrap does what tkcoord init does.
+func (c *devCluster) bootstrap(ctx context.Context, policies []policy.Policy) error {
+	ctx, cancel := context.WithTimeout(ctx, bootstrapTimeout)
 	defer cancel()
 	f := transport.Founding{Settings: fsm.DefaultSettings(), Policies: policies, Nodes: c.addresses()}
 	_, err := c.members[0].server.Node().Found(ctx, f)
@@ -111,11 +111,11 @@ func (c *devCluster) found(ctx context.Context, policies []policy.Policy) error 
 }
 
 // config returns the configuration of the node with the number i.
-func (p *devPlace) config(o *devOptions, i int, id, dir string, files pki.Files, log *slog.Logger) (server.Config, error) {
+func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Files, log *slog.Logger) (server.Config, error) {
 	s := defaultServeOptions()
 	s.nodeID, s.cluster, s.region, s.data = id, p.name, "local", nodeDir(dir, id)
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
-	s.envoy = o.envoy.ofNode(i)
+	s.envoy = o.envoy.forNode(i)
 	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http, &s.envoy.address} {
 		if *at == "127.0.0.1:0" { // a node that is killed needs its port again
 			var err error
@@ -125,7 +125,7 @@ func (p *devPlace) config(o *devOptions, i int, id, dir string, files pki.Files,
 			}
 		}
 	}
-	s.doors = o.doors
+	s.services = o.services
 	s.tuning.Gossip.Timing = loopbackTiming
 	c, err := s.serverConfig(log)
 	if err != nil {
@@ -157,7 +157,7 @@ func (c *devCluster) start(m *devMember) error {
 	}
 	a := s.Node().Addresses()
 	m.cfg.GRPCAddress, m.cfg.RaftAddress, m.cfg.HTTPAddress, m.cfg.Node.Gossip.Bind = a.GRPC, a.Raft, a.HTTP, a.Gossip
-	ctx, cancel := context.WithCancel(m.parent)
+	ctx, cancel := context.WithCancel(m.parentCtx)
 	m.server, m.cancel, m.ended = s, cancel, make(chan struct{})
 	ended := m.ended
 	c.running.Go(func() {
@@ -213,13 +213,13 @@ func (c *devCluster) leader() *devMember {
 }
 
 // waitReady returns once every node serves.
-func (c *devCluster) waitReady(ctx context.Context, patience time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func (c *devCluster) waitReady(ctx context.Context, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
 	for {
-		waiting := c.linked()
+		waiting := c.checkSyncedWithParent()
 		for _, m := range c.members {
 			if err := m.ready(); err != nil {
 				waiting = errors.Join(waiting, fmt.Errorf("node %s: %w", m.id, err))
@@ -232,7 +232,7 @@ func (c *devCluster) waitReady(ctx context.Context, patience time.Duration) erro
 		case err := <-c.failed:
 			return err
 		case <-ctx.Done():
-			return fmt.Errorf("cluster not ready after %v: %w", patience, waiting)
+			return fmt.Errorf("cluster not ready after %v: %w", timeout, waiting)
 		case <-t.C:
 		}
 	}

@@ -21,33 +21,33 @@ import (
 //go:embed regions.throttlekit.yaml
 var regionSamples []byte
 
-// devTree are the settings of regions below a development cluster.
-type devTree struct {
-	names []string // NAME, or PARENT/NAME
-	trip  time.Duration
+// devRegionOptions are the settings of regions below a development cluster.
+type devRegionOptions struct {
+	names     []string // NAME, or PARENT/NAME
+	roundTrip time.Duration
 }
 
 const maxDevRegions = 8
 
-func (o *devTree) register(f *pflag.FlagSet) {
+func (o *devRegionOptions) register(f *pflag.FlagSet) {
 	f.StringSliceVar(&o.names, "regions", nil,
 		"`names` of regions with one node each, whose root the cluster is; eu/paris is a region of eu")
-	f.DurationVar(&o.trip, "round-trip", 0, "with --regions: the time from a region to its parent and back")
+	f.DurationVar(&o.roundTrip, "round-trip", 0, "with --regions: the time from a region to its parent and back")
 }
 
-func (o *devTree) validate() error {
+func (o *devRegionOptions) validate() error {
 	switch {
 	case len(o.names) > maxDevRegions:
 		return fmt.Errorf("--regions: got %d, want at most %d", len(o.names), maxDevRegions)
-	case o.trip < 0 || o.trip > time.Second/2:
-		return fmt.Errorf("--round-trip: got %v, want 0 to 500ms", o.trip)
-	case o.trip != 0 && len(o.names) == 0:
+	case o.roundTrip < 0 || o.roundTrip > time.Second/2:
+		return fmt.Errorf("--round-trip: got %v, want 0 to 500ms", o.roundTrip)
+	case o.roundTrip != 0 && len(o.names) == 0:
 		return errors.New("--round-trip: it needs --regions")
 	}
 	seen := []string{devClusterName}
 	for _, full := range o.names {
 		parent, name := splitRegion(full)
-		if !validName(name) || slices.Contains(seen, name) || !slices.Contains(seen, parent) {
+		if !isValidName(name) || slices.Contains(seen, name) || !slices.Contains(seen, parent) {
 			return fmt.Errorf("--regions: got %q, want a new name of lower-case letters, digits and hyphens, or PARENT/NAME after PARENT",
 				full)
 		}
@@ -63,20 +63,20 @@ func splitRegion(full string) (parent, name string) {
 	return devClusterName, full
 }
 
-// A devPlace says where a development cluster is in its tree.
-type devPlace struct {
-	name         string
-	first, nodes int // the number of its first node, for the ports
-	parent       *devCluster
-	link         *wan.Link // to the parent
+// A devPosition says where a development cluster is in its tree.
+type devPosition struct {
+	name             string
+	firstNode, nodes int // the number of its first node, for the ports
+	parent           *devCluster
+	link             *wan.Link // to the parent
 }
 
 // openRegions starts the regions of a root, and waits until they have its policies. close stops them.
 func (c *devCluster) openRegions(ctx context.Context, o *devOptions, dir string, log *slog.Logger) error {
 	by := map[string]*devCluster{c.name: c}
-	for i, full := range o.tree.names {
+	for i, full := range o.regions.names {
 		parent, name := splitRegion(full)
-		place := devPlace{name, o.nodes + i, 1, by[parent], wan.New(o.tree.trip)}
+		place := devPosition{name, o.nodes + i, 1, by[parent], wan.New(o.regions.roundTrip)}
 		r, err := startDevCluster(ctx, o, place, filepath.Join(dir, "regions", name), log)
 		if err != nil {
 			return fmt.Errorf("region %s: %w", name, err)
@@ -89,10 +89,10 @@ func (c *devCluster) openRegions(ctx context.Context, o *devOptions, dir string,
 			if err := r.parent.addRegion(ctx, r.name); err != nil {
 				return fmt.Errorf("add region %s: %w", r.name, err)
 			}
-			if err := r.found(ctx, nil); err != nil {
+			if err := r.bootstrap(ctx, nil); err != nil {
 				return fmt.Errorf("region %s: %w", r.name, err)
 			}
-			return r.waitReady(ctx, devPatience)
+			return r.waitReady(ctx, devStartTimeout)
 		})
 	}
 	return all.Wait()
@@ -101,7 +101,7 @@ func (c *devCluster) openRegions(ctx context.Context, o *devOptions, dir string,
 // addRegion does what tkcoord region add does. It waits until the cluster has a leader. A region that
 // the cluster knows from an earlier run is left as it is, since the user may have removed it.
 func (c *devCluster) addRegion(ctx context.Context, name string) error {
-	ctx, cancel := context.WithTimeout(ctx, devPatience)
+	ctx, cancel := context.WithTimeout(ctx, devStartTimeout)
 	defer cancel()
 	for {
 		err := transport.ErrNotLeader
@@ -141,12 +141,12 @@ func (m *devMember) addRegion(ctx context.Context, name string) error {
 	return applied.Err
 }
 
-// linked returns nil at a root, and in a region that has heard from its parent and has the root's policies.
-func (c *devCluster) linked() (err error) {
+// checkSyncedWithParent returns nil at a root, and in a region that has heard from its parent and has the root's policies.
+func (c *devCluster) checkSyncedWithParent() (err error) {
 	if c.parent == nil {
 		return nil
 	}
-	if err := c.parent.linked(); err != nil {
+	if err := c.parent.checkSyncedWithParent(); err != nil {
 		return err
 	}
 	var version uint64

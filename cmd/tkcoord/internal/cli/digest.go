@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// digestTime is how long the nodes may take: they hash a large state at leisure.
-const digestTime = 4 * time.Minute
+// digestTimeout is how long the nodes may take: they hash a large state at leisure.
+const digestTimeout = 4 * time.Minute
 
 func newDigestCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
@@ -31,9 +31,9 @@ differ. A replica that differs from the majority then stops serving, with an ala
 			}
 			defer c.Close()
 			if !cmd.Flags().Changed("timeout") {
-				c.timeout = digestTime
+				c.timeout = digestTimeout
 			}
-			res, err := do(cmd.Context(), c, repeats,
+			res, err := callCluster(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.DigestResponse, error) {
 					return tkcoordv1.NewAdminClient(conn).Digest(ctx, &tkcoordv1.DigestRequest{})
 				})
@@ -72,7 +72,7 @@ func (a *cli) showDigest(res *tkcoordv1.DigestResponse) error {
 		r.Nodes = append(r.Nodes, nodeDigest{n.NodeId, n.Digest, n.Error})
 		t.row(n.NodeId, res.Index, cmp.Or(n.Digest, "none: "+cmp.Or(n.Error, "no answer")))
 	}
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, r)
 	}
 	return t.write(a.stdout)

@@ -12,46 +12,46 @@ import (
 
 // The settings of the public doors come from flags, from our variables and from
 // those of the contract, in this order.
-func TestDoorSettings(t *testing.T) {
+func TestServiceSettings(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		args []string
 		env  map[string]string
-		want doorOptions
+		want serviceOptions
 	}{
-		{"defaults", nil, nil, doorOptions{fail: "closed", monitor: "on"}},
+		{"defaults", nil, nil, serviceOptions{fail: "closed", monitor: "on"}},
 		{"flags", []string{
 			"--fail=open", "--monitor=off", "--fleet-secret=f", "--monitor-secret=m",
-		}, nil, doorOptions{fail: "open", monitor: "off", fleetSecret: "f", monitorSecret: "m"}},
+		}, nil, serviceOptions{fail: "open", monitor: "off", fleetSecret: "f", monitorSecret: "m"}},
 		{"the contract's variables", nil, map[string]string{
 			"THROTTLEKIT_FLEET_SECRET": "f", "THROTTLEKIT_MONITOR_SECRET": "m",
-		}, doorOptions{fail: "closed", monitor: "on", fleetSecret: "f", monitorSecret: "m"}},
+		}, serviceOptions{fail: "closed", monitor: "on", fleetSecret: "f", monitorSecret: "m"}},
 		{"ours win over them", nil, map[string]string{
 			"THROTTLEKIT_FLEET_SECRET": "x", "TKCOORD_FLEET_SECRET": "f", "TKCOORD_FAIL": "open",
-		}, doorOptions{fail: "open", monitor: "on", fleetSecret: "f"}},
+		}, serviceOptions{fail: "open", monitor: "on", fleetSecret: "f"}},
 		{"flags win over all", []string{"--fleet-secret=f"}, map[string]string{
 			"THROTTLEKIT_FLEET_SECRET": "x", "TKCOORD_FLEET_SECRET": "y",
-		}, doorOptions{fail: "closed", monitor: "on", fleetSecret: "f"}},
+		}, serviceOptions{fail: "closed", monitor: "on", fleetSecret: "f"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for k, v := range c.env {
 				t.Setenv(k, v)
 			}
 			t.Setenv("TKCOORD_CONFIG", "/nowhere") // is not read for these alone
-			o := defaultDoorOptions()
+			o := defaultServiceOptions()
 			f := pflag.NewFlagSet("test", pflag.ContinueOnError)
 			o.register(f)
 			if err := f.Parse(c.args); err != nil {
 				t.Fatal(err)
 			}
-			if err := o.resolveDoors(f); err != nil || o != c.want {
+			if err := o.resolveFromEnv(f); err != nil || o != c.want {
 				t.Errorf("got %+v, %v, want %+v", o, err, c.want)
 			}
 		})
 	}
 }
 
-func TestDoorSettingsRefused(t *testing.T) {
+func TestServiceSettingsRefused(t *testing.T) {
 	for flag, want := range map[string]string{
 		"--fail=maybe":             `--fail: got "maybe", want closed or open`,
 		"--fail=":                  `--fail: got "", want closed or open`,
@@ -71,7 +71,7 @@ func TestDoorSettingsRefused(t *testing.T) {
 
 // Secrets that the ThrottleKit server takes on a command line are read from there, with a
 // warning. A node's own are refused, and are good in a variable.
-func TestTypedSecrets(t *testing.T) {
+func TestSecretFlags(t *testing.T) {
 	for flag, want := range map[string]struct {
 		advice int
 		wrong  bool
@@ -82,7 +82,7 @@ func TestTypedSecrets(t *testing.T) {
 		if err := f.Parse([]string{flag}); err != nil {
 			t.Fatal(err)
 		}
-		advice, err := typedSecrets(f)
+		advice, err := checkSecretFlags(f)
 		if len(advice) != want.advice || (err != nil) != want.wrong ||
 			strings.Contains(strings.Join(advice, "")+fmt.Sprint(err), "s3cret") {
 			t.Errorf("%s: %q, %v", flag, advice, err)
@@ -92,7 +92,7 @@ func TestTypedSecrets(t *testing.T) {
 	f := pflag.NewFlagSet("test", pflag.ContinueOnError)
 	o.register(f)
 	key := "MDEyMzQ1Njc4OWFiY2RlZg=="
-	if err := resolve(f, "", func(name string) string {
+	if err := resolveSettings(f, "", func(name string) string {
 		return map[string]string{"TKCOORD_GOSSIP_KEY": key}[name]
 	}); err != nil || o.gossipKey != key {
 		t.Errorf("the key in a variable: %v", err)
@@ -100,36 +100,36 @@ func TestTypedSecrets(t *testing.T) {
 }
 
 // A command shows the first secret of a file, else that of the environment.
-func TestSecretToShow(t *testing.T) {
+func TestLoadClientSecret(t *testing.T) {
 	t.Setenv("THROTTLEKIT_FLEET_SECRET", "contract")
 	for path, want := range map[string]string{"": "contract", fileOf(t, "secrets", "new\nold\n"): "new"} {
-		if got, err := secretToShow(path, "fleet-secret"); got != want || err != nil {
+		if got, err := loadClientSecret(path, "fleet-secret"); got != want || err != nil {
 			t.Errorf("%q: %q, %v; want %q", path, got, err, want)
 		}
 	}
-	if _, err := secretToShow("/none", "fleet-secret"); err == nil || !strings.HasPrefix(err.Error(), "--fleet-secret-file: ") {
+	if _, err := loadClientSecret("/none", "fleet-secret"); err == nil || !strings.HasPrefix(err.Error(), "--fleet-secret-file: ") {
 		t.Errorf("a file that is not there: %v", err)
 	}
 }
 
 // What a setting exposes is said once, at the start.
-func TestDoorWarnings(t *testing.T) {
+func TestServiceWarnings(t *testing.T) {
 	for _, c := range []struct {
 		name          string
-		o             doorOptions
+		o             serviceOptions
 		plain, beyond bool
 		want          []string
 	}{
-		{"nothing", doorOptions{fail: "closed", fleetSecret: "f"}, true, false, nil},
-		{"TLS", doorOptions{fail: "closed", fleetSecret: "f"}, false, true, nil},
-		{"open", doorOptions{fail: "open"}, false, false, []string{"limits do not hold then"}},
-		{"beyond, plain", doorOptions{fail: "closed"}, true, true, []string{"other machines can connect without TLS"}},
-		{"beyond, plain, secret", doorOptions{fail: "closed", monitorSecret: "s3cret"}, true, true, []string{
+		{"nothing", serviceOptions{fail: "closed", fleetSecret: "f"}, true, false, nil},
+		{"TLS", serviceOptions{fail: "closed", fleetSecret: "f"}, false, true, nil},
+		{"open", serviceOptions{fail: "open"}, false, false, []string{"limits do not hold then"}},
+		{"beyond, plain", serviceOptions{fail: "closed"}, true, true, []string{"other machines can connect without TLS"}},
+		{"beyond, plain, secret", serviceOptions{fail: "closed", monitorSecret: "s3cret"}, true, true, []string{
 			"other machines can connect without TLS", "secrets are sent without encryption",
 		}},
 	} {
 		var out bytes.Buffer
-		c.o.warn(slog.New(slog.NewTextHandler(&out, nil)), c.plain, c.beyond)
+		c.o.logWarnings(slog.New(slog.NewTextHandler(&out, nil)), c.plain, c.beyond)
 		said := out.String()
 		if strings.Count(said, "level=WARN") != len(c.want) || strings.Contains(said, "s3cret") {
 			t.Errorf("%s: it says %s, want %d warnings", c.name, said, len(c.want))

@@ -14,15 +14,15 @@ import (
 
 // envoyOptions are the settings of the listener for Envoys.
 type envoyOptions struct {
-	address  string // "" for no listener
-	insecure bool
-	handover time.Duration
+	address      string // "" for no listener
+	insecure     bool
+	deliveryTime time.Duration
 }
 
-func (o *envoyOptions) register(f *pflag.FlagSet, about string) {
-	f.StringVar(&o.address, "envoy", "", "`address` for Envoy's rate limit services, such as 127.0.0.1:7704; "+about)
+func (o *envoyOptions) register(f *pflag.FlagSet, usageSuffix string) {
+	f.StringVar(&o.address, "envoy", "", "`address` for Envoy's rate limit services, such as 127.0.0.1:7704; "+usageSuffix)
 	f.BoolVar(&o.insecure, "envoy-insecure", false, "serve --envoy without TLS and roles: anyone who reaches it may use up budgets")
-	f.DurationVar(&o.handover, "envoy-handover", quota.DefaultConfig().DeliveryDelay,
+	f.DurationVar(&o.deliveryTime, "envoy-handover", quota.DefaultConfig().DeliveryDelay,
 		"how long a quota assignment may take to reach an Envoy; one that takes longer can be spent after its window")
 }
 
@@ -41,14 +41,14 @@ func (o *envoyOptions) validate(exposed bool) error {
 	case host != "localhost" && !net.ParseIP(host).IsLoopback() && !exposed && !o.insecure:
 		return fmt.Errorf("--envoy: %q is reachable from other machines, and there is no TLS: "+
 			"add --envoy-insecure if everyone who reaches it may use up budgets", o.address)
-	case o.handover < 0 || o.handover > quota.MaxDeliveryDelay:
-		return fmt.Errorf("--envoy-handover: got %v, want 0 to %v", o.handover, quota.MaxDeliveryDelay)
+	case o.deliveryTime < 0 || o.deliveryTime > quota.MaxDeliveryDelay:
+		return fmt.Errorf("--envoy-handover: got %v, want 0 to %v", o.deliveryTime, quota.MaxDeliveryDelay)
 	}
 	return nil
 }
 
-// ofNode returns valid settings for node i of a development cluster.
-func (o envoyOptions) ofNode(i int) envoyOptions {
+// forNode returns valid settings for node i of a development cluster.
+func (o envoyOptions) forNode(i int) envoyOptions {
 	host, port, _ := net.SplitHostPort(o.address)
 	if n, _ := strconv.Atoi(port); n != 0 {
 		o.address = net.JoinHostPort(host, strconv.Itoa(n+10*i))
@@ -74,5 +74,5 @@ func (c *devCluster) envoyLine() (line string) {
 	if line == "" {
 		return ""
 	}
-	return fold("", "for Envoy:"+line)
+	return wrapText("", "for Envoy:"+line)
 }

@@ -33,17 +33,17 @@ func (e usageError) Unwrap() error { return e.error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// A hinted error comes with what may help, which is shown after it.
-type hinted struct {
+// A hintedError error comes with what may help, which is shown after it.
+type hintedError struct {
 	error
 	hint string
 }
 
-func (e hinted) Error() string { return e.error.Error() + " (" + e.hint + ")" }
-func (e hinted) Unwrap() error { return e.error }
+func (e hintedError) Error() string { return e.error.Error() + " (" + e.hint + ")" }
+func (e hintedError) Unwrap() error { return e.error }
 
 func hint(err error, format string, args ...any) error {
-	return hinted{err, fmt.Sprintf(format, args...)}
+	return hintedError{err, fmt.Sprintf(format, args...)}
 }
 
 // oneLine makes text from anywhere fit for one line of a terminal: joined

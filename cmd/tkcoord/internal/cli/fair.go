@@ -51,21 +51,21 @@ func (a *cli) fair(ctx context.Context, c *client, req *tkcoordv1.GetSharesReque
 		return usagef("--most: got %d, want 1 to 10000", req.MaxResults)
 	}
 	return a.showEachSecond(ctx, watch, func() (string, any, error) {
-		res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
+		res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).GetShares(ctx, req)
 		})
 		if err != nil {
 			return "", nil, err
 		}
-		return sharesText(res), newSharesReport(req.Policy, res), nil
+		return tenantUsageText(res), newTenantUsageReport(req.Policy, res), nil
 	})
 }
 
-func sharesText(res *tkcoordv1.GetSharesResponse) string {
+func tenantUsageText(res *tkcoordv1.GetSharesResponse) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "used %d of %d, held back %d, %s left of %s\n", res.Used, res.Limit, res.HeldBack,
-		span(res.WindowEndMs-res.ClockMs), span(res.WindowEndMs-res.WindowStartMs))
-	fmt.Fprintf(&b, "%s, and %d expected\n", count(res.Tenants, "tenant"), res.Expected)
+		formatDuration(res.WindowEndMs-res.ClockMs), formatDuration(res.WindowEndMs-res.WindowStartMs))
+	fmt.Fprintf(&b, "%s, and %d expected\n", pluralize(res.Tenants, "tenant"), res.Expected)
 	if len(res.Shares) == 0 {
 		return b.String()
 	}
@@ -76,7 +76,7 @@ func sharesText(res *tkcoordv1.GetSharesResponse) string {
 		if s.Expected {
 			state = "expected"
 		}
-		t.row(shortKey(s.Tenant), number(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed),
+		t.row(shortKey(s.Tenant), formatNumber(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed),
 			s.Debt, s.Refused, s.Refused-s.RefusedExhausted, state)
 	}
 	b.WriteByte('\n')
@@ -84,21 +84,21 @@ func sharesText(res *tkcoordv1.GetSharesResponse) string {
 	return b.String()
 }
 
-// A sharesReport is the JSON form of fair.
-type sharesReport struct {
-	Policy      string        `json:"policy"`
-	ClockMs     int64         `json:"clock_ms"`
-	WindowStart int64         `json:"window_start_ms"`
-	WindowEnd   int64         `json:"window_end_ms"`
-	Limit       int64         `json:"limit"`
-	Used        int64         `json:"used"`
-	HeldBack    int64         `json:"held_back"`
-	Tenants     int64         `json:"tenants"`
-	Expected    int64         `json:"expected"`
-	Shares      []shareReport `json:"shares"`
+// A tenantUsageReport is the JSON form of fair.
+type tenantUsageReport struct {
+	Policy      string         `json:"policy"`
+	ClockMs     int64          `json:"clock_ms"`
+	WindowStart int64          `json:"window_start_ms"`
+	WindowEnd   int64          `json:"window_end_ms"`
+	Limit       int64          `json:"limit"`
+	Used        int64          `json:"used"`
+	HeldBack    int64          `json:"held_back"`
+	Tenants     int64          `json:"tenants"`
+	Expected    int64          `json:"expected"`
+	Shares      []tenantReport `json:"shares"`
 }
 
-type shareReport struct {
+type tenantReport struct {
 	Tenant        string  `json:"tenant"`
 	Weight        float64 `json:"weight"`
 	Guaranteed    int64   `json:"guaranteed"`
@@ -110,13 +110,13 @@ type shareReport struct {
 	Expected      bool    `json:"expected"`
 }
 
-func newSharesReport(policy string, res *tkcoordv1.GetSharesResponse) sharesReport {
-	r := sharesReport{
+func newTenantUsageReport(policy string, res *tkcoordv1.GetSharesResponse) tenantUsageReport {
+	r := tenantUsageReport{
 		Policy: policy, ClockMs: res.ClockMs, WindowStart: res.WindowStartMs, WindowEnd: res.WindowEndMs, Limit: res.Limit,
-		Used: res.Used, HeldBack: res.HeldBack, Tenants: res.Tenants, Expected: res.Expected, Shares: []shareReport{},
+		Used: res.Used, HeldBack: res.HeldBack, Tenants: res.Tenants, Expected: res.Expected, Shares: []tenantReport{},
 	}
 	for _, s := range res.Shares {
-		r.Shares = append(r.Shares, shareReport{
+		r.Shares = append(r.Shares, tenantReport{
 			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Debt, s.Refused,
 			s.Refused - s.RefusedExhausted, s.Expected,
 		})

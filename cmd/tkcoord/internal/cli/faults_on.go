@@ -53,11 +53,11 @@ func (d fullDisk) SetUint64(k []byte, v uint64) error {
 }
 
 type faultOptions struct {
-	faults string // file that the suite writes
+	faultFile string // file that the suite writes
 }
 
 func registerFaults(f *pflag.FlagSet, o *serveOptions) {
-	f.StringVar(&o.faults, "fault-file", "", "`file` that says how this node's clocks and log store fail")
+	f.StringVar(&o.faultFile, "fault-file", "", "`file` that says how this node's clocks and log store fail")
 	_ = f.MarkHidden("fault-file") // fails only for a flag that is not defined
 }
 
@@ -65,10 +65,10 @@ func registerFaults(f *pflag.FlagSet, o *serveOptions) {
 // store. A file that turns out wrong ends the process: a fault that was asked
 // for and not injected would count as survived.
 func injectFaults(o *serveOptions, n *transport.NodeConfig) error {
-	if o.faults == "" {
+	if o.faultFile == "" {
 		return nil
 	}
-	s, err := faulthook.Open(o.faults)
+	s, err := faulthook.Open(o.faultFile)
 	if err != nil {
 		return fmt.Errorf("--fault-file: %w", err)
 	}

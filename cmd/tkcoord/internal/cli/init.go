@@ -19,27 +19,27 @@ import (
 
 // clusterOptions are the settings that are fixed when a cluster is founded.
 type clusterOptions struct {
-	maxLease, sessionIdle time.Duration
-	drift, slew           int64
-	audits, auditBytes    int64
+	maxLeaseTTL, sessionIdle time.Duration
+	drift, slew              int64
+	auditRecords, auditBytes int64
 }
 
 func defaultClusterOptions() clusterOptions {
 	s := fsm.DefaultSettings()
 	return clusterOptions{
-		maxLease:    time.Duration(s.LongestLease) * time.Millisecond,
+		maxLeaseTTL: time.Duration(s.LongestLease) * time.Millisecond,
 		sessionIdle: time.Duration(s.SessionIdle) * time.Millisecond,
 		drift:       int64(s.Rates.Drift), slew: int64(s.Rates.Slew),
-		audits: int64(s.MaxAudits), auditBytes: int64(s.MaxAuditBytes),
+		auditRecords: int64(s.MaxAudits), auditBytes: int64(s.MaxAuditBytes),
 	}
 }
 
 func (o *clusterOptions) register(f *pflag.FlagSet) {
-	f.DurationVar(&o.maxLease, "max-lease-ttl", o.maxLease, "longest time an edge may spend a grant without renewing it")
+	f.DurationVar(&o.maxLeaseTTL, "max-lease-ttl", o.maxLeaseTTL, "longest time an edge may spend a grant without renewing it")
 	f.DurationVar(&o.sessionIdle, "session-idle", o.sessionIdle, "how long an edge may be silent before its session ends")
 	f.Int64Var(&o.drift, "clock-drift-ppm", o.drift, "how far any machine's clock rate may be off")
 	f.Int64Var(&o.slew, "clock-slew-ppm", o.slew, "how fast the cluster clock follows the wall clocks")
-	f.Int64Var(&o.audits, "audit-records", o.audits, "how many audit records the cluster keeps, see tkcoord audit")
+	f.Int64Var(&o.auditRecords, "audit-records", o.auditRecords, "how many audit records the cluster keeps, see tkcoord audit")
 	f.Int64Var(&o.auditBytes, "audit-bytes", o.auditBytes, "how many bytes of them it keeps at most")
 }
 
@@ -50,26 +50,26 @@ func (o *clusterOptions) validate() error {
 			errs = append(errs, fmt.Errorf("--%s: got %v, want %s", flag, value, text))
 		}
 	}
-	want(o.maxLease >= 100*time.Millisecond && o.maxLease <= 24*time.Hour, "max-lease-ttl", o.maxLease, "100ms to 24h")
-	want(o.sessionIdle >= 2*o.maxLease && o.sessionIdle <= 30*24*time.Hour, "session-idle", o.sessionIdle, "twice --max-lease-ttl to 720h")
+	want(o.maxLeaseTTL >= 100*time.Millisecond && o.maxLeaseTTL <= 24*time.Hour, "max-lease-ttl", o.maxLeaseTTL, "100ms to 24h")
+	want(o.sessionIdle >= 2*o.maxLeaseTTL && o.sessionIdle <= 30*24*time.Hour, "session-idle", o.sessionIdle, "twice --max-lease-ttl to 720h")
 	want(o.drift >= 0 && o.drift <= int64(clock.MaxRate), "clock-drift-ppm", o.drift, fmt.Sprintf("0 to %d", clock.MaxRate))
 	want(o.slew >= 0 && o.slew <= int64(clock.MaxRate), "clock-slew-ppm", o.slew, fmt.Sprintf("0 to %d", clock.MaxRate))
-	want(o.audits >= 100 && o.audits <= 1_000_000, "audit-records", o.audits, "100 to 1000000")
+	want(o.auditRecords >= 100 && o.auditRecords <= 1_000_000, "audit-records", o.auditRecords, "100 to 1000000")
 	want(o.auditBytes >= 1<<20 && o.auditBytes <= 1<<30, "audit-bytes", o.auditBytes, "1048576 to 1073741824")
 	return errors.Join(errs...)
 }
 
-func (o *clusterOptions) wire() *tkcoordv1.ClusterSettings {
+func (o *clusterOptions) toProto() *tkcoordv1.ClusterSettings {
 	return &tkcoordv1.ClusterSettings{
-		MaxLeaseTtlMs: o.maxLease.Milliseconds(), SessionIdleMs: o.sessionIdle.Milliseconds(),
+		MaxLeaseTtlMs: o.maxLeaseTTL.Milliseconds(), SessionIdleMs: o.sessionIdle.Milliseconds(),
 		ClockDriftPpm: o.drift, ClockSlewPpm: o.slew,
-		AuditRecords: o.audits, AuditBytes: o.auditBytes,
+		AuditRecords: o.auditRecords, AuditBytes: o.auditBytes,
 	}
 }
 
-// foundingTime is how long a founding may take, unless --timeout says otherwise: the
+// bootstrapTimeout is how long a founding may take, unless --timeout says otherwise: the
 // nodes may be starting, and have to elect a leader.
-const foundingTime = 30 * time.Second
+const bootstrapTimeout = 30 * time.Second
 
 func newInitCommand(a *cli) *cobra.Command {
 	o := defaultClusterOptions()
@@ -97,7 +97,7 @@ The settings below are for the whole cluster and cannot be changed later.
 			if err := o.validate(); err != nil {
 				return usageError{err}
 			}
-			req := &tkcoordv1.BootstrapRequest{Settings: o.wire(), LocalPolicies: local}
+			req := &tkcoordv1.BootstrapRequest{Settings: o.toProto(), LocalPolicies: local}
 			for _, arg := range args {
 				at, err := fullAddress(arg)
 				if err != nil {
@@ -124,9 +124,9 @@ The settings below are for the whole cluster and cannot be changed later.
 			}
 			c.addrs = req.Nodes
 			if !cmd.Flags().Changed("timeout") {
-				c.timeout = foundingTime
+				c.timeout = bootstrapTimeout
 			}
-			return a.found(cmd.Context(), c, req)
+			return a.bootstrap(cmd.Context(), c, req)
 		},
 	}
 	cmd.Flags().StringArrayVar(&files, "policies", nil, "`file` or directory with the first policies, - for stdin; may be repeated")
@@ -136,19 +136,19 @@ The settings below are for the whole cluster and cannot be changed later.
 	return cmd
 }
 
-func (a *cli) found(ctx context.Context, c *client, req *tkcoordv1.BootstrapRequest) error {
-	told := a.tellIfSlow("waiting until all %d nodes answer and see each other ...", len(req.Nodes))
-	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.BootstrapResponse, error) {
+func (a *cli) bootstrap(ctx context.Context, c *client, req *tkcoordv1.BootstrapRequest) error {
+	stopNotice := a.notifyIfSlow("waiting until all %d nodes answer and see each other ...", len(req.Nodes))
+	res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.BootstrapResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).Bootstrap(ctx, req)
 	})
-	told()
+	stopNotice()
 	if err != nil {
 		return err
 	}
 	if !res.AlreadyBootstrapped {
 		awaitServing(ctx, c)
 	}
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
 			ClusterID string   `json:"cluster_id"`
 			Nodes     []string `json:"nodes"`
@@ -166,9 +166,9 @@ func (a *cli) found(ctx context.Context, c *client, req *tkcoordv1.BootstrapRequ
 	return a.print("founded cluster %s of %s\n%s", res.ClusterId, nodes, advice)
 }
 
-// tellIfSlow tells a person at a terminal why nothing happens if it lasts for two seconds.
+// notifyIfSlow tells a person at a terminal why nothing happens if it lasts for two seconds.
 // What it returns ends that, and must be called.
-func (a *cli) tellIfSlow(format string, args ...any) (end func()) {
+func (a *cli) notifyIfSlow(format string, args ...any) (end func()) {
 	if !isTerminal(a.stderr) {
 		return func() {}
 	}
@@ -190,7 +190,7 @@ func awaitServing(ctx context.Context, c *client) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	for ctx.Err() == nil {
-		if !slices.ContainsFunc(askStatus(ctx, c, c.addrs), func(s statusAnswer) bool { return !s.res.GetServing() }) {
+		if !slices.ContainsFunc(statusOfEach(ctx, c, c.addrs), func(s statusResult) bool { return !s.res.GetServing() }) {
 			return
 		}
 		select {

@@ -15,9 +15,9 @@ import (
 
 // leaseFlags are those of lease.
 type leaseFlags struct {
-	want, need int64
-	giveBack   bool
-	hold       time.Duration
+	want, need    int64
+	returnCredits bool
+	hold          time.Duration
 }
 
 func newLeaseCommand(a *cli) *cobra.Command {
@@ -52,7 +52,7 @@ too. The exit code is 3 if it is less than --need, because so much is not left.`
 	}
 	cmd.Flags().Int64Var(&flags.want, "want", 0, "credits to ask for")
 	cmd.Flags().Int64Var(&flags.need, "need", 1, "fewest credits that are of use, at most --want")
-	cmd.Flags().BoolVar(&flags.giveBack, "return", false, "give the credits back at once, or after --hold")
+	cmd.Flags().BoolVar(&flags.returnCredits, "return", false, "give the credits back at once, or after --hold")
 	cmd.Flags().DurationVar(&flags.hold, "hold", 0, "keep the credits for this long, then give them back")
 	return cmd
 }
@@ -76,26 +76,26 @@ func (f leaseFlags) validate(cmd *cobra.Command) error {
 	return nil
 }
 
-// A throwaway is an edge that lives for one command.
-type throwaway struct {
+// A tempEdge is an edge that lives for one command.
+type tempEdge struct {
 	id          string
 	incarnation uint64
 	session     uint64
 	seq         uint64
 }
 
-func newThrowaway() *throwaway {
+func newTempEdge() *tempEdge {
 	var b [8]byte
 	_, _ = rand.Read(b[:]) // never fails
 	n := binary.LittleEndian.Uint64(b[:]) | 1
-	return &throwaway{id: fmt.Sprintf("tkcoord-%016x", n), incarnation: n}
+	return &tempEdge{id: fmt.Sprintf("tkcoord-%016x", n), incarnation: n}
 }
 
 // exchange settles one budget.
-func (t *throwaway) exchange(ctx context.Context, c *client, ask *tkcoordv1.LeaseRequest) (*tkcoordv1.ExchangeResponse, *tkcoordv1.LeaseResponse, error) {
+func (t *tempEdge) exchange(ctx context.Context, c *client, lease *tkcoordv1.LeaseRequest) (*tkcoordv1.ExchangeResponse, *tkcoordv1.LeaseResponse, error) {
 	t.seq++
-	req := &tkcoordv1.ExchangeRequest{EdgeId: t.id, Incarnation: t.incarnation, Session: t.session, Seq: t.seq, LeaseRequests: []*tkcoordv1.LeaseRequest{ask}}
-	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ExchangeResponse, error) {
+	req := &tkcoordv1.ExchangeRequest{EdgeId: t.id, Incarnation: t.incarnation, Session: t.session, Seq: t.seq, LeaseRequests: []*tkcoordv1.LeaseRequest{lease}}
+	res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ExchangeResponse, error) {
 		return tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req)
 	})
 	if err != nil {
@@ -106,13 +106,13 @@ func (t *throwaway) exchange(ctx context.Context, c *client, ask *tkcoordv1.Leas
 	}
 	t.session = res.Session
 	if p := res.LeaseResponses[0].Problem; p != nil {
-		return nil, nil, refusal(p)
+		return nil, nil, problemError(p)
 	}
 	return res, res.LeaseResponses[0], nil
 }
 
-// refusal turns the refusal of an ask into an error.
-func refusal(p *tkcoordv1.Problem) error {
+// problemError turns the refusal of an ask into an error.
+func problemError(p *tkcoordv1.Problem) error {
 	err := errors.New(p.Message)
 	if p.Reason == tkcoordv1.Reason_REASON_UNKNOWN_POLICY {
 		return hint(err, "tkcoord policy get --counters lists the policies")
@@ -122,21 +122,21 @@ func refusal(p *tkcoordv1.Problem) error {
 
 // lease takes a lease, shows it and gives it back if asked to.
 func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseFlags) error {
-	edge := newThrowaway()
-	res, ans, err := edge.exchange(ctx, c, &tkcoordv1.LeaseRequest{Policy: policy, Key: key, Need: f.need, Want: f.want})
+	edge := newTempEdge()
+	res, reply, err := edge.exchange(ctx, c, &tkcoordv1.LeaseRequest{Policy: policy, Key: key, Need: f.need, Want: f.want})
 	if err != nil {
 		return err
 	}
-	r := newLeaseReport(edge, res, ans)
+	r := newLeaseReport(edge, res, reply)
 	r.Policy, r.Key, r.Need, r.Want = policy, key, f.need, f.want
-	giveBack := ans.Granted > 0 && (f.giveBack || f.hold > 0)
-	if a.opts.output != asJSON {
+	returnCredits := reply.Granted > 0 && (f.returnCredits || f.hold > 0)
+	if a.opts.output != formatJSON {
 		if err := r.write(a.stdout); err != nil {
 			return err
 		}
 	}
-	if giveBack {
-		after, err := hold(ctx, c, edge, r, f.hold)
+	if returnCredits {
+		after, err := holdAndReturn(ctx, c, edge, r, f.hold)
 		if err != nil {
 			return fmt.Errorf("give back %d credits: %w", r.Granted, err)
 		}
@@ -146,10 +146,10 @@ func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseF
 		}
 	}
 	switch {
-	case a.opts.output == asJSON:
+	case a.opts.output == formatJSON:
 		err = writeJSON(a.stdout, r)
-	case giveBack:
-		t := table{least: facts}
+	case returnCredits:
+		t := table{minWidth: labelWidth}
 		t.row("returned", fmt.Sprintf("%d, %d left", r.Returned, *r.LeftAfter))
 		err = t.write(a.stdout)
 	}
@@ -159,16 +159,16 @@ func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseF
 	return err
 }
 
-// hold waits and gives everything back, at once when ctx ends.
-func hold(ctx context.Context, c *client, edge *throwaway, r *leaseReport, d time.Duration) (*tkcoordv1.LeaseResponse, error) {
+// holdAndReturn waits and gives everything back, at once when ctx ends.
+func holdAndReturn(ctx context.Context, c *client, edge *tempEdge, r *leaseReport, d time.Duration) (*tkcoordv1.LeaseResponse, error) {
 	if d > 0 {
 		select {
 		case <-ctx.Done():
 		case <-time.After(d):
 		}
 	}
-	_, ans, err := edge.exchange(context.WithoutCancel(ctx), c, &tkcoordv1.LeaseRequest{
+	_, reply, err := edge.exchange(context.WithoutCancel(ctx), c, &tkcoordv1.LeaseRequest{
 		Policy: r.Policy, Key: r.Key, WindowStartMs: r.WindowStartMs, Returned: r.Granted,
 	})
-	return ans, err
+	return reply, err
 }

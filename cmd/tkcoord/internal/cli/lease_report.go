@@ -31,10 +31,10 @@ type leaseReport struct {
 	PolicyVersion uint64 `json:"policy_version"`
 }
 
-func newLeaseReport(edge *throwaway, res *tkcoordv1.ExchangeResponse, ans *tkcoordv1.LeaseResponse) *leaseReport {
+func newLeaseReport(edge *tempEdge, res *tkcoordv1.ExchangeResponse, reply *tkcoordv1.LeaseResponse) *leaseReport {
 	return &leaseReport{
-		Granted: ans.Granted, WindowStartMs: ans.WindowStartMs, WindowEndMs: ans.WindowEndMs, TTLMs: ans.TtlMs,
-		Limit: ans.Limit, Left: ans.Available, RetryAfterMs: ans.RetryAfterMs,
+		Granted: reply.Granted, WindowStartMs: reply.WindowStartMs, WindowEndMs: reply.WindowEndMs, TTLMs: reply.TtlMs,
+		Limit: reply.Limit, Left: reply.Available, RetryAfterMs: reply.RetryAfterMs,
 		EdgeID: edge.id, Incarnation: fmt.Sprintf("%016x", edge.incarnation), Session: res.Session,
 		ClockMs: res.ClockMs, Index: res.Index, PolicyVersion: res.PolicyVersion,
 	}
@@ -42,14 +42,14 @@ func newLeaseReport(edge *throwaway, res *tkcoordv1.ExchangeResponse, ans *tkcoo
 
 // write shows the lease to a person.
 func (r *leaseReport) write(w io.Writer) error {
-	t := table{least: facts}
+	t := table{minWidth: labelWidth}
 	t.row("granted", fmt.Sprintf("%d of %d", r.Granted, r.Want))
-	t.row("window", fmt.Sprintf("%s to %s, ends in %s", instant(r.WindowStartMs), instant(r.WindowEndMs), span(r.WindowEndMs-r.ClockMs)))
-	t.row("ttl", span(r.TTLMs))
+	t.row("window", fmt.Sprintf("%s to %s, ends in %s", formatMillis(r.WindowStartMs), formatMillis(r.WindowEndMs), formatDuration(r.WindowEndMs-r.ClockMs)))
+	t.row("ttl", formatDuration(r.TTLMs))
 	t.row("limit", r.Limit)
 	t.row("left", r.Left)
 	if r.RetryAfterMs > 0 {
-		t.row("retry", fmt.Sprintf("in %s: the grant does not reach %d", span(r.RetryAfterMs), r.Need))
+		t.row("retry", fmt.Sprintf("in %s: the grant does not reach %d", formatDuration(r.RetryAfterMs), r.Need))
 	}
 	t.row("edge", fmt.Sprintf("%s, session %d", r.EdgeID, r.Session))
 	return t.write(w)

@@ -17,26 +17,26 @@ import (
 
 // Exit codes of lock beside those of the command that it runs. They are near the ones of timeout(1).
 const (
-	exitLockLost   = 123 // while the command ran; it was ended
-	exitLockWait   = 124 // --wait was over; the command did not run
-	exitLockFailed = 125 // likewise, for another reason
-	exitCannotRun  = 126
-	exitNotFound   = 127
-	exitSignal     = 128 // plus the number of the signal that ended the command
+	exitLockLost    = 123 // while the command ran; it was ended
+	exitLockTimeout = 124 // --wait was over; the command did not run
+	exitLockFailed  = 125 // likewise, for another reason
+	exitCannotRun   = 126
+	exitNotFound    = 127
+	exitSignal      = 128 // plus the number of the signal that ended the command
 )
 
 // lockFlags are those of lock.
 type lockFlags struct {
-	key  string
-	n    int64
-	ttl  time.Duration
-	wait time.Duration // below 0: for ever
+	key     string
+	permits int64
+	ttl     time.Duration
+	wait    time.Duration // below 0: for ever
 
 	killAfter time.Duration // between SIGTERM and SIGKILL
 }
 
 func newLockCommand(a *cli) *cobra.Command {
-	flags := lockFlags{n: 1, ttl: 10 * time.Second, wait: -1, killAfter: 5 * time.Second}
+	flags := lockFlags{permits: 1, ttl: 10 * time.Second, wait: -1, killAfter: 5 * time.Second}
 	cmd := &cobra.Command{
 		Use:     "lock POLICY -- COMMAND [ARGUMENT...]",
 		GroupID: groupPolicies,
@@ -45,7 +45,7 @@ func newLockCommand(a *cli) *cobra.Command {
 back. With a limit of 1 the policy is a lock. Whoever came first is served first,
 wherever it waits.
 
-COMMAND has the fencing token in ` + lockToken + `: a number that is larger than
+COMMAND has the fencing token in ` + lockTokenVariable + `: a number that is larger than
 that of everybody who had a permit before. What COMMAND changes should refuse
 smaller ones than it has seen.
 
@@ -61,7 +61,7 @@ The exit code is that of COMMAND, or 128 and the number of the signal that ended
 it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
 --wait was over, 125 another reason, 126 it cannot be run, 127 it was not found.`,
 		Example: `  tkcoord lock deploy -- ./deploy.sh production
-  tkcoord lock deploy --wait 1m -- sh -c 'echo "my token is $` + lockToken + `"'`,
+  tkcoord lock deploy --wait 1m -- sh -c 'echo "my token is $` + lockTokenVariable + `"'`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if cmd.ArgsLenAtDash() != 1 || len(args) < 2 {
 				return usagef("want POLICY -- COMMAND, got %q", args)
@@ -73,8 +73,8 @@ it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
 			if cmd.Flags().Changed("wait") && flags.wait < 0 {
 				return usagef("--wait: got %v, want a duration that is not negative", flags.wait)
 			}
-			if flags.n < 1 {
-				return usagef("--permits: got %d, want 1 or more", flags.n)
+			if flags.permits < 1 {
+				return usagef("--permits: got %d, want 1 or more", flags.permits)
 			}
 			if flags.ttl < time.Second || flags.ttl > 30*time.Second {
 				return usagef("--ttl: got %v, want 1s to 30s", flags.ttl)
@@ -94,7 +94,7 @@ it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
 	}
 	f := cmd.Flags()
 	f.StringVar(&flags.key, "key", "", "the lock's `name` under a policy that has one for each key (perKey)")
-	f.Int64VarP(&flags.n, "permits", "n", flags.n, "how many permits to take")
+	f.Int64VarP(&flags.permits, "permits", "n", flags.permits, "how many permits to take")
 	f.DurationVar(&flags.wait, "wait", flags.wait, "how long to wait; 0 is not at all, and without this flag there is no end")
 	f.DurationVar(&flags.ttl, "ttl", flags.ttl, "how long others wait after this process has died, 1s to 30s")
 	f.DurationVar(&flags.killAfter, "kill-after", flags.killAfter, "how long processes of COMMAND have between SIGTERM and SIGKILL")
@@ -114,7 +114,7 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 	defer stop()
 	var warnings sync.WaitGroup
 	defer warnings.Wait()
-	if err := c.reach(ctx); err != nil {
+	if err := c.checkReachable(ctx); err != nil {
 		return exitError{exitLockFailed, err}
 	}
 	cfg := c.edgeConfig()
@@ -124,7 +124,7 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 		return exitError{exitLockFailed, err}
 	}
 	defer e.Close() // NB: it held no credits, and the permits are given back before
-	s, err := e.Semaphore(policy, edge.SemaphoreOptions{TTL: f.ttl, Waiting: func(q edge.Queue) { a.sayWaiting(policy, q) }})
+	s, err := e.Semaphore(policy, edge.SemaphoreOptions{TTL: f.ttl, Waiting: func(q edge.Queue) { a.printWaiting(policy, q) }})
 	if err != nil {
 		return exitError{exitLockFailed, err}
 	}
@@ -136,9 +136,9 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 		}
 		return exitError{exitLockFailed, errInterrupted}
 	case errors.Is(err, edge.ErrFull):
-		return exitError{exitLockWait, fmt.Errorf("%s was not free within %v", policy, f.wait)}
+		return exitError{exitLockTimeout, fmt.Errorf("%s was not free within %v", policy, f.wait)}
 	case err != nil:
-		return exitError{exitLockFailed, refusedPermit(err)}
+		return exitError{exitLockFailed, permitError(err)}
 	}
 	defer p.Release()
 	r := lockedRun{permit: p, flags: f, signals: signals, frontend: a.frontend, warn: func(text string) {
@@ -151,16 +151,16 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 func (f *lockFlags) acquire(ctx context.Context, s *edge.Semaphore) (*edge.Permit, error) {
 	switch {
 	case f.wait < 0:
-		return s.Acquire(ctx, f.key, f.n)
+		return s.Acquire(ctx, f.key, f.permits)
 	case f.wait == 0:
-		return s.TryAcquire(ctx, f.key, f.n)
+		return s.TryAcquire(ctx, f.key, f.permits)
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, f.wait, edge.ErrFull)
 	defer cancel()
-	return s.Acquire(ctx, f.key, f.n)
+	return s.Acquire(ctx, f.key, f.permits)
 }
 
-func (a *cli) sayWaiting(policy string, q edge.Queue) {
+func (a *cli) printWaiting(policy string, q edge.Queue) {
 	text := "waiting for " + policy
 	if q.Key != "" {
 		text += "/" + q.Key
@@ -174,8 +174,8 @@ func (a *cli) sayWaiting(policy string, q edge.Queue) {
 	fmt.Fprintln(a.stderr, "tkcoord: lock: "+oneLine(text))
 }
 
-// refusedPermit returns what the cluster said, without the way that it took.
-func refusedPermit(err error) error {
+// permitError returns what the cluster said, without the way that it took.
+func permitError(err error) error {
 	if s, ok := errors.AsType[interface {
 		error
 		GRPCStatus() *status.Status

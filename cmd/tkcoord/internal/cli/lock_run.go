@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// lockToken is the variable in which a command finds the fencing token of its permit.
-const lockToken = "TKCOORD_LOCK_TOKEN"
+// lockTokenVariable is the variable in which a command finds the fencing token of its permit.
+const lockTokenVariable = "TKCOORD_LOCK_TOKEN"
 
 const (
 	// lingerTime is how long background processes may run on after the command has exited, before they get
@@ -44,7 +44,7 @@ func (r *lockedRun) run(cmd *exec.Cmd) error {
 	if !r.permit.Held() { // This process was suspended since it got the permit.
 		return exitError{exitLockFailed, edge.ErrLost}
 	}
-	cmd.Env = append(os.Environ(), lockToken+"="+strconv.FormatUint(r.permit.Token(), 10))
+	cmd.Env = append(os.Environ(), lockTokenVariable+"="+strconv.FormatUint(r.permit.Token(), 10))
 	unresponsive := r.frontend.commandStarts(r.flags.ttl)
 	var err error
 	r.tree, err = startProcessTree(cmd)

@@ -131,7 +131,7 @@ func TestLock(t *testing.T) {
 	t.Run("the token is in the environment, and grows", func(t *testing.T) {
 		var last uint64
 		for range 3 {
-			r := lock("deploy", "--", "sh", "-c", "echo $"+lockToken)
+			r := lock("deploy", "--", "sh", "-c", "echo $"+lockTokenVariable)
 			token, err := strconv.ParseUint(strings.TrimSpace(r.stdout), 10, 64)
 			if r.code != exitDone || err != nil || token <= last {
 				t.Fatalf("%+v: token %d after %d, %v", r, token, last, err)
@@ -172,8 +172,8 @@ func TestLock(t *testing.T) {
 	t.Run("waiting", func(t *testing.T) {
 		first := startLock(t, c, "deploy", "--", "sh", "-c", "echo started; exec sleep 60")
 		first.says(t, "started")
-		if r := lock("deploy", "--wait", "0s", "--", "true"); r.code != exitLockWait {
-			t.Errorf("%+v: want exit code %d", r, exitLockWait)
+		if r := lock("deploy", "--wait", "0s", "--", "true"); r.code != exitLockTimeout {
+			t.Errorf("%+v: want exit code %d", r, exitLockTimeout)
 		}
 		second := startLock(t, c, "deploy", "--", "echo", "second")
 		second.says(t, "waiting for deploy, which ")

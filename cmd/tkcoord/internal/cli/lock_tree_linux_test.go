@@ -271,7 +271,7 @@ func TestLockOnTerminal(t *testing.T) {
 		shell.says(t, "got one")
 		shell.types(t, ctrlZ)
 		shell.says(t, "Stopped")
-		tryLock(t, exitLockWait)
+		tryLock(t, exitLockTimeout)
 		shell.types(t, "fg; echo code=$?\nquit\n")
 		if code := shell.number(t, "code"); code != 7 {
 			t.Errorf("exit code %d, want 7", code)
@@ -297,7 +297,7 @@ func TestLockOnTerminal(t *testing.T) {
 		supervisor := shell.detachedSupervisor(t)
 		shell.types(t, ctrlC)
 		shell.says(t, "interrupted")
-		tryLock(t, exitLockWait)
+		tryLock(t, exitLockTimeout)
 		sendSignal(t, supervisor, syscall.SIGUSR1)
 		if n := shell.number(t, "code"); n != 1 {
 			t.Errorf("the command got SIGINT %d times, want once", n)

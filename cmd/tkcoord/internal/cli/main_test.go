@@ -283,13 +283,13 @@ func startChildren(t testing.TB, names []string, policies string, args ...string
 	for _, n := range c.nodes { // so that each finds the others after a restart
 		n.args = append(n.args, "--join", strings.Join(join, ","))
 	}
-	c.found(t, append(args, "--policies", fileOf(t, "policies.yaml", policies))...)
+	c.bootstrap(t, append(args, "--policies", fileOf(t, "policies.yaml", policies))...)
 	c.waitReady(t)
 	return c
 }
 
-// found makes one cluster of the nodes.
-func (c *children) found(t testing.TB, args ...string) {
+// bootstrap makes one cluster of the nodes.
+func (c *children) bootstrap(t testing.TB, args ...string) {
 	t.Helper()
 	args = append([]string{
 		"init", "--timeout", patience.String(), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key,

@@ -56,7 +56,7 @@ listed, and told apart by their server ids: other commands take those, too.`,
 
 // getStatus returns the status of the first node that answers.
 func getStatus(ctx context.Context, c *client) (*tkcoordv1.StatusResponse, error) {
-	return do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.StatusResponse, error) {
+	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.StatusResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).Status(ctx, &tkcoordv1.StatusRequest{})
 	})
 }
@@ -79,17 +79,17 @@ type memberAddresses struct {
 	LogVersion  uint32 `json:"log_version"`
 }
 
-func writeMembers(w io.Writer, form string, members []*tkcoordv1.Member) error {
+func writeMembers(w io.Writer, format string, members []*tkcoordv1.Member) error {
 	r := membersReport{[]memberAddresses{}}
 	var t table
 	t.row("NODE", "SERVER", "ROLE", "GRPC", "RAFT", "HTTP") // 80 columns
 	for _, m := range members {
 		r.Members = append(r.Members, memberAddresses{
-			m.NodeId, m.ServerId, m.Region, role(m), m.RaftAddress, m.GrpcAddress, m.HttpAddress, m.Gossip, m.Version, m.LogVersion,
+			m.NodeId, m.ServerId, m.Region, memberRole(m), m.RaftAddress, m.GrpcAddress, m.HttpAddress, m.Gossip, m.Version, m.LogVersion,
 		})
-		t.row(m.NodeId, m.ServerId, role(m), m.GrpcAddress, m.RaftAddress, m.HttpAddress)
+		t.row(m.NodeId, m.ServerId, memberRole(m), m.GrpcAddress, m.RaftAddress, m.HttpAddress)
 	}
-	if form == asJSON {
+	if format == formatJSON {
 		return writeJSON(w, r)
 	}
 	return t.write(w)
@@ -128,7 +128,7 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 		if err != nil {
 			return err
 		}
-		question, err := removal(s.Members, node)
+		question, err := removalText(s.Members, node)
 		if err == nil {
 			err = a.confirm(ctx, "%s Remove it?", question)
 		}
@@ -142,13 +142,13 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 			return err
 		}
 	}
-	_, err := do(ctx, c, counts, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RemoveMemberResponse, error) {
+	_, err := callCluster(ctx, c, retryDeduplicated, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RemoveMemberResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).RemoveMember(ctx, &tkcoordv1.RemoveMemberRequest{NodeId: node})
 	})
 	if err != nil {
 		return err
 	}
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
 			Removed string `json:"removed"`
 		}{node})
@@ -156,18 +156,18 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 	return a.print("removed %s\n", node)
 }
 
-// mayFail says how many of some voters the cluster can do without.
-func mayFail(voters int) string {
+// faultToleranceText says how many of some voters the cluster can do without.
+func faultToleranceText(voters int) string {
 	spare := "none"
 	if n := max(0, voters-1) / 2; n > 0 {
 		spare = fmt.Sprint(n)
 	}
-	return fmt.Sprintf("%s of %s may fail", spare, count(voters, "voter"))
+	return fmt.Sprintf("%s of %s may fail", spare, pluralize(voters, "voter"))
 }
 
-// removal says what removing a node means.
-func removal(members []*tkcoordv1.Member, node string) (string, error) {
-	m, err := memberNamed(members, node)
+// removalText says what removing a node means.
+func removalText(members []*tkcoordv1.Member, node string) (string, error) {
+	m, err := findMember(members, node)
 	if err != nil {
 		return "", err
 	}
@@ -183,13 +183,13 @@ func removal(members []*tkcoordv1.Member, node string) (string, error) {
 			voters++
 		}
 	}
-	return fmt.Sprintf("%s is a %s. Now %s; without %s, %s.", node, role(m), mayFail(voters), node, mayFail(voters-1)), nil
+	return fmt.Sprintf("%s is a %s. Now %s; without %s, %s.", node, memberRole(m), faultToleranceText(voters), node, faultToleranceText(voters-1)), nil
 }
 
 var errNoMember = errors.New("no member has that name")
 
-// memberNamed returns the server of a name or an id. It fails with errNoMember if there is none.
-func memberNamed(members []*tkcoordv1.Member, name string) (*tkcoordv1.Member, error) {
+// findMember returns the server of a name or an id. It fails with errNoMember if there is none.
+func findMember(members []*tkcoordv1.Member, name string) (*tkcoordv1.Member, error) {
 	var found []*tkcoordv1.Member
 	var ids []string
 	for _, m := range members {
@@ -197,7 +197,7 @@ func memberNamed(members []*tkcoordv1.Member, name string) (*tkcoordv1.Member, e
 		case m.ServerId:
 			return m, nil
 		case m.NodeId:
-			found, ids = append(found, m), append(ids, fmt.Sprintf("%s (%s)", m.ServerId, role(m)))
+			found, ids = append(found, m), append(ids, fmt.Sprintf("%s (%s)", m.ServerId, memberRole(m)))
 		}
 	}
 	switch len(found) {

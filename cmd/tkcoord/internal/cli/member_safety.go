@@ -29,7 +29,7 @@ node itself answers the same at /safez.`, exitNo),
 				return err
 			}
 			defer c.Close()
-			res, err := do(cmd.Context(), c, repeats,
+			res, err := callCluster(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.CheckSafeToStopResponse, error) {
 					return tkcoordv1.NewAdminClient(conn).CheckSafeToStop(ctx, &tkcoordv1.CheckSafeToStopRequest{NodeId: args[0]})
 				})
@@ -44,7 +44,7 @@ node itself answers the same at /safez.`, exitNo),
 func (a *cli) showSafe(node string, res *tkcoordv1.CheckSafeToStopResponse) error {
 	var err error
 	switch {
-	case a.opts.output == asJSON:
+	case a.opts.output == formatJSON:
 		err = writeJSON(a.stdout, struct {
 			Safe   bool   `json:"safe"`
 			Reason string `json:"reason,omitempty"`

@@ -15,7 +15,7 @@ func TestSafeToTakeDown(t *testing.T) {
 		nodes = append(nodes, newNode(t, id, "e2e", nodes...).start())
 	}
 	t.Cleanup(func() { stopAll(nodes) })
-	found(t, nil, nodes...)
+	bootstrapNodes(t, nil, nodes...)
 	at := nodes[0].cfg.GRPCAddress
 	safe := func(want bool) func() bool {
 		return func() bool {

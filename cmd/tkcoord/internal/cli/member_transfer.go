@@ -27,7 +27,7 @@ func newMemberTransferCommand(a *cli) *cobra.Command {
 			if len(args) > 0 {
 				to = args[0]
 			}
-			leader, err := transfer(cmd.Context(), c, to)
+			leader, err := transferLeadership(cmd.Context(), c, to)
 			if err != nil {
 				return err
 			}
@@ -36,14 +36,14 @@ func newMemberTransferCommand(a *cli) *cobra.Command {
 	}
 }
 
-// transfer hands leadership over and returns the new leader. It is nil if
+// transferLeadership hands leadership over and returns the new leader. It is nil if
 // leadership was handed over and no new leader was heard of in time.
-func transfer(ctx context.Context, c *client, to string) (*tkcoordv1.Leader, error) {
+func transferLeadership(ctx context.Context, c *client, to string) (*tkcoordv1.Leader, error) {
 	before, err := getStatus(ctx, c)
 	if err != nil {
 		return nil, err
 	}
-	res, err := do(ctx, c, changes,
+	res, err := callCluster(ctx, c, retryUnsafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.TransferLeadershipResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).TransferLeadership(ctx, &tkcoordv1.TransferLeadershipRequest{NodeId: to})
 		})
@@ -61,7 +61,7 @@ func transfer(ctx context.Context, c *client, to string) (*tkcoordv1.Leader, err
 		select {
 		case <-ctx.Done():
 			return nil, nil
-		case <-time.After(transferPause):
+		case <-time.After(leaderPollInterval):
 		}
 		s, err := getStatus(ctx, c)
 		if err != nil {
@@ -71,11 +71,11 @@ func transfer(ctx context.Context, c *client, to string) (*tkcoordv1.Leader, err
 	}
 }
 
-// transferPause is how long to wait before asking again who leads.
-const transferPause = 50 * time.Millisecond
+// leaderPollInterval is how long to wait before asking again who leads.
+const leaderPollInterval = 50 * time.Millisecond
 
 func (a *cli) showTransfer(l *tkcoordv1.Leader) error {
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		var report struct {
 			Leader *leaderReport `json:"leader"` // null while it is not known
 		}

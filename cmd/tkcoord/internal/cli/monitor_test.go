@@ -211,12 +211,12 @@ func TestWatchShowsTheCluster(t *testing.T) {
 }
 
 // Keys are shown to nobody without the secret, by whichever service.
-func TestKeysWantTheSecret(t *testing.T) {
+func TestKeysRequireTheSecret(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "a", "c")
 	n.cfg.MonitorSecrets = func() []string { return []string{"s3cret"} }
 	n.start()
-	found(t, nil, n)
+	bootstrapNodes(t, nil, n)
 	within(t, "the node is ready", func() bool { return n.Node().Ready() == nil })
 	conn := dialPlain(t, n.Node().Addresses().GRPC)
 	calls := map[string]func(context.Context) error{

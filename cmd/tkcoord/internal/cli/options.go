@@ -17,9 +17,9 @@ const defaultPort = "7700"
 
 // Forms of the answer on stdout.
 const (
-	asTable = "table"
-	asJSON  = "json"
-	asYAML  = "yaml" // policy get only
+	formatTable = "table"
+	formatJSON  = "json"
+	formatYAML  = "yaml" // policy get only
 )
 
 // options are the global flags: whom to ask, for how long, and how to answer.
@@ -37,7 +37,7 @@ type options struct {
 }
 
 func defaultOptions() options {
-	return options{addrs: []string{"127.0.0.1:" + defaultPort}, output: asTable, timeout: 5 * time.Second}
+	return options{addrs: []string{"127.0.0.1:" + defaultPort}, output: formatTable, timeout: 5 * time.Second}
 }
 
 // Names of the global flags. Each can be set in the environment, see envName.
@@ -60,7 +60,7 @@ func (o *options) register(root *cobra.Command) {
 		_ = root.MarkPersistentFlagFilename(name, "pem")
 	}
 	_ = root.MarkPersistentFlagDirname("tls-dir")
-	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{asTable, asJSON}, cobra.ShellCompDirectiveNoFileComp))
+	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{formatTable, formatJSON}, cobra.ShellCompDirectiveNoFileComp))
 }
 
 // envName returns the variable that stands for a global flag.
@@ -68,10 +68,10 @@ func envName(flag string) string {
 	return "TKCOORD_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
-// settle completes the options of a command that asks a cluster: flags that are
+// resolve completes the options of a command that asks a cluster: flags that are
 // not given are taken from the environment, then all of them are checked. forms
 // are those that the command has beside table and json.
-func (o *options) settle(cmd *cobra.Command, forms ...string) error {
+func (o *options) resolve(cmd *cobra.Command, formats ...string) error {
 	var errs []error
 	for _, name := range globalFlags {
 		value, set := os.LookupEnv(envName(name))
@@ -82,7 +82,7 @@ func (o *options) settle(cmd *cobra.Command, forms ...string) error {
 			errs = append(errs, fmt.Errorf("%s: %w", envName(name), err))
 		}
 	}
-	errs = append(errs, o.validate(forms...))
+	errs = append(errs, o.validate(formats...))
 	if err := errors.Join(errs...); err != nil {
 		return usageError{err}
 	}
@@ -90,11 +90,11 @@ func (o *options) settle(cmd *cobra.Command, forms ...string) error {
 }
 
 // validate reports everything that is wrong and completes the addresses.
-func (o *options) validate(forms ...string) error {
+func (o *options) validate(formats ...string) error {
 	var errs []error
-	forms = append([]string{asTable, asJSON}, forms...)
-	if !slices.Contains(forms, o.output) {
-		errs = append(errs, fmt.Errorf("--output: got %q, want %s", o.output, strings.Join(forms, " or ")))
+	formats = append([]string{formatTable, formatJSON}, formats...)
+	if !slices.Contains(formats, o.output) {
+		errs = append(errs, fmt.Errorf("--output: got %q, want %s", o.output, strings.Join(formats, " or ")))
 	}
 	if o.timeout < time.Millisecond || o.timeout > time.Hour {
 		errs = append(errs, fmt.Errorf("--timeout: got %v, want 1ms to 1h", o.timeout))
@@ -116,7 +116,7 @@ func (o *options) validate(forms ...string) error {
 	o.addrs = complete
 	if token, err := o.token(); err != nil {
 		errs = append(errs, err)
-	} else if token == nil || !o.tls.oneWay() {
+	} else if token == nil || !o.tls.isServerOnly() {
 		errs = append(errs, o.tls.validate())
 	}
 	return errors.Join(errs...)

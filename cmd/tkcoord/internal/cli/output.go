@@ -23,12 +23,12 @@ func writeJSON(w io.Writer, v any) error {
 
 // A table is text in aligned columns. Rows of different lengths are allowed.
 type table struct {
-	rows  [][]string
-	least int // width of a column with the space behind it
+	rows     [][]string
+	minWidth int // width of a column with the space behind it
 }
 
-// facts is the width that lists of names and values have, to align with others.
-const facts = 11
+// labelWidth is the width that lists of names and values have, to align with others.
+const labelWidth = 11
 
 // row adds a row. Cells are written with Sprint; an empty one shows as "-".
 func (t *table) row(cells ...any) {
@@ -44,7 +44,7 @@ func (t *table) row(cells ...any) {
 
 // write writes the table.
 func (t *table) write(w io.Writer) error {
-	tw := tabwriter.NewWriter(w, t.least, 8, 2, ' ', 0)
+	tw := tabwriter.NewWriter(w, t.minWidth, 8, 2, ' ', 0)
 	for _, row := range t.rows {
 		_, _ = fmt.Fprintln(tw, strings.Join(row, "\t")) // Flush tells
 	}
@@ -54,18 +54,18 @@ func (t *table) write(w io.Writer) error {
 	return nil
 }
 
-// columns is the width of a terminal that nobody made wider.
-const columns = 80
+// terminalWidth is the width of a terminal that nobody made wider.
+const terminalWidth = 80
 
-// fold returns text as lines of at most 80 columns. They begin with indent, from the second
+// wrapText returns text as lines of at most 80 columns. They begin with indent, from the second
 // on with 4 spaces more. A word that is longer stays whole.
-func fold(indent, text string) string {
+func wrapText(indent, text string) string {
 	var b strings.Builder
 	words := strings.Split(text, " ")
 	line := indent + words[0]
 	for _, word := range words[1:] {
 		switch {
-		case utf8.RuneCountInString(line)+1+utf8.RuneCountInString(word) <= columns:
+		case utf8.RuneCountInString(line)+1+utf8.RuneCountInString(word) <= terminalWidth:
 			line += " " + word
 		case word != "":
 			b.WriteString(line + "\n")
@@ -83,24 +83,24 @@ func (a *cli) print(format string, args ...any) error {
 	return nil
 }
 
-// instant shows Unix ms; 0 is none.
-func instant(ms int64) string {
+// formatMillis shows Unix ms; 0 is none.
+func formatMillis(ms int64) string {
 	if ms == 0 {
 		return ""
 	}
 	return time.UnixMilli(ms).UTC().Format("2006-01-02T15:04:05.000Z")
 }
 
-// second shows Unix ms without the part of a second, for tables that are wide.
-func second(ms int64) string {
+// formatSeconds shows Unix ms without the part of a second, for tables that are wide.
+func formatSeconds(ms int64) string {
 	if ms == 0 {
 		return ""
 	}
 	return time.UnixMilli(ms).UTC().Format(time.RFC3339)
 }
 
-// span shows ms as a duration.
-func span(ms int64) string { return (time.Duration(ms) * time.Millisecond).String() }
+// formatDuration shows ms as a duration.
+func formatDuration(ms int64) string { return (time.Duration(ms) * time.Millisecond).String() }
 
 func yesNo(b bool) string {
 	if b {
@@ -109,8 +109,8 @@ func yesNo(b bool) string {
 	return "NO"
 }
 
-// count shows n things: "1 edge", "2 edges".
-func count[N int | int64 | uint64](n N, thing string) string {
+// pluralize shows n things: "1 edge", "2 edges".
+func pluralize[N int | int64 | uint64](n N, thing string) string {
 	if n == 1 {
 		return "1 " + thing
 	}

@@ -27,17 +27,17 @@ func newPolicyCommand(a *cli) *cobra.Command {
 
 // getPolicies returns the named policies with their counters, or all.
 func getPolicies(ctx context.Context, c *client, names ...string) (*tkcoordv1.GetPoliciesResponse, error) {
-	return askPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Names: names})
+	return fetchPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Names: names})
 }
 
-func askPolicies(ctx context.Context, c *client, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
-	return do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetPoliciesResponse, error) {
+func fetchPolicies(ctx context.Context, c *client, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
+	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetPoliciesResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).GetPolicies(ctx, req)
 	})
 }
 
-// fromWire returns the policies of an answer.
-func fromWire(res *tkcoordv1.GetPoliciesResponse) ([]policy.Policy, error) {
+// policiesFromProto returns the policies of an answer.
+func policiesFromProto(res *tkcoordv1.GetPoliciesResponse) ([]policy.Policy, error) {
 	all := make([]policy.Policy, len(res.Policies))
 	for i, s := range res.Policies {
 		p, err := wire.PolicyFromProto(s.Policy)

@@ -37,10 +37,10 @@ version 2, or with --strict, they are problems, and nothing is applied.`,
   tkcoord policy apply -f .throttlekit.yaml --strict
   tkcoord policy apply -f eu-only.yaml --local --addr eu-1:7700
   generate-limits | tkcoord policy apply -f -`,
-		Args:              fileByFlag,
+		Args:              refuseFileArgs,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if slices.Contains(flags.files, stdinPath) && !yes && a.interactive() {
+			if slices.Contains(flags.files, stdinPath) && !yes && a.isInteractive() {
 				return usagef("-f - takes stdin, where the confirmation would come from: add --yes")
 			}
 			c, err := a.connect(cmd)
@@ -52,7 +52,7 @@ version 2, or with --strict, they are problems, and nothing is applied.`,
 			if err != nil {
 				return err
 			}
-			return a.apply(cmd.Context(), c, p, yes)
+			return a.applyPlan(cmd.Context(), c, p, yes)
 		},
 	}
 	flags.register(cmd)
@@ -64,25 +64,25 @@ func registerYes(cmd *cobra.Command, yes *bool) {
 	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation")
 }
 
-// apply shows a plan, has it confirmed where a person can, and applies it.
-func (a *cli) apply(ctx context.Context, c *client, p *plan, yes bool) error {
-	ask := !yes && p.changes() && a.interactive()
-	quiet := a.opts.output == asJSON
+// applyPlan shows a plan, has it confirmed where a person can, and applies it.
+func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, yes bool) error {
+	needsConfirmation := !yes && p.hasChanges() && a.isInteractive()
+	quiet := a.opts.output == formatJSON
 	if !quiet {
 		if err := p.write(a.stdout); err != nil {
 			return err
 		}
-	} else if ask {
+	} else if needsConfirmation {
 		if err := p.write(a.stderr); err != nil {
 			return err
 		}
 	}
-	if ask {
+	if needsConfirmation {
 		if err := a.confirm(ctx, "Apply this?"); err != nil {
 			return err
 		}
 	}
-	if p.changes() {
+	if p.hasChanges() {
 		if err := p.send(ctx, c); err != nil {
 			return err
 		}
@@ -100,11 +100,11 @@ func (a *cli) apply(ctx context.Context, c *client, p *plan, yes bool) error {
 // send has the cluster apply a plan on the version that it was made for.
 func (p *plan) send(ctx context.Context, c *client) error {
 	req := p.request()
-	res, err := do(ctx, c, changes, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ApplyPoliciesResponse, error) {
+	res, err := callCluster(ctx, c, retryUnsafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ApplyPoliciesResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).ApplyPolicies(ctx, req)
 	})
 	switch {
-	case errors.Is(err, errChanged):
+	case errors.Is(err, errPoliciesChanged):
 		return hint(fmt.Errorf("nothing was applied: %w", err), "the plan was made on version %d: run the command again for a new one",
 			p.Version)
 	case errors.Is(err, errUnknownOutcome):

@@ -33,7 +33,7 @@ given.`,
 			if err != nil {
 				return err
 			}
-			return a.apply(cmd.Context(), c, p, yes)
+			return a.applyPlan(cmd.Context(), c, p, yes)
 		},
 	}
 	registerYes(cmd, &yes)

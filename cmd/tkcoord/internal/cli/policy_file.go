@@ -25,7 +25,7 @@ defined in two of them.`
 // readPolicies reads the policies of all paths as one set. A path is a policy file, a directory of such files, or stdinPath. Problems
 // and warnings go to stderr, one line each, and the error counts the problems.
 func (a *cli) readPolicies(ctx context.Context, paths []string, strict bool) ([]policy.Policy, error) {
-	loaded, err := await(ctx, func() (*policySources, error) { return loadPolicySources(paths, a.stdin) })
+	loaded, err := runInterruptible(ctx, func() (*policySources, error) { return loadPolicySources(paths, a.stdin) })
 	if err != nil {
 		return nil, fmt.Errorf("read the policies: %w", err)
 	}
@@ -40,7 +40,7 @@ func (a *cli) readPolicies(ctx context.Context, paths []string, strict bool) ([]
 		fmt.Fprintln(a.stderr, "warning: "+oneLine(warning.String()))
 	}
 	if n := f.Warnings.More; n > 0 {
-		fmt.Fprintf(a.stderr, "warning: %s more\n", count(n, "warning"))
+		fmt.Fprintf(a.stderr, "warning: %s more\n", pluralize(n, "warning"))
 	}
 	return f.Policies, err
 }
@@ -54,7 +54,7 @@ func (a *cli) reportProblems(problems *policy.Problems) error {
 			subject = "the policy files have"
 		}
 	}
-	total := count(len(problems.List)+problems.More, "problem")
+	total := pluralize(len(problems.List)+problems.More, "problem")
 	if problems.More > 0 {
 		return fmt.Errorf("%s %s, of which the first %d are shown", subject, total, len(problems.List))
 	}

@@ -33,26 +33,26 @@ That may be old, or never have come into force.`,
   tkcoord policy get -o json | jq '.policies[].counters'`,
 		ValidArgsFunction: a.completePolicies(0),
 		RunE: func(cmd *cobra.Command, names []string) error {
-			c, err := a.connect(cmd, asYAML)
+			c, err := a.connect(cmd, formatYAML)
 			if err != nil {
 				return err
 			}
 			defer c.Close()
-			res, err := askPolicies(cmd.Context(), c, &tkcoordv1.GetPoliciesRequest{Names: names, Stale: stale})
-			if none, ok := errors.AsType[*nobody](err); ok && none.alive && !stale {
+			res, err := fetchPolicies(cmd.Context(), c, &tkcoordv1.GetPoliciesRequest{Names: names, Stale: stale})
+			if unavailable, ok := errors.AsType[*unavailableError](err); ok && unavailable.nodeResponded && !stale {
 				err = hint(err, "--stale shows what a node has without a leader")
 			}
 			if err != nil {
 				return err
 			}
-			form := asYAML
+			format := formatYAML
 			switch {
 			case cmd.Flags().Changed("output"):
-				form = a.opts.output
+				format = a.opts.output
 			case counters:
-				form = asTable
+				format = formatTable
 			}
-			return writePolicies(a.stdout, form, res)
+			return writePolicies(a.stdout, format, res)
 		},
 	}
 	cmd.Flags().BoolVar(&counters, "counters", false, "print a table with the counters, as -o table does")
@@ -60,19 +60,19 @@ That may be old, or never have come into force.`,
 	return cmd
 }
 
-func writePolicies(w io.Writer, form string, res *tkcoordv1.GetPoliciesResponse) error {
-	if form == asJSON {
+func writePolicies(w io.Writer, format string, res *tkcoordv1.GetPoliciesResponse) error {
+	if format == formatJSON {
 		return writeJSON(w, newPoliciesReport(res))
 	}
-	all, err := fromWire(res)
+	all, err := policiesFromProto(res)
 	if err != nil {
 		return err
 	}
 	old := ""
 	if s := res.Stale; s != nil {
-		old = fmt.Sprintf("# Stale: what node %s has, as of %s on the cluster clock.\n", s.NodeId, instant(s.ClockMs))
+		old = fmt.Sprintf("# Stale: what node %s has, as of %s on the cluster clock.\n", s.NodeId, formatMillis(s.ClockMs))
 	}
-	if form == asTable {
+	if format == formatTable {
 		if _, err := io.WriteString(w, old); err != nil {
 			return fmt.Errorf("write the answer: %w", err)
 		}

@@ -53,7 +53,7 @@ if there is, for scripts; without it both are 0.`,
 		Example: `  tkcoord policy plan -f limits.yaml
   tkcoord policy plan -f limits.yaml -f policies.d
   tkcoord policy plan -f limits.yaml --prune --detailed-exitcode`,
-		Args:              fileByFlag,
+		Args:              refuseFileArgs,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			c, err := a.connect(cmd)
@@ -65,10 +65,10 @@ if there is, for scripts; without it both are 0.`,
 			if err != nil {
 				return err
 			}
-			if err := a.show(p); err != nil {
+			if err := a.showPlan(p); err != nil {
 				return err
 			}
-			if detailed && p.changes() {
+			if detailed && p.hasChanges() {
 				return errNo
 			}
 			return nil
@@ -79,8 +79,8 @@ if there is, for scripts; without it both are 0.`,
 	return cmd
 }
 
-// fileByFlag refuses arguments, and says how a file is given: many give it as one.
-func fileByFlag(_ *cobra.Command, args []string) error {
+// refuseFileArgs refuses arguments, and says how a file is given: many give it as one.
+func refuseFileArgs(_ *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		return usagef("got %q, want the file as -f %s", strings.Join(args, " "), strings.Join(args, " -f "))
 	}
@@ -118,7 +118,7 @@ func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, erro
 		return nil, err
 	}
 	p.Local = flags.local
-	return p, p.fitRegions(ctx, c, wanted)
+	return p, p.checkRegions(ctx, c, wanted)
 }
 
 // newPlan asks for the policies in force and plans on them.
@@ -127,7 +127,7 @@ func newPlan(ctx context.Context, c *client, changes func(current []policy.Polic
 	if err != nil {
 		return nil, err
 	}
-	current, err := fromWire(res)
+	current, err := policiesFromProto(res)
 	if err != nil {
 		return nil, err
 	}
@@ -139,14 +139,14 @@ func newPlan(ctx context.Context, c *client, changes func(current []policy.Polic
 	return p, nil
 }
 
-// changes reports whether the plan changes anything.
-func (p *plan) changes() bool {
+// hasChanges reports whether the plan changes anything.
+func (p *plan) hasChanges() bool {
 	return slices.ContainsFunc(p.Changes, func(c policy.Change) bool { return c.Kind != policy.Unchanged })
 }
 
-// show writes a plan to stdout in the form asked for.
-func (a *cli) show(p *plan) error {
-	if a.opts.output == asJSON {
+// showPlan writes a plan to stdout in the form asked for.
+func (a *cli) showPlan(p *plan) error {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, p)
 	}
 	return p.write(a.stdout)
@@ -160,7 +160,7 @@ func (p *plan) write(w io.Writer) error {
 	for _, c := range p.Changes {
 		switch {
 		case c.Kind == policy.Add && c.New.IsOverride() && c.New.Limit == math.MaxUint32: // each domain has six
-			_, err = io.WriteString(w, fold("", fmt.Sprintf("+ add %q, for requests that bring their own limit", c.Name)))
+			_, err = io.WriteString(w, wrapText("", fmt.Sprintf("+ add %q, for requests that bring their own limit", c.Name)))
 		case c.Kind != policy.Unchanged:
 			_, err = io.WriteString(w, changeText("", c))
 		case len(c.Notes) > 0: // not in the file
@@ -177,7 +177,7 @@ func (p *plan) write(w io.Writer) error {
 	if kept > 0 {
 		text += fmt.Sprintf(", %d of them not in the file (--prune deletes them)", kept)
 	}
-	_, err = io.WriteString(w, fold("", fmt.Sprintf("policies at version %d: %s", p.Version, text)))
+	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies at version %d: %s", p.Version, text)))
 	if err != nil {
 		return fmt.Errorf("write the plan: %w", err)
 	}
@@ -189,7 +189,7 @@ func changeText(indent string, c policy.Change) string {
 	var b strings.Builder
 	for line := range strings.SplitSeq(strings.TrimSpace(c.String()), "\n") {
 		text := strings.TrimLeft(line, " ")
-		b.WriteString(fold(indent+line[:len(line)-len(text)], text))
+		b.WriteString(wrapText(indent+line[:len(line)-len(text)], text))
 	}
 	return b.String()
 }

@@ -16,10 +16,10 @@ const localHelp = `Policies for a tree of regions are applied at the root. A pol
 in a region counts only the requests of that region, so it is refused unless
 --local says that this is meant.`
 
-// fitRegions adapts a plan to the place of its cluster in a tree of regions. It adds warnings, and
+// checkRegions adapts a plan to the place of its cluster in a tree of regions. It adds warnings, and
 // fails if the cluster would refuse the plan. wanted are the policies of the files.
-func (p *plan) fitRegions(ctx context.Context, c *client, wanted []policy.Policy) error {
-	if err := p.spareInherited(); err != nil {
+func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Policy) error {
+	if err := p.excludeInherited(); err != nil {
 		return err
 	}
 	if p.Local {
@@ -43,17 +43,17 @@ func (p *plan) fitRegions(ctx context.Context, c *client, wanted []policy.Policy
 		return hint(fmt.Errorf("cluster %s is a root, so its policies hold in all of its regions and cannot be local", res.Cluster),
 			"leave --local out, or give the --addr of a region")
 	}
-	p.noteReplaced(res.Regions)
-	p.noteEscrows(slices.DeleteFunc(res.Regions, (*tkcoordv1.RegionStatus).GetRemoved))
+	p.warnOfReplaced(res.Regions)
+	p.warnOfUnsuitable(slices.DeleteFunc(res.Regions, (*tkcoordv1.RegionStatus).GetRemoved))
 	return nil
 }
 
 // putsPolicy reports whether a change adds or updates a policy.
 func putsPolicy(c policy.Change) bool { return c.Kind == policy.Add || c.Kind == policy.Update }
 
-// spareInherited removes the policies of the root from a plan for a region. It fails if the files
+// excludeInherited removes the policies of the root from a plan for a region. It fails if the files
 // would change one of them.
-func (p *plan) spareInherited() error {
+func (p *plan) excludeInherited() error {
 	for _, c := range p.Changes {
 		if p.current[c.Name].GetInherited() && c.Kind == policy.Update {
 			return hint(fmt.Errorf("policy %q belongs to the root, and this cluster is a region", c.Name),
@@ -77,8 +77,8 @@ func (p *plan) declareLocal(wanted []policy.Policy) {
 	}
 }
 
-// noteReplaced warns of each policy of a root's plan that replaces a local policy of a region.
-func (p *plan) noteReplaced(regions []*tkcoordv1.RegionStatus) {
+// warnOfReplaced warns of each policy of a root's plan that replaces a local policy of a region.
+func (p *plan) warnOfReplaced(regions []*tkcoordv1.RegionStatus) {
 	owners := make(map[string][]string) // regions, by the name of their policy
 	var incomplete []string             // regions that have more local policies than they can report
 	for _, r := range regions {
@@ -103,12 +103,12 @@ func (p *plan) noteReplaced(regions []*tkcoordv1.RegionStatus) {
 	}
 }
 
-// slowTrips is the shortest window that gives no warning, in round trips to the farthest region. A region
+// minWindowRoundTrips is the shortest window that gives no warning, in round trips to the farthest region. A region
 // has no credits during the first round trip of each window.
-const slowTrips = 20
+const minWindowRoundTrips = 20
 
-// noteEscrows warns of policies of a root's plan whose windows or reserves do not suit its regions.
-func (p *plan) noteEscrows(regions []*tkcoordv1.RegionStatus) {
+// warnOfUnsuitable warns of policies of a root's plan whose windows or reserves do not suit its regions.
+func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 	if len(regions) == 0 {
 		return
 	}
@@ -119,9 +119,9 @@ func (p *plan) noteEscrows(regions []*tkcoordv1.RegionStatus) {
 		if !putsPolicy(*c) || !q.ServedFromEscrow(policy.Check) && !q.ServedFromEscrow(policy.Debit) {
 			continue
 		}
-		if length := int64(q.Cadence.Period); length > 0 && length < slowTrips*far.RoundTripMs {
+		if length := int64(q.Cadence.Period); length > 0 && length < minWindowRoundTrips*far.RoundTripMs {
 			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: "+
-				"use windows of %s or more", far.Name, span(far.RoundTripMs), span(length), span(slowTrips*far.RoundTripMs)))
+				"use windows of %s or more", far.Name, formatDuration(far.RoundTripMs), formatDuration(length), formatDuration(minWindowRoundTrips*far.RoundTripMs)))
 		}
 		if int(q.RegionMinimum)*len(regions) > int(policy.Whole) {
 			c.Notes = append(c.Notes,

@@ -176,7 +176,7 @@ func TestPolicyEveryKind(t *testing.T) {
 // The samples of dev have a policy for each command that it suggests, and one for
 // its demo.
 func TestSamplePolicies(t *testing.T) {
-	all, err := (&devOptions{strict: true}).firstPolicies(t.Context(), nil)
+	all, err := (&devOptions{strict: true}).initialPolicies(t.Context(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -13,17 +13,17 @@ func limitText(p *policy.Policy) string {
 	r := p.Rate
 	switch {
 	case p.Kind == policy.Domain:
-		return count(len(p.Rules.All()), "rule")
+		return pluralize(len(p.Rules.All()), "rule")
 	case p.Limit > 0:
 		return strconv.FormatInt(int64(p.Limit), 10)
 	case r.Name == policy.TokenBucket:
-		return number(r.Capacity)
+		return formatNumber(r.Capacity)
 	case r.Name == policy.LeakyBucket:
-		return number(r.RefillPerSec) + ", queue " + period(r.Period)
+		return formatNumber(r.RefillPerSec) + ", queue " + formatPeriod(r.Period)
 	case r.Name == policy.GCRA && r.Burst != r.Limit:
-		return number(r.Limit) + ", burst " + number(r.Burst)
+		return formatNumber(r.Limit) + ", burst " + formatNumber(r.Burst)
 	case r.Name != "":
-		return number(r.Limit)
+		return formatNumber(r.Limit)
 	}
 	return slotsText(p)
 }
@@ -34,27 +34,27 @@ func windowText(p *policy.Policy) string {
 	r := p.Rate
 	switch {
 	case p.Cadence.Period > 0:
-		return span(int64(p.Cadence.Period))
+		return formatDuration(int64(p.Cadence.Period))
 	case p.Limit > 0:
 		return p.Cadence.Kind.String()
 	case r.Name == policy.TokenBucket:
-		return number(r.RefillPerSec) + "/s"
+		return formatNumber(r.RefillPerSec) + "/s"
 	case r.Name == policy.LeakyBucket:
-		return span(1000)
+		return formatDuration(1000)
 	case r.Rolling:
-		return "rolling " + period(r.Period)
+		return "rolling " + formatPeriod(r.Period)
 	case r.Name != "":
-		return period(r.Period)
+		return formatPeriod(r.Period)
 	}
 	return ""
 }
 
-// period shows a length in ms that may have a fraction.
-func period(ms float64) string {
+// formatPeriod shows a length in ms that may have a fraction.
+func formatPeriod(ms float64) string {
 	if ms == float64(int64(ms)) {
-		return span(int64(ms))
+		return formatDuration(int64(ms))
 	}
-	return number(ms) + "ms"
+	return formatNumber(ms) + "ms"
 }
 
 // slotsText shows how many requests may run at once.
@@ -82,9 +82,9 @@ func describePolicy(p *policy.Policy) string {
 	case p.Rate.Name == policy.TokenBucket:
 		fmt.Fprintf(&b, "tokenBucket %s, refilled at %s", limitText(p), windowText(p))
 	case p.Rate.Name == policy.LeakyBucket:
-		fmt.Fprintf(&b, "leakyBucket %s/s, with a wait of up to %s", number(p.Rate.RefillPerSec), period(p.Rate.Period))
+		fmt.Fprintf(&b, "leakyBucket %s/s, with a wait of up to %s", formatNumber(p.Rate.RefillPerSec), formatPeriod(p.Rate.Period))
 	case p.Rate.Name == policy.GCRA:
-		fmt.Fprintf(&b, "gcra %s per %s, burst %s", number(p.Rate.Limit), windowText(p), number(p.Rate.Burst))
+		fmt.Fprintf(&b, "gcra %s per %s, burst %s", formatNumber(p.Rate.Limit), windowText(p), formatNumber(p.Rate.Burst))
 	case p.Strategy != "":
 		fmt.Fprintf(&b, "%s %s per %s", p.Strategy, limitText(p), windowText(p))
 	}
@@ -107,4 +107,4 @@ func describePolicy(p *policy.Policy) string {
 	return b.String()
 }
 
-func number(x float64) string { return strconv.FormatFloat(x, 'g', -1, 64) }
+func formatNumber(x float64) string { return strconv.FormatFloat(x, 'g', -1, 64) }

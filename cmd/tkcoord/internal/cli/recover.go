@@ -13,8 +13,8 @@ import (
 )
 
 func newRecoverCommand(a *cli) *cobra.Command {
-	var r renewal
-	var look bool
+	var r recoveryPlan
+	var dryRun bool
 	var stopBefore uint64
 	cmd := &cobra.Command{
 		Use:     "recover",
@@ -58,80 +58,80 @@ them has a newer log. --addr names nodes to ask beside those that this one knew.
 			if !cmd.Flags().Changed("addr") {
 				c.addrs = nil // the default is this node, which must not run
 			}
-			r.fromEnvironment(cmd)
-			return a.recover(cmd.Context(), c, &r, stopBefore, look)
+			r.resolveDataDir(cmd)
+			return a.recover(cmd.Context(), c, &r, stopBefore, dryRun)
 		},
 	}
 	r.register(cmd.Flags())
-	cmd.Flags().BoolVar(&look, "dry-run", false, "only show what is there and what would be done")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what is there and what would be done")
 	cmd.Flags().Uint64Var(&stopBefore, "stop-before", 0, "discard the log entry with this `index` and all later ones")
 	registerYes(cmd, &r.yes)
 	return cmd
 }
 
-// fromEnvironment takes the directory from where tkcoord serve has it.
-func (r *renewal) fromEnvironment(cmd *cobra.Command) {
+// resolveDataDir takes the directory from where tkcoord serve has it.
+func (r *recoveryPlan) resolveDataDir(cmd *cobra.Command) {
 	if v := os.Getenv(envName("data")); v != "" && !cmd.Flags().Changed("data") {
 		r.data = v
 	}
 }
 
-func (a *cli) recover(ctx context.Context, c *client, r *renewal, stopBefore uint64, look bool) (err error) {
-	left, err := transport.OpenRemains(r.data, stopBefore, slog.New(slog.DiscardHandler))
+func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefore uint64, dryRun bool) (err error) {
+	offline, err := transport.OpenRemains(r.data, stopBefore, slog.New(slog.DiscardHandler))
 	if err != nil {
-		return explainRemains(err)
+		return explainRecoveryError(err)
 	}
-	defer func() { err = errors.Join(err, left.Close()) }()
-	before := left.Machine.Generation()
-	if err := r.apply(left.Machine, left.LastIndex, "recover", left.Node); err != nil {
+	defer func() { err = errors.Join(err, offline.Close()) }()
+	generation := offline.Machine.Generation()
+	if err := r.apply(offline.Machine, offline.LastIndex, "recover", offline.Node); err != nil {
 		return fmt.Errorf("%s: %w", r.data, err)
 	}
-	others := askOthers(ctx, c, left)
-	against := objections(left, before, others)
-	if stopBefore > 0 && (look || !r.force) { // --force skips the replay, which would hang if applying the entry never returns.
-		if o := objectionToStopping(left); o != "" {
-			against = append(against, o)
+	others := surveyPeers(ctx, c, offline)
+	objections := recoveryObjections(offline, generation, others)
+	if stopBefore > 0 && (dryRun || !r.force) { // --force skips the replay, which would hang if applying the entry never returns.
+		if o := objectionToStopping(offline); o != "" {
+			objections = append(objections, o)
 		}
 	}
-	if a.opts.output != asJSON {
-		if err := a.showRemains(left, r, before, others); err != nil {
+	if a.opts.output != formatJSON {
+		if err := a.showRecovery(offline, r, generation, others); err != nil {
 			return err
 		}
 	}
 	switch {
-	case look:
-		if a.opts.output == asJSON {
-			return writeJSON(a.stdout, newRecoverReport(left, r, against, false))
+	case dryRun:
+		if a.opts.output == formatJSON {
+			return writeJSON(a.stdout, newRecoverReport(offline, r, objections, false))
 		}
-		for _, o := range against {
+		for _, o := range objections {
 			if err := a.print("it would be refused: %s\n", o); err != nil {
 				return err
 			}
 		}
 		return nil
-	case len(against) > 0 && !r.force:
-		return hint(errors.New(strings.Join(against, "; ")),
+	case len(objections) > 0 && !r.force:
+		return hint(errors.New(strings.Join(objections, "; ")),
 			"nothing was changed. --force does it all the same: then two clusters may grant the same budgets, "+
 				"and what this node does not have is lost")
 	}
-	for _, o := range against {
+	for _, o := range objections {
 		fmt.Fprintf(a.stderr, "in spite of this: %s\n", o)
 	}
-	if err := a.confirmRenewal(ctx, r,
-		fmt.Sprintf("Make node %s a cluster of its own? The old one must be gone for good.", left.Node)); err != nil {
+	if err := a.confirmRecovery(ctx, r,
+		fmt.Sprintf("Make node %s a cluster of its own? The old one must be gone for good.", offline.Node)); err != nil {
 		return err
 	}
-	if err := left.Recover(); err != nil {
-		return explainStart(err)
+	if err := offline.Recover(); err != nil {
+		return explainStartError(err)
 	}
-	if a.opts.output == asJSON {
-		return writeJSON(a.stdout, newRecoverReport(left, r, against, true))
+	if a.opts.output == formatJSON {
+		return writeJSON(a.stdout, newRecoverReport(offline, r, objections, true))
 	}
-	return a.print("recovered. Start node %s now; clear the data directories of all others before you start them\n", left.Node)
+	return a.print("recovered. Start node %s now; clear the data directories of all others before you start them\n", offline.Node)
 }
 
-// confirmRenewal asks unless --yes was given.
-func (a *cli) confirmRenewal(ctx context.Context, r *renewal, question string) error {
+// confirmRecovery asks unless --yes was given.
+func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, question string) error {
 	if r.yes {
 		return nil
 	}
@@ -142,8 +142,8 @@ func (a *cli) confirmRenewal(ctx context.Context, r *renewal, question string) e
 	return err
 }
 
-// explainRemains says what may help when a data directory cannot be recovered.
-func explainRemains(err error) error {
+// explainRecoveryError says what may help when a data directory cannot be recovered.
+func explainRecoveryError(err error) error {
 	if index, ok := haltingEntry(err); ok {
 		return hint(err, "--stop-before %d discards this entry and all later ones", index)
 	}
@@ -155,19 +155,19 @@ func explainRemains(err error) error {
 	case errors.Is(err, transport.ErrRuns):
 		return hint(err, "stop it first, if its cluster is really lost: tkcoord status tells")
 	}
-	return explainStart(err)
+	return explainStartError(err)
 }
 
-func (a *cli) showRemains(left *transport.Remains, r *renewal, generation uint64, others []other) error {
-	t := &table{least: facts}
-	t.row("this node", left.Server)
-	t.row("cluster", fmt.Sprintf("%s, generation %s", left.Machine.ClusterID(), generationText(generation)))
-	t.row("log", fmt.Sprintf("entry %d of term %d", left.LastIndex, left.LastTerm))
-	if left.StopBefore > 0 {
-		t.row("discarded", fmt.Sprintf("entries %d to %d", left.StopBefore, left.LastIndex))
+func (a *cli) showRecovery(offline *transport.Remains, r *recoveryPlan, generation uint64, others []peerState) error {
+	t := &table{minWidth: labelWidth}
+	t.row("this node", offline.Server)
+	t.row("cluster", fmt.Sprintf("%s, generation %s", offline.Machine.ClusterID(), generationText(generation)))
+	t.row("log", fmt.Sprintf("entry %d of term %d", offline.LastIndex, offline.LastTerm))
+	if offline.StopBefore > 0 {
+		t.row("discarded", fmt.Sprintf("entries %d to %d", offline.StopBefore, offline.LastIndex))
 	}
 	t.row("clock", r.clockText())
-	t.row("members", memberNames(left.Members))
+	t.row("members", memberNames(offline.Members))
 	for _, o := range others {
 		t.row("node "+o.name, o)
 	}
@@ -193,16 +193,16 @@ type recoverReport struct {
 	StopBefore uint64            `json:"stop_before,omitempty"` // the first entry that is discarded
 	ClockMs    int64             `json:"clock_ms"`              // before
 	WallMs     int64             `json:"wall_ms"`
-	Against    []string          `json:"against"`
+	Objections []string          `json:"against"`
 	Done       bool              `json:"recovered"`
 	Policies   []reopeningReport `json:"policies"`
 }
 
-func newRecoverReport(left *transport.Remains, r *renewal, against []string, done bool) recoverReport {
+func newRecoverReport(offline *transport.Remains, r *recoveryPlan, objections []string, done bool) recoverReport {
 	return recoverReport{
-		Node: left.Server, ClusterID: left.Machine.ClusterID(), Generation: r.generation, LastIndex: left.LastIndex,
-		LastTerm: left.LastTerm,
-		ClockMs:  int64(r.before), WallMs: int64(r.wall), Against: append([]string{}, against...), Done: done, Policies: r.report(),
-		StopBefore: left.StopBefore,
+		Node: offline.Server, ClusterID: offline.Machine.ClusterID(), Generation: r.generation, LastIndex: offline.LastIndex,
+		LastTerm: offline.LastTerm,
+		ClockMs:  int64(r.clockBefore), WallMs: int64(r.wall), Objections: append([]string{}, objections...), Done: done, Policies: r.report(),
+		StopBefore: offline.StopBefore,
 	}
 }

@@ -31,10 +31,10 @@ func haltHint(index uint64) string {
 
 // objectionToStopping returns why a recovery should not stop before the entry that --stop-before
 // names, or "" if the entry really halts this node. A mistyped index would discard good entries.
-func objectionToStopping(left *transport.Remains) string {
-	if _, halts := haltingEntry(left.ReplayThrough(left.StopBefore)); halts {
+func objectionToStopping(offline *transport.Remains) string {
+	if _, halts := haltingEntry(offline.ReplayThrough(offline.StopBefore)); halts {
 		return ""
 	}
 	return fmt.Sprintf("entry %d does not halt this version of tkcoord: --dry-run without --stop-before names the entry that does, if any",
-		left.StopBefore)
+		offline.StopBefore)
 }

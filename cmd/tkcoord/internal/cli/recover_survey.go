@@ -14,17 +14,17 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// An other is a node that the cluster had beside the one to recover, as it is now.
-type other struct {
-	name  string
-	voter bool
-	runs  bool   // something listens where it was
-	at    string // its raft address
-	res   *tkcoordv1.StatusResponse
-	err   error // why it did not say what it has
+// An peerState is a node that the cluster had beside the one to recover, as it is now.
+type peerState struct {
+	name        string
+	voter       bool
+	running     bool   // something listens where it was
+	raftAddress string // its raft address
+	res         *tkcoordv1.StatusResponse
+	err         error // why it did not say what it has
 }
 
-func (o other) String() string {
+func (o peerState) String() string {
 	switch {
 	case o.res != nil:
 		leader := "no leader"
@@ -32,57 +32,57 @@ func (o other) String() string {
 			leader = "leader " + o.res.Leader.NodeId
 		}
 		return fmt.Sprintf("runs, and has entry %d of term %d and %s", o.res.LastIndex, o.res.LastTerm, leader)
-	case o.runs:
+	case o.running:
 		return fmt.Sprintf("runs, and did not say what it has: %v", o.err)
 	}
-	return "does not answer at " + o.at
+	return "does not answer at " + o.raftAddress
 }
 
-// askOthers asks all other members of a lost cluster what they have, and the addresses of
+// surveyPeers asks all other members of a lost cluster what they have, and the addresses of
 // the client.
-func askOthers(ctx context.Context, c *client, left *transport.Remains) []other {
-	var all []other
-	for _, m := range left.Members {
-		if m.ServerID != left.Server && m.RaftAddress != "" {
+func surveyPeers(ctx context.Context, c *client, offline *transport.Remains) []peerState {
+	var all []peerState
+	for _, m := range offline.Members {
+		if m.ServerID != offline.Server && m.RaftAddress != "" {
 			name, _, _ := strings.Cut(m.ServerID, "/")
-			all = append(all, other{name: name, voter: m.Voter, at: m.RaftAddress})
+			all = append(all, peerState{name: name, voter: m.Voter, raftAddress: m.RaftAddress})
 		}
 	}
 	var asked sync.WaitGroup
 	for i := range all {
 		o := &all[i]
 		asked.Go(func() {
-			o.runs = listens(ctx, o.at)
-			if grpc := left.Doors[o.name]; grpc != "" {
-				o.take(askStatus(ctx, c, []string{grpc})[0])
+			o.running = isListening(ctx, o.raftAddress)
+			if grpc := offline.Doors[o.name]; grpc != "" {
+				o.record(statusOfEach(ctx, c, []string{grpc})[0])
 			}
 		})
 	}
-	answers := askStatus(ctx, c, c.addrs)
+	results := statusOfEach(ctx, c, c.addrs)
 	asked.Wait()
-	for _, a := range answers {
-		i := slices.IndexFunc(all, func(o other) bool { return o.name == a.res.GetNodeId() })
+	for _, a := range results {
+		i := slices.IndexFunc(all, func(o peerState) bool { return o.name == a.res.GetNodeId() })
 		switch {
 		case i >= 0:
-			all[i].take(a)
-		case a.res != nil && a.res.ClusterId == left.Machine.ClusterID():
-			all = append(all, other{name: a.res.NodeId, runs: true, res: a.res})
+			all[i].record(a)
+		case a.res != nil && a.res.ClusterId == offline.Machine.ClusterID():
+			all = append(all, peerState{name: a.res.NodeId, running: true, res: a.res})
 		}
 	}
 	return all
 }
 
-// take notes an answer.
-func (o *other) take(a statusAnswer) {
+// record notes an answer.
+func (o *peerState) record(a statusResult) {
 	if a.res != nil && a.res.NodeId == o.name {
-		o.runs, o.res = true, a.res
+		o.running, o.res = true, a.res
 	} else if o.res == nil {
 		o.err = a.err
 	}
 }
 
-// listens reports whether something accepts connections at an address.
-func listens(ctx context.Context, address string) bool {
+// isListening reports whether something accepts connections at an address.
+func isListening(ctx context.Context, address string) bool {
 	d := net.Dialer{Timeout: 2 * time.Second}
 	conn, err := d.DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -92,33 +92,33 @@ func listens(ctx context.Context, address string) bool {
 	return true
 }
 
-// objections says what speaks against making a cluster out of a node. generation is that
+// recoveryObjections says what speaks against making a cluster out of a node. generation is that
 // of its state before.
-func objections(left *transport.Remains, generation uint64, others []other) (why []string) {
+func recoveryObjections(offline *transport.Remains, generation uint64, others []peerState) (why []string) {
 	object := func(format string, args ...any) { why = append(why, fmt.Sprintf(format, args...)) }
-	member := slices.ContainsFunc(left.Members, func(m transport.BackupMember) bool { return m.ServerID == left.Server })
+	member := slices.ContainsFunc(offline.Members, func(m transport.BackupMember) bool { return m.ServerID == offline.Server })
 	if !member {
-		object("node %s was no member of the cluster any more when it was stopped: its log may be old", left.Node)
+		object("node %s was no member of the cluster any more when it was stopped: its log may be old", offline.Node)
 	}
 	voters := 1
 	var running []string
 	for _, o := range others {
 		r := o.res
-		ours := r == nil || r.ClusterId == left.Machine.ClusterID() // and not one with a new disk
+		sameCluster := r == nil || r.ClusterId == offline.Machine.ClusterID() // and not one with a new disk
 		if o.voter {
 			later := r != nil && r.Generation > generation // it would refuse this node
 			voters++
-			if o.runs && ours && !later {
+			if o.running && sameCluster && !later {
 				running = append(running, o.name)
 			}
 		}
 		switch {
-		case r == nil || !ours:
+		case r == nil || !sameCluster:
 		case r.Generation > generation:
-			object("the cluster was recovered already, without node %s: clear its data directory and start it, and it joins", left.Node)
+			object("the cluster was recovered already, without node %s: clear its data directory and start it, and it joins", offline.Node)
 		case r.Leader != nil:
 			object("node %s answers and has a leader, %s: the cluster is not lost", o.name, r.Leader.NodeId)
-		case cmp.Or(cmp.Compare(r.LastTerm, left.LastTerm), cmp.Compare(r.LastIndex, left.LastIndex)) > 0:
+		case cmp.Or(cmp.Compare(r.LastTerm, offline.LastTerm), cmp.Compare(r.LastIndex, offline.LastIndex)) > 0:
 			object("node %s has a newer log, up to entry %d of term %d: recover that one", o.name, r.LastIndex, r.LastTerm)
 		}
 	}

@@ -69,13 +69,13 @@ func TestObjections(t *testing.T) {
 				Node: "a", Server: "a/1", LastIndex: 10, LastTerm: 3, Machine: m,
 				Members: []transport.BackupMember{{ServerID: "a/1", Voter: true}},
 			}
-			var others []other
+			var others []peerState
 			for name := range strings.FieldsSeq(tt.voters) {
-				o := other{name: name, voter: true, res: tt.others[name]}
-				o.runs = o.res != nil || name == tt.runs
+				o := peerState{name: name, voter: true, res: tt.others[name]}
+				o.running = o.res != nil || name == tt.runs
 				others = append(others, o)
 			}
-			got := objections(left, 1, others)
+			got := recoveryObjections(left, 1, others)
 			if (len(got) == 0) != (tt.want == "") || len(got) > 0 && (len(got) > 1 || !strings.Contains(got[0], tt.want)) {
 				t.Errorf("objections %q, want one with %q", got, tt.want)
 			}

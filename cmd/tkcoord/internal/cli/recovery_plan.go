@@ -13,18 +13,18 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A renewal makes a new generation of a cluster out of an old state: what recover and
+// A recoveryPlan makes a new generation of a cluster out of an old state: what recover and
 // snapshot restore have in common.
-type renewal struct {
-	data              string
-	learn, force, yes bool
-	before, now, wall clock.Millis // the cluster clock before and after, and the clock of this machine
-	generation        uint64
-	reserves          bool // regions may have some
-	reopenings        []fsm.Reopening
+type recoveryPlan struct {
+	data                          string
+	learn, force, yes             bool
+	clockBefore, clockAfter, wall clock.Millis // the cluster clock before and after, and the clock of this machine
+	generation                    uint64
+	mayHaveMinimums               bool // regions may have some
+	reopenings                    []fsm.Reopening
 }
 
-func (r *renewal) register(f *pflag.FlagSet) {
+func (r *recoveryPlan) register(f *pflag.FlagSet) {
 	f.StringVar(&r.data, "data", "tkcoord-data", "data `directory` of the node, as tkcoord serve has it")
 	f.BoolVar(&r.learn, "learn", false, "let budgets serve again after one longest lease, with what edges report by then")
 	f.BoolVar(&r.force, "force", false, "do it in spite of what speaks against it")
@@ -37,8 +37,8 @@ func (r *renewal) register(f *pflag.FlagSet) {
 	})
 }
 
-// note is for the audit record: the person at this machine does what.
-func (r *renewal) note(what, node string) fsm.AuditNote {
+// auditNote is for the audit record: the person at this machine does what.
+func (r *recoveryPlan) auditNote(what, node string) fsm.AuditNote {
 	n := fsm.AuditNote{What: what, On: node, Wall: r.wall, Auth: "shell"}
 	if u, err := user.Current(); err == nil {
 		n.Who = u.Username
@@ -49,38 +49,38 @@ func (r *renewal) note(what, node string) fsm.AuditNote {
 
 // apply makes the new generation in memory. last is the last entry of the lost cluster, and
 // what and node are for the audit record.
-func (r *renewal) apply(m *fsm.Machine, last uint64, what, node string) error {
-	r.wall, r.before = clock.Millis(time.Now().UnixMilli()), m.Now()
+func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) error {
+	r.wall, r.clockBefore = clock.Millis(time.Now().UnixMilli()), m.Now()
 	r.generation = m.NextGeneration(r.wall)
 	if err := transport.Renew(m, last, fsm.Recover{
 		Generation: r.generation,
 		To:         r.wall,
 		Learn:      r.learn,
-		Asked:      r.note(what, node),
+		Asked:      r.auditNote(what, node),
 	}); err != nil {
 		return err
 	}
-	r.now, r.reopenings = m.Now(), m.Reopens()
+	r.clockAfter, r.reopenings = m.Now(), m.Reopens()
 	_, all := m.Policies()
-	r.reserves = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool {
+	r.mayHaveMinimums = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool {
 		return p.RegionMinimum > 0 && !p.Inherited
 	})
 	return nil
 }
 
 // clockText says what becomes of the cluster clock.
-func (r *renewal) clockText() string {
-	text := instant(int64(r.before))
-	ahead := time.Duration(r.before-r.wall) * time.Millisecond
-	if ahead > tolerableLag {
+func (r *recoveryPlan) clockText() string {
+	text := formatMillis(int64(r.clockBefore))
+	ahead := time.Duration(r.clockBefore-r.wall) * time.Millisecond
+	if ahead > maxClockLag {
 		text += fmt.Sprintf(", which is %v ahead of this machine. It goes back to %s: is that the right time?",
-			ahead.Round(time.Millisecond), instant(int64(r.wall)))
+			ahead.Round(time.Millisecond), formatMillis(int64(r.wall)))
 	}
 	return text
 }
 
 // table says from when each policy gives out credits again.
-func (r *renewal) table() *table {
+func (r *recoveryPlan) table() *table {
 	t := &table{}
 	if r.learn {
 		t.row("POLICY", "SERVES AGAIN", "MAY BE EXCEEDED BY, PER KEY")
@@ -89,8 +89,8 @@ func (r *renewal) table() *table {
 	}
 	for _, p := range r.reopenings {
 		when := "at once"
-		if p.At > r.now {
-			when = fmt.Sprintf("%s, in %v", second(int64(p.At)+999), (time.Duration(p.At-r.now) * time.Millisecond).Round(time.Second))
+		if p.At > r.clockAfter {
+			when = fmt.Sprintf("%s, in %v", formatSeconds(int64(p.At)+999), (time.Duration(p.At-r.clockAfter) * time.Millisecond).Round(time.Second))
 		}
 		if r.learn {
 			t.row(p.Policy, when, p.Unheard)
@@ -102,11 +102,11 @@ func (r *renewal) table() *table {
 }
 
 // regionsText warns of what a state may not know. It is "" for a cluster without regions.
-func (r *renewal) regionsText() string {
-	if !r.reserves {
+func (r *recoveryPlan) regionsText() string {
+	if !r.mayHaveMinimums {
 		return ""
 	}
-	return fold("", "Regions must reach this cluster by then, or be stopped. "+
+	return wrapText("", "Regions must reach this cluster by then, or be stopped. "+
 		"One that is cut off may spend a reserve that this state does not know.")
 }
 
@@ -117,7 +117,7 @@ type reopeningReport struct {
 	Unheard int64  `json:"may_be_exceeded_by"`
 }
 
-func (r *renewal) report() []reopeningReport {
+func (r *recoveryPlan) report() []reopeningReport {
 	all := []reopeningReport{}
 	for _, p := range r.reopenings {
 		all = append(all, reopeningReport{p.Policy, int64(p.At), int64(p.Unheard)})

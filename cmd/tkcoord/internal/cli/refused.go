@@ -52,26 +52,26 @@ type refusedCall struct {
 }
 
 func (a *cli) refused(ctx context.Context, c *client) error {
-	answers, err := askAll(ctx, c)
+	results, err := statusOfAll(ctx, c)
 	if err != nil {
 		return err
 	}
 	r := refusedReport{Refused: []refusedCall{}, Missing: []string{}}
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	for _, s := range answers {
+	for _, s := range results {
 		if s.res == nil {
 			r.Missing = append(r.Missing, s.addr)
 			continue
 		}
-		l, err := c.link(ctx, s.addr)
+		l, err := c.connection(ctx, s.addr)
 		if err != nil {
 			r.Missing = append(r.Missing, s.addr)
 			continue
 		}
 		res, err := tkcoordv1.NewAccessClient(l.conn).Refused(ctx, &tkcoordv1.RefusedRequest{})
 		if err != nil {
-			return describe(err)
+			return describeRPCError(err)
 		}
 		for _, x := range res.Refusals {
 			r.Refused = append(r.Refused, refusedCall{
@@ -90,7 +90,7 @@ func (a *cli) refused(ctx context.Context, c *client) error {
 }
 
 func (a *cli) showRefused(r *refusedReport) error {
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, r)
 	}
 	for _, addr := range r.Missing {
@@ -106,8 +106,8 @@ func (a *cli) showRefused(r *refusedReport) error {
 		if x.Passed {
 			passed = ", let through"
 		}
-		err := a.print("%s  %s (%s) from %s at %s, %s%s\n    %s\n", second(x.LastMs), cmp.Or(x.Name, "somebody"), cmp.Or(x.Role, "no role"),
-			x.Address, x.Node, count(x.Calls, "call"), passed, x.Reason)
+		err := a.print("%s  %s (%s) from %s at %s, %s%s\n    %s\n", formatSeconds(x.LastMs), cmp.Or(x.Name, "somebody"), cmp.Or(x.Role, "no role"),
+			x.Address, x.Node, pluralize(x.Calls, "call"), passed, x.Reason)
 		if err != nil {
 			return err
 		}

@@ -63,7 +63,7 @@ type regionPreflight func(ctx context.Context, c *client, now *tkcoordv1.Regions
 func (a *cli) warnBeforeAdd(name string) regionPreflight {
 	return func(_ context.Context, _ *client, now *tkcoordv1.RegionsGetResponse) error {
 		warn := func(format string, args ...any) {
-			fmt.Fprint(a.stderr, fold("", "warning: "+fmt.Sprintf(format, args...)))
+			fmt.Fprint(a.stderr, wrapText("", "warning: "+fmt.Sprintf(format, args...)))
 		}
 		if findRegion(now.Regions, name).GetClusterId() != "" {
 			return nil
@@ -138,12 +138,12 @@ func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
 		if err != nil {
 			return err
 		}
-		policies, err := fromWire(res)
+		policies, err := policiesFromProto(res)
 		if err != nil {
 			return err
 		}
 		fmt.Fprint(a.stderr, destroyRiskText(region, policies, now.Parent == nil))
-		if !yes && !a.interactive() {
+		if !yes && !a.isInteractive() {
 			return hint(errNotConfirmed, "there is no terminal to ask on: add --yes if no node of region %s will ever run again", name)
 		}
 		return a.confirmRegionChange(yes, "Are you sure that no node of region "+name+" will ever run again?")(ctx, c, now)
@@ -153,30 +153,30 @@ func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
 // destroyRiskText says by how much each limit can be exceeded if a region that is declared destroyed still runs.
 // Only the regions of a root have reserves.
 func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, atRoot bool) string {
-	heard := "has not been heard from"
+	lastContact := "has not been heard from"
 	if region.SilentMs >= 0 {
-		heard = "was last heard from " + span(region.SilentMs) + " ago"
+		lastContact = "was last heard from " + formatDuration(region.SilentMs) + " ago"
 	}
-	text := fold("", fmt.Sprintf("warning: region %s %s. The parent cannot tell whether it is destroyed or only cut off.",
-		region.Name, heard))
+	text := wrapText("", fmt.Sprintf("warning: region %s %s. The parent cannot tell whether it is destroyed or only cut off.",
+		region.Name, lastContact))
 	heldBack := make(map[string]int64)
 	for _, h := range region.Holdings {
 		heldBack[h.Policy] = h.Minimum
 	}
 	var risks strings.Builder
 	for _, p := range policies {
-		limit, reserve := int64(p.Limit), heldBack[p.Name]
+		limit, minimum := int64(p.Limit), heldBack[p.Name]
 		if atRoot && !region.Removed { // its reserve may begin with a later window
-			reserve = max(reserve, int64(p.RegionMinimum.Of(p.Limit)))
+			minimum = max(minimum, int64(p.RegionMinimum.Of(p.Limit)))
 		}
-		if reserve > 0 {
-			risks.WriteString(fold("  ", fmt.Sprintf("%q: up to %d admitted under a limit of %d", p.Name, limit+reserve, limit)))
+		if minimum > 0 {
+			risks.WriteString(wrapText("  ", fmt.Sprintf("%q: up to %d admitted under a limit of %d", p.Name, limit+minimum, limit)))
 		}
 	}
 	if risks.Len() == 0 {
-		return text + fold("", "It has no reserves, so no limit is exceeded if it still runs. It will be refused when it returns.")
+		return text + wrapText("", "It has no reserves, so no limit is exceeded if it still runs. It will be refused when it returns.")
 	}
-	return text + fold("", "If it still runs, it goes on spending its reserves while the parent grants the same credits to others. "+
+	return text + wrapText("", "If it still runs, it goes on spending its reserves while the parent grants the same credits to others. "+
 		"These limits are then exceeded for each key, in every window, until it reaches the parent again:") + risks.String()
 }
 
@@ -248,7 +248,7 @@ func (a *cli) changeRegion(cmd *cobra.Command, req *tkcoordv1.RegionsChangeReque
 			return err
 		}
 	}
-	_, err = do(cmd.Context(), c, changes,
+	_, err = callCluster(cmd.Context(), c, retryUnsafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsChangeResponse, error) {
 			return tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
 		})
@@ -257,7 +257,7 @@ func (a *cli) changeRegion(cmd *cobra.Command, req *tkcoordv1.RegionsChangeReque
 		return hint(err, "tkcoord regions shows whether it was done")
 	case err != nil:
 		return err
-	case a.opts.output == asJSON:
+	case a.opts.output == formatJSON:
 		return writeJSON(a.stdout, map[string]string{"cluster": now.Cluster, "change": req.Change, "region": req.Region})
 	}
 	return a.print("cluster %s: %s\n", now.Cluster, done)

@@ -50,7 +50,7 @@ listed at the end.`,
 }
 
 func getRegions(ctx context.Context, c *client, req *tkcoordv1.RegionsGetRequest) (*tkcoordv1.RegionsGetResponse, error) {
-	return do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsGetResponse, error) {
+	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsGetResponse, error) {
 		return tkcoordv1.NewRegionsClient(conn).Get(ctx, req)
 	})
 }
@@ -65,7 +65,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	}
 	var escrows, regions, holdings table
 	if p := res.Parent; p == nil {
-		fmt.Fprintf(&b, "cluster %s is a root with %s\n", res.Cluster, count(len(res.Regions), "region"))
+		fmt.Fprintf(&b, "cluster %s is a root with %s\n", res.Cluster, pluralize(len(res.Regions), "region"))
 	} else {
 		b.WriteString(parentText(res.Cluster, p))
 		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "LENT", "RESERVE", "REFUSED")
@@ -74,7 +74,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 			if e.Forwarded {
 				calls = "root"
 			}
-			escrows.row(shortEdge(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused)
+			escrows.row(shortName(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused)
 		}
 		write(&escrows, len(p.Escrows))
 	}
@@ -82,14 +82,14 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED", "RESERVE")
 	rows := 0
 	for _, r := range res.Regions {
-		regions.row(r.Name, regionState(r), span(r.RoundTripMs), r.Exchanges, r.Refused)
+		regions.row(r.Name, regionState(r), formatDuration(r.RoundTripMs), r.Exchanges, r.Refused)
 		for _, h := range r.Holdings {
-			reserve := fmt.Sprint(h.Minimum)
+			minimum := fmt.Sprint(h.Minimum)
 			rows++
 			if h.Unacknowledged {
-				reserve += ", changing"
+				minimum += ", changing"
 			}
-			holdings.row(r.Name, shortEdge(h.Policy), h.Keys, h.Held, h.Used, reserve)
+			holdings.row(r.Name, shortName(h.Policy), h.Keys, h.Held, h.Used, minimum)
 		}
 	}
 	write(&regions, len(res.Regions))
@@ -118,7 +118,7 @@ func localPoliciesText(res *tkcoordv1.RegionsGetResponse) string {
 				continue
 			}
 			rows++
-			t.row(p.Region, shortEdge(oneLine(p.Name)))
+			t.row(p.Region, shortName(oneLine(p.Name)))
 		}
 	}
 	if rows == 0 {
@@ -138,16 +138,16 @@ func nonmembersText(res *tkcoordv1.RegionsGetResponse) string {
 	var b strings.Builder
 	for _, r := range res.Applicants {
 		text := fmt.Sprintf("cluster %s (%s) asks to be a region and has not been added", r.Name, oneLine(r.ClusterId))
-		b.WriteString("\n" + fold("", text))
+		b.WriteString("\n" + wrapText("", text))
 		fmt.Fprintf(&b, "  to accept it: tkcoord region add %s\n", r.Name)
 	}
 	for _, r := range res.Destroyed {
 		if r.SilentMs < 0 {
 			continue
 		}
-		b.WriteString("\n" + fold("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; "+
+		b.WriteString("\n" + wrapText("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; "+
 			"it last asked %s ago. It is refused. Limits with a reserve may have been exceeded.",
-			r.Name, oneLine(r.ClusterId), span(r.SilentMs))))
+			r.Name, oneLine(r.ClusterId), formatDuration(r.SilentMs))))
 		if findRegion(res.Regions, r.Name).GetClusterId() == "" {
 			fmt.Fprintf(&b, "  to take it back: tkcoord region add %s\n", r.Name)
 		}
@@ -167,7 +167,7 @@ func findRegion(all []*tkcoordv1.RegionStatus, name string) *tkcoordv1.RegionSta
 }
 
 func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
-	state, anchor := "answers", "no anchor"
+	state, sample := "answers", "no anchor"
 	switch {
 	case p.ClusterId == "":
 		state = "has not accepted it yet"
@@ -179,16 +179,16 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 		state = "is away"
 	}
 	if p.ClockSampleAgeMs >= 0 {
-		anchor = "anchor " + span(p.ClockSampleAgeMs) + " old"
+		sample = "anchor " + formatDuration(p.ClockSampleAgeMs) + " old"
 	}
-	text := fold("", fmt.Sprintf("cluster %s is a region of %s",
+	text := wrapText("", fmt.Sprintf("cluster %s is a region of %s",
 		cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
-		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, span(p.RoundTripMs), anchor)
+		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, formatDuration(p.RoundTripMs), sample)
 	if p.Problem != "" {
-		text += fold("", "problem: "+p.Problem)
+		text += wrapText("", "problem: "+p.Problem)
 	}
 	if p.Destroyed {
-		text += fold("", "!!! ALARM: limits with a reserve may have been exceeded while this region was cut off")
+		text += wrapText("", "!!! ALARM: limits with a reserve may have been exceeded while this region was cut off")
 	}
 	if p.ClusterId == "" {
 		text += fmt.Sprintf("it joins after this was run at the parent: tkcoord region add %s\n", cluster) +
@@ -197,8 +197,8 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 	return text
 }
 
-// silentRegion is after how many ms a region counts as silent. It asks every two seconds.
-const silentRegion = 5000
+// regionSilentAfterMs is after how many ms a region counts as silent. It asks every two seconds.
+const regionSilentAfterMs = 5000
 
 func regionState(r *tkcoordv1.RegionStatus) string {
 	switch {
@@ -206,8 +206,8 @@ func regionState(r *tkcoordv1.RegionStatus) string {
 		return "removed"
 	case r.SilentMs < 0:
 		return "not heard yet"
-	case r.SilentMs > silentRegion:
-		return "silent for " + span(r.SilentMs/1000*1000)
+	case r.SilentMs > regionSilentAfterMs:
+		return "silent for " + formatDuration(r.SilentMs/1000*1000)
 	}
 	return "ok"
 }

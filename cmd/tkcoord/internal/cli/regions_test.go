@@ -35,7 +35,7 @@ limiters:
 // withRegions starts regions below a cluster.
 func (c *realCluster) withRegions(names ...string) (all []*realCluster) {
 	c.t.Helper()
-	if err := c.openRegions(c.members[0].parent, &devOptions{tree: devTree{names, 4 * time.Millisecond}}, c.dir,
+	if err := c.openRegions(c.members[0].parentCtx, &devOptions{regions: devRegionOptions{names, 4 * time.Millisecond}}, c.dir,
 		textLog(c.log)); err != nil {
 		c.t.Fatal(err)
 	}
@@ -48,8 +48,8 @@ func (c *realCluster) withRegions(names ...string) (all []*realCluster) {
 // startApplicant starts a cluster with c as its parent. It is neither founded nor added at c.
 func (c *realCluster) startApplicant(name string, nodes int) *realCluster {
 	c.t.Helper()
-	place := devPlace{name: name, nodes: nodes, parent: c.devCluster, link: wan.New(0)}
-	r, err := startDevCluster(c.members[0].parent, &devOptions{}, place, filepath.Join(c.dir, "regions", name), textLog(c.log))
+	place := devPosition{name: name, nodes: nodes, parent: c.devCluster, link: wan.New(0)}
+	r, err := startDevCluster(c.members[0].parentCtx, &devOptions{}, place, filepath.Join(c.dir, "regions", name), textLog(c.log))
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -86,7 +86,7 @@ func TestRegionMustBeAdded(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1, rootPolicies)
 	eu := root.startApplicant("eu", 1)
-	if err := eu.found(t.Context(), nil); err != nil {
+	if err := eu.bootstrap(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
 	for _, c := range []*realCluster{eu, root} {
@@ -152,7 +152,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	refusedEverywhere("before the region has joined")
 	root.awaitOutput(t, "tkcoord region add eu", "regions")
 	root.awaitOutput(t, `has policies of its own, such as "day"`, "region", "add", "eu")
-	within(t, "the region has joined", func() bool { return eu.linked() == nil })
+	within(t, "the region has joined", func() bool { return eu.checkSyncedWithParent() == nil })
 	refusedEverywhere("after the region has joined")
 	eu.on("policy", "apply", "-f", domain, "--local").wants(t, exitDone, "")
 	if r := eu.on("status"); contains(r.stdout, fsm.AlarmUndeclared) {
@@ -185,7 +185,7 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 		}
 	}
 	restart(nil)
-	if err := eu.found(t.Context(), parse(t, "version: 2\nlimiters: {"+own+"}")); err != nil {
+	if err := eu.bootstrap(t.Context(), parse(t, "version: 2\nlimiters: {"+own+"}")); err != nil {
 		t.Fatal(err)
 	}
 	root.on("region", "add", "eu").wants(t, exitDone, "")
@@ -278,7 +278,7 @@ func TestRegions(t *testing.T) {
 			"warning: region eu has no credits for") {
 			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)
 		}
-		within(t, "the new policy is two levels down", func() bool { return paris.linked() == nil })
+		within(t, "the new policy is two levels down", func() bool { return paris.checkSyncedWithParent() == nil })
 		_, err := paris.rateLimiter(0).Check(t.Context(), &throttlekitv1.CheckRequest{
 			Policy: "rate", Also: []*throttlekitv1.Part{{Policy: "login"}},
 		})
@@ -383,7 +383,7 @@ func TestParentSettings(t *testing.T) {
 }
 
 // Credits of a region go back to the root although the leader that got them is gone, and nobody asks for them.
-func TestNewLeaderOfRegionGivesBack(t *testing.T) {
+func TestNewRegionLeaderReturnsCredits(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1, "version: 2\nlimiters: {tokens: {fleetBudget: {budget: 100, windowMs: 315360000000}}}")
 	eu := root.withRegions("eu")[0]

@@ -10,10 +10,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// surviveSignals makes the process ignore SIGPIPE, which it gets when the
+// handleDaemonSignals makes the process ignore SIGPIPE, which it gets when the
 // reader of its log is gone, and SIGHUP, which asks daemons to read their files
 // again. Each SIGHUP arrives on hangups, until stop is called.
-func surviveSignals() (hangups <-chan os.Signal, stop func()) {
+func handleDaemonSignals() (hangups <-chan os.Signal, stop func()) {
 	c := make(chan os.Signal, 1)
 	signal.Notify(c, syscall.SIGHUP)
 	signal.Ignore(syscall.SIGPIPE)

@@ -14,9 +14,9 @@ import (
 
 // reserveFlags are those of reserve.
 type reserveFlags struct {
-	want   int64
-	domain string
-	secret string // file
+	want       int64
+	domain     string
+	secretFile string // file
 }
 
 // A reserveReport is the JSON form of reserve.
@@ -48,10 +48,10 @@ those who show it. The exit code is 3 if nothing was left.`,
 		Args:              wantArgs(1, 1, "POLICY"),
 		ValidArgsFunction: a.completePolicies(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := wantAmount("--want", f.want); err != nil {
+			if err := validateAmount("--want", f.want); err != nil {
 				return err
 			}
-			secret, err := secretToShow(f.secret, "fleet-secret")
+			secret, err := loadClientSecret(f.secretFile, "fleet-secret")
 			if err != nil {
 				return err
 			}
@@ -69,17 +69,17 @@ those who show it. The exit code is 3 if nothing was left.`,
 	}
 	cmd.Flags().Int64Var(&f.want, "want", f.want, "units to ask for")
 	cmd.Flags().StringVar(&f.domain, "domain", "", "`key` of the budget; without one it is the policy's name")
-	registerSecret(cmd.Flags(), &f.secret, "fleet-secret", "fleet-secret")
+	registerSecret(cmd.Flags(), &f.secretFile, "fleet-secret", "fleet-secret")
 	return cmd
 }
 
 func (a *cli) reserve(ctx context.Context, c *client, policy string, f reserveFlags) error {
-	once := rand.Text()
-	res, err := do(ctx, c, counts, func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.ReserveResponse, error) {
+	idempotencyKey := rand.Text()
+	res, err := callCluster(ctx, c, retryDeduplicated, func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.ReserveResponse, error) {
 		res, err := throttlekitv1.NewFleetClient(conn).Reserve(ctx, &throttlekitv1.ReserveRequest{
-			Policy: policy, Wants: f.want, Caller: &throttlekitv1.Caller{Domain: f.domain}, IdempotencyKey: once,
+			Policy: policy, Wants: f.want, Caller: &throttlekitv1.Caller{Domain: f.domain}, IdempotencyKey: idempotencyKey,
 		})
-		if notThere(err) {
+		if isServiceMissing(err) {
 			return &throttlekitv1.ReserveResponse{}, nil
 		}
 		return res, err
@@ -95,16 +95,16 @@ func (a *cli) reserve(ctx context.Context, c *client, policy string, f reserveFl
 		Policy: policy, Domain: f.domain, Wants: f.want, Capacity: l.Capacity, ExpiryMs: l.ExpiryMs,
 		RefreshAfterMs: l.RefreshIntervalMs, RetryAfterMs: l.RetryAfterMs, Limit: l.Limit,
 	}
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		err = writeJSON(a.stdout, r)
 	} else {
 		var t table
 		t.row("GRANTED", "WANTED", "LIMIT", "EXPIRES", "EXPIRES IN", "RETRY IN")
 		retry := ""
 		if r.Capacity == 0 {
-			retry = span(r.RetryAfterMs)
+			retry = formatDuration(r.RetryAfterMs)
 		}
-		t.row(r.Capacity, r.Wants, r.Limit, instant(r.ExpiryMs), span(r.RefreshAfterMs), retry)
+		t.row(r.Capacity, r.Wants, r.Limit, formatMillis(r.ExpiryMs), formatDuration(r.RefreshAfterMs), retry)
 		err = t.write(a.stdout)
 	}
 	if err == nil && r.Capacity == 0 {

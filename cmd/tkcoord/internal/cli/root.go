@@ -37,7 +37,7 @@ func (a *cli) execute(ctx context.Context) int {
 	root := newRootCommand(a)
 	root.SetArgs(append([]string{}, a.args...)) // NB: nil would mean those of the process
 	cmd, err := root.ExecuteContextC(ctx)
-	return a.report(cmd, err)
+	return a.reportError(cmd, err)
 }
 
 // Groups of the root's commands, in the order of its help.
@@ -58,7 +58,7 @@ func commands(a *cli) []*cobra.Command {
 		newMemberCommand(a), newRegionsCommand(a), newRegionCommand(a),
 		newDigestCommand(a),
 		newRefusedCommand(a),
-		newLevelCommand(a),
+		newClusterVersionCommand(a),
 		newSnapshotCommand(a),
 		newRecoverCommand(a),
 		newAuditCommand(a),
@@ -111,7 +111,7 @@ Exit codes: 0 done, 1 failed, 2 the command line is wrong, 3 the answer is no
 	root.SetErr(a.stderr)
 	root.SetVersionTemplate("tkcoord {{.Version}}\n")
 	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsagesWrapped 80"))
-	root.SetFlagErrorFunc(wrongFlag)
+	root.SetFlagErrorFunc(explainFlagError)
 	root.AddGroup(
 		&cobra.Group{ID: groupNodes, Title: "Run nodes:"},
 		&cobra.Group{ID: groupCluster, Title: "Look after a cluster:"},
@@ -165,10 +165,10 @@ func refuseRepeatedFlags(cmd *cobra.Command, args []string) error {
 	})
 }
 
-// wrongFlag suggests the flag that was probably meant.
-func wrongFlag(cmd *cobra.Command, err error) error {
+// explainFlagError suggests the flag that was probably meant.
+func explainFlagError(cmd *cobra.Command, err error) error {
 	if bad, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
-		if r, ok := bad.GetFlag().Value.(refused); ok {
+		if r, ok := bad.GetFlag().Value.(rejectedFlag); ok {
 			return usagef("--%s: %w", bad.GetFlag().Name, r.why) // NB: without the value, which may be a secret
 		}
 	}
@@ -190,12 +190,12 @@ func wrongFlag(cmd *cobra.Command, err error) error {
 
 // wantArgs checks the number of arguments; most < 0 is any. names shows them as
 // in the command's Use.
-func wantArgs(least, most int, names string) cobra.PositionalArgs {
+func wantArgs(minArgs, maxArgs int, names string) cobra.PositionalArgs {
 	return func(_ *cobra.Command, args []string) error {
 		switch n := len(args); {
-		case n >= least && (most < 0 || n <= most):
+		case n >= minArgs && (maxArgs < 0 || n <= maxArgs):
 			return nil
-		case most == 0:
+		case maxArgs == 0:
 			return usagef("got %q, want no arguments", strings.Join(args, " "))
 		case n == 0:
 			return usagef("want %s, got no arguments", names)
@@ -214,22 +214,22 @@ func buildVersion() string {
 	return info.Main.Version
 }
 
-// report says what went wrong, if anything, and returns the exit code.
-func (a *cli) report(cmd *cobra.Command, err error) int {
+// reportError says what went wrong, if anything, and returns the exit code.
+func (a *cli) reportError(cmd *cobra.Command, err error) int {
 	switch {
 	case err == nil:
 		return exitDone
 	case errors.Is(err, errNo):
 		return exitNo
 	}
-	own, coded := errors.AsType[exitError](err)
-	if coded && own.error == nil {
-		return own.code
+	exit, coded := errors.AsType[exitError](err)
+	if coded && exit.error == nil {
+		return exit.code
 	}
-	_, wrong := errors.AsType[usageError](err)
-	wrong = wrong || !a.started
+	_, isUsage := errors.AsType[usageError](err)
+	isUsage = isUsage || !a.started
 	text := oneLine(err.Error())
-	if wrong {
+	if isUsage {
 		text += " (see " + cmd.CommandPath() + " --help)"
 	}
 	where := cmd.Root().Name()
@@ -237,11 +237,11 @@ func (a *cli) report(cmd *cobra.Command, err error) int {
 		where += ": " + path
 	}
 	fmt.Fprintf(a.stderr, "%s: %s\n", where, text)
-	if wrong {
+	if isUsage {
 		return exitUsage
 	}
 	if coded {
-		return own.code
+		return exit.code
 	}
 	return exitFailed
 }

@@ -81,7 +81,7 @@ func TestRepeatedFlags(t *testing.T) {
 		}
 		cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 			_, isList := f.Value.(pflag.SliceValue)
-			_, isRefused := f.Value.(refused)
+			_, isRefused := f.Value.(rejectedFlag)
 			if isList || isRefused {
 				return
 			}

@@ -17,15 +17,15 @@ import (
 // -file.
 var secretSettings = []string{"gossip-key", "fleet-secret", "monitor-secret"}
 
-// typedSecrets looks for secrets on the command line of a node, and returns what is to be said
+// checkSecretFlags looks for secrets on the command line of a node, and returns what is to be said
 // about those that are read. Call it before resolve.
-func typedSecrets(flags *pflag.FlagSet) (advice []string, err error) {
+func checkSecretFlags(flags *pflag.FlagSet) (advice []string, err error) {
 	var errs []error
 	for _, name := range secretSettings {
 		if !flags.Changed(name) {
 			continue
 		}
-		why := notOnALine(name)
+		why := errSecretOnCommandLine(name)
 		if contractEnv[name] == "" {
 			errs = append(errs, fmt.Errorf("--%s: %w", name, why))
 		} else {
@@ -35,28 +35,28 @@ func typedSecrets(flags *pflag.FlagSet) (advice []string, err error) {
 	return advice, errors.Join(errs...)
 }
 
-// notOnALine says where a secret belongs.
-func notOnALine(setting string) error {
+// errSecretOnCommandLine says where a secret belongs.
+func errSecretOnCommandLine(setting string) error {
 	return fmt.Errorf("everybody on this machine can read command lines: put the secret into a file and give --%s-file, or set %s",
 		setting, envName(setting))
 }
 
-// secretVariables says which variables may have a secret.
-func secretVariables(setting string) string {
+// secretEnvHelp says which variables may have a secret.
+func secretEnvHelp(setting string) string {
 	return envName(setting) + " or " + contractEnv[setting] + " may have one itself"
 }
 
 // registerSecret adds the flag for a file with a secret that a command shows. flag is what somebody
 // might try instead.
 func registerSecret(f *pflag.FlagSet, path *string, setting, flag string) {
-	f.StringVar(path, setting+"-file", "", "`file` with the secret to show in its first line. "+secretVariables(setting))
-	f.Var(refused{notOnALine(setting)}, flag, "")
+	f.StringVar(path, setting+"-file", "", "`file` with the secret to show in its first line. "+secretEnvHelp(setting))
+	f.Var(rejectedFlag{errSecretOnCommandLine(setting)}, flag, "")
 	f.Lookup(flag).NoOptDefVal = "true" // The flag is also refused if it has no value.
 	f.Lookup(flag).Hidden = true
 }
 
-// secretToShow returns the secret in such a file, else that of the environment, "" if there is none.
-func secretToShow(path, setting string) (string, error) {
+// loadClientSecret returns the secret in such a file, else that of the environment, "" if there is none.
+func loadClientSecret(path, setting string) (string, error) {
 	if path != "" {
 		all, err := openSecrets("", path, slog.New(slog.DiscardHandler))
 		if err != nil {
@@ -72,9 +72,9 @@ func secretToShow(path, setting string) (string, error) {
 	return "", nil
 }
 
-// A refused is a flag that nobody can give. Its error says what to do instead.
-type refused struct{ why error }
+// A rejectedFlag is a flag that nobody can give. Its error says what to do instead.
+type rejectedFlag struct{ why error }
 
-func (refused) String() string     { return "" }
-func (refused) Type() string       { return "value" }
-func (r refused) Set(string) error { return r.why }
+func (rejectedFlag) String() string     { return "" }
+func (rejectedFlag) Type() string       { return "value" }
+func (r rejectedFlag) Set(string) error { return r.why }

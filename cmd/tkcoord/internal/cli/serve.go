@@ -38,16 +38,16 @@ type serveOptions struct {
 	gossipKey                     string
 	logLevel, logFormat           string
 	profiles                      bool
-	doors                         doorOptions
+	services                      serviceOptions
 	access                        accessOptions
 	parent                        parentOptions
 	envoy                         envoyOptions
 	otlp                          string
 	tuning                        transport.NodeConfig
 	contract                      contractAddress
-	alias                         string   // what --host and --port mean here, "" if they are not given
-	strays                        []string // variables that look like settings
-	advice                        []string // about secrets on the command line
+	aliasNotice                   string   // what --host and --port mean here, "" if they are not given
+	unknownEnv                    []string // variables that look like settings
+	secretWarnings                []string // about secrets on the command line
 	faultOptions
 }
 
@@ -58,7 +58,7 @@ func defaultServeOptions() serveOptions {
 	return serveOptions{
 		nodeID: host, cluster: n.Cluster, region: n.Region, data: "tkcoord-data",
 		grpc: "127.0.0.1:7700", raft: "127.0.0.1:7701", gossip: "127.0.0.1:7702", http: "127.0.0.1:7703",
-		logLevel: "info", logFormat: "text", doors: defaultDoorOptions(), access: accessOptions{roles: enforce},
+		logLevel: "info", logFormat: "text", services: defaultServiceOptions(), access: accessOptions{roles: rolesEnforce},
 		tuning: n,
 	}
 }
@@ -81,11 +81,11 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 		"listen beyond this machine without TLS or a gossip key: anyone who reaches the ports is trusted")
 	f.StringVar(&o.denyList, "tls-deny-list", "", "`file` that lists revoked certificates, see tkcoord cert revoke; "+
 		"the default is "+pki.DenyListFile+" beside --tls-ca, which need not exist")
-	o.doors.register(f)
+	o.services.register(f)
 	o.access.register(f)
 	o.parent.register(f)
 	o.envoy.register(f, "see docs/envoy.md")
-	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see typedSecrets
+	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see checkSecretFlags
 	_ = f.MarkHidden("gossip-key")                  // it is defined
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
 	f.StringVar(&o.otlp, "otlp-endpoint", "", "`URL` to which metrics and traces are sent by OTLP over gRPC, "+
@@ -118,9 +118,9 @@ func (o *serveOptions) validate() error {
 		}
 	}
 	const label = "1 to 63 lower-case letters, digits and inner hyphens"
-	want(validName(o.nodeID), "node-id", fmt.Sprintf("%q", o.nodeID), label)
-	want(validName(o.cluster), "cluster", fmt.Sprintf("%q", o.cluster), label)
-	want(validName(o.region), "region", fmt.Sprintf("%q", o.region), label)
+	want(isValidName(o.nodeID), "node-id", fmt.Sprintf("%q", o.nodeID), label)
+	want(isValidName(o.cluster), "cluster", fmt.Sprintf("%q", o.cluster), label)
+	want(isValidName(o.region), "region", fmt.Sprintf("%q", o.region), label)
 	want(o.data != "", "data", `""`, "a directory")
 	key, err := base64.StdEncoding.DecodeString(o.gossipKey)
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
@@ -137,7 +137,7 @@ func (o *serveOptions) validate() error {
 	var level slog.Level
 	want(level.UnmarshalText([]byte(o.logLevel)) == nil, "log-level", o.logLevel, "debug, info, warn or error")
 	_, err = newOTLPConfig(o.otlp, os.Getenv)
-	errs = append(errs, o.doors.validate(), err)
+	errs = append(errs, o.services.validate(), err)
 	secure := o.tls != pki.Files{}
 	errs = append(errs, o.access.validate(secure), o.validateParent(), o.envoy.validate(secure || o.insecure))
 	if secure {
@@ -185,9 +185,9 @@ func (o *serveOptions) validateListener(flag, address string, secure bool) error
 	return nil
 }
 
-// validName reports whether a name can be a label of a DNS name: certificates
+// isValidName reports whether a name can be a label of a DNS name: certificates
 // carry it as one.
-func validName(s string) bool {
+func isValidName(s string) bool {
 	return s != "" && len(s) <= 63 && strings.Trim(s, "abcdefghijklmnopqrstuvwxyz0123456789-") == "" && s[0] != '-' && s[len(s)-1] != '-'
 }
 
@@ -216,20 +216,20 @@ that was a member rejoins from its --data directory, whatever the flags say.`,
       --tls-cert a.pem --tls-key a-key.pem --tls-ca ca.pem --gossip-key-file gossip.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
-			var typed error
-			o.advice, typed = typedSecrets(cmd.LocalFlags())
-			if err := resolve(cmd.LocalFlags(), file, os.Getenv); err != nil {
+			var secretErr error
+			o.secretWarnings, secretErr = checkSecretFlags(cmd.LocalFlags())
+			if err := resolveSettings(cmd.LocalFlags(), file, os.Getenv); err != nil {
 				return usageError{err}
 			}
-			o.alias, err = o.contract.over(cmd.LocalFlags(), &o.grpc)
+			o.aliasNotice, err = o.contract.overrideGRPC(cmd.LocalFlags(), &o.grpc)
 			if err != nil {
 				return usageError{err}
 			}
-			o.strays, err = strayVariables(cmd.LocalFlags(), os.Environ())
+			o.unknownEnv, err = unknownEnvVars(cmd.LocalFlags(), os.Environ())
 			if err != nil {
 				return usageError{err}
 			}
-			if err := errors.Join(typed, o.validate()); err != nil {
+			if err := errors.Join(secretErr, o.validate()); err != nil {
 				return usageError{err}
 			}
 			return serve(cmd.Context(), &o, a.stdout, a.stderr)
@@ -243,7 +243,7 @@ that was a member rejoins from its --data directory, whatever the flags say.`,
 
 // serve runs a node until ctx ends or it must stop by itself.
 func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error {
-	hangups, stop := surviveSignals()
+	hangups, stop := handleDaemonSignals()
 	defer stop()
 	log := newLogger(stderr, o.logLevel, o.logFormat).With("node", o.nodeID)
 	c, err := o.serverConfig(log)
@@ -257,7 +257,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	// the exporters know no other way
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("telemetry not sent", "err", err) }))
 	c.Node.Fatal = func(err error) {
-		attrs := []any{"err", explainStart(err)}
+		attrs := []any{"err", explainStartError(err)}
 		if halt, ok := errors.AsType[*transport.HaltError](err); ok && halt.Stack != "" {
 			attrs = append(attrs, "stack", halt.Stack)
 		}
@@ -266,22 +266,22 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	}
 	s, err := server.Open(c)
 	if err != nil {
-		return explainStart(err)
+		return explainStartError(err)
 	}
-	if o.alias != "" {
-		log.Info(o.alias)
+	if o.aliasNotice != "" {
+		log.Info(o.aliasNotice)
 	}
-	if len(o.strays) > 0 {
-		log.Warn("variables have no effect: they look like settings and are not", "variables", strings.Join(o.strays, " "))
+	if len(o.unknownEnv) > 0 {
+		log.Warn("variables have no effect: they look like settings and are not", "variables", strings.Join(o.unknownEnv, " "))
 	}
-	for _, line := range o.advice {
+	for _, line := range o.secretWarnings {
 		log.Warn(line)
 	}
-	o.doors.warn(log, o.tls == pki.Files{} && o.access.callers == "", !s.GRPCAddr().(*net.TCPAddr).IP.IsLoopback())
+	o.services.logWarnings(log, o.tls == pki.Files{} && o.access.callersFile == "", !s.GRPCAddr().(*net.TCPAddr).IP.IsLoopback())
 	if o.gossipExposed() {
 		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
 	}
-	if o.access.roles == warn {
+	if o.access.roles == rolesWarn {
 		log.Warn("callers may do what their roles do not allow, which is only counted: tkcoord refused shows them",
 			"setting", "--roles warn")
 	}
@@ -290,16 +290,16 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + envoyAddress(" envoy=", s)
 	fmt.Fprintln(stdout, "listening", where)
 	running, ended := context.WithCancel(ctx)
-	var saying sync.WaitGroup
-	saying.Go(func() {
+	var background sync.WaitGroup
+	background.Go(func() {
 		if s.WaitReady(running) == nil {
 			fmt.Fprintln(stdout, "ready", where)
 		}
 	})
-	saying.Go(func() { reloadOnHangup(running, hangups, c.Node.TLS, log) })
+	background.Go(func() { reloadOnHangup(running, hangups, c.Node.TLS, log) })
 	err = s.Run(ctx)
 	ended()
-	saying.Wait()
+	background.Wait()
 	return errors.Join(err, s.Close())
 }
 
@@ -322,8 +322,8 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 	if err != nil {
 		return server.Config{}, fmt.Errorf("--gossip-key: %w", err)
 	}
-	if o.access.callers != "" && (o.tls == pki.Files{}) {
-		callers, err := access.OpenCallers(o.access.callers, slog.New(slog.DiscardHandler)) // the server logs changes of the file
+	if o.access.callersFile != "" && (o.tls == pki.Files{}) {
+		callers, err := access.OpenCallers(o.access.callersFile, slog.New(slog.DiscardHandler)) // the server logs changes of the file
 		if err != nil {
 			return server.Config{}, fmt.Errorf("--callers: %w", err)
 		}
@@ -338,12 +338,12 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		RaftAddress:   o.raft,
 		HTTPAddress:   o.http,
 		AdvertiseHost: o.advertise,
-		Fail:          rpc.FailMode(o.doors.fail),
-		Monitor:       o.doors.monitor != off,
+		Fail:          rpc.FailMode(o.services.fail),
+		Monitor:       o.services.monitor != monitorOff,
 		Profiles:      o.profiles,
-		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, Handover: o.envoy.handover},
+		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, Handover: o.envoy.deliveryTime},
 	}
-	if err := o.access.configure(&c, &o.doors, log); err != nil {
+	if err := o.access.configure(&c, &o.services, log); err != nil {
 		return server.Config{}, err
 	}
 	var denied *pki.DenyList

@@ -11,14 +11,14 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// resolve fills flags that were not given on the command line: from the
+// resolveSettings fills flags that were not given on the command line: from the
 // environment (TKCOORD_NODE_ID for --node-id; for some settings the public contract
 // has a variable, too, over which ours wins), else from the settings file
 // (node-id: ...), else they keep their defaults. The command line wins over the
 // environment, and that over the file, whose name is in TKCOORD_CONFIG if file is
 // empty. Unknown keys in the file, and values that do not fit, are all reported
 // at once.
-func resolve(flags *pflag.FlagSet, file string, getenv func(string) string) error {
+func resolveSettings(flags *pflag.FlagSet, file string, getenv func(string) string) error {
 	given, errs := map[string]string{}, []error(nil)
 	if file == "" {
 		file = getenv(envName("config"))
@@ -67,8 +67,8 @@ func readSettings(flags *pflag.FlagSet, file string) (map[string]string, error) 
 	if err != nil {
 		return nil, err
 	}
-	if ofPolicies.Match(data) {
-		return nil, errPolicies(file)
+	if policyFilePattern.Match(data) {
+		return nil, errPoliciesAsSettings(file)
 	}
 	var doc yaml.Node
 	if err := yaml.Unmarshal(data, &doc); err != nil {

@@ -52,7 +52,7 @@ func TestSettingsPrecedence(t *testing.T) {
 			if err := flags.Parse(strings.Fields(tt.args)); err != nil {
 				t.Fatal(err)
 			}
-			if err := resolve(flags, tt.file, func(k string) string { return tt.env[k] }); err != nil {
+			if err := resolveSettings(flags, tt.file, func(k string) string { return tt.env[k] }); err != nil {
 				t.Fatal(err)
 			}
 			if got := (set{

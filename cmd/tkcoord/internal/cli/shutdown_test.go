@@ -32,7 +32,7 @@ func TestGracefulStop(t *testing.T) {
 		nodes = append(nodes, n.start())
 	}
 	t.Cleanup(func() { stopAll(nodes) })
-	found(t, policies, nodes...)
+	bootstrapNodes(t, policies, nodes...)
 	for _, n := range nodes {
 		within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
 	}

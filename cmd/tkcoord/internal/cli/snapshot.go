@@ -25,15 +25,15 @@ func newSnapshotCommand(a *cli) *cobra.Command {
 	return cmd
 }
 
-// A keeping says how often snapshots are saved to a directory, and how many stay.
-type keeping struct {
+// A saveOptions says how often snapshots are saved to a directory, and how many stay.
+type saveOptions struct {
 	every     time.Duration // 0: once
 	keep      int           // 0: all
 	overwrite bool
 }
 
 func newSnapshotSaveCommand(a *cli) *cobra.Command {
-	var k keeping
+	var k saveOptions
 	cmd := &cobra.Command{
 		Use:   "save FILE|DIRECTORY",
 		Short: "Save the state of a running cluster to a file",
@@ -90,19 +90,19 @@ func (a *cli) saveAs(ctx context.Context, c *client, path string, overwrite bool
 	if _, err := os.Lstat(path); err == nil && !overwrite {
 		return errExists(path)
 	}
-	s, err := download(ctx, c, path)
+	s, err := downloadSnapshot(ctx, c, path)
 	if err != nil {
 		return err
 	}
 	defer s.discard()
-	if err := s.place(path, overwrite); err != nil {
+	if err := s.publish(path, overwrite); err != nil {
 		return err
 	}
-	return a.saved(s, path)
+	return a.showSaved(s, path)
 }
 
-func (a *cli) saved(s *savedFile, path string) error {
-	if a.opts.output == asJSON {
+func (a *cli) showSaved(s *downloadedSnapshot, path string) error {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, newSnapshotReport(path, s.head, s.size))
 	}
 	return a.print("saved %s: cluster %s, entry %d, %d bytes\n", path, s.head.ClusterID, s.head.Index, s.size)

@@ -20,36 +20,36 @@ func errExists(path string) error {
 	return hint(fmt.Errorf("%s exists already", path), "--overwrite replaces it")
 }
 
-// A savedFile is a snapshot that was received and checked, under a name that nobody looks for.
-type savedFile struct {
+// A downloadedSnapshot is a snapshot that was received and checked, under a name that nobody looks for.
+type downloadedSnapshot struct {
 	file *os.File
 	head transport.BackupHead
 	size int64
 }
 
-// partial ends the names of files that are being written.
-const partial = ".partial"
+// partialSuffix ends the names of files that are being written.
+const partialSuffix = ".partial"
 
-// longestDownload bounds a download that goes on.
-const longestDownload = 24 * time.Hour
+// downloadTimeout bounds a download that goes on.
+const downloadTimeout = 24 * time.Hour
 
 // errStalled: the node stopped sending.
 var errStalled = errors.New("no answer in time")
 
-// download receives a snapshot beside path, and verifies it by restoring the state from the
+// downloadSnapshot receives a snapshot beside path, and verifies it by restoring the state from the
 // file. Call discard in the end.
-func download(ctx context.Context, c *client, path string) (_ *savedFile, err error) {
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*"+partial)
+func downloadSnapshot(ctx context.Context, c *client, path string) (_ *downloadedSnapshot, err error) {
+	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*"+partialSuffix)
 	if err != nil {
 		return nil, err
 	}
-	s := &savedFile{file: f}
+	s := &downloadedSnapshot{file: f}
 	defer func() {
 		if err != nil {
 			s.discard()
 		}
 	}()
-	s.size, err = receive(ctx, c, f)
+	s.size, err = receiveSnapshot(ctx, c, f)
 	if err != nil {
 		return nil, err
 	}
@@ -66,17 +66,17 @@ func download(ctx context.Context, c *client, path string) (_ *savedFile, err er
 	return s, f.Sync()
 }
 
-// receive writes a snapshot to a file. If a node fails on the way, the next one begins
+// receiveSnapshot writes a snapshot to a file. If a node fails on the way, the next one begins
 // again.
-func receive(ctx context.Context, c *client, f *os.File) (size int64, err error) {
-	patience := c.timeout
+func receiveSnapshot(ctx context.Context, c *client, f *os.File) (size int64, err error) {
+	idleTimeout := c.timeout
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	stalled := time.AfterFunc(patience, func() { cancel(errStalled) })
+	stalled := time.AfterFunc(idleTimeout, func() { cancel(errStalled) })
 	defer stalled.Stop()
-	long := &client{addrs: c.addrs, timeout: longestDownload, creds: c.creds, token: c.token, links: make(map[string]*link)}
+	long := &client{addrs: c.addrs, timeout: downloadTimeout, creds: c.creds, token: c.token, conns: make(map[string]*nodeConn)}
 	defer func() { err = errors.Join(err, long.Close()) }()
-	size, err = do(ctx, long, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (int64, error) {
+	size, err = callCluster(ctx, long, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (int64, error) {
 		if err := errors.Join(f.Truncate(0), seekStart(f)); err != nil {
 			return 0, err
 		}
@@ -86,15 +86,15 @@ func receive(ctx context.Context, c *client, f *os.File) (size int64, err error)
 		}
 		n := int64(0)
 		for {
-			piece, err := stream.Recv()
+			chunk, err := stream.Recv()
 			if errors.Is(err, io.EOF) {
 				return n, nil
 			}
 			if err != nil {
 				return n, err
 			}
-			stalled.Reset(patience)
-			w, err := f.Write(piece.Data)
+			stalled.Reset(idleTimeout)
+			w, err := f.Write(chunk.Data)
 			n += int64(w)
 			if err != nil {
 				return n, err
@@ -102,7 +102,7 @@ func receive(ctx context.Context, c *client, f *os.File) (size int64, err error)
 		}
 	})
 	if err != nil && errors.Is(context.Cause(ctx), errStalled) && errors.Is(err, errInterrupted) {
-		err = hint(fmt.Errorf("no node sent anything for %v", patience), "try a longer --timeout")
+		err = hint(fmt.Errorf("no node sent anything for %v", idleTimeout), "try a longer --timeout")
 	}
 	return size, err
 }
@@ -112,8 +112,8 @@ func seekStart(f *os.File) error {
 	return err
 }
 
-// place gives the file its name, at once. Without overwrite it fails if there is one.
-func (s *savedFile) place(path string, overwrite bool) error {
+// publish gives the file its name, at once. Without overwrite it fails if there is one.
+func (s *downloadedSnapshot) publish(path string, overwrite bool) error {
 	if err := s.file.Close(); err != nil {
 		return err
 	}
@@ -136,7 +136,7 @@ func (s *savedFile) place(path string, overwrite bool) error {
 }
 
 // discard removes what is left under the hidden name.
-func (s *savedFile) discard() {
+func (s *downloadedSnapshot) discard() {
 	_ = s.file.Close()
 	_ = os.Remove(s.file.Name()) // it is gone if the file was placed by renaming
 }

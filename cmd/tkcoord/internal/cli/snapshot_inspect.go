@@ -22,7 +22,7 @@ The whole file is read. The exit code is 1 if it is damaged.`,
 		Example: "  tkcoord snapshot inspect backup.snap",
 		Args:    wantArgs(1, 1, "one FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.opts.settle(cmd); err != nil {
+			if err := a.opts.resolve(cmd); err != nil {
 				return err
 			}
 			head, m, size, err := readSnapshot(args[0])
@@ -30,8 +30,8 @@ The whole file is read. The exit code is 1 if it is damaged.`,
 				return err
 			}
 			r := newSnapshotReport(args[0], head, size)
-			r.hold(m)
-			if a.opts.output == asJSON {
+			r.addContents(m)
+			if a.opts.output == formatJSON {
 				return writeJSON(a.stdout, r)
 			}
 			return r.table(time.Now()).write(a.stdout)
@@ -72,8 +72,8 @@ func newSnapshotReport(path string, h transport.BackupHead, size int64) *snapsho
 	return &snapshotReport{File: path, Size: size, BackupHead: h, Checksum: "right"}
 }
 
-// hold adds what is in the state.
-func (r *snapshotReport) hold(m *fsm.Machine) {
+// addContents adds what is in the state.
+func (r *snapshotReport) addContents(m *fsm.Machine) {
 	_, all := m.Policies()
 	for _, p := range all {
 		r.Policies = append(r.Policies, p.Name)
@@ -82,11 +82,11 @@ func (r *snapshotReport) hold(m *fsm.Machine) {
 }
 
 func (r *snapshotReport) table(now time.Time) *table {
-	t := &table{least: facts}
+	t := &table{minWidth: labelWidth}
 	t.row("cluster", fmt.Sprintf("%s (%s), generation %s", r.Cluster, r.ClusterID, generationText(r.Generation)))
 	t.row("saved", fmt.Sprintf("%s by node %s, %v ago",
-		second(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
-	t.row("clock", instant(int64(r.Clock)))
+		formatSeconds(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
+	t.row("clock", formatMillis(int64(r.Clock)))
 	t.row("entry", r.Index)
 	t.row("level", r.Level)
 	t.row("members", memberNames(r.Members))
@@ -102,7 +102,7 @@ func generationText(g uint64) string {
 	if g < 1_000_000_000_000 {
 		return fmt.Sprint(g)
 	}
-	return fmt.Sprintf("%d (recovered %s)", g, second(int64(g)))
+	return fmt.Sprintf("%d (recovered %s)", g, formatSeconds(int64(g)))
 }
 
 // memberNames names servers, with those that had no vote marked.

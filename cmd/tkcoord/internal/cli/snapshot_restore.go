@@ -14,7 +14,7 @@ import (
 )
 
 func newSnapshotRestoreCommand(a *cli) *cobra.Command {
-	var r renewal
+	var r recoveryPlan
 	node := defaultServeOptions().nodeID
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
@@ -35,14 +35,14 @@ If one node is left, take tkcoord recover: it has newer data.`,
 		Example: `  tkcoord snapshot restore backup.snap --data tkcoord-data --node-id a`,
 		Args:    wantArgs(1, 1, "one FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.opts.settle(cmd); err != nil {
+			if err := a.opts.resolve(cmd); err != nil {
 				return err
 			}
-			r.fromEnvironment(cmd)
+			r.resolveDataDir(cmd)
 			if v := os.Getenv(envName("node-id")); v != "" && !cmd.Flags().Changed("node-id") {
 				node = v
 			}
-			if !validName(node) {
+			if !isValidName(node) {
 				return usagef("--node-id: got %q, want 1 to 63 lower-case letters, digits and inner hyphens", node)
 			}
 			return a.restore(cmd.Context(), args[0], node, &r)
@@ -54,7 +54,7 @@ If one node is left, take tkcoord recover: it has newer data.`,
 	return cmd
 }
 
-func (a *cli) restore(ctx context.Context, path, node string, r *renewal) error {
+func (a *cli) restore(ctx context.Context, path, node string, r *recoveryPlan) error {
 	if err := transport.Vacant(r.data); errors.Is(err, transport.ErrInUse) {
 		return hint(err, "if a node is left, see tkcoord recover; if not, clear the directory")
 	} else if err != nil {
@@ -67,9 +67,9 @@ func (a *cli) restore(ctx context.Context, path, node string, r *renewal) error 
 	if err := r.apply(m, head.Index, "snapshot restore", node); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
-	if a.opts.output != asJSON {
+	if a.opts.output != formatJSON {
 		s := newSnapshotReport(path, head, size)
-		s.hold(m)
+		s.addContents(m)
 		t := s.table(time.Now())
 		t.row("clock then", r.clockText())
 		if err := errors.Join(t.write(a.stdout), a.print("\n"), r.table().write(a.stdout), a.print("%s\n", r.regionsText())); err != nil {
@@ -78,7 +78,7 @@ func (a *cli) restore(ctx context.Context, path, node string, r *renewal) error 
 	}
 	var running []string
 	for _, m := range head.Members {
-		if name, _, _ := strings.Cut(m.ServerID, "/"); m.Voter && listens(ctx, m.RaftAddress) {
+		if name, _, _ := strings.Cut(m.ServerID, "/"); m.Voter && isListening(ctx, m.RaftAddress) {
 			running = append(running, fmt.Sprintf("%s at %s", name, m.RaftAddress))
 		}
 	}
@@ -86,14 +86,14 @@ func (a *cli) restore(ctx context.Context, path, node string, r *renewal) error 
 		return hint(fmt.Errorf("nodes of the old cluster run: %s", strings.Join(running, ", ")),
 			"nothing was changed. Stop them first. --force does it all the same: then two clusters may grant the same budgets")
 	}
-	if err := a.confirmRenewal(ctx, r,
+	if err := a.confirmRecovery(ctx, r,
 		fmt.Sprintf("Make node %s in %s a cluster out of this? The old one must be gone for good.", node, r.data)); err != nil {
 		return err
 	}
 	if err := transport.RestoreBackup(r.data, node, m, slog.New(slog.DiscardHandler)); err != nil {
-		return explainStart(err)
+		return explainStartError(err)
 	}
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
 			Node       string            `json:"node_id"`
 			ClusterID  string            `json:"cluster_id"`

@@ -18,35 +18,35 @@ import (
 // snapshotSuffix ends the names of snapshots that are kept in a directory.
 const snapshotSuffix = ".snap"
 
-// A keptFile is a snapshot in a directory.
-type keptFile struct {
-	path string
-	head transport.BackupHead
-	at   time.Time // when it was written, by the clock of this machine
+// A storedSnapshot is a snapshot in a directory.
+type storedSnapshot struct {
+	path    string
+	head    transport.BackupHead
+	modTime time.Time // when it was written, by the clock of this machine
 }
 
-// keptIn returns the snapshots in a directory, newest first. Their order is that of the log, so
+// listSnapshots returns the snapshots in a directory, newest first. Their order is that of the log, so
 // that a clock that was wrong once does not matter. Other files are left out.
-func keptIn(dir string) ([]keptFile, error) {
+func listSnapshots(dir string) ([]storedSnapshot, error) {
 	found, err := filepath.Glob(filepath.Join(escapeGlob(dir), "*"+snapshotSuffix))
 	if err != nil {
 		return nil, err
 	}
-	var all []keptFile
+	var all []storedSnapshot
 	for _, path := range found {
-		if k, ok := lookAt(path); ok {
+		if k, ok := readSnapshotHeader(path); ok {
 			all = append(all, k)
 		}
 	}
-	slices.SortFunc(all, func(a, b keptFile) int {
+	slices.SortFunc(all, func(a, b storedSnapshot) int {
 		return cmp.Or(cmp.Compare(b.head.Generation, a.head.Generation), cmp.Compare(b.head.Index, a.head.Index),
 			cmp.Compare(b.path, a.path))
 	})
 	return all, nil
 }
 
-// lookAt reads the first line of a file.
-func lookAt(path string) (k keptFile, ok bool) {
+// readSnapshotHeader reads the first line of a file.
+func readSnapshotHeader(path string) (k storedSnapshot, ok bool) {
 	f, err := os.Open(path)
 	if err != nil {
 		return k, false
@@ -60,28 +60,28 @@ func lookAt(path string) (k keptFile, ok bool) {
 	if err != nil || json.Unmarshal(line, &k.head) != nil || k.head.Version == 0 {
 		return k, false
 	}
-	k.path, k.at = path, info.ModTime()
+	k.path, k.modTime = path, info.ModTime()
 	return k, true
 }
 
 // saveInto saves a snapshot under a name with the time, and deletes the oldest ones.
 func (a *cli) saveInto(ctx context.Context, c *client, dir string, keep int) error {
 	removeAbandoned(dir)
-	s, err := download(ctx, c, filepath.Join(dir, "tkcoord"+snapshotSuffix))
+	s, err := downloadSnapshot(ctx, c, filepath.Join(dir, "tkcoord"+snapshotSuffix))
 	if err != nil {
 		return err
 	}
 	defer s.discard()
 	path := filepath.Join(dir, fmt.Sprintf("%s-%s%s", s.head.Cluster, time.Now().UTC().Format("20060102T150405.000Z"), snapshotSuffix))
-	if err := s.place(path, false); err != nil {
+	if err := s.publish(path, false); err != nil {
 		return err
 	}
-	return errors.Join(a.saved(s, path), prune(dir, s.head.ClusterID, keep))
+	return errors.Join(a.showSaved(s, path), pruneSnapshots(dir, s.head.ClusterID, keep))
 }
 
-// prune deletes all but the newest snapshots of a cluster; keep 0 deletes none.
-func prune(dir, clusterID string, keep int) error {
-	all, err := keptIn(dir)
+// pruneSnapshots deletes all but the newest snapshots of a cluster; keep 0 deletes none.
+func pruneSnapshots(dir, clusterID string, keep int) error {
+	all, err := listSnapshots(dir)
 	if err != nil || keep == 0 {
 		return err
 	}
@@ -100,7 +100,7 @@ func prune(dir, clusterID string, keep int) error {
 
 // removeAbandoned deletes what a command left that was killed while it saved.
 func removeAbandoned(dir string) {
-	found, _ := filepath.Glob(filepath.Join(escapeGlob(dir), ".tkcoord"+snapshotSuffix+".*"+partial)) // the pattern is right
+	found, _ := filepath.Glob(filepath.Join(escapeGlob(dir), ".tkcoord"+snapshotSuffix+".*"+partialSuffix)) // the pattern is right
 	for _, path := range found {
 		if info, err := os.Stat(path); err == nil && time.Since(info.ModTime()) > time.Hour {
 			_ = os.Remove(path) // the next one tries again
@@ -120,16 +120,16 @@ func escapeGlob(dir string) string {
 	return string(out)
 }
 
-// retrySave is how soon a snapshot that could not be saved is tried again.
-const retrySave = time.Minute
+// saveRetryInterval is how soon a snapshot that could not be saved is tried again.
+const saveRetryInterval = time.Minute
 
 // saveEvery saves a snapshot now and then until ctx ends. A command that is started again
 // waits until the next one is due: otherwise one that is restarted in a loop would soon have
 // replaced all old snapshots.
-func (a *cli) saveEvery(ctx context.Context, c *client, dir string, k keeping) error {
+func (a *cli) saveEvery(ctx context.Context, c *client, dir string, k saveOptions) error {
 	wait := time.Duration(0)
-	if all, err := keptIn(dir); err == nil && len(all) > 0 {
-		wait = min(max(0, k.every-time.Since(all[0].at)), k.every)
+	if all, err := listSnapshots(dir); err == nil && len(all) > 0 {
+		wait = min(max(0, k.every-time.Since(all[0].modTime)), k.every)
 	}
 	for {
 		select {
@@ -140,9 +140,9 @@ func (a *cli) saveEvery(ctx context.Context, c *client, dir string, k keeping) e
 		wait = k.every
 		begun := time.Now()
 		if err := a.saveInto(ctx, c, dir, k.keep); err != nil && ctx.Err() == nil {
-			wait = min(k.every, retrySave)
+			wait = min(k.every, saveRetryInterval)
 			fmt.Fprintf(a.stderr, "tkcoord: snapshot save: %s: will try again in %v: %s\n",
-				second(begun.UnixMilli()), wait, oneLine(err.Error()))
+				formatSeconds(begun.UnixMilli()), wait, oneLine(err.Error()))
 		}
 		wait = max(0, wait-time.Since(begun))
 	}

@@ -94,7 +94,7 @@ func TestKeepSnapshots(t *testing.T) {
 			t.Errorf("the newest one: %v", err)
 		}
 	}
-	if kept, err := keptIn(dir); err != nil || len(kept) != 2 || len(filesIn(t, dir)) != 4 {
+	if kept, err := listSnapshots(dir); err != nil || len(kept) != 2 || len(filesIn(t, dir)) != 4 {
 		t.Errorf("%d snapshots, %v, among %v; want 2 and the other files", len(kept), err, filesIn(t, dir))
 	}
 	ctx, cancel := context.WithCancel(t.Context())

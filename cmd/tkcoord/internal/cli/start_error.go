@@ -9,9 +9,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// startFaults say what to change when a node does not start. The first that fits
+// startErrorHints say what to change when a node does not start. The first that fits
 // counts.
-var startFaults = []struct {
+var startErrorHints = []struct {
 	is   error
 	with string // in the text, too; "" is any
 	hint string
@@ -25,22 +25,22 @@ var startFaults = []struct {
 	{syscall.ENOSPC, "", "make room, or name another directory with --data"},
 	{syscall.EDQUOT, "", "make room, or name another directory with --data"},
 	{syscall.ENOTDIR, "", "--data must be a directory"},
-	{store.ErrDamaged, "", damaged},
+	{store.ErrDamaged, "", damagedDiskHint},
 	{errors.New("timeout"), "open log", "another process runs on this --data directory: each node needs its own"},
 }
 
-// damaged says what helps if a disk changed what was written to it.
-const damaged = "if the other nodes serve, clear the data directory: the node then joins as a new server. If not, " +
+// damagedDiskHint says what helps if a disk changed what was written to it.
+const damagedDiskHint = "if the other nodes serve, clear the data directory: the node then joins as a new server. If not, " +
 	"see When nodes are lost in docs/operations.md first"
 
-// explainStart adds to an error what may help. NB: it also looks at the text, since
+// explainStartError adds to an error what may help. NB: it also looks at the text, since
 // raft's stores and memberlist do not wrap what went wrong below them.
-func explainStart(err error) error {
+func explainStartError(err error) error {
 	if index, ok := haltingEntry(err); ok {
 		return hint(err, "%s", haltHint(index))
 	}
 	text := err.Error()
-	for _, f := range startFaults {
+	for _, f := range startErrorHints {
 		if (errors.Is(err, f.is) || strings.Contains(text, f.is.Error())) && strings.Contains(text, f.with) {
 			return hint(err, "%s", f.hint)
 		}

@@ -17,7 +17,7 @@ import (
 )
 
 // A node that cannot start ends with one line that says why and what to change.
-func TestStartFaults(t *testing.T) {
+func TestStartErrors(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("starts processes")
@@ -109,7 +109,7 @@ func TestStartFaults(t *testing.T) {
 
 // A node that finds a damaged entry while it runs says the same as one that cannot start.
 func TestDamagedEntry(t *testing.T) {
-	err := explainStart(fmt.Errorf("apply: %w", &transport.HaltError{Index: 34, Err: errors.New("entry 34: entry is damaged")}))
+	err := explainStartError(fmt.Errorf("apply: %w", &transport.HaltError{Index: 34, Err: errors.New("entry 34: entry is damaged")}))
 	if !strings.Contains(err.Error(), "clear the data directory") {
 		t.Errorf("got %v, want what helps", err)
 	}
@@ -117,7 +117,7 @@ func TestDamagedEntry(t *testing.T) {
 
 // Only what is nearly a setting is refused. Kubernetes gives a pod variables of the
 // services around it.
-func TestStrayVariables(t *testing.T) {
+func TestUnknownEnvVars(t *testing.T) {
 	flags := newServeCommand(&cli{}).Flags()
 	tests := []struct {
 		variable string
@@ -132,7 +132,7 @@ func TestStrayVariables(t *testing.T) {
 	}
 	for _, tt := range tests {
 		got := ""
-		others, err := strayVariables(flags, []string{tt.variable + "=x"})
+		others, err := unknownEnvVars(flags, []string{tt.variable + "=x"})
 		if len(others) > 0 {
 			got = "other"
 		}

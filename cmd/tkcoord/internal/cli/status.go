@@ -38,34 +38,34 @@ func (a *cli) status(cmd *cobra.Command) error {
 		return err
 	}
 	defer c.Close()
-	answers, err := askAll(cmd.Context(), c)
+	results, err := statusOfAll(cmd.Context(), c)
 	if err != nil {
 		return err
 	}
-	r := newStatusReport(answers)
-	if a.opts.output == asJSON {
+	r := newStatusReport(results)
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, r)
 	}
 	return r.write(a.stdout)
 }
 
-// A statusAnswer is what one address said when it was asked for its status.
-type statusAnswer struct {
-	addr string
-	res  *tkcoordv1.StatusResponse // nil if there was none
-	err  error
-	no   bool // a node is there, and err is its answer
+// A statusResult is what one address said when it was asked for its status.
+type statusResult struct {
+	addr         string
+	res          *tkcoordv1.StatusResponse // nil if there was none
+	err          error
+	accessDenied bool // a node is there, and err is its answer
 }
 
-// askAll asks every address of the client, then every member that the first
+// statusOfAll asks every address of the client, then every member that the first
 // answer names and that has not answered yet. It fails if nobody answers.
-func askAll(ctx context.Context, c *client) ([]statusAnswer, error) {
-	answers := askStatus(ctx, c, c.addrs)
-	first := formed(answers)
+func statusOfAll(ctx context.Context, c *client) ([]statusResult, error) {
+	results := statusOfEach(ctx, c, c.addrs)
+	first := firstStatus(results)
 	if first == nil {
-		var failed nobody
-		for _, s := range answers {
-			if s.no { // NB: the others are no help to somebody whom one refuses
+		var failed unavailableError
+		for _, s := range results {
+			if s.accessDenied { // NB: the others are no help to somebody whom one refuses
 				return nil, fmt.Errorf("%s: %w", s.addr, s.err)
 			}
 			failed.add(s.addr, s.err)
@@ -74,49 +74,49 @@ func askAll(ctx context.Context, c *client) ([]statusAnswer, error) {
 	}
 	var others []string
 	for _, m := range first.Members {
-		known := slices.ContainsFunc(answers, func(s statusAnswer) bool { return s.addr == m.GrpcAddress || s.res.GetNodeId() == m.NodeId })
+		known := slices.ContainsFunc(results, func(s statusResult) bool { return s.addr == m.GrpcAddress || s.res.GetNodeId() == m.NodeId })
 		if !known && m.GrpcAddress != "" {
 			others = append(others, m.GrpcAddress)
 		}
 	}
-	return append(answers, askStatus(ctx, c, others)...), nil
+	return append(results, statusOfEach(ctx, c, others)...), nil
 }
 
-// askStatus asks some addresses, side by side and each for itself: here a node's
+// statusOfEach asks some addresses, side by side and each for itself: here a node's
 // failure is part of the answer.
-func askStatus(ctx context.Context, c *client, addrs []string) []statusAnswer {
+func statusOfEach(ctx context.Context, c *client, addrs []string) []statusResult {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	answers := make([]statusAnswer, len(addrs))
+	results := make([]statusResult, len(addrs))
 	var wg sync.WaitGroup
 	for i, addr := range addrs {
-		wg.Go(func() { answers[i] = askOne(ctx, c, addr) })
+		wg.Go(func() { results[i] = statusOf(ctx, c, addr) })
 	}
 	wg.Wait()
-	return answers
+	return results
 }
 
-func askOne(ctx context.Context, c *client, addr string) statusAnswer {
-	l, err := c.link(ctx, addr)
+func statusOf(ctx context.Context, c *client, addr string) statusResult {
+	l, err := c.connection(ctx, addr)
 	if err != nil {
-		return statusAnswer{addr: addr, err: err}
+		return statusResult{addr: addr, err: err}
 	}
 	res, err := tkcoordv1.NewAdminClient(l.conn).Status(ctx, &tkcoordv1.StatusRequest{})
 	if err != nil {
-		return statusAnswer{
-			addr: addr,
-			err:  describe(err),
-			no:   status.Code(err) == codes.PermissionDenied || status.Code(err) == codes.Unauthenticated,
+		return statusResult{
+			addr:         addr,
+			err:          describeRPCError(err),
+			accessDenied: status.Code(err) == codes.PermissionDenied || status.Code(err) == codes.Unauthenticated,
 		}
 	}
-	return statusAnswer{addr: addr, res: res}
+	return statusResult{addr: addr, res: res}
 }
 
-// formed returns the first answer of a node in a formed cluster, else the first
+// firstStatus returns the first answer of a node in a formed cluster, else the first
 // one, else nil.
-func formed(answers []statusAnswer) *tkcoordv1.StatusResponse {
+func firstStatus(results []statusResult) *tkcoordv1.StatusResponse {
 	var first *tkcoordv1.StatusResponse
-	for _, s := range answers {
+	for _, s := range results {
 		if s.res.GetClusterId() != "" {
 			return s.res
 		}
@@ -125,24 +125,26 @@ func formed(answers []statusAnswer) *tkcoordv1.StatusResponse {
 	return first
 }
 
-// best returns the answer that knows most about the cluster that answered first:
+// freshestStatus returns the answer that knows most about the cluster that answered first:
 // that of the leader with the highest term, else of the node that applied most.
-func best(answers []statusAnswer) *tkcoordv1.StatusResponse {
-	b := formed(answers)
-	for _, s := range answers {
-		if s.res != nil && s.res.ClusterId == b.ClusterId && knowsMore(s.res, b) {
+func freshestStatus(results []statusResult) *tkcoordv1.StatusResponse {
+	b := firstStatus(results)
+	for _, s := range results {
+		if s.res != nil && s.res.ClusterId == b.ClusterId && isFresher(s.res, b) {
 			b = s.res
 		}
 	}
 	return b
 }
 
-func knowsMore(a, b *tkcoordv1.StatusResponse) bool {
-	if leads(a) != leads(b) {
-		return leads(a)
+func isFresher(a, b *tkcoordv1.StatusResponse) bool {
+	if claimsLeadership(a) != claimsLeadership(b) {
+		return claimsLeadership(a)
 	}
 	return cmp.Or(cmp.Compare(a.Term, b.Term), cmp.Compare(a.AppliedIndex, b.AppliedIndex)) > 0
 }
 
-// leads reports whether a node takes itself for the leader.
-func leads(s *tkcoordv1.StatusResponse) bool { return s.Leader != nil && s.Leader.NodeId == s.NodeId }
+// claimsLeadership reports whether a node takes itself for the leader.
+func claimsLeadership(s *tkcoordv1.StatusResponse) bool {
+	return s.Leader != nil && s.Leader.NodeId == s.NodeId
+}

@@ -8,21 +8,21 @@ import (
 	"time"
 )
 
-// tolerableLag is how far the cluster clock may be from the voters' median wall
+// maxClockLag is how far the cluster clock may be from the voters' median wall
 // clock before it is worth telling: a leader steps the clock beyond it.
-const tolerableLag = time.Second
+const maxClockLag = time.Second
 
-// judge lists the problems that a person should know or act on, beside the
+// findProblems lists the problems that a person should know or act on, beside the
 // alarms.
-func (r *statusReport) judge(answers []statusAnswer) {
+func (r *statusReport) findProblems(results []statusResult) {
 	problem := func(format string, args ...any) { r.Problems = append(r.Problems, fmt.Sprintf(format, args...)) }
 	if r.Leader == nil && len(r.Members) > 0 {
 		problem("no leader is known: nothing new is granted, and what is shown may be old")
 	}
-	if slices.ContainsFunc(answers, func(a statusAnswer) bool { return a.res.GetParentUnreachable() && !a.res.Stale && r.isMember(a) }) {
+	if slices.ContainsFunc(results, func(a statusResult) bool { return a.res.GetParentUnreachable() && !a.res.Stale && r.isMember(a) }) {
 		problem("this region is cut off from its parent: tkcoord regions says why")
 	}
-	if s := best(answers); !s.Stale {
+	if s := freshestStatus(results); !s.Stale {
 		if s.ParentJoinProblem != "" {
 			problem("this cluster has not joined its parent: %s", s.ParentJoinProblem)
 		}
@@ -31,8 +31,8 @@ func (r *statusReport) judge(answers []statusAnswer) {
 		}
 	}
 	if r.MedianLagMs != nil {
-		if lag := time.Duration(*r.MedianLagMs) * time.Millisecond; lag.Abs() > tolerableLag {
-			problem("the cluster clock is %s the voters' median wall clock", aside(lag))
+		if lag := time.Duration(*r.MedianLagMs) * time.Millisecond; lag.Abs() > maxClockLag {
+			problem("the cluster clock is %s the voters' median wall clock", lagText(lag))
 		}
 	}
 	for _, m := range r.Members {
@@ -52,18 +52,18 @@ func (r *statusReport) judge(answers []statusAnswer) {
 			problem("node %s says that %s leads, in term %d", m.NodeID, m.Node.LeaderID, m.Node.Term)
 		}
 	}
-	for _, a := range answers {
-		r.judgeStranger(a, problem)
+	for _, a := range results {
+		r.reportUnknownAddress(a, problem)
 	}
-	r.judgeOutsiders(answers, problem)
+	r.reportNonmembers(results, problem)
 }
 
-// judgeOutsiders reports nodes that are no members, and what they say about it: once,
+// reportNonmembers reports nodes that are no members, and what they say about it: once,
 // if all of a new cluster say the same.
-func (r *statusReport) judgeOutsiders(answers []statusAnswer, problem func(string, ...any)) {
+func (r *statusReport) reportNonmembers(results []statusResult, problem func(string, ...any)) {
 	var reasons []string
 	nodes := map[string][]string{}
-	for _, a := range answers {
+	for _, a := range results {
 		if a.res == nil || r.isMember(a) || r.isForeign(a) {
 			continue
 		}
@@ -82,19 +82,19 @@ func (r *statusReport) judgeOutsiders(answers []statusAnswer, problem func(strin
 	}
 }
 
-func (r *statusReport) isMember(a statusAnswer) bool {
+func (r *statusReport) isMember(a statusResult) bool {
 	return slices.ContainsFunc(r.Members, func(m memberReport) bool {
 		return m.GRPCAddress == a.addr || a.res != nil && a.res.NodeId == m.NodeID
 	})
 }
 
 // isForeign reports whether an answer is of another cluster.
-func (r *statusReport) isForeign(a statusAnswer) bool {
+func (r *statusReport) isForeign(a statusResult) bool {
 	return a.res != nil && a.res.ClusterId != r.ClusterID && a.res.ClusterId != ""
 }
 
-// judgeStranger reports an address where no node of this cluster answers.
-func (r *statusReport) judgeStranger(a statusAnswer, problem func(string, ...any)) {
+// reportUnknownAddress reports an address where no node of this cluster answers.
+func (r *statusReport) reportUnknownAddress(a statusResult, problem func(string, ...any)) {
 	switch {
 	case r.isForeign(a):
 		problem("%s answers for another cluster, %s (%s)", a.addr, a.res.Cluster, a.res.ClusterId)
@@ -103,8 +103,8 @@ func (r *statusReport) judgeStranger(a statusAnswer, problem func(string, ...any
 	}
 }
 
-// aside says where a clock is that lags by d.
-func aside(d time.Duration) string {
+// lagText says where a clock is that lags by d.
+func lagText(d time.Duration) string {
 	switch {
 	case d > 0:
 		return d.String() + " behind"

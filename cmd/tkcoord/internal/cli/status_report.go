@@ -81,8 +81,8 @@ type alarmReport struct {
 }
 
 // newStatusReport puts answers together, of which at least one is there.
-func newStatusReport(answers []statusAnswer) *statusReport {
-	s := best(answers)
+func newStatusReport(results []statusResult) *statusReport {
+	s := freshestStatus(results)
 	r := &statusReport{
 		Cluster: s.Cluster, ClusterID: s.ClusterId, Generation: s.Generation, Stale: s.Stale, Source: s.NodeId, Term: s.Term,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
@@ -92,34 +92,34 @@ func newStatusReport(answers []statusAnswer) *statusReport {
 	if s.Leader != nil {
 		r.Leader = &leaderReport{s.Leader.NodeId, s.Leader.Address, s.Leader.Term}
 	}
-	if leads(s) {
+	if claimsLeadership(s) {
 		r.MedianLagMs = &s.MedianLagMs
 	}
 	for _, al := range s.Alarms {
 		r.Alarms = append(r.Alarms, alarmReport{al.Kind, al.NodeId, al.Detail, al.RaisedAtMs})
 	}
 	for _, m := range s.Members {
-		r.Members = append(r.Members, newMemberReport(m, answers))
+		r.Members = append(r.Members, newMemberReport(m, results))
 	}
-	r.judge(answers)
+	r.findProblems(results)
 	return r
 }
 
-func newMemberReport(m *tkcoordv1.Member, answers []statusAnswer) memberReport {
+func newMemberReport(m *tkcoordv1.Member, results []statusResult) memberReport {
 	r := memberReport{
-		NodeID: m.NodeId, Region: m.Region, Role: role(m), RaftAddress: m.RaftAddress, GRPCAddress: m.GrpcAddress,
+		NodeID: m.NodeId, Region: m.Region, Role: memberRole(m), RaftAddress: m.RaftAddress, GRPCAddress: m.GrpcAddress,
 		HTTPAddress: m.HttpAddress, Version: m.Version, LogVersion: m.LogVersion, Gossip: m.Gossip, Healthy: m.Healthy,
 		WallOffsetMs: m.WallOffsetMs,
 	}
 	if m.Lag >= 0 {
 		r.Lag = &m.Lag
 	}
-	if i := slices.IndexFunc(answers, func(a statusAnswer) bool { return a.res != nil && a.res.NodeId == m.NodeId }); i >= 0 {
-		r.Node = newNodeReport(answers[i].res)
+	if i := slices.IndexFunc(results, func(a statusResult) bool { return a.res != nil && a.res.NodeId == m.NodeId }); i >= 0 {
+		r.Node = newNodeReport(results[i].res)
 		return r
 	}
 	r.Error = "its address is not known"
-	for _, a := range answers {
+	for _, a := range results {
 		switch {
 		case a.addr != m.GrpcAddress:
 		case a.res != nil:
@@ -142,7 +142,7 @@ func newNodeReport(s *tkcoordv1.StatusResponse) *nodeReport {
 // replacedRole is that of a server whose node lost the disk and is back as another.
 const replacedRole = "replaced"
 
-func role(m *tkcoordv1.Member) string {
+func memberRole(m *tkcoordv1.Member) string {
 	switch {
 	case m.Leader:
 		return "leader"

@@ -72,8 +72,8 @@ func TestStatusInTrouble(t *testing.T) {
 }
 
 // What has no node or no reason is not shown as if it had.
-func TestStatusOfNobody(t *testing.T) {
-	r := newStatusReport([]statusAnswer{
+func TestStatusWithoutNodes(t *testing.T) {
+	r := newStatusReport([]statusResult{
 		{addr: "a", res: &tkcoordv1.StatusResponse{NodeId: "a", ClusterId: "c0ffee", Leader: &tkcoordv1.Leader{NodeId: "a"}, Serving: true,
 			Members: []*tkcoordv1.Member{{NodeId: "a", Healthy: true}},
 			Alarms:  []*tkcoordv1.Alarm{{Kind: "namesake", Detail: "another cluster"}}}},

@@ -112,7 +112,7 @@ func TestOTLP(t *testing.T) {
 		n.cfg.OTLP = server.OTLPConfig{Endpoint: c.at, Metrics: true, Traces: true}
 		nodes = append(nodes, n.start())
 	}
-	found(t, f.Policies, nodes...)
+	bootstrapNodes(t, f.Policies, nodes...)
 	asked := -1
 	within(t, "a follower is ready and knows the policies", func() bool {
 		asked = slices.IndexFunc(nodes, func(n *realNode) bool {

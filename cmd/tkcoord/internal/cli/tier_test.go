@@ -282,8 +282,8 @@ func TestMeterOverNodes(t *testing.T) {
 	}
 }
 
-// TestNodeGivesBack: a node that stops in good order gives its credits back.
-func TestNodeGivesBack(t *testing.T) {
+// TestNodeReturnsCredits: a node that stops in good order gives its credits back.
+func TestNodeReturnsCredits(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, tiers)
 	c.knows("leased")

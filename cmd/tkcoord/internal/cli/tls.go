@@ -20,13 +20,13 @@ type tlsFlags struct {
 	ca, cert, key string // win over dir
 }
 
-// on reports whether TLS is used.
-func (t tlsFlags) on() bool { return t != tlsFlags{} }
+// enabled reports whether TLS is used.
+func (t tlsFlags) enabled() bool { return t != tlsFlags{} }
 
 // validate reports what is missing. Nodes that use TLS want to see a
 // certificate, so the three files are needed together.
 func (t tlsFlags) validate() error {
-	if !t.on() || t.dir != "" {
+	if !t.enabled() || t.dir != "" {
 		return nil
 	}
 	var missing []string
@@ -92,11 +92,11 @@ func clientCert(dir string) (string, error) {
 
 // credentials reads the files.
 func (t tlsFlags) credentials() (credentials.TransportCredentials, error) {
-	if !t.on() {
+	if !t.enabled() {
 		return insecure.NewCredentials(), nil
 	}
-	if t.oneWay() {
-		return t.serverOnly()
+	if t.isServerOnly() {
+		return t.serverOnlyCredentials()
 	}
 	files, err := t.files()
 	if err != nil {

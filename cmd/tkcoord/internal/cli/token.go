@@ -34,11 +34,11 @@ func (o *options) token() (credentials.PerRPCCredentials, error) {
 	return secretfile.FixedToken(text), nil
 }
 
-// oneWay reports whether only the server has a certificate, as where a proxy ends TLS.
-func (t tlsFlags) oneWay() bool { return t == tlsFlags{ca: t.ca} }
+// isServerOnly reports whether only the server has a certificate, as where a proxy ends TLS.
+func (t tlsFlags) isServerOnly() bool { return t == tlsFlags{ca: t.ca} }
 
-// serverOnly returns credentials that check the server and show no certificate.
-func (t tlsFlags) serverOnly() (credentials.TransportCredentials, error) {
+// serverOnlyCredentials returns credentials that check the server and show no certificate.
+func (t tlsFlags) serverOnlyCredentials() (credentials.TransportCredentials, error) {
 	pool, err := pki.ReadPool(t.ca)
 	if err != nil {
 		return nil, fmt.Errorf("--tls-ca: %w", err)

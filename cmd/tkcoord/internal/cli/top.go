@@ -22,9 +22,9 @@ import (
 
 // topOptions are the settings of top.
 type topOptions struct {
-	secret string // file
-	every  time.Duration
-	once   bool
+	secretFile string // file
+	every      time.Duration
+	once       bool
 }
 
 func newTopCommand(a *cli) *cobra.Command {
@@ -49,7 +49,7 @@ machine and to those whose role allows it; with one, to those who show it.`,
 		RunE:              func(cmd *cobra.Command, _ []string) error { return a.top(cmd, &o) },
 	}
 	f := cmd.Flags()
-	registerSecret(f, &o.secret, "monitor-secret", "secret")
+	registerSecret(f, &o.secretFile, "monitor-secret", "secret")
 	f.DurationVar(&o.every, "every", o.every, "how often the view is drawn again, at least 200ms")
 	f.BoolVar(&o.once, "once", false, "draw the view once")
 	return cmd
@@ -64,25 +64,25 @@ func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
 		return err
 	}
 	defer c.Close()
-	secret, err := secretToShow(o.secret, "monitor-secret")
+	secret, err := loadClientSecret(o.secretFile, "monitor-secret")
 	if err != nil {
 		return err
 	}
-	raw, err := snapshot(cmd.Context(), c, secret)
+	raw, err := getMonitorSnapshot(cmd.Context(), c, secret)
 	if err != nil {
 		return err
 	}
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, json.RawMessage(raw))
 	}
 	if o.once || !isTerminal(a.stdout) {
-		v, err := newTopView(raw, wholeTop)
+		v, err := newTopView(raw, unlimitedScreen)
 		if err != nil {
 			return err
 		}
 		return a.print("%s", v)
 	}
-	v, err := newTopView(raw, screenOf(a.stdout))
+	v, err := newTopView(raw, terminalSize(a.stdout))
 	if err != nil {
 		return err
 	}
@@ -100,62 +100,62 @@ func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
 			return nil
 		case <-t.C:
 		}
-		raw, err = snapshot(cmd.Context(), c, secret)
+		raw, err = getMonitorSnapshot(cmd.Context(), c, secret)
 		if err == nil {
-			v, err = newTopView(raw, screenOf(a.stdout))
+			v, err = newTopView(raw, terminalSize(a.stdout))
 		}
 		if err != nil && cmd.Context().Err() == nil { // the last view stays, below the reason
 			_, rest, _ := strings.Cut(v, "\n")
-			v = clip("! "+oneLine(err.Error())+"\n"+rest, screenOf(a.stdout))
+			v = clip("! "+oneLine(err.Error())+"\n"+rest, terminalSize(a.stdout))
 		}
 	}
 }
 
-// snapshot returns raw_json of the first node that answers.
-func snapshot(ctx context.Context, c *client, secret string) (string, error) {
+// getMonitorSnapshot returns raw_json of the first node that answers.
+func getMonitorSnapshot(ctx context.Context, c *client, secret string) (string, error) {
 	if secret != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, reason.MonitorSecretHeader, secret)
 	}
-	res, err := do(ctx, c, repeats, func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.GetSnapshotResponse, error) {
+	res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.GetSnapshotResponse, error) {
 		return throttlekitv1.NewMonitorClient(conn).GetSnapshot(ctx, &throttlekitv1.GetSnapshotRequest{})
 	})
 	return res.GetSnapshot().GetRawJson(), err
 }
 
-// A screen is how much room a view has.
-type screen struct{ rows, columns int }
+// A screenSize is how much room a view has.
+type screenSize struct{ rows, columns int }
 
-// wholeTop has room for all that top ever shows.
-var wholeTop = screen{1000, 1000}
+// unlimitedScreen has room for all that top ever shows.
+var unlimitedScreen = screenSize{1000, 1000}
 
-// screenOf returns the size of a terminal, less the line that the cursor is on. One that
+// terminalSize returns the size of a terminal, less the line that the cursor is on. One that
 // does not tell its size has 24 lines of 80 columns.
-func screenOf(w io.Writer) screen {
+func terminalSize(w io.Writer) screenSize {
 	if f, ok := w.(*os.File); ok {
 		if columns, rows, err := term.GetSize(int(f.Fd())); err == nil && rows > 1 && columns > 0 {
-			return screen{rows - 1, columns}
+			return screenSize{rows - 1, columns}
 		}
 	}
-	return screen{23, 80}
+	return screenSize{23, 80}
 }
 
 // clip cuts text to a screen.
-func clip(text string, room screen) string {
+func clip(text string, size screenSize) string {
 	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
 	for i, l := range lines {
-		if r := []rune(l); len(r) > room.columns {
-			lines[i] = string(r[:room.columns])
+		if r := []rune(l); len(r) > size.columns {
+			lines[i] = string(r[:size.columns])
 		}
 	}
-	return strings.Join(lines[:min(len(lines), room.rows)], "\n") + "\n"
+	return strings.Join(lines[:min(len(lines), size.rows)], "\n") + "\n"
 }
 
-// topRows are the most rows of policies, guards, keys and denials, without their titles.
-var topRows = [4]int{20, 10, 10, 8}
+// topMaxRows are the most rows of policies, guards, keys and denials, without their titles.
+var topMaxRows = [4]int{20, 10, 10, 8}
 
 // newTopView shows a snapshot as text that fits into a screen. Where it is small, the
 // longest table is cut first.
-func newTopView(raw string, room screen) (string, error) {
+func newTopView(raw string, size screenSize) (string, error) {
 	var s monitor.Snapshot
 	if err := json.Unmarshal([]byte(raw), &s); err != nil {
 		return "", fmt.Errorf("read raw_json: %w", err)
@@ -165,15 +165,15 @@ func newTopView(raw string, room screen) (string, error) {
 		window = max(window, p.Analytics.WindowStartedAt)
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s  %s heard through %s, %s into the minute\n", instant(s.Meta.GeneratedAt), count(len(s.Meta.Nodes), "node"),
-		s.Meta.NodeID, span((s.Meta.GeneratedAt-window)/1000*1000))
+	fmt.Fprintf(&b, "%s  %s heard through %s, %s into the minute\n", formatMillis(s.Meta.GeneratedAt), pluralize(len(s.Meta.Nodes), "node"),
+		s.Meta.NodeID, formatDuration((s.Meta.GeneratedAt-window)/1000*1000))
 	for _, w := range s.Meta.Warnings {
 		fmt.Fprintf(&b, "! %s\n", oneLine(w))
 	}
 	tables := [4]*table{policiesTable(&s), guardsTable(&s), keysTable(&s), denialsTable(&s)}
-	left := room.rows - 1 - len(s.Meta.Warnings)
+	left := size.rows - 1 - len(s.Meta.Warnings)
 	for i, t := range tables {
-		t.rows = t.rows[:min(len(t.rows), 1+topRows[i])]
+		t.rows = t.rows[:min(len(t.rows), 1+topMaxRows[i])]
 		if len(t.rows) > 1 {
 			left -= 1 + len(t.rows) // with the empty line above
 		}
@@ -191,7 +191,7 @@ func newTopView(raw string, room screen) (string, error) {
 			return "", err
 		}
 	}
-	return clip(b.String(), room), nil
+	return clip(b.String(), size), nil
 }
 
 func policiesTable(s *monitor.Snapshot) *table {
@@ -209,7 +209,7 @@ func policiesTable(s *monitor.Snapshot) *table {
 		}
 		t.row(p.Name, cmp.Or(p.Strategy, p.Kind), p.Analytics.Allowed, p.Analytics.Denied,
 			fmt.Sprintf("%.1f %%", 100*float64(p.Analytics.DenyRate)),
-			limit, p50, p99, lanes(p.Analytics.DeniedByLane))
+			limit, p50, p99, lanesText(p.Analytics.DeniedByLane))
 	}
 	return t
 }
@@ -222,8 +222,8 @@ func milliseconds(n monitor.Number) string {
 	return fmt.Sprintf("%.2f ms", float64(n))
 }
 
-// lanes names what denied, where something did.
-func lanes(denied map[string]int64) string {
+// lanesText names what denied, where something did.
+func lanesText(denied map[string]int64) string {
 	var text []string
 	for _, l := range monitor.Lanes {
 		if n := denied[l.String()]; n > 0 {
@@ -268,19 +268,19 @@ func denialsTable(s *monitor.Snapshot) *table {
 	t.row("NEWEST DENIALS", "POLICY", "KEY", "BY", "RETRY AFTER", "NODE")
 	for _, d := range slices.Backward(s.RecentDenials) {
 		t.row(time.UnixMilli(d.At).UTC().Format(time.TimeOnly), d.Policy, shortKey(d.Key), cmp.Or(d.Lane, "rate"),
-			span(d.Decision.RetryAfterMs), d.Node)
+			formatDuration(d.Decision.RetryAfterMs), d.Node)
 	}
 	return t
 }
 
 // shortKey fits a key into a column.
 func shortKey(key string) string {
-	const most = 30
+	const maxRunes = 30
 	switch r := []rune(key); {
 	case key == "":
 		return `""`
-	case len(r) > most:
-		return string(r[:most-3]) + "..."
+	case len(r) > maxRunes:
+		return string(r[:maxRunes-3]) + "..."
 	}
 	return key
 }

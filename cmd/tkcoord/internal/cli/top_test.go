@@ -37,7 +37,7 @@ func TestTopView(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got, err := newTopView(string(raw), wholeTop)
+	got, err := newTopView(string(raw), unlimitedScreen)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,23 +82,23 @@ func TestTopViewFits(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, room := range []screen{{23, 80}, {14, 40}, {3, 10}, {60, 200}} {
-		view, err := newTopView(string(raw), room)
+	for _, size := range []screenSize{{23, 80}, {14, 40}, {3, 10}, {60, 200}} {
+		view, err := newTopView(string(raw), size)
 		if err != nil {
 			t.Fatal(err)
 		}
 		lines := strings.Split(strings.TrimSuffix(view, "\n"), "\n")
-		if len(lines) > room.rows || room.rows > 13 && room.rows < 50 && len(lines) != room.rows {
-			t.Errorf("%+v: %d lines\n%s", room, len(lines), view)
+		if len(lines) > size.rows || size.rows > 13 && size.rows < 50 && len(lines) != size.rows {
+			t.Errorf("%+v: %d lines\n%s", size, len(lines), view)
 		}
 		for _, l := range lines {
-			if len([]rune(l)) > room.columns {
-				t.Errorf("%+v: %d columns in %q", room, len([]rune(l)), l)
+			if len([]rune(l)) > size.columns {
+				t.Errorf("%+v: %d columns in %q", size, len([]rune(l)), l)
 			}
 		}
 		for _, title := range []string{"\nPOLICY ", "\nGUARD ", "\nDENIED MOST ", "\nNEWEST DENIALS "} {
-			if room.rows > 13 && !strings.Contains(view, title) {
-				t.Errorf("%+v: no %q in\n%s", room, title, view)
+			if size.rows > 13 && !strings.Contains(view, title) {
+				t.Errorf("%+v: no %q in\n%s", size, title, view)
 			}
 		}
 	}
@@ -133,18 +133,18 @@ func TestDemoScreenFits(t *testing.T) {
 		opts: &demoOptions{}, cluster: c.devCluster,
 		policy: parse(t, "version: 2\nlimiters:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")[0],
 	}
-	d.tally.start(1000)
+	d.tally.init(1000)
 	for i := range 20 {
 		d.tally.admit(fmt.Sprintf("tenant-%d", i), int64(1000-50*i), escrow.Window{Start: 1, End: 2})
 	}
-	d.tally.lost.Store(1e6)
+	d.tally.deniedUnavailable.Store(1e6)
 	d.kills.Store(1e6)
 	now := time.Now()
 	view := d.screen(frame{at: now}, frame{at: now.Add(time.Second), admitted: 1e6, denied: 1e6, exchanges: 1e6})
-	if clipped := clip(view, screen{23, 80}); clipped != view {
+	if clipped := clip(view, screenSize{23, 80}); clipped != view {
 		t.Errorf("it does not fit:\n%s", view)
 	}
-	if !strings.Contains(view, "\ntenant-0     "+strings.Repeat("#", demoWidth)+" 1000\n") || !strings.Contains(view, "reached 1 time by") {
+	if !strings.Contains(view, "\ntenant-0     "+strings.Repeat("#", demoBarWidth)+" 1000\n") || !strings.Contains(view, "reached 1 time by") {
 		t.Errorf("the limit was reached once:\n%s", view)
 	}
 }

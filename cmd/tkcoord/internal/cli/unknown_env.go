@@ -11,15 +11,15 @@ import (
 	"github.com/tkcoord/tkcoord/internal/spelling"
 )
 
-// ofKubernetes are variables that a pod is given for a service named tkcoord.
-var ofKubernetes = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)$`)
+// kubernetesEnvPattern are variables that a pod is given for a service named tkcoord.
+var kubernetesEnvPattern = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)$`)
 
-// strayVariables looks for variables that begin with TKCOORD_ and are not settings.
+// unknownEnvVars looks for variables that begin with TKCOORD_ and are not settings.
 // One that looks like a misspelt setting, such as TKCOORD_NOD_ID, is an error, since
 // the node would run without that setting. It returns the others, which may be there
 // for another purpose.
-func strayVariables(flags *pflag.FlagSet, environ []string) (others []string, err error) {
-	known := []string{tokenVariable, lockToken}
+func unknownEnvVars(flags *pflag.FlagSet, environ []string) (others []string, err error) {
+	known := []string{tokenVariable, lockTokenVariable}
 	for _, name := range globalFlags {
 		known = append(known, envName(name))
 	}
@@ -31,7 +31,7 @@ func strayVariables(flags *pflag.FlagSet, environ []string) (others []string, er
 	var errs []error
 	for _, v := range environ {
 		name, _, _ := strings.Cut(v, "=")
-		if !strings.HasPrefix(name, envName("")) || slices.Contains(known, name) || ofKubernetes.MatchString(name) {
+		if !strings.HasPrefix(name, envName("")) || slices.Contains(known, name) || kubernetesEnvPattern.MatchString(name) {
 			continue
 		}
 		near := slices.MinFunc(known, func(a, b string) int { return spelling.Distance(name, a) - spelling.Distance(name, b) })

@@ -32,7 +32,7 @@ type versionReport struct {
 
 func (a *cli) showVersion() error {
 	r := versionReport{buildVersion(), buildCommit(), uint32(fsm.OldestFormat), uint32(fsm.NewestFormat)}
-	if a.opts.output == asJSON {
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, r)
 	}
 	return a.print("tkcoord %s\ncommit %s\nlog formats %s, up to level %d\n",

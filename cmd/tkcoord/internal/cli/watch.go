@@ -9,8 +9,8 @@ const watchUsage = "draw it again each second until Ctrl-C; with -o json print a
 
 // showEachSecond prints what look returns, as text or as JSON. With watch it does so each
 // second until ctx ends, else once.
-func (a *cli) showEachSecond(ctx context.Context, watch bool, look func() (text string, report any, err error)) error {
-	screen := watch && a.opts.output != asJSON && isTerminal(a.stdout)
+func (a *cli) showEachSecond(ctx context.Context, watch bool, dryRun func() (text string, report any, err error)) error {
+	screen := watch && a.opts.output != formatJSON && isTerminal(a.stdout)
 	if screen {
 		if err := a.print(clearScreen); err != nil {
 			return err
@@ -19,16 +19,16 @@ func (a *cli) showEachSecond(ctx context.Context, watch bool, look func() (text 
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
 	for {
-		text, report, err := look()
+		text, report, err := dryRun()
 		switch {
 		case ctx.Err() != nil && watch:
 			return nil
 		case err != nil:
 			return err
-		case a.opts.output == asJSON:
+		case a.opts.output == formatJSON:
 			err = writeJSON(a.stdout, report)
 		case screen:
-			err = a.print("%s", redraw(clip(text, screenOf(a.stdout))))
+			err = a.print("%s", redraw(clip(text, terminalSize(a.stdout))))
 		default:
 			err = a.print("%s", text)
 		}
