@@ -44,12 +44,12 @@ func TestKeepsWhatItHolds(t *testing.T) {
 		b.check(l, "k", 1)
 		b.SetFailure(errDown)
 		time.Sleep(20 * time.Second)
-		if s := b.budget("p", "k"); s.Out == s.Used {
+		if s := b.budget("p", "k"); s.Outstanding == s.Used {
 			t.Fatalf("nothing is held: %+v", s)
 		}
 		b.SetFailure(nil)
 		time.Sleep(2 * time.Second)
-		if s := b.budget("p", "k"); s.Out != 2 || s.Used != 2 {
+		if s := b.budget("p", "k"); s.Outstanding != 2 || s.Used != 2 {
 			t.Errorf("with the coordinator back: %+v, want what lies idle returned", s)
 		}
 	}, perWindow("p", 1000, 24*time.Hour))

@@ -71,8 +71,8 @@ func TestBatchAsksOnDemandOnly(t *testing.T) {
 					t.Fatalf("check %d: %+v", i, d)
 				}
 			}
-			if s := b.budget("p", "k"); s.Out != 30 {
-				t.Errorf("%d are out, want 30", s.Out)
+			if s := b.budget("p", "k"); s.Outstanding != 30 {
+				t.Errorf("%d are out, want 30", s.Outstanding)
 			}
 			b.nextWindow(time.Second)
 		}
@@ -126,7 +126,7 @@ func TestLowWater(t *testing.T) {
 		for b.check(l, "k", 1).Allowed {
 			time.Sleep(5 * b.rtt)
 		}
-		if s := b.budget("p", "k"); s.Out != s.Peak {
+		if s := b.budget("p", "k"); s.Outstanding != s.Peak {
 			t.Errorf("%+v, want all of it out", s)
 		}
 		if n := b.count("k"); n > 8 {
@@ -159,7 +159,7 @@ func TestBatchIdle(t *testing.T) {
 				}
 				time.Sleep(40 * time.Second) // the lease lasts half a minute
 				synctest.Wait()
-				if s := b.budget("p", "k"); s.Out != escrow.Credits(tt.out) || s.Used != s.Holders[0].Used || s.Used == 0 {
+				if s := b.budget("p", "k"); s.Outstanding != escrow.Credits(tt.out) || s.Used != s.Holders[0].Used || s.Used == 0 {
 					t.Errorf("%+v while idle, want %d out and the use reported", s, tt.out)
 				}
 				before := b.count("k")
@@ -202,8 +202,8 @@ func TestBatchCoalesces(t *testing.T) {
 		if n := b.count("k"); n != 2 {
 			t.Errorf("%d questions, want one for the first check and one for 64 that waited", n)
 		}
-		if s := b.budget("p", "k"); s.Out != 10+64 {
-			t.Errorf("%d are out, want a batch and 64", s.Out)
+		if s := b.budget("p", "k"); s.Outstanding != 10+64 {
+			t.Errorf("%d are out, want a batch and 64", s.Outstanding)
 		}
 		slices.Sort(told[1:])
 		for i, held := range told[1:] { // 9 of the first batch are left over
@@ -240,8 +240,8 @@ func TestBatchReturnsSurplus(t *testing.T) {
 			t.Fatalf("%+v, 101 of 100", d)
 		}
 		time.Sleep(time.Second)
-		if s := b.budget("p", "k"); s.Out != 11 {
-			t.Errorf("%d are out, want 1 and a batch", s.Out)
+		if s := b.budget("p", "k"); s.Outstanding != 11 {
+			t.Errorf("%d are out, want 1 and a batch", s.Outstanding)
 		}
 	}, perWindow("p", 100, time.Minute))
 }

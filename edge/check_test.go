@@ -177,7 +177,7 @@ func TestCheckMoreThanTheLimit(t *testing.T) {
 				t.Fatal("Allow(11) under a limit of 10")
 			}
 		}
-		if n, out := b.count("k"), b.budget("p", "k").Out; n > 3 || out > 2 {
+		if n, out := b.count("k"), b.budget("p", "k").Outstanding; n > 3 || out > 2 {
 			t.Errorf("%d exchanges and %d credits drawn for requests above the limit", n, out)
 		}
 		if d, err := l.Check(t.Context(), "k", int64(escrow.MaxCredits)+1); !errors.Is(err, ErrInvalid) || d.Allowed {

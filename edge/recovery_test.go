@@ -68,7 +68,7 @@ func TestRecoveryLearns(t *testing.T) {
 		}
 		time.Sleep(11 * time.Minute)
 		for key, used := range map[string]int64{"known": 4, "k": 5} {
-			if s := b.budget("p", key); int64(s.Used) != used || int64(s.Out) != used {
+			if s := b.budget("p", key); int64(s.Used) != used || int64(s.Outstanding) != used {
 				t.Errorf("%s: %+v, want %d used", key, s, used)
 			}
 			if d := b.check(l, key, 7-used+1); d.Allowed {

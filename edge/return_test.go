@@ -20,7 +20,7 @@ func TestIdleReturns(t *testing.T) {
 			time.Sleep(50 * time.Millisecond)
 		}
 		used := time.Now()
-		for b.budget("p", "k").Out != 20 {
+		for b.budget("p", "k").Outstanding != 20 {
 			time.Sleep(100 * time.Millisecond)
 			if time.Since(used) > time.Minute {
 				t.Fatalf("%+v after a minute without use, want 20 out, all used", b.budget("p", "k"))
@@ -56,8 +56,8 @@ func TestKeysUsedNowAndThen(t *testing.T) {
 		}
 		time.Sleep(15 * time.Minute)
 		for i := range keys {
-			if s := b.budget("p", fmt.Sprint("k", i)); s.Out != times || s.Used != times {
-				t.Errorf("key %d: %d out and %d used, want %d", i, s.Out, s.Used, times)
+			if s := b.budget("p", fmt.Sprint("k", i)); s.Outstanding != times || s.Used != times {
+				t.Errorf("key %d: %d out and %d used, want %d", i, s.Outstanding, s.Used, times)
 			}
 		}
 	}, perWindow("p", 1000, time.Hour))
@@ -72,7 +72,7 @@ func TestIdleKeepsLittle(t *testing.T) {
 				b.check(b.edge(func(c *Config) { c.EdgeID, c.IdleAfter = fmt.Sprint("edge-", i), time.Second }).Limiter("p"), "k", 1)
 			}
 			time.Sleep(4 * time.Second)
-			if idle := b.budget("p", "k").Out - edges; idle > limit/100 {
+			if idle := b.budget("p", "k").Outstanding - edges; idle > limit/100 {
 				t.Errorf("limit %d: %d lie idle", limit, idle)
 			}
 		}, perWindow("p", limit, 40*time.Second))
@@ -110,7 +110,7 @@ func TestCloseReturns(t *testing.T) {
 			t.Fatalf("Close: %v", err)
 		}
 		for key, used := range map[string]int64{"a": 5, "b": 10} {
-			if s := b.budget("p", key); int64(s.Out) != used || int64(s.Used) != used {
+			if s := b.budget("p", key); int64(s.Outstanding) != used || int64(s.Used) != used {
 				t.Errorf("after Close, %q: %+v, want %d out and used", key, s, used)
 			}
 		}
@@ -146,7 +146,7 @@ func TestCloseDuringExchange(t *testing.T) {
 		if err := <-waiting; !errors.Is(err, ErrClosed) {
 			t.Errorf("the check that waited got %v", err)
 		}
-		if s := b.budget("p", "k"); s.Out != s.Used {
+		if s := b.budget("p", "k"); s.Outstanding != s.Used {
 			t.Errorf("after Close: %+v, want nothing unspent", s)
 		}
 	}, perWindow("p", 1000, time.Hour))
@@ -183,7 +183,7 @@ func TestAbandon(t *testing.T) {
 		if err := e.Close(); err != nil || time.Since(start) != 0 || l.TryAllow("k", 1) {
 			t.Errorf("Close after Abandon = %v after %v", err, time.Since(start))
 		}
-		if s := b.budget("p", "k"); held == 0 || int64(s.Out) < held || e.Stats().Exchanges != before {
+		if s := b.budget("p", "k"); held == 0 || int64(s.Outstanding) < held || e.Stats().Exchanges != before {
 			t.Errorf("%+v, want what was held still counted", s)
 		}
 	}, perWindow("p", 100, time.Minute))

@@ -37,7 +37,7 @@ func TestSessionEnds(t *testing.T) {
 		if s := e.Stats(); s.SessionsEnded != 1 || s.Failures != 0 {
 			t.Errorf("%+v, want one session ended", s)
 		}
-		if s := b.budget("p", "k"); len(s.Holders) != 2 || s.Out < 4 {
+		if s := b.budget("p", "k"); len(s.Holders) != 2 || s.Outstanding < 4 {
 			t.Errorf("%+v, want the old holder's credits still counted", s)
 		}
 	}, perWindow("p", 10, time.Hour))
@@ -71,7 +71,7 @@ func TestLateHello(t *testing.T) {
 		if d := b.check(l, "k", 4); !d.Allowed || e.Err() != nil || e.Stats().SessionsEnded != 1 {
 			t.Errorf("%+v, Err() = %v, %+v; want one session ended", d, e.Err(), e.Stats())
 		}
-		if s := b.budget("p", "k"); len(s.Holders) != 2 || s.Out < 7 {
+		if s := b.budget("p", "k"); len(s.Holders) != 2 || s.Outstanding < 7 {
 			t.Errorf("%+v, want the first session's credits still counted", s)
 		}
 		if n := strings.Count(log.String(), "level=ERROR"); n != 1 {
@@ -197,7 +197,7 @@ func TestDisagreement(t *testing.T) {
 		if d := b.check(l, "k", 1); !d.Allowed {
 			t.Errorf("after starting over: %+v", d)
 		}
-		if s := b.budget("p", "k"); s.Out > s.Peak || len(s.Holders) != 2 {
+		if s := b.budget("p", "k"); s.Outstanding > s.Peak || len(s.Holders) != 2 {
 			t.Errorf("%+v, want a new holder", s)
 		}
 	}, perWindow("p", 1000, time.Hour))

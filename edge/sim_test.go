@@ -91,7 +91,7 @@ func newWorld(t *rapid.T) *world {
 	w.lead = leader{now: 1_000_000, ppm: w.ownerRate()}
 	settings := fsm.DefaultSettings()
 	settings.Rates = w.rates // edges learn them
-	settings.LongestLease = 700
+	settings.MaxLeaseTTL = 700
 	settings.SessionIdle = 3000
 	w.limit = 30
 	w.c = newCluster(fatal{t: t}, func() clock.Millis {

@@ -95,7 +95,7 @@ func TestStacksRace(t *testing.T) {
 			}
 			all += n
 		}
-		if team, org := b.budget("team", "k").Out, b.budget("org", "k").Out; all != 100 || team != 100 || org != 100 {
+		if team, org := b.budget("team", "k").Outstanding, b.budget("org", "k").Outstanding; all != 100 || team != 100 || org != 100 {
 			t.Errorf("%d admitted, %d charged to the team and %d to the organisation, want 100 each", all, team, org)
 		}
 	}, smooth("user", 40, 1000*time.Hour), perWindow("team", 1000, time.Hour), perWindow("org", 100, time.Hour))
@@ -110,7 +110,7 @@ func TestHoldOverAnExchange(t *testing.T) {
 			t.Fatal(err)
 		}
 		v, err := CheckAllIf(t.Context(), func() bool { return !b.check(l, "k", 30).Allowed }, Part{l, "k", 60})
-		if err := errors.Join(err, e.Close()); err != nil || v.Allowed || v.Binding != -1 || b.budget("p", "k").Out != 30 {
+		if err := errors.Join(err, e.Close()); err != nil || v.Allowed || v.Binding != -1 || b.budget("p", "k").Outstanding != 30 {
 			t.Errorf("%+v, %v, %+v; want 30 out", v, err, b.budget("p", "k"))
 		}
 	}, perWindow("p", 100, time.Hour))
@@ -130,7 +130,7 @@ func TestHoldOverARecall(t *testing.T) {
 			return false
 		}, Part{l, "k", 60})
 		time.Sleep(time.Second)
-		if err != nil || b.budget("p", "k").Out > 10 {
+		if err != nil || b.budget("p", "k").Outstanding > 10 {
 			t.Errorf("%v, %+v; want at most the new limit out", err, b.budget("p", "k"))
 		}
 	}, perWindow("p", 100, time.Hour))

@@ -82,13 +82,13 @@ func BenchmarkRegionLease(b *testing.B) {
 		b.Run(c.name, func(b *testing.B) {
 			x, m := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}, c.load(c.Snapshot())
 			for i := range 100 {
-				x.Asks = append(x.Asks, fsm.Ask{Policy: "api", Key: fmt.Sprint(i), Need: 1, Want: 5})
+				x.Leases = append(x.Leases, fsm.LeaseRequest{Policy: "api", Key: fmt.Sprint(i), Need: 1, Want: 5})
 			}
 			batch := fsm.Batch{Term: c.term}
 			batch.Add(x)
-			entry := batch.Seal(c.Now(), 1)
+			entry := batch.Finish(c.Now(), 1)
 			for b.Loop() {
-				if out, err := m.Apply(m.Index()+1, entry, true); err != nil || out.Results[0].Answers[0].Granted != 5 {
+				if out, err := m.Apply(m.Index()+1, entry, true); err != nil || out.Results[0].Leases[0].Granted != 5 {
 					b.Fatal(out, err)
 				}
 			}

@@ -97,7 +97,7 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 
 // dueBudgets removes the budgets that are due from the schedule, as many as fit into one request.
 func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
-	for bytes := 0; l.schedule.Due(now) && len(due) < fsm.MaxAsks && bytes < maxRequestBytes; {
+	for bytes := 0; l.schedule.Due(now) && len(due) < fsm.MaxLeaseRequests && bytes < maxRequestBytes; {
 		_, b := l.schedule.Pop()
 		due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+leaseRequestBytes
 	}
@@ -159,7 +159,7 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 		a, asks := v.ask()
 		b.lack, b.waiting = 0, false
 		if asks {
-			q.Asks, b.grantedBefore = append(q.Asks, a), v.Granted
+			q.Leases, b.grantedBefore = append(q.Leases, a), v.Granted
 			b.askedAt, b.mayRetry = now, v.Federated && b.fromHolder && a.Want > 0
 		} else {
 			l.scheduleReview(&v)
@@ -194,7 +194,7 @@ func (l *Leader) scheduleReview(v *view) {
 
 // recordLeaseResponse updates a budget after the parent's response to its lease request has been
 // committed.
-func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.Ask, a *fsm.Answer, now clock.Millis) {
+func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.LeaseRequest, a *fsm.LeaseResponse, now clock.Millis) {
 	b := l.budgetOf(limitID{req.Policy, req.Key}, now)
 	if a.Err != nil {
 		b.quietUntil = now + refusalTTL

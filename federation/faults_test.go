@@ -39,7 +39,7 @@ func (g *guard) report() {
 	g.seq++
 	r := g.at.do(&fsm.Exchange{
 		EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq,
-		Uses: []fsm.ConcurrencyReport{{Policy: "db", Report: g.Report(g.seq, g.want)}},
+		ConcurrencyReports: []fsm.ConcurrencyReport{{Policy: "db", Report: g.Report(g.seq, g.want)}},
 	})
 	g.Holder = r.Session
 	if r.Err != nil {
@@ -79,7 +79,7 @@ func TestShares(t *testing.T) {
 	for range 2 { // what others say of themselves cannot cut a region off
 		root.do(&fsm.Exchange{
 			EdgeID: fmt.Sprint(root.Machine().Index()), Incarnation: 1, Seq: 1,
-			Uses: []fsm.ConcurrencyReport{{Policy: "db", Report: share.Report{InUse: share.MaxShare}}},
+			ConcurrencyReports: []fsm.ConcurrencyReport{{Policy: "db", Report: share.Report{InUse: share.MaxShare}}},
 		})
 	}
 	work(1000, a, b)

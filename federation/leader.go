@@ -151,7 +151,7 @@ func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 			q.Acks = append(q.Acks, m.MinimumAck(name))
 		}
 	})
-	if len(q.Asks)+len(q.Uses) == 0 && q.Local == nil && now < l.heartbeatAt {
+	if len(q.Leases)+len(q.ConcurrencyReports) == 0 && q.Local == nil && now < l.heartbeatAt {
 		due = min(l.heartbeatAt, l.reportsDue)
 		if l.schedule.Len() > 0 {
 			at, _ := l.schedule.Peek()
@@ -188,11 +188,11 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 		l.notBefore = now + minHeartbeat
 	}
 	l.log.Query(func(m *fsm.Machine) {
-		for i := range q.Asks {
-			l.recordLeaseResponse(m, &q.Asks[i], &r.Answers[i], now)
+		for i := range q.Leases {
+			l.recordLeaseResponse(m, &q.Leases[i], &r.Leases[i], now)
 		}
 	})
-	for i, u := range q.Uses {
+	for i, u := range q.ConcurrencyReports {
 		if c := l.sharedLimits[limitID{u.Policy, u.Key}]; c != nil {
 			l.markDue(c)
 			if errors.Is(r.Shares[i].Err, region.ErrPending) {
@@ -236,10 +236,10 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 		maxPause = maxRefusedPause
 	}
 	l.heartbeatAt, l.notBefore = 0, now+min(10+(now-l.failingSince)/16, maxPause)
-	for _, a := range q.Asks {
+	for _, a := range q.Leases {
 		l.scheduleBy(l.budgetOf(limitID{a.Policy, a.Key}, now), now)
 	}
-	for _, u := range q.Uses {
+	for _, u := range q.ConcurrencyReports {
 		l.HandleSharePush(u.Policy, u.Key)
 	}
 	if g, ok := errors.AsType[*fsm.GenerationError](cause); ok && g.Current > q.Generation && g.Current <= fsm.MaxGeneration {

@@ -148,7 +148,7 @@ func (l *leaderLoop) recordMirrorResult(err error) {
 // send sends q to one node of the parent. It returns the reply and the holder that the reply is
 // addressed to.
 func (l *leaderLoop) send(to *peer, q *Request) (escrow.Holder, *fsm.Result, error) {
-	timeout := 500*time.Millisecond + 3*cmp.Or(l.leader.RoundTrip(), 300*time.Millisecond) + time.Duration(len(q.Asks))*time.Millisecond
+	timeout := 500*time.Millisecond + 3*cmp.Or(l.leader.RoundTrip(), 300*time.Millisecond) + time.Duration(len(q.Leases))*time.Millisecond
 	if l.warnedUnreachable { // The round trip may have become longer.
 		timeout = max(timeout, time.Duration(unreachableAfter)*time.Millisecond)
 	}
@@ -206,7 +206,7 @@ func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
 	if l.Commit(fsm.ParentLost{Lost: fsm.LostClockSample}) != nil {
 		return
 	}
-	var reports []fsm.Ask
+	var reports []fsm.LeaseRequest
 	l.forEachEscrow(func(e *fsm.EscrowState) {
 		if a := e.Report(); e.Outstanding > 0 && e.Granted > 0 {
 			// Edges may spend their leases before they learn of the recovery.
@@ -216,10 +216,10 @@ func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
 	})
 	for len(reports) > 0 {
 		q, n := *last, 0
-		for bytes := 0; n < min(len(reports), fsm.MaxAsks) && bytes < maxRequestBytes; n++ {
+		for bytes := 0; n < min(len(reports), fsm.MaxLeaseRequests) && bytes < maxRequestBytes; n++ {
 			bytes += len(reports[n].Policy) + len(reports[n].Key) + leaseRequestBytes
 		}
-		q.Asks, q.Uses, reports = reports[:n], nil, reports[n:]
+		q.Leases, q.ConcurrencyReports, reports = reports[:n], nil, reports[n:]
 		if _, _, err := l.send(to, &q); !errors.Is(err, fsm.ErrGeneration) {
 			l.cfg.Log.Warn("the parent was not told all that this region has used", "keys", n+len(reports), "err", err)
 			return
@@ -247,7 +247,7 @@ func (l *leaderLoop) adoptEscrows() {
 			held = append(held, fsm.Demand{Policy: e.Policy, Key: e.Key})
 		}
 	})
-	for some := range slices.Chunk(held, fsm.MaxAsks) {
+	for some := range slices.Chunk(held, fsm.MaxLeaseRequests) {
 		if sleep(l.ctx, retryPause) {
 			l.Drawn(l.Now(), some)
 		}

@@ -62,7 +62,7 @@ func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
 	us.want("before the question", us.Commit(check("api", 1, "a")), region.ErrPending)
 	us.elect()
 	us.exchange()
-	us.want("asks in the question", len(us.asked[len(us.asked)-1].Asks), 0)
+	us.want("asks in the question", len(us.asked[len(us.asked)-1].Leases), 0)
 	us.must(us.Commit(check("api", 1, "a", "b")))
 	us.must(us.Commit(fsm.ParentLost{Lost: fsm.LostClockSample}))
 	us.want("without the anchor", us.Commit(check("api", 1, "a")), region.ErrPending)
@@ -247,7 +247,7 @@ func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
 	root := newRoot(t, "llm: {fleetBudget: {budget: 1000, windowMs: 60000}}")
 	us, eu := root.region("us"), root.region("eu")
 	debit := func(c *cluster, id byte, n int64) bool {
-		return c.call(&fsm.Once{ID: fsm.OnceID{id}, Do: &fsm.Debit{Policy: "llm", Key: "k", Tokens: n}}).Decisions[0].Allowed
+		return c.call(&fsm.Idempotent{Key: fsm.IdempotencyKey{id}, Command: &fsm.Debit{Policy: "llm", Key: "k", Tokens: n}}).Decisions[0].Allowed
 	}
 	root.want("allowed", []bool{
 		debit(us, 1, 600), debit(eu, 2, 600), debit(us, 3, 600), debit(eu, 4, 600),
@@ -293,12 +293,12 @@ func TestInvalidRepliesAreRefused(t *testing.T) {
 	for name, forge := range map[string]func(*escrow.Holder, *fsm.Result){
 		"an older question": func(h *escrow.Holder, _ *fsm.Result) { h.Seq-- },
 		"another holder":    func(h *escrow.Holder, _ *fsm.Result) { h.Incarnation++ },
-		"no answers":        func(_ *escrow.Holder, r *fsm.Result) { r.Answers = nil },
-		"a long ttl":        func(_ *escrow.Holder, r *fsm.Result) { r.Answers[0].TTL = hour },
-		"a negative number": func(_ *escrow.Holder, r *fsm.Result) { r.Answers[0].Part = -1 },
-		"an early clock":    func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Latest-- },
-		"a clock gone back": func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.RootStamp = start },
-		"wild rates":        func(_ *escrow.Holder, r *fsm.Result) { r.News.Root.Rates.Drift = 1_000_000 },
+		"no answers":        func(_ *escrow.Holder, r *fsm.Result) { r.Leases = nil },
+		"a long ttl":        func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TTL = hour },
+		"a negative number": func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TenantShare = -1 },
+		"an early clock":    func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Latest-- },
+		"a clock gone back": func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.RootStamp = start },
+		"wild rates":        func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Rates.Drift = 1_000_000 },
 	} {
 		to, r := root.reply(q)
 		forge(&to, r)
@@ -331,18 +331,18 @@ func TestBurstsInTurn(t *testing.T) {
 }
 
 // lease has an edge of the cluster ask until it has an answer.
-func (c *cluster) lease(name string, need escrow.Credits) fsm.Answer {
+func (c *cluster) lease(name string, need escrow.Credits) fsm.LeaseResponse {
 	for range 400 {
 		a := c.do(&fsm.Exchange{
-			EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: name, Key: "k", Need: need, Want: need}},
-		}).Answers[0]
-		if a.Err != region.ErrPending && a.Rest != region.ErrPending {
+			EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: name, Key: "k", Need: need, Want: need}},
+		}).Leases[0]
+		if a.Err != region.ErrPending && a.ParentErr != region.ErrPending {
 			return a
 		}
 		c.advance(10)
 	}
 	c.t.Fatalf("an edge waits for ever in %s", c.name)
-	return fsm.Answer{}
+	return fsm.LeaseResponse{}
 }
 
 // A region that got the last credits denies when it is cut off later. The fail policy could admit.
@@ -355,7 +355,7 @@ func TestExhaustedBeforePartition(t *testing.T) {
 	us.cut = true
 	root.advance(4500)
 	a := us.lease("api", 11)
-	root.want("the errors, and whether it is denied", []any{a.Err, a.Rest, a.Retry > 0}, []any{nil, nil, true})
+	root.want("the errors, and whether it is denied", []any{a.Err, a.ParentErr, a.RetryAfter > 0}, []any{nil, nil, true})
 }
 
 func TestOnlyFederatedPoliciesRetry(t *testing.T) {
@@ -387,13 +387,13 @@ func TestRecalledCreditsAreNotLeased(t *testing.T) {
 func TestEdgeOverspendsInRegion(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
-	ask := fsm.Ask{Policy: "api", Key: "k", Window: us.lease("api", 100).Window.Start, Used: 107}
+	ask := fsm.LeaseRequest{Policy: "api", Key: "k", Window: us.lease("api", 100).Window.Start, Used: 107}
 	m := us.load(us.Snapshot()) // a copy, since any overshoot in the tree fails a test
 	b := fsm.Batch{Term: us.term}
-	b.Add(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Asks: []fsm.Ask{ask}})
-	out, err := m.Apply(m.Index()+1, b.Seal(us.Now(), 1), true)
+	b.Add(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Leases: []fsm.LeaseRequest{ask}})
+	out, err := m.Apply(m.Index()+1, b.Finish(us.Now(), 1), true)
 	root.must(err)
-	root.want("it is refused", errors.Is(out.Results[0].Answers[0].Err, escrow.ErrOverspent), true)
+	root.want("it is refused", errors.Is(out.Results[0].Leases[0].Err, escrow.ErrOverspent), true)
 	_, all := m.Policies()
 	root.want("the overshoot", all[0].Counters.WorstOvershoot, 7)
 }

@@ -55,15 +55,15 @@ func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentRep
 	if err := asked.Apply(to); err != nil {
 		return nil, err
 	}
-	root := &r.News.Root
-	if len(r.Answers) != len(q.Asks) || len(r.Shares) != len(q.Uses) ||
+	root := &r.ParentStatus.Root
+	if len(r.Leases) != len(q.Leases) || len(r.Shares) != len(q.ConcurrencyReports) ||
 		root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {
 		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v",
-			escrow.ErrUnexpectedResponse, len(r.Answers), len(r.Shares), *root)
+			escrow.ErrUnexpectedResponse, len(r.Leases), len(r.Shares), *root)
 	}
-	reply := &fsm.ParentReply{Term: q.Term, SentAt: q.SentAt, To: to, ParentStatus: *r.News}
+	reply := &fsm.ParentReply{Term: q.Term, SentAt: q.SentAt, To: to, ParentStatus: *r.ParentStatus}
 	if root.Latest != 0 {
-		if err := errors.Join(q.addGrants(reply, r.Answers), q.addShares(reply, r.Shares)); err != nil {
+		if err := errors.Join(q.addGrants(reply, r.Leases), q.addShares(reply, r.Shares)); err != nil {
 			return nil, err
 		}
 	}
@@ -75,12 +75,12 @@ func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentRep
 
 // addGrants validates the parent's responses to the lease requests, and adds them to the command as
 // grants.
-func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.Answer) error {
+func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseResponse) error {
 	for i := range responses {
-		req, a := &q.Asks[i], &responses[i]
+		req, a := &q.Leases[i], &responses[i]
 		response := escrow.LeaseResponse{
 			Window:  a.Window,
-			Now:     max(reply.Root.Latest, a.Clock),
+			Now:     max(reply.Root.Latest, a.RootClock),
 			Granted: a.Granted,
 			TTL:     a.TTL,
 			Limit:   a.Limit,
@@ -96,9 +96,9 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.Answer) erro
 		}
 		g := region.Grant{
 			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
-			Upstream: region.Upstream{ParentLeft: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook},
+			Upstream: region.Upstream{ParentLeft: a.Left, Part: a.TenantShare, Headroom: a.Headroom, Others: a.Outlook},
 		}
-		if a.Retry > 0 { // The need was not met, so any credits that are left are for other tenants.
+		if a.RetryAfter > 0 { // The need was not met, so any credits that are left are for other tenants.
 			g.ParentLeft = 0
 		}
 		reply.Grants = append(reply.Grants, g)
@@ -110,7 +110,7 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.Answer) erro
 // command as shares.
 func (q *Request) addShares(reply *fsm.ParentReply, shares []fsm.ShareResponse) error {
 	for i := range shares {
-		switch u, s := &q.Uses[i], &shares[i]; {
+		switch u, s := &q.ConcurrencyReports[i], &shares[i]; {
 		case s.Err != nil || u.Leave:
 		case s.Holder != reply.To.Session || s.Generation < max(1, u.Applied) || s.Share.Share > concurrency.MaxMaxLimit:
 			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrUnexpectedResponse, s.Share)

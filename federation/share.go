@@ -85,9 +85,9 @@ func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Request) {
 	})
 	bytes := 0
 	for _, c := range due {
-		if len(q.Uses) < fsm.MaxConcurrencyReports && bytes < maxReportBytes {
+		if len(q.ConcurrencyReports) < fsm.MaxConcurrencyReports && bytes < maxReportBytes {
 			if u, ok := l.concurrencyReport(m, c, now); ok {
-				q.Uses, bytes = append(q.Uses, u), bytes+len(u.Policy)+len(u.Key)+leaseRequestBytes/2
+				q.ConcurrencyReports, bytes = append(q.ConcurrencyReports, u), bytes+len(u.Policy)+len(u.Key)+leaseRequestBytes/2
 			}
 		}
 		l.reportsDue = min(l.reportsDue, c.due)

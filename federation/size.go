@@ -177,7 +177,7 @@ func (v *view) keep() escrow.Credits {
 }
 
 // ask returns what to ask the parent. ok is false if there is nothing to say.
-func (v *view) ask() (a fsm.Ask, ok bool) {
+func (v *view) ask() (a fsm.LeaseRequest, ok bool) {
 	a = v.Report()
 	told := v.lastReport
 	if told.Window != a.Window {

@@ -139,7 +139,7 @@ func (c *cluster) do(cmd fsm.Command) fsm.Result {
 func (c *cluster) onEntry(entry []byte, out *fsm.Outcome) {
 	_, err := c.follower.Apply(out.Index, entry, false)
 	c.must(err)
-	c.leader.RecordDemand(out.Now, out.Draws)
+	c.leader.RecordDemand(out.Now, out.Demands)
 	for _, p := range out.Pushes {
 		for _, r := range c.all {
 			if r.parent == c && p.Edge == fsm.RegionEdgeID(r.name) && !r.deaf {
@@ -242,7 +242,7 @@ func (c *cluster) policies() (version uint64, all []policy.Policy) {
 func (c *cluster) call(cmd fsm.Command) fsm.Result {
 	for end := c.now + 4000; c.now < end; c.advance(10) {
 		r := c.do(cmd)
-		if r.Crossing {
+		if r.ForwardToRoot {
 			c.advance(10)
 			return c.parent.call(cmd)
 		}

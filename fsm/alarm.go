@@ -21,11 +21,11 @@ func (Alarm) kind() Kind { return KindAlarm }
 func (c Alarm) Validate() error {
 	switch {
 	case c.Kind == "" || len(c.Kind) > maxAlarmKind:
-		return fieldError("kind", shown(c.Kind), "1 to %d bytes", maxAlarmKind)
+		return fieldError("kind", abbreviate(c.Kind), "1 to %d bytes", maxAlarmKind)
 	case len(c.Node) > maxNodeIDLen:
-		return fieldError("node_id", shown(c.Node), "at most %d bytes", maxNodeIDLen)
+		return fieldError("node_id", abbreviate(c.Node), "at most %d bytes", maxNodeIDLen)
 	case len(c.Detail) > maxDetailLen:
-		return fieldError("detail", shown(c.Detail), "at most %d bytes", maxDetailLen)
+		return fieldError("detail", abbreviate(c.Detail), "at most %d bytes", maxDetailLen)
 	}
 	return nil
 }
@@ -47,8 +47,8 @@ type RaisedAlarm struct {
 	At                 clock.Millis
 }
 
-// alarm raises or clears an alarm. One that is raised again keeps its age.
-func (m *Machine) alarm(c Alarm) Result {
+// applyAlarm raises or clears an alarm. One that is raised again keeps its age.
+func (m *Machine) applyAlarm(c Alarm) Result {
 	i := slices.IndexFunc(m.alarms, func(a RaisedAlarm) bool { return a.Kind == c.Kind && a.Node == c.Node })
 	switch {
 	case c.Clear && i < 0:
@@ -62,7 +62,7 @@ func (m *Machine) alarm(c Alarm) Result {
 	default:
 		m.alarms = append(m.alarms, RaisedAlarm{Kind: c.Kind, Node: c.Node, Detail: c.Detail, At: m.now})
 	}
-	m.out.AlarmsChanged = true
+	m.outcome.AlarmsChanged = true
 	return Result{}
 }
 

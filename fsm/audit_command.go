@@ -69,7 +69,7 @@ func (*Audited) kind() Kind { return KindAudited }
 // Validate reports the first field that is out of range.
 func (c *Audited) Validate() error {
 	if c.Command != nil {
-		if !commands[c.Command.kind()].audited {
+		if !commands[c.Command.kind()].allowsAudited {
 			return fieldError("do", fmt.Sprintf("%T", c.Command), "a change that a person asks for")
 		}
 		if c.Note.Outcome != 0 || c.Note.Reason != "" {
@@ -91,7 +91,7 @@ func (n *AuditNote) texts() [10]*string {
 func (n AuditNote) Validate() error {
 	for _, s := range n.texts() {
 		if len(*s) > MaxNoteLen {
-			return fieldError("note", shown(*s), "at most %d bytes", MaxNoteLen)
+			return fieldError("note", abbreviate(*s), "at most %d bytes", MaxNoteLen)
 		}
 	}
 	switch {
@@ -146,7 +146,7 @@ func (r *reader) auditNote() (n AuditNote) {
 	return n
 }
 
-var auditedCommand = command{
+var auditedCommand = commandSpec{
 	kind: KindAudited,
 	read: func(r *reader) Command { return r.auditedCommand() },
 	skip: func(r *reader) { r.auditedCommand() },
@@ -158,7 +158,7 @@ func (r *reader) auditedCommand() *Audited {
 	if len(r.buf) > 0 && r.buf[0] == 0 {
 		r.u8()
 	} else if row := r.command(); row != nil {
-		if !row.audited {
+		if !row.allowsAudited {
 			r.fail("a command that has no audit record")
 			return c
 		}
@@ -187,14 +187,14 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	if isPolicies {
 		a.Changes, a.OmittedChanges = e.describeChanges(change)
 	}
-	version := e.m.version
+	version := e.m.policyVersion
 	err := do.command().run(e.m, &do, res)
 	switch {
 	case err != nil:
 		return err
 	case res.Err != nil:
 		a.Outcome, a.refusal = AuditRefused, refusalOf(res.Err)
-	case isPolicies && e.m.version == version:
+	case isPolicies && e.m.policyVersion == version:
 		return nil
 	}
 	res.Audit = e.addRecord(&a)

@@ -58,11 +58,11 @@ var auditTable = tableSpec[AuditRecord]{
 		a := r.auditRecord()
 		return numberKey(a.Number), a
 	},
-	valid: func(m *Machine, key string, a *AuditRecord) error { return m.audit.checkRecord(key, a) },
+	validate: func(m *Machine, key string, a *AuditRecord) error { return m.audit.checkRecord(key, a) },
 	hooks: hooks{
-		unheld: true,
-		remake: func(m *Machine) { m.audit.rebuildRings() },
-		check:  func(m *Machine) error { return m.audit.checkRings() },
+		ignoredByIdle: true,
+		rebuild:       func(m *Machine) { m.audit.rebuildRings() },
+		check:         func(m *Machine) error { return m.audit.checkRings() },
 	},
 }
 
@@ -140,7 +140,7 @@ func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 		e.records.Delete(key)
 		ring.numbers = ring.numbers[1:]
 	}
-	e.m.out.Audited = true
+	e.m.outcome.Audited = true
 	return a.Number
 }
 

@@ -40,7 +40,7 @@ func TestAuditOfPolicies(t *testing.T) {
 		t.Errorf("what changes nothing has record %d", res.Audit)
 	}
 	lower := fixed("p", 1, 1000)
-	if res := j.apply(&Audited{Command: Policies{Put: []policy.Policy{lower}, Expect: 1}, Note: ann}).Results[0]; res.Err == nil ||
+	if res := j.apply(&Audited{Command: Policies{Put: []policy.Policy{lower}, ExpectVersion: 1}, Note: ann}).Results[0]; res.Err == nil ||
 		res.Audit != 2 {
 		t.Fatalf("got %+v", res)
 	}
@@ -76,7 +76,7 @@ func TestAuditRings(t *testing.T) {
 		s := DefaultSettings()
 		s.MaxAudits, s.MaxAuditBytes = rapid.IntRange(1, 40).Draw(t, "records"), rapid.IntRange(1, 5000).Draw(t, "bytes")
 		m := New()
-		one(t, m, 0, Genesis{ClusterID: "c", Settings: s})
+		one(t, m, 0, Bootstrap{ClusterID: "c", Settings: s})
 		var granted, denied []uint64 // all numbers that ever were
 		for i := range rapid.IntRange(1, 60).Draw(t, "requests") {
 			n := AuditNote{
@@ -139,14 +139,14 @@ func TestAuditRings(t *testing.T) {
 func TestAuditedRaise(t *testing.T) {
 	m := New()
 	b := Batch{}
-	b.Add(Genesis{ClusterID: "c", Settings: DefaultSettings(), Asked: ann})
-	if _, err := m.Apply(1, b.Seal(0, 1), true); err != nil {
+	b.Add(Bootstrap{ClusterID: "c", Settings: DefaultSettings(), AuditNote: ann})
+	if _, err := m.Apply(1, b.Finish(0, 1), true); err != nil {
 		t.Fatal(err)
 	}
-	m.level = 0 // older than the entry that follows
+	m.clusterVersion = 0 // older than the entry that follows
 	b.Reset()
-	b.Add(&Audited{Command: Raise{}, Note: ann})
-	if out, err := m.Apply(2, b.Seal(0, 1), true); err != nil || out.Results[0].Audit != 2 || m.Level() != OldestFormat {
-		t.Errorf("got %+v, %v, level %d", out, err, m.Level())
+	b.Add(&Audited{Command: RaiseClusterVersion{}, Note: ann})
+	if out, err := m.Apply(2, b.Finish(0, 1), true); err != nil || out.Results[0].Audit != 2 || m.ClusterVersion() != OldestFormat {
+		t.Errorf("got %+v, %v, level %d", out, err, m.ClusterVersion())
 	}
 }

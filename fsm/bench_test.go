@@ -20,10 +20,10 @@ const (
 func benchMachine(b testing.TB) *Machine {
 	m := New()
 	var first Batch
-	first.Add(Genesis{ClusterID: "c", Settings: DefaultSettings()})
+	first.Add(Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 	p := fixed("requests-per-second", 1<<40, benchPeriod)
 	first.Add(Policies{Put: append(Policies{}.Put, p)})
-	if _, err := m.Apply(1, first.Seal(0, 1), false); err != nil {
+	if _, err := m.Apply(1, first.Finish(0, 1), false); err != nil {
 		b.Fatal(err)
 	}
 	return m
@@ -35,13 +35,13 @@ func benchMachine(b testing.TB) *Machine {
 // time.
 func exchanges(budgets, n, rounds int) [][]byte {
 	var all [][]byte
-	x := &Exchange{EdgeID: "edge-1", Incarnation: 1, Seq: 1, Asks: make([]Ask, n)}
+	x := &Exchange{EdgeID: "edge-1", Incarnation: 1, Seq: 1, Leases: make([]LeaseRequest, n)}
 	perRound := (n + budgets - 1) / budgets
 	for round := range rounds {
 		for at := 0; at < max(budgets, n); at += n {
 			for i := range n {
 				want := escrow.Credits(1 + round*perRound + i/budgets)
-				x.Asks[i] = Ask{Policy: "requests-per-second", Key: fmt.Sprintf("tenant-%07d", (at+i)%budgets), Need: want, Want: want}
+				x.Leases[i] = LeaseRequest{Policy: "requests-per-second", Key: fmt.Sprintf("tenant-%07d", (at+i)%budgets), Need: want, Want: want}
 			}
 			all = append(all, Encode(x))
 		}
@@ -55,7 +55,7 @@ func fill(b testing.TB, budgets int) *Machine {
 	for _, x := range exchanges(budgets, 1000, 1) {
 		var batch Batch
 		batch.AddEncoded(x)
-		if _, err := m.Apply(m.Index()+1, batch.Seal(0, 1), false); err != nil {
+		if _, err := m.Apply(m.Index()+1, batch.Finish(0, 1), false); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -81,7 +81,7 @@ func BenchmarkApplyExchange(b *testing.B) {
 					}
 					batch.Reset()
 					batch.AddEncoded(commands[n%len(commands)])
-					if _, err := m.Apply(m.Index()+1, batch.Seal(stamp, 1), true); err != nil {
+					if _, err := m.Apply(m.Index()+1, batch.Finish(stamp, 1), true); err != nil {
 						b.Fatal(err)
 					}
 					n++
@@ -107,7 +107,7 @@ func BenchmarkHolders(b *testing.B) {
 					for i := range 100 {
 						batch.Add(&Exchange{
 							EdgeID: fmt.Sprintf("edge-%06d", at+i), Incarnation: 1, Seq: 1,
-							Asks: []Ask{
+							Leases: []LeaseRequest{
 								{
 									Policy: "requests-per-second", Key: fmt.Sprint("tenant-", (at+i)%(edges/holders)),
 									Need: 1 + want, Want: 1 + want,
@@ -115,7 +115,7 @@ func BenchmarkHolders(b *testing.B) {
 							},
 						})
 					}
-					entries = append(entries, batch.Seal(0, 1))
+					entries = append(entries, batch.Finish(0, 1))
 				}
 			}
 			for _, e := range entries[:len(entries)/2] {
@@ -185,7 +185,7 @@ func BenchmarkThaw(b *testing.B) {
 		m.Freeze()
 		batch.Reset()
 		batch.AddEncoded(commands[n%len(commands)])
-		if _, err := m.Apply(m.Index()+1, batch.Seal(0, 1), true); err != nil {
+		if _, err := m.Apply(m.Index()+1, batch.Finish(0, 1), true); err != nil {
 			b.Fatal(err)
 		}
 		n++

@@ -26,7 +26,7 @@ func requestMachine(b testing.TB) *Machine {
 	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e6, Burst: 1e9}) // cells live long
 	shares := fixed("shares", escrow.MaxCredits, 3_600_000)
 	shares.Kind = policy.Fair
-	refuseNone(b, apply(b, m, 0, Genesis{ClusterID: "c", Settings: DefaultSettings()},
+	refuseNone(b, apply(b, m, 0, Bootstrap{ClusterID: "c", Settings: DefaultSettings()},
 		Policies{Put: []policy.Policy{gcra, fixed("window", escrow.MaxCredits, 3_600_000), meter, guard, both, shares}}))
 	return m
 }
@@ -37,7 +37,7 @@ func apply(t interface{ Fatal(...any) }, m *Machine, stamp clock.Millis, command
 	for _, c := range commands {
 		batch.Add(c)
 	}
-	out, err := m.Apply(m.Index()+1, batch.Seal(stamp, 1), true)
+	out, err := m.Apply(m.Index()+1, batch.Finish(stamp, 1), true)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -111,7 +111,7 @@ func benchEntries(b *testing.B, m *Machine, entries [][]byte, n, things int) {
 	i := 0
 	for b.Loop() {
 		batch.buf, batch.count = entries[i%len(entries)], n
-		out, err := m.Apply(m.Index()+1, batch.Seal(clock.Millis(i), 1), true)
+		out, err := m.Apply(m.Index()+1, batch.Finish(clock.Millis(i), 1), true)
 		if err != nil || out.Results[0].Err != nil {
 			b.Fatal(err, out.Results[0].Err)
 		}
@@ -132,7 +132,7 @@ func BenchmarkApplyDebit(b *testing.B) {
 					batch.Add(&Debit{Policy: "meter", Key: fmt.Sprintf("tenant-%07d", at+i), Tokens: 3})
 				}
 				entries = append(entries, batch.buf)
-				if _, err := m.Apply(m.Index()+1, batch.Seal(0, 1), false); err != nil {
+				if _, err := m.Apply(m.Index()+1, batch.Finish(0, 1), false); err != nil {
 					b.Fatal(err)
 				}
 			}
@@ -156,7 +156,7 @@ func BenchmarkApplyAdmit(b *testing.B) {
 				for i := range 100 {
 					batch.Add(&Admit{Policy: name, Key: "k", Nonce: [16]byte{byte(i)}})
 				}
-				out, err := m.Apply(m.Index()+1, batch.Seal(clock.Millis(n), 1), true)
+				out, err := m.Apply(m.Index()+1, batch.Finish(clock.Millis(n), 1), true)
 				if err != nil {
 					b.Fatal(err)
 				}
@@ -164,7 +164,7 @@ func BenchmarkApplyAdmit(b *testing.B) {
 				for i := range out.Results {
 					batch.Add(&Release{LeaseID: out.Results[i].Admission.LeaseID})
 				}
-				if _, err := m.Apply(m.Index()+1, batch.Seal(clock.Millis(n+1), 1), true); err != nil {
+				if _, err := m.Apply(m.Index()+1, batch.Finish(clock.Millis(n+1), 1), true); err != nil {
 					b.Fatal(err)
 				}
 				n += 2
@@ -205,7 +205,7 @@ func BenchmarkOnce(b *testing.B) {
 					for i := range 100 {
 						c := command(fmt.Sprintf("tenant-%07d", 100*e+i))
 						if how != "plain" {
-							c = &Once{ID: OnceID{byte(e), byte(i)}, Do: c}
+							c = &Idempotent{Key: IdempotencyKey{byte(e), byte(i)}, Command: c}
 						}
 						batch.Add(c)
 					}
@@ -223,7 +223,7 @@ func BenchmarkOnce(b *testing.B) {
 						stamp = 0
 					}
 					batch := Batch{buf: buf, count: 100}
-					if out, err := m.Apply(m.Index()+1, batch.Seal(stamp, 1), true); err != nil || out.Results[0].Err != nil {
+					if out, err := m.Apply(m.Index()+1, batch.Finish(stamp, 1), true); err != nil || out.Results[0].Err != nil {
 						b.Fatal(err, out.Results[0].Err)
 					}
 					n++

@@ -31,9 +31,9 @@ type Batch struct {
 	// Term is the term of raft in which the proposer leads, see Void. 0 is any.
 	Term uint64
 
-	buf   []byte
-	count int
-	added reader // checks what is added
+	buf      []byte
+	count    int
+	verifier reader // checks what is added
 }
 
 // Len returns the number of commands.
@@ -46,7 +46,7 @@ func (b *Batch) Size() int { return len(b.buf) }
 func (b *Batch) Add(c Command) {
 	n := len(b.buf)
 	b.buf = appendCommand(b.buf, c)
-	b.added.mustRead(b.format(), c, b.buf[n:])
+	b.verifier.mustRead(b.format(), c, b.buf[n:])
 	b.count++
 }
 
@@ -81,11 +81,11 @@ func (r *reader) mustRead(f Format, c Command, encoded []byte) {
 // Reset empties the batch and keeps its memory and its format.
 func (b *Batch) Reset() { b.buf, b.count = b.buf[:0], 0 }
 
-// Seal returns the entry: the commands under one stamp. proposer is the number
+// Finish returns the entry: the commands under one stamp. proposer is the number
 // of the process that waits for the results, not 0. It panics if no replica
 // could read the entry: with more than MaxBatchCmds commands, or a stamp
 // outside [0, clock.MaxInstant].
-func (b *Batch) Seal(stamp clock.Millis, proposer uint64) []byte {
+func (b *Batch) Finish(stamp clock.Millis, proposer uint64) []byte {
 	if b.count > MaxBatchCmds || stamp < 0 || stamp > clock.MaxInstant {
 		panic(fmt.Sprintf("fsm: %d commands at %d are no entry", b.count, stamp))
 	}
@@ -99,21 +99,21 @@ func (b *Batch) Seal(stamp clock.Millis, proposer uint64) []byte {
 	return binary.LittleEndian.AppendUint32(e, crc32.Checksum(e, castagnoli))
 }
 
-// Void reports whether an entry must not be applied, on any replica, because it
+// IsVoid reports whether an entry must not be applied, on any replica, because it
 // is in the log in another term than its proposer meant. Then leadership was
 // lost and regained while raft accepted the entry, and the clock of its stamp
 // did not know the stamps of other leaders in between. A damaged entry is never
 // void, so that Apply reports it.
-func Void(entry []byte, term uint64) bool {
+func IsVoid(entry []byte, term uint64) bool {
 	if len(entry) == 0 {
 		return false
 	}
-	meant, n := binary.Uvarint(entry[1:])
-	return n > 0 && meant != 0 && meant != term && intact(entry)
+	proposedTerm, n := binary.Uvarint(entry[1:])
+	return n > 0 && proposedTerm != 0 && proposedTerm != term && hasValidChecksum(entry)
 }
 
-// intact reports whether the checksum of an entry is right.
-func intact(e []byte) bool {
+// hasValidChecksum reports whether the checksum of an entry is right.
+func hasValidChecksum(e []byte) bool {
 	n := len(e) - 4
 	return n > 0 && crc32.Checksum(e[:n], castagnoli) == binary.LittleEndian.Uint32(e[n:])
 }
@@ -180,7 +180,7 @@ func appendStrings(b []byte, list []string) []byte {
 }
 
 // Proposer returns the number of the process that proposed an entry, see
-// Batch.Seal. It returns 0 if the entry is too short. It does not check the
+// Batch.Finish. It returns 0 if the entry is too short. It does not check the
 // rest.
 func Proposer(entry []byte) uint64 {
 	r := reader{buf: entry}
@@ -190,8 +190,8 @@ func Proposer(entry []byte) uint64 {
 	return r.u64()
 }
 
-// decodes is Validate for a command whose reader checks all ranges.
-func decodes[C Command](c C, read func(*reader) C) error {
+// validateByDecoding is Validate for a command whose reader checks all ranges.
+func validateByDecoding[C Command](c C, read func(*reader) C) error {
 	r := reader{buf: c.append(nil), format: NewestFormat}
 	read(&r)
 	if r.err != nil {

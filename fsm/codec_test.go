@@ -24,7 +24,7 @@ func takeApart(entry []byte) (header, []Command, error) {
 	}
 	var cmds []Command
 	for range h.count {
-		c, err := r.wholeCommand()
+		c, err := r.decodeCommand()
 		if err != nil {
 			return h, nil, err
 		}
@@ -43,7 +43,7 @@ func TestCodecRoundTrip(t *testing.T) {
 		for _, c := range cmds {
 			b.AddEncoded(Encode(c))
 		}
-		entry := b.Seal(stamp, proposer)
+		entry := b.Finish(stamp, proposer)
 		h, got, err := takeApart(entry)
 		if err != nil || h != (header{OldestFormat, 0, stamp, proposer, len(cmds)}) || !reflect.DeepEqual(got, some(cmds)) {
 			t.Fatalf("got %+v, %+v, %v; want %+v at %d from %d", h, got, err, cmds, stamp, proposer)
@@ -55,7 +55,7 @@ func TestCodecRoundTrip(t *testing.T) {
 		for _, c := range got {
 			again.Add(c)
 		}
-		if !bytes.Equal(again.Seal(stamp, proposer), entry) {
+		if !bytes.Equal(again.Finish(stamp, proposer), entry) {
 			t.Fatal("the entry is other bytes when encoded again")
 		}
 	})
@@ -74,8 +74,8 @@ func drawCommand() *rapid.Generator[Command] {
 	})
 	bound := rapid.IntRange(0, math.MaxInt)
 	cost := rapid.Int64Range(1, strategy.MaxCost)
-	ask := rapid.Custom(func(t *rapid.T) Ask {
-		return Ask{
+	ask := rapid.Custom(func(t *rapid.T) LeaseRequest {
+		return LeaseRequest{
 			Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Window: millis.Draw(t, "window"),
 			Used: credits.Draw(t, "used"), Returned: credits.Draw(t, "returned"), Need: credits.Draw(t, "need"),
 			Want: credits.Draw(t, "want"), Expect: credits.Draw(t, "expect"),
@@ -132,25 +132,25 @@ func drawCommand() *rapid.Generator[Command] {
 	var command func(t *rapid.T, least, most Kind) Command
 	command = func(t *rapid.T, least, most Kind) Command {
 		switch Kind(rapid.IntRange(int(least), int(most)).Draw(t, "kind")) {
-		case KindGenesis:
-			return Genesis{ClusterID: text.Draw(t, "cluster"), Settings: Settings{
-				Rates:        clock.Rates{Drift: ppm.Draw(t, "drift"), Slew: ppm.Draw(t, "slew")},
-				LongestLease: millis.Draw(t, "longest"), SessionIdle: millis.Draw(t, "idle"),
+		case KindBootstrap:
+			return Bootstrap{ClusterID: text.Draw(t, "cluster"), Settings: Settings{
+				Rates:       clock.Rates{Drift: ppm.Draw(t, "drift"), Slew: ppm.Draw(t, "slew")},
+				MaxLeaseTTL: millis.Draw(t, "longest"), SessionIdle: millis.Draw(t, "idle"),
 				MaxBudgets: bound.Draw(t, "budgets"), MaxEdges: bound.Draw(t, "edges"), MaxHolders: bound.Draw(t, "holders"),
-				MaxAnswers: bound.Draw(t, "answers"), MaxAudits: bound.Draw(t, "audits"), MaxAuditBytes: bound.Draw(t, "auditBytes"),
-			}, At: millis.Draw(t, "at"), Policies: some(rapid.SliceOfN(pol, 0, 3).Draw(t, "policies")), Asked: note.Draw(t, "asked")}
+				MaxResponses: bound.Draw(t, "answers"), MaxAudits: bound.Draw(t, "audits"), MaxAuditBytes: bound.Draw(t, "auditBytes"),
+			}, At: millis.Draw(t, "at"), Policies: some(rapid.SliceOfN(pol, 0, 3).Draw(t, "policies")), AuditNote: note.Draw(t, "asked")}
 		case KindStep:
 			return Step{To: millis.Draw(t, "to")}
 		case KindExchange:
 			return &Exchange{
 				EdgeID: text.Draw(t, "edge"), Incarnation: rapid.Uint64().Draw(t, "incarnation"),
 				Session: escrow.HolderID(rapid.Uint64().Draw(t, "session")), Seq: rapid.Uint64().Draw(t, "seq"),
-				Asks: some(rapid.SliceOfN(ask, 0, 3).Draw(t, "asks")),
+				Leases: some(rapid.SliceOfN(ask, 0, 3).Draw(t, "asks")),
 			}
 		case KindPolicies:
 			return Policies{
 				Put:    some(rapid.SliceOfN(pol, 0, 3).Draw(t, "put")),
-				Delete: some(rapid.SliceOfN(text, 0, 3).Draw(t, "delete")), Expect: rapid.Uint64().Draw(t, "expect"),
+				Delete: some(rapid.SliceOfN(text, 0, 3).Draw(t, "delete")), ExpectVersion: rapid.Uint64().Draw(t, "expect"),
 			}
 		case KindAlarm:
 			return Alarm{
@@ -179,18 +179,18 @@ func drawCommand() *rapid.Generator[Command] {
 				TTL:   clock.Millis(rapid.Int64Range(int64(MinTicketTTL), int64(MaxTicketTTL)).Draw(t, "ttl")),
 				Wait:  rapid.Bool().Draw(t, "wait"), Holder: "e",
 			}
-		case KindGiveUp:
+		case KindReleaseTicket:
 			return ReleaseTicket{TicketID{rapid.Byte().Draw(t, "ticket")}}
 		case KindHeartbeat:
 			return &Heartbeat{LeaseIDs: some(rapid.SliceOfN(text, 0, 3).Draw(t, "leases"))}
-		case KindOnce:
-			return &Once{ID: OnceID(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Do: command(t, KindCheck, KindAdmit)}
-		case KindRaise:
-			return Raise{}
+		case KindIdempotent:
+			return &Idempotent{Key: IdempotencyKey(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Command: command(t, KindCheck, KindAdmit)}
+		case KindRaiseClusterVersion:
+			return RaiseClusterVersion{}
 		case KindRecover:
 			return Recover{
 				Generation: rapid.Uint64Range(0, MaxGeneration).Draw(t, "generation"), To: millis.Draw(t, "to"),
-				Learn: rapid.Bool().Draw(t, "learn"), Asked: note.Draw(t, "asked"),
+				Learn: rapid.Bool().Draw(t, "learn"), AuditNote: note.Draw(t, "asked"),
 			}
 		case KindAudited:
 			c := &Audited{Note: note.Draw(t, "note")}
@@ -201,7 +201,7 @@ func drawCommand() *rapid.Generator[Command] {
 		}
 		return Digest{}
 	}
-	return rapid.Custom(func(t *rapid.T) Command { return command(t, KindGenesis, KindGiveUp) })
+	return rapid.Custom(func(t *rapid.T) Command { return command(t, KindBootstrap, KindReleaseTicket) })
 }
 
 // some turns an empty list into nil, as which it is read back.
@@ -218,42 +218,42 @@ func some[T any](list []T) []T {
 // bytes or a window in the year 10001 in an ask once passed.
 func TestUnreadableIsNotProposed(t *testing.T) {
 	long := strings.Repeat("x", 5000)
-	good := Ask{Policy: "p", Key: "k", Need: 1, Want: 1}
-	with := func(change func(*Ask)) *Exchange {
+	good := LeaseRequest{Policy: "p", Key: "k", Need: 1, Want: 1}
+	with := func(change func(*LeaseRequest)) *Exchange {
 		a := good
 		change(&a)
-		return &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{a}}
+		return &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{a}}
 	}
-	settings := func(change func(*Settings)) Genesis {
+	settings := func(change func(*Settings)) Bootstrap {
 		s := DefaultSettings()
 		change(&s)
-		return Genesis{ClusterID: "c", Settings: s}
+		return Bootstrap{ClusterID: "c", Settings: s}
 	}
 	for _, tc := range []struct {
 		name  string
 		cmd   Command
 		field string
 	}{
-		{"policy name", with(func(a *Ask) { a.Policy = long[:policy.MaxNameLen+1] }), "policy"},
-		{"key", with(func(a *Ask) { a.Key = long[:MaxKeyLen+1] }), "key"},
-		{"window", with(func(a *Ask) { a.Window = clock.MaxInstant + 1 }), "window_start_ms"},
-		{"negative window", with(func(a *Ask) { a.Window = -1 }), "window_start_ms"},
-		{"used", with(func(a *Ask) { a.Window, a.Used = 1, escrow.MaxCredits+1 }), "used"},
-		{"returned", with(func(a *Ask) { a.Window, a.Returned = 1, -1 }), "returned"},
-		{"want", with(func(a *Ask) { a.Want = escrow.MaxCredits + 1 }), "want"},
-		{"expect", with(func(a *Ask) { a.Expect = -1 }), "expect"},
-		{"need", with(func(a *Ask) { a.Need = -1 }), "need"},
+		{"policy name", with(func(a *LeaseRequest) { a.Policy = long[:policy.MaxNameLen+1] }), "policy"},
+		{"key", with(func(a *LeaseRequest) { a.Key = long[:MaxKeyLen+1] }), "key"},
+		{"window", with(func(a *LeaseRequest) { a.Window = clock.MaxInstant + 1 }), "window_start_ms"},
+		{"negative window", with(func(a *LeaseRequest) { a.Window = -1 }), "window_start_ms"},
+		{"used", with(func(a *LeaseRequest) { a.Window, a.Used = 1, escrow.MaxCredits+1 }), "used"},
+		{"returned", with(func(a *LeaseRequest) { a.Window, a.Returned = 1, -1 }), "returned"},
+		{"want", with(func(a *LeaseRequest) { a.Want = escrow.MaxCredits + 1 }), "want"},
+		{"expect", with(func(a *LeaseRequest) { a.Expect = -1 }), "expect"},
+		{"need", with(func(a *LeaseRequest) { a.Need = -1 }), "need"},
 		{"edge id", &Exchange{EdgeID: long[:MaxEdgeIDLen+1], Incarnation: 1, Seq: 1}, "edge_id"},
-		{"asks", &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: make([]Ask, MaxAsks+1)}, "asks"},
-		{"cluster id", Genesis{ClusterID: long, Settings: DefaultSettings()}, "cluster_id"},
+		{"asks", &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: make([]LeaseRequest, MaxLeaseRequests+1)}, "asks"},
+		{"cluster id", Bootstrap{ClusterID: long, Settings: DefaultSettings()}, "cluster_id"},
 		{"drift", settings(func(s *Settings) { s.Rates.Drift = clock.MaxRate + 1 }), "rates"},
 		{"slew", settings(func(s *Settings) { s.Rates.Slew = -1 }), "rates"},
-		{"longest lease", settings(func(s *Settings) { s.LongestLease = -1 }), "max_lease_ttl"},
+		{"longest lease", settings(func(s *Settings) { s.MaxLeaseTTL = -1 }), "max_lease_ttl"},
 		{"session idle", settings(func(s *Settings) { s.SessionIdle = clock.MaxInstant + 1 }), "session_idle"},
 		{"budgets", settings(func(s *Settings) { s.MaxBudgets = -1 }), "max_budgets"},
 		{"edges", settings(func(s *Settings) { s.MaxEdges = -1 }), "max_edges"},
 		{"holders", settings(func(s *Settings) { s.MaxHolders = -1 }), "max_holders"},
-		{"answers", settings(func(s *Settings) { s.MaxAnswers = -1 }), "max_answers"},
+		{"answers", settings(func(s *Settings) { s.MaxResponses = -1 }), "max_answers"},
 		{"step", Step{To: clock.MaxInstant + 1}, "to"},
 		{"step back", Step{To: -1}, "to"},
 		{"put", Policies{Put: make([]policy.Policy, maxPolicyBatch+1)}, "put"},
@@ -275,14 +275,14 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"lease id", &Release{LeaseID: long[:MaxLeaseIDLen+1]}, "lease_id"},
 		{"lease ids", &Heartbeat{LeaseIDs: make([]string, MaxLeaseIDs+1)}, "lease_ids"},
 		{"one lease id", &Heartbeat{LeaseIDs: []string{"", long}}, "lease_ids[1]"},
-		{"a heartbeat once", &Once{Do: &Heartbeat{}}, "once"},
-		{"a debit once", &Once{Do: &Debit{Policy: "p"}}, "tokens"},
+		{"a heartbeat once", &Idempotent{Command: &Heartbeat{}}, "once"},
+		{"a debit once", &Idempotent{Command: &Debit{Policy: "p"}}, "tokens"},
 		{"alarm detail", Alarm{Kind: "k", Node: "n", Detail: long}, "detail"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			err := tc.cmd.Validate()
-			if x, ok := tc.cmd.(*Exchange); ok && err == nil && len(x.Asks) > 0 {
-				err = x.Asks[0].Validate()
+			if x, ok := tc.cmd.(*Exchange); ok && err == nil && len(x.Leases) > 0 {
+				err = x.Leases[0].Validate()
 			}
 			if field, ok := errors.AsType[*FieldError](err); !ok || field.Field != tc.field {
 				t.Errorf("Validate() = %v, want a FieldError about %s", err, tc.field)
@@ -304,9 +304,9 @@ func TestSealRefuses(t *testing.T) {
 		full.Add(Digest{})
 	}
 	for name, seal := range map[string]func(){
-		"too many commands": func() { full.Seal(1, 1) },
-		"before 1970":       func() { new(Batch).Seal(-1, 1) },
-		"after 9999":        func() { new(Batch).Seal(clock.MaxInstant+1, 1) },
+		"too many commands": func() { full.Finish(1, 1) },
+		"before 1970":       func() { new(Batch).Finish(-1, 1) },
+		"after 9999":        func() { new(Batch).Finish(clock.MaxInstant+1, 1) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			defer func() {

@@ -12,38 +12,38 @@ import (
 type Kind uint8
 
 const (
-	KindGenesis  Kind = 1
-	KindStep     Kind = 2
-	KindExchange Kind = 3
-	KindPolicies Kind = 4
-	KindDigest   Kind = 5
-	KindAlarm    Kind = 6
+	KindBootstrap Kind = 1
+	KindStep      Kind = 2
+	KindExchange  Kind = 3
+	KindPolicies  Kind = 4
+	KindDigest    Kind = 5
+	KindAlarm     Kind = 6
 
-	KindCheck     Kind = 7
-	KindReserve   Kind = 8
-	KindDebit     Kind = 9
-	KindAdmit     Kind = 10
-	KindRelease   Kind = 11
-	KindHeartbeat Kind = 12
-	KindOnce      Kind = 13
-	KindRaise     Kind = 14
-	KindRecover   Kind = 15
-	KindAudited   Kind = 16
-	KindAcquire   Kind = 17
-	KindGiveUp    Kind = 18
-	KindUses      Kind = 19
+	KindCheck               Kind = 7
+	KindReserve             Kind = 8
+	KindDebit               Kind = 9
+	KindAdmit               Kind = 10
+	KindRelease             Kind = 11
+	KindHeartbeat           Kind = 12
+	KindIdempotent          Kind = 13
+	KindRaiseClusterVersion Kind = 14
+	KindRecover             Kind = 15
+	KindAudited             Kind = 16
+	KindAcquire             Kind = 17
+	KindReleaseTicket       Kind = 18
+	KindConcurrencyReports  Kind = 19
 
 	KindRegionExchange Kind = 20
 	KindChangeRegion   Kind = 21
-	KindLink           Kind = 22
-	KindUnlink         Kind = 23
+	KindParentReply    Kind = 22
+	KindParentLost     Kind = 23
 	KindMirror         Kind = 30
 	KindGiveBack       Kind = 31
 
 	KindStack   Kind = 24
 	KindConsume Kind = 40
 
-	KindTrial Kind = 255 // see Trial
+	KindUpgradeProbe Kind = 255 // see Trial
 )
 
 // A Command is one thing that the state machine is told to do. A log entry holds a
@@ -57,22 +57,22 @@ type Command interface {
 	Validate() error
 }
 
-// Genesis is the first command of a cluster. It sets the identity, the time and
+// Bootstrap is the first command of a cluster. It sets the identity, the time and
 // the first policies together, so that no command is ever executed without
-// them. A second one is refused with ErrBorn. If its policies are refused,
+// them. A second one is refused with ErrAlreadyInitialized. If its policies are refused,
 // nothing changes.
 //
 // The format of its entry becomes the level of the new cluster, so all its
 // voters must read it.
-type Genesis struct {
+type Bootstrap struct {
 	ClusterID string // random; differs between clusters of the same name
 	Settings  Settings
 	// At is where the cluster clock begins: the median of the founders' wall
 	// clocks. With 0 it begins at the stamp of the entry.
-	At       clock.Millis
-	Policies []policy.Policy // the first policies; may be empty
-	Asked    AuditNote       // who founds the cluster, for its first audit record; zero for none
-	Local    bool            // see Policies.Local
+	At        clock.Millis
+	Policies  []policy.Policy // the first policies; may be empty
+	AuditNote AuditNote       // who founds the cluster, for its first audit record; zero for none
+	Local     bool            // see Policies.Local
 }
 
 // Step moves the cluster clock forward to To. It is for a cluster that was
@@ -85,32 +85,32 @@ type Step struct{ To clock.Millis }
 // changes nothing; the caller of Apply computes the digest from a frozen view.
 type Digest struct{}
 
-// Raise raises the level of the cluster to the format of its entry, in which it
+// RaiseClusterVersion raises the level of the cluster to the format of its entry, in which it
 // comes first. An entry of a format that the cluster has already changes nothing.
-type Raise struct{}
+type RaiseClusterVersion struct{}
 
-func (Genesis) kind() Kind { return KindGenesis }
-func (Step) kind() Kind    { return KindStep }
-func (Digest) kind() Kind  { return KindDigest }
-func (Raise) kind() Kind   { return KindRaise }
+func (Bootstrap) kind() Kind           { return KindBootstrap }
+func (Step) kind() Kind                { return KindStep }
+func (Digest) kind() Kind              { return KindDigest }
+func (RaiseClusterVersion) kind() Kind { return KindRaiseClusterVersion }
 
 // machineCommands are the commands that belong to no engine.
-var machineCommands = []command{
-	commandOf(KindGenesis, (*reader).genesis, itself, (*Machine).genesis),
-	commandOf(KindStep, func(r *reader) Step { return Step{To: r.millis()} }, itself, (*Machine).step),
-	commandOf(KindDigest, func(*reader) Digest { return Digest{} }, itself, func(m *Machine, _ Digest) Result {
-		m.out.DigestDue = true
+var machineCommands = []commandSpec{
+	newCommandSpec(KindBootstrap, (*reader).bootstrap, asCommand, (*Machine).applyBootstrap),
+	newCommandSpec(KindStep, func(r *reader) Step { return Step{To: r.millis()} }, asCommand, (*Machine).applyClockStep),
+	newCommandSpec(KindDigest, func(*reader) Digest { return Digest{} }, asCommand, func(m *Machine, _ Digest) Result {
+		m.outcome.DigestDue = true
 		return Result{}
 	}),
-	commandOf(KindAlarm, (*reader).alarm, itself, (*Machine).alarm),
-	byHand(commandOf(KindRaise, func(*reader) Raise { return Raise{} }, itself, (*Machine).raise)),
+	newCommandSpec(KindAlarm, (*reader).alarm, asCommand, (*Machine).applyAlarm),
+	allowAudited(newCommandSpec(KindRaiseClusterVersion, func(*reader) RaiseClusterVersion { return RaiseClusterVersion{} }, asCommand, (*Machine).raiseClusterVersion)),
 	policiesCommand,
 	recoverCommand,
-	trialCommand,
+	upgradeProbeCommand,
 }
 
 // Validate reports the first field that is out of range.
-func (c Genesis) Validate() error {
+func (c Bootstrap) Validate() error {
 	if c.ClusterID == "" || len(c.ClusterID) > maxClusterID {
 		return fieldError("cluster_id", c.ClusterID, "1 to %d bytes", maxClusterID)
 	}
@@ -120,7 +120,7 @@ func (c Genesis) Validate() error {
 	if err := (Policies{Put: c.Policies}).Validate(); err != nil {
 		return err
 	}
-	if err := c.Asked.validateOptional(); err != nil {
+	if err := c.AuditNote.validateOptional(); err != nil {
 		return err
 	}
 	return c.Settings.Validate()
@@ -138,40 +138,40 @@ func (c Step) Validate() error {
 func (Digest) Validate() error { return nil }
 
 // Validate has nothing to report.
-func (Raise) Validate() error { return nil }
+func (RaiseClusterVersion) Validate() error { return nil }
 
-func (c Genesis) append(b []byte) []byte {
+func (c Bootstrap) append(b []byte) []byte {
 	b = appendString(b, c.ClusterID)
 	b = appendSettings(b, c.Settings)
 	b = binary.AppendUvarint(b, uint64(c.At))
-	return appendAuditNote(appendBool(appendPolicies(b, c.Policies), c.Local), &c.Asked)
+	return appendAuditNote(appendBool(appendPolicies(b, c.Policies), c.Local), &c.AuditNote)
 }
 
-func (r *reader) genesis() Genesis {
-	return Genesis{
+func (r *reader) bootstrap() Bootstrap {
+	return Bootstrap{
 		ClusterID: r.string(maxClusterID), Settings: r.settings(), At: r.millis(),
-		Policies: r.policyList(), Local: r.bool(), Asked: r.auditNote(),
+		Policies: r.policyList(), Local: r.bool(), AuditNote: r.auditNote(),
 	}
 }
 
-func (c Step) append(b []byte) []byte { return binary.AppendUvarint(b, uint64(c.To)) }
-func (Digest) append(b []byte) []byte { return b }
-func (Raise) append(b []byte) []byte  { return b }
+func (c Step) append(b []byte) []byte              { return binary.AppendUvarint(b, uint64(c.To)) }
+func (Digest) append(b []byte) []byte              { return b }
+func (RaiseClusterVersion) append(b []byte) []byte { return b }
 
-// genesis sets the identity, the clock, the settings and the first policies.
-func (m *Machine) genesis(c Genesis) Result {
+// applyBootstrap sets the identity, the clock, the settings and the first policies.
+func (m *Machine) applyBootstrap(c Bootstrap) Result {
 	if m.clusterID != "" {
-		return Result{Err: fmt.Errorf("cluster_id: %q, this one is %q: %w", c.ClusterID, m.clusterID, ErrBorn)}
+		return Result{Err: fmt.Errorf("cluster_id: %q, this one is %q: %w", c.ClusterID, m.clusterID, ErrAlreadyInitialized)}
 	}
 	first := Policies{Put: c.Policies, Local: c.Local}
 	if err := m.checkPolicies(first); err != nil {
 		return Result{Err: err}
 	}
-	m.clusterID, m.settings, m.level = c.ClusterID, c.Settings, m.format
+	m.clusterID, m.settings, m.clusterVersion = c.ClusterID, c.Settings, m.format
 	m.recovery.Generation = 1
-	m.advance(c.At)
-	if c.Asked != (AuditNote{}) {
-		a := AuditRecord{AuditNote: c.Asked}
+	m.advanceClock(c.At)
+	if c.AuditNote != (AuditNote{}) {
+		a := AuditRecord{AuditNote: c.AuditNote}
 		a.Changes, a.OmittedChanges = m.audit.describeChanges(first)
 		m.audit.addRecord(&a)
 	}

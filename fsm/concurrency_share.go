@@ -28,18 +28,18 @@ type sharedLimit struct {
 
 // sharedLimitTable keeps the shares that edges have of concurrency limits.
 var sharedLimitTable = tableSpec[sharedLimit]{
-	name: "ceiling", record: recordCeiling, shards: edgeShards,
-	table:  func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
-	part:   func(c *sharedLimit) { c.Pool = c.Clone() },
-	append: appendSharedLimit,
-	read:   (*loader).sharedLimit,
-	valid:  func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
-	owner:  func(c *sharedLimit) uint32 { return c.guard },
-	tally:  func(c *counters, _ *sharedLimit) { c.states++ },
-	step:   func(c *sharedLimit, before, now clock.Millis) { c.Step(now - before) },
+	name: "ceiling", record: recordSharedLimit, shards: edgeShards,
+	table:       func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
+	clone:       func(c *sharedLimit) { c.Pool = c.Clone() },
+	append:      appendSharedLimit,
+	read:        (*loader).sharedLimit,
+	validate:    func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
+	owner:       func(c *sharedLimit) uint32 { return c.guard },
+	tally:       func(c *counters, _ *sharedLimit) { c.states++ },
+	onClockStep: func(c *sharedLimit, before, now clock.Millis) { c.Step(now - before) },
 	hooks: hooks{
-		keyed:  true,
-		remake: func(m *Machine) { m.concurrency.rebuildShareExpiry() },
+		keyed:   true,
+		rebuild: func(m *Machine) { m.concurrency.rebuildShareExpiry() },
 	},
 }
 
@@ -81,7 +81,7 @@ func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
 		others--
 	}
 	switch {
-	case g.retired, p.sealed(nil, now) && !p.ledger: // with windows the charge denies it
+	case g.retired, p.isOnHold(nil, now) && !p.hasLedgers: // with windows the charge denies it
 		return 0
 	case !p.Guard.PerKey && others > 0: // it had a limit for each key, and shares of those have not ended
 		return 0
@@ -108,7 +108,7 @@ func (e *concurrencyEngine) updateSharedLimit(c *sharedLimit, change func(*share
 	for _, s := range t.Pushes {
 		if to := c.Member(s.Holder); to != nil {
 			c.fromParent.addTreeTotals(&s)
-			e.m.out.Pushes = append(e.m.out.Pushes, SharePush{Edge: to.Name, Policy: e.m.names[c.guard], Key: c.key, Share: s})
+			e.m.outcome.Pushes = append(e.m.outcome.Pushes, SharePush{Edge: to.Name, Policy: e.m.names[c.guard], Key: c.key, Share: s})
 		}
 	}
 }

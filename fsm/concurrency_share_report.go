@@ -38,7 +38,7 @@ func (u *ConcurrencyReport) Validate() error {
 			return fieldError(f.name, f.n, "0 to %d", int64(share.MaxShare))
 		}
 	}
-	return checkRequest(u.Policy, u.Key, "cost", 1)
+	return validateRequest(u.Policy, u.Key, "cost", 1)
 }
 
 // A ShareResponse is the answer to one Use. If Err is not nil, the other fields are zero and
@@ -50,8 +50,8 @@ type ShareResponse struct {
 }
 
 // exchangeWithReportsCommand is an Exchange with Uses. They follow its asks.
-var exchangeWithReportsCommand = command{
-	kind: KindUses,
+var exchangeWithReportsCommand = commandSpec{
+	kind: KindConcurrencyReports,
 	read: func(r *reader) Command { return r.exchangeWithReports() },
 	skip: func(r *reader) { r.exchangeWithReports() },
 	run: func(m *Machine, r *reader, res *Result) error {
@@ -66,7 +66,7 @@ var exchangeWithReportsCommand = command{
 		for i := range uses {
 			uses[i].Seq, uses[i].Name = x.seq, name
 			_, uses[i].IsRegion = RegionOf(name)
-			if a := m.concurrency.applyReport(res.Session, &uses[i]); m.wanted {
+			if a := m.concurrency.applyReport(res.Session, &uses[i]); m.wantResults {
 				res.Shares = append(res.Shares, a)
 			}
 		}
@@ -76,14 +76,14 @@ var exchangeWithReportsCommand = command{
 
 // applyReport records one use of a holder.
 func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport) ShareResponse {
-	p, err := e.m.anyOperand([]byte(u.Policy), policy.Acquire)
+	p, err := e.m.policyFor([]byte(u.Policy), policy.Acquire)
 	if err == nil {
 		err = p.checkConcurrencyKey(u.Key)
 	}
 	if err != nil {
 		return ShareResponse{Err: err}
 	}
-	pushes, none := len(e.m.out.Pushes), ShareResponse{Share: share.Share{Holder: h}}
+	pushes, none := len(e.m.outcome.Pushes), ShareResponse{Share: share.Share{Holder: h}}
 	c := e.editSharedLimit(p, u.Key)
 	fresh := true
 	if c != nil && c.Member(h) != nil {
@@ -113,8 +113,8 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 		return none
 	}
 	c = e.editSharedLimit(p, u.Key)
-	others := slices.DeleteFunc(e.m.out.Pushes[pushes:], func(s SharePush) bool { return s.Holder == h }) // the answer says it
-	e.m.out.Pushes = e.m.out.Pushes[:pushes+len(others)]
+	others := slices.DeleteFunc(e.m.outcome.Pushes[pushes:], func(s SharePush) bool { return s.Holder == h }) // the answer says it
+	e.m.outcome.Pushes = e.m.outcome.Pushes[:pushes+len(others)]
 	a := ShareResponse{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: config}
 	if p.inherited {
 		return e.m.regions.capShareTTL(c, a)
@@ -134,7 +134,7 @@ func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *s
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
 			p.guard.sharedLimits, p.Name, ErrExhausted)
 	}
-	if err := e.m.roomForRecord(); err != nil {
+	if err := e.m.checkRecordCapacity(); err != nil {
 		return nil, err
 	}
 	e.sharedLimits.Put(e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})
@@ -168,7 +168,7 @@ func (r *reader) concurrencyReports() (all []ConcurrencyReport) {
 }
 
 func (r *reader) exchangeWithReports() *Exchange {
-	x := r.wholeExchange()
-	x.Uses = r.concurrencyReports()
+	x := r.decodeExchange()
+	x.ConcurrencyReports = r.concurrencyReports()
 	return x
 }

@@ -35,10 +35,10 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			var c Command
 			switch kind := n(16); {
 			case i == 0:
-				c = Genesis{ClusterID: "c", Settings: DefaultSettings(), Policies: draw()}
+				c = Bootstrap{ClusterID: "c", Settings: DefaultSettings(), Policies: draw()}
 			case kind < 7:
 				c = &Exchange{EdgeID: fmt.Sprint("e", n(3)), Incarnation: 1, Seq: uint64(i + n(3)),
-					Uses: []ConcurrencyReport{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Report: share.Report{
+					ConcurrencyReports: []ConcurrencyReport{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Report: share.Report{
 						Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)),
 						Leave: n(9) == 8, UsesSlots: n(9) == 8,
 					}}}}
@@ -88,7 +88,7 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 func applyOne(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 	var b Batch
 	b.Add(c)
-	out, err := m.Apply(m.index+1, b.Seal(stamp, 1), true)
+	out, err := m.Apply(m.index+1, b.Finish(stamp, 1), true)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -116,7 +116,7 @@ func TestLateReportAfterLeave(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 9, false))
 	for _, seq := range []uint64{1, 3, 2} {
 		j.apply(&Exchange{
-			EdgeID: "e", Incarnation: 1, Seq: seq, Uses: []ConcurrencyReport{{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}}},
+			EdgeID: "e", Incarnation: 1, Seq: seq, ConcurrencyReports: []ConcurrencyReport{{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}}},
 		})
 	}
 	if !j.m.Idle() {
@@ -133,7 +133,7 @@ func BenchmarkApplyConcurrencyReport(b *testing.B) {
 			report := func() {
 				i++
 				j.apply(&Exchange{
-					EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), Uses: []ConcurrencyReport{
+					EdgeID: fmt.Sprint(i % edges), Incarnation: 1, Seq: uint64(i), ConcurrencyReports: []ConcurrencyReport{
 						{Policy: "p", Report: share.Report{Applied: 1 << 62, Want: int64(i % 19)}},
 					},
 				})

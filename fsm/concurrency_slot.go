@@ -37,16 +37,16 @@ var slotTable = tableSpec[heldSlot]{
 			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))),
 		}
 	},
-	valid: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
-	owner: func(s *heldSlot) uint32 { return s.guard },
-	tally: func(c *counters, _ *heldSlot) { c.states++ },
-	step: func(s *heldSlot, before, now clock.Millis) {
+	validate: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
+	owner:    func(s *heldSlot) uint32 { return s.guard },
+	tally:    func(c *counters, _ *heldSlot) { c.states++ },
+	onClockStep: func(s *heldSlot, before, now clock.Millis) {
 		s.start, s.expiresAt = s.start+now-before, s.expiresAt+now-before
 	},
 	image: images[heldSlot](func(img *Image) []SlotImage { return img.Slots }),
 	hooks: hooks{
-		remake: func(m *Machine) { m.concurrency.rebuildSlotExpiry() },
-		check:  func(m *Machine) error { return m.concurrency.checkSlotExpiry() },
+		rebuild: func(m *Machine) { m.concurrency.rebuildSlotExpiry() },
+		check:   func(m *Machine) error { return m.concurrency.checkSlotExpiry() },
 	},
 }
 

@@ -32,7 +32,7 @@ func (*Release) kind() Kind   { return KindRelease }
 func (*Heartbeat) kind() Kind { return KindHeartbeat }
 
 // Validate reports the first field that is out of range.
-func (c *Admit) Validate() error { return checkRequest(c.Policy, c.Key, "cost", 1) }
+func (c *Admit) Validate() error { return validateRequest(c.Policy, c.Key, "cost", 1) }
 
 // Validate reports a lease id that is too long.
 func (c *Release) Validate() error { return checkLeaseID("lease_id", c.LeaseID) }
@@ -60,11 +60,11 @@ func (c *Release) append(b []byte) []byte { return appendBool(appendString(b, c.
 
 func (c *Heartbeat) append(b []byte) []byte { return appendStrings(b, c.LeaseIDs) }
 
-var admitCommand = func() command {
-	c := countable(commandOf(KindAdmit, (*reader).admit, func(v admitView) Command {
+var admitCommand = func() commandSpec {
+	c := allowIdempotent(newCommandSpec(KindAdmit, (*reader).admit, func(v admitView) Command {
 		return &Admit{Policy: string(v.policy), Key: string(v.key), Nonce: v.nonce}
 	}, func(m *Machine, c admitView) Result { return m.concurrency.admit(c) }))
-	c.nonce = len(Admit{}.Nonce)
+	c.nonceLen = len(Admit{}.Nonce)
 	return c
 }()
 
@@ -74,7 +74,7 @@ type releaseView struct {
 	dropped bool
 }
 
-var releaseCommand = commandOf(KindRelease,
+var releaseCommand = newCommandSpec(KindRelease,
 	func(r *reader) releaseView { return releaseView{r.leaseID(), r.bool()} },
 	func(v releaseView) Command { return &Release{LeaseID: string(v.id), Dropped: v.dropped} },
 	func(m *Machine, v releaseView) Result {
@@ -84,7 +84,7 @@ var releaseCommand = commandOf(KindRelease,
 		return Result{}
 	})
 
-var heartbeatCommand = command{
+var heartbeatCommand = commandSpec{
 	kind: KindHeartbeat,
 	read: func(r *reader) Command {
 		c := &Heartbeat{}
@@ -125,8 +125,8 @@ type HeartbeatResult struct {
 	NextDeadline clock.Millis
 }
 
-var admissionReply = replyForm{
-	is: func(r *Result) bool { return r.Admission != nil },
+var admissionReply = replyCodec{
+	matches: func(r *Result) bool { return r.Admission != nil },
 	append: func(b []byte, r *Result) []byte {
 		a := r.Admission
 		b = appendDecision(b, &a.Decision, nil)
@@ -159,7 +159,7 @@ func (r *reader) admit() admitView {
 
 // admit takes a slot and, with a strategy, one unit of the key's rate, or neither.
 func (e *concurrencyEngine) admit(c admitView) Result {
-	p, err := e.m.operand(c.policy, policy.Admit)
+	p, err := e.m.localPolicy(c.policy, policy.Admit)
 	if err != nil {
 		return Result{Err: err}
 	}
@@ -171,36 +171,36 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 	a := &Admission{Decision: strategy.Decision{
 		Allowed: true, Limit: limit, Remaining: max(0, e.freePermits(p, "")-1), ResetAt: int64(e.m.now),
 	}}
-	if p.sealed(nil, e.m.now) && !p.ledger { // with windows the charge denies it
-		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.since-e.m.now), AxisConcurrency
+	if p.isOnHold(nil, e.m.now) && !p.hasLedgers { // with windows the charge denies it
+		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.notBefore-e.m.now), AxisConcurrency
 		p.Counters.refused++
-		return Result{Own: Own{Admission: a}}
+		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
 	if !e.permitsAvailable(p, "", 1) {
 		a.Allowed, a.RetryAfter, a.Axis = false, max(1, int64(g.limiter.LastRTT())), AxisConcurrency
 		e.recordRefusal(p, "", 1)
-		return Result{Own: Own{Admission: a}}
+		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
 	if err := e.checkSlotCapacity(); err != nil {
 		return Result{Err: err}
 	}
 	if p.Strategy != "" {
 		var d strategy.Decision
-		err := e.m.charge(p, &keyAt{key: c.key, at: e.m.spotOf(p, c.key)}, 1, &d)
+		err := e.m.charge(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1, &d)
 		if err != nil {
 			return Result{Err: err}
 		}
 		a.Decision = combine(a.Decision, d)
 		if !d.Allowed {
 			a.Axis = AxisRate
-			return Result{Own: Own{Admission: a}}
+			return Result{ResultDetails: ResultDetails{Admission: a}}
 		}
 	}
 	g.inflight++
 	s := heldSlot{nonce: c.nonce, guard: g.id, inflightAtStart: min(g.inflight+inShares, maxSlots), start: e.m.now, expiresAt: e.m.now + SlotTTL}
 	a.Fence, a.ExpiresAt = e.addSlot(&s), s.expiresAt
 	a.LeaseID = leaseID(a.Fence, c.nonce)
-	return Result{Own: Own{Admission: a}}
+	return Result{ResultDetails: ResultDetails{Admission: a}}
 }
 
 // combine is the decision of two axes of one request (the ThrottleKit contract,
@@ -228,14 +228,14 @@ func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 			e.slotExpiries.push(slotExpiry{s.expiresAt, fence}, e.slots)
 		}
 		switch {
-		case !e.m.wanted:
+		case !e.m.wantResults:
 		case live:
 			beat.Live = append(beat.Live, string(id))
 		default:
 			beat.Reclaimed = append(beat.Reclaimed, string(id))
 		}
 	}
-	if r.err != nil || !e.m.wanted {
+	if r.err != nil || !e.m.wantResults {
 		return r.err
 	}
 	beat.NextDeadline = e.m.now + SlotTTL

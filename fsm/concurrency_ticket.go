@@ -54,13 +54,13 @@ var ticketTable = tableSpec[ticket]{
 			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxTicketTTL))), holder: r.string(MaxEdgeIDLen),
 		}
 	},
-	valid: func(m *Machine, key string, t *ticket) error { return m.concurrency.checkTicket(key, t) },
-	owner: func(t *ticket) uint32 { return t.guard },
-	tally: func(c *counters, _ *ticket) { c.states++ },
-	step:  func(t *ticket, before, now clock.Millis) { t.expiresAt += now - before },
+	validate:    func(m *Machine, key string, t *ticket) error { return m.concurrency.checkTicket(key, t) },
+	owner:       func(t *ticket) uint32 { return t.guard },
+	tally:       func(c *counters, _ *ticket) { c.states++ },
+	onClockStep: func(t *ticket, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
-		remake: func(m *Machine) { m.concurrency.rebuildQueues() },
-		check:  func(m *Machine) error { return m.concurrency.checkQueues() },
+		rebuild: func(m *Machine) { m.concurrency.rebuildQueues() },
+		check:   func(m *Machine) error { return m.concurrency.checkQueues() },
 	},
 }
 
@@ -115,7 +115,7 @@ func (c *Acquire) checkAgainst(p *policyState) error {
 // checkConcurrencyKey returns an error if a policy has no concurrency limit for that key.
 func (p *policyState) checkConcurrencyKey(key string) error {
 	if key != "" && !p.Guard.PerKey {
-		return fieldError("key", shown(key), "none: the policy has one limit for all keys, unless it says perKey: true")
+		return fieldError("key", abbreviate(key), "none: the policy has one limit for all keys, unless it says perKey: true")
 	}
 	return nil
 }
@@ -126,7 +126,7 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	if c.Token != 0 {
 		return e.renewPermits(&c, t)
 	}
-	p, err := e.m.operand([]byte(c.Policy), policy.Acquire)
+	p, err := e.m.localPolicy([]byte(c.Policy), policy.Acquire)
 	if err == nil {
 		err = c.checkAgainst(p)
 	}
@@ -139,10 +139,10 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	case t != nil && (t.guard != p.guard.id || t.key != c.Key || t.permits != c.N):
 		return Result{Err: fmt.Errorf("ticket: %w", ErrOtherRequest)}
 	case t == nil && e.tombstones.Get(c.Ticket[:]) != nil:
-		return Result{Own: Own{Permit: &Permit{}}}
+		return Result{ResultDetails: ResultDetails{Permit: &Permit{}}}
 	case t == nil && !c.Wait && !e.permitsAvailable(p, c.Key, c.N):
 		e.recordRefusal(p, c.Key, c.N)
-		return Result{Own: Own{Permit: e.describePermit(&c, p.guard.id)}}
+		return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
 	case t == nil && e.tickets.Len() >= maxTickets:
 		return Result{Err: fmt.Errorf("ticket: %d callers hold permits or wait, the maximum: %w", maxTickets, ErrExhausted)}
 	case t == nil:
@@ -155,7 +155,7 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	}
 	t.expiresAt = max(t.expiresAt, e.m.now+c.TTL)
 	e.serveQueue(p, c.Key)
-	return Result{Own: Own{Permit: e.describePermit(&c, p.guard.id)}}
+	return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
 }
 
 // releaseTicket ends a ticket, and keeps a late Acquire from creating it, whether or not it exists.

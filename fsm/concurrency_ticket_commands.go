@@ -29,7 +29,7 @@ type Acquire struct {
 type ReleaseTicket struct{ Ticket TicketID }
 
 func (Acquire) kind() Kind       { return KindAcquire }
-func (ReleaseTicket) kind() Kind { return KindGiveUp }
+func (ReleaseTicket) kind() Kind { return KindReleaseTicket }
 
 // Validate reports the first field that is out of range.
 func (c Acquire) Validate() error {
@@ -38,10 +38,10 @@ func (c Acquire) Validate() error {
 		return fieldError("n", c.N, "1 to %d", concurrency.MaxMaxLimit)
 	case c.TTL < MinTicketTTL || c.TTL > MaxTicketTTL:
 		return fieldError("ttl_ms", c.TTL, "%d to %d", MinTicketTTL, MaxTicketTTL)
-	case len(c.Holder) > MaxEdgeIDLen || !printable(c.Holder):
-		return fieldError("edge_id", shown(c.Holder), "at most %d bytes without control characters", MaxEdgeIDLen)
+	case len(c.Holder) > MaxEdgeIDLen || !isPrintable(c.Holder):
+		return fieldError("edge_id", abbreviate(c.Holder), "at most %d bytes without control characters", MaxEdgeIDLen)
 	}
-	return checkRequest(c.Policy, c.Key, "n", c.N)
+	return validateRequest(c.Policy, c.Key, "n", c.N)
 }
 
 // Validate has nothing to report.
@@ -76,10 +76,10 @@ func (r *reader) permits() int64 {
 	return n
 }
 
-var acquireCommand = commandOf(KindAcquire, (*reader).acquire, itself,
+var acquireCommand = newCommandSpec(KindAcquire, (*reader).acquire, asCommand,
 	func(m *Machine, c Acquire) Result { return m.concurrency.acquire(c) })
 
-var releaseTicketCommand = commandOf(KindGiveUp, (*reader).releaseTicket, itself,
+var releaseTicketCommand = newCommandSpec(KindReleaseTicket, (*reader).releaseTicket, asCommand,
 	func(m *Machine, c ReleaseTicket) Result { return m.concurrency.releaseTicket(c) })
 
 // A Permit is the answer to an Acquire. With a Token the permits are held. Without one the
@@ -127,5 +127,5 @@ func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 		}
 		a.Token, a.TTL = t.token, end-e.m.now-clock.Resolution
 	}
-	return Result{Own: Own{Permit: a}}
+	return Result{ResultDetails: ResultDetails{Permit: a}}
 }

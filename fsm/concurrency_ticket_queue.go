@@ -140,7 +140,7 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 		t.token = e.nextToken()
 		e.queues.add(next.id, t)
 		l = e.queues.forKey(p.guard.id, key) // NB: it may be a new one
-		e.m.out.Served = true
+		e.m.outcome.TicketServed = true
 	}
 	e.editSharedLimit(p, key) // which gives edges what is free now
 }

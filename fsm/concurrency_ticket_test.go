@@ -92,7 +92,7 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 		}
 		want := &modelQueue{limit: rapid.Int64Range(1, 3).Draw(t, "limit")}
 		m, now := New(), clock.Millis(5000)
-		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{lockPolicy("p", int(want.limit), perKey)}})
 		tokens := map[TicketID]uint64{}
 		newest := uint64(0)
@@ -152,7 +152,7 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 			if got.Token != 0 {
 				newest = max(newest, got.Token)
 			}
-			if err := m.Consistent(); err != nil {
+			if err := m.CheckConsistency(); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -188,8 +188,8 @@ func TestSlotsAndPermitsShareTheLimit(t *testing.T) {
 		t.Errorf("a permit was given out beyond the ceiling, or its holder is not told: %+v", p)
 	}
 	out := j.apply(&Release{LeaseID: slot.LeaseID})
-	if p := j.acquire("p", 2, 5000); p.Token == 0 || !out.Served {
-		t.Errorf("the slot went back, and who waited has %+v, told: %v", p, out.Served)
+	if p := j.acquire("p", 2, 5000); p.Token == 0 || !out.TicketServed {
+		t.Errorf("the slot went back, and who waited has %+v, told: %v", p, out.TicketServed)
 	}
 	j.apply(ReleaseTicket{TicketID{1}})
 	j.acquire("p", 3, 5000)
@@ -237,7 +237,7 @@ func TestTicketsFollowTheirPolicy(t *testing.T) {
 	held := j.acquire("p", 1, 5000)
 	j.acquire("p", 2, 5000)
 	j.acquire("p", 3, 5000)
-	if out := j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 2, false)}}); !out.Served {
+	if out := j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 2, false)}}); !out.TicketServed {
 		t.Error("there is a permit more, and nobody was served")
 	}
 	if a, b := j.acquire("p", 2, 5000), j.acquire("p", 3, 5000); a.Token == 0 || b.Token != 0 {
@@ -330,7 +330,7 @@ func TestTombstonesAreBounded(t *testing.T) {
 		for i := from; i < to; i++ {
 			b.Add(ReleaseTicket{ticket(i)})
 		}
-		if _, err := m.Apply(m.Index()+1, b.Seal(1000, 1), false); err != nil {
+		if _, err := m.Apply(m.Index()+1, b.Finish(1000, 1), false); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -36,12 +36,12 @@ var tombstoneTable = tableSpec[tombstone]{
 		id := r.fixed(len(TicketID{}))
 		return id, &tombstone{expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + tombstoneTTL))), order: r.uvarint()}
 	},
-	valid: func(m *Machine, id string, t *tombstone) error { return m.concurrency.checkTombstone(id, t) },
-	step:  func(t *tombstone, before, now clock.Millis) { t.expiresAt += now - before },
+	validate:    func(m *Machine, id string, t *tombstone) error { return m.concurrency.checkTombstone(id, t) },
+	onClockStep: func(t *tombstone, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
-		unheld: true,
-		remake: func(m *Machine) { m.concurrency.orderTombstones() },
-		check:  func(m *Machine) error { return m.concurrency.checkTombstoneOrder() },
+		ignoredByIdle: true,
+		rebuild:       func(m *Machine) { m.concurrency.orderTombstones() },
+		check:         func(m *Machine) error { return m.concurrency.checkTombstoneOrder() },
 	},
 }
 

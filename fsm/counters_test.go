@@ -17,12 +17,12 @@ func TestCountersDoNotOverflow(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("unlimited", escrow.MaxCredits, 1000))
 	x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}
 	for i := range keys {
-		x.Asks = append(x.Asks, Ask{Policy: "unlimited", Key: fmt.Sprint(i), Need: escrow.MaxCredits, Want: escrow.MaxCredits})
+		x.Leases = append(x.Leases, LeaseRequest{Policy: "unlimited", Key: fmt.Sprint(i), Need: escrow.MaxCredits, Want: escrow.MaxCredits})
 	}
 	j.apply(x)
 	_, all := j.m.Policies()
 	c := all[0].Counters
-	if c.LiveKeys != keys || c.LiveCapacity != math.MaxInt64 || c.LiveOut != math.MaxInt64 || c.GrantedTotal != math.MaxInt64 {
+	if c.LiveKeys != keys || c.LiveCapacity != math.MaxInt64 || c.LiveOutstanding != math.MaxInt64 || c.GrantedTotal != math.MaxInt64 {
 		t.Errorf("counters %+v, want %d keys and the rest at its largest", c, keys)
 	}
 	j.m = thaw(t, j.m.Freeze())
@@ -31,14 +31,14 @@ func TestCountersDoNotOverflow(t *testing.T) {
 		j.apply()
 	}
 	_, all = j.m.Policies()
-	if c := all[0].Counters; c.LiveKeys != 0 || c.LiveCapacity != 0 || c.LiveOut != 0 {
+	if c := all[0].Counters; c.LiveKeys != 0 || c.LiveCapacity != 0 || c.LiveOutstanding != 0 {
 		t.Errorf("counters %+v after the last window, want nothing live", c)
 	}
 }
 
 func TestSumIsExact(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		var s sum
+		var s sum128
 		want := new(big.Int)
 		for _, n := range rapid.SliceOf(rapid.Int64Range(0, math.MaxInt64)).Draw(t, "numbers") {
 			s.add(escrow.Credits(n))

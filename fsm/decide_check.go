@@ -39,7 +39,7 @@ func (c *Check) Validate() error {
 	return checkAmount("cost", c.Cost)
 }
 
-var checkCommand = countable(command{
+var checkCommand = allowIdempotent(commandSpec{
 	kind: KindCheck,
 	read: func(r *reader) Command {
 		v := r.checkHead()
@@ -54,7 +54,7 @@ var checkCommand = countable(command{
 			r.key()
 		}
 	},
-	run: (*Machine).check, expect: (*Machine).expectCheck,
+	run: (*Machine).runCheck, expect: (*Machine).expectCheck,
 })
 
 func (c *Check) append(b []byte) []byte {
@@ -74,31 +74,31 @@ func (r *reader) checkHead() checkView {
 	return checkView{policy: r.bytes(policy.MaxNameLen), cost: r.amount(), keys: int(r.count(MaxCheckKeys))}
 }
 
-// A keyAt is a key to charge, and the place of its record.
-type keyAt struct {
+// A locatedKey is a key to charge, and the place of its record.
+type locatedKey struct {
 	key []byte // in the entry
 	at  cow.Location
 }
 
-// check charges the keys of a Check. It reads all of them, also if the policy
+// runCheck charges the keys of a Check. It reads all of them, also if the policy
 // refuses, since the next command follows them.
-func (m *Machine) check(r *reader, res *Result) error {
+func (m *Machine) runCheck(r *reader, res *Result) error {
 	c := r.checkHead()
 	if r.err != nil {
 		return r.err
 	}
-	p, err := m.anyOperand(c.policy, policy.Check)
+	p, err := m.policyFor(c.policy, policy.Check)
 	if err == nil && p.inherited {
 		*res, err = m.regions.runCheck(p, c, r)
 		return err
 	}
-	var unwanted strategy.Decision
+	var discarded strategy.Decision
 	res.Err = err
-	if m.wanted && err == nil {
-		res.Decisions = m.room(c.keys)
+	if m.wantResults && err == nil {
+		res.Decisions = m.allocDecisions(c.keys)
 	}
 	for done := 0; done < c.keys; {
-		keys := m.work.keys[:min(c.keys-done, len(m.work.keys))]
+		keys := m.scratch.keys[:min(c.keys-done, len(m.scratch.keys))]
 		for i := range keys {
 			keys[i].key = r.key()
 		}
@@ -106,14 +106,14 @@ func (m *Machine) check(r *reader, res *Result) error {
 			return r.err
 		}
 		if err == nil {
-			m.find(p, keys)
+			m.locateKeys(p, keys)
 			for i := range keys {
-				d := &unwanted
-				if m.wanted {
+				d := &discarded
+				if m.wantResults {
 					d = &res.Decisions[done+i]
 				}
-				if err := m.charge(p, &keys[i], c.cost, d); err != nil && m.wanted {
-					res.record(done+i, *d, err)
+				if err := m.charge(p, &keys[i], c.cost, d); err != nil && m.wantResults {
+					res.setDecision(done+i, *d, err)
 				}
 			}
 		}
@@ -132,25 +132,25 @@ type finder interface {
 // finderOf returns the table with the records of a policy that has a strategy, and their id.
 func (m *Machine) finderOf(p *policyState) (finder, uint32) {
 	switch {
-	case p.ledger:
+	case p.hasLedgers:
 		return m.ledgers.finder(), p.id
 	case p.Kind == policy.Fair:
-		return m.fair.finder(), p.states
+		return m.fair.finder(), p.statesID
 	}
-	return m.rates.finder(), p.states
+	return m.rates.finder(), p.statesID
 }
 
-// spotOf returns the place of the record of a key.
-func (m *Machine) spotOf(p *policyState, key []byte) cow.Location {
+// locateKey returns the place of the record of a key.
+func (m *Machine) locateKey(p *policyState, key []byte) cow.Location {
 	t, id := m.finderOf(p)
-	return t.Locate(m.budgetKey(id, key))
+	return t.Locate(m.tableKey(id, key))
 }
 
-// find looks up where the keys of a policy belong, and prefetches their records.
-func (m *Machine) find(p *policyState, keys []keyAt) {
+// locateKeys looks up where the keys of a policy belong, and prefetches their records.
+func (m *Machine) locateKeys(p *policyState, keys []locatedKey) {
 	t, id := m.finderOf(p)
 	for i := range keys {
-		keys[i].at = t.Locate(m.budgetKey(id, keys[i].key))
+		keys[i].at = t.Locate(m.tableKey(id, keys[i].key))
 		if len(keys) > 1 {
 			t.Expect(keys[i].at)
 		}
@@ -158,7 +158,7 @@ func (m *Machine) find(p *policyState, keys []keyAt) {
 	t.Prefetch()
 }
 
-// expectCheck implements command.expect. With several keys Machine.find reads ahead.
+// expectCheck implements command.expect. With several keys Machine.locateKeys reads ahead.
 func (m *Machine) expectCheck(r *reader) bool {
 	c := r.checkHead()
 	p := m.policies.Edit(c.policy)
@@ -166,15 +166,15 @@ func (m *Machine) expectCheck(r *reader) bool {
 		return false
 	}
 	t, id := m.finderOf(p)
-	t.Expect(t.Locate(m.budgetKey(id, r.key())))
+	t.Expect(t.Locate(m.tableKey(id, r.key())))
 	return true
 }
 
 // charge spends a cost on a key of a policy that has a strategy, or denies it, and stores that in d.
 // An error means that there is no room for the key: nothing was spent.
-func (m *Machine) charge(p *policyState, k *keyAt, cost int64, d *strategy.Decision) (err error) {
+func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) (err error) {
 	switch {
-	case p.ledger:
+	case p.hasLedgers:
 		err = m.ledgers.charge(p, k, escrow.Credits(cost), d)
 	case p.Kind == policy.Fair:
 		*d, err = m.fair.charge(p, k, escrow.Credits(cost), false)
@@ -187,15 +187,17 @@ func (m *Machine) charge(p *policyState, k *keyAt, cost int64, d *strategy.Decis
 	return err
 }
 
-// room returns memory for n decisions.
-func (m *Machine) room(n int) []strategy.Decision { return cut(&m.work.slab, n, 64) }
+// allocDecisions returns memory for n decisions.
+func (m *Machine) allocDecisions(n int) []strategy.Decision {
+	return allocFromSlab(&m.scratch.decisionSlab, n, 64)
+}
 
-// cut returns memory for n values. It cuts them off a piece for at least so many, to allocate less often.
-func cut[T any](piece *[]T, n, least int) []T {
-	if n > len(*piece) {
-		*piece = make([]T, max(n, least))
+// allocFromSlab returns memory for n values. It cuts them off a piece for at least so many, to allocate less often.
+func allocFromSlab[T any](slab *[]T, n, minSlab int) []T {
+	if n > len(*slab) {
+		*slab = make([]T, max(n, minSlab))
 	}
-	d := (*piece)[:n:n]
-	*piece = (*piece)[n:]
+	d := (*slab)[:n:n]
+	*slab = (*slab)[n:]
 	return d
 }

@@ -69,7 +69,7 @@ func (c *Consume) append(b []byte) []byte {
 	})
 }
 
-var consumeCommand = countable(commandOf(KindConsume, (*reader).consume, itself, (*Machine).consume))
+var consumeCommand = allowIdempotent(newCommandSpec(KindConsume, (*reader).consume, asCommand, (*Machine).consume))
 
 func (r *reader) consume() *Consume {
 	parts := readList(r, MaxParts, func(r *reader) Part {
@@ -84,8 +84,8 @@ func (r *reader) consume() *Consume {
 	return &Consume{Parts: parts}
 }
 
-var consumedReply = replyForm{
-	is: func(r *Result) bool { return r.Consumed != nil },
+var consumedReply = replyCodec{
+	matches: func(r *Result) bool { return r.Consumed != nil },
 	append: func(b []byte, r *Result) []byte {
 		b = decisionsReply.append(b, r)
 		for _, x := range r.Consumed.Balances {
@@ -106,7 +106,7 @@ var consumedReply = replyForm{
 func (m *Machine) consume(c *Consume) Result {
 	policies := make([]*policyState, len(c.Parts))
 	for i, part := range c.Parts {
-		p, err := m.anyOperand([]byte(part.Policy), policy.Consume)
+		p, err := m.policyFor([]byte(part.Policy), policy.Consume)
 		if err != nil {
 			return Result{Err: err}
 		}
@@ -116,7 +116,7 @@ func (m *Machine) consume(c *Consume) Result {
 		policies[i] = p
 	}
 	balances := make([]Balance, len(c.Parts))
-	res := Result{Decisions: m.room(len(c.Parts)), Own: Own{Consumed: &Consumed{balances}}}
+	res := Result{Decisions: m.allocDecisions(len(c.Parts)), ResultDetails: ResultDetails{Consumed: &Consumed{balances}}}
 	for i, part := range c.Parts {
 		p, key, cost := policies[i], []byte(part.Key), escrow.Credits(part.Cost)
 		if p.inherited {
@@ -130,7 +130,7 @@ func (m *Machine) consume(c *Consume) Result {
 			d, err = m.tokens.consume(p, key, cost)
 		case p.Kind == policy.Fair:
 			d, err = m.fair.consume(p, key, cost)
-		case p.ledger:
+		case p.hasLedgers:
 			d, balances[i], err = m.ledgers.consume(p, key, cost, escrow.Credits(part.Limit))
 		default:
 			d, err = m.rates.consume(p, key, cost)
@@ -138,7 +138,7 @@ func (m *Machine) consume(c *Consume) Result {
 		if err == nil && cost > 0 && !d.Allowed {
 			p.Counters.refused++
 		}
-		res.record(i, d, err)
+		res.setDecision(i, d, err)
 	}
 	return res
 }

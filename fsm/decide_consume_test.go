@@ -44,7 +44,7 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 			j.now += clock.Millis(rapid.SampledFrom([]int{0, 1, 30, 400}).Draw(t, "later"))
 			key := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key")
 			cost := rapid.SampledFrom([]int64{0, 1, 5, 21, strategy.MaxCost}).Draw(t, "cost")
-			c := &Once{ID: OnceID{i}, Do: &Consume{Parts: []Part{{name, key, cost, 0}, {name, key, 0, 0}}}}
+			c := &Idempotent{Key: IdempotencyKey{i}, Command: &Consume{Parts: []Part{{name, key, cost, 0}, {name, key, 0, 0}}}}
 			res := j.apply(c, c, &Check{name, []string{key}, 1}).Results
 			first, again := res[0].Consumptions(), res[1].Consumptions()
 			if !reflect.DeepEqual(first, again) {

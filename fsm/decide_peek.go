@@ -15,11 +15,11 @@ import (
 // runs.
 func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, error) {
 	now = max(now, m.now)
-	p, err := m.strict(name, policy.Peek)
+	p, err := m.localPolicyForRead(name, policy.Peek)
 	if err != nil {
 		return strategy.Decision{}, err
 	}
-	if !p.ledger {
+	if !p.hasLedgers {
 		return p.rate.Peek(m.rates.stateOf(p, key), int64(now)), nil
 	}
 	left, w := m.ledgers.creditsLeft(p, key, now)
@@ -34,14 +34,14 @@ func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, e
 // could make now, and when more. The time and the errors are as in Peek.
 func (m *Machine) Forecast(name, key string, cost int64, now clock.Millis) (strategy.Forecast, error) {
 	now = max(now, m.now)
-	p, err := m.strict(name, policy.Forecast)
+	p, err := m.localPolicyForRead(name, policy.Forecast)
 	if err != nil {
 		return strategy.Forecast{}, err
 	}
 	if err := checkAmount("cost", cost); err != nil {
 		return strategy.Forecast{}, err
 	}
-	if !p.ledger {
+	if !p.hasLedgers {
 		return p.rate.Forecast(m.rates.stateOf(p, key), int64(now), strategy.Cost(cost)), nil
 	}
 	left, w := m.ledgers.creditsLeft(p, key, now)

@@ -43,7 +43,7 @@ func (c *Stack) Validate() error {
 		return fieldError("parts", fmt.Sprintf("%d of them", n), "1 to %d", MaxParts)
 	}
 	for _, p := range c.Parts {
-		if err := checkRequest(p.Policy, p.Key, "cost", p.Cost); err != nil {
+		if err := validateRequest(p.Policy, p.Key, "cost", p.Cost); err != nil {
 			return err
 		}
 		if p.Limit < 0 || p.Limit > strategy.MaxCost {
@@ -61,7 +61,7 @@ func (c *Stack) append(b []byte) []byte {
 	return b
 }
 
-var stackCommand = countable(command{
+var stackCommand = allowIdempotent(commandSpec{
 	kind: KindStack,
 	read: func(r *reader) Command {
 		c := new(Stack)
@@ -72,14 +72,14 @@ var stackCommand = countable(command{
 	},
 	skip: func(r *reader) { r.stack(func(amountView, int64) {}) },
 	run: func(m *Machine, r *reader, res *Result) error {
-		m.work.parts = m.work.parts[:0]
+		m.scratch.parts = m.scratch.parts[:0]
 		anyOf := r.stack(func(v amountView, limit int64) {
-			m.work.parts = append(m.work.parts, partAt{policy: v.policy, keyAt: keyAt{key: v.key}, cost: v.n, limit: limit})
+			m.scratch.parts = append(m.scratch.parts, stackPart{policyName: v.policy, locatedKey: locatedKey{key: v.key}, cost: v.n, limit: limit})
 		})
 		if r.err != nil {
 			return r.err
 		}
-		*res = m.stack(m.work.parts, anyOf)
+		*res = m.decideStack(m.scratch.parts, anyOf)
 		return nil
 	},
 })
@@ -92,76 +92,76 @@ func (r *reader) stack(each func(v amountView, limit int64)) (anyOf bool) {
 		r.fail("a stack has no parts")
 	}
 	for ; n > 0 && r.err == nil; n-- {
-		each(r.amountOf(), int64(r.count(strategy.MaxCost)))
+		each(r.amountView(), int64(r.count(strategy.MaxCost)))
 	}
 	return anyOf
 }
 
-// A partAt is a part that is being decided.
-type partAt struct {
-	policy []byte // in the entry
-	keyAt
-	cost  int64
-	limit int64 // see Part
-	under *policyState
-	first int  // the first part with this policy and key, which has the cost of all
-	fresh bool // to charge it makes a record
+// A stackPart is a part that is being decided.
+type stackPart struct {
+	policyName []byte // in the entry
+	locatedKey
+	cost        int64
+	limit       int64 // see Part
+	policy      *policyState
+	first       int  // the first part with this policy and key, which has the cost of all
+	needsRecord bool // to charge it makes a record
 	strategy.Decision
 }
 
-// stack tests all parts, and then charges them. No two of them draw from the same credits, so each charge
+// decideStack tests all parts, and then charges them. No two of them draw from the same credits, so each charge
 // does what its test said.
-func (m *Machine) stack(parts []partAt, anyOf bool) Result {
-	if err := m.findParts(parts); err != nil {
+func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
+	if err := m.resolveParts(parts); err != nil {
 		return Result{Err: err}
 	}
 	some, all := false, true
 	for i := range parts {
 		if x := &parts[i]; x.first == i {
-			if err := m.test(x); err != nil {
+			if err := m.testPart(x); err != nil {
 				return Result{Err: err}
 			}
 			some, all = some || x.Allowed, all && x.Allowed
 		}
 	}
 	if all || some && anyOf {
-		if err := m.roomForParts(parts); err != nil {
+		if err := m.checkPartsCapacity(parts); err != nil {
 			return Result{Err: err}
 		}
 		m.chargeParts(parts, true)
 	}
 	m.chargeParts(parts, false) // takes nothing: it counts the refusals, and says when to ask again
-	if !m.wanted {
+	if !m.wantResults {
 		return Result{}
 	}
-	res := Result{Decisions: m.room(len(parts))}
+	res := Result{Decisions: m.allocDecisions(len(parts))}
 	for i := range parts {
 		res.Decisions[i] = parts[parts[i].first].Decision
 	}
 	return res
 }
 
-// findParts looks up the policies, and adds up the costs of parts that are the same.
-func (m *Machine) findParts(parts []partAt) (err error) {
+// resolveParts looks up the policies, and adds up the costs of parts that are the same.
+func (m *Machine) resolveParts(parts []stackPart) (err error) {
 	for i := range parts {
 		x := &parts[i]
-		x.under, err = m.operand(x.policy, policy.Check)
+		x.policy, err = m.localPolicy(x.policyName, policy.Check)
 		if err != nil {
 			return err
 		}
-		if err := x.under.checkPartLimit(x.limit); err != nil {
+		if err := x.policy.checkPartLimit(x.limit); err != nil {
 			return err
 		}
-		x.at = m.spotOf(x.under, x.key)
-		x.first = slices.IndexFunc(parts, func(y partAt) bool {
-			return y.under == x.under && (x.under.Kind == policy.Fair || bytes.Equal(y.key, x.key))
+		x.at = m.locateKey(x.policy, x.key)
+		x.first = slices.IndexFunc(parts, func(y stackPart) bool {
+			return y.policy == x.policy && (x.policy.Kind == policy.Fair || bytes.Equal(y.key, x.key))
 		})
 		if x.first == i {
 			continue
 		}
 		first := &parts[x.first]
 		if !bytes.Equal(first.key, x.key) { // what one may have depends on what the other took
-			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", x.policy), "one for a request")
+			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", x.policyName), "one for a request")
 		}
 		first.limit = min(cmp.Or(first.limit, x.limit), cmp.Or(x.limit, first.limit))
 		first.cost += x.cost
@@ -174,42 +174,42 @@ func (m *Machine) findParts(parts []partAt) (err error) {
 
 // checkPartLimit returns an error if a Part under this policy cannot have this Limit.
 func (p *policyState) checkPartLimit(limit int64) error {
-	if limit > 0 && (!p.ledger || p.Kind != policy.Plain) {
+	if limit > 0 && (!p.hasLedgers || p.Kind != policy.Plain) {
 		return fieldError("limit", limit, "none: policy %q is no plain fixedWindow or quota with windows", p.Name)
 	}
 	return nil
 }
 
-// test finds out whether a part has enough, and what it has left. It charges nothing. But a tenant
+// testPart finds out whether a part has enough, and what it has left. It charges nothing. But a tenant
 // has asked, as after a denial, and an error says that there is no room for it.
-func (m *Machine) test(x *partAt) (err error) {
-	switch p := x.under; {
-	case p.ledger:
+func (m *Machine) testPart(x *stackPart) (err error) {
+	switch p := x.policy; {
+	case p.hasLedgers:
 		m.ledgers.testPart(x)
 	case p.Kind == policy.Fair:
-		x.Decision, err = m.fair.charge(p, &x.keyAt, escrow.Credits(x.cost), true)
+		x.Decision, err = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
 	default:
 		m.rates.testPart(x)
 	}
 	return err
 }
 
-// roomForParts returns an error unless there is room for all new keys together.
-func (m *Machine) roomForParts(parts []partAt) error {
+// checkPartsCapacity returns an error unless there is room for all new keys together.
+func (m *Machine) checkPartsCapacity(parts []stackPart) error {
 	all := 0
 	for i := range parts {
 		x := &parts[i]
-		x.fresh = x.fresh && x.Allowed
-		if !x.fresh {
+		x.needsRecord = x.needsRecord && x.Allowed
+		if !x.needsRecord {
 			continue
 		}
 		own := 0
 		for j := range i {
-			if parts[j].fresh && parts[j].under == x.under {
+			if parts[j].needsRecord && parts[j].policy == x.policy {
 				own++
 			}
 		}
-		if err := m.roomAfter(x.under, own, all); err != nil {
+		if err := m.checkKeyCapacityAfter(x.policy, own, all); err != nil {
 			m.newKeys++ // so that the sweep makes room
 			return err
 		}
@@ -219,17 +219,17 @@ func (m *Machine) roomForParts(parts []partAt) error {
 }
 
 // chargeParts charges the parts whose test had this outcome.
-func (m *Machine) chargeParts(parts []partAt, allowed bool) {
+func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 	for i := range parts {
 		switch x := &parts[i]; {
 		case x.first != i || x.Allowed != allowed:
 		case x.limit == 0:
-			_ = m.charge(x.under, &x.keyAt, x.cost, &x.Decision) // there is room for the key, or it needs none
+			_ = m.charge(x.policy, &x.locatedKey, x.cost, &x.Decision) // there is room for the key, or it needs none
 		case allowed: // charge does not know the limit, so the decision is that of the test
-			_ = m.charge(x.under, &x.keyAt, x.cost, new(strategy.Decision))
+			_ = m.charge(x.policy, &x.locatedKey, x.cost, new(strategy.Decision))
 			x.Remaining -= x.cost
 		default:
-			x.under.Counters.refused++
+			x.policy.Counters.refused++
 			x.RetryAfter = x.ResetAt - int64(m.now)
 		}
 	}

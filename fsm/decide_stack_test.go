@@ -81,10 +81,10 @@ func TestStackThatFailsChargesNothing(t *testing.T) {
 func TestStackBesideOthers(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), rated("leaky", leaking))
 	j.apply(&Exchange{
-		EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 3, Want: 3}},
+		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 3, Want: 3}},
 	}, &Check{"leaky", []string{"k"}, 1})
 	c := &Stack{Parts: []Part{{"p", "k", 2, 0}, {"leaky", "k", 1, 0}, {"p", "k", 2, 0}}}
-	res := j.apply(&Once{OnceID{1}, c}, &Once{OnceID{1}, c}, c).Results
+	res := j.apply(&Idempotent{IdempotencyKey{1}, c}, &Idempotent{IdempotencyKey{1}, c}, c).Results
 	if d := res[0].Decisions; d[0].Remaining != 3 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
 		t.Errorf("%+v, and repeated %+v", d, res[1].Decisions)
 	}
@@ -113,7 +113,7 @@ func BenchmarkStack(b *testing.B) {
 	j := newJournal(b, DefaultSettings(), fixed("user", 1<<50, 1000), fixed("team", 1<<50, 1000), fixed("org", 1<<50, 1000))
 	var batch Batch
 	batch.Add(&Stack{Parts: []Part{{"user", "ann", 1, 0}, {"team", "red", 1, 0}, {"org", "acme", 1, 0}}})
-	entry := batch.Seal(1, 1)
+	entry := batch.Finish(1, 1)
 	b.ReportAllocs()
 	for b.Loop() {
 		j.index++

@@ -23,7 +23,7 @@ func Decode(entry []byte) (Entry, error) {
 	}
 	e := Entry{Format: h.format, Stamp: h.stamp, Proposer: h.proposer}
 	for range h.count {
-		c, err := r.wholeCommand()
+		c, err := r.decodeCommand()
 		if err != nil {
 			return Entry{}, err
 		}

@@ -12,15 +12,15 @@ import (
 
 func TestDecodeReversesSeal(t *testing.T) {
 	want := []Command{
-		Genesis{ClusterID: "c", Settings: DefaultSettings()},
+		Bootstrap{ClusterID: "c", Settings: DefaultSettings()},
 		Step{To: 5},
-		&Exchange{EdgeID: "e", Incarnation: 1 << 60, Session: 3, Seq: 9, Asks: []Ask{
+		&Exchange{EdgeID: "e", Incarnation: 1 << 60, Session: 3, Seq: 9, Leases: []LeaseRequest{
 			{Policy: "p", Key: "k", Window: 10, Used: 1, Returned: 2, Need: 3, Want: 4}, {Policy: "q", Key: "l"},
 		}},
 		Policies{
 			Put: []policy.Policy{
 				{Name: "p", Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 2},
-			}, Delete: []string{"q"}, Expect: 1,
+			}, Delete: []string{"q"}, ExpectVersion: 1,
 		},
 		Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
@@ -32,14 +32,14 @@ func TestDecodeReversesSeal(t *testing.T) {
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}},
 		&Release{LeaseID: "5-00", Dropped: true},
 		&Heartbeat{LeaseIDs: []string{"a", "b"}},
-		&Once{ID: OnceID{1}, Do: &Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}},
-		Raise{},
+		&Idempotent{Key: IdempotencyKey{1}, Command: &Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}},
+		RaiseClusterVersion{},
 	}
 	var b Batch
 	for _, c := range want {
 		b.Add(c)
 	}
-	entry := b.Seal(1234, 42)
+	entry := b.Finish(1234, 42)
 	got, err := Decode(entry)
 	if err != nil {
 		t.Fatal(err)
@@ -57,18 +57,18 @@ func TestDecodeReversesSeal(t *testing.T) {
 // taken apart, and one that Decode refuses halts a replica.
 func FuzzDecode(f *testing.F) {
 	var b Batch
-	b.Add(Genesis{ClusterID: "c", Settings: DefaultSettings()})
-	b.Add(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Want: 4}}})
-	f.Add(b.Seal(1234, 42))
+	b.Add(Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
+	b.Add(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Want: 4}}})
+	f.Add(b.Finish(1234, 42))
 	b.Reset()
-	b.Add(&Once{Do: &Check{Policy: "p", Keys: []string{"k"}, Cost: 1}})
-	f.Add(b.Seal(1234, 42))
+	b.Add(&Idempotent{Command: &Check{Policy: "p", Keys: []string{"k"}, Cost: 1}})
+	f.Add(b.Finish(1234, 42))
 	b.Reset()
-	f.Add(b.Seal(1, 1))
+	f.Add(b.Finish(1, 1))
 	f.Fuzz(func(t *testing.T, entry []byte) {
 		_, derr := Decode(entry)
 		m := New()
-		m.clusterID, m.level = "c", NewestFormat
+		m.clusterID, m.clusterVersion = "c", NewestFormat
 		_, aerr := m.Apply(1, entry, false)
 		if (derr == nil) != (aerr == nil) {
 			t.Errorf("Decode: %v, Apply: %v", derr, aerr)
@@ -78,19 +78,19 @@ func FuzzDecode(f *testing.F) {
 
 // FuzzAsk: the fast way to read an ask and the plain one give the same.
 func FuzzAsk(f *testing.F) {
-	for _, a := range []Ask{
+	for _, a := range []LeaseRequest{
 		{Policy: "p", Key: "k", Window: 1 << 40, Used: 1, Returned: 2, Need: 128, Want: 400, Expect: 5},
 		{Policy: strings.Repeat("p", policy.MaxNameLen+1)}, {Key: strings.Repeat("k", 127)}, {Key: strings.Repeat("k", 128)},
 		{Window: clock.MaxInstant, Expect: escrow.MaxCredits}, {Window: clock.MaxInstant + 1}, {Used: escrow.MaxCredits + 1}, {Expect: -1},
 	} {
-		f.Add(append(appendAsk(nil, &a), 0, 0))
+		f.Add(append(appendLeaseRequest(nil, &a), 0, 0))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for n := range len(b) + 1 {
-			var got, want askView
+			var got, want leaseRequestView
 			fast, plain := reader{buf: b[:n:n]}, reader{buf: b[:n:n]}
-			fast.ask(&got)
-			plain.anyAsk(&want)
+			fast.leaseRequest(&got)
+			plain.leaseRequestSlow(&want)
 			if !reflect.DeepEqual(got, want) || len(fast.buf) != len(plain.buf) || (fast.err == nil) != (plain.err == nil) {
 				t.Fatalf("%x is read as %+v, %v; want %+v, %v", b[:n], got, fast.err, want, plain.err)
 			}

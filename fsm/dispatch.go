@@ -2,15 +2,15 @@ package fsm
 
 import "fmt"
 
-// A command describes one kind of Command for the machine.
-type command struct {
-	kind    Kind
-	since   Format // the first format that has it; 0 is OldestFormat
-	once    bool   // it may be in a Once
-	audited bool   // it may be in an Audited
-	nonce   int    // how many of its last bytes are random, and differ each time it is tried
-	read    func(*reader) Command
-	skip    func(*reader) // reads it without executing it
+// A commandSpec describes one kind of Command for the machine.
+type commandSpec struct {
+	kind             Kind
+	since            Format // the first format that has it; 0 is OldestFormat
+	allowsIdempotent bool   // it may be in a Once
+	allowsAudited    bool   // it may be in an Audited
+	nonceLen         int    // how many of its last bytes are random, and differ each time it is tried
+	read             func(*reader) Command
+	skip             func(*reader) // reads it without executing it
 	// run executes it, and fills in a zero Result. An error means that it cannot be read. If the command is
 	// refused, that is in the Result.
 	run func(*Machine, *reader, *Result) error
@@ -19,12 +19,12 @@ type command struct {
 	expect func(*Machine, *reader) bool
 }
 
-// commandOf returns the row of a command that is read as a V and then executed.
+// newCommandSpec returns the row of a command that is read as a V and then executed.
 // The strings of a V may be part of the entry. whole makes a Command of it.
-func commandOf[V any](k Kind, read func(*reader) V, whole func(V) Command, run func(*Machine, V) Result) command {
-	return command{
+func newCommandSpec[V any](k Kind, read func(*reader) V, toCommand func(V) Command, run func(*Machine, V) Result) commandSpec {
+	return commandSpec{
 		kind: k,
-		read: func(r *reader) Command { return whole(read(r)) },
+		read: func(r *reader) Command { return toCommand(read(r)) },
 		skip: func(r *reader) { read(r) },
 		run: func(m *Machine, r *reader, res *Result) error {
 			v := read(r)
@@ -37,23 +37,23 @@ func commandOf[V any](k Kind, read func(*reader) V, whole func(V) Command, run f
 	}
 }
 
-// itself is whole for commands that are read as a Command.
-func itself[C Command](c C) Command { return c }
+// asCommand is whole for commands that are read as a Command.
+func asCommand[C Command](c C) Command { return c }
 
-// countable marks a command that may be in a Once.
-func countable(c command) command {
-	c.once = true
+// allowIdempotent marks a command that may be in a Once.
+func allowIdempotent(c commandSpec) commandSpec {
+	c.allowsIdempotent = true
 	return c
 }
 
-// byHand marks a command that a person may ask for, so that it may be in an Audited.
-func byHand(c command) command {
-	c.audited = true
+// allowAudited marks a command that a person may ask for, so that it may be in an Audited.
+func allowAudited(c commandSpec) commandSpec {
+	c.allowsAudited = true
 	return c
 }
 
 // commands are the rows of all commands, by kind. Those without a run do not exist.
-var commands = func() (all [256]command) {
+var commands = func() (all [256]commandSpec) {
 	for _, c := range commandList {
 		if all[c.kind].run != nil {
 			panic(fmt.Sprintf("fsm: command kind %d is there twice", c.kind))
@@ -66,14 +66,14 @@ var commands = func() (all [256]command) {
 
 // command reads the kind of a command and returns its row. It returns nil if
 // the format does not have it.
-func (r *reader) command() *command {
+func (r *reader) command() *commandSpec {
 	k := Kind(r.u8())
 	if r.err != nil {
 		return nil
 	}
 	switch c := &r.commands[k]; {
 	case c.run == nil:
-		r.accept(fmt.Errorf("command kind %d is unknown to this version", k))
+		r.failOn(fmt.Errorf("command kind %d is unknown to this version", k))
 	case c.since > r.format:
 		r.fail(fmt.Sprintf("command kind %d is not in log format %d", k, r.format))
 	default:
@@ -89,8 +89,8 @@ func (r *reader) skip() {
 	}
 }
 
-// wholeCommand reads one command.
-func (r *reader) wholeCommand() (Command, error) {
+// decodeCommand reads one command.
+func (r *reader) decodeCommand() (Command, error) {
 	c := r.command()
 	if c == nil {
 		return nil, r.err
@@ -99,14 +99,14 @@ func (r *reader) wholeCommand() (Command, error) {
 	return whole, r.err
 }
 
-// Since returns the first format that has a command. The level of a cluster
+// MinFormat returns the first format that has a command. The level of a cluster
 // must be at least that before the command is proposed.
-func Since(c Command) Format {
-	if once, ok := c.(*Once); ok {
-		return max(commands[KindOnce].since, Since(once.Do))
+func MinFormat(c Command) Format {
+	if once, ok := c.(*Idempotent); ok {
+		return max(commands[KindIdempotent].since, MinFormat(once.Command))
 	}
 	if a, ok := c.(*Audited); ok && a.Command != nil {
-		return max(commands[KindAudited].since, Since(a.Command))
+		return max(commands[KindAudited].since, MinFormat(a.Command))
 	}
 	return commands[c.kind()].since
 }

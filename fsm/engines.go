@@ -44,19 +44,19 @@ func newEngines(m *Machine) engines {
 
 // tables lists all tables, in the order of their records in a snapshot.
 var tables = [...]anyTable{
-	&policyTable, &sessionTable, &budgetTable, &cellTable, &meterTable, &slotTable, &answerTable, &auditTable,
+	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable,
 }
 
 // commandList lists all commands.
 var commandList = slices.Concat(
 	machineCommands,
-	[]command{checkCommand, stackCommand, consumeCommand}, // the policy selects the engine
-	[]command{exchangeCommand, reserveCommand},
-	[]command{debitCommand},
-	[]command{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, exchangeWithReportsCommand},
-	[]command{onceCommand},
-	[]command{auditedCommand},
+	[]commandSpec{checkCommand, stackCommand, consumeCommand}, // the policy selects the engine
+	[]commandSpec{exchangeCommand, reserveCommand},
+	[]commandSpec{debitCommand},
+	[]commandSpec{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, exchangeWithReportsCommand},
+	[]commandSpec{idempotentCommand},
+	[]commandSpec{auditedCommand},
 	regionCommands,
 )
 
@@ -64,7 +64,7 @@ var commandList = slices.Concat(
 // entry, so that no command sees an expired record. Machine.sweep removes other records lazily.
 func (m *Machine) expireRecords() {
 	m.concurrency.expireRecords()
-	m.idempotency.expireAnswers()
+	m.idempotency.expireResponses()
 }
 
 // prepareEngines lets each engine derive what it needs from a policy. It returns the first reason
@@ -79,10 +79,10 @@ func (m *Machine) prepareEngines(p *policyState) error {
 	)
 }
 
-// enact lets each engine follow a change of a policy. p is the policy from now on, and before is
+// applyPolicyToEngines lets each engine follow a change of a policy. p is the policy from now on, and before is
 // what it was.
-func (m *Machine) enact(p *policyState, before *policy.Policy) {
-	m.enactStates(p, before)
+func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
+	m.updateKeyStates(p, before)
 	m.concurrency.applyPolicy(p)
 	m.tokens.applyPolicy(p, before)
 	m.fair.applyPolicy(p)

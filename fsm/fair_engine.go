@@ -54,7 +54,7 @@ type allocator interface {
 }
 
 // accountTable counts what tenants have of the budgets that they share.
-var accountTable = statesOf(tableSpec[account]{
+var accountTable = keyStateTable(tableSpec[account]{
 	name: "account", record: recordAccount, shards: budgetShards,
 	table: func(s *state) **cow.Table[account] { return &s.fair.accounts },
 	append: func(b []byte, key string, a *account) []byte {
@@ -76,30 +76,30 @@ var accountTable = statesOf(tableSpec[account]{
 			Demand: fair.Demand{Expect: escrow.Credits(r.count(uint64(fair.MaxExpected))), Edges: int32(r.count(math.MaxInt32))},
 		}}
 	},
-	valid: func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
-	owner: func(a *account) uint32 { return a.policy },
-	gone: func(m *Machine, a *account) {
+	validate: func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
+	owner:    func(a *account) uint32 { return a.policy },
+	onRemove: func(m *Machine, a *account) {
 		if x := m.fair.allocators[a.policy]; x != nil {
 			x.Remove(&a.Account)
 		}
 	},
 	image: images[account](func(img *Image) []AccountImage { return img.Accounts }),
 	hooks: hooks{
-		remake: func(m *Machine) { m.fair.rebuildAllocators() },
-		check:  func(m *Machine) error { return m.fair.checkAllocators() },
+		rebuild: func(m *Machine) { m.fair.rebuildAllocators() },
+		check:   func(m *Machine) error { return m.fair.checkAllocators() },
 	},
 }, stateRule{
-	has:  func(p *policy.Policy) bool { return p.Kind == policy.Fair },
-	same: func(before, after *policy.Policy) bool { return !restarts(before, after) },
+	has:        func(p *policy.Policy) bool { return p.Kind == policy.Fair },
+	compatible: func(before, after *policy.Policy) bool { return !restartsWindows(before, after) },
 }, func(a *account) clock.Millis { return a.expiresAt })
 
 // preparePolicy builds the weights of a Fair policy, and returns an error if it has no valid windows.
 func (*fairEngine) preparePolicy(p *policyState) error {
-	p.scale = nil
+	p.weights = nil
 	if p.Kind != policy.Fair {
 		return nil
 	}
-	p.scale = p.Sharing.Weights.Table()
+	p.weights = p.Sharing.Weights.Table()
 	return p.checkWindows()
 }
 
@@ -119,13 +119,13 @@ func (e *fairEngine) finder() finder { return e.accounts }
 
 // allocatorOf returns the pot of a Fair policy.
 func (e *fairEngine) allocatorOf(p *policyState) allocator {
-	x := e.allocators[p.states]
+	x := e.allocators[p.statesID]
 	if x == nil {
 		x = new(fair.Allocator)
 		if p.Sharing.Reference {
 			x = new(fair.Reference)
 		}
-		e.allocators[p.states] = x
+		e.allocators[p.statesID] = x
 	}
 	return x
 }
@@ -154,9 +154,9 @@ func (p *policyState) windowStart(number int64) clock.Millis {
 }
 
 // charge spends a cost on a tenant of a Fair policy. With dry it only says whether it could.
-func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dryRun bool) (strategy.Decision, error) {
-	if p.sealed(nil, e.m.now) {
-		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - e.m.now)}, nil
+func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, dryRun bool) (strategy.Decision, error) {
+	if p.isOnHold(nil, e.m.now) {
+		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}, nil
 	}
 	a, err := e.editAccount(p, k)
 	if err != nil {
@@ -171,9 +171,9 @@ func (e *fairEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, dryRu
 	switch {
 	case dryRun:
 	case r.Allowed:
-		p.Counters.spent(cost, 0)
+		p.Counters.addWithoutHolder(cost, 0)
 	case !r.Exhausted:
-		p.Counters.forOthers++
+		p.Counters.refusedForOthers++
 	}
 	return strategy.Decision{
 		Allowed: r.Allowed, Limit: int64(r.Allowance), Remaining: int64(r.Left),
@@ -189,7 +189,7 @@ func (p *policyState) fairRequest(tenant []byte, cost escrow.Credits, now clock.
 		Elapsed: now - w.Start,
 		Length:  w.End - w.Start,
 		Limit:   p.Limit,
-		Weight:  p.scale.Lookup(tenant),
+		Weight:  p.weights.Lookup(tenant),
 		Cost:    cost,
 	}
 }
@@ -204,16 +204,16 @@ func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x
 }
 
 // editAccount returns the account of a tenant, for writing, which may be new.
-func (e *fairEngine) editAccount(p *policyState, k *keyAt) (*account, error) {
-	key := e.m.budgetKey(p.states, k.key)
+func (e *fairEngine) editAccount(p *policyState, k *locatedKey) (*account, error) {
+	key := e.m.tableKey(p.statesID, k.key)
 	if a := e.accounts.EditAt(k.at, key); a != nil {
 		return a, nil
 	}
-	if err := e.m.roomForKey(p); err != nil {
+	if err := e.m.checkKeyCapacity(p); err != nil {
 		return nil, err
 	}
 	p.Counters.states++
-	return e.accounts.PutAt(k.at, key, &account{policy: p.states}, 0), nil
+	return e.accounts.PutAt(k.at, key, &account{policy: p.statesID}, 0), nil
 }
 
 // expectNamedTenants has the tenants that a policy names be expected before they first ask, as if
@@ -223,11 +223,11 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 		return
 	}
 	for name, weight := range p.Sharing.Weights.All() {
-		key := e.m.budgetKey(p.states, []byte(name))
+		key := e.m.tableKey(p.statesID, []byte(name))
 		if policy.IsPattern(name) || e.accounts.Get(key) != nil {
 			continue
 		}
-		k := keyAt{key: []byte(name), at: e.accounts.Locate(key)}
+		k := locatedKey{key: []byte(name), at: e.accounts.Locate(key)}
 		a, err := e.editAccount(p, &k)
 		if err != nil {
 			return
@@ -269,10 +269,10 @@ func (e *fairEngine) checkAllocators() error {
 	}
 	for key, b := range e.m.ledgers.all() {
 		p := e.m.owner(b.policy)
-		if p == nil || p.deleted || p.Kind != policy.Fair || b.longest == 0 || e.m.now >= b.Window().End || p.windowIsStale(b, e.m.now) {
+		if p == nil || p.deleted || p.Kind != policy.Fair || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End || p.windowIsStale(b, e.m.now) {
 			continue
 		}
-		if a := e.accounts.Get(e.m.budgetKey(p.states, []byte(key[4:]))); a == nil || a.Credits < b.Outstanding() {
+		if a := e.accounts.Get(e.m.tableKey(p.statesID, []byte(key[4:]))); a == nil || a.Credits < b.Outstanding() {
 			errs = append(errs, fmt.Errorf("tenant %q has lent %d and its account is %+v", key[4:], b.Outstanding(), a))
 		}
 	}
@@ -286,9 +286,9 @@ func (e *fairEngine) checkAllocators() error {
 
 // consume charges a tenant of a Fair policy.
 func (e *fairEngine) consume(p *policyState, tenant []byte, cost escrow.Credits) (strategy.Decision, error) {
-	k := keyAt{key: tenant, at: e.m.spotOf(p, tenant)}
+	k := locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}
 	d, err := e.charge(p, &k, max(cost, 1), cost == 0)
-	if err != nil || d.Allowed || cost == 0 || p.sealed(nil, e.m.now) {
+	if err != nil || d.Allowed || cost == 0 || p.isOnHold(nil, e.m.now) {
 		return d, err
 	}
 	a, err := e.editAccount(p, &k)
@@ -298,6 +298,6 @@ func (e *fairEngine) consume(p *policyState, tenant []byte, cost escrow.Credits)
 	alloc, req := e.allocatorOf(p), p.fairRequest(tenant, cost, e.m.now)
 	alloc.Overdraw(&a.Account, &req)
 	e.updateExpiry(p, k.at, a, alloc)
-	p.Counters.spent(cost, 0)
+	p.Counters.addWithoutHolder(cost, 0)
 	return d, nil
 }

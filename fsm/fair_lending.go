@@ -22,7 +22,7 @@ type tenantLease struct {
 
 // newTenantLease has a tenant ask for credits to lend.
 func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.Credits) (*tenantLease, error) {
-	k := keyAt{key: tenant, at: e.accounts.Locate(e.m.budgetKey(p.states, tenant))}
+	k := locatedKey{key: tenant, at: e.accounts.Locate(e.m.tableKey(p.statesID, tenant))}
 	a, err := e.editAccount(p, &k)
 	if err != nil {
 		return nil, err
@@ -34,29 +34,29 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 
 // findSupply has the whole limit as its capacity. lend lowers that, since only an acceptable ask
 // may make a tenant active.
-func (e *fairEngine) findSupply(a *askAt) (*budget, error) {
+func (e *fairEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b, err := e.m.ledgers.findSupply(a)
-	a.from.calledIn = a.from.calledIn || a.from.live && a.under.windowIsStale(b, e.m.now)
+	a.supply.draining = a.supply.draining || a.supply.live && a.state.windowIsStale(b, e.m.now)
 	return b, err
 }
 
-// lend implements source.
-func (e *fairEngine) lend(a *askAt, b *budget, ans *Answer) {
-	if a.want == 0 && !a.from.live { // an ask for nothing makes no tenant active
-		e.m.ledgers.answerNothing(ans, a.under, &a.from, a.from.capacity)
+// grant implements source.
+func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
+	if a.want == 0 && !a.supply.live { // an ask for nothing makes no tenant active
+		e.m.ledgers.respondWithoutGrant(resp, a.state, &a.supply, a.supply.capacity)
 		return
 	}
-	if !e.m.ledgers.mayLend(a, b, ans) {
+	if !e.m.ledgers.prepareGrant(a, b, resp) {
 		return
 	}
-	t, err := e.newTenantLease(a.under, a.key, a.need-a.have.Granted)
-	ans.Err = err
+	t, err := e.newTenantLease(a.state, a.key, a.need-a.have.Granted)
+	resp.Err = err
 	if err != nil {
 		return
 	}
 	b = e.m.ledgers.currentBudget(a, b)
 	before := b.Outstanding()
-	a.from.capacity = before + max(0, t.available)
+	a.supply.capacity = before + max(0, t.available)
 	granted, retry := e.m.ledgers.raiseGrant(a, b), clock.Millis(0)
 	moved := b.Outstanding() - before
 	if mutant.Active(mutant.ReturnTwice) {
@@ -69,30 +69,30 @@ func (e *fairEngine) lend(a *askAt, b *budget, ans *Answer) {
 		r := t.allocator.Refuse(&t.Account, &t.request)
 		retry = r.RetryAfter
 		if !r.Exhausted {
-			a.under.Counters.forOthers++
+			a.state.Counters.refusedForOthers++
 		}
 	}
-	e.updateExpiry(a.under, t.at, t.account, t.allocator)
-	e.m.ledgers.answerGrant(a, b, granted, retry, ans)
-	t.fillResponse(ans)
+	e.updateExpiry(a.state, t.at, t.account, t.allocator)
+	e.m.ledgers.respondWithGrant(a, b, granted, retry, resp)
+	t.fillResponse(resp)
 }
 
 // countOverspent implements source.
-func (e *fairEngine) countOverspent(a *askAt, b *budget) { e.m.ledgers.countOverspent(a, b) }
+func (e *fairEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
 // fillResponse tells an edge about the whole budget: it is the one that is scarce or not. What is left
 // of it is nothing to a tenant that may not have more now.
-func (t *tenantLease) fillResponse(ans *Answer) {
-	if ans.Left > 0 {
-		ans.Left = max(0, t.request.Limit-t.allocator.Granted(t.request.Window))
+func (t *tenantLease) fillResponse(resp *LeaseResponse) {
+	if resp.Left > 0 {
+		resp.Left = max(0, t.request.Limit-t.allocator.Granted(t.request.Window))
 	}
 	if t.available < 0 { // the limit was lowered
-		ans.TTL = 0
+		resp.TTL = 0
 	}
 	d := t.allocator.Outlook()
-	ans.Outlook.Demand, ans.Outlook.Holders = d.Expect, int64(d.Edges)
-	ans.Part = max(1, t.Credits, t.Share)
-	ans.Headroom = min(ans.Part-t.Credits, ans.Left)
+	resp.Outlook.Demand, resp.Outlook.Holders = d.Expect, int64(d.Edges)
+	resp.TenantShare = max(1, t.Credits, t.Share)
+	resp.Headroom = min(resp.TenantShare-t.Credits, resp.Left)
 }
 
 // windowIsStale reports whether the pot has left the window of a tenant's ledger behind: the clock has

@@ -19,7 +19,7 @@ func TestSharedBudgetHolds(outer *testing.T) {
 		m, now := New(), clock.Millis(1000)
 		p := fixed("p", 20, 100)
 		p.Kind, p.Sharing.Reference = policy.Fair, rapid.Bool().Draw(t, "reference")
-		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
 		admitted, largest, end := int64(0), p.Limit, now
 		t.Repeat(map[string]func(*rapid.T){
@@ -44,7 +44,7 @@ func TestSharedBudgetHolds(outer *testing.T) {
 			"step": func(t *rapid.T) { one(t, m, now, Step{To: now + 30}); now += 30 },
 			"sweep": func(t *rapid.T) {
 				one(t, m, now, nil)
-				if err := m.Consistent(); err != nil {
+				if err := m.CheckConsistency(); err != nil {
 					t.Fatal(err)
 				}
 			},
@@ -66,8 +66,8 @@ func TestLeasedSharesHold(outer *testing.T) {
 		p := fixed("p", 30, 100)
 		p.Kind = policy.Fair
 		settings := DefaultSettings()
-		settings.LongestLease = 60
-		one(t, m, now, Genesis{ClusterID: "c", Settings: settings})
+		settings.MaxLeaseTTL = 60
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: settings})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
 		type holding struct {
 			edge, tenant string
@@ -81,7 +81,7 @@ func TestLeasedSharesHold(outer *testing.T) {
 			"edge": func(t *rapid.T) {
 				edge, tenant := rapid.SampledFrom([]string{"e0", "e1"}).Draw(t, "edge"),
 					rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "tenant")
-				a := Ask{Policy: "p", Key: tenant}
+				a := LeaseRequest{Policy: "p", Key: tenant}
 				var h holding
 				for x := range lent {
 					if x.edge == edge && x.tenant == tenant && x.window > h.window {
@@ -93,19 +93,19 @@ func TestLeasedSharesHold(outer *testing.T) {
 				a.Returned = had.Returned + escrow.Credits(rapid.Int64Range(0, int64(had.Granted-had.Returned-a.Used)).Draw(t, "returned"))
 				a.Need = a.Used + a.Returned + escrow.Credits(rapid.IntRange(0, 9).Draw(t, "need"))
 				a.Want = a.Need + escrow.Credits(rapid.IntRange(0, 20).Draw(t, "want"))
-				r := one(t, m, now, &Exchange{EdgeID: edge, Incarnation: 1, Seq: m.index + 1, Asks: []Ask{a}})
-				if r.Err != nil || r.Answers[0].Err != nil {
-					t.Fatalf("an honest ask %+v: %v, %+v", a, r.Err, r.Answers)
+				r := one(t, m, now, &Exchange{EdgeID: edge, Incarnation: 1, Seq: m.index + 1, Leases: []LeaseRequest{a}})
+				if r.Err != nil || r.Leases[0].Err != nil {
+					t.Fatalf("an honest ask %+v: %v, %+v", a, r.Err, r.Leases)
 				}
 				limit()
 				if h.window > 0 {
 					had.Used, had.Returned = a.Used, a.Returned
 					lent[h] = had
 				}
-				ans := r.Answers[0]
-				x := lent[holding{edge, tenant, ans.Window.Start}]
-				x.Granted = max(x.Granted, ans.Granted)
-				lent[holding{edge, tenant, ans.Window.Start}] = x
+				resp := r.Leases[0]
+				x := lent[holding{edge, tenant, resp.Window.Start}]
+				x.Granted = max(x.Granted, resp.Granted)
+				lent[holding{edge, tenant, resp.Window.Start}] = x
 			},
 			"check": func(t *rapid.T) {
 				c := &Check{
@@ -142,7 +142,7 @@ func TestLeasedSharesHold(outer *testing.T) {
 						t.Fatalf("%d are out of the window until %d, whose limit was %d: %v and %v", n, w, largest[w], taken, lent)
 					}
 				}
-				if err := m.Consistent(); err != nil {
+				if err := m.CheckConsistency(); err != nil {
 					t.Fatal(err)
 				}
 			},
@@ -157,7 +157,7 @@ func TestNamedTenantsAreExpected(t *testing.T) {
 		p := fixed("p", 100, 1000)
 		p.Kind, p.Sharing.Weights = policy.Fair, policy.WeightsOf(map[string]fair.Weight{"gold": 3000, "x*": 9000})
 		m := New()
-		apply(t, m, begins, Genesis{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
+		apply(t, m, begins, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
 		admitted := func(tenant string, now clock.Millis) (n int) {
 			for apply(t, m, now, &Check{Policy: "p", Keys: []string{tenant}, Cost: 1}).Results[0].Decisions[0].Allowed {
 				n++
@@ -172,7 +172,7 @@ func TestNamedTenantsAreExpected(t *testing.T) {
 			t.Errorf("after half of the window the named tenant is admitted %d, half of its part is 37", n)
 		}
 		m = thaw(t, m.Freeze())
-		if err := m.Consistent(); err != nil {
+		if err := m.CheckConsistency(); err != nil {
 			t.Error(err)
 		}
 	}
@@ -184,12 +184,12 @@ func TestEdgesLearnDemandOfAllTenants(t *testing.T) {
 	p := fixed("p", 100, 1000)
 	p.Kind = policy.Fair
 	m := New()
-	apply(t, m, 1000, Genesis{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
+	apply(t, m, 1000, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
 	seq := uint64(0)
-	ask := func(edge, tenant string, expect escrow.Credits, now clock.Millis) Answer {
+	ask := func(edge, tenant string, expect escrow.Credits, now clock.Millis) LeaseResponse {
 		seq++
-		x := &Exchange{EdgeID: edge, Incarnation: 1, Seq: seq, Asks: []Ask{{Policy: "p", Key: tenant, Need: 1, Want: 5, Expect: expect}}}
-		return apply(t, m, now, x).Results[0].Answers[0]
+		x := &Exchange{EdgeID: edge, Incarnation: 1, Seq: seq, Leases: []LeaseRequest{{Policy: "p", Key: tenant, Need: 1, Want: 5, Expect: expect}}}
+		return apply(t, m, now, x).Results[0].Leases[0]
 	}
 	ask("e0", "a", 30, 1000)
 	ask("e1", "a", 10, 1000)
@@ -209,11 +209,11 @@ func TestLoweredLimitEndsTenantLeases(t *testing.T) {
 	p := fixed("p", 100, 3_600_000)
 	p.Kind = policy.Fair
 	m, now := New(), clock.Millis(3_500_000)
-	apply(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
-	ask := Ask{Policy: "p", Key: "a", Need: 40, Want: 40}
-	exchange := func() Answer {
+	apply(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
+	ask := LeaseRequest{Policy: "p", Key: "a", Need: 40, Want: 40}
+	exchange := func() LeaseResponse {
 		now++
-		return apply(t, m, now, &Exchange{EdgeID: "e", Incarnation: 1, Seq: uint64(now), Asks: []Ask{ask}}).Results[0].Answers[0]
+		return apply(t, m, now, &Exchange{EdgeID: "e", Incarnation: 1, Seq: uint64(now), Leases: []LeaseRequest{ask}}).Results[0].Leases[0]
 	}
 	ask.Window = exchange().Window.Start
 	if a := exchange(); a.Err != nil || a.Granted != 40 || a.TTL == 0 {
@@ -232,7 +232,7 @@ func TestSharingBeginsAfterFleetLeases(t *testing.T) {
 	p := fixed("p", 10, 200)
 	p.Kind, p.Batch = policy.Federated, 1
 	m := New()
-	apply(t, m, 1000, Genesis{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}},
+	apply(t, m, 1000, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}},
 		&Reserve{Policy: "p", Key: "a", Wants: 1})
 	p = fixed("p", 10, 100)
 	p.Kind = policy.Fair
@@ -241,11 +241,11 @@ func TestSharingBeginsAfterFleetLeases(t *testing.T) {
 		now     clock.Millis
 		granted escrow.Credits
 	}{{1020, 0}, {1199, 0}, {1200, 3}} {
-		x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: uint64(seq + 1), Asks: []Ask{{Policy: "p", Key: "a", Need: 3, Want: 3}}}
-		if a := apply(t, m, tt.now, x).Results[0].Answers[0]; a.Granted != tt.granted {
+		x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: uint64(seq + 1), Leases: []LeaseRequest{{Policy: "p", Key: "a", Need: 3, Want: 3}}}
+		if a := apply(t, m, tt.now, x).Results[0].Leases[0]; a.Granted != tt.granted {
 			t.Errorf("at %d an edge is granted %d, want %d: %+v", tt.now, a.Granted, tt.granted, a)
 		}
-		if err := m.Consistent(); err != nil {
+		if err := m.CheckConsistency(); err != nil {
 			t.Errorf("at %d: %v", tt.now, err)
 		}
 	}

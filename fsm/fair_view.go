@@ -45,7 +45,7 @@ func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) 
 		return nil, fmt.Errorf("policy: %q is of kind %v, without tenants: %w", name, p.Kind, ErrUnsupported)
 	}
 	s := v.newTenantUsage(p)
-	v.collectTenants(map[uint32]*TenantUsage{p.states: s}, maxTenants)
+	v.collectTenants(map[uint32]*TenantUsage{p.statesID: s}, maxTenants)
 	return s, nil
 }
 
@@ -54,8 +54,8 @@ func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 	byID, all := map[uint32]*TenantUsage{}, []*TenantUsage(nil)
 	for _, p := range v.policies.Sorted() {
 		if p.Kind == policy.Fair && !p.deleted {
-			byID[p.states] = v.newTenantUsage(p)
-			all = append(all, byID[p.states])
+			byID[p.statesID] = v.newTenantUsage(p)
+			all = append(all, byID[p.statesID])
 		}
 	}
 	v.collectTenants(byID, maxTenants)
@@ -123,13 +123,13 @@ func topTenants(list []TenantShare, maxTenants int) []TenantShare {
 // fillStatus shows the budget of a Fair policy as one.
 func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
-	unspent := c.LiveOut - c.LiveUsed // what edges hold
-	c.LiveKeys, c.LiveCapacity, c.LiveOut = p.Counters.states, 0, 0
-	if x := e.allocators[p.states]; x != nil {
+	unspent := c.LiveOutstanding - c.LiveUsed // what edges hold
+	c.LiveKeys, c.LiveCapacity, c.LiveOutstanding = p.Counters.states, 0, 0
+	if x := e.allocators[p.statesID]; x != nil {
 		q := p.fairRequest(nil, 1, e.m.now)
-		c.LiveCapacity, c.LiveOut, s.HeldBack = p.Limit, x.Granted(q.Window), x.HeldBack(&q)
+		c.LiveCapacity, c.LiveOutstanding, s.HeldBack = p.Limit, x.Granted(q.Window), x.HeldBack(&q)
 	}
-	c.LiveUsed = max(0, c.LiveOut-unspent)
+	c.LiveUsed = max(0, c.LiveOutstanding-unspent)
 }
 
 // A TenantState is what one tenant has of the budget of a Fair policy.

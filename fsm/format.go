@@ -33,9 +33,9 @@ type Format uint8
 // may begin a new log; from then on this number stays.
 const OldestFormat Format = 3
 
-// newest is the format to raise for a release that changes the log; others use
+// currentFormat is the format to raise for a release that changes the log; others use
 // NewestFormat.
-const newest Format = 3
+const currentFormat Format = 3
 
 // Errors about a log or a snapshot of another version of the program. Apply
 // returns them wrapped with ErrHalt.
@@ -68,34 +68,34 @@ func Formats() string {
 	return fmt.Sprintf("%d to %d", OldestFormat, NewestFormat)
 }
 
-// Readable returns ErrOldFormat or ErrNewFormat if this version does not read the
+// CheckEntryFormat returns ErrOldFormat or ErrNewFormat if this version does not read the
 // format of an entry. For a damaged entry it returns nil: Apply reports those.
-func Readable(entry []byte) error {
-	if !intact(entry) {
+func CheckEntryFormat(entry []byte) error {
+	if !hasValidChecksum(entry) {
 		return nil
 	}
 	return Format(entry[0]).Check()
 }
 
-// Level returns the newest format that may be in the log, 0 before Genesis.
-func (m *Machine) Level() Format { return m.level }
+// ClusterVersion returns the newest format that may be in the log, 0 before Genesis.
+func (m *Machine) ClusterVersion() Format { return m.clusterVersion }
 
-// accepts returns an error if an entry is of a format above the level and does
+// checkClusterVersion returns an error if an entry is of a format above the level and does
 // not begin with a Raise.
-func (m *Machine) accepts(h header, commands reader) error {
+func (m *Machine) checkClusterVersion(h header, commands reader) error {
 	first := commands.buf
 	if h.count > 0 && len(first) > 1 && Kind(first[0]) == KindAudited { // its own command comes first in it
 		first = first[1:]
 	}
-	raises := h.count > 0 && len(first) > 0 && Kind(first[0]) == KindRaise
-	if h.format > m.level && m.clusterID != "" && !raises {
-		return fmt.Errorf("it has log format %d, above the level of the cluster, %d", h.format, m.level)
+	raises := h.count > 0 && len(first) > 0 && Kind(first[0]) == KindRaiseClusterVersion
+	if h.format > m.clusterVersion && m.clusterID != "" && !raises {
+		return fmt.Errorf("it has log format %d, above the level of the cluster, %d", h.format, m.clusterVersion)
 	}
 	return nil
 }
 
-// raise raises the level. Nothing lowers it.
-func (m *Machine) raise(Raise) Result {
-	m.level = max(m.level, m.format)
+// raiseClusterVersion raises the level. Nothing lowers it.
+func (m *Machine) raiseClusterVersion(RaiseClusterVersion) Result {
+	m.clusterVersion = max(m.clusterVersion, m.format)
 	return Result{}
 }

@@ -19,7 +19,7 @@ func reformat(entry []byte, f Format) []byte {
 // TestOtherFormats: an entry or a snapshot of another format is refused by name, and
 // the message says what to do.
 func TestOtherFormats(t *testing.T) {
-	entry := new(Batch).Seal(1, 1)
+	entry := new(Batch).Finish(1, 1)
 	var snapshot bytes.Buffer
 	if _, err := New().Freeze().WriteTo(&snapshot); err != nil {
 		t.Fatal(err)
@@ -50,13 +50,13 @@ func TestOtherFormats(t *testing.T) {
 // Raise to it changes nothing. A replica that was restored has it too.
 func TestLevelFromGenesis(t *testing.T) {
 	m := New()
-	if m.Level() != 0 {
-		t.Fatalf("the level is %d before there is a cluster", m.Level())
+	if m.ClusterVersion() != 0 {
+		t.Fatalf("the level is %d before there is a cluster", m.ClusterVersion())
 	}
 	b := Batch{Format: NewestFormat}
-	b.Add(Genesis{ClusterID: "c", Settings: DefaultSettings()})
-	b.Add(Raise{})
-	if _, err := m.Apply(1, b.Seal(1, 1), false); err != nil {
+	b.Add(Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
+	b.Add(RaiseClusterVersion{})
+	if _, err := m.Apply(1, b.Finish(1, 1), false); err != nil {
 		t.Fatal(err)
 	}
 	var snapshot bytes.Buffer
@@ -67,7 +67,7 @@ func TestLevelFromGenesis(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if m.Level() != NewestFormat || restored.Level() != NewestFormat {
-		t.Errorf("levels %d and %d, want %d", m.Level(), restored.Level(), NewestFormat)
+	if m.ClusterVersion() != NewestFormat || restored.ClusterVersion() != NewestFormat {
+		t.Errorf("levels %d and %d, want %d", m.ClusterVersion(), restored.ClusterVersion(), NewestFormat)
 	}
 }

@@ -48,9 +48,9 @@ func transcriptEntries(t testing.TB) [][]byte {
 // populated returns a machine with something of everything.
 func populated(t testing.TB) *Machine {
 	j := &journal{t: t, m: New(), now: 1000}
-	s := tight()
+	s := tightSettings()
 	s.MaxBudgets = 40
-	j.apply(Genesis{ClusterID: "c", Settings: s}, Policies{Put: []policy.Policy{
+	j.apply(Bootstrap{ClusterID: "c", Settings: s}, Policies{Put: []policy.Policy{
 		fixed("api", 100, 100), fixed("gone", 5, 100),
 		{Name: "month", Strategy: policy.Quota, Limit: 7, MaxKeys: 2, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}},
 		rated("rate", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1000, Burst: 3}),
@@ -71,7 +71,7 @@ func populated(t testing.TB) *Machine {
 	j.apply(Policies{Put: []policy.Policy{fed, orphan, shared, contract}})
 	for e := range 3 {
 		j.now += 20
-		j.apply(&Exchange{EdgeID: fmt.Sprint("e", e), Incarnation: 1, Seq: 1, Asks: []Ask{
+		j.apply(&Exchange{EdgeID: fmt.Sprint("e", e), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{
 			{Policy: "api", Key: "k", Need: 5, Want: 20}, {Policy: "month", Key: fmt.Sprint(e), Need: 1, Want: 1},
 			{Policy: "gone", Key: "k", Need: 1, Want: 1},
 		}})
@@ -89,10 +89,10 @@ func populated(t testing.TB) *Machine {
 			j.apply(&Release{LeaseID: a.LeaseID})
 		}
 	}
-	j.apply(&Once{
-		ID: OnceID{1}, Do: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1},
-	}, &Once{ID: OnceID{2}, Do: &Reserve{Policy: "fed", Key: "k", Wants: 1}},
-		&Once{ID: OnceID{3}, Do: &Admit{Policy: "guard", Key: "k", Nonce: [16]byte{9}}})
+	j.apply(&Idempotent{
+		Key: IdempotencyKey{1}, Command: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1},
+	}, &Idempotent{Key: IdempotencyKey{2}, Command: &Reserve{Policy: "fed", Key: "k", Wants: 1}},
+		&Idempotent{Key: IdempotencyKey{3}, Command: &Admit{Policy: "guard", Key: "k", Nonce: [16]byte{9}}})
 	j.apply(Policies{Delete: []string{"gone"}}, Alarm{Kind: "clock", Node: "n1", Detail: "d"}, Step{To: 1500})
 	return j.m
 }
@@ -124,7 +124,7 @@ func FuzzApply(f *testing.F) {
 		if m.Freeze().Digest() == before {
 			t.Error("an entry was applied and the index is the same")
 		}
-		if err := m.Consistent(); err != nil {
+		if err := m.CheckConsistency(); err != nil {
 			t.Error(err)
 		}
 	})
@@ -190,15 +190,15 @@ func goOn(t *testing.T, m *Machine) {
 	}
 	x := &Exchange{EdgeID: "e0", Incarnation: 77, Seq: 1}
 	for b := range m.Freeze().Budgets {
-		if len(x.Asks) < 100 {
-			x.Asks = append(x.Asks, Ask{Policy: b.Policy, Key: b.Key, Window: 1, Need: 1, Want: 10},
-				Ask{Policy: b.Policy, Key: "new", Want: 1})
+		if len(x.Leases) < 100 {
+			x.Leases = append(x.Leases, LeaseRequest{Policy: b.Policy, Key: b.Key, Window: 1, Need: 1, Want: 10},
+				LeaseRequest{Policy: b.Policy, Key: "new", Want: 1})
 		}
 	}
 	_, policies := m.Policies()
 	var requests []Command
 	for _, p := range policies[:min(len(policies), 100)] {
-		x.Asks = append(x.Asks, Ask{Policy: p.Name, Key: "k", Need: 1, Want: 1})
+		x.Leases = append(x.Leases, LeaseRequest{Policy: p.Name, Key: "k", Need: 1, Want: 1})
 		for _, key := range []string{"k", "new"} {
 			requests = append(requests, &Stack{Parts: []Part{{p.Name, key, 1, 0}, {"rate", key, 1, 0}}})
 			requests = append(requests, &Check{Policy: p.Name, Keys: []string{key, key}, Cost: 2},
@@ -213,8 +213,8 @@ func goOn(t *testing.T, m *Machine) {
 			requests = append(requests, &Heartbeat{LeaseIDs: []string{s.LeaseID, s.LeaseID}}, &Release{LeaseID: s.LeaseID})
 		}
 	}
-	for id := range m.idempotency.answers.Sorted() {
-		requests = append(requests, &Once{ID: OnceID([]byte(id)), Do: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}})
+	for id := range m.idempotency.responses.Sorted() {
+		requests = append(requests, &Idempotent{Key: IdempotencyKey([]byte(id)), Command: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}})
 	}
 	stamp := m.now
 	for i := range 3 * 64 {
@@ -233,7 +233,7 @@ func goOn(t *testing.T, m *Machine) {
 				b.Add(c)
 			}
 		}
-		if _, err := m.Apply(m.Index()+1, b.Seal(stamp, 1), true); err != nil {
+		if _, err := m.Apply(m.Index()+1, b.Finish(stamp, 1), true); err != nil {
 			t.Fatal(err)
 		}
 	}

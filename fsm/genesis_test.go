@@ -9,17 +9,17 @@ import (
 
 // Identity, time and first policies come into being together: between them a new
 // cluster answered that it knew no policy.
-func TestGenesisIsWhole(t *testing.T) {
+func TestBootstrapIsAtomic(t *testing.T) {
 	const at = 1_800_000_000_000
 	j := &journal{t: t, m: New()}
-	res := j.apply(Genesis{ClusterID: "c", Settings: DefaultSettings(), At: at, Policies: []policy.Policy{fixed("p", 10, 1000)}}).Results[0]
+	res := j.apply(Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: at, Policies: []policy.Policy{fixed("p", 10, 1000)}}).Results[0]
 	if res.Err != nil || res.Version != 1 {
 		t.Fatalf("Genesis = %+v, want version 1 of the policies", res)
 	}
 	if _, all := j.m.Policies(); j.m.ClusterID() != "c" || j.m.Now() != at || len(all) != 1 {
 		t.Errorf("after the first entry: cluster %q at %d with %d policies", j.m.ClusterID(), j.m.Now(), len(all))
 	}
-	if res := j.apply(Genesis{ClusterID: "d", Settings: DefaultSettings()}).Results[0]; !errors.Is(res.Err, ErrBorn) ||
+	if res := j.apply(Bootstrap{ClusterID: "d", Settings: DefaultSettings()}).Results[0]; !errors.Is(res.Err, ErrAlreadyInitialized) ||
 		j.m.ClusterID() != "c" {
 		t.Errorf("a second Genesis: %v, cluster %q; want ErrBorn and c", res.Err, j.m.ClusterID())
 	}
@@ -27,10 +27,10 @@ func TestGenesisIsWhole(t *testing.T) {
 
 // A Genesis whose policies are refused leaves nothing behind: half a cluster could
 // not be founded again.
-func TestGenesisRefusedWhole(t *testing.T) {
+func TestRefusedBootstrapChangesNothing(t *testing.T) {
 	p := fixed("p", 10, 1000)
 	j := &journal{t: t, m: New()}
-	res := j.apply(Genesis{ClusterID: "c", Settings: DefaultSettings(), At: 5, Policies: []policy.Policy{p, p}}).Results[0]
+	res := j.apply(Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: 5, Policies: []policy.Policy{p, p}}).Results[0]
 	if res.Err == nil || j.m.ClusterID() != "" || j.m.Now() != 0 || j.m.PolicyVersion() != 0 {
 		t.Errorf("two policies of one name: %v, cluster %q at %d, version %d; want an error and nothing else",
 			res.Err, j.m.ClusterID(), j.m.Now(), j.m.PolicyVersion())

@@ -24,21 +24,21 @@ func TestEncodings(t *testing.T) {
 	pol := policy.Policy{
 		Name: "p", Strategy: policy.FixedWindow, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 2,
 	}
-	genesis := Genesis{ClusterID: "c", Settings: DefaultSettings(), At: 1000, Policies: []policy.Policy{pol}}
-	exchange := &Exchange{EdgeID: "e", Incarnation: 1 << 60, Seq: 9, Asks: []Ask{{Policy: "p", Key: "k", Need: 1, Want: 4}}}
+	genesis := Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: 1000, Policies: []policy.Policy{pol}}
+	exchange := &Exchange{EdgeID: "e", Incarnation: 1 << 60, Seq: 9, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 4}}}
 	batch := Batch{Format: OldestFormat, Term: 3}
 	for _, c := range []Command{
-		genesis, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, Expect: 1}, Digest{},
+		genesis, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, ExpectVersion: 1}, Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
 		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5}, &Reserve{Policy: "p", Key: "k", Wants: 1 << 50},
 		&Debit{Policy: "p", Tokens: 3},
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}, &Release{LeaseID: "5-00", Dropped: true},
 		&Heartbeat{LeaseIDs: []string{"a", "b"}},
-		&Once{ID: OnceID{1}, Do: &Debit{Policy: "p", Key: "k", Tokens: 2}}, Raise{}, Recover{Generation: 1 << 40, To: 3000, Learn: true},
+		&Idempotent{Key: IdempotencyKey{1}, Command: &Debit{Policy: "p", Key: "k", Tokens: 2}}, RaiseClusterVersion{}, Recover{Generation: 1 << 40, To: 3000, Learn: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"},
 		ReleaseTicket{TicketID{2}},
 		&Exchange{
-			EdgeID: "e", Incarnation: 1, Seq: 2, Uses: []ConcurrencyReport{
+			EdgeID: "e", Incarnation: 1, Seq: 2, ConcurrencyReports: []ConcurrencyReport{
 				{
 					Policy: "p", Key: "k", RTT: 6, Dropped: true, Report: share.Report{
 						Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, UsesSlots: true,
@@ -62,7 +62,7 @@ func TestEncodings(t *testing.T) {
 	}
 	batch.Add(genesis)
 	batch.Add(exchange)
-	entry := batch.Seal(1234, 42)
+	entry := batch.Finish(1234, 42)
 	show("entry", entry)
 	m := New()
 	if _, err := m.Apply(5, entry, false); err != nil {
@@ -99,7 +99,7 @@ func TestEncodings(t *testing.T) {
 		batch.Add(c)
 	}
 	snapshot.Reset()
-	if _, err := m.Apply(6, batch.Seal(1234, 42), false); err != nil || m.Escrow("p", "k").Outstanding != 3 {
+	if _, err := m.Apply(6, batch.Finish(1234, 42), false); err != nil || m.Escrow("p", "k").Outstanding != 3 {
 		t.Fatal(err, m.Escrow("p", "k"))
 	}
 	_, _ = m.Freeze().WriteTo(&snapshot) // a buffer takes everything

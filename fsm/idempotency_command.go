@@ -9,42 +9,42 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Once executes a command at most once for an ID. The first Once with an ID
-// executes it, and the answer is remembered for OnceTTL. During that time every
+// Idempotent executes a command at most once for an ID. The first Once with an ID
+// executes it, and the answer is remembered for IdempotencyTTL. During that time every
 // other Once with this ID gets the same answer and changes nothing.
 //
 // A command that was refused is not remembered: the next Once with its ID
 // executes it again.
-type Once struct {
-	ID OnceID
-	Do Command // a *Check, *Stack, *Consume, *Reserve, *Debit or *Admit
+type Idempotent struct {
+	Key     IdempotencyKey
+	Command Command // a *Check, *Stack, *Consume, *Reserve, *Debit or *Admit
 }
 
-// A OnceID identifies a request that must take effect once. Callers must not
+// A IdempotencyKey identifies a request that must take effect once. Callers must not
 // use the same id for two different requests.
-type OnceID [16]byte
+type IdempotencyKey [16]byte
 
-// OnceTTL is how long an answer is remembered, on the cluster clock, after the
+// IdempotencyTTL is how long an answer is remembered, on the cluster clock, after the
 // entry that gave it. A step of the clock does not shorten it.
-const OnceTTL clock.Millis = 60_000
+const IdempotencyTTL clock.Millis = 60_000
 
 // Validate reports the first field of the command that is out of range.
-func (c *Once) Validate() error {
-	if !commands[c.Do.kind()].once {
-		return fieldError("once", fmt.Sprintf("%T", c.Do), "a check, a reservation, a debit or an admission")
+func (c *Idempotent) Validate() error {
+	if !commands[c.Command.kind()].allowsIdempotent {
+		return fieldError("once", fmt.Sprintf("%T", c.Command), "a check, a reservation, a debit or an admission")
 	}
-	return c.Do.Validate()
+	return c.Command.Validate()
 }
 
-func (*Once) kind() Kind { return KindOnce }
+func (*Idempotent) kind() Kind { return KindIdempotent }
 
-var onceCommand = command{
-	kind: KindOnce,
-	read: func(r *reader) Command { return r.wholeOnce() },
-	skip: func(r *reader) { r.once() },
-	run:  func(m *Machine, r *reader, res *Result) error { return m.idempotency.runOnce(r, res) },
+var idempotentCommand = commandSpec{
+	kind: KindIdempotent,
+	read: func(r *reader) Command { return r.decodeIdempotent() },
+	skip: func(r *reader) { r.idempotent() },
+	run:  func(m *Machine, r *reader, res *Result) error { return m.idempotency.runIdempotent(r, res) },
 	expect: func(m *Machine, r *reader) bool {
-		m.idempotency.answers.ExpectKey(r.fixed(len(OnceID{})))
+		m.idempotency.responses.ExpectKey(r.fixed(len(IdempotencyKey{})))
 		r.bytes(MaxEntryBytes)
 		return true
 	},
@@ -52,90 +52,90 @@ var onceCommand = command{
 
 // append writes the length before the command, so that a command that was
 // executed before can be compared without decoding it.
-func (c *Once) append(b []byte) []byte {
-	b = append(b, c.ID[:]...)
-	do := appendCommand(nil, c.Do)
+func (c *Idempotent) append(b []byte) []byte {
+	b = append(b, c.Key[:]...)
+	do := appendCommand(nil, c.Command)
 	b = binary.AppendUvarint(b, uint64(len(do)))
 	return append(b, do...)
 }
 
-// A onceView is a Once that is part of the entry.
-type onceView struct {
-	id    []byte
-	do    *reader // the command with its kind; good until the next Once is read
-	asked uint64  // hash of what the command asks for
+// A idempotentView is a Once that is part of the entry.
+type idempotentView struct {
+	key         []byte
+	command     *reader // the command with its kind; good until the next Once is read
+	requestHash uint64  // hash of what the command asks for
 }
 
-func (r *reader) once() onceView {
-	o := onceView{id: r.fixed(len(OnceID{}))}
+func (r *reader) idempotent() idempotentView {
+	o := idempotentView{key: r.fixed(len(IdempotencyKey{}))}
 	body := r.bytes(MaxEntryBytes)
 	if r.inner == nil {
 		r.inner = new(reader)
 	}
-	o.do = r.inner
-	*o.do = reader{buf: body, format: r.format, commands: r.commands}
-	c := o.do.command()
-	if c != nil && c.once {
-		c.skip(o.do)
+	o.command = r.inner
+	*o.command = reader{buf: body, format: r.format, commands: r.commands}
+	c := o.command.command()
+	if c != nil && c.allowsIdempotent {
+		c.skip(o.command)
 	}
 	switch {
 	case r.err != nil:
-	case c != nil && !c.once:
+	case c != nil && !c.allowsIdempotent:
 		r.fail("a command that cannot be done once")
-	case o.do.err != nil || len(o.do.buf) > 0:
-		r.fail(fmt.Sprintf("the command to do once: %v, %d bytes are left", o.do.err, len(o.do.buf)))
+	case o.command.err != nil || len(o.command.buf) > 0:
+		r.fail(fmt.Sprintf("the command to do once: %v, %d bytes are left", o.command.err, len(o.command.buf)))
 	default:
-		o.asked = xxhash.Sum64(body[:len(body)-c.nonce])
+		o.requestHash = xxhash.Sum64(body[:len(body)-c.nonceLen])
 	}
-	o.do.buf = body
+	o.command.buf = body
 	return o
 }
 
-func (r *reader) wholeOnce() *Once {
-	o := r.once()
+func (r *reader) decodeIdempotent() *Idempotent {
+	o := r.idempotent()
 	if r.err != nil {
 		return nil
 	}
-	c := &Once{ID: OnceID(o.id)}
-	c.Do, r.err = o.do.wholeCommand()
+	c := &Idempotent{Key: IdempotencyKey(o.key)}
+	c.Command, r.err = o.command.decodeCommand()
 	return c
 }
 
-// runOnce executes a command, or repeats the answer that it had before.
-func (e *idempotencyEngine) runOnce(r *reader, res *Result) error {
-	o := r.once()
+// runIdempotent executes a command, or repeats the answer that it had before.
+func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
+	o := r.idempotent()
 	if r.err != nil {
 		return r.err
 	}
-	if a := e.answers.Get(o.id); a != nil {
-		if a.asked != o.asked {
+	if a := e.responses.Get(o.key); a != nil {
+		if a.requestHash != o.requestHash {
 			res.Err = ErrOtherRequest
 			return nil
 		}
-		e.replayAnswer(a, res)
+		e.replayResponse(a, res)
 		return nil
 	}
-	if n := e.decisions; n >= e.m.settings.MaxAnswers {
+	if n := e.decisions; n >= e.m.settings.MaxResponses {
 		res.Err = fmt.Errorf("idempotency keys: the cluster remembers %d answers, the maximum (max_answers): %w", n, ErrExhausted)
 		return nil
 	}
-	wanted := e.m.wanted
-	e.m.wanted = true // NB: followers remember the answer, too
-	err := o.do.command().run(e.m, o.do, res)
-	e.m.wanted = wanted
-	if err != nil || res.refused() {
+	wanted := e.m.wantResults
+	e.m.wantResults = true // NB: followers remember the answer, too
+	err := o.command.command().run(e.m, o.command, res)
+	e.m.wantResults = wanted
+	if err != nil || res.isRefused() {
 		return err
 	}
-	e.reply = appendReply(e.reply[:0], First{e.m.index, e.m.now}, res)
-	e.rememberAnswer(o.id, &answered{asked: o.asked, end: e.m.now + OnceTTL, reply: string(e.reply), weight: res.weight()})
+	e.reply = appendReply(e.reply[:0], FirstExecution{e.m.index, e.m.now}, res)
+	e.storeResponse(o.key, &storedResponse{requestHash: o.requestHash, expiresAt: e.m.now + IdempotencyTTL, reply: string(e.reply), weight: res.weight()})
 	return nil
 }
 
-// refused reports whether a command was refused and has no decision.
-func (r *Result) refused() bool {
+// isRefused reports whether a command was refused and has no decision.
+func (r *Result) isRefused() bool {
 	return r.Err != nil || len(r.KeyErrs) > 0 && !slices.Contains(r.KeyErrs, nil)
 }
 
-// weight is how much an answer counts for MaxAnswers: the number of its decisions, at
+// weight is how much an answer counts for MaxResponses: the number of its decisions, at
 // least 1.
 func (r *Result) weight() uint32 { return uint32(max(1, len(r.Decisions))) }

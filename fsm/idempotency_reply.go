@@ -15,25 +15,25 @@ import (
 //
 // Decisions are most of it. One takes about 12 bytes.
 
-// First says when a command was first executed, in an answer that is repeated.
-type First struct {
+// FirstExecution says when a command was first executed, in an answer that is repeated.
+type FirstExecution struct {
 	Index uint64
 	Now   clock.Millis // the cluster clock after that entry
 }
 
-// A replyForm says how one kind of Result is remembered.
-type replyForm struct {
-	is     func(*Result) bool
-	append func(b []byte, r *Result) []byte
-	read   func(*reader, *Result)
+// A replyCodec says how one kind of Result is remembered.
+type replyCodec struct {
+	matches func(*Result) bool
+	append  func(b []byte, r *Result) []byte
+	read    func(*reader, *Result)
 }
 
-// replyForms are the forms in which answers are remembered, by number. Numbers are
+// replyCodecs are the forms in which answers are remembered, by number. Numbers are
 // never reused.
-var replyForms = [...]replyForm{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply, 6: consumedReply}
+var replyCodecs = [...]replyCodec{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply, 6: consumedReply}
 
-var decisionsReply = replyForm{
-	is: func(r *Result) bool { return r.Own == Own{} },
+var decisionsReply = replyCodec{
+	matches: func(r *Result) bool { return r.ResultDetails == ResultDetails{} },
 	append: func(b []byte, r *Result) []byte {
 		b = binary.AppendUvarint(b, uint64(len(r.Decisions)))
 		for i := range r.Decisions {
@@ -50,7 +50,7 @@ var decisionsReply = replyForm{
 		res.Decisions = make([]strategy.Decision, n)
 		for i := range res.Decisions {
 			d, err := r.decision()
-			res.record(i, d, err)
+			res.setDecision(i, d, err)
 		}
 	},
 }
@@ -62,12 +62,12 @@ const (
 	flagDelayed   = 4 // its Delay follows
 )
 
-func appendReply(b []byte, f First, r *Result) []byte {
-	kind := slices.IndexFunc(replyForms[:], func(f replyForm) bool { return f.is != nil && f.is(r) })
+func appendReply(b []byte, f FirstExecution, r *Result) []byte {
+	kind := slices.IndexFunc(replyCodecs[:], func(f replyCodec) bool { return f.matches != nil && f.matches(r) })
 	b = append(b, byte(kind))
 	b = binary.AppendUvarint(b, f.Index)
 	b = binary.AppendUvarint(b, uint64(f.Now))
-	return replyForms[kind].append(b, r)
+	return replyCodecs[kind].append(b, r)
 }
 
 func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
@@ -91,30 +91,30 @@ func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
 	return b
 }
 
-// replayAnswer fills in a zero Result with a remembered answer.
-func (e *idempotencyEngine) replayAnswer(a *answered, res *Result) {
+// replayResponse fills in a zero Result with a remembered answer.
+func (e *idempotencyEngine) replayResponse(a *storedResponse, res *Result) {
 	e.reply = append(e.reply[:0], a.reply...)
 	e.reader.buf, e.reader.err = e.reply, nil
-	res.First = &cut(&e.firsts, 1, 64)[0]
+	res.First = &allocFromSlab(&e.firsts, 1, 64)[0]
 	e.reader.reply(res)
 }
 
-// weighAnswer sets the weight of an answer that was loaded.
-func (e *idempotencyEngine) weighAnswer(a *answered) {
+// setWeight sets the weight of an answer that was loaded.
+func (e *idempotencyEngine) setWeight(a *storedResponse) {
 	e.result = Result{}
-	e.replayAnswer(a, &e.result)
+	e.replayResponse(a, &e.result)
 	a.weight = e.result.weight()
 }
 
 // reply reads a remembered answer into res, which has memory for First.
 func (r *reader) reply(res *Result) {
 	kind := int(r.u8())
-	*res.First = First{Index: r.uvarint(), Now: r.millis()}
-	if kind >= len(replyForms) || replyForms[kind].read == nil {
+	*res.First = FirstExecution{Index: r.uvarint(), Now: r.millis()}
+	if kind >= len(replyCodecs) || replyCodecs[kind].read == nil {
 		r.fail(fmt.Sprintf("a reply of kind %d", kind))
 		return
 	}
-	replyForms[kind].read(r, res)
+	replyCodecs[kind].read(r, res)
 }
 
 func (r *reader) decision() (d strategy.Decision, err error) {
@@ -124,11 +124,11 @@ func (r *reader) decision() (d strategy.Decision, err error) {
 		d.Delay = int32(r.count(strategy.MaxQueue))
 	}
 	if flags&flagExhausted != 0 {
-		return strategy.Decision{}, errNoRoomThen
+		return strategy.Decision{}, errReplayedExhausted
 	}
 	return d, nil
 }
 
-// errNoRoomThen is the repeated answer for a key for which there was no room the
+// errReplayedExhausted is the repeated answer for a key for which there was no room the
 // first time.
-var errNoRoomThen = fmt.Errorf("key: there was no room for it when this was first asked: %w", ErrExhausted)
+var errReplayedExhausted = fmt.Errorf("key: there was no room for it when this was first asked: %w", ErrExhausted)

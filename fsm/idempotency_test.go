@@ -14,22 +14,22 @@ import (
 // replica that was restored in between.
 func TestOnceIsOnce(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		settings := tight()
-		settings.MaxAnswers = 1000
+		settings := tightSettings()
+		settings.MaxResponses = 1000
 		_, m := drawLog(rt, 12, settings)
-		s := newStory(rt, m)
+		s := newGenerator(rt, m)
 		s.wide, s.now = true, m.now
 		c := s.request()
-		for !commands[c.kind()].once {
+		for !commands[c.kind()].allowsIdempotent {
 			c = s.request()
 		}
-		o := &Once{ID: OnceID{15: 1}, Do: c} // those of the story are others
+		o := &Idempotent{Key: IdempotencyKey{15: 1}, Command: c} // those of the story are others
 		alone := thaw(t, m.Freeze())
 		want, first := one(rt, alone, m.now, c), one(rt, m, m.now, o)
 		if a, b := saidBy(first), saidBy(want); a != b || first.First != nil {
 			rt.Fatalf("%+v is answered %s once, and %s alone", c, a, b)
 		}
-		if !first.refused() {
+		if !first.isRefused() {
 			repeat(t, rt, m, o, first)
 			return
 		}
@@ -40,22 +40,22 @@ func TestOnceIsOnce(t *testing.T) {
 }
 
 // repeat has a command repeated until its answer is forgotten.
-func repeat(tb testing.TB, t *rapid.T, m *Machine, o *Once, first Result) {
-	index, end := m.index, m.now+OnceTTL
+func repeat(tb testing.TB, t *rapid.T, m *Machine, o *Idempotent, first Result) {
+	index, end := m.index, m.now+IdempotencyTTL
 	for range 3 {
 		idle := thaw(tb, m.Freeze())
-		stamp := min(end-1, m.now+clock.Millis(rapid.IntRange(0, int(OnceTTL)).Draw(t, "later")))
+		stamp := min(end-1, m.now+clock.Millis(rapid.IntRange(0, int(IdempotencyTTL)).Draw(t, "later")))
 		got := one(t, m, stamp, o)
 		if got.First == nil || got.First.Index != index || saidBy(got) != saidBy(first) {
-			t.Fatalf("%+v was answered %s, and then %s of %+v", o.Do, saidBy(first), saidBy(got), got.First)
+			t.Fatalf("%+v was answered %s, and then %s of %+v", o.Command, saidBy(first), saidBy(got), got.First)
 		}
 		one(t, idle, stamp, nil)
 		if m.Freeze().Digest() != idle.Freeze().Digest() {
-			t.Fatalf("%+v again, %d ms later, changed something", o.Do, stamp-end+OnceTTL)
+			t.Fatalf("%+v again, %d ms later, changed something", o.Command, stamp-end+IdempotencyTTL)
 		}
 	}
 	if got := one(t, m, end, o); got.First != nil {
-		t.Fatalf("%+v is still remembered after a minute", o.Do)
+		t.Fatalf("%+v is still remembered after a minute", o.Command)
 	}
 }
 
@@ -77,9 +77,9 @@ func saidBy(r Result) string {
 // TestAgeingStaysSmall: the queue of answers is at most a few times as long as there
 // are answers.
 func TestAgeingStaysSmall(t *testing.T) {
-	var q ageing
+	var q responseQueue
 	for i := range 100_000 {
-		q.push(OnceID{byte(i), byte(i >> 8), byte(i >> 16)})
+		q.push(IdempotencyKey{byte(i), byte(i >> 8), byte(i >> 16)})
 		if len(q.list)-q.next > 100 {
 			q.next++
 		}
@@ -87,9 +87,9 @@ func TestAgeingStaysSmall(t *testing.T) {
 	if cap(q.list) > 500 {
 		t.Errorf("a queue of 100 has room for %d", cap(q.list))
 	}
-	want := ageing{}
+	want := responseQueue{}
 	for i := 99_900; i < 100_000; i++ {
-		want.push(OnceID{byte(i), byte(i >> 8), byte(i >> 16)})
+		want.push(IdempotencyKey{byte(i), byte(i >> 8), byte(i >> 16)})
 	}
 	if !reflect.DeepEqual(q.list[q.next:], want.list) {
 		t.Error("the queue lost its order")

@@ -9,10 +9,10 @@ import (
 // Check reports every broken invariant of the machine, and every holder that says
 // it spent more than it had, for tests, simulations and audits. It visits every
 // holder of every budget.
-func (m *Machine) Check() error { return errors.Join(m.Consistent(), m.believed()) }
+func (m *Machine) Check() error { return errors.Join(m.CheckConsistency(), m.checkOvershoot()) }
 
-// believed reports holders that said they spent more than they had.
-func (m *Machine) believed() error {
+// checkOvershoot reports holders that said they spent more than they had.
+func (m *Machine) checkOvershoot() error {
 	var errs []error
 	for name, p := range m.policies.Sorted() {
 		if p.Counters.overshoot > 0 {
@@ -22,9 +22,9 @@ func (m *Machine) believed() error {
 	return errors.Join(append(errs, m.ledgers.checkReportedUse())...)
 }
 
-// Consistent reports every broken invariant that does not depend on what holders say. After a recovery
+// CheckConsistency reports every broken invariant that does not depend on what holders say. After a recovery
 // with Recover.Learn, holders may report more use than the limit allows.
-func (m *Machine) Consistent() error {
+func (m *Machine) CheckConsistency() error {
 	errs := []error{m.checkHead()}
 	sums := make(map[uint32]*counters) // of all that has an id
 	ids := 0
@@ -40,18 +40,18 @@ func (m *Machine) Consistent() error {
 	}
 	for _, t := range tables {
 		errs = append(errs, t.checkAll(m, sums))
-		if t.about().counts() != slices.Contains(m.keyed, t.counter(&m.state)) {
+		if t.tableHooks().countsAsBudgets() != slices.Contains(m.keyedTables, t.counter(&m.state)) {
 			errs = append(errs, fmt.Errorf("records of kind %d are counted wrongly against MaxBudgets", t.kind()))
 		}
 	}
 	errs = append(errs, m.checkOrphans(sums))
 	for name, p := range m.policies.Sorted() {
 		c, s := p.Counters, sums[p.id]
-		if c.keys != s.keys || c.capacity != s.capacity || c.out != s.out || c.used != s.used {
+		if c.keys != s.keys || c.capacity != s.capacity || c.outstanding != s.outstanding || c.used != s.used {
 			errs = append(errs, fmt.Errorf("policy %q counts %+v, the sums over its ledgers are %+v", name, c, *s))
 		}
-		if p.states != 0 && c.states != sums[p.states].states || p.states == 0 && c.states != 0 {
-			errs = append(errs, fmt.Errorf("policy %q counts %d states and has %+v", name, c.states, sums[p.states]))
+		if p.statesID != 0 && c.states != sums[p.statesID].states || p.statesID == 0 && c.states != 0 {
+			errs = append(errs, fmt.Errorf("policy %q counts %d states and has %+v", name, c.states, sums[p.statesID]))
 		}
 		if p.guard != nil && p.guard.records() != sums[p.guard.id].states {
 			errs = append(errs,
@@ -67,8 +67,8 @@ func (m *Machine) checkHead() error {
 		return fmt.Errorf("index %d is above %d", m.index, uint64(maxIndex))
 	case m.nextHolder == 0 || m.nextHolder > 1<<62 || m.nextPolicy == 0:
 		return fmt.Errorf("holder %d or policy %d comes next", m.nextHolder, m.nextPolicy)
-	case m.forgotten > m.now:
-		return fmt.Errorf("a policy was forgotten at %d, and now is %d", m.forgotten, m.now)
+	case m.policyRemovedAt > m.now:
+		return fmt.Errorf("a policy was forgotten at %d, and now is %d", m.policyRemovedAt, m.now)
 	}
 	for _, a := range m.alarms {
 		if a.At > m.now {

@@ -20,11 +20,11 @@ type Reserve struct {
 func (*Reserve) kind() Kind { return KindReserve }
 
 // Validate reports the first field that is out of range.
-func (c *Reserve) Validate() error { return checkRequest(c.Policy, c.Key, "wants", c.Wants) }
+func (c *Reserve) Validate() error { return validateRequest(c.Policy, c.Key, "wants", c.Wants) }
 
 func (c *Reserve) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Wants) }
 
-var reserveCommand = countable(commandOf(KindReserve, (*reader).amountOf, func(v amountView) Command {
+var reserveCommand = allowIdempotent(newCommandSpec(KindReserve, (*reader).amountView, func(v amountView) Command {
 	return &Reserve{Policy: string(v.policy), Key: string(v.key), Wants: v.n}
 }, func(m *Machine, c amountView) Result { return m.ledgers.reserve(c) }))
 
@@ -36,8 +36,8 @@ type Reserved struct {
 	Window  escrow.Window  // in which they may be spent
 }
 
-var reservedReply = replyForm{
-	is: func(r *Result) bool { return r.Reserved != nil },
+var reservedReply = replyCodec{
+	matches: func(r *Result) bool { return r.Reserved != nil },
 	append: func(b []byte, r *Result) []byte {
 		x := r.Reserved
 		for _, n := range [...]int64{int64(x.Granted), int64(x.Left), int64(x.Limit), int64(x.Window.Start), int64(x.Window.End)} {
@@ -55,30 +55,30 @@ var reservedReply = replyForm{
 
 // reserve gives credits of a key away for the rest of the window.
 func (e *ledgerEngine) reserve(c amountView) Result {
-	p, err := e.m.operand(c.policy, policy.Reserve)
+	p, err := e.m.localPolicy(c.policy, policy.Reserve)
 	if err != nil {
 		return Result{Err: err}
 	}
-	b, w, left, err := e.findCredits(p, &keyAt{key: c.key, at: e.m.spotOf(p, c.key)}, 1)
+	b, w, left, err := e.findCredits(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1)
 	res := &Reserved{Left: left, Limit: p.Limit, Window: w}
 	switch {
 	case err != nil:
 		return Result{Err: err}
 	case b == nil:
 		p.Counters.refused++
-		return Result{Own: Own{Reserved: res}}
+		return Result{ResultDetails: ResultDetails{Reserved: res}}
 	}
 	res.Granted = b.GrantUntracked(escrow.Credits(c.n))
 	res.Left -= res.Granted
-	p.Counters.out.add(res.Granted)
-	p.Counters.spent(0, res.Granted)
-	return Result{Own: Own{Reserved: res}}
+	p.Counters.outstanding.add(res.Granted)
+	p.Counters.addWithoutHolder(0, res.Granted)
+	return Result{ResultDetails: ResultDetails{Reserved: res}}
 }
 
 // charge spends a cost on a key from the ledger from which leases are granted,
 // too. Without leases the decisions are those of the strategies fixedWindow and
 // quota.
-func (e *ledgerEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, d *strategy.Decision) error {
+func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision) error {
 	b, w, left, err := e.findCredits(p, k, cost)
 	*d = strategy.Decision{Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
 	switch {
@@ -90,9 +90,9 @@ func (e *ledgerEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, d *
 		return nil
 	}
 	b.Take(cost)
-	p.Counters.out.add(cost)
+	p.Counters.outstanding.add(cost)
 	p.Counters.used.add(cost)
-	p.Counters.spent(cost, 0)
+	p.Counters.addWithoutHolder(cost, 0)
 	p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
 	d.Allowed, d.Remaining = true, int64(left-cost)
 	return nil
@@ -100,8 +100,8 @@ func (e *ledgerEngine) charge(p *policyState, k *keyAt, cost escrow.Credits, d *
 
 // findCredits returns the budget of a key in the current window, that window, and how
 // many credits are left. If that is less than need, the budget is nil.
-func (e *ledgerEngine) findCredits(p *policyState, k *keyAt, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
-	key := e.m.budgetKey(p.id, k.key)
+func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
+	key := e.m.tableKey(p.id, k.key)
 	b := e.budgets.EditAt(k.at, key)
 	from := p.supplyOf(b, e.m.now)
 	left := from.left(b)
@@ -109,7 +109,7 @@ func (e *ledgerEngine) findCredits(p *policyState, k *keyAt, need escrow.Credits
 		return nil, from.Window, left, nil
 	}
 	if b == nil {
-		if err := e.m.roomForKey(p); err != nil {
+		if err := e.m.checkKeyCapacity(p); err != nil {
 			return nil, from.Window, left, err
 		}
 	}
@@ -126,21 +126,21 @@ func (e *ledgerEngine) findCredits(p *policyState, k *keyAt, need escrow.Credits
 // consume charges a key that counts on a ledger. The credits that are left pay for
 // the cost as far as they can, and the rest becomes debt. ownLimit is Part.Limit.
 func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
-	at, whole := e.m.spotOf(p, key), e.m.budgetKey(p.id, key)
-	b := e.budgets.EditAt(at, whole)
+	at, tableKey := e.m.locateKey(p, key), e.m.tableKey(p.id, key)
+	b := e.budgets.EditAt(at, tableKey)
 	from, limit := p.supplyOf(b, e.m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
-	if from.sealed {
+	if from.onHold {
 		return e.m.denial(limit, from.End), Balance{}, nil
 	}
 	if cost > 0 {
 		if b == nil {
-			if err := e.m.roomForKey(p); err != nil {
+			if err := e.m.checkKeyCapacity(p); err != nil {
 				return strategy.Decision{}, Balance{}, err
 			}
 		}
 		taken := min(cost, from.left(b))
 		if !from.live {
-			b, from.live = e.openWindow(p, at, whole, b, &from), true
+			b, from.live = e.openWindow(p, at, tableKey, b, &from), true
 		}
 		p.Counters.remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
@@ -148,7 +148,7 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 		b.debt = min(b.debt+cost-taken, escrow.MaxCredits)
 		b.SetCapacity(max(0, from.capacity-(cost-taken)))
 		p.Counters.add(&b.Ledger)
-		p.Counters.spent(cost, 0)
+		p.Counters.addWithoutHolder(cost, 0)
 	}
 	balance := Balance{Net: p.rootCapacity(from.Window) - (p.Limit - limit)}
 	if from.live {
@@ -159,22 +159,22 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(balance.Net), ResetAt: int64(from.End)}, balance, nil
 	}
 	if balance.Leased > 0 {
-		e.m.out.Recalls = append(e.m.out.Recalls, Recall{p.Name, string(key)})
+		e.m.outcome.Recalls = append(e.m.outcome.Recalls, Recall{p.Name, string(key)})
 	}
 	return e.m.denial(limit, from.End), balance, nil
 }
 
 // creditsLeft returns what a key has left, and until when.
 func (e *ledgerEngine) creditsLeft(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
-	b := e.budgets.Get(keyOf(p.id, key))
+	b := e.budgets.Get(newTableKey(p.id, key))
 	from := p.supplyOf(b, now)
 	return from.left(b), from.Window
 }
 
-// testPart implements Machine.test for a policy that counts on ledgers.
-func (e *ledgerEngine) testPart(x *partAt) {
-	p := x.under
-	b := e.budgets.Get(e.m.budgetKey(p.id, x.key))
+// testPart implements Machine.testPart for a policy that counts on ledgers.
+func (e *ledgerEngine) testPart(x *stackPart) {
+	p := x.policy
+	b := e.budgets.Get(e.m.tableKey(p.id, x.key))
 	from := p.supplyOf(b, e.m.now)
 	limit := p.Limit
 	if x.limit > 0 {
@@ -183,5 +183,5 @@ func (e *ledgerEngine) testPart(x *partAt) {
 	}
 	left := int64(from.left(b))
 	x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(limit), Remaining: left, ResetAt: int64(from.End)}
-	x.fresh = b == nil
+	x.needsRecord = b == nil
 }

@@ -23,9 +23,9 @@ type ledgerEngine struct {
 	budgets *cow.Table[budget] // by policy id and key
 
 	// Scratch memory, reused for each exchange.
-	asks     [cow.PrefetchBatch]askAt
-	answers  []Answer // allocated, and not yet part of a Result
-	unwanted Answer   // receives the answers that the caller of Apply does not need
+	requests     [cow.PrefetchBatch]locatedRequest
+	responseSlab []LeaseResponse // allocated, and not yet part of a Result
+	discarded    LeaseResponse   // receives the answers that the caller of Apply does not need
 }
 
 func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
@@ -34,9 +34,9 @@ func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
 type budget struct {
 	escrow.Ledger
 	policy uint32 // id
-	// longest is the longest lease of the window in ms. It is 0 once the window is
+	// maxLeaseTTL is the longest lease of the window in ms. It is 0 once the window is
 	// called in: then there are no more leases, and the window ends early.
-	longest uint32
+	maxLeaseTTL uint32
 	// debt is what Consume counted in this window when no credits were left, at most
 	// escrow.MaxCredits. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
@@ -45,19 +45,19 @@ type budget struct {
 // budgetTable counts what holders, checks and reservations take from the windows of
 // a key.
 var budgetTable = tableSpec[budget]{
-	name: "budget", record: recordBudget, shards: budgetShards, part: func(b *budget) { b.Ledger = b.Clone() },
+	name: "budget", record: recordBudget, shards: budgetShards, clone: func(b *budget) { b.Ledger = b.Clone() },
 	table: func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
 	append: func(b []byte, key string, x *budget) []byte {
 		return appendDebt(appendBudget(appendString(b, key), x), x.debt)
 	},
-	touch: func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
-	read:  (*loader).budget,
-	valid: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
-	owner: func(b *budget) uint32 { return b.policy },
-	tally: func(c *counters, b *budget) { c.add(&b.Ledger) },
-	end:   func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
-	gone:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
-	step: func(b *budget, before, now clock.Millis) {
+	touch:     func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
+	read:      (*loader).budget,
+	validate:  func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
+	owner:     func(b *budget) uint32 { return b.policy },
+	tally:     func(c *counters, b *budget) { c.add(&b.Ledger) },
+	expiresAt: func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
+	onRemove:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
+	onClockStep: func(b *budget, before, now clock.Millis) {
 		if b.HasLeased() && !mutant.Active(mutant.NoStretch) {
 			b.stretch(before, now)
 		}
@@ -69,7 +69,7 @@ var budgetTable = tableSpec[budget]{
 // preparePolicy returns an error if a policy that needs ledgers has no valid windows.
 func (*ledgerEngine) preparePolicy(p *policyState) error {
 	switch {
-	case p.ledger:
+	case p.hasLedgers:
 		return p.checkWindows()
 	case p.Kind == policy.Federated:
 		return fmt.Errorf("a policy of kind %v counts in windows, not by %q", p.Kind, p.Strategy)
@@ -96,30 +96,30 @@ type supply struct {
 	escrow.Window
 	capacity escrow.Credits
 	live     bool // the key has a ledger that counts in this window
-	calledIn bool // that ledger lends nothing more
-	sealed   bool // nothing is given out
+	draining bool // that ledger lends nothing more
+	onHold   bool // nothing is given out
 }
 
 // supplyOf returns the supply of a key at an instant, by the limit less the reserves of regions. b is its
 // ledger, nil if it has none yet.
 func (p *policyState) supplyOf(b *budget, now clock.Millis) (s supply) {
-	s.of(p, b, now)
+	s.set(p, b, now)
 	return s
 }
 
-// of is supplyOf in place.
-func (s *supply) of(p *policyState, b *budget, now clock.Millis) {
+// set is supplyOf in place.
+func (s *supply) set(p *policyState, b *budget, now clock.Millis) {
 	*s = supply{}
 	switch {
-	case p.sealed(b, now):
-		s.Start, s.End, s.capacity, s.sealed = p.closed, p.since, p.Limit, true
+	case p.isOnHold(b, now):
+		s.Start, s.End, s.capacity, s.onHold = p.heldAt, p.notBefore, p.Limit, true
 		return
 	case b == nil:
-		s.Window = p.Cadence.WindowAfter(p.since, now)
+		s.Window = p.Cadence.WindowAfter(p.notBefore, now)
 	case now >= b.Window().End:
-		s.Window = p.Cadence.WindowAfter(max(p.since, b.Window().End), now)
+		s.Window = p.Cadence.WindowAfter(max(p.notBefore, b.Window().End), now)
 	default:
-		s.Window, s.live, s.calledIn = b.Window(), true, b.longest == 0
+		s.Window, s.live, s.draining = b.Window(), true, b.maxLeaseTTL == 0
 	}
 	s.capacity = p.rootCapacity(s.Window)
 	if s.live {
@@ -129,7 +129,7 @@ func (s *supply) of(p *policyState, b *budget, now clock.Millis) {
 
 // left returns what is left of the supply. b is the key's ledger.
 func (s *supply) left(b *budget) escrow.Credits {
-	if s.sealed {
+	if s.onHold {
 		return 0
 	}
 	if !s.live {
@@ -150,19 +150,19 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 		p.Counters.remove(&b.Ledger)
 		b.Ledger, b.debt = b.Next(s.Window, s.capacity), 0
 	}
-	b.longest = uint32(p.longestLease(e.m.settings))
+	b.maxLeaseTTL = uint32(p.maxLeaseTTL(e.m.settings))
 	p.Counters.add(&b.Ledger)
 	return b
 }
 
-// roomForHolder returns an error that names the bound if the budget cannot have one
+// checkHolderCapacity returns an error that names the bound if the budget cannot have one
 // more holder. The budget may have no record yet.
-func (e *ledgerEngine) roomForHolder(p *policyState, b *budget, live bool) error {
+func (e *ledgerEngine) checkHolderCapacity(p *policyState, b *budget, live bool) error {
 	switch {
 	case b == nil && (p.Kind == policy.Fair || p.Kind == policy.Meter):
-		return e.m.roomForRecord() // what counts as its key is the account of the tenant, or the meter
+		return e.m.checkRecordCapacity() // what counts as its key is the account of the tenant, or the meter
 	case b == nil:
-		return e.m.roomForKey(p)
+		return e.m.checkKeyCapacity(p)
 	case live:
 		return e.checkHolderLimit(&b.Ledger)
 	}
@@ -185,7 +185,7 @@ func (e *ledgerEngine) checkHolderLimit(l *escrow.Ledger) error {
 func (e *ledgerEngine) forgetBudget(b *budget) {
 	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 	p.Counters.remove(&b.Ledger)
-	p.since = max(p.since, b.Window().End)
+	p.notBefore = max(p.notBefore, b.Window().End)
 }
 
 func appendBudget(b []byte, x *budget) []byte {
@@ -193,7 +193,7 @@ func appendBudget(b []byte, x *budget) []byte {
 	b = binary.AppendVarint(b, int64(x.Window().End))
 	b = binary.AppendUvarint(b, uint64(x.Capacity()))
 	b = binary.AppendUvarint(b, uint64(x.Peak()))
-	b = binary.AppendUvarint(b, uint64(x.longest))
+	b = binary.AppendUvarint(b, uint64(x.maxLeaseTTL))
 	taken, given := x.WithoutHolder()
 	b = binary.AppendUvarint(b, uint64(taken))
 	b = binary.AppendUvarint(b, uint64(given))
@@ -236,25 +236,25 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 func (r *reader) budget(id uint32) *budget {
 	w := escrow.Window{Start: clock.Millis(r.varint()), End: clock.Millis(r.varint())}
 	capacity, peak := r.credits(), r.credits()
-	longest := uint32(r.count(math.MaxUint32))
+	maxTTL := uint32(r.count(math.MaxUint32))
 	taken, given := r.credits(), r.credits()
 	past := escrow.Outlook{Demand: escrow.Credits(r.count(math.MaxInt64)), Holders: int64(r.int()), Refusals: int64(r.int())}
 	if r.err != nil {
 		return nil
 	}
-	b := &budget{Ledger: escrow.Open(w, peak), policy: id, longest: longest}
-	r.accept(b.LoadHistory(past))
+	b := &budget{Ledger: escrow.Open(w, peak), policy: id, maxLeaseTTL: maxTTL}
+	r.failOn(b.LoadHistory(past))
 	for n := r.count(1 << 32); n > 0 && r.err == nil; n-- {
 		h := escrow.HolderID(r.uvarint())
 		a, expect := escrow.Allotment{Granted: r.credits(), Returned: r.credits(), Used: r.credits()}, r.credits()
 		if r.err == nil {
-			r.accept(b.Load(h, a))
+			r.failOn(b.Load(h, a))
 			b.SetExpected(h, expect)
 		}
 	}
 	b.SetCapacity(capacity)
 	if r.err == nil {
-		r.accept(b.LoadWithoutHolder(taken, given))
+		r.failOn(b.LoadWithoutHolder(taken, given))
 	}
 	return b
 }
@@ -265,7 +265,7 @@ func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 	switch {
 	case e.m.names[b.policy] == "":
 		return fmt.Errorf("budget %q belongs to policy %d, which is unknown", key[4:], b.policy)
-	case string(e.m.budgetKey(b.policy, []byte(key[4:]))) != key:
+	case string(e.m.tableKey(b.policy, []byte(key[4:]))) != key:
 		return fmt.Errorf("budget %q of policy %d lies under another key", key[4:], b.policy)
 	case w.Start >= w.End || w.Start > e.m.now:
 		return fmt.Errorf("budget %q: window %v at %d is empty or has not begun", key[4:], w, e.m.now)

@@ -120,8 +120,8 @@ func (l *lender) giveBack(n escrow.Credits) {
 func newWorld(t *testing.T, seed uint64) *world {
 	w := &world{t: t, rnd: rand.New(rand.NewPCG(seed, 0)), machine: fsm.New(), spent: make(map[escrow.Millis]escrow.Credits)}
 	settings := fsm.DefaultSettings()
-	settings.Rates, settings.LongestLease, settings.SessionIdle = clock.Rates{}, longest, idle
-	w.apply(fsm.Genesis{ClusterID: "owner", Settings: settings, At: 1_000_000})
+	settings.Rates, settings.MaxLeaseTTL, settings.SessionIdle = clock.Rates{}, longest, idle
+	w.apply(fsm.Bootstrap{ClusterID: "owner", Settings: settings, At: 1_000_000})
 	w.ahead = 1_000_000
 	w.limit(most)
 	for _, p := range []*party{{name: "edge-1"}, {name: "edge-2"}, {name: "region"}} {
@@ -136,7 +136,7 @@ func (w *world) clock() escrow.Millis { return w.ahead + escrow.Millis(w.now/mil
 func (w *world) apply(c fsm.Command) fsm.Result {
 	var b fsm.Batch
 	b.Add(c)
-	out, err := w.machine.Apply(w.machine.Index()+1, b.Seal(w.clock(), 1), true)
+	out, err := w.machine.Apply(w.machine.Index()+1, b.Finish(w.clock(), 1), true)
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -180,12 +180,12 @@ func (w *world) put(p *party, need, more escrow.Credits) {
 
 // arrive has a question arrive at the owner.
 func (w *world) arrive(q question) {
-	res := w.apply(&fsm.Exchange{EdgeID: q.from.name, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq, Asks: []fsm.Ask{{
+	res := w.apply(&fsm.Exchange{EdgeID: q.from.name, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq, Leases: []fsm.LeaseRequest{{
 		Policy: "p", Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want,
 	}}})
 	a := answer{to: q.from, Holder: q.Holder, ended: res.Err != nil}
 	if !a.ended {
-		has := res.Answers[0]
+		has := res.Leases[0]
 		if has.Err != nil {
 			w.t.Fatalf("%s asked %+v: %v", q.from.name, q.LeaseRequest, has.Err)
 		}

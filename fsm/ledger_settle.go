@@ -18,89 +18,89 @@ func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
 	}
 	var c caller
 	var err error
-	if other := e.m.recovery.Current(x.generation); other != nil {
+	if other := e.m.recovery.CheckGeneration(x.generation); other != nil {
 		err = other
 	} else {
 		c, err = e.m.sessions.openSession(x.edgeID, x.incarnation, x.session, x.seq)
 	}
 	res.Err, res.Session = err, c.holder
-	if e.m.wanted && err == nil {
-		res.Answers = cut(&e.answers, x.asks, x.asks*min(16, 512/max(1, x.asks))) // for several exchanges of this size
+	if e.m.wantResults && err == nil {
+		res.Leases = allocFromSlab(&e.responseSlab, x.leases, x.leases*min(16, 512/max(1, x.leases))) // for several exchanges of this size
 	}
-	for done := 0; done < x.asks; {
-		asks := e.asks[:min(x.asks-done, len(e.asks))]
-		for i := range asks {
-			r.ask(&asks[i].askView)
+	for done := 0; done < x.leases; {
+		requests := e.requests[:min(x.leases-done, len(e.requests))]
+		for i := range requests {
+			r.leaseRequest(&requests[i].leaseRequestView)
 		}
 		if r.err != nil {
 			return r.err
 		}
 		switch {
 		case err == nil:
-			e.locateAsks(asks)
-			e.settleAsks(c, asks, res.Answers[min(done, len(res.Answers)):])
+			e.locateRequests(requests)
+			e.settleRequests(c, requests, res.Leases[min(done, len(res.Leases)):])
 		case errors.Is(err, ErrGeneration):
-			e.locateAsks(asks)
-			for i := range asks {
-				e.learnUsage(&x, &asks[i])
+			e.locateRequests(requests)
+			for i := range requests {
+				e.learnUsage(&x, &requests[i])
 			}
 		case e.m.sessions.ownsSession(x.edgeID, x.session):
-			e.locateAsks(asks)
-			for i := range asks {
-				e.checkFinalReport(x.session, &asks[i])
+			e.locateRequests(requests)
+			for i := range requests {
+				e.checkFinalReport(x.session, &requests[i])
 			}
 		}
-		done += len(asks)
+		done += len(requests)
 	}
 	return nil
 }
 
-// settleAsks settles asks in their order and stores the answers, unless there is
+// settleRequests settles asks in their order and stores the answers, unless there is
 // no room for them.
-func (e *ledgerEngine) settleAsks(c caller, asks []askAt, answers []Answer) {
-	for i := range asks {
-		ans := &e.unwanted
-		if i < len(answers) {
-			ans = &answers[i]
+func (e *ledgerEngine) settleRequests(c caller, requests []locatedRequest, responses []LeaseResponse) {
+	for i := range requests {
+		resp := &e.discarded
+		if i < len(responses) {
+			resp = &responses[i]
 		}
-		asks[i].caller = c
-		e.settleAsk(&asks[i], ans)
+		requests[i].caller = c
+		e.settleRequest(&requests[i], resp)
 	}
 }
 
-// An askAt is an ask with the policy and the place of its budget.
-type askAt struct {
-	askView
-	under *policyState // for writing, nil if unknown; policies stay while an exchange is settled
-	at    cow.Location // of the budget
-	whole []byte       // its key in the table; the memory is used again
+// An locatedRequest is an ask with the policy and the place of its budget.
+type locatedRequest struct {
+	leaseRequestView
+	state    *policyState // for writing, nil if unknown; policies stay while an exchange is settled
+	at       cow.Location // of the budget
+	tableKey []byte       // its key in the table; the memory is used again
 
 	// Set while it is settled.
 	caller
-	from  supply
-	have  escrow.Allotment // of the caller in that window, before the ask
-	known bool             // the ledger of that window knows the caller
+	supply supply
+	have   escrow.Allotment // of the caller in that window, before the ask
+	known  bool             // the ledger of that window knows the caller
 }
 
-// locateAsks finds the policies of some asks, and prefetches their budgets.
-func (e *ledgerEngine) locateAsks(asks []askAt) {
+// locateRequests finds the policies of some asks, and prefetches their budgets.
+func (e *ledgerEngine) locateRequests(requests []locatedRequest) {
 	var p *policyState
-	for i := range asks {
-		a := &asks[i]
-		if i == 0 || string(a.policy) != string(asks[i-1].policy) {
+	for i := range requests {
+		a := &requests[i]
+		if i == 0 || string(a.policy) != string(requests[i-1].policy) {
 			p = e.m.policies.Edit(a.policy)
 		}
-		if a.under != p { // mostly it stays as it is, and to write a pointer is slow while the garbage collector runs
-			a.under = p
+		if a.state != p { // mostly it stays as it is, and to write a pointer is slow while the garbage collector runs
+			a.state = p
 		}
 		if p != nil {
-			setKey(&a.whole, p.id, a.key)
+			setTableKey(&a.tableKey, p.id, a.key)
 		}
 	}
-	for i := range asks { // a hash is slower right after its bytes were written
-		if a := &asks[i]; a.under != nil {
-			a.at = e.budgets.Locate(a.whole)
-			if len(asks) > 1 {
+	for i := range requests { // a hash is slower right after its bytes were written
+		if a := &requests[i]; a.state != nil {
+			a.at = e.budgets.Locate(a.tableKey)
+			if len(requests) > 1 {
 				e.budgets.Expect(a.at)
 			}
 		}
@@ -108,71 +108,71 @@ func (e *ledgerEngine) locateAsks(asks []askAt) {
 	e.budgets.Prefetch()
 }
 
-// expectExchange implements command.expect. With several asks locateAsks reads ahead.
+// expectExchange implements command.expect. With several asks locateRequests reads ahead.
 func (e *ledgerEngine) expectExchange(r *reader) bool {
-	x, a := r.exchangeHead(), &e.asks[0]
+	x, a := r.exchangeHead(), &e.requests[0]
 	e.m.sessions.expect(x.edgeID)
-	if x.asks != 1 {
-		return x.asks == 0
+	if x.leases != 1 {
+		return x.leases == 0
 	}
-	r.ask(&a.askView)
+	r.leaseRequest(&a.leaseRequestView)
 	if p := e.m.policies.Edit(a.policy); p != nil {
-		e.budgets.ExpectKey(e.m.budgetKey(p.id, a.key))
+		e.budgets.ExpectKey(e.m.tableKey(p.id, a.key))
 	}
 	return true
 }
 
-// settleAsk records what a holder reports about one budget and raises its grant.
+// settleRequest records what a holder reports about one budget and raises its grant.
 // If the answer is an error, nothing changed but what is recorded by countOverspent.
-func (e *ledgerEngine) settleAsk(a *askAt, ans *Answer) {
-	p := a.under
+func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
+	p := a.state
 	switch {
 	case p == nil || p.deleted:
-		ans.Err = unknownPolicy(a.policy)
+		resp.Err = unknownPolicy(a.policy)
 		return
-	case !p.leased:
-		ans.Err = fmt.Errorf("policy: %q (%v %s) has no credits to lease: %w", p.Name, p.Kind, p.Strategy, ErrUnsupported)
+	case !p.servesLeases:
+		resp.Err = fmt.Errorf("policy: %q (%v %s) has no credits to lease: %w", p.Name, p.Kind, p.Strategy, ErrUnsupported)
 		return
 	}
 	a.have, a.known = escrow.Allotment{}, false
 	src := e.m.sourceOf(p)
 	b, err := src.findSupply(a)
 	if err != nil {
-		ans.Err = err
+		resp.Err = err
 		return
 	}
-	w := a.from.Window
-	if a.from.sealed {
-		e.answerNothing(ans, p, &a.from, 0)
+	w := a.supply.Window
+	if a.supply.onHold {
+		e.respondWithoutGrant(resp, p, &a.supply, 0)
 		if a.need > 0 {
 			p.Counters.refused++
-			ans.Retry = w.End - e.m.now
+			resp.RetryAfter = w.End - e.m.now
 		}
 		return
 	}
 	if a.window > w.Start {
-		ans.Err = fmt.Errorf("window_start_ms: %d, the current window is %v: %w", a.window, w, ErrFutureWindow)
+		resp.Err = fmt.Errorf("window_start_ms: %d, the current window is %v: %w", a.window, w, ErrFutureWindow)
 		return
 	}
-	a.trim(a.window == w.Start)
-	if mutant.Active(mutant.GrantTwice) && a.again {
+	a.dropStale(a.window == w.Start)
+	if mutant.Active(mutant.GrantTwice) && a.repeated {
 		a.need, a.want = 2*a.need, 2*a.want
 	}
-	if b != nil && a.from.live {
+	if b != nil && a.supply.live {
 		a.have, a.known = b.AllotmentOf(a.holder)
 	}
-	if err := a.acceptable(a.have, w, a.newest && a.window == w.Start); err != nil {
-		ans.Err = err
+	if err := a.checkTotals(a.have, w, a.newest && a.window == w.Start); err != nil {
+		resp.Err = err
 		if a.known {
 			src.countOverspent(a, b)
 		}
 		return
 	}
-	src.lend(a, b, ans)
+	src.grant(a, b, resp)
 }
 
-// trim takes out of an ask what is out of date. current says that its totals are about the current window.
-func (a *askAt) trim(current bool) {
+// dropStale takes out of an ask what is out of date. current says that its totals are about the current window.
+func (a *locatedRequest) dropStale(current bool) {
 	if !a.newest {
 		// The holder has sent a newer exchange since. It may not know this one's
 		// answer, and then nobody would spend or return what is granted here.
@@ -184,9 +184,9 @@ func (a *askAt) trim(current bool) {
 	}
 }
 
-// acceptable returns an error if the totals in the ask cannot be right. have is
+// checkTotals returns an error if the totals in the ask cannot be right. have is
 // what the ledger says that the holder has in w.
-func (a *askView) acceptable(have escrow.Allotment, w escrow.Window, newest bool) error {
+func (a *leaseRequestView) checkTotals(have escrow.Allotment, w escrow.Window, newest bool) error {
 	if max(a.used, have.Used)+max(a.returned, have.Returned) > have.Granted {
 		return fmt.Errorf("used: %d + returned: %d > granted: %d in window %v: %w",
 			a.used, a.returned, have.Granted, w, escrow.ErrOverspent)
@@ -200,28 +200,28 @@ func (a *askView) acceptable(have escrow.Allotment, w escrow.Window, newest bool
 
 // countOverspent counts what a holder says it used, although it never had that much,
 // so that an exceeded limit is seen.
-func (e *ledgerEngine) countOverspent(a *askAt, b *budget) {
+func (e *ledgerEngine) countOverspent(a *locatedRequest, b *budget) {
 	if a.used <= a.have.Granted-a.have.Returned {
 		return
 	}
-	c := &a.under.Counters
+	c := &a.state.Counters
 	c.remove(&b.Ledger)
 	before := b.Used()
 	b.RecordOverspend(a.holder, a.used)
 	c.add(&b.Ledger)
-	c.usedTotal = saturated(c.usedTotal, b.Used()-before)
+	c.usedTotal = saturatingAdd(c.usedTotal, b.Used()-before)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 }
 
 // checkFinalReport checks what a holder says it used after its session has ended. Its
 // credits stay counted as they are. If it used more than it had, that is
 // counted, see countOverspent.
-func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *askAt) {
-	p := a.under
-	if p == nil || p.deleted || !p.leased {
+func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
+	p := a.state
+	if p == nil || p.deleted || !p.servesLeases {
 		return
 	}
-	b := e.budgets.Get(e.m.budgetKey(p.id, a.key))
+	b := e.budgets.Get(e.m.tableKey(p.id, a.key))
 	if b == nil || b.Window().Start != a.window || e.m.now >= b.Window().End {
 		return
 	}
@@ -232,9 +232,9 @@ func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *askAt) {
 
 // raiseGrant records totals that are acceptable, raises the grant of the caller, and
 // returns it.
-func (e *ledgerEngine) raiseGrant(a *askAt, b *budget) escrow.Credits {
-	c, h, have, capacity := &a.under.Counters, a.holder, a.have, a.from.capacity
-	c.capacity.move(capacity - b.Capacity())
+func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
+	c, h, have, capacity := &a.state.Counters, a.holder, a.have, a.supply.capacity
+	c.capacity.addSigned(capacity - b.Capacity())
 	b.SetCapacity(capacity)
 	out, used := b.Outstanding(), b.Used()
 	now := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
@@ -249,26 +249,26 @@ func (e *ledgerEngine) raiseGrant(a *askAt, b *budget) escrow.Credits {
 	if a.want > have.Granted {
 		now.Granted = b.Grant(h, b.Target(h, a.need, a.want))
 	}
-	c.out.move(b.Outstanding() - out)
-	c.used.move(b.Used() - used)
-	c.moved(have, now)
+	c.outstanding.addSigned(b.Outstanding() - out)
+	c.used.addSigned(b.Used() - used)
+	c.addAllotmentChange(have, now)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 	return now.Granted
 }
 
-// answerNothing answers an ask without a grant.
-func (e *ledgerEngine) answerNothing(ans *Answer, p *policyState, from *supply, left escrow.Credits) {
-	ans.describe(p, from.Window, left)
-	ans.TTL = from.TTL(e.m.now, p.longestLease(e.m.settings))
+// respondWithoutGrant answers an ask without a grant.
+func (e *ledgerEngine) respondWithoutGrant(resp *LeaseResponse, p *policyState, from *supply, left escrow.Credits) {
+	resp.setBudget(p, from.Window, left)
+	resp.TTL = from.TTL(e.m.now, p.maxLeaseTTL(e.m.settings))
 }
 
-// describe fills in what is the same for all holders.
-func (ans *Answer) describe(p *policyState, w escrow.Window, left escrow.Credits) {
-	ans.Window, ans.Limit, ans.Left = w, p.Limit, left
-	if p.sized != nil { // to write a pointer is slow while the garbage collector runs
-		ans.Tier = p.sized
+// setBudget fills in what is the same for all holders.
+func (resp *LeaseResponse) setBudget(p *policyState, w escrow.Window, left escrow.Credits) {
+	resp.Window, resp.Limit, resp.Left = w, p.Limit, left
+	if p.adaptiveTier != nil { // to write a pointer is slow while the garbage collector runs
+		resp.Tier = p.adaptiveTier
 	}
 	if p.Cadence.Kind == escrow.Fixed {
-		ans.Length = p.Cadence.Period // 0 for calendar windows
+		resp.Length = p.Cadence.Period // 0 for calendar windows
 	}
 }

@@ -7,18 +7,18 @@ import (
 
 // A BudgetState is the present state of one budget, for tests and tools.
 type BudgetState struct {
-	Policy, Key string
-	Window      escrow.Window
-	Longest     clock.Millis // the longest lease of the window; 0 once it is called in
-	Capacity    escrow.Credits
-	Peak        escrow.Credits
-	Out, Used   escrow.Credits
+	Policy, Key       string
+	Window            escrow.Window
+	MaxLeaseTTL       clock.Millis // the longest lease of the window; 0 once it is called in
+	Capacity          escrow.Credits
+	Peak              escrow.Credits
+	Outstanding, Used escrow.Credits
 	// Parts of Out: Taken was spent by checks and is part of Used, too. Given was
 	// given away for the rest of the window. Holders have the rest.
-	Taken, Given escrow.Credits
-	Debt         escrow.Credits // counted by Consume beyond the capacity; not part of Out
-	Past         escrow.Outlook // see escrow.Ledger.History
-	Holders      []HolderState
+	Taken, Untracked escrow.Credits
+	Debt             escrow.Credits // counted by Consume beyond the capacity; not part of Out
+	History          escrow.Outlook // see escrow.Ledger.History
+	Holders          []HolderState
 }
 
 // A HolderState is what one holder has of a budget.
@@ -29,10 +29,10 @@ type HolderState struct {
 }
 
 func (s *BudgetState) fill(policy string, b *budget) {
-	s.Policy, s.Window, s.Longest = policy, b.Window(), clock.Millis(b.longest)
-	s.Capacity, s.Peak, s.Out, s.Used = b.Capacity(), b.Peak(), b.Outstanding(), b.Used()
-	s.Taken, s.Given = b.WithoutHolder()
-	s.Past, s.Debt = b.History(), b.debt
+	s.Policy, s.Window, s.MaxLeaseTTL = policy, b.Window(), clock.Millis(b.maxLeaseTTL)
+	s.Capacity, s.Peak, s.Outstanding, s.Used = b.Capacity(), b.Peak(), b.Outstanding(), b.Used()
+	s.Taken, s.Untracked = b.WithoutHolder()
+	s.History, s.Debt = b.History(), b.debt
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h)})
 	})

@@ -10,17 +10,17 @@ import (
 
 // Bounds of one command. Validate checks them before a command is proposed.
 const (
-	MaxKeyLen      = escrow.MaxKeyLen
-	MaxEdgeIDLen   = 128 // bytes
-	MaxAsks        = 4096
-	MaxBatchCmds   = 4096
-	MaxEntryBytes  = 512 << 10 // bytes of the commands in one entry
-	maxNodeIDLen   = 128
-	maxAlarmKind   = 64
-	maxDetailLen   = 4096
-	maxClusterID   = 64
-	maxAlarms      = 100
-	maxPolicyBatch = 10_000
+	MaxKeyLen        = escrow.MaxKeyLen
+	MaxEdgeIDLen     = 128 // bytes
+	MaxLeaseRequests = 4096
+	MaxBatchCmds     = 4096
+	MaxEntryBytes    = 512 << 10 // bytes of the commands in one entry
+	maxNodeIDLen     = 128
+	maxAlarmKind     = 64
+	maxDetailLen     = 4096
+	maxClusterID     = 64
+	maxAlarms        = 100
+	maxPolicyBatch   = 10_000
 )
 
 // A FieldError says that a field of a request is out of range. Nothing was
@@ -46,15 +46,15 @@ func fieldError(field string, value any, want string, args ...any) error {
 	return &FieldError{Field: field, Value: v, Want: fmt.Sprintf(want, args...)}
 }
 
-// shown shortens a long key for an error.
-func shown(key string) string {
+// abbreviate shortens a long key for an error.
+func abbreviate(key string) string {
 	if len(key) > 40 {
 		return fmt.Sprintf("%s... (%d bytes)", strings.ToValidUTF8(key[:40], ""), len(key))
 	}
 	return key
 }
 
-func printable(s string) bool {
+func isPrintable(s string) bool {
 	for _, r := range s {
 		if r < 0x20 || r == 0x7f || r == utf8.RuneError {
 			return false

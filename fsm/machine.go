@@ -17,52 +17,52 @@ import (
 // nothing.
 type Machine struct {
 	state
-	tables []anyTable // the variable tables, for code that would form an initialization cycle with it
-	keyed  []sized    // the tables whose records count against MaxBudgets
+	tables      []anyTable // the variable tables, for code that would form an initialization cycle with it
+	keyedTables []sized    // the tables whose records count against MaxBudgets
 
 	// Made from the state.
 	names   map[uint32]string // policies by their ids, see policyState
 	orphans map[uint32]int    // cells and meters whose id has no policy any more, by id
 
 	// Of the entry in hand.
-	format   Format  // which rules hold
-	term     uint64  // of its leader
-	wanted   bool    // results are
-	out      Outcome // so far
-	commands reader  // that are left
-	position int     // of the command
-	newKeys  int     // asked for, granted or not
-	scratch  []byte  // key of the record in hand
-	work     work
+	format      Format  // which rules hold
+	term        uint64  // of its leader
+	wantResults bool    // results are
+	outcome     Outcome // so far
+	commands    reader  // that are left
+	position    int     // of the command
+	newKeys     int     // asked for, granted or not
+	keyBuf      []byte  // key of the record in hand
+	scratch     scratch
 }
 
 // state is everything that replicas agree on, and what the engines derive from it. A View has one too.
 type state struct {
-	level      Format // the newest that may be in the log; 0 before Genesis
-	index      uint64 // of the last applied entry
-	now        clock.Millis
-	clusterID  string // empty before Genesis
-	recovery   Recovery
-	settings   Settings
-	nextHolder escrow.HolderID
-	nextPolicy uint32
-	version    uint64       // of the policies
-	forgotten  clock.Millis // when a policy was last forgotten, 0 if none was
-	cursor     uint32       // shard that the sweep visits next
-	token      uint64       // the newest fencing token of permits, or generation of a share
-	trials     uint64       // commands that were carried out, see Trial
-	alarms     []RaisedAlarm
-	policies   *cow.Table[policyState] // by name
+	clusterVersion  Format // the newest that may be in the log; 0 before Genesis
+	index           uint64 // of the last applied entry
+	now             clock.Millis
+	clusterID       string // empty before Genesis
+	recovery        Recovery
+	settings        Settings
+	nextHolder      escrow.HolderID
+	nextPolicy      uint32
+	policyVersion   uint64       // of the policies
+	policyRemovedAt clock.Millis // when a policy was last forgotten, 0 if none was
+	sweepCursor     uint32       // shard that the sweep visits next
+	token           uint64       // the newest fencing token of permits, or generation of a share
+	upgradeProbes   uint64       // commands that were carried out, see Trial
+	alarms          []RaisedAlarm
+	policies        *cow.Table[policyState] // by name
 	engines
 }
 
-// work is memory that the machine uses again for each command.
-type work struct {
-	keys   [cow.PrefetchBatch]keyAt
-	parts  []partAt
-	ahead  reader              // see readAhead
-	slab   []strategy.Decision // not handed out yet
-	result Result              // that is not handed out
+// scratch is memory that the machine uses again for each command.
+type scratch struct {
+	keys         [cow.PrefetchBatch]locatedKey
+	parts        []stackPart
+	ahead        reader              // see readAhead
+	decisionSlab []strategy.Decision // not handed out yet
+	result       Result              // that is not handed out
 
 }
 
@@ -86,16 +86,16 @@ func New() *Machine {
 	for _, t := range tables {
 		t.open(&m.state)
 	}
-	m.listKeyed()
+	m.listKeyedTables()
 	return m
 }
 
-// listKeyed makes keyed. Call it after tables were opened.
-func (m *Machine) listKeyed() {
-	m.keyed = nil
+// listKeyedTables makes keyed. Call it after tables were opened.
+func (m *Machine) listKeyedTables() {
+	m.keyedTables = nil
 	for _, t := range m.tables {
-		if t.about().counts() {
-			m.keyed = append(m.keyed, t.counter(&m.state))
+		if t.tableHooks().countsAsBudgets() {
+			m.keyedTables = append(m.keyedTables, t.counter(&m.state))
 		}
 	}
 }
@@ -126,29 +126,29 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	if index <= m.index {
 		return Outcome{}, fmt.Errorf("%w: entry %d comes after %d", ErrHalt, index, m.index)
 	}
-	if err := m.accepts(h, r); err != nil {
+	if err := m.checkClusterVersion(h, r); err != nil {
 		return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
 	}
-	m.index, m.format, m.term, m.wanted, m.newKeys = index, h.format, h.term, results, 0
+	m.index, m.format, m.term, m.wantResults, m.newKeys = index, h.format, h.term, results, 0
 	r.inner = m.commands.inner
-	m.out, m.commands = Outcome{Index: index}, r
-	m.advance(h.stamp)
+	m.outcome, m.commands = Outcome{Index: index}, r
+	m.advanceClock(h.stamp)
 	m.expireRecords()
 	if results {
-		m.out.Results = make([]Result, h.count)
+		m.outcome.Results = make([]Result, h.count)
 	}
-	res := &m.work.result
+	res := &m.scratch.result
 	ahead := 0 // commands that were read ahead
 	for m.position = range h.count {
 		if m.position == ahead {
 			ahead += m.readAhead(h.count - ahead)
 		}
 		if results {
-			res = &m.out.Results[m.position]
+			res = &m.outcome.Results[m.position]
 		} else {
 			*res = Result{}
 		}
-		if err := m.next(res); err != nil {
+		if err := m.runNextCommand(res); err != nil {
 			return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
 		}
 	}
@@ -156,24 +156,24 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		return Outcome{}, fmt.Errorf("%w: entry %d: %d bytes follow its last command", ErrHalt, index, left)
 	}
 	m.sweep()
-	m.out.Now = m.now
-	return m.out, nil
+	m.outcome.Now = m.now
+	return m.outcome, nil
 }
 
-// advance moves the clock forward to an entry's stamp. An earlier stamp does
+// advanceClock moves the clock forward to an entry's stamp. An earlier stamp does
 // not change it, so the clock never runs back.
-func (m *Machine) advance(stamp clock.Millis) { m.now = max(m.now, stamp) }
+func (m *Machine) advanceClock(stamp clock.Millis) { m.now = max(m.now, stamp) }
 
-// next executes the next command. An error means that the entry cannot be read.
+// runNextCommand executes the next command. An error means that the entry cannot be read.
 // If the command is refused, that is in the Result.
-func (m *Machine) next(res *Result) error {
+func (m *Machine) runNextCommand(res *Result) error {
 	c := m.commands.command()
 	switch {
 	case c == nil:
 		return m.commands.err
-	case m.clusterID == "" && c.kind != KindGenesis:
+	case m.clusterID == "" && c.kind != KindBootstrap:
 		// Nothing precedes Genesis in a cluster's own log.
-		return ErrUnborn
+		return ErrNotInitialized
 	}
 	return c.run(m, &m.commands, res)
 }

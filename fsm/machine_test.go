@@ -24,7 +24,7 @@ type journal struct {
 func newJournal(t testing.TB, s Settings, policies ...policy.Policy) *journal {
 	t.Helper()
 	j := &journal{t: t, m: New()}
-	j.apply(Genesis{ClusterID: "test", Settings: s})
+	j.apply(Bootstrap{ClusterID: "test", Settings: s})
 	if len(policies) > 0 {
 		j.apply(Policies{Put: policies})
 	}
@@ -44,7 +44,7 @@ func (j *journal) apply(cmds ...Command) Outcome {
 		b.Add(c)
 	}
 	j.index++
-	out, err := j.m.Apply(j.index, b.Seal(j.now, 1), true)
+	out, err := j.m.Apply(j.index, b.Finish(j.now, 1), true)
 	if err != nil {
 		j.t.Fatal(err)
 	}
@@ -65,11 +65,11 @@ func fixed(name string, limit escrow.Credits, period clock.Millis) policy.Policy
 func TestSweepKeepsUp(t *testing.T) {
 	const perEntry, live = 2000, 10 * 2000
 	j := newJournal(t, DefaultSettings(), fixed("api", 10, 100))
-	x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: make([]Ask, perEntry)}
+	x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: make([]LeaseRequest, perEntry)}
 	most := 0
 	for n := range 100 {
-		for i := range x.Asks {
-			x.Asks[i] = Ask{Policy: "api", Key: fmt.Sprintf("key-%d-%d", n, i), Need: 1, Want: 1}
+		for i := range x.Leases {
+			x.Leases[i] = LeaseRequest{Policy: "api", Key: fmt.Sprintf("key-%d-%d", n, i), Need: 1, Want: 1}
 		}
 		j.apply(x)
 		j.now += 10
@@ -88,11 +88,11 @@ func TestSweepRecoversFromBound(t *testing.T) {
 	s.MaxBudgets = 50_000
 	j := newJournal(t, s, fixed("api", 10, 100))
 	ask := func(window, n int) (refused int) {
-		x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: j.index, Asks: make([]Ask, n)}
-		for i := range x.Asks {
-			x.Asks[i] = Ask{Policy: "api", Key: fmt.Sprintf("key-%d-%d", window, i), Need: 1, Want: 1}
+		x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: j.index, Leases: make([]LeaseRequest, n)}
+		for i := range x.Leases {
+			x.Leases[i] = LeaseRequest{Policy: "api", Key: fmt.Sprintf("key-%d-%d", window, i), Need: 1, Want: 1}
 		}
-		for _, a := range j.apply(x).Results[0].Answers {
+		for _, a := range j.apply(x).Results[0].Leases {
 			if errors.Is(a.Err, ErrExhausted) {
 				refused++
 			}
@@ -139,7 +139,7 @@ func TestPoliciesAreBounded(t *testing.T) {
 		all.Put[i] = fixed(fmt.Sprint("p", i), 1, 1000)
 	}
 	j.apply(all)
-	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p7", Key: "k", Need: 1, Want: 1}}})
+	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p7", Key: "k", Need: 1, Want: 1}}})
 	out := j.apply(Policies{Put: []policy.Policy{fixed("more", 1, 1000)}, Delete: []string{"p7"}})
 	if !errors.Is(out.Results[0].Err, ErrExhausted) {
 		t.Errorf("one policy more: %v, want ErrExhausted", out.Results[0].Err)

@@ -49,7 +49,7 @@ func checkMemory(t *testing.T, policy string, most uint64) {
 	m, heap := heapOf(func() *Machine {
 		m := requestMachine(t)
 		warm(t, m, policy, keys)
-		m.work.slab = nil
+		m.scratch.decisionSlab = nil
 		return m
 	})
 	got := heap / keys

@@ -31,9 +31,9 @@ type Image struct {
 // Load sets the state of m to img. It does not change records that img does not
 // list.
 func (m *Machine) Load(img *Image) error {
-	m.clusterID, m.level = "image", NewestFormat
-	m.index, m.now, m.settings, m.forgotten = img.Index, img.Now, img.Settings, img.Forgotten
-	m.nextHolder, m.nextPolicy, m.cursor = img.NextHolder, img.NextPolicy, 0
+	m.clusterID, m.clusterVersion = "image", NewestFormat
+	m.index, m.now, m.settings, m.policyRemovedAt = img.Index, img.Now, img.Settings, img.Forgotten
+	m.nextHolder, m.nextPolicy, m.sweepCursor = img.NextHolder, img.NextPolicy, 0
 	m.recovery, m.token = img.Recovery, 0
 	clear(m.names)
 	clear(m.orphans)
@@ -49,7 +49,7 @@ func (m *Machine) Load(img *Image) error {
 // Save sets img to the state of m. It fails if m has a record that img does not
 // list, or a ledger whose invariant is broken.
 func (m *Machine) Save(img *Image) error {
-	img.Index, img.Now, img.Settings, img.Forgotten = m.index, m.now, m.settings, m.forgotten
+	img.Index, img.Now, img.Settings, img.Forgotten = m.index, m.now, m.settings, m.policyRemovedAt
 	img.NextHolder, img.NextPolicy = m.nextHolder, m.nextPolicy
 	img.Recovery = m.recovery
 	for _, t := range tables {
@@ -113,8 +113,8 @@ func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 			m.countState(e.owner(at))
 		}
 	}
-	if e.remake != nil {
-		e.remake(m)
+	if e.rebuild != nil {
+		e.rebuild(m)
 	}
 	return nil
 }

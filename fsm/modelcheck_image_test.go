@@ -38,8 +38,8 @@ func imageListing(m *Machine) *Image {
 	for _, fence := range m.Fences() {
 		img.Slots = append(img.Slots, SlotImage{Fence: fence})
 	}
-	for id := range m.idempotency.answers.Sorted() {
-		img.Replies = append(img.Replies, ReplyImage{ID: OnceID([]byte(id))})
+	for id := range m.idempotency.responses.Sorted() {
+		img.Replies = append(img.Replies, ReplyImage{ID: IdempotencyKey([]byte(id))})
 	}
 	return img
 }
@@ -49,9 +49,9 @@ func imageListing(m *Machine) *Image {
 func TestLoadedImageBehavesTheSame(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, other := New(), New()
-		s := newStory(t, m)
+		s := newGenerator(t, m)
 		s.wide = rapid.Bool().Draw(t, "wide")
-		one(t, m, s.now, Genesis{ClusterID: "c", Settings: tight()})
+		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
 		one(t, m, s.now, s.founding())
 		for range rapid.IntRange(1, 40).Draw(t, "entries") {
 			c, stamp := s.command(), s.stamp()
@@ -65,10 +65,10 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 			if err := other.Load(img); err != nil {
 				t.Fatal(err)
 			}
-			if err := other.Consistent(); err != nil {
+			if err := other.CheckConsistency(); err != nil {
 				t.Fatal(err)
 			}
-			m.cursor, other.version = 0, m.version // no part of an image
+			m.sweepCursor, other.policyVersion = 0, m.policyVersion // no part of an image
 			got, want := one(t, other, stamp, c), one(t, m, stamp, c)
 			if got, want := inFull(c, got), inFull(c, want); got != want {
 				t.Fatalf("%+v at %d: got %s, want %s", c, stamp, got, want)
@@ -90,20 +90,20 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 
 // inFull prints a result with what it points to.
 func inFull(c Command, r Result) string {
-	return fmt.Sprintf("%v, session %d, answers %+v, version %d, %q", r.Err, r.Session, r.Answers, r.Version, describeRequest(c, r))
+	return fmt.Sprintf("%v, session %d, answers %+v, version %d, %q", r.Err, r.Session, r.Leases, r.Version, describeRequest(c, r))
 }
 
 // An image that does not name all records is of no use.
 func TestImageMustListAllRecords(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 100))
-	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Want: 1}}})
+	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Want: 1}}})
 	img := &Image{Policies: make([]PolicyImage, 1), Edges: []EdgeImage{{ID: "e"}}}
 	img.Policies[0].Name = "p"
 	if err := j.m.Save(img); err == nil {
 		t.Errorf("Save(%+v) misses a budget and says nothing", img)
 	}
 	img.Budgets = []BudgetImage{{PolicyID: 1, BudgetState: BudgetState{Key: "k"}}}
-	if err := j.m.Save(img); err != nil || img.Budgets[0].Out != 1 {
+	if err := j.m.Save(img); err != nil || img.Budgets[0].Outstanding != 1 {
 		t.Errorf("Save: %v, %+v", err, img.Budgets)
 	}
 }

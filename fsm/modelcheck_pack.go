@@ -21,7 +21,7 @@ type Packed struct {
 // Pack returns the state. It first resets what has no effect on grants: the index, the place of the sweep,
 // totals, and when holders were seen.
 func (m *Machine) Pack() Packed {
-	m.index, m.cursor = 0, 0
+	m.index, m.sweepCursor = 0, 0
 	m.sessions.resetForPack()
 	for _, p := range m.policies.Sorted() {
 		c := &p.Counters
@@ -35,7 +35,7 @@ func (m *Machine) Pack() Packed {
 	for _, t := range [...]anyTable{&policyTable, &sessionTable, &budgetTable} {
 		t.writeAll(&m.state, w)
 	}
-	n := text.Len() + len(w.rest)
+	n := text.Len() + len(w.pending)
 	escrowTable.writeAll(&m.state, w)
 	_ = w.flush() // a Builder takes everything
 	return Packed{m.Parent(), text.String()[n:], text.String()[:n]}
@@ -72,7 +72,7 @@ func (m *Machine) SweepAll() {
 
 func (e *sessionEngine) resetForPack() {
 	for _, s := range e.edges.Sorted() {
-		s.seen = 0
+		s.lastSeenAt = 0
 	}
 }
 

@@ -41,15 +41,15 @@ func (img *PolicyImage) exists() bool { return img.Exists }
 
 func (img *PolicyImage) load(m *Machine, p *policyState) error {
 	*p = policyState{
-		Policy:  img.Policy,
-		id:      img.ID,
-		since:   img.Since,
-		closed:  img.HeldAt,
-		deleted: img.Deleted,
-		states:  img.States,
-		past:    pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
+		Policy:    img.Policy,
+		id:        img.ID,
+		notBefore: img.Since,
+		heldAt:    img.HeldAt,
+		deleted:   img.Deleted,
+		statesID:  img.States,
+		past:      pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
 	}
-	if err := m.prepare(p); err != nil {
+	if err := m.preparePolicy(p); err != nil {
 		return err
 	}
 	if img.Guard.Retired {
@@ -77,10 +77,10 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		Policy:     p.Policy,
 		Exists:     true,
 		ID:         p.id,
-		Since:      p.since,
-		HeldAt:     p.closed,
+		Since:      p.notBefore,
+		HeldAt:     p.heldAt,
 		Deleted:    p.deleted,
-		States:     p.states,
+		States:     p.statesID,
 		PastPool:   p.past.name,
 		PastPeriod: p.past.period,
 		PastEnd:    p.past.end,
@@ -119,7 +119,7 @@ func (img *EdgeImage) load(_ *Machine, s *session) error {
 func (img *EdgeImage) save(_ *Machine, s *session) error {
 	*img = EdgeImage{ID: img.ID}
 	if s != nil {
-		*img = EdgeImage{img.ID, true, s.incarnation, s.replaced, s.holder, s.previous, s.seq, s.seen}
+		*img = EdgeImage{img.ID, true, s.incarnation, s.replaced, s.holder, s.previous, s.seq, s.lastSeenAt}
 	}
 	return nil
 }
@@ -131,12 +131,12 @@ type BudgetImage struct {
 	PolicyID uint32
 }
 
-func (img *BudgetImage) key(m *Machine) []byte { return m.budgetKey(img.PolicyID, []byte(img.Key)) }
+func (img *BudgetImage) key(m *Machine) []byte { return m.tableKey(img.PolicyID, []byte(img.Key)) }
 
 func (img *BudgetImage) exists() bool { return img.Exists }
 
 func (img *BudgetImage) load(m *Machine, b *budget) error {
-	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, longest: uint32(img.Longest), debt: img.Debt}
+	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, maxLeaseTTL: uint32(img.MaxLeaseTTL), debt: img.Debt}
 	for _, h := range img.Holders {
 		if err := b.Ledger.Load(h.Holder, h.Allotment); err != nil {
 			return err
@@ -144,10 +144,10 @@ func (img *BudgetImage) load(m *Machine, b *budget) error {
 		b.SetExpected(h.Holder, h.Expect)
 	}
 	b.SetCapacity(img.Capacity) // NB: what holders expect may be more than a lowered one
-	if err := b.LoadHistory(img.Past); err != nil {
+	if err := b.LoadHistory(img.History); err != nil {
 		return err
 	}
-	if err := b.LoadWithoutHolder(img.Taken, img.Given); err != nil {
+	if err := b.LoadWithoutHolder(img.Taken, img.Untracked); err != nil {
 		return err
 	}
 	p := m.policies.Edit([]byte(m.names[img.PolicyID]))
@@ -177,17 +177,17 @@ type CellImage struct {
 	State  []byte // strategy.State.Append
 }
 
-func (img *CellImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
+func (img *CellImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
 
 func (img *CellImage) exists() bool { return img.Exists }
 
-func (img *CellImage) load(m *Machine, c *cell) error {
+func (img *CellImage) load(m *Machine, c *rateState) error {
 	s, _, err := strategy.Decode(img.State)
-	*c = cell{s, img.States}
+	*c = rateState{s, img.States}
 	return err
 }
 
-func (img *CellImage) save(_ *Machine, c *cell) error {
+func (img *CellImage) save(_ *Machine, c *rateState) error {
 	img.Exists, img.State = c != nil, img.State[:0]
 	if c != nil {
 		img.State = c.Append(img.State)
@@ -204,7 +204,7 @@ type MeterImage struct {
 	escrow.Meter
 }
 
-func (img *MeterImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
+func (img *MeterImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
 
 func (img *MeterImage) exists() bool { return img.Exists }
 
@@ -231,13 +231,13 @@ type PoolImage struct {
 }
 
 func (img *PoolImage) id(m *Machine) []byte {
-	m.scratch = poolID(m.scratch[:0], img.Pool, img.Period)
-	return m.scratch
+	m.keyBuf = poolID(m.keyBuf[:0], img.Pool, img.Period)
+	return m.keyBuf
 }
 
 func (img *PoolImage) key(m *Machine) []byte {
-	m.scratch = append(img.id(m), img.Key...)
-	return m.scratch
+	m.keyBuf = append(img.id(m), img.Key...)
+	return m.keyBuf
 }
 
 func (img *PoolImage) exists() bool { return img.Exists }
@@ -268,7 +268,7 @@ type AccountImage struct {
 	fair.Account
 }
 
-func (img *AccountImage) key(m *Machine) []byte { return m.budgetKey(img.States, []byte(img.Key)) }
+func (img *AccountImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
 
 func (img *AccountImage) exists() bool { return img.Exists }
 
@@ -321,7 +321,7 @@ func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
 
 // An ReplyImage is what is remembered of the Once with an ID.
 type ReplyImage struct {
-	ID          OnceID
+	ID          IdempotencyKey
 	Exists      bool
 	CommandHash uint64 // hash of its command
 	End         clock.Millis
@@ -332,16 +332,16 @@ func (img *ReplyImage) key(*Machine) []byte { return img.ID[:] }
 
 func (img *ReplyImage) exists() bool { return img.Exists }
 
-func (img *ReplyImage) load(m *Machine, a *answered) error {
-	*a = answered{asked: img.CommandHash, end: img.End, reply: img.Reply}
-	m.idempotency.weighAnswer(a)
+func (img *ReplyImage) load(m *Machine, a *storedResponse) error {
+	*a = storedResponse{requestHash: img.CommandHash, expiresAt: img.End, reply: img.Reply}
+	m.idempotency.setWeight(a)
 	return nil
 }
 
-func (img *ReplyImage) save(_ *Machine, a *answered) error {
+func (img *ReplyImage) save(_ *Machine, a *storedResponse) error {
 	*img = ReplyImage{ID: img.ID}
 	if a != nil {
-		*img = ReplyImage{img.ID, true, a.asked, a.end, a.reply}
+		*img = ReplyImage{img.ID, true, a.requestHash, a.expiresAt, a.reply}
 	}
 	return nil
 }

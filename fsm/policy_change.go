@@ -13,9 +13,9 @@ import (
 // Policies replaces or adds the policies in Put and removes those named in
 // Delete, all or nothing.
 type Policies struct {
-	Put    []policy.Policy
-	Delete []string
-	Expect uint64 // version of the policies for which the change was planned, else ErrVersion; 0 for any
+	Put           []policy.Policy
+	Delete        []string
+	ExpectVersion uint64 // version of the policies for which the change was planned, else ErrVersion; 0 for any
 	// Local declares that the policies in Put are meant for this cluster alone. A region refuses to add
 	// or change a policy without it, with ErrRegion.
 	Local bool
@@ -34,12 +34,12 @@ func (c Policies) Validate() error {
 	}
 	for i := range c.Put {
 		if err := c.Put[i].Validate(); err != nil {
-			return fieldError(fmt.Sprintf("put[%d]", i), shown(c.Put[i].Name), "a valid policy: %v", err)
+			return fieldError(fmt.Sprintf("put[%d]", i), abbreviate(c.Put[i].Name), "a valid policy: %v", err)
 		}
 	}
 	for i, name := range c.Delete {
 		if name == "" || len(name) > policy.MaxNameLen {
-			return fieldError(fmt.Sprintf("delete[%d]", i), shown(name), "a name of 1 to %d bytes", policy.MaxNameLen)
+			return fieldError(fmt.Sprintf("delete[%d]", i), abbreviate(name), "a name of 1 to %d bytes", policy.MaxNameLen)
 		}
 	}
 	return nil
@@ -51,7 +51,7 @@ func (c Policies) append(b []byte) []byte {
 	for _, name := range c.Delete {
 		b = appendString(b, name)
 	}
-	return appendBool(binary.AppendUvarint(b, c.Expect), c.Local)
+	return appendBool(binary.AppendUvarint(b, c.ExpectVersion), c.Local)
 }
 
 func (r *reader) policies() Policies {
@@ -59,11 +59,11 @@ func (r *reader) policies() Policies {
 	for n := int(r.count(maxPolicyBatch)); n > 0 && r.err == nil; n-- {
 		c.Delete = append(c.Delete, r.string(policy.MaxNameLen))
 	}
-	c.Expect, c.Local = r.uvarint(), r.bool()
+	c.ExpectVersion, c.Local = r.uvarint(), r.bool()
 	return c
 }
 
-var policiesCommand = byHand(commandOf(KindPolicies, (*reader).policies, itself, (*Machine).applyPolicies))
+var policiesCommand = allowAudited(newCommandSpec(KindPolicies, (*reader).policies, asCommand, (*Machine).applyPolicies))
 
 // applyPolicies executes a change of the policies.
 //
@@ -74,13 +74,13 @@ var policiesCommand = byHand(commandOf(KindPolicies, (*reader).policies, itself,
 // a new policy of the same name cannot grant again what is still out. Other changes
 // are made by each engine, see enact.
 func (m *Machine) applyPolicies(c Policies) Result {
-	if c.Expect != 0 && c.Expect != m.version {
-		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.Expect, m.version, ErrVersion)}
+	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
+		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
 	}
 	if err := cmp.Or(m.checkPolicies(c), m.regions.checkPolicyChange(c), m.checkRules(c)); err != nil {
 		return Result{Err: err}
 	}
-	m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
+	m.applyAlarm(Alarm{Kind: AlarmPolicy, Clear: true})
 	res := m.changePolicies(c, false)
 	m.regions.updatePolicyAlarms()
 	return res
@@ -88,32 +88,32 @@ func (m *Machine) applyPolicies(c Policies) Result {
 
 // changePolicies makes a change that was checked. inherited says that it comes from the parent.
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
-	changed := len(m.out.ChangedPolicies)
-	called := make(map[uint32]bool)
+	changed := len(m.outcome.ChangedPolicies)
+	revoked := make(map[uint32]bool)
 	for i := range c.Put {
-		if old := m.policies.Get([]byte(c.Put[i].Name)); old != nil && callsIn(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
-			called[old.id] = true
+		if old := m.policies.Get([]byte(c.Put[i].Name)); old != nil && revokesWindows(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
+			revoked[old.id] = true
 		}
 		replaced := m.putPolicy(c.Put[i], inherited)
 		declared := c.Local && m.regions.declareLocal(c.Put[i].Name)
 		if replaced || declared {
-			m.out.ChangedPolicies = append(m.out.ChangedPolicies, c.Put[i].Name)
+			m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, c.Put[i].Name)
 		}
 	}
 	for _, name := range c.Delete {
 		p := m.policies.Edit([]byte(name))
 		if p.Counters.keys > 0 {
-			called[p.id] = true
+			revoked[p.id] = true
 		}
 		p.deleted, p.minimum = true, region.Minimum{}
-		m.enact(p, &p.Policy)
-		m.out.ChangedPolicies = append(m.out.ChangedPolicies, name)
+		m.applyPolicyToEngines(p, &p.Policy)
+		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
-	m.ledgers.revokeWindows(called)
-	if len(m.out.ChangedPolicies) > changed {
-		m.version++
+	m.ledgers.revokeWindows(revoked)
+	if len(m.outcome.ChangedPolicies) > changed {
+		m.policyVersion++
 	}
-	return Result{Version: m.version}
+	return Result{Version: m.policyVersion}
 }
 
 // checkPolicies returns an error if a part of the change cannot be made.
@@ -124,7 +124,7 @@ func (m *Machine) checkPolicies(c Policies) error {
 		if err := c.Put[i].Validate(); err != nil {
 			return fmt.Errorf("put: policy %q: %w", c.Put[i].Name, err)
 		}
-		if err := m.prepare(&policyState{Policy: c.Put[i]}); err != nil {
+		if err := m.preparePolicy(&policyState{Policy: c.Put[i]}); err != nil {
 			return fmt.Errorf("put: policy %q: %w", c.Put[i].Name, err)
 		}
 		names = append(names, c.Put[i].Name)
@@ -150,43 +150,43 @@ func (m *Machine) checkPolicies(c Policies) error {
 	return nil
 }
 
-// restarts reports whether a change of a policy begins new windows at once.
-func restarts(before, after *policy.Policy) bool {
+// restartsWindows reports whether a change of a policy begins new windows at once.
+func restartsWindows(before, after *policy.Policy) bool {
 	return before.Cadence != after.Cadence || (before.Kind == policy.Fair) != (after.Kind == policy.Fair) ||
 		before.Sharing.Reference != after.Sharing.Reference
 }
 
-// callsIn reports whether a change of a policy ends its current windows early: new ones begin at
+// revokesWindows reports whether a change of a policy ends its current windows early: new ones begin at
 // once, or count on another budget.
-func callsIn(before, after *policy.Policy) bool {
-	return restarts(before, after) || before.Pool != after.Pool || (before.Kind == policy.Meter) != (after.Kind == policy.Meter)
+func revokesWindows(before, after *policy.Policy) bool {
+	return restartsWindows(before, after) || before.Pool != after.Pool || (before.Kind == policy.Meter) != (after.Kind == policy.Meter)
 }
 
 // putPolicy adds or replaces one policy and reports whether that changed
 // anything.
 func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	p := m.policies.Edit([]byte(q.Name))
-	begins := p == nil || restarts(&p.Policy, &q) || p.deleted
+	begins := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
 	switch {
 	case p == nil:
-		p = m.policies.Put([]byte(q.Name), &policyState{Policy: policy.Policy{Name: q.Name}, id: m.newID(q.Name), since: m.forgotten})
+		p = m.policies.Put([]byte(q.Name), &policyState{Policy: policy.Policy{Name: q.Name}, id: m.newID(q.Name), notBefore: m.policyRemovedAt})
 	case p.Policy == q && !p.deleted && (p.inherited || !inherited):
 		return false
 	case begins:
-		p.since = m.now
+		p.notBefore = m.now
 	}
 	before := p.Policy
 	if p.deleted {
 		before.Pool = "" // it left its pool when it was deleted, see tokenEngine.applyPolicy
 	}
 	p.Policy, p.deleted, p.inherited, p.local = q, false, inherited, false
-	if err := m.prepare(p); err != nil {
+	if err := m.preparePolicy(p); err != nil {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))
 	}
 	if begins {
-		m.seal(p, m.settings.LongestLease) // under whatever it was before the recovery
+		m.startHold(p, m.settings.MaxLeaseTTL) // under whatever it was before the recovery
 	}
-	m.enact(p, &before)
+	m.applyPolicyToEngines(p, &before)
 	return true
 }
 

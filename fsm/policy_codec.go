@@ -11,8 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// maxWord bounds the names of strategies, modes, meters and algorithms.
-const maxWord = 64 // bytes
+// maxEnumLen bounds the names of strategies, modes, meters and algorithms.
+const maxEnumLen = 64 // bytes
 
 // appendPolicy writes every field, those that the kind does not use too, so that
 // equal policies are equal bytes. Doubles are written bit by bit.
@@ -34,13 +34,13 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 		flags |= hasReference
 	}
 	if p.RegionMinimum != 0 {
-		flags |= hasReserve
+		flags |= hasRegionMinimum
 	}
 	if p.Rules != "" {
 		flags |= hasRules
 	}
 	b = appendString(append(b, flags), string(p.Sharing.Weights))
-	if flags&hasReserve != 0 {
+	if flags&hasRegionMinimum != 0 {
 		b = appendNumbers(b, p.RegionMinimum)
 	}
 	if flags&hasRules != 0 {
@@ -51,9 +51,9 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 
 // Flags of a policy. The parts that they announce follow at its end, in this order.
 const (
-	hasReference = 1 << 0
-	hasReserve   = 1 << 1
-	hasRules     = 1 << 3
+	hasReference     = 1 << 0
+	hasRegionMinimum = 1 << 1
+	hasRules         = 1 << 3
 )
 
 func appendPolicies(b []byte, all []policy.Policy) []byte {
@@ -75,20 +75,20 @@ func (r *reader) policy() policy.Policy {
 	p := policy.Policy{
 		Name:     r.string(policy.MaxNameLen),
 		Kind:     policy.Kind(r.u8()),
-		Strategy: policy.Strategy(r.string(maxWord)),
+		Strategy: policy.Strategy(r.string(maxEnumLen)),
 		Limit:    r.credits(),
 		Cadence:  r.cadence(),
 		MaxKeys:  r.int(),
 		Rate:     r.params(),
 		Tier:     r.tier(),
 		Batch:    r.int(),
-		Meter:    policy.MeterName(r.string(maxWord)),
+		Meter:    policy.MeterName(r.string(maxEnumLen)),
 		Pool:     r.string(policy.MaxNameLen),
 		Guard:    r.guard(),
 	}
 	flags := r.u8()
 	p.Sharing = policy.Sharing{Reference: flags&hasReference != 0, Weights: policy.Weights(r.string(policy.MaxWeightBytes))}
-	if flags&hasReserve != 0 {
+	if flags&hasRegionMinimum != 0 {
 		p.RegionMinimum = policy.Fraction(r.count(uint64(policy.Whole)))
 	}
 	if flags&hasRules != 0 {
@@ -130,7 +130,7 @@ func appendParams(b []byte, p *strategy.Params) []byte {
 
 func (r *reader) params() strategy.Params {
 	return strategy.Params{
-		Name:         strategy.Name(r.string(maxWord)),
+		Name:         strategy.Name(r.string(maxEnumLen)),
 		Limit:        math.Float64frombits(r.u64()),
 		Period:       math.Float64frombits(r.u64()),
 		Burst:        math.Float64frombits(r.u64()),
@@ -155,12 +155,12 @@ func appendTier(b []byte, t *policy.Tier) []byte {
 
 func (r *reader) tier() policy.Tier {
 	return policy.Tier{
-		Mode:            policy.Mode(r.string(maxWord)),
+		Mode:            policy.Mode(r.string(maxEnumLen)),
 		Batch:           r.int(),
 		LowWater:        math.Float64frombits(r.u64()),
 		WindowCoupled:   r.bool(),
 		ReturnIdleAfter: clock.Millis(r.varint()),
-		Sizing:          policy.Sizing(r.string(maxWord)),
+		Sizing:          policy.Sizing(r.string(maxEnumLen)),
 		OrderCost:       math.Float64frombits(r.u64()),
 		StrandPenalty:   math.Float64frombits(r.u64()),
 	}
@@ -189,7 +189,7 @@ func (r *reader) guard() concurrency.Config {
 		MaxLimit:     r.int(),
 		InitialLimit: r.int(),
 		RTTWindow:    r.int(),
-		Algorithm:    concurrency.Algorithm(r.string(maxWord)),
+		Algorithm:    concurrency.Algorithm(r.string(maxEnumLen)),
 		Smoothing:    math.Float64frombits(r.u64()),
 		Tolerance:    math.Float64frombits(r.u64()),
 		BackoffRatio: math.Float64frombits(r.u64()),
@@ -198,7 +198,7 @@ func (r *reader) guard() concurrency.Config {
 	if c.MaxLimit != 0 {
 		c.Heartbeat = r.millis()
 		c.Recalibration = concurrency.Recalibration{Every: r.millis(), Limit: r.int(), Samples: r.int()}
-		c.Aggregate, c.LocalOnly = concurrency.Aggregate(r.string(maxWord)), r.bool()
+		c.Aggregate, c.LocalOnly = concurrency.Aggregate(r.string(maxEnumLen)), r.bool()
 	}
 	return c
 }

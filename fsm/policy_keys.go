@@ -10,39 +10,39 @@ import (
 )
 
 // Policies that do not count on ledgers have a state for each key, in the table of one
-// engine, and all of them have one id, policyState.states. When the policy is deleted or
+// engine, and all of them have one id, policyState.statesID. When the policy is deleted or
 // counts in another way, they are of no use any more. The policy gets a new id, and the
 // records with the old one are orphans until the sweep removes them.
 
 // A stateRule says which policies have the states of their keys in an engine.
 type stateRule struct {
 	has func(*policy.Policy) bool
-	// same reports whether the states are still valid after a change of the
+	// compatible reports whether the states are still valid after a change of the
 	// policy. The policy has its states in this engine before and after the
 	// change.
-	same func(before, after *policy.Policy) bool
+	compatible func(before, after *policy.Policy) bool
 }
 
-// statesOf completes an engine whose records are the states of keys. expires
+// keyStateTable completes an engine whose records are the states of keys. expires
 // returns the instant from which a state has no effect any more.
-func statesOf[V any](e tableSpec[V], rule stateRule, expires func(*V) clock.Millis) tableSpec[V] {
+func keyStateTable[V any](e tableSpec[V], rule stateRule, expires func(*V) clock.Millis) tableSpec[V] {
 	e.states = &rule
 	e.tally = func(c *counters, _ *V) { c.states++ }
-	e.end = func(m *Machine, v *V) clock.Millis {
+	e.expiresAt = func(m *Machine, v *V) clock.Millis {
 		if len(m.orphans) > 0 && m.orphans[e.owner(v)] > 0 {
 			return 0
 		}
 		return expires(v)
 	}
-	gone := e.gone
-	e.gone = func(m *Machine, v *V) {
+	gone := e.onRemove
+	e.onRemove = func(m *Machine, v *V) {
 		if gone != nil {
 			gone(m, v)
 		}
 		m.forgetState(e.owner(v))
 	}
-	valid := e.valid
-	e.valid = func(m *Machine, key string, v *V) error {
+	valid := e.validate
+	e.validate = func(m *Machine, key string, v *V) error {
 		if err := m.checkState(key, e.owner(v), &rule); err != nil {
 			return fmt.Errorf("%s %w", e.name, err)
 		}
@@ -55,39 +55,39 @@ func statesOf[V any](e tableSpec[V], rule stateRule, expires func(*V) clock.Mill
 // if they have none.
 func (m *Machine) stateRuleOf(p *policy.Policy) *stateRule {
 	for _, t := range m.tables {
-		if rule := t.about().states; rule != nil && rule.has(p) {
+		if rule := t.tableHooks().states; rule != nil && rule.has(p) {
 			return rule
 		}
 	}
 	return nil
 }
 
-// enactStates follows a change of a policy.
-func (m *Machine) enactStates(p *policyState, before *policy.Policy) {
+// updateKeyStates follows a change of a policy.
+func (m *Machine) updateKeyStates(p *policyState, before *policy.Policy) {
 	rule := m.stateRuleOf(&p.Policy)
-	if p.deleted || rule != m.stateRuleOf(before) || rule != nil && !rule.same(before, &p.Policy) {
+	if p.deleted || rule != m.stateRuleOf(before) || rule != nil && !rule.compatible(before, &p.Policy) {
 		m.dropStates(p)
 	}
-	if p.states == 0 && !p.deleted && rule != nil {
-		p.states = m.newID(p.Name)
+	if p.statesID == 0 && !p.deleted && rule != nil {
+		p.statesID = m.newID(p.Name)
 	}
 }
 
 // dropStates forgets the states of a policy. Their records are swept.
 func (m *Machine) dropStates(p *policyState) {
-	if p.states == 0 {
+	if p.statesID == 0 {
 		return
 	}
-	delete(m.names, p.states)
+	delete(m.names, p.statesID)
 	if p.Counters.states > 0 {
-		m.orphans[p.states] = int(p.Counters.states)
+		m.orphans[p.statesID] = int(p.Counters.states)
 		for _, t := range m.tables {
-			if t.about().states != nil {
-				t.look(&m.state)
+			if t.tableHooks().states != nil {
+				t.resetExpiry(&m.state)
 			}
 		}
 	}
-	p.states, p.Counters.states = 0, 0
+	p.statesID, p.Counters.states = 0, 0
 }
 
 // forgetState counts a record less, of a policy or of none.
@@ -118,14 +118,14 @@ func (l *loader) idKey(r *reader) (key []byte, id uint32) {
 // is gone are good until they are swept.
 func (m *Machine) checkState(key string, id uint32, rule *stateRule) error {
 	switch {
-	case len(key) < 4 || string(m.budgetKey(id, []byte(key[4:]))) != key:
+	case len(key) < 4 || string(m.tableKey(id, []byte(key[4:]))) != key:
 		return fmt.Errorf("%q of id %d lies under another key", key, id)
 	case id == 0 || id >= m.nextPolicy:
 		return fmt.Errorf("%q: id %d was never handed out", key[4:], id)
 	}
 	switch p := m.owner(id); {
 	case p == nil:
-	case p.states != id:
+	case p.statesID != id:
 		return fmt.Errorf("%q: id %d is not that of the states of policy %q", key[4:], id, p.Name)
 	case !rule.has(&p.Policy):
 		return fmt.Errorf("%q of policy %q, whose keys have none", key[4:], p.Name)
@@ -153,14 +153,14 @@ func (m *Machine) checkOrphans(sums map[uint32]*counters) error {
 	return errors.Join(errs...)
 }
 
-// budgetKey builds the key of a budget in the scratch buffer.
-func (m *Machine) budgetKey(policyID uint32, key []byte) []byte {
-	setKey(&m.scratch, policyID, key)
-	return m.scratch
+// tableKey builds the key of a budget in the scratch buffer.
+func (m *Machine) tableKey(policyID uint32, key []byte) []byte {
+	setTableKey(&m.keyBuf, policyID, key)
+	return m.keyBuf
 }
 
-// setKey builds the key of a budget in a buffer.
-func setKey(b *[]byte, policyID uint32, key []byte) {
+// setTableKey builds the key of a budget in a buffer.
+func setTableKey(b *[]byte, policyID uint32, key []byte) {
 	if cap(*b) < 4+len(key) {
 		*b = make([]byte, 4+2*len(key))
 	}
@@ -169,28 +169,28 @@ func setKey(b *[]byte, policyID uint32, key []byte) {
 	copy((*b)[4:], key)
 }
 
-// keyOf builds a key without the scratch buffer.
-func keyOf(id uint32, key string) []byte {
+// newTableKey builds a key without the scratch buffer.
+func newTableKey(id uint32, key string) []byte {
 	return append(binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(key)), id), key...)
 }
 
-// records returns how many keys of policies have a record.
-func (m *Machine) records() (n int) {
-	for _, t := range m.keyed {
+// countKeyRecords returns how many keys of policies have a record.
+func (m *Machine) countKeyRecords() (n int) {
+	for _, t := range m.keyedTables {
 		n += t.Len()
 	}
 	return n
 }
 
-// roomForKey returns an error that names the bound if the policy cannot have
+// checkKeyCapacity returns an error that names the bound if the policy cannot have
 // one more key.
-func (m *Machine) roomForKey(p *policyState) error {
+func (m *Machine) checkKeyCapacity(p *policyState) error {
 	m.newKeys++
-	return m.roomAfter(p, 0, 0)
+	return m.checkKeyCapacityAfter(p, 0, 0)
 }
 
-// roomAfter is roomForKey after other new keys: own of this policy, and all of any.
-func (m *Machine) roomAfter(p *policyState, own, all int) error {
+// checkKeyCapacityAfter is checkKeyCapacity after other new keys: own of this policy, and all of any.
+func (m *Machine) checkKeyCapacityAfter(p *policyState, own, all int) error {
 	keys := p.Counters.keys + p.Counters.states
 	switch {
 	case p.Pool != "":
@@ -202,13 +202,13 @@ func (m *Machine) roomAfter(p *policyState, own, all int) error {
 	if keys >= int64(p.MaxKeys) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
 	}
-	return m.roomBeside(m.records() + all)
+	return m.checkMaxBudgets(m.countKeyRecords() + all)
 }
 
-// roomForRecord returns an error if the cluster cannot have one more key of any policy.
-func (m *Machine) roomForRecord() error { return m.roomBeside(m.records()) }
+// checkRecordCapacity returns an error if the cluster cannot have one more key of any policy.
+func (m *Machine) checkRecordCapacity() error { return m.checkMaxBudgets(m.countKeyRecords()) }
 
-func (m *Machine) roomBeside(n int) error {
+func (m *Machine) checkMaxBudgets(n int) error {
 	if n >= m.settings.MaxBudgets {
 		return fmt.Errorf("key: the cluster holds %d budgets, the maximum: %w", n, ErrExhausted)
 	}

@@ -5,10 +5,10 @@ import "github.com/tkcoord/tkcoord/fsm/internal/cow"
 // readAhead prefetches the records of the next commands, of which so many are left. It returns after how
 // many to call it again.
 func (m *Machine) readAhead(left int) (commands int) {
-	if left < 4 || m.records()+m.sessions.count()+m.idempotency.count() <= cow.PrefetchThreshold {
+	if left < 4 || m.countKeyRecords()+m.sessions.count()+m.idempotency.count() <= cow.PrefetchThreshold {
 		return left
 	}
-	r := &m.work.ahead
+	r := &m.scratch.ahead
 	*r = m.commands
 	for commands < min(left, cow.PrefetchBatch) {
 		commands++

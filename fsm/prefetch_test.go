@@ -19,7 +19,7 @@ func anyCommand(rnd *rand.Rand) Command {
 	case 0, 1:
 		return &Debit{Policy: "meter", Key: key(), Tokens: 3}
 	case 2, 3:
-		return &Once{ID: OnceID{byte(rnd.Int()), byte(rnd.IntN(16))}, Do: &Check{Policy: name, Keys: []string{""}, Cost: 1}}
+		return &Idempotent{Key: IdempotencyKey{byte(rnd.Int()), byte(rnd.IntN(16))}, Command: &Check{Policy: name, Keys: []string{""}, Cost: 1}}
 	case 4, 5:
 		c := &Check{Policy: name, Cost: 1}
 		for range n {
@@ -29,7 +29,7 @@ func anyCommand(rnd *rand.Rand) Command {
 	case 6, 7:
 		x := &Exchange{EdgeID: fmt.Sprint("edge-", rnd.IntN(2000)), Incarnation: 1, Seq: 1}
 		for range n {
-			x.Asks = append(x.Asks, Ask{Policy: name, Key: key(), Need: 1, Want: 2})
+			x.Leases = append(x.Leases, LeaseRequest{Policy: name, Key: key(), Need: 1, Want: 2})
 		}
 		return x
 	}
@@ -45,7 +45,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 			b.Add(anyCommand(rnd))
 		}
 		view := m.Freeze()
-		if _, err := m.Apply(m.Index()+1, b.Seal(i/100*7_200_000+i, 1), results); err != nil {
+		if _, err := m.Apply(m.Index()+1, b.Finish(i/100*7_200_000+i, 1), results); err != nil {
 			t.Fatal(err)
 		}
 		view.Release()
@@ -79,7 +79,7 @@ func TestDamagedCommandsAreReadAhead(t *testing.T) {
 		}
 		b.buf[rnd.IntN(len(b.buf))] = byte(rnd.Int())
 		b.buf = b.buf[:rnd.IntN(len(b.buf))]
-		if _, err := m.Apply(m.Index()+1, b.Seal(m.Now(), 1), true); errors.Is(err, ErrHalt) {
+		if _, err := m.Apply(m.Index()+1, b.Finish(m.Now(), 1), true); errors.Is(err, ErrHalt) {
 			halts++
 		}
 	}

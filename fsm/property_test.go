@@ -14,10 +14,10 @@ import (
 // and operators do, and every invariant holds after every entry.
 func TestAgreesWithReference(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		m, ref := New(), newReference(tight())
-		s := newStory(t, m)
+		m, ref := New(), newReference(tightSettings())
+		s := newGenerator(t, m)
 		seen := witness{windows: map[string]escrow.Window{}, called: map[string]bool{}}
-		one(t, m, s.now, Genesis{ClusterID: "c", Settings: tight()})
+		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
 		ref.now = s.now
 		c := Command(s.founding())
 		for range rapid.IntRange(1, 60).Draw(t, "entries") {
@@ -30,7 +30,7 @@ func TestAgreesWithReference(t *testing.T) {
 			if err := sameResult(got, want); err != nil {
 				t.Fatalf("%+v at %d: %v", c, stamp, err)
 			}
-			if err := m.Consistent(); err != nil {
+			if err := m.CheckConsistency(); err != nil {
 				t.Fatalf("after %+v at %d: %v", c, stamp, err)
 			}
 			if err := seen.check(m); err != nil {
@@ -53,7 +53,7 @@ func one(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 	if c != nil {
 		b.Add(c)
 	}
-	out, err := m.Apply(m.Index()+1, b.Seal(stamp, 1), true)
+	out, err := m.Apply(m.Index()+1, b.Finish(stamp, 1), true)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -66,11 +66,11 @@ func one(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 // sameResult compares errors by their kind.
 func sameResult(got, want Result) error {
 	if !sameError(got.Err, want.Err) || got.Session != want.Session || got.Version != want.Version ||
-		len(got.Answers) != len(want.Answers) {
+		len(got.Leases) != len(want.Leases) {
 		return fmt.Errorf("got %+v, want %+v", got, want)
 	}
-	for i := range got.Answers {
-		g, w := got.Answers[i], want.Answers[i]
+	for i := range got.Leases {
+		g, w := got.Leases[i], want.Leases[i]
 		if !sameError(g.Err, w.Err) {
 			return fmt.Errorf("answer %d: got %v, want %v", i, g.Err, w.Err)
 		}
@@ -112,10 +112,10 @@ func (w *witness) check(m *Machine) error {
 		old, known := w.windows[name]
 		sameWindow := known && b.Window.Start == old.Start
 		overlaps := known && !sameWindow && b.Window.Start < old.End && !w.called[name]
-		if overlaps || sameWindow && b.Window.End < old.End && b.Longest > 0 || w.called[name] && sameWindow && b.Longest > 0 {
+		if overlaps || sameWindow && b.Window.End < old.End && b.MaxLeaseTTL > 0 || w.called[name] && sameWindow && b.MaxLeaseTTL > 0 {
 			return fmt.Errorf("%s: window %v after %v", name, b.Window, old)
 		}
-		w.windows[name], w.called[name] = b.Window, b.Longest == 0
+		w.windows[name], w.called[name] = b.Window, b.MaxLeaseTTL == 0
 		var out escrow.Credits
 		for _, h := range b.Holders {
 			out += h.Granted - h.Returned
@@ -125,8 +125,8 @@ func (w *witness) check(m *Machine) error {
 			}
 			w.holders[id] = h.Allotment
 		}
-		if out != b.Out || out > b.Peak {
-			return fmt.Errorf("%s: %d are out of at most %d, counted as %d", name, out, b.Peak, b.Out)
+		if out != b.Outstanding || out > b.Peak {
+			return fmt.Errorf("%s: %d are out of at most %d, counted as %d", name, out, b.Peak, b.Outstanding)
 		}
 	}
 	for name, old := range w.windows {

@@ -39,8 +39,8 @@ func TestWornCellsForgetNothing(t *testing.T) {
 				}
 				m := Machine{state: state{recovery: Recovery{At: clock.Millis(now)}}}
 				x := policyState{Policy: policy.Policy{Name: "p"}, rate: s}
-				m.wear(&x)
-				after := x.worn.Clone()
+				m.setStateAfterRecovery(&x)
+				after := x.stateAfterRecovery.Clone()
 				for range 12 {
 					if cost, ok := use(&after); ok && !s.Check(&all, now, float64(cost)).Allowed {
 						t.Fatalf("%d admitted at %d, which the limit does not allow", cost, now)

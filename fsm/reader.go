@@ -16,8 +16,8 @@ type reader struct {
 	format Format // of the entry or the snapshot
 	err    error
 
-	commands *[256]command // by kind; nil in a snapshot
-	inner    *reader       // of the command in a Once, used again
+	commands *[256]commandSpec // by kind; nil in a snapshot
+	inner    *reader           // of the command in a Once, used again
 }
 
 func (r *reader) fail(what string) {
@@ -27,8 +27,8 @@ func (r *reader) fail(what string) {
 	r.buf = nil
 }
 
-// accept fails with err unless it is nil.
-func (r *reader) accept(err error) {
+// failOn fails with err unless it is nil.
+func (r *reader) failOn(err error) {
 	if err != nil && r.err == nil {
 		r.err, r.buf = err, nil
 	}
@@ -87,13 +87,13 @@ func (r *reader) count(limit uint64) uint64 {
 	}
 	v := r.uvarint()
 	if v > limit {
-		r.above(v, limit)
+		r.failAbove(v, limit)
 		return 0
 	}
 	return v
 }
 
-func (r *reader) above(v, limit uint64) {
+func (r *reader) failAbove(v, limit uint64) {
 	r.fail(fmt.Sprintf("%d is above the limit of %d", v, limit))
 }
 
@@ -138,8 +138,8 @@ func (r *reader) bool() bool { return r.u8() == 1 }
 
 func (r *reader) id() uint32 { return uint32(r.count(1<<32 - 1)) }
 
-func readList[T any](r *reader, most uint64, one func(*reader) T) (all []T) {
-	for n := r.count(most); n > 0 && r.err == nil; n-- {
+func readList[T any](r *reader, limit uint64, one func(*reader) T) (all []T) {
+	for n := r.count(limit); n > 0 && r.err == nil; n-- {
 		all = append(all, one(r))
 	}
 	return all

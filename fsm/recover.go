@@ -35,9 +35,9 @@ type Recover struct {
 	To         clock.Millis // where the cluster clock begins anew; it may be earlier than before
 	// Learn reopens budgets after one longest lease, and not with their next window. What
 	// edges report by then counts as used, and what the old state knew. The rest of a
-	// limit may have been used by edges that were not heard, see Reopening.Unheard.
-	Learn bool
-	Asked AuditNote // who recovers it, for the audit record; zero for none
+	// limit may have been used by edges that were not heard, see Reopening.MaxUnreported.
+	Learn     bool
+	AuditNote AuditNote // who recovers it, for the audit record; zero for none
 }
 
 // MaxGeneration bounds generations, which are Unix ms: it is in the year 3084.
@@ -57,17 +57,17 @@ func (c Recover) Validate() error {
 	case c.To < 0 || c.To > clock.MaxInstant:
 		return fieldError("to", c.To, "0 to %d", clock.MaxInstant)
 	}
-	return c.Asked.validateOptional()
+	return c.AuditNote.validateOptional()
 }
 
-var recoverCommand = commandOf(KindRecover, func(r *reader) Recover {
-	return Recover{Generation: r.count(MaxGeneration), To: r.millis(), Learn: r.bool(), Asked: r.auditNote()}
-}, itself, (*Machine).recover)
+var recoverCommand = newCommandSpec(KindRecover, func(r *reader) Recover {
+	return Recover{Generation: r.count(MaxGeneration), To: r.millis(), Learn: r.bool(), AuditNote: r.auditNote()}
+}, asCommand, (*Machine).applyRecover)
 
 func (c Recover) append(b []byte) []byte {
 	b = binary.AppendUvarint(b, c.Generation)
 	b = binary.AppendUvarint(b, uint64(c.To))
-	return appendAuditNote(appendBool(b, c.Learn), &c.Asked)
+	return appendAuditNote(appendBool(b, c.Learn), &c.AuditNote)
 }
 
 // Generation returns a number that grows with each recovery. It is 0 before Genesis, and 1 until the
@@ -91,22 +91,22 @@ func (m *Machine) NextGeneration(wall clock.Millis) uint64 {
 // to that time. No cluster writes entries that fast.
 func (m *Machine) RecoveryEntry(c Recover) (index uint64, entry []byte) {
 	const from2024 = 1_704_067_200_000
-	b := Batch{Format: m.level}
+	b := Batch{Format: m.clusterVersion}
 	b.Add(c)
 	index = m.index + 1
 	if c.Generation > from2024 {
 		index = max(index, (c.Generation-from2024)*16)
 	}
-	return index, b.Seal(m.now, 1) // NB: not at To, which would end slots as if they had been held until then
+	return index, b.Finish(m.now, 1) // NB: not at To, which would end slots as if they had been held until then
 }
 
 // A Reopening says from when a policy gives anything out after a recovery.
 type Reopening struct {
 	Policy string
 	At     clock.Millis // on the cluster clock; not after View.Now if it serves already
-	// Unheard is what edges may have used of each key beyond what is counted, if they do
+	// MaxUnreported is what edges may have used of each key beyond what is counted, if they do
 	// not report it until At. It is 0 unless the recovery learns.
-	Unheard escrow.Credits
+	MaxUnreported escrow.Credits
 }
 
 // A Recovery is what the machine knows of its last recovery.
@@ -116,8 +116,8 @@ type Recovery struct {
 	At         clock.Millis // where the clock began anew; 0 if the cluster was never recovered
 	// Began is At, moved by each step of the clock. So now − Began is the time that has
 	// passed since then, and a lease that was out is over when that is longer.
-	Began   clock.Millis
-	Holders escrow.HolderID // the first of this generation
+	Began       clock.Millis
+	FirstHolder escrow.HolderID // the first of this generation
 }
 
 func (s *state) appendRecovery(b []byte) []byte {
@@ -126,36 +126,36 @@ func (s *state) appendRecovery(b []byte) []byte {
 	b = appendBool(b, r.Learn)
 	b = binary.AppendUvarint(b, uint64(r.At))
 	b = binary.AppendUvarint(b, uint64(r.Began))
-	return binary.AppendUvarint(b, uint64(r.Holders))
+	return binary.AppendUvarint(b, uint64(r.FirstHolder))
 }
 
 func (r *reader) recovery() Recovery {
 	return Recovery{
-		Generation: r.count(MaxGeneration),
-		Learn:      r.bool(),
-		At:         r.millis(),
-		Began:      r.millis(),
-		Holders:    escrow.HolderID(r.uvarint()),
+		Generation:  r.count(MaxGeneration),
+		Learn:       r.bool(),
+		At:          r.millis(),
+		Began:       r.millis(),
+		FirstHolder: escrow.HolderID(r.uvarint()),
 	}
 }
 
-// recover begins a new generation. All that belongs to edges, requests and slots of the
+// applyRecover begins a new generation. All that belongs to edges, requests and slots of the
 // old one is dropped: it is sealed anyway, and its instants are of another clock.
-func (m *Machine) recover(c Recover) Result {
+func (m *Machine) applyRecover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
 	}
 	old, before := m.engines, m.now
-	m.now, m.forgotten = c.To, 0
+	m.now, m.policyRemovedAt = c.To, 0
 	m.token = max(m.token, uint64(before)*1000) + recoveryTokenGap
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
-	m.recovery = Recovery{Generation: c.Generation, Learn: c.Learn, At: c.To, Began: c.To, Holders: m.nextHolder}
+	m.recovery = Recovery{Generation: c.Generation, Learn: c.Learn, At: c.To, Began: c.To, FirstHolder: m.nextHolder}
 	if mutant.Active(mutant.SealAged) {
 		m.recovery.At, m.recovery.Began = before, before
 	}
-	m.version += recoveredVersions
+	m.policyVersion += recoveredVersions
 	m.alarms = nil
-	m.out.AlarmsChanged, m.out.Stepped = true, true
+	m.outcome.AlarmsChanged, m.outcome.Stepped = true, true
 	clear(m.orphans)
 	for _, t := range tables {
 		if t == anyTable(&policyTable) || t == anyTable(&auditTable) {
@@ -163,18 +163,18 @@ func (m *Machine) recover(c Recover) Result {
 		}
 		if t.len(&m.state) > 0 {
 			t.open(&m.state)
-			m.listKeyed()
+			m.listKeyedTables()
 		}
-		if remake := t.about().remake; remake != nil {
+		if remake := t.tableHooks().rebuild; remake != nil {
 			remake(m)
 		}
 	}
 	m.regions.applyRecovery()
-	m.policies.EditAll(m.reseal)
+	m.policies.EditAll(m.resetAfterRecovery)
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.tokens.recoverFrom(&old.tokens)
-	if c.Asked != (AuditNote{}) {
-		m.audit.addRecord(&AuditRecord{AuditNote: c.Asked})
+	if c.AuditNote != (AuditNote{}) {
+		m.audit.addRecord(&AuditRecord{AuditNote: c.AuditNote})
 	}
 	return Result{}
 }
@@ -196,9 +196,9 @@ func (e *GenerationError) Error() string {
 
 func (e *GenerationError) Unwrap() error { return ErrGeneration }
 
-// Current returns an error if the generation that an edge sent differs from the cluster's. 0 means
+// CheckGeneration returns an error if the generation that an edge sent differs from the cluster's. 0 means
 // unknown, and is accepted.
-func (r *Recovery) Current(generation uint64) *GenerationError {
+func (r *Recovery) CheckGeneration(generation uint64) *GenerationError {
 	if generation == 0 || r.Generation == 0 || generation == r.Generation {
 		return nil
 	}

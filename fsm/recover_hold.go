@@ -22,52 +22,52 @@ import (
 //
 // A sealed policy answers like one whose window is used up.
 
-// sealed reports whether a key gets nothing now. b is its ledger, nil if it has none. A
+// isOnHold reports whether a key gets nothing now. b is its ledger, nil if it has none. A
 // window that began before the seal still runs: it is of this generation.
-func (p *policyState) sealed(b *budget, now clock.Millis) bool {
-	return now < p.since && (b == nil || now >= b.Window().End || b.Window().Start >= p.closed)
+func (p *policyState) isOnHold(b *budget, now clock.Millis) bool {
+	return now < p.notBefore && (b == nil || now >= b.Window().End || b.Window().Start >= p.heldAt)
 }
 
-// reseal gives a policy what it has after a recovery. No key has a record.
-func (m *Machine) reseal(p *policyState) {
+// resetAfterRecovery gives a policy what it has after a recovery. No key has a record.
+func (m *Machine) resetAfterRecovery(p *policyState) {
 	c := &p.Counters
-	c.keys, c.states, c.capacity, c.out, c.used = 0, 0, sum{}, sum{}, sum{}
+	c.keys, c.states, c.capacity, c.outstanding, c.used = 0, 0, sum128{}, sum128{}, sum128{}
 	m.concurrency.resetGuard(p)
-	p.since, p.closed, p.past = m.now, m.now, pastPool{}
-	m.seal(p, p.longestUse(m.settings))
-	m.wear(p)
+	p.notBefore, p.heldAt, p.past = m.now, m.now, pastPool{}
+	m.startHold(p, p.maxSpendTime(m.settings))
+	m.setStateAfterRecovery(p)
 }
 
-// shared reports whether keys or policies draw on one budget.
-func (p *policyState) shared() bool { return p.Pool != "" || p.Kind == policy.Fair }
+// sharesBudget reports whether keys or policies draw on one budget.
+func (p *policyState) sharesBudget() bool { return p.Pool != "" || p.Kind == policy.Fair }
 
-// longestUse returns for how long credits of a window may be spent after they were granted
+// maxSpendTime returns for how long credits of a window may be spent after they were granted
 // or renewed.
-func (p *policyState) longestUse(s Settings) clock.Millis {
+func (p *policyState) maxSpendTime(s Settings) clock.Millis {
 	if p.Cadence.Kind == escrow.Fixed {
-		return min(p.longestLease(s), p.Cadence.Period)
+		return min(p.maxLeaseTTL(s), p.Cadence.Period)
 	}
-	return p.longestLease(s)
+	return p.maxLeaseTTL(s)
 }
 
-// seal closes a policy until nothing can be in use that the lost cluster gave out under it,
+// startHold closes a policy until nothing can be in use that the lost cluster gave out under it,
 // in leases of up to longest. That may have been long ago.
-func (m *Machine) seal(p *policyState, longest clock.Millis) {
+func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 	if m.recovery.At == 0 {
 		return
 	}
-	if until := m.unused(p, longest); until > max(p.since, m.now) {
-		p.closed, p.since = m.now, until
+	if until := m.holdEnd(p, maxTTL); until > max(p.notBefore, m.now) {
+		p.heldAt, p.notBefore = m.now, until
 	}
 }
 
-func (m *Machine) unused(p *policyState, longest clock.Millis) clock.Millis {
+func (m *Machine) holdEnd(p *policyState, longest clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
-	if (p.ledger || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited { // the root still counts what a lost region had
-		if !r.Learn || p.shared() { // nobody reports what meters have counted
+	if (p.hasLedgers || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited { // the root still counts what a lost region had
+		if !r.Learn || p.sharesBudget() { // nobody reports what meters have counted
 			until = p.Cadence.At(r.At).End
 		}
-		if p.leased {
+		if p.servesLeases {
 			until = max(until, r.Began+longest+clock.Resolution)
 		}
 	}
@@ -81,39 +81,39 @@ func (m *Machine) unused(p *policyState, longest clock.Millis) clock.Millis {
 	return until
 }
 
-// wear makes the state of a key that has no record: worn, if the cluster was recovered and
+// setStateAfterRecovery makes the state of a key that has no record: worn, if the cluster was recovered and
 // the policy has a rate without windows.
-func (m *Machine) wear(p *policyState) {
-	p.worn = strategy.State{}
+func (m *Machine) setStateAfterRecovery(p *policyState) {
+	p.stateAfterRecovery = strategy.State{}
 	if p.rate != nil && m.recovery.At > 0 {
-		p.worn = strategy.ExhaustedState(p.rate, int64(m.recovery.At))
+		p.stateAfterRecovery = strategy.ExhaustedState(p.rate, int64(m.recovery.At))
 	}
 }
 
-// stretchSeal keeps a seal for as long as leases may still be in use when the clock steps. They
+// extendHolds keeps a seal for as long as leases may still be in use when the clock steps. They
 // may be older than the cadence.
-func (m *Machine) stretchSeal(before, now clock.Millis) {
+func (m *Machine) extendHolds(before, now clock.Millis) {
 	if m.recovery.At == 0 {
 		return
 	}
 	m.recovery.Began += now - before
 	m.policies.EditAll(func(p *policyState) {
-		p.since = clock.Stretch(p.since, before, now, max(SlotTTL, MaxTicketTTL, m.settings.LongestLease))
+		p.notBefore = clock.Stretch(p.notBefore, before, now, max(SlotTTL, MaxTicketTTL, m.settings.MaxLeaseTTL))
 	})
 }
 
-// learning returns the window in which reports about the lost cluster count: that of the
+// learningWindow returns the window in which reports about the lost cluster count: that of the
 // recovery, if it lasts longer than all leases do. open is false if there is none, or it
 // has ended. What policies share is not kept, and opens with the next window.
-func (m *Machine) learning(p *policyState) (w escrow.Window, open bool) {
+func (m *Machine) learningWindow(p *policyState) (w escrow.Window, open bool) {
 	r := &m.recovery
-	if r.At == 0 || p == nil || p.deleted || p.inherited || !p.ledger && p.Kind != policy.Meter || p.shared() {
+	if r.At == 0 || p == nil || p.deleted || p.inherited || !p.hasLedgers && p.Kind != policy.Meter || p.sharesBudget() {
 		return w, false
 	}
 	w = escrow.Window{Start: r.At, End: p.Cadence.At(r.At).End}
 	leases := r.Began
-	if p.leased {
-		leases += p.longestUse(m.settings) + clock.Resolution
+	if p.servesLeases {
+		leases += p.maxSpendTime(m.settings) + clock.Resolution
 	}
 	return w, max(m.now, leases) < w.End
 }
@@ -126,9 +126,9 @@ func (m *Machine) Reopens() []Reopening {
 		if p.deleted {
 			continue
 		}
-		r := Reopening{Policy: p.Name, At: p.since}
-		if _, open := m.learning(p); open && m.recovery.Learn {
-			r.Unheard = p.Limit
+		r := Reopening{Policy: p.Name, At: p.notBefore}
+		if _, open := m.learningWindow(p); open && m.recovery.Learn {
+			r.MaxUnreported = p.Limit
 		}
 		all = append(all, r)
 	}

@@ -127,7 +127,7 @@ func (r *reference) step(to clock.Millis) {
 }
 
 func (r *reference) change(m *Machine, c Policies) Result {
-	if c.Expect != 0 && c.Expect != r.version {
+	if c.ExpectVersion != 0 && c.ExpectVersion != r.version {
 		return Result{Err: ErrVersion}
 	}
 	named := map[string]bool{}
@@ -216,12 +216,12 @@ func (r *reference) exchange(m *Machine, x *Exchange) (Result, error) {
 	s.seq, s.seen = max(s.seq, x.Seq), r.now
 	res := Result{Session: s.holder}
 	keys := map[string]int64{} // made by this exchange, by policy
-	for _, a := range x.Asks {
-		ans, err := r.settle(m, s.holder, newest, !newest, a, keys)
+	for _, a := range x.Leases {
+		resp, err := r.settle(m, s.holder, newest, !newest, a, keys)
 		if err != nil {
 			return Result{}, fmt.Errorf("%s/%s: %w", a.Policy, a.Key, err)
 		}
-		res.Answers = append(res.Answers, ans)
+		res.Leases = append(res.Leases, resp)
 	}
 	return res, nil
 }

@@ -9,16 +9,16 @@ import (
 )
 
 // settle answers one ask. keys counts the budgets that this exchange made.
-func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool, a Ask, keys map[string]int64) (Answer, error) {
+func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool, a LeaseRequest, keys map[string]int64) (LeaseResponse, error) {
 	p := r.policies[a.Policy]
 	if p == nil || p.deleted {
-		return Answer{Err: ErrUnknownPolicy}, nil
+		return LeaseResponse{Err: ErrUnknownPolicy}, nil
 	}
 	name := a.Policy + "/" + a.Key
 	l := r.ledgers[name]
 	w, live, err := r.window(m, p, l)
 	if err != nil {
-		return Answer{}, err
+		return LeaseResponse{}, err
 	}
 	var have escrow.Allotment
 	if live && l.holders[h] != nil {
@@ -30,7 +30,7 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 	}
 	switch {
 	case a.Window > w.Start:
-		return Answer{Err: ErrFutureWindow}, nil
+		return LeaseResponse{Err: ErrFutureWindow}, nil
 	case a.Window < w.Start:
 		need, want = max(0, need-used-returned), max(0, want-used-returned)
 		used, returned, newest = 0, 0, false
@@ -40,35 +40,35 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 		if live && l.holders[h] != nil && used > have.Granted-have.Returned {
 			l.holders[h].Used = max(have.Used, used)
 		}
-		return Answer{Err: escrow.ErrOverspent}, nil
+		return LeaseResponse{Err: escrow.ErrOverspent}, nil
 	case newest && (used < have.Used || returned < have.Returned):
-		return Answer{Err: escrow.ErrBackwards}, nil
+		return LeaseResponse{Err: escrow.ErrBackwards}, nil
 	}
-	record := m.ledgers.budgets.Get(m.budgetKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil || l != nil && l.window == w
+	record := m.ledgers.budgets.Get(m.tableKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil || l != nil && l.window == w
 	if !record {
 		if want == 0 {
 			return r.answer(p, w, 0, p.Limit, 0), nil
 		}
 		if m.policies.Get([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= int64(p.MaxKeys) {
-			return Answer{Err: ErrExhausted}, nil
+			return LeaseResponse{Err: ErrExhausted}, nil
 		}
 		if int64(m.ledgers.budgets.Len())+keys[""] >= int64(r.settings.MaxBudgets) {
-			return Answer{Err: ErrExhausted}, nil
+			return LeaseResponse{Err: ErrExhausted}, nil
 		}
 		keys[a.Policy]++
 		keys[""]++
 	}
 	if live && want > 0 && l.holders[h] == nil && len(l.holders) >= r.settings.MaxHolders {
-		return Answer{Err: ErrExhausted}, nil
+		return LeaseResponse{Err: ErrExhausted}, nil
 	}
 	if !live {
 		before := l
 		l = &refLedger{
-			window: w, longest: p.Cadence.MaxLeaseTTL(r.settings.LongestLease),
+			window: w, longest: p.Cadence.MaxLeaseTTL(r.settings.MaxLeaseTTL),
 			holders: map[escrow.HolderID]*escrow.Allotment{}, expect: map[escrow.HolderID]escrow.Credits{},
 		}
 		if before != nil && before.window.End == w.Start &&
-			m.ledgers.budgets.Get(m.budgetKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil {
+			m.ledgers.budgets.Get(m.tableKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil {
 			l.past = escrow.Outlook{Demand: before.expected(), Holders: int64(len(before.holders))}
 		}
 		r.ledgers[name] = l
@@ -85,12 +85,12 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 		return r.grant(p, l, h, used, returned, need, want), nil
 	}
 	enters(0)
-	ans := r.grant(p, l, h, used, returned, need, 0)
+	resp := r.grant(p, l, h, used, returned, need, 0)
 	if !l.spendable() && w.Start < r.now {
 		l.window.End = r.now
 		return r.settle(m, h, newest, overtaken, a, keys)
 	}
-	return ans, nil
+	return resp, nil
 }
 
 // window returns the window of now: the live one, or the one that begins.
@@ -103,14 +103,14 @@ func (r *reference) window(m *Machine, p *refPolicy, l *refLedger) (escrow.Windo
 	if l != nil {
 		lo = max(lo, l.window.End)
 	}
-	w.Start = max(lo, m.policies.Get([]byte(p.Name)).since)
-	if w.Start > r.now || w.Start > lo && !p.odd && m.forgotten == 0 {
+	w.Start = max(lo, m.policies.Get([]byte(p.Name)).notBefore)
+	if w.Start > r.now || w.Start > lo && !p.odd && m.policyRemovedAt == 0 {
 		return w, false, fmt.Errorf("at %d the window begins at %d, want %d", r.now, w.Start, lo)
 	}
 	return w, false, nil
 }
 
-func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, used, returned, need, want escrow.Credits) Answer {
+func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, used, returned, need, want escrow.Credits) LeaseResponse {
 	a := l.holders[h]
 	if a == nil {
 		a = &escrow.Allotment{}
@@ -123,15 +123,15 @@ func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, used, r
 	if a.Granted < need {
 		l.past.Refusals++
 	}
-	ans := r.answer(p, l.window, a.Granted, l.left(), need)
-	ans.Outlook = escrow.Outlook{
+	resp := r.answer(p, l.window, a.Granted, l.left(), need)
+	resp.Outlook = escrow.Outlook{
 		Demand: max(l.expected(), l.past.Demand), Holders: max(int64(len(l.holders)), l.past.Holders), Refusals: l.past.Refusals,
 	}
 	if l.out() > l.capacity {
-		ans.TTL = 0
+		resp.TTL = 0
 	}
-	ans.TTL = min(ans.TTL, l.longest)
-	return ans
+	resp.TTL = min(resp.TTL, l.longest)
+	return resp
 }
 
 // expected returns what all holders expect to need.
@@ -161,14 +161,14 @@ func (l *refLedger) target(h escrow.HolderID, need, want escrow.Credits) escrow.
 	return max(min(need, escrow.MaxCredits), min(want, a.Used+a.Returned+share))
 }
 
-func (r *reference) answer(p *refPolicy, w escrow.Window, granted, left, need escrow.Credits) Answer {
-	ans := Answer{Window: w, Granted: granted, Left: left, Limit: p.Limit}
-	ans.TTL = min(w.End-r.now-clock.Resolution, p.Cadence.MaxLeaseTTL(r.settings.LongestLease))
+func (r *reference) answer(p *refPolicy, w escrow.Window, granted, left, need escrow.Credits) LeaseResponse {
+	resp := LeaseResponse{Window: w, Granted: granted, Left: left, Limit: p.Limit}
+	resp.TTL = min(w.End-r.now-clock.Resolution, p.Cadence.MaxLeaseTTL(r.settings.MaxLeaseTTL))
 	if p.Cadence.Kind == escrow.Fixed {
-		ans.Length = p.Cadence.Period
+		resp.Length = p.Cadence.Period
 	}
 	if granted < need {
-		ans.Retry = w.End - r.now
+		resp.RetryAfter = w.End - r.now
 	}
-	return ans
+	return resp
 }

@@ -77,18 +77,18 @@ var (
 )
 
 // regionCommands are the commands about parents and regions.
-var regionCommands = []command{
-	commandOf(KindRegionExchange, (*reader).regionExchange, itself,
+var regionCommands = []commandSpec{
+	newCommandSpec(KindRegionExchange, (*reader).regionExchange, asCommand,
 		func(m *Machine, c *RegionExchange) Result { return m.regions.runExchange(c) }),
-	byHand(commandOf(KindChangeRegion, (*reader).changeRegion, itself,
+	allowAudited(newCommandSpec(KindChangeRegion, (*reader).changeRegion, asCommand,
 		func(m *Machine, c ChangeRegion) Result { return m.regions.changeRegion(c) })),
-	commandOf(KindLink, (*reader).parentReply, itself,
+	newCommandSpec(KindParentReply, (*reader).parentReply, asCommand,
 		func(m *Machine, c *ParentReply) Result { return m.regions.applyReply(c) }),
-	commandOf(KindUnlink, (*reader).parentLost, itself,
+	newCommandSpec(KindParentLost, (*reader).parentLost, asCommand,
 		func(m *Machine, c ParentLost) Result { return m.regions.applyParentLost(c) }),
-	commandOf(KindMirror, (*reader).mirror, itself,
+	newCommandSpec(KindMirror, (*reader).mirror, asCommand,
 		func(m *Machine, c Mirror) Result { return m.regions.mirrorPolicies(c) }),
-	commandOf(KindGiveBack, (*reader).returnCredits, itself,
+	newCommandSpec(KindGiveBack, (*reader).returnCredits, asCommand,
 		func(m *Machine, c ReturnCredits) Result { return m.regions.returnCredits(c) }),
 }
 

@@ -24,28 +24,28 @@ type regionEscrow struct {
 type escrowSums struct {
 	policy                  string
 	keys                    int64
-	held, outstanding, used sum
+	held, outstanding, used sum128
 }
 
 var escrowTable = tableSpec[regionEscrow]{
-	name: "escrow", record: recordEscrow, shards: budgetShards, part: func(s *regionEscrow) { s.Ledger = s.Clone() },
+	name: "escrow", record: recordEscrow, shards: budgetShards, clone: func(s *regionEscrow) { s.Ledger = s.Clone() },
 	table:  func(s *state) **cow.Table[regionEscrow] { return &s.regions.escrows },
 	append: appendEscrow,
 	read:   (*loader).regionEscrow,
-	valid: func(_ *Machine, key string, s *regionEscrow) error {
+	validate: func(_ *Machine, key string, s *regionEscrow) error {
 		if err := s.Check(); err != nil {
 			return fmt.Errorf("escrow %q %w", key, err)
 		}
 		return nil
 	},
-	over: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
-	gone: func(m *Machine, s *regionEscrow) {
+	isExpired: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
+	onRemove: func(m *Machine, s *regionEscrow) {
 		s.removeFromSums()
 		if s.sums.keys == 0 {
 			delete(m.regions.sums, s.sums.policy)
 		}
 	},
-	hooks: hooks{keyed: true, remake: func(m *Machine) { m.regions.resetEmptySums() }},
+	hooks: hooks{keyed: true, rebuild: func(m *Machine) { m.regions.resetEmptySums() }},
 }
 
 // escrowKey appends the key of an escrow. Names of policies have no control characters.
@@ -77,7 +77,7 @@ func (e *regionEngine) newEscrow(p *policyState) *regionEscrow {
 // regionPolicy returns the part of a policy that package region depends on.
 func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 	return region.Policy{
-		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.RegionMinimum.Of(p.Limit), LongestLease: p.longestLease(e.m.settings),
+		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.RegionMinimum.Of(p.Limit), LongestLease: p.maxLeaseTTL(e.m.settings),
 	}
 }
 
@@ -118,7 +118,7 @@ type CreditReturn struct {
 func (ReturnCredits) kind() Kind { return KindGiveBack }
 
 // Validate reports a field that is out of range.
-func (c ReturnCredits) Validate() error { return decodes(c, (*reader).returnCredits) }
+func (c ReturnCredits) Validate() error { return validateByDecoding(c, (*reader).returnCredits) }
 
 func (c ReturnCredits) append(b []byte) []byte {
 	return appendList(b, c.Returns, func(b []byte, k *CreditReturn) []byte {
@@ -127,7 +127,7 @@ func (c ReturnCredits) append(b []byte) []byte {
 }
 
 func (r *reader) returnCredits() ReturnCredits {
-	return ReturnCredits{readList(r, MaxAsks, func(r *reader) CreditReturn {
+	return ReturnCredits{readList(r, MaxLeaseRequests, func(r *reader) CreditReturn {
 		return CreditReturn{r.policyName(), r.string(MaxKeyLen), r.millis(), r.credits()}
 	})}
 }
@@ -200,7 +200,7 @@ func (r *reader) grant() region.Grant {
 }
 
 func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
-	b = appendBudget(appendString(b, key), &budget{Ledger: s.Ledger, longest: uint32(s.LeaseLength)})
+	b = appendBudget(appendString(b, key), &budget{Ledger: s.Ledger, maxLeaseTTL: uint32(s.LeaseLength)})
 	b = appendNumbers(appendNumbers(b, s.Granted, s.Returned, s.Minimum), s.PolicyVersion)
 	b = appendNumbers(b, s.LastReplyAt, s.Retention.GrantEnd, s.Retention.StepMargin, s.Retention.MinimumEnd)
 	return appendUpstream(b, &s.Upstream)
@@ -214,7 +214,7 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 	}
 	name, _, _ := strings.Cut(string(key), "\x00")
 	s := &regionEscrow{sums: l.m.regions.sumsOf(name), Escrow: region.Escrow{
-		Ledger: b.Ledger, LeaseLength: clock.Millis(b.longest),
+		Ledger: b.Ledger, LeaseLength: clock.Millis(b.maxLeaseTTL),
 		Granted: r.credits(), Returned: r.credits(), Minimum: r.credits(), PolicyVersion: r.uvarint(), LastReplyAt: r.millis(),
 		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis(), MinimumEnd: r.millis()},
 		Upstream:  r.upstream(),

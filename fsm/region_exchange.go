@@ -45,7 +45,7 @@ func (x *RegionExchange) Validate() error {
 	if x.ClusterID == "" {
 		return fieldError("cluster_id", "", "that of the region")
 	}
-	return cmp.Or(checkRegionName(x.EdgeID), x.Exchange.Validate(), decodes(x, (*reader).regionExchange))
+	return cmp.Or(checkRegionName(x.EdgeID), x.Exchange.Validate(), validateByDecoding(x, (*reader).regionExchange))
 }
 
 func (x *RegionExchange) append(b []byte) []byte {
@@ -54,7 +54,7 @@ func (x *RegionExchange) append(b []byte) []byte {
 	if x.Local != nil {
 		b = appendLocalReport(b, x.Local)
 	}
-	return x.Exchange.append(appendBool(b, len(x.Uses) > 0))
+	return x.Exchange.append(appendBool(b, len(x.ConcurrencyReports) > 0))
 }
 
 func (r *reader) regionExchange() *RegionExchange {
@@ -70,9 +70,9 @@ func (r *reader) regionExchange() *RegionExchange {
 	if r.bool() {
 		x.Exchange = *r.exchangeWithReports()
 	} else {
-		x.Exchange = *r.wholeExchange()
+		x.Exchange = *r.decodeExchange()
 	}
-	r.accept(checkRegionName(x.EdgeID))
+	r.failOn(checkRegionName(x.EdgeID))
 	return x
 }
 
@@ -82,21 +82,21 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
-	status := &ParentStatus{Root: e.rootClock(), PolicyVersion: e.m.version, Removed: r.Removed, Unreachable: e.parent.Unreachable}
+	status := &ParentStatus{Root: e.rootClock(), PolicyVersion: e.m.policyVersion, Removed: r.Removed, Unreachable: e.parent.Unreachable}
 	if status.Removed || status.Unreachable {
 		status.Root.Latest = 0
 	}
 	e.restrictExchange(x, status.Root.Latest != 0)
 	x.EdgeID = RegionEdgeID(x.EdgeID)
 	run := exchangeCommand.run
-	if len(x.Uses) > 0 {
+	if len(x.ConcurrencyReports) > 0 {
 		run = exchangeWithReportsCommand.run
 	}
-	wanted := e.m.wanted
-	e.m.wanted = true // followers count refusals, too
+	wanted := e.m.wantResults
+	e.m.wantResults = true // followers count refusals, too
 	var res Result
 	err = run(e.m, &reader{buf: x.Exchange.append(nil), format: e.m.format}, &res)
-	e.m.wanted = wanted
+	e.m.wantResults = wanted
 	if err != nil {
 		panic(fmt.Sprintf("fsm: the exchange of region %q was read before: %v", r.Name, err))
 	}
@@ -105,8 +105,8 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	}
 	r.LastSeen, r.RoundTrip = e.m.now, x.RoundTrip
 	r.Exchanges++
-	for i := range res.Answers {
-		r.Refused += uint64(min(res.Answers[i].Retry, 1))
+	for i := range res.Leases {
+		r.Refused += uint64(min(res.Leases[i].RetryAfter, 1))
 	}
 	e.expirePolicyAlarm()
 	if x.Local != nil && x.Seq >= r.localSeq {
@@ -115,7 +115,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	}
 	e.putRegion(r)
 	req := &region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed, Acks: x.Acks}
-	status.MinimumUpdates, res.News = e.reconcileMinimums(req), status
+	status.MinimumUpdates, res.ParentStatus = e.reconcileMinimums(req), status
 	return res
 }
 
@@ -150,8 +150,8 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 // root's and, unless it may lend, more credits and shares.
 func (e *regionEngine) restrictExchange(x *RegionExchange, canGrant bool) {
 	hidden := func(name string) bool { return e.parent.Owner != "" && !e.m.Inherits(name) }
-	for i := range x.Asks {
-		a := &x.Asks[i]
+	for i := range x.Leases {
+		a := &x.Leases[i]
 		if hidden(a.Policy) {
 			a.Policy = ""
 		}
@@ -159,8 +159,8 @@ func (e *regionEngine) restrictExchange(x *RegionExchange, canGrant bool) {
 			a.Need, a.Want = 0, 0
 		}
 	}
-	for i := range x.Uses {
-		if u := &x.Uses[i]; hidden(u.Policy) || !canGrant && !u.Leave {
+	for i := range x.ConcurrencyReports {
+		if u := &x.ConcurrencyReports[i]; hidden(u.Policy) || !canGrant && !u.Leave {
 			u.Policy = ""
 		}
 	}
@@ -171,7 +171,7 @@ func (e *regionEngine) rootClock() region.RootClock {
 	if e.parent.Owner == "" {
 		return region.RootClock{
 			ID: e.m.clusterID, RootStamp: e.m.now, Latest: e.m.now, SteppedAt: e.steppedAt,
-			PolicyVersion: e.m.version, Rates: e.m.settings.Rates,
+			PolicyVersion: e.m.policyVersion, Rates: e.m.settings.Rates,
 		}
 	}
 	c := e.parent.Root

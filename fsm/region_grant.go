@@ -22,9 +22,9 @@ type Demand struct {
 }
 
 func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
-	if e.m.wanted {
+	if e.m.wantResults {
 		d.Policy, d.Key = p.Name, string(key)
-		e.m.out.Draws = append(e.m.out.Draws, d)
+		e.m.outcome.Demands = append(e.m.outcome.Demands, d)
 	}
 }
 
@@ -59,58 +59,58 @@ func (e *regionEngine) checkEscrowCapacity(p *policyState) error {
 	if s := e.sums[p.Name]; s != nil && s.keys >= 2*int64(p.MaxKeys) {
 		return fmt.Errorf("key: this region has escrows of %d keys of policy %q, twice its maxKeys: %w", s.keys, p.Name, ErrExhausted)
 	}
-	return e.m.roomForRecord()
+	return e.m.checkRecordCapacity()
 }
 
 // findSupply implements source. The supply is what the region holds of a budget of the root.
-func (e *regionEngine) findSupply(a *askAt) (*budget, error) {
-	o, err := e.offerOf(a.under, a.key)
+func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
+	o, err := e.offerOf(a.state, a.key)
 	if err != nil {
-		a.trim(false)
-		e.reportDemand(a.under, a.key, Demand{Holder: a.holder, Shortfall: a.need, Waits: errors.Is(err, region.ErrPending)})
+		a.dropStale(false)
+		e.reportDemand(a.state, a.key, Demand{Holder: a.holder, Shortfall: a.need, Waits: errors.Is(err, region.ErrPending)})
 		return nil, err
 	}
 	e.offer = o
-	a.from = supply{Window: o.Window(), capacity: o.Outstanding() + o.Free(), live: true, calledIn: o.TTL == 0}
+	a.supply = supply{Window: o.Window(), capacity: o.Outstanding() + o.Free(), live: true, draining: o.TTL == 0}
 	a.have, a.known = o.AllotmentOf(a.holder)
 	return nil, nil
 }
 
 // countOverspent implements source.
-func (e *regionEngine) countOverspent(a *askAt, _ *budget) {
-	c := &a.under.Counters
-	c.overshoot = max(c.overshoot, e.offer.Used()-a.have.Used+a.used-a.from.capacity)
+func (e *regionEngine) countOverspent(a *locatedRequest, _ *budget) {
+	c := &a.state.Counters
+	c.overshoot = max(c.overshoot, e.offer.Used()-a.have.Used+a.used-a.supply.capacity)
 }
 
-// lend implements source.
-func (e *regionEngine) lend(a *askAt, _ *budget, ans *Answer) {
-	p, o := a.under, e.offer
+// grant implements source.
+func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
+	p, o := a.state, e.offer
 	granted, err := e.raiseGrant(&o, a)
-	ans.Err = err
+	resp.Err = err
 	if err != nil {
 		return
 	}
 	w, shortfall := o.Window(), max(0, a.need-granted)
-	*ans = Answer{Clock: o.RootNow, Granted: granted, TTL: o.TTL, Outlook: o.TreeOutlook()}
-	ans.describe(p, w, min(o.Remaining(), p.Limit))
+	*resp = LeaseResponse{RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Outlook: o.TreeOutlook()}
+	resp.setBudget(p, w, min(o.Remaining(), p.Limit))
 	if o.Part > 0 {
-		ans.Part, ans.Headroom = o.Part, min(o.Headroom+o.Available, o.Part)
+		resp.TenantShare, resp.Headroom = o.Part, min(o.Headroom+o.Available, o.Part)
 	}
 	if shortfall > 0 {
-		ans.Rest = o.Undecided(1)
-		if ans.Rest == nil {
+		resp.ParentErr = o.Undecided(1)
+		if resp.ParentErr == nil {
 			p.Counters.refused++
 			o.RecordRefusal()
-			ans.Retry = w.End - o.RootNow
+			resp.RetryAfter = w.End - o.RootNow
 		}
 	}
 	cost := max(0, min(a.need, granted)-a.have.Granted)
-	e.reportDemand(p, a.key, Demand{Holder: a.holder, Shortfall: shortfall, Waits: errors.Is(ans.Rest, region.ErrPending), Cost: cost})
+	e.reportDemand(p, a.key, Demand{Holder: a.holder, Shortfall: shortfall, Waits: errors.Is(resp.ParentErr, region.ErrPending), Cost: cost})
 }
 
 // raiseGrant records the totals of an ask, raises the grant of the caller, and returns it.
-func (e *regionEngine) raiseGrant(o *offer, a *askAt) (escrow.Credits, error) {
-	p, h, have, known := a.under, a.holder, a.have, a.known
+func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, error) {
+	p, h, have, known := a.state, a.holder, a.have, a.known
 	if !known && a.want == 0 {
 		return 0, nil
 	}
@@ -129,11 +129,11 @@ func (e *regionEngine) raiseGrant(o *offer, a *askAt) (escrow.Credits, error) {
 	}
 	o.Lease(h, a.need, a.want)
 	now, _ := o.AllotmentOf(h)
-	p.Counters.moved(have, now)
+	p.Counters.addAllotmentChange(have, now)
 	return now.Granted, nil
 }
 
-// runCheck is Machine.check for a policy of the root. It decides all keys or none, so that the
+// runCheck is Machine.runCheck for a policy of the root. It decides all keys or none, so that the
 // command can be repeated when the parent has answered.
 func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Result, _ error) {
 	keys := make([][]byte, 0, c.keys)
@@ -141,7 +141,7 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 		keys = append(keys, r.key())
 	}
 	if r.err != nil || !p.ServedFromEscrow(policy.Check) {
-		return Result{Err: p.forward()}, r.err
+		return Result{Err: p.forwardError()}, r.err
 	}
 	cost, costs := escrow.Credits(c.cost), make(map[string]escrow.Credits, 1)
 	for _, key := range keys {
@@ -165,12 +165,12 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 	if res.Err != nil {
 		return res, nil
 	}
-	res.Decisions = e.m.room(len(keys))
+	res.Decisions = e.m.allocDecisions(len(keys))
 	for i, key := range keys {
 		if o, err := e.offerOf(p, key); err != nil {
-			res.record(i, strategy.Decision{}, err)
+			res.setDecision(i, strategy.Decision{}, err)
 		} else {
-			res.record(i, e.charge(p, key, &o, cost), nil)
+			res.setDecision(i, e.charge(p, key, &o, cost), nil)
 		}
 	}
 	return res, nil
@@ -193,7 +193,7 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 	d.Allowed = o.Spend(cost)
 	o.addToSums()
 	if d.Allowed {
-		p.Counters.spent(cost, 0)
+		p.Counters.addWithoutHolder(cost, 0)
 		e.reportDemand(p, key, Demand{Cost: cost})
 	} else {
 		p.Counters.refused++
@@ -229,18 +229,18 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	case crosses:
 		o.returnAllBut(0)
 		e.reportDemand(p, c.key, Demand{Waits: true})
-		return Result{Own: Own{Crossing: true}}
+		return Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
 	}
-	list := e.m.room(1)
+	list := e.m.allocDecisions(1)
 	list[0] = e.charge(p, c.key, &o, n)
 	return Result{Decisions: list}
 }
 
 // crossingReply makes a repeated debit go to the root again, where it is known.
-var crossingReply = replyForm{
-	is:     func(r *Result) bool { return r.Crossing },
-	append: func(b []byte, _ *Result) []byte { return b },
-	read:   func(_ *reader, res *Result) { res.Crossing = true },
+var crossingReply = replyCodec{
+	matches: func(r *Result) bool { return r.ForwardToRoot },
+	append:  func(b []byte, _ *Result) []byte { return b },
+	read:    func(_ *reader, res *Result) { res.ForwardToRoot = true },
 }
 
 // consume executes, in a region, one part under a policy of the root. The root cannot spend
@@ -263,7 +263,7 @@ func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) 
 	}
 	if s := e.editEscrow(p.Name, key); s != nil {
 		if s.Outstanding() > s.Used() {
-			e.m.out.Recalls = append(e.m.out.Recalls, Recall{p.Name, string(key)})
+			e.m.outcome.Recalls = append(e.m.outcome.Recalls, Recall{p.Name, string(key)})
 		}
 		s.returnAllBut(0)
 		e.reportDemand(p, key, Demand{Waits: true})

@@ -124,10 +124,10 @@ func (e *regionEngine) updateUndeclaredAlarm() {
 		}
 	}
 	if len(names) == 0 {
-		e.m.alarm(Alarm{Kind: AlarmUndeclared, Clear: true})
+		e.m.applyAlarm(Alarm{Kind: AlarmUndeclared, Clear: true})
 		return
 	}
-	e.m.alarm(Alarm{Kind: AlarmUndeclared, Detail: fmt.Sprintf("policy %q%s of this region is not shared with other regions, and was not "+
+	e.m.applyAlarm(Alarm{Kind: AlarmUndeclared, Detail: fmt.Sprintf("policy %q%s of this region is not shared with other regions, and was not "+
 		"declared local: apply it at the root, apply it here with --local, or delete it", names[0], andMore(len(names)-1))})
 }
 
@@ -143,7 +143,7 @@ func (e *regionEngine) raiseReplacedAlarm(regions ...RegionState) {
 		}
 	}
 	if len(replaced) > 0 {
-		e.m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy replaces the local policy %q of region %s%s; %s",
+		e.m.applyAlarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy replaces the local policy %q of region %s%s; %s",
 			replaced[0].Name, replaced[0].Region, andMore(len(replaced)-1), replacedRisk)})
 	}
 }
@@ -169,7 +169,7 @@ func (r *reader) localReport() LocalReport {
 	policies := readList(r, maxReportedPolicies, func(r *reader) LocalPolicy {
 		p := LocalPolicy{r.string(maxRegionName), r.policyName()}
 		if p.Region != "" {
-			r.accept(checkRegionName(p.Region))
+			r.failOn(checkRegionName(p.Region))
 		}
 		bytes += len(p.Region) + len(p.Name)
 		return p

@@ -35,7 +35,7 @@ type RegionState struct {
 
 func checkRegionName(name string) error {
 	if name == "" || len(name) > maxRegionName || strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789-") != "" {
-		return fieldError("region", shown(name), "1 to %d lower-case letters, digits and hyphens", maxRegionName)
+		return fieldError("region", abbreviate(name), "1 to %d lower-case letters, digits and hyphens", maxRegionName)
 	}
 	return nil
 }
@@ -91,7 +91,7 @@ func (c ChangeRegion) Validate() error {
 	if err := checkRegionName(c.Name); err != nil && c.Action != LeaveParent {
 		return err
 	}
-	return decodes(c, (*reader).changeRegion)
+	return validateByDecoding(c, (*reader).changeRegion)
 }
 
 func (c ChangeRegion) append(b []byte) []byte {

@@ -75,8 +75,8 @@ func (e *regionEngine) revokeMinimums(regionName string) {
 
 // policiesWithMinimums returns the names of the policies that have reserves or should, and perhaps others.
 func (e *regionEngine) policiesWithMinimums() []string {
-	if e.withMinimumsVersion != e.m.version {
-		e.withMinimums, e.withMinimumsVersion = nil, e.m.version
+	if e.withMinimumsVersion != e.m.policyVersion {
+		e.withMinimums, e.withMinimumsVersion = nil, e.m.policyVersion
 		for _, p := range e.m.policies.Sorted() {
 			if p.RegionMinimum > 0 || len(p.minimums) > 0 {
 				e.withMinimums = append(e.withMinimums, p.Name)

@@ -24,7 +24,7 @@ const policyAlarmTTL clock.Millis = 3_600_000
 
 func (e *regionEngine) expirePolicyAlarm() {
 	if slices.ContainsFunc(e.m.alarms, func(a RaisedAlarm) bool { return a.Kind == AlarmPolicy && e.m.now-a.At >= policyAlarmTTL }) {
-		e.m.alarm(Alarm{Kind: AlarmPolicy, Clear: true})
+		e.m.applyAlarm(Alarm{Kind: AlarmPolicy, Clear: true})
 	}
 }
 
@@ -61,14 +61,14 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 	}
 	e.m.changePolicies(c.Change, true)
 	if len(replaced) > 0 {
-		e.m.alarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
+		e.m.applyAlarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
 			replaced[0], andMore(len(replaced)-1), replacedRisk)})
 	}
 	if c.Version != 0 { // otherwise more policies of the root follow
 		e.updateUndeclaredAlarm()
 	}
 	e.parent.MirroredVersion = c.Version
-	return Result{Version: e.m.version}
+	return Result{Version: e.m.policyVersion}
 }
 
 // Inherits reports whether this cluster has a policy of this name from its parent.
@@ -90,7 +90,7 @@ func (e *regionEngine) leaveParent() Result {
 	}
 	e.resetHolder(escrow.Holder{})
 	e.parent = region.ParentState{}
-	e.m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
+	e.m.applyAlarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	e.updateUndeclaredAlarm()
 	return e.m.changePolicies(all, true)
 }

@@ -137,11 +137,11 @@ func (e *regionEngine) updateReturnedAlarm() {
 		}
 	}
 	if len(names) == 0 {
-		e.m.alarm(Alarm{Kind: AlarmReturned, Clear: true})
+		e.m.applyAlarm(Alarm{Kind: AlarmReturned, Clear: true})
 		return
 	}
 	const maxNamed = 16 // keeps the text within maxDetailLen
-	e.m.alarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
+	e.m.applyAlarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
 		"region %s was declared destroyed and has returned, so limits with a reserve may have been exceeded; "+
 			"run tkcoord regions for the next steps", strings.Join(names[:min(len(names), maxNamed)], ", "))})
 }

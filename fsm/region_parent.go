@@ -28,10 +28,10 @@ type ParentReply struct {
 	Shares []ShareGrant
 }
 
-func (*ParentReply) kind() Kind { return KindLink }
+func (*ParentReply) kind() Kind { return KindParentReply }
 
 // Validate reports a field that is out of range.
-func (c *ParentReply) Validate() error { return decodes(c, (*reader).parentReply) }
+func (c *ParentReply) Validate() error { return validateByDecoding(c, (*reader).parentReply) }
 
 func (c *ParentReply) append(b []byte) []byte {
 	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
@@ -49,7 +49,7 @@ func (r *reader) parentReply() *ParentReply {
 			Unreachable:    r.bool(),
 			MinimumUpdates: readList(r, MaxMinimumUpdates, (*reader).minimumUpdate),
 		},
-		Grants: readList(r, MaxAsks, (*reader).grant), Shares: readList(r, MaxConcurrencyReports, (*reader).shareGrant),
+		Grants: readList(r, MaxLeaseRequests, (*reader).grant), Shares: readList(r, MaxConcurrencyReports, (*reader).shareGrant),
 	}
 }
 
@@ -104,7 +104,7 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 		e.dropClockSample()
 	}
 	e.expirePolicyAlarm()
-	e.m.alarm(Alarm{Kind: AlarmDestroyed, Clear: true})
+	e.m.applyAlarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	if c.PolicyVersion == p.MirroredVersion { // else the region may not know their windows
 		for i := range c.MinimumUpdates {
 			e.applyMinimumUpdate(&c.MinimumUpdates[i])
@@ -143,10 +143,10 @@ const (
 	LostSession
 )
 
-func (ParentLost) kind() Kind { return KindUnlink }
+func (ParentLost) kind() Kind { return KindParentLost }
 
 // Validate reports a field that is out of range.
-func (c ParentLost) Validate() error { return decodes(c, (*reader).parentLost) }
+func (c ParentLost) Validate() error { return validateByDecoding(c, (*reader).parentLost) }
 
 func (c ParentLost) append(b []byte) []byte {
 	return appendNumbers(b, uint64(c.Lost), c.Incarnation, c.Generation)

@@ -35,11 +35,11 @@ type EscrowState struct {
 
 // Report returns the totals for the parent. Without a grant it reports no window and no totals, because
 // that window may not have begun at the parent.
-func (e *EscrowState) Report() Ask {
+func (e *EscrowState) Report() LeaseRequest {
 	if e.Granted == 0 {
-		return Ask{Policy: e.Policy, Key: e.Key}
+		return LeaseRequest{Policy: e.Policy, Key: e.Key}
 	}
-	return Ask{Policy: e.Policy, Key: e.Key, Window: e.Window.Start, Used: e.Used, Returned: e.Returned}
+	return LeaseRequest{Policy: e.Policy, Key: e.Key, Window: e.Window.Start, Used: e.Used, Returned: e.Returned}
 }
 
 // Escrow returns what this region has of a budget. Several goroutines may call it, as Peek.
@@ -59,7 +59,7 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 
 func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
-	if p := st.policies.Get([]byte(name)); p != nil && p.inherited && !p.deleted && p.leased {
+	if p := st.policies.Get([]byte(name)); p != nil && p.inherited && !p.deleted && p.servesLeases {
 		e.Limit, e.Cadence, e.Federated = p.Limit, p.Cadence, p.Kind == policy.Federated
 	}
 	if s == nil {
@@ -78,12 +78,12 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
 	s.Inherited, s.HeldBack = true, 0
-	c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = 0, 0, 0, 0
+	c.LiveKeys, c.LiveCapacity, c.LiveOutstanding, c.LiveUsed = 0, 0, 0, 0
 	if x := e.sums[p.Name]; x != nil {
-		c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed = x.keys, x.held.credits(), x.outstanding.credits(), x.used.credits()
+		c.LiveKeys, c.LiveCapacity, c.LiveOutstanding, c.LiveUsed = x.keys, x.held.credits(), x.outstanding.credits(), x.used.credits()
 	}
 	if rootNow := e.parent.Earliest(e.m.now); p.minimum.Credits > 0 {
-		s.OwnReserve = p.minimum.In(p.Cadence, p.Cadence.At(rootNow).Start, rootNow)
+		s.RegionMinimumCredits = p.minimum.In(p.Cadence, p.Cadence.At(rootNow).Start, rootNow)
 	}
 }
 
@@ -118,7 +118,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	add := func(policy string, h escrow.HolderID, held, used escrow.Credits) {
 		if region := holders[h]; region != "" {
 			x := of(region, policy)
-			x.Keys, x.Held, x.Used = x.Keys+1, saturated(x.Held, held), saturated(x.Used, used)
+			x.Keys, x.Held, x.Used = x.Keys+1, saturatingAdd(x.Held, held), saturatingAdd(x.Used, used)
 		}
 	}
 	ledger := func(policy string, b *escrow.Ledger, now clock.Millis) {

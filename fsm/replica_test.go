@@ -19,14 +19,14 @@ import (
 // is the birth of a cluster. It returns the machine that applied it.
 func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 	m = New()
-	s := newStory(t, m)
+	s := newGenerator(t, m)
 	s.wide, s.queues = rapid.Bool().Draw(t, "wide"), true
 	entry := func(cmds ...Command) {
 		var b Batch
 		for _, c := range cmds {
 			b.Add(c)
 		}
-		log = append(log, b.Seal(s.stamp(), 7))
+		log = append(log, b.Finish(s.stamp(), 7))
 		out, err := m.Apply(uint64(2*len(log)), log[len(log)-1], true)
 		if err != nil {
 			t.Fatal(err)
@@ -35,7 +35,7 @@ func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 			s.heard(cmds[i], r)
 		}
 	}
-	entry(Genesis{ClusterID: "c", Settings: settings}, s.founding())
+	entry(Bootstrap{ClusterID: "c", Settings: settings}, s.founding())
 	for len(log) < n {
 		var cmds []Command
 		for range s.one("commands", 4) {
@@ -77,7 +77,7 @@ func bytesOf(t testing.TB, v *View) []byte {
 // without, and from a snapshot taken anywhere.
 func TestReplicasAreByteEqual(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		log, m := drawLog(rt, 25, tight())
+		log, m := drawLog(rt, 25, tightSettings())
 		want := bytesOf(t, m.Freeze())
 
 		silent := New()
@@ -101,7 +101,7 @@ func TestReplicasAreByteEqual(t *testing.T) {
 		if !bytes.Equal(bytesOf(t, restored.Freeze()), want) {
 			rt.Fatalf("a replica restored after %d of %d entries differs at the end", cut, len(log))
 		}
-		if err := restored.Consistent(); err != nil {
+		if err := restored.CheckConsistency(); err != nil {
 			rt.Fatal(err)
 		}
 		if restored.Freeze().Digest() != m.Freeze().Digest() {
@@ -110,11 +110,11 @@ func TestReplicasAreByteEqual(t *testing.T) {
 	})
 }
 
-// TestViewsStandStill: views are written by other goroutines while the log goes
+// TestViewsAreImmutable: views are written by other goroutines while the log goes
 // on. Each is the state as it was frozen.
-func TestViewsStandStill(t *testing.T) {
+func TestViewsAreImmutable(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		log, _ := drawLog(rt, 40, tight())
+		log, _ := drawLog(rt, 40, tightSettings())
 		m := New()
 		var writers sync.WaitGroup
 		var views []*View
@@ -170,24 +170,24 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		return ""
 	}
 	rapid.Check(t, func(rt *rapid.T) {
-		wide := tight() // a key that is refused at a bound may have room a little later
+		wide := tightSettings() // a key that is refused at a bound may have room a little later
 		wide.MaxBudgets, wide.MaxEdges, wide.MaxHolders = 1000, 1000, 1000
 		_, m := drawLog(rt, 10, wide)
 		// An exchange that an old session refuses is that of a new holder once the session is swept.
-		m.sessions.edges.EditAll(func(s *session) { s.seen = m.now })
+		m.sessions.edges.EditAll(func(s *session) { s.lastSeenAt = m.now })
 		for _, p := range m.policies.Sorted() {
 			p.MaxKeys = 1000
 		}
-		s := newStory(rt, m)
+		s := newGenerator(rt, m)
 		s.now = m.now
 		var sent []*Exchange
 		for range rapid.IntRange(1, 12).Draw(rt, "exchanges") {
 			x := s.exchange()
-			x.Asks = once(x.Asks)
+			x.Leases = once(x.Leases)
 			onlyAsks := s.one("onlyAsks", 3) > 0
-			for i := range x.Asks {
+			for i := range x.Leases {
 				if onlyAsks {
-					x.Asks[i].Used, x.Asks[i].Returned = 0, 0
+					x.Leases[i].Used, x.Leases[i].Returned = 0, 0
 				}
 			}
 			r := one(rt, m, m.now, x)
@@ -217,26 +217,26 @@ func TestRepeatsChangeNothing(t *testing.T) {
 	})
 }
 
-// TestSecondAskIsHarmless: an edge asks once for each budget in an exchange. If it
+// TestDuplicateLeaseRequestIsHarmless: an edge asks once for each budget in an exchange. If it
 // asks again, that counts as an exchange of its own that comes right after, to
 // the byte: so what is proved of exchanges that are repeated and overtaken holds.
-func TestSecondAskIsHarmless(t *testing.T) {
+func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		_, m := drawLog(rt, 10, tight())
-		s := newStory(rt, m)
+		_, m := drawLog(rt, 10, tightSettings())
+		s := newGenerator(rt, m)
 		s.now = m.now
 		x := s.exchange()
 		for range rapid.IntRange(1, 4).Draw(rt, "more") {
 			a := s.ask(x.Session)
-			if again := x.Asks[s.one("again", len(x.Asks))]; s.one("same", 4) > 0 {
+			if again := x.Leases[s.one("again", len(x.Leases))]; s.one("same", 4) > 0 {
 				a.Policy, a.Key = again.Policy, again.Key
 			}
-			x.Asks = append(x.Asks, a)
+			x.Leases = append(x.Leases, a)
 		}
 		var single []Command
-		for _, a := range x.Asks {
+		for _, a := range x.Leases {
 			y := *x
-			y.Asks = []Ask{a}
+			y.Leases = []LeaseRequest{a}
 			single = append(single, &y)
 		}
 		other := thaw(t, m.Freeze())
@@ -246,8 +246,8 @@ func TestSecondAskIsHarmless(t *testing.T) {
 			if fmt.Sprint(got.Err) != fmt.Sprint(r.Err) || got.Session != r.Session {
 				rt.Fatalf("%+v: %v, session %d; want %v, %d", x, got.Err, got.Session, r.Err, r.Session)
 			}
-			if r.Err == nil && fmt.Sprint(got.Answers[i]) != fmt.Sprint(r.Answers[0]) {
-				rt.Fatalf("%+v: ask %d is answered %+v, alone %+v", x, i, got.Answers[i], r.Answers[0])
+			if r.Err == nil && fmt.Sprint(got.Leases[i]) != fmt.Sprint(r.Leases[0]) {
+				rt.Fatalf("%+v: ask %d is answered %+v, alone %+v", x, i, got.Leases[i], r.Leases[0])
 			}
 		}
 		if m.Freeze().Digest() != other.Freeze().Digest() {
@@ -257,15 +257,15 @@ func TestSecondAskIsHarmless(t *testing.T) {
 }
 
 // once keeps one ask for each budget, which is what an edge may send.
-func once(asks []Ask) []Ask {
-	slices.SortStableFunc(asks, func(a, b Ask) int { return cmp.Compare(a.Policy+"/"+a.Key, b.Policy+"/"+b.Key) })
-	return slices.CompactFunc(asks, func(a, b Ask) bool { return a.Policy == b.Policy && a.Key == b.Key })
+func once(asks []LeaseRequest) []LeaseRequest {
+	slices.SortStableFunc(asks, func(a, b LeaseRequest) int { return cmp.Compare(a.Policy+"/"+a.Key, b.Policy+"/"+b.Key) })
+	return slices.CompactFunc(asks, func(a, b LeaseRequest) bool { return a.Policy == b.Policy && a.Key == b.Key })
 }
 
 func outOf(m *Machine) map[string]escrow.Credits {
 	sums := map[string]escrow.Credits{}
 	for b := range m.Freeze().Budgets {
-		sums[b.Policy+"/"+b.Key] = b.Out
+		sums[b.Policy+"/"+b.Key] = b.Outstanding
 	}
 	return sums
 }

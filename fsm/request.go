@@ -19,7 +19,7 @@ const (
 	MaxLeaseIDLen = 64   // bytes; longer ones are unknown
 )
 
-func checkRequest(name, key, field string, amount int64) error {
+func validateRequest(name, key, field string, amount int64) error {
 	if err := checkPolicyName(name); err != nil {
 		return err
 	}
@@ -33,7 +33,7 @@ func checkRequest(name, key, field string, amount int64) error {
 // the contract wants the answer "unknown policy".
 func checkPolicyName(name string) error {
 	if len(name) > policy.MaxNameLen {
-		return fieldError("policy", shown(name), "the name of a policy, at most %d bytes", policy.MaxNameLen)
+		return fieldError("policy", abbreviate(name), "the name of a policy, at most %d bytes", policy.MaxNameLen)
 	}
 	return nil
 }
@@ -41,7 +41,7 @@ func checkPolicyName(name string) error {
 // checkKey checks only the length. The empty key is allowed in the contract.
 func checkKey(field, key string) error {
 	if len(key) > MaxKeyLen || !utf8.ValidString(key) {
-		return fieldError(field, shown(key), "at most %d bytes of valid UTF-8", MaxKeyLen)
+		return fieldError(field, abbreviate(key), "at most %d bytes of valid UTF-8", MaxKeyLen)
 	}
 	return nil
 }
@@ -55,7 +55,7 @@ func checkAmount(field string, n int64) error {
 
 func checkLeaseID(field, id string) error {
 	if len(id) > MaxLeaseIDLen {
-		return fieldError(field, shown(id), "at most %d bytes", MaxLeaseIDLen)
+		return fieldError(field, abbreviate(id), "at most %d bytes", MaxLeaseIDLen)
 	}
 	return nil
 }
@@ -83,7 +83,7 @@ type amountView struct {
 	n           int64
 }
 
-func (r *reader) amountOf() (v amountView) {
+func (r *reader) amountView() (v amountView) {
 	v.policy, v.key, v.n = r.bytes(policy.MaxNameLen), r.key(), r.amount()
 	return v
 }

@@ -53,7 +53,7 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 		m := New()
 		p := drawRated(t, "p")
 		now := clock.Millis(rapid.SampledFrom([]int64{0, 1_700_000_000_000}).Draw(t, "start"))
-		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
 		twin, err := strategy.New(p.Params())
 		if err != nil {
@@ -107,7 +107,7 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 				if got, err := m.Forecast("p", k, cost, at); err != nil || got != want {
 					t.Fatalf("Forecast of %q for %d at %d: %+v, %v; want %+v", k, cost, at, got, err, want)
 				}
-				if err := m.Consistent(); err != nil {
+				if err := m.CheckConsistency(); err != nil {
 					t.Fatal(err)
 				}
 			},
@@ -124,7 +124,7 @@ func TestLimitHoldsForAll(t *testing.T) {
 		p := fixed("p", 20, 100)
 		p.Kind, p.Batch = policy.Federated, 1
 		now := clock.Millis(0)
-		one(t, m, now, Genesis{ClusterID: "c", Settings: tight()})
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
 		type lease struct{ granted, returned escrow.Credits }
 		var w escrow.Window // the newest that was seen
@@ -151,23 +151,23 @@ func TestLimitHoldsForAll(t *testing.T) {
 			"edge": func(t *rapid.T) {
 				i := rapid.IntRange(0, 2).Draw(t, "edge")
 				want := escrow.Credits(rapid.Int64Range(0, 30).Draw(t, "want"))
-				a := Ask{Policy: "p", Key: "k", Need: want / 2, Want: want}
+				a := LeaseRequest{Policy: "p", Key: "k", Need: want / 2, Want: want}
 				if l := leases[i]; l != nil && now < w.End {
 					a.Window = w.Start
 					a.Returned = l.returned + escrow.Credits(rapid.Int64Range(0, int64(l.granted-l.returned)).Draw(t, "returned"))
 				}
-				r := one(t, m, now, &Exchange{EdgeID: fmt.Sprint("e", i), Incarnation: 1, Seq: m.index, Asks: []Ask{a}})
-				if r.Err != nil || r.Answers[0].Err != nil {
+				r := one(t, m, now, &Exchange{EdgeID: fmt.Sprint("e", i), Incarnation: 1, Seq: m.index, Leases: []LeaseRequest{a}})
+				if r.Err != nil || r.Leases[0].Err != nil {
 					return
 				}
-				ans := r.Answers[0]
-				in(ans.Window.End)
-				w.Start = ans.Window.Start
+				resp := r.Leases[0]
+				in(resp.Window.End)
+				w.Start = resp.Window.Start
 				if leases[i] == nil {
 					leases[i] = &lease{}
 				}
-				leases[i].granted = max(leases[i].granted, ans.Granted)
-				if a.Window == ans.Window.Start {
+				leases[i].granted = max(leases[i].granted, resp.Granted)
+				if a.Window == resp.Window.Start {
 					leases[i].returned = max(leases[i].returned, a.Returned)
 				}
 			},
@@ -204,7 +204,7 @@ func TestLimitHoldsForAll(t *testing.T) {
 				if sum := total(); sum > largest {
 					t.Fatalf("%d of %d are out in the window to %d: %d taken, leases %v", sum, largest, w.End, taken, leases)
 				}
-				if err := m.Consistent(); err != nil {
+				if err := m.CheckConsistency(); err != nil {
 					t.Fatal(err)
 				}
 			},
@@ -222,7 +222,7 @@ func TestMeters(outer *testing.T) {
 			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 100},
 		}
 		p.Limit = escrow.Credits(rapid.Int64Range(1, 20).Draw(t, "budget"))
-		one(t, m, 0, Genesis{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, m, 0, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, 0, Policies{Put: []policy.Policy{p}})
 		type dumb struct{ start, served, largest int64 }
 		meters := map[string]*dumb{"a": {start: -100}, "b": {start: -100}}
@@ -252,33 +252,33 @@ func TestMeters(outer *testing.T) {
 			if d.served-int64(p.Limit) > d.largest-1 {
 				t.Fatalf("%d of %d were served with debits of at most %d", d.served, p.Limit, d.largest)
 			}
-			if err := m.Consistent(); err != nil {
+			if err := m.CheckConsistency(); err != nil {
 				t.Fatal(err)
 			}
 		}
 	})
 }
 
-// A dumbGuard is a guard as one would write it without a thought about speed.
-type dumbGuard struct {
+// A referenceGuard is a guard as one would write it without a thought about speed.
+type referenceGuard struct {
 	limiter concurrency.Limiter
-	slots   []dumbSlot // in the order of their fences
+	slots   []referenceSlot // in the order of their fences
 }
 
-type dumbSlot struct {
+type referenceSlot struct {
 	id         string
 	fence      uint64
 	at         int64
 	start, end clock.Millis
 }
 
-func (g *dumbGuard) free(i int, now clock.Millis, dropped bool) {
+func (g *referenceGuard) free(i int, now clock.Millis, dropped bool) {
 	g.limiter.Observe(now, now-g.slots[i].start, g.slots[i].at, dropped)
 	g.slots = slices.Delete(g.slots, i, i+1)
 }
 
 // reclaim ends the slots that are over, the one that ended first first.
-func (g *dumbGuard) reclaim(now clock.Millis) {
+func (g *referenceGuard) reclaim(now clock.Millis) {
 	for {
 		first := -1
 		for i, s := range g.slots {
@@ -303,9 +303,9 @@ func TestSlots(outer *testing.T) {
 		p.Guard.RTTWindow = rapid.SampledFrom([]int{2, 100}).Draw(t, "rttWindow")
 		p.Guard.Algorithm = rapid.SampledFrom([]concurrency.Algorithm{concurrency.Gradient2, concurrency.AIMD}).Draw(t, "algorithm")
 		now := clock.Millis(5)
-		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
-		g := &dumbGuard{limiter: concurrency.New(p.Guard)}
+		g := &referenceGuard{limiter: concurrency.New(p.Guard)}
 		var ids []string // ever given out
 		var last uint64
 		apply := func(c Command) Result {
@@ -335,14 +335,14 @@ func TestSlots(outer *testing.T) {
 				}
 				last = a.Fence
 				ids = append(ids, a.LeaseID)
-				g.slots = append(g.slots, dumbSlot{a.LeaseID, a.Fence, held + 1, now, now + SlotTTL})
+				g.slots = append(g.slots, referenceSlot{a.LeaseID, a.Fence, held + 1, now, now + SlotTTL})
 			},
 			"release": func(t *rapid.T) {
 				c := &Release{LeaseID: draw(t), Dropped: rapid.Bool().Draw(t, "dropped")}
 				if r := apply(c); r.Err != nil {
 					t.Fatal(r.Err)
 				}
-				if i := slices.IndexFunc(g.slots, func(s dumbSlot) bool { return s.id == c.LeaseID }); i >= 0 {
+				if i := slices.IndexFunc(g.slots, func(s referenceSlot) bool { return s.id == c.LeaseID }); i >= 0 {
 					g.free(i, now, c.Dropped)
 				}
 			},
@@ -354,7 +354,7 @@ func TestSlots(outer *testing.T) {
 				beat := apply(c).Beat
 				var live, gone []string
 				for _, id := range c.LeaseIDs {
-					if i := slices.IndexFunc(g.slots, func(s dumbSlot) bool { return s.id == id }); i >= 0 {
+					if i := slices.IndexFunc(g.slots, func(s referenceSlot) bool { return s.id == id }); i >= 0 {
 						g.slots[i].end = now + SlotTTL
 						live = append(live, id)
 					} else {
@@ -389,7 +389,7 @@ func TestSlots(outer *testing.T) {
 			},
 			"restore": func(t *rapid.T) { m = thaw(outer, m.Freeze()) },
 			"": func(t *rapid.T) {
-				if err := m.Consistent(); err != nil {
+				if err := m.CheckConsistency(); err != nil {
 					t.Fatal(err)
 				}
 				_, all := m.Policies()
@@ -490,14 +490,14 @@ func TestRequestBounds(t *testing.T) {
 	}
 	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
 	j.m.concurrency.slots.Clear()
-	if !errors.Is(r.Err, ErrExhausted) || j.m.records() != 0 {
-		t.Errorf("one slot above the bound: %+v, %d records", r, j.m.records())
+	if !errors.Is(r.Err, ErrExhausted) || j.m.countKeyRecords() != 0 {
+		t.Errorf("one slot above the bound: %+v, %d records", r, j.m.countKeyRecords())
 	}
 }
 
-// TestStatesGoWithTheirPolicy: cells and meters of a policy that is gone, or counts
+// TestKeyStatesAreRemovedWithTheirPolicy: cells and meters of a policy that is gone, or counts
 // in another way, are neither found nor counted, and swept.
-func TestStatesGoWithTheirPolicy(t *testing.T) {
+func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 	gcra := strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e9, Burst: 3}
 	slower := gcra
 	slower.Limit, slower.Burst = 0.5, 2
@@ -547,7 +547,7 @@ func TestStatesGoWithTheirPolicy(t *testing.T) {
 					t.Fatal(r.Err)
 				}
 			}
-			if err := j.m.Consistent(); err != nil {
+			if err := j.m.CheckConsistency(); err != nil {
 				t.Fatal(err)
 			}
 			if left := use("7"); (left == 0) != tc.kept {

@@ -45,11 +45,11 @@ func TestEveryStateRestores(t *testing.T) {
 func TestOverspentLedgerRestores(t *testing.T) {
 	const now = 1_500_000
 	m := New()
-	apply(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings(), Policies: []policy.Policy{fixed("api", 10_000, 1_000_000)}})
+	apply(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings(), Policies: []policy.Policy{fixed("api", 10_000, 1_000_000)}})
 	report := func(edge int, used escrow.Credits) {
-		x := &Exchange{EdgeID: fmt.Sprint("e", edge), Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "api", Key: "k", Need: 1, Want: 1}}}
-		window := apply(t, m, now, x).Results[0].Answers[0].Window
-		x.Seq, x.Asks = 2, []Ask{{Policy: "api", Key: "k", Window: window.Start, Used: used}}
+		x := &Exchange{EdgeID: fmt.Sprint("e", edge), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "api", Key: "k", Need: 1, Want: 1}}}
+		window := apply(t, m, now, x).Results[0].Leases[0].Window
+		x.Seq, x.Leases = 2, []LeaseRequest{{Policy: "api", Key: "k", Window: window.Start, Used: used}}
 		apply(t, m, now, x)
 	}
 	for edge := range 513 {
@@ -63,30 +63,30 @@ func TestOverspentLedgerRestores(t *testing.T) {
 	}
 }
 
-// An extremeStory extends a story with numbers at the ends of their ranges, crowds of edges,
+// An extremeGenerator extends a story with numbers at the ends of their ranges, crowds of edges,
 // recoveries and regions.
-type extremeStory struct {
-	*story
+type extremeGenerator struct {
+	*generator
 	seq uint64 // of the newest exchange of a crowd or with the parent
 }
 
 // crowdSize is more than the 512 claims of escrow.MaxCredits that add up to 2^62.
 const crowdSize = 520
 
-func newExtremeStory(t *rapid.T, id string) *extremeStory {
-	s := &extremeStory{story: newStory(t, New())}
+func newExtremeStory(t *rapid.T, id string) *extremeGenerator {
+	s := &extremeGenerator{generator: newGenerator(t, New())}
 	s.wide, s.queues, s.now = true, true, 1_800_000_000_000
 	settings := DefaultSettings()
-	settings.LongestLease = pick[clock.Millis](s.story, "longestLease", 600_000, 40)
-	s.run(Genesis{ClusterID: id, Settings: settings})
+	settings.MaxLeaseTTL = pick[clock.Millis](s.generator, "longestLease", 600_000, 40)
+	s.run(Bootstrap{ClusterID: id, Settings: settings})
 	return s
 }
 
-func (s *extremeStory) run(commands ...Command) Outcome {
+func (s *extremeGenerator) run(commands ...Command) Outcome {
 	return apply(s.t, s.m, s.now, commands...)
 }
 
-func (s *extremeStory) mustRestore() {
+func (s *extremeGenerator) mustRestore() {
 	var written, again bytes.Buffer
 	view := s.m.Freeze()
 	defer view.Release()
@@ -102,7 +102,7 @@ func (s *extremeStory) mustRestore() {
 	}
 }
 
-func (s *extremeStory) step() {
+func (s *extremeGenerator) step() {
 	s.now = max(s.now, s.m.now)
 	switch s.one("step", 12) {
 	case 0, 1, 2:
@@ -110,20 +110,20 @@ func (s *extremeStory) step() {
 	case 3, 4:
 		s.run(s.changePolicies(1))
 	case 5:
-		s.now += pick[clock.Millis](s.story, "pause", 100, 20_000, 40*86_400_000)
+		s.now += pick[clock.Millis](s.generator, "pause", 100, 20_000, 40*86_400_000)
 		s.run()
 	case 6:
-		s.run(Step{To: s.now + pick[clock.Millis](s.story, "to", 50, 20_000, 400*86_400_000)})
+		s.run(Step{To: s.now + pick[clock.Millis](s.generator, "to", 50, 20_000, 400*86_400_000)})
 	case 7:
-		to := s.now + pick[clock.Millis](s.story, "to", 0, 5000, -5000, -86_400_000)
-		c := Recover{Generation: s.m.NextGeneration(to), To: to, Learn: s.one("learn", 2) == 1, Asked: AuditNote{What: "recover"}}
+		to := s.now + pick[clock.Millis](s.generator, "to", 0, 5000, -5000, -86_400_000)
+		c := Recover{Generation: s.m.NextGeneration(to), To: to, Learn: s.one("learn", 2) == 1, AuditNote: AuditNote{What: "recover"}}
 		index, entry := s.m.RecoveryEntry(c)
 		if _, err := s.m.Apply(index, entry, false); err != nil {
 			s.t.Fatal(err)
 		}
 		s.now = to
 	case 8:
-		s.run(ChangeRegion{Action: pick(s.story, "change", AddRegion, AddRegion, RemoveRegion, DestroyRegion, LeaveParent), Name: "eu"})
+		s.run(ChangeRegion{Action: pick(s.generator, "change", AddRegion, AddRegion, RemoveRegion, DestroyRegion, LeaveParent), Name: "eu"})
 	default:
 		for range 6 {
 			if c := s.command(); c != nil {
@@ -134,7 +134,7 @@ func (s *extremeStory) step() {
 }
 
 // changePolicies draws n policies whose parameters may be at the ends of their ranges.
-func (s *extremeStory) changePolicies(n int) Command {
+func (s *extremeGenerator) changePolicies(n int) Command {
 	c := Policies{Local: s.m.regions.parent.Owner != ""}
 	first := s.one("name", 3)
 	for i := range n {
@@ -144,7 +144,7 @@ func (s *extremeStory) changePolicies(n int) Command {
 			p = policy.Policy{Name: p.Name, Kind: policy.Guarded, MaxKeys: 9, Guard: concurrency.DefaultConfig()}
 		case 4:
 			p = fixed(p.Name, 1000, 100)
-			p.Kind, p.Batch, p.RegionMinimum = policy.Federated, 16, pick(s.story, "reserve", policy.Whole/4, 0)
+			p.Kind, p.Batch, p.RegionMinimum = policy.Federated, 16, pick(s.generator, "reserve", policy.Whole/4, 0)
 		}
 		if q := s.stretch(p); q.Validate() == nil {
 			p = q
@@ -155,25 +155,25 @@ func (s *extremeStory) changePolicies(n int) Command {
 }
 
 // stretch moves some parameters of a policy. The result may not be valid.
-func (s *extremeStory) stretch(p policy.Policy) policy.Policy {
+func (s *extremeGenerator) stretch(p policy.Policy) policy.Policy {
 	if p.Limit > 0 {
-		p.Limit = pick(s.story, "limit", p.Limit, 10_000, escrow.MaxCredits)
+		p.Limit = pick(s.generator, "limit", p.Limit, 10_000, escrow.MaxCredits)
 	}
 	if p.Cadence.Period > 0 {
-		p.Cadence.Period = pick(s.story, "period", 3_600_000, p.Cadence.Period, escrow.MaxPeriod)
+		p.Cadence.Period = pick(s.generator, "period", 3_600_000, p.Cadence.Period, escrow.MaxPeriod)
 	}
 	if p.Rate.Limit > 0 {
-		p.Rate.Limit = pick(s.story, "rateLimit", p.Rate.Limit, strategy.MaxNumber)
-		p.Rate.Period = pick(s.story, "ratePeriod", p.Rate.Period, float64(escrow.MaxPeriod))
+		p.Rate.Limit = pick(s.generator, "rateLimit", p.Rate.Limit, strategy.MaxNumber)
+		p.Rate.Period = pick(s.generator, "ratePeriod", p.Rate.Period, float64(escrow.MaxPeriod))
 	}
 	if g := &p.Guard; p.Kind == policy.Guarded {
-		g.MaxLimit = pick(s.story, "maxLimit", g.MaxLimit, concurrency.MaxMaxLimit)
-		g.Heartbeat = pick(s.story, "heartbeat", concurrency.MaxHeartbeat, concurrency.MinHeartbeat)
+		g.MaxLimit = pick(s.generator, "maxLimit", g.MaxLimit, concurrency.MaxMaxLimit)
+		g.Heartbeat = pick(s.generator, "heartbeat", concurrency.MaxHeartbeat, concurrency.MinHeartbeat)
 		switch s.one("guard", 4) {
 		case 1:
 			g.Aggregate = concurrency.Median
 		case 2:
-			g.Recalibration = concurrency.Recalibration{Every: 10, Limit: g.MinLimit, Samples: pick(s.story, "samples", 1, 1000)}
+			g.Recalibration = concurrency.Recalibration{Every: 10, Limit: g.MinLimit, Samples: pick(s.generator, "samples", 1, 1000)}
 		case 3:
 			g.MinLimit, g.InitialLimit, g.PerKey = g.MaxLimit, g.MaxLimit, true
 		}
@@ -181,24 +181,24 @@ func (s *extremeStory) stretch(p policy.Policy) policy.Policy {
 	return p
 }
 
-func (s *extremeStory) credits(label string) escrow.Credits {
-	return pick(s.story, label, 1, escrow.MaxCredits, 0, 17, escrow.MaxCredits/crowdSize)
+func (s *extremeGenerator) credits(label string) escrow.Credits {
+	return pick(s.generator, label, 1, escrow.MaxCredits, 0, 17, escrow.MaxCredits/crowdSize)
 }
 
-func (s *extremeStory) use(name string) ConcurrencyReport {
-	requests := func(label string) int64 { return pick[int64](s.story, label, 1, 0, share.MaxShare) }
+func (s *extremeGenerator) use(name string) ConcurrencyReport {
+	requests := func(label string) int64 { return pick[int64](s.generator, label, 1, 0, share.MaxShare) }
 	return ConcurrencyReport{Policy: name, RTT: clock.Millis(requests("rtt")), Dropped: s.one("dropped", 2) == 1, Report: share.Report{
-		Applied: pick[share.Generation](s.story, "applied", 0, math.MaxUint64), UsesSlots: s.one("queues", 2) == 1,
+		Applied: pick[share.Generation](s.generator, "applied", 0, math.MaxUint64), UsesSlots: s.one("queues", 2) == 1,
 		InUse: requests("inUse"), Want: requests("want"), Waiting: requests("waiting"), Estimate: requests("estimate"),
 	}}
 }
 
 // crowd lets hundreds of edges ask for one key of a policy and then report on it. Nearly all of
 // them make the same claim, and the last few make another one.
-func (s *extremeStory) crowd() {
-	name, size := fmt.Sprint("p", s.one("name", 3)), pick(s.story, "crowd", crowdSize, 4)
+func (s *extremeGenerator) crowd() {
+	name, size := fmt.Sprint("p", s.one("name", 3)), pick(s.generator, "crowd", crowdSize, 4)
 	want, expect, use := max(1, s.credits("want")), s.credits("expect"), s.use(name)
-	claims := [2]Ask{{Used: s.credits("used")}, {Used: s.credits("used"), Returned: s.credits("returned")}}
+	claims := [2]LeaseRequest{{Used: s.credits("used")}, {Used: s.credits("used"), Returned: s.credits("returned")}}
 	window, generation := s.now, uint64(0)
 	if s.m.recovery.At > 0 && s.one("ofLostCluster", 2) == 1 {
 		generation = 1
@@ -207,17 +207,17 @@ func (s *extremeStory) crowd() {
 		s.seq++
 		exchanges := make([]Command, size)
 		for i := range exchanges {
-			a := Ask{Policy: name, Key: "k0", Need: 1, Want: want, Expect: expect}
+			a := LeaseRequest{Policy: name, Key: "k0", Need: 1, Want: want, Expect: expect}
 			if claim := claims[i/(size-2)]; round == 1 {
 				a.Window, a.Used, a.Returned = window, claim.Used, claim.Returned
 			}
-			x := &Exchange{EdgeID: fmt.Sprint("crowd", i), Incarnation: 1, Seq: s.seq, Asks: []Ask{a}, Uses: []ConcurrencyReport{use}}
+			x := &Exchange{EdgeID: fmt.Sprint("crowd", i), Incarnation: 1, Seq: s.seq, Leases: []LeaseRequest{a}, ConcurrencyReports: []ConcurrencyReport{use}}
 			if generation != 0 {
 				x.Generation, x.Session = generation, escrow.HolderID(i+1)
 			}
 			exchanges[i] = x
 		}
-		if answers := s.run(exchanges...).Results[0].Answers; len(answers) > 0 && answers[0].Window.Start > 0 {
+		if answers := s.run(exchanges...).Results[0].Leases; len(answers) > 0 && answers[0].Window.Start > 0 {
 			window = answers[0].Window.Start
 		}
 	}
@@ -226,10 +226,10 @@ func (s *extremeStory) crowd() {
 
 // exchangeWith does one round of a region's leader: it asks the parent for every policy, and puts
 // the answer and the parent's policies into the region's log.
-func (s *extremeStory) exchangeWith(parent *extremeStory) {
+func (s *extremeGenerator) exchangeWith(parent *extremeGenerator) {
 	s.seq++
 	if s.m.regions.parent.Incarnation == 0 || s.one("lost", 10) == 9 {
-		s.run(ParentLost{Lost: pick(s.story, "loss", LostSession, LostContact, LostClockSample), Incarnation: s.seq})
+		s.run(ParentLost{Lost: pick(s.generator, "loss", LostSession, LostContact, LostClockSample), Incarnation: s.seq})
 	}
 	self := s.m.regions.parent.Holder
 	x := &RegionExchange{ClusterID: s.m.clusterID, OwnGeneration: s.m.Generation()}
@@ -240,35 +240,35 @@ func (s *extremeStory) exchangeWith(parent *extremeStory) {
 	for _, name := range []string{"p0", "p1", "p2"} {
 		held := s.m.Escrow(name, "k0").Holding
 		s.run(ReturnCredits{[]CreditReturn{{Policy: name, Key: "k0", Window: held.Window.Start, Keep: want}}})
-		x.Asks = append(x.Asks, Ask{
+		x.Leases = append(x.Leases, LeaseRequest{
 			Policy: name, Key: "k0", Window: held.Window.Start, Used: held.Used, Returned: held.Returned, Want: want, Expect: want,
 		})
 		use.Policy = name
-		x.Uses, x.Acks = append(x.Uses, use), append(x.Acks, s.m.MinimumAck(name))
+		x.ConcurrencyReports, x.Acks = append(x.ConcurrencyReports, use), append(x.Acks, s.m.MinimumAck(name))
 	}
 	res := parent.run(x).Results[0]
 	if res.Err != nil {
 		s.run(ParentLost{Lost: LostSession, Incarnation: s.seq, Generation: parent.m.Generation()})
 		return
 	}
-	link := &ParentReply{SentAt: s.m.now, ParentStatus: *res.News, To: escrow.Holder{
+	link := &ParentReply{SentAt: s.m.now, ParentStatus: *res.ParentStatus, To: escrow.Holder{
 		Owner: parent.m.clusterID, Generation: parent.m.Generation(), Incarnation: x.Incarnation, Session: res.Session, Seq: x.Seq,
 	}}
-	for i, a := range res.Answers {
+	for i, a := range res.Leases {
 		if a.Err == nil {
-			rest := region.Upstream{ParentLeft: a.Left, Part: a.Part, Headroom: a.Headroom, Others: a.Outlook}
+			rest := region.Upstream{ParentLeft: a.Left, Part: a.TenantShare, Headroom: a.Headroom, Others: a.Outlook}
 			link.Grants = append(link.Grants, region.Grant{
-				Policy: x.Asks[i].Policy, Key: "k0", Window: a.Window, Granted: a.Granted, TTL: a.TTL, Upstream: rest,
+				Policy: x.Leases[i].Policy, Key: "k0", Window: a.Window, Granted: a.Granted, TTL: a.TTL, Upstream: rest,
 			})
 		}
 	}
 	for i, a := range res.Shares {
 		if a.Err == nil {
 			a.Others = min(a.Others, share.MaxShare)
-			link.Shares = append(link.Shares, ShareGrant{Policy: x.Uses[i].Policy, Share: a.Share})
+			link.Shares = append(link.Shares, ShareGrant{Policy: x.ConcurrencyReports[i].Policy, Share: a.Share})
 		}
 	}
-	mirror := Mirror{Version: parent.m.version}
+	mirror := Mirror{Version: parent.m.policyVersion}
 	for _, name := range []string{"p0", "p1", "p2"} {
 		if p := parent.m.policies.Get([]byte(name)); p != nil && !p.deleted {
 			mirror.Change.Put = append(mirror.Change.Put, p.Policy)

@@ -28,41 +28,41 @@ type session struct {
 	holder      escrow.HolderID
 	previous    escrow.HolderID // the holder of the previous incarnation, replaced[0]; 0 if there was none
 	seq         uint64          // highest seen
-	seen        clock.Millis
-	lasting     bool // it is that of a region; made from its id
+	lastSeenAt  clock.Millis
+	isRegion    bool // it is that of a region; made from its id
 }
 
 // sessionTable keeps the sessions, by edge id.
 var sessionTable = tableSpec[session]{
-	name: "edge", record: recordEdge, shards: edgeShards,
+	name: "edge", record: recordSession, shards: edgeShards,
 	table:  func(s *state) **cow.Table[session] { return &s.sessions.edges },
 	append: func(b []byte, id string, s *session) []byte { return appendSession(appendString(b, id), s) },
 	read: func(_ *loader, r *reader) ([]byte, *session) {
 		id, s := r.bytes(MaxEdgeIDLen), r.session()
-		s.lasting = bytes.HasPrefix(id, []byte(regionIDPrefix))
+		s.isRegion = bytes.HasPrefix(id, []byte(regionIDPrefix))
 		return id, s
 	},
-	valid: func(m *Machine, id string, s *session) error { return m.sessions.checkSession(id, s) },
-	end: func(m *Machine, s *session) clock.Millis {
-		if s.lasting {
+	validate: func(m *Machine, id string, s *session) error { return m.sessions.checkSession(id, s) },
+	expiresAt: func(m *Machine, s *session) clock.Millis {
+		if s.isRegion {
 			return math.MaxInt64
 		}
-		return s.seen + m.settings.SessionIdle + 1
+		return s.lastSeenAt + m.settings.SessionIdle + 1
 	},
-	gone:  func(*Machine, *session) {},
-	step:  func(s *session, before, now clock.Millis) { s.seen += now - before },
-	image: images[session](func(img *Image) []EdgeImage { return img.Edges }),
+	onRemove:    func(*Machine, *session) {},
+	onClockStep: func(s *session, before, now clock.Millis) { s.lastSeenAt += now - before },
+	image:       images[session](func(img *Image) []EdgeImage { return img.Edges }),
 	hooks: hooks{
-		unheld: true,
-		check:  func(m *Machine) error { return m.sessions.checkHolders() },
+		ignoredByIdle: true,
+		check:         func(m *Machine) error { return m.sessions.checkHolders() },
 	},
 }
 
 // A caller is the holder that sent an exchange.
 type caller struct {
-	holder escrow.HolderID
-	newest bool // this exchange is the newest from it, or that one again
-	again  bool // not the first of its number; see mutant.GrantTwice
+	holder   escrow.HolderID
+	newest   bool // this exchange is the newest from it, or that one again
+	repeated bool // not the first of its number; see mutant.GrantTwice
 }
 
 // openSession finds or opens the session of an edge. The rules:
@@ -81,7 +81,7 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		if e.edges.Len() >= e.m.settings.MaxEdges {
 			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", e.edges.Len(), ErrExhausted)
 		}
-		s = e.edges.Put(id, &session{incarnation: incarnation, holder: e.newHolder(), lasting: bytes.HasPrefix(id, []byte(regionIDPrefix))})
+		s = e.edges.Put(id, &session{incarnation: incarnation, holder: e.newHolder(), isRegion: bytes.HasPrefix(id, []byte(regionIDPrefix))})
 	}
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {
@@ -101,9 +101,9 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 	if claimed != 0 && claimed != s.holder {
 		return caller{}, fmt.Errorf("session: %d, edge_id %q has %d now: %w", claimed, id, s.holder, ErrSession)
 	}
-	c := caller{holder: s.holder, newest: seq >= s.seq, again: seq <= s.seq}
+	c := caller{holder: s.holder, newest: seq >= s.seq, repeated: seq <= s.seq}
 	s.seq = max(s.seq, seq)
-	s.seen = e.m.now
+	s.lastSeenAt = e.m.now
 	return c, nil
 }
 
@@ -148,7 +148,7 @@ func appendSession(b []byte, s *session) []byte {
 	b = binary.AppendUvarint(b, uint64(s.holder))
 	b = binary.AppendUvarint(b, uint64(s.previous))
 	b = binary.AppendUvarint(b, s.seq)
-	return binary.AppendUvarint(b, uint64(s.seen))
+	return binary.AppendUvarint(b, uint64(s.lastSeenAt))
 }
 
 func (r *reader) session() *session {
@@ -159,7 +159,7 @@ func (r *reader) session() *session {
 	s.holder = escrow.HolderID(r.uvarint())
 	s.previous = escrow.HolderID(r.uvarint())
 	s.seq = r.uvarint()
-	s.seen = r.millis()
+	s.lastSeenAt = r.millis()
 	return s
 }
 
@@ -167,8 +167,8 @@ func (e *sessionEngine) checkSession(id string, s *session) error {
 	switch {
 	case s.holder == 0 || s.holder >= e.m.nextHolder:
 		return fmt.Errorf("edge %q: session %d was never handed out", id, s.holder)
-	case s.seen > e.m.now:
-		return fmt.Errorf("edge %q was seen at %d, and now is %d", id, s.seen, e.m.now)
+	case s.lastSeenAt > e.m.now:
+		return fmt.Errorf("edge %q was seen at %d, and now is %d", id, s.lastSeenAt, e.m.now)
 	}
 	return nil
 }

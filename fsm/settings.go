@@ -11,12 +11,12 @@ import (
 // use the same values.
 type Settings struct {
 	Rates clock.Rates
-	// LongestLease is an upper bound for the ttl of every lease, which otherwise
+	// MaxLeaseTTL is an upper bound for the ttl of every lease, which otherwise
 	// depends on the length of the window, see escrow.Cadence.MaxLeaseTTL. With a
 	// short one edges renew more often (every ttl/2) and can serve for less time
 	// without a coordinator, but those that cannot be reached follow a correction
 	// sooner.
-	LongestLease clock.Millis
+	MaxLeaseTTL clock.Millis
 	// SessionIdle is how long an edge may be silent before its session ends.
 	// What it held stays counted until the windows end.
 	SessionIdle clock.Millis
@@ -24,9 +24,9 @@ type Settings struct {
 	MaxBudgets int // budgets with a record, over all policies
 	MaxEdges   int // sessions
 	MaxHolders int // holders of one budget in one window
-	// MaxAnswers bounds the decisions that are remembered, see Once. Each takes
+	// MaxResponses bounds the decisions that are remembered, see Once. Each takes
 	// about 150 bytes for a minute.
-	MaxAnswers int
+	MaxResponses int
 	// MaxAudits and MaxAuditBytes bound the audit records that are kept. Older ones make
 	// room for newer ones. A tenth of both is for requests that were denied, in addition.
 	MaxAudits, MaxAuditBytes int
@@ -36,12 +36,12 @@ type Settings struct {
 func DefaultSettings() Settings {
 	return Settings{
 		Rates:         clock.DefaultRates(),
-		LongestLease:  600_000,
+		MaxLeaseTTL:   600_000,
 		SessionIdle:   1_200_000,
 		MaxBudgets:    8_000_000,
 		MaxEdges:      200_000,
 		MaxHolders:    200_000,
-		MaxAnswers:    4_000_000,
+		MaxResponses:  4_000_000,
 		MaxAudits:     10_000,
 		MaxAuditBytes: 4 << 20,
 	}
@@ -55,7 +55,7 @@ func (s Settings) Validate() error {
 	for _, f := range []struct {
 		field string
 		span  clock.Millis
-	}{{"max_lease_ttl", s.LongestLease}, {"session_idle", s.SessionIdle}} {
+	}{{"max_lease_ttl", s.MaxLeaseTTL}, {"session_idle", s.SessionIdle}} {
 		if f.span < 1 || f.span > clock.MaxInstant {
 			return fieldError(f.field, f.span, "1 to %d ms", clock.MaxInstant)
 		}
@@ -67,7 +67,7 @@ func (s Settings) Validate() error {
 		{"max_budgets", s.MaxBudgets},
 		{"max_edges", s.MaxEdges},
 		{"max_holders", s.MaxHolders},
-		{"max_answers", s.MaxAnswers},
+		{"max_answers", s.MaxResponses},
 		{"audit_records", s.MaxAudits},
 		{"audit_bytes", s.MaxAuditBytes},
 	} {
@@ -80,8 +80,8 @@ func (s Settings) Validate() error {
 
 func appendSettings(b []byte, s Settings) []byte {
 	for _, n := range [...]int64{
-		int64(s.Rates.Drift), int64(s.Rates.Slew), int64(s.LongestLease), int64(s.SessionIdle),
-		int64(s.MaxBudgets), int64(s.MaxEdges), int64(s.MaxHolders), int64(s.MaxAnswers),
+		int64(s.Rates.Drift), int64(s.Rates.Slew), int64(s.MaxLeaseTTL), int64(s.SessionIdle),
+		int64(s.MaxBudgets), int64(s.MaxEdges), int64(s.MaxHolders), int64(s.MaxResponses),
 		int64(s.MaxAudits), int64(s.MaxAuditBytes),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
@@ -92,12 +92,12 @@ func appendSettings(b []byte, s Settings) []byte {
 func (r *reader) settings() Settings {
 	return Settings{
 		Rates:         clock.Rates{Drift: clock.PPM(r.count(uint64(clock.MaxRate))), Slew: clock.PPM(r.count(uint64(clock.MaxRate)))},
-		LongestLease:  r.millis(),
+		MaxLeaseTTL:   r.millis(),
 		SessionIdle:   r.millis(),
 		MaxBudgets:    r.int(),
 		MaxEdges:      r.int(),
 		MaxHolders:    r.int(),
-		MaxAnswers:    r.int(),
+		MaxResponses:  r.int(),
 		MaxAudits:     r.int(),
 		MaxAuditBytes: r.int(),
 	}

@@ -47,21 +47,21 @@ func (v *View) Digest() string {
 // stream writes all but the hash, which it returns.
 func (v *View) stream(w io.Writer) (n int64, sum []byte, err error) {
 	hash := sha256.New()
-	out := &recordWriter{w: pausing{io.MultiWriter(w, hash), v.Pause}}
+	out := &recordWriter{w: pausingWriter{io.MultiWriter(w, hash), v.Pause}}
 	v.write(out)
 	err = out.flush()
 	return out.n, hash.Sum(nil), err
 }
 
-const pieceSize = 16 << 10 // bytes, see View.Pause
+const chunkSize = 16 << 10 // bytes, see View.Pause
 
-// A pausing writer calls pause after each write, unless it is nil.
-type pausing struct {
+// A pausingWriter writer calls pause after each write, unless it is nil.
+type pausingWriter struct {
 	io.Writer
 	pause func()
 }
 
-func (p pausing) Write(b []byte) (int, error) {
+func (p pausingWriter) Write(b []byte) (int, error) {
 	n, err := p.Writer.Write(b)
 	if p.pause != nil {
 		p.pause()
@@ -71,39 +71,39 @@ func (p pausing) Write(b []byte) (int, error) {
 
 // A recordWriter frames records, and writes them in pieces. It keeps the first error.
 type recordWriter struct {
-	w    io.Writer
-	n    int64
-	body []byte
-	rest []byte // not written yet
-	err  error
+	w       io.Writer
+	n       int64
+	body    []byte
+	pending []byte // not written yet
+	err     error
 }
 
 func (w *recordWriter) record(kind byte, body []byte) {
 	w.body = body // keep the memory
-	w.rest = append(binary.AppendUvarint(append(w.rest, kind), uint64(len(body))), body...)
-	if whole := len(w.rest) / pieceSize * pieceSize; whole > 0 {
+	w.pending = append(binary.AppendUvarint(append(w.pending, kind), uint64(len(body))), body...)
+	if whole := len(w.pending) / chunkSize * chunkSize; whole > 0 {
 		w.write(whole)
 	}
 }
 
 // write writes the first n bytes of the rest.
 func (w *recordWriter) write(n int) {
-	for piece := range slices.Chunk(w.rest[:n], pieceSize) {
+	for piece := range slices.Chunk(w.pending[:n], chunkSize) {
 		if w.err == nil {
 			written, err := w.w.Write(piece)
 			w.n, w.err = w.n+int64(written), err
 		}
 	}
-	w.rest = append(w.rest[:0], w.rest[n:]...)
+	w.pending = append(w.pending[:0], w.pending[n:]...)
 }
 
 func (w *recordWriter) flush() error {
-	w.write(len(w.rest))
+	w.write(len(w.pending))
 	return w.err
 }
 
 func (s *state) write(w *recordWriter) {
-	w.rest = binary.LittleEndian.AppendUint16(append(w.rest, snapshotMagic...), uint16(max(s.level, OldestFormat)))
+	w.pending = binary.LittleEndian.AppendUint16(append(w.pending, snapshotMagic...), uint16(max(s.clusterVersion, OldestFormat)))
 	w.record(recordHead, s.appendHead(w.body[:0]))
 	for _, t := range tables {
 		t.writeAll(s, w)
@@ -119,12 +119,12 @@ func (s *state) appendHead(b []byte) []byte {
 	b = appendSettings(b, s.settings)
 	b = binary.AppendUvarint(b, uint64(s.nextHolder))
 	b = binary.AppendUvarint(b, uint64(s.nextPolicy))
-	b = binary.AppendUvarint(b, s.version)
-	b = binary.AppendUvarint(b, uint64(s.forgotten))
-	b = binary.AppendUvarint(b, uint64(s.cursor))
+	b = binary.AppendUvarint(b, s.policyVersion)
+	b = binary.AppendUvarint(b, uint64(s.policyRemovedAt))
+	b = binary.AppendUvarint(b, uint64(s.sweepCursor))
 	b = binary.AppendUvarint(b, s.token)
-	if s.level >= trialFormat {
-		b = binary.AppendUvarint(b, s.trials)
+	if s.clusterVersion >= nextFormat {
+		b = binary.AppendUvarint(b, s.upgradeProbes)
 	}
 	b = binary.AppendUvarint(b, uint64(len(s.alarms)))
 	for _, a := range s.alarms {

@@ -39,11 +39,11 @@ func (l *loader) record(kind byte, r *reader) error {
 	if kind == recordHead {
 		l.m.loadHead(r)
 		if l.m.clusterID != "" {
-			l.m.level = l.format
+			l.m.clusterVersion = l.format
 		}
 		return l.m.checkHead()
 	}
-	if kind == recordEdge && mutant.Active(mutant.DropSessions) {
+	if kind == recordSession && mutant.Active(mutant.DropSessions) {
 		r.buf = nil
 		return nil
 	}
@@ -66,15 +66,15 @@ func (l *loader) complete() error {
 		if p.Counters.keys != l.records[p.id] {
 			return fmt.Errorf("policy %q counts %d keys and has %d", name, p.Counters.keys, l.records[p.id])
 		}
-		if p.states != 0 && p.Counters.states != l.records[p.states] {
-			return fmt.Errorf("policy %q counts %d states and has %d", name, p.Counters.states, l.records[p.states])
+		if p.statesID != 0 && p.Counters.states != l.records[p.statesID] {
+			return fmt.Errorf("policy %q counts %d states and has %d", name, p.Counters.states, l.records[p.statesID])
 		}
 		if p.guard != nil && p.guard.records() != l.records[p.guard.id] {
 			return fmt.Errorf("policy %q counts %d slots, tickets and ceilings, and has %d", name, p.guard.records(), l.records[p.guard.id])
 		}
 	}
 	for _, t := range tables {
-		if remake := t.about().remake; remake != nil {
+		if remake := t.tableHooks().rebuild; remake != nil {
 			remake(l.m)
 		}
 	}
@@ -89,12 +89,12 @@ func (m *Machine) loadHead(r *reader) {
 	m.settings = r.settings()
 	m.nextHolder = escrow.HolderID(r.uvarint())
 	m.nextPolicy = uint32(r.count(1<<32 - 1))
-	m.version = r.uvarint()
-	m.forgotten = r.millis()
-	m.cursor = uint32(r.count(budgetShards - 1))
+	m.policyVersion = r.uvarint()
+	m.policyRemovedAt = r.millis()
+	m.sweepCursor = uint32(r.count(budgetShards - 1))
 	m.token = r.count(maxToken)
-	if r.format >= trialFormat {
-		m.trials = r.uvarint()
+	if r.format >= nextFormat {
+		m.upgradeProbes = r.uvarint()
 	}
 	n := int(r.count(maxAlarms))
 	for range n {

@@ -71,7 +71,7 @@ func SnapshotFormat(r io.Reader) (Format, error) {
 
 func (in *recordReader) preamble() (Format, error) {
 	var b [len(snapshotMagic) + 2]byte
-	if err := in.full(b[:]); err != nil {
+	if err := in.readFull(b[:]); err != nil {
 		return 0, err
 	}
 	if string(b[:4]) != snapshotMagic {
@@ -84,16 +84,16 @@ func (in *recordReader) preamble() (Format, error) {
 	return format, nil
 }
 
-func (in *recordReader) full(b []byte) error {
+func (in *recordReader) readFull(b []byte) error {
 	if _, err := io.ReadFull(in.r, b); err != nil {
-		return early(err)
+		return readError(err)
 	}
 	in.sum.Write(b)
 	return nil
 }
 
-// early explains why reading stopped before the end.
-func early(err error) error {
+// readError explains why reading stopped before the end.
+func readError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("%w: it ends early", ErrSnapshot)
 	}
@@ -106,7 +106,7 @@ func (in *recordReader) next() (kind byte, body []byte, err error) {
 	for len(head) < 2 || head[len(head)-1] >= 0x80 {
 		b, err := in.r.ReadByte()
 		if err != nil {
-			return 0, nil, early(err)
+			return 0, nil, readError(err)
 		}
 		head = append(head, b)
 		if len(head) == cap(head) && b >= 0x80 {
@@ -124,7 +124,7 @@ func (in *recordReader) next() (kind byte, body []byte, err error) {
 		step := min(size-uint64(len(in.body)), 1<<20)
 		n := len(in.body)
 		in.body = append(in.body, make([]byte, step)...)
-		if err := in.full(in.body[n:]); err != nil {
+		if err := in.readFull(in.body[n:]); err != nil {
 			return 0, nil, err
 		}
 	}
@@ -135,7 +135,7 @@ func (in *recordReader) trailer() error {
 	want := in.sum.Sum(nil)
 	got := make([]byte, len(want))
 	if _, err := io.ReadFull(in.r, got); err != nil {
-		return early(err)
+		return readError(err)
 	}
 	if !bytes.Equal(got, want) {
 		return fmt.Errorf("%w: checksum is %x, want %x", ErrSnapshot, want, got)

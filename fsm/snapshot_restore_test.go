@@ -48,13 +48,13 @@ func TestRestorePassesErrorsOn(t *testing.T) {
 func TestRestoreChecksContent(t *testing.T) {
 	policyOf := func(m *Machine, name string) *policyState { return m.policies.Edit([]byte(name)) }
 	budgetOf := func(m *Machine, name, key string) *budget {
-		return m.ledgers.budgets.Edit(m.budgetKey(m.policies.Get([]byte(name)).id, []byte(key)))
+		return m.ledgers.budgets.Edit(m.tableKey(m.policies.Get([]byte(name)).id, []byte(key)))
 	}
 	cellOf := func(m *Machine) *strategy.State {
-		return &m.rates.cells.Edit(m.budgetKey(policyOf(m, "rate").states, []byte("k"))).State
+		return &m.rates.states.Edit(m.tableKey(policyOf(m, "rate").statesID, []byte("k"))).State
 	}
 	accountOf := func(m *Machine) *account {
-		return m.fair.accounts.Edit(m.budgetKey(policyOf(m, "shared").states, []byte("k")))
+		return m.fair.accounts.Edit(m.tableKey(policyOf(m, "shared").statesID, []byte("k")))
 	}
 	answer := append([]byte{1}, make([]byte, 15)...) // of the first Once
 	slotOf := func(m *Machine) *heldSlot { return m.concurrency.slots.Edit(m.concurrency.slotKey(m.Fences()[0])) }
@@ -64,13 +64,13 @@ func TestRestoreChecksContent(t *testing.T) {
 		want   string
 	}{
 		{"nothing", func(*Machine) {}, ""},
-		{"a sum only shows", func(m *Machine) { policyOf(m, "api").Counters.out.add(5) }, ""},
+		{"a sum only shows", func(m *Machine) { policyOf(m, "api").Counters.outstanding.add(5) }, ""},
 		{"holders start over", func(m *Machine) { m.nextHolder = 0 }, "comes next"},
 		{"a holder to come has credits", func(m *Machine) { m.nextHolder = 3 }, "was never handed out"},
 		{"policies start over", func(m *Machine) { m.nextPolicy = 2 }, "was never handed out"},
 		{"two policies with one id", func(m *Machine) { policyOf(m, "api").id = policyOf(m, "month").id }, "is there twice"},
 		{"a policy with impossible windows", func(m *Machine) { policyOf(m, "api").Cadence.Period = 0 }, "period 0"},
-		{"windows that may not begin", func(m *Machine) { policyOf(m, "api").since = m.now + 1 }, "may not begin"},
+		{"windows that may not begin", func(m *Machine) { policyOf(m, "api").notBefore = m.now + 1 }, "may not begin"},
 		{"keys miscounted", func(m *Machine) { policyOf(m, "gone").Counters.keys = 0 }, "counts 0 keys and has 1"},
 		{"a budget without its policy", func(m *Machine) {
 			m.policies.Delete([]byte("gone"))
@@ -81,13 +81,13 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a window to come", func(m *Machine) {
 			budgetOf(m, "api", "k").Ledger = escrow.Open(escrow.Window{Start: m.now + 1, End: m.now + 2}, 1)
 		}, "has not begun"},
-		{"an edge of the future", func(m *Machine) { m.sessions.edges.Edit([]byte("e1")).seen = m.now + 1 }, "was seen at"},
+		{"an edge of the future", func(m *Machine) { m.sessions.edges.Edit([]byte("e1")).lastSeenAt = m.now + 1 }, "was seen at"},
 		{"an edge with a session to come", func(m *Machine) {
 			m.sessions.edges.Edit([]byte("e1")).holder = m.nextHolder
 		}, "was never handed out"},
 		{"an index that no fence holds", func(m *Machine) { m.index = 1 << 60 }, "is above"},
-		{"one id of two things", func(m *Machine) { policyOf(m, "rate").states = policyOf(m, "tokens").states }, "is there twice"},
-		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").states = 0 }, "has states 0"},
+		{"one id of two things", func(m *Machine) { policyOf(m, "rate").statesID = policyOf(m, "tokens").statesID }, "is there twice"},
+		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").statesID = 0 }, "has states 0"},
 		{"a guard that is missing", func(m *Machine) { policyOf(m, "guard").guard = nil }, "guard <nil>"},
 		{"a kind of the future", func(m *Machine) { policyOf(m, "rate").Kind = 99 }, "kind 99"},
 		{"a policy without a strategy", func(m *Machine) {
@@ -102,28 +102,28 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"slots miscounted", func(m *Machine) { policyOf(m, "guard").guard.inflight-- }, "counts 2 slots, tickets and ceilings, and has 3"},
 		{"a cell of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
-			c := &cell{*cellOf(m), p.states}
-			m.rates.cells.Put(m.budgetKey(p.states, []byte("c")), c)
+			c := &rateState{*cellOf(m), p.statesID}
+			m.rates.states.Put(m.tableKey(p.statesID, []byte("c")), c)
 		}, "cell \"c\" of policy \"tokens\""},
 		{"a meter of a strategy", func(m *Machine) {
 			p := policyOf(m, "rate")
-			m.tokens.meters.Put(m.budgetKey(p.states, []byte("x")), &meter{escrow.Meter{End: 1, Served: 1}, p.states})
+			m.tokens.meters.Put(m.tableKey(p.statesID, []byte("x")), &meter{escrow.Meter{End: 1, Served: 1}, p.statesID})
 		}, "meter \"x\" of policy \"rate\""},
 		{"a cold cell", func(m *Machine) {
 			*cellOf(m) = strategy.State{}
 		}, "is cold"},
 		{"a cell of a policy to come", func(m *Machine) {
-			c := &cell{*cellOf(m), m.nextPolicy}
-			m.rates.cells.Put(m.budgetKey(m.nextPolicy, []byte("c")), c)
+			c := &rateState{*cellOf(m), m.nextPolicy}
+			m.rates.states.Put(m.tableKey(m.nextPolicy, []byte("c")), c)
 		}, "was never handed out"},
 		{"an account without a weight", func(m *Machine) { accountOf(m).Weight = 0 }, "has weight 0"},
 		{"an account of a window to come", func(m *Machine) { accountOf(m).Window++ }, "has not begun"},
 		{"an account of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
-			m.fair.accounts.Put(m.budgetKey(p.states, []byte("x")), &account{Account: fair.Account{Window: 1, Weight: 1}, policy: p.states})
+			m.fair.accounts.Put(m.tableKey(p.statesID, []byte("x")), &account{Account: fair.Account{Window: 1, Weight: 1}, policy: p.statesID})
 		}, "account \"x\" of policy \"tokens\""},
 		{"a meter that lent more than it served", func(m *Machine) {
-			m.tokens.meters.Edit(m.budgetKey(policyOf(m, "tokens").states, []byte("k"))).Leased = 100
+			m.tokens.meters.Edit(m.tableKey(policyOf(m, "tokens").statesID, []byte("k"))).Leased = 100
 		}, "of which 100 are lent"},
 		{"a slot that has ended", func(m *Machine) { slotOf(m).expiresAt = m.now }, "is over"},
 		{"a slot that lasts too long", func(m *Machine) { slotOf(m).expiresAt = m.now + SlotTTL + 1 }, "lasts too long"},
@@ -134,15 +134,15 @@ func TestRestoreChecksContent(t *testing.T) {
 		}, "entry to come"},
 		{"a slot of no guard", func(m *Machine) { slotOf(m).guard = policyOf(m, "rate").id }, "is not that of a guard"},
 		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "one of 0"},
-		{"an answer that has ended", func(m *Machine) { m.idempotency.answers.Edit(answer).end = m.now }, "is over"},
-		{"an answer for too long", func(m *Machine) { m.idempotency.answers.Edit(answer).end = m.now + OnceTTL + 1 }, "is kept too long"},
+		{"an answer that has ended", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now }, "is over"},
+		{"an answer for too long", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now + IdempotencyTTL + 1 }, "is kept too long"},
 		{"an answer of an entry to come", func(m *Machine) {
-			a := m.idempotency.answers.Edit(answer)
-			a.reply = string(appendReply(nil, First{m.index + 1, m.now}, &Result{Decisions: make([]strategy.Decision, a.weight)}))
+			a := m.idempotency.responses.Edit(answer)
+			a.reply = string(appendReply(nil, FirstExecution{m.index + 1, m.now}, &Result{Decisions: make([]strategy.Decision, a.weight)}))
 		}, "is of entry"},
-		{"an answer that says nothing", func(m *Machine) { m.idempotency.answers.Edit(answer).reply = "" }, "cannot be read"},
+		{"an answer that says nothing", func(m *Machine) { m.idempotency.responses.Edit(answer).reply = "" }, "cannot be read"},
 		{"an alarm of the future", func(m *Machine) { m.alarms[0].At = m.now + 1 }, "alarm"},
-		{"a policy forgotten in the future", func(m *Machine) { m.forgotten = m.now + 1 }, "was forgotten"},
+		{"a policy forgotten in the future", func(m *Machine) { m.policyRemovedAt = m.now + 1 }, "was forgotten"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			m := populated(t)

@@ -14,7 +14,7 @@ import (
 var storyPools = []string{"x", "y"}
 
 // widen makes a policy one of any kind.
-func (s *story) widen(p *policy.Policy) {
+func (s *generator) widen(p *policy.Policy) {
 	kind := policy.Kind(s.one("policyKind", int(policy.Fair)+1))
 	if kind != policy.Meter && kind != policy.Federated && kind != policy.Fair && s.one("cells", 2) == 1 {
 		p.Rate = s.rate()
@@ -66,7 +66,7 @@ func (s *story) widen(p *policy.Policy) {
 	}
 }
 
-func (s *story) rate() strategy.Params {
+func (s *generator) rate() strategy.Params {
 	limit, period := pick(s, "rateLimit", 3.0, 1, 10, 2.5), pick(s, "ratePeriod", 100.0, 10, 30, 1000)
 	switch s.one("rate", 5) {
 	default:
@@ -84,7 +84,7 @@ func (s *story) rate() strategy.Params {
 
 // request draws a command of the public unary doors. Half of them are for a
 // policy that takes them.
-func (s *story) request() Command {
+func (s *generator) request() Command {
 	name := pick(s, "policy", "p0", "p0", "p1", "p2", "nobody")
 	kinds := 6
 	if s.queues {
@@ -141,21 +141,21 @@ func (s *story) request() Command {
 }
 
 // lease draws a lease id: mostly one of the newest.
-func (s *story) lease() string {
+func (s *generator) lease() string {
 	if len(s.leases) == 0 || s.one("guess", 10) == 9 {
 		return fmt.Sprintf("%x000-%032x", s.m.index, s.one("nonce", 3))
 	}
 	return s.leases[len(s.leases)-1-s.one("ago", min(5, len(s.leases)))]
 }
 
-// maybeOnce has a third of the commands that count done once, and repeats some of
+// maybeIdempotent has a third of the commands that count done once, and repeats some of
 // those.
-func (s *story) maybeOnce(c Command) Command {
-	if !commands[c.kind()].once || s.one("once", 3) < 2 {
+func (s *generator) maybeIdempotent(c Command) Command {
+	if !commands[c.kind()].allowsIdempotent || s.one("once", 3) < 2 {
 		return c
 	}
-	if len(s.onces) > 0 && s.one("again", 2) == 1 {
-		return s.onces[len(s.onces)-1-s.one("ago", min(5, len(s.onces)))]
+	if len(s.idempotents) > 0 && s.one("again", 2) == 1 {
+		return s.idempotents[len(s.idempotents)-1-s.one("ago", min(5, len(s.idempotents)))]
 	}
-	return &Once{ID: OnceID{byte(s.one("id", 200))}, Do: c}
+	return &Idempotent{Key: IdempotencyKey{byte(s.one("id", 200))}, Command: c}
 }

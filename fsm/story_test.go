@@ -9,55 +9,55 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A story draws commands that are likely to matter to the machine that they are
+// A generator draws commands that are likely to matter to the machine that they are
 // drawn for: edges with good, late and stolen sessions, totals around those that
 // the ledger has, few keys, short windows, tight bounds.
-type story struct {
+type generator struct {
 	t     *rapid.T
 	m     *Machine
 	now   clock.Millis // stamp of the next entry
-	edges [4]storyEdge
+	edges [4]generatorEdge
 
-	wide   bool // policies of all kinds, and requests beside exchanges
-	queues bool // also tickets, which an Image leaves out
-	leases []string
-	onces  []*Once
+	wide        bool // policies of all kinds, and requests beside exchanges
+	queues      bool // also tickets, which an Image leaves out
+	leases      []string
+	idempotents []*Idempotent
 }
 
-type storyEdge struct {
+type generatorEdge struct {
 	incarnation uint64
 	session     escrow.HolderID
 	seq         uint64
 }
 
-func newStory(t *rapid.T, m *Machine) *story {
-	s := &story{t: t, m: m, now: 1000}
+func newGenerator(t *rapid.T, m *Machine) *generator {
+	s := &generator{t: t, m: m, now: 1000}
 	for i := range s.edges {
 		s.edges[i].incarnation = 1
 	}
 	return s
 }
 
-// tight are settings whose bounds stories reach.
-func tight() Settings {
+// tightSettings are settings whose bounds stories reach.
+func tightSettings() Settings {
 	return Settings{
-		Rates: clock.DefaultRates(), LongestLease: 40, SessionIdle: 400,
-		MaxBudgets: 7, MaxEdges: 3, MaxHolders: 3, MaxAnswers: 5,
+		Rates: clock.DefaultRates(), MaxLeaseTTL: 40, SessionIdle: 400,
+		MaxBudgets: 7, MaxEdges: 3, MaxHolders: 3, MaxResponses: 5,
 		MaxAudits: 4, MaxAuditBytes: 4000,
 	}
 }
 
 // one draws an index below n; smaller ones are simpler.
-func (s *story) one(label string, n int) int { return rapid.IntRange(0, n-1).Draw(s.t, label) }
+func (s *generator) one(label string, n int) int { return rapid.IntRange(0, n-1).Draw(s.t, label) }
 
-func pick[T any](s *story, label string, list ...T) T { return list[s.one(label, len(list))] }
+func pick[T any](s *generator, label string, list ...T) T { return list[s.one(label, len(list))] }
 
 // command draws the next command and lets time pass before it. It may be nil:
 // an entry that only carries its stamp.
-func (s *story) command() Command {
+func (s *generator) command() Command {
 	s.now = max(s.now, s.m.now) + pick[clock.Millis](s, "pause", 0, 0, 0, 1, 2, 5, 20, 50, 100, 700)
 	if s.wide && s.one("request", 2) == 1 {
-		return s.maybeOnce(s.request())
+		return s.maybeIdempotent(s.request())
 	}
 	switch s.one("kind", 20) {
 	default:
@@ -73,11 +73,11 @@ func (s *story) command() Command {
 
 // stamp returns the stamp of the next entry: sometimes that of a leader that
 // lags.
-func (s *story) stamp() clock.Millis {
+func (s *generator) stamp() clock.Millis {
 	return max(0, s.now-pick[clock.Millis](s, "lag", 0, 0, 0, 0, 3, 700))
 }
 
-func (s *story) exchange() *Exchange {
+func (s *generator) exchange() *Exchange {
 	i := pick(s, "edge", 0, 0, 0, 0, 1, 1, 2, 2, 3)
 	e := &s.edges[i]
 	x := &Exchange{EdgeID: fmt.Sprintf("e%d", i)}
@@ -85,7 +85,7 @@ func (s *story) exchange() *Exchange {
 	default: // the next exchange of a running edge
 		e.seq++
 	case 12: // a new process
-		*e = storyEdge{incarnation: e.incarnation + 1, seq: 1}
+		*e = generatorEdge{incarnation: e.incarnation + 1, seq: 1}
 	case 13: // a process that lost its session
 		e.session = 0
 		e.seq++
@@ -101,18 +101,18 @@ func (s *story) exchange() *Exchange {
 		x.Seq = uint64(s.one("late", int(x.Seq)) + 1)
 	}
 	for range 1 + s.one("asks", 3) {
-		x.Asks = append(x.Asks, s.ask(x.Session))
+		x.Leases = append(x.Leases, s.ask(x.Session))
 	}
 	return x
 }
 
-func (s *story) ask(h escrow.HolderID) Ask {
-	a := Ask{
+func (s *generator) ask(h escrow.HolderID) LeaseRequest {
+	a := LeaseRequest{
 		Policy: pick(s, "policy", "p0", "p0", "p0", "p0", "p1", "p1", "p2", "nobody"), Key: pick(s, "key", "k0", "k0", "k0", "k1", "k2"),
 	}
 	var have escrow.Allotment
 	if p := s.m.policies.Get([]byte(a.Policy)); p != nil {
-		if b := s.m.ledgers.budgets.Get(s.m.budgetKey(p.id, []byte(a.Key))); b != nil {
+		if b := s.m.ledgers.budgets.Get(s.m.tableKey(p.id, []byte(a.Key))); b != nil {
 			a.Window = b.Window().Start
 			have, _ = b.AllotmentOf(h)
 		}
@@ -139,7 +139,7 @@ func (s *story) ask(h escrow.HolderID) Ask {
 }
 
 // policies draws a change: mostly of one policy, and now and then a deletion.
-func (s *story) policies() Policies {
+func (s *generator) policies() Policies {
 	var c Policies
 	for i := range 1 + s.one("changes", 2) {
 		name := fmt.Sprintf("p%d", (i+s.one("name", 3))%3)
@@ -149,14 +149,14 @@ func (s *story) policies() Policies {
 			c.Put = append(c.Put, s.policy(name))
 		}
 	}
-	c.Expect = pick(s, "expect", 0, 0, 0, s.m.version, 1)
+	c.ExpectVersion = pick(s, "expect", 0, 0, 0, s.m.policyVersion, 1)
 	return c
 }
 
 // storyPeriods are lengths of windows.
 var storyPeriods = []clock.Millis{100, 10, 30, 1000, 1}
 
-func (s *story) policy(name string) policy.Policy {
+func (s *generator) policy(name string) policy.Policy {
 	p := fixed(name, pick[escrow.Credits](s, "limit", 100, 50, 200, 1, escrow.MaxCredits), pick(s, "period", storyPeriods...))
 	if s.one("calendar", 6) == 5 {
 		p.Strategy, p.Cadence = policy.Quota, escrow.Cadence{Kind: escrow.CalendarDay}
@@ -169,14 +169,14 @@ func (s *story) policy(name string) policy.Policy {
 }
 
 // founding draws the first policies.
-func (s *story) founding() Policies {
+func (s *generator) founding() Policies {
 	return Policies{Put: []policy.Policy{s.policy("p0"), s.policy("p1"), s.policy("p2")}}
 }
 
 // heard lets the edge take over the session of an answer, and a client its lease.
-func (s *story) heard(c Command, r Result) {
-	if o, ok := c.(*Once); ok {
-		s.onces = append(s.onces, o)
+func (s *generator) heard(c Command, r Result) {
+	if o, ok := c.(*Idempotent); ok {
+		s.idempotents = append(s.idempotents, o)
 	}
 	if r.Admission != nil && r.Admission.LeaseID != "" {
 		s.leases = append(s.leases, r.Admission.LeaseID)

@@ -19,19 +19,19 @@ const (
 // removed is told so.
 func (m *Machine) sweep() {
 	var list [len(tables)]anyTable
-	busy := list[:0]
+	nonEmpty := list[:0]
 	for _, t := range tables { // of most there are no records
 		if t.len(&m.state) > 0 {
-			busy = append(busy, t)
+			nonEmpty = append(nonEmpty, t)
 		}
 	}
-	visited, most := 0, sweepRecords+2*m.newKeys
-	for left := min(sweepShards+2*m.newKeys, budgetShards); left > 0 && visited < most; {
+	visited, maxVisits := 0, sweepRecords+2*m.newKeys
+	for left := min(sweepShards+2*m.newKeys, budgetShards); left > 0 && visited < maxVisits; {
 		var due [len(list)]int // the next shard of each that has records
-		i, end := int(m.cursor), min(int(m.cursor)+left, budgetShards)
-		for i < end && visited < most {
+		i, end := int(m.sweepCursor), min(int(m.sweepCursor)+left, budgetShards)
+		for i < end && visited < maxVisits {
 			next := end
-			for k, t := range busy {
+			for k, t := range nonEmpty {
 				if due[k] <= i {
 					n, at := t.sweepShard(m, i, end)
 					visited, due[k] = visited+n, at
@@ -39,24 +39,24 @@ func (m *Machine) sweep() {
 				next = min(next, due[k])
 			}
 			if i < policyShards {
-				m.policies.DeleteIf(i, m.policyOver, m.forgetPolicy)
+				m.policies.DeleteIf(i, m.canRemovePolicy, m.onPolicyRemoved)
 				next = m.policies.NextShard(i+1, next)
 			}
 			i++
-			if visited < most {
+			if visited < maxVisits {
 				i = next
 			}
 		}
-		left -= i - int(m.cursor)
-		m.cursor = uint32(i % budgetShards)
+		left -= i - int(m.sweepCursor)
+		m.sweepCursor = uint32(i % budgetShards)
 	}
 }
 
-func (m *Machine) policyOver(p *policyState) bool {
+func (m *Machine) canRemovePolicy(p *policyState) bool {
 	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.regions.minimumsEnded(p)
 }
 
-func (m *Machine) forgetPolicy(p *policyState) {
+func (m *Machine) onPolicyRemoved(p *policyState) {
 	delete(m.names, p.id)
-	m.forgotten = m.now
+	m.policyRemovedAt = m.now
 }

@@ -12,16 +12,16 @@ func TestSweepStopsAfterAFullShard(t *testing.T) {
 	p := m.policies.Get([]byte(c.Policy))
 	for i, key := int64(0), []byte(nil); len(c.Keys) < sweepRecords; i++ {
 		key = strconv.AppendInt(key[:0], i, 36)
-		if m.spotOf(p, key).Shard() == full {
+		if m.locateKey(p, key).Shard() == full {
 			c.Keys = append(c.Keys, string(key))
 		}
 	}
 	refuseNone(t, apply(t, m, 0, c))
-	m.cursor = full - 3
+	m.sweepCursor = full - 3
 	for _, want := range []uint32{full + 1, full + 1 + sweepShards} {
 		apply(t, m, 0)
-		if m.cursor != want {
-			t.Errorf("the cursor is at %d, want %d", m.cursor, want)
+		if m.sweepCursor != want {
+			t.Errorf("the cursor is at %d, want %d", m.sweepCursor, want)
 		}
 	}
 }

@@ -10,21 +10,21 @@ import (
 
 // Kinds of records in a snapshot, in their order there. Numbers are never reused.
 const (
-	recordEnd     = 0
-	recordHead    = 1 // everything that is not in a table
-	recordPolicy  = 2
-	recordEdge    = 3
-	recordBudget  = 4
-	recordCell    = 5
-	recordMeter   = 6
-	recordSlot    = 7
-	recordAnswer  = 8
-	recordAudit   = 9
-	recordPool    = 10
-	recordAccount = 11
-	recordTicket  = 12
-	recordCeiling = 13
-	recordEscrow  = 14
+	recordEnd         = 0
+	recordHead        = 1 // everything that is not in a table
+	recordPolicy      = 2
+	recordSession     = 3
+	recordBudget      = 4
+	recordRateState   = 5
+	recordMeter       = 6
+	recordSlot        = 7
+	recordResponse    = 8
+	recordAudit       = 9
+	recordPool        = 10
+	recordAccount     = 11
+	recordTicket      = 12
+	recordSharedLimit = 13
+	recordEscrow      = 14
 
 	recordTombstone = 15
 )
@@ -37,7 +37,7 @@ type anyTable interface {
 	release(*state)           // ends that view
 	len(*state) int           // records
 	counter(*state) sized     // the table, until the next open
-	look(*state)              // some may end sooner than they did, see cow.Table.ResetExpiry
+	resetExpiry(*state)       // some may end sooner than they did, see cow.Table.ResetExpiry
 	prefetch(*state)
 	writeAll(*state, *recordWriter)
 	readOne(*loader, *reader) error
@@ -48,7 +48,7 @@ type anyTable interface {
 	loadAll(*Machine, *Image) error
 	saveAll(*Machine, *Image) error
 	kind() byte // of the records in snapshots
-	about() *hooks
+	tableHooks() *hooks
 }
 
 // sized is a table with values of any type.
@@ -56,21 +56,21 @@ type sized interface{ Len() int }
 
 // hooks are the parts of a tableSpec that do not depend on the type of its values.
 type hooks struct {
-	states *stateRule // nil unless its records are the states of keys, see statesOf
-	keyed  bool       // its records count against MaxBudgets; those that are states do
-	unheld bool       // nobody relies on its records: a cluster that has no others is idle
+	states        *stateRule // nil unless its records are the states of keys, see keyStateTable
+	keyed         bool       // its records count against MaxBudgets; those that are states do
+	ignoredByIdle bool       // nobody relies on its records: a cluster that has no others is idle
 
-	// remake rebuilds the state that the engine derives from the records, after they were loaded or
+	// rebuild rebuilds the state that the engine derives from the records, after they were loaded or
 	// the clock stepped. It may be nil.
-	remake func(*Machine)
+	rebuild func(*Machine)
 	// check reports broken invariants that concern more than one record. It may be nil.
 	check func(*Machine) error
 }
 
-func (h *hooks) about() *hooks { return h }
+func (h *hooks) tableHooks() *hooks { return h }
 
-// counts reports whether the records count against MaxBudgets.
-func (h *hooks) counts() bool { return h.keyed || h.states != nil }
+// countsAsBudgets reports whether the records count against MaxBudgets.
+func (h *hooks) countsAsBudgets() bool { return h.keyed || h.states != nil }
 
 // A tableSpec tells the machine how to encode, check, expire and step the records of one table. Each
 // spec is declared in the files of the engine that owns the table.
@@ -80,35 +80,35 @@ type tableSpec[V any] struct {
 	record byte   // their kind in snapshots
 	shards int
 	table  func(*state) **cow.Table[V]
-	part   func(*V)        // parts a copied value from its original; nil if they share nothing
+	clone  func(*V)        // parts a copied value from its original; nil if they share nothing
 	touch  func(*V) uint32 // reads the middle of a value of several cache lines, for prefetch; may be nil
 
-	append func(b []byte, key string, v *V) []byte // for a snapshot, the key first
-	read   func(*loader, *reader) (key []byte, v *V)
-	valid  func(m *Machine, key string, v *V) error // reports what is wrong, also when it was just read
+	append   func(b []byte, key string, v *V) []byte // for a snapshot, the key first
+	read     func(*loader, *reader) (key []byte, v *V)
+	validate func(m *Machine, key string, v *V) error // reports what is wrong, also when it was just read
 
 	// owner is the id of what it belongs to, and tally adds it to the sums of that. nil
 	// if it belongs to nothing.
 	owner func(*V) uint32
 	tally func(*counters, *V)
 
-	// end is the instant from which it is of no use, and gone is told when it is swept
+	// expiresAt is the instant from which it is of no use, and gone is told when it is swept
 	// after that. nil if the engine itself drops what has ended.
-	end  func(*Machine, *V) clock.Millis
-	gone func(*Machine, *V)
-	// over takes the place of end for records that do not end by the cluster clock.
-	over func(*Machine, *V) bool
+	expiresAt func(*Machine, *V) clock.Millis
+	onRemove  func(*Machine, *V)
+	// isExpired takes the place of end for records that do not end by the cluster clock.
+	isExpired func(*Machine, *V) bool
 
-	// step keeps it for as long as it was to be kept when the clock steps. nil if a step
+	// onClockStep keeps it for as long as it was to be kept when the clock steps. nil if a step
 	// is to it time that has passed.
-	step func(v *V, before, now clock.Millis)
+	onClockStep func(v *V, before, now clock.Millis)
 
 	image func(img *Image, i int) imageOf[V] // the i-th that img names, nil after the last; nil if an Image has none
 }
 
 func (e *tableSpec[V]) of(s *state) *cow.Table[V] { return *e.table(s) }
 
-func (e *tableSpec[V]) open(s *state) { *e.table(s) = cow.New(e.shards, e.part, e.touch) }
+func (e *tableSpec[V]) open(s *state) { *e.table(s) = cow.New(e.shards, e.clone, e.touch) }
 
 func (e *tableSpec[V]) freeze(view, live *state) { *e.table(view) = e.of(live).Freeze() }
 
@@ -116,7 +116,7 @@ func (e *tableSpec[V]) release(s *state) { e.of(s).Release() }
 
 func (e *tableSpec[V]) len(s *state) int       { return e.of(s).Len() }
 func (e *tableSpec[V]) counter(s *state) sized { return e.of(s) }
-func (e *tableSpec[V]) look(s *state)          { e.of(s).ResetExpiry() }
+func (e *tableSpec[V]) resetExpiry(s *state)   { e.of(s).ResetExpiry() }
 func (e *tableSpec[V]) prefetch(s *state)      { e.of(s).Prefetch() }
 func (e *tableSpec[V]) kind() byte             { return e.record }
 
@@ -144,29 +144,29 @@ func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 			l.m.orphans[id]++
 		}
 	}
-	return e.valid(l.m, string(key), v)
+	return e.validate(l.m, string(key), v)
 }
 
 func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {
 	t := e.of(&m.state)
 	switch {
-	case e.end == nil && e.over == nil || shard >= e.shards || t.Len() == 0:
+	case e.expiresAt == nil && e.isExpired == nil || shard >= e.shards || t.Len() == 0:
 		return 0, end
-	case e.over != nil:
-		visited = t.DeleteIf(shard, func(v *V) bool { return e.over(m, v) }, func(v *V) { e.gone(m, v) })
+	case e.isExpired != nil:
+		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, func(v *V) { e.onRemove(m, v) })
 	default:
-		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.end(m, v) }, func(v *V) { e.gone(m, v) })
+		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, func(v *V) { e.onRemove(m, v) })
 	}
 	return visited, t.NextShard(shard+1, end)
 }
 
 func (e *tableSpec[V]) stepAll(m *Machine, before, now clock.Millis) {
-	if e.step == nil {
+	if e.onClockStep == nil {
 		return
 	}
-	e.of(&m.state).EditAll(func(v *V) { e.step(v, before, now) })
-	if e.remake != nil {
-		e.remake(m)
+	e.of(&m.state).EditAll(func(v *V) { e.onClockStep(v, before, now) })
+	if e.rebuild != nil {
+		e.rebuild(m)
 	}
 }
 
@@ -175,7 +175,7 @@ func (e *tableSpec[V]) checkAll(m *Machine, sums map[uint32]*counters) error {
 	n, t := 0, e.of(&m.state)
 	for key, v := range t.Sorted() {
 		n++
-		errs = append(errs, e.valid(m, key, v))
+		errs = append(errs, e.validate(m, key, v))
 		if e.owner == nil {
 			continue
 		}

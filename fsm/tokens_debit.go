@@ -16,19 +16,19 @@ type Debit struct {
 func (*Debit) kind() Kind { return KindDebit }
 
 // Validate reports the first field that is out of range.
-func (c *Debit) Validate() error { return checkRequest(c.Policy, c.Key, "tokens", c.Tokens) }
+func (c *Debit) Validate() error { return validateRequest(c.Policy, c.Key, "tokens", c.Tokens) }
 
 func (c *Debit) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Tokens) }
 
-var debitCommand = countable(command{
+var debitCommand = allowIdempotent(commandSpec{
 	kind: KindDebit,
 	read: func(r *reader) Command {
-		v := r.amountOf()
+		v := r.amountView()
 		return &Debit{Policy: string(v.policy), Key: string(v.key), Tokens: v.n}
 	},
-	skip: func(r *reader) { r.amountOf() },
+	skip: func(r *reader) { r.amountView() },
 	run: func(m *Machine, r *reader, res *Result) error {
-		if c := r.amountOf(); r.err == nil {
+		if c := r.amountView(); r.err == nil {
 			res.Err = m.tokens.debit(&c, res)
 		}
 		return r.err
@@ -37,16 +37,16 @@ var debitCommand = countable(command{
 })
 
 func (e *tokenEngine) expectDebit(r *reader) bool {
-	c := r.amountOf()
+	c := r.amountView()
 	if p := e.m.policies.Edit(c.policy); p != nil && p.Pool == "" {
-		e.meters.ExpectKey(e.m.budgetKey(p.states, c.key))
+		e.meters.ExpectKey(e.m.tableKey(p.statesID, c.key))
 	}
 	return true
 }
 
 // debit counts tokens of a key, and fills in res. It returns an error if it refuses the command.
 func (e *tokenEngine) debit(c *amountView, res *Result) error {
-	p, err := e.m.anyOperand(c.policy, policy.Debit)
+	p, err := e.m.policyFor(c.policy, policy.Debit)
 	if err != nil {
 		return err
 	}
@@ -54,10 +54,10 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 		*res = e.m.regions.debit(p, *c)
 		return res.Err
 	}
-	list := e.m.room(1)
-	if p.sealed(nil, e.m.now) {
+	list := e.m.allocDecisions(1)
+	if p.isOnHold(nil, e.m.now) {
 		p.Counters.refused++
-		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.since), RetryAfter: int64(p.since - e.m.now)}
+		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}
 	} else if err := e.countTokens(p, c.key, escrow.Credits(c.n), &list[0]); err != nil {
 		return err
 	}
@@ -84,7 +84,7 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 	d.Allowed = left > 0 && x.Debit(p.Limit, tokens)
 	if d.Allowed {
 		left -= tokens
-		p.Counters.spent(tokens, 0)
+		p.Counters.addWithoutHolder(tokens, 0)
 	} else {
 		p.Counters.refused++
 		d.RetryAfter = int64(x.End - e.m.now)
@@ -101,8 +101,8 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 // consume charges a key of a token budget. As with Debit, the cost that crosses the
 // budget is allowed.
 func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
-	if p.sealed(nil, e.m.now) {
-		return e.m.denial(p.Limit, p.since), nil
+	if p.isOnHold(nil, e.m.now) {
+		return e.m.denial(p.Limit, p.notBefore), nil
 	}
 	before := e.servedTokens(p, key)
 	if cost > 0 {
@@ -120,7 +120,7 @@ func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (
 			}
 			x.Consume(cost)
 		}
-		p.Counters.spent(cost, 0)
+		p.Counters.addWithoutHolder(cost, 0)
 	}
 	left := p.Limit - before.Served
 	if left <= 0 {

@@ -33,7 +33,7 @@ type meter struct {
 }
 
 // meterTable counts tokens that were spent already.
-var meterTable = statesOf(tableSpec[meter]{
+var meterTable = keyStateTable(tableSpec[meter]{
 	name: "meter", record: recordMeter, shards: budgetShards,
 	table: func(s *state) **cow.Table[meter] { return &s.tokens.meters },
 	append: func(b []byte, key string, x *meter) []byte {
@@ -44,19 +44,19 @@ var meterTable = statesOf(tableSpec[meter]{
 		key, id := l.idKey(r)
 		return key, &meter{r.meter(), id}
 	},
-	valid: func(_ *Machine, key string, x *meter) error {
+	validate: func(_ *Machine, key string, x *meter) error {
 		if x.Leased < 0 || x.Leased > x.Served {
 			return fmt.Errorf("meter %q has served %d, of which %d are lent", key[4:], x.Served, x.Leased)
 		}
 		return nil
 	},
-	owner: func(x *meter) uint32 { return x.policy },
-	step:  func(x *meter, before, now clock.Millis) { extendLeasedWindow(&x.Meter, before, now) },
-	image: images[meter](func(img *Image) []MeterImage { return img.Meters }),
-	hooks: hooks{check: func(m *Machine) error { return m.tokens.checkLeased() }},
+	owner:       func(x *meter) uint32 { return x.policy },
+	onClockStep: func(x *meter, before, now clock.Millis) { extendLeasedWindow(&x.Meter, before, now) },
+	image:       images[meter](func(img *Image) []MeterImage { return img.Meters }),
+	hooks:       hooks{check: func(m *Machine) error { return m.tokens.checkLeased() }},
 }, stateRule{
-	has:  func(p *policy.Policy) bool { return p.Kind == policy.Meter && p.Pool == "" },
-	same: func(before, after *policy.Policy) bool { return before.Cadence == after.Cadence },
+	has:        func(p *policy.Policy) bool { return p.Kind == policy.Meter && p.Pool == "" },
+	compatible: func(before, after *policy.Policy) bool { return before.Cadence == after.Cadence },
 }, func(x *meter) clock.Millis { return x.End })
 
 // preparePolicy returns an error if a token budget has a strategy, or has no valid windows.
@@ -87,16 +87,16 @@ func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escro
 	if pool != "" {
 		return e.editPoolMeter(p, pool, key)
 	}
-	k := e.m.budgetKey(p.states, key)
+	k := e.m.tableKey(p.statesID, key)
 	at := e.meters.Locate(k)
 	x := e.meters.EditAt(at, k)
 	switch {
 	case x == nil:
-		if err := e.m.roomForKey(p); err != nil {
+		if err := e.m.checkKeyCapacity(p); err != nil {
 			return nil, err
 		}
 		end := p.Cadence.At(e.m.now).End
-		x = e.meters.PutAt(at, k, &meter{escrow.Meter{End: end}, p.states}, end)
+		x = e.meters.PutAt(at, k, &meter{escrow.Meter{End: end}, p.statesID}, end)
 		p.Counters.states++
 	case e.m.now >= x.End:
 		x.Meter = escrow.Meter{End: p.Cadence.At(e.m.now).End}
@@ -109,7 +109,7 @@ func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escro
 func (e *tokenEngine) recoverFrom(old *tokenEngine) {
 	for key, x := range old.meters.Sorted() {
 		p := e.m.owner(x.policy)
-		if w, open := e.m.learning(p); open && x.End > e.m.now {
+		if w, open := e.m.learningWindow(p); open && x.End > e.m.now {
 			x := *x
 			x.End, x.Leased = w.End, 0 // it stays served: nobody can return it any more
 			e.meters.Put([]byte(key), &x)

@@ -20,33 +20,33 @@ import (
 // counted in the meter that lent it.
 
 // findSupply implements source. The supply is what the meter of the key has left.
-func (e *tokenEngine) findSupply(a *askAt) (*budget, error) {
-	x := e.servedTokens(a.under, a.key)
+func (e *tokenEngine) findSupply(a *locatedRequest) (*budget, error) {
+	x := e.servedTokens(a.state, a.key)
 	b, err := e.m.ledgers.findSupply(a)
-	a.from.limitTo(b, &x)
+	a.supply.limitTo(b, &x)
 	return b, err
 }
 
-// lend implements source.
-func (e *tokenEngine) lend(a *askAt, b *budget, ans *Answer) {
+// grant implements source.
+func (e *tokenEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	if a.want > 0 {
-		ans.Err = e.ensureMeters(a.under, a.key)
-		if ans.Err != nil {
+		resp.Err = e.ensureMeters(a.state, a.key)
+		if resp.Err != nil {
 			return
 		}
 	}
-	if !e.m.ledgers.mayLend(a, b, ans) {
+	if !e.m.ledgers.prepareGrant(a, b, resp) {
 		return
 	}
 	b = e.m.ledgers.currentBudget(a, b)
 	before := b.Outstanding()
 	granted := e.m.ledgers.raiseGrant(a, b)
-	e.countLeased(a.under, a.key, b.Outstanding()-before)
-	e.m.ledgers.answerGrant(a, b, granted, a.from.End-e.m.now, ans)
+	e.countLeased(a.state, a.key, b.Outstanding()-before)
+	e.m.ledgers.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
 }
 
 // countOverspent implements source.
-func (e *tokenEngine) countOverspent(a *askAt, b *budget) { e.m.ledgers.countOverspent(a, b) }
+func (e *tokenEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
 // servedTokens returns what is counted of a key, in the pool that the policy had before, too. Its End
 // is the earlier one, so that no window of the ledger outlasts a meter. It changes nothing.
@@ -68,7 +68,7 @@ func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escr
 		if y := e.poolMeters.Get(e.key); y != nil {
 			x = &y.Meter
 		}
-	} else if y := e.meters.Get(e.m.budgetKey(p.states, key)); y != nil {
+	} else if y := e.meters.Get(e.m.tableKey(p.statesID, key)); y != nil {
 		x = &y.Meter
 	}
 	if x == nil || e.m.now >= x.End {
@@ -93,7 +93,7 @@ func (e *tokenEngine) ensureMeters(p *policyState, key []byte) error {
 func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 	others := x.Served
 	switch {
-	case s.sealed, s.calledIn: // nothing is lent
+	case s.onHold, s.draining: // nothing is lent
 		return
 	case s.live:
 		others -= b.Outstanding()
@@ -138,7 +138,7 @@ func (e *tokenEngine) checkLeased() error {
 	var errs []error
 	for id, b := range e.m.ledgers.all() {
 		p := e.m.owner(b.policy)
-		if p == nil || p.Kind != policy.Meter || b.longest == 0 || e.m.now >= b.Window().End || b.Outstanding() == 0 {
+		if p == nil || p.Kind != policy.Meter || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End || b.Outstanding() == 0 {
 			continue
 		}
 		key := []byte(id[4:])
@@ -149,7 +149,7 @@ func (e *tokenEngine) checkLeased() error {
 		for _, pool := range pools {
 			x, at := e.currentMeter(p, pool, key), place{string(poolID(nil, pool, p.Cadence.Period)), id[4:]}
 			if pool == "" {
-				at.key = string(e.m.budgetKey(p.states, key))
+				at.key = string(e.m.tableKey(p.statesID, key))
 			}
 			leased[at] += b.Outstanding()
 			if leased[at] > x.Leased || b.Window().End > x.End {

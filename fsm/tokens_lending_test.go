@@ -25,7 +25,7 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const budget = 20
 		m, now, seq := New(), clock.Millis(0), uint64(0)
-		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		names := []string{"a"}
 		if rapid.Bool().Draw(t, "shared") {
 			names = []string{"a", "b"}
@@ -77,10 +77,10 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 				h.Returned += escrow.Credits(rapid.Int64Range(0, int64(h.Unspent())).Draw(t, "returned"))
 				q := h.Request(0, escrow.Credits(rapid.Int64Range(0, 30).Draw(t, "want")))
 				seq++
-				res := one(t, m, now, &Exchange{EdgeID: at.edge, Incarnation: 1, Seq: seq, Asks: []Ask{{
+				res := one(t, m, now, &Exchange{EdgeID: at.edge, Incarnation: 1, Seq: seq, Leases: []LeaseRequest{{
 					Policy: at.policy, Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Want, Want: q.Want,
 				}}})
-				a := res.Answers[0]
+				a := res.Leases[0]
 				if a.Err != nil {
 					t.Fatal(a.Err)
 				}
@@ -150,13 +150,13 @@ func TestLeasedTokensAndChanges(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			j, seq := newJournal(t, DefaultSettings(), fleet("p", "x", 10), fleet("q", "x", 10)), uint64(0)
-			ask := func(a Ask) Answer {
+			ask := func(a LeaseRequest) LeaseResponse {
 				seq++
 				a.Policy, a.Key = "p", "k"
-				return j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Asks: []Ask{a}}).Results[0].Answers[0]
+				return j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Leases: []LeaseRequest{a}}).Results[0].Leases[0]
 			}
 			j.now = 110
-			first := ask(Ask{Need: 8, Want: 8})
+			first := ask(LeaseRequest{Need: 8, Want: 8})
 			j.apply(&Debit{Policy: "q", Key: "k", Tokens: 2})
 			for _, c := range change {
 				if err := j.apply(c).Results[0].Err; err != nil {
@@ -164,10 +164,10 @@ func TestLeasedTokensAndChanges(t *testing.T) {
 				}
 			}
 			j.now = 120
-			if a := ask(Ask{Window: first.Window.Start, Used: 3, Need: 10, Want: 10}); a.Granted != 8 || a.TTL != 0 {
+			if a := ask(LeaseRequest{Window: first.Window.Start, Used: 3, Need: 10, Want: 10}); a.Granted != 8 || a.TTL != 0 {
 				t.Errorf("with 5 unspent of the old window: %+v", a)
 			}
-			a := ask(Ask{Window: first.Window.Start, Used: 3, Returned: 5})
+			a := ask(LeaseRequest{Window: first.Window.Start, Used: 3, Returned: 5})
 			if d := j.apply(&Debit{Policy: "q", Key: "k", Tokens: 1}).Results[0].Decisions[0]; d.Allowed {
 				t.Errorf("after %+v the others got %+v of a budget that was given out", a, d)
 			}
@@ -180,7 +180,7 @@ func TestLeasedTokensAndChanges(t *testing.T) {
 func TestLeasedTokensOutliveChanges(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, now, seq := New(), clock.Millis(0), uint64(0)
-		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{fleet("p", "x", 10), fleet("q", "x", 12)}})
 		federated := fixed("p", 10, 100)
 		federated.Kind, federated.Batch = policy.Federated, 5
@@ -214,9 +214,9 @@ func TestLeasedTokensOutliveChanges(t *testing.T) {
 				h.Returned += escrow.Credits(rapid.Int64Range(0, int64(h.Unspent())).Draw(t, "returned"))
 				q := h.Request(0, escrow.Credits(rapid.Int64Range(0, 12).Draw(t, "want")))
 				seq++
-				a := one(t, m, now, &Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Asks: []Ask{{
+				a := one(t, m, now, &Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Leases: []LeaseRequest{{
 					Policy: p, Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Want, Want: q.Want,
-				}}}).Answers[0]
+				}}}).Leases[0]
 				if a.Err != nil {
 					return // the policy is deleted
 				}
@@ -249,8 +249,8 @@ func TestFleetLeasesOutliveATokenBudget(t *testing.T) {
 	first := reserve()
 	j.apply(Policies{Put: []policy.Policy{budget}})
 	a := j.apply(&Exchange{
-		EdgeID: "e", Incarnation: 1, Seq: 1, Asks: []Ask{{Policy: "p", Key: "k", Need: 1, Want: 1}},
-	}).Results[0].Answers[0]
+		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 1}},
+	}).Results[0].Leases[0]
 	j.apply(Policies{Put: []policy.Policy{p}})
 	j.now = hour / 2
 	if second := reserve(); first != 7 || a.Granted != 0 || second != 3 {
@@ -265,9 +265,9 @@ func TestTokenLeasingIsBounded(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), p)
 	x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}
 	for i := range 3 {
-		x.Asks = append(x.Asks, Ask{Policy: "p", Key: fmt.Sprint(i), Need: 1, Want: 1})
+		x.Leases = append(x.Leases, LeaseRequest{Policy: "p", Key: fmt.Sprint(i), Need: 1, Want: 1})
 	}
-	a := j.apply(x).Results[0].Answers
+	a := j.apply(x).Results[0].Leases
 	if a[0].Err != nil || a[1].Err != nil || a[2].Err == nil {
 		t.Errorf("got %v, %v, %v", a[0].Err, a[1].Err, a[2].Err)
 	}

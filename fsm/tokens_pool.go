@@ -45,20 +45,20 @@ var poolTable = tableSpec[poolMeter]{
 		x.pool.keys++
 		return key, x
 	},
-	valid: func(_ *Machine, key string, x *poolMeter) error {
+	validate: func(_ *Machine, key string, x *poolMeter) error {
 		if id, ok := poolIDOf([]byte(key)); !ok || string(id) != x.pool.id || x.Leased < 0 || x.Leased > x.Served {
 			return fmt.Errorf("shared meter %q of pool %q has served %d, of which %d are lent", key, x.pool.id, x.Served, x.Leased)
 		}
 		return nil
 	},
-	end:   func(_ *Machine, x *poolMeter) clock.Millis { return x.End },
-	gone:  func(m *Machine, x *poolMeter) { m.tokens.removeFromPool(x) },
-	step:  func(x *poolMeter, before, now clock.Millis) { extendLeasedWindow(&x.Meter, before, now) },
-	image: images[poolMeter](func(img *Image) []PoolImage { return img.Pools }),
+	expiresAt:   func(_ *Machine, x *poolMeter) clock.Millis { return x.End },
+	onRemove:    func(m *Machine, x *poolMeter) { m.tokens.removeFromPool(x) },
+	onClockStep: func(x *poolMeter, before, now clock.Millis) { extendLeasedWindow(&x.Meter, before, now) },
+	image:       images[poolMeter](func(img *Image) []PoolImage { return img.Pools }),
 	hooks: hooks{
-		keyed:  true,
-		remake: func(m *Machine) { m.tokens.resetEmptyPools() },
-		check:  func(m *Machine) error { return m.tokens.checkPools() },
+		keyed:   true,
+		rebuild: func(m *Machine) { m.tokens.resetEmptyPools() },
+		check:   func(m *Machine) error { return m.tokens.checkPools() },
 	},
 }
 
@@ -127,7 +127,7 @@ func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*e
 	x := e.poolMeters.EditAt(at, e.key)
 	switch {
 	case x == nil:
-		if err := e.m.roomForKey(p); err != nil {
+		if err := e.m.checkKeyCapacity(p); err != nil {
 			return nil, err
 		}
 		in, end := e.poolOf(e.key[:id]), p.Cadence.At(e.m.now).End

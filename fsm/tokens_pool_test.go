@@ -28,7 +28,7 @@ func TestPoolIsOneBudget(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := New()
 		now := clock.Millis(0)
-		one(t, m, now, Genesis{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		type counter struct{ pool, key string }
 		served := map[counter]int64{} // in the window that runs
 		type place struct{ now, before string }

@@ -85,14 +85,14 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 		case "give-back":
 			cmds = append(cmds, p.giveBack())
 		case "once":
-			id := OnceID{byte(p.number())}
-			cmds = append(cmds, &Once{ID: id, Do: p.request(p.next())})
+			id := IdempotencyKey{byte(p.number())}
+			cmds = append(cmds, &Idempotent{Key: id, Command: p.request(p.next())})
 		default:
 			t.Fatalf("unknown command: %q", line)
 		}
 		b.Add(cmds[len(cmds)-1])
 	}
-	return b.Seal(stamp, 1), cmds
+	return b.Finish(stamp, 1), cmds
 }
 
 // words takes the words of a line one by one.
@@ -164,12 +164,12 @@ func (p *words) parse(w string) int64 {
 	return n
 }
 
-func (p *words) genesis() Genesis {
-	g := Genesis{ClusterID: p.next(), Settings: DefaultSettings()}
+func (p *words) genesis() Bootstrap {
+	g := Bootstrap{ClusterID: p.next(), Settings: DefaultSettings()}
 	for len(p.list) > 0 {
 		switch w := p.next(); w {
 		case "longest":
-			g.Settings.LongestLease = clock.Millis(p.number())
+			g.Settings.MaxLeaseTTL = clock.Millis(p.number())
 		case "idle":
 			g.Settings.SessionIdle = clock.Millis(p.number())
 		case "budgets":
@@ -179,7 +179,7 @@ func (p *words) genesis() Genesis {
 		case "holders":
 			g.Settings.MaxHolders = int(p.number())
 		case "answers":
-			g.Settings.MaxAnswers = int(p.number())
+			g.Settings.MaxResponses = int(p.number())
 		default:
 			p.t.Fatalf("%q: unknown setting %q", p.line, w)
 		}
@@ -197,7 +197,7 @@ func parsePolicies(t testing.TB, line string) Policies {
 		case "delete":
 			c.Delete = append(c.Delete, p.next())
 		case "expect":
-			c.Expect = uint64(p.number())
+			c.ExpectVersion = uint64(p.number())
 		default:
 			t.Fatalf("%q: unknown change %q", line, w)
 		}
@@ -248,14 +248,14 @@ func (p *words) exchangeHead() *Exchange {
 // addTo adds an ask or a concurrency report to x.
 func (p *words) addTo(x *Exchange) {
 	if p.accept("report") {
-		x.Uses = append(x.Uses, p.concurrencyReport())
+		x.ConcurrencyReports = append(x.ConcurrencyReports, p.concurrencyReport())
 	} else {
-		x.Asks = append(x.Asks, p.ask())
+		x.Leases = append(x.Leases, p.ask())
 	}
 }
 
-func (p *words) ask() Ask {
-	var a Ask
+func (p *words) ask() LeaseRequest {
+	var a LeaseRequest
 	a.Policy, a.Key, _ = strings.Cut(p.next(), "/")
 	need, want, _ := strings.Cut(p.next(), "..")
 	a.Need = escrow.Credits(p.parse(need))
@@ -292,7 +292,7 @@ func brokenEntry(t testing.TB, stamp clock.Millis, how string) []byte {
 	case "bytes behind":
 		b.buf = append(b.buf, 0)
 	}
-	e := b.Seal(stamp, 1)
+	e := b.Finish(stamp, 1)
 	switch how {
 	case "flipped bit":
 		e[3] ^= 1

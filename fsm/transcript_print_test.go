@@ -33,18 +33,18 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 			lines = append(lines, describeExchange(c, r)...)
 		case *RegionExchange:
 			lines = append(lines, describeExchange(&c.Exchange, r)...)
-			lines = append(lines, describeParentStatus(r.News)...)
+			lines = append(lines, describeParentStatus(r.ParentStatus)...)
 		case Acquire:
 			lines = append(lines, describePermit(r.Permit))
 		}
-		if r.Crossing {
+		if r.ForwardToRoot {
 			lines = append(lines, "the root must decide this debit")
 		}
 	}
 	for _, p := range out.Pushes {
 		lines = append(lines, fmt.Sprintf("push to %s: %s/%s %s", holderName(p.Edge), p.Policy, p.Key, describeShare(p.Share)))
 	}
-	for _, d := range out.Draws {
+	for _, d := range out.Demands {
 		lines = append(lines, describeDemand(d))
 	}
 	var news []string
@@ -57,7 +57,7 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 	if out.DigestDue {
 		news = append(news, "a digest is due")
 	}
-	if out.Served {
+	if out.TicketServed {
 		news = append(news, "a ticket received its permits")
 	}
 	if out.AlarmsChanged {
@@ -68,31 +68,31 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 
 func describeExchange(x *Exchange, r Result) []string {
 	lines := []string{fmt.Sprintf("session %d", r.Session)}
-	for i, a := range r.Answers {
-		lines = append(lines, fmt.Sprintf("%s/%s %s", x.Asks[i].Policy, x.Asks[i].Key, describeAnswer(a)))
+	for i, a := range r.Leases {
+		lines = append(lines, fmt.Sprintf("%s/%s %s", x.Leases[i].Policy, x.Leases[i].Key, describeAnswer(a)))
 	}
 	for i, a := range r.Shares {
-		lines = append(lines, fmt.Sprintf("%s/%s %s", x.Uses[i].Policy, x.Uses[i].Key, describeShareAnswer(a)))
+		lines = append(lines, fmt.Sprintf("%s/%s %s", x.ConcurrencyReports[i].Policy, x.ConcurrencyReports[i].Key, describeShareAnswer(a)))
 	}
 	return lines
 }
 
-func describeAnswer(a Answer) string {
+func describeAnswer(a LeaseResponse) string {
 	if a.Err != nil {
 		return "refused: " + a.Err.Error()
 	}
 	s := fmt.Sprintf("granted %d in %v ttl %d, left %d of %d", a.Granted, a.Window, a.TTL, a.Left, a.Limit)
-	if a.Retry != 0 {
-		s += fmt.Sprintf(", retry after %d", a.Retry)
+	if a.RetryAfter != 0 {
+		s += fmt.Sprintf(", retry after %d", a.RetryAfter)
 	}
 	if o := a.Outlook; o.Demand > 0 {
 		s += fmt.Sprintf(", %d expect %d, %d refusals", o.Holders, o.Demand, o.Refusals)
 	}
-	if a.Clock != 0 {
-		s += fmt.Sprintf(", root clock %d", a.Clock)
+	if a.RootClock != 0 {
+		s += fmt.Sprintf(", root clock %d", a.RootClock)
 	}
-	if a.Rest != nil {
-		s += ", the rest is undecided: " + a.Rest.Error()
+	if a.ParentErr != nil {
+		s += ", the rest is undecided: " + a.ParentErr.Error()
 	}
 	return s
 }
@@ -100,11 +100,11 @@ func describeAnswer(a Answer) string {
 // describeState prints everything that the replicas agree on, in the order of
 // names.
 func describeState(m *Machine) []string {
-	lines := []string{fmt.Sprintf("now %d, cluster %q, policies version %d, next session %d", m.now, m.clusterID, m.version, m.nextHolder)}
+	lines := []string{fmt.Sprintf("now %d, cluster %q, policies version %d, next session %d", m.now, m.clusterID, m.policyVersion, m.nextHolder)}
 	if r := m.recovery; r.At > 0 {
-		lines = append(lines, fmt.Sprintf("generation %d since %d, its holders are from %d on", r.Generation, r.Began, r.Holders))
+		lines = append(lines, fmt.Sprintf("generation %d since %d, its holders are from %d on", r.Generation, r.Began, r.FirstHolder))
 		for _, p := range m.Reopens() {
-			lines = append(lines, fmt.Sprintf("    %s reopens at %d, unheard are up to %d", p.Policy, p.At, p.Unheard))
+			lines = append(lines, fmt.Sprintf("    %s reopens at %d, unheard are up to %d", p.Policy, p.At, p.MaxUnreported))
 		}
 	}
 	_, policies := m.Policies()
@@ -112,7 +112,7 @@ func describeState(m *Machine) []string {
 		c := p.Counters
 		lines = append(lines, fmt.Sprintf("policy %s: %s", p.Name, describePolicy(p)),
 			fmt.Sprintf("    live: %d keys, capacity %d, out %d, used %d; ever: granted %d, returned %d, used %d, refused %d",
-				c.LiveKeys, c.LiveCapacity, c.LiveOut, c.LiveUsed, c.GrantedTotal, c.ReturnedTotal, c.Used, c.Refused))
+				c.LiveKeys, c.LiveCapacity, c.LiveOutstanding, c.LiveUsed, c.GrantedTotal, c.ReturnedTotal, c.Used, c.Refused))
 		if c.WorstOvershoot > 0 {
 			lines = append(lines, fmt.Sprintf("    overshot by %d", c.WorstOvershoot))
 		}
@@ -122,13 +122,13 @@ func describeState(m *Machine) []string {
 		e := edges[id]
 		replaced := slices.DeleteFunc(slices.Clone(e.replaced[:]), func(i uint64) bool { return i == 0 })
 		lines = append(lines, fmt.Sprintf("edge %s: incarnation %d after %v, session %d, seq %d, seen %d",
-			holderName(id), e.incarnation, replaced, e.holder, e.seq, e.seen))
+			holderName(id), e.incarnation, replaced, e.holder, e.seq, e.lastSeenAt))
 	}
 	var budgets []string
 	for b := range m.Freeze().Budgets {
-		s := fmt.Sprintf("%s/%s %v: out %d of %d, peak %d, used %d", b.Policy, b.Key, b.Window, b.Out, b.Capacity, b.Peak, b.Used)
-		if b.Taken > 0 || b.Given > 0 {
-			s += fmt.Sprintf(", taken %d, given %d", b.Taken, b.Given)
+		s := fmt.Sprintf("%s/%s %v: out %d of %d, peak %d, used %d", b.Policy, b.Key, b.Window, b.Outstanding, b.Capacity, b.Peak, b.Used)
+		if b.Taken > 0 || b.Untracked > 0 {
+			s += fmt.Sprintf(", taken %d, given %d", b.Taken, b.Untracked)
 		}
 		for _, h := range b.Holders {
 			s += fmt.Sprintf("; %d has %d-%d, used %d", h.Holder, h.Granted, h.Returned, h.Used)
@@ -136,8 +136,8 @@ func describeState(m *Machine) []string {
 				s += fmt.Sprintf(", expects %d", h.Expect)
 			}
 		}
-		if b.Past.Demand > 0 {
-			s += fmt.Sprintf("; %d expected %d in the window before", b.Past.Holders, b.Past.Demand)
+		if b.History.Demand > 0 {
+			s += fmt.Sprintf("; %d expected %d in the window before", b.History.Holders, b.History.Demand)
 		}
 		budgets = append(budgets, s)
 	}

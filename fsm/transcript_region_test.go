@@ -200,7 +200,7 @@ func describeParent(m *Machine) (lines []string) {
 	_, policies := m.Policies()
 	for _, q := range policies {
 		if a := m.MinimumAck(q.Name); a.Generation != 0 {
-			add("minimum %s: %d in this window, ack generation %d until %d", q.Name, q.OwnReserve, a.Generation, a.Until)
+			add("minimum %s: %d in this window, ack generation %d until %d", q.Name, q.RegionMinimumCredits, a.Generation, a.Until)
 		}
 	}
 	for e := range v.Escrows {

@@ -206,8 +206,8 @@ func describeDecision(d strategy.Decision, err error) string {
 // describeRequest prints the answer to a command of the public unary doors.
 func describeRequest(c Command, r Result) (lines []string) {
 	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
-	if o, ok := c.(*Once); ok {
-		c = o.Do
+	if o, ok := c.(*Idempotent); ok {
+		c = o.Command
 	}
 	if r.First != nil {
 		add("as entry %d answered at %d:", r.First.Index, r.First.Now)
@@ -258,7 +258,7 @@ func describeRequest(c Command, r Result) (lines []string) {
 func describeStates(m *Machine) (lines []string) {
 	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
 	v := m.Freeze()
-	for c := range v.Cells {
+	for c := range v.RateKeys {
 		add("%s/%s used, until %d", c.Policy, c.Key, c.Expires)
 	}
 	for x := range v.Meters {
@@ -279,8 +279,8 @@ func describeStates(m *Machine) (lines []string) {
 		}
 		lines = append(lines, s)
 	}
-	for id, a := range v.idempotency.answers.Sorted() {
-		add("answer %d of %d until %d", id[0], a.weight, a.end)
+	for id, a := range v.idempotency.responses.Sorted() {
+		add("answer %d of %d until %d", id[0], a.weight, a.expiresAt)
 	}
 	for s := range v.Slots {
 		add("%s slot %s from %d to %d, one of %d", s.Policy, shownLease(s.LeaseID), s.Start, s.End, s.AtAcquire)

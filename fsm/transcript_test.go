@@ -171,7 +171,7 @@ func (tr *transcript) entry(stamp clock.Millis, commands []string) []string {
 	if _, err := tr.shadow.Apply(tr.index, entry, false); err != nil {
 		tr.t.Fatalf("only without results: %v", err)
 	}
-	if err := tr.m.Consistent(); err != nil {
+	if err := tr.m.CheckConsistency(); err != nil {
 		tr.t.Fatalf("after %q: %v", commands, err)
 	}
 	if a, b := tr.m.Freeze().Digest(), tr.shadow.Freeze().Digest(); a != b {

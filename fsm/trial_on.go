@@ -2,9 +2,9 @@
 
 package fsm
 
-// HasTrial says whether this build has the made-up next format.
-const HasTrial = true
+// HasNextFormat says whether this build has the made-up next format.
+const HasNextFormat = true
 
 // NewestFormat is the newest format that this version reads, and writes once the
 // cluster has that level.
-const NewestFormat = trialFormat
+const NewestFormat = nextFormat

@@ -12,26 +12,26 @@ import (
 // commands, rules and snapshots alike, and an older entry keeps its meaning after it.
 func TestNextFormat(t *testing.T) {
 	j := atOldest(t)
-	old, next := Batch{}, Batch{Format: trialFormat}
+	old, next := Batch{}, Batch{Format: nextFormat}
 	apply := func(b *Batch) error {
-		_, err := j.Apply(j.Index()+1, b.Seal(1, 1), false)
+		_, err := j.Apply(j.Index()+1, b.Finish(1, 1), false)
 		return err
 	}
-	next.Add(Trial{})
+	next.Add(UpgradeProbe{})
 	if err := apply(&next); err == nil || !strings.Contains(err.Error(), "above the level") {
 		t.Fatalf("an entry above the level: %v", err)
 	}
 	next.Reset()
-	next.Add(Raise{})
-	next.Add(Trial{})
-	if err := apply(&next); err != nil || j.Level() != trialFormat || j.trials != 1 {
-		t.Fatalf("after the raise: %v, level %d, %d trials", err, j.Level(), j.trials)
+	next.Add(RaiseClusterVersion{})
+	next.Add(UpgradeProbe{})
+	if err := apply(&next); err != nil || j.ClusterVersion() != nextFormat || j.upgradeProbes != 1 {
+		t.Fatalf("after the raise: %v, level %d, %d trials", err, j.ClusterVersion(), j.upgradeProbes)
 	}
 	old.Add(Digest{})
 	if err := apply(&old); err != nil {
 		t.Errorf("an entry that was sealed before: %v", err)
 	}
-	old.buf[0] = byte(KindTrial)
+	old.buf[0] = byte(KindUpgradeProbe)
 	if err := apply(&old); err == nil {
 		t.Error("an older format has a newer command")
 	}
@@ -39,7 +39,7 @@ func TestNextFormat(t *testing.T) {
 	if _, err := j.Freeze().WriteTo(&snapshot); err != nil {
 		t.Fatal(err)
 	}
-	if m, err := Restore(&snapshot); err != nil || m.Level() != trialFormat || m.trials != 1 {
+	if m, err := Restore(&snapshot); err != nil || m.ClusterVersion() != nextFormat || m.upgradeProbes != 1 {
 		t.Errorf("restored: %v", err)
 	}
 }
@@ -47,8 +47,8 @@ func TestNextFormat(t *testing.T) {
 func atOldest(t *testing.T) *Machine {
 	m := New()
 	var b Batch
-	b.Add(Genesis{ClusterID: "c", Settings: DefaultSettings()})
-	if _, err := m.Apply(1, b.Seal(1, 1), false); err != nil {
+	b.Add(Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
+	if _, err := m.Apply(1, b.Finish(1, 1), false); err != nil {
 		t.Fatal(err)
 	}
 	return m

@@ -52,16 +52,16 @@ type PolicyStatus struct {
 	// HeldBack is what a Fair policy keeps for tenants that may still come.
 	HeldBack escrow.Credits
 	// Inherited says that it is the root's, and this cluster a region. The counters are about its escrows then.
-	Inherited  bool
-	Local      bool           // it was declared local, see Policies.Local
-	OwnReserve escrow.Credits // of each key in the present window, in a region
+	Inherited            bool
+	Local                bool           // it was declared local, see Policies.Local
+	RegionMinimumCredits escrow.Credits // of each key in the present window, in a region
 }
 
 // Policies returns the version of the policies and those in force, by name.
 func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	for _, p := range m.policies.Sorted() {
 		if !p.deleted {
-			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.shown(), Local: p.local}
+			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.export(), Local: p.local}
 			switch {
 			case p.Pool != "":
 				s.Counters.LiveKeys = m.tokens.poolKeys(p)
@@ -81,21 +81,21 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 		}
 	}
 	slices.SortFunc(all, func(a, b PolicyStatus) int { return cmp.Compare(a.Name, b.Name) })
-	return m.version, all
+	return m.policyVersion, all
 }
 
 // PolicyVersion returns the version of the policies. Every change raises it.
-func (m *Machine) PolicyVersion() uint64 { return m.version }
+func (m *Machine) PolicyVersion() uint64 { return m.policyVersion }
 
 // Sizes returns how many budgets and sessions of edges have a record. Cells and
 // meters count as budgets.
-func (m *Machine) Sizes() (budgets, edges int) { return m.records(), m.sessions.count() }
+func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyRecords(), m.sessions.count() }
 
 // Idle reports whether the machine has no record that a client relies on, such as a budget, meter or
 // slot.
 func (m *Machine) Idle() bool {
 	for _, t := range m.tables {
-		if !t.about().unheld && t.len(&m.state) > 0 {
+		if !t.tableHooks().ignoredByIdle && t.len(&m.state) > 0 {
 			return false
 		}
 	}
@@ -115,8 +115,8 @@ func (s *state) policyNames() map[uint32]string {
 // ClusterID returns the id of the cluster in the view, "" before Genesis.
 func (v *View) ClusterID() string { return v.clusterID }
 
-// Level returns the level of the cluster in the view.
-func (v *View) Level() Format { return v.level }
+// ClusterVersion returns the level of the cluster in the view.
+func (v *View) ClusterVersion() Format { return v.clusterVersion }
 
 // Now returns the cluster clock of the view.
 func (v *View) Now() clock.Millis { return v.now }

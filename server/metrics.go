@@ -362,7 +362,7 @@ func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Obse
 	c := p.Counters
 	at := metric.WithAttributes(attribute.String("policy", p.Name))
 	for i, v := range []int64{
-		int64(p.Limit), c.LiveKeys, int64(p.MaxKeys), int64(c.LiveCapacity), int64(c.LiveOut), int64(c.LiveUsed),
+		int64(p.Limit), c.LiveKeys, int64(p.MaxKeys), int64(c.LiveCapacity), int64(c.LiveOutstanding), int64(c.LiveUsed),
 		int64(c.GrantedTotal), int64(c.ReturnedTotal), int64(c.Used), c.Refused, int64(c.WorstOvershoot),
 	} {
 		o.ObserveInt64(to[i], v, at)
@@ -374,7 +374,7 @@ func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	x.LiveKeys += y.LiveKeys
 	a.MaxKeys += b.MaxKeys
 	x.LiveCapacity += y.LiveCapacity
-	x.LiveOut += y.LiveOut
+	x.LiveOutstanding += y.LiveOutstanding
 	x.LiveUsed += y.LiveUsed
 	x.GrantedTotal += y.GrantedTotal
 	x.ReturnedTotal += y.ReturnedTotal

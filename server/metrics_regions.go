@@ -66,7 +66,7 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 			_, all := m.Policies()
 			for _, x := range all[:min(len(all), maxPolicySeries)] {
 				if x.Inherited && x.RegionMinimum > 0 {
-					o.ObserveInt64(minimum, int64(x.OwnReserve), metric.WithAttributes(attribute.String("policy", x.Name)))
+					o.ObserveInt64(minimum, int64(x.RegionMinimumCredits), metric.WithAttributes(attribute.String("policy", x.Name)))
 				}
 			}
 		})

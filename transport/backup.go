@@ -67,7 +67,7 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	view := n.replica.Freeze()
 	h := BackupHead{
 		Version: backupVersion, Cluster: n.cfg.Cluster, ClusterID: view.ClusterID(), Generation: view.Generation(),
-		Level: view.Level(), Index: view.Index(), Clock: view.Now(), Wall: n.cfg.Clocks.Wall(), Node: n.cfg.ID,
+		Level: view.ClusterVersion(), Index: view.Index(), Clock: view.Now(), Wall: n.cfg.Clocks.Wall(), Node: n.cfg.ID,
 	}
 	h.Members = backupMembers(n.members.Configuration())
 	return &Backup{h, persister{view, n.log, n.replica}}, nil

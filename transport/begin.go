@@ -29,7 +29,7 @@ func (n *Node) begin(ctx context.Context) error {
 	}
 	applied, err := n.proposer.proposeIn(ctx, format, g)
 	err = errors.Join(err, applied.Err)
-	if err != nil && !errors.Is(err, fsm.ErrBorn) {
+	if err != nil && !errors.Is(err, fsm.ErrAlreadyInitialized) {
 		return fmt.Errorf("first entry: %w", err)
 	}
 	n.log.Info("cluster begun", "cluster", n.cfg.Cluster, "cluster_id", g.ClusterID, "clock", int64(n.replica.Clock()),

@@ -42,8 +42,8 @@ const (
 // each node that differs, which then stops serving. If all agree, it clears
 // those alarms. It fails with ErrNotLeader on a node that does not lead.
 func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
-	if fsm.HasTrial { // a call that makes use of a new level, and does without until it is there
-		if _, err := n.Propose(ctx, fsm.Trial{}); err != nil && !errors.Is(err, ErrLevel) {
+	if fsm.HasNextFormat { // a call that makes use of a new level, and does without until it is there
+		if _, err := n.Propose(ctx, fsm.UpgradeProbe{}); err != nil && !errors.Is(err, ErrLevel) {
 			return DigestReport{}, err
 		}
 	}

@@ -54,7 +54,7 @@ func (n *Node) Found(ctx context.Context, f Founding) (Founded, error) {
 	}
 	if !done.Before {
 		done = Founded{ClusterID: r.id, Nodes: r.names()}
-		g := fsm.Genesis{ClusterID: r.id, Settings: f.Settings, Policies: f.Policies, Local: f.Local, At: r.time(), Asked: f.By}
+		g := fsm.Bootstrap{ClusterID: r.id, Settings: f.Settings, Policies: f.Policies, Local: f.Local, At: r.time(), AuditNote: f.By}
 		if err := r.begin(ctx, g); err != nil {
 			return Founded{}, err
 		}
@@ -84,7 +84,7 @@ func (n *Node) check(f *Founding) error {
 	if most := membership.DefaultConfig().MaxVoters; len(f.Nodes) == 0 || len(f.Nodes) > most {
 		return fmt.Errorf("nodes: %d of them, want 1 to %d: later ones join by themselves", len(f.Nodes), most)
 	}
-	g := fsm.Genesis{ClusterID: "dry run", Settings: f.Settings, Policies: f.Policies}
+	g := fsm.Bootstrap{ClusterID: "dry run", Settings: f.Settings, Policies: f.Policies}
 	if err := g.Validate(); err != nil {
 		return err
 	}
@@ -94,7 +94,7 @@ func (n *Node) check(f *Founding) error {
 	}
 	b := fsm.Batch{Format: fsm.NewestFormat}
 	b.Add(g)
-	out, err := fsm.New().Apply(1, b.Seal(0, 1), true)
+	out, err := fsm.New().Apply(1, b.Finish(0, 1), true)
 	if err != nil {
 		return err
 	}
@@ -356,10 +356,10 @@ func (r *founder) level() fsm.Format {
 }
 
 // begin is F3 and F4.
-func (r *founder) begin(ctx context.Context, g fsm.Genesis) error {
+func (r *founder) begin(ctx context.Context, g fsm.Bootstrap) error {
 	first := fsm.Batch{Format: r.level()}
 	first.Add(g)
-	entry := first.Seal(g.At, 1)
+	entry := first.Finish(g.At, 1)
 	var conf raft.Configuration
 	for _, a := range r.named {
 		p := r.pledges[a]

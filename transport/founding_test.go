@@ -27,8 +27,8 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
 	c.ready()
-	if got := c.must(asking("e", 1000)); got.Answers[0].Granted != 1000 {
-		t.Fatalf("granted %+v, want 1000", got.Answers)
+	if got := c.must(asking("e", 1000)); got.Leases[0].Granted != 1000 {
+		t.Fatalf("granted %+v, want 1000", got.Leases)
 	}
 	first, id := c.nodes[0], clusterOf(c.nodes[1])
 	first.halt()
@@ -40,8 +40,8 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 	if got := clusterOf(first); got != id {
 		t.Fatalf("the first node is of cluster %s, the others of %s", got, id)
 	}
-	if got := c.must(asking("f", 1000)); got.Answers[0].Granted != 0 {
-		t.Errorf("%d more credits are out of a budget that was given away", got.Answers[0].Granted)
+	if got := c.must(asking("f", 1000)); got.Leases[0].Granted != 0 {
+		t.Errorf("%d more credits are out of a budget that was given away", got.Leases[0].Granted)
 	}
 }
 

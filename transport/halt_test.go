@@ -21,8 +21,8 @@ func TestPanicInApplyNamesTheEntry(t *testing.T) {
 	r := NewReplica(quiet, NewClusterClock(SystemClocks()), 1, func(err error) { told = err })
 	r.machine = new(fsm.Machine) // it has no tables
 	var b fsm.Batch
-	b.Add(fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{weekly}})
-	r.Apply(&raft.Log{Index: 77, Data: b.Seal(1, 1)})
+	b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{weekly}})
+	r.Apply(&raft.Log{Index: 77, Data: b.Finish(1, 1)})
 	halt, ok := errors.AsType[*HaltError](told)
 	if !ok || halt.Index != 77 || !strings.Contains(told.Error(), "entry 77: panic") || !strings.Contains(halt.Stack, "fsm.(*Machine)") {
 		t.Fatalf("the node was stopped with %#v, want a panic at entry 77 with its stack", told)
@@ -101,7 +101,7 @@ func TestNodeRefusesADamagedEntry(t *testing.T) {
 
 // A flipped bit in the term inside a command must not make the entry look void.
 func TestDamagedEntryIsNotVoid(t *testing.T) {
-	entry := (&fsm.Batch{Term: 2}).Seal(1, 1)
+	entry := (&fsm.Batch{Term: 2}).Finish(1, 1)
 	entry[1] ^= 1
 	r, _ := newTestReplica()
 	r.Apply(&raft.Log{Index: 1, Term: 2, Data: entry})

@@ -115,7 +115,7 @@ func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.AuditNote) 
 		if err != nil {
 			return err
 		}
-		raise := fsm.Command(fsm.Raise{})
+		raise := fsm.Command(fsm.RaiseClusterVersion{})
 		if by != (fsm.AuditNote{}) {
 			by.Before, by.After = fmt.Sprint(r.Level), fmt.Sprint(to)
 			raise = &fsm.Audited{Command: raise, Note: by}

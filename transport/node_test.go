@@ -29,7 +29,7 @@ const day clock.Millis = 86_400_000
 
 // asking is an exchange of an edge that wants credits of the test policy.
 func asking(edge string, want escrow.Credits) *fsm.Exchange {
-	return &fsm.Exchange{EdgeID: edge, Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: "p", Key: "k", Need: want, Want: want}}}
+	return &fsm.Exchange{EdgeID: edge, Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "p", Key: "k", Need: want, Want: want}}}
 }
 
 // The first command of a cluster is its Genesis, however early others try: an
@@ -58,7 +58,7 @@ func TestNodeGenesisComesFirst(t *testing.T) {
 		if len(e.Commands) == 0 {
 			continue
 		}
-		if _, ok := e.Commands[0].(fsm.Genesis); !ok {
+		if _, ok := e.Commands[0].(fsm.Bootstrap); !ok {
 			t.Errorf("the first command is %+v", e.Commands[0])
 		}
 		return
@@ -97,8 +97,8 @@ func TestNodeStepsOnceAfterRestart(t *testing.T) {
 	if steps != 1 {
 		t.Errorf("%d large steps in the log, want one after the hour", steps)
 	}
-	if a := c.must(asking("e", 0)); a.Session != before.Session || a.Answers[0].Granted != 10 {
-		t.Errorf("after the step session %d has %+v, want %d with 10", a.Session, a.Answers, before.Session)
+	if a := c.must(asking("e", 0)); a.Session != before.Session || a.Leases[0].Granted != 10 {
+		t.Errorf("after the step session %d has %+v, want %d with 10", a.Session, a.Leases, before.Session)
 	}
 }
 
@@ -227,8 +227,8 @@ func TestNodeOddLeaderStepsDown(t *testing.T) {
 		return ok && l.ID != odd.cfg.ID && c.leader() != odd
 	})
 	a := c.must(asking("e", 10))
-	if len(a.Answers) != 1 || a.Answers[0].Granted != 10 {
-		t.Errorf("granted %+v, want 10", a.Answers)
+	if len(a.Leases) != 1 || a.Leases[0].Granted != 10 {
+		t.Errorf("granted %+v, want 10", a.Leases)
 	}
 	if !errors.Is(odd.Serving(), errOddReplica) {
 		t.Errorf("Serving = %v, want errOddReplica", odd.Serving())
@@ -245,8 +245,8 @@ func TestNodeRestartKeepsGrants(t *testing.T) {
 	c.nodes[0].start()
 	c.ready()
 	after := c.must(asking("e", 0))
-	if after.Session != before.Session || len(after.Answers) != 1 || after.Answers[0].Granted != 10 {
-		t.Errorf("after the restart session %d with %+v, want %d with 10", after.Session, after.Answers, before.Session)
+	if after.Session != before.Session || len(after.Leases) != 1 || after.Leases[0].Granted != 10 {
+		t.Errorf("after the restart session %d with %+v, want %d with 10", after.Session, after.Leases, before.Session)
 	}
 }
 

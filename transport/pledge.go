@@ -22,9 +22,9 @@ type pledging struct {
 	to      PledgeRequest
 	until   time.Time
 	expiry  *time.Timer
-	genesis fsm.Genesis // ClusterID "" for none
-	format  fsm.Format  // of the entry that it came in
-	at      clock.Nanos // when it was given; 0 if that was before a restart
+	genesis fsm.Bootstrap // ClusterID "" for none
+	format  fsm.Format    // of the entry that it came in
+	at      clock.Nanos   // when it was given; 0 if that was before a restart
 }
 
 // genesisKey is what the store keeps the Genesis under until the cluster is born.
@@ -129,17 +129,17 @@ func (n *Node) Entrust(entry []byte) error {
 }
 
 // genesisIn returns the Genesis that an entry consists of, and its format.
-func genesisIn(entry []byte) (fsm.Genesis, fsm.Format, error) {
+func genesisIn(entry []byte) (fsm.Bootstrap, fsm.Format, error) {
 	e, err := fsm.Decode(entry)
 	if err != nil {
-		return fsm.Genesis{}, 0, fmt.Errorf("first entry of a cluster: %w", err)
+		return fsm.Bootstrap{}, 0, fmt.Errorf("first entry of a cluster: %w", err)
 	}
 	if len(e.Commands) == 1 {
-		if g, ok := e.Commands[0].(fsm.Genesis); ok {
+		if g, ok := e.Commands[0].(fsm.Bootstrap); ok {
 			return g, e.Format, nil
 		}
 	}
-	return fsm.Genesis{}, 0, errors.New("first entry of a cluster: it is no Genesis")
+	return fsm.Bootstrap{}, 0, errors.New("first entry of a cluster: it is no Genesis")
 }
 
 func (p *pledging) close() {
@@ -162,7 +162,7 @@ func (n *Node) release() {
 			return // the node is coming down
 		}
 	}
-	p.to, p.genesis, p.at = PledgeRequest{}, fsm.Genesis{}, 0
+	p.to, p.genesis, p.at = PledgeRequest{}, fsm.Bootstrap{}, 0
 	n.stream.SetClusterID("")
 }
 

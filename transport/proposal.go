@@ -136,7 +136,7 @@ func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 	if err := cmd.Validate(); err != nil {
 		return nil, err
 	}
-	if since := fsm.Since(cmd); since > f {
+	if since := fsm.MinFormat(cmd); since > f {
 		return nil, fmt.Errorf("%T needs level %d, the cluster has %d: %w", cmd, since, f, ErrLevel)
 	}
 	encoded := f.Encode(cmd)

@@ -140,7 +140,7 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 		}
 		// NB: the batch is closed before the clock is read, so the stamp is later
 		// than the sending of everything in it.
-		entry := batch.Seal(stamp(), p.id)
+		entry := batch.Finish(stamp(), p.id)
 		taken := len(calls) > 0
 		if mutant.Active(mutant.AckEarly) {
 			calls = p.ackEarly(entry, calls)

@@ -83,7 +83,7 @@ func newProposing(t testing.TB, n int, setup func(*rafttest.Node, *ProposerConfi
 		t.Fatal(err)
 	}
 	mem.Elect(t, 0)
-	nodes[0].must(t, fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings()})
+	nodes[0].must(t, fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings()})
 	return nodes
 }
 
@@ -129,7 +129,7 @@ func TestProposeRefuses(t *testing.T) {
 	big := func(bytes int) *fsm.Exchange {
 		x := session("e")
 		for len(fsm.Encode(x)) <= bytes {
-			x.Asks = append(x.Asks, fsm.Ask{Policy: "p", Key: strings.Repeat("k", fsm.MaxKeyLen)})
+			x.Leases = append(x.Leases, fsm.LeaseRequest{Policy: "p", Key: strings.Repeat("k", fsm.MaxKeyLen)})
 		}
 		return x
 	}
@@ -171,8 +171,8 @@ type heldRaft struct {
 func newHeldRaft(t testing.TB) *heldRaft {
 	h := &heldRaft{machine: fsm.New()}
 	var b fsm.Batch
-	b.Add(fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings()})
-	if _, err := h.machine.Apply(1, b.Seal(0, 1), false); err != nil {
+	b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings()})
+	if _, err := h.machine.Apply(1, b.Finish(0, 1), false); err != nil {
 		t.Fatal(err)
 	}
 	return h
@@ -674,7 +674,7 @@ func TestProposeAll(t *testing.T) {
 	n := newProposing(t, 1, func(_ *rafttest.Node, c *ProposerConfig) { c.MaxBytes = 4096 })[0]
 	big := session("big")
 	for len(fsm.Encode(big)) <= 4096 {
-		big.Asks = append(big.Asks, fsm.Ask{Policy: "p", Key: strings.Repeat("k", fsm.MaxKeyLen)})
+		big.Leases = append(big.Leases, fsm.LeaseRequest{Policy: "p", Key: strings.Repeat("k", fsm.MaxKeyLen)})
 	}
 	all := n.ProposeAll(t.Context(), []fsm.Command{session("a"), session(""), big, fsm.Policies{Delete: []string{"none"}}, session("b")}, 0)
 	switch {

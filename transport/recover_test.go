@@ -235,8 +235,8 @@ func TestRestoreBackup(t *testing.T) {
 func TestDamagedBackup(t *testing.T) {
 	m := fsm.New()
 	var first fsm.Batch
-	first.Add(fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{weekly}})
-	if _, err := m.Apply(1, first.Seal(5, 1), false); err != nil {
+	first.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{weekly}})
+	if _, err := m.Apply(1, first.Finish(5, 1), false); err != nil {
 		t.Fatal(err)
 	}
 	var out bytes.Buffer

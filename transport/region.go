@@ -50,7 +50,7 @@ func (n *Node) dropOwnAnchor(ctx context.Context, term uint64) error {
 	}
 	b := fsm.Batch{Format: n.replica.Level(), Term: term}
 	b.Add(fsm.ParentLost{Lost: fsm.LostClockSample})
-	if err := hraft.Await(ctx, n.raft.Apply(b.Seal(n.replica.Clock(), n.proposer.id), barrierTimeout)); err != nil {
+	if err := hraft.Await(ctx, n.raft.Apply(b.Finish(n.replica.Clock(), n.proposer.id), barrierTimeout)); err != nil {
 		return fmt.Errorf("drop the anchor of term %d: %w", term, err)
 	}
 	return nil

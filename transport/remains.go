@@ -159,7 +159,7 @@ func replay(s *store.Store, stopBefore uint64) (*replayed, error) {
 		case err != nil:
 		case l.Type == raft.LogConfiguration:
 			p.conf = raft.DecodeConfiguration(l.Data)
-		case l.Type == raft.LogCommand && i < stopBefore && !fsm.Void(l.Data, l.Term):
+		case l.Type == raft.LogCommand && i < stopBefore && !fsm.IsVoid(l.Data, l.Term):
 			if _, err := applyEntry(p.machine, l, false); err != nil {
 				return nil, err
 			}

@@ -106,7 +106,7 @@ var errVoid = errors.New("leadership was lost and regained before raft took the 
 // Apply implements raft.FSM. Its answer is an fsm.Outcome, errVoid, or another error
 // when the replica has halted.
 func (r *Replica) Apply(l *raft.Log) any {
-	if fsm.Void(l.Data, l.Term) {
+	if fsm.IsVoid(l.Data, l.Term) {
 		r.applied.Advance(l.Index)
 		return errVoid
 	}
@@ -134,8 +134,8 @@ func (r *Replica) Apply(l *raft.Log) any {
 	}
 	r.mu.Unlock()
 	r.clock.Note(out.Now)
-	if a := r.agent.Load(); a != nil && own && len(out.Draws) > 0 {
-		(*a).Drawn(out.Now, out.Draws)
+	if a := r.agent.Load(); a != nil && own && len(out.Demands) > 0 {
+		(*a).Drawn(out.Now, out.Demands)
 	}
 	r.applied.Advance(l.Index)
 	return out
@@ -143,7 +143,7 @@ func (r *Replica) Apply(l *raft.Log) any {
 
 // announce wakes subscribers and starts a digest that is due. mu is held.
 func (r *Replica) announce(out fsm.Outcome) {
-	r.level.Store(uint32(r.machine.Level()))
+	r.level.Store(uint32(r.machine.ClusterVersion()))
 	born := r.machine.ClusterID() != "" && !r.born
 	if born {
 		r.born = true
@@ -167,7 +167,7 @@ func (r *Replica) announce(out fsm.Outcome) {
 		default: // A request that waits for the credits repeats the recall.
 		}
 	}
-	if out.Served {
+	if out.TicketServed {
 		r.wakeServed()
 	}
 	if born || len(out.ChangedPolicies) > 0 || out.AlarmsChanged || out.Audited {
@@ -335,7 +335,7 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 		r.firstAudit.Store(m.Audits(math.MaxUint64-1, nil).Last)
 	}
 	r.machine = m
-	r.level.Store(uint32(m.Level()))
+	r.level.Store(uint32(m.ClusterVersion()))
 	r.born = m.ClusterID() != ""
 	r.clock.Bound(m.Settings().Rates)
 	r.changes = nil

@@ -46,9 +46,9 @@ func persisted(t *testing.T) (*fullDisk, clock.Millis) {
 	const born = 4_000_000_000_000 // beyond every wall clock
 	from, _ := newTestReplica()
 	var b fsm.Batch
-	b.Add(fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings()})
+	b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings()})
 	b.Add(fsm.Policies{Put: []policy.Policy{testPolicy}})
-	if out, ok := from.Apply(&raft.Log{Index: 7, Data: b.Seal(born, 1)}).(fsm.Outcome); !ok || out.Now != born {
+	if out, ok := from.Apply(&raft.Log{Index: 7, Data: b.Finish(born, 1)}).(fsm.Outcome); !ok || out.Now != born {
 		t.Fatalf("applied: %+v", out)
 	}
 	snap, err := from.Snapshot()
@@ -119,18 +119,18 @@ func TestLargeStatesAtLeisure(t *testing.T) {
 		large := testPolicy
 		large.MaxKeys = 4000
 		var b fsm.Batch
-		b.Add(fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{large}})
+		b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{large}})
 		x := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}
 		for i := range large.MaxKeys { // some 100 KiB
-			x.Asks = append(x.Asks, fsm.Ask{Policy: large.Name, Key: fmt.Sprintf("key %d", i), Need: 1, Want: 1})
+			x.Leases = append(x.Leases, fsm.LeaseRequest{Policy: large.Name, Key: fmt.Sprintf("key %d", i), Need: 1, Want: 1})
 		}
 		b.Add(x)
-		r.Apply(&raft.Log{Index: 1, Data: b.Seal(1, 1)})
+		r.Apply(&raft.Log{Index: 1, Data: b.Finish(1, 1)})
 		digest := func(index uint64) (string, time.Duration) {
 			var b fsm.Batch
 			b.Add(fsm.Digest{})
 			begin := time.Now()
-			r.Apply(&raft.Log{Index: index, Data: b.Seal(1, 1)})
+			r.Apply(&raft.Log{Index: index, Data: b.Finish(1, 1)})
 			r.Close()
 			d, _ := r.DigestAt(index)
 			return d, time.Since(begin)

@@ -307,7 +307,7 @@ func (n *testNode) entries() (all []fsm.Entry) {
 		if err := n.stores.Log.GetLog(i, &l); err != nil {
 			t.Fatalf("entry %d: %v", i, err)
 		}
-		if l.Type != raft.LogCommand || fsm.Void(l.Data, l.Term) {
+		if l.Type != raft.LogCommand || fsm.IsVoid(l.Data, l.Term) {
 			continue
 		}
 		e, err := fsm.Decode(l.Data)
@@ -333,7 +333,7 @@ func (n *testNode) rewrite(change func(fsm.Command) fsm.Command) {
 		if err := n.stores.Log.GetLog(i, &l); err != nil {
 			t.Fatalf("entry %d: %v", i, err)
 		}
-		if l.Type != raft.LogCommand || fsm.Void(l.Data, l.Term) {
+		if l.Type != raft.LogCommand || fsm.IsVoid(l.Data, l.Term) {
 			continue
 		}
 		e, err := fsm.Decode(l.Data)
@@ -344,7 +344,7 @@ func (n *testNode) rewrite(change func(fsm.Command) fsm.Command) {
 		for _, c := range e.Commands {
 			b.Add(change(c))
 		}
-		if _, err := m.Apply(i, b.Seal(e.Stamp, e.Proposer), false); err != nil {
+		if _, err := m.Apply(i, b.Finish(e.Stamp, e.Proposer), false); err != nil {
 			t.Fatal(err)
 		}
 	}

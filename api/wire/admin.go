@@ -93,8 +93,8 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 	c := &x.Counters
 	e := &tkcoordv1.EscrowStatus{
-		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOut),
-		Minimum: int64(x.OwnReserve), Refused: c.Refused,
+		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOutstanding),
+		Minimum: int64(x.RegionMinimumCredits), Refused: c.Refused,
 		Forwarded: !x.ServedFromEscrow(policy.Check) && !x.ServedFromEscrow(policy.Debit) && !x.LeasedByNodes(),
 	}
 	if x.RegionMinimum > 0 {
@@ -125,7 +125,7 @@ func SettingsFromProto(s *tkcoordv1.ClusterSettings) fsm.Settings {
 	if s == nil {
 		return settings
 	}
-	settings.LongestLease, settings.SessionIdle = clock.Millis(s.MaxLeaseTtlMs), clock.Millis(s.SessionIdleMs)
+	settings.MaxLeaseTTL, settings.SessionIdle = clock.Millis(s.MaxLeaseTtlMs), clock.Millis(s.SessionIdleMs)
 	settings.Rates = clock.Rates{Drift: clock.PPM(s.ClockDriftPpm), Slew: clock.PPM(s.ClockSlewPpm)}
 	settings.MaxAudits = int(cmp.Or(s.AuditRecords, int64(settings.MaxAudits)))
 	settings.MaxAuditBytes = int(cmp.Or(s.AuditBytes, int64(settings.MaxAuditBytes)))

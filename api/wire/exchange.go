@@ -19,29 +19,29 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 	if err := c.CheckID(req.ClusterId); err != nil {
 		return nil, err
 	}
-	if err := c.Recovery.Current(req.Generation); err != nil && !err.Learns {
+	if err := c.Recovery.CheckGeneration(req.Generation); err != nil && !err.Learns {
 		return nil, err // The state machine would not count the usage that the request reports.
 	}
-	if len(req.LeaseRequests) > fsm.MaxAsks {
-		return nil, tooMany("asks", len(req.LeaseRequests), fsm.MaxAsks)
+	if len(req.LeaseRequests) > fsm.MaxLeaseRequests {
+		return nil, tooMany("asks", len(req.LeaseRequests), fsm.MaxLeaseRequests)
 	}
 	if len(req.ConcurrencyReports) > fsm.MaxConcurrencyReports {
 		return nil, tooMany("uses", len(req.ConcurrencyReports), fsm.MaxConcurrencyReports)
 	}
 	cmd := &fsm.Exchange{
 		EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq,
-		Generation: req.Generation, Asks: make([]fsm.Ask, 0, len(req.LeaseRequests)), Uses: validConcurrencyReports(req.ConcurrencyReports),
+		Generation: req.Generation, Leases: make([]fsm.LeaseRequest, 0, len(req.LeaseRequests)), ConcurrencyReports: validConcurrencyReports(req.ConcurrencyReports),
 	}
 	for _, a := range req.LeaseRequests {
 		if request := leaseRequestFromProto(a); request.Validate() == nil {
-			cmd.Asks = append(cmd.Asks, request)
+			cmd.Leases = append(cmd.Leases, request)
 		}
 	}
 	return cmd, nil
 }
 
-func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.Ask {
-	return fsm.Ask{
+func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.LeaseRequest {
+	return fsm.LeaseRequest{
 		Policy: a.GetPolicy(), Key: a.GetKey(), Window: clock.Millis(a.GetWindowStartMs()),
 		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
 		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
@@ -58,7 +58,7 @@ func ExchangeResponse(req *tkcoordv1.ExchangeRequest, a Applied, c Cluster) *tkc
 		Generation: c.Recovery.Generation, PolicyVersion: c.PolicyVersion, DriftPpm: uint32(c.Rates.Drift), SlewPpm: uint32(c.Rates.Slew),
 		WaitedMs: uint32(a.Waited.Milliseconds()), Shares: sharesFor(req.ConcurrencyReports, a.Shares),
 	}
-	results, complete := a.Answers, len(a.Answers) == len(req.LeaseRequests)
+	results, complete := a.Leases, len(a.Leases) == len(req.LeaseRequests)
 	for i, request := range req.LeaseRequests {
 		if !complete {
 			request := leaseRequestFromProto(request)
@@ -72,15 +72,15 @@ func ExchangeResponse(req *tkcoordv1.ExchangeRequest, a Applied, c Cluster) *tkc
 	return res
 }
 
-func leaseResponseToProto(a *fsm.Answer) *tkcoordv1.LeaseResponse {
+func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 	if a.Err != nil {
 		return &tkcoordv1.LeaseResponse{Problem: problemToProto(a.Err)}
 	}
 	return &tkcoordv1.LeaseResponse{
 		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted),
-		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Available: int64(a.Left), RetryAfterMs: int64(a.Retry), WindowMs: int64(a.Length),
+		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Available: int64(a.Left), RetryAfterMs: int64(a.RetryAfter), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: batchToProto(a.Tier),
-		TenantShare: int64(a.Part), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.Clock), Shortfall: problemToProto(a.Rest),
+		TenantShare: int64(a.TenantShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock), Shortfall: problemToProto(a.ParentErr),
 	}
 }
 

@@ -19,13 +19,13 @@ import (
 // parent, "" for any.
 func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchangeRequest {
 	w := &tkcoordv1.ExchangeRequest{Incarnation: x.Incarnation, Session: uint64(x.Session), Seq: x.Seq, Generation: x.Generation}
-	for _, a := range x.Asks {
+	for _, a := range x.Leases {
 		w.LeaseRequests = append(w.LeaseRequests, &tkcoordv1.LeaseRequest{
 			Policy: a.Policy, Key: a.Key, WindowStartMs: int64(a.Window), Used: int64(a.Used), Returned: int64(a.Returned),
 			Need: int64(a.Need), Want: int64(a.Want), ExpectedDemand: int64(a.Expect),
 		})
 	}
-	for _, u := range x.Uses {
+	for _, u := range x.ConcurrencyReports {
 		w.ConcurrencyReports = append(w.ConcurrencyReports, &tkcoordv1.ConcurrencyReport{
 			Policy: u.Policy, Key: u.Key, Applied: uint64(u.Applied), InUse: u.InUse, Want: u.Want, Waiting: u.Waiting,
 			Leave: u.Leave, UsesPermits: u.UsesSlots, Estimate: u.Estimate, RttMs: int64(u.RTT), Dropped: u.Dropped,
@@ -96,7 +96,7 @@ func localReportFromProto(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
 
 // RegionExchangeResponse returns the response to a region whose command was applied.
 func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c Cluster) *tkcoordv1.RegionExchangeResponse {
-	n, root := a.News, &a.News.Root
+	n, root := a.ParentStatus, &a.ParentStatus.Root
 	res := &tkcoordv1.RegionExchangeResponse{
 		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, ParentUnreachable: n.Unreachable,
 		Root: &tkcoordv1.RootClock{
@@ -123,28 +123,28 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 // needs it. It checks nothing.
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
-	r := &fsm.Result{Own: fsm.Own{News: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(), Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(),
+	r := &fsm.Result{ResultDetails: fsm.ResultDetails{ParentStatus: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(), Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(),
 		Root: region.RootClock{
 			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetRootStampMs()), Latest: clock.Millis(root.GetLatestMs()),
 			SteppedAt:     clock.Millis(root.GetSteppedAtMs()),
 			PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
 		}}}}
 	for _, h := range res.GetMinimumUpdates() {
-		r.News.MinimumUpdates = append(r.News.MinimumUpdates, region.MinimumUpdate{
+		r.ParentStatus.MinimumUpdates = append(r.ParentStatus.MinimumUpdates, region.MinimumUpdate{
 			Policy:      h.Policy,
 			MinimumSize: region.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)},
 		})
 	}
 	for _, a := range x.GetLeaseResponses() {
-		r.Answers = append(r.Answers, fsm.Answer{
-			Err: problemFromProto(a.Problem), Rest: problemFromProto(a.Shortfall), Window: escrow.Window{
+		r.Leases = append(r.Leases, fsm.LeaseResponse{
+			Err: problemFromProto(a.Problem), ParentErr: problemFromProto(a.Shortfall), Window: escrow.Window{
 				Start: clock.Millis(a.WindowStartMs),
 				End:   clock.Millis(a.WindowEndMs),
 			},
 			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Available),
-			Retry:   clock.Millis(a.RetryAfterMs),
-			Outlook: escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders, Refusals: a.Refusals},
-			Part:    escrow.Credits(a.TenantShare), Headroom: escrow.Credits(a.TenantAvailable), Clock: clock.Millis(a.ClockMs),
+			RetryAfter:  clock.Millis(a.RetryAfterMs),
+			Outlook:     escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders, Refusals: a.Refusals},
+			TenantShare: escrow.Credits(a.TenantShare), Headroom: escrow.Credits(a.TenantAvailable), RootClock: clock.Millis(a.ClockMs),
 		})
 	}
 	for _, s := range x.GetShares() {

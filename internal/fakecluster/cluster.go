@@ -59,7 +59,7 @@ func New(cfg Config) (*Cluster, error) {
 		c.clock = WallClock
 	}
 	if cfg.ID != "" {
-		if err := c.Commit(fsm.Genesis{ClusterID: cfg.ID, Settings: cmp.Or(cfg.Settings, fsm.DefaultSettings())}); err != nil {
+		if err := c.Commit(fsm.Bootstrap{ClusterID: cfg.ID, Settings: cmp.Or(cfg.Settings, fsm.DefaultSettings())}); err != nil {
 			return nil, fmt.Errorf("bootstrap: %w", err)
 		}
 	}
@@ -117,13 +117,13 @@ func (c *Cluster) Apply(cmd fsm.Command) (wire.Applied, error) {
 		return wire.Applied{}, err
 	}
 	return c.appendEntry(func() (uint64, []byte, error) {
-		batch := fsm.Batch{Term: c.term, Format: max(c.machine.Level(), fsm.OldestFormat)}
+		batch := fsm.Batch{Term: c.term, Format: max(c.machine.ClusterVersion(), fsm.OldestFormat)}
 		encoded := batch.Format.Encode(cmd)
 		if len(encoded) > fsm.MaxEntryBytes {
 			return 0, nil, wire.Error(codes.InvalidArgument, "the command does not fit into a log entry", reason.TooLarge, nil)
 		}
 		batch.AddEncoded(encoded)
-		return c.machine.Index() + 1, batch.Seal(c.clock(), 1), nil
+		return c.machine.Index() + 1, batch.Finish(c.clock(), 1), nil
 	})
 }
 

@@ -140,5 +140,5 @@ func idempotent(cmd fsm.Command, policy, key string) fsm.Command {
 		return cmd
 	}
 	sum := sha256.Sum256(fmt.Appendf(nil, "%T %q %q", cmd, policy, key))
-	return &fsm.Once{ID: fsm.OnceID(sum[:]), Do: cmd}
+	return &fsm.Idempotent{Key: fsm.IdempotencyKey(sum[:]), Command: cmd}
 }

@@ -34,7 +34,7 @@ func FromFile(t TB, file string) *Cluster {
 	c.ApplyFile(t, file)
 	c.SetLatency(time.Millisecond)
 	c.Subscribe(func(_ []byte, out *fsm.Outcome) {
-		for _, a := range out.Results[0].Answers {
+		for _, a := range out.Results[0].Leases {
 			if a.Err != nil && !errors.Is(a.Err, fsm.ErrUnknownPolicy) {
 				t.Error(a.Err)
 			}

@@ -51,7 +51,7 @@ func drawSwarm(r *rand.Rand) swarm {
 	s := swarm{settings: fsm.DefaultSettings()}
 	s.settings.Rates.Drift = pick(r, clock.PPM(500), 5000, 20_000)
 	s.settings.Rates.Slew = pick(r, clock.PPM(500), 5000, 20_000)
-	s.settings.LongestLease = pick(r, clock.Millis(1000), 3000, 10_000)
+	s.settings.MaxLeaseTTL = pick(r, clock.Millis(1000), 3000, 10_000)
 	s.settings.SessionIdle = pick(r, clock.Millis(20_000), 60_000, 600_000)
 
 	for _, f := range allFaults {

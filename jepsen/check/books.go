@@ -67,7 +67,7 @@ type effect struct {
 
 // settle enters one answer. repeated says that the same request was settled
 // before.
-func (b *books) settle(e *effect, a *fsm.Ask, ans *fsm.Answer, repeated bool) {
+func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, repeated bool) {
 	if ans.Err != nil {
 		return
 	}
@@ -179,7 +179,7 @@ func aRepeat(repeated bool) string {
 }
 
 // deadline checks the window of an answer and how long its holder may spend.
-func (b *books) deadline(ans *fsm.Answer, e *effect, at Problem) {
+func (b *books) deadline(ans *fsm.LeaseResponse, e *effect, at Problem) {
 	if !ans.Window.Contains(e.now) {
 		b.clock.add(at, "the answer at %d is about window %v", e.now, ans.Window)
 	}
@@ -190,7 +190,7 @@ func (b *books) deadline(ans *fsm.Answer, e *effect, at Problem) {
 }
 
 // begin opens the window that an answer is about, after the one before.
-func (b *books) begin(budget history.Budget, before *Window, ans *fsm.Answer, e *effect, at Problem) *Window {
+func (b *books) begin(budget history.Budget, before *Window, ans *fsm.LeaseResponse, e *effect, at Problem) *Window {
 	if before != nil { // otherwise end would have closed it
 		b.clock.add(at, "window %v at %d begins before the one of [%d, %d) has ended", ans.Window, e.now, before.Start, before.End)
 		b.closed = append(b.closed, before)
@@ -213,7 +213,7 @@ func (b *books) enter(w *Window) {
 }
 
 // audit checks an answer against the window as it is after it. out is what is gone of the budget.
-func (b *books) audit(w *Window, ans *fsm.Answer, out, need escrow.Credits, at Problem) {
+func (b *books) audit(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credits, at Problem) {
 	if limit, known := b.limits[w.Policy]; known && limit != ans.Limit {
 		b.conserve.add(at, "the answer says that the limit is %d, it is %d", ans.Limit, limit)
 	}
@@ -228,8 +228,8 @@ func (b *books) audit(w *Window, ans *fsm.Answer, out, need escrow.Credits, at P
 	if out > ans.Limit && w.Out() > 0 && ans.TTL > 0 {
 		b.clock.add(at, "a lease is prolonged by %d ms while %d are out of %d", ans.TTL, out, ans.Limit)
 	}
-	if refused := ans.Granted < need; refused != (ans.Retry > 0) {
-		b.conserve.add(at, "a grant of %d for a need of %d is answered with retry after %d ms", ans.Granted, need, ans.Retry)
+	if refused := ans.Granted < need; refused != (ans.RetryAfter > 0) {
+		b.conserve.add(at, "a grant of %d for a need of %d is answered with retry after %d ms", ans.Granted, need, ans.RetryAfter)
 	}
 }
 

@@ -110,8 +110,8 @@ func effectOf(all []*effect, r *history.Reply, taken map[*effect]bool) *effect {
 }
 
 func answeredAlike(e *effect, r *history.Reply) bool {
-	for i := range e.result.Answers {
-		if i < len(r.Answers) && r.Answers[i].Problem == "" && r.Answers[i] != answerOf(&e.result.Answers[i]) {
+	for i := range e.result.Leases {
+		if i < len(r.Answers) && r.Answers[i].Problem == "" && r.Answers[i] != answerOf(&e.result.Leases[i]) {
 			return false
 		}
 	}

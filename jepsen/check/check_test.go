@@ -17,8 +17,8 @@ var (
 	cell = history.Budget{Policy: "cell", Key: "a"}
 )
 
-func ask(b history.Budget, window escrow.Millis, used, returned, need, want escrow.Credits) fsm.Ask {
-	return fsm.Ask{Policy: b.Policy, Key: b.Key, Window: window, Used: used, Returned: returned, Need: need, Want: want}
+func ask(b history.Budget, window escrow.Millis, used, returned, need, want escrow.Credits) fsm.LeaseRequest {
+	return fsm.LeaseRequest{Policy: b.Policy, Key: b.Key, Window: window, Used: used, Returned: returned, Need: need, Want: want}
 }
 
 // A play is the run that most tests are made of: two edges that spend from one

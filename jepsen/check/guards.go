@@ -53,7 +53,7 @@ func (b *guardBook) share(policy string) {
 
 // reported takes the uses of an exchange.
 func (b *guardBook) reported(e *effect) {
-	for i, u := range e.cmd.Uses {
+	for i, u := range e.cmd.ConcurrencyReports {
 		id, a := sharerID{u.Policy, u.Key, e.result.Session}, &e.result.Shares[i]
 		b.share(u.Policy)
 		if a.Err != nil {

@@ -11,7 +11,7 @@ func conservation(x *Case, p *problems) {
 	asks := 0
 	for _, all := range x.Story.Effects {
 		for _, e := range all {
-			asks += len(e.cmd.Asks)
+			asks += len(e.cmd.Leases)
 		}
 	}
 	p.stat("entries", "%d", len(x.Story.Steps))
@@ -71,14 +71,14 @@ func place(o *history.Op) Problem {
 func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 	c := x.History.Client(o.Client)
 	at := place(o)
-	if len(o.Exchange.Asks) != len(e.cmd.Asks) {
-		p.add(at, "%d asks were sent, entry %d has %d", len(o.Exchange.Asks), e.index, len(e.cmd.Asks))
+	if len(o.Exchange.Asks) != len(e.cmd.Leases) {
+		p.add(at, "%d asks were sent, entry %d has %d", len(o.Exchange.Asks), e.index, len(e.cmd.Leases))
 		return
 	}
-	for i := range e.cmd.Asks {
+	for i := range e.cmd.Leases {
 		sent := o.Exchange.Asks[i]
 		b := c.Budget(sent.Key)
-		want := fsm.Ask{
+		want := fsm.LeaseRequest{
 			Policy:   b.Policy,
 			Key:      b.Key,
 			Window:   sent.Window,
@@ -88,8 +88,8 @@ func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 			Want:     sent.Want,
 			Expect:   sent.Expect,
 		}
-		if e.cmd.Asks[i] != want {
-			p.add(at, "ask %d was sent as %+v, entry %d has %+v", i, want, e.index, e.cmd.Asks[i])
+		if e.cmd.Leases[i] != want {
+			p.add(at, "ask %d was sent as %+v, entry %d has %+v", i, want, e.index, e.cmd.Leases[i])
 		}
 	}
 	if o.Outcome != history.OK {
@@ -102,8 +102,8 @@ func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 	if r.Session != uint64(e.result.Session) {
 		p.add(at, "the reply is for session %d, entry %d is of %d", r.Session, e.index, e.result.Session)
 	}
-	for i := range e.result.Answers {
-		got, want := r.Answers[i], answerOf(&e.result.Answers[i])
+	for i := range e.result.Leases {
+		got, want := r.Answers[i], answerOf(&e.result.Leases[i])
 		if refused := want.Problem != ""; refused != (got.Problem != "") || !refused && got != want {
 			p.add(at, "ask %d was answered %+v, entry %d grants %+v", i, got, e.index, want)
 		}
@@ -112,12 +112,12 @@ func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 
 // answerOf puts an answer of the state machine into the words of the wire. The
 // reasons of problems have other names there.
-func answerOf(a *fsm.Answer) history.Answer {
+func answerOf(a *fsm.LeaseResponse) history.Answer {
 	if a.Err != nil {
 		return history.Answer{Problem: a.Err.Error()}
 	}
 	return history.Answer{
-		Start: a.Window.Start, End: a.Window.End, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left, Retry: a.Retry,
+		Start: a.Window.Start, End: a.Window.End, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left, Retry: a.RetryAfter,
 	}
 }
 

@@ -48,10 +48,10 @@ func (x *Case) linearCells() map[WindowID][]porcupine.Operation {
 		ask := o.Exchange.Asks[0]
 		b := x.History.Client(o.Client).Budget(ask.Key)
 		e := x.effectOf[o]
-		if e == nil || e.result.Answers[0].Err != nil || !slices.Contains(x.Linear, b.Policy) {
+		if e == nil || e.result.Leases[0].Err != nil || !slices.Contains(x.Linear, b.Policy) {
 			continue
 		}
-		id := WindowID{b, e.result.Answers[0].Window.Start, x.Story.life(e.index)}
+		id := WindowID{b, e.result.Leases[0].Window.Start, x.Story.life(e.index)}
 		if w := x.Story.Windows[id]; w != nil && (w.Loaded || w.Partial) || x.Story.books.sealed[id] {
 			continue // part of its operations lie in a gap of the log, or were refused after a recovery
 		}
@@ -94,7 +94,7 @@ func (x *Case) knownBy() func(index uint64) history.Time {
 // linearize puts an ask into terms of the window that its answer is about. The
 // client's own answer counts where there is one.
 func linearize(cell WindowID, ask history.Ask, o *history.Op, e *effect) (linearOp, linearAnswer) {
-	a := answerOf(&e.result.Answers[0])
+	a := answerOf(&e.result.Leases[0])
 	if o.Outcome == history.OK {
 		a = o.Reply.Answers[0]
 	}

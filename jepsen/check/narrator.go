@@ -101,7 +101,7 @@ func (n *narrator) jump(gap raftlog.Gap, s raftlog.Snapshot) bool {
 func (n *narrator) entry(e *raftlog.Entry) bool {
 	n.compareSnapshots(e.Index)
 	n.Last = e.Index
-	if !e.Command() || fsm.Void(e.Data, e.Term) {
+	if !e.Command() || fsm.IsVoid(e.Data, e.Term) {
 		return true
 	}
 	at := Problem{At: n.wall.At(e.Wall), Index: e.Index}
@@ -153,9 +153,9 @@ func (n *narrator) entry(e *raftlog.Entry) bool {
 
 func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
 	switch c := c.(type) {
-	case fsm.Genesis:
+	case fsm.Bootstrap:
 		n.Settings = n.machine.Settings()
-		n.books.longest = n.Settings.LongestLease
+		n.books.longest = n.Settings.MaxLeaseTTL
 		n.command(fsm.Step{To: c.At}, fsm.Result{}, at)
 		n.command(fsm.Policies{Put: c.Policies}, res, at)
 	case fsm.Step:
@@ -198,11 +198,11 @@ func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
 			n.command(c.Command, res, at)
 		}
 	case fsm.ChangeRegion: // the harness only adds regions, which changes no budget
-	case fsm.Raise: // changes no budget
+	case fsm.RaiseClusterVersion: // changes no budget
 	case fsm.Acquire, fsm.ReleaseTicket: // judged by what holders say, see publicSlots
-	case *fsm.Once:
+	case *fsm.Idempotent:
 		if res.First == nil { // else it was done before
-			n.command(c.Do, res, at)
+			n.command(c.Command, res, at)
 		}
 	default:
 		n.public(&publicEffect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res}, at)
@@ -221,12 +221,12 @@ func (n *narrator) exchange(e *effect) {
 	}
 	n.EdgeOf[e.result.Session] = e.cmd.EdgeID
 	n.books.guards.reported(e)
-	if len(e.result.Answers) != len(e.cmd.Asks) {
-		n.replay.add(Problem{At: e.at, Index: e.index}, "%d answers to %d asks", len(e.result.Answers), len(e.cmd.Asks))
+	if len(e.result.Leases) != len(e.cmd.Leases) {
+		n.replay.add(Problem{At: e.at, Index: e.index}, "%d answers to %d asks", len(e.result.Leases), len(e.cmd.Leases))
 		return
 	}
-	for i := range e.cmd.Asks {
-		a, ans := &e.cmd.Asks[i], &e.result.Answers[i]
+	for i := range e.cmd.Leases {
+		a, ans := &e.cmd.Leases[i], &e.result.Leases[i]
 		n.named(a.Policy, a.Key, ans.Window)
 		if !n.machine.Inherits(a.Policy) {
 			n.books.settle(e, a, ans, repeated)
@@ -250,7 +250,7 @@ func (n *narrator) visit(now bool, at Problem) {
 func (n *narrator) outstanding() (out escrow.Credits) {
 	_, all := n.machine.Policies()
 	for i := range all {
-		out += all[i].Counters.LiveOut
+		out += all[i].Counters.LiveOutstanding
 	}
 	return out
 }

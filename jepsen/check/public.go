@@ -55,7 +55,7 @@ func (n *narrator) peek(index uint64) {
 
 // public takes a command of the public contract.
 func (n *narrator) public(e *publicEffect, at Problem) {
-	if e.result.Err != nil || e.result.Crossing {
+	if e.result.Err != nil || e.result.ForwardToRoot {
 		return
 	}
 	n.Public = append(n.Public, e)

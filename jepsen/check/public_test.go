@@ -87,9 +87,9 @@ func (s *stage) insist(name, policy string, tokens int64) {
 			Method: history.Debit, Policy: policy, Keys: []string{"a"}, Amount: tokens, Once: "x",
 		}}}
 	s.at += ms
-	first := s.entry(&fsm.Once{ID: fsm.OnceID{1}, Do: commandOf(o.Public)})
+	first := s.entry(&fsm.Idempotent{Key: fsm.IdempotencyKey{1}, Command: commandOf(o.Public)})
 	s.at += ms
-	again := s.entry(&fsm.Once{ID: fsm.OnceID{1}, Do: commandOf(o.Public)})
+	again := s.entry(&fsm.Idempotent{Key: fsm.IdempotencyKey{1}, Command: commandOf(o.Public)})
 	r := replyOf(&publicEffect{result: again.Results[0]})
 	r.Index, r.Clock, r.Decisions = first.Index, first.Now, slices.Clone(r.Decisions)
 	s.at += ms
@@ -159,11 +159,11 @@ func newPublicPlay(t testing.TB) *publicPlay {
 	p.insist("insists", "other", 5)
 
 	out := p.entry(&fsm.Exchange{
-		EdgeID: "node:n1", Incarnation: 7, Seq: 1, Asks: []fsm.Ask{{Policy: "leased", Key: "a", Need: 3, Want: 8}},
+		EdgeID: "node:n1", Incarnation: 7, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Need: 3, Want: 8}},
 	})
-	p.end = int64(out.Results[0].Answers[0].Window.End)
+	p.end = int64(out.Results[0].Leases[0].Window.End)
 	p.entry(&fsm.Check{Policy: "paced", Keys: []string{"a"}, Cost: 4})
-	granted := int64(out.Results[0].Answers[0].Granted)
+	granted := int64(out.Results[0].Leases[0].Granted)
 	p.local("leased", 3, strategy.Decision{Allowed: true, Limit: 20, ResetAt: p.end})
 	p.local("leased", granted-3, strategy.Decision{Allowed: true, Limit: 20, ResetAt: p.end})
 	p.local("paced", 4, strategy.Decision{Allowed: true, Limit: 5, ResetAt: p.end})
@@ -212,9 +212,9 @@ func TestNodesInAGap(t *testing.T) {
 			var granted int64
 			for life := range uint64(2) {
 				out := p.entry(&fsm.Exchange{
-					EdgeID: "node:n2", Incarnation: life + 1, Seq: 1, Asks: []fsm.Ask{{Policy: "leased", Key: "a", Need: 4, Want: 4}},
+					EdgeID: "node:n2", Incarnation: life + 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Need: 4, Want: 4}},
 				})
-				a := &out.Results[0].Answers[0]
+				a := &out.Results[0].Leases[0]
 				granted, p.end = granted+int64(a.Granted), int64(a.Window.End)
 			}
 			s := saveSnapshot(t, p.machine, p.index)
@@ -282,7 +282,7 @@ func TestBadPublicRuns(t *testing.T) {
 			a.Other = &other
 		}, []string{"P1 decided"}, "under the same idempotency key"},
 		{"a key that is forgotten", func(p *publicPlay) {
-			p.entry(&fsm.Once{ID: fsm.OnceID{2}, Do: &fsm.Debit{Policy: "other", Key: "a", Tokens: 5}})
+			p.entry(&fsm.Idempotent{Key: fsm.IdempotencyKey{2}, Command: &fsm.Debit{Policy: "other", Key: "a", Tokens: 5}})
 		}, []string{"P1 decided"}, "refused or never sent"},
 		{"an effect before its call", func(p *publicPlay) {
 			p.entry(&fsm.Debit{Policy: "meter", Key: "z", Tokens: 1})
@@ -388,9 +388,9 @@ func TestStepEndsWhatNobodyHolds(t *testing.T) {
 	p.call("more", history.Check, "hot", 10, "n")
 	lease := p.call("more", history.Admit, "narrow", 0, "x").Answer.Lease
 	to, stepped := p.clock()+60_000, p.at
-	take := &fsm.Exchange{EdgeID: "node:n1", Incarnation: 7, Seq: 2, Asks: []fsm.Ask{{Policy: "hot", Key: "n", Need: 95, Want: 95}}}
-	if out := p.entry(fsm.Step{To: to}, take); out.Results[1].Answers[0].Granted != 95 {
-		t.Fatalf("the new window grants %+v", out.Results[1].Answers[0])
+	take := &fsm.Exchange{EdgeID: "node:n1", Incarnation: 7, Seq: 2, Leases: []fsm.LeaseRequest{{Policy: "hot", Key: "n", Need: 95, Want: 95}}}
+	if out := p.entry(fsm.Step{To: to}, take); out.Results[1].Leases[0].Granted != 95 {
+		t.Fatalf("the new window grants %+v", out.Results[1].Leases[0])
 	}
 	p.epoch += 60_000
 	if r := p.call("more", history.Heartbeat, "", 0, lease).Answer; len(r.Live) != 1 {
@@ -513,7 +513,7 @@ func TestStrictBooks(t *testing.T) {
 				case l.lease != nil:
 					l.lease.settle(b, e.index)
 				case l.wants > 0:
-					e.cmd, e.result = &fsm.Reserve{Policy: "p", Key: "a", Wants: l.wants}, fsm.Result{Own: fsm.Own{Reserved: &l.r}}
+					e.cmd, e.result = &fsm.Reserve{Policy: "p", Key: "a", Wants: l.wants}, fsm.Result{ResultDetails: fsm.ResultDetails{Reserved: &l.r}}
 					b.public(e, Problem{})
 				default:
 					e.cmd, e.result = &fsm.Check{Policy: "p", Keys: []string{"a"}, Cost: int64(l.cost)},
@@ -551,8 +551,8 @@ func TestLentTokensBook(t *testing.T) {
 		b.policies(&fsm.Policies{Put: []policy.Policy{p}}, 0)
 		lend := func(holder escrow.HolderID, granted, left escrow.Credits) {
 			e := &effect{now: 100, cmd: &fsm.Exchange{EdgeID: "e"}, result: fsm.Result{Session: holder}}
-			a := fsm.Answer{Window: escrow.Window{End: 1000}, Granted: granted, TTL: 899, Limit: 10, Left: left}
-			b.settle(e, &fsm.Ask{Policy: "p", Key: "a", Need: 1, Want: 4}, &a, false)
+			a := fsm.LeaseResponse{Window: escrow.Window{End: 1000}, Granted: granted, TTL: 899, Limit: 10, Left: left}
+			b.settle(e, &fsm.LeaseRequest{Policy: "p", Key: "a", Need: 1, Want: 4}, &a, false)
 		}
 		debit := func(tokens, remaining int64) {
 			d := strategy.Decision{Allowed: true, Limit: 10, Remaining: remaining, ResetAt: 1000}

@@ -98,8 +98,8 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 	}
 	for _, all := range x.Story.Effects {
 		for _, e := range all {
-			for i := range e.cmd.Asks {
-				shared[e.cmd.Asks[i].Policy] = true
+			for i := range e.cmd.Leases {
+				shared[e.cmd.Leases[i].Policy] = true
 			}
 		}
 	}

@@ -99,7 +99,7 @@ func (x *Case) overRecovery(calls []*history.Op, e *publicEffect, latest history
 func renew(m, as *fsm.Machine, last uint64) error {
 	c := fsm.Recover{Generation: as.Generation(), To: as.Now()}
 	as.Audits(0, func(a *fsm.AuditRecord) bool {
-		c.Asked = a.AuditNote // the last one
+		c.AuditNote = a.AuditNote // the last one
 		return true
 	})
 	index, entry := m.RecoveryEntry(c)

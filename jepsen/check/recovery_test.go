@@ -33,7 +33,7 @@ func (s *stage) recover(from raftlog.Snapshot) {
 	began := s.at
 	s.pass(20 * time.Millisecond)
 	index, entry := m.RecoveryEntry(fsm.Recover{
-		Generation: m.NextGeneration(s.clock()), To: s.clock(), Asked: fsm.AuditNote{What: "snapshot restore"},
+		Generation: m.NextGeneration(s.clock()), To: s.clock(), AuditNote: fsm.AuditNote{What: "snapshot restore"},
 	})
 	if _, err := m.Apply(max(index, s.index+1), entry, true); err != nil {
 		s.Fatal(err)

@@ -37,8 +37,8 @@ func publicShares(x *Case, p *problems) {
 	lent := make(map[string]bool)
 	for _, all := range x.Story.Effects {
 		for _, e := range all {
-			for i := range e.cmd.Asks {
-				lent[e.cmd.Asks[i].Policy] = true
+			for i := range e.cmd.Leases {
+				lent[e.cmd.Leases[i].Policy] = true
 			}
 		}
 	}

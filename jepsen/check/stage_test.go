@@ -52,7 +52,7 @@ func newStage(t testing.TB, policies ...policy.Policy) *stage {
 	n.Exchanges, n.WarmRate, n.Admissions, n.Windows, n.Linear = 5, 1, 5, 1, 3
 	s.meta.Phases.Boot = s.at
 	settings := fsm.DefaultSettings()
-	s.entry(fsm.Genesis{ClusterID: "c", Settings: settings})
+	s.entry(fsm.Bootstrap{ClusterID: "c", Settings: settings})
 	s.entry(fsm.Step{To: s.clock()})
 	s.entry(fsm.Policies{Put: policies})
 	return s
@@ -77,7 +77,7 @@ func (s *stage) entry(cmds ...fsm.Command) fsm.Outcome {
 		b.Add(c)
 	}
 	s.index++
-	data := b.Seal(s.clock(), 1)
+	data := b.Finish(s.clock(), 1)
 	out, err := s.machine.Apply(s.index, data, true)
 	if err != nil {
 		s.Fatal(err)
@@ -112,14 +112,14 @@ func key(c *history.Client, b history.Budget) int {
 }
 
 // exchange asks and is answered within 3 ms.
-func (s *stage) exchange(name, role string, asks ...fsm.Ask) *history.Op {
+func (s *stage) exchange(name, role string, asks ...fsm.LeaseRequest) *history.Op {
 	s.Helper()
 	s.seq[name]++
 	return s.send(name, role, s.seq[name], asks...)
 }
 
 // send is exchange with a sequence number of its own.
-func (s *stage) send(name, role string, seq uint64, asks ...fsm.Ask) *history.Op {
+func (s *stage) send(name, role string, seq uint64, asks ...fsm.LeaseRequest) *history.Op {
 	s.Helper()
 	c := s.client(name, role)
 	req := &history.Exchange{Edge: name, Incarnation: 7, Session: s.session[name], Seq: seq}
@@ -135,7 +135,7 @@ func (s *stage) send(name, role string, seq uint64, asks ...fsm.Ask) *history.Op
 	}
 	s.at += ms
 	out := s.entry(&fsm.Exchange{
-		EdgeID: "certificate/" + name, Incarnation: 7, Session: escrow.HolderID(s.session[name]), Seq: seq, Asks: asks,
+		EdgeID: "certificate/" + name, Incarnation: 7, Session: escrow.HolderID(s.session[name]), Seq: seq, Leases: asks,
 	})
 	s.at += ms
 	res := out.Results[0]
@@ -145,8 +145,8 @@ func (s *stage) send(name, role string, seq uint64, asks ...fsm.Ask) *history.Op
 	s.session[name] = uint64(res.Session)
 	o.Ended = s.at
 	o.Reply = &history.Reply{Session: uint64(res.Session), Index: out.Index, Clock: out.Now}
-	for i := range res.Answers {
-		o.Reply.Answers = append(o.Reply.Answers, answerOf(&res.Answers[i]))
+	for i := range res.Leases {
+		o.Reply.Answers = append(o.Reply.Answers, answerOf(&res.Leases[i]))
 	}
 	s.at += ms
 	c.Ops = append(c.Ops, o)

@@ -104,7 +104,7 @@ func (s *Story) Describe(index uint64) string {
 			text := fmt.Sprintf("%T %+v", c, c)
 			if x, ok := c.(*fsm.Exchange); ok {
 				text = fmt.Sprintf("exchange of %s, incarnation %x, session %d, seq %d: %+v",
-					x.EdgeID, x.Incarnation, x.Session, x.Seq, x.Asks)
+					x.EdgeID, x.Incarnation, x.Session, x.Seq, x.Leases)
 			}
 			fmt.Fprintln(&b, strings.ToValidUTF8(text[:min(len(text), 500)], ""))
 		}

@@ -84,7 +84,7 @@ func (b *books) callIn(policy string, now clock.Millis) {
 
 // conclude ends a window that was called in, if an ask says that its last credits
 // are spent or come back.
-func (b *books) conclude(w *Window, e *effect, a *fsm.Ask) {
+func (b *books) conclude(w *Window, e *effect, a *fsm.LeaseRequest) {
 	if h, known := w.Holders[e.result.Session]; known && a.Window == w.Start {
 		h.Used, h.Returned = max(h.Used, a.Used), max(h.Returned, a.Returned)
 		w.Holders[e.result.Session] = h
@@ -157,7 +157,7 @@ func (b *books) step(before, to clock.Millis, v *fsm.View, at Problem) {
 // load takes over the policies and windows of a state that was not replayed.
 func (b *books) load(m *fsm.Machine) {
 	before := b.open
-	b.longest, b.open = m.Settings().LongestLease, make(map[history.Budget]*Window)
+	b.longest, b.open = m.Settings().MaxLeaseTTL, make(map[history.Budget]*Window)
 	clear(b.limits)
 	clear(b.policy)
 	_, policies := m.Policies()
@@ -173,8 +173,8 @@ func (b *books) load(m *fsm.Machine) {
 		}
 		w := &Window{
 			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.life}, End: s.Window.End,
-			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, longest: s.Longest, calledIn: s.Longest == 0,
-			Taken: s.Taken, Given: s.Given, Holders: make(map[escrow.HolderID]escrow.Allotment),
+			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, longest: s.MaxLeaseTTL, calledIn: s.MaxLeaseTTL == 0,
+			Taken: s.Taken, Given: s.Untracked, Holders: make(map[escrow.HolderID]escrow.Allotment),
 		}
 		for _, h := range s.Holders {
 			w.Holders[h.Holder] = h.Allotment

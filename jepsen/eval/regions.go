@@ -100,8 +100,8 @@ func (c *country) newRegion(i int) (*region, error) {
 	r := &region{Cluster: o, leader: federation.NewLeader(name, 0, o, func() uint64 { return c.roads.Uint64() | 1 })}
 	o.SetParent(r.leader)
 	o.Subscribe(func(_ []byte, out *fsm.Outcome) {
-		if len(out.Draws) > 0 {
-			r.leader.RecordDemand(out.Now, out.Draws)
+		if len(out.Demands) > 0 {
+			r.leader.RecordDemand(out.Now, out.Demands)
 			c.wake(r, 0)
 		}
 	})
@@ -155,7 +155,7 @@ func (c *country) serve(r *region, q *federation.Request) (hear func()) {
 	res, err := c.owner.RegionExchange(context.Background(), req)
 	must(err)
 	if c.counts() {
-		c.trips, c.asks, c.bytes = c.trips+1, c.asks+len(q.Asks), c.bytes+proto.Size(req)+proto.Size(res)
+		c.trips, c.asks, c.bytes = c.trips+1, c.asks+len(q.Leases), c.bytes+proto.Size(req)+proto.Size(res)
 	}
 	return func() {
 		to, result := wire.RegionExchangeResult(res)

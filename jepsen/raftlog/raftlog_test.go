@@ -147,8 +147,8 @@ func TestArchiveOutlivesReaping(t *testing.T) {
 	data, into := t.TempDir(), filepath.Join(t.TempDir(), "archive")
 	m := fsm.New()
 	var b fsm.Batch
-	b.Add(fsm.Genesis{ClusterID: "c", Settings: fsm.DefaultSettings()})
-	if _, err := m.Apply(4, b.Seal(1000, 1), false); err != nil {
+	b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings()})
+	if _, err := m.Apply(4, b.Finish(1000, 1), false); err != nil {
 		t.Fatal(err)
 	}
 	snap := filepath.Join(data, snapshotsDir, "2-4-1000")

@@ -81,8 +81,8 @@ func (b *books) executed(n *node, e *entry, out fsm.Outcome) {
 		if c.bye != nil {
 			b.hear(c.bye, out.Now)
 		}
-		for j := range out.Results[i].Answers {
-			if a := &out.Results[i].Answers[j]; a.Err == nil {
+		for j := range out.Results[i].Leases {
+			if a := &out.Results[i].Leases[j]; a.Err == nil {
 				b.seen(c.asks[j], a, e)
 			}
 		}
@@ -102,7 +102,7 @@ func (b *books) executed(n *node, e *entry, out fsm.Outcome) {
 
 // seen opens the window that an answer is about, or compares it with what is
 // known.
-func (b *books) seen(id int, a *fsm.Answer, e *entry) {
+func (b *books) seen(id int, a *fsm.LeaseResponse, e *entry) {
 	switch {
 	case a.Granted == 0 && a.Window.Start == b.at:
 		return // sealed, or as good as that

@@ -50,7 +50,7 @@ func (n *node) serveExchange(req *tkcoordv1.ExchangeRequest, c *call) {
 	switch {
 	case err != nil:
 		c.answer(n, outcome{Result: fsm.Result{Err: err}})
-	case len(cmd.Asks) != len(req.LeaseRequests):
+	case len(cmd.Leases) != len(req.LeaseRequests):
 		n.w.fail("%s asks for something that is out of range: %v", req.EdgeId, req.LeaseRequests)
 	default:
 		c.command = fsm.Encode(cmd)
@@ -106,7 +106,7 @@ func (e *edge) receiveResponse(x *exchange, o *outcome) {
 	if w.opt.Broken.ReadAfterReply {
 		x.sentAt = w.reading(&e.mono)
 	}
-	w.note("answer", e.id, int64(o.index), int64(o.Session), int64(len(o.Answers)))
+	w.note("answer", e.id, int64(o.index), int64(o.Session), int64(len(o.Leases)))
 	if err := e.steps.Complete(x.sentAt, res, nil); err != nil {
 		if possible {
 			w.fail("edge %d: an honest response was rejected: %v", e.id, err)

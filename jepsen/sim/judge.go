@@ -34,7 +34,7 @@ func (b *books) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) {
 // them if their entry also stepped the clock past the end of a window.
 func (w *world) checkAnswers(e *edge, x *exchange, o *outcome) (possible bool) {
 	possible = true
-	for i, a := range o.Answers {
+	for i, a := range o.Leases {
 		if a.Err != nil {
 			if !errors.Is(a.Err, fsm.ErrUnknownPolicy) {
 				w.fail("edge %d: an honest ask was refused: %v", e.id, a.Err)
@@ -80,7 +80,7 @@ func (b *books) digest(n *node, index uint64) {
 // sound checks the state of a node.
 func (b *books) sound(n *node) error {
 	if b.learnt {
-		return n.machine.Consistent()
+		return n.machine.CheckConsistency()
 	}
 	return n.machine.Check()
 }

@@ -64,7 +64,7 @@ func (n *node) lead() {
 func (n *node) found() {
 	if n.machine.ClusterID() == "" {
 		n.propose(&call{
-			command: fsm.Encode(fsm.Genesis{ClusterID: "sim", Settings: n.w.cfg.Settings, At: n.wallClock(), Policies: n.w.cfg.policies}),
+			command: fsm.Encode(fsm.Bootstrap{ClusterID: "sim", Settings: n.w.cfg.Settings, At: n.wallClock(), Policies: n.w.cfg.policies}),
 		})
 	}
 }
@@ -125,7 +125,7 @@ func (n *node) seal(count int) {
 	n.stamps = max(n.stamps, e.stamp)
 	e.stamp = n.stamps
 	w.books.newestClock = max(w.books.newestClock, e.stamp)
-	e.data = n.batch.Seal(e.stamp, n.proposer.id)
+	e.data = n.batch.Finish(e.stamp, n.proposer.id)
 	n.spoke = w.now
 	n.flying = append(n.flying, e)
 	n.append(e)

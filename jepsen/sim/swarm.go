@@ -61,7 +61,7 @@ func drawSwarm(r *rand.Rand, edges int) swarm {
 	s := swarm{Settings: fsm.DefaultSettings()}
 	s.Rates.Drift = pick(r, clock.PPM(500), 500, 5000, 20_000)
 	s.Rates.Slew = pick(r, clock.PPM(500), 500, 5000, 20_000)
-	s.LongestLease = pick(r, clock.Millis(2000), 5000, 10_000, 30_000)
+	s.MaxLeaseTTL = pick(r, clock.Millis(2000), 5000, 10_000, 30_000)
 	s.SessionIdle = pick(r, clock.Millis(60_000), 120_000, 600_000)
 	s.drawPolicies(r, edges)
 

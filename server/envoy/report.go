@@ -19,7 +19,7 @@ import (
 
 const (
 	// reportTimeout is how long a node tries to get a reported cost into the log. It
-	// outlasts an election, and is far below fsm.OnceTTL, so that retries count once.
+	// outlasts an election, and is far below fsm.IdempotencyTTL, so that retries count once.
 	reportTimeout = 10 * time.Second
 	// maxPendingReports bounds the reports that may outlive their calls. Beyond it, a
 	// report is given up when its call ends.

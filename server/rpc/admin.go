@@ -176,7 +176,7 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 	if err != nil {
 		return nil, err
 	}
-	cmd := fsm.Policies{Put: put, Delete: req.Delete, Expect: req.ExpectVersion, Local: req.Local}
+	cmd := fsm.Policies{Put: put, Delete: req.Delete, ExpectVersion: req.ExpectVersion, Local: req.Local}
 	if n := len(cmd.Put) + len(cmd.Delete); n > policy.MaxPolicies {
 		return nil, &fsm.FieldError{Field: "put", Value: fmt.Sprintf("%d changes", n), Want: fmt.Sprintf("at most %d", policy.MaxPolicies)}
 	}

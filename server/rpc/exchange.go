@@ -37,7 +37,7 @@ func (c *call) linger() time.Duration {
 // recordTraffic counts what an edge decided by itself. Only the leader does so, not the nodes
 // that passed the exchange on.
 func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
-	for _, t := range traffic[:min(len(traffic), fsm.MaxAsks)] {
+	for _, t := range traffic[:min(len(traffic), fsm.MaxLeaseRequests)] {
 		p := d.catalog.find(t.GetPolicy())
 		if p == nil || t.Admitted < 0 || t.Denied < 0 || t.Admitted > int64(escrow.MaxCredits) || t.Denied > int64(escrow.MaxCredits) {
 			continue

@@ -59,7 +59,7 @@ func (c *call) makeIdempotent(cmd fsm.Command) fsm.Command {
 	if c.idempotencyKey == "" || mutant.Active(mutant.KeyIgnored) {
 		return cmd
 	}
-	return &fsm.Once{ID: hashParts(c.fullMethod, string(c.scope), c.policy(), c.idempotencyKey), Do: cmd}
+	return &fsm.Idempotent{Key: hashParts(c.fullMethod, string(c.scope), c.policy(), c.idempotencyKey), Command: cmd}
 }
 
 // keepOutcomeUnknown returns the error of a call whose last try failed, when an earlier

@@ -43,7 +43,7 @@ func (d *dispatcher) checkPending(a *transport.Applied) error {
 	pending, _ := errors.AsType[*fsm.PendingError](a.Err)
 	why := reason.Pending
 	switch {
-	case a.Crossing:
+	case a.ForwardToRoot:
 		pending, why = &fsm.PendingError{Err: fsm.ErrForward}, reason.ForwardToParent
 	case pending == nil || !errors.Is(pending.Err, region.ErrPending):
 		return a.Err

@@ -118,8 +118,8 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 	exchange := &tkcoordv1.ExchangeRequest{
 		LeaseRequests: slices.Repeat([]*tkcoordv1.LeaseRequest{
 			{Policy: "p", Key: key, WindowStartMs: 1 << 41, Used: 1 << 50, Want: 1 << 50},
-		}, fsm.MaxAsks),
-		Traffic:            slices.Repeat([]*tkcoordv1.Traffic{{Policy: "p", Key: key, Admitted: 1 << 50}}, fsm.MaxAsks),
+		}, fsm.MaxLeaseRequests),
+		Traffic:            slices.Repeat([]*tkcoordv1.Traffic{{Policy: "p", Key: key, Admitted: 1 << 50}}, fsm.MaxLeaseRequests),
 		ConcurrencyReports: slices.Repeat([]*tkcoordv1.ConcurrencyReport{{Policy: "p", Key: key, InUse: 1}}, fsm.MaxConcurrencyReports),
 	}
 	weights := make(map[string]uint32)

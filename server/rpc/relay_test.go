@@ -278,7 +278,7 @@ func TestLargestRequest(t *testing.T) {
 	t.Parallel() // it mostly waits
 	edge := tkcoordv1.NewEdgeClient(startNodes(t, 3, contractPolicies, nil).follower().conn)
 	for size, want := range map[int]codes.Code{maxForwardedBytes: codes.OK, maxForwardedBytes + 1: codes.InvalidArgument} {
-		req := &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: make([]*tkcoordv1.LeaseRequest, fsm.MaxAsks)}
+		req := &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: make([]*tkcoordv1.LeaseRequest, fsm.MaxLeaseRequests)}
 		for i := range req.LeaseRequests {
 			req.LeaseRequests[i] = &tkcoordv1.LeaseRequest{}
 		}
@@ -288,7 +288,7 @@ func TestLargestRequest(t *testing.T) {
 		}
 		within(t, fmt.Sprintf("%v for %d bytes", want, size), func() bool { // there may be no leader for a moment
 			res, err := edge.Exchange(t.Context(), req)
-			return status.Code(err) == want && (err != nil || len(res.LeaseResponses) == fsm.MaxAsks)
+			return status.Code(err) == want && (err != nil || len(res.LeaseResponses) == fsm.MaxLeaseRequests)
 		})
 	}
 }

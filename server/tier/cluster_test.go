@@ -79,7 +79,7 @@ func (c *cluster) out(key string) (n escrow.Credits) {
 	c.Query(func(m *fsm.Machine) {
 		for b := range m.Freeze().Budgets {
 			if b.Key == key {
-				n = b.Out
+				n = b.Outstanding
 			}
 		}
 	})

@@ -35,7 +35,7 @@ func readable(d Disk) error {
 		if l.Type != raft.LogCommand {
 			continue
 		}
-		if err := fsm.Readable(l.Data); err != nil {
+		if err := fsm.CheckEntryFormat(l.Data); err != nil {
 			return fmt.Errorf("entry %d has %w", i, err)
 		}
 	}

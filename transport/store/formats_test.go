@@ -30,7 +30,7 @@ func TestStoresOfAnotherVersion(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		entry := new(fsm.Batch).Seal(1, 1)
+		entry := new(fsm.Batch).Finish(1, 1)
 		entry[0] = byte(tc.format)
 		body := entry[:len(entry)-4]
 		binary.LittleEndian.PutUint32(entry[len(body):], crc32.Checksum(body, crc32.MakeTable(crc32.Castagnoli)))

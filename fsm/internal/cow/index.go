@@ -4,27 +4,27 @@ package cow
 //
 // Invariant: each slot is in it exactly once, on the way from its home, tag mod len, to the next
 // empty place.
-type index []place
+type index []bucket
 
-// A place has the tag of a key, which is a hash of it, and one more than the number of its slot. 0 is an
+// A bucket has the tag of a key, which is a hash of it, and one more than the number of its slot. 0 is an
 // empty place.
-type place uint64
+type bucket uint64
 
-func placeOf(tag uint32, n int) place { return place(tag)<<32 | place(n+1) }
+func newBucket(tag uint32, n int) bucket { return bucket(tag)<<32 | bucket(n+1) }
 
-func (p place) tag() uint32 { return uint32(p >> 32) }
-func (p place) slot() int   { return int(uint32(p)) - 1 }
+func (p bucket) tag() uint32 { return uint32(p >> 32) }
+func (p bucket) slot() int   { return int(uint32(p)) - 1 }
 
 // home returns the place where a search for a tag begins, 0 if there is none.
-func (x index) home(tag uint32) place {
+func (x index) home(tag uint32) bucket {
 	if len(x) == 0 {
 		return 0
 	}
 	return x[tag&uint32(len(x)-1)]
 }
 
-// tagged returns the first place with a tag, 0 if there is none. The index must have places.
-func (x index) tagged(tag uint32) place {
+// findTag returns the first place with a tag, 0 if there is none. The index must have places.
+func (x index) findTag(tag uint32) bucket {
 	mask := uint32(len(x) - 1)
 	i := tag & mask
 	for x[i] != 0 && x[i].tag() != tag {
@@ -33,8 +33,8 @@ func (x index) tagged(tag uint32) place {
 	return x[i]
 }
 
-// where returns the position of p, which may be 0, on the way from the home of a tag.
-func (x index) where(tag uint32, p place) uint32 {
+// position returns the position of p, which may be 0, on the way from the home of a tag.
+func (x index) position(tag uint32, p bucket) uint32 {
 	mask := uint32(len(x) - 1)
 	i := tag & mask
 	for x[i] != p {
@@ -43,14 +43,14 @@ func (x index) where(tag uint32, p place) uint32 {
 	return i
 }
 
-func (x index) link(p place) { x[x.where(p.tag(), 0)] = p }
+func (x index) insert(p bucket) { x[x.position(p.tag(), 0)] = p }
 
-// move gives the slot of p another number.
-func (x index) move(p place, n int) { x[x.where(p.tag(), p)] = placeOf(p.tag(), n) }
+// renumber gives the slot of p another number.
+func (x index) renumber(p bucket, n int) { x[x.position(p.tag(), p)] = newBucket(p.tag(), n) }
 
-// unlink takes p out, and moves up those behind it that were pushed there.
-func (x index) unlink(p place) {
-	i, mask := x.where(p.tag(), p), uint32(len(x)-1)
+// remove takes p out, and moves up those behind it that were pushed there.
+func (x index) remove(p bucket) {
+	i, mask := x.position(p.tag(), p), uint32(len(x)-1)
 	for j := (i + 1) & mask; x[j] != 0; j = (j + 1) & mask {
 		if home := x[j].tag() & mask; (j-home)&mask >= (j-i)&mask {
 			x[i] = x[j]
@@ -60,11 +60,11 @@ func (x index) unlink(p place) {
 	x[i] = 0
 }
 
-// holds reports whether the index is large enough for n slots.
-func (x index) holds(n uint32) bool { return 4*int(n) <= 3*len(x) }
+// hasCapacity reports whether the index is large enough for n slots.
+func (x index) hasCapacity(n uint32) bool { return 4*int(n) <= 3*len(x) }
 
-// sized returns the smallest copy that holds n slots.
-func (x index) sized(n uint32) index {
+// resized returns the smallest copy that holds n slots.
+func (x index) resized(n uint32) index {
 	size := 8
 	for 4*int(n) > 3*size {
 		size *= 2
@@ -72,7 +72,7 @@ func (x index) sized(n uint32) index {
 	y := make(index, size)
 	for _, p := range x {
 		if p != 0 {
-			y.link(p)
+			y.insert(p)
 		}
 	}
 	return y

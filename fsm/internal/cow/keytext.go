@@ -14,8 +14,8 @@ const keyLenBits = 24
 func (k keySpan) start() int { return int(k >> keyLenBits) }
 func (k keySpan) len() int   { return int(k & (1<<keyLenBits - 1)) }
 
-// renew begins an empty text with room for so many bytes, and half as many more.
-func (t *keyText) renew(bytes int) {
+// reset begins an empty text with room for so many bytes, and half as many more.
+func (t *keyText) reset(bytes int) {
 	t.text.Reset()
 	t.text.Grow(64 + bytes + bytes/2)
 }

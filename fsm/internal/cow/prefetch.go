@@ -35,25 +35,25 @@ func (t *Table[V]) Prefetch() {
 	if len(t.expected) == 0 {
 		return
 	}
-	var places [PrefetchBatch]place
+	var buckets [PrefetchBatch]bucket
 	var pages [PrefetchBatch]*page[V]
 	var numbers [PrefetchBatch]uint
 	var slots [PrefetchBatch]*slot[V]
-	spots, sum := t.expected[:min(len(t.expected), PrefetchBatch)], uint32(0)
-	for _, at := range spots {
+	locations, sum := t.expected[:min(len(t.expected), PrefetchBatch)], uint32(0)
+	for _, at := range locations {
 		s := &t.shards[at.shard]
 		sum += s.len + uint32(s.text.Len())
 	}
-	for i, at := range spots {
-		places[i] = t.shards[at.shard].index.home(at.tag)
+	for i, at := range locations {
+		buckets[i] = t.shards[at.shard].index.home(at.tag)
 	}
-	for i, at := range spots {
-		if places[i] != 0 && places[i].tag() != at.tag {
-			places[i] = t.shards[at.shard].index.tagged(at.tag)
+	for i, at := range locations {
+		if buckets[i] != 0 && buckets[i].tag() != at.tag {
+			buckets[i] = t.shards[at.shard].index.findTag(at.tag)
 		}
 	}
-	for i, at := range spots {
-		s, n := &t.shards[at.shard], places[i].slot()
+	for i, at := range locations {
+		s, n := &t.shards[at.shard], buckets[i].slot()
 		if n < 0 {
 			n = int(s.len) // a new key would go there
 		}
@@ -62,27 +62,27 @@ func (t *Table[V]) Prefetch() {
 			pages[i] = s.pages[uint(n)/pageSlots]
 		}
 	}
-	for i, p := range pages[:len(spots)] {
+	for i, p := range pages[:len(locations)] {
 		if p != nil {
 			slots[i] = &p.slots[numbers[i]]
 			sum += slots[i].tag + uint32(slots[i].key)
 		}
 	}
-	for _, w := range slots[:len(spots)] {
+	for _, w := range slots[:len(locations)] {
 		if w != nil && t.touch != nil {
 			sum += t.touch(&w.value)
 		}
 	}
-	for i, at := range spots {
+	for i, at := range locations {
 		text := t.shards[at.shard].text.String()
-		if places[i] != 0 {
+		if buckets[i] != 0 {
 			text = slots[i].key.in(text)
 		}
 		if end := len(text) - 1; end >= 0 {
 			sum += uint32(text[max(0, end-cacheLine)] + text[end])
 		}
 	}
-	t.read, t.expected = t.read+sum, t.expected[:0]
+	t.sink, t.expected = t.sink+sum, t.expected[:0]
 }
 
 // touchAll reads a little of each cache line of a shard. If it were inlined, the compiler would drop the reads.

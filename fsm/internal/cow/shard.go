@@ -11,14 +11,14 @@ import (
 // pointer to each value. A pointer to a value is valid until the next add, remove or
 // freeze.
 type shard[V any] struct {
-	quiet  clock.Millis // no value ends before then; 0 if not known
-	len    uint32       // slots in use, the first ones
-	listed freezeNumber // when the list of pages was last copied
-	pages  []*page[V]   // slot n is in page n/pageSlots
-	index  index
+	minExpiry  clock.Millis // no value ends before then; 0 if not known
+	len        uint32       // slots in use, the first ones
+	listCopied freezeNumber // when the list of pages was last copied
+	pages      []*page[V]   // slot n is in page n/pageSlots
+	index      index
 	keyText
-	indexed freezeNumber // when the index was last copied
-	removed bool         // some key in the text was
+	indexCopied    freezeNumber // when the index was last copied
+	hasRemovedKeys bool         // some key in the text was
 }
 
 // pageSlots is a compromise. A first write after a freeze copies a page, 1.2 KB of
@@ -62,23 +62,23 @@ func (s *shard[V]) find(key []byte, tag uint32) int {
 
 // ownList copies the list of pages if a view may share it.
 func (s *shard[V]) ownList(c *copier[V]) {
-	if s.listed < c.shared {
-		s.listed, s.pages = c.shared, slices.Clone(s.pages)
+	if s.listCopied < c.sharedBelow {
+		s.listCopied, s.pages = c.sharedBelow, slices.Clone(s.pages)
 	}
 }
 
 // ownIndex does that with the index. Only new and removed keys change it.
 func (s *shard[V]) ownIndex(c *copier[V]) {
-	if s.indexed < c.shared {
-		s.indexed, s.index = c.shared, slices.Clone(s.index)
+	if s.indexCopied < c.sharedBelow {
+		s.indexCopied, s.index = c.sharedBelow, slices.Clone(s.index)
 	}
 }
 
-// write returns slot n for writing, although the value may still share something with its
+// writableSlot returns slot n for writing, although the value may still share something with its
 // original. It copies the page if a view may share it.
-func (s *shard[V]) write(n int, c *copier[V]) *slot[V] {
+func (s *shard[V]) writableSlot(n int, c *copier[V]) *slot[V] {
 	p := s.pages[n/pageSlots]
-	if c.shared != 0 && p.copied < c.shared {
+	if c.sharedBelow != 0 && p.copied < c.sharedBelow {
 		s.ownList(c)
 		p = c.copy(p)
 		s.pages[n/pageSlots] = p
@@ -86,15 +86,15 @@ func (s *shard[V]) write(n int, c *copier[V]) *slot[V] {
 	return &p.slots[n%pageSlots]
 }
 
-// own returns slot n for writing, with a value that shares nothing.
-func (s *shard[V]) own(n int, c *copier[V]) *slot[V] {
-	if w := s.slot(n); w.copied >= c.shared {
+// ownSlot returns slot n for writing, with a value that shares nothing.
+func (s *shard[V]) ownSlot(n int, c *copier[V]) *slot[V] {
+	if w := s.slot(n); w.copied >= c.sharedBelow {
 		return w
 	}
-	w := s.write(n, c)
-	w.copied = c.shared
-	if c.part != nil {
-		c.part(&w.value)
+	w := s.writableSlot(n, c)
+	w.copied = c.sharedBelow
+	if c.clone != nil {
+		c.clone(&w.value)
 	}
 	return w
 }
@@ -107,16 +107,16 @@ func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
 		s.grow(c)
 	}
 	if !s.fits(key) {
-		s.pack(len(key), c)
+		s.compactKeys(len(key), c)
 	}
-	w := s.write(n, c)
-	*w = slot[V]{key: s.nextSpan(len(key)), tag: tag, copied: c.shared}
+	w := s.writableSlot(n, c)
+	*w = slot[V]{key: s.nextSpan(len(key)), tag: tag, copied: c.sharedBelow}
 	s.text.Write(key)
 	s.len++
-	if !s.index.holds(s.len) {
-		s.index = s.index.sized(s.len)
+	if !s.index.hasCapacity(s.len) {
+		s.index = s.index.resized(s.len)
 	}
-	s.index.link(placeOf(tag, n))
+	s.index.insert(newBucket(tag, n))
 	return w
 }
 
@@ -135,7 +135,7 @@ func (s *shard[V]) grow(c *copier[V]) {
 	}
 	more := make([]page[V], n)
 	for i := range more {
-		more[i].copied = c.shared
+		more[i].copied = c.sharedBelow
 		s.pages = append(s.pages, &more[i])
 	}
 }
@@ -143,33 +143,33 @@ func (s *shard[V]) grow(c *copier[V]) {
 // remove deletes slot n. The last slot takes its number.
 func (s *shard[V]) remove(n int, c *copier[V]) {
 	s.ownIndex(c)
-	s.index.unlink(placeOf(s.slot(n).tag, n))
+	s.index.remove(newBucket(s.slot(n).tag, n))
 	s.len--
-	s.removed = true
+	s.hasRemovedKeys = true
 	end := int(s.len)
-	last := s.write(end, c)
+	last := s.writableSlot(end, c)
 	if n < end {
-		s.index.move(placeOf(last.tag, end), n)
-		*s.write(n, c) = *last // with its freezeNumber: what it shares is copied when it is written to
+		s.index.renumber(newBucket(last.tag, end), n)
+		*s.writableSlot(n, c) = *last // with its freezeNumber: what it shares is copied when it is written to
 	}
 	*last = slot[V]{} // so that the garbage collector can free what it points to
 }
 
-// pack moves the keys to a new text with room for more bytes, and leaves out those that were removed.
-func (s *shard[V]) pack(more int, c *copier[V]) {
+// compactKeys moves the keys to a new text with room for more bytes, and leaves out those that were removed.
+func (s *shard[V]) compactKeys(more int, c *copier[V]) {
 	old := s.text.String()
-	if !s.removed {
-		s.renew(len(old) + more)
+	if !s.hasRemovedKeys {
+		s.reset(len(old) + more)
 		s.text.WriteString(old)
 		return
 	}
 	for n := range int(s.len) {
 		more += s.slot(n).key.len()
 	}
-	s.renew(more)
-	s.removed = false
+	s.reset(more)
+	s.hasRemovedKeys = false
 	for n := range int(s.len) {
-		w := s.write(n, c)
+		w := s.writableSlot(n, c)
 		key := w.key.in(old)
 		w.key = s.nextSpan(len(key))
 		s.text.WriteString(key)
@@ -178,10 +178,10 @@ func (s *shard[V]) pack(more int, c *copier[V]) {
 
 // shrink gives memory back when most of it is unused.
 func (s *shard[V]) shrink(c *copier[V]) {
-	if room := pageSlots * len(s.pages); room <= 16 || 4*int(s.len) > room {
+	if capacity := pageSlots * len(s.pages); capacity <= 16 || 4*int(s.len) > capacity {
 		return
 	}
 	s.pages = slices.Clone(s.pages[:(int(s.len)+pageSlots-1)/pageSlots])
-	s.index = s.index.sized(s.len)
-	s.pack(0, c)
+	s.index = s.index.resized(s.len)
+	s.compactKeys(0, c)
 }

@@ -27,7 +27,7 @@ type Table[V any] struct {
 	mask     uint64     // one less than their number
 	filled   bitSet     // the shards that have values
 	len      int
-	read     uint32                    // sum of what is read ahead; without a use the compiler would drop the reads
+	sink     uint32                    // sum of what is read ahead; without a use the compiler would drop the reads
 	last     struct{ shard, slot int } // where Edit looks first: commands of an entry mostly have the same policy
 	expected []Location                // see Prefetch
 	touch    func(*V) uint32           // see New
@@ -43,7 +43,7 @@ type Table[V any] struct {
 // writes. It may be nil if copies of a V share no memory. touch reads from the middle of a value
 // that spans several cache lines, for Prefetch. It may be nil.
 func New[V any](shards int, clone func(*V), touch func(*V) uint32) *Table[V] {
-	return &Table[V]{mask: uint64(shards - 1), seed: maphash.MakeSeed(), touch: touch, copies: copier[V]{part: clone}}
+	return &Table[V]{mask: uint64(shards - 1), seed: maphash.MakeSeed(), touch: touch, copies: copier[V]{clone: clone}}
 }
 
 // Len returns the number of values.
@@ -94,7 +94,7 @@ func (t *Table[V]) Edit(key []byte) *V {
 		}
 		t.last.shard, t.last.slot = at.shard, n
 	}
-	return &s.own(n, &t.copies).value
+	return &s.ownSlot(n, &t.copies).value
 }
 
 // EditAt is like Edit, for a key whose location is known.
@@ -107,10 +107,10 @@ func (t *Table[V]) EditAt(at Location, key []byte) *V {
 	if n < 0 {
 		return nil
 	}
-	if w := s.slot(n); w.copied >= t.copies.shared {
+	if w := s.slot(n); w.copied >= t.copies.sharedBelow {
 		return &w.value
 	}
-	return &s.own(n, &t.copies).value
+	return &s.ownSlot(n, &t.copies).value
 }
 
 // Put stores a copy of *v under key, and returns the stored value for writing.
@@ -123,13 +123,13 @@ func (t *Table[V]) PutAt(at Location, key []byte, v *V, end clock.Millis) *V {
 		t.shards, t.filled = make([]shard[V], t.mask+1), make(bitSet, t.mask/64+1)
 	}
 	s := &t.shards[at.shard]
-	if s.len == 0 || end < s.quiet {
-		s.quiet = end
+	if s.len == 0 || end < s.minExpiry {
+		s.minExpiry = end
 	}
 	var w *slot[V]
 	if n := s.find(key, at.tag); n >= 0 {
-		w = s.write(n, &t.copies)
-		w.copied = t.copies.shared
+		w = s.writableSlot(n, &t.copies)
+		w.copied = t.copies.sharedBelow
 	} else {
 		w = s.add(key, at.tag, &t.copies)
 		t.filled.set(at.shard, true)
@@ -157,18 +157,18 @@ func (t *Table[V]) Delete(key []byte) {
 // DeleteIf removes the values of shard i for which ended returns true, and returns how many values
 // the shard had before. It calls gone with each removed value, for reading only and in any order.
 // If it removes nothing, it copies no page.
-func (t *Table[V]) DeleteIf(i int, ended func(*V) bool, gone func(*V)) int {
+func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(*V)) int {
 	if t.len == 0 {
 		return 0
 	}
 	s := &t.shards[i]
 	before := int(s.len)
 	for n := range before { // reads directly after each other overlap, see Prefetch
-		t.read += uint32(s.slot(n).key) // beside it is what says when a value ends
+		t.sink += uint32(s.slot(n).key) // beside it is what says when a value ends
 	}
 	for n := before - 1; n >= 0; n-- { // from the end: the last slot takes the place of one that is removed
-		if v := &s.slot(n).value; ended(v) {
-			gone(v)
+		if v := &s.slot(n).value; match(v) {
+			onRemove(v)
 			s.remove(n, &t.copies)
 			t.len--
 		}
@@ -183,9 +183,9 @@ func (t *Table[V]) DeleteIf(i int, ended func(*V) bool, gone func(*V)) int {
 // DeleteExpired is like DeleteIf, for values that expire at the time that end returns. It skips a
 // shard until the earliest expiry that it knows of. A caller that moves the expiry of a value to an
 // earlier time must therefore call NoteExpiry or ResetExpiry.
-func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Millis, gone func(*V)) int {
+func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Millis, onRemove func(*V)) int {
 	before := int(t.shards[i].len)
-	if before == 0 || now < t.shards[i].quiet {
+	if before == 0 || now < t.shards[i].minExpiry {
 		return before
 	}
 	first := clock.MaxInstant
@@ -195,8 +195,8 @@ func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Mil
 			first = min(first, e)
 		}
 		return e <= now
-	}, gone)
-	t.shards[i].quiet = first
+	}, onRemove)
+	t.shards[i].minExpiry = first
 	return before
 }
 
@@ -207,7 +207,7 @@ func (t *Table[V]) NextShard(i, end int) int { return t.filled.next(i, end) }
 // than they did.
 func (t *Table[V]) ResetExpiry() {
 	for i := range t.shards {
-		t.shards[i].quiet = 0
+		t.shards[i].minExpiry = 0
 	}
 }
 
@@ -215,7 +215,7 @@ func (t *Table[V]) ResetExpiry() {
 // value.
 func (t *Table[V]) NoteExpiry(at Location, end clock.Millis) {
 	s := &t.shards[at.shard]
-	s.quiet = min(s.quiet, end)
+	s.minExpiry = min(s.minExpiry, end)
 }
 
 // EditAll calls f with every value, for writing, in any order.
@@ -246,7 +246,7 @@ func (t *Table[V]) EditIf(match func(*V) bool, f func(*V)) {
 func (t *Table[V]) editShard(i int, f func(*V)) {
 	s := &t.shards[i]
 	for n := range int(s.len) {
-		f(&s.own(n, &t.copies).value)
+		f(&s.ownSlot(n, &t.copies).value)
 	}
 }
 
@@ -268,7 +268,7 @@ func (t *Table[V]) Freeze() *Table[V] {
 		t.copies.spare, t.spare = nil, nil
 		return New[V](1, nil, nil)
 	}
-	t.copies.open(t.len)
+	t.copies.openView(t.len)
 	shards := append(t.spare, t.shards...)
 	t.spare = nil
 	return &Table[V]{shards: shards, filled: slices.Clone(t.filled), mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t}
@@ -278,7 +278,7 @@ func (t *Table[V]) Freeze() *Table[V] {
 // table that the view was taken from.
 func (t *Table[V]) Release() {
 	if t.origin != nil {
-		t.origin.copies.close()
+		t.origin.copies.closeView()
 		clear(t.shards)
 		t.origin.spare = t.shards[:0]
 	}

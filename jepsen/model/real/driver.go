@@ -43,8 +43,8 @@ func (s *state) driver() *driver {
 	if d == nil {
 		d = &driver{machine: fsm.New(), checked: make(map[string]bool), restored: make(map[string]bool)}
 		d.img.Settings = fsm.Settings{
-			Rates: s.w.rates(), LongestLease: s.w.Longest, SessionIdle: s.w.Idle,
-			MaxBudgets: 10, MaxEdges: 10, MaxHolders: 100, MaxAnswers: 10,
+			Rates: s.w.rates(), MaxLeaseTTL: s.w.Longest, SessionIdle: s.w.Idle,
+			MaxBudgets: 10, MaxEdges: 10, MaxHolders: 100, MaxResponses: 10,
 		}
 		if s.w.Idle == 0 {
 			d.img.Settings.SessionIdle = clock.MaxInstant
@@ -107,7 +107,7 @@ func (s *state) apply(cmd fsm.Command, e *entry) (fsm.Result, error) {
 	if cmd != nil {
 		d.batch.Add(cmd)
 	}
-	out, err := d.machine.Apply(d.machine.Index()+1, d.batch.Seal(e.stamp, 1), true)
+	out, err := d.machine.Apply(d.machine.Index()+1, d.batch.Finish(e.stamp, 1), true)
 	if err == nil {
 		err = s.take(d.machine)
 	}
@@ -179,7 +179,7 @@ func (s *state) sweepAll() error {
 		return err
 	}
 	d.batch.Reset()
-	nothing := d.batch.Seal(0, 1)
+	nothing := d.batch.Finish(0, 1)
 	for range entriesPerSweep {
 		if _, err := d.machine.Apply(d.machine.Index()+1, nothing, false); err != nil {
 			return err

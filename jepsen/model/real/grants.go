@@ -45,7 +45,7 @@ func (r *leases) commit(e *entry, c choice) error {
 		}
 		return fmt.Errorf("refused: %w", res.Err)
 	}
-	a := &res.Answers[0]
+	a := &res.Leases[0]
 	if a.Err != nil {
 		if r.w.Rule != Intact || errors.Is(a.Err, fsm.ErrUnknownPolicy) {
 			return nil
@@ -99,7 +99,7 @@ func (r *leases) exchange(i int, q *request) fsm.Command {
 	}
 	return &fsm.Exchange{
 		EdgeID: edgeIDs[i], Incarnation: q.Incarnation, Session: holder(i, q.Session), Seq: q.Seq,
-		Asks: []fsm.Ask{{
+		Leases: []fsm.LeaseRequest{{
 			Policy: policyName, Key: budgetKey, Window: q.Window,
 			Used: q.Used, Returned: q.Returned, Need: need, Want: want,
 		}},
@@ -148,7 +148,7 @@ func (r *leases) applied(e *entry) error {
 // checkGrant reports a grant that is more than the ask is for, or than the limit
 // allows, or that ran back. Had is the session before it, and old what that had been
 // granted of the window.
-func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotment, a *fsm.Answer) error {
+func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotment, a *fsm.LeaseResponse) error {
 	if !r.open {
 		return nil // a question only
 	}

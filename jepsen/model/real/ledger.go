@@ -59,7 +59,7 @@ func (l *ledger) show(s *state, img *fsm.Image) *fsm.BudgetImage {
 	if l.open {
 		b.Exists, b.Policy, b.Window, b.Capacity, b.Peak = true, policyName, l.window, l.capacity, l.peak
 		if !l.called {
-			b.Longest = escrow.Cadence{Kind: escrow.Fixed, Period: s.policy.length}.MaxLeaseTTL(s.w.Longest)
+			b.MaxLeaseTTL = escrow.Cadence{Kind: escrow.Fixed, Period: s.policy.length}.MaxLeaseTTL(s.w.Longest)
 		}
 	}
 	return b
@@ -69,7 +69,7 @@ func (l *ledger) take(b *fsm.BudgetImage) {
 	l.called = false
 	l.open = b.Exists
 	if b.Exists {
-		l.called = b.Longest == 0
+		l.called = b.MaxLeaseTTL == 0
 		l.window, l.capacity, l.peak = b.Window, b.Capacity, b.Peak
 	}
 }

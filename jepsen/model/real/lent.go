@@ -120,7 +120,7 @@ func (r *lent) do(kind uint8, c choice) error {
 		}
 		return r.within()
 	}
-	a := fsm.Ask{Policy: policyName, Key: key}
+	a := fsm.LeaseRequest{Policy: policyName, Key: key}
 	if t.known {
 		a.Window, a.Returned = t.window.Start, t.Returned
 	}
@@ -129,18 +129,18 @@ func (r *lent) do(kind uint8, c choice) error {
 	} else {
 		a.Need, a.Want = t.Granted+1, t.Granted+1
 	}
-	res, err := r.propose(&fsm.Exchange{EdgeID: edgeIDs[0], Incarnation: 1, Seq: 1, Asks: []fsm.Ask{a}})
+	res, err := r.propose(&fsm.Exchange{EdgeID: edgeIDs[0], Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{a}})
 	if err == nil {
 		err = res.Err
 	}
 	if err == nil {
-		err = res.Answers[0].Err
+		err = res.Leases[0].Err
 	}
 	if err != nil {
 		return fmt.Errorf("an honest ask: %w", err)
 	}
 	r.roll()
-	ans := &res.Answers[0]
+	ans := &res.Leases[0]
 	if ans.Window.Start > a.Window {
 		a.Returned = 0
 	}
@@ -215,7 +215,7 @@ func (r *lent) show(img *fsm.Image) {
 		}
 		out := t.Granted - t.Returned // the capacity is made anew with each ask
 		b.Exists, b.Policy, b.Window, b.Capacity, b.Peak = true, policyName, t.window, out, out
-		b.Longest = escrow.Cadence{Kind: escrow.Fixed, Period: r.state.policy.length}.MaxLeaseTTL(r.w.Longest)
+		b.MaxLeaseTTL = escrow.Cadence{Kind: escrow.Fixed, Period: r.state.policy.length}.MaxLeaseTTL(r.w.Longest)
 		if t.known {
 			b.Holders = append(b.Holders, fsm.HolderState{Holder: 1, Allotment: t.Allotment})
 		}

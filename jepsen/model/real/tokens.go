@@ -44,7 +44,7 @@ type tokens struct {
 	answer fsm.ReplyImage // what is remembered, once it is. No part of the state
 }
 
-var debitID = fsm.OnceID{1}
+var debitID = fsm.IdempotencyKey{1}
 
 func (r *tokens) begin() {}
 
@@ -80,7 +80,7 @@ func (r *tokens) do(kind uint8, c choice) error {
 	tokens := r.w.Debits[c.place]
 	cmd := &fsm.Debit{Policy: policyName, Key: budgetKey, Tokens: int64(tokens)}
 	if kind == insist {
-		return r.insist(&fsm.Once{ID: debitID, Do: cmd}, tokens)
+		return r.insist(&fsm.Idempotent{Key: debitID, Command: cmd}, tokens)
 	}
 	res, err := r.debit(cmd)
 	if err == nil && res.Decisions[0].Allowed {
@@ -187,7 +187,7 @@ func (r *tokens) show(img *fsm.Image) {
 			r.answer = r.w.firstAnswer()
 		}
 		img.Replies[0] = r.answer
-		img.Replies[0].End = r.now + fsm.OnceTTL
+		img.Replies[0].End = r.now + fsm.IdempotencyTTL
 		img.Index = 1
 	}
 }

@@ -191,13 +191,13 @@ func (r *units) settle(i int, q unitRequest, ch choice) error {
 	}
 	res, err := r.propose(&fsm.Exchange{
 		EdgeID: edgeIDs[0], Incarnation: 1, Seq: seq,
-		Asks: []fsm.Ask{{Policy: policyName, Key: budgetKey, Window: q.start, Used: q.used, Need: q.want, Want: q.want}},
+		Leases: []fsm.LeaseRequest{{Policy: policyName, Key: budgetKey, Window: q.start, Used: q.used, Need: q.want, Want: q.want}},
 	})
 	if err == nil {
 		err = res.Err
 	}
 	if err == nil {
-		err = res.Answers[0].Err
+		err = res.Leases[0].Err
 	}
 	if err != nil {
 		return fmt.Errorf("an honest ask: %w", err)
@@ -206,7 +206,7 @@ func (r *units) settle(i int, q unitRequest, ch choice) error {
 		return fmt.Errorf("what was checked and reserved fell from %d to %d", before, now)
 	}
 	r.asked(r.state)
-	a := &res.Answers[0]
+	a := &res.Leases[0]
 	r.clients[i].reply(unitAnswer{a.Window.Start, a.Granted, r.until(i, q.sent, a.TTL)}, ch)
 	return nil
 }
@@ -298,7 +298,7 @@ func (r *units) counts() counts {
 func (r *units) show(img *fsm.Image) {
 	r.previous = r.ledger
 	b := r.ledger.show(r.state, img)
-	b.Taken, b.Given = r.taken, r.given
+	b.Taken, b.Untracked = r.taken, r.given
 	img.Edges = sized(img.Edges, 1)
 	img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0]}
 	for i := range r.clients {
@@ -316,7 +316,7 @@ func (r *units) show(img *fsm.Image) {
 func (r *units) take(img *fsm.Image) error {
 	b := &img.Budgets[0]
 	r.ledger.take(b)
-	r.taken, r.given = b.Taken, b.Given
+	r.taken, r.given = b.Taken, b.Untracked
 	for i := range r.clients {
 		c := &r.clients[i]
 		if !c.edge {

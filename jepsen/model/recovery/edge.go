@@ -94,7 +94,7 @@ func (s *state) serve(i int, by *owner) error {
 	res, err := s.w.apply(by, s.clock(), &fsm.Exchange{
 		EdgeID: names[i], Incarnation: uint64(q.Incarnation), Session: escrow.HolderID(q.Session), Seq: uint64(q.identity.Seq),
 		Generation: uint64(q.Generation),
-		Asks: []fsm.Ask{
+		Leases: []fsm.LeaseRequest{
 			{
 				Policy:   policyName,
 				Key:      budgetKey,
@@ -117,7 +117,7 @@ func (s *state) serve(i int, by *owner) error {
 		a.Other, a.Learns = int64(other.Current), other.Learns
 	} else if res.Err != nil {
 		a.Ended = true
-	} else if has := res.Answers[0]; has.Err != nil {
+	} else if has := res.Leases[0]; has.Err != nil {
 		return fmt.Errorf("an honest ask: %w", has.Err)
 	} else {
 		a.Generation, a.Session = int64(by.Recovery.Generation), int64(res.Session)

@@ -64,7 +64,7 @@ func (w *World) apply(o *owner, now clock.Millis, cmd fsm.Command) (fsm.Result, 
 	}
 	d.batch.Reset()
 	d.batch.Add(cmd)
-	out, err := d.machine.Apply(d.machine.Index()+1, d.batch.Seal(now, 1), true)
+	out, err := d.machine.Apply(d.machine.Index()+1, d.batch.Finish(now, 1), true)
 	if err != nil {
 		return fsm.Result{}, err
 	}
@@ -81,12 +81,12 @@ func (w *World) show(o *owner, img *fsm.Image) {
 		Index: o.Recovery.Generation, Now: clock.Millis(o.Now), NextHolder: escrow.HolderID(o.NextHolder), NextPolicy: policyID + 1,
 		Recovery: o.Recovery,
 		Settings: fsm.Settings{
-			LongestLease: w.Longest,
+			MaxLeaseTTL:  w.Longest,
 			SessionIdle:  clock.MaxInstant,
 			MaxBudgets:   10,
 			MaxEdges:     10,
 			MaxHolders:   2 * edges,
-			MaxAnswers:   10,
+			MaxResponses: 10,
 		},
 		Policies: []fsm.PolicyImage{{Exists: true, ID: policyID, Since: clock.Millis(o.Since), HeldAt: clock.Millis(o.Closed),
 			Policy: policy.Policy{
@@ -108,8 +108,8 @@ func (w *World) show(o *owner, img *fsm.Image) {
 	b := &o.Budget
 	shown := fsm.BudgetImage{Exists: b.Exists, PolicyID: policyID, BudgetState: fsm.BudgetState{
 		Policy: policyName, Key: budgetKey, Window: escrow.Window{Start: clock.Millis(b.Start), End: clock.Millis(b.End)},
-		Longest:  clock.Millis(b.Longest),
-		Capacity: escrow.Credits(b.Capacity), Peak: escrow.Credits(b.Peak), Taken: escrow.Credits(b.Taken), Given: escrow.Credits(b.Given),
+		MaxLeaseTTL: clock.Millis(b.Longest),
+		Capacity:    escrow.Credits(b.Capacity), Peak: escrow.Credits(b.Peak), Taken: escrow.Credits(b.Taken), Untracked: escrow.Credits(b.Given),
 	}}
 	for _, h := range b.Holders {
 		if h.Holder != 0 {
@@ -136,8 +136,8 @@ func (o *owner) take(img *fsm.Image) error {
 		return nil
 	}
 	o.Budget = budget{
-		Exists: true, Start: int64(b.Window.Start), End: int64(b.Window.End), Longest: int64(b.Longest),
-		Capacity: int64(b.Capacity), Peak: int64(b.Peak), Taken: int64(b.Taken), Given: int64(b.Given),
+		Exists: true, Start: int64(b.Window.Start), End: int64(b.Window.End), Longest: int64(b.MaxLeaseTTL),
+		Capacity: int64(b.Capacity), Peak: int64(b.Peak), Taken: int64(b.Taken), Given: int64(b.Untracked),
 	}
 	if n := copy(o.Budget.Holders[:], b.Holders); n < len(b.Holders) {
 		return fmt.Errorf("%d holders", len(b.Holders))
@@ -158,7 +158,7 @@ func (w *World) recovered(o *owner, to clock.Millis) error {
 	case w.Rule == WindowOnly:
 		o.Since = over
 	case w.Rule == SameHolders:
-		o.NextHolder, o.Recovery.Holders = 1, 1
+		o.NextHolder, o.Recovery.FirstHolder = 1, 1
 	}
 	return err
 }

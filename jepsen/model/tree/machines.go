@@ -113,7 +113,7 @@ func (s *State) at(i int) *machine { return get[*machine](&s.w.machines, s.Clust
 func (c *cluster) entry(cmd fsm.Command) []byte {
 	b := fsm.Batch{Term: uint64(c.Term)}
 	b.Add(cmd)
-	return b.Seal(clock.Millis(c.Clock), 1)
+	return b.Finish(clock.Millis(c.Clock), 1)
 }
 
 // commit puts a command through the log of a cluster.
@@ -131,9 +131,9 @@ func (s *State) tamper(i int, f func(*fsm.Packed)) {
 }
 
 // rootAnswer returns what the root would say about the budget now.
-func (s *State) rootAnswer() *fsm.Answer {
+func (s *State) rootAnswer() *fsm.LeaseResponse {
 	c := &s.Clusters[root]
 	_, r := s.w.machines.apply(c.Machine,
-		c.entry(&fsm.Exchange{EdgeID: "probe", Incarnation: 1, Seq: 1, Asks: []fsm.Ask{{Policy: thePolicy, Key: theKey}}}))
-	return &r.Answers[0]
+		c.entry(&fsm.Exchange{EdgeID: "probe", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: thePolicy, Key: theKey}}}))
+	return &r.Leases[0]
 }

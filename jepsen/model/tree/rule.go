@@ -37,8 +37,8 @@ const (
 func (r Rule) breakQuestion(q *federation.Request, m *machine) {
 	switch r {
 	case ReportsFirst:
-		if len(q.Asks) > 0 && q.Asks[0].Need == 0 {
-			q.Asks[0].Returned += spare(m.escrow)
+		if len(q.Leases) > 0 && q.Leases[0].Need == 0 {
+			q.Leases[0].Returned += spare(m.escrow)
 		}
 	case AckWithoutStart:
 		q.Acks[0].Until = 0
@@ -127,7 +127,7 @@ func Rules() (all []Rule) {
 // assumeHeard tells the root that the first region has acknowledged a change, which it has not heard of.
 func (s *State) assumeHeard() {
 	q := s.at(1).question
-	for _, h := range s.commit(root, &q.RegionExchange).News.MinimumUpdates {
+	for _, h := range s.commit(root, &q.RegionExchange).ParentStatus.MinimumUpdates {
 		q.Acks = append(q.Acks, region.MinimumAck{Policy: h.Policy, Generation: h.Generation})
 	}
 	s.commit(root, &q.RegionExchange)

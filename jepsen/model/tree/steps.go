@@ -97,10 +97,10 @@ func (w *World) fraction(credits int8) policy.Fraction {
 // found makes the clusters, a tick before a window begins, and links them.
 func (s *State) found() {
 	w, settings := s.w, fsm.DefaultSettings()
-	settings.Rates, settings.LongestLease = clock.Rates{}, clock.Millis(w.Longest)*tick
+	settings.Rates, settings.MaxLeaseTTL = clock.Rates{}, clock.Millis(w.Longest)*tick
 	for i := range w.Regions + 1 {
 		s.Clusters[i] = cluster{Machine: w.machines.save(fsm.New()), Clock: int16(begin - tick), Term: 1, Edge: edge{Incarnation: 1}}
-		must(s.commit(i, fsm.Genesis{ClusterID: names[i], Settings: settings}).Err)
+		must(s.commit(i, fsm.Bootstrap{ClusterID: names[i], Settings: settings}).Err)
 		if i != root {
 			must(s.commit(w.parentOf(i), fsm.ChangeRegion{Action: fsm.AddRegion, Name: names[i]}).Err)
 		}
@@ -187,7 +187,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 	if a := m.escrow.Report(); about {
 		a.Need = need * (m.escrow.Granted + 1)
 		a.Want = a.Need
-		q.Asks = []fsm.Ask{a}
+		q.Leases = []fsm.LeaseRequest{a}
 	}
 	s.w.Rule.breakQuestion(&q, m)
 	c.Mail[1] = c.Mail[0]
@@ -315,15 +315,15 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 	l := e.load()
 	q := l.Holding().Request(need, need)
 	r := s.commit(i, &fsm.Exchange{EdgeID: "edge", Incarnation: uint64(e.Incarnation), Session: escrow.HolderID(e.Session),
-		Seq: 1, Asks: []fsm.Ask{
+		Seq: 1, Leases: []fsm.LeaseRequest{
 			{Policy: thePolicy, Key: theKey, Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want},
 		}})
 	e.Session = int16(r.Session)
 	if r.Err == nil {
-		a := &r.Answers[0]
+		a := &r.Leases[0]
 		told := escrow.LeaseResponse{
 			Window:  a.Window,
-			Now:     cmp.Or(a.Clock, clock.Millis(s.Clusters[i].Clock)),
+			Now:     cmp.Or(a.RootClock, clock.Millis(s.Clusters[i].Clock)),
 			Granted: a.Granted,
 			TTL:     a.TTL,
 		}

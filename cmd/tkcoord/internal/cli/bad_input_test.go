@@ -222,7 +222,7 @@ func wantsField(t *testing.T, err error, code codes.Code, field, text string) {
 func TestBadExchanges(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
-	many := make([]*tkcoordv1.LeaseRequest, fsm.MaxAsks+1)
+	many := make([]*tkcoordv1.LeaseRequest, fsm.MaxLeaseRequests+1)
 	for i := range many {
 		many[i] = &tkcoordv1.LeaseRequest{Policy: "api", Key: fmt.Sprint(i), Want: 1}
 	}

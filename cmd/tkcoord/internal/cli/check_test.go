@@ -35,8 +35,8 @@ func TestCheckLocal(t *testing.T) {
 	t.Run("more than the limit", func(t *testing.T) { c.on("check", "--local", "api", "c", "-n", "4").wants(t, exitNo, "") })
 	t.Run("the rest goes back", func(t *testing.T) {
 		_, all := c.fake.Machine().Policies()
-		if k := all[0].Counters; k.LiveOut != 4 || k.Used != 4 {
-			t.Errorf("out %d, used %d, want 4 and 4", k.LiveOut, k.Used)
+		if k := all[0].Counters; k.LiveOutstanding != 4 || k.Used != 4 {
+			t.Errorf("out %d, used %d, want 4 and 4", k.LiveOutstanding, k.Used)
 		}
 	})
 }

@@ -27,7 +27,7 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 		LastIndex: state.Index(), CommitIndex: state.Index(), AppliedIndex: state.Index(),
 		ClockMs: int64(state.Now()), WallMs: int64(c.now) + 12,
 		PolicyVersion: state.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets),
-		Serving: true, ClusterVersion: uint32(state.Level()),
+		Serving: true, ClusterVersion: uint32(state.ClusterVersion()),
 	}
 	res.Generation, res.Stale = state.Generation(), c.leader < 0
 	if c.leader >= 0 {
@@ -92,7 +92,7 @@ func (n *testNode) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPolicies
 	if err != nil {
 		return nil, fakecluster.Status(err)
 	}
-	res, err := n.cluster.apply(fsm.Policies{Put: put, Delete: req.Delete, Expect: req.ExpectVersion})
+	res, err := n.cluster.apply(fsm.Policies{Put: put, Delete: req.Delete, ExpectVersion: req.ExpectVersion})
 	if err != nil {
 		return nil, fakecluster.Status(err)
 	}

@@ -27,7 +27,7 @@ type clusterOptions struct {
 func defaultClusterOptions() clusterOptions {
 	s := fsm.DefaultSettings()
 	return clusterOptions{
-		maxLeaseTTL: time.Duration(s.LongestLease) * time.Millisecond,
+		maxLeaseTTL: time.Duration(s.MaxLeaseTTL) * time.Millisecond,
 		sessionIdle: time.Duration(s.SessionIdle) * time.Millisecond,
 		drift:       int64(s.Rates.Drift), slew: int64(s.Rates.Slew),
 		auditRecords: int64(s.MaxAudits), auditBytes: int64(s.MaxAuditBytes),

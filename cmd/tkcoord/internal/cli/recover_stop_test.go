@@ -53,7 +53,7 @@ func appendHaltingEntry(t *testing.T, dirs []string) uint64 {
 	}
 	var unknownCommand fsm.Batch
 	unknownCommand.AddEncoded([]byte{200})
-	halting := &raft.Log{Index: leader.last.Index + 1, Term: leader.last.Term, Data: unknownCommand.Seal(1, 1)}
+	halting := &raft.Log{Index: leader.last.Index + 1, Term: leader.last.Term, Data: unknownCommand.Finish(1, 1)}
 	for _, l := range logs {
 		must(errors.Join(l.DeleteRange(first, l.last.Index), l.StoreLogs(append(entries, halting))))
 	}

@@ -29,8 +29,8 @@ func serveAdmin(t *testing.T, admin tkcoordv1.AdminServer) string {
 func TestObjections(t *testing.T) {
 	m := fsm.New()
 	var first fsm.Batch
-	first.Add(fsm.Genesis{ClusterID: "c0ffee", Settings: fsm.DefaultSettings()})
-	if _, err := m.Apply(1, first.Seal(5, 1), false); err != nil {
+	first.Add(fsm.Bootstrap{ClusterID: "c0ffee", Settings: fsm.DefaultSettings()})
+	if _, err := m.Apply(1, first.Finish(5, 1), false); err != nil {
 		t.Fatal(err)
 	}
 	status := func(change func(*tkcoordv1.StatusResponse)) *tkcoordv1.StatusResponse {

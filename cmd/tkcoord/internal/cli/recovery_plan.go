@@ -56,7 +56,7 @@ func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) err
 		Generation: r.generation,
 		To:         r.wall,
 		Learn:      r.learn,
-		Asked:      r.auditNote(what, node),
+		AuditNote:  r.auditNote(what, node),
 	}); err != nil {
 		return err
 	}
@@ -93,7 +93,7 @@ func (r *recoveryPlan) table() *table {
 			when = fmt.Sprintf("%s, in %v", formatSeconds(int64(p.At)+999), (time.Duration(p.At-r.clockAfter) * time.Millisecond).Round(time.Second))
 		}
 		if r.learn {
-			t.row(p.Policy, when, p.Unheard)
+			t.row(p.Policy, when, p.MaxUnreported)
 		} else {
 			t.row(p.Policy, when)
 		}
@@ -120,7 +120,7 @@ type reopeningReport struct {
 func (r *recoveryPlan) report() []reopeningReport {
 	all := []reopeningReport{}
 	for _, p := range r.reopenings {
-		all = append(all, reopeningReport{p.Policy, int64(p.At), int64(p.Unheard)})
+		all = append(all, reopeningReport{p.Policy, int64(p.At), int64(p.MaxUnreported)})
 	}
 	return all
 }
