@@ -111,18 +111,18 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	return a, err
 }
 
-// fullFor is when to try again after ErrFull. Nobody knows when a request will end.
-const fullFor = 100 * time.Millisecond
+// fullRetryAfter is when to try again after ErrFull. Nobody knows when a request will end.
+const fullRetryAfter = 100 * time.Millisecond
 
 // decision returns what the guard knows of a key as a decision.
 func (g *Guard) decision(key string, allowed bool) Decision {
 	d := Decision{Allowed: allowed, Source: FromCredits, ResetAt: time.Now()}
 	if o := g.find(g.edge.keyOf(key)); o != nil {
-		f := o.fleet.Load()
+		f := o.lastShare.Load()
 		d.Limit, d.Remaining = f.Limit, max(0, f.Limit-f.Others-o.count().InUse())
 	}
 	if !allowed {
-		d.Remaining, d.RetryAfter, d.Source = 0, fullFor, FromRefusal
+		d.Remaining, d.RetryAfter, d.Source = 0, fullRetryAfter, FromRefusal
 	}
 	return d
 }

@@ -171,7 +171,7 @@ func fight(t *testing.T, seed uint64) {
 	day, brief := perWindow("day", limit, 24*time.Hour), perWindow("brief", limit, 3*time.Second)
 	inBubble(t, func(t *testing.T, b *bubble) {
 		now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
-		g := &gossip{b: b, other: foundCluster(t, "other", now, fsm.DefaultSettings(), day, brief)}
+		g := &gossip{b: b, other: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), day, brief)}
 		g.active.Store(true)
 		a := &adversary{gossip: g, rnd: rand.New(rand.NewPCG(seed, 8))} // of the requests
 		admitted := make(map[string]int64)
@@ -199,7 +199,7 @@ func fight(t *testing.T, seed uint64) {
 		g.active.Store(false)
 		time.Sleep(2 * time.Duration(escrow.ReclaimInterval))
 		for i, e := range edges {
-			if d, err := e.Limiter("day").Check(t.Context(), fmt.Sprint("new", i), 1); err != nil || !d.Allowed || e.Stats().Away {
+			if d, err := e.Limiter("day").Check(t.Context(), fmt.Sprint("new", i), 1); err != nil || !d.Allowed || e.Stats().Unreachable {
 				t.Errorf("seed %d: edge %d without its adversary: %+v, %v", seed, i, d, err)
 			}
 		}

@@ -7,9 +7,9 @@ import (
 	"time"
 )
 
-// TestAllowIsRightAtOnce: the first request of a key is admitted, and the first one
+// TestAllowDecidesFirstRequest: the first request of a key is admitted, and the first one
 // above the limit is not.
-func TestAllowIsRightAtOnce(t *testing.T) {
+func TestAllowDecidesFirstRequest(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
 		for i := range 4 {
@@ -31,7 +31,7 @@ func TestAllowWaitsBounded(t *testing.T) {
 				b.check(l, "held", 1)
 				defer b.block()()
 				ctx, cancel := context.WithCancel(context.Background())
-				for i, most := range []time.Duration{e.cfg.Patience + e.cfg.AttemptTimeout, 0} {
+				for i, most := range []time.Duration{e.cfg.UnavailableAfter + e.cfg.AttemptTimeout, 0} {
 					start := time.Now()
 					if got, took := l.Allow(ctx, fmt.Sprint("new", i), 1), time.Since(start); got != (fail == FailOpen) || took > most {
 						t.Errorf("request %d: Allow = %v after %v, want the fail policy after at most %v", i+1, got, took, most)

@@ -14,22 +14,22 @@ import (
 
 const (
 	// After a refusal a key asks again although the window is used up, since other
-	// edges may return credits: after one part in quietShare of what is left of the
-	// window, or quietMost if that is less, and longer the more asks were refused. So
+	// edges may return credits: after one part in denyCacheDivisor of what is left of the
+	// window, or maxDenyCacheBase if that is less, and longer the more asks were refused. So
 	// all edges together ask a few dozen times, however many they are and however many
 	// requests they refuse.
-	quietShare = 32
-	quietMost  = clock.Nanos(250 * time.Millisecond)
+	denyCacheDivisor = 32
+	maxDenyCacheBase = clock.Nanos(250 * time.Millisecond)
 	// An error about an ask is repeated for so long.
-	longQuiet = time.Second
+	errorCacheTTL = time.Second
 	// A grant that is smaller than its need is kept for smaller requests for so
 	// long, and then returned.
-	shortHold = 20 * time.Millisecond
+	partialGrantHold = 20 * time.Millisecond
 )
 
-// settle handles the answers to a batch that was sent at the reading sent. Call
+// applyResponse handles the answers to a batch that was sent at the reading sent. Call
 // it with mu held.
-func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock.Nanos) error {
+func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, sent, now clock.Nanos) error {
 	// The cluster's rates are fixed when it is founded. An edge with smaller ones
 	// would exceed the limit.
 	rates := e.rates.Widest(clock.Rates{Drift: clock.PPM(res.DriftPpm), Slew: clock.PPM(res.SlewPpm)})
@@ -39,35 +39,35 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 	if e.holder.Owner == "" {
 		e.log.Debug("this edge belongs to the cluster that answered first", "cluster", res.ClusterId)
 	}
-	if err := e.holder.Apply(named(res)); err != nil {
+	if err := e.holder.Apply(holderOf(res)); err != nil {
 		return err
 	}
 	e.rates = rates
-	e.grid.heard(clock.Millis(res.ClockMs), now)
-	e.hello = false
+	e.grid.observe(clock.Millis(res.ClockMs), now)
+	e.forceExchange = false
 	e.exchanges++
-	e.acknowledged(b, now)
-	e.asks += uint64(len(b.keys))
-	e.policiesAt(res.PolicyVersion)
-	for i, o := range b.uses {
-		o.answered(res.Shares[i], &e.holder, rates, sent)
+	e.ackTraffic(b, now)
+	e.leaseRequests += uint64(len(b.keys))
+	e.applyPolicyVersion(res.PolicyVersion)
+	for i, o := range b.guardKeys {
+		o.applyResponse(res.Shares[i], &e.holder, rates, sent)
 	}
 	var disagreement error
 	for i, k := range b.keys {
 		if p := res.LeaseResponses[i].GetProblem(); p != nil {
-			if err := e.refused(k, p, now); err != nil {
+			if err := e.applyProblem(k, p, now); err != nil {
 				disagreement = err
 			}
 			continue
 		}
-		a := readAnswer(new(escrow.LeaseResponse), res.LeaseResponses[i], res)
+		a := decodeLeaseResponse(new(escrow.LeaseResponse), res.LeaseResponses[i], res)
 		if l := k.lease.Load(); a.Granted < l.Totals().Granted && l.Holding().ConflictsWith(*a) {
 			disagreement = fmt.Errorf("policy %q: %d granted in %v, and %d before",
 				k.limiter.policy, a.Granted, l.Window(), l.Totals().Granted)
 			e.requeue(k)
 			continue
 		}
-		e.answered(k, a, res.LeaseResponses[i], sent, now)
+		e.applyLeaseResponse(k, a, res.LeaseResponses[i], sent, now)
 	}
 	if disagreement != nil {
 		e.log.Error("the cluster's totals differ from this edge's: starting over as a new holder", "err", disagreement)
@@ -76,98 +76,98 @@ func (e *Edge) settle(b *batch, res *tkcoordv1.ExchangeResponse, sent, now clock
 	return nil
 }
 
-// answered handles the answer about one key. wire is the same answer, with the
+// applyLeaseResponse handles the answer about one key. wire is the same answer, with the
 // fields that escrow.LeaseResponse does not have.
-func (e *Edge) answered(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
+func (e *Edge) applyLeaseResponse(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
 	l := k.lease.Load().Apply(*a, sent, e.rates)
 	if l == nil {
-		e.land(k, k.wake(nil, 0)) // about an earlier window
+		e.complete(k, k.wake(nil, 0)) // about an earlier window
 		return
 	}
-	k.told, k.unsure = k.asked, false
-	if mutant.Active(mutant.ReturnEarly) && k.told.Window == l.Window().Start {
-		l.Return(k.told.Returned - l.Holding().Returned)
+	k.acked, k.outcomeUnknown = k.reportInFlight, false
+	if mutant.Active(mutant.ReturnEarly) && k.acked.Window == l.Window().Start {
+		l.Return(k.acked.Returned - l.Holding().Returned)
 	}
-	e.replace(k, l) // NB: after Hear, so that nobody sees the new lease without its credits
+	e.replaceLease(k, l) // NB: after Hear, so that nobody sees the new lease without its credits
 
 	// The answer travelled meanwhile.
-	k.rollAt = now + clock.Nanos(a.Window.End-a.Now)*clock.NanosPerMilli
-	short, length := wire.RetryAfterMs > 0, clock.Millis(wire.WindowMs)
-	update(&k.limiter.limit, int64(a.Limit))
+	k.windowEndAt = now + clock.Nanos(a.Window.End-a.Now)*clock.NanosPerMilli
+	partial, length := wire.RetryAfterMs > 0, clock.Millis(wire.WindowMs)
+	storeIfChanged(&k.limiter.limit, int64(a.Limit))
 	limit, left := a.Limit, a.Left
 	if wire.TenantShare > 0 { // a tenant is told its own part, and nothing of the others
 		limit, left = escrow.Credits(wire.TenantShare), escrow.Credits(wire.TenantAvailable)
 	}
 	k.left.Store(int64(left))
-	k.newest.Store(k.limiter.shared(short, limit, a.Window.End, length, k.rollAt, now))
-	k.length = clock.Nanos(length) * clock.NanosPerMilli
+	k.status.Store(k.limiter.internStatus(partial, limit, a.Window.End, length, k.windowEndAt, now))
+	k.windowLen = clock.Nanos(length) * clock.NanosPerMilli
 	if length == 0 {
-		k.length = clock.Nanos(a.Window.End-a.Window.Start) * clock.NanosPerMilli
+		k.windowLen = clock.Nanos(a.Window.End-a.Window.Start) * clock.NanosPerMilli
 	}
-	if x := k.lent; x != nil {
-		x.others, x.holders = max(0, wire.Demand-min(x.told, wire.Limit)), wire.Holders
+	if x := k.delegation; x != nil {
+		x.others, x.holders = max(0, wire.Demand-min(x.sentExpect, wire.Limit)), wire.Holders
 	}
-	e.learn(k, now)
-	k.factor = forecast.Budget{
+	e.updateForecast(k, now)
+	k.safetyFactor = forecast.Budget{
 		Limit: a.Limit, Left: a.Left, Demand: escrow.Credits(wire.Demand), Holders: wire.Holders,
-	}.SafetyFactor(k.rest(now), k.length, e.memory(k))
-	k.rivals, k.limiter.regional = wire.Holders > 1, wire.ClockMs != 0
+	}.SafetyFactor(k.windowLeft(now), k.windowLen, e.horizon(k))
+	k.hasOtherHolders, k.limiter.regional = wire.Holders > 1, wire.ClockMs != 0
 	k.ttl = clock.Nanos(a.TTL) * clock.NanosPerMilli
-	k.trifle = 0
-	if k.factor > 0 && !short && k.limiter.batch.Load() == nil {
-		k.trifle = a.Left / escrow.Credits(trifleShare*max(wire.Holders, 1))
+	k.negligible = 0
+	if k.safetyFactor > 0 && !partial && k.limiter.batch.Load() == nil {
+		k.negligible = a.Left / escrow.Credits(negligibleDivisor*max(wire.Holders, 1))
 	}
-	e.quieten(k, short, wire.Refusals, now)
-	if k.noted > 0 {
-		k.missed.CompareAndSwap(int64(k.noted), 0)
+	e.cacheDenial(k, partial, wire.Refusals, now)
+	if k.missedInFlight > 0 {
+		k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
 	}
-	pre, low := escrow.Credits(0), e.lowWater(k, l.Left(), a.Left)
-	if short {
-		pre = e.stock(k, now)
+	target, low := escrow.Credits(0), e.lowWater(k, l.Left(), a.Left)
+	if partial {
+		target = e.targetStock(k, now)
 	}
-	k.limiter.follow(wire.Batch)
-	if b := e.batch(k, now); b != nil {
-		pre, low = b.most(), b.lowWater(a.Left)
+	k.limiter.applyPolicyBatch(wire.Batch)
+	if b := e.batchFor(k, now); b != nil {
+		target, low = b.maxHeld(), b.lowWater(a.Left)
 		if k.urgent && l.Left() > 0 {
-			k.filled(b, now)
+			k.recordFill(b, now)
 		}
 	}
-	k.sizer.begin(k.rollAt)
-	k.refillAt(low, max(low, e.rideMark(k, l.Left(), a.Left)))
+	k.sizer.setWindowEnd(k.windowEndAt)
+	k.setRefillMarks(low, max(low, e.piggybackMark(k, l.Left(), a.Left)))
 
-	k.capped = a.Renewable()
-	e.renewals(k, l, sent, k.capped)
-	back := false
+	k.renewable = a.Renewable()
+	e.scheduleRenewal(k, l, sent, k.renewable)
+	recalled := false
 	if a.IsRecall() {
-		back = l.Stop() > 0 // then the cluster may grant them again
+		recalled = l.Stop() > 0 // then the cluster may grant them again
 		k.renewAt = never
 	}
-	k.backAt = 0
-	if short && l.Left() > pre {
-		k.backAt = now + clock.Nanos(shortHold)
+	k.returnAt = 0
+	if partial && l.Left() > target {
+		k.returnAt = now + clock.Nanos(partialGrantHold)
 	}
 	ready := l.Left()
 	if l.Expired(now) { // the window ended meanwhile; waiting requests ask again
 		ready = 0
 	}
 	if rest := wire.Shortfall; rest != nil && rest.Reason != tkcoordv1.Reason_REASON_PENDING {
-		k.refuse(rest, now)
+		k.cacheError(rest, now)
 	}
 	pending := wire.Shortfall.GetReason() == tkcoordv1.Reason_REASON_PENDING
-	others := e.lends && pending || k.wake(nil, ready) // the orders of a delegator wait for the rest
-	e.plan(k, l, now)
+	others := e.isDelegator && pending || k.wake(nil, ready) // the orders of a delegator wait for the rest
+	e.scheduleAfterResponse(k, l, now)
 	if pending {
-		k.report, k.retire = false, false
+		k.mustReport, k.noPrefetch = false, false
 		e.park(k, wire.Shortfall, now)
 		return
 	}
-	e.land(k, others || back)
-	k.report = back
+	e.complete(k, others || recalled)
+	k.mustReport = recalled
 }
 
-// replace makes l the lease of k, if it is not yet. Nothing more is spent from
+// replaceLease makes l the lease of k, if it is not yet. Nothing more is spent from
 // the old one.
-func (e *Edge) replace(k *Key, l *escrow.Lease) {
+func (e *Edge) replaceLease(k *Key, l *escrow.Lease) {
 	if k.lease.Load() == l {
 		return
 	}
@@ -177,71 +177,71 @@ func (e *Edge) replace(k *Key, l *escrow.Lease) {
 	}
 	old.Stop()
 	used := old.Used()
-	e.count(k, used)
+	e.tallyUsed(k, used)
 	k.tallied = 0
 	k.limiter.spent += used
 	k.usedSeen -= used // relative to the totals of the new lease
 }
 
-// quieten sets until when a refusal of the key is repeated without asking. refusals is how many
+// cacheDenial sets until when a refusal of the key is repeated without asking. refusals is how many
 // asks were refused in this window, of all edges.
-func (e *Edge) quieten(k *Key, short bool, refusals int64, now clock.Nanos) {
-	if !short {
-		update(&k.quiet, 0)
+func (e *Edge) cacheDenial(k *Key, partial bool, refusals int64, now clock.Nanos) {
+	if !partial {
+		storeIfChanged(&k.denyCachedUntil, 0)
 		return
 	}
-	d := min((k.rollAt-now)/quietShare, quietMost) * clock.Nanos(1+min(max(0, refusals), 1<<20))
-	k.quiet.Store(int64(min(now+max(e.jitter(time.Duration(d)), 2*e.rtt), k.rollAt)))
+	d := min((k.windowEndAt-now)/denyCacheDivisor, maxDenyCacheBase) * clock.Nanos(1+min(max(0, refusals), 1<<20))
+	k.denyCachedUntil.Store(int64(min(now+max(e.jitter(time.Duration(d)), 2*e.rtt), k.windowEndAt)))
 }
 
 // jitter draws from the upper half of d.
 func (e *Edge) jitter(d time.Duration) clock.Nanos {
-	return clock.Nanos(d/2 + time.Duration(e.draw(int64(d/2+1))))
+	return clock.Nanos(d/2 + time.Duration(e.randN(int64(d/2+1))))
 }
 
-// refused handles the refusal of an ask. It returns an error if edge and
+// applyProblem handles the refusal of an ask. It returns an error if edge and
 // cluster disagree about totals: then the edge must start over.
-func (e *Edge) refused(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreement error) {
+func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreement error) {
 	switch p.Reason {
 	case tkcoordv1.Reason_REASON_PENDING:
 		e.park(k, p, now)
 		return nil
 	case tkcoordv1.Reason_REASON_UNKNOWN_POLICY:
-		if k.limiter.unknown.Swap(int64(now+e.jitter(longQuiet))) == 0 {
+		if k.limiter.unknownUntil.Swap(int64(now+e.jitter(errorCacheTTL))) == 0 {
 			e.log.Warn("unknown policy", "policy", k.limiter.policy)
 		}
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		if e.call != nil {
-			if !k.limiter.asked.Swap(true) {
+			if !k.limiter.strict.Swap(true) {
 				e.log.Info("this policy has no credits that an edge could hold: the cluster is asked about each request",
 					"policy", k.limiter.policy)
 			}
-			k.unsure = false
-			k.newest.Store(nil)
-			k.missed.CompareAndSwap(int64(k.noted), 0)
-			k.refillAt(-1, -1)
-			e.land(k, k.wake(nil, math.MaxInt64))
+			k.outcomeUnknown = false
+			k.status.Store(nil)
+			k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
+			k.setRefillMarks(-1, -1)
+			e.complete(k, k.wake(nil, math.MaxInt64))
 			return nil
 		}
 	case tkcoordv1.Reason_REASON_OVERSPENT, tkcoordv1.Reason_REASON_BACKWARDS, tkcoordv1.Reason_REASON_FUTURE_WINDOW:
 		disagreement = fmt.Errorf("policy %q: %s: %s", k.limiter.policy, p.Reason, p.Message)
 	}
 	if disagreement == nil {
-		k.unsure = false
-		k.refuse(p, now)
-		e.land(k, k.wake(nil, 0))
+		k.outcomeUnknown = false
+		k.cacheError(p, now)
+		e.complete(k, k.wake(nil, 0))
 		return nil
 	}
 	e.requeue(k)
 	return disagreement
 }
 
-// refuse makes requests that find no credits fail with a problem, for a while.
-func (k *Key) refuse(p *tkcoordv1.Problem, now clock.Nanos) {
-	k.newest.Store(&answer{err: fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason)), at: now})
-	k.quiet.Store(int64(now + k.edge.jitter(longQuiet)))
-	k.missed.CompareAndSwap(int64(k.noted), 0)
-	k.refillAt(-1, -1)
+// cacheError makes requests that find no credits fail with a problem, for a while.
+func (k *Key) cacheError(p *tkcoordv1.Problem, now clock.Nanos) {
+	k.status.Store(&keyStatus{err: fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason)), receivedAt: now})
+	k.denyCachedUntil.Store(int64(now + k.edge.jitter(errorCacheTTL)))
+	k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
+	k.setRefillMarks(-1, -1)
 }
 
 // errorOf returns the error for a reason of the cluster.
@@ -256,7 +256,7 @@ func errorOf(r tkcoordv1.Reason) error {
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		return ErrUnsupported
 	case tkcoordv1.Reason_REASON_PARENT_UNREACHABLE:
-		return errParentAway
+		return errParentUnreachable
 	}
 	return ErrRefused
 }

@@ -9,223 +9,223 @@ import (
 	"github.com/tkcoord/tkcoord/forecast"
 )
 
-// An account is what the loop remembers of a key.
-type account struct {
-	outlook
-	noted  escrow.Credits // value of missed in the ask under way
-	asked  escrow.Report  // under way
-	told   escrow.Report  // the newest one that was answered
-	unsure bool           // an ask had no answer, and may have been granted
-	urgent bool           // requests wait for the ask under way
-	demand bool           // the same, or few credits are left
-	report bool           // ask even if nothing is needed
-	retire bool           // ask only for what requests wait for
-	trifle escrow.Credits // nobody misses so few, see missedAt
-	ttl    clock.Nanos    // of the newest answer
+// An loopState is what the loop remembers of a key.
+type loopState struct {
+	demandState
+	missedInFlight escrow.Credits // value of missed in the ask under way
+	reportInFlight escrow.Report  // under way
+	acked          escrow.Report  // the newest one that was answered
+	outcomeUnknown bool           // an ask had no answer, and may have been granted
+	urgent         bool           // requests wait for the ask under way
+	needsCredits   bool           // the same, or few credits are left
+	mustReport     bool           // ask even if nothing is needed
+	noPrefetch     bool           // ask only for what requests wait for
+	negligible     escrow.Credits // nobody misses so few, see keepSurplusUntil
+	ttl            clock.Nanos    // of the newest answer
 	schedule
 }
 
-// An outlook is what the loop expects of a key. It outlives a session.
-type outlook struct {
-	forecast forecast.Demand
-	rivals   bool        // the budget has other holders, by the newest answer
-	factor   float64     // how much to hold, by the newest answer: see forecast.Budget
-	length   clock.Nanos // of a window; 0 before the first answer
-	lent     *lending    // nil unless the key is of a delegator
-	burst    burst
-	sizer    *sizer // nil unless the key learns the size of its batches
+// An demandState is what the loop expects of a key. It outlives a session.
+type demandState struct {
+	forecast        forecast.Demand
+	hasOtherHolders bool             // the budget has other holders, by the newest answer
+	safetyFactor    float64          // how much to hold, by the newest answer: see forecast.Budget
+	windowLen       clock.Nanos      // of a window; 0 before the first answer
+	delegation      *delegationState // nil unless the key is of a delegator
+	burst           burst
+	sizer           *sizer // nil unless the key learns the size of its batches
 }
 
 // Bounds of one exchange. What exceeds them goes into the next one.
 const (
-	maxAsks     = 4096
-	maxAskBytes = 384 << 10
-	askOverhead = 64 // bytes of numbers and framing, about
+	maxLeaseRequests     = 4096
+	maxLeaseRequestBytes = 384 << 10
+	itemOverhead         = 64 // bytes of numbers and framing, about
 )
 
-// A batch is one exchange under way.
-type batch struct {
-	req   *tkcoordv1.ExchangeRequest
-	keys  []*Key       // one for each ask
-	waits clock.Nanos  // how long the answer may wait for other calls
-	fresh int          // keys that are new to this edge
-	bytes int          // of the asks, about
-	told  []*Key       // one for each entry of the request's traffic
-	uses  []*occupancy // one for each use
+// A exchangeBatch is one exchange under way.
+type exchangeBatch struct {
+	req         *tkcoordv1.ExchangeRequest
+	keys        []*Key      // one for each ask
+	linger      clock.Nanos // how long the answer may wait for other calls
+	newKeys     int         // keys that are new to this edge
+	bytes       int         // of the asks, about
+	trafficKeys []*Key      // one for each entry of the request's traffic
+	guardKeys   []*guardKey // one for each use
 }
 
-// build makes the next exchange from the keys that are queued, oldest first. It
+// buildExchange makes the next exchange from the keys that are queued, oldest first. It
 // returns nil if there is nothing to ask. Its totals are those of now. Totals
 // only grow, so they include what earlier exchanges without an answer have
 // reported.
 //
 // Call it with mu held.
-func (e *Edge) build(now clock.Nanos) *batch {
-	if until := e.outcast.Load(); until != 0 {
+func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
+	if until := e.replacedUntil.Load(); until != 0 {
 		if int64(now) < until {
-			e.turnAway()
+			e.rejectWaiters()
 			return nil
 		}
-		e.takeBack(now)
+		e.reclaimID(now)
 	}
-	if last := e.farewell.next(e.cfg.EdgeID); last != nil {
-		return &batch{req: last}
+	if last := e.finalReport.next(e.cfg.EdgeID); last != nil {
+		return &exchangeBatch{req: last}
 	}
-	hurry := e.queue.hurry.Swap(false) // NB: before gather, which then finds the key that is in a hurry
-	hurry = e.unpark(now) || hurry
-	e.gather(now)
-	e.hello = e.hello || !e.retiring && e.silentFor(now) == 0
-	reports := e.reports.any()
-	if !hurry && !reports && e.stays(now) {
+	urgent := e.queue.urgent.Swap(false) // NB: before gather, which then finds the key that is in a hurry
+	urgent = e.unpark(now) || urgent
+	e.gatherKeys(now)
+	e.forceExchange = e.forceExchange || !e.closing && e.untilKeepAlive(now) == 0
+	reports := e.reports.hasDue()
+	if !urgent && !reports && e.canDelayFlush(now) {
 		return nil
 	}
-	e.departure = departure{}
-	b := &batch{req: &tkcoordv1.ExchangeRequest{}, waits: longestPatience}
+	e.flush = flushPlan{}
+	b := &exchangeBatch{req: &tkcoordv1.ExchangeRequest{}, linger: maxLinger}
 	pending := e.pending
 	e.pending = nil
-	e.pending = append(e.take(b, pending, now), e.pending...) // take may queue some again
-	if len(e.pending) == 0 && cap(pending) <= 2*maxAsks {
+	e.pending = append(e.addLeaseRequests(b, pending, now), e.pending...) // take may queue some again
+	if len(e.pending) == 0 && cap(pending) <= 2*maxLeaseRequests {
 		clear(pending)
 		e.pending = pending[:0] // keep the memory
 	}
-	if len(b.keys) == 0 && !e.hello && !reports {
+	if len(b.keys) == 0 && !e.forceExchange && !reports {
 		return nil
 	}
 	if len(b.keys) > 0 || reports {
-		riders := e.riders
-		e.riders = nil
-		e.riders = e.take(b, riders, now)
+		riders := e.piggybackKeys
+		e.piggybackKeys = nil
+		e.piggybackKeys = e.addLeaseRequests(b, riders, now)
 	}
 	h := &e.holder
 	h.Seq++
 	b.req.EdgeId, b.req.Incarnation, b.req.Session, b.req.Seq = e.cfg.EdgeID, h.Incarnation, uint64(h.Session), h.Seq
 	b.req.ClusterId, b.req.Generation = h.Owner, h.Generation
-	if b.fresh >= floodKeys && now-e.answeredAt < floodPatience {
-		b.waits = max(b.waits, floodPatience)
+	if b.newKeys >= floodKeys && now-e.lastReplyAt < floodLinger {
+		b.linger = max(b.linger, floodLinger)
 	}
-	e.addUses(b, now)
-	if !e.hello && e.fails == 0 {
-		b.req.LingerMs = uint32(b.waits / clock.NanosPerMilli)
+	e.addConcurrencyReports(b, now)
+	if !e.forceExchange && e.consecutiveFailures == 0 {
+		b.req.LingerMs = uint32(b.linger / clock.NanosPerMilli)
 	}
-	e.tell(b, now)
+	e.addTraffic(b, now)
 	return b
 }
 
-// take puts the asks about keys into a batch until it is full, and returns the keys that are left.
-func (e *Edge) take(b *batch, keys []*Key, now clock.Nanos) (rest []*Key) {
-	asks := make([]tkcoordv1.LeaseRequest, min(len(keys), maxAsks-len(b.keys))) // one allocation for all
+// addLeaseRequests puts the asks about keys into a batch until it is full, and returns the keys that are left.
+func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) (rest []*Key) {
+	asks := make([]tkcoordv1.LeaseRequest, min(len(keys), maxLeaseRequests-len(b.keys))) // one allocation for all
 	b.req.LeaseRequests, b.keys = slices.Grow(b.req.LeaseRequests, len(asks)), slices.Grow(b.keys, len(asks))
 	for i, k := range keys {
-		bytes := len(k.limiter.policy) + len(k.name) + askOverhead
-		if len(b.keys) >= maxAsks || b.bytes+bytes > maxAskBytes && len(b.keys) > 0 {
+		bytes := len(k.limiter.policy) + len(k.name) + itemOverhead
+		if len(b.keys) >= maxLeaseRequests || b.bytes+bytes > maxLeaseRequestBytes && len(b.keys) > 0 {
 			return append(rest, keys[i:]...)
 		}
 		b.bytes += bytes
 		// NB: the state changes before the demand is read. A request that comes later
 		// finds the key flying and queues it again, so no demand is lost.
-		k.state.Store(flying)
-		if e.ask(k, now, &asks[0]) {
+		k.state.Store(stateInFlight)
+		if e.fillLeaseRequest(k, now, &asks[0]) {
 			b.req.LeaseRequests, asks = append(b.req.LeaseRequests, &asks[0]), asks[1:]
 			l := k.lease.Load()
-			if b.waits > 0 {
-				b.waits = min(b.waits, e.patience(k, k.carried(l, l.Totals(), now), now))
+			if b.linger > 0 {
+				b.linger = min(b.linger, e.lingerFor(k, k.currentCredits(l, l.Totals(), now), now))
 			}
 			b.keys = append(b.keys, k)
 			if l == nil {
-				b.fresh++
+				b.newKeys++
 			}
 			continue
 		}
-		e.land(k, false)
+		e.complete(k, false)
 		if l := k.lease.Load(); l != nil && !k.heapHandle.Queued() {
-			e.enter(k, l, now) // its review was due while it was queued
+			e.scheduleReview(k, l, now) // its review was due while it was queued
 		}
 	}
 	return rest
 }
 
-// ask fills in the ask of one key. It reports false if there is nothing to say.
-func (e *Edge) ask(k *Key, now clock.Nanos, a *tkcoordv1.LeaseRequest) bool {
+// fillLeaseRequest fills in the ask of one key. It reports false if there is nothing to say.
+func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, a *tkcoordv1.LeaseRequest) bool {
 	limit := escrow.Credits(k.limiter.limit.Load())
-	waits, largest, question := k.waiting(limit)
+	awaited, largest, needsReply := k.countWaiters(limit)
 	missed := escrow.Credits(k.missed.Load())
-	k.noted = missed
+	k.missedInFlight = missed
 	if limit > 0 && missed > limit {
 		missed = 0 // no grant can be that large
-		question = true
+		needsReply = true
 	}
-	need := min(waits+missed, escrow.MaxCredits)
+	need := min(awaited+missed, escrow.MaxCredits)
 
 	l := k.lease.Load()
 	h := l.Totals()
 	used := h.Used
 	h.Used = l.Taken() // credits on hold are of no use to those who need more
-	low := l != nil && int64(h.Unspent()) <= k.rides.Load()
-	k.urgent = need > 0 || question
-	k.demand = k.urgent || low
-	if !k.demand && !k.report {
+	low := l != nil && int64(h.Unspent()) <= k.piggybackMark.Load()
+	k.urgent = need > 0 || needsReply
+	k.needsCredits = k.urgent || low
+	if !k.needsCredits && !k.mustReport {
 		return false
 	}
-	e.learn(k, now)
+	e.updateForecast(k, now)
 	k.forecast.ObserveRequest(max(largest, missed))
 	if need > 0 {
-		e.emptied(k, now)
+		e.detectBurst(k, now)
 	}
-	batch := e.batch(k, now)
-	stock := e.stock(k, now)
-	if batch == nil && need == 0 && !question && !k.report && stock <= k.carried(l, h, now) {
-		k.refillAt(-1, -1) // it has enough for the rest of the window
+	batch := e.batchFor(k, now)
+	stock := e.targetStock(k, now)
+	if batch == nil && need == 0 && !needsReply && !k.mustReport && stock <= k.currentCredits(l, h, now) {
+		k.setRefillMarks(-1, -1) // it has enough for the rest of the window
 		return false
 	}
-	wish := need
+	want := need
 	switch {
-	case k.retire || e.retiring || e.lends:
+	case k.noPrefetch || e.closing || e.isDelegator:
 	case batch != nil:
-		wish = batch.wants(need, k.carried(l, h, now), low && need == 0 && !k.report)
-		if k.spares(batch) {
-			wish = min(wish, need+stock)
+		want = batch.target(need, k.currentCredits(l, h, now), low && need == 0 && !k.mustReport)
+		if k.shrinksToForecast(batch) {
+			want = min(want, need+stock)
 		}
 		if !batch.shrinkWhenScarce || !k.limiter.regional {
-			need = wish // all of it, also when little is left and the cluster would grant only a share
+			need = want // all of it, also when little is left and the cluster would grant only a share
 		}
 	default:
-		wish += stock
+		want += stock
 	}
-	q := escrow.Holding{Window: l.Window(), Allotment: h}.Request(need, wish)
+	q := escrow.Holding{Window: l.Window(), Allotment: h}.Request(need, want)
 	q.Used = used
-	expect := int64(k.forecast.PerWindow(k.length))
-	if k.burst.pause > 0 && k.retire && need == 0 && h.Unspent() == 0 {
+	expect := int64(k.forecast.PerWindow(k.windowLen))
+	if k.burst.pause > 0 && k.noPrefetch && need == 0 && h.Unspent() == 0 {
 		k.burst, expect = burst{}, 0 // so the region gives back its credits, too
 	}
-	if e.lends {
-		q, expect = k.askToLend(l, now)
+	if e.isDelegator {
+		q, expect = k.delegatorRequest(l, now)
 	}
-	k.asked = q.Report
+	k.reportInFlight = q.Report
 	a.Policy, a.Key, a.WindowStartMs = k.limiter.policy, k.name, int64(q.Window)
 	a.Used, a.Returned, a.Need, a.Want, a.ExpectedDemand = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want), expect
 	return true
 }
 
-// rest returns how long the key's window still lasts, or the length of the next
+// windowLeft returns how long the key's window still lasts, or the length of the next
 // one if it is over; 0 before the first answer.
-func (k *Key) rest(now clock.Nanos) clock.Nanos {
-	if now < k.rollAt {
-		return k.rollAt - now
+func (k *Key) windowLeft(now clock.Nanos) clock.Nanos {
+	if now < k.windowEndAt {
+		return k.windowEndAt - now
 	}
-	return k.length
+	return k.windowLen
 }
 
-// land ends the part of a key in an exchange. The key is queued again if
+// complete ends the part of a key in an exchange. The key is queued again if
 // requests wait for it or requeue is set.
-func (e *Edge) land(k *Key, requeue bool) {
-	k.report, k.retire = false, false
-	at := held
+func (e *Edge) complete(k *Key, requeue bool) {
+	k.mustReport, k.noPrefetch = false, false
+	at := stateHeld
 	if k.lease.Load().Totals().CanForget() {
-		at = clean
+		at = stateClean
 	}
-	if !requeue && k.state.CompareAndSwap(flying, at) {
+	if !requeue && k.state.CompareAndSwap(stateInFlight, at) {
 		return
 	}
-	k.state.Store(queued)
+	k.state.Store(stateQueued)
 	e.pending = append(e.pending, k)
 }

@@ -31,14 +31,14 @@ type Batch struct {
 	EOQ EOQ
 
 	shrinkWhenScarce bool // set through hooks.ShrinkWhenScarce
-	told             bool // by the policy, not by SetBatch
+	fromPolicy       bool // by the policy, not by SetBatch
 }
 
 // maxReturnIdle is as long as the longest window.
 const maxReturnIdle = time.Duration(escrow.MaxPeriod) * time.Millisecond
 
-// shortestIdle bounds how often an idle key is looked at.
-const shortestIdle = 10 * time.Millisecond
+// minReturnIdle bounds how often an idle key is looked at.
+const minReturnIdle = 10 * time.Millisecond
 
 // Validate reports the first field that is out of range.
 func (b Batch) Validate() error {
@@ -58,19 +58,19 @@ func (b Batch) Validate() error {
 // if its policy has a twoTier.sizing that learns.
 func (l *Limiter) SetBatch(b Batch) error {
 	if err := b.Validate(); err != nil {
-		return fmt.Errorf("policy %q: %w", shown(l.policy), err)
+		return fmt.Errorf("policy %q: %w", abbreviate(l.policy), err)
 	}
 	l.batch.Store(&b)
-	if b.keeps() && !l.edge.keeps.Swap(true) {
+	if b.keepsIdleCredits() && !l.edge.needsKeepAlive.Swap(true) {
 		l.edge.queue.signal() // so that the loop plans for it
 	}
 	return nil
 }
 
-// wants returns how many credits a key should hold after the next answer. That
+// target returns how many credits a key should hold after the next answer. That
 // is held if it needs no more. low says that its credits have fallen to the
 // low-water mark.
-func (b *Batch) wants(need, held escrow.Credits, low bool) escrow.Credits {
+func (b *Batch) target(need, held escrow.Credits, low bool) escrow.Credits {
 	size := escrow.Credits(b.Size)
 	switch {
 	case need > held:
@@ -83,47 +83,47 @@ func (b *Batch) wants(need, held escrow.Credits, low bool) escrow.Credits {
 
 // lowWater returns the low-water mark of a key. elsewhere is how many credits
 // can still be granted.
-func (b *Batch) lowWater(elsewhere escrow.Credits) int64 {
-	if b.LowWater == 0 || elsewhere <= 0 {
+func (b *Batch) lowWater(grantable escrow.Credits) int64 {
+	if b.LowWater == 0 || grantable <= 0 {
 		return -1
 	}
 	return b.LowWater
 }
 
-// most returns how many credits a key holds at most, unless a request needed
+// maxHeld returns how many credits a key holds at most, unless a request needed
 // more.
-func (b *Batch) most() escrow.Credits { return escrow.Credits(b.Size + b.LowWater) }
+func (b *Batch) maxHeld() escrow.Credits { return escrow.Credits(b.Size + b.LowWater) }
 
-// keeps reports whether credits stay with an idle key.
-func (b *Batch) keeps() bool { return b != nil && b.ReturnIdle == 0 }
+// keepsIdleCredits reports whether credits stay with an idle key.
+func (b *Batch) keepsIdleCredits() bool { return b != nil && b.ReturnIdle == 0 }
 
 // keepAlive is the longest silence of an edge whose idle keys keep their
 // credits. Its session must not end, since nobody could use the credits then.
 // By default a cluster ends sessions that were silent for twenty minutes.
 const keepAlive = clock.Nanos(2 * time.Minute)
 
-// silentFor returns how long the edge may still be silent, without a bound if its
+// untilKeepAlive returns how long the edge may still be silent, without a bound if its
 // session may end.
-func (e *Edge) silentFor(now clock.Nanos) clock.Nanos {
-	if !e.keeps.Load() || e.holder.Session == 0 {
+func (e *Edge) untilKeepAlive(now clock.Nanos) clock.Nanos {
+	if !e.needsKeepAlive.Load() || e.holder.Session == 0 {
 		return never
 	}
-	return max(0, e.answeredAt+keepAlive-now)
+	return max(0, e.lastReplyAt+keepAlive-now)
 }
 
 // idleAfter is how long a key of the limiter is unused before it counts as idle.
 func (l *Limiter) idleAfter() clock.Nanos {
 	if b := l.batch.Load(); b != nil && b.ReturnIdle > 0 {
-		return clock.Nanos(max(b.ReturnIdle, shortestIdle))
+		return clock.Nanos(max(b.ReturnIdle, minReturnIdle))
 	}
 	return clock.Nanos(l.edge.cfg.IdleAfter)
 }
 
-// carried returns how many credits of a lease, with the totals h, count in the current
+// currentCredits returns how many credits of a lease, with the totals h, count in the current
 // window of the cluster. That is 0 if the lease seems to be of an earlier window. NB:
 // take it from the same h as the ask, since requests spend credits meanwhile.
-func (k *Key) carried(l *escrow.Lease, h escrow.Allotment, now clock.Nanos) escrow.Credits {
-	if l == nil || now >= k.rollAt || l.Expired(now) && !k.capped {
+func (k *Key) currentCredits(l *escrow.Lease, h escrow.Allotment, now clock.Nanos) escrow.Credits {
+	if l == nil || now >= k.windowEndAt || l.Expired(now) && !k.renewable {
 		return 0
 	}
 	return h.Unspent()

@@ -302,8 +302,8 @@ func TestBatchKeepsTheSession(t *testing.T) {
 	}, perWindow("p", 100, 24*time.Hour))
 }
 
-// TestSparingBatch: a key that is seldom used leaves a scarce budget to the edge that needs it.
-func TestSparingBatch(t *testing.T) {
+// TestBatchShrinksWhenScarce: a key that is seldom used leaves a scarce budget to the edge that needs it.
+func TestBatchShrinksWhenScarce(t *testing.T) {
 	for _, sparing := range []bool{false, true} {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			batch := Batch{Size: 16, shrinkWhenScarce: sparing}

@@ -18,13 +18,13 @@ import (
 
 type exchangeFunc = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error)
 
-// believing returns ask with an error in place of answers that are not
+// withValidation returns ask with an error in place of answers that are not
 // credible.
-func believing(ask exchangeFunc) exchangeFunc {
+func withValidation(exchange exchangeFunc) exchangeFunc {
 	return func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-		res, err := ask(ctx, req)
+		res, err := exchange(ctx, req)
 		if err == nil {
-			err = credible(req, res)
+			err = validateResponse(req, res)
 		}
 		if err != nil {
 			return nil, err
@@ -33,12 +33,12 @@ func believing(ask exchangeFunc) exchangeFunc {
 	}
 }
 
-// credible returns an error if res cannot be the answer to req.
-func credible(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) error {
-	asked := named(req)
-	switch err := asked.Apply(named(res)); {
+// validateResponse returns an error if res cannot be the answer to req.
+func validateResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) error {
+	asked := holderOf(req)
+	switch err := asked.Apply(holderOf(res)); {
 	case errors.Is(err, escrow.ErrOtherOwner):
-		return &strangeCluster{res.ClusterId}
+		return &otherClusterError{res.ClusterId}
 	case err != nil:
 		return err
 	case len(res.LeaseResponses) != len(req.LeaseRequests):
@@ -47,20 +47,20 @@ func credible(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) e
 		return fmt.Errorf("%w: %d shares for %d uses", escrow.ErrUnexpectedResponse, len(res.Shares), len(req.ConcurrencyReports))
 	}
 	for i, s := range res.Shares {
-		if !possibleShare(req.ConcurrencyReports[i], s, res.Session) {
+		if !isValidShare(req.ConcurrencyReports[i], s, res.Session) {
 			return fmt.Errorf("%w: %v is impossible for a share", escrow.ErrUnexpectedResponse, s)
 		}
 	}
 	for i, a := range res.LeaseResponses {
-		if a.GetProblem() == nil && !readAnswer(new(escrow.LeaseResponse), a, res).ValidFor(reportIn(req.LeaseRequests[i])) {
+		if a.GetProblem() == nil && !decodeLeaseResponse(new(escrow.LeaseResponse), a, res).ValidFor(reportIn(req.LeaseRequests[i])) {
 			return fmt.Errorf("%w: %v is impossible for a budget at %d", escrow.ErrUnexpectedResponse, a, res.ClockMs)
 		}
 	}
 	return nil
 }
 
-// named returns the holder that a question or an answer names.
-func named(m interface {
+// holderOf returns the holder that a question or an answer names.
+func holderOf(m interface {
 	GetClusterId() string
 	GetIncarnation() uint64
 	GetSession() uint64
@@ -80,8 +80,8 @@ func reportIn(a *tkcoordv1.LeaseRequest) escrow.Report {
 	return escrow.Report{Window: clock.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used), Returned: escrow.Credits(a.Returned)}
 }
 
-// readAnswer fills in an answer from its form on the wire.
-func readAnswer(to *escrow.LeaseResponse, a *tkcoordv1.LeaseResponse, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
+// decodeLeaseResponse fills in an answer from its form on the wire.
+func decodeLeaseResponse(to *escrow.LeaseResponse, a *tkcoordv1.LeaseResponse, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
 	to.Window = escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}
 	to.Now = clock.Millis(a.GetClockMs())
 	if to.Now == 0 {
@@ -92,37 +92,37 @@ func readAnswer(to *escrow.LeaseResponse, a *tkcoordv1.LeaseResponse, res *tkcoo
 	return to
 }
 
-// A strangeCluster is the identity of a cluster that this edge does not belong to.
-type strangeCluster struct{ id string }
+// A otherClusterError is the identity of a cluster that this edge does not belong to.
+type otherClusterError struct{ id string }
 
-func (s *strangeCluster) Error() string {
+func (s *otherClusterError) Error() string {
 	return fmt.Sprintf("%v: it is cluster %q", ErrOtherCluster, s.id)
 }
-func (s *strangeCluster) Unwrap() error { return ErrOtherCluster }
+func (s *otherClusterError) Unwrap() error { return ErrOtherCluster }
 
-// strange reports whether err says that another cluster answered, and which
+// asOtherCluster reports whether err says that another cluster answered, and which
 // one.
-func strange(err error) (*strangeCluster, bool) {
-	if s, ok := errors.AsType[*strangeCluster](err); ok {
+func asOtherCluster(err error) (*otherClusterError, bool) {
+	if s, ok := errors.AsType[*otherClusterError](err); ok {
 		return s, true
 	}
 	if info := reason.Info(err); info.GetReason() == reason.OtherCluster {
-		return &strangeCluster{info.Metadata[reason.ClusterIDKey]}, true
+		return &otherClusterError{info.Metadata[reason.ClusterIDKey]}, true
 	}
 	return nil, false
 }
 
-// met handles an answer from another cluster. It reports whether the edge
+// handleOtherCluster handles an answer from another cluster. It reports whether the edge
 // changes to that one, as a new holder. Call it with mu held.
-func (e *Edge) met(s *strangeCluster) bool {
+func (e *Edge) handleOtherCluster(s *otherClusterError) bool {
 	if e.cfg.AcceptNewCluster {
 		e.log.Warn("another cluster answers: going over to it as a new holder", "cluster", s.id, "left", e.holder.Owner)
-		e.holder.Owner, e.holder.Generation, e.policies, e.watched = "", 0, 0, 0
+		e.holder.Owner, e.holder.Generation, e.policyVersion, e.watchedVersion = "", 0, 0, 0
 		e.startOver()
 		return true
 	}
-	if e.stranger != s.id {
-		e.stranger = s.id
+	if e.otherClusterID != s.id {
+		e.otherClusterID = s.id
 		e.log.Error("another cluster answers at the addresses of this edge: it is not believed. If the old one is gone for good, "+
 			"give this edge the new one's id or let it accept a new cluster",
 			"cluster", s.id, "want", e.holder.Owner)

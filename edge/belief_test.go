@@ -25,7 +25,7 @@ func inClusters(t *testing.T, f func(t *testing.T, c *clusters)) {
 	p := perWindow("p", 100, 24*time.Hour)
 	inBubble(t, func(t *testing.T, b *bubble) {
 		now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
-		c := &clusters{bubble: b, other: foundCluster(t, "other", now, fsm.DefaultSettings(), p)}
+		c := &clusters{bubble: b, other: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), p)}
 		c.other.apply(t, &fsm.Exchange{EdgeID: "somebody", Incarnation: 1, Seq: 1}) // so that sessions have other numbers
 		f(t, c)
 	}, p)
@@ -86,8 +86,8 @@ func TestAcceptNewCluster(t *testing.T) {
 	})
 }
 
-// TestCredible: each thing that makes an answer unbelievable.
-func TestCredible(t *testing.T) {
+// TestValidateResponse: each thing that makes an answer unbelievable.
+func TestValidateResponse(t *testing.T) {
 	req := &tkcoordv1.ExchangeRequest{
 		Incarnation: 7, Session: 3, Seq: 5, ClusterId: "c",
 		LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", WindowStartMs: 1000, Used: 4, Returned: 2, Want: 20}},
@@ -96,7 +96,7 @@ func TestCredible(t *testing.T) {
 		Incarnation: 7, Session: 3, Seq: 5, ClusterId: "c", ClockMs: 1500,
 		LeaseResponses: []*tkcoordv1.LeaseResponse{{WindowStartMs: 1000, WindowEndMs: 2000, Granted: 20, TtlMs: 499, Limit: 50}},
 	}
-	if err := credible(req, good); err != nil {
+	if err := validateResponse(req, good); err != nil {
 		t.Fatal(err)
 	}
 	for name, spoil := range map[string]func(*tkcoordv1.ExchangeResponse){
@@ -120,11 +120,11 @@ func TestCredible(t *testing.T) {
 	} {
 		bad := proto.CloneOf(good)
 		spoil(bad)
-		if err := credible(req, bad); err == nil {
+		if err := validateResponse(req, bad); err == nil {
 			t.Errorf("%s is believed", name)
 		}
 	}
-	if err := credible(req, nil); err == nil {
+	if err := validateResponse(req, nil); err == nil {
 		t.Error("nothing at all is believed")
 	}
 }

@@ -238,9 +238,9 @@ func BenchmarkExchange(b *testing.B) {
 		}
 		at := e.now()
 		e.mu.Lock()
-		batch := e.build(at)
+		batch := e.buildExchange(at)
 		res := answerAll(batch, now())
-		if err := e.settle(batch, res, at, at); err != nil {
+		if err := e.applyResponse(batch, res, at, at); err != nil {
 			b.Fatal(err)
 		}
 		e.mu.Unlock()
@@ -248,7 +248,7 @@ func BenchmarkExchange(b *testing.B) {
 }
 
 // answerAll grants what is wanted.
-func answerAll(b *batch, now clock.Millis) *tkcoordv1.ExchangeResponse {
+func answerAll(b *exchangeBatch, now clock.Millis) *tkcoordv1.ExchangeResponse {
 	res := &tkcoordv1.ExchangeResponse{ClusterId: "c", Incarnation: b.req.Incarnation, Session: 1, Seq: b.req.Seq, ClockMs: int64(now)}
 	for _, a := range b.req.LeaseRequests {
 		res.LeaseResponses = append(res.LeaseResponses, &tkcoordv1.LeaseResponse{
@@ -268,10 +268,10 @@ func TestAllowDoesNotAllocate(t *testing.T) {
 		}
 	}
 	k, _ := l.Key("k")
-	k.low.Store(int64(escrow.MaxCredits))
+	k.lowWater.Store(int64(escrow.MaxCredits))
 	if n := testing.AllocsPerRun(1000, func() {
 		l.TryAllow("k", 1) // at low water: kicks
-		k.state.Store(held)
+		k.state.Store(stateHeld)
 		l.edge.queue.top.Store(nil)
 	}); n != 0 {
 		t.Errorf("a kick allocates %v times", n)

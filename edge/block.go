@@ -8,10 +8,10 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// fromBlock admits a debit of n tokens from the block that this edge holds of a key, or is lent for
+// debitFromBlock admits a debit of n tokens from the block that this edge holds of a key, or is lent for
 // it. Otherwise decided is false, and the cluster decides. Before it is asked, the edge gives back what
 // it holds: else the cluster might deny because of that.
-func (m *Meter) fromBlock(ctx context.Context, name string, n int64) (d Decision, decided bool, err error) {
+func (m *Meter) debitFromBlock(ctx context.Context, name string, n int64) (d Decision, decided bool, err error) {
 	e := m.edge
 	k, err := m.limiter.key(e.keyOf(name))
 	if err != nil {
@@ -21,24 +21,24 @@ func (m *Meter) fromBlock(ctx context.Context, name string, n int64) (d Decision
 	if left, ok := k.spend(at, n); ok {
 		return k.decision(at, true, FromCredits, left), true, nil
 	}
-	if e.away.Load() {
-		k.kick()             // so that the loop notices when the coordinator is back
+	if e.unreachable.Load() {
+		k.enqueue()          // so that the loop notices when the coordinator is back
 		return d, false, nil // the block stays, for smaller debits
 	}
-	pending, denied := m.known(name, at)
+	pending, denied := m.pendingOrDenied(name, at)
 	if denied {
 		return d, false, nil // the denial is repeated
 	}
-	bounded, cancel := context.WithTimeoutCause(ctx, e.cfg.Patience+e.cfg.AttemptTimeout, errWaited)
+	bounded, cancel := context.WithTimeoutCause(ctx, e.cfg.UnavailableAfter+e.cfg.AttemptTimeout, errWaitTimeout)
 	defer cancel()
-	if !pending && k.lendable(at) {
-		w := k.join(escrow.Credits(n))
+	if !pending && k.mayRequestBlock(at) {
+		w := k.addWaiter(escrow.Credits(n))
 		if w == nil {
-			return m.fromBlock(ctx, name, n) // the key was forgotten meanwhile
+			return m.debitFromBlock(ctx, name, n) // the key was forgotten meanwhile
 		}
 		err := k.wait(bounded, w)
 		if errors.Is(err, ErrUnavailable) || err != nil && ctx.Err() != nil {
-			d, err := m.unlent(name, n, err)
+			d, err := m.failBlockDebit(name, n, err)
 			return d, true, err
 		}
 		at = e.now()
@@ -46,32 +46,32 @@ func (m *Meter) fromBlock(ctx context.Context, name string, n int64) (d Decision
 			return k.decision(at, true, FromExchange, left), true, nil
 		}
 	}
-	k.handBack(bounded)
+	k.returnBlock(bounded)
 	return d, false, nil
 }
 
-// known reports whether the cluster must count tokens of a key before others, and whether its newest
+// pendingOrDenied reports whether the cluster must count tokens of a key before others, and whether its newest
 // denial still holds.
-func (m *Meter) known(name string, at clock.Nanos) (pending, denied bool) {
+func (m *Meter) pendingOrDenied(name string, at clock.Nanos) (pending, denied bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k := m.keys[name]
 	return k != nil && k.pending > 0, k != nil && at < k.deniedUntil
 }
 
-// unlent returns the decision if no node answered.
-func (m *Meter) unlent(name string, n int64, err error) (Decision, error) {
+// failBlockDebit returns the decision if no node answered.
+func (m *Meter) failBlockDebit(name string, n int64, err error) (Decision, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k, full := m.key(name)
 	if full != nil {
-		return m.without(nil, n, errors.Join(err, full))
+		return m.errorDecisionLocked(nil, n, errors.Join(err, full))
 	}
-	return m.without(k, n, err)
+	return m.errorDecisionLocked(k, n, err)
 }
 
-// lent returns what is left of a key's budget by the newest answer about its blocks.
-func (m *Meter) lent(name string) (left int64, known bool) {
+// leasedRemaining returns what is left of a key's budget by the newest answer about its blocks.
+func (m *Meter) leasedRemaining(name string) (left int64, known bool) {
 	if m.err != nil {
 		return 0, false
 	}
@@ -79,38 +79,38 @@ func (m *Meter) lent(name string) (left int64, known bool) {
 	if k == nil {
 		return 0, false
 	}
-	a, at := k.newest.Load(), m.edge.now()
+	a, at := k.status.Load(), m.edge.now()
 	switch {
 	case a == nil || a.err != nil:
 		return 0, false
-	case at >= a.rollAt:
+	case at >= a.windowEndAt:
 		return int64(a.limit), true
 	}
 	return int64(min(escrow.Credits(k.left.Load())+k.held(at), a.limit)), true
 }
 
-// lendable reports whether to ask for a block: what was refused is not asked for again at once.
-func (k *Key) lendable(at clock.Nanos) bool {
+// mayRequestBlock reports whether to ask for a block: what was refused is not asked for again at once.
+func (k *Key) mayRequestBlock(at clock.Nanos) bool {
 	l := k.limiter
-	return int64(at) >= max(k.quiet.Load(), l.unknown.Load()) && !l.asked.Load() && k.edge.stopped() == nil
+	return int64(at) >= max(k.denyCachedUntil.Load(), l.unknownUntil.Load()) && !l.strict.Load() && k.edge.stopped() == nil
 }
 
-// handBackRounds bounds how often handBack asks. A second time is needed if an answer that was under
+// returnBlockRounds bounds how often returnBlock asks. A second time is needed if an answer that was under
 // way brought credits.
-const handBackRounds = 3
+const returnBlockRounds = 3
 
-// handBack returns the credits in hand, and waits until the cluster knows or ctx ends.
-func (k *Key) handBack(ctx context.Context) {
-	for range handBackRounds {
+// returnBlock returns the credits in hand, and waits until the cluster knows or ctx ends.
+func (k *Key) returnBlock(ctx context.Context) {
+	for range returnBlockRounds {
 		k.edge.mu.Lock()
 		l := k.lease.Load()
 		some := l != nil && l.Return(l.Left()) > 0
-		k.report = k.report || some
+		k.mustReport = k.mustReport || some
 		k.edge.mu.Unlock()
 		if !some {
 			return
 		}
-		if w := k.join(0); w == nil || k.wait(ctx, w) != nil {
+		if w := k.addWaiter(0); w == nil || k.wait(ctx, w) != nil {
 			return
 		}
 	}

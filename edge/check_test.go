@@ -186,8 +186,8 @@ func TestCheckMoreThanTheLimit(t *testing.T) {
 	}, perWindow("p", 10, time.Minute))
 }
 
-// TestCheckGivesBackShortGrant: credits that came with a refusal do not stay here.
-func TestCheckGivesBackShortGrant(t *testing.T) {
+// TestCheckReturnsPartialGrant: credits that came with a refusal do not stay here.
+func TestCheckReturnsPartialGrant(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
 		other := b.edge(func(c *Config) { c.EdgeID = "edge-2" }).Limiter("p")
@@ -238,12 +238,12 @@ func TestKeysOfOneExchange(t *testing.T) {
 		l.TryAllow(k.name, 1)
 	}
 	at := e.now()
-	batch := e.build(at)
+	batch := e.buildExchange(at)
 	res := answerAll(batch, 1)
 	for i, a := range res.LeaseResponses {
 		a.Limit, a.Available, a.TenantAvailable, a.WindowEndMs, a.TenantShare = 100, keys[i].left, keys[i].left, keys[i].end, keys[i].part
 	}
-	if err := e.settle(batch, res, at, at); err != nil {
+	if err := e.applyResponse(batch, res, at, at); err != nil {
 		t.Fatal(err)
 	}
 	for _, k := range keys {

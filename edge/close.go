@@ -19,43 +19,43 @@ import (
 // once. Close waits for half of CloseTimeout for the work to stop and release them. A share or a permit
 // that is still in use after that is not given back: it is no longer renewed, and expires.
 func (e *Edge) Close() error {
-	e.closing.Do(func() { e.closed = e.end(true) })
-	return e.closed
+	e.closeOnce.Do(func() { e.closeErr = e.shutdown(true) })
+	return e.closeErr
 }
 
 // Abandon ends the edge at once and returns nothing, as in a crash. Nobody can
 // use its credits until their windows end.
 func (e *Edge) Abandon() {
-	e.closing.Do(func() { e.closed = e.end(false) })
+	e.closeOnce.Do(func() { e.closeErr = e.shutdown(false) })
 }
 
-// end ends the edge. With giveBack it returns credits if the coordinator
+// shutdown ends the edge. With returnSurplus it returns credits if the coordinator
 // answers.
-func (e *Edge) end(giveBack bool) error {
+func (e *Edge) shutdown(graceful bool) error {
 	e.halt(ErrClosed)
 	e.cancel()
-	e.work.Wait()
+	e.goroutines.Wait()
 	e.endGuards()
 	tickets := e.tickets.close()
 	var errs []error
 	ctx, cancel := context.WithTimeout(context.Background(), e.cfg.CloseTimeout)
 	defer cancel()
-	if giveBack {
+	if graceful {
 		half, cancel := context.WithTimeout(ctx, e.cfg.CloseTimeout/2)
 		defer cancel()
 		awaitRemoval(half, tickets)
 		e.drainGuards(half)
 		errs = append(errs, e.flushMeters(ctx))
 	}
-	if giveBack && e.outcast.Load() == 0 {
-		errs = append(errs, e.giveUp(ctx))
+	if graceful && e.replacedUntil.Load() == 0 {
+		errs = append(errs, e.returnAll(ctx))
 	} else {
-		e.retireAll()
+		e.stopLeases()
 	}
-	if giveBack { // The connections must outlive the GiveUp requests that are under way.
+	if graceful { // The connections must outlive the GiveUp requests that are under way.
 		awaitRemoval(ctx, slices.DeleteFunc(tickets, func(t *ticket) bool { return t.inUse.Load() }))
 	}
-	e.metrics()
+	e.unregisterMetrics()
 	if e.nodes != nil {
 		errs = append(errs, e.nodes.close())
 	}
@@ -67,12 +67,12 @@ func (e *Edge) end(giveBack bool) error {
 // asked.
 const finalRounds = 3
 
-// giveUp returns all credits.
-func (e *Edge) giveUp(ctx context.Context) error {
+// returnAll returns all credits.
+func (e *Edge) returnAll(ctx context.Context) error {
 	var last error
 	for range finalRounds {
-		if e.retireAll() == 0 && !e.reports.any() {
-			e.tellRest(ctx)
+		if e.stopLeases() == 0 && !e.reports.hasDue() {
+			e.flushTraffic(ctx)
 			return nil
 		}
 		for {
@@ -80,52 +80,52 @@ func (e *Edge) giveUp(ctx context.Context) error {
 			if err != nil {
 				last = err
 				select {
-				case <-time.After(e.pause()):
+				case <-time.After(e.backoff()):
 				case <-ctx.Done():
 				}
 			} else if !asked {
 				break
 			}
 			if ctx.Err() != nil {
-				return fmt.Errorf("return unspent credits of %d keys: %w", e.retireAll(), errors.Join(ctx.Err(), last))
+				return fmt.Errorf("return unspent credits of %d keys: %w", e.stopLeases(), errors.Join(ctx.Err(), last))
 			}
 		}
 	}
 	return nil
 }
 
-// tellRest reports traffic that was in no exchange yet. It tries only once, since
+// flushTraffic reports traffic that was in no exchange yet. It tries only once, since
 // nothing depends on it.
-func (e *Edge) tellRest(ctx context.Context) {
+func (e *Edge) flushTraffic(ctx context.Context) {
 	e.mu.Lock()
-	e.hello = !e.mute && len(e.news) > 0
+	e.forceExchange = !e.noTraffic && len(e.trafficKeys) > 0
 	e.mu.Unlock()
 	_, _ = e.attempt(ctx) // none if there is nothing to tell
 }
 
-// retireAll takes back all unspent credits, so that nothing is admitted any
+// stopLeases takes back all unspent credits, so that nothing is admitted any
 // more. It queues the keys with totals that the cluster does not know, and
 // returns their number.
-func (e *Edge) retireAll() int {
+func (e *Edge) stopLeases() int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.retiring, e.hello = true, false
+	e.closing, e.forceExchange = true, false
 	now := e.now()
-	e.pending, e.riders = e.queue.drain(e.pending)[:0:0], nil
+	e.pending, e.piggybackKeys = e.queue.drain(e.pending)[:0:0], nil
 	e.due.Clear()
-	e.postponed, e.parked = nil, parking{}
-	e.everyKey(func(k *Key) {
+	e.postponed, e.parked = nil, parkedKeys{}
+	e.eachKey(func(k *Key) {
 		k.missed.Store(0)
 		l := k.lease.Load()
 		if l != nil {
 			l.Stop()
 			e.tally(k)
 		}
-		k.state.Store(held)
-		if k.unsure || now < k.rollAt && l.Holding().HasUnreported(k.told) {
-			e.askAbout(k, true)
+		k.state.Store(stateHeld)
+		if k.outcomeUnknown || now < k.windowEndAt && l.Holding().HasUnreported(k.acked) {
+			e.queueReport(k, true)
 		} else if l == nil {
-			k.state.Store(clean)
+			k.state.Store(stateClean)
 		}
 	})
 	return len(e.pending)
@@ -133,9 +133,9 @@ func (e *Edge) retireAll() int {
 
 // flushMeters sends the pending tokens of all meters.
 func (e *Edge) flushMeters(ctx context.Context) error {
-	e.tables.Lock()
+	e.tablesMu.Lock()
 	meters := slices.Collect(maps.Values(e.meters))
-	e.tables.Unlock()
+	e.tablesMu.Unlock()
 	var errs []error
 	for _, m := range meters {
 		errs = append(errs, m.Flush(ctx))

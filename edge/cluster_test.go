@@ -29,10 +29,10 @@ type cluster struct {
 
 func newCluster(tb testing.TB, stamp func() clock.Millis, settings fsm.Settings, policies ...policy.Policy) *cluster {
 	tb.Helper()
-	return foundCluster(tb, "test", stamp, settings, policies...)
+	return bootstrapCluster(tb, "test", stamp, settings, policies...)
 }
 
-func foundCluster(tb testing.TB, id string, stamp func() clock.Millis, settings fsm.Settings, policies ...policy.Policy) *cluster {
+func bootstrapCluster(tb testing.TB, id string, stamp func() clock.Millis, settings fsm.Settings, policies ...policy.Policy) *cluster {
 	tb.Helper()
 	c, err := fakecluster.New(fakecluster.Config{ID: id, Settings: settings, Policies: policies, Clock: stamp})
 	if err != nil {

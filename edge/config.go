@@ -105,11 +105,11 @@ type Config struct {
 	// AttemptTimeout bounds one exchange with one node, after which the next node
 	// is asked. It must be longer than a round trip with a commit.
 	AttemptTimeout time.Duration
-	// Patience is how long exchanges may fail before the coordinator counts as
+	// UnavailableAfter is how long exchanges may fail before the coordinator counts as
 	// away. Until then Allow and Check wait; from then on the fail policy decides at
 	// once. So no request waits for longer than Patience and one AttemptTimeout.
 	// It should be longer than an election, which takes about a second.
-	Patience time.Duration
+	UnavailableAfter time.Duration
 	// CloseTimeout bounds how long Close may take to return credits.
 	CloseTimeout time.Duration
 
@@ -140,17 +140,17 @@ type Config struct {
 func DefaultConfig() Config {
 	base := time.Now()
 	return Config{
-		EdgeID:         defaultID(),
-		Fail:           FailClosed,
-		MaxKeys:        65_536,
-		IdleAfter:      5 * time.Second,
-		Horizon:        10 * time.Second,
-		AttemptTimeout: 500 * time.Millisecond,
-		Patience:       time.Second,
-		CloseTimeout:   2 * time.Second,
-		Rates:          clock.DefaultRates(),
-		Monotonic:      func() clock.Nanos { return clock.Nanos(time.Since(base)) },
-		Logger:         slog.Default(),
+		EdgeID:           defaultID(),
+		Fail:             FailClosed,
+		MaxKeys:          65_536,
+		IdleAfter:        5 * time.Second,
+		Horizon:          10 * time.Second,
+		AttemptTimeout:   500 * time.Millisecond,
+		UnavailableAfter: time.Second,
+		CloseTimeout:     2 * time.Second,
+		Rates:            clock.DefaultRates(),
+		Monotonic:        func() clock.Nanos { return clock.Nanos(time.Since(base)) },
+		Logger:           slog.Default(),
 	}
 }
 
@@ -201,7 +201,7 @@ func (c *Config) Validate() error {
 		{"IdleAfter", c.IdleAfter, 10 * time.Millisecond, time.Hour},
 		{"Horizon", c.Horizon, 10 * time.Millisecond, time.Hour},
 		{"AttemptTimeout", c.AttemptTimeout, time.Millisecond, time.Minute},
-		{"Patience", c.Patience, 0, time.Hour},
+		{"Patience", c.UnavailableAfter, 0, time.Hour},
 		{"CloseTimeout", c.CloseTimeout, 0, time.Hour},
 	} {
 		check(d.d >= d.min && d.d <= d.max, "%s: %v is outside [%v, %v]", d.name, d.d, d.min, d.max)

@@ -81,9 +81,9 @@ func TestLoweredLimit(t *testing.T) {
 	}
 }
 
-// TestCorrectedPeriod: a day that was a mistake for a second, and a policy that was
+// TestChangedPeriod: a day that was a mistake for a second, and a policy that was
 // deleted and made again, count for one longest lease more at most.
-func TestCorrectedPeriod(t *testing.T) {
+func TestChangedPeriod(t *testing.T) {
 	for _, deleted := range []bool{false, true} {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			s := newSpenders(b)

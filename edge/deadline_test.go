@@ -119,8 +119,8 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 				t.Run(fmt.Sprint(v.name, "/", timeout, "/cancels=", cancels), func(t *testing.T) {
 					inDeadlineBubble(t, func(t *testing.T, _ *bubble, e *Edge) {
 						got := v.open(t, e).admitted(100, 30*time.Millisecond, timeout, cancels)
-						if stats := e.Stats(); got > deadlineLimit || stats.Away {
-							t.Errorf("admitted %d under a limit of %d, away: %v", got, deadlineLimit, stats.Away)
+						if stats := e.Stats(); got > deadlineLimit || stats.Unreachable {
+							t.Errorf("admitted %d under a limit of %d, away: %v", got, deadlineLimit, stats.Unreachable)
 						}
 					})
 				})
@@ -129,7 +129,7 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 	}
 }
 
-// TestFailOpenWithShortDeadlines: the edge detects an outage although no caller waits for as long as Config.Patience.
+// TestFailOpenWithShortDeadlines: the edge detects an outage although no caller waits for as long as Config.UnavailableAfter.
 func TestFailOpenWithShortDeadlines(t *testing.T) {
 	const interval, timeout = 100 * time.Millisecond, 50 * time.Millisecond
 	for _, v := range deadlineVerbs {

@@ -12,22 +12,22 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A question is one debit that is sent to the cluster. It has the same
+// A debitCall is one debit that is sent to the cluster. It has the same
 // idempotency key each time it is sent.
-type question struct {
-	req     *throttlekitv1.DebitRequest
-	sent    clock.Nanos // reading before it was first sent
-	pending int64       // those of its tokens that are pending
-	taken   bool        // some node may have executed it without an answer
+type debitCall struct {
+	req           *throttlekitv1.DebitRequest
+	sent          clock.Nanos // reading before it was first sent
+	pending       int64       // those of its tokens that are pending
+	maybeExecuted bool        // some node may have executed it without an answer
 }
 
-// lostFor is how long a question is sent again. The cluster remembers its answer for a
+// debitRetryPeriod is how long a question is sent again. The cluster remembers its answer for a
 // minute, and the last try may take some time to arrive.
-const lostFor = clock.Nanos(30 * time.Second)
+const debitRetryPeriod = clock.Nanos(30 * time.Second)
 
-// question returns a question about n tokens and those that are pending.
-func (m *Meter) question(key string, pending, n int64) *question {
-	return &question{
+// newDebitCall returns a question about n tokens and those that are pending.
+func (m *Meter) newDebitCall(key string, pending, n int64) *debitCall {
+	return &debitCall{
 		req: &throttlekitv1.DebitRequest{
 			Policy: m.policy, Key: key, Tokens: min(pending+n, int64(escrow.MaxCredits)),
 			IdempotencyKey: rand.Text(), // NB: from the operating system, so that copies of a machine differ
@@ -36,30 +36,30 @@ func (m *Meter) question(key string, pending, n int64) *question {
 	}
 }
 
-// unanswered handles a question without an answer. If the cluster may have counted it,
+// handleDebitError handles a question without an answer. If the cluster may have counted it,
 // it is kept and sent again later, so that its tokens are not counted twice. Call it
 // with mu held; it unlocks it.
-func (m *Meter) unanswered(k *metered, q *question, n int64, err error) (Decision, error) {
+func (m *Meter) handleDebitError(k *meterKey, q *debitCall, n int64, err error) (Decision, error) {
 	defer m.mu.Unlock()
-	k.flight = nil
+	k.inFlight = nil
 	if errors.Is(err, ErrUnavailable) {
-		m.until = m.edge.now() + clock.Nanos(mathrand.N(longPause/2))
+		m.unreachableUntil = m.edge.now() + clock.Nanos(mathrand.N(maxBackoff/2))
 	}
-	d, failed := m.without(k, n, err)
-	if d.Allowed && k.lost != q { // otherwise they are not part of it
+	d, failed := m.errorDecisionLocked(k, n, err)
+	if d.Allowed && k.unconfirmed != q { // otherwise they are not part of it
 		q.pending += n
 	}
-	k.lost = nil
-	if q.taken && q.pending > 0 {
-		k.lost = q
+	k.unconfirmed = nil
+	if q.maybeExecuted && q.pending > 0 {
+		k.unconfirmed = q
 	}
 	return d, failed
 }
 
-// askDebit sends a question until it is answered, see Edge.insist.
-func (m *Meter) askDebit(ctx context.Context, q *question) (*throttlekitv1.Decision, error) {
+// sendDebit sends a question until it is answered, see Edge.callWithRetry.
+func (m *Meter) sendDebit(ctx context.Context, q *debitCall) (*throttlekitv1.Decision, error) {
 	var res throttlekitv1.DebitResponse
-	taken, err := m.edge.insist(ctx, &m.limiter.failures, q.req, &res)
-	q.taken = q.taken || taken
+	taken, err := m.edge.callWithRetry(ctx, &m.limiter.failures, q.req, &res)
+	q.maybeExecuted = q.maybeExecuted || taken
 	return res.GetDecision(), err
 }

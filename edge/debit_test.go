@@ -72,9 +72,9 @@ func TestDebitsCountOnce(t *testing.T) {
 	}
 }
 
-// A debitDoor counts debits as a cluster does, whose nodes all know the keys. With
+// A debitService counts debits as a cluster does, whose nodes all know the keys. With
 // die set it dies after it has counted and before it answers.
-type debitDoor struct {
+type debitService struct {
 	throttlekitv1.UnimplementedRateLimiterServer
 	cluster *debitCluster
 	die     func()
@@ -86,7 +86,7 @@ type debitCluster struct {
 	total int64
 }
 
-func (d *debitDoor) Debit(ctx context.Context, r *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
+func (d *debitService) Debit(ctx context.Context, r *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
 	d.cluster.mu.Lock()
 	defer d.cluster.mu.Unlock()
 	if r.IdempotencyKey == "" || !d.cluster.known[r.IdempotencyKey] {
@@ -113,7 +113,7 @@ func TestDebitOutlivesItsNode(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			door, s := &debitDoor{cluster: cluster}, grpc.NewServer()
+			door, s := &debitService{cluster: cluster}, grpc.NewServer()
 			if i == 0 {
 				conns := &abortive{Listener: l}
 				l, door.die = conns, conns.abort
@@ -124,7 +124,7 @@ func TestDebitOutlivesItsNode(t *testing.T) {
 			addresses = append(addresses, l.Addr().String())
 		}
 		cfg := quietConfig()
-		cfg.Addresses, cfg.Patience = addresses, 20*time.Second // of a busy machine
+		cfg.Addresses, cfg.UnavailableAfter = addresses, 20*time.Second // of a busy machine
 		e, err := Open(t.Context(), cfg)
 		if err != nil {
 			t.Fatal(err)

@@ -58,34 +58,34 @@ func (s Source) String() string {
 	return "none"
 }
 
-// An answer is the newest answer of the cluster about a key, except for Key.left. It is never
+// An keyStatus is the newest answer of the cluster about a key, except for Key.left. It is never
 // changed, so several keys may share it.
-type answer struct {
-	err     error // why the cluster refused the ask; the rest is 0 then
-	spent   bool  // requests are denied until retryAt, unless credits are returned
-	least   int64 // but only those for so many units or more
-	limit   escrow.Credits
-	end     clock.Millis // of the window, on the cluster clock
-	rollAt  clock.Nanos  // reading at which the window ends, about
-	retryAt clock.Nanos
-	length  clock.Millis // by the policy, 0 for calendar windows
-	at      clock.Nanos  // reading when the answer arrived
+type keyStatus struct {
+	err         error // why the cluster refused the ask; the rest is 0 then
+	exhausted   bool  // requests are denied until retryAt, unless credits are returned
+	minDenied   int64 // but only those for so many units or more
+	limit       escrow.Credits
+	end         clock.Millis // of the window, on the cluster clock
+	windowEndAt clock.Nanos  // reading at which the window ends, about
+	retryAt     clock.Nanos
+	windowLen   clock.Millis // by the policy, 0 for calendar windows
+	receivedAt  clock.Nanos  // reading when the answer arrived
 }
 
-// shared returns an answer with these fields. In one exchange most keys of a policy get equal
+// internStatus returns an answer with these fields. In one exchange most keys of a policy get equal
 // answers, so one serves them all. Call it with Edge.mu held.
-func (l *Limiter) shared(spent bool, limit escrow.Credits, end, length clock.Millis, rollAt, at clock.Nanos) *answer {
-	if a := l.answer; a == nil || a.spent != spent || a.limit != limit || a.end != end || a.length != length || a.rollAt != rollAt ||
-		a.at != at {
-		l.answer = &answer{spent: spent, limit: limit, end: end, length: length, rollAt: rollAt, retryAt: rollAt, at: at}
+func (l *Limiter) internStatus(exhausted bool, limit escrow.Credits, end, length clock.Millis, rollAt, at clock.Nanos) *keyStatus {
+	if a := l.lastStatus; a == nil || a.exhausted != exhausted || a.limit != limit || a.end != end || a.windowLen != length || a.windowEndAt != rollAt ||
+		a.receivedAt != at {
+		l.lastStatus = &keyStatus{exhausted: exhausted, limit: limit, end: end, windowLen: length, windowEndAt: rollAt, retryAt: rollAt, receivedAt: at}
 	}
-	return l.answer
+	return l.lastStatus
 }
 
 // exhausted reports whether the newest answer says that n units cannot be had yet.
 func (k *Key) exhausted(at clock.Nanos, n int64) bool {
-	a := k.newest.Load()
-	return a != nil && a.spent && n >= a.least && at < a.retryAt
+	a := k.status.Load()
+	return a != nil && a.exhausted && n >= a.minDenied && at < a.retryAt
 }
 
 // held returns the credits that can be spent at a reading.
@@ -99,7 +99,7 @@ func (k *Key) held(at clock.Nanos) escrow.Credits {
 // decision returns a decision with the state of the key at a reading. held is
 // how many credits are left.
 func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) (d Decision) {
-	a := k.newest.Load()
+	a := k.status.Load()
 	if a == nil || a.err != nil {
 		d.Allowed, d.Source, d.Held = allowed, from, int64(held)
 		if l := k.lease.Load(); l != nil && allowed {
@@ -111,13 +111,13 @@ func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Cr
 }
 
 // decision returns a decision with what an answer says. left could still be granted.
-func (a *answer) decision(at clock.Nanos, allowed bool, from Source, held, left escrow.Credits) (d Decision) {
+func (a *keyStatus) decision(at clock.Nanos, allowed bool, from Source, held, left escrow.Credits) (d Decision) {
 	d.Allowed, d.Source, d.Held = allowed, from, int64(held)
 	d.Limit, d.Left = int64(a.limit), int64(left)
 	d.Remaining = int64(min(left+held, a.limit))
 	d.ResetAt = time.UnixMilli(int64(a.end))
-	d.ResetAfter = time.Duration(max(0, a.rollAt-at))
-	d.Window = time.Duration(a.length) * time.Millisecond
+	d.ResetAfter = time.Duration(max(0, a.windowEndAt-at))
+	d.Window = time.Duration(a.windowLen) * time.Millisecond
 	if !allowed {
 		d.RetryAfter = max(time.Duration(a.retryAt-at), time.Millisecond)
 	}

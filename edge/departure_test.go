@@ -7,9 +7,9 @@ import (
 	"time"
 )
 
-// TestDeparture: keys in steady use are asked about together, though each runs low at a time of its own. Nobody is
+// TestDelayedFlush: keys in steady use are asked about together, though each runs low at a time of its own. Nobody is
 // denied for that, and who waits gets an answer after one round trip.
-func TestDeparture(t *testing.T) {
+func TestDelayedFlush(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
 		const keys, seconds, warm = 200, 60, 10
@@ -57,7 +57,7 @@ func TestDeparture(t *testing.T) {
 func (e *Edge) staying() string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.departure.keys == 0 {
+	if e.flush.keys == 0 {
 		return ""
 	}
 	return e.pending[0].name

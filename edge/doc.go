@@ -48,7 +48,7 @@
 // # When the cluster is unreachable
 //
 // An edge keeps spending the credits that it holds until their lease expires. [Config.Fail] decides
-// a request only if the edge has no credits and the cluster has not responded for [Config.Patience].
+// a request only if the edge has no credits and the cluster has not responded for [Config.UnavailableAfter].
 // The default is to deny the request.
 //
 // # Reading order for maintainers

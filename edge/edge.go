@@ -18,85 +18,85 @@ import (
 
 // An Edge holds the credits of this process. Safe for concurrent use.
 type Edge struct {
-	origin  clock.Nanos // what Config.Monotonic shows more than now
-	onAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
-	cfg     Config
-	log     *slog.Logger
-	seed    maphash.Seed
-	queue   queue
-	reports reports
-	grid    grid
-	away    atomic.Bool           // the coordinator has been silent for longer than Patience
-	absence atomic.Pointer[error] // the error for callers while it is away
-	stop    atomic.Pointer[error] // why the edge asks for nothing any more
-	tickets openTickets           // of callers that wait for permits or hold them
-	keeps   atomic.Bool           // in some limiter idle keys keep their credits
-	outcast atomic.Int64          // reading until which another process has this edge's name; 0 if none has
+	origin         clock.Nanos // what Config.Monotonic shows more than now
+	onAdmit        func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
+	cfg            Config
+	log            *slog.Logger
+	seed           maphash.Seed
+	queue          queue
+	reports        reportQueue
+	grid           clockGrid
+	unreachable    atomic.Bool           // the coordinator has been silent for longer than Patience
+	unreachableErr atomic.Pointer[error] // the error for callers while it is away
+	stopErr        atomic.Pointer[error] // why the edge asks for nothing any more
+	tickets        openTickets           // of callers that wait for permits or hold them
+	needsKeepAlive atomic.Bool           // in some limiter idle keys keep their credits
+	replacedUntil  atomic.Int64          // reading until which another process has this edge's name; 0 if none has
 
 	// exchange makes one exchange with the coordinator. nodes is nil if
 	// Config.exchange is set.
 	exchange exchangeFunc
-	nodes    *nodes
+	nodes    *nodePool
 
-	// draw returns a random number below this one, from 0 on.
-	draw func(int64) int64
+	// randN returns a random number below this one, from 0 on.
+	randN func(int64) int64
 	// randomBits is the source of incarnations.
 	randomBits func() uint64
 	// deterministic makes the edge visit its keys in sorted order, for simulations. See newSteps.
 	deterministic bool
 
-	cancel  context.CancelFunc
-	work    sync.WaitGroup // the goroutines of this edge
-	greet   sync.Once      // closes greeted
-	greeted chan struct{}  // closed after the first attempt
-	halted  chan struct{}  // closed when stop is set, by Close
-	metrics func()         // unregisters them
-	closing sync.Once
-	closed  error
+	cancel            context.CancelFunc
+	goroutines        sync.WaitGroup // the goroutines of this edge
+	firstAttemptOnce  sync.Once      // closes greeted
+	firstAttemptDone  chan struct{}  // closed after the first attempt
+	halted            chan struct{}  // closed when stop is set, by Close
+	unregisterMetrics func()         // unregisters them
+	closeOnce         sync.Once
+	closeErr          error
 
 	// call asks a node what cannot be decided here. It is nil if Config.exchange is set.
 	call callFunc
 
-	// tables guards limiters, the writing side of their tables, meters, guards, and keys.
+	// tablesMu guards limiters, the writing side of their tables, meters, guards, and keys.
 	// It is taken after mu if both are.
-	tables     sync.Mutex
-	limiters   map[string]*Limiter
-	meters     map[string]*Meter
-	guards     map[string]*Guard
-	guarded    int // keys of guards
-	keys       int
-	evicted    uint64
-	crowdedOut uint64
+	tablesMu      sync.Mutex
+	limiters      map[string]*Limiter
+	meters        map[string]*Meter
+	guards        map[string]*Guard
+	guardKeyCount int // keys of guards
+	keyCount      int
+	evicted       uint64
+	tooManyKeys   uint64
 
 	// mu guards what follows, the account of every key, and those methods of
 	// leases that belong to one goroutine. Nothing waits while holding it.
-	mu          sync.Mutex
-	pending     []*Key // queued, oldest first
-	riders      []*Key // go with the next exchange, see queue.go
-	due         dueHeap
-	departure   departure // of the next exchange
-	parked      parking
-	postponed   []*Key        // idle keys that keep their credits until the coordinator answers
-	holder      escrow.Holder // how the cluster knows this edge
-	farewell    farewell      // that is still to be told
-	stranger    string        // the newest other cluster that was met
-	rates       clock.Rates   // the wider of the configured and the cluster's
-	policies    uint64        // version in the newest answer
-	watched     uint64        // version that the watch told last
-	hello       bool          // make an exchange even if there is nothing to ask
-	lends       bool          // it is that of a delegator
-	mute        bool          // do not report traffic
-	news        []*Key        // keys with traffic that is not reported yet, oldest first
-	toldAt      clock.Nanos   // when it was last told; 0 for never
-	answeredAt  clock.Nanos   // when the newest exchange was answered
-	retiring    bool          // Close returns everything
-	relieveAt   clock.Nanos
-	fails       int         // attempts in a row that were not answered
-	failingFrom clock.Nanos // when the first of them was sent
-	rtt         clock.Nanos // of exchanges, smoothed
+	mu                  sync.Mutex
+	pending             []*Key // queued, oldest first
+	piggybackKeys       []*Key // go with the next exchange, see queue.go
+	due                 dueHeap
+	flush               flushPlan // of the next exchange
+	parked              parkedKeys
+	postponed           []*Key        // idle keys that keep their credits until the coordinator answers
+	holder              escrow.Holder // how the cluster knows this edge
+	finalReport         finalReport   // that is still to be told
+	otherClusterID      string        // the newest other cluster that was met
+	rates               clock.Rates   // the wider of the configured and the cluster's
+	policyVersion       uint64        // version in the newest answer
+	watchedVersion      uint64        // version that the watch told last
+	forceExchange       bool          // make an exchange even if there is nothing to ask
+	isDelegator         bool          // it is that of a delegator
+	noTraffic           bool          // do not report traffic
+	trafficKeys         []*Key        // keys with traffic that is not reported yet, oldest first
+	trafficReportedAt   clock.Nanos   // when it was last told; 0 for never
+	lastReplyAt         clock.Nanos   // when the newest exchange was answered
+	closing             bool          // Close returns everything
+	staleProbeAt        clock.Nanos
+	consecutiveFailures int         // attempts in a row that were not answered
+	failingSince        clock.Nanos // when the first of them was sent
+	rtt                 clock.Nanos // of exchanges, smoothed
 
 	// Counted for Stats, under mu.
-	exchanges, asks, failures, sessionsEnded uint64
+	exchanges, leaseRequests, failures, sessionsEnded uint64
 }
 
 // Open starts an edge and waits for its first exchange, at most until ctx ends
@@ -110,7 +110,7 @@ func Open(ctx context.Context, cfg Config) (*Edge, error) {
 	e := newEdge(cfg)
 	if e.exchange == nil {
 		var err error
-		e.nodes, err = newNodes(cfg)
+		e.nodes, err = newNodePool(cfg)
 		if err != nil {
 			return nil, fmt.Errorf("open edge: %w", err)
 		}
@@ -121,7 +121,7 @@ func Open(ctx context.Context, cfg Config) (*Edge, error) {
 	}
 	e.start()
 	select {
-	case <-e.greeted:
+	case <-e.firstAttemptDone:
 	case <-ctx.Done():
 	}
 	return e, nil
@@ -131,15 +131,15 @@ func Open(ctx context.Context, cfg Config) (*Edge, error) {
 func newEdge(cfg Config) *Edge {
 	e := &Edge{
 		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
-		draw: rand.Int64N, seed: maphash.MakeSeed(), queue: queue{wake: make(chan struct{}, 1)},
-		cancel: func() {}, greeted: make(chan struct{}), halted: make(chan struct{}), metrics: func() {},
+		randN: rand.Int64N, seed: maphash.MakeSeed(), queue: queue{wake: make(chan struct{}, 1)},
+		cancel: func() {}, firstAttemptDone: make(chan struct{}), halted: make(chan struct{}), unregisterMetrics: func() {},
 		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), guards: make(map[string]*Guard),
-		rates: cfg.Rates, hello: true,
+		rates: cfg.Rates, forceExchange: true,
 		holder: escrow.Holder{Owner: cfg.ClusterID}, randomBits: systemRandomBits,
 	}
 	e.holder.Incarnation = e.newIncarnation()
 	if cfg.exchange != nil {
-		e.exchange, e.mute = believing(cfg.exchange), true
+		e.exchange, e.noTraffic = withValidation(cfg.exchange), true
 	}
 	return e
 }
@@ -148,11 +148,11 @@ func newEdge(cfg Config) *Edge {
 func (e *Edge) start() {
 	ctx, cancel := context.WithCancel(context.Background())
 	e.cancel = cancel
-	e.work.Go(func() { e.run(ctx) })
+	e.goroutines.Go(func() { e.run(ctx) })
 	if e.nodes != nil {
-		e.work.Go(func() { e.watch(ctx) })
+		e.goroutines.Go(func() { e.watch(ctx) })
 		if e.nodes.files != nil {
-			e.work.Go(func() { _ = e.nodes.files.Watch(ctx, nil) }) // it only ends with ctx
+			e.goroutines.Go(func() { _ = e.nodes.files.Watch(ctx, nil) }) // it only ends with ctx
 		}
 	}
 }
@@ -175,8 +175,8 @@ func systemRandomBits() uint64 {
 // Limiter returns the limiter of a policy, the same one at each call. If the
 // cluster does not have the policy, Check returns ErrUnknownPolicy.
 func (e *Edge) Limiter(policy string) *Limiter {
-	e.tables.Lock()
-	defer e.tables.Unlock()
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
 	if l, ok := e.limiters[policy]; ok {
 		return l
 	}
@@ -194,7 +194,7 @@ func (e *Edge) Limiter(policy string) *Limiter {
 
 func checkPolicyName(policy string) error {
 	if policy == "" || len(policy) > maxPolicyName || !printable(policy) {
-		return fmt.Errorf("policy %q, want 1 to %d bytes without control characters: %w", shown(policy), maxPolicyName, ErrInvalid)
+		return fmt.Errorf("policy %q, want 1 to %d bytes without control characters: %w", abbreviate(policy), maxPolicyName, ErrInvalid)
 	}
 	return nil
 }
@@ -203,7 +203,7 @@ func checkPolicyName(policy string) error {
 // with Config.exchange needs that, because other edges watch their node.
 func (e *Edge) refresh() {
 	e.mu.Lock()
-	e.hello = !e.retiring
+	e.forceExchange = !e.closing
 	e.mu.Unlock()
 	e.queue.signal()
 }
@@ -213,10 +213,10 @@ func (e *Edge) refresh() {
 func (e *Edge) Err() error { return e.stopped() }
 
 func (e *Edge) stopped() error {
-	if err := e.stop.Load(); err != nil {
+	if err := e.stopErr.Load(); err != nil {
 		return *err
 	}
-	if e.outcast.Load() != 0 {
+	if e.replacedUntil.Load() != 0 {
 		return ErrReplaced
 	}
 	return nil

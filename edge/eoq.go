@@ -33,16 +33,16 @@ func (q EOQ) validate() error {
 
 // A sizer learns the size of the batches of one key.
 type sizer struct {
-	of     Batch // of the limiter
-	batch  Batch // the same with the size for this window
-	by     forecast.Predictor
-	endAt  clock.Nanos // of the window whose demand is counted; 0 before its first answer
-	before int64       // demand until that window
+	base        Batch // of the limiter
+	batch       Batch // the same with the size for this window
+	predictor   forecast.Predictor
+	endAt       clock.Nanos // of the window whose demand is counted; 0 before its first answer
+	priorDemand int64       // demand until that window
 }
 
-// batch returns how the key asks for batches, with the size that it has learned, or nil if it asks for what it
+// batchFor returns how the key asks for batches, with the size that it has learned, or nil if it asks for what it
 // expects to need. It learns from a window when it is first called after it, so call learn before.
-func (e *Edge) batch(k *Key, now clock.Nanos) *Batch {
+func (e *Edge) batchFor(k *Key, now clock.Nanos) *Batch {
 	b := k.limiter.batch.Load()
 	if b == nil || b.EOQ == (EOQ{}) {
 		if k.sizer != nil { // to write a pointer is slow while the garbage collector runs
@@ -51,49 +51,49 @@ func (e *Edge) batch(k *Key, now clock.Nanos) *Batch {
 		return b
 	}
 	s := k.sizer
-	if s == nil || s.of != *b {
+	if s == nil || s.base != *b {
 		cfg := forecast.DefaultLearner(b.EOQ.OrderCost, b.EOQ.StrandPenalty)
 		cfg.InitialSize = float64(b.Size)
-		s = &sizer{of: *b, batch: *b, by: forecast.Predictor{Learner: forecast.NewLearner(cfg)}, before: e.demanded(k)}
-		s.batch.Size = int64(s.by.Learner.Size())
+		s = &sizer{base: *b, batch: *b, predictor: forecast.Predictor{Learner: forecast.NewLearner(cfg)}, priorDemand: e.totalDemand(k)}
+		s.batch.Size = int64(s.predictor.Learner.Size())
 		k.sizer = s
 	}
 	if s.endAt != 0 && now >= s.endAt {
-		s.observe(e.demanded(k), float64(k.forecast.PerWindow(k.length)))
+		s.observe(e.totalDemand(k), float64(k.forecast.PerWindow(k.windowLen)))
 	}
 	return &s.batch
 }
 
-// demanded returns how many credits requests of the key took or were refused so far. The contract's leases count
+// totalDemand returns how many credits requests of the key took or were refused so far. The contract's leases count
 // only what they admitted. Then a key that is refused much asks for less, and is refused more.
-func (e *Edge) demanded(k *Key) int64 {
+func (e *Edge) totalDemand(k *Key) int64 {
 	e.tally(k)
-	return k.taken + k.refused.Load()
+	return k.totalAdmitted + k.deniedCredits.Load()
 }
 
 // observe learns the demand of a window that is over. predicted is that of the next one.
 func (s *sizer) observe(demanded int64, predicted float64) {
-	s.by.Observe(float64(demanded - s.before))
-	s.before, s.endAt = demanded, 0
-	size := s.by.Learner.Size()
-	if s.of.EOQ.Predicted {
-		size = s.by.Size(predicted)
+	s.predictor.Observe(float64(demanded - s.priorDemand))
+	s.priorDemand, s.endAt = demanded, 0
+	size := s.predictor.Learner.Size()
+	if s.base.EOQ.Predicted {
+		size = s.predictor.Size(predicted)
 	}
 	s.batch.Size = int64(size)
 }
 
-// begin says when the present window ends.
-func (s *sizer) begin(endAt clock.Nanos) {
+// setWindowEnd says when the present window ends.
+func (s *sizer) setWindowEnd(endAt clock.Nanos) {
 	if s != nil && s.endAt == 0 {
 		s.endAt = endAt
 	}
 }
 
-// follow makes the limiter ask for batches as its policy says, or as it likes if that is nil. If
+// applyPolicyBatch makes the limiter ask for batches as its policy says, or as it likes if that is nil. If
 // SetBatch was called, it changes nothing.
-func (l *Limiter) follow(w *tkcoordv1.Batch) {
+func (l *Limiter) applyPolicyBatch(w *tkcoordv1.Batch) {
 	old := l.batch.Load()
-	if old != nil && !old.told {
+	if old != nil && !old.fromPolicy {
 		return
 	}
 	if w == nil {
@@ -105,12 +105,12 @@ func (l *Limiter) follow(w *tkcoordv1.Batch) {
 	b := Batch{
 		Size: w.Size, LowWater: w.LowWater,
 		ReturnIdle: time.Duration(min(max(0, w.ReturnIdleMs), maxReturnIdle.Milliseconds())) * time.Millisecond,
-		EOQ:        EOQ{w.OrderCost, w.StrandPenalty, w.Predicted}, told: true,
+		EOQ:        EOQ{w.OrderCost, w.StrandPenalty, w.Predicted}, fromPolicy: true,
 	}
 	if old != nil && *old == b || b.Validate() != nil { // not valid: the cluster is newer, and says what this edge cannot do
 		return
 	}
-	if l.batch.CompareAndSwap(old, new(b)) && b.keeps() {
-		l.edge.keeps.Store(true)
+	if l.batch.CompareAndSwap(old, new(b)) && b.keepsIdleCredits() {
+		l.edge.needsKeepAlive.Store(true)
 	}
 }

@@ -6,7 +6,7 @@ import "errors"
 // not an error.
 var (
 	// ErrUnavailable: the coordinator did not answer for longer than
-	// Config.Patience, and the key has no credits. The fail policy decided.
+	// Config.UnavailableAfter, and the key has no credits. The fail policy decided.
 	ErrUnavailable = errors.New("no coordinator and no credits")
 	// ErrOtherCluster: what answers is another cluster than the one this edge
 	// belongs to. It is joined with ErrUnavailable, see Config.ClusterID.

@@ -20,26 +20,26 @@ import (
 //   - otherwise the new key is refused.
 const (
 	crowdedNum, crowdedDen = 3, 4
-	relievePeriod          = clock.NanosPerMilli * 1000
+	staleProbeInterval     = clock.NanosPerMilli * 1000
 	evictScan              = 512 // slots that one insertion looks at, and as many again of other limiters
 )
 
 // addKey returns the key of that name, adding it if there is room.
 func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
-	e.tables.Lock()
-	defer e.tables.Unlock()
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
 	if k := l.keys.find(name); k != nil {
 		return k, nil
 	}
-	if e.keys >= e.cfg.MaxKeys && !e.evict(l) {
-		e.crowdedOut++
+	if e.keyCount >= e.cfg.MaxKeys && !e.evict(l) {
+		e.tooManyKeys++
 		e.queue.signal() // so that the loop makes room
 		return nil, fmt.Errorf("%d keys are in use: %w", e.cfg.MaxKeys, ErrTooManyKeys)
 	}
-	k := &Key{edge: e, limiter: l, name: name, coldPart: &coldPart{}}
-	k.refillAt(-1, -1)
+	k := &Key{edge: e, limiter: l, name: name, coldState: &coldState{}}
+	k.setRefillMarks(-1, -1)
 	l.keys.add(k)
-	e.keys++
+	e.keyCount++
 	return k, nil
 }
 
@@ -65,40 +65,40 @@ func (e *Edge) evictFrom(l *Limiter, budget *int) bool {
 	slots := *l.keys.slots.Load()
 	for n := min(*budget, len(slots)); n > 0; n-- {
 		*budget--
-		l.hand = (l.hand + 1) % len(slots)
-		k := slots[l.hand].Load()
-		if k == nil || k == tombstone || !k.state.CompareAndSwap(clean, gone) {
+		l.evictCursor = (l.evictCursor + 1) % len(slots)
+		k := slots[l.evictCursor].Load()
+		if k == nil || k == tombstone || !k.state.CompareAndSwap(stateClean, stateEvicted) {
 			continue
 		}
 		l.keys.remove(k)
-		e.keys--
+		e.keyCount--
 		e.evicted++
 		return true
 	}
 	return false
 }
 
-// relieve asks about idle keys whose window seems to be over while the table is
+// probeStaleKeys asks about idle keys whose window seems to be over while the table is
 // crowded, at most once per second and as many as one exchange takes. Call it
 // with mu held.
-func (e *Edge) relieve(now clock.Nanos) {
-	e.tables.Lock()
-	defer e.tables.Unlock()
-	if e.keys*crowdedDen < e.cfg.MaxKeys*crowdedNum || now < e.relieveAt {
+func (e *Edge) probeStaleKeys(now clock.Nanos) {
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
+	if e.keyCount*crowdedDen < e.cfg.MaxKeys*crowdedNum || now < e.staleProbeAt {
 		return
 	}
-	e.relieveAt = now + relievePeriod
-	room := maxAsks - len(e.pending)
+	e.staleProbeAt = now + staleProbeInterval
+	room := maxLeaseRequests - len(e.pending)
 	for _, l := range e.limiters {
-		if int64(now) < l.unknown.Load() {
+		if int64(now) < l.unknownUntil.Load() {
 			continue
 		}
 		l.keys.each(func(k *Key) bool {
 			if room <= 0 {
 				return false
 			}
-			if k.rests() && k.rollAt <= now && !k.heapHandle.Queued() {
-				e.askAbout(k, true)
+			if k.isAtRest() && k.windowEndAt <= now && !k.heapHandle.Queued() {
+				e.queueReport(k, true)
 				room--
 			}
 			return true

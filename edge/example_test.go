@@ -129,7 +129,7 @@ limiters:
 
 	cfg := cluster.EdgeConfig()
 	cfg.Fail = edge.FailOpen
-	cfg.AttemptTimeout, cfg.Patience = 50*time.Millisecond, 100*time.Millisecond
+	cfg.AttemptTimeout, cfg.UnavailableAfter = 50*time.Millisecond, 100*time.Millisecond
 	cfg.CloseTimeout = 50 * time.Millisecond
 	e, err := edge.Open(ctx, cfg) // Open succeeds even if no node responds.
 	if err != nil {

@@ -48,10 +48,10 @@ func TestExchangesAreBounded(t *testing.T) {
 			wg.Wait()
 			mu.Lock() // an exchange may be under way
 			defer mu.Unlock()
-			if most > maxAsks || largest > maxAskBytes+4096 {
+			if most > maxLeaseRequests || largest > maxLeaseRequestBytes+4096 {
 				t.Errorf("an exchange had %d asks, one %d bytes", most, largest)
 			}
-			if size == 5 && most < maxAsks || size == 900 && largest < maxAskBytes/2 {
+			if size == 5 && most < maxLeaseRequests || size == 900 && largest < maxLeaseRequestBytes/2 {
 				t.Errorf("exchanges had at most %d asks and %d bytes: nothing was put together", most, largest)
 			}
 		}, perWindow("p", 100, time.Hour))
@@ -82,9 +82,9 @@ func TestSequence(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestPatience: an exchange for which nobody waits tells that the cluster may take its time, and no other does. What
+// TestLinger: an exchange for which nobody waits tells that the cluster may take its time, and no other does. What
 // it waited for is not taken for the way to the cluster.
-func TestPatience(t *testing.T) {
+func TestLinger(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var patient, urgent atomic.Int64
 		var waiting atomic.Bool
@@ -95,7 +95,7 @@ func TestPatience(t *testing.T) {
 			} else {
 				urgent.Add(1)
 			}
-			if d > 0 && waiting.Load() || d > time.Duration(longestPatience) {
+			if d > 0 && waiting.Load() || d > time.Duration(maxLinger) {
 				t.Errorf("an exchange may take %v longer, while a request waits: %v", d, waiting.Load())
 			}
 			time.Sleep(d)

@@ -28,7 +28,7 @@ func TestFailPolicy(t *testing.T) {
 				start := time.Now()
 				d, err := l.Check(t.Context(), "new", 1)
 				if took := time.Since(start); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) || d.Source != FromFail ||
-					took < e.cfg.Patience || took > 2*e.cfg.Patience {
+					took < e.cfg.UnavailableAfter || took > 2*e.cfg.UnavailableAfter {
 					t.Errorf("Check = %+v, %v after %v", d, err, took)
 				}
 				start = time.Now()
@@ -48,13 +48,13 @@ func TestFailPolicy(t *testing.T) {
 				if l.TryAllow("spent", 1) {
 					t.Error("while away, TryAllow of a budget that is known to be spent")
 				}
-				if !e.Stats().Away {
+				if !e.Stats().Unreachable {
 					t.Error("Stats().Away = false")
 				}
 				b.SetFailure(nil)
 				time.Sleep(2 * time.Second)
 				synctest.Wait()
-				if d := b.check(l, "new", 1); !d.Allowed || d.Source == FromFail || e.Stats().Away {
+				if d := b.check(l, "new", 1); !d.Allowed || d.Source == FromFail || e.Stats().Unreachable {
 					t.Errorf("with the coordinator back: %+v", d)
 				}
 				s := policyStats(e, "p")
@@ -118,8 +118,8 @@ func TestCheckFindsTheCoordinatorAgain(t *testing.T) {
 		time.Sleep(time.Minute)
 		b.SetFailure(nil)
 		time.Sleep(2 * time.Second)
-		if d := b.check(l, "k", 1); !d.Allowed || e.Stats().Away {
-			t.Errorf("with the coordinator back: %+v, away: %v", d, e.Stats().Away)
+		if d := b.check(l, "k", 1); !d.Allowed || e.Stats().Unreachable {
+			t.Errorf("with the coordinator back: %+v, away: %v", d, e.Stats().Unreachable)
 		}
 	}, perWindow("p", 100, time.Hour))
 }

@@ -27,11 +27,11 @@ import (
 type Guard struct {
 	edge   *Edge
 	policy string
-	o      GuardOptions
+	opts   GuardOptions
 
-	unkeyed atomic.Pointer[occupancy] // that of the key "", which saves the lookup
-	keys    sync.Map                  // of *occupancy, by key; written with Edge.tables held
-	cells   sync.Pool                 // of *cell
+	unkeyed atomic.Pointer[guardKey] // that of the key "", which saves the lookup
+	keys    sync.Map                 // of *occupancy, by key; written with Edge.tablesMu held
+	cells   sync.Pool                // of *cell
 
 	refused, fenced, unguarded atomic.Int64 // see GuardStats
 }
@@ -88,12 +88,12 @@ func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 	case e.nodes == nil:
 		o.Mode = Shares
 	}
-	e.tables.Lock()
-	defer e.tables.Unlock()
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
 	if e.guards[policy] != nil || len(e.guards) >= maxLimiters {
 		return nil, fmt.Errorf("policy %q: this edge has its guard already, or %d others: %w", policy, maxLimiters, ErrInvalid)
 	}
-	g := &Guard{edge: e, policy: policy, o: o, cells: sync.Pool{New: func() any { return new(cell) }}}
+	g := &Guard{edge: e, policy: policy, opts: o, cells: sync.Pool{New: func() any { return new(cell) }}}
 	e.guards[policy] = g
 	return g, nil
 }
@@ -103,7 +103,7 @@ func (g *Guard) Policy() string { return g.policy }
 
 // Acquire returns a slot for work that counts as n requests (1 if n <= 0). If the share of this
 // process has no room, but the limit seems to have, it waits for a larger share: mostly for some
-// milliseconds, and without MaxWaiting not for longer than Config.Patience and one AttemptTimeout. If the limit is
+// milliseconds, and without MaxWaiting not for longer than Config.UnavailableAfter and one AttemptTimeout. If the limit is
 // reached, it waits only as GuardOptions.MaxWaiting says. Callers are served in their order.
 //
 // Errors: ErrFull; that of ctx; ErrUnavailable; ErrInvalid, also if n is above the minLimit of the
@@ -121,7 +121,7 @@ func (g *Guard) TryAcquire(n int64) (Slot, bool) { return g.TryAcquireKey("", n)
 func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, error) {
 	n = max(n, 1)
 	for {
-		o, err := g.occupancy(key)
+		o, err := g.keyFor(key)
 		var s Slot
 		if err == nil {
 			s = o.takeInTurn(n)
@@ -132,8 +132,8 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 		switch {
 		case err == nil:
 			return s, nil
-		case errors.Is(err, errLeft):
-		case g.refuse():
+		case errors.Is(err, errKeyEvicted):
+		case g.countRefusal():
 			return Slot{}, nil
 		default:
 			return Slot{}, err
@@ -144,25 +144,25 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 // TryAcquireKey is TryAcquire for a key, see AcquireKey.
 func (g *Guard) TryAcquireKey(key string, n int64) (Slot, bool) {
 	n = max(n, 1)
-	o, err := g.occupancy(key)
+	o, err := g.keyFor(key)
 	if err != nil {
-		return Slot{}, g.refuse()
+		return Slot{}, g.countRefusal()
 	}
 	s := o.takeInTurn(n)
 	if s.cell == nil {
 		s = o.try(n)
 	}
-	return s, s.cell != nil || g.refuse()
+	return s, s.cell != nil || g.countRefusal()
 }
 
-// refuse counts a refusal, and reports whether the request is admitted all the same.
-func (g *Guard) refuse() (shadow bool) {
+// countRefusal counts a refusal, and reports whether the request is admitted all the same.
+func (g *Guard) countRefusal() (shadow bool) {
 	g.refused.Add(1)
 	return g.edge.cfg.Shadow
 }
 
-// occupancy returns that of a key, and adds it if it is new.
-func (g *Guard) occupancy(key string) (*occupancy, error) {
+// keyFor returns that of a key, and adds it if it is new.
+func (g *Guard) keyFor(key string) (*guardKey, error) {
 	if o := g.unkeyed.Load(); o != nil && key == "" {
 		return o, nil
 	}
@@ -173,30 +173,30 @@ func (g *Guard) occupancy(key string) (*occupancy, error) {
 	return g.add(key)
 }
 
-func (g *Guard) find(key string) *occupancy {
+func (g *Guard) find(key string) *guardKey {
 	o, _ := g.keys.Load(key)
-	found, _ := o.(*occupancy)
+	found, _ := o.(*guardKey)
 	return found
 }
 
-func (g *Guard) add(key string) (*occupancy, error) {
+func (g *Guard) add(key string) (*guardKey, error) {
 	e := g.edge
-	e.tables.Lock()
-	defer e.tables.Unlock()
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
 	switch o := g.find(key); {
 	case o != nil:
 		return o, nil
-	case e.stop.Load() != nil:
+	case e.stopErr.Load() != nil:
 		return nil, ErrClosed
 	case !utf8.ValidString(key):
 		return nil, fmt.Errorf("key of %d bytes, want UTF-8: %w", len(key), ErrInvalid)
-	case key != "" && e.guarded >= e.cfg.MaxKeys:
-		e.crowdedOut++
-		return nil, fmt.Errorf("guards have %d keys in use: %w", e.guarded, ErrTooManyKeys)
+	case key != "" && e.guardKeyCount >= e.cfg.MaxKeys:
+		e.tooManyKeys++
+		return nil, fmt.Errorf("guards have %d keys in use: %w", e.guardKeyCount, ErrTooManyKeys)
 	}
-	o := newOccupancy(g, key)
+	o := newGuardKey(g, key)
 	g.keys.Store(key, o)
-	e.guarded++
+	e.guardKeyCount++
 	if key == "" {
 		g.unkeyed.Store(o)
 	}
@@ -204,18 +204,18 @@ func (g *Guard) add(key string) (*occupancy, error) {
 }
 
 // forget removes an occupancy that has left.
-func (g *Guard) forget(o *occupancy) {
-	g.edge.tables.Lock()
-	defer g.edge.tables.Unlock()
+func (g *Guard) forget(o *guardKey) {
+	g.edge.tablesMu.Lock()
+	defer g.edge.tablesMu.Unlock()
 	if g.keys.CompareAndDelete(o.key, o) {
-		g.edge.guarded--
+		g.edge.guardKeyCount--
 	}
 }
 
 // each calls f for the occupancy of each key, with its mutex held.
-func (g *Guard) each(f func(*occupancy)) {
+func (g *Guard) each(f func(*guardKey)) {
 	for _, v := range g.keys.Range {
-		o := v.(*occupancy)
+		o := v.(*guardKey)
 		o.mu.Lock()
 		f(o)
 		o.mu.Unlock()
@@ -226,7 +226,7 @@ func (g *Guard) each(f func(*occupancy)) {
 type GuardStats struct {
 	Policy    string
 	Keys      int
-	Ceiling   int64 // the limit in force, of one key, by the newest answer
+	Limit     int64 // the limit in force, of one key, by the newest answer
 	Share     int64 // requests that may be in flight in this process
 	InUse     int64 // requests that are, those with permits of the queue included
 	Waiting   int64 // callers of Acquire
@@ -239,11 +239,11 @@ type GuardStats struct {
 func (g *Guard) Stats() GuardStats {
 	s := GuardStats{Policy: g.policy, Refused: g.refused.Load(), Fenced: g.fenced.Load(), Unguarded: g.unguarded.Load()}
 	now := g.edge.now()
-	g.each(func(o *occupancy) {
+	g.each(func(o *guardKey) {
 		s.Keys++
-		s.Ceiling = max(s.Ceiling, o.fleet.Load().Limit)
+		s.Limit = max(s.Limit, o.lastShare.Load().Limit)
 		s.InUse += o.count().InUse() + o.permits
-		s.Waiting += int64(o.line.Len() + o.tickets)
+		s.Waiting += int64(o.waiters.Len() + o.tickets)
 		if now < o.holding.Deadline {
 			s.Share += o.count().Share()
 		}

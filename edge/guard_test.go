@@ -32,7 +32,7 @@ func TestGuardAdmitsTheLimit(t *testing.T) {
 			if _, err := g.Acquire(w.ctx, 1); !errors.Is(err, ErrFull) || time.Since(from) > 2*oneWay {
 				t.Errorf("one more than %d: %v after %v", limit, err, time.Since(from))
 			}
-			if s := g.Stats(); s.InUse != int64(limit) || s.Refused != 1 || s.Ceiling != int64(limit) {
+			if s := g.Stats(); s.InUse != int64(limit) || s.Refused != 1 || s.Limit != int64(limit) {
 				t.Errorf("limit %d: %+v", limit, s)
 			}
 		})
@@ -83,7 +83,7 @@ func TestReleaseCountsOnce(t *testing.T) {
 }
 
 // Callers are served in their order, a large one is not overtaken, and one who gives up lets the next one in.
-func TestGuardLine(t *testing.T) {
+func TestGuardWaitQueue(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
 		g := w.join(GuardOptions{MaxWaiting: 3, MaxWait: 10 * time.Second})
 		w.must(g, 1)
@@ -279,7 +279,7 @@ func TestGuardFencesBeforeRenewing(t *testing.T) {
 		s := w.must(g, 1)
 		time.Sleep(2500 * time.Millisecond)
 		synctest.Wait()
-		pauseUntil.Store(s.era.until.Load() + 1) // The pause begins when the next report is sent, and lasts until the share has expired.
+		pauseUntil.Store(s.epoch.until.Load() + 1) // The pause begins when the next report is sent, and lasts until the share has expired.
 		time.Sleep(2 * time.Second)
 		if cause := context.Cause(s.Context()); !errors.Is(cause, ErrLost) || s.Held() {
 			t.Errorf("after the pause the slot is held: %v, and its context has the cause %v, want ErrLost", s.Held(), cause)

@@ -15,7 +15,7 @@ var patient = GuardOptions{MaxWaiting: 1000}
 // G4. Messages are lost, late, repeated and overtaken. Processes are cut off, crash and become new holders. The
 // cluster restarts from snapshots, its clock steps, and it is recovered from a backup. Slots and permits draw on the
 // same limit.
-func TestNeverAboveTheCeiling(t *testing.T) {
+func TestNeverAboveTheLimit(t *testing.T) {
 	random := testenv.Rand(0)
 	limits := []int{7, 1, 12}
 	if testing.Short() {
@@ -122,7 +122,7 @@ func (w *guardWorld) step() {
 
 // A joiner has its part after two round trips and what must drain. Under overload all of the limit is used, and a
 // lower one is enforced.
-func TestFleetSharesTheCeiling(t *testing.T) {
+func TestFleetSharesTheLimit(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 42), func(t *testing.T, w *guardWorld) {
 		const work = 50 * time.Millisecond
 		var all []*guarded
@@ -158,7 +158,7 @@ func TestFleetSharesTheCeiling(t *testing.T) {
 }
 
 // Nobody waits for longer than a ttl: not with fewer permits than processes, and not for most of the limit.
-func TestNobodyIsPassedOver(t *testing.T) {
+func TestNoWaiterStarves(t *testing.T) {
 	for _, tt := range []struct {
 		limit int
 		sizes []int64

@@ -49,7 +49,7 @@ func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWor
 		w.Subscribe(func(_ []byte, out *fsm.Outcome) {
 			for _, p := range out.Pushes {
 				if g, ok := w.edges.Load(p.Edge); ok {
-					w.send(g.(*guarded), func() { g.(*guarded).edge.pushed(wire.PushesToProto([]fsm.SharePush{p})) })
+					w.send(g.(*guarded), func() { g.(*guarded).edge.applyPushedShares(wire.PushesToProto([]fsm.SharePush{p})) })
 				}
 			}
 		})
@@ -93,7 +93,7 @@ func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
 		set(&cfg)
 	}
 	e, g := newEdge(cfg), &guarded{}
-	e.exchange = believing(func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse, err error) {
+	e.exchange = withValidation(func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse, err error) {
 		answers := make(chan func(), 16)
 		w.send(g, func() {
 			r, e := w.exchange(context.Background(), req)
@@ -108,7 +108,7 @@ func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
 		}
 	})
 	var err error
-	e.nodes, err = newNodes(cfg)
+	e.nodes, err = newNodePool(cfg)
 	if err == nil {
 		g.Guard, err = e.Guard("db", o)
 	}
@@ -117,7 +117,7 @@ func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
 	}
 	w.edges.Store(cfg.EdgeID, g)
 	e.start()
-	<-e.greeted
+	<-e.firstAttemptDone
 	return g
 }
 

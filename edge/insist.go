@@ -21,22 +21,22 @@ import (
 // metadata reason.ResponseToHeader says.
 type callFunc = func(ctx context.Context, req, res proto.Message) (answers string, err error)
 
-// A counted request has an idempotency key.
-type counted interface {
+// A idempotentRequest request has an idempotency key.
+type idempotentRequest interface {
 	proto.Message
 	GetIdempotencyKey() string
 }
 
-// insistPause is between attempts of one call.
-const insistPause = 50 * time.Millisecond
+// maxRetryDelay is between attempts of one call.
+const maxRetryDelay = 50 * time.Millisecond
 
-// insist sends a request to one node after the other, until one answers, Patience is over,
+// callWithRetry sends a request to one node after the other, until one answers, Patience is over,
 // or the loop has found out that the coordinator is away. The idempotency key is the same each time, so it does no harm if a node executed
 // the call without an answer. taken says whether that may be so, if there is an error.
 //
 // The error wraps ErrUnavailable only if the edge's own timeouts have expired. If ctx ends first, the error is that of ctx, and the
 // edge goes on to find out whether the cluster is unreachable, for the sake of later callers.
-func (e *Edge) insist(ctx context.Context, streak *failureStreak, req counted, res proto.Message) (taken bool, err error) {
+func (e *Edge) callWithRetry(ctx context.Context, streak *failureStreak, req idempotentRequest, res proto.Message) (maybeExecuted bool, err error) {
 	defer func() {
 		if err != nil && (ctx.Err() != nil || errors.Is(err, ErrUnavailable)) {
 			e.probeCluster()
@@ -48,7 +48,7 @@ func (e *Edge) insist(ctx context.Context, streak *failureStreak, req counted, r
 		answers, err := e.call(actx, req, res)
 		cancel()
 		if err == nil {
-			err = e.believe(answers, req.GetIdempotencyKey())
+			err = e.validateReplyHeader(answers, req.GetIdempotencyKey())
 			if err == nil {
 				streak.reset()
 				return false, nil
@@ -58,24 +58,24 @@ func (e *Edge) insist(ctx context.Context, streak *failureStreak, req counted, r
 				e.nodes.skip()
 			}
 		}
-		final, again := insistError(err)
+		final, again := classifyError(err)
 		why := reason.Of(err)
-		taken = taken || again && (why == "" || why == reason.OutcomeUnknown)
+		maybeExecuted = maybeExecuted || again && (why == "" || why == reason.OutcomeUnknown)
 		if ctx.Err() != nil {
-			return taken, ctx.Err()
+			return maybeExecuted, ctx.Err()
 		}
 		if !again {
 			streak.reset()
-			return taken, final
+			return maybeExecuted, final
 		}
 		now := e.now()
-		if failingSince := min(from, streak.extend(sent, now)); e.away.Load() || now-failingSince >= clock.Nanos(e.cfg.Patience) {
-			return taken, final
+		if failingSince := min(from, streak.extend(sent, now)); e.unreachable.Load() || now-failingSince >= clock.Nanos(e.cfg.UnavailableAfter) {
+			return maybeExecuted, final
 		}
 		select {
-		case <-time.After(mathrand.N(insistPause)):
+		case <-time.After(mathrand.N(maxRetryDelay)):
 		case <-ctx.Done():
-			return taken, ctx.Err()
+			return maybeExecuted, ctx.Err()
 		}
 	}
 }
@@ -84,13 +84,13 @@ func (e *Edge) insist(ctx context.Context, streak *failureStreak, req counted, r
 // so finds out whether the cluster is unreachable and when it is back.
 func (e *Edge) probeCluster() {
 	e.mu.Lock()
-	e.hello = e.hello || !e.retiring
+	e.forceExchange = e.forceExchange || !e.closing
 	e.mu.Unlock()
 	e.queue.signal()
 }
 
 // A failureStreak records since when all attempts under one policy have failed. It lets callers that each wait for less than
-// Config.Patience detect an outage that exchanges do not reveal, such as a region that is cut off from its parent. Attempts that
+// Config.UnavailableAfter detect an outage that exchanges do not reveal, such as a region that is cut off from its parent. Attempts that
 // their callers abandoned are not recorded. Safe for concurrent use.
 type failureStreak struct {
 	mu          sync.Mutex
@@ -119,25 +119,25 @@ func (s *failureStreak) reset() {
 	s.active = false
 }
 
-// believe returns an error unless answers names the cluster of this edge, and the
+// validateReplyHeader returns an error unless answers names the cluster of this edge, and the
 // idempotency key of the request. Otherwise the answer is to somebody else, or a node
 // made it up because it found no leader.
-func (e *Edge) believe(answers, key string) error {
+func (e *Edge) validateReplyHeader(answers, key string) error {
 	e.mu.Lock()
 	own := e.holder.Owner
 	e.mu.Unlock()
 	i := strings.LastIndexByte(answers, ' ')
 	switch {
 	case i < 0 || answers[i+1:] != key:
-		return fmt.Errorf("%w: it says %q", escrow.ErrUnexpectedResponse, shown(answers))
+		return fmt.Errorf("%w: it says %q", escrow.ErrUnexpectedResponse, abbreviate(answers))
 	case own != "" && answers[:i] != own:
-		return &strangeCluster{answers[:i]}
+		return &otherClusterError{answers[:i]}
 	}
 	return nil
 }
 
-// insistError translates a status, and reports whether to try another node.
-func insistError(err error) (final error, again bool) {
+// classifyError translates a status, and reports whether to try another node.
+func classifyError(err error) (final error, again bool) {
 	switch {
 	case errors.Is(err, ErrClosed):
 		return err, false

@@ -11,9 +11,9 @@ import (
 func (e *Edge) check() error {
 	var errs []error
 	fail := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
-	e.collect()
+	e.drainQueue()
 	listed := make(map[*Key]int)
-	for _, k := range append(slices.Clone(e.pending), e.riders...) {
+	for _, k := range append(slices.Clone(e.pending), e.piggybackKeys...) {
 		listed[k]++
 	}
 	for at, k := range e.due.All() {
@@ -34,24 +34,24 @@ func (e *Edge) check() error {
 				fail("%q is in the table but not found", k.name)
 			}
 			s, want := k.state.Load(), 0
-			if s == queued || s == riding {
+			if s == stateQueued || s == statePiggyback {
 				want = 1
 			}
 			if listed[k] != want {
 				fail("%q in state %d is listed %d times", k.name, s, listed[k])
 			}
 			granted := k.lease.Load().Holding().Granted > 0
-			if s == gone || s == clean && (granted || k.heapHandle.Queued()) || (s == held || s == riding) && !granted {
+			if s == stateEvicted || s == stateClean && (granted || k.heapHandle.Queued()) || (s == stateHeld || s == statePiggyback) && !granted {
 				fail("%q in state %d, granted %v, scheduled %v", k.name, s, granted, k.heapHandle.Queued())
 			}
-			if (s == held || s == riding) && !k.heapHandle.Queued() && !waits[k] && e.outcast.Load() == 0 && !l.batch.Load().keeps() &&
-				k.lease.Load().Left() > 0 && e.now() < min(k.rollAt, k.lease.Load().Deadline()) {
+			if (s == stateHeld || s == statePiggyback) && !k.heapHandle.Queued() && !waits[k] && e.replacedUntil.Load() == 0 && !l.batch.Load().keepsIdleCredits() &&
+				k.lease.Load().Left() > 0 && e.now() < min(k.windowEndAt, k.lease.Load().Deadline()) {
 				fail("%q holds %d and will not be looked at", k.name, k.lease.Load().Left())
 			}
-			if k.counted > len(k.waiters) || s != flying && s != again && k.counted > 0 && s != queued {
-				fail("%q counts %d of %d waiters", k.name, k.counted, len(k.waiters))
+			if k.waitersInFlight > len(k.waiters) || s != stateInFlight && s != stateRequeue && k.waitersInFlight > 0 && s != stateQueued {
+				fail("%q counts %d of %d waiters", k.name, k.waitersInFlight, len(k.waiters))
 			}
-			if len(k.waiters) > 0 && (s == clean || s == held || s == riding || !k.awaited.Load()) {
+			if len(k.waiters) > 0 && (s == stateClean || s == stateHeld || s == statePiggyback || !k.hasWaiters.Load()) {
 				fail("%q has waiters in state %d", k.name, s)
 			}
 			return true
@@ -61,8 +61,8 @@ func (e *Edge) check() error {
 		}
 		keys += live
 	}
-	if keys != e.keys || keys > e.cfg.MaxKeys {
-		fail("%d keys, counted %d, at most %d", keys, e.keys, e.cfg.MaxKeys)
+	if keys != e.keyCount || keys > e.cfg.MaxKeys {
+		fail("%d keys, counted %d, at most %d", keys, e.keyCount, e.cfg.MaxKeys)
 	}
 	return errors.Join(errs...)
 }

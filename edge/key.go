@@ -13,12 +13,12 @@ import (
 // get it from Limiter.Key and save the lookup. Safe for concurrent use.
 type Key struct {
 	// What an admission reads: 64 bytes, a line of the processor's caches.
-	hash  uint64
-	name  string
-	lease atomic.Pointer[escrow.Lease] // a new window is a new lease; nil before the first answer
-	low   atomic.Int64                 // at or below it more is asked for; never if negative
-	rides atomic.Int64                 // the same, if an exchange is made anyway; at least low
-	edge  *Edge
+	hash          uint64
+	name          string
+	lease         atomic.Pointer[escrow.Lease] // a new window is a new lease; nil before the first answer
+	lowWater      atomic.Int64                 // at or below it more is asked for; never if negative
+	piggybackMark atomic.Int64                 // the same, if an exchange is made anyway; at least low
+	edge          *Edge
 	// A key moves between its states like this; only the goroutine that holds
 	// Edge.mu takes it out of queued, flying and again:
 	//
@@ -26,34 +26,34 @@ type Key struct {
 	//	held → riding → queued or flying
 	state atomic.Uint32
 
-	local   atomic.Bool // used by TryAllow
-	wanted  atomic.Bool // a request was answered from memory since the loop last looked
-	awaited atomic.Bool // there may be waiters; changed with mu held
-	limiter *Limiter
-	quiet   atomic.Int64 // reading until which misses are answered from memory
-	missed  atomic.Int64 // largest n that TryAllow could not serve and no answer was about
-	newest  atomic.Pointer[answer]
-	left    atomic.Int64 // that could still be granted, by the newest answer; only for information
-	below   *Key         // the next one in the queue's stack
-	*coldPart
+	nonBlocking     atomic.Bool // used by TryAllow
+	deniedFromCache atomic.Bool // a request was answered from memory since the loop last looked
+	hasWaiters      atomic.Bool // there may be waiters; changed with mu held
+	limiter         *Limiter
+	denyCachedUntil atomic.Int64 // reading until which misses are answered from memory
+	missed          atomic.Int64 // largest n that TryAllow could not serve and no answer was about
+	status          atomic.Pointer[keyStatus]
+	left            atomic.Int64 // that could still be granted, by the newest answer; only for information
+	next            *Key         // the next one in the queue's stack
+	*coldState
 }
 
-// A coldPart is what admissions do not need. It has memory of its own, so that what they need
+// A coldState is what admissions do not need. It has memory of its own, so that what they need
 // of many keys is close together.
-type coldPart struct {
-	denied  atomic.Int64 // requests, of which the cluster was not told yet
-	refused atomic.Int64 // credits that denied requests asked for
+type coldState struct {
+	denied        atomic.Int64 // requests, of which the cluster was not told yet
+	deniedCredits atomic.Int64 // credits that denied requests asked for
 
-	mu      sync.Mutex // guards the two below
-	waiters []*waiter
-	counted int // the first so many waiters are part of the ask under way
+	mu              sync.Mutex // guards the two below
+	waiters         []*waiter
+	waitersInFlight int // the first so many waiters are part of the ask under way
 
-	account // guarded by Edge.mu
-	traffic // guarded by Edge.mu
+	loopState // guarded by Edge.mu
+	traffic   // guarded by Edge.mu
 }
 
-// update stores v unless x has that value. Any store would take x out of the caches of the other processors.
-func update(x *atomic.Int64, v int64) {
+// storeIfChanged stores v unless x has that value. Any store would take x out of the caches of the other processors.
+func storeIfChanged(x *atomic.Int64, v int64) {
 	if x.Load() != v {
 		x.Store(v)
 	}
@@ -62,18 +62,18 @@ func update(x *atomic.Int64, v int64) {
 // deny counts a denial of this key, see Limiter.deny.
 func (k *Key) deny(n int64) (allowed bool) {
 	k.denied.Add(1)
-	k.refused.Add(n)
+	k.deniedCredits.Add(n)
 	return k.limiter.deny()
 }
 
 const (
-	clean  uint32 = iota // not queued, holds nothing and spent nothing: may be forgotten
-	held                 // not queued
-	riding               // part of the next exchange, if there is one for other keys
-	queued               // waits for the next exchange
-	flying               // part of the exchange under way
-	again                // the same, and wanted in the next one as well
-	gone                 // forgotten; the name may belong to another Key by now
+	stateClean     uint32 = iota // not queued, holds nothing and spent nothing: may be forgotten
+	stateHeld                    // not queued
+	statePiggyback               // part of the next exchange, if there is one for other keys
+	stateQueued                  // waits for the next exchange
+	stateInFlight                // part of the exchange under way
+	stateRequeue                 // the same, and wanted in the next one as well
+	stateEvicted                 // forgotten; the name may belong to another Key by now
 )
 
 // Allow reports whether a request for n units (1 if n <= 0) is admitted. It takes
@@ -97,14 +97,14 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 // Under a policy whose credits cannot be leased, such as gcra, it denies everything.
 func (k *Key) TryAllow(n int64) bool {
 	n = max(n, 1)
-	if !k.local.Load() {
-		k.local.Store(true)
+	if !k.nonBlocking.Load() {
+		k.nonBlocking.Store(true)
 	}
 	at := k.edge.now()
 	if _, ok := k.spend(at, n); ok {
 		return true
 	}
-	return k.miss(at, n)
+	return k.handleMiss(at, n)
 }
 
 // spend admits n units from the credits in hand at the reading at, and returns
@@ -118,7 +118,7 @@ func (k *Key) spend(at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
 	if !ok {
 		return 0, false
 	}
-	if int64(left) <= k.rides.Load() {
+	if int64(left) <= k.piggybackMark.Load() {
 		k.refill(int64(left))
 	}
 	if f := k.edge.onAdmit; f != nil {
@@ -129,37 +129,37 @@ func (k *Key) spend(at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
 
 // refill sees to it that a key that has few credits left gets more.
 func (k *Key) refill(left int64) {
-	if left <= k.low.Load() {
-		k.kick()
-	} else if k.state.CompareAndSwap(held, riding) {
+	if left <= k.lowWater.Load() {
+		k.enqueue()
+	} else if k.state.CompareAndSwap(stateHeld, statePiggyback) {
 		k.edge.queue.add(k)
 	}
 }
 
-// miss decides for TryAllow if there are not enough credits in hand.
-func (k *Key) miss(at clock.Nanos, n int64) bool {
+// handleMiss decides for TryAllow if there are not enough credits in hand.
+func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 	e := k.edge
 	if e.stopped() != nil || n > int64(escrow.MaxCredits) || k.tooLarge(at, n) {
 		return k.deny(0)
 	}
-	if k.limiter.asked.Load() {
+	if k.limiter.strict.Load() {
 		return k.deny(0)
 	}
-	k.note(n)
-	if int64(at) >= k.quiet.Load() && int64(at) >= k.limiter.unknown.Load() {
-		if !k.kick() {
+	k.recordMiss(n)
+	if int64(at) >= k.denyCachedUntil.Load() && int64(at) >= k.limiter.unknownUntil.Load() {
+		if !k.enqueue() {
 			return k.limiter.tryAllow(k.name, n) // forgotten meanwhile
 		}
-		e.queue.rush()
+		e.queue.flushNow()
 	}
-	if e.away.Load() && !k.exhausted(at, n) || k.cutOff() {
+	if e.unreachable.Load() && !k.exhausted(at, n) || k.parentUnreachable() {
 		return k.limiter.failPolicy()
 	}
 	return k.deny(n)
 }
 
-// note remembers that TryAllow had no credits for n units.
-func (k *Key) note(n int64) {
+// recordMiss remembers that TryAllow had no credits for n units.
+func (k *Key) recordMiss(n int64) {
 	for {
 		m := k.missed.Load()
 		if m >= n || k.missed.CompareAndSwap(m, n) {
@@ -168,27 +168,27 @@ func (k *Key) note(n int64) {
 	}
 }
 
-// kick queues the key for the next exchange. It neither waits nor allocates. It
+// enqueue queues the key for the next exchange. It neither waits nor allocates. It
 // reports false if the key was forgotten.
-func (k *Key) kick() bool {
+func (k *Key) enqueue() bool {
 	for {
 		switch s := k.state.Load(); s {
-		case clean, held:
-			if k.state.CompareAndSwap(s, queued) {
+		case stateClean, stateHeld:
+			if k.state.CompareAndSwap(s, stateQueued) {
 				k.edge.queue.add(k)
 				k.edge.queue.signal()
 				return true
 			}
-		case riding:
-			if k.state.CompareAndSwap(riding, queued) {
+		case statePiggyback:
+			if k.state.CompareAndSwap(statePiggyback, stateQueued) {
 				k.edge.queue.signal()
 				return true
 			}
-		case flying:
-			if k.state.CompareAndSwap(flying, again) {
+		case stateInFlight:
+			if k.state.CompareAndSwap(stateInFlight, stateRequeue) {
 				return true
 			}
-		case gone:
+		case stateEvicted:
 			return false
 		default:
 			return true

@@ -16,20 +16,20 @@ type Limiter struct {
 	keys   *table
 	err    error // why all requests fail, for example a policy name that is too long
 
-	batch   atomic.Pointer[Batch] // nil follows demand
-	limit   atomic.Int64          // of the policy, by its newest answer; 0 while unknown
-	unknown atomic.Int64          // reading until which the policy counts as unknown
-	asked   atomic.Bool           // its credits cannot be leased, so a node is asked about each request
+	batch        atomic.Pointer[Batch] // nil follows demand
+	limit        atomic.Int64          // of the policy, by its newest answer; 0 while unknown
+	unknownUntil atomic.Int64          // reading until which the policy counts as unknown
+	strict       atomic.Bool           // its credits cannot be leased, so a node is asked about each request
 
 	failures failureStreak // of the requests that are sent to a node one by one
 
 	admitted                                   atomic.Int64 // units, by nodes that were asked
 	denied, shadowed, failedOpen, failedClosed atomic.Int64
 
-	hand     int            // slot where the search for keys to forget goes on; guarded by Edge.tables
-	spent    escrow.Credits // from leases that are gone; guarded by Edge.mu
-	answer   *answer        // see shared; guarded by Edge.mu
-	regional bool           // the cluster is a region, and the policy is of its root; guarded by Edge.mu
+	evictCursor int            // slot where the search for keys to forget goes on; guarded by Edge.tablesMu
+	spent       escrow.Credits // from leases that are gone; guarded by Edge.mu
+	lastStatus  *keyStatus     // see shared; guarded by Edge.mu
+	regional    bool           // the cluster is a region, and the policy is of its root; guarded by Edge.mu
 }
 
 const (
@@ -103,15 +103,15 @@ func (l *Limiter) returnCredits(key string) {
 		return
 	}
 	lease.Return(lease.Left())
-	if !lease.Holding().HasUnreported(k.told) {
+	if !lease.Holding().HasUnreported(k.acked) {
 		return
 	}
-	if k.rests() || k.state.Load() == queued {
-		e.askAbout(k, true)
+	if k.isAtRest() || k.state.Load() == stateQueued {
+		e.queueReport(k, true)
 	} else {
-		k.kick() // An exchange is in flight, so the next one carries the new totals.
+		k.enqueue() // An exchange is in flight, so the next one carries the new totals.
 	}
-	e.queue.rush()
+	e.queue.flushNow()
 }
 
 // Policy returns the policy's name.

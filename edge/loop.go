@@ -15,8 +15,8 @@ import (
 // Pauses between attempts that fail: full jitter below 10 ms, doubled each time,
 // up to a second.
 const (
-	firstPause = 10 * time.Millisecond
-	longPause  = time.Second
+	minBackoff = 10 * time.Millisecond
+	maxBackoff = time.Second
 )
 
 // run talks to the coordinator until ctx ends or the edge is halted.
@@ -24,15 +24,15 @@ func (e *Edge) run(ctx context.Context) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for ctx.Err() == nil {
-		asked, err := e.attempt(ctx)
+		attempted, err := e.attempt(ctx)
 		switch {
 		case err != nil:
-			timer.Reset(e.pause())
+			timer.Reset(e.backoff())
 			select {
 			case <-timer.C:
 			case <-ctx.Done():
 			}
-		case !asked:
+		case !attempted:
 			timer.Reset(e.idleTime())
 			select {
 			case <-timer.C:
@@ -46,7 +46,7 @@ func (e *Edge) run(ctx context.Context) {
 // attempt makes one exchange with one node and handles the answers. asked is
 // false if there was nothing to ask. If it fails, the keys stay queued, and the
 // next attempt sends their totals as they are then.
-func (e *Edge) attempt(ctx context.Context) (asked bool, err error) {
+func (e *Edge) attempt(ctx context.Context) (attempted bool, err error) {
 	b := e.beginAttempt()
 	if b == nil {
 		return false, nil
@@ -69,15 +69,15 @@ func (e *Edge) idleTime() time.Duration {
 }
 
 // beginAttempt returns the next exchange, or nil if there is nothing to send.
-func (e *Edge) beginAttempt() *batch {
+func (e *Edge) beginAttempt() *exchangeBatch {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.build(e.now())
+	return e.buildExchange(e.now())
 }
 
 // endAttempt applies the response to b, or its error. sent is the edge's clock from before the request
 // was sent. givenUp is true if the attempt was canceled because the edge is closing.
-func (e *Edge) endAttempt(b *batch, res *tkcoordv1.ExchangeResponse, err error, sent clock.Nanos, givenUp bool) error {
+func (e *Edge) endAttempt(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, err error, sent clock.Nanos, canceled bool) error {
 	now := e.now()
 	if mutant.Active(mutant.ReadLate) {
 		sent = now
@@ -85,110 +85,110 @@ func (e *Edge) endAttempt(b *batch, res *tkcoordv1.ExchangeResponse, err error, 
 
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.greet.Do(func() { close(e.greeted) })
-	return e.finish(b, res, err, sent, now, givenUp)
+	e.firstAttemptOnce.Do(func() { close(e.firstAttemptDone) })
+	return e.finishExchange(b, res, err, sent, now, canceled)
 }
 
-// finish handles the answer to a batch, or that there was none. givenUp says that this is
+// finishExchange handles the answer to a batch, or that there was none. givenUp says that this is
 // because the edge ends. mu is held.
-func (e *Edge) finish(b *batch, res *tkcoordv1.ExchangeResponse, err error, sent, now clock.Nanos, givenUp bool) error {
+func (e *Edge) finishExchange(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, err error, sent, now clock.Nanos, canceled bool) error {
 	if err == nil {
-		err = e.settle(b, res, sent, now)
+		err = e.applyResponse(b, res, sent, now)
 	}
 	if err != nil {
-		e.putBack(b)
-		if !givenUp {
-			e.failed(err, sent, now)
+		e.requeueBatch(b)
+		if !canceled {
+			e.recordFailure(err, sent, now)
 		}
 		return err
 	}
 	waited := clock.Nanos(res.WaitedMs) * clock.NanosPerMilli
-	e.recovered(min(sent+waited, now), now)
+	e.recordSuccess(min(sent+waited, now), now)
 	return nil
 }
 
-// recovered notes that the coordinator answered.
-func (e *Edge) recovered(sent, now clock.Nanos) {
+// recordSuccess notes that the coordinator answered.
+func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 	took := now - sent
-	e.answeredAt = now
+	e.lastReplyAt = now
 	if e.rtt == 0 {
 		e.rtt = took
 	}
 	e.rtt += (took - e.rtt) / 8
-	if e.away.Swap(false) {
-		e.log.Info("the coordinator answers again", "attempts", e.fails)
+	if e.unreachable.Swap(false) {
+		e.log.Info("the coordinator answers again", "attempts", e.consecutiveFailures)
 	}
-	e.fails = 0
-	e.resume(now)
+	e.consecutiveFailures = 0
+	e.resumePostponed(now)
 }
 
-// putBack returns the keys of a batch without answers to the front of the queue.
-func (e *Edge) putBack(b *batch) {
+// requeueBatch returns the keys of a batch without answers to the front of the queue.
+func (e *Edge) requeueBatch(b *exchangeBatch) {
 	e.unpark(never)
 	back := make([]*Key, 0, len(b.keys)+len(e.pending))
 	for _, k := range b.keys {
-		k.unsure = true
-		k.state.Store(queued)
+		k.outcomeUnknown = true
+		k.state.Store(stateQueued)
 		back = append(back, k)
 	}
 	e.pending = append(back, e.pending...)
-	e.putBackUses(b)
-	e.queue.rush() // somebody may wait for them
+	e.requeueConcurrencyReports(b)
+	e.queue.flushNow() // somebody may wait for them
 }
 
-// failed handles an attempt without answers.
-func (e *Edge) failed(err error, sent, now clock.Nanos) {
-	if e.sessionOver(err, now) {
+// recordFailure handles an attempt without answers.
+func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
+	if e.handleSessionError(err, now) {
 		return
 	}
-	if s, ok := strange(err); ok {
-		if e.met(s) {
+	if s, ok := asOtherCluster(err); ok {
+		if e.handleOtherCluster(s) {
 			return
 		}
 		err = s
 	}
 	e.failures++
-	if e.fails == 0 {
-		e.failingFrom = sent
+	if e.consecutiveFailures == 0 {
+		e.failingSince = sent
 	}
-	e.fails++
-	if now-e.failingFrom < clock.Nanos(e.cfg.Patience) || e.retiring {
+	e.consecutiveFailures++
+	if now-e.failingSince < clock.Nanos(e.cfg.UnavailableAfter) || e.closing {
 		return
 	}
-	e.hello = true // keeps asking, also when nobody waits for an answer, until there is one
-	absence := fmt.Errorf("%w: %w", ErrUnavailable, err)
-	e.absence.Store(&absence)
-	if !e.away.Swap(true) {
+	e.forceExchange = true // keeps asking, also when nobody waits for an answer, until there is one
+	cause := fmt.Errorf("%w: %w", ErrUnavailable, err)
+	e.unreachableErr.Store(&cause)
+	if !e.unreachable.Swap(true) {
 		e.log.Warn("the coordinator is away: keys without credits are left to the fail policy", "fail", e.cfg.Fail, "err", err)
-		e.everyOccupancy(func(o *occupancy) { o.review(now) })
+		e.eachGuardKey(func(o *guardKey) { o.review(now) })
 	}
-	e.collect()
+	e.drainQueue()
 	for _, k := range e.pending {
-		k.wake(absence, math.MaxInt64)
+		k.wake(cause, math.MaxInt64)
 	}
 }
 
 // requeue puts one key of a batch back.
 func (e *Edge) requeue(k *Key) {
-	k.state.Store(queued)
+	k.state.Store(stateQueued)
 	e.pending = append(e.pending, k)
-	e.queue.rush()
+	e.queue.flushNow()
 }
 
-// pause returns how long to wait after a failed attempt. If only the session
+// backoff returns how long to wait after a failed attempt. If only the session
 // had ended, that is 0. It ends when Patience does, so that requests learn then
 // that the coordinator is away.
-func (e *Edge) pause() time.Duration {
+func (e *Edge) backoff() time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.fails == 0 {
+	if e.consecutiveFailures == 0 {
 		return 0
 	}
-	pause := time.Duration(e.draw(int64(min(firstPause<<min(e.fails-1, 20), longPause))))
-	if e.reports.any() && e.now()-e.answeredAt < clock.Nanos(concurrency.MaxShareTTL)*clock.NanosPerMilli {
-		pause = min(pause, time.Duration(e.draw(int64(reportPause))))
+	pause := time.Duration(e.randN(int64(min(minBackoff<<min(e.consecutiveFailures-1, 20), maxBackoff))))
+	if e.reports.hasDue() && e.now()-e.lastReplyAt < clock.Nanos(concurrency.MaxShareTTL)*clock.NanosPerMilli {
+		pause = min(pause, time.Duration(e.randN(int64(maxReportBackoff))))
 	}
-	if left := time.Duration(e.failingFrom-e.now()) + e.cfg.Patience; left > 0 {
+	if left := time.Duration(e.failingSince-e.now()) + e.cfg.UnavailableAfter; left > 0 {
 		pause = min(pause, left)
 	}
 	return pause

@@ -31,33 +31,33 @@ type Meter struct {
 	limiter *Limiter // holds the blocks
 	err     error    // why all debits fail, for example a policy name that is too long
 
-	mu    sync.Mutex // guards the rest, and all keys
-	keys  map[string]*metered
-	until clock.Nanos // reading until which the coordinator counts as away
+	mu               sync.Mutex // guards the rest, and all keys
+	keys             map[string]*meterKey
+	unreachableUntil clock.Nanos // reading until which the coordinator counts as away
 }
 
-// metered is one key of a meter, as the cluster last decided about it.
-type metered struct {
-	pending int64         // tokens that the fail policy admitted and the cluster has not counted yet
-	flight  chan struct{} // closed when the question under way is answered; nil if there is none
-	lost    *question     // a question without an answer of which some tokens are pending
+// meterKey is one key of a meter, as the cluster last decided about it.
+type meterKey struct {
+	pending     int64         // tokens that the fail policy admitted and the cluster has not counted yet
+	inFlight    chan struct{} // closed when the question under way is answered; nil if there is none
+	unconfirmed *debitCall    // a question without an answer of which some tokens are pending
 
 	// From the newest answer; zero while there is none.
 	limit, left int64
 	resetAt     time.Time
 	deniedUntil clock.Nanos // a denial is repeated until then
-	rollAt      clock.Nanos // when the window ends that the denial was for
+	windowEndAt clock.Nanos // when the window ends that the denial was for
 }
 
 // Meter returns the meter of a policy, the same one at each call. At first it has no Batch.
 func (e *Edge) Meter(policy string) *Meter {
 	limiter := e.Limiter(policy)
-	e.tables.Lock()
-	defer e.tables.Unlock()
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
 	if m, ok := e.meters[policy]; ok {
 		return m
 	}
-	m := &Meter{edge: e, policy: policy, keys: make(map[string]*metered), err: checkPolicyName(policy)}
+	m := &Meter{edge: e, policy: policy, keys: make(map[string]*meterKey), err: checkPolicyName(policy)}
 	switch {
 	case m.err != nil:
 		return m
@@ -88,9 +88,9 @@ func (m *Meter) SetBatch(b Batch) error {
 	return m.limiter.SetBatch(b)
 }
 
-// denialAge is the longest time for which a denial is repeated without asking.
+// maxDenialAge is the longest time for which a denial is repeated without asking.
 // A budget may be raised during its window.
-const denialAge = clock.Nanos(time.Second)
+const maxDenialAge = clock.Nanos(time.Second)
 
 // Debit counts n tokens (1 if n <= 0) of a key, which is UTF-8 of any length and kept
 // whole. Call it before you pass the tokens on, and stop at the first denial.
@@ -106,17 +106,17 @@ const denialAge = clock.Nanos(time.Second)
 // much.
 func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error) {
 	n = max(n, 1)
-	if err := m.check(key, n); err != nil {
-		return m.noAnswer(nil, n, err)
+	if err := m.validateDebit(key, n); err != nil {
+		return m.errorDecision(nil, n, err)
 	}
 	if m.limiter.batch.Load() != nil {
-		if k := m.limiter.keys.find(m.edge.keyOf(key)); k != nil { // as fromBlock does, and sooner
+		if k := m.limiter.keys.find(m.edge.keyOf(key)); k != nil { // as debitFromBlock does, and sooner
 			at := m.edge.now()
 			if left, ok := k.spend(at, n); ok {
 				return k.decision(at, true, FromCredits, left), nil
 			}
 		}
-		if d, decided, err := m.fromBlock(ctx, key, n); decided {
+		if d, decided, err := m.debitFromBlock(ctx, key, n); decided {
 			return d, err
 		}
 	}
@@ -125,42 +125,42 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 		k, err := m.key(key)
 		if err != nil {
 			m.mu.Unlock()
-			return m.noAnswer(nil, n, err)
+			return m.errorDecision(nil, n, err)
 		}
 		at := m.edge.now()
 		switch {
 		case at < k.deniedUntil:
 			d := k.denial(at)
 			m.mu.Unlock()
-			return m.shadow(d), nil
-		case m.edge.away.Load():
+			return m.applyShadow(d), nil
+		case m.edge.unreachable.Load():
 			m.mu.Unlock()
-			return m.noAnswer(k, n, *m.edge.absence.Load())
-		case k.flight != nil:
-			flight := k.flight
+			return m.errorDecision(k, n, *m.edge.unreachableErr.Load())
+		case k.inFlight != nil:
+			flight := k.inFlight
 			m.mu.Unlock()
 			select {
 			case <-flight:
 			case <-ctx.Done():
 				m.edge.probeCluster()
-				return m.noAnswer(k, n, ctx.Err())
+				return m.errorDecision(k, n, ctx.Err())
 			}
 			continue
-		case at < m.until:
+		case at < m.unreachableUntil:
 			m.mu.Unlock()
-			return m.noAnswer(k, n, ErrUnavailable)
+			return m.errorDecision(k, n, ErrUnavailable)
 		}
-		return m.count(ctx, key, k, n)
+		return m.debitAtCluster(ctx, key, k, n)
 	}
 }
 
-// check returns an error if a debit cannot be made.
-func (m *Meter) check(key string, n int64) error {
+// validateDebit returns an error if a debit cannot be made.
+func (m *Meter) validateDebit(key string, n int64) error {
 	switch {
 	case m.err != nil:
 		return m.err
-	case m.edge.stop.Load() != nil:
-		return *m.edge.stop.Load()
+	case m.edge.stopErr.Load() != nil:
+		return *m.edge.stopErr.Load()
 	case n > int64(escrow.MaxCredits):
 		return fmt.Errorf("n: got %d, want at most %d: %w", n, escrow.MaxCredits, ErrInvalid)
 	case !utf8.ValidString(key):
@@ -174,14 +174,14 @@ const maxEvict = 64
 
 // key returns a key, and adds it if it is new. If there are too many keys, it
 // replaces one without pending tokens, about which the cluster knows all.
-func (m *Meter) key(name string) (*metered, error) {
+func (m *Meter) key(name string) (*meterKey, error) {
 	if k := m.keys[name]; k != nil {
 		return k, nil
 	}
 	if len(m.keys) >= m.edge.cfg.MaxKeys {
 		looked := 0
 		for old, k := range m.keys {
-			if k.pending == 0 && k.flight == nil {
+			if k.pending == 0 && k.inFlight == nil {
 				delete(m.keys, old)
 				break
 			}
@@ -194,94 +194,94 @@ func (m *Meter) key(name string) (*metered, error) {
 	if len(m.keys) >= m.edge.cfg.MaxKeys {
 		return nil, fmt.Errorf("%d keys are in use: %w", len(m.keys), ErrTooManyKeys)
 	}
-	k := &metered{}
+	k := &meterKey{}
 	m.keys[name] = k
 	return k, nil
 }
 
 // denial returns the denial of the newest answer again.
-func (k *metered) denial(at clock.Nanos) Decision {
-	left := time.Duration(max(0, k.rollAt-at))
+func (k *meterKey) denial(at clock.Nanos) Decision {
+	left := time.Duration(max(0, k.windowEndAt-at))
 	return Decision{Limit: k.limit, ResetAt: k.resetAt, ResetAfter: left, RetryAfter: max(left, time.Millisecond), Source: FromRefusal}
 }
 
-// count sends n tokens and all pending ones to the cluster. Call it with mu
+// debitAtCluster sends n tokens and all pending ones to the cluster. Call it with mu
 // held; it unlocks it.
-func (m *Meter) count(ctx context.Context, name string, k *metered, n int64) (Decision, error) {
+func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n int64) (Decision, error) {
 	flight := make(chan struct{})
-	k.flight = flight
+	k.inFlight = flight
 	defer close(flight)
 	for {
-		q := k.lost // what may have been counted comes first
-		if q != nil && m.edge.now()-q.sent >= lostFor {
+		q := k.unconfirmed // what may have been counted comes first
+		if q != nil && m.edge.now()-q.sent >= debitRetryPeriod {
 			q = nil
 		}
 		again := q != nil
 		if !again {
-			q = m.question(name, k.pending, n)
+			q = m.newDebitCall(name, k.pending, n)
 		}
 		m.mu.Unlock()
-		d, err := m.askDebit(ctx, q)
+		d, err := m.sendDebit(ctx, q)
 		m.mu.Lock()
 		if err != nil {
-			return m.unanswered(k, q, n, err)
+			return m.handleDebitError(k, q, n, err)
 		}
-		k.lost = nil
+		k.unconfirmed = nil
 		if d.GetAllowed() {
 			k.pending -= min(q.pending, k.pending)
 		}
 		if again && k.pending+n > 0 { // else Flush is done
 			continue
 		}
-		k.flight = nil
-		answer := k.answered(d, q.sent, m.edge.now())
+		k.inFlight = nil
+		answer := k.applyDecision(d, q.sent, m.edge.now())
 		m.mu.Unlock()
-		return m.shadow(answer), nil
+		return m.applyShadow(answer), nil
 	}
 }
 
-// answered handles the answer to a question that was sent at the reading sent.
+// applyDecision handles the answer to a question that was sent at the reading sent.
 // After a denial pending tokens stay pending, for the next window.
-func (k *metered) answered(d *throttlekitv1.Decision, sent, now clock.Nanos) Decision {
+func (k *meterKey) applyDecision(d *throttlekitv1.Decision, sent, now clock.Nanos) Decision {
 	k.limit, k.left, k.resetAt = d.GetLimit(), d.GetRemaining(), time.UnixMilli(d.GetResetAt())
 	if d.GetAllowed() {
 		return Decision{Allowed: true, Limit: k.limit, Remaining: k.left, Left: k.left, ResetAt: k.resetAt, Source: FromExchange}
 	}
 	k.left = 0
-	k.rollAt = sent + clock.Nanos(min(d.GetRetryAfterMs(), int64(escrow.MaxPeriod)))*clock.NanosPerMilli
-	k.deniedUntil = min(k.rollAt, sent+denialAge)
+	k.windowEndAt = sent + clock.Nanos(min(d.GetRetryAfterMs(), int64(escrow.MaxPeriod)))*clock.NanosPerMilli
+	k.deniedUntil = min(k.windowEndAt, sent+maxDenialAge)
 	answer := k.denial(now)
 	answer.Source = FromExchange
 	return answer
 }
 
-// shadow admits a denied debit if the edge runs in shadow mode.
-func (m *Meter) shadow(d Decision) Decision {
+// applyShadow admits a denied debit if the edge runs in shadow mode.
+func (m *Meter) applyShadow(d Decision) Decision {
 	if !d.Allowed && m.edge.cfg.Shadow {
 		d.Allowed, d.Shadow = true, true
 	}
 	return d
 }
 
-// noAnswer returns the decision for an error. Tokens that are admitted are
+// errorDecision returns the decision for an error. Tokens that are admitted are
 // counted later; k is nil if there is no key to count them for.
-func (m *Meter) noAnswer(k *metered, n int64, err error) (Decision, error) {
+func (m *Meter) errorDecision(k *meterKey, n int64, err error) (Decision, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.without(k, n, err)
+	return m.errorDecisionLocked(k, n, err)
 }
 
-// without is noAnswer with mu held.
-func (m *Meter) without(k *metered, n int64, err error) (Decision, error) {
+// errorDecisionLocked is errorDecision with mu held.
+func (m *Meter) errorDecisionLocked(k *meterKey, n int64, err error) (Decision, error) {
 	d := Decision{}
 	if errors.Is(err, ErrUnavailable) {
 		d.Source, d.Allowed = FromFail, m.edge.cfg.Fail == FailOpen
 	}
-	d = m.shadow(d)
+	d = m.applyShadow(d)
 	if d.Allowed && k != nil {
 		k.pending = min(k.pending+n, int64(escrow.MaxCredits))
 	}
-	return d, fmt.Errorf("debit under policy %q: %w", shown(m.policy), err)
+	return d, fmt.Errorf("debit under policy %q: %w", abbreviate(m.policy), err)
 }
 
 // Remaining returns how many tokens are left of a key's budget, as far as this
@@ -290,7 +290,7 @@ func (m *Meter) without(k *metered, n int64, err error) (Decision, error) {
 // clock, it is the whole budget. Other processes may have used some since. known is false before the
 // first answer.
 func (m *Meter) Remaining(key string) (left int64, known bool) {
-	left, known = m.lent(key)
+	left, known = m.leasedRemaining(key)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k := m.keys[key]
@@ -321,7 +321,7 @@ func (m *Meter) Flush(ctx context.Context) error {
 	m.mu.Unlock()
 	for _, name := range names {
 		if err := m.flush(ctx, name); err != nil {
-			return fmt.Errorf("flush %q under policy %q: %w", shown(name), m.policy, err)
+			return fmt.Errorf("flush %q under policy %q: %w", abbreviate(name), m.policy, err)
 		}
 	}
 	return nil
@@ -335,8 +335,8 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 		case k == nil || k.pending == 0:
 			m.mu.Unlock()
 			return nil
-		case k.flight != nil:
-			flight := k.flight
+		case k.inFlight != nil:
+			flight := k.inFlight
 			m.mu.Unlock()
 			select {
 			case <-flight:
@@ -344,7 +344,7 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 				return ctx.Err()
 			}
 		default:
-			_, err := m.count(ctx, name, k, 0)
+			_, err := m.debitAtCluster(ctx, name, k, 0)
 			return err
 		}
 	}

@@ -162,9 +162,9 @@ func TestMeterBlocks(t *testing.T) {
 	}, metering("p", 100, time.Minute))
 }
 
-// TestMeterGivesBack: what an edge does not use of a block goes back when the key is idle, and at
+// TestMeterReturnsBlocks: what an edge does not use of a block goes back when the key is idle, and at
 // Close. What it used stays counted.
-func TestMeterGivesBack(t *testing.T) {
+func TestMeterReturnsBlocks(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(100)
 		b.take(m, "k", 3)
@@ -385,8 +385,8 @@ func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
 	}, metering("p", 100, time.Hour))
 }
 
-// TestMeterHearsOfABiggerBudget: within a second.
-func TestMeterHearsOfABiggerBudget(t *testing.T) {
+// TestMeterNoticesLargerBudget: within a second.
+func TestMeterNoticesLargerBudget(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
 		b.take(m, "k", 10)
@@ -435,7 +435,7 @@ func TestMeterShadow(t *testing.T) {
 	}, metering("p", 3, time.Hour))
 }
 
-func TestMeterNeedsAWay(t *testing.T) {
+func TestMeterNeedsConnections(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.edge().Meter("p")
 		if d, err := m.Debit(t.Context(), "k", 1); !errors.Is(err, ErrUnsupported) || d.Allowed {

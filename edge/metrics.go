@@ -77,7 +77,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 		o.ObserveInt64(keys, int64(s.Keys))
 		o.ObserveInt64(crowded, int64(s.TooManyKeys))
 		var gone int64
-		if s.Away {
+		if s.Unreachable {
 			gone = 1
 		}
 		o.ObserveInt64(away, gone)
@@ -92,6 +92,6 @@ func (e *Edge) instrument(m metric.Meter) error {
 	if err != nil {
 		return fmt.Errorf("register instruments: %w", err)
 	}
-	e.metrics = func() { _ = reg.Unregister() } // fails only if done already
+	e.unregisterMetrics = func() { _ = reg.Unregister() } // fails only if done already
 	return nil
 }

@@ -28,29 +28,29 @@ import (
 )
 
 const (
-	maxConns = 16               // to configured addresses and to leaders heard of
-	distrust = 10 * time.Second // how long a leader that did not answer is not asked again
+	maxConns        = 16               // to configured addresses and to leaders heard of
+	leaderAvoidTime = 10 * time.Second // how long a leader that did not answer is not asked again
 )
 
-// nodes are the connections to the cluster, one per address, and which to use
+// nodePool are the connections to the cluster, one per address, and which to use
 // next. That is the leader if it is known, and after a failure the next
 // address.
-type nodes struct {
+type nodePool struct {
 	options []grpc.DialOption
 	log     *slog.Logger
 	files   *pki.TLS // nil unless the certificates are in files
 
-	mu        sync.Mutex // guards what follows
-	addresses []string   // as configured
-	next      int        // of addresses
-	leader    string     // "" while none is known, or none that answers
-	shunned   string     // a leader that did not answer
-	until     time.Time  // and for how long it is not followed
-	conns     map[string]*grpc.ClientConn
-	over      bool
+	mu         sync.Mutex // guards what follows
+	addresses  []string   // as configured
+	next       int        // of addresses
+	leader     string     // "" while none is known, or none that answers
+	avoided    string     // a leader that did not answer
+	avoidUntil time.Time  // and for how long it is not followed
+	conns      map[string]*grpc.ClientConn
+	closed     bool
 }
 
-func newNodes(cfg Config) (*nodes, error) {
+func newNodePool(cfg Config) (*nodePool, error) {
 	creds, files := insecure.NewCredentials(), (*pki.TLS)(nil)
 	switch {
 	case cfg.TLS != nil:
@@ -86,7 +86,7 @@ func newNodes(cfg Config) (*nodes, error) {
 		}
 		options = append(options, grpc.WithPerRPCCredentials(token))
 	}
-	return &nodes{
+	return &nodePool{
 		options: append(options, cfg.DialOptions...), log: cfg.Logger, files: files,
 		addresses: slices.Clone(cfg.Addresses), next: rand.N(len(cfg.Addresses)),
 		conns: make(map[string]*grpc.ClientConn),
@@ -95,7 +95,7 @@ func newNodes(cfg Config) (*nodes, error) {
 
 // exchange sends a request to one node. If it fails, the next call uses another
 // node.
-func (n *nodes) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+func (n *nodePool) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	address, conn, err := n.pick()
 	if err != nil {
 		return nil, err
@@ -103,31 +103,31 @@ func (n *nodes) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*
 	var header metadata.MD
 	res, err := tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req, grpc.Header(&header))
 	if err == nil {
-		err = credible(req, res)
+		err = validateResponse(req, res)
 	}
 	if err != nil {
-		n.failed(address, err)
+		n.recordFailure(address, err)
 		return nil, fmt.Errorf("exchange with %s: %w", address, err)
 	}
 	if at := header.Get(reason.LeaderHeader); len(at) > 0 {
-		n.hint(at[0])
+		n.followLeader(at[0])
 	}
 	return res, nil
 }
 
 // acquire sends a ticket to one node. If the node cannot answer, the next call uses another one.
-func (n *nodes) acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
-	return askNode(ctx, n, req, tkcoordv1.EdgeClient.Acquire)
+func (n *nodePool) acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
+	return callNode(ctx, n, req, tkcoordv1.EdgeClient.Acquire)
 }
 
-// giveUp tells one node that a ticket is not needed any more.
-func (n *nodes) giveUp(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) error {
-	_, err := askNode(ctx, n, req, tkcoordv1.EdgeClient.ReleaseTicket)
+// releaseTicket tells one node that a ticket is not needed any more.
+func (n *nodePool) releaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) error {
+	_, err := callNode(ctx, n, req, tkcoordv1.EdgeClient.ReleaseTicket)
 	return err
 }
 
-func askNode[Q, R any](
-	ctx context.Context, n *nodes, req Q, call func(tkcoordv1.EdgeClient, context.Context, Q, ...grpc.CallOption) (R, error),
+func callNode[Q, R any](
+	ctx context.Context, n *nodePool, req Q, call func(tkcoordv1.EdgeClient, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (R, error) {
 	address, conn, err := n.pick()
 	if err != nil {
@@ -135,13 +135,13 @@ func askNode[Q, R any](
 	}
 	res, err := call(tkcoordv1.NewEdgeClient(conn), ctx, req)
 	if isNodeFailure(ctx, err) {
-		n.failed(address, err)
+		n.recordFailure(address, err)
 	}
 	return res, err
 }
 
 // call is a callFunc. If the node could not reach a leader, the next call uses another one.
-func (n *nodes) call(ctx context.Context, req, res proto.Message) (answers string, err error) {
+func (n *nodePool) call(ctx context.Context, req, res proto.Message) (answers string, err error) {
 	address, conn, err := n.pick()
 	if err != nil {
 		return "", err
@@ -153,7 +153,7 @@ func (n *nodes) call(ctx context.Context, req, res proto.Message) (answers strin
 	var header metadata.MD
 	err = conn.Invoke(ctx, method, req, res, grpc.Header(&header))
 	if isNodeFailure(ctx, err) {
-		n.failed(address, err)
+		n.recordFailure(address, err)
 	}
 	return strings.Join(header.Get(reason.ResponseToHeader), ","), err
 }
@@ -186,7 +186,7 @@ func isNodeFailure(ctx context.Context, err error) bool {
 }
 
 // skip makes the next call use another node, since one gave an answer that cannot be right.
-func (n *nodes) skip() {
+func (n *nodePool) skip() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.leader = ""
@@ -194,10 +194,10 @@ func (n *nodes) skip() {
 }
 
 // pick returns the address to use next, and a connection to it.
-func (n *nodes) pick() (string, *grpc.ClientConn, error) {
+func (n *nodePool) pick() (string, *grpc.ClientConn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.over {
+	if n.closed {
 		return "", nil, ErrClosed
 	}
 	address := n.leader
@@ -209,12 +209,12 @@ func (n *nodes) pick() (string, *grpc.ClientConn, error) {
 }
 
 // connect returns the connection to an address.
-func (n *nodes) connect(address string) (*grpc.ClientConn, error) {
+func (n *nodePool) connect(address string) (*grpc.ClientConn, error) {
 	if c, ok := n.conns[address]; ok {
 		return c, nil
 	}
 	if len(n.conns) >= maxConns {
-		n.forget()
+		n.closeStaleConns()
 	}
 	target := address
 	if !strings.Contains(address, "://") {
@@ -228,9 +228,9 @@ func (n *nodes) connect(address string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
-// forget closes the connections to former leaders. A watch on one of them is
+// closeStaleConns closes the connections to former leaders. A watch on one of them is
 // opened again at another node.
-func (n *nodes) forget() {
+func (n *nodePool) closeStaleConns() {
 	for a, c := range n.conns {
 		if a != n.leader && !slices.Contains(n.addresses, a) {
 			_ = c.Close() // fails only if it is closed already
@@ -239,39 +239,39 @@ func (n *nodes) forget() {
 	}
 }
 
-// failed moves on to another node: the leader if the error names one, the next
+// recordFailure moves on to another node: the leader if the error names one, the next
 // address otherwise.
-func (n *nodes) failed(address string, err error) {
+func (n *nodePool) recordFailure(address string, err error) {
 	leader := reason.Leader(err)
 	n.mu.Lock()
 	if n.leader == address {
-		n.leader, n.shunned, n.until = "", address, time.Now().Add(distrust)
+		n.leader, n.avoided, n.avoidUntil = "", address, time.Now().Add(leaderAvoidTime)
 	}
 	if n.addresses[n.next%len(n.addresses)] == address {
 		n.next++
 	}
 	n.mu.Unlock()
 	if leader != "" && leader != address {
-		n.hint(leader)
+		n.followLeader(leader)
 	}
 }
 
-// hint notes the address of the leader. If that did not answer a moment ago, it
+// followLeader notes the address of the leader. If that did not answer a moment ago, it
 // is ignored: perhaps only nodes can reach it.
-func (n *nodes) hint(leader string) {
+func (n *nodePool) followLeader(leader string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if leader == n.leader || leader == n.shunned && time.Now().Before(n.until) {
+	if leader == n.leader || leader == n.avoided && time.Now().Before(n.avoidUntil) {
 		return
 	}
 	n.log.Debug("following the leader", "node", leader)
 	n.leader = leader
 }
 
-func (n *nodes) close() error {
+func (n *nodePool) close() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.over = true
+	n.closed = true
 	var errs []error
 	for a, c := range n.conns {
 		errs = append(errs, c.Close())

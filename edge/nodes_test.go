@@ -191,7 +191,7 @@ func TestNodesFail(t *testing.T) {
 				t.Fatalf("check %d: %+v, %v", i, d, err)
 			}
 		}
-		if s := e.Stats(); s.Failures > 10 || s.Away {
+		if s := e.Stats(); s.Failures > 10 || s.Unreachable {
 			t.Errorf("%+v, want few failures", s)
 		}
 	})
@@ -221,7 +221,7 @@ func TestSilentNode(t *testing.T) {
 		if d, err := e.Limiter("p").Check(t.Context(), "k", 1); err != nil || !d.Allowed || time.Since(start) > 2*cfg.AttemptTimeout {
 			t.Errorf("%+v, %v after %v", d, err, time.Since(start))
 		}
-		if s := e.Stats(); s.Failures == 0 || s.Away {
+		if s := e.Stats(); s.Failures == 0 || s.Unreachable {
 			t.Errorf("%+v, want a failure", s)
 		}
 	})
@@ -232,11 +232,11 @@ func TestSilentNode(t *testing.T) {
 func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
 	requests := map[string]func(context.Context, *Edge) error{
 		"Acquire": func(ctx context.Context, e *Edge) error {
-			_, err := (&Semaphore{edge: e, policy: "p"}).ticket("", 1, true).ask(ctx, 0)
+			_, err := (&Semaphore{edge: e, policy: "p"}).ticket("", 1, true).send(ctx, 0)
 			return err
 		},
 		"Check": func(ctx context.Context, e *Edge) error {
-			_, err := e.insist(ctx, new(failureStreak), &throttlekitv1.CheckRequest{Policy: "p"}, &throttlekitv1.CheckResponse{})
+			_, err := e.callWithRetry(ctx, new(failureStreak), &throttlekitv1.CheckRequest{Policy: "p"}, &throttlekitv1.CheckResponse{})
 			return err
 		},
 	}
@@ -255,7 +255,7 @@ func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
 				}
 				e.nodes.mu.Lock()
 				defer e.nodes.mu.Unlock()
-				if blamed := e.nodes.shunned == "n2"; blamed != wantBlame {
+				if blamed := e.nodes.avoided == "n2"; blamed != wantBlame {
 					t.Errorf("%s with a timeout of %v: leader blamed = %v, want %v", name, timeout, blamed, wantBlame)
 				}
 			})
@@ -273,9 +273,9 @@ func neverRespondExceptToExchange(
 	return status.FromContextError(ctx.Err()).Err()
 }
 
-// TestWatchTellsOfPolicies: a refusal is forgotten when the policy changes, though
+// TestWatchReportsPolicyChanges: a refusal is forgotten when the policy changes, though
 // the edge did not ask.
-func TestWatchTellsOfPolicies(t *testing.T) {
+func TestWatchReportsPolicyChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, perWindow("p", 1, time.Hour))
 		f.leader = "n1"
@@ -309,7 +309,7 @@ func TestOpenWithoutCoordinator(t *testing.T) {
 			t.Errorf("Open took %v", took)
 		}
 		time.Sleep(3 * time.Second)
-		if !e.Stats().Away {
+		if !e.Stats().Unreachable {
 			t.Error("the coordinator does not count as away")
 		}
 	})
@@ -320,12 +320,12 @@ func TestNodesAreBounded(t *testing.T) {
 	cfg := quietConfig()
 	cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
 	cfg.Addresses = []string{"dns:///a:1", "b:1"}
-	n, err := newNodes(cfg)
+	n, err := newNodePool(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for i := range 100 {
-		n.hint(fmt.Sprint("leader-", i))
+		n.followLeader(fmt.Sprint("leader-", i))
 		if at, _, err := n.pick(); err != nil || at != n.leader {
 			t.Fatalf("pick() = %q, %v after %q was named", at, err, n.leader)
 		}

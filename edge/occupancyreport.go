@@ -13,80 +13,80 @@ import (
 )
 
 const (
-	// abortShare: work has one part in so many of a ttl to stop after it was fenced.
-	abortShare = 8
-	// beatPhases is at how many instants of a heartbeat edges report.
-	beatPhases = 5
-	// patiencePerHolder is how long an urgent report may wait for those of other edges, for each of them.
-	patiencePerHolder = clock.NanosPerMilli / 50
-	// idleBeats is after how many heartbeats without a request a key is forgotten.
-	idleBeats = 6
-	// samplePause is how often all edges together report only so that an adaptive limit can grow.
-	samplePause = 50 * clock.NanosPerMilli
+	// abortDivisor: work has one part in so many of a ttl to stop after it was fenced.
+	abortDivisor = 8
+	// heartbeatPhases is at how many instants of a heartbeat edges report.
+	heartbeatPhases = 5
+	// lingerPerHolder is how long an urgent report may wait for those of other edges, for each of them.
+	lingerPerHolder = clock.NanosPerMilli / 50
+	// idleHeartbeats is after how many heartbeats without a request a key is forgotten.
+	idleHeartbeats = 6
+	// sampleReportInterval is how often all edges together report only so that an adaptive limit can grow.
+	sampleReportInterval = 50 * clock.NanosPerMilli
 )
 
-func (o *occupancy) heartbeat() clock.Nanos {
-	if o.terms.Heartbeat == 0 {
-		return clock.Nanos(longQuiet)
+func (o *guardKey) heartbeat() clock.Nanos {
+	if o.config.Heartbeat == 0 {
+		return clock.Nanos(errorCacheTTL)
 	}
-	return clock.Nanos(o.terms.Heartbeat) * clock.NanosPerMilli
+	return clock.Nanos(o.config.Heartbeat) * clock.NanosPerMilli
 }
 
-// nextBeat returns when the next heartbeat is. All keys of an edge have theirs at the same time, so
-// that they share an exchange, and so does one edge in beatPhases.
-func (o *occupancy) nextBeat(now clock.Nanos) clock.Nanos {
+// nextHeartbeat returns when the next heartbeat is. All keys of an edge have theirs at the same time, so
+// that they share an exchange, and so does one edge in heartbeatPhases.
+func (o *guardKey) nextHeartbeat(now clock.Nanos) clock.Nanos {
 	every := o.heartbeat()
-	phase := every / beatPhases
+	phase := every / heartbeatPhases
 	now += phase // the present one may have been so early
-	return o.edge.grid.before(now-now%every+every, phase)
+	return o.edge.grid.alignDown(now-now%every+every, phase)
 }
 
-// beat makes a report due, and begins the next span of the demand.
-func (o *occupancy) beat(now clock.Nanos) {
+// onHeartbeat makes a report due, and begins the next span of the demand.
+func (o *guardKey) onHeartbeat(now clock.Nanos) {
 	peak, busy := o.peak.Swap(0), o.count().InUse()+o.wanted
 	if peak+busy+o.permits > 0 || o.tickets > 0 {
 		o.usedAt = now
 	}
 	o.demand.Observe(peak)
 	o.demand.Rotate(busy)
-	o.renew, o.beatAt = true, o.nextBeat(now)
+	o.renew, o.heartbeatAt = true, o.nextHeartbeat(now)
 }
 
 // want returns how large a share the edge would like.
-func (o *occupancy) want() int64 {
-	if o.queuesAt != 0 {
+func (o *guardKey) want() int64 {
+	if o.permitModeSince != 0 {
 		return 0
 	}
 	o.demand.Observe(max(o.peak.Load(), o.count().InUse()+o.wanted+o.refused))
-	return min(o.demand.Want(), o.own.Load(), concurrency.MaxMaxLimit)
+	return min(o.demand.Want(), o.localEstimate.Load(), concurrency.MaxMaxLimit)
 }
 
 // urgentAt returns from when a report would help somebody, never if it would only renew the share.
-func (o *occupancy) urgentAt(now clock.Nanos) clock.Nanos {
-	h, want, holders := o.load(), o.want(), o.fleet.Load().Holders
+func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
+	h, want, holders := o.load(), o.want(), o.lastShare.Load().Holders
 	switch {
-	case o.problem != nil, o.cutOff:
+	case o.problem != nil, o.parentUnreachable:
 	case now >= h.Deadline:
-		return o.sentAt + min(o.sentAt, samplePause)
-	case h.OwesReport(), h.LastReport.UsesSlots != (o.queuesAt != 0):
+		return o.sentAt + min(o.sentAt, sampleReportInterval)
+	case h.OwesReport(), h.LastReport.UsesSlots != (o.permitModeSince != 0):
 		return now
-	case h.WantsMore(want) && h.LastReport.Want < o.prospect(now): // else it has asked for all that it can get
+	case h.WantsMore(want) && h.LastReport.Want < o.attainableShare(now): // else it has asked for all that it can get
 		return o.sentAt + h.ReportDelay(want, holders)
 	case want > h.Word.Share() && o.samples.fresh.Load():
-		return o.sentAt + clock.Nanos(holders)*samplePause
+		return o.sentAt + clock.Nanos(holders)*sampleReportInterval
 	}
 	return never
 }
 
-// plan lists the occupancy for the next exchange if a report is due, and sets the timer.
-func (o *occupancy) plan(now clock.Nanos) {
-	next := o.beatAt
+// scheduleReport lists the occupancy for the next exchange if a report is due, and sets the timer.
+func (o *guardKey) scheduleReport(now clock.Nanos) {
+	next := o.heartbeatAt
 	switch at := o.urgentAt(now); {
-	case o.listed: // the answer brings the next review
+	case o.reportQueued: // the answer brings the next review
 	case o.renew || at <= now:
-		o.listed = true
+		o.reportQueued = true
 		o.edge.reports.add(o)
-		o.edge.queue.rush()
+		o.edge.queue.flushNow()
 	default:
 		next = min(next, at)
 	}
@@ -95,104 +95,104 @@ func (o *occupancy) plan(now clock.Nanos) {
 	}
 	switch {
 	case o.timer == nil:
-		o.timer = time.AfterFunc(time.Duration(next-now), o.ring)
+		o.timer = time.AfterFunc(time.Duration(next-now), o.onTimer)
 	case next != o.timerAt:
 		o.timer.Reset(time.Duration(next - now))
 	}
 	o.timerAt = next
 }
 
-// ring is called by the timer. That may be too early by Config.Monotonic.
-func (o *occupancy) ring() {
+// onTimer is called by the timer. That may be too early by Config.Monotonic.
+func (o *guardKey) onTimer() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.timerAt = 0
 	o.review(o.edge.now())
 }
 
-// report returns the use for an exchange of a holder, and whether somebody waits for the answer.
-func (o *occupancy) report(as *escrow.Holder, now clock.Nanos) (u *tkcoordv1.ConcurrencyReport, urgent bool) {
+// buildReport returns the use for an exchange of a holder, and whether somebody waits for the answer.
+func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoordv1.ConcurrencyReport, urgent bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	u = &tkcoordv1.ConcurrencyReport{Policy: o.guard.policy, Key: o.key}
-	o.leave(now)
-	if o.over != nil {
+	o.evictIfIdle(now)
+	if o.endErr != nil {
 		u.Leave = true
-		return u, errors.Is(o.over, ErrClosed)
+		return u, errors.Is(o.endErr, ErrClosed)
 	}
 	urgent = o.urgentAt(now) <= now
 	want, h := o.want(), o.load()
-	h.Holder = as.Session // 0 in its first exchange
-	told := h.Report(as.Seq, want)
-	h.LastReport.UsesSlots = o.queuesAt != 0
-	u.Applied, u.InUse, u.Want, u.UsesPermits, u.Waiting = uint64(told.Applied), told.InUse, told.Want, h.LastReport.UsesSlots,
+	h.Holder = holder.Session // 0 in its first exchange
+	report := h.Report(holder.Seq, want)
+	h.LastReport.UsesSlots = o.permitModeSince != 0
+	u.Applied, u.InUse, u.Want, u.UsesPermits, u.Waiting = uint64(report.Applied), report.InUse, report.Want, h.LastReport.UsesSlots,
 		min(o.wanted, share.MaxShare)
-	o.samples.report(u)
+	o.samples.fillReport(u)
 	o.renew, o.refused, o.sentAt = false, 0, now
 	return u, urgent
 }
 
-// leave forgets a key that was not used for a while. The key "" stays, so that TryAcquire finds a
+// evictIfIdle forgets a key that was not used for a while. The key "" stays, so that TryAcquire finds a
 // share after a quiet time.
-func (o *occupancy) leave(now clock.Nanos) {
+func (o *guardKey) evictIfIdle(now clock.Nanos) {
 	w := o.count()
-	idle := now-o.usedAt >= idleBeats*o.heartbeat() && w.InUse()+o.peak.Load()+o.wanted+o.permits == 0 && o.tickets == 0
+	idle := now-o.usedAt >= idleHeartbeats*o.heartbeat() && w.InUse()+o.peak.Load()+o.wanted+o.permits == 0 && o.tickets == 0
 	// NB: one step sees that nothing is in flight and takes the share away.
-	if o.over == nil && o.key != "" && idle && o.word.CompareAndSwap(uint64(w), 0) {
-		o.end(errLeft)
+	if o.endErr == nil && o.key != "" && idle && o.word.CompareAndSwap(uint64(w), 0) {
+		o.end(errKeyEvicted)
 		o.guard.forget(o)
 	}
 }
 
-// answered handles the answer to the newest report, which was sent at the reading sent.
-func (o *occupancy) answered(wire *tkcoordv1.Share, as *escrow.Holder, rates clock.Rates, sent clock.Nanos) {
-	o.hear(func(now clock.Nanos) {
-		o.listed, o.problem = false, nil
+// applyResponse handles the answer to the newest report, which was sent at the reading sent.
+func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, rates clock.Rates, sent clock.Nanos) {
+	o.applyUpdate(func(now clock.Nanos) {
+		o.reportQueued, o.problem = false, nil
 		reason := wire.Problem.GetReason()
-		o.cutOff = reason == tkcoordv1.Reason_REASON_PARENT_UNREACHABLE
-		if o.cutOff || reason == tkcoordv1.Reason_REASON_PENDING {
+		o.parentUnreachable = reason == tkcoordv1.Reason_REASON_PARENT_UNREACHABLE
+		if o.parentUnreachable || reason == tkcoordv1.Reason_REASON_PENDING {
 			return // the share is not renewed
 		}
 		if p := wire.Problem; p != nil {
 			o.problem = fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason))
 			return
 		}
-		if terms := termsOf(wire.Terms); terms != o.terms {
-			o.terms = terms
-			o.beatAt = min(o.beatAt, o.nextBeat(now))
-			o.samples.follow(o, terms)
+		if terms := configOf(wire.Terms); terms != o.config {
+			o.config = terms
+			o.heartbeatAt = min(o.heartbeatAt, o.nextHeartbeat(now))
+			o.samples.configure(o, terms)
 		}
 		s, h := shareOf(wire), o.load()
-		h.Holder = as.Session
-		h.ApplyResponse(s, as.Seq, sent, share.Margins{Rates: rates, AbortTime: clock.Nanos(s.TTL) * clock.NanosPerMilli / abortShare})
+		h.Holder = holder.Session
+		h.ApplyResponse(s, holder.Seq, sent, share.Margins{Rates: rates, AbortTime: clock.Nanos(s.TTL) * clock.NanosPerMilli / abortDivisor})
 		o.publish()
-		o.fleet.Store(&s)
+		o.lastShare.Store(&s)
 	})
 }
 
-// pushed handles a share that the cluster sent by itself.
-func (o *occupancy) pushed(s share.Share) {
-	o.hear(func(clock.Nanos) {
+// applyPush handles a share that the cluster sent by itself.
+func (o *guardKey) applyPush(s share.Share) {
+	o.applyUpdate(func(clock.Nanos) {
 		if s.Holder != 0 && o.load().ApplyPush(s) {
 			o.publish()
-			o.fleet.Store(&s)
+			o.lastShare.Store(&s)
 		}
 	})
 }
 
-// hear handles news from the cluster, or that there is none.
-func (o *occupancy) hear(news func(now clock.Nanos)) {
+// applyUpdate handles news from the cluster, or that there is none.
+func (o *guardKey) applyUpdate(update func(now clock.Nanos)) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.over != nil {
+	if o.endErr != nil {
 		return
 	}
 	now := o.edge.now()
 	o.fence(now) // NB: first. After a pause of the process the timer may come later than an answer.
-	news(now)
+	update(now)
 	o.chooseMode(now)
-	o.serve(now)
-	o.sift(now)
+	o.serveWaiters(now)
+	o.pruneWaiters(now)
 	o.review(now)
 }
 
@@ -204,8 +204,8 @@ func shareOf(s *tkcoordv1.Share) share.Share {
 	}
 }
 
-// termsOf has the defaults for what an edge is not told.
-func termsOf(t *tkcoordv1.ShareTerms) concurrency.Config {
+// configOf has the defaults for what an edge is not told.
+func configOf(t *tkcoordv1.ShareTerms) concurrency.Config {
 	c := concurrency.DefaultConfig()
 	c.Heartbeat, c.MinLimit, c.InitialLimit, c.MaxLimit = clock.Millis(t.GetHeartbeatMs()), int(t.GetMinLimit()),
 		int(t.GetMinLimit()), int(t.GetMaxLimit())
@@ -222,12 +222,12 @@ func termsOf(t *tkcoordv1.ShareTerms) concurrency.Config {
 	return c
 }
 
-// possibleShare reports whether s can be the answer to a use of that session.
-func possibleShare(u *tkcoordv1.ConcurrencyReport, s *tkcoordv1.Share, session uint64) bool {
+// isValidShare reports whether s can be the answer to a use of that session.
+func isValidShare(u *tkcoordv1.ConcurrencyReport, s *tkcoordv1.Share, session uint64) bool {
 	if s.GetProblem() != nil || u.Leave {
 		return true
 	}
-	terms := termsOf(s.GetTerms())
+	terms := configOf(s.GetTerms())
 	return terms.Validate() == nil && s.Session == session && s.Generation >= max(1, u.Applied) &&
 		s.Share >= 0 && s.Share <= concurrency.MaxMaxLimit && s.TtlMs > 0 && s.TtlMs <= int64(terms.ShareTTL())
 }

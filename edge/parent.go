@@ -12,30 +12,30 @@ import (
 // The cluster of an edge may be a region, which must ask its parent for credits. It answers at once,
 // and says when to ask again. The key is parked until then: its requests wait, and other keys go on.
 
-// errParentAway is left to the fail policy, like a coordinator that is away.
-var errParentAway = fmt.Errorf("%w: the region is cut off from its parent", ErrUnavailable)
+// errParentUnreachable is left to the fail policy, like a coordinator that is away.
+var errParentUnreachable = fmt.Errorf("%w: the region is cut off from its parent", ErrUnavailable)
 
-// longestPark bounds how long a key is parked, whatever the region says.
-const longestPark = 500 // ms
+// maxParkMillis bounds how long a key is parked, whatever the region says.
+const maxParkMillis = 500 // ms
 
-// A parking has the keys that wait for the parent. They count as queued.
-type parking struct {
+// A parkedKeys has the keys that wait for the parent. They count as queued.
+type parkedKeys struct {
 	keys  []*Key
 	until clock.Nanos // when they ask again: one answer of the parent is about all of them
 }
 
 // park ends the part of a key in an exchange, and has it ask again later.
 func (e *Edge) park(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
-	k.unsure = false
-	if e.retiring {
-		e.land(k, false)
+	k.outcomeUnknown = false
+	if e.closing {
+		e.complete(k, false)
 		return
 	}
-	at := now + clock.Nanos(min(max(1, p.RetryAfterMs), longestPark))*clock.Nanos(time.Millisecond)
+	at := now + clock.Nanos(min(max(1, p.RetryAfterMs), maxParkMillis))*clock.Nanos(time.Millisecond)
 	if len(e.parked.keys) == 0 || at < e.parked.until {
 		e.parked.until = at
 	}
-	k.state.Store(queued)
+	k.state.Store(stateQueued)
 	e.parked.keys = append(e.parked.keys, k)
 }
 
@@ -44,12 +44,12 @@ func (e *Edge) unpark(now clock.Nanos) bool {
 	if len(e.parked.keys) == 0 || now < e.parked.until {
 		return false
 	}
-	e.pending, e.parked = append(e.pending, e.parked.keys...), parking{}
+	e.pending, e.parked = append(e.pending, e.parked.keys...), parkedKeys{}
 	return true
 }
 
-// cutOff reports whether the region could not decide about the key when it was last asked.
-func (k *Key) cutOff() bool {
-	a := k.newest.Load()
-	return a != nil && a.err != nil && errors.Is(a.err, errParentAway)
+// parentUnreachable reports whether the region could not decide about the key when it was last asked.
+func (k *Key) parentUnreachable() bool {
+	a := k.status.Load()
+	return a != nil && a.err != nil && errors.Is(a.err, errParentUnreachable)
 }

@@ -20,11 +20,11 @@ import (
 
 // A Permit is what Acquire returns. It is renewed until Release. Safe for concurrent use.
 type Permit struct {
-	ticket  *ticket
-	token   uint64
-	until   atomic.Int64 // reading of the clock up to which the permits are held
-	release sync.Once
-	kept    chan struct{} // closed when nobody renews it any more
+	ticket    *ticket
+	token     uint64
+	until     atomic.Int64 // reading of the clock up to which the permits are held
+	release   sync.Once
+	renewDone chan struct{} // closed when nobody renews it any more
 }
 
 // Token returns the fencing token. It is larger than that of all permits which were given out before,
@@ -52,8 +52,8 @@ func (p *Permit) Release() {
 		t := p.ticket
 		t.inUse.Store(false)
 		t.cancel(ErrReleased)
-		<-p.kept
-		t.giveUp()
+		<-p.renewDone
+		t.release()
 		t.s.edge.tickets.remove(t)
 	})
 }
@@ -66,21 +66,21 @@ func (t *ticket) permit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permi
 		return nil
 	}
 	t.req.Token = res.Token
-	p := &Permit{ticket: t, token: res.Token, kept: make(chan struct{})}
+	p := &Permit{ticket: t, token: res.Token, renewDone: make(chan struct{})}
 	p.until.Store(int64(until))
 	t.inUse.Store(true)
-	go p.keep(sent)
+	go p.renewLoop(sent)
 	return p
 }
 
-// keep renews the permits until they are lost or given back. sent is when the last question was sent
+// renewLoop renews the permits until they are lost or given back. sent is when the last question was sent
 // that was answered.
-func (p *Permit) keep(sent clock.Nanos) {
-	defer close(p.kept)
+func (p *Permit) renewLoop(sent clock.Nanos) {
+	defer close(p.renewDone)
 	e := p.ticket.s.edge
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	next := sent + clock.Nanos(p.ticket.s.o.TTL/4)
+	next := sent + clock.Nanos(p.ticket.s.opts.TTL/4)
 	for {
 		until := clock.Nanos(p.until.Load())
 		timer.Reset(time.Duration(min(next, until) - e.now()))
@@ -95,27 +95,27 @@ func (p *Permit) keep(sent clock.Nanos) {
 			return
 		}
 		ctx, cancel := context.WithTimeout(p.ticket.ctx, time.Duration(until-now))
-		res, err := p.ticket.ask(ctx, 0)
+		res, err := p.ticket.send(ctx, 0)
 		cancel()
-		if ended(res, err) {
+		if permitsLost(res, err) {
 			p.ticket.cancel(fmt.Errorf("%w: the cluster does not know them any more", ErrLost))
 			return
 		}
 		if err != nil { // the deadline decides
-			next = e.now() + clock.Nanos(mathrand.N(askPause))
+			next = e.now() + clock.Nanos(mathrand.N(maxTicketRetryDelay))
 			continue
 		}
 		if mutant.Active(mutant.ReadLate) {
 			now = e.now()
 		}
 		p.until.Store(max(int64(until), int64(p.ticket.deadline(res, now))))
-		next = now + clock.Nanos(p.ticket.s.o.TTL/4)
+		next = now + clock.Nanos(p.ticket.s.opts.TTL/4)
 	}
 }
 
-// ended reports whether an answer to a renewal says that the permits have ended, or that nobody may
+// permitsLost reports whether an answer to a renewal says that the permits have ended, or that nobody may
 // have some.
-func ended(res *tkcoordv1.AcquireResponse, err error) bool {
+func permitsLost(res *tkcoordv1.AcquireResponse, err error) bool {
 	if err == nil {
 		return res.TtlMs == 0
 	}

@@ -16,20 +16,20 @@ import (
 // window with a budget that could be given away. Then the cluster decides each request,
 // with the same calls of this package.
 
-// ask has a node decide a request for n units.
-func (k *Key) ask(ctx context.Context, n int64) (Decision, error) {
+// checkAtCluster has a node decide a request for n units.
+func (k *Key) checkAtCluster(ctx context.Context, n int64) (Decision, error) {
 	s := stack{{Part: Part{Limiter: k.limiter, Cost: n}, hold: hold{key: k}}}
-	s.ask(ctx, k.edge)
+	s.checkAtCluster(ctx, k.edge)
 	return s[0].Decision, s[0].err
 }
 
-// ask has a node decide the open parts in one call, and reports whether none of them refuses.
-func (s stack) ask(ctx context.Context, e *Edge) (ok bool) {
+// checkAtCluster has a node decide the open parts in one call, and reports whether none of them refuses.
+func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 	open := make([]int, 0, 4)
 	req := &throttlekitv1.CheckRequest{IdempotencyKey: rand.Text()}
 	for i := range s {
 		c := &s[i]
-		if !c.open() {
+		if !c.isOpen() {
 			continue
 		}
 		open = append(open, i)
@@ -41,7 +41,7 @@ func (s stack) ask(ctx context.Context, e *Edge) (ok bool) {
 	}
 	sent := e.now()
 	var res throttlekitv1.CheckResponse
-	_, err := e.insist(ctx, &s[open[0]].Limiter.failures, req, &res)
+	_, err := e.callWithRetry(ctx, &s[open[0]].Limiter.failures, req, &res)
 	if len(open) == 1 {
 		res.Parts = []*throttlekitv1.Decision{res.Decision}
 	}
@@ -53,18 +53,18 @@ func (s stack) ask(ctx context.Context, e *Edge) (ok bool) {
 	for n, i := range open {
 		switch c := &s[i]; {
 		case err != nil:
-			c.settle(c.key.unanswered(err, len(open) == 1))
+			c.settle(c.key.handleCheckError(err, len(open) == 1))
 		case !inTime && res.Parts[n].GetDelayMs() > 0:
-			d := c.key.heard(res.Parts[n], c.Cost, sent)
+			d := c.key.applyDecision(res.Parts[n], c.Cost, sent)
 			d.Allowed, d.RetryAfter = c.Limiter.deny(), time.Duration(res.Parts[n].DelayMs)*time.Millisecond
 			c.settle(d, nil)
 		default:
-			c.settle(c.key.heard(res.Parts[n], s.costOf(c.key), sent), nil)
+			c.settle(c.key.applyDecision(res.Parts[n], s.costOf(c.key), sent), nil)
 			if res.Decision.GetAllowed() {
 				c.Limiter.admitted.Add(c.Cost)
 			}
 		}
-		ok = ok && !s[i].refuses()
+		ok = ok && !s[i].isDenied()
 	}
 	return ok
 }
@@ -93,37 +93,37 @@ func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 	return false
 }
 
-// heard handles the decision of a node on n units. A denial is remembered, so that requests for
+// applyDecision handles the decision of a node on n units. A denial is remembered, so that requests for
 // as much or more do not ask again before they can be allowed.
-func (k *Key) heard(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
+func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
 	e := k.edge
 	now, left := e.now(), escrow.Credits(d.GetRemaining())
-	a := &answer{
-		limit: escrow.Credits(d.GetLimit()), end: clock.Millis(d.GetResetAt()), at: now,
-		rollAt:  now + clock.Nanos(max(0, time.Until(time.UnixMilli(d.GetResetAt())))), // for headers, by the wall clock
-		retryAt: sent + clock.Nanos(min(max(0, d.GetRetryAfterMs()), int64(escrow.MaxPeriod)))*clock.NanosPerMilli,
+	a := &keyStatus{
+		limit: escrow.Credits(d.GetLimit()), end: clock.Millis(d.GetResetAt()), receivedAt: now,
+		windowEndAt: now + clock.Nanos(max(0, time.Until(time.UnixMilli(d.GetResetAt())))), // for headers, by the wall clock
+		retryAt:     sent + clock.Nanos(min(max(0, d.GetRetryAfterMs()), int64(escrow.MaxPeriod)))*clock.NanosPerMilli,
 	}
 	if d.GetAllowed() {
 		return a.decision(now, true, FromExchange, 0, left)
 	}
-	a.spent, a.least = true, n
+	a.exhausted, a.minDenied = true, n
 	k.left.Store(int64(left))
-	k.newest.Store(a)
-	k.quiet.Store(int64(min(a.retryAt, now+e.jitter(longQuiet)))) // a limit may be raised
+	k.status.Store(a)
+	k.denyCachedUntil.Store(int64(min(a.retryAt, now+e.jitter(errorCacheTTL)))) // a limit may be raised
 	denied := a.decision(now, false, FromExchange, 0, left)
 	denied.Allowed = k.limiter.deny() // and the cluster knows of it
 	denied.Shadow = denied.Allowed
 	return denied
 }
 
-// unanswered returns the decision for a request about which no node decided. alone says that
+// handleCheckError returns the decision for a request about which no node decided. alone says that
 // it had no other part, which might be the cause.
-func (k *Key) unanswered(err error, alone bool) (Decision, error) {
+func (k *Key) handleCheckError(err error, alone bool) (Decision, error) {
 	e := k.edge
 	if alone && (errors.Is(err, ErrUnknownPolicy) || errors.Is(err, ErrUnsupported)) {
 		now := e.now()
-		k.newest.Store(&answer{err: err, at: now})
-		k.quiet.Store(int64(now + e.jitter(longQuiet)))
+		k.status.Store(&keyStatus{err: err, receivedAt: now})
+		k.denyCachedUntil.Store(int64(now + e.jitter(errorCacheTTL)))
 	}
-	return k.noAnswer(err)
+	return k.errorDecision(err)
 }

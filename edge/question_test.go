@@ -81,15 +81,15 @@ func TestPolicyChangesItsKind(t *testing.T) {
 			b.check(l.edge.Limiter("other"), "k", 1) // an exchange that tells of the change
 			time.Sleep(time.Minute)                  // leases of before end
 			b.check(l, "k", 1)
-			if asked := l.asked.Load(); asked != (p.Strategy == strategy.GCRA) {
+			if asked := l.strict.Load(); asked != (p.Strategy == strategy.GCRA) {
 				t.Errorf("under %s the cluster is asked: %v", p.Strategy, asked)
 			}
 		}
 	}, smooth("p", 100, time.Minute), perWindow("other", 100, time.Second))
 }
 
-// TestNobodyToAsk: the fail policy decides after Patience, and soon at once.
-func TestNobodyToAsk(t *testing.T) {
+// TestStrictPolicyWithoutConnections: the fail policy decides after Patience, and soon at once.
+func TestStrictPolicyWithoutConnections(t *testing.T) {
 	for _, fail := range []Fail{FailClosed, FailOpen} {
 		t.Run(fail.String(), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
@@ -98,9 +98,9 @@ func TestNobodyToAsk(t *testing.T) {
 				b.check(l, "k", 1)
 				b.SetFailure(errDown)
 				// The first request waits for Patience. The second makes one attempt. By the third the loop has found the cluster away.
-				for i, most := range []time.Duration{e.cfg.Patience + e.cfg.AttemptTimeout, b.rtt, 0} {
+				for i, most := range []time.Duration{e.cfg.UnavailableAfter + e.cfg.AttemptTimeout, b.rtt, 0} {
 					if most == 0 {
-						time.Sleep(e.cfg.Patience + e.cfg.AttemptTimeout)
+						time.Sleep(e.cfg.UnavailableAfter + e.cfg.AttemptTimeout)
 					}
 					start := time.Now()
 					d, err := l.Check(t.Context(), "k", 1)
@@ -165,13 +165,13 @@ func (a *liar) call(ctx context.Context, req, res proto.Message) (string, error)
 	return answers, err
 }
 
-// TestLiar: no answer to another question, of another cluster or of no cluster admits a
+// TestInvalidResponses: no answer to another question, of another cluster or of no cluster admits a
 // request, and none that was lost takes more than its request: exactly the limit is admitted.
-func TestLiar(t *testing.T) {
+func TestInvalidResponses(t *testing.T) {
 	for seed := range uint64(4) {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
-			other := &bubble{t: t, rtt: b.rtt, cluster: foundCluster(t, "other", now, fsm.DefaultSettings(), smooth("p", 40, time.Hour))}
+			other := &bubble{t: t, rtt: b.rtt, cluster: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), smooth("p", 40, time.Hour))}
 			a := &liar{b: b, other: other, rnd: rand.New(rand.NewPCG(seed, 3))}
 			admitted := 0
 			for i := range 3 {

@@ -8,14 +8,14 @@ import (
 // A queue passes keys to the goroutine that talks to the coordinator. A key is
 // in it at most once: only the caller that changes its state to queued adds it.
 type queue struct {
-	top   atomic.Pointer[Key]
-	wake  chan struct{} // holds one signal
-	hurry atomic.Bool   // somebody waits for a key in it
+	top    atomic.Pointer[Key]
+	wake   chan struct{} // holds one signal
+	urgent atomic.Bool   // somebody waits for a key in it
 }
 
-// rush makes the loop ask at once. Call it after the key was queued.
-func (q *queue) rush() {
-	if !q.hurry.Load() && !q.hurry.Swap(true) {
+// flushNow makes the loop ask at once. Call it after the key was queued.
+func (q *queue) flushNow() {
+	if !q.urgent.Load() && !q.urgent.Swap(true) {
 		q.signal()
 	}
 }
@@ -24,7 +24,7 @@ func (q *queue) rush() {
 func (q *queue) add(k *Key) {
 	for {
 		top := q.top.Load()
-		k.below = top
+		k.next = top
 		if q.top.CompareAndSwap(top, k) {
 			return
 		}
@@ -43,8 +43,8 @@ func (q *queue) signal() {
 func (q *queue) drain(to []*Key) []*Key {
 	from := len(to)
 	for k := q.top.Swap(nil); k != nil; {
-		below := k.below
-		k.below = nil
+		below := k.next
+		k.next = nil
 		to = append(to, k)
 		k = below
 	}
@@ -54,20 +54,20 @@ func (q *queue) drain(to []*Key) []*Key {
 	return to
 }
 
-// collect takes over the keys that were queued: those that ask, and those that ride.
-func (e *Edge) collect() {
+// drainQueue takes over the keys that were queued: those that ask, and those that ride.
+func (e *Edge) drainQueue() {
 	n := len(e.pending)
 	all := e.queue.drain(e.pending)
 	e.pending = all[:n]
 	for _, k := range all[n:] {
-		if k.state.Load() == riding {
-			e.riders = append(e.riders, k)
+		if k.state.Load() == statePiggyback {
+			e.piggybackKeys = append(e.piggybackKeys, k)
 		} else {
 			e.pending = append(e.pending, k)
 		}
 	}
-	e.riders = slices.DeleteFunc(e.riders, func(k *Key) bool {
-		if k.state.Load() == riding {
+	e.piggybackKeys = slices.DeleteFunc(e.piggybackKeys, func(k *Key) bool {
+		if k.state.Load() == statePiggyback {
 			return false
 		}
 		e.pending = append(e.pending, k) // it could not wait

@@ -7,9 +7,9 @@ import (
 	"time"
 )
 
-// TestRiders: keys that will soon need credits go with the exchange that another one needs now. So a hundred
+// TestPiggyback: keys that will soon need credits go with the exchange that another one needs now. So a hundred
 // busy keys cost few exchanges, and their requests hardly ever wait for one.
-func TestRiders(t *testing.T) {
+func TestPiggyback(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")

@@ -13,19 +13,19 @@ import (
 // edge was granted last, so it counts nothing of that any more, and the edge gives it up.
 // Some clusters then want to know what was used of it.
 
-// A farewell has the last totals of a holder that gave up what it had.
-type farewell struct {
+// A finalReport has the last totals of a holder that gave up what it had.
+type finalReport struct {
 	escrow.Holder
-	asks []*tkcoordv1.LeaseRequest // not answered yet
-	sent int                       // of them, in the exchange under way
+	requests []*tkcoordv1.LeaseRequest // not answered yet
+	sent     int                       // of them, in the exchange under way
 }
 
-// clusterRecovered handles the news that the cluster has another generation. It reports whether
+// handleRecovery handles the news that the cluster has another generation. It reports whether
 // the edge follows: it ignores a lower one. Call it with mu held.
-func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
+func (e *Edge) handleRecovery(info *errdetails.ErrorInfo) bool {
 	generation, err := strconv.ParseUint(info.Metadata[reason.GenerationKey], 10, 64)
-	if f := &e.farewell; err == nil && generation == e.holder.Generation && len(f.asks) > 0 {
-		f.asks = f.asks[f.sent:]
+	if f := &e.finalReport; err == nil && generation == e.holder.Generation && len(f.requests) > 0 {
+		f.requests = f.requests[f.sent:]
 		return true
 	}
 	was := e.holder
@@ -34,11 +34,11 @@ func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
 	}
 	e.log.Warn("the cluster was recovered from an older state: starting over as a new holder", "generation", generation,
 		"before", was.Generation)
-	e.farewell = farewell{}
+	e.finalReport = finalReport{}
 	if info.Metadata[reason.AcceptsReportsKey] == "true" {
-		e.farewell = farewell{Holder: was, asks: e.lastTotals()}
+		e.finalReport = finalReport{Holder: was, requests: e.lastTotals()}
 	}
-	e.policies, e.watched = 0, 0
+	e.policyVersion, e.watchedVersion = 0, 0
 	e.startOver()
 	e.sessionsEnded++
 	return true
@@ -46,7 +46,7 @@ func (e *Edge) clusterRecovered(info *errdetails.ErrorInfo) bool {
 
 // lastTotals ends all leases and returns what was used of them.
 func (e *Edge) lastTotals() (asks []*tkcoordv1.LeaseRequest) {
-	e.everyKey(func(k *Key) {
+	e.eachKey(func(k *Key) {
 		l := k.lease.Load()
 		if l == nil {
 			return
@@ -66,12 +66,12 @@ func (e *Edge) lastTotals() (asks []*tkcoordv1.LeaseRequest) {
 }
 
 // next returns the next exchange of a farewell, nil after the last.
-func (f *farewell) next(edgeID string) *tkcoordv1.ExchangeRequest {
+func (f *finalReport) next(edgeID string) *tkcoordv1.ExchangeRequest {
 	bytes := 0
-	for f.sent = 0; f.sent < min(len(f.asks), maxAsks); f.sent++ {
-		a := f.asks[f.sent]
-		bytes += len(a.GetPolicy()) + len(a.GetKey()) + askOverhead
-		if bytes > maxAskBytes && f.sent > 0 {
+	for f.sent = 0; f.sent < min(len(f.requests), maxLeaseRequests); f.sent++ {
+		a := f.requests[f.sent]
+		bytes += len(a.GetPolicy()) + len(a.GetKey()) + itemOverhead
+		if bytes > maxLeaseRequestBytes && f.sent > 0 {
 			break
 		}
 	}
@@ -80,7 +80,7 @@ func (f *farewell) next(edgeID string) *tkcoordv1.ExchangeRequest {
 	}
 	f.Seq++
 	return &tkcoordv1.ExchangeRequest{
-		EdgeId: edgeID, Incarnation: f.Incarnation, Session: uint64(f.Session), Seq: f.Seq, LeaseRequests: f.asks[:f.sent],
+		EdgeId: edgeID, Incarnation: f.Incarnation, Session: uint64(f.Session), Seq: f.Seq, LeaseRequests: f.requests[:f.sent],
 		ClusterId: f.Owner, Generation: f.Generation,
 	}
 }

@@ -81,17 +81,17 @@ func TestRecoveryLearns(t *testing.T) {
 	}, perWindow("p", 7, 24*time.Hour))
 }
 
-// TestFarewellInParts: the last totals of many keys take several exchanges.
-func TestFarewellInParts(t *testing.T) {
-	f := farewell{asks: make([]*tkcoordv1.LeaseRequest, maxAsks+1)}
-	if req := f.next("e"); len(req.LeaseRequests) != maxAsks || req.Seq != 1 {
+// TestFinalReportInParts: the last totals of many keys take several exchanges.
+func TestFinalReportInParts(t *testing.T) {
+	f := finalReport{requests: make([]*tkcoordv1.LeaseRequest, maxLeaseRequests+1)}
+	if req := f.next("e"); len(req.LeaseRequests) != maxLeaseRequests || req.Seq != 1 {
 		t.Errorf("the first has %d asks", len(req.LeaseRequests))
 	}
-	f.asks = f.asks[f.sent:]
+	f.requests = f.requests[f.sent:]
 	if req := f.next("e"); len(req.LeaseRequests) != 1 || req.Seq != 2 {
 		t.Errorf("the second has %d asks", len(req.LeaseRequests))
 	}
-	f.asks = f.asks[f.sent:]
+	f.requests = f.requests[f.sent:]
 	if f.next("e") != nil {
 		t.Error("there is a third")
 	}

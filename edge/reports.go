@@ -13,89 +13,89 @@ import (
 
 // Bounds of the uses in one exchange. What exceeds them goes into the next one.
 const (
-	maxUses     = 1024
-	maxUseBytes = 96 << 10
+	maxReports     = 1024
+	maxReportBytes = 96 << 10
 )
 
-// reportPause is the longest pause between attempts that fail while shares may still be renewed.
-const reportPause = 100 * time.Millisecond
+// maxReportBackoff is the longest pause between attempts that fail while shares may still be renewed.
+const maxReportBackoff = 100 * time.Millisecond
 
-// reports are the occupancies whose report is due, oldest first.
-type reports struct {
+// reportQueue are the occupancies whose report is due, oldest first.
+type reportQueue struct {
 	mu  sync.Mutex // guards due; nothing else is locked while it is held
-	due []*occupancy
+	due []*guardKey
 }
 
-func (r *reports) add(some ...*occupancy) {
+func (r *reportQueue) add(some ...*guardKey) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.due = append(r.due, some...)
 }
 
-func (r *reports) any() bool {
+func (r *reportQueue) hasDue() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return len(r.due) > 0
 }
 
 // take returns as many as fit into one exchange.
-func (r *reports) take() (some []*occupancy) {
+func (r *reportQueue) take() (some []*guardKey) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	n := 0
-	for bytes := 0; n < min(len(r.due), maxUses) && bytes < maxUseBytes; n++ {
-		bytes += len(r.due[n].guard.policy) + len(r.due[n].key) + askOverhead
+	for bytes := 0; n < min(len(r.due), maxReports) && bytes < maxReportBytes; n++ {
+		bytes += len(r.due[n].guard.policy) + len(r.due[n].key) + itemOverhead
 	}
 	some, r.due = r.due[:n:n], r.due[n:]
 	return some
 }
 
-// addUses adds the reports that are due to a batch that has its number. Call it with mu held.
-func (e *Edge) addUses(b *batch, now clock.Nanos) {
-	b.uses = e.reports.take()
-	for _, o := range b.uses {
-		u, urgent := o.report(&e.holder, now)
+// addConcurrencyReports adds the reports that are due to a batch that has its number. Call it with mu held.
+func (e *Edge) addConcurrencyReports(b *exchangeBatch, now clock.Nanos) {
+	b.guardKeys = e.reports.take()
+	for _, o := range b.guardKeys {
+		u, urgent := o.buildReport(&e.holder, now)
 		b.req.ConcurrencyReports = append(b.req.ConcurrencyReports, u)
 		if urgent {
-			b.waits = min(b.waits, clock.Nanos(o.fleet.Load().Holders)*patiencePerHolder)
+			b.linger = min(b.linger, clock.Nanos(o.lastShare.Load().Holders)*lingerPerHolder)
 		}
 	}
 }
 
-// putBackUses makes the reports of a batch without answers due again.
-func (e *Edge) putBackUses(b *batch) {
-	for i, o := range b.uses {
+// requeueConcurrencyReports makes the reports of a batch without answers due again.
+func (e *Edge) requeueConcurrencyReports(b *exchangeBatch) {
+	for i, o := range b.guardKeys {
 		// NB: a key that has left may be in use again by now, and a later leave would end its
 		// new share. The old one ends by itself.
-		if !b.req.ConcurrencyReports[i].Leave || e.retiring {
+		if !b.req.ConcurrencyReports[i].Leave || e.closing {
 			e.reports.add(o)
 		}
 	}
 }
 
-// pushed handles shares that the watch brought.
-func (e *Edge) pushed(shares []*tkcoordv1.Share) {
+// applyPushedShares handles shares that the watch brought.
+func (e *Edge) applyPushedShares(shares []*tkcoordv1.Share) {
 	for _, s := range shares {
-		e.tables.Lock()
+		e.tablesMu.Lock()
 		g := e.guards[s.GetPolicy()]
-		e.tables.Unlock()
+		e.tablesMu.Unlock()
 		if g == nil {
 			continue
 		}
 		if o := g.find(s.Key); o != nil {
-			o.pushed(shareOf(s))
+			o.applyPush(shareOf(s))
 		}
 	}
 }
 
 func (e *Edge) allGuards() []*Guard {
-	e.tables.Lock()
-	defer e.tables.Unlock()
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
 	return slices.Collect(maps.Values(e.guards))
 }
 
-// everyOccupancy calls f for each key of each guard, with its mutex held.
-func (e *Edge) everyOccupancy(f func(*occupancy)) {
+// eachGuardKey calls f for each key of each guard, with its mutex held.
+func (e *Edge) eachGuardKey(f func(*guardKey)) {
 	for _, g := range e.allGuards() {
 		g.each(f)
 	}
@@ -104,7 +104,7 @@ func (e *Edge) everyOccupancy(f func(*occupancy)) {
 // forgetShares is the part of startOver that guards have. Requests in flight go on until their
 // deadline, and are reported by the new holder.
 func (e *Edge) forgetShares() {
-	e.everyOccupancy(func(o *occupancy) {
+	e.eachGuardKey(func(o *guardKey) {
 		o.load().StartOver(0)
 		o.publish()
 		o.renew = true
@@ -114,7 +114,7 @@ func (e *Edge) forgetShares() {
 
 // renewShares has the guards of these policies report at once, all if names is empty.
 func (e *Edge) renewShares(names []string) {
-	e.everyOccupancy(func(o *occupancy) {
+	e.eachGuardKey(func(o *guardKey) {
 		if len(names) == 0 || slices.Contains(names, o.guard.policy) {
 			o.renew = true
 			o.review(e.now())
@@ -124,8 +124,8 @@ func (e *Edge) renewShares(names []string) {
 
 // endGuards fences all guards for good. Call it when the loop has ended.
 func (e *Edge) endGuards() {
-	e.everyOccupancy(func(o *occupancy) { o.end(ErrClosed) })
-	for e.reports.any() {
+	e.eachGuardKey(func(o *guardKey) { o.end(ErrClosed) })
+	for e.reports.hasDue() {
 		e.reports.take()
 	}
 }
@@ -134,9 +134,9 @@ func (e *Edge) endGuards() {
 // due that give shares back. A share with requests in flight is not given back: it ends by itself.
 func (e *Edge) drainGuards(ctx context.Context) {
 	for {
-		var idle []*occupancy
+		var idle []*guardKey
 		busy := false
-		e.everyOccupancy(func(o *occupancy) {
+		e.eachGuardKey(func(o *guardKey) {
 			busy = busy || o.count().InUse()+o.permits > 0
 			if o.count().InUse() == 0 && o.sentAt != 0 {
 				idle = append(idle, o)

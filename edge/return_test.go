@@ -51,7 +51,7 @@ func TestKeysUsedNowAndThen(t *testing.T) {
 				time.Sleep(20 * time.Second / keys)
 			}
 		}
-		if asks := l.edge.Stats().Asks; asks > keys*times/2 {
+		if asks := l.edge.Stats().LeaseRequests; asks > keys*times/2 {
 			t.Errorf("%d asks for %d requests", asks, keys*times)
 		}
 		time.Sleep(15 * time.Minute)

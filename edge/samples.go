@@ -16,36 +16,36 @@ import (
 type samples struct {
 	fresh atomic.Bool // there are some since the last report
 
-	mu      sync.Mutex // guards the rest, and writes of occupancy.own
+	mu      sync.Mutex // guards the rest, and writes of occupancy.localEstimate
 	limiter *concurrency.Limiter
-	newest  []clock.Millis // a ring, without a limiter
+	rtts    []clock.Millis // a ring, without a limiter
 	n       uint           // since the last report
 	dropped bool
 }
 
-// keptSamples is of how many requests a report has the median.
-const keptSamples = 32
+// maxSamples is of how many requests a report has the median.
+const maxSamples = 32
 
-// follow handles new terms of the policy.
-func (s *samples) follow(o *occupancy, terms concurrency.Config) {
+// configure handles new terms of the policy.
+func (s *samples) configure(o *guardKey, cfg concurrency.Config) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	own := int64(math.MaxInt64)
 	switch {
-	case terms.Aggregate == "":
+	case cfg.Aggregate == "":
 		s.limiter = nil
 	case s.limiter == nil:
-		s.limiter = new(concurrency.New(terms))
+		s.limiter = new(concurrency.New(cfg))
 		fallthrough
 	default:
-		s.limiter.Reconfigure(terms)
+		s.limiter.Reconfigure(cfg)
 		own = s.limiter.Limit()
 	}
-	if terms.Adaptive() && s.newest == nil {
-		s.newest = make([]clock.Millis, keptSamples)
+	if cfg.Adaptive() && s.rtts == nil {
+		s.rtts = make([]clock.Millis, maxSamples)
 	}
-	o.own.Store(own)
-	o.adaptive.Store(terms.Adaptive())
+	o.localEstimate.Store(own)
+	o.adaptive.Store(cfg.Adaptive())
 }
 
 // add records the end of a request. Of several that end well at the same instant only one counts, so
@@ -61,7 +61,7 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 	// Rounded up: beside a lowest round trip of 0 all others would look slow.
 	rtt := clock.Millis(min(max(1, (now-c.start+clock.NanosPerMilli-1)/clock.NanosPerMilli), math.MaxInt32))
 	if s.limiter == nil {
-		s.newest[s.n%keptSamples] = rtt
+		s.rtts[s.n%maxSamples] = rtt
 		s.n, s.dropped = s.n+1, s.dropped || dropped
 		return
 	}
@@ -69,21 +69,21 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 	// fleet of three would never seem busy. A probe can only hold back those of this edge.
 	inFlight := c.inUse
 	if !s.limiter.Probing() {
-		inFlight += c.of.fleet.Load().Others
+		inFlight += c.key.lastShare.Load().Others
 	}
 	s.limiter.Observe(1+clock.Millis(now/clock.NanosPerMilli), rtt, inFlight, dropped)
-	if own := s.limiter.Limit(); own != c.of.own.Load() {
-		c.of.own.Store(own)
+	if own := s.limiter.Limit(); own != c.key.localEstimate.Load() {
+		c.key.localEstimate.Store(own)
 	}
 }
 
-// report adds to a use what the cluster needs.
-func (s *samples) report(u *tkcoordv1.ConcurrencyReport) {
+// fillReport adds to a use what the cluster needs.
+func (s *samples) fillReport(u *tkcoordv1.ConcurrencyReport) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.limiter != nil {
 		u.Estimate = s.limiter.Estimate()
-	} else if kept := s.newest[:min(s.n, keptSamples)]; len(kept) > 0 {
+	} else if kept := s.rtts[:min(s.n, maxSamples)]; len(kept) > 0 {
 		slices.Sort(kept)
 		u.RttMs, u.Dropped = int64(kept[(len(kept)-1)/2]), s.dropped
 	}

@@ -26,7 +26,7 @@ import (
 type Semaphore struct {
 	edge   *Edge
 	policy string
-	o      SemaphoreOptions
+	opts   SemaphoreOptions
 }
 
 // SemaphoreOptions are how a process waits for permits and keeps them. Zero fields have the
@@ -72,7 +72,7 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 	case e.nodes == nil:
 		return nil, fmt.Errorf("policy %q: an edge without connections has no way to acquire permits: %w", policy, ErrUnsupported)
 	}
-	return &Semaphore{edge: e, policy: policy, o: o}, nil
+	return &Semaphore{edge: e, policy: policy, opts: o}, nil
 }
 
 // Acquire waits for n permits of a key, until ctx ends. The key is "" unless the policy says perKey.
@@ -83,7 +83,7 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 // queue and any permits that were granted meanwhile. That takes one round trip after ctx has ended, and at
 // most Config.CloseTimeout; if no node responds in that time, the place expires after the TTL.
 //
-// Errors: that of ctx; ErrUnavailable if no coordinator answers for Config.Patience at first, or for TTL later; ErrUnknownPolicy,
+// Errors: that of ctx; ErrUnavailable if no coordinator answers for Config.UnavailableAfter at first, or for TTL later; ErrUnknownPolicy,
 // ErrUnsupported, ErrInvalid (n is above the minLimit of the policy, for example), ErrExhausted and
 // ErrClosed. Config.Fail and Config.Shadow have no effect: without an answer there are no permits.
 func (s *Semaphore) Acquire(ctx context.Context, key string, n int64) (*Permit, error) {
@@ -96,8 +96,8 @@ func (s *Semaphore) TryAcquire(ctx context.Context, key string, n int64) (*Permi
 	return s.acquire(ctx, escrow.KeyOf(key), n, false)
 }
 
-// askPause is between two questions of one ticket when the first had no use.
-const askPause = 50 * time.Millisecond
+// maxTicketRetryDelay is between two questions of one ticket when the first had no use.
+const maxTicketRetryDelay = 50 * time.Millisecond
 
 func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool) (*Permit, error) {
 	if n < 1 || !utf8.ValidString(key) {
@@ -105,7 +105,7 @@ func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool)
 	}
 	p, err := s.ticket(key, n, wait).acquire(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("acquire permits of %q: %w", shown(s.policy), err)
+		return nil, fmt.Errorf("acquire permits of %q: %w", abbreviate(s.policy), err)
 	}
 	return p, nil
 }
@@ -121,9 +121,9 @@ type ticket struct {
 	removed chan struct{} // closed when the ticket is removed from Edge.tickets
 
 	// The remaining fields belong to one goroutine at a time.
-	req      *tkcoordv1.AcquireRequest
-	told     Queue
-	mayExist bool // true if the cluster has the ticket, or a request that creates it may still arrive there
+	req          *tkcoordv1.AcquireRequest
+	lastPosition Queue
+	mayExist     bool // true if the cluster has the ticket, or a request that creates it may still arrive there
 }
 
 func (s *Semaphore) ticket(key string, n int64, wait bool) *ticket {
@@ -133,8 +133,8 @@ func (s *Semaphore) ticket(key string, n int64, wait bool) *ticket {
 	e.mu.Unlock()
 	id := make([]byte, 16)
 	_, _ = crand.Read(id) // never fails
-	t := &ticket{s: s, removed: make(chan struct{}), told: Queue{Ahead: -1}, req: &tkcoordv1.AcquireRequest{
-		Policy: s.policy, Key: key, Ticket: id, N: n, TtlMs: s.o.TTL.Milliseconds(), Wait: wait,
+	t := &ticket{s: s, removed: make(chan struct{}), lastPosition: Queue{Ahead: -1}, req: &tkcoordv1.AcquireRequest{
+		Policy: s.policy, Key: key, Ticket: id, N: n, TtlMs: s.opts.TTL.Milliseconds(), Wait: wait,
 		ClusterId: cluster, EdgeId: e.cfg.EdgeID,
 		Seq: mathrand.Uint64(), // so that an answer to another ticket is not taken for one to this
 	}}
@@ -156,7 +156,7 @@ func (t *ticket) acquire(ctx context.Context) (*Permit, error) {
 	p, err := t.wait(ctx)
 	if err != nil {
 		if t.mayExist {
-			t.giveUp()
+			t.release()
 		}
 		e.tickets.remove(t)
 	}
@@ -167,47 +167,47 @@ func (t *ticket) acquire(ctx context.Context) (*Permit, error) {
 func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 	e := t.s.edge
 	var poll time.Duration // 0 at first, so that the caller hears at once for what it waits
-	for heard, patience := e.now(), e.cfg.Patience; ; {
+	for lastReplyAt, timeout := e.now(), e.cfg.UnavailableAfter; ; {
 		if ctx.Err() != nil {
 			return nil, context.Cause(ctx)
 		}
 		sent := e.now()
-		res, err := t.ask(ctx, poll)
+		res, err := t.send(ctx, poll)
 		now := e.now()
 		t.mayExist = t.mayExist || err != nil || res.TtlMs > 0
 		switch {
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
 		case err != nil:
-			final, again := insistError(err)
-			if !again || now-heard >= clock.Nanos(patience) {
+			final, again := classifyError(err)
+			if !again || now-lastReplyAt >= clock.Nanos(timeout) {
 				return nil, final
 			}
 		default:
-			heard, patience = now, t.s.o.TTL // for that long it keeps its place
+			lastReplyAt, timeout = now, t.s.opts.TTL // for that long it keeps its place
 			if p := t.permit(res, sent); p != nil {
 				return p, nil
 			}
 			if res.Token == 0 && res.TtlMs == 0 && !t.req.Wait {
 				return nil, ErrFull
 			}
-			t.tell(res)
-			again := res.RetryNow || poll == 0 || now-sent > clock.Nanos(askPause)
-			poll = t.s.o.TTL / 4
+			t.notifyWaiting(res)
+			again := res.RetryNow || poll == 0 || now-sent > clock.Nanos(maxTicketRetryDelay)
+			poll = t.s.opts.TTL / 4
 			if again {
 				continue
 			}
 		}
 		select { // NB: a node that shuts down answers at once
-		case <-time.After(mathrand.N(askPause)):
+		case <-time.After(mathrand.N(maxTicketRetryDelay)):
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 	}
 }
 
-// ask sends the ticket once. The answer may take for longer by wait.
-func (t *ticket) ask(ctx context.Context, wait time.Duration) (*tkcoordv1.AcquireResponse, error) {
+// send sends the ticket once. The answer may take for longer by wait.
+func (t *ticket) send(ctx context.Context, wait time.Duration) (*tkcoordv1.AcquireResponse, error) {
 	t.req.Seq++
 	t.req.WaitMs = wait.Milliseconds()
 	ctx, cancel := attemptContext(ctx, t.s.edge.cfg.AttemptTimeout+wait)
@@ -221,17 +221,17 @@ func (t *ticket) ask(ctx context.Context, wait time.Duration) (*tkcoordv1.Acquir
 		return nil, fmt.Errorf("%w: it is of question %d, and %d was asked", escrow.ErrUnexpectedResponse, res.Seq, t.req.Seq)
 	case t.req.ClusterId != "" && res.ClusterId != t.req.ClusterId:
 		t.s.edge.nodes.skip()
-		return nil, &strangeCluster{res.ClusterId}
+		return nil, &otherClusterError{res.ClusterId}
 	}
 	t.req.ClusterId = res.ClusterId
 	return res, nil
 }
 
-// tell tells the caller what it waits for, if that is new.
-func (t *ticket) tell(res *tkcoordv1.AcquireResponse) {
-	if q := (Queue{Key: t.req.Key, Ahead: res.Ahead, Holder: res.Holder}); !res.RetryNow && q != t.told {
-		t.told = q
-		t.s.o.Waiting(q)
+// notifyWaiting tells the caller what it waits for, if that is new.
+func (t *ticket) notifyWaiting(res *tkcoordv1.AcquireResponse) {
+	if q := (Queue{Key: t.req.Key, Ahead: res.Ahead, Holder: res.Holder}); !res.RetryNow && q != t.lastPosition {
+		t.lastPosition = q
+		t.s.opts.Waiting(q)
 	}
 }
 
@@ -239,24 +239,24 @@ func (t *ticket) tell(res *tkcoordv1.AcquireResponse) {
 // the question was sent, so the cluster still holds them then, however long the answer took.
 func (t *ticket) deadline(res *tkcoordv1.AcquireResponse, sent clock.Nanos) clock.Nanos {
 	rates := t.s.edge.cfg.Rates.Widest(clock.Rates{Drift: clock.PPM(res.DriftPpm), Slew: clock.PPM(res.SlewPpm)})
-	return sent + rates.Usable(clock.Millis(res.TtlMs)) - clock.Nanos(t.s.o.TTL/8)
+	return sent + rates.Usable(clock.Millis(res.TtlMs)) - clock.Nanos(t.s.opts.TTL/8)
 }
 
-// giveUp tells the cluster that the ticket is not needed any more, without waiting for long. If no node
+// release tells the cluster that the ticket is not needed any more, without waiting for long. If no node
 // hears it, the ticket ends by itself.
-func (t *ticket) giveUp() {
+func (t *ticket) release() {
 	e := t.s.edge
-	ctx, cancel := context.WithTimeout(context.Background(), min(e.cfg.CloseTimeout, t.s.o.TTL))
+	ctx, cancel := context.WithTimeout(context.Background(), min(e.cfg.CloseTimeout, t.s.opts.TTL))
 	defer cancel()
 	for {
 		actx, done := attemptContext(ctx, e.cfg.AttemptTimeout)
-		err := e.nodes.giveUp(actx, &tkcoordv1.ReleaseTicketRequest{Ticket: t.req.Ticket, ClusterId: t.req.ClusterId})
+		err := e.nodes.releaseTicket(actx, &tkcoordv1.ReleaseTicketRequest{Ticket: t.req.Ticket, ClusterId: t.req.ClusterId})
 		done()
-		if _, again := insistError(err); err == nil || !again || errors.Is(err, ErrClosed) {
+		if _, again := classifyError(err); err == nil || !again || errors.Is(err, ErrClosed) {
 			return
 		}
 		select {
-		case <-time.After(mathrand.N(askPause)):
+		case <-time.After(mathrand.N(maxTicketRetryDelay)):
 		case <-ctx.Done():
 			return
 		}

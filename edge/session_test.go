@@ -43,10 +43,10 @@ func TestSessionEnds(t *testing.T) {
 	}, perWindow("p", 10, time.Hour))
 }
 
-// TestLateHello: the first message of a process that died arrives after that of
+// TestDelayedFirstExchange: the first message of a process that died arrives after that of
 // its successor and takes the name from it. The edge takes it back: it loses its
 // session, and nobody notices.
-func TestLateHello(t *testing.T) {
+func TestDelayedFirstExchange(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var log bytes.Buffer
 		e := b.edge(func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) })
@@ -203,10 +203,10 @@ func TestDisagreement(t *testing.T) {
 	}, perWindow("p", 1000, time.Hour))
 }
 
-// TestStrangersEndNoSession: whatever code something between edge and cluster
+// TestForeignErrorsEndNoSession: whatever code something between edge and cluster
 // answers with, the edge keeps its totals. The session ends when the cluster says
 // so, and then the edge is a new holder.
-func TestStrangersEndNoSession(t *testing.T) {
+func TestForeignErrorsEndNoSession(t *testing.T) {
 	foreign, err := status.New(codes.Aborted, "no healthy upstream").
 		WithDetails(&errdetails.ErrorInfo{Reason: reason.SessionEnded, Domain: "mesh.example"})
 	if err != nil {

@@ -54,7 +54,7 @@ type simEdge struct {
 	*Edge
 	ppm    int64
 	checks []simCheck
-	flight *batch
+	flight *exchangeBatch
 	sent   clock.Nanos
 }
 
@@ -193,7 +193,7 @@ func (w *world) send(s *simEdge) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.flight = s.build(s.now())
+	s.flight = s.buildExchange(s.now())
 	if s.flight != nil {
 		s.sent = s.now()
 	}
@@ -219,17 +219,17 @@ func (w *world) deliver(s *simEdge, lost bool) {
 	b := s.flight
 	s.flight = nil
 	if err == nil {
-		err = credible(b.req, res)
+		err = validateResponse(b.req, res)
 	}
 	if err == nil {
-		err = s.settle(b, res, s.sent, s.now())
+		err = s.applyResponse(b, res, s.sent, s.now())
 	}
 	if err != nil {
-		s.putBack(b)
-		s.failed(err, s.sent, s.now())
+		s.requeueBatch(b)
+		s.recordFailure(err, s.sent, s.now())
 		return
 	}
-	s.recovered(s.sent, s.now())
+	s.recordSuccess(s.sent, s.now())
 }
 
 // lose has the edge give up on the exchange under way.
@@ -239,8 +239,8 @@ func (w *world) lose(s *simEdge) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.putBack(s.flight)
-	s.failed(status.Error(codes.Unknown, "connection lost"), s.sent, s.now())
+	s.requeueBatch(s.flight)
+	s.recordFailure(status.Error(codes.Unknown, "connection lost"), s.sent, s.now())
 	s.flight = nil
 }
 
@@ -254,10 +254,10 @@ func (w *world) join(s *simEdge, key string, n int64) {
 	if _, ok := k.spend(at, n); ok {
 		return
 	}
-	if _, known, _ := k.remembered(at, n, FromCredits); known {
+	if _, known, _ := k.cachedDecision(at, n, FromCredits); known {
 		return
 	}
-	if wt := k.join(escrow.Credits(n)); wt != nil {
+	if wt := k.addWaiter(escrow.Credits(n)); wt != nil {
 		s.checks = append(s.checks, simCheck{k, wt})
 	}
 }
@@ -325,7 +325,7 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 			"giveUp": func(t *rapid.T) { // the caller of a Check goes away
 				if s := w.pick("edge"); len(s.checks) > 0 {
 					c := s.checks[0]
-					c.k.leave(c.w)
+					c.k.removeWaiter(c.w)
 					s.checks = s.checks[1:]
 				}
 			},

@@ -10,22 +10,22 @@ import (
 // A Slot is the right to have a request in flight. It may be copied, and is safe for concurrent
 // use. The zero Slot holds nothing, and its context never ends.
 type Slot struct {
-	cell  *cell
-	turn  uint64 // of the cell
-	era   *era
-	token uint64
+	cell       *cell
+	generation uint64 // of the cell
+	epoch      *shareEpoch
+	token      uint64
 }
 
 // A cell has what Release needs. Cells are used again, so that a slot costs no allocation. A
 // slot owns its cell while their turns are equal.
 type cell struct {
-	turn   atomic.Uint64
-	of     *occupancy
-	n      int64
-	inUse  int64 // at this edge when it was taken, itself included
-	start  clock.Nanos
-	permit *Permit  // nil if it counts against the share
-	_      [16]byte // fills a line of the processor's caches, so that no two cells share one
+	generation atomic.Uint64
+	key        *guardKey
+	n          int64
+	inUse      int64 // at this edge when it was taken, itself included
+	start      clock.Nanos
+	permit     *Permit  // nil if it counts against the share
+	_          [16]byte // fills a line of the processor's caches, so that no two cells share one
 }
 
 // An Outcome says how a request ended. An adaptive limit follows it.
@@ -41,10 +41,10 @@ const (
 // its copies does anything.
 func (s Slot) Release(outcome Outcome) {
 	c := s.cell
-	if c == nil || !c.turn.CompareAndSwap(s.turn, s.turn+1) {
+	if c == nil || !c.generation.CompareAndSwap(s.generation, s.generation+1) {
 		return
 	}
-	o := c.of
+	o := c.key
 	if outcome != Ignored && o.adaptive.Load() {
 		o.samples.add(o.edge.now(), c, outcome == Dropped)
 	}
@@ -79,15 +79,17 @@ func (s Slot) Do(ctx context.Context, work func(context.Context) Outcome) {
 // within three quarters of the policy's heartbeatMs, 750 ms by default; then others may have its
 // place. Do not use the context after Release, which may or may not end it.
 func (s Slot) Context() context.Context {
-	if s.era == nil {
+	if s.epoch == nil {
 		return context.Background()
 	}
-	return s.era.ctx
+	return s.epoch.ctx
 }
 
 // Held reports whether the cluster counts the slot, by the clock. After a pause of the process it may say no
 // earlier than Context.
-func (s Slot) Held() bool { return s.token != 0 && s.cell.turn.Load() == s.turn && s.era.lasts() }
+func (s Slot) Held() bool {
+	return s.token != 0 && s.cell.generation.Load() == s.generation && s.epoch.isValid()
+}
 
 // Token returns the fencing token of the slot, see Permit.Token. Slots of one process may have the
 // same one. It is 0 for a slot that the cluster does not count: in shadow mode, and under

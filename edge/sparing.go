@@ -5,9 +5,9 @@ import "github.com/tkcoord/tkcoord/clock"
 // What Batch.shrinkWhenScarce does. In a region it does more than in a single cluster: a key there does not see
 // soon enough that other regions want the same budget.
 
-// spares reports whether a key holds only what it expects to spend. b is nil without batches.
-func (k *Key) spares(b *Batch) bool {
-	return b == nil || b.shrinkWhenScarce && (k.limiter.regional || k.rivals && k.factor <= 0)
+// shrinksToForecast reports whether a key holds only what it expects to spend. b is nil without batches.
+func (k *Key) shrinksToForecast(b *Batch) bool {
+	return b == nil || b.shrinkWhenScarce && (k.limiter.regional || k.hasOtherHolders && k.safetyFactor <= 0)
 }
 
 const (
@@ -27,27 +27,27 @@ type burst struct {
 	pause    clock.Nanos // after which the burst has ended; 0 if there is none
 }
 
-// filled notes that a key has got credits for waiting requests.
-func (k *Key) filled(b *Batch, now clock.Nanos) {
+// recordFill notes that a key has got credits for waiting requests.
+func (k *Key) recordFill(b *Batch, now clock.Nanos) {
 	if b.shrinkWhenScarce && k.limiter.regional {
-		k.burst.filledAt, k.burst.taken = now, k.taken
+		k.burst.filledAt, k.burst.taken = now, k.totalAdmitted
 	}
 }
 
-// emptied notes that the credits of a key were too few.
-func (e *Edge) emptied(k *Key, now clock.Nanos) {
+// detectBurst notes that the credits of a key were too few.
+func (e *Edge) detectBurst(k *Key, now clock.Nanos) {
 	b := &k.burst
 	if b.filledAt == 0 {
 		return
 	}
-	n := k.taken - b.taken
+	n := k.totalAdmitted - b.taken
 	each := (now - b.filledAt) / clock.Nanos(max(n, burstSample))
 	b.filledAt = 0
 	switch {
-	case float64(each)*burstRate*float64(k.limiter.limit.Load()) > float64(k.length):
+	case float64(each)*burstRate*float64(k.limiter.limit.Load()) > float64(k.windowLen):
 		b.pause = 0
 	case n >= burstSample:
-		b.pause = min(max(burstPause*each, clock.Nanos(shortestIdle)), k.limiter.idleAfter())
+		b.pause = min(max(burstPause*each, clock.Nanos(minReturnIdle)), k.limiter.idleAfter())
 	}
 }
 
@@ -59,8 +59,8 @@ func (k *Key) idleAt() clock.Nanos {
 	return k.activeAt + k.limiter.idleAfter()
 }
 
-// keeps reports whether credits stay with a key when it is idle.
-func (k *Key) keeps(b *Batch) bool { return b.keeps() && k.burst.pause == 0 }
+// keepsIdleCredits reports whether credits stay with a key when it is idle.
+func (k *Key) keepsIdleCredits(b *Batch) bool { return b.keepsIdleCredits() && k.burst.pause == 0 }
 
 // With a limit of this many batches, or more, unused batches do not matter.
 const manyBatches = 1024
@@ -69,7 +69,7 @@ const manyBatches = 1024
 // and so never hear that they have become scarce. So in a region it assumes that they are.
 func (k *Key) keepFactor(b *Batch) float64 {
 	if b != nil && k.limiter.regional && k.limiter.limit.Load()/manyBatches < b.Size {
-		return min(k.caution(), 0)
+		return min(k.stockFactor(), 0)
 	}
-	return k.caution()
+	return k.stockFactor()
 }

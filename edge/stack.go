@@ -49,7 +49,7 @@ func CheckAll(ctx context.Context, parts ...Part) (StackDecision, error) {
 // CheckAllIf is CheckAll with a condition of the caller's own. It calls agrees at most once, when the credits are on
 // hold, and before the cluster is asked about the parts that have none. If that returns false, the request is denied, nothing
 // is charged, and Binding is -1.
-func CheckAllIf(ctx context.Context, agrees func() bool, parts ...Part) (StackDecision, error) {
+func CheckAllIf(ctx context.Context, cond func() bool, parts ...Part) (StackDecision, error) {
 	v := StackDecision{Binding: -1, Parts: make([]Decision, len(parts))}
 	if len(parts) < 1 || len(parts) > MaxParts {
 		return v, fmt.Errorf("%d parts, want 1 to %d: %w", len(parts), MaxParts, ErrInvalid)
@@ -61,7 +61,7 @@ func CheckAllIf(ctx context.Context, agrees func() bool, parts ...Part) (StackDe
 		}
 		s = append(s, charge{Part: p})
 	}
-	binding, err := s.decide(ctx, agrees)
+	binding, err := s.decide(ctx, cond)
 	for i := range s {
 		v.Parts[i] = s[i].Decision
 	}
@@ -100,8 +100,8 @@ func (h *hold) take(k *Key, at clock.Nanos, n int64) (left escrow.Credits, ok bo
 	return left, ok
 }
 
-func (c *charge) open() bool    { return !c.decided && c.lease == nil }
-func (c *charge) refuses() bool { return c.decided && (!c.Allowed || c.Shadow) }
+func (c *charge) isOpen() bool   { return !c.decided && c.lease == nil }
+func (c *charge) isDenied() bool { return c.decided && (!c.Allowed || c.Shadow) }
 
 func (c *charge) settle(d Decision, err error) { c.Decision, c.err, c.decided = d, err, true }
 
@@ -109,19 +109,19 @@ func (c *charge) putBack() {
 	if c.lease != nil {
 		c.lease.PutBack(escrow.Credits(c.Cost))
 		if c.lease.Expired(0) && c.lease == c.key.lease.Load() { // it was recalled meanwhile: the next answer recalls these, too
-			c.key.note(1)
-			c.key.kick()
+			c.key.recordMiss(1)
+			c.key.enqueue()
 		}
 		c.lease = nil
 	}
 }
 
 // decide charges all parts or none, and returns the binding one, see StackDecision.
-func (s stack) decide(ctx context.Context, agrees func() bool) (binding int, err error) {
+func (s stack) decide(ctx context.Context, cond func() bool) (binding int, err error) {
 	defer s.putBack() // also if agrees panics
 	e := s[0].Limiter.edge
 	at := e.now()
-	admitted := s.begin(e, at) && s.admit(ctx, e, at, agrees)
+	admitted := s.begin(e, at) && s.admit(ctx, e, at, cond)
 	if !admitted {
 		s.putBack()
 		at = e.now()
@@ -141,7 +141,7 @@ func (s stack) decide(ctx context.Context, agrees func() bool) (binding int, err
 	switch {
 	case admitted:
 		return binding, err
-	case s[binding].refuses():
+	case s[binding].isDenied():
 		return binding, s[binding].err
 	}
 	return -1, nil
@@ -150,9 +150,9 @@ func (s stack) decide(ctx context.Context, agrees func() bool) (binding int, err
 // binds reports whether c decides the request rather than an earlier part.
 func (c *charge) binds(earlier *charge) bool {
 	switch {
-	case c.refuses() != earlier.refuses():
-		return c.refuses()
-	case c.refuses():
+	case c.isDenied() != earlier.isDenied():
+		return c.isDenied()
+	case c.isDenied():
 		return c.RetryAfter > earlier.RetryAfter
 	}
 	return c.Remaining < earlier.Remaining
@@ -171,15 +171,15 @@ func (s stack) begin(e *Edge, at clock.Nanos) (possible bool) {
 		case err != nil:
 			c.settle(Decision{Allowed: c.Limiter.deny(), Shadow: e.cfg.Shadow}, err)
 		case k.edge != e:
-			c.settle(k.noAnswer(fmt.Errorf("the limiters of a request are of two edges: %w", ErrInvalid)))
+			c.settle(k.errorDecision(fmt.Errorf("the limiters of a request are of two edges: %w", ErrInvalid)))
 		case c.Cost > int64(escrow.MaxCredits):
-			c.settle(k.noAnswer(tooMuch(c.Cost)))
+			c.settle(k.errorDecision(costTooLargeError(c.Cost)))
 		case int64(k.held(at)) < c.Cost:
-			if d, known, err := k.remembered(at, c.Cost, FromCredits); known {
+			if d, known, err := k.cachedDecision(at, c.Cost, FromCredits); known {
 				c.settle(d, err)
 			}
 		}
-		possible = possible && !c.refuses()
+		possible = possible && !c.isDenied()
 	}
 	return possible
 }
@@ -188,20 +188,20 @@ func (s stack) begin(e *Edge, at clock.Nanos) (possible bool) {
 const holdRounds = 8
 
 // admit holds credits, has all else decided, and spends the credits if nobody has refused.
-func (s stack) admit(ctx context.Context, e *Edge, at clock.Nanos, agrees func() bool) bool {
+func (s stack) admit(ctx context.Context, e *Edge, at clock.Nanos, cond func() bool) bool {
 	for round := 0; ; round, at = round+1, e.now() {
 		var ok bool
-		at, ok = s.hold(ctx, at, round >= holdRounds)
+		at, ok = s.holdCredits(ctx, at, round >= holdRounds)
 		if !ok {
 			return false
 		}
-		expired, open := s.review(at)
+		expired, open := s.dropExpired(at)
 		switch {
 		case expired:
-		case agrees != nil:
-			ok, agrees = agrees(), nil
+		case cond != nil:
+			ok, cond = cond(), nil
 		case open:
-			ok = s.ask(ctx, e)
+			ok = s.checkAtCluster(ctx, e)
 		default:
 			s.commit(at)
 			return true
@@ -212,52 +212,52 @@ func (s stack) admit(ctx context.Context, e *Edge, at clock.Nanos, agrees func()
 	}
 }
 
-// hold gets credits for the open parts that can have some. It returns a reading from after its last wait, and false
+// holdCredits gets credits for the open parts that can have some. It returns a reading from after its last wait, and false
 // if a part refused.
-func (s stack) hold(ctx context.Context, at clock.Nanos, giveUp bool) (clock.Nanos, bool) {
+func (s stack) holdCredits(ctx context.Context, at clock.Nanos, giveUp bool) (clock.Nanos, bool) {
 	for i := range s {
 		c := &s[i]
-		if !c.open() {
+		if !c.isOpen() {
 			continue
 		}
 		if giveUp {
-			c.settle(c.key.noAnswer(ErrContended))
+			c.settle(c.key.errorDecision(ErrContended))
 		} else if left, ok := c.take(c.key, at, c.Cost); ok {
 			c.Decision = c.key.decision(at, true, FromCredits, left)
 		} else {
-			s[i+1:].order(at)
+			s[i+1:].prefetch(at)
 			c.Decision, c.err = c.key.check(ctx, at, c.Cost, &c.hold)
 			if c.err != nil || !c.Allowed || c.Shadow {
 				c.decided = true
 			}
 			at = c.key.edge.now()
 		}
-		if c.refuses() {
+		if c.isDenied() {
 			return at, false
 		}
 	}
 	return at, true
 }
 
-// order asks for the credits that parts lack, so that they do not wait for one exchange each.
-func (s stack) order(at clock.Nanos) {
+// prefetch asks for the credits that parts lack, so that they do not wait for one exchange each.
+func (s stack) prefetch(at clock.Nanos) {
 	for i := range s {
-		if c := &s[i]; c.open() && int64(c.key.held(at)) < c.Cost && !c.Limiter.asked.Load() {
-			c.key.note(c.Cost)
-			c.key.kick()
+		if c := &s[i]; c.isOpen() && int64(c.key.held(at)) < c.Cost && !c.Limiter.strict.Load() {
+			c.key.recordMiss(c.Cost)
+			c.key.enqueue()
 		}
 	}
 }
 
-// review puts back what may not be spent any more, and reports whether there was any, and whether parts are open.
-func (s stack) review(at clock.Nanos) (expired, open bool) {
+// dropExpired puts back what may not be spent any more, and reports whether there was any, and whether parts are open.
+func (s stack) dropExpired(at clock.Nanos) (expired, open bool) {
 	for i := range s {
 		c := &s[i]
 		if c.lease != nil && c.lease.Expired(at) {
 			c.putBack()
 			expired = true
 		}
-		open = open || c.open()
+		open = open || c.isOpen()
 	}
 	return expired, open
 }
@@ -271,7 +271,7 @@ func (s stack) commit(at clock.Nanos) {
 		}
 		l.Commit(escrow.Credits(c.Cost))
 		c.lease = nil
-		if left := int64(l.Left()); left <= k.rides.Load() {
+		if left := int64(l.Left()); left <= k.piggybackMark.Load() {
 			k.refill(left)
 		}
 		if f := k.edge.onAdmit; f != nil {

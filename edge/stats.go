@@ -11,13 +11,13 @@ import (
 // Stats has counters since Open, and what the edge holds now.
 type Stats struct {
 	Exchanges     uint64        // answered
-	Asks          uint64        // answered, over all keys
+	LeaseRequests uint64        // answered, over all keys
 	Failures      uint64        // attempts without an answer
 	SessionsEnded uint64        // by the cluster
-	Away          bool          // the fail policy decides
+	Unreachable   bool          // the fail policy decides
 	RoundTrip     time.Duration // of exchanges, smoothed
 	Keys          int           // in the table
-	Forgotten     uint64        // keys that were replaced by new ones
+	Evicted       uint64        // keys that were replaced by new ones
 	TooManyKeys   uint64        // requests that were refused with ErrTooManyKeys
 	Policies      []PolicyStats // by name
 	Guards        []GuardStats  // by name
@@ -44,12 +44,12 @@ func (e *Edge) Stats() Stats {
 	slices.SortFunc(guards, func(a, b GuardStats) int { return cmp.Compare(a.Policy, b.Policy) })
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.tables.Lock()
-	defer e.tables.Unlock()
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
 	s := Stats{
-		Exchanges: e.exchanges, Asks: e.asks, Failures: e.failures, SessionsEnded: e.sessionsEnded,
-		Away: e.away.Load(), RoundTrip: time.Duration(e.rtt),
-		Keys: e.keys, Forgotten: e.evicted, TooManyKeys: e.crowdedOut, Guards: guards,
+		Exchanges: e.exchanges, LeaseRequests: e.leaseRequests, Failures: e.failures, SessionsEnded: e.sessionsEnded,
+		Unreachable: e.unreachable.Load(), RoundTrip: time.Duration(e.rtt),
+		Keys: e.keyCount, Evicted: e.evicted, TooManyKeys: e.tooManyKeys, Guards: guards,
 	}
 	for _, l := range e.limiters {
 		s.Policies = append(s.Policies, l.stats())

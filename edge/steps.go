@@ -17,8 +17,8 @@ import (
 // steps implements edgehook.Steps.
 type steps struct {
 	edge    *Edge
-	batch   *batch      // under way
-	retryAt clock.Nanos // when the pause after a failed exchange ends
+	batch   *exchangeBatch // under way
+	retryAt clock.Nanos    // when the pause after a failed exchange ends
 	waits   []stepCheck
 }
 
@@ -39,7 +39,7 @@ func newSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
 	}
 	e, name := newEdge(cfg), fnv.New64a()
 	_, _ = name.Write([]byte(cfg.EdgeID)) // never fails
-	e.draw = rand.New(rand.NewPCG(name.Sum64(), seed)).Int64N
+	e.randN = rand.New(rand.NewPCG(name.Sum64(), seed)).Int64N
 	e.randomBits = rand.NewPCG(seed, name.Sum64()).Uint64
 	e.holder.Incarnation = e.newIncarnation()
 	e.deterministic = true
@@ -63,15 +63,15 @@ func (s *steps) try(k *Key, n int64, from Source, decided func(Decision, error))
 		decided(k.decision(at, true, from, left), nil)
 		return
 	}
-	if d, known, err := k.remembered(at, n, from); known {
+	if d, known, err := k.cachedDecision(at, n, from); known {
 		decided(d, err)
 		return
 	}
-	w := k.join(escrow.Credits(n))
+	w := k.addWaiter(escrow.Credits(n))
 	if w == nil { // the key was forgotten meanwhile
 		again, err := k.limiter.key(k.name)
 		if err != nil {
-			decided(k.noAnswer(err))
+			decided(k.errorDecision(err))
 			return
 		}
 		s.try(again, n, from, decided)
@@ -101,11 +101,11 @@ func (s *steps) Complete(sentAt clock.Nanos, res *tkcoordv1.ExchangeResponse, er
 	e, b := s.edge, s.batch
 	s.batch = nil
 	if err == nil {
-		err = credible(b.req, res)
+		err = validateResponse(b.req, res)
 	}
 	err = e.endAttempt(b, res, err, sentAt-e.origin, false)
 	if err != nil {
-		s.retryAt = e.now() + clock.Nanos(e.pause())
+		s.retryAt = e.now() + clock.Nanos(e.backoff())
 	}
 	s.resumeChecks()
 	return err
@@ -119,7 +119,7 @@ func (s *steps) resumeChecks() {
 		select {
 		case err := <-c.waiter.done:
 			if err != nil {
-				c.decided(c.key.noAnswer(err))
+				c.decided(c.key.errorDecision(err))
 				continue
 			}
 			s.try(c.key, int64(c.waiter.n), FromExchange, c.decided)

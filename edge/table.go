@@ -7,7 +7,7 @@ import (
 
 // A table finds keys by name. It is a hash table with open addressing, for many
 // readers and few writers. find needs no lock. Call the other methods with
-// Edge.tables held.
+// Edge.tablesMu held.
 //
 // While the table grows, a reader of the old slots may miss a new key. Then it
 // looks again with the lock held.

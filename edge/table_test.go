@@ -68,7 +68,7 @@ func TestTableReaders(t *testing.T) {
 					t.Error(err)
 					return
 				}
-				if got := l.keys.find(name); got != k && k.state.Load() != gone {
+				if got := l.keys.find(name); got != k && k.state.Load() != stateEvicted {
 					t.Errorf("find(%q) = %p after Key returned %p", name, got, k)
 				}
 				l.keys.find("0-0")
@@ -101,7 +101,7 @@ func TestMaxKeys(t *testing.T) {
 		if !errors.Is(err, ErrTooManyKeys) || d.Allowed || l.TryAllow("more", 1) {
 			t.Errorf("the 11th key in use: %+v, %v", d, err)
 		}
-		if s := e.Stats(); s.Keys != 10 || s.TooManyKeys != 2 || s.Forgotten != 100 {
+		if s := e.Stats(); s.Keys != 10 || s.TooManyKeys != 2 || s.Evicted != 100 {
 			t.Errorf("%+v, want 10 keys, 2 times no room, 100 forgotten", s)
 		}
 		time.Sleep(30 * time.Second) // returned as idle, but spent in this window
@@ -155,7 +155,7 @@ func TestForgottenKey(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := l.Key("other"); err != nil || k.state.Load() != gone {
+		if _, err := l.Key("other"); err != nil || k.state.Load() != stateEvicted {
 			t.Fatalf("Key(other): %v, state of k %d", err, k.state.Load())
 		}
 		if d, err := k.Check(t.Context(), 1); err != nil || !d.Allowed {
@@ -178,7 +178,7 @@ func TestLongKey(t *testing.T) {
 	if other, err := l.Key(k.name); err != nil || other == k {
 		t.Errorf("the hash of a key names the key, or nothing: %v", err)
 	}
-	k.state.Store(gone)
+	k.state.Store(stateEvicted)
 	l.keys.remove(k)
 	k.TryAllow(1)
 	if again, err := l.Key(long); err != nil || again == k || again.missed.Load() != 1 || l.keys.live != 2 {

@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-func TestTenantIsToldItsPart(t *testing.T) {
+func TestTenantSeesItsShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		file, err := policy.Parse("test", []byte("version: 2\nlimiters:\n  api: { fairEscrow: { limit: 1000, windowMs: 60000, "+
 			"weights: { gold: 3, tin: 1 } } }\n"))

@@ -12,13 +12,13 @@ import (
 
 // What an edge admits and denies reaches the cluster once, also if an exchange fails, the
 // session ends and windows do.
-func TestTrafficIsToldOnce(t *testing.T) {
+func TestTrafficIsReportedOnce(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var admitted, denied atomic.Int64
 		var failing atomic.Bool
 		e := b.edge()
 		e.mu.Lock()
-		e.mute = false // as an edge that connects itself
+		e.noTraffic = false // as an edge that connects itself
 		exchange := e.exchange
 		e.exchange = func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			if failing.Load() {
@@ -78,12 +78,12 @@ func TestTrafficIsToldOnce(t *testing.T) {
 
 // An edge that used all it had, and was told so, has nothing to give back. What it denied
 // is told all the same when it is closed.
-func TestCloseTellsTheRest(t *testing.T) {
+func TestCloseFlushesTraffic(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var admitted, denied atomic.Int64
 		e := b.edge()
 		e.mu.Lock()
-		e.mute = false // as an edge that connects itself
+		e.noTraffic = false // as an edge that connects itself
 		exchange := e.exchange
 		e.exchange = func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			for _, x := range req.Traffic {

@@ -11,20 +11,20 @@ import (
 )
 
 // A broken stream is opened again after at most this time. A node that does not
-// know the call is asked again after watchUnknown.
+// know the call is asked again after watchUnimplementedDelay.
 const (
-	watchPause   = time.Second
-	watchUnknown = time.Minute
+	maxWatchRetryDelay      = time.Second
+	watchUnimplementedDelay = time.Minute
 )
 
 // watch keeps a stream of changes of the leader, of policies and of shares. Without it the
 // edge learns the same from its answers, only later.
 func (e *Edge) watch(ctx context.Context) {
 	for ctx.Err() == nil {
-		err := e.listen(ctx)
-		pause := rand.N(watchPause)
+		err := e.watchOnce(ctx)
+		pause := rand.N(maxWatchRetryDelay)
 		if status.Code(err) == codes.Unimplemented {
-			pause = watchUnknown
+			pause = watchUnimplementedDelay
 		}
 		select {
 		case <-time.After(pause):
@@ -33,8 +33,8 @@ func (e *Edge) watch(ctx context.Context) {
 	}
 }
 
-// listen handles the messages of one stream until it ends.
-func (e *Edge) listen(ctx context.Context) error {
+// watchOnce handles the messages of one stream until it ends.
+func (e *Edge) watchOnce(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx) // ends the stream
 	defer cancel()
 	_, conn, err := e.nodes.pick()
@@ -53,30 +53,30 @@ func (e *Edge) listen(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if err := e.heard(m); err != nil {
+		if err := e.applyWatchEvent(m); err != nil {
 			return err
 		}
 	}
 }
 
-// heard handles one message. It ignores messages from another cluster than this
+// applyWatchEvent handles one message. It ignores messages from another cluster than this
 // edge's.
-func (e *Edge) heard(m *tkcoordv1.WatchResponse) error {
+func (e *Edge) applyWatchEvent(m *tkcoordv1.WatchResponse) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.holder.Owner != "" && m.GetClusterId() != e.holder.Owner {
-		return &strangeCluster{m.GetClusterId()}
+		return &otherClusterError{m.GetClusterId()}
 	}
 	if at := m.GetLeader().GetAddress(); at != "" {
-		e.nodes.hint(at)
+		e.nodes.followLeader(at)
 	}
-	e.pushed(m.GetShares())
-	if version := m.GetPolicyVersion(); version != e.watched {
-		if e.watched != 0 || e.policies != 0 && e.policies != version {
-			e.corrected(m.GetChangedPolicies(), true)
+	e.applyPushedShares(m.GetShares())
+	if version := m.GetPolicyVersion(); version != e.watchedVersion {
+		if e.watchedVersion != 0 || e.policyVersion != 0 && e.policyVersion != version {
+			e.applyPolicyChange(m.GetChangedPolicies(), true)
 			e.queue.signal()
 		}
-		e.watched = version
+		e.watchedVersion = version
 	}
 	return nil
 }

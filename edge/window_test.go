@@ -131,8 +131,8 @@ func TestWindowRolls(t *testing.T) {
 	}, perWindow("p", 10, time.Minute))
 }
 
-// TestOldNewsIsIgnored: an answer about an earlier window changes nothing.
-func TestOldNewsIsIgnored(t *testing.T) {
+// TestStaleResponseIsIgnored: an answer about an earlier window changes nothing.
+func TestStaleResponseIsIgnored(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
@@ -143,10 +143,10 @@ func TestOldNewsIsIgnored(t *testing.T) {
 		old := escrow.LeaseResponse{Window: k.lease.Load().Window(), Granted: 10, TTL: 1000, Limit: 10}
 		now := e.now()
 		next := escrow.Window{Start: k.lease.Load().Window().End, End: k.lease.Load().Window().End + 60_000}
-		k.state.Store(flying)
-		e.answered(k, &escrow.LeaseResponse{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.LeaseResponse{}, now, now)
-		k.state.Store(flying)
-		e.answered(k, &old, &tkcoordv1.LeaseResponse{}, now, now)
+		k.state.Store(stateInFlight)
+		e.applyLeaseResponse(k, &escrow.LeaseResponse{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.LeaseResponse{}, now, now)
+		k.state.Store(stateInFlight)
+		e.applyLeaseResponse(k, &old, &tkcoordv1.LeaseResponse{}, now, now)
 		if lease := k.lease.Load(); lease.Window() != next || lease.Left() != 2 {
 			t.Errorf("after old news the lease is for %v with %d left, want %v with 2", lease.Window(), lease.Left(), next)
 		}
@@ -204,8 +204,8 @@ func TestEdgeTakesTheWiderRates(t *testing.T) {
 			cfg := DefaultConfig()
 			cfg.Addresses, cfg.Rates = []string{"unused:1"}, tc.own
 			e := newEdge(cfg)
-			k := &Key{edge: e, limiter: &Limiter{edge: e, policy: "p"}, name: "k", coldPart: &coldPart{}}
-			k.state.Store(flying)
+			k := &Key{edge: e, limiter: &Limiter{edge: e, policy: "p"}, name: "k", coldState: &coldState{}}
+			k.state.Store(stateInFlight)
 			e.mu.Lock()
 			defer e.mu.Unlock()
 			res := &tkcoordv1.ExchangeResponse{
@@ -213,7 +213,7 @@ func TestEdgeTakesTheWiderRates(t *testing.T) {
 				SlewPpm:        uint32(tc.other.Slew),
 				LeaseResponses: []*tkcoordv1.LeaseResponse{{WindowStartMs: 1, WindowEndMs: 60_001, Granted: 10, TtlMs: 30_000, Limit: 10}},
 			}
-			if err := e.settle(&batch{keys: []*Key{k}}, res, 5, 6); err != nil {
+			if err := e.applyResponse(&exchangeBatch{keys: []*Key{k}}, res, 5, 6); err != nil {
 				t.Fatal(err)
 			}
 			if got, want := k.lease.Load().Deadline(), 5+tc.want.Usable(30_000); got != want {

@@ -71,7 +71,7 @@ const (
 	tie      = 1e-7 // objectives and reduced values closer than this are equal
 	samePos  = 1e-9 // and so are prices and costs closer than this
 	singular = 1e-12
-	largest  = 1e15 // of every number given, so that nothing overflows
+	maxInput = 1e15 // of every number given, so that nothing overflows
 )
 
 // Solve returns the prices of requests and of cost, and the value of all that would
@@ -117,7 +117,7 @@ func SolveSlots(types []Type, b Budgets) (Prices, float64, error) {
 	for i := range planes {
 		for j := i + 1; j < len(planes); j++ {
 			for k := j + 1; k < len(planes); k++ {
-				s.meet(&planes[i], &planes[j], &planes[k])
+				s.tryIntersection(&planes[i], &planes[j], &planes[k])
 			}
 		}
 	}
@@ -126,14 +126,14 @@ func SolveSlots(types []Type, b Budgets) (Prices, float64, error) {
 }
 
 // check reports everything that is out of range.
-func check(types []Type, b Budgets, most int, slots bool) error {
+func check(types []Type, b Budgets, maxTypes int, slots bool) error {
 	var errs []error
-	if len(types) == 0 || len(types) > most {
-		errs = append(errs, fmt.Errorf("types: got %d, want 1 to %d", len(types), most))
+	if len(types) == 0 || len(types) > maxTypes {
+		errs = append(errs, fmt.Errorf("types: got %d, want 1 to %d", len(types), maxTypes))
 	}
 	number := func(name string, v float64, positive bool) {
-		if !(v >= 0 && v <= largest) || positive && v == 0 {
-			errs = append(errs, fmt.Errorf("%s: got %v, want a number from 0 to %v", name, v, largest))
+		if !(v >= 0 && v <= maxInput) || positive && v == 0 {
+			errs = append(errs, fmt.Errorf("%s: got %v, want a number from 0 to %v", name, v, maxInput))
 		}
 	}
 	for i, t := range types {
@@ -158,7 +158,7 @@ type search struct {
 	types   []Type
 	budgets Budgets
 	points  []point
-	least   float64
+	minDual float64
 }
 
 type point struct {
@@ -188,17 +188,17 @@ func (s *search) try(rate, cost, slot float64) {
 	}
 	p := Prices{max(0, rate), max(0, cost), max(0, slot)}
 	d := s.dual(p)
-	if len(s.points) > 0 && d > s.least+tie {
+	if len(s.points) > 0 && d > s.minDual+tie {
 		return
 	}
-	if len(s.points) == 0 || d < s.least {
-		s.least = d
+	if len(s.points) == 0 || d < s.minDual {
+		s.minDual = d
 	}
 	s.points = append(s.points, point{p, d})
 }
 
-// meet tries the point where three planes meet, by Cramer's rule.
-func (s *search) meet(p, q, r *[4]float64) {
+// tryIntersection tries the point where three planes meet, by Cramer's rule.
+func (s *search) tryIntersection(p, q, r *[4]float64) {
 	det := func(a, b, c int) float64 {
 		return p[a]*(q[b]*r[c]-q[c]*r[b]) - p[b]*(q[a]*r[c]-q[c]*r[a]) + p[c]*(q[a]*r[b]-q[b]*r[a])
 	}
@@ -215,14 +215,14 @@ func (s *search) best() (Prices, float64) {
 	var best point
 	refused := -1
 	for _, p := range s.points {
-		if p.d > s.least+tie {
+		if p.d > s.minDual+tie {
 			continue
 		}
-		if n := s.refused(p.Prices); n > refused || n == refused && dearer(p.Prices, best.Prices) {
+		if n := s.refused(p.Prices); n > refused || n == refused && isHigher(p.Prices, best.Prices) {
 			best, refused = p, n
 		}
 	}
-	return best.Prices, s.least
+	return best.Prices, s.minDual
 }
 
 // refused counts the types whose value does not cover the prices.
@@ -235,8 +235,8 @@ func (s *search) refused(p Prices) (n int) {
 	return n
 }
 
-// dearer compares slot, cost and rate, in this order.
-func dearer(p, q Prices) bool {
+// isHigher compares slot, cost and rate, in this order.
+func isHigher(p, q Prices) bool {
 	for _, c := range [][2]float64{{p.Slot, q.Slot}, {p.Cost, q.Cost}} {
 		if math.Abs(c[0]-c[1]) > samePos {
 			return c[0] > c[1]

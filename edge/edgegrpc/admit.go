@@ -93,7 +93,7 @@ func (a *Admitter) run(ctx context.Context, method string, setHeader func(metada
 	}
 	admission, err := a.axes.Admit(ctx, req)
 	defer admission.Release(edge.Ignored) // if a hook panics
-	err = a.o.decided(ctx, method, setHeader, admission.Decision, err)
+	err = a.o.applyDecision(ctx, method, setHeader, admission.Decision, err)
 	if err != nil {
 		return err
 	}

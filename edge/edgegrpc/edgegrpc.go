@@ -127,13 +127,13 @@ func (i *Interceptor) Stream(srv any, stream grpc.ServerStream, info *grpc.Strea
 // admit returns the status of a call that is not admitted, nil if it is.
 func (i *Interceptor) admit(ctx context.Context, method string, setHeader func(metadata.MD) error) error {
 	d, err := i.limiter.Check(ctx, i.o.Key(ctx, method), i.o.Cost(ctx, method))
-	return i.o.decided(ctx, method, setHeader, d, err)
+	return i.o.applyDecision(ctx, method, setHeader, d, err)
 }
 
 var errUnavailable = status.Error(codes.Unavailable, "rate limiter unavailable")
 
-// decided is admit for a call that has its decision.
-func (o *Options) decided(ctx context.Context, method string, setHeader func(metadata.MD) error, d edge.Decision, err error) error {
+// applyDecision is admit for a call that has its decision.
+func (o *Options) applyDecision(ctx context.Context, method string, setHeader func(metadata.MD) error, d edge.Decision, err error) error {
 	if err != nil {
 		if o.OnError != nil {
 			o.OnError(ctx, method, err)
@@ -159,12 +159,12 @@ func (o *Options) decided(ctx context.Context, method string, setHeader func(met
 	if o.OnLimited != nil {
 		o.OnLimited(ctx, method, d)
 	}
-	return refusal(d)
+	return denialStatus(d)
 }
 
-// refusal returns the status of a denied call. It has the delay as a RetryInfo,
+// denialStatus returns the status of a denied call. It has the delay as a RetryInfo,
 // too.
-func refusal(d edge.Decision) error {
+func denialStatus(d edge.Decision) error {
 	ms := headers.RetryAfterMillis(d)
 	s := status.Newf(codes.ResourceExhausted, "rate limit exceeded; retry after %dms", ms)
 	if with, err := s.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(time.Duration(ms) * time.Millisecond)}); err == nil {

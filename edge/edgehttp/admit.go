@@ -44,12 +44,12 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 			}
 			a, err := x.Admit(r.Context(), req)
 			defer a.Release(edge.Ignored) // if a hook panics
-			if !o.decided(w, r, a.Decision, err) {
+			if !o.applyDecision(w, r, a.Decision, err) {
 				return
 			}
 			a.Do(r.Context(), func(ctx context.Context) edge.Outcome {
 				status := 0
-				next.ServeHTTP(noting(w, &status), r.WithContext(ctx))
+				next.ServeHTTP(recordStatus(w, &status), r.WithContext(ctx))
 				if status == 0 && a.Context().Err() != nil {
 					o.Unavailable(w, r, a.Decision) // else the server would say 200
 				}
@@ -62,8 +62,8 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 	}, nil
 }
 
-// noting returns a writer that stores the status of the response. It has the same optional methods as w.
-func noting(w http.ResponseWriter, status *int) http.ResponseWriter {
+// recordStatus returns a writer that stores the status of the response. It has the same optional methods as w.
+func recordStatus(w http.ResponseWriter, status *int) http.ResponseWriter {
 	note := func(code int) {
 		if *status == 0 && code >= http.StatusOK {
 			*status = code

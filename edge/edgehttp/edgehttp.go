@@ -96,15 +96,15 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 	return func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			d, err := l.Check(r.Context(), o.Key(r), o.Cost(r))
-			if o.decided(w, r, d, err) {
+			if o.applyDecision(w, r, d, err) {
 				next.ServeHTTP(w, r)
 			}
 		})
 	}, nil
 }
 
-// decided reports whether a request is admitted. If not, it answers it.
-func (o *Options) decided(w http.ResponseWriter, r *http.Request, d edge.Decision, err error) (pass bool) {
+// applyDecision reports whether a request is admitted. If not, it answers it.
+func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.Decision, err error) (pass bool) {
 	if err != nil {
 		if o.OnError != nil {
 			o.OnError(r, err)

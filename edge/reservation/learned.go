@@ -102,7 +102,7 @@ func New(c Config) (*Learner, error) {
 
 // Reserve returns how much to set aside for the next request, in [Min, Max], rounded
 // half up.
-func (l *Learner) Reserve() int64 { return whole(l.r) }
+func (l *Learner) Reserve() int64 { return round(l.r) }
 
 // Continuous returns the reservation before it is rounded.
 func (l *Learner) Continuous() float64 { return l.r }
@@ -110,7 +110,7 @@ func (l *Learner) Continuous() float64 { return l.r }
 // Observe learns from the cost of a request. A cost outside of [0, MaxCost] is
 // ignored.
 func (l *Learner) Observe(cost float64) {
-	if !possible(cost) {
+	if !validCost(cost) {
 		return
 	}
 	l.t++
@@ -121,9 +121,9 @@ func (l *Learner) Observe(cost float64) {
 	l.r = l.cfg.clamp(l.r - float64(l.cfg.Step/math.Sqrt(l.t)*g))
 }
 
-func possible(cost float64) bool { return cost >= 0 && cost <= MaxCost }
+func validCost(cost float64) bool { return cost >= 0 && cost <= MaxCost }
 
 func (c *Config) clamp(x float64) float64 { return max(c.Min, min(c.Max, x)) }
 
-// whole rounds half up.
-func whole(x float64) int64 { return int64(math.Floor(x + 0.5)) }
+// round rounds half up.
+func round(x float64) int64 { return int64(math.Floor(x + 0.5)) }

@@ -21,8 +21,8 @@ type Predictive struct {
 
 // An expert is one way to choose a reservation.
 type expert struct {
-	loss  float64 // so far
-	plays float64 // for the request under way
+	loss   float64 // so far
+	choice float64 // for the request under way
 }
 
 // NewPredictive returns a reservation that has seen nothing; both experts start
@@ -32,7 +32,7 @@ func NewPredictive(c Config) (*Predictive, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Predictive{learner: l, follow: expert{plays: l.r}, robust: expert{plays: float64(l.Reserve())}}, nil
+	return &Predictive{learner: l, follow: expert{choice: l.r}, robust: expert{choice: float64(l.Reserve())}}, nil
 }
 
 // Reserve returns how much to set aside for a request with a predicted cost, in
@@ -40,13 +40,13 @@ func NewPredictive(c Config) (*Predictive, error) {
 // Learner counts.
 func (p *Predictive) Reserve(prediction float64) int64 {
 	c := &p.learner.cfg
-	p.robust.plays = float64(p.learner.Reserve())
-	p.follow.plays = p.robust.plays
+	p.robust.choice = float64(p.learner.Reserve())
+	p.follow.choice = p.robust.choice
 	if !math.IsNaN(prediction) {
-		p.follow.plays = c.clamp(prediction)
+		p.follow.choice = c.clamp(prediction)
 	}
 	f := p.Trust()
-	return whole(c.clamp(float64(f*p.follow.plays) + float64((1-f)*p.robust.plays)))
+	return round(c.clamp(float64(f*p.follow.choice) + float64((1-f)*p.robust.choice)))
 }
 
 // Trust returns the weight of the expert that follows predictions, in [0, 1].
@@ -60,11 +60,11 @@ func (p *Predictive) Trust() float64 {
 // Observe learns from the cost of the request for which Reserve was called
 // last. A cost outside of [0, MaxCost] is ignored.
 func (p *Predictive) Observe(cost float64) {
-	if !possible(cost) {
+	if !validCost(cost) {
 		return
 	}
 	c := &p.learner.cfg
-	p.follow.loss += c.Loss(p.follow.plays, cost)
-	p.robust.loss += c.Loss(p.robust.plays, cost)
+	p.follow.loss += c.Loss(p.follow.choice, cost)
+	p.robust.loss += c.Loss(p.robust.choice, cost)
 	p.learner.Observe(cost)
 }

@@ -91,7 +91,7 @@ func TestPredictive(t *testing.T) {
 	if got, want := p.Trust(), 1/(1+math.Exp(-4)); got != want {
 		t.Errorf("trust is %v, want %v", got, want)
 	}
-	want := whole(p.Trust()*120.25 + (1-p.Trust())*250) // follow is not rounded
+	want := round(p.Trust()*120.25 + (1-p.Trust())*250) // follow is not rounded
 	if got := p.Reserve(120.25); got != want {
 		t.Errorf("second: %d, want %d", got, want)
 	}

@@ -37,7 +37,7 @@ func NewCluster(policies string) *Cluster {
 // output of an example does not depend on the speed of the machine.
 func (c *Cluster) EdgeConfig() edge.Config {
 	cfg := c.Cluster.EdgeConfig()
-	cfg.AttemptTimeout, cfg.Patience, cfg.CloseTimeout = time.Minute, time.Minute, time.Minute
+	cfg.AttemptTimeout, cfg.UnavailableAfter, cfg.CloseTimeout = time.Minute, time.Minute, time.Minute
 	return cfg
 }
 

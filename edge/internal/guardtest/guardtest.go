@@ -19,15 +19,15 @@ import (
 // A Guard has an adaptive limit that stays at 1. Use it on the virtual time of testing/synctest.
 type Guard struct {
 	*edge.Guard
-	ceiling      share.Pool
-	turn         share.Env
+	pool         share.Pool
+	env          share.Env
 	dropped, cut atomic.Bool
 }
 
 // New returns a guard that ends with the test.
 func New(t *testing.T) *Guard {
 	g, cfg := &Guard{}, edge.DefaultConfig()
-	g.ceiling.SetLimit(&g.turn, 1)
+	g.pool.SetLimit(&g.env, 1)
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	e, err := edge.Open(t.Context(), private.Edge.WithExchange(cfg, g.exchange))
 	if err == nil {
@@ -53,11 +53,11 @@ func (g *Guard) exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tk
 	if g.cut.Load() {
 		return nil, errors.New("cut off")
 	}
-	g.turn.Now = clock.Millis(time.Now().UnixMilli())
+	g.env.Now = clock.Millis(time.Now().UnixMilli())
 	res := &tkcoordv1.ExchangeResponse{ClusterId: "test", Session: 1, Incarnation: req.Incarnation, Seq: req.Seq}
 	for _, u := range req.ConcurrencyReports {
 		g.dropped.CompareAndSwap(false, u.Dropped)
-		s := g.ceiling.ApplyReport(&g.turn, 1, share.Report{
+		s := g.pool.ApplyReport(&g.env, 1, share.Report{
 			Seq:     req.Seq,
 			Applied: share.Generation(u.Applied),
 			InUse:   u.InUse,

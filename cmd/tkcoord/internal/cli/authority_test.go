@@ -42,7 +42,7 @@ func TestChangeOfAuthority(t *testing.T) {
 
 	log := &output{}
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.TLSFiles, cfg.Patience = c.addresses(), edge.TLSFiles(c.tls), patience
+	cfg.Addresses, cfg.TLSFiles, cfg.UnavailableAfter = c.addresses(), edge.TLSFiles(c.tls), patience
 	cfg.Logger = slog.New(slog.NewTextHandler(log, nil))
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {

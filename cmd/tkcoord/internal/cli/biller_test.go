@@ -27,7 +27,7 @@ const (
 
 func newBiller(t testing.TB, c *children, count *admissions) *biller {
 	cfg := edge.DefaultConfig()
-	cfg.Patience = time.Minute
+	cfg.UnavailableAfter = time.Minute
 	return &biller{Edge: openEdge(t, c, "biller", count, cfg)}
 }
 

@@ -179,7 +179,7 @@ func (c *client) edgeConfig() edge.Config {
 	if c.token != nil {
 		cfg.DialOptions = append(cfg.DialOptions, grpc.WithPerRPCCredentials(c.token))
 	}
-	cfg.Patience = c.timeout
+	cfg.UnavailableAfter = c.timeout
 	cfg.CloseTimeout = min(cfg.CloseTimeout, c.timeout)
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	return cfg

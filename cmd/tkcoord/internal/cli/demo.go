@@ -145,7 +145,7 @@ func (d *demo) openEdge(ctx context.Context, i int) (*edge.Edge, error) {
 	cfg := edge.DefaultConfig()
 	cfg.EdgeID = fmt.Sprintf("demo-%03d-%d", i, os.Getpid())
 	cfg.Addresses = d.cluster.addresses()
-	cfg.Patience = demoUnavailableAfter
+	cfg.UnavailableAfter = demoUnavailableAfter
 	cfg.Logger = slog.New(slog.DiscardHandler) // the view says it all
 	cfg.OnAdmit = func(_, key string, n int64, w escrow.Window, _ clock.Nanos) {
 		d.tally.admit(key, n, w)

@@ -235,7 +235,7 @@ func TestQueueOutlivesLeader(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, lockPolicies)
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.Logger, cfg.Patience, cfg.CloseTimeout = strings.Split(c.addresses(), ","), textLog(c.log), patience, patience
+	cfg.Addresses, cfg.Logger, cfg.UnavailableAfter, cfg.CloseTimeout = strings.Split(c.addresses(), ","), textLog(c.log), patience, patience
 	open := func() *edge.Edge {
 		e, err := edge.Open(t.Context(), cfg)
 		if err != nil {

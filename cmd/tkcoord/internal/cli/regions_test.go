@@ -241,7 +241,7 @@ func TestDestroyedRegionReturns(t *testing.T) {
 
 func (c *realCluster) openEdge(t *testing.T, fail edge.Fail) *edge.Edge {
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.Fail, cfg.Patience, cfg.Logger = c.devCluster.addresses(), fail, 20*time.Second, slog.New(slog.DiscardHandler)
+	cfg.Addresses, cfg.Fail, cfg.UnavailableAfter, cfg.Logger = c.devCluster.addresses(), fail, 20*time.Second, slog.New(slog.DiscardHandler)
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -221,7 +221,7 @@ func TestMeterOverNodes(t *testing.T) {
 	var work sync.WaitGroup
 	for i := range 2 {
 		cfg := edge.DefaultConfig()
-		cfg.EdgeID, cfg.Logger, cfg.Patience = fmt.Sprint("edge-", i), slog.New(slog.DiscardHandler), 10*time.Second
+		cfg.EdgeID, cfg.Logger, cfg.UnavailableAfter = fmt.Sprint("edge-", i), slog.New(slog.DiscardHandler), 10*time.Second
 		for _, m := range c.members {
 			cfg.Addresses = append(cfg.Addresses, m.addresses().GRPC)
 		}
