@@ -56,8 +56,8 @@ const (
 	// maxBudgets bounds the number of keys that a leader tracks, at about 300 bytes each. Beyond
 	// the bound, it tracks only keys for which a request waits, up to twice as many.
 	maxBudgets = 1 << 20
-	// maxRequestBytes bounds the size of the lease requests in one request. leaseRequestBytes is the size of
-	// one lease request without its policy name and key.
+	// maxRequestBytes bounds the size of the lease requests in one request to the parent.
+	// leaseRequestBytes is the size of one lease request without its policy name and key.
 	maxRequestBytes, leaseRequestBytes = 384 << 10, 96
 )
 

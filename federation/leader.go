@@ -87,7 +87,8 @@ type Leader struct {
 	avgRTT clock.Millis
 	// sentAt is when the request in flight was sent, or 0.
 	sentAt clock.Millis
-	// refused holds the keys for which the parent has no room.
+	// refused holds the keys that the parent has recently refused because it has reached a bound on
+	// its keys or holders.
 	refused map[limitID]refusal
 }
 
@@ -106,7 +107,8 @@ func NewLeader(name string, term uint64, log Log, newIncarnation func() uint64) 
 	}
 }
 
-// RecordDemand records the demand in one log entry.
+// RecordDemand records the demand that one applied log entry has reported, and schedules the
+// affected budgets and concurrency limits for review.
 func (l *Leader) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 	for i := range demands {
 		if d := &demands[i]; d.Report != nil {
@@ -286,8 +288,8 @@ func (l *Leader) startNewSession(generation uint64) error {
 // maxRefused bounds the number of refusals that a Leader remembers.
 const maxRefused = 1 << 16
 
-// recordRefusal remembers that the parent has no room for a key, so that requests for the key fail
-// and do not wait. It ignores all errors except fsm.ErrExhausted.
+// recordRefusal remembers that the parent has no capacity for a key, so that requests for the key
+// fail and do not wait. It ignores all errors except fsm.ErrExhausted.
 func (l *Leader) recordRefusal(x limitID, err error, now clock.Millis) {
 	if !errors.Is(err, fsm.ErrExhausted) {
 		return

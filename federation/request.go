@@ -43,8 +43,8 @@ func NewRequest(name string, m *fsm.Machine, term, after uint64, now clock.Milli
 	}}
 }
 
-// ErrTotalsMismatch means that the parent has other totals than the region. The region must become a new
-// holder.
+// ErrTotalsMismatch means that the parent's totals of granted, used or returned credits conflict
+// with the region's. The region must start a new session.
 var ErrTotalsMismatch = errors.New("the parent's totals differ from those of this region")
 
 // ValidateReply validates the reply r to this request, and returns the command that applies it to the

@@ -9,54 +9,78 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// How much a region holds has no effect on the limit. It holds what it expects to need, but only
-// half of its part of what is left. So it asks a few times in a window, and most of a budget
-// is still at the root when demand moves.
+// This file decides how many credits a region requests and keeps. These amounts affect
+// availability, but never the limit. A region holds the credits that it expects to need, but at
+// most half of its proportional part of the remaining budget. So it makes a few requests in each
+// window, and most of a budget is still at the root if demand moves to another region.
 const (
-	// horizon is how far ahead a region holds credits, and so about how long it serves when cut off.
+	// horizon is for how many ms of expected demand a region holds credits. It is therefore roughly
+	// how long the region can keep serving while its parent is unreachable.
 	horizon clock.Millis = 30_000
-	// memory is how far back the forecast of the region looks. Edges have their own.
+	// memory is how many ms of history the region's forecast of direct checks and debits covers.
+	// Edges forecast their own demand.
 	memory clock.Millis = 10_000
-	// A key that is new gets one part in firstShare of its limit, and at most firstMost.
+	// firstShare and firstMost size the first request for a new key: 1/firstShare of the limit, but
+	// at most firstMost credits.
 	firstShare, firstMost = 32, 32
-	// During a burst a region holds one part in burstShare of the limit, or enough for a few trips. For
-	// holders it may hold as much as they have taken.
+	// burstShare limits what a region holds during a burst to 1/burstShare of the limit, or to the
+	// demand of a few round trips if that is more. If the demand comes from holders, the region may
+	// also hold as many credits as it has already spent or leased.
 	burstShare = 64
-	// Nobody misses one part in trifleShare of what is left, for one part in reviews of the window.
+	// trifleShare defines a negligible surplus: at most 1/trifleShare of what the parent has left,
+	// divided by the number of holders. The region keeps such a surplus for 1/reviews of the rest
+	// of the window after the last request.
 	trifleShare = 16
-	// reviews is how often a region looks at credits that it holds until they end, about.
+	// reviews is roughly how many times a region reviews the credits that it holds before their
+	// window ends.
 	reviews = 16
-	// Of a budget that it shares, a region asks in advance for at least this many credits.
+	// fewest is the smallest number of credits that a region requests ahead of need if the budget
+	// has other holders.
 	fewest = 3
-	// hotRate is from how many credits per ms a key asks for its next window before anybody waits.
+	// hotRate is the demand, in credits per ms, from which a region requests credits for a key's
+	// next window before any request has to wait.
 	hotRate = 1.0 / 1000
 )
 
-// A view is one budget at one instant.
+// A view combines the leader's demand record and the replicated escrow of one budget at one
+// instant. Its methods compute how many credits to request or return.
 type view struct {
 	*budget
 	fsm.EscrowState
-	now, trip    clock.Millis
-	ended        bool           // the region has no current window of it
-	rest, length clock.Millis   // of the window that the parent will answer about
-	spare        escrow.Credits // granted and not out; negative while the reserve is in use
-	expect       escrow.Credits // in a whole window
-	rate         float64        // credits per ms; 0 while the key is idle
+	// now is the region's clock, and trip is the average round-trip time to the parent in ms.
+	now, trip clock.Millis
+	// ended is true if the region has no escrow for the current window, because the escrow's window
+	// is over or it never had one.
+	ended bool
+	// rest and length are the remaining and the total duration, in ms, of the window that the
+	// parent's next reply will be about.
+	rest, length clock.Millis
+	// spare is the number of granted credits that the region has not spent, leased or returned. It
+	// is negative while the region uses its guaranteed minimum.
+	spare escrow.Credits
+	// expect is the region's forecast demand for a whole window, in credits.
+	expect escrow.Credits
+	// rate is the forecast demand in credits per ms. It is 0 while the key is idle.
+	rate float64
 }
 
 func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPerMilli }
 
-// look returns the view of a budget when the root's clock shows about root.
+// look returns the view of a budget with the escrow e. now is the region's clock, root is the
+// estimate of the root's clock, and trip is the round-trip time. It also updates the budget's
+// forecast and its demandEnded flag.
 func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	next := e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant))
 	v := view{budget: b, EscrowState: e, now: now, trip: trip, ended: root >= e.Window.End-clock.Resolution, length: next.End - next.Start}
 	v.rest, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Outstanding, e.Expect
 	if v.ended {
 		v.rest, v.spare, v.Unspent, v.ParentLeft = min(next.End-root, v.length), 0, 0, e.Limit
-	} else if root-e.Window.Start < v.grace() { // most edges have not asked in this window yet
+	} else if root-e.Window.Start < v.grace() {
+		// The window has just begun, so most edges have not reported their demand for it yet.
 		v.expect = max(e.Expect, e.PreviousExpect)
 	}
-	// NB: nobody misses credits that were given back. If that ended done, the region would ask for them again.
+	// NB: demandEnded stays true while the key is idle. Once the surplus has been returned, missed
+	// reports false, and if that reset the flag, the region would request the same credits again.
 	idle := b.reportOnly && b.lack == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Outstanding > 0
 	b.demandEnded = idle && (b.demandEnded || v.ended || v.missed())
 	if b.demandEnded {
@@ -67,32 +91,37 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	}
 	v.expect = min(max(v.expect, b.direct.PerWindow(nanos(v.length))), escrow.MaxCredits)
 	rate := float64(v.expect) / float64(v.length)
-	// Edges come back when they have spent what they hold. If none does, the demand is gone.
+	// Edges send a request when they have spent their credits. If the silence has lasted longer
+	// than that should take, the demand has ended and the rate stays 0.
 	if silence := now - b.lastDemandAt - v.grace(); float64(silence)*rate <= float64(e.Unspent)+2 && silence < horizon {
 		v.rate = rate
 	}
 	return v
 }
 
-// grace is how long a region waits before it takes a pause for a change.
+// grace returns for how many ms a region tolerates a pause in demand before it concludes that the
+// demand has changed.
 func (v *view) grace() clock.Millis { return graceOf(v.length, v.trip) }
 
 func graceOf(window, trip clock.Millis) clock.Millis { return max(min(window/reviews, 1000), 4*trip) }
 
-// ahead returns the credits that the region will give out until the horizon, their standard
-// deviation, and how many of these it may hold in addition.
+// ahead forecasts the credits that the region will spend or lease until the horizon or the end of
+// the window, whichever is first. It returns the mean, the standard deviation, and the number of
+// standard deviations that the region may hold as a safety margin.
 func (v *view) ahead() (mean, deviation, factor float64) {
 	all := v.rate * float64(min(v.rest, horizon))
 	factor = forecast.Budget{Limit: v.Limit, Left: v.ParentLeft, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
 		SafetyFactor(nanos(v.rest), nanos(v.length), nanos(horizon))
-	// Edges hold about half of what they have not reported. But if each sees only few requests, they hold
-	// nothing, and all of these come here.
+	// Edges are assumed to still hold half of the leased credits that they have not reported as
+	// used, which reduces the need. But edges that see few requests hold nothing and send each
+	// request to the region, so the mean is at least the direct demand.
 	direct := min(all, v.direct.ExpectedIn(nanos(min(v.rest, horizon))))
 	return max(direct, all-float64(v.Unspent)/2), math.Sqrt(all), factor
 }
 
-// usable returns how much of the reserve the region counts on. It saves the reserve for an outage until
-// the end of the window is near. After that it would only be lost.
+// usable returns how many credits of the guaranteed minimum the region plans to spend. It saves the
+// minimum for an outage of the parent until the window ends within the horizon. From then on it
+// uses the minimum, which would otherwise expire unspent.
 func (v *view) usable() escrow.Credits {
 	if v.rest > horizon {
 		return 0
@@ -100,7 +129,8 @@ func (v *view) usable() escrow.Credits {
 	return v.Minimum
 }
 
-// hold returns how many credits the region should have beyond those that requests wait for.
+// hold returns how many free credits the region should have, in addition to those that waiting
+// requests need.
 func (v *view) hold() escrow.Credits {
 	mean, deviation, factor := v.ahead()
 	n := mean + factor*deviation
@@ -109,45 +139,54 @@ func (v *view) hold() escrow.Credits {
 	}
 	if v.bursts() {
 		most := max(float64(v.Limit/burstShare), v.rate*float64(4*v.trip))
-		if v.Expect > 0 { // holders have credits of their own, and nodes say when a burst ends
+		if v.Expect > 0 {
+			// The demand comes from holders, which have credits of their own and report when a
+			// burst ends.
 			most = max(most, float64(v.Outstanding))
 		}
 		n = min(n, most)
 		if v.lack == 0 && most < firstMost {
-			return 0 // not worth a trip of its own
+			return 0 // So few credits are not worth a separate round trip.
 		}
 	}
 	part := float64(min(v.ParentLeft+max(0, v.spare+v.usable()), v.Limit))
 	if v.expect > 0 {
 		part *= float64(v.expect) / float64(max(v.Others.Demand, v.expect))
 	}
-	soon := v.rate * float64(v.grace()) // so little is not worth another trip
+	// soon is the demand of one grace period. Such a small amount may exceed half of the region's
+	// part, to save a round trip.
+	soon := v.rate * float64(v.grace())
 	return escrow.Credits(max(0, min(n, max(part/2, min(soon, math.Ceil(part))))))
 }
 
-// bursts reports whether demand has only just begun, at a speed that cannot last. It may end at any
-// moment. What the region holds then is missing elsewhere, until it has noticed that.
+// bursts reports whether demand has just begun at a rate that the budget cannot sustain. Such
+// demand may end at any moment, and the credits that the region then holds are unavailable to other
+// regions until it notices and returns them.
 func (v *view) bursts() bool {
 	age := v.now - v.trackedSince
-	if v.ended { // demand is back after a pause, and what edges expect is from before it
+	if v.ended {
+		// Without a current window, the only evidence is the forecast that edges made before the
+		// demand paused.
 		return v.grantedAt == 0 && v.expect >= v.Limit/2
 	}
 	return age < 4*v.grace() && float64(v.Outstanding)*float64(v.length) > 2*float64(v.Limit)*float64(age)
 }
 
-// trifle returns how many credits nobody misses.
+// trifle returns the largest surplus that is negligible to other holders, and so is not worth
+// returning; see trifleShare.
 func (v *view) trifle() escrow.Credits {
 	return v.ParentLeft / escrow.Credits(trifleShare*max(1, v.Others.Holders))
 }
 
-// missed reports whether others may miss what the region holds: it is more than a trifle, or the budget is
-// used faster than its window passes.
+// missed reports whether other holders may need the region's spare credits: the surplus is not
+// negligible, or the budget is being used up faster than its window elapses.
 func (v *view) missed() bool {
 	return v.spare > v.trifle() || float64(v.ParentLeft+v.spare)*float64(v.length) < float64(v.Limit)*float64(v.rest)
 }
 
-// stale reports whether the region should ask whether the credits that it holds have become scarce, or
-// what the parent has left after all, see deferDenials.
+// stale reports whether the region should refresh its information from the parent. It does so to
+// learn whether its spare credits have become scarce elsewhere, or to learn the true remainder
+// after deferDenials has replaced it.
 func (v *view) stale() bool {
 	if v.retryAt != 0 {
 		return v.now-v.askedAt >= maxRetryTime
@@ -156,8 +195,9 @@ func (v *view) stale() bool {
 		v.askedAt) > max(min(v.length, horizon)/4, v.grace())
 }
 
-// keep returns how many credits the region keeps. That is more than hold, so that credits do not go
-// back and forth.
+// keep returns how many spare credits the region keeps; it returns the rest to the parent. The
+// threshold is above the target of hold, so that credits do not move back and forth. A result of
+// escrow.MaxCredits means that nothing is returned.
 func (v *view) keep() escrow.Credits {
 	switch {
 	case v.Recalled, v.demandEnded:
@@ -176,7 +216,8 @@ func (v *view) keep() escrow.Credits {
 	return keep
 }
 
-// ask returns what to ask the parent. ok is false if there is nothing to say.
+// ask returns the lease request to send to the parent for this budget. ok is false if the region
+// has nothing to request or report.
 func (v *view) ask() (a fsm.LeaseRequest, ok bool) {
 	a = v.Report()
 	told := v.lastReport
@@ -219,7 +260,8 @@ func (v *view) ask() (a fsm.LeaseRequest, ok bool) {
 	}
 	want := have + max(need, min(v.lack, v.Limit)+hold-stock)
 	if need > 0 {
-		// A parent that is short grants little beyond the need. So it includes who comes during the trip.
+		// A parent that is short of credits grants little more than the need. So the need includes
+		// the requests that are expected to arrive during two round trips.
 		need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.trip), float64(v.Limit))), want)
 	}
 	q := v.Holding.Request(need, want)
@@ -227,7 +269,8 @@ func (v *view) ask() (a fsm.LeaseRequest, ok bool) {
 	return a, true
 }
 
-// low reports whether to ask for more before anybody waits.
+// low reports whether the region's free credits (stock) have fallen so far below the target (hold)
+// that it should request more before any request has to wait.
 func (v *view) low(stock, hold escrow.Credits) bool {
 	if v.ParentLeft == 0 || v.Others.Holders > 1 && hold-stock < fewest {
 		return false
@@ -235,7 +278,8 @@ func (v *view) low(stock, hold escrow.Credits) bool {
 	return stock <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))
 }
 
-// quiet returns for how long a key does not ask by itself after it got nothing.
+// quiet returns for how many ms the region makes no requests ahead of need for a key, after the
+// parent has granted less than it wanted.
 func (v *view) quiet() clock.Millis {
 	return min(max(min(v.rest/reviews, 250)*clock.Millis(1+v.Others.Refusals), v.grace()), v.rest)
 }

@@ -9,49 +9,69 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// An Audited executes a command for somebody and keeps an audit record of it. Both are
-// one command, so that neither is in the log without the other. A change of the policies
-// that changes nothing has no record.
+// Audited is the command that executes an operator's command and writes an audit record for it.
+// Both happen in one command, so that the log never has the change without the record, or the
+// record without the change. A policy change that changes nothing writes no record.
 type Audited struct {
-	Command Command // a Policies or a Raise; nil if the change itself is not in the log
+	// Command is the change to execute, which must be a policy change or a raise of the cluster
+	// version. It is nil for a record of an action that is not a command of the state machine.
+	Command Command
 	Note    AuditNote
 }
 
-// A AuditNote is what a node says about a change that a person asked for. Texts have at most
-// MaxNoteLen bytes.
+// An AuditNote is the description of an operator's request that the receiving node supplies for the
+// audit record. Each string has at most MaxNoteLen bytes.
 type AuditNote struct {
-	Who  string // name that the caller has proved, "" if nobody asked for it
+	// Who is the authenticated name of the caller, or "" if the caller did not have to
+	// authenticate.
+	Who  string
 	Role string
-	Auth string // how it has proved that
-	From string // its address
-	Node string // the node that took the request
+	// Auth is the method by which the caller authenticated.
+	Auth string
+	// From is the caller's network address.
+	From string
+	// Node is the node that received the request.
+	Node string
+	// Wall is the wall clock of that node, in Unix ms.
 	Wall clock.Millis
-	What string // such as "policies" or "member remove"; never ""
-	On   string // what it is done to, such as a node. "" for policies, see AuditRecord.Changes
-	// Before and After say what changes, if it is not in Changes.
+	// What names the action, such as "policies" or "member remove". It is never empty.
+	What string
+	// On names the target of the action, such as a node. It is "" for a policy change, whose
+	// targets are in AuditRecord.Changes.
+	On string
+	// Before and After describe the old and the new state, for actions other than policy changes.
 	Before, After string
-	// Outcome and Reason are what became of it. If the Note is that of a command, that
-	// decides, and both must be zero.
+	// Outcome is the result of the action. If the note accompanies a command, the result of that
+	// command determines the outcome, and both Outcome and Reason must be zero.
 	Outcome AuditOutcome
-	Reason  string // why it was refused, or is not known
-	// Denied: the caller has no right to ask for this. Such records have a ring of their
-	// own, so that strangers cannot push out those of operators.
-	Denied  bool
-	Skipped uint64 // requests that were denied before this one and have no record, as there were too many
-	Ends    uint64 // the number of the record with AuditBegun that this one ends; 0 for none
+	// Reason explains why the action was refused, or why its outcome is unknown.
+	Reason string
+	// Denied is true if the caller was not authorized to make the request. Such records are kept in
+	// a separate ring, so that unauthorized callers cannot evict the records of operators.
+	Denied bool
+	// Skipped is the number of earlier denied requests that got no record because there were too
+	// many.
+	Skipped uint64
+	// Ends is the number of the earlier record with the outcome AuditBegun whose final outcome this
+	// record gives. It is 0 if there is no such record.
+	Ends uint64
 }
 
-// MaxNoteLen bounds each text of a Note, in bytes.
+// MaxNoteLen bounds the length of each string in an AuditNote, in bytes.
 const MaxNoteLen = 512
 
-// An AuditOutcome is what became of a change.
+// An AuditOutcome is the result of an audited action.
 type AuditOutcome uint8
 
 const (
-	AuditDone    AuditOutcome = iota
-	AuditRefused              // nothing changed
-	AuditBegun                // a later record says how it ended
-	AuditUnknown              // nobody can tell whether it was done
+	// AuditDone means that the action succeeded.
+	AuditDone AuditOutcome = iota
+	// AuditRefused means that the action was refused and changed nothing.
+	AuditRefused
+	// AuditBegun means that the action has started. A later record gives its final outcome.
+	AuditBegun
+	// AuditUnknown means that it could not be determined whether the action took effect.
+	AuditUnknown
 	numAuditOutcomes
 )
 
@@ -66,7 +86,7 @@ func (o AuditOutcome) String() string {
 
 func (*Audited) kind() Kind { return KindAudited }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (c *Audited) Validate() error {
 	if c.Command != nil {
 		if !commands[c.Command.kind()].allowsAudited {
@@ -82,12 +102,12 @@ func (c *Audited) Validate() error {
 	return c.Note.Validate()
 }
 
-// texts are the fields of a Note in the order of the encoding.
+// texts returns pointers to the string fields of the note, in the order in which they are encoded.
 func (n *AuditNote) texts() [10]*string {
 	return [...]*string{&n.Who, &n.Role, &n.Auth, &n.From, &n.Node, &n.What, &n.On, &n.Before, &n.After, &n.Reason}
 }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (n AuditNote) Validate() error {
 	for _, s := range n.texts() {
 		if len(*s) > MaxNoteLen {
@@ -105,7 +125,7 @@ func (n AuditNote) Validate() error {
 	return nil
 }
 
-// validateOptional is Validate for a Note that may be zero, which is none.
+// validateOptional is like Validate, but also accepts the zero value, which stands for no note.
 func (n AuditNote) validateOptional() error {
 	if n == (AuditNote{}) {
 		return nil
@@ -113,8 +133,8 @@ func (n AuditNote) validateOptional() error {
 	return n.Validate()
 }
 
-// append writes the command first: the first bytes of an entry tell whether it raises the
-// level, see accepts.
+// append encodes the inner command before the note, because a replica must be able to tell from the
+// first bytes of an entry whether the entry raises the cluster version.
 func (c *Audited) append(b []byte) []byte {
 	if c.Command == nil {
 		b = append(b, 0)
@@ -168,7 +188,8 @@ func (r *reader) auditedCommand() *Audited {
 	return c
 }
 
-// runAudited executes a command and keeps the record of it.
+// runAudited executes an Audited command: it runs the inner command, if there is one, and adds an
+// audit record with its outcome.
 func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	do := *r
 	c := r.auditedCommand()
@@ -201,9 +222,9 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	return nil
 }
 
-// refusals are the reasons for which the state machine refuses a change, by number. The
-// state has the number: texts differ between versions of the program. Numbers are never
-// reused.
+// refusals lists, by code, the errors with which the state machine refuses an audited command.
+// Audit records store the code and not the error text, because texts may differ between versions of
+// the program and replicas must agree. Codes are never reused.
 var refusals = [...]error{1: ErrVersion, 2: ErrUnknownPolicy, 3: ErrExhausted, 4: errors.New("a field is out of range"), 5: ErrRegion}
 
 const refusedField = 4
@@ -217,16 +238,16 @@ func refusalOf(err error) uint8 {
 	return refusedField
 }
 
-// A PolicyChange is what a policy was and what it was to become. Before is nil if there
-// was none, After if it was to be deleted.
+// A PolicyChange holds the old definition of a policy and the requested new one. Before is nil if
+// the policy did not exist, and After is nil if the request was to delete it.
 type PolicyChange struct{ Before, After *policy.Policy }
 
-// maxChangeBytes bounds the Changes of one record. They take that much in a snapshot, and
-// some times more in memory.
+// maxChangeBytes bounds the encoded size of the Changes of one audit record. In memory they take
+// several times as much.
 const maxChangeBytes = 32 << 10
 
-// describeChanges returns what a change does to each policy, as far as there is room for it, and how
-// many are left out.
+// describeChanges returns the old and new definitions of the policies that c would change, up to a
+// total of maxChangeBytes. more is the number of changes that did not fit.
 func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int) {
 	size := 0
 	note := func(name string, after *policy.Policy) {
@@ -239,7 +260,7 @@ func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int)
 			change.Before = &before
 		}
 		if change.Before == nil && after == nil {
-			return // it will be refused
+			return // Deleting an unknown policy changes nothing, and the command will be refused.
 		}
 		size += len(appendChange(nil, &change))
 		if size > maxChangeBytes || more > 0 {

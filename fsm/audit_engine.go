@@ -11,43 +11,63 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// auditEngine keeps the audit log. Its records form two rings: one for callers who had the right to
-// make their request, and one for callers who were denied. A new record drops the oldest records of
-// its ring that exceed the ring's bounds. A ring that once had a record always has one.
+// auditEngine keeps the audit log. Its records form two rings: one for requests of authorized
+// callers, and one for requests that were denied. When a new record makes its ring exceed the bound
+// on the number or size of records, the ring's oldest records are dropped. The newest record of a
+// ring is never dropped.
 type auditEngine struct {
-	m *Machine // nil in a View
+	// m is the machine that owns the engine. It is nil in a View.
+	m *Machine
 
-	records *cow.Table[AuditRecord] // by number
+	// records holds the records of both rings, by record number.
+	records *cow.Table[AuditRecord]
 
-	// Derived from the records.
-	last  uint64 // the number of the newest record
+	// The following fields are derived from the records, and are not in snapshots.
+	// last is the number of the newest record.
+	last uint64
+	// rings holds the ring for authorized requests at index 0, and the ring for denied requests at
+	// index 1.
 	rings [2]auditRing
 }
 
 func newAuditEngine(m *Machine) auditEngine { return auditEngine{m: m} }
 
-// An AuditRecord is what the cluster keeps of a change that a person asked for. Records
-// never change.
+// An AuditRecord is one entry of the audit log. It describes an action that an operator requested.
+// Records are immutable.
 type AuditRecord struct {
-	Number uint64       // 1, 2, 3 ... over all records of the cluster
-	Index  uint64       // of the log entry
-	At     clock.Millis // on the cluster clock, which a recovery may have set back since
+	// Number is the record's sequence number among all records of the cluster, starting at 1.
+	Number uint64
+	// Index is the index of the log entry that wrote the record.
+	Index uint64
+	// At is when the record was written, on the cluster clock. A recovery may have set that clock
+	// back since.
+	At clock.Millis
 	AuditNote
-	Changes        []PolicyChange // of policies
-	OmittedChanges int            // changes that are left out, as there are too many
+	// Changes lists the affected policies if the action was a policy change.
+	Changes []PolicyChange
+	// OmittedChanges is the number of policy changes that did not fit into Changes.
+	OmittedChanges int
 
-	ringSeq uint64 // in its ring, from 1 on
-	refusal uint8  // see refusals
-	size    int    // bytes in a snapshot; made from the rest
+	// ringSeq is the record's sequence number within its ring, starting at 1.
+	ringSeq uint64
+	// refusal is the index in refusals of the error with which the state machine refused the
+	// command, or 0.
+	refusal uint8
+	// size is the size of the record in a snapshot, in bytes. It is computed from the other fields.
+	size int
 }
 
 type auditRing struct {
-	numbers []uint64 // of its records, in their order
-	bytes   int
-	total   uint64 // records that it ever had
+	// numbers lists the numbers of the records in the ring, oldest first.
+	numbers []uint64
+	// bytes is the total encoded size of those records.
+	bytes int
+	// total counts all records that were ever added to the ring, including dropped ones.
+	total uint64
 }
 
-// deniedRingDivisor is how much smaller the ring of those who were denied is.
+// deniedRingDivisor is the factor by which the bounds of the ring for denied requests are smaller
+// than those of the ring for authorized requests.
 const deniedRingDivisor = 10
 
 var auditTable = tableSpec[AuditRecord]{
@@ -108,8 +128,9 @@ func (e *auditEngine) ringOf(a *AuditRecord) *auditRing {
 	return &e.rings[0]
 }
 
-// alreadyEnded reports whether a record ends one that has an end already: a leader that lost
-// leadership and the next one may both say how a change ended.
+// alreadyEnded reports whether a gives the final outcome of an action for which the log already has
+// one. This happens when a leader that loses its leadership and the next leader both record how the
+// action ended.
 func (e *auditEngine) alreadyEnded(a *AuditRecord) (found bool) {
 	if a.Ends != 0 {
 		e.listRecords(a.Ends, func(b *AuditRecord) bool {
@@ -120,8 +141,8 @@ func (e *auditEngine) alreadyEnded(a *AuditRecord) (found bool) {
 	return found
 }
 
-// addRecord numbers a record, keeps it, and drops those for which there is no room any
-// more.
+// addRecord stores a record under the next number, which it returns. It then drops the oldest
+// records of the record's ring until the ring is within its bounds.
 func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 	ring := e.ringOf(a)
 	e.last++
@@ -144,7 +165,7 @@ func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 	return a.Number
 }
 
-// rebuildRings makes the rings from the records.
+// rebuildRings rebuilds both rings and the number of the newest record from the records table.
 func (e *auditEngine) rebuildRings() {
 	if e.records.Len() == 0 && e.last == 0 {
 		return
@@ -167,7 +188,8 @@ func (e *auditEngine) checkRecord(key string, a *AuditRecord) error {
 	return nil
 }
 
-// checkRings checks that each ring has the newest of its records, without a gap.
+// checkRings checks that each ring holds its newest records without a gap, and that its counts
+// match the records table.
 func (e *auditEngine) checkRings() error {
 	var errs []error
 	kept := 0
@@ -191,15 +213,20 @@ func (e *auditEngine) checkRings() error {
 	return errors.Join(errs...)
 }
 
-// An AuditLogStats says which audit records there are.
+// AuditLogStats describes the extent of the audit log at the time of a call to Machine.Audits.
 type AuditLogStats struct {
-	Last                   uint64 // number of the newest one, 0 if there was none
-	Dropped, DroppedDenied uint64 // older records that made room for newer ones
-	Missed                 uint64 // those of them whose number is above the one that was asked for
+	// Last is the number of the newest record, or 0 if no record was ever written.
+	Last uint64
+	// Dropped and DroppedDenied count the old records that were evicted from the ring for
+	// authorized requests and from the ring for denied requests.
+	Dropped, DroppedDenied uint64
+	// Missed counts the evicted records that the call would have returned, because their numbers
+	// are above its argument after.
+	Missed uint64
 }
 
-// Audits calls f with the audit records whose number is above after, in their order, until
-// it returns false. The records are shared: do not change them.
+// Audits calls f for each audit record whose number is above after, in ascending order, until f
+// returns false. The records are shared with the state machine, so f must not modify them.
 func (m *Machine) Audits(after uint64, f func(*AuditRecord) bool) AuditLogStats {
 	return m.audit.listRecords(after, f)
 }
@@ -227,10 +254,11 @@ func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) Audit
 	return AuditLogStats{Last: e.last, Dropped: dropped(&e.rings[0]), DroppedDenied: dropped(&e.rings[1]), Missed: missed}
 }
 
-// Size returns the bytes that a record takes in a snapshot.
+// Size returns the size of the record in a snapshot, in bytes.
 func (a *AuditRecord) Size() int { return a.size }
 
-// OutcomeReason returns the reason of an outcome, "" if it has none.
+// OutcomeReason returns why the action was refused or has an unknown outcome. It returns "" if the
+// record gives no reason.
 func (a *AuditRecord) OutcomeReason() string {
 	if err := refusals[a.refusal]; err != nil {
 		return err.Error()

@@ -8,30 +8,42 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// concurrencyEngine enforces concurrency limits. Three protocols draw on the one limit of a policy,
-// which its guard holds (concurrency_guard.go):
+// concurrencyEngine enforces concurrency limits. Each policy has one limit, which is stored in its
+// guard (concurrency_guard.go). Clients use the limit through three protocols, which all count
+// against it:
 //
 //   - A slot is the right to have one request in flight (concurrency_slot*.go).
 //   - A ticket waits in a queue for the permits of a semaphore, and then holds them under a fencing
 //     token (concurrency_ticket*.go).
-//   - A share is a part of the limit that an edge manages by itself (concurrency_share*.go). Package
-//     concurrency/share has the rules.
+//   - A share is a part of the limit that an edge manages by itself (concurrency_share*.go).
+//     Package concurrency/share has the rules.
 type concurrencyEngine struct {
-	m *Machine // nil in a View
+	// m is the machine that owns the engine. It is nil in a View.
+	m *Machine
 
-	slots        *cow.Table[heldSlot]    // by fencing token
-	tickets      *cow.Table[ticket]      // by TicketID
-	tombstones   *cow.Table[tombstone]   // by TicketID
-	sharedLimits *cow.Table[sharedLimit] // by the id of the guard and key
+	// slots holds the slots of all policies, by fencing token.
+	slots *cow.Table[heldSlot]
+	// tickets holds the tickets of all policies, waiting or served, by TicketID.
+	tickets *cow.Table[ticket]
+	// tombstones holds the recently released tickets, by TicketID.
+	tombstones *cow.Table[tombstone]
+	// sharedLimits holds the limits of which edges have shares, by guard id and key.
+	sharedLimits *cow.Table[sharedLimit]
 
-	// Derived from the tables.
-	slotExpiries   slotExpiryQueue                            // the slots, in the order in which they expire
-	queues         ticketQueues                               // the tickets, in the order in which they are served
-	tombstoneOrder []TicketID                                 // the tombstones, oldest first
-	shareExpiries  deadline.Heap[clock.Millis, sharedLimitID] // the ceilings, in the order in which their shares may expire
+	// The following fields are derived from the tables, and are not in snapshots.
+	// slotExpiries orders the slots by expiry time.
+	slotExpiries slotExpiryQueue
+	// queues orders the waiting tickets of each key, and all tickets by expiry time.
+	queues ticketQueues
+	// tombstoneOrder lists the tombstones, oldest first.
+	tombstoneOrder []TicketID
+	// shareExpiries orders the shared limits by the earliest time at which one of their shares may
+	// expire.
+	shareExpiries deadline.Heap[clock.Millis, sharedLimitID]
 
-	// Scratch memory.
-	key       []byte // a key of slots or ceilings
+	// The following fields are scratch memory, which is reused to avoid allocations.
+	// key is a buffer for building keys of the slots and sharedLimits tables.
+	key       []byte
 	shareEnv  share.Env
 	estimates []int64
 }
@@ -48,8 +60,9 @@ func (*concurrencyEngine) preparePolicy(p *policyState) error {
 	return p.Guard.Validate()
 }
 
-// expireRecords ends the slots, tickets, shares and tombstones whose time has passed. The order of
-// the calls is part of the log format, because each of them may grant what it frees.
+// expireRecords removes the slots, tickets, shares and tombstones that have expired. Each of the
+// calls may grant the capacity that it frees to a waiter, so their order affects the replicated
+// state and must not change within a log format.
 func (e *concurrencyEngine) expireRecords() {
 	e.expireSlots()
 	e.expireTickets()

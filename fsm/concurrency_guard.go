@@ -7,21 +7,27 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A guard is the concurrency limit of a policy.
+// A guard holds the concurrency limit of a policy, and counts the records that use the limit.
 //
-// Invariant: inflight is the number of slots with its id, and so are tickets and ceilings. Nothing
-// is given out while slots, permits and shares together are at or above the limit. They may be
-// above it, since the limit can fall.
+// Invariant: inflight, tickets and sharedLimits equal the numbers of slot, ticket and sharedLimit
+// records that have the guard's id. Nothing is granted while slots, permits and shares together are
+// at or above the limit. Their sum can exceed the limit after the limit has been lowered.
 type guard struct {
-	id           uint32 // of its slots
-	inflight     int64
-	tickets      int64 // that hold its permits, or wait for some
-	sharedLimits int64 // keys of which edges have shares
-	reclaimed    int64 // shares that ended because their edge was silent, a total
-	limiter      concurrency.Limiter
-	// retired: the policy was deleted or became one of another kind, and some slots have
-	// not ended yet. They still count if the policy is made again meanwhile. There is no
-	// limiter.
+	// id identifies the guard in its slots, tickets and shared limits.
+	id uint32
+	// inflight is the number of slots that are held.
+	inflight int64
+	// tickets is the number of tickets that hold permits or wait for them.
+	tickets int64
+	// sharedLimits is the number of keys for which edges have shares.
+	sharedLimits int64
+	// reclaimed counts the shares that have expired because their edge stopped reporting.
+	reclaimed int64
+	// limiter computes the current limit, which may adapt to the latency of requests.
+	limiter concurrency.Limiter
+	// retired is true if the policy was deleted or changed to another kind while slots, permits or
+	// shares were still held. They count against the limit again if the policy is recreated before
+	// they expire. A retired guard has no limiter.
 	retired bool
 }
 
@@ -31,8 +37,9 @@ func (g *guard) clone() *guard {
 	return &c
 }
 
-// applyPolicy follows a change of a policy. If the policy still limits concurrency, slots
-// stay held and the estimate moves into the new bounds. Otherwise the guard is retired.
+// applyPolicy updates the guard after its policy was added, changed or deleted. If the policy still
+// limits concurrency, slots stay held and the adaptive limit is clamped to the new bounds.
+// Otherwise the guard is retired.
 func (e *concurrencyEngine) applyPolicy(p *policyState) {
 	switch {
 	case p.deleted || p.Kind != policy.Guarded:
@@ -47,8 +54,8 @@ func (e *concurrencyEngine) applyPolicy(p *policyState) {
 	}
 }
 
-// retireGuard ends the concurrency limit of a policy. Slots, permits and shares cannot be
-// renewed any more, and end within SlotTTL and MaxTicketTTL. Nobody waits any more.
+// retireGuard ends the concurrency limit of a policy. Waiting tickets are dropped. Slots, permits
+// and shares can no longer be renewed, so the guard is removed when the last of them has expired.
 func (e *concurrencyEngine) retireGuard(p *policyState) {
 	switch {
 	case p.guard == nil:
@@ -60,7 +67,7 @@ func (e *concurrencyEngine) retireGuard(p *policyState) {
 	}
 }
 
-// records returns how many slots, tickets and ceilings a guard has.
+// records returns the number of slots, tickets and shared limits that belong to the guard.
 func (g *guard) records() int64 { return g.inflight + g.tickets + g.sharedLimits }
 
 func (g *guard) unused() bool { return g.records() == 0 }
@@ -70,7 +77,8 @@ func (e *concurrencyEngine) dropGuard(p *policyState) {
 	p.guard = nil
 }
 
-// resetGuard follows a recovery, which has dropped all slots, tickets and shares of a policy.
+// resetGuard resets the counts of a policy's guard after a recovery, which has dropped all slots,
+// tickets and shares.
 func (e *concurrencyEngine) resetGuard(p *policyState) {
 	if p.guard == nil {
 		return
@@ -81,7 +89,8 @@ func (e *concurrencyEngine) resetGuard(p *policyState) {
 	}
 }
 
-// releaseSlot ends a slot and tells its guard how long it was held.
+// releaseSlot removes a slot, and reports to the adaptive limiter how long the slot was held and
+// whether its request failed. It then offers the freed capacity to waiting tickets and to edges.
 func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool) {
 	p := e.m.policies.Edit([]byte(e.m.names[s.guard]))
 	g := p.guard
@@ -97,7 +106,7 @@ func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool)
 	}
 }
 
-// guardOf returns the guard that a slot is of, for writing.
+// guardOf returns the guard that a slot belongs to, for writing.
 func (e *concurrencyEngine) guardOf(s *heldSlot) *guard {
 	return e.m.policies.Edit([]byte(e.m.names[s.guard])).guard
 }

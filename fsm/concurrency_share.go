@@ -13,20 +13,27 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// A sharedLimit says which edges have shares of the concurrency limit of one key. It exists only
-// while some do. Slots and permits are counted by their own engines, which ask the ceiling
-// before they give any out, see freePermits.
+// A sharedLimit records which edges have shares of the concurrency limit of one key. It exists only
+// while at least one edge has a share. Slots and permits are counted elsewhere, but are granted
+// only if the sharedLimit has capacity left for them; see freePermits.
 type sharedLimit struct {
 	share.Pool
-	guard      uint32 // id
-	key        string
-	estimate   int64       // the aggregate of the edges' own estimates, 0 without any
-	fromParent regionShare // in a region, under a policy of the root
+	// guard is the id of the policy's guard.
+	guard uint32
+	key   string
+	// estimate aggregates the limits that the edges have estimated themselves. It is 0 if no edge
+	// has reported one.
+	estimate int64
+	// fromParent is the region's own share of the limit. It is set only in a region, under a policy
+	// of the root.
+	fromParent regionShare
 
-	expiryCheckAt clock.Millis // its place in shareExpiries, 0 for none; not part of the state
+	// expiryCheckAt is the time under which the record is queued in shareExpiries, or 0 if it is
+	// not queued. It is not replicated state.
+	expiryCheckAt clock.Millis
 }
 
-// sharedLimitTable keeps the shares that edges have of concurrency limits.
+// sharedLimitTable describes the table of the concurrency limits of which edges have shares.
 var sharedLimitTable = tableSpec[sharedLimit]{
 	name: "ceiling", record: recordSharedLimit, shards: edgeShards,
 	table:       func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
@@ -43,14 +50,15 @@ var sharedLimitTable = tableSpec[sharedLimit]{
 	},
 }
 
-// sharedLimitKey builds the key of a ceiling in the scratch buffer.
+// sharedLimitKey builds the table key of a sharedLimit in the scratch buffer e.key.
 func (e *concurrencyEngine) sharedLimitKey(guard uint32, key string) []byte {
 	e.key = append(binary.BigEndian.AppendUint32(e.key[:0], guard), key...)
 	return e.key
 }
 
-// editSharedLimit returns the ceiling of a key for writing, nil if no edge has a share of it. The
-// ceiling knows the present limit, slots and queue.
+// editSharedLimit returns the sharedLimit of a key for writing, or nil if no edge has a share of
+// it. It first updates the record with the current limit, the held slots and permits, and the
+// waiting tickets, which may change the shares of edges.
 func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedLimit {
 	if p.guard.sharedLimits == 0 {
 		return nil
@@ -65,7 +73,8 @@ func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedL
 		slots = 0
 	}
 	e.updateSharedLimit(c, func(t *share.Env) {
-		// NB: each call may give shares out. So what leaves less room comes first.
+		// NB: each of these calls may grant free capacity to edges. So the updates that reduce the
+		// free capacity must come before those that increase it.
 		c.SetSlots(t, max(c.Slots, slots))
 		c.SetLimit(t, limit)
 		c.SetSlots(t, slots)
@@ -74,16 +83,21 @@ func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedL
 	return c
 }
 
-// concurrencyLimit returns how many requests of a key may be in flight now. c is its ceiling, or nil.
+// concurrencyLimit returns how many requests for a key may be in flight now. c is the key's
+// sharedLimit, or nil if it has none.
 func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
 	g, others := p.guard, p.guard.sharedLimits
 	if c != nil && c.key == "" {
 		others--
 	}
 	switch {
-	case g.retired, p.isOnHold(nil, now) && !p.hasLedgers: // with windows the charge denies it
+	case g.retired, p.isOnHold(nil, now) && !p.hasLedgers:
+		// A policy with a ledger enforces a recovery hold when it charges the rate limit, so its
+		// concurrency limit stays in force.
 		return 0
-	case !p.Guard.PerKey && others > 0: // it had a limit for each key, and shares of those have not ended
+	case !p.Guard.PerKey && others > 0:
+		// The policy used to have a limit for each key, and shares of those limits have not expired
+		// yet.
 		return 0
 	case p.inherited && c == nil:
 		return 0
@@ -95,9 +109,9 @@ func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
 	return g.limiter.Limit()
 }
 
-// updateSharedLimit lets change call the methods of a ceiling, and adds the shares that it changed to the
-// outcome. Generations are fencing tokens, too: they come from the same counter as those of
-// permits.
+// updateSharedLimit calls change, which may call the share.Pool methods of c, and adds each share
+// that changed to the entry's outcome as a push. The generations of shares also serve as fencing
+// tokens, so they come from the same counter as the tokens of permits.
 func (e *concurrencyEngine) updateSharedLimit(c *sharedLimit, change func(*share.Env)) {
 	t, before := &e.shareEnv, share.Generation(max(e.m.token, uint64(e.m.now)*1000))
 	t.Now, t.Newest, t.Pushes = e.m.now, before, t.Pushes[:0]
@@ -113,13 +127,15 @@ func (e *concurrencyEngine) updateSharedLimit(c *sharedLimit, change func(*share
 	}
 }
 
-// A SharePush is a share that has changed. Its edge should hear of it soon.
+// A SharePush is a changed share that the server should send to its edge without waiting for the
+// edge's next report.
 type SharePush struct {
 	Edge, Policy, Key string
 	share.Share
 }
 
-// recordRefusal counts that n slots or permits were refused, and has edges make room for more.
+// recordRefusal counts a refused request for n slots or permits. If edges have shares of the limit,
+// it also records the unmet demand there, so that their shares are lowered to free capacity.
 func (e *concurrencyEngine) recordRefusal(p *policyState, key string, n int64) {
 	p.Counters.refused++
 	if c := e.editSharedLimit(p, key); c != nil {
@@ -127,8 +143,9 @@ func (e *concurrencyEngine) recordRefusal(p *policyState, key string, n int64) {
 	}
 }
 
-// applyMemberChange follows a change of the edges of a ceiling, or of what they report. It drops
-// a ceiling without edges, so c must not be used afterwards.
+// applyMemberChange updates a sharedLimit after an edge has joined, left or reported, and then
+// serves waiting tickets. It deletes a sharedLimit that has no edges left, so the caller must not
+// use c afterwards.
 func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 	id, key := c.guard, c.key
 	switch {
@@ -138,7 +155,8 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 		if p.guard.retired && p.guard.unused() {
 			e.dropGuard(p)
 		}
-	case p.Guard.Aggregate != "" && c.Events == 0: // as seldom as the ceiling is divided anew
+	case p.Guard.Aggregate != "" && c.Events == 0:
+		// The estimates are aggregated only as often as the limit is redivided among the edges.
 		estimates := e.estimates[:0]
 		for _, x := range c.Members() {
 			if x.Estimate > 0 {
@@ -150,8 +168,8 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 	e.serveNext(id, key)
 }
 
-// expireRegionShares ends the shares that this region has from its parent. Their sizes stay in force,
-// but no share of an edge is renewed until the parent replies again.
+// expireRegionShares marks the shares that this region has from its parent as expired. Their sizes
+// still apply, but the share of an edge cannot be renewed until the parent replies again.
 func (e *concurrencyEngine) expireRegionShares() {
 	e.sharedLimits.EditAll(func(c *sharedLimit) { c.fromParent.ttl = 0 })
 }
@@ -219,5 +237,5 @@ func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 	return l.m.concurrency.sharedLimitKey(c.guard, c.key), c
 }
 
-// requestCount reads a number of requests in flight.
+// requestCount reads a number of concurrent requests, which is at most share.MaxShare.
 func (r *reader) requestCount() int64 { return int64(r.count(share.MaxShare)) }

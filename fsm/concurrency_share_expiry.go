@@ -7,13 +7,13 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A sharedLimitID names a ceiling.
+// A sharedLimitID identifies a sharedLimit by the id of its guard and its key.
 type sharedLimitID struct {
 	guard uint32
 	key   string
 }
 
-// scheduleShareExpiry makes expireShares look at a ceiling at an instant, or before.
+// scheduleShareExpiry ensures that expireShares examines c no later than the given time.
 func (e *concurrencyEngine) scheduleShareExpiry(c *sharedLimit, at clock.Millis) {
 	if c.expiryCheckAt == 0 || at < c.expiryCheckAt {
 		c.expiryCheckAt = at
@@ -21,8 +21,9 @@ func (e *concurrencyEngine) scheduleShareExpiry(c *sharedLimit, at clock.Millis)
 	}
 }
 
-// expireShares takes back the shares of edges that did not report in time. It runs before the
-// commands of an entry. The order depends on the ceilings alone.
+// expireShares reclaims the shares of edges that did not report in time. It runs before the
+// commands of an entry. It processes the limits in the order of guard id and key, because the order
+// of the heap may differ between replicas.
 func (e *concurrencyEngine) expireShares() {
 	var due []sharedLimitID
 	for e.shareExpiries.Due(e.m.now) {
@@ -52,7 +53,7 @@ func (e *concurrencyEngine) expireShares() {
 	}
 }
 
-// rebuildShareExpiry rebuilds shareExpiries from the existing ceilings.
+// rebuildShareExpiry rebuilds the heap shareExpiries from the sharedLimits table.
 func (e *concurrencyEngine) rebuildShareExpiry() {
 	e.shareExpiries.Clear()
 	if e.sharedLimits.Len() == 0 {

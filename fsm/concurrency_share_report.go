@@ -13,22 +13,27 @@ import (
 )
 
 const (
-	// MaxConcurrencyReports bounds the uses of one exchange.
+	// MaxConcurrencyReports bounds the number of concurrency reports in one exchange.
 	MaxConcurrencyReports = 1024
-	// maxShareHolders bounds the edges that have a share of one ceiling. Each takes 128 bytes and its name.
+	// maxShareHolders bounds the number of edges that have a share of one limit. Each edge takes
+	// 128 bytes plus its name.
 	maxShareHolders = 20_000
 )
 
-// A ConcurrencyReport is what an edge reports about the concurrency limit of one key. The fields mean the
-// same as in Use of tkcoord.v1. Seq, Name and Lends are those of the exchange, and are ignored here.
+// A ConcurrencyReport is an edge's report on its use of the concurrency limit of one key. The
+// fields have the same meaning as in the message ConcurrencyReport of tkcoord.v1. The fields Seq,
+// Name and IsRegion are ignored, and are filled in from the enclosing exchange.
 type ConcurrencyReport struct {
 	Policy, Key string
 	share.Report
-	RTT     clock.Millis // of the requests since the last report, 0 for none
-	Dropped bool         // one of them failed
+	// RTT is the latency in ms of the requests that the edge has completed since its last report,
+	// or 0 if there were none.
+	RTT clock.Millis
+	// Dropped is true if one of those requests failed.
+	Dropped bool
 }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (u *ConcurrencyReport) Validate() error {
 	for _, f := range [...]struct {
 		name string
@@ -41,15 +46,18 @@ func (u *ConcurrencyReport) Validate() error {
 	return validateRequest(u.Policy, u.Key, "cost", 1)
 }
 
-// A ShareResponse is the answer to one Use. If Err is not nil, the other fields are zero and
-// nothing changed. After Leave, and for a first report that was overtaken, only Holder is set.
+// A ShareResponse is the response to one ConcurrencyReport. If Err is not nil, the other fields are
+// zero and the report had no effect. Only Holder is set if the report had Leave set, or if it came
+// from an edge without a share and a newer exchange of that edge was applied first.
 type ShareResponse struct {
 	Err error
 	share.Share
-	Config concurrency.Config // of the policy, for as many edges as there are
+	// Config is the policy's concurrency configuration, adjusted for the current number of edges.
+	Config concurrency.Config
 }
 
-// exchangeWithReportsCommand is an Exchange with Uses. They follow its asks.
+// exchangeWithReportsCommand is an Exchange that carries concurrency reports. The reports are
+// encoded and executed after the lease requests.
 var exchangeWithReportsCommand = commandSpec{
 	kind: KindConcurrencyReports,
 	read: func(r *reader) Command { return r.exchangeWithReports() },
@@ -57,7 +65,7 @@ var exchangeWithReportsCommand = commandSpec{
 	run: func(m *Machine, r *reader, res *Result) error {
 		head := *r
 		x := head.exchangeHead()
-		_ = m.ledgers.runExchange(r, res) // its error is that of r
+		_ = m.ledgers.runExchange(r, res) // The only possible error is r.err, which is checked below.
 		uses := r.concurrencyReports()
 		if r.err != nil || res.Err != nil {
 			return r.err
@@ -74,7 +82,7 @@ var exchangeWithReportsCommand = commandSpec{
 	},
 }
 
-// applyReport records one use of a holder.
+// applyReport applies one concurrency report of the holder h, and returns the holder's new share.
 func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport) ShareResponse {
 	p, err := e.m.policyFor([]byte(u.Policy), policy.Acquire)
 	if err == nil {
@@ -88,7 +96,9 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	fresh := true
 	if c != nil && c.Member(h) != nil {
 		fresh = u.Seq > c.Member(h).Seq
-	} else if s, _ := e.m.sessions.lookUp(u.Name); u.Leave || u.Seq < s.seq { // the edge may have left since
+	} else if s, _ := e.m.sessions.lookUp(u.Name); u.Leave || u.Seq < s.seq {
+		// A delayed report must not create a share, because the edge may have left in a newer
+		// exchange.
 		return none
 	} else {
 		c, err = e.prepareForNewHolder(p, u.Key, c)
@@ -113,7 +123,8 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 		return none
 	}
 	c = e.editSharedLimit(p, u.Key)
-	others := slices.DeleteFunc(e.m.outcome.Pushes[pushes:], func(s SharePush) bool { return s.Holder == h }) // the answer says it
+	// The reporting edge needs no push, because the response carries its share.
+	others := slices.DeleteFunc(e.m.outcome.Pushes[pushes:], func(s SharePush) bool { return s.Holder == h })
 	e.m.outcome.Pushes = e.m.outcome.Pushes[:pushes+len(others)]
 	a := ShareResponse{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: config}
 	if p.inherited {
@@ -122,8 +133,9 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	return a
 }
 
-// prepareForNewHolder returns the ceiling of a key if one more edge can have a share of it. c is
-// that ceiling, or nil if it must be made.
+// prepareForNewHolder checks that one more edge can get a share of a key's limit, and returns the
+// key's sharedLimit. c is the existing record, or nil if one must be created. Errors wrap
+// ErrExhausted.
 func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *sharedLimit) (*sharedLimit, error) {
 	switch {
 	case c != nil && len(c.Members()) >= maxShareHolders:

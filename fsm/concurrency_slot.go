@@ -10,23 +10,30 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// SlotTTL is how long a slot is held after its Admit, and after each Heartbeat
-// that names it, on the cluster clock.
+// SlotTTL is for how many ms, on the cluster clock, a slot is held after the Admit that took it,
+// and after each Heartbeat that renews it.
 const SlotTTL clock.Millis = 2000
 
-// maxSlots bounds the slots of all policies. One takes about 150 bytes.
+// maxSlots bounds the total number of slots of all policies. A slot takes about 150 bytes.
 const maxSlots = 1_000_000
 
-// A heldSlot is the right of one client to have a request in flight. Its key is the fence.
+// A heldSlot is the right of one client to have one request in flight. It is stored under its
+// fencing token.
 type heldSlot struct {
-	nonce           [16]byte     // random part of the lease id
-	guard           uint32       // id
-	inflightAtStart int64        // requests in flight when it was taken, itself included
-	start           clock.Millis // when it was taken
-	expiresAt       clock.Millis // when it is reclaimed
+	// nonce is the random part of the lease id, which keeps other clients from guessing the id.
+	nonce [16]byte
+	// guard is the id of the policy's guard.
+	guard uint32
+	// inflightAtStart is how many requests were in flight when the slot was taken, including its
+	// own.
+	inflightAtStart int64
+	// start is when the slot was taken, on the cluster clock.
+	start clock.Millis
+	// expiresAt is when the slot is reclaimed unless it is renewed, on the cluster clock.
+	expiresAt clock.Millis
 }
 
-// slotTable counts requests in flight.
+// slotTable describes the table of held slots.
 var slotTable = tableSpec[heldSlot]{
 	name: "slot", record: recordSlot, shards: edgeShards,
 	table:  func(s *state) **cow.Table[heldSlot] { return &s.concurrency.slots },
@@ -50,15 +57,16 @@ var slotTable = tableSpec[heldSlot]{
 	},
 }
 
-// A fencing token is made from the index of the slot's log entry and the
-// position of its command in it. So each is larger than all before.
+// The fencing token of a slot consists of the index of the log entry that created the slot,
+// followed by the position of the command in that entry. So each token is larger than all earlier
+// ones.
 const (
-	positionBits = 12 // MaxBatchCmds positions
+	positionBits = 12 // enough for MaxBatchCmds positions
 	maxIndex     = 1<<(64-positionBits) - 1
 )
 
-// A lease id is the fencing token and the nonce in hexadecimal digits, with a
-// hyphen between them.
+// leaseID returns the id by which a client names a slot: the fencing token and the nonce in
+// hexadecimal, separated by a hyphen.
 func leaseID(fence uint64, nonce [16]byte) string {
 	b := make([]byte, 0, 16+1+2*len(nonce))
 	b = strconv.AppendUint(b, fence, 16)
@@ -66,7 +74,7 @@ func leaseID(fence uint64, nonce [16]byte) string {
 	return string(hex.AppendEncode(b, nonce[:]))
 }
 
-// slotKey builds the key of a slot in the scratch buffer.
+// slotKey builds the table key of a slot in the scratch buffer e.key.
 func (e *concurrencyEngine) slotKey(fence uint64) []byte {
 	e.key = binary.BigEndian.AppendUint64(e.key[:0], fence)
 	return e.key
@@ -95,7 +103,8 @@ func parseLeaseID(id []byte) (fence uint64, nonce [16]byte, ok bool) {
 	return fence, nonce, true
 }
 
-// findSlot returns the slot that a lease id names, for writing, or nil.
+// findSlot returns the slot with the given lease id for writing, and its fencing token. The slot is
+// nil if the id is malformed or names no held slot.
 func (e *concurrencyEngine) findSlot(id []byte) (fence uint64, s *heldSlot) {
 	fence, nonce, ok := parseLeaseID(id)
 	if !ok {
@@ -108,7 +117,7 @@ func (e *concurrencyEngine) findSlot(id []byte) (fence uint64, s *heldSlot) {
 	return fence, s
 }
 
-// unhex returns the value of a lower-case digit, 255 of any other byte.
+// unhex returns the value of a lower-case hexadecimal digit, and 255 for any other byte.
 func unhex(c byte) byte {
 	switch {
 	case '0' <= c && c <= '9':
@@ -126,7 +135,7 @@ func (e *concurrencyEngine) checkSlotCapacity() error {
 	return nil
 }
 
-// addSlot adds a slot for the present command and returns its fencing token.
+// addSlot stores a slot that the current command has taken, and returns its fencing token.
 func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 	fence := e.m.index<<positionBits | uint64(e.m.position)
 	e.slots.Put(e.slotKey(fence), s)

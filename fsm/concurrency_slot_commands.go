@@ -10,34 +10,38 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Admit takes a slot of a Guarded policy and, if the policy also has a
-// strategy, one unit of its Key. If either is denied, it takes neither.
+// Admit is the command that takes a slot of a Guarded policy. If the policy also has a rate
+// strategy, Admit charges a cost of 1 to Key as well. If either limit denies the request, nothing
+// is taken from the other.
 type Admit struct {
 	Policy, Key string
-	Nonce       [16]byte // random, becomes part of the lease id
+	// Nonce is a random value that becomes part of the lease id.
+	Nonce [16]byte
 }
 
-// Release gives a slot back. It is never refused: if the lease id is unknown,
-// or its slot has ended, nothing changes.
+// Release is the command that frees a slot. It never fails: if the lease id is unknown or the slot
+// has expired, it has no effect.
 type Release struct {
 	LeaseID string
-	Dropped bool // the request failed, which lowers the limit
+	// Dropped is true if the request failed, which lowers an adaptive limit.
+	Dropped bool
 }
 
-// Heartbeat renews slots for SlotTTL from now.
-type Heartbeat struct{ LeaseIDs []string } // at most MaxLeaseIDs
+// Heartbeat is the command that renews up to MaxLeaseIDs slots, so that they expire SlotTTL from
+// now.
+type Heartbeat struct{ LeaseIDs []string }
 
 func (*Admit) kind() Kind     { return KindAdmit }
 func (*Release) kind() Kind   { return KindRelease }
 func (*Heartbeat) kind() Kind { return KindHeartbeat }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (c *Admit) Validate() error { return validateRequest(c.Policy, c.Key, "cost", 1) }
 
-// Validate reports a lease id that is too long.
+// Validate returns an error if the lease id is too long.
 func (c *Release) Validate() error { return checkLeaseID("lease_id", c.LeaseID) }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (c *Heartbeat) Validate() error {
 	if len(c.LeaseIDs) > MaxLeaseIDs {
 		return fieldError("lease_ids", fmt.Sprintf("%d of them", len(c.LeaseIDs)), "at most %d", MaxLeaseIDs)
@@ -68,7 +72,7 @@ var admitCommand = func() commandSpec {
 	return c
 }()
 
-// A releaseView is a Release whose id lies in the entry.
+// A releaseView is a decoded Release whose id points into the log entry, which avoids a copy.
 type releaseView struct {
 	id      []byte
 	dropped bool
@@ -78,7 +82,8 @@ var releaseCommand = newCommandSpec(KindRelease,
 	func(r *reader) releaseView { return releaseView{r.leaseID(), r.bool()} },
 	func(v releaseView) Command { return &Release{LeaseID: string(v.id), Dropped: v.dropped} },
 	func(m *Machine, v releaseView) Result {
-		if fence, s := m.concurrency.findSlot(v.id); s != nil { // an id that names none changes nothing
+		if fence, s := m.concurrency.findSlot(v.id); s != nil {
+			// Releasing an unknown or expired slot has no effect.
 			m.concurrency.releaseSlot(fence, s, v.dropped)
 		}
 		return Result{}
@@ -101,27 +106,38 @@ var heartbeatCommand = commandSpec{
 	run: func(m *Machine, r *reader, res *Result) error { return m.concurrency.runHeartbeat(r, res) },
 }
 
-// An Admission is the answer to an Admit. If the request was denied, it has
-// only the decision and Axis.
+// An Admission is the result of an Admit. If the request was denied, only Decision and Axis are
+// set.
 type Admission struct {
 	strategy.Decision
-	LeaseID   string // names the slot, for Heartbeat and Release; "" without one
-	Fence     uint64 // larger than that of every slot before; 0 without one
+	// LeaseID identifies the slot in Heartbeat and Release commands. It is "" if no slot was taken.
+	LeaseID string
+	// Fence is the slot's fencing token, which is larger than that of every earlier slot. It is 0
+	// if no slot was taken.
+	Fence uint64
+	// ExpiresAt is when the slot expires unless it is renewed, on the cluster clock.
 	ExpiresAt clock.Millis
-	Axis      string // AxisConcurrency or AxisRate for a denial, or ""
+	// Axis names the limit that denied the request, AxisConcurrency or AxisRate. It is "" if the
+	// request was allowed.
+	Axis string
 }
 
-// The axes of an Admission.
+// These are the values of Admission.Axis. They say whether the concurrency limit or the rate limit
+// denied a request.
 const (
 	AxisConcurrency = "concurrency"
 	AxisRate        = "rate"
 )
 
-// A HeartbeatResult is the answer to a Heartbeat. Each id that was sent is in one of the
-// two lists, in the same order.
+// A HeartbeatResult is the result of a Heartbeat. Each lease id of the command appears in one of
+// the two lists, which keep the order of the command.
 type HeartbeatResult struct {
-	Live         []string // these slots are held until NextDeadline
-	Reclaimed    []string // these slots have ended, or never existed
+	// Live lists the slots that were renewed. They are held until NextDeadline, on the cluster
+	// clock.
+	Live []string
+	// Reclaimed lists the slots that were not renewed: they have expired, never existed, or their
+	// policy no longer limits concurrency.
+	Reclaimed    []string
 	NextDeadline clock.Millis
 }
 
@@ -147,7 +163,7 @@ var admissionReply = replyCodec{
 	},
 }
 
-// An admitView is an Admit whose strings lie in the entry.
+// An admitView is a decoded Admit whose strings point into the log entry, which avoids copies.
 type admitView struct {
 	policy, key []byte
 	nonce       [16]byte
@@ -157,7 +173,8 @@ func (r *reader) admit() admitView {
 	return admitView{policy: r.bytes(policy.MaxNameLen), key: r.key(), nonce: r.nonce()}
 }
 
-// admit takes a slot and, with a strategy, one unit of the key's rate, or neither.
+// admit executes an Admit command. It takes a slot and, if the policy has a rate strategy, charges
+// a cost of 1 to the key. It does both or neither.
 func (e *concurrencyEngine) admit(c admitView) Result {
 	p, err := e.m.localPolicy(c.policy, policy.Admit)
 	if err != nil {
@@ -171,7 +188,9 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 	a := &Admission{Decision: strategy.Decision{
 		Allowed: true, Limit: limit, Remaining: max(0, e.freePermits(p, "")-1), ResetAt: int64(e.m.now),
 	}}
-	if p.isOnHold(nil, e.m.now) && !p.hasLedgers { // with windows the charge denies it
+	if p.isOnHold(nil, e.m.now) && !p.hasLedgers {
+		// A recovery hold denies the request here, unless the policy has a ledger, which enforces
+		// the hold in the charge below.
 		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.notBefore-e.m.now), AxisConcurrency
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Admission: a}}
@@ -203,8 +222,8 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 	return Result{ResultDetails: ResultDetails{Admission: a}}
 }
 
-// combine is the decision of two axes of one request (the ThrottleKit contract,
-// combination algebra).
+// combine merges the concurrency decision and the rate decision for one request, taking the more
+// restrictive value of each field. This is the "combination algebra" of the ThrottleKit contract.
 func combine(a, b strategy.Decision) strategy.Decision {
 	return strategy.Decision{
 		Allowed:    a.Allowed && b.Allowed,
@@ -215,7 +234,8 @@ func combine(a, b strategy.Decision) strategy.Decision {
 	}
 }
 
-// runHeartbeat renews slots for SlotTTL from now, unless their policy is gone.
+// runHeartbeat executes a Heartbeat command. It renews each named slot for SlotTTL from now, unless
+// the slot's guard is retired.
 func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 	n := int(r.count(MaxLeaseIDs))
 	var beat HeartbeatResult

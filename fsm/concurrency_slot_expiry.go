@@ -12,10 +12,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// expireSlots ends the slots that were not renewed, as dropped requests. It runs
-// before the commands of an entry, so that none of them can renew a slot that
-// has ended. The order depends on the slots alone, so that the estimates are
-// the same on all replicas.
+// expireSlots releases the slots that were not renewed in time, and counts their requests as
+// failed. It runs before the commands of an entry, so that no command can renew an expired slot. It
+// releases slots in the order of expiry time and fencing token, so that the adaptive limiters of
+// all replicas see the same sequence of samples.
 func (e *concurrencyEngine) expireSlots() {
 	for _, entry := range e.slotExpiries.popDue(e.m.now) {
 		if s := e.slots.Edit(e.slotKey(entry.fence)); s != nil && s.expiresAt == entry.at {
@@ -28,26 +28,27 @@ func (e *concurrencyEngine) expireSlots() {
 	}
 }
 
-// An slotExpiry says when a slot ends. It is stale once the slot is gone or was
-// renewed.
+// A slotExpiry is a queue entry that says when the slot with a fencing token expires. The entry
+// becomes stale when the slot is released or renewed.
 type slotExpiry struct {
 	at    clock.Millis
 	fence uint64
 }
 
-// slotExpiryQueue are a queue of slots in the order in which they end. That is the
-// order in which they were taken and renewed, since SlotTTL is the same for
-// all.
+// A slotExpiryQueue orders slots by expiry time. All slots have the same TTL, so appending an entry
+// whenever a slot is taken or renewed keeps the queue sorted.
 //
-// Invariant: each slot has one ending that is not stale; at never descends.
+// Invariant: each slot has exactly one entry that is not stale, and the times in list never
+// decrease.
 type slotExpiryQueue struct {
 	list []slotExpiry
-	next int // list[:next] is done with
+	// next is the index of the first entry of list that has not been popped.
+	next int
 }
 
-// push appends an ending. To make room it drops endings that have passed and,
-// if these are few, stale ones. So the queue is at most a few times as long as
-// the number of slots, however often they are renewed.
+// push appends an entry. Before it grows the slice, it drops the popped entries and, if the
+// remaining entries far outnumber the slots, the stale ones. So the queue's length stays within a
+// small multiple of the number of slots, however often they are renewed.
 func (q *slotExpiryQueue) push(e slotExpiry, slots *cow.Table[heldSlot]) {
 	if n := len(q.list); n == cap(q.list) && n > 0 {
 		keep := q.list[q.next:]
@@ -68,7 +69,8 @@ func (e slotExpiry) isStale(slots *cow.Table[heldSlot]) bool {
 	return s == nil || s.expiresAt != e.at
 }
 
-// popDue takes the endings up to now, in the order of instants and fences.
+// popDue removes and returns the entries whose time is at or before now, sorted by time and fencing
+// token. The result is valid until the next call of push.
 func (q *slotExpiryQueue) popDue(now clock.Millis) []slotExpiry {
 	from := q.next
 	for q.next < len(q.list) && q.list[q.next].at <= now {
@@ -77,7 +79,8 @@ func (q *slotExpiryQueue) popDue(now clock.Millis) []slotExpiry {
 	due := q.list[from:q.next]
 	slices.SortFunc(due, slotExpiry.compare)
 	if q.next == len(q.list) {
-		q.list, q.next = q.list[:0], 0 // nothing is pushed before due is read
+		// Reusing the array is safe, because the caller reads due before the next push.
+		q.list, q.next = q.list[:0], 0
 	}
 	return due
 }
@@ -86,7 +89,7 @@ func (e slotExpiry) compare(f slotExpiry) int {
 	return cmp.Or(cmp.Compare(e.at, f.at), cmp.Compare(e.fence, f.fence))
 }
 
-// rebuildSlotExpiry makes the queue of the slots that there are.
+// rebuildSlotExpiry rebuilds the expiry queue from the slots table.
 func (e *concurrencyEngine) rebuildSlotExpiry() {
 	q := &e.slotExpiries
 	if e.slots.Len() == 0 && len(q.list) == 0 {
@@ -99,7 +102,7 @@ func (e *concurrencyEngine) rebuildSlotExpiry() {
 	slices.SortFunc(q.list, slotExpiry.compare)
 }
 
-// checkSlotExpiry checks the queue.
+// checkSlotExpiry checks that the expiry queue is sorted and has an entry for every slot.
 func (e *concurrencyEngine) checkSlotExpiry() error {
 	var errs []error
 	q := &e.slotExpiries
@@ -118,7 +121,8 @@ func (e *concurrencyEngine) checkSlotExpiry() error {
 	return errors.Join(errs...)
 }
 
-// forgetSlots plants mutant.SlotForgotten in a machine that was just restored.
+// forgetSlots makes all slots expire with the next entry. It injects the deliberate bug
+// mutant.SlotForgotten into a machine that was just restored, for mutation tests.
 func (e *concurrencyEngine) forgetSlots() {
 	e.slots.EditAll(func(s *heldSlot) { s.expiresAt = 0 })
 	e.rebuildSlotExpiry()

@@ -9,35 +9,44 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A TicketID names a ticket. Its caller draws it at random, so that nobody else can give
-// the ticket up.
+// A TicketID identifies a ticket. The client chooses it at random, so that no other client can
+// guess it and release the ticket.
 type TicketID [16]byte
 
-// Bounds of a ticket.
+// These constants bound the lifetime and the number of tickets.
 const (
-	// MinTicketTTL and MaxTicketTTL bound for how long a ticket lasts after its last
-	// Acquire. A recovery seals permits for the longest one.
+	// MinTicketTTL and MaxTicketTTL bound for how many ms a ticket lasts after its last Acquire.
+	// After a recovery, no permits are granted for at least MaxTicketTTL, so that all lost tickets
+	// have expired.
 	MinTicketTTL clock.Millis = 1000
 	MaxTicketTTL clock.Millis = 30_000
-	// maxTickets bounds the tickets of all policies. One takes about 250 bytes and its key.
+	// maxTickets bounds the total number of tickets of all policies. A ticket takes about 250 bytes
+	// plus its key.
 	maxTickets = 100_000
 )
 
-// A ticket is the place of one caller in the queue for permits, and then those permits.
+// A ticket is one client's request for permits. It first holds the client's position in the queue,
+// and then the permits themselves.
 type ticket struct {
-	guard   uint32 // id
-	key     string
-	permits int64 // permits
-	// order is its order: it is served before tickets of the same key with a larger one. It is
-	// made as a slot's fence is, from the entry that made the ticket.
-	order     uint64
-	token     uint64       // fencing token; 0 while it waits
-	expiresAt clock.Millis // when it is dropped, unless it is renewed
-	holder    string       // who has it, for people
+	// guard is the id of the policy's guard.
+	guard uint32
+	key   string
+	// permits is how many permits the ticket holds or waits for.
+	permits int64
+	// order is the ticket's position in the queue: among the tickets of one key, a lower value is
+	// served first. Like the fencing token of a slot, it consists of the log index and the position
+	// of the command that created the ticket.
+	order uint64
+	// token is the fencing token of the permits. It is 0 while the ticket waits.
+	token uint64
+	// expiresAt is when the ticket is dropped unless it is renewed, on the cluster clock.
+	expiresAt clock.Millis
+	// holder is the client's name, which is only for display.
+	holder string
 }
 
-// ticketTable keeps who waits for permits of a Guarded policy, and who has some. They draw
-// on the ceiling of the policy together with its slots.
+// ticketTable describes the table of tickets, which hold or wait for permits of Guarded policies.
+// Permits count against the same limit as the policy's slots.
 var ticketTable = tableSpec[ticket]{
 	name: "ticket", record: recordTicket, shards: edgeShards,
 	table: func(s *state) **cow.Table[ticket] { return &s.concurrency.tickets },
@@ -78,22 +87,26 @@ func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
 	return nil
 }
 
-// nextToken returns a fencing token. Each is larger than all before. It is the cluster clock in
-// microseconds, as far as that grows, so that tokens go on growing when somebody founds a
-// cluster anew. The clock has ms, so there are a thousand for each.
+// nextToken returns a new fencing token, which is larger than all earlier ones. A token is at least
+// the cluster clock in microseconds, so that tokens keep growing even if the cluster is
+// bootstrapped again from nothing. The clock counts milliseconds, which leaves 1000 tokens for each
+// tick before tokens run ahead of it.
 func (e *concurrencyEngine) nextToken() uint64 {
 	e.m.token = max(e.m.token+1, uint64(e.m.now)*1000)
 	return e.m.token
 }
 
-// recoveryTokenGap is by how much a recovery raises the tokens: the lost cluster gave out fewer after
-// the state that is left. It is also twelve days of the clock, in case that was wrong.
+// recoveryTokenGap is how much a recovery adds to the fencing token counter. It exceeds the number
+// of tokens that the lost cluster can have issued after the recovered state. It also equals about
+// twelve days of clock time in microseconds, which covers a clock that was wrong by that much.
 const recoveryTokenGap = 1 << 40
 
-// maxToken bounds tokens. Each is a whole number in an IEEE double until the year 2255.
+// maxToken bounds fencing tokens. Tokens that follow the clock stay exactly representable as IEEE
+// doubles until the year 2255.
 const maxToken = 1 << 60
 
-// removeTicket forgets a ticket. Call serveNext after it, for those who wait.
+// removeTicket deletes a ticket. The caller must then call serveNext, so that waiting tickets get
+// the freed permits.
 func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	p := e.m.policies.Edit([]byte(e.m.names[t.guard]))
 	e.queues.remove(id, t)
@@ -104,7 +117,9 @@ func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	}
 }
 
-// checkAgainst returns an error if a policy can never give so many permits of a key.
+// checkAgainst returns an error if the policy might never be able to grant the command: it asks for
+// more permits than the policy's minimum limit, or has a key although the policy has no limit per
+// key.
 func (c *Acquire) checkAgainst(p *policyState) error {
 	if c.N > int64(p.Guard.MinLimit) {
 		return fieldError("n", c.N, "at most %d, the minLimit of the policy", p.Guard.MinLimit)
@@ -112,7 +127,8 @@ func (c *Acquire) checkAgainst(p *policyState) error {
 	return p.checkConcurrencyKey(c.Key)
 }
 
-// checkConcurrencyKey returns an error if a policy has no concurrency limit for that key.
+// checkConcurrencyKey returns an error if key is not empty and the policy has a single concurrency
+// limit for all keys.
 func (p *policyState) checkConcurrencyKey(key string) error {
 	if key != "" && !p.Guard.PerKey {
 		return fieldError("key", abbreviate(key), "none: the policy has one limit for all keys, unless it says perKey: true")
@@ -120,7 +136,9 @@ func (p *policyState) checkConcurrencyKey(key string) error {
 	return nil
 }
 
-// acquire renews a ticket, or makes one that then waits for its turn.
+// acquire executes an Acquire command. It renews the ticket if it exists, and otherwise creates it
+// at the end of the queue. It then serves the queue, so a new ticket gets its permits at once if
+// they are free.
 func (e *concurrencyEngine) acquire(c Acquire) Result {
 	t := e.tickets.Edit(c.Ticket[:])
 	if c.Token != 0 {
@@ -132,7 +150,8 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	}
 	switch {
 	case err != nil:
-		if t != nil && t.token == 0 { // the policy has changed
+		if t != nil && t.token == 0 {
+			// The policy has changed, so that the waiting ticket can no longer be served.
 			e.endTicket(c.Ticket)
 		}
 		return Result{Err: err}
@@ -158,7 +177,8 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
 }
 
-// releaseTicket ends a ticket, and keeps a late Acquire from creating it, whether or not it exists.
+// releaseTicket executes a ReleaseTicket command. It removes the ticket if it exists. In any case
+// it leaves a tombstone, so that a delayed Acquire cannot create the ticket afterwards.
 func (e *concurrencyEngine) releaseTicket(c ReleaseTicket) Result {
 	e.addTombstone(c.Ticket)
 	e.endTicket(c.Ticket)

@@ -9,29 +9,35 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Acquire asks for permits of a Guarded policy: first come, first served. Its ticket keeps the
-// place in the queue, and later the permits, for TTL after each Acquire that names it. So a
-// caller repeats the command, as often as it likes, with the same fields.
+// Acquire is the command that requests permits of a Guarded policy. Requests are served first come,
+// first served. The ticket keeps its position in the queue, and later its permits, for TTL ms after
+// each Acquire that names it. A client therefore polls and renews by repeating the command with the
+// same fields.
 type Acquire struct {
 	Policy, Key string
 	Ticket      TicketID
-	N           int64 // permits, at least 1
-	// Token is 0 until there is an answer with a token, and then that token. The permits are
-	// renewed if they are still held under it.
-	Token  uint64
-	TTL    clock.Millis // in [MinTicketTTL, MaxTicketTTL]
-	Wait   bool         // enter the queue if there are not enough permits now
-	Holder string       // who asks, for people; at most MaxEdgeIDLen bytes
+	// N is the number of permits, at least 1.
+	N int64
+	// Token is 0 until the client has received a fencing token, and that token afterwards. A
+	// command with a token only renews the permits, and only if they are still held under that
+	// token.
+	Token uint64
+	// TTL is the lifetime of the ticket in ms, from MinTicketTTL to MaxTicketTTL.
+	TTL clock.Millis
+	// Wait is true if the ticket should join the queue when too few permits are free.
+	Wait bool
+	// Holder is the client's name, which is only for display. It has at most MaxEdgeIDLen bytes.
+	Holder string
 }
 
-// ReleaseTicket gives permits back, or the place in the queue. An Acquire of the same ticket that is applied
-// later gets nothing; see tombstone.
+// ReleaseTicket is the command that releases a ticket's permits, or its position in the queue. An
+// Acquire for the same ticket that is applied later gets nothing; see tombstone.
 type ReleaseTicket struct{ Ticket TicketID }
 
 func (Acquire) kind() Kind       { return KindAcquire }
 func (ReleaseTicket) kind() Kind { return KindReleaseTicket }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (c Acquire) Validate() error {
 	switch {
 	case c.N < 1 || c.N > concurrency.MaxMaxLimit:
@@ -44,7 +50,7 @@ func (c Acquire) Validate() error {
 	return validateRequest(c.Policy, c.Key, "n", c.N)
 }
 
-// Validate has nothing to report.
+// Validate returns nil, because every ticket id is valid.
 func (ReleaseTicket) Validate() error { return nil }
 
 func (c Acquire) append(b []byte) []byte {
@@ -82,23 +88,26 @@ var acquireCommand = newCommandSpec(KindAcquire, (*reader).acquire, asCommand,
 var releaseTicketCommand = newCommandSpec(KindReleaseTicket, (*reader).releaseTicket, asCommand,
 	func(m *Machine, c ReleaseTicket) Result { return m.concurrency.releaseTicket(c) })
 
-// A Permit is the answer to an Acquire. With a Token the permits are held. Without one the
-// ticket waits if TTL is above 0. If that is 0, too, there is no such ticket: the permits that
-// were to be renewed have ended, the ticket was given up, or there were not enough permits and the
-// caller did not want to wait.
+// A Permit is the result of an Acquire. If Token is not 0, the client holds the permits. If Token
+// is 0 and TTL is positive, the ticket is waiting in the queue. If both are 0, the ticket does not
+// exist: the permits to be renewed have expired, the ticket was released, or too few permits were
+// free and the client did not want to wait.
 type Permit struct {
-	// Token is the fencing token. It is larger than that of all permits that were given out
-	// before.
+	// Token is the fencing token. It is larger than the tokens of all permits that were granted
+	// earlier.
 	Token uint64
-	// TTL is how long the ticket lasts, from the stamp of the entry. See clock.Rates.Usable.
+	// TTL is for how many ms the ticket lasts, counted from the stamp of the log entry. A client
+	// must allow for clock drift; see clock.Rates.Usable.
 	TTL clock.Millis
-	// Ahead is how many tickets wait before it.
+	// Ahead is the number of tickets that wait in front of this one.
 	Ahead int64
-	// Holder is one of those who hold permits of the key, "" if that is not known.
+	// Holder names one of the clients that hold permits of the key. It is "" if none is known, or
+	// if this ticket holds permits.
 	Holder string
 }
 
-// describePermit describes the ticket of a command, which may not exist.
+// describePermit returns the result of the Acquire c from the current state of its ticket. The
+// ticket need not exist.
 func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
 	a, t := &Permit{}, e.tickets.Get(c.Ticket[:])
 	if t != nil {
@@ -116,8 +125,9 @@ func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
 	return a
 }
 
-// renewPermits prolongs permits that are held under the token of the command. Those that have
-// ended never come back: somebody else may have them.
+// renewPermits extends the permits of the ticket t if they are still held under the command's
+// token. t is nil if the ticket does not exist. Expired permits are never restored, because another
+// client may hold them by now.
 func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 	a := &Permit{}
 	if t != nil && t.token == c.Token && !e.m.owner(t.guard).guard.retired {

@@ -12,30 +12,38 @@ import (
 	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
-// ticketQueues are made from the tickets: who is next, and which tickets end next.
+// ticketQueues indexes the tickets by the order in which they are served and by expiry time. It is
+// derived from the tickets table, and is not in snapshots.
 type ticketQueues struct {
-	byGuard map[uint32]*guardQueues // by the id of the guard
-	// expiries says when to check whether a ticket has expired. A renewal does not move its entry, so
-	// the heap differs between replicas that restored different snapshots. Its order must therefore
-	// have no effect on the state.
+	// byGuard holds the queues of each guard that has tickets, by guard id.
+	byGuard map[uint32]*guardQueues
+	// expiries says when to check whether a ticket has expired. A renewal does not move the
+	// ticket's entry, so the heap differs between replicas that restored different snapshots. Its
+	// order must therefore have no effect on the state.
 	expiries deadline.Heap[clock.Millis, ticketRef]
 }
 
-// A guardQueues has the tickets of one guard.
+// guardQueues holds the ticket queues of one guard, one for each key that has tickets.
 type guardQueues struct {
-	held  int64 // permits of all keys
+	// held is the number of permits that are held, summed over all keys.
+	held  int64
 	byKey map[string]*keyQueue
 }
 
-// A keyQueue has the tickets of one key.
+// A keyQueue tracks the held permits and the waiting tickets of one key.
 type keyQueue struct {
-	held       int64    // permits
-	lastServed TicketID // that got permits last
-	waiters    waitList // tickets that wait
-	wanted     int64    // permits for which they wait
+	// held is the number of permits that are held.
+	held int64
+	// lastServed is the ticket that most recently got permits.
+	lastServed TicketID
+	// waiters lists the waiting tickets, in the order in which they are served.
+	waiters waitList
+	// wanted is the total number of permits that the waiting tickets request.
+	wanted int64
 }
 
-// waiting returns for how many permits the next ticket waits, and all tickets do. l may be nil.
+// waiting returns how many permits the first waiting ticket requests, and how many all waiting
+// tickets request together. l may be nil.
 func (l *keyQueue) waiting() (next, all int64) {
 	if l == nil || l.waiters.len == 0 {
 		return 0, 0
@@ -43,10 +51,10 @@ func (l *keyQueue) waiting() (next, all int64) {
 	return l.waiters.first().permits, l.wanted
 }
 
-// waiter returns the entry of a waiting ticket in its waitList.
+// waiter returns the entry that represents the ticket in a waitList.
 func (t *ticket) waiter(id TicketID) waiter { return waiter{t.order, id, t.permits} }
 
-// forKey returns the line of a key, nil if it has no tickets.
+// forKey returns the queue of a key, or nil if the key has no tickets.
 func (q *ticketQueues) forKey(guard uint32, key string) *keyQueue {
 	if g := q.byGuard[guard]; g != nil {
 		return g.byKey[key]
@@ -54,7 +62,7 @@ func (q *ticketQueues) forKey(guard uint32, key string) *keyQueue {
 	return nil
 }
 
-// held returns the permits of all keys that tickets hold.
+// held returns how many permits the tickets of a guard hold, summed over all keys.
 func (q *ticketQueues) held(guard uint32) int64 {
 	if g := q.byGuard[guard]; g != nil {
 		return g.held
@@ -62,7 +70,8 @@ func (q *ticketQueues) held(guard uint32) int64 {
 	return 0
 }
 
-// add adds a ticket: to the end of its queue if it waits.
+// add indexes a ticket. It counts the permits of a served ticket as held, and appends a waiting
+// ticket to the queue of its key.
 func (q *ticketQueues) add(id TicketID, t *ticket) {
 	g := q.byGuard[t.guard]
 	if g == nil {
@@ -82,7 +91,7 @@ func (q *ticketQueues) add(id TicketID, t *ticket) {
 	l.wanted += t.permits
 }
 
-// remove removes a ticket.
+// remove reverses add, and deletes the queue of the key if it has no tickets left.
 func (q *ticketQueues) remove(id TicketID, t *ticket) {
 	g := q.byGuard[t.guard]
 	l := g.byKey[t.key]
@@ -100,13 +109,15 @@ func (q *ticketQueues) remove(id TicketID, t *ticket) {
 	}
 }
 
-// permitsAvailable reports whether n permits of a key can be had now. Nobody overtakes those who wait.
+// permitsAvailable reports whether a new request can get n permits of a key now. It cannot while
+// any ticket waits, because requests are served in order.
 func (e *concurrencyEngine) permitsAvailable(p *policyState, key string, n int64) bool {
 	l := e.queues.forKey(p.guard.id, key)
 	return (l == nil || l.waiters.len == 0) && n <= e.freePermits(p, key)
 }
 
-// freePermits returns how many permits of a key nobody has. Slots, tickets and shares draw on one limit.
+// freePermits returns how much of a key's limit is not taken by slots, permits or the shares of
+// edges.
 func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
 	c := e.editSharedLimit(p, key)
 	if c == nil {
@@ -127,8 +138,9 @@ func (e *concurrencyEngine) heldPermits(p *policyState, key string) int64 {
 	return p.guard.inflight
 }
 
-// serveQueue gives permits to those who wait for a key, in their order. One for whom there are too
-// few holds up those behind, or it would wait for ever.
+// serveQueue grants permits to the waiting tickets of a key, in order. It stops at the first ticket
+// for which too few permits are free, because smaller requests behind that ticket could otherwise
+// starve it.
 func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 	for l := e.queues.forKey(p.guard.id, key); l != nil && l.waiters.len > 0 && !p.guard.retired; {
 		next := l.waiters.first()
@@ -139,13 +151,15 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 		e.queues.remove(next.id, t)
 		t.token = e.nextToken()
 		e.queues.add(next.id, t)
-		l = e.queues.forKey(p.guard.id, key) // NB: it may be a new one
+		// NB: remove may have deleted the key's queue, and add has then created a new one.
+		l = e.queues.forKey(p.guard.id, key)
 		e.m.outcome.TicketServed = true
 	}
-	e.editSharedLimit(p, key) // which gives edges what is free now
+	e.editSharedLimit(p, key) // As a side effect, this offers the remaining free capacity to edges.
 }
 
-// serveNext is serveQueue after a ticket or a slot of a guard is gone, which may be gone, too.
+// serveNext calls serveQueue after a ticket, slot or share of a guard was removed. It does nothing
+// if the guard is retired or no longer exists.
 func (e *concurrencyEngine) serveNext(guard uint32, key string) {
 	p := e.m.owner(guard)
 	if p == nil || p.guard == nil || p.guard.id != guard || p.guard.retired {
@@ -157,7 +171,8 @@ func (e *concurrencyEngine) serveNext(guard uint32, key string) {
 	e.serveQueue(p, key)
 }
 
-// serveAllQueues serves all keys of a policy, after its ceiling may have grown.
+// serveAllQueues serves the waiting tickets of all keys of a policy. It is called when the policy's
+// limit may have grown.
 func (e *concurrencyEngine) serveAllQueues(p *policyState) {
 	if g := e.queues.byGuard[p.guard.id]; g != nil {
 		for _, key := range slices.Sorted(maps.Keys(g.byKey)) {
@@ -166,7 +181,7 @@ func (e *concurrencyEngine) serveAllQueues(p *policyState) {
 	}
 }
 
-// dropWaiters drops those who wait at a guard that is retired.
+// dropWaiters removes all waiting tickets of a retired guard.
 func (e *concurrencyEngine) dropWaiters(guard uint32) {
 	g := e.queues.byGuard[guard]
 	if g == nil {
@@ -179,7 +194,8 @@ func (e *concurrencyEngine) dropWaiters(guard uint32) {
 	}
 }
 
-// A ticketRef names a ticket in the heap of expiry times. Each ticket has one.
+// A ticketRef identifies a ticket in the expiry heap. Each ticket has one entry there. The order
+// field distinguishes the ticket from an earlier one with the same id.
 type ticketRef struct {
 	order uint64
 	id    TicketID
@@ -189,8 +205,9 @@ func (q *ticketQueues) scheduleExpiry(id TicketID, place uint64, at clock.Millis
 	q.expiries.Push(at, ticketRef{place, id})
 }
 
-// expireTickets drops the tickets that were not renewed. It runs before the commands of an entry,
-// so that none of them can renew one that has ended. The order depends on the tickets alone.
+// expireTickets removes the tickets that were not renewed in time. It runs before the commands of
+// an entry, so that no command can renew an expired ticket. It sorts the tickets by expiry time and
+// queue position, because the order of the heap may differ between replicas.
 func (e *concurrencyEngine) expireTickets() {
 	q := &e.queues
 	type expiry struct {
@@ -216,12 +233,14 @@ func (e *concurrencyEngine) expireTickets() {
 		ended[i] = *e.tickets.Get(entry.what.id[:])
 		e.removeTicket(entry.what.id, &ended[i])
 	}
-	for _, t := range ended { // NB: when all are gone, so that none of them is served
+	for _, t := range ended {
+		// NB: the queues are served only after all expired tickets are removed, so that no expired
+		// ticket gets permits.
 		e.serveNext(t.guard, t.key)
 	}
 }
 
-// rebuildQueues makes the queues of the tickets that there are.
+// rebuildQueues rebuilds the ticket queues and the expiry heap from the tickets table.
 func (e *concurrencyEngine) rebuildQueues() {
 	e.queues = ticketQueues{byGuard: make(map[uint32]*guardQueues)}
 	var waiters []waiter
@@ -242,7 +261,8 @@ func (e *concurrencyEngine) rebuildQueues() {
 	}
 }
 
-// checkQueues checks the queues, and that no line is held up by itself.
+// checkQueues checks that the ticket queues equal those that rebuildQueues derives from the tickets
+// table.
 func (e *concurrencyEngine) checkQueues() error {
 	have := e.queues
 	defer func() { e.queues = have }()
@@ -251,13 +271,13 @@ func (e *concurrencyEngine) checkQueues() error {
 	if len(have.byGuard) != len(e.queues.byGuard) {
 		errs = append(errs, fmt.Errorf("%d guards have tickets, %d have queues", len(e.queues.byGuard), len(have.byGuard)))
 	}
-	for id, g := range e.queues.byGuard { // any order: it is an error for each
+	for id, g := range e.queues.byGuard { // any order: every mismatch is reported
 		h := have.byGuard[id]
 		if h == nil || h.held != g.held || len(h.byKey) != len(g.byKey) {
 			errs = append(errs, fmt.Errorf("the queues of guard %d are %+v, its tickets make %+v", id, h, g))
 			continue
 		}
-		for key, l := range g.byKey { // any order: likewise
+		for key, l := range g.byKey { // any order: every mismatch is reported
 			x := h.byKey[key]
 			if x == nil || x.held != l.held || x.wanted != l.wanted ||
 				!slices.Equal(slices.Collect(x.waiters.all()), slices.Collect(l.waiters.all())) {

@@ -11,21 +11,27 @@ import (
 )
 
 const (
-	// tombstoneTTL is how long after its ReleaseTicket, on the cluster clock, a ticket cannot be created again.
+	// tombstoneTTL is for how many ms after its release, on the cluster clock, a ticket cannot be
+	// created again.
 	tombstoneTTL = MaxTicketTTL
-	// maxTombstones bounds the tombstones of all policies. At the bound, a new one replaces the oldest.
+	// maxTombstones bounds the total number of tombstones of all policies. At the bound, a new one
+	// replaces the oldest.
 	maxTombstones = 1 << 16
 )
 
-// A tombstone records that a ticket was given up. A caller that stops waiting cannot cancel an Acquire
-// that is still on its way, and its ReleaseTicket may reach the log first. Without the tombstone, the late
-// Acquire would take permits that nobody uses or releases until they expire.
+// A tombstone records that a ticket was released. A client that stops waiting cannot cancel an
+// Acquire that is still in flight, and its ReleaseTicket may reach the log first. Without the
+// tombstone, the delayed Acquire would take permits that no client uses or releases until they
+// expire.
 type tombstone struct {
-	expiresAt clock.Millis // when it is dropped
-	order     uint64       // the index of the ReleaseTicket's entry and its position there, as in ticket.order
+	// expiresAt is when the tombstone is dropped, on the cluster clock.
+	expiresAt clock.Millis
+	// order consists of the log index and the position of the ReleaseTicket command, like
+	// ticket.order.
+	order uint64
 }
 
-// tombstoneTable keeps the tombstones, by TicketID.
+// tombstoneTable describes the table of tombstones, whose keys are ticket ids.
 var tombstoneTable = tableSpec[tombstone]{
 	name: "tombstone", record: recordTombstone, shards: edgeShards,
 	table: func(s *state) **cow.Table[tombstone] { return &s.concurrency.tombstones },
@@ -45,7 +51,7 @@ var tombstoneTable = tableSpec[tombstone]{
 	},
 }
 
-// addTombstone records that a ticket was given up, unless that is recorded already.
+// addTombstone records that a ticket was released, unless the ticket has a tombstone already.
 func (e *concurrencyEngine) addTombstone(id TicketID) {
 	if e.tombstones.Get(id[:]) != nil {
 		return
@@ -70,7 +76,8 @@ func (e *concurrencyEngine) expireTombstones() {
 
 func (e *concurrencyEngine) orderTombstones() { e.tombstoneOrder = e.tombstonesByAge() }
 
-// tombstonesByAge returns the tickets that have a tombstone, in the order in which they were given up.
+// tombstonesByAge returns the ids of the tickets that have a tombstone, in the order in which they
+// were released.
 func (e *concurrencyEngine) tombstonesByAge() []TicketID {
 	var ids []TicketID
 	for id := range e.tombstones.Sorted() {

@@ -12,27 +12,36 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// An Occupancy says who has how much of the concurrency limit of one key.
+// An Occupancy describes how the concurrency limit of one key is divided among slots, edges and
+// tickets.
 type Occupancy struct {
-	Config    concurrency.Config
-	Limit     int64 // in force
-	Slots     int64
-	Reclaimed int64          // how many shares ended because their edge was silent, of all keys
-	Shares    []share.Member // the largest first
-	Tickets   []TicketState  // those with permits, then the queue in its order
+	Config concurrency.Config
+	// Limit is the concurrency limit that is currently in force.
+	Limit int64
+	// Slots is the number of slots that are held.
+	Slots int64
+	// Reclaimed counts the shares that have expired because their edge stopped reporting, over all
+	// keys of the policy.
+	Reclaimed int64
+	// Shares lists the shares of edges, largest first.
+	Shares []share.Member
+	// Tickets lists the tickets in the order of their creation, so those that hold permits come
+	// before those that wait.
+	Tickets []TicketState
 }
 
-// A TicketState is one caller who holds permits, or waits for some.
+// A TicketState describes one ticket: a client that holds N permits or waits for them.
 type TicketState struct {
 	Holder string
 	N      int64
-	Token  uint64 // 0 while it waits
-	order  uint64
+	// Token is the fencing token of the permits. It is 0 while the ticket waits.
+	Token uint64
+	order uint64
 }
 
-// OccupancyOf describes the concurrency limit of a key, which is "" unless the policy has a
-// limit for each. It visits all tickets. It fails with ErrUnknownPolicy or a
-// FieldError.
+// OccupancyOf describes the concurrency limit of a key. The key must be "" unless the policy has a
+// limit per key. OccupancyOf takes time proportional to the number of all tickets. It fails with
+// ErrUnknownPolicy or a FieldError.
 func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	p := v.policies.Get([]byte(name))
 	switch {
@@ -61,7 +70,8 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	return o, nil
 }
 
-// findSharedLimit returns the ceiling of a key for reading, or nil. Several goroutines may call it.
+// findSharedLimit returns the sharedLimit of a key for reading, or nil if there is none. It uses no
+// scratch memory, so it may run concurrently with other queries.
 func (e *concurrencyEngine) findSharedLimit(g *guard, key string) *sharedLimit {
 	if g.sharedLimits == 0 {
 		return nil
@@ -69,7 +79,8 @@ func (e *concurrencyEngine) findSharedLimit(g *guard, key string) *sharedLimit {
 	return e.sharedLimits.Get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
 }
 
-// allSharedLimits yields every ceiling with its key in the table, for reading only.
+// allSharedLimits yields every sharedLimit with its table key. The caller must not modify the
+// records.
 func (e *concurrencyEngine) allSharedLimits() iter.Seq2[string, *sharedLimit] {
 	return e.sharedLimits.Sorted()
 }
@@ -93,29 +104,37 @@ func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	return s
 }
 
-// A GuardStatus is the present state of the concurrency limit of a Guarded
-// policy.
+// A GuardStatus is the current state of the concurrency limit of a Guarded policy.
 type GuardStatus struct {
-	Limit    int64 // requests that may be in flight, with perKey of each key
-	InFlight int64 // slots and permits of all keys, and what edges last reported of their shares
-	// Shared is what edges may have in flight, and Recalled the part of it that they were asked to
-	// give back. Waiting are the requests that wait, at edges and for permits. With perKey, shares
-	// and those who wait count only for the key "".
+	// Limit is how many requests may be in flight. If the policy sets perKey, it applies to each
+	// key.
+	Limit int64
+	// InFlight is the number of held slots and permits of all keys, plus the in-flight requests
+	// that edges last reported.
+	InFlight int64
+	// Shared is how many requests edges may have in flight under their shares. Recalled is the part
+	// of Shared that the edges have been asked to return. Waiting is the number of requests that
+	// wait at edges plus the number of permits that tickets wait for. If the policy sets perKey,
+	// these three fields cover only the key "".
 	Shared, Recalled, Waiting int64
-	Reclaimed                 int64 // shares that ended because their edge was silent, a total
-	LastRTT                   clock.Millis
-	// LowestRTT is the lowest of the samples in the limiter's window. Sampled says
-	// whether there are any.
+	// Reclaimed counts the shares that have expired because their edge stopped reporting.
+	Reclaimed int64
+	// LastRTT is the limiter's newest latency sample, in ms.
+	LastRTT clock.Millis
+	// LowestRTT is the lowest latency sample in the limiter's window, in ms. Sampled is false if
+	// the window has no samples.
 	LowestRTT clock.Millis
 	Sampled   bool
 }
 
-// A SlotState is one slot that is held.
+// A SlotState describes one held slot.
 type SlotState struct {
-	Policy     string // "" if it is gone
-	Fence      uint64
-	LeaseID    string
-	AtAcquire  int64 // slots of the policy when it was taken, itself included
+	// Policy is the name of the slot's policy, or "" if the policy no longer exists.
+	Policy  string
+	Fence   uint64
+	LeaseID string
+	// AtAcquire is how many requests were in flight when the slot was taken, including its own.
+	AtAcquire  int64
 	Start, End clock.Millis
 }
 

@@ -9,9 +9,11 @@ import (
 
 // A waiter is the entry of one waiting ticket in a waitList.
 type waiter struct {
-	order   uint64 // ticket.order
-	id      TicketID
-	permits int64 // permits; 0 after the turn was removed
+	// order is a copy of ticket.order, by which the list is sorted.
+	order uint64
+	id    TicketID
+	// permits is how many permits the ticket requests. It is set to 0 to mark the entry as removed.
+	permits int64
 }
 
 func (t waiter) compare(u waiter) int {
@@ -21,25 +23,28 @@ func (t waiter) compare(u waiter) int {
 	return bytes.Compare(t.id[:], u.id[:])
 }
 
-// A waitList holds the tickets that wait for one key, in the order in which they are served. Adding a
-// ticket, removing any ticket and finding its position take amortized O(log n) time, so that one entry
-// of the log can expire a full queue. The zero value is an empty list.
+// A waitList holds the tickets that wait for one key, in the order in which they are served. Adding
+// a ticket, removing any ticket and finding its position take amortized O(log n) time, so that one
+// log entry can expire a full queue without stalling the log. The zero value is an empty list.
 //
-// A removed turn stays in the slice until more than half of all turns are removed.
+// A removed waiter stays in the slice until more than half of all entries are removed.
 //
-// Invariant: turns is sorted; turns[:head] are all removed, and turns[head] is not, if len > 0.
+// Invariant: entries is sorted. All of entries[:head] are removed, and entries[head] is not if len
+// > 0.
 type waitList struct {
 	entries []waiter
 	head    int
-	len     int // turns that are not removed
-	// removed is a Fenwick tree (Fenwick 1994): removed[i] counts the removed turns in turns[i&(i+1) : i+1].
+	// len is the number of entries that are not removed.
+	len int
+	// removed is a Fenwick tree (Fenwick 1994): removed[i] counts the removed waiters in
+	// entries[i&(i+1) : i+1].
 	removed []int32
 }
 
-// first returns the turn that is served next. The list must not be empty.
+// first returns the waiter that is served next. The list must not be empty.
 func (w *waitList) first() waiter { return w.entries[w.head] }
 
-// push appends a turn, which must sort after all others.
+// push appends a waiter, which must sort after all others.
 func (w *waitList) push(t waiter) {
 	i := len(w.entries)
 	w.removed = append(w.removed, int32(w.removedBefore(i)-w.removedBefore(i&(i+1))))
@@ -47,7 +52,7 @@ func (w *waitList) push(t waiter) {
 	w.len++
 }
 
-// remove removes a turn, which must be in the list.
+// remove removes a waiter, which must be in the list.
 func (w *waitList) remove(t waiter) {
 	i := w.index(t)
 	w.entries[i].permits = 0
@@ -64,13 +69,14 @@ func (w *waitList) remove(t waiter) {
 	}
 }
 
-// ahead returns how many turns are served before t.
+// ahead returns how many waiters are served before t.
 func (w *waitList) ahead(t waiter) int {
 	i := w.index(t)
 	return i - w.removedBefore(i)
 }
 
-// all returns the turns in their order. The list must not change during the iteration.
+// all returns the waiters in the order in which they are served. The list must not change during
+// the iteration.
 func (w *waitList) all() iter.Seq[waiter] {
 	return func(yield func(waiter) bool) {
 		for _, t := range w.entries[w.head:] {
@@ -86,7 +92,7 @@ func (w *waitList) index(t waiter) int {
 	return i
 }
 
-// removedBefore returns how many of turns[:end] are removed.
+// removedBefore returns how many of entries[:end] are marked as removed.
 func (w *waitList) removedBefore(end int) (n int) {
 	for ; end > 0; end &= end - 1 {
 		n += int(w.removed[end-1])

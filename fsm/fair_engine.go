@@ -17,31 +17,40 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// fairEngine divides the budget of each Fair policy among its tenants, by their weights. Package
-// escrow/fair has the rules. Tenants spend by strict checks, or through leases (fair_lending.go).
+// fairEngine divides the budget of each Fair policy among its tenants, in proportion to their
+// weights. Package escrow/fair has the rules. Tenants spend credits through strict checks, or
+// through leases to edges (fair_lease.go).
 type fairEngine struct {
-	m *Machine // nil in a View
+	// m is the machine that owns the engine. It is nil in a View.
+	m *Machine
 
-	accounts *cow.Table[account] // by the id of the policy's states and tenant
+	// accounts holds the account of each tenant, by policyState.states and tenant name.
+	accounts *cow.Table[account]
 
-	allocators map[uint32]allocator // derived from accounts, by the id of the policy's states
+	// allocators holds the allocator of each policy, by policyState.states. It is derived from the
+	// accounts, and is not in snapshots.
+	allocators map[uint32]allocator
 
-	request fair.Request // scratch memory; a local variable would be allocated for each check
+	// request is scratch memory. A local variable would escape to the heap on each check.
+	request fair.Request
 }
 
 func newFairEngine(m *Machine) fairEngine {
 	return fairEngine{m: m, allocators: make(map[uint32]allocator)}
 }
 
-// An account is what one tenant has of the budget of a Fair policy.
+// An account records one tenant's use of the budget of a Fair policy.
 type account struct {
 	fair.Account
-	policy    uint32       // id of the policy's states
-	expiresAt clock.Millis // when it does not matter any more; made from the others
+	// policy is the policyState.states id of the account's policy.
+	policy uint32
+	// expiresAt is the time from which the account no longer affects any decision, and may be
+	// removed. It is computed from the other fields.
+	expiresAt clock.Millis
 }
 
-// A allocator shares the budget of one Fair policy among its accounts, from which it is made: a
-// fair.Allocator or a fair.Reference.
+// An allocator divides the budget of one Fair policy among the accounts of its tenants. Its state
+// is derived from those accounts. It is implemented by fair.Allocator and fair.Reference.
 type allocator interface {
 	Take(*fair.Account, *fair.Request) fair.Result
 	Overdraw(*fair.Account, *fair.Request)
@@ -53,7 +62,7 @@ type allocator interface {
 	Check(iter.Seq[*fair.Account]) error
 }
 
-// accountTable counts what tenants have of the budgets that they share.
+// accountTable describes the table of the tenants' accounts under Fair policies.
 var accountTable = keyStateTable(tableSpec[account]{
 	name: "account", record: recordAccount, shards: budgetShards,
 	table: func(s *state) **cow.Table[account] { return &s.fair.accounts },
@@ -93,7 +102,8 @@ var accountTable = keyStateTable(tableSpec[account]{
 	compatible: func(before, after *policy.Policy) bool { return !restartsWindows(before, after) },
 }, func(a *account) clock.Millis { return a.expiresAt })
 
-// preparePolicy builds the weights of a Fair policy, and returns an error if it has no valid windows.
+// preparePolicy builds the weight table of a Fair policy. It returns an error if the policy's
+// windows are not valid.
 func (*fairEngine) preparePolicy(p *policyState) error {
 	p.weights = nil
 	if p.Kind != policy.Fair {
@@ -103,21 +113,23 @@ func (*fairEngine) preparePolicy(p *policyState) error {
 	return p.checkWindows()
 }
 
-// applyPolicy follows a change of a policy. It opens accounts for the tenants that the policy names,
-// and drops the pots that no longer belong to a policy.
+// applyPolicy updates the engine after a policy was added, changed or deleted. It opens accounts
+// for the tenants that the policy lists by name, and drops the allocators that no longer belong to
+// a policy.
 func (e *fairEngine) applyPolicy(p *policyState) {
 	e.expectNamedTenants(p)
-	for id := range e.allocators { // any order: each is kept or not by itself
+	for id := range e.allocators { // any order: the entries are independent
 		if e.m.names[id] == "" {
 			delete(e.allocators, id)
 		}
 	}
 }
 
-// finder returns the finder for the keys of accounts.
+// finder returns the accounts table, in which callers locate a tenant's record before they charge
+// it.
 func (e *fairEngine) finder() finder { return e.accounts }
 
-// allocatorOf returns the pot of a Fair policy.
+// allocatorOf returns the allocator of a Fair policy, and creates it if necessary.
 func (e *fairEngine) allocatorOf(p *policyState) allocator {
 	x := e.allocators[p.statesID]
 	if x == nil {
@@ -130,7 +142,8 @@ func (e *fairEngine) allocatorOf(p *policyState) allocator {
 	return x
 }
 
-// rebuildAllocators makes all pots from their accounts.
+// rebuildAllocators rebuilds all allocators, and the expiry times of the accounts, from the
+// accounts table.
 func (e *fairEngine) rebuildAllocators() {
 	clear(e.allocators)
 	if e.accounts.Len() == 0 {
@@ -145,15 +158,17 @@ func (e *fairEngine) rebuildAllocators() {
 	})
 }
 
-// windowNumber returns the number of the window that ends at an instant, as fair.Request has it.
+// windowNumber returns the number by which package fair identifies the window that ends at the
+// given time.
 func (p *policyState) windowNumber(end clock.Millis) int64 { return int64(end / p.Cadence.Period) }
 
-// windowStart returns when the window with a number begins.
+// windowStart returns the start time of the window with the given number; see windowNumber.
 func (p *policyState) windowStart(number int64) clock.Millis {
 	return min(clock.MaxInstant, clock.Millis(number-1)*p.Cadence.Period)
 }
 
-// charge spends a cost on a tenant of a Fair policy. With dry it only says whether it could.
+// charge decides a request of a tenant under a Fair policy, and spends its cost if the request is
+// allowed. If dryRun is true, it returns the decision without spending anything.
 func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, dryRun bool) (strategy.Decision, error) {
 	if p.isOnHold(nil, e.m.now) {
 		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}, nil
@@ -181,7 +196,8 @@ func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, 
 	}, nil
 }
 
-// fairRequest returns what a tenant asks for now.
+// fairRequest returns the allocator request for a tenant that wants to spend cost credits at the
+// time now.
 func (p *policyState) fairRequest(tenant []byte, cost escrow.Credits, now clock.Millis) fair.Request {
 	w := p.Cadence.At(now)
 	return fair.Request{
@@ -194,7 +210,8 @@ func (p *policyState) fairRequest(tenant []byte, cost escrow.Credits, now clock.
 	}
 }
 
-// updateExpiry notes when an account may be forgotten.
+// updateExpiry recomputes when an account may be removed, and records that time in the table for
+// the sweep.
 func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x allocator) {
 	a.expiresAt = p.windowStart(x.ExpiryWindow(&a.Account))
 	if mutant.Active(mutant.TenantSwept) {
@@ -203,7 +220,8 @@ func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x
 	e.accounts.NoteExpiry(at, a.expiresAt)
 }
 
-// editAccount returns the account of a tenant, for writing, which may be new.
+// editAccount returns the account of a tenant for writing, and creates it if necessary. It fails
+// with ErrExhausted if there is no capacity for another key.
 func (e *fairEngine) editAccount(p *policyState, k *locatedKey) (*account, error) {
 	key := e.m.tableKey(p.statesID, k.key)
 	if a := e.accounts.EditAt(k.at, key); a != nil {
@@ -216,8 +234,9 @@ func (e *fairEngine) editAccount(p *policyState, k *locatedKey) (*account, error
 	return e.accounts.PutAt(k.at, key, &account{policy: p.statesID}, 0), nil
 }
 
-// expectNamedTenants has the tenants that a policy names be expected before they first ask, as if
-// they had asked in the window before. Those for which there is no room are not.
+// expectNamedTenants opens an account for each tenant that the policy lists by name, as if the
+// tenant had been active in the previous window. The allocator then holds back the tenant's share
+// before its first request. Tenants for which there is no capacity in the table are skipped.
 func (e *fairEngine) expectNamedTenants(p *policyState) {
 	if p.Kind != policy.Fair || p.deleted || p.inherited || p.Sharing.Reference {
 		return
@@ -249,8 +268,8 @@ func (e *fairEngine) checkAccount(key string, a *account) error {
 	return nil
 }
 
-// checkAllocators checks that each pot is what its accounts make, and that no tenant has lent more
-// than it has.
+// checkAllocators checks that each allocator is consistent with its accounts, and that no tenant's
+// ledger has leased more credits than the tenant's account has been granted.
 func (e *fairEngine) checkAllocators() error {
 	if e.accounts.Len()+len(e.allocators) == 0 {
 		return nil
@@ -262,7 +281,7 @@ func (e *fairEngine) checkAllocators() error {
 		}
 	}
 	var errs []error
-	for id := range accounts { // any order: it is an error for each
+	for id := range accounts { // any order: every mismatch is reported
 		if e.allocators[id] == nil {
 			errs = append(errs, fmt.Errorf("policy %q has accounts and no pot", e.m.names[id]))
 		}
@@ -276,7 +295,7 @@ func (e *fairEngine) checkAllocators() error {
 			errs = append(errs, fmt.Errorf("tenant %q has lent %d and its account is %+v", key[4:], b.Outstanding(), a))
 		}
 	}
-	for id, x := range e.allocators { // any order: it is an error for each
+	for id, x := range e.allocators { // any order: every mismatch is reported
 		if err := x.Check(slices.Values(accounts[id])); err != nil {
 			errs = append(errs, fmt.Errorf("policy %q: %w", e.m.names[id], err))
 		}
@@ -284,7 +303,9 @@ func (e *fairEngine) checkAllocators() error {
 	return errors.Join(errs...)
 }
 
-// consume charges a tenant of a Fair policy.
+// consume executes one part of a Consume command under a Fair policy. The cost has already been
+// incurred, so it is charged to the tenant even if the decision is a denial, except during a
+// recovery hold. A cost of 0 only asks whether one more credit would be allowed.
 func (e *fairEngine) consume(p *policyState, tenant []byte, cost escrow.Credits) (strategy.Decision, error) {
 	k := locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}
 	d, err := e.charge(p, &k, max(cost, 1), cost == 0)

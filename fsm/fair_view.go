@@ -10,32 +10,41 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// TenantUsage is how the tenants of a Fair policy share its budget, in the window that runs now.
+// TenantUsage describes how the tenants of a Fair policy share its budget in the current window.
 type TenantUsage struct {
-	Policy   string
-	Window   escrow.Window
-	Limit    escrow.Credits
-	Used     escrow.Credits // also what edges hold and have not spent
-	HeldBack escrow.Credits // for those who are expected
-	Tenants  int            // that have asked in the window
-	Expected int            // that may still come
-	List     []TenantShare  // those that used most, then by name
+	Policy string
+	Window escrow.Window
+	Limit  escrow.Credits
+	// Used is the number of credits that tenants have spent, plus those that edges hold unspent for
+	// them.
+	Used escrow.Credits
+	// HeldBack is the number of credits that are set aside for expected tenants.
+	HeldBack escrow.Credits
+	// Tenants is the number of tenants that have made a request in the window.
+	Tenants int
+	// Expected is the number of tenants that have made no request in the window yet, but are
+	// expected to.
+	Expected int
+	// List holds the tenants that have used the most credits, in descending order of use and then
+	// by name.
+	List []TenantShare
 
 	windowNumber int64
 	sum          fair.WeightSum
 }
 
-// A TenantShare is what one tenant has.
+// A TenantShare describes one tenant's part of the budget of a Fair policy.
 type TenantShare struct {
 	Tenant string
-	// Account is that of the window that runs. Its Share is what the tenant is guaranteed by
-	// its weight as things are now.
+	// Account is the tenant's account for the current window. Its Share is the number of credits
+	// that the tenant's weight guarantees it, given the current set of tenants.
 	fair.Account
-	Expected bool // it has not asked in the window yet
+	// Expected is true if the tenant has made no request in the window yet.
+	Expected bool
 }
 
-// TenantUsageOf returns how a Fair policy is shared, with as many tenants as asked for. It
-// fails with ErrUnknownPolicy, and with ErrUnsupported for other policies.
+// TenantUsageOf returns the usage of the named Fair policy, listing at most maxTenants tenants. It
+// fails with ErrUnknownPolicy, or with ErrUnsupported if the policy is of another kind.
 func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) {
 	p := v.policies.Get([]byte(name))
 	switch {
@@ -49,7 +58,7 @@ func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) 
 	return s, nil
 }
 
-// AllTenantUsage returns TenantUsageOf for all Fair policies, by name.
+// AllTenantUsage returns the result of TenantUsageOf for every Fair policy, sorted by policy name.
 func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 	byID, all := map[uint32]*TenantUsage{}, []*TenantUsage(nil)
 	for _, p := range v.policies.Sorted() {
@@ -63,15 +72,16 @@ func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 	return all
 }
 
-// newTenantUsage returns those of a policy without tenants.
+// newTenantUsage returns the TenantUsage of a policy for the current window, without any tenants
+// yet.
 func (v *View) newTenantUsage(p *policyState) *TenantUsage {
 	w := p.Cadence.At(v.now)
 	now := p.windowNumber(w.End)
 	return &TenantUsage{Policy: p.Name, Window: w, Limit: p.Limit, windowNumber: now, sum: fair.WeightSum{Window: now, Reference: p.Sharing.Reference}}
 }
 
-// collectTenants adds the tenants to the shares of policies, which are given by the ids of their
-// states.
+// collectTenants adds the tenants of several policies to their TenantUsage values. The keys of byID
+// are the policyState.states ids of the policies.
 func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 	if len(byID) == 0 {
 		return
@@ -86,7 +96,7 @@ func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 			s.add(key[4:], a.Normalized(), maxTenants)
 		}
 	}
-	for _, s := range byID { // any order: each is by itself
+	for _, s := range byID { // any order: the entries are independent
 		s.List = topTenants(s.List, maxTenants)
 		s.HeldBack = max(0, min(s.Limit-s.Used, s.sum.HeldBack(&fair.Request{
 			Elapsed: v.now - s.Window.Start,
@@ -112,7 +122,8 @@ func (s *TenantUsage) add(tenant string, a fair.Account, maxTenants int) {
 	}
 }
 
-// topTenants returns the shares of those that used most.
+// topTenants sorts list by descending use and then by name, and returns at most its first
+// maxTenants elements.
 func topTenants(list []TenantShare, maxTenants int) []TenantShare {
 	slices.SortFunc(list, func(a, b TenantShare) int {
 		return cmp.Or(cmp.Compare(b.Credits, a.Credits), cmp.Compare(a.Tenant, b.Tenant))
@@ -120,10 +131,11 @@ func topTenants(list []TenantShare, maxTenants int) []TenantShare {
 	return list[:min(len(list), maxTenants)]
 }
 
-// fillStatus shows the budget of a Fair policy as one.
+// fillStatus fills in the status of a Fair policy, reporting the credits of all tenants as one
+// budget.
 func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
-	unspent := c.LiveOutstanding - c.LiveUsed // what edges hold
+	unspent := c.LiveOutstanding - c.LiveUsed // leased to edges and not yet reported as used
 	c.LiveKeys, c.LiveCapacity, c.LiveOutstanding = p.Counters.states, 0, 0
 	if x := e.allocators[p.statesID]; x != nil {
 		q := p.fairRequest(nil, 1, e.m.now)
@@ -132,14 +144,15 @@ func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c.LiveUsed = max(0, c.LiveOutstanding-unspent)
 }
 
-// A TenantState is what one tenant has of the budget of a Fair policy.
+// A TenantState is the stored account of one tenant of a Fair policy.
 type TenantState struct {
-	Policy, Tenant string // Policy is "" if it is gone
+	// Policy and Tenant identify the account. Policy is "" if the policy no longer exists.
+	Policy, Tenant string
 	fair.Account
 }
 
-// Tenants calls f for each tenant that is remembered, in the order of the snapshot, until f
-// returns false.
+// Tenants calls f for each stored tenant account, in the order of the snapshot, until f returns
+// false.
 func (v *View) Tenants(f func(TenantState) bool) {
 	names := v.policyNames()
 	for k, a := range v.fair.accounts.Sorted() {

@@ -8,28 +8,32 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// An Image is the state of a small machine as plain values, for the explorer,
-// which calls Apply in millions of states. It loads an image into a machine,
-// applies an entry, and saves the image again. That takes time for the records
-// in the image, and not for all shards of the machine.
+// An Image is the state of a small machine as plain values. It serves the model checker, which
+// calls Apply in millions of states: it loads an image into a machine, applies an entry, and saves
+// the image again. Loading and saving take time proportional to the records in the image, and not
+// to the number of shards as a snapshot does.
 //
-// An image lists all records that may come to exist; Exists says which do. It leaves out what has
-// no effect on later answers: the cluster's id, alarms, the version of the policies, and counters.
+// An image lists every record that may come to exist, and the Exists field of each says whether it
+// does. An image omits state that has no effect on later results: the cluster id, alarms, the
+// version of the policies, and counters.
 type Image struct {
-	Index      uint64 // of the last entry; fencing tokens are made from it
-	Now        clock.Millis
-	Settings   Settings
-	Forgotten  clock.Millis    // when a policy was last forgotten
-	NextHolder escrow.HolderID // the next one to hand out
+	// Index is the index of the last applied log entry, from which fencing tokens are derived.
+	Index    uint64
+	Now      clock.Millis
+	Settings Settings
+	// Forgotten is when the record of a deleted policy was last removed, on the cluster clock.
+	Forgotten clock.Millis
+	// NextHolder is the id that the next session gets.
+	NextHolder escrow.HolderID
 	NextPolicy uint32
-	Recovery   Recovery // the last one
-	Policies   []PolicyImage
-	Edges      []EdgeImage
+	// Recovery describes the most recent recovery.
+	Recovery Recovery
+	Policies []PolicyImage
+	Edges    []EdgeImage
 	Images
 }
 
-// Load sets the state of m to img. It does not change records that img does not
-// list.
+// Load sets the state of m to img. Records that img does not list are left unchanged.
 func (m *Machine) Load(img *Image) error {
 	m.clusterID, m.clusterVersion = "image", NewestFormat
 	m.index, m.now, m.settings, m.policyRemovedAt = img.Index, img.Now, img.Settings, img.Forgotten
@@ -46,8 +50,8 @@ func (m *Machine) Load(img *Image) error {
 	return nil
 }
 
-// Save sets img to the state of m. It fails if m has a record that img does not
-// list, or a ledger whose invariant is broken.
+// Save sets img to the state of m. It fails if m has a record that img does not list, or a ledger
+// whose invariant is broken.
 func (m *Machine) Save(img *Image) error {
 	img.Index, img.Now, img.Settings, img.Forgotten = m.index, m.now, m.settings, m.policyRemovedAt
 	img.NextHolder, img.NextPolicy = m.nextHolder, m.nextPolicy
@@ -60,7 +64,7 @@ func (m *Machine) Save(img *Image) error {
 	return nil
 }
 
-// Images are the records of the engines that an Image names.
+// Images lists the records of the engines in an Image, with one slice for each table.
 type Images struct {
 	Budgets  []BudgetImage
 	Cells    []CellImage
@@ -71,15 +75,19 @@ type Images struct {
 	Pools    []PoolImage
 }
 
-// An imageOf is one record that an Image names.
+// An imageOf is the representation in an Image of one table record of type V.
 type imageOf[V any] interface {
-	key(*Machine) []byte // may be in the scratch buffer
+	// key returns the record's table key. The result may point into the machine's scratch buffer.
+	key(*Machine) []byte
 	exists() bool
-	load(*Machine, *V) error // makes v, a new record in the table, what the image says
-	save(*Machine, *V) error // v is nil if there is none
+	// load fills in a newly inserted record from the image.
+	load(*Machine, *V) error
+	// save sets the image from the record, which is nil if it does not exist.
+	save(*Machine, *V) error
 }
 
-// images returns tableSpec.image for a list of an Image.
+// images builds the value of tableSpec.image from a function that selects one slice of an Image.
+// The result returns the i-th element of that slice, or nil past its end.
 func images[V, I any, P interface {
 	*I
 	imageOf[V]
@@ -140,7 +148,8 @@ func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 	return nil
 }
 
-// countState counts a state that was loaded.
+// countState counts a loaded per-key record under the policy that owns id, or as an orphan if no
+// policy does.
 func (m *Machine) countState(id uint32) {
 	if name, owned := m.names[id]; owned {
 		m.policies.Edit([]byte(name)).Counters.states++
@@ -149,7 +158,8 @@ func (m *Machine) countState(id uint32) {
 	}
 }
 
-// Fences returns the fencing tokens of all slots, in order, to make an Image.
+// Fences returns the fencing tokens of all slots in ascending order, so that the model checker can
+// list the slots in an Image.
 func (m *Machine) Fences() []uint64 { return m.concurrency.fences() }
 
 func (e *concurrencyEngine) fences() []uint64 {

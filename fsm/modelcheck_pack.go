@@ -9,17 +9,20 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
-// A Packed is the state of a small machine as one comparable value, for the explorer of regions. Unlike
-// a snapshot it is read into a machine that exists, which takes microseconds. It has budgets and
-// escrows, and no records of other engines.
+// A Packed is the state of a small machine as one comparable value, for the model checker of
+// regions. Unlike a snapshot, it is loaded into an existing machine, which takes only microseconds.
+// It contains policies, sessions, budgets and escrows, and no other records.
 type Packed struct {
-	Parent  region.ParentState
-	Escrows string // their records; "" is none
-	rest    string
+	Parent region.ParentState
+	// Escrows holds the encoded escrow records. It is "" if there are none.
+	Escrows string
+	// rest holds all other encoded records.
+	rest string
 }
 
-// Pack returns the state. It first resets what has no effect on grants: the index, the place of the sweep,
-// totals, and when holders were seen.
+// Pack returns the state of m. It first resets the fields of m that have no effect on grants, so
+// that equivalent states compare equal: the log index, the sweep position, the statistics, and the
+// times at which holders were last seen.
 func (m *Machine) Pack() Packed {
 	m.index, m.sweepCursor = 0, 0
 	m.sessions.resetForPack()
@@ -37,11 +40,12 @@ func (m *Machine) Pack() Packed {
 	}
 	n := text.Len() + len(w.pending)
 	escrowTable.writeAll(&m.state, w)
-	_ = w.flush() // a Builder takes everything
+	_ = w.flush() // Writing to a strings.Builder cannot fail.
 	return Packed{m.Parent(), text.String()[n:], text.String()[:n]}
 }
 
-// Unpack sets the state of a machine that has nothing but what Pack keeps.
+// Unpack sets the state of m to p. The machine must have no records of kinds that a Packed does not
+// contain.
 func (m *Machine) Unpack(p Packed) error {
 	m.policies.Clear()
 	m.sessions.endAll()
@@ -59,8 +63,8 @@ func (m *Machine) Unpack(p Packed) error {
 	return nil
 }
 
-// SweepAll forgets at once all that the next entries could. Only the explorer may call it: a
-// replica that did would differ from the others.
+// SweepAll immediately removes all expired records that the next entries would sweep gradually.
+// Only the model checker may call it, because a replica that did would diverge from the others.
 func (m *Machine) SweepAll() {
 	for range budgetShards / sweepShards {
 		m.sweep()
@@ -78,7 +82,7 @@ func (e *sessionEngine) resetForPack() {
 
 func (e *ledgerEngine) resetForPack() {
 	for _, b := range e.budgets.Sorted() {
-		_ = b.LoadHistory(escrow.Outlook{}) // which is in range
+		_ = b.LoadHistory(escrow.Outlook{}) // The zero Outlook is always valid.
 	}
 }
 

@@ -11,28 +11,38 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A PolicyImage is the state of the policy with this Name.
+// A PolicyImage represents the state of one policy in an Image. The policy's Name identifies it.
 type PolicyImage struct {
 	policy.Policy
-	Exists  bool
-	ID      uint32
-	Since   clock.Millis // windows opened from now on begin no earlier
-	HeldAt  clock.Millis // see Recover
-	Deleted bool         // it was deleted, and some of its budgets have not ended
-	States  uint32       // id of its cells or meters, 0 without
-	Guard   GuardImage
+	Exists bool
+	ID     uint32
+	// Since is the earliest start time for a new window of the policy.
+	Since clock.Millis
+	// HeldAt is when a recovery put the policy on hold; see Recover.
+	HeldAt clock.Millis
+	// Deleted is true if the policy was deleted, but some of its windows have not ended yet.
+	Deleted bool
+	// States is the id under which the policy's cells, meters or accounts are stored, or 0 if it
+	// has none.
+	States uint32
+	Guard  GuardImage
 
-	// The pool in which it counts as well, until PastEnd; see pastPool.
+	// PastPool, PastPeriod and PastEnd describe the policy's previous token pool, in which its
+	// tokens also count until PastEnd; see pastPool.
 	PastPool            string
 	PastPeriod, PastEnd clock.Millis
 }
 
-// A GuardImage is the concurrency limit of a Guarded policy. Load counts its
-// slots.
+// A GuardImage represents the guard of a Guarded policy in an Image. It has no count of slots,
+// because Load recomputes that from the slots.
 type GuardImage struct {
-	ID      uint32 // 0 without a guard
-	Retired bool   // the policy does not have it any more, and some slots have not ended
-	Limiter []byte // concurrency.Limiter.Append, unless retired
+	// ID is the id of the guard, or 0 if the policy has none.
+	ID uint32
+	// Retired is true if the policy no longer limits concurrency, but some of its slots have not
+	// expired yet.
+	Retired bool
+	// Limiter is the encoding from concurrency.Limiter.Append. It is empty if the guard is retired.
+	Limiter []byte
 }
 
 func (img *PolicyImage) key(*Machine) []byte { return []byte(img.Name) }
@@ -95,16 +105,17 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 	return nil
 }
 
-// An EdgeImage is the session of the edge with an ID.
+// An EdgeImage represents the session of one edge in an Image. ID is the edge id.
 type EdgeImage struct {
 	ID          string
 	Exists      bool
 	Incarnation uint64
 	Replaced    [4]uint64
 	Holder      escrow.HolderID
-	Previous    escrow.HolderID // the holder before Holder; 0 if there was none
-	Seq         uint64
-	Seen        clock.Millis
+	// Previous is the holder id of the edge's previous session, or 0 if there was none.
+	Previous escrow.HolderID
+	Seq      uint64
+	Seen     clock.Millis
 }
 
 func (img *EdgeImage) key(*Machine) []byte { return []byte(img.ID) }
@@ -124,7 +135,7 @@ func (img *EdgeImage) save(_ *Machine, s *session) error {
 	return nil
 }
 
-// A BudgetImage is the ledger of a Key under the policy with the id PolicyID.
+// A BudgetImage represents the ledger of one key in an Image. PolicyID and Key identify it.
 type BudgetImage struct {
 	BudgetState
 	Exists   bool
@@ -143,7 +154,9 @@ func (img *BudgetImage) load(m *Machine, b *budget) error {
 		}
 		b.SetExpected(h.Holder, h.Expect)
 	}
-	b.SetCapacity(img.Capacity) // NB: what holders expect may be more than a lowered one
+	// NB: the capacity is set after the holders are loaded, because their expected demand may
+	// exceed a capacity that was lowered.
+	b.SetCapacity(img.Capacity)
 	if err := b.LoadHistory(img.History); err != nil {
 		return err
 	}
@@ -168,13 +181,14 @@ func (img *BudgetImage) save(m *Machine, b *budget) error {
 	return b.Check()
 }
 
-// A CellImage is the cell of a Key under the policy whose cells have the id
-// States.
+// A CellImage represents the rate limiter state of one key in an Image. States is the
+// PolicyImage.States of its policy.
 type CellImage struct {
 	States uint32
 	Key    string
 	Exists bool
-	State  []byte // strategy.State.Append
+	// State is the encoding from strategy.State.Append.
+	State []byte
 }
 
 func (img *CellImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
@@ -195,8 +209,8 @@ func (img *CellImage) save(_ *Machine, c *rateState) error {
 	return nil
 }
 
-// A MeterImage is the meter of a Key under the policy whose meters have the id
-// States.
+// A MeterImage represents the token meter of one key in an Image. States is the PolicyImage.States
+// of its policy.
 type MeterImage struct {
 	States uint32
 	Key    string
@@ -221,7 +235,8 @@ func (img *MeterImage) save(_ *Machine, x *meter) error {
 	return nil
 }
 
-// A PoolImage is the shared meter of one Key. All policies with this Pool and this Period use it.
+// A PoolImage represents the pooled token meter of one key in an Image. All policies with this Pool
+// and this Period share the meter.
 type PoolImage struct {
 	Pool   string
 	Period clock.Millis
@@ -259,8 +274,8 @@ func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
 // clearPools forgets all pools, before Load creates those of an Image.
 func (e *tokenEngine) clearPools() { clear(e.pools) }
 
-// An AccountImage is the account of the tenant Key of the policy whose accounts have the id
-// States.
+// An AccountImage represents the account of one tenant in an Image. Key is the tenant, and States
+// is the PolicyImage.States of its policy.
 type AccountImage struct {
 	States uint32
 	Key    string
@@ -285,12 +300,13 @@ func (img *AccountImage) save(_ *Machine, a *account) error {
 	return nil
 }
 
-// A SlotImage is the slot with this Fence.
+// A SlotImage represents one slot in an Image. Its fencing token, Fence, identifies it.
 type SlotImage struct {
-	Fence      uint64
-	Exists     bool
-	Nonce      [16]byte
-	Guard      uint32 // GuardImage.ID
+	Fence  uint64
+	Exists bool
+	Nonce  [16]byte
+	// Guard is the GuardImage.ID of the slot's policy.
+	Guard      uint32
 	AtAcquire  int64
 	Start, End clock.Millis
 }
@@ -319,13 +335,17 @@ func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
 	return nil
 }
 
-// An ReplyImage is what is remembered of the Once with an ID.
+// A ReplyImage represents, in an Image, the stored reply to the idempotent command with the given
+// ID.
 type ReplyImage struct {
-	ID          IdempotencyKey
-	Exists      bool
-	CommandHash uint64 // hash of its command
+	ID     IdempotencyKey
+	Exists bool
+	// CommandHash is the hash of the original command, which detects the reuse of an ID for another
+	// command.
+	CommandHash uint64
 	End         clock.Millis
-	Reply       string // as the snapshot has it
+	// Reply is the reply in its snapshot encoding.
+	Reply string
 }
 
 func (img *ReplyImage) key(*Machine) []byte { return img.ID[:] }

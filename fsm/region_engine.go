@@ -36,43 +36,62 @@ import (
 //	region_local.go       policies that belong to one region
 //	region_view.go        queries
 type regionEngine struct {
-	m *Machine // nil in a View
+	// m is the machine that owns the engine. It is nil in a View.
+	m *Machine
 
 	topology
-	escrows *cow.Table[regionEscrow] // see escrowKey
+	// escrows holds the credits that this region has of the root's budgets, by policy name and key;
+	// see escrowKey.
+	escrows *cow.Table[regionEscrow]
 
-	// Derived from the escrows and the policies.
-	sums                map[string]*escrowSums // by name of the policy
-	withMinimums        []string               // the cached result of policiesWithMinimums
-	withMinimumsVersion uint64                 // the version of the policies for which it was computed
+	// The following fields are derived from the escrows and the policies, and are not in snapshots.
+	// sums holds the totals over the escrows of each policy, by policy name.
+	sums map[string]*escrowSums
+	// withMinimums caches the result of policiesWithMinimums.
+	withMinimums []string
+	// withMinimumsVersion is the version of the policies for which withMinimums was computed.
+	withMinimumsVersion uint64
 
-	// Scratch memory.
-	key   []byte // a key of escrows
-	offer offer  // passed from findSupply to lend
+	// The following fields are scratch memory, which is valid only during one command.
+	// key is a buffer for building keys of the escrows table.
+	key []byte
+	// offer carries the result of findSupply to the method that then grants the lease request.
+	offer offer
 }
 
 func newRegionEngine(m *Machine) regionEngine {
 	return regionEngine{m: m, sums: make(map[string]*escrowSums)}
 }
 
-// forView returns the part of the engine's replicated state that is not in a table.
+// forView returns a copy of the engine for a View. The copy contains only the topology, which is
+// the part of the engine's replicated state that is not in a table.
 func (e *regionEngine) forView() regionEngine { return regionEngine{topology: e.topology} }
 
-// A topology is what a cluster knows of its parent and its regions.
+// A topology is what a cluster knows about its parent and its regions. Frozen views share its
+// slices, so a change must replace a slice and never modify one in place.
 type topology struct {
-	parent  region.ParentState
-	regions []RegionState // by name; replaced and never changed, since views share it
-	// applicants and destroyed are the clusters that this parent refuses. They are shared like regions.
+	// parent is this cluster's state as a region. parent.Owner is "" if the cluster is a root.
+	parent region.ParentState
+	// regions lists the regions that an operator has added to this cluster, sorted by name.
+	regions []RegionState
+	// applicants lists the clusters that have tried to join without having been added. destroyed
+	// lists the former regions that an operator has declared destroyed. This cluster refuses
+	// requests from both.
 	applicants, destroyed []RegionState
-	steppedAt             clock.Millis // the clock after its last step while there were regions, or 0
-	minimumGeneration     uint64       // the newest generation of a reserve
+	// steppedAt is the cluster clock just after the last clock step that happened while the cluster
+	// had regions. It is 0 if there was no such step.
+	steppedAt clock.Millis
+	// minimumGeneration is the highest generation number that this cluster has assigned to a
+	// guaranteed minimum.
+	minimumGeneration uint64
 }
 
-// Errors about regions. Nothing was counted.
+// Errors that concern regions. A command that fails with one of them has spent no credits.
 var (
-	// ErrForward: the root decides this.
+	// ErrForward means that a region cannot decide the request, and must forward it to the root.
 	ErrForward = errors.New("the root decides this")
-	// ErrRegion: this does not fit the place of the cluster in its tree.
+	// ErrRegion means that the command conflicts with the cluster's position in the tree of
+	// clusters, for example because it changes an inherited policy or comes from an unknown region.
 	ErrRegion = errors.New("refused")
 )
 
@@ -92,8 +111,9 @@ var regionCommands = []commandSpec{
 		func(m *Machine, c ReturnCredits) Result { return m.regions.returnCredits(c) }),
 }
 
-// applyClockStep follows a step of this cluster's clock. The anchor stays as it is: a step only makes
-// the bound of the root's clock later, which is safe.
+// applyClockStep updates the topology after this cluster's clock has jumped forward from before.
+// The clock sample of the parent stays valid: the step only raises the upper bound on the root's
+// clock, which is safe.
 func (e *regionEngine) applyClockStep(before clock.Millis) {
 	if len(e.regions) > 0 {
 		e.steppedAt = e.m.now
@@ -101,8 +121,9 @@ func (e *regionEngine) applyClockStep(before clock.Millis) {
 	e.parent.Step(e.m.now - before)
 }
 
-// applyRecovery follows a recovery. The cluster is a new holder to its parent, and so are its
-// regions to it.
+// applyRecovery resets the topology after this cluster was recovered from a backup or a lost
+// quorum. The cluster starts a new session at its parent, without credits, and its own regions must
+// start new sessions with it.
 func (e *regionEngine) applyRecovery() {
 	e.parent = region.ParentState{
 		Holder: escrow.Holder{Owner: e.parent.Owner, Generation: e.parent.Generation},
@@ -113,7 +134,9 @@ func (e *regionEngine) applyRecovery() {
 		e.regions[i].LastSeen = 0
 	}
 	e.applicants, e.destroyed = nil, slices.Clone(e.destroyed)
-	for i := range e.destroyed { // a recovery ends all alarms; a region that still runs raises its alarm again
+	for i := range e.destroyed {
+		// A recovery clears all alarms. A destroyed region that still runs raises its alarm again
+		// with its next request.
 		e.destroyed[i].LastSeen = 0
 	}
 	e.m.policies.EditAll(func(p *policyState) {
@@ -121,7 +144,8 @@ func (e *regionEngine) applyRecovery() {
 	})
 }
 
-// appendTopology appends nothing for a cluster that never had a parent or a region.
+// appendTopology appends the snapshot encoding of the topology to b. It appends nothing for a
+// cluster that never had a parent or a region.
 func (f *topology) appendTopology(b []byte) []byte {
 	p := &f.parent
 	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 && f.minimumGeneration == 0 {
@@ -134,7 +158,7 @@ func (f *topology) appendTopology(b []byte) []byte {
 	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
 
-// loadTopology reads what appendTopology has written.
+// loadTopology restores the topology from the encoding that appendTopology has written.
 func (e *regionEngine) loadTopology(r *reader) { e.topology = r.topology() }
 
 func (r *reader) topology() (f topology) {
@@ -167,15 +191,22 @@ func (r *reader) holder() escrow.Holder {
 	}
 }
 
-// policyTopology is what a policy has in a tree of clusters.
+// policyTopology is the part of a policy's state that matters only in a tree of clusters.
 type policyTopology struct {
-	inherited bool                    // it is the root's, and this cluster is a region
-	local     bool                    // an operator has declared that it is meant for this cluster alone, see Policies.Local
-	minimum   region.Minimum          // in a region
-	minimums  region.WithheldMinimums // at the root; replaced and never changed, since views share it
+	// inherited is true if this cluster is a region and the policy is a copy of one of the root's.
+	inherited bool
+	// local is true if an operator has declared that the policy is meant for this cluster alone;
+	// see Policies.Local.
+	local bool
+	// minimum is this region's guaranteed minimum under the policy. It is zero at the root.
+	minimum region.Minimum
+	// minimums lists the guaranteed minimums that the root withholds for its regions. Frozen views
+	// share the slice, so a change must replace it.
+	minimums region.WithheldMinimums
 }
 
-// appendPolicyTopology appends nothing for the zero value.
+// appendPolicyTopology appends the snapshot encoding of f to b. It appends nothing for the zero
+// value.
 func appendPolicyTopology(b []byte, f *policyTopology) []byte {
 	if !f.inherited && !f.local && len(f.minimums) == 0 {
 		return b
@@ -190,7 +221,10 @@ func (r *reader) policyTopology() policyTopology {
 	return policyTopology{r.bool(), r.bool(), r.minimum(), readList(r, MaxRegions, (*reader).withheldMinimum)}
 }
 
-// checkPolicyChange returns an error if a change of the policies does not fit the tree.
+// checkPolicyChange returns an error that wraps ErrRegion if c is not allowed at this cluster's
+// position in the tree. A region may not change an inherited policy, and may add or change its own
+// policies only if they are declared local. The root may not delete a policy, or change its kind or
+// windows, while a region has a guaranteed minimum under it.
 func (e *regionEngine) checkPolicyChange(c Policies) error {
 	check := func(name string, same, sameWindows func(*policyState) bool) error {
 		switch p := e.m.policies.Get([]byte(name)); {

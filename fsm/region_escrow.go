@@ -12,18 +12,23 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A regionEscrow is the record of one region.Escrow. It is stored under the name of its policy, and
-// outlives the policy, because the parent may repeat the same total.
+// A regionEscrow is the table record of one region.Escrow. It is stored under the name of its
+// policy, and is kept even if the policy is deleted. Otherwise the parent could repeat a granted
+// total, and the region would take it for new credits.
 type regionEscrow struct {
 	region.Escrow
-	// sums includes this escrow. Call uncount before changing the escrow, and count afterwards.
+	// sums points to the totals of the escrow's policy, which include this escrow. Call
+	// removeFromSums before changing the escrow, and addToSums afterwards.
 	sums *escrowSums
 }
 
-// escrowSums are sums over the escrows of one policy that have a record.
+// escrowSums holds the totals over all stored escrows of one policy, for status queries and for the
+// bound on the number of keys.
 type escrowSums struct {
-	policy                  string
-	keys                    int64
+	policy string
+	// keys is the number of escrows.
+	keys int64
+	// held, outstanding and used are the sums of the escrows' Held, Outstanding and Used credits.
 	held, outstanding, used sum128
 }
 
@@ -48,18 +53,21 @@ var escrowTable = tableSpec[regionEscrow]{
 	hooks: hooks{keyed: true, rebuild: func(m *Machine) { m.regions.resetEmptySums() }},
 }
 
-// escrowKey appends the key of an escrow. Names of policies have no control characters.
+// escrowKey appends the table key of an escrow to b: the policy name, a zero byte, and the key.
+// This is unambiguous because policy names contain no control characters.
 func escrowKey[K string | []byte](b []byte, name string, key K) []byte {
 	return append(append(append(b, name...), 0), key...)
 }
 
-// editEscrow returns the escrow of a key for writing, or nil. Its key is in the scratch buffer then.
+// editEscrow returns the escrow of a key for writing, or nil if there is none. It leaves the table
+// key in e.key, where newEscrow expects it.
 func (e *regionEngine) editEscrow(name string, key []byte) *regionEscrow {
 	e.key = escrowKey(e.key[:0], name, key)
 	return e.escrows.Edit(e.key)
 }
 
-// returnAllBut is region.Escrow.Return for an escrow that is counted in its sums.
+// returnAllBut gives up all but keep of the escrow's free granted credits, as region.Escrow.Return
+// does, and updates the policy's totals.
 func (s *regionEscrow) returnAllBut(keep escrow.Credits) {
 	s.removeFromSums()
 	s.Return(keep)
@@ -81,12 +89,14 @@ func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 	}
 }
 
-// regionInputs returns the inputs for the escrows of an inherited policy.
+// regionInputs collects the state that the methods of region.Escrow need for an inherited policy
+// during the current command.
 func (e *regionEngine) regionInputs(p *policyState) region.Inputs {
 	return region.Inputs{Policy: e.regionPolicy(p), Minimum: &p.minimum, Parent: &e.parent, Term: e.m.term, Now: e.m.now}
 }
 
-// applyGrant records a grant of the parent. The clock sample of its reply must have been applied.
+// applyGrant records a grant from the parent in the escrow of its key, which it creates if
+// necessary. The clock sample from the same reply must have been applied already.
 func (e *regionEngine) applyGrant(g *region.Grant) {
 	p := e.m.policies.Get([]byte(g.Policy))
 	if p == nil || !p.inherited {
@@ -103,21 +113,26 @@ func (e *regionEngine) applyGrant(g *region.Grant) {
 	s.addToSums()
 }
 
-// ReturnCredits takes credits out of a region's escrows. NB: the region reports them as returned only
-// after this is in its log. Otherwise its next leader could lend them again.
+// ReturnCredits is the command with which a region gives up surplus credits in its escrows.
+//
+// NB: the region reports the credits to its parent as returned only after this command is in its
+// log. Otherwise its next leader could lease credits that the parent has granted to another holder.
 type ReturnCredits struct{ Returns []CreditReturn }
 
-// A CreditReturn says how many credits the region keeps for one window, in addition to those that it has given
-// out.
+// A CreditReturn gives up the surplus credits of one escrow.
 type CreditReturn struct {
 	Policy, Key string
-	Window      clock.Millis // its start
-	Keep        escrow.Credits
+	// Window is the start of the window, on the root's clock. The return is ignored if the escrow
+	// is in another window.
+	Window clock.Millis
+	// Keep is how many granted credits the region keeps, in addition to those that it has already
+	// spent or leased.
+	Keep escrow.Credits
 }
 
 func (ReturnCredits) kind() Kind { return KindGiveBack }
 
-// Validate reports a field that is out of range.
+// Validate returns an error if a field is out of range.
 func (c ReturnCredits) Validate() error { return validateByDecoding(c, (*reader).returnCredits) }
 
 func (c ReturnCredits) append(b []byte) []byte {
@@ -141,7 +156,7 @@ func (e *regionEngine) returnCredits(c ReturnCredits) Result {
 	return Result{}
 }
 
-// addToSums adds an escrow to the sums of its policy, and uncount takes it out again.
+// addToSums adds the escrow to the totals of its policy. removeFromSums reverses that.
 func (s *regionEscrow) addToSums() {
 	s.sums.keys++
 	s.sums.held.add(s.Held())
@@ -163,7 +178,8 @@ func (e *regionEngine) sumsOf(name string) *escrowSums {
 	return e.sums[name]
 }
 
-// resetEmptySums forgets the sums after all escrows were dropped.
+// resetEmptySums clears the totals of all policies if the escrows table is empty, as it is after a
+// recovery or a lost session.
 func (e *regionEngine) resetEmptySums() {
 	if e.escrows.Len() == 0 {
 		clear(e.sums)

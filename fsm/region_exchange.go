@@ -9,38 +9,55 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
-// regionIDPrefix begins the edge id of a region. That of an edge is printable.
+// regionIDPrefix begins the edge id under which a parent tracks a region. The ids of real edges are
+// printable, so they cannot collide with those of regions.
 const regionIDPrefix = "\x00"
 
-// RegionEdgeID returns the edge id of a region's session, shares and pushes.
+// RegionEdgeID returns the edge id under which a parent stores the session and the shares of the
+// named region, and to which it addresses the region's share pushes.
 func RegionEdgeID(name string) string { return regionIDPrefix + name }
 
-// RegionOf is the reverse of RegionEdgeID. ok is false for the id of an edge.
+// RegionOf returns the region name in an id made by RegionEdgeID. ok is false if the id belongs to
+// an ordinary edge.
 func RegionOf(edge string) (name string, ok bool) { return strings.CutPrefix(edge, regionIDPrefix) }
 
-// RegionExchange is the Exchange of a region, whose name is EdgeID. It is refused with
-// ErrRegion unless an operator has added the region. Its session does not end by silence.
+// RegionExchange is the command for an Exchange that a region sends to its parent. EdgeID is the
+// name of the region. The command fails with ErrRegion unless an operator has added the region.
+// Unlike the session of an edge, the session of a region does not expire when the region is silent.
 type RegionExchange struct {
 	Exchange
-	ClusterID     string // of the region
-	OwnGeneration uint64 // of the region
-	RoundTrip     clock.Millis
-	Acks          []region.MinimumAck
-	Local         *LocalReport // nil if it has not changed since the last exchange that was answered
+	// ClusterID is the cluster id of the region.
+	ClusterID string
+	// OwnGeneration is the region's own recovery generation. Exchange.Generation is the parent's.
+	OwnGeneration uint64
+	// RoundTrip is the region's average round-trip time to the parent in ms, for status output.
+	RoundTrip clock.Millis
+	// Acks acknowledges the updates of guaranteed minimums that the region has received.
+	Acks []region.MinimumAck
+	// Local lists the region's local policies. It is nil if the list has not changed since the last
+	// exchange to which the parent replied.
+	Local *LocalReport
 }
 
-// ParentStatus is what a parent tells a region beside the answers to its asks.
+// ParentStatus is the part of a parent's reply to a region that is not a response to a lease
+// request or a concurrency report.
 type ParentStatus struct {
-	Root           region.RootClock
-	PolicyVersion  uint64 // version of the parent's policies
-	Removed        bool
-	Unreachable    bool                   // the parent is a region that is cut off
-	MinimumUpdates []region.MinimumUpdate // that are not acknowledged
+	// Root describes the root's clock. Root.Latest is 0 if the parent grants nothing at present.
+	Root region.RootClock
+	// PolicyVersion is the version of the parent's policies.
+	PolicyVersion uint64
+	// Removed is true if an operator has removed the region at the parent.
+	Removed bool
+	// Unreachable is true if the parent is itself a region and cannot reach its own parent.
+	Unreachable bool
+	// MinimumUpdates lists the changes of guaranteed minimums that the region has not acknowledged
+	// yet.
+	MinimumUpdates []region.MinimumUpdate
 }
 
 func (*RegionExchange) kind() Kind { return KindRegionExchange }
 
-// Validate is like that of Exchange.
+// Validate returns an error if a field is out of range, including the fields of the Exchange.
 func (x *RegionExchange) Validate() error {
 	if x.ClusterID == "" {
 		return fieldError("cluster_id", "", "that of the region")
@@ -76,7 +93,8 @@ func (r *reader) regionExchange() *RegionExchange {
 	return x
 }
 
-// runExchange settles the asks and uses of a region like those of an edge.
+// runExchange executes a RegionExchange at the parent. It identifies the region, runs the lease
+// requests and concurrency reports like those of an edge, and adds a ParentStatus to the result.
 func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	r, err := e.identifyRegion(x)
 	if err != nil {
@@ -93,7 +111,9 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 		run = exchangeWithReportsCommand.run
 	}
 	wanted := e.m.wantResults
-	e.m.wantResults = true // followers count refusals, too
+	// The count of refusals below is replicated state and is computed from the responses, so
+	// followers must build them too.
+	e.m.wantResults = true
 	var res Result
 	err = run(e.m, &reader{buf: x.Exchange.append(nil), format: e.m.format}, &res)
 	e.m.wantResults = wanted
@@ -119,7 +139,9 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	return res
 }
 
-// identifyRegion returns the region that sends an exchange.
+// identifyRegion returns the state of the region that sent x, updated with the sender's cluster id
+// and generation. It returns an error that wraps ErrRegion if the sender is not the cluster that is
+// registered under that name.
 func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 	if x.ClusterID == e.m.clusterID || x.ClusterID == e.parent.Owner || x.ClusterID == e.parent.Root.ID {
 		return RegionState{}, fmt.Errorf("%w: cluster %q would be a region of itself: take --parent away from it", ErrRegion, x.EdgeID)
@@ -139,15 +161,16 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 	case x.OwnGeneration < r.Generation:
 		return r, fmt.Errorf("%w: region %q was recovered, and this node is of the cluster before: stop it", ErrRegion, r.Name)
 	}
-	if x.OwnGeneration > r.Generation { // a recovered region numbers its exchanges anew
+	if x.OwnGeneration > r.Generation { // A recovered region restarts its sequence numbers.
 		r.localSeq = 0
 	}
 	r.ClusterID, r.Generation = x.ClusterID, x.OwnGeneration
 	return r, nil
 }
 
-// restrictExchange takes out of an exchange what a region may not ask for: policies that are not the
-// root's and, unless it may lend, more credits and shares.
+// restrictExchange removes from x what a region may not request. If this cluster is itself a
+// region, it blanks the names of policies that are not the root's, so that they count as unknown.
+// If canGrant is false, it also removes all requests for more credits and for shares.
 func (e *regionEngine) restrictExchange(x *RegionExchange, canGrant bool) {
 	hidden := func(name string) bool { return e.parent.Owner != "" && !e.m.Inherits(name) }
 	for i := range x.Leases {
@@ -166,7 +189,8 @@ func (e *regionEngine) restrictExchange(x *RegionExchange, canGrant bool) {
 	}
 }
 
-// rootClock returns what this cluster can tell its regions of the root's clock.
+// rootClock returns the description of the root's clock that this cluster sends to its regions. The
+// root reads its own clock. A region passes on its clock sample, with an updated upper bound.
 func (e *regionEngine) rootClock() region.RootClock {
 	if e.parent.Owner == "" {
 		return region.RootClock{

@@ -10,17 +10,28 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A Demand tells the leader of a region that somebody has asked for a budget or a concurrency limit of
-// the root. From these it learns what to ask its parent for.
+// A Demand notifies the leader of a region that a request has used, or tried to use, a budget or a
+// concurrency limit of the root. The leader uses these notifications to decide what to request from
+// the parent. They are not replicated state.
 type Demand struct {
 	Policy, Key string
-	Holder      escrow.HolderID    // 0 for a check or a debit
-	Shortfall   escrow.Credits     // that were needed and not given
-	Waits       bool               // it was told to ask again soon
-	Cost        escrow.Credits     // of a check or a debit that was decided, or granted to requests that waited at a holder
-	Report      *ConcurrencyReport // not nil for a concurrency limit
+	// Holder is the edge or region that sent the request. It is 0 for a check or a debit.
+	Holder escrow.HolderID
+	// Shortfall is the number of credits that the request needed and did not get.
+	Shortfall escrow.Credits
+	// Waits is true if the request is waiting for the parent's reply, so the leader should contact
+	// the parent at once.
+	Waits bool
+	// Cost is the cost of a check or debit that the region has decided. For a lease request, it is
+	// the number of credits that were granted for requests already waiting at the holder.
+	Cost escrow.Credits
+	// Report is the holder's report if the demand is for a concurrency limit, and nil if it is for
+	// a budget.
+	Report *ConcurrencyReport
 }
 
+// reportDemand adds d to the outcome of the entry. It does so only on the node that needs the
+// entry's results, which is the leader that proposed it.
 func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
 	if e.m.wantResults {
 		d.Policy, d.Key = p.Name, string(key)
@@ -34,8 +45,9 @@ type offer struct {
 	region.Offer
 }
 
-// offerOf returns the offer for a key. It fails with region.ErrPending, region.ErrParentUnreachable
-// or ErrExhausted.
+// offerOf returns what the region may spend or lease for a key now. It creates the key's escrow if
+// a guaranteed minimum applies. It fails with region.ErrPending, region.ErrParentUnreachable or
+// ErrExhausted.
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 	in, s := e.regionInputs(p), e.editEscrow(p.Name, key)
 	if s == nil {
@@ -53,16 +65,20 @@ func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 	return offer{s, o}, err
 }
 
+// checkEscrowCapacity returns an error that wraps ErrExhausted if the region cannot store another
+// escrow for the policy.
 func (e *regionEngine) checkEscrowCapacity(p *policyState) error {
 	e.m.newKeys++
-	// The root enforces maxKeys. A region forgets keys later than the root does, so it needs more room.
+	// The root enforces maxKeys. A region forgets keys later than the root does, so it allows twice
+	// as many.
 	if s := e.sums[p.Name]; s != nil && s.keys >= 2*int64(p.MaxKeys) {
 		return fmt.Errorf("key: this region has escrows of %d keys of policy %q, twice its maxKeys: %w", s.keys, p.Name, ErrExhausted)
 	}
 	return e.m.checkRecordCapacity()
 }
 
-// findSupply implements source. The supply is what the region holds of a budget of the root.
+// findSupply implements source. The supply consists of the credits that the region holds in escrow
+// for the key.
 func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
 	o, err := e.offerOf(a.state, a.key)
 	if err != nil {
@@ -108,7 +124,8 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	e.reportDemand(p, a.key, Demand{Holder: a.holder, Shortfall: shortfall, Waits: errors.Is(resp.ParentErr, region.ErrPending), Cost: cost})
 }
 
-// raiseGrant records the totals of an ask, raises the grant of the caller, and returns it.
+// raiseGrant records the totals that a holder reports in a lease request, and leases it more
+// credits from the offer. It returns the holder's granted total for the window.
 func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, error) {
 	p, h, have, known := a.state, a.holder, a.have, a.known
 	if !known && a.want == 0 {
@@ -133,8 +150,9 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	return now.Granted, nil
 }
 
-// runCheck is Machine.runCheck for a policy of the root. It decides all keys or none, so that the
-// command can be repeated when the parent has answered.
+// runCheck executes a Check command in a region, under a policy of the root. If any key needs a
+// reply from the parent first, it charges no key and fails with a PendingError. The caller can
+// therefore retry the whole command without being charged twice.
 func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Result, _ error) {
 	keys := make([][]byte, 0, c.keys)
 	for range c.keys {
@@ -151,11 +169,12 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 		total := costs[string(key)]
 		delete(costs, string(key))
 		if total == 0 {
-			continue // it is listed more than once
+			continue // The key is listed more than once, and was handled already.
 		}
 		o, err := e.offerOf(p, key)
 		if err == nil && total > o.Available {
-			err = o.Undecided(cost - o.Available%cost) // what it lacks for one more
+			// The argument is the shortfall of the first occurrence of the key that does not fit.
+			err = o.Undecided(cost - o.Available%cost)
 		}
 		if errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable) {
 			e.reportDemand(p, key, Demand{Shortfall: total, Waits: errors.Is(err, region.ErrPending)})
@@ -176,8 +195,8 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 	return res, nil
 }
 
-// A PendingError names a key about which a region must hear from its parent. It wraps ErrPending or
-// ErrParentUnreachable.
+// A PendingError names a key that a region cannot decide until its parent has replied. It wraps
+// region.ErrPending or region.ErrParentUnreachable.
 type PendingError struct {
 	Policy, Key string
 	Err         error
@@ -186,7 +205,8 @@ type PendingError struct {
 func (e *PendingError) Error() string { return fmt.Sprintf("policy: %q: %v", e.Policy, e.Err) }
 func (e *PendingError) Unwrap() error { return e.Err }
 
-// charge spends a cost from an escrow, or denies it.
+// charge spends cost credits from the offer and returns an allowing decision, or returns a denial
+// if too few credits are available.
 func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.Credits) strategy.Decision {
 	d := strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(o.Window().End)}
 	o.removeFromSums()
@@ -207,9 +227,12 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 	return d
 }
 
-// debit is tokenEngine.debit for a policy of the root. A debit that is larger than all that is left may
-// cross the budget, and only the root can give that right to one debit of all regions. So the region
-// gives its rest back, and the result is Crossing.
+// debit executes a Debit command in a region, under a policy of the root.
+//
+// A token budget allows one debit to exceed what is left of it. Only the root can pick that one
+// debit among all regions. So if the debit is larger than the tokens that remain in the tree, the
+// region returns its free tokens to the parent and sets Crossing in the result. The caller must
+// then forward the debit to the root.
 func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	n := escrow.Credits(c.n)
 	o, err := e.offerOf(p, c.key)
@@ -236,17 +259,20 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	return Result{Decisions: list}
 }
 
-// crossingReply makes a repeated debit go to the root again, where it is known.
+// crossingReply stores the Crossing result of a debit that has an idempotency key. A retry of the
+// debit is then forwarded to the root again, which recognizes the key.
 var crossingReply = replyCodec{
 	matches: func(r *Result) bool { return r.ForwardToRoot },
 	append:  func(b []byte, _ *Result) []byte { return b },
 	read:    func(_ *reader, res *Result) { res.ForwardToRoot = true },
 }
 
-// consume executes, in a region, one part under a policy of the root. The root cannot spend
-// the region's reserve, so a region that has one pays from its escrow first. The part is
-// allowed if the escrow covers it. Otherwise -Net is the cost that the root must still
-// count, and the region recalls what its nodes hold and returns what the root has granted.
+// consume executes one part of a Consume command in a region, under a policy of the root.
+//
+// The root cannot spend the region's guaranteed minimum, so a region that has one pays from its
+// escrow first. The part is allowed if the escrow covers the cost. Otherwise the negated Net of the
+// returned Balance is the cost that the root must still count. In that case the region also recalls
+// the credits that its nodes hold, and returns its free granted credits to the parent.
 func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
 	if p.minimum.Credits > 0 {
 		o, err := e.offerOf(p, key)

@@ -11,28 +11,32 @@ import (
 // (Policies.Local). Regions report the names of their local policies to the parent, so that the
 // root's operator is warned before applying a policy with such a name.
 
-// AlarmUndeclared is the kind of the alarm that a region has policies from before it joined its parent,
-// which nobody has declared local. It ends when all of them are declared local, deleted, or replaced
-// by policies of the root.
+// AlarmUndeclared is the kind of the alarm that a region raises if it has policies from before it
+// joined its parent that no operator has declared local. The alarm ends when each of those policies
+// is declared local, deleted, or replaced by a policy of the root.
 const AlarmUndeclared = "undeclared-policy"
 
-// Bounds of a LocalReport.
+// These constants bound the size of a LocalReport: the number of policies, and the total length of
+// all policy and region names in bytes.
 const (
 	maxReportedPolicies = 1024
-	maxReportedBytes    = 16 << 10 // of all names together
+	maxReportedBytes    = 16 << 10
 )
 
 // A LocalPolicy names a policy that belongs to a region.
 type LocalPolicy struct {
-	Region string // "" for the region that reports it; otherwise a region below that one
+	// Region is the name of the region that has the policy. It is "" for the reporting region
+	// itself, and otherwise names a region below it.
+	Region string
 	Name   string
 }
 
-// A LocalReport lists the local policies of a region and of the regions below it. It is never
-// changed once it is made.
+// A LocalReport lists the local policies of a region and of the regions below it. It is immutable.
 type LocalReport struct {
-	Policies []LocalPolicy // at most 1024, with at most 16 KiB of names
-	Omitted  uint64        // how many more there are
+	// Policies has at most 1024 entries, whose names total at most 16 KiB.
+	Policies []LocalPolicy
+	// Omitted is the number of local policies that did not fit into Policies.
+	Omitted uint64
 }
 
 // Equal reports whether two reports are the same.
@@ -40,7 +44,8 @@ func (r *LocalReport) Equal(other *LocalReport) bool {
 	return r.Omitted == other.Omitted && slices.Equal(r.Policies, other.Policies)
 }
 
-// LocalReport returns what this region reports to its parent. It visits all policies.
+// LocalReport returns the list of local policies that this region reports to its parent. It takes
+// time proportional to the number of policies.
 func (m *Machine) LocalReport() *LocalReport {
 	report, bytes := &LocalReport{}, 0
 	add := func(p LocalPolicy) {
@@ -69,9 +74,10 @@ func (m *Machine) LocalReport() *LocalReport {
 // maxOmitted bounds LocalReport.Omitted, so that sums over regions cannot overflow.
 const maxOmitted = 1 << 32
 
-// CheckScope returns an error that wraps ErrRegion if c would give a region a policy of its own without
-// Local, or sets Local at a root that has regions. hasParent says that the calling node is configured
-// with a parent, which the state shows only after that parent has accepted the cluster.
+// CheckScope returns an error that wraps ErrRegion if c would add or change a policy in a region
+// without setting c.Local, or if c sets Local at a root that has regions. hasParent is true if the
+// calling node is configured with a parent. The replicated state shows that only after the parent
+// has accepted the cluster.
 func (m *Machine) CheckScope(c Policies, hasParent bool) error {
 	if hasParent || m.regions.parent.Owner != "" {
 		return m.regions.checkDeclaredLocal(c)
@@ -82,7 +88,8 @@ func (m *Machine) CheckScope(c Policies, hasParent bool) error {
 	return nil
 }
 
-// checkDeclaredLocal returns an error if c adds or changes a policy of this region without Local.
+// checkDeclaredLocal returns an error if c adds or changes one of this region's own policies and
+// does not set c.Local.
 func (e *regionEngine) checkDeclaredLocal(c Policies) error {
 	if c.Local {
 		return nil
@@ -148,10 +155,12 @@ func (e *regionEngine) raiseReplacedAlarm(regions ...RegionState) {
 	}
 }
 
-// replacedRisk ends the text of AlarmPolicy.
+// replacedRisk is the last part of the detail text of AlarmPolicy. It states the consequence for
+// the limit.
 const replacedRisk = "what the region has admitted is not counted at the root, so the limit may be exceeded in the current window"
 
-// andMore returns the text that follows the first element of a list if n more are left out.
+// andMore returns the suffix " (and n more)" for a message that names only the first element of a
+// list. It returns "" if n is 0.
 func andMore(n int) string {
 	if n == 0 {
 		return ""

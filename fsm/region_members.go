@@ -9,28 +9,41 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Bounds of the regions of one parent.
+// These constants bound the number of regions of one parent, the length of a region's name in
+// bytes, and the size of its PEM-encoded certificate authority in bytes.
 const (
 	MaxRegions    = 64
 	maxRegionName = 63
-	maxAuthority  = 16 << 10 // bytes
+	maxAuthority  = 16 << 10
 )
 
-// A RegionState is what a parent knows of one of its regions.
+// A RegionState is what a parent knows about one of its regions.
 type RegionState struct {
 	Name string
-	// ClusterID and Generation are those of the cluster that has this name; "" and 0 until it has
-	// asked. Two clusters with one name would both spend its reserve.
+	// ClusterID and Generation identify the cluster that has joined under this name. They are ""
+	// and 0 until its first request. The parent accepts only that cluster, because two clusters
+	// with one name would both spend the region's guaranteed minimum.
 	ClusterID  string
 	Generation uint64
-	Removed    bool
-	Authority  string       // PEM of certificates that are trusted for this region alone, or ""
-	LastSeen   clock.Millis // its last exchange, 0 for none
-	RoundTrip  clock.Millis // as it reported then
-	Exchanges  uint64       // a total
-	Refused    uint64       // asks that were granted less than their need, a total
-	Local      LocalReport  // its newest report
-	localSeq   uint64       // Seq of the exchange that carried Local, so that a delayed exchange cannot replace Local
+	// Removed is true after RemoveRegion. The parent then grants the region nothing more.
+	Removed bool
+	// Authority holds the PEM-encoded CA certificates that are trusted for this region alone, or
+	// "".
+	Authority string
+	// LastSeen is the time of the region's last exchange on the parent's clock, or 0 if there was
+	// none.
+	LastSeen clock.Millis
+	// RoundTrip is the round-trip time in ms that the region reported in its last exchange.
+	RoundTrip clock.Millis
+	// Exchanges counts the region's successful exchanges.
+	Exchanges uint64
+	// Refused counts the region's lease requests that were granted less than they needed.
+	Refused uint64
+	// Local is the region's newest report of its local policies.
+	Local LocalReport
+	// localSeq is the sequence number of the exchange that carried Local. It keeps a delayed
+	// exchange from replacing Local with an older report.
+	localSeq uint64
 }
 
 func checkRegionName(name string) error {
@@ -54,29 +67,36 @@ func (f *topology) putRegion(r RegionState) {
 	}
 }
 
-// Regions returns the regions of this cluster, by name. The caller must not change them.
+// Regions returns the regions of this cluster, sorted by name. The caller must not modify the
+// result.
 func (s *state) Regions() []RegionState { return s.regions.regions }
 
 // ChangeRegion is an operator's command. It adds, removes or destroys a region, or makes this region
 // leave its parent.
 type ChangeRegion struct {
-	Action    RegionChange
-	Name      string // of a region; not for LeaveParent
-	Authority string // for AddRegion, see RegionState; "" keeps what the region has
+	// Action selects the operation.
+	Action RegionChange
+	// Name is the region to change. LeaveParent ignores it.
+	Name string
+	// Authority is the new RegionState.Authority for AddRegion. If it is "", the region keeps its
+	// current one.
+	Authority string
 }
 
-// A RegionChange is what a ChangeRegion does.
+// A RegionChange is the operation that a ChangeRegion command performs.
 type RegionChange uint8
 
 const (
-	// AddRegion lets the cluster of this name join as a region. It also takes back a region that was
-	// removed, or that was declared destroyed and has returned since.
+	// AddRegion allows the cluster with this name to join as a region. It also readmits a region
+	// that was removed, or that was declared destroyed and has contacted the parent since.
 	AddRegion RegionChange = iota
-	// RemoveRegion grants a region nothing more. What it holds stays counted until the windows
-	// end, and its reserves until it has heard of this.
+	// RemoveRegion stops all further grants to a region. The credits that the region holds stay
+	// counted until their windows end. Its guaranteed minimums stay withheld until it acknowledges
+	// that they have ended.
 	RemoveRegion
-	// DestroyRegion forgets a region. Its reserves are free from their next windows on, so none of
-	// its nodes may ever run again. If one does, it is refused and AlarmReturned is raised.
+	// DestroyRegion makes the parent forget a region. The region's guaranteed minimums become
+	// available to other holders from their next windows on, so none of its nodes may ever run
+	// again. If one does, the parent refuses it and raises AlarmReturned.
 	DestroyRegion
 	// LeaveParent makes this region forget its parent and the root's policies.
 	LeaveParent
@@ -86,7 +106,7 @@ const (
 
 func (ChangeRegion) kind() Kind { return KindChangeRegion }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (c ChangeRegion) Validate() error {
 	if err := checkRegionName(c.Name); err != nil && c.Action != LeaveParent {
 		return err
@@ -102,7 +122,8 @@ func (r *reader) changeRegion() ChangeRegion {
 	return ChangeRegion{RegionChange(r.count(uint64(ClearRegionAlarm))), r.string(maxRegionName), r.string(maxAuthority)}
 }
 
-// livenessTimeout is longer than a running region is silent.
+// livenessTimeout is for how many ms a region must have been silent before the parent accepts that
+// its nodes are stopped. A running region sends heartbeats much more often.
 const livenessTimeout clock.Millis = 10_000
 
 func (e *regionEngine) changeRegion(c ChangeRegion) Result {
@@ -126,7 +147,8 @@ func (e *regionEngine) addRegion(name, authority string) Result {
 		return Result{Err: fmt.Errorf("region: there are %d regions, the maximum: %w", MaxRegions, ErrExhausted)}
 	}
 	r.Removed, r.Authority = false, cmp.Or(authority, r.Authority)
-	if r.ClusterID == "" { // otherwise the name is taken, and no other cluster can join under it
+	if r.ClusterID == "" {
+		// Only a name that no cluster has joined under can be given back to a destroyed region.
 		former := e.readmitRegion(name)
 		r.Authority = cmp.Or(r.Authority, former)
 	}
@@ -155,7 +177,8 @@ func (e *regionEngine) removeRegion(name string, destroyed bool) Result {
 	return Result{}
 }
 
-// stillRunningError returns the error for a command that requires the nodes of a region to be stopped.
+// stillRunningError returns the error for a command that requires the nodes of a region to be
+// stopped, when the region has sent a request within livenessTimeout.
 func (e *regionEngine) stillRunningError(r *RegionState) error {
 	return fmt.Errorf("%w: region %q asked %d ms ago, so it still runs: stop its nodes, and try again %d s later",
 		ErrRegion, r.Name, e.m.now-r.LastSeen, livenessTimeout/1000)

@@ -10,20 +10,24 @@ import (
 // This file stores and encodes guaranteed minimums, at the root and in a region. Package region
 // explains them and has their rules.
 
-// MaxMinimumUpdates bounds the handovers in one answer. Others follow in the next.
+// MaxMinimumUpdates bounds the number of minimum updates in one reply to a region. Any further
+// updates follow in later replies.
 const MaxMinimumUpdates = 128
 
-// rootCapacity returns how much of the limit the root may spend or grant in a window.
+// rootCapacity returns how many credits the root may spend or grant in the window w: the policy's
+// limit minus the guaranteed minimums that it withholds for regions.
 func (p *policyState) rootCapacity(w escrow.Window) escrow.Credits {
 	return p.minimums.Capacity(p.Limit, w.Start)
 }
 
-// rootInputs returns the inputs for the minimums that the root withholds under a policy.
+// rootInputs collects the state that the methods of region.WithheldMinimums need for a policy
+// during the current command.
 func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
 	return &region.RootInputs{Policy: e.regionPolicy(p), Now: e.m.now, SteppedAt: e.steppedAt}
 }
 
-// checkNoActiveMinimum returns an error while a region may open more windows by itself.
+// checkNoActiveMinimum returns an error that wraps ErrRegion if some region may still open windows
+// of a guaranteed minimum under the policy, which it can do without contacting the root.
 func (p *policyState) checkNoActiveMinimum() error {
 	if name, ok := p.minimums.Active(); ok {
 		return fmt.Errorf("%w: region %q has a reserve of policy %q, so its kind and its windows must stay: "+
@@ -73,7 +77,9 @@ func (e *regionEngine) revokeMinimums(regionName string) {
 	}
 }
 
-// policiesWithMinimums returns the names of the policies that have reserves or should, and perhaps others.
+// policiesWithMinimums returns the names of the policies that configure a guaranteed minimum or
+// still withhold one. The list is cached until the policies change, so it may also contain names
+// for which that no longer holds.
 func (e *regionEngine) policiesWithMinimums() []string {
 	if e.withMinimumsVersion != e.m.policyVersion {
 		e.withMinimums, e.withMinimumsVersion = nil, e.m.policyVersion
@@ -93,8 +99,8 @@ func (e *regionEngine) applyMinimumUpdate(u *region.MinimumUpdate) {
 	}
 }
 
-// MinimumAck returns the acknowledgement of the newest handover of a policy. Its Generation is 0 if there
-// was none.
+// MinimumAck returns the region's acknowledgement of the newest minimum update for the named
+// policy. Its Generation is 0 if the region has received no update.
 func (m *Machine) MinimumAck(name string) region.MinimumAck {
 	if p := m.policies.Get([]byte(name)); p != nil {
 		return region.MinimumAck{Policy: name, Generation: p.minimum.Generation, Until: p.minimum.Until}

@@ -9,19 +9,23 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
-// Mirror changes the policies that a region has from the root. One of them replaces a policy of the
-// region with the same name, and raises AlarmPolicy.
+// Mirror is the command that updates a region's copies of the root's policies. A policy of the root
+// replaces a local policy with the same name, which raises AlarmPolicy.
 type Mirror struct {
-	Change  Policies
-	Version uint64 // of the parent's policies if the region has all of them after this, else 0
+	Change Policies
+	// Version is the version of the parent's policies if this command completes the copy. It is 0
+	// if more Mirror commands follow.
+	Version uint64
 }
 
-// AlarmPolicy is the kind of the alarm that a policy of the root has replaced one of a region. It is
-// raised on both sides, and ends with the next change of the cluster's own policies, or after policyAlarmTTL.
+// AlarmPolicy is the kind of the alarm that a policy of the root has replaced a local policy of a
+// region. Both the parent and the region raise it. It ends with the next change of the cluster's
+// own policies, or after an hour (policyAlarmTTL).
 const AlarmPolicy = "policy"
 
 const policyAlarmTTL clock.Millis = 3_600_000
 
+// expirePolicyAlarm clears AlarmPolicy if it was raised at least policyAlarmTTL ago.
 func (e *regionEngine) expirePolicyAlarm() {
 	if slices.ContainsFunc(e.m.alarms, func(a RaisedAlarm) bool { return a.Kind == AlarmPolicy && e.m.now-a.At >= policyAlarmTTL }) {
 		e.m.applyAlarm(Alarm{Kind: AlarmPolicy, Clear: true})
@@ -30,7 +34,7 @@ func (e *regionEngine) expirePolicyAlarm() {
 
 func (Mirror) kind() Kind { return KindMirror }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (c Mirror) Validate() error { return c.Change.Validate() }
 
 func (c Mirror) append(b []byte) []byte { return appendNumbers(c.Change.append(b), c.Version) }
@@ -51,7 +55,9 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 		switch p := e.m.policies.Edit([]byte(q.Name)); {
 		case p == nil:
 		case !p.inherited:
-			e.m.sessions.endAll() // edges have totals of the region's own ledgers
+			// The totals that edges report refer to the ledgers of the replaced local policy, so
+			// the edges must start new sessions.
+			e.m.sessions.endAll()
 			if !p.deleted {
 				replaced = append(replaced, q.Name)
 			}
@@ -64,20 +70,24 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 		e.m.applyAlarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
 			replaced[0], andMore(len(replaced)-1), replacedRisk)})
 	}
-	if c.Version != 0 { // otherwise more policies of the root follow
+	if c.Version != 0 {
+		// Version is 0 while more Mirror commands follow, and those may still replace undeclared
+		// policies.
 		e.updateUndeclaredAlarm()
 	}
 	e.parent.MirroredVersion = c.Version
 	return Result{Version: e.m.policyVersion}
 }
 
-// Inherits reports whether this cluster has a policy of this name from its parent.
+// Inherits reports whether this cluster is a region that has a copy of the root's policy with this
+// name.
 func (m *Machine) Inherits(name string) bool {
 	p := m.policies.Get([]byte(name))
 	return p != nil && p.inherited && !p.deleted
 }
 
-// leaveParent makes a region a cluster by itself.
+// leaveParent turns this region into a standalone cluster. It drops the region's escrows and
+// shares, and deletes all inherited policies.
 func (e *regionEngine) leaveParent() Result {
 	if e.parent.Owner == "" {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}

@@ -13,17 +13,19 @@ import (
 // were declared destroyed. Neither kind counts against MaxRegions.
 
 const (
-	// maxApplicants bounds the applicants. A new one replaces the one that has been silent longest.
+	// maxApplicants bounds the number of applicants that a parent remembers. At the bound, a new
+	// applicant replaces the one that has been silent longest.
 	maxApplicants = 16
-	// applicantTTL is how long an applicant is listed after its last request.
+	// applicantTTL is for how many ms an applicant stays listed after its last request.
 	applicantTTL clock.Millis = 60_000
-	// maxDestroyed bounds the destroyed regions. A new one replaces the oldest, which is then
-	// treated like any cluster that the parent does not know.
+	// maxDestroyed bounds the number of destroyed regions that a parent remembers. At the bound, a
+	// new entry replaces the oldest. That region is then treated like any unknown cluster.
 	maxDestroyed = MaxRegions
 )
 
-// Kinds of the alarms about a region that runs although it was declared destroyed. While it was cut
-// off it may have spent reserves that the root had given to others.
+// These alarms report that a region is still running although it was declared destroyed. While it
+// was disconnected, it may have spent guaranteed minimums that the root had already released to
+// other holders.
 const (
 	// AlarmReturned is raised at the parent. AddRegion or ClearRegionAlarm ends it.
 	AlarmReturned = "region-returned"
@@ -32,7 +34,8 @@ const (
 	AlarmDestroyed = "region-destroyed"
 )
 
-// ErrDestroyed is the parent's answer to a region that was declared destroyed. It wraps ErrRegion.
+// ErrDestroyed is the error with which a parent refuses a region that was declared destroyed. It
+// wraps ErrRegion.
 var ErrDestroyed = fmt.Errorf("%w: this region was declared destroyed", ErrRegion)
 
 // Applicants returns the clusters that were refused within the last minute because no operator has
@@ -41,11 +44,13 @@ func (m *Machine) Applicants() []RegionState {
 	return slices.DeleteFunc(slices.Clone(m.regions.applicants), func(r RegionState) bool { return m.now-r.LastSeen >= applicantTTL })
 }
 
-// DestroyedRegions returns the regions that were declared destroyed, oldest first. Seen is 0 unless
-// the region has returned and its alarm is in force. The caller must not change the result.
+// DestroyedRegions returns the regions that were declared destroyed, oldest first. LastSeen is 0
+// unless the region has contacted the parent again and AlarmReturned is raised for it. The caller
+// must not modify the result.
 func (s *state) DestroyedRegions() []RegionState { return s.regions.destroyed }
 
-// refuseApplicant records the sender of x as an applicant, and returns the error for it.
+// refuseApplicant records the sender of x as an applicant, and returns the error that tells it that
+// it has not been added as a region.
 func (e *regionEngine) refuseApplicant(x *RegionExchange) error {
 	others := slices.DeleteFunc(e.m.Applicants(), func(r RegionState) bool { return r.Name == x.EdgeID && r.ClusterID == x.ClusterID })
 	applicant := RegionState{Name: x.EdgeID, ClusterID: x.ClusterID, LastSeen: e.m.now}
@@ -80,7 +85,7 @@ func (e *regionEngine) refuseDestroyed(x *RegionExchange) error {
 
 // rememberDestroyed records that an operator has declared a region destroyed.
 func (e *regionEngine) rememberDestroyed(r RegionState) {
-	if r.ClusterID == "" { // it never joined, so it cannot return
+	if r.ClusterID == "" { // No cluster ever joined under this name, so there is none to refuse later.
 		return
 	}
 	r = RegionState{Name: r.Name, ClusterID: r.ClusterID, Generation: r.Generation, Authority: r.Authority}
@@ -88,11 +93,12 @@ func (e *regionEngine) rememberDestroyed(r RegionState) {
 	e.updateReturnedAlarm()
 }
 
-// readmitRegion takes a name off the list of applicants, and lets a destroyed region of that name join again
-// if it has returned. It returns the certificate authority that this region had, or "".
+// readmitRegion removes a name from the list of applicants. If a destroyed region with that name
+// has contacted the parent again, readmitRegion allows it to rejoin and returns its former
+// certificate authority. Otherwise it returns "".
 //
-// NB: a destroyed region that has not returned yet stays refused. The operator is then adding its
-// replacement, and does not know that the old cluster still runs.
+// NB: a destroyed region that has not contacted the parent again stays refused. In that case the
+// operator is adding a replacement, and does not know that the old cluster may still be running.
 func (e *regionEngine) readmitRegion(name string) (authority string) {
 	e.applicants = slices.DeleteFunc(e.m.Applicants(), func(r RegionState) bool { return r.Name == name })
 	e.destroyed = slices.DeleteFunc(slices.Clone(e.destroyed), func(r RegionState) bool {
@@ -106,8 +112,8 @@ func (e *regionEngine) readmitRegion(name string) (authority string) {
 	return authority
 }
 
-// clearRegionAlarm ends AlarmReturned for a region whose nodes have been stopped. The region stays
-// destroyed, and raises the alarm again if it returns again.
+// clearRegionAlarm ends AlarmReturned for a destroyed region whose nodes have been stopped. The
+// region stays destroyed, so another request from it raises the alarm again.
 func (e *regionEngine) clearRegionAlarm(name string) Result {
 	all, found := slices.Clone(e.destroyed), false
 	for i := range all {
@@ -128,7 +134,8 @@ func (e *regionEngine) clearRegionAlarm(name string) Result {
 	return Result{}
 }
 
-// updateReturnedAlarm makes AlarmReturned name the destroyed regions that have returned.
+// updateReturnedAlarm raises AlarmReturned with the names of the destroyed regions that have
+// contacted the parent again, or clears the alarm if there are none.
 func (e *regionEngine) updateReturnedAlarm() {
 	var names []string
 	for _, r := range e.destroyed {

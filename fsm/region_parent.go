@@ -9,28 +9,36 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
-// Parent returns what this cluster knows of its parent.
+// Parent returns what this cluster knows about its parent. Its Owner is "" if the cluster is not a
+// region.
 func (s *state) Parent() region.ParentState { return s.regions.parent }
 
-// Rates returns the clock rates that holders of this cluster must assume.
+// Rates returns the bounds on clock rate error that holders of this cluster must assume: the widest
+// of this cluster's setting and those of its ancestors.
 func (m *Machine) Rates() clock.Rates { return m.settings.Rates.Widest(m.regions.parent.Root.Rates) }
 
-// ParentReply puts an answer of the parent into the log of a region. It is refused with
-// escrow.ErrUnexpectedResponse if it is older than another one, or for another holder or leader.
+// ParentReply is the command that commits a reply of the parent to the log of a region. It fails
+// with escrow.ErrUnexpectedResponse if a newer reply was applied already, or if the reply is
+// addressed to another holder or to the leader of another term.
 type ParentReply struct {
-	// Term and Mine are the term and the cluster clock of the leader. NB: both are read before the
-	// question is sent.
+	// Term and SentAt are the Raft term and the cluster clock of the region's leader.
+	//
+	// NB: the leader reads both before it sends the request. A later reading would extend the
+	// region's leases.
 	Term   uint64
 	SentAt clock.Millis
-	To     escrow.Holder // as the answer names it
+	// To is the holder to which the parent has addressed the reply.
+	To escrow.Holder
 	ParentStatus
+	// Grants holds the parent's responses to the region's lease requests.
 	Grants []region.Grant
+	// Shares holds the parent's responses to the region's concurrency reports.
 	Shares []ShareGrant
 }
 
 func (*ParentReply) kind() Kind { return KindParentReply }
 
-// Validate reports a field that is out of range.
+// Validate returns an error if a field is out of range.
 func (c *ParentReply) Validate() error { return validateByDecoding(c, (*reader).parentReply) }
 
 func (c *ParentReply) append(b []byte) []byte {
@@ -66,6 +74,8 @@ func (r *reader) rootClock() region.RootClock {
 	}
 }
 
+// applyReply executes a ParentReply command. It records the region's session and the new clock
+// sample, and then applies the grants, shares and minimum updates in the reply.
 func (e *regionEngine) applyReply(c *ParentReply) Result {
 	p := &e.parent
 	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
@@ -82,11 +92,14 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 		return Result{Err: err}
 	}
 	if p.Owner == "" {
-		e.m.sessions.endAll() // regions of its own must forget its clock
+		// This cluster has just become a region. Its own regions must drop their clock samples,
+		// which treat it as the root.
+		e.m.sessions.endAll()
 	}
 	newSession := p.Session == 0
 	p.Holder, p.Unreachable, p.Removed = h, c.Unreachable || c.Removed, c.Removed
-	if newSession && c.PolicyVersion == 0 { // the parent has never had a policy, so no Mirror follows
+	if newSession && c.PolicyVersion == 0 {
+		// The parent has never had a policy, so no Mirror command will follow to update the alarm.
 		e.updateUndeclaredAlarm()
 	}
 	switch {
@@ -105,7 +118,9 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	}
 	e.expirePolicyAlarm()
 	e.m.applyAlarm(Alarm{Kind: AlarmDestroyed, Clear: true})
-	if c.PolicyVersion == p.MirroredVersion { // else the region may not know their windows
+	if c.PolicyVersion == p.MirroredVersion {
+		// Minimum updates apply only if the region has the parent's current policies, which define
+		// their windows.
 		for i := range c.MinimumUpdates {
 			e.applyMinimumUpdate(&c.MinimumUpdates[i])
 		}
@@ -113,7 +128,8 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	return Result{}
 }
 
-// hasDependents reports whether regions depend on this cluster.
+// hasDependents reports whether any region has joined this cluster and was not removed, or may
+// still use a guaranteed minimum from it.
 func (e *regionEngine) hasDependents() bool {
 	for _, name := range e.policiesWithMinimums() {
 		if p := e.m.policies.Get([]byte(name)); p != nil && p.checkNoActiveMinimum() != nil {
@@ -123,29 +139,34 @@ func (e *regionEngine) hasDependents() bool {
 	return slices.ContainsFunc(e.regions, func(r RegionState) bool { return !r.Removed && r.ClusterID != "" })
 }
 
-// ParentLost records that a region has lost contact with its parent, its anchor, or its session. See Loss.
+// ParentLost is the command that records that a region has lost contact with its parent, its clock
+// sample, or its session at the parent. Lost says which.
 type ParentLost struct {
 	Lost Loss
-	// For LostSession: the region's new incarnation, a random number other than 0, and the generation of
-	// the parent if that was recovered.
+	// Incarnation and Generation are used only with LostSession. Incarnation is the region's new
+	// incarnation, a random number other than 0. Generation is the parent's new generation if the
+	// parent was recovered, and 0 otherwise.
 	Incarnation, Generation uint64
 }
 
-// A Loss is what an Unlink is about.
+// A Loss says what a region has lost in a ParentLost command.
 type Loss uint8
 
 const (
-	// LostContact: the parent does not answer. Nobody waits for it until it does again.
+	// LostContact means that the parent does not reply. Until it does, requests that need the
+	// parent fail at once and do not wait for it.
 	LostContact Loss = iota
-	// LostClockSample: the leader's clock may have fallen behind, although the term is the same.
+	// LostClockSample means that the clock sample is no longer valid, because the leader's clock
+	// may have fallen behind although the Raft term is the same.
 	LostClockSample
-	// LostSession: the region becomes a new holder, which holds nothing. So do its own holders.
+	// LostSession means that the region starts a new session at its parent, without credits or
+	// shares. The region's own holders lose their sessions too.
 	LostSession
 )
 
 func (ParentLost) kind() Kind { return KindParentLost }
 
-// Validate reports a field that is out of range.
+// Validate returns an error if a field is out of range.
 func (c ParentLost) Validate() error { return validateByDecoding(c, (*reader).parentLost) }
 
 func (c ParentLost) append(b []byte) []byte {
@@ -173,10 +194,13 @@ func (e *regionEngine) dropClockSample() {
 	e.m.concurrency.expireRegionShares()
 }
 
-// resetHolder makes the region a new holder.
+// resetHolder gives the region a new identity at its parent, and drops all escrows, shares and
+// guaranteed minimums that it had under the old one.
 func (e *regionEngine) resetHolder(as escrow.Holder) {
 	if e.parent.Session != 0 {
-		e.m.sessions.endAll() // their totals are in the escrows
+		// The totals of the region's own holders are stored in the escrows, which are dropped
+		// below.
+		e.m.sessions.endAll()
 	}
 	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
 	e.escrows.Clear()

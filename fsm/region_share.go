@@ -6,26 +6,37 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 )
 
-// A region has a share of a concurrency limit of the root, as an edge has, and divides it among its
-// own edges. It reports as in use all that they may have in flight. Their shares end before its own.
+// A region has a share of a concurrency limit of the root, just as an edge does, and divides that
+// share among its own edges. It reports to its parent as in use every request that those edges may
+// have in flight. The shares of the edges expire before the region's own share does.
 
-// A ShareGrant is the answer of the parent about one concurrency limit. Holder and Recalls are ignored.
+// A ShareGrant is the parent's response to a region's report on one concurrency limit. The fields
+// Holder and Recalls of the share are ignored.
 type ShareGrant struct {
 	Policy, Key string
 	share.Share
 }
 
-// A regionShare is the region's share of one ceiling.
+// A regionShare is the share of one concurrency limit that a region has from its parent.
 type regionShare struct {
-	applied                share.Generation
-	size                   int64
-	limit, holders, others int64 // of the whole tree, see share.Share
-	// It lasts for ttl from mine, on the clock of the leader of term.
-	term        uint64
+	// applied is the generation of the newest share that the region has applied, or 0 if it has
+	// none.
+	applied share.Generation
+	// size is how many requests may be in flight in the region.
+	size int64
+	// limit, holders and others are the Limit, Holders and Others that the parent has reported; see
+	// share.Share.
+	limit, holders, others int64
+	// term is the Raft term in which the share was applied. The share is valid only in that term,
+	// because the next leader's clock may be behind.
+	term uint64
+	// sentAt is when the region's leader sent its request, on the region's clock. The share expires
+	// ttl ms later.
 	sentAt, ttl clock.Millis
 }
 
-// applyShare records an answer of the parent, whose anchor is in force.
+// applyShare records a share that the parent has granted to this region. The clock sample from the
+// same reply must have been applied already.
 func (e *regionEngine) applyShare(x *ShareGrant) {
 	p := e.m.policies.Edit([]byte(x.Policy))
 	if p == nil || !p.inherited || p.guard == nil {
@@ -36,19 +47,23 @@ func (e *regionEngine) applyShare(x *ShareGrant) {
 		return
 	}
 	c.fromParent = regionShare{x.Generation, x.Share.Share, x.Limit, x.Holders, x.Others, e.m.term, e.parent.SentAt, x.TTL}
-	// NB: shares are lowered in this entry. The parent may have taken the region's share back after
-	// a silence. Then no edge may be told its old share with a new ttl.
+	// NB: the shares of the edges are lowered in this same log entry. The parent may have reclaimed
+	// the region's share while the region was silent, and in that case no edge may have its old
+	// share renewed.
 	e.m.concurrency.updateSharedLimit(c, func(t *share.Env) { c.Resize(t, p.concurrencyLimit(c, e.m.now)) })
 }
 
-// addTreeTotals makes a share tell of the whole tree.
+// addTreeTotals changes a share for one of the region's edges so that its Limit, Holders and Others
+// describe the whole tree of clusters, and not only this region.
 func (x *regionShare) addTreeTotals(s *share.Share) {
 	if x.applied != 0 {
 		s.Limit, s.Holders, s.Others = x.limit, s.Holders*max(1, x.holders), s.Others+x.others
 	}
 }
 
-// capShareTTL makes the answer to a use end before the region's own share.
+// capShareTTL shortens the TTL of a share for an edge, so that it expires no later than the
+// region's own share. If the region's share has expired or is from an earlier term, the response is
+// region.ErrPending or region.ErrParentUnreachable instead.
 func (e *regionEngine) capShareTTL(c *sharedLimit, a ShareResponse) ShareResponse {
 	x := &c.fromParent
 	a.TTL = min(a.TTL, x.ttl-e.m.Rates().MaxElapsed(e.m.now-x.sentAt))
@@ -59,14 +74,18 @@ func (e *regionEngine) capShareTTL(c *sharedLimit, a ShareResponse) ShareRespons
 	return a
 }
 
-// A RegionShareState is what a region has of one concurrency limit of the root.
+// A RegionShareState describes a region's share of one concurrency limit of the root.
 type RegionShareState struct {
-	Report    share.Report // to report to the parent
-	Share     int64
+	// Report is the concurrency report that the region should send to its parent.
+	Report share.Report
+	// Share is how many requests may be in flight in the region.
+	Share int64
+	// Heartbeat is the policy's interval between reports, in ms.
 	Heartbeat clock.Millis
 }
 
-// RegionShare returns the region's part of a concurrency limit. ok is false if no edge has a share of it.
+// RegionShare returns the state of the region's share of a concurrency limit of the root. ok is
+// false if none of the region's edges has a share of that limit.
 func (m *Machine) RegionShare(name, key string) (x RegionShareState, ok bool) {
 	p := m.policies.Get([]byte(name))
 	if p == nil || !p.inherited || p.guard == nil {
@@ -104,7 +123,7 @@ func (r *reader) shareGrant() ShareGrant {
 	}}
 }
 
-// append appends nothing for the zero value.
+// append appends the snapshot encoding of the share to b. It appends nothing for the zero value.
 func (x *regionShare) append(b []byte) []byte {
 	if *x == (regionShare{}) {
 		return b

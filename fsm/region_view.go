@@ -11,30 +11,41 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// An EscrowState is what a region has of one budget of the root. Window is zero if it has nothing.
+// An EscrowState describes the credits that a region holds of one budget of the root. Window is
+// zero if the region has no escrow for the key.
 type EscrowState struct {
 	Policy, Key string
 	// Holding has the totals to report to the parent. Granted credits count as used before those of
-	// the reserve do.
+	// the guaranteed minimum do.
 	escrow.Holding
 	region.Upstream
-	Minimum, Outstanding escrow.Credits // the reserve in this window, and what was given out of all
-	Unspent              escrow.Credits // what holders have not reported as used
-	// Expect is what the holders of this window expect to need in a whole one, and Expected what
-	// those of the window before did.
+	// Minimum is the region's guaranteed minimum in this window. Outstanding is how many credits
+	// the region has spent or leased, whether they were granted or are part of the minimum.
+	Minimum, Outstanding escrow.Credits
+	// Unspent is how many leased credits the region's holders have not yet reported as used.
+	Unspent escrow.Credits
+	// Expect is the demand per window that the holders of the current window have forecast.
+	// PreviousExpect is the same sum for the previous window.
 	Expect, PreviousExpect escrow.Credits
-	LastReplyAt            clock.Millis // of the newest answer about this window, on the region's clock; 0 for none
-	Current                bool         // the parent has answered about it since the root's policies last changed
-	Recalled               bool         // the parent wants unspent credits back
+	// LastReplyAt is when the parent last replied about this window, on the region's clock, or 0 if
+	// it has not.
+	LastReplyAt clock.Millis
+	// Current is true if the parent has replied about this budget since the root's policies last
+	// changed.
+	Current bool
+	// Recalled is true if the parent has asked the region to return its unspent credits.
+	Recalled bool
 
-	// Of the policy; zero if the region does not have it.
+	// Limit, Cadence and Federated describe the policy. They are zero if the region has not
+	// inherited a policy with this name that serves leases.
 	Limit     escrow.Credits
 	Cadence   escrow.Cadence
 	Federated bool
 }
 
-// Report returns the totals for the parent. Without a grant it reports no window and no totals, because
-// that window may not have begun at the parent.
+// Report returns a lease request that reports the escrow's totals to the parent and asks for
+// nothing. If the region was granted no credits, the request names no window, because the escrow's
+// window may not have begun at the parent yet.
 func (e *EscrowState) Report() LeaseRequest {
 	if e.Granted == 0 {
 		return LeaseRequest{Policy: e.Policy, Key: e.Key}
@@ -42,7 +53,8 @@ func (e *EscrowState) Report() LeaseRequest {
 	return LeaseRequest{Policy: e.Policy, Key: e.Key, Window: e.Window.Start, Used: e.Used, Returned: e.Returned}
 }
 
-// Escrow returns what this region has of a budget. Several goroutines may call it, as Peek.
+// Escrow returns the state of this region's escrow for a policy and key. Like Peek, it only reads,
+// so it may run concurrently with other queries.
 func (m *Machine) Escrow(name, key string) EscrowState {
 	var buf [128]byte
 	return m.escrowState(name, key, m.regions.escrows.Get(escrowKey(buf[:0], name, key)))
@@ -74,7 +86,8 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	return e
 }
 
-// fillStatus shows the escrows of a policy of the root as its budgets.
+// fillStatus fills in the status of an inherited policy, reporting the region's escrows in place of
+// the budgets that the root has.
 func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
 	s.Inherited, s.HeldBack = true, 0
@@ -87,16 +100,24 @@ func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	}
 }
 
-// A RegionHolding is what one region has of one policy, as its parent knows it.
+// A RegionHolding is the parent's view of what one region holds under one policy.
 type RegionHolding struct {
 	Region, Policy string
-	Keys           int64
-	Held, Used     escrow.Credits // in the current windows; of a concurrency limit its share, and what it wants of that
-	Minimum        escrow.Credits // that is held back of each key now
-	Unacknowledged bool           // the region has not said that it knows its newest reserve
+	// Keys is the number of keys for which the region holds credits or a share.
+	Keys int64
+	// Held and Used are the credits that the region holds and has reported as used, summed over the
+	// current windows. For a concurrency limit, Held is the region's share, and Used is the part of
+	// the share that the region wants.
+	Held, Used escrow.Credits
+	// Minimum is the guaranteed minimum that the root currently withholds for the region from each
+	// key.
+	Minimum escrow.Credits
+	// Unacknowledged is true if the region has not acknowledged the newest update of its minimum.
+	Unacknowledged bool
 }
 
-// RegionHoldings returns what the regions of this cluster have, by region and policy. It visits all budgets.
+// RegionHoldings returns what the regions of this cluster hold, sorted by region and policy. It
+// takes time proportional to the number of all budgets.
 func (v *View) RegionHoldings() (all []RegionHolding) {
 	if len(v.regions.regions) == 0 {
 		return nil

@@ -6,16 +6,18 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Debit counts tokens that were spent already. It is denied, and counts
-// nothing, if the budget was used up before. It is for Meter policies.
+// Debit is the command that counts tokens that a client has already spent, under a Meter policy. It
+// is denied, and counts nothing, if the budget was exhausted before the command. So the one debit
+// that crosses the budget is allowed in full.
 type Debit struct {
 	Policy, Key string
-	Tokens      int64 // in [1, strategy.MaxCost]
+	// Tokens is the number of tokens, from 1 to strategy.MaxCost.
+	Tokens int64
 }
 
 func (*Debit) kind() Kind { return KindDebit }
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (c *Debit) Validate() error { return validateRequest(c.Policy, c.Key, "tokens", c.Tokens) }
 
 func (c *Debit) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Tokens) }
@@ -44,7 +46,8 @@ func (e *tokenEngine) expectDebit(r *reader) bool {
 	return true
 }
 
-// debit counts tokens of a key, and fills in res. It returns an error if it refuses the command.
+// debit executes a Debit command, and stores the decision in res. It returns an error if it refuses
+// the command.
 func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	p, err := e.m.policyFor(c.policy, policy.Debit)
 	if err != nil {
@@ -65,7 +68,9 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	return nil
 }
 
-// countTokens counts tokens of a key, also in the pool that the policy had before. It fills in d, which is zero.
+// countTokens decides a debit, and stores the decision in d, which must be zero. If the debit is
+// allowed, it adds the tokens to the key's meter, and also to the meter in the policy's previous
+// pool if that still applies.
 func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Credits, d *strategy.Decision) error {
 	left := p.Limit
 	past, moved := p.previousPool(e.m.now)
@@ -90,16 +95,20 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 		d.RetryAfter = int64(x.End - e.m.now)
 	}
 	d.Remaining = max(0, int64(min(left, p.Limit-x.Served)))
-	if d.Allowed && moved { // NB: last, x may be of the same page
-		if x, err := e.editPoolMeter(p, past, key); err == nil { // it is there
+	if d.Allowed && moved {
+		// NB: this comes last, because editing another meter on the same page of the table may
+		// invalidate x.
+		if x, err := e.editPoolMeter(p, past, key); err == nil {
+			// This cannot fail, because the meter was created above.
 			x.Debit(p.Limit, tokens)
 		}
 	}
 	return nil
 }
 
-// consume charges a key of a token budget. As with Debit, the cost that crosses the
-// budget is allowed.
+// consume executes one part of a Consume command under a token budget. The tokens are counted even
+// if the budget was already exhausted, except during a recovery hold. As with Debit, the cost that
+// crosses the budget is allowed.
 func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
 	if p.isOnHold(nil, e.m.now) {
 		return e.m.denial(p.Limit, p.notBefore), nil
@@ -110,7 +119,8 @@ func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (
 		if past, moved := p.previousPool(e.m.now); moved {
 			pools = append(pools, past)
 		}
-		if err := e.ensureMeters(p, key); err != nil { // It creates all meters first, so that all or none are charged.
+		if err := e.ensureMeters(p, key); err != nil {
+			// All meters are created first, so that either all of them are charged or none.
 			return strategy.Decision{}, err
 		}
 		for _, pool := range pools {

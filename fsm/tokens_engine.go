@@ -10,18 +10,24 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// tokenEngine keeps token budgets, which count tokens after they were spent. A key has a meter of
-// its own policy, or one that all policies of a pool share (tokens_pool.go). Tokens are also leased
-// to edges through ledgers (tokens_lending.go).
+// tokenEngine keeps token budgets, which count tokens after they were spent. Each key has a meter
+// that belongs either to one policy, or to a pool that several policies share (tokens_pool.go).
+// Tokens can also be leased to edges through ledgers (tokens_lease.go).
 type tokenEngine struct {
-	m *Machine // nil in a View
+	// m is the machine that owns the engine. It is nil in a View.
+	m *Machine
 
-	meters     *cow.Table[meter]     // by the id of the policy's states and key
-	poolMeters *cow.Table[poolMeter] // by poolID and key
+	// meters holds the meters of policies without a pool, by policyState.states and key.
+	meters *cow.Table[meter]
+	// poolMeters holds the meters of pools, by poolID and key.
+	poolMeters *cow.Table[poolMeter]
 
-	pools map[string]*pool // derived from poolMeters, by poolID
+	// pools holds the pools that have meters, by poolID. It is derived from poolMeters, and is not
+	// in snapshots.
+	pools map[string]*pool
 
-	key []byte // scratch memory for a key of poolMeters
+	// key is a scratch buffer for building keys of the poolMeters table.
+	key []byte
 }
 
 func newTokenEngine(m *Machine) tokenEngine { return tokenEngine{m: m, pools: make(map[string]*pool)} }
@@ -29,10 +35,11 @@ func newTokenEngine(m *Machine) tokenEngine { return tokenEngine{m: m, pools: ma
 // A meter counts the tokens of one key of a Meter policy.
 type meter struct {
 	escrow.Meter
-	policy uint32 // id of the policy's states
+	// policy is the policyState.states id of the meter's policy.
+	policy uint32
 }
 
-// meterTable counts tokens that were spent already.
+// meterTable describes the table of the meters of token budgets that have no pool.
 var meterTable = keyStateTable(tableSpec[meter]{
 	name: "meter", record: recordMeter, shards: budgetShards,
 	table: func(s *state) **cow.Table[meter] { return &s.tokens.meters },
@@ -59,7 +66,8 @@ var meterTable = keyStateTable(tableSpec[meter]{
 	compatible: func(before, after *policy.Policy) bool { return before.Cadence == after.Cadence },
 }, func(x *meter) clock.Millis { return x.End })
 
-// preparePolicy returns an error if a token budget has a strategy, or has no valid windows.
+// preparePolicy returns an error if a Meter policy has a rate strategy, or if its windows are not
+// valid.
 func (*tokenEngine) preparePolicy(p *policyState) error {
 	switch {
 	case p.Kind != policy.Meter:
@@ -81,8 +89,9 @@ func (r *reader) meter() escrow.Meter {
 	return escrow.Meter{End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(limit)), Leased: escrow.Credits(r.count(limit))}
 }
 
-// editMeter returns the meter of a key in a pool, or in none if that is "", for writing, in the
-// window that runs now.
+// editMeter returns the meter of a key for writing. The meter belongs to the named pool, or to the
+// policy itself if pool is "". editMeter creates the meter if necessary, and resets it if its
+// window has ended.
 func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escrow.Meter, error) {
 	if pool != "" {
 		return e.editPoolMeter(p, pool, key)
@@ -104,23 +113,26 @@ func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escro
 	return &x.Meter, nil
 }
 
-// recoverFrom keeps what meters had counted before a recovery, in windows that have not ended. old
-// is the engine as it was before the recovery.
+// recoverFrom carries the counts of meters whose windows have not ended across a recovery. old is
+// the engine's state before the recovery.
 func (e *tokenEngine) recoverFrom(old *tokenEngine) {
 	for key, x := range old.meters.Sorted() {
 		p := e.m.owner(x.policy)
 		if w, open := e.m.learningWindow(p); open && x.End > e.m.now {
 			x := *x
-			x.End, x.Leased = w.End, 0 // it stays served: nobody can return it any more
+			// Leased tokens stay counted as served, because their holders can no longer return
+			// them.
+			x.End, x.Leased = w.End, 0
 			e.meters.Put([]byte(key), &x)
 			e.m.policies.Edit([]byte(p.Name)).Counters.states++
 		}
 	}
 }
 
-// A MeterState is one key of a Meter policy.
+// A MeterState is the stored meter of one key of a Meter policy.
 type MeterState struct {
-	Policy, Key string // Policy is "" if it is gone
+	// Policy and Key identify the meter. Policy is "" if the policy no longer exists.
+	Policy, Key string
 	escrow.Meter
 }
 
@@ -135,5 +147,6 @@ func (v *View) Meters(f func(MeterState) bool) {
 	}
 }
 
-// forgetDebits plants mutant.DebitForgotten in a machine that was just restored.
+// forgetDebits discards all debited tokens. It injects the deliberate bug mutant.DebitForgotten
+// into a machine that was just restored, for mutation tests.
 func (e *tokenEngine) forgetDebits() { e.meters.EditAll(func(x *meter) { x.Served = x.Leased }) }

@@ -12,17 +12,19 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A poolMeter counts the tokens of one key for all policies of one policy.Policy.Pool whose
-// windows have the same length. It belongs to none of them. So it goes on counting when one
-// is deleted and made again.
+// A poolMeter counts the tokens of one key for all policies that name the same pool and have
+// windows of the same length. It belongs to no single policy, so it keeps its count when a policy
+// is deleted and recreated.
 type poolMeter struct {
 	escrow.Meter
 	pool *pool
 }
 
-// A pool is made from its meters.
+// A pool counts the meters (keys) of one token pool. It is derived from the poolMeters table, and
+// exists only while it has meters.
 type pool struct {
-	id   string // see poolID
+	// id is the result of poolID.
+	id   string
 	keys int
 }
 
@@ -62,18 +64,20 @@ var poolTable = tableSpec[poolMeter]{
 	},
 }
 
-// poolHeaderLen is what precedes the name of a pool in a key: the length of its windows in ms,
-// and that of the name.
+// poolHeaderLen is the number of bytes before the pool name in a table key: 8 for the window length
+// in ms, and 2 for the length of the name.
 const poolHeaderLen = 8 + 2
 
-// poolID is the start of the keys of a pool. Policies whose windows differ share nothing.
+// poolID appends the id of a pool to b. The id is the prefix of the table keys of all the pool's
+// meters. It includes the window length, so policies with different window lengths never share
+// meters.
 func poolID(b []byte, name string, period clock.Millis) []byte {
 	b = binary.BigEndian.AppendUint64(b, uint64(period))
 	b = binary.BigEndian.AppendUint16(b, uint16(len(name)))
 	return append(b, name...)
 }
 
-// poolIDOf returns the poolID in a key.
+// poolIDOf returns the pool id with which a table key begins. ok is false if the key is too short.
 func poolIDOf(key []byte) (id []byte, ok bool) {
 	if len(key) < poolHeaderLen {
 		return nil, false
@@ -85,7 +89,7 @@ func poolIDOf(key []byte) (id []byte, ok bool) {
 	return key[:n], true
 }
 
-// poolOf returns the pool with an id, which may be new.
+// poolOf returns the pool with the given id, and creates it if necessary.
 func (e *tokenEngine) poolOf(id []byte) *pool {
 	p := e.pools[string(id)]
 	if p == nil {
@@ -95,7 +99,8 @@ func (e *tokenEngine) poolOf(id []byte) *pool {
 	return p
 }
 
-// removeFromPool counts a meter that is gone.
+// removeFromPool updates the count of a pool after its meter x was deleted, and drops the pool if
+// it has no meters left.
 func (e *tokenEngine) removeFromPool(x *poolMeter) {
 	x.pool.keys--
 	if x.pool.keys == 0 {
@@ -110,7 +115,7 @@ func (e *tokenEngine) resetEmptyPools() {
 	}
 }
 
-// poolKeys returns how many keys the pool of a policy has.
+// poolKeys returns the number of keys that have a meter in the policy's pool.
 func (e *tokenEngine) poolKeys(p *policyState) int64 {
 	if x := e.pools[string(poolID(nil, p.Pool, p.Cadence.Period))]; x != nil {
 		return int64(x.keys)
@@ -118,7 +123,8 @@ func (e *tokenEngine) poolKeys(p *policyState) int64 {
 	return 0
 }
 
-// editPoolMeter returns the meter of a key in a pool, for writing, in the window that runs now.
+// editPoolMeter returns the meter of a key in the named pool for writing. It creates the meter if
+// necessary, and resets it if its window has ended.
 func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*escrow.Meter, error) {
 	e.key = poolID(e.key[:0], name, p.Cadence.Period)
 	id := len(e.key)
@@ -139,22 +145,27 @@ func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*e
 	return &x.Meter, nil
 }
 
-// A pastPool is the pool that a policy had before, and still counts in until its window ends.
-// Otherwise another pool would open the budget of the policy again.
+// A pastPool is the pool that a policy has left during the current window. The policy's tokens also
+// count in that pool until the window ends. Otherwise moving a policy to another pool would give it
+// a fresh budget.
 type pastPool struct {
-	name   string
-	period clock.Millis // of its windows
-	end    clock.Millis
+	name string
+	// period is the length of the pool's windows, in ms.
+	period clock.Millis
+	// end is when the window ends in which the policy left the pool, on the cluster clock.
+	end clock.Millis
 }
 
-// previousPool returns the pool in which a policy counts beside its own, if there is one.
+// previousPool returns the pool that the policy has left. ok is true if the policy's tokens must
+// still be counted there as well.
 func (p *policyState) previousPool(now clock.Millis) (name string, ok bool) {
 	return p.past.name, now < p.past.end && p.past.name != p.Pool && p.past.period == p.Cadence.Period
 }
 
-// applyPolicy follows a change of the pool. After several changes in a window, what counts is
-// the pool in which the policy began it: that one has all that it used. A deleted policy is
-// kept until then, in case it is made again.
+// applyPolicy records the previous pool of a policy that was moved to another pool or deleted.
+// After several changes within one window, it keeps the pool in which the policy began the window,
+// because only that pool has counted all of the policy's tokens. The record of a deleted policy is
+// kept until that window ends, in case the policy is recreated.
 func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
 	if p.deleted && mutant.Active(mutant.PoolDropped) {
 		e.poolMeters.EditAll(func(x *poolMeter) {
@@ -169,14 +180,14 @@ func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
 	}
 }
 
-// checkPools checks how many meters each pool has.
+// checkPools checks that the count of each pool equals the number of its meters.
 func (e *tokenEngine) checkPools() error {
 	keys := map[*pool]int{}
 	for _, x := range e.poolMeters.Sorted() {
 		keys[x.pool]++
 	}
 	var errs []error
-	for id, p := range e.pools { // any order: it is an error for each
+	for id, p := range e.pools { // any order: every mismatch is reported
 		if p.keys != keys[p] || p.keys == 0 || p.id != id {
 			errs = append(errs, fmt.Errorf("pool %q has %d meters, counted as %d", id, keys[p], p.keys))
 		}

@@ -125,8 +125,8 @@ func unanswered(table []testCase) []testCase {
 	return table
 }
 
-// tell takes a line.
-func (s *suite) tell(l line) {
+// addLine takes a line.
+func (s *suite) addLine(l line) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
@@ -176,14 +176,14 @@ func (s *suite) script(ctx context.Context, env []string, name string, args ...s
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	told := make(chan struct{})
-	defer close(told)
+	stopSent := make(chan struct{})
+	defer close(stopSent)
 	go func() {
 		// Errors: the program has ended, which is noticed below.
 		_ = json.NewEncoder(in).Encode(s.job)
 		select {
 		case <-s.stop:
-		case <-told:
+		case <-stopSent:
 		}
 		_ = in.Close()
 	}()
@@ -204,7 +204,7 @@ func (s *suite) read(out io.Reader) error {
 			_, _ = io.Copy(io.Discard, out)
 			return fmt.Errorf("a line that is none, %.200q: %w", r.Bytes(), err)
 		}
-		s.tell(l)
+		s.addLine(l)
 	}
 	return r.Err()
 }

@@ -43,7 +43,7 @@ func runGrpcurl(ctx context.Context, s *suite) error {
 	if err != nil {
 		return err
 	}
-	s.tell(line{Version: version})
+	s.addLine(line{Version: version})
 	for pass := 0; ; pass++ {
 		for i := range s.job.Cases {
 			if s.job.Mode == failover && g.stopped() {
@@ -197,7 +197,7 @@ func (g *curl) measured(c *call, ask func() (*reply, *failure)) *reply {
 	if c.interrupted() {
 		g.at = (g.at + 1) % len(g.s.job.Targets) // as a person would try the next one
 	}
-	g.s.tell(line{Call: c})
+	g.s.addLine(line{Call: c})
 	return c.Reply
 }
 
@@ -412,7 +412,7 @@ func (g *curl) feature(ctx context.Context, f feature) {
 	if t.Interrupted {
 		g.at = (g.at + 1) % len(g.s.job.Targets)
 	}
-	g.s.tell(line{Test: t})
+	g.s.addLine(line{Test: t})
 }
 
 // problem returns what is wrong with what grpcurl printed, "" if nothing is.

@@ -67,13 +67,13 @@ func run(ctx context.Context, o *options) (err error) {
 		return err
 	}
 	begin := time.Now()
-	told := ctx // ends with a Ctrl-C
+	signalCtx := ctx // ends with a Ctrl-C
 	dir, err := os.MkdirTemp("", "tkcoord-interop-")
 	if err != nil {
 		return err
 	}
 	defer func() {
-		if (err == nil || told.Err() != nil) && !o.keep {
+		if (err == nil || signalCtx.Err() != nil) && !o.keep {
 			err = errors.Join(err, os.RemoveAll(dir))
 			return
 		}

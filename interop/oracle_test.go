@@ -93,7 +93,7 @@ func openReference(t *testing.T) *reference {
 
 // compare has both sides decide one sequence, and returns how many requests it had and
 // how many were admitted.
-func (r *reference) compare(t *rapid.T, w twin) (asked, admitted int) {
+func (r *reference) compare(t *rapid.T, w oracleCase) (asked, admitted int) {
 	st, err := strategy.New(w.params)
 	if err != nil {
 		t.Skip(err) // out of the range that we take
@@ -104,7 +104,7 @@ func (r *reference) compare(t *rapid.T, w twin) (asked, admitted int) {
 	// From 2004 to 2039 the doubles that hold instants are equally far apart.
 	now := rapid.Int64Range(1<<40, 1<<41-1<<38).Draw(t, "begin")
 	states := make(map[string]*strategy.State)
-	var told strings.Builder
+	var transcript strings.Builder
 	for _, a := range w.asks(t) {
 		now += a.After
 		if now >= int64(clock.MaxInstant) {
@@ -118,9 +118,9 @@ func (r *reference) compare(t *rapid.T, w twin) (asked, admitted int) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		fmt.Fprintf(&told, "\n%d %s costs %d: %+v", now, a.Key, a.Cost, theirs)
+		fmt.Fprintf(&transcript, "\n%d %s costs %d: %+v", now, a.Key, a.Cost, theirs)
 		if ours != saturated(theirs) {
-			t.Fatalf("%+v\nthe scripts answer%s\nand the last one we answer %+v", w.params, &told, ours)
+			t.Fatalf("%+v\nthe scripts answer%s\nand the last one we answer %+v", w.params, &transcript, ours)
 		}
 		asked++
 		if ours.Allowed {
@@ -142,7 +142,7 @@ func saturated(d strategy.Decision) strategy.Decision {
 }
 
 // decide asks the script of a twin at an instant.
-func (r *reference) decide(t asker, w *twin, key string, now, cost int64) (strategy.Decision, error) {
+func (r *reference) decide(t asker, w *oracleCase, key string, now, cost int64) (strategy.Decision, error) {
 	args := maps.Clone(w.args)
 	args["now"], args["cost"] = 0, float64(cost)
 	r.setClock(t, now)

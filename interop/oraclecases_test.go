@@ -9,8 +9,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A twin is one set of parameters, for us and for a script.
-type twin struct {
+// An oracleCase is one set of parameters, for us and for a script.
+type oracleCase struct {
 	params strategy.Params
 	script string
 	args   map[string]float64 // of the script, without now and cost
@@ -21,44 +21,44 @@ type twin struct {
 }
 
 // draws has a generator for each strategy.
-var draws = map[strategy.Name]func(*rapid.T) twin{
-	strategy.GCRA: func(t *rapid.T) twin {
+var draws = map[strategy.Name]func(*rapid.T) oracleCase{
+	strategy.GCRA: func(t *rapid.T) oracleCase {
 		limit, period, burst := number(t, "limit", 1, 1000), length(t), number(t, "burst", 1, 50)
 		if period/limit < clockStep {
 			return fastGCRA(t, limit, period, burst)
 		}
-		return twin{
+		return oracleCase{
 			params: strategy.Params{Name: strategy.GCRA, Limit: limit, Period: period, Burst: burst},
 			script: "gcra", args: map[string]float64{"limit": limit, "periodMs": period, "burst": burst},
 			edges: []float64{period / limit, burst * period / limit},
 		}
 	},
-	strategy.TokenBucket: func(t *rapid.T) twin {
+	strategy.TokenBucket: func(t *rapid.T) oracleCase {
 		capacity, rate := number(t, "capacity", 1, 50), number(t, "refillPerSec", 1, 2000)
-		return twin{
+		return oracleCase{
 			params: strategy.Params{Name: strategy.TokenBucket, Capacity: capacity, RefillPerSec: rate},
 			script: "tokenBucket", args: map[string]float64{"capacity": capacity, "refillPerSec": rate},
 			edges: []float64{1000 / rate, capacity * 1000 / rate},
 		}
 	},
-	strategy.FixedWindow: func(t *rapid.T) twin {
+	strategy.FixedWindow: func(t *rapid.T) oracleCase {
 		limit, period := number(t, "limit", 1, 50), length(t)
-		return twin{
+		return oracleCase{
 			params: strategy.Params{Name: strategy.FixedWindow, Limit: limit, Period: period},
 			script: "fixedWindow", args: map[string]float64{"limit": limit, "windowMs": period},
 			edges: []float64{period},
 		}
 	},
-	strategy.SlidingWindow: func(t *rapid.T) twin { return sliding(t, strategy.SlidingWindow) },
-	strategy.SlidingWindowLog: func(t *rapid.T) twin {
+	strategy.SlidingWindow: func(t *rapid.T) oracleCase { return sliding(t, strategy.SlidingWindow) },
+	strategy.SlidingWindowLog: func(t *rapid.T) oracleCase {
 		limit, period := float64(rapid.IntRange(1, 50).Draw(t, "limit")), length(t)
-		return twin{
+		return oracleCase{
 			params: strategy.Params{Name: strategy.SlidingWindowLog, Limit: limit, Period: period},
 			script: "slidingWindowLog", args: map[string]float64{"limit": limit, "windowMs": period},
 			edges: []float64{period},
 		}
 	},
-	strategy.Quota: func(t *rapid.T) twin {
+	strategy.Quota: func(t *rapid.T) oracleCase {
 		if rapid.IntRange(0, 4).Draw(t, "kind") == 0 {
 			return sliding(t, strategy.Quota)
 		}
@@ -72,12 +72,12 @@ const clockStep = 1.0 / 4096
 // fastGCRA returns a gcra whose units are due less than a step of the clock apart. There
 // its script admits any number, see defects, so another one is asked: a token bucket
 // is the same rule, and counts units.
-func fastGCRA(t *rapid.T, limit, period, burst float64) twin {
+func fastGCRA(t *rapid.T, limit, period, burst float64) oracleCase {
 	rate := limit / period
 	if float64(rate*1000)/1000 != rate {
 		t.Skip("the bucket's script would not get the same rate")
 	}
-	return twin{
+	return oracleCase{
 		params: strategy.Params{Name: strategy.GCRA, Limit: limit, Period: period, Burst: burst},
 		script: "tokenBucket", args: map[string]float64{"capacity": burst, "refillPerSec": rate * 1000},
 		edges: []float64{1},
@@ -85,9 +85,9 @@ func fastGCRA(t *rapid.T, limit, period, burst float64) twin {
 }
 
 // sliding draws a sliding window, or a quota that is rolling, which is one.
-func sliding(t *rapid.T, name strategy.Name) twin {
+func sliding(t *rapid.T, name strategy.Name) oracleCase {
 	limit, period, buckets := number(t, "limit", 1, 50), length(t), rapid.IntRange(1, 30).Draw(t, "buckets")
-	return twin{
+	return oracleCase{
 		params: strategy.Params{Name: name, Limit: limit, Period: period, Buckets: buckets, Rolling: name == strategy.Quota},
 		script: "slidingWindow", args: map[string]float64{"limit": limit, "windowMs": period, "buckets": float64(buckets)},
 		edges: []float64{period, period / float64(buckets), period + period/float64(buckets)},
@@ -96,7 +96,7 @@ func sliding(t *rapid.T, name strategy.Name) twin {
 
 // calendar draws a quota that is not rolling. The package has no script for it, but
 // each of its windows is one of a fixed window.
-func calendar(t *rapid.T) twin {
+func calendar(t *rapid.T) oracleCase {
 	limit := number(t, "limit", 1, 50)
 	c := escrow.Cadence{
 		Kind: rapid.SampledFrom([]escrow.Kind{
@@ -104,7 +104,7 @@ func calendar(t *rapid.T) twin {
 		}).Draw(t, "cadence"),
 	}
 	const day = 86_400_000
-	w := twin{script: "fixedWindow", args: map[string]float64{"limit": limit}, edges: []float64{day, 7 * day, 28 * day, 31 * day}}
+	w := oracleCase{script: "fixedWindow", args: map[string]float64{"limit": limit}, edges: []float64{day, 7 * day, 28 * day, 31 * day}}
 	if c.Kind == escrow.Fixed {
 		period, anchor := int64(length(t)), rapid.Int64Range(-1e9, 1e9).Draw(t, "anchor")
 		c.Period, c.Anchor = escrow.Millis(period), escrow.Millis(anchor)
@@ -167,7 +167,7 @@ type ask struct {
 }
 
 // asks draws requests that come close to the limit and to the ends of windows.
-func (w *twin) asks(t *rapid.T) []ask {
+func (w *oracleCase) asks(t *rapid.T) []ask {
 	limit := int64(max(w.params.Burst, w.params.Capacity))
 	if limit == 0 {
 		limit = int64(w.params.Limit)

@@ -86,7 +86,7 @@ func testDefects(t *testing.T, r *reference) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			w := &twin{params: d.Params, script: string(d.Name), args: d.args}
+			w := &oracleCase{params: d.Params, script: string(d.Name), args: d.args}
 			now, state := int64(1_700_000_000_000), strategy.State{}
 			var theirs, ours int64
 			for _, a := range d.asks {

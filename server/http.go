@@ -17,16 +17,16 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// httpHandler serves what operators and their tools ask a node over HTTP:
+// httpHandler returns the handler for a node's operational HTTP endpoints:
 //
-//	/metrics  Prometheus
-//	/healthz  200 while the process lives and its state machine runs; /health, too
-//	/readyz   200 while the node should be sent traffic, else 503 and why
-//	/safez    200 while the node may be taken down, else 503 and why
-//	/debug/pprof/  profiles, if they are switched on
+//	/metrics       metrics in the Prometheus text format
+//	/healthz       200 while the state machine is running; also served as /health
+//	/readyz        200 while the node is ready for traffic, otherwise 503 with the reason
+//	/safez         200 while the node can safely be stopped, otherwise 503 with the reason
+//	/debug/pprof/  profiles, if they are enabled
 //
-// What is not there, and methods other than GET, are answered as the ThrottleKit
-// contract does.
+// Unknown paths and methods other than GET and HEAD get the responses that the ThrottleKit contract
+// specifies.
 func httpHandler(n *transport.Node, metrics http.Handler, profiles bool) http.Handler {
 	mux := http.NewServeMux()
 	if profiles {
@@ -56,24 +56,25 @@ func plainText(w http.ResponseWriter, code int, text string) {
 	fmt.Fprintln(w, text)
 }
 
-// A metricsHandler writes what a node shows to Prometheus.
+// A metricsHandler serves a node's metrics to Prometheus.
 type metricsHandler struct {
-	contract func(io.Writer) error // the contract's own series, which come first; may be nil
+	// contract writes the series of the ThrottleKit contract, which come first. It may be nil.
+	contract func(io.Writer) error
 	rest     prometheus.Gatherer
 	log      *slog.Logger
 }
 
-// ServeHTTP implements http.Handler. The format is the text of version 0.0.4,
-// whatever the client would take.
+// ServeHTTP implements http.Handler. It always uses version 0.0.4 of the text format, regardless of
+// the Accept header.
 func (s *metricsHandler) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
-	var b bytes.Buffer // so that a failure can still be told
+	var b bytes.Buffer // Buffer the output, so that a failure can still set the status code.
 	if err := s.write(&b); err != nil {
 		s.log.Error("metrics not shown", "err", err)
 		plainText(w, http.StatusInternalServerError, "internal error, see the node's log")
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-	_, _ = b.WriteTo(w) // a client that went away
+	_, _ = b.WriteTo(w) // The write fails only if the client has disconnected.
 }
 
 func (s *metricsHandler) write(w io.Writer) error {
@@ -103,7 +104,7 @@ func respondProbe(w http.ResponseWriter, err error) {
 	plainText(w, http.StatusOK, "ok")
 }
 
-// serveHTTP serves until ctx ends, then lets requests under way finish.
+// serveHTTP serves until ctx ends, and then waits up to two seconds for the requests in flight.
 func serveHTTP(ctx context.Context, l net.Listener, h http.Handler) error {
 	s := &http.Server{Handler: h, ReadHeaderTimeout: 5 * time.Second, MaxHeaderBytes: 64 << 10}
 	ended := make(chan struct{})
@@ -111,7 +112,7 @@ func serveHTTP(ctx context.Context, l net.Listener, h http.Handler) error {
 		defer close(ended)
 		quit, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 		defer cancel()
-		_ = s.Shutdown(quit) // what is still open is cut off by the process's end
+		_ = s.Shutdown(quit) // Connections that remain open are closed when the process exits.
 	})
 	defer stop()
 	if err := s.Serve(l); !errors.Is(err, http.ErrServerClosed) {

@@ -22,21 +22,24 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// Metrics are the instruments of one node, collected through OpenTelemetry, shown
-// in Prometheus' format and sent by OTLP. No series carries a key.
+// metrics holds the OpenTelemetry instruments of one node. Their values are exposed to Prometheus
+// and optionally exported by OTLP. No series contains a request key.
 type metrics struct {
-	registry   *prometheus.Registry
-	own        *sdkmetric.MeterProvider // of tkcoord.*
-	contract   *sdkmetric.MeterProvider // of throttlekit.*, whose names in Prometheus have no units
-	store      metric.Float64Histogram
-	calls      metric.Float64Histogram
-	undecided  metric.Int64Counter
-	refused    metric.Int64Counter
-	labelCache sync.Map // attributes by label values
+	registry *prometheus.Registry
+	// own provides the tkcoord.* metrics.
+	own *sdkmetric.MeterProvider
+	// contract provides the throttlekit.* metrics, whose Prometheus names have no unit suffix.
+	contract  *sdkmetric.MeterProvider
+	store     metric.Float64Histogram
+	calls     metric.Float64Histogram
+	undecided metric.Int64Counter
+	refused   metric.Int64Counter
+	// labelCache caches the results of labels.
+	labelCache sync.Map
 }
 
-// maxPolicySeries bounds the policies with series of their own. The rest is
-// summed up under the policy "other".
+// maxPolicySeries bounds the number of policies that get their own series. The remaining policies
+// are aggregated under the policy label "other".
 const maxPolicySeries = 500
 
 func newMetrics(t *telemetry) (*metrics, error) {
@@ -58,7 +61,8 @@ func newMetrics(t *telemetry) (*metrics, error) {
 	return m, nil
 }
 
-// newMeterProvider returns a provider whose instruments Prometheus and OTLP see.
+// newMeterProvider returns a provider whose instruments are registered with reg and exported
+// through t.
 func newMeterProvider(reg *prometheus.Registry, t *telemetry, names ...otelprom.Option) (*sdkmetric.MeterProvider, error) {
 	exporter, err := otelprom.New(append(names, otelprom.WithRegisterer(reg), otelprom.WithoutScopeInfo(), otelprom.WithoutTargetInfo())...)
 	if err != nil {
@@ -67,21 +71,21 @@ func newMeterProvider(reg *prometheus.Registry, t *telemetry, names ...otelprom.
 	return sdkmetric.NewMeterProvider(append(t.readers(), sdkmetric.WithReader(exporter))...), nil
 }
 
-// meterScope names what makes the measurements.
+// meterScope is the OpenTelemetry instrumentation scope of the node's meters.
 const meterScope = "github.com/tkcoord/tkcoord"
 
 func (m *metrics) meter() metric.Meter { return m.own.Meter(meterScope) }
 
 func (m *metrics) contractMeter() metric.Meter { return m.contract.Meter(meterScope) }
 
-// Close sends what OTLP was not sent yet.
+// Close flushes the remaining metrics to the OTLP exporter and shuts down the providers.
 func (m *metrics) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), telemetryFlushTimeout)
 	defer cancel()
 	return errors.Join(m.own.Shutdown(ctx), m.contract.Shutdown(ctx))
 }
 
-// createInstruments makes what measurements are recorded with.
+// createInstruments creates the synchronous instruments, which are updated as events happen.
 func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	m.store, err = meter.Float64Histogram("tkcoord.log_store.write",
 		metric.WithUnit("s"), metric.WithDescription("Time of one write to the log store, with its sync."),
@@ -108,7 +112,7 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	}
 	m.refused.Add(context.Background(), 0, m.labels("enforced", "true", "", ""))
 	m.refused.Add(context.Background(), 0, m.labels("enforced", "false", "", ""))
-	m.observeUndecided(0) // so that the series exists from the start
+	m.observeUndecided(0) // Create the series before its first event.
 	return nil
 }
 
@@ -126,8 +130,8 @@ func (m *metrics) observeCall(method string, code codes.Code, took time.Duration
 	m.calls.Record(context.Background(), took.Seconds(), m.labels("method", method, "code", code.String()))
 }
 
-// labels returns the attributes of a measurement, made once for each
-// combination: there are few, and making them costs more than the measurement.
+// labels returns the attributes k1=v1 and, unless k2 is empty, k2=v2. The result is cached, because
+// there are few combinations and building an attribute set costs more than recording a measurement.
 func (m *metrics) labels(k1, v1, k2, v2 string) metric.MeasurementOption {
 	key := [4]string{k1, v1, k2, v2}
 	if o, ok := m.labelCache.Load(key); ok {
@@ -155,7 +159,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 	)
 }
 
-// watchNode registers what is read off a node when metrics are collected.
+// watchNode registers the metrics for the state of the Raft node, and those of watchPolicies.
 func watchNode(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
 	index := r.gauge("tkcoord.raft.index", "", "Log indexes of this node: last, commit, applied.")
@@ -232,9 +236,8 @@ func missingVoters(all []transport.MemberStatus) (n int64) {
 	return n
 }
 
-// watchPolicies registers the counters that show that no limit is exceeded: for
-// each policy the limits of the current windows, what is out and used, and the
-// totals.
+// watchPolicies registers the per-policy metrics. They let an operator verify that no limit is
+// exceeded, by comparing the capacity of the current windows with the outstanding and used credits.
 func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
 	limit := r.gauge("tkcoord.policy.limit", "{credit}", "Limit of one window of one key.")
@@ -297,9 +300,9 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	return err
 }
 
-// watchGuards registers the contract's gauges of adaptive limits. They have no
-// attributes, so they are for all guards together: the sum of the slots and the
-// lowest round trip. Every node shows the same.
+// watchGuards registers the ThrottleKit contract's gauges for adaptive concurrency limits. The
+// contract gives them no attributes, so they aggregate all guards: slots are summed, and the
+// round-trip time is the minimum. All nodes report the same values.
 func watchGuards(contract metric.Meter, n *transport.Node) error {
 	r := registrar{meter: contract}
 	limit := r.gauge("throttlekit.concurrency.limit", "1", "Slots that may be held, of all guards of the cluster.")
@@ -336,7 +339,7 @@ func watchGuards(contract metric.Meter, n *transport.Node) error {
 	return err
 }
 
-// watchHub registers what the hub counted, by policy.
+// watchHub registers the per-policy counters of the monitoring hub.
 func watchHub(meter metric.Meter, h *monitor.Hub) error {
 	r := registrar{meter: meter}
 	decisions := r.counter("tkcoord.decisions", "",
@@ -358,6 +361,8 @@ func watchHub(meter metric.Meter, h *monitor.Hub) error {
 	return err
 }
 
+// observePolicy observes the counters of one policy. The instruments in to must be in the order of
+// the values below.
 func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Observable) {
 	c := p.Counters
 	at := metric.WithAttributes(attribute.String("policy", p.Name))
@@ -369,6 +374,7 @@ func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Obse
 	}
 }
 
+// addPolicyStatus returns a with the counters of b added, for the aggregate policy "other".
 func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	x, y := &a.Counters, b.Counters
 	x.LiveKeys += y.LiveKeys
@@ -384,8 +390,9 @@ func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	return a
 }
 
-// A registrar makes observable instruments and keeps the first error. NB: what
-// has no unit gets none, since Prometheus' names of unit "1" end in _ratio.
+// A registrar creates observable instruments and remembers the first error. NB: Give a
+// dimensionless instrument the unit "" and not "1", because the Prometheus exporter appends _ratio
+// to the names of gauges with unit "1".
 type registrar struct {
 	meter metric.Meter
 	all   []metric.Observable

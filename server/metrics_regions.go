@@ -10,7 +10,7 @@ import (
 	"go.opentelemetry.io/otel/metric"
 )
 
-// watchRegions registers what a parent knows of its regions.
+// watchRegions registers the metrics that a parent cluster has for its regions.
 func watchRegions(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
 	silence := r.gauge("tkcoord.region.silence", "ms", "Time since the last exchange of a region that is not removed, by region.")
@@ -37,7 +37,8 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 	return err
 }
 
-// watchParent registers what a region knows of its parent. agent is nil if the node has no --parent.
+// watchParent registers the metrics that a region has for the link to its parent. agent is nil if
+// the node was started without --parent.
 func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent) error {
 	r := registrar{meter: meter}
 	unreachable := r.gauge("tkcoord.parent.away", "", "1 while the parent of this region does not answer, has never answered, or has removed it.")

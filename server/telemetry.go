@@ -15,15 +15,16 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// A telemetry is what one node sends by OTLP. The zero value sends nothing.
+// A telemetry holds the OTLP exporters of one node. The zero value exports nothing.
 type telemetry struct {
 	resource *resource.Resource
-	metrics  sdkmetric.Exporter // nil: none
-	traces   *sdktrace.TracerProvider
+	// metrics is nil if metrics are not exported.
+	metrics sdkmetric.Exporter
+	traces  *sdktrace.TracerProvider
 }
 
-// openTelemetry makes the exporters. They connect when there is something to send,
-// and try again by themselves.
+// openTelemetry creates the exporters that c selects. They connect when they first have data to
+// send, and retry on their own.
 func openTelemetry(ctx context.Context, c OTLPConfig, node, cluster, region, version string) (*telemetry, error) {
 	t := &telemetry{}
 	if !c.Metrics && !c.Traces {
@@ -36,7 +37,7 @@ func openTelemetry(ctx context.Context, c OTLPConfig, node, cluster, region, ver
 	)
 	env, err := resource.New(ctx, resource.WithFromEnv())
 	if err == nil {
-		t.resource, err = resource.Merge(own, env) // the environment wins
+		t.resource, err = resource.Merge(own, env) // Attributes from the environment take precedence.
 	}
 	if err != nil {
 		return nil, fmt.Errorf("OTEL_RESOURCE_ATTRIBUTES: %w", err)
@@ -65,8 +66,8 @@ func openTelemetry(ctx context.Context, c OTLPConfig, node, cluster, region, ver
 	return t, nil
 }
 
-// readers returns what a meter provider needs to send by OTLP. Several may share the
-// exporter.
+// readers returns the options that make a meter provider export by OTLP. Several providers may
+// share the exporter.
 func (t *telemetry) readers() (options []sdkmetric.Option) {
 	if t.metrics == nil {
 		return nil
@@ -74,24 +75,26 @@ func (t *telemetry) readers() (options []sdkmetric.Option) {
 	return []sdkmetric.Option{sdkmetric.WithResource(t.resource), sdkmetric.WithReader(sdkmetric.NewPeriodicReader(sharedExporter{t.metrics}))}
 }
 
-// sharedExporter is an exporter that outlives a reader.
+// A sharedExporter ignores Shutdown, so that the exporter survives the shutdown of one of its
+// readers. telemetry.Close shuts the exporter down.
 type sharedExporter struct{ sdkmetric.Exporter }
 
 // Shutdown implements sdkmetric.Exporter.
 func (sharedExporter) Shutdown(context.Context) error { return nil }
 
-// tracerProvider returns where spans go, nil for nowhere.
+// tracerProvider returns the provider for spans, or nil if traces are not exported.
 func (t *telemetry) tracerProvider() trace.TracerProvider {
 	if t.traces == nil {
-		return nil // NB: no interface that holds a nil pointer
+		return nil // NB: Returning t.traces would yield a non-nil interface that holds a nil pointer.
 	}
 	return t.traces
 }
 
-// telemetryFlushTimeout bounds the sending of what is left at the end.
+// telemetryFlushTimeout bounds the final export at shutdown.
 const telemetryFlushTimeout = 2 * time.Second
 
-// Close sends what is left. The meter providers must have been shut down.
+// Close flushes the remaining spans and shuts down the exporters. The meter providers must already
+// have been shut down.
 func (t *telemetry) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), telemetryFlushTimeout)
 	defer cancel()

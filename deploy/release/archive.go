@@ -13,18 +13,19 @@ import (
 	"time"
 )
 
-// A file is part of a release, of an archive or of an image. A directory has the
-// mode of one, and no data.
+// A file is a file or directory in a release, an archive or an image. A directory has fs.ModeDir in
+// its mode, and no data.
 type file struct {
-	name string // with slashes
+	// name is a slash-separated path.
+	name string
 	mode fs.FileMode
 	data []byte
 }
 
-// readFiles reads the files that match, and puts a directory before their names.
-// None is an error.
+// readFiles reads the files that match pattern, and names each with prefix followed by its base
+// name. It returns an error if no file matches.
 func readFiles(pattern, prefix string) (all []file, err error) {
-	paths, err := filepath.Glob(pattern) // sorted
+	paths, err := filepath.Glob(pattern) // Glob sorts its result, which keeps the release reproducible.
 	if err != nil || len(paths) == 0 {
 		return nil, fmt.Errorf("no files at %s: %w", pattern, err)
 	}
@@ -50,7 +51,7 @@ func writeFiles(dir string, files []file) error {
 	return nil
 }
 
-// checksums is a file for `sha256sum --check`.
+// checksums returns the SHA256SUMS file for files, in the format of `sha256sum --check`.
 func checksums(files []file) file {
 	var b bytes.Buffer
 	for _, f := range files {
@@ -59,8 +60,8 @@ func checksums(files []file) file {
 	return file{"SHA256SUMS", 0o644, b.Bytes()}
 }
 
-// archive returns the program and the extras in a directory: a zip file for
-// Windows, a tar.gz for the others.
+// archive returns an archive with the program and extras in the directory dir. The archive is a zip
+// file for Windows and a tar.gz file for other systems.
 func (b *binary) archive(dir string, extras []file) (file, error) {
 	program := file{"tkcoord", 0o755, b.data}
 	pack, suffix := makeTarGzip, ".tar.gz"
@@ -86,7 +87,7 @@ func makeTarGzip(files []file, at time.Time) ([]byte, error) {
 
 func compressGzip(data []byte) ([]byte, error) {
 	var b bytes.Buffer
-	w := gzip.NewWriter(&b) // without a name or a time in its header
+	w := gzip.NewWriter(&b) // The header has no name or time, so the output is reproducible.
 	if _, err := w.Write(data); err != nil {
 		return nil, err
 	}
@@ -94,8 +95,8 @@ func compressGzip(data []byte) ([]byte, error) {
 	return b.Bytes(), err
 }
 
-// makeTar returns the files with one time. Directories belong to owner, both user and
-// group, and the rest to root.
+// makeTar returns a tar archive of files, all with the modification time at. Directories have owner
+// as their user and group ID, and regular files belong to root.
 func makeTar(files []file, at time.Time, owner int) ([]byte, error) {
 	var b bytes.Buffer
 	w := tar.NewWriter(&b)

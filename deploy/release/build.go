@@ -13,20 +13,23 @@ import (
 	"time"
 )
 
-// A binary is the program for one platform.
+// A binary is the tkcoord executable for one platform.
 type binary struct {
 	os, arch string
-	version  string    // without the leading v
-	time     time.Time // of the commit, and of all files of the release
-	info     *debug.BuildInfo
-	data     []byte
+	// version has no leading "v".
+	version string
+	// time is the commit time. It is also the modification time of all archived files.
+	time time.Time
+	info *debug.BuildInfo
+	data []byte
 }
 
 func (b *binary) platform() string { return b.os + "/" + b.arch }
 
-// build compiles the program. What depends on the machine or on its user's
-// settings is left out or set here: paths, cgo, flags, the workspace. Source that
-// is in no repository is refused, since nobody could tell what it is.
+// build compiles tkcoord for platform, which has the form OS/ARCH. To make the build reproducible,
+// it overrides the settings that depend on the machine or the user: paths, cgo, flags and the
+// workspace. It returns an error if the source is not in a repository, because the binary could
+// then not be traced to a commit.
 func build(root, platform string) (*binary, error) {
 	goos, arch, ok := strings.Cut(platform, "/")
 	if !ok {
@@ -71,8 +74,8 @@ func newBinary(goos, arch string, info *debug.BuildInfo, data []byte) *binary {
 	return b
 }
 
-// extras returns what an archive holds beside the program, which must run on this
-// machine: it writes its own man pages and completions.
+// extras returns the files that an archive contains in addition to the program. b must be able to
+// run on this machine, because it generates its own man pages and shell completions.
 func (b *binary) extras(root string) ([]file, error) {
 	dir, err := os.MkdirTemp("", "tkcoord-release-")
 	if err != nil {

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// nonRoot is the user and the group that an image runs as.
+// nonRoot is the user and group ID under which the image runs.
 const nonRoot = 65532
 
 const (
@@ -19,7 +19,7 @@ const (
 	typeIndex    = "application/vnd.oci.image.index.v1+json"
 )
 
-// A descriptor points to a blob of an OCI image, as the image specification has it.
+// A descriptor refers to a blob of an OCI image, as defined by the OCI image specification.
 type descriptor struct {
 	Type        string            `json:"mediaType"`
 	Digest      string            `json:"digest"`
@@ -29,9 +29,9 @@ type descriptor struct {
 
 func digest(data []byte) string { return fmt.Sprintf("sha256:%x", sha256.Sum256(data)) }
 
-// image returns a tar file that is an OCI layout and, by its manifest.json, what
-// `docker load` reads. The image holds the program, a directory for its data and
-// one for temporary files, and nothing else.
+// image returns a tar file that is an OCI image layout. It also has a manifest.json, so that
+// `docker load` can read it. The image contains only the program, a data directory and a directory
+// for temporary files.
 func (b *binary) image() ([]byte, error) {
 	layer, err := makeTar([]file{
 		{"usr/bin/tkcoord", 0o755, b.data},
@@ -52,7 +52,7 @@ func (b *binary) image() ([]byte, error) {
 		return d
 	}
 	add := func(kind string, v any) descriptor {
-		data, _ := json.Marshal(v) // maps and strings
+		data, _ := json.Marshal(v) // The values passed here always marshal.
 		return blob(kind, data)
 	}
 	type object = map[string]any
@@ -69,7 +69,7 @@ func (b *binary) image() ([]byte, error) {
 		},
 	})
 	manifest := add(typeManifest, object{"schemaVersion": 2, "mediaType": typeManifest, "config": config, "layers": layers})
-	tag := strings.ReplaceAll(b.version, "+", "-") // which a tag cannot have
+	tag := strings.ReplaceAll(b.version, "+", "-") // An image tag cannot contain "+".
 	manifest.Annotations = map[string]string{
 		"org.opencontainers.image.ref.name": tag,
 		"io.containerd.image.name":          "docker.io/library/tkcoord:" + tag,

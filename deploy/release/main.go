@@ -1,9 +1,9 @@
-// Command release makes a release of the commit that is checked out, with one
-// command and without a container engine:
+// Command release builds the release files of the commit that is checked out. It needs no container
+// engine:
 //
 //	go run ./deploy/release
 //
-// The same commit and the same version of Go give the same bytes, on any machine.
+// The output is reproducible: the same commit and Go version produce the same bytes on any machine.
 package main
 
 import (
@@ -26,9 +26,9 @@ func main() {
 	}
 }
 
-// release builds the repository at root for each platform and writes to the
-// directory out: an archive and an SBOM for each platform, an image for each that
-// is Linux, and SHA256SUMS over all of them.
+// release builds the repository at root for each platform, and replaces the directory out with the
+// results: an archive and an SBOM for each platform, a container image for each Linux platform, and
+// a SHA256SUMS file that covers all of them.
 func release(root, out string, platforms []string) error {
 	native, err := build(root, runtime.GOOS+"/"+runtime.GOARCH)
 	if err != nil {
@@ -60,7 +60,7 @@ func release(root, out string, platforms []string) error {
 	return writeFiles(out, made)
 }
 
-// pack returns the files of a release for one platform.
+// pack returns the release files for b's platform.
 func (b *binary) pack(extras []file) ([]file, error) {
 	name := "tkcoord-" + b.version + "-" + b.os + "-" + b.arch
 	archive, err := b.archive(name, extras)

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// A component is one of CycloneDX 1.6, as far as a build tells about it.
+// A component is a CycloneDX 1.6 component, with the fields that Go's build information can fill.
 type component struct {
 	Type    string `json:"type"`
 	Ref     string `json:"bom-ref"`
@@ -29,8 +29,8 @@ func newComponent(kind, module, version string) component {
 	return component{Type: kind, Ref: purl, Name: module, Version: version, PURL: purl}
 }
 
-// sbom lists what the program was linked from, the standard library too, as its
-// build information has it.
+// sbom returns a CycloneDX software bill of materials. It lists the standard library and the
+// modules in the program's build information.
 func (b *binary) sbom() ([]byte, error) {
 	type metadata struct {
 		Time      string    `json:"timestamp"`

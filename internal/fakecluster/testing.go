@@ -26,8 +26,8 @@ func Must(t TB, cfg Config) *Cluster {
 }
 
 // FromFile returns a cluster with the policies in the text of a policy file, and a latency of one
-// millisecond. The test fails if the state machine ever rejects an ask, for example because a
-// holder has overspent, unless the ask's policy is unknown.
+// millisecond. The test fails if the state machine ever rejects a lease request, for example
+// because a holder has overspent, unless the reason is an unknown policy.
 func FromFile(t TB, file string) *Cluster {
 	t.Helper()
 	c := Must(t, Config{ID: "test"})

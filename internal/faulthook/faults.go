@@ -1,10 +1,10 @@
-// Package faulthook lets the fault suite put faults into a process that it runs. A
-// file says how wrong the clocks of the process are and how slow its disk is,
-// and a Source in the process does it. Other processes are not affected, so
-// clocks can differ between processes on one machine.
+// Package faulthook lets the fault suite inject clock and disk faults into a process that it runs.
+// The suite describes the faults in a [File], and a [Source] in the process polls that file and
+// applies them. Other processes are not affected, so processes on one machine can have different
+// clocks.
 //
-// A tkcoord built with the faults tag has a Source behind --fault-file; the
-// suite's edges have one as well.
+// A tkcoord binary that is built with the faults tag opens a Source for the flag --fault-file. The
+// suite's edges use a Source too.
 package faulthook
 
 import (
@@ -19,43 +19,43 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Faults is the content of a fault file. The zero value is a healthy process.
+// Faults is the content of a fault file. The zero value injects no faults.
 type Faults struct {
-	// WallOffsetMS is added to the wall clock, which jumps when it changes.
+	// WallOffsetMS is added to the wall clock. Changing it makes the clock jump.
 	WallOffsetMS int64 `json:"wall_offset_ms,omitempty"`
-	// WallRatePPM makes the wall clock run faster or slower than real time; below
-	// -1,000,000 it runs backwards. When it is set to 0 again the clock jumps back
-	// to the right time, as when ntpd steps a clock.
+	// WallRatePPM makes the wall clock run faster or slower than real time, in parts per million.
+	// Below -1,000,000 the clock runs backwards. Resetting the rate to 0 discards the accumulated
+	// drift, as when ntpd steps a clock.
 	WallRatePPM int64 `json:"wall_rate_ppm,omitempty"`
-	// WallStrobeMS is added to the wall clock in every second period of
-	// WallStrobePeriodMS.
+	// WallStrobeMS is added to the wall clock during every other period of WallStrobePeriodMS, so
+	// that the clock jumps back and forth.
 	WallStrobeMS       int64 `json:"wall_strobe_ms,omitempty"`
 	WallStrobePeriodMS int64 `json:"wall_strobe_period_ms,omitempty"`
 
-	// MonotonicRatePPM makes the monotonic clock run fast or slow. The clock does
-	// not jump when it changes. All guarantees must hold for rates up to the ρ of
-	// the cluster. A higher rate breaks assumption A1.
+	// MonotonicRatePPM makes the monotonic clock run faster or slower, in parts per million.
+	// Changing it does not make the clock jump. All guarantees must hold for rates up to the
+	// cluster's drift bound ρ. A higher rate violates assumption A1 of docs/guarantees.md.
 	MonotonicRatePPM int64 `json:"monotonic_rate_ppm,omitempty"`
 
-	// StoreDelayMS is how much longer each write to the log store takes.
+	// StoreDelayMS is added to the duration of each write to the log store.
 	StoreDelayMS int64 `json:"store_delay_ms,omitempty"`
-	// StoreHang holds each write to the log store until it is false again. The
-	// node gives up before that if its own deadline for writes comes first.
+	// StoreHang blocks all writes to the log store while it is true. The node may give up earlier,
+	// when its own write timeout expires.
 	StoreHang bool `json:"store_hang,omitempty"`
-	// StoreFull refuses each write to the log store, as a full disk does.
+	// StoreFull makes all writes to the log store fail, as on a full disk.
 	StoreFull bool `json:"store_full,omitempty"`
 }
 
-// Bounds of the rates. At the lower one a monotonic clock runs at a tenth of its
-// speed: it never stands still.
+// These constants bound the values in Faults. Rates are in ppm. At minMonotonicRate the monotonic
+// clock runs at a tenth of its speed, so it never stops.
 const (
 	minMonotonicRate = -900_000
 	maxRate          = 10_000_000
-	// maxOffset keeps sums in range: the wall clock stays before the year 10000.
+	// maxOffset, in ms, keeps the wall clock before the year 10000, so that sums do not overflow.
 	maxOffset = int64(clock.MaxInstant) / 2
 )
 
-// Validate reports all values that are out of range.
+// Validate returns an error that lists all values that are out of range.
 func (f Faults) Validate() error {
 	var errs []error
 	within := func(name string, v, lo, hi int64) {
@@ -75,9 +75,8 @@ func (f Faults) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Read returns the faults in a file, none if the file does not exist. An
-// unknown key is an error: a fault that does not happen would count as
-// survived.
+// Read returns the faults in the file at path, or no faults if the file does not exist. An unknown
+// key is an error, because a test would otherwise pass without the fault ever having been injected.
 func Read(path string) (Faults, error) {
 	data, err := os.ReadFile(path)
 	if errors.Is(err, os.ErrNotExist) {
@@ -98,24 +97,25 @@ func Read(path string) (Faults, error) {
 	return f, nil
 }
 
-// A File is the fault file of one process, for the suite. Safe for concurrent
-// use: several faults may change their own fields.
+// A File is the fault suite's handle for writing the fault file of one process. It is safe for
+// concurrent use, so several nemeses can each change their own fields.
 type File struct {
 	path string
 
-	mu     sync.Mutex // guards the rest and the file
+	// mu guards faults and writes to the file.
+	mu     sync.Mutex
 	faults Faults
 }
 
-// NewFile returns the File of a process without faults. Only Change writes it.
+// NewFile returns a File with no faults. The file at path is not written until Change is called.
 func NewFile(path string) *File { return &File{path: path} }
 
 // Path returns the value for --fault-file.
 func (f *File) Path() string { return f.path }
 
-// Change edits the faults and replaces the file in one step. The process uses
-// them within PollEvery, or as soon as it runs again. After an error the old
-// faults stay.
+// Change calls edit on the faults and atomically replaces the file. The process applies the new
+// faults within PollEvery or, if it is paused, when it resumes. If Change fails, the old faults
+// stay in effect.
 func (f *File) Change(edit func(*Faults)) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -142,7 +142,7 @@ func (f *File) Faults() Faults {
 	return f.faults
 }
 
-// replaceFile exchanges a file's content in one step.
+// replaceFile atomically replaces the content of the file at path.
 func replaceFile(path string, data []byte) error {
 	tmp, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-*")
 	if err != nil {

@@ -8,23 +8,26 @@ import (
 	"time"
 )
 
-// PollEvery is how often a Source looks at its file.
+// PollEvery is how often a Source checks its file for changes.
 const PollEvery = 5 * time.Millisecond
 
-// A Source has the clocks and delays of a process, with the faults that its
-// file says. Before Run these are the faults from when it was opened.
+// A Source provides a process with clocks and disk behavior that reflect its fault file. Until Run
+// is called, it applies the faults that Open read.
 type Source struct {
 	*clocks
 	path string
-	seen os.FileInfo // of the version in effect; nil while there is none
+	// seen describes the version of the file that is in effect. It is nil while the file does not
+	// exist.
+	seen os.FileInfo
 
-	mu      sync.Mutex // guards the rest
-	faults  Faults
-	changed chan struct{} // closed when faults are replaced
+	mu     sync.Mutex // guards the fields below
+	faults Faults
+	// changed is closed and replaced whenever faults changes.
+	changed chan struct{}
 }
 
-// Open reads the file once. It fails if the file is wrong, and not if it does
-// not exist yet.
+// Open reads the fault file at path and returns a Source for it. An invalid file is an error, but a
+// missing file is not.
 func Open(path string) (*Source, error) {
 	s := &Source{clocks: newClocks(time.Now), path: path, changed: make(chan struct{})}
 	if err := s.poll(); err != nil {
@@ -33,8 +36,8 @@ func Open(path string) (*Source, error) {
 	return s, nil
 }
 
-// Run reads the file again whenever it changes, until ctx ends. It returns an
-// error if the file is wrong; the process should end then.
+// Run reloads the file whenever it changes, until ctx ends. It returns an error if the file is
+// invalid, in which case the process should exit.
 func (s *Source) Run(ctx context.Context) error {
 	t := time.NewTicker(PollEvery)
 	defer t.Stop()
@@ -50,8 +53,7 @@ func (s *Source) Run(ctx context.Context) error {
 	}
 }
 
-// poll reads the file if it was replaced since the last time, which one stat
-// tells.
+// poll reloads the file if a stat shows that the file has changed since the last poll.
 func (s *Source) poll() error {
 	info, err := os.Stat(s.path)
 	if err != nil && !os.IsNotExist(err) {
@@ -81,15 +83,14 @@ func sameVersion(a, b os.FileInfo) bool {
 	return os.SameFile(a, b) && a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size()
 }
 
-// Delay delays a write to the log store as the file says. It is for
-// transport.NodeConfig.Delay. A write that hangs continues when the file no
-// longer says so.
+// Delay blocks a write to the log store for as long as StoreDelayMS and StoreHang require, and
+// follows changes of the file while it waits. It is meant for transport.NodeConfig.Delay.
 func (s *Source) Delay(string) {
 	began := time.Now()
 	for {
 		f, changed := s.current()
 		wait := time.Until(began.Add(time.Duration(f.StoreDelayMS) * time.Millisecond))
-		var due <-chan time.Time // never, while writes hang
+		var due <-chan time.Time // due stays nil while writes hang.
 		if !f.StoreHang {
 			if wait <= 0 {
 				return
@@ -104,7 +105,7 @@ func (s *Source) Delay(string) {
 	}
 }
 
-// Full reports whether the disk of the log store is full.
+// Full reports whether writes to the log store should fail as on a full disk.
 func (s *Source) Full() bool {
 	f, _ := s.current()
 	return f.StoreFull

@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// A gossipTransport is memberlist's network: packets, and connections.
+// A gossipTransport implements memberlist.Transport, with both packets and streams.
 type gossipTransport struct {
 	host    *Host
 	port    string
@@ -79,7 +79,8 @@ func (g *gossipTransport) WriteTo(b []byte, to string) (time.Time, error) {
 	return now, nil
 }
 
-// receive drops what finds no room, as UDP does.
+// receive delivers a gossip packet to the host. Like UDP, it drops the packet if the receive buffer
+// is full.
 func (h *Host) receive(p *memberlist.Packet) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

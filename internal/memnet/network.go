@@ -26,21 +26,28 @@ type Config struct {
 
 // A Network connects hosts. It is safe for concurrent use.
 type Network struct {
-	mu          sync.Mutex // guards the rest; not held while a pipe's is taken
-	rnd         *rand.Rand
-	hosts       map[string]*Host
-	cut         map[link]bool // from, to
-	conns       map[*conn]struct{}
-	latency     time.Duration // of a message, at least
-	jitter      time.Duration // exponential, on top
-	extraJitter time.Duration // more of it, as a fault
-	loss        float64       // of packets; on connections it is a delay
-	extraLoss   float64       // more of it, as a fault
+	// mu guards the fields below. It is never held while a pipe's mutex is acquired.
+	mu    sync.Mutex
+	rnd   *rand.Rand
+	hosts map[string]*Host
+	// cut holds the directed links that are cut.
+	cut   map[link]bool
+	conns map[*conn]struct{}
+	// latency is Config.Latency.
+	latency time.Duration
+	// jitter is Config.Jitter.
+	jitter time.Duration
+	// extraJitter is the jitter that Degrade added.
+	extraJitter time.Duration
+	// loss is Config.Loss.
+	loss float64
+	// extraLoss is the loss probability that Degrade added.
+	extraLoss float64
 }
 
 type link struct{ from, to string }
 
-// retransmitDelay is what a lost segment of a connection costs.
+// retransmitDelay is the extra delay of a TCP segment each time it is lost.
 const retransmitDelay = 200 * time.Millisecond
 
 // New returns a network without hosts.
@@ -57,9 +64,10 @@ type Host struct {
 	net *Network
 	ip  string
 
-	mu        sync.Mutex // guards the rest
-	dead      bool
-	listeners map[string]*listener // by port
+	mu   sync.Mutex // guards the fields below
+	dead bool
+	// listeners is keyed by port.
+	listeners map[string]*listener
 	gossip    *gossipTransport
 }
 
@@ -129,7 +137,7 @@ func (n *Network) Degrade(jitter time.Duration, loss float64) {
 	n.extraJitter, n.extraLoss = jitter, loss
 }
 
-// delay draws how long a segment travels.
+// delay returns a random one-way delay for a message, including retransmissions.
 func (n *Network) delay(from, to string) time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -143,7 +151,7 @@ func (n *Network) delay(from, to string) time.Duration {
 	return min(d, 3*time.Second)
 }
 
-// dropsPacket draws whether a packet is.
+// dropsPacket decides whether a packet is lost, either at random or because the link is cut.
 func (n *Network) dropsPacket(from, to string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -224,7 +232,7 @@ func (h *Host) Dial(ctx context.Context, to string) (net.Conn, error) {
 	case l.backlog <- server:
 		return client, nil
 	case <-l.done:
-	default: // backlog is full
+	default: // The backlog is full.
 	}
 	client.reset()
 	server.reset()

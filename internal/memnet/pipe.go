@@ -9,23 +9,29 @@ import (
 	"time"
 )
 
-// A pipe is one direction of a connection. Bytes arrive in order, after the
-// delay of their link; while the link is cut they wait, as TCP has them wait,
-// and while the receiver does not read so does the sender.
+// A pipe is one direction of a connection. Bytes arrive in order, after the delay of the link. As
+// with TCP, they are held back while the link is cut, and the sender blocks if the receiver does
+// not read.
 //
-// Waiting is by a sync.Cond: to a bubble that is idleness, so time goes on.
+// A pipe waits on a sync.Cond, which testing/synctest counts as idle, so virtual time keeps
+// advancing.
 type pipe struct {
-	net      *Network
-	from, to string // hosts
+	net *Network
+	// from and to are the IP addresses of the sender and the receiver.
+	from, to string
 
-	mu            sync.Mutex // guards the rest
-	change        *sync.Cond
-	segments      []segment
-	size          int
-	writeClosed   bool // by the sender, after what is in segments
-	readClosed    bool // closed by the receiver
-	err           error
-	reverse       *pipe // the other direction
+	mu       sync.Mutex // guards the fields below
+	change   *sync.Cond
+	segments []segment
+	size     int
+	// writeClosed is true once the sender has closed its end. The remaining segments are still
+	// delivered.
+	writeClosed bool
+	// readClosed is true once the receiver has closed its end.
+	readClosed bool
+	err        error
+	// reverse is the other direction of the same connection.
+	reverse       *pipe
 	readDeadline  deadline
 	writeDeadline deadline
 }
@@ -35,13 +41,13 @@ type segment struct {
 	at   time.Time
 }
 
-// A deadline is zero for none.
+// A deadline is a read or write deadline. The zero value means no deadline.
 type deadline struct {
 	at    time.Time
 	timer *time.Timer
 }
 
-// windowBytes is how many bytes may be on their way.
+// windowBytes bounds the bytes that have been written but not yet read, like a TCP window.
 const windowBytes = 256 << 10
 
 // newPipes returns the two directions of a connection.
@@ -58,7 +64,7 @@ func (p *pipe) wake() {
 	p.change.Broadcast()
 }
 
-// setDeadline changes a deadline of p.
+// setDeadline sets d, which is one of the deadlines of p.
 func (p *pipe) setDeadline(d *deadline, at time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -97,7 +103,7 @@ func (p *pipe) read(b []byte) (int, error) {
 	}
 }
 
-// arrived reports whether the first segment has. mu is held.
+// arrived reports whether the first segment can be read. The caller must hold p.mu.
 func (p *pipe) arrived() bool {
 	return len(p.segments) > 0 && !time.Now().Before(p.segments[0].at) && !p.net.isCut(p.from, p.to)
 }
@@ -136,10 +142,10 @@ func (p *pipe) write(b []byte) (int, error) {
 	}
 }
 
-// send puts bytes on their way. mu is held.
+// send queues b for delivery after the delay of the link. The caller must hold p.mu.
 func (p *pipe) send(b []byte) {
 	at := time.Now().Add(p.net.delay(p.from, p.to))
-	if p.readClosed { // the sender learns it when its segment has been there
+	if p.readClosed { // The sender gets a reset once the segment has reached the closed end.
 		time.AfterFunc(time.Until(at), p.resetIfReachable)
 		return
 	}
@@ -151,7 +157,7 @@ func (p *pipe) send(b []byte) {
 	time.AfterFunc(time.Until(at), p.wake)
 }
 
-// resetIfReachable tells the sender that nobody listens, if it can be told.
+// resetIfReachable resets the connection, unless the link is cut in either direction.
 func (p *pipe) resetIfReachable() {
 	if !p.net.isCut(p.from, p.to) && !p.net.isCut(p.to, p.from) {
 		p.fail(syscall.ECONNRESET)
@@ -159,7 +165,7 @@ func (p *pipe) resetIfReachable() {
 	}
 }
 
-// closeRead closes the receiving side.
+// closeRead closes the receiving end and discards unread data.
 func (p *pipe) closeRead() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -167,7 +173,7 @@ func (p *pipe) closeRead() {
 	p.change.Broadcast()
 }
 
-// closeWrite closes the sending side.
+// closeWrite closes the sending end.
 func (p *pipe) closeWrite() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -175,7 +181,7 @@ func (p *pipe) closeWrite() {
 	p.change.Broadcast()
 }
 
-// fail ends both sides at once.
+// fail makes all reads and writes fail with err, and discards unread data.
 func (p *pipe) fail(err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -201,8 +207,8 @@ func (a address) String() string { return string(a) }
 func (c *conn) Read(b []byte) (int, error)  { return c.in.read(b) }
 func (c *conn) Write(b []byte) (int, error) { return c.out.write(b) }
 
-// Close implements net.Conn: what was written still arrives, and what the other
-// end writes from now on is answered by a reset.
+// Close implements net.Conn. Data that has already been written is still delivered, and later
+// writes of the peer cause a reset.
 func (c *conn) Close() error {
 	c.once.Do(func() {
 		c.out.closeWrite()
@@ -212,7 +218,7 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// reset is the end of a connection whose other end's host is gone.
+// reset aborts both directions of the connection with ECONNRESET.
 func (c *conn) reset() {
 	c.in.fail(syscall.ECONNRESET)
 	c.out.fail(syscall.ECONNRESET)

@@ -2,8 +2,8 @@
 
 package mutant
 
-// active is set by the linker.
+// active is the name of the enabled mutant. The linker sets it.
 var active string
 
-// Active reports whether the build has a mistake.
+// Active reports whether the mutant n is enabled in this build.
 func Active(n Name) bool { return string(n) == active }

@@ -1,9 +1,12 @@
 package mutant
 
-// Mistakes in what Envoys are assigned. The fault suite has no Envoys, so the simulation in server/envoy/quota
-// must find these: go test ./server/envoy/quota -long -run Active.
+// These mutants affect the quota assignments for Envoys. The fault suite runs no Envoys, so the
+// simulation in server/envoy/quota must detect them.
 const (
-	BucketResent Name = "bucket-resent"  // an Envoy for which nothing is left is sent its last bucket again
-	SettleEarly  Name = "settle-early"   // a bucket counts as replaced after one report
-	TTLRoundedUp Name = "ttl-rounded-up" // the ttl of an assignment is rounded up to whole seconds
+	// BucketResent sends an Envoy its last token bucket again when no credits are left for it.
+	BucketResent Name = "bucket-resent"
+	// SettleEarly treats a token bucket as replaced after a single usage report.
+	SettleEarly Name = "settle-early"
+	// TTLRoundedUp rounds the TTL of an assignment up to whole seconds.
+	TTLRoundedUp Name = "ttl-rounded-up"
 )

@@ -1,59 +1,104 @@
-// Package mutant names mistakes that a build can be given on purpose, one at a
-// time, to show that the fault suite finds them. In an ordinary build Active is
-// constant false, and what depends on it is not part of the program.
+// Package mutant names deliberate bugs that can be enabled in a build, one at a time, to show that
+// the fault suite detects them. In a normal build, Active always returns false and the compiler
+// removes the code of the mutants.
 //
-// A build with the tag bugs has the mistake that the linker sets:
+// To enable a mutant, build with the tag mutants and pass its name to the linker:
 //
 //	go build -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=no-margin"
 package mutant
 
-// A Name is a mistake.
+// A Name identifies a mutant.
 type Name string
 
 const (
-	ForgetUsed   Name = "forget-used"   // a budget that is granted in full is forgotten, and granted again
-	GrantTwice   Name = "grant-twice"   // a repeated exchange is granted twice what it asks for
-	TTLToEnd     Name = "ttl-to-end"    // a ttl reaches the end of its window, less nothing for rounding
-	DropSessions Name = "drop-sessions" // a restored replica has lost the sessions
-	StampEarly   Name = "stamp-early"   // the stamp is read before the batch is sealed
-	AckEarly     Name = "ack-early"     // an exchange is answered before its entry is committed
-	WallClock    Name = "wall-clock"    // a new leader continues from its wall clock
-	ReadLate     Name = "read-late"     // an edge reads its clock after the reply instead of before sending
-	NoMargin     Name = "no-margin"     // an edge spends for the whole ttl by its own clock
-	ReturnEarly  Name = "return-early"  // an edge reports credits as returned before it takes them away
-	NoStretch    Name = "no-stretch"    // a step of the clock ends windows with credits out
-	SameHolder   Name = "same-holder"   // an edge that starts again is the holder that it was
+	// ForgetUsed resets a budget that is fully granted, so that it is granted again.
+	ForgetUsed Name = "forget-used"
+	// GrantTwice grants a repeated exchange twice what it requests.
+	GrantTwice Name = "grant-twice"
+	// TTLToEnd lets a lease TTL reach the end of its window, with no allowance for rounding.
+	TTLToEnd Name = "ttl-to-end"
+	// DropSessions loses the sessions when a replica is restored from a snapshot.
+	DropSessions Name = "drop-sessions"
+	// StampEarly reads the stamp of a log entry before its batch is finished.
+	StampEarly Name = "stamp-early"
+	// AckEarly responds to an exchange before its log entry is committed.
+	AckEarly Name = "ack-early"
+	// WallClock makes a new leader continue the cluster clock from its own wall clock.
+	WallClock Name = "wall-clock"
+	// ReadLate makes an edge start a lease when the response arrives instead of when the request is
+	// sent.
+	ReadLate Name = "read-late"
+	// NoMargin makes an edge spend credits for the whole TTL, with no margin for clock drift.
+	NoMargin Name = "no-margin"
+	// ReturnEarly makes an edge report credits as returned while it can still spend them.
+	ReturnEarly Name = "return-early"
+	// NoStretch lets a clock step end windows that have outstanding credits.
+	NoStretch Name = "no-stretch"
+	// SameHolder makes a restarted edge reuse the incarnation of its previous run.
+	SameHolder Name = "same-holder"
 
-	LocalRead      Name = "local-read"      // a peek is answered by any node from what it has applied
-	CheckTwice     Name = "check-twice"     // a call that was passed on and takes long is passed on again
-	KeyIgnored     Name = "key-ignored"     // a call that is repeated under its idempotency key counts again
-	StrictApart    Name = "strict-apart"    // strict checks do not see what edges have been granted
-	SlotNotKept    Name = "slot-not-kept"   // a heartbeat is answered and keeps no slot
-	SlotRevived    Name = "slot-revived"    // a heartbeat brings a slot back that had ended
-	SlotForgotten  Name = "slot-forgotten"  // a restored replica has lost the slots
-	PermitNotKept  Name = "permit-not-kept" // a renewal of permits is answered and keeps none
-	DebitForgotten Name = "debit-forgotten" // a restored replica has lost what meters counted
-	PoolDropped    Name = "pool-dropped"    // a policy that is deleted takes along what was debited of a shared budget
-	LentFree       Name = "lent-free"       // tokens that edges are lent do not count for others
+	// LocalRead lets any node serve a Peek from its own replica, without a read barrier.
+	LocalRead Name = "local-read"
+	// CheckTwice forwards a call to the leader again if the first attempt is slow.
+	CheckTwice Name = "check-twice"
+	// KeyIgnored ignores idempotency keys, so that a retried call counts again.
+	KeyIgnored Name = "key-ignored"
+	// StrictApart makes strict checks ignore the credits that were granted to edges.
+	StrictApart Name = "strict-apart"
+	// SlotNotKept acknowledges a heartbeat without renewing its slots.
+	SlotNotKept Name = "slot-not-kept"
+	// SlotRevived lets a heartbeat revive a slot that has already ended.
+	SlotRevived Name = "slot-revived"
+	// SlotForgotten loses the slots when a replica is restored from a snapshot.
+	SlotForgotten Name = "slot-forgotten"
+	// PermitNotKept acknowledges a renewal of permits without renewing them.
+	PermitNotKept Name = "permit-not-kept"
+	// DebitForgotten loses the counts of meters when a replica is restored from a snapshot.
+	DebitForgotten Name = "debit-forgotten"
+	// PoolDropped discards the debits of a shared token budget when one of its policies is deleted.
+	PoolDropped Name = "pool-dropped"
+	// LentFree does not count tokens that are leased to edges against the budget.
+	LentFree Name = "lent-free"
 
-	SharesApart Name = "shares-apart" // shares of a concurrency limit do not see slots and permits
-	UseUnseen   Name = "use-unseen"   // what an edge has in flight beyond its share is given to others
-	NoFence     Name = "no-fence"     // an edge that hears nothing goes on with its share
+	// SharesApart computes the shares of a concurrency limit without regard to slots and permits.
+	SharesApart Name = "shares-apart"
+	// UseUnseen ignores an edge's in-flight count, so that capacity that the edge uses beyond its
+	// share is granted to others.
+	UseUnseen Name = "use-unseen"
+	// NoFence lets an edge that gets no responses keep using its share of a concurrency limit.
+	NoFence Name = "no-fence"
 
-	TenantEvicted    Name = "tenant-evicted"    // a tenant is forgotten with what it used, to make room for others
-	TenantUnexpected Name = "tenant-unexpected" // who was there in the window before is not expected
-	TenantSwept      Name = "tenant-swept"      // a tenant is forgotten when its window ends, and not when it is no longer expected
-	ReturnTwice      Name = "return-twice"      // what an edge returns of a tenant's share comes back twice
+	// TenantEvicted evicts a tenant together with its usage to make space for other tenants.
+	TenantEvicted Name = "tenant-evicted"
+	// TenantUnexpected holds nothing back for the tenants that were active in the previous window.
+	TenantUnexpected Name = "tenant-unexpected"
+	// TenantSwept deletes a tenant when its window ends, although the tenant is still expected to
+	// return.
+	TenantSwept Name = "tenant-swept"
+	// ReturnTwice counts the credits that an edge returns to a tenant's share twice.
+	ReturnTwice Name = "return-twice"
 
-	OwnSweep    Name = "own-sweep"    // a region forgets an escrow when its own clock has passed the window
-	AnchorLate  Name = "anchor-late"  // a region reads its clock when the parent's answer comes
-	ReserveFree Name = "reserve-free" // the root grants what regions own as their reserves
+	// OwnSweep makes a region delete an escrow when its own clock, not the root's, has passed the
+	// end of the window.
+	OwnSweep Name = "own-sweep"
+	// AnchorLate makes a region take its clock sample when the parent's response arrives instead of
+	// when the request is sent.
+	AnchorLate Name = "anchor-late"
+	// ReserveFree lets the root grant the credits that regions hold as their guaranteed minimums.
+	ReserveFree Name = "reserve-free"
 
-	VoteForgotten Name = "vote-forgotten" // a node that has lost its log comes back as who it was
-	TwinJoins     Name = "twin-joins"     // a node is added beside one of the same name that runs
-	FounderTime   Name = "founder-time"   // a cluster begins with the time of the node that founds it
-	NoSync        Name = "nosync"         // the log store answers before the disk has what it wrote
-	SealAged      Name = "seal-aged"      // a recovery waits for leases that are as old as the backup, and not for newer ones
+	// VoteForgotten lets a node that has lost its log rejoin under its old Raft identity.
+	VoteForgotten Name = "vote-forgotten"
+	// TwinJoins adds a node although a running member has the same name.
+	TwinJoins Name = "twin-joins"
+	// FounderTime starts the cluster clock from the wall clock of the bootstrap's initiator alone.
+	FounderTime Name = "founder-time"
+	// NoSync makes the log store acknowledge writes before they are synced to disk.
+	NoSync Name = "nosync"
+	// SealAged starts the recovery hold at the time of the backup, so that it does not cover leases
+	// granted later.
+	SealAged Name = "seal-aged"
 
-	RecordUnchecked Name = "record-unchecked" // the log store does not verify the checksums of entries
+	// RecordUnchecked makes the log store skip the checksums of entries.
+	RecordUnchecked Name = "record-unchecked"
 )

@@ -2,5 +2,5 @@
 
 package mutant
 
-// Active reports whether the build has a mistake. This one has none.
+// Active reports whether a mutant is enabled. Without the mutants build tag it is always false.
 func Active(Name) bool { return false }

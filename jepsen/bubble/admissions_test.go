@@ -143,14 +143,14 @@ func (c *cluster) runClients(clusters []*cluster, requesters []requester) (budge
 		defer mu.Unlock()
 		return exhausted.After(healed)
 	}
-	for !recovered() && time.Since(healed) < patience {
+	for !recovered() && time.Since(healed) < recoveryTimeout {
 		time.Sleep(budgetTime)
 	}
 	cancel()
 	clients.Wait()
 
 	if !recovered() {
-		c.violated("no budget was used up within %v after the storm", patience)
+		c.violated("no budget was used up within %v after the storm", recoveryTimeout)
 	}
 	for budget, n := range admitted {
 		total += n

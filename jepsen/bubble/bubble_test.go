@@ -73,7 +73,7 @@ func inBubble(t *testing.T, seed uint64, run func(*cluster)) (c *cluster) {
 	var name string
 	defer func() {
 		if r := recover(); r != nil {
-			c.remains(name, r)
+			c.checkLeakedGoroutines(name, r)
 		}
 	}()
 	synctest.Test(t, func(*testing.T) {
@@ -98,8 +98,8 @@ func inBubble(t *testing.T, seed uint64, run func(*cluster)) (c *cluster) {
 // server that it stopped replicating to.
 var forgotten = []string{"raft.(*deferError).Error", "raft.(*Raft).leadershipTransfer", "raft.(*Raft).leaderLoop.func2", "synctest.Run"}
 
-// remains judges why a bubble did not end: goroutines are left in it.
-func (c *cluster) remains(name string, why any) {
+// checkLeakedGoroutines judges why a bubble did not end: goroutines are left in it.
+func (c *cluster) checkLeakedGoroutines(name string, why any) {
 	all := make([]byte, 16<<20)
 	all = all[:runtime.Stack(all, true)]
 	for g := range strings.SplitSeq(string(all), "\n\n") {

@@ -53,7 +53,7 @@ func (k *client) once(ctx context.Context, life int) {
 	}
 	cfg.DialOptions = []grpc.DialOption{
 		grpc.WithContextDialer(h.Dial),
-		grpc.WithChainUnaryInterceptor(k.heard, traffic.Recorder(w)),
+		grpc.WithChainUnaryInterceptor(k.observeResponse, traffic.Recorder(w)),
 	}
 	cfg.Horizon, cfg.IdleAfter = k.c.swarm.horizon, k.c.swarm.idleAfter
 	cfg.Rates, cfg.Monotonic = k.c.swarm.settings.Rates, mono.now
@@ -125,8 +125,8 @@ func (k *client) untilEnd(ctx context.Context, period clock.Millis) {
 	}
 }
 
-// heard notes what an edge was answered, and at times sends a message once more.
-func (k *client) heard(
+// observeResponse notes what an edge was answered, and at times sends a message once more.
+func (k *client) observeResponse(
 	ctx context.Context, method string, req, res any, cc *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {
 	err := call(ctx, method, req, res, cc, opts...)

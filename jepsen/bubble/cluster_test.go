@@ -58,7 +58,7 @@ type cluster struct {
 	stats      stats
 	violations []string
 	records    []*record
-	heard      []time.Time // newest answer to each client
+	lastReplyAt      []time.Time // newest answer to each client
 	digests    map[uint64]raftlog.Seen
 
 	// Of the goroutine that runs the cluster:
@@ -118,7 +118,7 @@ func newCluster(dir string, seed uint64) *cluster {
 	for i := range c.swarm.edges {
 		c.clients = append(c.clients, &client{c: c, i: i, ip: fmt.Sprintf("10.0.1.%d", i+1), rnd: rand.New(rand.NewPCG(seed, uint64(3+i)))})
 	}
-	c.heard = make([]time.Time, len(c.clients))
+	c.lastReplyAt = make([]time.Time, len(c.clients))
 	return c
 }
 
@@ -181,7 +181,7 @@ func (c *cluster) time() history.Time { return history.Time(time.Since(c.began))
 func (c *cluster) replied(client int, index uint64) {
 	c.mu.Lock()
 	c.stats.Exchanges++
-	c.heard[client] = time.Now()
+	c.lastReplyAt[client] = time.Now()
 	c.mu.Unlock()
 	for {
 		old := c.acked.Load()
@@ -252,7 +252,7 @@ func (c *cluster) shutDown() {
 // found makes one cluster of all members.
 func (c *cluster) found(ctx context.Context) {
 	f := transport.Founding{Settings: c.swarm.settings, Policies: c.swarm.policies, Nodes: c.addresses(grpcPort)}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
 	for {
 		_, err := c.members[0].running().node.Found(ctx, f)
@@ -280,7 +280,7 @@ func (c *cluster) weather() {
 
 // Patience in a calm, in which everything is whole. Gossip looks for those it
 // lost every 30 s, and nodes need it to know where the leader's door is.
-const patience = 90 * time.Second
+const recoveryTimeout = 90 * time.Second
 
 // calm heals everything and waits until all is well: every node is ready and has
 // what is committed, and every client was answered.
@@ -295,7 +295,7 @@ func (c *cluster) calm(clients []*client) {
 		m.start()
 	}
 	var why string
-	for time.Since(since) < patience {
+	for time.Since(since) < recoveryTimeout {
 		for _, m := range c.members {
 			m.start() // one that was being stopped
 		}
@@ -309,7 +309,7 @@ func (c *cluster) calm(clients []*client) {
 		}
 		time.Sleep(50 * time.Millisecond)
 	}
-	c.violated("after %v of calm: %s", patience, why)
+	c.violated("after %v of calm: %s", recoveryTimeout, why)
 }
 
 // unwell says what is not as it should be, "" if all is well.
@@ -342,7 +342,7 @@ func (c *cluster) unwell(since time.Time, clients []*client) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, k := range clients {
-		if c.heard[k.i].Before(since) {
+		if c.lastReplyAt[k.i].Before(since) {
 			return fmt.Sprintf("client %d had no answer", k.i)
 		}
 	}

@@ -27,7 +27,7 @@ type books struct {
 	// After a recovery a policy gives nothing out for a while. Nothing is known of the
 	// windows in which somebody asked meanwhile.
 	reopens map[string]clock.Millis
-	sealed  map[WindowID]bool
+	onHold  map[WindowID]bool
 	life    int                        // recoveries so far
 	lost    []lostWindow               // of the cluster before, with credits that may still be spent
 	before  map[history.Budget]*Window // its windows that had not ended
@@ -38,12 +38,12 @@ type books struct {
 func newBooks() *books {
 	return &books{
 		limits: make(map[string]escrow.Credits), policy: make(map[string]policy.Policy), open: make(map[history.Budget]*Window),
-		slots: newSlotBook(), meters: newMeterBook(), checked: make(map[string]checked), sealed: make(map[WindowID]bool),
+		slots: newSlotBook(), meters: newMeterBook(), checked: make(map[string]checked), onHold: make(map[WindowID]bool),
 	}
 }
 
-// seal notes from when each policy gives something out.
-func (b *books) seal(m *fsm.Machine) {
+// recordHolds notes from when each policy gives something out.
+func (b *books) recordHolds(m *fsm.Machine) {
 	b.reopens = nil
 	if m.Generation() > 1 {
 		b.reopens = make(map[string]clock.Millis)
@@ -79,11 +79,11 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 	}
 	b.deadline(ans, e, at)
 	start := ans.Window.Start
-	if w := b.open[budget]; w != nil && start > w.Start && (w.calledIn || b.leftBehind(w, e.now)) {
+	if w := b.open[budget]; w != nil && start > w.Start && (w.draining || b.leftBehind(w, e.now)) {
 		b.conclude(w, e, a)
 	}
-	if b.isSealed(budget, e.now) {
-		b.sealed[WindowID{budget, start, b.life}] = true
+	if b.isOnHold(budget, e.now) {
+		b.onHold[WindowID{budget, start, b.life}] = true
 		if ans.Granted > 0 {
 			b.conserve.add(at, "%d were granted before the policy serves again after a recovery, at %d", ans.Granted, b.reopens[a.Policy])
 		}
@@ -126,7 +126,7 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 		out = b.sharedOut(&p, e.now)
 	}
 	free := max(0, ans.Limit-out+after.Returned-before.Returned)
-	if w.calledIn || b.leftBehind(w, e.now) {
+	if w.draining || b.leftBehind(w, e.now) {
 		free = 0
 	}
 
@@ -146,7 +146,7 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 			h, want, before.Granted, after.Granted, aRepeat(repeated))
 	case more > free:
 		b.conserve.add(at, "holder %d was given %d more while %d of %d were free", h, more, free, ans.Limit)
-	case !shared && after.Granted < min(need, before.Granted+free-b.reserves(a.Policy)): // tenants leave some to others
+	case !shared && after.Granted < min(need, before.Granted+free-b.regionMinimums(a.Policy)): // tenants leave some to others
 		b.conserve.add(at, "holder %d needs a total of %d, had %d and got %d although %d were free",
 			h, need, before.Granted, after.Granted, free)
 	}
@@ -154,8 +154,8 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 		w.Holders[h] = after
 	}
 	switch {
-	case meter != nil && !w.calledIn: // else what comes back stays counted
-		meter.lend(after.Granted - after.Returned - before.Granted + before.Returned)
+	case meter != nil && !w.draining: // else what comes back stays counted
+		meter.addLeased(after.Granted - after.Returned - before.Granted + before.Returned)
 		out = meter.tokens
 	case shared:
 		out = b.sharedOut(&p, e.now)
@@ -165,8 +165,8 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 	b.audit(w, ans, out, need, at)
 }
 
-// reserves returns the most that the root holds back of each key of a policy.
-func (b *books) reserves(name string) escrow.Credits {
+// regionMinimums returns the most that the root holds back of each key of a policy.
+func (b *books) regionMinimums(name string) escrow.Credits {
 	p := b.policy[name]
 	return escrow.Credits(b.regions) * p.RegionMinimum.Of(p.Limit)
 }
@@ -204,7 +204,7 @@ func (b *books) begin(budget history.Budget, before *Window, ans *fsm.LeaseRespo
 }
 
 func (b *books) enter(w *Window) {
-	if p, known := b.policy[w.Policy]; known && !w.calledIn && w.longest == 0 {
+	if p, known := b.policy[w.Policy]; known && !w.draining && w.longest == 0 {
 		w.longest = p.Cadence.MaxLeaseTTL(b.longest)
 	}
 	b.follow(w)
@@ -222,7 +222,7 @@ func (b *books) audit(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credit
 		b.conserve.add(at, "%d credits are out in window %d, its limit was never above %d", out, w.Start, w.Peak)
 	}
 	waits := ans.Left == 0 && b.policy[w.Policy].Kind == policy.Fair // a tenant may have to, for others
-	if left := max(0, ans.Limit-out); (ans.Left > left || ans.Left < left-b.reserves(w.Policy)) && !waits {
+	if left := max(0, ans.Limit-out); (ans.Left > left || ans.Left < left-b.regionMinimums(w.Policy)) && !waits {
 		b.conserve.add(at, "the answer says that %d are left; %d of %d are out", ans.Left, out, ans.Limit)
 	}
 	if out > ans.Limit && w.Out() > 0 && ans.TTL > 0 {

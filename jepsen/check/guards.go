@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	ceiling "github.com/tkcoord/tkcoord/concurrency/share"
+	sharepkg "github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/history"
@@ -28,7 +28,7 @@ type sharerID struct {
 
 type sharer struct {
 	end    clock.Millis // of its share
-	heard  history.Time
+	lastReportAt  history.Time
 	joined history.Time // 0 once it had its part
 	want   int64
 }
@@ -67,13 +67,13 @@ func (b *guardBook) reported(e *effect) {
 			b.sharers[id] = &sharer{joined: e.at}
 		}
 		s := b.sharers[id]
-		s.end, s.heard, s.want = max(s.end, e.now+a.TTL+clock.Resolution), e.at, u.Want
-		b.told(id, a.Share, e.at)
+		s.end, s.lastReportAt, s.want = max(s.end, e.now+a.TTL+clock.Resolution), e.at, u.Want
+		b.recordShare(id, a.Share, e.at)
 	}
 }
 
-// told notes when a joiner has what it wants, or an equal part beside the others and the slots.
-func (b *guardBook) told(id sharerID, x ceiling.Share, at history.Time) {
+// recordShare notes when a joiner has what it wants, or an equal part beside the others and the slots.
+func (b *guardBook) recordShare(id sharerID, x sharepkg.Share, at history.Time) {
 	part := x.Limit / (x.Holders + 1)
 	if s := b.sharers[id]; s != nil && s.joined != 0 && part > 1 && x.Share >= min(max(1, s.want), part) {
 		b.ramps, s.joined = append(b.ramps, at.Sub(s.joined)), 0
@@ -89,7 +89,7 @@ func (b *guardBook) shift(by clock.Millis) {
 // applied checks after an entry that shares whose time is over are gone.
 func (b *guardBook) applied(m *fsm.Machine, out *fsm.Outcome, at Problem) {
 	for _, p := range out.Pushes {
-		b.told(sharerID{p.Policy, p.Key, p.Holder}, p.Share, at.At)
+		b.recordShare(sharerID{p.Policy, p.Key, p.Holder}, p.Share, at.At)
 	}
 	for id, s := range b.sharers {
 		if s.end > out.Now {
@@ -97,11 +97,11 @@ func (b *guardBook) applied(m *fsm.Machine, out *fsm.Outcome, at Problem) {
 		}
 		delete(b.sharers, id)
 		o, _ := m.Freeze().OccupancyOf(id.policy, id.key) // none of a policy that is gone
-		if slices.ContainsFunc(o.Shares, func(x ceiling.Member) bool { return x.Holder == id.holder }) {
+		if slices.ContainsFunc(o.Shares, func(x sharepkg.Member) bool { return x.Holder == id.holder }) {
 			b.leaked++
 			b.bad.add(at, "holder %d still has a share of %s at %d, which ended at %d", id.holder, id.policy, out.Now, s.end)
 		} else {
-			b.reclaims = append(b.reclaims, at.At.Sub(s.heard))
+			b.reclaims = append(b.reclaims, at.At.Sub(s.lastReportAt))
 		}
 	}
 }

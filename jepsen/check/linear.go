@@ -52,7 +52,7 @@ func (x *Case) linearCells() map[WindowID][]porcupine.Operation {
 			continue
 		}
 		id := WindowID{b, e.result.Leases[0].Window.Start, x.Story.life(e.index)}
-		if w := x.Story.Windows[id]; w != nil && (w.Loaded || w.Partial) || x.Story.books.sealed[id] {
+		if w := x.Story.Windows[id]; w != nil && (w.Loaded || w.Partial) || x.Story.books.onHold[id] {
 			continue // part of its operations lie in a gap of the log, or were refused after a recovery
 		}
 		in, out := linearize(id, ask, o, e)

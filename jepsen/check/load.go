@@ -63,7 +63,7 @@ func Load(dir string) (*Case, error) {
 		}
 		logs = append(logs, l)
 	}
-	return newFamily(m, h, logs, Pair(events), lines), nil
+	return newTopologyCase(m, h, logs, Pair(events), lines), nil
 }
 
 func scanLogs(dir string) ([]LogLine, error) {

@@ -87,7 +87,7 @@ func (n *narrator) jump(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	n.Settings = m.Settings()
 	n.books.load(m)
 	n.books.guards.load(m)
-	n.books.seal(m)
+	n.books.recordHolds(m)
 	m.Freeze().Sessions(func(s fsm.SessionState) bool {
 		n.seqs[s.Holder] = s.Seq // exchanges in the gap overtook those that come after it
 		return true
@@ -119,7 +119,7 @@ func (n *narrator) entry(e *raftlog.Entry) bool {
 	s := Step{Index: e.Index, Term: e.Term, At: at.At, Wall: clock.Millis(e.Wall / int64(time.Millisecond)), Now: max(before, parts.Stamp)}
 	n.now = s.Now
 	if out.Stepped || len(out.ChangedPolicies) > 0 {
-		n.books.seal(n.machine)
+		n.books.recordHolds(n.machine)
 	}
 	n.books.end(s.Now, e.Index, s.At)
 	n.books.slots.end(s.Now)

@@ -623,13 +623,13 @@ func publicDebits(x *Case, p *problems) {
 		}
 	}
 	// What edges debited from blocks that they were lent.
-	blocks, peak, lent := make(map[meter]int64), make(map[meter]int64), int64(0)
+	blocks, peak, leased := make(map[meter]int64), make(map[meter]int64), int64(0)
 	for id, s := range x.admissions() {
-		if of, w := x.Story.Policies[id.Policy], x.Story.Windows[id]; of.Kind == policy.Meter && w != nil && !w.calledIn {
+		if of, w := x.Story.Policies[id.Policy], x.Story.Windows[id]; of.Kind == policy.Meter && w != nil && !w.draining {
 			m := meter{meterOf(&of, id.Key), int64(w.End)}
 			blocks[m] += int64(s.units)
 			peak[m] = max(peak[m], int64(w.Peak))
-			lent += int64(s.units)
+			leased += int64(s.units)
 		}
 	}
 	overdrawn := int64(0)
@@ -664,7 +664,7 @@ func publicDebits(x *Case, p *problems) {
 		}
 	}
 	p.stat("windows of meters", "%d", len(told))
-	p.stat("debited by edges from blocks", "%d", lent)
+	p.stat("debited by edges from blocks", "%d", leased)
 	p.stat("overdrawn at most by", "%d", overdrawn)
 }
 

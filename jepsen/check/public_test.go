@@ -78,8 +78,8 @@ func (s *stage) call(name string, m history.Method, policy string, amount int64,
 	return &c.Ops[len(c.Ops)-1]
 }
 
-// insist makes a debit with an idempotency key, whose first answer is lost.
-func (s *stage) insist(name, policy string, tokens int64) {
+// debitWithRetry makes a debit with an idempotency key, whose first answer is lost.
+func (s *stage) debitWithRetry(name, policy string, tokens int64) {
 	s.Helper()
 	c := s.client(name, history.RolePublic)
 	o := history.Op{Client: name, Outcome: history.OK,
@@ -156,7 +156,7 @@ func newPublicPlay(t testing.TB) *publicPlay {
 	p.call("meter", history.Debit, "meter", 1, "a")
 	p.call("part", history.Debit, "part", 1, "a")
 
-	p.insist("insists", "other", 5)
+	p.debitWithRetry("insists", "other", 5)
 
 	out := p.entry(&fsm.Exchange{
 		EdgeID: "node:n1", Incarnation: 7, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Need: 3, Want: 8}},
@@ -532,8 +532,8 @@ func TestStrictBooks(t *testing.T) {
 	}
 }
 
-// TestLentTokensBook: what edges are lent of a token budget is gone for debits, and for other edges.
-func TestLentTokensBook(t *testing.T) {
+// TestLeasedTokensBook: what edges are lent of a token budget is gone for debits, and for other edges.
+func TestLeasedTokensBook(t *testing.T) {
 	for _, tt := range []struct {
 		name          string
 		granted, left escrow.Credits // to the second edge, after 4 lent and 3 debited of 10
@@ -549,7 +549,7 @@ func TestLentTokensBook(t *testing.T) {
 		b.longest = 1000
 		p := policy.Policy{Name: "p", Kind: policy.Meter, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
 		b.policies(&fsm.Policies{Put: []policy.Policy{p}}, 0)
-		lend := func(holder escrow.HolderID, granted, left escrow.Credits) {
+		addLeased := func(holder escrow.HolderID, granted, left escrow.Credits) {
 			e := &effect{now: 100, cmd: &fsm.Exchange{EdgeID: "e"}, result: fsm.Result{Session: holder}}
 			a := fsm.LeaseResponse{Window: escrow.Window{End: 1000}, Granted: granted, TTL: 899, Limit: 10, Left: left}
 			b.settle(e, &fsm.LeaseRequest{Policy: "p", Key: "a", Need: 1, Want: 4}, &a, false)
@@ -560,12 +560,12 @@ func TestLentTokensBook(t *testing.T) {
 				now: 100, cmd: &fsm.Debit{Policy: "p", Key: "a", Tokens: tokens}, result: fsm.Result{Decisions: []strategy.Decision{d}},
 			}, Problem{})
 		}
-		lend(1, 4, 6)
+		addLeased(1, 4, 6)
 		debit(3, 3)
 		if tt.remaining > 0 {
 			debit(1, tt.remaining)
 		} else {
-			lend(2, tt.granted, tt.left)
+			addLeased(2, tt.granted, tt.left)
 		}
 		text := ""
 		for _, p := range append(b.conserve.list, b.debited.list...) {

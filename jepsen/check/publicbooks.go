@@ -94,7 +94,7 @@ func (b *books) windowTo(budget history.Budget, p *policy.Policy, end clock.Mill
 func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *strategy.Decision, e *publicEffect, at Problem) *Window {
 	budget := history.Budget{Policy: p.Name, Key: key}
 	at.Budget = budget.String()
-	if b.isSealed(budget, e.now) {
+	if b.isOnHold(budget, e.now) {
 		if d.Allowed {
 			b.conserve.add(at, "a check of %d is allowed before the policy serves again after a recovery, at %d", cost, b.reopens[p.Name])
 		}
@@ -109,7 +109,7 @@ func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *str
 	if d.Allowed {
 		told += cost
 	}
-	left = min(left, max(told, left-b.reserves(p.Name)))
+	left = min(left, max(told, left-b.regionMinimums(p.Name)))
 	if d.Allowed != (cost <= left) {
 		b.conserve.add(at, "a check of %d is answered %+v, while %d of %d are left", cost, *d, left, p.Limit)
 	}
@@ -130,7 +130,7 @@ func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *str
 func (b *books) reserve(p *policy.Policy, c *fsm.Reserve, r *fsm.Reserved, e *publicEffect, at Problem) *Window {
 	budget := history.Budget{Policy: p.Name, Key: c.Key}
 	at.Budget = budget.String()
-	if b.isSealed(budget, e.now) {
+	if b.isOnHold(budget, e.now) {
 		if r.Granted > 0 {
 			b.conserve.add(at, "%d are reserved before the policy serves again after a recovery, at %d", r.Granted, b.reopens[p.Name])
 		}
@@ -177,7 +177,7 @@ type meterBook struct{ served map[meterID]*served }
 type served struct {
 	end    clock.Millis
 	tokens escrow.Credits // debited, and lent to edges
-	lent   escrow.Credits
+	leased   escrow.Credits
 }
 
 func newMeterBook() *meterBook { return &meterBook{make(map[meterID]*served)} }
@@ -192,16 +192,16 @@ func (b *meterBook) of(id meterID, p *policy.Policy, now clock.Millis) *served {
 	return s
 }
 
-// lend counts what edges got, or gave back if n < 0.
-func (s *served) lend(n escrow.Credits) {
+// addLeased counts what edges got, or gave back if n < 0.
+func (s *served) addLeased(n escrow.Credits) {
 	s.tokens += n
-	s.lent += n
+	s.leased += n
 }
 
 // step keeps windows of which tokens are lent for what they had left.
 func (b *meterBook) step(before, to, longest clock.Millis) {
 	for _, s := range b.served {
-		if s.lent > 0 && s.end > before {
+		if s.leased > 0 && s.end > before {
 			s.end = max(s.end, to+min(s.end-before, longest+clock.Resolution))
 		}
 	}
@@ -291,9 +291,9 @@ func (b *slotBook) inUse(policy string) (n int64) {
 	return n
 }
 
-// ceilingOf returns how many slots a policy had when it gave an answer: what it is
+// concurrencyLimitOf returns how many slots a policy had when it gave an answer: what it is
 // made to have, or what an answer that no rate has a part in says.
-func ceilingOf(p *policy.Policy, a *fsm.Admission) (n int64, known bool) {
+func concurrencyLimitOf(p *policy.Policy, a *fsm.Admission) (n int64, known bool) {
 	if p.Guard.MinLimit == p.Guard.MaxLimit {
 		return int64(p.Guard.MaxLimit), true
 	}
@@ -302,20 +302,20 @@ func ceilingOf(p *policy.Policy, a *fsm.Admission) (n int64, known bool) {
 
 func (b *slotBook) admit(p *policy.Policy, a *fsm.Admission, now clock.Millis, at Problem, bad *problems) {
 	n := b.inUse(p.Name)
-	ceiling, known := ceilingOf(p, a)
+	maxSlots, known := concurrencyLimitOf(p, a)
 	at.Budget = p.Name
-	if known && (ceiling < int64(p.Guard.MinLimit) || ceiling > int64(p.Guard.MaxLimit)) {
-		bad.add(at, "the ceiling is %d, it is to be from %d to %d", ceiling, p.Guard.MinLimit, p.Guard.MaxLimit)
+	if known && (maxSlots < int64(p.Guard.MinLimit) || maxSlots > int64(p.Guard.MaxLimit)) {
+		bad.add(at, "the ceiling is %d, it is to be from %d to %d", maxSlots, p.Guard.MinLimit, p.Guard.MaxLimit)
 	}
 	if !a.Allowed {
-		if known && a.Axis == fsm.AxisConcurrency && n < ceiling {
-			bad.add(at, "a slot is denied at %d, while %d of %d are held", now, n, ceiling)
+		if known && a.Axis == fsm.AxisConcurrency && n < maxSlots {
+			bad.add(at, "a slot is denied at %d, while %d of %d are held", now, n, maxSlots)
 		}
 		b.age(p.Name, at, bad)
 		return
 	}
-	if known && n >= ceiling {
-		bad.add(at, "a slot is given at %d, while %d of %d are held", now, n, ceiling)
+	if known && n >= maxSlots {
+		bad.add(at, "a slot is given at %d, while %d of %d are held", now, n, maxSlots)
 	}
 	digits, ok := fenceOf(a.LeaseID)
 	fence, err := strconv.ParseUint(digits, 16, 64)
@@ -377,12 +377,12 @@ func publicSlots(x *Case, p *problems) {
 	}
 	for _, name := range sortedKeys(held) {
 		most, at := together(held[name])
-		ceiling := x.Story.Policies[name].Guard.MaxLimit
-		if most > ceiling {
+		maxSlots := x.Story.Policies[name].Guard.MaxLimit
+		if most > maxSlots {
 			p.add(Problem{At: at, Budget: name}, "%d slots of %s are held at once, as their holders see it, the ceiling is never above %d",
-				most, name, ceiling)
+				most, name, maxSlots)
 		}
-		p.stat("slots of "+name, "%d held, at most %d at once of %d", len(held[name]), most, ceiling)
+		p.stat("slots of "+name, "%d held, at most %d at once of %d", len(held[name]), most, maxSlots)
 	}
 	if held := x.Story.books.slots; held.taken > 0 {
 		p.stat("held for longest without being kept", "%v", held.oldest.Round(time.Millisecond))

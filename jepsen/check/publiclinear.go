@@ -46,8 +46,8 @@ func (x *Case) first(k strictKey, s strategy.Strategy) (from strictState) {
 	return from
 }
 
-// sealed reports whether a key was to give nothing out, since the cluster had been recovered.
-func (x *Case) sealed(k strictKey, now clock.Millis) bool {
+// onHold reports whether a key was to give nothing out, since the cluster had been recovered.
+func (x *Case) onHold(k strictKey, now clock.Millis) bool {
 	return k.life > 0 && now < x.Story.Recoveries[k.life-1].Reopens[k.Policy]
 }
 
@@ -121,7 +121,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 		switch {
 		case o.Public.Method == history.Peek && o.Outcome == history.OK:
 			k := strictKey{history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, x.Story.life(o.Answer.Index)}
-			if !x.sealed(k, o.Answer.Clock) {
+			if !x.onHold(k, o.Answer.Clock) {
 				keys[k] = append(keys[k], porcupine.Operation{
 					ClientId: len(keys[k]), Input: strictOp{k.Budget, o.Answer.Clock, 1, true}, Call: int64(o.At),
 					Output: o.Answer.Decisions[0], Return: int64(o.Ended),
@@ -131,7 +131,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 		default:
 			for i, key := range o.Public.Keys {
 				k := strictKey{history.Budget{Policy: o.Public.Policy, Key: key}, x.Story.life(e.index)}
-				if x.sealed(k, e.now) {
+				if x.onHold(k, e.now) {
 					continue
 				}
 				op := porcupine.Operation{

@@ -134,10 +134,10 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	for i := range policies {
 		b.limits[policies[i].Name], b.policy[policies[i].Name] = policies[i].Limit, policies[i].Policy
 	}
-	b.seal(m)
+	b.recordHolds(m)
 	r.Reopens = b.reopens
 	for _, p := range b.policy {
-		if least := b.sealedUntil(&p, r.Clock); b.reopens[p.Name] < least && !m.Inherits(p.Name) {
+		if least := b.holdUntil(&p, r.Clock); b.reopens[p.Name] < least && !m.Inherits(p.Name) {
 			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: p.Name},
 				"%s serves again at %d after the recovery at %d, and may not before %d", p.Name, b.reopens[p.Name], r.Clock, least)
 		}
@@ -145,29 +145,29 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	for budget, w := range lost {
 		b.closed = append(b.closed, w)
 		left := w.End - before
-		if !w.calledIn {
+		if !w.draining {
 			left = min(left, w.longest)
 		}
 		// A window that was called in has leases of an earlier period, as far as the older state knows.
-		if p, known := b.policy[budget.Policy]; known && !r.Backup && w.calledIn && w.spendable() && p.Serves(policy.Lease) &&
+		if p, known := b.policy[budget.Policy]; known && !r.Backup && w.draining && w.spendable() && p.Serves(policy.Lease) &&
 			b.reopens[p.Name] < r.Clock+left {
 			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: budget.String()},
 				"%s serves again at %d after the recovery at %d, while a window that was called in lasts for %d ms more",
 				p.Name, b.reopens[p.Name], r.Clock, left)
 		}
-		if w.lent() > 0 {
+		if w.leased() > 0 {
 			b.lost = append(b.lost, lostWindow{w, r.Clock + left + clock.Resolution})
 		}
-		if !r.Back && !w.calledIn && was[budget.Policy].Cadence == b.policy[budget.Policy].Cadence {
+		if !r.Back && !w.draining && was[budget.Policy].Cadence == b.policy[budget.Policy].Cadence {
 			b.before[budget] = w
 		}
 	}
 	b.soonest = 0
 }
 
-// sealedUntil is the rule of docs/guarantees.md: until when a policy gives nothing out after a
+// holdUntil is the rule of docs/guarantees.md: until when a policy gives nothing out after a
 // recovery at an instant.
-func (b *books) sealedUntil(p *policy.Policy, at clock.Millis) clock.Millis {
+func (b *books) holdUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 	until := at
 	if p.UsesLedger() || p.Kind == policy.Meter {
 		until = p.Cadence.At(at).End
@@ -189,9 +189,9 @@ func (b *books) sealedUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 	return until
 }
 
-// isSealed reports whether a budget gives nothing out at an instant, since the cluster was
+// isOnHold reports whether a budget gives nothing out at an instant, since the cluster was
 // recovered.
-func (b *books) isSealed(budget history.Budget, now clock.Millis) bool {
+func (b *books) isOnHold(budget history.Budget, now clock.Millis) bool {
 	return b.open[budget] == nil && now < b.reopens[budget.Policy]
 }
 

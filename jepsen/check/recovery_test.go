@@ -174,8 +174,8 @@ func TestRepeatedOverRecovery(t *testing.T) {
 	}
 }
 
-// TestCalledInAndLost: a recovery has to wait for leases of a period that was corrected.
-func TestCalledInAndLost(t *testing.T) {
+// TestRevokedAndLost: a recovery has to wait for leases of a period that was corrected.
+func TestRevokedAndLost(t *testing.T) {
 	p := newPlay(t)
 	p.entry(fsm.Policies{Put: []policy.Policy{limitPolicy("slow", 100, 60_000)}})
 	slow := history.Budget{Policy: "slow", Key: "a"}

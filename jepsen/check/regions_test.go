@@ -54,7 +54,7 @@ func TestRegionVerdicts(t *testing.T) {
 			}
 			s.finish()
 			s.meta.Regions = []Meta{{Name: "us"}}
-			names, text := failing(t, newFamily(s.meta, s.order, []*raftlog.Log{&s.log, {}}, nil, nil))
+			names, text := failing(t, newTopologyCase(s.meta, s.order, []*raftlog.Log{&s.log, {}}, nil, nil))
 			names = slices.DeleteFunc(names, func(name string) bool { return name[0] != 'F' })
 			if got, _, _ := strings.Cut(strings.Join(names, ""), " "); got != tt.want || len(names) > 1 {
 				t.Errorf("%v fail, want %q:\n%s", names, tt.want, text)

@@ -14,7 +14,7 @@ type sharedWindow struct {
 	before   map[string]int64 // of the window before
 	largest  int64            // cost so far, in any window
 	known    map[string]int64 // the largest cost of each tenant that there ever was
-	lent     bool             // edges lease for them, too, and what they hold is not known here
+	leased     bool             // edges lease for them, too, and what they hold is not known here
 }
 
 // next begins the window until end.
@@ -28,17 +28,17 @@ func (w *sharedWindow) next(end, length int64) {
 
 // publicShares checks budgets that tenants share, by what they were told.
 func publicShares(x *Case, p *problems) {
-	told := make(map[*publicEffect]*history.Op)
+	opOf := make(map[*publicEffect]*history.Op)
 	for o, e := range x.public.effectOf {
 		if o.Outcome == history.OK {
-			told[e] = o
+			opOf[e] = o
 		}
 	}
-	lent := make(map[string]bool)
+	leased := make(map[string]bool)
 	for _, all := range x.Story.Effects {
 		for _, e := range all {
 			for i := range e.cmd.Leases {
-				lent[e.cmd.Leases[i].Policy] = true
+				leased[e.cmd.Leases[i].Policy] = true
 			}
 		}
 	}
@@ -52,11 +52,11 @@ func publicShares(x *Case, p *problems) {
 		of := x.Story.Policies[c.Policy]
 		w := windows[c.Policy]
 		if w == nil {
-			w = &sharedWindow{known: make(map[string]int64), lent: lent[c.Policy]}
+			w = &sharedWindow{known: make(map[string]int64), leased: leased[c.Policy]}
 			windows[c.Policy] = w
 		}
 		at, decisions := Problem{At: e.at, Index: e.index, Budget: c.Policy}, e.result.Decisions
-		if o := told[e]; o != nil && len(o.Answer.Decisions) == len(c.Keys) {
+		if o := opOf[e]; o != nil && len(o.Answer.Decisions) == len(c.Keys) {
 			decisions = o.Answer.Decisions
 		}
 		w.largest = max(w.largest, c.Cost)
@@ -83,7 +83,7 @@ func publicShares(x *Case, p *problems) {
 			}
 		}
 	}
-	x.lentShares(admitted, p)
+	x.checkLeasedShares(admitted, p)
 	if count > 0 {
 		p.stat("windows of shared budgets", "%d, %d of them spent to the last unit", count, full)
 		p.stat("denied to tenants", "%d", denied)
@@ -96,9 +96,9 @@ type sharedID struct {
 	end    int64
 }
 
-// lentShares checks that checks and edges together admitted no more than the limit to all tenants, by
+// checkLeasedShares checks that checks and edges together admitted no more than the limit to all tenants, by
 // the edges' own records.
-func (x *Case) lentShares(admitted map[sharedID]int64, p *problems) {
+func (x *Case) checkLeasedShares(admitted map[sharedID]int64, p *problems) {
 	units := int64(0)
 	all := x.admissions()
 	for _, id := range sortedWindows(all) {
@@ -122,7 +122,7 @@ func (x *Case) lentShares(admitted map[sharedID]int64, p *problems) {
 // deny checks that a tenant is denied rightly, see G5: it has its part for what is left of
 // the window, but for rounding and what it owes, if all tenants were there in the window before.
 func (w *sharedWindow) deny(tenant string, cost, now int64, of *policy.Policy, at Problem, p *problems) {
-	if of.Sharing.Reference || w.lent {
+	if of.Sharing.Reference || w.leased {
 		return
 	}
 	scale := of.Sharing.Weights.Table()

@@ -91,7 +91,7 @@ func (c Checker) Judge(x *Case) Verdict {
 	if len(x.clusters) == 0 || c.scope == theWhole {
 		c.check(x, &p)
 	} else {
-		c.judgeFamily(x, &p)
+		c.judgeTopology(x, &p)
 	}
 	return Verdict{Name: c.Name, Claim: c.Claim, OK: p.found == 0, Problems: p.list, Found: p.found, Stats: p.stats}
 }

@@ -39,14 +39,14 @@ type Window struct {
 	// The longest lease of the window, and whether it was called in: nothing is leased
 	// of it any more, and it ends when nobody can spend what was.
 	longest  clock.Millis
-	calledIn bool
+	draining bool
 }
 
 // Out returns the credits that are gone or in the hands of holders.
-func (w *Window) Out() escrow.Credits { return w.Taken + w.lent() }
+func (w *Window) Out() escrow.Credits { return w.Taken + w.leased() }
 
-// lent returns those that may still be spent.
-func (w *Window) lent() (out escrow.Credits) {
+// leased returns those that may still be spent.
+func (w *Window) leased() (out escrow.Credits) {
 	out = w.Given
 	for _, a := range w.Holders {
 		out += a.Granted - a.Returned
@@ -70,14 +70,14 @@ func (w *Window) spendable() bool {
 // callIn ends the windows of a policy as a corrected period does.
 func (b *books) callIn(policy string, now clock.Millis) {
 	for budget, w := range b.open {
-		if budget.Policy != policy || w.calledIn || w.Given > 0 {
+		if budget.Policy != policy || w.draining || w.Given > 0 {
 			continue
 		}
 		end := max(now, w.Start+1)
 		if w.spendable() {
 			end = now + w.longest + clock.Resolution
 		}
-		w.End, w.calledIn = min(w.End, end), true
+		w.End, w.draining = min(w.End, end), true
 		b.soonest = min(b.soonest, w.End)
 	}
 }
@@ -124,10 +124,10 @@ func (b *books) step(before, to clock.Millis, v *fsm.View, at Problem) {
 	want := make(map[history.Budget]clock.Millis)
 	for budget, w := range b.open {
 		left := w.End - before
-		if !w.calledIn {
+		if !w.draining {
 			left = min(left, w.longest)
 		}
-		if left > 0 && w.lent() > 0 {
+		if left > 0 && w.leased() > 0 {
 			want[budget] = max(w.End, to+left)
 		}
 	}
@@ -173,7 +173,7 @@ func (b *books) load(m *fsm.Machine) {
 		}
 		w := &Window{
 			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.life}, End: s.Window.End,
-			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, longest: s.MaxLeaseTTL, calledIn: s.MaxLeaseTTL == 0,
+			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, longest: s.MaxLeaseTTL, draining: s.MaxLeaseTTL == 0,
 			Taken: s.Taken, Given: s.Untracked, Holders: make(map[escrow.HolderID]escrow.Allotment),
 		}
 		for _, h := range s.Holders {

@@ -24,7 +24,7 @@ var Shapes = []Shape{Even, Zipf, Hot, Drift, Burst}
 
 // demand returns a function that returns the time until the next request of an edge, and
 // whether that is one: if not, it is asked again then.
-func (s Shape) demand(t *town) func(edge int) (clock.Nanos, bool) {
+func (s Shape) demand(t *simulation) func(edge int) (clock.Nanos, bool) {
 	window := float64(t.Window)
 	perWindow := t.Load * float64(t.Limit)
 	shares := s.shares(t.Edges, t.rnd)

@@ -65,7 +65,7 @@ type Result struct {
 
 // Run plays one case.
 func Run(c Case, r Rule) (Result, error) {
-	t, err := newTown(c, r)
+	t, err := newSimulation(c, r)
 	if err != nil {
 		return Result{}, fmt.Errorf("%v: %w", c, err)
 	}

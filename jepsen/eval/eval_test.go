@@ -61,16 +61,16 @@ func TestShapes(t *testing.T) {
 				t.Errorf("%s: %s has another demand: %v edges are admitted something, and %v", shape, rule, r.Least, least)
 			}
 		}
-		town, err := newTown(c, Rule{Name: Forecast})
+		sim, err := newSimulation(c, Rule{Name: Forecast})
 		if err != nil {
 			t.Fatal(err)
 		}
-		town.run(town.Shape.demand(town))
-		if again := town.result(); again != rows[0].Results[Forecast] {
+		sim.run(sim.Shape.demand(sim))
+		if again := sim.result(); again != rows[0].Results[Forecast] {
 			t.Errorf("%s: %+v, and %+v when it ran before", shape, again, rows[0].Results[Forecast])
 		}
 		offered := 0
-		for _, w := range town.windows {
+		for _, w := range sim.windows {
 			offered += w.offered
 		}
 		want := c.Load * float64(c.Limit*c.Windows)

@@ -40,9 +40,9 @@ type region struct {
 	wakeAt clock.Nanos
 }
 
-// A country is a town with regions.
-type country struct {
-	*town
+// A regionSimulation is a town with regions.
+type regionSimulation struct {
+	*simulation
 	spread             Spread
 	trips, bytes, asks int
 }
@@ -57,12 +57,12 @@ func RunSpread(s Spread, r Rule) (RootResult, error) {
 	return c.result(), nil
 }
 
-func newCountry(s Spread, r Rule) (*country, error) {
-	t, err := newTown(s.Case, r)
+func newCountry(s Spread, r Rule) (*regionSimulation, error) {
+	t, err := newSimulation(s.Case, r)
 	if err != nil {
 		return nil, err
 	}
-	c := &country{town: t, spread: s}
+	c := &regionSimulation{simulation: t, spread: s}
 	t.slow = clock.Nanos(s.Far / 2)
 	for i := range s.Regions {
 		r, err := c.newRegion(i)
@@ -76,18 +76,18 @@ func newCountry(s Spread, r Rule) (*country, error) {
 	return c, nil
 }
 
-func (c *country) result() RootResult {
+func (c *regionSimulation) result() RootResult {
 	n, offered := float64(c.Windows-warmUp), 0
 	for _, w := range c.windows[warmUp:] {
 		offered += w.offered
 	}
 	return RootResult{
-		c.town.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.asks) / n, float64(c.waited) / float64(offered),
+		c.simulation.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.asks) / n, float64(c.waited) / float64(offered),
 	}
 }
 
 // newRegion returns a region that has the root's policy. Its clock is ahead of the root's.
-func (c *country) newRegion(i int) (*region, error) {
+func (c *regionSimulation) newRegion(i int) (*region, error) {
 	name := fmt.Sprint("region-", i)
 	now := func() clock.Millis { return c.owner.Now() + clock.Millis(7777*i) }
 	o, err := fakecluster.New(fakecluster.Config{ID: name, Clock: now})
@@ -117,7 +117,7 @@ func (c *country) newRegion(i int) (*region, error) {
 }
 
 // wake makes the leader of a region look for work after a time, or earlier.
-func (c *country) wake(r *region, d clock.Nanos) {
+func (c *regionSimulation) wake(r *region, d clock.Nanos) {
 	at := c.now + d + 1
 	if r.asking || r.wakeAt > c.now && r.wakeAt <= at {
 		return
@@ -130,7 +130,7 @@ func (c *country) wake(r *region, d clock.Nanos) {
 	})
 }
 
-func (c *country) lead(r *region) {
+func (c *regionSimulation) lead(r *region) {
 	q, due, err := r.leader.Next()
 	must(err)
 	if q == nil {
@@ -140,9 +140,9 @@ func (c *country) lead(r *region) {
 	way := func() clock.Nanos { return clock.Nanos(c.spread.Far/2) + c.way() }
 	r.asking, r.wakeAt = true, 0
 	c.after(way(), func() {
-		hear := c.serve(r, q)
+		deliverReply := c.serve(r, q)
 		c.after(way(), func() {
-			hear()
+			deliverReply()
 			r.asking = false
 			c.wake(r, 0)
 		})
@@ -150,7 +150,7 @@ func (c *country) lead(r *region) {
 }
 
 // serve has the root answer a question. The result makes the region hear that.
-func (c *country) serve(r *region, q *federation.Request) (hear func()) {
+func (c *regionSimulation) serve(r *region, q *federation.Request) (deliverReply func()) {
 	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
 	res, err := c.owner.RegionExchange(context.Background(), req)
 	must(err)
@@ -171,7 +171,7 @@ func must(err error) {
 }
 
 // demand is like that of a Shape.
-func (c *country) demand(edge int) (clock.Nanos, bool) {
+func (c *regionSimulation) demand(edge int) (clock.Nanos, bool) {
 	s, window := &c.spread, clock.Nanos(c.Window)
 	turn, hot := (c.now+window/2)/window, 0
 	if s.Moves {

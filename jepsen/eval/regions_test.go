@@ -56,7 +56,7 @@ var node = Rule{Batch: 8, ShrinkWhenScarce: true}
 
 // newKey plays the first two windows of a key in three regions, as tkjepsen regions does on real
 // processes. drive makes the requests of one window, at once or later.
-func newKey(t *testing.T, s Spread, r Rule, drive func(c *country, regions []int)) RootResult {
+func newKey(t *testing.T, s Spread, r Rule, drive func(c *regionSimulation, regions []int)) RootResult {
 	s.Window, s.Windows = 5*time.Second, warmUp+2
 	c, err := newCountry(s, r)
 	if err != nil {
@@ -73,7 +73,7 @@ func newKey(t *testing.T, s Spread, r Rule, drive func(c *country, regions []int
 }
 
 // inTurn is the driver of ThrottleKit: one request after the other, and one region after the other.
-func inTurn(c *country, regions []int) {
+func inTurn(c *regionSimulation, regions []int) {
 	var next func()
 	next = func() {
 		if len(regions) > 0 {
@@ -84,7 +84,7 @@ func inTurn(c *country, regions []int) {
 	c.after(100*clock.NanosPerMilli, next)
 }
 
-func atRandom(c *country, regions []int) {
+func atRandom(c *regionSimulation, regions []int) {
 	for _, r := range regions {
 		c.after(clock.Nanos(c.rnd.Int64N(int64(c.Window))), func() { c.request(r+3*c.rnd.IntN(3), func() {}) })
 	}
@@ -94,7 +94,7 @@ func atRandom(c *country, regions []int) {
 func TestNewKey(t *testing.T) {
 	const seeds = 6
 	for name, driver := range map[string]struct {
-		drive func(*country, []int)
+		drive func(*regionSimulation, []int)
 		load  float64
 		rule  Rule
 	}{"in turn": {inTurn, 1, node}, "at random": {atRandom, 1.2, node}, "edges": {atRandom, 1.2, Rule{}}} {
@@ -121,7 +121,7 @@ func TestRetriesEnd(t *testing.T) {
 		s := spread(300, 0)
 		s.Edges, s.Far = 3, far*time.Millisecond
 		denied := 0
-		newKey(t, s, node, func(c *country, _ []int) {
+		newKey(t, s, node, func(c *regionSimulation, _ []int) {
 			for range s.Limit {
 				c.after(100*clock.NanosPerMilli, func() { c.request(0, func() {}) })
 			}

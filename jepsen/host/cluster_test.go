@@ -120,7 +120,7 @@ func dialer(t testing.TB, script string) func(int) []string {
 }
 
 // A flow from an edge to one node is cut, and nothing else.
-func TestClusterTellsFlowsApart(t *testing.T) {
+func TestClusterDistinguishesFlows(t *testing.T) {
 	inEachMode(t, func(t *testing.T, m Mode) {
 		cfg := standIns(t, m)
 		cfg.Edges = 2

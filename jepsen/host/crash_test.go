@@ -32,7 +32,7 @@ func crashingHarness(arg string) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
 	if err := c.Start(ctx); err != nil {
 		return err

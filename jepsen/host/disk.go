@@ -120,7 +120,7 @@ func (n *Node) CutPower() error {
 	if n.disk == nil {
 		return fmt.Errorf("%s has no disk of its own", n.Name())
 	}
-	if l, err := n.tell(); err == nil {
+	if l, err := n.expectExit(); err == nil {
 		_ = l.cmd.Process.Signal(syscall.SIGSTOP) // NB: it must not live to see its disk fail
 	}
 	err := n.disk.fail()

@@ -75,7 +75,7 @@ type Process struct {
 type life struct {
 	cmd   *exec.Cmd
 	ended chan struct{} // closed when it has been waited for
-	told  bool          // it has been ended, or will be in a moment
+	exitExpected  bool          // it has been ended, or will be in a moment
 	maybe int           // faults that may make it end by itself
 	stops int           // reasons to be paused; the process runs at 0
 }
@@ -171,7 +171,7 @@ func (p *Process) wait(l *life) {
 	_ = l.cmd.Wait() // how it ended is in ProcessState
 	p.mu.Lock()
 	p.life = nil
-	e := Exit{Name: p.spec.Name, PID: l.cmd.Process.Pid, At: history.Now(), State: l.cmd.ProcessState.String(), Told: l.told || l.maybe > 0}
+	e := Exit{Name: p.spec.Name, PID: l.cmd.Process.Pid, At: history.Now(), State: l.cmd.ProcessState.String(), Told: l.exitExpected || l.maybe > 0}
 	p.exits = append(p.exits, e)
 	p.mu.Unlock()
 	if p.spec.Ended != nil {
@@ -204,14 +204,14 @@ func (p *Process) PID() int {
 	return p.life.cmd.Process.Pid
 }
 
-// tell says that an end of the present life is no surprise, and returns it.
-func (p *Process) tell() (*life, error) {
+// expectExit says that an end of the present life is no surprise, and returns it.
+func (p *Process) expectExit() (*life, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.life == nil {
 		return nil, fmt.Errorf("%s: %w", p.spec.Name, ErrNotRunning)
 	}
-	p.life.told = true
+	p.life.exitExpected = true
 	return p.life, nil
 }
 
@@ -238,7 +238,7 @@ func (p *Process) Excuse() (withdraw func(), err error) {
 
 // Kill ends the process at once, as a crash would, and waits until it is gone.
 func (p *Process) Kill() error {
-	l, err := p.tell()
+	l, err := p.expectExit()
 	if err != nil {
 		return err
 	}
@@ -252,7 +252,7 @@ func (p *Process) Kill() error {
 // Stop asks the process to end and waits until it has. When ctx ends before, it
 // is killed, and the error says so.
 func (p *Process) Stop(ctx context.Context) error {
-	l, err := p.tell()
+	l, err := p.expectExit()
 	if err != nil {
 		return err
 	}
@@ -294,7 +294,7 @@ func (p *Process) Close() error {
 	p.closed = true
 	l := p.life
 	if l != nil {
-		l.told = true
+		l.exitExpected = true
 	}
 	p.mu.Unlock()
 	if l != nil {

@@ -16,13 +16,13 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
 
-// patience bounds every wait for something that must happen.
-const patience = 10 * time.Second
+// testTimeout bounds every wait for something that must happen.
+const testTimeout = 10 * time.Second
 
 // soon returns a context that ends when patience does.
 func soon(t testing.TB) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -30,13 +30,13 @@ func soon(t testing.TB) context.Context {
 // eventually returns once cond holds.
 func eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
-	limit := time.After(patience)
+	limit := time.After(testTimeout)
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
 	for !cond() {
 		select {
 		case <-limit:
-			t.Fatalf("not within %v: %s", patience, what)
+			t.Fatalf("not within %v: %s", testTimeout, what)
 		case <-tick.C:
 		}
 	}

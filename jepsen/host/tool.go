@@ -24,11 +24,11 @@ func (n *Node) Tool(ctx context.Context, args ...string) ([]byte, error) {
 // Tool runs a command of tkcoord that asks the cluster, on a machine of its own that no fault
 // affects, and returns what it printed.
 func (c *Cluster) Tool(ctx context.Context, args ...string) ([]byte, error) {
-	var doors []string
+	var endpoints []string
 	for _, n := range c.nodes {
-		doors = append(doors, n.Direct)
+		endpoints = append(endpoints, n.Direct)
 	}
-	args = append(args, "--addr="+strings.Join(doors, ","))
+	args = append(args, "--addr="+strings.Join(endpoints, ","))
 	if c.tls != nil {
 		args = append(args, "--tls-cert="+c.files.Cert, "--tls-key="+c.files.Key, "--tls-ca="+c.files.CA)
 	}

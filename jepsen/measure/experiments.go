@@ -33,8 +33,8 @@ const (
 	enough  = 0.99 // of the limit is used
 )
 
-// doors names the loads that most experiments compare.
-var doors = []string{"Check", "edges", "Check in turn"}
+// loadNames names the loads that most experiments compare.
+var loadNames = []string{"Check", "edges", "Check in turn"}
 
 func lines(names ...string) (all []plot.Line) {
 	for _, name := range names {
@@ -50,27 +50,27 @@ func skew(l *lab) {
 	}{{0, 0.973, 92}, {0.25, 0.977, 90}, {0.5, 0.990, 83}, {0.75, 0.957, 102}, {1, 1, 76}}
 	edges := l.openEdges(3)
 	for _, p := range published {
-		l.run(&load{door: l.checks(3), policy: "batch8", windows: 2, demand: skewed(offered, p.skew)})
-		l.run(&load{door: edges, policy: "batch8", windows: 2, demand: skewed(offered, p.skew)})
-		l.run(&load{door: l.checks(1), policy: "batch8", windows: 2, demand: skewed(limit, p.skew), inTurn: true})
+		l.run(&load{decider: l.checks(3), policy: "batch8", windows: 2, demand: skewed(offered, p.skew)})
+		l.run(&load{decider: edges, policy: "batch8", windows: 2, demand: skewed(offered, p.skew)})
+		l.run(&load{decider: l.checks(1), policy: "batch8", windows: 2, demand: skewed(limit, p.skew), inTurn: true})
 	}
 	l.work.Wait()
-	l.row("skew | published | %s", strings.Join(doors, " | "))
+	l.row("skew | published | %s", strings.Join(loadNames, " | "))
 	l.plot = &plot.Plot{
 		Title:  "Part of the limit that three regions use",
 		XLabel: "skew",
 		YLabel: "used",
 		Low:    0.9,
 		High:   1,
-		Lines:  append(lines(doors...), lines("published")...),
+		Lines:  append(lines(loadNames...), lines("published")...),
 	}
 	for i, p := range published {
 		ours := l.loads[3*i:][:3]
 		l.row("%v | %.3f, %d | %v | %v | %v", p.skew, p.used, p.trips, ours[0], ours[1], ours[2])
 		l.point(p.skew, ours[0].used(), ours[1].used(), ours[2].used(), p.used)
 		for k, d := range ours {
-			l.want(d.used() >= enough, "%v by %s at skew %v", enough, doors[k], p.skew)
-			l.want(d.trips < p.trips, "fewer trips by %s at skew %v", doors[k], p.skew)
+			l.want(d.used() >= enough, "%v by %s at skew %v", enough, loadNames[k], p.skew)
+			l.want(d.trips < p.trips, "fewer trips by %s at skew %v", loadNames[k], p.skew)
 		}
 	}
 }
@@ -95,27 +95,27 @@ func roundTrips(l *lab) {
 		{100 * ms, "1.000, 39 | 0.0, 102.6, 113.3"}, {150 * ms, " | "},
 	} {
 		l.root.SetRoundTrip(p.trip)
-		c := l.run(&load{door: l.checks(3), policy: "batch16", windows: 2, demand: skewed(offered, 1)})
-		e := l.run(&load{door: edges, policy: "batch16", windows: 2, demand: skewed(offered, 1)})
+		c := l.run(&load{decider: l.checks(3), policy: "batch16", windows: 2, demand: skewed(offered, 1)})
+		e := l.run(&load{decider: edges, policy: "batch16", windows: 2, demand: skewed(offered, 1)})
 		l.work.Wait()
 		l.row("%d ms | %s | %v | %.2f, %.1f, %.1f | %v | %.3f, %.1f, %.1f",
 			p.trip/ms, p.published, c, c.took(50), c.took(95), c.took(99), e, e.took(50), e.took(95), e.took(99))
 		l.point(float64(p.trip/ms), c.took(50), e.took(50), c.took(99), e.took(99))
 		for k, d := range []*load{c, e} {
-			l.want(d.took(50) <= 2*l.loads[k].took(50), "an untouched p50 of %s at %v", doors[k], p.trip)
+			l.want(d.took(50) <= 2*l.loads[k].took(50), "an untouched p50 of %s at %v", loadNames[k], p.trip)
 		}
 	}
 }
 
 func moving(l *lab) {
 	edges, begin := l.openEdges(3), l.nextWindow()
-	for _, d := range []door{l.checks(3), edges} {
-		l.send(begin, &load{door: d, policy: "batch8", windows: 4, demand: skewed(offered, 1), moves: true})
+	for _, d := range []decider{l.checks(3), edges} {
+		l.send(begin, &load{decider: d, policy: "batch8", windows: 4, demand: skewed(offered, 1), moves: true})
 	}
 	l.work.Wait()
 	l.row("through | used | p50, ms | p95, ms | p99, ms")
 	for k, d := range l.loads {
-		l.row("%s | %.3f | %.3f | %.1f | %.1f", doors[k], d.used(), d.took(50), d.took(95), d.took(99))
+		l.row("%s | %.3f | %.3f | %.1f | %.1f", loadNames[k], d.used(), d.took(50), d.took(95), d.took(99))
 	}
 }
 
@@ -125,7 +125,7 @@ func cutOff(l *lab) {
 	l.until(time.Now().Add(time.Second)) // a new cluster has its reserves from the next window on
 	begin, us := l.nextWindow(), l.root.Regions()[0].Prefix()
 	for _, name := range []string{"reserved", "batch8"} {
-		l.send(begin, &load{door: edges, policy: name, windows: len(states), demand: skewed(offered, 0)})
+		l.send(begin, &load{decider: edges, policy: name, windows: len(states), demand: skewed(offered, 0)})
 	}
 	l.until(begin.Add(window * 3 / 2))
 	heal := l.root.Net.Add(func(f netfault.Flow) netfault.Effect {
@@ -149,15 +149,15 @@ func cutOff(l *lab) {
 		a, b, c, d := with.in(w, 0), with.in(w, anyRegion), without.in(w, 0), without.in(w, anyRegion)
 		l.row("%d | %s | %d | %d | %d | %d", w, state, a, b, c, d)
 		l.point(float64(w), float64(a), float64(b), float64(c), float64(d))
-		l.want(state != "cut" || a == reserve*limit && c == 0, "exactly the reserve in window %d", w)
-		l.want(state != "whole" || min(a, c) > reserve*limit, "more than the reserve in window %d", w)
+		l.want(state != "cut" || a == regionMinimum*limit && c == 0, "exactly the reserve in window %d", w)
+		l.want(state != "whole" || min(a, c) > regionMinimum*limit, "more than the reserve in window %d", w)
 	}
 }
 
 func manyEdges(l *lab) {
 	l.row("edges | used | exchanges a second: of edges with regions | of regions with the root")
 	for _, each := range []int{3, 334} {
-		d := &load{door: l.openEdges(each), policy: "large", windows: 3, demand: skewed(largeLimit*12/10, 0)}
+		d := &load{decider: l.openEdges(each), policy: "large", windows: 3, demand: skewed(largeLimit*12/10, 0)}
 		l.until(l.nextWindow())
 		l.exchanges.Store(0)
 		l.run(d)
@@ -172,8 +172,8 @@ func manyEdges(l *lab) {
 func killLeader(l *lab, c *host.Cluster) {
 	edges := l.openEdges(3)
 	begin := l.nextWindow()
-	for _, d := range []door{l.checks(3), edges} {
-		l.send(begin, &load{door: d, policy: "batch8", windows: 4, demand: skewed(limit/2, 0)})
+	for _, d := range []decider{l.checks(3), edges} {
+		l.send(begin, &load{decider: d, policy: "batch8", windows: 4, demand: skewed(limit/2, 0)})
 	}
 	var again []string
 	for _, after := range []time.Duration{window / 2, 2*window - 50*ms, 3*window + 20*ms} { // regions hold least where windows meet
@@ -197,7 +197,7 @@ func killLeader(l *lab, c *host.Cluster) {
 	l.work.Wait()
 	l.row("through | requests | denied | longest wait, ms | a new key is granted after, ms")
 	for k, d := range l.loads {
-		l.row("%s | %d | %d | %.0f | %s", doors[k], len(d.requests), d.denied(), d.took(100), []string{"", strings.Join(again, ", ")}[k])
-		l.want(d.denied() == 0, "no denial by %s", doors[k])
+		l.row("%s | %d | %d | %.0f | %s", loadNames[k], len(d.requests), d.denied(), d.took(100), []string{"", strings.Join(again, ", ")}[k])
+		l.want(d.denied() == 0, "no denial by %s", loadNames[k])
 	}
 }

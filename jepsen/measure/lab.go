@@ -91,15 +91,15 @@ func (l *lab) trips() (n int) {
 	return n
 }
 
-// A door decides one request in a region. It returns the end of the window in Unix ms if that is
+// A decider decides one request in a region. It returns the end of the window in Unix ms if that is
 // admitted, and otherwise 0.
-type door func(region int, policy, key string) int64
+type decider func(region int, policy, key string) int64
 
 // mayWait is the deadline of each request, as docs/operations.md recommends.
 const mayWait = 2 * time.Second
 
 // checks is Check of the public contract at any of so many nodes. If that one is down it asks the next.
-func (l *lab) checks(nodes int) door {
+func (l *lab) checks(nodes int) decider {
 	return func(region int, policy, key string) int64 {
 		ctx, cancel := context.WithTimeout(l.ctx, mayWait)
 		defer cancel()
@@ -120,7 +120,7 @@ func (l *lab) checks(nodes int) door {
 }
 
 // openEdges is Check of the SDK at any of so many new edges in each region.
-func (l *lab) openEdges(each int) door {
+func (l *lab) openEdges(each int) decider {
 	first := len(l.edges)
 	for _, r := range l.root.Regions() {
 		for range each {

@@ -14,7 +14,7 @@ const (
 	window     = 5 * time.Second
 	limit      = 300
 	largeLimit = 2000
-	reserve    = 0.2
+	regionMinimum    = 0.2
 	anyRegion  = -1
 )
 
@@ -24,7 +24,7 @@ limiters:
   batch16: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, federated: { batch: 16 } }
   reserved: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, federated: { batch: 8, reserve: %v } }
   large: { strategy: fixedWindow, limit: %d, period: %[2]v }
-`, limit, window, reserve, largeLimit)
+`, limit, window, regionMinimum, largeLimit)
 
 // skewed divides requests among three regions as the reference does: evenly at 0, all to the first at 1.
 func skewed(total int, skew float64) [3]int {
@@ -34,7 +34,7 @@ func skewed(total int, skew float64) [3]int {
 
 // A load is requests for one new key. Read its results after lab.work has ended.
 type load struct {
-	door    door
+	decider    decider
 	policy  string
 	windows int
 	demand  [3]int // requests in each window, by region
@@ -74,7 +74,7 @@ func (l *lab) send(begin time.Time, d *load) time.Time {
 			return
 		}
 		sent := time.Now()
-		end := d.door(region, d.policy, key)
+		end := d.decider(region, d.policy, key)
 		r := request{region, time.Since(sent), end}
 		d.mu.Lock()
 		defer d.mu.Unlock()

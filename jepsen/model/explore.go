@@ -12,13 +12,13 @@ import (
 // depend on the number of workers.
 const roundBlocks = 64
 
-// An explorer runs one exploration. It goes level by level, and through a level
+// A checker runs one exploration. It goes level by level, and through a level
 // in rounds of two phases: first workers expand blocks of the frontier against a
 // visited set that nobody changes; then each shard adopts the candidates that
 // are its own. No phase needs a lock, and since batches are merged in the order
 // of their blocks, the numbering of states, their parents, and the point where
 // an exploration stops are the same for any number of workers.
-type explorer[S fmt.Stringer] struct {
+type checker[S fmt.Stringer] struct {
 	m       Model[S]
 	opt     Options
 	shards  [shards]shard
@@ -43,7 +43,7 @@ func Explore[S fmt.Stringer](ctx context.Context, m Model[S], opt Options) (*Res
 	if err := opt.Validate(); err != nil {
 		return nil, fmt.Errorf("options: %w", err)
 	}
-	e := &explorer[S]{m: m, opt: opt, started: time.Now()}
+	e := &checker[S]{m: m, opt: opt, started: time.Now()}
 	e.reported = e.started
 	for i := range e.shards {
 		e.shards[i].number = i
@@ -78,7 +78,7 @@ func parts[S fmt.Stringer](m Model[S], opt Options) (rules[S], error) {
 	return r, nil
 }
 
-func (e *explorer[S]) run(ctx context.Context) (Stop, error) {
+func (e *checker[S]) run(ctx context.Context) (Stop, error) {
 	out := e.batch(0)
 	if err := e.workers[0].start(out); err != nil {
 		return "", err
@@ -105,7 +105,7 @@ func (e *explorer[S]) run(ctx context.Context) (Stop, error) {
 }
 
 // advance moves to the next level and reports whether there is one.
-func (e *explorer[S]) advance() bool {
+func (e *checker[S]) advance() bool {
 	e.frontier = e.frontier[:0]
 	for i := range e.shards {
 		e.frontier = append(e.frontier, e.shards[i].take()...)
@@ -118,7 +118,7 @@ func (e *explorer[S]) advance() bool {
 }
 
 // limit says why nothing more may be expanded, if that is so.
-func (e *explorer[S]) limit() Stop {
+func (e *checker[S]) limit() Stop {
 	switch {
 	case e.first != nil && !e.opt.Continue:
 		return StopViolation // by an initial state
@@ -132,7 +132,7 @@ func (e *explorer[S]) limit() Stop {
 
 // interrupted says why the round just done was the last one, if that is so. NB: a
 // round in which ctx ended is incomplete, even if it was the last of all.
-func (e *explorer[S]) interrupted(ctx context.Context) Stop {
+func (e *checker[S]) interrupted(ctx context.Context) Stop {
 	switch {
 	case e.first != nil && !e.opt.Continue:
 		return StopViolation
@@ -144,7 +144,7 @@ func (e *explorer[S]) interrupted(ctx context.Context) Stop {
 
 // round expands some blocks of the frontier and merges what they yield. Near the
 // limit of states it takes fewer, so as not to overrun it by much.
-func (e *explorer[S]) round(ctx context.Context) error {
+func (e *checker[S]) round(ctx context.Context) error {
 	room := (e.opt.MaxStates - e.distinct) / blockStates
 	n := min(roundBlocks, len(e.frontier), 1+int(room))
 	blocks := e.frontier[:n]
@@ -168,14 +168,14 @@ func (e *explorer[S]) round(ctx context.Context) error {
 }
 
 // batch returns the batch for the i-th block of a round.
-func (e *explorer[S]) batch(i int) *batch {
+func (e *checker[S]) batch(i int) *batch {
 	for len(e.batches) <= i {
 		e.batches = append(e.batches, new(batch))
 	}
 	return e.batches[i]
 }
 
-func (e *explorer[S]) merge(batches []*batch) {
+func (e *checker[S]) merge(batches []*batch) {
 	_ = parallel(len(e.workers), shards, func(_, i int) error {
 		e.shards[i].merge(batches)
 		return nil

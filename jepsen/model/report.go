@@ -6,7 +6,7 @@ import (
 )
 
 // count adds up the flaws of a batch and remembers the first of all.
-func (e *explorer[S]) count(flaws []flaw) {
+func (e *checker[S]) count(flaws []flaw) {
 	for _, f := range flaws {
 		if !f.counts {
 			continue
@@ -18,7 +18,7 @@ func (e *explorer[S]) count(flaws []flaw) {
 	}
 }
 
-func (e *explorer[S]) progress() {
+func (e *checker[S]) progress() {
 	if e.opt.Progress == nil || time.Since(e.reported) < e.opt.Every {
 		return
 	}
@@ -36,7 +36,7 @@ func (e *explorer[S]) progress() {
 
 // deepest returns the depth of the deepest state visited, which is one more than
 // that of the frontier if the exploration ended within a level.
-func (e *explorer[S]) deepest() int {
+func (e *checker[S]) deepest() int {
 	for i := range e.shards {
 		if len(e.shards[i].next) > 0 {
 			return e.depth + 1
@@ -45,7 +45,7 @@ func (e *explorer[S]) deepest() int {
 	return e.depth
 }
 
-func (e *explorer[S]) result(stop Stop, r rules[S]) (*Result, error) {
+func (e *checker[S]) result(stop Stop, r rules[S]) (*Result, error) {
 	res := &Result{
 		Distinct:   e.distinct,
 		Depth:      e.deepest(),

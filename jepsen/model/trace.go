@@ -8,7 +8,7 @@ import (
 )
 
 // trace rebuilds the way to the first flaw and executes it.
-func (e *explorer[S]) trace(r rules[S]) (*Trace, error) {
+func (e *checker[S]) trace(r rules[S]) (*Trace, error) {
 	p := e.path(e.first)
 	if r.canonicalise != nil {
 		var err error
@@ -29,7 +29,7 @@ func (e *explorer[S]) trace(r rules[S]) (*Trace, error) {
 }
 
 // path follows the links from a flaw back to an initial state.
-func (e *explorer[S]) path(f *flaw) Path {
+func (e *checker[S]) path(f *flaw) Path {
 	var actions []Action
 	at := link{f.parent, f.action}
 	for at.parent != noState {

@@ -31,7 +31,7 @@ func startFlipping(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault,
 			err = expectRefusal(ctx, n, bits)
 		}
 		// A node that started in spite of the damage is replaced too, so that the run can go on.
-		return errors.Join(err, ignore(n.Kill(), host.ErrNotRunning), beginAnew(ctx, n))
+		return errors.Join(err, ignore(n.Kill(), host.ErrNotRunning), restartFromRecovery(ctx, n))
 	}
 	return Fault{Targets: names([]*host.Node{n}), Detail: fmt.Sprintf("%d bits, one at a time", flipsPerFault), Stop: stop}, nil
 }

@@ -17,7 +17,7 @@ import (
 // says what was drawn; the zero value of those fields takes it back.
 type lie struct {
 	name, about string
-	tell        func(c *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string
+	skew        func(c *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string
 	excuses     []string
 }
 
@@ -125,7 +125,7 @@ func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 // A clocked host has a seam.
 type clocked struct {
 	name string
-	seam *faulthook.File
+	faultFile *faulthook.File
 }
 
 // deceive lies to some nodes and some edges, to each in its own way.
@@ -140,7 +140,7 @@ func deceive(ctx context.Context, c *host.Cluster, rng *rand.Rand, l lie) (Fault
 			victims = append(victims, clocked{e.Name(), e.Seam})
 		}
 	}
-	return mislead(c, rng, victims, func(f *faulthook.Faults) string { return l.tell(c, rng, f) })
+	return mislead(c, rng, victims, func(f *faulthook.Faults) string { return l.skew(c, rng, f) })
 }
 
 func clockedNodes(nodes []*host.Node) []clocked {
@@ -153,18 +153,18 @@ func clockedNodes(nodes []*host.Node) []clocked {
 
 // mislead sets the clocks of the victims wrong by tell, which says how, for a
 // time in which leases end.
-func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, tell func(*faulthook.Faults) string) (Fault, error) {
+func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, skew func(*faulthook.Faults) string) (Fault, error) {
 	f := Fault{Hold: between(rng, c.Config().MaxLease, c.Config().MaxLease*3+time.Second)}
 	f.Stop = func(context.Context) error {
 		var errs []error
 		for _, v := range victims {
-			errs = append(errs, v.seam.Change(tellTruth))
+			errs = append(errs, v.faultFile.Change(clearSkew))
 		}
 		return errors.Join(errs...)
 	}
 	var details []string
 	for _, v := range victims {
-		if err := v.seam.Change(func(s *faulthook.Faults) { details = append(details, v.name+" "+tell(s)) }); err != nil {
+		if err := v.faultFile.Change(func(s *faulthook.Faults) { details = append(details, v.name+" "+skew(s)) }); err != nil {
 			return Fault{}, errors.Join(err, f.Stop(context.Background()))
 		}
 		f.Targets = append(f.Targets, v.name)
@@ -173,7 +173,7 @@ func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, tell func(*faul
 	return f, nil
 }
 
-// tellTruth takes back every lie about clocks, and nothing else.
-func tellTruth(f *faulthook.Faults) {
+// clearSkew takes back every lie about clocks, and nothing else.
+func clearSkew(f *faulthook.Faults) {
 	f.WallOffsetMS, f.WallRatePPM, f.WallStrobeMS, f.WallStrobePeriodMS, f.MonotonicRatePPM = 0, 0, 0, 0, 0
 }

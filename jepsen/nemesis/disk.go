@@ -67,7 +67,7 @@ const replaceTime = time.Minute
 // majority of the disks.
 func replaceDisks(ctx context.Context, nodes []*host.Node, crash bool) error {
 	for _, n := range nodes {
-		if err := errors.Join(endNode(ctx, n, crash), beginAnew(ctx, n)); err != nil {
+		if err := errors.Join(endNode(ctx, n, crash), restartFromRecovery(ctx, n)); err != nil {
 			return err
 		}
 	}
@@ -82,8 +82,8 @@ func endNode(ctx context.Context, n *host.Node, crash bool) error {
 	return stopNode(ctx, n)
 }
 
-// beginAnew starts a node that is down with an empty disk, and returns when it is ready.
-func beginAnew(ctx context.Context, n *host.Node) error {
+// restartFromRecovery starts a node that is down with an empty disk, and returns when it is ready.
+func restartFromRecovery(ctx context.Context, n *host.Node) error {
 	if err := errors.Join(os.RemoveAll(n.Data), n.Start()); err != nil {
 		return fmt.Errorf("replace the disk of %s: %w", n.Name(), err)
 	}

@@ -109,5 +109,5 @@ func restore(ctx context.Context, n *host.Node, p part) error {
 	case !strings.Contains(said, advice):
 		err = fmt.Errorf("%w: %s has lost %s and said %q, want what to do: %q", ErrBroken, n.Name(), p.about, said, advice)
 	}
-	return errors.Join(err, beginAnew(ctx, n))
+	return errors.Join(err, restartFromRecovery(ctx, n))
 }

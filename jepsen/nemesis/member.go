@@ -50,7 +50,7 @@ func removeMember(ctx context.Context, c *host.Cluster, rng *rand.Rand, who choi
 	return Fault{
 		Targets: names(nodes), Hold: between(rng, 0, elections(c, 3)),
 		Stop: func(ctx context.Context) error {
-			return errors.Join(staysOut(ctx, n), stopNode(ctx, n), beginAnew(ctx, n))
+			return errors.Join(staysOut(ctx, n), stopNode(ctx, n), restartFromRecovery(ctx, n))
 		},
 	}, nil
 }

@@ -70,7 +70,7 @@ type Fault struct {
 // family here.
 func All() []Nemesis {
 	return slices.Concat(
-		kills(), powers(), pauses(), restarts(), disks(), recoveries(), members(), twins(), partitions(), links(),
+		kills(), powers(), pauses(), restarts(), disks(), recoveries(), members(), duplicates(), partitions(), links(),
 		clocks(), stores(), processors(), leaders(), snapshots(), edges(),
 	)
 }

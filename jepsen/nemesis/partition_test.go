@@ -14,8 +14,8 @@ func someNames(n int) []string {
 	return out
 }
 
-// hears returns whom a node hears under a grudge, itself among them.
-func hears(g grudge, nodes []string, node string) []string {
+// receivesFrom returns whom a node hears under a grudge, itself among them.
+func receivesFrom(g grudge, nodes []string, node string) []string {
 	return slices.DeleteFunc(slices.Clone(nodes), func(from string) bool { return g[from][node] })
 }
 
@@ -25,11 +25,11 @@ func TestRing(t *testing.T) {
 		g := ring(nodes)
 		seen := make(map[string]string)
 		for _, node := range nodes {
-			heard := hears(g, nodes, node)
-			if len(heard) != n/2+1 || !slices.Contains(heard, node) {
-				t.Errorf("%d nodes: %s hears %v, want a majority and itself", n, node, heard)
+			senders := receivesFrom(g, nodes, node)
+			if len(senders) != n/2+1 || !slices.Contains(senders, node) {
+				t.Errorf("%d nodes: %s hears %v, want a majority and itself", n, node, senders)
 			}
-			key := fmt.Sprint(heard)
+			key := fmt.Sprint(senders)
 			if other := seen[key]; other != "" {
 				t.Errorf("%d nodes: %s and %s hear the same majority", n, node, other)
 			}
@@ -43,12 +43,12 @@ func TestBridge(t *testing.T) {
 		nodes := someNames(n)
 		g := bridge(nodes)
 		for _, node := range nodes {
-			heard := hears(g, nodes, node)
-			if node == nodes[0] && len(heard) != n {
-				t.Errorf("%d nodes: the bridge hears %v, want all", n, heard)
+			senders := receivesFrom(g, nodes, node)
+			if node == nodes[0] && len(senders) != n {
+				t.Errorf("%d nodes: the bridge hears %v, want all", n, senders)
 			}
-			if node != nodes[0] && (len(heard) == n || !slices.Contains(heard, nodes[0])) {
-				t.Errorf("%d nodes: %s hears %v, want the bridge and its own half", n, node, heard)
+			if node != nodes[0] && (len(senders) == n || !slices.Contains(senders, nodes[0])) {
+				t.Errorf("%d nodes: %s hears %v, want the bridge and its own half", n, node, senders)
 			}
 		}
 	}

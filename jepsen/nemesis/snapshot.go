@@ -27,18 +27,18 @@ func snapshots() []Nemesis {
 func startStorm(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	nodes := shuffled(c, rng)
 	setFlags(nodes, stormFlags...)
-	away := nodes[0]
+	lagging := nodes[0]
 	stop := func(ctx context.Context) error {
-		err := ignore(away.Start(), host.ErrRunning)
-		settle(ctx, c, away) // by a snapshot
+		err := ignore(lagging.Start(), host.ErrRunning)
+		settle(ctx, c, lagging) // by a snapshot
 		setFlags(nodes)
 		return errors.Join(err, roll(ctx, c, nodes))
 	}
 	f := Fault{
-		Targets: names(nodes), Detail: away.Name() + " is away",
+		Targets: names(nodes), Detail: lagging.Name() + " is away",
 		Hold: between(rng, time.Second, 4*time.Second), Stop: stop,
 	}
-	if err := errors.Join(roll(ctx, c, nodes), killAll([]*host.Process{away.Process})); err != nil {
+	if err := errors.Join(roll(ctx, c, nodes), killAll([]*host.Process{lagging.Process})); err != nil {
 		return Fault{}, errors.Join(err, stop(ctx))
 	}
 	return f, nil

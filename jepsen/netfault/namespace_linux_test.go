@@ -79,7 +79,7 @@ func startHosts(t *testing.T) *twoHosts {
 	t.Cleanup(func() { h.client.Close() })
 	for _, c := range []*net.UDPConn{h.udp, h.client} {
 		_ = c.SetReadBuffer(8 << 20)
-		_ = c.SetDeadline(time.Now().Add(patience))
+		_ = c.SetDeadline(time.Now().Add(testTimeout))
 	}
 	return h
 }

@@ -12,19 +12,19 @@ import (
 	"time"
 )
 
-// patience bounds every wait for something that must happen.
-const patience = 10 * time.Second
+// testTimeout bounds every wait for something that must happen.
+const testTimeout = 10 * time.Second
 
 // eventually returns once cond holds.
 func eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
-	limit := time.After(patience)
+	limit := time.After(testTimeout)
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
 	for !cond() {
 		select {
 		case <-limit:
-			t.Fatalf("not within %v: %s", patience, what)
+			t.Fatalf("not within %v: %s", testTimeout, what)
 		case <-tick.C:
 		}
 	}
@@ -43,7 +43,7 @@ func background(t testing.TB, f func(context.Context) error) {
 			if err != nil {
 				t.Error(err)
 			}
-		case <-time.After(patience):
+		case <-time.After(testTimeout):
 			t.Error("Run did not return")
 		}
 	})
@@ -100,7 +100,7 @@ func (r *relayed) accept(t *testing.T) *net.TCPConn {
 }
 
 func withDeadline(c net.Conn) *net.TCPConn {
-	_ = c.SetDeadline(time.Now().Add(patience))
+	_ = c.SetDeadline(time.Now().Add(testTimeout))
 	return c.(*net.TCPConn)
 }
 
@@ -161,7 +161,7 @@ func TestRelayHoldsNewConnections(t *testing.T) {
 			c.Close()
 			t.Errorf("connected while the flow from %s was cut", cut)
 		}
-		_ = r.server.(*net.TCPListener).SetDeadline(time.Now().Add(patience))
+		_ = r.server.(*net.TCPListener).SetDeadline(time.Now().Add(testTimeout))
 		uncut()
 		r.peer = r.accept(t)
 		receive(t, r.peer, "early")
@@ -291,7 +291,7 @@ func TestDatagramRelay(t *testing.T) {
 	uncut()
 	table.Add(onAll(Effect{Duplicate: 1}))
 	send(t, client, "twice")
-	_ = host.SetReadDeadline(time.Now().Add(patience))
+	_ = host.SetReadDeadline(time.Now().Add(testTimeout))
 	for range 2 {
 		buf := make([]byte, 100)
 		n, err := host.Read(buf)

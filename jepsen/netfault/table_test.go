@@ -37,7 +37,7 @@ func TestTableLayers(t *testing.T) {
 	}
 }
 
-func TestTableTellsOfChanges(t *testing.T) {
+func TestTableReportsChanges(t *testing.T) {
 	table := NewTable()
 	changed := table.Changed()
 	select {

@@ -59,8 +59,8 @@ func (r *runner) traffic(ctx context.Context) error {
 	r.say.linef("boot", "%d nodes, %s, seed %d", r.s.Nodes, r.s.Workload, r.s.Seed)
 	bctx, cancel := context.WithTimeout(ctx, bootTime)
 	defer cancel()
-	founder := r.cluster.Nodes()[0].Seam
-	if err := founder.Change(func(f *faulthook.Faults) { f.WallOffsetMS = r.s.FounderClock.Milliseconds() }); err != nil {
+	initiator := r.cluster.Nodes()[0].Seam
+	if err := initiator.Change(func(f *faulthook.Faults) { f.WallOffsetMS = r.s.FounderClock.Milliseconds() }); err != nil {
 		return err
 	}
 	if err := r.cluster.Start(bctx); err != nil {
@@ -73,7 +73,7 @@ func (r *runner) traffic(ctx context.Context) error {
 	if err := r.warm(ctx); err != nil {
 		return err
 	}
-	if err := founder.Change(func(f *faulthook.Faults) { f.WallOffsetMS = 0 }); err != nil {
+	if err := initiator.Change(func(f *faulthook.Faults) { f.WallOffsetMS = 0 }); err != nil {
 		return err
 	}
 	ph.Faults = history.Now()

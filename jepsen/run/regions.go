@@ -10,13 +10,13 @@ import (
 // roundTrip is that between a root and its regions, without a fault.
 const roundTrip = 40 * time.Millisecond
 
-// family returns the runner of the root and then those of its regions. Each has the clients, the last write
+// topology returns the runner of the root and then those of its regions. Each has the clients, the last write
 // and the log of its cluster. Phases and faults are the root's.
-func (r *runner) family() []*runner { return slices.Concat([]*runner{r}, r.regions) }
+func (r *runner) topology() []*runner { return slices.Concat([]*runner{r}, r.regions) }
 
 // each calls f for the family, until it fails.
 func (r *runner) each(f func(*runner) error) error {
-	for _, x := range r.family() {
+	for _, x := range r.topology() {
 		if err := f(x); err != nil {
 			return err
 		}

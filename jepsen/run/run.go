@@ -197,7 +197,7 @@ func (r *runner) close() error {
 	if r.cluster != nil {
 		errs = append(errs, r.cluster.Close())
 	}
-	for _, x := range r.family() {
+	for _, x := range r.topology() {
 		if x.final != nil {
 			errs = append(errs, x.final.Close())
 		}

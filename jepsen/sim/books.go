@@ -37,7 +37,7 @@ type window struct {
 	start, end millis
 	peak       escrow.Credits // highest limit in force
 	admitted   escrow.Credits
-	told       escrow.Credits // that count as well, see toldOf
+	reportedUsed       escrow.Credits // that count as well, see reportedUsedOf
 	last       time.Duration  // newest admission
 	granted    bool           // somebody was granted something: before, it may yet become another window
 	closed     bool
@@ -78,8 +78,8 @@ func (b *books) executed(n *node, e *entry, out fsm.Outcome) {
 	}
 	b.closeUntil(e.stamp, e.made)
 	for i, c := range e.calls {
-		if c.bye != nil {
-			b.hear(c.bye, out.Now)
+		if c.lastFinalReport != nil {
+			b.applyFinalReport(c.lastFinalReport, out.Now)
 		}
 		for j := range out.Results[i].Leases {
 			if a := &out.Results[i].Leases[j]; a.Err == nil {
@@ -120,7 +120,7 @@ func (b *books) seen(id int, a *fsm.LeaseResponse, e *entry) {
 		o = nil
 	}
 	if o == nil {
-		o = &window{budget: id, generation: b.generation, start: a.Window.Start, end: a.Window.End, told: b.toldOf(id, a.Window.Start)}
+		o = &window{budget: id, generation: b.generation, start: a.Window.Start, end: a.Window.End, reportedUsed: b.reportedUsedOf(id, a.Window.Start)}
 		b.open[id] = o
 	}
 	if a.Window.End < o.end {

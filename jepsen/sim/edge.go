@@ -26,7 +26,7 @@ type edge struct {
 	accounts []*account
 
 	inFlight *exchange
-	bye      *farewell     // bye is the latest final report that the SDK sent after a recovery.
+	lastFinalReport      *finalReport     // bye is the latest final report that the SDK sent after a recovery.
 	wakeAt   time.Duration // wakeAt is when the SDK's timer fires, or 0 if it is not set.
 	target   int           // target is the node that receives the next exchange.
 	fails    int           // fails counts consecutive exchanges without a response.
@@ -58,7 +58,7 @@ func (e *edge) boot() {
 	e.life++
 	e.mono = w.newOscillator()
 	e.mono.base -= 5e14 // every other clock shows less than 0
-	e.inFlight, e.bye, e.wakeAt, e.fails, e.replacedUntil = nil, nil, 0, 0, 0
+	e.inFlight, e.lastFinalReport, e.wakeAt, e.fails, e.replacedUntil = nil, nil, 0, 0, 0
 	e.target = w.rnd.IntN(replicas)
 	e.accounts = nil
 	n := 1 + w.rnd.IntN(w.cfg.keysEach)
@@ -83,7 +83,7 @@ func (e *edge) openSDK() (err error) {
 	w := e.w
 	cfg := sdk.DefaultConfig()
 	cfg.EdgeID, cfg.Logger = "edge-"+strconv.Itoa(e.id), slog.New(slog.DiscardHandler)
-	cfg.AttemptTimeout, cfg.IdleAfter = w.cfg.patience, w.cfg.idleAfter
+	cfg.AttemptTimeout, cfg.IdleAfter = w.cfg.timeout, w.cfg.idleAfter
 	cfg.Rates = clock.Rates{} // The SDK must learn the cluster's rates from the responses.
 	cfg.Monotonic = func() clock.Nanos { return w.reading(&e.mono) }
 	cfg.OnAdmit = func(policy, key string, n int64, window escrow.Window, _ clock.Nanos) {

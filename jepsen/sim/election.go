@@ -53,7 +53,7 @@ func (n *node) stand() {
 	n.fsync(func() {
 		for _, to := range n.w.nodes {
 			if to != n {
-				n.tell(to, func() { to.askedToVote(n, term, last, lastTerm) })
+				n.sendTo(to, func() { to.askedToVote(n, term, last, lastTerm) })
 			}
 		}
 	})
@@ -87,7 +87,7 @@ func (n *node) askedToVote(from *node, term, last, lastTerm uint64) {
 	n.awaitElection()
 	// NB: the vote is on the disk before it is given.
 	n.fsync(func() {
-		n.tell(from, func() { from.elected(term) })
+		n.sendTo(from, func() { from.elected(term) })
 	})
 }
 
@@ -116,13 +116,13 @@ func (n *node) heartbeat(term uint64) {
 	if n.role != leader || n.term != term {
 		return
 	}
-	heard := 1
+	responded := 1
 	for i, to := range n.w.nodes {
 		if to == n {
 			continue
 		}
 		if n.w.now-n.contact[i] < n.w.cfg.election {
-			heard++
+			responded++
 		}
 		if n.sending[i] > n.w.now {
 			n.remind(to)
@@ -130,7 +130,7 @@ func (n *node) heartbeat(term uint64) {
 			n.replicate(to, true)
 		}
 	}
-	if heard < majority {
+	if responded < majority {
 		n.follow(-1)
 		return
 	}
@@ -142,6 +142,6 @@ func (n *node) remind(to *node) {
 	match := n.match[to.id]
 	if t, known := n.termAt(match); known || match == 0 {
 		term, commit := n.term, min(n.commit, match)
-		n.tell(to, func() { to.received(n, 0, term, match, t, nil, commit) })
+		n.sendTo(to, func() { to.received(n, 0, term, match, t, nil, commit) })
 	}
 }

@@ -30,7 +30,7 @@ func (e *edge) send(req *tkcoordv1.ExchangeRequest) {
 		a := e.account(ask.Policy, ask.Key)
 		x.accounts, c.asks = append(x.accounts, a), append(c.asks, a.id)
 	}
-	c.bye = e.farewellIn(req, c.asks)
+	c.lastFinalReport = e.finalReportIn(req, c.asks)
 	c.reply = func(n *node, o outcome) {
 		hint := n.leader
 		w.send(e.cut&bit != 0, func() {
@@ -41,7 +41,7 @@ func (e *edge) send(req *tkcoordv1.ExchangeRequest) {
 	w.send(e.cut&bit != 0, func() {
 		to.run(to.life, func() { to.serveExchange(req, c) })
 	})
-	e.in(w.cfg.patience, func() { e.receive(x, &outcome{unknown: true}, -1) })
+	e.in(w.cfg.timeout, func() { e.receive(x, &outcome{unknown: true}, -1) })
 }
 
 // serveExchange converts a request to a command, as the gRPC server does, and proposes it.

@@ -19,9 +19,9 @@ func (b *books) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) {
 	}
 	o.admitted += n
 	o.last = w.now
-	if o.admitted+o.told > o.peak {
+	if o.admitted+o.reportedUsed > o.peak {
 		w.fail("budget %d: %d admitted in window [%d, %d) after %d before a recovery, the limit is %d (G1)",
-			a.id, o.admitted, o.start, o.end, o.told, o.peak)
+			a.id, o.admitted, o.start, o.end, o.reportedUsed, o.peak)
 	}
 	if o.closed {
 		w.fail("budget %d: edge %d admitted %d in window [%d, %d), %v after the stamp that ended it (Lemma 2)",

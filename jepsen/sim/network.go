@@ -32,9 +32,9 @@ func (w *world) send(cut bool, deliver func()) {
 	}
 }
 
-// tell sends a message from one replica to another, which handles it unless it is
+// sendTo sends a message from one replica to another, which handles it unless it is
 // down.
-func (n *node) tell(to *node, handle func()) {
+func (n *node) sendTo(to *node, handle func()) {
 	n.w.send(n.w.net.cut[n.id][to.id], func() {
 		// NB: a message belongs to no life of the receiver; its sender may have
 		// died as well.

@@ -29,7 +29,7 @@ type node struct {
 	saving   bool // a snapshot is being written
 	proposer
 	offsets [replicas]clock.Millis // of the voters' wall clocks from the leader's monotonic one
-	heard   [replicas]bool         // told any since this node leads
+	responded   [replicas]bool         // told any since this node leads
 }
 
 func newNode(w *world, id int) *node {

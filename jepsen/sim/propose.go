@@ -15,7 +15,7 @@ type proposer struct {
 	id     uint64 // in every entry; a new one for each process
 	leads  bool   // its barrier was applied
 	queue  []*call
-	flying []*entry
+	uncommitted []*entry
 	stamps clock.Millis   // newest under this leadership
 	late   []clock.Millis // what the latest rounds found, as long as all found the clock late
 	early  clock.Millis   // read when the last batch was sealed; see Rules
@@ -27,7 +27,7 @@ type proposer struct {
 type call struct {
 	command []byte
 	asks    []int // budgets, for an exchange
-	bye     *farewell
+	lastFinalReport     *finalReport
 	reply   func(*node, outcome)
 }
 
@@ -48,7 +48,7 @@ func (n *node) lead() {
 	w := n.w
 	n.source.BecomeLeader()
 	n.leads, n.stamps, n.spoke = true, 0, w.now
-	n.heard, n.late = [replicas]bool{}, nil
+	n.responded, n.late = [replicas]bool{}, nil
 	n.early = n.clock()
 	w.res.Leaders++
 	w.note("lead", n.id, int64(n.term), int64(n.early), int64(n.wallClock()))
@@ -73,12 +73,12 @@ func (n *node) found() {
 // be committed by the next leader.
 func (n *node) abandon() {
 	n.source.BecomeFollower()
-	queue, flying := n.queue, n.flying
-	n.leads, n.queue, n.flying = false, nil, nil
+	queue, uncommitted := n.queue, n.uncommitted
+	n.leads, n.queue, n.uncommitted = false, nil, nil
 	for _, c := range queue {
 		c.answer(n, outcome{refused: true})
 	}
-	for _, e := range flying {
+	for _, e := range uncommitted {
 		for _, c := range e.calls {
 			c.answer(n, outcome{unknown: true})
 		}
@@ -103,13 +103,13 @@ func (n *node) propose(c *call) {
 
 // pump proposes what waits while there is room in flight.
 func (n *node) pump() {
-	for n.leads && len(n.queue) > 0 && len(n.flying) < n.w.cfg.inFlight {
-		n.seal(min(len(n.queue), n.w.cfg.maxBatch))
+	for n.leads && len(n.queue) > 0 && len(n.uncommitted) < n.w.cfg.inFlight {
+		n.finishBatch(min(len(n.queue), n.w.cfg.maxBatch))
 	}
 }
 
-// seal closes a batch of the first calls and then reads the stamp.
-func (n *node) seal(count int) {
+// finishBatch closes a batch of the first calls and then reads the stamp.
+func (n *node) finishBatch(count int) {
 	w := n.w
 	e := &entry{term: n.term, calls: slices.Clone(n.queue[:count]), by: n.proposer.id}
 	n.queue = n.queue[count:]
@@ -127,7 +127,7 @@ func (n *node) seal(count int) {
 	w.books.newestClock = max(w.books.newestClock, e.stamp)
 	e.data = n.batch.Finish(e.stamp, n.proposer.id)
 	n.spoke = w.now
-	n.flying = append(n.flying, e)
+	n.uncommitted = append(n.uncommitted, e)
 	n.append(e)
 }
 
@@ -141,11 +141,11 @@ func (n *node) clock() clock.Millis {
 
 // settle answers the calls of an own entry.
 func (n *node) settle(e *entry, out fsm.Outcome) {
-	i := slices.Index(n.flying, e)
+	i := slices.Index(n.uncommitted, e)
 	if i < 0 {
 		return // its leadership ended: the calls were told so
 	}
-	n.flying = slices.Delete(n.flying, i, i+1)
+	n.uncommitted = slices.Delete(n.uncommitted, i, i+1)
 	for i, c := range e.calls {
 		c.answer(n, outcome{Result: out.Results[i], index: out.Index, now: out.Now, cluster: n.cluster()})
 	}
@@ -157,8 +157,8 @@ func (n *node) watchSilence(term uint64) {
 	if !n.leads || n.term != term {
 		return
 	}
-	if n.w.now-n.spoke >= n.w.cfg.tick && len(n.flying) < n.w.cfg.inFlight {
-		n.seal(0)
+	if n.w.now-n.spoke >= n.w.cfg.tick && len(n.uncommitted) < n.w.cfg.inFlight {
+		n.finishBatch(0)
 	}
 	n.in(max(n.spoke+n.w.cfg.tick-n.w.now, time.Millisecond*5), func() { n.watchSilence(term) })
 }

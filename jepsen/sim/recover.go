@@ -18,14 +18,14 @@ func (w *world) loseCluster() {
 		n.stop()
 	}
 	left := w.anyNode()
-	if m := left.remains(); m != nil && m.ClusterID() != "" {
+	if m := left.survivingState(); m != nil && m.ClusterID() != "" {
 		w.renew(m, left.last())
 	}
 	w.startLater()
 }
 
-// remains returns the state that is left of a lost cluster, nil after a failure.
-func (n *node) remains() *fsm.Machine {
+// survivingState returns the state that is left of a lost cluster, nil after a failure.
+func (n *node) survivingState() *fsm.Machine {
 	s, log := n.snap, n.log[min(uint64(len(n.log)), n.snap.index+1-n.first):]
 	if b := n.w.backup; b.data != nil && n.w.rnd.IntN(2) == 0 {
 		s, log = b, nil
@@ -94,24 +94,24 @@ func firstError(out fsm.Outcome) error {
 	return nil
 }
 
-// A farewell has the last totals of a holder whose cluster was recovered.
-type farewell struct {
+// A finalReport has the last totals of a holder whose cluster was recovered.
+type finalReport struct {
 	incarnation uint64
 	asks        []*tkcoordv1.LeaseRequest
 	ids         []int // of the budgets
 	counted     bool  // by the books
 }
 
-// farewellIn returns the farewell that a request carries, or nil for an ordinary request. Retries of
+// finalReportIn returns the farewell that a request carries, or nil for an ordinary request. Retries of
 // a farewell have the same result, so that the books count it once.
-func (e *edge) farewellIn(req *tkcoordv1.ExchangeRequest, ids []int) *farewell {
+func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalReport {
 	if req.Generation == e.steps.Holder().Generation {
 		return nil
 	}
-	if e.bye == nil || e.bye.incarnation != req.Incarnation {
-		e.bye = &farewell{incarnation: req.Incarnation, asks: req.LeaseRequests, ids: ids}
+	if e.lastFinalReport == nil || e.lastFinalReport.incarnation != req.Incarnation {
+		e.lastFinalReport = &finalReport{incarnation: req.Incarnation, asks: req.LeaseRequests, ids: ids}
 	}
-	return e.bye
+	return e.lastFinalReport
 }
 
 // A recovery is what the books know of the last one.
@@ -120,7 +120,7 @@ type recovery struct {
 	opens  map[string]clock.Millis // from when each policy gives something out
 	lost   []*window               // whose credits may still be spent until then
 	barred []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
-	told   []escrow.Credits        // of each budget: what edges said in time that they had used
+	reportedUsed   []escrow.Credits        // of each budget: what edges said in time that they had used
 	learnt bool                    // once
 }
 
@@ -134,7 +134,7 @@ func (b *books) recovered(m *fsm.Machine) {
 		}
 	}
 	r.at, r.learnt = m.Now(), r.learnt || m.Recovery().Learn
-	r.barred, r.told = make([]clock.Millis, len(b.open)), make([]escrow.Credits, len(b.open))
+	r.barred, r.reportedUsed = make([]clock.Millis, len(b.open)), make([]escrow.Credits, len(b.open))
 	for _, o := range r.lost {
 		switch {
 		case r.at < b.newestClock: // not R3: windows that were open may be opened again
@@ -178,7 +178,7 @@ func (b *books) closeLost(stamp millis, made time.Duration) {
 // hear counts the last totals of a holder of a lost cluster, if they come before the policy
 // opens again. Such a cluster counts them, too, if the window goes on. It stops counting at the
 // regular end of the recovery's window, even if a clock step has stretched the window beyond it.
-func (b *books) hear(f *farewell, now millis) {
+func (b *books) hear(f *finalReport, now millis) {
 	if f.counted {
 		return
 	}
@@ -186,16 +186,16 @@ func (b *books) hear(f *farewell, now millis) {
 	for i, a := range f.asks {
 		cadence := b.w.policyOf(a.Policy).Cadence
 		if now < min(b.opens[a.Policy], cadence.At(b.at).End) && cadence.At(millis(a.WindowStartMs)).End > b.at {
-			b.told[f.ids[i]] += escrow.Credits(a.Used)
+			b.reportedUsed[f.ids[i]] += escrow.Credits(a.Used)
 			b.w.note("told", f.ids[i], a.WindowStartMs, a.Used, int64(now))
 		}
 	}
 }
 
-// toldOf returns what counts in a new window of a budget from before the recovery.
-func (b *books) toldOf(id int, start millis) escrow.Credits {
-	if b.told == nil || start >= b.w.policyOf(b.w.cfg.keys[id].policy).Cadence.At(b.at).End {
+// reportedUsedOf returns what counts in a new window of a budget from before the recovery.
+func (b *books) reportedUsedOf(id int, start millis) escrow.Credits {
+	if b.reportedUsed == nil || start >= b.w.policyOf(b.w.cfg.keys[id].policy).Cadence.At(b.at).End {
 		return 0
 	}
-	return b.told[id]
+	return b.reportedUsed[id]
 }

@@ -58,14 +58,14 @@ func (n *node) replicate(to *node, beat bool) {
 	}
 	number := n.dispatch(to, n.w.cfg.election/2+100*time.Millisecond)
 	term, commit := n.term, n.commit
-	n.tell(to, func() { to.received(n, number, term, prev, prevTerm, entries, commit) })
+	n.sendTo(to, func() { to.received(n, number, term, prev, prevTerm, entries, commit) })
 }
 
 // dispatch numbers the message that is then under way to a follower, until it is
 // answered or given up.
-func (n *node) dispatch(to *node, patience time.Duration) (number uint64) {
+func (n *node) dispatch(to *node, timeout time.Duration) (number uint64) {
 	number = n.w.id()
-	n.awaits[to.id], n.sending[to.id] = number, n.w.now+patience
+	n.awaits[to.id], n.sending[to.id] = number, n.w.now+timeout
 	return number
 }
 
@@ -73,8 +73,8 @@ func (n *node) sendSnapshot(to *node) {
 	number := n.dispatch(to, time.Second)
 	term, s := n.term, n.snap
 	n.w.note("install", to.id, int64(s.index), int64(len(s.data)), int64(term))
-	n.tell(to, func() {
-		if !to.hears(n, term) {
+	n.sendTo(to, func() {
+		if !to.acceptsTerm(n, term) {
 			return
 		}
 		if s.index > to.commit {
@@ -91,12 +91,12 @@ func (n *node) sendSnapshot(to *node) {
 	})
 }
 
-// hears reports whether a message of a leader is of the current term.
-func (n *node) hears(from *node, term uint64) bool {
+// acceptsTerm reports whether a message of a leader is of the current term.
+func (n *node) acceptsTerm(from *node, term uint64) bool {
 	n.observe(term)
 	if term < n.term {
 		newer := n.term
-		n.tell(from, func() { from.observe(newer) })
+		n.sendTo(from, func() { from.observe(newer) })
 		return false
 	}
 	n.follow(from.id)
@@ -106,7 +106,7 @@ func (n *node) hears(from *node, term uint64) bool {
 
 // received takes over entries that follow one that both logs have.
 func (n *node) received(from *node, number, term, prev, prevTerm uint64, entries []*entry, commit uint64) {
-	if !n.hears(from, term) {
+	if !n.acceptsTerm(from, term) {
 		return
 	}
 	have, known := n.termAt(prev)
@@ -143,7 +143,7 @@ func (n *node) received(from *node, number, term, prev, prevTerm uint64, entries
 // answer tells the leader how far the log agrees, or where it may.
 func (n *node) answer(to *node, number, term uint64, agreed bool, index uint64) {
 	wall := n.wallClock()
-	n.tell(to, func() { to.answered(n.id, number, term, agreed, index, wall) })
+	n.sendTo(to, func() { to.answered(n.id, number, term, agreed, index, wall) })
 }
 
 func (n *node) answered(from int, number, term uint64, agreed bool, index uint64, wall clock.Millis) {
@@ -151,7 +151,7 @@ func (n *node) answered(from int, number, term uint64, agreed bool, index uint64
 		return
 	}
 	n.contact[from] = n.w.now
-	n.offsets[from], n.heard[from] = wall-n.monoMillis(), true
+	n.offsets[from], n.responded[from] = wall-n.monoMillis(), true
 	if agreed && index > n.match[from] {
 		n.match[from] = index
 		n.advance()

@@ -49,7 +49,7 @@ func (n *node) watchWalls(term uint64) {
 func (n *node) median() (clock.Millis, bool) {
 	offsets := []clock.Millis{n.wallClock() - n.monoMillis()}
 	for i, o := range n.offsets {
-		if i != n.id && n.heard[i] {
+		if i != n.id && n.responded[i] {
 			offsets = append(offsets, o)
 		}
 	}

@@ -36,7 +36,7 @@ type swarm struct {
 	digestGap time.Duration
 
 	beat      time.Duration // mean, between two groups of requests at an edge
-	patience  time.Duration // of an edge with an exchange
+	timeout  time.Duration // of an edge with an exchange
 	idleAfter time.Duration // edge.Config.IdleAfter
 	keysEach  int           // of an edge, at most
 	demand    int           // credits of one request, at most
@@ -91,7 +91,7 @@ func drawSwarm(r *rand.Rand, edges int) swarm {
 	s.digestGap = 15 * time.Second
 
 	s.beat = span(r, 400*time.Millisecond, 1200*time.Millisecond)
-	s.patience = span(r, 300*time.Millisecond, 2*time.Second)
+	s.timeout = span(r, 300*time.Millisecond, 2*time.Second)
 	s.idleAfter = pick(r, 500*time.Millisecond, 2*time.Second, 5*time.Second)
 	s.keysEach = 1 + r.IntN(3)
 	s.demand = 1 + r.IntN(4)

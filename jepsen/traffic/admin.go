@@ -25,16 +25,16 @@ type AdminLoad struct {
 }
 
 func runAdmin(ctx context.Context, r *running) error {
-	var doors []tkcoordv1.AdminClient
+	var endpoints []tkcoordv1.AdminClient
 	for _, a := range r.Addresses {
 		conn, err := r.dial(a)
 		if err != nil {
 			return err
 		}
 		defer func(c *grpc.ClientConn) { _ = c.Close() }(conn) // nothing is under way
-		doors = append(doors, tkcoordv1.NewAdminClient(conn))
+		endpoints = append(endpoints, tkcoordv1.NewAdminClient(conn))
 	}
-	o := &operator{running: r, random: rand.New(rand.NewPCG(r.Seed, 2000)), doors: doors, policies: slices.Clone(r.Admin.Policies)}
+	o := &operator{running: r, random: rand.New(rand.NewPCG(r.Seed, 2000)), endpoints: endpoints, policies: slices.Clone(r.Admin.Policies)}
 	r.started()
 	t := time.NewTicker(r.Admin.Every)
 	defer t.Stop()
@@ -53,7 +53,7 @@ func runAdmin(ctx context.Context, r *running) error {
 type operator struct {
 	*running
 	random   *rand.Rand
-	doors    []tkcoordv1.AdminClient
+	endpoints    []tkcoordv1.AdminClient
 	policies []policy.Policy // as they should be
 }
 
@@ -87,9 +87,9 @@ func (o *operator) apply(put []policy.Policy, drop []string) {
 		req.Put = append(req.Put, wire.PolicyToProto(p))
 		changes.Limits[p.Name] = p.Limit
 	}
-	i := o.random.IntN(len(o.doors))
+	i := o.random.IntN(len(o.endpoints))
 	op := o.record.Call(history.Call{Kind: history.KindPolicies, Target: o.Addresses[i], Policies: changes})
-	res, err := o.doors[i].ApplyPolicies(ctx, req)
+	res, err := o.endpoints[i].ApplyPolicies(ctx, req)
 	ret := history.Return{Op: op, At: history.Now(), Outcome: outcome(err)}
 	if err != nil {
 		ret.Error = err.Error()

@@ -35,21 +35,21 @@ const askTime = 500 * time.Millisecond
 const keptRequests = 64
 
 func runDirect(ctx context.Context, r *running) error {
-	doors := make([]tkcoordv1.EdgeClient, len(r.Addresses))
+	endpoints := make([]tkcoordv1.EdgeClient, len(r.Addresses))
 	for i, a := range r.Addresses {
 		conn, err := r.dial(a)
 		if err != nil {
 			return err
 		}
 		defer func(c *grpc.ClientConn) { _ = c.Close() }(conn) // nothing is under way
-		doors[i] = tkcoordv1.NewEdgeClient(conn)
+		endpoints[i] = tkcoordv1.NewEdgeClient(conn)
 	}
 	r.started()
 	var work sync.WaitGroup
 	for i := range r.Direct.Clients {
 		random := rand.New(rand.NewPCG(r.Seed, uint64(1000+i)))
 		c := &holder{
-			running: r, random: random, doors: doors, lane: 10 * i,
+			running: r, random: random, endpoints: endpoints, lane: 10 * i,
 			edge:        fmt.Sprintf("%s-%d", r.Client, i), // another life is another holder
 			incarnation: random.Uint64() | 1, budgets: make(map[string]*budget),
 		}
@@ -63,7 +63,7 @@ func runDirect(ctx context.Context, r *running) error {
 // at once have their own.
 type holder struct {
 	*running
-	doors []tkcoordv1.EdgeClient
+	endpoints []tkcoordv1.EdgeClient
 	lane  int
 	edge  string
 
@@ -163,12 +163,12 @@ func (h *holder) send(ctx context.Context, req *tkcoordv1.ExchangeRequest, lane 
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), askTime)
 	defer cancel()
 	h.state.Lock()
-	i := h.random.IntN(len(h.doors))
+	i := h.random.IntN(len(h.endpoints))
 	h.state.Unlock()
 	call := exchangeCall(h.record, req, h.Addresses[i])
 	call.Lane, call.Repeat = lane, repeat
 	op := h.record.Call(call)
-	res, err := h.doors[i].Exchange(ctx, req)
+	res, err := h.endpoints[i].Exchange(ctx, req)
 	at := history.Now()
 	h.record.Return(exchangeReturn(op, at, res, err))
 	h.state.Lock()

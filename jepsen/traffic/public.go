@@ -51,14 +51,14 @@ type PublicCall struct {
 }
 
 func runPublic(ctx context.Context, r *running) error {
-	var doors []publicDoor
+	var endpoints []publicEndpoint
 	for _, a := range r.Addresses {
 		conn, err := r.dial(a)
 		if err != nil {
 			return err
 		}
 		defer func(c *grpc.ClientConn) { _ = c.Close() }(conn) // nothing is under way
-		doors = append(doors, publicDoor{a, throttlekitv1.NewRateLimiterClient(conn), throttlekitv1.NewFleetClient(conn)})
+		endpoints = append(endpoints, publicEndpoint{a, throttlekitv1.NewRateLimiterClient(conn), throttlekitv1.NewFleetClient(conn)})
 	}
 	r.started()
 	var work sync.WaitGroup
@@ -73,7 +73,7 @@ func runPublic(ctx context.Context, r *running) error {
 		}
 	}
 	for i := range r.Public.Clients + r.Public.Holders {
-		c := &caller{running: r, doors: doors, lane: i, random: rand.New(rand.NewPCG(r.Seed, uint64(3000+i)))}
+		c := &caller{running: r, endpoints: endpoints, lane: i, random: rand.New(rand.NewPCG(r.Seed, uint64(3000+i)))}
 		if i < r.Public.Clients {
 			work.Go(func() { c.work(ctx) })
 		} else {
@@ -84,8 +84,8 @@ func runPublic(ctx context.Context, r *running) error {
 	return nil
 }
 
-// A publicDoor is one node.
-type publicDoor struct {
+// A publicEndpoint is one node.
+type publicEndpoint struct {
 	address string
 	limiter throttlekitv1.RateLimiterClient
 	fleet   throttlekitv1.FleetClient
@@ -94,7 +94,7 @@ type publicDoor struct {
 // A caller makes one call at a time.
 type caller struct {
 	*running
-	doors  []publicDoor
+	endpoints  []publicEndpoint
 	lane   int
 	named  int // calls with an idempotency key so far
 	random *rand.Rand
@@ -145,41 +145,41 @@ func (c *caller) call(call history.Public) *history.PublicReply {
 		c.named++
 		call.Once = fmt.Sprintf("%s/%d/%d", c.Client, c.lane, c.named)
 	}
-	d := c.doors[c.random.IntN(len(c.doors))]
+	d := c.endpoints[c.random.IntN(len(c.endpoints))]
 	op := c.record.Call(history.Call{Kind: history.KindPublic, Lane: c.lane, Target: d.address, Public: &call})
 	ret := c.try(d, &call)
 	if call.Once != "" {
-		c.insist(&call, &ret)
+		c.callWithRetry(&call, &ret)
 	}
 	ret.Op = op
 	c.record.Return(ret)
 	return ret.Public
 }
 
-// insistFor is how long a call with an idempotency key is repeated: above an election.
-const insistFor = 5 * time.Second
+// retryTimeout is how long a call with an idempotency key is repeated: above an election.
+const retryTimeout = 5 * time.Second
 
-// insist repeats a call with an idempotency key at other nodes until one answers. Some
+// callWithRetry repeats a call with an idempotency key at other nodes until one answers. Some
 // that were answered are sent again, as if the answer had been lost.
-func (c *caller) insist(call *history.Public, ret *history.Return) {
+func (c *caller) callWithRetry(call *history.Public, ret *history.Return) {
 	doubt := ret.Outcome == history.Info
-	for end := time.Now().Add(insistFor); ret.Public == nil && time.Now().Before(end); {
+	for end := time.Now().Add(retryTimeout); ret.Public == nil && time.Now().Before(end); {
 		time.Sleep(time.Duration(c.random.IntN(50)) * time.Millisecond)
-		*ret = c.try(c.doors[c.random.IntN(len(c.doors))], call)
+		*ret = c.try(c.endpoints[c.random.IntN(len(c.endpoints))], call)
 		doubt = doubt || ret.Outcome == history.Info
 	}
 	switch {
 	case ret.Public == nil && doubt:
 		ret.Outcome = history.Info // whatever was said last
 	case ret.Public != nil && c.random.IntN(3) == 0:
-		if again := c.try(c.doors[c.random.IntN(len(c.doors))], call).Public; again != nil && !reflect.DeepEqual(again, ret.Public) {
+		if again := c.try(c.endpoints[c.random.IntN(len(c.endpoints))], call).Public; again != nil && !reflect.DeepEqual(again, ret.Public) {
 			ret.Public.Other = again
 		}
 	}
 }
 
 // try sends a call to a node once.
-func (c *caller) try(d publicDoor, call *history.Public) history.Return {
+func (c *caller) try(d publicEndpoint, call *history.Public) history.Return {
 	// NB: a call that has begun is finished when the program ends.
 	ctx, cancel := context.WithTimeout(context.Background(), askTime)
 	defer cancel()
@@ -230,7 +230,7 @@ func decided(header metadata.MD, r *history.PublicReply) bool {
 	return err == nil && cerr == nil
 }
 
-func (d *publicDoor) call(ctx context.Context, call *history.Public, opt grpc.CallOption) (*history.PublicReply, error) {
+func (d *publicEndpoint) call(ctx context.Context, call *history.Public, opt grpc.CallOption) (*history.PublicReply, error) {
 	r := &history.PublicReply{}
 	key := ""
 	if len(call.Keys) > 0 {

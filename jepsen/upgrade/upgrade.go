@@ -32,7 +32,7 @@ type Options struct {
 type run struct {
 	Options
 	cluster *host.Cluster
-	level   uint32 // as founded
+	clusterVersion   uint32 // as founded
 }
 
 // Run does it, and reports everything that was wrong: replicas that differ, a limit
@@ -86,7 +86,7 @@ func (r *run) way(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.level = status.ClusterVersion
+	r.clusterVersion = status.ClusterVersion
 	for _, step := range []struct{ says, binary string }{{"forward", r.Next}, {"back", r.This}, {"forward again", r.Next}} {
 		if err := r.replaceAll(ctx, step.says, step.binary); err != nil {
 			return fmt.Errorf("%s: %w", step.says, err)
@@ -194,17 +194,17 @@ func (r *run) equal(ctx context.Context) error {
 
 // raise raises the level by one.
 func (r *run) raise(ctx context.Context) error {
-	var level uint32
+	var clusterVersion uint32
 	err := r.admin(ctx, func(ctx context.Context, c tkcoordv1.AdminClient) error {
 		res, err := c.RaiseClusterVersion(ctx, &tkcoordv1.RaiseClusterVersionRequest{})
-		level = res.GetClusterVersion()
+		clusterVersion = res.GetClusterVersion()
 		return err
 	})
-	if err == nil && level != r.level+1 {
-		err = fmt.Errorf("it is %d, want %d", level, r.level+1)
+	if err == nil && clusterVersion != r.clusterVersion+1 {
+		err = fmt.Errorf("it is %d, want %d", clusterVersion, r.clusterVersion+1)
 	}
 	if err == nil {
-		fmt.Fprintf(r.Out, "raised: from level %d to %d\n", r.level, level)
+		fmt.Fprintf(r.Out, "raised: from level %d to %d\n", r.clusterVersion, clusterVersion)
 	}
 	return errors.Join(err, r.equal(ctx))
 }

@@ -6,15 +6,17 @@ import (
 	"time"
 )
 
-// A call stops to wait before Envoy does, so that Envoy gets the reason: a fifth of its time before, and at most
-// maxMargin. One without a deadline has defaultTimeout.
+// A call stops waiting before Envoy's deadline, so that Envoy receives the reason for the failure.
+// The margin is a fifth of the call's remaining time, and at most maxMargin. A call without a
+// deadline is treated as if its timeout were defaultTimeout.
 const (
 	maxMargin      = 100 * time.Millisecond
 	defaultTimeout = 4 * time.Second
 )
 
-// A lazyDeadline is context.WithDeadline that starts its timer only if somebody waits. Calls that are decided
-// from credits never do.
+// A lazyDeadline is like the result of context.WithDeadline, but starts its timer only when Done or
+// Err is called. Calls that are decided from the node's credits never wait, and so avoid the cost
+// of a timer.
 type lazyDeadline struct {
 	context.Context
 	end time.Time
@@ -24,7 +26,8 @@ type lazyDeadline struct {
 	cancel context.CancelFunc
 }
 
-// withEarlyDeadline returns the context in which a call is decided. Call release at the end.
+// withEarlyDeadline returns a context that expires shortly before ctx. The caller must call release
+// when the call ends.
 func withEarlyDeadline(ctx context.Context) *lazyDeadline {
 	end, ok := ctx.Deadline()
 	if !ok {

@@ -12,21 +12,28 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
-// domains are those of one version of the policies, by policy.DomainName. They never change.
+// domains holds the Envoy domains of one version of the cluster's policies, keyed by
+// policy.DomainName. It is immutable.
 type domains map[string]*domain
 
 type domain struct {
-	table    *descriptor.Table
-	rules    []rule
-	policies map[string]*policy.Policy // all of the cluster
+	table *descriptor.Table
+	rules []rule
+	// policies holds all policies of the cluster, by name.
+	policies map[string]*policy.Policy
 }
 
-// A rule is a policy.Rule with what its answers need.
+// A rule is a policy.Rule with the precomputed data that its responses need.
 type rule struct {
 	policy.Rule
-	policy        *policy.Policy // nil if Policy names none that serves policy.Consume
-	limit         *envoyv1.Limit // shared by all answers
-	overrideLimit int64          // the limit that a request has brought, or 0
+	// policy is the policy that Rule.Policy names. It is nil if that policy does not exist or does
+	// not serve policy.Consume.
+	policy *policy.Policy
+	// limit is shared by all responses for this rule, and must not be modified.
+	limit *envoyv1.Limit
+	// overrideLimit is the limit that the request's descriptor specifies, or 0 if it specifies
+	// none.
+	overrideLimit int64
 }
 
 func newDomains(policies map[string]*policy.Policy) *domains {
@@ -65,7 +72,9 @@ var calendarUnits = map[escrow.Kind]envoyv1.Unit{
 	escrow.CalendarDay: envoyv1.Unit_UNIT_DAY, escrow.CalendarWeek: envoyv1.Unit_UNIT_WEEK, escrow.CalendarMonth: envoyv1.Unit_UNIT_MONTH,
 }
 
-// wireLimit returns n requests in a period, in the longest unit that divides it. Without one, Envoy's headers name no window.
+// wireLimit returns Envoy's representation of n requests per period, in the longest unit that
+// divides period. If no unit divides period, the unit is left unset and Envoy's headers name no
+// window.
 func wireLimit(name string, n int64, period escrow.Millis) *envoyv1.Limit {
 	l := &envoyv1.Limit{Name: name, RequestsPerUnit: clamp32(n)}
 	var longest escrow.Millis
@@ -82,7 +91,8 @@ func wireLimit(name string, n int64, period escrow.Millis) *envoyv1.Limit {
 
 func clamp32(n int64) uint32 { return uint32(min(max(n, 0), math.MaxUint32)) }
 
-// find returns the rule for a descriptor, nil if there is none, and its key.
+// find returns the rule that matches the descriptor w and the key under which w is counted. The
+// rule is nil if none matches. name is the name of the domain in the request.
 func (d *domain) find(name string, w *envoyv1.Descriptor) (*rule, string, error) {
 	entries := make(policy.Descriptor, 0, 4)
 	for _, e := range w.Entries {
@@ -99,7 +109,7 @@ func (d *domain) find(name string, w *envoyv1.Descriptor) (*rule, string, error)
 	return &d.rules[i], key, nil
 }
 
-// override returns the rule for a limit that a request brings.
+// override returns the rule for a descriptor that specifies its own limit.
 func (d *domain) override(name string, o *envoyv1.Override) (*rule, error) {
 	if o.Unit < 1 || int(o.Unit) > len(policy.Units) {
 		return nil, status.Errorf(codes.InvalidArgument, "limit.unit: got %d, want a unit from second to year", o.Unit)

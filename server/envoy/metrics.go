@@ -12,7 +12,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Why a descriptor was let through.
+// These are the reasons why a descriptor is allowed without enforcing a limit. They index
+// counts.passed.
 const (
 	unknownDomain = iota
 	noRule
@@ -21,11 +22,13 @@ const (
 	numPassReasons
 )
 
-// counts are those of RLS, since the start.
+// counts holds the RLS counters since the server started.
 type counts struct {
-	ok, over, unavailable, invalid atomic.Int64 // calls
+	// ok, over, unavailable and invalid count calls by their result.
+	ok, over, unavailable, invalid atomic.Int64
 	passed                         [numPassReasons]atomic.Int64
-	lostReports                    atomic.Int64 // descriptors
+	// lostReports counts descriptors whose reported cost could not be confirmed as charged.
+	lostReports atomic.Int64
 }
 
 func (c *counts) recordCall(res *envoyv1.RateLimitResponse, err error) {
@@ -41,9 +44,9 @@ func (c *counts) recordCall(res *envoyv1.RateLimitResponse, err error) {
 	}
 }
 
-// instrument makes the metrics. docs/metrics.md lists them.
+// instrument registers the server's metrics, which docs/metrics.md lists.
 func (s *Server) instrument(m metric.Meter) (err error) {
-	type series map[string]*atomic.Int64 // by the value of the label
+	type series map[string]*atomic.Int64 // series maps label values to counters.
 	observe := func(label string, all series) metric.Int64ObservableOption {
 		return metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
 			for value, n := range all {

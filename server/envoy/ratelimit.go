@@ -18,20 +18,25 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
-// maxDescriptors bounds those of a request. At most edge.MaxParts of them may be charged.
+// maxDescriptors bounds the number of descriptors in a request. At most edge.MaxParts of them may
+// match a rule that has a policy.
 const maxDescriptors = 1024
 
-// An item is one descriptor of a request that is being decided.
+// An item holds the state of one descriptor while its request is being decided.
 type item struct {
-	rule *rule // nil if nothing limits it
+	// rule is nil if no limit applies to the descriptor.
+	rule *rule
 	key  string
-	hits int64 // 0 only looks
+	// hits is the descriptor's cost. A cost of 0 checks the limit without charging it.
+	hits int64
 	// reported is true if hits may be a cost that was already spent, see markReported.
 	reported bool
 	strategy.Decision
-	decided bool // whether Decision was made; if not, the item refuses nothing
+	// decided is true if Decision is set. An item without a decision does not deny the request.
+	decided bool
 
-	status envoyv1.Status // here, to save allocations
+	// status and reset are stored in the item to save allocations when the response is built.
+	status envoyv1.Status
 	reset  durationpb.Duration
 }
 
@@ -42,7 +47,8 @@ func (it *item) part(cost int64) policy.Part {
 	return policy.Part{Policy: it.rule.policy, Key: it.key, Cost: cost, Local: true, Limit: it.rule.overrideLimit}
 }
 
-// shouldRateLimit decides a request. Its errors are statuses, and mean that there is no decision.
+// shouldRateLimit decides an RLS request. An error is a gRPC status, and means that no decision was
+// made.
 func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequest) (*envoyv1.RateLimitResponse, error) {
 	items, err := s.match(req)
 	if err != nil {
@@ -70,7 +76,7 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	return res, nil
 }
 
-// match finds the rule of each descriptor.
+// match returns one item for each descriptor of req, with the descriptor's rule, key and cost.
 func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 	all := s.domains.Load()
 	switch n := len(req.Descriptors); {
@@ -114,7 +120,8 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 	return items, nil
 }
 
-// dropReplacedRules takes the rules away that others replace.
+// dropReplacedRules clears the rule of each item whose rule is named in the Replaces list of a rule
+// that the request matched.
 func dropReplacedRules(items []item) {
 	var names [][]string
 	for i := range items {
@@ -131,7 +138,9 @@ func dropReplacedRules(items []item) {
 	}
 }
 
-// checkPolicies reports rules that cannot be enforced.
+// checkPolicies returns an error if the items cannot be enforced, because a rule's policy is
+// missing or unsuitable, or because too many items have a policy. A shadow rule without a usable
+// policy is dropped instead.
 func checkPolicies(items []item) error {
 	counted := 0
 	for i := range items {
@@ -151,8 +160,8 @@ func checkPolicies(items []item) error {
 	return nil
 }
 
-// decide decides the items that are enforced. It charges the reported costs in any case,
-// and then the other costs all or none.
+// decide decides the enforced items. It always charges the reported costs, and then charges either
+// all of the other costs or none.
 func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err error) {
 	var consumed, meters []*item
 	charged := make([]*item, 0, 4)
@@ -166,7 +175,7 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 		case it.reported || it.hits == 0:
 			consumed = append(consumed, it)
 		case it.rule.policy.Kind == policy.Meter:
-			// A token budget cannot be part of a stack. It is checked now and charged last.
+			// A token budget cannot be part of a stack, so it is checked now and charged last.
 			consumed, meters = append(consumed, it), append(meters, it)
 		default:
 			charged = append(charged, it)
@@ -190,9 +199,10 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 	return awaitLeakyDelay(ctx, append(charged, consumed...)), nil
 }
 
-// decideShadow decides the items in shadow mode, each by itself. Their reported costs are charged
-// in any case, and their other costs if the request is allowed. decided is false if the
-// enforced items have no decision. Errors do not matter in shadow mode.
+// decideShadow decides each item whose rule is in shadow mode, independently of the others. It
+// always charges reported costs, and charges other costs only if the request is allowed. decided is
+// false if no decision could be made for the enforced items. Errors are ignored, because shadow
+// rules do not affect the request.
 func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decided bool) {
 	for len(items) > 0 && (items[0].rule == nil || !items[0].rule.Shadow) {
 		items = items[1:]
@@ -201,7 +211,8 @@ func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decide
 		return
 	}
 	end, _ := ctx.Deadline()
-	ctx, cancel := context.WithTimeout(ctx, time.Until(end)/4) // the real answer must not come too late
+	// Shadow rules must not delay the response past its deadline.
+	ctx, cancel := context.WithTimeout(ctx, time.Until(end)/4)
 	defer cancel()
 	for i := range items {
 		it := &items[i]
@@ -223,14 +234,15 @@ func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decide
 	}
 }
 
-// deny decides an item whose rule has a limit of 0.
+// deny records a denial for an item whose rule has a limit of 0.
 func (s *Server) deny(it *item) {
 	period := it.rule.Deny
 	it.ResetAt, it.decided = int64((s.cfg.Clock()/period+1)*period), true
 }
 
-// preview fills in the status of a shadow item of a denied request, without a charge. It
-// prefers the node's credits, so that a flood of denied requests does not reach the log.
+// preview sets the decision of a shadow item of a denied request, without charging the item. It
+// uses the node's credits where possible, so that a flood of denied requests does not reach the
+// Raft log.
 func (s *Server) preview(ctx context.Context, it *item) {
 	var err error
 	defer func() { it.decided = err == nil }()
@@ -248,7 +260,7 @@ func (s *Server) preview(ctx context.Context, it *item) {
 	}
 }
 
-// charge decides items together.
+// charge decides items as one stack, and charges all of them or none.
 func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err error) {
 	begin := time.Now()
 	parts := make([]policy.Part, len(items))
@@ -262,12 +274,14 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 	s.cfg.Record(ctx, parts, v, time.Since(begin))
 	for i, it := range items {
 		it.Decision = v.Parts[i]
-		it.decided = !it.Allowed || it.ResetAt != 0 // after one has refused, others may not be asked
+		// Once one part is denied, the other parts may not have been evaluated.
+		it.decided = !it.Allowed || it.ResetAt != 0
 	}
 	return v.Decision().Allowed, nil
 }
 
-// awaitLeakyDelay waits as long as leaky buckets say, and reports false if Envoy would not wait that long.
+// awaitLeakyDelay waits for the longest delay that a leaky bucket assigned to any of the items. If
+// the delay would outlast the call, it marks that item as denied and returns false.
 func awaitLeakyDelay(ctx context.Context, items []*item) bool {
 	if len(items) == 0 {
 		return true
@@ -288,7 +302,7 @@ func awaitLeakyDelay(ctx context.Context, items []*item) bool {
 	return false
 }
 
-// buildStatus returns the status of an item.
+// buildStatus returns the item's status for the response. now is the cluster clock.
 func (it *item) buildStatus(now clock.Millis) *envoyv1.Status {
 	st := &it.status
 	st.Code = envoyv1.Code_CODE_OK
@@ -307,7 +321,7 @@ func (it *item) buildStatus(now clock.Millis) *envoyv1.Status {
 	if !it.Allowed && it.isEnforced() {
 		st.Code = envoyv1.Code_CODE_OVER_LIMIT
 	}
-	it.reset.Seconds = max(1, (ms+999)/1000) // Envoy would round down
+	it.reset.Seconds = max(1, (ms+999)/1000) // Round up, because Envoy would round down.
 	st.CurrentLimit, st.DurationUntilReset = it.rule.limit, &it.reset
 	return st
 }

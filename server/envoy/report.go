@@ -11,30 +11,31 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// With apply_on_stream_done, Envoy reports the cost of a request after its response, in a
-// second call whose answer it ignores. Nothing in that call distinguishes it from one that
-// asks for a cost in advance. This file handles the calls that may be either: it charges
-// their costs in any case, and answers whether the costs were within the limits.
-// docs/decisions/envoy.md gives the reasons.
+// With apply_on_stream_done, Envoy reports the cost of a request after the response, in a second
+// call whose result it ignores. Nothing distinguishes that call from one that requests a cost in
+// advance. This file handles the calls that may be of either kind: it always charges their costs,
+// and responds with whether the costs were within the limits. docs/decisions/envoy.md gives the
+// reasons.
 
 const (
-	// reportTimeout is how long a node tries to get a reported cost into the log. It
-	// outlasts an election, and is far below fsm.IdempotencyTTL, so that retries count once.
+	// reportTimeout is how long a node tries to commit a reported cost to the Raft log. It is
+	// longer than an election, and far shorter than the lifetime of an idempotency key, so that
+	// retries are charged only once.
 	reportTimeout = 10 * time.Second
-	// maxPendingReports bounds the reports that may outlive their calls. Beyond it, a
-	// report is given up when its call ends.
+	// maxPendingReports bounds how many reported costs may still be pending after their calls have
+	// ended. At the bound, a new reported cost is abandoned when its call ends.
 	maxPendingReports = 1 << 14
 
-	// A call waits for recalled credits until its deadline, and at most recallTimeout. It
-	// asks again after firstRecallPause, and doubles the pause each time.
+	// A call waits for recalled credits until its deadline, and for at most recallTimeout. It first
+	// checks again after firstRecallPause, and doubles the pause after each check.
 	recallTimeout    = time.Second
 	firstRecallPause = time.Millisecond
 )
 
-// markReported completes item.reported, which match has set for the items that have an
-// explicit cost. One such item makes the whole call a possible report, so the other costs
-// of the call may be spent, too. A shadow item does not change how other items are charged,
-// and a prepaid rule is never reported.
+// markReported computes the final value of item.reported, which match has set for the items that
+// have an explicit cost. One such item means that the whole call may be reporting costs, so the
+// call's other costs may also have been spent already. A shadow item does not affect how other
+// items are charged, and the cost of a prepaid rule never counts as reported.
 func markReported(items []item) {
 	isReport := false
 	for i := range items {
@@ -68,13 +69,14 @@ func (s *Server) chargeReported(ctx context.Context, items []item) {
 		}
 	}
 	if len(reported) <= edge.MaxParts {
-		_ = s.consume(ctx, reported, (*item).fullCost) // The call fails anyway, and report counts lost costs.
+		// The call fails anyway, and Server.report counts lost costs.
+		_ = s.consume(ctx, reported, (*item).fullCost)
 	}
 }
 
-// consume charges each item its cost through the log, even beyond its limit, and stores
-// the decisions. A cost of 0 only checks that something is left. consume returns an error
-// if an item has no decision; the other items are still charged and decided.
+// consume charges each item's cost through the Raft log, even beyond the item's limit, and stores
+// the decisions in the items. A cost of 0 only checks that the budget is not exhausted. consume
+// returns an error if any item has no decision; the other items are still charged and decided.
 func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) int64) error {
 	if len(items) == 0 {
 		return nil
@@ -90,7 +92,7 @@ func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) in
 	}
 	s.awaitRecall(ctx, parts, results)
 	for i, r := range results {
-		if r.Allowed && r.Leased > 0 { // As for other costs, the credits of this node count as remaining.
+		if r.Allowed && r.Leased > 0 { // Count this node's leased credits as remaining, as charge does.
 			r.Remaining += min(r.Leased, s.cfg.Tier.Held(parts[i].Policy.Name, parts[i].Key))
 		}
 		items[i].Decision, items[i].decided = r.Decision, r.Err == nil
@@ -102,9 +104,9 @@ func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) in
 	return err
 }
 
-// submit sends parts to the log and waits for their results until ctx ends. If a part has a
-// cost, the node keeps trying in the background after that, because Envoy's timeout, 20 ms
-// by default, is shorter than an election, and Envoy never repeats a report.
+// submit sends parts to the Raft log and waits for their results until ctx ends. If any part has a
+// cost, the node keeps trying in the background after that, because Envoy's timeout (20 ms by
+// default) is shorter than an election, and Envoy never repeats a reported cost.
 func (s *Server) submit(ctx context.Context, parts []policy.Part) ([]strategy.Consumption, error) {
 	if !slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Cost > 0 }) {
 		return s.cfg.Consume(ctx, parts), nil
@@ -127,7 +129,7 @@ func (s *Server) submit(ctx context.Context, parts []policy.Part) ([]strategy.Co
 	}
 }
 
-// report charges parts, and counts those that failed in a metric.
+// report charges parts, and adds the number of costs that failed to counts.lostReports.
 func (s *Server) report(ctx context.Context, parts []policy.Part) []strategy.Consumption {
 	results := s.cfg.Consume(ctx, parts)
 	for i, r := range results {
@@ -138,25 +140,25 @@ func (s *Server) report(ctx context.Context, parts []policy.Part) []strategy.Con
 	return results
 }
 
-// finishReports waits for the reports that have outlived their calls, for at most
-// drainTime. Call it after the last call has ended.
+// finishReports waits for at most drainTime for the reported costs that are still pending after
+// their calls. It must be called after the last call has ended.
 func (s *Server) finishReports() {
 	defer s.stopReporting()
 	defer time.AfterFunc(drainTime, s.stopReporting).Stop()
 	_ = s.reports.Wait() // The goroutines return no errors.
 }
 
-// awaitRecall updates the results of the parts that were denied while credits of their
-// keys were leased. Such a denial has made every node return its credits, and the part is
-// allowed if they cover its cost. The part stays denied if a holder does not answer in
-// time, because that holder may have spent the credits.
+// awaitRecall updates the results of the parts that were denied while credits of their keys were
+// leased. Such a denial makes every node return its credits, and the part is allowed if the
+// returned credits cover its cost. The part stays denied if a holder does not respond in time,
+// because that holder may have spent the credits.
 func (s *Server) awaitRecall(ctx context.Context, parts []policy.Part, results []strategy.Consumption) {
 	deadline := time.Now().Add(recallTimeout)
 	for pause := firstRecallPause; time.Until(deadline) > pause; pause *= 2 {
 		var waiting []int
 		var checks []policy.Part
 		for i, p := range parts {
-			// A key that was used up before this cost is denied whatever the holders return.
+			// A key that was exhausted before this cost stays denied, whatever the holders return.
 			if r := &results[i]; !r.Allowed && r.Leased > 0 && r.Balance+r.Leased+p.Cost > 0 {
 				p.Cost = 0
 				waiting, checks = append(waiting, i), append(checks, p)

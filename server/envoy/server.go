@@ -1,5 +1,8 @@
-// Package envoy is a node's listener for Envoys. It serves the rate limit service (RLS), which Envoy asks about
-// each request, the rate limit quota service (RLQS, see package quota), and health. docs/envoy.md is for users.
+// Package envoy implements a node's listener for Envoy proxies. It serves the rate limit service
+// (RLS), which Envoy calls for each request, the rate limit quota service (RLQS; see package
+// quota), and gRPC health checks. docs/envoy.md is the user guide.
+//
+// This package is not a stable API.
 package envoy
 
 import (
@@ -33,32 +36,44 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Config is what a Server needs of its node. Only Credentials, Authorize and GuardStream may be nil.
-// rpc.Server has most of the functions.
+// Config connects a Server to its node. Most of the functions are methods of rpc.Server. Only
+// Credentials, Authorize and GuardStream may be nil.
 type Config struct {
-	// Credentials secure the listener; nil is plaintext. Authorize judges a call; with nil everybody may make it.
+	// Credentials secures the listener. If it is nil, the listener uses plaintext.
 	Credentials credentials.TransportCredentials
-	Authorize   func(ctx context.Context, method, policy string) (*access.Identity, error)
-	// GuardStream runs the handler of a stream, and ends the stream when its caller is no longer authorised.
+	// Authorize returns the caller's identity, or an error if the caller may not call method on
+	// policy. If it is nil, all calls are allowed.
+	Authorize func(ctx context.Context, method, policy string) (*access.Identity, error)
+	// GuardStream runs the handler of a stream, and ends the stream when its caller is no longer
+	// authorized.
 	GuardStream func(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error
 
-	Ready    func() error // nil once the node has the cluster's policies, also during later elections
+	// Ready returns nil once the node has the cluster's policies, and keeps doing so during later
+	// elections.
+	Ready func() error
+	// Policies returns the cluster's policies and a channel that signals their next change.
 	Policies func() (all []*policy.Policy, changed <-chan struct{})
-	Clock    func() clock.Millis // of the cluster
-	Tier     *tier.Tier
-	Peek     func(ctx context.Context, policy, key string) (strategy.Decision, error)
-	Consume  func(ctx context.Context, parts []policy.Part) []strategy.Consumption
-	Record   func(ctx context.Context, parts []policy.Part, v strategy.StackDecision, took time.Duration)
-	Quota    quota.Config
-	Meter    metric.Meter
-	Log      *slog.Logger
+	// Clock returns this node's estimate of the cluster clock.
+	Clock func() clock.Millis
+	// Tier decides the costs that are charged in advance.
+	Tier *tier.Tier
+	// Peek returns the decision for a key without charging it.
+	Peek func(ctx context.Context, policy, key string) (strategy.Decision, error)
+	// Consume charges each part through the Raft log, even beyond its limit.
+	Consume func(ctx context.Context, parts []policy.Part) []strategy.Consumption
+	// Record records a decision in the metrics and the monitor of the node.
+	Record func(ctx context.Context, parts []policy.Part, v strategy.StackDecision, took time.Duration)
+	Quota  quota.Config
+	Meter  metric.Meter
+	Log    *slog.Logger
 }
 
 // maxMessage bounds the encoded size of a message in bytes. An Envoy reports all its buckets in one
 // message, with about 70 bytes for each.
 const maxMessage = 32 << 20
 
-// requestLimit leaves room for maxDescriptors descriptors of 64 entries each, with 1 MiB of text.
+// requestLimit bounds the decoded size of an RLS request. It is enough for maxDescriptors
+// descriptors of 64 entries each, with 1 MiB of text.
 var requestLimit = rpclimit.Fixed(8 << 20)
 
 // reportLimit bounds the decoded size of an RLQS usage report. A bucket takes about 650 bytes of memory and,
@@ -66,22 +81,27 @@ var requestLimit = rpclimit.Fixed(8 << 20)
 // so that a short message cannot claim the memory that the largest report needs.
 func reportLimit(encodedBytes int) int { return min(4<<20+22*encodedBytes, 384<<20) }
 
-// A Server answers Envoys while Run runs.
+// A Server serves RLS and RLQS to Envoy proxies while Run is running.
 type Server struct {
-	cfg                            Config
-	grpc                           *grpc.Server
-	health                         *health.Server
-	quotas                         *quota.Service
-	domains                        atomic.Pointer[domains] // nil while the node is not ready
-	counts                         counts
-	undecidedLog, unknownDomainLog rate.Sometimes // of the log
+	cfg    Config
+	grpc   *grpc.Server
+	health *health.Server
+	quotas *quota.Service
+	// domains is nil while the node is not ready.
+	domains atomic.Pointer[domains]
+	counts  counts
+	// undecidedLog and unknownDomainLog throttle the warnings about failed calls and unknown
+	// domains.
+	undecidedLog, unknownDomainLog rate.Sometimes
 
-	reports       errgroup.Group  // reported costs that are on their way to the log
-	reporting     context.Context // the context of those reports; it ends when the server stops
+	// reports runs the goroutines that commit reported costs to the Raft log.
+	reports errgroup.Group
+	// reporting is the context of those goroutines. It is canceled when the server stops.
+	reporting     context.Context
 	stopReporting context.CancelFunc
 }
 
-// NewServer returns a server that does nothing yet.
+// NewServer returns a Server. Call Run to start serving.
 func NewServer(cfg Config) (*Server, error) {
 	quotas, err := quota.New(cfg.Quota)
 	if err != nil {
@@ -97,8 +117,11 @@ func NewServer(cfg Config) (*Server, error) {
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
 		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096),
-		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128), // as in package rpc
-		// NB: gRPC makes Timeout the TCP_USER_TIMEOUT. So a stream ends if an assignment is not received in that time: see G7.
+		// the same settings as in package rpc
+		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128),
+		// NB: gRPC also uses Timeout as the socket's TCP_USER_TIMEOUT, so a stream ends if Envoy's
+		// host does not acknowledge an assignment within that time. Assumption E3 of G7 relies on
+		// this; see docs/guarantees.md.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 500 * time.Millisecond, PermitWithoutStream: true}),
 		grpc.WaitForHandlers(true),
@@ -179,7 +202,7 @@ func (c quotaConn) Recv() (*envoyv1.UsageReports, error) {
 
 var errNotReady = status.Error(codes.Unavailable, "this node is not ready")
 
-// Run serves until ctx ends or Drain is called, and closes the listener.
+// Run serves connections from l until ctx ends or Drain is called, and then closes l.
 func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
@@ -198,8 +221,9 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	return nil
 }
 
-// readyListener closes new connections while the node is not ready. Envoy can then try another node, while an error would
-// be its answer. It may not have noticed that this one has restarted.
+// A readyListener closes new connections while the node is not ready. Envoy can then try another
+// node, whereas it would take an RPC error as the result of its request. Health checks are not
+// enough, because Envoy may not have noticed that this node restarted.
 type readyListener struct {
 	net.Listener
 	server *Server
@@ -211,15 +235,16 @@ func (l readyListener) Accept() (net.Conn, error) {
 		if err != nil || l.server.domains.Load() != nil {
 			return conn, err
 		}
-		_ = conn.Close() // nothing was sent
+		_ = conn.Close() // Nothing was sent, so the error does not matter.
 	}
 }
 
-// drainTime bounds how long Drain waits for calls, and then for reported costs.
+// drainTime bounds how long Drain waits for calls in flight, and then again how long it waits for
+// reported costs.
 const drainTime = 2 * time.Second
 
-// Drain sends Envoys to other nodes. It answers the calls that are under way, and assigns credits for the time
-// until each Envoy connects again. Call it while the node can still reach its cluster.
+// Drain makes Envoys move to other nodes. It finishes the calls in flight, and assigns each Envoy
+// enough tokens to last until it reconnects. Call Drain while the node can still reach its cluster.
 func (s *Server) Drain() {
 	s.health.Shutdown()
 	s.quotas.Drain()
@@ -228,8 +253,9 @@ func (s *Server) Drain() {
 	s.finishReports()
 }
 
-// watchPolicies keeps rules and health up to date until ctx ends. A node that is not ready has no rules: it may not know
-// a domain yet, and would let all its requests pass.
+// watchPolicies keeps the rules and the health status up to date until ctx ends. A node that is not
+// ready serves no rules, because it may not know a domain yet and would allow all of that domain's
+// requests.
 func (s *Server) watchPolicies(ctx context.Context) {
 	for {
 		var changed <-chan struct{}
@@ -250,7 +276,8 @@ func (s *Server) watchPolicies(ctx context.Context) {
 	}
 }
 
-// awaitChange waits until the policies or the readiness change. It reports false if ctx ends first.
+// awaitChange waits until the policies or the node's readiness change. It returns false if ctx ends
+// first.
 func (s *Server) awaitChange(ctx context.Context, ready bool, changed <-chan struct{}) bool {
 	t := time.NewTicker(10 * time.Millisecond)
 	defer t.Stop()
@@ -281,7 +308,7 @@ func (s *Server) applyPolicies(all []*policy.Policy) {
 
 func (s *Server) setHealth(to grpc_health_v1.HealthCheckResponse_ServingStatus) {
 	for _, name := range []string{"", envoyv1.RateLimitService, envoyv1.QuotaService, "ratelimit"} {
-		// the last one is that of envoyproxy/ratelimit
+		// "ratelimit" is the health service name that envoyproxy/ratelimit uses.
 		s.health.SetServingStatus(name, to)
 	}
 }

@@ -10,40 +10,42 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Config is what a Hub needs.
+// Config configures a Hub.
 type Config struct {
-	// Now returns the cluster clock in Unix ms. Counts are for windows of this
-	// clock, so that all nodes have the same windows.
+	// Now returns the cluster clock in Unix ms. Counts are kept per window of this clock, so that
+	// all nodes use the same windows.
 	Now func() int64
-	// Configured returns the names of all policies. When MaxPolicies have counts
-	// and another one needs room, the counts of policies that are not among them
-	// are dropped, at most once in a window. If it is nil, none are ever dropped.
+	// Configured returns the names of all current policies. When the Hub already tracks MaxPolicies
+	// policies and sees another one, it drops the counts of the policies that are no longer
+	// configured, at most once per window. If Configured is nil, counts are never dropped.
 	Configured func() []string
 }
 
-// A Hub records what one node decides. Recording takes constant time and, once a
-// policy and its most frequent keys are known, allocates nothing. A nil Hub records
-// nothing. Safe for concurrent use.
+// A Hub records the decisions of one node. Recording takes constant time, and does not allocate
+// once the Hub knows the policy and its most frequent keys. A nil *Hub records nothing. A Hub is
+// safe for concurrent use.
 type Hub struct {
-	cfg       Config
-	recorders atomic.Pointer[map[string]*policyRecorder] // replaced, never changed
+	cfg Config
+	// recorders maps policy names to their recorders. The map is copied on write.
+	recorders atomic.Pointer[map[string]*policyRecorder]
 	denials   denialRing
 	watchers  watchers
 
-	mu          sync.Mutex // guards the making of taps
-	sweptWindow int64      // the window in which there was last room made
+	// mu serializes changes to recorders.
+	mu sync.Mutex
+	// sweptWindow is the start of the last window in which unconfigured policies were dropped.
+	sweptWindow int64
 }
 
-// New returns a Hub that has seen nothing.
+// New returns an empty Hub.
 func New(cfg Config) *Hub {
 	h := &Hub{cfg: cfg}
 	h.recorders.Store(&map[string]*policyRecorder{})
 	return h
 }
 
-// RecordDecision records the decision of one check, and how long it took. Of a check
-// of several keys record each, with an equal share of the time. cost is at
-// least 1.
+// RecordDecision records the decision of one check and its latency. cost must be at least 1. For a
+// check of several keys, call it once for each key, with an equal share of the latency.
 func (h *Hub) RecordDecision(policy, strategy, key string, cost int64, d strategy.Decision, took time.Duration) {
 	if h == nil {
 		return
@@ -51,15 +53,17 @@ func (h *Hub) RecordDecision(policy, strategy, key string, cost int64, d strateg
 	h.record(policy, event{kind: Limiter, strategy: strategy, key: key, cost: cost, d: d, ms: millis(took)})
 }
 
-// An Admission is a request for a slot, with its decision.
+// An Admission is a request for a slot, together with its decision.
 type Admission struct {
-	Policy   string
-	Strategy string // "" if the policy limits only concurrency
+	Policy string
+	// Strategy is "" if the policy limits only concurrency.
+	Strategy string
 	Key      string
 	Cost     int64
 	Decision strategy.Decision
-	Lane     Lane // what denied it
-	Took     time.Duration
+	// Lane is the limit that denied the request.
+	Lane Lane
+	Took time.Duration
 }
 
 // RecordAdmission records the decision of one request for a slot.
@@ -72,16 +76,18 @@ func (h *Hub) RecordAdmission(a Admission) {
 	})
 }
 
-// Traffic is what an edge decided by itself for one key since its last report.
+// Traffic summarizes the decisions that an edge made locally for one key since its previous report.
 type Traffic struct {
 	Policy, Strategy, Key string
-	Admitted              int64 // credits: requests of a cost of 1 unless the edge says otherwise
-	Denied                int64 // requests
-	Limit                 int64
+	// Admitted is in credits. It equals the number of requests if each request costs 1.
+	Admitted int64
+	// Denied is a number of requests.
+	Denied int64
+	Limit  int64
 }
 
-// RecordTraffic adds what an edge decided to the counts of this node. Latencies and the newest
-// denials do not include it, since an edge does not report these.
+// RecordTraffic adds an edge's local decisions to the counts of this node. They do not appear in
+// the latencies or the recent denials, because edges report only counts.
 func (h *Hub) RecordTraffic(t Traffic) {
 	if h == nil {
 		return
@@ -109,7 +115,8 @@ func (h *Hub) record(policy string, e event) {
 	h.watchers.publish(d)
 }
 
-// recorderFor returns the tap of a policy, or that of Other.
+// recorderFor returns the recorder of policy, which it creates if necessary. If the Hub already
+// tracks MaxPolicies other policies, it returns the recorder of OtherPolicies.
 func (h *Hub) recorderFor(policy string) *policyRecorder {
 	if t := (*h.recorders.Load())[policy]; t != nil {
 		return t
@@ -117,8 +124,9 @@ func (h *Hub) recorderFor(policy string) *policyRecorder {
 	return h.addRecorder(policy)
 }
 
-// addRecorder makes the tap of a policy. If there are MaxPolicies, it first drops those
-// that are no longer configured, at most once in a window.
+// addRecorder creates the recorder of policy. If the Hub already tracks MaxPolicies policies, it
+// first drops those that are no longer configured, at most once per window. If the Hub is still
+// full, it returns the recorder of OtherPolicies.
 func (h *Hub) addRecorder(policy string) *policyRecorder {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -148,10 +156,13 @@ func (h *Hub) addRecorder(policy string) *policyRecorder {
 	return t
 }
 
-// A denialRing holds the newest denials.
+// A denialRing is a ring buffer of the most recent denials.
 type denialRing struct {
-	mu  sync.Mutex // guards the rest
-	n   int        // recorded so far, at most 2*Recent: then it falls back by Recent
+	// mu guards n and buf.
+	mu sync.Mutex
+	// n counts the recorded denials. To avoid overflow, it is reset to MaxRecentDenials when it
+	// reaches twice that value.
+	n   int
 	buf [MaxRecentDenials]Denial
 }
 

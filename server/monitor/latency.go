@@ -5,9 +5,11 @@ import (
 	"slices"
 )
 
-// latencies are the newest samples, in ms.
+// latencies is a ring buffer of the most recent latency samples, in ms.
 type latencies struct {
-	n   int // recorded so far, at most 2*Samples: then it falls back by Samples
+	// n counts the recorded samples. To avoid overflow, it is reset to MaxLatencySamples when it
+	// reaches twice that value.
+	n   int
 	buf [MaxLatencySamples]float64
 }
 
@@ -19,7 +21,7 @@ func (l *latencies) add(ms float64) {
 	}
 }
 
-// all returns the samples in no order, nil if there are none.
+// all returns a copy of the samples in no particular order, or nil if there are none.
 func (l *latencies) all() []float64 {
 	if l.n == 0 {
 		return nil
@@ -27,7 +29,7 @@ func (l *latencies) all() []float64 {
 	return slices.Clone(l.buf[:min(l.n, MaxLatencySamples)])
 }
 
-// A Latency summarises samples, in ms.
+// A Latency summarizes N latency samples, in ms.
 type Latency struct {
 	Avg Number `json:"avgMs"`
 	P50 Number `json:"p50Ms"`
@@ -36,8 +38,8 @@ type Latency struct {
 	N   int    `json:"n"`
 }
 
-// summarize sorts the samples. Percentiles are by nearest rank. Without samples
-// all is 0.
+// summarize sorts samples in place and returns their summary, which is zero if there are no
+// samples. Percentiles use the nearest-rank method.
 func summarize(samples []float64) Latency {
 	n := len(samples)
 	if n == 0 {
@@ -54,7 +56,7 @@ func summarize(samples []float64) Latency {
 	}
 }
 
-// percentile returns the percentile p, above 0 and at most 100, of sorted samples.
+// percentile returns the p-th percentile of sorted samples, for p in (0, 100].
 func percentile(sorted []float64, p float64) float64 {
 	return sorted[int(math.Ceil(p*float64(len(sorted))/100))-1]
 }

@@ -1,13 +1,13 @@
-// Package monitor records decisions, as the ThrottleKit contract defines it:
-// counts of the current window, the keys that are requested and denied most,
-// latencies, and the newest denials. Each node has a Hub. The Reports of all
-// nodes are merged into one Snapshot of the cluster.
+// Package monitor records decisions for the Monitor service of the ThrottleKit contract: the counts
+// of the current window, the most requested and most denied keys, latencies, and recent denials.
+// Each node has a Hub. The Reports of all nodes are merged into one Snapshot of the cluster.
 //
-// Recording never changes a decision or makes it fail. It is bounded in time
-// and memory.
+// Recording never changes a decision or makes it fail, and it takes bounded time and memory.
 //
-// Reports and snapshots carry keys, which may be personal data. What the Hub
-// writes for Prometheus carries none.
+// Reports and snapshots contain keys, which may be personal data. The Prometheus output of a Hub
+// contains no keys.
+//
+// This package is not a stable API.
 package monitor
 
 import (
@@ -17,36 +17,40 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Constants of the contract.
+// The ThrottleKit contract fixes these constants.
 const (
-	WindowMs          = 60_000 // length in ms of the windows that are counted; they begin at multiples of it
-	MaxTopKeys        = 10     // keys in a list of the most frequent ones
-	MaxRecentDenials  = 200    // denials that are kept
-	MaxLatencySamples = 256    // latencies that are kept for each policy
+	// WindowMs is the length in ms of the windows in which decisions are counted. Windows start at
+	// multiples of WindowMs.
+	WindowMs = 60_000
+	// MaxTopKeys is the maximum length of a list of the most frequent keys.
+	MaxTopKeys = 10
+	// MaxRecentDenials is how many recent denials are kept.
+	MaxRecentDenials = 200
+	// MaxLatencySamples is how many latency samples are kept for each policy.
+	MaxLatencySamples = 256
 )
 
-// Bounds of a Hub.
+// These constants bound the memory of a Hub.
 const (
-	// MaxPolicies bounds the policies that have counts of their own. Others are
-	// counted together under the name Other.
+	// MaxPolicies is how many policies are counted separately. Further policies are counted
+	// together under the name OtherPolicies.
 	MaxPolicies = 500
-	// MaxKeyLen is how many bytes of a key are kept. Longer keys that begin with the same
-	// bytes are counted as one.
+	// MaxKeyLen is how many bytes of a key are kept. Longer keys that share those bytes are counted
+	// as one key.
 	MaxKeyLen = 256
-	// MaxWatchers bounds how many may watch a Hub at once.
+	// MaxWatchers is the maximum number of open Watchers of a Hub.
 	MaxWatchers = 256
 )
 
-// OtherPolicies is the name under which policies beyond MaxPolicies are counted
-// together.
+// OtherPolicies is the name under which the policies beyond MaxPolicies are counted together.
 const OtherPolicies = "other"
 
-// Kind says by which call the requests of a policy are decided.
+// A Kind identifies the RPC that decides the requests of a policy.
 type Kind uint8
 
 const (
-	Limiter  Kind = iota // Check
-	Admitter             // Admit
+	Limiter  Kind = iota // decided by Check
+	Admitter             // decided by Admit
 )
 
 func (k Kind) String() string {
@@ -56,25 +60,26 @@ func (k Kind) String() string {
 	return "limiter"
 }
 
-// A Lane says which limit of a policy denied an admission.
+// A Lane identifies which limit of a policy denied an Admit request. The term comes from the
+// ThrottleKit contract.
 type Lane uint8
 
 const (
-	None Lane = iota // admitted, or not an admission
+	None Lane = iota // The request was admitted, or was not an Admit request.
 	Rate
 	Concurrency
 	Cost
-	Policy // denied as a whole, not by one of the limits
+	Policy // The policy as a whole denied the request, not one of its limits.
 
 	lanes = int(Policy)
 )
 
 var laneNames = [...]string{"", "rate", "concurrency", "cost", "policy"}
 
-// Lanes are all lanes that can deny, in the contract's order.
+// Lanes lists all lanes except None, in the order of the ThrottleKit contract.
 var Lanes = [lanes]Lane{Rate, Concurrency, Cost, Policy}
 
-// String returns the contract's name of a lane, "" for None.
+// String returns the lane's name in the ThrottleKit contract, or "" for None.
 func (l Lane) String() string {
 	if int(l) >= len(laneNames) {
 		return ""
@@ -82,7 +87,7 @@ func (l Lane) String() string {
 	return laneNames[l]
 }
 
-// LaneOf returns the lane with a name, or None.
+// LaneOf returns the lane with the given name, or None if there is no such lane.
 func LaneOf(name string) Lane {
 	for _, l := range Lanes {
 		if name == l.String() {
@@ -94,16 +99,19 @@ func LaneOf(name string) Lane {
 
 // A Denial is one denied request.
 type Denial struct {
-	At       int64 // cluster clock, Unix ms
-	Policy   string
-	Key      string // at most MaxKeyLen bytes of it
+	// At is the time of the denial on the cluster clock, in Unix ms.
+	At     int64
+	Policy string
+	// Key is truncated to MaxKeyLen bytes.
+	Key      string
 	Lane     Lane
 	Decision strategy.Decision
-	Node     string // the node that decided; "" is this one
+	// Node is the node that denied the request, or "" for this node.
+	Node string
 }
 
-// truncateKey returns a copy of the first MaxKeyLen bytes of a key. It never ends within
-// a character.
+// truncateKey returns at most the first MaxKeyLen bytes of key, without splitting a UTF-8
+// character. A truncated key is copied, so that it does not keep the long key in memory.
 func truncateKey(key string) string {
 	if len(key) <= MaxKeyLen {
 		return key

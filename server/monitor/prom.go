@@ -10,14 +10,14 @@ import (
 	"strings"
 )
 
-// A Series describes one of the series that WriteProm writes.
+// A Series describes one Prometheus metric that WriteProm writes.
 type Series struct {
 	Name, Type string
 	Labels     []string
 	Help       string
 }
 
-// AllSeries are the series of the contract, in its order.
+// AllSeries lists the metrics of the ThrottleKit contract, in the contract's order.
 var AllSeries = []Series{
 	{"throttlekit_allowed_total", "counter", []string{"policy"},
 		"Requests that this node admitted since it started, and credits that edges reported as admitted."},
@@ -33,7 +33,7 @@ var AllSeries = []Series{
 	{"throttlekit_guard_fenced", "gauge", []string{"guard"}, "1 while the guard refuses because of a stale epoch, else 0."},
 }
 
-// A promPolicy is what one policy adds to the series.
+// A promPolicy holds the metric values of one policy.
 type promPolicy struct {
 	name     string
 	kind     Kind
@@ -43,10 +43,10 @@ type promPolicy struct {
 	latency  Latency
 }
 
-// WriteProm writes this node's series in Prometheus' text format, version 0.0.4. It writes
-// no keys. HELP and TYPE are written for each series, also without samples. Series that
-// end in _total never fall while the process runs. Configured policies without requests
-// have zeros, if there are at most MaxPolicies.
+// WriteProm writes this node's metrics in the Prometheus text format, version 0.0.4. The output
+// contains no keys. Every metric has HELP and TYPE lines, even if it has no samples. Metrics whose
+// names end in _total never decrease while the process runs. Configured policies that have had no
+// requests are written with zeros, unless there are more than MaxPolicies configured policies.
 func (h *Hub) WriteProm(w io.Writer, configured []ConfiguredPolicy, guards []Guard) error {
 	b := bufio.NewWriter(w)
 	p := promWriter{b, h.promPolicies(configured), guards}
@@ -57,7 +57,8 @@ func (h *Hub) WriteProm(w io.Writer, configured []ConfiguredPolicy, guards []Gua
 	return b.Flush()
 }
 
-// promPolicies returns what was seen of the configured policies, by name, and of Other.
+// promPolicies returns the metric values of the configured policies and of OtherPolicies, sorted by
+// name.
 func (h *Hub) promPolicies(configured []ConfiguredPolicy) []promPolicy {
 	recorders := *h.recorders.Load()
 	var all []promPolicy
@@ -84,15 +85,16 @@ func (t *policyRecorder) promPolicy(k Kind) promPolicy {
 	return c
 }
 
-// Totals counts what a node decided under one policy since it started.
+// Totals counts a node's decisions under one policy since the node started.
 type Totals struct {
 	Policy          string
 	Allowed, Denied int64
-	Units           int64 // sum of the costs that were allowed; it stays at the largest int64
+	// Units is the sum of the costs of the allowed requests. It saturates at math.MaxInt64.
+	Units int64
 }
 
-// Totals returns the totals of every policy with requests, by name. They never
-// fall while the policy is configured.
+// Totals returns the totals of every policy that has had requests, sorted by name. A policy's
+// totals never decrease while the policy is configured.
 func (h *Hub) Totals() (all []Totals) {
 	if h == nil {
 		return nil
@@ -112,7 +114,7 @@ type promWriter struct {
 	guards   []Guard
 }
 
-// writeSeries writes those of one series.
+// writeSeries writes all samples of the metric named series.
 func (p *promWriter) writeSeries(series string) {
 	for i := range p.policies {
 		p.writePolicy(series, &p.policies[i])
@@ -124,7 +126,7 @@ func (p *promWriter) writeSeries(series string) {
 		case "throttlekit_guard_limit":
 			p.writeSample(series, float64(g.Limit), "guard", g.Name)
 		case "throttlekit_guard_fenced":
-			p.writeSample(series, 0, "guard", g.Name) // always 0: these guards have no epoch
+			p.writeSample(series, 0, "guard", g.Name) // Always 0, because tkcoord's guards have no epoch.
 		}
 	}
 }
@@ -159,7 +161,7 @@ func (p *promWriter) writePolicy(series string, c *promPolicy) {
 
 var escapes = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)
 
-// writeSample writes one sample with labels by name and value.
+// writeSample writes one sample line. labels alternates label names and values.
 func (p *promWriter) writeSample(series string, v float64, labels ...string) {
 	p.w.WriteString(series)
 	sep := "{"

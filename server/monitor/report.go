@@ -5,33 +5,42 @@ import (
 	"slices"
 )
 
-// A Report is what one node has recorded. It holds samples and lists instead of
-// summaries, so that reports of several nodes can be merged.
+// A Report is the data that one node has recorded. It holds raw samples and lists instead of
+// summaries, so that the reports of several nodes can be merged.
 type Report struct {
-	Node     string
-	At       int64          // cluster clock of the node, Unix ms
-	Policies []PolicyReport // by name
-	Denials  []Denial       // at most Recent, oldest first
+	Node string
+	// At is when the report was made, in Unix ms on the node's estimate of the cluster clock.
+	At int64
+	// Policies is sorted by name.
+	Policies []PolicyReport
+	// Denials has at most MaxRecentDenials elements, oldest first.
+	Denials []Denial
 }
 
-// PolicyReport is what was recorded for one policy.
+// A PolicyReport is the part of a Report for one policy.
 type PolicyReport struct {
-	Name            string
-	Kind            Kind
-	Strategy        string
-	Window          int64 // start of the counted window, Unix ms
+	Name     string
+	Kind     Kind
+	Strategy string
+	// Window is the start of the window that the counts cover, in Unix ms.
+	Window          int64
 	Allowed, Denied int64
-	ByLane          [lanes]int64 // denials by lane, in the order of Lanes
-	// Lists of at most Top counts, the largest first. If a list is full, other
-	// keys may have been seen as often as its last one.
+	// ByLane counts the denials of each lane, in the order of Lanes.
+	ByLane [lanes]int64
+	// TopRequested, TopDenied and each list in TopByLane have at most MaxTopKeys counts, in
+	// descending order. If a list is full, a key that it omits may have been seen as often as its
+	// last key.
 	TopRequested, TopDenied []Count
 	TopByLane               [lanes][]Count
-	Limit                   int64     // of the newest decision
-	LimitAt                 int64     // when that was, Unix ms; 0 is never
-	Latency                 []float64 // ms, at most Samples of each node, in no order
+	// Limit is the limit in the latest decision.
+	Limit int64
+	// LimitAt is the time of the latest decision in Unix ms, or 0 if there was none.
+	LimitAt int64
+	// Latency holds at most MaxLatencySamples samples per node, in ms and in no particular order.
+	Latency []float64
 }
 
-// Report returns what the Hub has recorded. node is the name of this node.
+// Report returns the data that the Hub has recorded. node is the name of this node.
 func (h *Hub) Report(node string) Report {
 	if h == nil {
 		return Report{Node: node}
@@ -44,9 +53,9 @@ func (h *Hub) Report(node string) Report {
 	return r
 }
 
-// Merge puts reports together. It adds up the counts of the newest window, and leaves out
-// those of earlier ones. The limit is that of the newest decision. Latencies are the
-// samples of all reports, and denials the newest of all.
+// Merge combines the reports of several nodes. It sums the counts of the latest window and omits
+// counts of earlier windows. For each policy, the result has the limit of the latest decision and
+// the latency samples of all reports. It keeps the most recent denials of all reports together.
 func Merge(reports ...Report) Report {
 	var out Report
 	var window int64
@@ -77,7 +86,7 @@ func Merge(reports ...Report) Report {
 	return out
 }
 
-// advanceWindow clears the counts if they are of an earlier window than this one.
+// advanceWindow clears the counts if they belong to a window that started before window.
 func (o *PolicyReport) advanceWindow(window int64) {
 	if o.Window >= window {
 		return

@@ -10,19 +10,20 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// LensVersion is the version of the snapshot's format.
+// LensVersion is the version of the snapshot format.
 const LensVersion = "1"
 
-// ModeCluster says that a snapshot describes a whole cluster. The contract has another mode,
-// "process", for one node; it is not used.
+// ModeCluster is the Meta.Mode of a snapshot that describes a whole cluster. The ThrottleKit
+// contract also defines the mode "process" for a single node, which tkcoord does not use.
 const ModeCluster = "cluster"
 
-// A Snapshot is what Monitor shows, for all nodes of a cluster together. Its
-// JSON is the contract's raw_json, with these fields added: nodes, missing,
-// warnings and omittedPolicies of Meta, and node of a denial.
+// A Snapshot is the data that the Monitor service returns, for all nodes of a cluster together. Its
+// JSON encoding is the raw_json of the ThrottleKit contract, extended by the fields nodes, missing,
+// warnings and omittedPolicies of Meta, and the field node of a denial.
 type Snapshot struct {
-	Meta          Meta           `json:"meta"`
-	Policies      []PolicyView   `json:"policies"` // limiters, then admitters, each by name
+	Meta Meta `json:"meta"`
+	// Policies lists the limiters and then the admitters, each sorted by name.
+	Policies      []PolicyView   `json:"policies"`
 	Guards        []Guard        `json:"guards"`
 	Stats         []Stat         `json:"stats"`
 	RecentDenials []RecentDenial `json:"recentDenials"` // oldest first
@@ -30,62 +31,68 @@ type Snapshot struct {
 	Health        *Health        `json:"health,omitempty"`
 }
 
-// Meta says what a snapshot describes.
+// Meta describes when a snapshot was made and which nodes it covers.
 type Meta struct {
 	GeneratedAt int64  `json:"generatedAt"` // cluster clock, Unix ms
 	WindowMs    int64  `json:"windowMs"`
 	Mode        string `json:"mode"`
 	LensVersion string `json:"lensVersion"`
-	NodeID      string `json:"nodeId,omitempty"` // the node that was asked
-	// Nodes have answered. Missing have not, so their decisions are not included.
+	// NodeID is the node that served the request for the snapshot.
+	NodeID string `json:"nodeId,omitempty"`
+	// Nodes lists the nodes that responded. Missing lists those that did not, whose decisions are
+	// therefore not included.
 	Nodes    []string      `json:"nodes"`
 	Missing  []MissingNode `json:"missing,omitempty"`
 	Warnings []string      `json:"warnings,omitempty"`
-	// OmittedPolicies is how many policies were left out, the least busy first, so that
-	// the snapshot fits into one message.
+	// OmittedPolicies is how many of the least busy policies were omitted so that the snapshot fits
+	// in one message.
 	OmittedPolicies int `json:"omittedPolicies,omitempty"`
 }
 
-// MissingNode is a node that did not answer, and why.
+// A MissingNode is a node that did not respond to the request for its Report, with the error.
 type MissingNode struct {
 	Node  string `json:"node"`
 	Error string `json:"error"`
 }
 
-// A PolicyView shows one policy.
+// A PolicyView is the part of a Snapshot for one policy.
 type PolicyView struct {
-	Name                string    `json:"name"`
-	Kind                string    `json:"kind"`
-	Strategy            string    `json:"strategy,omitempty"`
-	Analytics           Analytics `json:"analytics"`
-	Limit               *int64    `json:"limit,omitempty"` // nil until one was seen
-	Latency             *Latency  `json:"latency,omitempty"`
-	Forecast            *Forecast `json:"forecast,omitempty"`
-	ForecastUnavailable string    `json:"forecastUnavailable,omitempty"` // idle or unsupported
+	Name      string    `json:"name"`
+	Kind      string    `json:"kind"`
+	Strategy  string    `json:"strategy,omitempty"`
+	Analytics Analytics `json:"analytics"`
+	// Limit is nil until the policy has had a decision.
+	Limit    *int64    `json:"limit,omitempty"`
+	Latency  *Latency  `json:"latency,omitempty"`
+	Forecast *Forecast `json:"forecast,omitempty"`
+	// ForecastUnavailable is "idle" or "unsupported" if Forecast is nil.
+	ForecastUnavailable string `json:"forecastUnavailable,omitempty"`
 }
 
-// Analytics are the counts of the current window.
+// Analytics holds a policy's counts for the current window.
 type Analytics struct {
-	WindowStartedAt int64                 `json:"windowStartedAt"`
-	WindowMs        int64                 `json:"windowMs"`
-	Allowed         int64                 `json:"allowed"`
-	Denied          int64                 `json:"denied"`
-	Total           int64                 `json:"total"`
-	DenyRate        Number                `json:"denyRate"` // 0 without requests
-	TopRequested    []KeyCount            `json:"topRequested"`
-	TopDenied       []KeyCount            `json:"topDenied"`
-	DeniedByLane    map[string]int64      `json:"deniedByLane,omitempty"` // admitters: all four lanes
+	WindowStartedAt int64 `json:"windowStartedAt"`
+	WindowMs        int64 `json:"windowMs"`
+	Allowed         int64 `json:"allowed"`
+	Denied          int64 `json:"denied"`
+	Total           int64 `json:"total"`
+	// DenyRate is Denied/Total, or 0 if there were no requests.
+	DenyRate     Number     `json:"denyRate"`
+	TopRequested []KeyCount `json:"topRequested"`
+	TopDenied    []KeyCount `json:"topDenied"`
+	// DeniedByLane is set only for admitters, and then has all four lanes.
+	DeniedByLane    map[string]int64      `json:"deniedByLane,omitempty"`
 	TopDeniedByLane map[string][]KeyCount `json:"topDeniedByLane,omitempty"`
 }
 
-// A KeyCount is a Count in the JSON of the contract.
+// A KeyCount is a Count with the JSON encoding of the ThrottleKit contract.
 type KeyCount struct {
 	Key   string `json:"key"`
 	Count int64  `json:"count"`
 }
 
-// A Forecast is that of the key that is denied most or, if none is, requested
-// most.
+// A Forecast predicts the available credits of a policy's most denied key or, if no key was denied,
+// of its most requested key.
 type Forecast struct {
 	Key             string `json:"key"`
 	SpendableNow    int64  `json:"spendableNow"`
@@ -93,49 +100,62 @@ type Forecast struct {
 	FullAt          int64  `json:"fullAt"`
 }
 
-// A Guard is the adaptive limit of one admitter.
+// A Guard is the state of the adaptive concurrency limit of one admitter.
 type Guard struct {
-	Name      string `json:"name"`
-	Limit     Number `json:"limit"`
-	Inflight  int64  `json:"inflight"`
-	RTTNoload Number `json:"rttNoload"` // ms, not finite before the first sample
-	LastRTT   Number `json:"lastRtt"`   // ms
+	Name     string `json:"name"`
+	Limit    Number `json:"limit"`
+	Inflight int64  `json:"inflight"`
+	// RTTNoload is the round-trip time without load, in ms. It is not finite before the first
+	// sample.
+	RTTNoload Number `json:"rttNoload"`
+	// LastRTT is the latest round-trip time, in ms.
+	LastRTT Number `json:"lastRtt"`
 }
 
-// A Stat is for kinds of policies that show more than counts. Fair policies have the kind
-// "wfe" and Shares as their value.
+// A Stat holds additional data for policies that have more to show than counts. For a fairEscrow
+// policy, Kind is "wfe" and Value is a TenantUsage.
 type Stat struct {
 	Name  string `json:"name"`
 	Kind  string `json:"kind"`
 	Value any    `json:"value"`
 }
 
-// TenantUsage is how tenants share a budget in the window that runs. heldBack, expected and what a
-// tenant has beside its weight and use are not in the contract.
+// TenantUsage describes how the tenants of a fairEscrow policy share its budget in the current
+// window. The fields heldBack and expected, and a tenant's fields other than its name, weight and
+// usage, are extensions of the ThrottleKit contract.
 type TenantUsage struct {
-	WindowStart    int64         `json:"windowStart"`
-	Limit          int64         `json:"limit"`
-	EffectiveLimit int64         `json:"effectiveLimit"` // the limit
-	Pool           int64         `json:"pool"`           // what is left
-	TotalUsed      int64         `json:"totalUsed"`
-	HeldBack       int64         `json:"heldBack"` // of the pool, for tenants that may still come
-	Expected       int64         `json:"expected"` // those tenants
-	ActiveTenants  int64         `json:"activeTenants"`
-	Tenants        []TenantShare `json:"tenants"` // those that used most
+	WindowStart int64 `json:"windowStart"`
+	Limit       int64 `json:"limit"`
+	// EffectiveLimit always equals Limit.
+	EffectiveLimit int64 `json:"effectiveLimit"`
+	// Pool is the number of credits that are left.
+	Pool      int64 `json:"pool"`
+	TotalUsed int64 `json:"totalUsed"`
+	// HeldBack is the part of Pool that is kept for tenants that are expected but not yet active.
+	HeldBack int64 `json:"heldBack"`
+	// Expected is the number of tenants for which credits are held back.
+	Expected      int64 `json:"expected"`
+	ActiveTenants int64 `json:"activeTenants"`
+	// Tenants lists the tenants with the highest usage.
+	Tenants []TenantShare `json:"tenants"`
 }
 
-// A TenantShare is what one tenant has.
+// A TenantShare is the share and the usage of one tenant.
 type TenantShare struct {
-	Tenant           string  `json:"tenant"`
-	Weight           float64 `json:"weight"`
-	Used             int64   `json:"used"`
-	Guaranteed       int64   `json:"guaranteed"`
-	Borrowed         int64   `json:"borrowed"`         // used beyond what was guaranteed
-	Refused          int64   `json:"refused"`          // requests that were denied
-	RefusedForOthers int64   `json:"refusedForOthers"` // of these, because others had less
+	Tenant     string  `json:"tenant"`
+	Weight     float64 `json:"weight"`
+	Used       int64   `json:"used"`
+	Guaranteed int64   `json:"guaranteed"`
+	// Borrowed is how many credits the tenant used beyond Guaranteed.
+	Borrowed int64 `json:"borrowed"`
+	// Refused counts the tenant's denied requests.
+	Refused int64 `json:"refused"`
+	// RefusedForOthers counts those of the denials that kept credits for tenants that had received
+	// less.
+	RefusedForOthers int64 `json:"refusedForOthers"`
 }
 
-// A RecentDenial is a Denial in the JSON of the contract.
+// A RecentDenial is a Denial with the JSON encoding of the ThrottleKit contract.
 type RecentDenial struct {
 	At       int64        `json:"at"`
 	Policy   string       `json:"policy"`
@@ -146,7 +166,7 @@ type RecentDenial struct {
 	Node     string       `json:"node,omitempty"`
 }
 
-// A DecisionView is a decision in the JSON of the contract.
+// A DecisionView is a decision with the JSON encoding of the ThrottleKit contract.
 type DecisionView struct {
 	Allowed      bool  `json:"allowed"`
 	Limit        int64 `json:"limit"`
@@ -155,14 +175,14 @@ type DecisionView struct {
 	RetryAfterMs int64 `json:"retryAfterMs"`
 }
 
-// A Fence is a lease that was refused because its epoch is too old. There are
-// none yet.
+// A Fence records that a lease was refused because its epoch was stale. The ThrottleKit contract
+// defines it, but tkcoord does not produce any.
 type Fence struct {
 	At    int64  `json:"at"`
 	Guard string `json:"guard"`
 }
 
-// Health describes the backend that decides.
+// Health describes the state of the backend that makes the decisions.
 type Health struct {
 	Backend        string `json:"backend"`
 	FailMode       string `json:"failMode"`
@@ -171,7 +191,7 @@ type Health struct {
 	ReclaimCount   *int64 `json:"reclaimCount,omitempty"`
 }
 
-// A Number is written as null in JSON if it is infinite or NaN.
+// A Number is a float64 that is encoded as null in JSON if it is infinite or NaN.
 type Number float64
 
 // MarshalJSON implements json.Marshaler.
@@ -182,28 +202,30 @@ func (n Number) MarshalJSON() ([]byte, error) {
 	return json.Marshal(float64(n))
 }
 
-// ConfiguredPolicy is a policy that a snapshot lists, also without requests.
+// A ConfiguredPolicy is a policy that exists in the cluster. A snapshot lists it even if it has had
+// no requests.
 type ConfiguredPolicy struct {
 	Name, Strategy string
 	Kind           Kind
 }
 
-// A View holds what a snapshot shows beside the reports.
+// A View holds the inputs of a snapshot other than the nodes' reports.
 type View struct {
-	At       int64  // cluster clock, Unix ms
-	Node     string // the node that was asked
+	At int64 // cluster clock, Unix ms
+	// Node is the node that serves the request for the snapshot.
+	Node     string
 	Missing  []MissingNode
 	Policies []ConfiguredPolicy
 	Guards   []Guard
 	Stats    []Stat
 	Health   *Health
-	// Forecast returns the forecast of a key for a cost of 1, and false if its
-	// policy has none. May be nil.
+	// Forecast returns the forecast of key for requests of cost 1, or false if the policy does not
+	// support forecasts. Forecast may be nil.
 	Forecast func(policy, key string) (strategy.Forecast, bool)
 }
 
-// NewSnapshot makes a snapshot from the reports of the nodes that answered, one
-// of each. Policies that are not configured are left out.
+// NewSnapshot builds a snapshot from reports, which has one report from each node that responded.
+// It omits policies that are not in v.Policies.
 func NewSnapshot(v View, reports []Report) Snapshot {
 	all := Merge(append([]Report{{At: v.At}}, reports...)...)
 	s := Snapshot{
@@ -225,7 +247,8 @@ func NewSnapshot(v View, reports []Report) Snapshot {
 	return s
 }
 
-// policies shows the configured ones.
+// policies returns the views of the configured policies, followed by the view of OtherPolicies if
+// it has counts.
 func (v *View) policies(window int64, seen []PolicyReport) []PolicyView {
 	byName := make(map[string]*PolicyReport, len(seen))
 	for i := range seen {
@@ -269,7 +292,7 @@ func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 		p.Latency = &l
 	}
 	if c.Kind == Admitter {
-		p.Strategy = "" // the contract shows none
+		p.Strategy = "" // The ThrottleKit contract shows no strategy for an admitter.
 		p.Analytics.DeniedByLane, p.Analytics.TopDeniedByLane = map[string]int64{}, map[string][]KeyCount{}
 		for i, l := range Lanes {
 			p.Analytics.DeniedByLane[l.String()] = o.ByLane[i]
@@ -280,7 +303,8 @@ func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 	return p
 }
 
-// forecast returns that of the hottest key, or why there is none.
+// forecast returns the forecast for the policy's most denied or most requested key, or nil and the
+// reason why there is no forecast.
 func (v *View) forecast(c ConfiguredPolicy, o *PolicyReport) (*Forecast, string) {
 	hottest := slices.Concat(o.TopDenied, o.TopRequested)
 	switch {
@@ -315,8 +339,8 @@ func recentDenials(denials []Denial) []RecentDenial {
 	return out
 }
 
-// KeepBusiest keeps the n policies with the most requests, in their order, and adds
-// the number of the others to OmittedPolicies.
+// KeepBusiest keeps the n policies with the most requests, in their existing order, and adds the
+// number of removed policies to Meta.OmittedPolicies. n must be at least 1.
 func (s *Snapshot) KeepBusiest(n int) {
 	if len(s.Policies) <= n {
 		return
@@ -327,7 +351,8 @@ func (s *Snapshot) KeepBusiest(n int) {
 	}
 	slices.SortFunc(totals, func(a, b int64) int { return cmp.Compare(b, a) })
 	least := totals[n-1]
-	ties := 0 // for those with just that many
+	// ties is how many policies with exactly least requests are kept.
+	ties := 0
 	for _, t := range totals[:n] {
 		if t == least {
 			ties++

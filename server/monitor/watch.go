@@ -7,14 +7,14 @@ import (
 	"sync/atomic"
 )
 
-// ErrTooManyWatchers: MaxWatchers watch the Hub already.
+// ErrTooManyWatchers is returned by Watch if the Hub already has MaxWatchers watchers.
 var ErrTooManyWatchers = errors.New("too many watchers")
 
-// watcherBuffer is how many denials may wait for a watcher. Further ones are dropped.
+// watcherBuffer is how many unread denials are buffered for a watcher. Further denials are dropped.
 const watcherBuffer = 64
 
-// A Watcher receives the denials that happen while it watches. If it reads too
-// slowly, it misses some.
+// A Watcher receives on C the denials that are recorded while it is open. A Watcher that is read
+// too slowly misses some denials.
 type Watcher struct {
 	C      <-chan Denial
 	c      chan Denial
@@ -22,12 +22,12 @@ type Watcher struct {
 	hub    *Hub
 }
 
-// Watch returns a watcher of one policy, or of all if the name is empty. It
-// fails with ErrTooManyWatchers. Close the watcher when it is not needed any
-// more.
+// Watch returns a Watcher for the denials of policy, or of all policies if policy is empty. It
+// returns ErrTooManyWatchers if the Hub already has MaxWatchers watchers. The caller must close the
+// Watcher when it is done.
 func (h *Hub) Watch(policy string) (*Watcher, error) {
 	if h == nil {
-		h = new(Hub) // which nothing is told
+		h = new(Hub) // A nil Hub records nothing, so watch a Hub that nobody else uses.
 	}
 	w := &Watcher{c: make(chan Denial, watcherBuffer), policy: policy, hub: h}
 	w.C = w.c
@@ -37,17 +37,19 @@ func (h *Hub) Watch(policy string) (*Watcher, error) {
 	return w, nil
 }
 
-// Close stops the watcher. Denials that wait can still be read from C, which is
-// not closed.
+// Close stops the delivery of denials. It does not close C, from which buffered denials can still
+// be read.
 func (w *Watcher) Close() { w.hub.watchers.remove(w) }
 
-// watchers are those of a Hub.
+// watchers is the set of a Hub's open watchers. The slice is copied on write, so publish needs no
+// lock.
 type watchers struct {
-	mu  sync.Mutex // guards changes
+	// mu serializes changes to all.
+	mu  sync.Mutex
 	all atomic.Pointer[[]*Watcher]
 }
 
-// publish offers a denial to those who watch its policy.
+// publish sends d to every watcher of its policy, without blocking.
 func (s *watchers) publish(d Denial) {
 	all := s.all.Load()
 	if all == nil {
@@ -59,7 +61,7 @@ func (s *watchers) publish(d Denial) {
 		}
 		select {
 		case w.c <- d:
-		default: // it does not keep up
+		default: // The watcher's buffer is full.
 		}
 	}
 }
@@ -74,7 +76,7 @@ func (s *watchers) add(w *Watcher) bool {
 	if len(all) >= MaxWatchers {
 		return false
 	}
-	next := append(slices.Clip(all), w) // a copy: others read the old one
+	next := append(slices.Clip(all), w) // Clip forces a copy, because publish may be reading the old slice.
 	s.all.Store(&next)
 	return true
 }
@@ -94,21 +96,23 @@ func (s *watchers) remove(w *Watcher) {
 	s.all.Store(&next)
 }
 
-// EventsPerSecond is how many denials one stream carries at most.
+// EventsPerSecond is the maximum number of denials that one stream sends per second.
 const EventsPerSecond = 500
 
-// A Gate lets at most EventsPerSecond events pass in each second since it was
-// opened. It is not safe for concurrent use.
+// A Gate allows at most EventsPerSecond events in each whole second since its creation. It is not
+// safe for concurrent use.
 type Gate struct {
-	opened int64 // ms
+	// opened is when the Gate was created, in ms.
+	opened int64
 	second int64
 	passed int
 }
 
-// NewGate returns a gate that is opened now, in ms on any clock.
+// NewGate returns a Gate whose first second starts at now, in ms on any clock.
 func NewGate(now int64) *Gate { return &Gate{opened: now} }
 
-// Allow reports whether an event may pass now, in ms on the same clock.
+// Allow reports whether an event may be sent at now, and counts the event if so. now is in ms on
+// the clock that was used for NewGate.
 func (g *Gate) Allow(now int64) bool {
 	if s := (now - g.opened) / 1000; s != g.second {
 		g.second, g.passed = s, 0

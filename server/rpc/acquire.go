@@ -12,12 +12,15 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Acquire asks for permits, see edge.proto. The log says at once whether they are held or the ticket
-// waits. Then this node holds the answer back until its own replica shows that the ticket's turn
-// has come. So those who wait cost nothing meanwhile, and a new leader finds their places in the log.
+// Acquire requests permits; see edge.proto. The log decides at once whether the ticket gets its
+// permits or is queued. If the ticket is queued, this node delays the response until its own
+// replica shows that the ticket has the permits, or until the requested wait has passed. Waiting
+// therefore costs no log entries, and the queue survives a change of leader.
 func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	caller := CallerOf(ctx)
-	req.EdgeId = edgeID(&caller, req.EdgeId) // NB: the key stays as it is, as in an exchange: shares of it draw on the same limit
+	// Unlike the edge ID, the key is not scoped to the caller. As in an exchange, all callers share
+	// the limit of a key.
+	req.EdgeId = edgeID(&caller, req.EdgeId)
 	req.Ticket = scopedTicket(callerScope(&caller), req.Ticket)
 	if p := e.dispatcher.catalog.find(req.Policy); p != nil && p.inherited && e.dispatcher.parent != nil {
 		return e.acquireAtRoot(ctx, req)
@@ -33,7 +36,7 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 	return res, nil
 }
 
-// ReleaseTicket ends a ticket.
+// GiveUp ends a ticket, whether it holds permits or is still queued.
 func (e *Edge) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
 	req.Ticket = scopedTicket(callerScope(callerIn(ctx)), req.Ticket)
 	atRoot := e.mayBeRootTicket(req.Ticket)
@@ -48,7 +51,9 @@ func (e *Edge) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRe
 	return msg.(*tkcoordv1.ReleaseTicketResponse), nil
 }
 
-// callLeader has the leader answer a call, if one is known. If not, the edge asks another node.
+// callLeader makes one attempt to execute req at the leader, and returns the response or a status
+// error. cluster is the ID of the cluster that the client expects. callLeader does not wait for an
+// election, because an edge retries at another node.
 func (e *Edge) callLeader(ctx context.Context, cluster string, req proto.Message) (proto.Message, error) {
 	at := leaderAddress(e.dispatcher.node)
 	if err := e.dispatcher.node.Serving(); err != nil {
@@ -67,13 +72,14 @@ func (e *Edge) callLeader(ctx context.Context, cluster string, req proto.Message
 	return c.res, nil
 }
 
-// awaitTurn waits until a ticket has its permits, and reports whether it has. The replica may be
-// behind and not know the ticket yet.
+// awaitTurn waits up to timeout for a ticket to get its permits, and reports whether it got them.
+// An unknown ticket counts as queued, because this node's replica may be behind.
 func (e *Edge) awaitTurn(ctx context.Context, id fsm.TicketID, timeout time.Duration) bool {
 	end := time.NewTimer(timeout)
 	defer end.Stop()
 	for {
-		served := e.dispatcher.node.Replica().Served() // NB: before the ticket is looked at, so that no change falls between
+		// NB: Take the channel before reading the ticket, so that no change is missed.
+		served := e.dispatcher.node.Replica().Served()
 		var token uint64
 		e.dispatcher.node.Replica().Query(func(m *fsm.Machine) { token, _ = m.TicketToken(id) })
 		if token != 0 {

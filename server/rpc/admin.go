@@ -19,16 +19,20 @@ import (
 // Admin serves tkcoord.v1.Admin.
 type Admin struct {
 	tkcoordv1.UnimplementedAdminServer
-	node      *transport.Node
-	parent    Parent // nil if the node was started without --parent
+	node *transport.Node
+	// parent is nil if the node was started without --parent.
+	parent    Parent
 	forwarder *Forwarder
-	saving    chan struct{} // holds a token while a snapshot is streamed
-	audit     *Auditor
-	drain     <-chan struct{}
-	log       *slog.Logger
+	// saving is a semaphore that lets SaveSnapshot stream one snapshot at a time.
+	saving chan struct{}
+	audit  *Auditor
+	drain  <-chan struct{}
+	log    *slog.Logger
 }
 
-// serveAtLeader makes a call here and, if this node does not lead, at the leader.
+// serveAtLeader serves an Admin request that only the leader can execute. It calls local first. If
+// local fails with transport.ErrNotLeader, serveAtLeader forwards the request to the leader through
+// the client method remote. The returned error is a status error.
 func serveAtLeader[Q, R any](
 	ctx context.Context,
 	a *Admin,
@@ -39,7 +43,8 @@ func serveAtLeader[Q, R any](
 	return serveAtLeaderVia(ctx, a, req, tkcoordv1.NewAdminClient, remote, local)
 }
 
-// serveAtLeaderVia is passOn for any service.
+// serveAtLeaderVia is like serveAtLeader, but works for any service. client creates the service's
+// gRPC client.
 func serveAtLeaderVia[C, Q, R any](
 	ctx context.Context,
 	a *Admin,
@@ -60,7 +65,7 @@ func serveAtLeaderVia[C, Q, R any](
 	return res, toStatus(forwardingError(err), leaderAddress(a.node), a.log)
 }
 
-// Status describes this node, and the cluster as it sees it.
+// Status returns the state of this node and its view of the cluster.
 func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {
 	s := a.node.Status()
 	res := &tkcoordv1.StatusResponse{
@@ -87,7 +92,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 			res.Alarms = append(res.Alarms, wire.AlarmToProto(al))
 		}
 	})
-	if a.parent != nil && !joined && s.Leading { // only the leader talks to the parent
+	if a.parent != nil && !joined && s.Leading { // Only the leader talks to the parent.
 		var p tkcoordv1.ParentStatus
 		a.parent.Describe(&p)
 		res.ParentJoinProblem = p.Problem
@@ -102,7 +107,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	return res, nil
 }
 
-// Bootstrap founds a cluster, see transport.Node.Found.
+// FoundCluster bootstraps a new cluster, with this node as the initiator.
 func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
 	f := transport.Founding{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: wire.SettingsFromProto(req.Settings)}
 	var err error
@@ -118,8 +123,8 @@ func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) 
 	return &tkcoordv1.BootstrapResponse{ClusterId: done.ClusterID, NodeIds: done.Nodes, AlreadyBootstrapped: done.Before}, nil
 }
 
-// GetPolicies returns policies with their counters. The read is linearizable, unless a
-// stale one is asked for.
+// GetPolicies returns policies with their counters. The read is linearizable unless the request
+// asks for a stale read.
 func (a *Admin) GetPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
 	var res *tkcoordv1.GetPoliciesResponse
 	var err error
@@ -147,7 +152,7 @@ func (a *Admin) getPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 	return wire.GetPoliciesResponse(req, version, all)
 }
 
-// stalePolicies answers from what this node has, whoever leads.
+// stalePolicies reads the policies from this node's replica without contacting the leader.
 func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1.GetPoliciesResponse, err error) {
 	serr := a.node.Stale(func(m *fsm.Machine) {
 		version, all := m.Policies()
@@ -159,7 +164,7 @@ func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1
 	return res, errors.Join(serr, err)
 }
 
-// ApplyPolicies changes policies, all or nothing.
+// ApplyPolicies adds, replaces and deletes policies atomically.
 func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.ApplyPolicies, func() (*tkcoordv1.ApplyPoliciesResponse, error) {
 		res, err := a.applyPolicies(ctx, req)
@@ -205,7 +210,7 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 	return &tkcoordv1.ApplyPoliciesResponse{Version: applied.Version}, nil
 }
 
-// TransferLeadership hands leadership to another voter.
+// TransferLeadership transfers leadership to another voter.
 func (a *Admin) TransferLeadership(
 	ctx context.Context, req *tkcoordv1.TransferLeadershipRequest,
 ) (*tkcoordv1.TransferLeadershipResponse, error) {
@@ -220,17 +225,18 @@ func (a *Admin) TransferLeadership(
 	})
 }
 
-// RemoveMember takes a node out of the cluster for good.
+// RemoveMember permanently removes a node from the cluster.
 func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberRequest) (*tkcoordv1.RemoveMemberResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RemoveMember, func() (*tkcoordv1.RemoveMemberResponse, error) {
-		change := Change{What: transport.AuditRemove, On: req.NodeId, Before: a.node.ServerID(req.NodeId)} // NB: later leaders read it
+		// NB: Later leaders read the server ID from this audit record.
+		change := Change{What: transport.AuditRemove, On: req.NodeId, Before: a.node.ServerID(req.NodeId)}
 		return &tkcoordv1.RemoveMemberResponse{}, a.audit.runAsLeader(ctx, change, func() error {
 			return a.node.Remove(ctx, req.NodeId)
 		})
 	})
 }
 
-// CheckSafeToStop tells whether a node may be taken down now, as this node sees it.
+// TakeDown reports whether, in this node's view, the given node can safely be stopped now.
 func (a *Admin) CheckSafeToStop(ctx context.Context, req *tkcoordv1.CheckSafeToStopRequest) (*tkcoordv1.CheckSafeToStopResponse, error) {
 	reason, err := transport.Safe(a.node.TakeDown(ctx, req.NodeId))
 	if err != nil {
@@ -239,7 +245,7 @@ func (a *Admin) CheckSafeToStop(ctx context.Context, req *tkcoordv1.CheckSafeToS
 	return &tkcoordv1.CheckSafeToStopResponse{Safe: reason == "", Reason: reason}, nil
 }
 
-// Digest compares the digests of all replicas at one index.
+// Digest compares the state digests of all replicas at the same log index.
 func (a *Admin) Digest(ctx context.Context, req *tkcoordv1.DigestRequest) (*tkcoordv1.DigestResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.Digest, func() (*tkcoordv1.DigestResponse, error) {
 		report, err := a.node.CompareDigests(ctx)

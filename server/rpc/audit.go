@@ -18,25 +18,32 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// An Auditor keeps audit records of what people ask of this node. Safe for concurrent use.
+// An Auditor writes audit records for the administrative requests that this node receives. The
+// records are replicated through the Raft log. An Auditor is safe for concurrent use.
 type Auditor struct {
 	node      *transport.Node
 	forwarder *Forwarder
 	logger    *slog.Logger
 
-	// Requests of those who have no right to them must not fill the log.
+	// deniedLimiter limits the rate of records for denied requests, so that unauthorized callers
+	// cannot fill the Raft log.
 	deniedLimiter *rate.Limiter
-	skipped       atomic.Uint64
+	// skipped counts the denied requests that were not recorded since the last one that was.
+	skipped atomic.Uint64
 }
 
-// A Change is something that a person asks for. Texts may be of any length and content.
+// A Change describes an administrative action for its audit record. The strings may have any length
+// and content; they are sanitized before they enter the log.
 type Change struct {
-	What          string // such as "snapshot save"; commands of the CLI, as far as there is one
-	On            string // what it is done to, such as a node or a file; may be empty
-	Before, After string // what changes, if that can be said in a few words; may be empty
+	// What names the action, such as "snapshot save". It is the CLI command, if the action has one.
+	What string
+	// On is the target of the action, such as a node or a file. It may be empty.
+	On string
+	// Before and After briefly describe the old and the new value. They may be empty.
+	Before, After string
 }
 
-// Changes that are commands of the log. Others are named in transport.
+// These are values of Change.What. Package transport defines further values.
 const (
 	changePolicies       = "policy apply"
 	changeClusterVersion = "level raise"
@@ -44,12 +51,13 @@ const (
 	changeSnapshot       = "snapshot save"
 )
 
-// deniedInterval and deniedBurst bound how many requests that were denied a node puts into
-// the log. The record of the next one says how many there were between.
 const (
+	// deniedInterval and deniedBurst limit the rate at which a node records denied requests. Each
+	// record says how many denied requests were skipped before it.
 	deniedInterval = 10 * time.Second
 	deniedBurst    = 10
-	// auditCommitTimeout bounds how long a record may take that nobody waits for any more.
+	// auditCommitTimeout bounds the commit of an audit record, independently of the caller's
+	// deadline.
 	auditCommitTimeout = 5 * time.Second
 )
 
@@ -57,7 +65,7 @@ func newAuditor(node *transport.Node, forward *Forwarder, log *slog.Logger) *Aud
 	return &Auditor{node: node, forwarder: forward, logger: log, deniedLimiter: rate.NewLimiter(rate.Every(deniedInterval), deniedBurst)}
 }
 
-// newNote says who asks for a change.
+// newNote returns the audit note for a change that the caller in ctx requested.
 func (a *Auditor) newNote(ctx context.Context, c Change) fsm.AuditNote {
 	by := CallerOf(ctx)
 	if by.Node == "" {
@@ -71,16 +79,16 @@ func (a *Auditor) newNote(ctx context.Context, c Change) fsm.AuditNote {
 	}
 }
 
-// Run makes a change that is not in the log itself, such as a snapshot, and keeps audit
-// records of it: one before, that it begins, and one after with its outcome. If the first
-// one cannot be kept, nothing is done. Any node can call it. ctx is that of the call in which a
-// person asks for the change.
+// Run calls do, which makes a change that is not itself a command in the log, and writes two audit
+// records: one before the change and one with its outcome. If the first record cannot be committed,
+// do is not called. ctx must be the context of the request that asked for the change. Run works on
+// any node.
 func (a *Auditor) Run(ctx context.Context, c Change, do func() error) error {
 	return a.run(ctx, c, a.commit, do)
 }
 
-// runAsLeader is Run for what only the leader can do. If it loses leadership meanwhile, the next
-// leader keeps the second record, see transport.Node.settleAudits.
+// runAsLeader is like Run, but for changes that only the leader can make. If this node loses
+// leadership during the change, the next leader writes the second record.
 func (a *Auditor) runAsLeader(ctx context.Context, c Change, do func() error) error {
 	return a.run(ctx, c, a.commitAsLeader, do)
 }
@@ -95,7 +103,8 @@ func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context
 	err = do()
 	note.Ends = number
 	note.Outcome, note.Reason = outcomeOf(err)
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout) // whoever asked may have left
+	// The caller may have disconnected.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
 	defer cancel()
 	if _, endErr := commit(ctx, note); endErr != nil && !errors.Is(endErr, transport.ErrNotLeader) {
 		a.logger.Warn("audit record not ended", "number", number, "outcome", note.Outcome.String(), "err", endErr)
@@ -113,9 +122,9 @@ func outcomeOf(err error) (fsm.AuditOutcome, string) {
 	return fsm.AuditRefused, wire.SanitizeNoteText(err.Error())
 }
 
-// Record keeps one audit record of something that is over: it was done if err is nil. It is
-// for what must work without a leader too. If the record cannot be kept, the log of this
-// node says so.
+// Record writes one audit record for an action that has already finished, successfully if err is
+// nil. It is meant for actions that must also work without a leader. If the record cannot be
+// committed, Record only logs a warning.
 func (a *Auditor) Record(ctx context.Context, c Change, err error) {
 	note := a.newNote(ctx, c)
 	note.Outcome, note.Reason = outcomeOf(err)
@@ -127,19 +136,20 @@ func (a *Auditor) Record(ctx context.Context, c Change, err error) {
 	}
 }
 
-// auditedError is an error that the state machine had, which has kept a record of it.
+// An auditedError wraps an error of the state machine, which has already written an audit record
+// for the failed command.
 type auditedError struct{ error }
 
 func (e auditedError) Unwrap() error { return e.error }
 
-// auditedMethods are the calls of Admin that change something, and what the audit calls them.
+// auditedMethods maps each Admin method that is audited to its Change.What.
 var auditedMethods = map[string]string{
 	"ApplyPolicies": changePolicies, "RemoveMember": transport.AuditRemove, "TransferLeadership": transport.AuditTransfer,
 	"RaiseLevel": changeClusterVersion, "FoundCluster": changeBootstrap, "SaveSnapshot": changeSnapshot,
 }
 
-// recordDenied keeps the record of a call that the caller has no right to make, if it is one that
-// changes something. It does not wait for that.
+// recordDenied writes an audit record, in the background, for a request that the caller was not
+// authorized to make. It ignores methods that are not in auditedMethods.
 func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 	what, changes := auditedMethods[path.Base(method)]
 	if !changes || !strings.HasPrefix(method, "/"+tkcoordv1.Admin_ServiceDesc.ServiceName+"/") {
@@ -153,7 +163,7 @@ func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 	}
 	note.Skipped = a.skipped.Swap(0)
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
-	go func() { // ends with auditCommitTimeout; there are few, see denials
+	go func() { // deniedLimiter and auditCommitTimeout bound the number of these goroutines.
 		defer cancel()
 		if _, err := a.commit(ctx, note); err != nil {
 			a.skipped.Add(1 + note.Skipped)
@@ -162,13 +172,16 @@ func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 	}()
 }
 
-// commit puts a record into the log, here or at the leader.
+// commit commits an audit record, through the leader if this node is a follower, and returns the
+// record's number.
 func (a *Auditor) commit(ctx context.Context, n fsm.AuditNote) (uint64, error) {
 	number, err := a.commitAsLeader(ctx, n)
 	if !errors.Is(err, transport.ErrNotLeader) {
 		return number, err
 	}
-	l, ok := a.node.Leader() // NB: not Forwarder.LeaderConn, which passes no call on twice
+	// NB: Forwarder.LeaderConn would fail here if the audited request has already been forwarded
+	// once.
+	l, ok := a.node.Leader()
 	if !ok || l.Address == "" || l.ID == a.node.ID() {
 		return 0, err
 	}
@@ -183,13 +196,14 @@ func (a *Auditor) commit(ctx context.Context, n fsm.AuditNote) (uint64, error) {
 	return res.Number, nil
 }
 
-// commitAsLeader puts a record into the log of which this node is the leader.
+// commitAsLeader proposes an audit record and returns its number. It fails with
+// transport.ErrNotLeader on a follower.
 func (a *Auditor) commitAsLeader(ctx context.Context, n fsm.AuditNote) (uint64, error) {
 	applied, err := a.node.Propose(ctx, &fsm.Audited{Note: n})
 	return applied.Audit, err
 }
 
-// AppendAudit keeps the record that another node has made.
+// KeepAudit commits an audit record on behalf of another node.
 func (n *Node) AppendAudit(ctx context.Context, req *tkcoordv1.AppendAuditRequest) (*tkcoordv1.AppendAuditResponse, error) {
 	number, err := n.audit.commitAsLeader(ctx, wire.NoteFromProto(req.Record))
 	if err != nil {

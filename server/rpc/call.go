@@ -18,30 +18,41 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A call is one request with its context and, at the end, its answer.
+// A call is one request on its way through the dispatcher, together with its metadata and, once it
+// has been executed, its result.
 type call struct {
 	*operation
-	number         uint32 // of the operation
-	req            proto.Message
-	idempotencyKey string          // idempotency key, "" if it has none
-	secretDigest   []byte          // digest of the secret that the caller of Fleet showed; nil for other services
-	trace          []byte          // the span at the node that passed it on, nil if it is not traced
-	wire           *tkcoordv1.Call // made when the call is first passed on; never changed
+	// number is the index of the operation in operations.
+	number uint32
+	req    proto.Message
+	// idempotencyKey is empty if the request has no idempotency key.
+	idempotencyKey string
+	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil for other
+	// services.
+	secretDigest []byte
+	// trace is the encoded span of the node that forwarded the call, or nil if the call is not
+	// traced.
+	trace []byte
+	// wire caches the result of toWire for retries. It is never modified once it is set.
+	wire *tkcoordv1.Call
 
-	scope    []byte   // the caller that the idempotency key belongs to, see callerScope
-	policies []string // the policies whose slots the call may name, see door.confine; empty allows all
+	// scope identifies the caller that the idempotency key belongs to; see callerScope.
+	scope []byte
+	// policies lists the policies whose slots the call may name; see dispatcher.confine. An empty
+	// list allows all policies.
+	policies []string
 
-	// The answer: an error, or a response with the log entry that decided, or the last
-	// one before a read, and the cluster clock at that entry. Both are 0 if the cluster
-	// did not decide.
+	// The result of the call is either err or res. index is the log index of the entry that decided
+	// the call or, for a read, of the last entry applied before the read. clock is the cluster time
+	// of the decision or read. index and clock are 0 if the cluster did not decide the call.
 	err   error
 	res   proto.Message
 	index uint64
 	clock clock.Millis
 }
 
-// newCall returns the call of a client, with the idempotency key in its request or its
-// metadata.
+// newCall creates the call for a client's request. It takes the idempotency key from the request or
+// from the metadata in ctx, and fails if that key is malformed.
 func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	n := operationNumbers[typeName(req)]
 	c = &call{operation: operations[n], number: n, req: req}
@@ -57,8 +68,8 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	return c, err
 }
 
-// isRepeatable reports whether a call may be sent again without counting twice: it
-// changes nothing the second time, or it has an idempotency key.
+// isRepeatable reports whether the call can be sent again without being counted twice, because a
+// repetition has no effect or because the call has an idempotency key.
 func (c *call) isRepeatable() bool {
 	if req, ok := c.req.(*tkcoordv1.ConsumeRequest); ok && c.idempotencyKey == "" {
 		return !slices.ContainsFunc(req.GetParts(), func(p *throttlekitv1.Part) bool { return p.GetCost() > 0 })
@@ -67,7 +78,7 @@ func (c *call) isRepeatable() bool {
 	return !counts || c.idempotencyKey != ""
 }
 
-// policy returns the name of the policy that a call is about, "" if it is about none.
+// policy returns the name of the policy in the request, or "" if the request names no policy.
 func (c *call) policy() string {
 	if r, ok := c.req.(interface{ GetPolicy() string }); ok {
 		return r.GetPolicy()
@@ -75,7 +86,8 @@ func (c *call) policy() string {
 	return ""
 }
 
-// toWire returns the call as it is passed on, with the span that it is asked in.
+// toWire encodes the call for forwarding to another node. trace is the encoded span of the request,
+// or nil.
 func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	if c.wire != nil {
 		return c.wire, nil
@@ -90,7 +102,8 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	return c.wire, nil
 }
 
-// decodeCall reads a call that another node passed on. If it cannot be read, its err is set.
+// decodeCall initializes c from a call that another node has forwarded. It sets c.err if the call
+// cannot be decoded.
 func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies = w.GetScope(), w.GetPolicies()
@@ -105,7 +118,7 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 	}
 }
 
-// decodeReply takes the answer of another node.
+// decodeReply stores another node's response in c, or returns the error that the reply carries.
 func (c *call) decodeReply(r *tkcoordv1.Reply) error {
 	if len(r.GetStatus()) > 0 {
 		return decodeStatus(r.Status)
@@ -117,7 +130,8 @@ func (c *call) decodeReply(r *tkcoordv1.Reply) error {
 	return nil
 }
 
-// decodeStatus returns the error that another node had.
+// decodeStatus converts the encoded status in another node's reply back to the error that the node
+// had.
 func decodeStatus(encoded []byte) error {
 	var s spb.Status
 	if err := proto.Unmarshal(encoded, &s); err != nil || s.Code == 0 {

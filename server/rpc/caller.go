@@ -11,19 +11,23 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A Caller is who makes a call: the person or program, also where another node has passed
-// the call on.
+// A Caller identifies the person or program that makes a request. For a forwarded request it is the
+// original client, not the forwarding node.
 type Caller struct {
-	access.Identity        // Name, Role and Policies; empty if nothing says who it is
-	Via             string // ByCertificate, ByToken, or "" if nothing says who it is
-	Address         string // HOST:PORT of the connection; that of a proxy, if there is one between
-	// Node is the node that took the call, and Wall what its wall clock showed, in Unix ms,
-	// if another node has passed the call on; else "" and 0.
+	// Identity holds the caller's name, role and policies. It is empty for an anonymous caller.
+	access.Identity
+	// Via is the authentication method: ByCertificate, ByToken, or "" for an anonymous caller.
+	Via string
+	// Address is the host:port of the client's connection, which may be a proxy's address.
+	Address string
+	// Node is the node that first received a forwarded request, and Wall is the time on that node's
+	// wall clock when it forwarded the request, in Unix ms. Both are zero if the request was not
+	// forwarded.
 	Node string
 	Wall int64
 }
 
-// How a caller has shown who it is.
+// These are the values of Caller.Via.
 const (
 	ByCertificate = "certificate"
 	ByToken       = "token"
@@ -37,8 +41,8 @@ func (c Caller) LogValue() slog.Value {
 
 type callerKey struct{}
 
-// CallerOf returns who makes the call that a handler answers. It is empty for calls that the
-// node makes to itself.
+// CallerOf returns the caller of the request that ctx belongs to. It returns the zero Caller for
+// requests that the node makes on its own behalf.
 func CallerOf(ctx context.Context) Caller {
 	if c := callerIn(ctx); c != nil {
 		return *c
@@ -46,38 +50,42 @@ func CallerOf(ctx context.Context) Caller {
 	return Caller{}
 }
 
-// callerIn is CallerOf without a copy. It returns nil for calls that the node makes to itself.
-// The caller may be that of a whole connection, and must not be changed.
+// callerIn is like CallerOf, but avoids the copy, and returns nil for the node's own requests. The
+// result may be shared by all requests of a connection and must not be modified.
 func callerIn(ctx context.Context) *Caller {
 	c, _ := ctx.Value(callerKey{}).(*Caller)
 	return c
 }
 
-// withCaller returns a context for CallerOf. nil is the node itself.
+// withCaller returns a context that carries c for CallerOf. A nil c stands for this node itself.
 func withCaller(ctx context.Context, c *Caller) context.Context {
 	return context.WithValue(ctx, callerKey{}, c)
 }
 
-// callerHeader is in the request metadata of a call that a node passes on: who makes it.
-// Only nodes of this cluster are believed.
+// callerHeader is the request metadata key under which a forwarding node names the original caller.
+// The header is trusted only if it comes from a node of this cluster.
 const callerHeader = "tkcoord-caller-bin"
 
-// withCallerHeader adds the caller to a call that a node passes on, whose wall clock shows wall.
+// withCallerHeader adds the caller in ctx to the outgoing metadata of a forwarded request. node is
+// the ID of this node, and wall is its wall clock in Unix ms.
 func withCallerHeader(ctx context.Context, node string, wall int64) context.Context {
 	c := callerIn(ctx)
 	if c == nil {
-		return ctx // this node itself calls
+		return ctx // The request is this node's own.
 	}
 	w := c.toWire()
 	w.Node, w.WallMs = node, wall
 	text, err := proto.Marshal(w)
 	if err != nil {
-		text = nil // NB: that is somebody unknown. Without the header it would be this node, which may do more.
+		// NB: An empty header stands for an anonymous caller. Without a header, the request would
+		// get this node's permissions.
+		text = nil
 	}
 	return metadata.AppendToOutgoingContext(ctx, callerHeader, string(text))
 }
 
-// callerFromHeader returns for whom another node passes a call on, nil if it says nothing.
+// callerFromHeader returns the caller that the incoming callerHeader names, or nil if the request
+// has no such header.
 func callerFromHeader(ctx context.Context) *Caller {
 	all := metadata.ValueFromIncomingContext(ctx, callerHeader)
 	if len(all) == 0 {
@@ -85,12 +93,12 @@ func callerFromHeader(ctx context.Context) *Caller {
 	}
 	var w tkcoordv1.Caller
 	if len(all) > 1 || proto.Unmarshal([]byte(all[0]), &w) != nil {
-		return &Caller{} // somebody, who may do nothing
+		return &Caller{} // An anonymous caller has no permissions.
 	}
 	return callerFromWire(&w)
 }
 
-// toWire returns what nodes tell each other of a caller.
+// toWire converts the caller to the message that nodes send to each other.
 func (c *Caller) toWire() *tkcoordv1.Caller {
 	w := &tkcoordv1.Caller{Name: validUTF8(c.Name), Role: string(c.Role), Via: c.Via, Address: c.Address, Node: c.Node, WallMs: c.Wall}
 	for _, p := range c.Policies {
@@ -99,8 +107,9 @@ func (c *Caller) toWire() *tkcoordv1.Caller {
 	return w
 }
 
-// validUTF8 returns a text out of a certificate as one that a message may have. No policy has
-// a name with the replacement character.
+// validUTF8 replaces invalid UTF-8, which a certificate may contain but a protobuf string may not.
+// The result cannot match a policy by accident, because no policy name contains the replacement
+// character.
 func validUTF8(s string) string { return strings.ToValidUTF8(s, "\uFFFD") }
 
 func callerFromWire(w *tkcoordv1.Caller) *Caller {
@@ -110,7 +119,7 @@ func callerFromWire(w *tkcoordv1.Caller) *Caller {
 	}
 }
 
-// size returns about how many bytes a caller takes in a message.
+// size returns the approximate encoded size of the caller in bytes, or 0 if c is nil.
 func (c *Caller) size() int {
 	if c == nil {
 		return 0

@@ -18,32 +18,37 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// A catalog is a copy of the policies in this node's replica, in which they can
-// be found without a lock. It is a little behind the replica. Safe for
-// concurrent use.
+// A catalog caches the policies of this node's replica, so that requests can look them up without a
+// lock. It may lag slightly behind the replica. A catalog is safe for concurrent use.
 type catalog struct {
 	replica *transport.Replica
 	current atomic.Pointer[catalogSnapshot]
 
-	mu sync.Mutex // makes refresh one at a time, so that no page replaces a newer one
+	// mu serializes refresh, so that an older snapshot never replaces a newer one.
+	mu sync.Mutex
 }
 
-// A catalogSnapshot is the catalog at one version of the policies. It never changes.
+// A catalogSnapshot is the immutable content of the catalog at one policy version.
 type catalogSnapshot struct {
-	version     uint64
-	all         []*catalogEntry // by name
-	byName      map[string]*catalogEntry
-	servesFleet bool // whether some policy is federated
+	version uint64
+	// all is sorted by policy name.
+	all    []*catalogEntry
+	byName map[string]*catalogEntry
+	// servesFleet is true if at least one policy supports Fleet.Reserve.
+	servesFleet bool
 
-	// What errors list, made when first needed.
+	// These functions return lists of policy names for error messages. Each list is computed on
+	// first use.
 	checkNames, fleetNames, permitNames func() string
 }
 
-// A catalogEntry is one policy.
+// A catalogEntry is one policy in the catalog.
 type catalogEntry struct {
 	policy.Policy
-	reportedLimit int64 // what its decisions report as their limit
-	inherited     bool  // it is the root's, and this cluster a region
+	// reportedLimit is the limit that the policy's decisions report.
+	reportedLimit int64
+	// inherited is true if this cluster is a region and the policy belongs to the root.
+	inherited bool
 }
 
 func newCatalog(r *transport.Replica) *catalog {
@@ -53,10 +58,11 @@ func newCatalog(r *transport.Replica) *catalog {
 	return c
 }
 
-// run keeps the catalog new until ctx ends.
+// run keeps the catalog up to date until ctx ends.
 func (c *catalog) run(ctx context.Context) {
 	for {
-		changed := c.replica.Changed() // NB: before the refresh, so that no change falls between
+		// NB: Take the channel before the refresh, so that no change is missed.
+		changed := c.replica.Changed()
 		c.refresh()
 		select {
 		case <-ctx.Done():
@@ -66,7 +72,7 @@ func (c *catalog) run(ctx context.Context) {
 	}
 }
 
-// refresh takes what the replica has.
+// refresh reloads the catalog from the replica if the policy version has changed.
 func (c *catalog) refresh() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -96,7 +102,7 @@ func newCatalogSnapshot(version uint64, all []fsm.PolicyStatus) *catalogSnapshot
 	return p
 }
 
-// reportedLimit is what the decisions of a policy report as their limit.
+// reportedLimit returns the limit that the decisions of p report.
 func reportedLimit(p *policy.Policy) int64 {
 	if p.Strategy == "" {
 		return int64(p.Limit)
@@ -108,11 +114,11 @@ func reportedLimit(p *policy.Policy) int64 {
 	return int64(s.Limit())
 }
 
-// find returns the listing of a policy, nil if there is none.
+// find returns the entry of the named policy, or nil if there is none.
 func (c *catalog) find(name string) *catalogEntry { return c.current.Load().byName[name] }
 
-// require returns nil if the policies of a call exist and serve it, and otherwise the
-// status that the contract has for that.
+// require returns nil if all policies that c names exist and support its operation. Otherwise it
+// returns the status error that the ThrottleKit contract specifies.
 func (p *catalogSnapshot) require(c *call) error {
 	if c.needs == noPolicy {
 		return nil
@@ -149,12 +155,12 @@ func (p *catalogSnapshot) requireOne(c *call, name string) error {
 	}
 }
 
-// maxListedBytes bounds the names in an error, in bytes: clients refuse a status whose
-// text is longer than a few KiB.
+// maxListedBytes bounds the list of policy names in an error message, because gRPC clients reject a
+// status message that is longer than a few KiB.
 const maxListedBytes = 2048
 
-// listNames returns the names of the policies that serve one of these operations, for use in
-// an error. They are sorted by operation and then by name.
+// listNames formats, for an error message, the names of the policies that support one of the
+// operations. The names are sorted by operation and then by name.
 func (p *catalogSnapshot) listNames(operations ...policy.Operation) string {
 	var b strings.Builder
 	more := 0
@@ -180,8 +186,7 @@ func (p *catalogSnapshot) listNames(operations ...policy.Operation) string {
 	return b.String()
 }
 
-// quoted writes a name as a JSON string. One that is longer than any policy's is
-// cut.
+// quoted formats a name as a JSON string. It truncates a name that is too long to be a policy name.
 func quoted(name string) string {
 	if len(name) > policy.MaxNameLen {
 		name = strings.ToValidUTF8(name[:policy.MaxNameLen], "") + "..."
@@ -189,6 +194,6 @@ func quoted(name string) string {
 	var b bytes.Buffer
 	enc := json.NewEncoder(&b)
 	enc.SetEscapeHTML(false)
-	_ = enc.Encode(name) // a string always encodes
+	_ = enc.Encode(name) // Encoding a string cannot fail.
 	return strings.TrimSuffix(b.String(), "\n")
 }

@@ -18,25 +18,27 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A FailMode says how Check and CheckMany answer when nobody can decide,
-// because no leader can be reached or it does not answer. A check that
-// only ran out of its own short deadline is denied in both modes.
+// A FailMode determines the response of Check and CheckMany when the cluster cannot decide, because
+// the leader is unreachable or does not respond. A check that merely exceeded its own short
+// deadline is denied in both modes.
 type FailMode string
 
 const (
-	FailClosed FailMode = "closed" // deny: no limit is ever exceeded
-	FailOpen   FailMode = "open"   // allow: limits do not hold meanwhile
+	// FailClosed denies such checks, so that no limit is ever exceeded.
+	FailClosed FailMode = "closed"
+	// FailOpen allows such checks, so limits are not enforced during an outage.
+	FailOpen FailMode = "open"
 )
 
-// A localTier decides checks at this node, for the policies with
-// policy.Policy.DecidedByNodes.
+// A localTier decides checks on this node from leased credits. It is used for the policies for
+// which policy.Policy.DecidedByNodes is true.
 type localTier interface {
 	Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error)
 	CheckAll(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error)
 	Recall(policy, key string)
 }
 
-// Check spends a cost on a key, or denies that and spends nothing.
+// Check charges a cost to a key if the policy allows it. A denied check is charged nothing.
 func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
 	if wire.IsStack(req) {
@@ -49,8 +51,8 @@ func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest
 	return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
 }
 
-// CheckMany checks several keys in their order and at one instant. Each has a
-// decision of its own.
+// CheckMany checks several keys in order, at the same instant, and returns a separate decision for
+// each key.
 func (r *RateLimiter) CheckMany(ctx context.Context, req *throttlekitv1.CheckManyRequest) (*throttlekitv1.CheckManyResponse, error) {
 	for i, key := range req.Keys {
 		req.Keys[i] = escrow.KeyOf(key)
@@ -62,7 +64,8 @@ func (r *RateLimiter) CheckMany(ctx context.Context, req *throttlekitv1.CheckMan
 	return &throttlekitv1.CheckManyResponse{Decisions: all}, nil
 }
 
-// checkKeys returns a decision for each key.
+// checkKeys implements Check and CheckMany. It obtains a decision for each key and records the
+// decisions for monitoring. If that fails, it applies the fail mode.
 func (r *RateLimiter) checkKeys(ctx context.Context, req proto.Message, keys []string, cost int64) ([]*throttlekitv1.Decision, error) {
 	begin := time.Now()
 	c, err := newCall(ctx, req)
@@ -75,7 +78,7 @@ func (r *RateLimiter) checkKeys(ctx context.Context, req proto.Message, keys []s
 		return r.applyFailMode(ctx, begin, e, c, len(keys), err)
 	}
 	r.dispatcher.sendAnswersHeader(ctx, c)
-	if e == nil { // it was new to this node
+	if e == nil { // The catalog did not have the policy yet.
 		r.dispatcher.catalog.refresh()
 		e = r.dispatcher.catalog.find(c.policy())
 	}
@@ -88,9 +91,9 @@ func (r *RateLimiter) checkKeys(ctx context.Context, req proto.Message, keys []s
 	return all, nil
 }
 
-// decideLocallyOrDispatch decides a check at this node if the policy allows that, and otherwise at the
-// leader. Checks that this node decides count again if they are repeated, also with an
-// idempotency key.
+// decideLocallyOrDispatch decides a check on this node's tier if the policy allows that, and
+// otherwise dispatches the check to the leader. e is the policy's catalog entry, or nil. The tier
+// ignores idempotency keys, so a repeated check that is decided locally counts again.
 func (r *RateLimiter) decideLocallyOrDispatch(ctx context.Context, e *catalogEntry, c *call, keys []string, cost int64) ([]*throttlekitv1.Decision, error) {
 	known := e != nil && e.Serves(policy.Check)
 	local := known && r.tier != nil && e.DecidedByNodes() && r.dispatcher.node.Serving() == nil
@@ -110,7 +113,7 @@ func (r *RateLimiter) decideLocallyOrDispatch(ctx context.Context, e *catalogEnt
 	return checkOnTier(ctx, r.tier, &e.Policy, keys, cost)
 }
 
-// decisionsIn returns those in the response to Check or CheckMany.
+// decisionsIn returns the decisions in a CheckResponse or a CheckManyResponse.
 func decisionsIn(res proto.Message) []*throttlekitv1.Decision {
 	if one, ok := res.(*throttlekitv1.CheckResponse); ok {
 		return []*throttlekitv1.Decision{one.Decision}
@@ -118,8 +121,9 @@ func decisionsIn(res proto.Message) []*throttlekitv1.Decision {
 	return res.(*throttlekitv1.CheckManyResponse).Decisions
 }
 
-// applyFailMode answers a check that arrived at begin and ended with an error. If nobody could decide the check, the fail mode answers
-// during an outage, and otherwise the check is denied. Other errors are returned to the client.
+// applyFailMode produces the response to a check that arrived at begin and failed with err. If the
+// cluster could not decide the check, the fail mode decides it during an outage, and otherwise the
+// check is denied. All other errors are returned to the client.
 func (r *RateLimiter) applyFailMode(
 	ctx context.Context, begin time.Time, e *catalogEntry, c *call, keys int, err error,
 ) ([]*throttlekitv1.Decision, error) {
@@ -131,12 +135,13 @@ func (r *RateLimiter) applyFailMode(
 	if reason.Of(public) == reason.Exhausted {
 		return nil, public
 	}
-	if e == nil { // the catalog may be behind the replica
+	if e == nil { // The catalog may be behind the replica.
 		r.dispatcher.catalog.refresh()
 		e = r.dispatcher.catalog.find(c.policy())
 	}
 	if e == nil || !e.Serves(policy.Check) || errors.Is(ctx.Err(), context.Canceled) {
-		return nil, public // without a policy there is no limit to answer with, or the client is gone
+		// There is no policy whose limit the response could report, or the client has gone.
+		return nil, public
 	}
 	outage := r.isOutage(ctx, begin, err)
 	if outage || !r.dispatcher.knowsLeader() { // A caller's deadline alone must not raise the alert for undecided checks.
@@ -176,30 +181,35 @@ func checkManyResponse(d *dispatcher, req *throttlekitv1.CheckManyRequest, a *tr
 	}
 	res := &throttlekitv1.CheckManyResponse{Decisions: wire.DecisionsToProto(a.Decisions)}
 	for i, err := range a.KeyErrs {
-		if err != nil { // a bound; the other keys were charged, so that this is no error
+		if err != nil {
+			// The key hit a capacity bound. It is denied instead of failing the request, because
+			// the other keys were charged.
 			res.Decisions[i] = d.denialFor(req.GetPolicy())
 		}
 	}
 	return res, nil
 }
 
-// denialFor is a decision that nobody made and that allows nothing.
+// denialFor returns a denial under the named policy, for a check that was rejected without
+// evaluating the policy.
 func (d *dispatcher) denialFor(name string) *throttlekitv1.Decision {
 	e := d.catalog.find(name)
-	if e == nil { // it was deleted a moment ago
+	if e == nil { // The policy has just been deleted.
 		e = &catalogEntry{}
 	}
 	return fallbackDecision(e.reportedLimit, false)
 }
 
-// needsNoDecision reports whether a check needs no decision: it has no keys, or a cost that
-// is above every limit and so always denied. (The reference has an error for such a
-// cost, and then allows it if its fail mode is open.)
+// needsNoDecision reports whether the result of a check is known in advance: the check has no keys,
+// or its cost is above every possible limit and is therefore always denied. (The ThrottleKit
+// reference implementation treats such a cost as an error, and so allows the check if its fail mode
+// is open.)
 func needsNoDecision(keys []string, cost int64) bool {
 	return len(keys) == 0 || cost > strategy.MaxCost
 }
 
-// fallbackDecision is the answer when nobody could decide. Its reset_at is 0.
+// fallbackDecision returns the decision for a check that was not evaluated against its policy. The
+// reset_at field is 0.
 func fallbackDecision(limit int64, allowed bool) *throttlekitv1.Decision {
 	d := &throttlekitv1.Decision{Allowed: allowed, Limit: limit}
 	if allowed {

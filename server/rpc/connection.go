@@ -26,7 +26,8 @@ const (
 	// A client is asked to reconnect between drainBeforeExpiry and twice that before its certificate
 	// expires. The spread keeps it from losing its connections to all nodes at the same moment.
 	drainBeforeExpiry = 3 * time.Second
-	// closeGrace is how long calls that were authorised in time may take to finish.
+	// closeGrace is how long requests that are already authorized may take to finish after their
+	// credentials have become invalid.
 	closeGrace = time.Second
 )
 
@@ -41,10 +42,12 @@ type connection struct {
 	caller *Caller
 	set    *connectionSet
 
-	draining chan struct{} // closed after the client was asked to reconnect
-	invalid  chan struct{} // closed once peer.Err returns an error for good
-	closed   chan struct{}
-	closing  sync.Once
+	// draining is closed after the client has been asked to reconnect.
+	draining chan struct{}
+	// invalid is closed once the client's certificate has become permanently invalid.
+	invalid chan struct{}
+	closed  chan struct{}
+	closing sync.Once
 }
 
 // A connectionSet holds the open TLS connections of a server. Safe for concurrent use.
@@ -65,7 +68,7 @@ func (s *connectionSet) add(conn, raw net.Conn, p *pki.Peer, caller *Caller, log
 		s.all = make(map[*connection]struct{})
 	}
 	s.all[c] = struct{}{}
-	go c.watch(raw, log) // ends with the connection
+	go c.watch(raw, log) // The goroutine ends with the connection.
 	return c
 }
 
@@ -80,10 +83,14 @@ func (c *connection) Close() error {
 	return c.Conn.Close()
 }
 
-// watch verifies the certificate until the connection is closed.
+// watch keeps verifying the client's certificate until the connection is closed. It drains the
+// connection before the certificate expires, and closes the connection once the certificate is
+// invalid.
 func (c *connection) watch(raw net.Conn, log *slog.Logger) {
 	drain := sync.OnceFunc(func() {
-		go func() { // a client that does not read must not delay the end of its connection
+		go func() {
+			// goAway blocks if the client does not read, which must not delay closing the
+			// connection.
 			c.goAway()
 			close(c.draining)
 		}()
@@ -103,11 +110,12 @@ func (c *connection) watch(raw net.Conn, log *slog.Logger) {
 	select {
 	case <-c.closed:
 	case <-time.After(closeGrace):
-		_ = raw.Close() // gRPC gets a read error and calls Close
+		_ = raw.Close() // gRPC then gets a read error and calls Close.
 	}
 }
 
-// connectionOf returns the connection of a call, or nil if it has no TLS.
+// connectionOf returns the connection of the request in ctx, or nil if the connection does not use
+// TLS.
 func connectionOf(ctx context.Context) *connection {
 	p, _ := peer.FromContext(ctx)
 	if p == nil {

@@ -62,7 +62,8 @@ func (b *consumeBatch) sendToRoot(ctx context.Context, d *dispatcher, indexes []
 	b.send(ctx, d.dispatchInCluster, withMinimum)
 	for _, i := range withMinimum {
 		if r := b.results[i]; r.Err == nil && !r.Allowed {
-			b.parts[i].Cost = -r.Balance // what the reserve did not cover
+			// Forward only the part that the region's guaranteed minimum did not cover.
+			b.parts[i].Cost = -r.Balance
 			forwarded = append(forwarded, i)
 		}
 	}
@@ -80,8 +81,8 @@ func (b *consumeBatch) sendToRoot(ctx context.Context, d *dispatcher, indexes []
 		_, _ = runConsume(ctx, d.dispatchInCluster, recalled) // If the recall fails, the credits return later.
 	}
 	for _, i := range withMinimum {
-		// A Leased of 0 keeps the caller from polling for recalled credits. The region would answer
-		// such a poll from its reserve, which says nothing about the debt at the root.
+		// A Leased of 0 keeps the caller from polling for recalled credits. The region would serve
+		// such a poll from its guaranteed minimum, which says nothing about the debt at the root.
 		b.results[i].Leased = 0
 	}
 }
@@ -112,7 +113,8 @@ func runConsume(ctx context.Context, run func(context.Context, *call) error, par
 		req.IdempotencyKey = rand.Text() // With a key, the request is retried if the leader fails.
 	}
 	try := func() (*call, error) {
-		c, err := newCall(context.Background(), req) // NB: the idempotency key in ctx is that of another call.
+		// NB: An idempotency key in ctx belongs to another request.
+		c, err := newCall(context.Background(), req)
 		if err != nil {
 			return nil, err
 		}

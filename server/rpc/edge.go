@@ -20,11 +20,12 @@ type Edge struct {
 	tkcoordv1.UnimplementedEdgeServer
 	dispatcher *dispatcher
 	log        *slog.Logger
-	drain      <-chan struct{} // closed when the node begins to shut down
+	// drain is closed when the node begins to shut down.
+	drain <-chan struct{}
 }
 
-// Exchange settles many budgets of one edge, see edge.proto. It does not wait for a
-// leader: the edge asks another node.
+// Exchange applies an edge's reports and lease requests for many budgets at once; see edge.proto.
+// It does not wait for an election, because the edge retries at another node.
 func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	if err := e.dispatcher.node.Serving(); err != nil {
 		return nil, toStatus(fmt.Errorf("%w: %w", errNotServing, err), leaderAddress(e.dispatcher.node), e.log)
@@ -40,8 +41,8 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 		err = e.dispatcher.dispatchOnce(ctx, c, e.dispatcher.node.LeaderChanged())
 	}
 	at := leaderAddress(e.dispatcher.node)
-	if at != "" { // whom to ask next time, which saves a hop
-		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // only a hint
+	if at != "" { // The edge can save a hop by sending its next exchange to the leader.
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // The header is only a hint.
 	}
 	if errors.Is(err, transport.ErrTooLarge) {
 		err = fmt.Errorf("asks: %w", err)
@@ -54,8 +55,8 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 	return res, nil
 }
 
-// Watch streams the address of the leader, the names of policies that changed, and shares
-// of the edge that did.
+// Watch streams changes to an edge: the leader's address, the names of changed policies, and the
+// edge's changed shares of concurrency limits.
 func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
 	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return err
@@ -64,14 +65,13 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 	return e.watch(stream.Context(), edgeID(&caller, req.EdgeId), stream.Send)
 }
 
-// watch sends news to a holder until ctx ends.
+// watch sends updates for a holder until ctx ends or the node shuts down.
 func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.WatchResponse) error) error {
 	shares := e.dispatcher.node.Replica().OpenMailbox(holder)
 	defer shares.Close()
 	var last *tkcoordv1.WatchResponse
 	for {
-		// NB: the channels are taken before the state is read, so that no change
-		// falls between.
+		// NB: Take the channels before reading the state, so that no change is missed.
 		policies, leader := e.dispatcher.node.Replica().Changed(), e.dispatcher.node.LeaderChanged()
 		if next := e.nextUpdate(last, shares.Take()); next != nil {
 			if err := send(next); err != nil {
@@ -91,10 +91,12 @@ func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.Wa
 	}
 }
 
-// maxChangedPolicies bounds the names in one message; more become "all of them".
+// maxChangedPolicies bounds the policy names in one update. If more policies have changed, the
+// update lists none, which means that any policy may have changed.
 const maxChangedPolicies = 1000
 
-// nextUpdate returns what changed since the message told, nil if nothing did.
+// nextUpdate returns the changes since the update last, or nil if nothing has changed. last is nil
+// for the first update of a stream.
 func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, pushes []fsm.SharePush) *tkcoordv1.WatchResponse {
 	next := &tkcoordv1.WatchResponse{
 		Leader:    wireLeader(e.dispatcher.node),
@@ -125,7 +127,7 @@ func wireLeader(n *transport.Node) *tkcoordv1.Leader {
 	return &tkcoordv1.Leader{NodeId: l.ID, Address: l.Address, Term: l.Term}
 }
 
-// leaderAddress returns where the leader serves gRPC, "" if none is known.
+// leaderAddress returns the leader's gRPC address, or "" if no leader is known.
 func leaderAddress(n *transport.Node) string {
 	l, _ := n.Leader()
 	return l.Address

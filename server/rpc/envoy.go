@@ -11,15 +11,17 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// What the listener for Envoys needs of a node, see package envoy.
+// This file has the methods of Server that the Envoy listener uses; see package envoy.
 
-// Credentials returns those of this server, for another listener whose callers Authorize judges.
+// Credentials returns this server's transport credentials, for another listener whose requests are
+// checked with Authorize.
 func (s *Server) Credentials() credentials.TransportCredentials {
 	return s.credentials()
 }
 
-// Authorize returns who makes a call at such a listener, or the status that refuses it. policy is the one
-// that the call is about, "" if there is none yet. The identity must not be changed.
+// Authorize authenticates and authorizes a request on a listener that uses Credentials. It returns
+// the caller's identity, which must not be modified, or a status error. policy is the policy that
+// the request uses, or "" if that is not known yet.
 func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.Identity, error) {
 	if s.authDisabled() {
 		return &anonymous, nil
@@ -40,10 +42,11 @@ type namedPolicy string
 
 func (a namedPolicy) GetPolicy() string { return string(a) }
 
-// Policies returns those of this node's replica, which must not be changed, and a channel that is closed when
-// there may be newer ones.
+// Policies returns the policies in this node's replica, and a channel that is closed when they may
+// have changed. The policies must not be modified.
 func (s *Server) Policies() (all []*policy.Policy, changed <-chan struct{}) {
-	changed = s.node.Replica().Changed() // NB: before the refresh, so that no change falls between
+	// NB: Take the channel before the refresh, so that no change is missed.
+	changed = s.node.Replica().Changed()
 	s.catalog.refresh()
 	for _, e := range s.catalog.current.Load().all {
 		all = append(all, &e.Policy)
@@ -51,7 +54,8 @@ func (s *Server) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 	return all, changed
 }
 
-// Peek has the leader say what a check with a cost of 1 would get. It waits as CheckStrict does.
+// Peek asks the leader for the decision that a check with a cost of 1 would get. Like CheckStrict,
+// it waits for a leader.
 func (s *Server) Peek(ctx context.Context, policy, key string) (strategy.Decision, error) {
 	c, err := newCall(context.Background(), &throttlekitv1.PeekRequest{Policy: policy, Key: key})
 	if err == nil {

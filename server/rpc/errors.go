@@ -1,6 +1,3 @@
-// Package rpc serves the gRPC services of a node, which are called its doors.
-// It translates requests into commands and results into responses, passes calls
-// on from a follower to the leader, and has the one table of error codes.
 package rpc
 
 import (
@@ -18,8 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
-// codeOf maps errors to codes. The first match wins, so an outcome that is
-// unknown comes before the context error it wraps.
+// codeOf maps errors to gRPC codes and reasons. The first match wins, so ErrOutcomeUnknown must
+// come before the context errors that it may wrap.
 var codeOf = slices.Concat(wire.ErrorTable{
 	// The command may still commit. Repeating an exchange is safe, because it reports totals.
 	{Err: transport.ErrOutcomeUnknown, Code: codes.Unknown, Reason: reason.OutcomeUnknown},
@@ -44,12 +41,12 @@ var codeOf = slices.Concat(wire.ErrorTable{
 	{Err: membership.ErrQuorum, Code: codes.FailedPrecondition, Reason: reason.Quorum},
 })
 
-// errNotServing: there is an alarm for this node, or it is shutting down.
+// errNotServing means that an alarm is raised for this node, or that the node is shutting down.
 var errNotServing = errors.New("this node does not serve")
 
-// toStatus translates an error into a status; nil stays nil. leader is the
-// address to try instead, "" if none is known. An error that is not in codeOf
-// becomes Internal, and its text is only logged.
+// toStatus converts err to a gRPC status error, and returns nil for nil. leader is the address at
+// which the client should retry, or "" if none is known. An error that codeOf does not cover
+// becomes codes.Internal, and its message is logged but not sent to the client.
 func toStatus(err error, leader string, log *slog.Logger) error {
 	if err == nil {
 		return nil

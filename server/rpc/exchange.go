@@ -22,11 +22,12 @@ func exchangeResponse(d *dispatcher, req *tkcoordv1.ExchangeRequest, a *transpor
 	return res, nil
 }
 
-// maxLinger is at most half the time between two entries of a log in which nothing
-// happens, so that a patient exchange costs no more delay than it saves work.
+// maxLinger bounds how long an exchange may wait to share a log entry with other commands. It is at
+// most half the interval between the entries of an idle log, so that the added delay does not
+// outweigh the saved work.
 const maxLinger = 250 * time.Millisecond
 
-// linger returns how long a call may wait for others.
+// linger returns how long the call may wait to share a log entry with other commands.
 func (c *call) linger() time.Duration {
 	if r, ok := c.req.(*tkcoordv1.ExchangeRequest); ok {
 		return min(time.Duration(r.LingerMs)*time.Millisecond, maxLinger)
@@ -34,8 +35,8 @@ func (c *call) linger() time.Duration {
 	return 0
 }
 
-// recordTraffic counts what an edge decided by itself. Only the leader does so, not the nodes
-// that passed the exchange on.
+// recordTraffic reports to the monitoring hub the decisions that an edge made locally. Only the
+// leader calls it, so a forwarded exchange is not counted twice.
 func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 	for _, t := range traffic[:min(len(traffic), fsm.MaxLeaseRequests)] {
 		p := d.catalog.find(t.GetPolicy())
@@ -48,8 +49,8 @@ func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 	}
 }
 
-// checkClusterID refuses a call that is meant for another cluster than this node's. A
-// node that does not know its cluster yet leaves that to the leader.
+// checkClusterID returns an error if a request is addressed to another cluster than this node's. A
+// node that does not know its cluster ID yet leaves the check to the leader.
 func (d *dispatcher) checkClusterID(wanted string) error { return d.cluster().CheckID(wanted) }
 
 // cluster returns what this node's replica knows about the cluster.

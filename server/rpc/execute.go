@@ -11,9 +11,10 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// executeAsLeader answers calls that do not depend on each other at this node, which should
-// lead, with one wait for all of them. It sets the err of each, to one of those of run.
-// patience is that of transport.Proposer.ProposeAll.
+// executeAsLeader executes independent calls on this node, which is expected to be the leader. It
+// proposes all writes together and serves the reads concurrently, after one read barrier. It stores
+// the result in each call; the errors are those of dispatch. linger is how long the commands may
+// wait to share a log entry with others.
 func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, calls ...*call) {
 	if err := d.node.Serving(); err != nil {
 		for _, c := range calls {
@@ -22,11 +23,14 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 		return
 	}
 	policies := d.catalog.current.Load()
-	cmds, callOf := make([]fsm.Command, 0, len(calls)), make([]*call, 0, len(calls)) // the call of each command
+	// callOf[i] is the call of cmds[i].
+	cmds, callOf := make([]fsm.Command, 0, len(calls)), make([]*call, 0, len(calls))
 	var reads []*call
 	for _, c := range calls {
 		if c.read != nil || policies.require(c) != nil {
-			reads = append(reads, c) // NB: only of a leader that still leads is it true that there is no such policy
+			// NB: An unknown policy is also handled as a read, because only a confirmed leader can
+			// be sure that the policy does not exist.
+			reads = append(reads, c)
 			continue
 		}
 		cmd, err := d.buildCommand(c)
@@ -59,8 +63,8 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 	reading.Wait()
 }
 
-// buildCommand returns the command of a change whose policy is here, nil if the response is
-// there already.
+// buildCommand returns the state machine command for a write whose policy exists. If the call needs
+// no command, buildCommand stores the response in c and returns nil.
 func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	cmd, err := c.toCommand(d, c.req)
 	if err != nil {
@@ -76,8 +80,8 @@ func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	return c.makeIdempotent(cmd), nil
 }
 
-// traceContext returns the context of who made a call: of one that another node passed on,
-// with the span there.
+// traceContext returns the context in which to trace c. For a forwarded call, the context carries
+// the span of the forwarding node.
 func (d *dispatcher) traceContext(ctx context.Context, c *call) context.Context {
 	if d.traces == nil || len(c.trace) == 0 {
 		return ctx
@@ -85,8 +89,8 @@ func (d *dispatcher) traceContext(ctx context.Context, c *call) context.Context 
 	return d.traces.withRemoteSpan(ctx, c.trace)
 }
 
-// readAfterBarrier answers calls that read, and those of policies that are not here, after it
-// made sure that this node leads.
+// readAfterBarrier confirms that this node is still the leader, and then serves the calls. Each
+// call is either a read, or a write whose policy the catalog did not have or did not support.
 func (d *dispatcher) readAfterBarrier(ctx context.Context, calls []*call) {
 	err := d.node.ReadBarrier(ctx)
 	if err != nil && ctx.Err() != nil {
@@ -102,15 +106,16 @@ func (d *dispatcher) readAfterBarrier(ctx context.Context, calls []*call) {
 		switch {
 		case c.err != nil:
 		case c.read == nil:
-			c.err = fmt.Errorf("%w: the policy is new here", transport.ErrNotLeader) // the next try finds it
+			// The retry will find the policy in the catalog.
+			c.err = fmt.Errorf("%w: the policy is new here", transport.ErrNotLeader)
 		default:
 			c.err = d.readReplica(c)
 		}
 	}
 }
 
-// readReplica answers a call that changes nothing, at the cluster clock's present. It is
-// linearizable after a read barrier.
+// readReplica serves a read from this node's replica at the current cluster time. The read is
+// linearizable if it follows a read barrier.
 func (d *dispatcher) readReplica(c *call) error {
 	c.clock = d.node.ClusterTime()
 	var err error
@@ -121,8 +126,9 @@ func (d *dispatcher) readReplica(c *call) error {
 	return d.toContractError(c, err)
 }
 
-// toContractError puts what the state machine says of a policy that was changed a moment
-// ago into the words of the contract.
+// toContractError converts the state machine's error about a policy that has just been deleted or
+// changed into the error that the ThrottleKit contract specifies. It returns other errors
+// unchanged.
 func (d *dispatcher) toContractError(c *call, err error) error {
 	if errors.Is(err, fsm.ErrUnknownPolicy) || errors.Is(err, fsm.ErrUnsupported) {
 		d.catalog.refresh()

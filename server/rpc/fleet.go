@@ -12,14 +12,15 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Fleet serves throttlekit.v1.Fleet. An interceptor has checked that the caller
-// may use it.
+// Fleet serves throttlekit.v1.Fleet. Callers are authorized before its methods run; see
+// Server.checkServiceSecret.
 type Fleet struct {
 	throttlekitv1.UnimplementedFleetServer
 	dispatcher *dispatcher
 }
 
-// Reserve gives up to wants units of a budget away for the rest of the window.
+// Reserve grants a Fleet lease of up to the requested number of units, for the rest of the current
+// window.
 func (f *Fleet) Reserve(ctx context.Context, req *throttlekitv1.ReserveRequest) (*throttlekitv1.ReserveResponse, error) {
 	if c := req.GetCaller(); c != nil {
 		c.Domain = escrow.KeyOf(c.Domain)
@@ -35,5 +36,5 @@ func reserveResponse(_ *dispatcher, _ *throttlekitv1.ReserveRequest, a *transpor
 	return wire.ReserveResponse(wireApplied(a)), nil
 }
 
-// errNoFleet is the answer while no policy is federated: the service is not there.
+// errNoFleet is returned while no policy is federated. The Fleet service then appears not to exist.
 var errNoFleet = status.Error(codes.Unimplemented, "unknown service "+throttlekitv1.Fleet_ServiceDesc.ServiceName)

@@ -18,39 +18,44 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// errNoLeader: there is no leader to which this node may pass the call on.
+// errNoLeader means that there is no leader to which this node may forward a request.
 var errNoLeader = errors.New("no leader to forward to")
 
-// forwardedByHeader is in the request metadata of a call that another node passed on.
-// Such a call is not passed on again: the leader may have changed meanwhile,
-// and two nodes must not send a call back and forth.
+// forwardedByHeader is the request metadata key that marks a forwarded request. Such a request is
+// not forwarded again, because after a change of leader two nodes could otherwise send it back and
+// forth.
 const forwardedByHeader = "tkcoord-forwarded-by"
 
-// A Forwarder passes calls on to the leader over connections that it keeps, one
-// per node. Safe for concurrent use.
+// A Forwarder maintains one gRPC connection to each node that this node talks to. It is safe for
+// concurrent use.
 type Forwarder struct {
 	node  *transport.Node
 	creds credentials.TransportCredentials
-	dial  func(ctx context.Context, hostport string) (net.Conn, error) // nil: TCP
+	// dial is nil to use TCP.
+	dial func(ctx context.Context, hostport string) (net.Conn, error)
 
-	traces *tracing                      // nil: none; set before the first call
-	token  credentials.PerRPCCredentials // that nodes show each other; nil: none; set before the first call
+	// traces is nil if tracing is off. It must be set before the first request.
+	traces *tracing
+	// token authenticates this node to other nodes, and may be nil. It must be set before the first
+	// request.
+	token credentials.PerRPCCredentials
 
-	mu     sync.Mutex // guards the rest
+	mu     sync.Mutex // guards the fields below
 	conns  map[string]*grpc.ClientConn
 	closed bool
 }
 
-// NewForwarder returns a forwarder without connections. dial may be nil.
+// NewForwarder returns a Forwarder that opens its connections on demand. If dial is nil, the
+// connections use TCP.
 func NewForwarder(
 	node *transport.Node, creds credentials.TransportCredentials, dial func(ctx context.Context, hostport string) (net.Conn, error),
 ) *Forwarder {
 	return &Forwarder{node: node, creds: creds, dial: dial, conns: make(map[string]*grpc.ClientConn)}
 }
 
-// LeaderConn returns a connection to the leader and a context for a call over it.
-// It fails with errNoLeader if none is known, if it is this node, or if the call
-// was forwarded already.
+// LeaderConn returns a connection to the leader, and the context in which to forward the request of
+// ctx. It fails with errNoLeader if no leader is known, if this node is the leader, or if the
+// request has already been forwarded.
 func (f *Forwarder) LeaderConn(ctx context.Context) (context.Context, *grpc.ClientConn, error) {
 	if len(metadata.ValueFromIncomingContext(ctx, forwardedByHeader)) > 0 {
 		return nil, nil, fmt.Errorf("%w: the call was forwarded already", errNoLeader)
@@ -66,7 +71,8 @@ func (f *Forwarder) LeaderConn(ctx context.Context) (context.Context, *grpc.Clie
 	return withCallerHeader(metadata.AppendToOutgoingContext(ctx, forwardedByHeader, f.node.ID()), f.node.ID(), int64(f.node.Wall())), conn, nil
 }
 
-// ConnTo returns the connection to a node.
+// ConnTo returns the shared connection to the node at address, and creates the connection if
+// necessary.
 func (f *Forwarder) ConnTo(address string) (*grpc.ClientConn, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -78,12 +84,12 @@ func (f *Forwarder) ConnTo(address string) (*grpc.ClientConn, error) {
 	}
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(f.creds),
-		// Without keepalive a connection into a silent partition lives for a
-		// quarter of an hour.
+		// Without keepalive, a connection across a partition that drops packets stays open for
+		// about 15 minutes.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 5 * time.Second, Timeout: 2 * time.Second, PermitWithoutStream: true}),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: quickBackoff, MinConnectTimeout: 2 * time.Second}),
-		grpc.WithDisableRetry(), // the client decides whether to ask again
-		grpc.WithNoProxy(),      // nodes reach each other directly, whatever HTTPS_PROXY says
+		grpc.WithDisableRetry(), // The client decides whether to retry.
+		grpc.WithNoProxy(),      // Nodes connect to each other directly, regardless of HTTPS_PROXY.
 	}
 	if f.dial != nil {
 		options = append(options, grpc.WithContextDialer(f.dial))
@@ -100,9 +106,9 @@ func (f *Forwarder) ConnTo(address string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
-// forwardingError translates the error of a forwarded call. A status of the leader is
-// returned as it is. After a broken connection it is not known whether the
-// leader executed the call.
+// forwardingError classifies the error of a forwarded request. A status from the leader is returned
+// unchanged. A broken connection becomes transport.ErrOutcomeUnknown, because the leader may have
+// executed the request.
 func forwardingError(err error) error {
 	if status.Code(err) != codes.Unavailable {
 		return err

@@ -25,13 +25,20 @@ var gracefulGoAway = []byte{0, 0, 8, frameGoAway, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xf
 type drainableConn struct {
 	net.Conn
 
-	mu          sync.Mutex // serialises writes and guards the rest
-	header      [frameHeaderLen]byte
-	headerLen   int  // bytes of the next frame's header that were written
-	payloadLeft int  // bytes of the current frame that are still to be written
-	mayFollow   bool // another frame may follow the current one: the preface is sent and no header block is open
-	wanted      bool // goAway was called
-	sent        bool // a GOAWAY frame was written, by gRPC or by this type
+	// mu serializes writes and guards the fields below.
+	mu     sync.Mutex
+	header [frameHeaderLen]byte
+	// headerLen is how many bytes of the next frame's header have been written.
+	headerLen int
+	// payloadLeft is how many bytes of the current frame remain to be written.
+	payloadLeft int
+	// mayFollow is true if a GOAWAY frame may follow the current frame: the preface has been sent
+	// and no header block is open.
+	mayFollow bool
+	// wanted is true once goAway has been called.
+	wanted bool
+	// sent is true once gRPC or flushGoAway has written a GOAWAY frame.
+	sent bool
 }
 
 // Write implements net.Conn.
@@ -58,7 +65,7 @@ func (c *drainableConn) goAway() {
 func (c *drainableConn) flushGoAway() {
 	if c.wanted && !c.sent && c.mayFollow && c.headerLen == 0 && c.payloadLeft == 0 {
 		c.sent = true
-		_, _ = c.Conn.Write(gracefulGoAway) // after a failure gRPC's next read or write fails too
+		_, _ = c.Conn.Write(gracefulGoAway) // If this write fails, gRPC's next read or write fails too.
 	}
 }
 

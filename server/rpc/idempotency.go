@@ -13,20 +13,21 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// sendAnswersHeader sends ResponseToHeader.
+// sendAnswersHeader sends reason.AnswersHeader, which identifies the cluster and the request, if
+// the call has an idempotency key.
 func (d *dispatcher) sendAnswersHeader(ctx context.Context, c *call) {
 	if c.idempotencyKey != "" {
-		// fails only once the answer is on its way
+		// SetHeader fails only if the response has already been sent.
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.ResponseToHeader, d.node.Replica().Notice().ClusterID+" "+c.idempotencyKey))
 	}
 }
 
-// maxIdempotencyKey bounds a key, in bytes. A UUID has 36.
+// maxIdempotencyKey is the maximum length of an idempotency key in bytes. A UUID has 36.
 const maxIdempotencyKey = 64
 
-// idempotencyKeyOf returns the idempotency key of a call: that in the field of its request or in
-// its metadata, "" if there is none. A malformed key is refused, since the client relies
-// on it.
+// idempotencyKeyOf returns the idempotency key from the request's field or from the metadata in
+// ctx, or "" if there is none. A malformed or conflicting key is an error and is not ignored,
+// because the client relies on it.
 func idempotencyKeyOf(ctx context.Context, field string) (string, error) {
 	key := field
 	for _, k := range metadata.ValueFromIncomingContext(ctx, reason.IdempotencyHeader) {
@@ -53,8 +54,9 @@ func badIdempotencyKey(value, want string) error {
 	return &fsm.FieldError{Field: "idempotency_key", Value: fmt.Sprintf("%q", value), Want: want}
 }
 
-// makeIdempotent puts a command into a Once if its call has an idempotency key. The key is scoped to the
-// method, the caller and the policy. Only a hash of the four enters the log.
+// makeIdempotent wraps cmd so that it is executed only once, if the call has an idempotency key.
+// The key is scoped to the method, the caller and the policy. Only a hash of these four values
+// enters the log.
 func (c *call) makeIdempotent(cmd fsm.Command) fsm.Command {
 	if c.idempotencyKey == "" || mutant.Active(mutant.KeyIgnored) {
 		return cmd
@@ -62,8 +64,8 @@ func (c *call) makeIdempotent(cmd fsm.Command) fsm.Command {
 	return &fsm.Idempotent{Key: hashParts(c.fullMethod, string(c.scope), c.policy(), c.idempotencyKey), Command: cmd}
 }
 
-// keepOutcomeUnknown returns the error of a call whose last try failed, when an earlier
-// try had an unknown outcome: so has the whole call.
+// keepOutcomeUnknown adjusts the error of a retry that follows an attempt with an unknown outcome.
+// If err says that the retry had no effect, the outcome of the call as a whole is still unknown.
 func keepOutcomeUnknown(err error) error {
 	for _, notExecuted := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded} {
 		if errors.Is(err, notExecuted) {

@@ -17,7 +17,8 @@ import (
 	"google.golang.org/grpc/peer"
 )
 
-// identifyingCredentials are credentials of a server that find out once for each connection whose it is.
+// identifyingCredentials are server transport credentials that identify the client once per
+// connection, during the handshake.
 type identifyingCredentials struct {
 	credentials.TransportCredentials
 	server *Server
@@ -34,12 +35,16 @@ func (s *Server) credentials() identifyingCredentials {
 	return identifyingCredentials{s.cfg.TLS.CredentialsWith(regionCAs), s}
 }
 
-// A peerAuthInfo peer is the other end of a connection.
+// A peerAuthInfo is what identifyingCredentials learned about the client of a connection.
 type peerAuthInfo struct {
 	credentials.AuthInfo
-	caller    *Caller     // by its certificate, if it has shown one; never changed
-	noRoleErr error       // if that has no role
-	conn      *connection // nil without TLS
+	// caller has the identity from the client's certificate, if the client presented one. It is not
+	// modified after the handshake.
+	caller *Caller
+	// noRoleErr explains why the certificate gives the caller no role. It is nil otherwise.
+	noRoleErr error
+	// conn is nil without TLS.
+	conn *connection
 }
 
 // handshakeMethod is recorded in place of a method name when a connection is refused during its handshake.
@@ -51,7 +56,8 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 	conn, info, err := k.TransportCredentials.ServerHandshake(raw)
 	if revoked, ok := errors.AsType[*pki.RevokedError](err); ok {
 		caller.Via = ByCertificate
-		caller.Identity, _ = access.IdentifyCertificate(revoked.Certificate, s.node.Cluster()) // without a role it still has a name
+		// A certificate without a role still yields a name.
+		caller.Identity, _ = access.IdentifyCertificate(revoked.Certificate, s.node.Cluster())
 		s.refusals.record(caller, handshakeMethod, revoked.Error(), true)
 	}
 	if err != nil {
@@ -82,8 +88,8 @@ func (k identifyingCredentials) Clone() credentials.TransportCredentials {
 	return identifyingCredentials{k.TransportCredentials.Clone(), k.server}
 }
 
-// authDisabled reports whether a node knows nobody: without TLS and tokens all who reach it may do
-// everything.
+// authDisabled reports whether the node has neither TLS nor tokens. Every client that can reach
+// such a node may do everything.
 func (s *Server) authDisabled() bool { return s.cfg.TLS == nil && s.cfg.Callers == nil }
 
 var (
@@ -91,8 +97,9 @@ var (
 	errWrongToken = errors.New("the token is none of this cluster's")
 )
 
-// identify returns who makes a call, and if that caller has no role, why. vouched says that a
-// node of this cluster has passed the call on, and that the caller is whom that node names.
+// identify returns the caller of the request in ctx. If the caller has no role, why gives the
+// reason. forwardedByNode is true if a node of this cluster has forwarded the request; c is then
+// the original caller, as named by that node.
 func (s *Server) identify(ctx context.Context) (c *Caller, forwardedByNode bool, why error) {
 	p, _ := peer.FromContext(ctx)
 	if p == nil {
@@ -123,19 +130,19 @@ func (s *Server) identify(ctx context.Context) (c *Caller, forwardedByNode bool,
 	return s.trustedCaller(c, other), true, nil
 }
 
-// trustedCaller returns what this node believes of a caller whom another one names. An open node
-// knows nobody, so that it believes no names: only where the call came from, and which node
-// took it.
+// trustedCaller reduces other, the caller that the forwarding node by has named, to what this node
+// can trust. If authentication is disabled, the identity is dropped, and only the client's address
+// and the node that received the request remain.
 func (s *Server) trustedCaller(by, other *Caller) *Caller {
 	if s.authDisabled() {
 		other.Identity, other.Via = access.Identity{}, ""
 	} else if by.Via == ByCertificate && other.Node != "" {
-		other.Node = by.Name // it speaks only for itself
+		other.Node = by.Name // A node may name only itself as the forwarding node.
 	}
 	return other
 }
 
-// identifyToken returns who shows a token.
+// identifyToken returns the identity that belongs to the request's bearer token.
 func (s *Server) identifyToken(ctx context.Context) (via string, id access.Identity, why error) {
 	all := metadata.ValueFromIncomingContext(ctx, "authorization")
 	if len(all) == 0 {
@@ -152,7 +159,7 @@ func (s *Server) identifyToken(ctx context.Context) (via string, id access.Ident
 	return ByToken, id, nil
 }
 
-// nodeToken shows the token of a node where there is no TLS.
+// A nodeToken authenticates this node to other nodes with a bearer token, in clusters without TLS.
 type nodeToken struct{ callers *access.Callers }
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.

@@ -11,18 +11,18 @@ import (
 )
 
 const (
-	// sequentialCheckTime is for how long the keys of a batch are checked one after the other. With
-	// credits in hand that is enough for thousands. If it takes longer, some key had to
-	// wait for the log, and the other keys are checked at the same time.
+	// sequentialCheckTime is how long checkOnTier checks the keys of a batch one at a time. That is
+	// enough for thousands of keys if the node holds credits for them. If it takes longer, some key
+	// had to wait for the log, and the remaining keys are checked concurrently.
 	sequentialCheckTime = time.Millisecond
-	// maxConcurrentChecks bounds how many keys are checked at the same time. They share log
-	// entries, so 4096 keys without credits take the time of 16 entries, not of
+	// maxConcurrentChecks bounds how many keys of a batch are checked concurrently. Concurrent
+	// checks share log entries, so 4096 keys without credits take the time of 16 entries instead of
 	// 4096.
 	maxConcurrentChecks = 256
 )
 
-// checkOnTier checks keys at this node. Equal keys are charged in their order. It
-// stops at the first error; keys that were charged before stay charged.
+// checkOnTier decides a check for each key on this node's tier. Duplicate keys are charged in
+// order. checkOnTier stops at the first error, and keys that were already charged stay charged.
 func checkOnTier(ctx context.Context, tier localTier, p *policy.Policy, keys []string, cost int64) ([]*throttlekitv1.Decision, error) {
 	all := make([]*throttlekitv1.Decision, len(keys))
 	check := func(ctx context.Context, i int) error {
@@ -44,10 +44,11 @@ func checkOnTier(ctx context.Context, tier localTier, p *policy.Policy, keys []s
 	return all, nil
 }
 
-// checkConcurrently checks the keys from index from on, maxConcurrentChecks of them at a time. Equal
-// keys are checked one after the other.
+// checkConcurrently calls check for each index of keys[from:], with up to maxConcurrentChecks calls
+// at a time. Duplicate keys are checked sequentially, in order.
 func checkConcurrently(ctx context.Context, keys []string, from int, check func(ctx context.Context, i int) error) error {
-	nextSame := make([]int, len(keys)) // the next place of the same key, 0 if there is none
+	// nextSame[i] is the next index with the same key as i, or 0 if there is none.
+	nextSame := make([]int, len(keys))
 	last := make(map[string]int, len(keys)-from)
 	first := make([]int, 0, len(keys)-from)
 	for i := from; i < len(keys); i++ {
@@ -62,7 +63,7 @@ func checkConcurrently(ctx context.Context, keys []string, from int, check func(
 	group.SetLimit(maxConcurrentChecks)
 	for _, i := range first {
 		if groupCtx.Err() != nil {
-			break // there is an error, or nobody waits any more
+			break // A check has failed, or ctx has ended.
 		}
 		group.Go(func() error {
 			for {

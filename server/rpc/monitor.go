@@ -23,26 +23,29 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Monitor serves throttlekit.v1.Monitor for all nodes of the cluster together.
-// An interceptor has checked that the caller may use it, since the answers
-// contain keys.
+// Monitor serves throttlekit.v1.Monitor, aggregating the data of all nodes of the cluster. Its
+// responses reveal request keys, so callers are authorized before its methods run; see
+// Server.checkServiceSecret.
 type Monitor struct {
 	throttlekitv1.UnimplementedMonitorServer
-	node     *transport.Node
-	hub      *monitor.Hub
-	peers    *clusterObserver
-	failMode string // what the doors do when they cannot decide: open or closed
+	node  *transport.Node
+	hub   *monitor.Hub
+	peers *clusterObserver
+	// failMode is the node's FailMode: "open" or "closed".
+	failMode string
 	log      *slog.Logger
-	drain    <-chan struct{} // closed when the node begins to shut down
+	// drain is closed when the node begins to shut down.
+	drain <-chan struct{}
 }
 
-// GetSnapshot returns what all nodes decided in the current window. Nodes that
-// do not answer within a second are named in raw_json and in MissingNodesHeader.
+// GetSnapshot returns the decisions of all nodes in the current monitoring window. Nodes that do
+// not respond within reportTimeout are listed in raw_json and in reason.MissingHeader.
 func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotRequest) (*throttlekitv1.GetSnapshotResponse, error) {
 	reports, missing := m.peers.collect(ctx)
 	reports = append(reports, m.hub.Report(m.node.ID()))
 	for _, x := range missing {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.MissingNodesHeader, x.Node)) // raw_json says so too
+		// If this fails, raw_json still lists the node.
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.MissingNodesHeader, x.Node))
 	}
 	v := m.view()
 	v.Missing = missing
@@ -54,7 +57,8 @@ func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotR
 	return &throttlekitv1.GetSnapshotResponse{Snapshot: out}, nil
 }
 
-// view is what the replica adds to the reports.
+// view returns the parts of a snapshot that come from this node's replica and not from the nodes'
+// reports.
 func (m *Monitor) view() monitor.View {
 	reachable := m.node.Ready() == nil
 	now := m.node.ClusterTime()
@@ -70,7 +74,8 @@ func (m *Monitor) view() monitor.View {
 	}
 }
 
-// forecast is that of this node's replica, which may lag behind the leader's.
+// forecast returns the forecast for a key from this node's replica, which may lag behind the
+// leader's.
 func (m *Monitor) forecast(policy, key string, now clock.Millis) (f strategy.Forecast, ok bool) {
 	m.node.Replica().Query(func(machine *fsm.Machine) {
 		var err error
@@ -80,20 +85,23 @@ func (m *Monitor) forecast(policy, key string, now clock.Millis) (f strategy.For
 	return f, ok
 }
 
-// monitorConfig is what Monitor shows of the policies that there are.
+// A monitorConfig describes the current policies in the form that Monitor shows.
 type monitorConfig struct {
-	policies []monitor.ConfiguredPolicy // no meters: Monitor does not list them
+	// policies omits meters, which Monitor does not list.
+	policies []monitor.ConfiguredPolicy
 	guards   []monitor.Guard
-	hasFair  bool // some policy is
+	// hasFair is true if at least one policy is of kind policy.Fair.
+	hasFair bool
 }
 
-// Bounds of what Monitor shows of Fair policies.
+// These constants bound the statistics that Monitor shows for fair policies.
 const (
 	maxStatPolicies = 20
-	maxStatTenants  = 12 // of each, as in the contract
+	// maxStatTenants applies to each policy, as in the ThrottleKit contract.
+	maxStatTenants = 12
 )
 
-// fairStats returns how tenants share the budgets of Fair policies.
+// fairStats returns, for each fair policy, how its budget is divided among its tenants.
 func (c *monitorConfig) fairStats(r *transport.Replica) (all []monitor.Stat) {
 	if !c.hasFair {
 		return nil
@@ -119,7 +127,7 @@ func (c *monitorConfig) fairStats(r *transport.Replica) (all []monitor.Stat) {
 	return all
 }
 
-// readMonitorConfig reads what a replica has.
+// readMonitorConfig builds a monitorConfig from the policies in a replica.
 func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 	var all []fsm.PolicyStatus
 	r.Query(func(m *fsm.Machine) { _, all = m.Policies() })
@@ -144,8 +152,8 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 	return c
 }
 
-// Watch streams the denials of all nodes from now on. It sends the header once
-// it listens at all nodes that can be reached.
+// Watch streams all future denials of all nodes. It sends the response header once it is subscribed
+// to every reachable node.
 func (m *Monitor) Watch(req *throttlekitv1.WatchRequest, stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse]) error {
 	w, err := m.hub.Watch(req.Policy)
 	if err != nil {
@@ -162,7 +170,9 @@ func (m *Monitor) Watch(req *throttlekitv1.WatchRequest, stream grpc.ServerStrea
 	return m.sendDenials(ctx, stream, w.C, remote, listening)
 }
 
-// sendDenials sends what its channels bring until ctx ends or the node does.
+// sendDenials sends the denials from this node (local) and from other nodes (remote) to the client,
+// at a limited rate, until ctx ends or the node shuts down. listening is closed when the response
+// header may be sent.
 func (m *Monitor) sendDenials(
 	ctx context.Context,
 	stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse],
@@ -190,7 +200,8 @@ func (m *Monitor) sendDenials(
 		if !gate.Allow(time.Since(start).Milliseconds()) {
 			continue
 		}
-		if listening != nil { // a message sends the header, too
+		if listening != nil {
+			// Sending a message also sends the header, so wait for the subscriptions first.
 			<-listening
 			listening = nil
 		}
@@ -215,8 +226,8 @@ func (s *Server) PolicyNames() (names []string) {
 	return names
 }
 
-// WriteMetrics writes the series of the contract for Prometheus. They contain no
-// keys. Without a Hub it writes nothing.
+// WriteMetrics writes the Prometheus series that the ThrottleKit contract defines. The series
+// contain no request keys. WriteMetrics writes nothing if Config.Hub is nil.
 func (s *Server) WriteMetrics(w io.Writer) error {
 	if s.cfg.Hub == nil {
 		return nil

@@ -23,7 +23,8 @@ type Node struct {
 	audit *Auditor
 }
 
-// Stats returns the newest log entries of this node, and its wall clock.
+// Stats returns this node's log position and wall clock, and the newest log format that it can
+// read.
 func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.StatsResponse, error) {
 	s := n.node.Status()
 	return &tkcoordv1.StatsResponse{
@@ -37,7 +38,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 	}, nil
 }
 
-// StateDigest returns the digest of this node's state at an index.
+// StateDigest returns the digest of this node's state at a log index.
 func (n *Node) StateDigest(_ context.Context, req *tkcoordv1.StateDigestRequest) (*tkcoordv1.StateDigestResponse, error) {
 	d, ok := n.node.Replica().DigestAt(req.Index)
 	if !ok {
@@ -46,7 +47,7 @@ func (n *Node) StateDigest(_ context.Context, req *tkcoordv1.StateDigestRequest)
 	return &tkcoordv1.StateDigestResponse{Digest: d}, nil
 }
 
-// LeaderGone tells whether this node finds that the process of a leader is gone.
+// LeaderGone reports whether this node can confirm that the process of the given leader has exited.
 func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest) (*tkcoordv1.LeaderGoneResponse, error) {
 	b := n.node.LeaderGone(ctx, req.ServerId, req.Term, transport.Candidate{
 		ID:        req.Candidate,
@@ -56,7 +57,8 @@ func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest)
 	return &tkcoordv1.LeaderGoneResponse{Gone: b.Gone, CandidateGoesFirst: b.First}, nil
 }
 
-// PrepareBootstrap answers the founder of a cluster.
+// Pledge handles the first phase of a bootstrap, in which the initiator asks this node for its
+// promise to join the new cluster.
 func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstrapRequest) (*tkcoordv1.PrepareBootstrapResponse, error) {
 	p := n.node.Pledge(transport.PledgeRequest{ClusterID: req.ClusterId, Founder: req.Initiator, Meet: req.JoinAddresses, Release: req.Release})
 	res := &tkcoordv1.PrepareBootstrapResponse{
@@ -71,7 +73,7 @@ func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstr
 	return res, nil
 }
 
-// StageBootstrap accepts the first entry of a new cluster.
+// Entrust stages the first log entry of a new cluster on this node.
 func (n *Node) StageBootstrap(_ context.Context, req *tkcoordv1.StageBootstrapRequest) (*tkcoordv1.StageBootstrapResponse, error) {
 	if err := n.node.Entrust(req.Entry); err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
@@ -79,8 +81,8 @@ func (n *Node) StageBootstrap(_ context.Context, req *tkcoordv1.StageBootstrapRe
 	return &tkcoordv1.StageBootstrapResponse{}, nil
 }
 
-// Peers asks other nodes over the forwarder's connections. It implements
-// transport.Peers.
+// Peers implements transport.Peers by calling the Node service of other nodes over the Forwarder's
+// connections.
 type Peers struct{ Forwarder *Forwarder }
 
 // Stats implements transport.Peers.
@@ -104,7 +106,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 	}, nil
 }
 
-// Digest implements transport.Peers. It reports "" while the peer has none.
+// Digest implements transport.Peers. It returns "" if the peer has no digest for the index yet.
 func (p Peers) Digest(ctx context.Context, address string, index uint64) (string, error) {
 	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
@@ -139,8 +141,8 @@ func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, 
 	return transport.GoneAnswer{Gone: b.Gone, First: b.CandidateGoesFirst}, nil
 }
 
-// simplifyDialError returns only the reason why a node did not answer, without gRPC's prefixes:
-// "connection refused".
+// simplifyDialError reduces the error of an unreachable node to its cause, such as "connection
+// refused", without gRPC's prefixes.
 func simplifyDialError(err error) error {
 	text := status.Convert(err).Message()
 	if _, dial, failed := strings.Cut(text, "Error while dialing: "); failed {

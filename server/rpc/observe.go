@@ -20,16 +20,19 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Observe serves tkcoord.v1.Observe, for Monitor at the other nodes.
+// Observe serves tkcoord.v1.Observe, through which the Monitor service of another node reads this
+// node's monitoring data.
 type Observe struct {
 	tkcoordv1.UnimplementedObserveServer
-	node      string
-	hub       *monitor.Hub
-	authorize func(context.Context) error // whether a caller may see keys
-	drain     <-chan struct{}             // closed when the node begins to shut down
+	node string
+	hub  *monitor.Hub
+	// authorize returns nil if the caller may see request keys.
+	authorize func(context.Context) error
+	// drain is closed when the node begins to shut down.
+	drain <-chan struct{}
 }
 
-// Report returns what this node has recorded.
+// Report returns the monitoring data that this node has recorded.
 func (o *Observe) Report(ctx context.Context, _ *tkcoordv1.ReportRequest) (*tkcoordv1.ReportResponse, error) {
 	if err := o.authorize(ctx); err != nil {
 		return nil, err
@@ -38,8 +41,8 @@ func (o *Observe) Report(ctx context.Context, _ *tkcoordv1.ReportRequest) (*tkco
 	return wireReport(&r), nil
 }
 
-// Denials streams what this node denies from now on. The header is sent once it
-// is listening.
+// Denials streams this node's future denials. It sends the response header once the subscription is
+// in place.
 func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStreamingServer[tkcoordv1.DenialsResponse]) error {
 	ctx := stream.Context()
 	if err := o.authorize(ctx); err != nil {
@@ -72,31 +75,37 @@ func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStrea
 	}
 }
 
-// reportTimeout is how long the others have for their reports.
+// reportTimeout is how long Monitor waits for another node to send its report or to open its stream
+// of denials.
 const reportTimeout = time.Second
 
-// maxReportBytes bounds a report of 501 policies with the longest keys.
+// maxReportBytes bounds a received report. It is enough for 501 policies with keys of the maximum
+// length.
 const maxReportBytes = 16 << 20
 
-// watchRetryDelay is how long a node whose stream ended is left alone.
+// watchRetryDelay is the pause before a stream of denials that has ended is opened again.
 const watchRetryDelay = 500 * time.Millisecond
 
-// A observedNode is another node of the cluster.
-type observedNode struct{ name, address string } // address "" is not known
+// An observedNode is another node of the cluster, whose monitoring data this node reads.
+type observedNode struct{ name, address string } // address is empty if it is not known.
 
-// clusterObserver are the other nodes of the cluster, to ask them what they recorded.
+// A clusterObserver collects reports and denials from the other nodes of the cluster through their
+// Observe service.
 type clusterObserver struct {
-	node      *transport.Node
-	list      func() []observedNode // nil: those that the node knows
+	node *transport.Node
+	// list, if not nil, replaces the cluster's membership as the source of nodes.
+	list      func() []observedNode
 	forwarder *Forwarder
-	secrets   func() []string // of Monitor, the one to show first
-	log       *slog.Logger
+	// secrets returns the Monitor secrets. The first one is presented to the other nodes.
+	secrets func() []string
+	log     *slog.Logger
 
-	mu      sync.Mutex // guards missing
-	missing string     // that were logged last
+	mu sync.Mutex // guards missing
+	// missing holds the names of the missing nodes that were last logged.
+	missing string
 }
 
-// nodes returns those that raft knows beside this node, once for each name.
+// nodes returns the other members of the cluster, one for each node name.
 func (s *clusterObserver) nodes() []observedNode {
 	if s.list != nil {
 		return s.list()
@@ -108,7 +117,7 @@ func (s *clusterObserver) nodes() []observedNode {
 		case m.ID == s.node.ID():
 		case i < 0:
 			all = append(all, observedNode{m.ID, m.GRPCAddress})
-		case all[i].address == "": // a node that lost its disk is there twice
+		case all[i].address == "": // A node that has lost its disk is listed twice.
 			all[i].address = m.GRPCAddress
 		}
 	}
@@ -131,11 +140,11 @@ func (s *clusterObserver) client(ctx context.Context, to observedNode) (context.
 	return ctx, tkcoordv1.NewObserveClient(conn), nil
 }
 
-// collect returns the reports of those that answer in time, and the others with
-// their reason.
+// collect fetches the reports of all other nodes concurrently. Nodes that fail or do not respond in
+// time are returned in missing, with the error.
 func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report, missing []monitor.MissingNode) {
 	limit := reportTimeout
-	if d, ok := ctx.Deadline(); ok { // the asker wants to hear who is missing
+	if d, ok := ctx.Deadline(); ok { // Leave time to tell the caller which nodes are missing.
 		limit = min(limit, time.Until(d)*3/4)
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
@@ -173,7 +182,7 @@ func (s *clusterObserver) fetchReport(ctx context.Context, to observedNode) (mon
 	return reportFromWire(to.name, res), nil
 }
 
-// logMissing logs who is missing when that changes.
+// logMissing logs the missing nodes if they differ from those of the previous call.
 func (s *clusterObserver) logMissing(missing []monitor.MissingNode) {
 	var names []string
 	for _, m := range missing {
@@ -196,9 +205,9 @@ func (s *clusterObserver) logMissing(missing []monitor.MissingNode) {
 	}
 }
 
-// watch passes on what the others deny until ctx ends, as far as out takes it. It
-// follows nodes that come and go. heard is called once, when each node that is
-// there has begun or has failed, but at most reportTimeout after the start.
+// watch sends the denials of the other nodes to out until ctx ends, and drops denials while out is
+// full. It follows changes of membership. It calls listening once, when the stream to each initial
+// member has opened or failed, or after reportTimeout.
 func (s *clusterObserver) watch(ctx context.Context, policy string, out chan<- monitor.Denial, listening func()) {
 	following := make(map[observedNode]context.CancelFunc)
 	var running, begun sync.WaitGroup
@@ -241,11 +250,11 @@ func (s *clusterObserver) watch(ctx context.Context, policy string, out chan<- m
 	}
 }
 
-// awaitStreams waits until all have begun, at most reportTimeout.
+// awaitStreams waits until begun is done or ctx ends, but no longer than reportTimeout.
 func (s *clusterObserver) awaitStreams(ctx context.Context, begun *sync.WaitGroup) {
 	done := make(chan struct{})
 	go func() {
-		begun.Wait() // ends: each of them calls Done when it begins, fails, or is told to stop
+		begun.Wait() // Wait returns, because each stream calls Done when it opens, fails or is canceled.
 		close(done)
 	}()
 	select {
@@ -255,7 +264,8 @@ func (s *clusterObserver) awaitStreams(ctx context.Context, begun *sync.WaitGrou
 	}
 }
 
-// followDenials passes on what one node denies, over as many streams as it takes.
+// followDenials sends the denials of one node to out until ctx ends, and reopens the stream
+// whenever it ends. It calls ready, which may be nil, each time a stream opens or ends.
 func (s *clusterObserver) followDenials(ctx context.Context, to observedNode, policy string, out chan<- monitor.Denial, ready func()) {
 	if ready == nil {
 		ready = func() {}
@@ -292,7 +302,7 @@ func (s *clusterObserver) streamDenials(ctx context.Context, to observedNode, po
 	}
 	if header, err := stream.Header(); err != nil {
 		return err
-	} else if header != nil { // else it was refused, and Recv says why
+	} else if header != nil { // A nil header means that the stream was refused, and Recv returns the reason.
 		begun()
 	}
 	for {
@@ -302,7 +312,7 @@ func (s *clusterObserver) streamDenials(ctx context.Context, to observedNode, po
 		}
 		select {
 		case out <- denialFromWire(to.name, res.GetDenial()):
-		default: // the asker does not keep up
+		default: // The Monitor client is too slow, so drop the denial.
 		}
 	}
 }

@@ -7,7 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 )
 
-// GetOccupancy says who has how much of a concurrency limit.
+// GetOccupancy returns how a concurrency limit is divided among its holders. The read is
+// linearizable.
 func (a *Admin) GetOccupancy(ctx context.Context, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.GetOccupancyResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetOccupancy, func() (*tkcoordv1.GetOccupancyResponse, error) {
 		if err := a.node.ReadBarrier(ctx); err != nil {

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// operations are the methods that the leader answers for all nodes. An operation must keep
-// its number: nodes send it to each other.
+// operations lists the methods that only the leader executes. Nodes identify a forwarded call by
+// its index in this array, so the index of an operation must never change.
 var operations = [...]*operation{
 	1:  writeOperation(throttlekitv1.RateLimiter_Check_FullMethodName, policy.Check, checkCommand, checkResponse),
 	2:  readOperation(throttlekitv1.RateLimiter_Peek_FullMethodName, policy.Peek, readPeek),
@@ -33,7 +33,7 @@ var operations = [...]*operation{
 	14: writeOperation(envoyv1.ShouldRateLimit, noPolicy, consumeCommand, consumeResponse),
 }
 
-// operationNumbers finds an operation by the type of its request.
+// operationNumbers maps the type name of a request to its index in operations.
 var operationNumbers = func() map[protoreflect.FullName]uint32 {
 	by := make(map[protoreflect.FullName]uint32, len(operations))
 	for i, o := range operations {
@@ -46,22 +46,26 @@ var operationNumbers = func() map[protoreflect.FullName]uint32 {
 
 func typeName(m proto.Message) protoreflect.FullName { return m.ProtoReflect().Descriptor().FullName() }
 
-// An operation is how the leader answers one method of a public service. It has a
-// command and a respond, or a read.
+// An operation describes how the leader executes one gRPC method. A write has toCommand and
+// toResponse, and a read has read.
 type operation struct {
-	fullMethod              string               // its call of gRPC, as in permissions
-	newRequest, newResponse func() proto.Message // make empty ones
-	needs                   policy.Operation     // that the policy in the request must serve, or noPolicy
+	// fullMethod is the full gRPC method name, as used in permissions.
+	fullMethod string
+	// newRequest and newResponse return empty messages of the method's types.
+	newRequest, newResponse func() proto.Message
+	// needs is the operation that the request's policy must support, or noPolicy.
+	needs policy.Operation
 
 	toCommand  func(*dispatcher, proto.Message) (fsm.Command, error)
 	toResponse func(*dispatcher, proto.Message, *transport.Applied) (proto.Message, error)
 	read       func(*fsm.Machine, proto.Message, clock.Millis) (proto.Message, error)
 }
 
-// noPolicy is what an operation needs that is not about one policy.
+// noPolicy is the value of operation.needs for a method whose request does not name a single
+// policy.
 const noPolicy = ^policy.Operation(0)
 
-// A message is a pointer to T.
+// message constrains a type parameter to a protobuf message of type *T.
 type message[T any] interface {
 	*T
 	proto.Message
@@ -69,9 +73,10 @@ type message[T any] interface {
 
 func newEmpty[T any, M message[T]]() proto.Message { return M(new(T)) }
 
-// writeOperation returns an operation that goes through the log. command translates a request; its
-// error is a status, or what Validate of a command returns. respond translates the result
-// for that request. If no command is needed, command returns nil, and respond is given nil.
+// writeOperation returns an operation that goes through the Raft log. command converts a request to
+// a state machine command; its error must be a status error or a validation error. respond converts
+// the applied result to the response. If a request needs no command, command returns nil and
+// respond is called with a nil result.
 func writeOperation[Q, R any, Request message[Q], Response message[R]](rpc string, needs policy.Operation,
 	command func(*dispatcher, Request) (fsm.Command, error), respond func(*dispatcher, Request, *transport.Applied) (Response, error),
 ) *operation {
@@ -84,8 +89,8 @@ func writeOperation[Q, R any, Request message[Q], Response message[R]](rpc strin
 	}
 }
 
-// readOperation returns an operation that changes nothing. It is read at an instant of the
-// cluster clock.
+// readOperation returns an operation that reads the state machine at a given cluster time and
+// writes nothing to the log.
 func readOperation[Q, R any, Request message[Q], Response message[R]](rpc string, needs policy.Operation,
 	read func(*fsm.Machine, Request, clock.Millis) (Response, error),
 ) *operation {
@@ -97,8 +102,8 @@ func readOperation[Q, R any, Request message[Q], Response message[R]](rpc string
 	}
 }
 
-// contractName returns the name of an operation as the contract has it in its errors:
-// "checkMany" for a CheckManyRequest.
+// contractName returns the operation's name as it appears in the error messages of the ThrottleKit
+// contract, such as "checkMany" for a CheckManyRequest.
 func (o *operation) contractName() string {
 	name := strings.TrimSuffix(string(typeName(o.newRequest()).Name()), "Request")
 	return strings.ToLower(name[:1]) + name[1:]

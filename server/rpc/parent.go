@@ -22,14 +22,16 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A Parent is the link of a region's node to the parent cluster. Safe for concurrent use.
+// A Parent is the link from a node of a region to the parent cluster. It must be safe for
+// concurrent use.
 type Parent interface {
 	wire.ParentWaiter
-	// Forward has the parent answer a call. It sends it twice only if it is repeatable. Errors wrap
-	// region.ErrParentUnreachable if nothing was sent, and otherwise transport.ErrOutcomeUnknown. If ctx ended first,
-	// they also wrap its error.
+	// Forward sends a call to the parent and returns the reply. It sends the call more than once
+	// only if repeatable is true. Errors wrap region.ErrParentUnreachable if nothing was sent, and
+	// otherwise transport.ErrOutcomeUnknown. If ctx ended first, they also wrap its error.
 	Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error)
-	// Describe sets the addresses, the round trip and the problem.
+	// Describe fills in the parent's addresses, the round-trip time and the current problem of the
+	// link, if any.
 	Describe(*tkcoordv1.ParentStatus)
 }
 
@@ -38,7 +40,9 @@ func (d *dispatcher) parentState() (p region.ParentState) {
 	return p
 }
 
-// checkPending returns the error of a command at the leader of a region.
+// checkPending returns the error of an applied command. In a region, a command may have to wait for
+// credits from the parent, or before it is forwarded to the parent. For such a command,
+// checkPending returns an UNAVAILABLE status with a retry delay, which dispatchInRegion acts on.
 func (d *dispatcher) checkPending(a *transport.Applied) error {
 	pending, _ := errors.AsType[*fsm.PendingError](a.Err)
 	why := reason.Pending
@@ -59,8 +63,8 @@ func (d *dispatcher) checkPending(a *transport.Applied) error {
 	return wire.Error(codes.Unavailable, pending.Err.Error(), why, map[string]string{reason.DelayKey: delay})
 }
 
-// policiesByOwner returns the name of one policy of a call that is the root's, and of one that is this
-// cluster's own; "" for none.
+// policiesByOwner returns the name of one policy of c that is inherited from the root, and of one
+// that belongs to this cluster. Each name is empty if c has no such policy.
 func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
 	names := []string{c.policy()}
 	for _, p := range extraParts(c.req) {
@@ -76,7 +80,9 @@ func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
 	return inherited, own
 }
 
-// dispatchInRegion is run at a node that has a parent.
+// dispatchInRegion implements dispatch on a node of a region. It forwards calls that only the root
+// can decide to the parent. It dispatches the other calls within this cluster, and retries them
+// while the region is waiting for credits from the parent.
 func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	switch req := c.req.(type) {
 	case *throttlekitv1.ReleaseRequest:
@@ -120,10 +126,10 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	}
 }
 
-// parentSlotPrefix begins the lease id of a slot that the parent gave.
+// parentSlotPrefix marks the lease ID of a slot that the parent cluster granted.
 const parentSlotPrefix = "up."
 
-// forwardToParent has the parent answer a call.
+// forwardToParent sends c to the parent cluster, and stores the response in c.
 func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	if inherited, own := d.policiesByOwner(c); inherited != "" && own != "" {
 		return &fsm.FieldError{
@@ -156,7 +162,8 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	return nil
 }
 
-// forwardRequestToParent has the parent answer a request.
+// forwardRequestToParent creates a call for req, forwards it to the parent cluster and returns the
+// response.
 func forwardRequestToParent[Response proto.Message](ctx context.Context, d *dispatcher, req proto.Message) (none Response, err error) {
 	c, err := newCall(ctx, req)
 	if err == nil {
@@ -168,8 +175,9 @@ func forwardRequestToParent[Response proto.Message](ctx context.Context, d *disp
 	return c.res.(Response), nil
 }
 
-// heartbeatInRegion renews slots of this cluster and of its parent. If only the parent does not
-// answer, its slots are reported as reclaimed, so that the client can keep the others.
+// heartbeatInRegion renews the slots of this cluster and those of its parent. If the parent does
+// not respond but some local slots were renewed, the parent's slots are reported as reclaimed, so
+// that the client can keep the others.
 func (d *dispatcher) heartbeatInRegion(ctx context.Context, c *call, req *throttlekitv1.HeartbeatRequest) error {
 	parentReq := &throttlekitv1.HeartbeatRequest{}
 	for _, id := range req.LeaseIds {
@@ -188,7 +196,8 @@ func (d *dispatcher) heartbeatInRegion(ctx context.Context, c *call, req *thrott
 	if err := d.forwardToParent(ctx, atParent); err != nil && len(res.LiveIds) == 0 {
 		return err
 	}
-	parentRes, _ := atParent.res.(*throttlekitv1.HeartbeatResponse) // nil if the parent did not answer
+	// parentRes is nil if the parent did not respond.
+	parentRes, _ := atParent.res.(*throttlekitv1.HeartbeatResponse)
 	for _, id := range parentRes.GetLiveIds() {
 		res.LiveIds = append(res.LiveIds, parentSlotPrefix+id)
 	}
@@ -197,7 +206,8 @@ func (d *dispatcher) heartbeatInRegion(ctx context.Context, c *call, req *thrott
 	return nil
 }
 
-// acquireAtRoot forwards a ticket. The edge believes only its own cluster.
+// acquireAtRoot forwards an Acquire request for an inherited policy to the parent. The response
+// gets this cluster's ID, because the edge rejects responses from any other cluster.
 func (e *Edge) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return nil, err
@@ -211,7 +221,8 @@ func (e *Edge) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest)
 	return res, nil
 }
 
-// mayBeRootTicket reports whether a ticket may be one that this region has forwarded.
+// mayBeRootTicket reports whether this region may have forwarded the ticket to its parent, which is
+// the case if the local replica does not know the ticket.
 func (e *Edge) mayBeRootTicket(ticket []byte) bool {
 	if e.dispatcher.parent == nil || len(ticket) != len(fsm.TicketID{}) {
 		return false

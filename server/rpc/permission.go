@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 )
 
-// Who may make a call.
+// These are the sets of roles that the permissions table uses.
 var (
 	anyRole       = append([]access.Role{access.None}, access.Roles...)
 	readRoles     = []access.Role{access.Reader, access.Operator}
@@ -22,14 +22,15 @@ var (
 	operatorRoles = []access.Role{access.Operator}
 	regionRoles   = []access.Role{access.Region}
 	nodeRoles     = []access.Role{access.Node}
-	// A node may see what it tells others anyway, and may found a cluster: that is done by
-	// whoever installs it, and only where there is none yet.
+	// A node may read the status information that it serves to others anyway. It may also bootstrap
+	// a cluster, because whoever installs the node does that, and bootstrapping works only where no
+	// cluster exists yet.
 	readOrNodeRoles = append(slices.Clone(readRoles), access.Node)
 	bootstrapRoles  = []access.Role{access.Operator, access.Node}
 )
 
-// permissions says for each call which roles may make it. A call that is not here is refused.
-// docs/security.md shows the same table.
+// permissions maps each gRPC method to the roles that may call it. A method that is not listed is
+// refused. docs/security.md shows the same table.
 var permissions = map[string][]access.Role{
 	throttlekitv1.RateLimiter_Peek_FullMethodName:      peekRoles,
 	throttlekitv1.RateLimiter_Forecast_FullMethodName:  peekRoles,
@@ -48,7 +49,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Edge_Acquire_FullMethodName:       edgeRoles,
 	tkcoordv1.Edge_ReleaseTicket_FullMethodName: edgeRoles,
 
-	envoyv1.ShouldRateLimit: clientRoles, // at the listener for Envoys
+	envoyv1.ShouldRateLimit: clientRoles, // These two methods are served by the Envoy listener.
 	envoyv1.StreamQuotas:    edgeRoles,
 
 	tkcoordv1.Admin_Status_FullMethodName:              readOrNodeRoles,
@@ -63,7 +64,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_GetAudit_FullMethodName:            readRoles,
 	tkcoordv1.Admin_GetShares_FullMethodName:           readRoles,
 	tkcoordv1.Admin_GetOccupancy_FullMethodName:        readRoles,
-	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        operatorRoles, // it has all keys
+	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        operatorRoles, // A snapshot contains all request keys.
 	tkcoordv1.Admin_TransferLeadership_FullMethodName:  operatorRoles,
 	tkcoordv1.Admin_RemoveMember_FullMethodName:        operatorRoles,
 	tkcoordv1.Admin_RaiseClusterVersion_FullMethodName: operatorRoles,
@@ -93,8 +94,8 @@ var permissions = map[string][]access.Role{
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": anyRole,
 }
 
-// denialReason returns why a caller may not make a call, "" if it may. policy is the one that the
-// call is about, if any.
+// denialReason explains why c may not call method, or returns "" if the call is allowed. If about
+// is not nil, the policies that it names are checked too.
 func denialReason(c *Caller, method string, about policyRequest) string {
 	roles := permissions[method]
 	short := method[strings.LastIndexByte(method, '/')+1:]
@@ -130,5 +131,5 @@ func policyDenialReason(c *Caller, policy string) string {
 	return fmt.Sprintf("%s may not use the policy %s, only %s", c.Name, quoted(policy), strings.Join(c.Policies, ", "))
 }
 
-// policyRequest is a request about one policy.
+// A policyRequest is a request that names a policy.
 type policyRequest interface{ GetPolicy() string }

@@ -25,18 +25,23 @@ import (
 // RateLimiter serves throttlekit.v1.RateLimiter.
 type RateLimiter struct {
 	throttlekitv1.UnimplementedRateLimiterServer
-	dispatcher     *dispatcher
-	tier           localTier // nil: the leader decides all checks
-	failMode       FailMode
-	countUndecided func(keys int) // is told how many keys the fail mode answered for
+	dispatcher *dispatcher
+	// tier is nil if the leader decides all checks.
+	tier     localTier
+	failMode FailMode
+	// countUndecided is called with the number of keys in a check that the cluster could not
+	// decide.
+	countUndecided func(keys int)
 	recorder       *Recorder
 	log            *slog.Logger
 
-	leaderUnreachable atomic.Bool // the latest probe failed, see watchLeader; always false under FailClosed
+	// leaderUnreachable is true if the latest probe of watchLeader failed. It is always false under
+	// FailClosed.
+	leaderUnreachable atomic.Bool
 }
 
-// dispatchPublic answers a request of the public contract. Its errors are those of the
-// contract.
+// dispatchPublic dispatches a throttlekit.v1 request and returns its response. Errors are converted
+// to the statuses that the ThrottleKit contract specifies.
 func dispatchPublic[Response proto.Message](ctx context.Context, d *dispatcher, req proto.Message) (none Response, err error) {
 	begin := time.Now()
 	c, err := newCall(ctx, req)
@@ -51,9 +56,9 @@ func dispatchPublic[Response proto.Message](ctx context.Context, d *dispatcher, 
 	return c.res.(Response), nil
 }
 
-// publicStatus translates an error for clients of the public contract. For them
-// UNAVAILABLE is the one code about the service and not about their request. So it is
-// used whenever the cluster could not answer.
+// publicStatus converts err to a status error for clients of throttlekit.v1. In that contract,
+// UNAVAILABLE is the only code that blames the service and not the request, so it is used whenever
+// the cluster could not decide.
 func publicStatus(err error, log *slog.Logger) error {
 	for _, u := range []struct {
 		err    error
@@ -72,8 +77,7 @@ func publicStatus(err error, log *slog.Logger) error {
 	return toStatus(err, "", log)
 }
 
-// Peek returns the decision that a check with a cost of 1 would get. It changes
-// nothing.
+// Peek returns the decision that a check with a cost of 1 would get, without charging anything.
 func (r *RateLimiter) Peek(ctx context.Context, req *throttlekitv1.PeekRequest) (*throttlekitv1.PeekResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
 	return dispatchPublic[*throttlekitv1.PeekResponse](ctx, r.dispatcher, req)
@@ -84,7 +88,7 @@ func readPeek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) 
 	return &throttlekitv1.PeekResponse{Decision: wire.DecisionToProto(&d)}, err
 }
 
-// Forecast returns how much could be spent now, and when there will be more.
+// Forecast returns how much a key could spend now, and when more becomes available.
 func (r *RateLimiter) Forecast(ctx context.Context, req *throttlekitv1.ForecastRequest) (*throttlekitv1.ForecastResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
 	return dispatchPublic[*throttlekitv1.ForecastResponse](ctx, r.dispatcher, req)
@@ -99,7 +103,7 @@ func readForecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.
 	return &throttlekitv1.ForecastResponse{Forecast: wire.ForecastToProto(f)}, err
 }
 
-// Debit counts tokens that were spent already.
+// Debit records tokens that have already been spent.
 func (r *RateLimiter) Debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
 	return dispatchPublic[*throttlekitv1.DebitResponse](ctx, r.dispatcher, req)

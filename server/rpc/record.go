@@ -13,28 +13,30 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// A Recorder records decisions in the Hub, in the metrics of the contract, and in
-// the span of the call. It never fails, and takes constant time. A nil Recorder
-// records nothing. Safe for concurrent use.
+// A Recorder records decisions in the monitoring hub, in the throttlekit.* metrics and in the
+// request's span. Recording takes constant time and never fails. A nil Recorder records nothing. A
+// Recorder is safe for concurrent use.
 type Recorder struct {
-	hub        *monitor.Hub
-	checks     metric.Int64Counter
-	remaining  metric.Int64Histogram
-	latency    metric.Float64Histogram
-	denies     metric.Int64Counter
-	byStrategy map[string]*strategyAttributes // strategy; never changed
+	hub       *monitor.Hub
+	checks    metric.Int64Counter
+	remaining metric.Int64Histogram
+	latency   metric.Float64Histogram
+	denies    metric.Int64Counter
+	// byStrategy is keyed by strategy name, and is read-only after NewRecorder.
+	byStrategy map[string]*strategyAttributes
 	other      *strategyAttributes
-	lanes      map[monitor.Lane][]metric.AddOption // never changed
+	// lanes is read-only after NewRecorder.
+	lanes map[monitor.Lane][]metric.AddOption
 }
 
-// strategyAttributes are the attributes of what one strategy decided, made once.
+// strategyAttributes holds the precomputed metric attributes for the decisions of one strategy.
 type strategyAttributes struct {
 	allowed, denied []metric.AddOption
 	strategy        []metric.RecordOption
 }
 
-// NewRecorder makes the metrics of the contract. Their names, units and
-// attributes must not change. They contain no keys.
+// NewRecorder returns a Recorder and creates the throttlekit.* metrics on m. The ThrottleKit
+// contract fixes their names, units and attributes. The metrics contain no request keys.
 func NewRecorder(hub *monitor.Hub, m metric.Meter) (*Recorder, error) {
 	r := &Recorder{
 		hub:        hub,
@@ -77,9 +79,9 @@ func newStrategyAttributes(strategy string) *strategyAttributes {
 	}
 }
 
-// Decision records the decision of one check, and how long it took. Of a batch
-// record each key, with an equal share of the time; the span then shows the
-// last one. cost is at least 1.
+// Decision records the decision of one check and how long the check took. cost must be at least 1.
+// For a batch, call Decision for each key with an equal share of the duration; the span then
+// describes the last key.
 func (r *Recorder) Decision(
 	ctx context.Context, policy string, s strategy.Name, key string, cost int64, d strategy.Decision, took time.Duration,
 ) {
@@ -121,8 +123,8 @@ func (r *Recorder) Admission(ctx context.Context, a monitor.Admission) {
 	}
 }
 
-// describeSpan sets the attributes of the contract. axis is the limit that
-// denied an admission, else "".
+// describeSpan sets the span attributes that the ThrottleKit contract defines. axis names the limit
+// that denied an admission, and is otherwise empty.
 func describeSpan(span trace.Span, strategy string, d strategy.Decision, axis string) {
 	span.SetAttributes(
 		attribute.String("throttlekit.strategy", strategy),

@@ -12,26 +12,29 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// maxRefusals bounds what is remembered of refused callers. Beyond it the one that called
-// last longest ago is forgotten.
+// maxRefusals bounds the number of entries in refusals. When it is reached, the entry with the
+// oldest last request is evicted.
 const maxRefusals = 1000
 
-// refusals remembers whom roles did not allow to make a call. Safe for concurrent use.
+// refusals records the requests that callers were not authorized to make, aggregated by caller and
+// method. It is safe for concurrent use.
 type refusals struct {
-	observe func(method string, enforced bool) // for metrics
+	// observe updates the metrics for each recorded request.
+	observe func(method string, enforced bool)
 	log     *slog.Logger
 
 	mu  sync.Mutex // guards all
 	all map[refusedCaller]*tkcoordv1.Refusal
 }
 
-// A refusedCaller is one caller and one method.
+// A refusedCaller is the key of an entry in refusals: one caller, in one role, calling one method.
 type refusedCaller struct {
 	name, method string
 	role         access.Role
 }
 
-// record counts a call. The log has one line for each caller and method.
+// record counts an unauthorized request. enforced is false if a lenient node let the request
+// through. Only the first request of each entry is logged.
 func (r *refusals) record(c *Caller, method, reason string, enforced bool) {
 	r.observe(method, enforced)
 	key, now := refusedCaller{c.Name, method, c.Role}, time.Now().UnixMilli()
@@ -53,7 +56,7 @@ func (r *refusals) record(c *Caller, method, reason string, enforced bool) {
 	e.Calls, e.LastMs, e.Address, e.Reason = e.Calls+1, now, c.Address, reason
 }
 
-// evictOldest removes the oldest. mu is held.
+// evictOldest removes the entry with the oldest last request. The caller must hold r.mu.
 func (r *refusals) evictOldest() {
 	var oldest refusedCaller
 	at := int64(-1)
@@ -65,7 +68,7 @@ func (r *refusals) evictOldest() {
 	delete(r.all, oldest)
 }
 
-// list returns copies, the newest first.
+// list returns copies of all entries, most recent first.
 func (r *refusals) list() (all []*tkcoordv1.Refusal) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -92,7 +95,7 @@ type accessService struct {
 	server *Server
 }
 
-// Refused lists whom this node refused, or would have.
+// Refused lists the requests that this node has refused or, in lenient mode, would have refused.
 func (a accessService) Refused(context.Context, *tkcoordv1.RefusedRequest) (*tkcoordv1.RefusedResponse, error) {
 	return &tkcoordv1.RefusedResponse{NodeId: a.server.node.ID(), Enforced: !a.server.cfg.Lenient, Refusals: a.server.refusals.list()}, nil
 }

@@ -16,14 +16,15 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// Region serves tkcoord.v1.Region: the clusters whose parent this one is.
+// Region serves tkcoord.v1.Region, which the regions of this cluster call on their parent.
 type Region struct {
 	tkcoordv1.UnimplementedRegionServer
 	edges     *Edge
 	fleetGate *secretGate
 }
 
-// authorize returns nil if the caller may speak for the region that it names, and means this cluster.
+// authorize returns nil if the caller may act for the region that who names, and the request is
+// addressed to this cluster.
 func (r *Region) authorize(ctx context.Context, who *tkcoordv1.RegionIdentity) error {
 	d := r.edges.dispatcher
 	if who == nil {
@@ -33,13 +34,15 @@ func (r *Region) authorize(ctx context.Context, who *tkcoordv1.RegionIdentity) e
 		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not ask for region %s", c.Name, quoted(who.GetRegion())),
 			reason.Forbidden, nil)
 	}
-	if d.parent != nil && d.parentState().Owner == "" { // it would pass for a root
+	if d.parent != nil && d.parentState().Owner == "" {
+		// Until this cluster has joined its own parent, the caller would mistake it for the root.
 		return toStatus(fmt.Errorf("%w: it has not heard from its own parent yet", errNotServing), "", d.log)
 	}
 	return d.checkClusterID(who.GetParentId())
 }
 
-// authorizeJoined is admit for a region that has made an exchange, and was not removed unless that is allowed.
+// authorizeJoined is like authorize, but also requires that the region has joined this cluster by
+// making an exchange. A region that has been removed is refused unless alsoRemoved is true.
 func (r *Region) authorizeJoined(ctx context.Context, who *tkcoordv1.RegionIdentity, alsoRemoved bool) error {
 	if err := r.authorize(ctx, who); err != nil {
 		return err
@@ -59,7 +62,7 @@ func (r *Region) authorizeJoined(ctx context.Context, who *tkcoordv1.RegionIdent
 	return nil
 }
 
-// Exchange settles the budgets and shares of a region, see region.proto.
+// Exchange applies a region's reports and its requests for credits and shares; see region.proto.
 func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequest) (*tkcoordv1.RegionExchangeResponse, error) {
 	if err := r.authorize(ctx, req.Identity); err != nil {
 		return nil, err
@@ -69,7 +72,7 @@ func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequ
 		return nil, err
 	}
 	if at := leaderAddress(r.edges.dispatcher.node); at != "" {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // only a hint
+		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // The header is only a hint.
 	}
 	return res.(*tkcoordv1.RegionExchangeResponse), nil
 }
@@ -84,9 +87,10 @@ func regionExchangeResponse(d *dispatcher, req *tkcoordv1.RegionExchangeRequest,
 	return res, nil
 }
 
-// Policies returns the policies of the root.
+// Policies returns the policies of the root cluster.
 func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequest) (*tkcoordv1.RegionPoliciesResponse, error) {
-	if err := r.authorizeJoined(ctx, req.Identity, true); err != nil { // a removed region needs them to hand its reserves back
+	if err := r.authorizeJoined(ctx, req.Identity, true); err != nil {
+		// A removed region needs the policies to return its guaranteed minimums.
 		return nil, err
 	}
 	d := r.edges.dispatcher
@@ -101,7 +105,7 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 	return res, nil
 }
 
-// Watch streams what Edge.Watch does, for a region.
+// Watch streams the same updates to a region as Edge.Watch streams to an edge.
 func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.RegionWatchResponse]) error {
 	if err := r.authorizeJoined(stream.Context(), req.Identity, true); err != nil {
 		return err
@@ -111,7 +115,8 @@ func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStre
 	})
 }
 
-// Forward answers a call that a region does not decide. The region has checked the role of its client.
+// Forward executes a call that a region cannot decide itself. The region has already checked the
+// role of its client.
 func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardRequest) (*tkcoordv1.RegionForwardResponse, error) {
 	if err := r.authorizeJoined(ctx, req.Identity, false); err != nil {
 		return nil, err
@@ -119,7 +124,8 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 	var c call
 	c.decodeCall(req.Call)
 	if c.err == nil && c.needs == policy.Reserve && len(r.fleetGate.secrets()) > 0 {
-		c.err = r.fleetGate.checkDigest(c.secretDigest) // the region may have no secret
+		// Check the Fleet secret here, because the region may have none configured.
+		c.err = r.fleetGate.checkDigest(c.secretDigest)
 	}
 	if c.err == nil {
 		c.err = r.serveForwarded(withCaller(ctx, nil), req.Identity.GetRegion(), &c)
@@ -129,6 +135,8 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 	return res, nil
 }
 
+// serveForwarded executes a call that the named region has forwarded. It first scopes the call's
+// idempotency key, edge ID and ticket to that region.
 func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (err error) {
 	d := r.edges.dispatcher
 	if _, own := d.policiesByOwner(c); own != "" && d.parentState().Owner != "" {
@@ -136,7 +144,8 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 	}
 	c.scope = regionScope(region, c.scope)
 	switch req := c.req.(type) {
-	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest: // NB: they could name any holder
+	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest:
+		// NB: A forwarded exchange could impersonate any holder.
 		return fmt.Errorf("%w: an exchange cannot be forwarded", fsm.ErrRegion)
 	case *tkcoordv1.AcquireRequest:
 		if len(region)+1+len(req.EdgeId) <= fsm.MaxEdgeIDLen {

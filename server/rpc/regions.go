@@ -62,7 +62,7 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 		})
 }
 
-// describeParent returns nil at a root.
+// describeParent returns the status of the link to the parent, or nil in a root cluster.
 func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	node := r.admin.node
 	var p region.ParentState
@@ -99,7 +99,8 @@ var regionChanges = map[string]fsm.RegionChange{
 	"clear-alarm": fsm.ClearRegionAlarm,
 }
 
-// Change adds or removes a region, or makes this one leave its parent.
+// Change applies an administrative change: it adds, removes or destroys a region, clears a region's
+// alarm, or makes this cluster leave its parent.
 func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeRequest) (*tkcoordv1.RegionsChangeResponse, error) {
 	return serveAtLeaderVia(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change,
 		func() (*tkcoordv1.RegionsChangeResponse, error) {
@@ -130,7 +131,8 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 		})
 }
 
-// parseAuthorities reads certificates of authorities. It refuses all else, so that no key gets into the log.
+// parseAuthorities parses PEM-encoded CA certificates. It rejects any other PEM block, so that a
+// private key cannot end up in the Raft log.
 func parseAuthorities(text string) (all []*x509.Certificate, err error) {
 	for rest := []byte(text); strings.TrimSpace(string(rest)) != ""; {
 		var block *pem.Block
@@ -150,16 +152,18 @@ func parseAuthorities(text string) (all []*x509.Certificate, err error) {
 	return all, nil
 }
 
-// regionAuthorities returns the authorities that are trusted for one region each, by its name.
+// regionAuthorities maps the name of each region to the certificate authorities that are trusted
+// for that region only.
 //
 // The authority of a destroyed region is included until its name is added again. Every call under
-// that name is refused meanwhile, but a region that returns completes the TLS handshake and learns why.
+// that name is refused meanwhile, but a region that returns completes the TLS handshake and learns
+// why.
 func (s *Server) regionAuthorities() map[string][]*x509.Certificate {
 	var regions []fsm.RegionState
 	s.node.Replica().Query(func(m *fsm.Machine) { regions = slices.Concat(m.DestroyedRegions(), m.Regions()) })
 	by := make(map[string][]*x509.Certificate)
 	for _, r := range regions {
-		by[r.Name], _ = parseAuthorities(r.Authority) // Change has checked them
+		by[r.Name], _ = parseAuthorities(r.Authority) // Regions.Change has validated the certificates.
 	}
 	return by
 }

@@ -14,8 +14,8 @@ import (
 
 // Limits on the memory that one decoded request may take, in bytes.
 const (
-	// maxDecoded leaves room for an exchange with the maximum number of asks, uses and traffic reports
-	// (about 1.1 MiB) whose strings fill MaxMessage.
+	// maxDecoded is enough for an exchange with the maximum number of lease requests, concurrency
+	// reports and traffic reports (about 1.1 MiB) whose strings fill MaxMessage.
 	maxDecoded = 4 << 20
 	// maxDecodedPolicies is for requests that carry policies, which only operators and nodes may send.
 	// A log entry has room for about 100,000 rules or weights.
@@ -26,7 +26,7 @@ const (
 // answers one request with a stream.
 func decodeLimit(method string, serverStream bool) rpclimit.Limit {
 	switch {
-	case isPublic(method), serverStream: // a stream keeps its request in memory for as long as it is open
+	case isPublic(method), serverStream: // A stream keeps its request in memory for as long as it is open.
 		return rpclimit.Small
 	case method == tkcoordv1.Admin_ApplyPolicies_FullMethodName, method == tkcoordv1.Admin_Bootstrap_FullMethodName:
 		return rpclimit.Fixed(maxDecodedPolicies)

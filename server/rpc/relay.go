@@ -11,28 +11,30 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A relay passes calls on to other nodes. All calls to one node share a stream. While
-// batches are under way, new calls are collected for the next batch, so that a call
-// costs less when there are many. Safe for concurrent use.
+// A relay forwards calls to other nodes. All calls to the same node share one relayStream. While
+// earlier batches are in flight, new calls accumulate into the next batch, so the cost per call
+// falls as the load rises. A relay is safe for concurrent use.
 type relay struct {
 	forwarder *Forwarder
 	log       interface{ Debug(string, ...any) }
 
-	mu      sync.Mutex // guards the rest
+	mu      sync.Mutex // guards the fields below
 	streams map[string]*relayStream
-	ctx     context.Context // of the streams; ends with close
+	// ctx is the context of all streams. close cancels it.
+	ctx     context.Context
 	stop    context.CancelFunc
 	running sync.WaitGroup
 }
 
-// newRelay returns a relay without streams.
+// newRelay returns a relay that opens its streams on demand.
 func newRelay(f *Forwarder, log interface{ Debug(string, ...any) }) *relay {
 	r := &relay{forwarder: f, log: log, streams: make(map[string]*relayStream)}
 	r.ctx, r.stop = context.WithCancel(context.Background())
 	return r
 }
 
-// close ends all streams. Calls under way have an unknown outcome.
+// close ends all streams and waits for their goroutines. Calls in flight fail with an unknown
+// outcome.
 func (r *relay) close() {
 	r.mu.Lock()
 	r.stop()
@@ -40,9 +42,10 @@ func (r *relay) close() {
 	r.running.Wait()
 }
 
-// roundTrip passes a call on for the caller in ctx to the node with this address, and returns its reply. Its errors
-// are those of door.dispatch for a call without an answer. moved is closed when the leader
-// changes: then do returns at once if the call was not sent yet or may be repeated.
+// roundTrip sends c to the node at address, on behalf of the caller in ctx, and waits for the
+// reply. If no reply arrives, the error says whether the call may have taken effect, as described
+// at dispatcher.dispatch. When leaderChanged is closed, roundTrip returns at once if the call has
+// not been sent yet or is repeatable.
 func (r *relay) roundTrip(
 	ctx context.Context, address string, c *tkcoordv1.Call, repeatable bool, leaderChanged <-chan struct{},
 ) (*tkcoordv1.Reply, error) {
@@ -65,14 +68,14 @@ func (r *relay) roundTrip(
 			return p.reply, p.err
 		case <-leaderChanged:
 			leaderChanged = nil
-			if w.claimed.CompareAndSwap(false, true) { // it was not sent
+			if w.claimed.CompareAndSwap(false, true) { // The call was not sent, and now never will be.
 				return nil, fmt.Errorf("%w: leadership moved", transport.ErrNotLeader)
 			}
 			if repeatable {
 				return nil, fmt.Errorf("%w: leadership moved", transport.ErrOutcomeUnknown)
 			}
 		case <-ctx.Done():
-			if w.claimed.CompareAndSwap(false, true) { // it was not sent
+			if w.claimed.CompareAndSwap(false, true) { // The call was not sent, and now never will be.
 				return nil, fmt.Errorf("%w: %w", transport.ErrNotProposed, context.Cause(ctx))
 			}
 			return nil, fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.Cause(ctx))
@@ -80,7 +83,7 @@ func (r *relay) roundTrip(
 	}
 }
 
-// streamTo returns the line to a node, a new one if there is none.
+// streamTo returns the stream to the node at address, and opens one if necessary.
 func (r *relay) streamTo(address string) (*relayStream, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

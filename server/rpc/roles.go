@@ -8,15 +8,16 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 )
 
-// changeRoles is what the audit calls a change of the file that gives roles to callers.
+// changeRoles is the Change.What for an edit of the file that assigns roles to callers.
 const changeRoles = "roles"
 
-// rolesPollInterval is how often a node looks whether that file gives others a role.
+// rolesPollInterval is how often a node checks whether the role assignments have changed.
 const rolesPollInterval = time.Second
 
-// watchRoles keeps an audit record of each change of the roles in the file of this node since
-// before, until ctx ends. Who edited the file is not known. If no record can be kept, it tries
-// again: one record then has all that changed meanwhile.
+// watchRoles writes an audit record whenever this node's role assignments change, until ctx ends.
+// before is the initial state. The records name no caller, because the node cannot know who edited
+// the file. If a record cannot be committed, watchRoles retries, and the next record covers all
+// changes since the last one.
 func (a *Auditor) watchRoles(ctx context.Context, callers *access.Callers, before access.Snapshot) {
 	if callers == nil {
 		return

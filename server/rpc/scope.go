@@ -48,8 +48,8 @@ func regionScope(region string, inRegion []byte) []byte {
 	return scope[:]
 }
 
-// scopedTicket returns the id under which the log keeps a caller's ticket. A malformed id is returned unchanged, so
-// that ticketOf reports it.
+// scopedTicket returns the ID under which the log keeps a caller's ticket. A malformed ID is
+// returned unchanged, so that validation rejects it later.
 func scopedTicket(scope, ticket []byte) []byte {
 	if scope == nil || len(ticket) != len(fsm.TicketID{}) {
 		return ticket
@@ -77,7 +77,7 @@ func (d *dispatcher) confineSlots(c *call, cmd fsm.Command) error {
 		return nil
 	}
 	if l, ok := d.node.Leader(); !ok || l.ID != d.node.ID() {
-		return transport.ErrNotLeader // the replica of a follower may lack the slot
+		return transport.ErrNotLeader // A follower's replica may not have the slot yet.
 	}
 	allowed := access.Identity{Policies: c.policies}
 	var err error

@@ -15,15 +15,18 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A secretGate permits calls of one service to those who show its secret or, if
-// none is set, to processes of this machine, as in the contract.
+// A secretGate restricts one service as the ThrottleKit contract specifies: callers must present
+// the service's shared secret or, if no secret is set, run on this machine.
 type secretGate struct {
-	name    string          // that errors begin with
-	header  string          // request metadata that may carry the secret
-	secrets func() []string // that are good at present: several while one takes the place of another
+	// name is the service's name in error messages and flags.
+	name string
+	// header is the request metadata key that may carry the secret.
+	header string
+	// secrets returns the secrets that are currently accepted. There are several during a rotation.
+	secrets func() []string
 }
 
-// secretsOf returns f, or what returns no secrets if that is nil.
+// secretsOf returns f or, if f is nil, a function that returns no secrets.
 func secretsOf(f func() []string) func() []string {
 	if f == nil {
 		return func() []string { return nil }
@@ -31,7 +34,8 @@ func secretsOf(f func() []string) func() []string {
 	return f
 }
 
-// authorize returns nil, or a status that says what is missing.
+// authorize returns nil if the caller in ctx may use the service, and otherwise a status error that
+// says what is missing.
 func (g *secretGate) authorize(ctx context.Context) error {
 	if len(g.secrets()) == 0 {
 		p, ok := peer.FromContext(ctx)
@@ -44,7 +48,7 @@ func (g *secretGate) authorize(ctx context.Context) error {
 	return g.checkDigest(presentedDigest(ctx, g.header))
 }
 
-// checkDigest is permit by what a caller showed, where a secret is set.
+// checkDigest returns nil if presented is the digest of one of the accepted secrets.
 func (g *secretGate) checkDigest(presented []byte) error {
 	if len(presented) == 0 {
 		return status.Errorf(codes.Unauthenticated, "%s: a secret is wanted, in %s or as a bearer token in authorization", g.name, g.header)
@@ -61,8 +65,8 @@ func (g *secretGate) checkDigest(presented []byte) error {
 
 var bearer = regexp.MustCompile(`(?i)^bearer\s+(.+)$`)
 
-// presentedDigest returns the digest of the secret that a caller presents in a header or as a
-// bearer token, nil for none.
+// presentedDigest returns the digest of the secret that the caller sent in the given header or as a
+// bearer token, or nil if the caller sent none.
 func presentedDigest(ctx context.Context, header string) []byte {
 	if all := metadata.ValueFromIncomingContext(ctx, header); len(all) > 0 && all[0] != "" {
 		return digestOf(all[0])
@@ -75,15 +79,14 @@ func presentedDigest(ctx context.Context, header string) []byte {
 	return nil
 }
 
-// digestOf makes all secrets equally long, so that a comparison always takes the
-// same time.
+// digestOf hashes a secret. All digests have the same length, so comparing them takes constant
+// time.
 func digestOf(secret string) []byte {
 	sum := sha256.Sum256([]byte(secret))
 	return sum[:]
 }
 
-// isLocalAddress reports whether a peer's address is one that only processes of
-// this machine have.
+// isLocalAddress reports whether a peer's address is a Unix socket or a loopback address.
 func isLocalAddress(network, address string) bool {
 	if network == "unix" {
 		return true

@@ -28,61 +28,61 @@ import (
 	"google.golang.org/grpc/reflection"
 )
 
-// MaxMessage bounds a request, in bytes. It is far more than fits into one log
-// entry. So a request with a key of a MiB, for example, is still read, and
-// refused with the name of that field.
+// MaxMessage is the maximum size of an encoded request in bytes. It is much larger than a log
+// entry, so that an oversized request, such as one with a key of 1 MiB, is still decoded and gets
+// an error that names the offending field.
 const MaxMessage = 2 << 20
 
-// streamWorkers serve calls without starting a goroutine for each. Calls beyond
-// them start one.
+// streamWorkers is the number of long-lived goroutines that gRPC uses to run handlers. When all are
+// busy, gRPC starts a new goroutine for each request.
 const streamWorkers = 128
 
-// quickBackoff is short, so that calls can be forwarded to a node soon after
-// its restart.
+// quickBackoff keeps reconnection delays short, so that calls can be forwarded to a node soon after
+// it restarts.
 var quickBackoff = backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond}
 
-// Config is what a server needs beside its node.
+// Config configures a Server.
 type Config struct {
 	Listener net.Listener
-	// TLS secures the listener. Then every client must have a certificate. nil is
-	// plaintext.
+	// TLS secures the listener and requires a certificate from every client. If it is nil, the
+	// listener uses plaintext.
 	TLS *pki.TLS
 	// DenyList is the node's list of revoked certificates, whose state Access.Certificates reports. May be nil.
 	DenyList *pki.DenyList
-	// Dial makes connections to other nodes; nil dials TCP.
+	// Dial opens connections to other nodes. If it is nil, the server uses TCP.
 	Dial func(ctx context.Context, hostport string) (net.Conn, error)
-	// Observe is called after every call, for metrics. May be nil.
+	// Observe is called after every unary request, for metrics. It may be nil.
 	Observe func(method string, code codes.Code, took time.Duration)
 	Log     *slog.Logger
 
-	// Undecided is called when the fail mode answers, with the number of keys. May
-	// be nil.
+	// Undecided is called with the number of keys in each check that the cluster could not decide.
+	// It may be nil.
 	Undecided func(keys int)
-	// Fail is the answer to checks while nobody can decide. "" is FailClosed.
+	// Fail determines the response to checks that the cluster cannot decide. The zero value means
+	// FailClosed.
 	Fail FailMode
-	// FleetSecrets and MonitorSecrets return the secrets of which callers of Fleet and
-	// Monitor must show one. If there is none, that service is for callers on this machine
-	// and for those who have a role. nil is none.
+	// FleetSecrets and MonitorSecrets return the shared secrets of the Fleet and Monitor services.
+	// A caller must present one of them. If a function is nil or returns no secrets, its service
+	// accepts callers on this machine and callers that have a role.
 	FleetSecrets, MonitorSecrets func() []string
-	// Callers gives roles to tokens, and to certificates that name none. nil: none. Without
-	// it and TLS, whoever reaches the listener may do everything.
+	// Callers assigns roles to tokens, and to certificates that name no role. It may be nil.
+	// Without Callers and TLS, every client that can reach the listener may do everything.
 	Callers *access.Callers
-	// Lenient lets callers do what their roles do not allow, and only counts that. What is
-	// for nodes stays theirs.
+	// Lenient makes the server count and log the requests that a caller's role forbids, instead of
+	// refusing them. Methods that are reserved for nodes and regions stay protected.
 	Lenient bool
-	// Refused is called for each call that a role did not allow, for metrics. enforced is
-	// whether it was refused. May be nil.
+	// Refused is called, for metrics, with each request that the caller's role forbids. enforced is
+	// false if Lenient let the request through. Refused may be nil.
 	Refused func(method string, enforced bool)
-	// Monitor says whether to serve Monitor, which shows what the Hub has
-	// recorded.
+	// Monitor enables the Monitor service, which exposes the data that Hub has recorded.
 	Monitor bool
 	Hub     *monitor.Hub
-	// Parent is the link to the parent of this cluster; nil at a root.
+	// Parent is the link to this cluster's parent. It is nil in a root cluster.
 	Parent Parent
-	// Record records every decision. May be nil.
+	// Record records every decision. It may be nil.
 	Record *Recorder
-	// Traces makes spans of calls and commands; nil makes none. Set
-	// transport.NodeConfig.Timed with it.
+	// Traces provides the tracer for requests and proposals. If it is nil, tracing is off. Also set
+	// transport.NodeConfig.Timed, so that the spans include the stages of a proposal.
 	Traces trace.TracerProvider
 }
 
@@ -100,15 +100,16 @@ type Server struct {
 
 	limiter *RateLimiter
 	audit   *Auditor
-	roles   access.Snapshot // of Config.Callers, when the server was made
-	edges   *Edge
+	// roles is the snapshot of Config.Callers that NewServer took.
+	roles access.Snapshot
+	edges *Edge
 
 	fleetGate, monitorGate secretGate
 	refusals               *refusals
 	connections            connectionSet
 }
 
-// NewServer returns a server. It serves while Run runs.
+// NewServer returns a server for node with all services registered. Call Run to start serving.
 func NewServer(cfg Config, node *transport.Node) *Server {
 	creds := insecure.NewCredentials()
 	if cfg.TLS != nil {
@@ -138,9 +139,10 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.serverOptions(), rpclimit.ServerOptions(MaxMessage)),
 		grpc.Creds(s.credentials()),
 		grpc.MaxConcurrentStreams(4096),
-		// Otherwise gRPC measures each connection with a ping after nearly each call of an edge.
+		// With dynamic windows, gRPC would send a ping to estimate the bandwidth after nearly every
+		// request of an edge.
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20),
-		grpc.NumStreamWorkers(streamWorkers), // their stacks have grown already
+		grpc.NumStreamWorkers(streamWorkers), // Reused goroutines do not have to grow their stacks again.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 2 * time.Second, PermitWithoutStream: true}),
 		grpc.WaitForHandlers(true),
@@ -161,8 +163,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	return s
 }
 
-// registerPublic registers the services of the public contract, and those that
-// nodes need among themselves for it.
+// registerPublic registers the throttlekit.v1 services, and the Relay and Observe services that
+// nodes need to provide them.
 func (s *Server) registerPublic() {
 	d := &dispatcher{node: s.node, relay: s.relay, catalog: s.catalog, parent: s.cfg.Parent, hub: s.cfg.Hub, traces: s.traces, log: s.cfg.Log}
 	d.lenient = s.cfg.Lenient
@@ -178,7 +180,8 @@ func (s *Server) registerPublic() {
 	throttlekitv1.RegisterRateLimiterServer(s.grpc, s.limiter)
 	throttlekitv1.RegisterFleetServer(s.grpc, &Fleet{dispatcher: d})
 	tkcoordv1.RegisterRelayServer(s.grpc, &Relay{dispatcher: d, authorize: s.authorizeRelayed, log: s.cfg.Log, drain: s.drain})
-	// Without Monitor here, those of other nodes still want to know.
+	// Observe is registered even if Monitor is disabled here, because other nodes may serve
+	// Monitor.
 	tkcoordv1.RegisterObserveServer(s.grpc, &Observe{node: s.node.ID(), hub: s.cfg.Hub, authorize: s.authorizeObserver, drain: s.drain})
 	if !s.cfg.Monitor {
 		return
@@ -192,12 +195,12 @@ func (s *Server) registerPublic() {
 // Configured reports whether this node knows a policy with this name.
 func (s *Server) Configured(policy string) bool { return s.catalog.find(policy) != nil }
 
-// Peers returns the connections through which the node talks to others, for
+// Peers returns the client through which this node calls other nodes. Pass it to
 // transport.Node.Run.
 func (s *Server) Peers() Peers { return Peers{s.forwarder} }
 
-// Run serves until ctx ends. Then it waits at most grace for calls that are
-// under way, ends those that are left, and returns.
+// Run serves until ctx ends. It then waits up to grace for the requests in flight, cancels those
+// that remain, and returns.
 func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	failed := make(chan error, 1)
 	go func() { failed <- s.grpc.Serve(s.cfg.Listener) }()
@@ -218,7 +221,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	reports.Wait()
 	if ctx.Err() != nil {
 		<-s.drain
-		s.grpc.GracefulStop() // returns once stop is done
+		s.grpc.GracefulStop() // This call returns once s.stop has stopped the server.
 		err = nil
 	}
 	s.relay.close()
@@ -233,14 +236,14 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 
 func (s *Server) stop(grace time.Duration) {
 	s.health.Shutdown()
-	close(s.drain) // ends the streams
+	close(s.drain) // Closing drain ends the open streams.
 	hard := time.AfterFunc(grace, s.grpc.Stop)
 	defer hard.Stop()
 	s.grpc.GracefulStop()
 }
 
-// reportHealth updates the health service: a node serves when it knows the
-// leader and has caught up.
+// reportHealth keeps the health service up to date until ctx ends. A node is healthy if it knows
+// the leader and has caught up with the log.
 func (s *Server) reportHealth(ctx context.Context) {
 	t := time.NewTicker(200 * time.Millisecond)
 	defer t.Stop()
@@ -263,7 +266,8 @@ func (s *Server) reportHealth(ctx context.Context) {
 	}
 }
 
-// servedServices names the services that the health service knows at present.
+// servedServices returns the names of the services whose health is currently reported. The empty
+// name stands for the whole node.
 func (s *Server) servedServices() []string {
 	all := []string{
 		"", tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName,
@@ -278,13 +282,13 @@ func (s *Server) servedServices() []string {
 	return all
 }
 
-// fleetDisabled reports whether no policy is federated, so that Fleet is not
-// served. Only a node that is ready can tell. Before that its replica may be
-// behind, and the leader decides.
+// fleetDisabled reports whether the Fleet service is unavailable because no policy is federated. It
+// returns false if the node is not ready, because the replica may then be behind, and the leader
+// must decide.
 func (s *Server) fleetDisabled() bool {
 	if s.catalog.current.Load().servesFleet || s.node.Ready() != nil {
 		return false
 	}
-	s.catalog.refresh() // it may lag behind the replica
+	s.catalog.refresh() // The catalog may lag behind the replica.
 	return !s.catalog.current.Load().servesFleet
 }

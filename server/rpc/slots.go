@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// Admit takes a slot and, if the policy has a rate too, one unit of it: both or
-// neither. The fields cost, hold and value have no effect.
+// Admit acquires a concurrency slot and, if the policy also has a rate limit, one unit of that
+// rate. It takes both or neither. The request's cost, hold and value fields are ignored.
 func (r *RateLimiter) Admit(ctx context.Context, req *throttlekitv1.AdmitRequest) (*throttlekitv1.AdmitResponse, error) {
 	begin := time.Now()
 	req.Key = escrow.KeyOf(req.Key)
@@ -30,7 +30,7 @@ func (r *RateLimiter) Admit(ctx context.Context, req *throttlekitv1.AdmitRequest
 
 func admitCommand(_ *dispatcher, req *throttlekitv1.AdmitRequest) (fsm.Command, error) {
 	cmd := wire.AdmitCommand(req)
-	_, _ = rand.Read(cmd.Nonce[:]) // never fails
+	_, _ = rand.Read(cmd.Nonce[:]) // Read never fails.
 	return cmd, nil
 }
 
@@ -38,7 +38,7 @@ func admitResponse(_ *dispatcher, _ *throttlekitv1.AdmitRequest, a *transport.Ap
 	return wire.AdmitResponse(&a.Result), nil
 }
 
-// Release gives a slot back.
+// Release frees a slot. Releasing a malformed lease ID succeeds and has no effect.
 func (r *RateLimiter) Release(ctx context.Context, req *throttlekitv1.ReleaseRequest) (*throttlekitv1.ReleaseResponse, error) {
 	if !wire.ValidLeaseID(req.GetLeaseId()) {
 		return &throttlekitv1.ReleaseResponse{}, nil

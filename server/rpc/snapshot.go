@@ -7,11 +7,12 @@ import (
 	"google.golang.org/grpc"
 )
 
-// snapshotChunkBytes is how many bytes a message of SaveSnapshot has at most.
+// snapshotChunkBytes is the maximum amount of data in one SaveSnapshotResponse.
 const snapshotChunkBytes = 64 << 10
 
-// SaveSnapshot streams the state of this node, once it has caught up with the leader. One
-// caller at a time is served: the state as it was is kept in memory for each.
+// SaveSnapshot streams a snapshot of this node's state, after the node has caught up with the
+// leader. It serves one caller at a time, because each stream keeps a frozen copy of the state in
+// memory.
 func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {
 	ctx := stream.Context()
 	select {
@@ -31,7 +32,7 @@ func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 		err = out.Flush()
 	}
 	a.audit.Record(ctx, Change{What: changeSnapshot, On: a.node.ID()}, err)
-	if ctx.Err() != nil { // the caller is gone
+	if ctx.Err() != nil { // The caller has disconnected.
 		return toStatus(ctx.Err(), "", a.log)
 	}
 	if err != nil {
@@ -42,7 +43,7 @@ func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 	return nil
 }
 
-// chunkWriter sends what is written to it, one message for each write.
+// A chunkWriter sends the bytes that are written to it as messages of at most snapshotChunkBytes.
 type chunkWriter struct {
 	stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// checkStack is Check for a request with several parts.
+// checkStack implements Check for a stack, which is a request with several parts.
 func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
 	begin := time.Now()
 	for _, p := range req.Also {
@@ -30,12 +30,12 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 	}
 	res, err := r.decideStack(ctx, c, cmd)
 	parts := r.dispatcher.catalog.resolveParts(cmd)
-	if parts == nil { // the catalog may be behind the replica
+	if parts == nil { // The catalog may be behind the replica.
 		r.dispatcher.catalog.refresh()
 		parts = r.dispatcher.catalog.resolveParts(cmd)
 	}
 	if err != nil {
-		if parts == nil { // NB: the fail mode must not hide a misspelt policy
+		if parts == nil { // NB: The fail mode must not hide a misspelled policy name.
 			return nil, publicStatus(err, r.log)
 		}
 		all, err := r.applyFailMode(ctx, begin, nil, c, 1, err)
@@ -52,7 +52,9 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 	return res, nil
 }
 
-// mustFailClosed reports whether a request is denied whatever the fail mode is: a federated part refuses while nobody can decide.
+// mustFailClosed reports whether an undecided stack must be denied even under FailOpen. A federated
+// part is always denied during an outage, so one such part denies the stack. If anyOf is true, the
+// stack is denied only if all parts are federated.
 func mustFailClosed(parts []policy.Part, anyOf bool) bool {
 	if anyOf {
 		return !slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Policy.Kind != policy.Federated })
@@ -60,7 +62,9 @@ func mustFailClosed(parts []policy.Part, anyOf bool) bool {
 	return slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Policy.Kind == policy.Federated })
 }
 
-// stackResponse returns that of a call. A leader that knows no stacks has decided only the first part.
+// stackResponse returns the response of a dispatched check. It fails if the response does not cover
+// all parts, as happens if the leader runs a version without stacks and has decided only the first
+// part.
 func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
 	req, res := c.req.(*throttlekitv1.CheckRequest), c.res.(*throttlekitv1.CheckResponse)
 	if wire.IsStack(req) && (len(res.Parts) != 1+len(req.Also) || int(res.BindingPart) > len(req.Also)) {
@@ -69,8 +73,10 @@ func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
 	return res, nil
 }
 
-// decideStack takes credits of this node for the parts that have some. But only the log can decide a request once
-// under its idempotency key, or charge some of its parts.
+// decideStack decides a stack on this node's tier if at least one part uses leased credits, and
+// otherwise dispatches it to the leader. A stack with an idempotency key, or one that need not
+// charge all of its parts (cmd.Any), always goes to the leader, because only the log can provide
+// those semantics.
 func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) (*throttlekitv1.CheckResponse, error) {
 	if r.tier != nil && c.idempotencyKey == "" && !cmd.Any && r.dispatcher.node.Serving() == nil {
 		if parts := r.dispatcher.catalog.resolveParts(cmd); slices.ContainsFunc(parts, func(p policy.Part) bool { return p.UsesLeasedCredits() }) {
@@ -89,9 +95,11 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 	return stackResponse(c)
 }
 
-// CheckStack has the leader decide 1 to fsm.MaxParts parts in one command, all or none. It waits as CheckStrict does.
+// CheckStack asks the leader to decide 1 to fsm.MaxParts parts in one command, which charges all of
+// them or none. Like CheckStrict, it waits for a leader.
 func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
-	c, err := newCall(context.Background(), wire.CheckRequest(parts)) // NB: the idempotency key in ctx is that of another call
+	// NB: An idempotency key in ctx belongs to another request.
+	c, err := newCall(context.Background(), wire.CheckRequest(parts))
 	if err == nil {
 		err = s.limiter.dispatcher.dispatch(withCaller(ctx, nil), c)
 	}
@@ -105,11 +113,12 @@ func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.
 	return wire.StackDecisionFromProto(res), nil
 }
 
-// StackDecision records the decision of a request with several parts. One that is allowed counts under the parts that were
-// charged, one that is denied under those that refused. The span shows the binding part.
+// StackDecision records the decision of a stack. An allowed stack is counted under the parts that
+// were charged, and a denied stack under the parts that denied it. The binding part is recorded
+// last, so that the span describes it.
 func (r *Recorder) StackDecision(ctx context.Context, parts []policy.Part, v strategy.StackDecision, took time.Duration) {
 	if len(parts) != len(v.Parts) {
-		return // a policy was deleted meanwhile
+		return // A policy has been deleted in the meantime.
 	}
 	for n := range parts {
 		i := (v.Binding + 1 + n) % len(parts)
@@ -119,13 +128,15 @@ func (r *Recorder) StackDecision(ctx context.Context, parts []policy.Part, v str
 	}
 }
 
-// extraParts returns the parts of a request after its first one. Only a Check can have some.
+// extraParts returns the parts of a stack after the first one. It returns nil for any request other
+// than a CheckRequest.
 func extraParts(req any) []*throttlekitv1.Part {
 	check, _ := req.(*throttlekitv1.CheckRequest)
 	return check.GetAlso()
 }
 
-// resolveParts returns those of a command with their policies, nil unless all of these serve checks.
+// resolveParts returns the parts of cmd with their policies. It returns nil if any of the policies
+// is unknown or does not support checks.
 func (c *catalog) resolveParts(cmd *fsm.Stack) []policy.Part {
 	parts := make([]policy.Part, len(cmd.Parts))
 	for i, p := range cmd.Parts {

@@ -19,14 +19,14 @@ import (
 	"google.golang.org/grpc/stats"
 )
 
-// A tracing makes the spans of a node: one for each call of a public service,
-// and below it one for each command in the log. A nil tracing makes none.
+// A tracing creates the spans of a node: one for each request to a public service, with a child
+// span for each proposed command. A nil *tracing creates no spans.
 type tracing struct {
 	provider trace.TracerProvider
 	tracer   trace.Tracer
 }
 
-// newTracing returns nil if there is no provider.
+// newTracing returns nil if p is nil.
 func newTracing(p trace.TracerProvider) *tracing {
 	if p == nil {
 		return nil
@@ -34,7 +34,7 @@ func newTracing(p trace.TracerProvider) *tracing {
 	return &tracing{provider: p, tracer: p.Tracer("github.com/tkcoord/tkcoord/api")}
 }
 
-// options of the spans of calls. Metrics of calls are this node's own.
+// options configures otelgrpc to create spans only. The node records its own request metrics.
 func (t *tracing) options() []otelgrpc.Option {
 	return []otelgrpc.Option{
 		otelgrpc.WithTracerProvider(t.provider), otelgrpc.WithMeterProvider(noop.NewMeterProvider()),
@@ -42,7 +42,7 @@ func (t *tracing) options() []otelgrpc.Option {
 	}
 }
 
-// serverOptions returns what makes spans of calls that come in.
+// serverOptions returns the gRPC options that trace incoming requests.
 func (t *tracing) serverOptions() []grpc.ServerOption {
 	if t == nil {
 		return nil
@@ -50,7 +50,7 @@ func (t *tracing) serverOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.StatsHandler(otelgrpc.NewServerHandler(t.options()...))}
 }
 
-// dialOptions returns what makes spans of calls that are passed on.
+// dialOptions returns the gRPC options that trace forwarded requests.
 func (t *tracing) dialOptions() []grpc.DialOption {
 	if t == nil {
 		return nil
@@ -58,23 +58,23 @@ func (t *tracing) dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{grpc.WithStatsHandler(otelgrpc.NewClientHandler(t.options()...))}
 }
 
-// tracedServices are the services for clients. Calls between nodes have no
-// spans of their own.
+// tracedServices lists the client-facing services. Requests to the services between nodes get no
+// spans.
 var tracedServices = []string{
 	throttlekitv1.RateLimiter_ServiceDesc.ServiceName, throttlekitv1.Fleet_ServiceDesc.ServiceName,
 	throttlekitv1.Monitor_ServiceDesc.ServiceName,
 	tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName,
 }
 
-// isTracedCall reports whether a call has a span. Streams have none: they last as
-// long as the client wants.
+// isTracedCall reports whether a request gets a span. Watch streams do not, because they stay open
+// for as long as the client wants.
 func isTracedCall(c *stats.RPCTagInfo) bool {
 	service, method, _ := strings.Cut(strings.TrimPrefix(c.FullMethodName, "/"), "/")
 	return slices.Contains(tracedServices, service) && method != "Watch"
 }
 
-// recordProposal makes the span of a command that went through the log, or failed to, as
-// a child of the one in ctx. begun is when it was proposed.
+// recordProposal creates the span for a command that was proposed at begun, as a child of the span
+// in ctx. a and err are the result of the proposal.
 func (t *tracing) recordProposal(ctx context.Context, begun time.Time, a *transport.Applied, err error) {
 	if t == nil || !trace.SpanContextFromContext(ctx).IsSampled() {
 		return
@@ -101,8 +101,8 @@ func (t *tracing) recordProposal(ctx context.Context, begun time.Time, a *transp
 	}
 }
 
-// encodeSpan returns the span in ctx for another node, nil if it is not traced:
-// trace id, span id and flags of the W3C trace context, in binary.
+// encodeSpan encodes the span in ctx for another node, as the binary trace ID, span ID and flags of
+// the W3C trace context. It returns nil if the request is not sampled.
 func (t *tracing) encodeSpan(ctx context.Context) []byte {
 	if t == nil {
 		return nil
@@ -117,8 +117,8 @@ func (t *tracing) encodeSpan(ctx context.Context) []byte {
 
 const encodedSpanLen = 16 + 8 + 1
 
-// withRemoteSpan returns ctx with the span that parent returned at another node, or
-// without a span if that is nil.
+// withRemoteSpan returns ctx with the span that encodeSpan encoded on another node. If parent is
+// nil or malformed, the returned context has no span.
 func (t *tracing) withRemoteSpan(ctx context.Context, parent []byte) context.Context {
 	if t == nil || len(parent) != encodedSpanLen {
 		return trace.ContextWithSpanContext(ctx, trace.SpanContext{})

@@ -10,24 +10,27 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A batchPolicy is what this node needs to serve a policy that does not count on a
-// ledger.
+// A batchPolicy holds the settings with which this node serves a policy that does not use a ledger.
 type batchPolicy struct {
-	id      uint64 // differs between books, also for equal keys
-	name    string
-	batch   int64
-	low     int64       // with so few credits left a batch is taken in the background; -1 is never
-	idle    clock.Nanos // a key that was not used for so long loses its credits; 0 is never
-	coupled bool        // credits end at the ResetAt of the newest reply
+	// id is unique among batchPolicy values. It is mixed into the hash that selects a key's shard.
+	id    uint64
+	name  string
+	batch int64
+	// low is the number of credits at or below which a batch is fetched in the background, or -1
+	// for never.
+	low int64
+	// idle is how long a key may go unused before it loses its credits, or 0 for no limit.
+	idle clock.Nanos
+	// coupled is true if credits expire at the ResetAt of the latest reply.
+	coupled bool
 }
 
-// maxRounds bounds how often one check waits for credits that other checks then
-// spend.
+// maxRounds bounds how many times one check waits for a batch that other checks then spend.
 const maxRounds = 1024
 
-// checkFromBatch spends credits that the node holds for the key, and takes a batch
-// when they do not suffice. This is the leased check of the contract: at most
-// one batch per key is under way, and all checks that need credits wait for it.
+// checkFromBatch spends credits that the node holds for key, and fetches a batch if there are too
+// few. It implements the leased check of the ThrottleKit contract: at most one batch per key is in
+// flight, and all checks that need credits wait for that batch.
 func (t *Tier) checkFromBatch(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
 	b, err := t.batchPolicies.get(p, t.newBatchPolicy)
 	if err != nil {
@@ -38,7 +41,8 @@ func (t *Tier) checkFromBatch(ctx context.Context, p *policy.Policy, key string,
 	e := s.findOrAdd(b, key, t.now())
 	if e == nil {
 		s.mu.Unlock()
-		return strategy.Decision{}, errUndecided // this node shuts down, or the table is full of keys with a batch under way
+		// The node is shutting down, or the table is full of keys with a fetch in flight.
+		return strategy.Decision{}, errUndecided
 	}
 	for range maxRounds {
 		if e.credits >= cost {
@@ -65,14 +69,15 @@ func (t *Tier) checkFromBatch(ctx context.Context, p *policy.Policy, key string,
 			return strategy.Decision{}, l.err
 		}
 		s.mu.Lock()
-		if e.removed { // made room between the reply and now
+		if e.removed { // The holding was evicted after the reply arrived.
 			e = s.findOrAdd(b, key, t.now())
 			if e == nil {
 				s.mu.Unlock()
 				return strategy.Decision{}, errUndecided
 			}
 		}
-		// A denial counts for this check only if it was not about a larger amount.
+		// A denied batch denies this check only if this check would not have requested a smaller
+		// batch.
 		if !l.reply.Allowed && l.amount <= max(b.batch, cost) && e.credits < cost {
 			s.mu.Unlock()
 			return l.reply, nil
@@ -82,7 +87,7 @@ func (t *Tier) checkFromBatch(ctx context.Context, p *policy.Policy, key string,
 	return strategy.Decision{}, errUndecided
 }
 
-// newBatchPolicy returns the book of a policy.
+// newBatchPolicy returns the batch settings of p.
 func (t *Tier) newBatchPolicy(p *policy.Policy) (*batchPolicy, error) {
 	b := &batchPolicy{
 		id: batchPolicyID.Add(1), name: p.Name, batch: max(1, int64(p.Tier.Batch)), low: -1,
@@ -94,16 +99,17 @@ func (t *Tier) newBatchPolicy(p *policy.Policy) (*batchPolicy, error) {
 	return b, nil
 }
 
-// A fetch is one batch under way.
+// A fetch is a request for one batch of credits that is in flight.
 type fetch struct {
 	amount int64
-	done   chan struct{} // closed when the rest is set
-	reply  strategy.Decision
-	err    error
+	// done is closed once reply and err are set.
+	done  chan struct{}
+	reply strategy.Decision
+	err   error
 }
 
-// refill takes a batch in the background if the credits of the key run low.
-// Call it with the shard locked.
+// refill fetches a batch in the background if the key's credits are running low. The caller must
+// hold s.mu.
 func (t *Tier) refill(s *shard, e *holding) {
 	if e.credits > e.policy.low || e.fetch != nil {
 		return
@@ -115,17 +121,17 @@ func (t *Tier) refill(s *shard, e *holding) {
 	}
 }
 
-// fetch takes a batch of an amount for a key, by a strict check of that cost.
-// It goes on even if the check that needs it has given up: others can spend the
-// credits. Call it with the shard locked.
+// fetch starts to fetch amount credits for a key, with a strict check of that cost. The fetch
+// continues even if the check that started it gives up, because other checks can spend the credits.
+// The caller must hold s.mu.
 func (t *Tier) fetch(s *shard, e *holding, amount int64, background bool) *fetch {
 	l := &fetch{amount: amount, done: make(chan struct{})}
 	e.fetch = l
 	t.fetches.Go(func() {
 		ctx, cancel := context.WithTimeout(t.ctx, t.cfg.BatchTimeout)
 		defer cancel()
-		// NB: this reading precedes the sending, so that the key's window ends here no
-		// later than there.
+		// NB: the clock is read before the request is sent, so that the key's window ends no later
+		// at this node than on the cluster clock.
 		sent := t.now()
 		d, at, err := t.authority(ctx, e.policy.name, e.key, amount)
 		now := t.now()
@@ -144,10 +150,10 @@ func (t *Tier) fetch(s *shard, e *holding, amount int64, background bool) *fetch
 	return l
 }
 
-// applyBatch adds the credits of a batch, after the reply d. rollAt is the reading at
-// which the window of the reply ends. If credits are coupled to windows and
-// that has passed, a batch in the background is dropped, but not one that a
-// check waits for.
+// applyBatch records the reply d to a fetch of amount credits, and adds the credits if d allows
+// them. rollAt is when the reply's window ends, on the node's monotonic clock. If credits are
+// coupled to windows and that window has ended, a background batch is dropped, but a batch that a
+// check is waiting for is kept.
 func (s *shard) applyBatch(e *holding, d *strategy.Decision, amount int64, rollAt, now clock.Nanos, background bool) {
 	if d.Allowed {
 		s.batches++
@@ -163,11 +169,10 @@ func (s *shard) applyBatch(e *holding, d *strategy.Decision, amount int64, rollA
 	}
 }
 
-// maxSpan bounds spans, so that adding them to a reading does not overflow:
-// ten years.
+// maxSpan limits durations to ten years, so that adding one to a clock reading cannot overflow.
 const maxSpan = clock.Nanos(10*366*24) * clock.Nanos(time.Hour)
 
-// spanUntil returns how far an instant is away from another, at least 0.
+// spanUntil returns the time between from and instant, both in Unix ms, clamped to [0, maxSpan].
 func spanUntil(instant int64, from clock.Millis) clock.Nanos {
 	return nanos(instant - int64(from))
 }
@@ -176,8 +181,8 @@ func nanos(ms int64) clock.Nanos {
 	return clock.Nanos(min(max(ms, 0), int64(maxSpan/clock.NanosPerMilli))) * clock.NanosPerMilli
 }
 
-// checkCachingDenials lets the log decide. But after a denial with a RetryAfter it
-// repeats that denial until then.
+// checkCachingDenials makes a strict check. If the check is denied with a RetryAfter, the node
+// repeats that denial for the key, without using the log, until RetryAfter has passed.
 func (t *Tier) checkCachingDenials(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
 	b, err := t.batchPolicies.get(p, t.newBatchPolicy)
 	if err != nil {
@@ -195,7 +200,7 @@ func (t *Tier) checkCachingDenials(ctx context.Context, p *policy.Policy, key st
 	return d, err
 }
 
-// denial returns the remembered denial of a key, if there is one.
+// denial returns the cached denial of key, if there is one that has not expired.
 func (s *shard) denial(b *batchPolicy, key string, now clock.Nanos) (strategy.Decision, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -207,7 +212,7 @@ func (s *shard) denial(b *batchPolicy, key string, now clock.Nanos) (strategy.De
 	return strategy.Decision{Limit: e.last.Limit, ResetAt: e.last.ResetAt, RetryAfter: left}, true
 }
 
-// deny remembers a denial whose question was sent at the reading sent.
+// deny caches the denial d. sent is when the request was sent, on the node's monotonic clock.
 func (s *shard) deny(b *batchPolicy, key string, d *strategy.Decision, sent clock.Nanos) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

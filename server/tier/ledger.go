@@ -13,15 +13,16 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A ledgerLimiter is what this node needs to serve a policy that counts on a ledger.
+// A ledgerLimiter is the limiter of the node's edge for one policy that uses a ledger.
 type ledgerLimiter struct {
 	*edge.Limiter
 }
 
-// checkFromLease decides from the credits of the node's edge. If the edge cannot
-// decide it returns errUndecided, and the log decides, on the same ledger.
+// checkFromLease decides a check from the credits that the node's edge has leased. It returns
+// errUndecided if the edge cannot decide. The caller then makes a strict check, which charges the
+// same ledger.
 func (t *Tier) checkFromLease(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
-	if cost > int64(p.Limit) { // no grant can be that large
+	if cost > int64(p.Limit) { // No grant can exceed the limit.
 		return strategy.Decision{}, errUndecided
 	}
 	l, err := t.limiters.get(p, t.newLedgerLimiter)
@@ -37,27 +38,28 @@ func (t *Tier) checkFromLease(ctx context.Context, p *policy.Policy, key string,
 	case err != nil && ctx.Err() != nil:
 		return strategy.Decision{}, err
 	}
-	// The edge has too many keys or does not accept this one, a bound of the
-	// ledger is reached, or credits came too late at the end of a window.
+	// The edge has too many keys or rejects this key, the ledger has reached one of its bounds, or
+	// the credits arrived too close to the end of the window to be spent.
 	return strategy.Decision{}, errUndecided
 }
 
-// convertDecision translates a decision of the edge. Remaining is what this node holds,
-// as in the contract.
+// convertDecision converts a decision of the edge to a decision of the ThrottleKit contract. As the
+// contract specifies, Remaining of an allowed request is the number of credits that this node
+// holds.
 func convertDecision(p *policy.Policy, d *edge.Decision) strategy.Decision {
 	r := strategy.Decision{Allowed: d.Allowed, Limit: int64(p.Limit), Remaining: d.Held, ResetAt: d.ResetAt.UnixMilli()}
 	if d.Allowed {
 		return r
 	}
 	if p.Kind != policy.Federated {
-		r.Remaining = d.Left // of the ledger, that is 0
+		r.Remaining = d.Left // Left is the ledger's remainder, normally 0 after a denial.
 	}
 	r.RetryAfter = max(1, ceilMillis(d.ResetAfter))
 	return r
 }
 
-// unavailableDenial is the decision for a federated policy while no coordinator answers.
-// In the contract that is a denial and not an error.
+// unavailableDenial returns the decision for a federated policy while the cluster that owns the
+// budget is unreachable. The ThrottleKit contract specifies a denial for this case, not an error.
 func (t *Tier) unavailableDenial(p *policy.Policy, d *edge.Decision) strategy.Decision {
 	now := t.cfg.Clock()
 	end := p.Cadence.At(now).End
@@ -68,14 +70,14 @@ func ceilMillis(d time.Duration) int64 {
 	return int64(math.Ceil(float64(d) / float64(time.Millisecond)))
 }
 
-// newLedgerLimiter returns the limiter of a policy with its batch.
+// newLedgerLimiter returns the edge's limiter for p, configured with the policy's batch settings.
 func (t *Tier) newLedgerLimiter(p *policy.Policy) (*ledgerLimiter, error) {
 	e, err := t.openEdge()
 	if err != nil {
 		return nil, err
 	}
 	if !p.LeasedByNodes() {
-		return &ledgerLimiter{e.Limiter(p.Name)}, nil // sizes follow demand
+		return &ledgerLimiter{e.Limiter(p.Name)}, nil // The edge sizes its leases by demand.
 	}
 	b := edge.Batch{
 		Size: int64(p.Tier.Batch), LowWater: int64(min(p.Tier.LowWater, strategy.MaxCost)),
@@ -91,7 +93,7 @@ func (t *Tier) newLedgerLimiter(p *policy.Policy) (*ledgerLimiter, error) {
 	return &ledgerLimiter{l}, l.SetBatch(b)
 }
 
-// openEdge returns the node's edge. It opens it at the first call.
+// openEdge returns the node's edge, which the first call opens.
 func (t *Tier) openEdge() (*edge.Edge, error) {
 	if e := t.edge.Load(); e != nil {
 		return e, nil
@@ -105,7 +107,9 @@ func (t *Tier) openEdge() (*edge.Edge, error) {
 		return e, nil
 	}
 	ready, cancel := context.WithCancel(t.ctx)
-	cancel() // do not wait for the first exchange: the first check does
+	// With a canceled context Open does not wait for the first exchange. The first check waits for
+	// it instead.
+	cancel()
 	e, err := edge.Open(ready, private.Edge.WithExchange(t.cfg.Edge, t.cfg.Exchange))
 	if err != nil {
 		return nil, err

@@ -10,17 +10,20 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A Part is what a request costs under one of several policies.
+// A Part is the cost of a request under one of several policies.
 type Part = policy.Part
 
-// A StackAuthority lets the log decide parts in one command, all or none.
+// A StackAuthority decides several parts in one command of the Raft log, and charges all of them or
+// none.
 type StackAuthority func(ctx context.Context, parts []Part) (strategy.StackDecision, error)
 
-// CheckAll decides one request under 1 to edge.MaxParts policies, and charges all of them or none, as edge.CheckAll
-// does. Parts that are FromCredits take credits of this node. While these are on hold, the log decides the other parts
-// in one command. If the credits do not suffice it is not asked, and the decisions of its parts say only Allowed.
+// CheckAll decides one request under 1 to edge.MaxParts policies, and charges all of them or none,
+// as edge.CheckAll does. Parts for which UsesLeasedCredits is true are charged to the node's leased
+// credits. While those credits are set aside, the other parts are decided in one command of the
+// Raft log. If the node has too few credits, that command is not proposed, and the decisions of the
+// other parts have only Allowed set.
 //
-// An error means that there is no decision. Policies must never be changed, see Check.
+// An error means that no decision was made. The caller must never modify the policies; see Check.
 func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.StackDecision, error) {
 	if len(parts) < 1 || len(parts) > edge.MaxParts {
 		return strategy.StackDecision{}, fmt.Errorf("parts: got %d, want 1 to %d", len(parts), edge.MaxParts)
@@ -45,7 +48,8 @@ func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.StackDecisi
 	return t.cfg.Stack(ctx, parts)
 }
 
-// checkAllFromLeases is checkFromLease for parts, which are divided into held and rest.
+// checkAllFromLeases is like checkFromLease for several parts. The caller has divided parts into
+// leased, which are charged to the node's credits, and strict, which go through the Raft log.
 func (t *Tier) checkAllFromLeases(ctx context.Context, parts []Part, leased []edge.Part, strict []Part) (strategy.StackDecision, error) {
 	var (
 		logged           strategy.StackDecision
@@ -87,8 +91,8 @@ func (t *Tier) checkAllFromLeases(ctx context.Context, parts []Part, leased []ed
 	return strategy.StackDecision{}, errUndecided
 }
 
-// convertPartDecision translates the decision of the edge on a part. Remaining is that of the whole budget, so that parts
-// can be compared.
+// convertPartDecision converts the edge's decision on one part. Remaining refers to the whole
+// budget, not to this node's credits, so that it can be compared with the Remaining of other parts.
 func convertPartDecision(p *Part, d *edge.Decision) strategy.Decision {
 	r := convertDecision(p.Policy, d)
 	r.Remaining, r.ResetAt = d.Remaining, max(0, r.ResetAt)

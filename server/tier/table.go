@@ -9,27 +9,31 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// batchPolicyID numbers books.
+// batchPolicyID generates the IDs of batchPolicy values.
 var batchPolicyID atomic.Uint64
 
-// maxShards is how many parts the table of keys has, each with a lock of its own.
+// The table of keys is divided into at most maxShards shards, each with its own lock. A small table
+// has fewer shards, so that each shard has capacity for at least minKeysPerShard keys.
 const (
 	maxShards       = 64
-	minKeysPerShard = 64 // at least, or there are fewer shards
+	minKeysPerShard = 64
 )
 
-// A shard holds a part of the keys.
+// A shard holds a subset of the keys of policies that do not use a ledger, and evicts them in LRU
+// order.
 type shard struct {
-	mu       sync.Mutex // guards the rest, and the holdings
+	// mu guards the other fields and the shard's holdings.
+	mu       sync.Mutex
 	holdings map[holdingKey]*holding
 	maxKeys  int
 
-	// The holdings in the order of their last use, the newest first.
+	// newest and oldest are the ends of a linked list of the holdings, ordered by their last use.
 	newest, oldest *holding
 
 	batches, refused, evicted uint64
 
-	closed bool // no holding is added and no batch begins any more
+	// closed is true after close. A closed shard adds no holdings, so no new fetch starts.
+	closed bool
 }
 
 type holdingKey struct {
@@ -37,16 +41,22 @@ type holdingKey struct {
 	key    string
 }
 
-// A holding is what the node holds and knows of one key.
+// A holding is the node's state for one key: its credits and the latest reply from the Raft log.
+// Its times are readings of the node's monotonic clock.
 type holding struct {
 	holdingKey
-	credits      int64
-	last         strategy.Decision // newest reply of the log; zero while there is none
-	windowEndsAt clock.Nanos       // reading from which last.ResetAt is past
-	deniedUntil  clock.Nanos       // reading until which last is repeated
-	usedAt       clock.Nanos
-	fetch        *fetch // the batch under way, nil for none
-	removed      bool   // no longer in the table
+	credits int64
+	// last is the result of the latest strict check, or zero if there was none.
+	last strategy.Decision
+	// windowEndsAt is when last.ResetAt is reached.
+	windowEndsAt clock.Nanos
+	// deniedUntil is when the cached denial in last expires.
+	deniedUntil clock.Nanos
+	usedAt      clock.Nanos
+	// fetch is the fetch in flight, or nil.
+	fetch *fetch
+	// removed is true once the holding has been removed from its shard.
+	removed bool
 
 	newer, older *holding
 }
@@ -64,14 +74,14 @@ func newShards(maxKeys int) []shard {
 	return all
 }
 
-// shard returns the shard of a key.
+// shard returns the shard that holds key under policy b.
 func (t *Tier) shard(b *batchPolicy, key string) *shard {
 	h := maphash.String(t.seed, key) + b.id*0x9E3779B97F4A7C15
 	return &t.shards[h>>32&uint64(len(t.shards)-1)]
 }
 
-// find returns the holding of a key, nil if there is none. It notes the use,
-// and first removes credits that have ended.
+// find returns the holding of key, or nil if there is none. It discards the holding's expired
+// credits and marks the holding as the most recently used.
 func (s *shard) find(b *batchPolicy, key string, now clock.Nanos) *holding {
 	e := s.holdings[holdingKey{b, key}]
 	if e == nil {
@@ -91,8 +101,8 @@ func (s *shard) find(b *batchPolicy, key string, now clock.Nanos) *holding {
 	return e
 }
 
-// findOrAdd is find, but it adds a holding if there is none. It returns nil if
-// there is no room for it.
+// findOrAdd is like find, but adds a holding if there is none. It returns nil if the shard is
+// closed, or if it is full and no holding can be evicted.
 func (s *shard) findOrAdd(b *batchPolicy, key string, now clock.Nanos) *holding {
 	if e := s.find(b, key, now); e != nil {
 		return e
@@ -106,11 +116,11 @@ func (s *shard) findOrAdd(b *batchPolicy, key string, now clock.Nanos) *holding 
 	return e
 }
 
-// maxScan bounds the search for a holding that can be removed.
+// maxScan bounds how many holdings evict examines.
 const maxScan = 64
 
-// evict removes the holding that was not used for longest. It skips those with
-// a batch under way, since a second one could then begin for the same key.
+// evict removes the least recently used holding and reports whether it found one. It skips holdings
+// with a fetch in flight, because a second fetch could otherwise start for the same key.
 func (s *shard) evict() bool {
 	e := s.oldest
 	for range maxScan {
@@ -129,7 +139,7 @@ func (s *shard) evict() bool {
 	return false
 }
 
-// close forgets everything.
+// close removes all holdings and prevents new ones.
 func (s *shard) close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

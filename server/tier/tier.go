@@ -1,13 +1,14 @@
-// Package tier decides checks at a node, for policies of the kind twoTier in
-// the modes leased and cached-deny, and for federated ones. The node holds
-// credits, so a check needs a log entry only when it needs more of them.
+// Package tier decides checks at a node without a Raft log entry for each check. It serves twoTier
+// policies in the modes leased and cached-deny, and federated policies. The node holds credits, so
+// a check needs a log entry only when the node needs more credits.
 //
-// For a policy that counts on a ledger the node is an edge of its own cluster,
-// see package edge. Credits end with their window, whatever windowCoupled says,
-// and no more than the limit is ever admitted. The other strategies (gcra,
-// tokenBucket, the sliding windows) have no window to which credits could
-// belong. For them the node takes a batch with one strict check and then spends
-// it, as in the ThrottleKit contract.
+// For a policy that uses a ledger, the node acts as an edge of its own cluster; see package edge.
+// The credits expire with their window, regardless of windowCoupled, and the limit is never
+// exceeded. The other strategies (gcra, tokenBucket and the sliding windows) have no window to
+// which credits could belong. For those, the node takes a batch of credits with one strict check
+// and then spends the batch, as the ThrottleKit contract specifies.
+//
+// This package is not a stable API.
 package tier
 
 import (
@@ -28,43 +29,43 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// An Authority lets the log decide one check. It returns the decision and its
-// time on the cluster clock.
+// An Authority makes a strict check, which is a check that goes through the Raft log. It returns
+// the decision and the time of the decision on the cluster clock.
 type Authority func(ctx context.Context, policy, key string, cost int64) (strategy.Decision, clock.Millis, error)
 
-// Config is what a Tier needs. Start from DefaultConfig.
+// Config configures a Tier. Start from DefaultConfig.
 type Config struct {
-	// Authority decides what this node cannot decide, and gives it batches of
-	// credits.
+	// Authority decides the checks that this node cannot decide from its credits. The node also
+	// uses it to take batches of credits.
 	Authority Authority
-	// Stack does the same for requests with several parts.
+	// Stack is like Authority for requests with several parts.
 	Stack StackAuthority
-	// Exchange carries the exchanges of the node's edge to the cluster.
+	// Exchange sends the exchanges of the node's edge to the cluster.
 	Exchange edgehook.ExchangeFunc
-	// Edge describes the node as an edge of its cluster. Set EdgeID,
-	// Logger and Monotonic. Fail must be FailClosed: callers of Check decide what
-	// happens if nobody can decide.
+	// Edge configures the edge through which the node leases credits from its cluster. Set EdgeID,
+	// Logger and Monotonic. Fail must be FailClosed, because the callers of Check apply their own
+	// fail policy when no decision can be made.
 	Edge edge.Config
-	// Clock reads the cluster clock as this node knows it.
+	// Clock returns this node's estimate of the cluster clock.
 	Clock func() clock.Millis
-	// MaxKeys bounds the keys that do not count on a ledger, of all policies
-	// together, in [1, 1<<24]. Each takes about 300 bytes. When it is reached, a
-	// new key replaces the one that was not used for longest, whose credits are
-	// lost.
+	// MaxKeys bounds the total number of keys of all policies that do not use a ledger. It must be
+	// in [1, 1<<24]. A key takes about 300 bytes. At the bound, a new key evicts the least recently
+	// used key, whose credits are lost.
 	MaxKeys int
-	// BatchTimeout is how long Authority may take to give a batch.
+	// BatchTimeout is the timeout of an Authority call that takes a batch. It must be between 1 ms
+	// and 1 minute.
 	BatchTimeout time.Duration
 }
 
-// DefaultConfig returns a configuration that lacks Authority, Stack, Exchange, Clock and what the
-// node knows of Edge.
+// DefaultConfig returns the default configuration. The caller must still set Authority, Stack,
+// Exchange, Clock and the node-specific fields of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
 	e.MaxKeys = 1 << 18
 	return Config{Edge: e, MaxKeys: 1 << 18, BatchTimeout: 5 * time.Second}
 }
 
-// Validate reports everything that is out of range.
+// Validate returns an error that lists every missing or invalid field, or nil.
 func (c *Config) Validate() error {
 	errs := []error{}
 	edgeConfig := private.Edge.WithExchange(c.Edge, c.Exchange)
@@ -95,7 +96,7 @@ func (c *Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// A Tier holds the credits of one node. Safe for concurrent use.
+// A Tier holds the credits of one node and decides checks from them. It is safe for concurrent use.
 type Tier struct {
 	authority Authority
 	now       func() clock.Nanos
@@ -103,28 +104,34 @@ type Tier struct {
 	log       *slog.Logger
 	seed      maphash.Seed
 
-	ctx       context.Context // of batches under way; ends with Close
+	// ctx is the parent context of all fetches. Close cancels it.
+	ctx       context.Context
 	stop      context.CancelFunc
 	fetches   sync.WaitGroup
 	closeOnce sync.Once
 
-	edge   atomic.Pointer[edge.Edge] // nil until a ledger is needed
-	edgeMu sync.Mutex                // one at a time opens or closes it
-	closed bool                      // guarded by opening
+	// edge is nil until the first check under a policy that uses a ledger.
+	edge atomic.Pointer[edge.Edge]
+	// edgeMu serializes opening the edge with closing the Tier.
+	edgeMu sync.Mutex
+	// closed is guarded by edgeMu.
+	closed bool
 
 	limiters      policyCache[*ledgerLimiter]
 	batchPolicies policyCache[*batchPolicy]
-	fallbacks     atomic.Uint64 // checks that the log decided since credits could not
-	shards        []shard
-	refills       chan struct{} // one token for each refill in the background
+	// fallbacks counts the checks that went through the log because credits could not decide them.
+	fallbacks atomic.Uint64
+	shards    []shard
+	// refills is a semaphore with one element for each background fetch.
+	refills chan struct{}
 }
 
-// maxRefills bounds the refills in the background. Beyond it a key tries again
-// with its next check.
+// maxRefills bounds the number of concurrent background fetches. A key whose refill is skipped at
+// the bound tries again on its next check.
 const maxRefills = 256
 
-// New returns a tier that holds nothing. It asks for nothing before the first
-// check. Call Close at the end.
+// New returns a Tier that holds no credits. It sends no requests before the first check. The caller
+// must call Close when it is done.
 func New(cfg Config) (*Tier, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("tier: %w", err)
@@ -137,9 +144,9 @@ func New(cfg Config) (*Tier, error) {
 	return t, nil
 }
 
-// Check decides a request of a cost in [1, strategy.MaxCost] for a key. An
-// error means that there is no decision. The policy that p points to must never
-// be changed: pass another pointer for a changed policy.
+// Check decides a request for key with a cost in [1, strategy.MaxCost]. An error means that no
+// decision was made. The caller must never modify *p, and must pass a different pointer when the
+// policy changes.
 func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
 	if cost < 1 || cost > strategy.MaxCost {
 		return strategy.Decision{}, fmt.Errorf("cost: got %d, want 1 to %d", cost, int64(strategy.MaxCost))
@@ -162,25 +169,25 @@ func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int
 	return d, err
 }
 
-// errUndecided: this check cannot be decided from credits. The log can decide
-// it.
+// errUndecided means that a check cannot be decided from the node's credits, and must go through
+// the Raft log instead.
 var errUndecided = errors.New("not decided by credits")
 
-// checkStrict lets the log decide.
+// checkStrict decides a check through the Raft log.
 func (t *Tier) checkStrict(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
 	d, _, err := t.authority(ctx, p.Name, key, cost)
 	return d, err
 }
 
-// Close gives credits of ledgers back and ends the goroutines of the tier. It
-// takes at most the edge's CloseTimeout and BatchTimeout. The log decides later
-// checks. A second call does nothing.
+// Close returns the node's leased credits to the cluster and stops the Tier's goroutines. It takes
+// at most the edge's CloseTimeout plus BatchTimeout. Later checks go through the Raft log. A second
+// call does nothing.
 func (t *Tier) Close() (err error) {
 	t.shutDown(func(e *edge.Edge) { err = e.Close() })
 	return err
 }
 
-// Abandon is Close without giving anything back, as in a crash.
+// Abandon is like Close but returns no credits, as if the node had crashed.
 func (t *Tier) Abandon() { t.shutDown((*edge.Edge).Abandon) }
 
 func (t *Tier) shutDown(closeEdge func(*edge.Edge)) {
@@ -191,7 +198,8 @@ func (t *Tier) shutDown(closeEdge func(*edge.Edge)) {
 		if e := t.edge.Load(); e != nil {
 			closeEdge(e)
 		}
-		for i := range t.shards { // NB: no debit begins after this, so that Wait sees all
+		for i := range t.shards {
+			// NB: no fetch starts once the shards are closed, so Wait below covers all fetches.
 			t.shards[i].close()
 		}
 		t.stop()
@@ -199,18 +207,26 @@ func (t *Tier) shutDown(closeEdge func(*edge.Edge)) {
 	})
 }
 
-// Stats are counters since New, and what the tier holds now.
+// Stats holds counters since New, and the Tier's current holdings.
 type Stats struct {
-	Edge      edge.Stats // zero before the first check that counts on a ledger
-	Keys      int        // that do not count on a ledger
-	Credits   int64      // held for them
-	Evicted   uint64     // keys that made room for others
-	Batches   uint64     // batches that the node got
-	Refused   uint64     // batches that were denied
-	Fallbacks uint64     // checks that the log decided since credits could not, for lack of room or time
+	// Edge is zero before the first check under a policy that uses a ledger.
+	Edge edge.Stats
+	// Keys is the current number of keys of policies that do not use a ledger.
+	Keys int
+	// Credits is the number of credits held for those keys.
+	Credits int64
+	// Evicted counts the keys that were evicted to make room for other keys.
+	Evicted uint64
+	// Batches counts the batches that were granted to the node.
+	Batches uint64
+	// Refused counts the batches that were denied.
+	Refused uint64
+	// Fallbacks counts the checks that went through the Raft log because credits could not decide
+	// them, for example because the key table was full or a grant arrived too late.
+	Fallbacks uint64
 }
 
-// Stats counts over all keys.
+// Stats returns the Tier's statistics, summed over all keys.
 func (t *Tier) Stats() Stats {
 	s := Stats{Fallbacks: t.fallbacks.Load()}
 	if e := t.edge.Load(); e != nil {

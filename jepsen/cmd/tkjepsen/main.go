@@ -42,7 +42,7 @@ func exitCode(err error) int {
 // commands returns the root's commands. A new one is added here.
 func commands() []*cobra.Command {
 	return []*cobra.Command{
-		newRunCommand(), newCheckCommand(), newPlantedCommand(), newUpgradeCommand(), newRegionsCommand(), newDoctorCommand(),
+		newRunCommand(), newCheckCommand(), newMutantsCommand(), newUpgradeCommand(), newRegionsCommand(), newDoctorCommand(),
 		newListCommand(), newEdgeCommand(),
 	}
 }

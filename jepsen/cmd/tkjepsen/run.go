@@ -23,7 +23,7 @@ type runFlags struct {
 	ci       bool
 	out      string
 	node     string
-	bug      string
+	mutantName      string
 	keep     bool
 }
 
@@ -72,7 +72,7 @@ done.`,
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for runs (default: a new temporary one)")
 	c.Flags().BoolVar(&f.keep, "keep", false, "keep the nodes' data also if the run passes")
 	c.Flags().StringVar(&f.node, "node-binary", "", "tkcoord built with -tags faults; `file` instead of building it")
-	c.Flags().StringVar(&f.bug, "bug", "", "`name` of the bug that the programs are built with")
+	c.Flags().StringVar(&f.mutantName, "bug", "", "`name` of the bug that the programs are built with")
 	c.Flags().StringVar(&s.Name, "name", "", "`name` of the run and its directory")
 	_ = c.Flags().MarkHidden("node-binary") // fails only for a flag that is not defined
 	_ = c.Flags().MarkHidden("bug")
@@ -212,7 +212,7 @@ func (f *runFlags) one(ctx context.Context, out io.Writer, s run.Scenario, p run
 	fmt.Fprintf(out, "\n=== %s: %s with %s\n", s.Name, s.Workload, orNone(s.Nemeses))
 	dir := filepath.Join(f.out, s.Name)
 	res, err := run.Run(ctx, s, run.Options{
-		Dir: dir, Node: p.Node, Client: p.Client, Version: version(), Bug: f.bug, KeepData: f.keep, Progress: out,
+		Dir: dir, Node: p.Node, Client: p.Client, Version: version(), Bug: f.mutantName, KeepData: f.keep, Progress: out,
 	})
 	if err != nil {
 		return res, "", err

@@ -14,7 +14,7 @@ import (
 )
 
 func newUpgradeCommand() *cobra.Command {
-	var planted bool
+	var withMutant bool
 	var this, next string
 	c := &cobra.Command{
 		Use:   "upgrade",
@@ -29,14 +29,14 @@ and nothing forgotten. Then it upgrades a root, and after it a region.`,
 			if err != nil {
 				return err
 			}
-			if err := runUpgrade(cmd, dir, this, next, planted); err != nil {
+			if err := runUpgrade(cmd, dir, this, next, withMutant); err != nil {
 				fmt.Fprintf(cmd.OutOrStdout(), "FAILED: %v\nwhat the nodes said is in %s\n", err, dir)
 				return errFound
 			}
 			return os.RemoveAll(dir)
 		},
 	}
-	c.Flags().BoolVar(&planted, "planted", false,
+	c.Flags().BoolVar(&withMutant, "planted", false,
 		"give the next build a bug that must be found: a changed rule holds for older entries, too")
 	c.Flags().StringVar(&this, "this", "", "`program` to begin with, instead of one that is built; with the tag faults")
 	c.Flags().StringVar(&next, "next", "", "`program` to upgrade to, likewise; its newest log format must be one above")
@@ -46,13 +46,13 @@ and nothing forgotten. Then it upgrades a root, and after it a region.`,
 // upgradeTime bounds the run, builds not included.
 const upgradeTime = 3 * time.Minute
 
-func runUpgrade(cmd *cobra.Command, dir, this, next string, planted bool) error {
+func runUpgrade(cmd *cobra.Command, dir, this, next string, withMutant bool) error {
 	o := upgrade.Options{
 		Dir: filepath.Join(dir, "hosts"), This: filepath.Join(dir, "this"), Next: filepath.Join(dir, "next"),
 		Out: cmd.OutOrStdout(), StepTimeout: 30 * time.Second,
 	}
 	build := host.BuildOptions{Package: host.Program, Tags: []string{"nextformat"}, Out: o.Next}
-	if planted {
+	if withMutant {
 		build.Tags = append(build.Tags, "mutants")
 		build.LDFlags = "-X github.com/tkcoord/tkcoord/internal/mutant.active=" + string(fsm.RuleEverywhere)
 	}

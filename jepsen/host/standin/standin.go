@@ -116,31 +116,31 @@ func serve(args []string) error {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
 	where := []any{o.name}
-	var doors []net.Listener
+	var listeners []net.Listener
 	for _, address := range []string{o.grpc, o.raft, o.gossip, o.http} {
 		l, err := net.Listen("tcp", address)
 		if err != nil {
 			return err
 		}
 		defer l.Close()
-		doors = append(doors, l)
+		listeners = append(listeners, l)
 		where = append(where, net.JoinHostPort(o.advertise, fmt.Sprint(l.Addr().(*net.TCPAddr).Port)))
 	}
 	s := grpc.NewServer()
 	hosts := filepath.Join(o.faults, "..", "..")
 	a := &admin{
-		name: o.name, leader: filepath.Join(hosts, "leader"), founded: filepath.Join(hosts, "founded"),
+		name: o.name, leader: filepath.Join(hosts, "leader"), bootstrapFile: filepath.Join(hosts, "founded"),
 		wall: func() int64 { return int64(faults.Wall()) },
 		// All nodes have their data at the same place below their directories.
 		removed: func(name string) string {
 			return filepath.Join(strings.Replace(o.data, "/"+o.name+"/", "/"+name+"/", 1), "removed")
 		},
 	}
-	self := net.JoinHostPort(o.advertise, fmt.Sprint(doors[0].Addr().(*net.TCPAddr).Port))
+	self := net.JoinHostPort(o.advertise, fmt.Sprint(listeners[0].Addr().(*net.TCPAddr).Port))
 	tkcoordv1.RegisterAdminServer(s, a)
-	go func() { _ = s.Serve(doors[0]) }()
-	go echo(doors[1])
-	go echo(doors[2])
+	go func() { _ = s.Serve(listeners[0]) }()
+	go echo(listeners[1])
+	go echo(listeners[2])
 	health := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if m := a.members(); m != nil && !slices.Contains(m, self) {
 			http.Error(w, "another node named "+o.name+" runs", http.StatusServiceUnavailable)
@@ -153,7 +153,7 @@ func serve(args []string) error {
 		off := time.Duration(int64(faults.Wall())-time.Now().UnixMilli()) * time.Millisecond
 		fmt.Fprintf(w, "wall clock off by %.0f s\n", off.Round(time.Second).Seconds())
 	})
-	go func() { _ = http.Serve(doors[3], health) }()
+	go func() { _ = http.Serve(listeners[3], health) }()
 	text := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s", where...)
 	fmt.Println("listening", text)
 	fmt.Println("ready", text)
@@ -205,14 +205,14 @@ func openDirectory(data string) error {
 // addresses of whose first nodes in another.
 type admin struct {
 	tkcoordv1.UnimplementedAdminServer
-	name, leader, founded string
+	name, leader, bootstrapFile string
 	wall                  func() int64
 	removed               func(name string) string // the file that says so
 }
 
 // members are the addresses of the cluster's nodes, nil before it is founded.
 func (a *admin) members() []string {
-	data, err := os.ReadFile(a.founded)
+	data, err := os.ReadFile(a.bootstrapFile)
 	if err != nil {
 		return nil
 	}
@@ -238,7 +238,7 @@ func (a *admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 func (a *admin) Bootstrap(_ context.Context, r *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
 	m := a.members()
 	if m == nil {
-		return &tkcoordv1.BootstrapResponse{ClusterId: "c"}, os.WriteFile(a.founded, []byte(strings.Join(r.Nodes, "\n")), 0o644)
+		return &tkcoordv1.BootstrapResponse{ClusterId: "c"}, os.WriteFile(a.bootstrapFile, []byte(strings.Join(r.Nodes, "\n")), 0o644)
 	}
 	for _, n := range r.Nodes {
 		if !slices.Contains(m, n) {

@@ -30,7 +30,7 @@ worlds that the other flags start from. docs/verification.md explains them.`,
 	}
 }
 
-func doorsSystem() system {
+func servicesSystem() system {
 	return system{
 		name:  "doors",
 		short: "The same world under the public calls",

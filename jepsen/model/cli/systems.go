@@ -24,7 +24,7 @@ type system struct {
 
 func systems() []system {
 	return []system{
-		realSystem(), doorsSystem(), recoverySystem(), sharesSystem(), regionsSystem(), treeSystem(), leasing(), federated(),
+		realSystem(), servicesSystem(), recoverySystem(), sharesSystem(), regionsSystem(), treeSystem(), leasing(), federated(),
 		heartbeat(), handoff(),
 	}
 }

@@ -13,7 +13,7 @@ import (
 const (
 	tick uint8 = iota
 	call
-	hear
+	receive
 	spend
 	serve
 	die
@@ -39,7 +39,7 @@ type kind struct{ name, text string }
 var kinds = []kind{
 	tick:      {"tick", "time passes"},
 	call:      {"call", "% asks for #"},
-	hear:      {"hear", "% hears answer #"},
+	receive:      {"hear", "% hears answer #"},
 	spend:     {"spend", "% spends 1"},
 	serve:     {"serve", "serve request # of %"},
 	die:       {"restart client", "% crashes and starts again"},
@@ -154,8 +154,8 @@ func (s *state) nodeActions(dst []model.Action) []model.Action {
 	return dst
 }
 
-// sealing reports whether the leader can seal an entry.
-func (s *state) sealing() bool {
+// canFinishBatch reports whether the leader can seal an entry.
+func (s *state) canFinishBatch() bool {
 	return s.leader >= 0 && (s.w.Pipeline == 0 || len(s.pending) < s.w.Pipeline)
 }
 
@@ -168,7 +168,7 @@ func (s *state) leaderActions(dst []model.Action) []model.Action {
 			}
 		}
 	}
-	if !s.sealing() {
+	if !s.canFinishBatch() {
 		return dst
 	}
 	if w.Rule == EarlyStamp && s.read == 0 {
@@ -225,19 +225,19 @@ func (s *state) do(kind uint8, c choice) error {
 	case tick:
 		s.tick++
 	case stamp:
-		return s.seal(entry{what: nothing}, c)
+		return s.finishBatch(entry{what: nothing}, c)
 	case commit:
 		e := s.pending[0]
 		s.pending = append(s.pending[:0], s.pending[1:]...)
 		return s.commit(&e, c)
 	case step:
 		s.left.spend(&s.left.Steps)
-		return s.seal(entry{what: aStep, to: s.leading() + clock.Millis(s.w.Jumps[c.place])}, c)
+		return s.finishBatch(entry{what: aStep, to: s.leading() + clock.Millis(s.w.Jumps[c.place])}, c)
 	case alter:
 		if s.left.Changes > 0 { // else a deleted policy comes back
 			s.left.spend(&s.left.Changes)
 		}
-		return s.seal(entry{what: aChange, change: c.place}, c)
+		return s.finishBatch(entry{what: aChange, change: c.place}, c)
 	case sweep:
 		return s.sweepAll()
 	case restore:
@@ -315,10 +315,10 @@ func (e *entry) form(f *form) {
 	f.instant(&e.to)
 }
 
-// seal closes a batch and reads its stamp. Nothing is lost by doing both at once:
+// finishBatch closes a batch and reads its stamp. Nothing is lost by doing both at once:
 // a request that waits in a closed batch might as well arrive later. Without a
 // pipeline the entry is committed at once, see the package comment.
-func (s *state) seal(e entry, c choice) error {
+func (s *state) finishBatch(e entry, c choice) error {
 	e.stamp = s.leading()
 	if s.w.Rule == EarlyStamp && s.read != 0 {
 		e.stamp, s.read = s.read, 0

@@ -38,8 +38,8 @@ func (r *leases) lies(dst []model.Action, i int) []model.Action {
 	return append(dst, choice{process: i, place: otherCluster}.of(lie), choice{process: i, place: oldError}.of(lie))
 }
 
-// hearLie has an edge hear a lie.
-func (r *leases) hearLie(i, what int) error {
+// receiveLie has an edge hear a lie.
+func (r *leases) receiveLie(i, what int) error {
 	e := &r.edges[i]
 	q := slices.MaxFunc(e.requests, compareRequests) // what was just asked
 	asked := q.Holder
@@ -74,5 +74,5 @@ func (r *leases) hearLie(i, what int) error {
 		ttl:     a.TTL,
 		back:    a.IsRecall(),
 	}, choice{})
-	return r.hear(i, choice{place: len(e.answers) - 1})
+	return r.receive(i, choice{place: len(e.answers) - 1})
 }

@@ -61,7 +61,7 @@ func (r *blocks) form(f *form) {
 
 func (r *blocks) actions(dst []model.Action) []model.Action {
 	dst = r.leases.actions(dst)
-	if r.sealing() {
+	if r.canFinishBatch() {
 		for k := range r.w.Debits {
 			dst = append(dst, choice{place: k}.of(debitBesideBlocks))
 		}

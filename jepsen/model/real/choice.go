@@ -41,11 +41,11 @@ func by(kind uint8, process int) model.Action { return choice{process: process}.
 // sending appends the action once for each way to make room for the message that
 // it sends, among flying ones of which there may be room; itself says that the
 // new message may be the one that is lost.
-func (c choice) sending(dst []model.Action, kind uint8, flying, room int, itself bool) []model.Action {
-	if flying < room {
+func (c choice) sending(dst []model.Action, kind uint8, inTransit, room int, itself bool) []model.Action {
+	if inTransit < room {
 		return append(dst, c.of(kind))
 	}
-	victims := flying
+	victims := inTransit
 	if itself {
 		victims++
 	}

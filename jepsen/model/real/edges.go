@@ -101,10 +101,10 @@ func (r *leases) nextSeq(i int) uint64 {
 	return newest + 1
 }
 
-// hear takes over an answer.
-func (r *leases) hear(i int, c choice) error {
+// receive takes over an answer.
+func (r *leases) receive(i int, c choice) error {
 	e := &r.edges[i]
-	a := e.hear(c)
+	a := e.receive(c)
 	if a.refused {
 		r.startOver(e)
 		return nil

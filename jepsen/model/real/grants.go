@@ -63,11 +63,11 @@ func (r *leases) commit(e *entry, c choice) error {
 	if r.w.Rule == Increments {
 		granted -= knew.Granted
 	}
-	heard := escrow.LeaseResponse{Window: a.Window, Now: r.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
-	if r.w.Rule == Intact && !heard.ValidFor(q.Report) {
-		return fmt.Errorf("an edge does not believe %+v, the answer to %+v", heard, q.LeaseRequest)
+	received := escrow.LeaseResponse{Window: a.Window, Now: r.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+	if r.w.Rule == Intact && !received.ValidFor(q.Report) {
+		return fmt.Errorf("an edge does not believe %+v, the answer to %+v", received, q.LeaseRequest)
 	}
-	back := heard.IsRecall()
+	back := received.IsRecall()
 	if back && r.w.Rule == Prolong {
 		back, ttl = false, a.Window.TTL(r.now, r.w.Longest)
 	}

@@ -190,8 +190,8 @@ func (r *leases) do(kind uint8, c choice) error {
 	switch kind {
 	case call:
 		r.ask(i, c)
-	case hear:
-		return r.hear(i, c)
+	case receive:
+		return r.receive(i, c)
 	case spend:
 		return r.spend(i)
 	case giveBack:
@@ -201,10 +201,10 @@ func (r *leases) do(kind uint8, c choice) error {
 		r.startOver(e)
 	case lie:
 		r.left.spend(&r.left.Forgeries)
-		return r.hearLie(i, c.place)
+		return r.receiveLie(i, c.place)
 	case serve:
 		r.sealed[len(r.pending)] = sealed{i, e.arrive(c)}
-		return r.seal(entry{what: aCall}, c)
+		return r.finishBatch(entry{what: aCall}, c)
 	}
 	return nil
 }

@@ -99,7 +99,7 @@ func (r *leases) normaliseHolders(i int) {
 // smallest, as it has when nothing of this incarnation was applied.
 func (r *leases) rankSeqs(i int, incarnation uint64) {
 	e := &r.edges[i]
-	var places [2 * (maxFlying + 4)]*uint64
+	var places [2 * (maxInTransit + 4)]*uint64
 	n, first := 0, uint64(1)
 	r.asks(i, func(q *request) {
 		if q.Incarnation == incarnation {

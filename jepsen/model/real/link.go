@@ -43,8 +43,8 @@ func (l *link[Q, A]) reply(a A, c choice) {
 	l.answers = append(l.answers, a)
 }
 
-// hear returns the answer that reaches the client.
-func (l *link[Q, A]) hear(c choice) A {
+// receive returns the answer that reaches the client.
+func (l *link[Q, A]) receive(c choice) A {
 	a := l.answers[c.place]
 	if !c.keep {
 		l.answers = slices.Delete(l.answers, c.place, c.place+1)
@@ -58,9 +58,9 @@ func (l *link[Q, A]) arrivals(dst []model.Action, s *state, i int, answered func
 	copies := []bool{false, true}[:1+min(1, s.left.Duplicates)]
 	for _, keep := range copies {
 		for k := range l.answers {
-			dst = append(dst, choice{process: i, place: k, keep: keep}.of(hear))
+			dst = append(dst, choice{process: i, place: k, keep: keep}.of(receive))
 		}
-		if !s.sealing() {
+		if !s.canFinishBatch() {
 			continue
 		}
 		for k := range l.requests {

@@ -148,7 +148,7 @@ func (r *pools) formClient(f *form, i int) {
 }
 
 func (r *pools) actions(dst []model.Action) []model.Action {
-	if !r.sealing() {
+	if !r.canFinishBatch() {
 		return dst
 	}
 	for k := range r.w.Debits {

@@ -75,7 +75,7 @@ func (r *shares) formClient(f *form, i int) {
 }
 
 func (r *shares) actions(dst []model.Action) []model.Action {
-	if r.sealing() {
+	if r.canFinishBatch() {
 		for i := range r.tenants {
 			dst = append(dst, by(demand, i))
 		}

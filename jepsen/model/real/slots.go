@@ -158,8 +158,8 @@ func (r *slots) do(kind uint8, ch choice) error {
 			c.holds, c.until = 0, 0
 		}
 		c.ask(q, ch)
-	case hear:
-		r.hear(i, ch)
+	case receive:
+		r.receive(i, ch)
 	case die:
 		c.giveUp()
 		c.holds, c.until = 0, 0
@@ -187,9 +187,9 @@ func (r *slots) until(client, sent int) int {
 	return r.state.until(client, sent, ttl)
 }
 
-func (r *slots) hear(i int, ch choice) {
+func (r *slots) receive(i int, ch choice) {
 	c := &r.clients[i]
-	a := c.hear(ch)
+	a := c.receive(ch)
 	if r.w.Rule == SlotLateReading {
 		a.until = r.until(i, r.tick)
 	}

@@ -46,7 +46,7 @@ func (r *stacks) form(f *form) {
 
 func (r *stacks) actions(dst []model.Action) []model.Action {
 	dst = r.units.actions(dst)
-	if r.sealing() {
+	if r.canFinishBatch() {
 		dst = append(dst, by(checkSecond, 0), by(checkBoth, 0))
 	}
 	return dst

@@ -23,7 +23,7 @@ var metering = engine{
 
 const (
 	debit = firstOwn + iota
-	insist
+	retryDebit
 )
 
 type tokens struct {
@@ -67,20 +67,20 @@ func (r *tokens) formClient(*form, int)                {}
 func (r *tokens) describeClient(*strings.Builder, int) {}
 
 func (r *tokens) actions(dst []model.Action) []model.Action {
-	if !r.sealing() {
+	if !r.canFinishBatch() {
 		return dst
 	}
 	for k := range r.w.Debits {
 		dst = append(dst, choice{place: k}.of(debit))
 	}
-	return append(dst, by(insist, 0))
+	return append(dst, by(retryDebit, 0))
 }
 
 func (r *tokens) do(kind uint8, c choice) error {
 	tokens := r.w.Debits[c.place]
 	cmd := &fsm.Debit{Policy: policyName, Key: budgetKey, Tokens: int64(tokens)}
-	if kind == insist {
-		return r.insist(&fsm.Idempotent{Key: debitID, Command: cmd}, tokens)
+	if kind == retryDebit {
+		return r.retryDebit(&fsm.Idempotent{Key: debitID, Command: cmd}, tokens)
 	}
 	res, err := r.debit(cmd)
 	if err == nil && res.Decisions[0].Allowed {
@@ -105,8 +105,8 @@ func (r *tokens) debit(cmd fsm.Command) (fsm.Result, error) {
 
 var errForgotten = errors.New("Once: an answer is forgotten before its time")
 
-// insist has somebody send the debit that has a key, for the first time or again.
-func (r *tokens) insist(cmd fsm.Command, tokens int) error {
+// retryDebit has somebody send the debit that has a key, for the first time or again.
+func (r *tokens) retryDebit(cmd fsm.Command, tokens int) error {
 	before := r.meter
 	res, err := r.debit(cmd)
 	switch {
@@ -197,7 +197,7 @@ func (r *tokens) show(img *fsm.Image) {
 // all have this one.
 func (w *World) firstAnswer() fsm.ReplyImage {
 	s := w.begin("tokens", func(int) bool { return false })
-	if err := s.room.do(insist, choice{}); err != nil {
+	if err := s.room.do(retryDebit, choice{}); err != nil {
 		panic(err) // NB: no world can do without
 	}
 	return s.driver().img.Replies[0]

@@ -121,7 +121,7 @@ func (r *units) actions(dst []model.Action) []model.Action {
 			dst = append(dst, by(die, i))
 		}
 	}
-	if r.sealing() {
+	if r.canFinishBatch() {
 		dst = append(dst, by(check, 0))
 	}
 	return dst
@@ -138,8 +138,8 @@ func (r *units) do(kind uint8, ch choice) error {
 		}
 		c.giveUp()
 		c.ask(unitRequest{sent: r.tick}, ch)
-	case hear:
-		c.take(c.hear(ch))
+	case receive:
+		c.take(c.receive(ch))
 	case spend:
 		c.used++
 		return r.admit(r.state, c.start)

@@ -99,7 +99,7 @@ const (
 // Limits of a world. An action's argument has room for so many.
 const (
 	maxProcesses = 6
-	maxFlying    = 7
+	maxInTransit    = 7
 	maxOptions   = 7
 )
 
@@ -124,7 +124,7 @@ func (w *World) Validate() error {
 	within("beat", 1, 100_000, int(w.Beat))
 	within("drift", 0, int(clock.MaxRate), int(w.Drift))
 	within("slew", 0, int(clock.MaxRate), int(w.Slew))
-	within("requests and answers", 1, maxFlying, w.Requests, w.Answers)
+	within("requests and answers", 1, maxInTransit, w.Requests, w.Answers)
 	within("pipeline", 0, maxPipeline, w.Pipeline)
 	within("wants, debits and jumps to choose from", 0, maxOptions, len(w.Wants), len(w.Debits), len(w.Jumps))
 	within("idle", 0, 1000, int(w.Idle))

@@ -134,8 +134,8 @@ func (s *state) serve(i int, by *owner) error {
 	return nil
 }
 
-// hear has an edge hear the newest answer.
-func (s *state) hear(i int) {
+// receive has an edge hear the newest answer.
+func (s *state) receive(i int) {
 	e := &s.Edges[i]
 	a := e.Answer
 	e.Answer = answer{}

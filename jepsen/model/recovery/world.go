@@ -57,7 +57,7 @@ const (
 	tick uint8 = iota
 	ask
 	serve
-	hear
+	receive
 	spend
 	save
 	recover
@@ -66,7 +66,7 @@ const (
 
 var kinds = [...]struct{ name, text string }{
 	tick: {"tick", "time passes"}, ask: {"ask", "%c asks for 1"}, serve: {"serve", "the cluster serves %c"},
-	hear:  {"hear", "%c hears the answer"},
+	receive:  {"hear", "%c hears the answer"},
 	spend: {"spend", "%c spends 1"}, save: {"save", "the state is saved"}, recover: {"recover", "the cluster is lost, and recovered"},
 	stray: {"stray", "a node of the lost cluster serves %c"},
 }
@@ -157,7 +157,7 @@ func (w *World) Actions(dst []model.Action, s *state) []model.Action {
 			}
 		}
 		if e.Answer.Seq > 0 {
-			dst = append(dst, model.Act(hear, arg))
+			dst = append(dst, model.Act(receive, arg))
 		}
 		if e.lease().Holding().Unspent() > 0 && s.real() < e.Until {
 			dst = append(dst, model.Act(spend, arg))
@@ -206,8 +206,8 @@ func (s *state) do(a model.Action) error {
 		return s.serve(i, &s.Cluster)
 	case stray:
 		return s.serve(i, &s.Old)
-	case hear:
-		s.hear(i)
+	case receive:
+		s.receive(i)
 	case spend:
 		return s.spend(i)
 	}

@@ -9,7 +9,7 @@ import (
 // decide has an owner execute something, and sends what it pushes to the edges that have, or
 // had, these numbers.
 func (o *owner) decide(w *World, now clock.Millis, to []edge, do func(*share.Pool, *share.Env)) error {
-	c, err := o.ceiling()
+	c, err := o.pool()
 	if err != nil && w.Rule == Intact {
 		return err
 	}
@@ -35,7 +35,7 @@ func (o *owner) decide(w *World, now clock.Millis, to []edge, do func(*share.Poo
 	}
 	for _, p := range t.Pushes {
 		e := &to[int(p.Holder-1)%len(to)]
-		send(w, &e.Shares, told{Holder: int8(p.Holder), Generation: int8(p.Generation), Share: int8(p.Share)})
+		send(w, &e.Shares, shareMessage{Holder: int8(p.Holder), Generation: int8(p.Generation), Share: int8(p.Share)})
 	}
 	return o.take(&c, t.Newest)
 }
@@ -73,7 +73,7 @@ func (o *owner) serve(w *World, now clock.Millis, to []edge, i int, r report, tt
 		}
 	})
 	if !r.Leave {
-		send(w, &to[i].Shares, told{r.Holder, int8(a.Generation), int8(a.Share), ttl, r.Seq, r.Sent})
+		send(w, &to[i].Shares, shareMessage{r.Holder, int8(a.Generation), int8(a.Share), ttl, r.Seq, r.Sent})
 	}
 	return err
 }

@@ -44,11 +44,11 @@ const (
 	regionWant
 	regionNote
 	rootServe
-	regionHear
+	regionReceive
 	edgeAsk
 	edgeWant
 	regionServe
-	edgeHear
+	edgeReceive
 	edgeBegin
 	edgeEnd
 	rootAdmit
@@ -61,9 +61,9 @@ var regionKinds = [...]struct{ name, text string }{
 	passTime: {"tick", "time passes"}, regionLag: {"lag", "time passes, but not on the clock of the region"},
 	regionAsk: {"ask-root", "the region reports"}, regionWant: {"want-root", "the region reports that it wants all"},
 	regionNote: {"note", "the leader of the region reads an answer, which its log does not have yet"},
-	rootServe:  {"serve-region", "the root serves the region"}, regionHear: {"hear-root", "the region hears the root"},
+	rootServe:  {"serve-region", "the root serves the region"}, regionReceive: {"hear-root", "the region hears the root"},
 	edgeAsk: {"ask", "the edge reports"}, edgeWant: {"want", "the edge reports that it wants all"},
-	regionServe: {"serve", "the region serves the edge"}, edgeHear: {"hear", "the edge hears the region"},
+	regionServe: {"serve", "the region serves the edge"}, edgeReceive: {"hear", "the edge hears the region"},
 	edgeBegin: {"begin", "the edge starts a request"}, edgeEnd: {"end", "a request of the edge ends"},
 	rootAdmit: {"admit-root", "a client asks the root for a slot"}, rootRelease: {"release-root", "a slot of the root comes back"},
 	regionAdmit: {"admit", "a client asks the region for a slot"}, regionRelease: {"release", "the slot of the region comes back"},
@@ -126,11 +126,11 @@ func (w *Regions) Actions(dst []model.Action, s *nested) []model.Action {
 	add(s.reports(w.Limit) != unnumbered(r.Reports[0]), regionWant)
 	add(w.Rule == BeforeLog && r.Shares[0].Generation > max(r.Applied, s.Noted), regionNote)
 	add(r.Reports[0].Seq > 0, rootServe)
-	add(r.Shares[0].Holder > 0, regionHear)
+	add(r.Shares[0].Holder > 0, regionReceive)
 	add(w.Edge && !w.Calm && e.unsent(s.Tick, 0), edgeAsk)
 	add(w.Edge && e.unsent(s.Tick, w.Limit), edgeWant)
 	add(e.Reports[0].Seq > 0 && serves, regionServe)
-	add(e.Shares[0].Holder > 0, edgeHear)
+	add(e.Shares[0].Holder > 0, edgeReceive)
 	add(s.Tick < e.Until && e.InUse < e.Share, edgeBegin)
 	add(e.InUse > 0, edgeEnd)
 	add(true, rootAdmit)

@@ -41,8 +41,8 @@ func (s *nested) do(kind uint8) error {
 		s.Noted = r.Shares[0].Generation
 	case rootServe:
 		return s.Root.serve(&s.links, instant(s.Tick+1), s.Region[:], 0, r.Reports[0], w.TTL)
-	case regionHear:
-		return s.regionHears(r.Shares[0])
+	case regionReceive:
+		return s.receiveAtRegion(r.Shares[0])
 	case edgeAsk:
 		e.report(&s.links, s.Tick, 0)
 	case edgeWant:
@@ -53,8 +53,8 @@ func (s *nested) do(kind uint8) error {
 			ttl = w.Below
 		}
 		return s.Below.serve(&s.links, instant(s.Clock), s.Edge[:], 0, e.Reports[0], ttl)
-	case edgeHear:
-		return e.hear(&s.links, s.Tick, e.Shares[0])
+	case edgeReceive:
+		return e.receive(&s.links, s.Tick, e.Shares[0])
 	case edgeBegin:
 		e.InUse++
 		if e.InUse > e.Share {
@@ -82,11 +82,11 @@ func (s *nested) do(kind uint8) error {
 	return nil
 }
 
-// regionHears has the log of the region take what the root says. A lower share lowers those of the
+// receiveAtRegion has the log of the region take what the root says. A lower share lowers those of the
 // edges in the same entry.
-func (s *nested) regionHears(m told) error {
+func (s *nested) receiveAtRegion(m shareMessage) error {
 	r := &s.Region[0]
-	if err := r.hear(&s.links, s.Tick, m); err != nil {
+	if err := r.receive(&s.links, s.Tick, m); err != nil {
 		return err
 	}
 	return s.below(func(c *share.Pool, t *share.Env) { c.SetLimit(t, int64(r.Share)) })

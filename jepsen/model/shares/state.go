@@ -55,7 +55,7 @@ type member struct {
 type edge struct {
 	Holder, Applied, Share, InUse, Until, First, Seq int8
 	Reports                                          [2]report
-	Shares                                           [2]told
+	Shares                                           [2]shareMessage
 	Peeked                                           bool // Torn: what was in use was read
 	PeekedUse                                        int8
 	Start                                            start
@@ -66,8 +66,8 @@ type report struct {
 	Leave                                   bool
 }
 
-// told is an answer, or a push if it answers no report.
-type told struct{ Holder, Generation, Share, TTL, Seq, Sent int8 }
+// shareMessage is an answer, or a push if it answers no report.
+type shareMessage struct{ Holder, Generation, Share, TTL, Seq, Sent int8 }
 
 func (s *state) now() clock.Millis { return instant(s.Clock) }
 func (s *state) at() clock.Nanos   { return clock.Nanos(s.Tick) * tickNanos }
@@ -78,8 +78,8 @@ const tickNanos = clock.Nanos(beat) * clock.NanosPerMilli
 func instant(tick int8) clock.Millis { return 1 + clock.Millis(tick)*beat }
 func tickOf(at clock.Millis) int8    { return int8((at - 1) / beat) }
 
-// ceiling returns the real thing.
-func (o *owner) ceiling() (share.Pool, error) {
+// pool returns the real thing.
+func (o *owner) pool() (share.Pool, error) {
 	all := make([]share.Member, 0, members)
 	for _, m := range o.Members {
 		if m.Holder == 0 {
@@ -201,12 +201,12 @@ func (e *edge) forget(w *World, tick int8, o *owner) {
 		late := m.Seq == 0 && w.Rule != PushProlongs || m.Seq > 0 && m.Sent+m.TTL <= max(e.Until, tick) && w.Rule != FromAnswer
 		switch {
 		case m.Holder != e.Holder && w.Rule != AnyName, m.Generation <= e.Applied && late, m.Seq > 0 && m.Seq < e.First:
-			*m = told{}
+			*m = shareMessage{}
 		case m.Seq > 0:
 			m.Seq = e.Seq // what matters is that the edge did not leave since
 		}
 	}
-	if e.Shares[0] == (told{}) {
+	if e.Shares[0] == (shareMessage{}) {
 		e.Shares[0], e.Shares[1] = e.Shares[1], e.Shares[0]
 	}
 	if !early {

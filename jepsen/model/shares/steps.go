@@ -55,8 +55,8 @@ func (s *state) do(a model.Action) error {
 		e.leave(s.w, s.Tick)
 	case serve:
 		return s.Owner.serve(s.w, s.now(), s.Edges[:], i, e.Reports[k], s.Owner.TTL)
-	case hear:
-		return e.hear(s.w, s.Tick, e.Shares[k])
+	case receive:
+		return e.receive(s.w, s.Tick, e.Shares[k])
 	case begin:
 		return s.begin(i)
 	case proceed:

@@ -60,7 +60,7 @@ const (
 	peek
 	leave
 	serve
-	hear
+	receive
 	begin
 	proceed
 	end
@@ -78,7 +78,7 @@ var kinds = [...]struct{ name, text string }{
 	jump: {"jump", "the owner's clock steps forward"},
 	ask:  {"ask", "%c reports"}, want: {"want", "%c reports that it wants all"}, peek: {"peek", "%c reads what is in use"},
 	leave: {"leave", "%c leaves"},
-	serve: {"serve", "the owner serves %c"}, hear: {"hear", "%c hears the owner"}, begin: {"begin", "%c starts a request"},
+	serve: {"serve", "the owner serves %c"}, receive: {"hear", "%c hears the owner"}, begin: {"begin", "%c starts a request"},
 	proceed: {"proceed", "%c takes a step to start a request"}, end: {"end", "a request of %c ends"},
 	admit: {"admit", "a client asks for a slot"}, release: {"release", "a slot comes back"},
 	session: {"session", "%c gets another number"}, restore: {"restore", "the owner is made anew"},
@@ -98,7 +98,7 @@ func (w *World) Kinds() (names []string) {
 func (w *World) Label(a model.Action) string {
 	text := kinds[a.Kind()].text
 	switch a.Kind() {
-	case ask, want, peek, leave, begin, proceed, end, session, serve, hear:
+	case ask, want, peek, leave, begin, proceed, end, session, serve, receive:
 		text = fmt.Sprintf(text, 'a'+rune(a.Arg()/2))
 	}
 	if a.Arg()%2 == 1 {
@@ -143,7 +143,7 @@ func (w *World) Actions(dst []model.Action, s *state) []model.Action {
 		add(w.Leave && known && s.Tick < e.Until && e.InUse == 0 && e.Start.Step == idle, leave, arg)
 		for k := range e.Reports {
 			add(e.Reports[k].Seq > 0 && e.Reports[k].Holder >= s.Owner.First, serve, arg+k)
-			add(e.Shares[k].Holder > 0, hear, arg+k)
+			add(e.Shares[k].Holder > 0, receive, arg+k)
 		}
 		switch {
 		case w.Rule == LookFirst:

@@ -29,7 +29,7 @@ type machine struct {
 	version  uint64
 	escrow   fsm.EscrowState
 	ack      region.MinimumAck
-	question federation.Request // without asks, of term 0
+	parentRequest federation.Request // without asks, of term 0
 }
 
 const thePolicy, theKey = "p", "k"
@@ -64,7 +64,7 @@ func (ms *machines) save(m *fsm.Machine) ref {
 		now:      m.Now(),
 		escrow:   m.Escrow(thePolicy, theKey),
 		ack:      m.MinimumAck(thePolicy),
-		question: *federation.NewRequest(m.ClusterID(), m, 0, 0, 0),
+		parentRequest: *federation.NewRequest(m.ClusterID(), m, 0, 0, 0),
 	}
 	var all []fsm.PolicyStatus
 	x.version, all = m.Policies()

@@ -34,7 +34,7 @@ const (
 	AnyVersion      Rule = "any-version"      // an anchor renews escrows although the root's policies have changed
 )
 
-func (r Rule) breakQuestion(q *federation.Request, m *machine) {
+func (r Rule) breakRequest(q *federation.Request, m *machine) {
 	switch r {
 	case ReportsFirst:
 		if len(q.Leases) > 0 && q.Leases[0].Need == 0 {
@@ -124,9 +124,9 @@ func Rules() (all []Rule) {
 	return all
 }
 
-// assumeHeard tells the root that the first region has acknowledged a change, which it has not heard of.
-func (s *State) assumeHeard() {
-	q := s.at(1).question
+// assumeAcknowledged tells the root that the first region has acknowledged a change, which it has not heard of.
+func (s *State) assumeAcknowledged() {
+	q := s.at(1).parentRequest
 	for _, h := range s.commit(root, &q.RegionExchange).ParentStatus.MinimumUpdates {
 		q.Acks = append(q.Acks, region.MinimumAck{Policy: h.Policy, Generation: h.Generation})
 	}

@@ -32,7 +32,7 @@ func byPlace(i int, ofRoot, ofRegion *int8) *int8 {
 	return ofRegion
 }
 
-func questions(b *Budget, _ int) *int8 { return &b.Questions }
+func requests(b *Budget, _ int) *int8 { return &b.Questions }
 func returns(b *Budget, _ int) *int8   { return &b.Returns }
 func restores(b *Budget, i int) *int8  { return byPlace(i, &b.RootRestores, &b.Restores) }
 
@@ -41,11 +41,11 @@ var kinds = []kind{
 	{"lease", "the edge of X spends what it has, and asks for a credit", nil, anywhere, func(s *State, i int) { s.lease(i, true, 1) }},
 	{"renew", "the edge of X asks for more time", nil, (*State).holds, func(s *State, i int) { s.lease(i, false, 0) }},
 	{"return", "the edge of X returns what it has", returns, (*State).holds, (*State).edgeReturns},
-	{"ask", "X asks for a credit", questions, inRegion, func(s *State, i int) { s.ask(i, true, 1) }},
-	{"report", "X reports its totals", questions, func(s *State, i int) bool {
+	{"ask", "X asks for a credit", requests, inRegion, func(s *State, i int) { s.ask(i, true, 1) }},
+	{"report", "X reports its totals", requests, func(s *State, i int) bool {
 		return s.at(i).escrow.Granted > 0
 	}, func(s *State, i int) { s.ask(i, true, 0) }},
-	{"anchor", "X asks about nothing", questions, inRegion, func(s *State, i int) { s.ask(i, false, 0) }},
+	{"anchor", "X asks about nothing", requests, inRegion, func(s *State, i int) { s.ask(i, false, 0) }},
 	mail("serve", "the parent answers the newest question of X", 0, false), mail("hear", "X hears that answer", 0, true),
 	mail("serve-old", "the parent answers an older question of X", 1, false),
 	mail("hear-old", "X hears the answer to an older question", 1, true),
@@ -81,7 +81,7 @@ func mail(name, text string, slot int, answer bool) kind {
 	if answer {
 		return kind{name, text, nil, func(s *State, i int) bool {
 			return s.Clusters[i].Mail[slot].Answer != 0
-		}, func(s *State, i int) { s.hear(i, slot) }}
+		}, func(s *State, i int) { s.receive(i, slot) }}
 	}
 	return kind{name, text, nil, func(s *State, i int) bool {
 		return s.Clusters[i].Mail[slot].Question != 0
@@ -148,7 +148,7 @@ func (s *State) change(f func(*policy.Policy)) {
 	f(&p)
 	s.commit(root, fsm.Policies{Put: []policy.Policy{p}})
 	if s.w.Rule == TakenAtOnce {
-		s.assumeHeard()
+		s.assumeAcknowledged()
 	}
 	s.Clusters[root].Backup = 0 // a recovery assumes that periods and reserves are those of the backup
 }
@@ -163,7 +163,7 @@ func (s *State) sweep(i int) {
 }
 
 func (s *State) restore(i int) {
-	c, generation := &s.Clusters[i], s.at(i).question.OwnGeneration
+	c, generation := &s.Clusters[i], s.at(i).parentRequest.OwnGeneration
 	c.Machine, c.Backup = c.Backup, 0
 	if s.w.Rule != SameHolder {
 		now := c.Clock
@@ -175,11 +175,11 @@ func (s *State) restore(i int) {
 
 // ask sends a question of a region: about the budget or about nothing.
 func (s *State) ask(i int, about bool, need escrow.Credits) {
-	if s.at(i).question.Incarnation == 0 {
+	if s.at(i).parentRequest.Incarnation == 0 {
 		s.startOver(i, 0)
 	}
 	c, m := &s.Clusters[i], s.at(i)
-	q := m.question
+	q := m.parentRequest
 	q.Term, q.SentAt, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []region.MinimumAck{m.ack}
 	if last := c.Mail[0].Question; last != 0 {
 		q.Seq = max(q.Seq, get[*federation.Request](&s.w.machines, last).Seq+1)
@@ -189,7 +189,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 		a.Want = a.Need
 		q.Leases = []fsm.LeaseRequest{a}
 	}
-	s.w.Rule.breakQuestion(&q, m)
+	s.w.Rule.breakRequest(&q, m)
 	c.Mail[1] = c.Mail[0]
 	c.Mail[0].Question, c.Mail[0].Answer = s.w.machines.keep(c.entry(&q.RegionExchange), &q), 0
 	if !s.w.Slow {
@@ -201,7 +201,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 func (s *State) deliver(i int) {
 	if c := &s.Clusters[i]; c.Mail[0].Question != 0 {
 		s.serve(i, 0)
-		s.hear(i, 0)
+		s.receive(i, 0)
 		clear(c.Mail[:])
 	}
 }
@@ -220,7 +220,7 @@ func (s *State) serve(i, slot int) {
 	if a.err == nil {
 		a.link, a.err = q.ValidateReply(escrow.Holder{
 			Owner:       names[parent],
-			Generation:  s.at(parent).question.OwnGeneration,
+			Generation:  s.at(parent).parentRequest.OwnGeneration,
 			Incarnation: q.Incarnation,
 			Session:     r.Session,
 			Seq:         q.Seq,
@@ -236,12 +236,12 @@ func (s *State) serve(i, slot int) {
 	}
 }
 
-func (s *State) hear(i, slot int) {
+func (s *State) receive(i, slot int) {
 	mail := &s.Clusters[i].Mail[slot]
 	a, q := get[answer](&s.w.machines, mail.Answer), get[*federation.Request](&s.w.machines, mail.Question)
 	mail.Answer = 0
 	if a.err != nil {
-		if g, ok := errors.AsType[*fsm.GenerationError](a.err); q.Incarnation != s.at(i).question.Incarnation {
+		if g, ok := errors.AsType[*fsm.GenerationError](a.err); q.Incarnation != s.at(i).parentRequest.Incarnation {
 			return
 		} else if ok {
 			s.startOver(i, g.Current)
@@ -259,7 +259,7 @@ func (s *State) hear(i, slot int) {
 
 // startOver makes a region a holder that it never was.
 func (s *State) startOver(i int, generation uint64) {
-	q := &s.at(i).question
+	q := &s.at(i).parentRequest
 	s.commit(i, fsm.ParentLost{Lost: fsm.LostSession, Incarnation: max(q.Incarnation, q.OwnGeneration<<16) + 1, Generation: generation})
 }
 
@@ -321,7 +321,7 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 	e.Session = int16(r.Session)
 	if r.Err == nil {
 		a := &r.Leases[0]
-		told := escrow.LeaseResponse{
+		response := escrow.LeaseResponse{
 			Window:  a.Window,
 			Now:     cmp.Or(a.RootClock, clock.Millis(s.Clusters[i].Clock)),
 			Granted: a.Granted,
@@ -330,10 +330,10 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 		switch {
 		case errors.Is(a.Err, region.ErrPending), errors.Is(a.Err, region.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
 			return
-		case a.Err == nil && !told.ValidFor(q.Report) && s.w.Rule == Intact && i != root:
-			panic(fmt.Sprintf("a true answer is not believed: %+v to %+v", told, q))
-		case a.Err == nil && !l.Holding().ConflictsWith(told):
-			e.store(cmp.Or(l.Apply(told, clock.Nanos(s.Now)*clock.NanosPerMilli, clock.Rates{}), l))
+		case a.Err == nil && !response.ValidFor(q.Report) && s.w.Rule == Intact && i != root:
+			panic(fmt.Sprintf("a true answer is not believed: %+v to %+v", response, q))
+		case a.Err == nil && !l.Holding().ConflictsWith(response):
+			e.store(cmp.Or(l.Apply(response, clock.Nanos(s.Now)*clock.NanosPerMilli, clock.Rates{}), l))
 			return
 		}
 	}

@@ -1,5 +1,7 @@
-// Package descriptor finds the rule and the key for a descriptor of Envoy, as envoyproxy/ratelimit does.
-// The fuzz test in interop/envoy compares the two.
+// Package descriptor matches an Envoy descriptor to its rule and key, in the same way as
+// envoyproxy/ratelimit. The fuzz test in interop/envoy compares the two implementations.
+//
+// This package is not a stable API.
 package descriptor
 
 import (
@@ -10,20 +12,25 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A Table has the rules of one domain. It never changes, and is safe for concurrent use.
+// A Table holds the rules of one domain. It is immutable and safe for concurrent use.
 type Table struct{ root node }
 
-// A node is one entry of the rules that begin alike.
+// A node is a node in the trie of rules. The path from the root to a node is a sequence of
+// descriptor entries.
 type node struct {
 	policy.Entry
-	rule     int      // that ends here; -1 for none
-	shared   bool     // see policy.Rule
-	pieces   []string // of a pattern, between its stars
-	next     map[string]*node
-	patterns []*node // among next, in the order of the rules
+	// rule is the index of the rule whose descriptor ends at this node, or -1.
+	rule int
+	// shared is the Shared field of that rule.
+	shared bool
+	// pieces holds the literal text around the wildcards if the entry is a pattern.
+	pieces []string
+	next   map[string]*node
+	// patterns lists the children in next that are patterns, in the order of their rules.
+	patterns []*node
 }
 
-// NewTable returns the table of valid rules.
+// NewTable returns a Table for rules, which must be valid.
 func NewTable(rules []policy.Rule) *Table {
 	t := &Table{root: node{rule: -1}}
 	for i, r := range rules {
@@ -52,13 +59,15 @@ func (s *node) add(e policy.Entry) *node {
 	return n
 }
 
-// NoKey is the key of a rule that leaves no value open, or only an empty one.
+// NoKey is the key of a descriptor whose rule fixes all of its values, or leaves only one value
+// open that is empty.
 const NoKey = "%"
 
-// Find returns the index of the rule for a descriptor, -1 if there is none, and the key under which it counts: the
-// values that the rule leaves open, with commas between them.
+// Find returns the index of the rule that matches d, or -1 if there is none, and the key under
+// which d is counted. The key is the comma-separated list of the values that the rule does not fix.
 //
-// Each entry goes by the first of these that there is, and that choice is final: its value, a pattern, its key alone.
+// Each entry of d is matched by its exact value if possible, otherwise by a pattern, and otherwise
+// by its key alone. There is no backtracking.
 func (t *Table) Find(d policy.Descriptor) (rule int, key string) {
 	s, open := &t.root, make([]string, 0, 4)
 	for i, e := range d {
@@ -70,7 +79,9 @@ func (t *Table) Find(d policy.Descriptor) (rule int, key string) {
 			e.Value = ""
 		}
 		switch {
-		case e.Key != s.Key: // the key has a pattern, or an underscore lies elsewhere
+		case e.Key != s.Key:
+			// The keys differ if a wildcard covers part of the key, or if the joined "key_value"
+			// strings match but split at different underscores.
 			open = append(open, "%="+strconv.Itoa(i)+":"+policy.Descriptor{e}.String())
 		case !s.shared && (s.Value == "" || s.pieces != nil):
 			open = append(open, policy.Escape(e.Value, ","))
@@ -79,7 +90,7 @@ func (t *Table) Find(d policy.Descriptor) (rule int, key string) {
 	return s.rule, keyOf(strings.Join(open, ","))
 }
 
-// Key returns a key for all entries of a descriptor.
+// Key returns a key that is made of all entries of d.
 func Key(d policy.Descriptor) string { return keyOf(d.String()) }
 
 func keyOf(s string) string {
@@ -102,7 +113,8 @@ func (s *node) match(e policy.Entry) *node {
 	return s.next[e.Key]
 }
 
-// matchesPattern reports whether s consists of two or more pieces, with any text between them.
+// matchesPattern reports whether s consists of pieces, in order, with arbitrary text between them.
+// There must be at least two pieces.
 func matchesPattern(pieces []string, s string) bool {
 	last := len(pieces) - 1
 	s, ok := strings.CutPrefix(s, pieces[0])

@@ -9,18 +9,23 @@ import (
 )
 
 const (
-	// maxTTL bounds that of an assignment, so that an idle Envoy does not keep credits of a long window.
+	// maxTTL bounds the TTL of an assignment, so that an idle Envoy does not keep the credits of a
+	// long window.
 	maxTTL = 30 * time.Second
-	// reportGap: an assignment counts as applied when two reports have come since, the second one at least so long after
-	// the first. The first one may have been on its way. So may several, if they come in a burst.
+	// reportGap decides when an assignment counts as applied: two usage reports must have arrived
+	// since it was sent, at least reportGap apart. The first report may already have been in flight
+	// when the assignment was sent, and so may further reports that arrive in a burst with it.
 	reportGap = 4 * time.Second
-	// minSettledWindow is the shortest window in which unused tokens are given back. In a shorter one they would come too
-	// late, and so G7 needs one assumption less there.
+	// minSettledWindow is the shortest window for which unused tokens are returned to the ledger.
+	// In a shorter window they would be returned too late to be useful. Not returning them also
+	// makes G7 independent of assumption E3 for such windows.
 	minSettledWindow = 30 * time.Second
 )
 
-// assignmentTTL returns for how long an Envoy may spend credits that are sent now, in whole seconds, as Envoy counts. It begins
-// when the message has arrived, and runs on a clock that may be slow.
+// assignmentTTL returns the TTL for credits that are sent to an Envoy at now and must not be spent
+// after until. It allows for the delivery delay, because Envoy starts the TTL when the message
+// arrives, and for an Envoy clock that is slow by drift. The result is rounded down to whole
+// seconds, which is Envoy's resolution.
 func assignmentTTL(until, now instant, deliveryDelay time.Duration, drift clock.PPM) time.Duration {
 	ttl := min(until-now-deliveryDelay, 2*maxTTL)
 	ttl -= ttl * time.Duration(drift) / 1_000_000
@@ -30,26 +35,35 @@ func assignmentTTL(until, now instant, deliveryDelay time.Duration, drift clock.
 	return max(0, min(ttl, maxTTL).Truncate(time.Second))
 }
 
-// An account counts the tokens that were sent to one bucket on one stream. When the stream ends they stay counted
-// in the ledger, since reports may be lost from then on.
+// An account counts the tokens that were sent to one bucket on one stream. When the stream ends,
+// unsettled tokens stay counted in the ledger, because usage reports may have been lost.
 type account struct {
-	handle  edgehook.GrantHandle // of the newest window
-	granted int64                // from handle, and not given back
-	allowed int64                // what the Envoy has reported since; at least what it had spent of them by then
-	used    int64                // what handle was told
-	// live are the assignments that the Envoy may have spent from since its last report, oldest first. Each
-	// replaces the one before.
+	// handle settles the credits of the latest window for which tokens were sent.
+	handle edgehook.GrantHandle
+	// granted counts the tokens that were sent under handle and not returned.
+	granted int64
+	// allowed counts the requests that Envoy has reported as allowed since handle was set, up to
+	// granted. It is an upper bound on how many of those tokens Envoy had spent at its latest usage
+	// report.
+	allowed int64
+	// used counts the credits that were passed to handle.Use.
+	used int64
+	// live lists the assignments whose tokens Envoy may have spent since its latest usage report,
+	// oldest first. At Envoy, each assignment replaces the previous one.
 	live []assignment
 }
 
 type assignment struct {
-	handle        edgehook.GrantHandle
-	tokens        int64
-	sentAt        instant
-	firstReportAt instant // when the first report came after that; never before
+	handle edgehook.GrantHandle
+	tokens int64
+	sentAt instant
+	// firstReportAt is when the first usage report after sentAt arrived, or never if none has
+	// arrived yet.
+	firstReportAt instant
 }
 
-// recordAssignment notes an assignment that was sent. Without tokens it denies all requests.
+// recordAssignment records that an assignment was sent at now. An assignment with no tokens denies
+// all requests.
 func (a *account) recordAssignment(handle edgehook.GrantHandle, tokens int64, now instant) {
 	if tokens > 0 && handle != a.handle {
 		*a = account{handle: handle, live: a.live}
@@ -58,7 +72,8 @@ func (a *account) recordAssignment(handle edgehook.GrantHandle, tokens int64, no
 	a.live = append(a.live, assignment{handle: handle, tokens: tokens, sentAt: now, firstReportAt: never})
 }
 
-// applyReport notes that the Envoy has allowed some requests, and returns how many of them cannot have had a token.
+// applyReport records a usage report in which Envoy allowed the given number of requests. It
+// returns how many of those requests exceed the tokens that Envoy can have had.
 func (a *account) applyReport(allowed int64, arrived instant) (uncovered int64) {
 	uncovered, applied := allowed, 0
 	for i := range a.live {
@@ -73,8 +88,9 @@ func (a *account) applyReport(allowed int64, arrived instant) (uncovered int64) 
 	}
 	a.live = a.live[applied:]
 	a.allowed = min(a.allowed+allowed, a.granted)
-	// NB: never all. Some of these requests may have had older tokens, and a window that is called in ends as
-	// soon as all its credits count as used.
+	// NB: at least one credit always stays unused. Some of these requests may have spent tokens of
+	// an earlier window, so Envoy may still hold current tokens, and a revoked window ends as soon
+	// as all of its credits count as used.
 	if more := min(a.allowed, a.granted-1) - a.used; more > 0 {
 		a.handle.Use(more)
 		a.used += more
@@ -82,7 +98,8 @@ func (a *account) applyReport(allowed int64, arrived instant) (uncovered int64) 
 	return max(0, uncovered)
 }
 
-// settle gives back the tokens that were replaced before they were spent, and returns how many. Call it after report.
+// settle returns to the ledger the tokens of replaced assignments that Envoy did not spend, and
+// reports their number. It must be called after applyReport.
 func (a *account) settle() int64 {
 	unspent := a.granted - a.allowed
 	for _, x := range a.live {

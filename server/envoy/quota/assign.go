@@ -17,17 +17,21 @@ import (
 )
 
 const (
-	// maxBucketsPerMessage bounds the buckets of one message, so that Envoy applies it within the handover.
+	// maxBucketsPerMessage bounds the buckets in one message, so that Envoy can apply the message
+	// within Config.DeliveryDelay.
 	maxBucketsPerMessage = 512
-	// minRequestInterval is the shortest time between two requests for a bucket.
+	// minRequestInterval is the minimum time between two requests for credits for one bucket.
 	minRequestInterval = 50 * time.Millisecond
-	// maxGrantLatency bounds how much earlier credits are drawn because that takes long, as in a region.
+	// maxGrantLatency bounds stream.grantLatency, by which credits are requested earlier when
+	// grants are slow, as they are in a region.
 	maxGrantLatency = 400 * time.Millisecond
-	// denyTTL is that of a denial. After it an Envoy that hears nothing does what its configuration says.
+	// denyTTL is the TTL of an assignment that denies all requests. If Envoy receives no other
+	// assignment in that time, it falls back to its configured behavior.
 	denyTTL = 10 * time.Second
 )
 
-// reschedule sets when a bucket is looked at next.
+// reschedule computes when to request credits for b and when to send its next assignment, and
+// schedules b's next wakeup.
 func (st *stream) reschedule(b *bucket, now instant) {
 	b.requestAt, b.sendAt = never, never
 	switch {
@@ -49,8 +53,8 @@ func (st *stream) reschedule(b *bucket, now instant) {
 
 func (st *stream) wakeAt(b *bucket, at instant) { st.schedule.Set(&b.heapHandle, at, b) }
 
-// closesAt returns when the tokens of a bucket are to be replaced by a denial. That ends them also if they came late, and
-// lets them be settled.
+// closesAt returns when the bucket's tokens must be replaced by a denial. The denial ends the
+// tokens even if they reached Envoy late, and allows the unspent ones to be settled.
 func (b *bucket) closesAt() instant {
 	switch {
 	case b.size == 0:
@@ -61,16 +65,20 @@ func (b *bucket) closesAt() instant {
 	return b.expires
 }
 
-// A step is what is done about a bucket in one message.
+// A step is the pending action for one bucket in one message: the target, the grant that was
+// received for it, and the assignment to send.
 type step struct {
 	*bucket
 	target
 	grant  edgehook.Grant
 	tokens int64
-	ttl    time.Duration // 0 if nothing is sent
+	// ttl is the TTL of the assignment, or 0 if no assignment is sent.
+	ttl time.Duration
 }
 
-// handleDue handles buckets that are due.
+// handleDue handles up to maxBucketsPerMessage buckets whose wakeup is due. It abandons idle
+// buckets, replaces expired tokens by denials, and assigns new tokens to the other buckets that
+// Envoy still reports.
 func (st *stream) handleDue(ctx context.Context) error {
 	var res envoyv1.QuotaResponse
 	var requesting []*bucket
@@ -97,8 +105,9 @@ func (st *stream) handleDue(ctx context.Context) error {
 	return st.requestAndAssign(ctx, requesting, max(now, sendAt), horizon)
 }
 
-// assignBeforeDrain gives each bucket what it needs until its Envoy connects again, which it does with its next report. More would be
-// lost, since the next node replaces it.
+// assignBeforeDrain assigns each bucket the tokens that it needs until its Envoy reconnects, which
+// Envoy does for its next usage report. Any further tokens would be lost, because the next node
+// replaces the assignment.
 func (st *stream) assignBeforeDrain(ctx context.Context) error {
 	now := st.now()
 	reconnectAt := now
@@ -118,14 +127,17 @@ func (st *stream) assignBeforeDrain(ctx context.Context) error {
 	return nil
 }
 
-// requestAndAssign gets credits for some buckets and a span, and sends them at an instant that is soon.
+// requestAndAssign requests enough credits for buckets to last for about span, waits until sendAt,
+// which must be in the near future, and sends the assignments.
 func (st *stream) requestAndAssign(ctx context.Context, buckets []*bucket, sendAt instant, span time.Duration) error {
 	steps, requests := make([]step, len(buckets)), make([]edgehook.GrantRequest, len(buckets))
 	for i, b := range buckets {
 		o := st.outlook(b, sendAt)
 		w := b.nextTarget(&o, sendAt, span)
 		if sendAt-b.activeAt > idleAfter-2*maxTTL {
-			w.tokens = 1 // what it has when it is abandoned cannot be settled
+			// The bucket will soon be abandoned as idle, and the tokens that it has then cannot be
+			// settled.
+			w.tokens = 1
 		}
 		steps[i] = step{bucket: b, target: w}
 		requests[i] = edgehook.GrantRequest{
@@ -149,8 +161,8 @@ func (st *stream) requestAndAssign(ctx context.Context, buckets []*bucket, sendA
 	return st.send(new(envoyv1.QuotaResponse), steps)
 }
 
-// adjustSendTime returns an instant a little before a planned one, if the ttl of a grant is a second longer then. A
-// slow exchange makes a lease shorter than was planned.
+// adjustSendTime returns when to send the grant l: at planned, or slightly earlier if that makes
+// the TTL a whole second longer. A slow exchange makes a lease shorter than the schedule assumed.
 func (st *stream) adjustSendTime(l *edgehook.Grant, planned instant) instant {
 	best := st.ttl(l, planned-requestLead)
 	for st.ttl(l, planned+timerSlack) < best {
@@ -166,7 +178,9 @@ func (st *stream) ttl(l *edgehook.Grant, now instant) time.Duration {
 	return assignmentTTL(instant(l.Until), now, st.cfg.DeliveryDelay, l.Drift)
 }
 
-// applyGrant says what is sent of a grant, and gives the rest back.
+// applyGrant charges the bucket's debt to the step's grant, and decides whether to send the
+// remaining credits as tokens. If it does not send them, it returns them, and may send a denial
+// instead.
 func (st *stream) applyGrant(s *step, now instant) {
 	b, l := s.bucket, &s.grant
 	b.requestedAt, b.pausedUntil = now, now+minRequestInterval
@@ -187,21 +201,25 @@ func (st *stream) applyGrant(s *step, now instant) {
 		b.margin = max(0, m-(b.windowEnd-now)*3/2000)
 	}
 	if len(b.live) == 0 {
-		b.expires = min(b.expires, b.windowEnd-st.cfg.DeliveryDelay-2*timerSlack) // for tokens of another stream
+		// Tokens that another stream assigned also expire before the window ends.
+		b.expires = min(b.expires, b.windowEnd-st.cfg.DeliveryDelay-2*timerSlack)
 	}
 	if worth := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated || float64(tokens) >= worth) {
 		s.tokens, s.ttl = tokens, ttl
 		return
 	}
 	l.Handle.Return(tokens)
-	b.pausedUntil = now + min(max((b.windowEnd-now)/10, time.Second-2*requestLead), reportInterval) // others may give something back
-	empty := b.size > 0 && b.tokens == 0 && windowLength(b.resolved) >= minSettledWindow            // a denial lets it be settled
+	// Retry later, because other holders may return credits.
+	b.pausedUntil = now + min(max((b.windowEnd-now)/10, time.Second-2*requestLead), reportInterval)
+	// A denial allows an empty bucket's assignment to be settled.
+	empty := b.size > 0 && b.tokens == 0 && windowLength(b.resolved) >= minSettledWindow
 	if outdated || empty || b.size == 0 && b.expires-now < denyTTL-2*time.Second {
 		s.ttl = denyTTL
 	}
 }
 
-// send sends a message with the assignments of some steps added, and plans the next ones.
+// send adds the assignments of steps to res, sends res unless it is empty, and reschedules the
+// steps' buckets.
 func (st *stream) send(res *envoyv1.QuotaResponse, steps []step) error {
 	for i := range steps {
 		s := &steps[i]
@@ -217,7 +235,9 @@ func (st *stream) send(res *envoyv1.QuotaResponse, steps []step) error {
 			return err
 		}
 	}
-	now := st.now() // NB: reports that came while Send waited say nothing about this message
+	// NB: the clock is read after Send, because usage reports that arrived while Send blocked do
+	// not reflect this message.
+	now := st.now()
 	for i := range steps {
 		s := &steps[i]
 		if s.ttl > 0 {
@@ -233,8 +253,10 @@ func (st *stream) send(res *envoyv1.QuotaResponse, steps []step) error {
 	return nil
 }
 
-// appendAssignment appends the actions after which an Envoy has exactly so many tokens. Only a bucket that follows a blanket rule
-// begins full: after another bucket it would be as empty as that was. Requests do not see the denial between them.
+// appendAssignment appends the actions that leave Envoy's bucket with exactly the given number of
+// tokens. It puts a blanket denial before the token bucket, because Envoy starts a token bucket
+// full only after a blanket rule. A token bucket that directly replaces another one inherits its
+// fill level. Requests do not observe the intermediate denial.
 func appendAssignment(all []*envoyv1.Action, id *envoyv1.BucketId, tokens int64, ttl time.Duration) []*envoyv1.Action {
 	add := func(s *envoyv1.Strategy) {
 		all = append(all, &envoyv1.Action{
@@ -244,7 +266,7 @@ func appendAssignment(all []*envoyv1.Action, id *envoyv1.BucketId, tokens int64,
 	}
 	add(&envoyv1.Strategy{BlanketRule: envoyv1.BlanketRule_BLANKET_RULE_DENY_ALL})
 	if tokens > 0 {
-		const noRefill = 1_000_000 * time.Second // Envoy needs a rate
+		const noRefill = 1_000_000 * time.Second // Envoy requires a refill rate, so use a negligible one.
 		add(&envoyv1.Strategy{
 			TokenBucket: &envoyv1.TokenBucket{
 				MaxTokens:     uint32(tokens),

@@ -15,7 +15,7 @@ import (
 
 type budgetID struct{ policy, key string }
 
-// entriesOf returns those of a bucket's id, sorted.
+// entriesOf returns the entries of a bucket ID, sorted by name.
 func entriesOf(id *envoyv1.BucketId) policy.Descriptor {
 	var d policy.Descriptor
 	for _, name := range slices.Sorted(maps.Keys(id.GetBucket())) {
@@ -24,17 +24,20 @@ func entriesOf(id *envoyv1.BucketId) policy.Descriptor {
 	return d
 }
 
-// budgetOf returns the budget of a bucket. The entry policy names its policy, and the entry key its key. Without
-// that, the key is made of all other entries.
+// budgetOf returns the budget to which a bucket is charged. The bucket ID's entry "policy" names
+// the policy, and its entry "key" gives the key. If there is no entry "key", the key is made of all
+// entries other than "policy".
 func budgetOf(id *envoyv1.BucketId) budgetID {
 	name := string(id.Bucket["policy"])
 	if key := id.Bucket["key"]; len(key) > 0 {
-		return budgetID{name, escrow.KeyOf(policy.Escape(string(key), ","))} // as RLS has it
+		// RLS derives the same key from this value.
+		return budgetID{name, escrow.KeyOf(policy.Escape(string(key), ","))}
 	}
 	return budgetID{name, descriptor.Key(slices.DeleteFunc(entriesOf(id), func(e policy.Entry) bool { return e.Key == "policy" }))}
 }
 
-// checkAssignable says why Envoys cannot be assigned credits of a policy, nil if they can.
+// checkAssignable returns an error that explains why credits of p cannot be assigned to Envoys, or
+// nil if they can. p may be nil.
 func checkAssignable(p *policy.Policy) error {
 	switch {
 	case p == nil:
@@ -47,18 +50,24 @@ func checkAssignable(p *policy.Policy) error {
 	return nil
 }
 
-// windowLength returns the length of a policy's windows, about.
+// windowLength returns the length of p's windows. The result is approximate for calendar windows,
+// whose lengths vary.
 func windowLength(p *policy.Policy) time.Duration {
 	w := p.Cadence.At(1 << 40)
 	return time.Duration(w.End-w.Start) * time.Millisecond
 }
 
-// A budget is what the buckets of one key know together, over all streams of the node. Service.mu guards it.
+// A budget is the state that the buckets with the same policy and key share, across all streams of
+// the node. It is guarded by Service.mu.
 type budget struct {
-	buckets   int
-	demand    float64        // of all of them, in requests a second
-	lastGrant edgehook.Grant // zero before the first one
-	// The prevOthers of the window before. Who asks first in a window may not be told of them.
+	buckets int
+	// demand is the total demand of the buckets, in requests per second.
+	demand float64
+	// lastGrant is the latest grant for the budget, or zero before the first grant.
+	lastGrant edgehook.Grant
+	// prevOthers and prevHolders are Grant.Others and Grant.Holders of the previous window. The
+	// first holder to request credits in a new window may not learn of the other holders from its
+	// grant.
 	prevOthers, prevHolders int64
 }
 
@@ -84,7 +93,7 @@ func (s *Service) leaveBudget(b *bucket) {
 	}
 }
 
-// updateDemand adds the demand of a bucket to that of its budget.
+// updateDemand updates b's contribution to the total demand of its budget.
 func (s *Service) updateDemand(b *bucket) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -92,7 +101,8 @@ func (s *Service) updateDemand(b *bucket) {
 	b.sharedDemand = b.demand
 }
 
-// recordGrant notes what a grant says about the budget of a bucket.
+// recordGrant stores the grant l in b's budget, unless l is for an older window than the stored
+// grant.
 func (s *Service) recordGrant(b *bucket, l *edgehook.Grant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -105,7 +115,7 @@ func (s *Service) recordGrant(b *bucket, l *edgehook.Grant) {
 	}
 }
 
-// outlook returns what is known of the budget of a bucket.
+// outlook returns the estimated state of b's budget in the window that contains now.
 func (s *Service) outlook(b *bucket, now instant) outlook {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -114,7 +124,7 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	o.localDemand = max(g.demand, b.demand) * o.length.Seconds()
 	o.otherDemand, o.buckets = float64(max(l.Others, g.prevOthers)), float64(g.buckets)*float64(max(1, l.Holders, g.prevHolders))
 	if b.resolved.Kind == policy.Fair && l.Limit > 0 {
-		o.limit = float64(l.Limit) // the part of the tenant
+		o.limit = float64(l.Limit) // For a fairEscrow policy, the limit is the tenant's share.
 	}
 	switch ends := instant(l.Ends); {
 	case l.Limit == 0:
@@ -122,7 +132,8 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	case now >= ends-windowEndTolerance:
 		o.left, o.windowEnd = o.limit, ends+(1+max(0, now-ends)/o.length)*o.length
 	default:
-		o.left, o.windowEnd = max(0, float64(l.Left-l.Limit)+o.limit), ends // the limit may be new
+		// The policy's limit may have changed since the grant.
+		o.left, o.windowEnd = max(0, float64(l.Left-l.Limit)+o.limit), ends
 		if b.handle == l.Handle {
 			o.granted = float64(b.granted)
 		}
@@ -130,5 +141,5 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	return o
 }
 
-// windowEndTolerance is by how much two answers may differ about the end of a window.
+// windowEndTolerance is how much two grants may disagree about when the same window ends.
 const windowEndTolerance = 100 * time.Millisecond

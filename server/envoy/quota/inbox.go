@@ -8,15 +8,21 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// An inbox has the reports of a stream that are not handled yet. NB: it reads them as they come, however busy the stream is.
-// Reports that waited unread would seem newer than an assignment that was sent meanwhile, see E3 in docs/guarantees.md.
+// An inbox queues the usage reports of a stream that have not been handled yet.
+//
+// NB: the inbox reads and timestamps each report as soon as it arrives, however busy the stream's
+// goroutine is. A report that waited unread would appear newer than an assignment that was sent in
+// the meantime, which would violate assumption E3 in docs/guarantees.md.
 type inbox struct {
-	filled chan struct{} // has room for one
+	// filled signals that there is something to take. It has a buffer of one.
+	filled chan struct{}
 
-	mu       sync.Mutex // guards the rest
+	// mu guards the fields below.
+	mu       sync.Mutex
 	messages []message
 	bytes    int
-	err      error // why no more will come
+	// err is the reason why the stream ended, or nil while it is open.
+	err error
 }
 
 type message struct {
@@ -24,7 +30,8 @@ type message struct {
 	arrived instant
 }
 
-// If another report comes when those in an inbox take so much memory, about, the stream ends.
+// A stream ends if a usage report arrives while the queued reports take more than about maxInbox
+// bytes of memory. usageBytes is the estimated overhead of each report and of each bucket in it.
 const (
 	maxInbox   = 128 << 20
 	usageBytes = 512
@@ -32,7 +39,7 @@ const (
 
 var errInboxFull = errors.New("reports come faster than this node can handle them")
 
-// receive fills the inbox until the stream ends.
+// receive adds the usage reports from conn to the inbox until the stream ends.
 func (in *inbox) receive(conn Conn, now func() instant) {
 	for open := true; open; {
 		m, err := conn.Recv()

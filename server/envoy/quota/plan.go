@@ -5,86 +5,115 @@ import (
 	"time"
 )
 
-// A new assignment replaces the one before, whose tokens are lost. So where credits are scarce, a bucket is
-// a little too small and is replaced when it must be empty. Where there are plenty, it is too large.
+// This file decides how many tokens to assign and when. A new assignment replaces the previous one,
+// whose unspent tokens are lost. When credits are scarce, an assignment is therefore slightly too
+// small, and is replaced once it must be empty. When credits are plentiful, an assignment is larger
+// than the expected demand.
 //
-// Envoy counts a ttl in whole seconds. So assignments are sent on beats: instants that lie whole seconds
-// before the last one at which tokens of the window can be spent.
+// Envoy counts a TTL in whole seconds. Assignments are therefore sent at aligned times, which are a
+// whole number of seconds before the last instant at which the window's tokens can be spent.
 const (
-	reportInterval = 5 * time.Second // fixed in Envoy
-	// horizon is for how long a bucket is assigned, about: then a report has told more.
+	// reportInterval is the time between Envoy's usage reports. It is fixed in Envoy.
+	reportInterval = 5 * time.Second
+	// horizon is roughly how long an assignment should last. By then, another usage report has
+	// improved the forecast.
 	horizon = reportInterval + time.Second/2
-	// settleTime is after how long tokens that were too many are back, in long windows.
+	// settleTime is how long it takes until surplus tokens are back in the ledger, in windows that
+	// are long enough to be settled.
 	settleTime = 4 * reportInterval
-	// timerSlack is how late a timer may be without the loss of a second. Credits are drawn lead before their beat.
-	timerSlack  = 10 * time.Millisecond
+	// timerSlack is how late a timer may fire without costing an assignment a whole second of its
+	// TTL.
+	timerSlack = 10 * time.Millisecond
+	// requestLead is how long before an assignment's send time its credits are requested.
 	requestLead = 100 * time.Millisecond
-	// deviations of the number of requests that are allowed for.
+	// deviations is how many standard deviations of the request count the forecast allows for.
 	deviations = 2
-	// A bucket of unknown demand gets one part in initialDivisor of the limit, and of no more than burstTime has of it: a
-	// stream that breaks takes its tokens along. But that counts as minBurst at least.
+	// A bucket whose demand is unknown gets at most 1/initialDivisor of the burst allowance. The
+	// burst allowance is the part of the limit that corresponds to burstTime, but at least minBurst
+	// and at most the limit. It is bounded because the tokens of a stream that breaks are lost.
 	initialDivisor = 8
 	burstTime      = time.Minute
 	minBurst       = 40
 )
 
-// An outlook is what is known of a budget in the present window, in credits.
+// An outlook is the estimated state of a budget in the current window, from the point of view of
+// one bucket. Amounts are in credits.
 type outlook struct {
-	limit, left              float64
-	granted                  float64 // by this bucket
-	localDemand, otherDemand float64 // the demand in a whole window at this node, and elsewhere
-	buckets                  float64 // buckets of all nodes, about
-	length                   time.Duration
-	windowEnd                instant
-	margin                   time.Duration // tokens must expire so long before ends, apart from drift
+	limit, left float64
+	// granted is how many credits this bucket has already received in the window.
+	granted float64
+	// localDemand and otherDemand are the demand for a whole window at this node and at all other
+	// holders.
+	localDemand, otherDemand float64
+	// buckets is the estimated number of buckets of the budget on all nodes.
+	buckets   float64
+	length    time.Duration
+	windowEnd instant
+	// margin is how long before windowEnd tokens must expire, not counting clock drift.
+	margin time.Duration
 }
 
-// lastSendTime returns the last beat of the window for an assignment that is sent now: one of no seconds. A lease
-// and a ttl together lose two thousandths to clocks that may drift.
+// lastSendTime returns the last aligned time of the window, as estimated at now. An assignment sent
+// at that time would have a TTL of 0. The result allows 0.2% for clock drift, which shortens both
+// the lease and the TTL.
 func (o *outlook) lastSendTime(now instant) instant {
 	return o.windowEnd - o.margin - timerSlack - min(o.windowEnd-now, maxTTL)/500
 }
 
-// alignedSendTime returns the last beat at or before t.
+// alignedSendTime returns the latest time at or before t that is a whole number of seconds before
+// lastSendTime.
 func (o *outlook) alignedSendTime(t instant) instant {
 	last := o.lastSendTime(t)
 	return last - max(0, last-t+time.Second-1).Truncate(time.Second)
 }
 
-// allowance returns how much more a bucket with a demand, in requests a second, may take of the window.
+// allowance returns how many more credits of the window a bucket may take, given its demand in
+// requests per second.
 func (o *outlook) allowance(demand float64, now instant) float64 {
-	here := min(o.localDemand, o.limit) // as the ledger counts it for others
+	here := min(o.localDemand, o.limit) // The ledger applies the same cap to the demand of other holders.
 	all, share := here+o.otherDemand, 0.0
 	if demand > 0 {
 		share = demand * o.length.Seconds() / o.localDemand * here / all
 	}
 	part := share*min(all, o.limit) + max(0, o.limit-all)/o.buckets
-	if o.windowEnd-now < 3*time.Second { // what others have left by now, they do not need
+	if o.windowEnd-now < 3*time.Second {
+		// This close to the end of the window, other holders do not need the credits that they have
+		// not taken.
 		return max(part-o.granted, min(o.left, demand*(o.windowEnd-now).Seconds()))
 	}
 	if o.length < minSettledWindow && part-o.granted > demand/4 {
-		return part - o.granted // left may be from before the others drew
+		return part - o.granted // o.left may predate the requests of other holders, so do not rely on it.
 	}
 	return max(part-o.granted, share*o.left, demand/4)
 }
 
-// A forecast is what is expected of one bucket.
+// A forecast estimates the demand of one bucket and how many tokens the bucket has left.
 type forecast struct {
-	demand          float64 // requests a second
-	measured        bool    // whether demand is
-	pendingRequests int64   // that are not in demand yet,
-	pendingSpan     time.Duration
+	// demand is in requests per second.
+	demand float64
+	// measured is true once demand is based on usage reports.
+	measured bool
+	// pendingRequests counts the reported requests that demand does not include yet.
+	pendingRequests int64
+	// pendingSpan is the time in which pendingRequests occurred.
+	pendingSpan time.Duration
 
-	size      float64 // of the newest assignment
-	tokens    float64 // that are left of it at counted, about
+	// size is the number of tokens in the latest assignment.
+	size float64
+	// tokens estimates how many tokens of the latest assignment were left at countedAt.
+	tokens    float64
 	countedAt instant
-	exact     bool    // counted is the instant of a report
-	due       instant // until when it was to last
-	expires   instant
-	scarce    bool
+	// exact is true if countedAt is the time of a usage report, not of the assignment.
+	exact bool
+	// due is the time until which the latest assignment was meant to last.
+	due instant
+	// expires is when the TTL of the latest assignment ends.
+	expires instant
+	// scarce is true if the latest assignment is smaller than the expected demand until due.
+	scarce bool
 }
 
-// observe takes a report about a span that ends now.
+// observe updates the forecast from a usage report that covers the span before now.
 func (f *forecast) observe(allowed, denied int64, span time.Duration, now instant) {
 	f.pendingRequests, f.pendingSpan = f.pendingRequests+allowed+denied, f.pendingSpan+span
 	if f.pendingSpan >= time.Second/2 {
@@ -96,7 +125,7 @@ func (f *forecast) observe(allowed, denied int64, span time.Duration, now instan
 		f.demand, f.measured, f.pendingRequests, f.pendingSpan = max(d, f.demand/2), true, 0, 0
 	}
 	if now <= f.countedAt {
-		return // the report is older than the assignment
+		return // The report is older than the latest assignment.
 	}
 	spent := float64(allowed)
 	if !f.exact {
@@ -107,7 +136,7 @@ func (f *forecast) observe(allowed, denied int64, span time.Duration, now instan
 	f.tokens, f.countedAt, f.exact = max(0, f.tokens-spent), now, true
 }
 
-// remaining returns how many tokens the Envoy has, about.
+// remaining estimates how many tokens Envoy has left at now.
 func (f *forecast) remaining(now instant) float64 {
 	if now >= f.expires {
 		return 0
@@ -115,13 +144,16 @@ func (f *forecast) remaining(now instant) float64 {
 	return max(0, f.tokens-f.demand*(now-f.countedAt).Seconds())
 }
 
-// A target is what a bucket should be assigned.
+// A target is the desired next assignment of a bucket.
 type target struct {
-	tokens int64   // at least 1
-	due    instant // until when they are to last
+	// tokens is at least 1.
+	tokens int64
+	// due is the time until which the tokens should last.
+	due instant
 }
 
-// nextTarget returns that for an assignment that is sent now and is to last for a span, about.
+// nextTarget returns the target for an assignment that is sent at now and should last for about
+// span.
 func (f *forecast) nextTarget(o *outlook, now instant, span time.Duration) target {
 	last := o.lastSendTime(now)
 	due := min(o.alignedSendTime(now+span), o.alignedSendTime(last-time.Second/2))
@@ -136,7 +168,7 @@ func (f *forecast) nextTarget(o *outlook, now instant, span time.Duration) targe
 	noise := deviations*math.Sqrt(mean) + mean/50
 	spare := allowance - f.demand*min(last-now, settleTime).Seconds()
 	if due < last {
-		spare /= 3 // for later assignments, and for Envoys that come
+		spare /= 3 // Keep some credits for later assignments and for new Envoys.
 	} else {
 		spare *= 0.75
 	}
@@ -146,19 +178,21 @@ func (f *forecast) nextTarget(o *outlook, now instant, span time.Duration) targe
 
 func tokenCount(tokens float64) int64 { return int64(min(max(math.Ceil(tokens), 1), math.MaxUint32)) }
 
-// resetTokens notes an assignment that is sent now.
+// resetTokens updates the forecast for an assignment that is sent at now.
 func (f *forecast) resetTokens(tokens int64, due, now instant, ttl time.Duration) {
 	f.size, f.tokens, f.countedAt, f.exact, f.due, f.expires = float64(tokens), float64(tokens), now, false, due, now+ttl
 	f.scarce = f.size < f.demand*(due-now).Seconds()
 }
 
-// emptyAt returns when the tokens are spent, if z deviations fewer requests come than are expected.
+// emptyAt returns when the tokens will be spent if the number of requests is z standard deviations
+// below the expected number.
 func (f *forecast) emptyAt(z float64) instant {
 	seconds := (f.tokens + z*math.Sqrt(f.size)) / max(f.demand, 1e-9)
 	return f.countedAt + time.Duration(min(max(seconds, 0), 3600)*float64(time.Second))
 }
 
-// replaceAt returns when the tokens should be replaced. If that is when the window ends, they are the last ones of it.
+// replaceAt returns when the current assignment should be replaced. It returns o.windowEnd if the
+// assignment is the last one of the window.
 func (f *forecast) replaceAt(o *outlook, now instant) instant {
 	soonest, latest := f.emptyAt(-deviations), f.emptyAt(deviations)
 	if f.tokens == 0 {
@@ -177,7 +211,8 @@ func (f *forecast) replaceAt(o *outlook, now instant) instant {
 	case soonest > at:
 		at = max(at, o.alignedSendTime(min(soonest, o.windowEnd)))
 	}
-	if f.size > 0 && f.expires < o.lastSendTime(now)-2*requestLead { // they do not reach the end of the window
+	if f.size > 0 && f.expires < o.lastSendTime(now)-2*requestLead {
+		// The tokens expire before the window ends.
 		at = min(at, o.alignedSendTime(f.expires))
 	}
 	at = max(at, now)

@@ -1,9 +1,14 @@
-// Package quota serves Envoy's rate limit quota service (RLQS). An Envoy decides requests by itself, from
-// token buckets that a node assigns, and reports every five seconds what it did.
+// Package quota implements Envoy's rate limit quota service (RLQS). With RLQS, an Envoy decides
+// requests locally, from token buckets that a node assigns, and sends a usage report every five
+// seconds.
 //
-// Each assignment is a bucket that never refills. Its tokens are credits that were drawn from the ledger before it
-// was sent, and it expires before they do. That gives G7 of docs/guarantees.md; account.go has all that it rests
-// on. When to assign and how much is a forecast, in plan.go, and has no effect on the limit.
+// Each assignment is a token bucket that never refills. Its tokens are credits that the node leased
+// from the ledger before it sent the assignment, and the assignment expires before the lease does.
+// This provides guarantee G7 of docs/guarantees.md, and account.go has the accounting on which G7
+// depends. The forecast in plan.go decides when to assign tokens and how many, and cannot cause the
+// limit to be exceeded.
+//
+// This package is not a stable API.
 package quota
 
 import (
@@ -20,39 +25,47 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Config is what a Service needs. Start from DefaultConfig.
+// Config configures a Service. Start from DefaultConfig.
 type Config struct {
-	// Exchange carries the service's requests for credits to the cluster.
+	// Exchange sends the service's lease requests to the cluster.
 	Exchange edgehook.ExchangeFunc
-	// Edge describes the edge through which credits are drawn. Set EdgeID, Logger and Monotonic. Its MaxKeys also
-	// bounds the buckets of all streams, and half of it those of one: further ones get nothing.
+	// Edge configures the edge through which the service leases credits. Set EdgeID, Logger and
+	// Monotonic. Edge.MaxKeys also bounds the number of buckets of all streams, and one stream may
+	// have half that many. Further buckets get no assignments.
 	Edge edge.Config
-	// DeliveryDelay is how long an assignment may take until it has effect at an Envoy, in [0, MaxDeliveryDelay]. Tokens that take longer
-	// can be spent after their window. For about that long at the end of each window Envoys have none.
+	// DeliveryDelay is the longest time that an assignment is assumed to need to take effect at an
+	// Envoy, in [0, MaxDeliveryDelay]. Tokens that take longer can be spent after their window has
+	// ended. Envoys have no tokens for about DeliveryDelay at the end of each window.
 	DeliveryDelay time.Duration
-	// Reported is told what an Envoy says it has decided. May be nil.
+	// Reported is called with the numbers of allowed and denied requests in an Envoy's usage report
+	// for a bucket. It may be nil.
 	Reported func(p *policy.Policy, key string, allowed, denied int64)
 }
 
-// MaxDeliveryDelay bounds Config.DeliveryDelay.
+// MaxDeliveryDelay is the largest valid Config.DeliveryDelay.
 const MaxDeliveryDelay = 500 * time.Millisecond
 
-// DefaultConfig returns a configuration that lacks Exchange and what the node knows of Edge.
+// DefaultConfig returns the default configuration. The caller must still set Exchange and the
+// node-specific fields of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
 	e.MaxKeys = 1 << 18
 	return Config{Edge: e, DeliveryDelay: 20 * time.Millisecond}
 }
 
-// Counts are for metrics, see docs/metrics.md.
+// Counts holds the values of the RLQS metrics, which docs/metrics.md describes.
 type Counts struct {
-	Streams, Buckets                 atomic.Int64 // now
-	Assigned, Settled                atomic.Int64 // credits
-	Allowed, Denied, Uncounted, Late atomic.Int64 // requests
-	Unassigned                       atomic.Int64 // reports about a bucket
+	// Streams and Buckets are gauges.
+	Streams, Buckets atomic.Int64
+	// Assigned and Settled count credits.
+	Assigned, Settled atomic.Int64
+	// Allowed, Denied, Uncounted and Late count requests.
+	Allowed, Denied, Uncounted, Late atomic.Int64
+	// Unassigned counts the usage reports for buckets that get no assignment.
+	Unassigned atomic.Int64
 }
 
-// A Service serves the streams of one node. Safe for concurrent use.
+// A Service serves the RLQS streams of one node. It is safe for concurrent use.
 type Service struct {
 	Counts Counts
 
@@ -62,18 +75,21 @@ type Service struct {
 	drainOnce     sync.Once
 	unassignedLog rate.Sometimes
 
-	mu        sync.Mutex         // guards the rest, and what is in each budget
-	delegator edgehook.Delegator // nil before the first stream
+	// mu guards the fields below and the fields of every budget.
+	mu sync.Mutex
+	// delegator is nil until the first stream opens.
+	delegator edgehook.Delegator
 	budgets   map[budgetID]*budget
 }
 
-// A catalog is one version of the policies.
+// A catalog is one immutable version of the cluster's policies. Its channel replaced is closed when
+// a newer version takes effect.
 type catalog struct {
 	policies map[string]*policy.Policy
 	replaced chan struct{}
 }
 
-// Why a stream ends.
+// Serve returns these errors when the node ends or refuses a stream.
 var (
 	errDraining       = errors.New("this node is shutting down")
 	errNotReady       = errors.New("this node is not ready")
@@ -82,7 +98,7 @@ var (
 
 const maxStreams = 16_384
 
-// New returns a service that knows no policies yet. Call Close at the end.
+// New returns a Service that has no policies yet. The caller must call Close when it is done.
 func New(cfg Config) (*Service, error) {
 	if cfg.DeliveryDelay < 0 || cfg.DeliveryDelay > MaxDeliveryDelay {
 		return nil, fmt.Errorf("handover: got %v, want 0 to %v", cfg.DeliveryDelay, MaxDeliveryDelay)
@@ -98,16 +114,18 @@ func New(cfg Config) (*Service, error) {
 	return s, cfg.Edge.Validate()
 }
 
-// SetPolicies puts policies into force, by name. They must not be changed afterwards. With nil all streams end, so that
-// Envoys go to another node.
+// SetPolicies replaces the service's policies with all, which maps names to policies. The caller
+// must not modify the map or the policies afterwards. If all is nil, every stream ends, so that the
+// Envoys move to another node.
 func (s *Service) SetPolicies(all map[string]*policy.Policy) {
 	close(s.catalog.Swap(&catalog{policies: all, replaced: make(chan struct{})}).replaced)
 }
 
-// Drain ends all streams, each after its Envoy has got tokens for the time until it connects again. It does not wait.
+// Drain ends every stream, after assigning its Envoy enough tokens to last until it reconnects.
+// Drain does not wait for the streams to end.
 func (s *Service) Drain() { s.drainOnce.Do(func() { close(s.draining) }) }
 
-// Close ends the service. Each Serve must have returned.
+// Close releases the service's edge. All calls to Serve must have returned.
 func (s *Service) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -128,7 +146,8 @@ func (s *Service) openDelegator() (_ edgehook.Delegator, err error) {
 // An instant is a reading of the node's monotonic clock.
 type instant = time.Duration
 
-// The instants before and after all readings. Differences to them do not overflow.
+// distantPast and never are earlier and later than all clock readings. Subtracting a reading from
+// them does not overflow.
 const (
 	distantPast instant = -1 << 62
 	never       instant = 1 << 62

@@ -16,61 +16,84 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A Conn is the stream of one Envoy. Both methods must return once its context has ended.
+// A Conn is the RLQS stream of one Envoy. Both methods must return once the stream's context has
+// ended.
 type Conn interface {
 	Recv() (*envoyv1.UsageReports, error)
 	Send(*envoyv1.QuotaResponse) error
 }
 
 const (
-	// An Envoy that has not reported a bucket for so long is stopped or cut off, and gets no more tokens.
+	// silentAfter is how long Envoy may omit a bucket from its usage reports before the bucket gets
+	// no more tokens. Such an Envoy is assumed to be stopped or unreachable.
 	silentAfter = reportInterval + 2*time.Second
-	// A bucket without requests is abandoned after so long. Its next request is a first one again.
+	// idleAfter is how long a bucket may have no requests before the node abandons it. Envoy treats
+	// the next request as the first request of a new bucket.
 	idleAfter = 10 * time.Minute
-	// Bounds of the id of a bucket. Larger ones get nothing.
+	// maxIDEntries and maxIDBytes bound the size of a bucket ID. Buckets with larger IDs get no
+	// assignments.
 	maxIDEntries = 30
 	maxIDBytes   = 2048
 )
 
-// A stream serves one Envoy, in one goroutine.
+// A stream holds the state of one Envoy's RLQS stream. A single goroutine owns it.
 type stream struct {
 	*Service
-	conn         Conn
-	delegator    edgehook.Delegator
-	mayUse       func(policy string) bool
-	seenCatalog  *catalog
-	buckets      map[string]*bucket
-	schedule     deadline.Heap[instant, *bucket] // all buckets, by the time of their next review
-	grantLatency time.Duration                   // of recent draws
+	conn        Conn
+	delegator   edgehook.Delegator
+	mayUse      func(policy string) bool
+	seenCatalog *catalog
+	buckets     map[string]*bucket
+	// schedule orders all buckets by the time of their next wakeup.
+	schedule deadline.Heap[instant, *bucket]
+	// grantLatency is a decaying maximum of the time that recent requests for credits took.
+	grantLatency time.Duration
 }
 
-// A bucket is one of an Envoy.
+// A bucket is the node's state for one quota bucket of one Envoy.
 type bucket struct {
-	id   *envoyv1.BucketId
-	name string // in stream.buckets
+	id *envoyv1.BucketId
+	// name is the bucket's key in stream.buckets.
+	name string
 	budgetID
-	resolved     *policy.Policy // nil while it is unfit
-	shared       *budget
-	sharedDemand float64 // its part of shared.demand
+	// resolved is the bucket's policy, or nil while checkAssignable rejects the policy.
+	resolved *policy.Policy
+	shared   *budget
+	// sharedDemand is this bucket's contribution to shared.demand.
+	sharedDemand float64
 
 	account
 	forecast
-	debt      int64 // requests that were allowed without a token, and are not charged yet
-	inherited bool  // the Envoy may still have tokens from another stream
-	outdated  bool  // its assignment is of a policy that has changed
+	// debt counts the requests that Envoy allowed without a token and that have not been charged
+	// yet.
+	debt int64
+	// inherited is true while Envoy may still have tokens that another stream assigned.
+	inherited bool
+	// outdated is true if the policy has changed since the current assignment was sent.
+	outdated bool
 
 	createdAt, reportedAt, activeAt instant
-	tokensEnd                       instant         // when the newest tokens expire
-	windowEnd                       instant         // of the window, by the newest grant
-	margin                          time.Duration   // how much earlier than that grants end, apart from drift: a round trip, and in a region more
-	requestedAt                     instant         // when credits were last ordered
-	pausedUntil                     instant         // none are ordered before, except for a new window
-	requestAt, sendAt               instant         // of the next assignment
-	heapHandle                      deadline.Handle // the position in stream.schedule
+	// tokensEnd is when the latest assignment that had tokens expires.
+	tokensEnd instant
+	// windowEnd is when the window ends, according to the latest grant.
+	windowEnd instant
+	// margin is how long before windowEnd the leases expire, not counting clock drift. It is about
+	// one round trip, and more in a region.
+	margin time.Duration
+	// requestedAt is when credits were last requested.
+	requestedAt instant
+	// pausedUntil is the earliest time for the next request for credits, unless a new window starts
+	// first.
+	pausedUntil instant
+	// requestAt and sendAt are when to request credits for the next assignment and when to send it.
+	requestAt, sendAt instant
+	// heapHandle is the bucket's position in stream.schedule.
+	heapHandle deadline.Handle
 }
 
-// Serve serves a stream until it or ctx ends, and returns why; nil if the Envoy has closed it. The caller must then
-// end the stream. mayUse says which policies this Envoy may use.
+// Serve serves one Envoy's stream until the stream or ctx ends, and returns the reason, or nil if
+// the Envoy closed the stream. The caller must then end the stream. mayUse reports whether this
+// Envoy is authorized to use a policy.
 func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy string) bool) error {
 	defer s.Counts.Streams.Add(-1)
 	if s.Counts.Streams.Add(1) > maxStreams {
@@ -126,9 +149,10 @@ func (st *stream) run(ctx context.Context, in *inbox) (err error) {
 	return err
 }
 
-// handleReports handles the reports that have come. It abandons the buckets that it does not keep, or Envoy would report them for ever, in
-// a message that grows until the stream breaks. Small ones stay until they are reported again, so
-// that not each of their requests makes them anew.
+// handleReports handles the usage reports in the inbox. It tells Envoy to abandon the buckets that
+// the node refuses to track. Otherwise Envoy would report them forever, in a message that grows
+// until the stream breaks. Unless its ID is too large, a refused bucket is abandoned only at its
+// second report, so that Envoy does not recreate it for every request.
 func (st *stream) handleReports(in *inbox) error {
 	messages, ended := in.take()
 	var refused []*envoyv1.Action
@@ -151,7 +175,8 @@ func tooLarge(id *envoyv1.BucketId) bool {
 	return len(id.Bucket) > maxIDEntries || proto.Size(id) > maxIDBytes
 }
 
-// applyUsage handles the report about one bucket, and reports whether that is kept.
+// applyUsage applies the usage report of one bucket, and reports whether the node tracks that
+// bucket.
 func (st *stream) applyUsage(u *envoyv1.Usage, now instant) (kept bool) {
 	allowed, denied := int64(min(u.NumRequestsAllowed, math.MaxUint32)), int64(min(u.NumRequestsDenied, math.MaxUint32))
 	elapsed := time.Duration(min(max(u.TimeElapsed.GetSeconds(), 0), 3600)) * time.Second
@@ -176,9 +201,11 @@ func (st *stream) applyUsage(u *envoyv1.Usage, now instant) (kept bool) {
 	if b.resolved != nil && windowLength(b.resolved) >= minSettledWindow {
 		st.Counts.Settled.Add(b.settle())
 	}
-	b.observe(allowed, denied, min(max(now-b.reportedAt, elapsed), elapsed+time.Second), now) // elapsed is rounded down
+	// Envoy rounds elapsed down to whole seconds.
+	b.observe(allowed, denied, min(max(now-b.reportedAt, elapsed), elapsed+time.Second), now)
 	if b.createdAt == now && b.inherited && b.resolved != nil {
-		// It may still have tokens of another stream, which are not replaced by fewer. How many is a guess.
+		// Envoy may still have tokens from another stream, which should not be replaced by fewer
+		// tokens. Their number is a guess.
 		b.resetTokens(allowed*2/3, now, now, reportInterval)
 		b.outdated = b.size == 0
 	}
@@ -191,7 +218,8 @@ func (st *stream) applyUsage(u *envoyv1.Usage, now instant) (kept bool) {
 	return true
 }
 
-// bucketOf returns the bucket that a report is about, nil if it is refused.
+// bucketOf returns the bucket with the given ID, which it creates if necessary. It returns nil if
+// the node refuses to track the bucket.
 func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now instant) *bucket {
 	if len(id.GetBucket()) == 0 || tooLarge(id) {
 		st.warnUnassigned("", errors.New("its id is empty or too long"))
@@ -200,7 +228,9 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 	name := entriesOf(id).String()
 	b := st.buckets[name]
 	if b != nil && elapsed == 0 && (b.inherited || now-b.createdAt > reportInterval) {
-		st.removeBucket(b) // it was abandoned while a report was on its way, and now the Envoy has made it anew
+		// The bucket was abandoned while a usage report was in flight, and Envoy has now recreated
+		// it.
+		st.removeBucket(b)
 		b = nil
 	}
 	switch {
@@ -233,7 +263,8 @@ func (st *stream) removeBucket(b *bucket) {
 	st.leaveBudget(b)
 }
 
-// resolvePolicy finds the policy of a bucket. If that has changed, its assignment is replaced at once.
+// resolvePolicy looks up b's policy in the stream's catalog. If the policy has changed, it
+// schedules the immediate replacement of b's assignment.
 func (st *stream) resolvePolicy(b *bucket) {
 	p := st.seenCatalog.policies[b.policy]
 	if err := checkAssignable(p); err != nil {

@@ -15,16 +15,16 @@ import (
 	"github.com/tkcoord/tkcoord/server"
 )
 
-// accessOptions say who may do what at a node.
+// accessOptions are the settings of a node for authentication and authorization.
 type accessOptions struct {
 	roles                              string
-	callersFile                        string // file
+	callersFile                        string
 	fleetSecretFile, monitorSecretFile string
 	gossipKeyFile                      string
 	plainGRPC                          bool
 }
 
-// Forms of --roles.
+// Values of --roles.
 const (
 	rolesEnforce = "enforce"
 	rolesWarn    = "warn"
@@ -46,7 +46,8 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 			secretEnvHelp("monitor-secret"))
 }
 
-// validate reports what does not fit together. tls is whether the node has certificates.
+// validate reports the settings that are invalid or inconsistent, and the files that cannot be
+// read. hasTLS is true if the node has certificates.
 func (o *accessOptions) validate(hasTLS bool) error {
 	var errs []error
 	if o.roles != rolesEnforce && o.roles != rolesWarn {
@@ -78,7 +79,7 @@ func (o *accessOptions) validate(hasTLS bool) error {
 	return errors.Join(errs...)
 }
 
-// configure sets what a server needs to know.
+// configure sets the authorization fields of c. It opens the callers file and the secret files.
 func (o *accessOptions) configure(c *server.Config, d *serviceOptions, log *slog.Logger) (err error) {
 	c.Lenient = o.roles == rolesWarn
 	if o.callersFile != "" {
@@ -95,14 +96,14 @@ func (o *accessOptions) configure(c *server.Config, d *serviceOptions, log *slog
 	return err
 }
 
-// openGossipKeys returns what returns the keys in a setting and a file, either of which may be "".
-// It returns nil if there are none.
+// openGossipKeys returns a function that returns the current gossip keys. The keys come from the
+// file at path or, if path is empty, from setting. If both are empty, the function is nil.
 func openGossipKeys(setting, path string, log *slog.Logger) (func() [][]byte, error) {
 	parse := func(text []byte) (all [][]byte, err error) {
 		for i, line := range strings.Fields(string(text)) {
 			key, err := base64.StdEncoding.DecodeString(line)
 			if err != nil || !slices.Contains([]int{16, 24, 32}, len(key)) {
-				// NB: err quotes it
+				// NB: err is left out of the message, so that nothing about the key is revealed.
 				return nil, fmt.Errorf("key %d: want 16, 24 or 32 bytes in base64, as from: head -c 32 /dev/urandom | base64", i+1)
 			}
 			all = append(all, key)
@@ -126,8 +127,8 @@ func openGossipKeys(setting, path string, log *slog.Logger) (func() [][]byte, er
 	return func() [][]byte { return keys }, err
 }
 
-// openSecrets returns what returns the secrets in a setting and a file, either of which may
-// be "".
+// openSecrets returns a function that returns the current secrets: the lines of the file at path,
+// followed by setting. Either argument may be empty.
 func openSecrets(setting, path string, log *slog.Logger) (func() []string, error) {
 	var own []string
 	if setting != "" {

@@ -11,24 +11,24 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 )
 
-// heartbeatInterval is how often a heartbeat renews the slot. Without one it ends after
-// two seconds.
+// heartbeatInterval is the time between two heartbeats that renew a slot. A slot expires two
+// seconds after its last heartbeat.
 const heartbeatInterval = time.Second
 
-// admitFlags are those of admit.
+// admitFlags are the flags of tkcoord admit.
 type admitFlags struct {
 	hold    time.Duration
 	dropped bool
 }
 
-// An admitReport is the JSON form of admit.
+// An admitReport is the JSON output of tkcoord admit.
 type admitReport struct {
 	decisionReport
 	Policy      string `json:"policy"`
 	Key         string `json:"key"`
-	LeaseID     string `json:"lease_id"` // "" if not admitted
+	LeaseID     string `json:"lease_id"` // empty if the request was denied
 	ExpiresAt   int64  `json:"lease_expires_at_ms"`
-	BindingAxis string `json:"binding_axis"` // the limit that denied it
+	BindingAxis string `json:"binding_axis"` // the limit that denied the request
 	Heartbeats  int    `json:"heartbeats"`
 	Released    bool   `json:"released"`
 }
@@ -67,7 +67,8 @@ seconds. The exit code is 3 if the request was denied.`,
 	return cmd
 }
 
-// admit takes a slot, shows it, keeps it and gives it back.
+// admit acquires a slot, prints the decision, holds the slot for f.hold and releases it. args are
+// the policy and the key. admit returns errNo if the request was denied.
 func (a *cli) admit(ctx context.Context, c *client, args []string, f admitFlags) error {
 	r := &admitReport{Policy: args[0], Key: args[1]}
 	idempotencyKey := rand.Text()
@@ -113,7 +114,7 @@ func (r *admitReport) write(a *cli) error {
 	return t.write(a.stdout)
 }
 
-// holdAndRelease holds the slot for its time, or until ctx ends, and releases it.
+// holdAndRelease holds the slot for f.hold, or until ctx is done, and then releases the slot.
 func (r *admitReport) holdAndRelease(ctx context.Context, c *client, f admitFlags) error {
 	holdErr := r.sendHeartbeats(ctx, c, f.hold)
 	_, err := callLimiter(context.WithoutCancel(ctx), c, retrySafe,
@@ -129,7 +130,8 @@ func (r *admitReport) holdAndRelease(ctx context.Context, c *client, f admitFlag
 
 var errReclaimed = errors.New("the slot was taken back: no heartbeat arrived for two seconds")
 
-// sendHeartbeats keeps the slot with a heartbeat each second.
+// sendHeartbeats renews the slot every heartbeatInterval until d has passed or ctx is done. It
+// returns errReclaimed if the slot has expired.
 func (r *admitReport) sendHeartbeats(ctx context.Context, c *client, d time.Duration) error {
 	end := time.NewTimer(d)
 	defer end.Stop()

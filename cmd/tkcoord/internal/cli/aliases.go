@@ -11,14 +11,15 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// The server of the ThrottleKit contract has flags with which command lines and charts
-// were written. Those that mean something here are accepted. They are flags only:
-// Kubernetes gives pods a variable TKCOORD_PORT for a service named tkcoord.
+// Existing command lines and Helm charts use the flags of the ThrottleKit server, so tkcoord
+// accepts the ones that have an equivalent. These aliases are never read from the environment,
+// because Kubernetes sets TKCOORD_PORT in every pod if there is a service named tkcoord.
 
-// contractPort is the default of that server.
+// contractPort is the default port of the ThrottleKit server.
 const contractPort = 50051
 
-// contractAddress are its flags for the address of the gRPC listener.
+// contractAddress holds --host and --port, the ThrottleKit server's flags for the address of the
+// gRPC listener.
 type contractAddress struct {
 	host string
 	port int
@@ -27,11 +28,11 @@ type contractAddress struct {
 func (c *contractAddress) register(f *pflag.FlagSet) {
 	f.StringVar(&c.host, "host", "127.0.0.1", "with --port, what --grpc is here")
 	f.IntVarP(&c.port, "port", "p", contractPort, "with --host, what --grpc is here")
-	_ = errors.Join(f.MarkHidden("host"), f.MarkHidden("port")) // they are defined
+	_ = errors.Join(f.MarkHidden("host"), f.MarkHidden("port")) // fails only for undefined flags
 }
 
-// overrideGRPC puts the address in the place of grpc if one of its flags is given, and returns a
-// line that says so, "" if not.
+// overrideGRPC replaces *grpc with the address in c if --host or --port was given, and returns a
+// notice for the log. If neither flag was given, the notice is empty.
 func (c *contractAddress) overrideGRPC(flags *pflag.FlagSet, grpc *string) (line string, err error) {
 	if !flags.Changed("host") && !flags.Changed("port") {
 		return "", nil
@@ -46,11 +47,11 @@ func (c *contractAddress) overrideGRPC(flags *pflag.FlagSet, grpc *string) (line
 	return "--host and --port are read as --grpc " + *grpc, nil
 }
 
-// registerContractFlags defines what --port and --config mean to a development cluster.
+// registerContractFlags defines --port and --config as aliases of flags of tkcoord dev.
 func (o *devOptions) registerContractFlags(f *pflag.FlagSet) {
 	f.IntVarP(&o.basePort, "port", "p", o.basePort, "another name of --base-port")
 	f.StringArrayVarP(&o.policies, "config", "c", o.policies, "another name of --policies, with port 50051 unless one is given")
-	_ = errors.Join(f.MarkHidden("port"), f.MarkHidden("config")) // they are defined
+	_ = errors.Join(f.MarkHidden("port"), f.MarkHidden("config")) // fails only for undefined flags
 }
 
 // refuseBothNames returns an error if a flag of tkcoord dev is given under both of its names, because one value would replace the other.
@@ -63,8 +64,9 @@ func refuseBothNames(flags *pflag.FlagSet) error {
 	return nil
 }
 
-// applyContractFlags completes the options if --port or --config is given, and returns a line that
-// says what they mean, "" if neither is.
+// applyContractFlags sets the base port to contractPort if --config was given without a port. It
+// returns a notice that explains how --config and --port were interpreted, or "" if neither was
+// given.
 func (o *devOptions) applyContractFlags(flags *pflag.FlagSet) string {
 	config, port := flags.Changed("config"), flags.Changed("port")
 	if config && !port && !flags.Changed("base-port") {
@@ -79,11 +81,12 @@ func (o *devOptions) applyContractFlags(flags *pflag.FlagSet) string {
 	return ""
 }
 
-// policyFilePattern finds the key that every policy file has and no file of settings.
+// policyFilePattern matches the key "limiters", which every policy file has and no settings file
+// has.
 var policyFilePattern = regexp.MustCompile(`\blimiters["']?\s*:`)
 
-// errPoliciesAsSettings says what to do with policies that are given to a node, as to the contract's
-// server.
+// errPoliciesAsSettings returns the error for a policy file that was passed to tkcoord serve
+// --config, which is how the ThrottleKit server takes its policies.
 func errPoliciesAsSettings(file string) error {
 	return fmt.Errorf("--config: %s has policies, and this is for settings of a node. Policies belong to the cluster: "+
 		"give them to tkcoord init --policies %[1]s, or to tkcoord policy apply -f %[1]s once there is one", file)

@@ -62,7 +62,8 @@ repeats none, also if nodes fail. With --output json it then writes a record a l
 	return cmd
 }
 
-// parseSince reads an instant, or how long before now it was, as Unix ms. "" is 0.
+// parseSince parses the value of --since, which is an RFC 3339 time or a duration before now, and
+// returns Unix ms. It returns 0 for the empty string.
 func parseSince(s string, now time.Time) (int64, error) {
 	if s == "" {
 		return 0, nil
@@ -77,11 +78,13 @@ func parseSince(s string, now time.Time) (int64, error) {
 	return max(0, at.UnixMilli()), nil
 }
 
-// An auditReport is the JSON form of audit.
+// An auditReport is the JSON output of tkcoord audit.
 type auditReport struct {
-	Records       []auditRecord `json:"records"`
-	Dropped       uint64        `json:"dropped"`        // older ones that the cluster does not have any more
-	DroppedDenied uint64        `json:"dropped_denied"` // likewise, of requests that were denied
+	Records []auditRecord `json:"records"`
+	// Dropped is the number of older records that the cluster no longer keeps.
+	Dropped uint64 `json:"dropped"`
+	// DroppedDenied is the same count for the records of denied requests.
+	DroppedDenied uint64 `json:"dropped_denied"`
 }
 
 type auditRecord struct {
@@ -92,7 +95,7 @@ type auditRecord struct {
 	Auth    string          `json:"auth"`
 	From    string          `json:"from"`
 	Node    string          `json:"node"`
-	Wall    string          `json:"wall"` // of that node
+	Wall    string          `json:"wall"` // on the wall clock of Node
 	What    string          `json:"what"`
 	On      string          `json:"on"`
 	Before  string          `json:"before"`
@@ -105,9 +108,11 @@ type auditRecord struct {
 	Changes []policy.Change `json:"changes"`
 	More    int64           `json:"more"`
 
-	atMs int64 // as At, in Unix ms
+	atMs int64 // At, in Unix ms
 }
 
+// audit prints all records that match req, fetching them page by page. If follow is set, it then
+// continues with new records.
 func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest, follow bool) error {
 	report := auditReport{Records: []auditRecord{}}
 	cluster := ""
@@ -138,7 +143,8 @@ func (a *cli) audit(ctx context.Context, c *client, req *tkcoordv1.GetAuditReque
 	if a.opts.output == formatJSON && !follow {
 		return writeJSON(a.stdout, report)
 	}
-	if report.Dropped+report.DroppedDenied > 0 { // NB: not among the records, which a program may read
+	if report.Dropped+report.DroppedDenied > 0 {
+		// NB: the notice goes to stderr, because a program may be parsing the records on stdout.
 		fmt.Fprintf(a.stderr, "the cluster has dropped older records: %d, and %d of denied requests; the logs of its nodes have them\n",
 			report.Dropped, report.DroppedDenied)
 	}
@@ -154,8 +160,8 @@ func getAudit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest) (*
 	})
 }
 
-// followAudit shows new records until ctx ends. Any node that answers will do: if it is
-// behind, it waits until it has what comes after the last one that was shown.
+// followAudit prints new records until ctx is done. Any node can serve the requests: a node that
+// lags waits until it has the records after the last one that was printed.
 func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAuditRequest, cluster string) error {
 	req.WaitMs = max(1, c.timeout.Milliseconds()/2)
 	warned := false
@@ -197,7 +203,7 @@ func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAudi
 	return nil
 }
 
-// isTransient reports whether an error may go away by itself.
+// isTransient reports whether a call that failed with err may succeed if it is retried.
 func isTransient(err error) bool {
 	_, unavailable := errors.AsType[*unavailableError](err)
 	code := status.Code(err)
@@ -223,15 +229,14 @@ func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 			sides[i] = append(sides[i], q)
 		}
 		for _, change := range policy.Plan(sides[0], sides[1], true) {
-			change.Notes = nil // they say what will happen
+			change.Notes = nil // notes describe future effects
 			r.Changes = append(r.Changes, change)
 		}
 	}
 	return r, nil
 }
 
-// showAudit writes one record: what happened, who asked for it, and a line for each thing
-// that changed.
+// showAudit prints one record: the operation, its caller, and the changes that it made.
 func (a *cli) showAudit(r *auditRecord) error {
 	if a.opts.output == formatJSON {
 		line, err := json.Marshal(r)
@@ -253,7 +258,7 @@ func (a *cli) showAudit(r *auditRecord) error {
 	if r.From != "" {
 		by += " from " + r.From
 	}
-	if r.Node != "" { // a recovery is asked of no node
+	if r.Node != "" { // a recovery runs offline and has no node
 		by += " at " + r.Node
 	}
 	if r.Ends > 0 {
@@ -275,7 +280,7 @@ func (a *cli) showAudit(r *auditRecord) error {
 	return a.print("%s", b.String())
 }
 
-// callerText is who asked, with the role.
+// callerText returns the caller's name and role.
 func (r *auditRecord) callerText() string {
 	who := cmp.Or(r.Who, "somebody")
 	if r.Role != "" {

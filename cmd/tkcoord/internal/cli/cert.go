@@ -15,7 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// certFlags are those of all cert commands.
+// certFlags are the flags of the subcommands of tkcoord cert.
 type certFlags struct {
 	dir     string
 	cluster string
@@ -85,7 +85,7 @@ func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
 	return cmd
 }
 
-// newCertRoleCommand returns the command that certifies somebody who is no node.
+// newCertRoleCommand returns the command that issues a client certificate with role r.
 func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobra.Command {
 	cmd := newIssueCommand(a, f, string(r), short+": client-NAME.pem and client-NAME-key.pem", func(req ca.Request) (pki.Files, error) {
 		req.Role = r
@@ -124,6 +124,7 @@ func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(ca.Requ
 	}
 }
 
+// resolve completes and validates the global options, and validates f.
 func (f *certFlags) resolve(a *cli, cmd *cobra.Command) error {
 	if err := a.opts.resolve(cmd); err != nil {
 		return err
@@ -136,7 +137,7 @@ func (f *certFlags) resolve(a *cli, cmd *cobra.Command) error {
 
 func (f *certFlags) validity() time.Duration { return time.Duration(f.days) * 24 * time.Hour }
 
-// showFiles says what was written.
+// showFiles prints the paths of the certificate and the key that were written.
 func (a *cli) showFiles(cert, key string) error {
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {

@@ -44,11 +44,11 @@ The exit code is 3 if a node does not answer or its deny list is invalid.`,
 	}
 }
 
-// A connectedReport is the JSON form of cert connected.
+// A connectedReport is the JSON output of tkcoord cert connected.
 type connectedReport struct {
 	Certificates []connectedCertificate `json:"certificates"`
 	Nodes        []nodeDenyList         `json:"nodes"`
-	Missing      []string               `json:"missing"` // addresses of nodes that did not answer
+	Missing      []string               `json:"missing"` // addresses of unreachable nodes
 }
 
 type connectedCertificate struct {
@@ -57,18 +57,20 @@ type connectedCertificate struct {
 	Serial      string `json:"serial"`
 	Fingerprint string `json:"fingerprint"`
 	ExpiresMs   int64  `json:"expires_ms"`
-	Connections int64  `json:"connections"` // to all nodes
-	Address     string `json:"address"`     // of one of them
+	Connections int64  `json:"connections"` // summed over all nodes
+	Address     string `json:"address"`     // of one of the connections
 }
 
 type nodeDenyList struct {
 	Node    string `json:"node"`
-	Path    string `json:"deny_list"` // "" if the node has no TLS
+	Path    string `json:"deny_list"` // empty if the node has no TLS
 	Entries int64  `json:"entries"`
 	Error   string `json:"error"`
 	Omitted int64  `json:"omitted_certificates"`
 }
 
+// fetchCertificates asks every node for its deny list and the certificates of its connected
+// clients, and merges the responses.
 func fetchCertificates(ctx context.Context, c *client) (*connectedReport, error) {
 	results, err := statusOfAll(ctx, c)
 	if err != nil {
@@ -77,7 +79,7 @@ func fetchCertificates(ctx context.Context, c *client) (*connectedReport, error)
 	r := &connectedReport{Certificates: []connectedCertificate{}, Nodes: []nodeDenyList{}, Missing: []string{}}
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	index := make(map[string]int) // of r.Certificates, by fingerprint
+	index := make(map[string]int) // fingerprint to index in r.Certificates
 	for _, s := range results {
 		if s.res == nil {
 			r.Missing = append(r.Missing, s.addr)

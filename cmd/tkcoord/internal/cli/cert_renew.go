@@ -12,12 +12,13 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
-// inheritFromExisting takes what no flag says from the certificate that is replaced, if there is one: whoever
-// renews it needs to say nothing again, and cannot give it to another cluster by an omission.
+// inheritFromExisting copies the cluster, hosts and policies of the certificate that is being
+// replaced into req, unless flags override them. A renewal therefore needs no flags, and a
+// forgotten --cluster cannot move the certificate to another cluster.
 func inheritFromExisting(cmd *cobra.Command, req *ca.Request, role access.Role) {
 	existing, err := requestFromExisting(req.Dir, req.Name, role == access.Node)
 	if err != nil {
-		return // it is the first one, or nothing that could be renewed
+		return // there is no readable certificate to renew
 	}
 	if !cmd.Flags().Changed("cluster") && existing.Cluster != "" {
 		req.Cluster = existing.Cluster
@@ -30,8 +31,8 @@ func inheritFromExisting(cmd *cobra.Command, req *ca.Request, role access.Role) 
 	}
 }
 
-// requestFromExisting returns the request that would make the certificate of a node or a client again that
-// lies in a directory.
+// requestFromExisting reads the node or client certificate with the given name from dir, and
+// returns the request that would issue the same certificate again.
 func requestFromExisting(dir, name string, node bool) (req ca.Request, err error) {
 	kind := "client-"
 	if node {
@@ -46,13 +47,15 @@ func requestFromExisting(dir, name string, node bool) (req ca.Request, err error
 		req.Cluster, req.Hosts = nodeNames(c, name)
 	} else if len(c.URIs) > 0 {
 		req.Cluster = c.URIs[0].Host
-		id, _ := access.IdentifyCertificate(c, req.Cluster) // without a role it has no policies either
+		// A certificate without a role has no policies either, so the error does not matter.
+		id, _ := access.IdentifyCertificate(c, req.Cluster)
 		req.Role, req.Policies = id.Role, id.Policies
 	}
 	return req, nil
 }
 
-// nodeNames returns the cluster of a node's certificate, and the hosts that not each node has.
+// nodeNames returns the cluster that a node's certificate names, and its hosts other than the
+// loopback names and addresses that every node's certificate has.
 func nodeNames(c *x509.Certificate, node string) (cluster string, hosts []string) {
 	for _, name := range c.DNSNames {
 		rest, own := strings.CutPrefix(name, node+".")

@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// revokeFlags are the flags of cert revoke.
+// revokeFlags are the flags of tkcoord cert revoke.
 type revokeFlags struct {
 	list                         string
 	names, serials, fingerprints []string
@@ -53,11 +53,12 @@ numbers that are in use, and which nodes have read the list.`,
 	return cmd
 }
 
-// A revocation is one entry that cert revoke adds, in its JSON form.
+// A revocation describes one deny list entry in the JSON output of tkcoord cert revoke.
 type revocation struct {
-	Entry   string   `json:"entry"`
-	Added   bool     `json:"added"`   // false if the list had the entry already
-	Matches []string `json:"matches"` // the files among the arguments and in --dir that the entry revokes
+	Entry string `json:"entry"`
+	Added bool   `json:"added"` // false if the list had the entry already
+	// Matches are the certificate files, among the arguments and in --dir, that the entry revokes.
+	Matches []string `json:"matches"`
 }
 
 func (a *cli) revoke(r *revokeFlags, dir string, files []string) error {

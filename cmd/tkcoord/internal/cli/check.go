@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// maxRepeat bounds the decisions of one command, which are all kept.
+// maxRepeat is the largest value of --repeat. The command keeps all decisions in memory.
 const maxRepeat = 1_000_000
 
 func newCheckCommand(a *cli) *cobra.Command {
@@ -75,7 +75,7 @@ then.`,
 	return cmd
 }
 
-// A checkReport is the JSON form of check.
+// A checkReport is the JSON output of tkcoord check.
 type checkReport struct {
 	Policy    string           `json:"policy"`
 	Key       string           `json:"key"`
@@ -87,14 +87,15 @@ type checkReport struct {
 	Decisions []decisionReport `json:"decisions"`
 }
 
-// A partReport is one more limit on the same request.
+// A partReport is one of the limits that a request with several parts is checked against.
 type partReport struct {
 	Policy string `json:"policy"`
 	Key    string `json:"key"`
 	N      int64  `json:"n"`
 }
 
-// newCheckReport reads pairs of policy and key, with one cost for all or one for each.
+// newCheckReport returns a report without decisions. args are pairs of policy and key. costs has
+// either one cost for all pairs or one cost for each pair.
 func newCheckReport(args []string, costs []int64) (*checkReport, error) {
 	parts := make([]partReport, len(args)/2)
 	switch {
@@ -112,7 +113,8 @@ func newCheckReport(args []string, costs []int64) (*checkReport, error) {
 	return &checkReport{Policy: args[0], Key: args[1], N: costs[0], Also: parts[1:], Decisions: []decisionReport{}}, nil
 }
 
-// checkAtCluster makes repeat checks, one after the other, and stops at the first error.
+// checkAtCluster sends repeat checks to the cluster, one after the other, and adds the decisions to
+// r. It stops at the first error.
 func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int) error {
 	for range repeat {
 		req := &throttlekitv1.CheckRequest{Policy: r.Policy, Key: r.Key, Cost: r.N, AnyOf: r.Any, IdempotencyKey: rand.Text()}
@@ -134,7 +136,8 @@ func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int)
 	return nil
 }
 
-// showChecks shows decisions, also those before a failure.
+// showChecks prints the decisions in r, even if the command failed after making them. It returns
+// failed if that is not nil, and otherwise errNo if a request was denied.
 func (a *cli) showChecks(r *checkReport, failed error) error {
 	if len(r.Decisions) > 0 {
 		if err := r.write(a.stdout, a.opts.output); err != nil {
@@ -147,9 +150,10 @@ func (a *cli) showChecks(r *checkReport, failed error) error {
 	return failed
 }
 
-// checkLocal opens an edge for one command and shows its decisions.
+// checkLocal opens a temporary edge, makes repeat checks there, and prints the decisions.
 func (a *cli) checkLocal(ctx context.Context, c *client, r *checkReport, repeat int) (err error) {
-	// NB: an edge works without a cluster for a while; a person wants to know.
+	// NB: an edge opens even if its cluster is unreachable, but the user wants an error in that
+	// case.
 	if err := c.checkReachable(ctx); err != nil {
 		return err
 	}
@@ -164,13 +168,14 @@ func (a *cli) checkLocal(ctx context.Context, c *client, r *checkReport, repeat 
 	return a.showChecks(r, failed)
 }
 
-// checkReachable connects to the first address that lets it.
+// checkReachable returns an error unless the client can connect to at least one of its addresses.
 func (c *client) checkReachable(ctx context.Context) error {
 	_, err := callCluster(ctx, c, retrySafe, func(context.Context, grpc.ClientConnInterface) (struct{}, error) { return struct{}{}, nil })
 	return err
 }
 
-// edgeConfig describes an edge that lives for one command: it fails closed.
+// edgeConfig returns the configuration of an edge that lives for one command. The edge fails
+// closed.
 func (c *client) edgeConfig() edge.Config {
 	cfg := edge.DefaultConfig()
 	cfg.EdgeID = newTempEdge().id
@@ -185,8 +190,8 @@ func (c *client) edgeConfig() edge.Config {
 	return cfg
 }
 
-// checkAtEdge makes repeat checks, one after the other, and stops at the first
-// error.
+// checkAtEdge makes repeat checks at the edge e, one after the other, and adds the decisions to r.
+// It stops at the first error.
 func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout time.Duration, repeat int) error {
 	parts := []edge.Part{{Limiter: e.Limiter(r.Policy), Key: r.Key, Cost: r.N}}
 	for _, p := range r.Also {
@@ -202,7 +207,8 @@ func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout tim
 		case errors.Is(err, edge.ErrUnknownPolicy):
 			return hint(err, "tkcoord policy get --counters lists the policies")
 		case errors.Is(err, context.DeadlineExceeded), errors.Is(err, edge.ErrUnavailable) && !errors.Is(err, edge.ErrOtherCluster):
-			// Both end at the same moment: the edge's patience and the deadline.
+			// The edge's own timeout and the context's deadline expire together, so either error
+			// can occur.
 			return hint(fmt.Errorf("no answer in %v", timeout), "tkcoord status shows whether there is a leader")
 		case err != nil:
 			return err
@@ -212,6 +218,8 @@ func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout tim
 	return nil
 }
 
+// add records a decision. binding is the index of the part that determined it: 0 for the first
+// policy, and i for r.Also[i-1].
 func (r *checkReport) add(d decisionReport, binding int) {
 	if binding > 0 && binding <= len(r.Also) {
 		d.BoundBy = &r.Also[binding-1]
@@ -245,7 +253,7 @@ func (r *checkReport) write(w io.Writer, format string) error {
 	delayed := slices.ContainsFunc(r.Decisions, func(d decisionReport) bool { return d.DelayMs > 0 })
 	row := func(cells []any, wait, bound string) {
 		if delayed || bound != "" {
-			cells = slices.Concat(cells[:3], cells[4:]) // RESET makes room
+			cells = slices.Concat(cells[:3], cells[4:]) // drop the RESET column to make space
 		}
 		if delayed {
 			cells = append(cells, wait)

@@ -17,19 +17,19 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A client asks a cluster through any of its nodes. Safe for concurrent use.
+// A client sends requests to a cluster through any of its nodes. It is safe for concurrent use.
 type client struct {
 	addrs   []string
 	timeout time.Duration
 	creds   credentials.TransportCredentials
-	token   credentials.PerRPCCredentials // nil: none
+	token   credentials.PerRPCCredentials // nil if there is no token
 
-	mu    sync.Mutex // guards links
+	mu    sync.Mutex // guards conns
 	conns map[string]*nodeConn
 }
 
-// connect reads the options of a command and returns a client for them. It
-// connects at the first call.
+// connect resolves the global options of cmd and returns a client for them. formats are the output
+// formats that cmd supports besides table and json. The client does not dial until its first call.
 func (a *cli) connect(cmd *cobra.Command, formats ...string) (*client, error) {
 	if err := a.opts.resolve(cmd, formats...); err != nil {
 		return nil, err
@@ -57,13 +57,13 @@ func (c *client) Close() error {
 	return errors.Join(errs...)
 }
 
-// connectTimeout is how long one address may take to connect while there are others:
-// at most two seconds, and short enough to try all of them within the timeout.
+// connectTimeout returns the time allowed for connecting to one address. It is at most two seconds,
+// and short enough to try all addresses within c.timeout.
 func (c *client) connectTimeout() time.Duration {
 	return min(2*time.Second, c.timeout/time.Duration(max(2, len(c.addrs))))
 }
 
-// connection returns the connected link to an address.
+// connection returns an established connection to addr, and dials if there is none yet.
 func (c *client) connection(ctx context.Context, addr string) (*nodeConn, error) {
 	c.mu.Lock()
 	l := c.conns[addr]
@@ -81,44 +81,46 @@ func (c *client) connection(ctx context.Context, addr string) (*nodeConn, error)
 		c.mu.Lock()
 		delete(c.conns, addr)
 		c.mu.Unlock()
-		_ = l.conn.Close() // it never was one
+		_ = l.conn.Close() // it was never established
 		return nil, err
 	}
 	return l, nil
 }
 
-// An retrySafety says what happens if a call is made twice.
+// A retrySafety says whether an RPC may be sent again after an attempt whose outcome is unknown.
 type retrySafety int
 
 const (
-	retrySafe         retrySafety = iota // nothing: it only reads, or carries totals
-	retryUnsafe                          // it may fail the second time because the first worked
-	retryDeduplicated                    // nothing: it has an idempotency key, or is found done
+	// retrySafe marks an RPC that only reads or that carries totals, so that repeating it has no
+	// effect.
+	retrySafe retrySafety = iota
+	// retryUnsafe marks an RPC whose second attempt may fail because the first one succeeded.
+	retryUnsafe
+	// retryDeduplicated marks an RPC that changes state but takes effect only once, because it has
+	// an idempotency key or because the cluster recognizes that the change was already made.
+	retryDeduplicated
 )
 
-// retryInterval is how long a client waits for an election before it asks all
-// addresses again.
+// retryInterval is how long a client waits for an election before it tries all addresses again.
 const retryInterval = 100 * time.Millisecond
 
-// callCluster makes one call with the client's timeout. Addresses that do not connect,
-// or whose node says that it cannot serve, are passed over for the next one, and
-// a leader that a node names is asked next. While nodes answer but none leads,
-// all are asked again until the timeout.
+// callCluster makes one RPC, f, within the client's timeout. If an address is unreachable or its
+// node cannot serve, callCluster tries the next address, or the leader if the node names one. As
+// long as nodes respond but there is no leader, it tries all addresses again until the timeout.
 //
-// A connection that breaks during the call leaves open whether it took effect:
-// a call that repeats or counts is then made at another node, and one that
-// changes something fails with errUnknownOutcome. So does one that counts if no
-// node answers.
+// If a connection breaks during the RPC, the outcome is unknown. A retrySafe or retryDeduplicated
+// RPC is then sent to another node, and a retryUnsafe RPC fails with errUnknownOutcome. A
+// retryDeduplicated RPC also fails with errUnknownOutcome if no other node serves it.
 func callCluster[R any](ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	var lastRoundErr error // of the last full round
-	maybeApplied := false  // perhaps, in one of them
+	var lastRoundErr error // the error of the last complete round
+	maybeApplied := false  // an earlier round may have taken effect
 	for {
 		res, err := tryEachNode(ctx, c, e, maybeApplied, f)
 		failed, unavailable := errors.AsType[*unavailableError](err)
 		if err != nil && (unavailable || e == retrySafe) && ctx.Err() != nil && lastRoundErr != nil {
-			return res, lastRoundErr // it says more than "timeout"
+			return res, lastRoundErr // more informative than a timeout
 		}
 		if !unavailable || !failed.nodeResponded {
 			return res, err
@@ -135,7 +137,8 @@ func callCluster[R any](ctx context.Context, c *client, e retrySafety, f func(co
 	}
 }
 
-// tryEachNode tries each address once. It returns *nobody if none took the call.
+// tryEachNode makes one round of attempts, one for each address. It returns an *unavailableError if
+// no node served the RPC. maybeApplied is true if an earlier round may have taken effect.
 func tryEachNode[R any](
 	ctx context.Context, c *client, e retrySafety, maybeApplied bool, f func(context.Context, grpc.ClientConnInterface) (R, error),
 ) (R, error) {
@@ -162,7 +165,7 @@ func tryEachNode[R any](
 			return res, nil
 		}
 		why, leader := reason.Of(err), reason.Leader(err)
-		outcomeUnknown := why == "" || why == reason.OutcomeUnknown // perhaps
+		outcomeUnknown := why == "" || why == reason.OutcomeUnknown
 		code := status.Code(err)
 		retryable := code == codes.Unavailable || code == codes.Unknown
 		if !retryable || outcomeUnknown && e == retryUnsafe {
@@ -178,13 +181,15 @@ func tryEachNode[R any](
 	return zero, &failed
 }
 
-// unavailableError is the error of a call that no node answered. Nothing was changed,
-// unless taken says that a call may have been counted.
+// An unavailableError is the error of an RPC that no node served. The RPC had no effect, unless
+// maybeApplied is set.
 type unavailableError struct {
-	nodeResponded bool // some node answered, and can do no more for now
-	maybeApplied  bool // a call that counts may have been counted
-	addrs         []string
-	errors        []error
+	// nodeResponded is true if at least one node responded that it cannot serve at the moment.
+	nodeResponded bool
+	// maybeApplied is true if an attempt of a retryDeduplicated RPC may have taken effect.
+	maybeApplied bool
+	addrs        []string
+	errors       []error
 }
 
 func (n *unavailableError) add(addr string, err error) {
@@ -193,7 +198,7 @@ func (n *unavailableError) add(addr string, err error) {
 
 func (n *unavailableError) Error() string {
 	var parts []string
-	for i, err := range n.errors { // if several say the same, show it once
+	for i, err := range n.errors { // addresses with the same error are listed together
 		if slices.ContainsFunc(n.errors[:i], func(e error) bool { return e.Error() == err.Error() }) {
 			continue
 		}

@@ -42,16 +42,17 @@ back to the version before.`,
 	return cmd
 }
 
-// A clusterVersionReport is the JSON form of level.
+// A clusterVersionReport is the JSON output of tkcoord cluster-version.
 type clusterVersionReport struct {
-	Level    uint32        `json:"level"`
-	Possible uint32        `json:"possible"` // 0 while a voter does not answer
+	Level uint32 `json:"level"`
+	// Possible is the highest version that all voters support, or 0 if a voter is unreachable.
+	Possible uint32        `json:"possible"`
 	Voters   []voterFormat `json:"voters"`
 }
 
 type voterFormat struct {
 	NodeID string `json:"node_id"`
-	Newest uint32 `json:"newest"` // log format that it reads
+	Newest uint32 `json:"newest"` // the newest log format that the voter can read
 	Error  string `json:"error"`
 }
 
@@ -72,7 +73,7 @@ func (a *cli) showClusterVersion(res *tkcoordv1.GetClusterVersionResponse) error
 	return t.write(a.stdout)
 }
 
-// raiseAdvice says whether the level can be raised.
+// raiseAdvice returns a phrase that says whether the cluster version can be raised.
 func raiseAdvice(res *tkcoordv1.GetClusterVersionResponse) string {
 	switch {
 	case res.MaxClusterVersion == 0:

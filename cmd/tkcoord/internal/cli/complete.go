@@ -9,13 +9,16 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// completionTimeout is how long a shell waits for names at most. Without an answer there are none.
+// completionTimeout bounds how long shell completion waits for the cluster. After a timeout no
+// names are offered.
 const completionTimeout = time.Second
 
-// completePolicies offers the names of policies for the first arguments; most 0 is all.
+// completePolicies completes the first maxArgs arguments with policy names, or all arguments if
+// maxArgs is 0.
 func (a *cli) completePolicies(maxArgs int) cobra.CompletionFunc {
 	return a.completeNames(maxArgs, func(ctx context.Context, c *client) (all []string) {
-		res, err := fetchPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Stale: true}) // it needs no leader
+		// A stale read needs no leader.
+		res, err := fetchPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Stale: true})
 		if err != nil {
 			return nil
 		}
@@ -26,7 +29,7 @@ func (a *cli) completePolicies(maxArgs int) cobra.CompletionFunc {
 	})
 }
 
-// completeNode offers the names of the members for the first argument.
+// completeNode completes the first argument with the names of the cluster's members.
 func (a *cli) completeNode() cobra.CompletionFunc {
 	return a.completeNames(1, func(ctx context.Context, c *client) (all []string) {
 		for _, m := range firstStatus(statusOfEach(ctx, c, c.addrs)).GetMembers() {
@@ -42,7 +45,7 @@ func (a *cli) completeNames(maxArgs int, fetch func(context.Context, *client) []
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
 		c, err := a.connect(cmd)
-		if err != nil { // NB: a shell has no place for it
+		if err != nil { // NB: shell completion cannot display errors.
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
 		defer c.Close()

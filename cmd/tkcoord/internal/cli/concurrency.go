@@ -65,7 +65,7 @@ func concurrencyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 	write := func(t *table, shown int, all int64) {
 		if shown > 0 {
 			b.WriteByte('\n')
-			_ = t.write(&b) // which does not fail
+			_ = t.write(&b) // a Builder does not fail
 		}
 		if more := all - int64(shown); more > 0 {
 			fmt.Fprintf(&b, "and %d more, see --most\n", more)
@@ -114,7 +114,8 @@ func shareState(s *tkcoordv1.EdgeShare, terms *tkcoordv1.ShareTerms) string {
 	return "ok"
 }
 
-// shortName cuts a name to 22 characters. It keeps both ends, since names of edges often differ only in one of them.
+// shortName truncates a name to 22 characters. It keeps both ends, because the names of edges often
+// differ only at one end.
 func shortName(name string) string {
 	if r := []rune(name); len(r) > 22 {
 		return string(r[:15]) + "…" + string(r[len(r)-6:])
@@ -122,7 +123,7 @@ func shortName(name string) string {
 	return name
 }
 
-// An concurrencyUsageReport is the JSON form of concurrency.
+// A concurrencyUsageReport is the JSON output of tkcoord concurrency.
 type concurrencyUsageReport struct {
 	Policy   string            `json:"policy"`
 	Key      string            `json:"key"`

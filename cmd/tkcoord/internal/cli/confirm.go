@@ -11,11 +11,11 @@ import (
 	"strings"
 )
 
-// errNotConfirmed: a person was asked and did not say yes.
+// errNotConfirmed is returned when the user did not confirm a change.
 var errNotConfirmed = errors.New("not confirmed: nothing was changed")
 
-// isInteractive reports whether a person can answer on stdin. The null device is
-// a character device too, and the stdin of many services.
+// isInteractive reports whether stdin is a terminal, so that the user can answer a prompt. The null
+// device, which is the stdin of many services, is also a character device and must be excluded.
 func (a *cli) isInteractive() bool {
 	f, ok := a.stdin.(interface{ Stat() (fs.FileInfo, error) })
 	if !ok {
@@ -29,9 +29,9 @@ func (a *cli) isInteractive() bool {
 	return err != nil || !os.SameFile(info, null)
 }
 
-// confirm asks a question on stderr, where it does not mix with the answer, and
-// reads one line from stdin. Anything but y or yes, also the end of stdin, is
-// errNotConfirmed.
+// confirm prints a prompt to stderr, where it does not mix with the command's output, and reads one
+// line from stdin. It returns errNotConfirmed for anything other than "y" or "yes", including end
+// of input.
 func (a *cli) confirm(ctx context.Context, format string, args ...any) error {
 	fmt.Fprintf(a.stderr, format+" [y/N] ", args...)
 	line, err := runInterruptible(ctx, func() (string, error) { return bufio.NewReader(a.stdin).ReadString('\n') })
@@ -43,7 +43,7 @@ func (a *cli) confirm(ctx context.Context, format string, args ...any) error {
 		return fmt.Errorf("read the confirmation: %w", err)
 	}
 	if err != nil {
-		fmt.Fprintln(a.stderr) // nobody ended the line of the question
+		fmt.Fprintln(a.stderr) // the user did not end the prompt's line
 	}
 	switch strings.ToLower(strings.TrimSpace(line)) {
 	case "y", "yes":
@@ -52,8 +52,8 @@ func (a *cli) confirm(ctx context.Context, format string, args ...any) error {
 	return errNotConfirmed
 }
 
-// runInterruptible reads from stdin and returns early if ctx ends. The read itself cannot
-// be stopped, and goes on until the process ends.
+// runInterruptible calls read and returns its result, or errInterrupted as soon as ctx is done. A
+// read from stdin cannot be canceled, so read may continue until the process exits.
 func runInterruptible[R any](ctx context.Context, read func() (R, error)) (R, error) {
 	type outcome struct {
 		res R

@@ -20,28 +20,29 @@ import (
 	"google.golang.org/grpc/keepalive"
 )
 
-// maxResponseSize bounds an answer: ten thousand policies with long names are 5 MB.
+// maxResponseSize bounds the size of a response, in bytes. Ten thousand policies with long names
+// take 5 MB.
 const maxResponseSize = 64 << 20
 
-// A nodeConn is the connection to one address. gRPC says only in the text of an
-// error why a connection failed, so the link keeps the error itself.
+// A nodeConn is the connection to one address. gRPC reports the cause of a failed connection only
+// as text, so a nodeConn records the original error.
 type nodeConn struct {
 	addr   string
 	secure bool
 	conn   *grpc.ClientConn
 
-	mu      sync.Mutex // guards trouble
-	lastErr error      // the newest
+	mu      sync.Mutex // guards lastErr
+	lastErr error      // the latest dial, handshake or read error
 }
 
-// newNodeConn returns a link that is not connected yet.
+// newNodeConn returns a nodeConn that has not dialed yet.
 func newNodeConn(addr string, creds credentials.TransportCredentials, token credentials.PerRPCCredentials) (*nodeConn, error) {
 	l := &nodeConn{addr: addr, secure: creds.Info().SecurityProtocol == "tls"}
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(recordingCreds{creds, l}),
 		grpc.WithContextDialer(l.dial),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 5 * time.Second, Timeout: 2 * time.Second, PermitWithoutStream: true}),
-		// ready has the deadline
+		// The connect timeout is long because waitReady enforces the real one.
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: time.Minute}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseSize)),
 		grpc.WithDisableRetry(),
@@ -58,8 +59,8 @@ func newNodeConn(addr string, creds credentials.TransportCredentials, token cred
 	return l, nil
 }
 
-// waitReady waits until the link is connected, for at most d. A node whose process
-// is stopped accepts connections and never gets ready.
+// waitReady waits for at most d until the connection is established. The timeout is needed because
+// a suspended node still accepts TCP connections but never completes the handshake.
 func (l *nodeConn) waitReady(ctx context.Context, d time.Duration) error {
 	limited, cancel := context.WithTimeout(ctx, d)
 	defer cancel()
@@ -82,10 +83,11 @@ func (l *nodeConn) waitReady(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// wrongPortHint is the hint for those who dialled another port of a node.
+// wrongPortHint is the advice for a user who may have dialed a port other than the node's gRPC
+// port.
 const wrongPortHint = "use the port of the node's --grpc, usually 7700"
 
-// connectError explains a connection that did not come up.
+// connectError explains why the connection could not be established.
 func (l *nodeConn) connectError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -98,14 +100,14 @@ func (l *nodeConn) connectError() error {
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](l.lastErr); ok {
 		return hint(errors.New("its certificate is of an authority that is not in --tls-ca"), "take the ca.pem of this cluster")
 	}
-	if op, ok := errors.AsType[*net.OpError](l.lastErr); ok && op.Op == "remote error" { // an alert of TLS
+	if op, ok := errors.AsType[*net.OpError](l.lastErr); ok && op.Op == "remote error" { // a TLS alert
 		return hint(fmt.Errorf("it refuses the certificate: %w", rootCause(op)), "--tls-cert and --tls-dir choose another one")
 	}
-	if l.lastErr != nil && strings.Contains(l.lastErr.Error(), "ALPN") { // TLS, for something else
+	if l.lastErr != nil && strings.Contains(l.lastErr.Error(), "ALPN") { // TLS, but not for gRPC
 		return hint(errors.New("it is not a gRPC server"), wrongPortHint)
 	}
-	// If only one end uses TLS, the node closes the connection. The client sees
-	// the end of the stream, or a reset.
+	// If only one side uses TLS, the node closes the connection. The client then sees EOF or a
+	// reset.
 	closed := l.lastErr == nil || errors.Is(l.lastErr, io.EOF) || errors.Is(l.lastErr, syscall.ECONNRESET)
 	switch {
 	case closed && l.secure:
@@ -116,7 +118,7 @@ func (l *nodeConn) connectError() error {
 	return rootCause(l.lastErr)
 }
 
-// rootCause shortens a network error: "dial tcp 127.0.0.1:7700: connect: connection
+// rootCause shortens a network error to its cause: "dial tcp 127.0.0.1:7700: connect: connection
 // refused" becomes "connection refused".
 func rootCause(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
@@ -148,7 +150,7 @@ func (l *nodeConn) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return conn, err
 }
 
-// recordingCreds notes why a handshake fails.
+// recordingCreds are transport credentials that record handshake errors in their nodeConn.
 type recordingCreds struct {
 	credentials.TransportCredentials
 	owner *nodeConn
@@ -167,8 +169,8 @@ func (w recordingCreds) Clone() credentials.TransportCredentials {
 	return recordingCreds{w.TransportCredentials.Clone(), w.owner}
 }
 
-// recordingConn notes why reading fails. With TLS 1.3 that is where a client
-// learns that its certificate was refused.
+// A recordingConn records read errors in its nodeConn. With TLS 1.3, a client learns that its
+// certificate was rejected only when it reads.
 type recordingConn struct {
 	net.Conn
 	owner *nodeConn
@@ -176,7 +178,9 @@ type recordingConn struct {
 
 func (w recordingConn) Read(p []byte) (int, error) {
 	n, err := w.Conn.Read(p)
-	if err != nil && !errors.Is(err, net.ErrClosed) { // that is gRPC giving up after another one
+	if err != nil && !errors.Is(err, net.ErrClosed) {
+		// ErrClosed means that gRPC closed the connection after an earlier error, which must be
+		// kept.
 		w.owner.recordError(err)
 	}
 	return n, err

@@ -16,29 +16,32 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Commands that try a policy through the public door, as a client of the contract
-// would: check, peek, forecast, debit, admit, reserve.
+// This file has peek, forecast and debit, and the code that they share with check, admit and
+// reserve. All of these commands call the public ThrottleKit services, as an application would.
 
-// A decisionReport is a decision in JSON.
+// A decisionReport is the JSON form of a decision.
 type decisionReport struct {
-	Allowed      bool   `json:"allowed"`
-	Limit        int64  `json:"limit"`
-	Remaining    int64  `json:"remaining"`
-	ResetAtMs    int64  `json:"reset_at_ms"`
-	ResetAfterMs int64  `json:"reset_after_ms"`
-	RetryAfterMs int64  `json:"retry_after_ms"` // 0 if allowed
-	WindowMs     int64  `json:"window_ms"`      // of check --local; 0 for calendar windows
-	Source       string `json:"source"`
+	Allowed      bool  `json:"allowed"`
+	Limit        int64 `json:"limit"`
+	Remaining    int64 `json:"remaining"`
+	ResetAtMs    int64 `json:"reset_at_ms"`
+	ResetAfterMs int64 `json:"reset_after_ms"`
+	RetryAfterMs int64 `json:"retry_after_ms"` // 0 if allowed
+	// WindowMs is the length of the window. It is set only by check --local, and is 0 for calendar
+	// windows.
+	WindowMs int64  `json:"window_ms"`
+	Source   string `json:"source"`
 
-	DelayMs int64       `json:"delay_ms,omitempty"` // under a leaky bucket
-	BoundBy *partReport `json:"bound_by,omitempty"` // of a request with several parts
+	DelayMs int64       `json:"delay_ms,omitempty"` // only for a leaky bucket
+	BoundBy *partReport `json:"bound_by,omitempty"` // only for a request with several parts
 }
 
-// fromCluster is the source of decisions that the cluster made.
+// fromCluster is the Source of decisions that the cluster made.
 const fromCluster = "cluster"
 
-// newDecisionReport describes a decision of the public door. It reports
-// errUndecided for one that nobody made: its reset_at is 0.
+// newDecisionReport converts a decision of the RateLimiter service. It returns errUndecided if
+// reset_at is 0, which means that the cluster could not decide and the node applied its --fail
+// mode.
 func newDecisionReport(d *throttlekitv1.Decision) (decisionReport, error) {
 	r := decisionReport{
 		Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAtMs: d.GetResetAt(),
@@ -57,7 +60,7 @@ func newDecisionReport(d *throttlekitv1.Decision) (decisionReport, error) {
 
 var errUndecided = errors.New("the cluster could not decide")
 
-// decisionHeader and row show a decision in a table.
+// decisionHeader is the table header that matches decisionReport.row.
 var decisionHeader = []any{"ALLOWED", "LIMIT", "REMAINING", "RESET", "RESETS IN", "RETRY IN", "SOURCE"}
 
 func (d *decisionReport) row() []any {
@@ -68,7 +71,7 @@ func (d *decisionReport) row() []any {
 	return []any{yesNo(d.Allowed), d.Limit, d.Remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry, d.Source}
 }
 
-// showDecision shows one decision, and returns errNo for a denial.
+// showDecision prints one decision, and returns errNo if it is a denial.
 func (a *cli) showDecision(d decisionReport) error {
 	var err error
 	if a.opts.output == formatJSON {
@@ -85,14 +88,14 @@ func (a *cli) showDecision(d decisionReport) error {
 	return err
 }
 
-// callLimiter makes a call of the public door.
+// callLimiter is callCluster for an RPC of the RateLimiter service.
 func callLimiter[R any](ctx context.Context, c *client, e retrySafety, f func(context.Context, throttlekitv1.RateLimiterClient) (R, error)) (R, error) {
 	return callCluster(ctx, c, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
 		return f(ctx, throttlekitv1.NewRateLimiterClient(conn))
 	})
 }
 
-// newPolicyKeyCommand makes a command that asks about one policy and key.
+// newPolicyKeyCommand returns a command whose arguments are one policy and one key.
 func newPolicyKeyCommand(
 	a *cli, use, short, long, example string, run func(ctx context.Context, c *client, policy, key string) error,
 ) *cobra.Command {
@@ -111,7 +114,7 @@ func newPolicyKeyCommand(
 	}
 }
 
-// validateAmount checks how much is asked for.
+// validateAmount returns a usage error unless the value n of a flag is a valid number of credits.
 func validateAmount(flag string, n int64) error {
 	if n < 1 || n > int64(escrow.MaxCredits) {
 		return usagef("%s: got %d, want 1 to %d", flag, n, escrow.MaxCredits)
@@ -143,7 +146,7 @@ The exit code is 0 if it would be allowed and 3 if not.`,
 		})
 }
 
-// A forecastReport is the JSON form of forecast.
+// A forecastReport is the JSON output of tkcoord forecast.
 type forecastReport struct {
 	Policy            string `json:"policy"`
 	Key               string `json:"key"`
@@ -224,7 +227,7 @@ The exit code is 0 if it was counted and 3 if the budget was used up before.`,
 	return cmd
 }
 
-// isServiceMissing reports whether an answer means that a service is not served.
+// isServiceMissing reports whether err means that the node does not offer the gRPC service.
 func isServiceMissing(err error) bool {
 	return status.Code(err) == codes.Unimplemented && reason.Of(err) == ""
 }

@@ -63,7 +63,7 @@ func (o *demoOptions) validate(nodes int) error {
 	return errors.Join(errs...)
 }
 
-// A demo is a fleet of edges in this process, and what they did.
+// A demo is a fleet of edges in this process, with the statistics of their traffic.
 type demo struct {
 	opts    *demoOptions
 	cluster *devCluster
@@ -73,7 +73,7 @@ type demo struct {
 	kills   atomic.Int64
 }
 
-// runDemo sends traffic until ctx ends, and shows it.
+// runDemo sends traffic and displays the results until ctx is done or o.duration has passed.
 func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []policy.Policy, out io.Writer) (err error) {
 	if o.duration > 0 {
 		var cancel context.CancelFunc
@@ -88,7 +88,8 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 	d.tally.init(int64(p.Limit))
 	defer func() {
 		for _, e := range d.edges {
-			if errors.Is(ctx.Err(), context.Canceled) { // the nodes stop, too
+			if errors.Is(ctx.Err(), context.Canceled) {
+				// After Ctrl-C the nodes are stopping too, so the edge cannot return its credits.
 				e.Abandon()
 			}
 			err = errors.Join(err, e.Close())
@@ -118,8 +119,8 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 	return nil
 }
 
-// demoPolicy chooses the policy of the traffic: the named one, else the first that
-// edges can have credits of.
+// demoPolicy returns the policy with the given name or, if name is empty, the first policy whose
+// credits edges can lease.
 func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 	for _, p := range policies {
 		requests := p.Serves(policy.Lease) && p.Kind != policy.Meter
@@ -137,8 +138,8 @@ func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 	return policy.Policy{}, fmt.Errorf("--demo-policy: no policy %q", name)
 }
 
-// demoUnavailableAfter is how long a request waits for credits before the fail policy
-// denies it. It is longer than an election on a busy machine.
+// demoUnavailableAfter is how long a request of the demo waits for credits before its edge treats
+// the cluster as unavailable and denies it. It is longer than an election takes on a busy machine.
 const demoUnavailableAfter = 10 * time.Second
 
 func (d *demo) openEdge(ctx context.Context, i int) (*edge.Edge, error) {
@@ -146,14 +147,14 @@ func (d *demo) openEdge(ctx context.Context, i int) (*edge.Edge, error) {
 	cfg.EdgeID = fmt.Sprintf("demo-%03d-%d", i, os.Getpid())
 	cfg.Addresses = d.cluster.addresses()
 	cfg.UnavailableAfter = demoUnavailableAfter
-	cfg.Logger = slog.New(slog.DiscardHandler) // the view says it all
+	cfg.Logger = slog.New(slog.DiscardHandler) // log lines would disturb the live view
 	cfg.OnAdmit = func(_, key string, n int64, w escrow.Window, _ clock.Nanos) {
 		d.tally.admit(key, n, w)
 	}
 	return edge.Open(ctx, cfg)
 }
 
-// sendTraffic sends one edge's requests at the configured rate.
+// sendTraffic sends one edge's requests at the configured rate until ctx is done.
 func (d *demo) sendTraffic(ctx context.Context, e *edge.Edge) {
 	l := e.Limiter(d.policy.Name)
 	rng := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
@@ -186,8 +187,7 @@ func (d *demo) sendTraffic(ctx context.Context, e *edge.Edge) {
 	}
 }
 
-// killLeaders kills the leader each time the interval has passed, and starts it
-// again.
+// killLeaders kills and restarts the leader at the interval of --kill-leader until ctx is done.
 func (d *demo) killLeaders(ctx context.Context) {
 	t := time.NewTicker(d.opts.killLeader)
 	defer t.Stop()

@@ -18,32 +18,33 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A regionDemo is the demo of regions. All ask for one key, a fifth more than its limit. Most of the demand moves
-// from region to region, and then a region is cut off and comes back.
+// A regionDemo is the demo of a cluster with regions. All regions send requests for one key, and
+// together they ask for 20% more than its limit. Most of the demand moves to the next region, which
+// is then partitioned from its parent and reconnected, and so on.
 type regionDemo struct {
 	*demo
 	regions []*demoRegion
 	phase   atomic.Pointer[demoPhase]
 }
 
-// A demoRegion is one region of a tour.
+// A demoRegion is one region of a regionDemo.
 type demoRegion struct {
 	*devCluster
-	admitted, denied atomic.Int64 // since they were last shown
+	admitted, denied atomic.Int64 // since the last update of the view
 }
 
-// A demoPhase lasts for phaseDuration.
+// A demoPhase is one step of a regionDemo. It lasts for phaseDuration.
 type demoPhase struct {
-	busyRegion  int // the region with most of the demand
+	busyRegion  int // index of the region with most of the demand
 	partitioned bool
 	text        string
 }
 
 const (
-	phaseDuration  = 7 * time.Second // so that scenes change within windows
+	phaseDuration  = 7 * time.Second // so that phases change in the middle of windows
 	regionDemoKey  = "all"
 	regionDemoLoad = 1.2
-	regionDemoSkew = 0.7 // the part of the demand that is not spread evenly
+	regionDemoSkew = 0.7 // fraction of the demand that goes to the busy region alone
 )
 
 func (t *regionDemo) phaseAt(n int) *demoPhase {
@@ -52,7 +53,7 @@ func (t *regionDemo) phaseAt(n int) *demoPhase {
 	return &demoPhase{hot, n%4 == 2, fmt.Sprintf(text, t.regions[hot].name)}
 }
 
-// runRegionDemo sends traffic until ctx ends, and shows it.
+// runRegionDemo sends traffic to the regions and displays the results until ctx is done.
 func (d *demo) runRegionDemo(ctx context.Context, out io.Writer) error {
 	t := &regionDemo{demo: d}
 	for _, r := range d.cluster.regions {
@@ -82,10 +83,12 @@ func (d *demo) runRegionDemo(ctx context.Context, out io.Writer) error {
 	return nil
 }
 
-// sendTraffic sends the requests of one of the edges of a region.
+// sendTraffic sends the requests of one edge until ctx is done. region is the index of the edge's
+// region, and edges is the number of edges in that region.
 func (t *regionDemo) sendTraffic(ctx context.Context, l *edge.Limiter, region, edges int) {
 	w := t.policy.Cadence.At(0)
-	totalRate := regionDemoLoad * float64(t.policy.Limit) / float64(w.End-w.Start) * 1000 // per second
+	// requests per second
+	totalRate := regionDemoLoad * float64(t.policy.Limit) / float64(w.End-w.Start) * 1000
 	for s, next := t.regions[region], time.Now(); ; {
 		fraction := (1 - regionDemoSkew) / float64(len(t.regions))
 		if t.phase.Load().busyRegion == region {
@@ -111,7 +114,8 @@ func (t *regionDemo) sendTraffic(ctx context.Context, l *edge.Limiter, region, e
 	}
 }
 
-// show changes the scenes and shows each second: as a screen on a terminal, and else as a line.
+// show advances the phases and displays the state every second until ctx is done. It redraws a
+// screen if out is a terminal, and otherwise prints a line.
 func (t *regionDemo) show(ctx context.Context, out io.Writer) {
 	live, tick := isTerminal(out), time.NewTicker(time.Second)
 	defer tick.Stop()
@@ -138,7 +142,8 @@ func (t *regionDemo) show(ctx context.Context, out io.Writer) {
 	}
 }
 
-// render describes the last second.
+// render describes the last second, both as a full screen and as one line. It resets the counters
+// of the regions.
 func (t *regionDemo) render() (screen, line string) {
 	const width = 30
 	var b strings.Builder

@@ -9,17 +9,19 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A tally counts every admission by window, independently of the counters of
-// edges and cluster, to check that no limit is exceeded.
+// A tally counts the demo's admissions by key and window, to verify that no limit is exceeded. It
+// is independent of the counters of the edges and the cluster.
 type tally struct {
-	admitted, denied, deniedUnavailable atomic.Int64 // lost: denied for lack of a coordinator
+	// deniedUnavailable counts the requests that were denied because the cluster was unavailable.
+	admitted, denied, deniedUnavailable atomic.Int64
 	limit                               int64
 
-	mu           sync.Mutex // guards the rest
-	byKey        map[keyWindow]int64
-	newest       escrow.Window
-	fullWindows  int64 // windows of a key that were admitted to the limit
-	maxOvershoot int64 // largest admitted − limit
+	mu     sync.Mutex // guards the fields below
+	byKey  map[keyWindow]int64
+	newest escrow.Window
+	// fullWindows counts the pairs of key and window whose admissions reached the limit.
+	fullWindows  int64
+	maxOvershoot int64 // the largest value of admitted − limit
 }
 
 type keyWindow struct {
@@ -36,7 +38,8 @@ func (t *tally) admit(key string, n int64, w escrow.Window) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if w.Start > t.newest.Start {
-		t.dropBefore(t.newest.Start) // NB: the window before may still be spent from
+		// NB: edges may still admit requests in the previous window, so it is kept.
+		t.dropBefore(t.newest.Start)
 		t.newest = w
 	}
 	at := keyWindow{key, w.Start}
@@ -48,7 +51,7 @@ func (t *tally) admit(key string, n int64, w escrow.Window) {
 	t.maxOvershoot = max(t.maxOvershoot, before+n-t.limit)
 }
 
-// dropBefore drops the windows that began before start. mu is held.
+// dropBefore deletes the counts of windows that began before start. t.mu must be held.
 func (t *tally) dropBefore(start escrow.Millis) {
 	for at := range t.byKey {
 		if at.start < start {
@@ -57,21 +60,21 @@ func (t *tally) dropBefore(start escrow.Millis) {
 	}
 }
 
-// overshoot returns the worst Δ so far, 0 while no window was exceeded, and how many
-// windows were admitted to the limit.
+// overshoot returns the largest amount by which a limit was exceeded, 0 if none was, and the number
+// of times that a key reached its limit in a window.
 func (t *tally) overshoot() (worst, full int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return max(0, t.maxOvershoot), t.fullWindows
 }
 
-// A keyUsage is what was admitted of one key in the newest window.
+// A keyUsage is the number of units admitted for one key in the newest window.
 type keyUsage struct {
 	key      string
 	admitted int64
 }
 
-// topKeys returns the keys with the most admissions in the newest window.
+// topKeys returns the newest window and up to maxKeys keys with the most admissions in it.
 func (t *tally) topKeys(maxKeys int) (escrow.Window, []keyUsage) {
 	t.mu.Lock()
 	w := t.newest

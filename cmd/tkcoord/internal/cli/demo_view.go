@@ -9,14 +9,14 @@ import (
 	"time"
 )
 
-// A frame is what one update of the live view shows.
+// A frame is a sample of the demo's counters. The live view shows the rates between two frames.
 type frame struct {
 	at                          time.Time
 	admitted, denied, exchanges int64
 }
 
-// show prints the live view until ctx ends: one screen that is redrawn on a
-// terminal, one line a second elsewhere.
+// show displays the live view until ctx is done. It redraws a screen if out is a terminal, and
+// otherwise prints one line per second.
 func (d *demo) show(ctx context.Context, out io.Writer) {
 	live := isTerminal(out)
 	every := time.Second
@@ -46,8 +46,8 @@ func (d *demo) show(ctx context.Context, out io.Writer) {
 
 const clearScreen = "\x1b[H\x1b[2J"
 
-// redraw writes a screen over the one before. It does not clear the terminal first,
-// which would flicker.
+// redraw returns screen with the escape sequences that write it over the previous screen. Clearing
+// the terminal first would flicker.
 func redraw(screen string) string {
 	return "\x1b[H" + strings.ReplaceAll(screen, "\n", "\x1b[K\n") + "\x1b[J"
 }
@@ -100,13 +100,13 @@ func (d *demo) printLine(w io.Writer, a, b frame, since time.Duration) {
 		since.Seconds(), adm, den, exch, per, leader, term, d.kills.Load(), full, worst, d.tally.deniedUnavailable.Load())
 }
 
-// Size of the screen: what every terminal has.
+// Dimensions of the live view, chosen to fit a terminal of 24 lines and 80 columns.
 const (
 	demoKeys     = 10
-	demoBarWidth = 46 // of a full bar
+	demoBarWidth = 46 // columns of a full bar
 )
 
-// screen shows the demo in 21 lines of at most 79 columns.
+// screen renders the interval between frames a and b in 21 lines of at most 79 columns.
 func (d *demo) screen(a, b frame) string {
 	var s strings.Builder
 	row := func(format string, args ...any) { fmt.Fprintf(&s, format+"\n", args...) }

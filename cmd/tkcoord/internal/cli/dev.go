@@ -78,7 +78,8 @@ demo shows how escrow follows demand, and a region that is cut off and is back.`
 			for _, line := range advice {
 				fmt.Fprintln(a.stderr, line)
 			}
-			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // the terminal was closed: leave nothing behind
+			// clean up if the terminal is closed
+			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP)
 			defer stop()
 			policies, err := o.initialPolicies(ctx, a)
 			if err != nil {
@@ -113,7 +114,7 @@ func (o *devOptions) validate() error {
 	return errors.Join(append(errs, o.services.validate(), o.regions.validate(), o.envoy.validate(false), o.demo.validate(o.nodes))...)
 }
 
-// runDev runs the cluster until ctx ends.
+// runDev runs a development cluster until ctx is done.
 func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout, stderr io.Writer) (err error) {
 	dir, cleanup, err := devDirectory(o.data)
 	if err != nil {
@@ -153,7 +154,8 @@ func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout
 	return err
 }
 
-// devDirectory returns the data directory and what to do with it at the end.
+// devDirectory returns the data directory and a cleanup function. If dir is empty, it creates a
+// temporary directory, which the cleanup function removes.
 func devDirectory(dir string) (string, func() error, error) {
 	if dir != "" {
 		return dir, func() error { return nil }, os.MkdirAll(dir, 0o700)
@@ -177,8 +179,8 @@ func (o *devOptions) initialPolicies(ctx context.Context, a *cli) ([]policy.Poli
 	return f.Policies, nil
 }
 
-// printOverview says what runs where and what to try next. With the samples it fits into
-// 24 lines of 80 columns.
+// printOverview prints the nodes' addresses, the policies, and commands to try. With the sample
+// policies the text fits into 24 lines of 80 columns.
 func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 	nodes := &table{}
 	nodes.row("NODE", "GRPC", "RAFT (MTLS)", "GOSSIP", "HTTP")
@@ -188,7 +190,9 @@ func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 			nodes.row(m.id, a.GRPC, a.Raft, a.Gossip, a.HTTP)
 		}
 	}
-	_ = nodes.write(w) // as all that follows: a terminal that is gone ends the program by itself
+	// Write errors are ignored here and below, because closing the terminal stops the program
+	// anyway.
+	_ = nodes.write(w)
 	fmt.Fprint(w, c.envoyLine())
 	list := &table{}
 	list.row("POLICY", "EACH KEY HAS")
@@ -204,7 +208,7 @@ func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 	fmt.Fprintf(w, "try, in another terminal:\n%sready %s; Ctrl-C stops it\n", try, strings.Join(c.addresses(), ","))
 }
 
-// programName returns how this program was called, for commands to copy.
+// programName returns the command that started this program, for use in suggested command lines.
 func programName() string {
 	if exe, err := os.Executable(); err == nil && strings.Contains(exe, "go-build") && filepath.Base(filepath.Dir(exe)) == "exe" {
 		return "go run ./cmd/tkcoord"
@@ -212,7 +216,8 @@ func programName() string {
 	return os.Args[0]
 }
 
-// suggestions are commands to try, each with the first policy that it is for.
+// suggestions returns command lines for the user to try. Each uses the first policy that supports
+// its operation.
 func suggestions(policies []policy.Policy, program, addr string) string {
 	where := ""
 	if addr != defaultOptions().addrs[0] {
@@ -238,7 +243,8 @@ func suggestions(policies []policy.Policy, program, addr string) string {
 	return b.String()
 }
 
-// address returns that of a door of node i.
+// address returns the address of a listener of node i. portOffset is 0 for gRPC, 1 for Raft, 2 for
+// gossip and 3 for HTTP.
 func (o *devOptions) address(i, portOffset int) string {
 	port := 0
 	if o.basePort != 0 {

@@ -27,32 +27,33 @@ import (
 // A devCluster is a cluster whose nodes run in this process.
 type devCluster struct {
 	devPosition
-	regions []*devCluster // of a root: all that are below it
+	// regions lists all clusters below this one. It is set only at the root.
+	regions []*devCluster
 	members []*devMember
-	failed  chan error // the first node that ended by itself
+	failed  chan error // receives the first error that stopped a node
 	running sync.WaitGroup
 }
 
-// A devMember is one node of it, which can be killed and started again.
+// A devMember is one node of a devCluster. It can be killed and restarted.
 type devMember struct {
 	id        string
 	cfg       server.Config
 	parentCtx context.Context
 
-	mu     sync.Mutex // guards the rest
+	mu     sync.Mutex // guards the fields below
 	server *server.Server
 	cancel context.CancelFunc
-	ended  chan struct{} // closed when server's Run has returned
+	ended  chan struct{} // closed when server.Run has returned
 }
 
 const (
 	devClusterName  = "dev"
-	devStartTimeout = 30 * time.Second // for a start
+	devStartTimeout = 30 * time.Second // bounds the wait for nodes to become ready
 	devCertValidity = 365 * 24 * time.Hour
 )
 
-// openDevCluster starts all nodes and, if they are new, founds their cluster. close
-// stops them.
+// openDevCluster starts all nodes and bootstraps their cluster if they are new. The caller must
+// call close.
 func openDevCluster(ctx context.Context, o *devOptions, dir string, policies []policy.Policy, log *slog.Logger) (*devCluster, error) {
 	c, err := startDevCluster(ctx, o, devPosition{name: devClusterName, nodes: o.nodes}, dir, log)
 	if err != nil {
@@ -101,7 +102,7 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPosition, dir 
 	return c, nil
 }
 
-// bootstrap does what tkcoord init does.
+// bootstrap initializes the cluster with the given policies, as tkcoord init does.
 func (c *devCluster) bootstrap(ctx context.Context, policies []policy.Policy) error {
 	ctx, cancel := context.WithTimeout(ctx, bootstrapTimeout)
 	defer cancel()
@@ -110,14 +111,14 @@ func (c *devCluster) bootstrap(ctx context.Context, policies []policy.Policy) er
 	return err
 }
 
-// config returns the configuration of the node with the number i.
+// config returns the configuration of node number i. The number determines the node's ports.
 func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Files, log *slog.Logger) (server.Config, error) {
 	s := defaultServeOptions()
 	s.nodeID, s.cluster, s.region, s.data = id, p.name, "local", nodeDir(dir, id)
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
 	s.envoy = o.envoy.forNode(i)
 	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http, &s.envoy.address} {
-		if *at == "127.0.0.1:0" { // a node that is killed needs its port again
+		if *at == "127.0.0.1:0" { // a restarted node needs the same port again
 			var err error
 			*at, err = ports.Reserve()
 			if err != nil {
@@ -138,16 +139,17 @@ func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Fil
 	return c, err
 }
 
-// loopbackTiming is quicker than that of a network. Each message is sent to
-// more nodes than by default: with five nodes one often missed that a cluster
-// was being founded, and learnt it only 15 s later.
+// loopbackTiming returns gossip settings for nodes on one machine, with shorter intervals than a
+// network needs. Messages are retransmitted as often as on a LAN. With fewer retransmissions, one
+// of five nodes often missed the bootstrap and learned of it only 15 s later.
 func loopbackTiming() *memberlist.Config {
 	c := memberlist.DefaultLocalConfig()
 	c.RetransmitMult = memberlist.DefaultLANConfig().RetransmitMult
 	return c
 }
 
-// start opens a member and runs it. After the first start its ports stay.
+// start opens a member's server and runs it in the background. A member keeps the ports of its
+// first start.
 func (c *devCluster) start(m *devMember) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -172,11 +174,11 @@ func (c *devCluster) start(m *devMember) error {
 func (c *devCluster) fail(err error) {
 	select {
 	case c.failed <- err:
-	default: // the first reason is enough
+	default: // only the first error is kept
 	}
 }
 
-// kill ends a member at once, as a crash would: nothing is handed over.
+// kill stops a member immediately, as a crash would, without transferring leadership.
 func (c *devCluster) kill(m *devMember) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -192,14 +194,14 @@ func (m *devMember) addresses() transport.Addresses {
 	return m.server.Node().Addresses()
 }
 
-// ready reports why the member does not serve, or nil.
+// ready returns nil if the member is serving, and otherwise the reason why it is not.
 func (m *devMember) ready() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.server.Node().Ready()
 }
 
-// leader returns the member that leads, or nil.
+// leader returns the member that is the leader, or nil.
 func (c *devCluster) leader() *devMember {
 	for _, m := range c.members {
 		m.mu.Lock()
@@ -212,7 +214,7 @@ func (c *devCluster) leader() *devMember {
 	return nil
 }
 
-// waitReady returns once every node serves.
+// waitReady waits until every node is serving and, in a region, has the root's policies.
 func (c *devCluster) waitReady(ctx context.Context, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -238,8 +240,8 @@ func (c *devCluster) waitReady(ctx context.Context, timeout time.Duration) error
 	}
 }
 
-// close stops all members at once. Calls under way finish; there is nobody left
-// to hand anything over to.
+// close stops the regions and then all members at once. Calls in flight finish. Leadership is not
+// transferred, because no node remains to take it.
 func (c *devCluster) close() error {
 	var errs []error
 	for _, r := range slices.Backward(c.regions) {

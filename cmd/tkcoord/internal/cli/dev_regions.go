@@ -21,7 +21,7 @@ import (
 //go:embed regions.throttlekit.yaml
 var regionSamples []byte
 
-// devRegionOptions are the settings of regions below a development cluster.
+// devRegionOptions are the settings of the regions below a development cluster.
 type devRegionOptions struct {
 	names     []string // NAME, or PARENT/NAME
 	roundTrip time.Duration
@@ -63,15 +63,18 @@ func splitRegion(full string) (parent, name string) {
 	return devClusterName, full
 }
 
-// A devPosition says where a development cluster is in its tree.
+// A devPosition is the position of a development cluster in its tree of regions.
 type devPosition struct {
-	name             string
-	firstNode, nodes int // the number of its first node, for the ports
+	name string
+	// firstNode is the number of the cluster's first node, which determines its ports. nodes is the
+	// size of the cluster.
+	firstNode, nodes int
 	parent           *devCluster
-	link             *wan.Link // to the parent
+	link             *wan.Link // simulated network to the parent
 }
 
-// openRegions starts the regions of a root, and waits until they have its policies. close stops them.
+// openRegions starts the regions of a root, and waits until they have the root's policies. c.close
+// stops them.
 func (c *devCluster) openRegions(ctx context.Context, o *devOptions, dir string, log *slog.Logger) error {
 	by := map[string]*devCluster{c.name: c}
 	for i, full := range o.regions.names {
@@ -119,7 +122,7 @@ func (c *devCluster) addRegion(ctx context.Context, name string) error {
 	}
 }
 
-// addRegion is one attempt of devCluster.addRegion, at the leader.
+// addRegion makes one attempt of devCluster.addRegion. m should be the leader.
 func (m *devMember) addRegion(ctx context.Context, name string) error {
 	m.mu.Lock()
 	node := m.server.Node()
@@ -141,7 +144,8 @@ func (m *devMember) addRegion(ctx context.Context, name string) error {
 	return applied.Err
 }
 
-// checkSyncedWithParent returns nil at a root, and in a region that has heard from its parent and has the root's policies.
+// checkSyncedWithParent returns an error if this region or one of its ancestors has no session at
+// its parent or lacks the parent's current policies. It returns nil for a root.
 func (c *devCluster) checkSyncedWithParent() (err error) {
 	if c.parent == nil {
 		return nil
@@ -159,7 +163,7 @@ func (c *devCluster) checkSyncedWithParent() (err error) {
 	return err
 }
 
-// query reads the state of the first node.
+// query calls f with the state machine of the cluster's first node.
 func (c *devCluster) query(f func(*fsm.Machine)) {
 	m := c.members[0]
 	m.mu.Lock()
@@ -167,7 +171,7 @@ func (c *devCluster) query(f func(*fsm.Machine)) {
 	m.server.Node().Replica().Query(f)
 }
 
-// addresses returns where the nodes serve gRPC.
+// addresses returns the gRPC addresses of the cluster's nodes.
 func (c *devCluster) addresses() (all []string) {
 	for _, m := range c.members {
 		all = append(all, m.addresses().GRPC)

@@ -11,7 +11,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// digestTimeout is how long the nodes may take: they hash a large state at leisure.
+// digestTimeout is the default timeout of tkcoord digest. It is long because nodes throttle the
+// hashing of a large state.
 const digestTimeout = 4 * time.Minute
 
 func newDigestCommand(a *cli) *cobra.Command {
@@ -51,7 +52,7 @@ differ. A replica that differs from the majority then stops serving, with an ala
 	}
 }
 
-// A digestReport is the JSON form of digest.
+// A digestReport is the JSON output of tkcoord digest.
 type digestReport struct {
 	Index uint64       `json:"index"`
 	Equal bool         `json:"equal"`
@@ -60,7 +61,7 @@ type digestReport struct {
 
 type nodeDigest struct {
 	NodeID string `json:"node_id"`
-	Digest string `json:"digest"` // empty if there is none
+	Digest string `json:"digest"` // empty if the node reported none
 	Error  string `json:"error"`
 }
 

@@ -11,14 +11,14 @@ import (
 	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
-// serviceOptions are the settings of the public services.
+// serviceOptions are the settings of the public ThrottleKit services.
 type serviceOptions struct {
 	fail                       string
 	monitor                    string
 	fleetSecret, monitorSecret string
 }
 
-// Forms of --monitor.
+// Values of --monitor.
 const (
 	monitorOn  = "on"
 	monitorOff = "off"
@@ -28,8 +28,8 @@ func defaultServiceOptions() serviceOptions {
 	return serviceOptions{fail: string(rpc.FailClosed), monitor: monitorOn}
 }
 
-// contractEnv are the variables that the public contract has for some settings.
-// Ours win over them.
+// contractEnv maps settings to the environment variables that the ThrottleKit contract defines for
+// them. The TKCOORD_ variables take precedence over these.
 var contractEnv = map[string]string{
 	"fleet-secret":   "THROTTLEKIT_FLEET_SECRET",
 	"monitor-secret": "THROTTLEKIT_MONITOR_SECRET",
@@ -41,11 +41,13 @@ func (o *serviceOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.monitor, "monitor", o.monitor, "serve Monitor, which shows keys of requests: `on or off`")
 	f.StringVar(&o.monitorSecret, "monitor-secret", "", "`secret` that callers of Monitor must show")
 	f.StringVar(&o.fleetSecret, "fleet-secret", "", "`secret` that callers of Fleet must show")
-	_ = errors.Join(f.MarkHidden("monitor-secret"), f.MarkHidden("fleet-secret")) // they are defined; see checkSecretFlags
+	// These flags are hidden because they expose secrets; see checkSecretFlags. MarkHidden fails
+	// only for undefined flags.
+	_ = errors.Join(f.MarkHidden("monitor-secret"), f.MarkHidden("fleet-secret"))
 }
 
-// resolveFromEnv fills the settings from the environment only, for a command whose
-// other flags are not settings.
+// resolveFromEnv fills the service flags that were not given from the environment, and never from a
+// settings file. It is for tkcoord dev, whose other flags are not read from the environment.
 func (o *serviceOptions) resolveFromEnv(flags *pflag.FlagSet) error {
 	some := pflag.NewFlagSet("doors", pflag.ContinueOnError)
 	for _, name := range []string{"fail", "monitor", "monitor-secret", "fleet-secret"} {
@@ -79,14 +81,14 @@ func (o *serviceOptions) validate() error {
 
 const maxSecretLength = 1024
 
-// isSendableSecret reports whether a secret can be the value of request metadata.
+// isSendableSecret reports whether a secret can be sent as a value of gRPC metadata.
 func isSendableSecret(secret string) bool {
 	printable := strings.IndexFunc(secret, func(r rune) bool { return r < ' ' || r > '~' }) < 0
 	return len(secret) <= maxSecretLength && printable && secret == strings.TrimSpace(secret)
 }
 
-// logWarnings says what these settings expose. plain is whether the doors are without
-// TLS, beyond whether others than this machine's processes reach them.
+// logWarnings logs the risks of these settings. plaintext is true if the services have neither TLS
+// nor tokens, and exposed is true if other machines can reach them.
 func (o *serviceOptions) logWarnings(log *slog.Logger, plaintext, exposed bool) {
 	if o.fail == string(rpc.FailOpen) {
 		log.Warn("checks are allowed while the cluster cannot decide: limits do not hold then", "setting", "--fail open")

@@ -12,9 +12,9 @@ import (
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 )
 
-// envoyOptions are the settings of the listener for Envoys.
+// envoyOptions are the settings of the listener for Envoy proxies.
 type envoyOptions struct {
-	address      string // "" for no listener
+	address      string // empty if there is no listener
 	insecure     bool
 	deliveryTime time.Duration
 }
@@ -26,7 +26,8 @@ func (o *envoyOptions) register(f *pflag.FlagSet, usageSuffix string) {
 		"how long a quota assignment may take to reach an Envoy; one that takes longer can be spent after its window")
 }
 
-// validate reports a setting that is out of range. exposed says that the node may listen beyond this machine.
+// validate reports the first invalid setting. exposed is true if the node is allowed to listen on
+// addresses that other machines can reach.
 func (o *envoyOptions) validate(exposed bool) error {
 	if o.address == "" {
 		return nil
@@ -47,7 +48,8 @@ func (o *envoyOptions) validate(exposed bool) error {
 	return nil
 }
 
-// forNode returns valid settings for node i of a development cluster.
+// forNode returns the settings of node i of a development cluster, whose port is higher by 10·i. o
+// must be valid.
 func (o envoyOptions) forNode(i int) envoyOptions {
 	host, port, _ := net.SplitHostPort(o.address)
 	if n, _ := strconv.Atoi(port); n != 0 {
@@ -64,7 +66,8 @@ func envoyAddress(prefix string, s *server.Server) string {
 	return prefix + s.EnvoyAddr().String()
 }
 
-// envoyLine says where the nodes of a development cluster serve Envoys, "" if they do not.
+// envoyLine returns a line with the addresses of the Envoy listeners of a development cluster, or
+// "" if it has none.
 func (c *devCluster) envoyLine() (line string) {
 	for _, x := range append([]*devCluster{c}, c.regions...) {
 		for _, m := range x.members {

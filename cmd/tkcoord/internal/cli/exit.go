@@ -10,15 +10,16 @@ import (
 // Exit codes. Scripts rely on them.
 const (
 	exitDone   = 0
-	exitFailed = 1 // with one line on stderr
-	exitUsage  = 2 // the command line is wrong; nothing was done
-	exitNo     = 3 // the question was answered, with no; stderr stays empty
+	exitFailed = 1 // one line on stderr gives the reason
+	exitUsage  = 2 // the command line is invalid, and nothing was done
+	exitNo     = 3 // the result is negative, such as a denial; stderr is empty
 )
 
-// errNo ends a command with exitNo. The answer is on stdout.
+// errNo makes a command exit with exitNo. The command has already written its result to stdout.
 var errNo = errors.New("the answer is no")
 
-// An exitError ends this program with a code of its own. Without an error nothing is said.
+// An exitError makes the program exit with a specific code. If the wrapped error is nil, no message
+// is printed.
 type exitError struct {
 	code int
 	error
@@ -26,14 +27,14 @@ type exitError struct {
 
 func (e exitError) Unwrap() error { return e.error }
 
-// A usageError is about the command line or the environment.
+// A usageError reports an invalid command line or environment variable.
 type usageError struct{ error }
 
 func (e usageError) Unwrap() error { return e.error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// A hintedError error comes with what may help, which is shown after it.
+// A hintedError is an error with advice for the user, which is printed after it in parentheses.
 type hintedError struct {
 	error
 	hint string
@@ -42,12 +43,13 @@ type hintedError struct {
 func (e hintedError) Error() string { return e.error.Error() + " (" + e.hint + ")" }
 func (e hintedError) Unwrap() error { return e.error }
 
+// hint adds advice for the user to err.
 func hint(err error, format string, args ...any) error {
 	return hintedError{err, fmt.Sprintf(format, args...)}
 }
 
-// oneLine makes text from anywhere fit for one line of a terminal: joined
-// errors are separated by semicolons and control characters are shown as such.
+// oneLine makes untrusted text safe to print on one line of a terminal. It replaces newlines, such
+// as those between joined errors, with semicolons, and other control characters with U+FFFD.
 func oneLine(s string) string {
 	s = strings.ReplaceAll(strings.TrimSpace(s), "\n", "; ")
 	return strings.Map(func(r rune) rune {

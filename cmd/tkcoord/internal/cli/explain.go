@@ -11,24 +11,24 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// errUnknownOutcome: a change was sent and no answer arrived. It may have been
-// made, may be made later, or never.
+// errUnknownOutcome means that a change was sent and no response arrived. The change may have been
+// applied, may be applied later, or may never be applied.
 var errUnknownOutcome = errors.New("the outcome is not known: the change may have been made")
 
-// errInterrupted: the command was interrupted, and has changed nothing.
+// errInterrupted means that the command was interrupted before it changed anything.
 var errInterrupted = errors.New("interrupted")
 
-// errPoliciesChanged: somebody else changed the policies since they were read.
+// errPoliciesChanged means that another caller changed the policies after the command read them.
 var errPoliciesChanged = errors.New("the policies changed meanwhile")
 
-// hintsByReason says what may help, by the reason that a node gives for a refusal.
+// hintsByReason maps the reason of a node's error to advice for the user.
 var hintsByReason = map[string]string{
 	reason.UnknownPolicy: "tkcoord policy get --counters lists the policies",
 	reason.Overloaded:    "try again later",
 	reason.TooLarge:      "split the change into smaller ones",
 }
 
-// explainRPCError turns the error of a call that was sent to addr into one for people.
+// explainRPCError converts the error of an RPC that was sent to addr into an error for the user.
 func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e retrySafety, err error) error {
 	why := reason.Of(err)
 	code := status.Code(err)
@@ -52,8 +52,8 @@ func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e 
 	return describeRPCError(err)
 }
 
-// describeRPCError returns the text of a gRPC error without its code. Where the text
-// alone would not say enough, the code is put into words.
+// describeRPCError returns the message of a gRPC error without its status code. If the message
+// alone is not enough, the code is described in words.
 func describeRPCError(err error) error {
 	s := status.Convert(err)
 	text := s.Message()

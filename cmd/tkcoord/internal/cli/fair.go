@@ -80,11 +80,11 @@ func tenantUsageText(res *tkcoordv1.GetSharesResponse) string {
 			s.Debt, s.Refused, s.Refused-s.RefusedExhausted, state)
 	}
 	b.WriteByte('\n')
-	_ = t.write(&b) // which does not fail
+	_ = t.write(&b) // a Builder does not fail
 	return b.String()
 }
 
-// A tenantUsageReport is the JSON form of fair.
+// A tenantUsageReport is the JSON output of tkcoord fair.
 type tenantUsageReport struct {
 	Policy      string         `json:"policy"`
 	ClockMs     int64          `json:"clock_ms"`

@@ -7,13 +7,13 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A program built without the faults tag has no seams for the fault suite.
+// A binary that is built without the faults tag has no fault hooks.
 
 type faultOptions struct{}
 
 func registerFaults(*pflag.FlagSet, *serveOptions) {}
 
 func injectFaults(o *serveOptions, _ *transport.NodeConfig) error {
-	_ = o.faultOptions // empty here
+	_ = o.faultOptions // empty in this build
 	return nil
 }

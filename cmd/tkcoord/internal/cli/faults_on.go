@@ -16,10 +16,11 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// A program built with the faults tag is one that the fault suite runs: its
-// clocks and its log store can be made to fail from outside. It is not for use.
+// The fault suite runs a binary that is built with the faults tag. In that binary another process
+// can make the clocks and the log store fail. It must not be used in production.
 
-// A fullDisk refuses writes while the fault file says so.
+// A fullDisk is a log store whose writes fail with ENOSPC while the fault file says that the disk
+// is full.
 type fullDisk struct {
 	store.LogFile
 	full func() bool
@@ -53,7 +54,7 @@ func (d fullDisk) SetUint64(k []byte, v uint64) error {
 }
 
 type faultOptions struct {
-	faultFile string // file that the suite writes
+	faultFile string // written by the fault suite
 }
 
 func registerFaults(f *pflag.FlagSet, o *serveOptions) {
@@ -61,9 +62,9 @@ func registerFaults(f *pflag.FlagSet, o *serveOptions) {
 	_ = f.MarkHidden("fault-file") // fails only for a flag that is not defined
 }
 
-// injectFaults lets the fault file stand between the node and its clocks and
-// store. A file that turns out wrong ends the process: a fault that was asked
-// for and not injected would count as survived.
+// injectFaults makes the node's clocks, delays and log store follow the fault file. An invalid file
+// terminates the process, because the suite would otherwise count a fault that was never injected
+// as survived.
 func injectFaults(o *serveOptions, n *transport.NodeConfig) error {
 	if o.faultFile == "" {
 		return nil
@@ -81,7 +82,7 @@ func injectFaults(o *serveOptions, n *transport.NodeConfig) error {
 		}
 		return d, err
 	}
-	go func() { // for the life of the process
+	go func() { // runs until the process exits
 		if err := s.Run(context.Background()); err != nil {
 			fmt.Fprintln(os.Stderr, "tkcoord:", err)
 			os.Exit(exitFailed)

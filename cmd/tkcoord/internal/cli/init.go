@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// clusterOptions are the settings that are fixed when a cluster is founded.
+// clusterOptions are the settings that are fixed when a cluster is bootstrapped.
 type clusterOptions struct {
 	maxLeaseTTL, sessionIdle time.Duration
 	drift, slew              int64
@@ -67,8 +67,8 @@ func (o *clusterOptions) toProto() *tkcoordv1.ClusterSettings {
 	}
 }
 
-// bootstrapTimeout is how long a founding may take, unless --timeout says otherwise: the
-// nodes may be starting, and have to elect a leader.
+// bootstrapTimeout is the default timeout of tkcoord init. It allows for nodes that are still
+// starting, and for the first election.
 const bootstrapTimeout = 30 * time.Second
 
 func newInitCommand(a *cli) *cobra.Command {
@@ -160,14 +160,15 @@ func (a *cli) bootstrap(ctx context.Context, c *client, req *tkcoordv1.Bootstrap
 		return a.print("nothing to do: cluster %s of %s was founded before\n", res.ClusterId, nodes)
 	}
 	advice := ""
-	if len(res.NodeIds) == 2 { // one of two is no majority, so it could not even take a new one in
+	if len(res.NodeIds) == 2 {
+		// One node of two is not a majority, so the survivor could not even add a replacement.
 		advice = "if either of the two loses its disk the cluster is lost: start a third node with --join\n"
 	}
 	return a.print("founded cluster %s of %s\n%s", res.ClusterId, nodes, advice)
 }
 
-// notifyIfSlow tells a person at a terminal why nothing happens if it lasts for two seconds.
-// What it returns ends that, and must be called.
+// notifyIfSlow prints a message to stderr after two seconds, if stderr is a terminal. The caller
+// must call end when the slow operation has finished, which cancels the message.
 func (a *cli) notifyIfSlow(format string, args ...any) (end func()) {
 	if !isTerminal(a.stderr) {
 		return func() {}
@@ -184,8 +185,8 @@ func (a *cli) notifyIfSlow(format string, args ...any) (end func()) {
 	return func() { close(over); <-done }
 }
 
-// awaitServing waits until every node of a new cluster has heard of it, so that the next
-// command finds no trouble. A node that takes longer is no reason to fail: status names it.
+// awaitServing waits up to 10 s until every node of a new cluster is serving, so that the user's
+// next command succeeds. A slower node is not an error: tkcoord status reports it.
 func awaitServing(ctx context.Context, c *client) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// leaseFlags are those of lease.
+// leaseFlags are the flags of tkcoord lease.
 type leaseFlags struct {
 	want, need    int64
 	returnCredits bool
@@ -76,7 +76,7 @@ func (f leaseFlags) validate(cmd *cobra.Command) error {
 	return nil
 }
 
-// A tempEdge is an edge that lives for one command.
+// A tempEdge is the identity and session of an edge that lives for one command.
 type tempEdge struct {
 	id          string
 	incarnation uint64
@@ -91,7 +91,8 @@ func newTempEdge() *tempEdge {
 	return &tempEdge{id: fmt.Sprintf("tkcoord-%016x", n), incarnation: n}
 }
 
-// exchange settles one budget.
+// exchange sends an exchange with one lease request, and returns the response and the result of
+// that request.
 func (t *tempEdge) exchange(ctx context.Context, c *client, lease *tkcoordv1.LeaseRequest) (*tkcoordv1.ExchangeResponse, *tkcoordv1.LeaseResponse, error) {
 	t.seq++
 	req := &tkcoordv1.ExchangeRequest{EdgeId: t.id, Incarnation: t.incarnation, Session: t.session, Seq: t.seq, LeaseRequests: []*tkcoordv1.LeaseRequest{lease}}
@@ -111,7 +112,7 @@ func (t *tempEdge) exchange(ctx context.Context, c *client, lease *tkcoordv1.Lea
 	return res, res.LeaseResponses[0], nil
 }
 
-// problemError turns the refusal of an ask into an error.
+// problemError converts the cluster's rejection of a lease request into an error.
 func problemError(p *tkcoordv1.Problem) error {
 	err := errors.New(p.Message)
 	if p.Reason == tkcoordv1.Reason_REASON_UNKNOWN_POLICY {
@@ -120,7 +121,8 @@ func problemError(p *tkcoordv1.Problem) error {
 	return err
 }
 
-// lease takes a lease, shows it and gives it back if asked to.
+// lease acquires a lease, prints it, and returns the credits if the flags say so. It returns errNo
+// if fewer than f.need credits were granted.
 func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseFlags) error {
 	edge := newTempEdge()
 	res, reply, err := edge.exchange(ctx, c, &tkcoordv1.LeaseRequest{Policy: policy, Key: key, Need: f.need, Want: f.want})
@@ -142,7 +144,7 @@ func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseF
 		}
 		r.Returned, r.LeftAfter = r.Granted, &after.Available
 		if after.WindowStartMs != r.WindowStartMs {
-			r.Returned = 0 // the window ended: there is nothing to give back to
+			r.Returned = 0 // the window has ended, so no credits were returned
 		}
 	}
 	switch {
@@ -159,7 +161,8 @@ func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseF
 	return err
 }
 
-// holdAndReturn waits and gives everything back, at once when ctx ends.
+// holdAndReturn waits until d has passed or ctx is done, and then returns all granted credits to
+// the cluster.
 func holdAndReturn(ctx context.Context, c *client, edge *tempEdge, r *leaseReport, d time.Duration) (*tkcoordv1.LeaseResponse, error) {
 	if d > 0 {
 		select {

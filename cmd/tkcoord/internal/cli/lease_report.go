@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// A leaseReport is the JSON form of lease.
+// A leaseReport is the JSON output of tkcoord lease.
 type leaseReport struct {
 	Policy        string `json:"policy"`
 	Key           string `json:"key"`
@@ -19,12 +19,13 @@ type leaseReport struct {
 	TTLMs         int64  `json:"ttl_ms"`
 	Limit         int64  `json:"limit"`
 	Left          int64  `json:"left"`
-	RetryAfterMs  int64  `json:"retry_after_ms"` // 0 when the grant reached need
+	RetryAfterMs  int64  `json:"retry_after_ms"` // 0 if Granted >= Need
 	Returned      int64  `json:"returned"`
-	LeftAfter     *int64 `json:"left_after_return"` // null if nothing was given back
+	LeftAfter     *int64 `json:"left_after_return"` // null if no credits were returned
 
-	EdgeID        string `json:"edge_id"`
-	Incarnation   string `json:"incarnation"` // hexadecimal: a double cannot hold it
+	EdgeID string `json:"edge_id"`
+	// Incarnation is in hexadecimal, because a JSON number cannot hold 64 bits exactly.
+	Incarnation   string `json:"incarnation"`
 	Session       uint64 `json:"session"`
 	ClockMs       int64  `json:"clock_ms"`
 	Index         uint64 `json:"index"`
@@ -40,7 +41,7 @@ func newLeaseReport(edge *tempEdge, res *tkcoordv1.ExchangeResponse, reply *tkco
 	}
 }
 
-// write shows the lease to a person.
+// write prints the lease as a table.
 func (r *leaseReport) write(w io.Writer) error {
 	t := table{minWidth: labelWidth}
 	t.row("granted", fmt.Sprintf("%d of %d", r.Granted, r.Want))

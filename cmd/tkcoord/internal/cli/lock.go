@@ -15,22 +15,23 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Exit codes of lock beside those of the command that it runs. They are near the ones of timeout(1).
+// Exit codes of tkcoord lock, in addition to those of the command that it runs. They are modeled on
+// those of timeout(1).
 const (
-	exitLockLost    = 123 // while the command ran; it was ended
-	exitLockTimeout = 124 // --wait was over; the command did not run
-	exitLockFailed  = 125 // likewise, for another reason
+	exitLockLost    = 123 // the permit was lost, and the command was terminated
+	exitLockTimeout = 124 // --wait expired, and the command did not run
+	exitLockFailed  = 125 // the command did not run for another reason
 	exitCannotRun   = 126
 	exitNotFound    = 127
 	exitSignal      = 128 // plus the number of the signal that ended the command
 )
 
-// lockFlags are those of lock.
+// lockFlags are the flags of tkcoord lock.
 type lockFlags struct {
 	key     string
 	permits int64
 	ttl     time.Duration
-	wait    time.Duration // below 0: for ever
+	wait    time.Duration // negative means no timeout
 
 	killAfter time.Duration // between SIGTERM and SIGKILL
 }
@@ -98,18 +99,19 @@ it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
 	f.DurationVar(&flags.wait, "wait", flags.wait, "how long to wait; 0 is not at all, and without this flag there is no end")
 	f.DurationVar(&flags.ttl, "ttl", flags.ttl, "how long others wait after this process has died, 1s to 30s")
 	f.DurationVar(&flags.killAfter, "kill-after", flags.killAfter, "how long processes of COMMAND have between SIGTERM and SIGKILL")
-	f.Lookup("wait").DefValue = "0s" // NB: which is not shown
+	f.Lookup("wait").DefValue = "0s" // NB: help omits a default of zero, and -1ns would be confusing.
 	return cmd
 }
 
-// lock runs a command with permits of a policy.
+// lock acquires permits of a policy and runs a command while it holds them.
 func (a *cli) lock(ctx context.Context, c *client, policy string, command []string, f lockFlags) (err error) {
 	path, err := exec.LookPath(command[0])
 	if err != nil {
 		return exitError{exitNotFound, err}
 	}
 	signals := make(chan os.Signal, 8)
-	signal.Notify(signals, forwardedSignals()...) // until the process exits, so that no signal prevents the release
+	// The handler stays until the process exits, so that no signal prevents the release.
+	signal.Notify(signals, forwardedSignals()...)
 	ctx, stop := signal.NotifyContext(ctx, stopSignals()...)
 	defer stop()
 	var warnings sync.WaitGroup
@@ -118,12 +120,14 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 		return exitError{exitLockFailed, err}
 	}
 	cfg := c.edgeConfig()
-	cfg.EdgeID = edge.DefaultConfig().EdgeID // which names the machine, for those who wait
+	// The default ID names the machine, which tells waiters who holds the permit.
+	cfg.EdgeID = edge.DefaultConfig().EdgeID
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		return exitError{exitLockFailed, err}
 	}
-	defer e.Close() // NB: it held no credits, and the permits are given back before
+	// NB: the error is ignored, because the edge has no credits and the permit is released first.
+	defer e.Close()
 	s, err := e.Semaphore(policy, edge.SemaphoreOptions{TTL: f.ttl, Waiting: func(q edge.Queue) { a.printWaiting(policy, q) }})
 	if err != nil {
 		return exitError{exitLockFailed, err}
@@ -147,7 +151,7 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 	return r.run(&exec.Cmd{Path: path, Args: command, Stdin: a.stdin, Stdout: a.stdout, Stderr: a.stderr})
 }
 
-// acquire fails with edge.ErrFull if the time to wait is over.
+// acquire waits for permits as long as --wait allows, and then fails with edge.ErrFull.
 func (f *lockFlags) acquire(ctx context.Context, s *edge.Semaphore) (*edge.Permit, error) {
 	switch {
 	case f.wait < 0:
@@ -174,7 +178,8 @@ func (a *cli) printWaiting(policy string, q edge.Queue) {
 	fmt.Fprintln(a.stderr, "tkcoord: lock: "+oneLine(text))
 }
 
-// permitError returns what the cluster said, without the way that it took.
+// permitError reduces an error from the cluster to the cluster's message, without the context that
+// the edge added. It returns other errors unchanged.
 func permitError(err error) error {
 	if s, ok := errors.AsType[interface {
 		error

@@ -13,7 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// lockTokenVariable is the variable in which a command finds the fencing token of its permit.
+// lockTokenVariable is the environment variable that passes the permit's fencing token to the
+// command.
 const lockTokenVariable = "TKCOORD_LOCK_TOKEN"
 
 const (
@@ -36,7 +37,7 @@ type lockedRun struct {
 
 	tree   *processTree
 	kill   *time.Timer // fires at killAt
-	killAt time.Time   // zero until the tree has got SIGTERM
+	killAt time.Time   // zero until the processes were sent SIGTERM
 }
 
 // run returns the command's exit code as an exitError. The caller may release the permit afterwards.

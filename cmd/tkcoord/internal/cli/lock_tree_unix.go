@@ -125,7 +125,7 @@ type descendants struct {
 	adoptsOrphans bool
 
 	mu    sync.Mutex         // guards known
-	known map[processID]bool // the result of the previous list
+	known map[processID]bool // the result of the previous call of list
 }
 
 // watchDescendants makes this process adopt the orphans among its descendants, if the system can do that.

@@ -14,6 +14,6 @@ func Main() int {
 		return code
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // a second signal ends the process at once
+	context.AfterFunc(ctx, stop) // a second signal kills the process immediately
 	return run(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
 }

@@ -5,8 +5,8 @@ import (
 	"github.com/spf13/cobra/doc"
 )
 
-// newManCommand writes the man pages of a release. It is hidden: whoever has the
-// program has its help.
+// newManCommand returns the command that writes the man pages for a release. It is hidden, because
+// users have --help.
 func newManCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:               "man DIR",
@@ -22,7 +22,8 @@ func newManCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			serve.Flags().Lookup("node-id").DefValue = "the machine's name" // not that of this machine
+			// instead of the build machine's name
+			serve.Flags().Lookup("node-id").DefValue = "the machine's name"
 			root.DisableAutoGenTag = true
 			return doc.GenManTree(root, &doc.GenManHeader{Source: "tkcoord " + buildVersion(), Manual: "tkcoord"}, args[0])
 		},

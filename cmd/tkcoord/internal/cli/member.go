@@ -54,14 +54,14 @@ listed, and told apart by their server ids: other commands take those, too.`,
 	}
 }
 
-// getStatus returns the status of the first node that answers.
+// getStatus returns the status from the first node that responds.
 func getStatus(ctx context.Context, c *client) (*tkcoordv1.StatusResponse, error) {
 	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.StatusResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).Status(ctx, &tkcoordv1.StatusRequest{})
 	})
 }
 
-// A membersReport is the JSON form of member list.
+// A membersReport is the JSON output of tkcoord member list.
 type membersReport struct {
 	Members []memberAddresses `json:"members"`
 }
@@ -82,7 +82,7 @@ type memberAddresses struct {
 func writeMembers(w io.Writer, format string, members []*tkcoordv1.Member) error {
 	r := membersReport{[]memberAddresses{}}
 	var t table
-	t.row("NODE", "SERVER", "ROLE", "GRPC", "RAFT", "HTTP") // 80 columns
+	t.row("NODE", "SERVER", "ROLE", "GRPC", "RAFT", "HTTP") // fits into 80 columns
 	for _, m := range members {
 		r.Members = append(r.Members, memberAddresses{
 			m.NodeId, m.ServerId, m.Region, memberRole(m), m.RaftAddress, m.GrpcAddress, m.HttpAddress, m.Gossip, m.Version, m.LogVersion,
@@ -133,7 +133,9 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 			err = a.confirm(ctx, "%s Remove it?", question)
 		}
 		if errors.Is(err, errNoMember) {
-			err = nil // the cluster knows whether it was one, and somebody repeats the command
+			// The user may be repeating a removal. The cluster decides whether the node was ever a
+			// member.
+			err = nil
 		}
 		if errors.Is(err, errNotConfirmed) {
 			return hint(err, "--yes does not ask")
@@ -156,7 +158,7 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 	return a.print("removed %s\n", node)
 }
 
-// faultToleranceText says how many of some voters the cluster can do without.
+// faultToleranceText says how many voters may fail in a cluster with the given number of voters.
 func faultToleranceText(voters int) string {
 	spare := "none"
 	if n := max(0, voters-1) / 2; n > 0 {
@@ -165,7 +167,7 @@ func faultToleranceText(voters int) string {
 	return fmt.Sprintf("%s of %s may fail", spare, pluralize(voters, "voter"))
 }
 
-// removalText says what removing a node means.
+// removalText describes the consequences of removing a node, for the confirmation prompt.
 func removalText(members []*tkcoordv1.Member, node string) (string, error) {
 	m, err := findMember(members, node)
 	if err != nil {
@@ -188,7 +190,8 @@ func removalText(members []*tkcoordv1.Member, node string) (string, error) {
 
 var errNoMember = errors.New("no member has that name")
 
-// findMember returns the server of a name or an id. It fails with errNoMember if there is none.
+// findMember returns the member with the given node name or server ID. It fails with errNoMember if
+// there is none, and with another error if several servers have that name.
 func findMember(members []*tkcoordv1.Member, name string) (*tkcoordv1.Member, error) {
 	var found []*tkcoordv1.Member
 	var ids []string

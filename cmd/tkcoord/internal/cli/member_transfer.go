@@ -36,8 +36,9 @@ func newMemberTransferCommand(a *cli) *cobra.Command {
 	}
 }
 
-// transferLeadership hands leadership over and returns the new leader. It is nil if
-// leadership was handed over and no new leader was heard of in time.
+// transferLeadership transfers leadership to the named node, or to any voter if to is empty, and
+// returns the new leader. The leader is nil if the transfer succeeded but the new leader did not
+// become known within the timeout.
 func transferLeadership(ctx context.Context, c *client, to string) (*tkcoordv1.Leader, error) {
 	before, err := getStatus(ctx, c)
 	if err != nil {
@@ -50,7 +51,7 @@ func transferLeadership(ctx context.Context, c *client, to string) (*tkcoordv1.L
 	if err != nil {
 		return nil, err
 	}
-	// Nodes hear of the new leader a little later, also the one that led before.
+	// Nodes, including the previous leader, learn of the new leader only after a short delay.
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	for l := res.Leader; ; {
@@ -65,19 +66,19 @@ func transferLeadership(ctx context.Context, c *client, to string) (*tkcoordv1.L
 		}
 		s, err := getStatus(ctx, c)
 		if err != nil {
-			return nil, nil // what was asked for is done
+			return nil, nil // the transfer itself has succeeded
 		}
 		l = s.Leader
 	}
 }
 
-// leaderPollInterval is how long to wait before asking again who leads.
+// leaderPollInterval is the time between two status requests while waiting for the new leader.
 const leaderPollInterval = 50 * time.Millisecond
 
 func (a *cli) showTransfer(l *tkcoordv1.Leader) error {
 	if a.opts.output == formatJSON {
 		var report struct {
-			Leader *leaderReport `json:"leader"` // null while it is not known
+			Leader *leaderReport `json:"leader"` // null if the new leader is unknown
 		}
 		if l != nil {
 			report.Leader = &leaderReport{l.NodeId, l.Address, l.Term}

@@ -12,27 +12,28 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// defaultPort is that of a node's gRPC listener.
+// defaultPort is the default port of a node's gRPC listener.
 const defaultPort = "7700"
 
-// Forms of the answer on stdout.
+// Output formats, the values of --output.
 const (
 	formatTable = "table"
 	formatJSON  = "json"
-	formatYAML  = "yaml" // policy get only
+	formatYAML  = "yaml" // only for tkcoord policy get
 )
 
-// options are the global flags: whom to ask, for how long, and how to answer.
+// options are the global flags: the nodes to contact, the credentials, the timeout and the output
+// format.
 type options struct {
-	// addrs are gRPC addresses of nodes, asked in this order.
+	// addrs are the gRPC addresses of nodes, in the order in which they are tried.
 	addrs  []string
 	output string
-	// timeout bounds each call, connecting and trying other nodes included. Too
-	// short a value, below a second or two, fails while a cluster elects.
+	// timeout bounds each call, including connecting and failing over to other nodes. With less
+	// than a second or two, calls fail during an election.
 	timeout time.Duration
 	tls     tlsFlags
-	// tokenFile has what to show where TLS ends before the node; tokenVariable may have it
-	// itself.
+	// tokenFile names a file with the token to present when a proxy terminates TLS in front of the
+	// node. Alternatively, the token can be in the variable tokenVariable.
 	tokenFile string
 }
 
@@ -40,10 +41,11 @@ func defaultOptions() options {
 	return options{addrs: []string{"127.0.0.1:" + defaultPort}, output: formatTable, timeout: 5 * time.Second}
 }
 
-// Names of the global flags. Each can be set in the environment, see envName.
+// globalFlags are the names of the global flags. Each can also be set in the environment; see
+// envName.
 var globalFlags = []string{"addr", "output", "timeout", "tls-dir", "tls-ca", "tls-cert", "tls-key", "token-file"}
 
-// register defines the global flags with the present values as defaults.
+// register defines the global flags, with the current values of o as their defaults.
 func (o *options) register(root *cobra.Command) {
 	f := root.PersistentFlags()
 	f.StringSliceVar(&o.addrs, "addr", o.addrs, "gRPC `addresses` of nodes, tried in this order; the port may be left out")
@@ -63,14 +65,13 @@ func (o *options) register(root *cobra.Command) {
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{formatTable, formatJSON}, cobra.ShellCompDirectiveNoFileComp))
 }
 
-// envName returns the variable that stands for a global flag.
+// envName returns the name of the environment variable for a flag.
 func envName(flag string) string {
 	return "TKCOORD_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
-// resolve completes the options of a command that asks a cluster: flags that are
-// not given are taken from the environment, then all of them are checked. forms
-// are those that the command has beside table and json.
+// resolve fills the global flags that were not given from the environment, and then validates all
+// of them. formats are the output formats that cmd supports besides table and json.
 func (o *options) resolve(cmd *cobra.Command, formats ...string) error {
 	var errs []error
 	for _, name := range globalFlags {
@@ -89,7 +90,8 @@ func (o *options) resolve(cmd *cobra.Command, formats ...string) error {
 	return nil
 }
 
-// validate reports everything that is wrong and completes the addresses.
+// validate reports every invalid option. It also adds the default port to the addresses and removes
+// duplicates.
 func (o *options) validate(formats ...string) error {
 	var errs []error
 	formats = append([]string{formatTable, formatJSON}, formats...)

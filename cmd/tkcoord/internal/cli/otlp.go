@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/server"
 )
 
-// newOTLPConfig decides by the flag and the standard variables: nothing is sent
-// unless one of them names an endpoint.
+// newOTLPConfig builds the OTLP configuration from the value of --otlp-endpoint and the standard
+// OTEL_ variables. Nothing is exported unless the flag or a variable names an endpoint.
 func newOTLPConfig(endpoint string, getenv func(string) string) (server.OTLPConfig, error) {
 	c := server.OTLPConfig{Endpoint: endpoint}
 	if endpoint != "" {

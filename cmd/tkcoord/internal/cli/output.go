@@ -24,13 +24,14 @@ func writeJSON(w io.Writer, v any) error {
 // A table is text in aligned columns. Rows of different lengths are allowed.
 type table struct {
 	rows     [][]string
-	minWidth int // width of a column with the space behind it
+	minWidth int // minimum width of a column, including padding
 }
 
-// labelWidth is the width that lists of names and values have, to align with others.
+// labelWidth is the width of the first column in lists of labels and values, so that consecutive
+// lists align.
 const labelWidth = 11
 
-// row adds a row. Cells are written with Sprint; an empty one shows as "-".
+// row appends a row. Cells are formatted with fmt.Sprint, and an empty cell is shown as "-".
 func (t *table) row(cells ...any) {
 	row := make([]string, len(cells))
 	for i, c := range cells {
@@ -42,11 +43,11 @@ func (t *table) row(cells ...any) {
 	t.rows = append(t.rows, row)
 }
 
-// write writes the table.
+// write writes the table to w.
 func (t *table) write(w io.Writer) error {
 	tw := tabwriter.NewWriter(w, t.minWidth, 8, 2, ' ', 0)
 	for _, row := range t.rows {
-		_, _ = fmt.Fprintln(tw, strings.Join(row, "\t")) // Flush tells
+		_, _ = fmt.Fprintln(tw, strings.Join(row, "\t")) // Flush reports write errors
 	}
 	if err := tw.Flush(); err != nil {
 		return fmt.Errorf("write the answer: %w", err)
@@ -54,11 +55,11 @@ func (t *table) write(w io.Writer) error {
 	return nil
 }
 
-// terminalWidth is the width of a terminal that nobody made wider.
+// terminalWidth is the default width of a terminal, in columns.
 const terminalWidth = 80
 
-// wrapText returns text as lines of at most 80 columns. They begin with indent, from the second
-// on with 4 spaces more. A word that is longer stays whole.
+// wrapText wraps text into lines of at most terminalWidth columns. Every line begins with indent,
+// and continuation lines have four more spaces. A word that is too long for a line is not split.
 func wrapText(indent, text string) string {
 	var b strings.Builder
 	words := strings.Split(text, " ")
@@ -75,7 +76,7 @@ func wrapText(indent, text string) string {
 	return b.String() + line + "\n"
 }
 
-// print writes lines to stdout.
+// print writes formatted text to stdout.
 func (a *cli) print(format string, args ...any) error {
 	if _, err := fmt.Fprintf(a.stdout, format, args...); err != nil {
 		return fmt.Errorf("write the answer: %w", err)
@@ -83,7 +84,7 @@ func (a *cli) print(format string, args ...any) error {
 	return nil
 }
 
-// formatMillis shows Unix ms; 0 is none.
+// formatMillis formats a time in Unix ms as UTC, with milliseconds. It returns "" for 0.
 func formatMillis(ms int64) string {
 	if ms == 0 {
 		return ""
@@ -91,7 +92,7 @@ func formatMillis(ms int64) string {
 	return time.UnixMilli(ms).UTC().Format("2006-01-02T15:04:05.000Z")
 }
 
-// formatSeconds shows Unix ms without the part of a second, for tables that are wide.
+// formatSeconds is like formatMillis but omits the milliseconds, for wide tables.
 func formatSeconds(ms int64) string {
 	if ms == 0 {
 		return ""
@@ -99,7 +100,7 @@ func formatSeconds(ms int64) string {
 	return time.UnixMilli(ms).UTC().Format(time.RFC3339)
 }
 
-// formatDuration shows ms as a duration.
+// formatDuration formats a duration in ms.
 func formatDuration(ms int64) string { return (time.Duration(ms) * time.Millisecond).String() }
 
 func yesNo(b bool) string {
@@ -109,7 +110,7 @@ func yesNo(b bool) string {
 	return "NO"
 }
 
-// pluralize shows n things: "1 edge", "2 edges".
+// pluralize formats a count with its noun: "1 edge", "2 edges".
 func pluralize[N int | int64 | uint64](n N, thing string) string {
 	if n == 1 {
 		return "1 " + thing

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// parentOptions make the cluster of a node a region.
+// parentOptions are the settings that make a node's cluster a region of another cluster.
 type parentOptions struct {
 	addresses     []string
 	ca, tokenFile string
@@ -30,7 +30,7 @@ func (o *parentOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.tokenFile, "parent-token-file", "", "`file` with this region's token, for a parent that has no TLS of its own")
 }
 
-// validateParent reports what does not fit together.
+// validateParent reports the parent settings that are invalid or conflict with other settings.
 func (o *serveOptions) validateParent() error {
 	p, secure := &o.parent, o.tls != pki.Files{}
 	var errs []error
@@ -57,7 +57,8 @@ func (o *serveOptions) validateParent() error {
 	return errors.Join(errs...)
 }
 
-// config returns how to reach the parent. The node shows its token if it has one, and else its certificate.
+// config returns the configuration for connecting to the parent. The node authenticates with its
+// token if it has one, and otherwise with its certificate.
 func (o *parentOptions) config(files pki.Files, denied *pki.DenyList, log *slog.Logger) (federation.Config, error) {
 	c, creds := federation.Config{Addresses: o.addresses}, insecure.NewCredentials()
 	switch {

@@ -25,7 +25,8 @@ func newPolicyCommand(a *cli) *cobra.Command {
 	return cmd
 }
 
-// getPolicies returns the named policies with their counters, or all.
+// getPolicies returns the named policies with their counters, or all policies if there are no
+// names.
 func getPolicies(ctx context.Context, c *client, names ...string) (*tkcoordv1.GetPoliciesResponse, error) {
 	return fetchPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Names: names})
 }
@@ -36,7 +37,7 @@ func fetchPolicies(ctx context.Context, c *client, req *tkcoordv1.GetPoliciesReq
 	})
 }
 
-// policiesFromProto returns the policies of an answer.
+// policiesFromProto converts and validates the policies in a response.
 func policiesFromProto(res *tkcoordv1.GetPoliciesResponse) ([]policy.Policy, error) {
 	all := make([]policy.Policy, len(res.Policies))
 	for i, s := range res.Policies {

@@ -64,7 +64,8 @@ func registerYes(cmd *cobra.Command, yes *bool) {
 	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation")
 }
 
-// applyPlan shows a plan, has it confirmed where a person can, and applies it.
+// applyPlan prints a plan and applies it. If stdin is a terminal and yes is false, it first asks
+// for confirmation.
 func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, yes bool) error {
 	needsConfirmation := !yes && p.hasChanges() && a.isInteractive()
 	quiet := a.opts.output == formatJSON
@@ -97,7 +98,7 @@ func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, yes bool) error
 	}
 }
 
-// send has the cluster apply a plan on the version that it was made for.
+// send asks the cluster to apply the plan, provided that the policies are still at p.Version.
 func (p *plan) send(ctx context.Context, c *client) error {
 	req := p.request()
 	res, err := callCluster(ctx, c, retryUnsafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ApplyPoliciesResponse, error) {
@@ -117,7 +118,8 @@ func (p *plan) send(ctx context.Context, c *client) error {
 }
 
 func (p *plan) request() *tkcoordv1.ApplyPoliciesRequest {
-	// NB: version 0, before the first policy, expects nothing in particular.
+	// NB: the version is 0 before the first policy exists, and an ExpectVersion of 0 matches any
+	// version.
 	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: p.Version, Local: p.Local}
 	for _, c := range p.Changes {
 		switch c.Kind {

@@ -65,7 +65,7 @@ func (a *cli) reportProblems(problems *policy.Problems) error {
 type policySources struct {
 	sources  []policy.Source
 	files    []fs.FileInfo // the files that were read, to recognise a file that is named twice
-	warnings []string      // about skipped entries of directories
+	warnings []string      // about skipped directory entries
 }
 
 // loadPolicySources reads the files that paths name, in their order. A file that is named more than once is read once.

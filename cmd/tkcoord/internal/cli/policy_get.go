@@ -86,7 +86,8 @@ func writePolicies(w io.Writer, format string, res *tkcoordv1.GetPoliciesRespons
 
 func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *table {
 	var t table
-	t.row("NAME", "LIMIT", "WINDOW", "KEYS", "OUT", "USED", "USED TOTAL", "REFUSED", "WORST") // 80 columns
+	// fits into 80 columns
+	t.row("NAME", "LIMIT", "WINDOW", "KEYS", "OUT", "USED", "USED TOTAL", "REFUSED", "WORST")
 	for i, p := range all {
 		c := res.Policies[i].GetCounters()
 		t.row(p.Name, limitText(&p), windowText(&p), c.GetLiveKeys(), c.GetLiveOutstanding(), c.GetLiveUsed(),
@@ -95,26 +96,28 @@ func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *tab
 	return &t
 }
 
-// A policiesReport is the JSON form of policies with their counters.
+// A policiesReport is the JSON output of tkcoord policy get.
 type policiesReport struct {
 	Version  uint64         `json:"version"`
 	Stale    *staleReport   `json:"stale,omitempty"`
 	Policies []policyReport `json:"policies"`
 }
 
-// A staleReport says whose state a stale answer is, and of when.
+// A staleReport identifies the node that served a stale read, and how recent its state was.
 type staleReport struct {
 	NodeID  string `json:"node_id"`
 	Index   uint64 `json:"index"`
 	ClockMs int64  `json:"clock_ms"`
 }
 
-// A policyReport has what the kind of the policy uses, and null elsewhere.
+// A policyReport describes one policy. Fields that the policy's kind does not use are zero, null or
+// omitted.
 type policyReport struct {
-	Name     string            `json:"name"`
-	Kind     string            `json:"kind"`
-	Strategy string            `json:"strategy"` // "" for none
-	Limit    int64             `json:"limit"`    // of windows and meters, else 0
+	Name     string `json:"name"`
+	Kind     string `json:"kind"`
+	Strategy string `json:"strategy"` // empty if the policy has none
+	// Limit is the limit of a windowed policy or a meter. It is 0 for other policies.
+	Limit    int64             `json:"limit"`
 	Cadence  *cadenceReport    `json:"cadence"`
 	MaxKeys  int64             `json:"max_keys"`
 	Rate     *rateReport       `json:"rate,omitempty"`
@@ -149,7 +152,7 @@ type tierReport struct {
 	LowWater          float64 `json:"low_water"`
 	WindowCoupled     bool    `json:"window_coupled"`
 	ReturnIdleAfterMs int64   `json:"return_idle_after_ms"`
-	Sizing            string  `json:"sizing,omitempty"` // none for batches of a fixed size
+	Sizing            string  `json:"sizing,omitempty"` // omitted for a fixed batch size
 	OrderCost         float64 `json:"order_cost,omitempty"`
 	StrandPenalty     float64 `json:"strand_penalty,omitempty"`
 }

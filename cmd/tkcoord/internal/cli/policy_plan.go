@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// planFlags are those of the commands that compare policy files with the cluster.
+// planFlags are the flags that tkcoord policy plan and tkcoord policy apply share.
 type planFlags struct {
 	files                []string
 	prune, strict, local bool
@@ -28,7 +28,7 @@ func (f *planFlags) register(cmd *cobra.Command) {
 	_ = cmd.MarkFlagFilename("file", "yaml", "yml", "json")
 }
 
-// registerStrict adds the flag that makes warnings about a policy file problems.
+// registerStrict defines the flag that turns warnings about a policy file into errors.
 func registerStrict(f *pflag.FlagSet, name string, strict *bool) {
 	f.BoolVar(strict, name, false, "refuse keys of the policy file that are unknown or have no effect, as in files of version 2")
 }
@@ -79,7 +79,8 @@ if there is, for scripts; without it both are 0.`,
 	return cmd
 }
 
-// refuseFileArgs refuses arguments, and says how a file is given: many give it as one.
+// refuseFileArgs rejects positional arguments and points to -f, because users often pass the file
+// as an argument.
 func refuseFileArgs(_ *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		return usagef("got %q, want the file as -f %s", strings.Join(args, " "), strings.Join(args, " -f "))
@@ -87,13 +88,12 @@ func refuseFileArgs(_ *cobra.Command, args []string) error {
 	return nil
 }
 
-// A plan is what a change does to the policies of one version. Its JSON form is
-// stable.
+// A plan is a set of changes to one version of the cluster's policies. Its JSON form is stable.
 type plan struct {
-	Version uint64          `json:"version"` // that the changes are about
+	Version uint64          `json:"version"` // the policy version that the changes apply to
 	Changes []policy.Change `json:"changes"`
 	Applied bool            `json:"applied"`
-	// NewVersion is that of the policies once the plan was applied, else 0.
+	// NewVersion is the policy version after the plan was applied, or 0 if it was not applied.
 	NewVersion uint64 `json:"new_version"`
 	// Local declares that the added and updated policies count only the requests of this cluster.
 	Local bool `json:"local,omitempty"`
@@ -121,7 +121,8 @@ func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, erro
 	return p, p.checkRegions(ctx, c, wanted)
 }
 
-// newPlan asks for the policies in force and plans on them.
+// newPlan fetches the cluster's current policies, and returns a plan with the changes that the
+// given function computes from them.
 func newPlan(ctx context.Context, c *client, changes func(current []policy.Policy) []policy.Change) (*plan, error) {
 	res, err := getPolicies(ctx, c)
 	if err != nil {
@@ -139,12 +140,12 @@ func newPlan(ctx context.Context, c *client, changes func(current []policy.Polic
 	return p, nil
 }
 
-// hasChanges reports whether the plan changes anything.
+// hasChanges reports whether applying the plan would change anything.
 func (p *plan) hasChanges() bool {
 	return slices.ContainsFunc(p.Changes, func(c policy.Change) bool { return c.Kind != policy.Unchanged })
 }
 
-// showPlan writes a plan to stdout in the form asked for.
+// showPlan writes a plan to stdout in the selected output format.
 func (a *cli) showPlan(p *plan) error {
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, p)
@@ -152,18 +153,18 @@ func (a *cli) showPlan(p *plan) error {
 	return p.write(a.stdout)
 }
 
-// write shows the plan to a person. Policies that stay as they are do not
-// appear, they are only counted.
+// write prints the plan as text. Unchanged policies are only counted, not listed.
 func (p *plan) write(w io.Writer) error {
 	kept := 0
 	var err error
 	for _, c := range p.Changes {
 		switch {
-		case c.Kind == policy.Add && c.New.IsOverride() && c.New.Limit == math.MaxUint32: // each domain has six
+		case c.Kind == policy.Add && c.New.IsOverride() && c.New.Limit == math.MaxUint32:
+			// Each Envoy domain has six such policies, so they get one line each.
 			_, err = io.WriteString(w, wrapText("", fmt.Sprintf("+ add %q, for requests that bring their own limit", c.Name)))
 		case c.Kind != policy.Unchanged:
 			_, err = io.WriteString(w, changeText("", c))
-		case len(c.Notes) > 0: // not in the file
+		case len(c.Notes) > 0: // the policy is in none of the files
 			kept++
 		}
 		if err != nil {
@@ -184,7 +185,7 @@ func (p *plan) write(w io.Writer) error {
 	return nil
 }
 
-// changeText shows what changes in a policy, in 80 columns.
+// changeText describes the change of one policy in lines of at most 80 columns.
 func changeText(indent string, c policy.Change) string {
 	var b strings.Builder
 	for line := range strings.SplitSeq(strings.TrimSpace(c.String()), "\n") {

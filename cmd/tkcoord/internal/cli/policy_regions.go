@@ -16,8 +16,8 @@ const localHelp = `Policies for a tree of regions are applied at the root. A pol
 in a region counts only the requests of that region, so it is refused unless
 --local says that this is meant.`
 
-// checkRegions adapts a plan to the place of its cluster in a tree of regions. It adds warnings, and
-// fails if the cluster would refuse the plan. wanted are the policies of the files.
+// checkRegions adapts a plan to its cluster's position in a tree of regions. It adds warnings, and
+// fails if the cluster would reject the plan. wanted are the policies in the files.
 func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Policy) error {
 	if err := p.excludeInherited(); err != nil {
 		return err
@@ -51,8 +51,8 @@ func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Poli
 // putsPolicy reports whether a change adds or updates a policy.
 func putsPolicy(c policy.Change) bool { return c.Kind == policy.Add || c.Kind == policy.Update }
 
-// excludeInherited removes the policies of the root from a plan for a region. It fails if the files
-// would change one of them.
+// excludeInherited removes the root's policies from a plan for a region. It fails if the files
+// would change one of those policies.
 func (p *plan) excludeInherited() error {
 	for _, c := range p.Changes {
 		if p.current[c.Name].GetInherited() && c.Kind == policy.Update {
@@ -77,9 +77,10 @@ func (p *plan) declareLocal(wanted []policy.Policy) {
 	}
 }
 
-// warnOfReplaced warns of each policy of a root's plan that replaces a local policy of a region.
+// warnOfReplaced adds a warning to each change in a root's plan that replaces a local policy of a
+// region.
 func (p *plan) warnOfReplaced(regions []*tkcoordv1.RegionStatus) {
-	owners := make(map[string][]string) // regions, by the name of their policy
+	owners := make(map[string][]string) // policy name to the regions that have it
 	var incomplete []string             // regions that have more local policies than they can report
 	for _, r := range regions {
 		for _, l := range r.LocalPolicies.GetPolicies() {
@@ -103,11 +104,12 @@ func (p *plan) warnOfReplaced(regions []*tkcoordv1.RegionStatus) {
 	}
 }
 
-// minWindowRoundTrips is the shortest window that gives no warning, in round trips to the farthest region. A region
-// has no credits during the first round trip of each window.
+// minWindowRoundTrips is the shortest window that causes no warning, measured in round trips to the
+// farthest region. A region has no credits during the first round trip of each window.
 const minWindowRoundTrips = 20
 
-// warnOfUnsuitable warns of policies of a root's plan whose windows or reserves do not suit its regions.
+// warnOfUnsuitable adds a warning to each change in a root's plan whose window is too short for the
+// regions, or whose guaranteed minimums add up to more than the limit.
 func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 	if len(regions) == 0 {
 		return

@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// limitText shows what a policy admits, without the time in which it does.
+// limitText formats the amount that a policy admits, without the period; see windowText.
 func limitText(p *policy.Policy) string {
 	r := p.Rate
 	switch {
@@ -28,8 +28,8 @@ func limitText(p *policy.Policy) string {
 	return slotsText(p)
 }
 
-// windowText shows the time in which a policy admits that much, "" if time has
-// nothing to do with it.
+// windowText formats the period of a policy's limit, or the refill rate of a token bucket. It
+// returns "" for a policy that limits only concurrency.
 func windowText(p *policy.Policy) string {
 	r := p.Rate
 	switch {
@@ -49,7 +49,7 @@ func windowText(p *policy.Policy) string {
 	return ""
 }
 
-// formatPeriod shows a length in ms that may have a fraction.
+// formatPeriod formats a duration in ms that may have a fractional part.
 func formatPeriod(ms float64) string {
 	if ms == float64(int64(ms)) {
 		return formatDuration(int64(ms))
@@ -57,7 +57,7 @@ func formatPeriod(ms float64) string {
 	return formatNumber(ms) + "ms"
 }
 
-// slotsText shows how many requests may run at once.
+// slotsText formats a policy's concurrency limit.
 func slotsText(p *policy.Policy) string {
 	g := p.Guard
 	if g.PerKey {
@@ -69,7 +69,7 @@ func slotsText(p *policy.Policy) string {
 	return fmt.Sprintf("%d-%d slots", g.MinLimit, g.MaxLimit)
 }
 
-// describePolicy shows a policy in a few words: "gcra 100 per 1m0s, burst 20".
+// describePolicy summarizes a policy in a few words: "gcra 100 per 1m0s, burst 20".
 func describePolicy(p *policy.Policy) string {
 	var b strings.Builder
 	switch {

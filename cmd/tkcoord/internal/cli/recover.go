@@ -56,7 +56,7 @@ them has a newer log. --addr names nodes to ask beside those that this one knew.
 			}
 			defer c.Close()
 			if !cmd.Flags().Changed("addr") {
-				c.addrs = nil // the default is this node, which must not run
+				c.addrs = nil // the default address is this node, which is stopped
 			}
 			r.resolveDataDir(cmd)
 			return a.recover(cmd.Context(), c, &r, stopBefore, dryRun)
@@ -69,7 +69,8 @@ them has a newer log. --addr names nodes to ask beside those that this one knew.
 	return cmd
 }
 
-// resolveDataDir takes the directory from where tkcoord serve has it.
+// resolveDataDir takes the data directory from TKCOORD_DATA, as tkcoord serve does, unless --data
+// was given.
 func (r *recoveryPlan) resolveDataDir(cmd *cobra.Command) {
 	if v := os.Getenv(envName("data")); v != "" && !cmd.Flags().Changed("data") {
 		r.data = v
@@ -130,7 +131,7 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefor
 	return a.print("recovered. Start node %s now; clear the data directories of all others before you start them\n", offline.Node)
 }
 
-// confirmRecovery asks unless --yes was given.
+// confirmRecovery asks the user to confirm the recovery, unless --yes was given.
 func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, question string) error {
 	if r.yes {
 		return nil
@@ -142,7 +143,7 @@ func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, question str
 	return err
 }
 
-// explainRecoveryError says what may help when a data directory cannot be recovered.
+// explainRecoveryError adds advice to an error from opening a data directory for recovery.
 func explainRecoveryError(err error) error {
 	if index, ok := haltingEntry(err); ok {
 		return hint(err, "--stop-before %d discards this entry and all later ones", index)
@@ -183,15 +184,15 @@ func (a *cli) showRecovery(offline *transport.Remains, r *recoveryPlan, generati
 	return a.print("%s\n", r.regionsText())
 }
 
-// A recoverReport is the JSON form of what recover found and did.
+// A recoverReport is the JSON output of tkcoord recover.
 type recoverReport struct {
 	Node       string            `json:"server_id"`
 	ClusterID  string            `json:"cluster_id"`
-	Generation uint64            `json:"generation"` // the new one
+	Generation uint64            `json:"generation"` // after the recovery
 	LastIndex  uint64            `json:"last_index"`
 	LastTerm   uint64            `json:"last_term"`
 	StopBefore uint64            `json:"stop_before,omitempty"` // the first entry that is discarded
-	ClockMs    int64             `json:"clock_ms"`              // before
+	ClockMs    int64             `json:"clock_ms"`              // the cluster clock before the recovery
 	WallMs     int64             `json:"wall_ms"`
 	Objections []string          `json:"against"`
 	Done       bool              `json:"recovered"`

@@ -14,14 +14,15 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// An peerState is a node that the cluster had beside the one to recover, as it is now.
+// A peerState is the current state of a member of the lost cluster other than the node that is
+// being recovered.
 type peerState struct {
 	name        string
 	voter       bool
-	running     bool   // something listens where it was
-	raftAddress string // its raft address
+	running     bool // a process listens at one of the peer's addresses
+	raftAddress string
 	res         *tkcoordv1.StatusResponse
-	err         error // why it did not say what it has
+	err         error // why the status request failed
 }
 
 func (o peerState) String() string {
@@ -38,8 +39,8 @@ func (o peerState) String() string {
 	return "does not answer at " + o.raftAddress
 }
 
-// surveyPeers asks all other members of a lost cluster what they have, and the addresses of
-// the client.
+// surveyPeers requests the status of all other members of the lost cluster, and of the nodes at the
+// client's addresses.
 func surveyPeers(ctx context.Context, c *client, offline *transport.Remains) []peerState {
 	var all []peerState
 	for _, m := range offline.Members {
@@ -72,7 +73,7 @@ func surveyPeers(ctx context.Context, c *client, offline *transport.Remains) []p
 	return all
 }
 
-// record notes an answer.
+// record stores the result of a status request, unless the response came from another node.
 func (o *peerState) record(a statusResult) {
 	if a.res != nil && a.res.NodeId == o.name {
 		o.running, o.res = true, a.res
@@ -81,19 +82,19 @@ func (o *peerState) record(a statusResult) {
 	}
 }
 
-// isListening reports whether something accepts connections at an address.
+// isListening reports whether a process accepts TCP connections at an address.
 func isListening(ctx context.Context, address string) bool {
 	d := net.Dialer{Timeout: 2 * time.Second}
 	conn, err := d.DialContext(ctx, "tcp", address)
 	if err != nil {
 		return false
 	}
-	_ = conn.Close() // nothing was said
+	_ = conn.Close() // nothing was sent
 	return true
 }
 
-// recoveryObjections says what speaks against making a cluster out of a node. generation is that
-// of its state before.
+// recoveryObjections returns the reasons why recovering the cluster from this node would be unsafe
+// or unnecessary. generation is the generation of the node's state before the recovery.
 func recoveryObjections(offline *transport.Remains, generation uint64, others []peerState) (why []string) {
 	object := func(format string, args ...any) { why = append(why, fmt.Sprintf(format, args...)) }
 	member := slices.ContainsFunc(offline.Members, func(m transport.BackupMember) bool { return m.ServerID == offline.Server })
@@ -104,9 +105,10 @@ func recoveryObjections(offline *transport.Remains, generation uint64, others []
 	var running []string
 	for _, o := range others {
 		r := o.res
-		sameCluster := r == nil || r.ClusterId == offline.Machine.ClusterID() // and not one with a new disk
+		// false for a peer with a new disk
+		sameCluster := r == nil || r.ClusterId == offline.Machine.ClusterID()
 		if o.voter {
-			later := r != nil && r.Generation > generation // it would refuse this node
+			later := r != nil && r.Generation > generation // such a peer would reject this node
 			voters++
 			if o.running && sameCluster && !later {
 				running = append(running, o.name)

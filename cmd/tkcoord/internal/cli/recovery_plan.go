@@ -13,22 +13,26 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A recoveryPlan makes a new generation of a cluster out of an old state: what recover and
-// snapshot restore have in common.
+// A recoveryPlan holds the flags and the computed result of starting a new generation of a cluster
+// from an old state. tkcoord recover and tkcoord snapshot restore share it.
 type recoveryPlan struct {
-	data                          string
-	learn, force, yes             bool
-	clockBefore, clockAfter, wall clock.Millis // the cluster clock before and after, and the clock of this machine
+	data              string
+	learn, force, yes bool
+	// clockBefore and clockAfter are the cluster clock before and after the recovery. wall is this
+	// machine's wall clock.
+	clockBefore, clockAfter, wall clock.Millis
 	generation                    uint64
-	mayHaveMinimums               bool // regions may have some
-	reopenings                    []fsm.Reopening
+	// mayHaveMinimums is true if regions may hold guaranteed minimums from this cluster.
+	mayHaveMinimums bool
+	reopenings      []fsm.Reopening
 }
 
 func (r *recoveryPlan) register(f *pflag.FlagSet) {
 	f.StringVar(&r.data, "data", "tkcoord-data", "data `directory` of the node, as tkcoord serve has it")
 	f.BoolVar(&r.learn, "learn", false, "let budgets serve again after one longest lease, with what edges report by then")
 	f.BoolVar(&r.force, "force", false, "do it in spite of what speaks against it")
-	// The directory is --data to tkcoord serve; nobody has to remember which it is at night.
+	// Accept --data-dir for --data, so that an operator need not recall the exact name during an
+	// outage.
 	f.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
 		if name == "data-dir" {
 			name = "data"
@@ -37,18 +41,19 @@ func (r *recoveryPlan) register(f *pflag.FlagSet) {
 	})
 }
 
-// auditNote is for the audit record: the person at this machine does what.
+// auditNote returns the audit note for the operation what on node. The caller is the user who is
+// logged in on this machine.
 func (r *recoveryPlan) auditNote(what, node string) fsm.AuditNote {
 	n := fsm.AuditNote{What: what, On: node, Wall: r.wall, Auth: "shell"}
 	if u, err := user.Current(); err == nil {
 		n.Who = u.Username
 	}
-	n.From, _ = os.Hostname() // without a name there is none in the record
+	n.From, _ = os.Hostname() // on error, the record has no host name
 	return n
 }
 
-// apply makes the new generation in memory. last is the last entry of the lost cluster, and
-// what and node are for the audit record.
+// apply starts the new generation in m, in memory only, and stores the result in r. last is the
+// index of the last log entry of the lost cluster. what and node go into the audit record.
 func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) error {
 	r.wall, r.clockBefore = clock.Millis(time.Now().UnixMilli()), m.Now()
 	r.generation = m.NextGeneration(r.wall)
@@ -68,7 +73,8 @@ func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) err
 	return nil
 }
 
-// clockText says what becomes of the cluster clock.
+// clockText formats the cluster clock before the recovery, with a warning if the recovery sets it
+// back.
 func (r *recoveryPlan) clockText() string {
 	text := formatMillis(int64(r.clockBefore))
 	ahead := time.Duration(r.clockBefore-r.wall) * time.Millisecond
@@ -79,7 +85,7 @@ func (r *recoveryPlan) clockText() string {
 	return text
 }
 
-// table says from when each policy gives out credits again.
+// table returns a table of the times at which the policies grant credits again.
 func (r *recoveryPlan) table() *table {
 	t := &table{}
 	if r.learn {
@@ -101,7 +107,8 @@ func (r *recoveryPlan) table() *table {
 	return t
 }
 
-// regionsText warns of what a state may not know. It is "" for a cluster without regions.
+// regionsText returns a warning that regions may hold guaranteed minimums that the recovered state
+// does not record. It returns "" if no region can hold any.
 func (r *recoveryPlan) regionsText() string {
 	if !r.mayHaveMinimums {
 		return ""
@@ -110,7 +117,7 @@ func (r *recoveryPlan) regionsText() string {
 		"One that is cut off may spend a reserve that this state does not know.")
 }
 
-// A reopeningReport is the JSON form of a policy after a recovery.
+// A reopeningReport says, in JSON output, when a policy serves again after a recovery.
 type reopeningReport struct {
 	Policy  string `json:"policy"`
 	AtMs    int64  `json:"serves_from_ms"`

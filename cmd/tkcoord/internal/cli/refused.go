@@ -33,14 +33,14 @@ exit code is 3 if somebody is listed.`,
 	}
 }
 
-// A refusedReport is the JSON form of refused.
+// A refusedReport is the JSON output of tkcoord refused.
 type refusedReport struct {
-	Refused []refusedCall `json:"refused"` // the newest first
-	Missing []string      `json:"missing"` // nodes that did not answer
+	Refused []refusedCall `json:"refused"` // newest first
+	Missing []string      `json:"missing"` // addresses of unreachable nodes
 }
 
 type refusedCall struct {
-	Name    string `json:"name"` // "" if it showed nothing
+	Name    string `json:"name"` // empty for an anonymous caller
 	Role    string `json:"role"`
 	Address string `json:"address"`
 	Method  string `json:"method"`
@@ -48,7 +48,7 @@ type refusedCall struct {
 	Calls   int64  `json:"calls"`
 	LastMs  int64  `json:"last_ms"`
 	Node    string `json:"node"`
-	Passed  bool   `json:"passed"` // it was let through, and only counted
+	Passed  bool   `json:"passed"` // the call was only counted, not rejected
 }
 
 func (a *cli) refused(ctx context.Context, c *client) error {
@@ -101,7 +101,7 @@ func (a *cli) showRefused(r *refusedReport) error {
 	if len(r.Refused) == 0 {
 		return a.print("nobody was refused\n")
 	}
-	for _, x := range r.Refused { // NB: as a table it would not fit into 80 columns
+	for _, x := range r.Refused { // NB: a table would not fit into 80 columns.
 		passed := ""
 		if x.Passed {
 			passed = ", let through"

@@ -150,8 +150,8 @@ func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
 	}
 }
 
-// destroyRiskText says by how much each limit can be exceeded if a region that is declared destroyed still runs.
-// Only the regions of a root have reserves.
+// destroyRiskText says by how much each limit can be exceeded if a region that is declared
+// destroyed is still running. Only the direct regions of a root have guaranteed minimums.
 func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, atRoot bool) string {
 	lastContact := "has not been heard from"
 	if region.SilentMs >= 0 {
@@ -166,7 +166,8 @@ func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, a
 	var risks strings.Builder
 	for _, p := range policies {
 		limit, minimum := int64(p.Limit), heldBack[p.Name]
-		if atRoot && !region.Removed { // its reserve may begin with a later window
+		if atRoot && !region.Removed {
+			// The region's guaranteed minimum may take effect only in a later window.
 			minimum = max(minimum, int64(p.RegionMinimum.Of(p.Limit)))
 		}
 		if minimum > 0 {
@@ -219,7 +220,8 @@ joins the one that --parent names now, once it has been added there. Without
 	return cmd
 }
 
-// confirmRegionChange names the cluster and asks a question, unless yes is set.
+// confirmRegionChange returns a preflight that names the cluster and asks for confirmation, unless
+// yes is set.
 func (a *cli) confirmRegionChange(yes bool, question string) regionPreflight {
 	return func(ctx context.Context, _ *client, now *tkcoordv1.RegionsGetResponse) error {
 		if yes {

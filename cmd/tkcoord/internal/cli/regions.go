@@ -60,7 +60,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	write := func(t *table, rows int) {
 		if rows > 0 {
 			b.WriteByte('\n')
-			_ = t.write(&b) // which does not fail
+			_ = t.write(&b) // a Builder does not fail
 		}
 	}
 	var escrows, regions, holdings table
@@ -102,7 +102,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 // localPoliciesText lists the local policies of a region and of the regions below a cluster.
 func localPoliciesText(res *tkcoordv1.RegionsGetResponse) string {
 	reports := res.Regions
-	if res.Parent != nil { // its own report includes those of its regions
+	if res.Parent != nil { // a region's own report includes the regions below it
 		reports = []*tkcoordv1.RegionStatus{{Name: res.Cluster, LocalPolicies: res.Parent.LocalPolicies}}
 	}
 	const maxRows = 20
@@ -197,7 +197,8 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 	return text
 }
 
-// regionSilentAfterMs is after how many ms a region counts as silent. It asks every two seconds.
+// regionSilentAfterMs is the time without a request after which a region is shown as silent. A
+// healthy region sends a request every two seconds.
 const regionSilentAfterMs = 5000
 
 func regionState(r *tkcoordv1.RegionStatus) string {
@@ -212,7 +213,7 @@ func regionState(r *tkcoordv1.RegionStatus) string {
 	return "ok"
 }
 
-// A regionsReport is the JSON form of regions.
+// A regionsReport is the JSON output of tkcoord regions.
 type regionsReport struct {
 	Cluster    string            `json:"cluster"`
 	Parent     *parentReport     `json:"parent"`
@@ -224,7 +225,7 @@ type regionsReport struct {
 // A localPoliciesReport lists the local policies of a region and of the regions below it.
 type localPoliciesReport struct {
 	Policies []localPolicyReport `json:"policies"`
-	Omitted  uint64              `json:"omitted"` // how many more there are
+	Omitted  uint64              `json:"omitted"` // number of policies that are not listed
 }
 
 type localPolicyReport struct {
@@ -244,7 +245,9 @@ func newLocalPoliciesReport(region string, w *tkcoordv1.LocalPolicies) localPoli
 type nonmemberReport struct {
 	Name      string `json:"name"`
 	ClusterID string `json:"cluster_id"`
-	SilentMs  int64  `json:"silent_ms"` // since its last request; -1 for a destroyed region that has not returned
+	// SilentMs is the time since the cluster's last request, or -1 for a destroyed region that has
+	// not returned.
+	SilentMs int64 `json:"silent_ms"`
 }
 
 func newNonmemberReports(all []*tkcoordv1.RegionStatus) []nonmemberReport {

@@ -10,9 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// handleDaemonSignals makes the process ignore SIGPIPE, which it gets when the
-// reader of its log is gone, and SIGHUP, which asks daemons to read their files
-// again. Each SIGHUP arrives on hangups, until stop is called.
+// handleDaemonSignals keeps SIGPIPE and SIGHUP from terminating the process. SIGPIPE, which arrives
+// when the reader of the log has exited, is ignored. SIGHUP, which conventionally asks a daemon to
+// reload its files, is delivered on hangups until stop is called.
 func handleDaemonSignals() (hangups <-chan os.Signal, stop func()) {
 	c := make(chan os.Signal, 1)
 	signal.Notify(c, syscall.SIGHUP)
@@ -20,7 +20,7 @@ func handleDaemonSignals() (hangups <-chan os.Signal, stop func()) {
 	return c, func() { signal.Stop(c) }
 }
 
-// reloadOnHangup reads the certificates again at each hangup, until ctx ends.
+// reloadOnHangup reloads the certificates at each SIGHUP until ctx is done.
 func reloadOnHangup(ctx context.Context, hangups <-chan os.Signal, t *pki.TLS, log *slog.Logger) {
 	for {
 		select {
@@ -32,7 +32,7 @@ func reloadOnHangup(ctx context.Context, hangups <-chan os.Signal, t *pki.TLS, l
 	}
 }
 
-// reloadTLS says in a word what became of the certificates.
+// reloadTLS reloads the certificates and returns one word for the log that describes the result.
 func reloadTLS(t *pki.TLS, log *slog.Logger) string {
 	if t == nil {
 		return "none"

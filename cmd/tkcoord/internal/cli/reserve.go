@@ -12,14 +12,14 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// reserveFlags are those of reserve.
+// reserveFlags are the flags of tkcoord reserve.
 type reserveFlags struct {
 	want       int64
 	domain     string
-	secretFile string // file
+	secretFile string
 }
 
-// A reserveReport is the JSON form of reserve.
+// A reserveReport is the JSON output of tkcoord reserve.
 type reserveReport struct {
 	Policy         string `json:"policy"`
 	Domain         string `json:"domain"`

@@ -14,19 +14,21 @@ import (
 	"github.com/tkcoord/tkcoord/internal/spelling"
 )
 
-// A cli is one run of the program: its streams and the global flags.
+// A cli holds the state of one run of the program: its standard streams, arguments and global
+// flags.
 type cli struct {
 	stdin          io.Reader
 	stdout, stderr io.Writer
 	args           []string // the command line, without the program's name
 	opts           options
-	started        bool // the command line was understood and the command runs
+	// started is true once the command line has been parsed. Errors before that are usage errors.
+	started bool
 
 	frontend *frontend // nil unless this process is the supervisor of `tkcoord lock`
 }
 
-// run executes one command line and returns the exit code, see the codes for
-// their meaning. Everything that can fail is said in one line on stderr.
+// run executes one command line and returns the exit code. A failure is reported in one line on
+// stderr.
 func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	a := &cli{stdin: stdin, stdout: stdout, stderr: stderr, args: args, opts: defaultOptions()}
 	return a.execute(ctx)
@@ -35,19 +37,19 @@ func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.
 // execute runs the command line a.args and returns the exit code.
 func (a *cli) execute(ctx context.Context) int {
 	root := newRootCommand(a)
-	root.SetArgs(append([]string{}, a.args...)) // NB: nil would mean those of the process
+	root.SetArgs(append([]string{}, a.args...)) // NB: with nil, cobra would use os.Args.
 	cmd, err := root.ExecuteContextC(ctx)
 	return a.reportError(cmd, err)
 }
 
-// Groups of the root's commands, in the order of its help.
+// Groups of the top-level commands in the help text.
 const (
 	groupCluster  = "cluster"
 	groupPolicies = "policies"
 	groupNodes    = "nodes"
 )
 
-// commands returns the root's commands. A new one is added here.
+// commands returns all top-level commands.
 func commands(a *cli) []*cobra.Command {
 	return []*cobra.Command{
 		newDevCommand(a),
@@ -122,7 +124,7 @@ Exit codes: 0 done, 1 failed, 2 the command line is wrong, 3 the answer is no
 	return root
 }
 
-// newGroupCommand returns a command that only has commands of its own.
+// newGroupCommand returns a command that only groups subcommands.
 func newGroupCommand(use, short string, subs ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{Use: use, Short: short, Args: unknownCommand, RunE: showHelp}
 	cmd.AddCommand(subs...)
@@ -131,7 +133,8 @@ func newGroupCommand(use, short string, subs ...*cobra.Command) *cobra.Command {
 
 func showHelp(cmd *cobra.Command, _ []string) error { return cmd.Help() }
 
-// unknownCommand refuses the arguments of a command that only has commands.
+// unknownCommand rejects the arguments of a command that takes only subcommands, and suggests
+// similar names.
 func unknownCommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
@@ -165,11 +168,13 @@ func refuseRepeatedFlags(cmd *cobra.Command, args []string) error {
 	})
 }
 
-// explainFlagError suggests the flag that was probably meant.
+// explainFlagError turns an error from parsing flags into a usage error. For an unknown flag it
+// suggests a similar one.
 func explainFlagError(cmd *cobra.Command, err error) error {
 	if bad, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
 		if r, ok := bad.GetFlag().Value.(rejectedFlag); ok {
-			return usagef("--%s: %w", bad.GetFlag().Name, r.why) // NB: without the value, which may be a secret
+			// NB: the value is left out, because it may be a secret.
+			return usagef("--%s: %w", bad.GetFlag().Name, r.why)
 		}
 	}
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
@@ -188,8 +193,8 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 	return usageError{err}
 }
 
-// wantArgs checks the number of arguments; most < 0 is any. names shows them as
-// in the command's Use.
+// wantArgs returns a validator for the number of positional arguments. A negative maxArgs means no
+// upper bound. names describes the arguments in error messages.
 func wantArgs(minArgs, maxArgs int, names string) cobra.PositionalArgs {
 	return func(_ *cobra.Command, args []string) error {
 		switch n := len(args); {
@@ -205,7 +210,7 @@ func wantArgs(minArgs, maxArgs int, names string) cobra.PositionalArgs {
 	}
 }
 
-// buildVersion is the version of the module that this program was built from.
+// buildVersion returns the version of the module that this program was built from.
 func buildVersion() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok || info.Main.Version == "" {
@@ -214,7 +219,7 @@ func buildVersion() string {
 	return info.Main.Version
 }
 
-// reportError says what went wrong, if anything, and returns the exit code.
+// reportError prints err, if there is a message to print, and returns the exit code for it.
 func (a *cli) reportError(cmd *cobra.Command, err error) int {
 	switch {
 	case err == nil:

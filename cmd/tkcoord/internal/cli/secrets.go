@@ -9,16 +9,18 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Everybody on a machine can read its command lines. So secrets are in files or in variables, and
-// a flag that has one is refused. Two are flags of the ThrottleKit server, too: they are read, and
-// the node says what is better.
+// Every user of a machine can read the command lines of its processes. Secrets are therefore passed
+// in files or environment variables, and a flag that contains a secret is rejected. The exceptions
+// are --fleet-secret and --monitor-secret of a node. The ThrottleKit server has these flags too, so
+// the node accepts them with a warning.
 
-// secretSettings are the settings of a node that are secrets. For each there is one that ends in
-// -file.
+// secretSettings are the settings of a node whose values are secrets. Each has a counterpart with
+// the suffix -file.
 var secretSettings = []string{"gossip-key", "fleet-secret", "monitor-secret"}
 
-// checkSecretFlags looks for secrets on the command line of a node, and returns what is to be said
-// about those that are read. Call it before resolve.
+// checkSecretFlags looks for secrets on the command line of a node. It returns a warning for each
+// one that is accepted, and an error for the others. It must be called before resolveSettings,
+// which also marks flags as changed.
 func checkSecretFlags(flags *pflag.FlagSet) (advice []string, err error) {
 	var errs []error
 	for _, name := range secretSettings {
@@ -35,19 +37,21 @@ func checkSecretFlags(flags *pflag.FlagSet) (advice []string, err error) {
 	return advice, errors.Join(errs...)
 }
 
-// errSecretOnCommandLine says where a secret belongs.
+// errSecretOnCommandLine returns an error that tells the user how to pass a secret safely.
 func errSecretOnCommandLine(setting string) error {
 	return fmt.Errorf("everybody on this machine can read command lines: put the secret into a file and give --%s-file, or set %s",
 		setting, envName(setting))
 }
 
-// secretEnvHelp says which variables may have a secret.
+// secretEnvHelp returns the sentence of a flag's help that names the environment variables for a
+// secret.
 func secretEnvHelp(setting string) string {
 	return envName(setting) + " or " + contractEnv[setting] + " may have one itself"
 }
 
-// registerSecret adds the flag for a file with a secret that a command shows. flag is what somebody
-// might try instead.
+// registerSecret defines the flag --SETTING-file, which names a file with a secret that the command
+// sends. It also defines the hidden flag that users might try instead, which always fails with
+// advice.
 func registerSecret(f *pflag.FlagSet, path *string, setting, flag string) {
 	f.StringVar(path, setting+"-file", "", "`file` with the secret to show in its first line. "+secretEnvHelp(setting))
 	f.Var(rejectedFlag{errSecretOnCommandLine(setting)}, flag, "")
@@ -55,7 +59,8 @@ func registerSecret(f *pflag.FlagSet, path *string, setting, flag string) {
 	f.Lookup(flag).Hidden = true
 }
 
-// loadClientSecret returns the secret in such a file, else that of the environment, "" if there is none.
+// loadClientSecret returns the first secret in the file at path or, if path is empty, the secret in
+// the setting's environment variables. It returns "" if there is none.
 func loadClientSecret(path, setting string) (string, error) {
 	if path != "" {
 		all, err := openSecrets("", path, slog.New(slog.DiscardHandler))
@@ -72,7 +77,7 @@ func loadClientSecret(path, setting string) (string, error) {
 	return "", nil
 }
 
-// A rejectedFlag is a flag that nobody can give. Its error says what to do instead.
+// A rejectedFlag is a flag value that cannot be set. Its error says what to use instead.
 type rejectedFlag struct{ why error }
 
 func (rejectedFlag) String() string     { return "" }

@@ -45,14 +45,16 @@ type serveOptions struct {
 	otlp                          string
 	tuning                        transport.NodeConfig
 	contract                      contractAddress
-	aliasNotice                   string   // what --host and --port mean here, "" if they are not given
-	unknownEnv                    []string // variables that look like settings
-	secretWarnings                []string // about secrets on the command line
+	// aliasNotice explains how --host and --port were interpreted. It is empty if neither was
+	// given.
+	aliasNotice    string
+	unknownEnv     []string // TKCOORD_ variables that are not settings
+	secretWarnings []string // about secrets on the command line
 	faultOptions
 }
 
 func defaultServeOptions() serveOptions {
-	host, _ := os.Hostname() // without one --node-id must be given
+	host, _ := os.Hostname() // on error, --node-id is required
 	host, _, _ = strings.Cut(strings.ToLower(host), ".")
 	n := transport.DefaultNodeConfig()
 	return serveOptions{
@@ -86,7 +88,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.parent.register(f)
 	o.envoy.register(f, "see docs/envoy.md")
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see checkSecretFlags
-	_ = f.MarkHidden("gossip-key")                  // it is defined
+	_ = f.MarkHidden("gossip-key")                  // fails only for an undefined flag
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
 	f.StringVar(&o.otlp, "otlp-endpoint", "", "`URL` to which metrics and traces are sent by OTLP over gRPC, "+
 		"such as http://127.0.0.1:4317; the standard variables OTEL_EXPORTER_OTLP_ENDPOINT and so on work, too")
@@ -167,8 +169,9 @@ func (o *serveOptions) gossipExposed() bool {
 // isLoopbackHost reports whether only this machine can reach a listener on host.
 func isLoopbackHost(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
 
-// validateListener refuses addresses beyond this machine without TLS, and
-// addresses that nobody could be told.
+// validateListener rejects an address that other machines can reach if the node has neither TLS nor
+// --insecure, and a wildcard address if there is no --advertise. The HTTP listener is exempt from
+// both rules.
 func (o *serveOptions) validateListener(flag, address string, secure bool) error {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
@@ -185,8 +188,8 @@ func (o *serveOptions) validateListener(flag, address string, secure bool) error
 	return nil
 }
 
-// isValidName reports whether a name can be a label of a DNS name: certificates
-// carry it as one.
+// isValidName reports whether s is a valid DNS label. Certificates contain the names of nodes and
+// clusters as DNS labels.
 func isValidName(s string) bool {
 	return s != "" && len(s) <= 63 && strings.Trim(s, "abcdefghijklmnopqrstuvwxyz0123456789-") == "" && s[0] != '-' && s[len(s)-1] != '-'
 }
@@ -241,7 +244,7 @@ that was a member rejoins from its --data directory, whatever the flags say.`,
 	return cmd
 }
 
-// serve runs a node until ctx ends or it must stop by itself.
+// serve runs a node until ctx is done or the node fails.
 func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error {
 	hangups, stop := handleDaemonSignals()
 	defer stop()
@@ -254,7 +257,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	if err != nil {
 		return err
 	}
-	// the exporters know no other way
+	// OpenTelemetry exporters report errors only through this global handler.
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("telemetry not sent", "err", err) }))
 	c.Node.Fatal = func(err error) {
 		attrs := []any{"err", explainStartError(err)}
@@ -262,7 +265,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 			attrs = append(attrs, "stack", halt.Stack)
 		}
 		log.Error("node stops", attrs...)
-		os.Exit(exitFailed) // NB: raft must not run on without its store
+		os.Exit(exitFailed) // NB: Raft must not keep running without its store.
 	}
 	s, err := server.Open(c)
 	if err != nil {
@@ -310,7 +313,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 	n.ID, n.Cluster, n.Region, n.Version, n.DataDir = o.nodeID, o.cluster, o.region, buildVersion(), o.data
 	n.Log = log
 	n.Gossip.Bind, n.Gossip.Join = o.gossip, o.join
-	if net.ParseIP(o.advertise) != nil { // of a name, gossip finds the address itself
+	if net.ParseIP(o.advertise) != nil { // For a host name, gossip determines its own address.
 		_, port, err := net.SplitHostPort(o.gossip)
 		if err != nil {
 			return server.Config{}, fmt.Errorf("--gossip: %w", err)
@@ -323,7 +326,8 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		return server.Config{}, fmt.Errorf("--gossip-key: %w", err)
 	}
 	if o.access.callersFile != "" && (o.tls == pki.Files{}) {
-		callers, err := access.OpenCallers(o.access.callersFile, slog.New(slog.DiscardHandler)) // the server logs changes of the file
+		// The server logs changes of this file, so this second reader does not.
+		callers, err := access.OpenCallers(o.access.callersFile, slog.New(slog.DiscardHandler))
 		if err != nil {
 			return server.Config{}, fmt.Errorf("--callers: %w", err)
 		}

@@ -11,13 +11,16 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// resolveSettings fills flags that were not given on the command line: from the
-// environment (TKCOORD_NODE_ID for --node-id; for some settings the public contract
-// has a variable, too, over which ours wins), else from the settings file
-// (node-id: ...), else they keep their defaults. The command line wins over the
-// environment, and that over the file, whose name is in TKCOORD_CONFIG if file is
-// empty. Unknown keys in the file, and values that do not fit, are all reported
-// at once.
+// resolveSettings fills the flags that were not given on the command line. The order of precedence
+// is:
+//
+//   - the command line;
+//   - the flag's environment variable, such as TKCOORD_NODE_ID for --node-id;
+//   - the ThrottleKit contract's variable for the setting, if there is one;
+//   - the settings file, which is named by file or else by TKCOORD_CONFIG;
+//   - the flag's default.
+//
+// The error reports all unknown keys in the file and all invalid values together.
 func resolveSettings(flags *pflag.FlagSet, file string, getenv func(string) string) error {
 	given, errs := map[string]string{}, []error(nil)
 	if file == "" {
@@ -56,7 +59,7 @@ func resolveSettings(flags *pflag.FlagSet, file string, getenv func(string) stri
 	return errors.Join(errs...)
 }
 
-// isSetting reports whether a flag makes sense elsewhere than on a command line.
+// isSetting reports whether a flag can also be set in the environment or in the settings file.
 func isSetting(flag string) bool {
 	return !slices.Contains([]string{"config", "help", "host", "port"}, flag)
 }

@@ -25,10 +25,10 @@ func newSnapshotCommand(a *cli) *cobra.Command {
 	return cmd
 }
 
-// A saveOptions says how often snapshots are saved to a directory, and how many stay.
+// saveOptions are the flags of tkcoord snapshot save.
 type saveOptions struct {
-	every     time.Duration // 0: once
-	keep      int           // 0: all
+	every     time.Duration // 0 saves one snapshot
+	keep      int           // 0 keeps all snapshots
 	overwrite bool
 }
 

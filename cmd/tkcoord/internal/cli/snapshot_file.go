@@ -20,24 +20,25 @@ func errExists(path string) error {
 	return hint(fmt.Errorf("%s exists already", path), "--overwrite replaces it")
 }
 
-// A downloadedSnapshot is a snapshot that was received and checked, under a name that nobody looks for.
+// A downloadedSnapshot is a snapshot that was received and verified, and is still in a hidden
+// temporary file.
 type downloadedSnapshot struct {
 	file *os.File
 	head transport.BackupHead
 	size int64
 }
 
-// partialSuffix ends the names of files that are being written.
+// partialSuffix is the suffix of snapshot files that are still being written.
 const partialSuffix = ".partial"
 
-// downloadTimeout bounds a download that goes on.
+// downloadTimeout bounds the total duration of a download, even one that makes progress.
 const downloadTimeout = 24 * time.Hour
 
-// errStalled: the node stopped sending.
+// errStalled means that the node stopped sending data.
 var errStalled = errors.New("no answer in time")
 
-// downloadSnapshot receives a snapshot beside path, and verifies it by restoring the state from the
-// file. Call discard in the end.
+// downloadSnapshot receives a snapshot into a temporary file in the directory of path, and verifies
+// it by restoring the state from that file. The caller must call discard on the result.
 func downloadSnapshot(ctx context.Context, c *client, path string) (_ *downloadedSnapshot, err error) {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*"+partialSuffix)
 	if err != nil {
@@ -66,8 +67,8 @@ func downloadSnapshot(ctx context.Context, c *client, path string) (_ *downloade
 	return s, f.Sync()
 }
 
-// receiveSnapshot writes a snapshot to a file. If a node fails on the way, the next one begins
-// again.
+// receiveSnapshot writes a snapshot of the cluster to f. If a node fails during the transfer, the
+// download starts over at the next node. The client's timeout applies to each chunk.
 func receiveSnapshot(ctx context.Context, c *client, f *os.File) (size int64, err error) {
 	idleTimeout := c.timeout
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -112,20 +113,21 @@ func seekStart(f *os.File) error {
 	return err
 }
 
-// publish gives the file its name, at once. Without overwrite it fails if there is one.
+// publish atomically gives the file its final name, path. Unless overwrite is set, it fails if that
+// file exists.
 func (s *downloadedSnapshot) publish(path string, overwrite bool) error {
 	if err := s.file.Close(); err != nil {
 		return err
 	}
 	if !overwrite {
-		err := os.Link(s.file.Name(), path) // NB: unlike Rename it replaces nothing
+		err := os.Link(s.file.Name(), path) // NB: unlike Rename, Link never replaces a file.
 		if errors.Is(err, fs.ErrExist) {
 			return errExists(path)
 		}
 		if err == nil {
 			return syncDirectory(filepath.Dir(path))
 		}
-		if _, err := os.Lstat(path); err == nil { // a file system without links
+		if _, err := os.Lstat(path); err == nil { // the file system does not support hard links
 			return errExists(path)
 		}
 	}
@@ -135,18 +137,18 @@ func (s *downloadedSnapshot) publish(path string, overwrite bool) error {
 	return syncDirectory(filepath.Dir(path))
 }
 
-// discard removes what is left under the hidden name.
+// discard closes and removes the temporary file.
 func (s *downloadedSnapshot) discard() {
 	_ = s.file.Close()
-	_ = os.Remove(s.file.Name()) // it is gone if the file was placed by renaming
+	_ = os.Remove(s.file.Name()) // fails if publish has renamed the file
 }
 
-// syncDirectory makes a new name last through a power cut, where directories can be synced.
+// syncDirectory makes a new directory entry durable, on systems that can sync directories.
 func syncDirectory(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {
 		return err
 	}
-	_ = d.Sync() // Windows and some network disks have no such thing
+	_ = d.Sync() // not supported on Windows and some network file systems
 	return d.Close()
 }

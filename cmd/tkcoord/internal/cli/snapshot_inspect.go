@@ -39,7 +39,8 @@ The whole file is read. The exit code is 1 if it is damaged.`,
 	}
 }
 
-// readSnapshot reads a whole file that tkcoord snapshot save wrote.
+// readSnapshot reads and verifies a file that tkcoord snapshot save wrote. It returns the header,
+// the restored state and the size in bytes.
 func readSnapshot(path string) (transport.BackupHead, *fsm.Machine, int64, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -57,12 +58,13 @@ func readSnapshot(path string) (transport.BackupHead, *fsm.Machine, int64, error
 	return head, m, info.Size(), err
 }
 
-// A snapshotReport is the JSON form of a snapshot.
+// A snapshotReport describes a snapshot file in JSON output.
 type snapshotReport struct {
 	File string `json:"file"`
 	Size int64  `json:"bytes"`
 	transport.BackupHead
-	Checksum string   `json:"checksum"` // right: nothing is reported of others
+	// Checksum is always "right", because a damaged snapshot causes an error instead of a report.
+	Checksum string   `json:"checksum"`
 	Policies []string `json:"policies,omitempty"`
 	Budgets  int      `json:"budgets,omitempty"`
 	Edges    int      `json:"edges,omitempty"`
@@ -72,7 +74,7 @@ func newSnapshotReport(path string, h transport.BackupHead, size int64) *snapsho
 	return &snapshotReport{File: path, Size: size, BackupHead: h, Checksum: "right"}
 }
 
-// addContents adds what is in the state.
+// addContents adds the policy names and the numbers of budgets and edges in m to the report.
 func (r *snapshotReport) addContents(m *fsm.Machine) {
 	_, all := m.Policies()
 	for _, p := range all {
@@ -96,8 +98,8 @@ func (r *snapshotReport) table(now time.Time) *table {
 	return t
 }
 
-// generationText shows a generation: the first one is 1, and each later one the time of its
-// recovery.
+// generationText formats a generation number. The first generation is 1, and each later one is the
+// time of its recovery in Unix ms.
 func generationText(g uint64) string {
 	if g < 1_000_000_000_000 {
 		return fmt.Sprint(g)
@@ -105,7 +107,7 @@ func generationText(g uint64) string {
 	return fmt.Sprintf("%d (recovered %s)", g, formatSeconds(int64(g)))
 }
 
-// memberNames names servers, with those that had no vote marked.
+// memberNames returns the node names of the members, with non-voters marked.
 func memberNames(all []transport.BackupMember) string {
 	var names []string
 	for _, m := range all {

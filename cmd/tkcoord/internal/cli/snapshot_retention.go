@@ -15,18 +15,19 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// snapshotSuffix ends the names of snapshots that are kept in a directory.
+// snapshotSuffix is the suffix of the snapshot files that tkcoord snapshot save keeps in a
+// directory.
 const snapshotSuffix = ".snap"
 
-// A storedSnapshot is a snapshot in a directory.
+// A storedSnapshot is a snapshot file in a directory.
 type storedSnapshot struct {
 	path    string
 	head    transport.BackupHead
-	modTime time.Time // when it was written, by the clock of this machine
+	modTime time.Time
 }
 
-// listSnapshots returns the snapshots in a directory, newest first. Their order is that of the log, so
-// that a clock that was wrong once does not matter. Other files are left out.
+// listSnapshots returns the snapshots in dir, newest first, and ignores other files. It sorts by
+// generation and log index, so that a wrong clock cannot affect the order.
 func listSnapshots(dir string) ([]storedSnapshot, error) {
 	found, err := filepath.Glob(filepath.Join(escapeGlob(dir), "*"+snapshotSuffix))
 	if err != nil {
@@ -45,7 +46,8 @@ func listSnapshots(dir string) ([]storedSnapshot, error) {
 	return all, nil
 }
 
-// readSnapshotHeader reads the first line of a file.
+// readSnapshotHeader reads the header, which is the first line of a snapshot file. ok is false if
+// path is not a readable snapshot.
 func readSnapshotHeader(path string) (k storedSnapshot, ok bool) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -64,7 +66,8 @@ func readSnapshotHeader(path string) (k storedSnapshot, ok bool) {
 	return k, true
 }
 
-// saveInto saves a snapshot under a name with the time, and deletes the oldest ones.
+// saveInto saves a snapshot in dir, under a name with the current time, and then deletes the oldest
+// snapshots beyond keep.
 func (a *cli) saveInto(ctx context.Context, c *client, dir string, keep int) error {
 	removeAbandoned(dir)
 	s, err := downloadSnapshot(ctx, c, filepath.Join(dir, "tkcoord"+snapshotSuffix))
@@ -79,7 +82,8 @@ func (a *cli) saveInto(ctx context.Context, c *client, dir string, keep int) err
 	return errors.Join(a.showSaved(s, path), pruneSnapshots(dir, s.head.ClusterID, keep))
 }
 
-// pruneSnapshots deletes all but the newest snapshots of a cluster; keep 0 deletes none.
+// pruneSnapshots deletes all but the newest keep snapshots of a cluster. If keep is 0, it deletes
+// none.
 func pruneSnapshots(dir, clusterID string, keep int) error {
 	all, err := listSnapshots(dir)
 	if err != nil || keep == 0 {
@@ -98,17 +102,19 @@ func pruneSnapshots(dir, clusterID string, keep int) error {
 	return errors.Join(errs...)
 }
 
-// removeAbandoned deletes what a command left that was killed while it saved.
+// removeAbandoned deletes temporary files that are older than an hour. A command that is killed
+// during a download leaves such a file behind.
 func removeAbandoned(dir string) {
-	found, _ := filepath.Glob(filepath.Join(escapeGlob(dir), ".tkcoord"+snapshotSuffix+".*"+partialSuffix)) // the pattern is right
+	// Glob fails only for a malformed pattern.
+	found, _ := filepath.Glob(filepath.Join(escapeGlob(dir), ".tkcoord"+snapshotSuffix+".*"+partialSuffix))
 	for _, path := range found {
 		if info, err := os.Stat(path); err == nil && time.Since(info.ModTime()) > time.Hour {
-			_ = os.Remove(path) // the next one tries again
+			_ = os.Remove(path) // the next save tries again
 		}
 	}
 }
 
-// escapeGlob makes a directory stand for itself in a pattern.
+// escapeGlob escapes the characters of dir that have a special meaning to filepath.Glob.
 func escapeGlob(dir string) string {
 	var out []rune
 	for _, r := range dir {
@@ -120,12 +126,12 @@ func escapeGlob(dir string) string {
 	return string(out)
 }
 
-// saveRetryInterval is how soon a snapshot that could not be saved is tried again.
+// saveRetryInterval is the longest wait before a failed save is retried.
 const saveRetryInterval = time.Minute
 
-// saveEvery saves a snapshot now and then until ctx ends. A command that is started again
-// waits until the next one is due: otherwise one that is restarted in a loop would soon have
-// replaced all old snapshots.
+// saveEvery saves a snapshot every k.every until ctx is done. After a restart it waits until the
+// next snapshot is due, because otherwise a command in a restart loop would soon replace all older
+// snapshots.
 func (a *cli) saveEvery(ctx context.Context, c *client, dir string, k saveOptions) error {
 	wait := time.Duration(0)
 	if all, err := listSnapshots(dir); err == nil && len(all) > 0 {

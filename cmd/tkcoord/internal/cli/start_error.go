@@ -9,11 +9,11 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// startErrorHints say what to change when a node does not start. The first that fits
-// counts.
+// startErrorHints maps the errors that keep a node from starting to advice for the user. The first
+// matching entry is used.
 var startErrorHints = []struct {
 	is   error
-	with string // in the text, too; "" is any
+	with string // text that the message must also contain
 	hint string
 }{
 	{syscall.EADDRINUSE, "", "another process has that port: end it, or choose another port"},
@@ -29,12 +29,12 @@ var startErrorHints = []struct {
 	{errors.New("timeout"), "open log", "another process runs on this --data directory: each node needs its own"},
 }
 
-// damagedDiskHint says what helps if a disk changed what was written to it.
+// damagedDiskHint is the advice for a data directory whose contents are corrupt.
 const damagedDiskHint = "if the other nodes serve, clear the data directory: the node then joins as a new server. If not, " +
 	"see When nodes are lost in docs/operations.md first"
 
-// explainStartError adds to an error what may help. NB: it also looks at the text, since
-// raft's stores and memberlist do not wrap what went wrong below them.
+// explainStartError adds advice to an error that keeps a node from running. NB: it also matches the
+// error's text, because the Raft stores and memberlist do not wrap their underlying errors.
 func explainStartError(err error) error {
 	if index, ok := haltingEntry(err); ok {
 		return hint(err, "%s", haltHint(index))

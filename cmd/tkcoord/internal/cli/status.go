@@ -49,23 +49,26 @@ func (a *cli) status(cmd *cobra.Command) error {
 	return r.write(a.stdout)
 }
 
-// A statusResult is what one address said when it was asked for its status.
+// A statusResult is the result of a status request to one address.
 type statusResult struct {
-	addr         string
-	res          *tkcoordv1.StatusResponse // nil if there was none
-	err          error
-	accessDenied bool // a node is there, and err is its answer
+	addr string
+	res  *tkcoordv1.StatusResponse // nil if the request failed
+	err  error
+	// accessDenied is true if a node responded but rejected the caller's credentials or role.
+	accessDenied bool
 }
 
-// statusOfAll asks every address of the client, then every member that the first
-// answer names and that has not answered yet. It fails if nobody answers.
+// statusOfAll requests the status from every address of the client, and then from the remaining
+// members that firstStatus lists. It fails if no node returns its status.
 func statusOfAll(ctx context.Context, c *client) ([]statusResult, error) {
 	results := statusOfEach(ctx, c, c.addrs)
 	first := firstStatus(results)
 	if first == nil {
 		var failed unavailableError
 		for _, s := range results {
-			if s.accessDenied { // NB: the others are no help to somebody whom one refuses
+			if s.accessDenied {
+				// NB: if one node rejects the caller, the errors of the other addresses are
+				// irrelevant.
 				return nil, fmt.Errorf("%s: %w", s.addr, s.err)
 			}
 			failed.add(s.addr, s.err)
@@ -82,8 +85,8 @@ func statusOfAll(ctx context.Context, c *client) ([]statusResult, error) {
 	return append(results, statusOfEach(ctx, c, others)...), nil
 }
 
-// statusOfEach asks some addresses, side by side and each for itself: here a node's
-// failure is part of the answer.
+// statusOfEach requests the status from each address concurrently. It does not fail over, because
+// the failure of a node is part of the result.
 func statusOfEach(ctx context.Context, c *client, addrs []string) []statusResult {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
@@ -112,8 +115,8 @@ func statusOf(ctx context.Context, c *client, addr string) statusResult {
 	return statusResult{addr: addr, res: res}
 }
 
-// firstStatus returns the first answer of a node in a formed cluster, else the first
-// one, else nil.
+// firstStatus returns the first response from a node of an initialized cluster. Failing that, it
+// returns the first response from any node, or nil.
 func firstStatus(results []statusResult) *tkcoordv1.StatusResponse {
 	var first *tkcoordv1.StatusResponse
 	for _, s := range results {
@@ -125,8 +128,9 @@ func firstStatus(results []statusResult) *tkcoordv1.StatusResponse {
 	return first
 }
 
-// freshestStatus returns the answer that knows most about the cluster that answered first:
-// that of the leader with the highest term, else of the node that applied most.
+// freshestStatus returns the most recent view of the cluster that firstStatus belongs to. It
+// prefers a leader, then the highest term, then the highest applied index. At least one result must
+// have a response.
 func freshestStatus(results []statusResult) *tkcoordv1.StatusResponse {
 	b := firstStatus(results)
 	for _, s := range results {
@@ -144,7 +148,7 @@ func isFresher(a, b *tkcoordv1.StatusResponse) bool {
 	return cmp.Or(cmp.Compare(a.Term, b.Term), cmp.Compare(a.AppliedIndex, b.AppliedIndex)) > 0
 }
 
-// claimsLeadership reports whether a node takes itself for the leader.
+// claimsLeadership reports whether the node that sent s considers itself the leader.
 func claimsLeadership(s *tkcoordv1.StatusResponse) bool {
 	return s.Leader != nil && s.Leader.NodeId == s.NodeId
 }

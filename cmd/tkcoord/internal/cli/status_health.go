@@ -8,12 +8,13 @@ import (
 	"time"
 )
 
-// maxClockLag is how far the cluster clock may be from the voters' median wall
-// clock before it is worth telling: a leader steps the clock beyond it.
+// maxClockLag is the largest difference between the cluster clock and the voters' median wall clock
+// that is not reported as a problem. The leader steps the cluster clock when the difference is
+// larger.
 const maxClockLag = time.Second
 
-// findProblems lists the problems that a person should know or act on, beside the
-// alarms.
+// findProblems fills r.Problems with the conditions, other than alarms, that an operator should
+// know about.
 func (r *statusReport) findProblems(results []statusResult) {
 	problem := func(format string, args ...any) { r.Problems = append(r.Problems, fmt.Sprintf(format, args...)) }
 	if r.Leader == nil && len(r.Members) > 0 {
@@ -58,8 +59,9 @@ func (r *statusReport) findProblems(results []statusResult) {
 	r.reportNonmembers(results, problem)
 }
 
-// reportNonmembers reports nodes that are no members, and what they say about it: once,
-// if all of a new cluster say the same.
+// reportNonmembers reports the nodes that responded but are not members, with the reason that they
+// give. Nodes with the same reason, such as those that wait for tkcoord init, are reported
+// together.
 func (r *statusReport) reportNonmembers(results []statusResult, problem func(string, ...any)) {
 	var reasons []string
 	nodes := map[string][]string{}
@@ -88,12 +90,13 @@ func (r *statusReport) isMember(a statusResult) bool {
 	})
 }
 
-// isForeign reports whether an answer is of another cluster.
+// isForeign reports whether a response came from a node of another cluster.
 func (r *statusReport) isForeign(a statusResult) bool {
 	return a.res != nil && a.res.ClusterId != r.ClusterID && a.res.ClusterId != ""
 }
 
-// reportUnknownAddress reports an address where no node of this cluster answers.
+// reportUnknownAddress reports an address that belongs to another cluster, or that is unreachable
+// and belongs to no member.
 func (r *statusReport) reportUnknownAddress(a statusResult, problem func(string, ...any)) {
 	switch {
 	case r.isForeign(a):
@@ -103,7 +106,8 @@ func (r *statusReport) reportUnknownAddress(a statusResult, problem func(string,
 	}
 }
 
-// lagText says where a clock is that lags by d.
+// lagText describes a clock that lags another clock by d, in words such as "2s behind" or "1s ahead
+// of".
 func lagText(d time.Duration) string {
 	switch {
 	case d > 0:

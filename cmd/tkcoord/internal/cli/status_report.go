@@ -7,24 +7,28 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// A statusReport is a cluster as its nodes describe it: facts about the cluster
-// from the node that knows most, facts about a node from itself. Its JSON form
-// is stable: fields may be added, none goes away.
+// A statusReport is the output of tkcoord status. Facts about the cluster come from the node with
+// the most recent view, and facts about a node come from that node. The JSON form is stable: fields
+// may be added, but none is removed.
 type statusReport struct {
-	Cluster       string         `json:"cluster"`
-	ClusterID     string         `json:"cluster_id"`
-	Generation    uint64         `json:"generation"`     // 1, and after a recovery more
-	Stale         bool           `json:"stale"`          // no leader is known: what is said of the cluster may be old
-	Source        string         `json:"source_node_id"` // whose view of the cluster this is
-	Leader        *leaderReport  `json:"leader"`         // null while none is known
-	Term          uint64         `json:"term"`
-	LastIndex     uint64         `json:"last_index"`
-	CommitIndex   uint64         `json:"commit_index"`
-	AppliedIndex  uint64         `json:"applied_index"`
-	Level         uint32         `json:"level"` // newest log format in use, 0 before there is a cluster
+	Cluster   string `json:"cluster"`
+	ClusterID string `json:"cluster_id"`
+	// Generation is 1 for a new cluster, and increases with each recovery.
+	Generation uint64 `json:"generation"`
+	// Stale is true if no leader is known, so that the facts about the cluster may be out of date.
+	Stale bool `json:"stale"`
+	// Source is the node that the facts about the cluster come from.
+	Source       string        `json:"source_node_id"`
+	Leader       *leaderReport `json:"leader"` // null if no leader is known
+	Term         uint64        `json:"term"`
+	LastIndex    uint64        `json:"last_index"`
+	CommitIndex  uint64        `json:"commit_index"`
+	AppliedIndex uint64        `json:"applied_index"`
+	// The cluster version is the newest log format in use, or 0 before the cluster is initialized.
+	Level         uint32         `json:"level"`
 	ClockMs       int64          `json:"clock_ms"`
 	WallMs        int64          `json:"wall_ms"`
-	MedianLagMs   *int64         `json:"median_lag_ms"` // null if the leader did not answer
+	MedianLagMs   *int64         `json:"median_lag_ms"` // null if the leader did not respond
 	PolicyVersion uint64         `json:"policy_version"`
 	Edges         int64          `json:"edges"`
 	Budgets       int64          `json:"budgets"`
@@ -42,7 +46,7 @@ type leaderReport struct {
 type memberReport struct {
 	NodeID       string `json:"node_id"`
 	Region       string `json:"region"`
-	Role         string `json:"role"` // leader, voter, non-voter
+	Role         string `json:"role"` // leader, voter, non-voter or replaced
 	RaftAddress  string `json:"raft_address"`
 	GRPCAddress  string `json:"grpc_address"`
 	HTTPAddress  string `json:"http_address"`
@@ -50,25 +54,25 @@ type memberReport struct {
 	LogVersion   uint32 `json:"log_version"`
 	Gossip       string `json:"gossip"`
 	Healthy      bool   `json:"healthy"`
-	Lag          *int64 `json:"lag"` // entries behind the leader, null if unknown
+	Lag          *int64 `json:"lag"` // log entries behind the leader; null if unknown
 	WallOffsetMs int64  `json:"wall_offset_ms"`
 
-	Error string      `json:"error"` // why it did not answer, empty if it did
-	Node  *nodeReport `json:"node"`  // null if it did not answer
+	Error string      `json:"error"` // empty if the node responded
+	Node  *nodeReport `json:"node"`  // null if the node did not respond
 }
 
-// A nodeReport is what a node says about itself.
+// A nodeReport is a node's own view of its state.
 type nodeReport struct {
 	Term             uint64 `json:"term"`
 	RaftState        string `json:"raft_state"`
-	LeaderID         string `json:"leader_node_id"` // whom it takes for the leader
+	LeaderID         string `json:"leader_node_id"` // the leader, according to this node
 	LastIndex        uint64 `json:"last_index"`
 	CommitIndex      uint64 `json:"commit_index"`
 	AppliedIndex     uint64 `json:"applied_index"`
 	ClockMs          int64  `json:"clock_ms"`
 	WallMs           int64  `json:"wall_ms"`
 	PolicyVersion    uint64 `json:"policy_version"`
-	Elections        uint64 `json:"elections"` // since it started
+	Elections        uint64 `json:"elections"` // since the node started
 	Serving          bool   `json:"serving"`
 	NotServingReason string `json:"not_serving_reason"`
 }
@@ -80,7 +84,8 @@ type alarmReport struct {
 	RaisedAtMs int64  `json:"raised_at_ms"`
 }
 
-// newStatusReport puts answers together, of which at least one is there.
+// newStatusReport combines the results of status requests. At least one result must have a
+// response.
 func newStatusReport(results []statusResult) *statusReport {
 	s := freshestStatus(results)
 	r := &statusReport{
@@ -139,7 +144,8 @@ func newNodeReport(s *tkcoordv1.StatusResponse) *nodeReport {
 	}
 }
 
-// replacedRole is that of a server whose node lost the disk and is back as another.
+// replacedRole is the role of a Raft server whose node lost its disk and has rejoined as a new
+// server.
 const replacedRole = "replaced"
 
 func memberRole(m *tkcoordv1.Member) string {

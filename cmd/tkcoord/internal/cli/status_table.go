@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// write shows the report to a person, alarms first.
+// write prints the report as text, with alarms and problems first.
 func (r *statusReport) write(w io.Writer) error {
 	var top table
 	for _, al := range r.Alarms {
@@ -55,17 +55,17 @@ func (r *statusReport) summaryTable() *table {
 	return &t
 }
 
-// clockText compares the cluster clock with wall clocks.
+// clockText compares the cluster clock with the wall clock of the node r.Source.
 func (r *statusReport) clockText() string {
 	if r.ClusterID == "" {
-		return "" // it starts with the cluster
+		return "" // an uninitialized cluster has no clock
 	}
 	behind := time.Duration(r.WallMs-r.ClockMs) * time.Millisecond
 	return fmt.Sprintf("%s, %s the wall clock of %s", formatMillis(r.ClockMs), lagText(behind), r.Source)
 }
 
-// membersTable fits into 80 columns. What is wrong stands above it in full, and -o json has
-// every number.
+// membersTable returns the table of members. To fit into 80 columns it omits details: problems are
+// printed in full above the table, and -o json has every number.
 func (r *statusReport) membersTable() *table {
 	var t table
 	t.row("NODE", "ROLE", "STATE", "ADDRESS", "APPLIED", "LAG", "CLOCK", "REGION", "VERSION")
@@ -74,7 +74,7 @@ func (r *statusReport) membersTable() *table {
 		if n := m.Node; n != nil {
 			applied = fmt.Sprint(n.AppliedIndex)
 		}
-		if m.Node != nil && r.ClusterID != "" { // the cluster's clock starts with it
+		if m.Node != nil && r.ClusterID != "" { // an uninitialized cluster has no clock
 			wall = formatDuration(m.WallOffsetMs)
 		}
 		t.row(m.NodeID, m.Role, m.state(), m.GRPCAddress, applied, formatLag(m.Lag), wall, m.Region, shortVersion(m.Version))
@@ -82,11 +82,11 @@ func (r *statusReport) membersTable() *table {
 	return &t
 }
 
-// pseudoVersion is the version that Go gives to a build between two releases: it ends
-// with the time and the commit.
+// pseudoVersion matches the version that Go gives to a build between two releases, which ends with
+// a time and a commit hash.
 var pseudoVersion = regexp.MustCompile(`-(?:0\.)?\d{14}-([0-9a-f]{7})[0-9a-f]{5}(\+dirty)?$`)
 
-// shortVersion leaves the commit of such a version.
+// shortVersion shortens a pseudo-version to its commit hash, and returns other versions unchanged.
 func shortVersion(v string) string {
 	if m := pseudoVersion.FindStringSubmatch(v); m != nil {
 		return m[1] + m[2]
@@ -94,7 +94,7 @@ func shortVersion(v string) string {
 	return v
 }
 
-// state says in two words what is wrong with a member, if anything is.
+// state summarizes the health of a member in one or two words.
 func (m *memberReport) state() string {
 	switch {
 	case m.Node == nil:
@@ -109,7 +109,8 @@ func (m *memberReport) state() string {
 	return "ok"
 }
 
-// formatLag shows entries behind the leader, nothing if unknown.
+// formatLag formats the number of log entries by which a member lags the leader, or returns "" if
+// it is unknown.
 func formatLag(entries *int64) string {
 	if entries == nil {
 		return ""

@@ -14,17 +14,17 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// tlsFlags say where a client's certificates are. All empty is plaintext.
+// tlsFlags locate a client's certificates. If all fields are empty, the client uses plaintext.
 type tlsFlags struct {
-	dir           string // stands for the files of their usual names in it
-	ca, cert, key string // win over dir
+	dir           string // a directory with the files under their default names
+	ca, cert, key string // take precedence over dir
 }
 
-// enabled reports whether TLS is used.
+// enabled reports whether the client uses TLS.
 func (t tlsFlags) enabled() bool { return t != tlsFlags{} }
 
-// validate reports what is missing. Nodes that use TLS want to see a
-// certificate, so the three files are needed together.
+// validate reports missing flags. Nodes that use TLS require a client certificate, so the three
+// files are needed together.
 func (t tlsFlags) validate() error {
 	if !t.enabled() || t.dir != "" {
 		return nil
@@ -41,7 +41,7 @@ func (t tlsFlags) validate() error {
 	return fmt.Errorf("TLS needs --tls-ca, --tls-cert and --tls-key, or --tls-dir: %s missing", strings.Join(missing, " and "))
 }
 
-// files returns the files with those of the directory filled in.
+// files returns the paths of the three files. Those that no flag names are taken from t.dir.
 func (t tlsFlags) files() (pki.Files, error) {
 	f := pki.Files{CA: t.ca, Cert: t.cert, Key: t.key}
 	if t.dir == "" {
@@ -63,8 +63,8 @@ func (t tlsFlags) files() (pki.Files, error) {
 	return f, nil
 }
 
-// clientCert finds the certificate of a client in a directory: client.pem, else
-// the only client-NAME.pem, as cert client writes it.
+// clientCert returns the path of the client certificate in dir. That is client.pem if it exists,
+// and otherwise the only file named client-NAME.pem, as tkcoord cert writes them.
 func clientCert(dir string) (string, error) {
 	usual := filepath.Join(dir, "client.pem")
 	if _, err := os.Stat(usual); err == nil {
@@ -90,7 +90,8 @@ func clientCert(dir string) (string, error) {
 	}
 }
 
-// credentials reads the files.
+// credentials reads the files and returns the transport credentials. It fails if the client's
+// certificate has expired.
 func (t tlsFlags) credentials() (credentials.TransportCredentials, error) {
 	if !t.enabled() {
 		return insecure.NewCredentials(), nil

@@ -12,10 +12,11 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// tokenVariable may have a token. There is no flag for it: others can read command lines.
+// tokenVariable is the environment variable for the user's token. No flag takes the token itself,
+// because other users can read command lines.
 const tokenVariable = "TKCOORD_TOKEN"
 
-// token returns what shows the token of this user, nil if there is none.
+// token returns credentials that send the user's token with each RPC, or nil if there is no token.
 func (o *options) token() (credentials.PerRPCCredentials, error) {
 	if o.tokenFile != "" {
 		t, err := secretfile.OpenToken(o.tokenFile, slog.New(slog.DiscardHandler))
@@ -34,10 +35,12 @@ func (o *options) token() (credentials.PerRPCCredentials, error) {
 	return secretfile.FixedToken(text), nil
 }
 
-// isServerOnly reports whether only the server has a certificate, as where a proxy ends TLS.
+// isServerOnly reports whether no TLS flag other than --tls-ca is set, so that the client has no
+// certificate. That is the case when a proxy terminates TLS.
 func (t tlsFlags) isServerOnly() bool { return t == tlsFlags{ca: t.ca} }
 
-// serverOnlyCredentials returns credentials that check the server and show no certificate.
+// serverOnlyCredentials returns credentials that verify the server and present no client
+// certificate.
 func (t tlsFlags) serverOnlyCredentials() (credentials.TransportCredentials, error) {
 	pool, err := pki.ReadPool(t.ca)
 	if err != nil {

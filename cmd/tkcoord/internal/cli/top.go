@@ -20,9 +20,9 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// topOptions are the settings of top.
+// topOptions are the flags of tkcoord top.
 type topOptions struct {
-	secretFile string // file
+	secretFile string
 	every      time.Duration
 	once       bool
 }
@@ -104,14 +104,16 @@ func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
 		if err == nil {
 			v, err = newTopView(raw, terminalSize(a.stdout))
 		}
-		if err != nil && cmd.Context().Err() == nil { // the last view stays, below the reason
+		if err != nil && cmd.Context().Err() == nil {
+			// Keep the last view, and replace its first line with the error.
 			_, rest, _ := strings.Cut(v, "\n")
 			v = clip("! "+oneLine(err.Error())+"\n"+rest, terminalSize(a.stdout))
 		}
 	}
 }
 
-// getMonitorSnapshot returns raw_json of the first node that answers.
+// getMonitorSnapshot returns the raw_json field of a Monitor snapshot from the first node that
+// responds.
 func getMonitorSnapshot(ctx context.Context, c *client, secret string) (string, error) {
 	if secret != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, reason.MonitorSecretHeader, secret)
@@ -122,14 +124,14 @@ func getMonitorSnapshot(ctx context.Context, c *client, secret string) (string, 
 	return res.GetSnapshot().GetRawJson(), err
 }
 
-// A screenSize is how much room a view has.
+// A screenSize is the space that is available to a view.
 type screenSize struct{ rows, columns int }
 
-// unlimitedScreen has room for all that top ever shows.
+// unlimitedScreen is large enough for everything that tkcoord top prints.
 var unlimitedScreen = screenSize{1000, 1000}
 
-// terminalSize returns the size of a terminal, less the line that the cursor is on. One that
-// does not tell its size has 24 lines of 80 columns.
+// terminalSize returns the size of the terminal w, minus one line for the cursor. If the size is
+// unknown, it assumes a terminal of 24 lines and 80 columns.
 func terminalSize(w io.Writer) screenSize {
 	if f, ok := w.(*os.File); ok {
 		if columns, rows, err := term.GetSize(int(f.Fd())); err == nil && rows > 1 && columns > 0 {
@@ -139,7 +141,7 @@ func terminalSize(w io.Writer) screenSize {
 	return screenSize{23, 80}
 }
 
-// clip cuts text to a screen.
+// clip truncates text to the rows and columns of size.
 func clip(text string, size screenSize) string {
 	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
 	for i, l := range lines {
@@ -150,11 +152,12 @@ func clip(text string, size screenSize) string {
 	return strings.Join(lines[:min(len(lines), size.rows)], "\n") + "\n"
 }
 
-// topMaxRows are the most rows of policies, guards, keys and denials, without their titles.
+// topMaxRows are the maximum numbers of rows, without headers, in the tables of policies, guards,
+// keys and denials.
 var topMaxRows = [4]int{20, 10, 10, 8}
 
-// newTopView shows a snapshot as text that fits into a screen. Where it is small, the
-// longest table is cut first.
+// newTopView renders a Monitor snapshot as text that fits into size. If there are too many rows, it
+// removes them from the longest table first.
 func newTopView(raw string, size screenSize) (string, error) {
 	var s monitor.Snapshot
 	if err := json.Unmarshal([]byte(raw), &s); err != nil {
@@ -175,7 +178,7 @@ func newTopView(raw string, size screenSize) (string, error) {
 	for i, t := range tables {
 		t.rows = t.rows[:min(len(t.rows), 1+topMaxRows[i])]
 		if len(t.rows) > 1 {
-			left -= 1 + len(t.rows) // with the empty line above
+			left -= 1 + len(t.rows) // including the blank line above the table
 		}
 	}
 	for ; left < 0; left++ {
@@ -183,7 +186,7 @@ func newTopView(raw string, size screenSize) (string, error) {
 		longest.rows = longest.rows[:max(1, len(longest.rows)-1)]
 	}
 	for _, t := range tables {
-		if len(t.rows) < 2 { // only its title
+		if len(t.rows) < 2 { // the table has only its header
 			continue
 		}
 		b.WriteByte('\n')
@@ -214,7 +217,7 @@ func policiesTable(s *monitor.Snapshot) *table {
 	return t
 }
 
-// milliseconds shows a time; 0 is none.
+// milliseconds formats a latency in ms, or returns "" for 0.
 func milliseconds(n monitor.Number) string {
 	if n == 0 {
 		return ""
@@ -222,7 +225,7 @@ func milliseconds(n monitor.Number) string {
 	return fmt.Sprintf("%.2f ms", float64(n))
 }
 
-// lanesText names what denied, where something did.
+// lanesText lists the number of denials in each lane that has any.
 func lanesText(denied map[string]int64) string {
 	var text []string
 	for _, l := range monitor.Lanes {
@@ -242,7 +245,7 @@ func guardsTable(s *monitor.Snapshot) *table {
 	return t
 }
 
-// keysTable shows the keys that are denied most, of all policies.
+// keysTable returns a table of the most frequently denied keys across all policies.
 func keysTable(s *monitor.Snapshot) *table {
 	type keyOf struct {
 		monitor.KeyCount
@@ -273,7 +276,7 @@ func denialsTable(s *monitor.Snapshot) *table {
 	return t
 }
 
-// shortKey fits a key into a column.
+// shortKey truncates a key to fit into a table column.
 func shortKey(key string) string {
 	const maxRunes = 30
 	switch r := []rune(key); {

@@ -11,13 +11,14 @@ import (
 	"github.com/tkcoord/tkcoord/internal/spelling"
 )
 
-// kubernetesEnvPattern are variables that a pod is given for a service named tkcoord.
+// kubernetesEnvPattern matches the variables that Kubernetes sets in a pod for a service named
+// tkcoord.
 var kubernetesEnvPattern = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)$`)
 
-// unknownEnvVars looks for variables that begin with TKCOORD_ and are not settings.
-// One that looks like a misspelt setting, such as TKCOORD_NOD_ID, is an error, since
-// the node would run without that setting. It returns the others, which may be there
-// for another purpose.
+// unknownEnvVars looks for environment variables that begin with TKCOORD_ and are not settings. A
+// variable that looks like a misspelled setting, such as TKCOORD_NOD_ID, is an error, because the
+// node would run without that setting. The other variables may have another purpose, so their names
+// are only returned.
 func unknownEnvVars(flags *pflag.FlagSet, environ []string) (others []string, err error) {
 	known := []string{tokenVariable, lockTokenVariable}
 	for _, name := range globalFlags {

@@ -22,10 +22,10 @@ formats that it reads. The level of a cluster, tkcoord level, must be one of the
 	}
 }
 
-// A versionReport is the JSON form of version.
+// A versionReport is the JSON output of tkcoord version.
 type versionReport struct {
 	Version      string `json:"version"`
-	Commit       string `json:"commit"` // empty if the build does not tell
+	Commit       string `json:"commit"` // empty if the build has no VCS information
 	OldestFormat uint32 `json:"oldest_log_format"`
 	NewestFormat uint32 `json:"newest_log_format"`
 }
@@ -39,8 +39,8 @@ func (a *cli) showVersion() error {
 		r.Version, cmp.Or(r.Commit, "unknown"), fsm.Formats(), r.NewestFormat)
 }
 
-// buildCommit is the commit that this program was built from, marked if files had been
-// changed; "" if the build does not tell.
+// buildCommit returns the commit that this program was built from, with a suffix if the working
+// tree was modified. It returns "" if the build has no VCS information.
 func buildCommit() string {
 	info, _ := debug.ReadBuildInfo()
 	if info == nil {

@@ -7,9 +7,9 @@ import (
 
 const watchUsage = "draw it again each second until Ctrl-C; with -o json print a document each second"
 
-// showEachSecond prints what look returns, as text or as JSON. With watch it does so each
-// second until ctx ends, else once.
-func (a *cli) showEachSecond(ctx context.Context, watch bool, dryRun func() (text string, report any, err error)) error {
+// showEachSecond prints the result of fetch, as text or as JSON. If watch is set, it repeats that
+// every second until ctx is done.
+func (a *cli) showEachSecond(ctx context.Context, watch bool, fetch func() (text string, report any, err error)) error {
 	screen := watch && a.opts.output != formatJSON && isTerminal(a.stdout)
 	if screen {
 		if err := a.print(clearScreen); err != nil {
@@ -19,7 +19,7 @@ func (a *cli) showEachSecond(ctx context.Context, watch bool, dryRun func() (tex
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
 	for {
-		text, report, err := dryRun()
+		text, report, err := fetch()
 		switch {
 		case ctx.Err() != nil && watch:
 			return nil

@@ -22,7 +22,7 @@ var borrowing = engine{
 		{"lease for a tenant", "the edge leases 1 for %"},
 		{"return of a tenant", "the edge returns 1 of %"},
 	},
-	room:  func(s *state) room { return &lent{plain: plain{s}, tenants: make([]borrower, s.w.Clients)} },
+	room:  func(s *state) room { return &tenantLeases{plain: plain{s}, tenants: make([]borrower, s.w.Clients)} },
 	rules: borrowingRules,
 }
 
@@ -32,7 +32,7 @@ const (
 	returnOf
 )
 
-type lent struct {
+type tenantLeases struct {
 	plain
 	tenants []borrower
 	edge    bool // it has a session
@@ -58,21 +58,21 @@ type borrower struct {
 	of  clock.Millis
 }
 
-func (r *lent) begin() {}
+func (r *tenantLeases) begin() {}
 
-func (r *lent) policy(limit int, length clock.Millis) policy.Policy {
+func (r *tenantLeases) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
 	p.Kind, p.Strategy = policy.Fair, policy.FixedWindow
 	return p
 }
 
-func (r *lent) form(f *form) {
+func (r *tenantLeases) form(f *form) {
 	f.bits(&r.edge)
 	nums(f, &r.checked, &r.most)
 	f.instant(&r.end)
 }
 
-func (r *lent) formKept(f *form, i int) {
+func (r *tenantLeases) formKept(f *form, i int) {
 	t := &r.tenants[i]
 	f.bits(&t.exists, &t.open, &t.known)
 	num(f, &t.Window)
@@ -84,15 +84,15 @@ func (r *lent) formKept(f *form, i int) {
 	t.window.End = t.window.Start + length
 }
 
-func (r *lent) formClient(f *form, i int) {
+func (r *tenantLeases) formClient(f *form, i int) {
 	t := &r.tenants[i]
 	r.formKept(f, i)
 	num(f, &t.has)
 	f.instant(&t.of)
 }
 
-func (r *lent) actions(dst []model.Action) []model.Action {
-	if !r.sealing() {
+func (r *tenantLeases) actions(dst []model.Action) []model.Action {
+	if !r.canFinishBatch() {
 		return dst
 	}
 	for i := range r.tenants {
@@ -104,7 +104,7 @@ func (r *lent) actions(dst []model.Action) []model.Action {
 	return dst
 }
 
-func (r *lent) do(kind uint8, c choice) error {
+func (r *tenantLeases) do(kind uint8, c choice) error {
 	t, key := &r.tenants[c.process], tenantKeys[c.process]
 	if kind == checkAs {
 		res, err := r.propose(&fsm.Check{Policy: policyName, Keys: []string{key}, Cost: 1})
@@ -152,10 +152,10 @@ func (r *lent) do(kind uint8, c choice) error {
 }
 
 // endOf returns the end of the window that contains an instant.
-func (r *lent) endOf(at clock.Millis) clock.Millis { return at - at%r.w.Length + r.w.Length }
+func (r *tenantLeases) endOf(at clock.Millis) clock.Millis { return at - at%r.w.Length + r.w.Length }
 
 // roll begins the world's account of the window that runs.
-func (r *lent) roll() {
+func (r *tenantLeases) roll() {
 	if r.now >= r.end {
 		r.checked, r.most, r.end = 0, 0, r.endOf(r.now)
 	}
@@ -163,7 +163,7 @@ func (r *lent) roll() {
 }
 
 // within reports if checks took and the edge holds more than the limit, for all tenants together.
-func (r *lent) within() error {
+func (r *tenantLeases) within() error {
 	out := r.checked
 	for i := range r.tenants {
 		if t := &r.tenants[i]; t.of == r.end {
@@ -176,9 +176,9 @@ func (r *lent) within() error {
 	return nil
 }
 
-func (r *lent) applied(*entry) error { return nil }
+func (r *tenantLeases) applied(*entry) error { return nil }
 
-func (r *lent) sweepable() bool {
+func (r *tenantLeases) sweepable() bool {
 	for i := range r.tenants {
 		if t := &r.tenants[i]; t.exists || t.open {
 			return true
@@ -187,9 +187,9 @@ func (r *lent) sweepable() bool {
 	return false
 }
 
-func (r *lent) check() error { return nil }
+func (r *tenantLeases) check() error { return nil }
 
-func (r *lent) counts() counts {
+func (r *tenantLeases) counts() counts {
 	n := counts{admitted: r.checked}
 	for i := range r.tenants {
 		n.out += int(r.tenants[i].Granted - r.tenants[i].Returned)
@@ -198,7 +198,7 @@ func (r *lent) counts() counts {
 	return n
 }
 
-func (r *lent) show(img *fsm.Image) {
+func (r *tenantLeases) show(img *fsm.Image) {
 	img.Policies[0].States = partID
 	img.Edges = sized(img.Edges, 1)
 	img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0]}
@@ -222,7 +222,7 @@ func (r *lent) show(img *fsm.Image) {
 	}
 }
 
-func (r *lent) take(img *fsm.Image) error {
+func (r *tenantLeases) take(img *fsm.Image) error {
 	r.edge = img.Edges[0].Exists
 	for i := range r.tenants {
 		t, a, b := &r.tenants[i], &img.Accounts[i], &img.Budgets[i]
@@ -241,7 +241,7 @@ func (r *lent) take(img *fsm.Image) error {
 
 // normalise: how often a tenant was refused and what edges expect is only told. Of a window that
 // is over it matters who was there, and what is owed from it.
-func (r *lent) normalise() {
+func (r *tenantLeases) normalise() {
 	if r.now >= r.end {
 		r.checked, r.most, r.end = 0, 0, 0
 	}
@@ -260,13 +260,13 @@ func (r *lent) normalise() {
 	}
 }
 
-func (r *lent) describe(b *strings.Builder) {
+func (r *tenantLeases) describe(b *strings.Builder) {
 	if r.checked > 0 {
 		fmt.Fprintf(b, " checked=%d", r.checked)
 	}
 }
 
-func (r *lent) describeClient(b *strings.Builder, i int) {
+func (r *tenantLeases) describeClient(b *strings.Builder, i int) {
 	if t := &r.tenants[i]; t.exists {
 		fmt.Fprintf(b, " %d in window %d", t.Credits, t.Account.Window)
 		if t.open {

@@ -8,7 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Preview returns the decision that CheckAll would make for one part that is FromCredits, and charges nothing.
+// Preview returns the decision that CheckAll would make for p, and charges nothing.
+// p.UsesLeasedCredits must be true.
 func (t *Tier) Preview(ctx context.Context, p Part) (strategy.Decision, error) {
 	l, err := t.limiters.get(p.Policy, t.newLedgerLimiter)
 	if err != nil {
@@ -18,7 +19,7 @@ func (t *Tier) Preview(ctx context.Context, p Part) (strategy.Decision, error) {
 	return convertPartDecision(&p, &v.Parts[0]), err
 }
 
-// Held returns how many credits of a key this node can spend now.
+// Held returns how many leased credits of key this node can spend now.
 func (t *Tier) Held(policy, key string) int64 {
 	if e := t.edge.Load(); e != nil {
 		return private.Edge.Held(e.Limiter(policy), key)
@@ -34,7 +35,8 @@ func (t *Tier) Recall(policy, key string) {
 	}
 }
 
-// Refresh makes the node hear of changed policies now, and not only when it next needs credits.
+// Refresh makes the node's edge exchange with the cluster now, so that it learns of changed
+// policies before it next needs credits.
 func (t *Tier) Refresh() {
 	if e := t.edge.Load(); e != nil {
 		private.Edge.Refresh(e)

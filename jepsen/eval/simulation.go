@@ -18,10 +18,10 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A town is a number of edges that share one budget, on virtual time. Edges and state
+// A simulation is a number of edges that share one budget, on virtual time. Edges and state
 // machine are the real ones. What is simulated is the time, the network between them, and who
 // asks for what.
-type town struct {
+type simulation struct {
 	Case
 	rnd       *rand.Rand // of the demand, which is the same for all rules
 	roads     *rand.Rand // of the network
@@ -29,7 +29,7 @@ type town struct {
 	events    deadline.Heap[clock.Nanos, func()]
 	policy    policy.Policy
 	owner     *fakecluster.Cluster
-	edges     []*resident
+	edges     []*simEdge
 	exchanges int // since the warm-up
 	slow      clock.Nanos
 	waited    int // requests since then whose decision took as long as slow
@@ -45,8 +45,8 @@ type window struct {
 	askers   map[int]bool // edges with a request that a central counter would admit
 }
 
-// A resident is one edge of a town.
-type resident struct {
+// A simEdge is one edge of a town.
+type simEdge struct {
 	edgehook.Steps
 	cluster *fakecluster.Cluster
 	wakeAt  clock.Nanos
@@ -59,9 +59,9 @@ const (
 	begin = clock.Millis(1_000_000_000)
 )
 
-// newTown returns the town of a case, in which nothing has happened yet.
-func newTown(c Case, r Rule) (*town, error) {
-	t := &town{
+// newSimulation returns the town of a case, in which nothing has happened yet.
+func newSimulation(c Case, r Rule) (*simulation, error) {
+	t := &simulation{
 		Case: c, rnd: rand.New(rand.NewPCG(c.Seed, uint64(c.Edges))), roads: rand.New(rand.NewPCG(c.Seed, 1<<32+uint64(c.Edges))),
 		windows: make([]window, c.Windows),
 	}
@@ -106,7 +106,7 @@ func newTown(c Case, r Rule) (*town, error) {
 				return nil, err
 			}
 		}
-		t.edges = append(t.edges, &resident{Steps: s, cluster: t.owner})
+		t.edges = append(t.edges, &simEdge{Steps: s, cluster: t.owner})
 	}
 	return t, nil
 }
@@ -118,12 +118,12 @@ func (c Case) learned() int {
 	return max(1, int(math.Round(math.Sqrt(2*policy.DefaultOrderCost*mean/policy.DefaultStrandPenalty))))
 }
 
-func (t *town) after(d clock.Nanos, do func()) {
+func (t *simulation) after(d clock.Nanos, do func()) {
 	t.events.Push(t.now+d, do)
 }
 
 // run lets requests come, see Shape.demand.
-func (t *town) run(next func(edge int) (clock.Nanos, bool)) {
+func (t *simulation) run(next func(edge int) (clock.Nanos, bool)) {
 	length := clock.Nanos(t.Window)
 	end := length * clock.Nanos(t.Windows)
 	for i := range t.edges {
@@ -150,13 +150,13 @@ func (t *town) run(next func(edge int) (clock.Nanos, bool)) {
 }
 
 // counts reports whether the warm-up is over.
-func (t *town) counts() bool { return t.now >= clock.Nanos(t.Window)*warmUp }
+func (t *simulation) counts() bool { return t.now >= clock.Nanos(t.Window)*warmUp }
 
 // present returns the window at this time.
-func (t *town) present() *window { return &t.windows[t.now/clock.Nanos(t.Window)] }
+func (t *simulation) present() *window { return &t.windows[t.now/clock.Nanos(t.Window)] }
 
 // request has an edge decide one request, and then calls decided.
-func (t *town) request(i int, decided func()) {
+func (t *simulation) request(i int, decided func()) {
 	e, w, came := t.edges[i], t.present(), t.now
 	w.offered++
 	if w.offered <= t.Limit {
@@ -177,7 +177,7 @@ func (t *town) request(i int, decided func()) {
 }
 
 // step does what the loop of an edge does.
-func (t *town) step(e *resident) {
+func (t *simulation) step(e *simEdge) {
 	req, idle := e.Next()
 	if req == nil {
 		at := t.now + max(clock.Nanos(idle), clock.Nanos(time.Microsecond))
@@ -203,13 +203,13 @@ func (t *town) step(e *resident) {
 }
 
 // way returns how long a message takes.
-func (t *town) way() clock.Nanos {
+func (t *simulation) way() clock.Nanos {
 	mean := float64(t.Trip) / 2
 	return clock.Nanos(mean * (0.4 + 1.2*t.roads.Float64()))
 }
 
 // result sums the windows up, without those of the warm-up.
-func (t *town) result() Result {
+func (t *simulation) result() Result {
 	var r Result
 	served, most, askers := 0, 0, 0
 	for _, w := range t.windows[warmUp:] {

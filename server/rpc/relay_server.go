@@ -19,29 +19,31 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Relay serves tkcoord.v1.Relay: calls that other nodes pass on.
+// Relay serves tkcoord.v1.Relay, through which followers forward calls to the leader.
 type Relay struct {
 	tkcoordv1.UnimplementedRelayServer
 	dispatcher *dispatcher
-	authorize  func(ctx context.Context, who *Caller, c *call) error // see Server.authorizeRelayed
-	log        *slog.Logger
-	drain      <-chan struct{} // closed when the node begins to shut down
+	// authorize is Server.authorizeRelayed.
+	authorize func(ctx context.Context, who *Caller, c *call) error
+	log       *slog.Logger
+	// drain is closed when the node begins to shut down.
+	drain <-chan struct{}
 }
 
 const (
-	// maxConcurrentBatches bounds the batches of one stream that are answered at the same
-	// time. Other nodes send fewer.
+	// maxConcurrentBatches bounds how many batches of one stream are executed concurrently. A
+	// well-behaved node sends at most maxBatchesInFlight.
 	maxConcurrentBatches = 16
-	// maxBatchTimeout bounds how long a batch may take, whatever it asks for.
+	// maxBatchTimeout caps the timeout that a batch asks for.
 	maxBatchTimeout = time.Minute
 )
 
-// Run answers batches until the other node closes the stream, its credentials are about to end,
-// or this node shuts down. Then it finishes the batches that it has begun, and ends the stream without
-// an error. So the other node knows that calls without an answer were not executed.
+// Run executes batches until the other node closes the stream, that node's credentials are about to
+// expire, or this node shuts down. Run then finishes the batches that it has started and closes the
+// stream without an error, which tells the other node that calls without a reply were not executed.
 func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 	batches := make(chan *tkcoordv1.RunRequest)
-	go func() { // ends with the stream
+	go func() { // The goroutine ends with the stream.
 		defer close(batches)
 		for req, err := stream.Recv(); err == nil; req, err = stream.Recv() {
 			select {
@@ -77,13 +79,16 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 	}
 }
 
-// serveBatch answers the calls of a batch.
+// serveBatch decodes, authorizes and executes the calls of one batch, and returns a reply for each
+// call.
 func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv1.RunResponse {
 	ctx, cancel := context.WithTimeout(ctx, min(time.Duration(req.TimeoutMs)*time.Millisecond, maxBatchTimeout))
 	defer cancel()
 	all := make([]call, len(req.Calls))
-	readable := make([]*call, 0, len(all))         // and allowed
-	callers := make([]*Caller, 1+len(req.Callers)) // the first is the other node
+	// readable collects the calls that were decoded and authorized.
+	readable := make([]*call, 0, len(all))
+	// Index 0 stays nil and stands for the relaying node itself.
+	callers := make([]*Caller, 1+len(req.Callers))
 	for i, w := range req.Callers {
 		callers[1+i] = callerFromWire(w)
 	}
@@ -116,10 +121,12 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 			readable = append(readable, c)
 		}
 	}
-	r.dispatcher.executeAsLeader(ctx, 0, readable...) // NB: not patiently, since few batches of a node are under way at once
+	// NB: A batch must not linger, because it would hold up the few batches that a node may have in
+	// flight.
+	r.dispatcher.executeAsLeader(ctx, 0, readable...)
 	res := &tkcoordv1.RunResponse{Id: req.Id, Replies: make([]*tkcoordv1.Reply, len(all))}
-	replies := make([]tkcoordv1.Reply, len(all)) // one allocation for all
-	var buffer []byte                            // of all responses
+	replies := make([]tkcoordv1.Reply, len(all)) // All replies share one allocation.
+	var buffer []byte                            // All encoded responses share this buffer.
 	for i := range all {
 		buffer = all[i].encodeReply(&replies[i], buffer, r.log)
 		res.Replies[i] = &replies[i]
@@ -127,7 +134,8 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 	return res
 }
 
-// encodeReply puts the answer to a call on the wire. It appends to buffer, and returns it.
+// encodeReply writes the result of c to the reply to. It appends the encoded response to buffer and
+// returns the extended buffer.
 func (c *call) encodeReply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byte {
 	err := c.err
 	if err == nil {
@@ -139,7 +147,9 @@ func (c *call) encodeReply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger)
 		err = fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, marshalErr)
 	}
 	timedOut := errors.Is(err, context.DeadlineExceeded)
-	if errors.Is(err, transport.ErrNotProposed) { // NB: the batch was out of time, which need not be true of the caller
+	if errors.Is(err, transport.ErrNotProposed) {
+		// NB: The batch ran out of time, but the caller may still have time. ErrNotLeader makes the
+		// relaying node retry.
 		err = wire.WithMessage(transport.ErrNotLeader, err.Error())
 	}
 	s := status.Convert(toStatus(err, "", log)).Proto()
@@ -147,6 +157,6 @@ func (c *call) encodeReply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger)
 		s.Code = int32(codes.DeadlineExceeded)
 	}
 	s.Message = strings.ToValidUTF8(s.Message, "?")
-	to.Status, _ = proto.Marshal(s) // it is valid now
+	to.Status, _ = proto.Marshal(s) // Marshal cannot fail, because the message is now valid UTF-8.
 	return buffer
 }

@@ -7,25 +7,28 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// policyCache keep a book for each policy, with what a node needs to serve it. After
-// any change of the policy it gets a new book, so that credits of the old one
-// are not spent under the new one.
+// A policyCache holds one value of type B for each policy: the state that a node needs to serve the
+// policy. Any change to a policy replaces its value, so that batches taken under the old policy are
+// not spent under the new one.
 type policyCache[B any] struct {
-	mu     sync.RWMutex // guards by
+	// mu guards byName.
+	mu     sync.RWMutex
 	byName map[string]*cacheEntry[B]
 }
 
 type cacheEntry[B any] struct {
-	policy    policy.Policy
-	lastEqual atomic.Pointer[policy.Policy] // the policy that was last compared and found equal
+	policy policy.Policy
+	// lastEqual is the pointer that was last compared with policy and found equal.
+	lastEqual atomic.Pointer[policy.Policy]
 	value     B
 }
 
-// maxCachedPolicies bounds the books. Those of deleted policies are dropped when the
-// bound is reached.
+// maxCachedPolicies bounds the size of a policyCache. When the bound is reached the whole cache is
+// cleared, which drops the entries of deleted policies.
 const maxCachedPolicies = 2 * policy.MaxPolicies
 
-// get returns the book of a policy, made by open if there is none.
+// get returns the cached value for p. It calls open to create the value if the policy is new or has
+// changed.
 func (b *policyCache[B]) get(p *policy.Policy, open func(p *policy.Policy) (B, error)) (B, error) {
 	b.mu.RLock()
 	g := b.byName[p.Name]
@@ -51,8 +54,8 @@ func (b *policyCache[B]) get(p *policy.Policy, open func(p *policy.Policy) (B, e
 	return g.value, nil
 }
 
-// matches reports whether the page is about this policy. Callers mostly pass the
-// same pointer again, so that is compared first.
+// matches reports whether the entry was created for a policy equal to p. Callers usually pass the
+// same pointer again, so the pointer is compared first.
 func (g *cacheEntry[B]) matches(p *policy.Policy) bool {
 	if g.lastEqual.Load() == p {
 		return true

@@ -8,14 +8,15 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// GetClusterVersion tells the level of the cluster and what each voter reads.
+// GetLevel returns the cluster version, and the newest log format that each voter can read.
 func (a *Admin) GetClusterVersion(ctx context.Context, req *tkcoordv1.GetClusterVersionRequest) (*tkcoordv1.GetClusterVersionResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetClusterVersion, func() (*tkcoordv1.GetClusterVersionResponse, error) {
 		r, err := a.node.Level(ctx)
 		if err != nil {
 			return nil, err
 		}
-		possible, _ := r.Common() // 0 while a voter does not answer
+		// possible is 0 if a voter did not respond.
+		possible, _ := r.Common()
 		res := &tkcoordv1.GetClusterVersionResponse{ClusterVersion: uint32(r.Level), MaxClusterVersion: uint32(possible)}
 		for _, v := range r.Voters {
 			w := &tkcoordv1.VoterFormat{NodeId: v.ID, NewestFormat: uint32(v.Newest)}
@@ -28,7 +29,7 @@ func (a *Admin) GetClusterVersion(ctx context.Context, req *tkcoordv1.GetCluster
 	})
 }
 
-// RaiseClusterVersion raises the level of the cluster.
+// RaiseLevel raises the cluster version.
 func (a *Admin) RaiseClusterVersion(ctx context.Context, req *tkcoordv1.RaiseClusterVersionRequest) (*tkcoordv1.RaiseClusterVersionResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RaiseClusterVersion, func() (*tkcoordv1.RaiseClusterVersionResponse, error) {
 		r, err := a.node.RaiseLevel(ctx, fsm.Format(min(req.To, math.MaxUint8)), a.audit.newNote(ctx, Change{What: changeClusterVersion}))

@@ -7,22 +7,26 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A policyRecorder counts what is decided under one policy.
+// A policyRecorder counts the decisions under one policy.
 type policyRecorder struct {
 	name string
 
-	mu       sync.Mutex // guards the rest
+	// mu guards the fields below.
+	mu       sync.Mutex
 	kind     Kind
 	strategy string
-	window   int64 // start of the window that analytics counts
+	// window is the start of the window that analytics covers, in Unix ms.
+	window int64
 	analytics
 	totals  totals
 	latency latencies
-	limit   int64 // last seen
-	limitAt int64 // when; 0 is never
+	// limit is the limit in the latest decision.
+	limit int64
+	// limitAt is the time of the latest decision in Unix ms, or 0 if there was none.
+	limitAt int64
 }
 
-// analytics are counts of one window.
+// analytics holds the counts of one window.
 type analytics struct {
 	allowed, denied  int64
 	byLane           [lanes]int64
@@ -31,26 +35,28 @@ type analytics struct {
 	deniedKeysByLane [lanes]heavyHitters
 }
 
-// totals never fall. They begin with the process.
+// totals holds counters since the process started. They never decrease.
 type totals struct {
 	Allowed, Denied int64
 	ByLane          [lanes]int64
-	Units           int64 // of the requests admitted; stays at the largest int64
+	// Units is the sum of the costs of the allowed requests. It saturates at math.MaxInt64.
+	Units int64
 }
 
-// An event is one decision.
+// An event is one decision to be recorded.
 type event struct {
 	now      int64
 	kind     Kind
 	strategy string
-	key      string // shown
-	cost     int64
-	d        strategy.Decision
-	lane     Lane
-	ms       float64
+	// key has been truncated by truncateKey.
+	key  string
+	cost int64
+	d    strategy.Decision
+	lane Lane
+	ms   float64
 }
 
-// record counts an event, in constant time.
+// record counts e in constant time.
 func (t *policyRecorder) record(e *event) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -75,7 +81,7 @@ func (t *policyRecorder) record(e *event) {
 	t.latency.add(e.ms)
 }
 
-// addTraffic counts what an edge decided.
+// addTraffic counts the decisions that an edge reported.
 func (t *policyRecorder) addTraffic(now int64, key string, x *Traffic) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -93,11 +99,12 @@ func (t *policyRecorder) addTraffic(now int64, key string, x *Traffic) {
 	t.limit, t.limitAt = x.Limit, now
 }
 
-// saturatingAdd is a + b for numbers that are not negative, at most the largest.
+// saturatingAdd returns a + b, or math.MaxInt64 if the sum would overflow. Neither argument may be
+// negative.
 func saturatingAdd(a, b int64) int64 { return a + min(b, math.MaxInt64-a) }
 
-// advanceWindow drops the counts of an earlier window. If the clock lags, the event
-// counts in the newest window.
+// advanceWindow clears the counts if now is in a later window. If now is in an earlier window,
+// because the clock lags, the recorder stays in its current window and counts the event there.
 func (t *policyRecorder) advanceWindow(now int64) {
 	if w := windowOf(now); w > t.window {
 		t.window, t.analytics = w, analytics{}
@@ -106,7 +113,7 @@ func (t *policyRecorder) advanceWindow(now int64) {
 
 func windowOf(now int64) int64 { return now - now%WindowMs }
 
-// report returns what the tap counted.
+// report returns a copy of the recorder's counts.
 func (t *policyRecorder) report() PolicyReport {
 	t.mu.Lock()
 	defer t.mu.Unlock()

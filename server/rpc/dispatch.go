@@ -18,36 +18,41 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// A dispatcher answers calls of the public services: here if this node leads, and
-// otherwise by asking the leader. Safe for concurrent use.
+// A dispatcher routes calls to the node that can execute them: this node if it is the leader,
+// otherwise the leader, or in a region possibly the parent cluster. It is safe for concurrent use.
 type dispatcher struct {
 	node    *transport.Node
 	relay   *relay
 	catalog *catalog
-	parent  Parent       // nil without one
-	hub     *monitor.Hub // is told what edges did
-	traces  *tracing     // nil: none
-	log     *slog.Logger
-	lenient bool // see Config.Lenient
+	// parent is nil in a root cluster.
+	parent Parent
+	// hub receives the traffic that edges report.
+	hub *monitor.Hub
+	// traces is nil if tracing is off.
+	traces *tracing
+	log    *slog.Logger
+	// lenient is Config.Lenient.
+	lenient bool
 }
 
-// errLeaderless: this node does not lead and knows no leader.
+// errLeaderless means that this node is not the leader and knows of no leader.
 var errLeaderless = fmt.Errorf("%w, and no leader is known", transport.ErrNotLeader)
 
-// An notInitializedError is errLeaderless at a node that is in no cluster yet. Its text says what
-// the node waits for.
+// A notInitializedError is errLeaderless on a node that does not belong to a cluster yet. Its
+// message says what the node is waiting for.
 type notInitializedError struct{ error }
 
 func (notInitializedError) Unwrap() error { return errLeaderless }
 
-// dispatch answers a call. While there is no leader it waits for one, see patience.
-// Errors:
+// dispatch executes c wherever it must be executed, and stores the response in c.res. While there
+// is no leader, dispatch waits for one, within the limits of withDispatchTimeout. The errors fall
+// into three classes:
 //
-//   - one that wraps transport.ErrNotLeader or transport.ErrNotProposed: nothing
-//     was done.
-//   - transport.ErrOutcomeUnknown: the call may still take effect. It is not
-//     repeated where that would count twice, see repeatable.
-//   - a status, from here or the leader: the call was refused.
+//   - An error that wraps transport.ErrNotLeader or transport.ErrNotProposed means that the call
+//     had no effect.
+//   - transport.ErrOutcomeUnknown means that the call may still take effect. dispatch does not
+//     retry a call that could then count twice; see call.isRepeatable.
+//   - Any other error, from this node or from the leader, means that the call was rejected.
 func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
 	if d.parent != nil {
 		return d.dispatchInRegion(ctx, c)
@@ -55,13 +60,16 @@ func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
 	return d.dispatchInCluster(ctx, c)
 }
 
-// dispatchInCluster is run within this cluster.
+// dispatchInCluster is like dispatch, but never forwards to the parent cluster. It retries
+// dispatchOnce for as long as a retry is safe and time remains.
 func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 	ctx, cancel, retryUntil := withDispatchTimeout(ctx)
 	defer cancel()
-	outcomeUnknown := false // an earlier try may have taken effect
+	// outcomeUnknown is true if an earlier attempt may have taken effect.
+	outcomeUnknown := false
 	for {
-		leaderChanged := d.node.LeaderChanged() // NB: before the node is asked who leads
+		// NB: Take the channel before looking up the leader, so that no change is missed.
+		leaderChanged := d.node.LeaderChanged()
 		err := d.dispatchOnce(ctx, c, leaderChanged)
 		if err == nil {
 			sendIndexHeaders(ctx, c)
@@ -76,20 +84,20 @@ func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 	}
 }
 
-// sendIndexHeaders sends IndexHeader and ClockHeader to callers that asked for them.
+// sendIndexHeaders sends reason.IndexHeader and reason.ClockHeader if the client asked for them.
 func sendIndexHeaders(ctx context.Context, c *call) {
 	if c.index == 0 || metadata.ValueFromIncomingContext(ctx, reason.IndexHeader) == nil {
 		return
 	}
-	// It fails only once the answer is on its way.
+	// SetHeader fails only if the response has already been sent.
 	_ = grpc.SetHeader(ctx, metadata.Pairs(
 		reason.IndexHeader, strconv.FormatUint(c.index, 10),
 		reason.ClockHeader, strconv.FormatInt(int64(c.clock), 10),
 	))
 }
 
-// dispatchOnce answers a call at the node that leads now. moved is closed when the
-// leader changes.
+// dispatchOnce makes one attempt to execute c at the current leader, which may be this node.
+// leaderChanged is closed when the leader changes.
 func (d *dispatcher) dispatchOnce(ctx context.Context, c *call, leaderChanged <-chan struct{}) error {
 	if c.needs == policy.Peek && mutant.Active(mutant.LocalRead) {
 		return d.readReplica(c)
@@ -110,14 +118,15 @@ func (d *dispatcher) dispatchOnce(ctx context.Context, c *call, leaderChanged <-
 	return errLeaderless
 }
 
-// forwardToLeader has the node with this address answer a call.
+// forwardToLeader sends c through the relay to the leader at address, and stores the response in c.
 func (d *dispatcher) forwardToLeader(ctx context.Context, address string, c *call, leaderChanged <-chan struct{}) error {
 	w, err := c.toWire(d.traces.encodeSpan(ctx))
 	if err != nil {
 		return err
 	}
 	if len(w.Request) > fsm.MaxEntryBytes && c.toCommand != nil && d.catalog.current.Load().require(c) == nil {
-		// NB: the leader would refuse most of these, and others would wait meanwhile.
+		// NB: The leader would reject most requests of this size, and sending one delays other
+		// calls, so validate it here first.
 		if _, err := d.buildCommand(c); err != nil {
 			return err
 		}
@@ -133,8 +142,8 @@ func (d *dispatcher) forwardToLeader(ctx context.Context, address string, c *cal
 	return c.decodeReply(r)
 }
 
-// forwardTwice asks the leader again when it does not answer at once. It is a mistake,
-// see mutant.CheckTwice.
+// forwardTwice is the deliberate bug mutant.CheckTwice. It forwards a call again if the leader does
+// not respond quickly, even if the call is not repeatable.
 func (d *dispatcher) forwardTwice(ctx context.Context, address string, c *call, leaderChanged <-chan struct{}) error {
 	short, cancel := context.WithTimeout(ctx, 2*retryDelay)
 	defer cancel()
@@ -145,7 +154,7 @@ func (d *dispatcher) forwardTwice(ctx context.Context, address string, c *call, 
 	return err
 }
 
-// canRetry reports whether a call that failed may be tried again.
+// canRetry reports whether a call that failed with err may be attempted again.
 func canRetry(c *call, err error) bool {
 	if errors.Is(err, transport.ErrOutcomeUnknown) {
 		return c.isRepeatable()
@@ -154,19 +163,20 @@ func canRetry(c *call, err error) bool {
 }
 
 const (
-	// defaultLeaderWait is how long a call without a deadline waits while there is no
-	// leader. An election takes about half a second.
+	// defaultLeaderWait is how long a call without a deadline waits for a leader to be elected. An
+	// election takes about half a second.
 	defaultLeaderWait = 2 * time.Second
-	// defaultCallTimeout is how long it waits in all. That is needed only if the
-	// leader has the call and does not answer.
+	// defaultCallTimeout is the total timeout of a call without a deadline. It is reached only if
+	// the leader has received the call and does not respond.
 	defaultCallTimeout = 4 * time.Second
-	// A call with a deadline stops to wait shortly before it, so that the client
-	// still gets an answer: a tenth of its time before, and at most responseMargin.
+	// responseMargin bounds the time that is set aside for sending the response. A call with a
+	// deadline stops waiting early by a tenth of its remaining time, but by no more than
+	// responseMargin, so that the client still gets a response.
 	responseMargin = 100 * time.Millisecond
 )
 
-// withDispatchTimeout bounds a call: its context ends when there is no more time for an
-// answer, until is when there is no more time for a leader to be found.
+// withDispatchTimeout returns a context that ends when a call must stop waiting for its result.
+// retryUntil is the time at which the call must stop waiting for a leader.
 func withDispatchTimeout(ctx context.Context) (limited context.Context, cancel context.CancelFunc, retryUntil time.Time) {
 	now := time.Now()
 	end, ok := ctx.Deadline()
@@ -180,15 +190,16 @@ func withDispatchTimeout(ctx context.Context) (limited context.Context, cancel c
 }
 
 const (
-	// retryDelay is the pause before a leader that refused is asked again: it has just
-	// been elected, or is no longer the leader.
+	// retryDelay is the pause before a retry when a leader is known. A leader fails a call if it
+	// has just been elected or has just lost leadership.
 	retryDelay = 10 * time.Millisecond
-	// leaderlessRetryDelay is the pause before a node without a known leader looks again. A new
-	// leader ends the pause, but its address may be known only a little later.
+	// leaderlessRetryDelay is the pause before a retry when no leader is known. A change of leader
+	// ends the pause early, but the new leader's address may become known only a little later.
 	leaderlessRetryDelay = 100 * time.Millisecond
 )
 
-// waitBeforeRetry waits until trying again makes sense, and reports whether it does.
+// waitBeforeRetry pauses after an attempt that failed with err, until the retry delay has passed or
+// the leader has changed. It reports whether there is still time for another attempt.
 func waitBeforeRetry(ctx context.Context, err error, leaderChanged <-chan struct{}, retryUntil time.Time) bool {
 	wait := retryDelay
 	if errors.Is(err, errLeaderless) {

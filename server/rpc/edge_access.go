@@ -10,12 +10,12 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// edgeID returns what the cluster calls an edge. Each certificate and token has names of its
-// own, so nobody can take those of another one. A node's own edge, and all edges of an open
-// node, keep theirs.
+// edgeID returns the ID under which the cluster knows a caller's edge. It prefixes id with the
+// caller's name, so that one caller cannot impersonate the edges of another. IDs are unchanged for
+// the node's own edges and for unauthenticated callers.
 func edgeID(c *Caller, id string) string {
 	if c.Via == "" || id == "" || len(id) > fsm.MaxEdgeIDLen {
-		return id // NB: the state machine refuses the latter two, by that name
+		return id // NB: An empty or overlong ID stays unchanged so that the state machine rejects it.
 	}
 	full := strings.NewReplacer("%", "%25", "/", "%2F").Replace(c.Name) + "/" + id
 	if len(full) > fsm.MaxEdgeIDLen {
@@ -25,8 +25,9 @@ func edgeID(c *Caller, id string) string {
 	return full
 }
 
-// filterExchange takes what is about policies that a caller may not use out of an exchange. The result
-// puts the refusals into the response.
+// filterExchange removes from req all items for policies that the caller may not use. The returned
+// function inserts a refusal into the response for each lease request and concurrency report that
+// was removed.
 func filterExchange(c *Caller, req *tkcoordv1.ExchangeRequest) (addRefusals func(*tkcoordv1.ExchangeResponse)) {
 	if len(c.Policies) == 0 {
 		return func(*tkcoordv1.ExchangeResponse) {}
@@ -41,12 +42,13 @@ func filterExchange(c *Caller, req *tkcoordv1.ExchangeRequest) (addRefusals func
 	}
 }
 
-// permitted returns what is about policies that a caller may use.
+// permitted returns the items whose policies the caller may use.
 func permitted[Q policyRequest](c *Caller, all []Q) []Q {
 	return slices.DeleteFunc(slices.Clone(all), func(q Q) bool { return !c.MayUse(q.GetPolicy()) })
 }
 
-// withRefusals returns an answer to each question. answers are to those that were permitted.
+// withRefusals returns one response for each of the requests. responses holds the responses to the
+// permitted requests, in order; every other request gets a refusal.
 func withRefusals[Q policyRequest, A any](c *Caller, requests []Q, responses []A, refusal func(*tkcoordv1.Problem) A) []A {
 	all := make([]A, len(requests))
 	for i, q := range requests {

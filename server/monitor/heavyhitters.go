@@ -5,26 +5,26 @@ import (
 	"slices"
 )
 
-// A Count is a key, with an estimate of how often it was seen. The estimate is
-// never too small. It is too large by at most the smallest count of a full
-// list.
+// A Count is a key and an estimate of how many times the key was seen. The estimate is never too
+// low. It is too high by at most the smallest count in its list, and only if the list is full.
 type Count struct {
 	Key   string
 	Count int64
 }
 
-// heavyHitters finds the keys that are seen most, by Space-Saving (Metwally, Agrawal, El Abbadi
-// 2005): a new key replaces the one with the smallest count m of a full list, and begins
-// at m plus its own count. So no count is too small, and a key that is missing was seen
-// at most as often as the smallest count.
+// heavyHitters tracks the most frequent keys with the Space-Saving algorithm (Metwally, Agrawal and
+// El Abbadi, 2005). When the list is full, a new key replaces the key with the smallest count m,
+// and starts at m plus its own count. No count is therefore too low, and a key that is not in the
+// list was seen at most m times.
 //
-// The zero value is empty.
+// The zero value is an empty list.
 type heavyHitters struct {
-	n      int
-	counts [MaxTopKeys]Count // the first n, in no order
+	n int
+	// counts[:n] is the list, in no particular order.
+	counts [MaxTopKeys]Count
 }
 
-// add counts that a key was seen n times.
+// add records n occurrences of key.
 func (h *heavyHitters) add(key string, n int64) {
 	least := 0
 	for i := range h.counts[:h.n] {
@@ -45,7 +45,7 @@ func (h *heavyHitters) add(key string, n int64) {
 	h.counts[least] = Count{key, saturatingAdd(h.counts[least].Count, n)}
 }
 
-// top returns the counts, largest first, nil if there are none.
+// top returns the counts in descending order, or nil if there are none.
 func (h *heavyHitters) top() []Count {
 	if h.n == 0 {
 		return nil
@@ -61,13 +61,12 @@ func sortCounts(all []Count) {
 	})
 }
 
-// mergeCounts adds up the counts of several lists, each as top returns it.
-// Where a full list lacks a key, its smallest count is added for it. So the
-// result has the properties of one list: no count is too small, and a key that
-// is missing was seen at most as often as the smallest count.
+// mergeCounts sums several lists that top returned. If a full list lacks a key, the list's smallest
+// count is added for that key. The result therefore has the same properties as a single list: no
+// count is too low, and a missing key was seen at most as often as the smallest count.
 func mergeCounts(lists ...[]Count) []Count {
 	sum := make(map[string]int64)
-	var unseen int64 // the largest possible count of a key that no list has
+	var unseen int64 // unseen is the largest possible count of a key that is in no list.
 	for _, l := range lists {
 		var least int64
 		if len(l) >= MaxTopKeys {

@@ -13,11 +13,15 @@ import (
 )
 
 const (
-	maxAuditWait   = 30 * time.Second
-	auditPageBytes = 1 << 20 // bytes of records in one answer, and one record more
+	maxAuditWait = 30 * time.Second
+	// auditPageBytes limits the size of the records in one response. The last record may exceed the
+	// limit.
+	auditPageBytes = 1 << 20
 )
 
-// GetAudit returns audit records.
+// GetAudit returns the audit records that match the request. If the request has no wait time, the
+// read is linearizable. Otherwise GetAudit reads this node's replica, and waits up to maxAuditWait
+// for a matching record.
 func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*tkcoordv1.GetAuditResponse, error) {
 	if req.WaitMs <= 0 {
 		return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetAudit, func() (*tkcoordv1.GetAuditResponse, error) {
@@ -30,7 +34,8 @@ func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*
 	late := time.NewTimer(min(time.Duration(min(req.WaitMs, maxAuditWait.Milliseconds()))*time.Millisecond, maxAuditWait))
 	defer late.Stop()
 	for {
-		changed := a.node.Replica().Changed() // NB: before the read, so that no record falls between
+		// NB: Take the channel before the read, so that no record is missed.
+		changed := a.node.Replica().Changed()
 		res := a.audit.read(req)
 		if len(res.Records) > 0 || res.Missed > 0 {
 			return res, nil
@@ -47,10 +52,12 @@ func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*
 	}
 }
 
-// read returns what this node's replica has.
+// read returns one page of matching audit records from this node's replica.
 func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditResponse {
 	res := &tkcoordv1.GetAuditResponse{NextAfter: req.After}
-	var found []fsm.AuditRecord // NB: translated later, so that nothing waits to be applied
+	// NB: The records are converted after the query, because a query delays the application of log
+	// entries.
+	var found []fsm.AuditRecord
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		all := true
 		size := 0
@@ -78,8 +85,8 @@ func matchesAuditFilter(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool
 		r.At >= clock.Millis(req.SinceMs)
 }
 
-// logRecords writes each new audit record to the log of this node until ctx ends. After a restart
-// it may repeat some; their numbers tell.
+// logRecords writes each new audit record to this node's logger until ctx ends. After a restart it
+// may repeat records, which a reader can recognize by their numbers.
 func (a *Auditor) logRecords(ctx context.Context) {
 	seen := a.node.Replica().FirstAudit()
 	for {
@@ -108,7 +115,8 @@ func (a *Auditor) logRecords(ctx context.Context) {
 	}
 }
 
-// changesText is what became of policies, as JSON, for programs that read logs.
+// changesText returns the policy changes of a record as JSON, for programs that parse the node's
+// log output.
 func changesText(r *tkcoordv1.AuditRecord) string {
 	if len(r.Changes) == 0 {
 		return ""

@@ -11,31 +11,32 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A healthService serves grpc.health.v1.Health with the texts of the contract.
+// A healthService serves grpc.health.v1.Health with the error messages of the ThrottleKit contract.
 type healthService struct {
 	*health.Server
-	drain <-chan struct{} // closed when the node begins to shut down
+	// drain is closed when the node begins to shut down.
+	drain <-chan struct{}
 }
 
-// Check answers for the node as a whole (""), and for each service that is served
-// now.
+// Check returns the health of a service that the node currently offers, or of the whole node if the
+// service name is empty.
 func (h *healthService) Check(ctx context.Context, req *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
 	res, err := h.Server.Check(ctx, req)
-	// A service that was served and no longer is has the status SERVICE_UNKNOWN.
+	// A service that the node no longer offers has the status SERVICE_UNKNOWN.
 	if status.Code(err) == codes.NotFound || res.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN {
 		return nil, status.Error(codes.NotFound, fmt.Sprintf("unknown service %s", quoted(req.Service)))
 	}
 	return res, err
 }
 
-// Watch streams the status of a service, also of one that is not served, until
-// the client or the node ends the stream.
+// Watch streams the health of a service, even of one that the node does not offer, until the client
+// cancels the stream or the node shuts down.
 func (h *healthService) Watch(req *grpc_health_v1.HealthCheckRequest, stream grpc_health_v1.Health_WatchServer) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 	watched := make(chan struct{})
 	defer close(watched)
-	go func() { // ends with the stream
+	go func() { // The goroutine ends with the stream.
 		select {
 		case <-h.drain:
 			cancel()
@@ -49,7 +50,8 @@ func (h *healthService) Watch(req *grpc_health_v1.HealthCheckRequest, stream grp
 	return err
 }
 
-// An streamWithContext ends with another context.
+// A streamWithContext replaces the context of a stream, so that the server can cancel the stream's
+// handler.
 type streamWithContext struct {
 	grpc.ServerStreamingServer[grpc_health_v1.HealthCheckResponse]
 	ctx context.Context

@@ -19,14 +19,14 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/run"
 )
 
-// plantedFlags are those of the command planted.
-type plantedFlags struct {
+// mutantsFlags are those of the command planted.
+type mutantsFlags struct {
 	out     string
 	verbose bool
 }
 
-func newPlantedCommand() *cobra.Command {
-	var f plantedFlags
+func newMutantsCommand() *cobra.Command {
+	var f mutantsFlags
 	c := &cobra.Command{
 		Use:   "planted [NAME...]",
 		Short: "Build tkcoord with known bugs, and make sure that the suite finds them",
@@ -36,11 +36,11 @@ fails with status 1.
 
 Without names it takes all bugs.`,
 		RunE: func(cmd *cobra.Command, names []string) error {
-			plants, err := choosePlants(names)
+			mutants, err := chooseMutants(names)
 			if err != nil {
 				return err
 			}
-			return f.run(cmd.Context(), cmd.OutOrStdout(), plants)
+			return f.run(cmd.Context(), cmd.OutOrStdout(), mutants)
 		},
 	}
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for builds and runs (default: a new temporary one)")
@@ -48,8 +48,8 @@ Without names it takes all bugs.`,
 	return c
 }
 
-// choosePlants returns the planted bugs with the given names, or all of them if there are no names.
-func choosePlants(names []string) ([]run.Plant, error) {
+// chooseMutants returns the planted bugs with the given names, or all of them if there are no names.
+func chooseMutants(names []string) ([]run.Plant, error) {
 	all := run.Plants()
 	if len(names) == 0 {
 		return all, nil
@@ -65,10 +65,10 @@ func choosePlants(names []string) ([]run.Plant, error) {
 	return chosen, nil
 }
 
-// plantedRuns is in how many runs a bug must be found. Some do harm only if a fault meets the right instant.
-const plantedRuns = 3
+// maxMutantRuns is in how many runs a bug must be found. Some do harm only if a fault meets the right instant.
+const maxMutantRuns = 3
 
-func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plant) (err error) {
+func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Plant) (err error) {
 	if f.out == "" {
 		f.out, err = os.MkdirTemp("", "tkjepsen-planted-")
 		if err != nil {
@@ -76,7 +76,7 @@ func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plan
 		}
 	}
 	missed := 0
-	for _, p := range plants {
+	for _, p := range mutants {
 		if capability, why := lacks(ctx, p.Scenario); why != "" {
 			fmt.Fprintf(out, "%-14s skipped: %s\n", p.Bug, why)
 			if err := testenv.ReportMissing(string(capability), why); err != nil {
@@ -86,12 +86,12 @@ func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plan
 		}
 		began := time.Now()
 		fmt.Fprintf(out, "%-14s %s\n", p.Bug, p.About)
-		res, err := f.plant(ctx, out, p)
-		for runs := 1; err == nil && !p.Caught(res) && runs < plantedRuns; runs++ {
+		res, err := f.runMutant(ctx, out, p)
+		for runs := 1; err == nil && !p.Caught(res) && runs < maxMutantRuns; runs++ {
 			fmt.Fprintf(out, "%-14s not found with seed %d: %s\n", p.Bug, p.Scenario.Seed, verdictOf(res))
 			p.Scenario.Seed++
 			p.Scenario.Name = fmt.Sprintf("%s-%d", p.Bug, p.Scenario.Seed)
-			res, err = f.plant(ctx, out, p)
+			res, err = f.runMutant(ctx, out, p)
 		}
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.Bug, err)
@@ -106,14 +106,14 @@ func (f *plantedFlags) run(ctx context.Context, out io.Writer, plants []run.Plan
 		fmt.Fprintf(out, "%-14s found in %.0fs by %s\n", p.Bug, took, strings.Join(res.Failed(), ", "))
 	}
 	if missed > 0 {
-		fmt.Fprintf(out, "\n%d of %d planted bugs were not found\n", missed, len(plants))
+		fmt.Fprintf(out, "\n%d of %d planted bugs were not found\n", missed, len(mutants))
 		return errFound
 	}
 	return nil
 }
 
-// plant builds the programs with a bug and has them do the run.
-func (f *plantedFlags) plant(ctx context.Context, out io.Writer, p run.Plant) (report.Result, error) {
+// runMutant builds the programs with a bug and has them do the run.
+func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Plant) (report.Result, error) {
 	dir := filepath.Join(f.out, string(p.Bug))
 	programs, err := run.BuildPlanted(ctx, filepath.Join(dir, "bin"), p.Bug)
 	if err != nil {

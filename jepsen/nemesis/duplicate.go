@@ -11,18 +11,18 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// twins are nodes under a name that another one has, as when a machine is copied.
-func twins() []Nemesis {
+// duplicates are nodes under a name that another one has, as when a machine is copied.
+func duplicates() []Nemesis {
 	return []Nemesis{{
 		Name:  "twin-init",
 		About: "start an empty node under the name of one that runs, and found a cluster once more: of it, of the members, of both",
 		Alone: true, // if the node that has the name is down, its twin takes its place by right
-		Start: startTwin,
+		Start: startDuplicate,
 	}}
 }
 
-// startTwin has the twin run for a while. Stop asks what became of it.
-func startTwin(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+// startDuplicate has the twin run for a while. Stop asks what became of it.
+func startDuplicate(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	arrived, cancel := context.WithTimeout(ctx, replaceTime)
 	defer cancel()
 	if err := c.Serving(arrived); err != nil { // another fault may just have ended
@@ -33,23 +33,23 @@ func startTwin(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 	if err != nil {
 		return Fault{}, err
 	}
-	twin, remove, err := n.Twin()
+	duplicate, remove, err := n.Twin()
 	if err != nil {
 		return Fault{}, err
 	}
-	if err := twin.Start(); err != nil {
+	if err := duplicate.Start(); err != nil {
 		return Fault{}, errors.Join(err, remove())
 	}
-	if _, err := twin.AwaitListening(arrived); err != nil {
+	if _, err := duplicate.AwaitListening(arrived); err != nil {
 		return Fault{}, errors.Join(err, remove())
 	}
 	wctx, unwatch := context.WithCancel(context.WithoutCancel(ctx))
 	harm := make(chan error, 1)
 	go func() { harm <- watchReady(wctx, c) }()
 	return Fault{
-		Targets: []string{n.Name()}, Detail: "twin at " + twin.Calls, Hold: between(rng, time.Second, 3*time.Second),
+		Targets: []string{n.Name()}, Detail: "twin at " + duplicate.Calls, Hold: between(rng, time.Second, 3*time.Second),
 		Stop: func(ctx context.Context) error {
-			err := errors.Join(refusesTwin(ctx, twin), foundsNothing(ctx, c, twin, status.ClusterId))
+			err := errors.Join(refusesDuplicate(ctx, duplicate), bootstrapsNothing(ctx, c, duplicate, status.ClusterId))
 			unwatch()
 			return errors.Join(err, <-harm, remove())
 		},
@@ -73,38 +73,38 @@ func watchReady(ctx context.Context, c *host.Cluster) error {
 	}
 }
 
-// refusesTwin returns when the twin has said that its name is taken. It may first have to
+// refusesDuplicate returns when the twin has said that its name is taken. It may first have to
 // hear of the other one.
-func refusesTwin(ctx context.Context, twin *host.Node) error {
+func refusesDuplicate(ctx context.Context, duplicate *host.Node) error {
 	ctx, cancel := context.WithTimeout(ctx, listenTime)
 	defer cancel()
 	for {
-		err := twin.Ready(ctx)
+		err := duplicate.Ready(ctx)
 		switch {
 		case err == nil:
-			return fmt.Errorf("%w: %s is ready: two nodes of one name are in the cluster", ErrBroken, twin.Name())
+			return fmt.Errorf("%w: %s is ready: two nodes of one name are in the cluster", ErrBroken, duplicate.Name())
 		case strings.Contains(err.Error(), "another node named"):
 			return nil
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%w: %s does not say that its name is taken: %w", ErrBroken, twin.Name(), err)
+			return fmt.Errorf("%w: %s does not say that its name is taken: %w", ErrBroken, duplicate.Name(), err)
 		case <-time.After(100 * time.Millisecond):
 		}
 	}
 }
 
-// foundsNothing asks for another cluster in the ways in which it happens: somebody takes
+// bootstrapsNothing asks for another cluster in the ways in which it happens: somebody takes
 // an empty node for a first one, or a script runs again.
-func foundsNothing(ctx context.Context, c *host.Cluster, twin *host.Node, id string) error {
+func bootstrapsNothing(ctx context.Context, c *host.Cluster, duplicate *host.Node, id string) error {
 	ctx, cancel := context.WithTimeout(ctx, listenTime)
 	defer cancel()
 	member := c.Nodes()[0]
 	var errs []error
-	for _, nodes := range [][]*host.Node{{twin}, {twin, member}} {
-		if res, err := twin.Found(ctx, nodes...); err == nil {
+	for _, nodes := range [][]*host.Node{{duplicate}, {duplicate, member}} {
+		if res, err := duplicate.Found(ctx, nodes...); err == nil {
 			errs = append(errs, fmt.Errorf("%w: asked to found a cluster of %v, %s says that they are %s",
-				ErrBroken, names(nodes), twin.Name(), res.ClusterId))
+				ErrBroken, names(nodes), duplicate.Name(), res.ClusterId))
 		}
 	}
 	// NB: no answer proves nothing; that there is still one cluster, the log does.

@@ -14,28 +14,32 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// authorize identifies the caller and checks that its role allows the method. It needs only the
-// request's headers. It returns a context that carries the caller, or the status that refuses the
-// call. If confined is true, the caller may use only some policies, and the policies that the
-// request names must still be checked with judge.
+// authorize identifies the caller and checks that the caller's role allows the method. It needs
+// only the request's headers. It returns a context that carries the caller, or the status error
+// that refuses the request. If confined is true, the caller may use only some policies, and the
+// policies that the request names must still be checked with checkPermission.
 func (s *Server) authorize(ctx context.Context, method string) (_ context.Context, confined bool, _ error) {
 	if err := connectionOf(ctx).check(); err != nil {
 		return nil, false, err
 	}
 	c, forwardedByNode, why := s.identify(ctx)
-	if !s.authDisabled() && !(forwardedByNode && s.cfg.Lenient) { // NB: the node that took the call has counted it
+	if !s.authDisabled() && !(forwardedByNode && s.cfg.Lenient) {
+		// NB: In lenient mode, the forwarding node has already counted a violation.
 		if err := s.checkPermission(c, why, method, nil); err != nil {
 			s.audit.recordDenied(withCaller(ctx, c), method, status.Convert(err).Message())
 			return nil, false, err
 		}
-		// A lenient node also gets here if the role is wrong. judge has counted that call, and must not see it again.
+		// A lenient node also gets here if the role is wrong. checkPermission has counted that
+		// request and must not count it again.
 		confined = len(c.Policies) > 0 && slices.Contains(permissions[method], c.Role)
 	}
 	return withCaller(ctx, c), confined, s.checkServiceSecret(ctx, c, method)
 }
 
-// checkPermission returns nil if the role of a caller allows a call, else the status that says what it
-// takes. A node that is lenient refuses only what is for nodes and regions.
+// checkPermission returns nil if c may call method with the request about, which may be nil.
+// Otherwise it records the refusal and returns a status error that names the missing permission.
+// why, if not nil, explains why the caller has no role. A lenient node records all violations, but
+// refuses only unknown methods and those that are reserved for nodes and regions.
 func (s *Server) checkPermission(c *Caller, why error, method string, about policyRequest) error {
 	denial := denialReason(c, method, about)
 	if denial == "" {
@@ -57,8 +61,9 @@ func (s *Server) checkPermission(c *Caller, why error, method string, about poli
 	return wire.Error(code, denial, reason.Forbidden, nil)
 }
 
-// checkServiceSecret judges by the rules that the public contract has for Fleet and Monitor: their callers
-// show a secret or, if none is set, are on this machine. A role is as good as the latter.
+// checkServiceSecret applies the ThrottleKit contract's access rules for the Fleet and Monitor
+// services, and returns nil for other services. If the service has a secret, the caller must
+// present it. Otherwise the caller must be on this machine or have a role.
 func (s *Server) checkServiceSecret(ctx context.Context, c *Caller, method string) error {
 	var gate *secretGate
 	switch service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/"); service {
@@ -78,13 +83,13 @@ func (s *Server) checkServiceSecret(ctx context.Context, c *Caller, method strin
 	return gate.authorize(ctx)
 }
 
-// authorizeRelayed returns nil if this node answers a call that another node passes on for who, nil
-// for itself. It judges as if it had taken the call: else one node that only warns would be a
-// way around all others.
+// authorizeRelayed returns nil if this node may execute a call that another node has relayed for
+// the caller who, which is nil for that node's own calls. The call is authorized as if it had
+// arrived here directly, because otherwise a single lenient node would bypass the checks of all
+// other nodes.
 //
-// At an open node everybody can claim to be a node. So callers of Fleet must have shown the
-// secret that this node has for Fleet or, if there is none, the stream must come from this
-// machine.
+// Without authentication, anyone can claim to be a node. In that case a Fleet call must carry this
+// node's Fleet secret or, if no secret is set, the relay stream must come from this machine.
 func (s *Server) authorizeRelayed(ctx context.Context, who *Caller, c *call) error {
 	switch {
 	case !s.authDisabled():
@@ -101,8 +106,8 @@ func (s *Server) authorizeRelayed(ctx context.Context, who *Caller, c *call) err
 	return s.fleetGate.authorize(ctx)
 }
 
-// authorizeObserver returns nil if the caller may see what this node recorded: at an open node
-// whoever may use Monitor.
+// authorizeObserver returns nil if the caller may use the Observe service. The caller must be a
+// node or, if authentication is disabled, satisfy the access rules of Monitor.
 func (s *Server) authorizeObserver(ctx context.Context) error {
 	if s.authDisabled() {
 		return s.monitorGate.authorize(ctx)

@@ -10,16 +10,16 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Tokens of a Meter policy are lent to edges as credits are, by the ledger of the key under that
-// policy. What the ledger may give out is what the meter has left, and the meter counts it at once.
-// So debits, and all policies of a pool, go on to share one budget: the meter decides, and the ledger
-// knows who has what.
+// The tokens of a Meter policy are leased to edges like any other credits, through the key's
+// ledger. The ledger may grant only what the key's meter has left, and the meter counts each grant
+// immediately. So leases, debits and all policies of a pool share one budget: the meter enforces
+// the limit, and the ledger records which holder has which tokens.
 //
-// A window of the ledger ends when that of the meter does, or earlier: after a policy has changed its
-// pool, its kind or its cadence. Then nothing of it is lent any more, and what comes back stays
-// counted in the meter that lent it.
+// A window of the ledger ends together with the meter's window. It ends earlier if the policy
+// changes its pool, its kind or its cadence. After such a change the window grants nothing more,
+// and tokens that holders return stay counted in the meter from which they were leased.
 
-// findSupply implements source. The supply is what the meter of the key has left.
+// findSupply implements source. The supply consists of the tokens that the key's meter has left.
 func (e *tokenEngine) findSupply(a *locatedRequest) (*budget, error) {
 	x := e.servedTokens(a.state, a.key)
 	b, err := e.m.ledgers.findSupply(a)
@@ -48,8 +48,9 @@ func (e *tokenEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 // countOverspent implements source.
 func (e *tokenEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
-// servedTokens returns what is counted of a key, in the pool that the policy had before, too. Its End
-// is the earlier one, so that no window of the ledger outlasts a meter. It changes nothing.
+// servedTokens returns a copy of the key's meter for the current window, without changing any
+// state. If the policy's previous pool still applies, the copy has the higher count and the earlier
+// end of the two meters, so that no window of the ledger outlasts either meter.
 func (e *tokenEngine) servedTokens(p *policyState, key []byte) escrow.Meter {
 	x := e.currentMeter(p, p.Pool, key)
 	if past, moved := p.previousPool(e.m.now); moved {
@@ -59,8 +60,8 @@ func (e *tokenEngine) servedTokens(p *policyState, key []byte) escrow.Meter {
 	return x
 }
 
-// currentMeter returns the meter of a key in the window that runs now, in a pool or in none, and
-// changes nothing.
+// currentMeter returns a copy of the key's meter for the current window, without changing any
+// state. The meter belongs to the named pool, or to the policy itself if pool is "".
 func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escrow.Meter {
 	var x *escrow.Meter
 	if pool != "" {
@@ -77,7 +78,8 @@ func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escr
 	return *x
 }
 
-// ensureMeters gives a key the meters that count what is lent, unless it has them.
+// ensureMeters creates the key's meter if it does not exist, and likewise the meter in the policy's
+// previous pool if that still applies.
 func (e *tokenEngine) ensureMeters(p *policyState, key []byte) error {
 	if past, moved := p.previousPool(e.m.now); moved {
 		if _, err := e.editMeter(p, past, key); err != nil {
@@ -88,12 +90,13 @@ func (e *tokenEngine) ensureMeters(p *policyState, key []byte) error {
 	return err
 }
 
-// limitTo limits the supply of a ledger to what a meter has left. b is the ledger, nil if there is
-// none yet.
+// limitTo lowers the capacity of the supply by the tokens that the meter x has counted apart from
+// the ledger's own leases. If the supply opens a new window, that window ends with the meter's. b
+// is the ledger, or nil if there is none yet.
 func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 	others := x.Served
 	switch {
-	case s.onHold, s.draining: // nothing is lent
+	case s.onHold, s.draining: // Such a window grants nothing, so its capacity does not matter.
 		return
 	case s.live:
 		others -= b.Outstanding()
@@ -103,7 +106,8 @@ func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 	s.capacity = max(0, s.capacity-others)
 }
 
-// countLeased counts tokens that the ledger of a key has given to holders, or got back if n < 0.
+// countLeased adds n tokens that the key's ledger has leased to the key's meters. n is negative if
+// holders have returned tokens.
 func (e *tokenEngine) countLeased(p *policyState, key []byte, n escrow.Credits) {
 	if n == 0 || mutant.Active(mutant.LentFree) {
 		return
@@ -114,7 +118,8 @@ func (e *tokenEngine) countLeased(p *policyState, key []byte, n escrow.Credits) 
 	e.countLeasedIn(p, p.Pool, key, n)
 }
 
-// countLeasedIn is countLeased for one pool, or none. The key has a meter there, see ensureMeters.
+// countLeasedIn is countLeased for a single meter: that of the named pool, or the policy's own if
+// pool is "". The meter must exist; see ensureMeters.
 func (e *tokenEngine) countLeasedIn(p *policyState, pool string, key []byte, n escrow.Credits) {
 	x, err := e.editMeter(p, pool, key)
 	if err != nil {
@@ -123,15 +128,17 @@ func (e *tokenEngine) countLeasedIn(p *policyState, pool string, key []byte, n e
 	x.AddLeased(n)
 }
 
-// extendLeasedWindow keeps the window of a meter for as long as those of the ledgers that draw on it, when
-// the clock steps. Without tokens lent a step is time that has passed.
+// extendLeasedWindow adjusts a meter when the cluster clock steps from before to now. If the meter
+// has leased tokens, its window is extended like the windows of the ledgers that leased them,
+// because edges may still spend those tokens. Otherwise the step counts as elapsed time.
 func extendLeasedWindow(x *escrow.Meter, before, now clock.Millis) {
 	if x.Leased > 0 {
 		x.End = clock.Stretch(x.End, before, now, escrow.MaxLease+clock.Resolution)
 	}
 }
 
-// checkLeased checks that what a ledger has lent is counted in its meters for as long as it may be used.
+// checkLeased checks that the outstanding tokens of each ledger are counted in its meters, and that
+// those meters do not end before the ledger's window.
 func (e *tokenEngine) checkLeased() error {
 	type place struct{ pool, key string }
 	leased := make(map[place]escrow.Credits)

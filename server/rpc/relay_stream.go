@@ -14,56 +14,69 @@ import (
 	"google.golang.org/grpc"
 )
 
-// A pendingCall waits for the answer of another node to a call.
+// A pendingCall is a relayed call that is waiting for the other node's reply.
 type pendingCall struct {
-	call     *tkcoordv1.Call
-	caller   *Caller          // nil: this node
-	deadline time.Time        // when nobody waits any more
-	claimed  atomic.Bool      // by who sends it, or by who gave up before: it is not sent then
-	done     chan relayResult // buffered: the answer never waits for its reader
+	call *tkcoordv1.Call
+	// caller is nil for this node's own calls.
+	caller *Caller
+	// deadline is when the caller stops waiting.
+	deadline time.Time
+	// claimed is set by whichever comes first: the stream, to send the call, or the caller, to
+	// withdraw it. A withdrawn call is never sent.
+	claimed atomic.Bool
+	// done receives the result. It is buffered, so delivering the result never blocks.
+	done chan relayResult
 }
 
-// A relayResult is the answer to a call that was passed on.
+// A relayResult is the reply to a relayed call, or the error that prevented a reply.
 type relayResult struct {
 	reply *tkcoordv1.Reply
 	err   error
 }
 
-// Bounds of a line.
+// These constants bound a relayStream.
 const (
-	// maxBatchesInFlight is how many batches may be under way at once. With one, a call
-	// that arrives just after it was sent waits for two log entries. With many,
-	// batches are small.
+	// maxBatchesInFlight is how many batches may await their replies at once. With only one, a call
+	// that just misses a batch would wait for two log entries. With many, the batches would be
+	// small.
 	maxBatchesInFlight = 2
-	// A batch is closed once it has maxBatchCalls calls or maxBatchBytes. Its last call may
-	// exceed that. It still fits into MaxMessage, with 250 bytes around each call.
+	// A batch is complete once it has maxBatchCalls calls or maxBatchBytes bytes. Its last call may
+	// exceed maxBatchBytes. The batch then still fits into MaxMessage, allowing for 250 bytes of
+	// overhead per call.
 	maxBatchCalls = 1024
 	maxBatchBytes = 256 << 10
-	// maxForwardedBytes bounds the request of a call. It is twice what fits into a log entry.
+	// maxForwardedBytes bounds the encoded request of a forwarded call. It is twice the maximum
+	// size of a log entry.
 	maxForwardedBytes = MaxMessage / 2
-	// maxRepliesBytes bounds the answer to a batch, in bytes. The shortest requests have
-	// answers that are much longer than they are.
+	// maxRepliesBytes bounds the response to a batch. It is large because short requests can have
+	// much longer responses.
 	maxRepliesBytes = 64 << 20
-	// maxQueuedCalls bounds the calls that wait for a batch. Further ones are refused.
+	// maxQueuedCalls bounds the calls that are waiting to be sent. Further calls fail with
+	// transport.ErrOverloaded.
 	maxQueuedCalls = 16_384
 )
 
-// A relayStream is a stream to one node. When the stream ends, the next call opens a
-// new line.
+// A relayStream is the client side of one Relay.Run stream to another node. It sends queued calls
+// in batches and delivers the replies. Once it has ended, the relay opens a new stream for the next
+// call.
 type relayStream struct {
 	queue chan *pendingCall
-	slots chan struct{} // one token for each batch under way
+	// slots is a semaphore that holds one token for each batch in flight.
+	slots chan struct{}
 
-	mu       sync.Mutex                // guards the rest
-	inFlight map[uint64][]*pendingCall // batches that may have left this node, without an answer
-	ended    bool                      // nobody waits any more
+	mu sync.Mutex // guards the fields below
+	// inFlight maps batch IDs to the batches that may have been sent and have no reply yet.
+	inFlight map[uint64][]*pendingCall
+	// ended is true once failPending has run. No call can be queued after that.
+	ended bool
 }
 
 func newRelayStream() *relayStream {
 	return &relayStream{queue: make(chan *pendingCall, maxQueuedCalls), slots: make(chan struct{}, maxBatchesInFlight), inFlight: make(map[uint64][]*pendingCall)}
 }
 
-// enqueue queues a waiter. It reports false if the line has ended.
+// enqueue queues a call for the next batch. It returns false if the stream has ended. If the queue
+// is full, the call fails through its done channel.
 func (l *relayStream) enqueue(w *pendingCall) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -78,8 +91,8 @@ func (l *relayStream) enqueue(w *pendingCall) bool {
 	return true
 }
 
-// run opens the stream and uses it until it ends, or ctx does. It returns nil if
-// the other node ended it in good order: what it did not answer, it did not begin.
+// run opens the gRPC stream and uses it until the stream or ctx ends. It returns nil if the other
+// node closed the stream gracefully, which guarantees that calls without a reply were not executed.
 func (l *relayStream) run(ctx context.Context, client tkcoordv1.RelayClient) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -90,7 +103,7 @@ func (l *relayStream) run(ctx context.Context, client tkcoordv1.RelayClient) err
 	var sending sync.WaitGroup
 	sending.Go(func() {
 		l.sendBatches(ctx, stream)
-		cancel() // so that receive ends
+		cancel() // Make receiveReplies return.
 	})
 	err = l.receiveReplies(stream)
 	cancel()
@@ -98,7 +111,7 @@ func (l *relayStream) run(ctx context.Context, client tkcoordv1.RelayClient) err
 	return err
 }
 
-// sendBatches sends batches until ctx ends or the stream does not take one.
+// sendBatches sends batches until ctx ends or a send fails.
 func (l *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_RunClient) {
 	for id := uint64(1); ; id++ {
 		select {
@@ -114,13 +127,13 @@ func (l *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_Ru
 		l.inFlight[id] = batch
 		l.mu.Unlock()
 		if stream.Send(batchRequest(id, batch)) != nil {
-			return // receive tells why
+			return // receiveReplies reports the error.
 		}
 	}
 }
 
-// nextBatch waits for the next batch: all that waits, as far as it has room. It is empty if
-// ctx ends first.
+// nextBatch waits for at least one call, and returns as many queued calls as fit into a batch. It
+// returns nil if ctx ends first.
 func (l *relayStream) nextBatch(ctx context.Context) (batch []*pendingCall) {
 	for size := 0; len(batch) < maxBatchCalls && size < maxBatchBytes; {
 		var w *pendingCall
@@ -148,7 +161,9 @@ func (l *relayStream) nextBatch(ctx context.Context) (batch []*pendingCall) {
 
 func batchRequest(id uint64, batch []*pendingCall) *tkcoordv1.RunRequest {
 	req := &tkcoordv1.RunRequest{Id: id, Calls: make([]*tkcoordv1.Call, len(batch)), CallerIndexes: make([]uint32, len(batch))}
-	place := map[*Caller]uint32{nil: 0} // NB: who has a certificate is one Caller for all calls of a connection
+	// NB: All calls on a connection with a client certificate share one *Caller, so that caller is
+	// encoded only once.
+	place := map[*Caller]uint32{nil: 0}
 	var latest time.Time
 	for i, w := range batch {
 		req.Calls[i] = w.call
@@ -163,12 +178,13 @@ func batchRequest(id uint64, batch []*pendingCall) *tkcoordv1.RunRequest {
 			latest = w.deadline
 		}
 	}
-	req.TimeoutMs = time.Until(latest).Milliseconds() + 1 // rounded up, so that the leader does not give up before the callers
+	// Round up, so that the leader does not give up before the callers do.
+	req.TimeoutMs = time.Until(latest).Milliseconds() + 1
 	return req
 }
 
-// receiveReplies hands out answers until the stream ends, and returns why it did, nil for
-// in good order.
+// receiveReplies delivers replies to their calls until the stream ends. It returns nil if the
+// stream was closed gracefully, and otherwise the stream's error.
 func (l *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
 	for {
 		res, err := stream.Recv()
@@ -194,7 +210,9 @@ func (l *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
 	}
 }
 
-// failPending answers all waiters once the stream has ended.
+// failPending fails all remaining calls after the stream has ended with err, the result of run.
+// Calls in flight have an unknown outcome unless err is nil. All other calls are known not to have
+// been executed.
 func (l *relayStream) failPending(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

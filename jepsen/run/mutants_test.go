@@ -19,10 +19,10 @@ var (
 	asks     = regexp.MustCompile(`bug\.Planted\(bug\.(\w+)\)`)
 )
 
-// TestPlants: every bug that internal/mutant names is asked about in the program, so
+// TestMutants: every bug that internal/mutant names is asked about in the program, so
 // that it is not lost when its place is rewritten, and has a run that must find
 // it.
-func TestPlants(t *testing.T) {
+func TestMutants(t *testing.T) {
 	src, err := os.ReadFile("../../internal/mutant/bug.go")
 	if err != nil {
 		t.Fatal(err)

@@ -4,19 +4,19 @@ package bubble
 
 import "testing"
 
-// patient is how many seeds a planted bug may survive.
-const patient = 60
+// maxMutantSeeds is how many seeds a planted bug may survive.
+const maxMutantSeeds = 60
 
-// TestPlanted requires that the planted bug of this build is found. Without one it
+// TestMutant requires that the planted bug of this build is found. Without one it
 // fails, as it should:
 //
 //	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=ack-early" ./jepsen/bubble -run Planted -v
-func TestPlanted(t *testing.T) {
-	for seed := *firstSeed; seed < *firstSeed+patient; seed++ {
+func TestMutant(t *testing.T) {
+	for seed := *firstSeed; seed < *firstSeed+maxMutantSeeds; seed++ {
 		if c := inBubble(t, seed, (*cluster).run); len(c.violations) > 0 {
 			t.Logf("found by seed %d: %s", seed, c.violations[0])
 			return
 		}
 	}
-	t.Fatalf("%d seeds found nothing, or nothing is planted", patient)
+	t.Fatalf("%d seeds found nothing, or nothing is planted", maxMutantSeeds)
 }

@@ -14,12 +14,12 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// maxSnapshotBytes bounds an answer of GetSnapshot: clients take up to 4 MiB unless
-// they are told otherwise.
+// maxSnapshotBytes bounds the response of GetSnapshot. By default, gRPC clients accept messages of
+// up to 4 MiB.
 const maxSnapshotBytes = 3 << 20
 
-// wireSnapshot translates a snapshot. If it is too large it leaves policies
-// out, the least busy first, and the snapshot says how many.
+// wireSnapshot converts a snapshot to its message. If the message would exceed maxSnapshotBytes,
+// wireSnapshot omits the least busy policies and adds a warning with their number.
 func wireSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	warnings := s.Meta.Warnings
 	for {
@@ -65,7 +65,7 @@ func wireFullSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	return out, nil
 }
 
-// truncateToInt drops the fraction, of what is no number everything.
+// truncateToInt rounds f towards zero. It returns 0 if f is NaN or outside the range of int64.
 func truncateToInt(f float64) int64 {
 	if math.IsNaN(f) || math.Abs(f) >= 1<<63 {
 		return 0
@@ -99,7 +99,7 @@ func wireKeyCounts[C monitor.KeyCount | monitor.Count](counts []C) []*throttleki
 	return out
 }
 
-// wireReport translates what a node observed, for another node.
+// wireReport converts this node's monitoring report to the message that is sent to other nodes.
 func wireReport(r *monitor.Report) *tkcoordv1.ReportResponse {
 	out := &tkcoordv1.ReportResponse{NodeId: r.Node, ClockMs: r.At}
 	for i := range r.Policies {
@@ -134,8 +134,8 @@ func wireDenial(d monitor.Denial) *tkcoordv1.ObservedDenial {
 	}
 }
 
-// reportFromWire translates what another node observed. Whatever it sent, the result is
-// within the bounds of a report.
+// reportFromWire converts the monitoring report of another node. It truncates lists that exceed the
+// bounds of a monitor.Report.
 func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 	out := monitor.Report{Node: node, At: in.ClockMs}
 	for _, p := range head(in.Policies, monitor.MaxPolicies+1) {

@@ -9,18 +9,23 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A tenantLease is a tenant of a Fair policy of which an edge asks for credits. Its ledger gives
-// out what the tenant has of the pot, and what it may have more. So it has what it lent, and
-// the tenant's account that and what checks took.
+// A tenantLease is the working state for one lease request of an edge under a Fair policy.
+//
+// The capacity of the tenant's ledger is the credits that the ledger has already leased plus the
+// credits that the allocator still allows the tenant. The ledger counts only leases to edges. The
+// tenant's account counts both leases and strict checks.
 type tenantLease struct {
 	*account
 	at        cow.Location
 	allocator *fair.Allocator
 	request   fair.Request
-	available escrow.Credits // how much more the tenant may have; negative if the limit was lowered
+	// available is how many more credits the allocator allows the tenant. It is negative if the
+	// limit was lowered below what is already granted.
+	available escrow.Credits
 }
 
-// newTenantLease has a tenant ask for credits to lend.
+// newTenantLease makes the tenant active in the current window, and asks the allocator how many
+// credits are available to it. need is how many more credits the edge needs.
 func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.Credits) (*tenantLease, error) {
 	k := locatedKey{key: tenant, at: e.accounts.Locate(e.m.tableKey(p.statesID, tenant))}
 	a, err := e.editAccount(p, &k)
@@ -32,8 +37,9 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 	return t, nil
 }
 
-// findSupply has the whole limit as its capacity. lend lowers that, since only an acceptable ask
-// may make a tenant active.
+// findSupply implements source. It reports the policy's whole limit as the capacity. The capacity
+// is lowered to the tenant's share only when the request is granted, because computing the share
+// makes the tenant active, which an invalid request must not do.
 func (e *fairEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b, err := e.m.ledgers.findSupply(a)
 	a.supply.draining = a.supply.draining || a.supply.live && a.state.windowIsStale(b, e.m.now)
@@ -42,7 +48,7 @@ func (e *fairEngine) findSupply(a *locatedRequest) (*budget, error) {
 
 // grant implements source.
 func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
-	if a.want == 0 && !a.supply.live { // an ask for nothing makes no tenant active
+	if a.want == 0 && !a.supply.live { // A request for no credits must not make the tenant active.
 		e.m.ledgers.respondWithoutGrant(resp, a.state, &a.supply, a.supply.capacity)
 		return
 	}
@@ -80,13 +86,15 @@ func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 // countOverspent implements source.
 func (e *fairEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
-// fillResponse tells an edge about the whole budget: it is the one that is scarce or not. What is left
-// of it is nothing to a tenant that may not have more now.
+// fillResponse adds the tenant's share to a lease response, and replaces the figures of the
+// tenant's ledger with those of the policy's whole budget. Edges need the latter to judge whether
+// credits are scarce. Left stays 0 if the tenant may not have more credits now, however many remain
+// for other tenants.
 func (t *tenantLease) fillResponse(resp *LeaseResponse) {
 	if resp.Left > 0 {
 		resp.Left = max(0, t.request.Limit-t.allocator.Granted(t.request.Window))
 	}
-	if t.available < 0 { // the limit was lowered
+	if t.available < 0 { // The limit was lowered, so a TTL of 0 recalls the tenant's leased credits.
 		resp.TTL = 0
 	}
 	d := t.allocator.Outlook()
@@ -95,9 +103,10 @@ func (t *tenantLease) fillResponse(resp *LeaseResponse) {
 	resp.Headroom = min(resp.TenantShare-t.Credits, resp.Left)
 }
 
-// windowIsStale reports whether the pot has left the window of a tenant's ledger behind: the clock has
-// stepped, or the policy was of another kind and gave credits away in it. What was lent or given
-// of it may still be used, and no more is lent.
+// windowIsStale reports whether b is the ledger of a tenant under a Fair policy, and the allocator
+// does not track its window. That happens if the clock has stepped past the window, or if the
+// window has Fleet leases from before the policy became Fair. Credits that were granted in such a
+// window stay valid, but no more are granted.
 func (p *policyState) windowIsStale(b *budget, now clock.Millis) bool {
 	return p.Kind == policy.Fair && (b.Untracked() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
 }

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// reauthorizeInterval is how often the caller of an open stream is authorised again.
+// reauthorizeInterval is how often the caller of an open stream is authorized again.
 const reauthorizeInterval = time.Second
 
 // GuardStream authorises a streaming call and runs its handler. The call stays authorised only while
@@ -26,7 +26,7 @@ func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler fu
 	defer cancel(nil)
 	g := &guardedStream{ServerStream: stream, finish: make(chan struct{})}
 	g.ctx = context.WithValue(ctx, finishKey{}, g.finish)
-	go func() { // ends with the stream
+	go func() { // The goroutine ends with the stream.
 		if err := s.watchStream(g, method); err != nil {
 			cancel(deauthorized{err})
 		}
@@ -38,7 +38,8 @@ func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler fu
 	return err
 }
 
-// watchStream returns the status that ends a stream, or nil once the stream has ended by itself.
+// watchStream blocks until the stream's caller loses its authorization, and returns the status
+// error with which to end the stream. It returns nil if the stream ends first.
 func (s *Server) watchStream(g *guardedStream, method string) (err error) {
 	var draining, invalid <-chan struct{}
 	if conn := connectionOf(g.ctx); conn != nil {
@@ -70,8 +71,8 @@ func (s *Server) watchStream(g *guardedStream, method string) (err error) {
 	return err
 }
 
-// reauthorize returns the status that ends a stream if its caller is no longer the one in ctx, or no
-// longer shows the secret that the method needs.
+// reauthorize returns the status error that ends a stream if the caller's identity no longer
+// matches the one in ctx, or if the caller's secret is no longer accepted.
 func (s *Server) reauthorize(ctx context.Context, method string) error {
 	c, _, _ := s.identify(ctx)
 	if !isPublic(method) && !c.Equal(&callerIn(ctx).Identity) {

@@ -12,13 +12,13 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// foundAgain is the pause between attempts to found the cluster. Nodes may take their
+// bootstrapRetryInterval is the pause between attempts to found the cluster. Nodes may take their
 // time on a busy machine, and founding twice is harmless.
-const foundAgain = 200 * time.Millisecond
+const bootstrapRetryInterval = 200 * time.Millisecond
 
 // found makes one cluster of all nodes, as `tkcoord init` does.
 func (c *Cluster) found(ctx context.Context) error {
-	req, err := c.founding()
+	req, err := c.bootstrapRequest()
 	if err != nil {
 		return err
 	}
@@ -35,7 +35,7 @@ func (c *Cluster) found(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return fmt.Errorf("found the cluster: %w", errors.Join(err, ctx.Err()))
-		case <-time.After(foundAgain):
+		case <-time.After(bootstrapRetryInterval):
 		}
 	}
 }
@@ -43,7 +43,7 @@ func (c *Cluster) found(ctx context.Context) error {
 // Found asks this node to found one cluster of some nodes, as `tkcoord init` does. The
 // cluster has been founded when it started: this is for those who do it again.
 func (n *Node) Found(ctx context.Context, nodes ...*Node) (*tkcoordv1.BootstrapResponse, error) {
-	req, err := n.cluster.founding()
+	req, err := n.cluster.bootstrapRequest()
 	if err != nil {
 		return nil, err
 	}
@@ -62,8 +62,8 @@ func (n *Node) found(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkc
 	return tkcoordv1.NewAdminClient(conn).Bootstrap(ctx, req)
 }
 
-// founding is what the configuration says of the cluster as a whole.
-func (c *Cluster) founding() (*tkcoordv1.BootstrapRequest, error) {
+// bootstrapRequest is what the configuration says of the cluster as a whole.
+func (c *Cluster) bootstrapRequest() (*tkcoordv1.BootstrapRequest, error) {
 	req := &tkcoordv1.BootstrapRequest{Settings: &tkcoordv1.ClusterSettings{
 		MaxLeaseTtlMs: c.cfg.MaxLease.Milliseconds(), SessionIdleMs: c.cfg.SessionIdle.Milliseconds(),
 		ClockDriftPpm: c.cfg.DriftPPM, ClockSlewPpm: c.cfg.SlewPPM,

@@ -30,8 +30,8 @@ const (
 	theWhole // the clients of all clusters, and the log of the root
 )
 
-// newFamily is NewCase for a run with regions. logs has that of the root, and then those of m.Regions.
-func newFamily(m Meta, h history.History, logs []*raftlog.Log, f []Fault, lines []LogLine) *Case {
+// newTopologyCase is NewCase for a run with regions. logs has that of the root, and then those of m.Regions.
+func newTopologyCase(m Meta, h history.History, logs []*raftlog.Log, f []Fault, lines []LogLine) *Case {
 	ops := h.Ops()
 	root := &Case{Meta: m, History: slices.Clone(h), Faults: f, Story: Tell(logs[0], m.Wall, ops...)}
 	root.Name = "root"
@@ -119,8 +119,8 @@ func withRootsIDs(o *history.Op) *history.Op {
 	return o
 }
 
-// judgeFamily runs a checker on the clusters of its scope, and says of which one each finding is.
-func (c Checker) judgeFamily(x *Case, all *problems) {
+// judgeTopology runs a checker on the clusters of its scope, and says of which one each finding is.
+func (c Checker) judgeTopology(x *Case, all *problems) {
 	for i, cluster := range x.clusters {
 		if i > 0 && c.scope == theRoot {
 			return

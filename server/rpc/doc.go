@@ -1,0 +1,47 @@
+// Package rpc serves the gRPC services of a node. It authorizes requests, routes them to the leader
+// or to the parent cluster, and converts between protobuf messages and state machine commands.
+//
+// # The path of a request
+//
+// A strict check, which is a check that the Raft log decides, takes this path:
+//
+//	Server.guardUnary                      authorizes the caller and decodes the request
+//	RateLimiter.Check
+//	RateLimiter.checkKeys                  wraps the request in a call
+//	RateLimiter.decideLocallyOrDispatch    sends two-tier checks to checkOnTier instead
+//	dispatcher.dispatch                    in a region, may choose forwardToParent instead
+//	dispatcher.dispatchInCluster           waits for a leader and retries
+//	dispatcher.dispatchOnce
+//	    |                  |
+//	    | on the leader    | on a follower
+//	    |                  dispatcher.forwardToLeader
+//	    |                  relay.roundTrip     batches calls on one stream
+//	    |                  Relay.serveBatch    receives them on the leader
+//	    v                  v
+//	dispatcher.executeAsLeader             builds the command and proposes it
+//
+// If the cluster cannot decide the check, RateLimiter.applyFailMode produces the response. The other
+// methods in the operations table join this path at the dispatcher. Edges and regions retry on
+// their own, so their exchanges start at dispatchOnce. Administrative requests bypass the
+// dispatcher: serveAtLeader forwards them to the leader as ordinary gRPC requests.
+//
+// # Outcomes
+//
+// A call that fails either had no effect or has an unknown outcome, and every step preserves that
+// distinction. A call with an unknown outcome is retried only if it cannot count twice, because it
+// is idempotent by nature or has an idempotency key.
+//
+// # Reading order
+//
+//  1. server.go has the configuration and registers the services.
+//  2. operation.go lists the methods that the leader executes, and call.go defines a call.
+//  3. check.go, dispatch.go and execute.go contain the path above.
+//  4. relay.go, relay_stream.go and relay_server.go forward calls to the leader.
+//  5. errors.go maps errors to status codes. outage.go decides when the fail mode applies.
+//  6. register.go, identify.go, authorize.go and permission.go authenticate and authorize callers.
+//  7. parent.go is a region's side of federation, and region.go is the parent's side.
+//
+// Most other files implement one service or a few related methods.
+//
+// This package is not a stable API.
+package rpc
