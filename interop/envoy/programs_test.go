@@ -104,7 +104,7 @@ func start(t *testing.T, dir string, env []string, argv ...string) *host.Process
 	showOnFailure(t, p.Name(), log)
 	t.Cleanup(func() {
 		for _, e := range p.Exits() {
-			if !e.Told {
+			if !e.Expected {
 				t.Errorf("%s ended by itself: %s", p.Name(), e.State)
 			}
 		}

@@ -54,12 +54,12 @@ type cluster struct {
 	random sync.Mutex // guards rnd
 	rnd    *rand.Rand
 
-	mu         sync.Mutex // guards the rest
-	stats      stats
-	violations []string
-	records    []*record
-	lastReplyAt      []time.Time // newest answer to each client
-	digests    map[uint64]raftlog.Seen
+	mu          sync.Mutex // guards the rest
+	stats       stats
+	violations  []string
+	records     []*record
+	lastReplyAt []time.Time // newest answer to each client
+	digests     map[uint64]raftlog.Seen
 
 	// Of the goroutine that runs the cluster:
 	closers  []io.Closer // shutDown closes these clients.
@@ -199,7 +199,7 @@ func (c *cluster) run() {
 	for _, m := range c.members {
 		m.start()
 	}
-	c.found(ctx)
+	c.bootstrap(ctx)
 	watching.Go(func() { c.watch(ctx) })
 	watching.Go(func() { c.read(ctx) })
 	c.calm(nil)
@@ -232,7 +232,7 @@ func (c *cluster) boot() {
 	for _, m := range c.members {
 		m.start()
 	}
-	c.found(context.Background())
+	c.bootstrap(context.Background())
 	c.calm(nil)
 }
 
@@ -249,8 +249,8 @@ func (c *cluster) shutDown() {
 	c.procs.Wait()
 }
 
-// found makes one cluster of all members.
-func (c *cluster) found(ctx context.Context) {
+// bootstrap makes one cluster of all members.
+func (c *cluster) bootstrap(ctx context.Context) {
 	f := transport.Founding{Settings: c.swarm.settings, Policies: c.swarm.policies, Nodes: c.addresses(grpcPort)}
 	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()

@@ -36,7 +36,7 @@ type Case struct {
 // became of every operation.
 func NewCase(m Meta, h history.History, l *raftlog.Log, f []Fault, lines []LogLine) *Case {
 	x := &Case{Meta: m, History: h, Faults: f, Lines: lines, ops: h.Ops()}
-	x.Story = Tell(l, m.Wall, x.ops...)
+	x.Story = Replay(l, m.Wall, x.ops...)
 	x.resolve()
 	return x
 }

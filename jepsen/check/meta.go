@@ -13,7 +13,7 @@ type Meta struct {
 	Name     string    `json:"name"` // of the scenario
 	Seed     uint64    `json:"seed"`
 	Version  string    `json:"version"` // of the source
-	Bug      string    `json:"bug,omitempty"`
+	Mutant   string    `json:"bug,omitempty"`
 	Command  string    `json:"command"` // does the same again
 	Started  time.Time `json:"started"`
 	Workload string    `json:"workload"`

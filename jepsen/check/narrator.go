@@ -29,9 +29,9 @@ type narrator struct {
 	seqs  map[escrow.HolderID]uint64 // highest number of an exchange, by holder
 }
 
-// Tell replays a log through the state machine and keeps books beside it. On the
+// Replay replays a log through the state machine and keeps books beside it. On the
 // way it answers the peeks among the operations once more.
-func Tell(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *Story {
+func Replay(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *Story {
 	n := &narrator{
 		Story: &Story{
 			Effects: make(map[RequestID][]*effect), Windows: make(map[WindowID]*Window), Digests: make(map[uint64]string),

@@ -231,7 +231,7 @@ func (x *Case) byCredits(name string) bool {
 // decided checks I3 for the public contract.
 func decided(x *Case, p *problems) {
 	for _, o := range x.public.lost {
-		p.add(place(o), "%s was answered at index %d with %+v, where the log does not have it", told(o.Public), o.Answer.Index, *o.Answer)
+		p.add(place(o), "%s was answered at index %d with %+v, where the log does not have it", describeCall(o.Public), o.Answer.Index, *o.Answer)
 	}
 	for _, e := range x.public.orphans {
 		p.add(Problem{At: e.at, Index: e.index}, "entry %d holds %T %+v, which was refused or never sent", e.index, e.cmd, e.cmd)
@@ -259,19 +259,19 @@ func decided(x *Case, p *problems) {
 			continue
 		}
 		if o.Answer.Local && !x.local(o.Public.Policy) {
-			p.add(place(o), "%s was answered %+v by a node, which may not decide that", told(o.Public), *o.Answer)
+			p.add(place(o), "%s was answered %+v by a node, which may not decide that", describeCall(o.Public), *o.Answer)
 		}
 		if o.Public.Once != "" {
 			named++
 		}
 		if other := o.Answer.Other; other != nil {
-			p.add(place(o), "%s was answered %+v, and then %+v under the same idempotency key", told(o.Public), *o.Answer, *other)
+			p.add(place(o), "%s was answered %+v, and then %+v under the same idempotency key", describeCall(o.Public), *o.Answer, *other)
 		}
 		if e == nil {
 			continue
 		}
 		if !alike(e, o.Answer) {
-			p.add(place(o), "%s was answered %+v, a replay of entry %d gives %+v", told(o.Public), *o.Answer, e.index, replyOf(e))
+			p.add(place(o), "%s was answered %+v, a replay of entry %d gives %+v", describeCall(o.Public), *o.Answer, e.index, replyOf(e))
 		}
 		if c := o.Answer.Clock; c != e.now {
 			p.add(place(o), "the answer says that the clock was %d, at entry %d it was %d", c, e.index, e.now)
@@ -285,7 +285,7 @@ func decided(x *Case, p *problems) {
 	}
 }
 
-func told(c *history.Public) string {
+func describeCall(c *history.Public) string {
 	return fmt.Sprintf("%s of %d of %s %q", c.Method, c.Amount, c.Policy, c.Keys)
 }
 
@@ -295,10 +295,10 @@ func (x *Case) comparePeek(o *history.Op, p *problems) {
 	r := x.Story.peeks[o]
 	switch {
 	case r == nil && !x.Story.missing(o.Answer.Index):
-		p.add(place(o), "%s was answered after entry %d, which the log does not have", told(o.Public), o.Answer.Index)
+		p.add(place(o), "%s was answered after entry %d, which the log does not have", describeCall(o.Public), o.Answer.Index)
 	case r != nil && (r.err != nil || r.Decision != o.Answer.Decisions[0]):
 		p.add(place(o), "%s was answered %+v, a replay up to entry %d gives %+v, %v",
-			told(o.Public), o.Answer.Decisions[0], o.Answer.Index, r.Decision, r.err)
+			describeCall(o.Public), o.Answer.Decisions[0], o.Answer.Index, r.Decision, r.err)
 	}
 }
 
@@ -376,14 +376,14 @@ func (x *Case) byNodes(p *problems) map[*Window]escrow.Credits {
 		}
 		if w == nil {
 			if len(x.Story.Bridged)+len(x.Story.Missing) == 0 {
-				p.add(at, "%s was admitted by a node in a window to %d, which the log does not know", told(o.Public), end)
+				p.add(at, "%s was admitted by a node in a window to %d, which the log does not know", describeCall(o.Public), end)
 			}
 			continue
 		}
 		sums[w] += escrow.Credits(o.Public.Amount)
 		if w.Ended != history.Never && o.At > w.Ended.Add(placeWithin+x.Wall.Bend()) {
 			p.add(at, "%s was sent %v after window [%d, %d) had ended, and admitted in it",
-				told(o.Public), o.At.Sub(w.Ended), w.Start, w.End)
+				describeCall(o.Public), o.At.Sub(w.Ended), w.Start, w.End)
 		}
 	}
 	edgeOf := x.edgeOf()
@@ -613,13 +613,13 @@ func publicDebits(x *Case, p *problems) {
 		meterID
 		end int64
 	}
-	told := make(map[meter][]*history.Op)
+	debitOps := make(map[meter][]*history.Op)
 	for _, o := range x.ops {
 		if o.Kind == history.KindPublic && o.Public.Method == history.Debit && o.Outcome == history.OK {
 			of := x.Story.Policies[o.Public.Policy]
 			of.Name = o.Public.Policy // also if the log does not know it
 			m := meter{meterOf(&of, o.Public.Keys[0]), o.Answer.Decisions[0].ResetAt}
-			told[m] = append(told[m], o)
+			debitOps[m] = append(debitOps[m], o)
 		}
 	}
 	// What edges debited from blocks that they were lent.
@@ -633,7 +633,7 @@ func publicDebits(x *Case, p *problems) {
 		}
 	}
 	overdrawn := int64(0)
-	for m, ops := range told {
+	for m, ops := range debitOps {
 		slices.SortStableFunc(ops, func(a, b *history.Op) int { return cmp.Compare(a.Answer.Index, b.Answer.Index) })
 		var served, before, largest int64 // before: by earlier entries
 		limit := peak[m]                  // the highest
@@ -663,7 +663,7 @@ func publicDebits(x *Case, p *problems) {
 			}
 		}
 	}
-	p.stat("windows of meters", "%d", len(told))
+	p.stat("windows of meters", "%d", len(debitOps))
 	p.stat("debited by edges from blocks", "%d", leased)
 	p.stat("overdrawn at most by", "%d", overdrawn)
 }

@@ -209,7 +209,7 @@ func (x *Case) answeredInOrder(p *problems) {
 			continue
 		}
 		p.add(place(o), "%s was sent %v after operation %d of %s had been answered at index %d, and was answered at index %d",
-			told(o.Public), o.At.Sub(newest.Ended), newest.Op, newest.Client, indexOf(newest), indexOf(o))
+			describeCall(o.Public), o.At.Sub(newest.Ended), newest.Op, newest.Client, indexOf(newest), indexOf(o))
 	}
 }
 

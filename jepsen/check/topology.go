@@ -33,11 +33,11 @@ const (
 // newTopologyCase is NewCase for a run with regions. logs has that of the root, and then those of m.Regions.
 func newTopologyCase(m Meta, h history.History, logs []*raftlog.Log, f []Fault, lines []LogLine) *Case {
 	ops := h.Ops()
-	root := &Case{Meta: m, History: slices.Clone(h), Faults: f, Story: Tell(logs[0], m.Wall, ops...)}
+	root := &Case{Meta: m, History: slices.Clone(h), Faults: f, Story: Replay(logs[0], m.Wall, ops...)}
 	root.Name = "root"
 	clusters := []*Case{root}
 	for i, of := range m.Regions {
-		r := &Case{Meta: of, Story: Tell(logs[i+1], m.Wall)}
+		r := &Case{Meta: of, Story: Replay(logs[i+1], m.Wall)}
 		r.Phases, r.Wall = m.Phases, m.Wall
 		maps.Copy(r.Story.Policies, root.Story.Policies)
 		r.History = slices.DeleteFunc(slices.Clone(h), func(c *history.Client) bool { return !r.has(c.Client) })

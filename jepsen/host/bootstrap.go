@@ -16,8 +16,8 @@ import (
 // time on a busy machine, and founding twice is harmless.
 const bootstrapRetryInterval = 200 * time.Millisecond
 
-// found makes one cluster of all nodes, as `tkcoord init` does.
-func (c *Cluster) found(ctx context.Context) error {
+// bootstrap makes one cluster of all nodes, as `tkcoord init` does.
+func (c *Cluster) bootstrap(ctx context.Context) error {
 	req, err := c.bootstrapRequest()
 	if err != nil {
 		return err
@@ -28,7 +28,7 @@ func (c *Cluster) found(ctx context.Context) error {
 		}
 	}
 	for {
-		_, err := c.nodes[0].found(ctx, req)
+		_, err := c.nodes[0].bootstrap(ctx, req)
 		if err == nil {
 			return nil
 		}
@@ -40,9 +40,9 @@ func (c *Cluster) found(ctx context.Context) error {
 	}
 }
 
-// Found asks this node to found one cluster of some nodes, as `tkcoord init` does. The
+// Bootstrap asks this node to found one cluster of some nodes, as `tkcoord init` does. The
 // cluster has been founded when it started: this is for those who do it again.
-func (n *Node) Found(ctx context.Context, nodes ...*Node) (*tkcoordv1.BootstrapResponse, error) {
+func (n *Node) Bootstrap(ctx context.Context, nodes ...*Node) (*tkcoordv1.BootstrapResponse, error) {
 	req, err := n.cluster.bootstrapRequest()
 	if err != nil {
 		return nil, err
@@ -51,10 +51,10 @@ func (n *Node) Found(ctx context.Context, nodes ...*Node) (*tkcoordv1.BootstrapR
 	for _, o := range nodes {
 		req.Nodes = append(req.Nodes, o.Calls)
 	}
-	return n.found(ctx, req)
+	return n.bootstrap(ctx, req)
 }
 
-func (n *Node) found(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
+func (n *Node) bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
 	conn, err := n.Conn()
 	if err != nil {
 		return nil, err

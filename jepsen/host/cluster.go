@@ -126,8 +126,8 @@ func (c *Cluster) process(name, dir string, p place, argv func(int) []string, en
 }
 
 func (c *Cluster) ended(e Exit) {
-	c.cfg.Log.Debug("process ended", "host", e.Name, "state", e.State, "told", e.Told)
-	if !e.Told {
+	c.cfg.Log.Debug("process ended", "host", e.Name, "state", e.State, "told", e.Expected)
+	if !e.Expected {
 		c.mu.Lock()
 		c.died = append(c.died, e)
 		c.mu.Unlock()
@@ -182,7 +182,7 @@ func (c *Cluster) seeds() []string {
 func (c *Cluster) Start(ctx context.Context) error {
 	c.carry()
 	g, ctx := errgroup.WithContext(ctx)
-	for _, x := range c.Family() {
+	for _, x := range c.WithRegions() {
 		g.Go(func() error { return x.start(ctx) })
 	}
 	return g.Wait()
@@ -194,7 +194,7 @@ func (c *Cluster) start(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := c.found(ctx); err != nil {
+	if err := c.bootstrap(ctx); err != nil {
 		return err
 	}
 	if err := c.Serving(ctx); err != nil {
@@ -275,7 +275,7 @@ func (c *Cluster) Dial(ctx context.Context, address string) (net.Conn, error) {
 // have been.
 func (c *Cluster) Close() error {
 	var errs []error
-	for _, x := range c.Family() {
+	for _, x := range c.WithRegions() {
 		for _, e := range x.edges {
 			errs = append(errs, e.Close())
 		}

@@ -158,7 +158,7 @@ func TestClusterDistinguishesFlows(t *testing.T) {
 func TestNodeFollowsItsFaultFile(t *testing.T) {
 	c := startCluster(t, standIns(t, Loopback))
 	n1, n2 := c.Nodes()[0], c.Nodes()[1]
-	if err := n2.Seam.Change(func(f *faulthook.Faults) { f.WallOffsetMS = -1_000_000 }); err != nil {
+	if err := n2.FaultFile.Change(func(f *faulthook.Faults) { f.WallOffsetMS = -1_000_000 }); err != nil {
 		t.Fatal(err)
 	}
 	off := func(n *Node) string {

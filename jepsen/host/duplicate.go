@@ -11,11 +11,11 @@ import (
 // duplicatePortOffset is how far the ports of a twin are from those of its node.
 const duplicatePortOffset = 10
 
-// Twin returns an empty node under the name of this one, as when a unit file is copied:
+// Duplicate returns an empty node under the name of this one, as when a unit file is copied:
 // on the same machine, with ports and a directory of its own. No fault comes between it
 // and the others, and it is not among the cluster's nodes. remove kills it if it runs,
 // and clears its directory.
-func (n *Node) Twin() (duplicate *Node, remove func() error, err error) {
+func (n *Node) Duplicate() (duplicate *Node, remove func() error, err error) {
 	c, p := n.cluster, n.place
 	dir, err := c.hostDir(n.Name() + "-twin")
 	if err != nil {
@@ -23,7 +23,7 @@ func (n *Node) Twin() (duplicate *Node, remove func() error, err error) {
 	}
 	port := func(of int) string { return at(p.listen, of+duplicatePortOffset) }
 	t := &Node{
-		Seam: faulthook.NewFile(filepath.Join(dir, "faults.json")), Data: filepath.Join(dir, "data"),
+		FaultFile: faulthook.NewFile(filepath.Join(dir, "faults.json")), Data: filepath.Join(dir, "data"),
 		Calls: port(portCalls), Direct: port(portCalls), HTTP: port(portHTTP), gossip: port(portGossip),
 		cluster: c, place: p, tls: n.tls,
 	}

@@ -12,8 +12,8 @@ import (
 // Run, before it is started.
 type Edge struct {
 	*Process
-	Seam *faulthook.File // its clocks, if its program follows it
-	Dir  string          // its own
+	FaultFile *faulthook.File // its clocks, if its program follows it
+	Dir       string          // its own
 
 	mu   sync.Mutex // guards argv
 	argv func(life int) []string
@@ -29,7 +29,7 @@ func (c *Cluster) openEdge(i int) (*Edge, error) {
 	if err != nil {
 		return nil, err
 	}
-	e := &Edge{Seam: faulthook.NewFile(filepath.Join(dir, "faults.json")), Dir: dir}
+	e := &Edge{FaultFile: faulthook.NewFile(filepath.Join(dir, "faults.json")), Dir: dir}
 	e.argv = func(int) []string { return []string{"nothing to run was set for " + name} }
 	e.Process, err = c.process(name, dir, p, e.command, nil)
 	return e, err

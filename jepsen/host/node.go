@@ -20,7 +20,7 @@ const clusterName = "tkjepsen"
 // A Node is a host that runs tkcoord.
 type Node struct {
 	*Process
-	Seam *faulthook.File // its clocks and its log store
+	FaultFile *faulthook.File // its clocks and its log store
 
 	// Calls is the gRPC address that edges and other nodes use, through whatever
 	// faults there are.
@@ -54,12 +54,12 @@ func (c *Cluster) openNode(i int) (*Node, error) {
 		return nil, err
 	}
 	n := &Node{
-		Seam:    faulthook.NewFile(filepath.Join(dir, "faults.json")),
-		Calls:   at(p.public, portCalls),
-		Data:    filepath.Join(dir, "data"),
-		Direct:  at(p.listen, portCalls),
-		HTTP:    at(p.listen, portHTTP),
-		cluster: c, place: p, gossip: at(p.public, portGossip),
+		FaultFile: faulthook.NewFile(filepath.Join(dir, "faults.json")),
+		Calls:     at(p.public, portCalls),
+		Data:      filepath.Join(dir, "data"),
+		Direct:    at(p.listen, portCalls),
+		HTTP:      at(p.listen, portHTTP),
+		cluster:   c, place: p, gossip: at(p.public, portGossip),
 	}
 	if c.cfg.TLS {
 		n.tls, err = c.certify(name, p)
@@ -103,7 +103,7 @@ func (n *Node) argv(int) []string {
 		"--node-id=" + n.Name(),
 		"--cluster=" + n.cluster.Name(),
 		"--data=" + n.Data,
-		"--fault-file=" + n.Seam.Path(),
+		"--fault-file=" + n.FaultFile.Path(),
 		"--grpc=" + at(n.place.listen, portCalls),
 		"--raft=" + at(n.place.listen, portRaft),
 		"--gossip=" + at(n.place.listen, portGossip),

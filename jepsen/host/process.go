@@ -52,8 +52,8 @@ type Exit struct {
 	PID   int
 	At    history.Time
 	State string // as in "signal: killed", "exit status 1"
-	// Told is whether the harness ended it, or had excused its end.
-	Told bool
+	// Expected is whether the harness ended it, or had excused its end.
+	Expected bool
 }
 
 // A Process is one program of a run, which can be started, stopped, paused and
@@ -73,11 +73,11 @@ type Process struct {
 
 // A life is the time from one start of a process to its end.
 type life struct {
-	cmd   *exec.Cmd
-	ended chan struct{} // closed when it has been waited for
-	exitExpected  bool          // it has been ended, or will be in a moment
-	maybe int           // faults that may make it end by itself
-	stops int           // reasons to be paused; the process runs at 0
+	cmd          *exec.Cmd
+	ended        chan struct{} // closed when it has been waited for
+	exitExpected bool          // it has been ended, or will be in a moment
+	maybe        int           // faults that may make it end by itself
+	stops        int           // reasons to be paused; the process runs at 0
 }
 
 // NewProcess opens the log. Close ends the process and closes it.
@@ -171,7 +171,7 @@ func (p *Process) wait(l *life) {
 	_ = l.cmd.Wait() // how it ended is in ProcessState
 	p.mu.Lock()
 	p.life = nil
-	e := Exit{Name: p.spec.Name, PID: l.cmd.Process.Pid, At: history.Now(), State: l.cmd.ProcessState.String(), Told: l.exitExpected || l.maybe > 0}
+	e := Exit{Name: p.spec.Name, PID: l.cmd.Process.Pid, At: history.Now(), State: l.cmd.ProcessState.String(), Expected: l.exitExpected || l.maybe > 0}
 	p.exits = append(p.exits, e)
 	p.mu.Unlock()
 	if p.spec.Ended != nil {

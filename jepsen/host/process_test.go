@@ -103,7 +103,7 @@ func TestProcessLives(t *testing.T) {
 		t.Errorf("Stop = %v", err)
 	}
 	exits := p.Exits()
-	if len(exits) != 2 || !exits[0].Told || exits[0].State != "signal: killed" || !exits[1].Told || exits[1].State != "signal: terminated" {
+	if len(exits) != 2 || !exits[0].Expected || exits[0].State != "signal: killed" || !exits[1].Expected || exits[1].State != "signal: terminated" {
 		t.Errorf("exits %+v", exits)
 	}
 }
@@ -135,7 +135,7 @@ func TestProcessEndsByItself(t *testing.T) {
 		if _, err := p.AwaitReady(soon(t)); !errors.Is(err, ErrNotRunning) {
 			t.Errorf("%s: AwaitReady = %v, want ErrNotRunning", tt.script, err)
 		}
-		if e := p.Exits(); len(e) != 1 || e[0].Told || e[0].State != tt.state {
+		if e := p.Exits(); len(e) != 1 || e[0].Expected || e[0].State != tt.state {
 			t.Errorf("%s: exits %+v, want %s", tt.script, e, tt.state)
 		}
 		if got := p.Trouble(); len(got) != tt.trouble {
@@ -165,7 +165,7 @@ func TestExcusedEndIsNoSurprise(t *testing.T) {
 		if err := p.Wait(soon(t)); err != nil {
 			t.Fatal(err)
 		}
-		if e := p.Exits()[0]; e.Told == withdrawn || e.State != "exit status 7" {
+		if e := p.Exits()[0]; e.Expected == withdrawn || e.State != "exit status 7" {
 			t.Errorf("excuse withdrawn: %t, exit %+v", withdrawn, e)
 		}
 	}

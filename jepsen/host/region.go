@@ -25,8 +25,8 @@ func (c *Cluster) openRegion(name string) error {
 // Regions returns the regions of a root, in the order of Config.Regions.
 func (c *Cluster) Regions() []*Cluster { return c.regions }
 
-// Family returns the cluster and then its regions.
-func (c *Cluster) Family() []*Cluster { return append([]*Cluster{c}, c.regions...) }
+// WithRegions returns the cluster and then its regions.
+func (c *Cluster) WithRegions() []*Cluster { return append([]*Cluster{c}, c.regions...) }
 
 // Name is what its nodes have as --cluster.
 func (c *Cluster) Name() string { return cmp.Or(c.region, clusterName) }
@@ -65,7 +65,7 @@ func (c *Cluster) SetRoundTrip(d time.Duration) {
 		return
 	}
 	of := make(map[string]*Cluster)
-	for _, x := range c.Family() {
+	for _, x := range c.WithRegions() {
 		for _, n := range x.nodes {
 			of[n.Name()] = x
 		}

@@ -124,7 +124,7 @@ func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 
 // A clocked host has a seam.
 type clocked struct {
-	name string
+	name      string
 	faultFile *faulthook.File
 }
 
@@ -137,7 +137,7 @@ func deceive(ctx context.Context, c *host.Cluster, rng *rand.Rand, l lie) (Fault
 	victims := clockedNodes(nodes)
 	if edges, err := someEdges(c, rng); err == nil {
 		for _, e := range edges {
-			victims = append(victims, clocked{e.Name(), e.Seam})
+			victims = append(victims, clocked{e.Name(), e.FaultFile})
 		}
 	}
 	return mislead(c, rng, victims, func(f *faulthook.Faults) string { return l.skew(c, rng, f) })
@@ -146,7 +146,7 @@ func deceive(ctx context.Context, c *host.Cluster, rng *rand.Rand, l lie) (Fault
 func clockedNodes(nodes []*host.Node) []clocked {
 	var all []clocked
 	for _, n := range nodes {
-		all = append(all, clocked{n.Name(), n.Seam})
+		all = append(all, clocked{n.Name(), n.FaultFile})
 	}
 	return all
 }

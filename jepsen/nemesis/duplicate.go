@@ -33,7 +33,7 @@ func startDuplicate(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault
 	if err != nil {
 		return Fault{}, err
 	}
-	duplicate, remove, err := n.Twin()
+	duplicate, remove, err := n.Duplicate()
 	if err != nil {
 		return Fault{}, err
 	}
@@ -102,13 +102,13 @@ func bootstrapsNothing(ctx context.Context, c *host.Cluster, duplicate *host.Nod
 	member := c.Nodes()[0]
 	var errs []error
 	for _, nodes := range [][]*host.Node{{duplicate}, {duplicate, member}} {
-		if res, err := duplicate.Found(ctx, nodes...); err == nil {
+		if res, err := duplicate.Bootstrap(ctx, nodes...); err == nil {
 			errs = append(errs, fmt.Errorf("%w: asked to found a cluster of %v, %s says that they are %s",
 				ErrBroken, names(nodes), duplicate.Name(), res.ClusterId))
 		}
 	}
 	// NB: no answer proves nothing; that there is still one cluster, the log does.
-	if res, err := member.Found(ctx, c.Nodes()...); err == nil && (!res.AlreadyBootstrapped || res.ClusterId != id) {
+	if res, err := member.Bootstrap(ctx, c.Nodes()...); err == nil && (!res.AlreadyBootstrapped || res.ClusterId != id) {
 		errs = append(errs,
 			fmt.Errorf("%w: asked again, %s founded %s, and the cluster is %s", ErrBroken, member.Name(), res.ClusterId, id))
 	}

@@ -173,7 +173,7 @@ func (s *Session) Heal(ctx context.Context) error {
 		errs = append(errs, a.End(ctx))
 	}
 	s.cluster.SetRoundTrip(s.cluster.Config().RoundTrip)
-	for _, c := range s.cluster.Family() {
+	for _, c := range s.cluster.WithRegions() {
 		errs = append(errs, healHosts(c))
 	}
 	return errors.Join(errs...)
@@ -184,10 +184,10 @@ func healHosts(c *host.Cluster) error {
 	healthy := func(f *faulthook.Faults) { *f = faulthook.Faults{} }
 	for _, n := range c.Nodes() {
 		n.SetFlags()
-		errs = append(errs, n.Seam.Change(healthy))
+		errs = append(errs, n.FaultFile.Change(healthy))
 	}
 	for _, e := range c.Edges() {
-		errs = append(errs, e.Seam.Change(healthy))
+		errs = append(errs, e.FaultFile.Change(healthy))
 	}
 	ended := slices.Concat(processes(c.Nodes(), ofNode), processes(c.Edges(), ofEdge))
 	ended = slices.DeleteFunc(ended, func(p *host.Process) bool { return len(p.Exits()) == 0 })

@@ -98,12 +98,12 @@ func (s *stage) whole(t testing.TB) {
 		if err := n.Ready(ctx); err != nil { // also of one that is still paused
 			t.Errorf("%s: %v", n.Name(), err)
 		}
-		if f := n.Seam.Faults(); f != (faulthook.Faults{}) {
+		if f := n.FaultFile.Faults(); f != (faulthook.Faults{}) {
 			t.Errorf("%s: the fault file says %+v", n.Name(), f)
 		}
 	}
 	for _, e := range s.cluster.Edges() {
-		if f := e.Seam.Faults(); f != (faulthook.Faults{}) || !e.Running() {
+		if f := e.FaultFile.Faults(); f != (faulthook.Faults{}) || !e.Running() {
 			t.Errorf("%s: runs: %t, fault file %+v", e.Name(), e.Running(), f)
 		}
 	}

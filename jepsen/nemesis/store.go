@@ -83,7 +83,7 @@ func hinder(ctx context.Context, nodes []*host.Node, f Fault, edit func(*faultho
 	f.Stop = func(ctx context.Context) error {
 		var errs []error
 		for _, n := range nodes {
-			errs = append(errs, n.Seam.Change(func(f *faulthook.Faults) { f.StoreDelayMS, f.StoreHang, f.StoreFull = 0, false, false }))
+			errs = append(errs, n.FaultFile.Change(func(f *faulthook.Faults) { f.StoreDelayMS, f.StoreHang, f.StoreFull = 0, false, false }))
 		}
 		for _, n := range nodes {
 			errs = append(errs, revive(ctx, n))
@@ -94,7 +94,7 @@ func hinder(ctx context.Context, nodes []*host.Node, f Fault, edit func(*faultho
 		return errors.Join(errs...)
 	}
 	for _, n := range nodes {
-		if err := n.Seam.Change(edit); err != nil {
+		if err := n.FaultFile.Change(edit); err != nil {
 			return Fault{}, errors.Join(err, f.Stop(ctx))
 		}
 	}

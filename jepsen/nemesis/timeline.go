@@ -49,7 +49,7 @@ func (t *Timeline) Record(e check.Event) {
 // Exit adds the end of a process; it is for host.Config.Ended.
 func (t *Timeline) Exit(e host.Exit) {
 	detail := e.State
-	if !e.Told {
+	if !e.Expected {
 		detail += ", without having been told to"
 	}
 	t.Record(check.Event{Phase: PhaseExit, Targets: []string{e.Name}, Detail: detail})

@@ -22,7 +22,7 @@ type Result struct {
 	Name     string          `json:"name"`
 	Seed     uint64          `json:"seed"`
 	Version  string          `json:"version"`
-	Bug      string          `json:"bug,omitempty"`
+	Mutant   string          `json:"bug,omitempty"`
 	Workload string          `json:"workload"`
 	Nemeses  []string        `json:"nemeses"`
 	Command  string          `json:"command"`
@@ -32,7 +32,7 @@ type Result struct {
 // NewResult joins a run's description and its verdicts.
 func NewResult(x *check.Case, verdicts []check.Verdict) Result {
 	return Result{
-		OK: check.OK(verdicts), Name: x.Name, Seed: x.Seed, Version: x.Version, Bug: x.Bug,
+		OK: check.OK(verdicts), Name: x.Name, Seed: x.Seed, Version: x.Version, Mutant: x.Mutant,
 		Workload: x.Workload, Nemeses: x.Nemeses, Command: x.Command, Verdicts: verdicts,
 	}
 }

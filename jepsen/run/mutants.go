@@ -8,10 +8,10 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/report"
 )
 
-// A Plant is a bug that builds are given on purpose, the scenario that must turn
+// A Mutant is a bug that builds are given on purpose, the scenario that must turn
 // red with it, and the verdicts of which one must.
-type Plant struct {
-	Bug      mutant.Name
+type Mutant struct {
+	Name     mutant.Name
 	About    string
 	Scenario Scenario
 	Verdicts []string
@@ -19,24 +19,24 @@ type Plant struct {
 
 // Caught reports whether a run found the bug: the right verdict failed, and not
 // only some other.
-func (p Plant) Caught(r report.Result) bool {
+func (p Mutant) Caught(r report.Result) bool {
 	return slices.ContainsFunc(r.Failed(), func(name string) bool { return slices.Contains(p.Verdicts, name) })
 }
 
-// Plants lists all planted bugs. The checkers share the bugs in the state machine
+// Mutants lists all planted bugs. The checkers share the bugs in the state machine
 // with the nodes, as they would if nobody knew of them; what finds these does not
 // rest on the replay being right.
-func Plants() []Plant {
-	newMutant := func(name mutant.Name, about, verdict, workload string, edit func(*Scenario), nemeses ...string) Plant {
+func Mutants() []Mutant {
+	newMutant := func(name mutant.Name, about, verdict, workload string, edit func(*Scenario), nemeses ...string) Mutant {
 		s := DefaultScenario()
 		s.Name, s.Workload, s.Nemeses, s.Time = string(name), workload, nemeses, 12*time.Second
 		if edit != nil {
 			edit(&s)
 		}
-		return Plant{Bug: name, About: about, Scenario: s, Verdicts: []string{verdict}}
+		return Mutant{Name: name, About: about, Scenario: s, Verdicts: []string{verdict}}
 	}
 	far := func(s *Scenario) { s.Edges = 2 }
-	return []Plant{
+	return []Mutant{
 		newMutant(mutant.ForgetUsed, "a budget that is granted in full is forgotten, and granted again", "I1 limit", "hot", nil),
 		newMutant(mutant.GrantTwice, "a repeated exchange is granted twice what it asks for", "I4 repeats", "hot", nil),
 		newMutant(mutant.TTLToEnd, "a ttl reaches the end of its window, less nothing for rounding", "I7 clock", "boundaries", nil),
@@ -83,7 +83,7 @@ func Plants() []Plant {
 		newMutant(mutant.RecordUnchecked, "the log store does not verify the checksums of entries", "identity", "hot", nil, "disk-flip-record"),
 		newMutant(mutant.TwinJoins, "a node is added beside one of the same name that runs", "identity", "hot", nil, "twin-init"),
 		newMutant(mutant.FounderTime, "a cluster begins with the time of the node that founds it", "cluster time", "hot",
-			func(s *Scenario) { s.FounderClock = 10 * year }),
+			func(s *Scenario) { s.InitiatorClock = 10 * year }),
 		newMutant(mutant.SealAged, "a recovery waits for leases that are as old as the backup, and not for newer ones",
 			"I1 limit", "long", nil, "recover-backup"),
 		newMutant(mutant.NoSync, "the log store answers before the disk has what it wrote", "I3 acknowledged", "hot", nil, "power-cut-all"),

@@ -29,25 +29,25 @@ func TestMutants(t *testing.T) {
 	}
 	asked := askedAbout(t)
 	declared := declares.FindAllStringSubmatch(string(src), -1)
-	if len(declared) != len(Plants()) {
-		t.Errorf("internal/mutant names %d bugs, %d have a run", len(declared), len(Plants()))
+	if len(declared) != len(Mutants()) {
+		t.Errorf("internal/mutant names %d bugs, %d have a run", len(declared), len(Mutants()))
 	}
 	for _, m := range declared {
 		constant, name := m[1], m[2]
 		if !asked[constant] {
 			t.Errorf("nothing in the program asks for %s", name)
 		}
-		if !slices.ContainsFunc(Plants(), func(p Plant) bool { return string(p.Bug) == name }) {
+		if !slices.ContainsFunc(Mutants(), func(p Mutant) bool { return string(p.Name) == name }) {
 			t.Errorf("%s has no run that must find it", name)
 		}
 	}
-	for _, p := range Plants() {
+	for _, p := range Mutants() {
 		if err := p.Scenario.Validate(); err != nil {
-			t.Errorf("%s: %v", p.Bug, err)
+			t.Errorf("%s: %v", p.Name, err)
 		}
 		for _, v := range p.Verdicts {
 			if !slices.ContainsFunc(check.Checkers(), func(c check.Checker) bool { return c.Name == v }) {
-				t.Errorf("%s is to be found by %q, which is no verdict", p.Bug, v)
+				t.Errorf("%s is to be found by %q, which is no verdict", p.Name, v)
 			}
 		}
 	}
@@ -77,7 +77,7 @@ func askedAbout(t *testing.T) map[string]bool {
 
 // TestCaught: another verdict that fails does not count.
 func TestCaught(t *testing.T) {
-	p := Plant{Verdicts: []string{"I1 limit"}}
+	p := Mutant{Verdicts: []string{"I1 limit"}}
 	result := func(failed ...string) (r report.Result) {
 		for _, c := range check.Checkers() {
 			r.Verdicts = append(r.Verdicts, check.Verdict{Name: c.Name, OK: !slices.Contains(failed, c.Name)})

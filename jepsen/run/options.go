@@ -18,7 +18,7 @@ type Options struct {
 	Node    string // tkcoord, built with its seams
 	Client  string // tkjepsen, whose edge command the clients are
 	Version string // of the source
-	Bug     string // planted in both, for the report
+	Mutant  string // planted in both, for the report
 	// KeepData keeps the nodes' data directories also if the run passes.
 	KeepData bool
 	// Progress is told what happens, line by line.
@@ -31,9 +31,9 @@ type Programs struct{ Node, Client string }
 // clientProgram is the package that clients are built from.
 const clientProgram = "github.com/tkcoord/tkcoord/jepsen/cmd/tkjepsen"
 
-// BuildPlanted builds the programs of a run with a bug into a directory. Nodes,
+// BuildMutant builds the programs of a run with a bug into a directory. Nodes,
 // clients and checkers have it alike, as they would if nobody had noticed.
-func BuildPlanted(ctx context.Context, dir string, name mutant.Name) (Programs, error) {
+func BuildMutant(ctx context.Context, dir string, name mutant.Name) (Programs, error) {
 	p := Programs{Node: filepath.Join(dir, "tkcoord"), Client: filepath.Join(dir, "tkjepsen")}
 	for _, b := range []struct{ pkg, out string }{{host.Program, p.Node}, {clientProgram, p.Client}} {
 		err := host.Build(ctx, host.BuildOptions{

@@ -59,8 +59,8 @@ func (r *runner) traffic(ctx context.Context) error {
 	r.say.linef("boot", "%d nodes, %s, seed %d", r.s.Nodes, r.s.Workload, r.s.Seed)
 	bctx, cancel := context.WithTimeout(ctx, bootTime)
 	defer cancel()
-	initiator := r.cluster.Nodes()[0].Seam
-	if err := initiator.Change(func(f *faulthook.Faults) { f.WallOffsetMS = r.s.FounderClock.Milliseconds() }); err != nil {
+	initiator := r.cluster.Nodes()[0].FaultFile
+	if err := initiator.Change(func(f *faulthook.Faults) { f.WallOffsetMS = r.s.InitiatorClock.Milliseconds() }); err != nil {
 		return err
 	}
 	if err := r.cluster.Start(bctx); err != nil {
@@ -89,7 +89,7 @@ func (r *runner) traffic(ctx context.Context) error {
 	sctx, cancel := context.WithTimeout(ctx, stopTime)
 	defer cancel()
 	var edges []*host.Edge
-	for _, c := range r.cluster.Family() {
+	for _, c := range r.cluster.WithRegions() {
 		edges = append(edges, c.Edges()...)
 	}
 	errs := make([]error, len(edges))
@@ -120,7 +120,7 @@ func pass(ctx context.Context, d time.Duration) error {
 func (r *runner) startClients(ctx context.Context) error {
 	for i, spec := range r.specs(r.cluster.Prefix(), r.cluster.Addresses()) {
 		e := r.cluster.Edges()[i]
-		spec.FaultFile = e.Seam.Path()
+		spec.FaultFile = e.FaultFile.Path()
 		if r.s.TLS {
 			files, err := r.cluster.ClientTLS(e.Name())
 			if err != nil {

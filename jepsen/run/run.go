@@ -90,7 +90,7 @@ func (r *runner) open() (err error) {
 		return err
 	}
 	r.meta = check.Meta{
-		Name: r.s.Name, Seed: r.s.Seed, Version: r.Version, Bug: r.Bug, Command: r.s.Command(), Started: time.Now().UTC(),
+		Name: r.s.Name, Seed: r.s.Seed, Version: r.Version, Mutant: r.Mutant, Command: r.s.Command(), Started: time.Now().UTC(),
 		Workload: r.s.Workload, Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{traffic.CellPolicy},
 		Setup: map[string]string{},
 	}
@@ -174,7 +174,7 @@ func (r *runner) openCluster(policies string) (err error) {
 	r.meta.Heartbeat = cfg.Heartbeat
 	for k, v := range map[string]any{
 		"nodes": cfg.Nodes, "edges": r.s.Edges, "hosts": cfg.Mode, "tls": cfg.TLS, "heartbeat": cfg.Heartbeat, "tick": cfg.Tick,
-		"max-lease-ttl": cfg.MaxLease, "session-idle": cfg.SessionIdle, "clock-drift-ppm": cfg.DriftPPM, "founder-clock": r.s.FounderClock,
+		"max-lease-ttl": cfg.MaxLease, "session-idle": cfg.SessionIdle, "clock-drift-ppm": cfg.DriftPPM, "founder-clock": r.s.InitiatorClock,
 		"compact": r.s.Compact, "flags": cfg.Flags,
 	} {
 		r.meta.Setup[k] = fmt.Sprint(v)

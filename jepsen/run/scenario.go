@@ -32,9 +32,9 @@ type Scenario struct {
 	// DriftPPM is what the cluster is formed to bear of clocks that run fast or
 	// slow. The guard grows with it: at 500 it hides errors of a millisecond.
 	DriftPPM int64
-	// FounderClock is by how much the wall clock of n1, which founds the cluster, is
+	// InitiatorClock is by how much the wall clock of n1, which founds the cluster, is
 	// wrong until the faults begin.
-	FounderClock time.Duration
+	InitiatorClock time.Duration
 	// Compact makes most nodes keep little log and take many snapshots.
 	Compact bool
 	// Race builds the programs with the race detector.
@@ -79,7 +79,7 @@ func (s Scenario) Validate() error {
 	if s.DriftPPM < 0 || s.DriftPPM > 300_000 {
 		errs = append(errs, fmt.Errorf("drift %d ppm, want 0 to 300000", s.DriftPPM))
 	}
-	if s.FounderClock != 0 && s.Nodes < 3 {
+	if s.InitiatorClock != 0 && s.Nodes < 3 {
 		errs = append(errs, fmt.Errorf("a founder with a wrong clock among %d nodes, want 3: fewer cannot tell who is right", s.Nodes))
 	}
 	return errors.Join(errs...)
@@ -122,8 +122,8 @@ func (s Scenario) Flags() []string {
 	if len(s.Nemeses) > 0 {
 		flags = append(flags, "--nemesis", strings.Join(s.Nemeses, ","))
 	}
-	if s.FounderClock != 0 {
-		flags = append(flags, "--founder-clock", s.FounderClock.String())
+	if s.InitiatorClock != 0 {
+		flags = append(flags, "--founder-clock", s.InitiatorClock.String())
 	}
 	for _, f := range []struct {
 		on   bool
@@ -197,7 +197,7 @@ func Mix(seed uint64) Scenario {
 		s.DriftPPM = 20_000
 	}
 	if rng.IntN(3) == 0 {
-		s.FounderClock = time.Duration(rng.IntN(41)-20) * year
+		s.InitiatorClock = time.Duration(rng.IntN(41)-20) * year
 	}
 	return s
 }
@@ -231,7 +231,7 @@ func CI() []Scenario {
 		make("clocks", "boundaries", drift, "clock-drift", "clock-bump+leader-transfer", "clock-step"),
 		make("slow", "returns", nil, "link-jitter", "store-slow-leader", "cpu-leader"),
 		make("operators", "churn", func(s *Scenario) { s.TLS = true }, "restart-rolling", "member-remove-leader"),
-		make("disks", "mixed", func(s *Scenario) { s.FounderClock = 10 * year },
+		make("disks", "mixed", func(s *Scenario) { s.InitiatorClock = 10 * year },
 			"disk-rolling", "disk-lose-log", "disk-flip-record", "twin-init"),
 		make("recovery", "long", nil, "recover-backup"),
 		make("ahead", "mixed", nil, "recover-clock"),

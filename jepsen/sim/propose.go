@@ -12,23 +12,23 @@ import (
 // A proposer has the rules of transport.Proposer: commands collect while an entry
 // is in flight, the batch is closed, and then its stamp is read.
 type proposer struct {
-	id     uint64 // in every entry; a new one for each process
-	leads  bool   // its barrier was applied
-	queue  []*call
+	id          uint64 // in every entry; a new one for each process
+	leads       bool   // its barrier was applied
+	queue       []*call
 	uncommitted []*entry
-	stamps clock.Millis   // newest under this leadership
-	late   []clock.Millis // what the latest rounds found, as long as all found the clock late
-	early  clock.Millis   // read when the last batch was sealed; see Rules
-	spoke  time.Duration
-	batch  fsm.Batch
+	stamps      clock.Millis   // newest under this leadership
+	late        []clock.Millis // what the latest rounds found, as long as all found the clock late
+	early       clock.Millis   // read when the last batch was sealed; see Rules
+	spoke       time.Duration
+	batch       fsm.Batch
 }
 
 // A call is one command that waits for its result.
 type call struct {
-	command []byte
-	asks    []int // budgets, for an exchange
-	lastFinalReport     *finalReport
-	reply   func(*node, outcome)
+	command         []byte
+	asks            []int // budgets, for an exchange
+	lastFinalReport *finalReport
+	reply           func(*node, outcome)
 }
 
 // An outcome answers a call: not proposed, unknown, or applied.
@@ -119,7 +119,7 @@ func (n *node) finishBatch(count int) {
 	}
 	e.made = w.now
 	e.stamp = n.clock()
-	if w.opt.Broken.StampBeforeSeal {
+	if w.opt.Broken.StampBeforeFinish {
 		n.early, e.stamp = e.stamp, n.early
 	}
 	n.stamps = max(n.stamps, e.stamp)

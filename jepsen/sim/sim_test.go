@@ -80,7 +80,7 @@ func TestBrokenRulesAreFound(t *testing.T) {
 	for name, rules := range map[string]Rules{
 		"NoMargin":        {NoMargin: true},
 		"ReadAfterReply":  {ReadAfterReply: true},
-		"StampBeforeSeal": {StampBeforeSeal: true},
+		"StampBeforeSeal": {StampBeforeFinish: true},
 		"WallClockLeader": {WallClockLeader: true},
 		"NoStretch":       {NoStretch: true},
 		"NoRecovery":      {NoRecovery: true},

@@ -27,12 +27,12 @@ type Options struct {
 // Rules are details that carry the guarantees, to be switched off one at a time.
 // The zero value is all of them in force.
 type Rules struct {
-	NoMargin        bool // edges use the whole ttl
-	ReadAfterReply  bool // edges count the ttl from when they have the answer
-	StampBeforeSeal bool // the stamp is read before commands join the batch
-	WallClockLeader bool // stamps are the leader's wall clock
-	NoStretch       bool // the clock steps without keeping windows alive
-	NoRecovery      bool // a cluster goes on from an older state as if nothing had happened
+	NoMargin          bool // edges use the whole ttl
+	ReadAfterReply    bool // edges count the ttl from when they have the answer
+	StampBeforeFinish bool // the stamp is read before commands join the batch
+	WallClockLeader   bool // stamps are the leader's wall clock
+	NoStretch         bool // the clock steps without keeping windows alive
+	NoRecovery        bool // a cluster goes on from an older state as if nothing had happened
 }
 
 // A Result is what a run did so far.

@@ -31,8 +31,8 @@ type Options struct {
 // A run is one cluster on its way.
 type run struct {
 	Options
-	cluster *host.Cluster
-	clusterVersion   uint32 // as founded
+	cluster        *host.Cluster
+	clusterVersion uint32 // as founded
 }
 
 // Run does it, and reports everything that was wrong: replicas that differ, a limit
@@ -69,12 +69,12 @@ func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*ru
 	if err := root.Start(ctx); err != nil {
 		return err
 	}
-	l, err := startLoad(ctx, root.Family()[len(regions)], 3)
+	l, err := startLoad(ctx, root.WithRegions()[len(regions)], 3)
 	if err != nil {
 		return err
 	}
 	r := &run{Options: o}
-	for _, r.cluster = range root.Family() {
+	for _, r.cluster = range root.WithRegions() {
 		err = errors.Join(err, way(r, ctx), l.serves(ctx, "after "+r.cluster.Name()))
 	}
 	return errors.Join(err, l.end(), r.books(ctx, l))

@@ -27,8 +27,8 @@ hits the root, and with region- before its name it hits one region.`,
 			for _, s := range run.CI() {
 				fmt.Fprintf(t, "scenario\t%s\t%s with %s\n", s.Name, s.Workload, strings.Join(s.Nemeses, ", "))
 			}
-			for _, p := range run.Plants() {
-				fmt.Fprintf(t, "bug\t%s\t%s\n", p.Bug, p.About)
+			for _, p := range run.Mutants() {
+				fmt.Fprintf(t, "bug\t%s\t%s\n", p.Name, p.About)
 			}
 			for _, n := range append(nemesis.All(), nemesis.OverRegions()...) {
 				fmt.Fprintf(t, "nemesis\t%s\t%s", n.Name, n.About)

@@ -49,14 +49,14 @@ Without names it takes all bugs.`,
 }
 
 // chooseMutants returns the planted bugs with the given names, or all of them if there are no names.
-func chooseMutants(names []string) ([]run.Plant, error) {
-	all := run.Plants()
+func chooseMutants(names []string) ([]run.Mutant, error) {
+	all := run.Mutants()
 	if len(names) == 0 {
 		return all, nil
 	}
-	var chosen []run.Plant
+	var chosen []run.Mutant
 	for _, name := range names {
-		i := slices.IndexFunc(all, func(p run.Plant) bool { return string(p.Bug) == name })
+		i := slices.IndexFunc(all, func(p run.Mutant) bool { return string(p.Name) == name })
 		if i < 0 {
 			return nil, fmt.Errorf("bug %q is not known, see tkjepsen list", name)
 		}
@@ -68,7 +68,7 @@ func chooseMutants(names []string) ([]run.Plant, error) {
 // maxMutantRuns is in how many runs a bug must be found. Some do harm only if a fault meets the right instant.
 const maxMutantRuns = 3
 
-func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Plant) (err error) {
+func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mutant) (err error) {
 	if f.out == "" {
 		f.out, err = os.MkdirTemp("", "tkjepsen-planted-")
 		if err != nil {
@@ -78,32 +78,32 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Pla
 	missed := 0
 	for _, p := range mutants {
 		if capability, why := lacks(ctx, p.Scenario); why != "" {
-			fmt.Fprintf(out, "%-14s skipped: %s\n", p.Bug, why)
+			fmt.Fprintf(out, "%-14s skipped: %s\n", p.Name, why)
 			if err := testenv.ReportMissing(string(capability), why); err != nil {
 				return err
 			}
 			continue
 		}
 		began := time.Now()
-		fmt.Fprintf(out, "%-14s %s\n", p.Bug, p.About)
+		fmt.Fprintf(out, "%-14s %s\n", p.Name, p.About)
 		res, err := f.runMutant(ctx, out, p)
 		for runs := 1; err == nil && !p.Caught(res) && runs < maxMutantRuns; runs++ {
-			fmt.Fprintf(out, "%-14s not found with seed %d: %s\n", p.Bug, p.Scenario.Seed, verdictOf(res))
+			fmt.Fprintf(out, "%-14s not found with seed %d: %s\n", p.Name, p.Scenario.Seed, verdictOf(res))
 			p.Scenario.Seed++
-			p.Scenario.Name = fmt.Sprintf("%s-%d", p.Bug, p.Scenario.Seed)
+			p.Scenario.Name = fmt.Sprintf("%s-%d", p.Name, p.Scenario.Seed)
 			res, err = f.runMutant(ctx, out, p)
 		}
 		if err != nil {
-			return fmt.Errorf("%s: %w", p.Bug, err)
+			return fmt.Errorf("%s: %w", p.Name, err)
 		}
 		took := time.Since(began).Seconds()
 		if !p.Caught(res) {
 			missed++
 			fmt.Fprintf(out, "%-14s NOT FOUND in %.0fs: %s, want %s to fail\n",
-				p.Bug, took, verdictOf(res), strings.Join(p.Verdicts, " or "))
+				p.Name, took, verdictOf(res), strings.Join(p.Verdicts, " or "))
 			continue
 		}
-		fmt.Fprintf(out, "%-14s found in %.0fs by %s\n", p.Bug, took, strings.Join(res.Failed(), ", "))
+		fmt.Fprintf(out, "%-14s found in %.0fs by %s\n", p.Name, took, strings.Join(res.Failed(), ", "))
 	}
 	if missed > 0 {
 		fmt.Fprintf(out, "\n%d of %d planted bugs were not found\n", missed, len(mutants))
@@ -113,14 +113,14 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Pla
 }
 
 // runMutant builds the programs with a bug and has them do the run.
-func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Plant) (report.Result, error) {
-	dir := filepath.Join(f.out, string(p.Bug))
-	programs, err := run.BuildPlanted(ctx, filepath.Join(dir, "bin"), p.Bug)
+func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Mutant) (report.Result, error) {
+	dir := filepath.Join(f.out, string(p.Name))
+	programs, err := run.BuildMutant(ctx, filepath.Join(dir, "bin"), p.Name)
 	if err != nil {
 		return report.Result{}, err
 	}
 	s := p.Scenario
-	args := append(s.Flags(), "--name", s.Name, "--node-binary", programs.Node, "--bug", string(p.Bug), "--out", dir)
+	args := append(s.Flags(), "--name", s.Name, "--node-binary", programs.Node, "--bug", string(p.Name), "--out", dir)
 	cmd := exec.CommandContext(ctx, programs.Client, append([]string{"run"}, args...)...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	log, err := os.Create(filepath.Join(dir, "run.log"))

@@ -19,12 +19,12 @@ import (
 
 // runFlags are those of the commands that do runs.
 type runFlags struct {
-	scenario run.Scenario
-	ci       bool
-	out      string
-	node     string
-	mutantName      string
-	keep     bool
+	scenario   run.Scenario
+	ci         bool
+	out        string
+	node       string
+	mutantName string
+	keep       bool
 }
 
 func newRunCommand() *cobra.Command {
@@ -62,7 +62,7 @@ done.`,
 	c.Flags().IntVar(&s.Nodes, "nodes", s.Nodes, "`number` of nodes")
 	c.Flags().IntVar(&s.Edges, "edges", s.Edges, "`number` of edges with the SDK")
 	c.Flags().Int64Var(&s.DriftPPM, "drift-ppm", s.DriftPPM, "`rate` by which clocks may be off, in millionths")
-	c.Flags().DurationVar(&s.FounderClock, "founder-clock", 0,
+	c.Flags().DurationVar(&s.InitiatorClock, "founder-clock", 0,
 		"`duration` by which the wall clock of the founding node is wrong, such as 87600h for ten years")
 	c.Flags().BoolVar(&s.Netns, "netns", false, "hosts are network namespaces: needs root, and packets can be mistreated")
 	c.Flags().BoolVar(&s.TLS, "tls", false, "secure all connections")
@@ -168,14 +168,14 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 			{"time", func() { mix.Time = s.Time }}, {"nodes", func() { mix.Nodes = s.Nodes }}, {"edges", func() { mix.Edges = s.Edges }},
 			{"drift-ppm", func() { mix.DriftPPM = s.DriftPPM }}, {"tls", func() { mix.TLS = s.TLS }},
 			{"compact", func() { mix.Compact = s.Compact }},
-			{"founder-clock", func() { mix.FounderClock = s.FounderClock }},
+			{"founder-clock", func() { mix.InitiatorClock = s.InitiatorClock }},
 		} {
 			if cmd.Flags().Changed(flag.name) {
 				flag.keep()
 			}
 		}
 		if mix.Nodes < 3 && !cmd.Flags().Changed("founder-clock") {
-			mix.FounderClock = 0 // two nodes cannot tell whose clock is right
+			mix.InitiatorClock = 0 // two nodes cannot tell whose clock is right
 		}
 		if _, why := lacks(cmd.Context(), mix); why != "" {
 			fmt.Fprintf(cmd.OutOrStdout(), "left out: %s: %s\n", strings.Join(mix.WithoutPowerCuts(), ", "), why)
@@ -212,7 +212,7 @@ func (f *runFlags) one(ctx context.Context, out io.Writer, s run.Scenario, p run
 	fmt.Fprintf(out, "\n=== %s: %s with %s\n", s.Name, s.Workload, orNone(s.Nemeses))
 	dir := filepath.Join(f.out, s.Name)
 	res, err := run.Run(ctx, s, run.Options{
-		Dir: dir, Node: p.Node, Client: p.Client, Version: version(), Bug: f.mutantName, KeepData: f.keep, Progress: out,
+		Dir: dir, Node: p.Node, Client: p.Client, Version: version(), Mutant: f.mutantName, KeepData: f.keep, Progress: out,
 	})
 	if err != nil {
 		return res, "", err

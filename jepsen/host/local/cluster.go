@@ -154,7 +154,7 @@ func (c *Cluster) Failures() []string {
 			failures = append(failures, n.Name()+": "+line)
 		}
 		for _, exit := range n.Exits() {
-			if !exit.Told {
+			if !exit.Expected {
 				failures = append(failures, fmt.Sprintf("%s exited unexpectedly: %s", n.Name(), exit.State))
 			}
 		}

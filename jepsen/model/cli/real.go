@@ -64,7 +64,7 @@ var worldFlags = []worldFlag{
 	{"leaders", "nodes that can lead", func(w *real.World) any { return &w.Leaders }},
 	{"windows", "windows that a fast clock passes", func(w *real.World) any { return &w.Windows }},
 	{"length", "ms of a window", func(w *real.World) any { return (*int64)(&w.Length) }},
-	{"longest", "longest lease in ms", func(w *real.World) any { return (*int64)(&w.Longest) }},
+	{"longest", "longest lease in ms", func(w *real.World) any { return (*int64)(&w.MaxLeaseTTL) }},
 	{"limit", "credits or tokens of a window, or slots", func(w *real.World) any { return &w.Limit }},
 	{"wants", "how many unspent credits an edge may ask for", func(w *real.World) any { return &w.Wants }},
 	{"debits", "tokens that a debit may be for", func(w *real.World) any { return &w.Debits }},

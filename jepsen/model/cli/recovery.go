@@ -26,7 +26,7 @@ must be refuted.`,
 			return func() (model.Runner, error) {
 				if *learn {
 					long := recovery.Learning()
-					w.Learn, w.Length, w.Longest, w.Beat = true, long.Length, long.Longest, long.Beat
+					w.Learn, w.Length, w.MaxLeaseTTL, w.Beat = true, long.Length, long.MaxLeaseTTL, long.Beat
 				}
 				w.Rule = recovery.Rule(*rule)
 				return model.Bind(&w), w.Validate()

@@ -62,7 +62,7 @@ func (r *leases) receiveLie(i, what int) error {
 		from.Incarnation += 1000
 		a.Granted = r.edges[what].allotment.Granted
 	}
-	a.TTL = a.Window.TTL(a.Now, r.w.Longest)
+	a.TTL = a.Window.TTL(a.Now, r.w.MaxLeaseTTL)
 	if r.w.Rule != Credulous && (asked.Apply(from) != nil || !a.ValidFor(q.Report)) {
 		return nil
 	}

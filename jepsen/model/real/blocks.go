@@ -13,7 +13,7 @@ import (
 
 // Lending: edges that are lent tokens of a budget, as credits are in leases, and debits that draw
 // on the same budget at any time.
-var lending = engine{
+var blockLeasing = engine{
 	name: "blocks",
 	kinds: []kind{
 		{"return a token", "% returns 1"},
@@ -121,9 +121,9 @@ func (r *blocks) account(tokens int) error {
 // applied keeps the account. It follows a window that a step has stretched, since tokens of it were lent.
 func (r *blocks) applied(e *entry) error {
 	switch {
-	case r.w.Rule == LendUncounted:
+	case r.w.Rule == BlockUncounted:
 		r.meter.Served, r.meter.Leased = r.meter.Served-r.meter.Leased, 0
-	case r.w.Rule == LendNoStretch && e.what == aStep && r.exists:
+	case r.w.Rule == BlockNoStretch && e.what == aStep && r.exists:
 		r.meter.End = r.before
 	}
 	if r.end != 0 && r.end == r.before && r.exists && e.what == aStep {
@@ -185,16 +185,16 @@ func (r *blocks) describe(b *strings.Builder) {
 }
 
 const (
-	// LendUncounted: what edges are lent is not counted before they report it as used.
-	LendUncounted Rule = "lend-uncounted"
-	// LendNoStretch: a step of the clock ends the window of a budget although edges may still use tokens.
-	LendNoStretch Rule = "lend-no-stretch"
+	// BlockUncounted: what edges are lent is not counted before they report it as used.
+	BlockUncounted Rule = "lend-uncounted"
+	// BlockNoStretch: a step of the clock ends the window of a budget although edges may still use tokens.
+	BlockNoStretch Rule = "lend-no-stretch"
 )
 
 func lendingRules() []Refutation {
 	return []Refutation{
-		refuted("blocks", LendUncounted, 5, "Blocks: 2 used", func(w *World) { w.Clients = 1 }),
-		refuted("blocks", LendNoStretch, 5, "Blocks: used at 3000, when their window had ended", func(w *World) {
+		refuted("blocks", BlockUncounted, 5, "Blocks: 2 used", func(w *World) { w.Clients = 1 }),
+		refuted("blocks", BlockNoStretch, 5, "Blocks: used at 3000, when their window had ended", func(w *World) {
 			w.Clients, w.Steps, w.Jumps = 1, 1, []int{3000}
 		}),
 	}

@@ -43,7 +43,7 @@ func (s *state) driver() *driver {
 	if d == nil {
 		d = &driver{machine: fsm.New(), checked: make(map[string]bool), restored: make(map[string]bool)}
 		d.img.Settings = fsm.Settings{
-			Rates: s.w.rates(), MaxLeaseTTL: s.w.Longest, SessionIdle: s.w.Idle,
+			Rates: s.w.rates(), MaxLeaseTTL: s.w.MaxLeaseTTL, SessionIdle: s.w.Idle,
 			MaxBudgets: 10, MaxEdges: 10, MaxHolders: 100, MaxResponses: 10,
 		}
 		if s.w.Idle == 0 {

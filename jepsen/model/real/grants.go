@@ -28,7 +28,7 @@ func holder(edge int, n escrow.HolderID) escrow.HolderID {
 // leader answers, if there is one: an answer that is sent later, when the leader has
 // applied the entry, is one that took longer to arrive.
 func (r *leases) commit(e *entry, c choice) error {
-	ask := r.sealed[0]
+	ask := r.requests[0]
 	x, q := &r.edges[ask.edge], &ask.request
 	had, knew := x.record, x.allotment
 	res, err := r.apply(r.exchange(ask.edge, q), e)
@@ -68,8 +68,8 @@ func (r *leases) commit(e *entry, c choice) error {
 		return fmt.Errorf("an edge does not believe %+v, the answer to %+v", received, q.LeaseRequest)
 	}
 	back := received.IsRecall()
-	if back && r.w.Rule == Prolong {
-		back, ttl = false, a.Window.TTL(r.now, r.w.Longest)
+	if back && r.w.Rule == ExtendOverLimit {
+		back, ttl = false, a.Window.TTL(r.now, r.w.MaxLeaseTTL)
 	}
 	if listens {
 		x.reply(answer{
@@ -118,12 +118,12 @@ func (r *leases) forgetUsed() {
 // applied keeps the world's account of what a corrected policy must lead to, and
 // reports a window that outlives its correction by more than the longest lease.
 func (r *leases) applied(e *entry) error {
-	copy(r.sealed[:], r.sealed[1:])
+	copy(r.requests[:], r.requests[1:])
 	was := &r.previous
 	if err := r.progress(r.state, was); err != nil {
 		return err
 	}
-	latest := r.now + r.w.Longest + clock.Resolution
+	latest := r.now + r.w.MaxLeaseTTL + clock.Resolution
 	limit := r.state.policy.limit
 	switch {
 	case e.what == aStep && r.due != 0:
@@ -171,7 +171,7 @@ func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotmen
 	if out := r.out(); now.Granted > old.Granted && out > limit {
 		return fmt.Errorf("Σ(granted−returned) is %d above the limit %d after a grant", out, limit)
 	}
-	if a.TTL > max(0, min(r.window.End-r.now-1, r.w.Longest)) {
+	if a.TTL > max(0, min(r.window.End-r.now-1, r.w.MaxLeaseTTL)) {
 		return fmt.Errorf("ttl %d at %d in %s", a.TTL, r.rel(r.now), r.span(r.window))
 	}
 	return nil

@@ -30,16 +30,16 @@ const maxPipeline = 3
 type leases struct {
 	plain
 	ledger
-	lost    []escrow.Allotment // of holders that nobody speaks for any more
-	returns int                // how often credits may still be given back
-	edges   []edge
-	sealed  [maxPipeline]sealed // asks in pending entries, by the place of the entry
+	lost     []escrow.Allotment // of holders that nobody speaks for any more
+	returns  int                // how often credits may still be given back
+	edges    []edge
+	requests [maxPipeline]pendingRequest // asks in pending entries, by the place of the entry
 
 	previous ledger // before the newest entry. No part of the state
 }
 
-// A sealed ask is in an entry that is not committed.
-type sealed struct {
+// A pendingRequest ask is in an entry that is not committed.
+type pendingRequest struct {
 	edge int
 	request
 }
@@ -124,11 +124,11 @@ func (r *leases) formClient(f *form, i int) {
 	list(f, &e.requests, (*request).form)
 	list(f, &e.answers, (*answer).form)
 	for k := range r.pending {
-		mine := r.pending[k].what == aCall && r.sealed[k].edge == i
+		mine := r.pending[k].what == aCall && r.requests[k].edge == i
 		f.bits(&mine)
 		if mine {
-			r.sealed[k].edge = i
-			r.sealed[k].form(f)
+			r.requests[k].edge = i
+			r.requests[k].form(f)
 		}
 	}
 }
@@ -179,7 +179,7 @@ func (r *leases) actions(dst []model.Action) []model.Action {
 		dst = r.lies(dst, i)
 	}
 	if len(r.pending) > 0 && r.pending[0].what == aCall {
-		dst = choice{}.sending(dst, commit, len(r.edges[r.sealed[0].edge].answers), r.w.Answers, true)
+		dst = choice{}.sending(dst, commit, len(r.edges[r.requests[0].edge].answers), r.w.Answers, true)
 	}
 	return dst
 }
@@ -203,7 +203,7 @@ func (r *leases) do(kind uint8, c choice) error {
 		r.left.spend(&r.left.Forgeries)
 		return r.receiveLie(i, c.place)
 	case serve:
-		r.sealed[len(r.pending)] = sealed{i, e.arrive(c)}
+		r.requests[len(r.pending)] = pendingRequest{i, e.arrive(c)}
 		return r.finishBatch(entry{what: aCall}, c)
 	}
 	return nil
@@ -215,8 +215,8 @@ func (r *leases) asks(i int, f func(*request)) {
 		f(&r.edges[i].requests[k])
 	}
 	for k := range r.pending {
-		if r.pending[k].what == aCall && r.sealed[k].edge == i {
-			f(&r.sealed[k].request)
+		if r.pending[k].what == aCall && r.requests[k].edge == i {
+			f(&r.requests[k].request)
 		}
 	}
 }
@@ -331,8 +331,8 @@ const (
 	// CutAtOnce: a corrected period ends the window that runs although credits of it
 	// are out.
 	CutAtOnce Rule = "cut-at-once"
-	// Prolong: leases are prolonged while more is out than a lowered limit allows.
-	Prolong Rule = "prolong"
+	// ExtendOverLimit: leases are prolonged while more is out than a lowered limit allows.
+	ExtendOverLimit Rule = "prolong"
 	// SameIncarnation: an edge that starts again goes on as the same holder.
 	SameIncarnation Rule = "same-incarnation"
 )
@@ -358,8 +358,8 @@ func leasingRules() []Refutation {
 		in(RollBack, 11, "G1: 2 admitted", func(w *World) { w.Duplicates, w.Answers = 1, 2 }),
 		in(ForgetUsed, 10, "G1: 2 admitted", func(w *World) { w.Clients = 2 }),
 		in(CutAtOnce, 5, "G1: admitted in", func(w *World) { w.Changes, w.Lengths = 1, []int{7} }),
-		in(Prolong, 10, "G1: 2 admitted", func(w *World) {
-			w.Length, w.Longest, w.Limit, w.Wants, w.Changes, w.Limits = 30, 5, 2, []int{0, 2}, 1, []int{1}
+		in(ExtendOverLimit, 10, "G1: 2 admitted", func(w *World) {
+			w.Length, w.MaxLeaseTTL, w.Limit, w.Wants, w.Changes, w.Limits = 30, 5, 2, []int{0, 2}, 1, []int{1}
 		}),
 		in(Credulous, 3, "G1: admitted in", func(w *World) { w.Forgeries = 1 }),
 		in(SameIncarnation, 9, "G1: 2 admitted", func(w *World) { w.Deaths = 1 }),

@@ -59,7 +59,7 @@ func (l *ledger) show(s *state, img *fsm.Image) *fsm.BudgetImage {
 	if l.open {
 		b.Exists, b.Policy, b.Window, b.Capacity, b.Peak = true, policyName, l.window, l.capacity, l.peak
 		if !l.called {
-			b.MaxLeaseTTL = escrow.Cadence{Kind: escrow.Fixed, Period: s.policy.length}.MaxLeaseTTL(s.w.Longest)
+			b.MaxLeaseTTL = escrow.Cadence{Kind: escrow.Fixed, Period: s.policy.length}.MaxLeaseTTL(s.w.MaxLeaseTTL)
 		}
 	}
 	return b

@@ -5,7 +5,7 @@ package real
 func Small() World {
 	return World{
 		Traffic: []string{"leases"}, Clients: 2, Leaders: 2,
-		Windows: 1, Length: 10, Longest: 1000, Limit: 1, Wants: []int{1}, Debits: []int{1},
+		Windows: 1, Length: 10, MaxLeaseTTL: 1000, Limit: 1, Wants: []int{1}, Debits: []int{1},
 		Time: Time{Beat: 4, Drift: 250_000}, Clocks: WorstClocks,
 		Requests: 1, Answers: 1,
 		Faults: Faults{Any: 100},
@@ -44,7 +44,7 @@ func Adversary() World {
 func SmallCalls() World {
 	w := Small()
 	w.Traffic = []string{"slots", "units", "tokens"}
-	w.Length, w.Longest, w.Beat, w.Recovers = 2000, 100_000, 800, true
+	w.Length, w.MaxLeaseTTL, w.Beat, w.Recovers = 2000, 100_000, 800, true
 	return w
 }
 

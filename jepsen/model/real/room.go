@@ -21,7 +21,7 @@ type engine struct {
 	pipeline bool // its calls can wait in entries that are not committed
 }
 
-var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOne, lending, borrowing, stacking}
+var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOne, blockLeasing, tenantLeasing, stacking}
 
 // A room is the part of a state that belongs to its engine. Clients are numbered;
 // what is about one of them alone is written by itself, so that clients can change

@@ -148,7 +148,7 @@ func (r *slots) do(kind uint8, ch choice) error {
 		c.ask(slotRequest{verb: anAdmit, sent: r.tick}, ch)
 	case beat:
 		c.ask(slotRequest{verb: aBeat, sent: r.tick, slot: c.holds}, ch)
-		if r.w.Rule == UnheardBeat {
+		if r.w.Rule == UnackedHeartbeat {
 			c.until = r.until(i, r.tick)
 		}
 	case release: // its work is done
@@ -447,8 +447,8 @@ const (
 	NoGrain Rule = "slot-no-grain"
 	// SlotLateReading: a client counts the ttl from the arrival of the answer.
 	SlotLateReading Rule = "slot-late-reading"
-	// UnheardBeat: a client takes a heartbeat for heard when it has sent it.
-	UnheardBeat Rule = "slot-unheard-beat"
+	// UnackedHeartbeat: a client takes a heartbeat for heard when it has sent it.
+	UnackedHeartbeat Rule = "slot-unheard-beat"
 	// ReleaseFirst: a client gives its slot back and then ends its work.
 	ReleaseFirst Rule = "slot-release-first"
 	// StepReclaims: a step leaves the ends of slots where they are.
@@ -468,7 +468,7 @@ func slottingRules() []Refutation {
 		in(SlotNoMargin, 8, func(w *World) {}),
 		in(NoGrain, 9, func(w *World) { w.Drift, w.Windows = 249_688, 2 }),
 		in(SlotLateReading, 8, func(w *World) {}),
-		in(UnheardBeat, 9, func(w *World) {}),
+		in(UnackedHeartbeat, 9, func(w *World) {}),
 		in(ReleaseFirst, 8, func(w *World) {}),
 		in(SlotWallClock, 8, func(w *World) { w.Leaders, w.Elections = 2, 1 }),
 		in(StepReclaims, 7, func(w *World) { w.Steps, w.Jumps = 1, []int{3000} }),

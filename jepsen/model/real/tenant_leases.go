@@ -15,7 +15,7 @@ import (
 // Borrowing: tenants of one budget check for units, and an edge leases and returns some for each. Each
 // client is a tenant. An exchange is answered at once: what may become of messages, and until when
 // credits may be spent, is the business of leases.
-var borrowing = engine{
+var tenantLeasing = engine{
 	name: "lent",
 	kinds: []kind{
 		{"check as a tenant", "% checks 1"},
@@ -215,7 +215,7 @@ func (r *tenantLeases) show(img *fsm.Image) {
 		}
 		out := t.Granted - t.Returned // the capacity is made anew with each ask
 		b.Exists, b.Policy, b.Window, b.Capacity, b.Peak = true, policyName, t.window, out, out
-		b.MaxLeaseTTL = escrow.Cadence{Kind: escrow.Fixed, Period: r.state.policy.length}.MaxLeaseTTL(r.w.Longest)
+		b.MaxLeaseTTL = escrow.Cadence{Kind: escrow.Fixed, Period: r.state.policy.length}.MaxLeaseTTL(r.w.MaxLeaseTTL)
 		if t.known {
 			b.Holders = append(b.Holders, fsm.HolderState{Holder: 1, Allotment: t.Allotment})
 		}

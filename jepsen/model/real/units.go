@@ -222,11 +222,11 @@ func (r *units) reserve(i int, q unitRequest, ch choice) error {
 		return fmt.Errorf("Reserve: %w", err)
 	}
 	r.asked(r.state)
-	if r.w.Rule == FreeReserves {
+	if r.w.Rule == FleetUncounted {
 		r.given = 0
 	}
 	if g := res.Reserved; g.Granted > 0 && !q.void {
-		r.clients[i].reply(unitAnswer{g.Window.Start, g.Granted, r.until(i, q.sent, g.Window.TTL(r.now, r.w.Longest))}, ch)
+		r.clients[i].reply(unitAnswer{g.Window.Start, g.Granted, r.until(i, q.sent, g.Window.TTL(r.now, r.w.MaxLeaseTTL))}, ch)
 	}
 	return nil
 }
@@ -259,7 +259,7 @@ func (r *units) applied(e *entry) error {
 	if err := r.progress(r.state, &r.previous); err != nil {
 		return err
 	}
-	if e.what == aStep && r.w.Rule == ReserveNoStretch && r.given > 0 && r.window.Start == r.previous.window.Start {
+	if e.what == aStep && r.w.Rule == FleetNoStretch && r.given > 0 && r.window.Start == r.previous.window.Start {
 		r.window.End = r.previous.window.End
 	}
 	return nil
@@ -403,17 +403,17 @@ func (r *units) describeClient(b *strings.Builder, i int) {
 const (
 	// FreeChecks: strict checks are counted by themselves, not against leases.
 	FreeChecks Rule = "check-uncounted"
-	// FreeReserves: what was reserved is not counted against others.
-	FreeReserves Rule = "reserve-uncounted"
-	// ReserveNoStretch: a step leaves windows where they are in which credits were
+	// FleetUncounted: what was reserved is not counted against others.
+	FleetUncounted Rule = "reserve-uncounted"
+	// FleetNoStretch: a step leaves windows where they are in which credits were
 	// given away.
-	ReserveNoStretch Rule = "reserve-no-stretch"
+	FleetNoStretch Rule = "reserve-no-stretch"
 )
 
 func sharingRules() []Refutation {
 	return []Refutation{
 		refuted("units", FreeChecks, 2, "G1: 2 admitted", func(w *World) { w.Clients = 1 }),
-		refuted("units", FreeReserves, 5, "G1: 2 admitted", func(w *World) {}),
-		refuted("units", ReserveNoStretch, 5, "G1: admitted in", func(w *World) { w.Windows, w.Steps, w.Jumps = 0, 1, []int{3000} }),
+		refuted("units", FleetUncounted, 5, "G1: 2 admitted", func(w *World) {}),
+		refuted("units", FleetNoStretch, 5, "G1: admitted in", func(w *World) { w.Windows, w.Steps, w.Jumps = 0, 1, []int{3000} }),
 	}
 }

@@ -19,12 +19,12 @@ type World struct {
 	Leaders int      // nodes that can lead
 
 	// Windows is how many windows a fast clock passes before real time ends.
-	Windows int
-	Length  clock.Millis // of a window
-	Longest clock.Millis // lease
-	Limit   int          // credits or tokens of a window, or slots, at first
-	Wants   []int        // how many unspent credits an edge may ask for
-	Debits  []int        // how many tokens a debit may be for
+	Windows     int
+	Length      clock.Millis // of a window
+	MaxLeaseTTL clock.Millis // lease
+	Limit       int          // credits or tokens of a window, or slots, at first
+	Wants       []int        // how many unspent credits an edge may ask for
+	Debits      []int        // how many tokens a debit may be for
 
 	Time
 	Clocks Clocks
@@ -99,7 +99,7 @@ const (
 // Limits of a world. An action's argument has room for so many.
 const (
 	maxProcesses = 6
-	maxInTransit    = 7
+	maxInTransit = 7
 	maxOptions   = 7
 )
 
@@ -117,7 +117,7 @@ func (w *World) Validate() error {
 	within("leaders", 1, maxProcesses, w.Leaders)
 	within("windows", 0, 10, w.Windows)
 	within("length", 2, 100_000, int(w.Length))
-	within("longest", 1, 100_000, int(w.Longest))
+	within("longest", 1, 100_000, int(w.MaxLeaseTTL))
 	within("limit", 1, 100, append(w.Limits, w.Limit)...)
 	within("want", 0, 100, w.Wants...)
 	within("debit", 1, 100, w.Debits...)

@@ -12,15 +12,15 @@ import (
 // An edge follows package edge in what it takes from an answer and says in a request.
 type edge struct {
 	identity
-	Knew    int64 // highest generation of the cluster that it heard of
-	Lends   int64 // generation of the cluster that granted what it holds
-	Held    escrow.Holding
-	Until   int64    // real time at which the lease ends
-	Last    identity // who it was, while it has last totals to tell
-	Used    int64    // these totals
-	Window  int64
-	Request request
-	Answer  answer
+	Knew      int64 // highest generation of the cluster that it heard of
+	GrantedIn int64 // generation of the cluster that granted what it holds
+	Held      escrow.Holding
+	Until     int64    // real time at which the lease ends
+	Last      identity // who it was, while it has last totals to tell
+	Used      int64    // these totals
+	Window    int64
+	Request   request
+	Answer    answer
 }
 
 // An identity is an escrow.Holder of the one cluster, as plain values.
@@ -72,7 +72,7 @@ func (e *edge) wants(s *state) bool {
 		return false
 	}
 	waits := e.Request.Seq > 0 && e.Request.Sent == s.real() || e.Answer.Seq > 0
-	return !waits && (e.Last.Incarnation != 0 || e.Held.Unspent() == 0 || s.real() >= e.Until || s.Lost && s.w.Learn && e.Lends == 1)
+	return !waits && (e.Last.Incarnation != 0 || e.Held.Unspent() == 0 || s.real() >= e.Until || s.Lost && s.w.Learn && e.GrantedIn == 1)
 }
 
 func (e *edge) ask(s *state) {
@@ -110,7 +110,7 @@ func (s *state) serve(i int, by *owner) error {
 		return err
 	}
 	if q.identity == e.Last && int64(s.clock()) < by.Since {
-		s.Unheard[i], s.Told[i] = 0, true
+		s.Unreported[i], s.Reported[i] = 0, true
 	}
 	a := answer{identity: q.identity, Report: q.Report, Sent: q.Sent}
 	if other, ok := errors.AsType[*fsm.GenerationError](res.Err); ok {
@@ -153,7 +153,7 @@ func (s *state) receive(i int) {
 		if l == nil {
 			return
 		}
-		e.Lends = a.Generation
+		e.GrantedIn = a.Generation
 		e.store(l, int64(l.Deadline()/clock.NanosPerMilli))
 	}
 }
@@ -194,7 +194,7 @@ func (e *edge) startOver(h escrow.Holder) {
 func (e *edge) String() string {
 	text := fmt.Sprintf("knows %d", e.Generation)
 	if e.Held.Granted > 0 {
-		text += fmt.Sprintf(", has %d/%d of %d until %d", e.Held.Granted, e.Held.Used, e.Lends, e.Until)
+		text += fmt.Sprintf(", has %d/%d of %d until %d", e.Held.Granted, e.Held.Used, e.GrantedIn, e.Until)
 	}
 	if e.Last.Incarnation != 0 {
 		text += fmt.Sprintf(", used %d before", e.Used)

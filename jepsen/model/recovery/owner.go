@@ -81,7 +81,7 @@ func (w *World) show(o *owner, img *fsm.Image) {
 		Index: o.Recovery.Generation, Now: clock.Millis(o.Now), NextHolder: escrow.HolderID(o.NextHolder), NextPolicy: policyID + 1,
 		Recovery: o.Recovery,
 		Settings: fsm.Settings{
-			MaxLeaseTTL:  w.Longest,
+			MaxLeaseTTL:  w.MaxLeaseTTL,
 			SessionIdle:  clock.MaxInstant,
 			MaxBudgets:   10,
 			MaxEdges:     10,
@@ -153,7 +153,7 @@ func (w *World) recovered(o *owner, to clock.Millis) error {
 		err = res.Err
 	}
 	switch over := int64(to/w.Length+1) * int64(w.Length); {
-	case w.Rule == NoSeal, w.Rule == KnownKeys && !knew:
+	case w.Rule == NoHold, w.Rule == KnownKeys && !knew:
 		o.Since = int64(to)
 	case w.Rule == WindowOnly:
 		o.Since = over

@@ -6,8 +6,8 @@ type Rule string
 
 const (
 	Intact Rule = ""
-	// NoSeal: budgets are open at once.
-	NoSeal Rule = "no-seal"
+	// NoHold: budgets are open at once.
+	NoHold Rule = "no-seal"
 	// KnownKeys: only budgets that the older state knows are sealed.
 	KnownKeys Rule = "known-keys"
 	// WindowOnly: a budget opens with its next window, also while leases last.
@@ -40,7 +40,7 @@ func Refutations() []Refutation {
 	short, jumping, learning := Small(), Jumping(), Learning()
 	short.Ticks, jumping.Ticks, learning.Ticks = 2, 2, 1
 	return []Refutation{
-		{NoSeal, short, 6, "Apart"},
+		{NoHold, short, 6, "Apart"},
 		{KnownKeys, short, 6, "Apart"},
 		{WindowOnly, jumping, 7, "Apart"},
 		{AnyGeneration, short, 14, "Apart"},

@@ -12,19 +12,19 @@ import (
 
 // A World is a small cluster with two edges, and what may happen to it.
 type World struct {
-	Ticks   int          // of Beat, until time ends
-	Beat    clock.Millis // between two ticks
-	Length  clock.Millis // of a window
-	Longest clock.Millis // lease
-	Limit   int          // of a window
-	Jumps   []int        // by how much the clock may be ahead after a recovery, or behind
-	Learn   bool         // see fsm.Recover
-	Rule    Rule         // that is broken
+	Ticks       int          // of Beat, until time ends
+	Beat        clock.Millis // between two ticks
+	Length      clock.Millis // of a window
+	MaxLeaseTTL clock.Millis // lease
+	Limit       int          // of a window
+	Jumps       []int        // by how much the clock may be ahead after a recovery, or behind
+	Learn       bool         // see fsm.Recover
+	Rule        Rule         // that is broken
 }
 
 // Small returns a world that lasts for a window and a half.
 func Small() World {
-	return World{Ticks: 3, Beat: 10, Length: 20, Longest: 12, Limit: 1, Jumps: []int{0}}
+	return World{Ticks: 3, Beat: 10, Length: 20, MaxLeaseTTL: 12, Limit: 1, Jumps: []int{0}}
 }
 
 // Jumping returns the small world with a clock that is wrong, before or after the recovery.
@@ -36,7 +36,7 @@ func Jumping() World {
 
 // Learning returns a small world with a window that lasts much longer than a lease.
 func Learning() World {
-	return World{Ticks: 2, Beat: 6, Length: 30, Longest: 5, Limit: 1, Jumps: []int{0}, Learn: true}
+	return World{Ticks: 2, Beat: 6, Length: 30, MaxLeaseTTL: 5, Limit: 1, Jumps: []int{0}, Learn: true}
 }
 
 // Validate reports the first thing that makes no sense.
@@ -66,8 +66,8 @@ const (
 
 var kinds = [...]struct{ name, text string }{
 	tick: {"tick", "time passes"}, ask: {"ask", "%c asks for 1"}, serve: {"serve", "the cluster serves %c"},
-	receive:  {"hear", "%c hears the answer"},
-	spend: {"spend", "%c spends 1"}, save: {"save", "the state is saved"}, recover: {"recover", "the cluster is lost, and recovered"},
+	receive: {"hear", "%c hears the answer"},
+	spend:   {"spend", "%c spends 1"}, save: {"save", "the state is saved"}, recover: {"recover", "the cluster is lost, and recovered"},
 	stray: {"stray", "a node of the lost cluster serves %c"},
 }
 
@@ -88,10 +88,10 @@ type facts struct {
 	Edges       [edges]edge
 
 	// The account of the window in which the clock of the cluster is, by that clock.
-	Start    int64
-	Admitted int64
-	Unheard  [edges]int64 // part of it that an edge had from the lost cluster, and did not report
-	Told     [edges]bool  // it did, before the budget was open again
+	Start      int64
+	Admitted   int64
+	Unreported [edges]int64 // part of it that an edge had from the lost cluster, and did not report
+	Reported   [edges]bool  // it did, before the budget was open again
 }
 
 // Kinds implements model.Model.
@@ -217,7 +217,7 @@ func (s *state) do(a model.Action) error {
 // turn begins the account anew with each window.
 func (s *state) turn() {
 	if start := int64(s.clock()/s.w.Length) * int64(s.w.Length); start != s.Start {
-		s.Start, s.Admitted, s.Unheard = start, 0, [edges]int64{}
+		s.Start, s.Admitted, s.Unreported = start, 0, [edges]int64{}
 	}
 }
 
@@ -241,16 +241,16 @@ func (s *state) spend(i int) error {
 	}
 	e.store(l, e.Until)
 	s.Admitted++
-	if e.Lends == 1 && !s.Told[i] {
-		s.Unheard[i]++
+	if e.GrantedIn == 1 && !s.Reported[i] {
+		s.Unreported[i]++
 	}
-	if s.Lost && e.Lends != int64(s.Cluster.Recovery.Generation) && int64(s.clock()) >= s.Cluster.Since {
+	if s.Lost && e.GrantedIn != int64(s.Cluster.Recovery.Generation) && int64(s.clock()) >= s.Cluster.Since {
 		return fmt.Errorf("Apart: %c spends what the lost cluster granted, and the budget is open again since %d",
 			'a'+rune(i), s.rel(s.Cluster.Since))
 	}
 	allowed := int64(s.w.Limit)
 	if s.Lost && s.w.Learn {
-		for _, n := range s.Unheard {
+		for _, n := range s.Unreported {
 			allowed += n
 		}
 	}
@@ -300,5 +300,5 @@ func (s *state) String() string {
 	for i := range s.Edges {
 		text += fmt.Sprintf(" | %c %v", 'a'+rune(i), &s.Edges[i])
 	}
-	return text + fmt.Sprintf(" | admitted %d, unheard %v", s.Admitted, s.Unheard)
+	return text + fmt.Sprintf(" | admitted %d, unheard %v", s.Admitted, s.Unreported)
 }

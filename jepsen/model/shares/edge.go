@@ -63,7 +63,7 @@ func (e *edge) receive(w *World, tick int8, m shareMessage) error {
 	}
 	if m.Seq > 0 {
 		h.ApplyResponse(x, uint64(m.Seq), clock.Nanos(sent)*tickNanos, share.Margins{AbortTime: clock.Nanos(w.Abort) * tickNanos})
-	} else if h.ApplyPush(x) && w.Rule == PushProlongs {
+	} else if h.ApplyPush(x) && w.Rule == PushExtends {
 		h.Deadline = max(h.Deadline, clock.Nanos(tick+w.TTL)*tickNanos)
 	}
 	if w.Rule == OldDeadline {

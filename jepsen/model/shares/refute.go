@@ -27,7 +27,7 @@ func Refutations() []Refutation {
 	late := func(w *World) { w.Overtakes = true }
 	long := func(w *World) { w.Ticks, w.TTL = 2, 2 }
 
-	add(PushProlongs, 6, "Ceiling", late)
+	add(PushExtends, 6, "Ceiling", late)
 	add(Torn, 12, "Ceiling", still)
 	add(AnyOrder, 12, "Ceiling", still)
 	add(QuietBirth, 9, "Ceiling", late)
@@ -69,7 +69,7 @@ func Refutations() []Refutation {
 // Rules lists the rules that can be broken in a World.
 func Rules() []Rule {
 	return []Rule{
-		PushProlongs, Torn, AnyOrder, QuietBirth, AnyAcknowledged, SlotsApart, ShareOnly, ShareAndUse, LookFirst,
+		PushExtends, Torn, AnyOrder, QuietBirth, AnyAcknowledged, SlotsApart, ShareOnly, ShareAndUse, LookFirst,
 		ReadLate, FromAnswer, GoesOn, CancelLate,
 		FenceTakes, EndShortened, OldShare, AnyName, OldDeadline, OpensAtOnce, SameNumbers, Forgotten, AnswerAfterLeave,
 		LowerIfAsked, NoStretch,

@@ -7,8 +7,8 @@ type Rule string
 const (
 	Intact Rule = ""
 
-	// PushProlongs: a push that arrives lets its holder go on.
-	PushProlongs Rule = "push-prolongs"
+	// PushExtends: a push that arrives lets its holder go on.
+	PushExtends Rule = "push-prolongs"
 	// Torn: what is in use is read before the generation that is in force.
 	Torn Rule = "torn-report"
 	// AnyOrder: a report counts that was overtaken by a newer one.

@@ -17,20 +17,20 @@ type Rule string
 const (
 	Intact          Rule = ""
 	OwnSweep        Rule = "own-sweep"        // a region forgets a window by its own clock
-	HeardSweep      Rule = "heard-sweep"      // or when the root's clock has passed its end, although that has stepped
+	RootClockSweep  Rule = "heard-sweep"      // or when the root's clock has passed its end, although that has stepped
 	FromReceipt     Rule = "anchor-late"      // it reads its clock when the answer comes
-	KeepsAnchor     Rule = "anchor-kept"      // a new leader goes on with the anchor
+	KeepsSample     Rule = "anchor-kept"      // a new leader goes on with the anchor
 	TermLate        Rule = "term-late"        // the term is that of proposing, not of sending
-	BestAnchor      Rule = "best-anchor"      // of two anchors the one counts that gives later deadlines
+	BestSample      Rule = "best-anchor"      // of two anchors the one counts that gives later deadlines
 	ReportsFirst    Rule = "report-first"     // a return is reported before it is in the log
 	ForgetsReturned Rule = "forget-returned"  // an escrow is forgotten when all of it was returned
-	NoLongest       Rule = "no-longest"       // credits are lent until the window ends, beyond the longest lease
-	ReserveAtOnce   Rule = "reserve-at-once"  // a region uses a new reserve in the present window
+	NoMaxTTL        Rule = "no-longest"       // credits are lent until the window ends, beyond the longest lease
+	MinimumAtOnce   Rule = "reserve-at-once"  // a region uses a new reserve in the present window
 	TakenAtOnce     Rule = "reserve-unheard"  // the root takes a reserve back before the region knows
 	AckWithoutStart Rule = "ack-no-start"     // an acknowledgement does not say which windows the region has opened
 	SameHolder      Rule = "same-holder"      // a restored region goes on as who it was
-	ReserveAgain    Rule = "reserve-again"    // a region follows the root back into a window that it has left
-	WholeLongest    Rule = "longest-by-level" // each level counts the longest lease from its own answer
+	MinimumAgain    Rule = "reserve-again"    // a region follows the root back into a window that it has left
+	MaxTTLPerLevel  Rule = "longest-by-level" // each level counts the longest lease from its own answer
 	AnyVersion      Rule = "any-version"      // an anchor renews escrows although the root's policies have changed
 )
 
@@ -50,25 +50,25 @@ func (s *State) breakLink(i int, l *fsm.ParentReply) {
 	l.Grants, l.MinimumUpdates = slices.Clone(l.Grants), slices.Clone(l.MinimumUpdates)
 	longer := clock.Millis(0)
 	switch s.w.Rule {
-	case HeardSweep:
+	case RootClockSweep:
 		l.Root.SteppedAt = 0
 	case FromReceipt:
 		l.SentAt = clock.Millis(c.Clock)
 	case TermLate:
 		l.Term = uint64(c.Term)
-	case BestAnchor:
+	case BestSample:
 		if old, ok := p.Latest(l.Term, l.SentAt); ok && old < l.Root.Latest {
 			longer, l.Root.Latest = l.Root.Latest-old, old
 		}
-	case NoLongest:
+	case NoMaxTTL:
 		longer = begin
-	case ReserveAtOnce:
+	case MinimumAtOnce:
 		for k := range l.MinimumUpdates {
 			l.MinimumUpdates[k].From = 0
 		}
-	case ReserveAgain:
+	case MinimumAgain:
 		s.tamper(i, func(p *fsm.Packed) { p.Parent.LastReplyAt = 0 })
-	case WholeLongest:
+	case MaxTTLPerLevel:
 		l.Root.RootStamp = l.Root.Latest
 	case AnyVersion:
 		l.Root.PolicyVersion = 1
@@ -87,7 +87,7 @@ type Refutation struct {
 
 // World returns that world, with a shortcut or Intact.
 func (r Refutation) World(rule Rule) *World {
-	w := &World{Regions: 1, Limit: 1, Window: 1, Longest: 2, Budget: Budget{Ticks: 1, Questions: 2}, Rule: rule}
+	w := &World{Regions: 1, Limit: 1, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Ticks: 1, Requests: 2}, Rule: rule}
 	r.world(w)
 	return w
 }
@@ -96,23 +96,25 @@ func (r Refutation) World(rule Rule) *World {
 func Refutations() []Refutation {
 	return []Refutation{
 		{OwnSweep, "Limit", func(w *World) { w.Steps = 1 }},
-		{HeardSweep, "Limit", func(w *World) { w.RootSteps, w.Questions = 1, 3 }},
-		{FromReceipt, "Window", func(w *World) { w.Slow, w.Questions = true, 1 }},
-		{KeepsAnchor, "Window", func(w *World) { w.Elections = 1 }},
-		{TermLate, "Window", func(w *World) { w.Elections, w.Slow, w.Questions = 1, true, 1 }},
-		{BestAnchor, "Window", func(w *World) { w.RootSteps = 1 }},
+		{RootClockSweep, "Limit", func(w *World) { w.RootSteps, w.Requests = 1, 3 }},
+		{FromReceipt, "Window", func(w *World) { w.Slow, w.Requests = true, 1 }},
+		{KeepsSample, "Window", func(w *World) { w.Elections = 1 }},
+		{TermLate, "Window", func(w *World) { w.Elections, w.Slow, w.Requests = 1, true, 1 }},
+		{BestSample, "Window", func(w *World) { w.RootSteps = 1 }},
 		{ReportsFirst, "Limit", func(w *World) { w.Returns = 1 }},
-		{ForgetsReturned, "Limit", func(w *World) { w.Returns, w.Questions = 1, 3 }},
-		{NoLongest, "Window", func(w *World) { w.Window, w.Longest, w.RootSteps = 3, 1, 1 }},
-		{ReserveAtOnce, "Limit", func(w *World) { w.Resizes = 1 }},
-		{TakenAtOnce, "Limit", func(w *World) { w.Reserve, w.Resizes, w.Ticks, w.Questions, w.Outages = 1, 1, 2, 1, 1 }},
+		{ForgetsReturned, "Limit", func(w *World) { w.Returns, w.Requests = 1, 3 }},
+		{NoMaxTTL, "Window", func(w *World) { w.Window, w.MaxLeaseTTL, w.RootSteps = 3, 1, 1 }},
+		{MinimumAtOnce, "Limit", func(w *World) { w.Resizes = 1 }},
+		{TakenAtOnce, "Limit", func(w *World) { w.Minimum, w.Resizes, w.Ticks, w.Requests, w.Outages = 1, 1, 2, 1, 1 }},
 		{AckWithoutStart, "Limit", func(w *World) {
-			w.Reserve, w.Resizes, w.Ticks, w.Questions, w.RootElections = 1, 1, 2, 3, 1
+			w.Minimum, w.Resizes, w.Ticks, w.Requests, w.RootElections = 1, 1, 2, 3, 1
 		}},
 		{SameHolder, "Limit", func(w *World) { w.Restores = 1 }},
-		{ReserveAgain, "Limit", func(w *World) { w.Reserve, w.Ticks, w.RootElections = 1, 2, 1 }},
-		{WholeLongest, "Window", func(w *World) { w.Regions, w.Deep, w.Window, w.Longest, w.RootSteps, w.Questions = 2, true, 3, 1, 1, 3 }},
-		{AnyVersion, "Window", func(w *World) { w.Window, w.Longest, w.Ticks, w.Corrections = 4, 1, 2, 1 }},
+		{MinimumAgain, "Limit", func(w *World) { w.Minimum, w.Ticks, w.RootElections = 1, 2, 1 }},
+		{MaxTTLPerLevel, "Window", func(w *World) {
+			w.Regions, w.Deep, w.Window, w.MaxLeaseTTL, w.RootSteps, w.Requests = 2, true, 3, 1, 1, 3
+		}},
+		{AnyVersion, "Window", func(w *World) { w.Window, w.MaxLeaseTTL, w.Ticks, w.Corrections = 4, 1, 2, 1 }},
 	}
 }
 

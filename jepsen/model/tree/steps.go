@@ -32,9 +32,9 @@ func byPlace(i int, ofRoot, ofRegion *int8) *int8 {
 	return ofRegion
 }
 
-func requests(b *Budget, _ int) *int8 { return &b.Questions }
-func returns(b *Budget, _ int) *int8   { return &b.Returns }
-func restores(b *Budget, i int) *int8  { return byPlace(i, &b.RootRestores, &b.Restores) }
+func requests(b *Budget, _ int) *int8 { return &b.Requests }
+func returns(b *Budget, _ int) *int8  { return &b.Returns }
+func restores(b *Budget, i int) *int8 { return byPlace(i, &b.RootRestores, &b.Restores) }
 
 var kinds = []kind{
 	{"tick", "time passes", func(b *Budget, _ int) *int8 { return &b.Ticks }, atRoot, (*State).tick},
@@ -97,7 +97,7 @@ func (w *World) fraction(credits int8) policy.Fraction {
 // found makes the clusters, a tick before a window begins, and links them.
 func (s *State) found() {
 	w, settings := s.w, fsm.DefaultSettings()
-	settings.Rates, settings.MaxLeaseTTL = clock.Rates{}, clock.Millis(w.Longest)*tick
+	settings.Rates, settings.MaxLeaseTTL = clock.Rates{}, clock.Millis(w.MaxLeaseTTL)*tick
 	for i := range w.Regions + 1 {
 		s.Clusters[i] = cluster{Machine: w.machines.save(fsm.New()), Clock: int16(begin - tick), Term: 1, Edge: edge{Incarnation: 1}}
 		must(s.commit(i, fsm.Bootstrap{ClusterID: names[i], Settings: settings}).Err)
@@ -108,7 +108,7 @@ func (s *State) found() {
 	}
 	must(s.commit(root, fsm.Policies{Put: []policy.Policy{{
 		Name: thePolicy, Kind: policy.Federated, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 1, Batch: 1,
-		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, RegionMinimum: w.fraction(w.Reserve),
+		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, RegionMinimum: w.fraction(w.Minimum),
 	}}}).Err)
 	for round := range 4 {
 		if round == 3 {
@@ -132,7 +132,7 @@ func (s *State) tick(int) {
 func (s *State) elect(i int) {
 	c := &s.Clusters[i]
 	c.Clock = int16(s.at(i).now)
-	if s.w.Rule != KeepsAnchor && i != root {
+	if s.w.Rule != KeepsSample && i != root {
 		c.Term++
 	}
 }

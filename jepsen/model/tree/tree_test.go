@@ -50,13 +50,13 @@ func TestWalks(t *testing.T) {
 	for seed := range testenv.Seeds(*walks) {
 		rnd := rand.New(rand.NewPCG(seed, 0))
 		upTo := func(n int8) int8 { return int8(rnd.IntN(int(n) + 1)) }
-		w := &World{Regions: 2, Deep: seed%3 == 0, Limit: 2 << upTo(1), Window: 2 + upTo(3), Longest: 1 + upTo(3),
+		w := &World{Regions: 2, Deep: seed%3 == 0, Limit: 2 << upTo(1), Window: 2 + upTo(3), MaxLeaseTTL: 1 + upTo(3),
 			Slow: upTo(1) == 1, Budget: Budget{
-				Ticks: 14, Questions: 60, Returns: upTo(8), Elections: upTo(3), RootElections: upTo(2), Steps: upTo(1), RootSteps: upTo(2),
+				Ticks: 14, Requests: 60, Returns: upTo(8), Elections: upTo(3), RootElections: upTo(2), Steps: upTo(1), RootSteps: upTo(2),
 				Corrections: upTo(2), Outages: upTo(4), Restores: upTo(1), RootRestores: upTo(1),
 			}}
 		if seed%2 == 0 {
-			w.Reserve, w.Resizes = upTo(1), upTo(3)
+			w.Minimum, w.Resizes = upTo(1), upTo(3)
 		}
 		w.Init(func(s *State) {
 			var story []string

@@ -26,23 +26,23 @@ import (
 
 // A World says how large the tree is, and what may happen in it.
 type World struct {
-	Regions int  // 1 or 2
-	Deep    bool // the second region is a region of the first
-	Limit   int8 // credits of a window
-	Window  int8 // its length in ticks
-	Longest int8 // lease, in ticks
-	Reserve int8 // credits that each region of the root owns at first
-	Slow    bool // questions and answers of regions are late, lost, repeated and overtaken
-	Budget       // of the whole run
-	Rule    Rule // that is broken
+	Regions     int  // 1 or 2
+	Deep        bool // the second region is a region of the first
+	Limit       int8 // credits of a window
+	Window      int8 // its length in ticks
+	MaxLeaseTTL int8 // lease, in ticks
+	Minimum     int8 // credits that each region of the root owns at first
+	Slow        bool // questions and answers of regions are late, lost, repeated and overtaken
+	Budget           // of the whole run
+	Rule        Rule // that is broken
 
 	machines machines
 }
 
 // A Budget says how often each thing may happen.
 type Budget struct {
-	Ticks, Questions int8
-	Returns          int8 // of edges and regions
+	Ticks, Requests int8
+	Returns         int8 // of edges and regions
 	// Elections and Steps are in regions. A new leader's clock goes on from the last entry.
 	Elections, RootElections, Steps, RootSteps int8
 	Corrections                                int8 // of the period
@@ -64,9 +64,9 @@ func (w *World) Validate() error {
 	switch {
 	case w.Regions < 1 || w.Regions >= clusters || w.Deep && w.Regions < 2:
 		return errors.New("want 1 or 2 regions, and 2 if one is below the other")
-	case !slices.Contains([]int8{1, 2, 4, 5}, w.Limit) || w.Reserve < 0 || w.Reserve > w.Limit:
-		return fmt.Errorf("limit %d and reserve %d: want 1, 2, 4 or 5, and at most that", w.Limit, w.Reserve)
-	case w.Window < 1 || w.Window > 6 || w.Longest < 1 || w.Ticks < 0 || w.Ticks > 20:
+	case !slices.Contains([]int8{1, 2, 4, 5}, w.Limit) || w.Minimum < 0 || w.Minimum > w.Limit:
+		return fmt.Errorf("limit %d and reserve %d: want 1, 2, 4 or 5, and at most that", w.Limit, w.Minimum)
+	case w.Window < 1 || w.Window > 6 || w.MaxLeaseTTL < 1 || w.Ticks < 0 || w.Ticks > 20:
 		return errors.New("want a window of 1 to 6 ticks, a longest lease of 1 or more, and at most 20 ticks")
 	case w.Rule != Intact && !slices.Contains(Rules(), w.Rule):
 		return fmt.Errorf("rule %q: want one of %v", w.Rule, Rules())
@@ -162,7 +162,7 @@ func (w *World) Check(s *State) error {
 	all := s.facts
 	for i := range w.Regions + 1 {
 		e := &all.Clusters[i].Edge
-		if all.spend(e) == 0 || w.Reserve > 0 || w.Resizes > 0 {
+		if all.spend(e) == 0 || w.Minimum > 0 || w.Resizes > 0 {
 			continue
 		}
 		if now := s.rootAnswer(); int16(now.Window.Start) > e.Start && now.Left > 0 {
